@@ -36,7 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for source in SOURCES {
         let path = Path::new(ROOT).join(source);
         println!("cargo::rerun-if-changed={}", path.display());
-        list(path, &mut files).map_err(|error| format!("cannot read {source}: {error}"))?;
+        collect_files(path, &mut files).map_err(|error| format!("cannot read {source}: {error}"))?;
     }
     files.sort();
     let mut table = String::from("&[\n");
@@ -44,7 +44,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let source = file.strip_prefix(ROOT)?;
         let path = match source.strip_prefix(DIST) {
             Ok(path) => path.to_owned(),
-            Err(_) if source.extension().is_some_and(|end| end == "md") => source.with_extension("txt"),
+            Err(_) if source.extension().is_some_and(|extension| extension == "md") => source.with_extension("txt"),
             Err(_) => continue,
         };
         let path = path.display();
@@ -64,7 +64,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Returns whether the target's loader supports `DT_RELR`, as glibc does since 2.36. This can be determined
 /// only for a native build.
 fn has_packed_relocations() -> bool {
-    let glibc = || {
+    let glibc_version = || {
         let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
         let text = String::from_utf8(output.stdout).ok()?;
         let mut numbers = text
@@ -74,12 +74,12 @@ fn has_packed_relocations() -> bool {
             .map(|number| number.parse::<u32>().ok());
         Some((numbers.next()??, numbers.next()??))
     };
-    std::env::var_os("HOST") == std::env::var_os("TARGET") && glibc() >= Some((2, 36))
+    std::env::var_os("HOST") == std::env::var_os("TARGET") && glibc_version() >= Some((2, 36))
 }
 
-fn list(path: PathBuf, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
+fn collect_files(path: PathBuf, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
     if path.symlink_metadata()?.is_dir() {
-        return std::fs::read_dir(path)?.try_for_each(|entry| list(entry?.path(), files));
+        return std::fs::read_dir(path)?.try_for_each(|entry| collect_files(entry?.path(), files));
     }
     files.push(path);
     Ok(())

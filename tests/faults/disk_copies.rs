@@ -18,7 +18,7 @@ fn run(platform: &Platform, commands: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn id(platform: &Platform, command: &str) -> Result<String> {
+fn resource_id(platform: &Platform, command: &str) -> Result<String> {
     Ok(platform.json(command)?["id"]
         .as_str()
         .context("no id")?
@@ -26,13 +26,13 @@ fn id(platform: &Platform, command: &str) -> Result<String> {
 }
 
 fn volume_file(platform: &Platform, name: &str) -> Result<PathBuf> {
-    let pattern = format!("*/{}/disk.qcow2", id(platform, &format!("volume show {name}"))?);
-    let found = Cmd::new("find")
+    let pattern = format!("*/{}/disk.qcow2", resource_id(platform, &format!("volume show {name}"))?);
+    let output = Cmd::new("find")
         .arg(platform.data())
         .arg("-path")
         .arg(pattern)
         .ok()?;
-    Ok(found.stdout.trim().into())
+    Ok(output.stdout.trim().into())
 }
 
 fn qemu_io(file: &Path, flags: &str, commands: &str) -> Result<()> {
@@ -44,7 +44,7 @@ fn qemu_io(file: &Path, flags: &str, commands: &str) -> Result<()> {
     io.arg(file).ok().map(drop)
 }
 
-fn layers(file: &Path) -> Result<usize> {
+fn count_layers(file: &Path) -> Result<usize> {
     let entries = fs::read_dir(file.parent().context("no directory")?)?.flatten();
     Ok(entries
         .filter(|entry| entry.file_name().to_string_lossy().starts_with("layer-"))
@@ -74,7 +74,7 @@ fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> R
             "vm stop z --force --wait",
         ],
     )?;
-    let backup = id(platform, "backup create blank --wait")?;
+    let backup = resource_id(platform, "backup create blank --wait")?;
     run(
         platform,
         &[
@@ -116,7 +116,7 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
                 &format!("vm pause {vm} --wait"),
             ],
         )?;
-        let vm_id = id(platform, &format!("vm show {vm}"))?;
+        let vm_id = resource_id(platform, &format!("vm show {vm}"))?;
         for change in [
             "vm show VM",
             "vm update VM --disk 1GiB --wait",
@@ -125,11 +125,11 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
             "backup create VM --wait",
         ] {
             run(platform, &[&format!("vm migrate {vm} --wait")])?;
-            let pid = wait::until("the source's exit", 60, || Ok(platform.guest(&vm_id).ok()))?;
+            let pid = wait::until("the source's exit", 60, || Ok(platform.guest_pid(&vm_id).ok()))?;
             run(platform, &[&change.replace("VM", vm)])?;
-            platform.settled(vm, "running", 60)?;
+            platform.wait_until_settled(vm, "running", 60)?;
             ensure!(platform.vm(vm)?["paused"] == true, "`{change}` resumed the guest");
-            ensure!(platform.guest(&vm_id)? == pid, "`{change}` restarted the guest");
+            ensure!(platform.guest_pid(&vm_id)? == pid, "`{change}` restarted the guest");
         }
         run(
             platform,
@@ -143,11 +143,11 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
 }
 
 #[test]
-fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
+fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.hearth("cluster init --nodes 1").ok()?;
         let volumes = platform.data().join("agent-node01/volumes");
-        platform.sandbox().mount_small(&volumes, 600 << 20)?;
+        platform.sandbox().mount_tmpfs(&volumes, 600 << 20)?;
         platform.up("--no-first-vm --nodes 1")?;
         let stop = "vm stop m --force --wait";
         let start = "vm start m --wait-for running";
@@ -167,37 +167,37 @@ fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
         // A second copy of this data would not fit on the file system.
         qemu_io(&file, "", "write -P 1 0 320M")?;
         run(platform, &[start, snapshot, delete, stop])?;
-        ensure!(layers(&file)? == 0, "the empty layer was not merged");
+        ensure!(count_layers(&file)? == 0, "the empty layer was not merged");
 
         // Free space is now below the reserve, but this merge is allowed because it only overwrites data and
         // frees space.
         run(platform, &[snapshot])?;
         qemu_io(&file, "", "write -P 2 0 100M")?;
         run(platform, &[start, delete, stop])?;
-        ensure!(layers(&file)? == 0, "the overwritten data was not merged");
+        ensure!(count_layers(&file)? == 0, "the overwritten data was not merged");
 
         // This merge would fit only by using the reserve, so it must be postponed.
         run(platform, &[snapshot])?;
         qemu_io(&file, "", "write -P 3 320M 100M")?;
         run(platform, &[start, delete])?;
-        ensure!(layers(&file)? == 1, "the merge took from the reserve");
+        ensure!(count_layers(&file)? == 1, "the merge took from the reserve");
         let is_reported = || -> Result<bool> {
             let status = platform.hearth("-o json status").run()?;
-            Ok(status.says(&["merge-blocked", "not enough space"]).is_ok())
+            Ok(status.expect_text(&["merge-blocked", "not enough space"]).is_ok())
         };
         wait::until("the blocked merge is reported", 60, || {
             Ok(is_reported()?.then_some(()))
         })?;
         platform
             .hearth("volume create copy --from data --wait")
-            .refused()?
-            .says(&["not enough space"])?;
+            .expect_failure()?
+            .expect_text(&["not enough space"])?;
         run(platform, &["volume delete copy --wait"])?;
 
         Cmd::new("mount").words("-o remount,size=2G").arg(&volumes).ok()?;
         run(platform, &[stop])?;
         wait::until("the merge", 90, || {
-            Ok((layers(&file)? == 0 && !is_reported()?).then_some(()))
+            Ok((count_layers(&file)? == 0 && !is_reported()?).then_some(()))
         })?;
         qemu_io(
             &file,
@@ -230,7 +230,7 @@ fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()
         }
         run(platform, &[&format!("vm snapshot create m s{day} --wait")])?;
     }
-    let pid = platform.guest(&id(platform, "vm show m")?)?;
+    let pid = platform.guest_pid(&resource_id(platform, "vm show m")?)?;
     let resident_mib = || -> Result<u64> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let mut words = status.split_whitespace().skip_while(|word| *word != "RssAnon:");

@@ -15,10 +15,10 @@ pub(super) const AGENT: &str = "agent-node01";
 pub(super) const SERVER: &str = "plasmavmc";
 
 /// Pairs of a service and the fail point at which it crashes.
-type Points = &'static [(&'static str, &'static str)];
+type FailPoints = &'static [(&'static str, &'static str)];
 
 /// For each cycle, the fail points of a creation and those of the following deletion.
-const CYCLES: [(Points, Points); 4] = [
+const CYCLES: [(FailPoints, FailPoints); 4] = [
     (
         &[(SERVER, "create.written"), (AGENT, "agent.start.journaled")],
         &[(AGENT, "agent.delete.ended"), (SERVER, "release.decided")],
@@ -35,36 +35,36 @@ const CYCLES: [(Points, Points); 4] = [
 ];
 
 #[test]
-fn a_crash_at_any_point_makes_no_second_vm_and_leaves_nothing() -> Result<()> {
-    Platform::light_scenario(&[store::NEED], |platform| {
+fn crashes_at_fail_points_neither_duplicate_nor_leak_vms() -> Result<()> {
+    Platform::light_scenario(&[store::NEEDS_ETCDCTL], |platform| {
         // A service checks for the fail point directory only at startup.
         platform.hearth("cluster init --nodes 1").ok()?;
         for service in [AGENT, SERVER] {
-            fs::create_dir_all(folder(platform, service))?;
+            fs::create_dir_all(fail_point_dir(platform, service))?;
         }
         platform.up("--no-first-vm --nodes 1")?;
-        let clean = leaks::Traces::of(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         let mut ids = vec![];
         for (number, (creation, deletion)) in CYCLES.into_iter().enumerate() {
-            ids.push(created_once(platform, number, creation).with_context(|| format!("{creation:?}"))?);
-            deleted(platform, number, deletion).with_context(|| format!("{deletion:?}"))?;
-            clean
-                .are_all(platform, 30)
+            ids.push(create_through_crashes(platform, number, creation).with_context(|| format!("{creation:?}"))?);
+            delete_through_crashes(platform, number, deletion).with_context(|| format!("{deletion:?}"))?;
+            baseline
+                .wait_until_restored(platform, 30)
                 .with_context(|| format!("{deletion:?}"))?;
         }
-        leaks::no_file_names(platform, &ids)
+        leaks::assert_no_vm_files(platform, &ids)
     })
 }
 
-pub(super) fn folder(platform: &Platform, service: &str) -> PathBuf {
+pub(super) fn fail_point_dir(platform: &Platform, service: &str) -> PathBuf {
     platform.data().join(service).join("fail-points")
 }
 
 /// Arms the fail points. The returned closure fails unless all of them have been reached since.
-fn arm(platform: &Platform, points: Points) -> Result<impl Fn() -> Result<()> + use<>> {
+fn arm(platform: &Platform, points: FailPoints) -> Result<impl Fn() -> Result<()> + use<>> {
     let files: Vec<PathBuf> = points
         .iter()
-        .map(|(service, point)| folder(platform, service).join(point))
+        .map(|(service, point)| fail_point_dir(platform, service).join(point))
         .collect();
     for file in &files {
         fs::write(file, "")?;
@@ -77,40 +77,40 @@ fn arm(platform: &Platform, points: Points) -> Result<impl Fn() -> Result<()> + 
     })
 }
 
-fn created_once(platform: &Platform, number: usize, points: Points) -> Result<String> {
-    let reached = arm(platform, points)?;
+fn create_through_crashes(platform: &Platform, number: usize, points: FailPoints) -> Result<String> {
+    let ensure_reached = arm(platform, points)?;
     let create = format!(
         "--idempotency-key create-{number} vm create vm{number} --image tiny --cpus 1 --memory 96MiB --wait"
     );
-    repeat(|| platform.hearth(&create), |_| false)?;
-    reached()?;
+    retry_transient(|| platform.hearth(&create), |_| false)?;
+    ensure_reached()?;
     let id = platform.vm(&format!("vm{number}"))?["id"]
         .as_str()
         .context("no id")?
         .to_owned();
-    platform.guest(&id)?;
-    let all = platform.json("vm list")?;
-    ensure!(all.as_array().map(Vec::len) == Some(1), "{all}");
+    platform.guest_pid(&id)?;
+    let vms = platform.json("vm list")?;
+    ensure!(vms.as_array().map(Vec::len) == Some(1), "{vms}");
     // Repeating the command with the same key must not create another VM.
     platform.hearth(&create).ok()?;
     ensure!(platform.guests().len() == 1, "{:?}", platform.guests());
     Ok(id)
 }
 
-fn deleted(platform: &Platform, number: usize, points: Points) -> Result<()> {
-    let reached = arm(platform, points)?;
+fn delete_through_crashes(platform: &Platform, number: usize, points: FailPoints) -> Result<()> {
+    let ensure_reached = arm(platform, points)?;
     let delete = format!("--idempotency-key delete-{number} vm delete vm{number} --wait");
-    repeat(|| platform.hearth(&delete), |_| false)?;
-    reached()?;
+    retry_transient(|| platform.hearth(&delete), |_| false)?;
+    ensure_reached()?;
     platform.hearth(&delete).ok()?;
-    let gone = platform.json(&format!("op list --vm vm{number}"))?;
-    let states: Vec<_> = gone
+    let operations = platform.json(&format!("op list --vm vm{number}"))?;
+    let states: Vec<_> = operations
         .as_array()
         .context("no list")?
         .iter()
         .map(|operation| (operation["kind"].clone(), operation["state"].clone()))
         .collect();
     let done = |kind: &str| (kind.into(), "done".into());
-    ensure!(states == [done("create"), done("delete")], "{gone}");
+    ensure!(states == [done("create"), done("delete")], "{operations}");
     Ok(())
 }

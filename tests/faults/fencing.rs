@@ -20,74 +20,74 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Platform, send, wait};
+use hearth_tests::{Platform, send_signal, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 
 /// The promised failover time: the lease duration plus 30 s. Only `--full` checks it.
-const BACK_BY: Duration = Duration::from_secs(45);
+const FAILOVER_DEADLINE: Duration = Duration::from_secs(45);
 /// Without `--full`, the time after which the failover counts as hung.
-const HANG: Duration = Duration::from_secs(120);
+const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 /// Duration of the Chainfire outage, and of the control plane outage after it.
 const OUTAGE_S: u32 = 300;
 /// Ports that the node's agent and guard reach through the proxy: the Chainfire members and the control
 /// plane.
-const WIRED: [u16; 4] = [2379, 2381, 2383, 8444];
-const PIECE: usize = 16 << 10;
+const PROXIED_PORTS: [u16; 4] = [2379, 2381, 2383, 8444];
+const PROXY_BUFFER_BYTES: usize = 16 << 10;
 
 /// A TCP proxy between a node and the rest of the cluster. While it is cut, traffic stalls and neither side
 /// gets an error.
 #[derive(Clone, Default)]
-struct Wire(Arc<AtomicBool>);
+struct PartitionProxy(Arc<AtomicBool>);
 
-impl Wire {
+impl PartitionProxy {
     fn is_cut(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }
 
-    fn cut(&self, cut: bool) {
+    fn set_cut(&self, cut: bool) {
         self.0.store(cut, Ordering::SeqCst);
     }
 
     /// Returns a new local port that forwards to `port`. The forwarding threads run until the test ends.
-    fn to(&self, port: u16) -> Result<u16> {
+    fn forward_to(&self, port: u16) -> Result<u16> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let own = listener.local_addr()?.port();
-        let wire = self.clone();
+        let proxy_port = listener.local_addr()?.port();
+        let proxy = self.clone();
         thread::spawn(move || {
-            for from in listener.incoming().flatten() {
-                let wire = wire.clone();
+            for client in listener.incoming().flatten() {
+                let proxy = proxy.clone();
                 thread::spawn(move || {
-                    wire.wait();
-                    if let Ok(to) = TcpStream::connect(("127.0.0.1", port)) {
-                        wire.join(&from, &to);
+                    proxy.wait_while_cut();
+                    if let Ok(upstream) = TcpStream::connect(("127.0.0.1", port)) {
+                        proxy.relay(&client, &upstream);
                     }
                 });
             }
         });
-        Ok(own)
+        Ok(proxy_port)
     }
 
-    fn wait(&self) {
+    fn wait_while_cut(&self) {
         while self.is_cut() {
             thread::sleep(Duration::from_millis(20));
         }
     }
 
-    fn join(&self, a: &TcpStream, b: &TcpStream) {
+    fn relay(&self, a: &TcpStream, b: &TcpStream) {
         thread::scope(|scope| {
             for (from, to) in [(a, b), (b, a)] {
-                scope.spawn(move || self.pass(from, to));
+                scope.spawn(move || self.copy_stream(from, to));
             }
         });
     }
 
-    fn pass(&self, mut from: &TcpStream, mut to: &TcpStream) {
-        let mut piece = vec![0; PIECE];
-        while let Ok(read) = from.read(&mut piece) {
+    fn copy_stream(&self, mut from: &TcpStream, mut to: &TcpStream) {
+        let mut buffer = vec![0; PROXY_BUFFER_BYTES];
+        while let Ok(length) = from.read(&mut buffer) {
             // Data that is in flight when the link is cut arrives late or never.
-            self.wait();
-            if read == 0 || to.write_all(piece.get(..read).unwrap_or_default()).is_err() {
+            self.wait_while_cut();
+            if length == 0 || to.write_all(buffer.get(..length).unwrap_or_default()).is_err() {
                 break;
             }
         }
@@ -97,28 +97,28 @@ impl Wire {
 }
 
 /// Rewrites the configuration of the node's agent and guard so that they connect through a new proxy.
-fn rewire(platform: &Platform, node: &str) -> Result<Wire> {
-    let wire = Wire::default();
+fn install_proxy(platform: &Platform, node: &str) -> Result<PartitionProxy> {
+    let proxy = PartitionProxy::default();
     let mut ports = BTreeMap::new();
-    for port in WIRED {
-        ports.insert(port, wire.to(port)?);
+    for port in PROXIED_PORTS {
+        ports.insert(port, proxy.forward_to(port)?);
     }
-    for part in ["agent", "guard"] {
-        let file = platform.data().join(format!("conf/{part}-{node}.toml"));
+    for service in ["agent", "guard"] {
+        let file = platform.data().join(format!("conf/{service}-{node}.toml"));
         let text = fs::read_to_string(&file)?;
         let mut lines = Vec::new();
         for line in text.lines() {
             let mut line = line.to_owned();
             if line.starts_with("endpoints") || line.starts_with("hubs") {
-                for (port, own) in &ports {
-                    line = line.replace(&format!("127.0.0.1:{port}\""), &format!("127.0.0.1:{own}\""));
+                for (port, proxy_port) in &ports {
+                    line = line.replace(&format!("127.0.0.1:{port}\""), &format!("127.0.0.1:{proxy_port}\""));
                 }
             }
             lines.push(line);
         }
         fs::write(file, lines.join("\n") + "\n")?;
     }
-    Ok(wire)
+    Ok(proxy)
 }
 
 /// Watches the host's process table to detect a VM that runs twice.
@@ -128,8 +128,8 @@ struct Observer<'a> {
     /// The files of the VM's root disk and data volume.
     files: Vec<PathBuf>,
     /// The highest number of QEMU processes that ran the VM, or had one of its files open, at the same time.
-    most: usize,
-    looks: u64,
+    max_concurrent: usize,
+    sample_count: u64,
 }
 
 impl Observer<'_> {
@@ -139,21 +139,21 @@ impl Observer<'_> {
     }
 
     /// Takes one sample and returns the pids of the VM's QEMU processes.
-    fn look(&mut self) -> Vec<u32> {
+    fn sample(&mut self) -> Vec<u32> {
         let guests = self.platform.guests();
-        let own = guests.iter().filter(|(_, line)| line.contains(&self.vm));
-        let pids: Vec<u32> = own.map(|(pid, _)| *pid).collect();
-        self.most = self.most.max(pids.len());
+        let vm_guests = guests.iter().filter(|(_, line)| line.contains(&self.vm));
+        let pids: Vec<u32> = vm_guests.map(|(pid, _)| *pid).collect();
+        self.max_concurrent = self.max_concurrent.max(pids.len());
         for file in &self.files {
-            self.most = self.most.max(opened_by(&guests, file));
+            self.max_concurrent = self.max_concurrent.max(count_openers(&guests, file));
         }
-        self.looks += 1;
+        self.sample_count += 1;
         pids
     }
 }
 
 /// Counts the QEMU processes that have `file` open.
-fn opened_by(guests: &[(u32, String)], file: &Path) -> usize {
+fn count_openers(guests: &[(u32, String)], file: &Path) -> usize {
     guests.iter().filter(|(pid, _)| has_open(*pid, file)).count()
 }
 
@@ -166,7 +166,7 @@ fn has_open(pid: u32, file: &Path) -> bool {
 }
 
 /// Creates a VM on `node` by cordoning the other nodes, and returns its id.
-fn create_on(platform: &Platform, vm: &str, node: &str, more: &str) -> Result<String> {
+fn create_on(platform: &Platform, vm: &str, node: &str, extra_args: &str) -> Result<String> {
     let others = ["node01", "node02", "node03"]
         .into_iter()
         .filter(|other| *other != node);
@@ -175,14 +175,14 @@ fn create_on(platform: &Platform, vm: &str, node: &str, more: &str) -> Result<St
         platform.hearth(&format!("node cordon {other}")).ok()?;
     }
     platform
-        .hearth(&format!("vm create {vm} --cpus 1 --memory 128MiB --wait {more}"))
+        .hearth(&format!("vm create {vm} --cpus 1 --memory 128MiB --wait {extra_args}"))
         .ok()?;
     for other in &others {
         platform.hearth(&format!("node uncordon {other}")).ok()?;
     }
-    let shown = platform.vm(vm)?;
-    ensure!(shown["node"] == node, "{vm} is on {shown}");
-    Ok(shown["id"].as_str().context("no id")?.to_owned())
+    let vm_json = platform.vm(vm)?;
+    ensure!(vm_json["node"] == node, "{vm} is on {vm_json}");
+    Ok(vm_json["id"].as_str().context("no id")?.to_owned())
 }
 
 #[test]
@@ -192,35 +192,35 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
             .hearth("cluster init --data-dir")
             .arg(platform.data())
             .ok()?;
-        let wire = rewire(platform, "node01")?;
+        let proxy = install_proxy(platform, "node01")?;
         platform.up("--no-first-vm")?;
         platform.import_light_image()?;
-        let own = create_on(platform, "own", "node01", "--image light")?;
-        let own_pid = platform.guest(&own)?;
+        let local_vm = create_on(platform, "own", "node01", "--image light")?;
+        let local_pid = platform.guest_pid(&local_vm)?;
         for run in 1..=size(1, 20) {
-            partition(platform, &wire, run)?;
+            check_partition(platform, &proxy, run)?;
             ensure!(
-                platform.guest(&own)? == own_pid,
+                platform.guest_pid(&local_vm)? == local_pid,
                 "the guest with a local disk was restarted"
             );
         }
         // A guard has only a few seconds to distinguish these outages from a partition. A host that is shared
         // with other tests may be too slow for that.
         if test_env::is_full() {
-            frozen(platform)?;
+            check_frozen_node(platform)?;
             let vm = create_on(platform, "web", "node02", "--image light --ha")?;
-            without(platform, &vm, &["chainfire-2", "chainfire-3"], OUTAGE_S)?;
-            without(platform, &vm, &["plasmavmc", "aegis"], OUTAGE_S)?;
+            check_outage(platform, &vm, &["chainfire-2", "chainfire-3"], OUTAGE_S)?;
+            check_outage(platform, &vm, &["plasmavmc", "aegis"], OUTAGE_S)?;
         }
         ensure!(
-            platform.guest(&own)? == own_pid,
+            platform.guest_pid(&local_vm)? == local_pid,
             "the guest with a local disk was restarted"
         );
         Ok(())
     })
 }
 
-fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
+fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Result<()> {
     let vm = create_on(
         platform,
         "web",
@@ -230,7 +230,7 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
     platform
         .hearth("vm explain web")
         .ok()?
-        .says(&["holds its lease"])?;
+        .expect_text(&["holds its lease"])?;
     let data = format!("data-{run}");
     platform
         .hearth(&format!("volume create {data} --size 8MiB --class shared --wait"))
@@ -238,68 +238,68 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
     platform
         .hearth(&format!("volume attach {data} web --wait"))
         .ok()?;
-    leave_marks(platform, run)?;
+    write_marks(platform, run)?;
     let files = volume_files(platform, &["web", &data])?;
-    let old = platform.guest(&vm)?;
+    let old_pid = platform.guest_pid(&vm)?;
     let mut observer = Observer {
         platform,
         vm,
         files,
-        most: 0,
-        looks: 0,
+        max_concurrent: 0,
+        sample_count: 0,
     };
-    let begin = Instant::now();
-    wire.cut(true);
-    let mut ended = None;
-    let mut back = None;
-    while back.is_none() {
-        let pids = observer.look();
-        if ended.is_none() && !pids.contains(&old) {
-            ended = Some(begin.elapsed());
+    let cut_at = Instant::now();
+    proxy.set_cut(true);
+    let mut stopped_after = None;
+    let mut restarted_after = None;
+    while restarted_after.is_none() {
+        let pids = observer.sample();
+        if stopped_after.is_none() && !pids.contains(&old_pid) {
+            stopped_after = Some(cut_at.elapsed());
         }
-        if pids.iter().any(|pid| *pid != old) {
-            back = Some(begin.elapsed());
+        if pids.iter().any(|pid| *pid != old_pid) {
+            restarted_after = Some(cut_at.elapsed());
         }
-        ensure!(observer.most <= 1, "the guest runs twice: {pids:?}");
-        let limit = size(HANG, BACK_BY);
+        ensure!(observer.max_concurrent <= 1, "the guest runs twice: {pids:?}");
+        let limit = size(HANG_TIMEOUT, FAILOVER_DEADLINE);
         ensure!(
-            begin.elapsed() < limit,
-            "the guest has not restarted after {limit:?}; stopped after {ended:?}, {pids:?}"
+            cut_at.elapsed() < limit,
+            "the guest has not restarted after {limit:?}; stopped after {stopped_after:?}, {pids:?}"
         );
         Observer::pause();
     }
-    let shown = platform.vm("web")?;
+    let vm_json = platform.vm("web")?;
     ensure!(
-        shown["epoch"] == 2 && shown["node"] != "node01",
-        "the VM did not fail over: {shown}"
+        vm_json["epoch"] == 2 && vm_json["node"] != "node01",
+        "the VM did not fail over: {vm_json}"
     );
-    platform.settled("web", "running", 60)?;
+    platform.wait_until_settled("web", "running", 60)?;
     // Data that was written before the partition must be on both the root disk and the volume.
-    find_marks(platform, run, &mut observer).context("after the failover")?;
-    wire.cut(false);
+    verify_marks(platform, run, &mut observer).context("after the failover")?;
+    proxy.set_cut(false);
     wait::until_ok("the node is healthy again", 60, || {
-        observer.look();
+        observer.sample();
         let status = platform.hearth("status --local").ok()?;
-        status.says(&["guard-node01"])?;
+        status.expect_text(&["guard-node01"])?;
         ensure!(!status.stdout.contains("fenced"), "{status}");
         Ok(())
     })?;
-    let calm = Instant::now();
-    while calm.elapsed() < Duration::from_secs(5) {
-        observer.look();
+    let healed_at = Instant::now();
+    while healed_at.elapsed() < Duration::from_secs(5) {
+        observer.sample();
         Observer::pause();
     }
     println!(
         "run {run}: ended {:.1} s after the cut, elsewhere after {:.1} s; {} samples, at most {} at once",
-        ended.unwrap_or_default().as_secs_f64(),
-        back.unwrap_or_default().as_secs_f64(),
-        observer.looks,
-        observer.most
+        stopped_after.unwrap_or_default().as_secs_f64(),
+        restarted_after.unwrap_or_default().as_secs_f64(),
+        observer.sample_count,
+        observer.max_concurrent
     );
     ensure!(
-        observer.most == 1,
+        observer.max_concurrent == 1,
         "{} processes had the disk open at once",
-        observer.most
+        observer.max_concurrent
     );
     platform.hearth("vm delete web --wait").ok()?;
     wait::until_ok("the VM's root disk is deleted", 30, || {
@@ -331,28 +331,28 @@ const SECOND_DISK: &str =
     "$(for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done)";
 
 /// Shell command that waits for `/data`, which the tiny guest mounts in the background.
-pub(super) const MOUNTED: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done";
+pub(super) const WAIT_FOR_MOUNT: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done";
 
 /// Makes the guest write a mark to its root disk and another to its volume.
-fn leave_marks(platform: &Platform, run: u32) -> Result<()> {
+fn write_marks(platform: &Platform, run: u32) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
     let written = console.run(&format!(
-        "{MOUNTED}; echo mark {run} >/data/mark; sync; echo mark {run} | dd of={SECOND_DISK} bs=512 seek=3 conv=sync,fsync 2>/dev/null && cat /data/mark"
+        "{WAIT_FOR_MOUNT}; echo mark {run} >/data/mark; sync; echo mark {run} | dd of={SECOND_DISK} bs=512 seek=3 conv=sync,fsync 2>/dev/null && cat /data/mark"
     ))?;
     ensure!(written == format!("mark {run}"), "the guest wrote `{written}`");
     Ok(())
 }
 
-fn find_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> Result<()> {
+fn verify_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
-    observer.look();
+    observer.sample();
     console.log_in("web")?;
-    observer.look();
-    let read = console.run(&format!(
-        "{MOUNTED}; cat /data/mark; dd if={SECOND_DISK} bs=512 skip=3 count=1 2>/dev/null | head -n 1"
+    observer.sample();
+    let output = console.run(&format!(
+        "{WAIT_FOR_MOUNT}; cat /data/mark; dd if={SECOND_DISK} bs=512 skip=3 count=1 2>/dev/null | head -n 1"
     ))?;
-    let lines: Vec<&str> = read.lines().map(str::trim).collect();
+    let lines: Vec<&str> = output.lines().map(str::trim).collect();
     let mark = format!("mark {run}");
     ensure!(lines == [&mark, &mark], "the guest reads {lines:?}");
     Ok(())
@@ -361,52 +361,52 @@ fn find_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> Res
 /// Freezes a whole node, including its guard, and resumes it after its guest has been reassigned. Only the
 /// disk lock then prevents a second copy: the guest may start elsewhere only after the old process has
 /// exited.
-fn frozen(platform: &Platform) -> Result<()> {
+fn check_frozen_node(platform: &Platform) -> Result<()> {
     let vm = create_on(
         platform,
         "web",
         "node03",
         "--image tiny --ha --volume-class shared",
     )?;
-    let old = platform.guest(&vm)?;
-    let node = [old, platform.pid("agent-node03")?, platform.pid("guard-node03")?];
-    node.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
-    let refused = wait::until("another node is refused the disk", 90, || {
-        let shown = platform.vm("web")?;
-        Ok((shown["epoch"] == 2 && shown["state"] == "failed").then_some(shown))
+    let old_pid = platform.guest_pid(&vm)?;
+    let node_pids = [old_pid, platform.pid("agent-node03")?, platform.pid("guard-node03")?];
+    node_pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+    let failed_vm = wait::until("another node is refused the disk", 90, || {
+        let vm_json = platform.vm("web")?;
+        Ok((vm_json["epoch"] == 2 && vm_json["state"] == "failed").then_some(vm_json))
     })?;
-    let revived = Instant::now();
-    node.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
+    let resumed_at = Instant::now();
+    node_pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGCONT));
     wait::until("the old guest has ended", 10, || {
-        Ok((!hearth_tests::is_running(old)).then_some(()))
+        Ok((!hearth_tests::is_running(old_pid)).then_some(()))
     })?;
     println!(
         "frozen: {}; ended {:.1?} after its node resumed",
-        refused["state_reason"],
-        revived.elapsed()
+        failed_vm["state_reason"],
+        resumed_at.elapsed()
     );
-    platform.settled("web", "running", 120)?;
+    platform.wait_until_settled("web", "running", 120)?;
     platform.hearth("vm delete web --wait").ok()?;
-    platform.is_healthy(90)
+    platform.wait_until_healthy(90)
 }
 
 /// Keeps `services` down for `seconds`. No guest can be reassigned during such an outage, so the guest must
 /// keep running.
-fn without(platform: &Platform, vm: &str, services: &[&str], seconds: u32) -> Result<()> {
-    let before = platform.guest(vm)?;
+fn check_outage(platform: &Platform, vm: &str, services: &[&str], seconds: u32) -> Result<()> {
+    let guest_pid = platform.guest_pid(vm)?;
     let supervisor = platform.pid("supervisor")?;
     // Otherwise the supervisor would restart the services.
-    send(supervisor, Signal::SIGSTOP);
+    send_signal(supervisor, Signal::SIGSTOP);
     for service in services {
-        send(platform.pid(service)?, Signal::SIGKILL);
+        send_signal(platform.pid(service)?, Signal::SIGKILL);
     }
-    let begin = Instant::now();
-    while begin.elapsed().as_secs() < seconds.into() {
-        ensure!(platform.guest(vm)? == before, "the guest was restarted");
+    let started_at = Instant::now();
+    while started_at.elapsed().as_secs() < seconds.into() {
+        ensure!(platform.guest_pid(vm)? == guest_pid, "the guest was restarted");
         thread::sleep(Duration::from_millis(100));
     }
-    send(supervisor, Signal::SIGCONT);
-    platform.is_healthy(90)?;
-    ensure!(platform.guest(vm)? == before, "the guest was restarted");
+    send_signal(supervisor, Signal::SIGCONT);
+    platform.wait_until_healthy(90)?;
+    ensure!(platform.guest_pid(vm)? == guest_pid, "the guest was restarted");
     Ok(())
 }

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::metal::{self, Firmware, Metal};
-use hearth_tests::{metal_image, send};
+use hearth_tests::metal::{self, Firmware, MetalMachine};
+use hearth_tests::{metal_image, send_signal};
 use nix::sys::signal::Signal;
 
 /// When to cut the power: a console message, and the maximum delay after it in milliseconds.
-const MOMENTS: [(&str, u32); 9] = [
+const CUT_POINTS: [(&str, u32); 9] = [
     ("verify begun", 2000),
     ("disk begun", 100),
     ("partition begun", 500),
@@ -27,40 +27,40 @@ const MOMENTS: [(&str, u32); 9] = [
 ];
 
 #[test]
-fn nothing_that_goes_wrong_touches_another_disk_or_keeps_a_machine_out() -> Result<()> {
+fn installation_faults_never_touch_other_disks_or_lock_a_machine_out() -> Result<()> {
     if test_env::requires_full("installing through 20 power cuts") {
         return Ok(());
     }
     let cuts = 20_u32;
     let files = metal_image()?;
-    Machines::scenario(2, &[metal::NEED], |machines| {
+    Machines::scenario(2, &[metal::NEEDS_DNSMASQ], |machines| {
         let first = machines.get(1)?;
         let leases = machines.path().join("foreign.leases");
-        let foreign = machines.get(2)?.run("dnsmasq")
+        let foreign_dhcp = machines.get(2)?.run("dnsmasq")
             .words("--keep-in-foreground --user=root --pid-file= --conf-file= --port=0 --no-ping --dhcp-ignore-clid")
             .arg("--dhcp-range=10.90.0.207,10.90.0.207,infinite")
             .arg(format!("--dhcp-leasefile={}", leases.display()));
-        foreign.into_command().stdin(Stdio::null()).spawn()?;
-        metal::lead_here(first, &files, "--proxy")?;
-        let mut metal = Metal::new(machines, 7, Firmware::Bios, 1)?;
-        wrong_things(first, &mut metal)?;
-        power_cuts(first, &mut metal, cuts)?;
+        foreign_dhcp.into_command().stdin(Stdio::null()).spawn()?;
+        metal::start_netboot_cluster(first, &files, "--proxy")?;
+        let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 1)?;
+        check_refused_installations(first, &mut metal)?;
+        check_power_cuts(first, &mut metal, cuts)?;
 
-        let known = first.done("-o json node machines")?.json()?;
+        let machine_list = first.hearth_ok("-o json node machines")?.json()?;
         ensure!(
-            known.as_array().map(Vec::len) == Some(2) && known[1]["address"] == "10.90.0.207",
-            "{known}"
+            machine_list.as_array().map(Vec::len) == Some(2) && machine_list[1]["address"] == "10.90.0.207",
+            "{machine_list}"
         );
-        send(first.pid("supervisor")?, Signal::SIGSTOP);
-        send(first.pid("kindling")?, Signal::SIGKILL);
-        metal.switch_on(&["DISK7"])?;
-        metal.until_says("node07 runs").context("without Kindling")
+        send_signal(first.pid("supervisor")?, Signal::SIGSTOP);
+        send_signal(first.pid("kindling")?, Signal::SIGKILL);
+        metal.power_on(&["DISK7"])?;
+        metal.wait_for_console_text("node07 runs").context("without Kindling")
     })
 }
 
-fn approve(first: &Machine, metal: &Metal) -> Result<()> {
+fn approve(first: &Machine, metal: &MetalMachine) -> Result<()> {
     first
-        .done(&format!(
+        .hearth_ok(&format!(
             "metal approve {} --as node07 --disk DISK7 --wipe",
             metal.mac
         ))
@@ -69,17 +69,17 @@ fn approve(first: &Machine, metal: &Metal) -> Result<()> {
 
 /// Checks that no disk is written in three cases: the machine is not approved, the approved disk is missing,
 /// and one byte of the system image is corrupt.
-fn wrong_things(first: &Machine, metal: &mut Metal) -> Result<()> {
+fn check_refused_installations(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
     let disk = fs::File::options().write(true).open(metal.disk("DISK7")?)?;
     disk.write_all_at(b"somebody's", 4096)?;
-    let written = disk.metadata()?.modified()?;
-    metal.switch_on(&["DISK7"])?;
-    metal.until_says("booting from the local disk")?;
+    let modified_at = disk.metadata()?.modified()?;
+    metal.power_on(&["DISK7"])?;
+    metal.wait_for_console_text("booting from the local disk")?;
     metal.cut_power();
 
     approve(first, metal)?;
-    metal.switch_on(&["EXTRA", "SWAPPED"])?;
-    metal.until_says("there is no disk with the serial number `DISK7`")?;
+    metal.power_on(&["EXTRA", "SWAPPED"])?;
+    metal.wait_for_console_text("there is no disk with the serial number `DISK7`")?;
     ensure!(
         metal.is_untouched("EXTRA")? && metal.is_untouched("SWAPPED")?,
         "another disk was written to"
@@ -93,58 +93,58 @@ fn wrong_things(first: &Machine, metal: &mut Metal) -> Result<()> {
     let middle = system.metadata()?.len() / 2;
     system.read_exact_at(&mut byte, middle)?;
     system.write_all_at(&[byte[0] ^ 1], middle)?;
-    start(first, metal)?;
-    metal.until_says("does not match the signed manifest")?;
-    let last = &metal.shown(first)?["last"];
+    boot_machine(first, metal)?;
+    metal.wait_for_console_text("does not match the signed manifest")?;
+    let last = &metal.inventory_record(first)?["last"];
     ensure!(last["step"] == "verify" && last["outcome"] == "failed", "{last}");
     metal.cut_power();
-    ensure!(disk.metadata()?.modified()? == written, "the disk was written to");
+    ensure!(disk.metadata()?.modified()? == modified_at, "the disk was written to");
     Ok(system.write_all_at(&byte, middle)?)
 }
 
 /// Powers the machine on and returns whether it starts an installation, as opposed to booting from its disk.
 /// If it lost power before its secret reached the disk, it needs approval again, which this function gives.
-fn start(first: &Machine, metal: &mut Metal) -> Result<bool> {
-    metal.switch_on(&["DISK7"])?;
-    let says = |words: &str| metal.console().contains(words);
-    metal.until("the machine has started", || {
+fn boot_machine(first: &Machine, metal: &mut MetalMachine) -> Result<bool> {
+    metal.power_on(&["DISK7"])?;
+    let console_contains = |words: &str| metal.console().contains(words);
+    metal.wait_until("the machine has started", || {
         Ok(["waiting for `hearth metal approve", "verify begun", "node07 at"]
             .into_iter()
-            .any(says))
+            .any(console_contains))
     })?;
-    if says("waiting for `hearth metal approve") {
-        let shown = metal.shown(first)?;
-        ensure!(shown["state"] == "doubted", "{shown}");
-        println!("approved again after {}", shown["last"]["step"]);
+    if console_contains("waiting for `hearth metal approve") {
+        let machine = metal.inventory_record(first)?;
+        ensure!(machine["state"] == "doubted", "{machine}");
+        println!("approved again after {}", machine["last"]["step"]);
         approve(first, metal)?;
     }
-    Ok(!says("node07 at"))
+    Ok(!console_contains("node07 at"))
 }
 
-fn power_cuts(first: &Machine, metal: &mut Metal, cuts: u32) -> Result<()> {
+fn check_power_cuts(first: &Machine, metal: &mut MetalMachine, cuts: u32) -> Result<()> {
     let mut has_system = false;
     for cut in 0..cuts as usize {
-        let installs = start(first, metal)?;
+        let is_installing = boot_machine(first, metal)?;
         ensure!(
-            !(installs && has_system),
+            !(is_installing && has_system),
             "the machine is being installed a second time"
         );
-        let (moment, within_ms) = if installs {
-            MOMENTS[cut * MOMENTS.len() / cuts as usize]
+        let (message, max_delay_ms) = if is_installing {
+            CUT_POINTS[cut * CUT_POINTS.len() / cuts as usize]
         } else {
-            MOMENTS[MOMENTS.len() - 1]
+            CUT_POINTS[CUT_POINTS.len() - 1]
         };
-        metal.until_says(moment)?;
-        let later_ms = std::time::UNIX_EPOCH.elapsed()?.subsec_micros() % within_ms;
-        std::thread::sleep(Duration::from_millis(later_ms.into()));
+        metal.wait_for_console_text(message)?;
+        let delay_ms = std::time::UNIX_EPOCH.elapsed()?.subsec_micros() % max_delay_ms;
+        std::thread::sleep(Duration::from_millis(delay_ms.into()));
         metal.cut_power();
         let console = metal.console();
         has_system |= console.contains("node07 at");
         println!(
-            "cut {cut}: {later_ms} ms after `{moment}`, at `{}`",
+            "cut {cut}: {delay_ms} ms after `{message}`, at `{}`",
             console.lines().last().unwrap_or_default().trim()
         );
     }
-    start(first, metal)?;
-    metal.until_says("node07 runs")
+    boot_machine(first, metal)?;
+    metal.wait_for_console_text("node07 runs")
 }

@@ -15,15 +15,15 @@ use std::sync::mpsc;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console};
 use hearth_tests::workload::Workload;
-use hearth_tests::{Cmd, Platform, is_running, leaks, repeat, send, store, wait};
+use hearth_tests::{Cmd, Platform, is_running, leaks, repeat, send_signal, store, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 
 const SUPERVISOR: &str = "supervisor";
 
 #[test]
-fn no_kill_touches_a_guest_and_everything_converges() -> Result<()> {
-    Platform::scenario(&[store::NEED], |platform| {
+fn killing_services_leaves_guests_running_and_state_converges() -> Result<()> {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         // Kindling runs only on a node with an address.
         Cmd::new("ip").words("link add lan up type bridge").ok()?;
         Cmd::new("ip").words("address add 10.90.0.1/24 dev lan").ok()?;
@@ -35,71 +35,71 @@ fn no_kill_touches_a_guest_and_everything_converges() -> Result<()> {
         platform
             .hearth("vm create steady --image tiny --cpus 1 --memory 128MiB --wait")
             .ok()?;
-        let steady = Steady::of(platform)?;
-        let clean = leaks::Traces::of(platform)?;
+        let steady = SteadyGuest::capture(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         platform.hearth("db put DEFAULT key kept --mode txn").ok()?;
 
-        let (created, ids) = mpsc::channel();
-        let churn = |number| Ok(created.send(create_and_delete(platform, number)?)?);
-        let [count] = Workload::during([&churn], |workload| {
+        let (id_sender, ids) = mpsc::channel();
+        let churn = |number| Ok(id_sender.send(create_and_delete(platform, number)?)?);
+        let [count] = Workload::run_during([&churn], |workload| {
             for service in services(platform)? {
                 platform.restart(&service, Signal::SIGKILL)?;
-                steady.still_runs(platform)?;
-                workload.advances()?;
+                steady.check_running(platform)?;
+                workload.wait_for_progress()?;
             }
             kill_supervisor(platform)
         })?;
         println!("{count} VMs created and deleted meanwhile");
 
-        platform.is_healthy(60)?;
+        platform.wait_until_healthy(60)?;
         platform
             .hearth("db get DEFAULT key --mode txn")
             .ok()?
-            .says(&["kept"])?;
-        clean.are_all(platform, 60)?;
-        leaks::no_file_names(platform, &Vec::from_iter(ids.try_iter()))?;
-        steady.is_untouched(platform)
+            .expect_text(&["kept"])?;
+        baseline.wait_until_restored(platform, 60)?;
+        leaks::assert_no_vm_files(platform, &Vec::from_iter(ids.try_iter()))?;
+        steady.check_unaffected(platform)
     })
 }
 
 /// A long-running guest that the kills must not affect.
-struct Steady {
+struct SteadyGuest {
     id: String,
     address: IpAddr,
     pid: u32,
-    boot: String,
+    boot_id: String,
 }
 
-impl Steady {
-    fn of(platform: &Platform) -> Result<Steady> {
+impl SteadyGuest {
+    fn capture(platform: &Platform) -> Result<SteadyGuest> {
         let vm = platform.vm("steady")?;
         let id = vm["id"].as_str().context("no id")?.to_owned();
         let mut console = Console::open(platform.hearth("vm console steady"))?;
         console.log_in("steady")?;
-        Ok(Steady {
-            pid: platform.guest(&id)?,
+        Ok(SteadyGuest {
+            pid: platform.guest_pid(&id)?,
             address: platform.address("steady")?,
-            boot: console.run("cat /proc/sys/kernel/random/boot_id")?,
+            boot_id: console.run("cat /proc/sys/kernel/random/boot_id")?,
             id,
         })
     }
 
-    fn still_runs(&self, platform: &Platform) -> Result<()> {
-        let pid = platform.guest(&self.id)?;
+    fn check_running(&self, platform: &Platform) -> Result<()> {
+        let pid = platform.guest_pid(&self.id)?;
         ensure!(pid == self.pid, "the QEMU pid changed from {} to {pid}", self.pid);
-        guest::answers_echo(self.address, 60)
+        guest::wait_for_echo(self.address, 60)
     }
 
     /// Checks that the guest has the same QEMU process and boot id, and that its DNS name still resolves.
-    fn is_untouched(&self, platform: &Platform) -> Result<()> {
-        self.still_runs(platform)?;
+    fn check_unaffected(&self, platform: &Platform) -> Result<()> {
+        self.check_running(platform)?;
         let mut console = Console::open(platform.hearth("vm console steady"))?;
-        let boot = console.run("cat /proc/sys/kernel/random/boot_id")?;
-        ensure!(boot == self.boot, "the guest booted again");
-        let found = guest::dig("steady.default.hearth.internal A")?;
+        let boot_id = console.run("cat /proc/sys/kernel/random/boot_id")?;
+        ensure!(boot_id == self.boot_id, "the guest booted again");
+        let addresses = guest::dig("steady.default.hearth.internal A")?;
         ensure!(
-            found == [platform.address("steady")?.to_string()],
-            "the guest's name resolves to {found:?}"
+            addresses == [platform.address("steady")?.to_string()],
+            "the guest's name resolves to {addresses:?}"
         );
         Ok(())
     }
@@ -107,26 +107,26 @@ impl Steady {
 
 /// Returns the names of all services that the supervisor runs.
 fn services(platform: &Platform) -> Result<Vec<String>> {
-    let mut all = vec![];
+    let mut names = vec![];
     for file in fs::read_dir(platform.data().join("run"))? {
         let name = file?.file_name().to_string_lossy().into_owned();
-        all.extend(name.strip_suffix(".pid").map(str::to_owned));
+        names.extend(name.strip_suffix(".pid").map(str::to_owned));
     }
-    all.retain(|name| name != SUPERVISOR);
-    all.sort();
+    names.retain(|name| name != SUPERVISOR);
+    names.sort();
     let status = platform.json("status --local")?;
     ensure!(
-        status.as_array().map(Vec::len) == Some(all.len()),
-        "the pid files {all:?} do not match {status}"
+        status.as_array().map(Vec::len) == Some(names.len()),
+        "the pid files {names:?} do not match {status}"
     );
-    Ok(all)
+    Ok(names)
 }
 
 /// Kills the supervisor and checks that its successor adopts the running services.
 fn kill_supervisor(platform: &Platform) -> Result<()> {
     let supervisor = platform.pid(SUPERVISOR)?;
     let service = platform.pid("plasmavmc")?;
-    send(supervisor, Signal::SIGKILL);
+    send_signal(supervisor, Signal::SIGKILL);
     wait::until("the supervisor has ended", 60, || {
         Ok((!is_running(supervisor)).then_some(()))
     })?;
@@ -140,13 +140,13 @@ fn create_and_delete(platform: &Platform, number: usize) -> Result<String> {
     let name = format!("churn{number}");
     let create = format!("vm create {name} --image light --cpus 1 --memory 96MiB");
     // If a create succeeded but its response was lost, the retry fails because the name is taken.
-    repeat(|| platform.hearth(&create), |output| output.code == Some(7))?;
+    retry_transient(|| platform.hearth(&create), |output| output.code == Some(7))?;
     let id = wait::until(&format!("{name} is running"), 120, || {
         let vm = platform.vm(&name)?;
         ensure!(vm["state"] == "running", "the VM is not running: {vm}");
         Ok(vm["id"].as_str().map(str::to_owned))
     })?;
     let delete = format!("vm delete {name} --wait");
-    repeat(|| platform.hearth(&delete), |output| output.code == Some(4))?;
+    retry_transient(|| platform.hearth(&delete), |output| output.code == Some(4))?;
     Ok(id)
 }

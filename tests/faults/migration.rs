@@ -2,7 +2,7 @@
 //! server crash at fail points, and QEMU is killed. No disk may ever be open for writing twice, exactly one
 //! copy of the guest must run afterwards, the guest must lose no synced write, and nothing may leak.
 //!
-//! `./test` runs the first two migrations of [`ROUND`] and of [`OWN_DISK`]; `./test --full` runs all of them four times.
+//! `./test` runs the first two migrations of [`SHARED_DISK_ROUND`] and of [`LOCAL_DISK_ROUND`]; `./test --full` runs all of them four times.
 //!
 //! Covers: plasmavmc-agent::copy, plasmavmc-agent::vm, plasmavmc-hypervisor::kvm, plasmavmc-vms::migrate,
 //! plasmavmc-store::migration, plasmavmc-core::migration
@@ -14,22 +14,22 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::guest::{Console, answers_echo, dig};
+use hearth_tests::guest::{Console, wait_for_echo, dig};
 use hearth_tests::workload::Workload;
-use hearth_tests::{Platform, is_running, leaks, repeat, send, store, wait};
+use hearth_tests::{Platform, is_running, leaks, repeat, send_signal, store, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 
-use super::fencing::MOUNTED;
+use super::fencing::WAIT_FOR_MOUNT;
 
 const SERVER: &str = "plasmavmc";
 /// Guest script that increments a counter in memory and on disk, and runs `$pause` between steps.
-const COUNT: &str = "{ (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
+const COUNTER_SCRIPT: &str = "{ (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
     mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; $pause; done) & }";
 
 /// The process that crashes during a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Who {
+enum Victim {
     /// The agent of the source node.
     Source,
     /// The agent of the target node.
@@ -40,37 +40,37 @@ enum Who {
 }
 
 /// For each migration of a round, the processes that crash and their fail points.
-const ROUND: [&[(Who, &str)]; 7] = [
+const SHARED_DISK_ROUND: [&[(Victim, &str)]; 7] = [
     &[],
     &[
-        (Who::Source, "agent.migrate.handed"),
-        (Who::Server, "migrate.moved"),
+        (Victim::Source, "agent.migrate.handed"),
+        (Victim::Server, "migrate.moved"),
     ],
-    &[(Who::Target, "agent.migrate.arrived")],
+    &[(Victim::Target, "agent.migrate.arrived")],
     &[
-        (Who::Target, "agent.migrate.claimed"),
-        (Who::Server, "migrate.handed"),
+        (Victim::Target, "agent.migrate.claimed"),
+        (Victim::Server, "migrate.handed"),
     ],
-    &[(Who::Source, "agent.migrate.sending")],
+    &[(Victim::Source, "agent.migrate.sending")],
     &[
-        (Who::Target, "agent.migrate.resumed"),
-        (Who::Server, "migrate.begun"),
+        (Victim::Target, "agent.migrate.resumed"),
+        (Victim::Server, "migrate.begun"),
     ],
-    &[(Who::Guest, "")],
+    &[(Victim::Guest, "")],
 ];
 
-/// The subset of [`ROUND`] for a guest whose local disk is migrated with it.
-const OWN_DISK: [&[(Who, &str)]; 4] = [ROUND[0], ROUND[4], ROUND[1], ROUND[3]];
+/// The subset of [`SHARED_DISK_ROUND`] for a guest whose local disk is migrated with it.
+const LOCAL_DISK_ROUND: [&[(Victim, &str)]; 4] = [SHARED_DISK_ROUND[0], SHARED_DISK_ROUND[4], SHARED_DISK_ROUND[1], SHARED_DISK_ROUND[3]];
 
 #[test]
-fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
-    Platform::scenario(&[store::NEED], |platform| {
+fn a_migrating_guest_ends_up_on_one_node_despite_crashes() -> Result<()> {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.hearth("cluster init --nodes 2").ok()?;
         for service in ["agent-node01", "agent-node02", SERVER] {
             fs::create_dir_all(platform.data().join(service).join("fail-points"))?;
         }
         platform.up("--no-first-vm --nodes 2")?;
-        let clean = leaks::Traces::of(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         platform
             .hearth("vm create web --image tiny --cpus 1 --memory 96MiB --volume-class shared --wait")
             .ok()?;
@@ -85,23 +85,23 @@ fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
             .join(volume)
             .join("disk.qcow2")
             .canonicalize()?;
-        let most = most_writers(platform, &disk, || rounds(platform, &id, &ROUND))?;
-        ensure!(most == 1, "the disk was open for writing {most} times at once");
+        let max_writers = max_concurrent_writers(platform, &disk, || run_rounds(platform, &id, &SHARED_DISK_ROUND))?;
+        ensure!(max_writers == 1, "the disk was open for writing {max_writers} times at once");
         platform
             .hearth("vm migrate web --to ghost")
-            .refused()?
-            .says(&["node `ghost` not found"])?;
+            .expect_failure()?
+            .expect_text(&["node `ghost` not found"])?;
         platform.hearth("vm delete web --wait").ok()?;
-        let own = with_its_own_disk(platform).context("a guest with a local disk")?;
-        clean.are_all(platform, 60)?;
-        leaks::no_file_names(platform, &[id, own])
+        let local_id = check_local_disk_migration(platform).context("a guest with a local disk")?;
+        baseline.wait_until_restored(platform, 60)?;
+        leaks::assert_no_vm_files(platform, &[id, local_id])
     })
 }
 
-fn rounds(platform: &Platform, id: &str, round: &[&[(Who, &str)]]) -> Result<()> {
-    begin_to_count(&mut log_in(platform)?)?;
-    let all = size(round[..2].to_vec(), round.repeat(4));
-    all.iter().enumerate().try_for_each(|(number, points)| {
+fn run_rounds(platform: &Platform, id: &str, round: &[&[(Victim, &str)]]) -> Result<()> {
+    start_counter(&mut log_in(platform)?)?;
+    let migrations = size(round[..2].to_vec(), round.repeat(4));
+    migrations.iter().enumerate().try_for_each(|(number, points)| {
         migrate(platform, id, number, points).with_context(|| format!("{number}: {points:?}"))
     })
 }
@@ -109,41 +109,41 @@ fn rounds(platform: &Platform, id: &str, round: &[&[(Who, &str)]]) -> Result<()>
 fn log_in(platform: &Platform) -> Result<Console> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
-    console.run(MOUNTED)?;
+    console.run(WAIT_FOR_MOUNT)?;
     Ok(console)
 }
 
-fn begin_to_count(console: &mut Console) -> Result<()> {
+fn start_counter(console: &mut Console) -> Result<()> {
     console.run(size("pause='sleep 0.3'", "pause=:"))?;
-    console.run(COUNT)?;
+    console.run(COUNTER_SCRIPT)?;
     console
         .run("while [ ! -e /tmp/count ]; do sleep 1; done")
         .map(drop)
 }
 
 /// Returns the guest's counter and its boot count.
-fn counted(platform: &Platform) -> Result<(u64, u64)> {
+fn read_counters(platform: &Platform) -> Result<(u64, u64)> {
     // Retry, because the agent that serves the console may be restarting.
     wait::until("the guest reports its counter", 90, || {
-        Ok(count_now(platform).ok())
+        Ok(try_read_counters(platform).ok())
     })
 }
 
-fn count_now(platform: &Platform) -> Result<(u64, u64)> {
+fn try_read_counters(platform: &Platform) -> Result<(u64, u64)> {
     // The shell that started the counter is still logged in. Its earlier output stayed on the previous node.
     let mut console = Console::open(platform.hearth("vm console web"))?;
-    let said = console.run("cat /tmp/count /data/boots")?;
-    let mut numbers = said.split_whitespace().map(str::parse);
+    let output = console.run("cat /tmp/count /data/boots")?;
+    let mut numbers = output.split_whitespace().map(str::parse);
     let mut next = || {
         numbers
             .next()
-            .with_context(|| format!("the guest printed `{said}`"))
+            .with_context(|| format!("the guest printed `{output}`"))
     };
     Ok((next()??, next()??))
 }
 
-fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)]) -> Result<()> {
-    let before = counted(platform)?;
+fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str)]) -> Result<()> {
+    let before = read_counters(platform)?;
     let source = platform.vm("web")?["node"]
         .as_str()
         .context("no node")?
@@ -151,12 +151,12 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
     let target = if source == "node01" { "node02" } else { "node01" };
     let armed: Vec<PathBuf> = points
         .iter()
-        .filter_map(|(who, point)| {
-            let service = match who {
-                Who::Source => format!("agent-{source}"),
-                Who::Target => format!("agent-{target}"),
-                Who::Server => SERVER.to_owned(),
-                Who::Guest => return None,
+        .filter_map(|(victim, point)| {
+            let service = match victim {
+                Victim::Source => format!("agent-{source}"),
+                Victim::Target => format!("agent-{target}"),
+                Victim::Server => SERVER.to_owned(),
+                Victim::Guest => return None,
             };
             Some(platform.data().join(service).join("fail-points").join(point))
         })
@@ -164,27 +164,27 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
     for file in &armed {
         fs::write(file, "")?;
     }
-    let killed = points.iter().any(|(who, _)| *who == Who::Guest);
+    let kills_qemu = points.iter().any(|(victim, _)| *victim == Victim::Guest);
     let command = format!("--idempotency-key go-{id}-{number} vm migrate web --to {target}");
-    if killed {
-        let old = platform.guest(id)?;
+    if kills_qemu {
+        let old_pid = platform.guest_pid(id)?;
         platform.hearth(&command).ok()?;
         wait::until_ok("the target QEMU has started", 60, || {
             ensure!(platform.guests().len() == 2, "not yet");
             Ok(())
         })?;
-        send(old, Signal::SIGKILL);
+        send_signal(old_pid, Signal::SIGKILL);
     } else {
-        repeat(|| platform.hearth(&command), |_| false)?;
+        retry_transient(|| platform.hearth(&command), |_| false)?;
     }
     let operation = wait::until("the migration has ended", 120, || {
         // The server may be down at this moment.
-        let Ok(all) = platform.json("op list --vm web") else {
+        let Ok(operations) = platform.json("op list --vm web") else {
             return Ok(None);
         };
-        let all = all.as_array().context("no list")?.clone();
-        let last = all.into_iter().rfind(|one| one["kind"] == "migrate");
-        Ok(last.filter(|one| one["state"] == "done" || one["state"] == "failed"))
+        let operations = operations.as_array().context("no list")?.clone();
+        let last = operations.into_iter().rfind(|entry| entry["kind"] == "migrate");
+        Ok(last.filter(|entry| entry["state"] == "done" || entry["state"] == "failed"))
     })?;
     println!(
         "{number}: {source} to {target}, {points:?}: {} {}{}",
@@ -198,65 +198,65 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
             return Ok(None);
         };
         let node = vm["node"].as_str().unwrap_or_default().to_owned();
-        let alone = platform.guests().len() == 1;
-        let there = platform
+        let is_only_copy = platform.guests().len() == 1;
+        let is_on_node = platform
             .guests()
             .iter()
             .any(|(_, line)| line.contains(&format!("agent-{node}/")));
-        Ok((vm["state"] == "running" && alone && there).then_some(node))
+        Ok((vm["state"] == "running" && is_only_copy && is_on_node).then_some(node))
     })?;
-    let moved = node == target;
+    let has_moved = node == target;
     ensure!(
-        moved == (operation["state"] == "done"),
+        has_moved == (operation["state"] == "done"),
         "the VM is on {node}: {operation}"
     );
     ensure!(
-        moved || !points.is_empty(),
+        has_moved || !points.is_empty(),
         "the migration failed without a fault: {operation}"
     );
     let address = platform.address("web")?;
-    answers_echo(address, 60)?;
+    wait_for_echo(address, 60)?;
     ensure!(
         dig("web.default.hearth.internal A")? == [address.to_string()],
         "the guest's name no longer resolves"
     );
-    if killed {
+    if kills_qemu {
         // Killing QEMU loses the guest's memory, but synced writes must survive.
         let mut console = log_in(platform)?;
-        let said = console.run(&compare_disk(before.0))?;
-        ensure!(said.ends_with("whole"), "a synced write is lost: {said}");
-        return begin_to_count(&mut console);
+        let output = console.run(&verify_disk_command(before.0))?;
+        ensure!(output.ends_with("whole"), "a synced write is lost: {output}");
+        return start_counter(&mut console);
     }
-    let after = counted(platform)?;
+    let after = read_counters(platform)?;
     ensure!(
         after.0 > before.0 && after.1 == before.1,
         "{before:?}, then {after:?}"
     );
-    let said = wait::until("the guest reads its disk", 90, || {
+    let output = wait::until("the guest reads its disk", 90, || {
         Console::open(platform.hearth("vm console web"))?
-            .run(&compare_disk(after.0))
+            .run(&verify_disk_command(after.0))
             .map(Some)
     })?;
-    ensure!(said.ends_with("whole"), "a write is lost: {said}");
+    ensure!(output.ends_with("whole"), "a write is lost: {output}");
     Ok(())
 }
 
 /// Returns a command that prints `whole` if the disk holds every number up to `count`. It drops the guest's
 /// cache first.
-fn compare_disk(count: u64) -> String {
+fn verify_disk_command(count: u64) -> String {
     format!(
         "echo 3 >/proc/sys/vm/drop_caches; seq {count} >/tmp/all; head -n {count} /data/all | cmp - /tmp/all && echo whole"
     )
 }
 
-fn with_its_own_disk(platform: &Platform) -> Result<String> {
+fn check_local_disk_migration(platform: &Platform) -> Result<String> {
     platform
         .hearth("vm create web --image tiny --cpus 1 --memory 96MiB --wait")
         .ok()?;
     let id = platform.vm("web")?["id"].as_str().context("no id")?.to_owned();
-    rounds(platform, &id, &OWN_DISK)?;
-    crate::functional::tunnels::screen(platform).context("the screen")?;
-    crate::functional::tunnels::backups(platform, &id).context("backups")?;
+    run_rounds(platform, &id, &LOCAL_DISK_ROUND)?;
+    crate::functional::tunnels::check_vnc_screen(platform).context("the screen")?;
+    crate::functional::tunnels::check_incremental_backups(platform, &id).context("backups")?;
 
     let node = platform.vm("web")?["node"]
         .as_str()
@@ -280,27 +280,27 @@ fn with_its_own_disk(platform: &Platform) -> Result<String> {
 }
 
 /// Runs `work` and returns the highest number of processes that had `file` open for writing at the same time.
-fn most_writers(platform: &Platform, file: &Path, work: impl FnOnce() -> Result<()>) -> Result<usize> {
-    let most = AtomicUsize::new(0);
+fn max_concurrent_writers(platform: &Platform, file: &Path, work: impl FnOnce() -> Result<()>) -> Result<usize> {
+    let max_writers = AtomicUsize::new(0);
     let observe = |_: usize| -> Result<()> {
         let processes = platform.sandbox().processes();
-        let writers = processes.iter().filter(|(pid, _)| writes(*pid, file)).count();
-        most.fetch_max(writers, Ordering::Relaxed);
+        let writers = processes.iter().filter(|(pid, _)| has_open_for_writing(*pid, file)).count();
+        max_writers.fetch_max(writers, Ordering::Relaxed);
         thread::sleep(Duration::from_millis(size(250, 15)));
         Ok(())
     };
-    Workload::during([&observe], |_| work())?;
-    Ok(most.load(Ordering::Relaxed))
+    Workload::run_during([&observe], |_| work())?;
+    Ok(max_writers.load(Ordering::Relaxed))
 }
 
 /// Returns whether the process has `file` open for writing, according to `/proc`.
-fn writes(pid: u32, file: &Path) -> bool {
+fn has_open_for_writing(pid: u32, file: &Path) -> bool {
     let handles = fs::read_dir(format!("/proc/{pid}/fd"))
         .into_iter()
         .flatten()
         .flatten();
-    let mut own = handles.filter(|handle| fs::read_link(handle.path()).is_ok_and(|open| open == file));
-    let open = own.any(|handle| {
+    let mut file_handles = handles.filter(|handle| fs::read_link(handle.path()).is_ok_and(|open| open == file));
+    let open = file_handles.any(|handle| {
         let info = Path::new("/proc")
             .join(pid.to_string())
             .join("fdinfo")

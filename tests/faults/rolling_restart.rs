@@ -18,24 +18,24 @@ fn no_call_fails_and_no_write_is_lost() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--only database --nodes 3")?;
         wait_for_replicas(platform)?;
-        let run = |words: String| {
+        let run = |command: String| {
             std::thread::sleep(Duration::from_millis(size(100, 0)));
-            platform.hearth(&words).ok().map(drop)
+            platform.hearth(&command).ok().map(drop)
         };
         let create_project = |n| run(format!("iam project create item-{n}"));
         let put_key = |n| run(format!("db put DEFAULT k{n} item-{n} --mode txn"));
-        let [projects, keys] = Workload::during([&create_project, &put_key], |workload| {
+        let [projects, keys] = Workload::run_during([&create_project, &put_key], |workload| {
             for node in [1, 2, 3].repeat(size(1, 5)) {
                 for service in [format!("chainfire-{node}"), format!("flaredb-{node}")] {
                     platform.restart(&service, Signal::SIGTERM)?;
-                    workload.advances().context(service)?;
+                    workload.wait_for_progress().context(service)?;
                 }
             }
             Ok(())
         })?;
         println!("{projects} projects and {keys} keys written");
-        lists_all(platform, "iam project list", projects)?;
-        lists_all(
+        ensure_lists_all_items(platform, "iam project list", projects)?;
+        ensure_lists_all_items(
             platform,
             &format!("db scan DEFAULT --mode txn --limit {keys}"),
             keys,
@@ -56,11 +56,11 @@ fn wait_for_replicas(platform: &Platform) -> Result<()> {
     })
 }
 
-fn lists_all(platform: &Platform, command: &str, count: usize) -> Result<()> {
-    let listed = platform.hearth(command).ok()?;
-    let words: BTreeSet<&str> = listed.stdout.split_whitespace().collect();
+fn ensure_lists_all_items(platform: &Platform, command: &str, count: usize) -> Result<()> {
+    let output = platform.hearth(command).ok()?;
+    let words: BTreeSet<&str> = output.stdout.split_whitespace().collect();
     for item in (0..count).map(|n| format!("item-{n}")) {
-        ensure!(words.contains(item.as_str()), "{item} is lost: {listed}");
+        ensure!(words.contains(item.as_str()), "{item} is lost: {output}");
     }
     Ok(())
 }

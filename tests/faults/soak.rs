@@ -7,7 +7,7 @@
 use anyhow::Result;
 use hearth_tests::{root, soak};
 
-fn run_in_full(arguments: &str) -> Result<()> {
+fn run_if_full(arguments: &str) -> Result<()> {
     if test_env::requires_full("the long soak") {
         return Ok(());
     }
@@ -21,15 +21,15 @@ fn fixed_script() -> Result<()> {
 
 #[test]
 fn pairs_in_sequence() -> Result<()> {
-    run_in_full("pairs --overlap false")
+    run_if_full("pairs --overlap false")
 }
 
 #[test]
 fn pairs_overlapping() -> Result<()> {
-    run_in_full("pairs --overlap true")
+    run_if_full("pairs --overlap true")
 }
 
 #[test]
 fn new_seeds() -> Result<()> {
-    run_in_full(&format!("random --minutes 30 --seed {}", test_env::seed(1)))
+    run_if_full(&format!("random --minutes 30 --seed {}", test_env::seed(1)))
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::Machines;
-use hearth_tests::{send, wait};
+use hearth_tests::{send_signal, wait};
 use nix::sys::signal::Signal;
 
-const COUNT: &str = "#!/bin/sh\ni=0\nwhile sleep 2; do i=$((i+1)); echo \"<$i>\" >/dev/ttyS0; done &\n";
+const COUNTER_SCRIPT: &str = "#!/bin/sh\ni=0\nwhile sleep 2; do i=$((i+1)); echo \"<$i>\" >/dev/ttyS0; done &\n";
 /// Step between the permutation indices that are tested. It is coprime with 720, so its multiples reach every
 /// order, and even the first few give very different orders.
 const STRIDE: usize = 277;
@@ -28,16 +28,16 @@ fn no_guest_misses_a_tick() -> Result<()> {
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
         for number in [2, 3] {
-            let token = crate::functional::machines::token(first, "")?;
+            let token = crate::functional::machines::create_join_token(first, "")?;
             machines
                 .get(number)?
                 .hearth(&format!("join {} --token {token}", first.address))
                 .ok()?;
         }
         let script = machines.path().join("count");
-        fs::write(&script, COUNT)?;
+        fs::write(&script, COUNTER_SCRIPT)?;
         for n in 0..guests {
-            first.done(&format!(
+            first.hearth_ok(&format!(
                 "vm create g{n} --image tiny --cpus 1 --memory 96MiB --wait --user-data {}",
                 script.display()
             ))?;
@@ -51,17 +51,17 @@ fn no_guest_misses_a_tick() -> Result<()> {
             kill_all(machines, order * STRIDE)?;
         }
         let after = ticks(machines)?;
-        let went_on = before
+        let all_advanced = before
             .iter()
             .zip(&after)
             .all(|(before, after)| before.0 == after.0 && before.1 < after.1);
-        ensure!(after.len() == guests && went_on, "{before:?}, then {after:?}");
+        ensure!(after.len() == guests && all_advanced, "{before:?}, then {after:?}");
         println!(
             "{} ticks, none missing",
             after.iter().map(|(_, count)| count).sum::<usize>()
         );
         for n in 0..guests {
-            first.done(&format!("vm delete g{n} --wait"))?;
+            first.hearth_ok(&format!("vm delete g{n} --wait"))?;
         }
         ensure!(ticks(machines)?.is_empty(), "guests are left");
         Ok(())
@@ -70,7 +70,7 @@ fn no_guest_misses_a_tick() -> Result<()> {
 
 /// Returns each guest's pid and tick count, and fails if a console log has a gap.
 fn ticks(machines: &Machines) -> Result<Vec<(u32, usize)>> {
-    let mut all = vec![];
+    let mut tick_counts = vec![];
     for (pid, line) in machines
         .processes()
         .iter()
@@ -79,18 +79,18 @@ fn ticks(machines: &Machines) -> Result<Vec<(u32, usize)>> {
         let log = line.split(',').find_map(|option| option.strip_prefix("logfile="));
         let console = fs::read(log.context("QEMU has no console log")?)?;
         let console = String::from_utf8_lossy(&console);
-        let counted: Vec<usize> = console
+        let numbers: Vec<usize> = console
             .split('<')
             .filter_map(|rest| rest.split_once('>')?.0.parse().ok())
             .collect();
         ensure!(
-            counted.iter().copied().eq(1..=counted.len()),
-            "a tick is missing: {counted:?}"
+            numbers.iter().copied().eq(1..=numbers.len()),
+            "a tick is missing: {numbers:?}"
         );
-        all.push((*pid, counted.len()));
+        tick_counts.push((*pid, numbers.len()));
     }
-    all.sort_unstable();
-    Ok(all)
+    tick_counts.sort_unstable();
+    Ok(tick_counts)
 }
 
 /// Kills the six servers and agents in the permutation with index `order`. The supervisors are killed first,
@@ -99,28 +99,28 @@ fn kill_all(machines: &Machines, mut order: usize) -> Result<()> {
     let mut victims = vec![];
     for number in 1..=3 {
         let machine = machines.get(number)?;
-        send(machine.pid("supervisor")?, Signal::SIGKILL);
+        send_signal(machine.pid("supervisor")?, Signal::SIGKILL);
         victims.extend([
             machine.pid("plasmavmc")?,
             machine.pid(&format!("agent-node0{number}"))?,
         ]);
     }
-    for left in (1..=victims.len()).rev() {
-        send(victims.remove(order % left), Signal::SIGKILL);
-        order /= left;
+    for remaining in (1..=victims.len()).rev() {
+        send_signal(victims.remove(order % remaining), Signal::SIGKILL);
+        order /= remaining;
         std::thread::sleep(Duration::from_millis(200));
     }
     for number in 1..=3 {
-        machines.get(number)?.done("up")?;
+        machines.get(number)?.hearth_ok("up")?;
     }
     wait::until_ok("all VMs are reported as running", 120, || {
-        let all = machines.get(1)?.done("-o json vm list")?.json()?;
+        let vms = machines.get(1)?.hearth_ok("-o json vm list")?.json()?;
         ensure!(
-            all.as_array()
+            vms.as_array()
                 .context("no list")?
                 .iter()
                 .all(|vm| vm["state"] == "running"),
-            "{all}"
+            "{vms}"
         );
         Ok(())
     })

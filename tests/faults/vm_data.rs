@@ -9,17 +9,17 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, backup_target, exec, leaks, repeat, send, store, wait};
+use hearth_tests::{Cmd, Platform, backup_target, exec, leaks, repeat, send_signal, store, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use self::Kill::{After, At};
 use self::Step::{Backup, DeleteSnapshot, Overwrite, Restore, Rollback, Snapshot};
-use super::fail_points::{AGENT, SERVER, folder};
+use super::fail_points::{AGENT, SERVER, fail_point_dir};
 
 const LIMIT_S: u64 = 300;
 /// Guest command that prints the contents, or their checksums, of the root disk and the volume.
-const READ: &str = "cat /data/text; md5sum </data/noise; head -c 8388608 /dev/vdb | md5sum";
+const READ_CONTENTS: &str = "cat /data/text; md5sum </data/noise; head -c 8388608 /dev/vdb | md5sum";
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -67,28 +67,28 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
     if test_env::requires_full("twenty kills during snapshots, backups and restores") {
         return Ok(());
     }
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.hearth("cluster init --nodes 1").ok()?;
         for service in [AGENT, SERVER] {
-            fs::create_dir_all(folder(platform, service))?;
+            fs::create_dir_all(fail_point_dir(platform, service))?;
         }
         platform.up("--no-first-vm --nodes 1")?;
         let repository = backup_target::directory(platform, "vault")?;
-        let clean = leaks::Traces::of(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         let quota = platform.allocations()?;
         let mut history = History::begin(platform)?;
         for (round, (step, victim, kill)) in KILLS.into_iter().enumerate() {
             println!("{round}: {step:?}, {victim} killed {kill:?}");
-            let done = history.round(round, step, victim, kill);
-            done.with_context(|| format!("round {round}: {step:?}, {victim} killed {kill:?}"))?;
+            let result = history.run_round(round, step, victim, kill);
+            result.with_context(|| format!("round {round}: {step:?}, {victim} killed {kill:?}"))?;
         }
         history.check_everything()?;
         history.delete_everything()?;
 
-        clean.are_all(platform, 60)?;
+        baseline.wait_until_restored(platform, 60)?;
         ensure!(platform.allocations()? == quota, "quota is still in use");
         let ids: Vec<String> = history.ids.into_iter().collect();
-        leaks::no_file_names(platform, &ids)?;
+        leaks::assert_no_vm_files(platform, &ids)?;
         let files = Cmd::new("find").words(". -type f").dir(&repository).ok()?.stdout;
         ensure!(files == "./repository.json\n", "the repository holds {files}");
         let mut helpers = platform.sandbox().processes();
@@ -128,48 +128,48 @@ impl<'a> History<'a> {
         Ok(history)
     }
 
-    fn command(&self, words: &str) -> Cmd {
+    fn command(&self, args: &str) -> Cmd {
         self.platform
-            .hearth(&format!("-o json {words} --wait"))
-            .limit_s(LIMIT_S + 30)
+            .hearth(&format!("-o json {args} --wait"))
+            .timeout_s(LIMIT_S + 30)
     }
 
-    fn run(&self, words: &str) -> Result<()> {
-        self.command(words).ok().map(drop)
+    fn run(&self, args: &str) -> Result<()> {
+        self.command(args).ok().map(drop)
     }
 
     /// Runs a command during which `victim` dies, and repeats it with the same key, as a client would.
-    fn run_killed(&self, round: usize, words: &str, victim: &str, kill: Kill) -> Result<Value> {
-        let old = self.platform.pid(victim)?;
-        let command = || self.command(&format!("--idempotency-key round-{round} {words}"));
+    fn run_killed(&self, round: usize, args: &str, victim: &str, kill: Kill) -> Result<Value> {
+        let old_pid = self.platform.pid(victim)?;
+        let command = || self.command(&format!("--idempotency-key round-{round} {args}"));
         if let At(point) = kill {
-            fs::write(folder(self.platform, victim).join(point), "")?;
+            fs::write(fail_point_dir(self.platform, victim).join(point), "")?;
         }
         std::thread::scope(|scope| {
             if let After(delay_ms) = kill {
                 scope.spawn(move || {
                     std::thread::sleep(Duration::from_millis(delay_ms));
-                    send(old, Signal::SIGKILL);
+                    send_signal(old_pid, Signal::SIGKILL);
                 });
             }
-            repeat(command, |_| false)
+            retry_transient(command, |_| false)
         })?;
         wait::until_ok(&format!("{victim} has died and is back"), 60, || {
-            ensure!(self.platform.pid(victim)? != old, "the process has not restarted");
+            ensure!(self.platform.pid(victim)? != old_pid, "the process has not restarted");
             Ok(())
         })?;
-        self.platform.is_healthy(60)?;
+        self.platform.wait_until_healthy(60)?;
         Ok(command().ok()?.json().unwrap_or_default())
     }
 
-    fn holds(&self, vm: &str, contents: &str) -> Result<()> {
-        exec::eventually(self.platform, vm, READ, contents, 120)
+    fn expect_contents(&self, vm: &str, contents: &str) -> Result<()> {
+        exec::eventually(self.platform, vm, READ_CONTENTS, contents, 120)
     }
 
     /// Restores into a second VM, checks it and deletes it.
     fn check_copy(&mut self, contents: &str, restore: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
         restore(self)?;
-        self.holds("copy", contents)?;
+        self.expect_contents("copy", contents)?;
         self.delete_vm("copy")
     }
 
@@ -180,51 +180,51 @@ impl<'a> History<'a> {
         }
         self.run(&format!("vm delete {vm}"))?;
         let volume = if vm == "web" { "data" } else { "copy-data" };
-        repeat(|| self.command(&format!("volume delete {volume}")), |_| false).map(drop)
+        retry_transient(|| self.command(&format!("volume delete {volume}")), |_| false).map(drop)
     }
 
-    fn round(&mut self, round: usize, step: Step, victim: &str, kill: Kill) -> Result<()> {
+    fn run_round(&mut self, round: usize, step: Step, victim: &str, kill: Kill) -> Result<()> {
         // Writing also shows that no earlier kill has left the guest frozen.
         let write = format!(
             "echo {round} >/data/text; head -c 2097152 /dev/urandom >/data/noise; \
-             dd if=/data/noise of=/dev/vdb bs=1M seek={} conv=fsync; sync; {READ}",
+             dd if=/data/noise of=/dev/vdb bs=1M seek={} conv=fsync; sync; {READ_CONTENTS}",
             round % 7
         );
         let mut contents = exec::shell(self.platform, "web", &write)?;
-        let killed = |history: &Self, words: String| history.run_killed(round, &words, victim, kill);
+        let run_with_kill = |history: &Self, args: String| history.run_killed(round, &args, victim, kill);
         let newest_backup = self.backups.last().cloned().context("no backup yet");
         match step {
             Snapshot => {
-                killed(self, format!("vm snapshot create web s{round}"))?;
+                run_with_kill(self, format!("vm snapshot create web s{round}"))?;
                 self.snapshots.push((format!("s{round}"), contents.clone()));
             }
             Rollback => {
                 let (name, saved) = self.snapshots[round % self.snapshots.len()].clone();
-                killed(self, format!("vm snapshot rollback web {name}"))?;
+                run_with_kill(self, format!("vm snapshot rollback web {name}"))?;
                 contents = saved;
             }
             DeleteSnapshot => {
                 let (name, _) = self.snapshots.remove(0);
-                killed(self, format!("vm snapshot delete web {name}"))?;
+                run_with_kill(self, format!("vm snapshot delete web {name}"))?;
             }
             Backup => {
-                let backup = killed(self, "backup create web".to_owned())?;
+                let backup = run_with_kill(self, "backup create web".to_owned())?;
                 let id = backup["id"].as_str().context("no id")?;
                 self.backups.push((id.to_owned(), contents.clone()));
             }
             Restore => {
                 let (id, saved) = newest_backup?;
                 self.check_copy(&saved, |history| {
-                    killed(history, format!("vm restore {id} --name copy --start")).map(drop)
+                    run_with_kill(history, format!("vm restore {id} --name copy --start")).map(drop)
                 })?;
             }
             Overwrite => {
                 let (id, saved) = newest_backup?;
-                killed(self, format!("vm restore {id} --overwrite"))?;
+                run_with_kill(self, format!("vm restore {id} --overwrite"))?;
                 contents = saved;
             }
         }
-        self.holds("web", &contents)
+        self.expect_contents("web", &contents)
     }
 
     /// Checks that each acknowledged snapshot and backup exists exactly once and still has its contents.
@@ -241,7 +241,7 @@ impl<'a> History<'a> {
         }
         for (name, contents) in &self.snapshots {
             self.run(&format!("vm snapshot rollback web {name}"))?;
-            self.holds("web", contents)
+            self.expect_contents("web", contents)
                 .with_context(|| format!("snapshot {name}"))?;
         }
         for (id, contents) in self.backups.clone() {

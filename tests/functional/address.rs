@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines, wait_for_failover};
-use hearth_tests::{Cmd, Need, Output, wait};
+use hearth_tests::{Cmd, Requirement, Output, wait};
 use serde_json::{Value, json};
 
-use super::machines::token;
+use super::machines::create_join_token;
 
 const NAME: &str = "cloud.example.com";
 const URL: &str = "https://cloud.example.com:8440";
@@ -19,7 +19,7 @@ const PYTHON: &str = "/usr/bin/python3";
 
 #[test]
 fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
-    let needs = [Need::Program("openssl", "openssl"), Need::Program("curl", "curl")];
+    let needs = [Requirement::Program("openssl", "openssl"), Requirement::Program("curl", "curl")];
     if Cmd::new(PYTHON)
         .arg("-c")
         .arg("import authlib, requests")
@@ -35,7 +35,7 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         start_cluster(machines.path(), &nodes).context("a cluster with a public certificate")?;
         let password = nodes[0].password()?;
         sign_in(&laptop, nodes[0], &password).context("signing in")?;
-        let secret = repeat_changes(&laptop).context("idempotency keys")?;
+        let secret = check_idempotency_keys(&laptop).context("idempotency keys")?;
         let mut oidc = json!({"issuer": URL, "secret": secret, "password": password});
         oidc["refresh_token"] = laptop.oidc(&oidc)?["refresh_token"].clone();
 
@@ -43,8 +43,8 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         wait::until_ok("the remaining nodes have a quorum", 90, || {
             laptop.curl("/readyz").map(drop)
         })?;
-        wait_for_failover(|words| laptop.hearth(words))?;
-        laptop.done("project create after")?;
+        wait_for_failover(|args| laptop.hearth(args))?;
+        laptop.run_ok("project create after")?;
         for command in [
             "project list",
             "vm list",
@@ -52,27 +52,27 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
             "db list",
             "node token create",
         ] {
-            laptop.done(command)?;
+            laptop.run_ok(command)?;
         }
-        let seen = laptop.oidc(&oidc).context("the OIDC client")?;
-        ensure!(seen["user"] == "admin" && seen["refreshed"] == true, "{seen}");
+        let result = laptop.oidc(&oidc).context("the OIDC client")?;
+        ensure!(result["user"] == "admin" && result["refreshed"] == true, "{result}");
 
         // Even if DNS returns only the dead node, the CLI fails over to the node addresses that it has
         // learned.
         laptop.resolve_to(&nodes[..1])?;
         for context in ["name", "old"] {
-            let projects = laptop.done(&format!("--context {context} project list"))?;
-            projects.says(&["after", "is unavailable; using https://10.90.0."])?;
+            let projects = laptop.run_ok(&format!("--context {context} project list"))?;
+            projects.expect_text(&["after", "is unavailable; using https://10.90.0."])?;
             laptop
-                .done(&format!("--context {context} dns key list"))?
-                .says(&["tsig"])?;
+                .run_ok(&format!("--context {context} dns key list"))?
+                .expect_text(&["tsig"])?;
         }
         Ok(())
     })
 }
 
 fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
-    let openssl = |words: &str| Cmd::new("openssl").dir(directory).words(words).ok();
+    let openssl = |args: &str| Cmd::new("openssl").dir(directory).words(args).ok();
     openssl(
         "req -x509 -newkey rsa:2048 -noenc -keyout trust.key -out trust.pem -subj /CN=public-ca -addext keyUsage=keyCertSign",
     )?;
@@ -88,7 +88,7 @@ fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
         ))
         .ok()?;
     for node in others {
-        let token = token(first, "--roles control-plane")?;
+        let token = create_join_token(first, "--roles control-plane")?;
         node.hearth(&format!("join {address} --token {token}")).ok()?;
     }
     let path = directory.display();
@@ -110,13 +110,13 @@ fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
 /// Creates two CLI contexts: `name` from the cluster's name alone, and `old` from the first node's Aegis
 /// port.
 fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
-    let login = |words: &str| {
-        let command = laptop.hearth(&format!("login --username admin --password-stdin {words}"));
+    let login = |args: &str| {
+        let command = laptop.hearth(&format!("login --username admin --password-stdin {args}"));
         command.stdin(password)
     };
     login(&format!("--context name --url {URL}")).ok()?;
     let old = format!("--context old --url https://{}:8443", first.address);
-    login(&old).refused()?.says(&["not from a trusted CA", "--ca"])?;
+    login(&old).expect_failure()?.expect_text(&["not from a trusted CA", "--ca"])?;
     login(&format!(
         "{old} --ca {}",
         first.data().join("pki/ca.crt").display()
@@ -137,7 +137,7 @@ fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
 
 /// Runs commands twice that would fail the second time without their idempotency key. Then creates the OAuth
 /// client `wiki` and returns its secret.
-fn repeat_changes(laptop: &Laptop) -> Result<Value> {
+fn check_idempotency_keys(laptop: &Laptop) -> Result<Value> {
     for (key, command) in [
         "project create before",
         "dns key create tsig",
@@ -147,10 +147,10 @@ fn repeat_changes(laptop: &Laptop) -> Result<Value> {
     .enumerate()
     {
         for _ in 0..2 {
-            laptop.done(&format!("--idempotency-key key-{key} {command}"))?;
+            laptop.run_ok(&format!("--idempotency-key key-{key} {command}"))?;
         }
     }
-    let client = laptop.done("-o json iam client create wiki --redirect-uri https://wiki.example/cb")?;
+    let client = laptop.run_ok("-o json iam client create wiki --redirect-uri https://wiki.example/cb")?;
     Ok(client.json()?["client_secret"].clone())
 }
 
@@ -182,12 +182,12 @@ impl<'a> Laptop<'a> {
         Ok(fs::write(&self.hosts, lines.concat())?)
     }
 
-    fn hearth(&self, words: &str) -> Cmd {
-        self.machine.hearth(words).env("SSL_CERT_FILE", &self.trust)
+    fn hearth(&self, args: &str) -> Cmd {
+        self.machine.hearth(args).env("SSL_CERT_FILE", &self.trust)
     }
 
-    fn done(&self, words: &str) -> Result<Output> {
-        self.hearth(words).ok()
+    fn run_ok(&self, args: &str) -> Result<Output> {
+        self.hearth(args).ok()
     }
 
     fn curl(&self, path: &str) -> Result<Output> {

@@ -5,7 +5,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, backup_target, root};
+use hearth_tests::{Cmd, Requirement, Platform, backup_target, root};
 
 /// A guestfish script that creates an ext4 root, an NTFS partition, and XFS on LVM on a second disk, which
 /// the root's fstab mounts.
@@ -36,7 +36,7 @@ chown 33 44 /srv/noise
 "#;
 
 #[test]
-fn files_come_back_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
+fn files_are_extracted_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
     if test_env::requires_full("reading single files from a backup") {
         return Ok(());
     }
@@ -44,14 +44,14 @@ fn files_come_back_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
     let downloads = tempfile::tempdir()?;
     Cmd::new(root().join("images/run-in-guest.sh"))
         .env("HEARTH_GUEST_KERNEL", downloads.path())
-        .limit_s(900)
+        .timeout_s(900)
         .ok()?;
     let kernel = downloads.path().join("pkg");
     let modules = fs::read_dir(kernel.join("lib/modules"))?
         .next()
         .context("no modules")??;
     let version = modules.file_name().to_string_lossy().into_owned();
-    Platform::light_scenario(&[Need::Program("guestfish", "guestfish")], |platform| {
+    Platform::light_scenario(&[Requirement::Program("guestfish", "guestfish")], |platform| {
         // supermin needs kmod's index, and the modules in /lib. The mount is private to the sandbox.
         Cmd::new("/sbin/depmod")
             .arg("-b")
@@ -62,25 +62,25 @@ fn files_come_back_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
             .words("-t overlay modules /usr/lib -o")
             .arg(format!("lowerdir={}/lib:/usr/lib", kernel.display()))
             .ok()?;
-        let here = platform.sandbox().path();
+        let work_dir = platform.sandbox().path();
         let libguestfs = |command: Cmd| {
             command
                 .env("SUPERMIN_KERNEL", kernel.join(format!("boot/vmlinuz-{version}")))
                 .env("SUPERMIN_MODULES", format!("/lib/modules/{version}"))
-                .env("LIBGUESTFS_CACHEDIR", here)
+                .env("LIBGUESTFS_CACHEDIR", work_dir)
                 .env("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg")
-                .dir(here)
-                .limit_s(900)
+                .dir(work_dir)
+                .timeout_s(900)
         };
-        let hearth = |words: &str| libguestfs(platform.hearth(words));
+        let hearth = |args: &str| libguestfs(platform.hearth(args));
         Cmd::new("dd")
             .words("if=/dev/urandom of=noise bs=1000000 count=30")
-            .dir(here)
+            .dir(work_dir)
             .ok()?;
         libguestfs(Cmd::new("guestfish")).stdin(MAKE_DISKS).ok()?;
         platform.up("--no-first-vm --nodes 1")?;
         backup_target::directory(platform, "nas")?;
-        for words in [
+        for args in [
             "image import root.raw --name system",
             "vm create web --image system --wait",
             "vm stop web --force --wait",
@@ -88,32 +88,32 @@ fn files_come_back_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
             "volume upload data data.raw --raw",
             "volume attach data web --wait",
         ] {
-            hearth(words).ok()?;
+            hearth(args).ok()?;
         }
         let backup = platform.json("backup create web --wait")?;
         let id = backup["id"].as_str().context("no id")?;
         hearth(&format!("backup files {id}"))
             .ok()?
-            .says(&["/dev/vg/srv", "xfs", "ntfs"])?;
+            .expect_text(&["/dev/vg/srv", "xfs", "ntfs"])?;
         hearth(&format!("backup files {id} /srv"))
             .ok()?
-            .says(&["30000000", "noise"])?;
+            .expect_text(&["30000000", "noise"])?;
         hearth(&format!("backup download {id} srv.tar --path /srv"))
-            .refused()?
-            .says(&["--tar"])?;
+            .expect_failure()?
+            .expect_text(&["--tar"])?;
         hearth(&format!("backup download {id} srv.tar --path /srv --tar")).ok()?;
         Cmd::new("sh")
             .arg("-c")
             .arg("tar -xOf srv.tar ./noise | cmp - noise && tar -tvf srv.tar")
-            .dir(here)
+            .dir(work_dir)
             .ok()?
-            .says(&["33/44"])?;
+            .expect_text(&["33/44"])?;
         hearth(&format!(
             "backup download {id} note --filesystem /dev/sda2 --path"
         ))
         .arg("/My : file")
         .ok()?;
-        ensure!(fs::read(here.join("note"))? == b"windows");
+        ensure!(fs::read(work_dir.join("note"))? == b"windows");
         Ok(())
     })
 }

@@ -12,9 +12,9 @@ use hearth_tests::{Platform, backup_target};
 use serde_json::Value;
 
 fn run(platform: &Platform, commands: &[&str]) -> Result<()> {
-    commands.iter().try_for_each(|words| {
+    commands.iter().try_for_each(|args| {
         platform
-            .hearth(words)
+            .hearth(args)
             .dir(platform.sandbox().path())
             .ok()
             .map(drop)
@@ -42,7 +42,7 @@ fn fill(platform: &Platform, volume: &str, letter: u8) -> Result<()> {
     run(platform, &[&format!("volume upload {volume} disk --raw")])
 }
 
-fn expect(platform: &Platform, download: &str, letter: u8) -> Result<()> {
+fn expect_download(platform: &Platform, download: &str, letter: u8) -> Result<()> {
     run(platform, &[&format!("{download} disk --force")])?;
     ensure!(
         fs::read(platform.sandbox().path().join("disk"))? == vec![letter; 1 << 20],
@@ -51,59 +51,59 @@ fn expect(platform: &Platform, download: &str, letter: u8) -> Result<()> {
     Ok(())
 }
 
-fn excluded_volumes(platform: &Platform) -> Result<()> {
+fn check_excluded_volumes(platform: &Platform) -> Result<()> {
     platform
         .hearth("backup create web --exclude-volume typo")
-        .refused()?
-        .says(&["no data volume `typo`"])?;
+        .expect_failure()?
+        .expect_text(&["no data volume `typo`"])?;
     run(platform, &["vm start web --wait"])?;
     let partial = platform.json("backup create web --exclude-volume cache --wait")?;
     ensure!(column(&partial["disks"], "name") == ["root", "data"], "{partial}");
     // The base of this backup lacks `cache`, but the backup must contain all of that volume.
-    let whole = id(&platform.json("backup create web --wait")?)?;
-    expect(platform, &format!("backup download {whole} --volume cache"), b'c')?;
+    let complete_backup = id(&platform.json("backup create web --wait")?)?;
+    expect_download(platform, &format!("backup download {complete_backup} --volume cache"), b'c')?;
     run(platform, &["vm stop web --force --wait"])?;
     fill(platform, "data", b'x')?;
     fill(platform, "cache", b'y')?;
     platform
         .hearth(&format!("vm restore {} --overwrite --wait", id(&partial)?))
         .ok()?
-        .says(&["excluded volume `cache`"])?;
-    expect(platform, "volume download data", b'd')?;
-    expect(platform, "volume download cache", b'y')
+        .expect_text(&["excluded volume `cache`"])?;
+    expect_download(platform, "volume download data", b'd')?;
+    expect_download(platform, "volume download cache", b'y')
 }
 
-fn one_vm_of_a_cluster_backup(platform: &Platform) -> Result<String> {
+fn check_restore_from_cluster_backup(platform: &Platform) -> Result<String> {
     run(platform, &["cluster backup create --disks --wait"])?;
     let before = platform.vm("web")?;
     let backup = platform.json("cluster backup list")?[0].take();
     ensure!(backup["vms"][0] == "default/web", "{backup}");
-    let from = format!("{} --from-vm default/web", id(&backup)?);
+    let source_args = format!("{} --from-vm default/web", id(&backup)?);
     platform
-        .hearth(&format!("backup delete {from}"))
-        .refused()?
-        .says(&["cannot delete one VM"])?;
+        .hearth(&format!("backup delete {source_args}"))
+        .expect_failure()?
+        .expect_text(&["cannot delete one VM"])?;
     platform
-        .hearth(&format!("vm restore {from}x"))
-        .refused()?
-        .says(&["`default/webx` not found"])?;
+        .hearth(&format!("vm restore {source_args}x"))
+        .expect_failure()?
+        .expect_text(&["`default/webx` not found"])?;
     run(
         platform,
         &[
             "vm delete web --purge --wait",
             "volume delete data --purge --wait",
-            &format!("vm restore {from} --wait"),
+            &format!("vm restore {source_args} --wait"),
         ],
     )?;
     ensure!(platform.vm("web")?["address"] == before["address"]);
-    expect(platform, "volume download data", b'd')?;
+    expect_download(platform, "volume download data", b'd')?;
     ensure!(platform.json("cluster backup list")?[0] == backup);
-    Ok(from)
+    Ok(source_args)
 }
 
-fn scheduled_snapshots(platform: &Platform) -> Result<()> {
+fn check_scheduled_snapshots(platform: &Platform) -> Result<()> {
     let create = "backup schedule create snap --snapshot --all --schedule yearly";
-    platform.hearth(create).refused()?.says(&["must keep 1 to 31"])?;
+    platform.hearth(create).expect_failure()?.expect_text(&["must keep 1 to 31"])?;
     run(
         platform,
         &[
@@ -125,7 +125,7 @@ fn scheduled_snapshots(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-fn scheduled_databases(platform: &Platform) -> Result<String> {
+fn check_scheduled_databases(platform: &Platform) -> Result<String> {
     run(
         platform,
         &[
@@ -147,13 +147,13 @@ fn scheduled_databases(platform: &Platform) -> Result<String> {
     let orders = id(orders.context("no backup")?)?;
     platform
         .hearth(&format!("vm restore {orders}"))
-        .refused()?
-        .says(&["hearth db restore"])?;
+        .expect_failure()?
+        .expect_text(&["hearth db restore"])?;
     run(platform, &["db delete orders"])?;
     platform
         .hearth("backup schedule run dbs --wait")
-        .refused()?
-        .says(&["orders: the project no longer has"])?;
+        .expect_failure()?
+        .expect_text(&["orders: the project no longer has"])?;
     run(
         platform,
         &[
@@ -161,11 +161,11 @@ fn scheduled_databases(platform: &Platform) -> Result<String> {
             "db restore copy orders.bak",
         ],
     )?;
-    platform.hearth("db get copy key").ok()?.says(&["value"])?;
+    platform.hearth("db get copy key").ok()?.expect_text(&["value"])?;
     Ok(orders)
 }
 
-fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Result<()> {
+fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database: &str) -> Result<()> {
     run(platform, &["project create other"])?;
     let password = "a long enough password";
     platform
@@ -184,7 +184,7 @@ fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Re
         .arg(platform.data().join("pki/ca.crt"))
         .stdin(password)
         .ok()?;
-    for (words, why) in [
+    for (args, message) in [
         (format!("vm restore {from_cluster}"), "vmc.backuptarget.set"),
         (
             format!("backup download {from_cluster} stolen"),
@@ -199,15 +199,15 @@ fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Re
     ] {
         platform
             .hearth_as("eve", "--project other")
-            .words(&words)
+            .words(&args)
             .dir(platform.sandbox().path())
-            .refused()?
-            .says(&[why])?;
+            .expect_failure()?
+            .expect_text(&[message])?;
     }
     platform
         .hearth(&format!("--project other vm restore {from_cluster} --overwrite"))
-        .refused()?
-        .says(&["--project default"])?;
+        .expect_failure()?
+        .expect_text(&["--project default"])?;
     run(
         platform,
         &[
@@ -215,12 +215,12 @@ fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Re
             "iam binding create user/eve restorer --on project/default",
         ],
     )?;
-    for words in [
+    for args in [
         "backup create --database stock",
         "backup schedule create s --database stock --schedule daily",
     ] {
-        let backup = platform.hearth_as("eve", "--project default").words(words);
-        backup.refused()?.says(&["db.key.read"])?;
+        let backup = platform.hearth_as("eve", "--project default").words(args);
+        backup.expect_failure()?.expect_text(&["db.key.read"])?;
     }
     for (backup, permission) in [
         (database, "db.key.read"),
@@ -235,21 +235,21 @@ fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Re
         );
         download
             .dir(platform.sandbox().path())
-            .refused()?
-            .says(&[permission])?;
+            .expect_failure()?
+            .expect_text(&[permission])?;
     }
     Ok(())
 }
 
 #[test]
-fn parts_of_backups_come_back_to_their_owners() -> Result<()> {
+fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
         backup_target::directory(platform, "nas")?;
         platform
             .hearth("backup target update nas --upload-limit 1KiB")
-            .refused()?
-            .says(&["at least 1MiB"])?;
+            .expect_failure()?
+            .expect_text(&["at least 1MiB"])?;
         let target = platform.json("backup target update nas --upload-limit 50MiB --download-limit 0")?;
         ensure!(
             target["upload_limit"] == 50 << 20 && target["download_limit"].is_null(),
@@ -272,11 +272,11 @@ fn parts_of_backups_come_back_to_their_owners() -> Result<()> {
             )?;
             fill(platform, volume, letter)?;
         }
-        excluded_volumes(platform)?;
-        let from_cluster = one_vm_of_a_cluster_backup(platform)?;
-        scheduled_snapshots(platform)?;
-        let database = scheduled_databases(platform)?;
-        another_tenant(platform, &from_cluster, &database)?;
+        check_excluded_volumes(platform)?;
+        let from_cluster = check_restore_from_cluster_backup(platform)?;
+        check_scheduled_snapshots(platform)?;
+        let database = check_scheduled_databases(platform)?;
+        check_tenant_isolation(platform, &from_cluster, &database)?;
         super::backups::a_guest_keeps_its_identity_through_rollback_and_restore(platform)
             .context("a guest's identity")
     })

@@ -15,13 +15,13 @@ fn text(value: &Value) -> Result<&str> {
 
 const BOOT_LIMIT_S: u64 = 180;
 
-fn write(platform: &Platform, word: &str) -> Result<()> {
+fn write_markers(platform: &Platform, word: &str) -> Result<()> {
     exec::eventually(platform, "web", "ls /dev/vdb", "/dev/vdb", BOOT_LIMIT_S)?;
     let script = format!("echo {word}-root > /data/f; echo {word}-volume > /dev/vdb; sync");
     exec::shell(platform, "web", &script).map(drop)
 }
 
-fn expect(platform: &Platform, vm: &str, word: &str) -> Result<()> {
+fn expect_markers(platform: &Platform, vm: &str, word: &str) -> Result<()> {
     let script = "echo $(cat /data/f; head -n 1 /dev/vdb)";
     let expected = format!("{word}-root {word}-volume");
     exec::eventually(platform, vm, script, &expected, BOOT_LIMIT_S)
@@ -31,20 +31,20 @@ fn back_up(platform: &Platform, vm: &str) -> Result<Value> {
     platform.json(&format!("backup create {vm} --wait"))
 }
 
-fn boot_tests(platform: &Platform, good: &str) -> Result<()> {
+fn check_boot_tests(platform: &Platform, bootable_backup: &str) -> Result<()> {
     let before = platform.allocations()?;
     let verify = platform
-        .hearth(&format!("backup verify {good} --boot"))
-        .limit_s(300);
-    verify.ok()?.says(&["ok, booted", "its guest agent answered"])?;
+        .hearth(&format!("backup verify {bootable_backup} --boot"))
+        .timeout_s(300);
+    verify.ok()?.expect_text(&["ok, booted", "its guest agent answered"])?;
     platform.hearth("vm create blank --disk 16MiB --wait").ok()?;
     let blank = back_up(platform, "blank")?;
     platform.hearth("vm delete blank --wait").ok()?;
     let verify = platform.hearth(&format!("backup verify {} --boot", text(&blank["id"])?));
     verify
-        .limit_s(300)
-        .refused()?
-        .says(&["the guest did not come up"])?;
+        .timeout_s(300)
+        .expect_failure()?
+        .expect_text(&["the guest did not come up"])?;
     ensure!(
         platform.allocations()? == before,
         "a boot test has left a VM or a volume"
@@ -55,7 +55,7 @@ fn boot_tests(platform: &Platform, good: &str) -> Result<()> {
 }
 
 #[test]
-fn a_guest_comes_back_from_its_backups() -> Result<()> {
+fn a_guest_is_restored_from_its_backups() -> Result<()> {
     if test_env::requires_full("backing up and restoring a guest") {
         return Ok(());
     }
@@ -71,9 +71,9 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
         platform.hearth("vm create web --image tiny --wait").ok()?;
         platform.hearth("volume create data --size 64MiB --wait").ok()?;
         platform.hearth("volume attach data web --wait").ok()?;
-        write(platform, "first")?;
+        write_markers(platform, "first")?;
         let first = back_up(platform, "web")?;
-        write(platform, "second")?;
+        write_markers(platform, "second")?;
         let second = back_up(platform, "web")?;
         ensure!(
             first["incremental"] == false && second["incremental"] == true,
@@ -82,12 +82,12 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
         ensure!(second["consistency"] == "filesystem", "{second}");
         let first = text(&first["id"])?;
         let second = text(&second["id"])?;
-        boot_tests(platform, second)?;
+        check_boot_tests(platform, second)?;
 
         platform
             .hearth(&format!("vm restore {first} --overwrite --wait"))
             .ok()?;
-        expect(platform, "web", "first")?;
+        expect_markers(platform, "web", "first")?;
 
         // An incremental backup needs neither its predecessor, nor its VM, nor its image.
         platform.hearth(&format!("backup delete {first}")).ok()?;
@@ -98,7 +98,7 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
         platform
             .hearth(&format!("vm restore {second} --name copy --start --wait"))
             .ok()?;
-        expect(platform, "copy", "second")?;
+        expect_markers(platform, "copy", "second")?;
 
         platform.hearth("vm stop copy --force --wait").ok()?;
         platform
@@ -129,21 +129,21 @@ fn identity(platform: &Platform) -> Result<Vec<String>> {
             .data()
             .join(format!("agent-node01/seeds/{}.iso", text(&vm["id"])?)),
     )?;
-    let all = format!("{qemu} {}", String::from_utf8_lossy(&seed));
-    let mut found = vec![
+    let combined = format!("{qemu} {}", String::from_utf8_lossy(&seed));
+    let mut values = vec![
         vm["address"].to_string(),
         platform.json("volume show state")?["serial"].to_string(),
     ];
     for key in ["-uuid ", "52:54:", "\"serial\":\"", "\"instance-id\": \""] {
-        ensure!(all.contains(key), "no {key} in {qemu}");
-        found.extend(
-            all.split(key)
+        ensure!(combined.contains(key), "no {key} in {qemu}");
+        values.extend(
+            combined.split(key)
                 .skip(1)
                 .filter_map(|rest| rest.split([' ', ',', '"']).next())
                 .map(str::to_owned),
         );
     }
-    Ok(found)
+    Ok(values)
 }
 
 /// Requires a cluster with one backup target, and adds a second.
@@ -151,7 +151,7 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
     let run = |commands: &[&str]| {
         commands
             .iter()
-            .try_for_each(|words| platform.hearth(words).arg("--wait").ok().map(drop))
+            .try_for_each(|args| platform.hearth(args).arg("--wait").ok().map(drop))
     };
     let create = [
         "vm create app --image tiny --memory 96MiB --volume-class shared",
@@ -164,9 +164,9 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
     run(&create)?;
     let original = identity(platform)?;
     let backup = back_up(platform, "app")?;
-    let is_original = |after: &str| {
-        let now = identity(platform)?;
-        ensure!(now == original, "after {after}: {now:?} instead of {original:?}");
+    let expect_original_identity = |after: &str| {
+        let current = identity(platform)?;
+        ensure!(current == original, "after {after}: {current:?} instead of {original:?}");
         Ok(())
     };
 
@@ -177,17 +177,17 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
         &format!("vm update app --user-data {}", user_data.display()),
         "vm snapshot rollback app before",
     ])?;
-    is_original("a rollback")?;
+    expect_original_identity("a rollback")?;
 
     let restore = format!("vm restore {}", text(&backup["id"])?);
     run(&delete)?;
     run(&[&format!("{restore} --volume-class local"), "vm start app"])?;
-    is_original("a restore")?;
+    expect_original_identity("a restore")?;
 
     run(&delete)?;
     run(&create[..4])?;
     run(&[&format!("{restore} --overwrite"), "vm start app"])?;
-    is_original("a restore into another VM")?;
+    expect_original_identity("a restore into another VM")?;
     a_backup_stops_at_the_reserve(platform)
 }
 
@@ -208,8 +208,8 @@ fn a_backup_stops_at_the_reserve(platform: &Platform) -> Result<()> {
         shell("fallocate -l 11M small/other").ok()?;
         platform
             .hearth("backup create app --target small --wait")
-            .refused()?
-            .says(&["no space left for backups"])
+            .expect_failure()?
+            .expect_text(&["no space left for backups"])
             .map(drop)
     });
     shell("umount --lazy small").ok()?;

@@ -14,45 +14,45 @@ use hearth_tests::{Cmd, Platform, leaks, program, store, wait};
 
 const MIB: u64 = 1 << 20;
 /// Size of PlasmaVMC's image file system. It holds the tiny image twice, but not the test's large image.
-const IMAGE_ROOM: u64 = 41 * MIB;
+const IMAGE_FS_BYTES: u64 = 41 * MIB;
 /// Size of the agent's image cache, which is too small for the tiny image.
-const CACHE_ROOM: u64 = 4 * MIB;
+const CACHE_FS_BYTES: u64 = 4 * MIB;
 /// A key that occurs exactly once in Chainfire's Raft log.
-const RECORD: &[u8] = b"/full/and/again";
+const UNIQUE_KEY: &[u8] = b"/full/and/again";
 const DAMAGED_BYTES: usize = 512;
-const STORE_ROOM: u64 = 512 * MIB;
+const CHAINFIRE_FS_BYTES: u64 = 512 * MIB;
 
 #[test]
-fn each_mistake_gets_an_answer_and_leaves_nothing() -> Result<()> {
-    Platform::scenario(&[store::NEED], |platform| {
+fn each_mistake_is_explained_and_leaves_no_partial_state() -> Result<()> {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         let images = platform.data().join("plasmavmc/images");
-        taken_port(platform).context("a port in use")?;
-        platform.sandbox().mount_small(&images, IMAGE_ROOM)?;
+        check_port_in_use(platform).context("a port in use")?;
+        platform.sandbox().mount_tmpfs(&images, IMAGE_FS_BYTES)?;
         platform
             .sandbox()
-            .mount_small(&platform.data().join("agent-node01/images"), CACHE_ROOM)?;
+            .mount_tmpfs(&platform.data().join("agent-node01/images"), CACHE_FS_BYTES)?;
         platform
             .sandbox()
-            .mount_small(&platform.data().join("chainfire-1"), STORE_ROOM)?;
+            .mount_tmpfs(&platform.data().join("chainfire-1"), CHAINFIRE_FS_BYTES)?;
         platform.up("--nodes 1 --no-first-vm")?;
-        let clean = leaks::Traces::of(platform)?;
-        bad_requests(platform).context("bad requests")?;
-        clean.are_all(platform, 5)?;
-        bad_images(platform, &images).context("bad images")?;
-        node_disk_full(platform, &clean).context("a full disk of a node")?;
-        store_disk_full(platform).context("a full disk of Chainfire")?;
-        damaged_log(platform).context("a damaged log")
+        let baseline = leaks::VmResources::capture(platform)?;
+        check_bad_requests(platform).context("bad requests")?;
+        baseline.wait_until_restored(platform, 5)?;
+        check_bad_images(platform, &images).context("bad images")?;
+        check_node_disk_full(platform, &baseline).context("a full disk of a node")?;
+        check_chainfire_disk_full(platform).context("a full disk of Chainfire")?;
+        check_damaged_log(platform).context("a damaged log")
     })
 }
 
-fn taken_port(platform: &Platform) -> Result<()> {
-    let holder = TcpListener::bind("127.0.0.1:8444")?;
-    let own = format!("pid {}", std::process::id());
-    platform.up_command("--nodes 1 --no-first-vm").refused()?.says(&[
+fn check_port_in_use(platform: &Platform) -> Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:8444")?;
+    let own_pid = format!("pid {}", std::process::id());
+    platform.up_command("--nodes 1 --no-first-vm").expect_failure()?.expect_text(&[
         "port 8444",
         "plasmavmc",
         "held by",
-        &own,
+        &own_pid,
         "hint: stop that process",
         "--base-port",
     ])?;
@@ -62,13 +62,13 @@ fn taken_port(platform: &Platform) -> Result<()> {
         platform.data().display()
     );
     ensure!(platform.sandbox().processes().is_empty());
-    drop(holder);
+    drop(listener);
     Ok(())
 }
 
-fn bad_requests(platform: &Platform) -> Result<()> {
-    let long = "x".repeat(64);
-    for (words, says) in [
+fn check_bad_requests(platform: &Platform) -> Result<()> {
+    let long_name = "x".repeat(64);
+    for (args, fragments) in [
         (
             "vm create a --image nope",
             vec!["`nope`", "image", "`hearth image list`"],
@@ -81,13 +81,13 @@ fn bad_requests(platform: &Platform) -> Result<()> {
         ("vm create a --image tiny --cpus 100000", vec!["cpu"]),
         ("vm create Bad_Name --image tiny", vec!["`Bad_Name`", "use a-z"]),
         ("vm create 7up --image tiny", vec!["`7up`", "letter"]),
-        (&format!("vm create {long} --image tiny"), vec!["63"]),
+        (&format!("vm create {long_name} --image tiny"), vec!["63"]),
         ("vm show nothing", vec!["`nothing`"]),
         ("vm delete nothing --wait", vec!["`nothing`"]),
         ("--project nowhere vm create a --image tiny", vec!["`nowhere`"]),
     ] {
-        let output = platform.hearth(words).refused()?;
-        output.says(&says)?;
+        let output = platform.hearth(args).expect_failure()?;
+        output.expect_text(&fragments)?;
         ensure!(
             output.stdout.is_empty(),
             "messages belong on standard error: {output}"
@@ -97,18 +97,18 @@ fn bad_requests(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-fn bad_images(platform: &Platform, folder: &Path) -> Result<()> {
-    let before = (platform.json("image list")?, files(folder)?);
+fn check_bad_images(platform: &Platform, dir: &Path) -> Result<()> {
+    let before = (platform.json("image list")?, files(dir)?);
     let tiny = platform.image().display().to_string();
-    let wrong = "0".repeat(64);
+    let wrong_checksum = "0".repeat(64);
     platform
-        .hearth(&format!("image import {tiny} --name wrong --sha256 {wrong}"))
-        .refused()?
-        .says(&["SHA-256", &wrong, "corrupted in transit"])?;
+        .hearth(&format!("image import {tiny} --name wrong --sha256 {wrong_checksum}"))
+        .expect_failure()?
+        .expect_text(&["SHA-256", &wrong_checksum, "corrupted in transit"])?;
     platform
         .hearth("image import /nowhere/disk.qcow2 --name wrong")
-        .refused()?
-        .says(&["/nowhere/disk.qcow2", "no such file"])?;
+        .expect_failure()?
+        .expect_text(&["/nowhere/disk.qcow2", "no such file"])?;
     let text = platform.sandbox().path().join("text.qcow2");
     fs::write(
         &text,
@@ -119,64 +119,64 @@ fn bad_images(platform: &Platform, folder: &Path) -> Result<()> {
             "image import {} --name wrong --format qcow2",
             text.display()
         ))
-        .refused()?
-        .says(&["qcow2"])?;
+        .expect_failure()?
+        .expect_text(&["qcow2"])?;
     // The data is non-zero, so that it cannot be stored as a sparse file.
     let large = platform.sandbox().path().join("large.raw");
     fs::write(&large, vec![7; 24 << 20])?;
     platform
         .hearth(&format!("image import {} --name wrong", large.display()))
-        .refused()?
-        .says(&["the disk for images is full", "delete images"])?;
-    let after = (platform.json("image list")?, files(folder)?);
+        .expect_failure()?
+        .expect_text(&["the disk for images is full", "delete images"])?;
+    let after = (platform.json("image list")?, files(dir)?);
     ensure!(before == after, "{before:?} became {after:?}");
-    platform.is_healthy(10)
+    platform.wait_until_healthy(10)
 }
 
-fn files(folder: &Path) -> Result<Vec<String>> {
+fn files(dir: &Path) -> Result<Vec<String>> {
     let mut names = vec![];
-    for entry in fs::read_dir(folder)?.chain(fs::read_dir(folder.join("incoming"))?) {
+    for entry in fs::read_dir(dir)?.chain(fs::read_dir(dir.join("incoming"))?) {
         names.push(entry?.file_name().to_string_lossy().into_owned());
     }
     names.sort();
     Ok(names)
 }
 
-fn node_disk_full(platform: &Platform, clean: &leaks::Traces) -> Result<()> {
+fn check_node_disk_full(platform: &Platform, baseline: &leaks::VmResources) -> Result<()> {
     platform
         .hearth("vm create stuck --image tiny --memory 96MiB --wait --timeout 60")
-        .refused()?
-        .says(&[
+        .expect_failure()?
+        .expect_text(&[
             "`stuck`",
             "the disk of this node is full",
             "hearth vm delete stuck",
         ])?;
     platform.hearth("vm delete stuck --wait").ok()?;
-    clean.are_all(platform, 20)?;
-    let left: Vec<_> = fs::read_dir(platform.data().join("agent-node01/images"))?.collect();
-    ensure!(left.is_empty(), "a partial image is left: {left:?}");
+    baseline.wait_until_restored(platform, 20)?;
+    let leftovers: Vec<_> = fs::read_dir(platform.data().join("agent-node01/images"))?.collect();
+    ensure!(leftovers.is_empty(), "a partial image is left: {leftovers:?}");
     Ok(())
 }
 
-fn store_disk_full(platform: &Platform) -> Result<()> {
+fn check_chainfire_disk_full(platform: &Platform) -> Result<()> {
     let filler = platform.data().join("chainfire-1/filler");
     let space = nix::sys::statvfs::statvfs(&platform.data().join("chainfire-1"))?;
     let free = space.blocks_available() * space.fragment_size();
     // Leave 4 MiB free: the member must refuse writes before the file system does.
     fs::write(&filler, vec![0; usize::try_from(free.saturating_sub(4 * MIB))?])?;
-    let put = || store::at(&store::MEMBERS[..1]).words("put /full/and/again x");
+    let put = || store::etcdctl_for(&store::MEMBERS[..1]).words("put /full/and/again x");
     wait::until_ok("writes are refused", 20, || {
-        put().refused()?.says(&["database space exceeded"]).map(drop)
+        put().expect_failure()?.expect_text(&["database space exceeded"]).map(drop)
     })?;
     // Reads still work, and `hearth status` explains the problem.
-    store::at(&store::MEMBERS[..1])
+    store::etcdctl_for(&store::MEMBERS[..1])
         .words("get /full/and/again")
         .ok()?;
     platform.hearth("vm list").ok()?;
     platform
         .hearth("status")
-        .refused()?
-        .says(&["disk-full", "chainfire-nospace"])?;
+        .expect_failure()?
+        .expect_text(&["disk-full", "chainfire-nospace"])?;
     // Hearth's own services can still write, so that a user can sign in and delete resources.
     let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
     let password = credentials
@@ -187,20 +187,20 @@ fn store_disk_full(platform: &Platform) -> Result<()> {
     platform.hearth("image delete tiny").ok()?;
     fs::remove_file(&filler)?;
     wait::until_ok("writes are accepted again", 20, || put().ok().map(drop))?;
-    platform.is_healthy(10)
+    platform.wait_until_healthy(10)
 }
 
-fn damaged_log(platform: &Platform) -> Result<()> {
+fn check_damaged_log(platform: &Platform) -> Result<()> {
     platform.hearth("down").ok()?;
-    let folder = platform.data().join("chainfire-1/raft");
-    flip_record(&folder)?;
+    let dir = platform.data().join("chainfire-1/raft");
+    corrupt_log(&dir)?;
     let output = Cmd::new(program("hearthd")?)
         .words("chainfire --config")
         .arg(platform.data().join("conf/chainfire-1.toml"))
-        .refused()?;
-    output.says(&[
+        .expect_failure()?;
+    output.expect_text(&[
         "raft log",
-        &folder.display().to_string(),
+        &dir.display().to_string(),
         "damaged",
         "restore a backup",
     ])?;
@@ -208,19 +208,19 @@ fn damaged_log(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// Corrupts the middle of the Raft log by inverting the bytes from [`RECORD`] to beyond the end of its batch.
+/// Corrupts the middle of the Raft log by inverting the bytes from [`UNIQUE_KEY`] to beyond the end of its batch.
 /// Damage to the entry alone would be detected only when the entry is read, and an applied entry may never be
 /// read again.
-fn flip_record(folder: &Path) -> Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn corrupt_log(dir: &Path) -> Result<()> {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let bytes = fs::read(&path)?;
-        let Some(at) = bytes.windows(RECORD.len()).position(|part| part == RECORD) else {
+        let Some(offset) = bytes.windows(UNIQUE_KEY.len()).position(|part| part == UNIQUE_KEY) else {
             continue;
         };
         let file = File::options().write(true).open(&path)?;
-        let flipped: Vec<u8> = bytes.iter().skip(at).take(DAMAGED_BYTES).map(|b| !b).collect();
-        file.write_all_at(&flipped, u64::try_from(at)?)?;
+        let flipped: Vec<u8> = bytes.iter().skip(offset).take(DAMAGED_BYTES).map(|b| !b).collect();
+        file.write_all_at(&flipped, u64::try_from(offset)?)?;
         return Ok(());
     }
     anyhow::bail!("no file of the log has the record")

@@ -7,23 +7,23 @@ use std::path::PathBuf;
 use std::process::Child;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::guest::{Console, answers_echo};
+use hearth_tests::guest::{Console, wait_for_echo};
 use hearth_tests::soak::writer::Writer;
-use hearth_tests::{Cmd, Need, Platform, is_running, root, send, wait};
+use hearth_tests::{Cmd, Requirement, Platform, is_running, root, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use super::volumes::through_crashes;
+use super::volumes::run_with_crashes;
 
-const NEEDS: [Need; 3] = [
-    Need::Program("ceph-mon", "ceph-mon"),
-    Need::Program("ceph-osd", "ceph-osd"),
-    Need::Program("rbd", "ceph-common"),
+const NEEDS: [Requirement; 3] = [
+    Requirement::Program("ceph-mon", "ceph-mon"),
+    Requirement::Program("ceph-osd", "ceph-osd"),
+    Requirement::Program("rbd", "ceph-common"),
 ];
 const POOL: &str = "vms/hearth";
-const SMALL: &str = "--image tiny --cpus 1 --memory 96MiB --wait";
+const SMALL_VM_ARGS: &str = "--image tiny --cpus 1 --memory 96MiB --wait";
 /// Shell command that waits for the tiny guest's `/data`. The guest's root file system is in memory.
-const DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
+const WAIT_FOR_DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
 
 /// A platform whose agents use a dedicated Ceph cluster.
 struct Fixture<'a> {
@@ -34,7 +34,7 @@ struct Fixture<'a> {
 
 impl Drop for Fixture<'_> {
     fn drop(&mut self) {
-        send(self.cluster.id(), Signal::SIGTERM);
+        send_signal(self.cluster.id(), Signal::SIGTERM);
         let _ = self.cluster.wait();
     }
 }
@@ -73,32 +73,32 @@ impl<'a> Fixture<'a> {
             cluster,
         };
         wait::until_ok("Ceph is ready", 300, || {
-            let said = fs::read_to_string(&log)?;
-            ensure!(said.lines().any(|line| line == "ready"), "{said}");
+            let log_text = fs::read_to_string(&log)?;
+            ensure!(log_text.lines().any(|line| line == "ready"), "{log_text}");
             Ok(())
         })?;
         Ok(fixture)
     }
 
-    fn hearth(&self, words: &str) -> Result<()> {
-        self.platform.hearth(words).limit_s(300).ok().map(drop)
+    fn hearth(&self, args: &str) -> Result<()> {
+        self.platform.hearth(args).timeout_s(300).ok().map(drop)
     }
 
     /// Builds a Ceph command that runs as the Ceph administrator.
-    fn admin(&self, program: &str, words: &str) -> Cmd {
+    fn admin(&self, program: &str, args: &str) -> Cmd {
         let config = self.directory.join("ceph.conf");
-        Cmd::new(program).env("CEPH_CONF", config).words(words)
+        Cmd::new(program).env("CEPH_CONF", config).words(args)
     }
 
-    fn rados(&self, words: &str) -> Cmd {
-        self.admin("rados", "-p vms -N hearth").words(words)
+    fn rados(&self, args: &str) -> Cmd {
+        self.admin("rados", "-p vms -N hearth").words(args)
     }
 
     fn field(&self, command: &str, name: &str) -> Result<String> {
-        let shown = self.platform.json(command)?;
-        let value = shown[name]
+        let response = self.platform.json(command)?;
+        let value = response[name]
             .as_str()
-            .with_context(|| format!("no {name}: {shown}"))?;
+            .with_context(|| format!("no {name}: {response}"))?;
         Ok(value.to_owned())
     }
 
@@ -112,11 +112,11 @@ impl<'a> Fixture<'a> {
 
     fn console(&self, vm: &str) -> Result<Console> {
         // Until the guest is up, the console's history may end with the prompt of an earlier boot.
-        answers_echo(self.platform.address(vm)?, 600)?;
+        wait_for_echo(self.platform.address(vm)?, 600)?;
         let mut console = Console::open(self.platform.hearth(&format!("vm console {vm}")))?;
         console.expect("login:", 600)?;
         console.log_in(vm)?;
-        console.run(DATA_DISK)?;
+        console.run(WAIT_FOR_DATA_DISK)?;
         Ok(console)
     }
 
@@ -125,7 +125,7 @@ impl<'a> Fixture<'a> {
         let serial = self.field(&format!("volume show {volume}"), "serial")?;
         let find = format!("cd /sys/block; grep -l {serial} vd*/serial | cut -d/ -f1; cd");
         wait::until("the guest sees the volume", 60, || {
-            Ok(Some(console.run(&find)?).filter(|found| !found.is_empty()))
+            Ok(Some(console.run(&find)?).filter(|name| !name.is_empty()))
         })
     }
 
@@ -142,16 +142,16 @@ impl<'a> Fixture<'a> {
     }
 
     /// Writes a file on the root disk.
-    fn note(&self, vm: &str, text: &str) -> Result<()> {
+    fn write_note(&self, vm: &str, text: &str) -> Result<()> {
         self.console(vm)?
             .run(&format!("echo {text} > /data/note; sync"))
             .map(drop)
     }
 
     fn assert_note(&self, vm: &str, expected: &str) -> Result<()> {
-        self.platform.settled(vm, "running", 180)?;
-        let found = self.console(vm)?.run("cat /data/note")?;
-        ensure!(found == expected, "`{vm}` has `{found}` instead of `{expected}`");
+        self.platform.wait_until_settled(vm, "running", 180)?;
+        let actual = self.console(vm)?.run("cat /data/note")?;
+        ensure!(actual == expected, "`{vm}` has `{actual}` instead of `{expected}`");
         Ok(())
     }
 
@@ -160,8 +160,8 @@ impl<'a> Fixture<'a> {
         hearth_tests::leaks::empty_trash(self.platform)?;
         wait::until_ok("the pool is empty", 120, || {
             let objects = self.rados("ls").ok()?.stdout;
-            let fixed = ["rbd_directory", "rbd_trash", "rbd_info", "hearth_owners"];
-            ensure!(objects.lines().all(|name| fixed.contains(&name)), "{objects}");
+            let permanent_objects = ["rbd_directory", "rbd_trash", "rbd_info", "hearth_owners"];
+            ensure!(objects.lines().all(|name| permanent_objects.contains(&name)), "{objects}");
             let records = self.rados("listomapkeys hearth_owners").ok()?.stdout;
             ensure!(records.trim().is_empty(), "{records}");
             Ok(())
@@ -172,17 +172,17 @@ impl<'a> Fixture<'a> {
 #[test]
 fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
     scenario(1, |ceph| {
-        let crashing = |command, point| through_crashes(ceph.platform, command, &[("agent-node01", point)]);
-        ceph.hearth(&format!("vm create web {SMALL}"))?;
-        crashing(
+        let run_with_crash = |command, point| run_with_crashes(ceph.platform, command, &[("agent-node01", point)]);
+        ceph.hearth(&format!("vm create web {SMALL_VM_ARGS}"))?;
+        run_with_crash(
             "volume create data --size 8MiB --class rbd --wait",
             "agent.volume.made",
         )?;
-        crashing("volume attach data web --wait", "agent.volume.plugged")?;
+        run_with_crash("volume attach data web --wait", "agent.volume.plugged")?;
         ceph.write("web", "data", "first")?;
-        the_key_is_hidden(ceph)?;
+        check_key_is_not_exposed(ceph)?;
 
-        crashing("volume snapshot data --as monday --wait", "agent.volume.copied")?;
+        run_with_crash("volume snapshot data --as monday --wait", "agent.volume.copied")?;
         ceph.write("web", "data", "second")?;
         ceph.hearth("volume resize data 12MiB --wait")?;
         let mut console = ceph.console("web")?;
@@ -202,7 +202,7 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
             ceph.hearth(&format!("volume {command} --wait"))?;
         }
         ensure!(ceph.first_line("data")? == "second");
-        crashing("volume delete data --wait", "agent.volume.removing")?;
+        run_with_crash("volume delete data --wait", "agent.volume.removing")?;
         ensure!(ceph.first_line("clone")? == "first" && ceph.first_line("back")? == "first");
 
         a_stale_or_missing_volume_is_not_opened(ceph, "back")?;
@@ -214,14 +214,14 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
 }
 
 #[test]
-fn rbd_volumes_come_back_from_the_trash_and_missing_ones_are_reported() -> Result<()> {
+fn rbd_volumes_are_restored_from_the_trash_and_missing_ones_are_reported() -> Result<()> {
     scenario(1, |ceph| {
         let file = ceph.platform.sandbox().path().join("upload");
         let upload = |line: &str| {
             fs::write(&file, format!("{line}\n"))?;
             ceph.hearth(&format!("volume upload data {} --raw", file.display()))
         };
-        let reads = |line: &str| {
+        let wait_for_contents = |line: &str| {
             wait::until_ok("the volume is restored", 60, || {
                 ensure!(ceph.first_line("data")? == line);
                 Ok(())
@@ -231,29 +231,29 @@ fn rbd_volumes_come_back_from_the_trash_and_missing_ones_are_reported() -> Resul
         upload("first")?;
         ceph.hearth("volume delete data --wait")?;
         ceph.hearth("trash restore data")?;
-        reads("first")?;
+        wait_for_contents("first")?;
         upload("second")?;
         ceph.hearth("trash restore data --overwrite")?;
-        reads("first")?;
+        wait_for_contents("first")?;
 
         let id = ceph.field("volume show data", "id")?;
         ceph.admin("rbd", &format!("rm {POOL}/hearth-{id}")).ok()?;
         wait::until_ok("the missing image is reported", 60, || {
             ceph.platform
                 .hearth("status")
-                .refused()?
-                .says(&["RBD image of the volume default/data"])
+                .expect_failure()?
+                .expect_text(&["RBD image of the volume default/data"])
                 .map(drop)
         })?;
         upload("third")?;
-        reads("third")?;
+        wait_for_contents("third")?;
         ceph.hearth("volume delete data --wait")?;
         ceph.assert_empty()
     })
 }
 
 /// Checks that the Ceph key is on no command line, and in no data file except the agent's `ceph.conf`.
-fn the_key_is_hidden(ceph: &Fixture<'_>) -> Result<()> {
+fn check_key_is_not_exposed(ceph: &Fixture<'_>) -> Result<()> {
     let key = ceph.admin("ceph", "auth get-key client.hearth").ok()?.stdout;
     let processes = ceph.platform.sandbox().processes();
     ensure!(processes.iter().all(|(_, line)| !line.contains(key.trim())));
@@ -261,27 +261,27 @@ fn the_key_is_hidden(ceph: &Fixture<'_>) -> Result<()> {
         .words("-rlF --devices=skip --file=-")
         .stdin(key.trim());
     let files = grep.arg(ceph.platform.data()).ok()?.stdout;
-    let own = ceph.platform.data().join("agent-node01/ceph.conf");
-    ensure!(own.to_str() == Some(files.trim()), "the key is in {files}");
+    let agent_config = ceph.platform.data().join("agent-node01/ceph.conf");
+    ensure!(agent_config.to_str() == Some(files.trim()), "the key is in {files}");
     Ok(())
 }
 
 fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> Result<()> {
     let show = format!("volume show {volume}");
     let id = ceph.field(&show, "id")?;
-    let reason_is = |expected: &str| {
+    let wait_for_reason = |expected: &str| {
         wait::until_ok(expected, 120, || {
-            ceph.platform.hearth(&show).ok()?.says(&[expected]).map(drop)
+            ceph.platform.hearth(&show).ok()?.expect_text(&[expected]).map(drop)
         })
     };
-    let later = format!("{id} {:020} elsewhere", 99);
-    ceph.rados("setomapval hearth_owners").arg(&later).arg("1").ok()?;
+    let newer_owner_record = format!("{id} {:020} elsewhere", 99);
+    ceph.rados("setomapval hearth_owners").arg(&newer_owner_record).arg("1").ok()?;
     ceph.hearth(&format!("volume attach {volume} web"))?;
-    reason_is("node `elsewhere` opened the volume in epoch 99")?;
+    wait_for_reason("node `elsewhere` opened the volume in epoch 99")?;
     ceph.admin("rbd", &format!("rename {POOL}/hearth-{id} {POOL}/away"))
         .ok()?;
-    ceph.rados("rmomapkey hearth_owners").arg(&later).ok()?;
-    reason_is("does not exist; check that all agents use the same Ceph cluster")?;
+    ceph.rados("rmomapkey hearth_owners").arg(&newer_owner_record).ok()?;
+    wait_for_reason("does not exist; check that all agents use the same Ceph cluster")?;
     ceph.admin("rbd", &format!("rename {POOL}/away {POOL}/hearth-{id}"))
         .ok()?;
     ceph.write("web", volume, "third")?;
@@ -291,7 +291,7 @@ fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> 
 #[test]
 fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()> {
     scenario(2, |ceph| {
-        ceph.hearth(&format!("vm create web {SMALL} --ha --volume-class rbd"))?;
+        ceph.hearth(&format!("vm create web {SMALL_VM_ARGS} --ha --volume-class rbd"))?;
         ceph.hearth("volume create data --size 4MiB --class rbd --wait")?;
         ceph.hearth("volume attach data web --wait")?;
         ceph.write("web", "data", "before")?;
@@ -310,11 +310,11 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         ))?;
         drop(console);
         // With its node's agent and guard frozen, only Ceph can stop the old guest from writing.
-        let old_qemu = ceph.platform.guest(&ceph.field("vm show web", "id")?)?;
+        let old_qemu = ceph.platform.guest_pid(&ceph.field("vm show web", "id")?)?;
         let pid = |role| ceph.platform.pid(&format!("{role}-{second}"));
         let frozen = [pid("agent")?, pid("guard")?];
         for pid in frozen {
-            send(pid, Signal::SIGSTOP);
+            send_signal(pid, Signal::SIGSTOP);
         }
         let stored = ceph.first_line("data")?;
         wait::until("the old guest keeps writing", 60, || {
@@ -330,7 +330,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         ensure!(is_running(old_qemu) && ceph.first_line("data")? == "restarted");
 
         for pid in frozen {
-            send(pid, Signal::SIGCONT);
+            send_signal(pid, Signal::SIGCONT);
         }
         wait::until("the old guest is killed", 120, || {
             Ok((!is_running(old_qemu)).then_some(()))
@@ -342,36 +342,36 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
 }
 
 #[test]
-fn an_outage_has_a_reason_and_holds_up_no_other_vm() -> Result<()> {
+fn an_outage_is_reported_and_does_not_block_other_vms() -> Result<()> {
     scenario(1, |ceph| {
-        let create = format!("vm create web {SMALL} --volume-class rbd");
-        through_crashes(ceph.platform, &create, &[("agent-node01", "agent.start.opened")])?;
-        ceph.note("web", "kept")?;
+        let create = format!("vm create web {SMALL_VM_ARGS} --volume-class rbd");
+        run_with_crashes(ceph.platform, &create, &[("agent-node01", "agent.start.opened")])?;
+        ceph.write_note("web", "kept")?;
         let osd: u32 = fs::read_to_string(ceph.directory.join("osd.pid"))?
             .trim()
             .parse()?;
-        send(osd, Signal::SIGSTOP);
+        send_signal(osd, Signal::SIGSTOP);
         for number in 0..5 {
             ceph.hearth(&format!("volume create stuck-{number} --size 1MiB --class rbd"))?;
         }
         ceph.hearth("volume create file --size 1MiB --wait")?;
-        ceph.hearth(&format!("vm create other {SMALL}"))?;
+        ceph.hearth(&format!("vm create other {SMALL_VM_ARGS}"))?;
         for show in ["vm show web", "volume show stuck-0"] {
             wait::until_ok(show, 180, || {
-                let shown = ceph.platform.hearth(show).ok()?;
-                shown.says(&["Ceph pool `vms/hearth` is unreachable"]).map(drop)
+                let output = ceph.platform.hearth(show).ok()?;
+                output.expect_text(&["Ceph pool `vms/hearth` is unreachable"]).map(drop)
             })?;
         }
         ensure!(ceph.platform.vm("web")?["state"] == "running");
         ceph.hearth("vm stop web --force --wait")?;
 
-        send(osd, Signal::SIGCONT);
+        send_signal(osd, Signal::SIGCONT);
         ceph.hearth("vm start web --wait")?;
         ceph.assert_note("web", "kept")?;
         wait::until("the volumes are created", 180, || {
             let volumes = ceph.platform.json("volume list")?;
-            let done = |volume: &Value| volume["state"] != "creating";
-            Ok(volumes.as_array().into_iter().flatten().all(done).then_some(()))
+            let is_created = |volume: &Value| volume["state"] != "creating";
+            Ok(volumes.as_array().into_iter().flatten().all(is_created).then_some(()))
         })
     })
 }
@@ -402,7 +402,7 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
             .ok()?;
         platform.up("--no-first-vm --nodes 1")?;
         wait::until_ok("the newer volume is an orphan", 120, || {
-            platform.hearth("orphan list").ok()?.says(&[&newer]).map(drop)
+            platform.hearth("orphan list").ok()?.expect_text(&[&newer]).map(drop)
         })?;
         ceph.hearth(&format!("orphan adopt {newer} --name newer --project default"))?;
         // Both are refused unless their records have caught up with the epochs in Ceph.
@@ -416,13 +416,13 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
 #[test]
 fn a_vm_is_snapshotted_rolled_back_and_cloned() -> Result<()> {
     scenario(1, |ceph| {
-        ceph.hearth(&format!("vm create web {SMALL} --volume-class rbd"))?;
-        ceph.note("web", "first")?;
+        ceph.hearth(&format!("vm create web {SMALL_VM_ARGS} --volume-class rbd"))?;
+        ceph.write_note("web", "first")?;
         ceph.hearth("vm snapshot create web monday --wait")?;
-        ceph.note("web", "second")?;
+        ceph.write_note("web", "second")?;
         ceph.hearth("vm clone web copy --wait")?;
         let rollback = "vm snapshot rollback web monday --wait";
-        through_crashes(
+        run_with_crashes(
             ceph.platform,
             rollback,
             &[("agent-node01", "agent.rollback.disk")],
@@ -452,8 +452,8 @@ fn a_volume_is_uploaded_and_downloaded_and_a_vm_is_backed_up() -> Result<()> {
             .arg(&download)
             .ok()?;
 
-        ceph.hearth(&format!("vm create web {SMALL} --volume-class rbd"))?;
-        ceph.note("web", "saved")?;
+        ceph.hearth(&format!("vm create web {SMALL_VM_ARGS} --volume-class rbd"))?;
+        ceph.write_note("web", "saved")?;
         fs::create_dir(&target)?;
         fs::write(&passphrase, "correct horse battery staple")?;
         ceph.hearth(&format!(
@@ -480,8 +480,8 @@ fn the_disks_of_a_stopped_vm_move_to_ceph_and_back() -> Result<()> {
         let mut writer = Writer::connect(ceph.platform, "vm", &["data"])?;
         ceph.platform
             .hearth("volume move data --class rbd")
-            .refused()?
-            .says(&["stopped"])?;
+            .expect_failure()?
+            .expect_text(&["stopped"])?;
         for (class, images) in [("rbd", 2), ("local", 0), ("rbd", 2), ("shared", 0)] {
             writer.fill(0..64, 7 + images)?;
             ceph.hearth("vm stop vm --force --wait")?;

@@ -17,123 +17,123 @@ const MEMBERS: [&str; 3] = ["chainfire-1", "chainfire-2", "chainfire-3"];
 const PASSWORD: &str = "correct horse battery staple\n";
 
 /// The client and peer addresses of the fourth member.
-const CLIENT: &str = "127.0.0.1:2395";
-const PEER: &str = "127.0.0.1:2396";
+const CLIENT_ADDRESS: &str = "127.0.0.1:2395";
+const PEER_ADDRESS: &str = "127.0.0.1:2396";
 
 /// The amount by which revisions advance in a restored or recovered cluster, according to the guide.
-const JUMP: i64 = 1_000_000;
+const REVISION_JUMP: i64 = 1_000_000;
 
 /// Exit codes from docs/guides/command-line.md.
-const DEFECT: i32 = 1;
-const BAD_ARGUMENT: i32 = 3;
-const NOT_FOUND: i32 = 4;
-const WRONG_STATE: i32 = 8;
-const UNREACHABLE: i32 = 10;
+const EXIT_CORRUPTED_DATA: i32 = 1;
+const EXIT_BAD_ARGUMENT: i32 = 3;
+const EXIT_NOT_FOUND: i32 = 4;
+const EXIT_WRONG_STATE: i32 = 8;
+const EXIT_UNREACHABLE: i32 = 10;
 
 #[test]
-fn commands_backup_and_two_lost_disks() -> Result<()> {
-    Platform::light_scenario(&[store::NEED], |platform| {
+fn commands_backup_and_disaster_recovery_work() -> Result<()> {
+    Platform::light_scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--no-first-vm")?;
-        looking(platform).context("read-only commands")?;
-        leadership_history_space(platform).context("maintenance commands")?;
-        a_fourth_member(platform).context("a fourth member")?;
+        check_read_only_commands(platform).context("read-only commands")?;
+        check_maintenance_commands(platform).context("maintenance commands")?;
+        check_fourth_member(platform).context("a fourth member")?;
         let backup = backup(platform).context("backup")?;
-        standalone(platform, &backup).context("a standalone member")?;
-        records(platform, "before").context("records")?;
-        two_disks_lost(platform).context("two of three disks are lost")?;
-        has_records(platform, &["before"], &["before"]).context("after the recovery")?;
-        records(platform, "between")?;
-        go_back(platform, &backup).context("restore")?;
+        check_standalone_member(platform, &backup).context("a standalone member")?;
+        create_records(platform, "before").context("records")?;
+        check_loss_of_two_disks(platform).context("two of three disks are lost")?;
+        expect_records(platform, &["before"], &["before"]).context("after the recovery")?;
+        create_records(platform, "between")?;
+        restore_backup(platform, &backup).context("restore")?;
         // Permissions and credentials are not rolled back by a Chainfire restore (docs/guides/identity.md).
-        has_records(platform, &[], &["before", "between"]).context("after the restore")
+        expect_records(platform, &[], &["before", "between"]).context("after the restore")
     })
 }
 
-fn chainfire(platform: &Platform, words: &str) -> Result<Output> {
-    platform.hearth("chainfire").words(words).ok()
+fn chainfire(platform: &Platform, args: &str) -> Result<Output> {
+    platform.hearth("chainfire").words(args).ok()
 }
 
-fn json(platform: &Platform, words: &str) -> Result<Value> {
-    chainfire(platform, &format!("{words} -o json"))?.json()
+fn json(platform: &Platform, args: &str) -> Result<Value> {
+    chainfire(platform, &format!("{args} -o json"))?.json()
 }
 
-/// Runs a command that must exit with `code` and print all of `said`.
-fn refused(platform: &Platform, words: &str, code: i32, said: &[&str]) -> Result<()> {
-    let output = platform.hearth("chainfire").words(words).refused()?;
+/// Runs a command that must exit with `code` and print all of `fragments`.
+fn expect_refused(platform: &Platform, args: &str, code: i32, fragments: &[&str]) -> Result<()> {
+    let output = platform.hearth("chainfire").words(args).expect_failure()?;
     ensure!(output.code == Some(code), "expected exit code {code}: {output}");
-    output.says(said)?;
+    output.expect_text(fragments)?;
     Ok(())
 }
 
 fn names(list: &Value) -> Result<Vec<&str>> {
-    let all = list.as_array().with_context(|| format!("no list: {list}"))?;
-    let mut names: Vec<&str> = all.iter().filter_map(|one| one["name"].as_str()).collect();
+    let entries = list.as_array().with_context(|| format!("no list: {list}"))?;
+    let mut names: Vec<&str> = entries.iter().filter_map(|entry| entry["name"].as_str()).collect();
     names.sort_unstable();
     Ok(names)
 }
 
 fn leader(status: &Value) -> Result<String> {
-    let all = status.as_array().context("no list")?;
-    let leading: Vec<&Value> = all.iter().filter(|one| one["role"] == "leader").collect();
-    match leading.as_slice() {
-        [one] => Ok(one["name"].as_str().context("no name")?.to_owned()),
+    let entries = status.as_array().context("no list")?;
+    let leaders: Vec<&Value> = entries.iter().filter(|entry| entry["role"] == "leader").collect();
+    match leaders.as_slice() {
+        [entry] => Ok(entry["name"].as_str().context("no name")?.to_owned()),
         _ => anyhow::bail!("expected exactly one leader: {status}"),
     }
 }
 
-fn looking(platform: &Platform) -> Result<()> {
+fn check_read_only_commands(platform: &Platform) -> Result<()> {
     let status = json(platform, "status")?;
     ensure!(names(&status)? == MEMBERS, "{status}");
     leader(&status)?;
-    for one in status.as_array().context("no list")? {
-        ensure!(one["revision"].as_i64() > Some(1), "{one}");
-        ensure!(one["fsync"]["p99_ms"].is_number(), "no fsync times: {one}");
-        ensure!(one["alarms"] == Value::Array(vec![]), "{one}");
+    for entry in status.as_array().context("no list")? {
+        ensure!(entry["revision"].as_i64() > Some(1), "{entry}");
+        ensure!(entry["fsync"]["p99_ms"].is_number(), "no fsync times: {entry}");
+        ensure!(entry["alarms"] == Value::Array(vec![]), "{entry}");
     }
-    chainfire(platform, "status")?.says(&["member", "role", "leader", "follower", "fsync"])?;
+    chainfire(platform, "status")?.expect_text(&["member", "role", "leader", "follower", "fsync"])?;
     let list = json(platform, "member list")?;
     ensure!(names(&list)? == MEMBERS, "{list}");
-    chainfire(platform, "member list")?.says(&["chainfire-3", "voter", "https://127.0.0.1:"])?;
+    chainfire(platform, "member list")?.expect_text(&["chainfire-3", "voter", "https://127.0.0.1:"])?;
     let hashes = json(platform, "hash")?;
-    let of = |name: &str| -> BTreeSet<String> {
-        let all = hashes.as_array().into_iter().flatten();
-        all.map(|one| one[name].to_string()).collect()
+    let distinct_values = |name: &str| -> BTreeSet<String> {
+        let entries = hashes.as_array().into_iter().flatten();
+        entries.map(|entry| entry[name].to_string()).collect()
     };
-    ensure!(of("member_id").len() == 3, "{hashes}");
-    ensure!(of("hash").len() == 1 && of("revision").len() == 1, "{hashes}");
-    chainfire(platform, "hash")?.says(&["all members have the same state"])?;
+    ensure!(distinct_values("member_id").len() == 3, "{hashes}");
+    ensure!(distinct_values("hash").len() == 1 && distinct_values("revision").len() == 1, "{hashes}");
+    chainfire(platform, "hash")?.expect_text(&["all members have the same state"])?;
     ensure!(json(platform, "alarm list")? == Value::Array(vec![]));
     chainfire(platform, "alarm list").map(drop)
 }
 
-fn leadership_history_space(platform: &Platform) -> Result<()> {
+fn check_maintenance_commands(platform: &Platform) -> Result<()> {
     let first = leader(&json(platform, "status")?)?;
     let next = MEMBERS.iter().find(|name| **name != first).context("no other")?;
-    chainfire(platform, &format!("move-leader {next}"))?.says(&[next, "is now the leader"])?;
+    chainfire(platform, &format!("move-leader {next}"))?.expect_text(&[next, "is now the leader"])?;
     wait::until_ok("the leadership has moved", 20, || {
-        let now = leader(&json(platform, "status")?)?;
-        ensure!(now == *next, "the leader is {now}");
+        let current = leader(&json(platform, "status")?)?;
+        ensure!(current == *next, "the leader is {current}");
         Ok(())
     })?;
-    refused(
+    expect_refused(
         platform,
         "move-leader nobody",
-        NOT_FOUND,
+        EXIT_NOT_FOUND,
         &["no member `nobody`", "member list"],
     )?;
-    chainfire(platform, "compact")?.says(&["compacted the history"])?;
-    refused(platform, "compact 1", WRONG_STATE, &["compacted"])?;
-    chainfire(platform, "defrag")?.says(&["defragmented"])?;
-    chainfire(platform, "alarm disarm")?.says(&["none is active"])?;
+    chainfire(platform, "compact")?.expect_text(&["compacted the history"])?;
+    expect_refused(platform, "compact 1", EXIT_WRONG_STATE, &["compacted"])?;
+    chainfire(platform, "defrag")?.expect_text(&["defragmented"])?;
+    chainfire(platform, "alarm disarm")?.expect_text(&["none is active"])?;
     // A command that requires stopped members explains how to stop them.
-    refused(platform, "recover", WRONG_STATE, &["hearth down"])?;
-    platform.is_healthy(30)
+    expect_refused(platform, "recover", EXIT_WRONG_STATE, &["hearth down"])?;
+    platform.wait_until_healthy(30)
 }
 
 /// A child process that is killed on drop.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -141,22 +141,22 @@ impl Drop for Running {
 }
 
 /// Starts a fourth member. Its configuration is the first member's, with a different name and ports.
-fn start_fourth(platform: &Platform) -> Result<Running> {
+fn start_fourth(platform: &Platform) -> Result<KillOnDrop> {
     let first = fs::read_to_string(platform.data().join("conf/chainfire-1.toml"))?;
-    let (own, members) = first
+    let (settings, members) = first
         .split_once("\n[[chainfire.members]]")
         .context("no members in the file")?;
     let pki = platform.data().join("pki/chainfire-1");
     let pki = pki.to_str().context("the path is not UTF-8")?;
     // Reuse the first member's certificate: every member presents the same identity, `service/chainfire`.
-    let own = own
+    let settings = settings
         .replace("chainfire-1", "chainfire-4")
         .replace(&pki.replace("chainfire-1", "chainfire-4"), pki)
-        .replace("127.0.0.1:2379", CLIENT)
-        .replace("127.0.0.1:2380", PEER);
+        .replace("127.0.0.1:2379", CLIENT_ADDRESS)
+        .replace("127.0.0.1:2380", PEER_ADDRESS);
     let text = format!(
-        "{own}\ninitial_cluster_state = \"existing\"\n\n[[chainfire.members]]\nname = \"chainfire-4\"\n\
-         client = \"{CLIENT}\"\npeer = \"{PEER}\"\n\n[[chainfire.members]]{members}"
+        "{settings}\ninitial_cluster_state = \"existing\"\n\n[[chainfire.members]]\nname = \"chainfire-4\"\n\
+         client = \"{CLIENT_ADDRESS}\"\npeer = \"{PEER_ADDRESS}\"\n\n[[chainfire.members]]{members}"
     );
     let file = platform.sandbox().path().join("chainfire-4.toml");
     fs::write(&file, text)?;
@@ -167,71 +167,71 @@ fn start_fourth(platform: &Platform) -> Result<Running> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()?;
-    Ok(Running(child))
+    Ok(KillOnDrop(child))
 }
 
 /// Adds a member as a learner, waits for it to catch up, promotes it and removes it.
-fn a_fourth_member(platform: &Platform) -> Result<()> {
+fn check_fourth_member(platform: &Platform) -> Result<()> {
     // The member is added with the wrong peer URL, which `member update` corrects below.
-    let wrong = chainfire(platform, "member add https://127.0.0.1:2397 --learner")?;
-    wrong.says(&["start its process now", "member promote"])?;
+    let add_output = chainfire(platform, "member add https://127.0.0.1:2397 --learner")?;
+    add_output.expect_text(&["start its process now", "member promote"])?;
     let list = json(platform, "member list")?;
     let learners = list.as_array().into_iter().flatten();
-    let mut learners = learners.filter(|one| one["learner"] == true);
-    let id = learners.next().and_then(|one| one["id"].as_str());
+    let mut learners = learners.filter(|entry| entry["learner"] == true);
+    let id = learners.next().and_then(|entry| entry["id"].as_str());
     let id = id.with_context(|| format!("no learner: {list}"))?;
-    refused(
+    expect_refused(
         platform,
         "member add https://127.0.0.1:2397",
-        WRONG_STATE,
+        EXIT_WRONG_STATE,
         &["Peer URLs already exists"],
     )?;
-    chainfire(platform, &format!("member update {id} https://{PEER}"))?.says(&[PEER])?;
-    refused(
+    chainfire(platform, &format!("member update {id} https://{PEER_ADDRESS}"))?.expect_text(&[PEER_ADDRESS])?;
+    expect_refused(
         platform,
         &format!("member promote {id}"),
-        WRONG_STATE,
+        EXIT_WRONG_STATE,
         &["retry shortly"],
     )?;
     let mut fourth = start_fourth(platform)?;
     wait::until_ok("the learner has caught up", 90, || {
-        chainfire(platform, "member promote chainfire-4")?.says(&["to a voting member"])?;
+        chainfire(platform, "member promote chainfire-4")?.expect_text(&["to a voting member"])?;
         Ok(())
     })?;
     let list = json(platform, "member list")?;
     let learners = list.as_array().into_iter().flatten();
-    let learners = learners.filter(|one| one["learner"] == true).count();
+    let learners = learners.filter(|entry| entry["learner"] == true).count();
     ensure!(names(&list)?.len() == 4 && learners == 0, "{list}");
     wait::until_ok("the new member knows of its promotion", 30, || {
-        let status = chainfire(platform, &format!("status --endpoint {CLIENT}"))?;
-        status.says(&["chainfire-4", "follower"])?;
+        let status = chainfire(platform, &format!("status --endpoint {CLIENT_ADDRESS}"))?;
+        status.expect_text(&["chainfire-4", "follower"])?;
         Ok(())
     })?;
 
-    chainfire(platform, "member remove chainfire-4")?.says(&["removed", "can be deleted"])?;
+    chainfire(platform, "member remove chainfire-4")?.expect_text(&["removed", "can be deleted"])?;
     wait::until_ok("the removed member exits", 60, || {
-        let ended = fourth.0.try_wait()?;
+        let exit_status = fourth.0.try_wait()?;
         ensure!(
-            ended.is_some_and(|status| !status.success()),
-            "the member has not exited with an error: {ended:?}"
+            exit_status.is_some_and(|status| !status.success()),
+            "the member has not exited with an error: {exit_status:?}"
         );
         Ok(())
     })?;
-    refused(
+    expect_refused(
         platform,
         "member remove chainfire-4",
-        NOT_FOUND,
+        EXIT_NOT_FOUND,
         &["there is no member", "member list"],
     )?;
-    looking(platform)
+    check_read_only_commands(platform)
 }
 
 fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
-    let folder = platform.sandbox().path();
-    let file = folder.join("backup");
-    let made = platform.hearth("chainfire backup").arg(&file).ok()?;
-    made.says(&["revision", "sha256", "members at backup"])?;
-    ensure!(!folder.join("backup.part").exists(), "a partial backup is left");
+    let dir = platform.sandbox().path();
+    let file = dir.join("backup");
+    let backup_output = platform.hearth("chainfire backup").arg(&file).ok()?;
+    backup_output.expect_text(&["revision", "sha256", "members at backup"])?;
+    ensure!(!dir.join("backup.part").exists(), "a partial backup is left");
     let info = platform
         .hearth("-o json chainfire backup-status")
         .arg(&file)
@@ -245,7 +245,7 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
     ensure!(info["bytes"].as_u64() == Some(length), "{length} bytes: {info}");
     let second = platform
         .hearth("-o json chainfire backup --member chainfire-2")
-        .arg(folder.join("second"))
+        .arg(dir.join("second"))
         .ok()?
         .json()?;
     ensure!(second["member"] == "chainfire-2", "{second}");
@@ -253,25 +253,25 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
     let mut bytes = fs::read(&file)?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    let damaged = folder.join("damaged");
+    let damaged = dir.join("damaged");
     fs::write(&damaged, &bytes)?;
-    let refused = platform
+    let damaged_output = platform
         .hearth("chainfire backup-status")
         .arg(&damaged)
-        .refused()?;
-    ensure!(refused.code == Some(DEFECT), "{refused}");
-    refused.says(&["damaged"])?;
+        .expect_failure()?;
+    ensure!(damaged_output.code == Some(EXIT_CORRUPTED_DATA), "{damaged_output}");
+    damaged_output.expect_text(&["damaged"])?;
     let absent = platform
         .hearth("chainfire backup-status")
-        .arg(folder.join("none"))
-        .refused()?;
-    ensure!(absent.code == Some(NOT_FOUND), "{absent}");
+        .arg(dir.join("none"))
+        .expect_failure()?;
+    ensure!(absent.code == Some(EXIT_NOT_FOUND), "{absent}");
     Ok(file)
 }
 
 /// Creates a user, a project and a VM called `name`. The VM need not be running yet, because only its desired
 /// state has to survive.
-fn records(platform: &Platform, name: &str) -> Result<()> {
+fn create_records(platform: &Platform, name: &str) -> Result<()> {
     platform.hearth(&format!("iam project create {name}")).ok()?;
     platform
         .hearth(&format!("iam user create {name} --password-stdin"))
@@ -283,12 +283,12 @@ fn records(platform: &Platform, name: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Checks that exactly the given VMs and users from [`records`] exist, that these users can sign in, and that
+/// Checks that exactly the given VMs and users from [`create_records`] exist, that these users can sign in, and that
 /// the VMs run.
-fn has_records(platform: &Platform, expected: &[&str], users: &[&str]) -> Result<()> {
-    platform.is_healthy(90)?;
+fn expect_records(platform: &Platform, expected_vms: &[&str], users: &[&str]) -> Result<()> {
+    platform.wait_until_healthy(90)?;
     let vms = platform.json("vm list")?;
-    ensure!(names(&vms)? == expected, "VMs: {vms}");
+    ensure!(names(&vms)? == expected_vms, "VMs: {vms}");
     for name in ["before", "between"] {
         let login = platform
             .hearth_as(
@@ -300,51 +300,51 @@ fn has_records(platform: &Platform, expected: &[&str], users: &[&str]) -> Result
             .run()?;
         ensure!((login.code == Some(0)) == users.contains(&name), "{login}");
     }
-    for name in expected {
-        platform.settled(name, "running", 120)?;
+    for name in expected_vms {
+        platform.wait_until_settled(name, "running", 120)?;
     }
-    looking(platform)
+    check_read_only_commands(platform)
 }
 
 /// Exports the cluster's data in etcd's format and serves it from `hearthd`, invoked under the name `etcd`.
-fn standalone(platform: &Platform, backup: &std::path::Path) -> Result<()> {
-    let folder = platform.sandbox().path();
-    let export = |words: &str| {
+fn check_standalone_member(platform: &Platform, backup: &std::path::Path) -> Result<()> {
+    let dir = platform.sandbox().path();
+    let export = |args: &str| {
         platform
             .hearth("-o json chainfire export")
-            .dir(folder)
-            .words(words)
+            .dir(dir)
+            .words(args)
     };
     let revision = export("converted.db --backup").arg(backup).ok()?.json()?["revision"].clone();
     ensure!(export("live.db").ok()?.json()?["revision"].as_i64() >= revision.as_i64());
     store::etcdctl()
-        .dir(folder)
+        .dir(dir)
         .words("snapshot status live.db")
         .ok()?;
 
-    std::os::unix::fs::symlink(program("hearthd")?, folder.join("etcd"))?;
+    std::os::unix::fs::symlink(program("hearthd")?, dir.join("etcd"))?;
     let etcd = || {
-        let urls = format!("--listen-client-urls http://{CLIENT} --listen-peer-urls http://{PEER}");
-        Cmd::new(folder.join("etcd")).dir(folder).words(&urls)
+        let urls = format!("--listen-client-urls http://{CLIENT_ADDRESS} --listen-peer-urls http://{PEER_ADDRESS}");
+        Cmd::new(dir.join("etcd")).dir(dir).words(&urls)
     };
     etcd().words("restore converted.db").ok()?;
-    let _member = Running(etcd().words("--log-level error").into_command().spawn()?);
-    let endpoint = format!("--endpoint http://{CLIENT}");
+    let _member = KillOnDrop(etcd().words("--log-level error").into_command().spawn()?);
+    let endpoint = format!("--endpoint http://{CLIENT_ADDRESS}");
     wait::until_ok("the standalone member serves", 60, || {
         let status = json(platform, &format!("status {endpoint}"))?;
         ensure!(status[0]["revision"].as_i64() >= revision.as_i64(), "{status}");
         Ok(())
     })?;
-    refused(
+    expect_refused(
         platform,
-        &format!("status --endpoint https://{CLIENT}"),
-        BAD_ARGUMENT,
+        &format!("status --endpoint https://{CLIENT_ADDRESS}"),
+        EXIT_BAD_ARGUMENT,
         &["--cacert"],
     )
 }
 
 /// Returns the commands in the first code block of a chapter of the Chainfire guide.
-fn guided(chapter: &str) -> Result<Vec<String>> {
+fn guide_commands(chapter: &str) -> Result<Vec<String>> {
     let text = fs::read_to_string(root().join("docs/guides/chainfire.md"))?;
     let (_, part) = text
         .split_once(&format!("\n## {chapter}\n"))
@@ -358,7 +358,7 @@ fn guided(chapter: &str) -> Result<Vec<String>> {
 
 /// Runs a chapter's commands verbatim and returns their outputs. `FILE` and `DATA` are replaced by a backup
 /// file and the data directory. `after_down` runs after the first command, which must be `hearth down`.
-fn follow(
+fn run_guide_chapter(
     platform: &Platform,
     chapter: &str,
     file: &str,
@@ -371,12 +371,12 @@ fn follow(
         .to_str()
         .context("the path is not UTF-8")?
         .to_owned();
-    for line in guided(chapter)? {
+    for line in guide_commands(chapter)? {
         let line = line.replace("FILE", file).replace("DATA", &data);
         let command = match line.strip_prefix("hearth ") {
             // The test has no terminal for the confirmation prompt.
             Some("chainfire recover") => platform.hearth("chainfire recover --yes"),
-            Some(words) => platform.hearth(words),
+            Some(args) => platform.hearth(args),
             None => Cmd::new("sh").arg("-c").arg(&line),
         };
         outputs.push(command.ok()?);
@@ -391,53 +391,53 @@ fn follow(
     Ok(outputs)
 }
 
-fn two_disks_lost(platform: &Platform) -> Result<()> {
+fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
     let before = json(platform, "status")?;
     let old_ids: BTreeSet<String> = ids(&before);
-    let outputs = follow(platform, "Two of three disks are lost", "", || {
-        refused(platform, "status", UNREACHABLE, &["3 members are not responding"])?;
+    let outputs = run_guide_chapter(platform, "Two of three disks are lost", "", || {
+        expect_refused(platform, "status", EXIT_UNREACHABLE, &["3 members are not responding"])?;
         // All members' data is still intact, so recovery is refused.
-        refused(platform, "recover --yes", WRONG_STATE, &["majority"])?;
+        expect_refused(platform, "recover --yes", EXIT_WRONG_STATE, &["majority"])?;
         for lost in ["chainfire-1", "chainfire-3"] {
             fs::remove_dir_all(platform.data().join(lost))?;
         }
-        refused(platform, "recover", BAD_ARGUMENT, &["--yes"])?;
-        let found = json(platform, "inspect")?;
-        let sound: Vec<&Value> = found
+        expect_refused(platform, "recover", EXIT_BAD_ARGUMENT, &["--yes"])?;
+        let inspection = json(platform, "inspect")?;
+        let sound: Vec<&Value> = inspection
             .as_array()
             .context("no list")?
             .iter()
-            .filter(|one| one["condition"] == "sound")
+            .filter(|entry| entry["condition"] == "sound")
             .collect();
-        ensure!(sound.len() == 1 && sound[0]["member"] == "chainfire-2", "{found}");
+        ensure!(sound.len() == 1 && sound[0]["member"] == "chainfire-2", "{inspection}");
         Ok(())
     })?;
-    outputs[1].says(&[
+    outputs[1].expect_text(&[
         "chainfire-2",
         "chainfire-1, chainfire-2, chainfire-3",
         "before-recovery-",
     ])?;
     let after = json(platform, "status")?;
     ensure!(ids(&after).is_disjoint(&old_ids), "old ids: {before} and {after}");
-    let old = newest(&before);
-    let new = newest(&after);
-    ensure!(new >= old + JUMP, "revision {new} after {old}");
+    let old = newest_revision(&before);
+    let new = newest_revision(&after);
+    ensure!(new >= old + REVISION_JUMP, "revision {new} after {old}");
     Ok(())
 }
 
-/// Restores the backup, which predates everything that [`records`] created.
-fn go_back(platform: &Platform, backup: &std::path::Path) -> Result<()> {
+/// Restores the backup, which predates everything that [`create_records`] created.
+fn restore_backup(platform: &Platform, backup: &std::path::Path) -> Result<()> {
     let file = backup.to_str().context("the path is not UTF-8")?;
-    let outputs = follow(platform, "Restore", file, || {
-        let words = format!("restore {file}");
-        refused(
+    let outputs = run_guide_chapter(platform, "Restore", file, || {
+        let args = format!("restore {file}");
+        expect_refused(
             platform,
-            &words,
-            WRONG_STATE,
+            &args,
+            EXIT_WRONG_STATE,
             &["not empty", "move the directory away"],
         )
     })?;
-    outputs[2].says(&[
+    outputs[2].expect_text(&[
         "chainfire-1, chainfire-2, chainfire-3",
         "next revision",
         "start the members now",
@@ -446,11 +446,11 @@ fn go_back(platform: &Platform, backup: &std::path::Path) -> Result<()> {
 }
 
 fn ids(status: &Value) -> BTreeSet<String> {
-    let all = status.as_array().into_iter().flatten();
-    all.map(|one| one["id"].to_string()).collect()
+    let entries = status.as_array().into_iter().flatten();
+    entries.map(|entry| entry["id"].to_string()).collect()
 }
 
-fn newest(status: &Value) -> i64 {
-    let all = status.as_array().into_iter().flatten();
-    all.filter_map(|one| one["revision"].as_i64()).max().unwrap_or(0)
+fn newest_revision(status: &Value) -> i64 {
+    let entries = status.as_array().into_iter().flatten();
+    entries.filter_map(|entry| entry["revision"].as_i64()).max().unwrap_or(0)
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 const PASSWORD: &str = "a quiet harbour at noon";
 
 /// Requires a cluster without VMs and volumes, and deletes the VMs that it creates.
-pub(super) fn suits_a_laptop_and_a_script(platform: &Platform) -> Result<()> {
+pub(super) fn check_remote_and_scripted_use(platform: &Platform) -> Result<()> {
     platform.hearth("project create team").ok()?;
     platform
         .hearth("iam user create ada --password-stdin")
@@ -18,7 +18,7 @@ pub(super) fn suits_a_laptop_and_a_script(platform: &Platform) -> Result<()> {
     platform
         .hearth("iam binding create user/ada admin --on project/team")
         .ok()?;
-    for words in [
+    for args in [
         "a --label env=prod",
         "b --label env=prod --label tier=db",
         "c --project team --data-disk 8MiB",
@@ -26,13 +26,13 @@ pub(super) fn suits_a_laptop_and_a_script(platform: &Platform) -> Result<()> {
     ] {
         platform
             .hearth("vm create --image tiny --memory 64MiB --no-start --wait --timeout 2m")
-            .words(words)
+            .words(args)
             .ok()?;
     }
-    contexts(platform).context("contexts")?;
-    lists(platform).context("lists")?;
-    several_vms(platform).context("several VMs")?;
-    errors(platform).context("errors")?;
+    check_contexts(platform).context("contexts")?;
+    check_lists(platform).context("lists")?;
+    check_bulk_commands(platform).context("several VMs")?;
+    check_errors(platform).context("errors")?;
     platform.hearth("vm delete d --wait").ok()?;
     platform
         .hearth("--project team vm delete c --wait")
@@ -41,7 +41,7 @@ pub(super) fn suits_a_laptop_and_a_script(platform: &Platform) -> Result<()> {
 }
 
 /// Compares a listing's rows with `expected`, which is written as `a b; c d`.
-fn has_rows(command: Cmd, expected: &str) -> Result<()> {
+fn expect_rows(command: Cmd, expected: &str) -> Result<()> {
     let output = command.arg("--no-header").ok()?;
     let rows = Vec::from_iter(
         output
@@ -49,62 +49,62 @@ fn has_rows(command: Cmd, expected: &str) -> Result<()> {
             .lines()
             .map(|line| Vec::from_iter(line.split_whitespace()).join(" ")),
     );
-    ensure!(rows.join("; ") == expected, "{} printed {rows:?}", output.shown);
+    ensure!(rows.join("; ") == expected, "{} printed {rows:?}", output.command_line);
     Ok(())
 }
 
 /// Checks that the CLI exits successfully and silently when its standard output is a closed pipe.
-pub(super) fn closed_pipe(platform: &Platform) -> Result<()> {
-    for words in ["completion bash", "context list", "--help"] {
+pub(super) fn check_closed_pipe(platform: &Platform) -> Result<()> {
+    for args in ["completion bash", "context list", "--help"] {
         let (_, writer) = std::io::pipe()?;
-        let output = platform.hearth(words).into_command().stdout(writer).output()?;
+        let output = platform.hearth(args).into_command().stdout(writer).output()?;
         ensure!(
             output.status.success() && output.stderr.is_empty(),
-            "{words}: {output:?}"
+            "{args}: {output:?}"
         );
     }
     Ok(())
 }
 
-fn contexts(platform: &Platform) -> Result<()> {
-    let laptop = |words: &str| platform.hearth_as("ada", words);
+fn check_contexts(platform: &Platform) -> Result<()> {
+    let laptop = |args: &str| platform.hearth_as("ada", args);
     let ca = platform.sandbox().path().join("download.crt");
     fs::copy(platform.data().join("pki/ca.crt"), &ca)?;
-    let login = |words| {
+    let login = |args| {
         laptop("login --username ada --password-stdin --ca")
             .arg(&ca)
-            .words(words)
+            .words(args)
             .stdin(PASSWORD)
             .ok()
     };
     login("--url https://127.0.0.1:8440 --project team")?;
-    has_rows(laptop("vm list -c name"), "c")?;
-    login("--url https://127.0.0.1:8443")?.says(&["set-project team"])?;
-    has_rows(
+    expect_rows(laptop("vm list -c name"), "c")?;
+    login("--url https://127.0.0.1:8443")?.expect_text(&["set-project team"])?;
+    expect_rows(
         laptop("context list -c name,current,project"),
         "local no team; local-2 yes default",
     )?;
-    laptop("vm list").refused()?;
+    laptop("vm list").expect_failure()?;
 
     fs::remove_file(&ca)?;
     laptop("context set-project team").ok()?;
     laptop("context rename local-2 local")
-        .refused()?
-        .says(&["exists"])?;
+        .expect_failure()?
+        .expect_text(&["exists"])?;
     laptop("context rename local-2 work").ok()?;
-    has_rows(laptop("vm list -c name"), "c")?;
+    expect_rows(laptop("vm list -c name"), "c")?;
 
     laptop("context delete work").ok()?;
-    laptop("vm list").refused()?.says(&["no context `work`"])?;
-    laptop("context use work").refused()?;
+    laptop("vm list").expect_failure()?.expect_text(&["no context `work`"])?;
+    laptop("context use work").expect_failure()?;
     laptop("context use local").ok()?;
     let sessions = laptop("-o json iam session list").ok()?.json()?;
     ensure!(sessions.as_array().map(Vec::len) == Some(1), "{sessions}");
     Ok(())
 }
 
-fn lists(platform: &Platform) -> Result<()> {
-    for (words, rows) in [
+fn check_lists(platform: &Platform) -> Result<()> {
+    for (args, rows) in [
         (
             "vm list -A -c project,name",
             "default a; default b; default d; team c",
@@ -117,45 +117,45 @@ fn lists(platform: &Platform) -> Result<()> {
         ("node list -l rack=none", ""),
         ("volume list -A -c project,vm,size", "team c 8 MiB"),
     ] {
-        has_rows(platform.hearth(words), rows)?;
+        expect_rows(platform.hearth(args), rows)?;
     }
-    has_rows(platform.hearth_as("ada", "vm list -A -c project,name"), "team c")?;
+    expect_rows(platform.hearth_as("ada", "vm list -A -c project,name"), "team c")?;
     platform
         .hearth("vm list -c nmae")
         .ok()?
-        .says(&["nmae", "dns_name"])
+        .expect_text(&["nmae", "dns_name"])
         .map(drop)
 }
 
-fn several_vms(platform: &Platform) -> Result<()> {
+fn check_bulk_commands(platform: &Platform) -> Result<()> {
     let started = platform.json("--idempotency-key once vm start -l env=prod --wait-for running")?;
     ensure!(
         started[0]["state"] == "running" && started[1]["name"] == "b" && started[2].is_null(),
         "{started}"
     );
-    let stopped = platform.hearth("vm stop a missing b --force --wait").refused()?;
-    ensure!(stopped.says(&["1 of 3 VMs failed: missing"])?.code == Some(4));
+    let stopped = platform.hearth("vm stop a missing b --force --wait").expect_failure()?;
+    ensure!(stopped.expect_text(&["1 of 3 VMs failed: missing"])?.code == Some(4));
     platform.json("--idempotency-key once vm start a b")?;
-    has_rows(platform.hearth("vm list -c desired_power"), "off; off; off")?;
+    expect_rows(platform.hearth("vm list -c desired_power"), "off; off; off")?;
 
-    for words in [
+    for args in [
         "vm delete",
         "vm delete --selector=",
         "vm delete d -l env",
         "vm delete d Not_A_Name!",
     ] {
-        platform.hearth(words).refused()?;
+        platform.hearth(args).expect_failure()?;
     }
     platform.hearth("vm delete -l env=prod --wait").ok()?;
-    has_rows(platform.hearth("vm list -A -c name"), "d; c")
+    expect_rows(platform.hearth("vm list -A -c name"), "d; c")
 }
 
-fn errors(platform: &Platform) -> Result<()> {
-    for (words, code, kind) in [
+fn check_errors(platform: &Platform) -> Result<()> {
+    for (args, code, kind) in [
         ("vm show missing", 4, "not_found"),
         ("vm stop d --timeout 5x", 2, "invalid_argument"),
     ] {
-        let output = platform.hearth(words).words("-o json").refused()?;
+        let output = platform.hearth(args).words("-o json").expect_failure()?;
         let body: Value = serde_json::from_str(&output.stderr)?;
         ensure!(
             output.code == Some(code) && output.stdout.is_empty() && body["error"]["kind"] == kind,
@@ -163,9 +163,9 @@ fn errors(platform: &Platform) -> Result<()> {
         );
     }
     let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP";
-    let twice = platform
+    let stdin_read_twice = platform
         .hearth("vm update d --ssh-key - --user-data -")
         .stdin(key)
-        .refused()?;
-    twice.says(&["another option has read standard input"]).map(drop)
+        .expect_failure()?;
+    stdin_read_twice.expect_text(&["another option has read standard input"]).map(drop)
 }

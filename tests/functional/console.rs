@@ -9,12 +9,12 @@ use std::path::Path;
 
 use anyhow::Result;
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Need, Platform, program, root, store};
+use hearth_tests::{Cmd, Requirement, Platform, program, root, store};
 use serde_json::{Value, json};
 
-const NEEDS: &[Need] = &[
-    Need::Program("chromium", "chromium"),
-    Need::Program("node", "nodejs"),
+const NEEDS: &[Requirement] = &[
+    Requirement::Program("chromium", "chromium"),
+    Requirement::Program("node", "nodejs"),
 ];
 
 fn has_playwright() -> bool {
@@ -35,7 +35,7 @@ fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
         .env("CONSOLE_SCRATCH", scratch)
         .env("CONSOLE_SCREENSHOTS", root().join("target/console"))
         .env("TMPDIR", scratch)
-        .limit_s(limit_s)
+        .timeout_s(limit_s)
         .ok()?;
     println!("{}", output.stdout);
     Ok(())
@@ -44,8 +44,8 @@ fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
 /// Creates two bridges in the test's network namespace. On `lan0`, the test itself acts as another host.
 fn add_lan() -> Result<()> {
     for bridge in ["lan0", "lan1"] {
-        for words in [format!("add {bridge} type bridge"), format!("set {bridge} up")] {
-            Cmd::new("ip").arg("link").words(&words).ok()?;
+        for args in [format!("add {bridge} type bridge"), format!("set {bridge} up")] {
+            Cmd::new("ip").arg("link").words(&args).ok()?;
         }
     }
     Cmd::new("ip")
@@ -88,15 +88,15 @@ fn the_console_works_in_a_browser() -> Result<()> {
 }
 
 #[test]
-fn each_form_does_what_its_command_and_its_terraform_block_do() -> Result<()> {
+fn each_form_is_equivalent_to_its_command_and_terraform_block() -> Result<()> {
     if test_env::requires_full("comparing all of the console's forms") || !has_playwright() {
         return Ok(());
     }
     let mirror = super::terraform::tofu::install()?;
     let servers = [
-        Need::Program("named", "bind9"),
-        Need::Program("slapd", "slapd"),
-        Need::Program("openssl", "openssl"),
+        Requirement::Program("named", "bind9"),
+        Requirement::Program("slapd", "slapd"),
+        Requirement::Program("openssl", "openssl"),
     ];
     Platform::scenario(&[NEEDS, &servers].concat(), |platform| {
         add_lan()?;
@@ -117,7 +117,7 @@ fn a_list_of_5000_vms_stays_usable() -> Result<()> {
     if test_env::requires_full("5000 VMs in the console") || !has_playwright() {
         return Ok(());
     }
-    Platform::scenario(&[NEEDS, &[store::NEED]].concat(), |platform| {
+    Platform::scenario(&[NEEDS, &[store::NEEDS_ETCDCTL]].concat(), |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         copies::fill_project(platform, 5000)?;
         browse(platform, "scale", 1800, None)
@@ -126,7 +126,7 @@ fn a_list_of_5000_vms_stays_usable() -> Result<()> {
 
 /// Returns the command and environment with which the browser test runs a script on `machine`. The script is
 /// passed as an additional argument.
-fn shell_of(machine: &Machine) -> Value {
+fn shell_command_json(machine: &Machine) -> Value {
     let shell = machine.shell("eval \"$0\"").into_command();
     let arguments: Vec<_> = shell.get_args().map(OsStr::to_str).collect();
     let variables: Vec<_> = shell
@@ -152,7 +152,7 @@ fn the_console_joins_installs_and_upgrades_machines() -> Result<()> {
             .shell("exec node \"$@\"")
             .arg("bash")
             .env("CONSOLE_URL", format!("https://{}:8440", first.address))
-            .env("CONSOLE_SECOND_MACHINE", shell_of(second).to_string());
+            .env("CONSOLE_SECOND_MACHINE", shell_command_json(second).to_string());
         run(node, machines.path(), "machines", 1800)
     })
 }

@@ -5,22 +5,22 @@
 use anyhow::Result;
 use hearth_tests::{Cmd, program, root};
 
-fn passes(suite: &str) -> Result<()> {
+fn run_suite(suite: &str) -> Result<()> {
     if test_env::requires_full("etcd's own test suite") {
         return Ok(());
     }
     let runner = Cmd::new(root().join("tests/compat/etcd/suite.py"));
-    let output = runner.arg(suite).arg(program("hearthd")?).limit_s(3_600).ok()?;
+    let output = runner.arg(suite).arg(program("hearthd")?).timeout_s(3_600).ok()?;
     println!("{}", output.stdout);
     Ok(())
 }
 
 #[test]
 fn common() -> Result<()> {
-    passes("common")
+    run_suite("common")
 }
 
 #[test]
 fn e2e() -> Result<()> {
-    passes("e2e")
+    run_suite("e2e")
 }

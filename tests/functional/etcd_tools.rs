@@ -17,8 +17,8 @@ use serde_json::Value;
 fn etcdctl_and_etcd_client_work_unchanged() -> Result<()> {
     // Build the client before entering the sandbox, because cargo may need the network. The build takes
     // minutes, so only `--full` does it.
-    let client = if test_env::is_full() { rust_client()? } else { None };
-    Platform::scenario(&[store::NEED], |platform| {
+    let client = if test_env::is_full() { build_rust_client()? } else { None };
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--only store --nodes 3")?;
         put_get_delete()?;
         transaction()?;
@@ -27,29 +27,29 @@ fn etcdctl_and_etcd_client_work_unchanged() -> Result<()> {
         members()?;
         reserved_prefixes_are_refused()?;
         if let Some(client) = &client {
-            let output = Cmd::new(client).arg(MEMBERS.join(",")).limit_s(90).ok()?;
+            let output = Cmd::new(client).arg(MEMBERS.join(",")).timeout_s(90).ok()?;
             ensure!(output.stdout.lines().count() == 13, "{output}");
         }
-        platform.is_healthy(30)
+        platform.wait_until_healthy(30)
     })
 }
 
 fn put_get_delete() -> Result<()> {
-    etcdctl().words("put /tour/a one").ok()?.says(&["OK"])?;
+    etcdctl().words("put /tour/a one").ok()?.expect_text(&["OK"])?;
     let revision = revision_of("/tour/a")?;
     etcdctl().words("put /tour/a two").ok()?;
     etcdctl().words("put /tour/b three").ok()?;
-    let got = etcdctl().words("get --prefix /tour/").ok()?;
-    ensure!(got.stdout == "/tour/a\ntwo\n/tour/b\nthree\n", "{got}");
+    let output = etcdctl().words("get --prefix /tour/").ok()?;
+    ensure!(output.stdout == "/tour/a\ntwo\n/tour/b\nthree\n", "{output}");
     let old = etcdctl()
         .words(&format!("get /tour/a --rev={revision} --print-value-only"))
         .ok()?;
     ensure!(old.stdout.trim() == "one", "{old}");
     for member in MEMBERS {
-        let got = store::at(&[member])
+        let output = store::etcdctl_for(&[member])
             .words("get /tour/b --print-value-only")
             .ok()?;
-        ensure!(got.stdout.trim() == "three", "{got}");
+        ensure!(output.stdout.trim() == "three", "{output}");
     }
     let limited = etcdctl()
         .words("get --prefix /tour/ --limit=1 --keys-only")
@@ -60,14 +60,14 @@ fn put_get_delete() -> Result<()> {
     ensure!(store::keys("/tour/")?.is_empty());
     etcdctl()
         .words("get /tour/a --rev=999999999")
-        .refused()?
-        .says(&["etcdserver: mvcc: required revision is a future revision"])?;
+        .expect_failure()?
+        .expect_text(&["etcdserver: mvcc: required revision is a future revision"])?;
     Ok(())
 }
 
 fn revision_of(key: &str) -> Result<i64> {
-    let got = etcdctl().words("get -w json").arg(key).ok()?.json()?;
-    got["kvs"][0]["mod_revision"].as_i64().context("no mod_revision")
+    let output = etcdctl().words("get -w json").arg(key).ok()?.json()?;
+    output["kvs"][0]["mod_revision"].as_i64().context("no mod_revision")
 }
 
 fn transaction() -> Result<()> {
@@ -85,8 +85,8 @@ fn transaction() -> Result<()> {
 
 fn watch() -> Result<()> {
     etcdctl().words("put /tour/w 1").ok()?;
-    let from = revision_of("/tour/w")?;
-    let mut watch = Running::start(etcdctl().words(&format!("watch --prefix --rev={from} /tour/w")))?;
+    let start_revision = revision_of("/tour/w")?;
+    let mut watch = BackgroundProcess::start(etcdctl().words(&format!("watch --prefix --rev={start_revision} /tour/w")))?;
     // The watch must report the one change from before it started and these two later ones.
     etcdctl().words("put /tour/w 2").ok()?;
     etcdctl().words("del /tour/w").ok()?;
@@ -101,16 +101,16 @@ fn watch() -> Result<()> {
 fn lease() -> Result<()> {
     let id = grant(60)?;
     etcdctl().words(&format!("put /tour/l x --lease={id}")).ok()?;
-    let kept = etcdctl().words(&format!("lease keep-alive --once {id}")).ok()?;
-    kept.says(&["keepalived with TTL(60)"])?;
+    let keep_alive = etcdctl().words(&format!("lease keep-alive --once {id}")).ok()?;
+    keep_alive.expect_text(&["keepalived with TTL(60)"])?;
     etcdctl()
         .words(&format!("lease timetolive --keys {id}"))
         .ok()?
-        .says(&["/tour/l", "granted with TTL(60s)"])?;
+        .expect_text(&["/tour/l", "granted with TTL(60s)"])?;
     etcdctl()
         .words(&format!("lease revoke {id}"))
         .ok()?
-        .says(&["revoked"])?;
+        .expect_text(&["revoked"])?;
     ensure!(store::keys("/tour/l")?.is_empty(), "a revoked lease left its key");
 
     let short = grant(2)?;
@@ -132,13 +132,13 @@ fn members() -> Result<()> {
     let members = list["members"].as_array().context("no members")?;
     ensure!(members.len() == 3, "{list}");
     let status = etcdctl().words("endpoint status -w json").ok()?.json()?;
-    let all = status.as_array().context("no status")?;
-    ensure!(all.len() == 3, "{status}");
-    let field = |one: &Value, name: &str| one["Status"][name].as_u64();
-    let leader = field(&all[0], "leader").context("no leader")?;
-    for one in all {
-        ensure!(field(one, "leader") == Some(leader), "two leaders: {status}");
-        let version = one["Status"]["version"].as_str().unwrap_or_default();
+    let endpoints = status.as_array().context("no status")?;
+    ensure!(endpoints.len() == 3, "{status}");
+    let field = |endpoint: &Value, name: &str| endpoint["Status"][name].as_u64();
+    let leader = field(&endpoints[0], "leader").context("no leader")?;
+    for endpoint in endpoints {
+        ensure!(field(endpoint, "leader") == Some(leader), "two leaders: {status}");
+        let version = endpoint["Status"]["version"].as_str().unwrap_or_default();
         ensure!(version.starts_with("3."), "{status}");
     }
     etcdctl().words("endpoint health").ok().map(drop)
@@ -153,26 +153,26 @@ fn reserved_prefixes_are_refused() -> Result<()> {
         "/flashdns/v1/x",
         "/flaredb/v1/x",
     ] {
-        let refused = etcdctl().words("put").arg(key).arg("x").refused()?;
-        refused.says(&["permission denied"])?;
+        let refused = etcdctl().words("put").arg(key).arg("x").expect_failure()?;
+        refused.expect_text(&["permission denied"])?;
     }
     Ok(())
 }
 
 /// Builds `tests/compat/etcd-client`, which is a separate workspace because that crate needs protoc.
-fn rust_client() -> Result<Option<std::path::PathBuf>> {
-    let found = std::env::var_os("PATH")
+fn build_rust_client() -> Result<Option<std::path::PathBuf>> {
+    let has_protoc = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join("protoc").is_file()));
-    let includes = Path::new("/usr/include/google/protobuf/empty.proto").is_file();
-    if !(found && includes) {
+    let has_includes = Path::new("/usr/include/google/protobuf/empty.proto").is_file();
+    if !(has_protoc && has_includes) {
         // The rest runs, but the test as a whole then counts as skipped.
         println!(
             "SKIPPED: the etcd-client crate needs protoc (apt-get install protobuf-compiler libprotobuf-dev)"
         );
         return Ok(None);
     }
-    let own = std::env::current_exe()?;
-    let target = own
+    let test_binary = std::env::current_exe()?;
+    let target = test_binary
         .ancestors()
         .nth(3)
         .context("no target directory")?
@@ -181,43 +181,43 @@ fn rust_client() -> Result<Option<std::path::PathBuf>> {
         .words("build --locked --quiet --manifest-path")
         .arg(root().join("tests/compat/etcd-client/Cargo.toml"))
         .env("CARGO_TARGET_DIR", &target)
-        .limit_s(420)
+        .timeout_s(420)
         .ok()?;
     Ok(Some(target.join("debug/etcd-client-tour")))
 }
 
 /// A background process whose output is read line by line. It is killed on drop.
-struct Running {
+struct BackgroundProcess {
     child: Child,
     lines: std::sync::mpsc::Receiver<String>,
 }
 
-impl Running {
-    fn start(command: Cmd) -> Result<Running> {
+impl BackgroundProcess {
+    fn start(command: Cmd) -> Result<BackgroundProcess> {
         let mut child = command.into_command().stdout(Stdio::piped()).spawn()?;
         let stdout = BufReader::new(child.stdout.take().context("no output")?);
-        let (send, lines) = std::sync::mpsc::sync_channel(64);
+        let (sender, lines) = std::sync::mpsc::sync_channel(64);
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
-                if send.send(line).is_err() {
+                if sender.send(line).is_err() {
                     return;
                 }
             }
         });
-        Ok(Running { child, lines })
+        Ok(BackgroundProcess { child, lines })
     }
 
     fn lines(&mut self, count: usize) -> Result<Vec<String>> {
-        let mut all = vec![];
-        while all.len() < count {
+        let mut received = vec![];
+        while received.len() < count {
             let line = self.lines.recv_timeout(Duration::from_secs(10));
-            all.push(line.with_context(|| format!("received only {all:?}"))?);
+            received.push(line.with_context(|| format!("received only {received:?}"))?);
         }
-        Ok(all)
+        Ok(received)
     }
 }
 
-impl Drop for Running {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

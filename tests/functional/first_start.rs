@@ -7,24 +7,24 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Need, Platform, leaks, root, store};
+use hearth_tests::{Cmd, Requirement, Platform, leaks, root, store};
 
 #[test]
-fn one_command_runs_the_main_job_and_the_readme_is_true() -> Result<()> {
-    let dig = Need::Program("dig", "bind9-dnsutils");
-    Platform::scenario(&[store::NEED, dig], |platform| {
-        first_start(platform).context("the first `hearth up`")?;
-        readme(platform).context("the five commands of the README")
+fn one_command_boots_a_first_vm_and_the_readme_commands_work() -> Result<()> {
+    let dig = Requirement::Program("dig", "bind9-dnsutils");
+    Platform::scenario(&[store::NEEDS_ETCDCTL, dig], |platform| {
+        check_first_start(platform).context("the first `hearth up`")?;
+        check_readme(platform).context("the five commands of the README")
     })
 }
 
 /// The first start must boot a guest to its login prompt and print a summary of addresses and paths.
-fn first_start(platform: &Platform) -> Result<()> {
+fn check_first_start(platform: &Platform) -> Result<()> {
     let output = platform.up_command("--nodes 1").ok()?;
-    output.says(&["hearth-tiny: kernel is up", "hello login:"])?;
+    output.expect_text(&["hearth-tiny: kernel is up", "hello login:"])?;
     let address = platform.address("hello")?.to_string();
     let data = platform.data().display().to_string();
-    for said in [
+    for expected in [
         address.as_str(),
         "hello.default.hearth.internal",
         "hearth vm console hello",
@@ -34,8 +34,8 @@ fn first_start(platform: &Platform) -> Result<()> {
         &data,
     ] {
         ensure!(
-            output.stdout.contains(said),
-            "the summary lacks `{said}`: {output}"
+            output.stdout.contains(expected),
+            "the summary lacks `{expected}`: {output}"
         );
     }
     // A later start does not show the first VM's boot again.
@@ -47,7 +47,7 @@ fn first_start(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-fn readme(platform: &Platform) -> Result<()> {
+fn check_readme(platform: &Platform) -> Result<()> {
     let text = fs::read_to_string(root().join("README.md"))?;
     let (_, part) = text
         .split_once("First VM in five commands")
@@ -56,21 +56,21 @@ fn readme(platform: &Platform) -> Result<()> {
     let lines: Vec<&str> = block.lines().filter(|l| !l.trim().is_empty()).collect();
     ensure!(lines.len() == 5, "not five commands: {lines:?}");
     for line in lines {
-        let words = line.split('#').next().unwrap_or_default().trim();
-        let output = match words.strip_prefix("./hearth ") {
-            Some(words) if words.contains("console") => {
-                Console::open(platform.hearth(words))?.log_in("web")?;
+        let command = line.split('#').next().unwrap_or_default().trim();
+        let output = match command.strip_prefix("./hearth ") {
+            Some(command) if command.contains("console") => {
+                Console::open(platform.hearth(command))?.log_in("web")?;
                 continue;
             }
-            Some(words) => platform.hearth(words).ok()?,
-            None => Cmd::new("sh").arg("-c").arg(words).ok()?,
+            Some(command) => platform.hearth(command).ok()?,
+            None => Cmd::new("sh").arg("-c").arg(command).ok()?,
         };
-        if words.contains("image list") {
-            output.says(&["tiny"])?;
-        } else if words.starts_with("dig") {
+        if command.contains("image list") {
+            output.expect_text(&["tiny"])?;
+        } else if command.starts_with("dig") {
             let address = platform.address("web")?.to_string();
             ensure!(output.stdout.trim() == address, "expected {address}: {output}");
         }
     }
-    leaks::no_name("web")
+    leaks::wait_until_name_is_gone("web")
 }

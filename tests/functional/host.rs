@@ -9,7 +9,7 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{guest::Console, light_image, wait};
 
 /// Returns a dump of all host network settings that Hearth may change.
-fn network(machine: &Machine) -> Result<String> {
+fn network_state(machine: &Machine) -> Result<String> {
     let script = "ip -4 -o address; ip -o link | cut -d: -f2; ip -4 route show table all; ip rule; nft list ruleset
                   cd /proc/sys/net/ipv4 && grep . ip_forward conf/*/forwarding conf/*/proxy_arp neigh/*/proxy_delay";
     Ok(machine.run("sh").arg("-ec").arg(script).ok()?.stdout)
@@ -26,10 +26,10 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
             .arg("echo 0 >/proc/sys/net/ipv4/ip_forward")
             .ok()?;
         host.run("ip").words("address add 10.77.0.9/24 dev eth0").ok()?;
-        let found = network(host)?;
+        let initial_state = network_state(host)?;
         let up = format!("up --no-first-vm --address {}", host.address);
-        let refusal = host.hearth(&up).refused()?;
-        refusal.says(&[
+        let refusal = host.hearth(&up).expect_failure()?;
+        refusal.expect_text(&[
             "10.77.0.0/16 overlaps 10.77.0.0/24 on `eth0`",
             "--guest-network 10.78.0.0/16",
         ])?;
@@ -39,11 +39,11 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
         host.hearth(&format!("{up} --guest-network 10.78.0.0/16"))
             .env("HEARTH_TINY_IMAGE", image)
             .ok()?;
-        host.done("network create back --subnet 10.20.0.0/24")?;
+        host.hearth_ok("network create back --subnet 10.20.0.0/24")?;
         for vm in ["web", "db --network back"] {
-            host.done(&format!("vm create {vm} --image tiny --memory 96MiB --wait"))?;
+            host.hearth_ok(&format!("vm create {vm} --image tiny --memory 96MiB --wait"))?;
         }
-        let running = network(host)?;
+        let running_state = network_state(host)?;
         for change in [
             "10.78.0.1/32",
             "fwmark",
@@ -52,27 +52,27 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
             "ip_forward:0",
             "eth0/proxy_arp:1",
         ] {
-            ensure!(running.contains(change), "no `{change}` in {running}");
+            ensure!(running_state.contains(change), "no `{change}` in {running_state}");
         }
         if !test_env::requires_full("a guest's connection through the host") {
             let mut console = Console::open(host.hearth("vm console web"))?;
             console.log_in("web")?;
             wait::until_ok("the guest reaches the LAN", 120, || {
-                let said = console.run(&format!("ping -c 1 -W 5 {}", router.address))?;
-                ensure!(said.contains(" 0% packet loss"), "{said}");
+                let ping_output = console.run(&format!("ping -c 1 -W 5 {}", router.address))?;
+                ensure!(ping_output.contains(" 0% packet loss"), "{ping_output}");
                 Ok(())
             })?;
         }
         host.hearth("down --guest-timeout 1").ok()?;
-        let final_state = network(host)?;
-        ensure!(final_state == found, "before:\n{found}\nafter:\n{final_state}");
+        let final_state = network_state(host)?;
+        ensure!(final_state == initial_state, "before:\n{initial_state}\nafter:\n{final_state}");
 
         host.hearth("reset")
-            .refused()?
-            .says(&["deletes the VMs", "--yes"])?;
+            .expect_failure()?
+            .expect_text(&["deletes the VMs", "--yes"])?;
         let notes = host.data().join("agent-notes");
         fs::write(&notes, "not Hearth's")?;
-        host.hearth("reset --yes").ok()?.says(&["agent-notes"])?;
+        host.hearth("reset --yes").ok()?.expect_text(&["agent-notes"])?;
         let remaining_files: Vec<_> = fs::read_dir(host.data())?
             .flatten()
             .map(|entry| entry.path())

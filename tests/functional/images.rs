@@ -5,12 +5,12 @@ use std::fs;
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, wait};
+use hearth_tests::{Cmd, Requirement, Platform, wait};
 use serde_json::json;
 
-pub(super) const NEED: Need = Need::Program("busybox", "busybox-static");
-const MIRROR: &str = "http://127.0.0.1:8000";
-const FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
+pub(super) const NEED: Requirement = Requirement::Program("busybox", "busybox-static");
+const MIRROR_URL: &str = "http://127.0.0.1:8000";
+const IMAGE_FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
 
 /// The mirror's web server, which is killed on drop.
 struct Mirror(Child);
@@ -23,12 +23,12 @@ impl Drop for Mirror {
 }
 
 /// Requires a cluster whose only public image is `tiny`.
-pub(super) fn come_from_a_mirror_and_stay_in_their_project(platform: &Platform) -> Result<()> {
-    from_a_mirror(platform).context("a well-known name")?;
-    visibility(platform).context("visibility")
+pub(super) fn check_mirror_import_and_visibility(platform: &Platform) -> Result<()> {
+    check_mirror_import(platform).context("a well-known name")?;
+    check_visibility(platform).context("visibility")
 }
 
-fn from_a_mirror(platform: &Platform) -> Result<()> {
+fn check_mirror_import(platform: &Platform) -> Result<()> {
     let root = platform.sandbox().path().join("mirror");
     let release = root.join("releases/noble/release");
     fs::create_dir_all(&release)?;
@@ -36,7 +36,7 @@ fn from_a_mirror(platform: &Platform) -> Result<()> {
     shell(&format!(
         "printf boot > disk; truncate -s 510 disk; printf '\\125\\252' >> disk
          qemu-img convert -f raw -O vmdk disk disk.vmdk
-         gzip < disk.vmdk > {FILE}; sha256sum -b disk {FILE} > SHA256SUMS"
+         gzip < disk.vmdk > {IMAGE_FILE}; sha256sum -b disk {IMAGE_FILE} > SHA256SUMS"
     ))?;
     let server = Cmd::new("busybox")
         .words("httpd -f -p 127.0.0.1:8000 -h")
@@ -46,33 +46,33 @@ fn from_a_mirror(platform: &Platform) -> Result<()> {
         Ok(std::net::TcpStream::connect("127.0.0.1:8000").ok())
     })?;
 
-    let image = platform.json(&format!("image import ubuntu-24.04 --mirror {MIRROR}"))?;
+    let image = platform.json(&format!("image import ubuntu-24.04 --mirror {MIRROR_URL}"))?;
     ensure!(
         image["name"] == "ubuntu-24.04" && image["format"] == "qcow2",
         "{image}"
     );
     ensure!(image["source"]["formats"] == json!(["gzip", "vmdk"]), "{image}");
-    let file = platform.hearth("image import --public").arg(release.join(FILE));
+    let file = platform.hearth("image import --public").arg(release.join(IMAGE_FILE));
     file.arg("--sha256")
         .arg(release.join("SHA256SUMS"))
         .ok()?
-        .says(&["ubuntu-24.04-server-cloudimg-amd64", "public"])?;
+        .expect_text(&["ubuntu-24.04-server-cloudimg-amd64", "public"])?;
     platform
         .hearth("image delete ubuntu-24.04-server-cloudimg-amd64")
         .ok()?;
 
-    shell(&format!("echo changed >> {FILE}"))?;
-    for (name, says) in [
+    shell(&format!("echo changed >> {IMAGE_FILE}"))?;
+    for (name, message) in [
         ("ubuntu-24.04", "the file's SHA-256 is"),
         ("debian-13", "trixie/latest/SHA512SUMS"),
     ] {
-        let import = platform.hearth(&format!("image import {name} --name second --mirror {MIRROR}"));
-        import.refused()?.says(&[says])?;
+        let import = platform.hearth(&format!("image import {name} --name second --mirror {MIRROR_URL}"));
+        import.expect_failure()?.expect_text(&[message])?;
     }
     Ok(())
 }
 
-fn visibility(platform: &Platform) -> Result<()> {
+fn check_visibility(platform: &Platform) -> Result<()> {
     platform.hearth("iam project create other").ok()?;
     let seen_by_other = || -> Result<Vec<String>> {
         let list = platform.json("--project other image list")?;
@@ -93,13 +93,13 @@ fn visibility(platform: &Platform) -> Result<()> {
         "vm create peek --image web-restored",
         "volume create peek --image web-restored",
     ] {
-        let output = platform.hearth(&format!("--project other {command}")).refused()?;
-        output.says(&["image `web-restored` not found"])?;
+        let output = platform.hearth(&format!("--project other {command}")).expect_failure()?;
+        output.expect_text(&["image `web-restored` not found"])?;
     }
     platform
         .hearth("--project typo image delete tiny")
-        .refused()?
-        .says(&["--public"])?;
+        .expect_failure()?
+        .expect_text(&["--public"])?;
 
     platform.hearth("image publish ubuntu-24.04").ok()?;
     ensure!(seen_by_other()? == ["tiny", "ubuntu-24.04"]);

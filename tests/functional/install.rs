@@ -6,12 +6,12 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Platform, installer_image, leaks, send, store, wait};
+use hearth_tests::{Cmd, Platform, installer_image, leaks, send_signal, store, wait};
 use nix::sys::signal::Signal;
 
-const BOOTED: &str = "hearth-installer: booted from disk";
-const MARKED: &str = "uefi=survives tpm=survives";
-const BOOT_S: u64 = 600;
+const BOOTED_MESSAGE: &str = "hearth-installer: booted from disk";
+const EXPECTED_MARKERS: &str = "uefi=survives tpm=survives";
+const BOOT_TIMEOUT_S: u64 = 600;
 
 #[test]
 fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result<()> {
@@ -19,22 +19,22 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
         return Ok(());
     }
     let installer = installer_image()?;
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--no-first-vm --nodes 2")?;
-        let clean = leaks::Traces::of(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         platform
             .hearth("image import --name installer")
             .arg(&installer)
             .ok()?;
         import_drivers(platform)?;
-        for (command, says) in [
+        for (command, message) in [
             ("vm create pc --image installer", "cannot boot as a disk"),
             (
                 "vm create pc --cdrom tiny --disk 1GiB",
                 "is a disk, not an ISO image",
             ),
         ] {
-            platform.hearth(command).refused()?.says(&[says])?;
+            platform.hearth(command).expect_failure()?.expect_text(&[message])?;
         }
 
         let options = "--secure-boot --tpm --disk-bus sata --nic-model e1000 --memory 512MiB";
@@ -44,27 +44,27 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
             ))
             .ok()?;
         let mut console = Console::open(platform.hearth("vm console pc"))?;
-        console.expect("hearth-installer: installed to /dev/sda", BOOT_S)?;
-        console.expect(BOOTED, BOOT_S)?;
-        shows(
+        console.expect("hearth-installer: installed to /dev/sda", BOOT_TIMEOUT_S)?;
+        console.expect(BOOTED_MESSAGE, BOOT_TIMEOUT_S)?;
+        expect_output(
             &mut console,
             "dmesg | grep -i 'secure boot'",
             "Secure boot enabled",
         )?;
-        shows(
+        expect_output(
             &mut console,
             "ip link set eth0 up; udhcpc -n -q -s /bin/true",
             &platform.address("pc")?.to_string(),
         )?;
         ensure!(!console.run("marker read")?.contains("survives"));
-        shows(&mut console, "marker write survives; marker read", MARKED)?;
-        changes_cds(platform, &mut console).context("changing CDs")?;
+        expect_output(&mut console, "marker write survives; marker read", EXPECTED_MARKERS)?;
+        check_cd_changes(platform, &mut console).context("changing CDs")?;
         drop(console);
 
-        platform.hearth("vm migrate pc --wait").limit_s(600).ok()?;
+        platform.hearth("vm migrate pc --wait").timeout_s(600).ok()?;
         let mut console = Console::open(platform.hearth("vm console pc"))?;
-        shows(&mut console, "marker read", MARKED).context("after a live migration")?;
-        shows(&mut console, &read_cd(1), "a driver")?;
+        expect_output(&mut console, "marker read", EXPECTED_MARKERS).context("after a live migration")?;
+        expect_output(&mut console, &read_cd_command(1), "a driver")?;
         drop(console);
 
         // The guest is never resumed on the target node, but its UEFI and TPM state must be there when it
@@ -72,36 +72,36 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
         for command in ["pause pc", "migrate pc", "stop pc --force", "start pc"] {
             platform
                 .hearth(&format!("vm {command} --wait"))
-                .limit_s(600)
+                .timeout_s(600)
                 .ok()?;
         }
         let mut console = Console::open(platform.hearth("vm console pc"))?;
-        console.expect(BOOTED, BOOT_S)?;
-        shows(&mut console, "marker read", MARKED).context("after a stop and a start")?;
+        console.expect(BOOTED_MESSAGE, BOOT_TIMEOUT_S)?;
+        expect_output(&mut console, "marker read", EXPECTED_MARKERS).context("after a stop and a start")?;
         drop(console);
 
         // swtpm must not outlive a QEMU that crashes.
         let id = platform.vm("pc")?["id"].as_str().context("no id")?.to_owned();
-        let crashed = platform.guest(&id)?;
-        send(crashed, Signal::SIGKILL);
+        let old_pid = platform.guest_pid(&id)?;
+        send_signal(old_pid, Signal::SIGKILL);
         wait::until_ok("a new QEMU has started", 120, || {
-            ensure!(platform.guest(&id)? != crashed);
+            ensure!(platform.guest_pid(&id)? != old_pid);
             Ok(())
         })?;
         platform.hearth("vm delete pc --wait").ok()?;
         platform.hearth("image delete drivers").ok()?;
-        clean.are_all(platform, 60)?;
-        leaks::no_file_names(platform, &[id])
+        baseline.wait_until_restored(platform, 60)?;
+        leaks::assert_no_vm_files(platform, &[id])
     })
 }
 
-fn shows(console: &mut Console, line: &str, expected: &str) -> Result<()> {
-    let shown = console.run(line)?;
-    ensure!(shown.contains(expected), "`{line}` printed: {shown}");
+fn expect_output(console: &mut Console, command: &str, expected: &str) -> Result<()> {
+    let output = console.run(command)?;
+    ensure!(output.contains(expected), "`{command}` printed: {output}");
     Ok(())
 }
 
-fn read_cd(drive: u8) -> String {
+fn read_cd_command(drive: u8) -> String {
     format!("mount -t iso9660 -o ro /dev/sr{drive} /cd && cat /cd/driver; umount /cd")
 }
 
@@ -118,18 +118,18 @@ fn import_drivers(platform: &Platform) -> Result<()> {
     import.ok().map(drop)
 }
 
-fn changes_cds(platform: &Platform, console: &mut Console) -> Result<()> {
+fn check_cd_changes(platform: &Platform, console: &mut Console) -> Result<()> {
     platform
         .hearth("vm cdrom insert pc drivers --drive 2 --wait")
         .ok()?;
     wait::until_ok("the guest reads the new CD", 60, || {
-        shows(console, &read_cd(1), "a driver")
+        expect_output(console, &read_cd_command(1), "a driver")
     })?;
     for image in ["installer", "drivers"] {
         let delete = platform.hearth(&format!("image delete {image}"));
-        delete.refused()?.says(&["in use by VM `pc`"])?;
+        delete.expect_failure()?.expect_text(&["in use by VM `pc`"])?;
     }
     platform.hearth("vm cdrom eject pc --wait").ok()?;
-    shows(console, &read_cd(0), "No medium found")?;
+    expect_output(console, &read_cd_command(0), "No medium found")?;
     platform.hearth("image delete installer").ok().map(drop)
 }

@@ -13,11 +13,11 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{tiny_image, wait};
 
 use self::node::Node;
-use super::machines::token;
-use super::suspend::sleeper_is_woken;
+use super::machines::create_join_token;
+use super::suspend::create_sleeper_and_wait_for_wakeup;
 
 /// Timeout of each step. A guest under emulated KVM takes a minute or two to boot.
-const LIMIT_S: u64 = 600;
+const STEP_TIMEOUT_S: u64 = 600;
 /// The interval is long because each request takes the node's only CPU away from the booting guest.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -36,52 +36,52 @@ fn a_node_runs_guests_under_kvm_with_vhost_net_and_cgroups() -> Result<()> {
 
 fn scenario(machines: &Machines, node: &mut Node) -> Result<()> {
     let control = machines.get(1)?;
-    joins(control, node).context("joining")?;
-    runs_the_windows_preset(machines, node).context("the Windows preset")?;
-    boots(control, "").context("booting Linux")?;
-    is_confined(node).context("the QEMU process")?;
-    grows(control, node).context("hot-plug")?;
+    join_cluster(control, node).context("joining")?;
+    check_windows_preset(machines, node).context("the Windows preset")?;
+    boot_linux_guest(control, "").context("booting Linux")?;
+    check_confinement(node).context("the QEMU process")?;
+    check_hot_plug(control, node).context("hot-plug")?;
 
     control.hearth("vm snapshot create web one --wait").ok()?;
     let snapshot = control.hearth("-o json vm snapshot show web one").ok()?.json()?;
     ensure!(snapshot["consistent"] == true, "{snapshot}");
 
     control.hearth("vm delete web --wait").ok()?;
-    let left = node.run("find /sys/fs/cgroup/hearth -mindepth 1 -type d")?;
-    ensure!(left.is_empty(), "cgroups are left: {left}");
+    let cgroups = node.run("find /sys/fs/cgroup/hearth -mindepth 1 -type d")?;
+    ensure!(cgroups.is_empty(), "cgroups are left: {cgroups}");
     Ok(())
 }
 
-fn joins(control: &Machine, node: &mut Node) -> Result<()> {
+fn join_cluster(control: &Machine, node: &mut Node) -> Result<()> {
     control
         .hearth("up --only control-plane --no-first-vm --address")
         .arg(&control.address)
         .ok()?;
-    let token = token(control, "--name nested --roles compute")?;
+    let token = create_join_token(control, "--name nested --roles compute")?;
     // The node has no image for the KVM probe, which would reject a KVM as slow as this one.
     node.run(&format!("hearth join {} --token {token}", control.address))?;
     node.run("hearth config set agent.accelerator kvm --restart")?;
-    wait::until_ok("the node reports its features", LIMIT_S, || {
-        let shown = control.hearth("-o json node show nested").ok()?.json()?;
-        let features = &shown["host"]["features"];
+    wait::until_ok("the node reports its features", STEP_TIMEOUT_S, || {
+        let node_json = control.hearth("-o json node show nested").ok()?.json()?;
+        let features = &node_json["host"]["features"];
         for name in ["kvm", "vhost-net", "cgroup", "confinement", "hyper-v"] {
             let mut listed = features.as_array().into_iter().flatten();
-            let has = listed.any(|feature| feature["name"] == name && feature["available"] == true);
-            ensure!(has, "no {name}: {features}");
+            let is_available = listed.any(|feature| feature["name"] == name && feature["available"] == true);
+            ensure!(is_available, "no {name}: {features}");
         }
-        ensure!(shown["state"] == "ready", "{shown}");
+        ensure!(node_json["state"] == "ready", "{node_json}");
         Ok(())
     })
 }
 
 /// The preset has 4 GiB of memory, for which the default hot-plug range does not fit into the node's 36
 /// address bits.
-fn runs_the_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
+fn check_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
     let control = machines.get(1)?;
     // The outer QEMU 7.2 can abort while a nested guest runs OVMF.
     let options =
         "--os windows --cpus 1 --cpu-model baseline --firmware bios --secure-boot=false --tpm=false";
-    sleeper_is_woken(&|words| control.hearth(words), machines.path(), options)?;
+    create_sleeper_and_wait_for_wakeup(&|words| control.hearth(words), machines.path(), options)?;
     let arguments = in_qemu_process(node, r"tr '\0' ' ' <cmdline")?;
     for expected in [
         "-accel kvm",
@@ -95,7 +95,7 @@ fn runs_the_windows_preset(machines: &Machines, node: &mut Node) -> Result<()> {
     control.hearth("vm delete sleeper --wait").ok().map(drop)
 }
 
-fn boots(control: &Machine, options: &str) -> Result<()> {
+fn boot_linux_guest(control: &Machine, options: &str) -> Result<()> {
     control
         .hearth("image import --name tiny")
         .arg(tiny_image()?)
@@ -104,7 +104,7 @@ fn boots(control: &Machine, options: &str) -> Result<()> {
         .hearth("vm create web --image tiny --memory 256MiB --max-memory 1GiB --wait-for running")
         .words(options)
         .ok()?;
-    wait::until_ok("the guest has booted", LIMIT_S, || {
+    wait::until_ok("the guest has booted", STEP_TIMEOUT_S, || {
         let output = control
             .hearth("vm exec web -- sh -c")
             .arg("ip route | grep default")
@@ -113,20 +113,20 @@ fn boots(control: &Machine, options: &str) -> Result<()> {
             .map(drop)
             .inspect_err(|_| std::thread::sleep(POLL_INTERVAL))
     })?;
-    guest_prints(control, "hostname", "web")?;
+    wait_for_guest_output(control, "hostname", "web")?;
     let vm = control.hearth("-o json vm show web").ok()?.json()?;
     let address = vm["address"].as_str().context("no address")?;
-    guest_prints(control, "dmesg | grep Hypervisor", "Hypervisor detected: KVM")?;
-    guest_prints(control, "dmesg | grep 'ACPI.*supports S'", "(supports S0 S5)")?;
-    guest_prints(control, "ip address show eth0", &format!("inet {address}/"))?;
-    guest_prints(
+    wait_for_guest_output(control, "dmesg | grep Hypervisor", "Hypervisor detected: KVM")?;
+    wait_for_guest_output(control, "dmesg | grep 'ACPI.*supports S'", "(supports S0 S5)")?;
+    wait_for_guest_output(control, "ip address show eth0", &format!("inet {address}/"))?;
+    wait_for_guest_output(
         control,
         "nslookup -type=a web.default.hearth.internal",
         &format!("Address: {address}"),
     )
 }
 
-fn is_confined(node: &mut Node) -> Result<()> {
+fn check_confinement(node: &mut Node) -> Result<()> {
     let files = in_qemu_process(node, "ls -l fd/")?;
     ensure!(
         files.contains("/dev/vhost-net") && files.contains("kvm-vcpu:0"),
@@ -134,26 +134,26 @@ fn is_confined(node: &mut Node) -> Result<()> {
     );
     let user: u32 = in_qemu_process(node, "grep ^Uid status | cut -f 2")?.parse()?;
     ensure!(user >= 0x7000_0000, "QEMU runs as user {user}");
-    has_limits(node, 1, 256)
+    check_cgroup_limits(node, 1, 256)
 }
 
-fn grows(control: &Machine, node: &mut Node) -> Result<()> {
+fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
     control
         .hearth("vm update web --cpus 2 --memory 384MiB --wait")
         .ok()?;
-    guest_prints(control, "cat /sys/devices/system/cpu/online", "0-1")?;
-    guest_prints(
+    wait_for_guest_output(control, "cat /sys/devices/system/cpu/online", "0-1")?;
+    wait_for_guest_output(
         control,
         "grep -l online /sys/devices/system/memory/*/state | wc -l",
         "3",
     )?;
-    has_limits(node, 2, 384)?;
+    check_cgroup_limits(node, 2, 384)?;
     control.hearth("network create back --subnet 10.20.0.0/24").ok()?;
     control
         .hearth("vm nic add web --network back --address 10.20.0.6 --wait")
         .ok()?;
-    guest_prints(control, "ls /sys/class/net", "eth1")?;
-    guest_prints(
+    wait_for_guest_output(control, "ls /sys/class/net", "eth1")?;
+    wait_for_guest_output(
         control,
         "ip link set eth1 up; udhcpc -i eth1 -nq -s /bin/true 2>&1",
         "lease of 10.20.0.6",
@@ -164,14 +164,14 @@ fn grows(control: &Machine, node: &mut Node) -> Result<()> {
 }
 
 /// Compares QEMU's cgroup limits with those in `docs/guides/hosts.md`.
-fn has_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<()> {
-    let found = in_qemu_process(
+fn check_cgroup_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<()> {
+    let actual = in_qemu_process(
         node,
         "cd /sys/fs/cgroup$(cut -d : -f 3 cgroup); cat cpu.max memory.max pids.max",
     )?;
     let memory = (memory_mib + memory_mib / 32 + 512 + 160) << 20;
     let expected = format!("{} 100000\n{memory}\n{}", (vcpus + 1) * 100_000, vcpus + 2048);
-    ensure!(found == expected, "the limits are {found:?}, not {expected:?}");
+    ensure!(actual == expected, "the limits are {actual:?}, not {expected:?}");
     Ok(())
 }
 
@@ -184,8 +184,8 @@ fn in_qemu_process(node: &mut Node, script: &str) -> Result<String> {
 
 /// Repeats `script` in the guest until it prints `expected`, because the guest notices hot-plug with a delay.
 /// A failing command is not repeated.
-fn guest_prints(control: &Machine, script: &str, expected: &str) -> Result<()> {
-    wait::until(&format!("`{script}` in the guest"), LIMIT_S, || {
+fn wait_for_guest_output(control: &Machine, script: &str, expected: &str) -> Result<()> {
+    wait::until(&format!("`{script}` in the guest"), STEP_TIMEOUT_S, || {
         match control.hearth("vm exec web -- sh -ec").arg(script).ok() {
             Ok(output) if !output.stdout.contains(expected) => bail!("no `{expected}`: {output}"),
             result => Ok(Some(result.map(drop))),

@@ -10,10 +10,10 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Platform, backup_target, cloud_image, exec, leaks, store};
 
 #[test]
-fn the_tiny_guest() -> Result<()> {
-    Platform::scenario(&[store::NEED], |platform| {
+fn a_tiny_guest_keeps_its_data_through_its_life_cycle() -> Result<()> {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
-        whole_life(
+        run_life_cycle(
             platform,
             "--image tiny --memory 192MiB --disk 512MiB",
             "/data",
@@ -23,21 +23,21 @@ fn the_tiny_guest() -> Result<()> {
 }
 
 #[test]
-fn a_debian_guest() -> Result<()> {
+fn a_debian_guest_keeps_its_data_through_its_life_cycle() -> Result<()> {
     if test_env::requires_full("booting a cloud image") {
         return Ok(());
     }
     // Build the image before entering the sandbox, because its packages are downloaded over the host's
     // network.
     let image = cloud_image("bookworm")?;
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
         platform
             .hearth("image import --name debian")
             .arg(&image)
-            .limit_s(600)
+            .timeout_s(600)
             .ok()?;
-        whole_life(
+        run_life_cycle(
             platform,
             "--image debian --memory 512MiB --disk 3GiB",
             "/srv",
@@ -46,7 +46,7 @@ fn a_debian_guest() -> Result<()> {
     })
 }
 
-struct Life<'a> {
+struct LifeCycleFixture<'a> {
     platform: &'a Platform,
     /// A directory on the guest's root disk.
     directory: &'a str,
@@ -54,12 +54,12 @@ struct Life<'a> {
     limit_s: u64,
 }
 
-impl Life<'_> {
-    fn run(&self, words: &str) -> Result<serde_json::Value> {
+impl LifeCycleFixture<'_> {
+    fn run(&self, args: &str) -> Result<serde_json::Value> {
         let command = self
             .platform
-            .hearth(&format!("-o json {words} --wait --timeout {}", self.limit_s));
-        let output = command.limit_s(self.limit_s + 30).ok()?;
+            .hearth(&format!("-o json {args} --wait --timeout {}", self.limit_s));
+        let output = command.timeout_s(self.limit_s + 30).ok()?;
         Ok(output.json().unwrap_or_default())
     }
 
@@ -73,8 +73,8 @@ impl Life<'_> {
     }
 
     /// Waits for `vm` to boot, and compares its file `precious` with `expected`.
-    fn holds(&self, vm: &str, expected: &[u8]) -> Result<()> {
-        self.platform.settled(vm, "running", self.limit_s)?;
+    fn expect_file_contents(&self, vm: &str, expected: &[u8]) -> Result<()> {
+        self.platform.wait_until_settled(vm, "running", self.limit_s)?;
         // One command that waits for the boot is cheaper than many that fail.
         self.run(&format!("vm start {vm} --wait-for guest"))?;
         self.eventually(vm, "hostname", vm)?;
@@ -93,71 +93,71 @@ fn id(resource: &serde_json::Value) -> Result<String> {
     id.with_context(|| format!("no id in {resource}"))
 }
 
-fn whole_life(platform: &Platform, guest: &str, directory: &str, limit_s: u64) -> Result<()> {
-    let life = Life {
+fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit_s: u64) -> Result<()> {
+    let fixture = LifeCycleFixture {
         platform,
         directory,
         limit_s,
     };
-    let clean = leaks::Traces::of(platform)?;
+    let baseline = leaks::VmResources::capture(platform)?;
     let _s3 = backup_target::s3_or_directory(platform, "vault")?;
-    let web = life.run(&format!(
-        "vm create web {guest} --label tier=front --wait-for guest"
+    let web = fixture.run(&format!(
+        "vm create web {create_args} --label tier=front --wait-for guest"
     ))?;
 
     let disk_bytes = web["disk_bytes"].as_u64().context("no disk size")? + (64 << 20);
-    let qemu = platform.guest(&id(&web)?)?;
-    life.run(&format!("vm update web --cpus 2 --disk {}MiB", disk_bytes >> 20))?;
+    let qemu_pid = platform.guest_pid(&id(&web)?)?;
+    fixture.run(&format!("vm update web --cpus 2 --disk {}MiB", disk_bytes >> 20))?;
     let sectors = (disk_bytes / 512).to_string();
-    life.eventually("web", "cat /sys/block/vda/size", &sectors)?;
-    ensure!(platform.guest(&id(&web)?)? == qemu, "the guest was restarted");
+    fixture.eventually("web", "cat /sys/block/vda/size", &sectors)?;
+    ensure!(platform.guest_pid(&id(&web)?)? == qemu_pid, "the guest was restarted");
 
     // The file must be larger than one 256 KiB chunk of `vm cp`.
     let word_count: u32 = test_env::size(75_000, 300_000);
     // The file is deliberately not synced in the guest: the snapshot's file system freeze must flush it.
-    let precious: Vec<u8> = (0..word_count)
+    let contents: Vec<u8> = (0..word_count)
         .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
         .collect();
     let file = platform.sandbox().path().join("precious");
-    fs::write(&file, &precious)?;
+    fs::write(&file, &contents)?;
     platform
         .hearth("vm cp")
         .arg(&file)
         .arg(format!("web:{directory}/precious"))
         .ok()?;
-    life.run("vm snapshot create web good")?;
-    life.shell("web", "echo broken >precious; touch younger; sync")?;
-    life.run("vm snapshot rollback web good")?;
-    life.holds("web", &precious).context("after the rollback")?;
-    life.shell("web", "test ! -e younger")?;
-    life.eventually("web", "nproc", "2")?;
+    fixture.run("vm snapshot create web good")?;
+    fixture.shell("web", "echo broken >precious; touch younger; sync")?;
+    fixture.run("vm snapshot rollback web good")?;
+    fixture.expect_file_contents("web", &contents).context("after the rollback")?;
+    fixture.shell("web", "test ! -e younger")?;
+    fixture.eventually("web", "nproc", "2")?;
 
-    life.run("vm clone web twin")?;
-    life.run("vm start twin")?;
+    fixture.run("vm clone web twin")?;
+    fixture.run("vm start twin")?;
     let twin = platform.vm("twin")?;
-    let full = life.run("backup create web --target vault")?;
-    life.shell("web", "echo second >note")?;
-    let incremental = life.run("backup create web --target vault")?;
+    let full = fixture.run("backup create web --target vault")?;
+    fixture.shell("web", "echo second >note")?;
+    let incremental = fixture.run("backup create web --target vault")?;
     ensure!(incremental["incremental"] == true, "{incremental}");
     platform.hearth(&format!("backup delete {}", id(&full)?)).ok()?;
-    life.run("vm delete web")?;
-    life.holds("twin", &precious).context("in the clone")?;
-    life.run("vm delete twin")?;
+    fixture.run("vm delete web")?;
+    fixture.expect_file_contents("twin", &contents).context("in the clone")?;
+    fixture.run("vm delete twin")?;
 
-    life.run(&format!("vm restore {} --start", id(&incremental)?))?;
+    fixture.run(&format!("vm restore {} --start", id(&incremental)?))?;
     let restored = platform.vm("web")?;
     ensure!(
         restored["vcpus"] == 2 && restored["labels"]["tier"] == "front",
         "{restored}"
     );
-    life.holds("web", &precious).context("after the restore")?;
-    life.eventually(
+    fixture.expect_file_contents("web", &contents).context("after the restore")?;
+    fixture.eventually(
         "web",
         "cat note /sys/block/vda/size",
         &format!("second\n{sectors}"),
     )?;
-    life.run("vm delete web")?;
+    fixture.run("vm delete web")?;
 
-    clean.are_all(platform, 30)?;
-    leaks::no_file_names(platform, &[id(&web)?, id(&twin)?, id(&restored)?])
+    baseline.wait_until_restored(platform, 30)?;
+    leaks::assert_no_vm_files(platform, &[id(&web)?, id(&twin)?, id(&restored)?])
 }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console, dig};
-use hearth_tests::{Need, Platform, leaks, store, wait};
+use hearth_tests::{Requirement, Platform, leaks, store, wait};
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 
@@ -18,31 +18,31 @@ fn linux_guests() -> &'static [&'static str] {
 }
 
 #[test]
-fn three_vms_from_up_to_nothing_left() -> Result<()> {
+fn three_vms_run_restart_and_are_deleted_without_leaks() -> Result<()> {
     let needs = [
-        store::NEED,
-        Need::Program("dig", "bind9-dnsutils"),
-        Need::Program("ping", "iputils-ping"),
+        store::NEEDS_ETCDCTL,
+        Requirement::Program("dig", "bind9-dnsutils"),
+        Requirement::Program("ping", "iputils-ping"),
     ];
     Platform::scenario(&needs, |platform| {
         platform.up("--no-first-vm")?;
         platform.import_light_image()?;
-        let clean = leaks::Traces::of(platform)?;
-        create(platform).context("create")?;
+        let baseline = leaks::VmResources::capture(platform)?;
+        create_vms(platform).context("create")?;
         for name in linux_guests() {
-            login_name_and_network(platform, name).with_context(|| format!("guest `{name}`"))?;
+            check_login_dns_and_network(platform, name).with_context(|| format!("guest `{name}`"))?;
         }
-        super::guest_agent::basics(platform, "one").context("the guest agent")?;
-        up_again(platform).context("`hearth up` on a running platform")?;
-        stop(platform).context("stop")?;
-        down_and_up(platform).context("`hearth down` and `hearth up`")?;
-        start(platform).context("start")?;
-        metrics(platform).context("metrics")?;
-        delete(platform, &clean).context("delete")
+        super::guest_agent::check_basics(platform, "one").context("the guest agent")?;
+        check_up_is_idempotent(platform).context("`hearth up` on a running platform")?;
+        check_stop(platform).context("stop")?;
+        check_down_and_up(platform).context("`hearth down` and `hearth up`")?;
+        check_start(platform).context("start")?;
+        check_metrics(platform).context("metrics")?;
+        delete_vms(platform, &baseline).context("delete")
     })
 }
 
-fn create(platform: &Platform) -> Result<()> {
+fn create_vms(platform: &Platform) -> Result<()> {
     // Request all three VMs before waiting for any, so that they boot in parallel.
     for name in NAMES {
         let image = if linux_guests().contains(&name) {
@@ -57,24 +57,24 @@ fn create(platform: &Platform) -> Result<()> {
             .ok()?;
     }
     for name in NAMES {
-        platform.settled(name, "running", 120)?;
+        platform.wait_until_settled(name, "running", 120)?;
     }
     let mut nodes = BTreeSet::new();
     for name in NAMES {
         let vm = platform.vm(name)?;
         nodes.insert(vm["node"].as_str().context("no node")?.to_owned());
-        platform.guest(vm["id"].as_str().context("no id")?)?;
+        platform.guest_pid(vm["id"].as_str().context("no id")?)?;
         wait::until_ok("the VM's name resolves", 30, || {
-            names_resolve(name, platform.address(name)?)
+            check_dns(name, platform.address(name)?)
         })?;
     }
     ensure!(nodes.len() == 3, "not on three nodes: {nodes:?}");
-    let listed = platform.json("vm list")?;
-    ensure!(listed.as_array().map(Vec::len) == Some(3), "{listed}");
+    let vms = platform.json("vm list")?;
+    ensure!(vms.as_array().map(Vec::len) == Some(3), "{vms}");
     Ok(())
 }
 
-fn login_name_and_network(platform: &Platform, name: &str) -> Result<()> {
+fn check_login_dns_and_network(platform: &Platform, name: &str) -> Result<()> {
     let mut console = Console::open(platform.hearth(&format!("vm console {name}")))?;
     console.log_in(name)?;
     ensure!(console.run("echo $((6 * 7)) from $(hostname)")? == format!("42 from {name}"));
@@ -95,32 +95,32 @@ fn login_name_and_network(platform: &Platform, name: &str) -> Result<()> {
         "{drive}"
     );
     let address = platform.address(name)?;
-    names_resolve(name, address)?;
+    check_dns(name, address)?;
     // The sandbox runs as root, so the guest must be on the routed network.
     ensure!(
         address.to_string().starts_with("10.77."),
         "{address} is not routed"
     );
-    guest::answers_ping(address, 20)?;
-    guest::answers_echo(address, 20)
+    guest::wait_for_ping(address, 20)?;
+    guest::wait_for_echo(address, 20)
 }
 
-fn names_resolve(name: &str, address: IpAddr) -> Result<()> {
-    let full = format!("{name}.default.hearth.internal.");
-    let found = dig(&format!("{full} A"))?;
+fn check_dns(name: &str, address: IpAddr) -> Result<()> {
+    let fqdn = format!("{name}.default.hearth.internal.");
+    let forward = dig(&format!("{fqdn} A"))?;
     ensure!(
-        found == [address.to_string()],
-        "{full} is {found:?}, not {address}"
+        forward == [address.to_string()],
+        "{fqdn} is {forward:?}, not {address}"
     );
-    let back = dig(&format!("-x {address}"))?;
-    ensure!(back == [full.clone()], "{address} is {back:?}, not {full}");
+    let reverse = dig(&format!("-x {address}"))?;
+    ensure!(reverse == [fqdn.clone()], "{address} is {reverse:?}, not {fqdn}");
     Ok(())
 }
 
-fn stop(platform: &Platform) -> Result<()> {
+fn check_stop(platform: &Platform) -> Result<()> {
     let vm = platform.vm("one")?;
     let id = vm["id"].as_str().context("no id")?;
-    let first = platform.guest(id)?;
+    let qemu_pid = platform.guest_pid(id)?;
     platform.hearth("vm stop one --wait").ok()?;
     ensure!(
         platform.vm("one")?["state"] == "stopped",
@@ -128,13 +128,13 @@ fn stop(platform: &Platform) -> Result<()> {
         platform.vm("one")?
     );
     ensure!(
-        !hearth_tests::is_running(first),
+        !hearth_tests::is_running(qemu_pid),
         "QEMU of a stopped VM is still running"
     );
-    leaks::no_name("one")
+    leaks::wait_until_name_is_gone("one")
 }
 
-fn start(platform: &Platform) -> Result<()> {
+fn check_start(platform: &Platform) -> Result<()> {
     platform.hearth("vm start one --wait").ok()?;
     let mut console = Console::open(platform.hearth("vm console one"))?;
     console.log_in("one")?;
@@ -142,67 +142,67 @@ fn start(platform: &Platform) -> Result<()> {
     let boots = console
         .run("for i in 1 2 3 4 5 6 7 8; do [ -e /data/boots ] && break; sleep 1; done; cat /data/boots")?;
     ensure!(boots == "2", "the guest counts {boots} boots of its disk");
-    names_resolve("one", platform.address("one")?)
+    check_dns("one", platform.address("one")?)
 }
 
 /// Returns the processes that live for at least a second. This excludes the short helper programs that agents
 /// run.
-fn lasting(platform: &Platform) -> Vec<(u32, String)> {
-    let mut all = platform.sandbox().processes();
+fn long_lived_processes(platform: &Platform) -> Vec<(u32, String)> {
+    let mut processes = platform.sandbox().processes();
     std::thread::sleep(std::time::Duration::from_secs(1));
     let later = platform.sandbox().processes();
-    all.retain(|process| later.contains(process));
-    all
+    processes.retain(|process| later.contains(process));
+    processes
 }
 
 /// Checks that the services' metrics are stored. The recorder runs in the background, so this has to poll.
-fn metrics(platform: &Platform) -> Result<()> {
+fn check_metrics(platform: &Platform) -> Result<()> {
     wait::until_ok("metrics are recorded", 90, || {
-        let shown = platform.hearth("metrics chainfire_has_leader").ok()?;
-        shown
-            .says(&["process=\"chainfire-1\"", "process=\"chainfire-3\""])
+        let output = platform.hearth("metrics chainfire_has_leader").ok()?;
+        output
+            .expect_text(&["process=\"chainfire-1\"", "process=\"chainfire-3\""])
             .map(drop)
     })?;
     platform
         .hearth("metrics")
         .ok()?
-        .says(&["flaredb_sleeping_regions"])
+        .expect_text(&["flaredb_sleeping_regions"])
         .map(drop)
 }
 
-fn up_again(platform: &Platform) -> Result<()> {
-    let before = lasting(platform);
+fn check_up_is_idempotent(platform: &Platform) -> Result<()> {
+    let before = long_lived_processes(platform);
     platform.up("--no-first-vm")?;
-    let after = lasting(platform);
+    let after = long_lived_processes(platform);
     ensure!(before == after, "processes changed from {before:?} to {after:?}");
     Ok(())
 }
 
-fn down_and_up(platform: &Platform) -> Result<()> {
-    let three = platform.vm("three")?;
+fn check_down_and_up(platform: &Platform) -> Result<()> {
+    let before = platform.vm("three")?;
     platform.hearth("down").ok()?;
-    let left = platform.sandbox().processes();
-    ensure!(left.is_empty(), "after `hearth down`: {left:?}");
+    let remaining = platform.sandbox().processes();
+    ensure!(remaining.is_empty(), "after `hearth down`: {remaining:?}");
 
     platform.up("--no-first-vm")?;
-    platform.runs_again("two")?;
-    platform.runs_again("three")?;
+    platform.wait_until_running_again("two")?;
+    platform.wait_until_running_again("three")?;
     ensure!(
         platform.vm("one")?["state"] == "stopped",
         "{}",
         platform.vm("one")?
     );
-    let again = platform.vm("three")?;
+    let after = platform.vm("three")?;
     for field in ["id", "address", "node", "created_at"] {
-        ensure!(again[field] == three[field], "{field} changed: {three} {again}");
+        ensure!(after[field] == before[field], "{field} changed: {before} {after}");
     }
     for name in linux_guests().iter().filter(|name| **name != "one") {
         Console::open(platform.hearth(&format!("vm console {name}")))?.log_in(name)?;
     }
-    names_resolve("three", platform.address("three")?)
+    check_dns("three", platform.address("three")?)
 }
 
-fn delete(platform: &Platform, clean: &leaks::Traces) -> Result<()> {
+fn delete_vms(platform: &Platform, baseline: &leaks::VmResources) -> Result<()> {
     let mut ids = vec![];
     for name in NAMES {
         ids.push(platform.vm(name)?["id"].as_str().context("no id")?.to_owned());
@@ -211,10 +211,10 @@ fn delete(platform: &Platform, clean: &leaks::Traces) -> Result<()> {
         platform.hearth(&format!("vm delete {name} --wait")).ok()?;
         platform
             .hearth(&format!("vm show {name}"))
-            .refused()?
-            .says(&[name])?;
-        leaks::no_name(name)?;
+            .expect_failure()?
+            .expect_text(&[name])?;
+        leaks::wait_until_name_is_gone(name)?;
     }
-    clean.are_all(platform, 20)?;
-    leaks::no_file_names(platform, &ids)
+    baseline.wait_until_restored(platform, 20)?;
+    leaks::assert_no_vm_files(platform, &ids)
 }

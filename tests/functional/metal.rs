@@ -5,8 +5,8 @@
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::metal::{self, Firmware, Metal};
-use hearth_tests::{Cmd, metal_image, program, root, send, tiny_image};
+use hearth_tests::metal::{self, Firmware, MetalMachine};
+use hearth_tests::{Cmd, metal_image, program, root, send_signal, tiny_image};
 use nix::sys::signal::Signal;
 
 #[test]
@@ -16,73 +16,73 @@ fn a_blank_machine_becomes_a_node() -> Result<()> {
     }
     // Build the image first, because that downloads packages and the sandbox has no external network.
     let files = metal_image()?;
-    Machines::scenario(1, &[metal::NEED], |machines| {
+    Machines::scenario(1, &[metal::NEEDS_DNSMASQ], |machines| {
         let first = machines.get(1)?;
-        metal::lead_here(first, &files, metal::ADDRESSES)?;
-        let mut metal = Metal::new(machines, 7, Firmware::Bios, 2)?;
-        metal.switch_on(&["OTHER", "DISK7"])?;
-        becomes_a_node(machines, first, &metal)
+        metal::start_netboot_cluster(first, &files, metal::DHCP_RANGE_ARGS)?;
+        let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 2)?;
+        metal.power_on(&["OTHER", "DISK7"])?;
+        check_installation(machines, first, &metal)
     })
 }
 
-fn becomes_a_node(machines: &Machines, first: &Machine, metal: &Metal) -> Result<()> {
+fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine) -> Result<()> {
     let mac = &metal.mac;
-    metal.until_says("waiting for `hearth metal approve")?;
-    let found = metal.shown(first)?;
-    ensure!(found["state"] == "discovered", "{found}");
+    metal.wait_for_console_text("waiting for `hearth metal approve")?;
+    let discovered = metal.inventory_record(first)?;
+    ensure!(discovered["state"] == "discovered", "{discovered}");
     ensure!(
-        found["facts"]["disks"].as_array().map(Vec::len) == Some(2),
-        "{found}"
+        discovered["facts"]["disks"].as_array().map(Vec::len) == Some(2),
+        "{discovered}"
     );
-    let choice = first
+    let without_disk = first
         .hearth(&format!("metal approve {mac} --as node07"))
-        .refused()?;
-    choice.says(&["several disks", "DISK7", "OTHER", "--disk"])?;
-    let unknown = first.hearth(&format!("metal approve {mac} --as node07 --disk DISK8"));
-    unknown.refused()?.says(&["no disk `DISK8`"])?;
-    let taken = first.hearth(&format!("metal approve {mac} --as node01 --disk DISK7"));
-    taken.refused()?.says(&["in the cluster already"])?;
+        .expect_failure()?;
+    without_disk.expect_text(&["several disks", "DISK7", "OTHER", "--disk"])?;
+    let unknown_disk = first.hearth(&format!("metal approve {mac} --as node07 --disk DISK8"));
+    unknown_disk.expect_failure()?.expect_text(&["no disk `DISK8`"])?;
+    let taken_name = first.hearth(&format!("metal approve {mac} --as node01 --disk DISK7"));
+    taken_name.expect_failure()?.expect_text(&["in the cluster already"])?;
     ensure!(
         metal.is_untouched("DISK7")?,
         "the disk was written to before the approval"
     );
 
-    first.done(&format!(
+    first.hearth_ok(&format!(
         "metal approve {mac} --as node07 --disk DISK7 --roles control-plane,compute"
     ))?;
-    metal.until_says("format begun")?;
-    send(first.pid("kindling")?, Signal::SIGKILL);
-    metal.until_says("finish done")?;
+    metal.wait_for_console_text("format begun")?;
+    send_signal(first.pid("kindling")?, Signal::SIGKILL);
+    metal.wait_for_console_text("finish done")?;
     ensure!(
         metal.is_untouched("OTHER")?,
         "the disk that was not approved was written to"
     );
-    metal.until_says("hearth: node07 runs")?;
-    metal.until("the node is ready", || {
-        Ok(first.done("-o json node show node07")?.json()?["state"] == "ready")
+    metal.wait_for_console_text("hearth: node07 runs")?;
+    metal.wait_until("the node is ready", || {
+        Ok(first.hearth_ok("-o json node show node07")?.json()?["state"] == "ready")
     })?;
-    let joined = metal.shown(first)?;
+    let joined = metal.inventory_record(first)?;
     ensure!(
         joined["state"] == "joined" && joined["last"]["step"] == "finish",
         "{joined}"
     );
     first
-        .done(&format!("metal watch {mac}"))?
-        .says(&["finish done", "joined"])?;
+        .hearth_ok(&format!("metal watch {mac}"))?
+        .expect_text(&["finish done", "joined"])?;
     first
-        .ask(&format!("metal wipe {mac}"))?
-        .says(&["hearth node remove node07"])?;
-    no_token_lies_about(machines)
+        .hearth_output(&format!("metal wipe {mac}"))?
+        .expect_text(&["hearth node remove node07"])?;
+    check_token_is_not_stored(machines)
 }
 
 /// Checks that no join token appears in the first machine's logs and files, or on the new machine's console.
-fn no_token_lies_about(machines: &Machines) -> Result<()> {
-    let found = Cmd::new("grep")
+fn check_token_is_not_stored(machines: &Machines) -> Result<()> {
+    let grep_output = Cmd::new("grep")
         .words("--recursive --text --only-matching --extended-regexp --devices=skip --exclude=*.raw -e")
         .arg("node07\\.[A-Za-z0-9_-]{22}\\.")
         .arg(machines.path())
         .run()?;
-    ensure!(found.stdout.is_empty(), "the token is stored in {}", found.stdout);
+    ensure!(grep_output.stdout.is_empty(), "the token is stored in {}", grep_output.stdout);
     Ok(())
 }
 
@@ -99,7 +99,7 @@ fn the_readmes_commands_work_on_the_installed_system() -> Result<()> {
     build
         .arg(program("hearth")?.with_file_name(""))
         .arg(directory.path())
-        .limit_s(900)
+        .timeout_s(900)
         .ok()?;
     let scripts = root().join("tests/functional");
     let container = Cmd::new("unshare")
@@ -109,7 +109,7 @@ fn the_readmes_commands_work_on_the_installed_system() -> Result<()> {
         .arg("system.tar.gz")
         .arg(scripts.join("readme.sh"))
         .dir(directory.path())
-        .limit_s(1800)
+        .timeout_s(1800)
         .ok()
         .map(drop)
 }

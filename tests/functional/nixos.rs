@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Output, Sandbox, program, root};
+use hearth_tests::{Cmd, Requirement, Output, Sandbox, program, root};
 use serde_json::{Map, Value, json};
 
 mod evaluated;
@@ -20,7 +20,7 @@ mod update;
 const SPECS: &str = "builtins.mapAttrs (node: _: import ./lib/spec.nix c node) c.nodes";
 
 /// Returns true and prints a skip message if Debian's `nix-bin` is not installed.
-fn is_left_out() -> bool {
+fn skip_without_nix() -> bool {
     let missing = Cmd::new("nix-instantiate").words("--version").run().is_err();
     if missing {
         println!("SKIPPED: needs `nix-instantiate` (apt-get install nix-bin)");
@@ -28,18 +28,18 @@ fn is_left_out() -> bool {
     missing
 }
 
-fn instantiate(words: &str) -> Cmd {
+fn instantiate(args: &str) -> Cmd {
     Cmd::new("nix-instantiate")
         // The dummy store ensures that nothing is built or stored.
         .env("NIX_REMOTE", "dummy://")
         .arg("--readonly-mode")
-        .words(words)
+        .words(args)
         .dir(&root().join("nix"))
-        .limit_s(120)
+        .timeout_s(120)
 }
 
 /// Evaluates a Nix expression that needs no external inputs.
-fn value(expression: &str) -> Result<Value> {
+fn eval_nix(expression: &str) -> Result<Value> {
     instantiate("--eval --strict --json --expr")
         .arg(expression)
         .ok()?
@@ -66,38 +66,38 @@ fn validate(directory: &Path, spec: &Value) -> Result<Cmd> {
     Ok(validate.arg("--data-dir").arg(directory.join("empty")))
 }
 
-fn files(folder: &Path, ending: &str) -> Result<Vec<PathBuf>> {
-    let mut found = vec![];
-    for entry in fs::read_dir(folder)? {
+fn find_files(dir: &Path, extension: &str) -> Result<Vec<PathBuf>> {
+    let mut paths = vec![];
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            found.extend(files(&path, ending)?);
-        } else if path.extension().is_some_and(|own| own == ending) {
-            found.push(path);
+            paths.extend(find_files(&path, extension)?);
+        } else if path.extension().is_some_and(|actual| actual == extension) {
+            paths.push(path);
         }
     }
-    Ok(found)
+    Ok(paths)
 }
 
 #[test]
 fn every_file_parses() -> Result<()> {
-    if is_left_out() {
+    if skip_without_nix() {
         return Ok(());
     }
     let mut parse = instantiate("--parse");
-    let all = files(&root().join("nix"), "nix")?;
-    ensure!(all.len() > 20, "too few Nix files: {all:?}");
-    for file in &all {
+    let nix_files = find_files(&root().join("nix"), "nix")?;
+    ensure!(nix_files.len() > 20, "too few Nix files: {nix_files:?}");
+    for file in &nix_files {
         parse = parse.arg(file);
     }
     parse.ok()?;
-    for (program, question) in [("nixfmt", "--check"), ("deadnix", "--fail")] {
+    for (program, check_flag) in [("nixfmt", "--check"), ("deadnix", "--fail")] {
         if Cmd::new(program).words("--version").run().is_err() {
             test_env::unsupported(format_args!("`{program}` is not installed, and not in Debian 12"));
             continue;
         }
-        let look = all.iter().fold(Cmd::new(program).words(question), Cmd::arg);
-        look.ok()?;
+        let lint = nix_files.iter().fold(Cmd::new(program).words(check_flag), Cmd::arg);
+        lint.ok()?;
     }
     let lock: Value = serde_json::from_str(&fs::read_to_string(root().join("nix/flake.lock"))?)?;
     let inputs = object(&lock["nodes"]["root"]["inputs"])?;
@@ -113,10 +113,10 @@ fn every_file_parses() -> Result<()> {
 
 #[test]
 fn the_module_reads_the_list_of_host_programs() -> Result<()> {
-    if is_left_out() {
+    if skip_without_nix() {
         return Ok(());
     }
-    let names: Vec<String> = serde_json::from_value(value("import ./lib/programs.nix")?)?;
+    let names: Vec<String> = serde_json::from_value(eval_nix("import ./lib/programs.nix")?)?;
     ensure!(names.contains(&"cdrkit".to_owned()), "{names:?}");
     ensure!(
         names.iter().all(|name| name.len() > 1 && !name.contains(' ')),
@@ -127,36 +127,36 @@ fn the_module_reads_the_list_of_host_programs() -> Result<()> {
 
 /// Machines must have distinct MACs, addresses and disks, and the first node must be in the inventory.
 #[test]
-fn the_inventory_is_sound() -> Result<()> {
-    if is_left_out() {
+fn the_inventory_is_consistent() -> Result<()> {
+    if skip_without_nix() {
         return Ok(());
     }
-    let cluster = value("import ./cluster.nix")?;
+    let cluster = eval_nix("import ./cluster.nix")?;
     let nodes = object(&cluster["nodes"])?;
     ensure!(
         nodes.contains_key(text(&cluster, "first")?),
         "the first node is not in the inventory"
     );
     for key in ["mac", "address", "diskSerial"] {
-        let different: BTreeSet<&str> = nodes
+        let distinct_values: BTreeSet<&str> = nodes
             .values()
             .map(|node| text(node, key))
             .collect::<Result<_>>()?;
         ensure!(
-            different.len() == nodes.len(),
-            "two machines have the same `{key}`: {different:?}"
+            distinct_values.len() == nodes.len(),
+            "two machines have the same `{key}`: {distinct_values:?}"
         );
     }
-    let device = |own: &str| value(&format!("import ./lib/device.nix {{ {own}; }}"));
+    let device = |attributes: &str| eval_nix(&format!("import ./lib/device.nix {{ {attributes}; }}"));
     ensure!(device(r#"diskSerial = "S1""#)? == "/dev/disk/by-serial/S1");
     ensure!(device(r#"disk = "/dev/disk/by-id/wwn-0x1""#)? == "/dev/disk/by-id/wwn-0x1");
     ensure!(
         device(r#"disk = "/dev/sda""#).is_err(),
         "an unstable name is accepted"
     );
-    let disks = |own: &str| {
-        value(&format!(
-            r#"import ./lib/disks.nix {{ diskSerial = "S1"; {own}; }}"#
+    let disks = |attributes: &str| {
+        eval_nix(&format!(
+            r#"import ./lib/disks.nix {{ diskSerial = "S1"; {attributes}; }}"#
         ))
     };
     let mirrored = disks(r#"mirror = "/dev/disk/by-id/m"; dataDisks = [ "a" "b" "c" ]"#)?;
@@ -164,24 +164,24 @@ fn the_inventory_is_sound() -> Result<()> {
         mirrored["boot"][1] == "/dev/disk/by-id/m" && mirrored["dataLevel"] == 10,
         "{mirrored}"
     );
-    for wrong in [
+    for invalid in [
         r#"mirror = "S1""#,
         r#"dataDisks = [ "a" "b" ]; dataRaid = "raid5""#,
     ] {
-        ensure!(disks(wrong).is_err(), "{wrong} is accepted");
+        ensure!(disks(invalid).is_err(), "{invalid} is accepted");
     }
     Ok(())
 }
 
 #[test]
 fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
-    if is_left_out() {
+    if skip_without_nix() {
         return Ok(());
     }
-    let Some(sandbox) = Sandbox::enter(&[Need::Program("ip", "iproute2")])? else {
+    let Some(sandbox) = Sandbox::enter(&[Requirement::Program("ip", "iproute2")])? else {
         return Ok(());
     };
-    let spec = value(
+    let spec = eval_nix(
         "let c = import ./cluster.nix; in import ./lib/spec.nix (c // { nodes = { ${c.first} = c.nodes.${c.first}; }; }) c.first",
     )?;
     let name = text(&spec, "name")?;
@@ -193,9 +193,9 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     let linked = sandbox.path().join("linked.toml");
     // Initializes the cluster as packaging/first-boot does, and returns all settings of all processes.
     let create = || -> Result<String> {
-        let hearth = |words: &str| -> Result<Output> {
+        let hearth = |args: &str| -> Result<Output> {
             Cmd::new(program("hearth")?)
-                .words(words)
+                .words(args)
                 .arg("--data-dir")
                 .arg(&data)
                 .env("HOME", sandbox.path())
@@ -231,31 +231,31 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
 
 #[test]
 fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
-    if is_left_out() {
+    if skip_without_nix() {
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
-    let specs = value(&format!(
+    let specs = eval_nix(&format!(
         r#"let base = import ./cluster.nix; c = base // {{ nodes = base.nodes // {{
              old = {{ address = "10.90.0.20"; roles = [ "chainfire" "aegis" "flaredb" "flashdns" "kindling" "metrics" "plasmavmc-server" "plasmavmc-agent" ]; }};
              gpu = {{ address = "10.90.0.21"; roles = [ "compute" ]; }};
            }}; }}; in {SPECS}"#
     ))?;
     let roles = |node: &str| -> Result<Vec<String>> {
-        let listed = validate(directory.path(), &specs[node])?.ok()?.stdout;
-        Ok(listed
+        let output = validate(directory.path(), &specs[node])?.ok()?.stdout;
+        Ok(output
             .lines()
             .filter_map(|line| Some(line.split_once(' ')?.1.to_owned()))
             .collect())
     };
-    let all = roles("node01")?;
-    ensure!(all.len() > 10, "{all:?}");
+    let all_roles = roles("node01")?;
+    ensure!(all_roles.len() > 10, "{all_roles:?}");
     for (node, spec) in object(&specs)? {
         ensure!(
             !spec["peers"].to_string().contains("gpu"),
             "{node} connects to a compute-only node"
         );
-        ensure!(node == "gpu" || roles(node)? == all, "{node}: {:?}", roles(node));
+        ensure!(node == "gpu" || roles(node)? == all_roles, "{node}: {:?}", roles(node));
     }
     ensure!(
         roles("gpu")? == ["guard", "agent", "relay", "node-monitor"],
@@ -265,20 +265,20 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
     let unknown = r#"(import ./lib/spec.nix { nodes.a.roles = [ "compte" ]; } "a").roles"#;
     instantiate("--eval --strict --expr")
         .arg(unknown)
-        .refused()?
-        .says(&["unknown role `compte`"])
+        .expect_failure()?
+        .expect_text(&["unknown role `compte`"])
         .map(drop)
 }
 
 #[test]
 fn the_options_of_the_first_release_become_overrides() -> Result<()> {
-    if is_left_out() {
+    if skip_without_nix() {
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
     // `settings` is a Nix function from a service to its settings.
     let spec = |settings: &str| {
-        value(&format!(
+        eval_nix(&format!(
             "let s = import ./lib/services.nix; in import ./lib/spec.nix (import ./cluster.nix) \"node02\" // {{ overrides = \
              builtins.listToAttrs (map (one: {{ name = one.role; value = s.toOverrides one (({settings}) one); }}) s.all); }}"
         ))
@@ -292,8 +292,8 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
     validate(directory.path(), &good)?.ok()?;
     let misspelt = spec("one: { ${one.table}.no_such_key = 1; }")?;
     validate(directory.path(), &misspelt)?
-        .refused()?
-        .says(&["no_such_key"])?;
+        .expect_failure()?
+        .expect_text(&["no_such_key"])?;
     ensure!(
         spec("_: { no_such_table.key = 1; }").is_err(),
         "an unknown table is accepted"
@@ -302,7 +302,7 @@ fn the_options_of_the_first_release_become_overrides() -> Result<()> {
 }
 
 /// Stub for the programs that the installer calls. It fakes a few results and logs all other calls.
-const STAND_IN: &str = "#!/bin/sh\n\
+const STUB_SCRIPT: &str = "#!/bin/sh\n\
     case \"$(basename \"$0\") $1\" in\n\
     'hearth-kindling greet') echo alone ;;\n\
     'wipefs --no-act') [ ! -e \"$HOME/used\" ] || echo dos ;;\n\
@@ -313,13 +313,13 @@ const STAND_IN: &str = "#!/bin/sh\n\
 
 /// Runs `nix/netboot/install.sh` on a fake machine with the given MAC address, disk and kernel command line.
 /// Returns its output and the logged calls.
-fn installing(folder: &Path, card: &str, disk: &str, command_line: &str) -> Result<(Output, String)> {
-    let _ = fs::remove_dir_all(folder);
-    for inner in ["bin", "net/eth0", "disks"] {
-        fs::create_dir_all(folder.join(inner))?;
+fn run_installer(dir: &Path, mac: &str, disk: &str, command_line: &str) -> Result<(Output, String)> {
+    let _ = fs::remove_dir_all(dir);
+    for subdir in ["bin", "net/eth0", "disks"] {
+        fs::create_dir_all(dir.join(subdir))?;
     }
-    let stand_in = |path: PathBuf| -> Result<()> {
-        fs::write(&path, STAND_IN)?;
+    let write_stub = |path: PathBuf| -> Result<()> {
+        fs::write(&path, STUB_SCRIPT)?;
         Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
     };
     for program in [
@@ -331,35 +331,35 @@ fn installing(folder: &Path, card: &str, disk: &str, command_line: &str) -> Resu
         "umount",
         "wipefs",
     ] {
-        stand_in(folder.join("bin").join(program))?;
+        write_stub(dir.join("bin").join(program))?;
     }
-    stand_in(folder.join("partition"))?;
-    fs::write(folder.join("calls"), "")?;
-    fs::write(folder.join("used"), "")?;
-    fs::write(folder.join("net/eth0/address"), format!("{card}\n"))?;
-    fs::write(folder.join("command-line"), command_line)?;
-    let machines = format!("52:54:00:90:00:02 node02 right {}\n", folder.display());
-    fs::write(folder.join("machines"), machines)?;
+    write_stub(dir.join("partition"))?;
+    fs::write(dir.join("calls"), "")?;
+    fs::write(dir.join("used"), "")?;
+    fs::write(dir.join("net/eth0/address"), format!("{mac}\n"))?;
+    fs::write(dir.join("command-line"), command_line)?;
+    let machines = format!("52:54:00:90:00:02 node02 right {}\n", dir.display());
+    fs::write(dir.join("machines"), machines)?;
     // No driver has this device number, so the file looks like a disk but cannot be written to.
     Cmd::new("mknod")
-        .arg(folder.join("disks").join(disk))
+        .arg(dir.join("disks").join(disk))
         .words("b 250 250")
         .ok()?;
     let output = Cmd::new("bash")
         .arg(root().join("nix/netboot/install.sh"))
         .env(
             "PATH",
-            format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", folder.join("bin").display()),
+            format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", dir.join("bin").display()),
         )
-        .env("HOME", folder)
-        .env("HEARTH_MACHINES", folder.join("machines"))
-        .env("HEARTH_COMMAND_LINE", folder.join("command-line"))
-        .env("HEARTH_DISKS", folder.join("disks"))
-        .env("HEARTH_KINDLING_STATE", folder.join("state"))
-        .env("HEARTH_NET", folder.join("net"))
-        .env("HEARTH_TARGET", folder.join("target"))
+        .env("HOME", dir)
+        .env("HEARTH_MACHINES", dir.join("machines"))
+        .env("HEARTH_COMMAND_LINE", dir.join("command-line"))
+        .env("HEARTH_DISKS", dir.join("disks"))
+        .env("HEARTH_KINDLING_STATE", dir.join("state"))
+        .env("HEARTH_NET", dir.join("net"))
+        .env("HEARTH_TARGET", dir.join("target"))
         .run()?;
-    Ok((output, fs::read_to_string(folder.join("calls"))?))
+    Ok((output, fs::read_to_string(dir.join("calls"))?))
 }
 
 #[test]
@@ -368,24 +368,24 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
         test_env::unsupported("needs root, to make device files");
         return Ok(());
     }
-    let folder = tempfile::tempdir()?;
-    let folder = folder.path().join("machine");
-    let card = "52:54:00:90:00:02";
-    for (card, disk, command_line, why) in [
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().join("machine");
+    let mac = "52:54:00:90:00:02";
+    for (mac, disk, command_line, message) in [
         ("52:54:00:90:00:99", "right", "", "in the inventory"),
-        (card, "other", "", "available disks: other"),
-        (card, "right", "quiet", "is not empty"),
-        (card, "right", "hearth.wipe=node01", "is not empty"),
-        (card, "right", "hearth.wipe=node02 write-protected", "cannot wipe"),
+        (mac, "other", "", "available disks: other"),
+        (mac, "right", "quiet", "is not empty"),
+        (mac, "right", "hearth.wipe=node01", "is not empty"),
+        (mac, "right", "hearth.wipe=node02 write-protected", "cannot wipe"),
     ] {
-        let (output, calls) = installing(&folder, card, disk, command_line)?;
-        output.says(&[why])?;
+        let (output, calls) = run_installer(&dir, mac, disk, command_line)?;
+        output.expect_text(&[message])?;
         ensure!(
             output.code != Some(0) && !calls.contains("partition \n"),
             "{output}\n{calls}"
         );
     }
-    let (output, calls) = installing(&folder, card, "right", "quiet hearth.wipe=node02")?;
+    let (output, calls) = run_installer(&dir, mac, "right", "quiet hearth.wipe=node02")?;
     let order = [
         "partition \n",
         "nixos-install",
@@ -393,9 +393,9 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
         "umount",
         "systemctl reboot",
     ];
-    let found: Vec<_> = order.iter().map(|call| calls.find(call)).collect();
+    let positions: Vec<_> = order.iter().map(|call| calls.find(call)).collect();
     ensure!(
-        found.is_sorted() && found.iter().all(Option::is_some),
+        positions.is_sorted() && positions.iter().all(Option::is_some),
         "{output}\n{calls}"
     );
     Ok(())
@@ -403,7 +403,7 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
 
 #[test]
 fn the_modules_evaluate() -> Result<()> {
-    if is_left_out() {
+    if skip_without_nix() {
         return Ok(());
     }
     let Some(nixpkgs) = std::env::var_os("HEARTH_NIXPKGS") else {
@@ -414,7 +414,7 @@ fn the_modules_evaluate() -> Result<()> {
         let evaluate = instantiate("--eval --strict --json tests/modules.nix --arg nixpkgs").arg(&nixpkgs);
         evaluate.words("--arg options").arg(options).ok()?.json()
     };
-    let plain = value(&format!("let c = import ./cluster.nix; in {SPECS}"))?;
+    let plain = eval_nix(&format!("let c = import ./cluster.nix; in {SPECS}"))?;
     for (node, machine) in object(&modules("{ }")?)? {
         let mut expected = json!({ "spec": plain[node], "disabledRoles": [] });
         expected["spec"]["overrides"] = json!({});

@@ -11,20 +11,20 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Sandbox, program, store, wait};
+use hearth_tests::{Cmd, Requirement, Sandbox, program, store, wait};
 use nix::mount::{MntFlags, umount2};
 use serde_json::{Value, json};
 
 /// The directory in which the archive was created. Configuration files and qcow2 headers contain this path.
 const ROOT: &str = "/run/hearth";
-const NEEDS: [Need; 7] = [
-    store::NEED,
-    Need::Program("qemu-system-x86_64", "qemu-system-x86"),
-    Need::Program("faketime", "faketime"),
-    Need::Program("kdig", "knot-dnsutils"),
-    Need::Program("curl", "curl"),
-    Need::Program("jq", "jq"),
-    Need::Program("xz", "xz-utils"),
+const NEEDS: [Requirement; 7] = [
+    store::NEEDS_ETCDCTL,
+    Requirement::Program("qemu-system-x86_64", "qemu-system-x86"),
+    Requirement::Program("faketime", "faketime"),
+    Requirement::Program("kdig", "knot-dnsutils"),
+    Requirement::Program("curl", "curl"),
+    Requirement::Program("jq", "jq"),
+    Requirement::Program("xz", "xz-utils"),
 ];
 
 /// For each service, a script that writes and reads back, and the expected output.
@@ -43,39 +43,39 @@ const WRITES: [(&str, &str); 7] = [
 ];
 
 #[test]
-fn data_of_9542c81_opens_whole_and_newer_formats_are_refused() -> Result<()> {
+fn data_of_9542c81_opens_intact_and_newer_formats_are_refused() -> Result<()> {
     let Some(fixture) = Fixture::unpack("9542c81")? else {
         return Ok(());
     };
     newer_files_are_refused(&fixture).context("files with a newer format version")?;
-    fixture.with_logs(opens(&fixture, &[]))
+    fixture.print_logs_on_error(check_old_data(&fixture, &[]))
 }
 
 #[test]
-fn data_of_2da93797_opens_whole() -> Result<()> {
+fn data_of_2da93797_opens_intact() -> Result<()> {
     let Some(fixture) = Fixture::unpack("2da93797")? else {
         return Ok(());
     };
-    fixture.with_logs(opens(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
+    fixture.print_logs_on_error(check_old_data(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
 }
 
 #[test]
-fn data_of_42771329_opens_whole() -> Result<()> {
+fn data_of_42771329_opens_intact() -> Result<()> {
     let Some(fixture) = Fixture::unpack("42771329")? else {
         return Ok(());
     };
-    fixture.with_logs(opens(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
+    fixture.print_logs_on_error(check_old_data(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
 }
 
-fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
+fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     // Initialize a new node for comparison now, before the old node takes the ports.
     fixture
         .shell(&format!(
             "hearth --data-dir {ROOT}/new cluster init --address 10.90.0.1"
         ))
         .ok()?;
-    starts_without_its_disks(fixture).context("an upgrade while the disks are not mounted")?;
-    equals_a_new_node(fixture, overrides).context("processes and settings")?;
+    check_upgrade_without_disks(fixture).context("an upgrade while the disks are not mounted")?;
+    compare_with_new_node(fixture, overrides).context("processes and settings")?;
     let checks = fixture.expected["checks"].as_array().context("no checks")?;
     ensure!(!checks.is_empty(), "no checks");
     for check in checks {
@@ -83,7 +83,7 @@ fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
         // Retry, because guests boot and DNS names propagate after `up` has returned.
         wait::until_ok(command, 90, || {
             let output = fixture.shell(command).ok()?;
-            let (expected, found) = match check.get("json") {
+            let (expected, actual) = match check.get("json") {
                 // The baseline advertised `http://` at an address that serves only TLS.
                 Some(expected) => {
                     let corrected = expected
@@ -97,28 +97,28 @@ fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
                 ),
             };
             ensure!(
-                includes(&found, &expected),
-                "expected {expected}\n   found {found}"
+                includes(&actual, &expected),
+                "expected {expected}\n   found {actual}"
             );
             Ok(())
         })?;
     }
     for (script, expected) in WRITES {
         wait::until_ok(script, 90, || {
-            fixture.shell(script).ok()?.says(&[expected]).map(drop)
+            fixture.shell(script).ok()?.expect_text(&[expected]).map(drop)
         })?;
     }
-    is_finalized(fixture).context("finalizing the upgrade")?;
+    check_finalize(fixture).context("finalizing the upgrade")?;
     downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
     newer_placement_state_is_refused(fixture)?;
     // This comes last, because etcd's tools need a password once authentication is enabled.
     let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
-    fixture.shell(as_reader).ok()?.says(&["second"]).map(drop)
+    fixture.shell(as_reader).ok()?.expect_text(&["second"]).map(drop)
 }
 
-fn is_finalized(fixture: &Fixture) -> Result<()> {
+fn check_finalize(fixture: &Fixture) -> Result<()> {
     let reminder = "upgrade-not-finalized";
-    fixture.shell("hearth status").run()?.says(&[reminder])?;
+    fixture.shell("hearth status").run()?.expect_text(&[reminder])?;
     fixture.shell("hearth cluster upgrade --finalize").ok()?;
     wait::until_ok("the reminder is gone", 60, || {
         let status = fixture.shell("hearth status").run()?;
@@ -134,24 +134,24 @@ fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
         hearth vm create merged --image merged --memory 64MiB --wait"#;
     fixture.shell(restore).ok()?;
     wait::until_ok("the guest boots", 90, || {
-        fixture.shell("boots merged").ok()?.says(&["boots=2"]).map(drop)
+        fixture.shell("boots merged").ok()?.expect_text(&["boots=2"]).map(drop)
     })
 }
 
 /// Upgrades while the root disks are missing. The old release's records do not say which disks exist, but the
 /// disks must be reported as missing and must not be recreated.
-fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
-    let hide = "mv ../data/agent-node01/vms away; hearth up >&2; ls away/*/disk.qcow2 | cut -d/ -f2";
-    let hidden = fixture.shell(hide).ok()?.stdout;
+fn check_upgrade_without_disks(fixture: &Fixture) -> Result<()> {
+    let hide_disks = "mv ../data/agent-node01/vms away; hearth up >&2; ls away/*/disk.qcow2 | cut -d/ -f2";
+    let hidden = fixture.shell(hide_disks).ok()?.stdout;
     let ids: Vec<&str> = hidden.lines().collect();
     ensure!(!ids.is_empty(), "the fixture has no root disks");
     wait::until_ok("the missing disks are reported", 60, || {
-        fixture.shell("hearth status").refused()?.says(&ids).map(drop)
+        fixture.shell("hearth status").expect_failure()?.expect_text(&ids).map(drop)
     })?;
     // The move fails if the agent has recreated a VM's directory.
-    let bring_back = "for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done
+    let restore_disks = "for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done
         [ ! -d away/.trash ] || mv -T away/.trash ../data/agent-node01/vms/.trash";
-    fixture.shell(bring_back).ok()?;
+    fixture.shell(restore_disks).ok()?;
     wait::until_ok("the disks are found", 60, || {
         let status = fixture.shell("hearth status").run()?;
         ensure!(!status.stdout.contains("lacks a disk"), "{status}");
@@ -161,7 +161,7 @@ fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
 
 /// Checks that the upgraded node runs the same processes as a new node, with the same settings except for the
 /// fixture's edits.
-fn equals_a_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
+fn compare_with_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     let lines = |script: &str| {
         anyhow::Ok(
             fixture
@@ -203,34 +203,34 @@ fn equals_a_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     fixture
         .shell("hearthd agent --node ../data/conf/node.toml --dump-config")
         .ok()?
-        .says(&["vcpus = 8"])
+        .expect_text(&["vcpus = 8"])
         .map(drop)
 }
 
-/// Returns whether `found` contains everything in `expected`. Later builds may add fields, and may add items
+/// Returns whether `actual` contains everything in `expected`. Later builds may add fields, and may add items
 /// to lists that were not empty.
-fn includes(found: &Value, expected: &Value) -> bool {
-    match (found, expected) {
-        (Value::Object(found), Value::Object(expected)) => expected
+fn includes(actual: &Value, expected: &Value) -> bool {
+    match (actual, expected) {
+        (Value::Object(actual), Value::Object(expected)) => expected
             .iter()
-            .all(|(key, value)| found.get(key).is_some_and(|found| includes(found, value))),
-        (Value::Array(found), Value::Array(expected)) if !expected.is_empty() => expected
+            .all(|(key, value)| actual.get(key).is_some_and(|actual| includes(actual, value))),
+        (Value::Array(actual), Value::Array(expected)) if !expected.is_empty() => expected
             .iter()
-            .all(|value| found.iter().any(|found| includes(found, value))),
-        _ => found == expected,
+            .all(|value| actual.iter().any(|actual| includes(actual, value))),
+        _ => actual == expected,
     }
 }
 
 fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
-    let refuses = |file: &Path, change: &dyn Fn(Vec<u8>) -> Vec<u8>, command: &str| {
+    let expect_refused = |file: &Path, change: &dyn Fn(Vec<u8>) -> Vec<u8>, command: &str| {
         let original = fs::read(file).ok();
         fs::write(file, change(original.clone().unwrap_or_default()))?;
         let before = listing()?;
         fixture
             .shell(command)
-            .limit_s(60)
-            .refused()?
-            .says(&["has format", " 99", "read"])?;
+            .timeout_s(60)
+            .expect_failure()?
+            .expect_text(&["has format", " 99", "read"])?;
         ensure!(listing()? == before, "`{command}` changed files");
         anyhow::Ok(original.map_or_else(|| fs::remove_file(file), |bytes| fs::write(file, bytes))?)
     };
@@ -243,38 +243,38 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
         let role = process["args"][0].as_str().context("no role")?;
         let config = data.join(format!("conf/{name}.toml"));
         let start = format!("hearthd {role} --config {}", config.display());
-        refuses(&data.join(name).join("FORMAT"), &|_| b"99\n".to_vec(), &start)?;
-        refuses(&config, &newer_toml, &start)?;
+        expect_refused(&data.join(name).join("FORMAT"), &|_| b"99\n".to_vec(), &start)?;
+        expect_refused(&config, &newer_toml, &start)?;
     }
     let recover = "hearth chainfire recover --force --yes";
-    refuses(
+    expect_refused(
         &data.join("chainfire-node01/FORMAT"),
         &|_| b"99\n".to_vec(),
         recover,
     )?;
     for file in ["cluster", "processes", "aegis"] {
-        refuses(&data.join(format!("conf/{file}.toml")), &newer_toml, "hearth up")?;
+        expect_refused(&data.join(format!("conf/{file}.toml")), &newer_toml, "hearth up")?;
     }
-    refuses(
+    expect_refused(
         &data.join("conf/processes.toml"),
         &newer_toml,
         "hearthd process aegis --data-dir ../data",
     )?;
-    refuses(&client.join("admin.toml"), &newer_toml, "hearth whoami")?;
+    expect_refused(&client.join("admin.toml"), &newer_toml, "hearth whoami")?;
     // Both kinds of backup store their version after 16 bytes of magic.
     let newer_backup = |bytes: Vec<u8>| [&bytes[..16], &99_u32.to_le_bytes(), &bytes[20..]].concat();
-    refuses(
+    expect_refused(
         &client.join("chainfire.backup"),
         &newer_backup,
         "hearth chainfire backup-status chainfire.backup",
     )?;
-    refuses(
+    expect_refused(
         &client.join("orders.backup"),
         &newer_backup,
         "hearth db backup-status orders.backup",
     )?;
     let verify = r#"hearth audit verify audit.export --key "$(cat audit-key)""#;
-    refuses(
+    expect_refused(
         &client.join("audit.export"),
         &|_| b"{\"hearth_audit\":99}\n".to_vec(),
         verify,
@@ -348,7 +348,7 @@ impl Fixture {
         }))
     }
 
-    fn with_logs(&self, outcome: Result<()>) -> Result<()> {
+    fn print_logs_on_error(&self, outcome: Result<()>) -> Result<()> {
         if outcome.is_err() {
             println!("{}", self.shell("tail -n 15 ../data/log/*").run()?);
         }
@@ -363,6 +363,6 @@ impl Fixture {
             .arg(format!("{prelude}{script}"))
             .env("PATH", path)
             .env("FAKETIME", format!("{:+}", self.clock_offset_s))
-            .limit_s(300)
+            .timeout_s(300)
     }
 }

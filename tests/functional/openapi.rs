@@ -13,52 +13,52 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
     response_headers_conformance,response_schema_conformance";
 
 #[test]
-fn foreign_tools_validate_and_generate_from_the_served_document() -> Result<()> {
-    scenario(|run| {
-        run.validate().context("validating")?;
-        run.use_generated_client().context("using a generated client")
+fn third_party_tools_validate_and_generate_from_the_served_document() -> Result<()> {
+    scenario(|fixture| {
+        fixture.validate().context("validating")?;
+        fixture.use_generated_client().context("using a generated client")
     })
 }
 
 #[test]
 fn schemathesis_fuzzes_the_served_document() -> Result<()> {
-    fuzz_scenario(|run| {
+    fuzz_scenario(|fixture| {
         // This leaves a VM and an image for the fuzzer to find.
-        run.use_generated_client().context("using a generated client")?;
+        fixture.use_generated_client().context("using a generated client")?;
         // Use an API key, because the run takes longer than an access token is valid.
         let header = format!(
             "Authorization: Bearer {}",
-            run.platform.create_key("iam key create fuzzer")?
+            fixture.platform.create_key("iam key create fuzzer")?
         );
-        run.fuzz("--exclude-path-regex ^/api(/|$)", &header)?;
-        run.get("/v1/users", &header)?.says(&["admin"]).map(drop)
+        fixture.fuzz("--exclude-path-regex ^/api(/|$)", &header)?;
+        fixture.get("/v1/users", &header)?.expect_text(&["admin"]).map(drop)
     })
 }
 
 #[test]
 fn schemathesis_fuzzes_the_operations_that_refuse_api_keys() -> Result<()> {
-    fuzz_scenario(|run| {
-        let header = format!("Authorization: Bearer {}", run.token);
-        run.fuzz("--include-path-regex ^/v1/whoami|^/v1/users/.*/sessions", &header)?;
-        run.get("/v1/whoami", &header)?.says(&["admin"]).map(drop)
+    fuzz_scenario(|fixture| {
+        let header = format!("Authorization: Bearer {}", fixture.token);
+        fixture.fuzz("--include-path-regex ^/v1/whoami|^/v1/users/.*/sessions", &header)?;
+        fixture.get("/v1/whoami", &header)?.expect_text(&["admin"]).map(drop)
     })
 }
 
 #[test]
 fn schemathesis_fuzzes_the_powerdns_api() -> Result<()> {
-    fuzz_scenario(|run| {
+    fuzz_scenario(|fixture| {
         for zone in ["example.test", "deleted.test"] {
-            run.platform.json(&format!(
+            fixture.platform.json(&format!(
                 "dns zone create {zone} --nameservers ns1.example.invalid"
             ))?;
         }
         let header = format!(
             "X-API-Key: fuzzer:{}",
-            run.platform.create_key("dns key create fuzzer")?
+            fixture.platform.create_key("dns key create fuzzer")?
         );
-        run.fuzz("--include-path-regex ^/api(/|$)", &header)?;
-        let zones = run.get("/api/v1/servers/localhost/zones", &header)?;
-        zones.says(&["example.test."])?;
+        fixture.fuzz("--include-path-regex ^/api(/|$)", &header)?;
+        let zones = fixture.get("/api/v1/servers/localhost/zones", &header)?;
+        zones.expect_text(&["example.test."])?;
         ensure!(
             !zones.stdout.contains("deleted.test."),
             "the fuzzer did not reach its zones: {zones}"
@@ -69,15 +69,15 @@ fn schemathesis_fuzzes_the_powerdns_api() -> Result<()> {
 
 /// Runs a fuzzing scenario, in `--full` only. Each scenario must end with its own authenticated request: if
 /// the credential had stopped working, the fuzzer would see only 401 and pass.
-fn fuzz_scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
+fn fuzz_scenario(steps: impl FnOnce(&OpenApiFixture<'_>) -> Result<()>) -> Result<()> {
     if test_env::requires_full("fuzzing the API") {
         return Ok(());
     }
     scenario(steps)
 }
 
-fn scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
-    let Some(tools) = tools() else {
+fn scenario(steps: impl FnOnce(&OpenApiFixture<'_>) -> Result<()>) -> Result<()> {
+    let Some(tools) = find_tools_dir() else {
         test_env::skip("schemathesis is not on PATH; ./test installs it");
         return Ok(());
     };
@@ -85,38 +85,38 @@ fn scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
         // With an address, Kindling runs too.
         Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
         platform.up("--nodes 1 --no-first-vm --address 10.90.0.1")?;
-        let run = Run {
+        let fixture = OpenApiFixture {
             platform,
             tools,
             token: platform.access_token()?,
         };
-        run.curl("/openapi.json")
+        fixture.curl("/openapi.json")
             .words("--output")
-            .arg(run.document())
+            .arg(fixture.document())
             .ok()?;
-        steps(&run)
+        steps(&fixture)
     })
 }
 
 /// Returns the `bin` directory of the Python environment that scripts/tools.sh creates.
-fn tools() -> Option<PathBuf> {
+fn find_tools_dir() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let program = std::env::split_paths(&path)
         .find_map(|directory| directory.join("schemathesis").canonicalize().ok())?;
     program.parent().map(Path::to_owned)
 }
 
-struct Run<'a> {
+struct OpenApiFixture<'a> {
     platform: &'a Platform,
     tools: PathBuf,
     token: String,
 }
 
-impl Run<'_> {
+impl OpenApiFixture<'_> {
     fn tool(&self, name: &str) -> Cmd {
         Cmd::new(self.tools.join(name))
             .dir(self.platform.sandbox().path())
-            .limit_s(test_env::size(540, 7200))
+            .timeout_s(test_env::size(540, 7200))
     }
 
     fn document(&self) -> PathBuf {
@@ -172,7 +172,7 @@ impl Run<'_> {
             .words("generate --path openapi.json --config generator.yaml --meta none --output-path hearth_client")
             .arg("--fail-on-warning")
             .ok()?;
-        let created = self
+        let output = self
             .tool("python")
             .arg(root().join("tests/compat/openapi/create_vm.py"))
             .arg(URL)
@@ -181,8 +181,8 @@ impl Run<'_> {
             .env("PYTHONPATH", self.platform.sandbox().path())
             .env("TOKEN", &self.token)
             .ok()?;
-        self.platform.settled("generated", "running", 120)?;
-        created.says(&[self.platform.vm("generated")?["id"].as_str().context("no id")?])?;
+        self.platform.wait_until_settled("generated", "running", 120)?;
+        output.expect_text(&[self.platform.vm("generated")?["id"].as_str().context("no id")?])?;
         self.platform
             .hearth("vm stop generated --force --wait")
             .ok()
@@ -190,7 +190,7 @@ impl Run<'_> {
     }
 
     fn fuzz(&self, selection: &str, header: &str) -> Result<()> {
-        let fuzzed = self
+        let output = self
             .tool("schemathesis")
             .arg("--config-file")
             .arg(root().join("tests/compat/openapi/schemathesis.toml"))
@@ -204,7 +204,7 @@ impl Run<'_> {
             .arg("--header")
             .arg(header)
             .ok()?;
-        println!("{}", fuzzed.stdout);
+        println!("{}", output.stdout);
         Ok(())
     }
 }

@@ -8,10 +8,10 @@ use hearth_tests::wait::until;
 pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
     platform: &Platform,
 ) -> Result<()> {
-    let run = |words: &str| platform.hearth(words).ok().map(drop);
+    let run = |args: &str| platform.hearth(args).ok().map(drop);
     let create =
         |name: &str| platform.hearth(&format!("vm create {name} --image tiny --memory 96MiB --wait"));
-    let allocated = |mib: u64| {
+    let wait_for_allocation = |mib: u64| {
         until("the node reports the expected allocation", 60, || {
             let node = &platform.json("node list")?[0];
             Ok((node["state"] == "ready"
@@ -26,29 +26,29 @@ pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
         node["memory_bytes"] == 128 << 20,
         "the restart returned before the agent had registered: {node}"
     );
-    allocated(0)?;
+    wait_for_allocation(0)?;
     create("one").ok()?;
     run("vm stop one --force --wait")?;
-    create("two").refused()?.says(&["memory"])?;
+    create("two").expect_failure()?.expect_text(&["memory"])?;
 
     run("config set plasmavmc.release_stopped_vms true --restart")?;
-    allocated(0)?;
+    wait_for_allocation(0)?;
     create("two").ok()?;
     platform
         .hearth("vm start one")
-        .refused()?
-        .says(&["not have enough free memory", "vm migrate one"])?;
+        .expect_failure()?
+        .expect_text(&["not have enough free memory", "vm migrate one"])?;
     run("vm stop two --force --wait")?;
     run("vm start one --wait")?;
-    platform.hearth("vm start two").refused()?;
+    platform.hearth("vm start two").expect_failure()?;
 
     platform
         .hearth("config set plasmavmc.memory_percent 0")
-        .refused()?;
+        .expect_failure()?;
     run("config set plasmavmc.memory_percent 150 --restart")?;
     run("vm start two --wait")?;
-    create("three").refused()?.says(&["memory"])?;
+    create("three").expect_failure()?.expect_text(&["memory"])?;
     run("vm stop two --force --wait")?;
     run("config set plasmavmc.release_stopped_vms false --restart")?;
-    allocated(192)
+    wait_for_allocation(192)
 }

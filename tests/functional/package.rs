@@ -7,16 +7,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::booted::Booted;
-use hearth_tests::{Cmd, Need, Sandbox, light_image, program, root, wait};
+use hearth_tests::booted::SystemdMachine;
+use hearth_tests::{Cmd, Requirement, Sandbox, light_image, program, root, wait};
 
 /// The machine's external address.
 const ADDRESS: &str = "10.90.0.11";
 /// One instance of each unit template.
-const UNITS: &str = "hearth@aegis hearth-guard@packaged hearth-agent@packaged";
+const TEMPLATE_UNITS: &str = "hearth@aegis hearth-guard@packaged hearth-agent@packaged";
 /// A shared directory at a path that no unit file mentions.
-const SHARED: &str = "/tank/shared";
-const PRIVATE_TMP: &str = "/etc/systemd/system/hearth.service.d/private.conf";
+const SHARED_DIR: &str = "/tank/shared";
+const PRIVATE_TMP_DROP_IN: &str = "/etc/systemd/system/hearth.service.d/private.conf";
 /// Drop-in that makes a unit fail to start if its sandbox blocks the jailer or leaves system directories
 /// writable.
 const SANDBOX_CHECKS: &str = "[Service]
@@ -27,20 +27,20 @@ ExecStartPre=test ! -w /usr -a ! -w /etc -a ! -w /run -a ! -w /var/lib/dpkg
 #[test]
 fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<()> {
     let needs = [
-        Need::Program("qemu-system-x86_64", "qemu-system-x86"),
-        Need::Program("dpkg-deb", "dpkg"),
-        Need::Program("systemd-analyze", "systemd"),
+        Requirement::Program("qemu-system-x86_64", "qemu-system-x86"),
+        Requirement::Program("dpkg-deb", "dpkg"),
+        Requirement::Program("systemd-analyze", "systemd"),
     ];
     let image = light_image()?;
     let Some(sandbox) = Sandbox::enter(&needs)? else {
         return Ok(());
     };
-    let package = packed(&sandbox, &image)?;
+    let package = build_package(&sandbox, &image)?;
     if !test_env::requires_full("lintian") {
         // This package is not compressed, to save time.
         let lintian = Cmd::new("lintian").words("--allow-root --fail-on error,warning --suppress-tags");
         let tags = "uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball";
-        lintian.arg(tags).arg(&package).limit_s(900).ok()?;
+        lintian.arg(tags).arg(&package).timeout_s(900).ok()?;
     }
     Cmd::new("ip")
         .words("link add eth0 type veth peer name outside")
@@ -50,10 +50,10 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
     Cmd::new("ip")
         .words(&format!("address add {ADDRESS}/24 dev eth0"))
         .ok()?;
-    let Some(machine) = Booted::start(&sandbox)? else {
+    let Some(machine) = SystemdMachine::start(&sandbox)? else {
         return Ok(());
     };
-    installed(&machine, &package).context("the package is installed")?;
+    install_package(&machine, &package).context("the package is installed")?;
     let outcome = scenario(&sandbox, &machine);
     if outcome.is_err() {
         let journal = machine
@@ -66,8 +66,8 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
 }
 
 /// Builds the package from this build's binaries and checks its contents.
-fn packed(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
-    let package = Booted::share(sandbox.path()).join("hearth.deb");
+fn build_package(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
+    let package = SystemdMachine::share(sandbox.path()).join("hearth.deb");
     let programs = program("hearthd")?;
     Cmd::new(root().join("packaging/build-deb.sh"))
         .arg(&package)
@@ -77,18 +77,18 @@ fn packed(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
         )
         .env("HEARTH_TINY_IMAGE", image)
         .env("HEARTH_COMPRESSION", "none")
-        .limit_s(120)
+        .timeout_s(120)
         .ok()?;
-    let listed = Cmd::new("dpkg-deb").words("--contents").arg(&package).ok()?;
+    let contents = Cmd::new("dpkg-deb").words("--contents").arg(&package).ok()?;
     for entry in fs::read_dir(root().join("packaging/systemd"))? {
         let unit = entry?.file_name();
         let line = format!("./usr/lib/systemd/system/{}", unit.to_string_lossy());
         ensure!(
-            listed.stdout.contains(&line),
-            "the package lacks {line}: {listed}"
+            contents.stdout.contains(&line),
+            "the package lacks {line}: {contents}"
         );
     }
-    listed.says(&[
+    contents.expect_text(&[
         "./usr/bin/hearthd -> ../lib/hearth/bin/hearthd",
         "./usr/lib/hearth/images/tiny.qcow2",
         "./usr/share/man/man1/hearth.1.gz",
@@ -97,15 +97,15 @@ fn packed(sandbox: &Sandbox, image: &Path) -> Result<PathBuf> {
     Ok(package)
 }
 
-fn installed(machine: &Booted, package: &Path) -> Result<()> {
+fn install_package(machine: &SystemdMachine, package: &Path) -> Result<()> {
     let file = package.file_name().context("no name")?;
     machine
         .run("dpkg")
         .words("--install")
         .arg(Path::new("/mnt").join(file))
-        .limit_s(120)
+        .timeout_s(120)
         .ok()?;
-    let units: Vec<String> = UNITS
+    let units: Vec<String> = TEMPLATE_UNITS
         .split_whitespace()
         .map(|unit| format!("{unit}.service"))
         .collect();
@@ -125,56 +125,56 @@ fn installed(machine: &Booted, package: &Path) -> Result<()> {
     Ok(())
 }
 
-fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
-    first_boot(machine).context("the first start")?;
+fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
+    check_first_boot(machine).context("the first start")?;
     machine
         .hearth("vm create web --image tiny --memory 96MiB --wait")
         .ok()?;
-    let guest = guest(sandbox)?;
+    let qemu_pid = guest_pid(sandbox)?;
 
     add_sandbox_checks(sandbox, machine)?;
-    machine.run("mkdir").arg("-p").arg(SHARED).ok()?;
+    machine.run("mkdir").arg("-p").arg(SHARED_DIR).ok()?;
     machine
         .run("touch")
-        .arg(format!("{SHARED}/.hearth-shared"))
+        .arg(format!("{SHARED_DIR}/.hearth-shared"))
         .ok()?;
-    machine.hearth("config set agent.shared_dir").arg(SHARED).ok()?;
+    machine.hearth("config set agent.shared_dir").arg(SHARED_DIR).ok()?;
     let backups = back_up_and_upgrade(machine).context("backups in private directories")?;
     machine.systemctl("restart hearth").ok()?;
-    is_well(machine).context("after `systemctl restart hearth`")?;
+    wait_until_healthy(machine).context("after `systemctl restart hearth`")?;
     // Unlike systemd, `hearth up` waits until the agent has registered its shared directory.
     machine.hearth("up").ok()?;
     create_shared_volume(machine, "first")?;
-    backups_work(machine, &backups, "/var/backups/hearth")?;
-    is_same(sandbox, guest)?;
+    check_backups(machine, &backups, "/var/backups/hearth")?;
+    check_guest_not_restarted(sandbox, qemu_pid)?;
 
     machine.systemctl("start hearth.target").ok()?;
-    is_well(machine).context("with one unit for each process")?;
+    wait_until_healthy(machine).context("with one unit for each process")?;
     let state = machine.systemctl("is-active hearth").run()?;
     ensure!(
         state.stdout.trim() == "inactive",
         "both kinds of units run: {state}"
     );
     machine
-        .systemctl(&format!("is-active {UNITS}"))
+        .systemctl(&format!("is-active {TEMPLATE_UNITS}"))
         .ok()?
-        .says(&["active\nactive\nactive"])?;
+        .expect_text(&["active\nactive\nactive"])?;
     machine.systemctl("stop hearth-agent@packaged").ok()?;
     machine.hearth("up").ok()?;
     machine.systemctl("is-active hearth-agent@packaged").ok()?;
     machine
         .hearth("status --local")
         .ok()?
-        .says(&["run by hearth.target"])?;
+        .expect_text(&["run by hearth.target"])?;
     machine.hearth("config set agent.labels.rack b").ok()?;
     machine
         .hearth("config apply")
         .ok()?
-        .says(&["restarting agent-packaged"])?;
-    is_well(machine).context("after a restart of the agent")?;
+        .expect_text(&["restarting agent-packaged"])?;
+    wait_until_healthy(machine).context("after a restart of the agent")?;
     create_shared_volume(machine, "second")?;
-    backups_work(machine, &backups, "/srv/backups")?;
-    is_same(sandbox, guest)?;
+    check_backups(machine, &backups, "/srv/backups")?;
+    check_guest_not_restarted(sandbox, qemu_pid)?;
     machine
         .hearth("vm stop web --wait")
         .ok()
@@ -182,13 +182,13 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
     machine.hearth("vm start web --wait").ok()?;
 
     machine.systemctl("stop hearth-guests").ok()?;
-    let mut left = sandbox.processes();
-    left.retain(|(_, line)| line.contains("hearthd") || line.starts_with("qemu"));
-    ensure!(left.is_empty(), "after `systemctl stop hearth-guests`: {left:?}");
+    let mut remaining = sandbox.processes();
+    remaining.retain(|(_, line)| line.contains("hearthd") || line.starts_with("qemu"));
+    ensure!(remaining.is_empty(), "after `systemctl stop hearth-guests`: {remaining:?}");
     Ok(())
 }
 
-fn create_target(machine: &Booted, name: &str, directory: &str) -> Cmd {
+fn create_target(machine: &SystemdMachine, name: &str, directory: &str) -> Cmd {
     machine.hearth(&format!(
         "backup target create {name} --directory {directory} --passphrase-file /root/passphrase"
     ))
@@ -196,18 +196,18 @@ fn create_target(machine: &Booted, name: &str, directory: &str) -> Cmd {
 
 /// Leaves a backup repository in each of the unit's private temporary directories, as earlier releases did,
 /// and reconfigures the package as an upgrade does. Returns the backup ids.
-fn back_up_and_upgrade(machine: &Booted) -> Result<Vec<String>> {
+fn back_up_and_upgrade(machine: &SystemdMachine) -> Result<Vec<String>> {
     let shell = |script: &str| machine.run("sh").arg("-ec").arg(script).ok();
     shell("echo a-long-passphrase > /root/passphrase; ln -s /tmp /srv/link")?;
     for volatile in ["/tmp/backups", "/dev/shm/backups", "/srv/link/backups"] {
         create_target(machine, "lost", volatile)
-            .refused()?
-            .says(&["would be lost"])?;
+            .expect_failure()?
+            .expect_text(&["would be lost"])?;
         machine
             .hearth("config set agent.shared_dir")
             .arg(volatile)
-            .refused()?
-            .says(&["would be lost"])?;
+            .expect_failure()?
+            .expect_text(&["would be lost"])?;
     }
     let mut backups = Vec::new();
     for (name, directory) in [
@@ -223,57 +223,57 @@ fn back_up_and_upgrade(machine: &Booted) -> Result<Vec<String>> {
             .json()?;
         backups.push(backup["id"].as_str().context("no id")?.to_owned());
     }
-    for (name, top) in [("one", "/var/tmp"), ("two", "/tmp")] {
+    for (name, temp_dir) in [("one", "/var/tmp"), ("two", "/tmp")] {
         shell(&format!(
-            "mv /srv/{name} {top}/systemd-private-*-hearth.service-*/tmp; ln -s {top}/{name} /srv/{name}"
+            "mv /srv/{name} {temp_dir}/systemd-private-*-hearth.service-*/tmp; ln -s {temp_dir}/{name} /srv/{name}"
         ))?;
     }
     shell(&format!(
-        "rm {PRIVATE_TMP}; DPKG_MAINTSCRIPT_PACKAGE=hearth /var/lib/dpkg/info/hearth.postinst configure 0.1.0"
+        "rm {PRIVATE_TMP_DROP_IN}; DPKG_MAINTSCRIPT_PACKAGE=hearth /var/lib/dpkg/info/hearth.postinst configure 0.1.0"
     ))?;
     Ok(backups)
 }
 
-fn backups_work(machine: &Booted, backups: &[String], new_directory: &str) -> Result<()> {
+fn check_backups(machine: &SystemdMachine, backups: &[String], new_directory: &str) -> Result<()> {
     wait::until_ok("every target is in a permanent directory", 60, || {
         let status = machine.hearth("status").ok()?;
         ensure!(!status.stdout.contains("backup target"), "{status}");
         Ok(())
     })?;
     let ids: Vec<&str> = backups.iter().map(String::as_str).collect();
-    machine.hearth("backup list").ok()?.says(&ids)?;
+    machine.hearth("backup list").ok()?.expect_text(&ids)?;
     machine.hearth("backup create web --wait --target two").ok()?;
     create_target(machine, "new", new_directory).ok()?;
     machine.hearth("backup target delete new").ok().map(drop)
 }
 
-fn add_sandbox_checks(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
-    let share = Booted::share(sandbox.path());
+fn add_sandbox_checks(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
+    let share = SystemdMachine::share(sandbox.path());
     fs::write(share.join("jailer-steps.sh"), include_str!("jailer-steps.sh"))?;
     fs::write(share.join("checks.conf"), SANDBOX_CHECKS)?;
     for unit in ["hearth", "hearth-agent@"] {
-        let words = format!("-D -m 644 -t /etc/systemd/system/{unit}.service.d /mnt/checks.conf");
-        machine.run("install").words(&words).ok()?;
+        let args = format!("-D -m 644 -t /etc/systemd/system/{unit}.service.d /mnt/checks.conf");
+        machine.run("install").words(&args).ok()?;
     }
     machine.systemctl("daemon-reload").ok().map(drop)
 }
 
-fn create_shared_volume(machine: &Booted, name: &str) -> Result<()> {
+fn create_shared_volume(machine: &SystemdMachine, name: &str) -> Result<()> {
     machine
         .hearth(&format!(
             "volume create {name} --size 16MiB --class shared --wait"
         ))
         .ok()?;
     let volume = machine.hearth("-o json volume show").arg(name).ok()?.json()?;
-    let files = machine.run("find").arg(SHARED).ok()?;
+    let files = machine.run("find").arg(SHARED_DIR).ok()?;
     files
-        .says(&[volume["id"].as_str().context("the volume has no id")?])
+        .expect_text(&[volume["id"].as_str().context("the volume has no id")?])
         .map(drop)
 }
 
 /// Checks the unattended first boot: the machine creates the cluster, and `hearth.service` runs it from then
 /// on.
-fn first_boot(machine: &Booted) -> Result<()> {
+fn check_first_boot(machine: &SystemdMachine) -> Result<()> {
     machine.run("mkdir").words("/etc/hearth").ok()?;
     machine
         .run("tee")
@@ -284,42 +284,42 @@ fn first_boot(machine: &Booted) -> Result<()> {
     machine
         .run("install")
         .words("-D -m 644 /dev/stdin")
-        .arg(PRIVATE_TMP)
+        .arg(PRIVATE_TMP_DROP_IN)
         .stdin("[Service]\nPrivateTmp=yes\n")
         .ok()?;
     machine.systemctl("daemon-reload").ok()?;
-    machine.systemctl("start hearth-first-boot").limit_s(300).ok()?;
-    is_well(machine)?;
+    machine.systemctl("start hearth-first-boot").timeout_s(300).ok()?;
+    wait_until_healthy(machine)?;
     machine.systemctl("is-active hearth").ok()?;
     // A second start of the first-boot unit must do nothing.
     machine.systemctl("start hearth-first-boot").ok()?;
     machine.hearth("status --local").ok().map(drop)
 }
 
-fn is_well(machine: &Booted) -> Result<()> {
+fn wait_until_healthy(machine: &SystemdMachine) -> Result<()> {
     wait::until_ok("every service is ready", 120, || {
         machine.hearth("status --local").ok().map(drop)
     })
 }
 
 /// Returns the pid of the only guest.
-fn guest(sandbox: &Sandbox) -> Result<u32> {
-    let all: Vec<_> = sandbox
+fn guest_pid(sandbox: &Sandbox) -> Result<u32> {
+    let guests: Vec<_> = sandbox
         .processes()
         .into_iter()
         .filter(|(_, line)| line.starts_with("qemu-system"))
         .collect();
-    match all.as_slice() {
+    match guests.as_slice() {
         [(pid, _)] => Ok(*pid),
-        _ => anyhow::bail!("not exactly one guest: {all:?}"),
+        _ => anyhow::bail!("not exactly one guest: {guests:?}"),
     }
 }
 
-fn is_same(sandbox: &Sandbox, before: u32) -> Result<()> {
-    let now = guest(sandbox)?;
+fn check_guest_not_restarted(sandbox: &Sandbox, before: u32) -> Result<()> {
+    let after = guest_pid(sandbox)?;
     ensure!(
-        now == before,
-        "the guest was started again: pid {before}, now {now}"
+        after == before,
+        "the guest was started again: pid {before}, now {after}"
     );
     Ok(())
 }

@@ -11,11 +11,11 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::metal::{self, Firmware, Metal};
+use hearth_tests::metal::{self, Firmware, MetalMachine};
 use hearth_tests::{Cmd, Output, metal_image_with_guests, wait};
 
 /// Timeout of one step on the emulated cluster.
-const PATIENCE_S: u64 = 2400;
+const STEP_TIMEOUT_S: u64 = 2400;
 /// Relaxed Raft timing for three emulated nodes that may share two cores. The nodes inherit it when they
 /// join.
 const RAFT_TIMING: &str = "chainfire.heartbeat_interval_ms=500 chainfire.election_timeout_ms=5000";
@@ -26,16 +26,16 @@ fn three_blank_machines_become_a_cluster() -> Result<()> {
         return Ok(());
     }
     let (files, key) = metal_image_with_guests()?;
-    let begin = Instant::now();
-    let reached = |what: &str| println!("{what} after {:.0?}", begin.elapsed());
-    Machines::scenario(1, &[metal::NEED], |machines| {
+    let started_at = Instant::now();
+    let log_milestone = |milestone: &str| println!("{milestone} after {:.0?}", started_at.elapsed());
+    Machines::scenario(1, &[metal::NEEDS_DNSMASQ], |machines| {
         let seed = machines.get(1)?;
-        metal::lead_here(seed, &files, metal::ADDRESSES)?;
-        seed.done(&format!("config set {RAFT_TIMING} --restart"))?;
+        metal::start_netboot_cluster(seed, &files, metal::DHCP_RANGE_ARGS)?;
+        seed.hearth_ok(&format!("config set {RAFT_TIMING} --restart"))?;
         let mut nodes = vec![];
         for (number, firmware) in [(2, Firmware::Bios), (3, Firmware::Bios), (4, Firmware::Uefi)] {
-            let mut metal = Metal::new(machines, number, firmware, 1)?;
-            metal.switch_on(&["DISK"])?;
+            let mut metal = MetalMachine::new(machines, number, firmware, 1)?;
+            metal.power_on(&["DISK"])?;
             nodes.push(Node {
                 name: format!("node0{number}"),
                 metal,
@@ -44,15 +44,15 @@ fn three_blank_machines_become_a_cluster() -> Result<()> {
             });
         }
         nodes.iter().try_for_each(Node::approve)?;
-        nodes.iter().try_for_each(Node::until_it_runs)?;
-        reached("three nodes run");
-        installed_again(&mut nodes[0])?;
-        reached("node02 is reinstalled");
+        nodes.iter().try_for_each(Node::wait_until_running)?;
+        log_milestone("three nodes run");
+        check_reinstall(&mut nodes[0])?;
+        log_milestone("node02 is reinstalled");
         let show_logs = |_: &anyhow::Error| nodes.iter().for_each(Node::show_logs);
-        by_themselves(machines, &nodes[0], &nodes[2]).inspect_err(show_logs)?;
-        reached("three voters run without the seed");
-        guest(&nodes[0]).inspect_err(show_logs)?;
-        reached("a guest is up");
+        check_without_seed(machines, &nodes[0], &nodes[2]).inspect_err(show_logs)?;
+        log_milestone("three voters run without the seed");
+        check_guest_boots(&nodes[0]).inspect_err(show_logs)?;
+        log_milestone("a guest is up");
         Ok(())
     })
 }
@@ -60,24 +60,24 @@ fn three_blank_machines_become_a_cluster() -> Result<()> {
 /// An emulated machine, which is reached by SSH from the seed machine.
 struct Node<'a> {
     name: String,
-    metal: Metal,
+    metal: MetalMachine,
     seed: &'a Machine,
     key: &'a Path,
 }
 
 impl Node<'_> {
     fn approve(&self) -> Result<()> {
-        self.metal.until_says("waiting for `hearth metal approve")?;
+        self.metal.wait_for_console_text("waiting for `hearth metal approve")?;
         self.seed
-            .done(&format!("metal approve {} --as {}", self.metal.mac, self.name))
+            .hearth_ok(&format!("metal approve {} --as {}", self.metal.mac, self.name))
             .map(drop)
     }
 
-    fn until_it_runs(&self) -> Result<()> {
-        self.metal.until_says(&format!("hearth: {} runs", self.name))
+    fn wait_until_running(&self) -> Result<()> {
+        self.metal.wait_for_console_text(&format!("hearth: {} runs", self.name))
     }
 
-    fn ssh(&self, line: &str) -> Result<Cmd> {
+    fn ssh(&self, command: &str) -> Result<Cmd> {
         let console = self.metal.console();
         let (_, rest) = console
             .split_once(&format!("hearth: {} at ", self.name))
@@ -89,24 +89,24 @@ impl Node<'_> {
         Ok(ssh
             .arg(self.key)
             .arg(rest.split('/').next().unwrap_or_default())
-            .arg(line)
-            .limit_s(PATIENCE_S))
+            .arg(command)
+            .timeout_s(STEP_TIMEOUT_S))
     }
 
     /// Runs a shell command on the node, without retries, and expects success.
-    fn done(&self, line: &str) -> Result<Output> {
-        self.ssh(line)?.ok()
+    fn run_ok(&self, command: &str) -> Result<Output> {
+        self.ssh(command)?.ok()
     }
 
     /// Repeats the shell command `condition` until it succeeds. The command must have no side effects.
     fn wait_until(&self, condition: &str) -> Result<()> {
-        wait::until_ok(condition, PATIENCE_S, || self.done(condition).map(drop))
+        wait::until_ok(condition, STEP_TIMEOUT_S, || self.run_ok(condition).map(drop))
     }
 
     /// Prints the node's logs. The sandbox prints only those of the seed machine, which is not emulated.
     fn show_logs(&self) {
         let ssh = self.ssh("date; cat /proc/loadavg; tail -n 30 /var/lib/hearth/log/*.log");
-        match ssh.and_then(|ssh| ssh.limit_s(60).run()) {
+        match ssh.and_then(|ssh| ssh.timeout_s(60).run()) {
             Ok(output) => println!("--- {}\n{}", self.name, output.stdout),
             Err(error) => println!("--- {} does not respond: {error:#}", self.name),
         }
@@ -120,67 +120,67 @@ impl Node<'_> {
 }
 
 /// Wipes and reinstalls a node, and checks that its old certificate is refused afterwards.
-fn installed_again(node: &mut Node<'_>) -> Result<()> {
+fn check_reinstall(node: &mut Node<'_>) -> Result<()> {
     let seed = node.seed;
-    let old = seed.data().with_file_name("old.pem");
+    let old_identity = seed.data().with_file_name("old.pem");
     std::fs::write(
-        &old,
-        node.done("cd /var/lib/hearth/pki && cat plasmavmc.crt plasmavmc.key")?
+        &old_identity,
+        node.run_ok("cd /var/lib/hearth/pki && cat plasmavmc.crt plasmavmc.key")?
             .stdout,
     )?;
     let whoami = || {
         let curl = seed
             .run("curl")
             .words("-sS --max-time 20 https://127.0.0.1:8443/v1/whoami --cacert");
-        curl.arg(seed.data().join("pki/ca.crt")).arg("--cert").arg(&old)
+        curl.arg(seed.data().join("pki/ca.crt")).arg("--cert").arg(&old_identity)
     };
-    whoami().ok()?.says(&["service/plasmavmc"])?;
+    whoami().ok()?.expect_text(&["service/plasmavmc"])?;
     node.metal.cut_power();
     seed.wait_for_failover()?;
-    seed.hearth("node remove node02").limit_s(PATIENCE_S).ok()?;
-    seed.done(&format!("metal wipe {}", node.metal.mac))?;
-    node.metal.switch_on(&["DISK"])?;
-    node.metal.until_says("is erased")?;
+    seed.hearth("node remove node02").timeout_s(STEP_TIMEOUT_S).ok()?;
+    seed.hearth_ok(&format!("metal wipe {}", node.metal.mac))?;
+    node.metal.power_on(&["DISK"])?;
+    node.metal.wait_for_console_text("is erased")?;
     node.approve()?;
-    node.until_it_runs()?;
-    whoami().refused().context("the old identity").map(drop)
+    node.wait_until_running()?;
+    whoami().expect_failure().context("the old identity").map(drop)
 }
 
-fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Result<()> {
+fn check_without_seed(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Result<()> {
     first.sign_in()?;
     last.sign_in()?;
     // The image was imported on the seed machine, so wait until it is replicated before removing that
     // machine.
     first.wait_until("ls /var/lib/hearth/plasmavmc/images | grep -xE '[0-9a-f]{64}'")?;
-    first.done("hearth node remove node01")?;
-    let left = first.done("hearth node machines")?;
-    ensure!(!left.stdout.contains("node01"), "{left}");
+    first.run_ok("hearth node remove node01")?;
+    let remaining = first.run_ok("hearth node machines")?;
+    ensure!(!remaining.stdout.contains("node01"), "{remaining}");
     first.seed.cut_power(machines)?;
     first.wait_until("hearth node machines && hearth iam project list && hearth vm list")?;
-    let members = first.done("hearth chainfire member list")?;
-    members.says(&["node02", "node03", "node04"])?;
+    let members = first.run_ok("hearth chainfire member list")?;
+    members.expect_text(&["node02", "node03", "node04"])?;
     ensure!(
         members.stdout.matches("voter").count() == 3 && !members.stdout.contains("node01"),
         "{members}"
     );
-    first.done("hearth iam project create from-the-first")?;
+    first.run_ok("hearth iam project create from-the-first")?;
     last.wait_until("hearth iam project list | grep from-the-first")
 }
 
-fn guest(at: &Node<'_>) -> Result<()> {
+fn check_guest_boots(node: &Node<'_>) -> Result<()> {
     // Force KVM. The emulated processor has SVM, with which a kernel boots in 20 s. That is too slow for the
     // agent's KVM probe, but a boot under two levels of emulation takes 240 s.
-    at.done("hearth config set agent.accelerator kvm --restart")?;
-    at.wait_until(&format!(
+    node.run_ok("hearth config set agent.accelerator kvm --restart")?;
+    node.wait_until(&format!(
         "hearth node list | grep -E '^{} +ready .* kvm '",
-        at.name
+        node.name
     ))?;
-    at.done(&format!("hearth node label {} place=here", at.name))?;
-    at.done(&format!(
-        "hearth vm create web --image tiny --memory 96MiB --node-label place=here --wait --timeout {PATIENCE_S}"
+    node.run_ok(&format!("hearth node label {} place=here", node.name))?;
+    node.run_ok(&format!(
+        "hearth vm create web --image tiny --memory 96MiB --node-label place=here --wait --timeout {STEP_TIMEOUT_S}"
     ))?;
-    at.done("until grep -q 'web login:' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
-    at.done("grep 'populated 1' /sys/fs/cgroup/hearth/cgroup.events")?;
-    at.done("dig @127.0.0.1 -p 5300 +short web.default.hearth.internal | grep ^10.77.")
+    node.run_ok("until grep -q 'web login:' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
+    node.run_ok("grep 'populated 1' /sys/fs/cgroup/hearth/cgroup.events")?;
+    node.run_ok("dig @127.0.0.1 -p 5300 +short web.default.hearth.internal | grep ^10.77.")
         .map(drop)
 }

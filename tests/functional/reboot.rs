@@ -6,13 +6,13 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::booted::Booted;
+use hearth_tests::booted::SystemdMachine;
 use hearth_tests::machines::Machines;
-use hearth_tests::{Cmd, Need, Platform, Sandbox, is_running, light_image, program, send, wait};
+use hearth_tests::{Cmd, Requirement, Platform, Sandbox, is_running, light_image, program, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-const SMALL: &str = "--image tiny --memory 96MiB --wait";
+const SMALL_VM_ARGS: &str = "--image tiny --memory 96MiB --wait";
 /// The name and options of each VM, in start order.
 const VMS: [(&str, &str); 3] = [
     ("db", "--start-order 1 --start-delay 2 --shutdown-timeout 120"),
@@ -47,17 +47,17 @@ fn started_at(sandbox: &Sandbox, vm: &Value) -> Result<u64> {
 #[test]
 fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
     let needs = [
-        Need::Program("qemu-system-x86_64", "qemu-system-x86"),
-        Need::Program("systemd-analyze", "systemd"),
+        Requirement::Program("qemu-system-x86_64", "qemu-system-x86"),
+        Requirement::Program("systemd-analyze", "systemd"),
     ];
     let image = light_image()?;
     let Some(sandbox) = Sandbox::enter(&needs)? else {
         return Ok(());
     };
-    let Some(machine) = Booted::start(&sandbox)? else {
+    let Some(machine) = SystemdMachine::start(&sandbox)? else {
         return Ok(());
     };
-    let share = Booted::share(sandbox.path());
+    let share = SystemdMachine::share(sandbox.path());
     fs::copy(image, share.join("tiny.qcow2"))?;
     Cmd::new("cp")
         .arg(program("hearth")?)
@@ -71,38 +71,38 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
     let up = || {
         machine
             .hearth("up --nodes 1 --no-first-vm --tiny-image /mnt/tiny.qcow2")
-            .limit_s(300)
+            .timeout_s(300)
     };
-    up().ok()?.says(&["--install-units"])?;
+    up().ok()?.expect_text(&["--install-units"])?;
     machine
         .hearth("doctor")
         .run()?
-        .says(&["nothing starts Hearth at boot"])?;
+        .expect_text(&["nothing starts Hearth at boot"])?;
     let mut vms = Vec::new();
     for (name, options) in VMS.into_iter().rev() {
         vms.insert(
             0,
             machine
-                .hearth(&format!("-o json vm create {name} {SMALL} {options}"))
+                .hearth(&format!("-o json vm create {name} {SMALL_VM_ARGS} {options}"))
                 .ok()?
                 .json()?,
         );
     }
-    let starts = || {
+    let start_times = || {
         vms.iter()
             .map(|vm| started_at(&sandbox, vm))
             .collect::<Result<Vec<_>>>()
     };
-    let before = starts()?;
+    let before = start_times()?;
     up().arg("--install-units")
         .ok()?
-        .says(&["starts and stops with the machine"])?;
+        .expect_text(&["starts and stops with the machine"])?;
     machine
         .hearth("status --local")
         .ok()?
-        .says(&["in hearth.service"])?;
-    ensure!(starts()? == before, "the installation restarted a guest");
-    in_linux_guests(&machine, "echo kept >/data/unsynced")?;
+        .expect_text(&["in hearth.service"])?;
+    ensure!(start_times()? == before, "the installation restarted a guest");
+    run_in_linux_guests(&machine, "echo kept >/data/unsynced")?;
     // An HA VM waits for the quorum before it starts. The later VMs must not overtake it in the meantime.
     machine.hearth("vm update db --ha --wait").ok()?;
 
@@ -112,12 +112,12 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         log.contains("3 guests shut down") && log.contains("all services have stopped"),
         "{log}"
     );
-    let after = starts()?;
+    let after = start_times()?;
     ensure!(
         after.is_sorted_by(|earlier, later| earlier + 150 < *later),
         "started at {after:?}"
     );
-    in_linux_guests(
+    run_in_linux_guests(
         &machine,
         "grep kept /data/unsynced && ! dmesg | grep -i 'unchecked fs'",
     )
@@ -125,7 +125,7 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
 
 /// Runs `script` in each guest. Does nothing without `--full`, because only then do the guests have a file
 /// system.
-fn in_linux_guests(machine: &Booted, script: &str) -> Result<()> {
+fn run_in_linux_guests(machine: &SystemdMachine, script: &str) -> Result<()> {
     for (name, _) in VMS.into_iter().take(test_env::size(0, VMS.len())) {
         let exec = |script| {
             machine
@@ -143,10 +143,10 @@ fn in_linux_guests(machine: &Booted, script: &str) -> Result<()> {
 #[test]
 fn guests_shut_down_without_their_agent_and_start_after_their_delays() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let real = platform.data().with_extension("real");
+        let real_dir = platform.data().with_extension("real");
         fs::create_dir_all(platform.data())?;
-        fs::rename(platform.data(), &real)?;
-        std::os::unix::fs::symlink(real, platform.data())?;
+        fs::rename(platform.data(), &real_dir)?;
+        std::os::unix::fs::symlink(real_dir, platform.data())?;
         platform.up("--nodes 1 --no-first-vm")?;
         guests_shut_down_without_their_agent(platform).context("a shutdown without the agent")?;
         platform.hearth("vm delete web --wait").ok()?;
@@ -155,26 +155,26 @@ fn guests_shut_down_without_their_agent_and_start_after_their_delays() -> Result
 }
 
 fn guests_shut_down_without_their_agent(platform: &Platform) -> Result<()> {
-    platform.hearth(&format!("vm create web {SMALL}")).ok()?;
+    platform.hearth(&format!("vm create web {SMALL_VM_ARGS}")).ok()?;
     platform.hearth("vm pause web --wait").ok()?;
     let supervisor = platform.pid("supervisor")?;
-    send(supervisor, Signal::SIGTERM);
+    send_signal(supervisor, Signal::SIGTERM);
     wait::until("the services have stopped", 120, || {
         Ok((!is_running(supervisor)).then_some(()))
     })?;
     ensure!(platform.guests().len() == 1);
     platform
         .hearth("down --guest-timeout 200")
-        .limit_s(300)
+        .timeout_s(300)
         .ok()?
-        .says(&["1 guests shut down"])?;
+        .expect_text(&["1 guests shut down"])?;
     ensure!(platform.guests().is_empty());
     platform.up("")?;
     wait::until("the guest is back", 120, || Ok(platform.guests().pop())).map(drop)
 }
 
 fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Platform) -> Result<()> {
-    let run = |words: &str| platform.hearth(words).ok();
+    let run = |args: &str| platform.hearth(args).ok();
     let show = |name: &'static str| move || platform.hearth("-o json vm show").words(name);
     run("iam project create other")?;
     for vm in [
@@ -183,9 +183,9 @@ fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Pla
         "web",
         "own --project other",
     ] {
-        run(&format!("vm create {vm} {SMALL}"))?;
+        run(&format!("vm create {vm} {SMALL_VM_ARGS}"))?;
     }
-    for bad in [
+    for invalid_option in [
         "--start-order 10000",
         "--start-delay 3601",
         "--shutdown-timeout 0",
@@ -193,9 +193,9 @@ fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Pla
     ] {
         platform
             .hearth("vm update db")
-            .words(bad)
-            .refused()?
-            .says(&["use "])?;
+            .words(invalid_option)
+            .expect_failure()?
+            .expect_text(&["use "])?;
     }
     run("vm update db --start-order 1 --start-delay 3600 --wait")?;
     ensure!(platform.vm("db")?["pending"].is_null());
@@ -235,7 +235,7 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
             .arg("--token")
             .arg(token.stdout.trim())
             .ok()?;
-        control.hearth("node show node02").ok()?.says(&["ready"])?;
+        control.hearth("node show node02").ok()?.expect_text(&["ready"])?;
         control.hearth("node cordon node01").ok()?;
         // A boot sector that halts the CPU, so the guest ignores the power button for longer than fencing
         // takes.
@@ -250,13 +250,13 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
             .hearth("vm create slow --image slow --memory 96MiB --ha --wait")
             .ok()?;
         std::thread::scope(|scope| {
-            let first = scope.spawn(|| control.hearth("down --host-shutdown").ok());
-            let slow = compute.hearth("down --guest-timeout 20").ok();
-            first.join().ok().context("the thread panicked")??;
-            slow?.says(&["did not shut down in time"]).map(drop)
+            let control_down = scope.spawn(|| control.hearth("down --host-shutdown").ok());
+            let compute_down = compute.hearth("down --guest-timeout 20").ok();
+            control_down.join().ok().context("the thread panicked")??;
+            compute_down?.expect_text(&["did not shut down in time"]).map(drop)
         })?;
-        let guard = fs::read_to_string(compute.data().join("log/guard-node02.log"))?;
-        ensure!(!guard.contains("killing the guest"), "{guard}");
+        let guard_log = fs::read_to_string(compute.data().join("log/guard-node02.log"))?;
+        ensure!(!guard_log.contains("killing the guest"), "{guard_log}");
         Ok(())
     })
 }

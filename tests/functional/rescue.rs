@@ -3,19 +3,19 @@
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Platform, send, wait};
+use hearth_tests::{Platform, send_signal, wait};
 use nix::sys::signal::Signal;
 
-pub(crate) fn mends_a_guest(platform: &Platform) -> Result<()> {
-    shell(platform, 1)?
+pub(crate) fn check_rescue_repairs_guest(platform: &Platform) -> Result<()> {
+    log_in_after_boot(platform, 1)?
         .run("echo mine >/data/note; sync; dd if=/dev/zero of=/dev/vda bs=440 count=1 conv=fsync")?;
     let id = platform.vm("a")?["id"].as_str().context("no id")?.to_owned();
-    send(platform.guest(&id)?, Signal::SIGKILL);
+    send_signal(platform.guest_pid(&id)?, Signal::SIGKILL);
     wait::until_ok("the VM stays stopped", 60, || {
         platform
             .hearth("vm show a")
             .ok()?
-            .says(&["stopped", "policy is `never`"])
+            .expect_text(&["stopped", "policy is `never`"])
             .map(drop)
     })?;
 
@@ -26,8 +26,8 @@ pub(crate) fn mends_a_guest(platform: &Platform) -> Result<()> {
     platform
         .hearth("vm rescue a --image tools --wait")
         .ok()?
-        .says(&["running (rescue)"])?;
-    for (command, says) in [
+        .expect_text(&["running (rescue)"])?;
+    for (command, message) in [
         ("image delete tools", "`a`"),
         ("vm migrate a", "hearth vm unrescue"),
         ("vm rescue a --image ghost", "image `ghost` not found"),
@@ -40,21 +40,21 @@ pub(crate) fn mends_a_guest(platform: &Platform) -> Result<()> {
             "does not have the hypervisor xen",
         ),
     ] {
-        platform.hearth(command).refused()?.says(&[says])?;
+        platform.hearth(command).expect_failure()?.expect_text(&[message])?;
     }
-    let mut rescuer = shell(platform, 2)?;
-    let seen = rescuer.run("[ -e /data/note ] || cat /sys/block/vdb/serial")?;
-    ensure!(seen == "rescued", "the rescue system sees `{seen}`");
-    rescuer.run("dd if=/dev/vda of=/dev/vdb bs=440 count=1 conv=fsync")?;
+    let mut rescue_shell = log_in_after_boot(platform, 2)?;
+    let serial = rescue_shell.run("[ -e /data/note ] || cat /sys/block/vdb/serial")?;
+    ensure!(serial == "rescued", "the rescue system sees `{serial}`");
+    rescue_shell.run("dd if=/dev/vda of=/dev/vdb bs=440 count=1 conv=fsync")?;
 
     platform.hearth("vm unrescue a --wait").ok()?;
-    let note = shell(platform, 3)?.run("until [ -e /data/boots ]; do sleep 1; done; cat /data/note")?;
+    let note = log_in_after_boot(platform, 3)?.run("until [ -e /data/boots ]; do sleep 1; done; cat /data/note")?;
     ensure!(note == "mine", "the guest reads `{note}`");
     platform.hearth("image delete tools").ok().map(drop)
 }
 
 /// Waits until the guest has booted `boots` times in total, and logs in on its console.
-fn shell(platform: &Platform, boots: usize) -> Result<Console> {
+fn log_in_after_boot(platform: &Platform, boots: usize) -> Result<Console> {
     let mut console = Console::open(platform.hearth("vm console a"))?;
     wait::until("the guest has booted", 120, || {
         Ok((console.text().matches("kernel is up").count() == boots).then_some(()))

@@ -14,18 +14,18 @@ use serde_json::Value;
 use crate::security::rights::https_with;
 
 /// Shell command that waits for the tiny guest's `/data`. The guest's root file system is in memory.
-const DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
+const WAIT_FOR_DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
 
 #[test]
-fn what_is_newer_than_the_backup_is_reported_and_adopted() -> Result<()> {
+fn resources_newer_than_the_backup_are_reported_and_adopted() -> Result<()> {
     Platform::scenario(&[], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
         let backup = platform.data().join("early.backup");
         platform.hearth("image delete tiny").ok()?;
         platform.hearth("chainfire backup").arg(&backup).ok()?;
-        let blue = tenant(platform, "blue")?;
-        let red = tenant(platform, "red")?;
-        let before = create(platform, &blue)?;
+        let blue_key = create_tenant(platform, "blue")?;
+        let red_key = create_tenant(platform, "red")?;
+        let original_vm = create_resources(platform, &blue_key)?;
 
         platform.hearth("down").ok()?;
         let old = platform.data().join("old");
@@ -33,35 +33,35 @@ fn what_is_newer_than_the_backup_is_reported_and_adopted() -> Result<()> {
         fs::rename(platform.data().join("chainfire-1"), old.join("chainfire-1"))?;
         platform.hearth("chainfire restore").arg(&backup).ok()?;
         let up = platform.up_command("--no-first-vm --nodes 1").ok()?;
-        let found = ["1 VM, 2 volumes, 1 database", "hearth orphan list"];
-        up.says(&found)?;
+        let orphan_report = ["1 VM, 2 volumes, 1 database", "hearth orphan list"];
+        up.expect_text(&orphan_report)?;
 
         platform.hearth("db create shop --project red").ok()?;
         ensure!(
-            salary(platform, "GET", "shop", &red)?.0 == 404,
+            request_salary(platform, "GET", "shop", &red_key)?.0 == 404,
             "red reads blue's key"
         );
         ensure!(
-            salary(platform, "GET", "payroll", &blue)?.0 == 404,
+            request_salary(platform, "GET", "payroll", &blue_key)?.0 == 404,
             "an orphan is served"
         );
-        platform.hearth("doctor").run()?.says(&found)?;
+        platform.hearth("doctor").run()?.expect_text(&orphan_report)?;
         ensure!(platform.json("node list")?[0]["vcpus_claimed"] == 1);
-        adopt(platform, &blue, &before)
+        adopt_orphans(platform, &blue_key, &original_vm)
     })
 }
 
 /// Creates a project and returns an API key for it.
-fn tenant(platform: &Platform, project: &str) -> Result<String> {
+fn create_tenant(platform: &Platform, project: &str) -> Result<String> {
     platform.hearth(&format!("iam project create {project}")).ok()?;
     platform.create_key(&format!(
         "iam key create {project} --role operator --on project/{project}"
     ))
 }
 
-/// Sends a request for the entry `salary` of `database` with the API key `key`, and returns the status and
+/// Sends a request for the entry `request_salary` of `database` with the API key `key`, and returns the status and
 /// body.
-fn salary(platform: &Platform, method: &str, database: &str, key: &str) -> Result<(u16, String)> {
+fn request_salary(platform: &Platform, method: &str, database: &str, key: &str) -> Result<(u16, String)> {
     let url = format!("https://127.0.0.1:8448/v1/databases/{database}/keys/salary");
     let body: &[&str] = if method == "PUT" {
         &["--data-binary", "secret"]
@@ -71,8 +71,8 @@ fn salary(platform: &Platform, method: &str, database: &str, key: &str) -> Resul
     https_with(platform, method, &url, Some(key), body)
 }
 
-fn in_blue(platform: &Platform, words: &str) -> Cmd {
-    platform.hearth(&format!("--project blue {words}"))
+fn in_blue(platform: &Platform, args: &str) -> Cmd {
+    platform.hearth(&format!("--project blue {args}"))
 }
 
 fn console(platform: &Platform) -> Result<Console> {
@@ -82,24 +82,24 @@ fn console(platform: &Platform) -> Result<Console> {
 }
 
 /// Creates a database, an image, a VM and volumes, writes data to them, and returns the VM.
-fn create(platform: &Platform, key: &str) -> Result<Value> {
+fn create_resources(platform: &Platform, key: &str) -> Result<Value> {
     platform.hearth("db create payroll --project blue").ok()?;
-    ensure!(salary(platform, "PUT", "payroll", key)?.0 == 204);
+    ensure!(request_salary(platform, "PUT", "payroll", key)?.0 == 204);
     platform
         .hearth("image import --name newer --project blue")
         .arg(platform.image())
         .ok()?;
-    for words in [
+    for args in [
         "vm create web --image newer --cpus 1 --memory 96MiB --wait",
         "volume create data --size 8MiB --wait",
         "volume create junk --size 8MiB --wait",
         "volume attach data web --wait",
     ] {
-        in_blue(platform, words).limit_s(180).ok()?;
+        in_blue(platform, args).timeout_s(180).ok()?;
     }
     let mut console = console(platform)?;
     let disk = volume_device(&mut console)?;
-    console.run(DATA_DISK)?;
+    console.run(WAIT_FOR_DATA_DISK)?;
     console.run("echo on the disk > /data/note; sync")?;
     console.run(&format!(
         "echo on the volume | dd of={disk} conv=sync,fsync 2>/dev/null"
@@ -108,49 +108,49 @@ fn create(platform: &Platform, key: &str) -> Result<Value> {
 }
 
 fn volume_device(console: &mut Console) -> Result<String> {
-    let look = "for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done";
+    let find_device = "for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done";
     wait::until("the guest sees its volume", 30, || {
-        Ok(Some(console.run(look)?).filter(|found| !found.is_empty()))
+        Ok(Some(console.run(find_device)?).filter(|device| !device.is_empty()))
     })
 }
 
-fn adopt(platform: &Platform, key: &str, before: &Value) -> Result<()> {
+fn adopt_orphans(platform: &Platform, key: &str, original_vm: &Value) -> Result<()> {
     platform
         .hearth("orphan list")
         .ok()?
-        .says(&["payroll", "web", "blue", "attached to"])?;
-    let taken = platform.hearth("orphan adopt payroll --name shop").refused()?;
-    taken.says(&["already", "--name"])?;
+        .expect_text(&["payroll", "web", "blue", "attached to"])?;
+    let name_conflict = platform.hearth("orphan adopt payroll --name shop").expect_failure()?;
+    name_conflict.expect_text(&["already", "--name"])?;
     platform
         .hearth("orphan adopt payroll")
         .env("HEARTH_PROJECT", "red")
         .ok()?;
-    let read = salary(platform, "GET", "payroll", key)?;
+    let read = request_salary(platform, "GET", "payroll", key)?;
     ensure!(read == (200, "secret".to_owned()), "{read:?}");
 
     platform
         .hearth("orphan adopt web")
         .ok()?
-        .says(&["registered its image", "adopted its volume"])?;
-    in_blue(platform, "image list").ok()?.says(&["image-"])?;
+        .expect_text(&["registered its image", "adopted its volume"])?;
+    in_blue(platform, "image list").ok()?.expect_text(&["image-"])?;
     wait::until_ok("the VM runs as before", 120, || {
         let vm = in_blue(platform, "vm show web -o json").ok()?.json()?;
-        let same = ["id", "address", "state"]
+        let is_unchanged = ["id", "address", "state"]
             .iter()
-            .all(|field| vm[field] == before[field]);
-        ensure!(same, "{vm}");
+            .all(|field| vm[field] == original_vm[field]);
+        ensure!(is_unchanged, "{vm}");
         Ok(())
     })?;
     let mut console = console(platform)?;
     let disk = volume_device(&mut console)?;
-    console.run(DATA_DISK)?;
+    console.run(WAIT_FOR_DATA_DISK)?;
     ensure!(console.run("cat /data/note")? == "on the disk");
     ensure!(console.run(&format!("head -c 14 {disk}"))? == "on the volume");
 
-    let left = platform.json("orphan list")?;
-    let junk = left[0]["id"].as_str().context("no orphan is left")?;
+    let orphans = platform.json("orphan list")?;
+    let junk = orphans[0]["id"].as_str().context("no orphan is left")?;
     let directory = platform.data().join("agent-node01/volumes").join(junk);
-    ensure!(directory.exists(), "{left}");
+    ensure!(directory.exists(), "{orphans}");
     platform.hearth(&format!("orphan delete {junk}")).ok()?;
     wait::until("the orphan's directory is removed", 30, || {
         Ok((!directory.exists()).then_some(()))

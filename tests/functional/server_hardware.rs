@@ -8,19 +8,19 @@ use std::process::{Child, Stdio};
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::metal::{self, Controller, Firmware, Metal};
-use hearth_tests::{Cmd, Need, Output, metal_image_for_servers, root, wait};
+use hearth_tests::metal::{self, Controller, Firmware, MetalMachine};
+use hearth_tests::{Cmd, Requirement, Output, metal_image_for_servers, root, wait};
 
 const DISK_BYTES: u64 = 4 << 30;
 pub(super) const ADDRESS: &str = "10.90.0.77";
 const SECOND_MAC: &str = "52:54:00:00:01:07";
 /// Serial numbers of the disks that start with data on them.
-const USED: [&str; 4] = ["OLDER", "SAS", "DATA1", "DATA2"];
-const ALL: [&str; 5] = ["OLDER", "DATA1", "DATA2", "SAS", "NVME"];
-pub(super) const NEEDS: [Need; 3] = [
-    metal::NEED,
-    Need::Program("ssh", "openssh-client"),
-    Need::Program("python3", "python3"),
+const USED_DISKS: [&str; 4] = ["OLDER", "SAS", "DATA1", "DATA2"];
+const ALL_DISKS: [&str; 5] = ["OLDER", "DATA1", "DATA2", "SAS", "NVME"];
+pub(super) const NEEDS: [Requirement; 3] = [
+    metal::NEEDS_DNSMASQ,
+    Requirement::Program("ssh", "openssh-client"),
+    Requirement::Program("python3", "python3"),
 ];
 
 fn script(name: &str) -> PathBuf {
@@ -34,18 +34,18 @@ pub(super) struct Ssh<'a> {
 }
 
 impl Ssh<'_> {
-    pub(super) fn command(&self, line: &str) -> Cmd {
+    pub(super) fn command(&self, script_line: &str) -> Cmd {
         let ssh = self.from.run("ssh").arg("-i").arg(self.key);
         ssh.words("-F none -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null")
             .words("-o ConnectTimeout=30 -o LogLevel=error -l root")
             .arg(ADDRESS)
-            .arg(format!("export PATH=/sbin:/usr/sbin:/bin:/usr/bin; {line}"))
-            .limit_s(300)
+            .arg(format!("export PATH=/sbin:/usr/sbin:/bin:/usr/bin; {script_line}"))
+            .timeout_s(300)
     }
 
     /// Repeats a command until it succeeds.
-    fn until(&self, line: &str) -> Result<Output> {
-        wait::until(line, 300, || self.command(line).ok().map(Some))
+    fn retry(&self, script_line: &str) -> Result<Output> {
+        wait::until(script_line, 300, || self.command(script_line).ok().map(Some))
     }
 }
 
@@ -54,19 +54,19 @@ struct Switch(Child);
 
 impl Switch {
     fn start() -> Result<Self> {
-        for words in [
+        for args in [
             "tuntap add dev trunk mode tap",
             "link set trunk master lan up",
             "address add 10.90.0.254/24 dev lan",
         ] {
-            Cmd::new("ip").words(words).ok()?;
+            Cmd::new("ip").words(args).ok()?;
         }
         let mut python = Cmd::new("python3").arg(script("switch.py")).into_command();
         Ok(Self(python.stdin(Stdio::null()).spawn()?))
     }
 
     /// Returns QEMU's arguments for a network card that is connected to `port` of the switch.
-    fn card(port: u8, mac: &str) -> String {
+    fn nic_args(port: u8, mac: &str) -> String {
         format!(
             " -netdev socket,id=port{port},udp=127.0.0.1:7000,localaddr=127.0.0.1:700{port} \
              -device virtio-net-pci,netdev=port{port},mac={mac},romfile="
@@ -82,10 +82,10 @@ impl Drop for Switch {
 }
 
 /// Creates disk files with an older installation and with real LVM and RAID signatures, and one blank disk.
-fn used_disks(directory: &Path) -> Result<()> {
+fn create_used_disks(directory: &Path) -> Result<()> {
     fs::File::create(directory.join("BLANK"))?.set_len(DISK_BYTES)?;
     let mut devices = vec![];
-    for name in USED {
+    for name in USED_DISKS {
         let file = directory.join(name);
         fs::File::create(&file)?.set_len(DISK_BYTES)?;
         devices.push(format!(
@@ -98,15 +98,15 @@ fn used_disks(directory: &Path) -> Result<()> {
         .arg(script("used-disks.sh"))
         .words("/dev/vdb /dev/vdc /dev/vdd /dev/vde");
     guest
-        .limit_s(900)
+        .timeout_s(900)
         .ok()?
-        .says(&["ok: the disks are used"])
+        .expect_text(&["ok: the disks are used"])
         .map(drop)
 }
 
-fn ensure_identical(one: &Path, other: &Path) -> Result<()> {
+fn ensure_identical(actual: &Path, expected: &Path) -> Result<()> {
     let compare = Cmd::new("qemu-img").words("compare -f raw -F raw");
-    compare.arg(one).arg(other).limit_s(600).ok().map(drop)
+    compare.arg(actual).arg(expected).timeout_s(600).ok().map(drop)
 }
 
 fn holds_a_private_key(disk: &Path) -> Result<bool> {
@@ -114,7 +114,7 @@ fn holds_a_private_key(disk: &Path) -> Result<bool> {
         .arg("-c")
         .arg("tar --sparse -cPf - \"$0\" | grep -q -a -F -e '-----END PRIVATE KEY-----'")
         .arg(disk);
-    Ok(search.limit_s(600).run()?.code == Some(0))
+    Ok(search.timeout_s(600).run()?.code == Some(0))
 }
 
 /// Covers all cases on one machine, because each emulated installation takes minutes. In this emulation UEFI cannot boot from the MegaRAID controller and a BIOS cannot boot from 4 KiB sectors, so the two halves of the mirror are booted with different firmware.
@@ -124,53 +124,53 @@ fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Resul
         return Ok(());
     }
     let (files, key) = metal_image_for_servers()?;
-    let before = tempfile::tempdir()?;
-    let before = before.path();
-    used_disks(before)?;
+    let original_disks = tempfile::tempdir()?;
+    let original_disks = original_disks.path();
+    create_used_disks(original_disks)?;
     Machines::scenario(1, &NEEDS, |machines| {
         let first = machines.get(1)?;
-        metal::lead_here(first, &files, metal::ADDRESSES)?;
+        metal::start_netboot_cluster(first, &files, metal::DHCP_RANGE_ARGS)?;
         let _switch = Switch::start()?;
-        let mut metal = Metal::new(machines, 7, Firmware::Bios, 1)?;
+        let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 1)?;
         metal.controllers = vec![("NVME", Controller::Nvme4Kn), ("SAS", Controller::MegaRaid)];
         let blank = [("BLANK", "NVME"), ("BLANK", "SPARE")];
-        for (from, to) in USED.map(|name| (name, name)).into_iter().chain(blank) {
-            Cmd::new("cp").arg(before.join(from)).arg(metal.disk(to)?).ok()?;
+        for (from, to) in USED_DISKS.map(|name| (name, name)).into_iter().chain(blank) {
+            Cmd::new("cp").arg(original_disks.join(from)).arg(metal.disk(to)?).ok()?;
         }
         let ssh = Ssh {
             from: first,
             key: &key,
         };
         install(first, &mut metal)?;
-        runs_with_its_layout(&ssh, &mut metal)?;
-        boots_from_either_disk(&ssh, &mut metal)?;
+        check_installed_layout(&ssh, &mut metal)?;
+        check_degraded_boots(&ssh, &mut metal)?;
 
         ensure!(holds_a_private_key(&metal.disk("DATA1")?)?, "no key to erase");
-        first.done("node remove node07 --force")?;
-        first.done(&format!("metal wipe {}", metal.mac))?;
+        first.hearth_ok("node remove node07 --force")?;
+        first.hearth_ok(&format!("metal wipe {}", metal.mac))?;
         metal.netboot = true;
         metal.devices = String::new();
-        metal.switch_on(&ALL)?;
-        metal.until_says("erase done")?;
+        metal.power_on(&ALL_DISKS)?;
+        metal.wait_for_console_text("erase done")?;
         metal.cut_power();
         for name in ["NVME", "SAS", "DATA1", "DATA2"] {
-            ensure_identical(&metal.disk(name)?, &before.join("BLANK"))?;
+            ensure_identical(&metal.disk(name)?, &original_disks.join("BLANK"))?;
         }
-        ensure_identical(&metal.disk("OLDER")?, &before.join("OLDER"))
+        ensure_identical(&metal.disk("OLDER")?, &original_disks.join("OLDER"))
     })
 }
 
-fn install(first: &Machine, metal: &mut Metal) -> Result<()> {
+fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
     let mac = metal.mac.clone();
-    metal.devices = Switch::card(2, SECOND_MAC);
-    metal.switch_on(&ALL)?;
-    metal.until_says("booting from the local disk")?;
+    metal.devices = Switch::nic_args(2, SECOND_MAC);
+    metal.power_on(&ALL_DISKS)?;
+    metal.wait_for_console_text("booting from the local disk")?;
     metal.cut_power();
-    let shown = metal.shown(first)?;
+    let machine = metal.inventory_record(first)?;
     let id = |name: &str, kind: &str| {
-        let mut disks = shown["devices"]["disks"].as_array().into_iter().flatten();
-        let found = disks.find(|disk| disk["name"] == name);
-        found.and_then(|disk| disk[kind].as_str()).unwrap_or("none")
+        let mut disks = machine["devices"]["disks"].as_array().into_iter().flatten();
+        let matching = disks.find(|disk| disk["name"] == name);
+        matching.and_then(|disk| disk[kind].as_str()).unwrap_or("none")
     };
     let approve = format!(
         "metal approve {mac} --as node07 --roles compute --disk {} --mirror {} --data-disk DATA1 --data-disk DATA2 \
@@ -180,21 +180,21 @@ fn install(first: &Machine, metal: &mut Metal) -> Result<()> {
     );
     first
         .hearth(&approve)
-        .refused()?
-        .says(&["is not empty", "--wipe"])?;
-    let approved = first.done(&format!("{approve} --wipe"))?;
-    approved.says(&["mirror", "DATA1, DATA2 (raid1)", "active-backup"])?;
+        .expect_failure()?
+        .expect_text(&["is not empty", "--wipe"])?;
+    let approved = first.hearth_ok(&format!("{approve} --wipe"))?;
+    approved.expect_text(&["mirror", "DATA1, DATA2 (raid1)", "active-backup"])?;
 
     metal.firmware = Firmware::UefiWithNvram;
-    metal.switch_on(&ALL)?;
-    metal.until("the installation ends", || {
+    metal.power_on(&ALL_DISKS)?;
+    metal.wait_until("the installation ends", || {
         Ok(["Restarting system", "FAILED"]
             .iter()
             .any(|end| metal.console().contains(end)))
     })?;
     metal.cut_power();
-    let log = first.done(&format!("-o json metal log {mac}"))?;
-    ensure!(metal.shown(first)?["state"] == "installed", "{log}");
+    let log = first.hearth_ok(&format!("-o json metal log {mac}"))?;
+    ensure!(metal.inventory_record(first)?["state"] == "installed", "{log}");
     ensure!(
         log.stdout.matches("added the UEFI boot entry").count() == 2,
         "{log}"
@@ -204,17 +204,17 @@ fn install(first: &Machine, metal: &mut Metal) -> Result<()> {
 
 /// Boots the installed system and checks its layout. Both cards are now on trunk ports, the console is the
 /// second serial port, and the clock is years behind.
-fn runs_with_its_layout(ssh: &Ssh<'_>, metal: &mut Metal) -> Result<()> {
+fn check_installed_layout(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
     metal.netboot = false;
     metal.devices = format!(
         "-serial null -rtc base=2020-01-01{}{}",
-        Switch::card(1, &metal.mac),
-        Switch::card(2, SECOND_MAC)
+        Switch::nic_args(1, &metal.mac),
+        Switch::nic_args(2, SECOND_MAC)
     );
-    metal.switch_on(&ALL)?;
-    metal.until_says("hearth: node07 runs")?;
-    let state = ssh.until("cat /proc/mdstat /proc/mounts; ip address; chronyc -n sources")?;
-    state.says(&[
+    metal.power_on(&ALL_DISKS)?;
+    metal.wait_for_console_text("hearth: node07 runs")?;
+    let state = ssh.retry("cat /proc/mdstat /proc/mounts; ip address; chronyc -n sources")?;
+    state.expect_text(&[
         "/dev/md0 / ",
         "/dev/md1 /var/lib/hearth ",
         "bond0.7",
@@ -226,34 +226,34 @@ fn runs_with_its_layout(ssh: &Ssh<'_>, metal: &mut Metal) -> Result<()> {
     );
     ssh.command("ip link set $(cat /sys/class/net/bond0/bonding/active_slave) down")
         .ok()?;
-    ssh.until("sync && mdadm /dev/md1 --fail /dev/vdc1")?;
-    ssh.until("hearth doctor 2>&1 | grep '/dev/md1 lacks 1 of its disks'")?;
-    ssh.until("hearth down && echo mirrored >/marker && sync")?;
+    ssh.retry("sync && mdadm /dev/md1 --fail /dev/vdc1")?;
+    ssh.retry("hearth doctor 2>&1 | grep '/dev/md1 lacks 1 of its disks'")?;
+    ssh.retry("hearth down && echo mirrored >/marker && sync")?;
     metal.cut_power();
     Ok(())
 }
 
-fn boots_from_either_disk(ssh: &Ssh<'_>, metal: &mut Metal) -> Result<()> {
-    let boot_degraded = |metal: &mut Metal, disks: &[&str]| {
-        metal.switch_on(disks)?;
-        metal.until_says("/dev/md0 is degraded")?;
-        metal.until_says("hearth: node07 at")?;
-        ssh.until("cat /marker")?.says(&["mirrored"]).map(drop)
+fn check_degraded_boots(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
+    let boot_degraded = |metal: &mut MetalMachine, disks: &[&str]| {
+        metal.power_on(disks)?;
+        metal.wait_for_console_text("/dev/md0 is degraded")?;
+        metal.wait_for_console_text("hearth: node07 at")?;
+        ssh.retry("cat /marker")?.expect_text(&["mirrored"]).map(drop)
     };
-    metal.devices = format!("-serial null{}", Switch::card(1, &metal.mac));
+    metal.devices = format!("-serial null{}", Switch::nic_args(1, &metal.mac));
     boot_degraded(metal, &["OLDER", "NVME"])?;
-    metal.until_says("waiting for the data disks")?;
+    metal.wait_for_console_text("waiting for the data disks")?;
 
     metal.firmware = Firmware::Bios;
-    metal.devices = format!("-serial null{}", Switch::card(2, SECOND_MAC));
+    metal.devices = format!("-serial null{}", Switch::nic_args(2, SECOND_MAC));
     boot_degraded(metal, &["SPARE", "OLDER", "SAS"])?;
-    for (disk, why) in [("sda", "in use"), ("vdb", "not empty")] {
+    for (disk, message) in [("sda", "in use"), ("vdb", "not empty")] {
         let replace = ssh.command(&format!("hearth-replace-disk /dev/{disk}"));
-        replace.refused()?.says(&[why])?;
+        replace.expect_failure()?.expect_text(&[message])?;
     }
     ssh.command("hearth-replace-disk /dev/vda").ok()?;
     let rebuilt = ssh.command("mdadm --wait /dev/md0; sync; cat /proc/mdstat");
-    rebuilt.limit_s(1800).ok()?.says(&["[UU]"])?;
+    rebuilt.timeout_s(1800).ok()?.expect_text(&["[UU]"])?;
     boot_degraded(metal, &["SPARE"])?;
     metal.cut_power();
     Ok(())
@@ -270,11 +270,11 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
         files.join("hearth.iso").display()
     );
     Machines::scenario(1, &NEEDS, |machines| {
-        let mut metal = Metal::new(machines, 7, Firmware::UefiWithNvram, 1)?;
+        let mut metal = MetalMachine::new(machines, 7, Firmware::UefiWithNvram, 1)?;
         metal.netboot = false;
         metal.devices = format!("{iso} -device ide-cd,drive=iso,bootindex=0");
-        metal.switch_on(&[])?;
-        metal.until_says("hearth-iso#")?;
+        metal.power_on(&[])?;
+        metal.wait_for_console_text("hearth-iso#")?;
 
         let card = format!(
             "-netdev tap,id=lan,ifname=metal7,script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},romfile=",
@@ -282,33 +282,33 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
         );
         metal.firmware = Firmware::Bios;
         metal.devices = format!("{card} {iso} -device ide-cd,drive=iso,bootindex=0");
-        metal.switch_on(&["DISK"])?;
-        metal.until_says("hearth-iso#")?;
+        metal.power_on(&["DISK"])?;
+        metal.wait_for_console_text("hearth-iso#")?;
         let install = format!("hearth-install --name alpha --address {ADDRESS}/24 --ntp 127.0.0.1 --disk");
         metal.type_line(&format!("{install} TYPO"))?;
-        metal.until_says("available disks: DISK")?;
+        metal.wait_for_console_text("available disks: DISK")?;
         ensure!(
             metal.is_untouched("DISK")?,
             "a refused installation wrote to the disk"
         );
         metal.type_line(&format!("{install} DISK"))?;
-        metal.until_says("alpha is installed")?;
+        metal.wait_for_console_text("alpha is installed")?;
 
         metal.devices = card;
-        metal.switch_on(&["DISK"])?;
-        metal.until_says("hearth: alpha runs")?;
+        metal.power_on(&["DISK"])?;
+        metal.wait_for_console_text("hearth: alpha runs")?;
         let from = machines.get(1)?;
         let ssh = Ssh { from, key: &key };
-        ssh.until("hearth node list")?.says(&["alpha"])?;
+        ssh.retry("hearth node list")?.expect_text(&["alpha"])?;
         ssh.command("hearth metal publish /usr/share/hearth/metal").ok()?;
         ssh.command(&format!(
             "hearth metal dhcp --serve --interface eth0 {}",
-            metal::ADDRESSES
+            metal::DHCP_RANGE_ARGS
         ))
         .ok()?;
         let script = from.run("curl").words(&format!(
             "--silent --fail --noproxy * http://{ADDRESS}:8446/boot.ipxe"
         ));
-        script.ok()?.says(&["#!ipxe"]).map(drop)
+        script.ok()?.expect_text(&["#!ipxe"]).map(drop)
     })
 }

@@ -12,13 +12,13 @@ use hearth_tests::Platform;
 use super::{command_line, images, overcommit, suspend, vm_import};
 
 #[test]
-fn the_command_line_images_suspension_and_overcommit() -> Result<()> {
+fn cli_images_suspension_and_overcommit_work_on_one_node() -> Result<()> {
     Platform::light_scenario(&[images::NEED], |platform| {
-        command_line::closed_pipe(platform).context("a closed pipe")?;
+        command_line::check_closed_pipe(platform).context("a closed pipe")?;
         platform.up("--nodes 1 --no-first-vm")?;
-        command_line::suits_a_laptop_and_a_script(platform).context("the command line")?;
-        images::come_from_a_mirror_and_stay_in_their_project(platform).context("images")?;
-        vm_import::split_and_preallocated_disks_become_images(platform).context("disk formats")?;
+        command_line::check_remote_and_scripted_use(platform).context("the command line")?;
+        images::check_mirror_import_and_visibility(platform).context("images")?;
+        vm_import::check_split_and_preallocated_disk_import(platform).context("disk formats")?;
         suspend::a_guest_that_suspends_itself_is_woken(platform).context("suspension")?;
         overcommit::stopped_vms_release_their_node_and_start_only_where_they_fit(platform)
             .context("overcommit")

@@ -13,7 +13,7 @@ mod dns_typed;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, wait};
+use hearth_tests::{Cmd, Requirement, Platform, wait};
 
 const ZONE: &str = "default.hearth.internal";
 
@@ -21,13 +21,13 @@ const ZONE: &str = "default.hearth.internal";
 fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
     Platform::scenario(
         &[
-            Need::Program("dig", "bind9-dnsutils"),
-            Need::Program("named", "bind9"),
-            Need::Program("dnsdist", "dnsdist"),
+            Requirement::Program("dig", "bind9-dnsutils"),
+            Requirement::Program("named", "bind9"),
+            Requirement::Program("dnsdist", "dnsdist"),
         ],
         |platform| {
             let summary = platform.up_command("--only dns --name ns1").ok()?;
-            summary.says(&["127.0.0.1:5300", "hearth dns zones"])?;
+            summary.expect_text(&["127.0.0.1:5300", "hearth dns zones"])?;
             ensure!(!summary.stdout.contains("virtual machines"), "{summary}");
             ensure!(services(platform)? == ["chainfire-1", "aegis", "flashdns"]);
             let doctor = platform.hearth("doctor").run()?;
@@ -41,31 +41,31 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
                 .hearth(&format!("dns import {ZONE} -"))
                 .stdin(zone)
                 .ok()?;
-            resolves(5300)?;
-            refused_changes(platform).context("invalid changes")?;
-            dns_import::a_zone_moves_in(platform).context("importing a zone")?;
+            wait_until_resolves(5300)?;
+            check_invalid_changes(platform).context("invalid changes")?;
+            dns_import::check_zone_import(platform).context("importing a zone")?;
 
-            dns_proxy::clients_keep_their_own_access(platform).context("behind dnsdist")?;
+            dns_proxy::check_access_rules_use_client_address(platform).context("behind dnsdist")?;
 
-            dns_typed::input_is_converted_or_refused(platform).context("typed input")?;
+            dns_typed::check_input_is_converted_or_refused(platform).context("typed input")?;
 
-            let aegis = platform.pid("aegis")?;
-            own_zone(platform).context("a primary zone")?;
+            let aegis_pid = platform.pid("aegis")?;
+            check_primary_zone(platform).context("a primary zone")?;
             platform
                 .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
                 .ok()?;
-            resolves(5353)?;
-            ensure!(platform.pid("aegis")? == aegis, "Aegis was restarted too");
+            wait_until_resolves(5353)?;
+            ensure!(platform.pid("aegis")? == aegis_pid, "Aegis was restarted too");
             platform
                 .hearth("config unset flashdns.listen_dns")
                 .ok()?
-                .says(&["must be restarted", "flashdns"])?;
+                .expect_text(&["must be restarted", "flashdns"])?;
 
             platform
                 .hearth("config apply")
                 .ok()?
-                .says(&["restarting flashdns"])?;
-            resolves(5300)?;
+                .expect_text(&["restarting flashdns"])?;
+            wait_until_resolves(5300)?;
 
             platform.hearth("config set roles identity --restart").ok()?;
             wait::until("FlashDNS stops", 30, || {
@@ -73,13 +73,13 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
             })?;
             ensure!(services(platform)? == ["chainfire-1", "aegis"]);
             platform.hearth("config set roles dns --restart").ok()?;
-            resolves(5300)
+            wait_until_resolves(5300)
         },
     )
 }
 
 /// Follows the first steps of the guide to hosting zones.
-fn own_zone(platform: &Platform) -> Result<()> {
+fn check_primary_zone(platform: &Platform) -> Result<()> {
     for command in [
         "dns zone create example.com --nameservers ns1.example.com,ns2.example.net",
         "dns record add example.com www A 192.0.2.1 192.0.2.2",
@@ -92,34 +92,34 @@ fn own_zone(platform: &Platform) -> Result<()> {
     ] {
         platform.hearth(command).ok()?;
     }
-    let text = platform
+    let add_txt = platform
         .hearth("dns record add example.com @ TXT")
         .arg("v=spf1 -all");
-    text.ok()?.says(&["\"v=spf1 -all\""])?;
+    add_txt.ok()?.expect_text(&["\"v=spf1 -all\""])?;
     platform
         .hearth("dns record list example.com --type CNAME")
         .ok()?
-        .says(&["www.example.com."])?;
+        .expect_text(&["www.example.com."])?;
     platform
         .hearth("iam audit --action dns.key.create")
         .ok()?
-        .says(&["admin", "tsig-key/acme"])?;
-    export_keys(platform)?;
-    platform.hearth("dns key show acme").ok()?.says(&["types TXT"])?;
+        .expect_text(&["admin", "tsig-key/acme"])?;
+    check_key_export(platform)?;
+    platform.hearth("dns key show acme").ok()?.expect_text(&["types TXT"])?;
     platform
         .hearth("dns zone show example.com")
         .ok()?
-        .says(&["2026122504", "127.0.0.1/32"])?;
+        .expect_text(&["2026122504", "127.0.0.1/32"])?;
     platform
         .hearth("dns zone delete example.com")
-        .refused()?
-        .says(&["--force"])?;
+        .expect_failure()?
+        .expect_text(&["--force"])?;
     platform
         .hearth("config set flashdns.public_addresses 127.0.0.1 --restart")
         .ok()?;
     wait::until_ok("the zone is served on port 53", 30, || {
         let dig = Cmd::new("dig").words("+short +time=1 @127.0.0.1 shop.example.com");
-        dig.ok()?.says(&["192.0.2.2"]).map(drop)
+        dig.ok()?.expect_text(&["192.0.2.2"]).map(drop)
     })?;
     platform
         .hearth("dns zone delete example.com --force")
@@ -127,27 +127,27 @@ fn own_zone(platform: &Platform) -> Result<()> {
         .map(drop)
 }
 
-fn export_keys(platform: &Platform) -> Result<()> {
+fn check_key_export(platform: &Platform) -> Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
 
     platform
         .hearth("dns algorithm example.com")
         .ok()?
-        .says(&["ecdsap256sha256"])?;
+        .expect_text(&["ecdsap256sha256"])?;
     platform
         .hearth("dns algorithm example.com ED25519")
-        .refused()?
-        .says(&["confirm the DS"])?;
+        .expect_failure()?
+        .expect_text(&["confirm the DS"])?;
     let directory = platform.sandbox().path().join("keys");
     platform
         .hearth("dns export-keys example.com")
         .arg(&directory)
         .ok()?
-        .says(&["Kexample.com.+013+"])?;
+        .expect_text(&["Kexample.com.+013+"])?;
     let mut modes = Vec::new();
     for file in fs::read_dir(directory)? {
         let file = file?;
-        if file.path().extension().is_some_and(|ending| ending == "private") {
+        if file.path().extension().is_some_and(|extension| extension == "private") {
             modes.push(file.metadata()?.permissions().mode() & 0o777);
         }
     }
@@ -155,7 +155,7 @@ fn export_keys(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-fn refused_changes(platform: &Platform) -> Result<()> {
+fn check_invalid_changes(platform: &Platform) -> Result<()> {
     let spec = || fs::read(platform.data().join("conf/node.toml"));
     let before = spec()?;
     for (command, reason) in [
@@ -169,7 +169,7 @@ fn refused_changes(platform: &Platform) -> Result<()> {
         ("config unset flashdns.udp_threads", "is not set"),
         ("up --only store", "hearth config set roles store"),
     ] {
-        platform.hearth(command).refused()?.says(&[reason])?;
+        platform.hearth(command).expect_failure()?.expect_text(&[reason])?;
         ensure!(spec()? == before, "`{command}` changed the spec");
     }
     platform.hearth("config validate").ok().map(drop)
@@ -183,9 +183,9 @@ fn services(platform: &Platform) -> Result<Vec<String>> {
         .collect())
 }
 
-fn resolves(port: u16) -> Result<()> {
+fn wait_until_resolves(port: u16) -> Result<()> {
     wait::until_ok("the record resolves", 30, || {
         let dig = Cmd::new("dig").words(&format!("+short +time=1 @127.0.0.1 -p {port} www.{ZONE}"));
-        dig.ok()?.says(&["192.0.2.7"]).map(drop)
+        dig.ok()?.expect_text(&["192.0.2.7"]).map(drop)
     })
 }

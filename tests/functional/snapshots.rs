@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Platform, leaks, send, store, wait};
+use hearth_tests::{Platform, leaks, send_signal, store, wait};
 use nix::sys::signal::Signal;
 
 #[test]
@@ -16,13 +16,13 @@ fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()>
     if test_env::requires_full("snapshots of a real guest") {
         return Ok(());
     }
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.hearth("cluster init --nodes 2").ok()?;
         for node in ["node01", "node02"] {
             fs::create_dir_all(platform.data().join(format!("agent-{node}/fail-points")))?;
         }
         platform.up("--no-first-vm --nodes 2")?;
-        let clean = leaks::Traces::of(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         for command in [
             "vm create web --image tiny --memory 128MiB --disk 576MiB --wait",
             "volume create data --size 576MiB --class shared --wait",
@@ -31,8 +31,8 @@ fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()>
             platform.hearth(command).ok()?;
         }
         let web = Guest::new(platform, "web")?;
-        branches(&web).context("snapshots and rollbacks")?;
-        let copy = clones(&web).context("clones")?;
+        check_snapshot_branches(&web).context("snapshots and rollbacks")?;
+        let copy = check_clones(&web).context("clones")?;
         for command in [
             "vm delete copy --wait",
             "volume delete copy-data --wait",
@@ -41,49 +41,49 @@ fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()>
         ] {
             platform.hearth(command).ok()?;
         }
-        clean.are_all(platform, 60)?;
-        leaks::no_file_names(platform, &[web.id, copy.id])
+        baseline.wait_until_restored(platform, 60)?;
+        leaks::assert_no_vm_files(platform, &[web.id, copy.id])
     })
 }
 
 /// Builds a branching snapshot history. Leaves `web` running with the mark `b`, the snapshot `one` with the
 /// mark `a`, and the snapshot `three` with the mark `d`.
-fn branches(web: &Guest<'_>) -> Result<()> {
+fn check_snapshot_branches(web: &Guest<'_>) -> Result<()> {
     let platform = web.platform;
-    web.write('a')?;
-    web.killed_at("agent.snapshot.frozen", "vm snapshot create web one --wait")?;
-    web.write('b')?;
-    web.killed_at("agent.snapshot.pinned", "vm snapshot create web two --wait")?;
-    web.write('c')?;
+    web.write_mark('a')?;
+    web.run_with_crash("agent.snapshot.frozen", "vm snapshot create web one --wait")?;
+    web.write_mark('b')?;
+    web.run_with_crash("agent.snapshot.pinned", "vm snapshot create web two --wait")?;
+    web.write_mark('c')?;
     platform
         .hearth("volume detach data")
-        .refused()?
-        .says(&["`one`, `two`"])?;
+        .expect_failure()?
+        .expect_text(&["`one`, `two`"])?;
     platform.hearth("volume snapshot data --as full --wait").ok()?;
     platform
         .hearth("vm backup web")
         .arg(platform.sandbox().path().join("backups"))
         .ok()?;
 
-    web.restarts(|| web.killed_at("agent.rollback.disk", "vm snapshot rollback web one --wait"))?;
-    web.reads("aa")?;
-    web.write('d')?;
+    web.expect_restart(|| web.run_with_crash("agent.rollback.disk", "vm snapshot rollback web one --wait"))?;
+    web.expect_marks("aa")?;
+    web.write_mark('d')?;
     platform.hearth("vm snapshot create web three --wait").ok()?;
     platform.hearth("vm migrate web --wait").ok()?;
-    web.reads("dd")?;
-    web.restarts(|| web.killed_at("agent.rollback.replaced", "vm snapshot rollback web two --wait"))?;
-    web.killed_at("agent.snapshot.merging", "vm snapshot delete web two --wait")?;
-    web.restarts(|| {
-        send(platform.guest(&web.id)?, Signal::SIGKILL);
+    web.expect_marks("dd")?;
+    web.expect_restart(|| web.run_with_crash("agent.rollback.replaced", "vm snapshot rollback web two --wait"))?;
+    web.run_with_crash("agent.snapshot.merging", "vm snapshot delete web two --wait")?;
+    web.expect_restart(|| {
+        send_signal(platform.guest_pid(&web.id)?, Signal::SIGKILL);
         Ok(())
     })?;
-    web.reads("bb")
+    web.expect_marks("bb")
 }
 
-fn clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
+fn check_clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
     let platform = web.platform;
-    web.killed_at("agent.clone.linked", "vm clone web live --wait")?;
-    Guest::new(platform, "live")?.reads("bb")?;
+    web.run_with_crash("agent.clone.linked", "vm clone web live --wait")?;
+    Guest::new(platform, "live")?.expect_marks("bb")?;
     for command in [
         "vm delete live --wait",
         "volume delete live-data --wait",
@@ -97,7 +97,7 @@ fn clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
     platform
         .hearth("vm snapshot list web")
         .ok()?
-        .says(&["three", "four", "file system"])?;
+        .expect_text(&["three", "four", "file system"])?;
     ensure!(
         platform.address("copy")? != platform.address("web")?,
         "the clone has its source's address"
@@ -119,7 +119,7 @@ fn clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
         );
         Ok(())
     })?;
-    copy.reads("dd").map(|()| copy)
+    copy.expect_marks("dd").map(|()| copy)
 }
 
 /// A guest that stores a one-letter mark in unused space on both of its disks.
@@ -153,22 +153,22 @@ impl<'a> Guest<'a> {
         Ok(output)
     }
 
-    fn write(&self, mark: char) -> Result<()> {
+    fn write_mark(&self, mark: char) -> Result<()> {
         self.on_both_disks(&format!(
             "echo {mark} | dd of=$d bs=1M seek=520 conv=fsync 2>/dev/null"
         ))
         .map(drop)
     }
 
-    fn reads(&self, marks: &str) -> Result<()> {
-        let read =
+    fn expect_marks(&self, marks: &str) -> Result<()> {
+        let output =
             self.on_both_disks("dd if=$d bs=1M skip=520 count=1 iflag=direct 2>/dev/null | head -c 1")?;
-        ensure!(read.ends_with(marks), "the guest reads `{read}`, not `{marks}`");
+        ensure!(output.ends_with(marks), "the guest reads `{output}`, not `{marks}`");
         Ok(())
     }
 
     /// Runs `cause`, waits for the boot that it triggers, and logs in.
-    fn restarts(&self, cause: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn expect_restart(&self, cause: impl FnOnce() -> Result<()>) -> Result<()> {
         self.on_both_disks("echo previous-boot")?;
         cause()?;
         wait::until_ok("the guest has booted", 180, || {
@@ -193,7 +193,7 @@ impl<'a> Guest<'a> {
     }
 
     /// Runs a command that must succeed although the agent crashes at the fail point `point`.
-    fn killed_at(&self, point: &str, command: &str) -> Result<()> {
+    fn run_with_crash(&self, point: &str, command: &str) -> Result<()> {
         wait::until_ok("the node is ready", 60, || {
             ensure!(self.platform.vm(self.name)?["state"] == "running", "not yet");
             Ok(())

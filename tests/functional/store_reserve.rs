@@ -4,11 +4,11 @@
 //! Covers: chainfire-member, hearth-api, iam-app
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, wait};
+use hearth_tests::{Cmd, Requirement, Platform, wait};
 
 #[test]
-fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()> {
-    Platform::light_scenario(&[Need::Program("curl", "curl")], |platform| {
+fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
+    Platform::light_scenario(&[Requirement::Program("curl", "curl")], |platform| {
         platform.hearth("cluster init --nodes 1").ok()?;
         platform.hearth("config set chainfire.quota_bytes 2000000").ok()?;
         platform.up("--no-first-vm")?;
@@ -36,13 +36,13 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
                 .run()
         };
         for records in [1000, 100, 10, 1] {
-            let refused = loop {
+            let refusal = loop {
                 let output = import(records)?;
                 if output.code != Some(0) {
                     break output;
                 }
             };
-            refused.says(&["reserved"])?;
+            refusal.expect_text(&["reserved"])?;
         }
         std::fs::write(
             platform.data().join("user-data"),
@@ -57,11 +57,11 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
                 ))
                 .run()
         });
-        let refused = creations.find(|output| !output.as_ref().is_ok_and(|output| output.code == Some(0)));
-        refused
+        let refusal = creations.find(|output| !output.as_ref().is_ok_and(|output| output.code == Some(0)));
+        refusal
             .context("VMs are created in the reserve")??
-            .says(&["reserved"])?;
-        platform.hearth("status").run()?.says(&["chainfire-quota"])?;
+            .expect_text(&["reserved"])?;
+        platform.hearth("status").run()?.expect_text(&["chainfire-quota"])?;
 
         let ca = platform.data().join("pki/ca.crt");
         let text =
@@ -69,16 +69,16 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
         Cmd::new("curl").words("-sS --json @- https://127.0.0.1:8081/api/v1/servers/localhost/zones --cacert").arg(&ca)
             .arg("-H").arg(format!("X-API-Key: filler:{}", key["secret"].as_str().context("no secret")?))
             .stdin(serde_json::json!({"name": "pdns.test.", "kind": "Native", "nameservers": ["ns.example.org."], "zone": text}).to_string())
-            .ok()?.says(&["reserved"])?;
+            .ok()?.expect_text(&["reserved"])?;
         let mut accounts = (0..100).map(|number| {
             platform
                 .hearth(&format!("iam serviceaccount create sa{number}"))
                 .run()
         });
-        let refused = accounts.find(|output| !output.as_ref().is_ok_and(|output| output.code == Some(0)));
-        refused
+        let refusal = accounts.find(|output| !output.as_ref().is_ok_and(|output| output.code == Some(0)));
+        refusal
             .context("service accounts are created in the reserve")??
-            .says(&["reserved"])?;
+            .expect_text(&["reserved"])?;
         platform.hearth("dns record delete z1.test r0 TXT").ok()?;
         let login = format!(
             "login --url https://127.0.0.1:8440 --ca {} --username ann --password-stdin",

@@ -8,7 +8,7 @@ use hearth_tests::guest::Console;
 use hearth_tests::{Cmd, Platform};
 
 /// Boot sector that enters S3 at its first boot. It sets no waking vector, so the firmware boots it again on
-/// wake-up, and it then prints `UP`.
+/// wake-up, and it then prints `UP_ARGS`.
 #[rustfmt::skip]
 const BOOT_CODE: &[u8] = &[
     0xfa, 0xb0, 0x50, 0xe6, 0x70, 0xe4, 0x71, // cli; in CMOS[0x50]
@@ -23,8 +23,8 @@ const BOOT_CODE: &[u8] = &[
 
 /// Deletes the VM that it creates.
 pub(super) fn a_guest_that_suspends_itself_is_woken(platform: &Platform) -> Result<()> {
-    sleeper_is_woken(
-        &|words| platform.hearth(words),
+    create_sleeper_and_wait_for_wakeup(
+        &|args| platform.hearth(args),
         platform.sandbox().path(),
         "--memory 64MiB",
     )?;
@@ -34,7 +34,7 @@ pub(super) fn a_guest_that_suspends_itself_is_woken(platform: &Platform) -> Resu
 }
 
 /// Creates the VM `sleeper` with `options`, and waits until it has suspended and woken.
-pub(super) fn sleeper_is_woken(hearth: &dyn Fn(&str) -> Cmd, directory: &Path, options: &str) -> Result<()> {
+pub(super) fn create_sleeper_and_wait_for_wakeup(hearth: &dyn Fn(&str) -> Cmd, directory: &Path, options: &str) -> Result<()> {
     let mut disk = BOOT_CODE.to_vec();
     disk.resize(510, 0);
     disk.extend([0x55, 0xaa]);
@@ -43,9 +43,9 @@ pub(super) fn sleeper_is_woken(hearth: &dyn Fn(&str) -> Cmd, directory: &Path, o
     std::fs::write(&file, disk)?;
     hearth("image import --name sleeper --format raw")
         .arg(file)
-        .limit_s(240)
+        .timeout_s(240)
         .ok()?;
     let create = hearth("vm create sleeper --image sleeper --disk 16MiB --wait-for running");
-    create.words(options).limit_s(240).ok()?;
+    create.words(options).timeout_s(240).ok()?;
     Console::open(hearth("vm console sleeper"))?.expect("UP", 240)
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform};
 
 /// Connects as a VNC viewer does (RFC 6143 section 7), and checks that the screen shows text.
-pub(crate) fn screen(platform: &Platform) -> Result<()> {
+pub(crate) fn check_vnc_screen(platform: &Platform) -> Result<()> {
     let mut bridge = platform
         .hearth("vm vnc web --port 0")
         .into_command()
@@ -20,33 +20,33 @@ pub(crate) fn screen(platform: &Platform) -> Result<()> {
     BufReader::new(bridge.stdout.take().context("no output")?).read_line(&mut url)?;
     let mut viewer = TcpStream::connect(url.trim().trim_start_matches("vnc://"))?;
     viewer.set_read_timeout(Some(Duration::from_secs(60)))?;
-    let mut ask = |message: &[u8], length: usize| {
-        let mut answer = vec![0; length];
+    let mut exchange = |message: &[u8], length: usize| {
+        let mut response = vec![0; length];
         viewer.write_all(message)?;
-        viewer.read_exact(&mut answer).map(|()| answer)
+        viewer.read_exact(&mut response).map(|()| response)
     };
-    let version = ask(&[], 12)?;
+    let version = exchange(&[], 12)?;
     ensure!(
-        ask(&version, 2)? == [1, 1] && ask(&[1], 4)? == [0; 4],
+        exchange(&version, 2)? == [1, 1] && exchange(&[1], 4)? == [0; 4],
         "the VNC server requires a password"
     );
-    let init = ask(&[1], 24)?;
-    ask(&[], init[23].into())?;
+    let init = exchange(&[1], 24)?;
+    exchange(&[], init[23].into())?;
     // Request 640 by 100 pixels. The response has 16 bytes of headers and four bytes for each pixel.
-    let picture = ask(&[3, 0, 0, 0, 0, 0, 2, 128, 0, 100], 16 + 640 * 100 * 4)?;
+    let framebuffer = exchange(&[3, 0, 0, 0, 0, 0, 2, 128, 0, 100], 16 + 640 * 100 * 4)?;
     ensure!(
-        picture.iter().filter(|byte| **byte == 0xa8).count() > 100,
+        framebuffer.iter().filter(|byte| **byte == 0xa8).count() > 100,
         "the screen shows no grey text"
     );
     bridge.kill()?;
     Ok(bridge.wait().map(drop)?)
 }
 
-pub(crate) fn backups(platform: &Platform, id: &str) -> Result<()> {
-    let folder = platform.data().with_file_name("backups");
+pub(crate) fn check_incremental_backups(platform: &Platform, id: &str) -> Result<()> {
+    let backup_dir = platform.data().with_file_name("backups");
     let backup = |kind: &str| {
-        let made = platform.hearth("vm backup web").arg(&folder).ok()?;
-        anyhow::Ok(made.says(&[kind])?.stdout.trim().to_owned())
+        let output = platform.hearth("vm backup web").arg(&backup_dir).ok()?;
+        anyhow::Ok(output.expect_text(&[kind])?.stdout.trim().to_owned())
     };
     let first = backup("full backup")?;
     backup("incremental backup")?;
@@ -61,22 +61,22 @@ pub(crate) fn backups(platform: &Platform, id: &str) -> Result<()> {
         .context("no node")?
         .to_owned();
     let disk = platform.data().join(format!("agent-{node}/vms/{id}/disk.qcow2"));
-    let is_the_disk = |backup: &str| {
+    let compare_with_disk = |backup: &str| {
         Cmd::new("qemu-img")
             .words("compare -U")
             .arg(backup)
             .arg(&disk)
             .ok()
     };
-    is_the_disk(&last)?;
+    compare_with_disk(&last)?;
     // If a retention job removes the oldest file, the next backup must not depend on it.
     fs::remove_file(first)?;
-    is_the_disk(&backup("is missing")?)?;
+    compare_with_disk(&backup("is missing")?)?;
     platform.hearth("vm resume web --wait").ok()?;
     platform
         .hearth("vm backup web --volume ghost")
-        .arg(&folder)
-        .refused()?
-        .says(&["no volume `ghost`"])
+        .arg(&backup_dir)
+        .expect_failure()?
+        .expect_text(&["no volume `ghost`"])
         .map(drop)
 }

@@ -14,15 +14,15 @@ use super::disasters::with_light_image;
 
 const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
-/// Creates a fake build: a script that runs the shell line `first`, and then the real `hearthd` with
+/// Creates a fake build: a script that runs the shell line `prelude`, and then the real `hearthd` with
 /// `BUILD=name` in its environment.
-fn build(machines: &Machines, name: &str, first: &str) -> Result<PathBuf> {
+fn fake_build(machines: &Machines, name: &str, prelude: &str) -> Result<PathBuf> {
     let path = machines.path().join(name);
     let real = program("hearthd")?;
     fs::write(
         &path,
         format!(
-            "#!/bin/sh\n{first}\nBUILD={name} exec '{}' \"$@\"\n",
+            "#!/bin/sh\n{prelude}\nBUILD={name} exec '{}' \"$@\"\n",
             real.display()
         ),
     )?;
@@ -30,7 +30,7 @@ fn build(machines: &Machines, name: &str, first: &str) -> Result<PathBuf> {
 }
 
 fn on_one_machine(scenario: impl FnOnce(&Machines, &Machine) -> Result<()>) -> Result<()> {
-    Machines::scenario(1, &[store::NEED], |machines| {
+    Machines::scenario(1, &[store::NEEDS_ETCDCTL], |machines| {
         let first = machines.get(1)?;
         machines.share_kvm_verdict()?;
         let up = format!("up --no-first-vm --nodes 1 --address {}", first.address);
@@ -41,7 +41,7 @@ fn on_one_machine(scenario: impl FnOnce(&Machines, &Machine) -> Result<()>) -> R
 }
 
 /// Upgrades to a build in which `role` connects to a closed port instead of `port`, and expects a rollback.
-fn is_rolled_back_without(role: &str, port: u16) -> Result<()> {
+fn check_rollback_of_disconnected_role(role: &str, port: u16) -> Result<()> {
     if test_env::requires_full("waiting for an upgrade's time limit") {
         return Ok(());
     }
@@ -51,47 +51,47 @@ fn is_rolled_back_without(role: &str, port: u16) -> Result<()> {
         );
         let upgrade = first
             .hearth("cluster upgrade")
-            .arg(build(machines, "lost", &wrong_port)?);
-        upgrade.limit_s(900).refused()?.says(&[
+            .arg(fake_build(machines, "lost", &wrong_port)?);
+        upgrade.timeout_s(900).expect_failure()?.expect_text(&[
             "node01 rolled back to installed",
             &format!("`{role}-node01` is not connected"),
         ])?;
-        ensure!(running(machines, "lost") == 0, "the other build still runs");
-        first.done(CREATE_HA).map(drop)
+        ensure!(count_processes_of_build(machines, "lost") == 0, "the other build still runs");
+        first.hearth_ok(CREATE_HA).map(drop)
     })
 }
 
 #[test]
 fn a_build_whose_agent_cannot_register_is_rolled_back() -> Result<()> {
-    is_rolled_back_without("agent", 8444)
+    check_rollback_of_disconnected_role("agent", 8444)
 }
 
 #[test]
 fn a_build_whose_guard_gets_no_lease_is_rolled_back() -> Result<()> {
-    is_rolled_back_without("guard", 2379)
+    check_rollback_of_disconnected_role("guard", 2379)
 }
 
 #[test]
 fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
     on_one_machine(|machines, first| {
-        first.done("config set chainfire.quota_bytes 16777216 --restart")?;
+        first.hearth_ok("config set chainfire.quota_bytes 16777216 --restart")?;
         first
             .hearth("cluster upgrade")
-            .arg(build(machines, "next", "")?)
+            .arg(fake_build(machines, "next", "")?)
             .ok()?;
-        first.done(CREATE_HA)?;
-        let guest = guest(machines).context("no guest")?;
-        let guard = first.pid("guard-node01")?;
-        let upgraded = running(machines, "next");
+        first.hearth_ok(CREATE_HA)?;
+        let guest = find_guest(machines).context("no guest")?;
+        let guard_pid = first.pid("guard-node01")?;
+        let upgraded_count = count_processes_of_build(machines, "next");
         first
             .shell("for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done; etcdctl alarm list")
             .ok()?
-            .says(&["NOSPACE"])?;
+            .expect_text(&["NOSPACE"])?;
         first
             .hearth("cluster rollback")
-            .refused()?
-            .says(&["was not restarted", "free some space"])?;
-        ensure!(first.pid("guard-node01")? == guard && running(machines, "next") == upgraded);
+            .expect_failure()?
+            .expect_text(&["was not restarted", "free some space"])?;
+        ensure!(first.pid("guard-node01")? == guard_pid && count_processes_of_build(machines, "next") == upgraded_count);
         kill_guard(first)?;
         ensure!(is_running(guest.0), "the HA guest was stopped");
 
@@ -103,8 +103,8 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             ensure!(alarms.stdout.trim().is_empty(), "{alarms}");
             Ok(())
         })?;
-        first.done("cluster rollback")?;
-        ensure!(running(machines, "next") == 0, "the other build still runs");
+        first.hearth_ok("cluster rollback")?;
+        ensure!(count_processes_of_build(machines, "next") == 0, "the other build still runs");
         ensure!(is_running(guest.0), "the rollback stopped the HA guest");
         Ok(())
     })
@@ -128,13 +128,13 @@ fn kill_guard(machine: &Machine) -> Result<()> {
 }
 
 /// Returns the pid and command line of a VM's QEMU process.
-fn guest(machines: &Machines) -> Option<(u32, String)> {
+fn find_guest(machines: &Machines) -> Option<(u32, String)> {
     let mut processes = machines.processes().into_iter();
     processes.find(|(_, line)| line.contains("qemu-system") && line.contains("/vms/"))
 }
 
 /// Counts the service processes that run the fake build `name`.
-fn running(machines: &Machines, name: &str) -> usize {
+fn count_processes_of_build(machines: &Machines, name: &str) -> usize {
     let has_mark = |(pid, line): &(u32, String)| {
         let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();
         line.contains("--own-session") && environment.contains(&format!("BUILD={name}"))
@@ -145,7 +145,7 @@ fn running(machines: &Machines, name: &str) -> usize {
 /// Checks that one node forwards release queries to the others, as the console requires. At this point node02
 /// is upgraded and node03 is not.
 fn check_forwarding(first: &Machine) -> Result<()> {
-    let key = first.done("-o json iam key create releases")?.json()?;
+    let key = first.hearth_ok("-o json iam key create releases")?.json()?;
     let key = key["secret"].as_str().context("no API key")?;
     for (node, is_installed) in [("node02", false), ("node03", true)] {
         let releases = first
@@ -166,18 +166,18 @@ fn check_forwarding(first: &Machine) -> Result<()> {
 }
 
 /// Checks failed upgrades and a rollback on a three-machine cluster with a running guest.
-pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
-    let before = guest(machines).context("no guest")?;
-    let untouched = second.pid("chainfire-node02")?;
-    let upgrade = |build: PathBuf| first.hearth("cluster upgrade").arg(build).limit_s(900);
+pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
+    let before = find_guest(machines).context("no guest")?;
+    let chainfire_pid = second.pid("chainfire-node02")?;
+    let upgrade = |build: PathBuf| first.hearth("cluster upgrade").arg(build).timeout_s(900);
 
-    let broken = build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
+    let broken = fake_build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
     upgrade(broken)
-        .refused()?
-        .says(&["node01 rolled back to installed", "`flashdns`"])?;
-    ensure!(running(machines, "broken") == 0, "the broken build still runs");
+        .expect_failure()?
+        .expect_text(&["node01 rolled back to installed", "`flashdns`"])?;
+    ensure!(count_processes_of_build(machines, "broken") == 0, "the broken build still runs");
     ensure!(
-        second.pid("chainfire-node02")? == untouched,
+        second.pid("chainfire-node02")? == chainfire_pid,
         "the second machine's Chainfire member was restarted"
     );
     wait::until_ok("the first machine is healthy", 60, || {
@@ -185,30 +185,30 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
     })?;
 
     // This build fails only on the last machine.
-    let fussy = build(machines, "fussy", "case $3 in *node03*) exit 1 ;; esac")?;
-    upgrade(fussy)
-        .refused()?
-        .says(&["node02 runs", "node03 rolled back"])?;
-    let each = first
-        .done("-o json status")?
+    let partly_broken = fake_build(machines, "fussy", "case $3 in *node03*) exit 1 ;; esac")?;
+    upgrade(partly_broken)
+        .expect_failure()?
+        .expect_text(&["node02 runs", "node03 rolled back"])?;
+    let services_per_machine = first
+        .hearth_ok("-o json status")?
         .json()?
         .as_array()
         .context("no list")?
         .len();
     ensure!(
-        running(machines, "fussy") == 2 * each,
+        count_processes_of_build(machines, "fussy") == 2 * services_per_machine,
         "{} processes run the new build",
-        running(machines, "fussy")
+        count_processes_of_build(machines, "fussy")
     );
-    println!("{}", first.done("cluster releases")?.stdout);
+    println!("{}", first.hearth_ok("cluster releases")?.stdout);
     check_forwarding(first)?;
 
     first
         .hearth("cluster rollback")
-        .limit_s(900)
+        .timeout_s(900)
         .ok()?
-        .says(&["all machines run installed"])?;
-    ensure!(running(machines, "fussy") == 0, "the other build still runs");
-    ensure!(guest(machines) == Some(before), "the guest was restarted");
+        .expect_text(&["all machines run installed"])?;
+    ensure!(count_processes_of_build(machines, "fussy") == 0, "the other build still runs");
+    ensure!(find_guest(machines) == Some(before), "the guest was restarted");
     Ok(())
 }

@@ -12,7 +12,7 @@ use hearth_tests::{Platform, leaks, store, wait};
 
 /// Guest command that prints the number of online CPUs, the memory in units of 128 MiB, and the root disk's
 /// size in MiB.
-const SIZE: &str = "echo $(grep -c ^processor /proc/cpuinfo) $(grep -l online /sys/devices/system/memory/memory*/state | wc -l) \
+const PRINT_SIZE: &str = "echo $(grep -c ^processor /proc/cpuinfo) $(grep -l online /sys/devices/system/memory/memory*/state | wc -l) \
     $(($(cat /sys/block/vda/size) / 2048))";
 
 #[test]
@@ -20,18 +20,18 @@ fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
     if test_env::requires_full("changing a real guest") {
         return Ok(());
     }
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.hearth("cluster init --nodes 2").ok()?;
         for node in ["node01", "node02"] {
-            fs::create_dir_all(fail_points(platform, node))?;
+            fs::create_dir_all(fail_point_dir(platform, node))?;
         }
         platform.up("--no-first-vm --nodes 2")?;
-        let clean = leaks::Traces::of(platform)?;
+        let baseline = leaks::VmResources::capture(platform)?;
         let create = "vm create web --image tiny --memory 256MiB --max-memory 1GiB --max-cpus 4 --wait";
         platform.hearth(create).ok()?;
-        let id = text(platform, "web", "id")?;
+        let id = vm_field(platform, "web", "id")?;
         Console::open(platform.hearth("vm console web"))?.log_in("web")?;
-        says(
+        wait_for_output(
             platform,
             "web",
             "until [ -s /data/boots ]; do sleep 1; done; echo kept >/data/file && sync && echo written",
@@ -44,22 +44,22 @@ fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
         platform.hearth("vm update www --deletion-protection true").ok()?;
         platform
             .hearth("vm delete www")
-            .refused()?
-            .says(&["deletion protection"])?;
+            .expect_failure()?
+            .expect_text(&["deletion protection"])?;
         platform
             .hearth("vm update www --deletion-protection false")
             .ok()?;
         platform.hearth("vm delete www --wait").ok()?;
-        clean.are_all(platform, 60)?;
-        leaks::no_file_names(platform, &[id])
+        baseline.wait_until_restored(platform, 60)?;
+        leaks::assert_no_vm_files(platform, &[id])
     })
 }
 
-fn fail_points(platform: &Platform, node: &str) -> PathBuf {
+fn fail_point_dir(platform: &Platform, node: &str) -> PathBuf {
     platform.data().join(format!("agent-{node}/fail-points"))
 }
 
-fn text(platform: &Platform, vm: &str, field: &str) -> Result<String> {
+fn vm_field(platform: &Platform, vm: &str, field: &str) -> Result<String> {
     Ok(platform.vm(vm)?[field]
         .as_str()
         .context("no such field")?
@@ -67,15 +67,15 @@ fn text(platform: &Platform, vm: &str, field: &str) -> Result<String> {
 }
 
 /// Waits until a command in the guest prints `expected`.
-fn says(platform: &Platform, vm: &str, command: &str, expected: &str) -> Result<()> {
+fn wait_for_output(platform: &Platform, vm: &str, command: &str, expected: &str) -> Result<()> {
     wait::until_ok(command, 60, || {
-        let said = Console::open(platform.hearth(&format!("vm console {vm}")))?.run(command)?;
-        ensure!(said.trim().ends_with(expected), "the guest printed `{said}`");
+        let output = Console::open(platform.hearth(&format!("vm console {vm}")))?.run(command)?;
+        ensure!(output.trim().ends_with(expected), "the guest printed `{output}`");
         Ok(())
     })
 }
 
-fn pending(platform: &Platform, vm: &str) -> Result<Vec<String>> {
+fn pending_fields(platform: &Platform, vm: &str) -> Result<Vec<String>> {
     let vm = platform.vm(vm)?;
     let changes = vm["pending"].as_array().into_iter().flatten();
     Ok(changes
@@ -84,23 +84,23 @@ fn pending(platform: &Platform, vm: &str) -> Result<Vec<String>> {
 }
 
 fn grow(platform: &Platform) -> Result<()> {
-    let point = fail_points(platform, &text(platform, "web", "node")?).join("agent.update.resized");
+    let point = fail_point_dir(platform, &vm_field(platform, "web", "node")?).join("agent.update.resized");
     fs::write(&point, "")?;
     platform
         .hearth("vm update web --cpus 2 --memory 384MiB --disk 768MiB --wait")
         .ok()?;
     ensure!(!point.exists(), "the agent was not killed");
     platform.hearth("vm update web --memory 640MiB --wait").ok()?;
-    ensure!(pending(platform, "web")?.is_empty(), "{}", platform.vm("web")?);
-    says(platform, "web", SIZE, "2 5 768")
+    ensure!(pending_fields(platform, "web")?.is_empty(), "{}", platform.vm("web")?);
+    wait_for_output(platform, "web", PRINT_SIZE, "2 5 768")
 }
 
 fn rename_and_shrink(platform: &Platform) -> Result<()> {
     let user_data = platform.sandbox().path().join("user-data");
     fs::write(&user_data, "#!/bin/sh\necho changed >/tmp/user-data\n")?;
     let update = "vm update web --name www --cpus 1 --memory 256MiB --max-cpus 2 --wait --user-data";
-    let shown = platform.hearth(update).arg(&user_data).ok()?;
-    shown.says(&["pending reboot", "cpus 2 -> 1", "name web -> www"])?;
+    let output = platform.hearth(update).arg(&user_data).ok()?;
+    output.expect_text(&["pending reboot", "cpus 2 -> 1", "name web -> www"])?;
     let address = platform.address("www")?.to_string();
     wait::until_ok("the DNS record has the new name", 30, || {
         ensure!(
@@ -113,34 +113,34 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
         );
         Ok(())
     })?;
-    says(
+    wait_for_output(
         platform,
         "www",
         "wget -qO- http://169.254.169.254/latest/meta-data/hostname; echo",
         "www",
     )?;
 
-    let before = pending(platform, "www")?;
+    let before = pending_fields(platform, "www")?;
     // Paused, because under TCG QEMU before 9.0 can lose writes to hot-plugged memory.
     for command in ["pause", "migrate", "resume"] {
         platform.hearth(&format!("vm {command} www --wait")).ok()?;
     }
-    ensure!(pending(platform, "www")? == before, "{}", platform.vm("www")?);
-    says(platform, "www", SIZE, "2 5 768")?;
+    ensure!(pending_fields(platform, "www")? == before, "{}", platform.vm("www")?);
+    wait_for_output(platform, "www", PRINT_SIZE, "2 5 768")?;
     ensure!(
         platform.json("quota show")?["vcpus_used"] == 2,
         "the vCPU quota was released before the reboot"
     );
 
     platform.hearth("vm reboot www --wait").ok()?;
-    ensure!(pending(platform, "www")?.is_empty(), "{}", platform.vm("www")?);
+    ensure!(pending_fields(platform, "www")?.is_empty(), "{}", platform.vm("www")?);
     ensure!(
         platform.json("quota show")?["vcpus_used"] == 1,
         "the vCPU quota was not released"
     );
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
-    says(platform, "www", SIZE, "1 2 768")?;
-    says(
+    wait_for_output(platform, "www", PRINT_SIZE, "1 2 768")?;
+    wait_for_output(
         platform,
         "www",
         "echo $(cat /tmp/user-data /data/file /data/boots)",
@@ -151,9 +151,9 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
 fn move_stopped(platform: &Platform) -> Result<()> {
     platform.hearth("vm stop www --wait").ok()?;
     for (on_source, point) in [(true, "files"), (false, "arrived"), (true, "handed")] {
-        let source = text(platform, "www", "node")?;
+        let source = vm_field(platform, "www", "node")?;
         let target = if source == "node01" { "node02" } else { "node01" };
-        let point = fail_points(platform, if on_source { &source } else { target })
+        let point = fail_point_dir(platform, if on_source { &source } else { target })
             .join(format!("agent.migrate.{point}"));
         fs::write(&point, "")?;
         // The interrupted migration may fail or succeed, but a retry must succeed.
@@ -161,33 +161,33 @@ fn move_stopped(platform: &Platform) -> Result<()> {
         ensure!(!point.exists(), "not reached: {}", point.display());
         // Waits until the restarted agent has registered.
         platform.up("")?;
-        if text(platform, "www", "node")? != target {
+        if vm_field(platform, "www", "node")? != target {
             platform.hearth("vm migrate www --wait").ok()?;
         }
-        platform.settled("www", "stopped", 60)?;
+        platform.wait_until_settled("www", "stopped", 60)?;
     }
     platform.hearth("vm update www --disk 1GiB --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
-    says(platform, "www", SIZE, "1 2 1024")?;
-    says(platform, "www", "echo $(cat /data/file /data/boots)", "kept 3")?;
+    wait_for_output(platform, "www", PRINT_SIZE, "1 2 1024")?;
+    wait_for_output(platform, "www", "echo $(cat /data/file /data/boots)", "kept 3")?;
 
     // The snapshot must have been carried along by every move.
     platform.hearth("vm stop www --wait").ok()?;
     platform.hearth("vm snapshot rollback www early --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
-    says(platform, "www", "echo $(cat /data/file /data/boots)", "kept 2")?;
+    wait_for_output(platform, "www", "echo $(cat /data/file /data/boots)", "kept 2")?;
 
     // A guest that has shut itself down is not started by a drain.
     let mut console = Console::open(platform.hearth("vm console www"))?;
     console.type_line("poweroff")?;
-    platform.settled("www", "stopped", 60)?;
-    let node = text(platform, "www", "node")?;
+    platform.wait_until_settled("www", "stopped", 60)?;
+    let node = vm_field(platform, "www", "node")?;
     platform.hearth(&format!("node drain {node} --wait")).ok()?;
-    platform.settled("www", "stopped", 60)?;
+    platform.wait_until_settled("www", "stopped", 60)?;
     ensure!(
-        text(platform, "www", "node")? != node && platform.guests().is_empty(),
+        vm_field(platform, "www", "node")? != node && platform.guests().is_empty(),
         "{}",
         platform.vm("www")?
     );

@@ -19,45 +19,45 @@ fn volumes_are_uploaded_and_downloaded_and_a_vm_becomes_an_image() -> Result<()>
     if test_env::requires_full("transferring real disks") {
         return Ok(());
     }
-    Platform::scenario(&[store::NEED], |platform| {
+    Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.hearth("cluster init --nodes 1").ok()?;
-        fs::create_dir_all(agent(platform, "fail-points"))?;
+        fs::create_dir_all(agent_path(platform, "fail-points"))?;
         platform.up("--no-first-vm --nodes 1")?;
-        let clean = leaks::Traces::of(platform)?;
-        let test = Test(platform);
-        test.formats().context("formats")?;
-        test.crashes_while_detached().context("a detached volume")?;
-        test.running_guest().context("a running guest")?;
-        test.stopped_guest().context("a stopped guest")?;
-        for what in ["vm delete web", "vm delete copy", "volume delete data"] {
-            test.hearth(what).arg("--wait").ok()?;
+        let baseline = leaks::VmResources::capture(platform)?;
+        let fixture = TransferFixture(platform);
+        fixture.check_formats().context("formats")?;
+        fixture.check_crashes_while_detached().context("a detached volume")?;
+        fixture.check_running_guest().context("a running guest")?;
+        fixture.check_stopped_guest().context("a stopped guest")?;
+        for command in ["vm delete web", "vm delete copy", "volume delete data"] {
+            fixture.hearth(command).arg("--wait").ok()?;
         }
-        test.hearth("image delete golden").ok()?;
-        clean.are_all(platform, 60)
+        fixture.hearth("image delete golden").ok()?;
+        baseline.wait_until_restored(platform, 60)
     })
 }
 
-fn agent(platform: &Platform, path: &str) -> PathBuf {
+fn agent_path(platform: &Platform, path: &str) -> PathBuf {
     platform.data().join("agent-node01").join(path)
 }
 
-struct Test<'a>(&'a Platform);
+struct TransferFixture<'a>(&'a Platform);
 
-impl Test<'_> {
-    fn hearth(&self, words: &str) -> Cmd {
-        self.0.hearth(words).dir(self.0.sandbox().path())
+impl TransferFixture<'_> {
+    fn hearth(&self, args: &str) -> Cmd {
+        self.0.hearth(args).dir(self.0.sandbox().path())
     }
 
-    fn run(&self, program: &str, words: &str) -> Result<()> {
+    fn run(&self, program: &str, args: &str) -> Result<()> {
         Cmd::new(program)
-            .words(words)
+            .words(args)
             .dir(self.0.sandbox().path())
             .ok()
             .map(drop)
     }
 
     /// Creates a sparse file with `text` at its start, across a chunk boundary, and at its end.
-    fn create(&self, name: &str, size: u64, text: &str) -> Result<()> {
+    fn create_sparse_file(&self, name: &str, size: u64, text: &str) -> Result<()> {
         let file = File::create(self.0.sandbox().path().join(name))?;
         for offset in [0, (4 << 20) - 1, size - text.len() as u64] {
             file.write_all_at(text.as_bytes(), offset)?;
@@ -66,118 +66,118 @@ impl Test<'_> {
     }
 
     /// Downloads the volume and checks that it equals the raw file `name`, followed by zeros.
-    fn volume_is(&self, name: &str) -> Result<()> {
+    fn expect_volume_contents(&self, name: &str) -> Result<()> {
         wait::until_ok("the download succeeds", 60, || {
             self.hearth("volume download data got --force").ok().map(drop)
         })?;
-        let got = fs::metadata(self.0.sandbox().path().join("got"))?;
-        ensure!(got.len() == 20 * GIB && got.blocks() < 4096, "{got:?}");
+        let metadata = fs::metadata(self.0.sandbox().path().join("got"))?;
+        ensure!(metadata.len() == 20 * GIB && metadata.blocks() < 4096, "{metadata:?}");
         self.run("qemu-img", &format!("compare -f raw -F raw got {name}"))
     }
 
     /// Runs a command that must fail because the agent crashes at `point`, and waits until the transfer is
     /// cleaned up.
-    fn crash(&self, point: &str, command: &str) -> Result<()> {
-        let armed = agent(self.0, "fail-points").join(point);
+    fn run_with_crash(&self, point: &str, command: &str) -> Result<()> {
+        let armed = agent_path(self.0, "fail-points").join(point);
         fs::write(&armed, "")?;
-        self.hearth(command).refused()?;
+        self.hearth(command).expect_failure()?;
         ensure!(!armed.exists(), "{point} was not reached");
         wait::until_ok("the transfer is cleaned up", 60, || {
             self.0.hearth("status --local").ok()?;
             let find = Cmd::new("find")
-                .arg(agent(self.0, ""))
+                .arg(agent_path(self.0, ""))
                 .arg(self.0.sandbox().path());
-            let left = find
+            let leftovers = find
                 .words("-name import-* -o -path */imports/* -o -name .hearth-download-*")
                 .ok()?
                 .stdout;
             let mut processes = self.0.sandbox().processes();
             processes.retain(|(_, line)| line.contains("qemu-nbd"));
-            ensure!(left.is_empty() && processes.is_empty(), "{left} {processes:?}");
+            ensure!(leftovers.is_empty() && processes.is_empty(), "{leftovers} {processes:?}");
             Ok(())
         })
     }
 
-    fn guest(&self, vm: &str, command: &str) -> Result<String> {
+    fn run_in_guest(&self, vm: &str, command: &str) -> Result<String> {
         Console::open(self.hearth(&format!("vm console {vm}")))?.run(command)
     }
 
-    fn formats(&self) -> Result<()> {
+    fn check_formats(&self) -> Result<()> {
         self.hearth("volume create data --size 20GiB").ok()?;
         for format in ["qcow2 -c", "vmdk", "vhdx -o block_size=1M", "raw"] {
-            self.create("small", 8 << 20, format)?;
+            self.create_sparse_file("small", 8 << 20, format)?;
             self.run("qemu-img", &format!("convert -f raw -O {format} small disk"))?;
             self.run("gzip", "-f -k -1 disk")?;
             for file in ["disk", "disk.gz"] {
                 self.hearth("volume upload data").arg(file).ok()?;
-                self.volume_is("small")?;
+                self.expect_volume_contents("small")?;
             }
         }
         self.run("qemu-img", "create -f qcow2 -F raw -b small linked")?;
         self.hearth("volume upload data linked")
-            .refused()?
-            .says(&["backing file"])?;
+            .expect_failure()?
+            .expect_text(&["backing file"])?;
         self.run("qemu-img", "create -f qcow2 large 21G")?;
         self.hearth("volume upload data large")
-            .refused()?
-            .says(&["volume resize"])?;
-        let wrong = self
+            .expect_failure()?
+            .expect_text(&["volume resize"])?;
+        let wrong_checksum = self
             .hearth("volume upload data disk --sha256")
             .arg("0".repeat(64));
-        wrong.refused()?.says(&["SHA-256"])?;
+        wrong_checksum.expect_failure()?.expect_text(&["SHA-256"])?;
         self.hearth("volume download data got")
-            .refused()?
-            .says(&["--force"])?;
-        self.volume_is("small")
+            .expect_failure()?
+            .expect_text(&["--force"])?;
+        self.expect_volume_contents("small")
     }
 
-    fn crashes_while_detached(&self) -> Result<()> {
-        self.create("old", 20 * GIB, "old")?;
-        self.create("new", 20 * GIB, "new")?;
+    fn check_crashes_while_detached(&self) -> Result<()> {
+        self.create_sparse_file("old", 20 * GIB, "old")?;
+        self.create_sparse_file("new", 20 * GIB, "new")?;
         self.hearth("volume upload data old").ok()?;
-        self.crash("agent.import.written", "volume upload data new")?;
-        self.volume_is("old")?;
-        self.crash("agent.export.sent", "volume download data cut")?;
+        self.run_with_crash("agent.import.written", "volume upload data new")?;
+        self.expect_volume_contents("old")?;
+        self.run_with_crash("agent.export.sent", "volume download data cut")?;
         ensure!(!self.0.sandbox().path().join("cut").exists());
-        self.volume_is("old")
+        self.expect_volume_contents("old")
     }
 
-    fn running_guest(&self) -> Result<()> {
+    fn check_running_guest(&self) -> Result<()> {
         self.hearth("vm create web --image tiny --memory 128MiB --disk 1GiB --wait")
             .ok()?;
         Console::open(self.hearth("vm console web"))?.log_in("web")?;
         self.hearth("volume attach data web --wait").ok()?;
         wait::until_ok("the guest reads the upload", 60, || {
-            ensure!(self.guest("web", "head -c 3 /dev/vdb; echo")?.trim() == "old");
+            ensure!(self.run_in_guest("web", "head -c 3 /dev/vdb; echo")?.trim() == "old");
             Ok(())
         })?;
         self.hearth("volume upload data new")
-            .refused()?
-            .says(&["not stopped"])?;
-        self.crash("agent.export.sent", "volume download data cut")?;
-        self.volume_is("old")?;
+            .expect_failure()?
+            .expect_text(&["not stopped"])?;
+        self.run_with_crash("agent.export.sent", "volume download data cut")?;
+        self.expect_volume_contents("old")?;
         // The file is deliberately not synced: the guest agent's freeze must flush it.
-        self.guest("web", "echo from-the-image >/data/file")?;
+        self.run_in_guest("web", "echo from-the-image >/data/file")?;
         let image = self.0.json("image create golden --from-vm web")?;
         ensure!(!image.to_string().contains("was running"), "{image}");
         self.hearth("vm create copy --image golden --memory 128MiB --wait")
             .ok()?;
         Console::open(self.hearth("vm console copy"))?.log_in("copy")?;
-        ensure!(self.guest("copy", "cat /data/file")?.trim() == "from-the-image");
+        ensure!(self.run_in_guest("copy", "cat /data/file")?.trim() == "from-the-image");
         self.hearth("vm stop copy --force --wait").ok().map(drop)
     }
 
-    fn stopped_guest(&self) -> Result<()> {
+    fn check_stopped_guest(&self) -> Result<()> {
         self.hearth("vm stop web --force --wait").ok()?;
-        self.crash("agent.import.staged", "volume upload data new")?;
-        self.volume_is("old")?;
-        self.crash("agent.import.committed", "volume upload data new")?;
-        self.volume_is("new")?;
+        self.run_with_crash("agent.import.staged", "volume upload data new")?;
+        self.expect_volume_contents("old")?;
+        self.run_with_crash("agent.import.committed", "volume upload data new")?;
+        self.expect_volume_contents("new")?;
         self.hearth("image create cold --from-vm web").ok()?;
         self.hearth("image delete cold").ok()?;
         self.hearth("vm start web --wait --wait-for guest").ok()?;
-        let read = self.hearth("vm exec web -- head -c 3 /dev/vdb").ok()?.stdout;
-        ensure!(read == "new", "the guest reads `{read}`");
+        let output = self.hearth("vm exec web -- head -c 3 /dev/vdb").ok()?.stdout;
+        ensure!(output == "new", "the guest reads `{output}`");
         Ok(())
     }
 }

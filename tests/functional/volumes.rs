@@ -22,41 +22,41 @@ pub(super) fn enable_fail_points(platform: &Platform) -> Result<()> {
 }
 
 /// Needs the running Linux guests `a` and `b`.
-pub(super) fn go_from_guest_to_guest_through_crashes(platform: &Platform) -> Result<()> {
-    through_crashes(
+pub(super) fn move_between_guests_with_crashes(platform: &Platform) -> Result<()> {
+    run_with_crashes(
         platform,
         "volume create data --size 16MiB --class shared --wait",
         &[(AGENT, "agent.volume.made")],
     )?;
-    refusals(platform)?;
-    first_guest(platform).context("the first guest")?;
-    second_guest(platform).context("the second guest")
+    check_invalid_requests(platform)?;
+    write_and_resize_in_first_guest(platform).context("the first guest")?;
+    read_in_second_guest(platform).context("the second guest")
 }
 
-pub(super) fn delete_through_crashes(platform: &Platform) -> Result<()> {
-    through_crashes(
+pub(super) fn delete_with_crashes(platform: &Platform) -> Result<()> {
+    run_with_crashes(
         platform,
         "volume delete data --wait",
         &[(SERVER, "volume.written"), (AGENT, "agent.volume.removing")],
     )
 }
 
-pub(super) fn no_files_are_left(platform: &Platform) -> Result<()> {
+pub(super) fn check_no_files_remain(platform: &Platform) -> Result<()> {
     leaks::empty_trash(platform)?;
     let volumes = platform.data().join("shared/volumes");
-    let left: Vec<_> = fs::read_dir(&volumes)?
+    let leftovers: Vec<_> = fs::read_dir(&volumes)?
         .chain(fs::read_dir(volumes.join(".trash"))?)
         .flatten()
         .filter(|entry| entry.file_name() != ".trash")
         .collect();
-    ensure!(left.is_empty(), "files of a deleted volume: {left:?}");
+    ensure!(leftovers.is_empty(), "files of a deleted volume: {leftovers:?}");
     Ok(())
 }
 
 /// Retries `command` with one idempotency key until it succeeds, with the given `(service, fail point)` pairs
 /// armed. Fails if a fail point was never reached.
-pub(super) fn through_crashes(platform: &Platform, command: &str, points: &[(&str, &str)]) -> Result<()> {
-    let files: Vec<PathBuf> = points
+pub(super) fn run_with_crashes(platform: &Platform, command: &str, fail_points: &[(&str, &str)]) -> Result<()> {
+    let files: Vec<PathBuf> = fail_points
         .iter()
         .map(|(service, point)| platform.data().join(service).join("fail-points").join(point))
         .collect();
@@ -65,7 +65,7 @@ pub(super) fn through_crashes(platform: &Platform, command: &str, points: &[(&st
     }
     let key = command.replace([' ', '-'], "_");
     let command = format!("--idempotency-key {key} {command}");
-    repeat(|| platform.hearth(&command), |_| false).with_context(|| command.clone())?;
+    retry_transient(|| platform.hearth(&command), |_| false).with_context(|| command.clone())?;
     for file in &files {
         ensure!(!file.exists(), "not reached: {}", file.display());
     }
@@ -73,8 +73,8 @@ pub(super) fn through_crashes(platform: &Platform, command: &str, points: &[(&st
     platform.hearth(&command).ok().map(drop)
 }
 
-fn refusals(platform: &Platform) -> Result<()> {
-    for (command, says) in [
+fn check_invalid_requests(platform: &Platform) -> Result<()> {
+    for (command, expected_error) in [
         ("volume create x --size 0", "invalid volume size of 0 bytes"),
         ("volume create x --size 100TiB", "invalid volume size"),
         (
@@ -88,7 +88,7 @@ fn refusals(platform: &Platform) -> Result<()> {
     ] {
         let output = platform.hearth(command).run()?;
         ensure!(
-            output.code != Some(0) && output.stderr.contains(says),
+            output.code != Some(0) && output.stderr.contains(expected_error),
             "{command}: {output}"
         );
     }
@@ -96,41 +96,41 @@ fn refusals(platform: &Platform) -> Result<()> {
 }
 
 /// Waits until the guest sees the volume, and returns its block device name.
-fn disk(platform: &Platform, console: &mut Console) -> Result<String> {
+fn guest_device_name(platform: &Platform, console: &mut Console) -> Result<String> {
     let volume = platform.json("volume show data")?;
     let serial = volume["serial"].as_str().context("no serial")?.to_owned();
-    let look =
+    let find_device =
         format!("for d in /sys/block/vd*; do [ \"$(cat $d/serial)\" = {serial} ] && echo ${{d##*/}}; done");
     wait::until(&format!("the guest sees {serial}"), 30, || {
-        let found = console.run(&look)?;
-        Ok((!found.is_empty()).then_some(found))
+        let device = console.run(&find_device)?;
+        Ok((!device.is_empty()).then_some(device))
     })
 }
 
-fn first_guest(platform: &Platform) -> Result<()> {
-    through_crashes(
+fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
+    run_with_crashes(
         platform,
         "volume attach data a --wait",
         &[(SERVER, "volume.written"), (AGENT, "agent.volume.plugged")],
     )?;
     let mut console = Console::open(platform.hearth("vm console a"))?;
     console.log_in("a")?;
-    let name = disk(platform, &mut console)?;
+    let name = guest_device_name(platform, &mut console)?;
     console.run(&format!(
         "echo from the first guest | dd of=/dev/{name} bs=512 seek=9 conv=sync,fsync 2>/dev/null"
     ))?;
-    for (command, says) in [
+    for (command, expected_error) in [
         ("volume attach data b", "is already attached to VM"),
         ("volume attach data a", "is already attached to this VM"),
         ("volume delete data", "detach it first"),
     ] {
         let output = platform.hearth(command).run()?;
         ensure!(
-            output.code != Some(0) && output.stderr.contains(says),
+            output.code != Some(0) && output.stderr.contains(expected_error),
             "{command}: {output}"
         );
     }
-    through_crashes(
+    run_with_crashes(
         platform,
         "volume resize data 24MiB --wait",
         &[(AGENT, "agent.volume.grown.live")],
@@ -140,26 +140,26 @@ fn first_guest(platform: &Platform) -> Result<()> {
     console.log_in("a")?;
     let size = console.run(&format!("cat /sys/block/{name}/size"))?;
     ensure!(size == (24 * 2048).to_string(), "the guest sees {size} sectors");
-    through_crashes(
+    run_with_crashes(
         platform,
         "volume detach data --wait",
         &[(AGENT, "agent.volume.unplugging")],
     )?;
     let mut console = Console::open(platform.hearth("vm console a"))?;
     console.log_in("a")?;
-    let gone = console.run(&format!("ls /sys/block | grep -c {name}"))?;
-    ensure!(gone == "0", "the guest still has {name}");
+    let device_count = console.run(&format!("ls /sys/block | grep -c {name}"))?;
+    ensure!(device_count == "0", "the guest still has {name}");
     Ok(())
 }
 
-fn second_guest(platform: &Platform) -> Result<()> {
+fn read_in_second_guest(platform: &Platform) -> Result<()> {
     platform.hearth("volume attach data b --wait").ok()?;
     let mut console = Console::open(platform.hearth("vm console b"))?;
     console.log_in("b")?;
-    let name = disk(platform, &mut console)?;
-    let read = console.run(&format!(
+    let name = guest_device_name(platform, &mut console)?;
+    let contents = console.run(&format!(
         "dd if=/dev/{name} bs=512 skip=9 count=1 2>/dev/null | head -n 1"
     ))?;
-    ensure!(read == "from the first guest", "the second guest reads `{read}`");
+    ensure!(contents == "from the first guest", "the second guest reads `{contents}`");
     platform.hearth("volume detach data --wait").ok().map(drop)
 }

@@ -9,14 +9,14 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, program, root};
 
-fn script(path: &Path, body: &str) -> Result<()> {
+fn write_script(path: &Path, body: &str) -> Result<()> {
     fs::create_dir_all(path.parent().context("no directory")?)?;
     fs::write(path, format!("#!/bin/sh\n{body}\n"))?;
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
 }
 
 #[test]
-fn under_sudo_the_caller_builds_and_a_failed_image_is_a_warning() -> Result<()> {
+fn sudo_builds_as_invoking_user_and_warns_if_image_build_fails() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         test_env::unsupported("acting as sudo needs root");
         return Ok(());
@@ -30,17 +30,17 @@ fn under_sudo_the_caller_builds_and_a_failed_image_is_a_warning() -> Result<()> 
         .ok()?;
     fs::write(dir.join("scripts/packages"), "")?;
     fs::write(dir.join("packaging/host-programs"), "")?;
-    script(
+    write_script(
         &dir.join("bin/getent"),
         &format!("echo nobody:x::::{}:", dir.display()),
     )?;
-    script(&dir.join("bin/apt-cache"), "echo known")?;
-    script(&dir.join("images/tiny/build.sh"), "exit 1")?;
-    script(
+    write_script(&dir.join("bin/apt-cache"), "echo known")?;
+    write_script(&dir.join("images/tiny/build.sh"), "exit 1")?;
+    write_script(
         &dir.join("program"),
         r#"echo "built by $(stat -c %U "$0"), run by $(id -un): $*""#,
     )?;
-    script(
+    write_script(
         &dir.join(".cargo/bin/cargo"),
         "[ $1 != build ] || install -D program target/release/hearth",
     )?;
@@ -53,12 +53,12 @@ fn under_sudo_the_caller_builds_and_a_failed_image_is_a_warning() -> Result<()> 
             .words(words)
             .dir(dir)
     };
-    sudo("./hearth build").refused()?;
+    sudo("./hearth build").expect_failure()?;
     ensure!(
         !dir.join("target").exists(),
         "it compiled before it checked the host"
     );
-    sudo("./hearth up").ok()?.says(&[
+    sudo("./hearth up").ok()?.expect_text(&[
         "warning: cannot build the tiny image",
         "built by nobody, run by root: up",
     ])?;
@@ -76,13 +76,13 @@ fn the_tiny_image_builds_with_the_package_lists_of_debian_13() -> Result<()> {
         use_image_suite main
         apt-cache show libglib2.0-0t64 >/dev/null
         images/tiny/build.sh "$TMP/tiny.qcow2""#;
-    let built = Cmd::new("bash").arg("-c").arg(build).arg(dir.path()).dir(&root());
-    built.limit_s(900).ok()?.says(&["kernel 6.1."]).map(drop)
+    let command = Cmd::new("bash").arg("-c").arg(build).arg(dir.path()).dir(&root());
+    command.timeout_s(900).ok()?.expect_text(&["kernel 6.1."]).map(drop)
 }
 
 /// Fills `directory` with links to this host's programs for use as `PATH`, omitting names that start with a
 /// prefix in `hidden`.
-fn path_without(directory: &Path, hidden: &[&str]) -> Result<()> {
+fn link_programs_except(directory: &Path, hidden: &[&str]) -> Result<()> {
     fs::create_dir_all(directory)?;
     for entry in fs::read_dir("/usr/bin")?
         .chain(fs::read_dir("/usr/sbin")?)
@@ -101,15 +101,15 @@ fn path_without(directory: &Path, hidden: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn an_rpm_host_is_told_its_packages_before_anything_is_compiled() -> Result<()> {
+fn missing_rpm_packages_are_reported_before_compiling() -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let dir = temporary.path();
     let bin = temporary.path().join("bin");
-    path_without(&bin, &["apt", "dpkg", "dnf", "cargo", "setpriv", "swtpm"])?;
-    script(&bin.join("dnf"), "exit 1")?;
+    link_programs_except(&bin, &["apt", "dpkg", "dnf", "cargo", "setpriv", "swtpm"])?;
+    write_script(&bin.join("dnf"), "exit 1")?;
     // Imitates BusyBox, whose `setpriv` exists but lacks a required option.
-    script(&bin.join("setpriv"), "exit 1")?;
-    script(
+    write_script(&bin.join("setpriv"), "exit 1")?;
+    write_script(
         &bin.join("cargo"),
         "install -D /bin/echo $CARGO_TARGET_DIR/release/hearth",
     )?;
@@ -126,8 +126,8 @@ fn an_rpm_host_is_told_its_packages_before_anything_is_compiled() -> Result<()> 
         .words("doctor --local --data-dir")
         .arg(dir.join("data"))
         .run()?
-        .says(&hints)?;
-    run(root().join("hearth")).arg("up").refused()?.says(&hints)?;
+        .expect_text(&hints)?;
+    run(root().join("hearth")).arg("up").expect_failure()?.expect_text(&hints)?;
     ensure!(
         !dir.join("release").exists(),
         "it compiled before it checked the host"
@@ -136,15 +136,15 @@ fn an_rpm_host_is_told_its_packages_before_anything_is_compiled() -> Result<()> 
     run(root().join("hearth"))
         .words("up --nodes 1")
         .ok()?
-        .says(&["there is no first VM", "up --nodes 1"])
+        .expect_text(&["there is no first VM", "up --nodes 1"])
         .map(drop)
 }
 
 #[test]
-fn qemu_is_found_where_rhel_keeps_it() -> Result<()> {
+fn qemu_is_found_at_rhel_path() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let bin = platform.data().with_extension("bin");
-        path_without(&bin, &["qemu-system"])?;
+        link_programs_except(&bin, &["qemu-system"])?;
         // Only the sandbox sees this mount.
         Cmd::new("mount")
             .words("-t tmpfs -o mode=755 tmpfs /usr/libexec")

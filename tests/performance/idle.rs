@@ -11,9 +11,9 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Platform, root};
 
 /// Services count as busy for this long after their last request.
-const SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Covers one period of the slowest recurring work: sweeps and the metrics collector.
-const WATCHED: Duration = Duration::from_secs(30);
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(30);
 
 /// Resource limits for an idle cluster with all services and no guests (docs/benchmarks.md).
 struct Budget {
@@ -26,7 +26,7 @@ struct Budget {
 
 #[test]
 fn an_idle_node_sleeps() -> Result<()> {
-    check(
+    check_budget(
         1,
         &Budget {
             wakeups_per_s: 130.0,
@@ -37,7 +37,7 @@ fn an_idle_node_sleeps() -> Result<()> {
 
 #[test]
 fn three_idle_nodes_are_small() -> Result<()> {
-    check(
+    check_budget(
         3,
         &Budget {
             wakeups_per_s: 1200.0,
@@ -46,45 +46,45 @@ fn three_idle_nodes_are_small() -> Result<()> {
     )
 }
 
-fn check(nodes: u32, budget: &Budget) -> Result<()> {
+fn check_budget(nodes: u32, budget: &Budget) -> Result<()> {
     Platform::scenario(&[], |platform| {
         platform.up(&format!("--no-first-vm --nodes {nodes}"))?;
-        std::thread::sleep(SETTLE);
-        let began = Instant::now();
-        let before = of_all(platform)?;
-        std::thread::sleep(WATCHED);
-        let seconds = began.elapsed().as_secs_f64();
-        let after = of_all(platform)?;
-        let mut all_wakeups = 0.0;
-        let mut all_cpu = 0.0;
-        let mut all_kib = 0;
+        std::thread::sleep(SETTLE_TIME);
+        let started_at = Instant::now();
+        let before = sample_processes(platform)?;
+        std::thread::sleep(MEASUREMENT_WINDOW);
+        let seconds = started_at.elapsed().as_secs_f64();
+        let after = sample_processes(platform)?;
+        let mut total_wakeups = 0.0;
+        let mut total_cpu = 0.0;
+        let mut total_kib = 0;
         for (pid, process) in &after {
             let role = &process.role;
-            let earlier = before
+            let previous = before
                 .get(pid)
                 .with_context(|| format!("process {pid} ({role}) is new"))?;
-            let sleeps = process
-                .sleeps
+            let new_switches = process
+                .voluntary_switches
                 .iter()
-                .map(|(thread, count)| count.saturating_sub(*earlier.sleeps.get(thread).unwrap_or(&0)));
-            let wakeups = sleeps.sum::<u64>() as f64 / seconds;
-            let cpu = (process.ticks - earlier.ticks) as f64 / seconds;
+                .map(|(thread, count)| count.saturating_sub(*previous.voluntary_switches.get(thread).unwrap_or(&0)));
+            let wakeups = new_switches.sum::<u64>() as f64 / seconds;
+            let cpu = (process.cpu_ticks - previous.cpu_ticks) as f64 / seconds;
             println!(
                 "{role}: {wakeups:.1} wake-ups/s, {cpu:.2} % of a core, {} MiB",
                 process.pss_kib >> 10
             );
-            all_wakeups += wakeups;
-            all_cpu += cpu;
-            all_kib += process.pss_kib;
+            total_wakeups += wakeups;
+            total_cpu += cpu;
+            total_kib += process.pss_kib;
         }
-        let mib = all_kib >> 10;
+        let mib = total_kib >> 10;
         // CPU time depends on the host, so it is only printed.
         println!(
-            "idle with --nodes {nodes}: {all_wakeups:.0} wake-ups/s, {all_cpu:.2} % of a core, {mib} MiB"
+            "idle with --nodes {nodes}: {total_wakeups:.0} wake-ups/s, {total_cpu:.2} % of a core, {mib} MiB"
         );
         ensure!(
-            all_wakeups < budget.wakeups_per_s,
-            "{all_wakeups:.0} wake-ups/s exceed the budget of {}; look for a new poll in the processes above",
+            total_wakeups < budget.wakeups_per_s,
+            "{total_wakeups:.0} wake-ups/s exceed the budget of {}; look for a new poll in the processes above",
             budget.wakeups_per_s
         );
         ensure!(
@@ -105,18 +105,18 @@ fn runs_release_programs() -> bool {
 }
 
 /// A sample of one platform process's resource counters.
-struct Process {
+struct ProcessSample {
     role: String,
     /// Proportional set size: shared pages are divided among the processes that map them.
     pss_kib: u64,
     /// Voluntary context switches by thread.
-    sleeps: BTreeMap<PathBuf, u64>,
+    voluntary_switches: BTreeMap<PathBuf, u64>,
     /// User and system CPU time, in hundredths of a second.
-    ticks: u64,
+    cpu_ticks: u64,
 }
 
-fn of_all(platform: &Platform) -> Result<BTreeMap<u32, Process>> {
-    let mut all = BTreeMap::new();
+fn sample_processes(platform: &Platform) -> Result<BTreeMap<u32, ProcessSample>> {
+    let mut samples = BTreeMap::new();
     for (pid, line) in platform.sandbox().processes() {
         // Skip the agent's short-lived helpers, such as `nft`.
         if !line
@@ -127,10 +127,10 @@ fn of_all(platform: &Platform) -> Result<BTreeMap<u32, Process>> {
             continue;
         }
         let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-        let kib = |what: &str| -> Result<u64> {
-            let line = memory.lines().find_map(|l| l.strip_prefix(what));
+        let kib = |field: &str| -> Result<u64> {
+            let line = memory.lines().find_map(|l| l.strip_prefix(field));
             let kib = line.and_then(|l| l.split_whitespace().next());
-            Ok(kib.with_context(|| format!("no {what}"))?.parse()?)
+            Ok(kib.with_context(|| format!("no {field}"))?.parse()?)
         };
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let (_, fields) = stat.rsplit_once(')').context("no stat")?;
@@ -141,19 +141,19 @@ fn of_all(platform: &Platform) -> Result<BTreeMap<u32, Process>> {
         let role = file.map_or(words.get(1).copied().unwrap_or("?"), |f| {
             f.rsplit('/').next().unwrap_or(f).trim_end_matches(".toml")
         });
-        let process = Process {
+        let process = ProcessSample {
             role: role.to_owned(),
             pss_kib: kib("Pss:")?,
-            sleeps: sleeps(pid)?,
-            ticks: time(11)? + time(12)?,
+            voluntary_switches: read_voluntary_switches(pid)?,
+            cpu_ticks: time(11)? + time(12)?,
         };
-        all.insert(pid, process);
+        samples.insert(pid, process);
     }
-    ensure!(!all.is_empty(), "no hearthd process runs");
-    Ok(all)
+    ensure!(!samples.is_empty(), "no hearthd process runs");
+    Ok(samples)
 }
 
-fn sleeps(pid: u32) -> Result<BTreeMap<PathBuf, u64>> {
+fn read_voluntary_switches(pid: u32) -> Result<BTreeMap<PathBuf, u64>> {
     let mut threads = BTreeMap::new();
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let thread = thread?.path();

@@ -4,11 +4,11 @@ use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 use serde_json::json;
 
-pub(super) fn client_settings(platform: &Platform) -> Result<()> {
+pub(super) fn check_client_settings(platform: &Platform) -> Result<()> {
     let run = |words: &str| platform.hearth(&format!("iam {words}"));
     run("group set staff user/olga").ok()?;
     run("client create wiki --redirect-uri http://wiki.lan/cb --allowed-group staff --require-mfa").ok()?;
-    run("client show wiki").ok()?.says(&["RS256", "staff"])?;
+    run("client show wiki").ok()?.expect_text(&["RS256", "staff"])?;
     let updated =
         platform.json("iam client update wiki --require-mfa=false --first-party --clear allowed-groups")?;
     let settings = &updated["settings"];
@@ -19,24 +19,24 @@ pub(super) fn client_settings(platform: &Platform) -> Result<()> {
         "{updated}"
     );
     run("client update wiki")
-        .refused()?
-        .says(&["nothing to change"])?;
+        .expect_failure()?
+        .expect_text(&["nothing to change"])?;
     run("client delete wiki").ok()?;
     Ok(())
 }
 
-pub(super) fn permissions(platform: &Platform) -> Result<()> {
+pub(super) fn check_permissions(platform: &Platform) -> Result<()> {
     let run = |words: &str| platform.hearth(&format!("iam {words}"));
     run("application set wiki page.read page.edit --on project/default --resource page/home,status=draft")
         .ok()?;
     run("application show wiki")
         .ok()?
-        .says(&["wiki.page.edit", "page/home,status=draft"])?;
+        .expect_text(&["wiki.page.edit", "page/home,status=draft"])?;
     run("role create wiki-reader wiki.page.read").ok()?;
     run("binding create user/olga wiki-reader --on project/default").ok()?;
     run("explain wiki.page.read --subject user/olga --on project/default")
         .ok()?
-        .says(&["allowed", "binding/"])?;
-    run("application delete wiki").refused()?.says(&["wiki-reader"])?;
+        .expect_text(&["allowed", "binding/"])?;
+    run("application delete wiki").expect_failure()?.expect_text(&["wiki-reader"])?;
     Ok(())
 }

@@ -7,24 +7,24 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Platform, wait};
 use serde_json::Value;
 
-use super::rights::{VMS, https, https_with, refused};
+use super::rights::{VMS_URL, https, https_with, expect_error};
 
-const GATEWAY: &str = "https://127.0.0.1:8448";
-const REGIONS: &str = "https://127.0.0.1:2389/pd/api/v1/regions";
+const GATEWAY_URL: &str = "https://127.0.0.1:8448";
+const REGIONS_URL: &str = "https://127.0.0.1:2389/pd/api/v1/regions";
 
-pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
+pub(crate) fn check_project_isolation(platform: &Platform) -> Result<()> {
     let mut ids = Vec::new();
     let mut keys = Vec::new();
-    for (role, on) in [("operator", "other"), ("admin", "default")] {
-        let made = platform.json(&format!("iam key create {role} --role {role} --on project/{on}"))?;
-        ids.push(text(&made["key"]["id"])?.to_owned());
-        keys.push(text(&made["secret"])?.to_owned());
+    for (role, project) in [("operator", "other"), ("admin", "default")] {
+        let created_key = platform.json(&format!("iam key create {role} --role {role} --on project/{project}"))?;
+        ids.push(text(&created_key["key"]["id"])?.to_owned());
+        keys.push(text(&created_key["secret"])?.to_owned());
     }
     platform.hearth("db create shop --project other").ok()?;
-    invisible(platform, &keys[1])?;
-    values(platform, &keys[0])?;
-    super::database_keys::with_the_cli(platform)?;
-    certificates(platform)?;
+    check_hidden_from_other_projects(platform, &keys[1])?;
+    check_key_api(platform, &keys[0])?;
+    super::database_keys::check_key_commands(platform)?;
+    check_client_certificates(platform)?;
     ids.iter()
         .try_for_each(|id| platform.hearth(&format!("iam key revoke {id}")).ok().map(drop))
 }
@@ -34,49 +34,49 @@ fn text(value: &Value) -> Result<&str> {
 }
 
 /// Checks that another project's token cannot tell existing databases from missing ones.
-fn invisible(platform: &Platform, stranger: &str) -> Result<()> {
-    let mut answers = BTreeSet::new();
+fn check_hidden_from_other_projects(platform: &Platform, foreign_token: &str) -> Result<()> {
+    let mut responses = BTreeSet::new();
     for name in ["shop", "nothing", "iam", "DEFAULT"] {
-        let body = refused(
+        let body = expect_error(
             platform,
             404,
             "GET",
-            &format!("{GATEWAY}/v1/databases/{name}/keys"),
-            Some(stranger),
+            &format!("{GATEWAY_URL}/v1/databases/{name}/keys"),
+            Some(foreign_token),
         )?;
-        let (told, _) = body.split_once("request_id").context("no request id")?;
-        answers.insert(told.replace(name, ""));
+        let (message, _) = body.split_once("request_id").context("no request id")?;
+        responses.insert(message.replace(name, ""));
     }
-    ensure!(answers.len() == 1, "{answers:?}");
-    let (_, listed) = https(
+    ensure!(responses.len() == 1, "{responses:?}");
+    let (_, listing) = https(
         platform,
         "GET",
-        &format!("{GATEWAY}/v1/databases"),
-        Some(stranger),
+        &format!("{GATEWAY_URL}/v1/databases"),
+        Some(foreign_token),
     )?;
-    ensure!(listed == r#"{"items":[]}"#, "{listed}");
+    ensure!(listing == r#"{"items":[]}"#, "{listing}");
     Ok(())
 }
 
-fn values(platform: &Platform, token: &str) -> Result<()> {
+fn check_key_api(platform: &Platform, token: &str) -> Result<()> {
     /// Precondition that the stored value is `1`. The ETag is the value's SHA-256.
-    const IF_ONE: &str = "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
-    let unless_one = &IF_ONE.replace("If-Match:", "If-None-Match:W/");
-    let check = |(method, path, more, expected, part): (&str, &str, &[&str], u16, &str)| {
-        let url = format!("{GATEWAY}/v1/databases/shop/keys{path}");
-        let (status, body) = https_with(platform, method, &url, Some(token), more)?;
+    const IF_VALUE_IS_1: &str = "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
+    let unless_value_is_1 = &IF_VALUE_IS_1.replace("If-Match:", "If-None-Match:W/");
+    let check = |(method, path, curl_args, expected, body_part): (&str, &str, &[&str], u16, &str)| {
+        let url = format!("{GATEWAY_URL}/v1/databases/shop/keys{path}");
+        let (status, body) = https_with(platform, method, &url, Some(token), curl_args)?;
         ensure!(
-            status == expected && body.contains(part),
-            "{method} {path} {more:?}: {status} {body}"
+            status == expected && body.contains(body_part),
+            "{method} {path} {curl_args:?}: {status} {body}"
         );
         Ok(())
     };
     let steps: &[(&str, &str, &[&str], u16, &str)] = &[
         ("PUT", "/a%2F1", &["-d1", "-HIf-None-Match:*"], 204, ""),
         ("PUT", "/a%2F1", &["-d2", "-HIf-None-Match:*"], 412, ""),
-        ("GET", "/a%2F1", &[unless_one], 304, ""),
-        ("PUT", "/a%2F1", &["-dnew", IF_ONE], 204, ""),
-        ("GET", "/a%2F1", &[unless_one], 200, "new"),
+        ("GET", "/a%2F1", &[unless_value_is_1], 304, ""),
+        ("PUT", "/a%2F1", &["-dnew", IF_VALUE_IS_1], 204, ""),
+        ("GET", "/a%2F1", &[unless_value_is_1], 200, "new"),
         // Transactional keys are a separate key space.
         ("PUT", "/a%2F1?mode=txn", &["-d1", "-HIf-None-Match:*"], 204, ""),
         ("PUT", "/a%2F1?mode=txn", &["-d2", "-HIf-None-Match:*"], 412, ""),
@@ -87,9 +87,9 @@ fn values(platform: &Platform, token: &str) -> Result<()> {
             200,
             r#"["a/1"],"values":["MQ=="]"#,
         ),
-        ("DELETE", "/a%2F1?mode=txn", &[IF_ONE], 204, ""),
+        ("DELETE", "/a%2F1?mode=txn", &[IF_VALUE_IS_1], 204, ""),
         ("PUT", "/a%2F1?mode=txn&ttl_s=1", &[], 400, "only raw keys"),
-        ("DELETE", "/a%2F1", &[IF_ONE], 412, ""),
+        ("DELETE", "/a%2F1", &[IF_VALUE_IS_1], 412, ""),
         ("GET", "/a%2F1", &[], 200, "new"),
         ("PUT", "/a%2F2", &["-d1"], 204, ""),
         ("PUT", "/ff?encoding=hex", &[], 204, ""),
@@ -100,7 +100,7 @@ fn values(platform: &Platform, token: &str) -> Result<()> {
         ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
         ("PUT", "/a%2F2", &["-d1"], 204, ""),
         ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
-        ("DELETE", "/a%2F2", &[IF_ONE], 204, ""),
+        ("DELETE", "/a%2F2", &[IF_VALUE_IS_1], 204, ""),
         ("GET", "?encoding=hex", &[], 200, r#"["612f31","ff"]"#),
         ("GET", "", &[], 400, "encoding=hex"),
         ("PUT", "/brief?ttl=1", &[], 400, "ttl_s"),
@@ -112,37 +112,37 @@ fn values(platform: &Platform, token: &str) -> Result<()> {
     })
 }
 
-fn certificates(platform: &Platform) -> Result<()> {
-    let ask = || {
+fn check_client_certificates(platform: &Platform) -> Result<()> {
+    let request_credentials = || {
         platform
             .hearth_as("olga", "-o json db credentials shop --out")
             .arg(platform.sandbox().path().join("client"))
     };
-    ask().refused()?.says(&["db.certificate.create"])?;
-    let bound = platform.json("iam binding create user/olga admin --on project/other")?;
-    let files = ask().ok()?.json()?;
+    request_credentials().expect_failure()?.expect_text(&["db.certificate.create"])?;
+    let bindings = platform.json("iam binding create user/olga admin --on project/other")?;
+    let files = request_credentials().ok()?.json()?;
     platform
         .hearth("iam binding delete")
-        .arg(text(&bound[0]["id"])?)
+        .arg(text(&bindings[0]["id"])?)
         .ok()?;
-    let noted = platform.json("iam audit --action db.certificate.create")?;
-    ensure!(noted[0]["actor_name"] == "olga", "{noted}");
+    let audit_records = platform.json("iam audit --action db.certificate.create")?;
+    ensure!(audit_records[0]["actor_name"] == "olga", "{audit_records}");
 
     ensure!(files["address_v1_txn"] == "127.0.0.1:2390", "{files}");
-    let shown = ["--cert", text(&files["cert"])?, "--key", text(&files["key"])?];
-    let reached = || -> Result<usize> {
-        let (_, body) = https_with(platform, "GET", REGIONS, None, &shown)?;
+    let cert_args = ["--cert", text(&files["cert"])?, "--key", text(&files["key"])?];
+    let visible_regions = || -> Result<usize> {
+        let (_, body) = https_with(platform, "GET", REGIONS_URL, None, &cert_args)?;
         Ok(body.matches("start_key").count())
     };
     ensure!(
-        reached()? == 2,
+        visible_regions()? == 2,
         "the certificate must see exactly its database's regions"
     );
     ensure!(
-        https_with(platform, "GET", VMS, None, &shown)?.0 == 401,
+        https_with(platform, "GET", VMS_URL, None, &cert_args)?.0 == 401,
         "PlasmaVMC accepts a database certificate"
     );
     platform.hearth("db set shop --revoke-credentials").ok()?;
-    ensure!(reached()? == 0, "a revoked certificate reaches regions");
+    ensure!(visible_regions()? == 0, "a revoked certificate reaches regions");
     Ok(())
 }

@@ -6,10 +6,10 @@ use std::os::unix::fs::MetadataExt as _;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform};
 
-const KEY: &str =
+const SSH_PUBLIC_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP jane@laptop";
-const FIRST: &str = "a quiet harbour at noon";
-const SECOND: &str = "seven ravens on a wire";
+const INITIAL_PASSWORD: &str = "a quiet harbour at noon";
+const NEW_PASSWORD: &str = "seven ravens on a wire";
 
 fn login(platform: &Platform, name: &str, password: &str) -> Cmd {
     let words = format!("login --username {name} --password-stdin --url https://127.0.0.1:8443 --ca");
@@ -29,10 +29,10 @@ fn set_password(platform: &Platform, link: &str) -> Cmd {
         .arg("--header")
         .arg(format!("Origin: {origin}"))
         .arg(page)
-        .stdin(format!("token={token}&new_password={FIRST}&repeated={FIRST}"))
+        .stdin(format!("token={token}&new_password={INITIAL_PASSWORD}&repeated={INITIAL_PASSWORD}"))
 }
 
-fn move_in_and_out(platform: &Platform) -> Result<()> {
+fn check_realm_import_and_export(platform: &Platform) -> Result<()> {
     let directory = platform.data().join("realm");
     let file = platform.data().join("export.json");
     fs::create_dir(&directory)?;
@@ -52,7 +52,7 @@ fn move_in_and_out(platform: &Platform) -> Result<()> {
         .hearth("iam user import")
         .arg(&directory)
         .ok()?
-        .says(&["clients created: My_App", "no usable secret"])?;
+        .expect_text(&["clients created: My_App", "no usable secret"])?;
     for (words, expected) in [
         ("iam group show Dev/Test", "user/moved-100"),
         ("iam user attributes moved-0 site=a site=b", "a, b"),
@@ -63,74 +63,74 @@ fn move_in_and_out(platform: &Platform) -> Result<()> {
         ("iam client secret My_App", "My_App"),
         ("iam client create Other_App --client-credentials", "Other_App"),
     ] {
-        platform.hearth(words).ok()?.says(&[expected])?;
+        platform.hearth(words).ok()?.expect_text(&[expected])?;
     }
     platform.hearth("iam user export --credentials").arg(&file).ok()?;
     ensure!(file.metadata()?.mode() & 0o777 == 0o600 && fs::read_to_string(&file)?.contains("secretData"));
     Ok(())
 }
 
-pub(super) fn come_and_go(platform: &Platform) -> Result<()> {
-    move_in_and_out(platform)?;
+pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
+    check_realm_import_and_export(platform)?;
     let csv = platform.data().join("staff.csv");
     let key = platform.data().join("jane.pub");
     fs::write(&csv, "Login;Full name;Groups\r\nJane.Doe;Jane Doe;Developers\r\n")?;
-    fs::write(&key, KEY)?;
-    let imported = platform
+    fs::write(&key, SSH_PUBLIC_KEY)?;
+    let imported_users = platform
         .hearth("-o json iam user import --invite")
         .arg(&csv)
         .ok()?
         .json()?;
-    let link = imported[0]["invitation_url"].as_str().context("no link")?;
+    let link = imported_users[0]["invitation_url"].as_str().context("no link")?;
     set_password(platform, link)
         .ok()?
-        .says(&["your password is set"])?;
-    set_password(platform, link).ok()?.says(&["already used"])?;
+        .expect_text(&["your password is set"])?;
+    set_password(platform, link).ok()?.expect_text(&["already used"])?;
 
     platform.hearth("project create lab").ok()?;
     platform
         .hearth("iam binding create group/developers operator --on project/lab")
         .ok()?;
-    login(platform, "JANE.DOE", FIRST)
+    login(platform, "JANE.DOE", INITIAL_PASSWORD)
         .ok()?
-        .says(&["user/Jane.Doe"])?;
+        .expect_text(&["user/Jane.Doe"])?;
     platform
         .hearth_as("jane", "iam ssh-key add")
         .arg(&key)
         .ok()?
-        .says(&["SHA256:"])?;
+        .expect_text(&["SHA256:"])?;
     let create = "--project lab vm create keyed --image tiny --cpus 1 --memory 128MiB";
     platform
         .hearth_as("jane", create)
         .ok()?
-        .says(&["SSH keys of your profile (1)"])?;
+        .expect_text(&["SSH keys of your profile (1)"])?;
     platform
         .hearth("project delete lab")
-        .refused()?
-        .says(&["still has VMs"])?;
+        .expect_failure()?
+        .expect_text(&["still has VMs"])?;
     platform.hearth("--project lab vm delete keyed --wait").ok()?;
     platform.hearth("project delete lab").ok()?;
 
     platform
         .hearth_as("jane", "iam profile change-password --password-stdin")
-        .stdin(format!("{FIRST}\n{SECOND}\n"))
+        .stdin(format!("{INITIAL_PASSWORD}\n{NEW_PASSWORD}\n"))
         .ok()?;
-    login(platform, "jane.doe", FIRST).refused()?;
+    login(platform, "jane.doe", INITIAL_PASSWORD).expect_failure()?;
     platform
         .hearth("iam audit --action user.sign-in-failed")
         .ok()?
-        .says(&["Jane.Doe"])?;
+        .expect_text(&["Jane.Doe"])?;
     platform.hearth("iam user delete jane.doe").ok()?;
     ensure!(platform.json("iam group show developers")?["members"] == serde_json::json!([]));
 
     platform
         .hearth_as("nobody", "iam recover-admin rescue --password-stdin")
-        .stdin(SECOND)
+        .stdin(NEW_PASSWORD)
         .ok()?;
-    login(platform, "rescue", SECOND).ok()?;
+    login(platform, "rescue", NEW_PASSWORD).ok()?;
     platform
         .hearth_as("jane", "whoami")
         .ok()?
-        .says(&["admin on root"])?;
+        .expect_text(&["admin on root"])?;
     Ok(())
 }

@@ -7,48 +7,48 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Output, Platform, leaks, store, wait};
+use hearth_tests::{Cmd, Requirement, Output, Platform, leaks, store, wait};
 
-pub(super) const VMS: &str = "https://127.0.0.1:8444/v1/projects/default/vms";
-const BODY: &str = r#"{"name":"sneaked","image":"tiny"}"#;
+pub(super) const VMS_URL: &str = "https://127.0.0.1:8444/v1/projects/default/vms";
+const CREATE_VM_BODY: &str = r#"{"name":"sneaked","image":"tiny"}"#;
 const PASSWORD: &str = "a quiet harbour at noon\n";
 /// The shortest access token lifetime that Aegis can be configured with, in seconds.
-const LIFETIME_S: u64 = 10;
+const MIN_TOKEN_LIFETIME_S: u64 = 10;
 
 #[test]
-fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
-    let curl = Need::Program("curl", "curl");
-    Platform::light_scenario(&[store::NEED, curl], |platform| {
+fn permissions_follow_role_and_project() -> Result<()> {
+    let curl = Requirement::Program("curl", "curl");
+    Platform::light_scenario(&[store::NEEDS_ETCDCTL, curl], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
-        people(platform)?;
+        create_users(platform)?;
         platform
             .hearth("vm create web --image tiny --cpus 1 --memory 128MiB --wait")
             .ok()?;
-        let traces = leaks::Traces::of(platform)?;
+        let traces = leaks::VmResources::capture(platform)?;
 
-        without_a_valid_token(platform).context("no valid token")?;
-        viewer(platform).context("the viewer")?;
-        operator_of_another_project(platform).context("the other project's operator")?;
-        super::databases::belong_to_their_project(platform).context("databases")?;
-        disabled(platform).context("a disabled user")?;
-        api_key(platform).context("an API key")?;
-        trail(platform).context("the audit log")?;
+        check_invalid_tokens(platform).context("no valid token")?;
+        check_viewer(platform).context("the viewer")?;
+        check_other_projects_operator(platform).context("the other project's operator")?;
+        super::databases::check_project_isolation(platform).context("databases")?;
+        check_disabled_user(platform).context("a disabled user")?;
+        check_api_key(platform).context("an API key")?;
+        check_audit_log(platform).context("the audit log")?;
         // The refused requests must have left nothing behind.
-        traces.are_all(platform, 5)?;
-        super::applications::client_settings(platform).context("an OAuth client")?;
-        super::applications::permissions(platform).context("an application's permissions")?;
-        super::people::come_and_go(platform).context("the user lifecycle")?;
+        traces.wait_until_restored(platform, 5)?;
+        super::applications::check_client_settings(platform).context("an OAuth client")?;
+        super::applications::check_permissions(platform).context("an application's permissions")?;
+        super::people::check_user_lifecycle(platform).context("the user lifecycle")?;
         // This runs last, because with such short lifetimes every command renews its token before each
         // request.
-        expired_token(platform).context("an expired token")
+        check_expired_token(platform).context("an expired token")
     })
 }
 
 /// Creates and signs in `vera`, a viewer of the project `default`, and `olga`, an operator of the project
 /// `other`.
-fn people(platform: &Platform) -> Result<()> {
+fn create_users(platform: &Platform) -> Result<()> {
     platform.hearth("iam project create other").ok()?;
-    for (name, role, on) in [
+    for (name, role, scope) in [
         ("vera", "viewer", "project/default"),
         ("olga", "operator", "project/other"),
     ] {
@@ -57,7 +57,7 @@ fn people(platform: &Platform) -> Result<()> {
             .stdin(PASSWORD)
             .ok()?;
         platform
-            .hearth(&format!("iam binding create user/{name} {role} --on {on}"))
+            .hearth(&format!("iam binding create user/{name} {role} --on {scope}"))
             .ok()?;
         sign_in(platform, name)?;
     }
@@ -86,7 +86,7 @@ pub(super) fn https(
         method,
         url,
         token,
-        if method == "POST" { &["-d", BODY] } else { &[] },
+        if method == "POST" { &["-d", CREATE_VM_BODY] } else { &[] },
     )
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn https_with(
     method: &str,
     url: &str,
     token: Option<&str>,
-    more: &[&str],
+    curl_args: &[&str],
 ) -> Result<(u16, String)> {
     // Use HTTP/1.1. Over HTTP/2, Debian 12's curl loses the response (error 92) when the server rejects a
     // POST before its body has arrived.
@@ -109,23 +109,23 @@ pub(crate) fn https_with(
     if let Some(token) = token {
         curl = curl.arg("-H").arg(format!("Authorization: Bearer {token}"));
     }
-    let output = more.iter().fold(curl, Cmd::arg).ok()?;
+    let output = curl_args.iter().fold(curl, Cmd::arg).ok()?;
     let (body, status) = output.stdout.rsplit_once('\n').context("no status")?;
     Ok((status.parse()?, body.to_owned()))
 }
 
 /// Checks that a request fails with `status` and a well-formed JSON error, and returns the body.
-pub(super) fn refused(
+pub(super) fn expect_error(
     platform: &Platform,
     status: u16,
     method: &str,
     url: &str,
     token: Option<&str>,
 ) -> Result<String> {
-    let (found, body) = https(platform, method, url, token)?;
+    let (actual_status, body) = https(platform, method, url, token)?;
     ensure!(
-        found == status,
-        "{method} {url}: {found} instead of {status}: {body}"
+        actual_status == status,
+        "{method} {url}: {actual_status} instead of {status}: {body}"
     );
     let error: serde_json::Value =
         serde_json::from_str(&body).with_context(|| format!("not JSON: {body}"))?;
@@ -138,9 +138,9 @@ pub(super) fn refused(
 }
 
 /// Returns the access token of `user`'s CLI context, after renewing it if it was about to expire.
-fn token_of(platform: &Platform, who: &str) -> Result<String> {
-    platform.hearth_as(who, "whoami").ok()?;
-    let file = platform.sandbox().path().join(format!("{who}.toml"));
+fn access_token_of(platform: &Platform, user: &str) -> Result<String> {
+    platform.hearth_as(user, "whoami").ok()?;
+    let file = platform.sandbox().path().join(format!("{user}.toml"));
     let text = fs::read_to_string(&file)?;
     let line = text
         .lines()
@@ -151,48 +151,48 @@ fn token_of(platform: &Platform, who: &str) -> Result<String> {
         .to_owned())
 }
 
-fn without_a_valid_token(platform: &Platform) -> Result<()> {
-    let token = token_of(platform, "root")?;
-    let (status, body) = https(platform, "GET", VMS, Some(&token))?;
+fn check_invalid_tokens(platform: &Platform) -> Result<()> {
+    let token = access_token_of(platform, "root")?;
+    let (status, body) = https(platform, "GET", VMS_URL, Some(&token))?;
     ensure!(status == 200, "the administrator: {status} {body}");
     for method in ["GET", "POST"] {
-        refused(platform, 401, method, VMS, None)?;
-        refused(platform, 401, method, VMS, Some("nonsense"))?;
+        expect_error(platform, 401, method, VMS_URL, None)?;
+        expect_error(platform, 401, method, VMS_URL, Some("nonsense"))?;
     }
     // Change one character in the middle of the signature.
-    let (signed, signature) = token.rsplit_once('.').context("no signature")?;
+    let (signed_part, signature) = token.rsplit_once('.').context("no signature")?;
     let (head, tail) = signature.split_at(signature.len() / 2);
-    let other = if tail.starts_with('A') { "B" } else { "A" };
-    let forged = format!("{signed}.{head}{other}{}", tail.get(1..).unwrap_or_default());
-    refused(platform, 401, "GET", VMS, Some(&forged))?;
+    let replacement = if tail.starts_with('A') { "B" } else { "A" };
+    let forged = format!("{signed_part}.{head}{replacement}{}", tail.get(1..).unwrap_or_default());
+    expect_error(platform, 401, "GET", VMS_URL, Some(&forged))?;
     // Remove the signature entirely.
-    refused(platform, 401, "GET", VMS, Some(&format!("{signed}.")))?;
-    let nobody = platform.hearth_as("nobody", "vm list").refused()?;
-    ensure!(nobody.code == Some(5), "{nobody}");
+    expect_error(platform, 401, "GET", VMS_URL, Some(&format!("{signed_part}.")))?;
+    let anonymous = platform.hearth_as("nobody", "vm list").expect_failure()?;
+    ensure!(anonymous.code == Some(5), "{anonymous}");
     Ok(())
 }
 
-fn expired_token(platform: &Platform) -> Result<()> {
+fn check_expired_token(platform: &Platform) -> Result<()> {
     const OLGAS_VMS: &str = "https://127.0.0.1:8444/v1/projects/other/vms";
-    let shorten = format!("config set aegis.access_token_lifetime_s={LIFETIME_S} --restart");
+    let shorten = format!("config set aegis.access_token_lifetime_s={MIN_TOKEN_LIFETIME_S} --restart");
     platform.hearth(&shorten).ok()?;
     sign_in(platform, "olga")?;
-    let token = token_of(platform, "olga")?;
+    let token = access_token_of(platform, "olga")?;
     let (status, body) = https(platform, "GET", OLGAS_VMS, Some(&token))?;
     ensure!(status == 200, "a new token: {status} {body}");
 
-    thread::sleep(Duration::from_secs(LIFETIME_S));
+    thread::sleep(Duration::from_secs(MIN_TOKEN_LIFETIME_S));
     wait::until_ok("an expired token is refused", 60, || {
-        refused(platform, 401, "GET", OLGAS_VMS, Some(&token)).map(drop)
+        expect_error(platform, 401, "GET", OLGAS_VMS, Some(&token)).map(drop)
     })?;
-    let (status, body) = https(platform, "GET", OLGAS_VMS, Some(&token_of(platform, "olga")?))?;
+    let (status, body) = https(platform, "GET", OLGAS_VMS, Some(&access_token_of(platform, "olga")?))?;
     ensure!(status == 200, "a renewed token: {status} {body}");
     Ok(())
 }
 
-fn viewer(platform: &Platform) -> Result<()> {
-    let listed = platform.hearth_as("vera", "-o json vm list").ok()?.json()?;
-    ensure!(listed[0]["name"] == "web", "{listed}");
+fn check_viewer(platform: &Platform) -> Result<()> {
+    let vms = platform.hearth_as("vera", "-o json vm list").ok()?.json()?;
+    ensure!(vms[0]["name"] == "web", "{vms}");
     for words in [
         "vm create sneaked --image tiny",
         "vm stop web",
@@ -207,14 +207,14 @@ fn viewer(platform: &Platform) -> Result<()> {
         let output = platform
             .hearth_as("vera", words)
             .stdin("a long enough password\n")
-            .refused()?;
+            .expect_failure()?;
         // Resources outside the project may be reported as not found (4) instead of forbidden (6).
-        let hidden = output.code == Some(4) && !words.starts_with("vm");
-        ensure!(output.code == Some(6) || hidden, "{output}");
+        let is_hidden = output.code == Some(4) && !words.starts_with("vm");
+        ensure!(output.code == Some(6) || is_hidden, "{output}");
     }
-    let token = token_of(platform, "vera")?;
-    refused(platform, 403, "POST", VMS, Some(&token))?;
-    refused(platform, 403, "DELETE", &format!("{VMS}/web"), Some(&token))?;
+    let token = access_token_of(platform, "vera")?;
+    expect_error(platform, 403, "POST", VMS_URL, Some(&token))?;
+    expect_error(platform, 403, "DELETE", &format!("{VMS_URL}/web"), Some(&token))?;
     ensure!(
         platform.vm("web")?["state"] == "running",
         "{}",
@@ -223,7 +223,7 @@ fn viewer(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-fn operator_of_another_project(platform: &Platform) -> Result<()> {
+fn check_other_projects_operator(platform: &Platform) -> Result<()> {
     platform.hearth_as("olga", "--project other vm list").ok()?;
     for words in [
         "vm list",
@@ -235,37 +235,37 @@ fn operator_of_another_project(platform: &Platform) -> Result<()> {
     ] {
         let output: Output = platform
             .hearth_as("olga", &format!("--project default {words}"))
-            .refused()?;
+            .expect_failure()?;
         ensure!(output.code == Some(4), "{output}");
     }
-    let token = token_of(platform, "olga")?;
-    let hidden = refused(platform, 404, "GET", &format!("{VMS}/web"), Some(&token))?;
+    let token = access_token_of(platform, "olga")?;
+    let hidden = expect_error(platform, 404, "GET", &format!("{VMS_URL}/web"), Some(&token))?;
     // A project that the caller may not see must be indistinguishable from one that does not exist.
-    let absent = refused(
+    let absent = expect_error(
         platform,
         404,
         "GET",
         "https://127.0.0.1:8444/v1/projects/nowhere/vms/web",
         Some(&token),
     )?;
-    let essence = |body: &str, project: &str| -> Result<String> {
+    let normalize = |body: &str, project: &str| -> Result<String> {
         let mut error: serde_json::Value = serde_json::from_str(body)?;
         error["error"]["request_id"] = "".into();
         Ok(error.to_string().replace(project, "PROJECT"))
     };
     ensure!(
-        essence(&hidden, "default")? == essence(&absent, "nowhere")?,
+        normalize(&hidden, "default")? == normalize(&absent, "nowhere")?,
         "the errors differ: {hidden} {absent}"
     );
     Ok(())
 }
 
 /// Checks that a disabled user is rejected immediately, not only when the token expires.
-fn disabled(platform: &Platform) -> Result<()> {
-    let token = token_of(platform, "vera")?;
+fn check_disabled_user(platform: &Platform) -> Result<()> {
+    let token = access_token_of(platform, "vera")?;
     platform.hearth("iam user disable vera").ok()?;
     wait::until_ok("a disabled user is refused", 5, || {
-        let (status, body) = https(platform, "GET", VMS, Some(&token))?;
+        let (status, body) = https(platform, "GET", VMS_URL, Some(&token))?;
         ensure!(matches!(status, 401 | 403 | 404), "{status} {body}");
         Ok(())
     })
@@ -273,42 +273,42 @@ fn disabled(platform: &Platform) -> Result<()> {
 
 /// Checks that PlasmaVMC accepts an API key within the limits of its role, and rejects it soon after it is
 /// revoked.
-fn api_key(platform: &Platform) -> Result<()> {
-    let made = platform.json("iam key create ci --days 1 --role viewer --on project/default")?;
-    let secret = made["secret"].as_str().context("no secret")?;
+fn check_api_key(platform: &Platform) -> Result<()> {
+    let created_key = platform.json("iam key create ci --days 1 --role viewer --on project/default")?;
+    let secret = created_key["secret"].as_str().context("no secret")?;
     wait::until_ok("PlasmaVMC accepts the key", 5, || {
-        let (status, body) = https(platform, "GET", VMS, Some(secret))?;
+        let (status, body) = https(platform, "GET", VMS_URL, Some(secret))?;
         ensure!(status == 200, "{status} {body}");
         Ok(())
     })?;
-    refused(platform, 403, "POST", VMS, Some(secret))?;
-    let url = "login --api-key-stdin --url https://127.0.0.1:8443 --ca";
+    expect_error(platform, 403, "POST", VMS_URL, Some(secret))?;
+    let login_args = "login --api-key-stdin --url https://127.0.0.1:8443 --ca";
     let login = platform
-        .hearth_as("ci", url)
+        .hearth_as("ci", login_args)
         .arg(platform.data().join("pki/ca.crt"));
     login.stdin(format!("{secret}\n")).ok()?;
     platform.hearth_as("ci", "vm show web").ok()?;
-    let id = made["key"]["id"].as_str().context("no id")?;
-    let listed = platform.json("iam key list")?;
-    ensure!(listed[0]["id"] == id, "{listed}");
+    let id = created_key["key"]["id"].as_str().context("no id")?;
+    let keys = platform.json("iam key list")?;
+    ensure!(keys[0]["id"] == id, "{keys}");
     platform.hearth(&format!("iam key revoke {id}")).ok()?;
     wait::until_ok("a revoked key is refused", 5, || {
-        refused(platform, 401, "GET", VMS, Some(secret)).map(drop)
+        expect_error(platform, 401, "GET", VMS_URL, Some(secret)).map(drop)
     })
 }
 
 /// Checks that the audit log recorded the earlier steps, passes verification, and fails it after tampering.
-fn trail(platform: &Platform) -> Result<()> {
-    let made = platform.json("iam audit --action iam.user.create --about vera --since 1h")?;
-    ensure!(made.as_array().is_some_and(|list| list.len() == 1), "{made}");
-    let whole = platform.json("audit verify")?;
-    ensure!(whole["size"].as_u64() > Some(10), "{whole}");
+fn check_audit_log(platform: &Platform) -> Result<()> {
+    let records = platform.json("iam audit --action iam.user.create --about vera --since 1h")?;
+    ensure!(records.as_array().is_some_and(|list| list.len() == 1), "{records}");
+    let verification = platform.json("audit verify")?;
+    ensure!(verification["size"].as_u64() > Some(10), "{verification}");
     let file = platform.sandbox().path().join("trail");
     platform.hearth("audit export").arg(&file).ok()?;
     platform.hearth("audit verify").arg(&file).ok()?;
     // Change one letter in the exported log.
     fs::write(&file, fs::read_to_string(&file)?.replacen("vera", "vero", 1))?;
-    let found = platform.hearth("audit verify").arg(&file).refused()?;
-    ensure!(found.stderr.contains("failed verification"), "{found}");
+    let output = platform.hearth("audit verify").arg(&file).expect_failure()?;
+    ensure!(output.stderr.contains("failed verification"), "{output}");
     Ok(())
 }

@@ -17,11 +17,11 @@ use nix::sys::signal::Signal;
 const AEGIS: &str = "127.0.0.1:8443";
 
 #[test]
-fn a_lost_refresh_response_is_survived_and_theft_is_not() -> Result<()> {
-    Platform::light_scenario(&[store::NEED], |platform| {
+fn session_survives_lost_refresh_response_but_not_token_reuse() -> Result<()> {
+    Platform::light_scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--only identity")?;
         let file = platform.sandbox().path().join("root.toml");
-        let saved = || fs::read_to_string(&file);
+        let read_context = || fs::read_to_string(&file);
         // Builds a command that uses the given context file contents, with the access token marked as
         // expired.
         let whoami = |context: &str| -> Result<Cmd> {
@@ -35,29 +35,29 @@ fn a_lost_refresh_response_is_survived_and_theft_is_not() -> Result<()> {
 
         // Imitate a command that is interrupted before it stores the new token, followed by a restart of
         // Aegis.
-        let first = saved()?;
-        whoami(&first)?.ok()?;
+        let first_context = read_context()?;
+        whoami(&first_context)?.ok()?;
         platform.restart("aegis", Signal::SIGKILL)?;
-        whoami(&first)?.ok().context("the repeated refresh")?;
+        whoami(&first_context)?.ok().context("the repeated refresh")?;
 
         // The connection breaks after Aegis has rotated the token.
-        let (proxy, lost) = lossy_proxy()?;
-        whoami(&saved()?.replace(AEGIS, &proxy))?
+        let (proxy, response_dropped) = lossy_proxy()?;
+        whoami(&read_context()?.replace(AEGIS, &proxy))?
             .ok()
             .context("the CLI's own retry")?;
-        ensure!(lost.load(SeqCst), "the proxy did not drop a response");
+        ensure!(response_dropped.load(SeqCst), "the proxy did not drop a response");
 
         // The first token's successor has been used, so presenting the first token now indicates theft and
         // revokes the session.
-        for context in [first, saved()?] {
-            whoami(&context)?.refused()?.says(&["revoked", "hearth login"])?;
+        for context in [first_context, read_context()?] {
+            whoami(&context)?.expect_failure()?.expect_text(&["revoked", "hearth login"])?;
         }
         Ok(())
     })
 }
 
 fn stored_sessions() -> Result<String> {
-    let get = store::at(&store::MEMBERS[..1])
+    let get = store::etcdctl_for(&store::MEMBERS[..1])
         .words("--command-timeout 30s get --prefix /aegis/v1/secret/sessions/");
     Ok(get.ok()?.stdout)
 }
@@ -67,31 +67,31 @@ fn stored_sessions() -> Result<String> {
 fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let before = stored_sessions()?;
-    let lost = Arc::new(AtomicBool::new(false));
-    let handle = (listener.local_addr()?.to_string(), lost.clone());
+    let response_dropped = Arc::new(AtomicBool::new(false));
+    let handle = (listener.local_addr()?.to_string(), response_dropped.clone());
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let before = before.clone();
-            let lost = lost.clone();
-            let loses = move || {
-                !lost.load(SeqCst)
-                    && stored_sessions().is_ok_and(|now| now != before)
-                    && !lost.swap(true, SeqCst)
+            let response_dropped = response_dropped.clone();
+            let should_drop = move || {
+                !response_dropped.load(SeqCst)
+                    && stored_sessions().is_ok_and(|current| current != before)
+                    && !response_dropped.swap(true, SeqCst)
             };
-            thread::spawn(move || relay(client, loses));
+            thread::spawn(move || relay(client, should_drop));
         }
     });
     Ok(handle)
 }
 
-fn relay(mut client: TcpStream, loses: impl Fn() -> bool) -> io::Result<()> {
+fn relay(mut client: TcpStream, should_drop: impl Fn() -> bool) -> io::Result<()> {
     let mut server = TcpStream::connect(AEGIS)?;
-    let mut from = client.try_clone()?;
-    let mut to = server.try_clone()?;
-    thread::spawn(move || io::copy(&mut from, &mut to));
+    let mut client_reader = client.try_clone()?;
+    let mut server_writer = server.try_clone()?;
+    thread::spawn(move || io::copy(&mut client_reader, &mut server_writer));
     let mut buffer = vec![0; 16 << 10];
     while let length @ 1.. = server.read(&mut buffer)? {
-        if loses() {
+        if should_drop() {
             break;
         }
         client.write_all(&buffer[..length])?;

@@ -14,32 +14,32 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use hearth_tests::guest::{Console, answers_echo, dig};
-use hearth_tests::{Cmd, Need, Platform, send, wait};
+use hearth_tests::guest::{Console, wait_for_echo, dig};
+use hearth_tests::{Cmd, Requirement, Platform, send_signal, wait};
 use nix::sys::signal::Signal;
 
-const WHOAMI: &str = "https://127.0.0.1:8443/v1/whoami";
-const IMAGES: &str = "https://127.0.0.1:8444/v1/images";
+const WHOAMI_URL: &str = "https://127.0.0.1:8443/v1/whoami";
+const IMAGES_URL: &str = "https://127.0.0.1:8444/v1/images";
 
-fn nodes() -> u8 {
+fn node_count() -> u8 {
     test_env::size(1, 3)
 }
 
 #[test]
-fn what_was_retired_stays_so() -> Result<()> {
-    Platform::scenario(&[Need::Program("curl", "curl")], |platform| {
-        platform.up(&format!("--no-first-vm --nodes {}", nodes()))?;
+fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
+    Platform::scenario(&[Requirement::Program("curl", "curl")], |platform| {
+        platform.up(&format!("--no-first-vm --nodes {}", node_count()))?;
         let key = platform.create_key("iam key create ci")?;
-        let by_key = || curl(platform, IMAGES).arg("--oauth2-bearer").arg(&key);
+        let request_with_key = || curl(platform, IMAGES_URL).arg("--oauth2-bearer").arg(&key);
         let pki = platform.data().join("pki");
-        let stolen = platform.data().join("stolen.pem");
+        let stolen_cert = platform.data().join("stolen.pem");
         fs::write(
-            &stolen,
+            &stolen_cert,
             [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),
         )?;
-        let by_stolen = |url: &str| curl(platform, url).arg("--cert").arg(&stolen);
-        by_stolen(IMAGES).ok()?;
-        wait::until_ok("the key works", 30, || by_key().ok().map(drop))?;
+        let request_with_stolen_cert = |url: &str| curl(platform, url).arg("--cert").arg(&stolen_cert);
+        request_with_stolen_cert(IMAGES_URL).ok()?;
+        wait::until_ok("the key works", 30, || request_with_key().ok().map(drop))?;
         // The light guest `idle` runs during the CA replacement and the backup. `web` stays stopped, so that
         // Linux boots only once, after the restore.
         platform.import_light_image()?;
@@ -52,15 +52,15 @@ fn what_was_retired_stays_so() -> Result<()> {
         let backup = platform.data().join("backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
 
-        while_people_work(platform, || {
+        with_background_load(platform, || {
             for step in ["prepare", "activate", "retire"] {
                 platform
                     .hearth(&format!("iam authority {step}"))
-                    .limit_s(240)
+                    .timeout_s(240)
                     .ok()?;
             }
             wait::until_ok("the old certificate is refused", 90, || {
-                by_stolen(IMAGES).refused().map(drop)
+                request_with_stolen_cert(IMAGES_URL).expect_failure().map(drop)
             })?;
             // Keep the load running until the connections that were opened with old certificates have been
             // closed.
@@ -71,22 +71,22 @@ fn what_was_retired_stays_so() -> Result<()> {
         platform.hearth(&format!("iam key revoke {id}")).ok()?;
 
         platform.hearth("down").ok()?;
-        for member in 1..=nodes() {
+        for member in 1..=node_count() {
             fs::remove_dir_all(platform.data().join(format!("chainfire-{member}")))?;
         }
         platform.hearth("chainfire restore").arg(&backup).ok()?;
         platform.up("")?;
-        by_key().refused()?.says(&["401"])?;
-        by_stolen(WHOAMI).refused()?;
-        let trusted = platform.hearth("iam authority export").ok()?.stdout;
+        request_with_key().expect_failure()?.expect_text(&["401"])?;
+        request_with_stolen_cert(WHOAMI_URL).expect_failure()?;
+        let trusted_cas = platform.hearth("iam authority export").ok()?.stdout;
         ensure!(
-            trusted == fs::read_to_string(pki.join("ca.crt"))?,
+            trusted_cas == fs::read_to_string(pki.join("ca.crt"))?,
             "the old authority is back"
         );
-        platform.runs_again("idle")?;
+        platform.wait_until_running_again("idle")?;
         platform.hearth("vm start web --wait").ok()?;
-        guest_acts_as_an_account(platform).context("a guest's identity")?;
-        without_aegis(platform)
+        check_guest_identity(platform).context("a guest's identity")?;
+        check_aegis_outage(platform)
     })
 }
 
@@ -97,7 +97,7 @@ fn curl(platform: &Platform, url: &str) -> Cmd {
         .arg(url)
 }
 
-fn guest_acts_as_an_account(platform: &Platform) -> Result<()> {
+fn check_guest_identity(platform: &Platform) -> Result<()> {
     const ROBOT: &str = "service-account/default/robot";
     if platform.address("web")?.is_loopback() {
         test_env::unsupported("guests have a user network here, without a metadata service");
@@ -106,8 +106,8 @@ fn guest_acts_as_an_account(platform: &Platform) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
     let url = "http://169.254.169.254/latest/identity/token";
-    let refused = console.run(&format!("wget -qO- {url} 2>&1"))?;
-    ensure!(refused.contains("401"), "without a session: {refused}");
+    let response = console.run(&format!("wget -qO- {url} 2>&1"))?;
+    ensure!(response.contains("401"), "without a session: {response}");
     console.run(
         "put='PUT /latest/api/token HTTP/1.0\\r\\nx-aws-ec2-metadata-token-ttl-seconds: 60\\r\\n\\r\\n'",
     )?;
@@ -122,26 +122,26 @@ fn guest_acts_as_an_account(platform: &Platform) -> Result<()> {
             .words(&format!("-d client_id={ROBOT} -d subject_token={token}"))
     };
     platform.hearth("iam serviceaccount create robot").ok()?;
-    exchange().refused()?.says(&["not linked"])?;
+    exchange().expect_failure()?.expect_text(&["not linked"])?;
     let vm = platform.vm("web")?;
     platform
         .hearth(&format!("iam link create {ROBOT} vm"))
         .arg(vm["id"].as_str().context("no id")?)
         .ok()?;
     let tokens = exchange().ok()?.json()?;
-    let access = tokens["access_token"].as_str().context("no token")?;
-    curl(platform, WHOAMI)
+    let access_token = tokens["access_token"].as_str().context("no token")?;
+    curl(platform, WHOAMI_URL)
         .arg("--oauth2-bearer")
-        .arg(access)
+        .arg(access_token)
         .ok()?
-        .says(&[ROBOT])
+        .expect_text(&[ROBOT])
         .map(drop)
 }
 
 /// Runs `change` while another thread sends read and write requests to every service. None of the requests
 /// may fail.
-fn while_people_work(platform: &Platform, change: impl FnOnce() -> Result<()>) -> Result<()> {
-    let enough = AtomicBool::new(false);
+fn with_background_load(platform: &Platform, change: impl FnOnce() -> Result<()>) -> Result<()> {
+    let stop = AtomicBool::new(false);
     let work = || {
         let calls = [
             "iam group set ops user/admin",
@@ -153,51 +153,51 @@ fn while_people_work(platform: &Platform, change: impl FnOnce() -> Result<()>) -
         let calls = calls
             .iter()
             .cycle()
-            .take_while(|_| !enough.load(Ordering::SeqCst));
+            .take_while(|_| !stop.load(Ordering::SeqCst));
         calls
             .inspect(|_| thread::sleep(Duration::from_millis(test_env::size(1200, 0))))
             .map(|words| platform.hearth(words).ok().map(|_| 1))
             .sum::<Result<u32>>()
     };
     thread::scope(|scope| {
-        let working = scope.spawn(work);
-        let changed = change();
-        enough.store(true, Ordering::SeqCst);
-        let calls = working.join().map_err(|_| anyhow!("the loop panicked"))??;
+        let load_thread = scope.spawn(work);
+        let change_result = change();
+        stop.store(true, Ordering::SeqCst);
+        let calls = load_thread.join().map_err(|_| anyhow!("the loop panicked"))??;
         println!("{calls} calls while the authority was replaced");
-        changed
+        change_result
     })
 }
 
-fn without_aegis(platform: &Platform) -> Result<()> {
-    platform.settled("web", "running", 120)?;
+fn check_aegis_outage(platform: &Platform) -> Result<()> {
+    platform.wait_until_settled("web", "running", 120)?;
     let address = platform.address("web")?;
-    let goes_on = || {
-        answers_echo(address, 120)?;
+    let check_guest_and_dns = || {
+        wait_for_echo(address, 120)?;
         ensure!(
             dig("web.default.hearth.internal A")? == [address.to_string()],
             "the guest's name no longer resolves"
         );
         Ok(())
     };
-    wait::until_ok("the guest answers", 120, goes_on)?;
-    send(platform.pid("supervisor")?, Signal::SIGSTOP);
-    send(platform.pid("aegis")?, Signal::SIGKILL);
-    platform.hearth("iam project create late").refused()?;
-    goes_on()?;
+    wait::until_ok("the guest answers", 120, check_guest_and_dns)?;
+    send_signal(platform.pid("supervisor")?, Signal::SIGSTOP);
+    send_signal(platform.pid("aegis")?, Signal::SIGKILL);
+    platform.hearth("iam project create late").expect_failure()?;
+    check_guest_and_dns()?;
     // While Aegis is down, no permission can be revoked, so the other services keep authorizing requests.
     // Once Chainfire is down too, they cannot confirm that their policy is current and must refuse.
     platform.hearth("quota set --volumes 8").ok()?;
-    for member in 1..=nodes() {
-        send(platform.pid(&format!("chainfire-{member}"))?, Signal::SIGKILL);
+    for member in 1..=node_count() {
+        send_signal(platform.pid(&format!("chainfire-{member}"))?, Signal::SIGKILL);
     }
     thread::sleep(Duration::from_secs(5));
-    let stop = curl(platform, "https://127.0.0.1:8444/v1/projects/default/vms/web").words("-X DELETE --cert");
+    let delete_vm = curl(platform, "https://127.0.0.1:8444/v1/projects/default/vms/web").words("-X DELETE --cert");
     let pki = platform.data().join("pki");
-    stop.arg(pki.join("root.crt"))
+    delete_vm.arg(pki.join("root.crt"))
         .arg("--key")
         .arg(pki.join("root.key"))
-        .refused()?
-        .says(&["503", "authz-stale"])?;
-    goes_on()
+        .expect_failure()?
+        .expect_text(&["503", "authz-stale"])?;
+    check_guest_and_dns()
 }

@@ -8,7 +8,7 @@ use test_env::S3Server;
 
 use crate::{Cmd, Platform};
 
-fn create(platform: &Platform, name: &str) -> Result<Cmd> {
+fn create_command(platform: &Platform, name: &str) -> Result<Cmd> {
     let passphrase = platform.sandbox().path().join("passphrase");
     fs::write(&passphrase, "a passphrase for tests\n")?;
     Ok(platform
@@ -20,7 +20,7 @@ fn create(platform: &Platform, name: &str) -> Result<Cmd> {
 pub fn directory(platform: &Platform, name: &str) -> Result<PathBuf> {
     let path = platform.sandbox().path().join(name);
     fs::create_dir_all(&path)?;
-    create(platform, name)?.arg("--directory").arg(&path).ok()?;
+    create_command(platform, name)?.arg("--directory").arg(&path).ok()?;
     Ok(path)
 }
 
@@ -37,6 +37,6 @@ pub fn s3_or_directory(platform: &Platform, name: &str) -> Result<Option<S3Serve
     let key = S3Server::ACCESS_KEY;
     let options =
         format!("--s3-endpoint {endpoint} --s3-bucket backups --s3-access-key {key} --s3-secret-key-file");
-    create(platform, name)?.words(&options).arg(secret).ok()?;
+    create_command(platform, name)?.words(&options).arg(secret).ok()?;
     Ok(Some(server))
 }

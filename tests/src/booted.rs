@@ -9,57 +9,57 @@ use anyhow::{Context, Result, ensure};
 use crate::{Cmd, Sandbox, wait};
 
 /// Script that assembles the container's root file system and then becomes its init.
-const BOOT: &str = include_str!("boot.sh");
+const BOOT_SCRIPT: &str = include_str!("boot.sh");
 
 /// A running systemd container, which is killed on drop.
 #[derive(Debug)]
-pub struct Booted {
-    folder: PathBuf,
+pub struct SystemdMachine {
+    dir: PathBuf,
     init: Child,
 }
 
-impl Booted {
+impl SystemdMachine {
     /// Boots the machine in the sandbox's network namespace. Prints `SKIPPED:` and returns `None` if this
     /// host lacks cgroup v2.
     ///
     /// # Errors
     /// Fails with the boot log if the machine does not come up.
-    pub fn start(sandbox: &Sandbox) -> Result<Option<Booted>> {
-        let folder = sandbox.path().to_path_buf();
-        let groups = folder.join("groups");
-        fs::create_dir_all(&groups)?;
-        let mounted = Cmd::new("mount").words("-t cgroup2 cgroup2").arg(&groups).run()?;
-        if mounted.code != Some(0) {
+    pub fn start(sandbox: &Sandbox) -> Result<Option<SystemdMachine>> {
+        let dir = sandbox.path().to_path_buf();
+        let cgroup_root = dir.join("groups");
+        fs::create_dir_all(&cgroup_root)?;
+        let mount_output = Cmd::new("mount").words("-t cgroup2 cgroup2").arg(&cgroup_root).run()?;
+        if mount_output.code != Some(0) {
             println!(
                 "SKIPPED: not supported on this machine: needs control groups, version 2 ({})",
-                mounted.stderr.trim()
+                mount_output.stderr.trim()
             );
             return Ok(None);
         }
-        sandbox.mount_small(&folder.join("layer"), 16 << 30)?;
-        Self::boot(folder).map(Some)
+        sandbox.mount_tmpfs(&dir.join("layer"), 16 << 30)?;
+        Self::boot(dir).map(Some)
     }
 
     /// Shuts the machine down through systemd, and boots it again with the same files.
-    pub fn reboot(mut self) -> Result<Booted> {
+    pub fn reboot(mut self) -> Result<SystemdMachine> {
         // Unlike `reboot`, `exit` works only in a container. The shutdown is the same, and may kill the command.
         self.run("sh")
             .arg("-c")
             .arg("grep -qx test /run/systemd/container && systemctl exit")
             .run()?;
         wait::until("the machine is off", 300, || Ok(self.init.try_wait()?))?;
-        let folder = self.folder.clone();
+        let dir = self.dir.clone();
         drop(self);
-        Self::boot(folder)
+        Self::boot(dir)
     }
 
-    fn boot(folder: PathBuf) -> Result<Booted> {
-        fs::create_dir(own_group(&folder))?;
-        let script = folder.join("boot.sh");
-        fs::write(&script, BOOT)?;
-        let started = Self::share(&folder).join("init-started");
-        Cmd::new("rm").arg("-f").arg(&started).ok()?;
-        let said = File::create(folder.join("boot.log"))?;
+    fn boot(dir: PathBuf) -> Result<SystemdMachine> {
+        fs::create_dir(cgroup_dir(&dir))?;
+        let script = dir.join("boot.sh");
+        fs::write(&script, BOOT_SCRIPT)?;
+        let started_marker = Self::share(&dir).join("init-started");
+        Cmd::new("rm").arg("-f").arg(&started_marker).ok()?;
+        let boot_log = File::create(dir.join("boot.log"))?;
         // Join the machine's cgroup before unsharing, because that cgroup becomes the root of the new cgroup
         // namespace.
         let init = Cmd::new("sh")
@@ -69,34 +69,34 @@ impl Booted {
                  --cgroup -- sh \"$@\"",
             )
             .arg("sh")
-            .arg(own_group(&folder))
+            .arg(cgroup_dir(&dir))
             .arg(&script)
-            .arg(&folder)
+            .arg(&dir)
             .into_command()
             .stdin(Stdio::null())
-            .stdout(said.try_clone()?)
-            .stderr(said)
+            .stdout(boot_log.try_clone()?)
+            .stderr(boot_log)
             .spawn()
             .context("cannot start the machine's init")?;
-        let machine = Booted { folder, init };
-        let up = wait::until_ok("the machine is up", 60, || {
+        let machine = SystemdMachine { dir, init };
+        let boot_result = wait::until_ok("the machine is up", 60, || {
             // A command that ran before init has started could reach the host's systemd, or become PID 1 of
             // the namespace and destroy it by exiting.
-            ensure!(started.exists(), "init has not started");
+            ensure!(started_marker.exists(), "init has not started");
             machine
                 .run("systemctl")
                 .words("is-active multi-user.target")
                 .ok()
                 .map(drop)
         });
-        up.with_context(|| fs::read_to_string(machine.folder.join("boot.log")).unwrap_or_default())?;
+        boot_result.with_context(|| fs::read_to_string(machine.dir.join("boot.log")).unwrap_or_default())?;
         Ok(machine)
     }
 
     /// Returns the host directory that the machine sees as `/mnt`.
     #[must_use]
-    pub fn share(folder: &Path) -> PathBuf {
-        folder.join("share")
+    pub fn share(dir: &Path) -> PathBuf {
+        dir.join("share")
     }
 
     /// Returns a command that runs `program` as root in the machine.
@@ -114,36 +114,36 @@ impl Booted {
 
     /// Returns a `hearth` command that runs in the machine.
     #[must_use]
-    pub fn hearth(&self, words: &str) -> Cmd {
-        self.run("hearth").words(words).limit_s(120)
+    pub fn hearth(&self, args: &str) -> Cmd {
+        self.run("hearth").words(args).timeout_s(120)
     }
 
     /// Returns a `systemctl` command that runs in the machine.
     #[must_use]
-    pub fn systemctl(&self, words: &str) -> Cmd {
-        self.run("systemctl").words(words).limit_s(120)
+    pub fn systemctl(&self, args: &str) -> Cmd {
+        self.run("systemctl").words(args).timeout_s(120)
     }
 }
 
-fn own_group(folder: &Path) -> PathBuf {
-    let name = folder.file_name().unwrap_or_default();
-    folder.join("groups").join(name)
+fn cgroup_dir(dir: &Path) -> PathBuf {
+    let name = dir.file_name().unwrap_or_default();
+    dir.join("groups").join(name)
 }
 
-impl Drop for Booted {
+impl Drop for SystemdMachine {
     fn drop(&mut self) {
         // Killing `unshare` kills the machine's init (`--kill-child`), and with it every process in the PID
         // namespace.
         let _ = self.init.kill();
         let _ = self.init.wait();
-        let gone = wait::until_ok("the machine's control groups are gone", 20, || {
+        let cleanup_result = wait::until_ok("the machine's control groups are gone", 20, || {
             Cmd::new("find")
-                .arg(own_group(&self.folder))
+                .arg(cgroup_dir(&self.dir))
                 .words("-depth -type d -exec rmdir {} +")
                 .ok()
                 .map(drop)
         });
-        if let Err(error) = gone {
+        if let Err(error) = cleanup_result {
             eprintln!("{error:#}");
         }
     }

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A builder for a command that runs with a timeout.
 #[derive(Debug)]
 pub struct Cmd {
     command: Command,
-    limit: Duration,
+    timeout: Duration,
     stdin: Vec<u8>,
 }
 
@@ -23,7 +23,7 @@ pub struct Cmd {
 #[derive(Debug, Clone)]
 pub struct Output {
     /// The command line, for error messages.
-    pub shown: String,
+    pub command_line: String,
     /// The exit code, or `None` if a signal killed the process.
     pub code: Option<i32>,
     pub stdout: String,
@@ -35,7 +35,7 @@ impl Cmd {
     pub fn new(program: impl AsRef<OsStr>) -> Cmd {
         Cmd {
             command: Command::new(program),
-            limit: LIMIT,
+            timeout: DEFAULT_TIMEOUT,
             stdin: vec![],
         }
     }
@@ -77,8 +77,8 @@ impl Cmd {
 
     /// Sets the timeout in seconds.
     #[must_use]
-    pub fn limit_s(mut self, seconds: u64) -> Cmd {
-        self.limit = Duration::from_secs(seconds);
+    pub fn timeout_s(mut self, seconds: u64) -> Cmd {
+        self.timeout = Duration::from_secs(seconds);
         self
     }
 
@@ -94,10 +94,10 @@ impl Cmd {
     /// # Errors
     /// Fails if the command cannot be started, or if it times out, in which case it is killed.
     pub fn run(mut self) -> Result<Output> {
-        let shown = self.shown();
-        let mut stdin = scratch()?;
-        let mut stdout = scratch()?;
-        let mut stderr = scratch()?;
+        let command_text = self.command_line();
+        let mut stdin = temp_file()?;
+        let mut stdout = temp_file()?;
+        let mut stderr = temp_file()?;
         stdin.write_all(&self.stdin)?;
         stdin.rewind()?;
         let mut child = self
@@ -106,13 +106,13 @@ impl Cmd {
             .stdout(stdout.try_clone()?)
             .stderr(stderr.try_clone()?)
             .spawn()
-            .with_context(|| format!("cannot run `{shown}`"))?;
-        let begin = Instant::now();
+            .with_context(|| format!("cannot run `{command_text}`"))?;
+        let started_at = Instant::now();
         let status = loop {
             if let Some(status) = child.try_wait()? {
                 break Some(status);
             }
-            if begin.elapsed() > self.limit {
+            if started_at.elapsed() > self.timeout {
                 let _ = child.kill();
                 let _ = child.wait();
                 break None;
@@ -120,13 +120,13 @@ impl Cmd {
             std::thread::sleep(Duration::from_millis(10));
         };
         let output = Output {
-            shown,
+            command_line: command_text,
             code: status.and_then(|s| s.code()),
-            stdout: text_of(&mut stdout)?,
-            stderr: text_of(&mut stderr)?,
+            stdout: read_text(&mut stdout)?,
+            stderr: read_text(&mut stderr)?,
         };
         if status.is_none() {
-            bail!("timed out after {:?}: {output}", self.limit);
+            bail!("timed out after {:?}: {output}", self.timeout);
         }
         Ok(output)
     }
@@ -139,7 +139,7 @@ impl Cmd {
     }
 
     /// Runs the command, and fails unless it exits with a non-zero code and a message on stderr.
-    pub fn refused(self) -> Result<Output> {
+    pub fn expect_failure(self) -> Result<Output> {
         let output = self.run()?;
         ensure!(
             matches!(output.code, Some(code) if code != 0),
@@ -152,7 +152,7 @@ impl Cmd {
         Ok(output)
     }
 
-    fn shown(&self) -> String {
+    fn command_line(&self) -> String {
         let mut words = vec![self.command.get_program().to_string_lossy()];
         words.extend(self.command.get_args().map(OsStr::to_string_lossy));
         words.join(" ")
@@ -165,13 +165,13 @@ impl Output {
         serde_json::from_str(&self.stdout).with_context(|| format!("not JSON: {self}"))
     }
 
-    /// Checks that each of `words` occurs in stdout or stderr, ignoring case.
-    pub fn says(&self, words: &[&str]) -> Result<&Output> {
-        let all = format!("{}\n{}", self.stdout, self.stderr).to_lowercase();
-        for word in words {
+    /// Checks that each of `expected` occurs in stdout or stderr, ignoring case.
+    pub fn expect_text(&self, expected: &[&str]) -> Result<&Output> {
+        let combined = format!("{}\n{}", self.stdout, self.stderr).to_lowercase();
+        for fragment in expected {
             ensure!(
-                all.contains(&word.to_lowercase()),
-                "the output does not contain `{word}`: {self}"
+                combined.contains(&fragment.to_lowercase()),
+                "the output does not contain `{fragment}`: {self}"
             );
         }
         Ok(self)
@@ -186,18 +186,18 @@ impl std::fmt::Display for Output {
         write!(
             f,
             "`{}` ({code})\n--- stdout\n{}\n--- stderr\n{}",
-            self.shown,
+            self.command_line,
             self.stdout.trim_end(),
             self.stderr.trim_end()
         )
     }
 }
 
-fn scratch() -> Result<File> {
+fn temp_file() -> Result<File> {
     tempfile::tempfile().context("cannot make a file for a program's output")
 }
 
-fn text_of(file: &mut File) -> Result<String> {
+fn read_text(file: &mut File) -> Result<String> {
     let mut bytes = vec![];
     file.rewind()?;
     file.read_to_end(&mut bytes)?;

@@ -20,8 +20,8 @@ pub fn eventually(platform: &Platform, vm: &str, script: &str, expected: &str, s
         &format!("`{script}` in {vm} prints `{expected}`"),
         seconds,
         || {
-            let printed = shell(platform, vm, script)?;
-            ensure!(printed == expected, "the output is `{printed}`");
+            let output = shell(platform, vm, script)?;
+            ensure!(output == expected, "the output is `{output}`");
             Ok(())
         },
     )

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use crate::{Cmd, wait};
 
 /// Console messages that mark the start or the end of one boot of the tiny guest.
-const ENDS_OF_A_BOOT: [&str; 3] = [
+const BOOT_BOUNDARY_MARKERS: [&str; 3] = [
     "hearth-tiny: kernel is up",
     "hearth-tiny: powering off",
     "reboot: Power down",
@@ -23,24 +23,24 @@ const ENDS_OF_A_BOOT: [&str; 3] = [
 pub struct Console {
     child: Child,
     stdin: Option<std::process::ChildStdin>,
-    seen: Arc<Mutex<Vec<u8>>>,
-    errors: File,
+    transcript: Arc<Mutex<Vec<u8>>>,
+    stderr_file: File,
 }
 
 impl Console {
     /// Spawns `command`, which is normally `hearth vm console NAME`, and starts collecting its output.
     pub fn open(command: Cmd) -> Result<Console> {
-        let errors = tempfile::tempfile()?;
+        let stderr_file = tempfile::tempfile()?;
         let mut child = command
             .into_command()
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(errors.try_clone()?)
+            .stderr(stderr_file.try_clone()?)
             .spawn()
             .context("cannot start the console")?;
-        let seen = Arc::new(Mutex::new(vec![]));
+        let transcript = Arc::new(Mutex::new(vec![]));
         let mut stdout = child.stdout.take().context("no output")?;
-        let sink = seen.clone();
+        let sink = transcript.clone();
         // The thread exits when the console process closes its stdout.
         std::thread::spawn(move || {
             let mut chunk = [0; 4096];
@@ -55,16 +55,16 @@ impl Console {
         Ok(Console {
             child,
             stdin,
-            seen,
-            errors,
+            transcript,
+            stderr_file,
         })
     }
 
     /// Returns all console output so far.
     #[must_use]
     pub fn text(&self) -> String {
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        String::from_utf8_lossy(&seen).into_owned()
+        let bytes = self.transcript.lock().unwrap_or_else(PoisonError::into_inner);
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Types a line followed by a carriage return.
@@ -75,20 +75,20 @@ impl Console {
         stdin.flush().context("the console took no input")
     }
 
-    /// Waits until `wanted` appears on the console. On timeout, the error includes the output so far.
-    pub fn expect(&mut self, wanted: &str, seconds: u64) -> Result<()> {
-        let found = wait::until(&format!("`{wanted}` on the console"), seconds, || {
-            if self.text().contains(wanted) {
+    /// Waits until `expected` appears on the console. On timeout, the error includes the output so far.
+    pub fn expect(&mut self, expected: &str, seconds: u64) -> Result<()> {
+        let result = wait::until(&format!("`{expected}` on the console"), seconds, || {
+            if self.text().contains(expected) {
                 return Ok(Some(()));
             }
             if let Some(status) = self.child.try_wait()? {
                 // The last output of the process may still be in the pipe.
                 std::thread::sleep(Duration::from_millis(200));
-                ensure!(self.text().contains(wanted), "the console ended: {status}");
+                ensure!(self.text().contains(expected), "the console ended: {status}");
             }
             Ok(None)
         });
-        found.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
+        result.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.stderr_text()))
     }
 
     /// Waits for the login prompt of host `name` and logs in as `root`. The tiny image needs no password on
@@ -103,50 +103,50 @@ impl Console {
     /// Waits for `prompt` in the output since the last boot. The console's history also includes earlier
     /// boots.
     fn expect_prompt(&mut self, prompt: &str) -> Result<()> {
-        let found = wait::until_ok(&format!("`{prompt}` since the last boot"), 240, || {
+        let result = wait::until_ok(&format!("`{prompt}` since the last boot"), 240, || {
             let text = self.text();
-            let boot = ENDS_OF_A_BOOT.iter().filter_map(|end| text.rfind(end)).max();
+            let last_boundary = BOOT_BOUNDARY_MARKERS.iter().filter_map(|end| text.rfind(end)).max();
             ensure!(
-                text.get(boot.unwrap_or(0)..).unwrap_or_default().contains(prompt),
+                text.get(last_boundary.unwrap_or(0)..).unwrap_or_default().contains(prompt),
                 "not yet"
             );
             Ok(())
         });
-        found.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
+        result.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.stderr_text()))
     }
 
     /// Runs one line in the guest's shell, and returns its trimmed output.
     pub fn run(&mut self, line: &str) -> Result<String> {
         // The markers must be unique, because a new console replays the output of earlier ones.
-        let from = std::time::UNIX_EPOCH.elapsed()?.as_millis();
+        let nonce = std::time::UNIX_EPOCH.elapsed()?.as_millis();
         // The guest computes the markers, so that the echo of the typed line does not match them.
-        let marker = format!("done-{}", from + 7);
-        let begin = format!("begin-{}", from + 7);
+        let end_marker = format!("done-{}", nonce + 7);
+        let begin_marker = format!("begin-{}", nonce + 7);
         // Right after login the shell may not be reading yet, so retype the line until it starts.
         for attempt in 0..5 {
             self.type_line(&format!(
-                "echo begin-$(({from} + 7)); {line}; echo done-$(({from} + 7))"
+                "echo begin-$(({nonce} + 7)); {line}; echo done-$(({nonce} + 7))"
             ))?;
-            match self.expect(&begin, 6 + attempt * 3) {
+            match self.expect(&begin_marker, 6 + attempt * 3) {
                 Ok(()) => break,
                 Err(error) if attempt == 4 => return Err(error),
                 Err(_) => {}
             }
         }
         // An earlier attempt whose begin marker was lost may already have printed the end marker.
-        let printed = wait::until(&format!("`{marker}` on the console"), 90, || {
+        let result = wait::until(&format!("`{end_marker}` on the console"), 90, || {
             let text = self.text();
-            let after = text.split_once(&begin).map_or("", |(_, after)| after);
-            let shown = after.split_once(&marker).map(|(shown, _)| shown);
-            Ok(shown.and_then(|shown| Some(shown.rsplit(&begin).next()?.trim().to_owned())))
+            let after = text.split_once(&begin_marker).map_or("", |(_, after)| after);
+            let output = after.split_once(&end_marker).map(|(output, _)| output);
+            Ok(output.and_then(|output| Some(output.rsplit(&begin_marker).next()?.trim().to_owned())))
         });
-        printed.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
+        result.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.stderr_text()))
     }
 
-    fn errors(&self) -> String {
+    fn stderr_text(&self) -> String {
         use std::os::unix::fs::FileExt;
         let mut bytes = vec![0; 4096];
-        let count = self.errors.read_at(&mut bytes, 0).unwrap_or(0);
+        let count = self.stderr_file.read_at(&mut bytes, 0).unwrap_or(0);
         bytes.truncate(count);
         String::from_utf8_lossy(&bytes).into_owned()
     }
@@ -161,7 +161,7 @@ impl Drop for Console {
 }
 
 /// Waits until the guest answers a ping.
-pub fn answers_ping(address: IpAddr, seconds: u64) -> Result<()> {
+pub fn wait_for_ping(address: IpAddr, seconds: u64) -> Result<()> {
     wait::until_ok(&format!("ping {address}"), seconds, || {
         Cmd::new("ping")
             .words("-n -c 1 -W 2")
@@ -172,25 +172,25 @@ pub fn answers_ping(address: IpAddr, seconds: u64) -> Result<()> {
 }
 
 /// Waits until the guest's echo service on TCP port 7 returns what it was sent.
-pub fn answers_echo(address: IpAddr, seconds: u64) -> Result<()> {
+pub fn wait_for_echo(address: IpAddr, seconds: u64) -> Result<()> {
     wait::until_ok(&format!("echo from {address}"), seconds, || {
-        let limit = Duration::from_secs(3);
-        let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, 7), limit)?;
-        stream.set_read_timeout(Some(limit))?;
+        let timeout = Duration::from_secs(3);
+        let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, 7), timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
         stream.write_all(b"from the test\n")?;
-        let mut answer = [0; 14];
-        stream.read_exact(&mut answer)?;
-        ensure!(&answer == b"from the test\n", "unexpected response: {answer:?}");
+        let mut response = [0; 14];
+        stream.read_exact(&mut response)?;
+        ensure!(&response == b"from the test\n", "unexpected response: {response:?}");
         Ok(())
     })
 }
 
 /// Runs `dig +short` with the given arguments against the platform's name server, and returns the output
 /// lines.
-pub fn dig(words: &str) -> Result<Vec<String>> {
+pub fn dig(args: &str) -> Result<Vec<String>> {
     let output = Cmd::new("dig")
         .words("@127.0.0.1 -p 5300 +short +tries=1 +time=3")
-        .words(words)
+        .words(args)
         .ok()?;
     Ok(output.stdout.lines().map(str::to_owned).collect())
 }

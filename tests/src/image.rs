@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::{Cmd, programs, root, target_dir};
+use crate::{Cmd, programs_dir, root, target_dir};
 
 /// Returns the path of the tiny guest image, building it if necessary.
 pub fn tiny_image() -> Result<PathBuf> {
-    built("tiny", "")
+    build_cached("tiny", "")
 }
 
 /// Returns an image without an operating system. Its boot sector starts at once, uses no CPU, and powers off
@@ -25,7 +25,7 @@ pub fn idle_image() -> Result<PathBuf> {
         0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, // out PM1_CNT, SLP_EN
         0xf4,                                     // hlt
     ];
-    let file = directory()?.join("idle.qcow2");
+    let file = image_cache_dir()?.join("idle.qcow2");
     let _lock = lock(&file)?;
     if !file.is_file() {
         let raw = file.with_extension("raw");
@@ -49,7 +49,7 @@ pub fn light_image() -> Result<PathBuf> {
 }
 
 /// Returns the directory in which images are cached between runs.
-pub(crate) fn directory() -> Result<PathBuf> {
+pub(crate) fn image_cache_dir() -> Result<PathBuf> {
     let profile_dir = target_dir()?;
     let target = profile_dir.parent().context("the target folder has no parent")?;
     Ok(target.join("test-images"))
@@ -58,34 +58,34 @@ pub(crate) fn directory() -> Result<PathBuf> {
 /// Returns the path of a cloud image of the given Debian suite. Building it requires root and takes a few
 /// minutes.
 pub fn cloud_image(suite: &str) -> Result<PathBuf> {
-    built("cloud", suite)
+    build_cached("cloud", suite)
 }
 
 /// Returns the path of an ISO that installs a small system under UEFI.
 pub fn installer_image() -> Result<PathBuf> {
-    built("installer", "")
+    build_cached("installer", "")
 }
 
 /// Returns the image that `images/NAME/build.sh` produces, building it if necessary. It is cached in the
 /// target directory under a hash of its sources, including its package list.
-fn built(name: &str, suite: &str) -> Result<PathBuf> {
-    let sources = Cmd::new("sh")
+fn build_cached(name: &str, suite: &str) -> Result<PathBuf> {
+    let sources_hash = Cmd::new("sh")
         .words("-c")
         .arg(format!(
             "find images/{name} images/debian.sh -type f | LC_ALL=C sort | xargs sha256sum | sha256sum | cut -c1-16"
         ))
         .dir(&root())
         .ok()?;
-    let folder = directory()?;
+    let dir = image_cache_dir()?;
     let extension = if name == "installer" { "iso" } else { "qcow2" };
-    let file = folder.join(format!("{name}{suite}-{}.{extension}", sources.stdout.trim()));
+    let file = dir.join(format!("{name}{suite}-{}.{extension}", sources_hash.stdout.trim()));
     let _lock = lock(&file)?;
     if !file.is_file() {
         // The script writes to a temporary name and then renames, so a killed build leaves no partial image.
         Cmd::new(root().join(format!("images/{name}/build.sh")))
             .env("HEARTH_DEBIAN_SUITE", suite)
             .arg(&file)
-            .limit_s(900)
+            .timeout_s(900)
             .ok()?;
     }
     Ok(file)
@@ -94,7 +94,7 @@ fn built(name: &str, suite: &str) -> Result<PathBuf> {
 /// Returns the directory of a bare-metal installation image: a small system with the current binaries and
 /// without support for guests.
 pub fn metal_image() -> Result<PathBuf> {
-    metal("metal-image", "--kernel cloud --no-guests", &[])
+    build_metal_image("metal-image", "--kernel cloud --no-guests", &[])
 }
 
 /// Like [`metal_image`], but with Debian's full kernel, firmware, microcode and `hearth.iso`. Also returns
@@ -109,13 +109,13 @@ pub fn metal_image_for_servers() -> Result<(PathBuf, PathBuf)> {
         crate::metal::KERNEL_ARGS.as_ref(),
     ];
     Ok((
-        metal("metal-image-for-servers", "--no-guests --iso", &options)?,
+        build_metal_image("metal-image-for-servers", "--no-guests --iso", &options)?,
         key,
     ))
 }
 
 fn metal_key() -> Result<PathBuf> {
-    let key = programs()?.join("metal-key");
+    let key = programs_dir()?.join("metal-key");
     let _lock = lock(&key)?;
     if !key.exists() {
         Cmd::new("ssh-keygen")
@@ -141,7 +141,7 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
     ];
     let programs = release_programs()?;
     Ok((
-        metal_of(
+        build_metal_image_from(
             &programs,
             "metal-image-with-guests",
             "--kernel cloud --no-extras",
@@ -158,7 +158,7 @@ pub fn metal_image_for_updates() -> Result<(PathBuf, PathBuf)> {
     let public = key.with_extension("pub");
     let options = ["--ssh-keys".as_ref(), public.as_os_str()];
     Ok((
-        metal_of(
+        build_metal_image_from(
             &release_programs()?,
             "metal-image-for-updates",
             "--kernel cloud --no-extras",
@@ -169,26 +169,26 @@ pub fn metal_image_for_updates() -> Result<(PathBuf, PathBuf)> {
 }
 
 fn release_programs() -> Result<PathBuf> {
-    std::env::var_os("HEARTH_RELEASE_PROGRAMS").map_or_else(programs, |folder| Ok(root().join(folder)))
+    std::env::var_os("HEARTH_RELEASE_PROGRAMS").map_or_else(programs_dir, |dir| Ok(root().join(dir)))
 }
 
-fn metal(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
-    metal_of(&programs()?, name, flags, options)
+fn build_metal_image(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
+    build_metal_image_from(&programs_dir()?, name, flags, options)
 }
 
-/// Builds a bare-metal image from the binaries in `programs`, unless the existing image is newer than all its
+/// Builds a bare-metal image from the binaries in `programs_dir`, unless the existing image is newer than all its
 /// inputs.
-fn metal_of(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
-    let folder = programs.join(name);
-    let _lock = lock(&folder)?;
-    let made = folder.join("system.tar.gz");
-    let mut newer = Cmd::new("find")
+fn build_metal_image_from(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
+    let dir = programs.join(name);
+    let _lock = lock(&dir)?;
+    let archive = dir.join("system.tar.gz");
+    let mut find_newer_inputs = Cmd::new("find")
         .words("images/metal images/debian.sh packaging/host-programs")
         .dir(&root());
     for name in ["hearth", "hearthd", "kindling-installer"] {
-        newer = newer.arg(programs.join(name));
+        find_newer_inputs = find_newer_inputs.arg(programs.join(name));
     }
-    if !made.is_file() || !newer.words("-newer").arg(&made).ok()?.stdout.is_empty() {
+    if !archive.is_file() || !find_newer_inputs.words("-newer").arg(&archive).ok()?.stdout.is_empty() {
         let build = Cmd::new(root().join("images/metal/build.sh"))
             .words(flags)
             .arg("--fast");
@@ -196,11 +196,11 @@ fn metal_of(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Res
             .iter()
             .fold(build, Cmd::arg)
             .arg(programs)
-            .arg(&folder)
-            .limit_s(600)
+            .arg(&dir)
+            .timeout_s(600)
             .ok()?;
     }
-    Ok(folder)
+    Ok(dir)
 }
 
 /// Takes an exclusive lock for building `path`. Tests run in parallel, so the first one builds it while the

@@ -7,27 +7,27 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use crate::image::directory;
+use crate::image::image_cache_dir;
 
-const FILE: &str = "kvm-verdict.json";
+const VERDICT_FILE: &str = "kvm-verdict.json";
 
 /// Copies the result of an earlier test's probe, if there is one, into a data directory.
 pub(crate) fn load(data: &Path) -> Result<()> {
-    let shared = directory()?.join(FILE);
-    let own = data.join("accelerator");
-    if shared.exists() && !own.join(FILE).exists() {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&own)?;
-        fs::copy(shared, own.join(FILE))?;
+    let shared = image_cache_dir()?.join(VERDICT_FILE);
+    let accelerator_dir = data.join("accelerator");
+    if shared.exists() && !accelerator_dir.join(VERDICT_FILE).exists() {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&accelerator_dir)?;
+        fs::copy(shared, accelerator_dir.join(VERDICT_FILE))?;
     }
     Ok(())
 }
 
 /// Saves the probe result of a data directory for later tests.
 pub(crate) fn store(data: &Path) -> Result<()> {
-    let own = data.join("accelerator").join(FILE);
-    if own.exists() {
+    let verdict_path = data.join("accelerator").join(VERDICT_FILE);
+    if verdict_path.exists() {
         // The copy need not be atomic, because an agent that reads a partial file probes again.
-        fs::copy(own, directory()?.join(FILE))?;
+        fs::copy(verdict_path, image_cache_dir()?.join(VERDICT_FILE))?;
     }
     Ok(())
 }

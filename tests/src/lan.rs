@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::guest::Console;
 use crate::machines::{Machine, Machines};
-use crate::{Cmd, Need, wait};
+use crate::{Cmd, Requirement, wait};
 
 /// The LAN's router and DHCP server, and the test's own address. Machine `N` has `10.90.0.N/24` on `eth0`.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 90, 0, 254);
@@ -30,12 +30,12 @@ pub struct Lan<'a> {
 }
 
 impl Lan<'_> {
-    /// Starts the LAN and the cluster, and runs `scenario`. `up` holds extra arguments for `hearth up`.
-    pub fn scenario(up: &str, scenario: impl FnOnce(&Lan<'_>) -> Result<()>) -> Result<()> {
+    /// Starts the LAN and the cluster, and runs `scenario`. `up_args` holds extra arguments for `hearth up_args`.
+    pub fn scenario(up_args: &str, scenario: impl FnOnce(&Lan<'_>) -> Result<()>) -> Result<()> {
         let needs = [
-            Need::Program("dnsmasq", "dnsmasq-base"),
-            Need::Program("ping", "iputils-ping"),
-            Need::Program("dig", "bind9-dnsutils"),
+            Requirement::Program("dnsmasq", "dnsmasq-base"),
+            Requirement::Program("ping", "iputils-ping"),
+            Requirement::Program("dig", "bind9-dnsutils"),
         ];
         Machines::scenario(3, &needs, |machines| {
             let lan = Lan {
@@ -55,7 +55,7 @@ impl Lan<'_> {
                 .stderr(fs::File::create(machines.path().join("dnsmasq.log"))?)
                 .spawn()
                 .context("cannot start dnsmasq")?;
-            let outcome = lan.start(up).and_then(|()| scenario(&lan));
+            let outcome = lan.start(up_args).and_then(|()| scenario(&lan));
             dnsmasq.kill()?;
             dnsmasq.wait()?;
             outcome
@@ -73,32 +73,32 @@ impl Lan<'_> {
                 machine.hearth(&up).ok()?;
             } else {
                 let token = format!("node token create --name node0{number} --roles compute");
-                let token = self.control.done(&token)?.stdout;
+                let token = self.control.hearth_ok(&token)?.stdout;
                 machine.hearth(&format!("join {first} --token {token}")).ok()?;
             }
             self.control
-                .done(&format!("node label node0{number} machine={number}"))?;
+                .hearth_ok(&format!("node label node0{number} machine={number}"))?;
         }
         Ok(())
     }
 
     /// Runs `hearth -o json` with the given arguments, and parses the output.
-    pub fn json(&self, words: &str) -> Result<Value> {
-        self.control.done(&format!("-o json {words}"))?.json()
+    pub fn json(&self, args: &str) -> Result<Value> {
+        self.control.hearth_ok(&format!("-o json {args}"))?.json()
     }
 
     /// Creates a tiny VM on the given machine, with extra arguments for `hearth vm create`, and waits until
     /// it runs. The VM can be migrated later.
-    pub fn create_vm(&self, name: &str, machine: usize, words: &str) -> Result<()> {
+    pub fn create_vm(&self, name: &str, machine: usize, args: &str) -> Result<()> {
         // A node selector would also prevent migration, so the other nodes are cordoned instead.
         let others = (1..=3).filter(|other| *other != machine);
         for other in others.clone() {
-            self.control.done(&format!("node cordon node0{other}"))?;
+            self.control.hearth_ok(&format!("node cordon node0{other}"))?;
         }
-        let create = format!("vm create {name} --image tiny --memory 96MiB --wait {words}");
-        let created = self.control.done(&create);
+        let create = format!("vm create {name} --image tiny --memory 96MiB --wait {args}");
+        let created = self.control.hearth_ok(&create);
         for other in others {
-            self.control.done(&format!("node uncordon node0{other}"))?;
+            self.control.hearth_ok(&format!("node uncordon node0{other}"))?;
         }
         created.map(drop)
     }
@@ -114,7 +114,7 @@ impl Lan<'_> {
     /// Deletes VMs and waits until they are gone.
     pub fn delete_vms(&self, names: &[&str]) -> Result<()> {
         for name in names {
-            self.control.done(&format!("vm delete {name} --wait"))?;
+            self.control.hearth_ok(&format!("vm delete {name} --wait"))?;
         }
         Ok(())
     }
@@ -135,16 +135,16 @@ impl Lan<'_> {
                       ip rule; nft list tables | sort; tc qdisc | cut -d' ' -f2,5 | sort
                       ip -6 -br address show scope global | sort; ip -6 rule; ip -6 neighbor show proxy
                       ip -6 route show table all | grep -v -e fe80: -e ff00: | sort";
-        let mut all = String::new();
+        let mut listing = String::new();
         for number in 1..=3 {
-            let listed = self.machines.get(number)?.run("sh").arg("-ec").arg(script).ok()?;
-            all.push_str(&format!("machine {number}:\n{}", listed.stdout));
+            let output = self.machines.get(number)?.run("sh").arg("-ec").arg(script).ok()?;
+            listing.push_str(&format!("machine {number}:\n{}", output.stdout));
         }
-        Ok(all)
+        Ok(listing)
     }
 
     /// Waits until [`Self::host_networks`] equals `before` again.
-    pub fn nothing_is_left(&self, before: &str) -> Result<()> {
+    pub fn wait_for_network_cleanup(&self, before: &str) -> Result<()> {
         wait::until_ok("the hosts' networks are as before", 60, || {
             let now = self.host_networks()?;
             ensure!(now == before, "before:\n{before}\nnow:\n{now}");

@@ -9,28 +9,28 @@ use crate::{Platform, guest, store, wait};
 
 /// The externally visible resources of VMs: network interfaces, QEMU processes and Chainfire keys.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Traces {
+pub struct VmResources {
     interfaces: Vec<String>,
     guests: Vec<(u32, String)>,
     keys: Vec<String>,
 }
 
-impl Traces {
+impl VmResources {
     /// Captures the resources that exist now.
-    pub fn of(platform: &Platform) -> Result<Traces> {
+    pub fn capture(platform: &Platform) -> Result<VmResources> {
         let mut interfaces = platform.sandbox().interfaces()?;
         interfaces.sort();
-        Ok(Traces {
+        Ok(VmResources {
             interfaces,
             guests: platform.guests(),
-            keys: store::keys_of_vms()?,
+            keys: store::vm_keys()?,
         })
     }
 
     /// Waits until the existing resources are exactly those in this snapshot.
-    pub fn are_all(&self, platform: &Platform, seconds: u64) -> Result<()> {
+    pub fn wait_until_restored(&self, platform: &Platform, seconds: u64) -> Result<()> {
         wait::until_ok("the resources of deleted VMs are gone", seconds, || {
-            let now = Traces::of(platform)?;
+            let now = VmResources::capture(platform)?;
             ensure!(now == *self, "found {now:?}, expected {self:?}");
             Ok(())
         })
@@ -38,10 +38,10 @@ impl Traces {
 }
 
 /// Waits up to ten seconds until a VM's DNS name no longer resolves.
-pub fn no_name(vm: &str) -> Result<()> {
+pub fn wait_until_name_is_gone(vm: &str) -> Result<()> {
     wait::until_ok(&format!("the name of `{vm}` is gone"), 10, || {
-        let found = guest::dig(&format!("{vm}.default.hearth.internal A"))?;
-        ensure!(found.is_empty(), "it resolves to {found:?}");
+        let records = guest::dig(&format!("{vm}.default.hearth.internal A"))?;
+        ensure!(records.is_empty(), "it resolves to {records:?}");
         Ok(())
     })
 }
@@ -50,16 +50,16 @@ pub fn no_name(vm: &str) -> Result<()> {
 ///
 /// The exception is the agent's tombstone, which is kept for a month. It records the VM's highest epoch, so
 /// that the agent rejects an assignment from before the deletion. It must not contain an assignment.
-pub fn no_file_names(platform: &Platform, ids: &[String]) -> Result<()> {
+pub fn assert_no_vm_files(platform: &Platform, ids: &[String]) -> Result<()> {
     empty_trash(platform)?;
-    let mut found = vec![];
+    let mut leaked = vec![];
     walk(platform.data(), &mut |path| {
         let text = path.to_string_lossy();
-        if ids.iter().any(|id| text.contains(id.as_str())) && !is_bare_note(path) {
-            found.push(path.to_path_buf());
+        if ids.iter().any(|id| text.contains(id.as_str())) && !is_tombstone(path) {
+            leaked.push(path.to_path_buf());
         }
     })?;
-    ensure!(found.is_empty(), "files of deleted VMs: {found:?}");
+    ensure!(leaked.is_empty(), "files of deleted VMs: {leaked:?}");
     Ok(())
 }
 
@@ -73,24 +73,24 @@ pub fn empty_trash(platform: &Platform) -> Result<()> {
     })
 }
 
-fn is_bare_note(path: &Path) -> bool {
-    let note =
+fn is_tombstone(path: &Path) -> bool {
+    let is_journal_entry =
         path.extension().is_some_and(|e| e == "vm") && path.parent().is_some_and(|p| p.ends_with("journal"));
     let text = fs::read_to_string(path).unwrap_or_default();
     let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-    note && value["gone"] == true && value["assignment"].is_null()
+    is_journal_entry && value["gone"] == true && value["assignment"].is_null()
 }
 
-fn walk(folder: &Path, see: &mut impl FnMut(&Path)) -> Result<()> {
+fn walk(dir: &Path, visit: &mut impl FnMut(&Path)) -> Result<()> {
     // A running platform may remove a directory during the walk.
-    let Ok(entries) = fs::read_dir(folder) else {
+    let Ok(entries) = fs::read_dir(dir) else {
         return Ok(());
     };
     for entry in entries {
         let path = entry?.path();
-        see(&path);
+        visit(&path);
         if path.is_dir() && !path.is_symlink() {
-            walk(&path, see)?;
+            walk(&path, visit)?;
         }
     }
     Ok(())

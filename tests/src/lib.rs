@@ -6,7 +6,7 @@
 //! Entry points:
 //! - [`Platform`]: a whole platform in its own sandbox.
 //! - [`machines::Machines`]: a cluster of several hosts.
-//! - [`booted::Booted`]: a host that systemd has booted.
+//! - [`booted::SystemdMachine`]: a host that systemd has booted.
 //! - [`Sandbox`]: empty namespaces and a temporary directory.
 //! - [`Cmd`]: a command that runs with a timeout.
 //! - [`wait::until`], [`guest::Console`] and [`soak::run`].
@@ -45,8 +45,8 @@ pub use image::{
     metal_image_for_updates, metal_image_with_guests, tiny_image,
 };
 pub use platform::Platform;
-pub use repeat::repeat;
-pub use sandbox::{Need, Sandbox, is_running, send};
+pub use repeat::retry_transient;
+pub use sandbox::{Requirement, Sandbox, is_running, send_signal};
 
 use std::path::PathBuf;
 
@@ -55,7 +55,7 @@ use anyhow::{Context, Result, ensure};
 /// Returns the path of a workspace binary. It is in `HEARTH_TEST_PROGRAMS` if that is set, and otherwise in
 /// the target directory of the tests' profile. Fails if the binary has not been built.
 pub fn program(name: &str) -> Result<PathBuf> {
-    let path = programs()?.join(name);
+    let path = programs_dir()?.join(name);
     ensure!(
         path.is_file(),
         "{} does not exist. Build it first: cargo build -p hearth -p hearthd (./test does so)",
@@ -64,9 +64,9 @@ pub fn program(name: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn programs() -> Result<PathBuf> {
+fn programs_dir() -> Result<PathBuf> {
     match std::env::var_os("HEARTH_TEST_PROGRAMS") {
-        Some(folder) => Ok(root().join(folder)),
+        Some(dir) => Ok(root().join(dir)),
         None => target_dir(),
     }
 }
@@ -74,8 +74,8 @@ fn programs() -> Result<PathBuf> {
 /// Returns the profile's output directory. A test executable is in its `deps` subdirectory, and `xtask` is
 /// directly in it.
 fn target_dir() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find the test program")?;
-    let dir = own.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
+    let current_exe = std::env::current_exe().context("cannot find the test program")?;
+    let dir = current_exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
     Ok(dir
         .context("the test executable has no parent directory")?
         .to_path_buf())
@@ -84,6 +84,6 @@ fn target_dir() -> Result<PathBuf> {
 /// Returns the workspace's root directory.
 #[must_use]
 pub fn root() -> PathBuf {
-    let here = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    here.parent().map_or_else(|| here.clone(), PathBuf::from)
+    let manifest_dir = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
+    manifest_dir.parent().map_or_else(|| manifest_dir.clone(), PathBuf::from)
 }

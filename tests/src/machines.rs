@@ -9,8 +9,8 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 
-use crate::sandbox::{QEMU, is_running, send};
-use crate::{Cmd, Need, Output, Sandbox, kvm_verdict, program, tiny_image, wait};
+use crate::sandbox::{QEMU, is_running, send_signal};
+use crate::{Cmd, Requirement, Output, Sandbox, kvm_verdict, program, tiny_image, wait};
 
 /// Number of lines of each log that a failed test prints.
 const TAIL_LINES: usize = 12;
@@ -35,13 +35,13 @@ pub struct Machine {
     image: PathBuf,
     home: PathBuf,
     /// An idle process that keeps the machine's namespaces alive.
-    holder: Child,
+    namespace_holder: Child,
 }
 
 impl Machines {
     /// Runs `scenario` on `count` empty machines, and prints the tails of their logs if it fails. Prints
     /// `SKIPPED:` if this host cannot run the test.
-    pub fn scenario(count: u8, needs: &[Need], scenario: impl FnOnce(&Machines) -> Result<()>) -> Result<()> {
+    pub fn scenario(count: u8, needs: &[Requirement], scenario: impl FnOnce(&Machines) -> Result<()>) -> Result<()> {
         Self::run(count, needs, None, scenario)
     }
 
@@ -49,7 +49,7 @@ impl Machines {
     /// gets an address on the link.
     pub(crate) fn scenario_in_memory(
         count: u8,
-        needs: &[Need],
+        needs: &[Requirement],
         scenario: impl FnOnce(&Machines) -> Result<()>,
     ) -> Result<()> {
         // Hearth refuses to put shared volumes and backups on a tmpfs, and /tmp may be one.
@@ -68,14 +68,14 @@ impl Machines {
 
     fn run(
         count: u8,
-        needs: &[Need],
+        needs: &[Requirement],
         storage: Option<&Path>,
         scenario: impl FnOnce(&Machines) -> Result<()>,
     ) -> Result<()> {
         let hearth = program("hearth")?;
         program("hearthd")?;
         let image = tiny_image()?;
-        let needs: Vec<Need> = [QEMU, Need::Program("nsenter", "util-linux")]
+        let needs: Vec<Requirement> = [QEMU, Requirement::Program("nsenter", "util-linux")]
             .iter()
             .chain(needs)
             .copied()
@@ -86,18 +86,18 @@ impl Machines {
         if let Some(storage) = storage {
             mount_storage(storage, &sandbox.path().join("storage"))?;
             for number in 1..=count {
-                sandbox.mount_small(&sandbox.path().join(format!("m{number}")), MEMORY_DISK_BYTES)?;
+                sandbox.mount_tmpfs(&sandbox.path().join(format!("m{number}")), MEMORY_DISK_BYTES)?;
             }
         }
         Cmd::new("ip").words("link add lan type bridge").ok()?;
         Cmd::new("ip").words("link set lan up").ok()?;
         let machines = (1..=count)
-            .map(|number| Machine::plug_in(&sandbox, number, &hearth, &image))
+            .map(|number| Machine::create(&sandbox, number, &hearth, &image))
             .collect::<Result<_>>()?;
         let machines = Machines { machines, sandbox };
         let outcome = scenario(&machines);
         if outcome.is_err() {
-            machines.machines.iter().for_each(Machine::show_logs);
+            machines.machines.iter().for_each(Machine::print_logs);
         }
         outcome
     }
@@ -130,9 +130,9 @@ impl Machines {
 
 /// Mounts the shared storage. It is a separate file system if loop devices are available, because agents
 /// purge their trash on a file system that is 95 % full, as the host's may be.
-fn mount_storage(directory: &Path, at: &Path) -> Result<()> {
+fn mount_storage(directory: &Path, mount_point: &Path) -> Result<()> {
     let image = directory.join("ext4");
-    fs::create_dir(at)?;
+    fs::create_dir(mount_point)?;
     Cmd::new("mkfs.ext4")
         .words("-q -O ^has_journal")
         .arg(&image)
@@ -141,25 +141,25 @@ fn mount_storage(directory: &Path, at: &Path) -> Result<()> {
     if Cmd::new("mount")
         .words("-o loop,nobarrier,noinit_itable")
         .arg(&image)
-        .arg(at)
+        .arg(mount_point)
         .run()?
         .code
         != Some(0)
     {
-        Cmd::new("mount").arg("--bind").arg(directory).arg(at).ok()?;
+        Cmd::new("mount").arg("--bind").arg(directory).arg(mount_point).ok()?;
     }
     Ok(())
 }
 
 impl Machine {
     /// Creates a machine's namespaces and connects it to the bridge.
-    fn plug_in(sandbox: &Sandbox, number: u8, hearth: &Path, image: &Path) -> Result<Machine> {
+    fn create(sandbox: &Sandbox, number: u8, hearth: &Path, image: &Path) -> Result<Machine> {
         let home = sandbox.path().join(format!("m{number}"));
         fs::create_dir_all(&home)?;
         let anchor = home.join("anchor");
         fs::write(&anchor, "")?;
         // The process has this file's path on its command line, so that the sandbox can find and kill it.
-        let holder = Cmd::new("unshare")
+        let namespace_holder = Cmd::new("unshare")
             .words("--net --mount -- sh -c")
             .arg("ip link set lo up && touch \"$1.up\" && exec tail -f \"$1\"")
             .arg("sh")
@@ -175,11 +175,11 @@ impl Machine {
             hearth: Mutex::new(hearth.to_owned()),
             image: image.to_owned(),
             home,
-            holder,
+            namespace_holder,
         };
-        let up = machine.home.join("anchor.up");
-        wait::until("the machine's namespaces", 30, || Ok(up.exists().then_some(())))?;
-        let pid = machine.holder.id();
+        let ready_marker = machine.home.join("anchor.up");
+        wait::until("the machine's namespaces", 30, || Ok(ready_marker.exists().then_some(())))?;
+        let pid = machine.namespace_holder.id();
         Cmd::new("ip")
             .words(&format!(
                 "link add port{number} type veth peer name eth0 netns {pid}"
@@ -198,23 +198,23 @@ impl Machine {
     #[must_use]
     pub fn run(&self, program: impl AsRef<Path>) -> Cmd {
         Cmd::new("nsenter")
-            .words(&format!("--target {} --net --mount --", self.holder.id()))
+            .words(&format!("--target {} --net --mount --", self.namespace_holder.id()))
             .arg(program.as_ref())
     }
 
     /// Runs `work` on a thread in this machine's network namespace.
-    pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        let namespace = fs::File::open(format!("/proc/{}/ns/net", self.holder.id()))?;
-        let entered = || {
+    pub(crate) fn in_network_namespace<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let namespace = fs::File::open(format!("/proc/{}/ns/net", self.namespace_holder.id()))?;
+        let enter_and_run = || {
             setns(namespace, CloneFlags::CLONE_NEWNET)?;
             work()
         };
-        std::thread::scope(|scope| scope.spawn(entered).join())
+        std::thread::scope(|scope| scope.spawn(enter_and_run).join())
             .map_err(|_| anyhow!("a thread on {} panicked", self.address))?
     }
 
     pub(crate) fn udp_socket(&self) -> Result<UdpSocket> {
-        self.within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))
+        self.in_network_namespace(|| Ok(UdpSocket::bind("0.0.0.0:0")?))
     }
 
     /// Resizes the file system of a machine of [`Machines::scenario_in_memory`].
@@ -232,23 +232,23 @@ impl Machine {
         *self.hearth.lock().unwrap_or_else(PoisonError::into_inner) = hearth;
     }
 
-    fn installed(&self) -> PathBuf {
+    fn hearth_path(&self) -> PathBuf {
         self.hearth.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns a `hearth` command that runs as root on this machine.
     #[must_use]
-    pub fn hearth(&self, words: &str) -> Cmd {
-        self.hearth_in(&self.data, words)
+    pub fn hearth(&self, args: &str) -> Cmd {
+        self.hearth_in(&self.data, args)
     }
 
     /// Like [`Machine::hearth`], but with another data directory. Its name must also start with `d`, so that
     /// [`Machine::cut_power`] finds its processes.
     #[must_use]
-    pub fn hearth_in(&self, data: &Path, words: &str) -> Cmd {
-        self.with_environment(self.run(self.installed()), data)
-            .words(words)
-            .limit_s(240)
+    pub fn hearth_in(&self, data: &Path, args: &str) -> Cmd {
+        self.with_environment(self.run(self.hearth_path()), data)
+            .words(args)
+            .timeout_s(240)
     }
 
     /// Returns a command that runs a shell script on this machine. In the script, `hearth` behaves like
@@ -256,12 +256,12 @@ impl Machine {
     #[must_use]
     pub fn shell(&self, script: &str) -> Cmd {
         let inherited = std::env::var("PATH").unwrap_or_default();
-        let programs = self.installed().with_file_name("");
+        let programs = self.hearth_path().with_file_name("");
         self.with_environment(self.run("bash"), &self.data)
             .env("PATH", format!("{}:{inherited}", programs.display()))
             .words("-euo pipefail -c")
             .arg(script)
-            .limit_s(600)
+            .timeout_s(600)
     }
 
     fn with_environment(&self, command: Cmd, data: &Path) -> Cmd {
@@ -273,18 +273,18 @@ impl Machine {
     }
 
     /// Runs `hearth` and returns its output, whatever the exit code.
-    pub fn ask(&self, words: &str) -> Result<Output> {
-        self.hearth(words).run()
+    pub fn hearth_output(&self, args: &str) -> Result<Output> {
+        self.hearth(args).run()
     }
 
     /// Runs `hearth`, and fails unless it succeeds.
-    pub fn done(&self, words: &str) -> Result<Output> {
-        self.hearth(words).ok()
+    pub fn hearth_ok(&self, args: &str) -> Result<Output> {
+        self.hearth(args).ok()
     }
 
     /// Calls [`wait_for_failover`] with this machine as the client.
     pub fn wait_for_failover(&self) -> Result<()> {
-        wait_for_failover(|words| self.hearth(words))
+        wait_for_failover(|args| self.hearth(args))
     }
 
     /// Returns the machine's data directory.
@@ -314,20 +314,20 @@ impl Machine {
 
     /// Simulates a power cut by killing all of the machine's processes.
     pub fn cut_power(&self, machines: &Machines) -> Result<()> {
-        let place = self.home.display().to_string() + "/d";
+        let data_prefix = self.home.display().to_string() + "/d";
         wait::until("everything on the machine has ended", 30, || {
-            let mut left = machines.processes();
-            left.retain(|(pid, line)| line.contains(&place) && is_running(*pid));
+            let mut remaining = machines.processes();
+            remaining.retain(|(pid, line)| line.contains(&data_prefix) && is_running(*pid));
             // Kill supervisors first, so that they cannot restart the other processes.
-            left.sort_by_key(|(_, line)| !line.contains("supervise"));
-            for (pid, _) in &left {
-                send(*pid, nix::sys::signal::Signal::SIGKILL);
+            remaining.sort_by_key(|(_, line)| !line.contains("supervise"));
+            for (pid, _) in &remaining {
+                send_signal(*pid, nix::sys::signal::Signal::SIGKILL);
             }
-            Ok(left.is_empty().then_some(()))
+            Ok(remaining.is_empty().then_some(()))
         })
     }
 
-    fn show_logs(&self) {
+    fn print_logs(&self) {
         println!("--- logs of {}", self.data.display());
         let Ok(entries) = fs::read_dir(self.data.join("log")) else {
             return;
@@ -345,8 +345,8 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        let _ = self.holder.kill();
-        let _ = self.holder.wait();
+        let _ = self.namespace_holder.kill();
+        let _ = self.namespace_holder.wait();
     }
 }
 

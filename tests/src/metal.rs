@@ -12,12 +12,12 @@ use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
 
 use crate::machines::{Machine, Machines};
-use crate::{Cmd, Need};
+use crate::{Cmd, Requirement};
 
 /// The DHCP server that directs netbooting machines to Kindling.
-pub const NEED: Need = Need::Program("dnsmasq", "dnsmasq-base");
+pub const NEEDS_DNSMASQ: Requirement = Requirement::Program("dnsmasq", "dnsmasq-base");
 /// Options of `hearth metal dhcp` for a link that has no other DHCP server.
-pub const ADDRESSES: &str = "--first 10.90.0.100 --last 10.90.0.199";
+pub const DHCP_RANGE_ARGS: &str = "--first 10.90.0.100 --last 10.90.0.199";
 /// Kernel arguments that speed up an emulated boot and avoid contacting public NTP servers.
 pub(crate) const KERNEL_ARGS: &str =
     "console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off norandmaps hearth.ntp=127.0.0.1";
@@ -25,24 +25,24 @@ pub(crate) const KERNEL_ARGS: &str =
 const DISK_BYTES: u64 = 8 << 30;
 /// Maximum time without console output or disk writes. It is long because emulated machines are slow,
 /// especially when tests run in parallel.
-const SILENCE: Duration = Duration::from_secs(240);
-/// Maximum total time of one wait. A machine in a retry loop keeps printing, so `SILENCE` alone would never
+const STALL_TIMEOUT: Duration = Duration::from_secs(240);
+/// Maximum total time of one wait. A machine in a retry loop keeps printing, so `STALL_TIMEOUT` alone would never
 /// expire.
-const LIMIT: Duration = Duration::from_secs(900);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
 /// A CPU model that QEMU emulates well, with the features that the binaries are compiled for. Without the AES
 /// and carry-less multiplication instructions, emulated TLS is twelve times slower.
 pub const CPU: &str =
     "qemu64,+svm,+npt,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand,+aes,+pclmulqdq";
 
 /// Starts a cluster on `first` and sets up netbooting from it, as described in `docs/guides/bare-metal.md`.
-pub fn lead_here(first: &Machine, files: &Path, dhcp: &str) -> Result<()> {
+pub fn start_netboot_cluster(first: &Machine, image_dir: &Path, dhcp_args: &str) -> Result<()> {
     first
         .hearth(&format!("up --no-first-vm --address {}", first.address))
         .ok()?;
     let kernel = format!("--kernel-args={KERNEL_ARGS}");
-    first.hearth("metal publish").arg(files).arg(kernel).ok()?;
+    first.hearth("metal publish").arg(image_dir).arg(kernel).ok()?;
     first
-        .hearth(&format!("metal dhcp --serve --interface eth0 {dhcp}"))
+        .hearth(&format!("metal dhcp --serve --interface eth0 {dhcp_args}"))
         .ok()
         .map(drop)
 }
@@ -72,7 +72,7 @@ pub enum Controller {
 
 /// An emulated bare-metal machine.
 #[derive(Debug)]
-pub struct Metal {
+pub struct MetalMachine {
     /// The MAC address, which also identifies the machine in Kindling's inventory.
     pub mac: String,
     /// The controllers of the disks that do not use virtio-blk, by serial number.
@@ -83,30 +83,30 @@ pub struct Metal {
     /// Extra QEMU arguments. Any serial ports among them are numbered before the console.
     pub devices: String,
     name: String,
-    folder: PathBuf,
+    dir: PathBuf,
     cpus: u8,
     qemu: Option<Child>,
 }
 
-impl Metal {
+impl MetalMachine {
     /// Creates a powered-off machine and connects its tap device to the link.
-    pub fn new(machines: &Machines, number: u8, firmware: Firmware, cpus: u8) -> Result<Metal> {
+    pub fn new(machines: &Machines, number: u8, firmware: Firmware, cpus: u8) -> Result<MetalMachine> {
         let name = format!("metal{number}");
-        let folder = machines.path().join(&name);
-        fs::create_dir_all(&folder)?;
+        let dir = machines.path().join(&name);
+        fs::create_dir_all(&dir)?;
         Cmd::new("ip")
             .words(&format!("tuntap add dev {name} mode tap"))
             .ok()?;
         Cmd::new("ip")
             .words(&format!("link set {name} master lan up"))
             .ok()?;
-        Ok(Metal {
+        Ok(MetalMachine {
             mac: format!("52:54:00:00:00:{number:02}"),
             controllers: vec![],
             netboot: true,
             devices: String::new(),
             name,
-            folder,
+            dir,
             firmware,
             cpus,
             qemu: None,
@@ -115,14 +115,14 @@ impl Metal {
 
     /// Powers the machine on with the disks that have the given serial numbers, first cutting the power if it
     /// is on. The last disk is the boot disk.
-    pub fn switch_on(&mut self, disks: &[&str]) -> Result<()> {
+    pub fn power_on(&mut self, disks: &[&str]) -> Result<()> {
         self.cut_power();
         let uefi = "-device virtio-rng-pci -fw_cfg name=opt/org.tianocore/IPv6Support,string=no";
         let (rom, firmware) = match self.firmware {
             Firmware::Bios => ("", "-boot reboot-timeout=1000".to_owned()),
             Firmware::Uefi => (",romfile=", format!("{uefi} -bios /usr/share/ovmf/OVMF.fd")),
             Firmware::UefiWithNvram => {
-                let nvram = self.folder.join("nvram");
+                let nvram = self.dir.join("nvram");
                 if !nvram.exists() {
                     fs::copy("/usr/share/OVMF/OVMF_VARS_4M.fd", &nvram)?;
                 }
@@ -145,7 +145,7 @@ impl Metal {
         }
         qemu = qemu.words(&firmware).words(&self.devices).words("-serial stdio");
         for serial in disks {
-            let order = if disks.last() == Some(serial) {
+            let boot_index = if disks.last() == Some(serial) {
                 ",bootindex=1"
             } else {
                 ""
@@ -163,13 +163,13 @@ impl Metal {
                     "scsi-hd"
                 }
             };
-            let device = format!("{kind},drive={serial},serial={serial}{order}");
+            let device = format!("{kind},drive={serial},serial={serial}{boot_index}");
             qemu = qemu.arg("-drive").arg(drive).arg("-device").arg(device);
         }
         self.qemu = Some(
             qemu.into_command()
                 .stdin(Stdio::piped())
-                .stdout(fs::File::create(self.folder.join("console"))?)
+                .stdout(fs::File::create(self.dir.join("console"))?)
                 .spawn()
                 .context("cannot start QEMU")?,
         );
@@ -192,7 +192,7 @@ impl Metal {
 
     /// Returns the path of a disk's file, creating a blank disk if necessary.
     pub fn disk(&self, serial: &str) -> Result<PathBuf> {
-        let path = self.folder.join(format!("{serial}.raw"));
+        let path = self.dir.join(format!("{serial}.raw"));
         if !path.exists() {
             fs::File::create(&path)?.set_len(DISK_BYTES)?;
         }
@@ -204,22 +204,22 @@ impl Metal {
         Ok(fs::metadata(self.disk(serial)?)?.blocks() == 0)
     }
 
-    /// Returns Kindling's record of this machine, queried from `at`.
-    pub fn shown(&self, at: &Machine) -> Result<Value> {
-        at.done(&format!("-o json metal show {}", self.mac))?.json()
+    /// Returns Kindling's record of this machine, queried from `client`.
+    pub fn inventory_record(&self, client: &Machine) -> Result<Value> {
+        client.hearth_ok(&format!("-o json metal show {}", self.mac))?.json()
     }
 
     /// Returns the console output since the machine was powered on.
     #[must_use]
     pub fn console(&self) -> String {
-        let bytes = fs::read(self.folder.join("console")).unwrap_or_default();
+        let bytes = fs::read(self.dir.join("console")).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Returns a measure of the console output and disk writes so far. While it changes, the machine is slow
     /// rather than stuck.
     fn progress(&self) -> u64 {
-        let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         files
             .filter_map(|file| file.metadata().ok())
             .map(|file| file.blocks() + file.len())
@@ -227,37 +227,37 @@ impl Metal {
     }
 
     /// Waits until the text appears on the console.
-    pub fn until_says(&self, words: &str) -> Result<()> {
-        self.until(words, || Ok(self.console().contains(words)))
+    pub fn wait_for_console_text(&self, text: &str) -> Result<()> {
+        self.wait_until(text, || Ok(self.console().contains(text)))
     }
 
-    /// Waits until `is_so` returns true, as long as the machine keeps making progress. An error from `is_so`
+    /// Waits until `condition` returns true, as long as the machine keeps making progress. An error from `condition`
     /// counts as false.
     ///
     /// # Errors
-    /// Fails with the tail of the console output after `SILENCE` without progress, or after `LIMIT` in total.
-    pub fn until(&self, what: &str, is_so: impl Fn() -> Result<bool>) -> Result<()> {
-        let begin = Instant::now();
-        let mut last = self.progress();
-        let mut since = begin;
+    /// Fails with the tail of the console output after `STALL_TIMEOUT` without progress, or after `WAIT_TIMEOUT` in total.
+    pub fn wait_until(&self, description: &str, condition: impl Fn() -> Result<bool>) -> Result<()> {
+        let started_at = Instant::now();
+        let mut last_progress = self.progress();
+        let mut last_progress_at = started_at;
         loop {
-            let why = match is_so() {
+            let last_error = match condition() {
                 Ok(true) => return Ok(()),
                 Ok(false) => anyhow!("the condition is false"),
                 Err(error) => error,
             };
-            if last != self.progress() {
-                last = self.progress();
-                since = Instant::now();
+            if last_progress != self.progress() {
+                last_progress = self.progress();
+                last_progress_at = Instant::now();
             }
-            if since.elapsed() > SILENCE || begin.elapsed() > LIMIT {
+            if last_progress_at.elapsed() > STALL_TIMEOUT || started_at.elapsed() > WAIT_TIMEOUT {
                 let text = self.console();
                 let lines: Vec<&str> = text.lines().collect();
-                let end = lines[lines.len().saturating_sub(40)..].join("\n");
-                return Err(why.context(format!(
-                    "{}, {what}: timed out after {:.0?}\n{end}",
+                let tail = lines[lines.len().saturating_sub(40)..].join("\n");
+                return Err(last_error.context(format!(
+                    "{}, {description}: timed out after {:.0?}\n{tail}",
                     self.name,
-                    begin.elapsed()
+                    started_at.elapsed()
                 )));
             }
             std::thread::sleep(Duration::from_millis(200));
@@ -265,7 +265,7 @@ impl Metal {
     }
 }
 
-impl Drop for Metal {
+impl Drop for MetalMachine {
     fn drop(&mut self) {
         self.cut_power();
     }

@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::sandbox::{QEMU, is_running, send};
-use crate::{Cmd, Need, Sandbox, kvm_verdict, light_image, program, tiny_image, wait};
+use crate::sandbox::{QEMU, is_running, send_signal};
+use crate::{Cmd, Requirement, Sandbox, kvm_verdict, light_image, program, tiny_image, wait};
 
 /// Number of lines of each log that a failed test prints.
 const TAIL_LINES: usize = 15;
@@ -27,12 +27,12 @@ pub struct Platform {
 impl Platform {
     /// Runs `scenario` on a platform that has not been started yet, and prints the tails of its logs if the
     /// scenario fails. Prints `SKIPPED:` if this host cannot run the test.
-    pub fn scenario(needs: &[Need], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
+    pub fn scenario(needs: &[Requirement], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
         Platform::enter(needs)?.map_or(Ok(()), |platform| platform.run(scenario))
     }
 
     /// Like [`Platform::scenario`], but registers [`light_image`] as `tiny`.
-    pub fn light_scenario(needs: &[Need], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
+    pub fn light_scenario(needs: &[Requirement], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
         let Some(mut platform) = Platform::enter(needs)? else {
             return Ok(());
         };
@@ -44,14 +44,14 @@ impl Platform {
 
     /// Like [`Platform::scenario`], but uses another build of `hearth` and the `hearthd` in the same
     /// directory.
-    pub fn scenario_of(hearth: PathBuf, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
+    pub fn scenario_with_binary(hearth: PathBuf, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
         Platform::enter_with(hearth, &[])?.map_or(Ok(()), |platform| platform.run(scenario))
     }
 
     fn run(&self, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
         let outcome = scenario(self);
         if outcome.is_err() {
-            self.show_logs();
+            self.print_logs();
         }
         outcome
     }
@@ -60,13 +60,13 @@ impl Platform {
     ///
     /// # Errors
     /// Fails if the binaries are missing or the image cannot be built.
-    pub fn enter(needs: &[Need]) -> Result<Option<Platform>> {
+    pub fn enter(needs: &[Requirement]) -> Result<Option<Platform>> {
         program("hearthd")?;
         Platform::enter_with(program("hearth")?, needs)
     }
 
-    fn enter_with(hearth: PathBuf, needs: &[Need]) -> Result<Option<Platform>> {
-        let needs: Vec<Need> = [QEMU].iter().chain(needs).copied().collect();
+    fn enter_with(hearth: PathBuf, needs: &[Requirement]) -> Result<Option<Platform>> {
+        let needs: Vec<Requirement> = [QEMU].iter().chain(needs).copied().collect();
         // Build the image before entering the sandbox, because fetching its packages needs the host's
         // network.
         let image = tiny_image()?;
@@ -100,9 +100,9 @@ impl Platform {
     }
 
     /// Runs `hearth up` with extra arguments.
-    pub fn up(&self, words: &str) -> Result<()> {
+    pub fn up(&self, args: &str) -> Result<()> {
         kvm_verdict::load(&self.data)?;
-        self.up_command(words).ok()?;
+        self.up_command(args).ok()?;
         // Only a Linux image can pass the KVM probe, so the result for any other image must not be shared.
         if self.boots_linux {
             kvm_verdict::store(&self.data)?;
@@ -118,17 +118,17 @@ impl Platform {
 
     /// Returns a `hearth up` command with extra arguments, without running it.
     #[must_use]
-    pub fn up_command(&self, words: &str) -> Cmd {
+    pub fn up_command(&self, args: &str) -> Cmd {
         self.hearth("up --data-dir")
             .arg(&self.data)
-            .words(words)
-            .limit_s(300)
+            .words(args)
+            .timeout_s(300)
     }
 
     /// Returns a `hearth` command that uses the login created by `hearth up`.
     #[must_use]
-    pub fn hearth(&self, words: &str) -> Cmd {
-        self.hearth_as("root", words)
+    pub fn hearth(&self, args: &str) -> Cmd {
+        self.hearth_as("root", args)
     }
 
     /// Returns the access token of the login created by `hearth up`.
@@ -140,26 +140,26 @@ impl Platform {
         Ok(token.context("no token")?.trim_matches('"').to_owned())
     }
 
-    /// Returns a `hearth` command that uses a separate credentials file for `who`, to act as another user.
+    /// Returns a `hearth` command that uses a separate credentials file for `user`, to act as another user.
     #[must_use]
-    pub fn hearth_as(&self, who: &str, words: &str) -> Cmd {
+    pub fn hearth_as(&self, user: &str, args: &str) -> Cmd {
         Cmd::new(&self.hearth)
-            .env("HEARTH_CONFIG", self.sandbox.path().join(format!("{who}.toml")))
+            .env("HEARTH_CONFIG", self.sandbox.path().join(format!("{user}.toml")))
             .env("HEARTH_DATA_DIR", &self.data)
             .env("HEARTH_TINY_IMAGE", &self.image)
             .env("HOME", self.sandbox.path())
-            .words(words)
-            .limit_s(120)
+            .words(args)
+            .timeout_s(120)
     }
 
     /// Runs `hearth -o json` with the given arguments, and parses the output.
-    pub fn json(&self, words: &str) -> Result<Value> {
-        self.hearth("-o json").words(words).ok()?.json()
+    pub fn json(&self, args: &str) -> Result<Value> {
+        self.hearth("-o json").words(args).ok()?.json()
     }
 
     /// Runs a command that creates an API key or a TSIG key, and returns the key's secret.
-    pub fn create_key(&self, words: &str) -> Result<String> {
-        let key = self.json(words)?;
+    pub fn create_key(&self, args: &str) -> Result<String> {
+        let key = self.json(args)?;
         Ok(key["secret"].as_str().context("no secret")?.to_owned())
     }
 
@@ -177,22 +177,22 @@ impl Platform {
     }
 
     /// Waits until a VM is in `state` and its latest generation has been observed.
-    pub fn settled(&self, name: &str, state: &str, seconds: u64) -> Result<()> {
+    pub fn wait_until_settled(&self, name: &str, state: &str, seconds: u64) -> Result<()> {
         wait::until_ok(&format!("`{name}` is {state}"), seconds, || {
             let vm = self.vm(name)?;
-            let seen = vm["observed_generation"].as_u64() >= vm["generation"].as_u64();
-            anyhow::ensure!(vm["state"] == state && seen, "the VM is {vm}");
+            let is_observed = vm["observed_generation"].as_u64() >= vm["generation"].as_u64();
+            anyhow::ensure!(vm["state"] == state && is_observed, "the VM is {vm}");
             Ok(())
         })
     }
 
     /// Waits until a VM is running after a platform restart. Its record says `running` throughout, so this
     /// also waits for its QEMU process.
-    pub fn runs_again(&self, name: &str) -> Result<()> {
+    pub fn wait_until_running_again(&self, name: &str) -> Result<()> {
         let vm = self.vm(name)?;
         let id = vm["id"].as_str().context("no id")?;
-        wait::until_ok("the guest has a QEMU process", 120, || self.guest(id).map(drop))?;
-        self.settled(name, "running", 120)
+        wait::until_ok("the guest has a QEMU process", 120, || self.guest_pid(id).map(drop))?;
+        self.wait_until_settled(name, "running", 120)
     }
 
     /// Returns a VM's IP address.
@@ -217,46 +217,46 @@ impl Platform {
     /// Stops a service with `signal`, and waits until the supervisor has restarted it and every service is
     /// ready.
     pub fn restart(&self, service: &str, signal: Signal) -> Result<()> {
-        let old = self.pid(service)?;
+        let old_pid = self.pid(service)?;
         println!("{signal} to {service}");
-        send(old, signal);
+        send_signal(old_pid, signal);
         wait::until(&format!("{service} is restarted"), 60, || {
-            Ok((self.pid(service)? != old).then_some(()))
+            Ok((self.pid(service)? != old_pid).then_some(()))
         })?;
-        self.is_healthy(90)
+        self.wait_until_healthy(90)
     }
 
     /// Returns the PID and command line of every QEMU process.
     #[must_use]
     pub fn guests(&self) -> Vec<(u32, String)> {
-        let mut all = self.sandbox.processes();
-        all.retain(|(_, line)| {
+        let mut qemu_processes = self.sandbox.processes();
+        qemu_processes.retain(|(_, line)| {
             line.split_whitespace()
                 .next()
                 .is_some_and(|p| p.contains("qemu-system"))
         });
-        all
+        qemu_processes
     }
 
     /// Returns the PID of a VM's QEMU. Fails unless there is exactly one.
-    pub fn guest(&self, vm_id: &str) -> Result<u32> {
-        let all = self.guests();
-        let mut own = all.iter().filter(|(_, line)| line.contains(vm_id));
-        match (own.next(), own.next()) {
+    pub fn guest_pid(&self, vm_id: &str) -> Result<u32> {
+        let qemu_processes = self.guests();
+        let mut matching = qemu_processes.iter().filter(|(_, line)| line.contains(vm_id));
+        match (matching.next(), matching.next()) {
             (Some((pid, _)), None) => Ok(*pid),
-            _ => anyhow::bail!("not exactly one QEMU of VM {vm_id}: {all:?}"),
+            _ => anyhow::bail!("not exactly one QEMU of VM {vm_id}: {qemu_processes:?}"),
         }
     }
 
     /// Waits until every service reports that it is ready, which is when `hearth status --local` succeeds.
-    pub fn is_healthy(&self, seconds: u64) -> Result<()> {
+    pub fn wait_until_healthy(&self, seconds: u64) -> Result<()> {
         wait::until_ok("every service is ready", seconds, || {
             self.hearth("status --local").ok().map(drop)
         })
     }
 
     /// Prints the tail of every log.
-    pub fn show_logs(&self) {
+    pub fn print_logs(&self) {
         println!("--- logs of {}", self.data.display());
         let Ok(entries) = fs::read_dir(self.data.join("log")) else {
             return;
@@ -278,6 +278,6 @@ impl Drop for Platform {
         if !self.data.join("conf").exists() {
             return;
         }
-        let _ = self.hearth("down --guest-timeout 5").limit_s(60).run();
+        let _ = self.hearth("down --guest-timeout 5").timeout_s(60).run();
     }
 }

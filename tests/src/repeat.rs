@@ -6,32 +6,32 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{Cmd, Output};
 
-const ATTEMPTS: u32 = 30;
+const MAX_ATTEMPTS: u32 = 30;
 /// Exit codes of transient errors: unavailable, deadline exceeded, conflict and failed precondition.
-const NOT_NOW: [i32; 4] = [10, 11, 7, 8];
+const TRANSIENT_EXIT_CODES: [i32; 4] = [10, 11, 7, 8];
 
-/// Runs a command until it succeeds, and returns the number of retries. `done` identifies a failure which
+/// Runs a command until it succeeds, and returns the number of retries. `already_applied` identifies a failure which
 /// shows that an earlier attempt took effect; such a failure counts as success.
 ///
 /// # Errors
 /// Fails if the attempts run out, or if a failure is not transient or has no error message.
-pub fn repeat(command: impl Fn() -> Cmd, done: impl Fn(&Output) -> bool) -> Result<u32> {
-    let mut last = None;
-    for attempt in 0..ATTEMPTS {
+pub fn retry_transient(command: impl Fn() -> Cmd, already_applied: impl Fn(&Output) -> bool) -> Result<u32> {
+    let mut last_output = None;
+    for attempt in 0..MAX_ATTEMPTS {
         let output = command().run()?;
-        if output.code == Some(0) || (attempt > 0 && done(&output)) {
+        if output.code == Some(0) || (attempt > 0 && already_applied(&output)) {
             return Ok(attempt);
         }
         let code = output.code.context("ended by a signal")?;
         ensure!(
-            NOT_NOW.contains(&code)
+            TRANSIENT_EXIT_CODES.contains(&code)
                 && ["error: ", r#"{"error":"#]
                     .iter()
                     .any(|form| output.stderr.contains(form)),
             "not a transient error with a message: {output}"
         );
-        last = Some(output);
+        last_output = Some(output);
         std::thread::sleep(Duration::from_secs(1));
     }
-    anyhow::bail!("no success in {ATTEMPTS} attempts: {last:?}")
+    anyhow::bail!("no success in {MAX_ATTEMPTS} attempts: {last_output:?}")
 }

@@ -17,13 +17,13 @@ use crate::Cmd;
 
 /// A prerequisite of a test, in addition to root and namespaces.
 #[derive(Debug, Clone, Copy)]
-pub enum Need {
+pub enum Requirement {
     /// A program in `PATH`, and the Debian package that provides it.
     Program(&'static str, &'static str),
 }
 
 /// The QEMU binary that runs guests.
-pub(crate) const QEMU: Need = Need::Program("qemu-system-x86_64", "qemu-system-x86");
+pub(crate) const QEMU: Requirement = Requirement::Program("qemu-system-x86_64", "qemu-system-x86");
 
 /// The namespaces that the calling thread has entered. Processes and threads that it starts inherit them.
 #[derive(Debug)]
@@ -31,13 +31,13 @@ pub struct Sandbox {
     dir: Option<TempDir>,
     path: PathBuf,
     /// Inode number of the network namespace.
-    network: u64,
+    netns_inode: u64,
 }
 
 impl Sandbox {
     /// Moves the calling thread into new network and mount namespaces, with `lo` up. Prints `SKIPPED:` with
     /// the reason and returns `None` if this host cannot run the test.
-    pub fn enter(needs: &[Need]) -> Result<Option<Sandbox>> {
+    pub fn enter(needs: &[Requirement]) -> Result<Option<Sandbox>> {
         if !enter_namespaces(needs) {
             return Ok(None);
         }
@@ -70,7 +70,7 @@ impl Sandbox {
         Ok(Some(Sandbox {
             path: dir.path().to_path_buf(),
             dir: Some(dir),
-            network: network_of("thread-self").context("cannot see the new network namespace")?,
+            netns_inode: netns_inode_of("thread-self").context("cannot see the new network namespace")?,
         }))
     }
 
@@ -81,7 +81,7 @@ impl Sandbox {
     }
 
     /// Mounts a tmpfs of `bytes` at `path`, visible only to this test.
-    pub fn mount_small(&self, path: &Path, bytes: u64) -> Result<()> {
+    pub fn mount_tmpfs(&self, path: &Path, bytes: u64) -> Result<()> {
         fs::create_dir_all(path)?;
         let size = format!("size={bytes}");
         mount(
@@ -99,16 +99,16 @@ impl Sandbox {
     /// seconds to check the guests' rules.
     #[must_use]
     pub fn processes(&self) -> Vec<(u32, String)> {
-        let own = std::process::id();
+        let own_pid = std::process::id();
         let Ok(entries) = fs::read_dir("/proc") else {
             return vec![];
         };
         let pids = entries.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        pids.filter(|pid| *pid != own && is_running(*pid))
+        pids.filter(|pid| *pid != own_pid && is_running(*pid))
             .filter_map(|pid| Some((pid, command_line(pid)?)))
             .filter(|(_, line)| !line.starts_with("nft "))
             .filter(|(pid, line)| {
-                network_of(&pid.to_string()) == Some(self.network)
+                netns_inode_of(&pid.to_string()) == Some(self.netns_inode)
                     || line.contains(self.path.to_string_lossy().as_ref())
             })
             .collect()
@@ -116,19 +116,19 @@ impl Sandbox {
 
     /// Kills every process in the sandbox. Fails if one is still running after ten seconds.
     pub fn kill_all(&self) -> Result<()> {
-        let begin = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let mut left = self.processes();
-            if left.is_empty() {
+            let mut remaining = self.processes();
+            if remaining.is_empty() {
                 return Ok(());
             }
-            if begin.elapsed() > Duration::from_secs(10) {
-                bail!("cannot kill {left:?}");
+            if started_at.elapsed() > Duration::from_secs(10) {
+                bail!("cannot kill {remaining:?}");
             }
             // Kill supervisors first, so that they cannot restart the other processes.
-            left.sort_by_key(|(_, line)| !line.contains("supervise"));
-            for (pid, _) in left {
-                send(pid, Signal::SIGKILL);
+            remaining.sort_by_key(|(_, line)| !line.contains("supervise"));
+            for (pid, _) in remaining {
+                send_signal(pid, Signal::SIGKILL);
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -172,7 +172,7 @@ impl Drop for Sandbox {
 }
 
 /// Sends a signal, ignoring a process that has already exited.
-pub fn send(pid: u32, signal: Signal) {
+pub fn send_signal(pid: u32, signal: Signal) {
     if let Ok(pid) = i32::try_from(pid) {
         let _ = kill(Pid::from_raw(pid), signal);
     }
@@ -192,12 +192,12 @@ pub fn is_running(pid: u32) -> bool {
 }
 
 /// Returns false, and reports the skip, when the test cannot run.
-fn enter_namespaces(needs: &[Need]) -> bool {
+fn enter_namespaces(needs: &[Requirement]) -> bool {
     if !Uid::effective().is_root() {
         test_env::unsupported("needs root, for network namespaces");
         return false;
     }
-    for Need::Program(program, package) in needs {
+    for Requirement::Program(program, package) in needs {
         let path = std::env::var_os("PATH").unwrap_or_default();
         if !std::env::split_paths(&path).any(|dir| dir.join(program).is_file()) {
             test_env::skip(format_args!("needs `{program}` (apt-get install {package})"));
@@ -209,7 +209,7 @@ fn enter_namespaces(needs: &[Need]) -> bool {
         .is_ok()
 }
 
-fn network_of(process: &str) -> Option<u64> {
+fn netns_inode_of(process: &str) -> Option<u64> {
     Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino())
 }
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use test_env::wait::try_until;
 
-/// Polls until `found` returns a value, for at most `seconds`. On timeout, returns the last error.
-pub fn until<T>(what: &str, seconds: u64, mut found: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let check = || found()?.context("the last check found nothing");
-    Ok(try_until(what, Duration::from_secs(seconds), check)?)
+/// Polls until `poll` returns a value, for at most `seconds`. On timeout, returns the last error.
+pub fn until<T>(description: &str, seconds: u64, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let check = || poll()?.context("the last check found nothing");
+    Ok(try_until(description, Duration::from_secs(seconds), check)?)
 }
 
 /// Polls until `check` succeeds, for at most `seconds`. On timeout, returns the last error.
-pub fn until_ok(what: &str, seconds: u64, check: impl FnMut() -> Result<()>) -> Result<()> {
-    Ok(try_until(what, Duration::from_secs(seconds), check)?)
+pub fn until_ok(description: &str, seconds: u64, check: impl FnMut() -> Result<()>) -> Result<()> {
+    Ok(try_until(description, Duration::from_secs(seconds), check)?)
 }

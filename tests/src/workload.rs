@@ -24,7 +24,7 @@ impl Workload {
     ///
     /// # Errors
     /// Returns the error of a failed step if there is one, and otherwise the error of `faults`.
-    pub fn during<const N: usize>(
+    pub fn run_during<const N: usize>(
         clients: [Step<'_>; N],
         faults: impl FnOnce(&Workload) -> Result<()>,
     ) -> Result<[usize; N]> {
@@ -39,7 +39,7 @@ impl Workload {
                 .collect();
             // Stop the clients even if `faults` panics, or the scope would wait for them forever.
             let outcome = catch_unwind(AssertUnwindSafe(|| {
-                workload.advances().and_then(|()| faults(workload))
+                workload.wait_for_progress().and_then(|()| faults(workload))
             }));
             workload.stopped.store(true, SeqCst);
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
@@ -52,7 +52,7 @@ impl Workload {
     }
 
     /// Waits until every client has completed another step. Fails if a client has failed or hangs.
-    pub fn advances(&self) -> Result<()> {
+    pub fn wait_for_progress(&self) -> Result<()> {
         let counts = || self.completed.iter().map(|count| count.load(SeqCst));
         let before: Vec<_> = counts().collect();
         wait::until("every client completes a step", 300, || {

@@ -12,12 +12,12 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 use serde::Deserialize;
 
-use crate::mutants::copy;
+use crate::mutants::copy_dir;
 use crate::root;
 
-const AEGIS: &str = "crates/aegis";
+const AEGIS_DIR: &str = "crates/aegis";
 /// Environment variable that holds the number of the group whose defence is disabled.
-const SWITCH: &str = "AEGIS_WITHOUT";
+const DISABLED_GROUP_ENV: &str = "AEGIS_WITHOUT";
 
 #[derive(Deserialize)]
 struct Defences {
@@ -39,39 +39,39 @@ struct Defence {
     without: String,
 }
 
-fn defences() -> Result<Vec<Defence>> {
+fn load_defences() -> Result<Vec<Defence>> {
     let text = fs::read_to_string(root().join("xtask/defences.toml"))?;
     Ok(toml::from_str::<Defences>(&text)?.defence)
 }
 
 impl Defence {
     /// Returns the defence's source file under `crates` with the switch patched in.
-    fn switched(&self, crates: &Path) -> Result<String> {
+    fn patched_source(&self, crates: &Path) -> Result<String> {
         let text = fs::read_to_string(crates.join(&self.file))?;
-        let places = text.matches(&self.code).count();
+        let match_count = text.matches(&self.code).count();
         ensure!(
-            places == 1,
-            "defence {} has {places} places in {}; mend its entry",
+            match_count == 1,
+            "defence {} has {match_count} places in {}; mend its entry",
             self.group,
             self.file
         );
-        let off = format!(
-            "std::env::var(\"{SWITCH}\").is_ok_and(|group| group == \"{}\")",
+        let disabled_condition = format!(
+            "std::env::var(\"{DISABLED_GROUP_ENV}\").is_ok_and(|group| group == \"{}\")",
             self.group
         );
         Ok(text.replace(
             &self.code,
-            &self.without.replace("OFF", &off).replace("SAME", &self.code),
+            &self.without.replace("OFF", &disabled_condition).replace("SAME", &self.code),
         ))
     }
 }
 
 pub(crate) fn run() -> Result<()> {
-    let folder = root().join("target/attacks");
-    let defences = defences()?;
-    prepare(&folder, &defences)?;
+    let dir = root().join("target/attacks");
+    let defences = load_defences()?;
+    prepare_workspace(&dir, &defences)?;
     ensure!(
-        cargo(&folder).arg("--no-run").status()?.success(),
+        cargo_test_command(&dir).arg("--no-run").status()?.success(),
         "the copy does not build"
     );
     let mut missed = Vec::new();
@@ -81,23 +81,23 @@ pub(crate) fn run() -> Result<()> {
         ..
     } in &defences
     {
-        let said = |switch: u32| {
-            let mut test = cargo(&folder);
+        let run_test = |disabled_group: u32| {
+            let mut test = cargo_test_command(&dir);
             test.args(["--", "--exact", &format!("{module}::{function}")])
-                .env(SWITCH, switch.to_string());
+                .env(DISABLED_GROUP_ENV, disabled_group.to_string());
             test.stderr(Stdio::null())
                 .output()
                 .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
         };
-        let with = said(0)?;
-        let without = said(*group)?;
+        let output_enabled = run_test(0)?;
+        let output_disabled = run_test(*group)?;
         ensure!(
-            with.contains("ok. 1 passed"),
-            "`{function}` does not pass with its defence:\n{with}"
+            output_enabled.contains("ok. 1 passed"),
+            "`{function}` does not pass with its defence:\n{output_enabled}"
         );
         println!("{group:>2} {function}");
-        match without.split_once("panicked at ") {
-            Some((_, how)) => how
+        match output_disabled.split_once("panicked at ") {
+            Some((_, panic_message)) => panic_message
                 .lines()
                 .take_while(|line| !line.starts_with("note:"))
                 .take(4)
@@ -116,12 +116,12 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-fn cargo(folder: &Path) -> Command {
+fn cargo_test_command(dir: &Path) -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
         .args(["test", "--offline", "--test", "integration"])
         .args(["-p", "iam-authn", "-p", "iam-client", "-p", "iam-server"])
-        .current_dir(folder);
+        .current_dir(dir);
     cargo
         .env("CARGO_TARGET_DIR", root().join("target"))
         .env("RUST_BACKTRACE", "0");
@@ -129,16 +129,16 @@ fn cargo(folder: &Path) -> Command {
 }
 
 /// Builds a workspace in `dir` that has a patched copy of Aegis and symlinks to everything else.
-fn prepare(folder: &Path, defences: &[Defence]) -> Result<()> {
-    if folder.exists() {
-        fs::remove_dir_all(folder)?;
+fn prepare_workspace(dir: &Path, defences: &[Defence]) -> Result<()> {
+    if dir.exists() {
+        fs::remove_dir_all(dir)?;
     }
-    let aegis = folder.join(AEGIS);
-    copy(&root().join(AEGIS), &aegis)?;
-    fs::copy(root().join("Cargo.lock"), folder.join("Cargo.lock"))?;
+    let aegis = dir.join(AEGIS_DIR);
+    copy_dir(&root().join(AEGIS_DIR), &aegis)?;
+    fs::copy(root().join("Cargo.lock"), dir.join("Cargo.lock"))?;
     for entry in fs::read_dir(root())?.chain(fs::read_dir(root().join("crates"))?) {
         let original = entry?.path();
-        let link = folder.join(original.strip_prefix(root())?);
+        let link = dir.join(original.strip_prefix(root())?);
         if !link.exists() && !link.ends_with("target") && !link.ends_with(".cargo") {
             symlink(original, link)?;
         }
@@ -154,7 +154,7 @@ fn prepare(folder: &Path, defences: &[Defence]) -> Result<()> {
         }
     }
     for defence in defences {
-        fs::write(aegis.join(&defence.file), defence.switched(&aegis)?)?;
+        fs::write(aegis.join(&defence.file), defence.patched_source(&aegis)?)?;
     }
     Ok(())
 }
@@ -164,11 +164,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_group_has_a_defence_that_is_still_there() {
-        let defences = defences().unwrap();
-        assert!(defences.iter().map(|one| one.group).eq(1..=55));
+    fn every_group_has_a_defence_that_matches_the_source() {
+        let defences = load_defences().unwrap();
+        assert!(defences.iter().map(|entry| entry.group).eq(1..=55));
         for defence in defences {
-            defence.switched(&root().join(AEGIS)).unwrap();
+            defence.patched_source(&root().join(AEGIS_DIR)).unwrap();
         }
     }
 }

@@ -15,13 +15,13 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::root;
 
-const CRATE: &str = "crates/flashdns/flashdns-core";
+const CRATE_DIR: &str = "crates/flashdns/flashdns-core";
 /// The base crates, which are the only workspace crates that a core crate may depend on.
-const BASE: &str = "crates/base";
+const BASE_DIR: &str = "crates/base";
 /// Text that the differential test prints when it finds a difference.
-const FOUND: &str = "unexplained differences";
+const DIFFERENCE_MARKER: &str = "unexplained differences";
 /// Text that the differential test prints when it has compared against at least one server.
-const COMPARED: &str = "answers of";
+const COMPARISON_MARKER: &str = "answers of";
 
 /// An injected bug: its description, the file under `src`, the original text, and the replacement.
 type Bug = (&'static str, &'static str, &'static str, &'static str);
@@ -86,19 +86,19 @@ const BUGS: &[Bug] = &[
 
 /// Runs the differential test on the original code, and then once with each bug.
 pub(crate) fn run() -> Result<()> {
-    let folder = root().join("target/mutants");
-    let original = compare(&folder, None)?;
+    let dir = root().join("target/mutants");
+    let original = run_differential_test(&dir, None)?;
     ensure!(original.0, "the comparison fails without a bug:\n{}", original.1);
     ensure!(
-        original.1.contains(COMPARED),
+        original.1.contains(COMPARISON_MARKER),
         "nothing was compared; install nsd, knot or bind9"
     );
     let mut missed = Vec::new();
     for bug in BUGS {
-        let (passed, output) = compare(&folder, Some(bug))?;
+        let (passed, output) = run_differential_test(&dir, Some(bug))?;
         if passed {
             missed.push(bug.0);
-        } else if !output.contains(FOUND) {
+        } else if !output.contains(DIFFERENCE_MARKER) {
             bail!("`{}` does not build or fails otherwise:\n{output}", bug.0);
         }
         println!("{} {}", if passed { "MISSED" } else { "found " }, bug.0);
@@ -110,8 +110,8 @@ pub(crate) fn run() -> Result<()> {
 
 /// Builds the copy, with `bug` if given, and runs the differential test. Returns whether it passed, and its
 /// output.
-fn compare(folder: &Path, bug: Option<&Bug>) -> Result<(bool, String)> {
-    prepare(folder, bug)?;
+fn run_differential_test(dir: &Path, bug: Option<&Bug>) -> Result<(bool, String)> {
+    prepare_workspace(dir, bug)?;
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
         .args([
@@ -125,26 +125,26 @@ fn compare(folder: &Path, bug: Option<&Bug>) -> Result<(bool, String)> {
             "differential::",
             "--nocapture",
         ])
-        .current_dir(folder)
+        .current_dir(dir)
         .env("CARGO_TARGET_DIR", root().join("target"))
         .env("SEED", "1")
         .env("HEARTH_TEST_LEVEL", "standard")
         .output()
         .context("starting cargo")?;
-    let said = [output.stdout, output.stderr].concat();
+    let combined_output = [output.stdout, output.stderr].concat();
     Ok((
         output.status.success(),
-        String::from_utf8_lossy(&said).into_owned(),
+        String::from_utf8_lossy(&combined_output).into_owned(),
     ))
 }
 
 /// Creates a workspace whose only member is a copy of the crate, with `bug` applied if given.
-fn prepare(folder: &Path, bug: Option<&Bug>) -> Result<()> {
-    if folder.exists() {
-        fs::remove_dir_all(folder)?;
+fn prepare_workspace(dir: &Path, bug: Option<&Bug>) -> Result<()> {
+    if dir.exists() {
+        fs::remove_dir_all(dir)?;
     }
-    copy(&root().join(CRATE), &folder.join(CRATE))?;
-    symlink(root().join(BASE), folder.join(BASE))?;
+    copy_dir(&root().join(CRATE_DIR), &dir.join(CRATE_DIR))?;
+    symlink(root().join(BASE_DIR), dir.join(BASE_DIR))?;
     let manifest = fs::read_to_string(root().join("Cargo.toml"))?;
     let members =
         "members = [\"crates/*/*\", \"bin/*\", \"tests\", \"xtask\", \"xtask/ci\", \"xtask/features\"]";
@@ -152,18 +152,18 @@ fn prepare(folder: &Path, bug: Option<&Bug>) -> Result<()> {
         manifest.contains(members),
         "the root manifest names its members otherwise"
     );
-    let manifest = manifest.replace(members, &format!("members = [\"{CRATE}\"]"));
-    fs::write(folder.join("Cargo.toml"), manifest)?;
-    fs::copy(root().join("Cargo.lock"), folder.join("Cargo.lock"))?;
+    let manifest = manifest.replace(members, &format!("members = [\"{CRATE_DIR}\"]"));
+    fs::write(dir.join("Cargo.toml"), manifest)?;
+    fs::copy(root().join("Cargo.lock"), dir.join("Cargo.lock"))?;
     if let Some(bug) = bug {
-        fs::write(folder.join(CRATE).join("src").join(bug.1), mutated(bug)?)?;
+        fs::write(dir.join(CRATE_DIR).join("src").join(bug.1), mutated_source(bug)?)?;
     }
     Ok(())
 }
 
 /// Returns the source file with the bug applied.
-fn mutated((name, file, before, after): &Bug) -> Result<String> {
-    let code = fs::read_to_string(root().join(CRATE).join("src").join(file))?;
+fn mutated_source((name, file, before, after): &Bug) -> Result<String> {
+    let code = fs::read_to_string(root().join(CRATE_DIR).join("src").join(file))?;
     let matches = code.matches(before).count();
     ensure!(
         matches == 1,
@@ -172,13 +172,13 @@ fn mutated((name, file, before, after): &Bug) -> Result<String> {
     Ok(code.replace(before, after))
 }
 
-pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target: PathBuf = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy(&entry.path(), &target)?;
+            copy_dir(&entry.path(), &target)?;
         } else {
             fs::copy(entry.path(), target)?;
         }
@@ -191,17 +191,17 @@ mod tests {
     #[test]
     fn every_mutant_applies_to_the_current_source() {
         for bug in super::BUGS {
-            super::mutated(bug).unwrap();
+            super::mutated_source(bug).unwrap();
         }
     }
 
     #[test]
     fn the_copy_has_all_of_its_dependencies() {
-        let folder = tempfile::tempdir().unwrap();
-        super::prepare(folder.path(), None).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        super::prepare_workspace(dir.path(), None).unwrap();
         let output = super::Command::new(env!("CARGO"))
             .args(["metadata", "--offline", "--no-deps", "--format-version=1"])
-            .current_dir(folder.path())
+            .current_dir(dir.path())
             .output()
             .unwrap();
         assert!(

@@ -15,7 +15,7 @@ use testkit::sim::{self, Fault, Faults, Report, Summary, registers};
 /// Minimum number of seeds for which every kind of fault is required to occur.
 const SEEDS_FOR_ALL_FAULTS: u64 = 100;
 /// Tenths of the seeds that run with three members. The rest run with five.
-const THREE_MEMBERS_OF_TEN: u64 = 6;
+const THREE_MEMBER_TENTHS: u64 = 6;
 /// Number of seeds in a nightly run.
 const NIGHTLY_SEEDS: u64 = 10_000;
 
@@ -107,15 +107,15 @@ impl System {
 
     fn bug(self, name: &str) -> Result<Bug> {
         let bugs = self.bugs();
-        let found = bugs.iter().find(|(bug, _)| bug.name() == name);
-        found.map(|(bug, _)| *bug).ok_or_else(|| {
+        let entry = bugs.iter().find(|(bug, _)| bug.name() == name);
+        entry.map(|(bug, _)| *bug).ok_or_else(|| {
             let names: Vec<_> = bugs.iter().map(|(bug, _)| bug.name()).collect();
             anyhow!("no bug is called `{name}`; there are {}", names.join(", "))
         })
     }
 
-    fn run(self, seed: u64, members: u64, plant: Option<Bug>) -> Result<Report> {
-        let report = match (self, plant) {
+    fn run(self, seed: u64, members: u64, planted_bug: Option<Bug>) -> Result<Report> {
+        let report = match (self, planted_bug) {
             (_, Some(Bug::Registers(bug))) => registers::run(seed, members, Some(bug)),
             (_, Some(Bug::Chainfire(bug))) => chainfire_sim::run(seed, members, Some(bug)),
             (_, Some(Bug::FlareDb(bug))) => flaredb_sim::run(seed, members, Some(bug)),
@@ -132,24 +132,24 @@ impl System {
 
     fn run_many(
         self,
-        first: u64,
+        first_seed: u64,
         seeds: u64,
         members: u64,
         jobs: usize,
         progress: impl Fn(&Report) + Sync,
     ) -> Result<Summary> {
         let summary = match self {
-            System::Registers => registers::run_many(first, seeds, members, jobs, progress),
-            System::Chainfire => chainfire_sim::run_many(first, seeds, members, jobs, progress),
-            System::FlareDb => flaredb_sim::run_many(first, seeds, members, jobs, progress),
-            System::Stores => flaredb_sim::stores::run_many(first, seeds, members, jobs, progress),
-            System::Fence => plasmavmc_sim::run_many(first, seeds, jobs, progress),
+            System::Registers => registers::run_many(first_seed, seeds, members, jobs, progress),
+            System::Chainfire => chainfire_sim::run_many(first_seed, seeds, members, jobs, progress),
+            System::FlareDb => flaredb_sim::run_many(first_seed, seeds, members, jobs, progress),
+            System::Stores => flaredb_sim::stores::run_many(first_seed, seeds, members, jobs, progress),
+            System::Fence => plasmavmc_sim::run_many(first_seed, seeds, jobs, progress),
         };
         summary.map_err(|failure| anyhow!(failure))
     }
 
     /// Returns the system-specific kinds of event that a run must contain.
-    fn kinds(self) -> &'static [&'static str] {
+    fn required_event_kinds(self) -> &'static [&'static str] {
         match self {
             System::Registers | System::FlareDb => &[],
             System::Chainfire => chainfire_sim::kinds(),
@@ -169,7 +169,7 @@ impl System {
         match self {
             System::Fence => Vec::new(),
             // This system has many Raft groups, so its group-level faults are counted in `kinds` instead.
-            System::Stores => all.filter(|fault| fault.is_of_host()).collect(),
+            System::Stores => all.filter(|fault| fault.is_host_level()).collect(),
             _ => all.collect(),
         }
     }
@@ -188,65 +188,65 @@ impl System {
 /// Runs the simulation. An error describes the violation and how to reproduce it.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let system = args.system;
-    let plant = args.plant.as_deref().map(|name| system.bug(name)).transpose()?;
+    let planted_bug = args.plant.as_deref().map(|name| system.bug(name)).transpose()?;
     if let (Some(seed), None, false) = (args.seed, args.seeds, args.nightly) {
-        return one(system, seed, args.members.unwrap_or(3), plant);
+        return run_single_seed(system, seed, args.members.unwrap_or(3), planted_bug);
     }
     let seeds = if args.nightly {
         NIGHTLY_SEEDS
     } else {
         args.seeds.unwrap_or(system.default_seeds())
     };
-    let first = args.seed.unwrap_or(0);
-    let jobs = args.jobs.unwrap_or_else(cores);
-    if let Some(bug) = plant {
-        println!("{}", planted(bug, first, seeds, args.members.unwrap_or(3))?);
+    let first_seed = args.seed.unwrap_or(0);
+    let jobs = args.jobs.unwrap_or_else(core_count);
+    if let Some(bug) = planted_bug {
+        println!("{}", find_planted_bug(bug, first_seed, seeds, args.members.unwrap_or(3))?);
         return Ok(());
     }
-    many(system, first, seeds, args.members, jobs)
+    run_seed_range(system, first_seed, seeds, args.members, jobs)
 }
 
-fn cores() -> usize {
+fn core_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-fn one(system: System, seed: u64, members: u64, plant: Option<Bug>) -> Result<()> {
+fn run_single_seed(system: System, seed: u64, members: u64, planted_bug: Option<Bug>) -> Result<()> {
     sim::show_panics(true);
-    let report = system.run(seed, members, plant)?;
+    let report = system.run(seed, members, planted_bug)?;
     if system.has_members() {
         println!("{:#?}", report.options);
     }
     print_faults(&report.faults, system);
     println!(
         "{} operations ({} of unknown outcome), {} entries, {} simulated ms, trace {:016x}",
-        report.operations, report.unknown, report.entries, report.simulated_ms, report.trace
+        report.operations, report.unknown_outcomes, report.entries, report.simulated_ms, report.trace
     );
     match report.violation {
         None => {
             println!("nothing wrong");
             Ok(())
         }
-        Some(what) => bail!("{what}"),
+        Some(violation_text) => bail!("{violation_text}"),
     }
 }
 
 /// Searches the seeds for a planted bug, and returns a line that reports which seed exposed it.
-fn planted(bug: Bug, first: u64, seeds: u64, members: u64) -> Result<String> {
-    let found = match bug {
-        Bug::Registers(bug) => registers::find_bug(bug, first, seeds, members),
-        Bug::Chainfire(bug) => chainfire_sim::find_bug(bug, first, seeds, members),
-        Bug::FlareDb(bug) => flaredb_sim::find_bug(bug, first, seeds, members),
-        Bug::Stores(bug) => flaredb_sim::stores::find_bug(bug, first, seeds, members),
-        Bug::Fence(bug) => plasmavmc_sim::find_bug(bug, first, seeds),
+fn find_planted_bug(bug: Bug, first_seed: u64, seeds: u64, members: u64) -> Result<String> {
+    let result = match bug {
+        Bug::Registers(bug) => registers::find_bug(bug, first_seed, seeds, members),
+        Bug::Chainfire(bug) => chainfire_sim::find_bug(bug, first_seed, seeds, members),
+        Bug::FlareDb(bug) => flaredb_sim::find_bug(bug, first_seed, seeds, members),
+        Bug::Stores(bug) => flaredb_sim::stores::find_bug(bug, first_seed, seeds, members),
+        Bug::Fence(bug) => plasmavmc_sim::find_bug(bug, first_seed, seeds),
     };
     let Some(Report {
         options,
-        violation: Some(what),
+        violation: Some(violation_text),
         ..
-    }) = found.context("the simulation could not run")?
+    }) = result.context("the simulation could not run")?
     else {
         bail!(
-            "the planted bug {} was not found in {seeds} seeds from {first} on",
+            "the planted bug {} was not found in {seeds} seeds from {first_seed} on",
             bug.name()
         );
     };
@@ -254,29 +254,29 @@ fn planted(bug: Bug, first: u64, seeds: u64, members: u64) -> Result<String> {
         "planted {}: found at seed {}: {}",
         bug.name(),
         options.seed,
-        first_line(&what)
+        first_line(&violation_text)
     ))
 }
 
 /// Maximum number of characters printed of a violation.
-const LINE: usize = 200;
+const MAX_LINE_CHARS: usize = 200;
 
 fn first_line(text: &str) -> String {
-    text.lines().next().unwrap_or(text).chars().take(LINE).collect()
+    text.lines().next().unwrap_or(text).chars().take(MAX_LINE_CHARS).collect()
 }
 
-fn many(system: System, first: u64, seeds: u64, members: Option<u64>, jobs: usize) -> Result<()> {
-    let begin = Instant::now();
+fn run_seed_range(system: System, first_seed: u64, seeds: u64, members: Option<u64>, jobs: usize) -> Result<()> {
+    let started_at = Instant::now();
     // The fencing simulation always has three members.
     let members = if system.has_members() { members } else { Some(3) };
-    let three = members.map_or(
-        seeds * THREE_MEMBERS_OF_TEN / 10,
+    let three_member_seeds = members.map_or(
+        seeds * THREE_MEMBER_TENTHS / 10,
         |m| if m == 3 { seeds } else { 0 },
     );
     let mut summary = Summary::default();
     for (from, count, members) in [
-        (first, three, 3),
-        (first + three, seeds - three, members.unwrap_or(5)),
+        (first_seed, three_member_seeds, 3),
+        (first_seed + three_member_seeds, seeds - three_member_seeds, members.unwrap_or(5)),
     ] {
         if count == 0 {
             continue;
@@ -299,17 +299,17 @@ fn many(system: System, first: u64, seeds: u64, members: Option<u64>, jobs: usiz
         summary.simulated_ms as f64 / 3_600_000.0,
         summary.entries,
         summary.operations,
-        summary.unknown,
-        begin.elapsed().as_secs_f64()
+        summary.unknown_outcomes,
+        started_at.elapsed().as_secs_f64()
     );
     let faults = system.faults().into_iter();
     let faults = faults.filter(|fault| summary.faults.count(*fault) == 0);
     let mut missing: Vec<String> = faults.map(|fault| format!("{fault:?}")).collect();
-    let own = system
-        .kinds()
+    let missing_kinds = system
+        .required_event_kinds()
         .iter()
-        .filter(|kind| summary.faults.noted(kind) == 0);
-    missing.extend(own.map(|kind| (*kind).to_owned()));
+        .filter(|kind| summary.faults.service_event_count(kind) == 0);
+    missing.extend(missing_kinds.map(|kind| (*kind).to_owned()));
     if seeds >= SEEDS_FOR_ALL_FAULTS && !missing.is_empty() {
         bail!(
             "these kinds of fault never happened, so nothing is known about them: {}",
@@ -317,7 +317,7 @@ fn many(system: System, first: u64, seeds: u64, members: Option<u64>, jobs: usiz
         );
     }
     let bugs = system.bugs();
-    for line in find_all(&bugs, jobs)? {
+    for line in find_all_planted_bugs(&bugs, jobs)? {
         println!("{line}");
     }
     println!("planted bugs found: {n} of {n}", n = bugs.len());
@@ -325,13 +325,13 @@ fn many(system: System, first: u64, seeds: u64, members: Option<u64>, jobs: usiz
 }
 
 /// Searches for every planted bug, with up to `jobs` searches in parallel.
-fn find_all(bugs: &[(Bug, u64)], jobs: usize) -> Result<Vec<String>> {
+fn find_all_planted_bugs(bugs: &[(Bug, u64)], jobs: usize) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for group in bugs.chunks(jobs.max(1)) {
-        let found: Vec<Result<String>> = std::thread::scope(|scope| {
+        let results: Vec<Result<String>> = std::thread::scope(|scope| {
             let searches: Vec<_> = group
                 .iter()
-                .map(|(bug, budget)| scope.spawn(|| planted(*bug, 0, *budget, 3)))
+                .map(|(bug, budget)| scope.spawn(|| find_planted_bug(*bug, 0, *budget, 3)))
                 .collect();
             searches
                 .into_iter()
@@ -342,7 +342,7 @@ fn find_all(bugs: &[(Bug, u64)], jobs: usize) -> Result<Vec<String>> {
                 })
                 .collect()
         });
-        for line in found {
+        for line in results {
             lines.push(line?);
         }
     }
@@ -353,7 +353,7 @@ fn print_faults(faults: &Faults, system: System) {
     for fault in system.faults() {
         println!("{:>9}  {fault:?}", faults.count(fault));
     }
-    for kind in system.kinds() {
-        println!("{:>9}  {kind}", faults.noted(kind));
+    for kind in system.required_event_kinds() {
+        println!("{:>9}  {kind}", faults.service_event_count(kind));
     }
 }

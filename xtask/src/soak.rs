@@ -20,10 +20,10 @@ pub(crate) fn run(args: &soak::Args) -> Result<()> {
 /// Builds the binaries with the same profile as this executable, because the soak test looks for them in its
 /// directory.
 fn build() -> Result<()> {
-    let own = std::env::current_exe()?;
-    let directory = own.parent().and_then(|parent| parent.file_name()?.to_str());
+    let current_exe = std::env::current_exe()?;
+    let directory = current_exe.parent().and_then(|parent| parent.file_name()?.to_str());
     let profile = directory.filter(|name| *name != "debug").unwrap_or("test");
-    let target = own
+    let target = current_exe
         .ancestors()
         .nth(2)
         .context("this program is in no target directory")?;

@@ -84,7 +84,7 @@ pub(crate) struct Context {
     selected: Arc<Mutex<Option<String>>>,
     environment: Environment,
     idempotency_key: Option<String>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    refresh_lock: Arc<tokio::sync::Mutex<()>>,
     /// Resolved once per command.
     endpoints: Arc<tokio::sync::Mutex<Option<Arc<Endpoints>>>>,
 }
@@ -97,7 +97,7 @@ impl Context {
             name,
             environment: Environment::default(),
             idempotency_key: None,
-            turn: Arc::default(),
+            refresh_lock: Arc::default(),
             endpoints: Arc::default(),
         }
     }
@@ -125,7 +125,7 @@ impl Context {
         self.environment.url.is_some() || self.environment.api_key.is_some()
     }
 
-    fn keyed<C>(&self, client: C, with_key: impl FnOnce(C, &str) -> C) -> C {
+    fn apply_idempotency_key<C>(&self, client: C, with_key: impl FnOnce(C, &str) -> C) -> C {
         match &self.idempotency_key {
             Some(key) => with_key(client, key),
             None => client,
@@ -134,7 +134,7 @@ impl Context {
 
     async fn endpoints(&self, settings: &Settings) -> Result<Arc<Endpoints>> {
         let mut cached = self.endpoints.lock().await;
-        if let Some(endpoints) = cached.as_ref().filter(|endpoints| endpoints.are_for(settings)) {
+        if let Some(endpoints) = cached.as_ref().filter(|endpoints| endpoints.match_settings(settings)) {
             return Ok(endpoints.clone());
         }
         let endpoints = Endpoints::resolve(settings, &self.sibling_file("nodes")?).await?;
@@ -143,7 +143,7 @@ impl Context {
 
     /// Stores the discovery result of `hearth login`, replacing any earlier one.
     pub(crate) fn save_discovery(&self, settings: &Settings, discovery: Option<&Discovery>) -> Result<()> {
-        endpoints::remember(settings, discovery, &self.sibling_file("nodes")?)
+        endpoints::save_discovery(settings, discovery, &self.sibling_file("nodes")?)
     }
 
     /// Whether any context trusts this CA file.
@@ -164,11 +164,11 @@ impl Context {
     /// Returns an Aegis client with this token and the command's idempotency key.
     pub(crate) async fn aegis_with_token(&self, token: &str) -> Result<AegisClient> {
         let client = self.anonymous(&self.settings()?).await?.with_token(token);
-        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
+        Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
     /// Returns a service's comma-separated URLs, and the file of trusted CAs.
-    async fn target(&self, service: Service) -> Result<(String, PathBuf)> {
+    async fn urls_and_ca(&self, service: Service) -> Result<(String, PathBuf)> {
         let settings = self.settings()?;
         let endpoints = self.endpoints(&settings).await?;
         Ok((endpoints.urls(&settings, service), endpoints.ca.clone()))
@@ -190,24 +190,24 @@ impl Context {
         }
     }
 
-    fn chosen(&self, file: &Contexts) -> String {
+    fn selected_name(&self, file: &Contexts) -> String {
         let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
         selected
             .get_or_insert_with(|| {
                 file.current
                     .clone()
-                    .unwrap_or_else(|| saved::FIRST_NAME.to_owned())
+                    .unwrap_or_else(|| saved::DEFAULT_CONTEXT_NAME.to_owned())
             })
             .clone()
     }
 
     pub(crate) fn settings(&self) -> Result<Settings> {
-        self.environment.apply(|| self.saved())
+        self.environment.apply(|| self.saved_settings())
     }
 
-    fn saved(&self) -> Result<Settings> {
+    fn saved_settings(&self) -> Result<Settings> {
         let file = self.read()?;
-        let name = self.chosen(&file);
+        let name = self.selected_name(&file);
         let mut settings = file.contexts.get(&name).cloned().ok_or_else(|| {
             fail(
                 ErrorKind::Unauthenticated,
@@ -219,9 +219,9 @@ impl Context {
                 },
             )
         })?;
-        let copy = self.file_of(&name, "ca");
-        if !settings.ca.exists() && copy.exists() {
-            settings.ca = copy;
+        let ca_copy = self.side_file(&name, "ca");
+        if !settings.ca.exists() && ca_copy.exists() {
+            settings.ca = ca_copy;
         }
         Ok(settings)
     }
@@ -234,7 +234,7 @@ impl Context {
 
     /// Marks the access token as expired, so that the next request refreshes it. Call this when the token has
     /// been invalidated.
-    pub(crate) fn forget_access_token(&self) -> Result<()> {
+    pub(crate) fn invalidate_access_token(&self) -> Result<()> {
         if self.environment.api_key.is_some() {
             return Ok(());
         }
@@ -252,7 +252,7 @@ impl Context {
     /// Writes the settings of the selected context. The caller must hold the file lock.
     fn store(&self, settings: &Settings) -> Result<()> {
         let mut file = self.read()?;
-        let name = self.chosen(&file);
+        let name = self.selected_name(&file);
         let mut settings = settings.clone();
         // Neither HEARTH_CA_FILE nor the fallback copy replaces the context's CA file.
         if let Some(saved) = file.contexts.get(&name) {
@@ -268,9 +268,9 @@ impl Context {
     }
 
     fn lock(&self) -> Result<File> {
-        if let Some(folder) = self.path.parent() {
-            durable::create_dir_all(folder, durable::DEFAULT_DIR)
-                .with_context(|| format!("cannot create `{}`", folder.display()))?;
+        if let Some(dir) = self.path.parent() {
+            durable::create_dir_all(dir, durable::DEFAULT_DIR_MODE)
+                .with_context(|| format!("cannot create `{}`", dir.display()))?;
         }
         let path = self.path.with_added_extension("lock");
         let file = File::options().create(true).read(true).append(true).open(&path);
@@ -292,34 +292,34 @@ impl Context {
     }
 
     async fn refresh(&self) -> Result<String> {
-        let sign_in = |why: &str| fail(ErrorKind::Unauthenticated, why, "sign in with `hearth login`");
+        let sign_in_error = |reason: &str| fail(ErrorKind::Unauthenticated, reason, "sign in with `hearth login`");
         // The mutex serializes the requests of one command, and the file lock serializes commands. The
         // session is reread under both, because another request may have refreshed it in the meantime.
-        let _turn = self.turn.lock().await;
+        let _refresh_guard = self.refresh_lock.lock().await;
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
         let Some(session) = settings.session.clone() else {
-            return Err(sign_in("you are not signed in"));
+            return Err(sign_in_error("you are not signed in"));
         };
         if !session.needs_refresh(SystemTime::now()) {
             return Ok(session.access_token);
         }
         let Some(token) = session.refresh_token else {
-            return Err(sign_in("the session has expired"));
+            return Err(sign_in_error("the session has expired"));
         };
         let client = self.anonymous(&settings).await?;
         let tokens = match refresh::with_retries(&client, &token, DEFAULT_AUDIENCE).await {
             Ok(tokens) => tokens,
             Err(iam_client::ClientError::OAuth { error, .. }) if error == "invalid_grant" => {
-                return Err(sign_in("the session has expired or was revoked"));
+                return Err(sign_in_error("the session has expired or was revoked"));
             }
             Err(other) => return Err(other.into()),
         };
         let session = Session::new(tokens, SystemTime::now());
-        let access = session.access_token.clone();
+        let access_token = session.access_token.clone();
         settings.session = Some(session);
         self.store(&settings)?;
-        Ok(access)
+        Ok(access_token)
     }
 
     /// Returns an access token for `audience`, which allows creating long-lived credentials, or `None` if the
@@ -329,7 +329,7 @@ impl Context {
         if self.environment.api_key.is_some() {
             return Ok(Some(token));
         }
-        let _turn = self.turn.lock().await;
+        let _refresh_guard = self.refresh_lock.lock().await;
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
         let client = self.anonymous(&settings).await?;
@@ -357,10 +357,10 @@ impl Context {
     pub(crate) async fn plasmavmc(&self) -> Result<PlasmaClient> {
         // Fetch a token now, so that an expired session is reported with Aegis's own error.
         self.access_token().await?;
-        let (urls, ca) = self.target(Service::PlasmaVmc).await?;
+        let (urls, ca) = self.urls_and_ca(Service::PlasmaVmc).await?;
         let tls = plasmavmc_client::tls_from_ca(read_ca(&ca)?.as_bytes())?;
-        let client = PlasmaClient::new(&urls, tls, Arc::new(Tokens(self.clone())))?;
-        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
+        let client = PlasmaClient::new(&urls, tls, Arc::new(ContextTokenProvider(self.clone())))?;
+        Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
     /// Returns a FlashDNS client for the signed-in user.
@@ -370,23 +370,23 @@ impl Context {
 
     /// Returns a FlashDNS client with this token.
     pub(crate) async fn flashdns_with_token(&self, token: &str) -> Result<DnsClient> {
-        let (urls, ca) = self.target(Service::FlashDns).await?;
+        let (urls, ca) = self.urls_and_ca(Service::FlashDns).await?;
         let client = DnsClient::new(&urls, &ca, token)?;
-        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
+        Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
     /// Returns a FlareDB gateway client for the signed-in user.
     pub(crate) async fn flaredb(&self) -> Result<GatewayClient> {
         let token = self.access_token().await?;
-        let (urls, ca) = self.target(Service::FlareDb).await?;
+        let (urls, ca) = self.urls_and_ca(Service::FlareDb).await?;
         let client = GatewayClient::new(&urls, &ca, &token)?;
-        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
+        Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
     /// Returns a monitor client for the signed-in user.
     pub(crate) async fn monitor(&self) -> Result<MonitorClient> {
         let token = self.access_token().await?;
-        let (urls, ca) = self.target(Service::Monitor).await?;
+        let (urls, ca) = self.urls_and_ca(Service::Monitor).await?;
         Ok(MonitorClient::new(&urls, &ca, &token)?)
     }
 
@@ -404,20 +404,20 @@ impl Context {
 
     /// Returns a Kindling client for the signed-in user.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
-        let client = self.kindling_at(&self.target(Service::Kindling).await?.0).await?;
-        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
+        let client = self.kindling_at(&self.urls_and_ca(Service::Kindling).await?.0).await?;
+        Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
     /// Returns a Kindling client for one node. It omits the idempotency key, because a rolling upgrade sends
     /// the same request to each node.
     pub(crate) async fn kindling_at(&self, url: &str) -> Result<KindlingClient> {
         let token = self.access_token().await?;
-        let (_, ca) = self.target(Service::Kindling).await?;
+        let (_, ca) = self.urls_and_ca(Service::Kindling).await?;
         Ok(KindlingClient::new(url, &ca, Some(&token))?)
     }
 
     /// The file with the last verified checkpoint of this cluster's audit log.
-    pub(crate) fn trail_file(&self) -> Result<PathBuf> {
+    pub(crate) fn audit_checkpoint_file(&self) -> Result<PathBuf> {
         self.sibling_file("audit")
     }
 
@@ -425,14 +425,14 @@ impl Context {
     fn sibling_file(&self, kind: &str) -> Result<PathBuf> {
         let name = match &self.environment.url {
             Some(url) => url.clone(),
-            None => self.chosen(&self.read()?),
+            None => self.selected_name(&self.read()?),
         };
-        Ok(self.file_of(&name, kind))
+        Ok(self.side_file(&name, kind))
     }
 
     /// Returns the given project, or else the context's default project.
-    pub(crate) fn project(&self, named: Option<&Name>) -> Result<Name> {
-        match named {
+    pub(crate) fn project(&self, requested: Option<&Name>) -> Result<Name> {
+        match requested {
             Some(name) => Ok(name.clone()),
             None => self
                 .settings()?
@@ -444,9 +444,9 @@ impl Context {
 }
 
 /// Provides a valid access token for each request.
-struct Tokens(Context);
+struct ContextTokenProvider(Context);
 
-impl TokenProvider for Tokens {
+impl TokenProvider for ContextTokenProvider {
     fn token(&self) -> BoxFuture<'_, std::result::Result<String, String>> {
         async { self.0.access_token().await.map_err(|error| format!("{error:#}")) }.boxed()
     }

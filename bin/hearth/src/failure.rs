@@ -112,7 +112,7 @@ pub(crate) fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
 }
 
 /// Returns the hint and the request ID from the error chain, if it has them.
-fn details(error: &anyhow::Error) -> (Option<String>, Option<String>) {
+fn hint_and_request_id(error: &anyhow::Error) -> (Option<String>, Option<String>) {
     for cause in error.chain() {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return (failure.hint.clone(), None);
@@ -168,14 +168,14 @@ pub(crate) fn report(error: &anyhow::Error, format: Format) -> ExitCode {
 pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
     // Parsing stops at the first error, which may come before `--output`, so look for that option in the raw
     // arguments.
-    let words = Vec::from_iter(std::env::args_os().take_while(|word| word != "--"));
-    let wants_json = words
+    let args = Vec::from_iter(std::env::args_os().take_while(|arg| arg != "--"));
+    let wants_json = args
         .windows(2)
         .any(|pair| pair == ["-o", "json"] || pair == ["--output", "json"])
-        || words.iter().any(|word| {
+        || args.iter().any(|arg| {
             ["-ojson", "-o=json", "--output=json"]
                 .iter()
-                .any(|form| word == form)
+                .any(|form| arg == form)
         });
     if !wants_json || !error.use_stderr() {
         error.exit();
@@ -197,7 +197,7 @@ pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
 pub(crate) fn print(error: &anyhow::Error, format: Format) {
     let message = format!("{error:#}");
     let kind = kind(error);
-    let (hint, request_id) = details(error);
+    let (hint, request_id) = hint_and_request_id(error);
     let hint = hint.as_deref().or_else(|| default_hint(kind, &message));
     if format == Format::Json {
         let kind = kind.unwrap_or(ErrorKind::Internal);
@@ -211,14 +211,14 @@ pub(crate) fn print(error: &anyhow::Error, format: Format) {
         return to_stderr!("{}\n", json!({ "error": error }));
     }
     // A server's message is one line. A local one may have several, such as an excerpt of a configuration file.
-    let escaped = if request_id.is_some() {
+    let escape_text = if request_id.is_some() {
         escape
     } else {
         escape_lines
     };
-    to_stderr!("error: {}\n", escaped(&message));
+    to_stderr!("error: {}\n", escape_text(&message));
     if let Some(hint) = hint {
-        to_stderr!("hint: {}\n", escaped(hint));
+        to_stderr!("hint: {}\n", escape_text(hint));
     }
     if let Some(id) = request_id {
         to_stderr!("request id: {}\n", escape(&id));
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_has_an_exit_code_that_is_not_success_nor_claps() {
+    fn no_error_kind_uses_the_success_or_usage_exit_code() {
         for kind in ErrorKind::ALL {
             assert!(!matches!(exit_code(kind), 0 | 2), "{kind:?}");
         }
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kind_is_found_below_context() {
+    fn error_kind_survives_added_context() {
         let error = fail(ErrorKind::NotFound, "no such thing", "").context("reading it");
         assert_eq!(kind(&error), Some(ErrorKind::NotFound));
         assert_eq!(format!("{error:#}"), "reading it: no such thing");

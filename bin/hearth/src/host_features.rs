@@ -14,7 +14,7 @@ pub(crate) async fn fetch(client: &PlasmaClient, node: &str) -> Option<NodeHost>
 pub(crate) fn rows(host: &NodeHost) -> Vec<(&'static str, String)> {
     let machine_types = match &host.machine_types[..] {
         [oldest, .., newest] => format!("{oldest} to {newest}"),
-        few => few.join(""),
+        types => types.join(""),
     };
     // Hide versioned models (`FAMILY-vN`) whose family is listed too. The JSON output includes them.
     let is_version = |model: &str| {

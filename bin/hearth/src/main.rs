@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_keeps_the_baseline() {
+    fn the_command_line_is_compatible_with_the_baseline() {
         let current = api_baseline::command_line::describe(cli::command());
         api_baseline::assert_compatible(&api_baseline::breaks("hearth", &current).unwrap());
     }

@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub(crate) use self::columns::TableOptions;
-use self::unknown::{as_sent, has_unknown_values, show_in_cells};
+use self::unknown::{as_sent, has_unknown_values, restore_in_cells};
 use crate::failure::fail;
 
 /// How data is printed.
@@ -62,10 +62,10 @@ impl Output {
             self.format != Format::Table || !self.table.columns.is_empty() || has_unknown_values();
         let values = if needs_json { as_sent(items)? } else { Value::Null };
         if self.format != Format::Table {
-            return self.value(&values);
+            return self.print_value(&values);
         }
         let values = values.as_array().map_or(&[][..], Vec::as_slice);
-        self.rows(T::HEADER, items.iter().map(Row::cells).collect(), values)
+        self.print_rows(T::HEADER, items.iter().map(Row::cells).collect(), values)
     }
 
     /// Prints a list of items from several projects, with an added `project` column or field.
@@ -79,23 +79,23 @@ impl Output {
             rows.push([vec![project.to_string()], item.cells()].concat());
         }
         if self.format != Format::Table {
-            return self.value(&values.into());
+            return self.print_value(&values.into());
         }
-        self.rows(&[&["project"], T::HEADER].concat(), rows, &values)
+        self.print_rows(&[&["project"], T::HEADER].concat(), rows, &values)
     }
 
-    fn rows(self, header: &[&str], mut rows: Vec<Vec<String>>, values: &[Value]) -> Result<()> {
+    fn print_rows(self, header: &[&str], mut rows: Vec<Vec<String>>, values: &[Value]) -> Result<()> {
         for (row, value) in rows.iter_mut().zip(values) {
-            show_in_cells(value, header, row);
+            restore_in_cells(value, header, row);
         }
         self.table.print(header, rows, values)
     }
 
     /// Prints a single item. The table format prints `fields`, one name and value per line; JSON and YAML
     /// serialize `item`.
-    pub(crate) fn one<T: Serialize + ?Sized>(self, item: &T, fields: &[(&str, String)]) -> Result<()> {
+    pub(crate) fn show<T: Serialize + ?Sized>(self, item: &T, fields: &[(&str, String)]) -> Result<()> {
         if self.format != Format::Table {
-            return self.value(&as_sent(item)?);
+            return self.print_value(&as_sent(item)?);
         }
         if has_unknown_values() {
             return print(&details_with_unknown_values(&as_sent(item)?, fields));
@@ -104,7 +104,7 @@ impl Output {
     }
 
     /// Prints a value as JSON or YAML.
-    fn value(self, value: &Value) -> Result<()> {
+    fn print_value(self, value: &Value) -> Result<()> {
         match self.format {
             Format::Yaml => {
                 let text = serde_saphyr::to_string(value).context("cannot write YAML")?;
@@ -122,12 +122,12 @@ pub(crate) fn escape(text: &str) -> String {
 }
 
 /// Like [`escape`], but leaves the `allowed` characters unchanged.
-pub(crate) fn escape_except(text: &str, kept: &[char]) -> String {
+pub(crate) fn escape_except(text: &str, allowed: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         // Line and paragraph separators, and Unicode's Bidi_Control characters.
         let reorders = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if (c.is_control() || reorders) && !kept.contains(&c) {
+        if (c.is_control() || reorders) && !allowed.contains(&c) {
             escaped.extend(c.escape_default());
         } else {
             escaped.push(c);
@@ -171,24 +171,24 @@ fn details(fields: &[(&str, String)]) -> String {
 /// belongs to none of `fields` gets an extra line.
 fn details_with_unknown_values(item: &Value, fields: &[(&str, String)]) -> String {
     let (names, mut cells): (Vec<&str>, Vec<String>) = fields.iter().cloned().unzip();
-    let others = show_in_cells(item, &names, &mut cells);
-    let others = others
+    let extra_values = restore_in_cells(item, &names, &mut cells);
+    let extra_values = extra_values
         .iter()
-        .map(|other| (other.field.as_str(), other.value.clone()));
-    details(&Vec::from_iter(names.into_iter().zip(cells).chain(others)))
+        .map(|unknown| (unknown.field.as_str(), unknown.value.clone()));
+    details(&Vec::from_iter(names.into_iter().zip(cells).chain(extra_values)))
 }
 
 /// Formats a table with aligned columns and no borders, so that tools such as `awk` can process it.
 pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut all = vec![
+    let mut all_rows = vec![
         header
             .iter()
             .map(|h| escape(&h.to_uppercase()))
             .collect::<Vec<_>>(),
     ];
-    all.extend(rows.map(|row| row.iter().map(|cell| escape(cell)).collect()));
+    all_rows.extend(rows.map(|row| row.iter().map(|cell| escape(cell)).collect()));
     let width = |column: usize| {
-        all.iter()
+        all_rows.iter()
             .filter_map(|row| row.get(column))
             .map(|cell| cell.chars().count())
             .max()
@@ -202,7 +202,7 @@ pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) ->
             .map(|(cell, width)| format!("{cell:<width$}"));
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
-    all.iter().map(line).collect::<Vec<_>>().join("\n")
+    all_rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Prints a one-line message to standard error.
@@ -213,7 +213,7 @@ pub(crate) fn note(text: impl AsRef<str>) {
 /// Progress indicator: a spinner on a terminal, otherwise one line for each change of status.
 pub(crate) struct Progress {
     bar: Option<ProgressBar>,
-    last: String,
+    last_status: String,
 }
 
 impl Progress {
@@ -229,21 +229,21 @@ impl Progress {
         });
         Progress {
             bar,
-            last: String::new(),
+            last_status: String::new(),
         }
     }
 
     /// Sets the current status. Does nothing if the status is unchanged.
     pub(crate) fn show(&mut self, text: impl Into<String>) {
         let text = text.into();
-        if text == self.last {
+        if text == self.last_status {
             return;
         }
         match &self.bar {
             Some(bar) => bar.set_message(escape(&text)),
             None => note(&text),
         }
-        self.last = text;
+        self.last_status = text;
     }
 
     /// Prints a line that later status updates do not overwrite.
@@ -296,7 +296,7 @@ mod tests {
     const ESCAPED: &str = r"x\n999  admin\r\t\u{1b}[2J\u{7f}\u{85}\u{9b}\u{202e}\u{2066}\u{2028}\u{0}";
 
     #[test]
-    fn control_characters_forge_no_rows() {
+    fn control_characters_cannot_forge_rows() {
         let rows = [vec![HOSTILE.to_owned(), "1".to_owned()]];
         assert_eq!(
             table(&["who", "n"], rows.into_iter()),

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 
-pub(crate) use monitor_probe::Known;
+pub(crate) use monitor_probe::ProcessHandle;
 
 /// Why a port cannot be bound.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,7 +20,7 @@ pub(crate) enum PortHolder {
 impl PortHolder {
     /// Returns whether the holder could be the process with this pid. Another user's process cannot be
     /// identified, so it could be any.
-    pub(crate) fn may_be(&self, process: u32) -> bool {
+    pub(crate) fn could_be_process(&self, process: u32) -> bool {
         match self {
             Self::Process { pid, .. } => *pid == process,
             Self::AnotherUser => true,
@@ -30,11 +30,11 @@ impl PortHolder {
 }
 
 /// Returns what prevents binding this loopback port, or `None` if the port is free.
-pub(crate) fn holder_of(port: u16) -> Option<PortHolder> {
+pub(crate) fn port_holder(port: u16) -> Option<PortHolder> {
     match TcpListener::bind(("127.0.0.1", port)) {
         Ok(_) => None,
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-            Some(listener(port).unwrap_or(PortHolder::AnotherUser))
+            Some(find_listener(port).unwrap_or(PortHolder::AnotherUser))
         }
         Err(error) => Some(PortHolder::Unusable(error.to_string())),
     }
@@ -42,18 +42,18 @@ pub(crate) fn holder_of(port: u16) -> Option<PortHolder> {
 
 /// Finds the process that listens on `port`: looks up the socket's inode in /proc/net/tcp, then searches the
 /// open files of all readable processes for that inode.
-fn listener(port: u16) -> Option<PortHolder> {
+fn find_listener(port: u16) -> Option<PortHolder> {
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
         let text = fs::read_to_string(table).ok()?;
         text.lines().skip(1).find_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            let (_, at) = fields.get(1)?.rsplit_once(':')?;
+            let (_, port_hex) = fields.get(1)?.rsplit_once(':')?;
             // State `0A` is TCP_LISTEN, and field 9 is the inode.
-            let listens = *fields.get(3)? == "0A" && u16::from_str_radix(at, 16).ok()? == port;
-            listens.then(|| fields.get(9).map(|i| (*i).to_owned()))?
+            let is_listener = *fields.get(3)? == "0A" && u16::from_str_radix(port_hex, 16).ok()? == port;
+            is_listener.then(|| fields.get(9).map(|i| (*i).to_owned()))?
         })
     })?;
-    let wanted = format!("socket:[{inode}]");
+    let socket_link = format!("socket:[{inode}]");
     for entry in fs::read_dir("/proc").ok()?.flatten() {
         let Ok(pid) = entry.file_name().to_string_lossy().parse::<u32>() else {
             continue;
@@ -61,8 +61,8 @@ fn listener(port: u16) -> Option<PortHolder> {
         let Ok(files) = fs::read_dir(entry.path().join("fd")) else {
             continue;
         };
-        let holds = |f: fs::DirEntry| fs::read_link(f.path()).is_ok_and(|l| l.to_string_lossy() == wanted);
-        if files.flatten().any(holds) {
+        let is_socket = |f: fs::DirEntry| fs::read_link(f.path()).is_ok_and(|l| l.to_string_lossy() == socket_link);
+        if files.flatten().any(is_socket) {
             let name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
             let name = name.trim().to_owned();
             return Some(PortHolder::Process { name, pid });
@@ -73,29 +73,29 @@ fn listener(port: u16) -> Option<PortHolder> {
 
 /// Returns the pids of running QEMU, Firecracker and `hearthd` processes whose command line has a path under
 /// `dir`. This finds the guests of the agents that keep their state there.
-pub(crate) fn that_use(folder: &Path) -> Vec<u32> {
+pub(crate) fn processes_using_dir(dir: &Path) -> Vec<u32> {
     // Agents resolve symbolic links before they start a guest.
-    let resolved = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
-    let needles = [folder, &resolved].map(|path| format!("{}/", path.display()));
-    let own = std::process::id();
+    let resolved = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    let prefixes = [dir, &resolved].map(|path| format!("{}/", path.display()));
+    let own_pid = std::process::id();
     let Ok(entries) = fs::read_dir("/proc") else {
         return vec![];
     };
     let pids = entries
         .flatten()
         .filter_map(|e| e.file_name().to_string_lossy().parse::<u32>().ok());
-    pids.filter(|pid| *pid != own)
+    pids.filter(|pid| *pid != own_pid)
         .filter(|pid| {
             fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| {
                 let line = String::from_utf8_lossy(&line).into_owned();
-                let is_ours = line.starts_with("qemu")
+                let is_hearth_process = line.starts_with("qemu")
                     || ["/qemu-", "firecracker", "hearthd"]
                         .iter()
                         .any(|name| line.contains(name));
-                is_ours && needles.iter().any(|needle| line.contains(needle))
+                is_hearth_process && prefixes.iter().any(|prefix| line.contains(prefix))
             })
         })
-        .filter(|pid| Known::now(*pid).is_some())
+        .filter(|pid| ProcessHandle::from_pid(*pid).is_some())
         .collect()
 }
 
@@ -104,19 +104,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_the_holder_of_a_port() {
+    fn identifies_the_process_that_holds_a_port() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let holder = holder_of(port).unwrap();
+        let holder = port_holder(port).unwrap();
         assert!(
             holder
                 .to_string()
                 .contains(&format!("pid {}", std::process::id())),
             "{holder}"
         );
-        assert!(holder.may_be(std::process::id()));
-        assert!(!holder.may_be(std::process::id() / 10));
+        assert!(holder.could_be_process(std::process::id()));
+        assert!(!holder.could_be_process(std::process::id() / 10));
         drop(listener);
-        assert_eq!(holder_of(port), None);
+        assert_eq!(port_holder(port), None);
     }
 }

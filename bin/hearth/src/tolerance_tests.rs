@@ -16,7 +16,7 @@ const NOT_WRITTEN_BACK: [&str; 2] = [
     "/v1/boundaries",
 ];
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
@@ -38,66 +38,66 @@ fn object_schema<'a>(document: &'a Value, schema: &'a Value) -> Option<&'a str> 
         let target = document.pointer(reference.trim_start_matches('#'))?;
         return target.get("properties").map(|_| reference);
     }
-    let mut inner = schema["oneOf"]
+    let mut nested = schema["oneOf"]
         .as_array()
         .into_iter()
         .flatten()
         .chain(schema.get("items"));
-    inner.find_map(|schema| object_schema(document, schema))
+    nested.find_map(|schema| object_schema(document, schema))
 }
 
 /// Returns the object schemas of a JSON body and of its top-level fields, keyed by JSON pointer.
-fn parts<'a>(document: &'a Value, body: &'a Value) -> BTreeMap<String, &'a str> {
-    let Some(whole) = object_schema(document, &body["content"]["application/json"]["schema"]) else {
+fn body_schemas<'a>(document: &'a Value, body: &'a Value) -> BTreeMap<String, &'a str> {
+    let Some(body_schema) = object_schema(document, &body["content"]["application/json"]["schema"]) else {
         return BTreeMap::new();
     };
-    let mut parts = BTreeMap::from([(String::new(), whole)]);
-    let fields = &document.pointer(whole.trim_start_matches('#')).unwrap()["properties"];
+    let mut parts = BTreeMap::from([(String::new(), body_schema)]);
+    let fields = &document.pointer(body_schema.trim_start_matches('#')).unwrap()["properties"];
     for (name, field) in fields.as_object().unwrap() {
         parts.extend(object_schema(document, field).map(|schema| (format!("/{name}"), schema)));
     }
     parts
 }
 
-fn response_parts<'a>(document: &'a Value, path: &str) -> BTreeMap<String, &'a str> {
-    parts(document, &document["paths"][path]["get"]["responses"]["200"])
+fn response_schemas<'a>(document: &'a Value, path: &str) -> BTreeMap<String, &'a str> {
+    body_schemas(document, &document["paths"][path]["get"]["responses"]["200"])
 }
 
 #[test]
-fn every_request_that_shares_a_type_with_its_resource_is_written_back() {
-    let directory = root().join("openapi");
+fn every_read_modify_write_request_has_a_write_back_rule() {
+    let directory = workspace_root().join("openapi");
     let mut missing = Vec::new();
     for service in api_baseline::openapi::services(&directory).unwrap() {
         let text = std::fs::read_to_string(directory.join(format!("{service}.json"))).unwrap();
         let document: Value = serde_json::from_str(&text).unwrap();
         let rules = tolerance_of(&service).write_backs;
-        let mut confirmed = BTreeSet::new();
+        let mut matched_rules = BTreeSet::new();
         for (path, operations) in document["paths"].as_object().unwrap() {
             let parent = path.rsplit_once('/').unwrap().0;
             let has_get = operations.get("get").is_some();
-            let resource = response_parts(&document, if has_get { path } else { parent });
+            let resource = response_schemas(&document, if has_get { path } else { parent });
             for method in ["PUT", "PATCH", "POST"] {
-                let request = parts(&document, &operations[method.to_lowercase()]["requestBody"]);
-                let mut covered = BTreeSet::new();
+                let request = body_schemas(&document, &operations[method.to_lowercase()]["requestBody"]);
+                let mut covered_pointers = BTreeSet::new();
                 for (index, rule) in rules.iter().enumerate() {
                     if rule.write_path == path && rule.applies_to(method, path) && !request.is_empty() {
-                        let response = response_parts(&document, rule.read_path);
+                        let response = response_schemas(&document, rule.read_path);
                         assert!(request.contains_key(rule.request_part), "{rule:?}");
                         assert_eq!(
                             request.get(rule.request_part),
                             response.get(rule.response_part),
                             "{rule:?}"
                         );
-                        confirmed.insert(index);
-                        covered.insert(rule.request_part);
+                        matched_rules.insert(index);
+                        covered_pointers.insert(rule.request_part);
                     }
                 }
-                let creates = method == "POST" && has_get;
-                if creates || covered.contains("") || NOT_WRITTEN_BACK.contains(&path.as_str()) {
+                let is_create = method == "POST" && has_get;
+                if is_create || covered_pointers.contains("") || NOT_WRITTEN_BACK.contains(&path.as_str()) {
                     continue;
                 }
                 for (pointer, schema) in &request {
-                    if resource.values().any(|shared| shared == schema) && !covered.contains(pointer.as_str())
+                    if resource.values().any(|shared| shared == schema) && !covered_pointers.contains(pointer.as_str())
                     {
                         missing.push(format!("{service}: `{pointer}` of {method} {path}"));
                     }
@@ -105,7 +105,7 @@ fn every_request_that_shares_a_type_with_its_resource_is_written_back() {
             }
         }
         assert_eq!(
-            confirmed.len(),
+            matched_rules.len(),
             rules.len(),
             "{service} has a rule that matches no operation"
         );
@@ -131,8 +131,8 @@ fn collect_maps(schema: &Value, entry_type: &str, names: &mut BTreeSet<String>) 
 }
 
 #[test]
-fn the_decoder_knows_every_map() {
-    let directory = root().join("openapi");
+fn decoder_lists_every_map_field() {
+    let directory = workspace_root().join("openapi");
     let mut text_maps = BTreeSet::new();
     let mut list_maps = BTreeSet::new();
     for service in api_baseline::openapi::services(&directory).unwrap() {
@@ -146,10 +146,10 @@ fn the_decoder_knows_every_map() {
 }
 
 #[test]
-fn every_flattened_response_is_shown_as_it_was_sent() {
+fn flattened_responses_preserve_unknown_fields() {
     let mut paths = vec![
-        root().join("bin/hearth/src/commands"),
-        root().join("bin/hearth/src/cluster"),
+        workspace_root().join("bin/hearth/src/commands"),
+        workspace_root().join("bin/hearth/src/cluster"),
     ];
     while let Some(path) = paths.pop() {
         if path.is_dir() {

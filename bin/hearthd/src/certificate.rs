@@ -85,28 +85,28 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
             "cannot replace a lapsed certificate"
         );
     }
-    let has_one = Identity::load(&layout.tls(&process.name)).is_ok();
+    let has_certificate = Identity::load(&layout.tls(&process.name)).is_ok();
     // Routine renewal is left to the running process.
-    if has_one && (!process.role.public || pki::is_current(layout, process)) {
+    if has_certificate && (!process.role.public || pki::is_current(layout, process)) {
         return Ok(());
     }
-    let begin = Instant::now();
+    let started_at = Instant::now();
     loop {
         let outcome = if layout.spec.joined {
-            request(layout, process).await
+            request_certificate(layout, process).await
         } else {
             pki::ensure_process(layout, process).map_err(Into::into)
         };
         match outcome {
             Ok(()) => break,
-            Err(error) if has_one => {
+            Err(error) if has_certificate => {
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "cannot replace the certificate; using the current one"
                 );
                 return Ok(());
             }
-            Err(error) if error.is::<iam_client::ClientError>() && begin.elapsed() < AEGIS_TIMEOUT => {
+            Err(error) if error.is::<iam_client::ClientError>() && started_at.elapsed() < AEGIS_TIMEOUT => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(error) => {
@@ -124,7 +124,7 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
 
 /// Requests a certificate from Aegis, because a node that has just joined has no CA key. Aegis issues any
 /// service's certificate to Kindling, and a node's certificate to that node.
-async fn request(layout: &Layout, process: &Process) -> Result<()> {
+async fn request_certificate(layout: &Layout, process: &Process) -> Result<()> {
     let (key, csr) = signing_request(&process.identity)?;
     let client = |certificate: &str| {
         let identity = Identity::load(&layout.tls(certificate))?;

@@ -56,53 +56,53 @@ pub(crate) enum Tool {
 }
 
 #[derive(Serialize)]
-struct Failed {
+struct ErrorResponse {
     error: String,
     kind: &'static str,
 }
 
 /// Classifies an error, using the CLI's names for error kinds.
-fn kind(error: &anyhow::Error) -> &'static str {
+fn error_kind(error: &anyhow::Error) -> &'static str {
     match error.downcast_ref::<OfflineError>() {
-        Some(OfflineError::Backup(error)) => backup_kind(error),
-        Some(OfflineError::Folder(_)) | None => match error.downcast_ref::<BackupError>() {
-            Some(error) => backup_kind(error),
+        Some(OfflineError::Backup(error)) => backup_error_kind(error),
+        Some(OfflineError::DataDir(_)) | None => match error.downcast_ref::<BackupError>() {
+            Some(error) => backup_error_kind(error),
             None if error.is::<VersionError>() => "failed_precondition",
             None => "internal",
         },
         Some(OfflineError::State { .. } | OfflineError::Log { .. }) => "data_loss",
-        Some(OfflineError::Incarnation(_) | OfflineError::UnknownMember(_) | OfflineError::Mixed(_)) => {
+        Some(OfflineError::Incarnation(_) | OfflineError::UnknownMember(_) | OfflineError::InconsistentConfigs(_)) => {
             "invalid_argument"
         }
         Some(_) => "failed_precondition",
     }
 }
 
-fn backup_kind(error: &BackupError) -> &'static str {
+fn backup_error_kind(error: &BackupError) -> &'static str {
     match error {
         BackupError::Read { .. } => "not_found",
-        BackupError::NotOne { .. } | BackupError::Newer { .. } => "invalid_argument",
+        BackupError::NotABackup { .. } | BackupError::NewerFormat { .. } => "invalid_argument",
         BackupError::Damaged { .. } | BackupError::Content { .. } => "data_loss",
     }
 }
 
 /// Runs the tool and prints its JSON response. Returns whether it succeeded.
 pub(crate) fn run(tool: Tool) -> Result<bool> {
-    let (text, well) = match answer(tool) {
+    let (text, succeeded) = match execute(tool) {
         Ok(value) => (value, true),
         Err(error) => {
-            let failed = Failed {
-                kind: kind(&error),
+            let response = ErrorResponse {
+                kind: error_kind(&error),
                 error: format!("{error:#}"),
             };
-            (serde_json::to_string(&failed)?, false)
+            (serde_json::to_string(&response)?, false)
         }
     };
     println!("{text}");
-    Ok(well)
+    Ok(succeeded)
 }
 
-fn answer(tool: Tool) -> Result<String> {
+fn execute(tool: Tool) -> Result<String> {
     Ok(match tool {
         Tool::BackupStatus { file } => serde_json::to_string(&offline::check_backup(&file)?)?,
         Tool::Restore {
@@ -123,15 +123,15 @@ fn answer(tool: Tool) -> Result<String> {
             };
             serde_json::to_string(&offline::restore_with(
                 &file,
-                &load(&config)?,
+                &load_configs(&config)?,
                 &options,
                 checksum,
             )?)?
         }
         Tool::Export { backup, file } => serde_json::to_string(&offline::export(&backup, &file)?)?,
         Tool::Inspect { config } => {
-            let found: Vec<_> = load(&config)?.iter().map(offline::inspect).collect();
-            serde_json::to_string(&found)?
+            let inspections: Vec<_> = load_configs(&config)?.iter().map(offline::inspect).collect();
+            serde_json::to_string(&inspections)?
         }
         Tool::Recover {
             config,
@@ -139,28 +139,28 @@ fn answer(tool: Tool) -> Result<String> {
             survivor,
             force,
         } => {
-            let configs = load(&config)?;
+            let configs = load_configs(&config)?;
             if !force {
-                refuse_when_others_live(&configs)?;
+                ensure_no_live_cluster(&configs)?;
             }
             let options = RecoverOptions {
                 bump: bump_revision,
                 survivor,
                 force,
                 incarnation: format!("{:016x}", rand::random::<u64>()),
-                stamp: format!("recovery-{}", utc(SystemTime::now())),
+                stamp: format!("recovery-{}", utc_timestamp(SystemTime::now())),
             };
             serde_json::to_string(&offline::recover(&configs, &options)?)?
         }
     })
 }
 
-fn load(paths: &[PathBuf]) -> Result<Vec<Config>> {
+fn load_configs(paths: &[PathBuf]) -> Result<Vec<Config>> {
     let role = hearth_node::roles::find("chainfire").context("the role table lacks Chainfire")?;
     paths
         .iter()
         .map(|path| {
-            let config: Config = Source::of_config(role, path)?.load()?;
+            let config: Config = Source::from_config_file(role, path)?.load()?;
             crate::data_format::CHAINFIRE.check_directory(&config.service.data_dir)?;
             Ok(config)
         })
@@ -169,12 +169,12 @@ fn load(paths: &[PathBuf]) -> Result<Vec<Config>> {
 
 /// Fails if another member reports a leader. That cluster still has a quorum, and a recovery would create a
 /// second one beside it.
-fn refuse_when_others_live(configs: &[Config]) -> Result<()> {
+fn ensure_no_live_cluster(configs: &[Config]) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     for config in configs {
-        let living = runtime
+        let live_members = runtime
             .block_on(offline::others_with_leader(config))
             .with_context(|| {
                 format!(
@@ -182,40 +182,40 @@ fn refuse_when_others_live(configs: &[Config]) -> Result<()> {
                     config.chainfire.member
                 )
             })?;
-        if let Some(one) = living.first() {
-            anyhow::bail!(OfflineError::ClusterLives { member: one.clone() });
+        if let Some(live_member) = live_members.first() {
+            anyhow::bail!(OfflineError::ClusterAlive { member: live_member.clone() });
         }
     }
     Ok(())
 }
 
 /// Formats a time like `20260131T235959Z`, for use in directory names.
-fn utc(now: SystemTime) -> String {
+fn utc_timestamp(now: SystemTime) -> String {
     let seconds = now
         .duration_since(SystemTime::UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());
     let days = seconds / 86_400;
-    let rest = seconds % 86_400;
-    let (year, month, day) = civil(days);
+    let seconds_of_day = seconds % 86_400;
+    let (year, month, day) = civil_from_days(days);
     format!(
         "{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z",
-        rest / 3600,
-        rest / 60 % 60,
-        rest % 60
+        seconds_of_day / 3600,
+        seconds_of_day / 60 % 60,
+        seconds_of_day % 60
     )
 }
 
 /// Converts days since 1970-01-01 to a Gregorian year, month and day. The calculation uses years that begin
 /// in March, so that the leap day comes last.
-fn civil(days: u64) -> (u64, u64, u64) {
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let era = days / 146_097;
-    let of_era = days % 146_097;
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * shifted + 2) / 5 + 1;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
+    let day_of_era = days % 146_097;
+    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let months_since_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+    let month = if months_since_march < 10 { months_since_march + 3 } else { months_since_march - 9 };
     (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
 
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_right() {
+    fn days_convert_to_gregorian_dates() {
         for (days, date) in [
             (0, (1970, 1, 1)),
             (11_016, (2000, 2, 29)),
@@ -234,12 +234,12 @@ mod tests {
             (19_783, (2024, 3, 1)),
             (20_088, (2024, 12, 31)),
         ] {
-            assert_eq!(civil(days), date, "{days}");
+            assert_eq!(civil_from_days(days), date, "{days}");
         }
     }
 
     #[test]
-    fn a_recovery_is_refused_if_the_other_members_cannot_be_asked() {
+    fn recovery_is_refused_if_other_members_cannot_be_queried() {
         let data = tempfile::tempdir().unwrap();
         // The node has no certificates.
         let layout = Layout::new(data.path(), NodeSpec::new("node01".parse().unwrap())).unwrap();
@@ -252,7 +252,7 @@ mod tests {
             survivor: None,
             force: false,
         };
-        let error = answer(recover).unwrap_err();
+        let error = execute(recover).unwrap_err();
         assert!(
             error.to_string().contains("cannot ask the other members"),
             "{error:#}"

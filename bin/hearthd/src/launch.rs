@@ -20,7 +20,7 @@ use crate::{RoleArgs, certificate, roles, stored, supervise};
 /// Roles that run on a single-threaded runtime. They have little work and no deadlines, so several workers
 /// would only wake each other. The guard is excluded, because a certificate renewal on a slow disk would
 /// block its lease renewals.
-const SINGLE_THREADED: [&str; 3] = ["metrics", "monitor", "node-monitor"];
+const SINGLE_THREADED_ROLES: [&str; 3] = ["metrics", "monitor", "node-monitor"];
 
 /// An action to perform on a process's configuration. `roles::dispatch` supplies the configuration's type.
 pub(crate) struct Job<'a> {
@@ -46,8 +46,8 @@ struct Common {
 /// Implements `hearthd ROLE`.
 pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
     let (source, path) = match (&args.config, &args.node) {
-        (Some(file), _) => (Source::of_config(role, file)?, file),
-        (None, Some(spec)) => (Source::of_spec(role, spec, args.process.as_deref())?, spec),
+        (Some(file), _) => (Source::from_config_file(role, file)?, file),
+        (None, Some(spec)) => (Source::from_node_spec(role, spec, args.process.as_deref())?, spec),
         (None, None) => bail!("specify --node or --config"),
     };
     let action = match (args.check_config, args.dump_config) {
@@ -128,11 +128,11 @@ impl Job<'_> {
         }
         format.check_directory(&service.data_dir)?;
         hearth_service::telemetry::init(&service);
-        stored::wait(self.role, self.source, &service);
+        stored::wait_for_store(self.role, self.source, &service);
         // Check again, because the directory may have been restored during the wait.
         format.check_directory(&service.data_dir)?;
         crate::log_rotation::start();
-        durable::create_dir_all(&service.data_dir, durable::DEFAULT_DIR)
+        durable::create_dir_all(&service.data_dir, durable::DEFAULT_DIR_MODE)
             .with_context(|| format!("cannot create the data directory {}", service.data_dir.display()))?;
         // A crash may have left a renewed certificate only partly installed.
         iam_client::certs::recover(&tls).context("cannot finish the renewal of the certificate")?;
@@ -141,7 +141,7 @@ impl Job<'_> {
             version = hearth_service::version(),
             "starting"
         );
-        let mut builder = if SINGLE_THREADED.contains(&self.role.name) {
+        let mut builder = if SINGLE_THREADED_ROLES.contains(&self.role.name) {
             tokio::runtime::Builder::new_current_thread()
         } else {
             tokio::runtime::Builder::new_multi_thread()

@@ -11,25 +11,25 @@ use std::time::Duration;
 
 use hearth_disk::durable;
 
-const LIMIT_BYTES: u64 = 16 << 20;
+const MAX_LOG_BYTES: u64 = 16 << 20;
 /// Number of rotated files to keep: `NAME.log.1` to `NAME.log.3`.
-const OLD_FILES: u32 = 3;
+const MAX_ROTATED_FILES: u32 = 3;
 /// Minimum time between two size checks. Every log line triggers a check.
-const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time to wait for a log line before checking anyway, because child processes write to the file too.
-const MAX_WAIT: Duration = Duration::from_secs(20);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 const STDERR: &str = "/proc/self/fd/2";
 
 /// Rotates `log` if it exceeds the size limit, discarding the oldest rotated file.
 pub(crate) fn rotate_if_large(log: &Path) -> io::Result<()> {
-    if !fs::metadata(log).is_ok_and(|file| file.len() > LIMIT_BYTES) {
+    if !fs::metadata(log).is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
         return Ok(());
     }
-    let old = |number: u32| log.with_extension(format!("log.{number}"));
-    for number in (1..OLD_FILES).rev().filter(|number| old(*number).exists()) {
-        durable::rename_volatile(&old(number), &old(number + 1))?;
+    let rotated_path = |number: u32| log.with_extension(format!("log.{number}"));
+    for number in (1..MAX_ROTATED_FILES).rev().filter(|number| rotated_path(*number).exists()) {
+        durable::rename_volatile(&rotated_path(number), &rotated_path(number + 1))?;
     }
-    durable::rename_volatile(log, &old(1))
+    durable::rename_volatile(log, &rotated_path(1))
 }
 
 /// Starts the rotation thread if standard error is a file named `log/NAME.log`. Does nothing for the journal
@@ -45,13 +45,13 @@ pub(crate) fn start() {
     let rotate = move || {
         let mut failing = false;
         loop {
-            std::thread::park_timeout(MAX_WAIT);
+            std::thread::park_timeout(MAX_CHECK_INTERVAL);
             let outcome = rotate_if_large(&log).and_then(|()| reopen_if_moved(&log));
             if let (Err(error), false) = (&outcome, failing) {
                 tracing::warn!(%error, "cannot rotate the log");
             }
             failing = outcome.is_err();
-            std::thread::sleep(MIN_PAUSE);
+            std::thread::sleep(MIN_CHECK_INTERVAL);
         }
     };
     match std::thread::Builder::new()
@@ -66,8 +66,8 @@ pub(crate) fn start() {
 /// Reopens standard output and error if `log` is no longer the open file, because it was rotated, or moved or
 /// deleted by the operator.
 fn reopen_if_moved(log: &Path) -> io::Result<()> {
-    let open = fs::metadata(STDERR)?.ino();
-    if fs::metadata(log).is_ok_and(|file| file.ino() == open) {
+    let open_inode = fs::metadata(STDERR)?.ino();
+    if fs::metadata(log).is_ok_and(|file| file.ino() == open_inode) {
         return Ok(());
     }
     let file = File::options().create(true).append(true).open(log)?;
@@ -84,15 +84,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("a.log");
         for extra in [1, 2, 3, 4, 0] {
-            File::create(&log).unwrap().set_len(LIMIT_BYTES + extra).unwrap();
+            File::create(&log).unwrap().set_len(MAX_LOG_BYTES + extra).unwrap();
             rotate_if_large(&log).unwrap();
         }
         let extra = |name| {
             fs::metadata(directory.path().join(name))
                 .ok()
-                .map(|file| file.len() - LIMIT_BYTES)
+                .map(|file| file.len() - MAX_LOG_BYTES)
         };
-        let found = ["a.log", "a.log.1", "a.log.2", "a.log.3", "a.log.4"].map(extra);
-        assert_eq!(found, [Some(0), Some(4), Some(3), Some(2), None]);
+        let extra_bytes = ["a.log", "a.log.1", "a.log.2", "a.log.3", "a.log.4"].map(extra);
+        assert_eq!(extra_bytes, [Some(0), Some(4), Some(3), Some(2), None]);
     }
 }

@@ -148,7 +148,7 @@ fn run() -> Result<ExitCode> {
     }
     match Cli::from_arg_matches(&matches)?.command {
         Command::Supervise { data_dir, detach } => supervise::run(&data_dir, detach)?,
-        Command::Process { name, data_dir } => supervise::become_process(&data_dir, &name)?,
+        Command::Process { name, data_dir } => supervise::exec_process(&data_dir, &name)?,
         Command::Validate {
             node,
             data_dir,
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_keeps_the_baseline() {
+    fn command_line_is_compatible_with_the_baseline() {
         let current = api_baseline::command_line::describe(command());
         api_baseline::assert_compatible(&api_baseline::breaks("hearthd", &current).unwrap());
     }

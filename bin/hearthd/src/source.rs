@@ -75,7 +75,7 @@ impl Source {
 
     /// Resolves `--config`. A file in a node's `conf/` is treated as that node's process, because the
     /// supervisor of release 0.1.0 starts newer builds this way.
-    pub(crate) fn of_config(role: &Role, file: &Path) -> Result<Self> {
+    pub(crate) fn from_config_file(role: &Role, file: &Path) -> Result<Self> {
         let is_toml = file.extension().is_some_and(|extension| extension == "toml");
         if let Some(data) = data_dir_of(file).filter(|data| is_toml && Layout::exists(data)) {
             let layout = Layout::load(&data)?;
@@ -91,18 +91,18 @@ impl Source {
     }
 
     /// Resolves `--node` and `--process`.
-    pub(crate) fn of_spec(role: &Role, spec: &Path, name: Option<&str>) -> Result<Self> {
+    pub(crate) fn from_node_spec(role: &Role, spec: &Path, name: Option<&str>) -> Result<Self> {
         let layout = load_node(spec, None)?;
-        let all = layout.processes_of(role.name);
-        let names: Vec<_> = all.iter().map(|process| process.name.as_str()).collect();
-        let process = match (name, all.as_slice()) {
+        let processes = layout.processes_of(role.name);
+        let names: Vec<_> = processes.iter().map(|process| process.name.as_str()).collect();
+        let process = match (name, processes.as_slice()) {
             (_, []) => bail!(
                 "this node does not run `{}`; see `roles` in `{}`",
                 role.name,
                 spec.display()
             ),
             (None, [only]) => Some(only),
-            _ => all.iter().find(|process| Some(process.name.as_str()) == name),
+            _ => processes.iter().find(|process| Some(process.name.as_str()) == name),
         };
         let process =
             process.with_context(|| format!("select one of {} with --process", names.join(", ")))?;

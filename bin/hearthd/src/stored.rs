@@ -4,28 +4,28 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hearth_node::stored::Missing;
+use hearth_node::stored::MissingNodeData;
 use hearth_node::{Layout, Process, Role};
 use hearth_service::config::ServiceConfig;
 use hearth_service::tasks::{Kind, Tasks, chain};
 
 use crate::source::Source;
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the size of a restored directory must stay constant before it is opened, so that a copy in
 /// progress can finish.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Blocks while a store that the process previously had is missing. Does not write to the store's directory.
-pub(crate) fn wait(role: &Role, source: &Source, service: &ServiceConfig) {
+pub(crate) fn wait_for_store(role: &Role, source: &Source, service: &ServiceConfig) {
     let missing = || match source {
         Source::Node(node) => node
             .layout
             .missing_store(&node.process)
             .filter(|missing| !missing.may_join),
-        Source::File(_) => Missing::in_directory(role.name, &service.name, &service.data_dir),
+        Source::File(_) => MissingNodeData::in_directory(role.name, &service.name, &service.data_dir),
     };
-    let Some(Missing { cause, fix, .. }) = missing() else {
+    let Some(MissingNodeData { cause, fix, .. }) = missing() else {
         return;
     };
     tracing::error!("waiting: {cause}; {fix}");
@@ -36,14 +36,14 @@ pub(crate) fn wait(role: &Role, source: &Source, service: &ServiceConfig) {
             return;
         }
         last_size = size;
-        std::thread::sleep(if size.is_some() { SETTLE } else { POLL });
+        std::thread::sleep(if size.is_some() { SETTLE_TIME } else { POLL_INTERVAL });
     }
 }
 
 fn size_of_tree(dir: &Path) -> u64 {
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(found) if found.is_dir() => size_of_tree(&entry.path()),
-        found => found.map_or(0, |file| file.len()),
+        Ok(metadata) if metadata.is_dir() => size_of_tree(&entry.path()),
+        metadata => metadata.map_or(0, |file| file.len()),
     };
     std::fs::read_dir(dir)
         .into_iter()
@@ -58,7 +58,7 @@ pub(crate) fn spawn_recorder(layout: Layout, process: Process, tasks: &Tasks) {
     let stop = tasks.clone();
     tasks.spawn("record store", Kind::Background, async move {
         while !layout.is_store_recorded(&process) && !stop.is_stopping() {
-            let _ = tokio::time::timeout(POLL, stop.stopping()).await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, stop.stopping()).await;
             if let Err(error) = layout.record_stores() {
                 tracing::warn!(error = chain(&error), "cannot record that the store exists");
                 break;
@@ -70,11 +70,11 @@ pub(crate) fn spawn_recorder(layout: Layout, process: Process, tasks: &Tasks) {
 
 /// Frees space on a full disk by calling `release` on the disk reserve of each of the node's Chainfire
 /// members.
-pub(crate) fn make_room(data_dir: &Path, release: fn(&Path)) {
+pub(crate) fn release_disk_reserves(data_dir: &Path, release: fn(&Path)) {
     let Ok(layout) = Layout::load(data_dir) else {
         return;
     };
     for member in layout.processes_of("chainfire") {
-        release(&layout.state(&member.name));
+        release(&layout.state_dir(&member.name));
     }
 }

@@ -16,23 +16,23 @@ use toml::{Table, Value};
 
 const MARKER: &str =
     "<!-- Generated from here on by `UPDATE_EXPECT=1 cargo test -p hearthd reference`. -->\n";
-const CONTROL_PLANE: &str = "name = 'node01'\naddress = '10.0.0.1'";
-const COMPUTE: &str = "name = 'node02'\naddress = '10.0.0.2'\nroles = ['compute']\njoined = true\n\
+const CONTROL_PLANE_SPEC: &str = "name = 'node01'\naddress = '10.0.0.1'";
+const COMPUTE_SPEC: &str = "name = 'node02'\naddress = '10.0.0.2'\nroles = ['compute']\njoined = true\n\
                        peers = [{ name = 'node01', address = '10.0.0.1' }]";
-const SHARED: [&str; 3] = ["service", "tls", "chainfire_client"];
+const SHARED_TABLES: [&str; 3] = ["service", "tls", "chainfire_client"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 fn children(directory: &Path) -> Vec<PathBuf> {
-    let mut all: Vec<_> = fs::read_dir(directory)
+    let mut paths: Vec<_> = fs::read_dir(directory)
         .into_iter()
         .flatten()
         .map(|entry| entry.unwrap().path())
         .collect();
-    all.sort();
-    all
+    paths.sort();
+    paths
 }
 
 /// The files of the workspace that define configuration types.
@@ -59,15 +59,15 @@ impl Sources {
     /// `config.rs`.
     fn find(&self, name: &str, near: &Path) -> Option<(&Path, &Item)> {
         let defines = |item: &&Item| match item {
-            Item::Struct(item) => item.ident == name && tokens(&item.attrs, "derive").contains("Deserialize"),
-            Item::Enum(item) => item.ident == name && tokens(&item.attrs, "derive").contains("Deserialize"),
+            Item::Struct(item) => item.ident == name && attribute_text(&item.attrs, "derive").contains("Deserialize"),
+            Item::Enum(item) => item.ident == name && attribute_text(&item.attrs, "derive").contains("Deserialize"),
             _ => false,
         };
-        let all = self
+        let candidates = self
             .0
             .iter()
             .filter_map(|(path, items)| Some((path.as_path(), items.iter().find(defines)?)));
-        all.max_by_key(|(path, _)| {
+        candidates.max_by_key(|(path, _)| {
             let stem = path.with_extension("");
             let near = near.with_extension("");
             (
@@ -88,11 +88,11 @@ impl Sources {
 }
 
 /// Returns the concatenated source text of the attributes called `name`.
-fn tokens(attributes: &[Attribute], name: &str) -> String {
-    let named = attributes
+fn attribute_text(attributes: &[Attribute], name: &str) -> String {
+    let matching = attributes
         .iter()
         .filter(|attribute| attribute.path().is_ident(name));
-    named
+    matching
         .map(|attribute| attribute.meta.to_token_stream().to_string())
         .collect()
 }
@@ -115,7 +115,7 @@ fn description(attributes: &[Attribute]) -> String {
 }
 
 /// Strips `Option` and `Vec` from a type. Returns the inner type's name and the wrappers, outermost first.
-fn unwrapped(ty: &Type) -> (String, Vec<String>) {
+fn unwrap_type(ty: &Type) -> (String, Vec<String>) {
     let Type::Path(path) = ty else {
         return Default::default();
     };
@@ -124,7 +124,7 @@ fn unwrapped(ty: &Type) -> (String, Vec<String>) {
         && let Some(GenericArgument::Type(inner)) = arguments.args.first()
         && (last.ident == "Option" || last.ident == "Vec")
     {
-        let (name, wrappers) = unwrapped(inner);
+        let (name, wrappers) = unwrap_type(inner);
         return (name, [vec![last.ident.to_string()], wrappers].concat());
     }
     (last.ident.to_string(), vec![])
@@ -149,7 +149,7 @@ impl<'a> Values<'a> {
 }
 
 /// Appends one row for each key of the struct `item`.
-fn describe(
+fn write_key_rows(
     sources: &Sources,
     (file, item): (&Path, &Item),
     prefix: &str,
@@ -157,14 +157,14 @@ fn describe(
     page: &mut String,
 ) {
     let Item::Struct(item) = item else { return };
-    let all_optional = tokens(&item.attrs, "serde").contains("default");
+    let all_optional = attribute_text(&item.attrs, "serde").contains("default");
     for field in &item.fields {
-        let serde = tokens(&field.attrs, "serde");
+        let serde = attribute_text(&field.attrs, "serde");
         let renamed = serde
             .split_once("rename = \"")
             .and_then(|(_, rest)| rest.split('"').next());
         let key = renamed.map_or_else(|| field.ident.as_ref().unwrap().to_string(), str::to_owned);
-        let (name, wrappers) = unwrapped(&field.ty);
+        let (name, wrappers) = unwrap_type(&field.ty);
         let values = values.get(&key);
         let is_list = wrappers.iter().any(|wrapper| wrapper == "Vec");
         let mut text = description(&field.attrs);
@@ -175,13 +175,13 @@ fn describe(
         );
         let inner = sources.find(&name, file);
         let table = inner.filter(|(_, item)| {
-            matches!(item, Item::Struct(item) if tokens(&item.attrs, "serde").contains("deny_unknown_fields"))
+            matches!(item, Item::Struct(item) if attribute_text(&item.attrs, "serde").contains("deny_unknown_fields"))
         });
         if let Some((_, Item::Enum(choices))) = inner {
-            let lowercase = tokens(&choices.attrs, "serde");
+            let serde_attributes = attribute_text(&choices.attrs, "serde");
             if ["lowercase", "snake_case"]
                 .iter()
-                .any(|case| lowercase.contains(case))
+                .any(|case| serde_attributes.contains(case))
             {
                 let names = choices
                     .variants
@@ -208,14 +208,14 @@ fn describe(
         )
         .unwrap();
         match table {
-            Some(table) if is_list => describe(
+            Some(table) if is_list => write_key_rows(
                 sources,
                 table,
                 &format!("{prefix}{key}[]."),
                 Values::default(),
                 page,
             ),
-            Some(table) => describe(sources, table, &format!("{prefix}{key}."), values, page),
+            Some(table) => write_key_rows(sources, table, &format!("{prefix}{key}."), values, page),
             None => {}
         }
     }
@@ -233,7 +233,7 @@ fn snake_case(name: &str) -> String {
 }
 
 /// Returns the effective and the derived configuration of a role on an example node that runs it.
-fn example(role: &Role) -> (Value, Value) {
+fn example_config(role: &Role) -> (Value, Value) {
     let data = tempfile::tempdir().unwrap();
     let path = SpecFile::path(data.path());
     fs::create_dir(path.parent().unwrap()).unwrap();
@@ -242,7 +242,7 @@ fn example(role: &Role) -> (Value, Value) {
         let layout = Layout::new(data.path(), SpecFile::read(&path).unwrap()?.spec().unwrap()).unwrap();
         Some(layout.config_from_spec(layout.processes_of(role.name).first()?))
     };
-    let derived = [CONTROL_PLANE, COMPUTE].into_iter().find_map(with_role).unwrap();
+    let derived = [CONTROL_PLANE_SPEC, COMPUTE_SPEC].into_iter().find_map(with_role).unwrap();
     let mut dump = Command::new(env!("CARGO_BIN_EXE_hearthd"));
     let dump = dump
         .args([role.name, "--dump-config", "--node"])
@@ -319,7 +319,7 @@ fn the_reference_is_up_to_date() {
     let item = sources
         .find("NodeSpec", &sources.crate_source("hearth-node"))
         .unwrap();
-    describe(
+    write_key_rows(
         &sources,
         item,
         "",
@@ -333,7 +333,7 @@ fn the_reference_is_up_to_date() {
     page.push_str("\n## Keys of the processes\n\nDerived values are those of a node `node01` at 10.0.0.1.\n");
     let mut shared = BTreeMap::new();
     for role in ROLES {
-        let (effective, derived) = example(role);
+        let (effective, derived) = example_config(role);
         let values = Values {
             effective: Some(&effective),
             derived: Some(&derived),
@@ -348,9 +348,9 @@ fn the_reference_is_up_to_date() {
         page.push_str(&heading);
         for field in &config.fields {
             let table = field.ident.as_ref().unwrap().to_string();
-            let item = sources.find(&unwrapped(&field.ty).0, file).unwrap();
-            if !SHARED.contains(&table.as_str()) {
-                describe(
+            let item = sources.find(&unwrap_type(&field.ty).0, file).unwrap();
+            if !SHARED_TABLES.contains(&table.as_str()) {
+                write_key_rows(
                     &sources,
                     item,
                     &format!("{}.", role.name),
@@ -359,7 +359,7 @@ fn the_reference_is_up_to_date() {
                 );
             } else if role.name == "flashdns" {
                 let rows = shared.entry(table.clone()).or_default();
-                describe(
+                write_key_rows(
                     &sources,
                     item,
                     &format!("ROLE.{table}."),
@@ -369,7 +369,7 @@ fn the_reference_is_up_to_date() {
             }
         }
     }
-    let rows: String = SHARED.iter().map(|table| shared[*table].as_str()).collect();
+    let rows: String = SHARED_TABLES.iter().map(|table| shared[*table].as_str()).collect();
     write!(
         page,
         "\n### Keys of every role\n\nThe values are those of `flashdns`. Only clients of Chainfire have `chainfire_client`.\n{HEADER}{rows}"

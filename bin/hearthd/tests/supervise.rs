@@ -14,22 +14,22 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use test_env::wait;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A data directory whose plan consists of sleeping shell processes. Stage 1 becomes ready when the test
 /// binds `first.sock`.
-struct Folder {
+struct TestNode {
     dir: tempfile::TempDir,
     supervisors: Vec<Child>,
 }
 
-impl Folder {
-    fn new() -> Folder {
-        Folder::running("exec sleep 1000")
+impl TestNode {
+    fn new() -> TestNode {
+        TestNode::with_script("exec sleep 1000")
     }
 
     /// Creates a node on which each process prints one line and then runs `script`.
-    fn running(script: &str) -> Folder {
+    fn with_script(script: &str) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
         fs::create_dir_all(data.join("conf")).unwrap();
@@ -57,7 +57,7 @@ impl Folder {
             + &process("first", 1, "first.sock")
             + &process("second", 1, "first.sock");
         fs::write(data.join("conf/processes.toml"), plan).unwrap();
-        Folder {
+        TestNode {
             dir,
             supervisors: vec![],
         }
@@ -67,7 +67,7 @@ impl Folder {
         self.dir.path().join(name)
     }
 
-    fn supervise(&mut self) -> u32 {
+    fn start_supervisor(&mut self) -> u32 {
         let child = Command::new(env!("CARGO_BIN_EXE_hearthd"))
             .args(["supervise", "--data-dir"])
             .arg(self.dir.path())
@@ -85,12 +85,12 @@ impl Folder {
     }
 
     /// Waits until the pid file of `name` holds a pid that differs from `other_than`, and returns that pid.
-    fn wait_for(&self, name: &str, other_than: Option<u32>) -> u32 {
+    fn wait_for_pid(&self, name: &str, other_than: Option<u32>) -> u32 {
         wait(name, || self.pid(name).filter(|pid| Some(*pid) != other_than))
     }
 }
 
-impl Drop for Folder {
+impl Drop for TestNode {
     fn drop(&mut self) {
         for child in &mut self.supervisors {
             let _ = child.kill();
@@ -109,8 +109,8 @@ impl Drop for Folder {
     }
 }
 
-fn wait<T>(what: &str, found: impl FnMut() -> Option<T>) -> T {
-    wait::until(what, LIMIT, found)
+fn wait<T>(description: &str, probe: impl FnMut() -> Option<T>) -> T {
+    wait::until(description, WAIT_TIMEOUT, probe)
 }
 
 fn signal(pid: u32, signal: Signal) {
@@ -125,173 +125,173 @@ fn start_time(pid: u32) -> Option<String> {
     fields.nth(18).map(str::to_owned)
 }
 
-fn alive(pid: u32) -> bool {
+fn is_alive(pid: u32) -> bool {
     start_time(pid).is_some()
 }
 
 #[test]
-fn starts_in_order_restarts_what_dies_and_stops_everything() {
-    let mut folder = Folder::new();
-    let supervisor = folder.supervise();
-    let first = folder.wait_for("first", None);
-    folder.wait_for("second", None);
+fn starts_stages_in_order_restarts_exited_processes_and_stops_all() {
+    let mut node = TestNode::new();
+    let supervisor = node.start_supervisor();
+    let first = node.wait_for_pid("first", None);
+    node.wait_for_pid("second", None);
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(
-        folder.pid("late"),
+        node.pid("late"),
         None,
         "stage 2 was started before stage 1 was ready"
     );
 
-    let _ready = UnixListener::bind(folder.path("first.sock")).unwrap();
-    let late = folder.wait_for("late", None);
+    let _ready = UnixListener::bind(node.path("first.sock")).unwrap();
+    let late = node.wait_for_pid("late", None);
     wait("the output of `late` in its log", || {
-        let log = fs::read_to_string(folder.path("log/late.log")).ok()?;
+        let log = fs::read_to_string(node.path("log/late.log")).ok()?;
         log.contains("late is here").then_some(())
     });
 
     signal(first, Signal::SIGKILL);
-    let again = folder.wait_for("first", Some(first));
-    assert!(alive(again) && alive(late));
+    let restarted = node.wait_for_pid("first", Some(first));
+    assert!(is_alive(restarted) && is_alive(late));
 
     signal(supervisor, Signal::SIGTERM);
-    let status = folder.supervisors.remove(0).wait().unwrap();
+    let status = node.supervisors.remove(0).wait().unwrap();
     assert!(status.success(), "{status}");
-    for pid in [again, late] {
-        assert!(!alive(pid));
+    for pid in [restarted, late] {
+        assert!(!is_alive(pid));
     }
-    assert_eq!(folder.pid("first"), None);
-    assert!(!folder.path("run/supervisor.pid").exists());
+    assert_eq!(node.pid("first"), None);
+    assert!(!node.path("run/supervisor.pid").exists());
 }
 
 #[test]
 fn a_process_that_keeps_crashing_restarts_with_back_off() {
-    let mut folder = Folder::running("exit 1");
-    let begin = Instant::now();
-    folder.supervise();
+    let mut node = TestNode::with_script("exit 1");
+    let started_at = Instant::now();
+    node.start_supervisor();
     wait("the fifth start", || {
-        let log = fs::read_to_string(folder.path("log/first.log")).ok()?;
+        let log = fs::read_to_string(node.path("log/first.log")).ok()?;
         (log.matches("first is here").count() >= 5).then_some(())
     });
     let delays = Duration::from_millis(250 + 500 + 1000 + 2000);
-    assert!(begin.elapsed() >= delays, "{:?}", begin.elapsed());
+    assert!(started_at.elapsed() >= delays, "{:?}", started_at.elapsed());
 }
 
 #[test]
 fn a_process_that_ignores_sigterm_is_killed_after_20_seconds() {
-    let mut folder = Folder::running(r#"trap "" TERM; echo ignoring; exec sleep 1000"#);
-    let supervisor = folder.supervise();
-    let first = folder.wait_for("first", None);
+    let mut node = TestNode::with_script(r#"trap "" TERM; echo ignoring; exec sleep 1000"#);
+    let supervisor = node.start_supervisor();
+    let first = node.wait_for_pid("first", None);
     wait("the SIGTERM trap to be installed", || {
-        let log = fs::read_to_string(folder.path("log/first.log")).ok()?;
+        let log = fs::read_to_string(node.path("log/first.log")).ok()?;
         log.contains("ignoring").then_some(())
     });
-    let begin = Instant::now();
+    let started_at = Instant::now();
     signal(supervisor, Signal::SIGTERM);
     wait::until("the process to be killed", Duration::from_secs(35), || {
-        (!alive(first)).then_some(())
+        (!is_alive(first)).then_some(())
     });
     assert!(
-        begin.elapsed() >= Duration::from_secs(20),
+        started_at.elapsed() >= Duration::from_secs(20),
         "{:?}",
-        begin.elapsed()
+        started_at.elapsed()
     );
     let status = wait("the supervisor's exit", || {
-        folder.supervisors[0].try_wait().unwrap()
+        node.supervisors[0].try_wait().unwrap()
     });
     assert!(status.success(), "{status}");
 }
 
 #[test]
-fn a_second_supervisor_is_refused_and_a_killed_one_is_succeeded() {
-    let mut folder = Folder::new();
-    let _ready = UnixListener::bind(folder.path("first.sock")).unwrap();
-    let supervisor = folder.supervise();
+fn second_supervisor_is_refused_and_a_successor_adopts_the_processes() {
+    let mut node = TestNode::new();
+    let _ready = UnixListener::bind(node.path("first.sock")).unwrap();
+    let supervisor = node.start_supervisor();
     let pids: Vec<u32> = ["first", "second", "late"]
         .iter()
-        .map(|n| folder.wait_for(n, None))
+        .map(|name| node.wait_for_pid(name, None))
         .collect();
 
-    let second = refused(folder.dir.path());
-    assert!(second.contains("another supervisor"), "{second}");
+    let stderr = supervisor_failure(node.dir.path());
+    assert!(stderr.contains("another supervisor"), "{stderr}");
 
     signal(supervisor, Signal::SIGKILL);
-    folder.supervisors.remove(0).wait().unwrap();
+    node.supervisors.remove(0).wait().unwrap();
     assert!(
-        pids.iter().all(|pid| alive(*pid)),
+        pids.iter().all(|pid| is_alive(*pid)),
         "processes must outlive their supervisor"
     );
 
-    let successor = folder.supervise();
+    let successor = node.start_supervisor();
     wait("the new supervisor's pid file", || {
-        (folder.pid("supervisor") == Some(successor)).then_some(())
+        (node.pid("supervisor") == Some(successor)).then_some(())
     });
     std::thread::sleep(Duration::from_millis(500));
-    let now: Vec<u32> = ["first", "second", "late"]
+    let current_pids: Vec<u32> = ["first", "second", "late"]
         .iter()
-        .map(|n| folder.wait_for(n, None))
+        .map(|name| node.wait_for_pid(name, None))
         .collect();
-    assert_eq!(now, pids, "running processes were started again");
+    assert_eq!(current_pids, pids, "running processes were started again");
 
     signal(successor, Signal::SIGTERM);
-    assert!(folder.supervisors.remove(0).wait().unwrap().success());
-    assert!(pids.iter().all(|pid| !alive(*pid)));
+    assert!(node.supervisors.remove(0).wait().unwrap().success());
+    assert!(pids.iter().all(|pid| !is_alive(*pid)));
 }
 
 #[test]
-fn an_init_system_may_look_after_a_process() {
-    let mut folder = Folder::new();
-    let _ready = UnixListener::bind(folder.path("first.sock")).unwrap();
-    let alone = |name: &str, data: &Path| {
+fn process_can_run_without_the_supervisor() {
+    let mut node = TestNode::new();
+    let _ready = UnixListener::bind(node.path("first.sock")).unwrap();
+    let process_command = |name: &str, data: &Path| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_hearthd"));
         command.args(["process", name, "--data-dir"]).arg(data);
         command
     };
-    let mut child = alone("first", folder.dir.path())
+    let mut child = process_command("first", node.dir.path())
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let pid = folder.wait_for("first", None);
+    let pid = node.wait_for_pid("first", None);
     assert_eq!(pid, child.id(), "the pid file names another process");
     wait("the exec of the plan's program", || {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
         line.starts_with("sleep").then_some(())
     });
 
-    for (name, why) in [
+    for (name, expected) in [
         ("first", "already running"),
         ("nobody", "are: late, first, second"),
     ] {
-        let output = alone(name, folder.dir.path()).output().unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success() && said.contains(why), "{said}");
+        let output = process_command(name, node.dir.path()).output().unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && stderr.contains(expected), "{stderr}");
     }
 
     // A supervisor that is started later adopts the running process.
-    let supervisor = folder.supervise();
-    folder.wait_for("late", None);
-    assert_eq!(folder.pid("first"), Some(pid));
+    let supervisor = node.start_supervisor();
+    node.wait_for_pid("late", None);
+    assert_eq!(node.pid("first"), Some(pid));
     signal(supervisor, Signal::SIGTERM);
-    assert!(folder.supervisors.remove(0).wait().unwrap().success());
+    assert!(node.supervisors.remove(0).wait().unwrap().success());
     child.wait().unwrap();
 }
 
 #[test]
-fn a_release_brings_its_processes_and_a_rollback_removes_them() {
-    let mut folder = Folder::new();
-    let _ready = ["first.sock", "late.sock"].map(|name| UnixListener::bind(folder.path(name)).unwrap());
-    let list = folder.path("conf/processes.toml");
-    let ready = folder.path("late.sock");
-    let plan = fs::read_to_string(&list)
+fn upgrade_starts_added_processes_and_rollback_removes_them() {
+    let mut node = TestNode::new();
+    let _ready = ["first.sock", "late.sock"].map(|name| UnixListener::bind(node.path(name)).unwrap());
+    let plan_file = node.path("conf/processes.toml");
+    let ready = node.path("late.sock");
+    let plan = fs::read_to_string(&plan_file)
         .unwrap()
         .replace("name='second'", "name='kindling'");
-    fs::write(&list, &plan).unwrap();
+    fs::write(&plan_file, &plan).unwrap();
     let added = format!(
         "[[process]]\nname='added'\nstage=3\nargs=['added']\nready='unix:{}'",
         ready.display()
     );
-    let releases = folder.path("kindling/releases");
+    let releases = node.path("kindling/releases");
     fs::create_dir_all(&releases).unwrap();
-    let supervisor = folder.supervise();
+    let supervisor = node.start_supervisor();
     // Sends a request to the supervisor. The response is the status from before the requested trial.
     let request = |trial: &str| {
         let mut stream = wait("the socket", || {
@@ -320,43 +320,43 @@ fn a_release_brings_its_processes_and_a_rollback_removes_them() {
         status.contains("`added`") && status.contains(r#""running":"installed""#),
         "{status}"
     );
-    assert_eq!(folder.pid("added"), None);
+    assert_eq!(node.pid("added"), None);
     assert!(!releases.join("000000000000000a").exists());
 
     let status = upgrade("000000000000000b", &with_added("exec sleep 1000"));
     assert!(status.contains(r#""running":"000000000000000b""#), "{status}");
-    let pid = folder.wait_for("added", None);
-    assert!(alive(pid));
+    let pid = node.wait_for_pid("added", None);
+    assert!(is_alive(pid));
 
     // Simulate release 0.1.0, which has no `plan` subcommand.
     let status = upgrade("000000000000000c", "exit 2");
     assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
-    assert!(!alive(pid) && folder.pid("added").is_none());
+    assert!(!is_alive(pid) && node.pid("added").is_none());
     assert!(status.contains(r#""previous":"000000000000000b""#), "{status}");
     assert!(releases.join("000000000000000b").exists());
     assert!(!status.contains("interrupted"), "{status}");
     signal(supervisor, Signal::SIGTERM);
-    assert!(folder.supervisors.remove(0).wait().unwrap().success());
+    assert!(node.supervisors.remove(0).wait().unwrap().success());
 
     // Simulate the state that a supervisor leaves when it exits during a trial.
-    let choice = releases.join("choice.json");
-    let selection = fs::read_to_string(&choice).unwrap();
+    let selection_file = releases.join("choice.json");
+    let selection = fs::read_to_string(&selection_file).unwrap();
     fs::write(
-        &choice,
+        &selection_file,
         selection.replace(r#""is_trying":false"#, r#""is_trying":true"#),
     )
     .unwrap();
-    let supervisor = folder.supervise();
+    let supervisor = node.start_supervisor();
     let status = request("null");
     assert!(status.contains("the upgrade was interrupted"), "{status}");
     assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
 
     signal(supervisor, Signal::SIGTERM);
-    assert!(folder.supervisors.remove(0).wait().unwrap().success());
+    assert!(node.supervisors.remove(0).wait().unwrap().success());
 }
 
 /// Starts a supervisor that is expected to fail, and returns its standard error.
-fn refused(data: &Path) -> String {
+fn supervisor_failure(data: &Path) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_hearthd"))
         .args(["supervise", "--data-dir"])
         .arg(data)
@@ -367,12 +367,12 @@ fn refused(data: &Path) -> String {
 }
 
 #[test]
-fn the_allocator_finds_its_settings() {
+fn allocator_uses_the_built_in_settings() {
     let output = Command::new(env!("CARGO_BIN_EXE_hearthd"))
         .arg("--version")
         .env("_RJEM_MALLOC_CONF", "confirm_conf:true")
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("Set conf value: dirty_decay_ms:2000"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("Set conf value: dirty_decay_ms:2000"), "{stderr}");
 }

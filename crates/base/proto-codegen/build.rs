@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use protox::prost::Message;
 
-const PROTO: &str = "../../../proto";
+const PROTO_DIR: &str = "../../../proto";
 
 /// For each crate: its path below `crates/`, its directories below `proto/`, and whether its `bytes` fields
 /// are generated as `Bytes`.
@@ -20,7 +20,7 @@ const CRATES: [(&str, &[&str], bool); 5] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed={PROTO}");
+    println!("cargo::rerun-if-changed={PROTO_DIR}");
     let root = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
     // Delete the output of earlier runs, so that stale files are not mistaken for current ones.
     fs::remove_dir_all(&root)?;
@@ -28,13 +28,13 @@ fn main() -> Result<(), Box<dyn Error>> {
         let mut files = vec![];
         let mut includes = vec![];
         for directory in directories {
-            let path = Path::new(PROTO).join(directory);
+            let path = Path::new(PROTO_DIR).join(directory);
             for entry in fs::read_dir(&path)? {
                 files.push(entry?.path());
             }
             // The files under `hearth/` import each other by their path from `proto/`.
             includes.push(if directory.starts_with("hearth/") {
-                PROTO.into()
+                PROTO_DIR.into()
             } else {
                 path
             });

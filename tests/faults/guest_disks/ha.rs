@@ -7,10 +7,10 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Result, ensure};
-use hearth_tests::{Platform, send, wait};
+use hearth_tests::{Platform, send_signal, wait};
 use nix::sys::signal::Signal;
 
-use super::{Disks, SMALL};
+use super::{DiskFixture, SMALL_VM_ARGS};
 
 /// The name and node of each VM. Only `plain` may be restarted on another node with a new root disk.
 const VMS: [(&str, &str); 4] = [
@@ -24,8 +24,8 @@ const VMS: [(&str, &str); 4] = [
 fn ha_never_destroys_a_local_disk() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--no-first-vm")?;
-        let disks = Disks(platform);
-        let warnings = create(&disks)?;
+        let disks = DiskFixture(platform);
+        let warnings = create_vms(&disks)?;
         let pids = |node| {
             Ok::<_, anyhow::Error>([
                 platform.pid(&format!("agent-{node}"))?,
@@ -35,15 +35,15 @@ fn ha_never_destroys_a_local_disk() -> Result<()> {
         let supervisor = platform.pid("supervisor")?;
         let stalled = pids("node01")?;
         let stopped = pids("node02")?;
-        send(supervisor, Signal::SIGSTOP);
+        send_signal(supervisor, Signal::SIGSTOP);
         for pid in stopped {
-            send(pid, Signal::SIGTERM);
+            send_signal(pid, Signal::SIGTERM);
             wait::until("the node has stopped", 30, || {
                 Ok((!hearth_tests::is_running(pid)).then_some(()))
             })?;
         }
-        stalled.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
-        let away = wait::until_ok("`plain` restarts on node03", 120, || {
+        stalled.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+        let status_during_outage = wait::until_ok("`plain` restarts on node03", 120, || {
             ensure!(platform.vm("plain")?["node"] == "node03");
             Ok(())
         })
@@ -51,28 +51,28 @@ fn ha_never_destroys_a_local_disk() -> Result<()> {
         stalled
             .into_iter()
             .chain([supervisor])
-            .for_each(|pid| send(pid, Signal::SIGCONT));
-        let status = away?;
+            .for_each(|pid| send_signal(pid, Signal::SIGCONT));
+        let status = status_during_outage?;
         for (vm, node) in VMS.into_iter().filter(|(vm, _)| *vm != "plain") {
             ensure!(platform.vm(vm)?["node"] == node, "`{vm}` was reimaged");
-            status.says(&[&format!("default/{vm} waits for its node")])?;
+            status.expect_text(&[&format!("default/{vm} waits for its node")])?;
         }
         ensure!(
             warnings.iter().all(|warning| warning.contains("local root disk")),
             "{warnings:?}"
         );
-        recover(&disks)?;
-        stop_guests(&disks)
+        check_recovery(&disks)?;
+        check_stop_guests(&disks)
     })
 }
 
 /// Creates and marks the VMs. Returns the warnings that the create and update commands printed.
-fn create(disks: &Disks<'_>) -> Result<Vec<String>> {
+fn create_vms(disks: &DiskFixture<'_>) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     disks.run(&["node cordon node01", "node cordon node02", "node cordon node03"])?;
     for (vm, node) in VMS {
         disks.run(&[&format!("node uncordon {node}")])?;
-        warnings.push(disks.hearth(&format!("vm create {vm} {SMALL} --ha")).ok()?.stderr);
+        warnings.push(disks.hearth(&format!("vm create {vm} {SMALL_VM_ARGS} --ha")).ok()?.stderr);
         disks.mark(vm, 7)?;
         disks.run(&[&format!("vm start {vm} --wait"), &format!("node cordon {node}")])?;
     }
@@ -90,29 +90,29 @@ fn create(disks: &Disks<'_>) -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-fn recover(disks: &Disks<'_>) -> Result<()> {
-    disks.0.is_healthy(90)?;
+fn check_recovery(disks: &DiskFixture<'_>) -> Result<()> {
+    disks.0.wait_until_healthy(90)?;
     for (vm, _) in VMS {
         wait::until_ok("the guest starts without a request", 120, || {
-            disks.0.guest(&super::text(&disks.0.vm(vm)?, "id")?)?;
-            disks.0.settled(vm, "running", 0)
+            disks.0.guest_pid(&super::text(&disks.0.vm(vm)?, "id")?)?;
+            disks.0.wait_until_settled(vm, "running", 0)
         })?;
-        disks.starts_with(vm, if vm == "plain" { 0 } else { 7 })?;
+        disks.start_and_expect_mark(vm, if vm == "plain" { 0 } else { 7 })?;
     }
-    disks.status_says(&["disk-superseded", "default/plain"])?;
+    disks.wait_for_status(&["disk-superseded", "default/plain"])?;
     disks.run(&[
         "trash purge --all",
         "vm stop plain --force --wait",
         "vm migrate plain --to node01 --wait",
     ])?;
-    disks.trash_is(&["plain superseded"])?;
+    disks.expect_trash(&["plain superseded"])?;
     disks.run(&["trash restore plain --overwrite"])?;
-    disks.starts_with("plain", 7)
+    disks.start_and_expect_mark("plain", 7)
 }
 
 /// Runs the first step of `hearth down` and checks that it already records the shutdown as planned. The other
 /// nodes may shut down next, and there would then be no quorum to record it.
-fn stop_guests(disks: &Disks<'_>) -> Result<()> {
+fn check_stop_guests(disks: &DiskFixture<'_>) -> Result<()> {
     let is_waiting = |vm| {
         Ok::<_, anyhow::Error>(
             disks

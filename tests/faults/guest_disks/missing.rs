@@ -7,16 +7,16 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, backup_target, wait};
 
-use super::{Disks, SMALL};
+use super::{DiskFixture, SMALL_VM_ARGS};
 
 #[test]
 fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
         backup_target::directory(platform, "backups")?;
-        let disks = Disks(platform);
+        let disks = DiskFixture(platform);
         for vm in ["web", "old"] {
-            disks.run(&[&format!("vm create {vm} {SMALL}")])?;
+            disks.run(&[&format!("vm create {vm} {SMALL_VM_ARGS}")])?;
             disks.mark(vm, 1)?;
         }
         for volume in ["data", "spare"] {
@@ -25,35 +25,35 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
         }
         disks.run(&["volume attach data web --wait"])?;
         let backup = disks.back_up("web")?;
-        late_mount(&disks).context("a late mount")?;
-        lost_files(&disks, &backup).context("lost files")?;
-        lost_during_resize(&disks).context("a volume lost during a resize")?;
-        lost_firmware_state(&disks).context("lost UEFI variables")
+        check_late_mount(&disks).context("a late mount")?;
+        check_lost_files(&disks, &backup).context("lost files")?;
+        check_loss_during_resize(&disks).context("a volume lost during a resize")?;
+        check_lost_firmware_state(&disks).context("lost UEFI variables")
     })
 }
 
-fn late_mount(disks: &Disks<'_>) -> Result<()> {
+fn check_late_mount(disks: &DiskFixture<'_>) -> Result<()> {
     let platform = disks.0;
-    let root = disks.root("web")?;
-    let agent = platform.data().join("agent-node01");
-    let away = platform.sandbox().path().join("away");
+    let root = disks.root_disk_path("web")?;
+    let agent_dir = platform.data().join("agent-node01");
+    let hidden_dir = platform.sandbox().path().join("away");
     disks.run(&["vm start web --wait"])?;
     disks.run(&["down --guest-timeout 1"])?;
-    fs::rename(&agent, &away)?;
-    fs::create_dir(&agent)?;
+    fs::rename(&agent_dir, &hidden_dir)?;
+    fs::create_dir(&agent_dir)?;
     platform.up("--no-first-vm")?;
-    disks.status_says(&[
+    disks.wait_for_status(&[
         "disk-missing",
         "default/web lacks",
         "default/old lacks",
         "default/spare",
     ])?;
-    disks.refuses("status", &root.to_string_lossy())?;
-    platform.settled("web", "failed", 30)?;
+    disks.expect_refused("status", &root.to_string_lossy())?;
+    platform.wait_until_settled("web", "failed", 30)?;
     disks
         .hearth("vm show web")
         .ok()?
-        .says(&[&root.to_string_lossy()])?;
+        .expect_text(&[&root.to_string_lossy()])?;
     for command in [
         "backup create web --wait",
         "backup create old --wait",
@@ -64,28 +64,28 @@ fn late_mount(disks: &Disks<'_>) -> Result<()> {
         "volume download data got",
         "volume download spare got",
     ] {
-        disks.refuses(command, "is missing")?;
+        disks.expect_refused(command, "is missing")?;
     }
-    let created = Cmd::new("find")
-        .arg(&agent)
+    let new_files = Cmd::new("find")
+        .arg(&agent_dir)
         .words("-path */vms/* -o -path */volumes/*")
         .ok()?;
     ensure!(
-        created.stdout.is_empty() && platform.guests().is_empty(),
-        "{created}"
+        new_files.stdout.is_empty() && platform.guests().is_empty(),
+        "{new_files}"
     );
 
     // To a running agent, this atomic exchange looks like a mount.
-    let here = nix::fcntl::AT_FDCWD;
+    let cwd = nix::fcntl::AT_FDCWD;
     let exchange = nix::fcntl::RenameFlags::RENAME_EXCHANGE;
-    nix::fcntl::renameat2(here, &away, here, &agent, exchange)?;
+    nix::fcntl::renameat2(cwd, &hidden_dir, cwd, &agent_dir, exchange)?;
     wait::until_ok("the findings are gone", 90, || disks.run(&["status"]))?;
-    platform.settled("web", "running", 60)?;
-    disks.starts_with("web", 1)?;
-    disks.volume_has("spare", 2)
+    platform.wait_until_settled("web", "running", 60)?;
+    disks.start_and_expect_mark("web", 1)?;
+    disks.expect_volume_contents("spare", 2)
 }
 
-fn lost_files(disks: &Disks<'_>, backup: &str) -> Result<()> {
+fn check_lost_files(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
     disks.run(&[
         "vm stop web --force --wait",
         "volume attach spare old --wait",
@@ -99,12 +99,12 @@ fn lost_files(disks: &Disks<'_>, backup: &str) -> Result<()> {
     };
     fs::remove_dir_all(volume("data")?)?;
     fs::write(volume("spare")?.join("disk.qcow2"), "")?;
-    fs::remove_file(disks.root("web")?)?;
+    fs::remove_file(disks.root_disk_path("web")?)?;
     Cmd::new("find")
-        .arg(disks.root("old")?.with_file_name(""))
+        .arg(disks.root_disk_path("old")?.with_file_name(""))
         .words("-name layer-* -delete")
         .ok()?;
-    disks.status_says(&["default/web lacks", "/layer-", "no valid qcow2 header"])?;
+    disks.wait_for_status(&["default/web lacks", "/layer-", "no valid qcow2 header"])?;
     disks.run(&[
         &format!("vm restore {backup} --overwrite --wait"),
         "vm snapshot delete old kept --wait",
@@ -112,26 +112,26 @@ fn lost_files(disks: &Disks<'_>, backup: &str) -> Result<()> {
         "vm delete old --wait",
         "volume delete spare --wait",
     ])?;
-    disks.starts_with("web", 1)?;
-    disks.volume_has("data", 2)?;
+    disks.start_and_expect_mark("web", 1)?;
+    disks.expect_volume_contents("data", 2)?;
     disks.run(&["status"])
 }
 
 /// The resize of a lost volume cannot finish, but must not block an upload that replaces the volume's
 /// contents.
-fn lost_during_resize(disks: &Disks<'_>) -> Result<()> {
+fn check_loss_during_resize(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&["volume create grown --size 8MiB --wait"])?;
     let id = super::text(&disks.0.json("volume show grown")?, "id")?;
     fs::remove_dir_all(disks.0.data().join("agent-node01/volumes").join(id))?;
     disks.run(&["volume resize grown 16MiB"])?;
-    disks.refuses("volume download grown got", "is missing")?;
+    disks.expect_refused("volume download grown got", "is missing")?;
     disks.upload("grown", 3)?;
-    disks.volume_has("grown", 3)?;
+    disks.expect_volume_contents("grown", 3)?;
     ensure!(fs::metadata(disks.0.sandbox().path().join("download"))?.len() == 16 << 20);
     Ok(())
 }
 
-fn lost_firmware_state(disks: &Disks<'_>) -> Result<()> {
+fn check_lost_firmware_state(disks: &DiskFixture<'_>) -> Result<()> {
     let boot = [
         "vm update web --firmware uefi",
         "vm start web --wait",
@@ -143,13 +143,13 @@ fn lost_firmware_state(disks: &Disks<'_>) -> Result<()> {
     // loss.
     disks.run(&["vm snapshot rollback web bios --wait"])?;
     disks.run(&boot)?;
-    let variables = disks.root("web")?.with_file_name("efivars.fd");
+    let variables = disks.root_disk_path("web")?.with_file_name("efivars.fd");
     fs::remove_file(&variables)?;
     disks.run(&["vm start web"])?;
-    disks.status_says(&["efivars.fd"])?;
+    disks.wait_for_status(&["efivars.fd"])?;
     ensure!(!variables.exists());
     fs::write(variables.with_file_name("firmware-reset"), "")?;
-    disks.0.settled("web", "running", 30)?;
+    disks.0.wait_until_settled("web", "running", 30)?;
     // The firmware ignores the power button, and would keep a core busy during the shutdown.
     disks.run(&["vm stop web --force --wait"])
 }

@@ -12,13 +12,13 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, wait};
 use serde_json::Value;
 
-const SMALL: &str = "--image tiny --cpus 1 --memory 128MiB --disk 1GiB --wait";
+const SMALL_VM_ARGS: &str = "--image tiny --cpus 1 --memory 128MiB --disk 1GiB --wait";
 /// Offset and length of the mark on a root disk, in `qemu-io` syntax. The range is beyond anything that the
 /// guest writes.
-const MARK: &str = "1000M 64k";
+const MARK_RANGE: &str = "1000M 64k";
 
 /// Helpers that mark and inspect the disks of a platform's VMs.
-struct Disks<'a>(&'a Platform);
+struct DiskFixture<'a>(&'a Platform);
 
 fn text(value: &Value, field: &str) -> Result<String> {
     Ok(value[field]
@@ -27,22 +27,22 @@ fn text(value: &Value, field: &str) -> Result<String> {
         .to_owned())
 }
 
-impl Disks<'_> {
-    fn hearth(&self, words: &str) -> Cmd {
-        self.0.hearth(words).dir(self.0.sandbox().path())
+impl DiskFixture<'_> {
+    fn hearth(&self, args: &str) -> Cmd {
+        self.0.hearth(args).dir(self.0.sandbox().path())
     }
 
     fn run(&self, commands: &[&str]) -> Result<()> {
         commands
             .iter()
-            .try_for_each(|words| self.hearth(words).ok().map(drop))
+            .try_for_each(|args| self.hearth(args).ok().map(drop))
     }
 
-    fn refuses(&self, words: &str, why: &str) -> Result<()> {
-        self.hearth(words).refused()?.says(&[why]).map(drop)
+    fn expect_refused(&self, args: &str, message: &str) -> Result<()> {
+        self.hearth(args).expect_failure()?.expect_text(&[message]).map(drop)
     }
 
-    fn root(&self, vm: &str) -> Result<PathBuf> {
+    fn root_disk_path(&self, vm: &str) -> Result<PathBuf> {
         let vm = self.0.vm(vm)?;
         let directory = match vm["boot_volume"].as_str() {
             Some(volume) => format!(
@@ -59,19 +59,19 @@ impl Disks<'_> {
         self.run(&[&format!("vm stop {vm} --force --wait")])?;
         Cmd::new("qemu-io")
             .arg("-c")
-            .arg(format!("write -P {byte} {MARK}"))
-            .arg(self.root(vm)?)
+            .arg(format!("write -P {byte} {MARK_RANGE}"))
+            .arg(self.root_disk_path(vm)?)
             .ok()
             .map(drop)
     }
 
     /// Starts a VM and checks that its root disk is marked with `byte`.
-    fn starts_with(&self, vm: &str, byte: u8) -> Result<()> {
+    fn start_and_expect_mark(&self, vm: &str, byte: u8) -> Result<()> {
         self.run(&[&format!("vm start {vm} --wait")])?;
         Cmd::new("qemu-io")
             .words("-r -U -c")
-            .arg(format!("read -P {byte} {MARK}"))
-            .arg(self.root(vm)?)
+            .arg(format!("read -P {byte} {MARK_RANGE}"))
+            .arg(self.root_disk_path(vm)?)
             .ok()
             .map(drop)
     }
@@ -81,7 +81,7 @@ impl Disks<'_> {
         self.run(&[&format!("volume upload {volume} upload --raw")])
     }
 
-    fn volume_has(&self, volume: &str, byte: u8) -> Result<()> {
+    fn expect_volume_contents(&self, volume: &str, byte: u8) -> Result<()> {
         self.run(&[&format!("volume download {volume} download --force")])?;
         let bytes = fs::read(self.0.sandbox().path().join("download"))?;
         ensure!(
@@ -97,24 +97,24 @@ impl Disks<'_> {
         text(&self.0.json("backup list")?[0], "id")
     }
 
-    /// Waits until the output of `hearth status` contains all of `words`.
-    fn status_says(&self, words: &[&str]) -> Result<()> {
+    /// Waits until the output of `hearth status` contains all of `fragments`.
+    fn wait_for_status(&self, fragments: &[&str]) -> Result<()> {
         wait::until_ok("the status reports the findings", 60, || {
-            self.hearth("-o json status").run()?.says(words).map(drop)
+            self.hearth("-o json status").run()?.expect_text(fragments).map(drop)
         })
     }
 
     /// Checks the trash against `expected`, which has one `NAME REASON` string for each item.
-    fn trash_is(&self, expected: &[&str]) -> Result<()> {
+    fn expect_trash(&self, expected: &[&str]) -> Result<()> {
         let items = self.0.json("trash list")?;
         let line = |item| Ok(format!("{} {}", text(item, "name")?, text(item, "reason")?));
-        let found = items
+        let actual = items
             .as_array()
             .context("no list")?
             .iter()
             .map(line)
             .collect::<Result<Vec<_>>>()?;
-        ensure!(found == expected, "the trash has {found:?}, not {expected:?}");
+        ensure!(actual == expected, "the trash has {actual:?}, not {expected:?}");
         Ok(())
     }
 }

@@ -10,12 +10,12 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::soak::writer::Writer;
 use hearth_tests::{Cmd, Platform, wait};
 
-use super::fail_points::folder;
+use super::fail_points::fail_point_dir;
 
 /// A two-node cluster with the storage pool `fast`, which is a small file system on each node.
-struct Nodes<'a>(&'a Platform);
+struct TwoNodeCluster<'a>(&'a Platform);
 
-impl<'a> Nodes<'a> {
+impl<'a> TwoNodeCluster<'a> {
     /// Starts the cluster with the VM `vm` on node01. The VM has the volume `data` in the default pool and
     /// `log` in `fast`.
     fn start(platform: &'a Platform) -> Result<(Self, Writer)> {
@@ -35,12 +35,12 @@ impl<'a> Nodes<'a> {
         let nodes = Self(platform);
         nodes.run(&["cluster init --nodes 2"])?;
         for service in ["agent-node01", "agent-node02", "plasmavmc"] {
-            fs::create_dir_all(folder(platform, service))?;
+            fs::create_dir_all(fail_point_dir(platform, service))?;
         }
         for node in ["node01", "node02"] {
             platform
                 .sandbox()
-                .mount_small(&nodes.pool().join(node), 1 << 30)?;
+                .mount_tmpfs(&nodes.pool().join(node), 1 << 30)?;
         }
         fs::write(nodes.pool().join(".hearth-pool"), "")?;
         platform
@@ -64,15 +64,15 @@ impl<'a> Nodes<'a> {
     fn run(&self, commands: &[&str]) -> Result<()> {
         commands
             .iter()
-            .try_for_each(|words| self.0.hearth(words).ok().map(drop))
+            .try_for_each(|args| self.0.hearth(args).ok().map(drop))
     }
 
-    fn refuses(&self, words: &str, why: &str) -> Result<()> {
-        self.0.hearth(words).refused()?.says(&[why]).map(drop)
+    fn expect_refused(&self, args: &str, message: &str) -> Result<()> {
+        self.0.hearth(args).expect_failure()?.expect_text(&[message]).map(drop)
     }
 
     /// Restarts the VM and checks that the guest reads the expected contents from the disk files.
-    fn restart(&self, writer: &mut Writer) -> Result<()> {
+    fn restart_and_verify(&self, writer: &mut Writer) -> Result<()> {
         self.run(&["vm stop vm --force --wait", "vm start vm --wait-for running"])?;
         writer.check()
     }
@@ -96,8 +96,8 @@ impl<'a> Nodes<'a> {
 
     /// Runs `work`, during which `service` must exit at the fail point `point`. Returns once the service has
     /// restarted and all operations have finished.
-    fn crashing(&self, service: &str, point: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let file = folder(self.0, service).join(point);
+    fn with_crash(&self, service: &str, point: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let file = fail_point_dir(self.0, service).join(point);
         fs::write(&file, "")?;
         work()?;
         wait::until(point, 90, || Ok((!file.exists()).then_some(())))?;
@@ -117,7 +117,7 @@ impl<'a> Nodes<'a> {
                     .as_array()
                     .context("no list")?
                     .iter()
-                    .all(|one| !one["ended_at"].is_null()),
+                    .all(|operation| !operation["ended_at"].is_null()),
                 "{operations}"
             );
             Ok(())
@@ -126,19 +126,19 @@ impl<'a> Nodes<'a> {
 
     /// Waits until the active layers are in exactly the `expected` directories. Each path is truncated before
     /// its UUID.
-    fn has_disks(&self, expected: &[&str]) -> Result<()> {
+    fn wait_for_disk_dirs(&self, expected: &[&str]) -> Result<()> {
         wait::until_ok("the old copies are gone", 90, || {
-            let found = Cmd::new("find")
+            let paths = Cmd::new("find")
                 .arg(self.0.data())
                 .words("-name disk.qcow2 -printf %P\\n")
                 .ok()?
                 .stdout;
-            let mut found: Vec<_> = found
+            let mut paths: Vec<_> = paths
                 .lines()
                 .map(|path| Vec::from_iter(path.split('/').take_while(|part| part.len() < 36)).join("/"))
                 .collect();
-            found.sort();
-            ensure!(found == expected, "{found:?}");
+            paths.sort();
+            ensure!(paths == expected, "{paths:?}");
             Ok(())
         })
     }

@@ -6,7 +6,7 @@
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Platform;
 
-use super::Nodes;
+use super::TwoNodeCluster;
 
 const ON_NODE01: [&str; 3] = ["agent-node01/vms", "agent-node01/volumes", "fast/node01/fast"];
 const ON_NODE02: [&str; 3] = ["agent-node02/vms", "agent-node02/volumes", "fast/node02/fast"];
@@ -14,14 +14,14 @@ const ON_NODE02: [&str; 3] = ["agent-node02/vms", "agent-node02/volumes", "fast/
 #[test]
 fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = Nodes::start(platform)?;
+        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
 
         nodes.run(&["vm snapshot create vm first --wait"])?;
         let snapshot = writer.expected.clone();
-        writer.during(|| nodes.run(&["node drain node01 --wait", "node uncordon node01"]))?;
-        nodes.has_disks(&ON_NODE02)?;
-        nodes.with_full_pool("node01", || nodes.refuses("vm migrate vm --wait", "failed"))?;
-        nodes.has_disks(&ON_NODE02)?;
+        writer.write_during(|| nodes.run(&["node drain node01 --wait", "node uncordon node01"]))?;
+        nodes.wait_for_disk_dirs(&ON_NODE02)?;
+        nodes.with_full_pool("node01", || nodes.expect_refused("vm migrate vm --wait", "failed"))?;
+        nodes.wait_for_disk_dirs(&ON_NODE02)?;
         let pools = platform.json("node pools node02")?;
         ensure!(
             pools[1]["allocated_bytes"] == 8 << 20 && pools[1]["used_bytes"].as_u64() > Some(8 << 20),
@@ -38,15 +38,15 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
         nodes.run(&["vm snapshot rollback vm first --wait"])?;
         writer.expected = snapshot;
         writer.check()?;
-        nodes.has_disks(&ON_NODE01)?;
+        nodes.wait_for_disk_dirs(&ON_NODE01)?;
         a_restore_keeps_pools(&nodes)
     })
 }
 
-fn a_restore_keeps_pools(nodes: &Nodes<'_>) -> Result<()> {
+fn a_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
     hearth_tests::backup_target::directory(nodes.0, "nas")?;
-    for words in ["vm export vm", "vm import vm.ova --name pooled --pool fast"] {
-        nodes.0.hearth(words).dir(nodes.0.sandbox().path()).ok()?;
+    for args in ["vm export vm", "vm import vm.ova --name pooled --pool fast"] {
+        nodes.0.hearth(args).dir(nodes.0.sandbox().path()).ok()?;
     }
     let backup = nodes.0.json("backup create pooled --wait")?;
     let restore = format!("vm restore {} --wait", backup["id"].as_str().context("no id")?);
@@ -75,7 +75,7 @@ fn a_restore_keeps_pools(nodes: &Nodes<'_>) -> Result<()> {
             ensure!(volume["pool"] == pool, "{volume}");
         }
     }
-    nodes.refuses(
+    nodes.expect_refused(
         &format!("{restore} --name other --pool slow"),
         "storage pool `slow`",
     )
@@ -84,8 +84,8 @@ fn a_restore_keeps_pools(nodes: &Nodes<'_>) -> Result<()> {
 #[test]
 fn disks_change_pool_and_class_in_place() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = Nodes::start(platform)?;
-        for (options, why) in [
+        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
+        for (options, message) in [
             ("", "no destination"),
             ("--pool slow", "no storage pool `slow`"),
             ("--pool ../x", "invalid pool name"),
@@ -93,20 +93,20 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
             ("--class rbd", "no `rbd` storage"),
             ("--node node02", "hearth vm migrate"),
         ] {
-            nodes.refuses(&format!("volume move data {options}"), why)?;
+            nodes.expect_refused(&format!("volume move data {options}"), message)?;
         }
         nodes.with_full_pool("node01", || {
-            nodes.refuses("volume move data --pool fast --wait", "space")
+            nodes.expect_refused("volume move data --pool fast --wait", "space")
         })?;
-        nodes.has_disks(&ON_NODE01)?;
+        nodes.wait_for_disk_dirs(&ON_NODE01)?;
         nodes.run(&["vm snapshot create vm first --wait"])?;
         let snapshot = writer.expected.clone();
-        writer.during(|| {
+        writer.write_during(|| {
             nodes.run(&[
                 "volume move data --pool fast",
                 "volume move log --class shared --wait",
             ])?;
-            nodes.crashing("agent-node01", "agent.move.held", || {
+            nodes.with_crash("agent-node01", "agent.move.held", || {
                 nodes.run(&["vm move-disk vm --pool fast"])
             })?;
             nodes.run(&[
@@ -114,7 +114,7 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
                 "vm snapshot create vm second --wait",
                 "vm snapshot delete vm second --wait",
             ])?;
-            nodes.has_disks(&["fast/node01/fast", "fast/node01/fast", "shared/volumes"])?;
+            nodes.wait_for_disk_dirs(&["fast/node01/fast", "fast/node01/fast", "shared/volumes"])?;
             nodes.run(&["vm migrate vm --wait"])
         })?;
         nodes.run(&[
@@ -141,10 +141,10 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
 
         nodes.run(&["vm delete vm --wait", "volume move data --node node01 --wait"])?;
         let restored = platform.hearth("trash restore vm").ok()?;
-        restored.says(&["the volume `data`", "has moved"])?;
+        restored.expect_text(&["the volume `data`", "has moved"])?;
         nodes.run(&["volume attach data vm", "vm start vm --wait-for running"])?;
         writer.check()?;
-        nodes.has_disks(&["agent-node02/volumes", "agent-node02/volumes", "shared/volumes"])?;
+        nodes.wait_for_disk_dirs(&["agent-node02/volumes", "agent-node02/volumes", "shared/volumes"])?;
         nodes.run(&[
             "vm delete vm --purge --wait",
             "node cordon node02",
@@ -153,7 +153,7 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
             "vm clone new twin --wait",
             "vm delete new --wait",
         ])?;
-        nodes.has_disks(&[
+        nodes.wait_for_disk_dirs(&[
             "agent-node02/volumes",
             "agent-node02/volumes",
             "fast/node01/fast",
@@ -168,14 +168,14 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
         return Ok(());
     }
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = Nodes::start(platform)?;
+        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
         let agent = ["mirrored", "copied", "held", "switched"]
             .map(|point| ("agent-node01", format!("agent.move.{point}")));
         let server = ["move.copied", "move.committed"].map(|point| ("plasmavmc", point.to_owned()));
         for (service, point) in agent.into_iter().chain(server) {
             writer
-                .during(|| {
-                    nodes.crashing(service, &point, || nodes.run(&["volume move data --pool fast"]))?;
+                .write_during(|| {
+                    nodes.with_crash(service, &point, || nodes.run(&["volume move data --pool fast"]))?;
                     nodes.run(&["volume move data --pool default --wait"])
                 })
                 .context(point)?;
@@ -190,25 +190,25 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
             ("agent-node02", "agent.migrate.claimed"),
         ] {
             writer
-                .during(|| {
-                    nodes.crashing(service, point, || nodes.run(&["vm migrate vm"]))?;
+                .write_during(|| {
+                    nodes.with_crash(service, point, || nodes.run(&["vm migrate vm"]))?;
                     if platform.vm("vm")?["node"] == "node02" {
                         nodes.run(&["vm migrate vm --wait"])?;
                     }
                     Ok(())
                 })
                 .context(point)?;
-            nodes.has_disks(&ON_NODE01).context(point)?;
+            nodes.wait_for_disk_dirs(&ON_NODE01).context(point)?;
         }
         nodes.run(&["vm stop vm --force --wait", "volume detach data --wait"])?;
         for point in ["agent.move.copied", "agent.move.held"] {
-            nodes.crashing("agent-node02", point, || {
+            nodes.with_crash("agent-node02", point, || {
                 nodes.run(&["volume move data --node node02"])
             })?;
             nodes.run(&["volume move data --node node01 --wait"])?;
         }
         nodes.run(&["volume attach data vm --wait"])?;
-        nodes.restart(&mut writer)?;
-        nodes.has_disks(&ON_NODE01)
+        nodes.restart_and_verify(&mut writer)?;
+        nodes.wait_for_disk_dirs(&ON_NODE01)
     })
 }

@@ -4,14 +4,14 @@
 //! hearth::replication, hearth::storage
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Platform, backup_target, send, wait};
+use hearth_tests::{Platform, backup_target, send_signal, wait};
 use nix::sys::signal::Signal;
 
-use super::Nodes;
+use super::TwoNodeCluster;
 
 const MIB: u64 = 1 << 20;
 
-impl Nodes<'_> {
+impl TwoNodeCluster<'_> {
     /// Runs one replication and returns the number of bytes transferred.
     fn replicate(&self) -> Result<u64> {
         let run = &self.0.json("vm replication run vm --wait")?["last_run"];
@@ -22,36 +22,36 @@ impl Nodes<'_> {
 
     /// Simulates a power cut: kills the node's agent and guard and all guests, and keeps them down during
     /// `work`.
-    fn without_power(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn with_power_cut(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
         let platform = self.0;
         let supervisor = self.0.pid("supervisor")?;
         let pids = [
             platform.pid(&format!("agent-{node}"))?,
             platform.pid(&format!("guard-{node}"))?,
         ];
-        send(supervisor, Signal::SIGSTOP);
+        send_signal(supervisor, Signal::SIGSTOP);
         pids.into_iter()
             .chain(platform.guests().into_iter().map(|(pid, _)| pid))
-            .for_each(|pid| send(pid, Signal::SIGKILL));
+            .for_each(|pid| send_signal(pid, Signal::SIGKILL));
         let result = work();
-        send(supervisor, Signal::SIGCONT);
+        send_signal(supervisor, Signal::SIGCONT);
         result
     }
 }
 
 #[test]
-fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Result<()> {
+fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = Nodes::start(platform)?;
-        nodes.refuses("vm replication set vm --every 59s", "1 minute to 7 days")?;
-        nodes.refuses("vm replication set vm --to node01", "another node")?;
-        nodes.refuses("vm replication run vm", "not replicated")?;
+        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
+        nodes.expect_refused("vm replication set vm --every 59s", "1 minute to 7 days")?;
+        nodes.expect_refused("vm replication set vm --to node01", "another node")?;
+        nodes.expect_refused("vm replication run vm", "not replicated")?;
         let first = platform.json("vm replication set vm --every 1d --wait")?;
         ensure!(
             first["node"] == "node02" && first["last_run"]["transferred_bytes"] == 17 * MIB,
             "{first}"
         );
-        nodes.refuses("vm replication failover vm", "is up")?;
+        nodes.expect_refused("vm replication failover vm", "is up")?;
         ensure!(nodes.replicate()? == 0);
         for blocks in [4, 64] {
             writer.fill(0..blocks, 8)?;
@@ -61,9 +61,9 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
         // changed and the other is now all zeros.
         writer.fill(0..1, 9)?;
         writer.fill(256..512, 0)?;
-        nodes.restart(&mut writer)?;
+        nodes.restart_and_verify(&mut writer)?;
         ensure!(nodes.replicate()? == 8 * MIB);
-        writer.during(|| {
+        writer.write_during(|| {
             nodes.run(&["vm replication run vm", "vm snapshot create vm first --wait"])?;
             nodes.replicate().map(drop)
         })?;
@@ -76,14 +76,14 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
         writer.fill(0..256, 10)?;
         let latest = std::mem::replace(&mut writer.expected, replica);
         nodes.with_full_pool("node02", || {
-            nodes.refuses("vm replication run vm --wait", "space")?;
+            nodes.expect_refused("vm replication run vm --wait", "space")?;
             nodes.run(&["vm update vm --ha true --wait"])?;
-            nodes.without_power("node01", || {
+            nodes.with_power_cut("node01", || {
                 wait::until_ok("the failover", 120, || {
                     ensure!(platform.vm("vm")?["node"] == "node02");
                     Ok(())
                 })?;
-                platform.settled("vm", "running", 90).map(drop)
+                platform.wait_until_settled("vm", "running", 90).map(drop)
             })
         })?;
         writer.check()?;
@@ -103,11 +103,11 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
         platform
             .hearth("vm replication delete vm")
             .ok()?
-            .says(&["HA is off"])?;
+            .expect_text(&["HA is off"])?;
         ensure!(claimed()? == Some(0), "the deleted replica still claims space");
         nodes.run(&["node uncordon node01"])?;
         nodes.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
-        nodes.has_disks(&[
+        nodes.wait_for_disk_dirs(&[
             "agent-node01/vms",
             "agent-node01/vms/.trash",
             "agent-node01/volumes",
@@ -132,14 +132,14 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
             )
         })?;
         nodes.run(&["vm stop vm --force --wait"])?;
-        nodes.refuses("trash restore vm --overwrite", "would lose its snapshot `first`")
+        nodes.expect_refused("trash restore vm --overwrite", "would lose its snapshot `first`")
     })
 }
 
 #[test]
-fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
+fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = Nodes::start(platform)?;
+        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
         backup_target::directory(platform, "backups")?;
         nodes.run(&["backup create vm --wait"])?;
         let backup = platform.json("backup list")?[0]["id"].take();
@@ -162,11 +162,11 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
             .pool()
             .join("node01/fast")
             .join(log.as_str().context("no ID")?);
-        let away = nodes.pool().join("node01/away");
+        let hidden_dir = nodes.pool().join("node01/away");
         let status = || platform.hearth("-o json status").run();
-        std::fs::rename(&log, &away)?;
+        std::fs::rename(&log, &hidden_dir)?;
         wait::until_ok("the missing disk is reported", 60, || {
-            status()?.says(&["disk-missing", "default/vm lacks"]).map(drop)
+            status()?.expect_text(&["disk-missing", "default/vm lacks"]).map(drop)
         })?;
         for request in [
             &restore,
@@ -174,12 +174,12 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
             "vm delete vm",
             "vm replication delete vm",
         ] {
-            nodes.refuses(request, "only copy")?;
+            nodes.expect_refused(request, "only copy")?;
         }
         // The guest still has the file open, so its latest writes can be replicated and backed up.
         writer.fill(0..32, 9)?;
         nodes.run(&["vm replication run vm --wait", "backup create vm --wait"])?;
-        std::fs::rename(&away, &log)?;
+        std::fs::rename(&hidden_dir, &log)?;
         wait::until_ok("the finding is gone", 60, || {
             ensure!(!status()?.stdout.contains("disk-missing"));
             Ok(())
@@ -188,16 +188,16 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
         // If the request arrives before the node has reported the loss, the restore job itself must refuse
         // it.
         std::fs::remove_dir_all(&log)?;
-        nodes.refuses(&restore, "only copy")?;
+        nodes.expect_refused(&restore, "only copy")?;
         nodes.run(&["vm stop vm --force --wait"])?;
         for request in [
             "trash restore vm --overwrite",
             "volume detach log",
             "vm delete vm",
         ] {
-            nodes.refuses(request, "only copy")?;
+            nodes.expect_refused(request, "only copy")?;
         }
-        nodes.without_power("node01", || {
+        nodes.with_power_cut("node01", || {
             wait::until_ok("the node's leases have expired", 120, || {
                 nodes.run(&["vm replication failover vm"])
             })
@@ -210,7 +210,7 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
 #[test]
 fn a_replica_keeps_the_uefi_variables_that_a_running_guest_has_lost() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let nodes = Nodes::start_without_volumes(platform)?;
+        let nodes = TwoNodeCluster::start_without_volumes(platform)?;
         nodes.run(&[
             "vm stop vm --force --wait",
             "vm update vm --firmware uefi --memory 128MiB",
@@ -223,9 +223,9 @@ fn a_replica_keeps_the_uefi_variables_that_a_running_guest_has_lost() -> Result<
         let variables = |agent: &str| platform.data().join(agent).join(&file);
         let before = std::fs::read(variables("agent-node01"))?;
         std::fs::remove_file(variables("agent-node01"))?;
-        nodes.refuses("vm replication run vm --wait", "efivars.fd` is missing")?;
+        nodes.expect_refused("vm replication run vm --wait", "efivars.fd` is missing")?;
         nodes.run(&["vm stop vm --force --wait"])?;
-        nodes.without_power("node01", || {
+        nodes.with_power_cut("node01", || {
             wait::until_ok("the node's leases have expired", 120, || {
                 nodes.run(&["vm replication failover vm"])
             })
@@ -244,11 +244,11 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         return Ok(());
     }
     Platform::light_scenario(&[], |platform| {
-        let (nodes, mut writer) = Nodes::start(platform)?;
-        let shown = || platform.json("vm replication show vm");
-        let caught_up = || {
+        let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
+        let show_replication = || platform.json("vm replication show vm");
+        let wait_until_caught_up = || {
             wait::until("the replication run has finished", 120, || {
-                Ok((shown()?["pending"] == false).then_some(()))
+                Ok((show_replication()?["pending"] == false).then_some(()))
             })
         };
         nodes.run(&["vm replication set vm --every 1m --wait"])?;
@@ -259,12 +259,12 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
             ("02", "applying"),
         ] {
             writer.write()?;
-            nodes.crashing(
+            nodes.with_crash(
                 &format!("agent-node{node}"),
                 &format!("agent.replica.{point}"),
                 || nodes.run(&["vm replication run vm"]),
             )?;
-            caught_up()?;
+            wait_until_caught_up()?;
         }
         writer.write()?;
         nodes.run(&["volume resize data 9MiB --wait", "vm stop vm --force --wait"])?;
@@ -278,39 +278,39 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         std::fs::write(replica.path().join("disk.qcow2"), "damaged")?;
         nodes.replicate()?;
         ensure!(nodes.replicate()? == 0);
-        let last = shown()?["last_run"]["taken_at"].take();
+        let last = show_replication()?["last_run"]["taken_at"].take();
         wait::until("the scheduled run", 120, || {
-            Ok((shown()?["last_run"]["taken_at"] != last).then_some(()))
+            Ok((show_replication()?["last_run"]["taken_at"] != last).then_some(()))
         })?;
-        ensure!(shown()?["last_run"]["transferred_bytes"] == 0);
-        nodes.crashing("agent-node02", "agent.replica.promoting", || {
+        ensure!(show_replication()?["last_run"]["transferred_bytes"] == 0);
+        nodes.with_crash("agent-node02", "agent.replica.promoting", || {
             // Stopping the agent leaves this detach unfinished when the failover starts.
-            send(platform.pid("agent-node01")?, Signal::SIGSTOP);
+            send_signal(platform.pid("agent-node01")?, Signal::SIGSTOP);
             nodes.run(&["volume detach log"])?;
-            nodes.without_power("node01", || {
+            nodes.with_power_cut("node01", || {
                 wait::until_ok("the replication lag is reported", 300, || {
                     platform
                         .hearth("-o json status")
                         .run()?
-                        .says(&["replication-lag", "default/vm"])
+                        .expect_text(&["replication-lag", "default/vm"])
                         .map(drop)
                 })?;
-                nodes.refuses("vm replication delete vm", "only copy")?;
+                nodes.expect_refused("vm replication delete vm", "only copy")?;
                 nodes.run(&["vm replication failover vm"])
             })
         })?;
         nodes.run(&["volume attach log vm --wait", "vm start vm --wait-for running"])?;
         writer.check()?;
-        caught_up()?;
-        writer.during(|| nodes.run(&["vm migrate vm --wait"]))?;
-        caught_up()?;
-        ensure!(shown()?["node"] == "node02");
+        wait_until_caught_up()?;
+        writer.write_during(|| nodes.run(&["vm migrate vm --wait"]))?;
+        wait_until_caught_up()?;
+        ensure!(show_replication()?["node"] == "node02");
         let receiver = platform.pid("agent-node02")?;
-        nodes.without_power("node01", || {
-            send(receiver, Signal::SIGKILL);
+        nodes.with_power_cut("node01", || {
+            send_signal(receiver, Signal::SIGKILL);
             wait::until("both nodes are down", 120, || {
-                let listed = platform.json("node list")?;
-                Ok((listed[0]["state"] == "down" && listed[1]["state"] == "down").then_some(()))
+                let node_list = platform.json("node list")?;
+                Ok((node_list[0]["state"] == "down" && node_list[1]["state"] == "down").then_some(()))
             })?;
             let node = platform.json("node cordon node02")?;
             ensure!(
@@ -319,9 +319,9 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
             );
             Ok(())
         })?;
-        platform.settled("vm", "running", 90)?;
+        platform.wait_until_settled("vm", "running", 90)?;
         nodes.run(&["vm delete vm --purge --wait"])?;
-        nodes.has_disks(&[
+        nodes.wait_for_disk_dirs(&[
             "agent-node01/vms/.trash",
             "agent-node01/volumes",
             "agent-node01/volumes/.trash",

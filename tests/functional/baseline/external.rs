@@ -5,39 +5,39 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::guest::{Console, answers_echo};
+use hearth_tests::guest::{Console, wait_for_echo};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Output, is_running, root, send, wait};
+use hearth_tests::{Cmd, Output, is_running, root, send_signal, wait};
 use nix::sys::signal::Signal;
 
 /// Address of the test process on the machines' network.
-const HOST: &str = "10.90.0.254";
-const BRIDGED: [u8; 4] = [10, 90, 0, 120];
+const HOST_ADDRESS: &str = "10.90.0.254";
+const BRIDGED_VM_ADDRESS: [u8; 4] = [10, 90, 0, 120];
 const BOOT_LIMIT_S: u64 = 600;
-const BOOTED: &str = "hearth-installer: booted from disk";
+const BOOT_MESSAGE: &str = "hearth-installer: booted from disk";
 /// Guest script that appends increasing numbers to a file on the root disk until `/tmp/stop` exists. Each
 /// number is synced before the next is written.
-const COUNT: &str = "(n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n >>/data/count && sync /data/count || touch /tmp/failed; sleep 1; done; \
+const COUNTER_SCRIPT: &str = "(n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n >>/data/count && sync /data/count || touch /tmp/failed; sleep 1; done; \
     touch /tmp/stopped) </dev/null >/dev/null 2>&1 &";
 
-pub(super) struct External<'a> {
+pub(super) struct ExternalFixtures<'a> {
     machines: &'a Machines,
     directory: PathBuf,
     /// PIDs of the QEMU processes that the baseline release started.
-    guests: Vec<u32>,
+    guest_pids: Vec<u32>,
 }
 
-impl<'a> External<'a> {
+impl<'a> ExternalFixtures<'a> {
     /// Starts the external servers and configures the cluster's three machines to use them.
     pub(super) fn start(machines: &'a Machines) -> Result<Self> {
         let external = Self {
             machines,
             directory: machines.path().join("external"),
-            guests: vec![],
+            guest_pids: vec![],
         };
         fs::create_dir(&external.directory)?;
         let on_host = |function: &str| {
-            let shell = Cmd::new("bash").words("-euo pipefail -c").arg(call(function));
+            let shell = Cmd::new("bash").words("-euo pipefail -c").arg(source_and_call(function));
             external.with_script(shell).ok().map(drop)
         };
         on_host("serve")?;
@@ -50,84 +50,84 @@ impl<'a> External<'a> {
 
     /// Creates the fixtures and starts the counter in the HA guest, which keeps writing after this returns.
     pub(super) fn create(&mut self, installer: &Path) -> Result<()> {
-        let on = self.machines.get(1)?;
-        let create = self.with_script(on.shell(&call("create")));
+        let machine = self.machines.get(1)?;
+        let create = self.with_script(machine.shell(&source_and_call("create")));
         create.env("INSTALLER", installer).ok()?;
-        let mut console = Console::open(on.hearth("vm console pc"))?;
-        console.expect(BOOTED, BOOT_LIMIT_S)?;
+        let mut console = Console::open(machine.hearth("vm console pc"))?;
+        console.expect(BOOT_MESSAGE, BOOT_LIMIT_S)?;
         console.run("marker write survives")?;
         drop(console);
-        wait_for_agent(on)?;
-        in_ha_guest(on, COUNT)?;
-        self.guests = ["bridged", "ha", "pc"]
+        wait_for_agent(machine)?;
+        in_ha_guest(machine, COUNTER_SCRIPT)?;
+        self.guest_pids = ["bridged", "ha", "pc"]
             .into_iter()
-            .map(|vm| self.qemu(vm))
+            .map(|vm| self.qemu_pid(vm))
             .collect::<Result<_>>()?;
-        self.check(on)
+        self.check(machine)
     }
 
     /// Stops the counter, and checks that no guest restarted and no write failed during the upgrade.
     pub(super) fn check_undisturbed(&self) -> Result<()> {
-        let on = self.machines.get(1)?;
+        let machine = self.machines.get(1)?;
         ensure!(
-            self.guests.iter().all(|pid| is_running(*pid)),
+            self.guest_pids.iter().all(|pid| is_running(*pid)),
             "a guest was restarted"
         );
         in_ha_guest(
-            on,
+            machine,
             "touch /tmp/stop; until [ -e /tmp/stopped ]; do sleep 1; done; test ! -e /tmp/failed",
         )?;
-        self.check(on)
+        self.check(machine)
     }
 
     /// Migrates the guests that the baseline started, fails over the HA VM, and restarts the UEFI VM from its
     /// stored state.
     pub(super) fn move_guests(&self) -> Result<()> {
-        let on = self.machines.get(1)?;
-        let counted = in_ha_guest(on, "cat /data/count")?.stdout;
+        let machine = self.machines.get(1)?;
+        let counter_before = in_ha_guest(machine, "cat /data/count")?.stdout;
         for vm in ["bridged", "pc"] {
-            on.done(&format!("vm migrate {vm} --wait"))?;
+            machine.hearth_ok(&format!("vm migrate {vm} --wait"))?;
         }
-        self.check(on)?;
+        self.check(machine)?;
         self.fail_over()?;
-        wait_for_agent(on)?;
+        wait_for_agent(machine)?;
         ensure!(
-            in_ha_guest(on, "cat /data/count")?.stdout == counted,
+            in_ha_guest(machine, "cat /data/count")?.stdout == counter_before,
             "writes were lost"
         );
-        on.done("vm stop pc --force --wait")?;
-        on.done("vm start pc --wait")?;
+        machine.hearth_ok("vm stop pc --force --wait")?;
+        machine.hearth_ok("vm start pc --wait")?;
         // The console history on the VM's new node holds no earlier boot, so this matches only the restart.
-        Console::open(on.hearth("vm console pc"))?.expect(BOOTED, BOOT_LIMIT_S)?;
-        self.check(on)?;
-        on.done("vm delete pc --wait").map(drop)
+        Console::open(machine.hearth("vm console pc"))?.expect(BOOT_MESSAGE, BOOT_LIMIT_S)?;
+        self.check(machine)?;
+        machine.hearth_ok("vm delete pc --wait").map(drop)
     }
 
     /// Checks that the bridged and HA guests survived the soak's power cut and reboot, then deletes the
     /// fixtures. Requires this build's CLI.
     pub(super) fn delete(&self) -> Result<()> {
-        let on = self.machines.get(1)?;
-        wait_for_agent(on)?;
-        check_tiny_guests(on)?;
-        self.run(on, "delete")?;
+        let first = self.machines.get(1)?;
+        wait_for_agent(first)?;
+        check_tiny_guests(first)?;
+        self.run(first, "delete")?;
         // The baseline release moved each machine's address to a bridge. It must return to the uplink.
         (1..=3).try_for_each(|number| {
             let machine = self.machines.get(number)?;
             wait::until_ok("the uplink has its address again", 60, || {
                 let addresses = machine.run("ip").words("address show eth0").ok()?;
-                addresses.says(&[&machine.address]).map(drop)
+                addresses.expect_text(&[&machine.address]).map(drop)
             })
         })
     }
 
-    pub(super) fn sign_in(&self, on: &Machine) -> Result<()> {
-        self.run(on, "sign_in").map(drop)
+    pub(super) fn sign_in(&self, machine: &Machine) -> Result<()> {
+        self.run(machine, "sign_in").map(drop)
     }
 
-    fn check(&self, on: &Machine) -> Result<()> {
-        self.sign_in(on)?;
-        check_tiny_guests(on)?;
-        let markers = Console::open(on.hearth("vm console pc"))?.run("marker read")?;
+    fn check(&self, machine: &Machine) -> Result<()> {
+        self.sign_in(machine)?;
+        check_tiny_guests(machine)?;
+        let markers = Console::open(machine.hearth("vm console pc"))?.run("marker read")?;
         ensure!(markers.contains("uefi=survives tpm=survives"), "{markers}");
         Ok(())
     }
@@ -135,77 +135,77 @@ impl<'a> External<'a> {
     /// Triggers a failover by suspending the agent and the guard on the HA VM's node. Unlike a power cut,
     /// this leaves the soak's guests on that node running.
     fn fail_over(&self) -> Result<()> {
-        let node = self.field("ha", "node")?;
-        let old = self.qemu("ha")?;
+        let node = self.vm_field("ha", "node")?;
+        let old_qemu_pid = self.qemu_pid("ha")?;
         let machine = self.machines.get(node.trim_start_matches("node").parse()?)?;
         let pid = |role: &str| machine.pid(&format!("{role}-{node}"));
         let agents = [pid("agent")?, pid("guard")?];
-        agents.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
-        let moved = wait::until_ok("the HA VM runs on another node", 300, || {
-            ensure!(self.field("ha", "node")? != node && self.field("ha", "state")? == "running");
+        agents.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+        let failover_result = wait::until_ok("the HA VM runs on another node", 300, || {
+            ensure!(self.vm_field("ha", "node")? != node && self.vm_field("ha", "state")? == "running");
             Ok(())
         });
-        agents.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
-        moved?;
+        agents.iter().for_each(|pid| send_signal(*pid, Signal::SIGCONT));
+        failover_result?;
         wait::until_ok("the node has fenced its guest and is back", 120, || {
-            ensure!(!is_running(old), "the old guest is still running");
-            self.machines.get(1)?.done("status").map(drop)
+            ensure!(!is_running(old_qemu_pid), "the old guest is still running");
+            self.machines.get(1)?.hearth_ok("status").map(drop)
         })
     }
 
-    fn field(&self, vm: &str, name: &str) -> Result<String> {
-        let shown = self
+    fn vm_field(&self, vm: &str, name: &str) -> Result<String> {
+        let details = self
             .machines
             .get(1)?
-            .done(&format!("-o json vm show {vm}"))?
+            .hearth_ok(&format!("-o json vm show {vm}"))?
             .json()?;
-        let value = shown[name]
+        let value = details[name]
             .as_str()
-            .with_context(|| format!("no {name}: {shown}"))?;
+            .with_context(|| format!("no {name}: {details}"))?;
         Ok(value.to_owned())
     }
 
-    fn qemu(&self, vm: &str) -> Result<u32> {
-        let id = self.field(vm, "id")?;
+    fn qemu_pid(&self, vm: &str) -> Result<u32> {
+        let id = self.vm_field(vm, "id")?;
         let mut processes = self.machines.processes().into_iter();
-        let found = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(&id));
-        Ok(found.with_context(|| format!("`{vm}` is not running"))?.0)
+        let qemu = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(&id));
+        Ok(qemu.with_context(|| format!("`{vm}` is not running"))?.0)
     }
 
     /// Runs a function of `external.sh` on a machine.
-    fn run(&self, on: &Machine, function: &str) -> Result<Output> {
-        self.with_script(on.shell(&call(function))).ok()
+    fn run(&self, machine: &Machine, function: &str) -> Result<Output> {
+        self.with_script(machine.shell(&source_and_call(function))).ok()
     }
 
     fn with_script(&self, shell: Cmd) -> Cmd {
         shell
             .arg(root().join("tests/functional/baseline/external.sh"))
             .env("EXTERNAL", &self.directory)
-            .env("HOST", HOST)
+            .env("HOST", HOST_ADDRESS)
     }
 }
 
 /// Returns shell code that sources the script in `$0` and calls `function`.
-fn call(function: &str) -> String {
+fn source_and_call(function: &str) -> String {
     format!(r#". "$0"; {function}"#)
 }
 
-fn in_ha_guest(on: &Machine, script: &str) -> Result<Output> {
-    on.hearth("vm exec ha -- sh -ec").arg(script).ok()
+fn in_ha_guest(machine: &Machine, script: &str) -> Result<Output> {
+    machine.hearth("vm exec ha -- sh -ec").arg(script).ok()
 }
 
 /// Checks that the bridged guest answers pings and that the HA guest's counter file has no gaps.
-fn check_tiny_guests(on: &Machine) -> Result<()> {
-    answers_echo(BRIDGED.into(), BOOT_LIMIT_S)?;
+fn check_tiny_guests(machine: &Machine) -> Result<()> {
+    wait_for_echo(BRIDGED_VM_ADDRESS.into(), BOOT_LIMIT_S)?;
     in_ha_guest(
-        on,
+        machine,
         "cp /data/count /tmp/count; seq $(wc -l </tmp/count) | cmp - /tmp/count; test -s /tmp/count",
     )
     .map(drop)
 }
 
-fn wait_for_agent(on: &Machine) -> Result<()> {
+fn wait_for_agent(machine: &Machine) -> Result<()> {
     wait::until_ok("the HA guest has booted", BOOT_LIMIT_S, || {
-        in_ha_guest(on, "test -e /data/boots").map(drop)
+        in_ha_guest(machine, "test -e /data/boots").map(drop)
     })
 }

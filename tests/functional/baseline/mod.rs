@@ -12,15 +12,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Need, program, store, tiny_image, wait};
+use hearth_tests::{Cmd, Requirement, program, store, tiny_image, wait};
 
 /// Environment variable that names a directory with one subdirectory per release, each holding that release's
 /// `hearth` and `hearthd`.
-const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
+const BASELINE_PROGRAMS_ENV: &str = "HEARTH_BASELINE_PROGRAMS";
 const ZONE: &str = "default.hearth.internal";
 
 #[test]
-fn configuration_keys_keep_the_baseline() -> Result<()> {
+fn configuration_keys_are_backward_compatible() -> Result<()> {
     let programs = program("hearthd")?.with_file_name("");
     // No key is ever removed, so the previous release's files have the keys of all releases.
     let current = api_baseline::config::describe(api_baseline::PREVIOUS_RELEASE, &programs)?;
@@ -33,26 +33,26 @@ fn configuration_keys_keep_the_baseline() -> Result<()> {
 
 #[test]
 fn a_live_cluster_of_the_previous_release_upgrades_rolls_back_and_is_finalized() -> Result<()> {
-    with_cluster_of(api_baseline::PREVIOUS_RELEASE, upgrade_live)
+    with_release_cluster(api_baseline::PREVIOUS_RELEASE, upgrade_live)
 }
 
 #[test]
 fn a_stopped_cluster_of_9542c81_upgrades_and_serves_its_cli() -> Result<()> {
-    with_cluster_of("9542c81", upgrade_stopped)
+    with_release_cluster("9542c81", upgrade_stopped)
 }
 
 #[test]
 fn a_stopped_cluster_of_2da93797_upgrades_and_serves_its_cli() -> Result<()> {
-    with_cluster_of("2da93797", upgrade_stopped)
+    with_release_cluster("2da93797", upgrade_stopped)
 }
 
 /// Returns the directory of a release's programs, or `None` if the test must be skipped.
-fn programs_of(release: &str) -> Option<PathBuf> {
+fn release_programs_dir(release: &str) -> Option<PathBuf> {
     if test_env::requires_full("the upgrade from the baseline release") {
         return None;
     }
-    let Some(directory) = std::env::var_os(BASELINE) else {
-        test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
+    let Some(directory) = std::env::var_os(BASELINE_PROGRAMS_ENV) else {
+        test_env::skip(format_args!("{BASELINE_PROGRAMS_ENV} is not set; ./test --full sets it"));
         return None;
     };
     Some(Path::new(&directory).join(release))
@@ -60,15 +60,15 @@ fn programs_of(release: &str) -> Option<PathBuf> {
 
 /// Forms a three-machine cluster of `release`, writes data to every service, and calls `upgrade` with the
 /// cluster and an API key.
-fn with_cluster_of(release: &str, upgrade: fn(&Cluster<'_>, &str) -> Result<()>) -> Result<()> {
-    let Some(programs) = programs_of(release) else {
+fn with_release_cluster(release: &str, upgrade: fn(&Cluster<'_>, &str) -> Result<()>) -> Result<()> {
+    let Some(programs) = release_programs_dir(release) else {
         return Ok(());
     };
     let image = tiny_image()?;
     let needs = [
-        store::NEED,
-        Need::Program("dig", "bind9-dnsutils"),
-        Need::Program("curl", "curl"),
+        store::NEEDS_ETCDCTL,
+        Requirement::Program("dig", "bind9-dnsutils"),
+        Requirement::Program("curl", "curl"),
     ];
     Machines::scenario(3, &needs, |machines| {
         let cluster = Cluster {
@@ -79,7 +79,7 @@ fn with_cluster_of(release: &str, upgrade: fn(&Cluster<'_>, &str) -> Result<()>)
         cluster.form().context("forming the baseline cluster")?;
         let first = machines.get(1)?;
         let key = cluster
-            .old(first, "-o json iam key create upgrade")
+            .baseline_cli(first, "-o json iam key create upgrade")
             .ok()?
             .json()?;
         let key = key["secret"].as_str().context("no API key")?;
@@ -94,53 +94,53 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
     let machines = cluster.machines;
     let first = machines.get(1)?;
     let create = "vm create web --image tiny --memory 96MiB --node-label place=second --wait";
-    cluster.old(first, create).ok()?;
-    let mut console = Console::open(cluster.old(first, "vm console web"))?;
+    cluster.baseline_cli(first, create).ok()?;
+    let mut console = Console::open(cluster.baseline_cli(first, "vm console web"))?;
     console.log_in("web")?;
     console.run("echo kept >/tmp/mark")?;
     drop(console);
-    let guest = cluster.guest()?;
+    let guest_pid = cluster.guest_pid()?;
 
-    let upgrade = cluster.old(first, "cluster upgrade").arg(program("hearthd")?);
-    upgrade.limit_s(1200).ok()?;
+    let upgrade = cluster.baseline_cli(first, "cluster upgrade").arg(program("hearthd")?);
+    upgrade.timeout_s(1200).ok()?;
     // The supervisors still run the baseline release. The status must include the roles that this build adds.
     for number in 1..=3 {
         wait::until_ok("every process of this build is ready", 120, || {
             machines.get(number)?.hearth("status --local").ok().map(drop)
         })?;
     }
-    all_run(machines, &program("hearthd")?)?;
+    check_all_servers_run(machines, &program("hearthd")?)?;
     cluster
-        .check(&["before"], key, guest)
+        .check(&["before"], key, guest_pid)
         .context("after the upgrade")?;
     cluster.write("after", key).context("writing after the upgrade")?;
-    first.done("vm create second --image tiny --memory 96MiB --wait")?;
+    first.hearth_ok("vm create second --image tiny --memory 96MiB --wait")?;
     Console::open(first.hearth("vm console second"))?.log_in("second")?;
 
-    first.hearth("status").run()?.says(&["upgrade-not-finalized"])?;
-    first.hearth("cluster rollback").limit_s(1200).ok()?;
-    all_run(machines, &cluster.programs.join("hearthd"))?;
+    first.hearth("status").run()?.expect_text(&["upgrade-not-finalized"])?;
+    first.hearth("cluster rollback").timeout_s(1200).ok()?;
+    check_all_servers_run(machines, &cluster.programs.join("hearthd"))?;
     cluster
-        .check(&["before", "after"], key, guest)
+        .check(&["before", "after"], key, guest_pid)
         .context("after the rollback")?;
-    let vm = cluster.old(first, "-o json vm show second").ok()?.json()?;
+    let vm = cluster.baseline_cli(first, "-o json vm show second").ok()?.json()?;
     ensure!(vm["state"] == "running", "{vm}");
 
     first
         .hearth("cluster upgrade --finalize")
-        .refused()?
-        .says(&["older build"])?;
+        .expect_failure()?
+        .expect_text(&["older build"])?;
     first
         .hearth("cluster upgrade --finalize")
         .arg(program("hearthd")?)
-        .limit_s(1200)
+        .timeout_s(1200)
         .ok()?;
     first
         .hearth("cluster rollback")
-        .refused()?
-        .says(&["feature-level"])?;
+        .expect_failure()?
+        .expect_text(&["feature-level"])?;
     cluster
-        .check(&["before", "after"], key, guest)
+        .check(&["before", "after"], key, guest_pid)
         .context("after finalizing")
 }
 
@@ -151,25 +151,25 @@ fn upgrade_stopped(cluster: &Cluster<'_>, key: &str) -> Result<()> {
         cluster.machines.get(3)?,
     ];
     for machine in machines {
-        cluster.old(machine, "down").ok()?;
+        cluster.baseline_cli(machine, "down").ok()?;
     }
     // Each machine waits for a quorum, so they start together.
     std::thread::scope(|scope| {
         let starts =
-            machines.map(|machine| scope.spawn(|| machine.hearth("up --no-first-vm").limit_s(300).ok()));
+            machines.map(|machine| scope.spawn(|| machine.hearth("up --no-first-vm").timeout_s(300).ok()));
         starts
             .into_iter()
             .try_for_each(|start| start.join().unwrap().map(drop))
     })?;
-    all_run(cluster.machines, &program("hearthd")?)?;
+    check_all_servers_run(cluster.machines, &program("hearthd")?)?;
     cluster.write("after", key).context("writing after the upgrade")?;
     cluster.check_data(&["before", "after"], key)?;
     let first = machines[0];
     cluster
-        .old(first, "vm create web --image tiny --memory 96MiB --wait")
+        .baseline_cli(first, "vm create web --image tiny --memory 96MiB --wait")
         .ok()?;
-    cluster.old(first, "dns key create office").ok()?;
-    first.done("cluster upgrade --finalize").map(drop)
+    cluster.baseline_cli(first, "dns key create office").ok()?;
+    first.hearth_ok("cluster upgrade --finalize").map(drop)
 }
 
 /// A cluster that was formed with the programs of a baseline release.
@@ -181,31 +181,31 @@ struct Cluster<'a> {
 
 impl Cluster<'_> {
     /// Builds a command that runs the baseline's `hearth` on `machine`.
-    fn old(&self, machine: &Machine, words: &str) -> Cmd {
+    fn baseline_cli(&self, machine: &Machine, words: &str) -> Cmd {
         machine
             .run(self.programs.join("hearth"))
             .env("HEARTH_CONFIG", machine.data().with_file_name("config.toml"))
             .env("HEARTH_DATA_DIR", machine.data())
             .env("HEARTH_TINY_IMAGE", &self.image)
             .words(words)
-            .limit_s(240)
+            .timeout_s(240)
     }
 
     fn form(&self) -> Result<()> {
         let first = self.machines.get(1)?;
-        self.old(first, "up --no-first-vm --address")
+        self.baseline_cli(first, "up --no-first-vm --address")
             .arg(&first.address)
             .ok()?;
         for number in 2..=3 {
-            let token = self.old(first, "node token create").ok()?.stdout;
+            let token = self.baseline_cli(first, "node token create").ok()?.stdout;
             let join = format!("join {} --token {token}", first.address);
-            self.old(self.machines.get(number)?, &join).ok()?;
+            self.baseline_cli(self.machines.get(number)?, &join).ok()?;
         }
         wait::until_ok("the second machine is a node", 120, || {
-            self.old(first, "node label node02 place=second").ok().map(drop)
+            self.baseline_cli(first, "node label node02 place=second").ok().map(drop)
         })?;
         wait::until_ok("every region has three replicas", 300, || {
-            let status = self.old(first, "-o json db status").ok()?.json()?;
+            let status = self.baseline_cli(first, "-o json db status").ok()?.json()?;
             let regions = status["regions"].as_array().context("no regions")?;
             let is_full = |region: &serde_json::Value| region["stores"].get(2).is_some();
             ensure!(!regions.is_empty() && regions.iter().all(is_full), "{status}");
@@ -220,17 +220,17 @@ impl Cluster<'_> {
             .run("etcdctl")
             .words(&format!("put /app/{name} value-{name}"))
             .ok()?;
-        self.old(first, &format!("iam project create {name}")).ok()?;
-        self.old(first, &format!("security-group create {name} --ingress tcp:8001"))
+        self.baseline_cli(first, &format!("iam project create {name}")).ok()?;
+        self.baseline_cli(first, &format!("security-group create {name} --ingress tcp:8001"))
             .ok()?;
-        let zone = self.old(first, &format!("dns export {ZONE}")).ok()?.stdout;
+        let zone = self.baseline_cli(first, &format!("dns export {ZONE}")).ok()?.stdout;
         let file = self.machines.path().join("zone");
         fs::write(&file, format!("{zone}{name}.{ZONE}. 60 IN TXT value-{name}\n"))?;
-        self.old(first, &format!("dns import {ZONE}")).arg(file).ok()?;
-        self.old(first, &format!("db create {name} --project default"))
+        self.baseline_cli(first, &format!("dns import {ZONE}")).arg(file).ok()?;
+        self.baseline_cli(first, &format!("db create {name} --project default"))
             .ok()?;
         wait::until_ok("the database accepts a write", 120, || {
-            database(first, name, key)
+            database_request(first, name, key)
                 .words(&format!("-X PUT -d value-{name}"))
                 .ok()
                 .map(drop)
@@ -249,25 +249,25 @@ impl Cluster<'_> {
                         .run("etcdctl")
                         .words(&format!("get /app/{name}"))
                         .ok()?
-                        .says(&[&value])?;
+                        .expect_text(&[&value])?;
                     let query = format!("@127.0.0.1 -p 5300 +short {name}.{ZONE} TXT");
-                    machine.run("dig").words(&query).ok()?.says(&[&value])?;
-                    database(machine, name, key).ok()?.says(&[&value]).map(drop)
+                    machine.run("dig").words(&query).ok()?.expect_text(&[&value])?;
+                    database_request(machine, name, key).ok()?.expect_text(&[&value]).map(drop)
                 })?;
             }
-            first.done("iam project list")?.says(&[name])?;
-            self.old(first, &format!("security-group show {name}"))
+            first.hearth_ok("iam project list")?.expect_text(&[name])?;
+            self.baseline_cli(first, &format!("security-group show {name}"))
                 .ok()?
-                .says(&["8001"])?;
+                .expect_text(&["8001"])?;
         }
-        first.done("audit verify").map(drop)
+        first.hearth_ok("audit verify").map(drop)
     }
 
     /// Checks the stored data, and that the guest is still running without a restart.
-    fn check(&self, names: &[&str], key: &str, guest: u32) -> Result<()> {
+    fn check(&self, names: &[&str], key: &str, guest_pid: u32) -> Result<()> {
         self.check_data(names, key)?;
         let first = self.machines.get(1)?;
-        ensure!(self.guest()? == guest, "the guest was restarted");
+        ensure!(self.guest_pid()? == guest_pid, "the guest was restarted");
         wait::until_ok("the guest has its file", 120, || {
             let mut console = Console::open(first.hearth("vm console web"))?;
             let mark = console.run("cat /tmp/mark")?;
@@ -277,20 +277,20 @@ impl Cluster<'_> {
     }
 
     /// Returns the PID of the QEMU process of the VM `web`.
-    fn guest(&self) -> Result<u32> {
+    fn guest_pid(&self) -> Result<u32> {
         let vm = self
-            .old(self.machines.get(1)?, "-o json vm show web")
+            .baseline_cli(self.machines.get(1)?, "-o json vm show web")
             .ok()?
             .json()?;
         let id = vm["id"].as_str().context("no id")?;
         let mut processes = self.machines.processes().into_iter();
-        let found = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(id));
-        Ok(found.context("the guest is not running")?.0)
+        let qemu = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(id));
+        Ok(qemu.context("the guest is not running")?.0)
     }
 }
 
 /// Checks that every server process on every machine runs a copy of `hearthd`, by comparing executable sizes.
-fn all_run(machines: &Machines, hearthd: &Path) -> Result<()> {
+fn check_all_servers_run(machines: &Machines, hearthd: &Path) -> Result<()> {
     let size = fs::metadata(hearthd)?.len();
     let mut servers = machines.processes();
     servers.retain(|(_, line)| line.contains("--own-session"));
@@ -305,12 +305,12 @@ fn all_run(machines: &Machines, hearthd: &Path) -> Result<()> {
 }
 
 /// Builds a `curl` request for the key `k` of a database, sent to the machine's local gateway.
-fn database(machine: &Machine, name: &str, key: &str) -> Cmd {
+fn database_request(machine: &Machine, name: &str, api_key: &str) -> Cmd {
     machine
         .run("curl")
         .words("-sS --fail-with-body --noproxy * --cacert")
         .arg(machine.data().join("pki/ca.crt"))
         .arg("-H")
-        .arg(format!("Authorization: Bearer {key}"))
+        .arg(format!("Authorization: Bearer {api_key}"))
         .arg(format!("https://127.0.0.1:8448/v1/databases/{name}/keys/k"))
 }

@@ -10,52 +10,52 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{installer_image, program, root, soak, wait};
 
-use super::external::External;
-use super::{all_run, programs_of};
+use super::external::ExternalFixtures;
+use super::{check_all_servers_run, release_programs_dir};
 use crate::functional::disasters::inventory::Inventory;
 use crate::functional::disasters::{sign_in, wait_for_replicas};
 
 #[test]
-fn a_cluster_of_the_previous_release_is_upgraded_in_use_and_passes_the_soak() -> Result<()> {
-    let Some(programs) = programs_of(api_baseline::PREVIOUS_RELEASE) else {
+fn previous_release_upgrades_under_load_and_passes_soak() -> Result<()> {
+    let Some(programs) = release_programs_dir(api_baseline::PREVIOUS_RELEASE) else {
         return Ok(());
     };
     let installer = installer_image()?;
     soak::run_from(&programs, |soak| {
         let machines = soak.machines();
         let first = machines.get(1)?;
-        soak.run(&read("before.txt")?)?;
-        let mut external = External::start(machines)?;
+        soak.run(&read_soak_script("before.txt")?)?;
+        let mut external = ExternalFixtures::start(machines)?;
         wait_for_replicas(first, 3)?;
-        all_run(machines, &programs.join("hearthd"))?;
-        resources(first, "create")?;
+        check_all_servers_run(machines, &programs.join("hearthd"))?;
+        run_resources_script(first, "create")?;
         external.create(&installer)?;
         let mut inventory = Inventory::create(first, "node01")?;
-        resources(first, "publish")?;
+        run_resources_script(first, "publish")?;
         probe(machines)?;
         // The previous release takes the cluster backup that this build restores at the end.
         soak.run("drill 1")?;
-        let backups = first.done("-o json cluster backup list")?.json()?;
+        let backups = first.hearth_ok("-o json cluster backup list")?.json()?;
         let backup = backups[0]["id"].as_str().context("no cluster backup")?;
-        let shown = resources(first, "show")?;
+        let resources_before = run_resources_script(first, "show")?;
 
         soak.run("upgrade 1")?;
-        all_run(machines, &program("hearthd")?)?;
+        check_all_servers_run(machines, &program("hearthd")?)?;
         // Until the soak's `install` step, every command runs the previous release's CLI with its saved
         // login.
         inventory.check(first).context("after the upgrade")?;
-        let now = resources(first, "show")?;
-        ensure!(now == shown, "the resources were\n{shown}\nand are\n{now}");
+        let resources_after = run_resources_script(first, "show")?;
+        ensure!(resources_after == resources_before, "the resources were\n{resources_before}\nand are\n{resources_after}");
         probe(machines)?;
         external.check_undisturbed().context("after the upgrade")?;
-        resources(first, "use")?;
+        run_resources_script(first, "use")?;
         external.move_guests()?;
-        soak.run(&read("after.txt")?)?;
-        all_run(machines, &program("hearthd")?)?;
+        soak.run(&read_soak_script("after.txt")?)?;
+        check_all_servers_run(machines, &program("hearthd")?)?;
         inventory.reread_lists(first)?;
         external.delete()?;
-        resources(first, "delete")?;
-        soak.run(&read("../../faults/soak.txt")?)?;
+        run_resources_script(first, "delete")?;
+        soak.run(&read_soak_script("../../faults/soak.txt")?)?;
         soak.finish()?;
 
         let restored = restore(machines, backup)?;
@@ -66,16 +66,16 @@ fn a_cluster_of_the_previous_release_is_upgraded_in_use_and_passes_the_soak() ->
     })
 }
 
-fn read(file: &str) -> Result<String> {
+fn read_soak_script(file: &str) -> Result<String> {
     Ok(fs::read_to_string(
         root().join("tests/functional/baseline").join(file),
     )?)
 }
 
 /// Runs a function of `resources.sh`.
-fn resources(on: &Machine, function: &str) -> Result<String> {
+fn run_resources_script(machine: &Machine, function: &str) -> Result<String> {
     let script = root().join("tests/functional/baseline/resources.sh");
-    Ok(on
+    Ok(machine
         .shell(&format!(r#". "$0"; {function}"#))
         .arg(script)
         .ok()?
@@ -85,7 +85,7 @@ fn resources(on: &Machine, function: &str) -> Result<String> {
 /// Probes the public addresses from the fourth machine, which is outside the cluster.
 fn probe(machines: &Machines) -> Result<()> {
     wait::until_ok("the public addresses answer", 120, || {
-        resources(machines.get(4)?, "probe").map(drop)
+        run_resources_script(machines.get(4)?, "probe").map(drop)
     })
 }
 
@@ -96,7 +96,7 @@ fn restore<'a>(machines: &'a Machines, backup: &str) -> Result<&'a Machine> {
     }
     let spare = machines.get(4)?;
     machines.share_kvm_verdict()?;
-    spare.done(&format!(
+    spare.hearth_ok(&format!(
         "cluster restore {backup} --directory {0}/nas --passphrase-file {0}/passphrase --shared-volumes restore --address {1}",
         machines.storage().display(),
         spare.address

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, root, send, wait};
+use hearth_tests::{Cmd, Platform, root, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -22,16 +22,16 @@ fn a_bmc_is_registered_and_controls_power_and_boot() -> Result<()> {
         let mock = Mock::new(platform)?;
         let factory = Certificate::create(platform, "factory", EC_KEY)?;
         let server = mock.serve(&factory)?;
-        mock.register(&factory).context("registering")?;
-        mock.control().context("power and boot")?;
-        mock.deviations().context("vendor quirks")?;
-        mock.authentication().context("authentication")?;
+        mock.check_registration(&factory).context("registering")?;
+        mock.check_power_and_boot().context("power and boot")?;
+        mock.check_vendor_quirks().context("vendor quirks")?;
+        mock.check_authentication().context("authentication")?;
         drop(server);
-        mock.metal("power status").refused()?.says(&["is unreachable"])?;
+        mock.metal("power status").expect_failure()?.expect_text(&["is unreachable"])?;
         let _server = mock.replace_certificate().context("a new certificate")?;
-        mock.secrecy_and_durability()?;
+        mock.check_secrecy_and_durability()?;
         mock.metal("bmc delete").ok()?;
-        mock.metal("power on").refused()?.says(&["has no BMC"])?;
+        mock.metal("power on").expect_failure()?.expect_text(&["has no BMC"])?;
         ensure!(platform.json("metal bmc list")? == json!([]));
         Ok(())
     })
@@ -40,7 +40,7 @@ fn a_bmc_is_registered_and_controls_power_and_boot() -> Result<()> {
 /// Controls the mock BMC through a JSON state file that it shares with `mock.py`.
 struct Mock<'a> {
     platform: &'a Platform,
-    file: PathBuf,
+    state_file: PathBuf,
 }
 
 impl<'a> Mock<'a> {
@@ -57,23 +57,23 @@ impl<'a> Mock<'a> {
         });
         let file = platform.sandbox().path().join("bmc.json");
         fs::write(&file, state.to_string())?;
-        Ok(Self { platform, file })
+        Ok(Self { platform, state_file: file })
     }
 
     fn serve(&self, certificate: &Certificate) -> Result<Server> {
         let python = Cmd::new("python3").arg(root().join("tests/functional/bmc/mock.py"));
         let python = python.arg(PORT.to_string()).arg(&certificate.file);
-        Server::start(self.platform, python.arg(&certificate.key).arg(&self.file))
+        Server::start(self.platform, python.arg(&certificate.key).arg(&self.state_file))
     }
 
     fn state(&self) -> Result<Value> {
-        Ok(serde_json::from_slice(&fs::read(&self.file)?)?)
+        Ok(serde_json::from_slice(&fs::read(&self.state_file)?)?)
     }
 
     fn set(&self, key: &str, value: Value) -> Result<()> {
         let mut state = self.state()?;
         state[key] = value;
-        Ok(fs::write(&self.file, state.to_string())?)
+        Ok(fs::write(&self.state_file, state.to_string())?)
     }
 
     /// Sets a property of `Blade2`, the registered system.
@@ -93,21 +93,21 @@ impl<'a> Mock<'a> {
     }
 
     /// Runs a power action and checks which Redfish reset types it sent.
-    fn power_sends(&self, action: &str, reset_types: &[&str]) -> Result<()> {
+    fn check_reset_types(&self, action: &str, reset_types: &[&str]) -> Result<()> {
         let result = self.metal(&format!("power {action} -o json")).ok()?.json()?;
         ensure!(result["reset_types"] == json!(reset_types), "{action}: {result}");
         Ok(())
     }
 
-    fn register(&self, certificate: &Certificate) -> Result<()> {
+    fn check_registration(&self, certificate: &Certificate) -> Result<()> {
         let add = |machine: &str, options: &str, password: &str| {
             let words = format!("add {machine} --address 127.0.0.1:{PORT} --username operator {options}");
             with_password(self.platform, &words, password)
         };
         let fingerprint = certificate.fingerprint.replace(':', "");
         add(MACHINE, "", PASSWORD)
-            .refused()?
-            .says(&["untrusted", &fingerprint])?;
+            .expect_failure()?
+            .expect_text(&["untrusted", &fingerprint])?;
         let state = self.state()?;
         ensure!(
             state["requests"] == json!([]),
@@ -115,47 +115,47 @@ impl<'a> Mock<'a> {
         );
 
         let pin = format!("--fingerprint {}", certificate.fingerprint);
-        let wrong = add(MACHINE, &pin, "wrong-password").refused()?;
-        wrong.says(&["HTTP 401", "The value *** is not valid. Correct the request."])?;
+        let wrong_password = add(MACHINE, &pin, "wrong-password").expect_failure()?;
+        wrong_password.expect_text(&["HTTP 401", "The value *** is not valid. Correct the request."])?;
         ensure!(
-            wrong.code == Some(8),
-            "the exit code must differ from that of an expired Hearth login: {wrong}"
+            wrong_password.code == Some(8),
+            "the exit code must differ from that of an expired Hearth login: {wrong_password}"
         );
         ensure!(
             self.state()?["failed_logins"] == 1,
             "a wrong password was tried again"
         );
-        let several = add(MACHINE, &pin, PASSWORD).refused()?;
-        several.says(&["several systems: `Blade1`, `Blade2`", "--system"])?;
+        let ambiguous_system = add(MACHINE, &pin, PASSWORD).expect_failure()?;
+        ambiguous_system.expect_text(&["several systems: `Blade1`, `Blade2`", "--system"])?;
 
         let options = format!("{pin} --system Blade2");
         add(MACHINE, &options, PASSWORD).ok()?;
         add(MACHINE, &options, PASSWORD)
-            .refused()?
-            .says(&["already has a BMC"])?;
-        let copied = add(OTHER_MACHINE, &options, PASSWORD).refused()?;
-        copied.says(&["already registered", MACHINE])?;
+            .expect_failure()?
+            .expect_text(&["already has a BMC"])?;
+        let duplicate = add(OTHER_MACHINE, &options, PASSWORD).expect_failure()?;
+        duplicate.expect_text(&["already registered", MACHINE])?;
         let expected = json!([{
             "machine": MACHINE, "address": format!("https://127.0.0.1:{PORT}"), "username": "operator",
             "ca_pem": null, "fingerprint": fingerprint.to_lowercase(), "system": "/redfish/v1/Systems/Blade2",
             "auth": "auto", "model": "Mock R1", "serial": "",
         }]);
-        let listed = self.platform.json("metal bmc list")?;
-        ensure!(listed == expected, "{listed}");
+        let bmcs = self.platform.json("metal bmc list")?;
+        ensure!(bmcs == expected, "{bmcs}");
         Ok(())
     }
 
-    fn control(&self) -> Result<()> {
-        self.boot("pxe").ok()?.says(&["off", "Pxe, once"])?;
-        self.power_sends("on", &["On"])?;
-        self.power_sends("on", &[])?;
-        self.power_sends("cycle", &["ForceRestart"])?;
+    fn check_power_and_boot(&self) -> Result<()> {
+        self.boot("pxe").ok()?.expect_text(&["off", "Pxe, once"])?;
+        self.check_reset_types("on", &["On"])?;
+        self.check_reset_types("on", &[])?;
+        self.check_reset_types("cycle", &["ForceRestart"])?;
         self.boot("disk").ok()?;
-        self.power_sends("off --graceful", &["GracefulShutdown"])?;
+        self.check_reset_types("off --graceful", &["GracefulShutdown"])?;
         self.metal("power status")
             .ok()?
-            .says(&["powering off", "Hdd, once"])?;
-        self.power_sends("cycle", &["On"])?;
+            .expect_text(&["powering off", "Hdd, once"])?;
+        self.check_reset_types("cycle", &["On"])?;
         let off = self.metal("power off --wait -o json").ok()?.json()?;
         ensure!(off == json!({"state": "off", "boot_override": null}), "{off}");
         let state = self.state()?;
@@ -168,31 +168,31 @@ impl<'a> Mock<'a> {
         Ok(())
     }
 
-    fn deviations(&self) -> Result<()> {
+    fn check_vendor_quirks(&self) -> Result<()> {
         self.set_system("power", json!("On"))?;
         self.set_system("resets", json!(["ForceOn", "ForceOff"]))?;
         self.set_system("action_info", json!(true))?;
-        self.power_sends("cycle", &["ForceOff", "ForceOn"])?;
-        let graceful = self.metal("power off --graceful").refused()?;
-        graceful.says(&["only ForceOn, ForceOff"])?;
+        self.check_reset_types("cycle", &["ForceOff", "ForceOn"])?;
+        let graceful = self.metal("power off --graceful").expect_failure()?;
+        graceful.expect_text(&["only ForceOn, ForceOff"])?;
 
         self.set_system("weak_etag", json!(true))?;
         self.set_system("settings", json!(true))?;
-        self.boot("pxe").ok()?.says(&["Pxe, once"])?;
+        self.boot("pxe").ok()?.expect_text(&["Pxe, once"])?;
         self.set_system("racing_etag", json!(true))?;
-        self.boot("none").ok()?.says(&["none"])?;
+        self.boot("none").ok()?.expect_text(&["none"])?;
         self.set_system("ignore_patch", json!(true))?;
         self.boot("pxe")
-            .refused()?
-            .says(&["reports the boot override None"])?;
+            .expect_failure()?
+            .expect_text(&["reports the boot override None"])?;
         self.set_system("sources", json!(["None", "Hdd"]))?;
-        self.boot("pxe").refused()?.says(&["only None, Hdd"])?;
+        self.boot("pxe").expect_failure()?.expect_text(&["only None, Hdd"])?;
 
         // A different origin that reaches the same mock.
-        let elsewhere = format!("https://localhost:{PORT}/redfish/v1/");
+        let other_origin = format!("https://localhost:{PORT}/redfish/v1/");
         for (response, message) in [
             (
-                json!([307, {"Location": elsewhere}, null]),
+                json!([307, {"Location": other_origin}, null]),
                 "redirects to another address",
             ),
             (json!([200, {}, "<html>"]), "not a JSON object"),
@@ -202,7 +202,7 @@ impl<'a> Mock<'a> {
             ),
         ] {
             self.set("override", response)?;
-            self.metal("power status").refused()?.says(&[message])?;
+            self.metal("power status").expect_failure()?.expect_text(&[message])?;
         }
         self.set("override", Value::Null)?;
         ensure!(
@@ -212,13 +212,13 @@ impl<'a> Mock<'a> {
         Ok(())
     }
 
-    fn authentication(&self) -> Result<()> {
+    fn check_authentication(&self) -> Result<()> {
         self.set("max_sessions", json!(0))?;
         self.set("basic", json!(true))?;
         self.metal("power status").ok()?;
-        let session = self.metal("bmc update --auth session").refused()?;
-        session.says(&["HTTP 503", "session limit"])?;
-        self.metal("bmc show").ok()?.says(&["auto"])?;
+        let session = self.metal("bmc update --auth session").expect_failure()?;
+        session.expect_text(&["HTTP 503", "session limit"])?;
+        self.metal("bmc show").ok()?.expect_text(&["auto"])?;
         self.set("requests", json!([]))?;
         self.metal("bmc update --auth basic").ok()?;
         let requests = self.state()?["requests"].to_string();
@@ -235,31 +235,31 @@ impl<'a> Mock<'a> {
         let server = self.serve(&issued)?;
         self.set("requests", json!([]))?;
         self.metal("power off")
-            .refused()?
-            .says(&["does not match the pinned"])?;
+            .expect_failure()?
+            .expect_text(&["does not match the pinned"])?;
         let update = |options: &str, ca: &Certificate| {
             let words = format!("update {MACHINE} {options} --ca-file {}", ca.file.display());
             with_password(self.platform, &words, PASSWORD)
         };
-        let moved = format!("--address localhost:{PORT}");
-        update("", &other_ca).refused()?.says(&["UnknownIssuer"])?;
-        update(&moved, &ca).refused()?.says(&["not valid for name"])?;
-        for option in [moved, format!("--fingerprint {}", issued.fingerprint)] {
-            let refused = self.metal(&format!("bmc update {option}")).refused()?;
-            refused.says(&["requires the password"])?;
+        let new_address = format!("--address localhost:{PORT}");
+        update("", &other_ca).expect_failure()?.expect_text(&["UnknownIssuer"])?;
+        update(&new_address, &ca).expect_failure()?.expect_text(&["not valid for name"])?;
+        for option in [new_address, format!("--fingerprint {}", issued.fingerprint)] {
+            let output = self.metal(&format!("bmc update {option}")).expect_failure()?;
+            output.expect_text(&["requires the password"])?;
         }
         let state = self.state()?;
         ensure!(
             state["requests"] == json!([]),
             "an untrusted server was sent {state}"
         );
-        update("", &ca).ok()?.says(&["verified by CA"])?;
+        update("", &ca).ok()?.expect_text(&["verified by CA"])?;
         Ok(server)
     }
 
     /// Checks that the password is not stored in plain text, that actions are logged with their user, and
     /// that the record survives a crash of Kindling.
-    fn secrecy_and_durability(&self) -> Result<()> {
+    fn check_secrecy_and_durability(&self) -> Result<()> {
         let grep = |text: &str| {
             let grep =
                 Cmd::new("grep").words("--recursive --files-with-matches --devices=skip --fixed-strings");
@@ -269,8 +269,8 @@ impl<'a> Mock<'a> {
             grep("sealed_password")?.code == Some(0),
             "grep did not find the stored record"
         );
-        let found = grep(PASSWORD)?;
-        ensure!(found.stdout.is_empty(), "the password is in {found}");
+        let matches = grep(PASSWORD)?;
+        ensure!(matches.stdout.is_empty(), "the password is in {matches}");
 
         let log = fs::read_to_string(self.platform.data().join("log/kindling.log"))?;
         for event in [
@@ -287,7 +287,7 @@ impl<'a> Mock<'a> {
         }
 
         let pid = self.platform.pid("kindling")?;
-        send(pid, Signal::SIGKILL);
+        send_signal(pid, Signal::SIGKILL);
         wait::until_ok("a new Kindling controls the machine", 90, || {
             ensure!(self.platform.pid("kindling")? != pid);
             self.metal("power status").ok().map(drop)

@@ -9,14 +9,14 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result};
-use hearth_tests::{Cmd, Need, Platform, wait};
+use hearth_tests::{Cmd, Requirement, Platform, wait};
 
 const MACHINE: &str = "52-54-00-00-00-07";
 const PORT: u16 = 9443;
 const PASSWORD: &str = "correct horse: bättery";
-const NEEDS: [Need; 2] = [
-    Need::Program("openssl", "openssl"),
-    Need::Program("python3", "python3"),
+const NEEDS: [Requirement; 2] = [
+    Requirement::Program("openssl", "openssl"),
+    Requirement::Program("python3", "python3"),
 ];
 
 /// Starts a control plane. It is given an address because Kindling runs only on a node that has one.
@@ -48,11 +48,11 @@ impl Certificate {
         openssl(&format!(
             "req -x509 -noenc -days 2 -subj /CN={name} -keyout {name}.key -out {name}.crt {options}"
         ))?;
-        let printed = openssl(&format!("x509 -noout -fingerprint -sha256 -in {name}.crt"))?.stdout;
+        let output = openssl(&format!("x509 -noout -fingerprint -sha256 -in {name}.crt"))?.stdout;
         Ok(Self {
             file: directory.join(format!("{name}.crt")),
             key: directory.join(format!("{name}.key")),
-            fingerprint: printed
+            fingerprint: output
                 .trim()
                 .split_once('=')
                 .context("no fingerprint")?

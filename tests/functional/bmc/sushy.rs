@@ -15,7 +15,7 @@ const SYSTEMS: [&str; 2] = [
     "00000000-0000-4000-8000-000000000001",
     "00000000-0000-4000-8000-000000000002",
 ];
-const HASH_PASSWORD: &str =
+const HASH_PASSWORD_SCRIPT: &str =
     "import bcrypt, sys; print(bcrypt.hashpw(sys.stdin.buffer.read(), bcrypt.gensalt(4)).decode())";
 
 #[test]
@@ -35,13 +35,13 @@ fn sushy_emulator_is_powered_and_booted() -> Result<()> {
             "add {MACHINE} --address 127.0.0.1:{PORT} --username operator --fingerprint {}",
             certificate.fingerprint
         );
-        let wrong = with_password(platform, &add, "wrong").refused()?;
-        wrong.says(&["HTTP 401", "Incorrect username or password"])?;
+        let wrong_password = with_password(platform, &add, "wrong").expect_failure()?;
+        wrong_password.expect_text(&["HTTP 401", "Incorrect username or password"])?;
         with_password(platform, &add, PASSWORD)
-            .refused()?
-            .says(&SYSTEMS)?;
+            .expect_failure()?
+            .expect_text(&SYSTEMS)?;
         let added = with_password(platform, &format!("{add} --system {}", SYSTEMS[1]), PASSWORD).ok()?;
-        added.says(&["Sushy Emulator"])?;
+        added.expect_text(&["Sushy Emulator"])?;
 
         for (words, power, boot) in [
             ("boot MACHINE pxe", "Off", "Pxe"),
@@ -57,14 +57,14 @@ fn sushy_emulator_is_powered_and_booted() -> Result<()> {
                 .words(&words.replace("MACHINE", MACHINE))
                 .ok()?;
             // The emulator ignores `Once`.
-            output.says(&[&format!("{boot}, every boot")])?;
-            let other = read_system(SYSTEMS[0])?;
-            let own = read_system(SYSTEMS[1])?;
+            output.expect_text(&[&format!("{boot}, every boot")])?;
+            let other_system = read_system(SYSTEMS[0])?;
+            let registered_system = read_system(SYSTEMS[1])?;
             ensure!(
-                own["PowerState"] == power && own["Boot"]["BootSourceOverrideTarget"] == boot,
-                "after `{words}`: {own}"
+                registered_system["PowerState"] == power && registered_system["Boot"]["BootSourceOverrideTarget"] == boot,
+                "after `{words}`: {registered_system}"
             );
-            ensure!(other["PowerState"] == "Off", "after `{words}`: {other}");
+            ensure!(other_system["PowerState"] == "Off", "after `{words}`: {other_system}");
         }
         let log = fs::read_to_string(platform.data().join("log/redfish.log"))?;
         let resets = log.matches("/Actions/ComputerSystem.Reset").count();
@@ -75,7 +75,7 @@ fn sushy_emulator_is_powered_and_booted() -> Result<()> {
 
 fn start_emulator(platform: &Platform, certificate: &Certificate) -> Result<Server> {
     let directory = platform.sandbox().path();
-    let hash = Cmd::new("sushy-python").arg("-c").arg(HASH_PASSWORD);
+    let hash = Cmd::new("sushy-python").arg("-c").arg(HASH_PASSWORD_SCRIPT);
     let hash = hash.stdin(PASSWORD).ok()?.stdout;
     fs::write(directory.join("htpasswd"), format!("operator:{hash}"))?;
     let systems =

@@ -10,7 +10,7 @@ use hearth_tests::{Cmd, Platform, store};
 use serde_json::{Value, json};
 
 /// The number of the real VM, which console/tests/scale.mjs deletes.
-const ORIGINAL: u32 = 17;
+const ORIGINAL_VM_NUMBER: u32 = 17;
 /// Each VM has three keys, and a transaction holds at most 128 operations.
 const VMS_PER_TRANSACTION: usize = 40;
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 100, 0);
@@ -25,7 +25,7 @@ fn shard_of(number: u32) -> String {
 
 /// Builds an `etcdctl` command with the operator's certificate, which may write PlasmaVMC's keys.
 fn etcdctl(platform: &Platform) -> Cmd {
-    store::at(&["https://127.0.0.1:2379"])
+    store::etcdctl_for(&["https://127.0.0.1:2379"])
         .dir(&platform.data().join("pki"))
         .words("--cacert ca.crt --cert root.crt --key root.key --command-timeout 60s")
 }
@@ -36,9 +36,9 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
     platform
         .hearth("config set --restart plasmavmc.sweep_s 86400")
         .ok()?;
-    platform.is_healthy(120)?;
-    let name = name_of(ORIGINAL);
-    let shard = shard_of(ORIGINAL);
+    platform.wait_until_healthy(120)?;
+    let name = name_of(ORIGINAL_VM_NUMBER);
+    let shard = shard_of(ORIGINAL_VM_NUMBER);
     let create = format!("vm create {name} --image tiny --label shard={shard} --wait");
     platform.hearth(&create).ok()?;
     platform.hearth("vm stop --force --wait").arg(&name).ok()?;
@@ -46,11 +46,11 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
     let mut records = vec![];
     for kind in ["vms", "vmnames", "observed"] {
         let prefix = format!("/plasmavmc/v1/{kind}/");
-        let listed = etcdctl(platform).words("get --prefix").arg(prefix).ok()?.stdout;
-        let (key, value) = listed.trim().split_once('\n').context(kind)?;
+        let listing = etcdctl(platform).words("get --prefix").arg(prefix).ok()?.stdout;
+        let (key, value) = listing.trim().split_once('\n').context(kind)?;
         records.push((key.to_owned(), value.to_owned()));
     }
-    let numbers: Vec<u32> = (1..=count).filter(|number| *number != ORIGINAL).collect();
+    let numbers: Vec<u32> = (1..=count).filter(|number| *number != ORIGINAL_VM_NUMBER).collect();
     for batch in numbers.chunks(VMS_PER_TRANSACTION) {
         let mut puts = String::new();
         for number in batch {
@@ -65,8 +65,8 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
                 writeln!(puts, "put {} {}", rename(key), json!(record.to_string()))?;
             }
         }
-        let written = etcdctl(platform).arg("txn").stdin(format!("\n{puts}\n\n")).ok()?;
-        ensure!(written.stdout.starts_with("SUCCESS"), "{written}");
+        let output = etcdctl(platform).arg("txn").stdin(format!("\n{puts}\n\n")).ok()?;
+        ensure!(output.stdout.starts_with("SUCCESS"), "{output}");
     }
     Ok(())
 }

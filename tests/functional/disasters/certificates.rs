@@ -45,20 +45,20 @@ fn start_together(runbook: &Runbook, machines: &[&Machine], clock: &Path) -> Res
 }
 
 /// Checks that the cluster accepts a sign-in and a write, and that the compute-only node is ready.
-fn works(on: &Machine, password: &str, clock: &Path, group: &str) -> Result<()> {
+fn check_cluster_works(machine: &Machine, password: &str, clock: &Path, group: &str) -> Result<()> {
     let script = format!(
         "hearth login --username admin --password-stdin; hearth --idempotency-key {group} security-group create {group}; hearth -o json node show worker"
     );
-    let node = with_clock(on.shell(&script), clock).stdin(password).ok()?;
-    node.says(&["\"state\": \"ready\""]).map(drop)
+    let node = with_clock(machine.shell(&script), clock).stdin(password).ok()?;
+    node.expect_text(&["\"state\": \"ready\""]).map(drop)
 }
 
-fn power_off(all: &[&Machine], machines: &Machines) -> Result<()> {
-    all.iter().try_for_each(|machine| machine.cut_power(machines))
+fn power_off(targets: &[&Machine], machines: &Machines) -> Result<()> {
+    targets.iter().try_for_each(|machine| machine.cut_power(machines))
 }
 
 #[test]
-fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Result<()> {
+fn majority_starts_after_40_days_and_2_years_and_recovers_from_wrong_clock() -> Result<()> {
     if test_env::requires_full("starting machines at other dates") {
         return Ok(());
     }
@@ -82,15 +82,15 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
             fs::write(&clock, offset)?;
             start_together(&runbook, &[second, third], &clock).context(name)?;
             start_together(&runbook, &[worker], &clock).context(name)?;
-            works(second, &password, &clock, name).context(name)?;
+            check_cluster_works(second, &password, &clock, name).context(name)?;
         }
         with_clock(second.hearth("node remove node01"), &clock).ok()?;
-        stays_out(first, second, &clock)?;
+        check_removed_machine_is_rejected(first, second, &clock)?;
 
         // Treat the offset as a wrong clock, and correct it while the cluster is running.
         fs::write(&clock, "+0")?;
         wait::until_ok("the cluster has noticed the corrected clock", 180, || {
-            works(second, &password, &clock, "corrected")
+            check_cluster_works(second, &password, &clock, "corrected")
         })?;
         // The worker's open connections keep it ready until each process has noticed the new time, so check
         // its certificates too.
@@ -98,12 +98,12 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
             let verify = "cd $HEARTH_DATA_DIR/pki; openssl verify -CAfile ca.crt relay.crt agent-worker.crt guard-worker.crt";
             worker.shell(verify).ok().map(drop)
         })?;
-        reissue_needs_the_key_and_a_member(worker, second)?;
+        check_reissue_requires_key_and_membership(worker, second)?;
         runbook.finish()
     })
 }
 
-fn reissue_needs_the_key_and_a_member(worker: &Machine, control: &Machine) -> Result<()> {
+fn check_reissue_requires_key_and_membership(worker: &Machine, control: &Machine) -> Result<()> {
     let pki = worker.data().join("pki");
     let reissue = |key: &str| {
         let csr = worker
@@ -122,36 +122,36 @@ fn reissue_needs_the_key_and_a_member(worker: &Machine, control: &Machine) -> Re
             .stdin(body.to_string())
             .ok()
     };
-    reissue("relay.key")?.says(&["BEGIN CERTIFICATE"])?;
-    reissue("agent-worker.key")?.says(&["another key"])?;
-    control.done("node remove worker")?;
-    reissue("relay.key")?.says(&["was removed"]).map(drop)
+    reissue("relay.key")?.expect_text(&["BEGIN CERTIFICATE"])?;
+    reissue("agent-worker.key")?.expect_text(&["another key"])?;
+    control.hearth_ok("node remove worker")?;
+    reissue("relay.key")?.expect_text(&["was removed"]).map(drop)
 }
 
 /// Checks that the cluster rejects a removed machine, although that machine still has the CA key and issues
 /// itself valid certificates.
-fn stays_out(removed: &Machine, member: &Machine, clock: &Path) -> Result<()> {
+fn check_removed_machine_is_rejected(removed: &Machine, member: &Machine, clock: &Path) -> Result<()> {
     with_clock(removed.hearth("cluster init"), clock).ok()?;
-    let whoami = |from: &Machine| {
+    let whoami = |client: &Machine| {
         let script = format!(
             "cd $HEARTH_DATA_DIR/pki; curl -sS --noproxy '*' --cacert ca.crt --cert plasmavmc.crt --key plasmavmc.key https://{}:8443/v1/whoami",
             member.address
         );
-        with_clock(from.shell(&script), clock).run()
+        with_clock(client.shell(&script), clock).run()
     };
-    whoami(member)?.says(&["service/plasmavmc"])?;
+    whoami(member)?.expect_text(&["service/plasmavmc"])?;
     wait::until_ok("the removed machine is refused", 60, || {
-        let refused = whoami(removed)?;
+        let output = whoami(removed)?;
         ensure!(
-            refused.code != Some(0) && !refused.stderr.contains("expired"),
-            "{refused}"
+            output.code != Some(0) && !output.stderr.contains("expired"),
+            "{output}"
         );
         Ok(())
     })
 }
 
 #[test]
-fn one_start_with_the_clock_ahead_does_not_stop_the_next() -> Result<()> {
+fn machine_restarts_after_running_with_clock_ahead() -> Result<()> {
     if test_env::requires_full("starting a machine at another date") {
         return Ok(());
     }

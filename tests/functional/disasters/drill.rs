@@ -10,7 +10,7 @@ use hearth_tests::wait;
 
 use super::{join, scenario, with_light_image};
 
-const LIVE: &str = r#"
+const LIVE_SETUP_SCRIPT: &str = r#"
 cd "$HOME/.."
 echo a-long-passphrase > passphrase
 mkdir shared
@@ -28,22 +28,22 @@ hearth volume upload data data.raw
 hearth backup target create nas --directory "$PWD/nas" --passphrase-file passphrase
 hearth cluster backup create --disks --wait
 "#;
-const RESTORE: &str = r#"cd "$HOME/.."; hearth cluster restore --directory nas --passphrase-file passphrase --address 10.90.0.2"#;
-const STORAGE: &str = r#"cd "$HOME/.."; find nas shared -printf '%p %s %T@\n' | sort"#;
-const COUNT_PACKETS: &str = "nft 'add table ip watch; add chain ip watch out { type filter hook postrouting priority 0; }; \
+const RESTORE_SCRIPT: &str = r#"cd "$HOME/.."; hearth cluster restore --directory nas --passphrase-file passphrase --address 10.90.0.2"#;
+const LIST_STORAGE_SCRIPT: &str = r#"cd "$HOME/.."; find nas shared -printf '%p %s %T@\n' | sort"#;
+const COUNT_PACKETS_SCRIPT: &str = "nft 'add table ip watch; add chain ip watch out { type filter hook postrouting priority 0; }; \
     add rule ip watch out oifname eth0 counter'";
 
-fn has_sent_nothing(spare: &Machine) -> Result<()> {
+fn check_no_packets_sent(spare: &Machine) -> Result<()> {
     spare
         .shell("nft list table ip watch")
         .ok()?
-        .says(&["counter packets 0 "])
+        .expect_text(&["counter packets 0 "])
         .map(drop)
 }
 
 /// Returns whether `server` accepts `client` on `port`. Connects with the operator's certificate and verifies
 /// only the CA, as earlier releases do.
-fn is_served(client: &Machine, server: &Machine, port: u16) -> Result<bool> {
+fn can_connect(client: &Machine, server: &Machine, port: u16) -> Result<bool> {
     let curl =
         "cd $HEARTH_DATA_DIR/pki; curl --silent --noproxy '*' --cacert ca.crt --cert root.crt --key root.key";
     Ok(client
@@ -54,21 +54,21 @@ fn is_served(client: &Machine, server: &Machine, port: u16) -> Result<bool> {
 }
 
 /// Checks that each cluster rejects the other's certificates, and that both have the backed-up data.
-fn are_apart(live: &Machine, spare: &Machine) -> Result<()> {
+fn check_clusters_are_isolated(live: &Machine, spare: &Machine) -> Result<()> {
     for port in [2379, 2380, 2389, 8081, 8443, 8444, 8445, 8448, 8450, 20160] {
         ensure!(
-            is_served(spare, spare, port)?,
+            can_connect(spare, spare, port)?,
             "port {port} refuses its own cluster"
         );
         ensure!(
-            !is_served(live, spare, port)? && !is_served(spare, live, port)?,
+            !can_connect(live, spare, port)? && !can_connect(spare, live, port)?,
             "port {port} serves the other cluster"
         );
     }
     for machine in [live, spare] {
         machine
-            .done("db get shop --mode txn key")?
-            .says(&["from-before"])?;
+            .hearth_ok("db get shop --mode txn key")?
+            .expect_text(&["from-before"])?;
     }
     Ok(())
 }
@@ -78,41 +78,41 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
     scenario(3, |machines| {
         let live = machines.get(1)?;
         let spare = machines.get(2)?;
-        with_light_image(live.shell(LIVE))?.ok()?;
-        let listed = live.done("-o json cluster backup list")?.json()?;
-        let backup = listed[0]["id"].as_str().context("no id")?;
-        live.done("cluster backup create --wait")?;
-        let storage = live.shell(STORAGE).ok()?.stdout;
+        with_light_image(live.shell(LIVE_SETUP_SCRIPT))?.ok()?;
+        let backups = live.hearth_ok("-o json cluster backup list")?.json()?;
+        let backup = backups[0]["id"].as_str().context("no id")?;
+        live.hearth_ok("cluster backup create --wait")?;
+        let storage = live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout;
 
-        spare.shell(COUNT_PACKETS).ok()?;
+        spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
         spare
-            .shell(RESTORE)
-            .refused()?
-            .says(&["holds no disks", backup])?;
-        spare.shell(&format!("{RESTORE} --drill {backup}")).ok()?;
+            .shell(RESTORE_SCRIPT)
+            .expect_failure()?
+            .expect_text(&["holds no disks", backup])?;
+        spare.shell(&format!("{RESTORE_SCRIPT} --drill {backup}")).ok()?;
         spare
-            .shell(RESTORE)
-            .refused()?
-            .says(&["was started with --drill"])?;
+            .shell(RESTORE_SCRIPT)
+            .expect_failure()?
+            .expect_text(&["was started with --drill"])?;
         spare.shell("hearth down; hearth up").ok()?;
-        spare.ask("status")?.says(&["this cluster is a restore drill"])?;
-        ensure!(spare.done("-o json vm show web")?.json()?["state"] == "stopped");
-        spare.done("vm start web --wait")?;
+        spare.hearth_output("status")?.expect_text(&["this cluster is a restore drill"])?;
+        ensure!(spare.hearth_ok("-o json vm show web")?.json()?["state"] == "stopped");
+        spare.hearth_ok("vm start web --wait")?;
         spare
             .shell(r#"cd "$HOME"; hearth volume download data data.raw; cmp data.raw ../data.raw"#)
             .ok()?;
-        spare.done("volume delete data --wait")?;
-        spare.done(&format!("cluster backup verify {backup}"))?;
+        spare.hearth_ok("volume delete data --wait")?;
+        spare.hearth_ok(&format!("cluster backup verify {backup}"))?;
         for write in [
             "backup create web",
             "cluster backup create",
             "backup target gc nas",
             &format!("cluster backup delete {backup}"),
         ] {
-            spare.hearth(write).refused()?.says(&["restore drill"])?;
+            spare.hearth(write).expect_failure()?.expect_text(&["restore drill"])?;
         }
         ensure!(
-            live.shell(STORAGE).ok()?.stdout == storage,
+            live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout == storage,
             "the drill has changed the original's storage"
         );
         let links = spare
@@ -122,20 +122,20 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
             !links.stdout.contains("hv") && links.stdout.ends_with("\n0\n"),
             "{links}"
         );
-        has_sent_nothing(spare)?;
-        are_apart(live, spare)?;
+        check_no_packets_sent(spare)?;
+        check_clusters_are_isolated(live, spare)?;
 
         join(machines.get(3)?, spare, "--roles compute")?;
         wait::until_ok("the joined node is part of the drill", 60, || {
-            let nodes = spare.done("-o json node list")?.json()?;
+            let nodes = spare.hearth_ok("-o json node list")?.json()?;
             ensure!(nodes[1]["network_mode"] == "user", "{nodes}");
             Ok(())
         })?;
 
         fs::rename(machines.path().join("nas"), machines.path().join("unmounted"))?;
         live.hearth("status")
-            .refused()?
-            .says(&["the repository of the backup target nas is missing"])
+            .expect_failure()?
+            .expect_text(&["the repository of the backup target nas is missing"])
             .map(drop)
     })
 }
@@ -145,26 +145,26 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
     scenario(2, |machines| {
         let live = machines.get(1)?;
         let spare = machines.get(2)?;
-        let without = |line: &&str| {
+        let is_needed = |line: &&str| {
             !["config set", "volume", "vm create"]
                 .iter()
                 .any(|word| line.contains(word))
         };
-        let setup = Vec::from_iter(LIVE.lines().filter(without)).join("\n");
+        let setup = Vec::from_iter(LIVE_SETUP_SCRIPT.lines().filter(is_needed)).join("\n");
         with_light_image(live.shell(&setup))?.ok()?;
-        spare.shell(COUNT_PACKETS).ok()?;
-        spare.shell(RESTORE).ok()?;
-        spare.ask("status")?;
-        has_sent_nothing(spare)?;
-        are_apart(live, spare)?;
-        deletion_during_a_backup(live)?;
+        spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
+        spare.shell(RESTORE_SCRIPT).ok()?;
+        spare.hearth_output("status")?;
+        check_no_packets_sent(spare)?;
+        check_clusters_are_isolated(live, spare)?;
+        check_delete_and_cancel_during_backup(live)?;
 
         // Files left on a machine by an earlier restore must not affect the cluster that it joins.
         spare.shell("cd $HEARTH_DATA_DIR; old=$(cat pki/incarnation); cd; hearth reset --yes; mkdir -p d/kindling; touch d/kindling/{restored,$old}").ok()?;
         machines.share_kvm_verdict()?;
         join(spare, live, "")?;
-        live.done("node machines")?
-            .says(&[&live.address, &spare.address])
+        live.hearth_ok("node machines")?
+            .expect_text(&[&live.address, &spare.address])
             .map(drop)
     })
 }
@@ -178,50 +178,50 @@ fn a_restored_vm_does_not_rely_on_the_originals_replica() -> Result<()> {
         let live = machines.get(1)?;
         let spare = machines.get(2)?;
         let is_needed = |line: &&str| !line.contains("config set") && !line.contains("volume");
-        live.shell(&Vec::from_iter(LIVE.lines().filter(is_needed)).join("\n"))
+        live.shell(&Vec::from_iter(LIVE_SETUP_SCRIPT.lines().filter(is_needed)).join("\n"))
             .ok()?;
         join(machines.get(3)?, live, "--roles compute")?;
-        live.done("vm stop web --force --wait")?;
-        live.done("vm replication set web --wait")?;
-        live.done("cluster backup create --disks --wait")?;
+        live.hearth_ok("vm stop web --force --wait")?;
+        live.hearth_ok("vm replication set web --wait")?;
+        live.hearth_ok("cluster backup create --disks --wait")?;
 
-        spare.shell(COUNT_PACKETS).ok()?;
-        spare.shell(RESTORE).ok()?;
-        let replication = spare.done("-o json vm replication show web")?.json()?;
+        spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
+        spare.shell(RESTORE_SCRIPT).ok()?;
+        let replication = spare.hearth_ok("-o json vm replication show web")?.json()?;
         ensure!(replication["ready"] == false, "{replication}");
-        has_sent_nothing(spare)?;
+        check_no_packets_sent(spare)?;
 
-        spare.done("reset --yes")?;
+        spare.hearth_ok("reset --yes")?;
         machines.share_kvm_verdict()?;
-        let restored = spare.shell(&format!("{RESTORE} --single-node")).ok()?;
-        restored.says(&["the replication of"]).map(drop)
+        let output = spare.shell(&format!("{RESTORE_SCRIPT} --single-node")).ok()?;
+        output.expect_text(&["the replication of"]).map(drop)
     })
 }
 
 /// Deletes a volume during a cluster backup, then cancels a second backup. The agent is suspended so that the
 /// backup waits at the first volume in the meantime.
-fn deletion_during_a_backup(on: &Machine) -> Result<()> {
-    on.shell("for name in first second; do hearth volume create $name --size 1MiB --wait; done")
+fn check_delete_and_cancel_during_backup(machine: &Machine) -> Result<()> {
+    machine.shell("for name in first second; do hearth volume create $name --size 1MiB --wait; done")
         .ok()?;
-    let agent = on.pid("agent-node01")?;
-    let last_run = || anyhow::Ok(on.done("-o json cluster backup status")?.json()?["runs"][0].take());
-    on.shell(&format!(
+    let agent = machine.pid("agent-node01")?;
+    let last_run = || anyhow::Ok(machine.hearth_ok("-o json cluster backup status")?.json()?["runs"][0].take());
+    machine.shell(&format!(
         "kill -STOP {agent}; hearth cluster backup create --disks"
     ))
     .ok()?;
     wait::until("the backup reaches the first volume", 60, || {
         Ok((last_run()?["step"] == "copying volume default/first").then_some(()))
     })?;
-    on.shell(&format!("hearth volume delete second; kill -CONT {agent}"))
+    machine.shell(&format!("hearth volume delete second; kill -CONT {agent}"))
         .ok()?;
     let run = wait::until("the backup ends", 120, || {
         Ok(Some(last_run()?).filter(|run| run["state"] != "running"))
     })?;
     ensure!(run["state"] == "succeeded", "{run}");
-    on.done(&format!("op wait {}", run["id"].as_str().unwrap_or_default()))?
-        .says(&["cluster_backup", "is intact"])?;
+    machine.hearth_ok(&format!("op wait {}", run["id"].as_str().unwrap_or_default()))?
+        .expect_text(&["cluster_backup", "is intact"])?;
 
-    on.shell(&format!(
+    machine.shell(&format!(
         "kill -STOP {agent}; hearth cluster backup create --disks"
     ))
     .ok()?;
@@ -229,9 +229,9 @@ fn deletion_during_a_backup(on: &Machine) -> Result<()> {
         "hearth op cancel {} --wait; kill -CONT {agent}",
         last_run()?["id"]
     );
-    on.shell(&cancel).ok()?.says(&["cancelled by"])?;
+    machine.shell(&cancel).ok()?.expect_text(&["cancelled by"])?;
     ensure!(last_run()?["state"] == "failed");
-    on.done("op list --cluster")?
-        .says(&["cluster_backup", "cancelled by"])?;
+    machine.hearth_ok("op list --cluster")?
+        .expect_text(&["cluster_backup", "cancelled by"])?;
     Ok(())
 }

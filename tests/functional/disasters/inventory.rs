@@ -10,7 +10,7 @@ use serde_json::Value;
 const BOOT_LIMIT_S: u64 = 300;
 const ZONE: &str = "default.hearth.internal";
 
-const CREATE: &str = r#"
+const CREATE_SCRIPT: &str = r#"
 hearth iam project create blue
 echo a-long-password | hearth iam user create ada --password-stdin
 hearth db create shop --project blue
@@ -32,7 +32,7 @@ hearth volume snapshot spare --as monday --wait
 "#;
 
 /// List commands whose output must be identical after a restore.
-const LISTS: [&str; 8] = [
+const LIST_COMMANDS: [&str; 8] = [
     "iam user list",
     "iam project list",
     "network list",
@@ -52,18 +52,18 @@ pub(crate) struct Inventory {
     audit_records: Vec<String>,
 }
 
-fn json(on: &Machine, words: &str) -> Result<Value> {
-    on.done(&format!("-o json {words}"))?.json()
+fn json(machine: &Machine, words: &str) -> Result<Value> {
+    machine.hearth_ok(&format!("-o json {words}"))?.json()
 }
 
-fn lists(on: &Machine) -> Result<Vec<Value>> {
-    LISTS.iter().map(|words| json(on, words)).collect()
+fn lists(machine: &Machine) -> Result<Vec<Value>> {
+    LIST_COMMANDS.iter().map(|words| json(machine, words)).collect()
 }
 
 /// Waits until the guest has mounted its root disk and sees its volume, then runs `script` in it exactly
 /// once.
-fn in_guest(on: &Machine, script: &str) -> Result<String> {
-    let exec = |script| on.hearth("vm exec web -- sh -ec").arg(script).ok();
+fn in_guest(machine: &Machine, script: &str) -> Result<String> {
+    let exec = |script| machine.hearth("vm exec web -- sh -ec").arg(script).ok();
     wait::until_ok("the guest has its disks", BOOT_LIMIT_S, || {
         exec("test -e /data/boots -a -b /dev/vdb").map(drop)
     })?;
@@ -71,10 +71,10 @@ fn in_guest(on: &Machine, script: &str) -> Result<String> {
 }
 
 /// Builds a `curl` request for the key `price` of a database.
-pub(super) fn database_key(on: &Machine, api_key: &str, database: &str) -> Cmd {
-    on.run("curl")
+pub(super) fn database_key_request(machine: &Machine, api_key: &str, database: &str) -> Cmd {
+    machine.run("curl")
         .words("--silent --show-error --fail-with-body --noproxy * --cacert")
-        .arg(on.data().join("pki/ca.crt"))
+        .arg(machine.data().join("pki/ca.crt"))
         .arg("--header")
         .arg(format!("Authorization: Bearer {api_key}"))
         .arg(format!(
@@ -83,12 +83,12 @@ pub(super) fn database_key(on: &Machine, api_key: &str, database: &str) -> Cmd {
 }
 
 /// Creates an API key for the project `blue`, and writes `42` to its database `shop`.
-pub(super) fn fill_database(on: &Machine) -> Result<String> {
-    let key = json(on, "iam key create app --role operator --on project/blue")?;
+pub(super) fn fill_database(machine: &Machine) -> Result<String> {
+    let key = json(machine, "iam key create app --role operator --on project/blue")?;
     let key = key["secret"].as_str().context("no secret")?.to_owned();
     // The upgrade test runs this against release 2da93797, which can reject a new API key at first.
     wait::until_ok("the database accepts a write", 60, || {
-        database_key(on, &key, "shop")
+        database_key_request(machine, &key, "shop")
             .words("--request PUT --data-binary 42")
             .ok()
             .map(drop)
@@ -96,15 +96,15 @@ pub(super) fn fill_database(on: &Machine) -> Result<String> {
     Ok(key)
 }
 
-pub(super) fn check_database(on: &Machine, api_key: &str) -> Result<()> {
-    let read = database_key(on, api_key, "shop").ok()?;
-    ensure!(read.stdout == "42", "{read}");
+pub(super) fn check_database(machine: &Machine, api_key: &str) -> Result<()> {
+    let output = database_key_request(machine, api_key, "shop").ok()?;
+    ensure!(output.stdout == "42", "{output}");
     Ok(())
 }
 
-fn audit_records(on: &Machine) -> Result<Vec<String>> {
-    let file = on.data().with_file_name("audit");
-    on.hearth("audit export").arg(&file).ok()?;
+fn audit_records(machine: &Machine) -> Result<Vec<String>> {
+    let file = machine.data().with_file_name("audit");
+    machine.hearth("audit export").arg(&file).ok()?;
     let text = fs::read_to_string(&file)?;
     fs::remove_file(file)?;
     Ok(text
@@ -116,70 +116,70 @@ fn audit_records(on: &Machine) -> Result<Vec<String>> {
 
 impl Inventory {
     /// Creates the resources, placing the VM and its volume on `node`.
-    pub(crate) fn create(on: &Machine, node: &str) -> Result<Self> {
-        on.shell(CREATE).ok()?;
-        let api_key = fill_database(on)?;
-        on.done(&format!("node label {node} place=here"))?;
-        on.done("vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
-        on.done(&format!("volume create data --size 8MiB --node {node} --wait"))?;
-        on.done("volume attach data web --wait")?;
+    pub(crate) fn create(machine: &Machine, node: &str) -> Result<Self> {
+        machine.shell(CREATE_SCRIPT).ok()?;
+        let api_key = fill_database(machine)?;
+        machine.hearth_ok(&format!("node label {node} place=here"))?;
+        machine.hearth_ok("vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
+        machine.hearth_ok(&format!("volume create data --size 8MiB --node {node} --wait"))?;
+        machine.hearth_ok("volume attach data web --wait")?;
         in_guest(
-            on,
+            machine,
             "echo on-the-root-disk > /data/note; echo on-the-volume > /dev/vdb; sync",
         )?;
-        on.done("vm snapshot create web tuesday --wait")?;
+        machine.hearth_ok("vm snapshot create web tuesday --wait")?;
         Ok(Self {
-            lists: lists(on)?,
+            lists: lists(machine)?,
             api_key,
-            vm: json(on, "vm show web")?,
-            disk: fs::read(on.data().with_file_name("own.raw"))?,
-            audit_records: audit_records(on)?,
+            vm: json(machine, "vm show web")?,
+            disk: fs::read(machine.data().with_file_name("own.raw"))?,
+            audit_records: audit_records(machine)?,
         })
     }
 
     /// Records the lists again, so that later checks can use a newer CLI that prints more fields.
-    pub(crate) fn reread_lists(&mut self, on: &Machine) -> Result<()> {
-        self.lists = lists(on)?;
+    pub(crate) fn reread_lists(&mut self, machine: &Machine) -> Result<()> {
+        self.lists = lists(machine)?;
         Ok(())
     }
 
-    pub(crate) fn check(&self, on: &Machine) -> Result<()> {
-        for (words, before) in LISTS.iter().zip(&self.lists) {
-            let now = json(on, words)?;
-            ensure!(now == *before, "`hearth {words}` was {before} and is {now}");
+    pub(crate) fn check(&self, machine: &Machine) -> Result<()> {
+        for (words, before) in LIST_COMMANDS.iter().zip(&self.lists) {
+            let after = json(machine, words)?;
+            ensure!(after == *before, "`hearth {words}` was {before} and is {after}");
         }
-        check_database(on, &self.api_key)?;
-        on.run("dig")
+        check_database(machine, &self.api_key)?;
+        machine.run("dig")
             .words(&format!("@127.0.0.1 -p 5300 +short mail.{ZONE} TXT"))
             .ok()?
-            .says(&["from before"])?;
-        on.shell("ETCDCTL_API=3 etcdctl get /own/key")
+            .expect_text(&["from before"])?;
+        machine.shell("ETCDCTL_API=3 etcdctl get /own/key")
             .ok()?
-            .says(&["from-before"])?;
-        on.done("config show plasmavmc")?.says(&["777"])?;
+            .expect_text(&["from-before"])?;
+        machine.hearth_ok("config show plasmavmc")?.expect_text(&["777"])?;
         ensure!(
-            !self.audit_records.is_empty() && audit_records(on)? == self.audit_records,
+            !self.audit_records.is_empty() && audit_records(machine)? == self.audit_records,
             "the audit log differs"
         );
-        on.shell("HEARTH_CONFIG=$HOME/ada.toml hearth login --url https://127.0.0.1:8440 --ca $HEARTH_DATA_DIR/pki/ca.crt --username ada --password-stdin")
+        machine.shell("HEARTH_CONFIG=$HOME/ada.toml hearth login --url https://127.0.0.1:8440 --ca $HEARTH_DATA_DIR/pki/ca.crt --username ada --password-stdin")
             .stdin("a-long-password")
             .ok()?;
-        on.done("volume create from-image --project blue --image own --wait")?;
+        machine.hearth_ok("volume create from-image --project blue --image own --wait")?;
         for volume in ["spare", "monday", "from-image --project blue"] {
-            let file = on.data().with_file_name("download.raw");
-            on.hearth(&format!("volume download {volume}")).arg(&file).ok()?;
+            let file = machine.data().with_file_name("download.raw");
+            machine.hearth(&format!("volume download {volume}")).arg(&file).ok()?;
             ensure!(fs::read(&file)? == self.disk, "volume {volume} differs");
             fs::remove_file(file)?;
         }
-        on.hearth("volume attach monday web")
-            .refused()?
-            .says(&["read-only"])?;
-        let read = in_guest(on, "cat /data/note; head -n 1 /dev/vdb")?;
+        machine.hearth("volume attach monday web")
+            .expect_failure()?
+            .expect_text(&["read-only"])?;
+        let contents = in_guest(machine, "cat /data/note; head -n 1 /dev/vdb")?;
         ensure!(
-            read == "on-the-root-disk\non-the-volume",
-            "the guest reads `{read}`"
+            contents == "on-the-root-disk\non-the-volume",
+            "the guest reads `{contents}`"
         );
-        let vm = json(on, "vm show web")?;
+        let vm = json(machine, "vm show web")?;
         ensure!(
             ["id", "address", "node"]
                 .iter()

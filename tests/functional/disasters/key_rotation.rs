@@ -8,13 +8,13 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use hearth_seal::{Keyring, Sealer};
 use hearth_tests::machines::Machine;
-use hearth_tests::{Cmd, send, wait};
+use hearth_tests::{Cmd, send_signal, wait};
 use nix::sys::signal::Signal;
 
 use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, with_light_image};
 
-const SETUP: &str = r#"
+const SETUP_SCRIPT: &str = r#"
 cd "$HOME/.."
 echo a-long-passphrase > passphrase
 hearth up --no-first-vm --nodes 1
@@ -22,11 +22,11 @@ until etcdctl get --keys-only --prefix /aegis/v1/secret/holders/local/service/ae
 hearth up --no-first-vm --address 10.90.0.1
 hearth backup target create nas --directory "$PWD/nas" --passphrase-file passphrase
 "#;
-const RESTORE: &str = r#"cd "$HOME/.."; hearth cluster restore --directory nas --passphrase-file passphrase --address 10.90.0.3 --drill"#;
-const WARNING: &str = "hearth cluster rotate-keys";
+const RESTORE_SCRIPT: &str = r#"cd "$HOME/.."; hearth cluster restore --directory nas --passphrase-file passphrase --address 10.90.0.3 --drill"#;
+const ROTATION_HINT: &str = "hearth cluster rotate-keys";
 
-fn field(on: &Machine, command: &str, pointer: &str) -> Result<String> {
-    let output = on.done(&format!("-o json {command}"))?.json()?;
+fn json_field(machine: &Machine, command: &str, pointer: &str) -> Result<String> {
+    let output = machine.hearth_ok(&format!("-o json {command}"))?.json()?;
     let value = output.pointer(pointer).and_then(|value| value.as_str());
     Ok(value
         .with_context(|| format!("no {pointer} in {output}"))?
@@ -35,41 +35,41 @@ fn field(on: &Machine, command: &str, pointer: &str) -> Result<String> {
 
 /// Creates a TSIG key and a cluster backup that contains it. Returns the key in `dig -y` format and the ID of
 /// the backup.
-fn key_and_backup(on: &Machine, name: &str, earlier: &str) -> Result<(String, String)> {
-    let secret = field(on, &format!("dns key create {name} --transfer"), "/secret")?;
-    on.done("cluster backup create --wait")?;
-    let listed = on.done("-o json cluster backup list")?.says(&[earlier])?.json()?;
-    let mut ids = listed
+fn create_key_and_backup(machine: &Machine, name: &str, previous_backup_id: &str) -> Result<(String, String)> {
+    let secret = json_field(machine, &format!("dns key create {name} --transfer"), "/secret")?;
+    machine.hearth_ok("cluster backup create --wait")?;
+    let backups = machine.hearth_ok("-o json cluster backup list")?.expect_text(&[previous_backup_id])?.json()?;
+    let mut ids = backups
         .as_array()
         .into_iter()
         .flatten()
         .filter_map(|backup| backup["id"].as_str());
     Ok((
         format!("hmac-sha256:{name}:{secret}"),
-        ids.find(|id| *id != earlier).context("no new backup")?.to_owned(),
+        ids.find(|id| *id != previous_backup_id).context("no new backup")?.to_owned(),
     ))
 }
 
-fn transfers(on: &Machine, key: &str) -> Result<()> {
+fn check_zone_transfer(machine: &Machine, key: &str) -> Result<()> {
     wait::until_ok("the TSIG key works", 30, || {
-        on.run("dig")
+        machine.run("dig")
             .words(&format!("@127.0.0.1 -p 5300 -y {key} hearth.internal AXFR"))
             .ok()?
-            .says(&["XFR size"])
+            .expect_text(&["XFR size"])
             .map(drop)
     })
 }
 
-fn aegis(on: &Machine, path: &str) -> Cmd {
-    on.run("curl")
+fn aegis_request(machine: &Machine, path: &str) -> Cmd {
+    machine.run("curl")
         .words("-sS --fail-with-body --noproxy * --cacert")
-        .arg(on.data().join("pki/ca.crt"))
+        .arg(machine.data().join("pki/ca.crt"))
         .arg(format!("https://127.0.0.1:8443{path}"))
 }
 
 /// Returns the number of Aegis's sealed records that `sealer` can decrypt.
-fn opened_by(sealer: &Sealer, on: &Machine) -> Result<usize> {
-    let listing = on
+fn count_decryptable_records(sealer: &Sealer, machine: &Machine) -> Result<usize> {
+    let listing = machine
         .run("etcdctl")
         .words("--command-timeout 30s get --hex --prefix /aegis/v1/secret/")
         .ok()?
@@ -86,22 +86,22 @@ fn opened_by(sealer: &Sealer, on: &Machine) -> Result<usize> {
         .count())
 }
 
-fn keyrings(on: &Machine) -> Result<[Keyring; 2]> {
-    let load = |file| Keyring::load(&on.data().join("pki").join(file));
+fn keyrings(machine: &Machine) -> Result<[Keyring; 2]> {
+    let load = |file| Keyring::load(&machine.data().join("pki").join(file));
     Ok([load("seal.key")?, load("dns-seal.key")?])
 }
 
 /// Starts a rotation while one Aegis server is suspended, kills both servers mid-rotation, and waits until
 /// the rotation resumes.
-fn interrupt_a_rotation(first: &Machine, second: &Machine, api_key: &str) -> Result<()> {
-    let rotation = |on| aegis(on, "/v1/key-rotation").arg("--oauth2-bearer").arg(api_key);
+fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Result<()> {
+    let rotation = |machine| aegis_request(machine, "/v1/key-rotation").arg("--oauth2-bearer").arg(api_key);
     let servers = [first.pid("aegis")?, second.pid("aegis")?];
-    send(servers[1], Signal::SIGSTOP);
+    send_signal(servers[1], Signal::SIGSTOP);
     rotation(first).words("--json {}").ok()?;
     wait::until("the first node has the new key", 60, || {
         Ok((keyrings(first)?[0].keys().count() == 2).then_some(()))
     })?;
-    rotation(first).ok()?.says(&["distributing_seal_key", "node02"])?;
+    rotation(first).ok()?.expect_text(&["distributing_seal_key", "node02"])?;
     ensure!(
         keyrings(first)?
             .iter()
@@ -109,11 +109,11 @@ fn interrupt_a_rotation(first: &Machine, second: &Machine, api_key: &str) -> Res
         "a key that one node lacks is in use"
     );
     for server in servers {
-        send(server, Signal::SIGKILL);
+        send_signal(server, Signal::SIGKILL);
     }
-    [first, second].into_iter().try_for_each(|on| {
+    [first, second].into_iter().try_for_each(|machine| {
         wait::until_ok("the rotation has resumed", 120, || {
-            rotation(on).ok()?.says(&["replacing_ca"]).map(drop)
+            rotation(machine).ok()?.expect_text(&["replacing_ca"]).map(drop)
         })
     })
 }
@@ -124,11 +124,11 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         let first = machines.get(1)?;
         let second = machines.get(2)?;
         let third = machines.get(3)?;
-        with_light_image(first.shell(SETUP))?.ok()?;
-        let before = key_and_backup(first, "before", "")?;
+        with_light_image(first.shell(SETUP_SCRIPT))?.ok()?;
+        let before = create_key_and_backup(first, "before", "")?;
         join(second, first, "--roles control-plane")?;
         join(third, first, "--roles control-plane")?;
-        first.done("node remove node03")?.says(&[WARNING])?;
+        first.hearth_ok("node remove node03")?.expect_text(&[ROTATION_HINT])?;
         let old_keys = keyrings(third)?;
         let old_sealer = Sealer::new(*keyrings(third)?[0].current());
         destroy(third, machines)?;
@@ -136,7 +136,7 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
             second
                 .hearth("status")
                 .run()?
-                .says(&[WARNING, "node03"])
+                .expect_text(&[ROTATION_HINT, "node03"])
                 .map(drop)
         })?;
 
@@ -146,9 +146,9 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
             &certificate,
             [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),
         )?;
-        let token = field(first, "iam narrow admin --on root", "/access_token")?;
-        let api_key = field(first, "iam key create ci", "/secret")?;
-        let whoami = || aegis(second, "/v1/whoami");
+        let token = json_field(first, "iam narrow admin --on root", "/access_token")?;
+        let api_key = json_field(first, "iam key create ci", "/secret")?;
+        let whoami = || aegis_request(second, "/v1/whoami");
         let old_credentials = || {
             [
                 whoami().arg("--cert").arg(&certificate),
@@ -158,17 +158,17 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         old_credentials()
             .into_iter()
             .try_for_each(|request| request.ok().map(drop))?;
-        ensure!(opened_by(&old_sealer, first)? > 0);
+        ensure!(count_decryptable_records(&old_sealer, first)? > 0);
 
-        interrupt_a_rotation(first, second, &api_key)?;
+        interrupt_rotation(first, second, &api_key)?;
         Runbook::open("lost-machine")?
             .run("Rotate the keys", first, &[])?
-            .says(&["TSIG"])?;
+            .expect_text(&["TSIG"])?;
         old_credentials()
             .into_iter()
-            .try_for_each(|request| request.refused().map(drop))?;
+            .try_for_each(|request| request.expect_failure().map(drop))?;
         ensure!(
-            opened_by(&old_sealer, first)? == 0,
+            count_decryptable_records(&old_sealer, first)? == 0,
             "the old seal key still decrypts records"
         );
         ensure!(keyrings(first)? == keyrings(second)?);
@@ -184,14 +184,14 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
             Ok(())
         })?;
         sign_in(second, &first.password()?)?;
-        let after = key_and_backup(second, "after", &before.1)?;
+        let after = create_key_and_backup(second, "after", &before.1)?;
 
         for (key, backup) in [&before, &after] {
-            third.shell(&format!("{RESTORE} {backup}")).ok()?;
+            third.shell(&format!("{RESTORE_SCRIPT} {backup}")).ok()?;
             [first, second, third]
                 .into_iter()
-                .try_for_each(|on| transfers(on, key))?;
-            third.done(&format!("cluster backup verify {backup}"))?;
+                .try_for_each(|machine| check_zone_transfer(machine, key))?;
+            third.hearth_ok(&format!("cluster backup verify {backup}"))?;
             destroy(third, machines)?;
         }
         Ok(())

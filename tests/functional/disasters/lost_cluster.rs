@@ -15,9 +15,9 @@ use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, wait_for_replicas};
 
 /// The backup directory and the passphrase file.
-struct Offsite(String, String);
+struct OffsiteRepository(String, String);
 
-impl Offsite {
+impl OffsiteRepository {
     fn new(machines: &Machines) -> Result<Self> {
         let [directory, passphrase] =
             ["offsite", "passphrase"].map(|name| machines.path().join(name).display().to_string());
@@ -26,13 +26,13 @@ impl Offsite {
     }
 
     /// Renames the repository's directory, because after a disaster it may be mounted at another path.
-    fn moved(self) -> Result<Self> {
+    fn relocate(self) -> Result<Self> {
         let directory = format!("{}-moved", self.0);
         fs::rename(&self.0, &directory)?;
         Ok(Self(directory, self.1))
     }
 
-    fn variables<'a>(&'a self, first: &'a Machine) -> [(&'a str, &'a str); 3] {
+    fn runbook_variables<'a>(&'a self, first: &'a Machine) -> [(&'a str, &'a str); 3] {
         [
             ("BACKUPS", &self.0),
             ("PASSPHRASE_FILE", &self.1),
@@ -40,7 +40,7 @@ impl Offsite {
         ]
     }
 
-    fn restore(&self) -> String {
+    fn restore_command(&self) -> String {
         format!(
             "cluster restore --directory {} --passphrase-file {}",
             self.0, self.1
@@ -49,112 +49,112 @@ impl Offsite {
 }
 
 #[test]
-fn a_cluster_comes_back_on_another_machine() -> Result<()> {
+fn cluster_is_restored_on_another_machine() -> Result<()> {
     scenario(2, |machines| {
         let old = machines.get(1)?;
         let new = machines.get(2)?;
         let runbook = Runbook::open("lost-cluster")?;
-        let offsite = Offsite::new(machines)?;
+        let offsite = OffsiteRepository::new(machines)?;
         old.hearth(&format!("up --no-first-vm --address {}", old.address))
             .ok()?;
         let inventory = Inventory::create(old, "node01")?;
-        order_wipe(old)?;
-        runbook.run("Before the disaster", old, &offsite.variables(old))?;
+        schedule_wipe(old)?;
+        runbook.run("Before the disaster", old, &offsite.runbook_variables(old))?;
         old.hearth("backup target delete offsite")
-            .refused()?
-            .says(&["cluster backups use"])?;
-        old.hearth(&offsite.restore())
-            .refused()?
-            .says(&["already belongs to a cluster"])?;
+            .expect_failure()?
+            .expect_text(&["cluster backups use"])?;
+        old.hearth(&offsite.restore_command())
+            .expect_failure()?
+            .expect_text(&["already belongs to a cluster"])?;
         destroy(old, machines)?;
 
-        let offsite = offsite.moved()?;
-        refusals(new, &offsite, machines)?;
-        let restored = runbook.run("Restore the first machine", new, &offsite.variables(new))?;
-        restored.says(&[
+        let offsite = offsite.relocate()?;
+        check_invalid_restores(new, &offsite, machines)?;
+        let output = runbook.run("Restore the first machine", new, &offsite.runbook_variables(new))?;
+        output.expect_text(&[
             "snapshot tuesday of VM default/web",
             "stored metrics",
             "token issuer",
         ])?;
-        ensure!(!restored.stdout.contains("pending"), "{restored}");
+        ensure!(!output.stdout.contains("pending"), "{output}");
         runbook
             .run("Check the result", new, &[])?
-            .says(&["daily 02:30"])?;
+            .expect_text(&["daily 02:30"])?;
         inventory.check(new)?;
-        for words in ["metal list", &format!("metal show {METAL}")] {
-            new.done(words)?
-                .says(&["discovered"])
+        for words in ["metal list", &format!("metal show {METAL_MACHINE}")] {
+            new.hearth_ok(words)?
+                .expect_text(&["discovered"])
                 .context("the backup's wipe is still pending")?;
         }
-        let listed = new.done("-o json node machines")?.stdout;
+        let machine_list = new.hearth_ok("-o json node machines")?.stdout;
         ensure!(
-            listed.contains(&new.address) && !listed.contains(&old.address),
-            "{listed}"
+            machine_list.contains(&new.address) && !machine_list.contains(&old.address),
+            "{machine_list}"
         );
         ensure!(fs::read_to_string(new.data().join("pki/refused-machines"))?.contains("node01-first"));
-        life_cycle(new, &offsite)
+        check_backup_lifecycle(new, &offsite)
     })
 }
 
-const METAL: &str = "52-54-00-00-00-07";
+const METAL_MACHINE: &str = "52-54-00-00-00-07";
 
 /// Stores a record of an installed bare-metal machine and schedules it to be erased at its next network boot.
-fn order_wipe(on: &Machine) -> Result<()> {
+fn schedule_wipe(machine: &Machine) -> Result<()> {
     let record = serde_json::json!({
         "v": 1, "seen_s": 5, "stage": {"installed": {"node": "node07", "disk": "A", "wipe": false, "begun": true}},
         "facts": {"model": "m", "serial": "", "firmware": "bios", "cpus": 1, "memory_bytes": 2, "disks": []},
     });
-    on.shell(&format!(
+    machine.shell(&format!(
         "cd $HEARTH_DATA_DIR/pki; etcdctl --endpoints https://127.0.0.1:2379 --cacert ca.crt --cert kindling.crt --key kindling.key \
-         put /kindling/v1/metal/{METAL} '{record}'"
+         put /kindling/v1/metal/{METAL_MACHINE} '{record}'"
     ))
     .ok()?;
-    on.done(&format!("metal wipe {METAL}"))?;
-    on.done("metal list")?.says(&["to be erased"]).map(drop)
+    machine.hearth_ok(&format!("metal wipe {METAL_MACHINE}"))?;
+    machine.hearth_ok("metal list")?.expect_text(&["to be erased"]).map(drop)
 }
 
 /// Checks that invalid restore commands fail without leaving state that would block the real restore.
-fn refusals(on: &Machine, offsite: &Offsite, machines: &Machines) -> Result<()> {
-    let wrong = machines.path().join("wrong").display().to_string();
-    fs::write(&wrong, "another passphrase\n")?;
-    on.hearth(&Offsite(offsite.0.clone(), wrong).restore())
-        .refused()?
-        .says(&["wrong passphrase"])?;
-    on.hearth(&offsite.restore()).refused()?.says(&["--address"])?;
-    on.hearth(&offsite.restore())
+fn check_invalid_restores(machine: &Machine, offsite: &OffsiteRepository, machines: &Machines) -> Result<()> {
+    let wrong_passphrase_file = machines.path().join("wrong").display().to_string();
+    fs::write(&wrong_passphrase_file, "another passphrase\n")?;
+    machine.hearth(&OffsiteRepository(offsite.0.clone(), wrong_passphrase_file).restore_command())
+        .expect_failure()?
+        .expect_text(&["wrong passphrase"])?;
+    machine.hearth(&offsite.restore_command()).expect_failure()?.expect_text(&["--address"])?;
+    machine.hearth(&offsite.restore_command())
         .arg("ghost")
-        .refused()?
-        .says(&["no readable cluster backup `ghost`"])?;
-    ensure!(!on.data().join("pki").exists());
+        .expect_failure()?
+        .expect_text(&["no readable cluster backup `ghost`"])?;
+    ensure!(!machine.data().join("pki").exists());
     Ok(())
 }
 
 /// Checks that the restored cluster finds its backup at the new location, detects corruption in it, and can
 /// delete it.
-fn life_cycle(on: &Machine, offsite: &Offsite) -> Result<()> {
-    let listed = on.done("-o json cluster backup list")?.json()?;
+fn check_backup_lifecycle(machine: &Machine, offsite: &OffsiteRepository) -> Result<()> {
+    let backups = machine.hearth_ok("-o json cluster backup list")?.json()?;
     ensure!(
-        listed[0]["state"] == "ok" && listed[0]["disks"] == true,
-        "{listed}"
+        backups[0]["state"] == "ok" && backups[0]["disks"] == true,
+        "{backups}"
     );
-    let id = listed[0]["id"].as_str().context("no id")?;
-    on.shell(&format!(
+    let id = backups[0]["id"].as_str().context("no id")?;
+    machine.shell(&format!(
         "truncate -s -1 $(ls -S {}/chunks/cluster-*/*/* | sed -n 1p)",
         offsite.0
     ))
     .ok()?;
-    on.hearth(&format!("cluster backup verify {id}"))
-        .refused()?
-        .says(&["corrupt"])?;
-    on.done(&format!("cluster backup delete {id}"))?;
-    on.hearth(&format!("cluster backup show {id}"))
-        .refused()?
-        .says(&["not found"])
+    machine.hearth(&format!("cluster backup verify {id}"))
+        .expect_failure()?
+        .expect_text(&["corrupt"])?;
+    machine.hearth_ok(&format!("cluster backup delete {id}"))?;
+    machine.hearth(&format!("cluster backup show {id}"))
+        .expect_failure()?
+        .expect_text(&["not found"])
         .map(drop)
 }
 
 #[test]
-fn three_machines_come_back_at_other_addresses() -> Result<()> {
+fn three_machines_are_restored_at_new_addresses() -> Result<()> {
     if test_env::requires_full("restoring three machines") {
         return Ok(());
     }
@@ -162,30 +162,30 @@ fn three_machines_come_back_at_other_addresses() -> Result<()> {
         let old = machines.get(1)?;
         let new = machines.get(4)?;
         let runbook = Runbook::open("lost-cluster")?;
-        let offsite = Offsite::new(machines)?;
+        let offsite = OffsiteRepository::new(machines)?;
         // Start as a single machine without an address, then grow into a cluster.
         old.hearth("up --no-first-vm --nodes 1").ok()?;
-        let growth = Runbook::open("address-change")?;
-        growth.run("Change the address", old, &[("ADDRESS", &old.address)])?;
-        growth.finish()?;
+        let address_runbook = Runbook::open("address-change")?;
+        address_runbook.run("Change the address", old, &[("ADDRESS", &old.address)])?;
+        address_runbook.finish()?;
         join(machines.get(2)?, old, "")?;
         join(machines.get(3)?, old, "")?;
         let inventory = Inventory::create(old, "node02")?;
         let password = old.password()?;
-        old.done("vm create idle --disk 16MiB --memory 96MiB --node-label place=here --wait")?;
-        runbook.run("Before the disaster", old, &offsite.variables(old))?;
+        old.hearth_ok("vm create idle --disk 16MiB --memory 96MiB --node-label place=here --wait")?;
+        runbook.run("Before the disaster", old, &offsite.runbook_variables(old))?;
         (1..=3).try_for_each(|number| destroy(machines.get(number)?, machines))?;
 
-        let restored = runbook.run("Restore the first machine", new, &offsite.variables(new))?;
-        restored.says(&["VM default/web", "pending", "--name node02", "--name node03"])?;
+        let output = runbook.run("Restore the first machine", new, &offsite.runbook_variables(new))?;
+        output.expect_text(&["VM default/web", "pending", "--name node02", "--name node03"])?;
         sign_in(new, &password)?;
         new.hearth("vm start web")
-            .refused()?
-            .says(&["waiting for its disks"])?;
+            .expect_failure()?
+            .expect_text(&["waiting for its disks"])?;
         new.hearth("backup create web --wait")
-            .refused()?
-            .says(&["waiting for its disks"])?;
-        new.done("vm stop idle")?;
+            .expect_failure()?
+            .expect_text(&["waiting for its disks"])?;
+        new.hearth_ok("vm stop idle")?;
         for (node, number) in [("node02", 5), ("node03", 6)] {
             let token = runbook
                 .run("Create a token for each other machine", new, &[("NODE", node)])?
@@ -194,14 +194,14 @@ fn three_machines_come_back_at_other_addresses() -> Result<()> {
             runbook.run("Join each other machine", machines.get(number)?, &variables)?;
         }
         wait::until_ok("nothing is pending", 300, || {
-            let status = new.done("-o json cluster restore-status")?.json()?;
+            let status = new.hearth_ok("-o json cluster restore-status")?.json()?;
             ensure!(status["pending"] == serde_json::json!([]), "{status}");
             Ok(())
         })?;
         runbook.run("Check the result", new, &[])?;
         inventory.check(new)?;
         wait_for_replicas(new, 3)?;
-        let idle = new.done("-o json vm show idle")?.json()?;
+        let idle = new.hearth_ok("-o json vm show idle")?.json()?;
         ensure!(idle["state"] == "stopped", "the restore undid a stop: {idle}");
         runbook.finish()
     })
@@ -215,51 +215,51 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
     scenario(2, |machines| {
         let old = machines.get(1)?;
         let new = machines.get(2)?;
-        let offsite = Offsite::new(machines)?;
+        let offsite = OffsiteRepository::new(machines)?;
         old.hearth("up --no-first-vm --nodes 2").ok()?;
         old.hearth(&format!("up --address {}", old.address))
-            .refused()?
-            .says(&["hearth cluster restore --address"])?;
-        old.done(&format!(
+            .expect_failure()?
+            .expect_text(&["hearth cluster restore --address"])?;
+        old.hearth_ok(&format!(
             "backup target create offsite --directory {} --passphrase-file {}",
             offsite.0, offsite.1
         ))?;
-        old.done("node cordon node01")?;
-        old.done("vm create blank --disk 16MiB --memory 96MiB --wait")?;
-        old.done("node uncordon node01")?;
-        old.done("backup schedule create nightly --schedule yearly --all --keep-last 1")?;
-        let vm_backup = old.done("-o json backup create blank --wait")?.json()?;
+        old.hearth_ok("node cordon node01")?;
+        old.hearth_ok("vm create blank --disk 16MiB --memory 96MiB --wait")?;
+        old.hearth_ok("node uncordon node01")?;
+        old.hearth_ok("backup schedule create nightly --schedule yearly --all --keep-last 1")?;
+        let vm_backup = old.hearth_ok("-o json backup create blank --wait")?.json()?;
         old.hearth("cluster backup schedule set --keep-last 1 --schedule")
             .arg("* * * * *")
             .ok()?;
         wait::until_ok("the second scheduled backup has replaced the first", 300, || {
-            let runs = old.done("-o json cluster backup status")?.json()?["runs"].take();
-            let listed = old.done("-o json cluster backup list")?.json()?;
+            let runs = old.hearth_ok("-o json cluster backup status")?.json()?["runs"].take();
+            let backups = old.hearth_ok("-o json cluster backup list")?.json()?;
             ensure!(
                 runs[0]["state"] == "succeeded" && runs[1]["state"] == "succeeded",
                 "{runs}"
             );
             ensure!(
-                listed[0]["id"] == runs[0]["backup"] && listed[1].is_null(),
-                "{listed}"
+                backups[0]["id"] == runs[0]["backup"] && backups[1].is_null(),
+                "{backups}"
             );
             Ok(())
         })?;
         destroy(old, machines)?;
 
-        let restore = format!("{} --address {}", offsite.restore(), new.address);
-        interrupt(new, &restore)?;
-        new.hearth("up").refused()?.says(&["was interrupted"])?;
+        let restore = format!("{} --address {}", offsite.restore_command(), new.address);
+        interrupt_restore(new, &restore)?;
+        new.hearth("up").expect_failure()?.expect_text(&["was interrupted"])?;
         new.hearth(&restore)
-            .limit_s(600)
+            .timeout_s(600)
             .ok()?
-            .says(&["the disks of VM default/blank", "backup schedule nightly"])?;
-        ensure!(new.done("-o json backup schedule show nightly")?.json()?["enabled"] == false);
-        let nodes = new.done("-o json node list")?.json()?;
+            .expect_text(&["the disks of VM default/blank", "backup schedule nightly"])?;
+        ensure!(new.hearth_ok("-o json backup schedule show nightly")?.json()?["enabled"] == false);
+        let nodes = new.hearth_ok("-o json node list")?.json()?;
         ensure!(nodes[0]["name"] == "node01" && nodes[1].is_null(), "{nodes}");
-        let vm = new.done("-o json vm show blank")?.json()?;
+        let vm = new.hearth_ok("-o json vm show blank")?.json()?;
         ensure!(vm["node"] == "node01" && vm["state"] != "running", "{vm}");
-        new.done(&format!(
+        new.hearth_ok(&format!(
             "vm restore {} --overwrite --start --wait",
             vm_backup["id"].as_str().context("no id")?
         ))?;
@@ -270,9 +270,9 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
 /// Checks that the restored schedule (keep one backup, run every minute) prunes pre-restore backups only
 /// after the schedule has been set again.
 fn check_restored_retention(new: &Machine) -> Result<()> {
-    let source = new.done("-o json cluster restore-status")?.json()?["backup"].take();
-    let newest_run = || anyhow::Ok(new.done("-o json cluster backup status")?.json()?["runs"][0].take());
-    let is_source_kept_by_next_run = || {
+    let source = new.hearth_ok("-o json cluster restore-status")?.json()?["backup"].take();
+    let newest_run = || anyhow::Ok(new.hearth_ok("-o json cluster backup status")?.json()?["runs"][0].take());
+    let source_survives_next_run = || {
         let before = newest_run()?;
         wait::until_ok("a scheduled backup succeeds", 300, || {
             let run = newest_run()?;
@@ -282,9 +282,9 @@ fn check_restored_retention(new: &Machine) -> Result<()> {
             );
             Ok(())
         })?;
-        let listed = new.done("-o json cluster backup list")?.json()?;
+        let backups = new.hearth_ok("-o json cluster backup list")?.json()?;
         anyhow::Ok(
-            listed
+            backups
                 .as_array()
                 .context("no list")?
                 .iter()
@@ -292,47 +292,47 @@ fn check_restored_retention(new: &Machine) -> Result<()> {
         )
     };
     ensure!(
-        is_source_kept_by_next_run()?,
+        source_survives_next_run()?,
         "the restored schedule pruned {source}"
     );
-    new.done("cluster backup status")?
-        .says(&["all before the restore"])?;
+    new.hearth_ok("cluster backup status")?
+        .expect_text(&["all before the restore"])?;
     new.hearth("cluster backup schedule set --keep-last 1 --schedule")
         .arg("* * * * *")
         .ok()?;
-    ensure!(!is_source_kept_by_next_run()?, "{source} is still kept");
+    ensure!(!source_survives_next_run()?, "{source} is still kept");
     Ok(())
 }
 
 /// Starts the restore command and kills it once it has started the first services.
-fn interrupt(on: &Machine, restore: &str) -> Result<()> {
-    let mut child = on.hearth(restore).into_command().spawn()?;
-    let started = wait::until_ok("FlareDB runs", 300, || on.pid("flaredb-1").map(drop));
+fn interrupt_restore(machine: &Machine, restore: &str) -> Result<()> {
+    let mut child = machine.hearth(restore).into_command().spawn()?;
+    let start_result = wait::until_ok("FlareDB runs", 300, || machine.pid("flaredb-1").map(drop));
     let early_exit = child.try_wait()?;
     child.kill()?;
     child.wait()?;
     ensure!(early_exit.is_none(), "the restore ended before it was killed");
-    started
+    start_result
 }
 
 #[test]
-fn a_backup_outlives_a_crash_of_its_server_and_restores_from_s3() -> Result<()> {
+fn backup_survives_server_crash_and_restores_from_s3() -> Result<()> {
     if test_env::requires_full("restoring a cluster from S3") {
         return Ok(());
     }
     Platform::scenario(&[], |platform| {
-        let crash = platform.data().join("plasmavmc/fail-points/clusterbackup.copied");
+        let fail_point = platform.data().join("plasmavmc/fail-points/clusterbackup.copied");
         fs::create_dir_all(platform.data().join("plasmavmc/fail-points"))?;
         platform.up("--no-first-vm --nodes 1")?;
         let Some(server) = backup_target::s3_or_directory(platform, "offsite")? else {
             return Ok(());
         };
         platform.hearth("db create shop").ok()?;
-        fs::write(&crash, "")?;
+        fs::write(&fail_point, "")?;
         platform.hearth("cluster backup create").ok()?;
         wait::until_ok("the restarted server completes the backup", 300, || {
             let runs = platform.json("cluster backup status")?["runs"].take();
-            ensure!(runs[0]["state"] == "succeeded" && !crash.exists(), "{runs}");
+            ensure!(runs[0]["state"] == "succeeded" && !fail_point.exists(), "{runs}");
             Ok(())
         })?;
         platform.hearth("down").ok()?;
@@ -345,9 +345,9 @@ fn a_backup_outlives_a_crash_of_its_server_and_restores_from_s3() -> Result<()> 
             .hearth(&format!("cluster restore --revoke-credentials --s3-endpoint {endpoint} --s3-bucket backups --s3-access-key {key}"))
             .words("--s3-secret-key-file s3-secret --passphrase-file passphrase")
             .dir(sandbox)
-            .limit_s(600)
+            .timeout_s(600)
             .ok()?;
-        platform.hearth("db list").ok()?.says(&["shop"])?;
+        platform.hearth("db list").ok()?.expect_text(&["shop"])?;
         platform.hearth("cluster backup create --wait").ok().map(drop)
     })
 }

@@ -9,12 +9,12 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::wait;
 
-use super::inventory::{check_database, database_key, fill_database};
+use super::inventory::{check_database, database_key_request, fill_database};
 use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, wait_for_replicas};
 
 #[test]
-fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
+fn cluster_recovers_from_address_changes_and_machine_losses() -> Result<()> {
     if test_env::requires_full("losing machines one after the other") {
         return Ok(());
     }
@@ -51,8 +51,8 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
                 .ok()?;
         }
         ensure!(!second.data().join("pki/root.key").exists());
-        names_itself(second)?;
-        replace(machines.get(4)?, second).context("a lost machine")?;
+        check_advertises_own_address(second)?;
+        replace_lost_machine(machines.get(4)?, second).context("a lost machine")?;
 
         destroy(worker, machines)?;
         destroy(third, machines)?;
@@ -60,14 +60,14 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
         let runbook = Runbook::open("lost-quorum")?;
         runbook
             .run("Recover on the survivor", second, &[])?
-            .says(&["shop"])?;
+            .expect_text(&["shop"])?;
         sign_in(second, &password)?;
-        let left = runbook.run(
+        let remaining_nodes = runbook.run(
             "Remove the lost nodes",
             second,
             &[("LOST_NODES", "node03 node04")],
         )?;
-        ensure!(!left.stdout.contains("node03"), "{left}");
+        ensure!(!remaining_nodes.stdout.contains("node03"), "{remaining_nodes}");
         runbook.finish()?;
         check_database(second, &api_key)?;
 
@@ -76,7 +76,7 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
 }
 
 /// Changes a machine's address. The old address is removed before Hearth is notified of the new one.
-fn change_address(machine: &Machine, address: &str, signed_in: &Machine) -> Result<()> {
+fn change_address(machine: &Machine, address: &str, admin_machine: &Machine) -> Result<()> {
     machine
         .shell(&format!(
             "ip address del {}/24 dev eth0; ip address add {address}/24 dev eth0",
@@ -85,8 +85,8 @@ fn change_address(machine: &Machine, address: &str, signed_in: &Machine) -> Resu
         .ok()?;
     Runbook::open("address-change")?.run("Change the address", machine, &[("ADDRESS", address)])?;
     wait::until_ok("the cluster knows the address", 120, || {
-        signed_in.done("node machines")?.says(&[address])?;
-        let nodes = signed_in.done("-o json node list")?.json()?;
+        admin_machine.hearth_ok("node machines")?.expect_text(&[address])?;
+        let nodes = admin_machine.hearth_ok("-o json node list")?.json()?;
         ensure!(
             nodes
                 .as_array()
@@ -100,7 +100,7 @@ fn change_address(machine: &Machine, address: &str, signed_in: &Machine) -> Resu
 }
 
 /// Checks that, with the first machine gone, a node advertises its own address to browsers and OIDC clients.
-fn names_itself(node: &Machine) -> Result<()> {
+fn check_advertises_own_address(node: &Machine) -> Result<()> {
     let base = format!("https://{}:8440", node.address);
     let curl = || {
         node.run("curl")
@@ -110,16 +110,16 @@ fn names_itself(node: &Machine) -> Result<()> {
     let discovery = curl()
         .arg(format!("{base}/.well-known/openid-configuration"))
         .ok()?;
-    discovery.says(&[&format!("{base}/oauth2/token"), &format!("{base}/jwks.json")])?;
+    discovery.expect_text(&[&format!("{base}/oauth2/token"), &format!("{base}/jwks.json")])?;
     let endpoint = discovery.json()?["device_authorization_endpoint"].take();
     let device = curl()
         .words("--data client_id=hearth-cli")
         .arg(endpoint.as_str().context("no device endpoint")?)
         .ok()?;
-    device.says(&[&format!("{base}/device")]).map(drop)
+    device.expect_text(&[&format!("{base}/device")]).map(drop)
 }
 
-fn replace(replacement: &Machine, survivor: &Machine) -> Result<()> {
+fn replace_lost_machine(replacement: &Machine, survivor: &Machine) -> Result<()> {
     let runbook = Runbook::open("lost-machine")?;
     runbook.run("Remove it", survivor, &[("NODE", "node01")])?;
     runbook.run("Rotate the keys", survivor, &[])?;
@@ -137,25 +137,25 @@ fn replace(replacement: &Machine, survivor: &Machine) -> Result<()> {
     runbook.finish()
 }
 
-fn lose_all_replicas(on: &Machine, machines: &Machines, api_key: &str) -> Result<()> {
-    on.cut_power(machines)?;
-    fs::remove_dir_all(on.data().join("flaredb-1"))?;
-    on.hearth("up").run()?.says(&["hearth db recover"])?;
+fn lose_all_replicas(machine: &Machine, machines: &Machines, api_key: &str) -> Result<()> {
+    machine.cut_power(machines)?;
+    fs::remove_dir_all(machine.data().join("flaredb-1"))?;
+    machine.hearth("up").run()?.expect_text(&["hearth db recover"])?;
     let runbook = Runbook::open("lost-database-replicas")?;
     runbook
-        .run("See what would be lost", on, &[])?
-        .says(&["shop", "nothing was changed"])?;
-    runbook.run("Recover", on, &[])?.says(&["are lost"])?;
+        .run("See what would be lost", machine, &[])?
+        .expect_text(&["shop", "nothing was changed"])?;
+    runbook.run("Recover", machine, &[])?.expect_text(&["are lost"])?;
     ensure!(
-        database_key(on, api_key, "shop")
+        database_key_request(machine, api_key, "shop")
             .run()?
             .stdout
             .contains("not_found")
     );
-    database_key(on, api_key, "shop")
+    database_key_request(machine, api_key, "shop")
         .words("--request PUT --data-binary 42")
         .ok()?;
-    check_database(on, api_key)?;
-    on.done("db create another")?;
+    check_database(machine, api_key)?;
+    machine.hearth_ok("db create another")?;
     runbook.finish()
 }

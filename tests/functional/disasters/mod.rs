@@ -14,16 +14,16 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Need, light_image, store, wait};
+use hearth_tests::{Cmd, Requirement, light_image, store, wait};
 
-use super::machines::token;
+use super::machines::create_join_token;
 
-const NEEDS: [Need; 5] = [
-    Need::Program("openssl", "openssl"),
-    store::NEED,
-    Need::Program("dig", "bind9-dnsutils"),
-    Need::Program("curl", "curl"),
-    Need::Program("faketime", "faketime"),
+const NEEDS: [Requirement; 5] = [
+    Requirement::Program("openssl", "openssl"),
+    store::NEEDS_ETCDCTL,
+    Requirement::Program("dig", "bind9-dnsutils"),
+    Requirement::Program("curl", "curl"),
+    Requirement::Program("faketime", "faketime"),
 ];
 
 /// Like [`Machines::scenario`], but the machines share one KVM probe result, because the probe is slow on
@@ -42,21 +42,21 @@ pub(super) fn with_light_image(command: Cmd) -> Result<Cmd> {
 }
 
 fn join(machine: &Machine, first: &Machine, options: &str) -> Result<()> {
-    let token = token(first, options)?;
+    let token = create_join_token(first, options)?;
     machine
         .hearth(&format!("join {} --token {token}", first.address))
         .ok()
         .map(drop)
 }
 
-pub(super) fn sign_in(on: &Machine, password: &str) -> Result<()> {
-    let login = on.hearth("login --username admin --password-stdin");
+pub(super) fn sign_in(machine: &Machine, password: &str) -> Result<()> {
+    let login = machine.hearth("login --username admin --password-stdin");
     login.stdin(password).ok().map(drop)
 }
 
-pub(super) fn wait_for_replicas(on: &Machine, count: usize) -> Result<()> {
+pub(super) fn wait_for_replicas(machine: &Machine, count: usize) -> Result<()> {
     wait::until_ok(&format!("every region has {count} replicas"), 300, || {
-        let status = on.hearth("-o json db status").ok()?.json()?;
+        let status = machine.hearth("-o json db status").ok()?.json()?;
         let mut regions = status["regions"].as_array().into_iter().flatten();
         let is_placed = regions.all(|region| {
             region["stores"]

@@ -33,20 +33,20 @@ fn request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machin
 
 /// Checks that a node's address changes only at that node's own request. `worker` is a compute-only node, and
 /// `outsider` is not in the cluster.
-pub(super) fn only_the_node_itself_changes_its_address(
+pub(super) fn check_only_node_can_change_its_address(
     control: &Machine,
     worker: &Machine,
-    elsewhere: &Machine,
+    outsider: &Machine,
 ) -> Result<()> {
-    request(worker, "relay", elsewhere, control)?
+    request(worker, "relay", outsider, control)?
         .ok()?
-        .says(&["requires the node's client certificate"])?;
+        .expect_text(&["requires the node's client certificate"])?;
     request(worker, "relay", worker, control)?
         .ok()?
-        .says(&["BEGIN CERTIFICATE"])?;
+        .expect_text(&["BEGIN CERTIFICATE"])?;
     request(control, "aegis", control, control)?
         .ok()?
-        .says(&["not this machine's node certificate"])?;
+        .expect_text(&["not this machine's node certificate"])?;
 
     let old = &worker.address;
     let new = "10.90.0.102";
@@ -55,6 +55,6 @@ pub(super) fn only_the_node_itself_changes_its_address(
     );
     worker.shell(&change).ok()?;
     wait::until_ok("the cluster knows the address", 60, || {
-        control.done("node machines")?.says(&[new]).map(drop)
+        control.hearth_ok("node machines")?.expect_text(&[new]).map(drop)
     })
 }

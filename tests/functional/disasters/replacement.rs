@@ -9,7 +9,7 @@ use hearth_tests::machines::{Machine, Machines};
 
 use super::runbook::Runbook;
 use super::{destroy, join, reissue, scenario, sign_in, wait_for_replicas, with_light_image};
-use crate::functional::machines::token;
+use crate::functional::machines::create_join_token;
 
 #[test]
 fn the_vms_of_a_lost_compute_node_are_recovered() -> Result<()> {
@@ -21,7 +21,7 @@ fn the_vms_of_a_lost_compute_node_are_recovered() -> Result<()> {
         join(lost, survivor, "--name lost --roles compute")?;
         replace(machines, lost, survivor, "compute")?;
         let replacement = machines.get(3)?;
-        reissue::only_the_node_itself_changes_its_address(survivor, replacement, lost).context("reissuing")
+        reissue::check_only_node_can_change_its_address(survivor, replacement, lost).context("reissuing")
     })
 }
 
@@ -33,7 +33,7 @@ fn the_vms_of_the_first_machine_are_recovered() -> Result<()> {
     scenario(4, |machines| {
         let lost = machines.get(1)?;
         let survivor = machines.get(2)?;
-        lost.done(&format!(
+        lost.hearth_ok(&format!(
             "up --no-first-vm --name lost --address {}",
             lost.address
         ))?;
@@ -46,9 +46,9 @@ fn the_vms_of_the_first_machine_are_recovered() -> Result<()> {
     })
 }
 
-fn step(on: &Machine, name: &str) -> Result<()> {
+fn run_step(machine: &Machine, name: &str) -> Result<()> {
     let steps = hearth_tests::root().join("tests/functional/disasters/replacement.sh");
-    let command = on.shell(&format!(r#". "$STEPS"; set -x; {name}"#));
+    let command = machine.shell(&format!(r#". "$STEPS"; set -x; {name}"#));
     command
         .env("STEPS", steps)
         .ok()
@@ -60,32 +60,32 @@ fn step(on: &Machine, name: &str) -> Result<()> {
 fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str) -> Result<()> {
     let runbook = Runbook::open("lost-machine")?;
     let replacement = machines.get(3)?;
-    step(survivor, "set_storage")?;
-    step(lost, "set_storage")?;
-    step(survivor, "create_vms")?;
+    run_step(survivor, "set_storage")?;
+    run_step(lost, "set_storage")?;
+    run_step(survivor, "create_vms")?;
 
     destroy(lost, machines)?;
-    step(lost, "lose_pool")?;
+    run_step(lost, "lose_pool")?;
     survivor.wait_for_failover()?;
-    step(survivor, "fail_over")?;
+    run_step(survivor, "fail_over")?;
     runbook.run("Remove it", survivor, &[("NODE", "lost")])?;
     if roles != "compute" {
         runbook.run("Rotate the keys", survivor, &[])?;
     }
-    step(survivor, "restore_elsewhere")?;
+    run_step(survivor, "restore_elsewhere")?;
 
-    let token = token(survivor, &format!("--name lost --roles {roles}"))?;
+    let token = create_join_token(survivor, &format!("--name lost --roles {roles}"))?;
     runbook.run(
         "Join the replacement",
         replacement,
         &[("ADDRESS", &survivor.address), ("TOKEN", &token)],
     )?;
-    step(replacement, "set_storage")?;
-    step(survivor, "restore_in_place")?;
+    run_step(replacement, "set_storage")?;
+    run_step(survivor, "restore_in_place")?;
 
-    step(replacement, "hearth down --guest-timeout 1")?;
+    run_step(replacement, "hearth down --guest-timeout 1")?;
     survivor.wait_for_failover()?;
-    step(survivor, "fail_over_late")?;
-    step(replacement, "hearth up")?;
-    step(survivor, "check_recovered")
+    run_step(survivor, "fail_over_late")?;
+    run_step(replacement, "hearth up")?;
+    run_step(survivor, "check_recovered")
 }

@@ -10,7 +10,7 @@ use hearth_tests::{Cmd, Output};
 pub(super) struct Runbook {
     /// The concatenated `sh` blocks of each section, by heading.
     sections: BTreeMap<String, String>,
-    used: RefCell<BTreeSet<String>>,
+    executed_headings: RefCell<BTreeSet<String>>,
 }
 
 impl Runbook {
@@ -28,34 +28,34 @@ impl Runbook {
         }
         Ok(Self {
             sections,
-            used: RefCell::default(),
+            executed_headings: RefCell::default(),
         })
     }
 
-    pub(super) fn command(&self, heading: &str, on: &Machine, variables: &[(&str, &str)]) -> Result<Cmd> {
+    pub(super) fn command(&self, heading: &str, machine: &Machine, variables: &[(&str, &str)]) -> Result<Cmd> {
         let script = self
             .sections
             .get(heading)
             .with_context(|| format!("the runbook has no commands under `{heading}`"))?;
-        self.used.borrow_mut().insert(heading.to_owned());
-        Ok(variables.iter().fold(on.shell(script), |command, (name, value)| {
+        self.executed_headings.borrow_mut().insert(heading.to_owned());
+        Ok(variables.iter().fold(machine.shell(script), |command, (name, value)| {
             command.env(name, value)
         }))
     }
 
-    pub(super) fn run(&self, heading: &str, on: &Machine, variables: &[(&str, &str)]) -> Result<Output> {
-        self.command(heading, on, variables)?
+    pub(super) fn run(&self, heading: &str, machine: &Machine, variables: &[(&str, &str)]) -> Result<Output> {
+        self.command(heading, machine, variables)?
             .ok()
             .with_context(|| heading.to_owned())
     }
 
     /// Fails if the page has commands that were not run.
     pub(super) fn finish(self) -> Result<()> {
-        let used = self.used.into_inner();
+        let executed_headings = self.executed_headings.into_inner();
         let unused: Vec<_> = self
             .sections
             .keys()
-            .filter(|heading| !used.contains(*heading))
+            .filter(|heading| !executed_headings.contains(*heading))
             .collect();
         ensure!(unused.is_empty(), "no test runs the sections {unused:?}");
         Ok(())

@@ -8,11 +8,11 @@ use anyhow::{Context, Result};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, wait};
 
-use super::{CURL, FAKETIME, STATUS, expect, firewall, secret, with_clock};
-use crate::functional::machines::token;
+use super::{CURL, FAKETIME, STATUS_COMMAND, wait_for_findings, set_foreign_firewall, api_key_secret, with_clock};
+use crate::functional::machines::create_join_token;
 
 #[test]
-fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
+fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
     if test_env::requires_full("faults of machines") {
         return Ok(());
     }
@@ -35,11 +35,11 @@ fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
                 .hearth(&format!(
                     "join {} --token {}",
                     first.address,
-                    token(first, options)?
+                    create_join_token(first, options)?
                 ))
                 .ok()?;
         }
-        let key = secret(&first.done("-o json iam key create laptop")?)?;
+        let key = api_key_secret(&first.hearth_ok("-o json iam key create laptop")?)?;
         let login = laptop.hearth(&format!(
             "login --api-key-stdin --url https://{}:8440 --ca",
             first.address
@@ -48,30 +48,30 @@ fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
             .arg(first.data().join("pki/ca.crt"))
             .stdin(key.clone())
             .ok()?;
-        let status = || laptop.hearth(STATUS);
-        expect(status, &[])?;
-        expect(|| second.hearth(STATUS), &[])?;
-        expect(|| with_clock(status(), "+10m"), &["clock-drift"])?.says(&["this computer"])?;
-        reaches_the_worker(machines, &key).context("logs and metrics of a compute-only node")?;
-        faults_of_a_worker(worker, &status).context("faults of a compute-only node")?;
+        let status = || laptop.hearth(STATUS_COMMAND);
+        wait_for_findings(status, &[])?;
+        wait_for_findings(|| second.hearth(STATUS_COMMAND), &[])?;
+        wait_for_findings(|| with_clock(status(), "+10m"), &["clock-drift"])?.expect_text(&["this computer"])?;
+        check_worker_logs_and_metrics(machines, &key).context("logs and metrics of a compute-only node")?;
+        check_worker_faults(worker, &status).context("faults of a compute-only node")?;
 
         let rule = format!("ip saddr {} tcp dport 2379 reject with tcp reset", first.address);
-        firewall(third.run("nft"), "input", &rule)?;
-        expect(|| first.hearth(STATUS), &["chainfire-member-down"])?.says(&["chainfire-node03"])?;
-        firewall(third.run("nft"), "input", "policy accept")?;
+        set_foreign_firewall(third.run("nft"), "input", &rule)?;
+        wait_for_findings(|| first.hearth(STATUS_COMMAND), &["chainfire-member-down"])?.expect_text(&["chainfire-node03"])?;
+        set_foreign_firewall(third.run("nft"), "input", "policy accept")?;
 
         // A cluster that reports no findings must survive the loss of one machine.
-        expect(status, &[])?;
+        wait_for_findings(status, &[])?;
         third.cut_power(machines)?;
-        expect(status, &["node-down on node03"])?.says(&["hearth node remove node03"])?;
+        wait_for_findings(status, &["node-down on node03"])?.expect_text(&["hearth node remove node03"])?;
         laptop
             .hearth("doctor")
-            .refused()?
-            .says(&["node-down", &third.address])?;
+            .expect_failure()?
+            .expect_text(&["node-down", &third.address])?;
         laptop
             .hearth("logs aegis -n 1")
             .ok()?
-            .says(&["warning: node03 does not respond"])?;
+            .expect_text(&["warning: node03 does not respond"])?;
 
         second.cut_power(machines)?;
         let expected = [
@@ -79,28 +79,28 @@ fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
             "node-down on node03",
             "chainfire-no-quorum",
         ];
-        expect(|| first.hearth(STATUS), &expected)?;
+        wait_for_findings(|| first.hearth(STATUS_COMMAND), &expected)?;
         wait::until_ok("permissions cannot be checked", 180, || {
             laptop
                 .hearth("logs -n 1")
-                .refused()?
-                .says(&["authz-stale"])
+                .expect_failure()?
+                .expect_text(&["authz-stale"])
                 .map(drop)
         })?;
-        expect(status, &expected)?;
+        wait_for_findings(status, &expected)?;
         // With a credential that the monitor does not know, the CLI falls back to probing the API addresses.
         let config = laptop.data().with_file_name("config.toml");
         fs::write(&config, fs::read_to_string(&config)?.replace(&key, "unknown"))?;
-        expect(status, &["chainfire-no-quorum", "api-unreachable"]).map(drop)
+        wait_for_findings(status, &["chainfire-no-quorum", "api-unreachable"]).map(drop)
     })
 }
 
-fn reaches_the_worker(machines: &Machines, key: &str) -> Result<()> {
+fn check_worker_logs_and_metrics(machines: &Machines, key: &str) -> Result<()> {
     let first = machines.get(1)?;
     let laptop = machines.get(5)?;
     laptop
-        .done("logs agent --node worker --grep starting")?
-        .says(&["worker/agent-worker"])?;
+        .hearth_ok("logs agent --node worker --grep starting")?
+        .expect_text(&["worker/agent-worker"])?;
     let get = |path: &str| {
         let curl = laptop
             .run("curl")
@@ -110,34 +110,34 @@ fn reaches_the_worker(machines: &Machines, key: &str) -> Result<()> {
         curl.stdin(format!("Authorization: Bearer {key}")).ok()
     };
     let path = "nodes/worker/processes/agent-worker/metrics";
-    get("targets")?.says(&[path, "node03/chainfire-node03", "10.90.0.3:8450"])?;
-    get(path)?.says(&["hearth_node_cpus{node=\"worker\"}"])?;
+    get("targets")?.expect_text(&[path, "node03/chainfire-node03", "10.90.0.3:8450"])?;
+    get(path)?.expect_text(&["hearth_node_cpus{node=\"worker\"}"])?;
     let bundle = machines.path().join("bundle.tar.gz");
     laptop.hearth("support-bundle").arg(&bundle).ok()?;
     let names = Cmd::new("tar").arg("-tzf").arg(bundle).ok()?;
     names
-        .says(&["worker/log/relay.log", "node02/conf/aegis.toml"])
+        .expect_text(&["worker/log/relay.log", "node02/conf/aegis.toml"])
         .map(drop)
 }
 
-fn faults_of_a_worker(worker: &Machine, status: &dyn Fn() -> Cmd) -> Result<()> {
-    firewall(
+fn check_worker_faults(worker: &Machine, status: &dyn Fn() -> Cmd) -> Result<()> {
+    set_foreign_firewall(
         worker.run("nft"),
         "input",
         "tcp dport 8451 iifname eth0 reject with tcp reset",
     )?;
-    expect(status, &["node-unmonitored on worker"])?;
-    firewall(
+    wait_for_findings(status, &["node-unmonitored on worker"])?;
+    set_foreign_firewall(
         worker.run("nft"),
         "output",
         "tcp dport 2379 reject with tcp reset",
     )?;
-    expect(
+    wait_for_findings(
         status,
         &["agent-disconnected on worker", "fencing-lease-lost on worker"],
     )?;
-    firewall(worker.run("nft"), "output", "policy accept")?;
-    expect(status, &[])?;
+    set_foreign_firewall(worker.run("nft"), "output", "policy accept")?;
+    wait_for_findings(status, &[])?;
 
     let address = |verb: &str| {
         worker
@@ -146,13 +146,13 @@ fn faults_of_a_worker(worker: &Machine, status: &dyn Fn() -> Cmd) -> Result<()> 
             .ok()
     };
     address("delete")?;
-    expect(|| worker.hearth(STATUS), &["address-lost on worker"])?;
+    wait_for_findings(|| worker.hearth(STATUS_COMMAND), &["address-lost on worker"])?;
     address("add")?;
 
     worker.hearth("down").ok()?;
     with_clock(worker.hearth("up"), "+20m").ok()?;
-    expect(status, &["clock-skew on worker"])?.says(&["20 min ahead"])?;
+    wait_for_findings(status, &["clock-skew on worker"])?.expect_text(&["20 min ahead"])?;
     worker.hearth("down").ok()?;
     worker.hearth("up").ok()?;
-    expect(status, &[]).map(drop)
+    wait_for_findings(status, &[]).map(drop)
 }

@@ -15,36 +15,36 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Output, Platform, wait};
+use hearth_tests::{Cmd, Requirement, Output, Platform, wait};
 
-const STATUS: &str = "-o json status";
-const UNHEALTHY: i32 = 10;
-const FAKETIME: Need = Need::Program("faketime", "faketime");
-const CURL: Need = Need::Program("curl", "curl");
+const STATUS_COMMAND: &str = "-o json status";
+const UNHEALTHY_EXIT_CODE: i32 = 10;
+const FAKETIME: Requirement = Requirement::Program("faketime", "faketime");
+const CURL: Requirement = Requirement::Program("curl", "curl");
 const API: &str = "https://127.0.0.1:8440";
 
 /// Waits until `hearth status` reports exactly the `expected` findings, each with a fix, and exits with the
 /// matching code.
-fn expect(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Output> {
-    let wanted: BTreeSet<&str> = expected.iter().copied().collect();
+fn wait_for_findings(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Output> {
+    let expected_findings: BTreeSet<&str> = expected.iter().copied().collect();
     let output = wait::until(&format!("the findings are {expected:?}"), 180, || {
         let output = status().run()?;
-        let mut found = BTreeSet::new();
-        let mut critical = false;
+        let mut findings = BTreeSet::new();
+        let mut has_critical = false;
         for (line, next) in output.stderr.lines().zip(output.stderr.lines().skip(1)) {
             if let Some((severity @ ("critical" | "warning"), rest)) = line.split_once(": ") {
                 ensure!(next.starts_with("  fix: "), "no fix: {output}");
-                found.extend(rest.split(": ").next());
-                critical |= severity == "critical";
+                findings.extend(rest.split(": ").next());
+                has_critical |= severity == "critical";
             }
         }
         // Ignore unexpected disk findings, which depend on the host that runs the tests.
-        found.retain(|finding| {
-            !(finding.starts_with("disk-low") || finding.starts_with("disk-slow")) || wanted.contains(finding)
+        findings.retain(|finding| {
+            !(finding.starts_with("disk-low") || finding.starts_with("disk-slow")) || expected_findings.contains(finding)
         });
-        ensure!(found == wanted, "{}", output.stderr);
+        ensure!(findings == expected_findings, "{}", output.stderr);
         ensure!(
-            output.code == Some(if critical { UNHEALTHY } else { 0 }),
+            output.code == Some(if has_critical { UNHEALTHY_EXIT_CODE } else { 0 }),
             "{output}"
         );
         Ok(Some(output))
@@ -63,17 +63,17 @@ fn with_clock(command: Cmd, offset: &str) -> Cmd {
 }
 
 /// Runs `check` with `file` temporarily renamed.
-fn without<T>(file: &Path, check: impl FnOnce() -> Result<T>) -> Result<T> {
-    let aside = file.with_extension("aside");
-    fs::rename(file, &aside).with_context(|| format!("cannot move {}", file.display()))?;
+fn with_file_missing<T>(file: &Path, check: impl FnOnce() -> Result<T>) -> Result<T> {
+    let renamed = file.with_extension("aside");
+    fs::rename(file, &renamed).with_context(|| format!("cannot move {}", file.display()))?;
     let outcome = check();
-    fs::rename(&aside, file)?;
+    fs::rename(&renamed, file)?;
     outcome
 }
 
 /// Imitates another program's firewall by installing an nftables chain on `hook` with `rules`. Replaces the
 /// chain of any earlier call.
-fn firewall(nft: Cmd, hook: &str, rules: &str) -> Result<()> {
+fn set_foreign_firewall(nft: Cmd, hook: &str, rules: &str) -> Result<()> {
     let table = format!("table inet other {{ chain c {{ type filter hook {hook} priority 0; {rules}; }}; }}");
     nft.words("-f -")
         .stdin(format!("table inet other; delete table inet other\n{table}\n"))
@@ -91,22 +91,22 @@ fn image_file(platform: &Platform) -> Result<PathBuf> {
 }
 
 /// Creates an API key for monitoring by running the commands in the monitoring guide.
-fn viewer_key(platform: &Platform) -> Result<String> {
+fn create_viewer_key(platform: &Platform) -> Result<String> {
     let guide = fs::read_to_string(hearth_tests::root().join("docs/guides/monitoring.md"))?;
-    let mut last = None;
+    let mut last_output = None;
     for command in guide.lines().filter_map(|line| line.strip_prefix("   hearth ")) {
-        last = Some(
+        last_output = Some(
             platform
                 .hearth(command.split('|').next().unwrap_or_default())
                 .ok()?,
         );
     }
-    secret(&last.context("the guide has no commands")?)
+    api_key_secret(&last_output.context("the guide has no commands")?)
 }
 
 /// Extracts the secret from the JSON output of `iam key create`.
-fn secret(created: &Output) -> Result<String> {
-    Ok(created.json()?["secret"]
+fn api_key_secret(output: &Output) -> Result<String> {
+    Ok(output.json()?["secret"]
         .as_str()
         .context("no secret")?
         .to_owned())
@@ -115,7 +115,7 @@ fn secret(created: &Output) -> Result<String> {
 /// Sends a GET request and returns the HTTP status and the body.
 fn get(platform: &Platform, key: &str, url: &str) -> Result<(String, String)> {
     let curl = Cmd::new("curl").words("-sS --noproxy * -w %{http_code} -H @- --cacert");
-    let curl = curl.arg(platform.data().join("pki/ca.crt")).arg(url).limit_s(120);
+    let curl = curl.arg(platform.data().join("pki/ca.crt")).arg(url).timeout_s(120);
     let mut body = curl.stdin(format!("Authorization: Bearer {key}")).ok()?.stdout;
     Ok((body.split_off(body.len() - 3), body))
 }

@@ -8,26 +8,26 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use hearth_seal::Sealer;
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Platform, backup_target, send, store, wait};
+use hearth_tests::{Cmd, Platform, backup_target, send_signal, store, wait};
 use nix::sys::signal::Signal;
 
-use super::receiver::{PYTHON, Receiver, SECRET};
-use super::{API, viewer_key, without};
-use crate::functional::machines::token;
+use super::receiver::{PYTHON, NotificationReceiver, SECRET};
+use super::{API, create_viewer_key, with_file_missing};
+use crate::functional::machines::create_join_token;
 
-const KEY: &str = "/aegis/monitor/v1/notifications";
-const LOCAL_COPY: &str = "monitor/notifications.sealed";
+const SETTINGS_KEY: &str = "/aegis/monitor/v1/notifications";
+const LOCAL_SETTINGS_FILE: &str = "monitor/notifications.sealed";
 const BACKUP_FAILED: &str = "critical: backup-failed in project default";
 const NO_QUORUM: &str = "critical: chainfire-no-quorum";
 
 #[test]
 fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
-    Platform::light_scenario(&[store::NEED], |platform| {
+    Platform::light_scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
-        let receiver = Receiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
-        targets(platform, &receiver).context("targets")?;
-        bad_input(platform).context("bad input")?;
-        permissions(platform, &receiver).context("permissions")?;
+        let receiver = NotificationReceiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
+        create_and_test_targets(platform, &receiver).context("targets")?;
+        check_invalid_input(platform).context("bad input")?;
+        check_permissions(platform, &receiver).context("permissions")?;
 
         let silence = platform
             .json("notification silence create --duration 1h --node node01 --check dns-zone-unserved")?;
@@ -45,78 +45,78 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
             .hearth("backup schedule create nightly --all --schedule")
             .arg("0 0 29 2 *")
             .ok()?;
-        without(&repository, || {
-            let began = Instant::now();
-            platform.hearth("backup schedule run nightly --wait").refused()?;
-            platform.hearth("backup create web --wait").refused()?;
-            receiver.wait_for_both(BACKUP_FAILED, began)?;
-            receiver.wait_for_both("job-failed in project default", began)
+        with_file_missing(&repository, || {
+            let started_at = Instant::now();
+            platform.hearth("backup schedule run nightly --wait").expect_failure()?;
+            platform.hearth("backup create web --wait").expect_failure()?;
+            receiver.wait_for_both(BACKUP_FAILED, started_at)?;
+            receiver.wait_for_both("job-failed in project default", started_at)
         })?;
         receiver.wait("mail", "127.0.0.1:2553 responds with REFUSED")?;
         platform.hearth("dns zone delete own.test --force").ok()?;
 
         // Make the first delivery attempt fail, and kill the monitor before it retries.
-        receiver.has(0, "mail", "dns-zone-unserved")?;
-        fs::write(&receiver.outage, "")?;
+        receiver.check_count(0, "mail", "dns-zone-unserved")?;
+        fs::write(&receiver.outage_file, "")?;
         platform
             .hearth("notification silence delete")
             .arg(silence["id"].as_str().context("no id")?)
             .ok()?;
         receiver.wait("refused", "copy.test. is not served")?;
         let member = platform.pid("chainfire-1")?;
-        let began = Instant::now();
-        send(member, Signal::SIGSTOP);
-        send(platform.pid("monitor")?, Signal::SIGKILL);
-        fs::remove_file(&receiver.outage)?;
-        let notified = receiver.wait_for_both(NO_QUORUM, began);
-        send(member, Signal::SIGCONT);
-        notified?;
+        let started_at = Instant::now();
+        send_signal(member, Signal::SIGSTOP);
+        send_signal(platform.pid("monitor")?, Signal::SIGKILL);
+        fs::remove_file(&receiver.outage_file)?;
+        let notify_result = receiver.wait_for_both(NO_QUORUM, started_at);
+        send_signal(member, Signal::SIGCONT);
+        notify_result?;
         receiver.wait("webhook", "copy.test. is not served")?;
         receiver.wait_for_both("resolved: chainfire-no-quorum", Instant::now())?;
         receiver.wait("mail", "resolved: dns-notify-rejected")?;
 
-        receiver.has(1, "mail", BACKUP_FAILED)?;
-        receiver.has(0, "mail", "resolved: backup-failed")?;
+        receiver.check_count(1, "mail", BACKUP_FAILED)?;
+        receiver.check_count(0, "mail", "resolved: backup-failed")?;
         receiver.wait("slack", BACKUP_FAILED)?;
-        receiver.has(0, "slack", "warning:")?;
+        receiver.check_count(0, "slack", "warning:")?;
         receiver.wait("ntfy", "priority: high")?;
-        receiver.has(0, "ntfy", "backup-failed")?;
+        receiver.check_count(0, "ntfy", "backup-failed")?;
         receiver.wait("heartbeat", "GET").map(drop)
     })
 }
 
-fn targets(platform: &Platform, receiver: &Receiver) -> Result<()> {
+fn create_and_test_targets(platform: &Platform, receiver: &NotificationReceiver) -> Result<()> {
     for kind in ["mail", "webhook", "slack", "heartbeat"] {
-        platform.hearth(&receiver.target(kind)).ok()?;
+        platform.hearth(&receiver.create_target_command(kind)).ok()?;
     }
     let token = platform.sandbox().path().join("token");
     fs::write(&token, format!("{SECRET}\r\n"))?;
     platform
-        .hearth(&receiver.target("ntfy"))
+        .hearth(&receiver.create_target_command("ntfy"))
         .words("--exclude-check backup-failed --token-file")
         .arg(token)
         .ok()?;
     let target = |words: &str| platform.hearth("notification target").words(words);
     target("update slack --min-severity critical").ok()?;
     target("test mail").ok()?;
-    receiver.has(
+    receiver.check_count(
         1,
         "mail",
         "['a@example.org', 'b@example.org'] [hearth.internal] test notification",
     )?;
     target("test ntfy").ok()?;
-    receiver.has(1, "ntfy", &format!("Bearer {SECRET}"))?;
+    receiver.check_count(1, "ntfy", &format!("Bearer {SECRET}"))?;
 
     target(&format!(
         "create closed --kind webhook --enabled false --url http://127.0.0.1:9/{SECRET}"
     ))
     .ok()?;
-    let failure = target("test closed").refused()?;
-    failure.says(&["refused"])?;
-    let stored = store::at(&store::MEMBERS[..1])
+    let failure = target("test closed").expect_failure()?;
+    failure.expect_text(&["refused"])?;
+    let stored = store::etcdctl_for(&store::MEMBERS[..1])
         .words("get --prefix /aegis/")
         .ok()?;
-    stored.says(&[KEY])?;
+    stored.expect_text(&[SETTINGS_KEY])?;
     for output in [failure, stored, target("list -o json").ok()?] {
         ensure!(
             !output.stdout.contains(SECRET) && !output.stderr.contains(SECRET),
@@ -126,7 +126,7 @@ fn targets(platform: &Platform, receiver: &Receiver) -> Result<()> {
     target("delete closed").ok().map(drop)
 }
 
-fn bad_input(platform: &Platform) -> Result<()> {
+fn check_invalid_input(platform: &Platform) -> Result<()> {
     for (words, error) in [
         (
             "target create mail --kind slack --url http://127.0.0.1:9",
@@ -158,16 +158,16 @@ fn bad_input(platform: &Platform) -> Result<()> {
         platform
             .hearth("notification")
             .words(words)
-            .refused()?
-            .says(&[error])?;
+            .expect_failure()?
+            .expect_text(&[error])?;
     }
     Ok(())
 }
 
-fn permissions(platform: &Platform, receiver: &Receiver) -> Result<()> {
+fn check_permissions(platform: &Platform, receiver: &NotificationReceiver) -> Result<()> {
     let tenant = platform.create_key("iam key create tenant --role admin --on project/default")?;
-    let viewer = viewer_key(platform)?;
-    let with = |key: &str, words: &str| {
+    let viewer = create_viewer_key(platform)?;
+    let run_with_key = |key: &str, words: &str| {
         platform
             .hearth(words)
             .env("HEARTH_URL", API)
@@ -175,7 +175,7 @@ fn permissions(platform: &Platform, receiver: &Receiver) -> Result<()> {
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
     };
     wait::until_ok("a viewer lists targets", 60, || {
-        with(&viewer, "notification target list").ok().map(drop)
+        run_with_key(&viewer, "notification target list").ok().map(drop)
     })?;
     for read in [
         "target list",
@@ -183,12 +183,12 @@ fn permissions(platform: &Platform, receiver: &Receiver) -> Result<()> {
         "silence list",
         "silence show x",
     ] {
-        with(&tenant, "notification")
+        run_with_key(&tenant, "notification")
             .words(read)
-            .refused()?
-            .says(&["cluster.notification.list"])?;
+            .expect_failure()?
+            .expect_text(&["cluster.notification.list"])?;
     }
-    let create = receiver.target("webhook").replace("notification ", "");
+    let create = receiver.create_target_command("webhook").replace("notification ", "");
     for change in [
         &create,
         "target update mail",
@@ -198,16 +198,16 @@ fn permissions(platform: &Platform, receiver: &Receiver) -> Result<()> {
         "silence update x --duration 1h",
         "silence delete x",
     ] {
-        with(&viewer, "notification")
+        run_with_key(&viewer, "notification")
             .words(change)
-            .refused()?
-            .says(&["cluster.notification.set"])?;
+            .expect_failure()?
+            .expect_text(&["cluster.notification.set"])?;
     }
     Ok(())
 }
 
 #[test]
-fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
+fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<()> {
     if test_env::requires_full("faults of machines") {
         return Ok(());
     }
@@ -217,35 +217,35 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
         let second = second?;
         let third = third?;
         let spare = spare?;
-        let receiver = Receiver::start(spare.run(PYTHON), &spare.address, machines.path())?;
+        let receiver = NotificationReceiver::start(spare.run(PYTHON), &spare.address, machines.path())?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
         for kind in ["mail", "webhook"] {
-            first.hearth(&receiver.target(kind)).ok()?;
+            first.hearth(&receiver.create_target_command(kind)).ok()?;
         }
-        drill(first, spare).context("a drill")?;
+        check_drill_is_silent(first, spare).context("a drill")?;
         for machine in [second, third] {
             machine
                 .hearth(&format!(
                     "join {} --token {}",
                     first.address,
-                    token(first, "--roles control-plane")?
+                    create_join_token(first, "--roles control-plane")?
                 ))
                 .ok()?;
         }
-        first.done("cluster rotate-keys --yes")?;
+        first.hearth_ok("cluster rotate-keys --yes")?;
         wait::until_ok("the settings have the new key", 60, || {
             let sealer = Sealer::load(&third.data().join("pki/seal.key"))?;
-            let sealed = fs::read(third.data().join(LOCAL_COPY))?;
+            let sealed = fs::read(third.data().join(LOCAL_SETTINGS_FILE))?;
             sealer
-                .open_current(KEY.as_bytes(), &sealed)
+                .open_current(SETTINGS_KEY.as_bytes(), &sealed)
                 .context("the old key")
                 .map(drop)
         })?;
         // Block the first node's webhook deliveries, so that another node has to send them.
-        super::firewall(first.run("nft"), "output", "tcp dport 2580 reject")?;
-        first.done(&format!(
+        super::set_foreign_firewall(first.run("nft"), "output", "tcp dport 2580 reject")?;
+        first.hearth_ok(&format!(
             "dns zone create copy.test --primaries {}:2553",
             spare.address
         ))?;
@@ -256,7 +256,7 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
                 serde_json::from_slice(&fs::read(third.data().join("monitor/alerts.json"))?)?;
             // The first node's failed delivery also leaves a receipt, so count only successful ones.
             let receipts = &ledger["alerts"]["dns-zone-unserved/node03/"]["receipts"];
-            ensure!(delivered(receipts) == 2, "{receipts}");
+            ensure!(count_delivered(receipts) == 2, "{receipts}");
             Ok(())
         })?;
 
@@ -264,13 +264,13 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
         second.cut_power(machines)?;
         receiver.wait_for_both(NO_QUORUM, Instant::now())?;
         receiver.wait("mail", "critical: node-down on node01")?;
-        receiver.has(1, "mail", unserved)?;
-        receiver.has(1, "webhook", unserved)?;
-        receiver.has(0, "mail", "restore-drill")
+        receiver.check_count(1, "mail", unserved)?;
+        receiver.check_count(1, "webhook", unserved)?;
+        receiver.check_count(0, "mail", "restore-drill")
     })
 }
 
-fn delivered(receipts: &serde_json::Value) -> usize {
+fn count_delivered(receipts: &serde_json::Value) -> usize {
     let receipts = receipts.as_object().into_iter().flatten();
     receipts
         .filter(|(_, receipt)| receipt["status"] == "firing")
@@ -279,14 +279,14 @@ fn delivered(receipts: &serde_json::Value) -> usize {
 
 /// Checks that a restore drill sends no notifications. The drill keeps running afterwards, with the finding
 /// `restore-drill`.
-fn drill(original: &Machine, spare: &Machine) -> Result<()> {
+fn check_drill_is_silent(original: &Machine, spare: &Machine) -> Result<()> {
     let location = r#"--directory "$(realpath "$HOME/..")/nas" --passphrase-file "$HOME/../passphrase""#;
     original
         .shell(&format!(
             r#"echo a-long-passphrase >"$HOME/../passphrase"; hearth backup target create nas {location}"#
         ))
         .ok()?;
-    original.done("cluster backup create --wait")?;
+    original.hearth_ok("cluster backup create --wait")?;
     spare
         .shell(&format!(
             "hearth cluster restore --drill {location} --address {}",
@@ -295,7 +295,7 @@ fn drill(original: &Machine, spare: &Machine) -> Result<()> {
         .ok()?;
     spare
         .hearth("notification target test mail")
-        .refused()?
-        .says(&["drill sends no"])
+        .expect_failure()?
+        .expect_text(&["drill sends no"])
         .map(drop)
 }

@@ -11,18 +11,18 @@ use hearth_tests::{Cmd, Platform, wait};
 use serde_json::Value;
 
 use super::{
-    API, CURL, FAKETIME, STATUS, expect, firewall, get, image_file, viewer_key, with_clock, without,
+    API, CURL, FAKETIME, STATUS_COMMAND, wait_for_findings, set_foreign_firewall, get, image_file, create_viewer_key, with_clock, with_file_missing,
 };
 
 /// Builds a `hearth` command that runs as if on a computer without a node.
-fn laptop(platform: &Platform, who: &str, words: &str) -> Cmd {
+fn remote_cli(platform: &Platform, user: &str, words: &str) -> Cmd {
     platform
-        .hearth_as(who, words)
+        .hearth_as(user, words)
         .env("HEARTH_DATA_DIR", platform.sandbox().path().join("none"))
 }
 
-fn sign_in(platform: &Platform, who: &str, key: &str) -> Result<()> {
-    let login = laptop(platform, who, &format!("login --api-key-stdin --url {API} --ca"));
+fn sign_in(platform: &Platform, user: &str, key: &str) -> Result<()> {
+    let login = remote_cli(platform, user, &format!("login --api-key-stdin --url {API} --ca"));
     login
         .arg(platform.data().join("pki/ca.crt"))
         .stdin(key)
@@ -31,39 +31,39 @@ fn sign_in(platform: &Platform, who: &str, key: &str) -> Result<()> {
 }
 
 #[test]
-fn faults_are_named_and_logs_and_metrics_are_served() -> Result<()> {
+fn faults_are_reported_and_logs_and_metrics_are_served() -> Result<()> {
     Platform::scenario(&[CURL, FAKETIME], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
-        let key = viewer_key(platform)?;
+        let key = create_viewer_key(platform)?;
         let admin = platform.create_key("iam key create admin")?;
         sign_in(platform, "viewer", &key)?;
         sign_in(platform, "admin", &admin)?;
         platform.hearth("volume create data --size 1MiB --wait").ok()?;
-        let remote = || laptop(platform, "viewer", STATUS);
-        expect(remote, &[])?.says(&["\"node\": \"node01\"", "agent-node01"])?;
+        let remote = || remote_cli(platform, "viewer", STATUS_COMMAND);
+        wait_for_findings(remote, &[])?.expect_text(&["\"node\": \"node01\"", "agent-node01"])?;
 
-        faults(platform).context("faults")?;
-        metrics(platform, &key).context("metrics")?;
-        permissions(platform, &key).context("permissions")?;
-        logs(platform).context("logs")?;
-        bundle(platform, &admin).context("the support bundle")?;
+        check_faults(platform).context("faults")?;
+        check_metrics(platform, &key).context("metrics")?;
+        check_permissions(platform, &key).context("permissions")?;
+        check_logs(platform).context("logs")?;
+        check_support_bundle(platform, &admin).context("the support bundle")?;
 
         platform.hearth("down").ok()?;
-        expect(|| platform.hearth(STATUS), &["services-stopped on node01"])?;
-        expect(remote, &["api-unreachable"])?;
+        wait_for_findings(|| platform.hearth(STATUS_COMMAND), &["services-stopped on node01"])?;
+        wait_for_findings(remote, &["api-unreachable"])?;
         platform
             .hearth("doctor")
-            .refused()?
-            .says(&["FAULT", "no service runs", "`hearth up`"])?;
-        platform.hearth("logs aegis -n 1").ok()?.says(&["stopped"])?;
-        let at = |offset| move || with_clock(platform.hearth(STATUS), offset);
-        expect(
-            at("+40d"),
+            .expect_failure()?
+            .expect_text(&["FAULT", "no service runs", "`hearth up`"])?;
+        platform.hearth("logs aegis -n 1").ok()?.expect_text(&["stopped"])?;
+        let status_at_offset = |offset| move || with_clock(platform.hearth(STATUS_COMMAND), offset);
+        wait_for_findings(
+            status_at_offset("+40d"),
             &["certificate-expired on node01", "services-stopped on node01"],
         )?
-        .says(&["10 days ago"])?;
-        expect(
-            at("-3d"),
+        .expect_text(&["10 days ago"])?;
+        wait_for_findings(
+            status_at_offset("-3d"),
             &[
                 "certificate-not-yet-valid on node01",
                 "services-stopped on node01",
@@ -74,39 +74,39 @@ fn faults_are_named_and_logs_and_metrics_are_served() -> Result<()> {
 }
 
 /// Injects several faults at once, because each status check is slow.
-fn faults(platform: &Platform) -> Result<()> {
+fn check_faults(platform: &Platform) -> Result<()> {
     let id = platform.json("volume show data")?["id"].take();
     let volume = format!(
         "agent-node01/volumes/{}/disk.qcow2",
         id.as_str().context("no id")?
     );
-    firewall(Cmd::new("nft"), "forward", "policy drop")?;
-    without(&platform.data().join(volume), || {
-        without(&image_file(platform)?, || {
+    set_foreign_firewall(Cmd::new("nft"), "forward", "policy drop")?;
+    with_file_missing(&platform.data().join(volume), || {
+        with_file_missing(&image_file(platform)?, || {
             let expected = [
                 "forward-drop on node01",
                 "image-missing",
                 "volume-missing on node01",
             ];
-            expect(|| laptop(platform, "viewer", STATUS), &expected)?
-                .says(&["image tiny", "volume default/data"])?;
-            laptop(platform, "viewer", "doctor")
-                .refused()?
-                .says(&["image-missing", "hearth image import"])?;
+            wait_for_findings(|| remote_cli(platform, "viewer", STATUS_COMMAND), &expected)?
+                .expect_text(&["image tiny", "volume default/data"])?;
+            remote_cli(platform, "viewer", "doctor")
+                .expect_failure()?
+                .expect_text(&["image-missing", "hearth image import"])?;
             platform.hearth("status --local").ok()
         })
     })?;
-    firewall(Cmd::new("nft"), "forward", "policy accept")?;
-    expect(|| platform.hearth(STATUS), &[]).map(drop)
+    set_foreign_firewall(Cmd::new("nft"), "forward", "policy accept")?;
+    wait_for_findings(|| platform.hearth(STATUS_COMMAND), &[]).map(drop)
 }
 
 /// Checks that every process is a scrape target and that every target serves metrics.
-fn metrics(platform: &Platform, key: &str) -> Result<()> {
+fn check_metrics(platform: &Platform, key: &str) -> Result<()> {
     let targets: Vec<Value> =
         serde_json::from_str(&get(platform, key, &format!("{API}/v1/monitoring/targets"))?.1)?;
     let processes = platform.json("status --local")?;
     ensure!(
-        processes.as_array().map(|all| all.len() + 1) == Some(targets.len()),
+        processes.as_array().map(|list| list.len() + 1) == Some(targets.len()),
         "{targets:?}"
     );
     for target in targets {
@@ -117,19 +117,19 @@ fn metrics(platform: &Platform, key: &str) -> Result<()> {
             text(&target["labels"]["__metrics_path__"])
         );
         let (status, body) = get(platform, key, &url)?;
-        let wanted = match target["labels"]["role"].as_str() {
+        let expected = match target["labels"]["role"].as_str() {
             Some("health") => "\nhearth_machine_up{node=\"node01\"} 1\n",
             _ => "\nprocess_cpu_seconds_total ",
         };
         ensure!(
-            status == "200" && body.contains(wanted) && body.ends_with("# EOF\n"),
+            status == "200" && body.contains(expected) && body.ends_with("# EOF\n"),
             "{url}: {body}"
         );
     }
     Ok(())
 }
 
-fn permissions(platform: &Platform, viewer: &str) -> Result<()> {
+fn check_permissions(platform: &Platform, viewer: &str) -> Result<()> {
     let tenant = platform.create_key("iam key create tenant --role admin --on project/default")?;
     for (key, path, expected) in [
         (tenant.as_str(), "/v1/monitoring/health", "403"),
@@ -161,7 +161,7 @@ fn permissions(platform: &Platform, viewer: &str) -> Result<()> {
     Ok(())
 }
 
-fn logs(platform: &Platform) -> Result<()> {
+fn check_logs(platform: &Platform) -> Result<()> {
     let log = platform.data().join("log/flashdns.log");
     let pid = platform.pid("flashdns")?;
     let mut file = File::options().append(true).open(&log)?;
@@ -177,25 +177,25 @@ fn logs(platform: &Platform) -> Result<()> {
         ensure!(fs::read_link(format!("/proc/{pid}/fd/2"))? == log && fs::metadata(&log)?.len() < 1 << 20);
         Ok(())
     })?;
-    let old = laptop(platform, "admin", "logs flashdns -n 1 --grep last").ok()?;
-    old.says(&["node01/flashdns INFO the last old line"])?;
+    let rotated_lines = remote_cli(platform, "admin", "logs flashdns -n 1 --grep last").ok()?;
+    rotated_lines.expect_text(&["node01/flashdns INFO the last old line"])?;
     fs::remove_file(log.with_extension("log.1"))?;
     let starts = platform.json("logs --since 1h --grep starting")?.to_string();
     ensure!(
         starts.contains("agent-node01") && starts.contains("aegis"),
         "{starts}"
     );
-    laptop(platform, "admin", "logs ../pki/ca")
-        .refused()?
-        .says(&["process `../pki/ca` not found"])?;
+    remote_cli(platform, "admin", "logs ../pki/ca")
+        .expect_failure()?
+        .expect_text(&["process `../pki/ca` not found"])?;
     platform
         .hearth("logs --node node09")
-        .refused()?
-        .says(&["node `node09` not found"])
+        .expect_failure()?
+        .expect_text(&["node `node09` not found"])
         .map(drop)
 }
 
-fn bundle(platform: &Platform, api_key: &str) -> Result<()> {
+fn check_support_bundle(platform: &Platform, api_key: &str) -> Result<()> {
     let read = |file: &str| fs::read_to_string(platform.data().join(file));
     let credentials = read("admin-credentials")?;
     let password = credentials
@@ -210,14 +210,14 @@ fn bundle(platform: &Platform, api_key: &str) -> Result<()> {
     write!(log, "leaked {password} and {api_key}\n{ca_key}\nkept line\n")?;
 
     let file = platform.sandbox().path().join("bundle.tar.gz");
-    laptop(platform, "admin", "support-bundle").arg(&file).ok()?;
+    remote_cli(platform, "admin", "support-bundle").arg(&file).ok()?;
     platform
         .hearth("support-bundle")
         .arg(&file)
-        .refused()?
-        .says(&["already exists"])?;
+        .expect_failure()?
+        .expect_text(&["already exists"])?;
     let names = Cmd::new("tar").arg("-tzf").arg(&file).ok()?;
-    names.says(&[
+    names.expect_text(&[
         "health.json",
         "node01/log/supervisor.log",
         "node01/conf/aegis.toml",

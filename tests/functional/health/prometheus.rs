@@ -7,16 +7,16 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, root, send, wait};
+use hearth_tests::{Cmd, Requirement, Platform, root, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use super::{API, CURL, firewall, get, viewer_key};
+use super::{API, CURL, set_foreign_firewall, get, create_viewer_key};
 
-const NEEDS: [Need; 3] = [
+const NEEDS: [Requirement; 3] = [
     CURL,
-    Need::Program("prometheus", "prometheus"),
-    Need::Program("dig", "bind9-dnsutils"),
+    Requirement::Program("prometheus", "prometheus"),
+    Requirement::Program("dig", "bind9-dnsutils"),
 ];
 /// PromQL keywords that are followed by a list of labels.
 const GROUPING: [&str; 4] = ["by", "without", "on", "ignoring"];
@@ -36,7 +36,7 @@ fn every_panel_and_alert_has_its_series_and_alerts_fire() -> Result<()> {
         platform
             .hearth("config set flashdns.forward.upstreams [\"127.0.0.1:9\"] --restart")
             .ok()?;
-        let key = viewer_key(platform)?;
+        let key = create_viewer_key(platform)?;
         platform
             .hearth("vm create web --image tiny --memory 96MiB --wait")
             .ok()?;
@@ -51,7 +51,7 @@ fn every_panel_and_alert_has_its_series_and_alerts_fire() -> Result<()> {
             .into_command()
             .stderr(File::create(platform.data().join("log/prometheus.log"))?)
             .spawn()?;
-        let outcome = has_all_series(platform, &key).and_then(|()| alerts_fire(platform, &key));
+        let outcome = check_dashboard_series(platform, &key).and_then(|()| check_alerts_fire(platform, &key));
         prometheus.kill()?;
         prometheus.wait()?;
         outcome
@@ -83,13 +83,13 @@ fn configure(platform: &Platform, directory: &Path, key: &str) -> Result<()> {
         format!("global: {{evaluation_interval: 2s}}\n{config}"),
     )?;
     let rules = read("hearth-alerts.yml")?;
-    let at_once: Vec<&str> = rules
+    let undelayed_rules: Vec<&str> = rules
         .lines()
         .filter(|line| !line.trim_start().starts_with("for:"))
         .collect();
     Ok(fs::write(
         directory.join("hearth-alerts.yml"),
-        at_once.join("\n"),
+        undelayed_rules.join("\n"),
     )?)
 }
 
@@ -105,7 +105,7 @@ fn api(path: &str, query: &str) -> Result<Value> {
     Ok(response["data"].take())
 }
 
-fn has_result(query: &str) -> Result<()> {
+fn check_has_result(query: &str) -> Result<()> {
     ensure!(
         api("query", query)?["result"][0].is_object(),
         "`{query}` has no result"
@@ -120,25 +120,25 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 /// Returns the series selectors of a PromQL expression, including their label matchers.
 fn selectors(expression: &str) -> Vec<&str> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let mut found = vec![];
+    let mut series = vec![];
     let mut rest = expression;
     while let Some(start) = rest.find(is_name) {
         rest = &rest[start..];
         let (word, after) = rest.split_at(rest.find(|c| !is_name(c)).unwrap_or(rest.len()));
-        let through = |end: char| rest.find(end).map_or(rest.len(), |at| at + 1);
+        let length_through = |end: char| rest.find(end).map_or(rest.len(), |index| index + 1);
         let length = match after.chars().next() {
-            _ if GROUPING.contains(&word) => through(')'),
-            Some('{') => through('}'),
+            _ if GROUPING.contains(&word) => length_through(')'),
+            Some('{') => length_through('}'),
             _ => word.len(),
         };
         let is_call = after.starts_with('(') || after.starts_with(" by ");
         let is_keyword = GROUPING.contains(&word) || OPERATORS.contains(&word);
         if !is_call && !is_keyword && !word.starts_with(|c: char| c.is_ascii_digit()) {
-            found.push(&rest[..length]);
+            series.push(&rest[..length]);
         }
         rest = &rest[length..];
     }
-    found
+    series
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn selectors_are_found_in_expressions() {
 }
 
 /// Sends requests of every kind that a panel or an alert counts, including failing ones.
-fn traffic(platform: &Platform, key: &str) -> Result<()> {
+fn generate_traffic(platform: &Platform, key: &str) -> Result<()> {
     get(platform, key, &format!("{API}/v1/databases"))?;
     for name in ["web.default.hearth.internal", "www.example.com"] {
         Cmd::new("dig")
@@ -158,10 +158,10 @@ fn traffic(platform: &Platform, key: &str) -> Result<()> {
     Ok(())
 }
 
-fn has_all_series(platform: &Platform, key: &str) -> Result<()> {
+fn check_dashboard_series(platform: &Platform, key: &str) -> Result<()> {
     let processes = items(&platform.json("status --local")?).count();
     wait::until_ok("every target is up", 180, || {
-        has_result(&format!("sum(up) == {}", processes + 1))
+        check_has_result(&format!("sum(up) == {}", processes + 1))
     })?;
     for file in fs::read_dir(root().join("monitoring/grafana"))? {
         let dashboard: Value = serde_json::from_slice(&fs::read(file?.path())?)?;
@@ -175,33 +175,33 @@ fn has_all_series(platform: &Platform, key: &str) -> Result<()> {
                 .map(|text| text.replace("$__rate_interval", "2m"))
                 .collect();
             wait::until_ok(&format!("the panel {} has data", panel["title"]), 120, || {
-                let mut all = expressions.iter().flat_map(|expression| selectors(expression));
-                let outcome = all.try_for_each(has_result);
+                let mut series = expressions.iter().flat_map(|expression| selectors(expression));
+                let outcome = series.try_for_each(check_has_result);
                 // Evaluate only the last query in full, because the findings graph has no series for a
                 // healthy check.
-                let outcome = outcome.and_then(|()| has_result(expressions.last().context("no query")?));
-                outcome.or_else(|error| traffic(platform, key).and(Err(error)))
+                let outcome = outcome.and_then(|()| check_has_result(expressions.last().context("no query")?));
+                outcome.or_else(|error| generate_traffic(platform, key).and(Err(error)))
             })?;
         }
     }
     wait::until_ok("no alert fires", 120, || {
-        let mut firing = firing()?;
+        let mut firing = firing_alerts()?;
         // Ignore alerts that depend on the test host or on the failing queries above.
-        let of_host = [
+        let ignored = [
             "disk-low",
             "HearthDiskFillingUp",
             "HearthNodeMemoryHigh",
             "HearthChainfireSlowDisk",
             "HearthDnsErrors",
         ];
-        firing.retain(|alert| !of_host.iter().any(|name| alert.contains(name)));
+        firing.retain(|alert| !ignored.iter().any(|name| alert.contains(name)));
         ensure!(firing.is_empty(), "{firing:?}");
         Ok(())
     })
 }
 
 /// Returns the firing alerts, formatted as `NAME: SUMMARY`.
-fn firing() -> Result<BTreeSet<String>> {
+fn firing_alerts() -> Result<BTreeSet<String>> {
     let alerts = api("alerts", "")?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let firing = items(&alerts["alerts"]).filter(|alert| alert["state"] == "firing");
@@ -215,24 +215,24 @@ fn firing() -> Result<BTreeSet<String>> {
     Ok(firing.map(line).collect())
 }
 
-fn fires(alert: &str) -> Result<()> {
+fn wait_for_alert(alert: &str) -> Result<()> {
     wait::until_ok(&format!("`{alert}` fires"), 240, || {
-        let firing = firing()?;
-        ensure!(firing.iter().any(|found| found.starts_with(alert)), "{firing:?}");
+        let firing = firing_alerts()?;
+        ensure!(firing.iter().any(|line| line.starts_with(alert)), "{firing:?}");
         Ok(())
     })
 }
 
-fn alerts_fire(platform: &Platform, key: &str) -> Result<()> {
-    firewall(Cmd::new("nft"), "forward", "policy drop")?;
+fn check_alerts_fire(platform: &Platform, key: &str) -> Result<()> {
+    set_foreign_firewall(Cmd::new("nft"), "forward", "policy drop")?;
     fs::write(platform.data().join("conf/flaredb-gateway.toml"), "[")?;
-    send(platform.pid("flaredb-gateway")?, Signal::SIGKILL);
-    fires("HearthCritical: forward-drop on node01")?;
-    fires("HearthCritical: process-down on node01")?;
-    fires("HearthProcessDown: flaredb-gateway on node01")?;
+    send_signal(platform.pid("flaredb-gateway")?, Signal::SIGKILL);
+    wait_for_alert("HearthCritical: forward-drop on node01")?;
+    wait_for_alert("HearthCritical: process-down on node01")?;
+    wait_for_alert("HearthProcessDown: flaredb-gateway on node01")?;
     wait::until_ok("failing requests raise alerts", 120, || {
-        traffic(platform, key)?;
-        let firing = format!("{:?}", firing()?);
+        generate_traffic(platform, key)?;
+        let firing = format!("{:?}", firing_alerts()?);
         ensure!(
             firing.contains("HearthApiErrors") && firing.contains("HearthDnsErrors"),
             "{firing}"
@@ -246,10 +246,10 @@ fn alerts_fire(platform: &Platform, key: &str) -> Result<()> {
         ensure!(rule["health"] == "ok", "{rule}");
         for selector in selectors(rule["query"].as_str().context("no query")?) {
             wait::until_ok(&format!("{} has its series", rule["name"]), 60, || {
-                has_result(selector)
+                check_has_result(selector)
             })?;
         }
     }
     platform.hearth("down --guest-timeout 1").ok()?;
-    fires("HearthUnreachable")
+    wait_for_alert("HearthUnreachable")
 }

@@ -13,24 +13,24 @@ pub(super) const PYTHON: &str = "/usr/bin/python3";
 pub(super) const SECRET: &str = "s3cret-path";
 
 /// A helper process that is killed on drop.
-pub(super) struct Background(pub(super) Child);
+pub(super) struct BackgroundProcess(pub(super) Child);
 
-impl Drop for Background {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-pub(super) struct Receiver {
-    _process: Background,
+pub(super) struct NotificationReceiver {
+    _process: BackgroundProcess,
     address: String,
     log: PathBuf,
     /// While this file exists, HTTP requests fail with 503.
-    pub(super) outage: PathBuf,
+    pub(super) outage_file: PathBuf,
 }
 
-impl Receiver {
+impl NotificationReceiver {
     pub(super) fn start(python: Cmd, address: &str, directory: &Path) -> Result<Self> {
         let log = directory.join("received");
         let outage = directory.join("outage");
@@ -41,10 +41,10 @@ impl Receiver {
             .arg(&outage)
             .into_command();
         let receiver = Self {
-            _process: Background(command.stdout(File::create(&log)?).spawn()?),
+            _process: BackgroundProcess(command.stdout(File::create(&log)?).spawn()?),
             address: address.to_owned(),
             log,
-            outage,
+            outage_file: outage,
         };
         receiver.wait("ready", "")?;
         Ok(receiver)
@@ -52,7 +52,7 @@ impl Receiver {
 
     /// Returns the CLI command that creates a target of this kind. `kind` is also the target's name and its
     /// channel in the log.
-    pub(super) fn target(&self, kind: &str) -> String {
+    pub(super) fn create_target_command(&self, kind: &str) -> String {
         let host = &self.address;
         let server = match kind {
             "mail" => format!(
@@ -63,36 +63,36 @@ impl Receiver {
         format!("notification target create {kind} --kind {kind} {server}")
     }
 
-    fn matching(&self, channel: &str, words: &str) -> Result<Vec<String>> {
+    fn matching_messages(&self, channel: &str, pattern: &str) -> Result<Vec<String>> {
         let log = fs::read_to_string(&self.log)?;
-        let all = log
+        let entries = log
             .lines()
             .filter_map(|line| serde_json::from_str::<(String, String)>(line).ok());
-        Ok(all
-            .filter(|(own, text)| own == channel && text.contains(words))
+        Ok(entries
+            .filter(|(entry_channel, text)| entry_channel == channel && text.contains(pattern))
             .map(|(_, text)| text)
             .collect())
     }
 
-    pub(super) fn wait(&self, channel: &str, words: &str) -> Result<String> {
-        wait::until(&format!("{channel} receives `{words}`"), 180, || {
-            Ok(self.matching(channel, words)?.pop())
+    pub(super) fn wait(&self, channel: &str, pattern: &str) -> Result<String> {
+        wait::until(&format!("{channel} receives `{pattern}`"), 180, || {
+            Ok(self.matching_messages(channel, pattern)?.pop())
         })
     }
 
     /// Waits until both the webhook and the mail target have received `pattern`.
-    pub(super) fn wait_for_both(&self, words: &str, since: Instant) -> Result<()> {
-        self.wait("webhook", words)?;
-        let mail = self.wait("mail", words)?;
-        println!("`{words}` arrived after {:.0?}: {mail}", since.elapsed());
+    pub(super) fn wait_for_both(&self, pattern: &str, since: Instant) -> Result<()> {
+        self.wait("webhook", pattern)?;
+        let mail = self.wait("mail", pattern)?;
+        println!("`{pattern}` arrived after {:.0?}: {mail}", since.elapsed());
         Ok(())
     }
 
-    pub(super) fn has(&self, count: usize, channel: &str, words: &str) -> Result<()> {
-        let found = self.matching(channel, words)?;
+    pub(super) fn check_count(&self, count: usize, channel: &str, pattern: &str) -> Result<()> {
+        let messages = self.matching_messages(channel, pattern)?;
         ensure!(
-            found.len() == count,
-            "{channel} should have `{words}` {count} times: {found:#?}"
+            messages.len() == count,
+            "{channel} should have `{pattern}` {count} times: {messages:#?}"
         );
         Ok(())
     }

@@ -7,15 +7,15 @@ use std::fs;
 use anyhow::{Context, Result};
 use hearth_tests::machines::Machines;
 
-use super::{STATUS, expect};
-use crate::functional::machines::token;
+use super::{STATUS_COMMAND, wait_for_findings};
+use crate::functional::machines::create_join_token;
 
 #[test]
 fn status_warns_until_a_new_machine_has_the_regions_and_images() -> Result<()> {
     Machines::scenario(2, &[], |machines| {
         let first = machines.get(1)?;
         let second = machines.get(2)?;
-        let status = || first.hearth(STATUS);
+        let status = || first.hearth(STATUS_COMMAND);
         first
             .hearth(&format!("up --only control-plane --address {}", first.address))
             .ok()?;
@@ -23,7 +23,7 @@ fn status_warns_until_a_new_machine_has_the_regions_and_images() -> Result<()> {
         fs::write(&source, vec![7; 1 << 20])?;
         let import = first.hearth("-o json image import --name disk --format raw");
         let image = import.arg(source).ok()?.json()?;
-        expect(status, &[])?;
+        wait_for_findings(status, &[])?;
 
         // Block replication by corrupting the image and pausing the scheduling of one region.
         let sha256 = image["sha256"].as_str().context("no checksum")?;
@@ -31,17 +31,17 @@ fn status_warns_until_a_new_machine_has_the_regions_and_images() -> Result<()> {
         let intact = first.data().join("intact");
         fs::rename(&file, &intact)?;
         fs::write(&file, "damaged")?;
-        let region = first.done("-o json db status")?.json()?["regions"][0]["region"].take();
-        first.done(&format!("db leave-alone {region}"))?;
+        let region = first.hearth_ok("-o json db status")?.json()?["regions"][0]["region"].take();
+        first.hearth_ok(&format!("db leave-alone {region}"))?;
 
-        let token = token(first, "--roles control-plane")?;
+        let token = create_join_token(first, "--roles control-plane")?;
         second
             .hearth(&format!("join {} --token {token}", first.address))
             .ok()?;
-        expect(status, &["flaredb-under-replicated", "image-under-replicated"])?;
+        wait_for_findings(status, &["flaredb-under-replicated", "image-under-replicated"])?;
         fs::rename(&intact, &file)?;
-        expect(status, &["flaredb-under-replicated"])?;
-        first.done(&format!("db leave-alone {region} --seconds 0"))?;
-        expect(status, &[]).map(drop)
+        wait_for_findings(status, &["flaredb-under-replicated"])?;
+        first.hearth_ok(&format!("db leave-alone {region} --seconds 0"))?;
+        wait_for_findings(status, &[]).map(drop)
     })
 }

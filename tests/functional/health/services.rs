@@ -7,74 +7,74 @@ use std::io::{self, Read};
 use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, backup_target, send, store, wait};
+use hearth_tests::{Cmd, Platform, backup_target, send_signal, store, wait};
 use nix::sys::signal::Signal;
 
-use super::{FAKETIME, STATUS, expect, firewall, image_file, with_clock, without};
+use super::{FAKETIME, STATUS_COMMAND, wait_for_findings, set_foreign_firewall, image_file, with_clock, with_file_missing};
 
 const MIB: u64 = 1 << 20;
 
 #[test]
-fn faults_of_services_are_named_and_a_full_disk_can_be_emptied() -> Result<()> {
+fn service_faults_are_reported_and_a_full_disk_is_recoverable() -> Result<()> {
     if test_env::requires_full("faults of services") {
         return Ok(());
     }
-    Platform::scenario(&[FAKETIME, store::NEED], |platform| {
-        platform.sandbox().mount_small(platform.data(), 1024 * MIB)?;
+    Platform::scenario(&[FAKETIME, store::NEEDS_ETCDCTL], |platform| {
+        platform.sandbox().mount_tmpfs(platform.data(), 1024 * MIB)?;
         platform.up("--nodes 1 --no-first-vm")?;
-        let status = || platform.hearth(STATUS);
-        expect(status, &[])?;
-        processes(platform).context("processes")?;
-        network(platform).context("the host's network")?;
-        vms_and_backups(platform).context("VMs and backups")?;
-        full_disk(platform).context("a full disk")?;
-        quota(platform).context("Chainfire's quota")?;
+        let status = || platform.hearth(STATUS_COMMAND);
+        wait_for_findings(status, &[])?;
+        check_process_faults(platform).context("processes")?;
+        check_network_faults(platform).context("the host's network")?;
+        check_vm_and_backup_faults(platform).context("VMs and backups")?;
+        check_full_disk(platform).context("a full disk")?;
+        check_chainfire_quota(platform).context("Chainfire's quota")?;
 
         platform.hearth("down").ok()?;
         let stopped = "services-stopped on node01";
-        expect(
+        wait_for_findings(
             || with_clock(status(), "+27d"),
             &["certificate-expiring on node01", stopped],
         )?;
-        without(&platform.data().join("pki/aegis.key"), || {
-            expect(status, &["certificate-unreadable on node01", stopped])?
-                .says(&["aegis.key"])
+        with_file_missing(&platform.data().join("pki/aegis.key"), || {
+            wait_for_findings(status, &["certificate-unreadable on node01", stopped])?
+                .expect_text(&["aegis.key"])
                 .map(drop)
         })?;
-        let _holder = TcpListener::bind("127.0.0.1:8444")?;
-        expect(status, &["port-in-use on node01", stopped])?
-            .says(&["8444"])
+        let _listener = TcpListener::bind("127.0.0.1:8444")?;
+        wait_for_findings(status, &["port-in-use on node01", stopped])?
+            .expect_text(&["8444"])
             .map(drop)
     })
 }
 
-fn processes(platform: &Platform) -> Result<()> {
-    let status = || platform.hearth(STATUS);
+fn check_process_faults(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS_COMMAND);
     let collector = platform.pid("metrics")?;
-    send(collector, Signal::SIGSTOP);
-    let hung = expect(status, &["process-not-ready on node01"]);
-    send(collector, Signal::SIGCONT);
-    hung?.says(&["metrics is not ready: timed out"])?;
+    send_signal(collector, Signal::SIGSTOP);
+    let status_result = wait_for_findings(status, &["process-not-ready on node01"]);
+    send_signal(collector, Signal::SIGCONT);
+    status_result?.expect_text(&["metrics is not ready: timed out"])?;
 
     let config = platform.data().join("conf/flaredb-1.toml");
     let original = fs::read(&config)?;
     fs::write(&config, "[flaredb\n")?;
-    send(platform.pid("flaredb-1")?, Signal::SIGKILL);
+    send_signal(platform.pid("flaredb-1")?, Signal::SIGKILL);
     let expected = [
         "config-invalid on node01",
         "process-down on node01",
         "flaredb-leaderless-regions",
     ];
-    expect(status, &expected)?.says(&["flaredb-1.toml", "flaredb-1 is not running"])?;
+    wait_for_findings(status, &expected)?.expect_text(&["flaredb-1.toml", "flaredb-1 is not running"])?;
     fs::write(&config, original)?;
-    expect(status, &[]).map(drop)
+    wait_for_findings(status, &[]).map(drop)
 }
 
-fn network(platform: &Platform) -> Result<()> {
-    let status = || platform.hearth(STATUS);
-    firewall(Cmd::new("nft"), "input", "policy drop; iifname lo accept")?;
-    expect(status, &["input-drop on node01"])?;
-    firewall(Cmd::new("nft"), "input", "policy accept")?;
+fn check_network_faults(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS_COMMAND);
+    set_foreign_firewall(Cmd::new("nft"), "input", "policy drop; iifname lo accept")?;
+    wait_for_findings(status, &["input-drop on node01"])?;
+    set_foreign_firewall(Cmd::new("nft"), "input", "policy accept")?;
     Cmd::new("ip").words("link add office up type bridge").ok()?;
     Cmd::new("ip").words("address add 10.77.0.9/24 dev office").ok()?;
     platform
@@ -82,18 +82,18 @@ fn network(platform: &Platform) -> Result<()> {
         .ok()?;
     let overlap = wait::until_ok("the overlap is reported", 120, || {
         status()
-            .refused()?
-            .says(&["critical: network-overlap on node01", "office"])
+            .expect_failure()?
+            .expect_text(&["critical: network-overlap on node01", "office"])
             .map(drop)
     });
     Cmd::new("ip").words("link delete office").ok()?;
     platform.hearth("vm delete lan --wait").ok()?;
     overlap?;
-    expect(status, &[]).map(drop)
+    wait_for_findings(status, &[]).map(drop)
 }
 
-fn vms_and_backups(platform: &Platform) -> Result<()> {
-    let status = || platform.hearth(STATUS);
+fn check_vm_and_backup_faults(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS_COMMAND);
     // Make the target a separate mount, like a NAS, because a plain directory in /tmp is rejected.
     let target = platform.sandbox().path().join("target");
     fs::create_dir(&target)?;
@@ -102,18 +102,18 @@ fn vms_and_backups(platform: &Platform) -> Result<()> {
     platform
         .hearth("backup schedule create nightly --all --schedule daily")
         .ok()?;
-    expect(status, &[])?;
-    expect(|| with_clock(status(), "+2d"), &["backup-overdue"])?.says(&["default/nightly"])?;
+    wait_for_findings(status, &[])?;
+    wait_for_findings(|| with_clock(status(), "+2d"), &["backup-overdue"])?.expect_text(&["default/nightly"])?;
     platform.hearth("backup schedule delete nightly").ok()?;
 
     for cached in fs::read_dir(platform.data().join("agent-node01/images"))?.flatten() {
         fs::remove_file(cached.path())?;
     }
-    without(&image_file(platform)?, || {
+    with_file_missing(&image_file(platform)?, || {
         platform
             .hearth("vm create web --image tiny --memory 96MiB")
             .ok()?;
-        expect(status, &["image-missing", "vm-failed on node01"])?.says(&["default/web"])?;
+        wait_for_findings(status, &["image-missing", "vm-failed on node01"])?.expect_text(&["default/web"])?;
         platform
             .hearth("backup schedule create often --vm web --schedule yearly")
             .ok()?;
@@ -123,15 +123,15 @@ fn vms_and_backups(platform: &Platform) -> Result<()> {
         .hearth("backup schedule update often --schedule")
         .arg("* * * * *")
         .ok()?;
-    expect(status, &["backup-failed"])?.says(&["no longer exists"])?;
+    wait_for_findings(status, &["backup-failed"])?.expect_text(&["no longer exists"])?;
     platform.hearth("backup schedule delete often").ok()?;
-    expect(status, &[]).map(drop)
+    wait_for_findings(status, &[]).map(drop)
 }
 
 /// Fills the disk by growing a volume's file, as a guest's writes would, then recovers by deleting the
 /// volume.
-fn full_disk(platform: &Platform) -> Result<()> {
-    let status = || platform.hearth(STATUS);
+fn check_full_disk(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS_COMMAND);
     platform.hearth("volume create big --size 64MiB --wait").ok()?;
     let id = platform.json("volume show big")?["id"].take();
     let path = format!(
@@ -142,11 +142,11 @@ fn full_disk(platform: &Platform) -> Result<()> {
     let space = nix::sys::statvfs::statvfs(platform.data())?;
     let free = space.blocks_available() * space.fragment_size();
     io::copy(&mut io::repeat(1).take(free - 90 * MIB), &mut disk)?;
-    expect(status, &["disk-low on node01"])?;
-    let filled = io::copy(&mut io::repeat(1), &mut disk);
-    ensure!(filled.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull));
+    wait_for_findings(status, &["disk-low on node01"])?;
+    let fill_result = io::copy(&mut io::repeat(1), &mut disk);
+    ensure!(fill_result.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull));
     drop(disk);
-    expect(status, &["disk-full on node01", "chainfire-nospace"])?;
+    wait_for_findings(status, &["disk-full on node01", "chainfire-nospace"])?;
 
     let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
     let password = credentials
@@ -155,12 +155,12 @@ fn full_disk(platform: &Platform) -> Result<()> {
     let login = platform.hearth("login --username admin --password-stdin");
     login.stdin(password.context("no password")?).ok()?;
     platform.hearth("volume delete big --wait").ok()?;
-    expect(status, &[]).map(drop)
+    wait_for_findings(status, &[]).map(drop)
 }
 
-fn quota(platform: &Platform) -> Result<()> {
-    let status = || platform.hearth(STATUS);
-    let etcdctl = || store::at(&store::MEMBERS[..1]);
+fn check_chainfire_quota(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS_COMMAND);
+    let etcdctl = || store::etcdctl_for(&store::MEMBERS[..1]);
     let put = |number: u64| {
         etcdctl()
             .words(&format!("put /fill/{number}"))
@@ -174,10 +174,10 @@ fn quota(platform: &Platform) -> Result<()> {
         ))
         .ok()?;
     (0..13).try_for_each(|number| put(number).map(drop))?;
-    expect(status, &["chainfire-quota"])?;
+    wait_for_findings(status, &["chainfire-quota"])?;
     (13..17).try_for_each(|number| put(number).map(drop))?;
-    expect(status, &["chainfire-nospace"])?.says(&["quota of 16 MiB"])?;
+    wait_for_findings(status, &["chainfire-nospace"])?.expect_text(&["quota of 16 MiB"])?;
     etcdctl().words("del --prefix /fill/").ok()?;
     platform.hearth("chainfire compact").ok()?;
-    expect(status, &[]).map(drop)
+    wait_for_findings(status, &[]).map(drop)
 }

@@ -6,82 +6,82 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, is_running, send, wait};
+use hearth_tests::{Cmd, Requirement, Platform, is_running, send_signal, wait};
 use nix::sys::signal::Signal;
 
-use super::receiver::{Background, PYTHON, Receiver};
+use super::receiver::{BackgroundProcess, PYTHON, NotificationReceiver};
 
 /// Uses `strace` to delay every `fsync` and `fdatasync` of `processes` until the result is dropped.
-fn slow_down(platform: &Platform, processes: &[&str], delay: &str) -> Result<Background> {
+fn delay_syncs(platform: &Platform, processes: &[&str], delay: &str) -> Result<BackgroundProcess> {
     let mut strace = Cmd::new("strace").words(&format!(
         "-qqf -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_exit={delay}"
     ));
     for process in processes {
         strace = strace.words(&format!("-p {}", platform.pid(process)?));
     }
-    Ok(Background(strace.into_command().spawn()?))
+    Ok(BackgroundProcess(strace.into_command().spawn()?))
 }
 
 #[test]
-fn slow_disks_are_named_and_an_ha_restart_is_notified() -> Result<()> {
+fn slow_disks_are_reported_and_an_ha_restart_is_notified() -> Result<()> {
     if test_env::requires_full("faults of services") {
         return Ok(());
     }
-    Platform::light_scenario(&[Need::Program("strace", "strace")], |platform| {
+    Platform::light_scenario(&[Requirement::Program("strace", "strace")], |platform| {
         platform.up("--nodes 3 --no-first-vm")?;
         platform
             .hearth("vm create web --image tiny --memory 96MiB --ha --wait")
             .ok()?;
         let vm = platform.vm("web")?;
         let node = vm["node"].as_str().context("no node")?;
-        let guest = platform.guest(vm["id"].as_str().context("no id")?)?;
+        let guest = platform.guest_pid(vm["id"].as_str().context("no id")?)?;
         platform
             .hearth("config set guard.fence_timeout_s 5")
-            .refused()?
-            .says(&["between 20 and 600"])?;
+            .expect_failure()?
+            .expect_text(&["between 20 and 600"])?;
         platform.hearth("config set guard.fence_timeout_s 90").ok()?;
         platform.restart(&format!("guard-{node}"), Signal::SIGKILL)?;
-        super::expect(|| platform.hearth(super::STATUS), &[])?;
+        super::wait_for_findings(|| platform.hearth(super::STATUS_COMMAND), &[])?;
 
-        let slow = slow_down(platform, &["flaredb-2"], "700ms")?;
+        let strace = delay_syncs(platform, &["flaredb-2"], "700ms")?;
         wait::until_ok("the store's disk is reported", 120, || {
             platform
                 .hearth("status")
                 .run()?
-                .says(&["disk-slow", "the disk of flaredb-2"])
+                .expect_text(&["disk-slow", "the disk of flaredb-2"])
                 .map(drop)
         })?;
-        drop(slow);
-        let slow = slow_down(platform, &["chainfire-1", "chainfire-2", "chainfire-3"], "2s")?;
-        let began = Instant::now();
+        drop(strace);
+        let strace = delay_syncs(platform, &["chainfire-1", "chainfire-2", "chainfire-3"], "2s")?;
+        let started_at = Instant::now();
         let mut reports = String::new();
-        while began.elapsed() < Duration::from_secs(30) {
+        while started_at.elapsed() < Duration::from_secs(30) {
             // Write something, so that Chainfire has to sync.
             platform
                 .hearth("notification silence create --duration 1s")
                 .run()?;
             reports += &platform.hearth("status").run()?.stdout;
         }
-        drop(slow);
+        drop(strace);
         println!("{reports}");
         ensure!(reports.contains("the disk of chainfire-") && !reports.contains("lost-quorum.md"));
-        super::expect(|| platform.hearth(super::STATUS), &[])?;
+        super::wait_for_findings(|| platform.hearth(super::STATUS_COMMAND), &[])?;
         ensure!(is_running(guest), "the HA guest was killed");
 
-        let receiver = Receiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
-        platform.hearth(&receiver.target("mail")).ok()?;
-        let frozen = [
+        let receiver = NotificationReceiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
+        platform.hearth(&receiver.create_target_command("mail")).ok()?;
+        let suspended_pids = [
             platform.pid(&format!("guard-{node}"))?,
             platform.pid(&format!("agent-{node}"))?,
         ];
-        frozen.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
-        send(guest, Signal::SIGKILL);
-        let began = Instant::now();
+        suspended_pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+        send_signal(guest, Signal::SIGKILL);
+        let started_at = Instant::now();
         let mail = receiver.wait("mail", &format!("resolved: ha-restart on {node}"));
-        frozen.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
-        println!("after {:.0?}: {}", began.elapsed(), mail?);
+        suspended_pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGCONT));
+        println!("after {:.0?}: {}", started_at.elapsed(), mail?);
         ensure!(
-            began.elapsed() > Duration::from_secs(74),
+            started_at.elapsed() > Duration::from_secs(74),
             "the VM was restarted before its guard's fence timeout had passed"
         );
         Ok(())

@@ -7,7 +7,7 @@ use hearth_tests::guest::Console;
 use hearth_tests::machines::Machines;
 use hearth_tests::{Cmd, metal, program, root, wait};
 
-use super::LIMIT_S;
+use super::STEP_TIMEOUT_S;
 
 const DEVICES: &str =
     "-m 7G -netdev tap,id=lan,ifname=kvm0,script=no,downscript=no -device virtio-net-pci,netdev=lan,romfile=";
@@ -21,8 +21,8 @@ fn run_in_guest(kernel: &Path) -> Cmd {
 }
 
 /// Downloads the guest kernel. Must be called outside the sandbox, which cannot reach a package mirror.
-pub(super) fn download_kernel(into: &Path) -> Result<()> {
-    run_in_guest(into).limit_s(LIMIT_S).ok().map(drop)
+pub(super) fn download_kernel(directory: &Path) -> Result<()> {
+    run_in_guest(directory).timeout_s(STEP_TIMEOUT_S).ok().map(drop)
 }
 
 impl Node {
@@ -42,20 +42,20 @@ impl Node {
             .arg(root().join("tests/functional/kvm/node.sh"))
             .arg(program("hearth")?.parent().context("no directory")?);
         let mut console = Console::open(command)?;
-        console.expect("node: ready", LIMIT_S)?;
+        console.expect("node: ready", STEP_TIMEOUT_S)?;
         Ok(Self { console })
     }
 
     /// Runs a line of bash as root, and returns its trimmed output.
     pub(super) fn run(&mut self, script: &str) -> Result<String> {
-        let before = self.console.text().len();
+        let output_start = self.console.text().len();
         self.console.type_line(script)?;
-        let (output, succeeded) = wait::until(script, LIMIT_S, || {
-            let text = self.console.text().split_off(before);
-            let ended = text
+        let (output, succeeded) = wait::until(script, STEP_TIMEOUT_S, || {
+            let text = self.console.text().split_off(output_start);
+            let completion = text
                 .split_once("node: exit ")
                 .filter(|(_, status)| status.contains(".\n"));
-            Ok(ended.map(|(output, status)| (output.trim().to_owned(), status.starts_with("0."))))
+            Ok(completion.map(|(output, status)| (output.trim().to_owned(), status.starts_with("0."))))
         })?;
         ensure!(succeeded, "`{script}` failed on the node: {output}");
         Ok(output)

@@ -17,43 +17,43 @@ fn a_guest_under_kvm_gets_pci_and_usb_devices() -> Result<()> {
     node::download_kernel(kernel.path())?;
     Machines::scenario(1, &[], |machines| {
         let mut node = Node::boot(machines, kernel.path(), HARDWARE)?;
-        passes_through(machines.get(1)?, &mut node).inspect_err(|_| node.show_logs())
+        check_passthrough(machines.get(1)?, &mut node).inspect_err(|_| node.show_logs())
     })
 }
 
-fn passes_through(control: &Machine, node: &mut Node) -> Result<()> {
+fn check_passthrough(control: &Machine, node: &mut Node) -> Result<()> {
     node.run("modprobe -a xhci_pci usbhid; until [ -e /sys/bus/usb/devices/1-1 ]; do sleep 1; done")?;
-    joins(control, node).context("joining")?;
+    join_cluster(control, node).context("joining")?;
     control
         .hearth("device scan nested")
         .ok()?
-        .says(&["1234:11e8", "QEMU USB Keyboard"])?;
-    for (path, why) in [
+        .expect_text(&["1234:11e8", "QEMU USB Keyboard"])?;
+    for (path, expected_error) in [
         ("block/vda", "the host uses its disk vda"),
         ("net/eth0", "the host uses its interface eth0"),
     ] {
         let address = node.run(&format!("basename $(realpath /sys/class/{path}/device/..)"))?;
         control
             .hearth(&format!("device create own --add nested={address}"))
-            .refused()?
-            .says(&[why])?;
+            .expect_failure()?
+            .expect_text(&[expected_error])?;
     }
     control.hearth("device create edu --add nested=00:10.0").ok()?;
     control.hearth("device create keyboard --add nested=1-1").ok()?;
-    boots(control, "--device edu --device keyboard").context("booting Linux")?;
-    guest_prints(control, "cat /sys/bus/pci/devices/*/uevent", "PCI_ID=1234:11E8")?;
+    boot_linux_guest(control, "--device edu --device keyboard").context("booting Linux")?;
+    wait_for_guest_output(control, "cat /sys/bus/pci/devices/*/uevent", "PCI_ID=1234:11E8")?;
     // The guest's kernel has no USB drivers. QEMU claims the interface when the guest's firmware configures the keyboard.
     node.run("readlink /sys/bus/usb/devices/1-1:1.0/driver | grep usbfs")?;
-    is_confined(node)?;
-    let nodes = in_qemu_process(node, "find root/dev/vfio root/dev/bus -type c")?;
-    ensure!(nodes.lines().count() == 3, "the sandbox has {nodes}");
+    check_confinement(node)?;
+    let device_nodes = in_qemu_process(node, "find root/dev/vfio root/dev/bus -type c")?;
+    ensure!(device_nodes.lines().count() == 3, "the sandbox has {device_nodes}");
 
-    let second = "vm create second --image tiny --memory 128MiB --device edu --wait-for running";
+    let create_second = "vm create second --image tiny --memory 128MiB --device edu --wait-for running";
     control
-        .hearth(second)
-        .refused()?
-        .says(&["no free device `edu`"])?;
+        .hearth(create_second)
+        .expect_failure()?
+        .expect_text(&["no free device `edu`"])?;
     control.hearth("vm delete web --wait").ok()?;
-    control.hearth(second).ok()?;
+    control.hearth(create_second).ok()?;
     control.hearth("vm delete second --wait").ok().map(drop)
 }

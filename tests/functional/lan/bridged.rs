@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::lan::{Lan, ROUTER};
-use hearth_tests::{Cmd, guest, send, wait};
+use hearth_tests::{Cmd, guest, send_signal, wait};
 use nix::sys::signal::Signal;
 
-use crate::functional::networking::prints;
+use crate::functional::networking::wait_for_output;
 
 /// Waits until the API shows an address for a VM.
-fn address(lan: &Lan<'_>, vm: &str) -> Result<Ipv4Addr> {
+fn wait_for_address(lan: &Lan<'_>, vm: &str) -> Result<Ipv4Addr> {
     wait::until(&format!("`{vm}` has an address"), 240, || {
-        let shown = lan.json(&format!("vm show {vm}"))?;
-        Ok(shown["address"].as_str().map(str::parse).transpose()?)
+        let details = lan.json(&format!("vm show {vm}"))?;
+        Ok(details["address"].as_str().map(str::parse).transpose()?)
     })
 }
 
-fn echoes(stream: &mut TcpStream) -> Result<()> {
+fn check_echo(stream: &mut TcpStream) -> Result<()> {
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
     stream.write_all(b"hello\n")?;
     let mut reply = [0; 6];
@@ -32,67 +32,67 @@ fn echoes(stream: &mut TcpStream) -> Result<()> {
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let before = lan.host_networks()?;
     lan.control
-        .done("bridge create lan --uplink eth0 --node-interface node03=eth9")?
-        .says(&["the node has no interface `eth9`"])?;
+        .hearth_ok("bridge create lan --uplink eth0 --node-interface node03=eth9")?
+        .expect_text(&["the node has no interface `eth9`"])?;
     lan.create_vm("web", 1, "--network lan")?;
-    let web = address(lan, "web")?;
-    let shown = lan.json("vm show web")?;
-    let mac = shown["nics"][0]["mac"].as_str().context("no MAC address")?;
-    ensure!(web == lan.lease(mac)?, "{shown}");
+    let web = wait_for_address(lan, "web")?;
+    let details = lan.json("vm show web")?;
+    let mac = details["nics"][0]["mac"].as_str().context("no MAC address")?;
+    ensure!(web == lan.lease(mac)?, "{details}");
     wait::until_ok("the lease is in DNS", 30, || {
         let dig = lan
             .control
             .run("dig")
             .words("@127.0.0.1 -p 5300 +short web.default.hearth.internal");
-        dig.ok()?.says(&[&web.to_string()]).map(drop)
+        dig.ok()?.expect_text(&[&web.to_string()]).map(drop)
     })?;
-    guest::answers_echo(web.into(), 120)?;
+    guest::wait_for_echo(web.into(), 120)?;
 
     let mut connection = TcpStream::connect((web, 7))?;
-    echoes(&mut connection)?;
+    check_echo(&mut connection)?;
     lan.control
         .hearth("vm migrate web --to node03")
-        .refused()?
-        .says(&["bridge:lan"])?;
-    lan.control.done("vm migrate web --to node02 --wait")?;
-    echoes(&mut connection).context("after a live migration")?;
+        .expect_failure()?
+        .expect_text(&["bridge:lan"])?;
+    lan.control.hearth_ok("vm migrate web --to node02 --wait")?;
+    check_echo(&mut connection).context("after a live migration")?;
 
-    projects_are_apart(lan, web)?;
+    check_project_isolation(lan, web)?;
     lan.control
         .hearth("bridge delete lan")
-        .refused()?
-        .says(&["still has 1 VMs"])?;
+        .expect_failure()?
+        .expect_text(&["still has 1 VMs"])?;
     lan.delete_vms(&["web"])?;
 
     let range = format!("--subnet 10.90.0.0/24 --range 10.90.0.100-10.90.0.119 --gateway {ROUTER}");
-    lan.control.done(&format!("bridge update lan {range}"))?;
+    lan.control.hearth_ok(&format!("bridge update lan {range}"))?;
     lan.create_vm("fixed", 2, "--network lan")?;
-    let fixed = address(lan, "fixed")?;
+    let fixed = wait_for_address(lan, "fixed")?;
     ensure!((100..120).contains(&fixed.octets()[3]), "{fixed}");
-    guest::answers_echo(fixed.into(), 120)?;
+    guest::wait_for_echo(fixed.into(), 120)?;
     lan.delete_vms(&["fixed"])?;
 
-    vlan(lan).context("a VLAN")?;
-    lan.control.done("bridge delete lan")?;
-    lan.nothing_is_left(&before)?;
-    a_killed_agent_leaves_the_host_reachable(lan)?;
-    lan.nothing_is_left(&before)
+    check_vlan(lan).context("a VLAN")?;
+    lan.control.hearth_ok("bridge delete lan")?;
+    lan.wait_for_network_cleanup(&before)?;
+    check_rollback_after_agent_is_killed(lan)?;
+    lan.wait_for_network_cleanup(&before)
 }
 
 /// Checks that the default security group does not treat another project's VM, on another node, as part of
 /// the LAN.
-fn projects_are_apart(lan: &Lan<'_>, web: Ipv4Addr) -> Result<()> {
-    lan.control.done("project create other")?;
+fn check_project_isolation(lan: &Lan<'_>, web: Ipv4Addr) -> Result<()> {
+    lan.control.hearth_ok("project create other")?;
     let create = "--project other vm create rival --image tiny --memory 96MiB --network lan --wait";
     lan.control
         .hearth(create)
-        .refused()?
-        .says(&["network `lan` not found"])?;
+        .expect_failure()?
+        .expect_text(&["network `lan` not found"])?;
     lan.control
-        .done("bridge update lan --allow-project default --allow-project other")?;
+        .hearth_ok("bridge update lan --allow-project default --allow-project other")?;
     lan.create_vm("rival", 1, "--network lan --project other")?;
     let mut console = lan.console("rival --project other", "rival")?;
-    prints(
+    wait_for_output(
         &mut console,
         &format!("ping -c 1 -W 3 {ROUTER}"),
         " 0% packet loss",
@@ -102,42 +102,42 @@ fn projects_are_apart(lan: &Lan<'_>, web: Ipv4Addr) -> Result<()> {
         console.run(&ping)?.contains("100% packet loss"),
         "another project reaches `web`"
     );
-    lan.control.done("security-group create ping --ingress icmp")?;
-    lan.control.done("vm secure web ping")?;
-    prints(&mut console, &ping, " 0% packet loss")?;
-    lan.control.done("vm secure web")?;
-    lan.control.done("security-group delete ping")?;
+    lan.control.hearth_ok("security-group create ping --ingress icmp")?;
+    lan.control.hearth_ok("vm secure web ping")?;
+    wait_for_output(&mut console, &ping, " 0% packet loss")?;
+    lan.control.hearth_ok("vm secure web")?;
+    lan.control.hearth_ok("security-group delete ping")?;
     lan.delete_vms(&["rival --project other"])
 }
 
-fn vlan(lan: &Lan<'_>) -> Result<()> {
+fn check_vlan(lan: &Lan<'_>) -> Result<()> {
     let create = "bridge create tagged --uplink eth0 --node-interface node03=eth9 --vlan 42";
-    let tagged = Cmd::new("ip")
+    let add_vlan_link = Cmd::new("ip")
         .words("link add link lan name lan.42 up type vlan id 42")
         .run()?;
-    if tagged.code == Some(0) {
+    if add_vlan_link.code == Some(0) {
         Cmd::new("ip")
             .words("address add 10.90.42.254/24 dev lan.42")
             .ok()?;
-        lan.control.done(create)?;
+        lan.control.hearth_ok(create)?;
         lan.create_vm("tagged", 2, "--network tagged")?;
-        let address = address(lan, "tagged")?;
+        let address = wait_for_address(lan, "tagged")?;
         ensure!(address.octets()[2] == 42, "{address}");
-        guest::answers_echo(address.into(), 120)?;
+        guest::wait_for_echo(address.into(), 120)?;
         lan.delete_vms(&["tagged"])?;
     } else {
         lan.control
             .hearth(create)
-            .refused()?
-            .says(&["VLANs need the kernel module 8021q"])?;
+            .expect_failure()?
+            .expect_text(&["VLANs need the kernel module 8021q"])?;
         test_env::unsupported("a real guest on a VLAN: this kernel has no 802.1Q");
     }
-    lan.control.done("bridge delete tagged").map(drop)
+    lan.control.hearth_ok("bridge delete tagged").map(drop)
 }
 
 /// Checks that an uplink change is rolled back without the agent. A firewall rule makes moving the address to
 /// the bridge disconnect the third machine, and its agent is killed before it can notice.
-fn a_killed_agent_leaves_the_host_reachable(lan: &Lan<'_>) -> Result<()> {
+fn check_rollback_after_agent_is_killed(lan: &Lan<'_>) -> Result<()> {
     let third = lan.machines.get(3)?;
     let firewall =
         "table ip host { chain input { type filter hook input priority 0; iifname \"hbr*\" drop; }; }";
@@ -152,30 +152,30 @@ fn a_killed_agent_leaves_the_host_reachable(lan: &Lan<'_>) -> Result<()> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
-    let is_on = |device: &str| {
+    let wait_for_route_on = |device: &str| {
         wait::until_ok(&format!("the default route is on {device}"), 30, || {
             third
                 .run("ip")
                 .words("route show default")
                 .ok()?
-                .says(&[&format!("dev {device}")])
+                .expect_text(&[&format!("dev {device}")])
                 .map(drop)
         })
     };
-    is_on("hbr-eth0")?;
+    wait_for_route_on("hbr-eth0")?;
     // Suspend the supervisor, so that it cannot start a new agent that would do the rollback.
-    send(supervisor, Signal::SIGSTOP);
-    send(agent, Signal::SIGKILL);
-    let rolled_back = is_on("eth0").and_then(|()| guest::answers_ping(third.address.parse()?, 10));
-    send(supervisor, Signal::SIGCONT);
+    send_signal(supervisor, Signal::SIGSTOP);
+    send_signal(agent, Signal::SIGKILL);
+    let rollback_result = wait_for_route_on("eth0").and_then(|()| guest::wait_for_ping(third.address.parse()?, 10));
+    send_signal(supervisor, Signal::SIGCONT);
     create.wait()?;
-    rolled_back?;
+    rollback_result?;
     wait::until_ok("the next agent reports its own rollback", 120, || {
         lan.control
-            .done("bridge show cut")?
-            .says(&["was rolled back"])
+            .hearth_ok("bridge show cut")?
+            .expect_text(&["was rolled back"])
             .map(drop)
     })?;
     third.run("nft").words("delete table ip host").ok()?;
-    lan.control.done("bridge delete cut").map(drop)
+    lan.control.hearth_ok("bridge delete cut").map(drop)
 }

@@ -4,31 +4,31 @@
 use anyhow::Result;
 use hearth_tests::lan::Lan;
 
-use crate::functional::networking::ipv6::configure;
-use crate::functional::networking::nics::ping;
-use crate::functional::networking::prints;
+use crate::functional::networking::ipv6::configure_ipv6;
+use crate::functional::networking::nics::ping_command;
+use crate::functional::networking::wait_for_output;
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let before = lan.host_networks()?;
     lan.control
-        .done("network create six --subnet 10.60.0.0/24 --ipv6-subnet auto")?;
+        .hearth_ok("network create six --subnet 10.60.0.0/24 --ipv6-subnet auto")?;
     for network in ["", "--network six"] {
         lan.create_vm("near", 1, network)?;
         lan.create_vm("far", 2, network)?;
         let mut near = lan.console("near", "near")?;
-        configure(&mut near, &lan.json("vm show near")?)?;
-        let far = configure(&mut lan.console("far", "far")?, &lan.json("vm show far")?)?;
-        prints(&mut near, &ping(&far), "up-0")?;
-        prints(&mut near, "nslookup -type=AAAA far.default.hearth.internal", &far)?;
-        prints(
+        configure_ipv6(&mut near, &lan.json("vm show near")?)?;
+        let far = configure_ipv6(&mut lan.console("far", "far")?, &lan.json("vm show far")?)?;
+        wait_for_output(&mut near, &ping_command(&far), "up-0")?;
+        wait_for_output(&mut near, "nslookup -type=AAAA far.default.hearth.internal", &far)?;
+        wait_for_output(
             &mut near,
             &format!("nslookup {far}"),
             "far.default.hearth.internal",
         )?;
-        lan.control.done("vm migrate far --to node03 --wait")?;
-        prints(&mut near, &ping(&far), "up-0")?;
+        lan.control.hearth_ok("vm migrate far --to node03 --wait")?;
+        wait_for_output(&mut near, &ping_command(&far), "up-0")?;
         lan.delete_vms(&["near", "far"])?;
     }
-    lan.control.done("network delete six")?;
-    lan.nothing_is_left(&before)
+    lan.control.hearth_ok("network delete six")?;
+    lan.wait_for_network_cleanup(&before)
 }

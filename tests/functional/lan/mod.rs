@@ -27,7 +27,7 @@ const STEPS: &[(&str, Step)] = &[
 ];
 
 /// Extra arguments for `hearth up`.
-const UP: &str = "--guest-network6 fd77::/64";
+const UP_ARGS: &str = "--guest-network6 fd77::/64";
 
 #[test]
 fn vms_are_reachable_from_the_lan() -> Result<()> {
@@ -39,7 +39,7 @@ fn vms_are_reachable_from_the_lan() -> Result<()> {
     for name in &selected {
         ensure!(STEPS.iter().any(|(step, _)| step == name), "no step `{name}`");
     }
-    Lan::scenario(UP, |lan| {
+    Lan::scenario(UP_ARGS, |lan| {
         for (name, step) in STEPS {
             if selected.is_empty() || selected.contains(name) {
                 println!("step `{name}`");

@@ -5,54 +5,54 @@ use anyhow::{Result, ensure};
 use hearth_tests::guest::Console;
 use hearth_tests::lan::Lan;
 
-use crate::functional::networking::nics::{DHCP, ping};
-use crate::functional::networking::prints;
+use crate::functional::networking::nics::{DHCP_COMMAND, ping_command};
+use crate::functional::networking::wait_for_output;
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let before = lan.host_networks()?;
-    let done = |words: &str| lan.control.done(words).map(drop);
-    done("network create pods --subnet 10.30.0.0/24 --secondary-range 10.244.0.0/16")?;
+    let cli = |words: &str| lan.control.hearth_ok(words).map(drop);
+    cli("network create pods --subnet 10.30.0.0/24 --secondary-range 10.244.0.0/16")?;
     lan.create_vm("one", 1, "--nic pods,address=10.30.0.5,allow-address=10.30.0.100")?;
     lan.create_vm("two", 2, "")?;
-    let mut one = lan.console("one", "one")?;
-    let mut two = lan.console("two", "two")?;
-    done(
+    let mut first_guest = lan.console("one", "one")?;
+    let mut second_guest = lan.console("two", "two")?;
+    cli(
         "vm nic add two --network pods --address 10.30.0.6 --allow-address 10.30.0.100 --allow-address 10.244.2.0/24 \
          --egress-limit 50Mbit --wait",
     )?;
-    prints(&mut one, DHCP, "got 10.30.0.5/")?;
-    prints(&mut two, DHCP, "got 10.30.0.6/")?;
-    one.run("ip route add 10.244.2.0/24 via 10.30.0.6")?;
-    two.run("ip addr add 10.244.2.7/32 dev lo; ip addr add 10.30.0.100/32 dev eth1")?;
-    let reaches_all = |one: &mut Console| {
+    wait_for_output(&mut first_guest, DHCP_COMMAND, "got 10.30.0.5/")?;
+    wait_for_output(&mut second_guest, DHCP_COMMAND, "got 10.30.0.6/")?;
+    first_guest.run("ip route add 10.244.2.0/24 via 10.30.0.6")?;
+    second_guest.run("ip addr add 10.244.2.7/32 dev lo; ip addr add 10.30.0.100/32 dev eth1")?;
+    let ping_all = |first_guest: &mut Console| {
         ["10.30.0.6", "10.30.0.100", "10.244.2.7"]
             .iter()
-            .try_for_each(|address| prints(one, &ping(address), "up-0"))
+            .try_for_each(|address| wait_for_output(first_guest, &ping_command(address), "up-0"))
     };
-    reaches_all(&mut one)?;
+    ping_all(&mut first_guest)?;
 
-    drop(two);
-    done("vm migrate two --to node03 --wait")?;
+    drop(second_guest);
+    cli("vm migrate two --to node03 --wait")?;
     // Do not log in again: the guest's shell is still open, and the new node's console history has no login
     // prompt.
-    let mut two = Console::open(lan.control.hearth("vm console two"))?;
-    prints(&mut two, "ip address show eth1", "10.30.0.6/")?;
-    reaches_all(&mut one)?;
+    let mut second_guest = Console::open(lan.control.hearth("vm console two"))?;
+    wait_for_output(&mut second_guest, "ip address show eth1", "10.30.0.6/")?;
+    ping_all(&mut first_guest)?;
     let queues = lan.machines.get(3)?.run("tc").arg("qdisc").ok()?;
     ensure!(queues.stdout.contains("rate 50Mbit"), "{}", queues.stdout);
 
     // The virtual IP fails over to the other machine.
-    two.run("ip addr del 10.30.0.100/32 dev eth1")?;
-    one.run("ip addr add 10.30.0.100/32 dev eth1")?;
-    prints(&mut two, &ping("10.30.0.100"), "up-0")?;
+    second_guest.run("ip addr del 10.30.0.100/32 dev eth1")?;
+    first_guest.run("ip addr add 10.30.0.100/32 dev eth1")?;
+    wait_for_output(&mut second_guest, &ping_command("10.30.0.100"), "up-0")?;
 
-    drop(two);
-    done("vm reboot two --wait")?;
-    let mut two = lan.console("two", "two")?;
-    prints(&mut two, DHCP, "got 10.30.0.6/")?;
-    prints(&mut two, &ping("10.30.0.100"), "up-0")?;
+    drop(second_guest);
+    cli("vm reboot two --wait")?;
+    let mut second_guest = lan.console("two", "two")?;
+    wait_for_output(&mut second_guest, DHCP_COMMAND, "got 10.30.0.6/")?;
+    wait_for_output(&mut second_guest, &ping_command("10.30.0.100"), "up-0")?;
 
     lan.delete_vms(&["one", "two"])?;
-    done("network delete pods")?;
-    lan.nothing_is_left(&before)
+    cli("network delete pods")?;
+    lan.wait_for_network_cleanup(&before)
 }

@@ -7,20 +7,20 @@ use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Need, light_image, store, wait};
+use hearth_tests::{Cmd, Requirement, light_image, store, wait};
 
 /// IDs of fake releases. Each is a script in `SCRIPTS` that responds to `hearthd formats` like a build of
 /// that age.
-const OLDER: &str = "1111111111111111";
-const PREVIOUS: &str = "2222222222222222";
-const SCRIPTS: [(&str, &str); 2] = [(OLDER, "exit 2"), (PREVIOUS, "echo vm-settings")];
+const OLDER_RELEASE: &str = "1111111111111111";
+const PREVIOUS_RELEASE: &str = "2222222222222222";
+const SCRIPTS: [(&str, &str); 2] = [(OLDER_RELEASE, "exit 2"), (PREVIOUS_RELEASE, "echo vm-settings")];
 
 const LEVEL_KEY: &str = "/aegis/v1/public/settings/feature-level";
 
 #[test]
 fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
     let image = light_image()?;
-    Machines::scenario(1, &[store::NEED, Need::Program("curl", "curl")], |machines| {
+    Machines::scenario(1, &[store::NEEDS_ETCDCTL, Requirement::Program("curl", "curl")], |machines| {
         machines.share_kvm_verdict()?;
         let node = machines.get(1)?;
         node.hearth(&format!("up --no-first-vm --address {}", node.address))
@@ -32,41 +32,41 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
             fs::set_permissions(&path, fs::Permissions::from_mode(0o700))?;
         }
         let rollback = |release: &str| node.hearth(&format!("cluster rollback --to {release}"));
-        let before = node.pid("plasmavmc")?;
+        let original_pid = node.pid("plasmavmc")?;
 
         // A new cluster starts at the newest feature level.
-        rollback(PREVIOUS)
-            .refused()?
-            .says(&["feature-level", "restore a cluster backup"])?;
+        rollback(PREVIOUS_RELEASE)
+            .expect_failure()?
+            .expect_text(&["feature-level", "restore a cluster backup"])?;
         rollback("installed").words("--dry-run").ok()?;
         rollback("3333333333333333")
-            .refused()?
-            .says(&["cannot run release"])?;
+            .expect_failure()?
+            .expect_text(&["cannot run release"])?;
 
         // Imitate a freshly upgraded cluster, which has no feature level. One process then reports an old
         // build.
         etcdctl(node).words(&format!("del {LEVEL_KEY}")).ok()?;
-        rollback(PREVIOUS).words("--dry-run").ok()?.says(&["can read"])?;
-        rollback(OLDER).refused()?.says(&["unsupported-release"])?;
-        reports(node, "but its machines support level")?;
+        rollback(PREVIOUS_RELEASE).words("--dry-run").ok()?.expect_text(&["can read"])?;
+        rollback(OLDER_RELEASE).expect_failure()?.expect_text(&["unsupported-release"])?;
+        wait_for_finding(node, "but its machines support level")?;
         report_old_build(node)?;
-        reports(node, "/old-process")?;
+        wait_for_finding(node, "/old-process")?;
         node.hearth("cluster upgrade --finalize")
-            .refused()?
-            .says(&["/old-process", "--force"])?;
-        rollback(PREVIOUS).words("--dry-run").ok()?;
+            .expect_failure()?
+            .expect_text(&["/old-process", "--force"])?;
+        rollback(PREVIOUS_RELEASE).words("--dry-run").ok()?;
 
-        node.done("cluster upgrade --finalize --force")?;
-        node.done("cluster upgrade --finalize")?;
-        rollback(PREVIOUS).refused()?.says(&["feature-level"])?;
+        node.hearth_ok("cluster upgrade --finalize --force")?;
+        node.hearth_ok("cluster upgrade --finalize")?;
+        rollback(PREVIOUS_RELEASE).expect_failure()?.expect_text(&["feature-level"])?;
         report_old_build(node)?;
-        reports(node, "build-outdated")?;
-        ensure!(node.pid("plasmavmc")? == before, "a process was restarted");
+        wait_for_finding(node, "build-outdated")?;
+        ensure!(node.pid("plasmavmc")? == original_pid, "a process was restarted");
 
         etcdctl(node)
             .words(&format!(r#"put {LEVEL_KEY} {{"v":1,"level":99}}"#))
             .ok()?;
-        hearth_tests::send(node.pid("aegis")?, nix::sys::signal::Signal::SIGKILL);
+        hearth_tests::send_signal(node.pid("aegis")?, nix::sys::signal::Signal::SIGKILL);
         wait::until_ok("Aegis refuses a cluster of a later release", 60, || {
             let log = fs::read_to_string(node.data().join("log/aegis.log"))?;
             ensure!(log.contains("the cluster is at feature level 99"), "{log}");
@@ -75,9 +75,9 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
     })
 }
 
-fn reports(node: &Machine, finding: &str) -> Result<()> {
+fn wait_for_finding(node: &Machine, finding: &str) -> Result<()> {
     wait::until_ok(finding, 60, || {
-        node.hearth("status").run()?.says(&[finding]).map(drop)
+        node.hearth("status").run()?.expect_text(&[finding]).map(drop)
     })
 }
 

@@ -6,14 +6,14 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{store, wait};
 
-use super::{etcdctl, is_one_database, token};
+use super::{etcdctl, check_database_replication, create_join_token};
 
 #[test]
 fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
     if test_env::requires_full("losing each of two machines and a witness") {
         return Ok(());
     }
-    Machines::scenario(3, &[store::NEED], |machines| {
+    Machines::scenario(3, &[store::NEEDS_ETCDCTL], |machines| {
         machines.share_kvm_verdict()?;
         let first = machines.get(1)?;
         let second = machines.get(2)?;
@@ -25,7 +25,7 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
             (second, "--name node02"),
             (witness, "--name small --roles witness"),
         ] {
-            let token = token(first, options)?;
+            let token = create_join_token(first, options)?;
             machine
                 .hearth(&format!("join {} --token {token}", first.address))
                 .ok()?;
@@ -34,16 +34,16 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
                 .stdin(first.password()?.as_str())
                 .ok()?;
         }
-        is_one_database(first)?;
+        check_database_replication(first)?;
         ensure!(witness.pid("plasmavmc").is_err() && witness.pid("agent-small").is_err());
         // The witness's Aegis must query the other machines' services to learn that the project is not empty.
-        first.done("project create shop")?;
-        first.done("--project shop quota show")?;
-        first.done("--project shop network create inner --subnet 10.60.0.0/24")?;
+        first.hearth_ok("project create shop")?;
+        first.hearth_ok("--project shop quota show")?;
+        first.hearth_ok("--project shop network create inner --subnet 10.60.0.0/24")?;
         witness
             .hearth("project delete shop")
-            .refused()?
-            .says(&["still has"])?;
+            .expect_failure()?
+            .expect_text(&["still has"])?;
 
         for (round, (lost, survivor, node)) in [
             (witness, first, "node01"),
@@ -53,41 +53,41 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
         .into_iter()
         .enumerate()
         {
-            is_healthy(survivor)?;
+            wait_until_healthy(survivor)?;
             lost.cut_power(machines)?;
-            serves(survivor, node, round).with_context(|| format!("without {}", lost.address))?;
+            check_serves_requests(survivor, node, round).with_context(|| format!("without {}", lost.address))?;
             if lost.address != witness.address {
                 witness.wait_for_failover()?;
             }
             lost.hearth("up --no-first-vm").ok()?;
             etcdctl(lost, &format!("get /test/{round}"))
                 .ok()?
-                .says(&["kept"])?;
+                .expect_text(&["kept"])?;
         }
-        is_healthy(witness)?;
-        first.done("node remove node02 --force")?;
+        wait_until_healthy(witness)?;
+        first.hearth_ok("node remove node02 --force")?;
         witness
             .hearth("node remove node01 --force")
-            .refused()?
-            .says(&["last control-plane node"])?;
-        first.done("node remove small")?;
-        first.done("db create afterwards").map(drop)
+            .expect_failure()?
+            .expect_text(&["last control-plane node"])?;
+        first.hearth_ok("node remove small")?;
+        first.hearth_ok("db create afterwards").map(drop)
     })
 }
 
-fn is_healthy(at: &Machine) -> Result<()> {
+fn wait_until_healthy(machine: &Machine) -> Result<()> {
     wait::until_ok("all three machines are healthy", 120, || {
-        at.hearth("status").ok().map(drop)
+        machine.hearth("status").ok().map(drop)
     })
 }
 
-fn serves(at: &Machine, node: &str, round: usize) -> Result<()> {
-    at.wait_for_failover()?;
-    etcdctl(at, &format!("put /test/{round} kept")).ok()?;
-    at.done(&format!("node label {node} round=r{round}"))?;
-    at.done(&format!(
+fn check_serves_requests(machine: &Machine, node: &str, round: usize) -> Result<()> {
+    machine.wait_for_failover()?;
+    etcdctl(machine, &format!("put /test/{round} kept")).ok()?;
+    machine.hearth_ok(&format!("node label {node} round=r{round}"))?;
+    machine.hearth_ok(&format!(
         "vm create v{round} --image tiny --memory 96MiB --node-label round=r{round} --wait"
     ))?;
-    at.done(&format!("vm delete v{round} --wait"))?;
-    at.done(&format!("db create d{round}")).map(drop)
+    machine.hearth_ok(&format!("vm delete v{round} --wait"))?;
+    machine.hearth_ok(&format!("db create d{round}")).map(drop)
 }

@@ -11,22 +11,22 @@ use serde_json::json;
 use super::Guests;
 
 /// Guest command that starts a service on TCP port 80 which replies with the guest's host name.
-pub(crate) const SERVE_NAME: &str = "(nc -ll -p 80 -e /bin/hostname & echo $! >/tmp/name.pid)";
+pub(crate) const SERVE_HOSTNAME: &str = "(nc -ll -p 80 -e /bin/hostname & echo $! >/tmp/name.pid)";
 pub(crate) const STOP_SERVING: &str = "kill $(cat /tmp/name.pid)";
 
 /// Returns the host name of the guest that responds at `address`.
-pub(crate) fn name_at(address: &str) -> Result<String> {
-    let limit = Duration::from_secs(2);
-    let stream = TcpStream::connect_timeout(&address.parse()?, limit)?;
-    stream.set_read_timeout(Some(limit))?;
+pub(crate) fn hostname_at(address: &str) -> Result<String> {
+    let timeout = Duration::from_secs(2);
+    let stream = TcpStream::connect_timeout(&address.parse()?, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     let mut name = String::new();
     BufReader::new(stream).read_line(&mut name)?;
     Ok(name.trim().to_owned())
 }
 
-pub(crate) fn reaches(address: &str, expected: &str) -> Result<()> {
+pub(crate) fn wait_for_guest_at(address: &str, expected: &str) -> Result<()> {
     wait::until_ok(&format!("`{expected}` answers at {address}"), 120, || {
-        let name = name_at(address)?;
+        let name = hostname_at(address)?;
         ensure!(name == expected, "`{name}` answers");
         Ok(())
     })
@@ -34,42 +34,42 @@ pub(crate) fn reaches(address: &str, expected: &str) -> Result<()> {
 
 pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     let platform = guests.platform;
-    let done = |words: &str| platform.hearth(words).ok().map(drop);
-    guests.a.run(SERVE_NAME)?;
-    guests.b.run(SERVE_NAME)?;
-    done("ip-pool create public --range 192.0.2.10-192.0.2.11")?;
-    done("floating-ip create site --vm a")?;
-    reaches("192.0.2.10:80", "a")?;
-    done("floating-ip attach site b")?;
-    reaches("192.0.2.10:80", "b")?;
-    done("floating-ip detach site")?;
-    done("port-forward create site tcp:8080 a:80")?;
-    reaches("192.0.2.10:8080", "a")?;
+    let cli = |words: &str| platform.hearth(words).ok().map(drop);
+    guests.a.run(SERVE_HOSTNAME)?;
+    guests.b.run(SERVE_HOSTNAME)?;
+    cli("ip-pool create public --range 192.0.2.10-192.0.2.11")?;
+    cli("floating-ip create site --vm a")?;
+    wait_for_guest_at("192.0.2.10:80", "a")?;
+    cli("floating-ip attach site b")?;
+    wait_for_guest_at("192.0.2.10:80", "b")?;
+    cli("floating-ip detach site")?;
+    cli("port-forward create site tcp:8080 a:80")?;
+    wait_for_guest_at("192.0.2.10:8080", "a")?;
 
     Cmd::new("ip").words("address add 198.51.100.1/32 dev lo").ok()?;
-    done("ip-pool create host --range 198.51.100.1 --node node01 --ports 80,9000-9009")?;
-    done("floating-ip create host --pool host")?;
-    done("port-forward create host tcp:9001 b:80")?;
-    reaches("198.51.100.1:9001", "b")?;
-    done("ip-pool release host 198.51.100.1")?;
-    done("ip-pool delete host")?;
+    cli("ip-pool create host --range 198.51.100.1 --node node01 --ports 80,9000-9009")?;
+    cli("floating-ip create host --pool host")?;
+    cli("port-forward create host tcp:9001 b:80")?;
+    wait_for_guest_at("198.51.100.1:9001", "b")?;
+    cli("ip-pool release host 198.51.100.1")?;
+    cli("ip-pool delete host")?;
     Cmd::new("ip")
         .words("address delete 198.51.100.1/32 dev lo")
         .ok()?;
 
     for vm in ["a", "b"] {
-        done(&format!("vm update {vm} --label app=web"))?;
+        cli(&format!("vm update {vm} --label app=web"))?;
     }
-    done("quota set --load-balancers 0")?;
+    cli("quota set --load-balancers 0")?;
     let create = "load-balancer create front --selector app=web --listen tcp:81:80";
-    platform.hearth(create).refused()?.says(&["its quota is 0"])?;
-    done("quota set --load-balancers none")?;
-    done(create)?;
-    reaches("192.0.2.11:81", "a")?;
-    reaches("192.0.2.11:81", "b")?;
+    platform.hearth(create).expect_failure()?.expect_text(&["its quota is 0"])?;
+    cli("quota set --load-balancers none")?;
+    cli(create)?;
+    wait_for_guest_at("192.0.2.11:81", "a")?;
+    wait_for_guest_at("192.0.2.11:81", "b")?;
     for (name, address) in [("site.ip", "192.0.2.10"), ("front.lb", "192.0.2.11")] {
-        let found = guest::dig(&format!("{name}.default.hearth.internal"))?;
-        ensure!(found == [address], "{name} is {found:?}");
+        let addresses = guest::dig(&format!("{name}.default.hearth.internal"))?;
+        ensure!(addresses == [address], "{name} is {addresses:?}");
     }
     guests.a.run(STOP_SERVING)?;
     wait::until_ok("`a` is unhealthy", 60, || {
@@ -83,8 +83,8 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     })?;
     guests.b.run(STOP_SERVING)?;
 
-    done("load-balancer delete front")?;
-    done("port-forward delete site tcp:8080")?;
-    done("floating-ip delete site")?;
-    done("ip-pool delete public")
+    cli("load-balancer delete front")?;
+    cli("port-forward delete site tcp:8080")?;
+    cli("floating-ip delete site")?;
+    cli("ip-pool delete public")
 }

@@ -12,7 +12,7 @@ pub(crate) mod nics;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Need, Platform, leaks, store, wait};
+use hearth_tests::{Cmd, Requirement, Platform, leaks, store, wait};
 
 use super::{rescue, volumes};
 
@@ -28,29 +28,29 @@ type Step = fn(&mut Guests<'_>) -> Result<()>;
 /// Each step deletes what it creates, apart from NICs, and leaves both guests running and logged in.
 const STEPS: &[(&str, Step)] = &[("ipv6", ipv6::step), ("edge", edge::step), ("nics", nics::step)];
 
-const SETUP: [&str; 3] = [
+const SETUP_COMMANDS: [&str; 3] = [
     "network create back --subnet 10.20.0.0/24 --mtu 1400",
     "vm create a --image tiny --memory 96MiB --restart never --nic network=back,address=10.20.0.5,mac=02:00:00:00:20:05 --wait",
     "vm create b --image tiny --memory 96MiB --restart never --wait",
 ];
 
 /// Returns the host's addresses, routes, routing rules, queueing disciplines and nftables tables.
-fn host_network() -> Result<String> {
+fn host_network_state() -> Result<String> {
     let script =
         "ip -br address | sort; ip route show table all | sort; ip rule; tc qdisc; nft list tables | sort";
     Ok(Cmd::new("sh").arg("-ec").arg(script).ok()?.stdout)
 }
 
 /// Runs `line` in a guest's shell until its output contains `expected`.
-pub(crate) fn prints(console: &mut Console, line: &str, expected: &str) -> Result<()> {
+pub(crate) fn wait_for_output(console: &mut Console, line: &str, expected: &str) -> Result<()> {
     wait::until_ok(&format!("`{line}` prints `{expected}`"), 60, || {
-        let printed = console.run(line)?;
-        ensure!(printed.contains(expected), "it printed: {printed}");
+        let output = console.run(line)?;
+        ensure!(output.contains(expected), "it printed: {output}");
         Ok(())
     })
 }
 
-fn network_steps(platform: &Platform) -> Result<()> {
+fn run_network_steps(platform: &Platform) -> Result<()> {
     let console = |vm: &str| -> Result<Console> {
         let mut console = Console::open(platform.hearth(&format!("vm console {vm}")))?;
         console.log_in(vm)?;
@@ -69,31 +69,31 @@ fn network_steps(platform: &Platform) -> Result<()> {
 }
 
 #[test]
-fn two_guests_use_the_network_features_and_a_volume_through_crashes() -> Result<()> {
-    let needs = [store::NEED, Need::Program("ping", "iputils-ping")];
+fn two_guests_use_networking_and_a_volume_despite_crashes() -> Result<()> {
+    let needs = [store::NEEDS_ETCDCTL, Requirement::Program("ping", "iputils-ping")];
     Platform::scenario(&needs, |platform| {
         platform
             .hearth("cluster init --guest-network6 fd77::/64 --nodes 1")
             .ok()?;
         volumes::enable_fail_points(platform)?;
         platform.up("--no-first-vm")?;
-        let traces = leaks::Traces::of(platform)?;
-        let host = host_network()?;
-        for command in SETUP {
+        let traces = leaks::VmResources::capture(platform)?;
+        let network_before = host_network_state()?;
+        for command in SETUP_COMMANDS {
             platform.hearth(command).ok()?;
         }
-        network_steps(platform)?;
-        volumes::go_from_guest_to_guest_through_crashes(platform).context("a volume")?;
-        rescue::mends_a_guest(platform).context("a rescue")?;
-        volumes::delete_through_crashes(platform).context("deleting the volume")?;
+        run_network_steps(platform)?;
+        volumes::move_between_guests_with_crashes(platform).context("a volume")?;
+        rescue::check_rescue_repairs_guest(platform).context("a rescue")?;
+        volumes::delete_with_crashes(platform).context("deleting the volume")?;
         for command in ["vm delete a --wait", "vm delete b --wait", "network delete back"] {
             platform.hearth(command).ok()?;
         }
-        traces.are_all(platform, 60)?;
-        volumes::no_files_are_left(platform)?;
+        traces.wait_until_restored(platform, 60)?;
+        volumes::check_no_files_remain(platform)?;
         wait::until_ok("the host's network is as before", 30, || {
-            let now = host_network()?;
-            ensure!(now == host, "before:\n{host}\nnow:\n{now}");
+            let network_after = host_network_state()?;
+            ensure!(network_after == network_before, "before:\n{network_before}\nnow:\n{network_after}");
             Ok(())
         })
     })

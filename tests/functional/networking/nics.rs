@@ -4,58 +4,58 @@
 use anyhow::{Result, ensure};
 use hearth_tests::Cmd;
 
-use super::{Guests, prints};
+use super::{Guests, wait_for_output};
 
 /// Guest command that configures `eth1` by DHCP and prints the offered address, MTU and router.
-pub(crate) const DHCP: &str = "printf '#!/bin/sh\\n[ $1 = bound ] || exit 0\\nip addr add $ip/$mask dev eth1\\necho got $ip/$mtu/$router/\\n' \
+pub(crate) const DHCP_COMMAND: &str = "printf '#!/bin/sh\\n[ $1 = bound ] || exit 0\\nip addr add $ip/$mask dev eth1\\necho got $ip/$mtu/$router/\\n' \
     >/tmp/d; chmod +x /tmp/d; ip link set eth1 up && udhcpc -i eth1 -O mtu -nq -t 3 -T 1 -s /tmp/d";
 
 /// Returns a shell command that prints `up-0` if `address` responds to a ping, and `up-1` otherwise.
-pub(crate) fn ping(address: &str) -> String {
+pub(crate) fn ping_command(address: &str) -> String {
     format!("ping -c 1 -W 1 {address} >/dev/null; echo up-$?")
 }
 
 pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     let Guests { platform, a, b } = guests;
-    let done = |words: &str| platform.hearth(&format!("{words} --wait")).ok();
-    prints(a, "cat /sys/class/net/eth1/address", "02:00:00:00:20:05")?;
-    prints(a, DHCP, "got 10.20.0.5/1400//")?;
-    prints(
+    let run_and_wait = |words: &str| platform.hearth(&format!("{words} --wait")).ok();
+    wait_for_output(a, "cat /sys/class/net/eth1/address", "02:00:00:00:20:05")?;
+    wait_for_output(a, DHCP_COMMAND, "got 10.20.0.5/1400//")?;
+    wait_for_output(
         a,
         "wget -qO- http://169.254.169.254/nocloud/network-config",
         "02:00:00:00:20:05",
     )?;
 
-    let taken = platform.hearth("vm nic add b --network back --address 10.20.0.5");
-    taken.refused()?.says(&["10.20.0.5 is already in use"])?;
-    done("vm nic add b --network back --address 10.20.0.6 --mtu 1300")?;
-    prints(b, DHCP, "got 10.20.0.6/1300//")?;
-    prints(a, &ping("10.20.0.6"), "up-0")?;
-    prints(a, "nslookup 10.20.0.6", "b.default.hearth.internal")?;
+    let add_duplicate = platform.hearth("vm nic add b --network back --address 10.20.0.5");
+    add_duplicate.expect_failure()?.expect_text(&["10.20.0.5 is already in use"])?;
+    run_and_wait("vm nic add b --network back --address 10.20.0.6 --mtu 1300")?;
+    wait_for_output(b, DHCP_COMMAND, "got 10.20.0.6/1300//")?;
+    wait_for_output(a, &ping_command("10.20.0.6"), "up-0")?;
+    wait_for_output(a, "nslookup 10.20.0.6", "b.default.hearth.internal")?;
 
     platform.hearth("security-group create closed").ok()?;
-    done("vm nic update b 1 --security-group closed")?;
-    prints(a, &ping("10.20.0.6"), "up-1")?;
-    prints(a, &ping(&platform.address("b")?.to_string()), "up-0")?;
-    let in_use = platform.hearth("security-group delete closed").refused()?;
+    run_and_wait("vm nic update b 1 --security-group closed")?;
+    wait_for_output(a, &ping_command("10.20.0.6"), "up-1")?;
+    wait_for_output(a, &ping_command(&platform.address("b")?.to_string()), "up-0")?;
+    let in_use = platform.hearth("security-group delete closed").expect_failure()?;
     ensure!(in_use.stderr.contains("VM"), "{}", in_use.stderr);
 
-    done("vm nic update b 1 --security-group default --egress-limit 10Mbit")?;
+    run_and_wait("vm nic update b 1 --security-group default --egress-limit 10Mbit")?;
     platform.hearth("security-group delete closed").ok()?;
     b.run("ip addr add 10.20.0.100/32 dev eth1")?;
-    prints(a, &ping("10.20.0.6"), "up-0")?;
+    wait_for_output(a, &ping_command("10.20.0.6"), "up-0")?;
     ensure!(
-        a.run(&ping("10.20.0.100"))?.contains("up-1"),
+        a.run(&ping_command("10.20.0.100"))?.contains("up-1"),
         "an address that is not allowed answers"
     );
-    done("vm nic update b 1 --allow-address 10.20.0.100")?;
-    prints(a, &ping("10.20.0.100"), "up-0")?;
-    Cmd::new("tc").arg("qdisc").ok()?.says(&["rate 10Mbit"])?;
+    run_and_wait("vm nic update b 1 --allow-address 10.20.0.100")?;
+    wait_for_output(a, &ping_command("10.20.0.100"), "up-0")?;
+    Cmd::new("tc").arg("qdisc").ok()?.expect_text(&["rate 10Mbit"])?;
 
-    done("vm nic remove b 1")?;
-    prints(b, "ls /sys/class/net | xargs", "eth0 lo")?;
+    run_and_wait("vm nic remove b 1")?;
+    wait_for_output(b, "ls /sys/class/net | xargs", "eth0 lo")?;
     // The removed NIC's addresses and index can be reused.
-    done("vm nic add b --network back --address 10.20.0.100 --ingress-limit 10Mbit --egress-limit 10Mbit")?;
-    prints(b, DHCP, "got 10.20.0.100/1400//")?;
-    prints(a, &ping("10.20.0.100"), "up-0")
+    run_and_wait("vm nic add b --network back --address 10.20.0.100 --ingress-limit 10Mbit --egress-limit 10Mbit")?;
+    wait_for_output(b, DHCP_COMMAND, "got 10.20.0.100/1400//")?;
+    wait_for_output(a, &ping_command("10.20.0.100"), "up-0")
 }

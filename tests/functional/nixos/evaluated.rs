@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Need, Platform, Sandbox, root, wait};
+use hearth_tests::{Cmd, Requirement, Platform, Sandbox, root, wait};
 use serde_json::{Value, json};
 
 use super::{instantiate, object, text};
@@ -16,14 +16,14 @@ use super::{instantiate, object, text};
 /// Returns the paths of the nixpkgs and disko checkouts. If they are missing, reports the test as unsupported
 /// and returns `None`.
 fn checkouts() -> Option<(String, String)> {
-    let both = std::env::var("HEARTH_NIXPKGS")
+    let paths = std::env::var("HEARTH_NIXPKGS")
         .ok()
         .zip(std::env::var("HEARTH_DISKO").ok());
-    let both = both.filter(|(nixpkgs, _)| Path::new(nixpkgs).join("nixos").is_dir());
-    if both.is_none() {
+    let paths = paths.filter(|(nixpkgs, _)| Path::new(nixpkgs).join("nixos").is_dir());
+    if paths.is_none() {
         test_env::unsupported("HEARTH_NIXPKGS and HEARTH_DISKO name no checkouts of nixpkgs and disko");
     }
-    both
+    paths
 }
 
 fn evaluate((nixpkgs, disko): &(String, String), attribute: &str) -> Result<Value> {
@@ -33,7 +33,7 @@ fn evaluate((nixpkgs, disko): &(String, String), attribute: &str) -> Result<Valu
         .arg(disko)
         .arg("--attr")
         .arg(attribute)
-        .limit_s(900)
+        .timeout_s(900)
         .ok()?
         .json()
 }
@@ -43,8 +43,8 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
     let Some(checkouts) = checkouts() else {
         return Ok(());
     };
-    let all = evaluate(&checkouts, "")?;
-    for (name, machine) in object(&all["machines"])? {
+    let evaluation = evaluate(&checkouts, "")?;
+    for (name, machine) in object(&evaluation["machines"])? {
         ensure!(
             machine["failed"] == json!([]) && machine["firmware"] == true,
             "{name}: {machine:#}"
@@ -56,24 +56,24 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
             );
         }
     }
-    let mounts = &all["machines"]["beta"]["mounts"];
+    let mounts = &evaluation["machines"]["beta"]["mounts"];
     ensure!(
         mounts["/"] == "/dev/md/beta-root"
             && mounts["/boot-mirror"] == "/dev/disk/by-serial/second-part1"
             && mounts["/var/lib/hearth"] == "/dev/disk/by-serial/data-part1",
         "{mounts:#}"
     );
-    let guests = text(&all, "guestsUnit")?;
+    let guests = text(&evaluation, "guestsUnit")?;
     ensure!(
         guests.contains("X-RestartIfChanged=false") && guests.contains("nftables"),
         "{guests}"
     );
-    let port = text(&all["machines"]["beta"]["networkUnits"], "15-bridge-port.network")?;
+    let port = text(&evaluation["machines"]["beta"]["networkUnits"], "15-bridge-port.network")?;
     ensure!(
         port.contains("PermanentMACAddress=") && port.contains("Bridge=vmbr0"),
         "{port}"
     );
-    let alpha = &all["machines"]["alpha"];
+    let alpha = &evaluation["machines"]["alpha"];
     ensure!(
         alpha["mounts"]["/"] == "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4-part2",
         "{alpha:#}"
@@ -105,7 +105,7 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
         .unwrap_or_default()
         .replace("meta l4proto . th dport @temp-ports accept", "");
     ensure!(rules.contains("policy drop"), "{rules}");
-    Platform::scenario(&[Need::Program("nft", "nftables")], |platform| {
+    Platform::scenario(&[Requirement::Program("nft", "nftables")], |platform| {
         Cmd::new("nft")
             .words("-f -")
             .stdin(format!("table inet nixos-fw {{\n{rules}}}\n"))
@@ -123,8 +123,8 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
             ),
             ("nslookup web.default.hearth.internal", &address),
         ] {
-            let said = console.run(command)?;
-            ensure!(said.contains(expected), "{command}: {said}");
+            let output = console.run(command)?;
+            ensure!(output.contains(expected), "{command}: {output}");
         }
         let doctor = platform.hearth("doctor").run()?;
         ensure!(!doctor.stdout.contains("nixos-fw"), "{doctor}");
@@ -172,9 +172,9 @@ fn a_mirror_and_a_data_disk_replace_an_old_volume_group() -> Result<()> {
         .arg(root())
         .arg(path("partition"));
     guest
-        .limit_s(2000)
+        .timeout_s(2000)
         .ok()?
-        .says(&["disk data is not empty", "ok: erased"])?;
+        .expect_text(&["disk data is not empty", "ok: erased"])?;
     for disk in ["first", "second", "data"] {
         Cmd::new("cmp")
             .words("--bytes 1280M /dev/zero")
@@ -215,7 +215,7 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
         .arg(root())
         .arg(&checkouts.0)
         .arg(path("partition"));
-    guest.limit_s(2000).ok()?.says(&["is not empty", "ok: erased"])?;
+    guest.timeout_s(2000).ok()?.expect_text(&["is not empty", "ok: erased"])?;
     Cmd::new("cmp")
         .words("--bytes 1280M /dev/zero")
         .arg(path("hearth-node01"))
@@ -225,10 +225,10 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
 
 /// This test needs no nixpkgs: a stub stands in for the output of `nix build ./nix#netboot`.
 #[test]
-fn the_launch_network_serves_a_built_image() -> Result<()> {
+fn provisioning_network_serves_a_built_image() -> Result<()> {
     let needs = [
-        Need::Program("dnsmasq", "dnsmasq-base"),
-        Need::Program("curl", "curl"),
+        Requirement::Program("dnsmasq", "dnsmasq-base"),
+        Requirement::Program("curl", "curl"),
     ];
     let Some(sandbox) = Sandbox::enter(&needs)? else {
         return Ok(());
@@ -244,18 +244,18 @@ fn the_launch_network_serves_a_built_image() -> Result<()> {
     let network = |words| Cmd::new(root().join("scripts/provision-net.sh")).words(words);
     network("up").arg(sandbox.path()).ok()?;
     let script = "http://10.90.0.1:8080/netboot.ipxe";
-    let dhcp = || fs::read_to_string("/run/hearth-provision/dnsmasq.conf");
-    ensure!(dhcp()?.contains(script));
+    let dnsmasq_config = || fs::read_to_string("/run/hearth-provision/dnsmasq.conf");
+    ensure!(dnsmasq_config()?.contains(script));
     wait::until_ok("the script is served", 60, || {
         Cmd::new("curl")
             .words("--silent --fail --noproxy *")
             .arg(script)
             .ok()?
-            .says(&["#!ipxe"])
+            .expect_text(&["#!ipxe"])
             .map(drop)
     })?;
     network("boot http://10.90.0.11:8446/boot.ipxe").ok()?;
-    ensure!(dhcp()?.contains("10.90.0.11:8446") && sandbox.interfaces()?.len() == 4);
+    ensure!(dnsmasq_config()?.contains("10.90.0.11:8446") && sandbox.interfaces()?.len() == 4);
     network("down").ok()?;
     ensure!(sandbox.interfaces()?.is_empty() && sandbox.processes().is_empty());
     Ok(())

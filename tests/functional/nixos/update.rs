@@ -7,7 +7,7 @@ use hearth_tests::{Cmd, root};
 
 #[test]
 fn a_rollout_keeps_a_healthy_system_and_stops_at_one_that_rolls_back() -> Result<()> {
-    if super::is_left_out() {
+    if super::skip_without_nix() {
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
@@ -16,6 +16,6 @@ fn a_rollout_keeps_a_healthy_system_and_stops_at_one_that_rolls_back() -> Result
         .arg(root().join("nix/update"))
         .dir(directory.path())
         .ok()?
-        .says(&["all passed"])
+        .expect_text(&["all passed"])
         .map(drop)
 }

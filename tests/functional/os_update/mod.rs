@@ -9,19 +9,19 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::Machines;
-use hearth_tests::metal::{self, Firmware, Metal};
+use hearth_tests::metal::{self, Firmware, MetalMachine};
 use hearth_tests::{Cmd, idle_image, metal_image_for_updates, root};
 
 use super::server_hardware::{ADDRESS, NEEDS, Ssh};
 
 #[test]
-fn slots_and_boot_entries_in_a_directory() -> Result<()> {
+fn slots_and_boot_entries_are_managed_in_a_simulated_root() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let script = Cmd::new("bash").arg(root().join("tests/functional/os_update/slots.sh"));
     script
         .arg(root().join("images/metal/hearth-os"))
         .dir(directory.path())
-        .limit_s(300)
+        .timeout_s(300)
         .ok()
         .map(drop)
 }
@@ -32,10 +32,10 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
         return Ok(());
     }
     let (files, key) = metal_image_for_updates()?;
-    let guest = idle_image()?;
-    let old = std::env::var_os("HEARTH_OLD_METAL_IMAGE").map(PathBuf::from);
-    let begin = Instant::now();
-    let reached = |what: &str| println!("{what} after {:.0?}", begin.elapsed());
+    let guest_image = idle_image()?;
+    let old_image = std::env::var_os("HEARTH_OLD_METAL_IMAGE").map(PathBuf::from);
+    let started_at = Instant::now();
+    let log_progress = |milestone: &str| println!("{milestone} after {:.0?}", started_at.elapsed());
     Machines::scenario(1, &NEEDS, |machines| {
         let first = machines.get(1)?;
         let ssh = Ssh {
@@ -43,126 +43,126 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             key: &key,
         };
         machines.share_kvm_verdict()?;
-        metal::lead_here(first, old.as_ref().unwrap_or(&files), metal::ADDRESSES)?;
-        let mut metal = Metal::new(machines, 7, Firmware::Bios, 1)?;
-        install(&ssh, &mut metal, &guest)?;
-        if old.is_none() {
+        metal::start_netboot_cluster(first, old_image.as_ref().unwrap_or(&files), metal::DHCP_RANGE_ARGS)?;
+        let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 1)?;
+        install(&ssh, &mut metal, &guest_image)?;
+        if old_image.is_none() {
             ssh.command("cat /proc/mounts")
                 .ok()?
-                .says(&["/dev/vda3 /usr ext4 ro", "/dev/vda2 / "])?;
+                .expect_text(&["/dev/vda3 /usr ext4 ro", "/dev/vda2 / "])?;
         } else {
             first
                 .hearth("cluster upgrade")
                 .arg(hearth_tests::program("hearthd")?)
-                .limit_s(900)
+                .timeout_s(900)
                 .ok()?;
         }
-        reached("installed");
-        let [good, later, broken] = next_images(&files, machines.path())?;
-        let os = |words: &str| first.hearth("metal os").words(words).limit_s(2400);
+        log_progress("installed");
+        let [good, later, broken] = build_update_images(&files, machines.path())?;
+        let os = |words: &str| first.hearth("metal os").words(words).timeout_s(2400);
         let update = |image: &Path| os("update --restart-vms").arg(image);
-        let running = || anyhow::Ok(os("show node07 -o json").ok()?.json()?["running"].clone());
-        let before = running()?;
-        update(&good).refused()?.says(&["not a signed"])?;
+        let running_image = || anyhow::Ok(os("show node07 -o json").ok()?.json()?["running"].clone());
+        let before = running_image()?;
+        update(&good).expect_failure()?.expect_text(&["not a signed"])?;
         for image in [&good, &later, &broken] {
             os("sign --key")
                 .arg(first.data().join("pki/metal.key"))
                 .arg(image)
                 .ok()?;
         }
-        os("update").arg(&good).refused()?.says(&["--restart-vms"])?;
-        reached("staged");
+        os("update").arg(&good).expect_failure()?.expect_text(&["--restart-vms"])?;
+        log_progress("staged");
 
         std::thread::scope(|scope| {
-            let boots = |metal: &Metal| metal.console().matches("hearth: node07 at").count();
-            let earlier = boots(&metal);
-            let command = scope.spawn(|| update(&good).refused());
-            metal.until("the trial has booted", || Ok(boots(&metal) > earlier))?;
-            metal.switch_on(&["DISK"])?;
+            let boot_count = |metal: &MetalMachine| metal.console().matches("hearth: node07 at").count();
+            let boots_before = boot_count(&metal);
+            let command = scope.spawn(|| update(&good).expect_failure());
+            metal.wait_until("the trial has booted", || Ok(boot_count(&metal) > boots_before))?;
+            metal.power_on(&["DISK"])?;
             command
                 .join()
                 .ok()
                 .context("the thread panicked")??
-                .says(&["fell back", "lost power"])
+                .expect_text(&["fell back", "lost power"])
                 .map(drop)
         })?;
-        ensure!(running()? == before);
-        reached("fell back from a power cut");
+        ensure!(running_image()? == before);
+        log_progress("fell back from a power cut");
 
         // Switch to UEFI, so that the remaining steps test the other boot loader.
         ssh.command("hearth down && sync").ok()?;
         metal.firmware = Firmware::UefiWithNvram;
-        metal.switch_on(&["DISK"])?;
-        metal.until_says("hearth: node07 runs")?;
+        metal.power_on(&["DISK"])?;
+        metal.wait_for_console_text("hearth: node07 runs")?;
         update(&good).ok()?;
-        let after = running()?;
+        let after = running_image()?;
         ensure!(after != before);
         os("show node07")
             .ok()?
-            .says(&["qemu-system-x86 1:7.2", "linux-image-6.1"])?;
-        reached("updated");
+            .expect_text(&["qemu-system-x86 1:7.2", "linux-image-6.1"])?;
+        log_progress("updated");
 
-        update(&broken).refused()?.says(&["fell back", "did not boot"])?;
-        ensure!(running()? == after && metal.console().contains("Kernel panic"));
-        reached("fell back from a broken image");
-        metal.until("the VM runs", || {
-            Ok(first.done("-o json vm show web")?.json()?["state"] == "running")
+        update(&broken).expect_failure()?.expect_text(&["fell back", "did not boot"])?;
+        ensure!(running_image()? == after && metal.console().contains("Kernel panic"));
+        log_progress("fell back from a broken image");
+        metal.wait_until("the VM runs", || {
+            Ok(first.hearth_ok("-o json vm show web")?.json()?["state"] == "running")
         })?;
-        let kept = format!("qemu-io -r -U -c 'read -P 7 64k 64k' {ROOT_DISK} && cat /etc/own /own");
-        ssh.command(&kept).ok()?;
-        reached("kept its VM");
+        let check_data = format!("qemu-io -r -U -c 'read -P 7 64k 64k' {ROOT_DISK} && cat /etc/own /own");
+        ssh.command(&check_data).ok()?;
+        log_progress("kept its VM");
 
         update(&later).ok()?;
-        ensure!(running()? != after);
+        ensure!(running_image()? != after);
         os("rollback --restart-vms").ok()?;
-        ensure!(running()? == after);
-        reached("rolled back");
-        ssh.command(&kept).ok().map(drop)
+        ensure!(running_image()? == after);
+        log_progress("rolled back");
+        ssh.command(&check_data).ok().map(drop)
     })
 }
 
 const ROOT_DISK: &str = "/var/lib/hearth/agent-node07/vms/*/disk.qcow2";
 
 /// Installs a node that boots from its own disk, and starts a VM on it that has no other node to move to.
-fn install(ssh: &Ssh<'_>, metal: &mut Metal, guest: &Path) -> Result<()> {
+fn install(ssh: &Ssh<'_>, metal: &mut MetalMachine, guest_image: &Path) -> Result<()> {
     let first = ssh.from;
     fs::File::create(metal.disk("DISK")?)?.set_len(20 << 30)?;
-    metal.switch_on(&["DISK"])?;
-    metal.until_says("waiting for `hearth metal approve")?;
-    first.done(&format!(
+    metal.power_on(&["DISK"])?;
+    metal.wait_for_console_text("waiting for `hearth metal approve")?;
+    first.hearth_ok(&format!(
         "metal approve {} --as node07 --roles compute --address {ADDRESS}/24",
         metal.mac
     ))?;
-    metal.until_says("Restarting system")?;
+    metal.wait_for_console_text("Restarting system")?;
     metal.netboot = false;
     metal.devices = format!(
         "-netdev tap,id=lan,ifname=metal7,script=no,downscript=no -device virtio-net-pci,netdev=lan,mac={},romfile=",
         metal.mac
     );
-    metal.switch_on(&["DISK"])?;
-    metal.until_says("hearth: node07 runs")?;
+    metal.power_on(&["DISK"])?;
+    metal.wait_for_console_text("hearth: node07 runs")?;
     // Release 2da93797 prints that line before its agent has registered.
-    metal.until("the node is ready", || {
-        Ok(first.done("-o json node list")?.json()?[1]["state"] == "ready")
+    metal.wait_until("the node is ready", || {
+        Ok(first.hearth_ok("-o json node list")?.json()?[1]["state"] == "ready")
     })?;
-    first.hearth("image import --name idle").arg(guest).ok()?;
+    first.hearth("image import --name idle").arg(guest_image).ok()?;
     for words in [
         "node cordon node01",
         "vm create web --image idle --memory 64MiB --wait",
         "vm stop web --force --wait",
     ] {
-        first.done(words)?;
+        first.hearth_ok(words)?;
     }
     ssh.command(&format!(
         "qemu-io -c 'write -P 7 64k 64k' {ROOT_DISK} && touch /etc/own /own"
     ))
     .ok()?;
-    first.done("vm start web --wait").map(drop)
+    first.hearth_ok("vm start web --wait").map(drop)
 }
 
 /// Builds three update images: two copies of the installed system with different checksums, and one without
 /// an init program.
-fn next_images(files: &Path, directory: &Path) -> Result<[PathBuf; 3]> {
+fn build_update_images(files: &Path, directory: &Path) -> Result<[PathBuf; 3]> {
     let script = r#"cp -r "$0" good; cp -r good later; mkdir broken; cp good/kernel good/initrd broken
         mkdir empty; cd empty; mkdir -p bin etc lib lib64 sbin usr/bin; touch sbin/hearth-os usr/bin/qemu-system-x86_64
         tar -czf ../broken/system.tar.gz ."#;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Result;
-use hearth_tests::booted::Booted;
+use hearth_tests::booted::SystemdMachine;
 use hearth_tests::{Cmd, Sandbox, root};
 
 /// Adds the repository, after checking that apt rejects it when its signed index is tampered with.
@@ -42,30 +42,30 @@ pub(super) fn install_and_use(suite: &str, files: &Path, cloud_image: Option<&Pa
         return Ok(());
     };
     std::os::unix::fs::symlink(base.trim(), sandbox.path().join("base"))?;
-    let Some(machine) = Booted::start(&sandbox)? else {
+    let Some(machine) = SystemdMachine::start(&sandbox)? else {
         return Ok(());
     };
-    let share = Booted::share(sandbox.path());
+    let share = SystemdMachine::share(sandbox.path());
     Cmd::new("cp")
         .arg("-r")
         .arg(files)
         .arg(share.join("release"))
         .ok()?;
     std::fs::copy(root().join("tests/functional/readme.sh"), share.join("readme.sh"))?;
-    let shell = |script: &str| machine.run("sh").arg("-ec").arg(script).limit_s(1800).ok();
+    let shell = |script: &str| machine.run("sh").arg("-ec").arg(script).timeout_s(1800).ok();
 
     shell(ADD_REPOSITORY)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     shell(INSTALL)?;
-    let installed = began.elapsed();
+    let install_time = started_at.elapsed();
     shell("hearth up --nodes 1")?;
     println!(
-        "{suite}: installed after {installed:.0?}, first VM after {:.0?}",
-        began.elapsed()
+        "{suite}: installed after {install_time:.0?}, first VM after {:.0?}",
+        started_at.elapsed()
     );
-    machine.hearth("vm show hello").ok()?.says(&["running"])?;
+    machine.hearth("vm show hello").ok()?.expect_text(&["running"])?;
     let version = machine.hearth("--version").ok()?.stdout.replace("hearth ", "");
-    machine.hearth("status").ok()?.says(&[version.trim()])?;
+    machine.hearth("status").ok()?.expect_text(&[version.trim()])?;
     shell(SERVE_VMDK)?;
     shell("/mnt/readme.sh https://127.0.0.1:4443/disk.vmdk")?;
     if let Some(image) = cloud_image {

@@ -7,10 +7,10 @@ mod debian;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use hearth_tests::{Cmd, Need, Sandbox, cloud_image, program, root, tiny_image};
+use hearth_tests::{Cmd, Requirement, Sandbox, cloud_image, program, root, tiny_image};
 
 fn script(name: &str) -> Cmd {
-    Cmd::new(root().join("tests/functional/release").join(name)).limit_s(3600)
+    Cmd::new(root().join("tests/functional/release").join(name)).timeout_s(3600)
 }
 
 /// Runs `work` on its own thread, because entering a sandbox permanently cuts the calling thread off from the
@@ -29,7 +29,7 @@ fn a_release_installs_on_clean_systems() -> Result<()> {
     let files = build(scratch.path())?;
     in_thread(|| {
         let Some(sandbox) =
-            Sandbox::enter(&[Need::Program("runc", "runc"), Need::Program("umoci", "umoci")])?
+            Sandbox::enter(&[Requirement::Program("runc", "runc"), Requirement::Program("umoci", "umoci")])?
         else {
             return Ok(());
         };
@@ -58,7 +58,7 @@ fn build(scratch: &Path) -> Result<PathBuf> {
     let files = scratch.join("files");
     let hearthd = program("hearthd")?;
     let image = tiny_image()?;
-    let gnupg = |command: Cmd| command.env("GNUPGHOME", scratch).limit_s(3600).ok();
+    let gnupg = |command: Cmd| command.env("GNUPGHOME", scratch).timeout_s(3600).ok();
     gnupg(
         Cmd::new("gpg")
             .words("--batch --passphrase")
@@ -68,12 +68,12 @@ fn build(scratch: &Path) -> Result<PathBuf> {
     let release = Cmd::new(root().join("packaging/release/build.sh"))
         .words("--quick --key test@example.org --out")
         .arg(&files);
-    let built = gnupg(
+    let build_result = gnupg(
         release
             .arg("--programs")
             .arg(hearthd.parent().context("no directory")?)
             .env("HEARTH_TINY_IMAGE", image),
     );
     gnupg(Cmd::new("gpgconf").words("--kill gpg-agent"))?;
-    built.map(|_| files)
+    build_result.map(|_| files)
 }

@@ -10,15 +10,15 @@ use std::process::Child;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, wait};
+use hearth_tests::{Cmd, Requirement, Platform, wait};
 
-const NEEDS: &[Need] = &[
-    Need::Program("dig", "bind9-dnsutils"),
-    Need::Program("named", "bind9"),
-    Need::Program("knotd", "knot"),
+const NEEDS: &[Requirement] = &[
+    Requirement::Program("dig", "bind9-dnsutils"),
+    Requirement::Program("named", "bind9"),
+    Requirement::Program("knotd", "knot"),
 ];
-const HOST: &str = "192.0.2.10";
-const SERVICE: &str = "192.0.2.53";
+const HOST_ADDRESS: &str = "192.0.2.10";
+const SERVICE_ADDRESS: &str = "192.0.2.53";
 const KNOT: &str = "192.0.2.1";
 const BIND: &str = "192.0.2.2";
 
@@ -121,7 +121,7 @@ impl Drop for Peer {
     }
 }
 
-/// Adds a local address and routes it with [`HOST`] as the source address, as if it belonged to another
+/// Adds a local address and routes it with [`HOST_ADDRESS`] as the source address, as if it belonged to another
 /// machine.
 fn add_address(address: &str) -> Result<()> {
     Cmd::new("ip")
@@ -129,14 +129,14 @@ fn add_address(address: &str) -> Result<()> {
         .ok()?;
     Cmd::new("ip")
         .words(&format!(
-            "route replace local {address} dev lo src {HOST} table local"
+            "route replace local {address} dev lo src {HOST_ADDRESS} table local"
         ))
         .ok()
         .map(drop)
 }
 
 fn start(platform: &Platform, settings: &[&str]) -> Result<()> {
-    [HOST, SERVICE, KNOT, BIND]
+    [HOST_ADDRESS, SERVICE_ADDRESS, KNOT, BIND]
         .into_iter()
         .try_for_each(add_address)?;
     platform.up_command("--only dns").ok()?;
@@ -153,10 +153,10 @@ fn dig(server: &str, words: &str) -> Result<String> {
     Ok(Cmd::new("dig").words(&format!("@{server} {words}")).ok()?.stdout)
 }
 
-fn answers(server: &str, query: &str, wanted: &str) -> Result<()> {
-    wait::until_ok(&format!("{server} answers {query} with {wanted}"), 60, || {
+fn wait_for_answer(server: &str, query: &str, expected: &str) -> Result<()> {
+    wait::until_ok(&format!("{server} answers {query} with {expected}"), 60, || {
         let text = dig(server, &format!("+time=1 +tries=1 {query}"))?;
-        ensure!(text.contains(wanted), "{text}");
+        ensure!(text.contains(expected), "{text}");
         Ok(())
     })
 }
@@ -170,11 +170,11 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
         )?;
         let run = |words: &str| platform.hearth(&format!("dns {words}")).ok();
         let _knot = Peer::start(platform, "knotd", "-c", KNOT_CONF)?;
-        answers(KNOT, "knot.invalid SOA +tcp -b 192.0.2.53", "NOERROR")?;
+        wait_for_answer(KNOT, "knot.invalid SOA +tcp -b 192.0.2.53", "NOERROR")?;
         run("zone create knot.invalid --primaries 192.0.2.1 --catalog")?;
         run("zone create legacy.test --primaries 192.0.2.1")?;
         for zone in ["corp.test", "lab.corp.test", "legacy.test"] {
-            answers(SERVICE, &format!("www.{zone}"), "192.0.2.80")?;
+            wait_for_answer(SERVICE_ADDRESS, &format!("www.{zone}"), "192.0.2.80")?;
         }
         run("zone update knot.invalid --allow-transfer 192.0.2.2 --notify 192.0.2.2")?;
         run("zone create early.test")?;
@@ -184,29 +184,29 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
         let _bind = Peer::start(platform, "named", "-g -4 -n 1 -c", BIND_CONF)?;
 
         // The refresh interval is an hour, so each change arrives in time only through a NOTIFY.
-        let both = |query: &str, wanted: &str| {
+        let wait_on_secondaries = |query: &str, expected: &str| {
             [KNOT, BIND]
                 .iter()
-                .try_for_each(|peer| answers(peer, query, wanted))
+                .try_for_each(|peer| wait_for_answer(peer, query, expected))
         };
-        both("early.test SOA", "hostmaster.early.test")?;
+        wait_on_secondaries("early.test SOA", "hostmaster.early.test")?;
         run("zone create shop.test")?;
-        both("shop.test SOA", "hostmaster.shop.test")?;
+        wait_on_secondaries("shop.test SOA", "hostmaster.shop.test")?;
         run("record add shop.test www A 198.51.100.1")?;
-        both("www.shop.test", "198.51.100.1")?;
-        run("zone show shop.test")?.says(&["member of", "catalog.invalid."])?;
+        wait_on_secondaries("www.shop.test", "198.51.100.1")?;
+        run("zone show shop.test")?.expect_text(&["member of", "catalog.invalid."])?;
         run("zone delete early.test")?;
-        both("early.test SOA", "REFUSED")?;
+        wait_on_secondaries("early.test SOA", "REFUSED")?;
 
-        signed_changes_pass_through().context("from Knot through FlashDNS to BIND")?;
-        run("record list corp.test --type A")?.says(&["new.corp.test.", "198.51.100.2"])?;
-        run("export lab.corp.test")?.says(&["SOA", "192.0.2.80"])?;
-        name_servers_are_notified(platform).context("NOTIFY to the NS set")
+        check_signed_changes_propagate().context("from Knot through FlashDNS to BIND")?;
+        run("record list corp.test --type A")?.expect_text(&["new.corp.test.", "198.51.100.2"])?;
+        run("export lab.corp.test")?.expect_text(&["SOA", "192.0.2.80"])?;
+        check_name_servers_are_notified(platform).context("NOTIFY to the NS set")
     })
 }
 
-fn signed_changes_pass_through() -> Result<()> {
-    answers(BIND, "www.corp.test", "192.0.2.80")?;
+fn check_signed_changes_propagate() -> Result<()> {
+    wait_for_answer(BIND, "www.corp.test", "192.0.2.80")?;
     let soa = dig(BIND, "corp.test SOA +short")?;
     let serial = soa.split(' ').nth(2).context("no serial")?;
     Cmd::new("nsupdate")
@@ -214,7 +214,7 @@ fn signed_changes_pass_through() -> Result<()> {
             "server {KNOT}\nzone corp.test\nadd new.corp.test 77 A 198.51.100.2\nsend\n"
         ))
         .ok()?;
-    answers(BIND, "new.corp.test", "198.51.100.2")?;
+    wait_for_answer(BIND, "new.corp.test", "198.51.100.2")?;
     let transfer = |server: &str, client: &str, kind: &str| -> Result<BTreeSet<String>> {
         Ok(
             dig(server, &format!("-b {client} corp.test {kind} +noall +answer"))?
@@ -224,17 +224,17 @@ fn signed_changes_pass_through() -> Result<()> {
         )
     };
     let ixfr = format!("IXFR={serial}");
-    let original = transfer(KNOT, SERVICE, &ixfr)?;
-    let onward = transfer(SERVICE, BIND, &ixfr)?;
+    let original = transfer(KNOT, SERVICE_ADDRESS, &ixfr)?;
+    let forwarded = transfer(SERVICE_ADDRESS, BIND, &ixfr)?;
     ensure!(
-        original.len() > 4 && onward == original,
-        "{onward:#?} {original:#?}"
+        original.len() > 4 && forwarded == original,
+        "{forwarded:#?} {original:#?}"
     );
-    ensure!(transfer(BIND, HOST, "AXFR")? == transfer(KNOT, SERVICE, "AXFR")?);
+    ensure!(transfer(BIND, HOST_ADDRESS, "AXFR")? == transfer(KNOT, SERVICE_ADDRESS, "AXFR")?);
     Ok(())
 }
 
-fn name_servers_are_notified(platform: &Platform) -> Result<()> {
+fn check_name_servers_are_notified(platform: &Platform) -> Result<()> {
     let listen = |address: &str| -> Result<UdpSocket> {
         add_address(address)?;
         let socket = UdpSocket::bind((address, 53))?;
@@ -255,7 +255,7 @@ fn name_servers_are_notified(platform: &Platform) -> Result<()> {
     let mut message = [0; 512];
     for socket in secondaries {
         let (_, source) = socket.recv_from(&mut message)?;
-        ensure!(source.ip().to_string() == SERVICE && message[12..].starts_with(b"\x02ns\x04test\0"));
+        ensure!(source.ip().to_string() == SERVICE_ADDRESS && message[12..].starts_with(b"\x02ns\x04test\0"));
     }
     primary.set_nonblocking(true)?;
     ensure!(
@@ -289,40 +289,40 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
             .hearth("dns record add shop.test www A 198.51.100.1")
             .ok()?;
         // dig ignores a response from a different source address, so this checks the response's source.
-        for (server, client) in [(SERVICE, HOST), (HOST, SERVICE), ("2001:db8::53", "2001:db8::10")] {
+        for (server, client) in [(SERVICE_ADDRESS, HOST_ADDRESS), (HOST_ADDRESS, SERVICE_ADDRESS), ("2001:db8::53", "2001:db8::10")] {
             for transport in ["+notcp", "+tcp"] {
-                answers(
+                wait_for_answer(
                     server,
                     &format!("-p 5300 -b {client} {transport} www.shop.test"),
                     "198.51.100.1",
                 )?;
             }
         }
-        answers(SERVICE, "-p 444 +https www.shop.test", "198.51.100.1")?;
+        wait_for_answer(SERVICE_ADDRESS, "-p 444 +https www.shop.test", "198.51.100.1")?;
         // The response to a forwarded query takes a separate path, outside the batch that received the query.
-        ensure!(dig(SERVICE, "-p 5300 +time=30 +tries=1 foreign.test")?.contains("SERVFAIL"));
-        batches_keep_their_sources()?;
+        ensure!(dig(SERVICE_ADDRESS, "-p 5300 +time=30 +tries=1 foreign.test")?.contains("SERVFAIL"));
+        check_batched_response_sources()?;
 
         add_address("192.0.2.99")?;
         Cmd::new("ip")
             .words("address add 2001:db8::99/128 dev lo nodad")
             .ok()?;
         for transport in ["+notcp", "+tcp", "+tls", "+https"] {
-            answers(
+            wait_for_answer(
                 "192.0.2.99",
                 &format!("{transport} www.shop.test"),
                 "198.51.100.1",
             )?;
         }
-        answers("2001:db8::99", "www.shop.test", "198.51.100.1")
+        wait_for_answer("2001:db8::99", "www.shop.test", "198.51.100.1")
     })
 }
 
 /// Sends a burst of queries to several addresses, and checks that each response comes from the address that
 /// was queried.
-fn batches_keep_their_sources() -> Result<()> {
+fn check_batched_response_sources() -> Result<()> {
     let socket = UdpSocket::bind((KNOT, 0))?;
-    let servers = [HOST, HOST, SERVICE, SERVICE, BIND];
+    let servers = [HOST_ADDRESS, HOST_ADDRESS, SERVICE_ADDRESS, SERVICE_ADDRESS, BIND];
     socket.set_read_timeout(Some(Duration::from_secs(60)))?;
     let server = |id: u8| servers[usize::from(id) % servers.len()];
     for id in 0..50 {

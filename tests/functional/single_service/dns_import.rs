@@ -9,7 +9,7 @@ const KEY: &str = "key \"xfr\" { algorithm hmac-sha256; secret \"MDEyMzQ1Njc4OWF
 const ZONE: &str = "$TTL 60\n@ SOA ns h 2026122501 7200 900 1209600 300\n@ NS ns\nns A 192.0.2.53\n\
     glue.test. A 192.0.2.9\n$INCLUDE hosts lab\n";
 
-pub(super) fn a_zone_moves_in(platform: &Platform) -> Result<()> {
+pub(super) fn check_zone_import(platform: &Platform) -> Result<()> {
     let directory = platform.data().with_file_name("bind");
     fs::create_dir(&directory)?;
     let config = format!(
@@ -35,13 +35,13 @@ pub(super) fn a_zone_moves_in(platform: &Platform) -> Result<()> {
     let diff = "+h7.lab.example.net. 60 IN TXT \"host-7\"";
     import("zone --dry-run")
         .ok()?
-        .says(&["would create", "line 5: the name is outside the zone", diff])?;
-    platform.hearth("dns zone export example.net").refused()?;
-    import("zone").ok()?.says(&["created the zone"])?;
+        .expect_text(&["would create", "line 5: the name is outside the zone", diff])?;
+    platform.hearth("dns zone export example.net").expect_failure()?;
+    import("zone").ok()?.expect_text(&["created the zone"])?;
     platform
         .hearth("dns zone export example.net")
         .ok()?
-        .says(&[&diff[1..], "2026122501"])?;
+        .expect_text(&[&diff[1..], "2026122501"])?;
 
     let mut named = Cmd::new("/usr/sbin/named")
         .words("-g -n 1 -c named.conf")
@@ -52,16 +52,16 @@ pub(super) fn a_zone_moves_in(platform: &Platform) -> Result<()> {
         .stderr(Stdio::null())
         .spawn()
         .context("starting BIND")?;
-    let transferred = transfer(platform, &directory);
+    let transfer_result = check_transfer(platform, &directory);
     named.kill()?;
     named.wait()?;
-    transferred
+    transfer_result
 }
 
 /// Checks that a transfer from BIND yields the same records as importing its zone files did.
-fn transfer(platform: &Platform, directory: &Path) -> Result<()> {
+fn check_transfer(platform: &Platform, directory: &Path) -> Result<()> {
     let command = "-o json dns zone import example.net --axfr 127.0.0.1:5454";
-    let signed = || {
+    let import_with_key = || {
         platform
             .hearth(command)
             .words("--key-file key")
@@ -69,10 +69,10 @@ fn transfer(platform: &Platform, directory: &Path) -> Result<()> {
             .ok()?
             .json()
     };
-    let report = wait::until("BIND transfers the zone", 60, || signed().map(Some))?;
+    let report = wait::until("BIND transfers the zone", 60, || import_with_key().map(Some))?;
     ensure!(
         report["unchanged"] == 3002 && report["transactions"] == 0,
         "{report}"
     );
-    platform.hearth(command).refused()?.says(&["REFUSED"]).map(drop)
+    platform.hearth(command).expect_failure()?.expect_text(&["REFUSED"]).map(drop)
 }

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result};
 use hearth_tests::{Cmd, Platform, wait};
 
-use super::{ZONE, resolves};
+use super::{ZONE, wait_until_resolves};
 
 /// The dnsdist configuration. Port 5301 forwards without the PROXY protocol, and port 5302 with it.
 const CONFIGURATION: &str = r#"setSecurityPollSuffix("")
@@ -16,7 +16,7 @@ newServer({address="127.0.0.1:5300", checkName="hearth.internal.", checkType="SO
 addAction(DSTPortRule(5302), PoolAction("named"))
 "#;
 
-pub(super) fn clients_keep_their_own_access(platform: &Platform) -> Result<()> {
+pub(super) fn check_access_rules_use_client_address(platform: &Platform) -> Result<()> {
     let file = platform.sandbox().path().join("dnsdist.conf");
     std::fs::write(&file, CONFIGURATION)?;
     let mut dnsdist = Cmd::new("dnsdist")
@@ -27,19 +27,19 @@ pub(super) fn clients_keep_their_own_access(platform: &Platform) -> Result<()> {
         .stdout(Stdio::null())
         .spawn()
         .context("starting dnsdist")?;
-    let checked = check(platform);
+    let result = check(platform);
     dnsdist.kill()?;
     dnsdist.wait()?;
-    checked
+    result
 }
 
 fn check(platform: &Platform) -> Result<()> {
     let dig = |words: &str| Cmd::new("dig").words("@127.0.0.1").words(words);
-    resolves(5301)?;
-    dig("-p 5301 foreign.test").ok()?.says(&["REFUSED"])?;
+    wait_until_resolves(5301)?;
+    dig("-p 5301 foreign.test").ok()?.expect_text(&["REFUSED"])?;
     dig(&format!("-p 5302 +time=1 +tries=1 www.{ZONE}"))
         .run()?
-        .says(&["timed out"])
+        .expect_text(&["timed out"])
         .context("an unlisted proxy")?;
     for setting in [
         "forward.upstreams 127.0.0.1:1",
@@ -49,15 +49,15 @@ fn check(platform: &Platform) -> Result<()> {
         platform.hearth(&format!("config set flashdns.{setting}")).ok()?;
     }
     for transport in ["+notcp", "+tcp"] {
-        let from = |client: &str, name: &str| dig(&format!("-p 5302 {transport} -b {client} {name}")).ok();
+        let query_from = |client: &str, name: &str| dig(&format!("-p 5302 {transport} -b {client} {name}")).ok();
         wait::until_ok("dnsdist's health check passes", 30, || {
-            from("127.0.0.9", &format!("+time=1 www.{ZONE}"))?
-                .says(&["192.0.2.7"])
+            query_from("127.0.0.9", &format!("+time=1 www.{ZONE}"))?
+                .expect_text(&["192.0.2.7"])
                 .map(drop)
         })?;
-        from("127.0.0.9", "foreign.test")?.says(&["REFUSED"])?;
+        query_from("127.0.0.9", "foreign.test")?.expect_text(&["REFUSED"])?;
         // This client may recurse. The query is forwarded and fails, because the upstream does not exist.
-        from("127.0.0.2", "foreign.test")?.says(&["SERVFAIL"])?;
+        query_from("127.0.0.2", "foreign.test")?.expect_text(&["SERVFAIL"])?;
     }
     Ok(())
 }

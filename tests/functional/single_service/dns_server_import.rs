@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, wait};
+use hearth_tests::{Cmd, Requirement, Platform, wait};
 
 const SECRET: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 const ZONE: &str = "$TTL 60\n@ SOA ns h 7 7200 900 1209600 300\n@ NS ns\nns A 127.0.0.1\nwww TXT \"a; b\"\n";
@@ -28,9 +28,9 @@ zone "copy.test" { type slave; masters port 5455 { 127.0.0.1 key xfr; }; };
 const PDNS_CONF: &str = "launch=gsqlite3 gsqlite3-dnssec=yes gsqlite3-database=pdns.db gsqlite3-pragma-synchronous=0 \
     local-address=127.0.0.1 local-port=5455 api=yes api-key=key webserver-port=5456 security-poll-suffix= \
     disable-syslog=yes socket-dir=. dnsupdate=yes";
-const FLASHDNS: u16 = 5300;
-const BIND: u16 = 5454;
-const POWERDNS: u16 = 5455;
+const FLASHDNS_PORT: u16 = 5300;
+const BIND_PORT: u16 = 5454;
+const POWERDNS_PORT: u16 = 5455;
 
 struct Daemon(Child);
 
@@ -41,12 +41,12 @@ impl Drop for Daemon {
     }
 }
 
-struct Test<'a> {
+struct ImportFixture<'a> {
     platform: &'a Platform,
     directory: PathBuf,
 }
 
-impl Test<'_> {
+impl ImportFixture<'_> {
     fn command(&self, program: &str, words: &str) -> Cmd {
         Cmd::new(program).words(words).dir(&self.directory)
     }
@@ -102,8 +102,8 @@ fn update(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
         .stdin(script)
 }
 
-fn transfers(key: &str, zone: &str) -> Result<bool> {
-    Ok(dig(FLASHDNS, &format!("-y hmac-sha256:{key}:{SECRET} {zone} AXFR"))?.contains("\"a; b\""))
+fn can_transfer(key: &str, zone: &str) -> Result<bool> {
+    Ok(dig(FLASHDNS_PORT, &format!("-y hmac-sha256:{key}:{SECRET} {zone} AXFR"))?.contains("\"a; b\""))
 }
 
 fn serial(port: u16, zone: &str) -> Result<u32> {
@@ -115,38 +115,38 @@ fn serial(port: u16, zone: &str) -> Result<u32> {
 }
 
 /// Checks that a resolver that trusts the old server's DNSSEC key validates FlashDNS's responses.
-fn validates(test: &Test<'_>, zone: &str, dnskey: &str) -> Result<()> {
+fn check_dnssec_validates(fixture: &ImportFixture<'_>, zone: &str, dnskey: &str) -> Result<()> {
     let key = dnskey
         .trim()
         .strip_prefix("257 3 13 ")
         .context("no combined signing key")?;
     fs::write(
-        test.directory.join("anchor"),
+        fixture.directory.join("anchor"),
         format!("trust-anchors {{ {zone} static-key 257 3 13 \"{key}\"; }};"),
     )?;
-    let query = format!("@127.0.0.1 -p {FLASHDNS} -a anchor +root={zone} www.{zone} TXT");
-    test.command("delv", &query)
+    let query = format!("@127.0.0.1 -p {FLASHDNS_PORT} -a anchor +root={zone} www.{zone} TXT");
+    fixture.command("delv", &query)
         .ok()?
-        .says(&["; fully validated", "a; b"])
+        .expect_text(&["; fully validated", "a; b"])
         .map(drop)
 }
 
 #[test]
-fn bind_and_powerdns_move_in_with_their_keys_and_access_rules() -> Result<()> {
+fn bind_and_powerdns_are_imported_with_keys_and_access_rules() -> Result<()> {
     let needs = [
-        Need::Program("delv", "bind9-dnsutils"),
-        Need::Program("named", "bind9"),
-        Need::Program("pdns_server", "pdns-server"),
+        Requirement::Program("delv", "bind9-dnsutils"),
+        Requirement::Program("named", "bind9"),
+        Requirement::Program("pdns_server", "pdns-server"),
     ];
     Platform::scenario(&needs, |platform| {
         platform.up_command("--only dns").ok()?;
-        let test = Test {
+        let fixture = ImportFixture {
             platform,
             directory: platform.data().with_file_name("old"),
         };
         let keys = ["xfr", "dhcp"]
             .map(|name| format!("key {name} {{ algorithm hmac-sha256; secret \"{SECRET}\"; }};\n"));
-        fs::create_dir(&test.directory)?;
+        fs::create_dir(&fixture.directory)?;
         for (name, text) in [
             ("zone", ZONE),
             ("dynamic", ZONE),
@@ -156,16 +156,16 @@ fn bind_and_powerdns_move_in_with_their_keys_and_access_rules() -> Result<()> {
             ("pdns.conf", &PDNS_CONF.replace(' ', "\n")),
             ("api-key", "key\r\n"),
         ] {
-            fs::write(test.directory.join(name), text)?;
+            fs::write(fixture.directory.join(name), text)?;
         }
-        let _powerdns = from_powerdns(&test).context("PowerDNS")?;
-        from_bind(&test).context("BIND")
+        let _powerdns = import_from_powerdns(&fixture).context("PowerDNS")?;
+        import_from_bind(&fixture).context("BIND")
     })
 }
 
-fn from_powerdns(test: &Test<'_>) -> Result<Daemon> {
+fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
     let schema = fs::read("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")?;
-    test.command("sqlite3", "pdns.db").stdin(schema).ok()?;
+    fixture.command("sqlite3", "pdns.db").stdin(schema).ok()?;
     for command in [
         "load-zone copy.test zone",
         "load-zone shop.test zone",
@@ -177,60 +177,60 @@ fn from_powerdns(test: &Test<'_>) -> Result<Daemon> {
         "set-meta shop.test TSIG-ALLOW-DNSUPDATE acme",
         "set-meta shop.test SOA-EDIT INCREMENT-WEEKS",
     ] {
-        test.command("pdnsutil", "--config-dir=.").words(command).ok()?;
+        fixture.command("pdnsutil", "--config-dir=.").words(command).ok()?;
     }
-    let daemon = test.start("/usr/sbin/pdns_server", "--config-dir=.")?;
-    let dnskey = wait_for(POWERDNS, "shop.test DNSKEY")?;
-    let served = serial(POWERDNS, "shop.test")?;
+    let daemon = fixture.start("/usr/sbin/pdns_server", "--config-dir=.")?;
+    let dnskey = wait_for(POWERDNS_PORT, "shop.test DNSKEY")?;
+    let old_serial = serial(POWERDNS_PORT, "shop.test")?;
     let import = |words| {
-        test.import(&format!(
+        fixture.import(&format!(
             "--powerdns http://127.0.0.1:5456 --api-key-file api-key {words}"
         ))
     };
     ensure!(import("--dry-run")? == "copy.created shop.created");
-    test.platform.hearth("dns zone show shop.test").refused()?;
-    test.platform.hearth("dns key show xfr").refused()?;
+    fixture.platform.hearth("dns zone show shop.test").expect_failure()?;
+    fixture.platform.hearth("dns key show xfr").expect_failure()?;
     ensure!(import("--zones shop.test")? == "shop.created");
     ensure!(import("--zones shop.test")? == "shop.unchanged");
-    validates(test, "shop.test", &dnskey)?;
-    ensure!(served > 1000 && serial(FLASHDNS, "shop.test")? > served);
-    ensure!(transfers("xfr", "shop.test")? && !transfers("acme", "shop.test")?);
-    update(FLASHDNS, "xfr", "shop.test", "new").refused()?;
-    update(FLASHDNS, "acme", "shop.test", "new").ok()?;
+    check_dnssec_validates(fixture, "shop.test", &dnskey)?;
+    ensure!(old_serial > 1000 && serial(FLASHDNS_PORT, "shop.test")? > old_serial);
+    ensure!(can_transfer("xfr", "shop.test")? && !can_transfer("acme", "shop.test")?);
+    update(FLASHDNS_PORT, "xfr", "shop.test", "new").expect_failure()?;
+    update(FLASHDNS_PORT, "acme", "shop.test", "new").ok()?;
 
     ensure!(import("--zones shop.test")? == "shop.failed");
-    ensure!(dig(FLASHDNS, "new.shop.test")? == "192.0.2.9\n");
+    ensure!(dig(FLASHDNS_PORT, "new.shop.test")? == "192.0.2.9\n");
     ensure!(import("--zones shop.test --replace")? == "shop.replaced");
-    ensure!(dig(FLASHDNS, "new.shop.test")?.is_empty());
+    ensure!(dig(FLASHDNS_PORT, "new.shop.test")?.is_empty());
     Ok(daemon)
 }
 
-fn from_bind(test: &Test<'_>) -> Result<()> {
-    let mut named = test.start("/usr/sbin/named", "-g -n 1 -c named.conf")?;
-    let dnskey = wait_for(BIND, "signed.test DNSKEY")?;
-    wait_for(BIND, "dynamic.test SOA")?;
-    update(BIND, "dhcp", "dynamic.test", "laptop").ok()?;
-    let served = serial(BIND, "signed.test")?;
-    let import = |words| test.import(&format!("--named-conf named.conf {words}"));
+fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
+    let mut named = fixture.start("/usr/sbin/named", "-g -n 1 -c named.conf")?;
+    let dnskey = wait_for(BIND_PORT, "signed.test DNSKEY")?;
+    wait_for(BIND_PORT, "dynamic.test SOA")?;
+    update(BIND_PORT, "dhcp", "dynamic.test", "laptop").ok()?;
+    let old_serial = serial(BIND_PORT, "signed.test")?;
+    let import = |words| fixture.import(&format!("--named-conf named.conf {words}"));
     ensure!(
         import("")?
             == "localhost.skipped copy.created dynamic.failed office.failed plain.created signed.created"
     );
-    let alone = test
+    let single_zone_import = fixture
         .platform
         .hearth("dns zone import dynamic.test dynamic --dry-run");
-    alone.dir(&test.directory).ok()?.says(&["rndc sync"])?;
-    validates(test, "signed.test", &dnskey)?;
-    ensure!(serial(FLASHDNS, "signed.test")? > served);
-    wait_for(FLASHDNS, "www.copy.test TXT")?;
-    ensure!(transfers("xfr", "plain.test")? && transfers("xfr", "copy.test")?);
+    single_zone_import.dir(&fixture.directory).ok()?.expect_text(&["rndc sync"])?;
+    check_dnssec_validates(fixture, "signed.test", &dnskey)?;
+    ensure!(serial(FLASHDNS_PORT, "signed.test")? > old_serial);
+    wait_for(FLASHDNS_PORT, "www.copy.test TXT")?;
+    ensure!(can_transfer("xfr", "plain.test")? && can_transfer("xfr", "copy.test")?);
 
     // BIND writes its zone files when it stops, but leaves the journals in place.
     Cmd::new("kill").arg(named.0.id().to_string()).ok()?;
     named.0.wait()?;
     // Remove the journal, as `rndc sync -clean` would.
-    fs::remove_file(test.directory.join("signed.signed.jnl"))?;
-    let dump = test
+    fs::remove_file(fixture.directory.join("signed.signed.jnl"))?;
+    let dump = fixture
         .command("named-compilezone", "-q -f raw -o - signed.test signed.signed")
         .ok()?
         .stdout;
@@ -240,24 +240,24 @@ fn from_bind(test: &Test<'_>) -> Result<()> {
         .nth(3)
         .context("no SOA")?;
     fs::write(
-        test.directory.join("ahead"),
+        fixture.directory.join("ahead"),
         dump.replacen(&format!(" {soa} "), " 5000 ", 1),
     )?;
-    test.command(
+    fixture.command(
         "named-compilezone",
         "-q -F raw -o signed.signed signed.test ahead",
     )
     .ok()?;
-    test.platform.hearth("dns key create dhcp --listed-only").ok()?;
+    fixture.platform.hearth("dns key create dhcp --listed-only").ok()?;
     ensure!(import("--zones dynamic.test")? == "dynamic.failed");
-    test.platform.hearth("dns key delete dhcp").ok()?;
+    fixture.platform.hearth("dns key delete dhcp").ok()?;
     let expected =
         "localhost.skipped copy.unchanged dynamic.created office.created plain.unchanged signed.unchanged";
     ensure!(import("--publish-restricted")? == expected);
-    ensure!(serial(FLASHDNS, "signed.test")? > 5000);
-    ensure!(dig(FLASHDNS, "laptop.dynamic.test")? == "192.0.2.9\n");
-    update(FLASHDNS, "dhcp", "dynamic.test", "phone").ok()?;
-    update(FLASHDNS, "dhcp", "plain.test", "phone").refused()?;
-    ensure!(!transfers("dhcp", "dynamic.test")?);
+    ensure!(serial(FLASHDNS_PORT, "signed.test")? > 5000);
+    ensure!(dig(FLASHDNS_PORT, "laptop.dynamic.test")? == "192.0.2.9\n");
+    update(FLASHDNS_PORT, "dhcp", "dynamic.test", "phone").ok()?;
+    update(FLASHDNS_PORT, "dhcp", "plain.test", "phone").expect_failure()?;
+    ensure!(!can_transfer("dhcp", "dynamic.test")?);
     Ok(())
 }

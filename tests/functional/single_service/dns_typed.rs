@@ -4,8 +4,8 @@
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 
-pub(super) fn input_is_converted_or_refused(platform: &Platform) -> Result<()> {
-    for (command, shown) in [
+pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result<()> {
+    for (command, expected) in [
         ("zone create bücher.test", "xn--bcher-kva.test."),
         (
             "record add bücher.test tür CNAME bücher.example.",
@@ -29,7 +29,7 @@ pub(super) fn input_is_converted_or_refused(platform: &Platform) -> Result<()> {
         ),
         ("history bücher.test", "Z "),
     ] {
-        platform.hearth("dns").words(command).ok()?.says(&[shown])?;
+        platform.hearth("dns").words(command).ok()?.expect_text(&[expected])?;
     }
     for (command, reason) in [
         ("record add bücher.test b CNAME https://host/x", "URL"),
@@ -44,9 +44,9 @@ pub(super) fn input_is_converted_or_refused(platform: &Platform) -> Result<()> {
         ("zone create a.test --nameservers 192.0.2.1", "IP address"),
         ("zone create https://a.test --primaries 127.0.0.1:1", "URL"),
     ] {
-        platform.hearth("dns").words(command).refused()?.says(&[reason])?;
+        platform.hearth("dns").words(command).expect_failure()?.expect_text(&[reason])?;
     }
-    let root = platform.hearth("dns record add . a A 192.0.2.1").refused()?;
+    let root = platform.hearth("dns record add . a A 192.0.2.1").expect_failure()?;
     ensure!(!root.stderr.contains("POST"), "{root}");
 
     let (reader, writer) = std::io::pipe()?;
@@ -59,15 +59,15 @@ pub(super) fn input_is_converted_or_refused(platform: &Platform) -> Result<()> {
     ensure!(status.code() == Some(4), "with a closed pipe: {status}");
 
     let secret = "MDEyMzQ1Njc4OWFiY2RlZg==";
-    let saved = format!("\u{feff}{secret}\r\n");
-    let utf16 = Vec::from_iter(saved.encode_utf16().flat_map(u16::to_le_bytes));
-    for (name, bytes) in [("bom", saved.into_bytes()), ("utf16", utf16)] {
+    let file_contents = format!("\u{feff}{secret}\r\n");
+    let utf16 = Vec::from_iter(file_contents.encode_utf16().flat_map(u16::to_le_bytes));
+    for (name, bytes) in [("bom", file_contents.into_bytes()), ("utf16", utf16)] {
         platform
             .hearth("dns key create --secret-stdin")
             .arg(name)
             .stdin(bytes)
             .ok()?
-            .says(&[secret])?;
+            .expect_text(&[secret])?;
     }
     Ok(())
 }

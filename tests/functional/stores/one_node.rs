@@ -17,34 +17,34 @@ const MIB: u64 = 1 << 20;
 fn missing_data_is_reported_and_never_created_again() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let data = platform.data();
-        let aside = platform.sandbox().path().join("aside");
+        let moved_dir = platform.sandbox().path().join("aside");
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("db put DEFAULT k kept").ok()?;
         platform.hearth("down").ok()?;
         // Imitate an earlier release, which did not record its stores in this directory.
         let _ = fs::remove_dir_all(data.join("conf/.stores"));
 
-        fs::rename(data.join("chainfire-1"), &aside)?;
+        fs::rename(data.join("chainfire-1"), &moved_dir)?;
         fs::create_dir(data.join("chainfire-1"))?;
         platform
             .up_command("")
-            .refused()?
-            .says(&["critical: data-missing", "chainfire-1 is missing"])?;
+            .expect_failure()?
+            .expect_text(&["critical: data-missing", "chainfire-1 is missing"])?;
         wait::until_ok("the Chainfire member waits for its data", 60, || {
             platform
                 .hearth("logs chainfire-1 -n 1")
                 .ok()?
-                .says(&["waiting"])
+                .expect_text(&["waiting"])
                 .map(drop)
         })?;
         platform
             .hearth("status")
-            .refused()?
-            .says(&["critical: data-missing"])?;
+            .expect_failure()?
+            .expect_text(&["critical: data-missing"])?;
         // The rename fails unless Chainfire has left the directory empty.
-        fs::rename(&aside, data.join("chainfire-1"))?;
-        platform.is_healthy(120)?;
-        platform.hearth("db get DEFAULT k").ok()?.says(&["kept"])?;
+        fs::rename(&moved_dir, data.join("chainfire-1"))?;
+        platform.wait_until_healthy(120)?;
+        platform.hearth("db get DEFAULT k").ok()?.expect_text(&["kept"])?;
         platform.hearth("down").ok()?;
 
         for (part, command) in [
@@ -57,21 +57,21 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
             ("pki/dns-seal.key", "up"),
             ("conf", "up"),
         ] {
-            fs::rename(data.join(part), &aside)?;
+            fs::rename(data.join(part), &moved_dir)?;
             platform
                 .hearth(command)
-                .refused()?
-                .says(&["mount its file system"])
+                .expect_failure()?
+                .expect_text(&["mount its file system"])
                 .context(part)?;
             ensure!(!data.join(part).exists(), "{part} was created again");
-            fs::rename(&aside, data.join(part))?;
+            fs::rename(&moved_dir, data.join(part))?;
         }
-        fs::rename(data, &aside)?;
+        fs::rename(data, &moved_dir)?;
         fs::create_dir(data)?;
-        platform.up_command("").refused()?.says(&["held a cluster"])?;
-        fs::rename(&aside, data)?;
+        platform.up_command("").expect_failure()?.expect_text(&["held a cluster"])?;
+        fs::rename(&moved_dir, data)?;
 
-        lost_for_good(platform)?;
+        recover_from_permanent_loss(platform)?;
         let backups = data.join("plasmavmc/backups/repository.json");
         fs::create_dir(data.join("plasmavmc/backups"))?;
         fs::write(&backups, "{}")?;
@@ -81,18 +81,18 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
     })
 }
 
-fn lost_for_good(platform: &Platform) -> Result<()> {
+fn recover_from_permanent_loss(platform: &Platform) -> Result<()> {
     for lost in ["flaredb-1/state", "plasmavmc/images"] {
         fs::remove_dir_all(platform.data().join(lost))?;
     }
     platform
         .up_command("")
-        .refused()?
-        .says(&["hearth db recover", "--accept-data-loss plasmavmc"])?;
+        .expect_failure()?
+        .expect_text(&["hearth db recover", "--accept-data-loss plasmavmc"])?;
     platform
         .hearth("db recover")
-        .refused()?
-        .says(&["nothing was changed"])?;
+        .expect_failure()?
+        .expect_text(&["nothing was changed"])?;
     platform.hearth("db recover --yes").ok()?;
     platform.up("--accept-data-loss plasmavmc")?;
     platform.hearth("db put DEFAULT k new").ok().map(drop)
@@ -103,7 +103,7 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
     Platform::light_scenario(&[], |platform| {
         // In `--full`, the image has a disk of 512 MiB.
         let size = test_env::size(400, 1024) * MIB;
-        platform.sandbox().mount_small(platform.data(), size)?;
+        platform.sandbox().mount_tmpfs(platform.data(), size)?;
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("vm create big --image tiny --wait").ok()?;
         let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
@@ -117,7 +117,7 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
                 .stdin(password)
                 .ok()
         };
-        let member = platform.pid("chainfire-1")?;
+        let chainfire_pid = platform.pid("chainfire-1")?;
         let filler = File::create(platform.data().join("filler"))?;
         let fill = || drop(io::copy(&mut io::repeat(1).take(size), &mut &filler));
         let done = AtomicBool::new(false);
@@ -129,11 +129,11 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
                     std::thread::sleep(Duration::from_millis(10));
                 }
             });
-            let signed_in = (0..12).try_for_each(|_| sign_in().map(drop));
+            let sign_in_result = (0..12).try_for_each(|_| sign_in().map(drop));
             done.store(true, Ordering::Relaxed);
-            signed_in
+            sign_in_result
         })?;
-        ensure!(platform.pid("chainfire-1")? == member, "Chainfire has exited");
+        ensure!(platform.pid("chainfire-1")? == chainfire_pid, "Chainfire has exited");
 
         platform.hearth("down --guest-timeout 1").ok()?;
         fill();

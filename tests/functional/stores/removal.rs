@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{send, wait};
+use hearth_tests::{send_signal, wait};
 use nix::sys::signal::Signal;
 
 use crate::functional::disasters::sign_in;
-use crate::functional::machines::token;
+use crate::functional::machines::create_join_token;
 
 const MODES: [&str; 2] = ["raw", "txn"];
 
@@ -22,42 +22,42 @@ fn start(first: &Machine) -> Result<()> {
         .ok()?;
     MODES.iter().try_for_each(|mode| {
         first
-            .done(&format!("db put DEFAULT k kept --mode {mode}"))
+            .hearth_ok(&format!("db put DEFAULT k kept --mode {mode}"))
             .map(drop)
     })
 }
 
-fn join(machine: &Machine, name: &str, at: &Machine) -> Result<()> {
-    let token = token(at, &format!("--name {name} --roles control-plane"))?;
+fn join(machine: &Machine, name: &str, member: &Machine) -> Result<()> {
+    let token = create_join_token(member, &format!("--name {name} --roles control-plane"))?;
     machine
-        .hearth(&format!("join {} --token {token}", at.address))
+        .hearth(&format!("join {} --token {token}", member.address))
         .ok()
         .map(drop)
 }
 
 /// Waits until the cluster is healthy and has exactly `store_count` stores, each with every region. Then
 /// checks the keys.
-fn is_whole(on: &Machine, stores: usize) -> Result<()> {
-    wait::until_ok(&format!("every region is on {stores} stores"), 120, || {
-        let status = on.hearth("-o json db status").ok()?.json()?;
-        let mut lists = status["regions"]
+fn wait_for_full_replication(machine: &Machine, store_count: usize) -> Result<()> {
+    wait::until_ok(&format!("every region is on {store_count} stores"), 120, || {
+        let status = machine.hearth("-o json db status").ok()?.json()?;
+        let mut objects = status["regions"]
             .as_array()
             .into_iter()
             .flatten()
             .chain([&status]);
         ensure!(
-            lists.all(|one| one["stores"].as_array().map(Vec::len) == Some(stores)),
+            objects.all(|object| object["stores"].as_array().map(Vec::len) == Some(store_count)),
             "{status}"
         );
         ensure!(
             status["planned"].as_array().is_some_and(Vec::is_empty),
             "{status}"
         );
-        on.hearth("status").ok().map(drop)
+        machine.hearth("status").ok().map(drop)
     })?;
     MODES.iter().try_for_each(|mode| {
-        on.done(&format!("db get DEFAULT k --mode {mode}"))?
-            .says(&["kept"])
+        machine.hearth_ok(&format!("db get DEFAULT k --mode {mode}"))?
+            .expect_text(&["kept"])
             .map(drop)
     })
 }
@@ -72,8 +72,8 @@ fn the_first_of_two_machines_is_removed_with_no_loss() -> Result<()> {
         sign_in(second, &first.password()?)?;
         second.hearth("node remove node01").ok()?;
         first.hearth("reset --yes").ok()?;
-        second.done("db recover")?.says(&["nothing to recover"])?;
-        is_whole(second, 1)
+        second.hearth_ok("db recover")?.expect_text(&["nothing to recover"])?;
+        wait_for_full_replication(second, 1)
     })
 }
 
@@ -86,32 +86,32 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
         let first = machines.get(1)?;
         let second = machines.get(2)?;
         start(first)?;
-        first.done("config set aegis.access_token_lifetime_s=10 --restart")?;
+        first.hearth_ok("config set aegis.access_token_lifetime_s=10 --restart")?;
         join(second, "node02", first)?;
-        is_whole(first, 2)?;
+        wait_for_full_replication(first, 2)?;
         sign_in(first, &first.password()?)?;
         let mut pids = vec![first.pid("supervisor")?, first.pid(process)?];
         if process == "flaredb-pd" {
             // Stop the second placement driver too, or it becomes the leader.
             pids.extend([second.pid("supervisor")?, second.pid(process)?]);
         }
-        pids.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
+        pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
         thread::scope(|scope| {
             scope.spawn(|| {
                 thread::sleep(stall);
-                pids.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
+                pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGCONT));
             });
             // After this delay, an unresponsive store is considered down.
             thread::sleep(Duration::from_secs(6));
-            first.done("--idempotency-key removal node remove node02")
+            first.hearth_ok("--idempotency-key removal node remove node02")
         })?;
         second.hearth("reset --yes").ok()?;
-        is_whole(first, 1)
+        wait_for_full_replication(first, 1)
     })
 }
 
 #[test]
-fn a_removal_waits_for_a_store_that_is_briefly_silent() -> Result<()> {
+fn a_removal_waits_for_a_briefly_unresponsive_store() -> Result<()> {
     remove_during_a_stall("flaredb-1", Duration::from_secs(11))
 }
 
@@ -132,27 +132,27 @@ fn live_and_dead_machines_are_removed_and_one_rejoins() -> Result<()> {
         let third = machines.get(3)?;
         start(first)?;
         join(second, "node02", first)?;
-        is_whole(first, 2)?;
+        wait_for_full_replication(first, 2)?;
         for is_dead in [false, true] {
             join(third, "node03", first)?;
-            is_whole(first, 3)?;
+            wait_for_full_replication(first, 3)?;
             if is_dead {
                 third.cut_power(machines)?;
                 first.wait_for_failover()?;
             }
-            first.done("node remove node03")?;
+            first.hearth_ok("node remove node03")?;
             third.hearth("reset --yes").ok()?;
-            is_whole(first, 2)?;
+            wait_for_full_replication(first, 2)?;
         }
         // Scripts written for earlier releases run this command after a removal, so it must still succeed.
-        first.done("db recover --store flaredb-1-node03 --yes")?;
+        first.hearth_ok("db recover --store flaredb-1-node03 --yes")?;
 
         second.cut_power(machines)?;
         first
             .shell("hearth down; hearth chainfire recover --yes; hearth up || true")
             .ok()?;
         sign_in(first, &first.password()?)?;
-        first.done("node remove node02")?;
-        is_whole(first, 1)
+        first.hearth_ok("node remove node02")?;
+        wait_for_full_replication(first, 1)
     })
 }

@@ -7,11 +7,11 @@ use anyhow::{Result, ensure};
 use hearth_tests::{Cmd, Platform, program};
 use serde_json::json;
 
-const WEB: &str = "web.shop.hearth.internal";
+const WEB_HOST: &str = "web.shop.hearth.internal";
 
-pub(super) fn reads_the_inventory(platform: &Platform) -> Result<()> {
-    let own = platform.json(&format!("inventory --project shop --host {WEB}"))?;
-    ensure!(own["hearth_name"] == "web", "{own}");
+pub(super) fn check_inventory(platform: &Platform) -> Result<()> {
+    let host_vars = platform.json(&format!("inventory --project shop --host {WEB_HOST}"))?;
+    ensure!(host_vars["hearth_name"] == "web", "{host_vars}");
     if Cmd::new("sh")
         .arg("-c")
         .arg("command -v ansible-inventory")
@@ -39,25 +39,25 @@ pub(super) fn reads_the_inventory(platform: &Platform) -> Result<()> {
             .env("HOME", home)
             .env("LC_ALL", "C.UTF-8")
             .env("HEARTH_CONFIG", home.join("root.toml"))
-            .limit_s(300)
+            .timeout_s(300)
     };
     let output = ansible("ansible-inventory").arg("--list").ok()?;
     ensure!(!output.stderr.contains("WARNING"), "{output}");
-    let listed = output.json()?;
+    let inventory = output.json()?;
     ensure!(
-        listed["project_shop"]["hosts"] == json!(["standby.shop.hearth.internal", WEB]),
-        "{listed}"
+        inventory["project_shop"]["hosts"] == json!(["standby.shop.hearth.internal", WEB_HOST]),
+        "{inventory}"
     );
-    ensure!(listed["label_role_web"]["hosts"] == json!([WEB]), "{listed}");
+    ensure!(inventory["label_role_web"]["hosts"] == json!([WEB_HOST]), "{inventory}");
     let address = &platform.json("vm show web --project shop")?["address"];
     ensure!(
-        listed["_meta"]["hostvars"][WEB]["ansible_host"] == *address,
-        "{listed}"
+        inventory["_meta"]["hostvars"][WEB_HOST]["ansible_host"] == *address,
+        "{inventory}"
     );
     // The `debug` module runs on the control node. The label must arrive as literal text, not be evaluated to
     // 42.
     let debug = ansible("ansible")
         .words("state_running -m debug -a")
         .arg("msg={{ hearth_labels.note }}");
-    debug.ok()?.says(&["{{ 6 * 7 }}"]).map(drop)
+    debug.ok()?.expect_text(&["{{ 6 * 7 }}"]).map(drop)
 }

@@ -21,7 +21,7 @@ pub(super) struct Editor {
 pub(super) type Edit = (&'static str, fn(&mut Editor));
 
 /// Edits that the plan must accept.
-pub(super) const VALID: &[Edit] = &[
+pub(super) const VALID_EDITS: &[Edit] = &[
     ("add a VM", Editor::add_vm),
     ("add a volume", Editor::add_volume),
     ("add a record", Editor::add_record),
@@ -57,32 +57,32 @@ pub(super) const VALID: &[Edit] = &[
     ("change a subnet", |e| e.change_subnet("id")),
     ("change a TTL", |e| e.set("dns_record", "ttl", "#")),
     ("change the rules", |e| {
-        e.any("security_group")["rules"] = e.rules("tcp:#")
+        e.random_resource("security_group")["rules"] = e.rules("tcp:#")
     }),
     ("change a VM's groups", |e| {
-        e.any("vm")["security_groups"] = json!([e.reference("security_group")])
+        e.random_resource("vm")["security_groups"] = json!([e.random_reference("security_group")])
     }),
     ("move a VM to a network", |e| {
-        e.any("vm")["network"] = e.reference("network").into()
+        e.random_resource("vm")["network"] = e.random_reference("network").into()
     }),
     ("pin a VM to a node", |e| {
-        e.any("vm")["node_selector"] = json!({"rack": e.rng.random_range(1..=3)})
+        e.random_resource("vm")["node_selector"] = json!({"rack": e.rng.random_range(1..=3)})
     }),
-    ("swap names and IDs", Editor::respell),
+    ("swap names and IDs", Editor::swap_names_and_ids),
     ("change a subnet that VMs refer to by name", |e| {
         e.change_subnet("name")
     }),
 ];
 
 /// Edits that the cluster would reject, some only after a resource had already been deleted.
-pub(super) const INVALID: &[Edit] = &[
+pub(super) const INVALID_EDITS: &[Edit] = &[
     ("mistype an image", |e| e.set("vm", "image", "tinyy")),
     ("mistype a network", |e| e.set("vm", "network", "nowhere")),
     ("mistype a group", |e| {
-        e.any("vm")["security_groups"] = json!(["nobody"])
+        e.random_resource("vm")["security_groups"] = json!(["nobody"])
     }),
     ("pin a VM to no node", |e| {
-        e.any("vm")["node_selector"] = json!({"rack": "9"})
+        e.random_resource("vm")["node_selector"] = json!({"rack": "9"})
     }),
     ("take a foreign address", |e| e.set("vm", "address", "192.0.2.1")),
     ("shrink a root disk", |e| e.set("vm", "disk_size", "1MiB")),
@@ -93,13 +93,13 @@ pub(super) const INVALID: &[Edit] = &[
         e.set("network", "subnet", "10.60.#.0/31")
     }),
     ("mistype a port", |e| {
-        e.any("security_group")["rules"] = e.rules("tcp:70000")
+        e.random_resource("security_group")["rules"] = e.rules("tcp:70000")
     }),
     ("give a record the wrong type", |e| {
         e.set("dns_record", "type", "MX")
     }),
     ("use a VM's name twice", |e| {
-        let copy = e.any("vm").clone();
+        let copy = e.random_resource("vm").clone();
         e.resources.insert("vm.copy".into(), copy);
     }),
 ];
@@ -127,12 +127,12 @@ impl Editor {
     }
 
     pub(super) fn configuration(&self) -> String {
-        let mut all = json!({"terraform": {"required_providers": {"hearth": {"source": "hearth.internal/hearth/hearth"}}}});
+        let mut configuration = json!({"terraform": {"required_providers": {"hearth": {"source": "hearth.internal/hearth/hearth"}}}});
         for (address, resource) in &self.resources {
             let (kind, label) = address.split_once('.').unwrap_or_default();
-            all["resource"][format!("hearth_{kind}")][label] = resource.clone();
+            configuration["resource"][format!("hearth_{kind}")][label] = resource.clone();
         }
-        all.to_string()
+        configuration.to_string()
     }
 
     /// Replaces `#` in `text` with the next counter value.
@@ -141,23 +141,23 @@ impl Editor {
         text.replace('#', &self.counter.to_string())
     }
 
-    fn address(&mut self, kind: &str) -> String {
-        let all = self
+    fn random_address(&mut self, kind: &str) -> String {
+        let candidates = self
             .resources
             .keys()
             .filter(|address| address.split('.').next() == Some(kind));
-        all.choose(&mut self.rng)
+        candidates.choose(&mut self.rng)
             .cloned()
             .unwrap_or_else(|| format!("{kind}.none"))
     }
 
-    fn any(&mut self, kind: &str) -> &mut Value {
-        let address = self.address(kind);
+    fn random_resource(&mut self, kind: &str) -> &mut Value {
+        let address = self.random_address(kind);
         self.resources.entry(address).or_default()
     }
 
     fn set(&mut self, kind: &str, attribute: &str, text: &str) {
-        self.any(kind)[attribute] = self.numbered(text).into();
+        self.random_resource(kind)[attribute] = self.numbered(text).into();
     }
 
     /// Returns an expression that refers to a resource by its ID or its name, chosen at random.
@@ -168,8 +168,8 @@ impl Editor {
         )
     }
 
-    fn reference(&mut self, kind: &str) -> String {
-        let address = self.address(kind);
+    fn random_reference(&mut self, kind: &str) -> String {
+        let address = self.random_address(kind);
         self.reference_to(&address)
     }
 
@@ -198,7 +198,7 @@ impl Editor {
         let running = test_env::is_full() && !self.resources.values().any(|other| other["running"] == true);
         let vm = json!({
             "image": "tiny", "memory": "128MiB", "disk_size": "512MiB", "running": running, "wait_for": "guest",
-            "network": self.reference("network"), "security_groups": [self.reference("security_group")],
+            "network": self.random_reference("network"), "security_groups": [self.random_reference("security_group")],
         });
         self.add("vm", vm);
     }
@@ -210,33 +210,33 @@ impl Editor {
     fn add_record(&mut self) {
         let mut record = json!({"zone": "${hearth_dns_zone.shop.id}", "type": "A"});
         match self.rng.random_range(0..3) {
-            0 => record["vm"] = self.reference("vm").into(),
-            1 => record["values"] = json!([format!("${{hearth_{}.address}}", self.address("vm"))]),
+            0 => record["vm"] = self.random_reference("vm").into(),
+            1 => record["values"] = json!([format!("${{hearth_{}.address}}", self.random_address("vm"))]),
             _ => record["values"] = json!(["192.0.2.1"]),
         }
         self.add("dns_record", record);
     }
 
     fn attach(&mut self) {
-        let volume = self.address("volume");
+        let volume = self.random_address("volume");
         self.attach_volume(&volume);
     }
 
     pub(super) fn attach_volume(&mut self, volume: &str) {
-        let attachment = json!({"volume": self.reference_to(volume), "vm": self.reference("vm")});
+        let attachment = json!({"volume": self.reference_to(volume), "vm": self.random_reference("vm")});
         self.resources
             .insert(volume.replace('.', "_attachment."), attachment);
     }
 
     /// Removes a resource and the references to it.
     fn remove(&mut self, kind: &str) {
-        let removed = self.address(kind);
-        let refers = |value: &Value| value.to_string().contains(&format!("hearth_{removed}."));
+        let removed = self.random_address(kind);
+        let refers_to_removed = |value: &Value| value.to_string().contains(&format!("hearth_{removed}."));
         self.resources.retain(|address, resource| {
-            *address != removed && !(address.contains("attachment") && refers(resource))
+            *address != removed && !(address.contains("attachment") && refers_to_removed(resource))
         });
         for resource in self.resources.values_mut().filter_map(Value::as_object_mut) {
-            resource.retain(|_, value| !refers(value));
+            resource.retain(|_, value| !refers_to_removed(value));
             if resource.contains_key("zone") && !resource.contains_key("vm") {
                 resource.entry("values").or_insert(json!(["192.0.2.1"]));
             }
@@ -245,13 +245,13 @@ impl Editor {
 
     /// Changes the subnet of a network that is in use, and makes its VMs refer to it by `attribute`.
     fn change_subnet(&mut self, attribute: &str) {
-        let used = self.resources.values().filter_map(|vm| {
+        let used_networks = self.resources.values().filter_map(|vm| {
             vm["network"]
                 .as_str()?
                 .strip_prefix("${hearth_")?
                 .rsplit_once('.')
         });
-        let Some(network) = used.choose(&mut self.rng).map(|(address, _)| address.to_owned()) else {
+        let Some(network) = used_networks.choose(&mut self.rng).map(|(address, _)| address.to_owned()) else {
             return self.set(
                 "network",
                 "subnet",
@@ -270,7 +270,7 @@ impl Editor {
     }
 
     /// Turns every reference by ID into a reference by name, and vice versa.
-    fn respell(&mut self) {
+    fn swap_names_and_ids(&mut self) {
         for resource in self.resources.values_mut() {
             let swapped = resource
                 .to_string()

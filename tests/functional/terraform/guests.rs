@@ -8,11 +8,11 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use anyhow::Result;
-use hearth_tests::{Cmd, Need, Platform, wait};
+use hearth_tests::{Cmd, Requirement, Platform, wait};
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{configuration, expect, shows_in};
+use super::{configuration, check_actions, check_cli_values_in};
 
 struct Server(Child);
 
@@ -24,7 +24,7 @@ impl Drop for Server {
 }
 
 /// Starts a DHCP server on the LAN, and an image mirror that serves `tiny` under Ubuntu's file name.
-fn serve(platform: &Platform) -> Result<[Server; 2]> {
+fn start_servers(platform: &Platform) -> Result<[Server; 2]> {
     const FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
     let start = |command: Cmd| command.into_command().stdin(Stdio::null()).spawn().map(Server);
     let root = platform.sandbox().path().join("mirror");
@@ -71,12 +71,12 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
         return Ok(());
     };
     let needs = [
-        Need::Program("busybox", "busybox-static"),
-        Need::Program("dnsmasq", "dnsmasq-base"),
+        Requirement::Program("busybox", "busybox-static"),
+        Requirement::Program("dnsmasq", "dnsmasq-base"),
     ];
     Platform::scenario(&needs, |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
-        let _servers = serve(platform)?;
+        let _servers = start_servers(platform)?;
         let tofu = Tofu::init(
             platform,
             &mirror,
@@ -93,12 +93,12 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
             ("vm show printer", "/volumes", json!(["printer-disk2"])),
             ("vm show db", "/memory_bytes", json!(192 << 20)),
         ];
-        shows_in(platform, "default", &checks)?;
+        check_cli_values_in(platform, "default", &checks)?;
         platform.hearth("vm exec db -- true").ok()?;
 
         let attachments = "volume_attachment.data[0] volume_attachment.data[1]";
         tofu.command("taint hearth_vm.db").ok()?;
-        expect(
+        check_actions(
             &tofu.converge()?,
             &[
                 ("replace", "vm.db"),
@@ -109,7 +109,7 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
         // A paused guest cannot release a disk, so the provider has to shut it down to detach the volumes.
         platform.hearth("vm pause db --wait").ok()?;
         tofu.write("terraform.tfvars", "attached = 0")?;
-        expect(&tofu.converge()?, &[("delete", attachments)])?;
+        check_actions(&tofu.converge()?, &[("delete", attachments)])?;
         tofu.command("destroy -auto-approve").ok().map(drop)
     })
 }

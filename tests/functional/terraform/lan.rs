@@ -9,7 +9,7 @@ use hearth_tests::{Cmd, Platform};
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{configuration, expect, import_blocks, shows_in};
+use super::{configuration, check_actions, import_blocks, check_cli_values_in};
 
 /// The address and import ID of every resource in lan/main.tf.
 const RESOURCES: &[(&str, &str)] = &[
@@ -37,31 +37,31 @@ fn opentofu_manages_port_forwards_and_bridged_networks() -> Result<()> {
     let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
-    Platform::scenario(&[], |platform| life_cycle(platform, &mirror))
+    Platform::scenario(&[], |platform| check_lifecycle(platform, &mirror))
 }
 
-fn life_cycle(platform: &Platform, mirror: &Path) -> Result<()> {
+fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     platform.up("--nodes 1 --no-first-vm")?;
     Cmd::new("ip").words("link add lan0 up type bridge").ok()?;
     Cmd::new("ip").words("link add lan1 up type bridge").ok()?;
     let main = configuration("lan/main.tf")?;
     let first = Tofu::init(platform, mirror, "lan-first", &[("main.tf", &main)])?;
-    let created = first.converge()?;
-    ensure!(created.len() == RESOURCES.len(), "{created:?}");
+    let create_actions = first.converge()?;
+    ensure!(create_actions.len() == RESOURCES.len(), "{create_actions:?}");
     let checks = [
         ("vm show printer", "/address", json!("198.51.100.10")),
         ("floating-ip show door", "/forwards/0/target_port", json!(22)),
     ];
-    shows_in(platform, "default", &checks)?;
+    check_cli_values_in(platform, "default", &checks)?;
 
-    let changed = ("changed.auto.tfvars", "changed = true");
-    first.write(changed.0, changed.1)?;
+    let changed_vars_file = ("changed.auto.tfvars", "changed = true");
+    first.write(changed_vars_file.0, changed_vars_file.1)?;
     let updated = "bridged_network.office vm.voice port_forward.calls ip_pool.host vm_nic.wan";
-    expect(
+    check_actions(
         &first.converge()?,
         &[("update", updated), ("replace", "port_forward.ssh")],
     )?;
-    is_changed(platform)?;
+    check_changes_applied(platform)?;
 
     platform.hearth("port-forward delete door udp:5000").ok()?;
     platform.hearth("bridge update office --custom-macs false").ok()?;
@@ -69,27 +69,27 @@ fn life_cycle(platform: &Platform, mirror: &Path) -> Result<()> {
         ("update", "bridged_network.office"),
         ("create", "port_forward.calls"),
     ];
-    expect(&first.converge()?, &repairs)?;
-    is_changed(platform)?;
+    check_actions(&first.converge()?, &repairs)?;
+    check_changes_applied(platform)?;
 
     let imports = import_blocks(RESOURCES)?;
-    let files = [("main.tf", main.as_str()), ("imports.tf", &imports), changed];
+    let files = [("main.tf", main.as_str()), ("imports.tf", &imports), changed_vars_file];
     let second = Tofu::init(platform, mirror, "lan-second", &files)?;
     let mut actions = second.converge()?;
     ensure!(actions.len() == RESOURCES.len(), "{actions:?}");
     actions.retain(|_, action| action != "import");
-    expect(&actions, &[("update", "port_forward.calls")])?;
-    is_changed(platform)?;
+    check_actions(&actions, &[("update", "port_forward.calls")])?;
+    check_changes_applied(platform)?;
 
     second.command("destroy -auto-approve").ok()?;
     for listing in ["bridge list", "port-forward list", "floating-ip list", "vm list"] {
-        let left = platform.json(listing)?;
-        ensure!(left == json!([]), "`{listing}` shows {left}");
+        let remaining = platform.json(listing)?;
+        ensure!(remaining == json!([]), "`{listing}` shows {remaining}");
     }
     Ok(())
 }
 
-fn is_changed(platform: &Platform) -> Result<()> {
+fn check_changes_applied(platform: &Platform) -> Result<()> {
     let bridge = "bridge show office";
     let door = "floating-ip show door";
     let checks = [
@@ -106,5 +106,5 @@ fn is_changed(platform: &Platform) -> Result<()> {
         ("ip-pool show host", "/ports/1", json!("9000-9009")),
         (door, "/forwards/1/vm", json!("phones")),
     ];
-    shows_in(platform, "default", &checks)
+    check_cli_values_in(platform, "default", &checks)
 }

@@ -22,7 +22,7 @@ use std::io::{BufRead, BufReader, Write as _};
 use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::leaks::Traces;
+use hearth_tests::leaks::VmResources;
 use hearth_tests::{Cmd, Platform, root, store, wait};
 use serde_json::{Value, json};
 
@@ -64,7 +64,7 @@ const RESOURCES: &[(&str, &str)] = &[
 ];
 
 /// Path segments of the keys that outlive their resources.
-const HISTORY: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials/", "/usage/"];
+const HISTORY_KEY_SEGMENTS: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials/", "/usage/"];
 
 /// These tests also check that the generated client matches the OpenAPI documents.
 #[test]
@@ -85,19 +85,19 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
     let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
-    Platform::light_scenario(&[store::NEED], |platform| {
+    Platform::light_scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("iam user create ada --no-password").ok()?;
-        let before = Traces::of(platform)?;
+        let before = VmResources::capture(platform)?;
         let main = configuration("main.tf")?;
-        let variables = variables(platform)?;
+        let variables = image_variables(platform)?;
         let files = [
             ("main.tf", main.as_str()),
             ("images.auto.tfvars.json", variables.as_str()),
         ];
         let first = Tofu::prepare(platform, &mirror, "first", &files)?;
         let schemas = first.json("providers schema -json")?;
-        is_documented(
+        check_documented(
             &schemas,
             &(configuration("lan/main.tf")? + &configuration("storage/main.tf")? + &main),
         )
@@ -106,13 +106,13 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         api_baseline::assert_compatible(&api_baseline::breaks("terraform", &facts)?);
         create(platform, &first).context("creating")?;
         change(platform, &first).context("changing in place")?;
-        ansible::reads_the_inventory(platform).context("Ansible")?;
+        ansible::check_inventory(platform).context("Ansible")?;
         repair(platform, &first).context("repairing drift")?;
-        refusals::are_clear(platform, &mirror).context("refusals")?;
+        refusals::check_error_messages(platform, &mirror).context("refusals")?;
         let second = Tofu::init(platform, &mirror, "second", &files)?;
         import(platform, &second).context("importing")?;
         destroy(platform, &second).context("destroying")?;
-        before.are_all(platform, 60)
+        before.wait_until_restored(platform, 60)
     })
 }
 
@@ -124,7 +124,7 @@ fn configuration(file: &str) -> Result<String> {
 
 /// Returns the Terraform variables for two images: `tiny` as a file, and an empty disk on an HTTP server that
 /// serves one request.
-fn variables(platform: &Platform) -> Result<String> {
+fn image_variables(platform: &Platform) -> Result<String> {
     let disk = platform.sandbox().path().join("blank.qcow2");
     Cmd::new("qemu-img")
         .words("create -f qcow2")
@@ -155,13 +155,13 @@ fn variables(platform: &Platform) -> Result<String> {
 
 /// Checks that a test configuration uses every resource type, and that the guide has a section for each that
 /// names all of its attributes.
-fn is_documented(schemas: &Value, main: &str) -> Result<()> {
+fn check_documented(schemas: &Value, configurations: &str) -> Result<()> {
     let guide = fs::read_to_string(root().join("docs/guides/terraform.md"))?;
     let resources =
         schemas["provider_schemas"]["hearth.internal/hearth/hearth"]["resource_schemas"].as_object();
     for (name, schema) in resources.context("no resources")? {
         ensure!(
-            main.contains(&format!("resource \"{name}\"")),
+            configurations.contains(&format!("resource \"{name}\"")),
             "{name} is not tested"
         );
         let (_, rest) = guide
@@ -185,31 +185,31 @@ fn is_documented(schemas: &Value, main: &str) -> Result<()> {
 
 /// Checks that the plan had exactly the `expected` actions. Each entry pairs an action with space-separated
 /// resource addresses without `hearth_`.
-fn expect(actions: &BTreeMap<String, String>, expected: &[(&str, &str)]) -> Result<()> {
-    let mut all = BTreeMap::new();
+fn check_actions(actions: &BTreeMap<String, String>, expected: &[(&str, &str)]) -> Result<()> {
+    let mut expected_actions = BTreeMap::new();
     for (action, resources) in expected {
         let resources = resources.split_whitespace();
-        all.extend(resources.map(|resource| (format!("hearth_{resource}"), (*action).to_owned())));
+        expected_actions.extend(resources.map(|resource| (format!("hearth_{resource}"), (*action).to_owned())));
     }
-    ensure!(*actions == all, "planned {actions:#?}, expected {all:#?}");
+    ensure!(*actions == expected_actions, "planned {actions:#?}, expected {expected_actions:#?}");
     Ok(())
 }
 
 /// Runs each `(command, JSON pointer, expected value)` check in the project `shop`.
-fn shows(platform: &Platform, checks: &[(&str, &str, Value)]) -> Result<()> {
-    shows_in(platform, "shop", checks)
+fn check_cli_values(platform: &Platform, checks: &[(&str, &str, Value)]) -> Result<()> {
+    check_cli_values_in(platform, "shop", checks)
 }
 
-fn shows_in(platform: &Platform, project: &str, checks: &[(&str, &str, Value)]) -> Result<()> {
+fn check_cli_values_in(platform: &Platform, project: &str, checks: &[(&str, &str, Value)]) -> Result<()> {
     let mut outputs = BTreeMap::new();
     for (command, pointer, expected) in checks {
-        let shown = match outputs.entry(*command) {
+        let output = match outputs.entry(*command) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(platform.json(&format!("--project {project} {command}"))?),
         };
         ensure!(
-            shown.pointer(pointer) == Some(expected),
-            "`{command}` lacks {expected} at {pointer}: {shown}"
+            output.pointer(pointer) == Some(expected),
+            "`{command}` lacks {expected} at {pointer}: {output}"
         );
     }
     Ok(())
@@ -230,7 +230,7 @@ fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
             .all(|holds| holds == true),
         "{checks}"
     );
-    shows(
+    check_cli_values(
         platform,
         &[
             ("vm show web", "/state", json!("running")),
@@ -248,14 +248,14 @@ fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     let updated = "database.orders dns_record.mail dns_record.text dns_zone.shop image.blank quota.shop \
         security_group.web vm.spare vm.web volume.data floating_ip.web ip_pool.public load_balancer.web network.backend \
         vm_nic.shared device_mapping.gpu user.grace group.staff security_group.db";
-    expect(&tofu.converge()?, &[("update", updated)])?;
-    tofu::refusal(tofu.command("plan -var algorithm=ed25519 -target=hearth_dns_zone.shop"))?
-        .says(&["while all keys are active"])?;
-    is_changed(platform)
+    check_actions(&tofu.converge()?, &[("update", updated)])?;
+    tofu::expect_failure(tofu.command("plan -var algorithm=ed25519 -target=hearth_dns_zone.shop"))?
+        .expect_text(&["while all keys are active"])?;
+    check_changes_applied(platform)
 }
 
-fn is_changed(platform: &Platform) -> Result<()> {
-    shows(
+fn check_changes_applied(platform: &Platform) -> Result<()> {
+    check_cli_values(
         platform,
         &[
             (
@@ -334,7 +334,7 @@ fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         .find(|line| line.starts_with("expires_at"))
         .context("no session")?;
     fs::write(&context, text.replace(expiry, "expires_at = 0"))?;
-    expect(
+    check_actions(
         &tofu.converge()?,
         &[
             ("update", "vm.web vm.spare security_group.web"),
@@ -348,7 +348,7 @@ fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         .context("no session")?;
     ensure!(expiry != "expires_at = 0", "the session was not refreshed");
     fs::write(&context, text.replace(expiry, "expires_at = 0"))?;
-    is_changed(platform)
+    check_changes_applied(platform)
 }
 
 fn import_blocks(resources: &[(&str, &str)]) -> Result<String> {
@@ -374,8 +374,8 @@ fn import(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     // update.
     let updated = "image.blank image.os vm.web security_group.web dns_record.mail dns_zone.shop \
         ip_pool.public load_balancer.web security_group.db";
-    expect(&actions, &[("update", updated)])?;
-    is_changed(platform)
+    check_actions(&actions, &[("update", updated)])?;
+    check_changes_applied(platform)
 }
 
 fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
@@ -384,7 +384,7 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     let keys_of_project = || -> Result<Vec<String>> {
         let mut keys = [store::keys("/plasmavmc/")?, store::keys("/flashdns/")?].concat();
         keys.retain(|key| key.contains(project) || key.contains("shop"));
-        keys.retain(|key| !HISTORY.iter().any(|kind| key.contains(kind)));
+        keys.retain(|key| !HISTORY_KEY_SEGMENTS.iter().any(|kind| key.contains(kind)));
         Ok(keys)
     };
     ensure!(keys_of_project()?.len() > 10, "the project's keys are not found");
@@ -409,20 +409,20 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         "ip-pool list --all",
     ] {
         wait::until_ok(listing, 30, || {
-            let listed = platform.json(listing)?.to_string();
+            let output = platform.json(listing)?.to_string();
             ensure!(
                 ["shop", "blank", "192.0.2."]
                     .iter()
-                    .all(|name| !listed.contains(name)),
-                "{listed}"
+                    .all(|name| !output.contains(name)),
+                "{output}"
             );
             Ok(())
         })?;
     }
     wait::until_ok("only the trash of its VMs and volumes is left", 30, || {
-        let left = keys_of_project()?;
+        let remaining = keys_of_project()?;
         let is_trash = |key: &String| key.starts_with("/plasmavmc/v1/trash/");
-        ensure!(left.len() == 3 && left.iter().all(is_trash), "{left:#?}");
+        ensure!(remaining.len() == 3 && remaining.iter().all(is_trash), "{remaining:#?}");
         Ok(())
     })
 }

@@ -7,21 +7,21 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::Platform;
 use serde_json::{Value, json};
 
-use super::tofu::{self, Tofu, refusal};
+use super::tofu::{self, Tofu, expect_failure};
 
 type Case = (&'static str, fn(&Project<'_>) -> Result<()>);
 
 /// Only the first three cases run without `--full`.
 const CASES: &[Case] = &[
     ("destroy", an_invalid_configuration_is_destroyed),
-    ("unmanaged", unmanaged_vms_keep_the_managed_ones),
+    ("unmanaged", unmanaged_vm_blocks_network_replacement),
     ("quota", a_deletion_frees_quota),
-    ("address", addresses_change_hands),
+    ("address", addresses_are_swapped_and_reused),
     ("name", a_rename_frees_a_name),
     ("replace", a_forced_replacement_shrinks_a_disk),
     ("taint", a_tainted_vm_is_renamed),
     ("block", blocks_are_renamed),
-    ("taken", what_stays_taken_destroys_nothing),
+    ("taken", name_and_address_conflicts_destroy_nothing),
 ];
 
 #[test]
@@ -45,7 +45,7 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
                 failures.push(format!("case {name}: {error:#}"));
             }
             // Delete the case's VMs, because the node has capacity for only a few.
-            for vm in project.listed("name")? {
+            for vm in project.vm_fields("name")? {
                 project.hearth(&format!("vm delete {vm} --wait"))?;
             }
         }
@@ -77,7 +77,7 @@ impl Project<'_> {
         )
     }
 
-    fn network(&self, subnet: u8) -> Result<()> {
+    fn write_network(&self, subnet: u8) -> Result<()> {
         let subnet = format!("${{local.net}}.{subnet}.0/24");
         self.write(
             "network",
@@ -86,7 +86,7 @@ impl Project<'_> {
     }
 
     /// Writes a configuration of stopped VMs. A VM's name defaults to the label of its block.
-    fn vms(&self, mut blocks: Value) -> Result<&Self> {
+    fn write_vms(&self, mut blocks: Value) -> Result<&Self> {
         for (label, vm) in blocks.as_object_mut().context("no blocks")? {
             let defaults = [
                 ("name", label.as_str()),
@@ -106,138 +106,138 @@ impl Project<'_> {
     }
 
     /// Applies the configuration and checks that the next plan is empty.
-    fn applies(&self, options: &str) -> Result<()> {
+    fn check_applies(&self, options: &str) -> Result<()> {
         self.tofu.command("apply -auto-approve").words(options).ok()?;
         self.tofu.command("plan -detailed-exitcode").ok().map(drop)
     }
 
     /// Returns `field` of each VM in the project.
-    fn listed(&self, field: &str) -> Result<Vec<String>> {
+    fn vm_fields(&self, field: &str) -> Result<Vec<String>> {
         let vms = self.platform.json(&format!("vm list --project {}", self.name))?;
         let text = |vm: &Value| Ok(vm[field].as_str().context("no such field")?.to_owned());
         vms.as_array().context("no list")?.iter().map(text).collect()
     }
 
     /// Checks that `command` fails its plan check with `reason` and leaves all VMs in place.
-    fn destroys_nothing(&self, command: &str, reason: &str) -> Result<()> {
-        let before = self.listed("id")?;
-        let output = refusal(self.tofu.command(command))?;
-        ensure!(self.listed("id")? == before, "VMs were destroyed: {output}");
-        output.says(&["would fail", reason]).map(drop)
+    fn check_rejected_safely(&self, command: &str, reason: &str) -> Result<()> {
+        let before = self.vm_fields("id")?;
+        let output = expect_failure(self.tofu.command(command))?;
+        ensure!(self.vm_fields("id")? == before, "VMs were destroyed: {output}");
+        output.expect_text(&["would fail", reason]).map(drop)
     }
 }
 
 /// Returns a VM block with a fixed address in the network `back`.
-fn at(name: &str, host: u8) -> Value {
+fn vm_with_address(name: &str, host: u8) -> Value {
     json!({"name": name, "network": "${hearth_network.back.name}", "address": format!("${{local.net}}.0.{host}")})
 }
 
-fn a_deletion_frees_quota(p: &Project<'_>) -> Result<()> {
-    p.hearth("quota set --memory 192MiB")?;
-    p.vms(json!({"a": {}, "b": {}, "c": {}}))?.applies("")?;
+fn a_deletion_frees_quota(project: &Project<'_>) -> Result<()> {
+    project.hearth("quota set --memory 192MiB")?;
+    project.write_vms(json!({"a": {}, "b": {}, "c": {}}))?.check_applies("")?;
     // The quota allows either `d` or `e`, but not both.
-    p.vms(json!({"a": {}, "b": {}, "d": {}, "e": {}}))?
-        .destroys_nothing("apply -auto-approve", "quota")?;
-    p.vms(json!({"a": {"memory": "128MiB"}, "d": {}}))?.applies("")
+    project.write_vms(json!({"a": {}, "b": {}, "d": {}, "e": {}}))?
+        .check_rejected_safely("apply -auto-approve", "quota")?;
+    project.write_vms(json!({"a": {"memory": "128MiB"}, "d": {}}))?.check_applies("")
 }
 
-fn addresses_change_hands(p: &Project<'_>) -> Result<()> {
-    p.network(0)?;
-    p.vms(json!({"a": at("a", 10), "b": at("b", 11), "c": at("c", 12)}))?
-        .applies("")?;
-    p.vms(json!({"a": at("a", 11), "b": at("b", 10), "d": at("d", 12)}))?
-        .applies("")
+fn addresses_are_swapped_and_reused(project: &Project<'_>) -> Result<()> {
+    project.write_network(0)?;
+    project.write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11), "c": vm_with_address("c", 12)}))?
+        .check_applies("")?;
+    project.write_vms(json!({"a": vm_with_address("a", 11), "b": vm_with_address("b", 10), "d": vm_with_address("d", 12)}))?
+        .check_applies("")
 }
 
-fn a_rename_frees_a_name(p: &Project<'_>) -> Result<()> {
-    p.vms(json!({"a": {}, "b": {}, "c": {}}))?.applies("")?;
-    p.vms(json!({"new": {"name": "a"}, "a": {"name": "b"}, "b": {"name": "c"}}))?
-        .applies("")
+fn a_rename_frees_a_name(project: &Project<'_>) -> Result<()> {
+    project.write_vms(json!({"a": {}, "b": {}, "c": {}}))?.check_applies("")?;
+    project.write_vms(json!({"new": {"name": "a"}, "a": {"name": "b"}, "b": {"name": "c"}}))?
+        .check_applies("")
 }
 
-fn a_forced_replacement_shrinks_a_disk(p: &Project<'_>) -> Result<()> {
-    p.vms(json!({"a": {"disk_size": "900MiB"}, "b": {}}))?
-        .applies("")?;
-    p.vms(json!({"a": {"disk_size": "800MiB"}, "b": {}}))?
-        .destroys_nothing("plan", "cannot shrink")?;
-    p.destroys_nothing("apply -auto-approve -replace=hearth_vm.b", "cannot shrink")?;
-    p.applies("-replace=hearth_vm.a")?;
-    let triggered = json!({"disk_size": "700MiB", "lifecycle": {"replace_triggered_by": ["hearth_vm.b"]}});
-    p.vms(json!({"a": triggered, "b": {"description": "changed"}}))?
-        .applies("")
+fn a_forced_replacement_shrinks_a_disk(project: &Project<'_>) -> Result<()> {
+    project.write_vms(json!({"a": {"disk_size": "900MiB"}, "b": {}}))?
+        .check_applies("")?;
+    project.write_vms(json!({"a": {"disk_size": "800MiB"}, "b": {}}))?
+        .check_rejected_safely("plan", "cannot shrink")?;
+    project.check_rejected_safely("apply -auto-approve -replace=hearth_vm.b", "cannot shrink")?;
+    project.check_applies("-replace=hearth_vm.a")?;
+    let vm_with_trigger = json!({"disk_size": "700MiB", "lifecycle": {"replace_triggered_by": ["hearth_vm.b"]}});
+    project.write_vms(json!({"a": vm_with_trigger, "b": {"description": "changed"}}))?
+        .check_applies("")
 }
 
-fn a_tainted_vm_is_renamed(p: &Project<'_>) -> Result<()> {
-    p.network(0)?;
-    p.vms(json!({"a": at("a", 10)}))?.applies("")?;
+fn a_tainted_vm_is_renamed(project: &Project<'_>) -> Result<()> {
+    project.write_network(0)?;
+    project.write_vms(json!({"a": vm_with_address("a", 10)}))?.check_applies("")?;
     for (name, options) in [("b", ""), ("b", "-refresh=false"), ("c", "-refresh=false")] {
-        p.tofu.command("taint hearth_vm.a").ok()?;
-        p.vms(json!({"a": at(name, 10)}))?.applies(options)?;
+        project.tofu.command("taint hearth_vm.a").ok()?;
+        project.write_vms(json!({"a": vm_with_address(name, 10)}))?.check_applies(options)?;
     }
-    p.tofu.command("taint hearth_vm.a").ok()?;
-    p.hearth("quota set --memory 64MiB")?;
-    p.vms(json!({"a": {"memory": "128MiB"}}))?
-        .destroys_nothing("apply -auto-approve", "quota")
+    project.tofu.command("taint hearth_vm.a").ok()?;
+    project.hearth("quota set --memory 64MiB")?;
+    project.write_vms(json!({"a": {"memory": "128MiB"}}))?
+        .check_rejected_safely("apply -auto-approve", "quota")
 }
 
-fn blocks_are_renamed(p: &Project<'_>) -> Result<()> {
+fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
     for label in ["old", "new"] {
         let record = json!({"zone": format!("${{hearth_dns_zone.{label}.id}}"), "name": "www", "type": "A", "values": ["192.0.2.1"]});
-        p.write("others", &json!({
+        project.write("others", &json!({
             "hearth_volume": {"data": {"name": "data", "size": "1MiB"}},
             "hearth_volume_attachment": {"data": {"volume": "${hearth_volume.data.id}", "vm": format!("${{hearth_vm.{label}.name}}")}},
             "hearth_dns_zone": {label: {"name": "shop.example"}},
             "hearth_dns_record": {"www": record},
             "hearth_group": {label: {"name": "staff"}},
         }))?;
-        p.vms(json!({label: {"name": "web"}}))?.applies("")?;
+        project.write_vms(json!({label: {"name": "web"}}))?.check_applies("")?;
     }
-    p.vms(json!({"new": {"name": "web"}, "copy": {"name": "web"}}))?
-        .destroys_nothing("plan", "another block")
+    project.write_vms(json!({"new": {"name": "web"}, "copy": {"name": "web"}}))?
+        .check_rejected_safely("plan", "another block")
 }
 
-fn an_invalid_configuration_is_destroyed(p: &Project<'_>) -> Result<()> {
-    p.vms(json!({"a": {}}))?.applies("")?;
-    p.vms(json!({"a": {"node_selector": {"rack": "9"}}, "b": {"image": "tinyy"}}))?
-        .destroys_nothing("plan", "lacks the label")?;
-    p.tofu.command("plan -destroy").ok()?;
-    p.tofu
+fn an_invalid_configuration_is_destroyed(project: &Project<'_>) -> Result<()> {
+    project.write_vms(json!({"a": {}}))?.check_applies("")?;
+    project.write_vms(json!({"a": {"node_selector": {"rack": "9"}}, "b": {"image": "tinyy"}}))?
+        .check_rejected_safely("plan", "lacks the label")?;
+    project.tofu.command("plan -destroy").ok()?;
+    project.tofu
         .command("destroy -auto-approve")
         .ok()?
-        .says(&["1 destroyed"])
+        .expect_text(&["1 destroyed"])
         .map(drop)
 }
 
-fn what_stays_taken_destroys_nothing(p: &Project<'_>) -> Result<()> {
-    p.network(0)?;
-    p.vms(json!({"a": at("a", 10), "b": at("b", 11)}))?.applies("")?;
-    p.vms(json!({"a": at("a", 11), "b": at("b", 11)}))?
-        .destroys_nothing("apply -auto-approve", "already in use")?;
+fn name_and_address_conflicts_destroy_nothing(project: &Project<'_>) -> Result<()> {
+    project.write_network(0)?;
+    project.write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11)}))?.check_applies("")?;
+    project.write_vms(json!({"a": vm_with_address("a", 11), "b": vm_with_address("b", 11)}))?
+        .check_rejected_safely("apply -auto-approve", "already in use")?;
     // The plan frees the name `b`, so the check goes on to the next error, the mistyped image.
-    p.vms(json!({"a": {"name": "b", "image": "tinyy"}}))?
-        .destroys_nothing("apply -auto-approve", "tinyy")?;
-    p.hearth("vm create pet --image tiny --memory 64MiB --no-start --wait")?;
-    p.vms(json!({"a": at("a", 10), "pet": {}}))?
-        .destroys_nothing("apply -auto-approve", "already exists")
+    project.write_vms(json!({"a": {"name": "b", "image": "tinyy"}}))?
+        .check_rejected_safely("apply -auto-approve", "tinyy")?;
+    project.hearth("vm create pet --image tiny --memory 64MiB --no-start --wait")?;
+    project.write_vms(json!({"a": vm_with_address("a", 10), "pet": {}}))?
+        .check_rejected_safely("apply -auto-approve", "already exists")
 }
 
-fn unmanaged_vms_keep_the_managed_ones(p: &Project<'_>) -> Result<()> {
+fn unmanaged_vm_blocks_network_replacement(project: &Project<'_>) -> Result<()> {
     let network = "${hearth_network.back.id}";
-    p.network(0)?;
-    p.write(
+    project.write_network(0)?;
+    project.write(
         "nic",
         &json!({"hearth_vm_nic": {"c": {"vm": "${hearth_vm.c.id}", "index": 1, "network": network}}}),
     )?;
-    p.vms(
+    project.write_vms(
         json!({"a": {"network": network}, "b": {"network": network, "depends_on": ["hearth_vm.a"]}, "c": {}}),
     )?
-    .applies("")?;
-    p.network(1)?;
-    p.tofu.command("plan -out=saved").ok()?;
-    p.hearth("vm create pet --image tiny --memory 64MiB --network back --no-start --wait")?;
+    .check_applies("")?;
+    project.write_network(1)?;
+    project.tofu.command("plan -out=saved").ok()?;
+    project.hearth("vm create pet --image tiny --memory 64MiB --network back --no-start --wait")?;
     for command in ["apply saved", "apply -auto-approve"] {
-        p.destroys_nothing(command, "does not destroy: unmanaged/pet")?;
+        project.check_rejected_safely(command, "does not destroy: unmanaged/pet")?;
     }
-    p.hearth("vm delete pet --wait")?;
-    p.applies("-parallelism=1")
+    project.hearth("vm delete pet --wait")?;
+    project.check_applies("-parallelism=1")
 }

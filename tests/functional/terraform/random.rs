@@ -11,8 +11,8 @@ use hearth_tests::Platform;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
-use super::edits::{Editor, INVALID, VALID};
-use super::tofu::{self, Tofu, refusal};
+use super::edits::{Editor, INVALID_EDITS, VALID_EDITS};
+use super::tofu::{self, Tofu, expect_failure};
 
 #[test]
 fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
@@ -33,7 +33,7 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             "random",
             &[("main.tf.json", &editor.configuration())],
         )?;
-        let mut run = Run {
+        let mut run = RandomEditRun {
             platform,
             tofu,
             editor,
@@ -41,22 +41,22 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
         };
         run.apply()?;
         // Every edit is used once before any is repeated.
-        let mut deck = Vec::new();
+        let mut remaining_edits = Vec::new();
         for number in 1..=test_env::size(6, 50) {
-            if deck.is_empty() {
-                deck.extend(
-                    VALID
+            if remaining_edits.is_empty() {
+                remaining_edits.extend(
+                    VALID_EDITS
                         .iter()
                         .map(|edit| (edit, true))
-                        .chain(INVALID.iter().map(|edit| (edit, false))),
+                        .chain(INVALID_EDITS.iter().map(|edit| (edit, false))),
                 );
-                deck.shuffle(&mut run.editor.rng);
+                remaining_edits.shuffle(&mut run.editor.rng);
             }
-            let ((name, edit), is_valid) = deck.pop().context("no edits")?;
+            let ((name, edit), is_valid) = remaining_edits.pop().context("no edits")?;
             println!("edit {number}: {name}");
             let before = run.editor.resources.clone();
             edit(&mut run.editor);
-            let outcome = if is_valid { run.apply() } else { run.is_refused() };
+            let outcome = if is_valid { run.apply() } else { run.check_plan_is_refused() };
             outcome.with_context(|| format!("{name}: {}", run.editor.configuration()))?;
             if !is_valid {
                 run.editor.resources = before;
@@ -65,24 +65,24 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
                     .ok()
                     .context("a plan has changed the cluster")?;
             }
-            run.volumes_are_intact().context(*name)?;
+            run.check_volumes_are_intact().context(*name)?;
         }
         run.tofu.command("destroy -auto-approve").ok()?;
         for listing in ["vm list", "volume list", "network list", "security-group list"] {
-            let left = platform.json(listing)?;
+            let remaining = platform.json(listing)?;
             ensure!(
-                left.as_array()
+                remaining.as_array()
                     .context("no list")?
                     .iter()
-                    .all(|one| one["name"] == "default"),
-                "{left}"
+                    .all(|resource| resource["name"] == "default"),
+                "{remaining}"
             );
         }
         Ok(())
     })
 }
 
-struct Run<'a> {
+struct RandomEditRun<'a> {
     platform: &'a Platform,
     tofu: Tofu<'a>,
     editor: Editor,
@@ -90,7 +90,7 @@ struct Run<'a> {
     contents: BTreeMap<String, Vec<u8>>,
 }
 
-impl Run<'_> {
+impl RandomEditRun<'_> {
     fn save(&self) -> Result<&Tofu<'_>> {
         self.tofu.write("main.tf.json", &self.editor.configuration())?;
         Ok(&self.tofu)
@@ -105,9 +105,9 @@ impl Run<'_> {
             .collect()
     }
 
-    fn is_refused(&self) -> Result<()> {
-        refusal(self.save()?.command("plan"))?
-            .says(&["would fail"])
+    fn check_plan_is_refused(&self) -> Result<()> {
+        expect_failure(self.save()?.command("plan"))?
+            .expect_text(&["would fail"])
             .map(drop)
     }
 
@@ -115,9 +115,9 @@ impl Run<'_> {
     /// apply.
     fn apply(&mut self) -> Result<()> {
         println!("  {:?}", self.save()?.converge()?);
-        let mut new = self.volumes();
-        new.retain(|name| !self.contents.contains_key(name));
-        for name in &new {
+        let mut new_volumes = self.volumes();
+        new_volumes.retain(|name| !self.contents.contains_key(name));
+        for name in &new_volumes {
             let file = self.tofu.directory.join("upload");
             let mut bytes = vec![0_u8; 1 << 18];
             // Leave the first sector zeroed, so that the data is not detected as an image format.
@@ -127,10 +127,10 @@ impl Run<'_> {
             self.contents.insert(name.clone(), bytes);
             self.editor.attach_volume(&format!("volume.{name}"));
         }
-        if new.is_empty() { Ok(()) } else { self.apply() }
+        if new_volumes.is_empty() { Ok(()) } else { self.apply() }
     }
 
-    fn volumes_are_intact(&self) -> Result<()> {
+    fn check_volumes_are_intact(&self) -> Result<()> {
         let file = self.tofu.directory.join("download.raw");
         for name in self.volumes() {
             self.platform

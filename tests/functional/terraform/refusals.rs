@@ -5,9 +5,9 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 
-use super::tofu::{Tofu, refusal};
+use super::tofu::{Tofu, expect_failure};
 
-pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
+pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result<()> {
     let secret = &platform.create_key("iam key create terraform --role operator --on project/shop")?;
     let main = super::configuration("refused/main.tf")?;
     let tofu = Tofu::init(platform, mirror, "refused", &[("main.tf", main.as_str())])?;
@@ -17,11 +17,11 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
             .env("HEARTH_PROJECT", "shop")
     };
-    apply().refused()?.says(&["`url` needs `api_key`"])?;
-    apply().env("HEARTH_API_KEY", "").refused()?.says(&["is empty"])?;
-    the_cli_reads_the_same_variables(platform, secret)?;
-    let output = refusal(apply().env("HEARTH_API_KEY", secret))?;
-    output.says(&[
+    apply().expect_failure()?.expect_text(&["`url` needs `api_key`"])?;
+    apply().env("HEARTH_API_KEY", "").expect_failure()?.expect_text(&["is empty"])?;
+    check_cli_reads_same_variables(platform, secret)?;
+    let output = expect_failure(apply().env("HEARTH_API_KEY", secret))?;
+    output.expect_text(&[
         "spread may fail",
         "it already exists; import it",
         "nothing was uploaded",
@@ -37,41 +37,41 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     )?;
     tofu.command("validate")
         .ok()?
-        .says(&["An empty list does not deny access"])?;
+        .expect_text(&["An empty list does not deny access"])?;
     Ok(())
 }
 
 /// Checks that the CLI honours the provider's environment variables, which override the saved administrator
 /// context.
-fn the_cli_reads_the_same_variables(platform: &Platform, key: &str) -> Result<()> {
+fn check_cli_reads_same_variables(platform: &Platform, key: &str) -> Result<()> {
     let url = "https://127.0.0.1:8440";
-    let raise = "quota set --project shop --vms 99";
-    let by_url = |command: hearth_tests::Cmd| {
+    let raise_quota = "quota set --project shop --vms 99";
+    let with_url = |command: hearth_tests::Cmd| {
         command
             .env("HEARTH_URL", url)
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
     };
-    for command in [platform.hearth(raise), by_url(platform.hearth(raise))] {
+    for command in [platform.hearth(raise_quota), with_url(platform.hearth(raise_quota))] {
         command
             .env("HEARTH_API_KEY", key)
-            .refused()?
-            .says(&["vmc.quota.set"])?;
+            .expect_failure()?
+            .expect_text(&["vmc.quota.set"])?;
     }
-    by_url(platform.hearth(raise))
-        .refused()?
-        .says(&["needs HEARTH_API_KEY"])?;
+    with_url(platform.hearth(raise_quota))
+        .expect_failure()?
+        .expect_text(&["needs HEARTH_API_KEY"])?;
     platform
-        .hearth(raise)
+        .hearth(raise_quota)
         .env("HEARTH_API_KEY", "")
-        .refused()?
-        .says(&["is empty"])?;
+        .expect_failure()?
+        .expect_text(&["is empty"])?;
     platform
         .hearth("db delete orders")
         .env("HEARTH_API_KEY", key)
-        .refused()?
-        .says(&["would ignore"])?;
+        .expect_failure()?
+        .expect_text(&["would ignore"])?;
     for list in ["vm list --project shop", "dns zone list --project shop"] {
-        by_url(platform.hearth_as("no-context", list))
+        with_url(platform.hearth_as("no-context", list))
             .env("HEARTH_API_KEY", format!("{key}\r\n"))
             .ok()?;
     }

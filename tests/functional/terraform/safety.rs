@@ -9,8 +9,8 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform};
 use serde_json::json;
 
-use super::tofu::{self, Tofu, refusal};
-use super::{configuration, expect, import_blocks, shows_in};
+use super::tofu::{self, Tofu, expect_failure};
+use super::{configuration, check_actions, import_blocks, check_cli_values_in};
 
 #[test]
 fn no_mistake_loses_data_or_state() -> Result<()> {
@@ -38,7 +38,7 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
                 .ok()?;
         }
         tofu.converge()?;
-        shows_in(
+        check_cli_values_in(
             platform,
             "default",
             &[(
@@ -47,30 +47,30 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
                 json!("shop.shop.example."),
             )],
         )?;
-        refusal(tofu.command("destroy -auto-approve"))?.says(&["hearth_vm shop has deletion protection"])?;
-        a_vm_follows_its_network(&tofu).context("a reference by name")?;
-        references_converge(platform, &tofu).context("references")?;
-        mistakes_change_nothing(&tofu).context("mistakes")?;
+        expect_failure(tofu.command("destroy -auto-approve"))?.expect_text(&["hearth_vm shop has deletion protection"])?;
+        check_vm_is_replaced_with_its_network(&tofu).context("a reference by name")?;
+        check_references_converge(platform, &tofu).context("references")?;
+        check_mistakes_change_nothing(&tofu).context("mistakes")?;
         platform.hearth("project create other").ok()?;
         let key = &platform.create_key("iam key create other --role admin --on project/other")?;
         for command in [
             "apply -auto-approve",
             "destroy -auto-approve -refresh=false -target=hearth_dns_record.www",
         ] {
-            refusal(tofu.command(command).env("HEARTH_API_KEY", key))?.says(&["so it stays in the state"])?;
+            expect_failure(tofu.command(command).env("HEARTH_API_KEY", key))?.expect_text(&["so it stays in the state"])?;
         }
         tofu.command("plan -detailed-exitcode")
             .ok()
             .context("the cluster or the state has changed")?;
-        imports_replace_nothing(platform, &tofu).context("imports")?;
-        the_sdks_example_works(platform, &example, key).context("the SDK")
+        check_imports_replace_nothing(platform, &tofu).context("imports")?;
+        check_sdk_example(platform, &example, key).context("the SDK")
     })
 }
 
-fn a_vm_follows_its_network(tofu: &Tofu<'_>) -> Result<()> {
-    refusal(tofu.command("plan -replace=hearth_network.back"))?
-        .says(&["hearth_vm shop has deletion protection"])?;
-    let other = |subnet: &str, triggers: &[&str]| {
+fn check_vm_is_replaced_with_its_network(tofu: &Tofu<'_>) -> Result<()> {
+    expect_failure(tofu.command("plan -replace=hearth_network.back"))?
+        .expect_text(&["hearth_vm shop has deletion protection"])?;
+    let apply_front = |subnet: &str, triggers: &[&str]| {
         let mut vm = json!({
             "name": "front", "image": "tiny", "running": false, "network": "${hearth_network.front.name}",
         });
@@ -81,16 +81,16 @@ fn a_vm_follows_its_network(tofu: &Tofu<'_>) -> Result<()> {
         tofu.write("front.tf.json", &json!({"resource": resources}).to_string())?;
         tofu.converge()
     };
-    other("10.61.0.0/24", &[])?;
+    apply_front("10.61.0.0/24", &[])?;
     let replaced = [("replace", "network.front vm.front")];
-    expect(&other("10.62.0.0/24", &[])?, &replaced)?;
+    check_actions(&apply_front("10.62.0.0/24", &[])?, &replaced)?;
     // The guide of release 2da93797 recommends this explicit trigger.
-    expect(&other("10.63.0.0/24", &["hearth_network.front"])?, &replaced)?;
+    check_actions(&apply_front("10.63.0.0/24", &["hearth_network.front"])?, &replaced)?;
     // Remove the trigger again. While the configuration has one, shrinking a disk causes only a warning.
-    expect(&other("10.63.0.0/24", &[])?, &[])
+    check_actions(&apply_front("10.63.0.0/24", &[])?, &[])
 }
 
-fn references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+fn check_references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     let variables = json!({"protect": "volume", "reference": "id", "groups": "web", "build": "2"});
     tofu.write("terraform.tfvars.json", &variables.to_string())?;
     let actions = [
@@ -98,8 +98,8 @@ fn references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         ("delete", r#"security_group.all["debug"]"#),
         ("replace", "image.golden"),
     ];
-    expect(&tofu.converge()?, &actions)?;
-    platform.hearth("security-group show debug").refused()?;
+    check_actions(&tofu.converge()?, &actions)?;
+    platform.hearth("security-group show debug").expect_failure()?;
     platform.hearth("vm start pet --wait").ok()?;
     platform.hearth("vm stop pet --force --wait").ok()?;
     // A snapshot prevents detaching the volume, so plans that need a detach must fail.
@@ -108,17 +108,17 @@ fn references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         "plan -replace=hearth_vm.shop",
         "plan -destroy -target=hearth_volume_attachment.data",
     ] {
-        refusal(tofu.command(plan))?.says(&["would fail", "is part of snapshots"])?;
+        expect_failure(tofu.command(plan))?.expect_text(&["would fail", "is part of snapshots"])?;
     }
     platform.hearth("vm snapshot delete shop before --wait").ok()?;
     tofu.command("taint hearth_vm.shop").ok()?;
-    expect(
+    check_actions(
         &tofu.converge()?,
         &[("replace", "vm.shop volume_attachment.data")],
     )
 }
 
-fn mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
+fn check_mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
     for (words, reason) in [
         ("-var image=tinyy", "hearth_vm shop would fail"),
         ("-var disk=1GiB", "hearth_vm shop would fail"),
@@ -133,16 +133,16 @@ fn mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
             "hearth_volume data has deletion protection",
         ),
     ] {
-        refusal(tofu.command("apply -auto-approve").words(words))?.says(&[reason])?;
+        expect_failure(tofu.command("apply -auto-approve").words(words))?.expect_text(&[reason])?;
     }
-    let warned = tofu
+    let warn_only_plan = tofu
         .command("plan -var image=tinyy")
         .env("HEARTH_PLAN_CHECKS", "warn");
-    warned.ok()?.says(&["hearth_vm shop may fail"])?;
+    warn_only_plan.ok()?.expect_text(&["hearth_vm shop may fail"])?;
     Ok(())
 }
 
-fn imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("passphrase", "correct horse battery staple")?;
     let repository = platform.sandbox().path().join("backups");
     std::fs::create_dir(&repository)?;
@@ -169,8 +169,8 @@ fn imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     platform
         .hearth("volume delete")
         .arg(volume)
-        .refused()?
-        .says(&["has deletion protection"])?;
+        .expect_failure()?
+        .expect_text(&["has deletion protection"])?;
 
     let vms = json!({"resource": {"hearth_vm": {
         "renamed": {"name": "renamed", "image": "golden", "running": false, "volume_class": "shared"},
@@ -184,13 +184,13 @@ fn imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
             ("hearth_vm.restored", "restored"),
         ])?,
     )?;
-    expect(
+    check_actions(
         &tofu.converge()?,
         &[("import", "vm.renamed"), ("update", "vm.restored")],
     )
 }
 
-fn the_sdks_example_works(platform: &Platform, example: &Path, key: &str) -> Result<()> {
+fn check_sdk_example(platform: &Platform, example: &Path, key: &str) -> Result<()> {
     let run = |words| {
         Cmd::new(example)
             .words("-project other")
@@ -200,8 +200,8 @@ fn the_sdks_example_works(platform: &Platform, example: &Path, key: &str) -> Res
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
     };
     run("-image tinyy")
-        .refused()?
-        .says(&["nothing was created", "tinyy"])?;
+        .expect_failure()?
+        .expect_text(&["nothing was created", "tinyy"])?;
     ensure!(platform.json("volume list --project other")? == json!([]));
-    run("").ok()?.says(&["example running [example-data]"]).map(drop)
+    run("").ok()?.expect_text(&["example running [example-data]"]).map(drop)
 }

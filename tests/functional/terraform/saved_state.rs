@@ -34,10 +34,10 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
         .words("terraform Cargo.toml tests/compat/terraform")
         .ok()?;
     Cmd::new("tar").words("xf all.tar").dir(&sources).ok()?;
-    let released = sources.join("mirror");
+    let released_mirror = sources.join("mirror");
     Cmd::new(sources.join("terraform/install.sh"))
-        .arg(&released)
-        .limit_s(1100)
+        .arg(&released_mirror)
+        .timeout_s(1100)
         .ok()?;
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
@@ -45,25 +45,25 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
         let main = fs::read_to_string(sources.join("tests/compat/terraform/main.tf"))?;
         let files = [
             ("main.tf", main.as_str()),
-            ("images.auto.tfvars.json", &super::variables(platform)?),
+            ("images.auto.tfvars.json", &super::image_variables(platform)?),
         ];
-        let old = Tofu::init(platform, &released, "old", &files)?;
+        let old = Tofu::init(platform, &released_mirror, "old", &files)?;
         old.converge()?;
         let new = Tofu::init(platform, &mirror, "new", &files)?;
-        let hand_over = |from: &Tofu<'_>, to: &Tofu<'_>| {
+        let copy_state_and_plan = |from: &Tofu<'_>, to: &Tofu<'_>| {
             fs::copy(
                 from.directory.join("terraform.tfstate"),
                 to.directory.join("terraform.tfstate"),
             )?;
             to.command("plan -detailed-exitcode").ok()
         };
-        hand_over(&old, &new)?;
+        copy_state_and_plan(&old, &new)?;
         for tofu in [&old, &new] {
             tofu.write("changed.auto.tfvars", "changed = true")?;
         }
         let actions = new.converge()?;
         anyhow::ensure!(actions.values().all(|action| action == "update"), "{actions:?}");
-        hand_over(&new, &old)?;
+        copy_state_and_plan(&new, &old)?;
         new.command("destroy -auto-approve").ok().map(drop)
     })
 }

@@ -8,7 +8,7 @@ use hearth_tests::Platform;
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{configuration, expect, import_blocks, shows_in};
+use super::{configuration, check_actions, import_blocks, check_cli_values_in};
 
 #[test]
 fn opentofu_moves_and_replicates_disks() -> Result<()> {
@@ -33,14 +33,14 @@ fn opentofu_moves_and_replicates_disks() -> Result<()> {
         )?;
         tofu.converge()?;
         tofu.write("changed.auto.tfvars", "changed = true")?;
-        expect(
+        check_actions(
             &tofu.converge()?,
             &[("update", "vm.db volume.data volume.log vm_replication.db")],
         )?;
 
         platform.hearth("vm replication delete db").ok()?;
         platform.hearth("volume move data --pool default --wait").ok()?;
-        expect(
+        check_actions(
             &tofu.converge()?,
             &[("update", "volume.data"), ("create", "vm_replication.db")],
         )?;
@@ -50,14 +50,14 @@ fn opentofu_moves_and_replicates_disks() -> Result<()> {
             ("volume show data", "/pool", json!("fast")),
             ("volume show log", "/class", json!("shared")),
         ];
-        shows_in(platform, "default", &checks)?;
+        check_cli_values_in(platform, "default", &checks)?;
 
         tofu.command("state rm hearth_vm_replication.db").ok()?;
         tofu.write(
             "imports.tf",
             &import_blocks(&[("hearth_vm_replication.db", "default/db")])?,
         )?;
-        expect(&tofu.converge()?, &[("import", "vm_replication.db")])?;
+        check_actions(&tofu.converge()?, &[("import", "vm_replication.db")])?;
         tofu.command("destroy -auto-approve").ok()?;
         ensure!(platform.json("vm list")? == json!([]));
         Ok(())

@@ -29,7 +29,7 @@ pub(crate) fn install() -> Result<Option<PathBuf>> {
     let lock = File::create(mirror.with_extension("lock"))?;
     lock.lock()?;
     let script = Cmd::new(root().join("terraform/install.sh")).env("GOGC", GC_PERCENT);
-    script.arg(&mirror).limit_s(1100).ok()?;
+    script.arg(&mirror).timeout_s(1100).ok()?;
     Ok(Some(mirror))
 }
 
@@ -56,23 +56,23 @@ pub(super) fn go(words: &str) -> Cmd {
         .words(words)
         .dir(&root().join("terraform"))
         .env("GOGC", GC_PERCENT)
-        .limit_s(1100)
+        .timeout_s(1100)
 }
 
 pub(super) fn has_go() -> bool {
-    let listed = go("list -buildvcs=false -deps .").ok();
-    if let Err(error) = &listed {
+    let result = go("list -buildvcs=false -deps .").ok();
+    if let Err(error) = &result {
         test_env::skip(format_args!(
             "the provider needs Go 1.25 and its module proxy ({error:.300})"
         ));
     }
-    listed.is_ok()
+    result.is_ok()
 }
 
 /// Runs a command that must fail, and returns its output without the line breaks that OpenTofu inserts into
 /// diagnostics.
-pub(super) fn refusal(command: Cmd) -> Result<Output> {
-    let mut output = command.refused()?;
+pub(super) fn expect_failure(command: Cmd) -> Result<Output> {
+    let mut output = command.expect_failure()?;
     output.stderr = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     Ok(output)
 }
@@ -142,7 +142,7 @@ impl<'a> Tofu<'a> {
             .env("TF_CLI_CONFIG_FILE", self.directory.join("tofurc"))
             .env("TF_CLI_ARGS", "-no-color")
             .env("TF_INPUT", "0")
-            .limit_s(600)
+            .timeout_s(600)
     }
 
     pub(super) fn json(&self, words: &str) -> Result<Value> {
@@ -151,12 +151,12 @@ impl<'a> Tofu<'a> {
 
     /// Applies a plan, and checks that the next one is empty. Returns the actions, such as `update`, by resource.
     pub(super) fn converge(&self) -> Result<BTreeMap<String, String>> {
-        let shown = self.command("plan -out=plan").ok()?;
+        let plan_output = self.command("plan -out=plan").ok()?;
         ensure!(
-            !shown.stdout.contains("a secret"),
-            "the plan shows user data: {shown}"
+            !plan_output.stdout.contains("a secret"),
+            "the plan shows user data: {plan_output}"
         );
-        ensure!(!shown.stdout.contains("The plan is not checked"), "{shown}");
+        ensure!(!plan_output.stdout.contains("The plan is not checked"), "{plan_output}");
         let mut actions = BTreeMap::new();
         for resource in self.json("show -json plan")?["resource_changes"]
             .as_array()
@@ -164,9 +164,9 @@ impl<'a> Tofu<'a> {
         {
             let change = &resource["change"];
             let action = match change["actions"].as_array().map(Vec::as_slice) {
-                Some([one]) if one == "no-op" && change["importing"].is_object() => "import",
-                Some([one]) if one == "no-op" || one == "read" => continue,
-                Some([one]) => one.as_str().context("no action")?,
+                Some([only_action]) if only_action == "no-op" && change["importing"].is_object() => "import",
+                Some([only_action]) if only_action == "no-op" || only_action == "read" => continue,
+                Some([only_action]) => only_action.as_str().context("no action")?,
                 _ => "replace",
             };
             let address = resource["address"].as_str().context("no address")?;

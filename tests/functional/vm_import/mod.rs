@@ -7,20 +7,20 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, cloud_image, root, tiny_image, wait};
+use hearth_tests::{Cmd, Requirement, Platform, cloud_image, root, tiny_image, wait};
 use serde_json::json;
 
-const NEEDS: &[Need] = &[
-    Need::Program("virt-install", "virtinst"),
-    Need::Program("virsh", "libvirt-clients"),
+const NEEDS: &[Requirement] = &[
+    Requirement::Program("virt-install", "virtinst"),
+    Requirement::Program("virsh", "libvirt-clients"),
 ];
 const MAC: &str = "52:54:00:12:34:56";
 const UUID: &str = "7b10d7af-b932-4c66-b2c3-3996152ec465";
-const BOOT_S: u64 = 600;
+const BOOT_LIMIT_S: u64 = 600;
 
-struct Test<'a>(&'a Platform);
+struct ImportFixture<'a>(&'a Platform);
 
-impl Test<'_> {
+impl ImportFixture<'_> {
     fn directory(&self) -> &Path {
         self.0.sandbox().path()
     }
@@ -30,7 +30,7 @@ impl Test<'_> {
             .hearth(words)
             .dir(self.directory())
             .env("TMPDIR", self.directory())
-            .limit_s(BOOT_S)
+            .timeout_s(BOOT_LIMIT_S)
     }
 
     fn sh(&self, script: &str) -> Result<()> {
@@ -39,7 +39,7 @@ impl Test<'_> {
             .arg(script)
             .dir(self.directory())
             .env("HOME", self.directory())
-            .limit_s(BOOT_S)
+            .timeout_s(BOOT_LIMIT_S)
             .ok()
             .map(drop)
     }
@@ -53,26 +53,26 @@ impl Test<'_> {
         ))
     }
 
-    fn guest_prints(&self, script: &str, expected: &[&str]) -> Result<()> {
-        wait::until_ok(script, BOOT_S, || {
+    fn wait_for_guest_output(&self, script: &str, expected: &[&str]) -> Result<()> {
+        wait::until_ok(script, BOOT_LIMIT_S, || {
             self.hearth("vm exec web -- sh -ec")
                 .arg(script)
                 .ok()?
-                .says(expected)
+                .expect_text(expected)
                 .map(drop)
         })
     }
 
     /// Starts the VM and checks that the guest has its original MAC address and UUID.
-    fn boots_as_itself(&self) -> Result<()> {
+    fn check_boots_with_identity(&self) -> Result<()> {
         self.hearth("vm start web --wait-for guest --timeout 600").ok()?;
-        self.guest_prints(
+        self.wait_for_guest_output(
             "ip route | grep default; cat /sys/class/net/*/address /sys/class/dmi/id/product_uuid",
             &[MAC, UUID],
         )
     }
 
-    fn has_nothing(&self) -> Result<()> {
+    fn check_no_leftovers(&self) -> Result<()> {
         for list in ["vm list", "volume list", "trash list"] {
             ensure!(self.0.json(list)? == json!([]), "`{list}` is not empty");
         }
@@ -85,86 +85,86 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
     let image = tiny_image()?;
     Platform::scenario(NEEDS, |platform| {
         platform.up("--no-first-vm --nodes 2")?;
-        let test = Test(platform);
-        test.sh(&format!(
+        let fixture = ImportFixture(platform);
+        fixture.sh(&format!(
             r#"qemu-img create -f qcow2 -F qcow2 -b {} root.qcow2
             for disk in scsi sata; do echo on-$disk >$disk.raw; truncate -s 2M $disk.raw; done
             qemu-img convert -O qcow2 scsi.raw scsi.qcow2; head -c -512 scsi.qcow2 >cut.qcow2
             printf '{{"ignition": {{"version": "3.4.0"}}}}%40000s' '' >config.ign"#,
             image.display()
         ))?;
-        test.define("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
+        fixture.define("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
             --disk $PWD/scsi.qcow2,bus=scsi,serial=data1,driver.type=qcow2 --disk $PWD/sata.raw,bus=sata,driver.type=raw")?;
-        test.hearth("vm import web.xml --dry-run")
+        fixture.hearth("vm import web.xml --dry-run")
             .ok()?
-            .says(&["not kept: <sound>", "scsi,sata", MAC])?;
-        test.hearth("vm import web.xml --disk sda=cut.qcow2")
-            .refused()?
-            .says(&["cut.qcow2`", "truncated"])?;
-        test.hearth("vm import web.xml --network br1=shared")
-            .refused()?
-            .says(&["net0 in `br0`"])?;
-        test.has_nothing()?;
+            .expect_text(&["not kept: <sound>", "scsi,sata", MAC])?;
+        fixture.hearth("vm import web.xml --disk sda=cut.qcow2")
+            .expect_failure()?
+            .expect_text(&["cut.qcow2`", "truncated"])?;
+        fixture.hearth("vm import web.xml --network br1=shared")
+            .expect_failure()?
+            .expect_text(&["net0 in `br0`"])?;
+        fixture.check_no_leftovers()?;
 
-        test.hearth("vm import web.xml --network br0=shared --volume-class shared")
+        fixture.hearth("vm import web.xml --network br0=shared --volume-class shared")
             .ok()?;
-        test.hearth("vm update web --user-data config.ign --volume-bus scsi,sata,scsi --wait")
+        fixture.hearth("vm update web --user-data config.ign --volume-bus scsi,sata,scsi --wait")
             .ok()?;
-        test.boots_as_itself()?;
-        test.guest_prints(
+        fixture.check_boots_with_identity()?;
+        fixture.wait_for_guest_output(
             "modprobe qemu_fw_cfg; wc -c /sys/firmware/qemu_fw_cfg/by_name/opt/*/config/raw",
             &["80068 total"],
         )?;
-        test.guest_prints(
+        fixture.wait_for_guest_output(
             "modprobe sd_mod; head -n 1 /dev/sda; strings /sys/block/sda/device/vpd_pg80",
             &["on-scsi", "data1"],
         )?;
-        hot_plugs_and_migrates(&test).context("SCSI hot-plug and migration")?;
-        is_exported(&test).context("the export")
+        check_hot_plug_and_migration(&fixture).context("SCSI hot-plug and migration")?;
+        check_export(&fixture).context("the export")
     })
 }
 
-fn hot_plugs_and_migrates(test: &Test<'_>) -> Result<()> {
-    test.hearth("volume create extra --size 1MiB --class shared --wait")
+fn check_hot_plug_and_migration(fixture: &ImportFixture<'_>) -> Result<()> {
+    fixture.hearth("volume create extra --size 1MiB --class shared --wait")
         .ok()?;
-    test.hearth("volume attach extra web --wait").ok()?;
-    test.guest_prints("cat /sys/block/sdb/size", &["2048"])?;
-    test.hearth("vm migrate web --wait").ok()?;
-    test.guest_prints(
+    fixture.hearth("volume attach extra web --wait").ok()?;
+    fixture.wait_for_guest_output("cat /sys/block/sdb/size", &["2048"])?;
+    fixture.hearth("vm migrate web --wait").ok()?;
+    fixture.wait_for_guest_output(
         "echo written | dd of=/dev/sda conv=fsync; dd if=/dev/sdb of=/dev/null iflag=direct bs=64k",
         &[],
     )?;
-    test.hearth("volume detach extra --wait").ok().map(drop)
+    fixture.hearth("volume detach extra --wait").ok().map(drop)
 }
 
-fn is_exported(test: &Test<'_>) -> Result<()> {
-    test.hearth("vm export web").ok()?;
-    test.sh("tar -xf web.ova; sha256sum -c web.mf; qemu-img compare sata.raw web-disk3.vmdk")?;
-    test.hearth("vm import web.ova --name copy --nic-model vmxnet3 --disk-bus pvscsi")
+fn check_export(fixture: &ImportFixture<'_>) -> Result<()> {
+    fixture.hearth("vm export web").ok()?;
+    fixture.sh("tar -xf web.ova; sha256sum -c web.mf; qemu-img compare sata.raw web-disk3.vmdk")?;
+    fixture.hearth("vm import web.ova --name copy --nic-model vmxnet3 --disk-bus pvscsi")
         .ok()?
-        .says(&["a VM of this cluster has that UUID"])?;
-    test.hearth("vm start copy --wait-for running").ok()?;
-    test.hearth("volume download copy-disk2 copy.raw").ok()?;
-    test.sh("[ $(head -n 1 copy.raw) = written ]")?;
-    test.hearth("vm stop copy --force --wait").ok()?;
-    test.hearth("vm update copy --volume-bus pvscsi,sata --wait")
+        .expect_text(&["a VM of this cluster has that UUID"])?;
+    fixture.hearth("vm start copy --wait-for running").ok()?;
+    fixture.hearth("volume download copy-disk2 copy.raw").ok()?;
+    fixture.sh("[ $(head -n 1 copy.raw) = written ]")?;
+    fixture.hearth("vm stop copy --force --wait").ok()?;
+    fixture.hearth("vm update copy --volume-bus pvscsi,sata --wait")
         .ok()?;
-    test.hearth("volume detach copy-disk2 --wait").ok()?;
-    let buses = &test.0.json("vm show copy")?["settings"]["volume_buses"];
+    fixture.hearth("volume detach copy-disk2 --wait").ok()?;
+    let buses = &fixture.0.json("vm show copy")?["settings"]["volume_buses"];
     ensure!(*buses == json!(["sata"]), "the other volume has moved: {buses}");
     Ok(())
 }
 
-pub(super) fn split_and_preallocated_disks_become_images(platform: &Platform) -> Result<()> {
-    let test = Test(platform);
-    test.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
+pub(super) fn check_split_and_preallocated_disk_import(platform: &Platform) -> Result<()> {
+    let fixture = ImportFixture(platform);
+    fixture.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
         qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
-    test.hearth("image import split.vmdk").ok()?;
-    test.hearth("image import large.qcow2").ok()?.says(&["100 GiB"])?;
-    test.hearth("volume create data --image split --wait").ok()?;
-    test.hearth("volume download data data.raw").ok()?;
-    test.sh("qemu-img compare split.vmdk data.raw")?;
-    test.hearth("volume upload data split.vmdk").ok().map(drop)
+    fixture.hearth("image import split.vmdk").ok()?;
+    fixture.hearth("image import large.qcow2").ok()?.expect_text(&["100 GiB"])?;
+    fixture.hearth("volume create data --image split --wait").ok()?;
+    fixture.hearth("volume download data data.raw").ok()?;
+    fixture.sh("qemu-img compare split.vmdk data.raw")?;
+    fixture.hearth("volume upload data split.vmdk").ok().map(drop)
 }
 
 #[test]
@@ -174,19 +174,19 @@ fn a_uefi_debian_boots_with_its_mac_address_and_mounts() -> Result<()> {
     }
     let image = cloud_image("bookworm")?;
     Platform::scenario(NEEDS, |platform| {
-        let test = Test(platform);
-        test.sh(&format!(
+        let fixture = ImportFixture(platform);
+        fixture.sh(&format!(
             "{} {} {MAC}",
             root().join("tests/functional/vm_import/debian.sh").display(),
             image.display()
         ))?;
-        test.define("--memory 512 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=scsi,driver.type=qcow2 \
+        fixture.define("--memory 512 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=scsi,driver.type=qcow2 \
             --disk $PWD/data.raw,bus=virtio,serial=data1,driver.type=raw \
             --boot loader=/usr/share/OVMF/OVMF_CODE_4M.fd,loader.readonly=yes,loader.type=pflash,nvram=$PWD/vars.fd")?;
         platform.up("--no-first-vm --nodes 1")?;
-        test.hearth("vm import web.xml").ok()?;
-        test.boots_as_itself()?;
-        test.guest_prints(
+        fixture.hearth("vm import web.xml").ok()?;
+        fixture.check_boots_with_identity()?;
+        fixture.wait_for_guest_output(
             "test -d /sys/firmware/efi; cat /srv/file /proc/mounts",
             &["kept", "/dev/sda2 / ext4", "/dev/vda /srv ext4"],
         )

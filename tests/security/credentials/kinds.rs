@@ -13,14 +13,14 @@ use hearth_tests::Cmd;
 use serde_json::{Value, json};
 
 use super::user::Source::{self, ApiKey, Browser, Session};
-use super::user::{AEGIS, User, curl, text};
+use super::user::{AEGIS_PORT, User, curl, text};
 
-const FLASHDNS: u16 = 8081;
-const PLASMAVMC: u16 = 8444;
-const KINDLING: u16 = 8445;
-const GATEWAY: u16 = 8448;
-const PLACEMENT_DRIVER: u16 = 2389;
-const STORE: u16 = 20160;
+const FLASHDNS_PORT: u16 = 8081;
+const PLASMAVMC_PORT: u16 = 8444;
+const KINDLING_PORT: u16 = 8445;
+const GATEWAY_PORT: u16 = 8448;
+const PLACEMENT_DRIVER_PORT: u16 = 2389;
+const STORE_PORT: u16 = 20160;
 
 /// Returns whether a credential is currently accepted.
 type Probe<'a> = Box<dyn FnMut() -> Result<bool> + 'a>;
@@ -30,92 +30,92 @@ pub(super) enum Lifetime {
     /// Becomes invalid when its session ends.
     Token,
     /// Outlives the session that created it.
-    Lasting,
+    LongLived,
 }
 
-pub(super) struct Kind {
+pub(super) struct CredentialKind {
     pub(super) name: &'static str,
-    /// The API routes that issue this kind, as `SERVICE METHOD PATH`.
+    /// The API routes that issue this kind, as `SERVICE_ADDRESS METHOD PATH`.
     pub(super) routes: &'static [&'static str],
     pub(super) lifetime: Lifetime,
     pub(super) sources: &'static [Source],
     pub(super) issue: for<'a> fn(&'a User<'a>, Source) -> Result<Probe<'a>>,
 }
 
-pub(super) const KINDS: [Kind; 10] = [
-    Kind {
+pub(super) const KINDS: [CredentialKind; 10] = [
+    CredentialKind {
         name: "bearer token",
         routes: &["aegis post /v1/sessions", "aegis post /v1/keys"],
         lifetime: Lifetime::Token,
         sources: &[Session, Browser, ApiKey],
         issue: bearer_token,
     },
-    Kind {
+    CredentialKind {
         name: "exchanged token",
         routes: &["aegis post /oauth2/token"],
         lifetime: Lifetime::Token,
         sources: &[Session, ApiKey],
         issue: exchanged_token,
     },
-    Kind {
+    CredentialKind {
         name: "restricted token",
         routes: &["aegis post /v1/whoami/tokens"],
         lifetime: Lifetime::Token,
         sources: &[Session, ApiKey],
         issue: restricted_token,
     },
-    Kind {
+    CredentialKind {
         name: "TSIG transfer key",
         routes: &["flashdns post /v1/keys"],
-        lifetime: Lifetime::Lasting,
+        lifetime: Lifetime::LongLived,
         sources: &[Session, ApiKey],
         issue: transfer_key,
     },
-    Kind {
+    CredentialKind {
         name: "TSIG update key",
         routes: &[],
-        lifetime: Lifetime::Lasting,
+        lifetime: Lifetime::LongLived,
         sources: &[Session, ApiKey],
         issue: update_key,
     },
-    Kind {
+    CredentialKind {
         name: "TSIG key of a TSIG key",
         routes: &["flashdns post /api/v1/servers/{server}/tsigkeys"],
-        lifetime: Lifetime::Lasting,
+        lifetime: Lifetime::LongLived,
         sources: &[ApiKey],
         issue: powerdns_key,
     },
-    Kind {
+    CredentialKind {
         name: "database certificate",
         routes: &["aegis post /v1/certificates/database"],
-        lifetime: Lifetime::Lasting,
+        lifetime: Lifetime::LongLived,
         sources: &[Session, ApiKey],
         issue: database_certificate,
     },
-    Kind {
+    CredentialKind {
         name: "open database connection",
         routes: &[],
-        lifetime: Lifetime::Lasting,
+        lifetime: Lifetime::LongLived,
         sources: &[ApiKey],
         issue: database_connection,
     },
-    Kind {
+    CredentialKind {
         name: "join token",
         routes: &["kindling post /v1/tokens"],
-        lifetime: Lifetime::Lasting,
+        lifetime: Lifetime::LongLived,
         sources: &[Session, ApiKey],
         issue: join_token,
     },
-    Kind {
+    CredentialKind {
         name: "invitation",
         routes: &["aegis post /v1/users/{user}/password-link"],
-        lifetime: Lifetime::Lasting,
+        lifetime: Lifetime::LongLived,
         sources: &[Session, ApiKey],
         issue: invitation,
     },
 ];
 
-fn label(user: &User<'_>, source: Source) -> String {
+fn unique_name(user: &User<'_>, source: Source) -> String {
     format!("{}-{source:?}", user.name).to_lowercase()
 }
 
@@ -131,11 +131,11 @@ fn is_accepted(request: Cmd) -> Result<bool> {
 /// Returns a probe that succeeds if any service accepts `token`.
 fn token_probe<'a>(user: &'a User<'a>, token: String) -> Probe<'a> {
     let routes = [
-        (PLASMAVMC, "GET /v1/projects/default/vms"),
-        (AEGIS, "GET /v1/projects/default"),
-        (FLASHDNS, "GET /v1/zones/hearth.internal"),
-        (GATEWAY, "GET /v1/databases/shop"),
-        (KINDLING, "GET /v1/machines"),
+        (PLASMAVMC_PORT, "GET /v1/projects/default/vms"),
+        (AEGIS_PORT, "GET /v1/projects/default"),
+        (FLASHDNS_PORT, "GET /v1/zones/hearth.internal"),
+        (GATEWAY_PORT, "GET /v1/databases/shop"),
+        (KINDLING_PORT, "GET /v1/machines"),
     ];
     Box::new(move || {
         for (port, route) in routes {
@@ -153,7 +153,7 @@ fn bearer_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
 
 fn exchanged_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     let exchange = |token: String| {
-        let request = curl(user.node, AEGIS, "POST /oauth2/token")
+        let request = curl(user.node, AEGIS_PORT, "POST /oauth2/token")
             .words("-d grant_type=urn:ietf:params:oauth:grant-type:token-exchange")
             .words("-d subject_token_type=urn:ietf:params:oauth:token-type:access_token")
             .words(&format!("-d subject_token={token}"));
@@ -165,7 +165,7 @@ fn exchanged_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> 
 fn restricted_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     let tokens = user.call(
         source,
-        AEGIS,
+        AEGIS_PORT,
         "POST /v1/whoami/tokens",
         &json!({"role": "viewer", "on": "project/default"}),
     )?;
@@ -174,10 +174,10 @@ fn restricted_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>>
 
 /// Creates a TSIG key and returns it as `NAME:SECRET`.
 fn tsig_key(user: &User<'_>, source: Source, purpose: &str) -> Result<String> {
-    let name = format!("{}.{purpose}", label(user, source));
+    let name = format!("{}.{purpose}", unique_name(user, source));
     let key = user.call(
         source,
-        FLASHDNS,
+        FLASHDNS_PORT,
         "POST /v1/keys",
         &json!({"name": name, "transfer": purpose == "transfer"}),
     )?;
@@ -221,12 +221,12 @@ fn update_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
 }
 
 fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let name = format!("{}.example.", label(user, source));
+    let name = format!("{}.example.", unique_name(user, source));
     let parent = tsig_key(user, source, "parent")?;
     let create = |collection: &str, body: Value| {
         curl(
             user.node,
-            FLASHDNS,
+            FLASHDNS_PORT,
             &format!("POST /api/v1/servers/localhost/{collection}"),
         )
         .words(&format!("-H x-api-key:{parent} --json"))
@@ -243,24 +243,24 @@ fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
 }
 
 /// Issues a database certificate and returns the path of a file that holds it and its key.
-fn certificate_file(user: &User<'_>, source: Source, extension: &str) -> Result<PathBuf> {
-    let shop = user.call(source, GATEWAY, "GET /v1/databases/shop", &Value::Null)?;
+fn issue_certificate_file(user: &User<'_>, source: Source, extension: &str) -> Result<PathBuf> {
+    let shop = user.call(source, GATEWAY_PORT, "GET /v1/databases/shop", &Value::Null)?;
     let (key, csr) = signing_request("shop")?;
     let request = json!({"database": "shop", "project": "default", "generation": shop["database"]["generation"], "days": 1, "csr": csr});
-    let issued = user.call(source, AEGIS, "POST /v1/certificates/database", &request)?;
+    let issued = user.call(source, AEGIS_PORT, "POST /v1/certificates/database", &request)?;
     let file = user
         .node
         .data()
-        .with_file_name(label(user, source))
+        .with_file_name(unique_name(user, source))
         .with_extension(extension);
     fs::write(&file, text(&issued["certificate"])? + &key)?;
     Ok(file)
 }
 
 fn database_certificate<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let file = certificate_file(user, source, "pem")?;
+    let file = issue_certificate_file(user, source, "pem")?;
     Ok(Box::new(move || {
-        let request = curl(user.node, PLACEMENT_DRIVER, "GET /pd/api/v1/regions")
+        let request = curl(user.node, PLACEMENT_DRIVER_PORT, "GET /pd/api/v1/regions")
             .arg("--cert")
             .arg(&file);
         Ok(request.run()?.stdout.contains("start_key"))
@@ -277,12 +277,12 @@ impl Drop for Connection {
 }
 
 fn database_connection<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let file = certificate_file(user, source, "open")?;
+    let file = issue_certificate_file(user, source, "open")?;
     let responses = file.with_extension("log");
     let client = user
         .node
         .run("openssl")
-        .words(&format!("s_client -quiet -connect 127.0.0.1:{STORE} -cert"))
+        .words(&format!("s_client -quiet -connect 127.0.0.1:{STORE_PORT} -cert"))
         .arg(&file);
     let mut connection = Connection(
         client
@@ -307,12 +307,12 @@ fn database_connection<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'
 }
 
 fn join_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let node = label(user, source);
-    let token = text(&user.call(source, KINDLING, "POST /v1/tokens", &json!({"node": node}))?["token"])?;
+    let node = unique_name(user, source);
+    let token = text(&user.call(source, KINDLING_PORT, "POST /v1/tokens", &json!({"node": node}))?["token"])?;
     let request = json!({"node": node, "secret": token.split('.').nth(1)}).to_string();
     Ok(Box::new(move || {
         is_accepted(
-            curl(user.node, KINDLING, "POST /v1/join/plan")
+            curl(user.node, KINDLING_PORT, "POST /v1/join/plan")
                 .arg("--json")
                 .arg(&request),
         )
@@ -320,12 +320,12 @@ fn join_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
 }
 
 fn invitation<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let name = label(user, source);
-    user.call(source, AEGIS, "POST /v1/users", &json!({"name": name}))?;
+    let name = unique_name(user, source);
+    user.call(source, AEGIS_PORT, "POST /v1/users", &json!({"name": name}))?;
     let url = text(
         &user.call(
             source,
-            AEGIS,
+            AEGIS_PORT,
             &format!("POST /v1/users/{name}/password-link"),
             &json!({}),
         )?["url"],
@@ -334,5 +334,5 @@ fn invitation<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
         "GET /account/password?{}",
         url.split_once('?').context("no token")?.1
     );
-    Ok(Box::new(move || is_accepted(curl(user.node, AEGIS, &route))))
+    Ok(Box::new(move || is_accepted(curl(user.node, AEGIS_PORT, &route))))
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::kinds::KINDS;
 
 /// Final words of field names that suggest a credential.
-const SUSPECT: [&str; 10] = [
+const CREDENTIAL_WORDS: [&str; 10] = [
     "secret",
     "token",
     "ticket",
@@ -65,28 +65,28 @@ fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
-fn is_suspect(field: &str) -> bool {
+fn looks_like_credential(field: &str) -> bool {
     match field.rsplit_once('_') {
-        None => SUSPECT.contains(&field),
+        None => CREDENTIAL_WORDS.contains(&field),
         Some((kind, "key")) => ["api", "private", "secret"].contains(&kind),
-        Some((kind, word)) => kind != "next_page" && word != "url" && SUSPECT.contains(&word),
+        Some((kind, word)) => kind != "next_page" && word != "url" && CREDENTIAL_WORDS.contains(&word),
     }
 }
 
-fn has_suspect_field<'a>(document: &'a Value, schema: &'a Value, seen: &mut BTreeSet<&'a str>) -> bool {
-    let target = schema["$ref"].as_str().filter(|name| seen.insert(name));
+fn has_credential_field<'a>(document: &'a Value, schema: &'a Value, visited_refs: &mut BTreeSet<&'a str>) -> bool {
+    let target = schema["$ref"].as_str().filter(|name| visited_refs.insert(name));
     let target = target.and_then(|name| document.pointer(name.trim_start_matches('#')));
     let mut children = entries(schema)
         .map(|(_, child)| child)
         .chain(schema.as_array().into_iter().flatten())
         .chain(target);
-    entries(&schema["properties"]).any(|(name, _)| is_suspect(name))
-        || children.any(|child| has_suspect_field(document, child, seen))
+    entries(&schema["properties"]).any(|(name, _)| looks_like_credential(name))
+        || children.any(|child| has_credential_field(document, child, visited_refs))
 }
 
 #[test]
 fn every_route_that_issues_a_credential_is_in_the_table() -> Result<()> {
-    let mut found = BTreeSet::new();
+    let mut issuing_routes = BTreeSet::new();
     for file in fs::read_dir(hearth_tests::root().join("openapi"))? {
         let file = file?;
         let name = file.file_name().to_string_lossy().into_owned();
@@ -98,20 +98,20 @@ fn every_route_that_issues_a_credential_is_in_the_table() -> Result<()> {
             for (method, operation) in entries(methods).filter(|(method, _)| *method != "get") {
                 let mut successes =
                     entries(&operation["responses"]).filter(|(status, _)| status.starts_with('2'));
-                if successes.any(|(_, response)| has_suspect_field(&document, response, &mut BTreeSet::new()))
+                if successes.any(|(_, response)| has_credential_field(&document, response, &mut BTreeSet::new()))
                 {
-                    found.insert(format!("{service} {method} {path}"));
+                    issuing_routes.insert(format!("{service} {method} {path}"));
                 }
             }
         }
     }
-    let listed = KINDS
+    let known_routes = KINDS
         .iter()
         .flat_map(|kind| kind.routes)
         .chain(EXEMPT)
         .map(|route| (*route).to_owned())
         .collect();
-    let differing: Vec<_> = found.symmetric_difference(&listed).collect();
+    let differing: Vec<_> = issuing_routes.symmetric_difference(&known_routes).collect();
     ensure!(
         differing.is_empty(),
         "add to KINDS or EXEMPT, or remove from them: {differing:#?}"

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 const PASSWORD: &str = "a-long-and-unusual-passphrase";
 const NEW_PASSWORD: &str = "another-long-and-unusual-one";
-pub(super) const AEGIS: u16 = 8443;
+pub(super) const AEGIS_PORT: u16 = 8443;
 
 /// The authentication with which a credential is obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub(super) fn call(node: &Machine, bearer: &str, port: u16, route: &str, body: &
 
 fn refresh(node: &Machine, tokens: &Value, audience: &str) -> Result<Cmd> {
     let token = text(&tokens["refresh_token"])?;
-    Ok(curl(node, AEGIS, "POST /oauth2/token").words(&format!(
+    Ok(curl(node, AEGIS_PORT, "POST /oauth2/token").words(&format!(
         "-d grant_type=refresh_token -d refresh_token={token} -d audience={audience}"
     )))
 }
@@ -82,44 +82,44 @@ pub(super) struct User<'a> {
     pub(super) node: &'a Machine,
     pub(super) name: &'a str,
     /// Another administrator's API key.
-    admin: &'a str,
-    binding: String,
+    admin_key: &'a str,
+    binding_id: String,
     /// The sign-in's token response. The next two fields hold successive refreshes of the same session, so
     /// this refresh token is stale.
     session: Value,
-    for_aegis: Value,
-    for_dns: Value,
+    aegis_tokens: Value,
+    dns_tokens: Value,
     cookie: String,
     api_key: Value,
 }
 
 impl<'a> User<'a> {
-    pub(super) fn create(node: &'a Machine, admin: &'a str, name: &'a str) -> Result<Self> {
+    pub(super) fn create(node: &'a Machine, admin_key: &'a str, name: &'a str) -> Result<Self> {
         call(
             node,
-            admin,
-            AEGIS,
+            admin_key,
+            AEGIS_PORT,
             "POST /v1/users",
             &json!({"name": name, "password": PASSWORD}),
         )?;
         let binding = json!({"subject": format!("user/{name}"), "role": "admin", "on": "root"});
-        let binding = text(&call(node, admin, AEGIS, "POST /v1/bindings", &binding)?["id"])?;
+        let binding = text(&call(node, admin_key, AEGIS_PORT, "POST /v1/bindings", &binding)?["id"])?;
         let sign_in = json!({"username": name, "password": PASSWORD}).to_string();
-        let session = curl(node, AEGIS, "POST /v1/sessions")
+        let session = curl(node, AEGIS_PORT, "POST /v1/sessions")
             .arg("--json")
             .arg(sign_in)
             .ok()?
             .json()?;
-        let for_aegis = refresh(node, &session, "hearth-credentials")?.ok()?.json()?;
-        let for_dns = refresh(node, &for_aegis, "hearth-dns-keys")?.ok()?.json()?;
+        let aegis_tokens = refresh(node, &session, "hearth-credentials")?.ok()?.json()?;
+        let dns_tokens = refresh(node, &aegis_tokens, "hearth-dns-keys")?.ok()?.json()?;
         let api_key = call(
             node,
-            &text(&for_aegis["access_token"])?,
-            AEGIS,
+            &text(&aegis_tokens["access_token"])?,
+            AEGIS_PORT,
             "POST /v1/keys",
             &json!({"name": "own"}),
         )?;
-        let page = curl(node, AEGIS, "POST /sign-in")
+        let page = curl(node, AEGIS_PORT, "POST /sign-in")
             .words(&format!(
                 "-i -d then=/account -d username={name} -d password={PASSWORD}"
             ))
@@ -132,11 +132,11 @@ impl<'a> User<'a> {
         Ok(Self {
             node,
             name,
-            admin,
-            binding,
+            admin_key,
+            binding_id: binding,
             session,
-            for_aegis,
-            for_dns,
+            aegis_tokens,
+            dns_tokens,
             cookie,
             api_key,
         })
@@ -147,7 +147,7 @@ impl<'a> User<'a> {
         match source {
             Source::Session => text(&self.session["access_token"]),
             Source::ApiKey => text(&self.api_key["secret"]),
-            Source::Browser => Ok(curl(self.node, AEGIS, "POST /session/token")
+            Source::Browser => Ok(curl(self.node, AEGIS_PORT, "POST /session/token")
                 .words(&format!("-H hearth-session:{}", self.cookie))
                 .ok()?
                 .stdout),
@@ -157,8 +157,8 @@ impl<'a> User<'a> {
     /// Sends a request with a token that may create credentials at the service on `port`.
     pub(super) fn call(&self, source: Source, port: u16, route: &str, body: &Value) -> Result<Value> {
         let bearer = match (source, port) {
-            (Source::Session, AEGIS) => text(&self.for_aegis["access_token"])?,
-            (Source::Session, _) => text(&self.for_dns["access_token"])?,
+            (Source::Session, AEGIS_PORT) => text(&self.aegis_tokens["access_token"])?,
+            (Source::Session, _) => text(&self.dns_tokens["access_token"])?,
             _ => self.bearer(source)?,
         };
         call(self.node, &bearer, port, route, body)
@@ -167,45 +167,45 @@ impl<'a> User<'a> {
     pub(super) fn revoke(&self, revocation: Revocation) -> Result<()> {
         let node = self.node;
         let user = format!("/v1/users/{}", self.name);
-        let none = Value::Null;
-        let administer = |route: String, body: &Value| call(node, self.admin, AEGIS, &route, body).map(drop);
+        let no_body = Value::Null;
+        let call_as_admin = |route: String, body: &Value| call(node, self.admin_key, AEGIS_PORT, &route, body).map(drop);
         match revocation {
             Revocation::EndSession => {
-                let own = |route: String| self.call(Source::Session, AEGIS, &route, &none);
-                let listed = own(format!("GET {user}/sessions"))?;
-                let sessions = listed["items"].as_array().context("no sessions")?;
-                ensure!(sessions.len() == 2, "{listed}");
+                let call_as_user = |route: String| self.call(Source::Session, AEGIS_PORT, &route, &no_body);
+                let listing = call_as_user(format!("GET {user}/sessions"))?;
+                let sessions = listing["items"].as_array().context("no sessions")?;
+                ensure!(sessions.len() == 2, "{listing}");
                 // Delete the oldest session last, because these requests use it.
                 sessions.iter().rev().try_for_each(|session| {
-                    own(format!("DELETE {user}/sessions/{}", text(&session["id"])?)).map(drop)
+                    call_as_user(format!("DELETE {user}/sessions/{}", text(&session["id"])?)).map(drop)
                 })
             }
             Revocation::SignOut => {
-                let token = text(&self.for_dns["refresh_token"])?;
-                curl(node, AEGIS, "POST /oauth2/revoke")
+                let token = text(&self.dns_tokens["refresh_token"])?;
+                curl(node, AEGIS_PORT, "POST /oauth2/revoke")
                     .words(&format!("-d token={token}"))
                     .ok()?;
-                curl(node, AEGIS, "POST /session/sign-out")
+                curl(node, AEGIS_PORT, "POST /session/sign-out")
                     .words(&format!("-d then= -H cookie:__Host-hearth={}", self.cookie))
                     .ok()
                     .map(drop)
             }
-            Revocation::ReuseRefreshToken => refresh(node, &self.session, "hearth")?.refused().map(drop),
-            Revocation::RevokeApiKey => administer(
+            Revocation::ReuseRefreshToken => refresh(node, &self.session, "hearth")?.expect_failure().map(drop),
+            Revocation::RevokeApiKey => call_as_admin(
                 format!("DELETE /v1/keys/{}", text(&self.api_key["key"]["id"])?),
-                &none,
+                &no_body,
             ),
             Revocation::ChangePassword => {
                 let change = json!({"old_password": PASSWORD, "new_password": NEW_PASSWORD});
-                self.call(Source::Session, AEGIS, "POST /v1/whoami/password", &change)
+                self.call(Source::Session, AEGIS_PORT, "POST /v1/whoami/password", &change)
                     .map(drop)
             }
             Revocation::ResetPassword => {
-                administer(format!("PATCH {user}"), &json!({"password": NEW_PASSWORD}))
+                call_as_admin(format!("PATCH {user}"), &json!({"password": NEW_PASSWORD}))
             }
-            Revocation::DisableUser => administer(format!("PATCH {user}"), &json!({"disabled": true})),
-            Revocation::DeleteUser => administer(format!("DELETE {user}"), &none),
-            Revocation::RemoveBinding => administer(format!("DELETE /v1/bindings/{}", self.binding), &none),
+            Revocation::DisableUser => call_as_admin(format!("PATCH {user}"), &json!({"disabled": true})),
+            Revocation::DeleteUser => call_as_admin(format!("DELETE {user}"), &no_body),
+            Revocation::RemoveBinding => call_as_admin(format!("DELETE /v1/bindings/{}", self.binding_id), &no_body),
         }
     }
 }

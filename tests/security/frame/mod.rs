@@ -5,12 +5,12 @@
 //! hearth::audit
 
 use anyhow::{Result, ensure};
-use hearth_tests::{Cmd, Need, Platform, root, send};
+use hearth_tests::{Cmd, Requirement, Platform, root, send_signal};
 use nix::sys::signal::Signal;
 
-const NEEDS: &[Need] = &[
-    Need::Program("python3", "python3"),
-    Need::Program("nsupdate", "bind9-dnsutils"),
+const NEEDS: &[Requirement] = &[
+    Requirement::Program("python3", "python3"),
+    Requirement::Program("nsupdate", "bind9-dnsutils"),
 ];
 
 /// Starts all services, and returns the administrator's API key.
@@ -32,7 +32,7 @@ fn limit_socket_buffers() -> Result<()> {
     Ok(())
 }
 
-fn script(platform: &Platform, key: &str, words: &str) -> Result<()> {
+fn run_script(platform: &Platform, key: &str, words: &str) -> Result<()> {
     let python = Cmd::new("python3")
         .dir(&root().join("tests/security/frame"))
         .arg("-B")
@@ -40,7 +40,7 @@ fn script(platform: &Platform, key: &str, words: &str) -> Result<()> {
     let output = python
         .env("CA", platform.data().join("pki/ca.crt"))
         .env("KEY", key)
-        .limit_s(600)
+        .timeout_s(600)
         .ok()?;
     eprint!("{}", output.stdout);
     Ok(())
@@ -50,18 +50,18 @@ fn script(platform: &Platform, key: &str, words: &str) -> Result<()> {
 fn every_route_is_audited_and_bounded() -> Result<()> {
     Platform::light_scenario(NEEDS, |platform| {
         let key = start(platform)?;
-        script(platform, &key, "audit.py")?;
-        script(platform, &key, "limits.py")?;
+        run_script(platform, &key, "audit.py")?;
+        run_script(platform, &key, "limits.py")?;
 
-        send(platform.pid("aegis")?, Signal::SIGSTOP);
-        script(platform, &key, "audit.py without-aegis")?;
-        send(platform.pid("plasmavmc")?, Signal::SIGKILL);
+        send_signal(platform.pid("aegis")?, Signal::SIGSTOP);
+        run_script(platform, &key, "audit.py without-aegis")?;
+        send_signal(platform.pid("plasmavmc")?, Signal::SIGKILL);
         platform.restart("aegis", Signal::SIGKILL)?;
         for resource in ["vm/unseen", "security-group/unseen"] {
-            let found = platform.json(&format!(
+            let records = platform.json(&format!(
                 "audit list --project default --user admin --result success --resource {resource}"
             ))?;
-            ensure!(found.as_array().map(Vec::len) == Some(1), "{resource}: {found}");
+            ensure!(records.as_array().map(Vec::len) == Some(1), "{resource}: {records}");
         }
         platform.hearth("audit verify").ok().map(drop)
     })
@@ -93,6 +93,6 @@ fn every_stream_ends_at_every_revocation() -> Result<()> {
             platform.hearth("--project shop").words(words).ok()?;
         }
         // Enforce the documented 5 s limit only with `--full`, where the host is idle enough.
-        script(platform, &key, &format!("streams.py {}", test_env::size(60, 5)))
+        run_script(platform, &key, &format!("streams.py {}", test_env::size(60, 5)))
     })
 }

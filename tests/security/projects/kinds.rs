@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 /// A kind of resource whose count is limited by a quota.
-pub(super) struct Kind {
+pub(super) struct ResourceKind {
     /// The kind's name in `hearth quota show`.
     pub(super) name: &'static str,
     /// The command that creates a resource. `{n}` is replaced with its number.
@@ -22,110 +22,110 @@ pub(super) struct Kind {
 }
 
 /// All counted kinds, each listed after the kinds that it depends on.
-pub(super) const KINDS: &[Kind] = &[
-    Kind {
+pub(super) const KINDS: &[ResourceKind] = &[
+    ResourceKind {
         name: "images",
         create: "image import {file} --name im{n}",
         delete: Some("image delete im1"),
         operations: "import_project_image create_project_image download_project_image",
     },
-    Kind {
+    ResourceKind {
         name: "networks",
         create: "network create net{n} --subnet 10.2{n}.0.0/24",
         delete: Some("network delete net1"),
         operations: "create_network",
     },
-    Kind {
+    ResourceKind {
         name: "security_groups",
         create: "security-group create sg{n}",
         delete: None,
         operations: "create_security_group",
     },
-    Kind {
+    ResourceKind {
         name: "placement_groups",
         create: "group create pg{n} --apart",
         delete: None,
         operations: "create_group",
     },
-    Kind {
+    ResourceKind {
         name: "volumes",
         create: "volume create vol{n} --size 1MiB --wait",
         delete: Some("volume delete vol1 --wait"),
         operations: "create_volume",
     },
-    Kind {
+    ResourceKind {
         name: "vms",
         create: "vm create vm{n} --image tiny --cpus 1 --memory 64MiB --wait",
         delete: Some("vm delete vm1 --wait"),
         operations: "create_vm clone_vm import_vm restore_backup verify_backup restore_trash_item",
     },
-    Kind {
+    ResourceKind {
         name: "snapshots",
         create: "vm snapshot create vm1 snap{n} --wait",
         delete: None,
         operations: "create_vm_snapshot",
     },
-    Kind {
+    ResourceKind {
         name: "backups",
         create: "backup create vm1 --wait",
         delete: None,
         operations: "create_backup run_backup_schedule",
     },
-    Kind {
+    ResourceKind {
         name: "backup_schedules",
         create: "backup schedule create plan{n} --all --schedule {cron}",
         delete: Some("backup schedule delete plan1"),
         operations: "create_backup_schedule",
     },
-    Kind {
+    ResourceKind {
         name: "floating_ips",
         create: "floating-ip create ip{n}",
         delete: Some("floating-ip delete ip1"),
         operations: "create_floating_ip",
     },
-    Kind {
+    ResourceKind {
         name: "port_forwards",
         create: "port-forward create ip1 tcp:220{n} vm1:22",
         delete: Some("port-forward delete ip1 tcp:2201"),
         operations: "create_port_forward",
     },
-    Kind {
+    ResourceKind {
         name: "load_balancers",
         create: "load-balancer create lb{n} --selector app=web --listen tcp:80",
         delete: Some("load-balancer delete lb1"),
         operations: "create_load_balancer",
     },
-    Kind {
+    ResourceKind {
         name: "dns_zones",
         create: "dns zone create zone{n}.test --private",
         delete: Some("dns zone delete zone1.test@{project} --force"),
         operations: "create_zone promote_zone import_zone_files powerdns_create_zone",
     },
-    Kind {
+    ResourceKind {
         name: "dns_names",
         create: "dns record add {project}.hearth.internal www{n} A 192.0.2.{n}",
         delete: Some("dns record delete {project}.hearth.internal www1 A"),
         operations: "create_record change_records import_zone undo_change",
     },
-    Kind {
+    ResourceKind {
         name: "databases",
         create: "db create {project}-db{n}",
         delete: Some("db delete shop-db1"),
         operations: "create_database",
     },
-    Kind {
+    ResourceKind {
         name: "service_accounts",
         create: "iam serviceaccount create sa{n}",
         delete: None,
         operations: "create_service_account",
     },
-    Kind {
+    ResourceKind {
         name: "role_bindings",
         create: "iam binding create workload/service/app{n} viewer --on project/{project}",
         delete: None,
         operations: "create_binding",
     },
-    Kind {
+    ResourceKind {
         name: "deny_policies",
         create: "iam deny create vmc.vm.stop --on project/{project}",
         delete: None,
@@ -134,7 +134,7 @@ pub(super) const KINDS: &[Kind] = &[
 ];
 
 /// Quotas on amounts: the quota's name, its flag in `hearth quota set`, and a kind that consumes it.
-pub(super) const AMOUNTS: &[(&str, &str, &str)] = &[
+pub(super) const AMOUNT_QUOTAS: &[(&str, &str, &str)] = &[
     ("vcpus", "cpus", "vms"),
     ("memory_bytes", "memory", "vms"),
     ("disk_bytes", "disk", "vms"),
@@ -190,8 +190,8 @@ fn every_creating_route_has_a_kind() -> Result<()> {
         .iter()
         .map(|kind| kind.operations)
         .chain(EXEMPT.iter().copied());
-    let listed: BTreeSet<_> = lists.flat_map(str::split_whitespace).map(str::to_owned).collect();
-    let differing: Vec<_> = routes.symmetric_difference(&listed).collect();
+    let known_routes: BTreeSet<_> = lists.flat_map(str::split_whitespace).map(str::to_owned).collect();
+    let differing: Vec<_> = routes.symmetric_difference(&known_routes).collect();
     ensure!(
         differing.is_empty(),
         "give these operations a kind or an exemption, or remove them here: {differing:?}"

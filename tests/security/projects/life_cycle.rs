@@ -9,51 +9,51 @@ use hearth_tests::{Cmd, Platform, store, wait};
 use nix::sys::signal::Signal;
 
 use super::kinds::KINDS;
-use super::{NEEDS, Tenant, resolves, start, text};
+use super::{NEEDS, Tenant, wait_for_dns, start, text};
 
 /// The DNS names of the first resource of each kind, below the project's zone.
-const NAMES: [&str; 4] = ["www1", "vm1", "ip1.ip", "lb1.lb"];
+const DNS_NAMES: [&str; 4] = ["www1", "vm1", "ip1.ip", "lb1.lb"];
 const GATEWAY: &str = "127.0.0.1:8448";
 
 #[test]
-fn a_reused_name_inherits_nothing_and_nothing_is_left() -> Result<()> {
+fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
     Platform::light_scenario(NEEDS, |platform| {
         start(platform)?;
         let old = Tenant::new(platform, "shop", "ada")?;
-        let id = id_of(platform, "shop")?;
+        let id = project_id(platform, "shop")?;
         for kind in KINDS {
             old.create(kind, 1).ok()?;
         }
         old.hearth("dns key create shop-key --project-only").ok()?;
-        old.root()
+        old.as_root()
             .hearth("quota set --vms 7 --images 7 --floating-ips 7")
             .ok()?;
-        serves("shop", true)?;
-        refuses_deletion(old, &id).context("a project in use")?;
+        wait_for_project_dns("shop", true)?;
+        check_deletion_is_refused(old, &id).context("a project in use")?;
 
         old.hearth("volume update vol1 --deletion-protection true").ok()?;
         let before = old.quotas()?;
         // Send the request that `project delete --force` of release 2da93797 sends.
-        let status = released_cli(platform, "DELETE /v1/projects/shop")?;
+        let status = send_as_released_cli(platform, "DELETE /v1/projects/shop")?;
         ensure!(status == "204", "a plain DELETE gets {status}");
-        serves("shop", false)?;
-        serves(&format!("deleted-{}", id.replace('-', "")), false)?;
+        wait_for_project_dns("shop", false)?;
+        wait_for_project_dns(&format!("deleted-{}", id.replace('-', "")), false)?;
         let new = Tenant::new(platform, "shop", "bob")?;
-        inherits_nothing(new).context("a reused name")?;
-        old.hearth("vm list").refused()?;
+        check_inherits_nothing(new).context("a reused name")?;
+        old.hearth("vm list").expect_failure()?;
         platform
             .hearth("status")
             .run()?
-            .says(&["stranded-resources", "VMs (1)", &id])?;
+            .expect_text(&["stranded-resources", "VMs (1)", &id])?;
         platform
             .hearth(&format!("project purge {id}"))
-            .refused()?
-            .says(&["still has VMs", "volumes (1)"])?;
+            .expect_failure()?
+            .expect_text(&["still has VMs", "volumes (1)"])?;
 
         platform
             .hearth("project undelete shop")
-            .refused()?
-            .says(&["already exists", "--name"])?;
+            .expect_failure()?
+            .expect_text(&["already exists", "--name"])?;
         platform
             .hearth(&format!("project undelete {id} --name mart"))
             .ok()?;
@@ -64,18 +64,18 @@ fn a_reused_name_inherits_nothing_and_nothing_is_left() -> Result<()> {
         let after = old.quotas()?;
         ensure!(after == before, "{before:?} became {after:?}");
         old.hearth("volume delete vol1")
-            .refused()?
-            .says(&["has deletion protection"])?;
+            .expect_failure()?
+            .expect_text(&["has deletion protection"])?;
         old.hearth("volume update vol1 --deletion-protection false")
             .ok()?;
-        serves("mart", true)?;
+        wait_for_project_dns("mart", true)?;
         old.hearth("dns history mart.hearth.internal")
             .ok()?
-            .says(&["ada"])?;
-        inherits_nothing(new).context("beside the restored project")?;
+            .expect_text(&["ada"])?;
+        check_inherits_nothing(new).context("beside the restored project")?;
 
-        repairs_an_older_releases_deletion(platform, &id).context("an upgrade")?;
-        leaves_nothing(
+        check_repair_of_old_deletion(platform, &id).context("an upgrade")?;
+        check_purge_leaves_nothing(
             Tenant {
                 project: "last",
                 ..old
@@ -87,7 +87,7 @@ fn a_reused_name_inherits_nothing_and_nothing_is_left() -> Result<()> {
 }
 
 #[test]
-fn a_single_service_cluster_asks_what_it_runs() -> Result<()> {
+fn a_single_service_cluster_queries_only_its_own_services() -> Result<()> {
     Platform::light_scenario(NEEDS, |platform| {
         platform.up("--only dns")?;
         platform.hearth("project create shop").ok()?;
@@ -101,19 +101,19 @@ fn a_single_service_cluster_asks_what_it_runs() -> Result<()> {
             .ok()?;
         platform
             .hearth("project delete shop")
-            .refused()?
-            .says(&["still has DNS names (1)"])?;
+            .expect_failure()?
+            .expect_text(&["still has DNS names (1)"])?;
         shop.hearth("dns record delete shop.hearth.internal www A").ok()?;
         platform.hearth("project delete shop").ok()?;
 
         // Nothing listens on the gateway's port in this cluster.
-        redirect(platform, &["flashdns"], Some(GATEWAY))?;
+        redirect_services(platform, &["flashdns"], Some(GATEWAY))?;
         platform.hearth("project create lab").ok()?;
         for request in ["project delete lab", "project create shop"] {
             platform
                 .hearth(request)
-                .refused()?
-                .says(&["`flashdns` is not responding"])?;
+                .expect_failure()?
+                .expect_text(&["`flashdns` is not responding"])?;
         }
         Ok(())
     })
@@ -133,8 +133,8 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
         }
         let backup = platform.data().join("early.backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
-        let deleted = id_of(platform, "deleted")?;
-        let purged = id_of(platform, "purged")?;
+        let deleted = project_id(platform, "deleted")?;
+        let purged = project_id(platform, "purged")?;
         run("dns record delete purged.hearth.internal www A")?;
         for name in PROJECTS {
             run(&format!("project delete {name} --force"))?;
@@ -152,35 +152,35 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
         )?;
         platform.hearth("chainfire restore").arg(&backup).ok()?;
         platform.up_command("--only dns").ok()?;
-        resolves("www.mart", true)?;
+        wait_for_dns("www.mart", true)?;
         for name in PROJECTS {
-            id_of(platform, name)?;
-            resolves(&format!("www.{name}"), false)?;
+            project_id(platform, name)?;
+            wait_for_dns(&format!("www.{name}"), false)?;
         }
         run(&format!("project undelete {deleted} --name back"))?;
-        resolves("www.back", true)
+        wait_for_dns("www.back", true)
     })
 }
 
-fn id_of(platform: &Platform, name: &str) -> Result<String> {
+fn project_id(platform: &Platform, name: &str) -> Result<String> {
     let projects = platform.json("project list")?;
     let mut projects = projects.as_array().into_iter().flatten();
     text(
         &projects
-            .find(|one| one["name"] == name)
+            .find(|project| project["name"] == name)
             .context("no such project")?["id"],
     )
 }
 
-fn serves(project: &str, is_expected: bool) -> Result<()> {
-    NAMES
+fn wait_for_project_dns(project: &str, should_resolve: bool) -> Result<()> {
+    DNS_NAMES
         .iter()
-        .try_for_each(|name| resolves(&format!("{name}.{project}"), is_expected))
+        .try_for_each(|name| wait_for_dns(&format!("{name}.{project}"), should_resolve))
 }
 
 /// Restarts Aegis with `address` as the address of these services, or with their real addresses if it is
 /// `None`.
-fn redirect(platform: &Platform, roles: &[&str], address: Option<&str>) -> Result<()> {
+fn redirect_services(platform: &Platform, roles: &[&str], address: Option<&str>) -> Result<()> {
     for role in roles {
         let key = format!("aegis.project_services.{role}");
         let change = address.map_or_else(
@@ -198,14 +198,14 @@ fn etcdctl(platform: &Platform, words: &str) -> Cmd {
         ("--cert", "root.crt"),
         ("--key", "root.key"),
     ];
-    let command = store::at(&["https://127.0.0.1:2379"]).words(words);
+    let command = store::etcdctl_for(&["https://127.0.0.1:2379"]).words(words);
     files.into_iter().fold(command, |command, (flag, file)| {
         command.arg(flag).arg(platform.data().join("pki").join(file))
     })
 }
 
 /// Sends a request without a `User-Agent`, like the released CLIs. Returns the response's status.
-fn released_cli(platform: &Platform, request: &str) -> Result<String> {
+fn send_as_released_cli(platform: &Platform, request: &str) -> Result<String> {
     let (method, path) = request.split_once(' ').context("no path")?;
     let curl = Cmd::new("curl")
         .words("-sS --noproxy * -o /dev/null -w %{http_code} -H User-Agent: --cacert")
@@ -215,21 +215,21 @@ fn released_cli(platform: &Platform, request: &str) -> Result<String> {
     Ok(curl.ok()?.stdout)
 }
 
-fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
+fn check_deletion_is_refused(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let platform = tenant.platform;
     let quotas = tenant.quotas()?;
-    let refusal = platform.hearth("project delete shop").refused()?;
-    refusal.says(&["pass --force"])?;
+    let refusal = platform.hearth("project delete shop").expect_failure()?;
+    refusal.expect_text(&["pass --force"])?;
     // Imitate two concurrent `project delete` commands of release 42771329.
     for _ in 0..2 {
-        released_cli(platform, "GET /v1/default-quotas")?;
+        send_as_released_cli(platform, "GET /v1/default-quotas")?;
     }
     for _ in 0..2 {
-        let status = released_cli(platform, "DELETE /v1/projects/shop")?;
+        let status = send_as_released_cli(platform, "DELETE /v1/projects/shop")?;
         ensure!(status == "412", "the previous release's CLI gets {status}");
     }
-    for resource in quotas.values().filter(|one| one["blocks_deletion"] == true) {
-        refusal.says(&[&text(&resource["description"])?])?;
+    for resource in quotas.values().filter(|quota| quota["blocks_deletion"] == true) {
+        refusal.expect_text(&[&text(&resource["description"])?])?;
     }
     // Reproduce the state after a deletion has counted the resources and before it commits. A marker without
     // a timestamp does not expire.
@@ -240,7 +240,7 @@ fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
         .iter()
         .filter(|kind| kind.delete.is_some() && kind.name != "databases")
     {
-        tenant.create(kind, 2).refused()?.says(&["is being deleted"])?;
+        tenant.create(kind, 2).expect_failure()?.expect_text(&["is being deleted"])?;
     }
     etcdctl(platform, &format!("del {marker}")).ok()?;
 
@@ -249,11 +249,11 @@ fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
     tenant.hearth(&format!("iam deny delete {deny}")).ok().map(drop)
 }
 
-fn inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
-    for (kind, shown) in tenant.quotas()? {
+fn check_inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
+    for (kind, quota) in tenant.quotas()? {
         ensure!(
-            shown["used"] == u64::from(kind == "role_bindings") && shown["is_default"] == true,
-            "{shown}"
+            quota["used"] == u64::from(kind == "role_bindings") && quota["is_default"] == true,
+            "{quota}"
         );
     }
     let history = tenant
@@ -261,19 +261,19 @@ fn inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
         .ok()?
         .stdout;
     ensure!(!history.contains("ada"), "{history}");
-    let zones = tenant.root().json("dns zones")?.to_string();
+    let zones = tenant.as_root().json("dns zones")?.to_string();
     ensure!(
         zones.contains("zone1.test") && !zones.contains("@shop"),
         "{zones}"
     );
-    serves(tenant.project, false)
+    wait_for_project_dns(tenant.project, false)
 }
 
 /// Checks that services catch up on a deletion by an older Aegis, which did not notify them. To imitate that,
 /// the notifications are redirected to the gateway, which has no DNS names to move.
-fn repairs_an_older_releases_deletion(platform: &Platform, id: &str) -> Result<()> {
+fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
     const ROLES: [&str; 2] = ["flashdns", "plasmavmc"];
-    redirect(platform, &ROLES, Some(GATEWAY))?;
+    redirect_services(platform, &ROLES, Some(GATEWAY))?;
     etcdctl(platform, "del --prefix /flashdns/owners/").ok()?;
     platform.hearth("project delete mart --force").ok()?;
     let successor = Tenant::new(platform, "mart", "eve")?;
@@ -281,9 +281,9 @@ fn repairs_an_older_releases_deletion(platform: &Platform, id: &str) -> Result<(
         .hearth("dns record add mart.hearth.internal own A 192.0.2.9")
         .ok()?;
     successor.hearth("floating-ip create ip1").ok()?;
-    serves("mart", true)?;
+    wait_for_project_dns("mart", true)?;
 
-    redirect(platform, &ROLES, None)?;
+    redirect_services(platform, &ROLES, None)?;
     // The successor may rely on the records that it has inherited.
     wait::until_ok("the history is handed over", 30, || {
         let history = successor.hearth("dns history mart.hearth.internal").ok()?.stdout;
@@ -293,16 +293,16 @@ fn repairs_an_older_releases_deletion(platform: &Platform, id: &str) -> Result<(
         );
         Ok(())
     })?;
-    for (name, is_own) in [
+    for (name, should_resolve) in [
         ("www1", true),
         ("vm1", false),
         ("lb1.lb", false),
         ("ip1.ip", true),
         ("own", true),
     ] {
-        resolves(&format!("{name}.mart"), is_own)?;
+        wait_for_dns(&format!("{name}.mart"), should_resolve)?;
     }
-    platform.hearth("project list --deleted").ok()?.says(&[
+    platform.hearth("project list --deleted").ok()?.expect_text(&[
         id,
         "VMs (1)",
         "DNS zones (1)",
@@ -314,23 +314,23 @@ fn repairs_an_older_releases_deletion(platform: &Platform, id: &str) -> Result<(
     platform
         .hearth("dns record add last.hearth.internal www1 A 192.0.2.1")
         .ok()?;
-    serves("last", true)?;
-    resolves("own.last", false)
+    wait_for_project_dns("last", true)?;
+    wait_for_dns("own.last", false)
 }
 
-fn leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
+fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let platform = tenant.platform;
     for delete in KINDS.iter().rev().filter_map(|kind| kind.delete) {
         platform
             .hearth("project delete last")
-            .refused()?
-            .says(&["still has"])?;
+            .expect_failure()?
+            .expect_text(&["still has"])?;
         tenant.hearth(delete).ok()?;
     }
     platform.hearth("project delete last").ok()?;
     platform.hearth(&format!("project purge {id}")).ok()?;
-    platform.hearth(&format!("project undelete {id}")).refused()?;
-    serves("last", false)?;
+    platform.hearth(&format!("project undelete {id}")).expect_failure()?;
+    wait_for_project_dns("last", false)?;
     // The audit log and the record of a deleted database are retained, and stored responses expire later.
     let is_history = |key: &str| {
         [
@@ -350,10 +350,10 @@ fn leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
         let entries = dump
             .split("\"Key\" : ")
             .filter(|entry| entry.contains(id) || entry.contains("last.hearth"));
-        let left: Vec<_> = entries.filter_map(|entry| entry.lines().next()).collect();
+        let remaining_keys: Vec<_> = entries.filter_map(|entry| entry.lines().next()).collect();
         ensure!(
-            !left.is_empty() && left.iter().all(|key| is_history(key)),
-            "{left:#?}"
+            !remaining_keys.is_empty() && remaining_keys.iter().all(|key| is_history(key)),
+            "{remaining_keys:#?}"
         );
         let files = Cmd::new("find")
             .arg(platform.sandbox().path().join("vault"))

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context, Result};
-use hearth_tests::{Cmd, Need, Platform, backup_target, store, wait};
+use hearth_tests::{Cmd, Requirement, Platform, backup_target, store, wait};
 use serde_json::Value;
 
-use kinds::Kind;
+use kinds::ResourceKind;
 
-const NEEDS: &[Need] = &[store::NEED, Need::Program("dig", "bind9-dnsutils")];
+const NEEDS: &[Requirement] = &[store::NEEDS_ETCDCTL, Requirement::Program("dig", "bind9-dnsutils")];
 const PASSWORD: &str = "a quiet harbour at noon";
 
 /// Starts one node with a backup target and a shared pool of eight addresses.
@@ -68,7 +68,7 @@ impl<'a> Tenant<'a> {
     }
 
     /// Returns the same project, accessed as the cluster's administrator.
-    const fn root(self) -> Self {
+    const fn as_root(self) -> Self {
         Self { user: "root", ..self }
     }
 
@@ -91,7 +91,7 @@ impl<'a> Tenant<'a> {
             })
     }
 
-    fn create(self, kind: &Kind, number: u32) -> Cmd {
+    fn create(self, kind: &ResourceKind, number: u32) -> Cmd {
         self.hearth(&kind.create.replace("{n}", &number.to_string()))
     }
 
@@ -101,10 +101,10 @@ impl<'a> Tenant<'a> {
 
     /// Returns the entries of `hearth quota show`, by kind.
     fn quotas(self) -> Result<BTreeMap<String, Value>> {
-        let shown = self.json("quota show")?;
-        let resources = shown["resources"].as_array().context("no resources")?.iter();
+        let output = self.json("quota show")?;
+        let resources = output["resources"].as_array().context("no resources")?.iter();
         resources
-            .map(|one| Ok((text(&one["kind"])?, one.clone())))
+            .map(|resource| Ok((text(&resource["kind"])?, resource.clone())))
             .collect()
     }
 }
@@ -117,10 +117,10 @@ fn text(value: &Value) -> Result<String> {
 }
 
 /// Waits until a name below the cluster's domain resolves, or stops resolving if `should_resolve` is false.
-fn resolves(name: &str, is_expected: bool) -> Result<()> {
+fn wait_for_dns(name: &str, should_resolve: bool) -> Result<()> {
     wait::until_ok(name, 30, || {
-        let found = hearth_tests::guest::dig(&format!("{name}.hearth.internal A"))?;
-        anyhow::ensure!(found.is_empty() != is_expected, "the answer is {found:?}");
+        let addresses = hearth_tests::guest::dig(&format!("{name}.hearth.internal A"))?;
+        anyhow::ensure!(addresses.is_empty() != should_resolve, "the answer is {addresses:?}");
         Ok(())
     })
 }

@@ -9,7 +9,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Platform;
 
-use super::kinds::{AMOUNTS, KINDS, Kind};
+use super::kinds::{AMOUNT_QUOTAS, KINDS, ResourceKind};
 use super::{NEEDS, Tenant, start};
 
 const IMAGE_DISK_BYTES: u64 = 64 << 20;
@@ -19,20 +19,20 @@ fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
     Platform::light_scenario(NEEDS, |platform| {
         platform
             .sandbox()
-            .mount_small(&platform.data().join("plasmavmc/images"), IMAGE_DISK_BYTES)?;
+            .mount_tmpfs(&platform.data().join("plasmavmc/images"), IMAGE_DISK_BYTES)?;
         start(platform)?;
         let greedy = Tenant::new(platform, "shop", "ada")?;
         let other = Tenant::new(platform, "blog", "bob")?;
         let tested = KINDS
             .iter()
             .map(|kind| kind.name)
-            .chain(AMOUNTS.iter().map(|amount| amount.0));
+            .chain(AMOUNT_QUOTAS.iter().map(|amount| amount.0));
         // Devices need hardware, which plasmavmc-server's tests simulate.
         let tested: BTreeSet<_> = tested.chain(["trash_items", "devices"]).collect();
         let quotas = greedy.quotas()?;
         let limited: BTreeSet<_> = quotas
             .iter()
-            .filter(|(_, one)| one["limit"].is_u64())
+            .filter(|(_, quota)| quota["limit"].is_u64())
             .map(|(kind, _)| kind.as_str())
             .collect();
         ensure!(limited == tested, "the default quota has {limited:?}");
@@ -43,18 +43,18 @@ fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
             "{quotas:?}"
         );
 
-        counts(greedy, other).context("counts")?;
-        amounts(greedy).context("amounts")?;
-        concurrent_requests(greedy).context("concurrent requests")?;
-        shared_pool(greedy, other).context("a shared pool")?;
-        disk_reserve(greedy, other).context("the disk's reserve")?;
-        lowered_default(greedy, other).context("a lowered default")?;
-        rotation(other).context("a schedule at the limit")?;
+        check_count_quotas(greedy, other).context("counts")?;
+        check_amount_quotas(greedy).context("amounts")?;
+        check_concurrent_requests(greedy).context("concurrent requests")?;
+        check_shared_pool(greedy, other).context("a shared pool")?;
+        check_disk_reserve(greedy, other).context("the disk's reserve")?;
+        check_lowered_default(greedy, other).context("a lowered default")?;
+        check_backup_rotation_at_limit(other).context("a schedule at the limit")?;
         platform.hearth("iam user disable ada").ok().map(drop)
     })
 }
 
-fn kind(name: &str) -> Result<&'static Kind> {
+fn kind_by_name(name: &str) -> Result<&'static ResourceKind> {
     KINDS
         .iter()
         .find(|kind| kind.name == name)
@@ -62,17 +62,17 @@ fn kind(name: &str) -> Result<&'static Kind> {
 }
 
 /// Returns a `quota set` flag for every kind, with the value that `limit` returns for the kind's name.
-fn flags(limit: impl Fn(&str) -> &'static str) -> String {
-    let each = KINDS
+fn quota_flags(limit: impl Fn(&str) -> &'static str) -> String {
+    let per_kind = KINDS
         .iter()
         .map(|kind| format!("--{} {}", kind.name.replace('_', "-"), limit(kind.name)));
-    each.collect::<Vec<_>>().join(" ")
+    per_kind.collect::<Vec<_>>().join(" ")
 }
 
-fn counts(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     // These two kinds start at 1: the zone's apex counts as a DNS name, and the tenant's own role binding
     // counts too.
-    let limits = flags(|kind| {
+    let limits = quota_flags(|kind| {
         if matches!(kind, "dns_names" | "role_bindings") {
             "2"
         } else {
@@ -80,62 +80,62 @@ fn counts(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         }
     });
     greedy
-        .root()
+        .as_root()
         .hearth(&format!("quota default set {limits}"))
         .ok()?;
     greedy
         .hearth("quota set --images 9")
-        .refused()?
-        .says(&["vmc.quota.set"])?;
+        .expect_failure()?
+        .expect_text(&["vmc.quota.set"])?;
     for kind in KINDS {
         greedy.create(kind, 1).ok()?;
-        greedy.create(kind, 2).refused()?.says(&["its quota is"])?;
+        greedy.create(kind, 2).expect_failure()?.expect_text(&["its quota is"])?;
         other.create(kind, 1).ok()?;
     }
     let quotas = greedy.quotas()?;
     for kind in KINDS {
-        let shown = &quotas[kind.name];
-        ensure!(shown["used"] == shown["limit"], "{shown}");
+        let quota = &quotas[kind.name];
+        ensure!(quota["used"] == quota["limit"], "{quota}");
     }
     other
-        .root()
+        .as_root()
         .hearth("quota set --volumes none --trash-items 1")
         .ok()?;
-    other.create(kind("volumes")?, 2).ok()?;
+    other.create(kind_by_name("volumes")?, 2).ok()?;
     other.hearth("volume delete vol1 --wait").ok()?;
     other
         .hearth("volume delete vol2")
-        .refused()?
-        .says(&["1 trash items"])?;
+        .expect_failure()?
+        .expect_text(&["1 trash items"])?;
     other.hearth("volume delete vol2 --purge --wait").ok()?;
     greedy
-        .root()
-        .hearth(&format!("quota default set {}", flags(|_| "default")))
+        .as_root()
+        .hearth(&format!("quota default set {}", quota_flags(|_| "default")))
         .ok()
         .map(drop)
 }
 
-fn amounts(greedy: Tenant<'_>) -> Result<()> {
+fn check_amount_quotas(greedy: Tenant<'_>) -> Result<()> {
     let quotas = greedy.quotas()?;
-    for (name, flag, taker) in AMOUNTS {
+    for (name, flag, consumer) in AMOUNT_QUOTAS {
         let unit = if name.ends_with("_bytes") { "B" } else { "" };
         greedy
-            .root()
+            .as_root()
             .hearth(&format!("quota set --{flag} {}{unit}", quotas[*name]["used"]))
             .ok()?;
         greedy
-            .create(kind(taker)?, 2)
-            .refused()?
-            .says(&["its quota is"])?;
+            .create(kind_by_name(consumer)?, 2)
+            .expect_failure()?
+            .expect_text(&["its quota is"])?;
         greedy
-            .root()
+            .as_root()
             .hearth(&format!("quota set --{flag} default"))
             .ok()?;
     }
     Ok(())
 }
 
-fn concurrent_requests(greedy: Tenant<'_>) -> Result<()> {
+fn check_concurrent_requests(greedy: Tenant<'_>) -> Result<()> {
     for name in [
         "security_groups",
         "placement_groups",
@@ -144,10 +144,10 @@ fn concurrent_requests(greedy: Tenant<'_>) -> Result<()> {
         "dns_zones",
         "dns_names",
     ] {
-        let kind = kind(name)?;
+        let kind = kind_by_name(name)?;
         let limit = greedy.quotas()?[name]["used"].as_u64().context("no usage")? + 1;
         greedy
-            .root()
+            .as_root()
             .hearth(&format!("quota set --{} {limit}", name.replace('_', "-")))
             .ok()?;
         thread::scope(|scope| {
@@ -155,15 +155,15 @@ fn concurrent_requests(greedy: Tenant<'_>) -> Result<()> {
                 scope.spawn(move || greedy.create(kind, number).run());
             }
         });
-        let shown = &greedy.quotas()?[name];
-        ensure!(shown["used"] == limit, "{shown}");
+        let quota = &greedy.quotas()?[name];
+        ensure!(quota["used"] == limit, "{quota}");
     }
     Ok(())
 }
 
-fn shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+fn check_shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     greedy
-        .root()
+        .as_root()
         .hearth("ip-pool create small --range 198.51.100.1-198.51.100.2 --all-projects")
         .ok()?;
     greedy.hearth("floating-ip create first --pool small").ok()?;
@@ -172,13 +172,13 @@ fn shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     greedy.hearth("floating-ip delete last").ok()?;
     let used = &greedy.quotas()?["floating_ips"]["used"];
     greedy
-        .root()
+        .as_root()
         .hearth(&format!("quota set --floating-ips {used}"))
         .ok()?;
     greedy
         .hearth("floating-ip create last --pool small")
-        .refused()?
-        .says(&["quota"])?;
+        .expect_failure()?
+        .expect_text(&["quota"])?;
     other
         .hearth("floating-ip create last --pool small")
         .ok()
@@ -187,9 +187,9 @@ fn shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
 
 /// Checks that an image that would fit on the disk only by using the reserve is rejected, both when uploaded
 /// and when decompressed.
-fn disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+fn check_disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     let platform = greedy.platform;
-    greedy.root().hearth("quota set --images none").ok()?;
+    greedy.as_root().hearth("quota set --images none").ok()?;
     let space = nix::sys::statvfs::statvfs(&platform.data().join("plasmavmc/images"))?;
     let size = (space.blocks_available() * space.fragment_size() - IMAGE_DISK_BYTES / 8) >> 20 << 20;
     let large = platform.sandbox().path().join("large.raw");
@@ -202,8 +202,8 @@ fn disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         greedy
             .hearth("image import --name large --format raw")
             .arg(file)
-            .refused()?
-            .says(&["the disk for images is full"])?;
+            .expect_failure()?
+            .expect_text(&["the disk for images is full"])?;
     }
     let large = platform.sandbox().path().join("greedy.raw");
     fs::write(
@@ -213,26 +213,26 @@ fn disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     // Without a quota, one project can use nearly all the space outside the reserve.
     greedy.hearth("image import --format raw").arg(large).ok()?;
     greedy.hearth("image delete greedy").ok()?;
-    other.create(kind("images")?, 2).ok().map(drop)
+    other.create(kind_by_name("images")?, 2).ok().map(drop)
 }
 
-fn lowered_default(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
-    greedy.root().hearth("quota default set --networks 0").ok()?;
+fn check_lowered_default(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+    greedy.as_root().hearth("quota default set --networks 0").ok()?;
     other.hearth("network delete net1").ok()?;
-    other.create(kind("networks")?, 1).ok()?;
+    other.create(kind_by_name("networks")?, 1).ok()?;
     Tenant {
         project: "default",
-        ..greedy.root()
+        ..greedy.as_root()
     }
-    .create(kind("networks")?, 1)
-    .refused()?
-    .says(&["its quota is 0"])?;
+    .create(kind_by_name("networks")?, 1)
+    .expect_failure()?
+    .expect_text(&["its quota is 0"])?;
     Ok(())
 }
 
 /// Checks that a schedule that only replaces its own backups keeps running at the quota limit.
-fn rotation(tenant: Tenant<'_>) -> Result<()> {
-    tenant.root().hearth("quota set --backups 2").ok()?;
+fn check_backup_rotation_at_limit(tenant: Tenant<'_>) -> Result<()> {
+    tenant.as_root().hearth("quota set --backups 2").ok()?;
     tenant.hearth("backup schedule update plan1 --keep-last 1").ok()?;
     for _ in 0..2 {
         tenant.hearth("backup schedule run plan1 --wait").ok()?;

@@ -124,7 +124,7 @@ impl Action {
     }
 
     /// Whether accepting this action may cause an unfinished operation of `earlier` to fail.
-    pub(super) fn may_end(self, earlier: Action) -> bool {
+    pub(super) fn may_abort(self, earlier: Action) -> bool {
         match (earlier, self) {
             (_, Cancel) => true,
             // A paused guest cannot release a device.

@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
-use super::{LIMIT_S, lock};
+use super::{TIMEOUT_S, lock};
 
 /// A connection that has been idle for longer is not reused, because the server may be closing it.
 const MAX_IDLE: Duration = Duration::from_secs(2);
@@ -146,8 +146,8 @@ impl Api {
     /// body.
     pub(super) fn begin_upload(&self, path: &str, length: usize) -> Result<Exchange> {
         let headers = "Content-Type: application/octet-stream\r\nExpect: 100-continue\r\n";
-        let own_connection = Api::new(&self.credentials, self.server, &self.prefix);
-        own_connection.send("PUT", path, headers, length, &[])
+        let dedicated_api = Api::new(&self.credentials, self.server, &self.prefix);
+        dedicated_api.send("PUT", path, headers, length, &[])
     }
 
     fn send(&self, method: &str, path: &str, headers: &str, length: usize, body: &[u8]) -> Result<Exchange> {
@@ -179,8 +179,8 @@ impl Api {
     fn connect(&self) -> Result<Stream> {
         let socket = TcpStream::connect(self.server)?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(Duration::from_secs(LIMIT_S)))?;
-        socket.set_write_timeout(Some(Duration::from_secs(LIMIT_S)))?;
+        socket.set_read_timeout(Some(Duration::from_secs(TIMEOUT_S)))?;
+        socket.set_write_timeout(Some(Duration::from_secs(TIMEOUT_S)))?;
         let tls = ClientConnection::new(self.credentials.tls.clone(), self.server.ip().into())?;
         Ok(BufReader::new(StreamOwned::new(tls, socket)))
     }
@@ -207,9 +207,9 @@ impl Exchange {
 
     /// Waits for the next status line and its headers.
     pub(super) fn read_head(&mut self) -> Result<u16> {
-        self.status = self.line()?.split(' ').nth(1).context("no status")?.parse()?;
+        self.status = self.read_line()?.split(' ').nth(1).context("no status")?.parse()?;
         self.length = Some(0);
-        while let Some((name, value)) = self.line()?.to_ascii_lowercase().split_once(": ") {
+        while let Some((name, value)) = self.read_line()?.to_ascii_lowercase().split_once(": ") {
             match name {
                 "content-length" => self.length = Some(value.parse()?),
                 "transfer-encoding" => self.length = None,
@@ -242,9 +242,9 @@ impl Exchange {
     fn read_chunks(&mut self) -> Result<Vec<u8>> {
         let mut body = vec![];
         loop {
-            let length = usize::from_str_radix(&self.line()?, 16)?;
+            let length = usize::from_str_radix(&self.read_line()?, 16)?;
             body.append(&mut self.read(length)?);
-            self.line()?;
+            self.read_line()?;
             if length == 0 {
                 return Ok(body);
             }
@@ -259,7 +259,7 @@ impl Exchange {
         Ok(bytes)
     }
 
-    fn line(&mut self) -> Result<String> {
+    fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
         let length = self
             .stream

@@ -13,11 +13,11 @@ use super::guest::Guest;
 use super::model::{Model, Power, Storage, Vm};
 use super::project::Project;
 use super::records::resolve;
-use super::{LIMIT_S, poll};
+use super::{TIMEOUT_S, poll};
 use crate::machines::Machine;
 
 /// How long a disk file may be unreadable from outside while a merge is changing it.
-const MERGE_S: u64 = 15;
+const MERGE_TIMEOUT_S: u64 = 15;
 
 /// A project's VMs and volumes, as the API lists them.
 #[derive(Default)]
@@ -26,8 +26,8 @@ pub(super) struct Listing {
     volumes: Vec<Value>,
 }
 
-fn named<'a>(all: &'a [Value], name: &str) -> &'a Value {
-    all.iter().find(|one| one["name"] == name).unwrap_or(&Value::Null)
+fn find_by_name<'a>(items: &'a [Value], name: &str) -> &'a Value {
+    items.iter().find(|item| item["name"] == name).unwrap_or(&Value::Null)
 }
 
 impl Listing {
@@ -39,16 +39,16 @@ impl Listing {
     }
 
     pub(super) fn vm(&self, name: &str) -> &Value {
-        named(&self.vms, name)
+        find_by_name(&self.vms, name)
     }
 
     pub(super) fn volume(&self, name: &str) -> &Value {
-        named(&self.volumes, name)
+        find_by_name(&self.volumes, name)
     }
 
     pub(super) fn check(&self, model: &Model) -> Result<()> {
         let mut expected = BTreeSet::new();
-        let mut seen = BTreeSet::new();
+        let mut actual = BTreeSet::new();
         let vm_line = |name: &str, state: &str, is_rescue: bool, size: Value| {
             format!(
                 "VM {name} {state}{} with {size} bytes",
@@ -74,7 +74,7 @@ impl Listing {
             let size = vm["boot_volume"]
                 .as_str()
                 .map_or(&vm["disk_bytes"], |name| &self.volume(name)["size_bytes"]);
-            seen.insert(vm_line(
+            actual.insert(vm_line(
                 text(&vm["name"]),
                 state,
                 !vm["rescue_image"].is_null(),
@@ -82,10 +82,10 @@ impl Listing {
             ));
         }
         for volume in model.volumes() {
-            let holder = model
+            let attached_vm = model
                 .vms()
-                .find(|vm| vm.attached().any(|own| own.name == volume.name));
-            let (state, vm) = holder.map_or(("available", ""), |vm| ("attached", &vm.name));
+                .find(|vm| vm.attached().any(|attached_volume| attached_volume.name == volume.name));
+            let (state, vm) = attached_vm.map_or(("available", ""), |vm| ("attached", &vm.name));
             expected.insert(format!(
                 "volume {} {state} {vm} with {} bytes",
                 volume.name,
@@ -98,7 +98,7 @@ impl Listing {
             let is_root = self.vms.iter().any(|vm| vm["boot_volume"] == name)
                 || ((model.storage == Storage::Shared || model.has_moved) && state == "deleting");
             if !is_root {
-                seen.insert(format!(
+                actual.insert(format!(
                     "volume {name} {state} {vm} with {} bytes",
                     volume["size_bytes"]
                 ));
@@ -108,12 +108,12 @@ impl Listing {
             .vms
             .iter()
             .chain(&self.volumes)
-            .filter_map(|one| one["state_reason"].as_str());
+            .filter_map(|item| item["state_reason"].as_str());
         ensure!(
-            seen == expected,
+            actual == expected,
             "wrong state: {:?} instead of {:?} {}",
-            &seen - &expected,
-            &expected - &seen,
+            &actual - &expected,
+            &expected - &actual,
             Vec::from_iter(reasons).join("; ")
         );
         Ok(())
@@ -128,7 +128,7 @@ pub(super) fn download(api: &Api, volume: &str) -> Result<Disk> {
 }
 
 /// Reads the disk in `directory` without taking its lock, so the product is not affected.
-pub(super) fn read_file(machine: &Machine, directory: &Path) -> Result<Disk> {
+pub(super) fn read_disk_file(machine: &Machine, directory: &Path) -> Result<Disk> {
     let raw = tempfile::NamedTempFile::new_in("/dev/shm")?;
     let convert = machine
         .run("qemu-img")
@@ -145,17 +145,17 @@ pub(super) fn read_file(machine: &Machine, directory: &Path) -> Result<Disk> {
 
 impl Project<'_> {
     pub(super) fn guest(&self, vm: &Vm) -> Result<Guest> {
-        let seen = self.listing.vm(&vm.name);
-        let socket = self.cluster.machine_of(text(&seen["node"]))?.udp_socket()?;
+        let actual = self.listing.vm(&vm.name);
+        let socket = self.cluster.machine_of(text(&actual["node"]))?.udp_socket()?;
         Guest::new(
             socket,
-            text(&seen["address"]).parse().context("the VM has no address")?,
+            text(&actual["address"]).parse().context("the VM has no address")?,
         )
     }
 
     /// Waits until the API's listing matches the model, and then checks the contents.
     pub(super) fn check(&mut self) -> Result<()> {
-        poll(LIMIT_S, || {
+        poll(TIMEOUT_S, || {
             self.listing = Listing::read(&self.api)?;
             self.listing.check(&self.model)
         })?;
@@ -164,28 +164,28 @@ impl Project<'_> {
 
     pub(super) fn check_contents(&mut self) -> Result<()> {
         for vm in self.model.copies.iter_mut().chain([&mut self.model.vm]) {
-            let seen = self.listing.vm(&vm.name);
-            let node = text(&seen["node"]);
-            let last = self.hosts.insert(
-                text(&seen["id"]).to_owned(),
-                (node.to_owned(), self.cluster.boots(node)),
+            let actual = self.listing.vm(&vm.name);
+            let node = text(&actual["node"]);
+            let previous_host = self.hosts.insert(
+                text(&actual["id"]).to_owned(),
+                (node.to_owned(), self.cluster.boot_count(node)),
             );
-            if last.is_none() && !vm.is_deleted {
+            if previous_host.is_none() && !vm.is_deleted {
                 // A copy gets its source's settings from some moment during the copy, so take them from the
                 // API.
-                vm.has_second_nic = !seen["nics"][1].is_null();
-                vm.is_port_open = seen["security_groups"][0] == "open";
+                vm.has_second_nic = !actual["nics"][1].is_null();
+                vm.is_port_open = actual["security_groups"][0] == "open";
             }
             // If the VM's previous node has rebooted, the guest may or may not have restarted.
-            if last.is_some_and(|(node, boots)| self.cluster.boots(&node) != boots) {
+            if previous_host.is_some_and(|(node, boots)| self.cluster.boot_count(&node) != boots) {
                 vm.has_booted = None;
             }
         }
         for vm in self.model.vms().filter(|vm| vm.power == Power::Running) {
             self.check_guest(vm)?;
         }
-        poll(MERGE_S, || self.check_files())?;
-        poll(LIMIT_S, || self.check_name(&self.model.vm))?;
+        poll(MERGE_TIMEOUT_S, || self.check_files())?;
+        poll(TIMEOUT_S, || self.check_dns_record(&self.model.vm))?;
         for vm in self
             .model
             .copies
@@ -206,11 +206,11 @@ impl Project<'_> {
             1 + usize::from(vm.has_second_nic),
             vm.is_port_open,
         );
-        let info = poll(LIMIT_S, || {
+        let info = poll(TIMEOUT_S, || {
             let info = guest.info()?;
-            let seen = (info.is_rescue, info.volumes, info.nics, info.is_port_open);
+            let actual = (info.is_rescue, info.volumes, info.nics, info.is_port_open);
             ensure!(
-                seen == expected,
+                actual == expected,
                 "wrong devices or ports: {info:?} instead of {expected:?}"
             );
             Ok(info)
@@ -231,11 +231,11 @@ impl Project<'_> {
     }
 
     fn crash_log(&self, vm: &Vm) -> Result<String> {
-        let seen = self.listing.vm(&vm.name);
+        let actual = self.listing.vm(&vm.name);
         let file = self
             .cluster
-            .agent_directory(text(&seen["node"]))?
-            .join(format!("vms/{}/qemu-crash.log", text(&seen["id"])));
+            .agent_directory(text(&actual["node"]))?
+            .join(format!("vms/{}/qemu-crash.log", text(&actual["id"])));
         Ok(fs::read_to_string(file)
             .unwrap_or_default()
             .trim()
@@ -250,13 +250,13 @@ impl Project<'_> {
                 &volume.disk,
             )
         });
-        for (what, serial, disk) in [("a root disk", "", &vm.root)].into_iter().chain(volumes) {
-            let seen = guest.read(serial)?;
-            disk.check(&seen, what)?;
+        for (description, serial, disk) in [("a root disk", "", &vm.root)].into_iter().chain(volumes) {
+            let actual = guest.read(serial)?;
+            disk.check(&actual, description)?;
             ensure!(
-                seen.size() == disk.size(),
-                "wrong size of {what}: the guest sees {} of {} bytes",
-                seen.size(),
+                actual.size() == disk.size(),
+                "wrong size of {description}: the guest sees {} of {} bytes",
+                actual.size(),
                 disk.size()
             );
         }
@@ -265,22 +265,22 @@ impl Project<'_> {
 
     /// Checks the disks that no running guest can read, by reading their files.
     fn check_files(&self) -> Result<()> {
-        let is_read = |name: &String| {
+        let is_read_by_guest = |name: &String| {
             self.model
                 .vms()
-                .any(|vm| vm.power == Power::Running && vm.attached().any(|own| own.name == *name))
+                .any(|vm| vm.power == Power::Running && vm.attached().any(|attached_volume| attached_volume.name == *name))
         };
-        for volume in self.model.volumes().filter(|volume| !is_read(&volume.name)) {
+        for volume in self.model.volumes().filter(|volume| !is_read_by_guest(&volume.name)) {
             volume.disk.check(
                 &self.read_disk("volumes", self.listing.volume(&volume.name))?,
                 "a volume",
             )?;
         }
         for vm in self.model.vms().filter(|vm| vm.power != Power::Running) {
-            let seen = self.listing.vm(&vm.name);
-            let disk = match seen["boot_volume"].as_str() {
+            let actual = self.listing.vm(&vm.name);
+            let disk = match actual["boot_volume"].as_str() {
                 Some(name) => self.read_disk("volumes", self.listing.volume(name))?,
-                None => self.read_disk("vms", seen)?,
+                None => self.read_disk("vms", actual)?,
             };
             vm.root.check(&disk, "a root disk")?;
         }
@@ -298,12 +298,12 @@ impl Project<'_> {
                 self.cluster.agent_directory(node)?,
             )
         };
-        read_file(machine, &parent.join(collection).join(text(&resource["id"])))
+        read_disk_file(machine, &parent.join(collection).join(text(&resource["id"])))
     }
 
     /// Checks that a VM has a DNS record unless it is stopped.
-    fn check_name(&self, vm: &Vm) -> Result<()> {
-        let seen = resolve(
+    fn check_dns_record(&self, vm: &Vm) -> Result<()> {
+        let actual = resolve(
             self.cluster.server(self.number)?,
             &format!("{}.p{}.hearth.internal", vm.name, self.number),
         )?;
@@ -312,8 +312,8 @@ impl Project<'_> {
             .ok()
             .filter(|_| vm.power != Power::Stopped);
         ensure!(
-            seen == address,
-            "wrong DNS record of a VM: {seen:?} instead of {address:?}"
+            actual == address,
+            "wrong DNS record of a VM: {actual:?} instead of {address:?}"
         );
         Ok(())
     }
@@ -325,13 +325,13 @@ impl Project<'_> {
         self.reconnect()?;
         let mut verdict = Ok(());
         for vm in Vec::from_iter(self.model.vms().filter(|vm| vm.power != Power::Stopped).cloned()) {
-            let is_up = poll(LIMIT_S, || {
+            let is_up = poll(TIMEOUT_S, || {
                 self.listing = Listing::read(&self.api)?;
-                let seen = self.listing.vm(&vm.name);
-                if seen["state"] != "failed" && seen["paused"] != true {
+                let actual = self.listing.vm(&vm.name);
+                if actual["state"] != "failed" && actual["paused"] != true {
                     self.guest(&vm)?.info()?;
                 }
-                Ok(seen["state"] != "failed")
+                Ok(actual["state"] != "failed")
             })?;
             if !is_up {
                 verdict = Err(anyhow::anyhow!("VM {} has failed", vm.name));

@@ -13,11 +13,11 @@ use serde_json::json;
 use super::api::{Api, Credentials, text};
 use super::disk::Disk;
 use super::report::Journal;
-use super::{LIMIT_S, guest, lock, poll};
+use super::{TIMEOUT_S, guest, lock, poll};
 use crate::machines::{Machine, Machines};
 
-pub(super) const PROXY: u16 = 8440;
-pub(super) const PLASMAVMC: u16 = 8444;
+pub(super) const PROXY_PORT: u16 = 8440;
+pub(super) const PLASMAVMC_PORT: u16 = 8444;
 pub(super) const IMAGE: &str = "soak";
 
 pub(super) struct Cluster<'a> {
@@ -27,10 +27,10 @@ pub(super) struct Cluster<'a> {
     /// For each member's machine number, whether it is a control-plane node.
     members: Mutex<BTreeMap<usize, bool>>,
     /// How many times each node has been rebooted, by node name.
-    boots: Mutex<BTreeMap<String, u32>>,
+    boot_counts: Mutex<BTreeMap<String, u32>>,
     /// Whether a control-plane machine, which held the cluster's keys, has been removed.
     has_exposed_keys: Mutex<bool>,
-    projects: AtomicUsize,
+    next_project_number: AtomicUsize,
     credentials: Credentials,
     password: String,
 }
@@ -43,7 +43,7 @@ pub(super) fn node_name(machine: usize) -> String {
 fn configure(machine: &Machine, storage: &Path) -> Result<()> {
     let shared = format!("shared_dir {}/shared", storage.display());
     for setting in ["vcpus 64", "memory_mib 16384", "accelerator tcg", &shared] {
-        machine.done(&format!("config set agent.{setting}"))?;
+        machine.hearth_ok(&format!("config set agent.{setting}"))?;
     }
     Ok(())
 }
@@ -56,28 +56,28 @@ impl<'a> Cluster<'a> {
         fs::create_dir(storage.join("shared"))?;
         fs::write(storage.join("shared/.hearth-shared"), "")?;
         fs::write(storage.join("passphrase"), "a passphrase for tests")?;
-        first.done(&format!("cluster init --address {}", first.address))?;
+        first.hearth_ok(&format!("cluster init --address {}", first.address))?;
         configure(first, &storage)?;
-        first.done("up --no-first-vm")?;
-        let key = first.done("-o json iam key create soak")?.json()?;
-        first.done(&format!(
+        first.hearth_ok("up --no-first-vm")?;
+        let key = first.hearth_ok("-o json iam key create soak")?.json()?;
+        first.hearth_ok(&format!(
             "backup target create nas {}",
             repository_options(machines)
         ))?;
-        let image = guest::image(&storage)?;
+        let image = guest::build_image(&storage)?;
         let cluster = Cluster {
             machines,
             image: Disk::from_bytes(&image),
             journal,
             members: Mutex::new([(1, true)].into()),
-            boots: Mutex::default(),
+            boot_counts: Mutex::default(),
             has_exposed_keys: Mutex::default(),
-            projects: AtomicUsize::new(1),
+            next_project_number: AtomicUsize::new(1),
             credentials: Credentials::new(&first.data().join("pki/ca.crt"), text(&key["secret"]).to_owned())?,
             password: first.password()?,
         };
-        let api = cluster.api(first, PROXY, "/v1")?;
-        poll(LIMIT_S, || api.get("nodes"))?;
+        let api = cluster.api(first, PROXY_PORT, "/v1")?;
+        poll(TIMEOUT_S, || api.get("nodes"))?;
         api.put_bytes(&format!("images/{IMAGE}?format=raw"), &image)?;
         cluster.wait_for_nodes()?;
         Ok(cluster)
@@ -96,8 +96,8 @@ impl<'a> Cluster<'a> {
 
     /// Returns a control-plane machine. Different values of `spread` select the machines round-robin.
     pub(super) fn server(&self, spread: usize) -> Result<&'a Machine> {
-        let all = self.control_plane();
-        self.machines.get(all[spread % all.len()])
+        let numbers = self.control_plane();
+        self.machines.get(numbers[spread % numbers.len()])
     }
 
     /// Returns a control-plane machine other than `number`, or machine `number` if there is no other.
@@ -134,15 +134,15 @@ impl<'a> Cluster<'a> {
         ))
     }
 
-    /// Returns a client for use on a thread inside a machine's network namespace (see [`Machine::within`]).
+    /// Returns a client for use on a thread inside a machine's network namespace (see [`Machine::in_network_namespace`]).
     pub(super) fn loopback_api(&self, prefix: &str) -> Api {
-        Api::new(&self.credentials, ([127, 0, 0, 1], PROXY).into(), prefix)
+        Api::new(&self.credentials, ([127, 0, 0, 1], PROXY_PORT).into(), prefix)
     }
 
     /// Creates the project `pN` and returns N.
     pub(super) fn create_project(&self) -> Result<usize> {
-        let number = self.projects.fetch_add(1, Ordering::Relaxed);
-        self.api(self.server(number)?, PROXY, "/v1")?
+        let number = self.next_project_number.fetch_add(1, Ordering::Relaxed);
+        self.api(self.server(number)?, PROXY_PORT, "/v1")?
             .post("projects", &json!({ "name": format!("p{number}") }))?;
         Ok(number)
     }
@@ -155,18 +155,18 @@ impl<'a> Cluster<'a> {
         } else {
             "compute"
         };
-        let token = server.done(&format!(
+        let token = server.hearth_ok(&format!(
             "node token create --name {} --roles {roles}",
             node_name(number)
         ))?;
         self.machines.share_kvm_verdict()?;
-        machine.done(&format!(
+        machine.hearth_ok(&format!(
             "join {} --token {}",
             server.address,
             token.stdout.trim()
         ))?;
         configure(machine, &self.machines.storage())?;
-        machine.done("config apply")?;
+        machine.hearth_ok("config apply")?;
         if is_control {
             machine
                 .hearth("login --username admin --password-stdin")
@@ -179,30 +179,30 @@ impl<'a> Cluster<'a> {
 
     pub(super) fn remove(&self, number: usize) -> Result<()> {
         let server = self.server_besides(number)?;
-        server.done(&format!("node drain {} --wait", node_name(number)))?;
-        server.done(&format!("node remove {}", node_name(number)))?;
+        server.hearth_ok(&format!("node drain {} --wait", node_name(number)))?;
+        server.hearth_ok(&format!("node remove {}", node_name(number)))?;
         let was_control_plane = lock(&self.members).remove(&number) == Some(true);
         *lock(&self.has_exposed_keys) |= was_control_plane;
-        self.machines.get(number)?.done("reset --yes")?;
+        self.machines.get(number)?.hearth_ok("reset --yes")?;
         self.wait_for_nodes()
     }
 
     /// Starts a machine that was shut down or lost power.
     pub(super) fn boot(&self, number: usize) -> Result<()> {
-        *lock(&self.boots).entry(node_name(number)).or_default() += 1;
-        self.machines.get(number)?.done("up --no-first-vm")?;
+        *lock(&self.boot_counts).entry(node_name(number)).or_default() += 1;
+        self.machines.get(number)?.hearth_ok("up --no-first-vm")?;
         self.wait_for_nodes()
     }
 
-    pub(super) fn boots(&self, node: &str) -> u32 {
-        lock(&self.boots).get(node).copied().unwrap_or(0)
+    pub(super) fn boot_count(&self, node: &str) -> u32 {
+        lock(&self.boot_counts).get(node).copied().unwrap_or(0)
     }
 
     fn wait_for_nodes(&self) -> Result<()> {
-        poll(LIMIT_S, || {
+        poll(TIMEOUT_S, || {
             for server in self.control_plane() {
                 let nodes = self
-                    .api(self.machines.get(server)?, PLASMAVMC, "/v1")?
+                    .api(self.machines.get(server)?, PLASMAVMC_PORT, "/v1")?
                     .list("nodes")?;
                 let is_ready = |node: &&serde_json::Value| {
                     node["state"] == "ready" && node["vcpus"].as_u64() >= Some(64)
@@ -218,8 +218,8 @@ impl<'a> Cluster<'a> {
 
     /// Fails unless `hearth status` reports no problems. If keys have been exposed, it must report exactly
     /// that warning.
-    pub(super) fn status(&self, on: &Machine) -> Result<()> {
-        let output = on.ask("status")?;
+    pub(super) fn expect_green_status(&self, machine: &Machine) -> Result<()> {
+        let output = machine.hearth_output("status")?;
         let findings = output
             .stdout
             .lines()
@@ -238,7 +238,7 @@ impl<'a> Cluster<'a> {
             (0, "no problems found")
         };
         let is_green =
-            output.code == Some(0) && findings.clone().count() == count && output.says(&[expected]).is_ok();
+            output.code == Some(0) && findings.clone().count() == count && output.expect_text(&[expected]).is_ok();
         ensure!(
             is_green,
             "status is not green: {} {}",
@@ -251,21 +251,21 @@ impl<'a> Cluster<'a> {
     /// Checks that no trace of a VM or volume remains on any machine or in Chainfire. All projects must have
     /// been emptied.
     pub(super) fn check_leaks(&self) -> Result<()> {
-        const FILES: &str = r#"ip -brief link | grep -E '^hv[0-9a-f]{8}' || true
+        const FIND_LEFTOVERS_SCRIPT: &str = r#"ip -brief link | grep -E '^hv[0-9a-f]{8}' || true
             find "$HEARTH_DATA_DIR"/agent-* "$STORAGE/shared" -regextype egrep -regex '.*/(vms|volumes|imports|shared|\.replicas|\.trash)/[0-9a-f]{8}-[^/]*'"#;
-        const KEYS: &str = "vms observed assign evicted addresses networkaddresses macs snapshots volumes volumework vmnames \
+        const KEY_TABLES: &str = "vms observed assign evicted addresses networkaddresses macs snapshots volumes volumework vmnames \
             storagetasks volumenames names trash orphans backups/jobs jobs jobowners images-by-project";
-        poll(LIMIT_S, || {
-            let mut left = Vec::from_iter(self.machines.processes().into_iter().map(|(_, line)| line));
-            left.retain(|line| line.contains("qemu-"));
+        poll(TIMEOUT_S, || {
+            let mut leaked = Vec::from_iter(self.machines.processes().into_iter().map(|(_, line)| line));
+            leaked.retain(|line| line.contains("qemu-"));
             for number in self.members() {
-                let found = self
+                let output = self
                     .machines
                     .get(number)?
-                    .shell(FILES)
+                    .shell(FIND_LEFTOVERS_SCRIPT)
                     .env("STORAGE", self.machines.storage())
                     .ok()?;
-                left.extend(found.stdout.lines().map(str::to_owned));
+                leaked.extend(output.stdout.lines().map(str::to_owned));
             }
             let keys = self
                 .server(0)?
@@ -273,14 +273,14 @@ impl<'a> Cluster<'a> {
                 .words("get --prefix --keys-only /plasmavmc/v1/")
                 .ok()?
                 .stdout;
-            for prefix in KEYS.split(' ').map(|part| format!("/plasmavmc/v1/{part}/")) {
-                left.extend(
+            for prefix in KEY_TABLES.split(' ').map(|part| format!("/plasmavmc/v1/{part}/")) {
+                leaked.extend(
                     keys.lines()
                         .filter(|key| key.starts_with(&prefix))
                         .map(str::to_owned),
                 );
             }
-            ensure!(left.is_empty(), "leaked: {}", left.join("\n"));
+            ensure!(leaked.is_empty(), "leaked: {}", leaked.join("\n"));
             Ok(())
         })
     }

@@ -9,7 +9,7 @@ use super::Rng;
 
 pub(super) const MIB: usize = 1 << 20;
 /// A quarter of a qcow2 cluster, so that most writes need copy-on-write.
-pub(super) const BLOCK: usize = 16 << 10;
+pub(super) const BLOCK_BYTES: usize = 16 << 10;
 const CLUSTER_BLOCKS: usize = 4;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,23 +30,23 @@ pub(super) struct Write {
 
 impl Disk {
     pub(super) fn zeros(bytes: usize) -> Disk {
-        Disk(vec![0; bytes / BLOCK])
+        Disk(vec![0; bytes / BLOCK_BYTES])
     }
 
     pub(super) fn from_bytes(bytes: &[u8]) -> Disk {
-        Disk(bytes.chunks(BLOCK).map(digest).collect())
+        Disk(bytes.chunks(BLOCK_BYTES).map(digest).collect())
     }
 
     pub(super) fn to_bytes(&self) -> Vec<u8> {
-        Vec::from_iter(self.0.iter().map(|word| word.to_le_bytes().repeat(BLOCK / 4))).concat()
+        Vec::from_iter(self.0.iter().map(|word| word.to_le_bytes().repeat(BLOCK_BYTES / 4))).concat()
     }
 
     pub(super) fn size(&self) -> usize {
-        self.0.len() * BLOCK
+        self.0.len() * BLOCK_BYTES
     }
 
     pub(super) fn grow_to(&mut self, bytes: usize) {
-        self.0.resize(self.0.len().max(bytes / BLOCK), 0);
+        self.0.resize(self.0.len().max(bytes / BLOCK_BYTES), 0);
     }
 
     /// Replaces the contents. A disk never shrinks, so any part that `contents` does not cover becomes zero.
@@ -84,16 +84,16 @@ impl Disk {
 
     /// Compares the contents. Trailing zeros are ignored, because a stopped VM's disk file is not enlarged
     /// until its next start.
-    pub(super) fn check(&self, seen: &Disk, what: &str) -> Result<()> {
+    pub(super) fn check(&self, actual: &Disk, description: &str) -> Result<()> {
         let word = |disk: &Disk, block: usize| disk.0.get(block).copied().unwrap_or(0);
-        let mut wrong =
-            (0..self.0.len().max(seen.0.len())).filter(|block| word(self, *block) != word(seen, *block));
-        let Some(first) = wrong.next() else { return Ok(()) };
+        let mut differing =
+            (0..self.0.len().max(actual.0.len())).filter(|block| word(self, *block) != word(actual, *block));
+        let Some(first) = differing.next() else { return Ok(()) };
         bail!(
-            "wrong bytes in {what}: {} blocks differ; offset {:#x} holds {:#010x} instead of {:#010x}",
-            wrong.count() + 1,
-            first * BLOCK,
-            word(seen, first),
+            "wrong bytes in {description}: {} blocks differ; offset {:#x} holds {:#010x} instead of {:#010x}",
+            differing.count() + 1,
+            first * BLOCK_BYTES,
+            word(actual, first),
             word(self, first)
         )
     }
@@ -122,10 +122,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_changed_byte_is_noticed() {
+    fn detects_a_single_changed_byte() {
         let disk = Disk(vec![7, 0]);
         assert_eq!(Disk::from_bytes(&disk.to_bytes()), disk);
-        for offset in [0, 3, 4, BLOCK - 1, BLOCK, 2 * BLOCK - 1] {
+        for offset in [0, 3, 4, BLOCK_BYTES - 1, BLOCK_BYTES, 2 * BLOCK_BYTES - 1] {
             let mut bytes = disk.to_bytes();
             bytes[offset] ^= 1;
             assert!(disk.check(&Disk::from_bytes(&bytes), "").is_err(), "{offset}");

@@ -9,15 +9,15 @@ use nix::sys::statvfs::statvfs;
 
 use super::action::Action;
 use super::api::text;
-use super::check::{Listing, download, read_file};
-use super::cluster::{PLASMAVMC, PROXY, node_name, repository_options};
+use super::check::{Listing, download, read_disk_file};
+use super::cluster::{PLASMAVMC_PORT, PROXY_PORT, node_name, repository_options};
 use super::runner::Runner;
 use super::script::{Line, Step};
-use super::{LIMIT_S, poll};
+use super::{TIMEOUT_S, poll};
 use crate::machines::{MEMORY_DISK_BYTES, Machine};
 
 /// Number of the machine that restore drills use.
-pub(super) const SPARE: u8 = 4;
+pub(super) const SPARE_MACHINE: u8 = 4;
 
 /// Each fault is repaired before the next line. An event that does not apply to its machine does nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -45,7 +45,7 @@ pub(super) enum Event {
 
 impl Event {
     /// The faults of a host's network.
-    pub(super) const OF_HOSTS: [Event; 9] = [
+    pub(super) const HOST_NETWORK_FAULTS: [Event; 9] = [
         Event::LinkFlap,
         Event::RoutesDeleted,
         Event::SysctlsReset,
@@ -67,13 +67,13 @@ impl Runner<'_> {
     /// line.
     pub(super) fn run_event(&mut self, event: Event, number: usize, next: Option<&Line>) -> Result<()> {
         let cluster = self.cluster;
-        let is_last = event == Event::Remove && cluster.control_plane() == [number];
-        if cluster.members().contains(&number) == event.is_join() || is_last {
+        let removes_last_control_plane = event == Event::Remove && cluster.control_plane() == [number];
+        if cluster.members().contains(&number) == event.is_join() || removes_last_control_plane {
             return Ok(());
         }
         let machine = cluster.machines.get(number)?;
         self.records
-            .change(&cluster.api(cluster.server(number)?, PROXY, "/v1")?)?;
+            .change(&cluster.api(cluster.server(number)?, PROXY_PORT, "/v1")?)?;
         match event {
             Event::Join | Event::JoinCompute => cluster.join(number, event == Event::Join)?,
             Event::Remove => {
@@ -81,7 +81,7 @@ impl Runner<'_> {
                 cluster.remove(number)?;
             }
             Event::Reboot => {
-                machine.done("down")?;
+                machine.hearth_ok("down")?;
                 self.check_status(number)?;
                 cluster.boot(number)?;
             }
@@ -93,7 +93,7 @@ impl Runner<'_> {
             Event::MissingMount => {
                 // Only this machine's mount namespace sees the empty directory.
                 let directory = cluster.agent_directory(&node_name(number))?;
-                machine.done("down")?;
+                machine.hearth_ok("down")?;
                 machine
                     .run("mount")
                     .words("-t tmpfs -o mode=700 empty")
@@ -101,7 +101,7 @@ impl Runner<'_> {
                     .ok()?;
                 cluster.boot(number)?;
                 self.check_status(number)?;
-                machine.done("down")?;
+                machine.hearth_ok("down")?;
                 machine.run("umount").arg(&directory).ok()?;
                 cluster.boot(number)?;
             }
@@ -136,10 +136,10 @@ impl Runner<'_> {
             Event::Upgrade => self.upgrade(number).context("in the upgrade")?,
             Event::Install => machine.install(crate::program("hearth")?),
             _ => {
-                let keeps_scene = Event::OF_HOSTS
+                let keep_fixture = Event::HOST_NETWORK_FAULTS
                     .iter()
                     .any(|fault| next == Some(&Line::Event(*fault, number)));
-                self.run_host_event(event, number, keeps_scene)?;
+                self.run_host_event(event, number, keep_fixture)?;
             }
         }
         cluster.journal.count("events");
@@ -152,7 +152,7 @@ impl Runner<'_> {
         for number in cluster.control_plane() {
             let machine = cluster.machines.get(number)?;
             self.records
-                .check(&cluster.api(machine, PROXY, "/v1")?, machine)?;
+                .check(&cluster.api(machine, PROXY_PORT, "/v1")?, machine)?;
         }
         for project in self.projects.values_mut() {
             project.reconnect()?;
@@ -160,7 +160,7 @@ impl Runner<'_> {
                 .check()
                 .map_err(|error| anyhow::anyhow!("{error:#}: in project p{}", project.number))?;
         }
-        poll(LIMIT_S, || cluster.status(cluster.server(0)?))
+        poll(TIMEOUT_S, || cluster.expect_green_status(cluster.server(0)?))
     }
 
     /// Checks, during a fault of machine `number`, that `hearth status` is green exactly when the probes
@@ -173,8 +173,8 @@ impl Runner<'_> {
             }
         }
         let observer = self.cluster.server_besides(number)?;
-        poll(LIMIT_S, || match (&probes, self.cluster.status(observer)) {
-            (Err(why), Ok(())) => anyhow::bail!("status is green although a probe fails: {why:#}"),
+        poll(TIMEOUT_S, || match (&probes, self.cluster.expect_green_status(observer)) {
+            (Err(error), Ok(())) => anyhow::bail!("status is green although a probe fails: {error:#}"),
             (Err(_), Err(_)) => Ok(()),
             (Ok(()), status) => status,
         })
@@ -185,7 +185,7 @@ impl Runner<'_> {
         for number in self.cluster.members() {
             let machine = self.cluster.machines.get(number)?;
             let probe = format!(
-                r#": </dev/tcp/127.0.0.1/{PLASMAVMC}; fallocate -l 64M "$HOME/probe"; rm "$HOME/probe""#
+                r#": </dev/tcp/127.0.0.1/{PLASMAVMC_PORT}; fallocate -l 64M "$HOME/probe"; rm "$HOME/probe""#
             );
             machine.shell(&probe).ok()?;
         }
@@ -222,17 +222,17 @@ impl Runner<'_> {
     fn drill(&self, number: usize) -> Result<()> {
         let cluster = self.cluster;
         let machines = self.cluster.machines;
-        let spare = machines.get(SPARE.into())?;
+        let spare = machines.get(SPARE_MACHINE.into())?;
         cluster
             .server(number)?
-            .done("cluster backup create --disks --wait")?;
+            .hearth_ok("cluster backup create --disks --wait")?;
         machines.share_kvm_verdict()?;
-        spare.done(&format!(
+        spare.hearth_ok(&format!(
             "cluster restore --drill {}",
             repository_options(machines)
         ))?;
-        spare.within(|| self.check_restored(spare))?;
-        spare.done("reset --yes").map(drop)
+        spare.in_network_namespace(|| self.check_restored(spare))?;
+        spare.hearth_ok("reset --yes").map(drop)
     }
 
     fn check_restored(&self, spare: &Machine) -> Result<()> {
@@ -246,14 +246,14 @@ impl Runner<'_> {
                 volume.disk.check(&download(&api, &volume.name)?, "a volume")?;
             }
             for vm in project.model.vms() {
-                let seen = listing.vm(&vm.name);
+                let vm_view = listing.vm(&vm.name);
                 let directory =
                     spare
                         .data()
-                        .join(format!("agent-{}/vms/{}", text(&seen["node"]), text(&seen["id"])));
-                let disk = match seen["boot_volume"].as_str() {
+                        .join(format!("agent-{}/vms/{}", text(&vm_view["node"]), text(&vm_view["id"])));
+                let disk = match vm_view["boot_volume"].as_str() {
                     Some(volume) => download(&api, volume)?,
-                    None => read_file(spare, &directory)?,
+                    None => read_disk_file(spare, &directory)?,
                 };
                 vm.root.check(&disk, "a root disk")?;
             }

@@ -14,20 +14,20 @@ const ALIGNMENT: usize = 1 << 20;
 /// The body has a 16-byte header that ends with the stream's length, followed by extents: an 8-byte offset, a
 /// 4-byte length, and the data. An extent of length zero ends the list. The decoded stream has NUL-terminated
 /// JSON metadata at offset 8, and then the disks, each aligned to `ALIGNMENT`.
-fn disks(body: &[u8]) -> Result<Vec<Disk>> {
-    let bytes = |at: usize, length: usize| body.get(at..at + length).context("the export is truncated");
-    let number = |at, length| {
+fn decode_disks(body: &[u8]) -> Result<Vec<Disk>> {
+    let bytes = |position: usize, length: usize| body.get(position..position + length).context("the export is truncated");
+    let read_be_int = |position, length| {
         anyhow::Ok(
-            bytes(at, length)?
+            bytes(position, length)?
                 .iter()
                 .fold(0, |sum, byte| (sum << 8) | usize::from(*byte)),
         )
     };
-    let mut stream = vec![0; number(8, 8)?];
-    let mut at = 16;
-    while let (offset, length @ 1..) = (number(at, 8)?, number(at + 8, 4)?) {
-        stream[offset..offset + length].copy_from_slice(bytes(at + 12, length)?);
-        at += 12 + length;
+    let mut stream = vec![0; read_be_int(8, 8)?];
+    let mut position = 16;
+    while let (offset, length @ 1..) = (read_be_int(position, 8)?, read_be_int(position + 8, 4)?) {
+        stream[offset..offset + length].copy_from_slice(bytes(position + 12, length)?);
+        position += 12 + length;
     }
     let vm: Value = serde_json::from_slice(stream[8..].split(|byte| *byte == 0).next().unwrap_or_default())?;
     let mut disks = vec![];
@@ -41,11 +41,11 @@ fn disks(body: &[u8]) -> Result<Vec<Disk>> {
 }
 
 pub(super) fn check(vm: &Vm, body: &[u8]) -> Result<()> {
-    let mut disks = disks(body)?;
+    let mut disks = decode_disks(body)?;
     vm.root.check(&disks.remove(0), "an exported root disk")?;
     for volume in vm.attached() {
-        let found = disks.iter().position(|disk| volume.disk.check(disk, "").is_ok());
-        disks.remove(found.with_context(|| format!("wrong bytes in an export: no disk is {}", volume.name))?);
+        let index = disks.iter().position(|disk| volume.disk.check(disk, "").is_ok());
+        disks.remove(index.with_context(|| format!("wrong bytes in an export: no disk is {}", volume.name))?);
     }
     ensure!(disks.is_empty(), "an export has a detached volume");
     Ok(())
@@ -58,11 +58,11 @@ impl Project<'_> {
             &format!("vm-imports?sparse=true&new_identity=true&name={name}"),
             body,
         )?;
-        let again = self
+        let re_export = self
             .api
             .call("GET", &format!("vms/{name}/export?sparse=true"), &Value::Null)?;
         ensure!(
-            disks(&again.bytes()?)? == disks(body)?,
+            decode_disks(&re_export.bytes()?)? == decode_disks(body)?,
             "wrong bytes in an imported VM"
         );
         self.purge("vms", name)

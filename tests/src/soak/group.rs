@@ -17,20 +17,20 @@ use super::model::{Model, Request};
 use super::project::Project;
 use super::requests::{Outcome, Pending};
 use super::script::{Item, name};
-use super::{LIMIT_S, poll};
+use super::{TIMEOUT_S, poll};
 
 impl Project<'_> {
     pub(super) fn run_group(&mut self, items: &[Item]) -> Result<()> {
         let node = text(&self.listing.vm(&self.model.vm.name)["node"]).to_owned();
         let crashes = items.contains(&Item::Crash);
         let submitted = self.submit_all(items, &node)?;
-        let writes = !crashes
+        let guest_may_write = !crashes
             && submitted
                 .iter()
                 .all(|(request, _)| request.action.allows_writes());
         let mut results = vec![];
         for (request, pending) in submitted {
-            let outcome = self.outcome(pending, writes)?;
+            let outcome = self.wait_for_outcome(pending, guest_may_write)?;
             self.cluster.journal.count(match outcome {
                 Outcome::Done(_) => "requests done",
                 Outcome::Refused(_) => "requests refused",
@@ -38,11 +38,11 @@ impl Project<'_> {
             });
             results.push((request, outcome));
         }
-        self.judge(&results, &node, crashes).map_err(|error| {
+        self.check_outcomes(&results, &node, crashes).map_err(|error| {
             let outcomes = results.iter().map(|(request, outcome)| match outcome {
                 Outcome::Done(_) => format!("{}: done", name(&request.action)),
-                Outcome::Refused(why) => format!("{}: refused, {why}", name(&request.action)),
-                Outcome::Failed(why) => format!("{}: failed, {why}", name(&request.action)),
+                Outcome::Refused(reason) => format!("{}: refused, {reason}", name(&request.action)),
+                Outcome::Failed(reason) => format!("{}: failed, {reason}", name(&request.action)),
             });
             anyhow::anyhow!("{error:#}: [{}]", Vec::from_iter(outcomes).join("; "))
         })
@@ -83,12 +83,12 @@ impl Project<'_> {
 
     /// Checks the outcomes against the model, and advances the model. A failed request can leave several
     /// valid states, so this tracks candidate models and finally adopts the first that the API confirms.
-    fn judge(&mut self, results: &[(Request, Outcome)], node: &str, crashed: bool) -> Result<()> {
-        let mut roots = vec![];
+    fn check_outcomes(&mut self, results: &[(Request, Outcome)], node: &str, crashed: bool) -> Result<()> {
+        let mut root_disks = vec![];
         let mut candidates = vec![self.model.clone()];
         for (index, (request, outcome)) in results.iter().enumerate() {
             let action = request.action;
-            let shown = name(&request.action);
+            let action_name = name(&request.action);
             let must_succeed = !crashed
                 && candidates.iter().all(|model| model.allows(request))
                 && (!matches!(action, Action::Migrate | Action::Replicate)
@@ -96,13 +96,13 @@ impl Project<'_> {
             let mut later = results[index + 1..]
                 .iter()
                 .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));
-            let may_end = later.any(|(later, _)| later.may_end(request));
+            let may_be_aborted = later.any(|(later, _)| later.may_abort(request));
             match outcome {
-                Outcome::Refused(_) if must_succeed && index == 0 && !may_end => {
-                    bail!("`{shown}` was refused")
+                Outcome::Refused(_) if must_succeed && index == 0 && !may_be_aborted => {
+                    bail!("`{action_name}` was refused")
                 }
-                Outcome::Failed(_) if must_succeed && !may_end => {
-                    bail!("`{shown}` was accepted and then failed")
+                Outcome::Failed(_) if must_succeed && !may_be_aborted => {
+                    bail!("`{action_name}` was accepted and then failed")
                 }
                 Outcome::Failed(_) if action.is_power() => {
                     // A superseded power request may have been carried out in part.
@@ -113,7 +113,7 @@ impl Project<'_> {
                     candidates.extend(carried_out);
                     candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
                 }
-                Outcome::Failed(_) if action == Action::Detach && may_end => self.may_drop_volume = true,
+                Outcome::Failed(_) if action == Action::Detach && may_be_aborted => self.may_drop_volume = true,
                 // An in-place restore shuts the guest down before it writes, and starts it again afterwards,
                 // so even a failed one may have restarted the guest.
                 Outcome::Failed(_) if action == Action::Overwrite => {
@@ -127,7 +127,7 @@ impl Project<'_> {
                     candidates.retain_mut(|model| model.apply(request).is_some());
                     let model = candidates
                         .first()
-                        .with_context(|| format!("`{shown}` is reported as done, but was impossible"))?;
+                        .with_context(|| format!("`{action_name}` is reported as done, but was impossible"))?;
                     if action == Action::Export {
                         super::export::check(&model.vm, body)?;
                     }
@@ -140,7 +140,7 @@ impl Project<'_> {
                     }
                 }
             }
-            roots.push(candidates[0].vm.root.clone());
+            root_disks.push(candidates[0].vm.root.clone());
         }
         if crashed {
             candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
@@ -155,49 +155,49 @@ impl Project<'_> {
         });
         poll(
             if crashed || restores || self.may_drop_volume {
-                LIMIT_S
+                TIMEOUT_S
             } else {
                 0
             },
-            || self.adopt(&candidates),
+            || self.adopt_matching_model(&candidates),
         )?;
         self.check_node(results, node)?;
         self.check_contents()?;
-        self.check_saved(results, &roots)
+        self.check_artifacts(results, &root_disks)
     }
 
     /// Makes the first candidate that matches the API's listing the current model.
-    fn adopt(&mut self, candidates: &[Model]) -> Result<()> {
+    fn adopt_matching_model(&mut self, candidates: &[Model]) -> Result<()> {
         self.listing = Listing::read(&self.api)?;
         let matching = candidates.iter().find(|model| self.listing.check(model).is_ok());
         self.model = matching.unwrap_or(&candidates[0]).clone();
         matching.map_or_else(|| self.listing.check(&self.model), |_| Ok(()))
     }
 
-    fn check_node(&self, results: &[(Request, Outcome)], before: &str) -> Result<()> {
+    fn check_node(&self, results: &[(Request, Outcome)], previous_node: &str) -> Result<()> {
         let is_move = |(request, outcome): &&(Request, Outcome)| {
             request.action == Action::Migrate && matches!(outcome, Outcome::Done(_))
         };
         let moves = results.iter().filter(is_move).count();
-        let now = text(&self.listing.vm(&self.model.vm.name)["node"]);
-        let is_unknown = before.is_empty() || now.is_empty() || moves > 1;
+        let current_node = text(&self.listing.vm(&self.model.vm.name)["node"]);
+        let is_unknown = previous_node.is_empty() || current_node.is_empty() || moves > 1;
         ensure!(
-            is_unknown || (now != before) == (moves == 1),
-            "wrong node: {now}, after {moves} migrations from {before}"
+            is_unknown || (current_node != previous_node) == (moves == 1),
+            "wrong node: {current_node}, after {moves} migrations from {previous_node}"
         );
         Ok(())
     }
 
     /// Checks created images and exports, and the lists of snapshots and backups. `roots` holds the expected
     /// root disk after each request.
-    fn check_saved(&mut self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
+    fn check_artifacts(&mut self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
         for ((request, outcome), root) in results.iter().zip(roots) {
             if let (Action::Export, Outcome::Done(body)) = (request.action, outcome) {
                 self.check_import(&request.new_name, body)?;
             }
             let image = &request.new_name;
             if request.action == Action::Image && matches!(outcome, Outcome::Done(_)) {
-                self.complete(&self.api.post(
+                self.wait_for_success(&self.api.post(
                     "volumes",
                     &json!({ "name": image, "image": image, "class": "shared" }),
                 )?)?;
@@ -206,28 +206,28 @@ impl Project<'_> {
                 self.api.delete(&format!("images/{image}"))?;
             }
         }
-        let uses = |word| {
+        let uses_route = |word| {
             results
                 .iter()
                 .any(|(request, _)| request.action.route().1.contains(word))
         };
         let vm = &mut self.model.vm;
-        if !vm.is_deleted && (uses("snapshots") || !vm.snapshots.is_empty()) {
+        if !vm.is_deleted && (uses_route("snapshots") || !vm.snapshots.is_empty()) {
             let listed = self.api.list(&format!("vms/{}/snapshots", vm.name))?;
             for volume in std::mem::take(&mut vm.changed_in_trash) {
                 for saved in &mut vm.snapshots {
-                    let seen = listed
+                    let listed_item = listed
                         .iter()
-                        .find(|seen| seen["name"] == saved.name)
-                        .and_then(|seen| seen["volumes"].as_array());
-                    let is_kept = seen.is_some_and(|seen| seen.contains(&json!(volume)));
+                        .find(|listed_item| listed_item["name"] == saved.name)
+                        .and_then(|listed_item| listed_item["volumes"].as_array());
+                    let is_kept = listed_item.is_some_and(|listed_item| listed_item.contains(&json!(volume)));
                     saved.volumes.retain(|old| old.name != volume || is_kept);
                 }
             }
             let is_ready = |name: &String| {
                 listed
                     .iter()
-                    .any(|seen| seen["name"] == *name && seen["state"] == "ready")
+                    .any(|listed_item| listed_item["name"] == *name && listed_item["state"] == "ready")
             };
             let names = Vec::from_iter(vm.snapshots.iter().map(|saved| &saved.name));
             ensure!(

@@ -8,14 +8,14 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::api::{Api, text};
-use super::cluster::{Cluster, IMAGE, PROXY, node_name};
+use super::cluster::{Cluster, IMAGE, PROXY_PORT, node_name};
 use super::events::Event;
 use super::guest::{CONTROL_PORT, Guest, SERVICE_PORT};
 use super::runner::Runner;
-use super::{LIMIT_S, poll, script};
+use super::{TIMEOUT_S, poll, script};
 use crate::Cmd;
 use crate::machines::Machine;
-use crate::sandbox::send;
+use crate::sandbox::send_signal;
 
 /// Deletes routes and rules, as systemd-networkd does with those that it has not configured.
 const DELETE_ROUTES: &str = r"ip route delete 10.77.0.0/16
@@ -28,11 +28,11 @@ const DROP_FORWARDED: &str =
 const FILTER_ARP: &str = "nft 'table arp other { chain c { type filter hook input priority 0; iifname eth0 arp daddr ip 10.77.0.0/16 drop
     iifname eth0 arp saddr ip 10.77.0.0/16 drop; }; }'; ip neighbor flush dev eth0";
 /// The load balancer's address. It is on a second link, which only `cable-pulled` creates.
-const BALANCER: &str = "10.91.0.100";
+const BALANCER_ADDRESS: &str = "10.91.0.100";
 
 /// The two guests and their resources. Consecutive faults of one machine share them, because creating the
 /// guests takes longer than most faults.
-pub(super) struct Scene<'a> {
+pub(super) struct HostFaultFixture<'a> {
     cluster: &'a Cluster<'a>,
     api: Api,
     number: usize,
@@ -45,44 +45,44 @@ pub(super) struct Scene<'a> {
 
 impl Runner<'_> {
     /// Injects a network fault on machine `number`, unless the cluster has only one machine. With
-    /// `keeps_scene`, the two guests are kept for the next event.
-    pub(super) fn run_host_event(&mut self, event: Event, number: usize, keeps_scene: bool) -> Result<()> {
+    /// `keep_fixture`, the two guests are kept for the next event.
+    pub(super) fn run_host_event(&mut self, event: Event, number: usize, keep_fixture: bool) -> Result<()> {
         let Some(other) = self.cluster.members().into_iter().find(|other| *other != number) else {
             return Ok(());
         };
-        let mut scene = match self.scene.take() {
-            Some(scene) => scene,
-            None => Scene::new(self.cluster, number, other)?,
+        let mut fixture = match self.scene.take() {
+            Some(fixture) => fixture,
+            None => HostFaultFixture::new(self.cluster, number, other)?,
         };
-        scene
-            .suffer(event)
+        fixture
+            .inject_fault(event)
             .with_context(|| format!("in `{} {number}`", script::name(&event)))?;
-        if !keeps_scene {
-            return scene.delete();
+        if !keep_fixture {
+            return fixture.delete();
         }
-        self.scene = Some(scene);
+        self.scene = Some(fixture);
         Ok(())
     }
 }
 
-impl<'a> Scene<'a> {
-    fn new(cluster: &'a Cluster<'a>, number: usize, other: usize) -> Result<Scene<'a>> {
+impl<'a> HostFaultFixture<'a> {
+    fn new(cluster: &'a Cluster<'a>, number: usize, other: usize) -> Result<HostFaultFixture<'a>> {
         let observer = cluster.server_besides(number)?;
-        let mut scene = Scene {
+        let mut fixture = HostFaultFixture {
             cluster,
-            api: cluster.api(observer, PROXY, "/v1/projects/default")?,
+            api: cluster.api(observer, PROXY_PORT, "/v1/projects/default")?,
             number,
             machine: cluster.machines.get(number)?,
             observer,
             guests: Vec::new(),
         };
-        scene.create(other)?;
-        Ok(scene)
+        fixture.create(other)?;
+        Ok(fixture)
     }
 
     fn create(&mut self, other: usize) -> Result<()> {
-        for (group, last) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
-            let rules = (CONTROL_PORT..=last).map(
+        for (group, last_port) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
+            let rules = (CONTROL_PORT..=last_port).map(
                 |port| json!({ "direction": "ingress", "peer": "anyone", "traffic": format!("udp:{port}") }),
             );
             self.api.post(
@@ -97,20 +97,20 @@ impl<'a> Scene<'a> {
                 "name": name, "image": IMAGE, "memory_bytes": 64 << 20, "disk_bytes": self.cluster.image.size(),
                 "security_groups": ["closed"], "nics": [{ "network": "back" }], "labels": { "soak": name },
             });
-            let others = |verb: &str| {
+            let for_other_nodes = |verb: &str| {
                 self.cluster
                     .members()
                     .into_iter()
                     .filter(|number| *number != host)
                     .try_for_each(|number| {
                         self.observer
-                            .done(&format!("node {verb} {}", node_name(number)))
+                            .hearth_ok(&format!("node {verb} {}", node_name(number)))
                             .map(drop)
                     })
             };
-            others("cordon")?;
+            for_other_nodes("cordon")?;
             let created = self.api.post("vms", &vm)?;
-            others("uncordon")?;
+            for_other_nodes("uncordon")?;
             ensure!(
                 created["node"] == node_name(host),
                 "the VM is on a cordoned node: {created}"
@@ -121,14 +121,14 @@ impl<'a> Scene<'a> {
                 address,
             )?);
         }
-        poll(LIMIT_S, || self.probe())
+        poll(TIMEOUT_S, || self.probe())
     }
 
     fn delete(&self) -> Result<()> {
         for name in ["near", "far"] {
             self.api.delete(&format!("vms/{name}?purge=true"))?;
         }
-        poll(LIMIT_S, || {
+        poll(TIMEOUT_S, || {
             ensure!(
                 self.api.list("vms")?.is_empty(),
                 "the event's VMs are not deleted"
@@ -152,44 +152,44 @@ impl<'a> Scene<'a> {
 
     /// Injects the fault, repairs it if the agent cannot, and checks that traffic recovers while the closed
     /// port stays closed.
-    fn suffer(&mut self, event: Event) -> Result<()> {
+    fn inject_fault(&mut self, event: Event) -> Result<()> {
         match event {
             Event::LinkFlap => self.shell("ip link set eth0 down; ip link set eth0 up")?,
             Event::RoutesDeleted => self.shell(DELETE_ROUTES)?,
             Event::SysctlsReset => self.shell(RESET_SYSCTLS)?,
-            Event::RulesetFlushed => self.behind_agents_back("nft flush ruleset")?,
+            Event::RulesetFlushed => self.run_with_agent_stopped("nft flush ruleset")?,
             Event::RulesetStale => {
                 self.set_group("open")?;
                 self.shell("(echo flush ruleset; nft list ruleset) >~/saved.nft")?;
                 self.set_group("closed")?;
                 // The agent has finished applying the change by the time it next reports its health.
-                poll(LIMIT_S, || self.cluster.status(self.observer))?;
+                poll(TIMEOUT_S, || self.cluster.expect_green_status(self.observer))?;
                 self.guests[0].service_ever_replied = false;
-                self.behind_agents_back("nft -f ~/saved.nft")?;
+                self.run_with_agent_stopped("nft -f ~/saved.nft")?;
             }
             Event::ForwardDrop => {
-                self.breaks(DROP_FORWARDED, "forward-drop")?;
+                self.inject_unrepairable_fault(DROP_FORWARDED, "forward-drop")?;
                 self.shell("nft delete table ip other")?;
             }
             Event::ArpFiltered => {
-                self.breaks(FILTER_ARP, "guests-unreachable")?;
+                self.inject_unrepairable_fault(FILTER_ARP, "guests-unreachable")?;
                 self.shell("nft delete table arp other")?;
             }
             Event::TapDeleted => {
                 let address = self.api.get("vms/near")?["address"].take();
-                self.breaks(
+                self.inject_unrepairable_fault(
                     &format!("ip link delete $(ip route show {address} | cut -d' ' -f3)"),
                     "host-network-drift",
                 )?;
-                self.trace_says("unknown")?;
-                self.observer.done("vm stop near --force --wait")?;
-                self.observer.done("vm start near --wait")?;
+                self.wait_for_trace_verdict("unknown")?;
+                self.observer.hearth_ok("vm stop near --force --wait")?;
+                self.observer.hearth_ok("vm start near --wait")?;
             }
             Event::CablePulled => self.pull_cable()?,
             _ => bail!("not an event of a host's network"),
         }
         let started = Instant::now();
-        poll(LIMIT_S, || self.probe())?;
+        poll(TIMEOUT_S, || self.probe())?;
         println!(
             "  {}: guests replied after {:.1?}",
             script::name(&event),
@@ -199,14 +199,14 @@ impl<'a> Scene<'a> {
             !self.guests.iter().any(|guest| guest.service_ever_replied),
             "a closed port has answered"
         );
-        self.trace_says("dropped")?;
-        poll(LIMIT_S, || self.cluster.status(self.observer))
+        self.wait_for_trace_verdict("dropped")?;
+        poll(TIMEOUT_S, || self.cluster.expect_green_status(self.observer))
     }
 
     fn set_group(&mut self, group: &str) -> Result<()> {
         self.observer
-            .done(&format!("vm nic update near 0 --security-group {group} --wait"))?;
-        poll(LIMIT_S, || {
+            .hearth_ok(&format!("vm nic update near 0 --security-group {group} --wait"))?;
+        poll(TIMEOUT_S, || {
             ensure!(
                 self.guests[0].info()?.is_port_open == (group == "open"),
                 "the port is not {group}"
@@ -217,35 +217,35 @@ impl<'a> Scene<'a> {
 
     /// Runs the script while the agent is stopped, and probes the closed port before the agent can repair
     /// anything.
-    fn behind_agents_back(&mut self, script: &str) -> Result<()> {
+    fn run_with_agent_stopped(&mut self, script: &str) -> Result<()> {
         let agent = self.machine.pid(&format!("agent-{}", node_name(self.number)))?;
-        send(agent, Signal::SIGSTOP);
+        send_signal(agent, Signal::SIGSTOP);
         let outcome = self.shell(script);
         // Ignore the result, because this probe only records whether the closed port replies.
         let _ = self.guests[0].info();
-        send(agent, Signal::SIGCONT);
+        send_signal(agent, Signal::SIGCONT);
         outcome
     }
 
     /// Injects a fault that the agent cannot repair. Checks that packets are lost and that `hearth status`
     /// reports `check`.
-    fn breaks(&mut self, script: &str, check: &str) -> Result<()> {
+    fn inject_unrepairable_fault(&mut self, script: &str, check: &str) -> Result<()> {
         self.shell(script)?;
         ensure!(self.probe().is_err(), "the fault has no effect");
-        self.status_says(check)
+        self.wait_for_critical_status(check)
     }
 
-    fn status_says(&self, check: &str) -> Result<()> {
-        poll(LIMIT_S, || {
+    fn wait_for_critical_status(&self, check: &str) -> Result<()> {
+        poll(TIMEOUT_S, || {
             self.observer
-                .ask("status")?
-                .says(&[&format!("critical: {check}")])
+                .hearth_output("status")?
+                .expect_text(&[&format!("critical: {check}")])
                 .map(drop)
         })
     }
 
-    fn trace_says(&self, verdict: &str) -> Result<()> {
-        poll(LIMIT_S, || {
+    fn wait_for_trace_verdict(&self, verdict: &str) -> Result<()> {
+        poll(TIMEOUT_S, || {
             let trace = self.api.get(&format!(
                 "network-trace?from=outside&to=near&traffic=udp:{SERVICE_PORT}"
             ))?;
@@ -260,7 +260,7 @@ impl<'a> Scene<'a> {
     /// Gives all machines a second link, creates a load balancer on it, and unplugs the node that hosts the
     /// load balancer.
     fn pull_cable(&self) -> Result<()> {
-        let ip = |words: &str| Cmd::new("ip").words(words).ok().map(drop);
+        let ip = |args: &str| Cmd::new("ip").words(args).ok().map(drop);
         ip("link add public address 02:00:00:00:91:fe up type bridge")?;
         ip("address add 10.91.0.254/24 dev public")?;
         for number in self.cluster.members() {
@@ -276,30 +276,30 @@ impl<'a> Scene<'a> {
                 .ok()?;
         }
         self.observer
-            .done(&format!("ip-pool create public --range {BALANCER}"))?;
-        self.observer.done(&format!(
+            .hearth_ok(&format!("ip-pool create public --range {BALANCER_ADDRESS}"))?;
+        self.observer.hearth_ok(&format!(
             "load-balancer create front --selector soak=near --listen udp:{CONTROL_PORT} --check none"
         ))?;
-        let answers = || {
-            poll(LIMIT_S, || {
-                Guest::new(std::net::UdpSocket::bind("10.91.0.254:0")?, BALANCER.parse()?)?.info()
+        let wait_for_balancer = || {
+            poll(TIMEOUT_S, || {
+                Guest::new(std::net::UdpSocket::bind("10.91.0.254:0")?, BALANCER_ADDRESS.parse()?)?.info()
             })
         };
-        answers()?;
-        let node = poll(LIMIT_S, || {
+        wait_for_balancer()?;
+        let node = poll(TIMEOUT_S, || {
             self.cluster
                 .number_of(text(&self.api.get("load-balancers/front")?["node"]))
         })?;
         ip(&format!("link set public{node} down"))?;
         let started = Instant::now();
-        answers().context("the load balancer stays on a node without carrier")?;
+        wait_for_balancer().context("the load balancer stays on a node without carrier")?;
         println!(
             "  the load balancer answered again after {:.1?}",
             started.elapsed()
         );
-        self.status_says(&format!("uplink-down on {}", node_name(node)))?;
+        self.wait_for_critical_status(&format!("uplink-down on {}", node_name(node)))?;
         self.api.delete("load-balancers/front")?;
-        self.observer.done("ip-pool delete public")?;
+        self.observer.hearth_ok("ip-pool delete public")?;
         for number in self.cluster.members() {
             ip(&format!("link delete public{number}"))?;
         }

@@ -38,22 +38,22 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Parser, Subcommand};
 
-use self::cluster::{Cluster, PROXY};
-use self::events::{Event, SPARE};
+use self::cluster::{Cluster, PROXY_PORT};
+use self::events::{Event, SPARE_MACHINE};
 use self::records::Records;
 use self::report::{Failure, Journal};
 use self::runner::Runner;
 use self::script::{Line, Step};
 pub use self::upgrade::{Scenario, run_from};
 use crate::machines::Machines;
-use crate::{Cmd, Need, store};
+use crate::{Cmd, Requirement, store};
 
 type Rng = rand_chacha::ChaCha8Rng;
 
 /// Minimum interval between polls. Polling is a large part of the cost of a run.
-const POLL: Duration = Duration::from_millis(200);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout of waits and requests, long enough that only a hang reaches it.
-const LIMIT_S: u64 = 120;
+const TIMEOUT_S: u64 = 120;
 
 /// The soak's command line.
 #[derive(Debug, Parser)]
@@ -134,18 +134,18 @@ pub fn run(args: &Args) -> Result<()> {
             minutes,
             no_events,
         } => {
-            let end = Instant::now() + Duration::from_secs(60 * minutes);
+            let deadline = Instant::now() + Duration::from_secs(60 * minutes);
             for seed in seed.unwrap_or_else(|| rand::random::<u32>().into()).. {
                 println!("seed {seed}");
-                let found = args.execute(
+                let seed_failures = args.execute(
                     &random::script(seed, !no_events),
                     Some(&output.join(seed.to_string())),
                 )?;
-                failures.extend(found.into_iter().map(|failure| Failure {
+                failures.extend(seed_failures.into_iter().map(|failure| Failure {
                     step: format!("seed {seed}, {}", failure.step),
                     ..failure
                 }));
-                if is_over(end) {
+                if should_stop(deadline) {
                     break;
                 }
             }
@@ -168,7 +168,7 @@ impl Args {
     fn with_cluster(&self, body: impl FnOnce(&mut Runner<'_>) -> Result<()> + Send) -> Result<()> {
         let scenario = |machines: &Machines| {
             if let Some(programs) = &self.from {
-                for number in 1..SPARE {
+                for number in 1..SPARE_MACHINE {
                     machines
                         .get(number.into())?
                         .install(std::path::absolute(programs.join("hearth"))?);
@@ -177,18 +177,18 @@ impl Args {
             let cluster = Cluster::start(machines, Journal::new(self.verbose))?;
             let mut runner = Runner::new(&cluster, self.workers.into())?;
             if self.from.is_some() {
-                Records::wait_until_served(&cluster.api(machines.get(1)?, PROXY, "/v1")?)?;
+                Records::wait_until_served(&cluster.api(machines.get(1)?, PROXY_PORT, "/v1")?)?;
             }
             body(&mut runner)
         };
         let needs = [
-            store::NEED,
-            Need::Program("mkfs.ext4", "e2fsprogs"),
-            Need::Program("gcc", "build-essential"),
+            store::NEEDS_ETCDCTL,
+            Requirement::Program("mkfs.ext4", "e2fsprogs"),
+            Requirement::Program("gcc", "build-essential"),
         ];
         let outcome = std::thread::scope(|scope| {
             scope
-                .spawn(|| Machines::scenario_in_memory(SPARE, &needs, scenario))
+                .spawn(|| Machines::scenario_in_memory(SPARE_MACHINE, &needs, scenario))
                 .join()
         });
         outcome.map_err(|_| anyhow!("the soak panicked"))?
@@ -226,19 +226,19 @@ impl Args {
     }
 
     fn report(&self, failures: &[Failure], output: &Path) -> Result<()> {
-        let end = Instant::now() + Duration::from_secs(self.shorten);
-        let from = self
+        let deadline = Instant::now() + Duration::from_secs(self.shorten);
+        let from_flag = self
             .from
             .as_ref()
             .map(|programs| format!(" --from {}", programs.display()))
             .unwrap_or_default();
         let mut report = String::new();
         for (index, failure) in failures.iter().enumerate() {
-            let script = script::print(&self.shortened(failure, end)?);
+            let script = script::print(&self.shrink_script(failure, deadline)?);
             let file = output.join(format!("{}.soak", index + 1));
             fs::write(&file, format!("# {}\n{script}", failure.step))?;
             report += &format!(
-                "\n{}: {}\n{script}cargo xtask soak replay {}{from}\n",
+                "\n{}: {}\n{script}cargo xtask soak replay {}{from_flag}\n",
                 failure.step,
                 failure.message,
                 file.display()
@@ -258,12 +258,12 @@ impl Args {
     }
 
     /// Shrinks a failure's script to a shorter one that fails in the same way, giving up at the deadline.
-    fn shortened(&self, failure: &Failure, end: Instant) -> Result<Vec<Line>> {
-        if is_over(end) {
+    fn shrink_script(&self, failure: &Failure, deadline: Instant) -> Result<Vec<Line>> {
+        if should_stop(deadline) {
             return Ok(failure.script.clone());
         }
         println!("shortening the script of: {}", failure.step);
-        let recurs = |found: Vec<Failure>| found.iter().any(|other| other.kind() == failure.kind());
+        let is_same_failure = |failures: Vec<Failure>| failures.iter().any(|other| other.kind() == failure.kind());
         let joins = failure
             .script
             .iter()
@@ -279,8 +279,8 @@ impl Args {
             self.with_cluster(|runner| {
                 runner.run(joins)?;
                 let mut fails = |lines: &[Line]| {
-                    (!is_over(end) && runner.run(lines).is_ok())
-                        .then(|| recurs(runner.cluster.journal.take_failures()))
+                    (!should_stop(deadline) && runner.run(lines).is_ok())
+                        .then(|| is_same_failure(runner.cluster.journal.take_failures()))
                 };
                 if requests == rest || fails(&requests) == Some(true) {
                     rest = shorten::shorten(requests, fails);
@@ -290,8 +290,8 @@ impl Args {
             })?;
         }
         if needs_events {
-            let attempt = |lines: &[Line]| self.execute(&[joins, lines].concat(), None).is_ok_and(recurs);
-            rest = shorten::shorten(rest, |lines| (!is_over(end)).then(|| attempt(lines)));
+            let attempt = |lines: &[Line]| self.execute(&[joins, lines].concat(), None).is_ok_and(is_same_failure);
+            rest = shorten::shorten(rest, |lines| (!should_stop(deadline)).then(|| attempt(lines)));
         }
         Ok([joins, &rest].concat())
     }
@@ -299,20 +299,20 @@ impl Args {
 
 /// Retries `attempt` with a growing interval until it succeeds. On timeout or Ctrl-C, returns the last error
 /// unchanged.
-fn poll<T>(limit_s: u64, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+fn poll<T>(timeout_s: u64, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let start = Instant::now();
     loop {
         match attempt() {
-            Err(_) if !is_over(start + Duration::from_secs(limit_s)) => {
-                std::thread::sleep((start.elapsed() / 2).clamp(POLL, Duration::from_secs(1)));
+            Err(_) if !should_stop(start + Duration::from_secs(timeout_s)) => {
+                std::thread::sleep((start.elapsed() / 2).clamp(MIN_POLL_INTERVAL, Duration::from_secs(1)));
             }
             outcome => return outcome,
         }
     }
 }
 
-fn is_over(end: Instant) -> bool {
-    Instant::now() >= end || interrupt::is_requested()
+fn should_stop(deadline: Instant) -> bool {
+    Instant::now() >= deadline || interrupt::is_requested()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

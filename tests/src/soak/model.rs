@@ -38,7 +38,7 @@ pub(super) struct Volume {
 
 /// The disks captured by a snapshot or a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Saved {
+pub(super) struct RestorePoint {
     pub(super) name: String,
     pub(super) root: Disk,
     pub(super) volumes: Vec<Volume>,
@@ -64,8 +64,8 @@ pub(super) struct Vm {
     /// them.
     pub(super) changed_in_trash: Vec<String>,
     pub(super) deleted_volume: Option<Volume>,
-    pub(super) snapshots: Vec<Saved>,
-    pub(super) backups: Vec<Saved>,
+    pub(super) snapshots: Vec<RestorePoint>,
+    pub(super) backups: Vec<RestorePoint>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -98,9 +98,9 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// Like [`Action::may_end`], but deleting an unfinished snapshot also cancels its creation.
-    pub(super) fn may_end(&self, earlier: &Request) -> bool {
-        self.action.may_end(earlier.action)
+    /// Like [`Action::may_abort`], but deleting an unfinished snapshot also cancels its creation.
+    pub(super) fn may_abort(&self, earlier: &Request) -> bool {
+        self.action.may_abort(earlier.action)
             || (self.action == Action::DeleteSnapshot && self.snapshot == earlier.new_name)
     }
 }
@@ -121,8 +121,8 @@ impl Vm {
             .any(|saved| saved.name == volume.name)
     }
 
-    fn save(&self, name: &str) -> Saved {
-        Saved {
+    fn restore_point(&self, name: &str) -> RestorePoint {
+        RestorePoint {
             name: name.to_owned(),
             root: self.root.clone(),
             volumes: self.attached().cloned().collect(),
@@ -146,8 +146,8 @@ impl Vm {
     }
 }
 
-fn find(all: &[Saved], name: &str) -> Option<Saved> {
-    all.iter().find(|saved| saved.name == name).cloned()
+fn find_restore_point(points: &[RestorePoint], name: &str) -> Option<RestorePoint> {
+    points.iter().find(|saved| saved.name == name).cloned()
 }
 
 impl Model {
@@ -167,7 +167,7 @@ impl Model {
     }
 
     /// Returns the state that a lane starts in, for planning steps without running them.
-    pub(super) fn planned(storage: Storage) -> Model {
+    pub(super) fn for_planning(storage: Storage) -> Model {
         let mut model = Model::new(storage, &Disk::zeros(MIB));
         for action in [Action::CreateVolume, Action::Attach] {
             model.apply(&model.request(action, 0, 0));
@@ -191,8 +191,8 @@ impl Model {
     /// Builds the request for an action. `choice` selects a snapshot, backup or volume, counting from the
     /// newest. `serial` determines the name of any resource that is created.
     pub(super) fn request(&self, action: Action, choice: u32, serial: u32) -> Request {
-        fn choose<T>(all: &[T], choice: u32) -> Option<&T> {
-            all.iter().rev().nth(choice as usize % all.len().max(1))
+        fn choose<T>(items: &[T], choice: u32) -> Option<&T> {
+            items.iter().rev().nth(choice as usize % items.len().max(1))
         }
         let vm = &self.vm;
         let name = |name: Option<&String>| name.map_or("none", String::as_str).to_owned();
@@ -316,7 +316,7 @@ impl Model {
             DeleteVolume => vm.deleted_volume = Some(vm.volumes.remove(volume?)),
             UndeleteVolume => vm.volumes.push(vm.deleted_volume.take()?),
             DeleteBackup => vm.backups.retain(|saved| saved.name != request.backup),
-            Restore => self.add_copy(name, find(&self.vm.backups, &request.backup)?),
+            Restore => self.add_copy(name, find_restore_point(&self.vm.backups, &request.backup)?),
             Delete | Stop | ForceStop | Unrescue if vm.is_deleted => {}
             Resume if vm.power == Power::Stopped => {}
             Undelete => {
@@ -348,15 +348,15 @@ impl Model {
             }
             Migrate | MoveRoot | RunReplication => {}
             Replicate | Unreplicate => vm.is_replicated = request.action == Replicate,
-            Snapshot => vm.snapshots.push(vm.save(name)),
-            Backup => vm.backups.push(vm.save(name)),
+            Snapshot => vm.snapshots.push(vm.restore_point(name)),
+            Backup => vm.backups.push(vm.restore_point(name)),
             DeleteSnapshot => vm.snapshots.retain(|saved| saved.name != request.snapshot),
-            Rollback => self.revert(find(&self.vm.snapshots, &request.snapshot)?),
-            Overwrite => self.revert(find(&self.vm.backups, &request.backup)?),
-            Clone => self.add_copy(name, self.vm.save(name)),
+            Rollback => self.revert(find_restore_point(&self.vm.snapshots, &request.snapshot)?),
+            Overwrite => self.revert(find_restore_point(&self.vm.backups, &request.backup)?),
+            Clone => self.add_copy(name, self.vm.restore_point(name)),
             CloneSnapshot => {
                 // As in a rollback, the disks keep their current sizes.
-                let mut saved = find(&vm.snapshots, &request.snapshot)?;
+                let mut saved = find_restore_point(&vm.snapshots, &request.snapshot)?;
                 saved.root.grow_to(vm.root.size());
                 for volume in &mut saved.volumes {
                     volume.disk.grow_to(vm.volume(&volume.name)?.disk.size());
@@ -374,7 +374,7 @@ impl Model {
 
     /// Restores the disks in place. Each saved volume is matched to an attached one by name or else by
     /// origin, and is recreated if there is none.
-    fn revert(&mut self, saved: Saved) {
+    fn revert(&mut self, saved: RestorePoint) {
         self.vm.restart_if_on();
         self.vm.root.replace(&saved.root);
         for old in saved.volumes {
@@ -382,9 +382,9 @@ impl Model {
                 self.vm
                     .volumes
                     .iter()
-                    .position(|now| now.is_attached && is_same(now))
+                    .position(|current| current.is_attached && is_same(current))
             };
-            match position(&|now| now.name == old.name).or_else(|| position(&|now| now.origin == old.origin))
+            match position(&|current| current.name == old.name).or_else(|| position(&|current| current.origin == old.origin))
             {
                 Some(index) => self.vm.volumes[index].disk.replace(&old.disk),
                 None => self.vm.volumes.push(self.recreated(&self.vm.name, old)),
@@ -392,7 +392,7 @@ impl Model {
         }
     }
 
-    fn add_copy(&mut self, name: &str, saved: Saved) {
+    fn add_copy(&mut self, name: &str, saved: RestorePoint) {
         self.copies.push(Vm {
             name: name.to_owned(),
             root: saved.root,

@@ -12,9 +12,9 @@ use super::script::{Item, Pair, Step};
 
 /// Maximum number of pairs that share one VM. A larger batch would save little time and would lengthen the
 /// script of a failure.
-const BATCH: usize = 24;
+const MAX_PAIRS_PER_BATCH: usize = 24;
 /// Serial number for requests that are only simulated on the model. It is higher than that of any real name.
-const PLANNED: u32 = 1 << 30;
+const SIMULATED_SERIAL: u32 = 1 << 30;
 
 /// Which pairs to run.
 #[derive(Debug, clap::Args)]
@@ -38,11 +38,11 @@ pub(super) struct Selection {
     #[arg(long, default_value = "mixed")]
     pub(super) storage: Storage,
     /// Only the Kth of N equal shares
-    #[arg(long, value_name = "K/N", default_value = "1/1", value_parser = shard)]
+    #[arg(long, value_name = "K/N", default_value = "1/1", value_parser = parse_shard)]
     shard: (usize, usize),
 }
 
-fn shard(text: &str) -> Result<(usize, usize)> {
+fn parse_shard(text: &str) -> Result<(usize, usize)> {
     let (index, count) = text.split_once('/').context("expected K/N")?;
     let index = index.parse()?;
     let count = count.parse()?;
@@ -60,8 +60,8 @@ impl Selection {
             Action::MAIN
         };
         let [firsts, seconds] =
-            [&self.first, &self.second].map(|given| if given.is_empty() { default } else { given });
-        let fresh = Model::planned(self.storage);
+            [&self.first, &self.second].map(|selected| if selected.is_empty() { default } else { selected });
+        let initial_model = Model::for_planning(self.storage);
         let mut pairs = vec![];
         for (&first, &power) in firsts
             .iter()
@@ -73,7 +73,7 @@ impl Selection {
                 second,
                 overlaps,
             };
-            if preparation(&fresh, pair(first, false)).is_some() {
+            if plan_preparation(&initial_model, pair(first, false)).is_some() {
                 pairs.extend(
                     seconds
                         .iter()
@@ -83,9 +83,9 @@ impl Selection {
         }
         pairs.retain(|pair| pair.overlaps || pair.second != Action::Cancel);
         pairs.retain(|pair| self.overlap.is_none_or(|overlaps| overlaps == pair.overlaps));
-        let size = BATCH.min(pairs.len().div_ceil(8)).max(1);
+        let batch_size = MAX_PAIRS_PER_BATCH.min(pairs.len().div_ceil(8)).max(1);
         pairs
-            .chunks(size)
+            .chunks(batch_size)
             .skip(self.shard.0 - 1)
             .step_by(self.shard.1)
             .map(<[Pair]>::to_vec)
@@ -95,7 +95,7 @@ impl Selection {
 
 /// Searches the model breadth-first for the shortest sequence of actions after which the pair's first action
 /// must succeed. Prefers a state in which the second action must succeed too and a volume is attached.
-fn preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
+fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
     use Action::{Attach, CreateVolume, ForceStop, Pause, Resume, Start, Undelete, Unrescue};
     let common = [
         Undelete,
@@ -107,8 +107,8 @@ fn preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
         Pause,
         ForceStop,
     ];
-    let moves = [pair.first.prerequisites(), pair.second.prerequisites(), &common].concat();
-    let mut queue = VecDeque::from([(model.clone(), vec![], PLANNED + 2)]);
+    let candidate_actions = [pair.first.prerequisites(), pair.second.prerequisites(), &common].concat();
+    let mut queue = VecDeque::from([(model.clone(), vec![], SIMULATED_SERIAL + 2)]);
     let mut visited = BTreeSet::new();
     let mut best = None;
     while let Some((model, path, serial)) = queue.pop_front() {
@@ -134,10 +134,10 @@ fn preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
             continue;
         }
         if let Some(next) = model
-            .after(pair.first, 0, PLANNED)
+            .after(pair.first, 0, SIMULATED_SERIAL)
             .filter(|_| vm.power == pair.power)
         {
-            let allows_second = next.after(pair.second, 0, PLANNED + 1).is_some();
+            let allows_second = next.after(pair.second, 0, SIMULATED_SERIAL + 1).is_some();
             let score = [
                 allows_second,
                 !vm.is_deleted,
@@ -151,7 +151,7 @@ fn preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
                 best = Some((score, path.clone()));
             }
         }
-        for &action in moves
+        for &action in candidate_actions
             .iter()
             .filter(|action| **action != CreateVolume || volume.is_none())
         {
@@ -193,12 +193,12 @@ impl Project<'_> {
         }
         // Verify the contents of the trash, a paused guest's memory, snapshots and backups by using them.
         self.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete, Action::Resume])?;
-        for (saves, reads) in [
+        for (save_action, read_action) in [
             (Action::Snapshot, Action::CloneSnapshot),
             (Action::Backup, Action::Restore),
         ] {
-            if first == saves || second == saves {
-                self.run_if_allowed(&[reads])?;
+            if first == save_action || second == save_action {
+                self.run_if_allowed(&[read_action])?;
             }
         }
         if !self.model.copies.is_empty() || !self.model.volume_copies.is_empty() {
@@ -212,7 +212,7 @@ impl Project<'_> {
 
     fn prepare(&mut self, pair: Pair) -> Result<()> {
         for action in
-            preparation(&self.model, pair).context("the first action is not possible in that state")?
+            plan_preparation(&self.model, pair).context("the first action is not possible in that state")?
         {
             self.write_if_running()?;
             self.run(&action.into())?;
@@ -230,7 +230,7 @@ impl Project<'_> {
 
     pub(super) fn run_if_allowed(&mut self, actions: &[Action]) -> Result<()> {
         for &action in actions {
-            if self.model.after(action, 0, PLANNED).is_some() {
+            if self.model.after(action, 0, SIMULATED_SERIAL).is_some() {
                 self.run(&action.into())?;
             }
         }
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn every_action_can_be_prepared() {
-        let fresh = Model::planned(Storage::Mixed);
+        let initial_model = Model::for_planning(Storage::Mixed);
         for &first in Action::value_variants()
             .iter()
             .filter(|action| **action != Action::Cancel)
@@ -258,7 +258,7 @@ mod tests {
             assert!(
                 Power::value_variants()
                     .iter()
-                    .any(|power| preparation(&fresh, pair(power)).is_some()),
+                    .any(|power| plan_preparation(&initial_model, pair(power)).is_some()),
                 "{first:?}"
             );
         }

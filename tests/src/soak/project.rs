@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use super::action::Action;
 use super::api::{Api, text};
 use super::check::Listing;
-use super::cluster::{Cluster, IMAGE, PLASMAVMC};
+use super::cluster::{Cluster, IMAGE, PLASMAVMC_PORT};
 use super::disk::{Fill, MIB};
 use super::guest::{CONTROL_PORT, SERVICE_PORT};
 use super::model::{Model, Power, Storage};
 use super::script::{Item, Line, Step};
-use super::{LIMIT_S, Rng, poll};
+use super::{TIMEOUT_S, Rng, poll};
 
 pub(super) struct Project<'a> {
     pub(super) cluster: &'a Cluster<'a>,
@@ -37,7 +37,7 @@ pub(super) struct Project<'a> {
 fn connect(cluster: &Cluster<'_>, number: usize) -> Result<Api> {
     cluster.api(
         cluster.server(number)?,
-        PLASMAVMC,
+        PLASMAVMC_PORT,
         &format!("/v1/projects/p{number}"),
     )
 }
@@ -94,11 +94,11 @@ impl<'a> Project<'a> {
 
     fn create(&mut self, storage: Storage) -> Result<()> {
         // Servers learn of a new project asynchronously, through a watch.
-        poll(LIMIT_S, || self.api.get("quota"))?;
-        for (group, last) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
+        poll(TIMEOUT_S, || self.api.get("quota"))?;
+        for (group, last_port) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
             let rule =
                 |port| json!({ "direction": "ingress", "peer": "anyone", "traffic": format!("udp:{port}") });
-            let rules = Vec::from_iter((CONTROL_PORT..=last).map(rule));
+            let rules = Vec::from_iter((CONTROL_PORT..=last_port).map(rule));
             self.api
                 .post("security-groups", &json!({ "name": group, "rules": rules }))?;
         }
@@ -109,7 +109,7 @@ impl<'a> Project<'a> {
             "name": self.model.vm.name, "image": IMAGE, "memory_bytes": 64 * MIB, "disk_bytes": self.cluster.image.size(),
             "security_groups": ["closed"], "volume_class": (storage == Storage::Shared).then_some("shared"),
         });
-        self.complete(&self.api.post("vms", &vm)?)?;
+        self.wait_for_success(&self.api.post("vms", &vm)?)?;
         self.listing = Listing::read(&self.api)?;
         for action in [Action::CreateVolume, Action::Attach] {
             self.run_group(&[Item::Request(action, 0)])?;
@@ -149,16 +149,16 @@ impl<'a> Project<'a> {
     }
 
     /// Returns the operation if it has finished.
-    pub(super) fn ended(&self, id: &str) -> Result<Option<Value>> {
+    pub(super) fn finished_operation(&self, id: &str) -> Result<Option<Value>> {
         let operation = self.api.get(&format!("operations/{id}"))?;
         Ok(matches!(text(&operation["state"]), "done" | "failed").then_some(operation))
     }
 
     /// Waits for the operation that `response` refers to, and fails unless it succeeds.
-    pub(super) fn complete(&self, response: &Value) -> Result<()> {
+    pub(super) fn wait_for_success(&self, response: &Value) -> Result<()> {
         let id = text(&response["operation"]);
-        let operation = poll(LIMIT_S, || {
-            self.ended(id)
+        let operation = poll(TIMEOUT_S, || {
+            self.finished_operation(id)
                 .transpose()
                 .ok_or_else(|| anyhow::anyhow!("an operation does not end: {response}"))
         })??;
@@ -172,7 +172,7 @@ impl<'a> Project<'a> {
     }
 
     pub(super) fn purge(&self, collection: &str, name: &str) -> Result<()> {
-        self.complete(&self.api.delete(&format!("{collection}/{name}?purge=true"))?)
+        self.wait_for_success(&self.api.delete(&format!("{collection}/{name}?purge=true"))?)
     }
 
     fn prune(&mut self) -> Result<()> {
@@ -189,7 +189,7 @@ impl<'a> Project<'a> {
     }
 
     pub(super) fn empty_trash(&self) -> Result<()> {
-        poll(LIMIT_S, || {
+        poll(TIMEOUT_S, || {
             let items = self.api.list("trash")?;
             for item in &items {
                 self.api.delete(&format!("trash/{}", text(&item["id"])))?;
@@ -233,7 +233,7 @@ impl<'a> Project<'a> {
         {
             self.purge("volumes", text(&volume["name"]))?;
         }
-        poll(LIMIT_S, || {
+        poll(TIMEOUT_S, || {
             let volumes = self.api.list("volumes")?;
             ensure!(
                 volumes.is_empty(),

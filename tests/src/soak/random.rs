@@ -18,7 +18,7 @@ const LANES: [(&str, Storage); 4] = [
     ("d", Storage::Local),
 ];
 /// Number of steps that each lane runs between two events.
-const STEPS: usize = 5;
+const STEPS_BETWEEN_EVENTS: usize = 5;
 
 /// Generates a script that contains every event: the cluster grows to three machines, suffers each fault,
 /// shrinks to one machine and grows again.
@@ -32,8 +32,8 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
     for event in generator.events() {
         for ((lane, storage), model) in LANES.iter().zip(&mut models) {
             let mut steps = Vec::from_iter(model.is_none().then_some(Step::Create(*storage)));
-            let model = model.get_or_insert_with(|| Model::planned(*storage));
-            for _ in 0..STEPS {
+            let model = model.get_or_insert_with(|| Model::for_planning(*storage));
+            for _ in 0..STEPS_BETWEEN_EVENTS {
                 steps.push(generator.step(model));
                 steps.extend(
                     (model.vm.power == Power::Running)
@@ -84,7 +84,7 @@ impl Generator {
         ] {
             episodes.push(vec![Some((fault, self.rng.random_range(1..=3)))]);
         }
-        for fault in Event::OF_HOSTS {
+        for fault in Event::HOST_NETWORK_FAULTS {
             episodes.push(vec![Some((fault, self.rng.random_range(1..=3)))]);
         }
         episodes.shuffle(&mut self.rng);
@@ -104,12 +104,12 @@ impl Generator {
         let mut items = vec![self.request(model, &[])];
         // An undelete runs alone, because the model learns only from the API, before the next step, which
         // volumes the VM's snapshots still include.
-        let most = if matches!(items[0], Item::Request(Action::Undelete, _)) {
+        let max_items = if matches!(items[0], Item::Request(Action::Undelete, _)) {
             1
         } else {
             4
         };
-        while items.len() < most && self.rng.random_ratio(1, 3) {
+        while items.len() < max_items && self.rng.random_ratio(1, 3) {
             if self.rng.random() {
                 items.push(Item::SleepMs(self.rng.random_range(0..400)));
             }

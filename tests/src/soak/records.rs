@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::api::Api;
-use super::{LIMIT_S, poll};
+use super::{TIMEOUT_S, poll};
 use crate::machines::Machine;
 
 const ZONE: &str = "soak.test";
@@ -37,7 +37,7 @@ impl Records {
     pub(super) fn wait_until_served(api: &Api) -> Result<()> {
         DATABASES
             .iter()
-            .try_for_each(|name| poll(LIMIT_S, || api.delete(&format!("databases/{name}/keys/k0"))).map(drop))
+            .try_for_each(|name| poll(TIMEOUT_S, || api.delete(&format!("databases/{name}/keys/k0"))).map(drop))
     }
 
     /// Runs one round of changes that add, overwrite and delete keys and records.
@@ -73,7 +73,7 @@ impl Records {
     /// a wrong value fails at once.
     pub(super) fn check(&self, api: &Api, name_server: &Machine) -> Result<()> {
         for (path, expected) in &self.keys {
-            let seen = poll(LIMIT_S, || {
+            let actual = poll(TIMEOUT_S, || {
                 let response = api.call("GET", path, &Value::Null)?;
                 Ok(if response.status == 404 {
                     None
@@ -81,18 +81,18 @@ impl Records {
                     Some(String::from_utf8(response.bytes()?)?)
                 })
             });
-            let seen = seen.context("a database key cannot be read")?;
+            let actual = actual.context("a database key cannot be read")?;
             ensure!(
-                seen == *expected,
-                "wrong database key: {path} is {seen:?} instead of {expected:?}"
+                actual == *expected,
+                "wrong database key: {path} is {actual:?} instead of {expected:?}"
             );
         }
         self.addresses.iter().try_for_each(|(name, expected)| {
-            poll(LIMIT_S, || {
-                let seen = resolve(name_server, name)?;
+            poll(TIMEOUT_S, || {
+                let actual = resolve(name_server, name)?;
                 ensure!(
-                    seen == *expected,
-                    "wrong DNS record: {name} is {seen:?} instead of {expected:?}"
+                    actual == *expected,
+                    "wrong DNS record: {name} is {actual:?} instead of {expected:?}"
                 );
                 Ok(())
             })

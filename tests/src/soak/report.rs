@@ -55,12 +55,12 @@ impl Journal {
         lock(&self.lines).push((project, line));
     }
 
-    pub(super) fn count(&self, what: &'static str) {
+    pub(super) fn count(&self, counter: &'static str) {
         let count = *lock(&self.counts)
-            .entry(what)
+            .entry(counter)
             .and_modify(|count| *count += 1)
             .or_insert(1);
-        if what == "pairs" && count.is_multiple_of(100) {
+        if counter == "pairs" && count.is_multiple_of(100) {
             self.print_counts();
         }
     }
@@ -69,7 +69,7 @@ impl Journal {
         let counts = Vec::from_iter(
             lock(&self.counts)
                 .iter()
-                .map(|(what, count)| format!("{count} {what}")),
+                .map(|(counter, count)| format!("{count} {counter}")),
         );
         self.print(None, &counts.join(", "));
     }
@@ -81,10 +81,10 @@ impl Journal {
         }
         self.print(project, &format!("FAILED {step}: {error:#}"));
         let lines = lock(&self.lines);
-        let own = lines
+        let relevant_lines = lines
             .iter()
             .filter(|(owner, _)| owner.is_none() || project.is_none() || *owner == project);
-        let script = own.map(|(_, line)| line.clone()).collect();
+        let script = relevant_lines.map(|(_, line)| line.clone()).collect();
         lock(&self.failures).push(Failure {
             step: step.to_owned(),
             message: format!("{error:#}"),

@@ -11,14 +11,14 @@ use super::api::{Response, text};
 use super::cluster::IMAGE;
 use super::model::{Request, Storage};
 use super::project::Project;
-use super::{LIMIT_S, POLL, poll};
+use super::{TIMEOUT_S, MIN_POLL_INTERVAL, poll};
 
 /// How long an upload delays its body, so that the next request arrives while the upload is running.
-const OVERLAP: Duration = Duration::from_millis(100);
+const UPLOAD_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of times that a guest writes during one operation.
 const WRITE_ROUNDS: u32 = 4;
 /// A well-formed id that matches no resource.
-const NO_ID: &str = "00000000-0000-7000-8000-000000000000";
+const NONEXISTENT_ID: &str = "00000000-0000-7000-8000-000000000000";
 
 /// A submitted request whose outcome may not be known yet.
 pub(super) enum Pending {
@@ -49,7 +49,7 @@ impl Project<'_> {
                 let mut exchange = self.api.begin_upload(&format!("{path}?raw=true"), bytes.len())?;
                 if exchange.read_head()? == 100 {
                     return Ok(Pending::Transfer(thread::spawn(move || {
-                        thread::sleep(OVERLAP);
+                        thread::sleep(UPLOAD_DELAY);
                         exchange.write(&bytes)?;
                         exchange.finish()
                     })));
@@ -84,7 +84,7 @@ impl Project<'_> {
                 let exchange = self.api.begin(method, &path, &body)?;
                 let transfer = thread::spawn(|| exchange.finish());
                 while !transfer.is_finished() && count()? == before {
-                    thread::sleep(OVERLAP / 4);
+                    thread::sleep(UPLOAD_DELAY / 4);
                 }
                 return Ok(Pending::Transfer(transfer));
             }
@@ -108,13 +108,13 @@ impl Project<'_> {
     pub(super) fn is_unfinished(&self, pending: &Pending) -> Result<bool> {
         Ok(match pending {
             Pending::Ended(_) => false,
-            Pending::Operation(id) => self.ended(id)?.is_none(),
+            Pending::Operation(id) => self.finished_operation(id)?.is_none(),
             Pending::Transfer(thread) => !thread.is_finished(),
         })
     }
 
     /// Waits for the request to finish. If `writes` is set, the guest keeps writing in the meantime.
-    pub(super) fn outcome(&mut self, pending: Pending, writes: bool) -> Result<Outcome> {
+    pub(super) fn wait_for_outcome(&mut self, pending: Pending, writes: bool) -> Result<Outcome> {
         let id = match pending {
             Pending::Ended(outcome) => return Ok(outcome),
             Pending::Operation(id) => id,
@@ -128,15 +128,15 @@ impl Project<'_> {
             }
         };
         let mut rounds = 0..if writes { WRITE_ROUNDS } else { 0 };
-        thread::sleep(POLL);
+        thread::sleep(MIN_POLL_INTERVAL);
         let mut step = || {
             if rounds.next().is_some() {
                 let seed = self.next_serial();
                 self.write(seed)?;
             }
-            self.ended(&id)
+            self.finished_operation(&id)
         };
-        let Ok(operation) = poll(LIMIT_S, || step().transpose().context("unfinished")) else {
+        let Ok(operation) = poll(TIMEOUT_S, || step().transpose().context("unfinished")) else {
             bail!(
                 "an operation does not end: {}",
                 self.api.get(&format!("operations/{id}"))?
@@ -155,7 +155,7 @@ impl Project<'_> {
                 ("{vm}", _) => &request.vm,
                 ("{volume}", _) => &request.volume,
                 ("{snapshot}", _) => &request.snapshot,
-                ("{backup}", _) => self.backup_ids.get(&request.backup).map_or(NO_ID, String::as_str),
+                ("{backup}", _) => self.backup_ids.get(&request.backup).map_or(NONEXISTENT_ID, String::as_str),
                 ("{index}", _) => "1",
                 ("{item}", _) => return self.trash_item(request),
                 ("{operation}", Some(Pending::Operation(id))) => id,
@@ -169,10 +169,10 @@ impl Project<'_> {
 
     fn unfinished_operation(&self) -> Result<String> {
         let operations = self.api.list("operations")?;
-        let found = operations
+        let unfinished = operations
             .iter()
             .find(|operation| operation["ended_at"].is_null());
-        Ok(found.map_or(NO_ID, |operation| text(&operation["id"])).to_owned())
+        Ok(unfinished.map_or(NONEXISTENT_ID, |operation| text(&operation["id"])).to_owned())
     }
 
     fn trash_item(&self, request: &Request) -> Result<String> {
@@ -188,15 +188,15 @@ impl Project<'_> {
         Ok(matching
             .map(|item| text(&item["id"]))
             .max()
-            .unwrap_or(NO_ID)
+            .unwrap_or(NONEXISTENT_ID)
             .to_owned())
     }
 
     /// Returns the request body that moves `volume` to the other storage class.
-    fn other_storage(&self, request: &Request, volume: &str) -> Value {
+    fn move_body(&self, request: &Request, volume: &str) -> Value {
         // A restored VM would not get back a volume that moved to another node while the VM was in the trash.
-        let is_local = self.listing.volume(volume)["class"] == "shared" && !request.is_vm_deleted;
-        json!({ "class": if is_local { "local" } else { "shared" }, "node": is_local.then(|| &self.listing.vm(&self.model.vm.name)["node"]).filter(|_| self.listing.volume(volume)["vm"].is_null()) })
+        let moves_to_local = self.listing.volume(volume)["class"] == "shared" && !request.is_vm_deleted;
+        json!({ "class": if moves_to_local { "local" } else { "shared" }, "node": moves_to_local.then(|| &self.listing.vm(&self.model.vm.name)["node"]).filter(|_| self.listing.volume(volume)["vm"].is_null()) })
     }
 
     fn body(&self, request: &Request) -> Value {
@@ -223,8 +223,8 @@ impl Project<'_> {
             CreateVolume if self.model.storage == Storage::Local => {
                 json!({ "name": name, "size_bytes": size })
             }
-            MoveVolume => self.other_storage(request, &request.volume),
-            MoveRoot => self.other_storage(request, text(&self.listing.vm(vm)["boot_volume"])),
+            MoveVolume => self.move_body(request, &request.volume),
+            MoveRoot => self.move_body(request, text(&self.listing.vm(vm)["boot_volume"])),
             Replicate => json!({ "interval_s": 60 }),
             CreateVolume => json!({ "name": name, "size_bytes": size, "class": "shared" }),
             CopyVolume => json!({ "name": name, "source": request.volume, "snapshot": true }),

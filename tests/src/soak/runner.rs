@@ -6,8 +6,8 @@ use std::sync::Mutex;
 
 use anyhow::Result;
 
-use super::cluster::{Cluster, PROXY};
-use super::host_events::Scene;
+use super::cluster::{Cluster, PROXY_PORT};
+use super::host_events::HostFaultFixture;
 use super::model::Storage;
 use super::project::Project;
 use super::records::Records;
@@ -20,7 +20,7 @@ pub(super) struct Runner<'a> {
     pub(super) projects: BTreeMap<String, Project<'a>>,
     pub(super) records: Records,
     /// The guests for host network faults. Set only between two consecutive such events on one machine.
-    pub(super) scene: Option<Scene<'a>>,
+    pub(super) scene: Option<HostFaultFixture<'a>>,
     workers: usize,
 }
 
@@ -34,7 +34,7 @@ struct Lane<'a> {
 
 impl<'a> Runner<'a> {
     pub(super) fn new(cluster: &'a Cluster<'a>, workers: usize) -> Result<Runner<'a>> {
-        let records = Records::create(&cluster.api(cluster.server(0)?, PROXY, "/v1")?)?;
+        let records = Records::create(&cluster.api(cluster.server(0)?, PROXY_PORT, "/v1")?)?;
         Ok(Runner {
             cluster,
             projects: BTreeMap::new(),

@@ -88,12 +88,12 @@ pub(super) fn name(value: &impl ValueEnum) -> String {
         .unwrap_or_default()
 }
 
-fn named<T: ValueEnum>(word: &str) -> Result<T> {
+fn parse_name<T: ValueEnum>(word: &str) -> Result<T> {
     T::from_str(word, false).map_err(|_| anyhow!("unknown word `{word}`"))
 }
 
 /// Splits `text` into a word and an optional number, which defaults to 0.
-fn numbered(text: &str) -> Result<(&str, u32)> {
+fn parse_word_and_number(text: &str) -> Result<(&str, u32)> {
     let (word, number) = text.trim().split_once(' ').unwrap_or((text.trim(), "0"));
     Ok((word, number.parse()?))
 }
@@ -103,28 +103,28 @@ impl FromStr for Line {
 
     fn from_str(line: &str) -> Result<Line> {
         let Some((lane, step)) = line.split_once(':') else {
-            let (event, machine) = numbered(line)?;
+            let (event, machine) = parse_word_and_number(line)?;
             if !(1..=3).contains(&machine) {
                 bail!("an event needs a machine from 1 to 3");
             }
-            return Ok(Line::Event(named(event)?, machine as usize));
+            return Ok(Line::Event(parse_name(event)?, machine as usize));
         };
         let item = |text| {
-            Ok(match numbered(text)? {
+            Ok(match parse_word_and_number(text)? {
                 ("sleep", ms) => Item::SleepMs(ms),
                 ("crash", _) => Item::Crash,
-                (action, choice) => Item::Request(named(action)?, choice),
+                (action, choice) => Item::Request(parse_name(action)?, choice),
             })
         };
         let step = match Vec::from_iter(step.split_whitespace())[..] {
-            ["create", storage] => Step::Create(named(storage)?),
+            ["create", storage] => Step::Create(parse_name(storage)?),
             ["write", seed] => Step::Write(seed.parse()?),
             ["switch"] => Step::Switch,
             ["prune"] => Step::Prune,
             ["pair", power, first, order @ ("&" | "then"), second] => Step::Pair(Pair {
-                power: named(power)?,
-                first: named(first)?,
-                second: named(second)?,
+                power: parse_name(power)?,
+                first: parse_name(first)?,
+                second: parse_name(second)?,
                 overlaps: order == "&",
             }),
             _ => Step::Group(step.split('&').map(item).collect::<Result<_>>()?),
@@ -173,12 +173,12 @@ impl Display for Step {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_script_is_printed_as_it_was_read() {
+    fn parsing_and_printing_round_trips() {
         let script = "join-compute 2\na: create shared\na: write 7\nb: rollback 1 & sleep 20 & force-stop & crash\n\
             a: switch\na: prune\nb: pair paused backup & delete\nb: pair stopped grow then clone\n";
         assert_eq!(super::print(&super::parse(script).unwrap()), script);
-        for wrong in ["reboot 4", "a: fly", "a: start &"] {
-            assert!(super::parse(wrong).is_err(), "{wrong}");
+        for invalid in ["reboot 4", "a: fly", "a: start &"] {
+            assert!(super::parse(invalid).is_err(), "{invalid}");
         }
     }
 }

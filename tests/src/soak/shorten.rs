@@ -31,7 +31,7 @@ mod tests {
     use super::shorten;
 
     #[test]
-    fn only_the_lines_that_matter_stay() {
+    fn keeps_only_the_lines_needed_to_fail() {
         let fails = |lines: &[u32]| Some([3, 17, 18].iter().all(|line| lines.contains(line)));
         assert_eq!(shorten((0..40).collect(), fails), [3, 17, 18, 39]);
         assert_eq!(shorten(vec![1, 2, 3], |_| None), [1, 2, 3]);

@@ -80,7 +80,7 @@ impl Runner<'_> {
                 .filter(|project| project.model.vm.power == Power::Running),
         );
         thread::scope(|scope| {
-            let upgrade = scope.spawn(|| command.limit_s(1200).ok());
+            let upgrade = scope.spawn(|| command.timeout_s(1200).ok());
             let mut rounds = 0;
             let mut slowest = Duration::ZERO;
             while !upgrade.is_finished() {

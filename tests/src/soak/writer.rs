@@ -10,7 +10,7 @@ use rand::SeedableRng;
 use super::api::text;
 use super::disk::{Disk, Fill, Write};
 use super::guest::{self, Guest};
-use super::{LIMIT_S, Rng, poll};
+use super::{TIMEOUT_S, Rng, poll};
 use crate::Platform;
 
 /// Maximum number of blocks in one write request to the guest.
@@ -38,7 +38,7 @@ impl Writer {
     /// Builds the guest image and imports it as `writer`.
     pub fn import_image(platform: &Platform) -> Result<()> {
         let dir = platform.sandbox().path();
-        std::fs::write(dir.join("writer.raw"), guest::image(dir)?)?;
+        std::fs::write(dir.join("writer.raw"), guest::build_image(dir)?)?;
         platform
             .hearth("image import writer.raw --name writer --format raw")
             .dir(dir)
@@ -105,11 +105,11 @@ impl Writer {
 
     /// Runs `work` while the guest keeps writing, then checks that the guest has not restarted and has lost
     /// no data.
-    pub fn during(&mut self, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub fn write_during(&mut self, work: impl FnOnce() -> Result<()>) -> Result<()> {
         self.guest.mark()?;
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let writing = scope.spawn(|| {
+            let writer_thread = scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
                     self.write()?;
                     std::thread::sleep(std::time::Duration::from_millis(test_env::size(80, 20)));
@@ -118,10 +118,10 @@ impl Writer {
             });
             let result = work();
             is_done.store(true, Ordering::Relaxed);
-            result.and(writing.join().map_err(|_| anyhow!("the writer panicked"))?)
+            result.and(writer_thread.join().map_err(|_| anyhow!("the writer panicked"))?)
         })?;
         ensure!(
-            poll(LIMIT_S, || self.guest.info())?.is_marked,
+            poll(TIMEOUT_S, || self.guest.info())?.is_marked,
             "the guest was restarted"
         );
         self.check()

@@ -2,7 +2,7 @@
 //! filtering out one of them fails the run.
 
 /// Each entry must be a substring of the name of a test that passed.
-pub(crate) const REQUIRED: [&str; 13] = [
+pub(crate) const REQUIRED_TESTS: [&str; 13] = [
     "faults::fencing::a_cut_off_node_never_runs_a_guest_twice",
     "faults::kill_nine::",
     "faults::migration::",
@@ -34,7 +34,7 @@ mod tests {
                 .expect("a retry needs the exact name of one test");
             assert!(section.starts_with('#'), "{name} needs a comment with the cause");
             assert!(
-                !super::REQUIRED.iter().any(|required| name.contains(required)),
+                !super::REQUIRED_TESTS.iter().any(|required| name.contains(required)),
                 "{name} is in the gate"
             );
         }

@@ -9,7 +9,7 @@ const LOCK_FILE: &str = "Cargo.lock";
 
 /// Returns the files that exist and are not ignored, including untracked ones.
 pub(crate) fn files() -> Result<Vec<String>> {
-    let mut files = names(&["ls-files", "--cached", "--others", "--exclude-standard", "-z"])?;
+    let mut files = list_paths(&["ls-files", "--cached", "--others", "--exclude-standard", "-z"])?;
     files.retain(|file| std::path::Path::new(file).is_file());
     files.sort();
     files.dedup();
@@ -26,11 +26,11 @@ pub(crate) fn changed_files(base: Option<&str>) -> Result<Vec<String>> {
         None => merge_base("@{upstream}").or_else(|_| merge_base("HEAD"))?,
     };
     let commit = commit.trim();
-    let mut files = names(&["diff", "--name-only", "--no-renames", "-z", commit, "--"])?;
-    files.extend(names(&["ls-files", "--others", "--exclude-standard", "-z"])?);
+    let mut files = list_paths(&["diff", "--name-only", "--no-renames", "-z", commit, "--"])?;
+    files.extend(list_paths(&["ls-files", "--others", "--exclude-standard", "-z"])?);
     println!("files changed since {commit:.8}: {}", files.len());
     let old_lock = git(&["show", &format!("{commit}:{LOCK_FILE}")], "")?;
-    if foreign_crates(&old_lock) == foreign_crates(&std::fs::read_to_string(LOCK_FILE)?) {
+    if external_crates(&old_lock) == external_crates(&std::fs::read_to_string(LOCK_FILE)?) {
         files.retain(|file| file != LOCK_FILE);
     }
     Ok(files)
@@ -42,7 +42,7 @@ pub(crate) fn hash_files(files: &[String]) -> Result<Vec<String>> {
     let mut hashes: Vec<String> = output.lines().map(str::to_owned).collect();
     ensure!(hashes.len() == files.len(), "git did not hash every file");
     if let Some(index) = files.iter().position(|file| file == LOCK_FILE) {
-        hashes[index] = hash_text(&foreign_crates(&std::fs::read_to_string(LOCK_FILE)?).concat())?;
+        hashes[index] = hash_text(&external_crates(&std::fs::read_to_string(LOCK_FILE)?).concat())?;
     }
     Ok(hashes)
 }
@@ -53,12 +53,12 @@ pub(crate) fn hash_text(text: &str) -> Result<String> {
 
 /// Returns the lock file's entries for external crates. The entries for workspace crates only repeat their
 /// manifests.
-fn foreign_crates(lock: &str) -> Vec<&str> {
+fn external_crates(lock: &str) -> Vec<&str> {
     let entries = lock.split("[[package]]");
     entries.filter(|entry| entry.contains("\nsource = ")).collect()
 }
 
-fn names(arguments: &[&str]) -> Result<Vec<String>> {
+fn list_paths(arguments: &[&str]) -> Result<Vec<String>> {
     let output = git(arguments, "")?;
     Ok(output.split_terminator('\0').map(str::to_owned).collect())
 }
@@ -90,15 +90,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_foreign_crates_count_in_the_lock_file() {
+    fn only_external_crates_count_in_the_lock_file() {
         let lock = |own: &str, version: &str| {
             format!("[[package]]\nname = \"own\"\n{own}\n[[package]]\nversion = {version}\nsource = \"r\"\n")
         };
         let before = lock("", "1");
         assert_eq!(
-            foreign_crates(&before),
-            foreign_crates(&lock("dependencies", "1"))
+            external_crates(&before),
+            external_crates(&lock("dependencies", "1"))
         );
-        assert_ne!(foreign_crates(&before), foreign_crates(&lock("", "2")));
+        assert_ne!(external_crates(&before), external_crates(&lock("", "2")));
     }
 }

@@ -56,16 +56,16 @@ fn main() -> Result<ExitCode> {
     };
     let started = Instant::now();
     enter_workspace()?;
-    let run = Run {
+    let driver = Driver {
         expected_skips: ExpectedSkips::load(options.level)?,
         target: std::path::absolute(std::env::var_os("CARGO_TARGET_DIR").unwrap_or("target".into()))?,
     };
     let results = if options.runs_whole_parts() {
-        run.parts(&options)?
+        driver.run_parts(&options)?
     } else {
-        run.steps(&options, run.logs())?
+        driver.run_steps(&options, driver.log_dir())?
     };
-    run.print_summary(&results, started.elapsed())?;
+    driver.print_summary(&results, started.elapsed())?;
     Ok(ExitCode::from(u8::from(total(&results).failed > 0)))
 }
 
@@ -76,19 +76,19 @@ fn enter_workspace() -> Result<()> {
     )?)
 }
 
-struct Run {
+struct Driver {
     expected_skips: ExpectedSkips,
     target: PathBuf,
 }
 
-impl Run {
-    fn logs(&self) -> PathBuf {
+impl Driver {
+    fn log_dir(&self) -> PathBuf {
         self.target.join("ci")
     }
 
     /// Runs parts of `--full` in sequence. Each result is recorded immediately, so that `--stale` can resume
     /// an interrupted run.
-    fn parts(&self, options: &Options) -> Result<Vec<StepResult>> {
+    fn run_parts(&self, options: &Options) -> Result<Vec<StepResult>> {
         let is_requested = |part: &&Part| options.part.is_none_or(|requested| requested == *part);
         let mut parts = Vec::from_iter(parts::PARTS.iter().filter(is_requested));
         if options.stale {
@@ -105,7 +105,7 @@ impl Run {
                 part: Some(part),
                 ..options.clone()
             };
-            let mut results = self.steps(&options, self.logs().join(part.name))?;
+            let mut results = self.run_steps(&options, self.log_dir().join(part.name))?;
             let counts = total(&results);
             let pass = passes::Pass {
                 input_digest: digest,
@@ -120,7 +120,7 @@ impl Run {
         Ok(all_results)
     }
 
-    fn steps(&self, options: &Options, logs: PathBuf) -> Result<Vec<StepResult>> {
+    fn run_steps(&self, options: &Options, logs: PathBuf) -> Result<Vec<StepResult>> {
         let changed = if options.changed {
             select_changed(options)?
         } else {
@@ -142,10 +142,10 @@ impl Run {
         Ok(results)
     }
 
-    fn print_summary(&self, results: &[StepResult], took: Duration) -> Result<()> {
+    fn print_summary(&self, results: &[StepResult], elapsed: Duration) -> Result<()> {
         let skips: Vec<&Skip> = results.iter().flat_map(|result| &result.skips).collect();
-        let times = times(results, took);
-        let logs = self.logs();
+        let times = format_times(results, elapsed);
+        let logs = self.log_dir();
         std::fs::create_dir_all(&logs)?;
         std::fs::write(logs.join("times.txt"), &times)?;
         std::fs::write(
@@ -177,18 +177,18 @@ fn total(results: &[StepResult]) -> Counts {
     results.iter().map(|result| result.counts).sum()
 }
 
-fn times(results: &[StepResult], took: Duration) -> String {
+fn format_times(results: &[StepResult], elapsed: Duration) -> String {
     let cpu_time: Duration = results.iter().map(|result| result.cpu_time).sum();
     let mut text = format!(
         "== all steps in {} s and {} CPU-seconds\n",
-        took.as_secs(),
+        elapsed.as_secs(),
         cpu_time.as_secs()
     );
     for result in results {
         let verdict = if result.counts.failed > 0 { "  FAILED" } else { "" };
         text += &format!(
             "   {:>7.1} s  {:>7.1} CPU-s  {}{verdict}\n",
-            result.took.as_secs_f64(),
+            result.elapsed.as_secs_f64(),
             result.cpu_time.as_secs_f64(),
             result.name
         );

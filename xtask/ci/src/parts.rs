@@ -75,7 +75,7 @@ impl Part {
         }
     }
 
-    const fn named(self, test_names: &'static str) -> Part {
+    const fn with_test_names(self, test_names: &'static str) -> Part {
         Part {
             test_names: Some(test_names),
             ..self
@@ -101,7 +101,7 @@ pub(crate) static PARTS: &[Part] = &[
     Part {
         steps: &["baseline", "test"],
         scenarios: &["functional::baseline", "functional::upgrade", "functional::old_data"],
-        ..packages("upgrade", &["chainfire-server", "flaredb-server"], Build::Standard).named("^upgrade::")
+        ..packages("upgrade", &["chainfire-server", "flaredb-server"], Build::Standard).with_test_names("^upgrade::")
     },
     scenarios("rack", &["functional::rack"]).with_steps(&[DIST, "test"]),
     scenarios("os-update", &["functional::os_update"]).with_steps(&[DIST, "test"]),
@@ -132,9 +132,9 @@ pub(crate) static PARTS: &[Part] = &[
         "functional::vm_import", "functional::vm_update",
     ]),
     scenarios("end-to-end", &[""]),
-    packages("chainfire-faults", &["chainfire-*"], Build::Standard).named("nemesis|differential|crash"),
+    packages("chainfire-faults", &["chainfire-*"], Build::Standard).with_test_names("nemesis|differential|crash"),
     packages("chainfire", &["chainfire-*"], Build::Optimised),
-    packages("flaredb-faults", &["flaredb-*"], Build::Standard).named("nemesis"),
+    packages("flaredb-faults", &["flaredb-*"], Build::Standard).with_test_names("nemesis"),
     packages("flaredb", &["flaredb-*"], Build::Optimised),
     packages("aegis-policies", &["iam-authz"], Build::Optimised),
     packages("aegis", &["iam-*"], Build::Standard),
@@ -158,7 +158,7 @@ impl Part {
     /// no tests.
     pub(crate) fn filter(&self) -> Option<String> {
         let mut filter = format!("({})", self.matching_tests()?);
-        for other in self.earlier().filter_map(Part::matching_tests) {
+        for other in self.earlier_parts().filter_map(Part::matching_tests) {
             filter += &format!(" & not ({other})");
         }
         Some(filter)
@@ -213,17 +213,17 @@ impl Part {
         };
         matches(self)
             && !self
-                .earlier()
+                .earlier_parts()
                 .any(|part| part.test_names.is_none() && matches(part))
     }
 
     fn has_scenarios_of(&self, module: &str) -> bool {
-        let has_all = |part: &Part| part.scenarios.iter().any(|name| is_in_module(module, name));
-        let has_some = has_all(self) || self.scenarios.iter().any(|name| is_in_module(name, module));
-        has_some && !self.earlier().any(has_all)
+        let has_whole_module = |part: &Part| part.scenarios.iter().any(|name| is_in_module(module, name));
+        let overlaps_module = has_whole_module(self) || self.scenarios.iter().any(|name| is_in_module(name, module));
+        overlaps_module && !self.earlier_parts().any(has_whole_module)
     }
 
-    fn earlier(&self) -> impl Iterator<Item = &'static Part> {
+    fn earlier_parts(&self) -> impl Iterator<Item = &'static Part> {
         PARTS.iter().take_while(|part| part.name != self.name)
     }
 }
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_part_takes_the_tests_that_no_other_has() {
+    fn last_part_runs_all_remaining_tests() {
         let (last, others) = PARTS.split_last().unwrap();
         let filter = last.filter().unwrap();
         assert!(filter.starts_with("(package(*))"), "{filter}");

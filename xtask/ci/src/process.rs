@@ -13,12 +13,12 @@ use nix::unistd::Pid;
 use crate::supervise;
 
 /// A progress line is printed this often while a step runs.
-const HEARTBEAT: Duration = Duration::from_secs(120);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(120);
 
 pub(crate) struct Outcome {
-    pub(crate) ok: bool,
+    pub(crate) succeeded: bool,
     pub(crate) output: String,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// CPU time of the command and all its descendants.
     pub(crate) cpu_time: Duration,
 }
@@ -43,30 +43,30 @@ pub(crate) fn run(name: &str, command: &mut Command, limit: Duration, logs: &Pat
         .process_group(0)
         .spawn()
         .with_context(|| format!("cannot start the step `{name}`"))?;
-    if !ends_within(name, &mut child, limit)? {
+    if !exits_within(name, &mut child, limit)? {
         println!("   {name} was stopped: it took longer than {} s", limit.as_secs());
         kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
     }
     let report = child.wait_with_output()?;
     let cpu_ms = String::from_utf8_lossy(&report.stdout).trim().parse();
     Ok(Outcome {
-        ok: report.status.success(),
+        succeeded: report.status.success(),
         output: String::from_utf8_lossy(&fs::read(&log)?).into_owned(),
-        took: started.elapsed(),
+        elapsed: started.elapsed(),
         cpu_time: Duration::from_millis(cpu_ms.unwrap_or_default()),
     })
 }
 
-fn ends_within(name: &str, child: &mut Child, limit: Duration) -> Result<bool> {
+fn exits_within(name: &str, child: &mut Child, limit: Duration) -> Result<bool> {
     let started = Instant::now();
-    let mut next_heartbeat = HEARTBEAT;
+    let mut next_heartbeat = HEARTBEAT_INTERVAL;
     while child.try_wait()?.is_none() {
         if started.elapsed() > limit {
             return Ok(false);
         }
         if started.elapsed() > next_heartbeat {
             println!("   ... {name}: {} s", started.elapsed().as_secs());
-            next_heartbeat += HEARTBEAT;
+            next_heartbeat += HEARTBEAT_INTERVAL;
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -85,19 +85,19 @@ mod tests {
     }
 
     #[test]
-    fn output_status_and_cpu_time_are_kept() {
+    fn output_status_and_cpu_time_are_captured() {
         let outcome = run_script(
             "output",
             "echo 1500; echo why >&2; exit 3",
             Duration::from_secs(60),
         );
-        assert!(!outcome.ok);
+        assert!(!outcome.succeeded);
         assert_eq!(outcome.output, "why\n");
         assert_eq!(outcome.cpu_time, Duration::from_millis(1500));
     }
 
     #[test]
     fn a_step_is_stopped_at_its_limit() {
-        assert!(!run_script("limit", "exec sleep 600", Duration::from_millis(100)).ok);
+        assert!(!run_script("limit", "exec sleep 600", Duration::from_millis(100)).succeeded);
     }
 }

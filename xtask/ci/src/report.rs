@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 use crate::skips::{self, ExpectedSkips, Skip};
 
 /// Marker that a test prints when it returns early. nextest reports such a test as passed.
-pub(crate) const SKIPPED: &str = "SKIPPED: ";
+pub(crate) const SKIP_MARKER: &str = "SKIPPED: ";
 /// Number of trailing output lines printed for a failed check.
 const TAIL_LINES: usize = 80;
 /// Number of slowest tests listed in every run.
-const SLOWEST: usize = 25;
+const SLOWEST_TEST_COUNT: usize = 25;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Counts {
@@ -56,10 +56,10 @@ impl std::fmt::Display for Counts {
 struct Check {
     name: String,
     seconds: f64,
-    ok: bool,
+    succeeded: bool,
     output: String,
     /// The output of a failed first attempt, if the second one passed.
-    flaky: Option<String>,
+    flaky_output: Option<String>,
 }
 
 impl Check {
@@ -67,11 +67,11 @@ impl Check {
         // libtest may have written `test NAME ... ` on the same line.
         self.output
             .lines()
-            .filter_map(|line| Some(line.split_once(SKIPPED)?.1))
+            .filter_map(|line| Some(line.split_once(SKIP_MARKER)?.1))
     }
 
     fn count(&self, expected: &ExpectedSkips) -> Counts {
-        if !self.ok || self.skips().any(|reason| !expected.contains(reason)) {
+        if !self.succeeded || self.skips().any(|reason| !expected.contains(reason)) {
             Counts::FAILED
         } else if self.skips().next().is_some() {
             Counts::SKIPPED
@@ -84,13 +84,13 @@ impl Check {
 pub(crate) struct Results(Vec<Check>);
 
 impl Results {
-    pub(crate) fn of_step(name: &str, ok: bool, output: &str) -> Results {
+    pub(crate) fn from_step(name: &str, succeeded: bool, output: &str) -> Results {
         Results(vec![Check {
             name: name.to_owned(),
             seconds: 0.0,
-            ok,
+            succeeded,
             output: output.to_owned(),
-            flaky: None,
+            flaky_output: None,
         }])
     }
 
@@ -117,10 +117,10 @@ impl Results {
                     .join("\n")
             });
             Check {
-                flaky,
+                flaky_output: flaky,
                 name: format!("{} {}", attribute("classname"), attribute("name")),
                 seconds: attribute("time").parse().unwrap_or_default(),
-                ok: children(["failure", "error"]).next().is_none(),
+                succeeded: children(["failure", "error"]).next().is_none(),
                 output: output.collect::<Vec<_>>().join("\n"),
             }
         });
@@ -134,7 +134,7 @@ impl Results {
         let ran = |check: &Check| check.name.contains(name) && check.skips().next().is_none();
         if !self.0.iter().any(ran) {
             let message = "this test is required (xtask/ci/src/gate.rs), but it was skipped or not found";
-            self.0.extend(Results::of_step(name, false, message).0);
+            self.0.extend(Results::from_step(name, false, message).0);
         }
     }
 
@@ -165,7 +165,7 @@ impl Results {
     pub(crate) fn problems(&self, expected: &ExpectedSkips) -> String {
         let mut text = String::new();
         for check in &self.0 {
-            if let Some(output) = &check.flaky {
+            if let Some(output) = &check.flaky_output {
                 let _ = write!(text, "   FLAKY: {}\n{}", check.name, tail(output, TAIL_LINES));
             }
         }
@@ -174,7 +174,7 @@ impl Results {
             .iter()
             .filter(|check| check.count(expected) == Counts::FAILED)
         {
-            let _ = if check.ok {
+            let _ = if check.succeeded {
                 let mut unexpected = check.skips().filter(|reason| !expected.contains(reason));
                 let name = &check.name;
                 let reason = unexpected.next().unwrap_or_default();
@@ -198,7 +198,7 @@ impl Results {
     pub(crate) fn details(&self, expected: &ExpectedSkips) -> String {
         format!(
             "   slowest tests:\n{}{}",
-            self.times(SLOWEST),
+            self.times(SLOWEST_TEST_COUNT),
             self.problems(expected)
         )
     }
@@ -261,11 +261,11 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
     }
 
     #[test]
-    fn shows_what_failed_tests_printed_and_not_what_others_did() {
+    fn only_the_output_of_failed_tests_is_printed() {
         let results = Results::from_junit(REPORT).unwrap();
-        let shown = results.problems(&expected(Level::Standard));
-        assert!(shown.contains("FAILED: a fails\n   | why it failed"), "{shown}");
-        assert!(!shown.contains("noise"), "{shown}");
+        let problems = results.problems(&expected(Level::Standard));
+        assert!(problems.contains("FAILED: a fails\n   | why it failed"), "{problems}");
+        assert!(!problems.contains("noise"), "{problems}");
         let skips = results.skips();
         assert_eq!(skips.len(), 3);
         assert_eq!(skips[1].to_string(), "a two_skips: no etcd");
@@ -293,8 +293,8 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
     }
 
     #[test]
-    fn a_step_that_counted_nothing_but_failed_is_a_failure() {
-        let results = Results::of_step("build", false, "error[E0308]: mismatched types");
+    fn failed_step_without_tests_counts_as_one_failure() {
+        let results = Results::from_step("build", false, "error[E0308]: mismatched types");
         assert_eq!(results.counts(&expected(Level::Standard)), Counts::FAILED);
     }
 }

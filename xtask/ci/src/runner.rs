@@ -10,15 +10,15 @@ use crate::options::Level;
 use crate::process;
 use crate::report::{self, Counts, Results};
 use crate::skips::{ExpectedSkips, Skip};
-use crate::steps::{self, Kind, Lane, Step};
+use crate::steps::{self, StepKind, Lane, Step};
 
 /// Number of trailing output lines printed for a step that reports figures, such as a simulation.
-const FIGURE_LINES: usize = 72;
+const SUMMARY_LINES: usize = 72;
 
 /// A finished step.
 pub(crate) struct StepResult {
     pub(crate) name: String,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     pub(crate) cpu_time: Duration,
     pub(crate) counts: Counts,
     pub(crate) skips: Vec<Skip>,
@@ -32,7 +32,7 @@ impl StepResult {
         };
         StepResult {
             name: name.to_owned(),
-            took: Duration::ZERO,
+            elapsed: Duration::ZERO,
             cpu_time: Duration::ZERO,
             counts: Counts::SKIPPED,
             skips: vec![skip],
@@ -50,22 +50,22 @@ impl Runner<'_> {
     /// Runs the `First` lane, then the other two concurrently. Tests spend much of their time waiting, so the
     /// other checks and the simulations run alongside them at idle priority.
     pub(crate) fn run_all(&self, steps: &[Step]) -> Result<Vec<StepResult>> {
-        let mut done = self.run_lane(steps, Lane::First)?;
-        if done
+        let mut results = self.run_lane(steps, Lane::First)?;
+        if results
             .iter()
             .any(|step| step.name == steps::BUILD && step.counts.failed > 0)
         {
             let rest = steps.iter().filter(|step| step.lane != Lane::First);
-            done.extend(rest.map(|step| StepResult::skipped(step.name, "the build failed")));
-            return Ok(done);
+            results.extend(rest.map(|step| StepResult::skipped(step.name, "the build failed")));
+            return Ok(results);
         }
         let (tests, background) = std::thread::scope(|scope| {
             let background = scope.spawn(|| self.run_lane(steps, Lane::Background));
             (self.run_lane(steps, Lane::Tests), background.join())
         });
-        done.extend(tests?);
-        done.extend(background.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-        Ok(done)
+        results.extend(tests?);
+        results.extend(background.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        Ok(results)
     }
 
     fn run_lane(&self, steps: &[Step], lane: Lane) -> Result<Vec<StepResult>> {
@@ -74,44 +74,44 @@ impl Runner<'_> {
     }
 
     fn run(&self, step: &Step) -> Result<StepResult> {
-        if let Kind::Tests(junit) = &step.kind {
+        if let StepKind::Tests(junit) = &step.kind {
             // The report of an earlier run must not be counted.
             let _ = std::fs::remove_file(junit);
         }
         println!("== {}: {}", step.name, step.script);
-        let outcome = process::run(step.name, &mut self.command(step), step.limit, &self.logs)?;
-        let (mut results, mut shown) = match &step.kind {
-            Kind::Tests(junit) if junit.exists() => {
+        let outcome = process::run(step.name, &mut self.command(step), step.timeout, &self.logs)?;
+        let (mut results, mut summary) = match &step.kind {
+            StepKind::Tests(junit) if junit.exists() => {
                 let mut results = Results::from_junit(&std::fs::read_to_string(junit)?)?;
                 step.required.iter().for_each(|name| results.require(name));
                 std::fs::write(
                     self.logs.join(format!("{}-times.txt", step.name)),
                     results.times(usize::MAX),
                 )?;
-                let shown = results.details(self.expected_skips);
-                (results, shown)
+                let summary = results.details(self.expected_skips);
+                (results, summary)
             }
             _ => {
-                let results = Results::of_step(step.name, outcome.ok, &outcome.output);
-                let shown = match step.kind {
-                    Kind::Figures if outcome.ok => report::tail(&outcome.output, FIGURE_LINES),
+                let results = Results::from_step(step.name, outcome.succeeded, &outcome.output);
+                let summary = match step.kind {
+                    StepKind::WithSummary if outcome.succeeded => report::tail(&outcome.output, SUMMARY_LINES),
                     _ => String::new(),
                 };
-                let shown = shown + &results.problems(self.expected_skips);
-                (results, shown)
+                let summary = summary + &results.problems(self.expected_skips);
+                (results, summary)
             }
         };
-        if !outcome.ok && results.counts(self.expected_skips).failed == 0 {
+        if !outcome.succeeded && results.counts(self.expected_skips).failed == 0 {
             // No test failed, so the test runner itself failed or was stopped.
-            results = Results::of_step(step.name, false, &outcome.output);
-            shown += &results.problems(self.expected_skips);
+            results = Results::from_step(step.name, false, &outcome.output);
+            summary += &results.problems(self.expected_skips);
         }
         let counts = results.counts(self.expected_skips);
-        let seconds = outcome.took.as_secs_f64();
-        println!("{shown}   {} in {seconds:.1} s: {counts}", step.name);
+        let seconds = outcome.elapsed.as_secs_f64();
+        println!("{summary}   {} in {seconds:.1} s: {counts}", step.name);
         Ok(StepResult {
             name: step.name.to_owned(),
-            took: outcome.took,
+            elapsed: outcome.elapsed,
             cpu_time: outcome.cpu_time,
             counts,
             skips: results.skips(),

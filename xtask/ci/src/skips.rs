@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result, bail};
 
 use crate::options::Level;
-use crate::report::SKIPPED;
+use crate::report::SKIP_MARKER;
 
 pub(crate) const FILE: &str = ".config/expected-skips.txt";
 /// Suffix of the skip reason of a test that only `--full` runs.
-const FULL_ONLY: &str = "runs in ./test --full";
+const FULL_ONLY_SUFFIX: &str = "runs in ./test --full";
 const HOW_TO_ADD_TOOLS: &str = "install micromamba (https://mamba.readthedocs.io) and run ./test again";
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl std::fmt::Display for Skip {
     }
 }
 
-struct Expected {
+struct ExpectedSkip {
     /// The expected reason. If it ends in `*`, it matches as a prefix.
     reason: String,
     /// What this skip leaves untested, if installing micromamba would avoid the skip.
@@ -34,7 +34,7 @@ struct Expected {
 }
 
 /// The skip reasons that are expected in this run.
-pub(crate) struct ExpectedSkips(Vec<Expected>);
+pub(crate) struct ExpectedSkips(Vec<ExpectedSkip>);
 
 impl ExpectedSkips {
     pub(crate) fn load(level: Level) -> Result<Self> {
@@ -61,7 +61,7 @@ impl ExpectedSkips {
                     _ => bail!("{FILE}: unknown section `{line}`"),
                 });
             } else if applies.with_context(|| format!("{FILE}: `{line}` is outside a section"))? {
-                expected.push(Expected {
+                expected.push(ExpectedSkip {
                     reason: line.to_owned(),
                     untested: untested.map(str::to_owned),
                 });
@@ -74,7 +74,7 @@ impl ExpectedSkips {
         self.find(reason).is_some()
     }
 
-    fn find(&self, reason: &str) -> Option<&Expected> {
+    fn find(&self, reason: &str) -> Option<&ExpectedSkip> {
         self.0
             .iter()
             .find(|expected| match expected.reason.strip_suffix('*') {
@@ -102,8 +102,8 @@ impl ExpectedSkips {
 pub(crate) fn sum_by_reason(skips: &[&Skip]) -> String {
     let mut checks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for skip in skips {
-        let reason = if skip.reason.ends_with(FULL_ONLY) {
-            FULL_ONLY
+        let reason = if skip.reason.ends_with(FULL_ONLY_SUFFIX) {
+            FULL_ONLY_SUFFIX
         } else {
             &skip.reason
         };
@@ -111,7 +111,7 @@ pub(crate) fn sum_by_reason(skips: &[&Skip]) -> String {
     }
     let lines = checks
         .iter()
-        .map(|(reason, checks)| format!("{SKIPPED}{:>3}  {reason}\n", checks.len()));
+        .map(|(reason, checks)| format!("{SKIP_MARKER}{:>3}  {reason}\n", checks.len()));
     lines.collect()
 }
 

@@ -9,12 +9,12 @@ use crate::changed::Selection;
 use crate::gate;
 use crate::options::{Level, Options};
 use crate::parts::{self, Build, DIST, Part};
-use crate::test_build::{TestBuild, quoted};
+use crate::test_build::{TestBuild, shell_quote};
 
 /// Name of the build step, on which all later steps depend.
 pub(crate) const BUILD: &str = "build";
 /// Commits of the earlier releases whose programs `--full` builds and tests against.
-const RELEASES: [&str; 3] = ["9542c81", "2da93797", "42771329"];
+const BASELINE_RELEASES: [&str; 3] = ["9542c81", "2da93797", "42771329"];
 
 /// The simulations: step name, simulated system, and the number of seeds at the standard and the full level.
 const SIMULATIONS: [(&str, &str, u32, u32); 5] = [
@@ -37,11 +37,11 @@ pub(crate) enum Lane {
 
 /// How a step's result is counted and printed.
 #[derive(Debug)]
-pub(crate) enum Kind {
+pub(crate) enum StepKind {
     /// The step counts as one check.
-    Whole,
+    SingleCheck,
     /// The step counts as one check, and the figures at the end of its output are printed.
-    Figures,
+    WithSummary,
     /// Each test in the JUnit report at this path counts as one check.
     Tests(PathBuf),
 }
@@ -52,8 +52,8 @@ pub(crate) struct Step {
     /// A shell command, run in the workspace's root directory.
     pub(crate) script: String,
     pub(crate) lane: Lane,
-    pub(crate) kind: Kind,
-    pub(crate) limit: Duration,
+    pub(crate) kind: StepKind,
+    pub(crate) timeout: Duration,
     /// Tests that must have run for the step to pass.
     pub(crate) required: &'static [&'static str],
 }
@@ -113,15 +113,15 @@ impl Plan<'_> {
             name,
             script: script.to_owned(),
             lane,
-            kind: Kind::Whole,
-            limit: Duration::from_secs(limit_s),
+            kind: StepKind::SingleCheck,
+            timeout: Duration::from_secs(limit_s),
             required: &[],
         }
     }
 
-    fn figures(&self, name: &'static str, lane: Lane, script: &str) -> Step {
+    fn step_with_summary(&self, name: &'static str, lane: Lane, script: &str) -> Step {
         Step {
-            kind: Kind::Figures,
+            kind: StepKind::WithSummary,
             ..self.step(name, lane, script)
         }
     }
@@ -144,11 +144,11 @@ impl Plan<'_> {
         let filters = filters.iter().chain(&self.options.filter);
         let filters = Vec::from_iter(filters.map(|filter| format!("({filter})")));
         if !filters.is_empty() {
-            script += &format!(" --ignore-default-filter -E {}", quoted(&filters.join(" & ")));
+            script += &format!(" --ignore-default-filter -E {}", shell_quote(&filters.join(" & ")));
         }
         Step {
             // nextest writes its reports here, regardless of the target directory.
-            kind: Kind::Tests(Path::new("target/nextest").join(level).join("junit.xml")),
+            kind: StepKind::Tests(Path::new("target/nextest").join(level).join("junit.xml")),
             ..self.step(name, lane, &script)
         }
     }
@@ -166,7 +166,7 @@ impl Plan<'_> {
             step.script = self.program_variables(is_on_dist) + &step.script;
         }
         if self.options.level == Level::Standard && filters.is_empty() && self.options.filter.is_none() {
-            step.required = &gate::REQUIRED;
+            step.required = &gate::REQUIRED_TESTS;
         }
         step
     }
@@ -197,7 +197,7 @@ impl Plan<'_> {
     /// host.
     fn steps_on_other_builds(&self) -> [Step; 4] {
         let baseline = self.build.path("baseline");
-        let builds = RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
+        let builds = BASELINE_RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
         // Build the packaged programs, and the installer that `./hearth metal image` uses.
         let dist = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
         let speed = format!(
@@ -215,7 +215,7 @@ impl Plan<'_> {
         [
             self.step("baseline", Lane::First, &builds.join(" && ")),
             self.step(DIST, Lane::First, dist),
-            self.figures("speed", Lane::First, &speed),
+            self.step_with_summary("speed", Lane::First, &speed),
             kvm,
         ]
     }
@@ -236,7 +236,7 @@ impl Plan<'_> {
                 standard_seeds
             };
             let script = self.xtask(&format!("sim {system} --seeds {seeds}"));
-            steps.push(self.figures(name, Lane::Background, &script));
+            steps.push(self.step_with_summary(name, Lane::Background, &script));
         }
         steps
     }
@@ -248,7 +248,7 @@ impl Plan<'_> {
             self.step("advisories", Lane::Background, "scripts/check-advisories"),
             self.step("portable", Lane::Background, "scripts/check-portable"),
             self.step("attacks", Lane::Background, &self.xtask("attacks")),
-            self.figures("mutants", Lane::Background, &self.xtask("mutants")),
+            self.step_with_summary("mutants", Lane::Background, &self.xtask("mutants")),
         ]
     }
 }
@@ -263,10 +263,10 @@ pub(crate) fn select(steps: Vec<Step>, only: &[String]) -> Result<(Vec<Step>, Ve
             names.join(", ")
         );
     }
-    let (kept, left_out): (Vec<Step>, Vec<Step>) = steps
+    let (selected, left_out): (Vec<Step>, Vec<Step>) = steps
         .into_iter()
         .partition(|step| only.is_empty() || step.name == BUILD || only.iter().any(|name| name == step.name));
-    Ok((kept, left_out.iter().map(|step| step.name).collect()))
+    Ok((selected, left_out.iter().map(|step| step.name).collect()))
 }
 
 #[cfg(test)]
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn the_parts_together_have_every_step() {
-        let mut found = std::collections::BTreeSet::new();
+        let mut covered_steps = std::collections::BTreeSet::new();
         for part in parts::PARTS {
             let options = Options {
                 level: Level::Full,
@@ -317,9 +317,9 @@ mod tests {
             });
             let expected = part.steps.len() + usize::from(uses_test_build);
             assert_eq!(steps.len(), expected, "{}", part.name);
-            found.extend(steps.iter().map(|step| step.name));
+            covered_steps.extend(steps.iter().map(|step| step.name));
         }
-        assert_eq!(found, steps(Level::Full).iter().map(|step| step.name).collect());
+        assert_eq!(covered_steps, steps(Level::Full).iter().map(|step| step.name).collect());
     }
 
     #[test]
@@ -347,8 +347,8 @@ mod tests {
 
     #[test]
     fn only_keeps_the_build_and_refuses_unknown_steps() {
-        let (kept, left_out) = select(steps(Level::Quick), &["test".into()]).unwrap();
-        assert_eq!(names(&kept), "build test");
+        let (selected, left_out) = select(steps(Level::Quick), &["test".into()]).unwrap();
+        assert_eq!(names(&selected), "build test");
         assert_eq!(left_out, ["fmt", "tidy", "clippy"]);
         assert!(select(steps(Level::Quick), &["tset".into()]).is_err());
     }

@@ -81,12 +81,12 @@ fn kill_descendants() -> Result<()> {
 }
 
 fn children() -> Result<Vec<Pid>> {
-    let own = Pid::this().to_string();
+    let own_pid = Pid::this().to_string();
     let is_child = |pid: &i32| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         // The parenthesized name is followed by the state and the parent's pid.
         let fields = stat.rsplit(')').next().unwrap_or_default();
-        fields.split_whitespace().nth(1) == Some(&own)
+        fields.split_whitespace().nth(1) == Some(&own_pid)
     };
     let entries = std::fs::read_dir("/proc")?;
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());

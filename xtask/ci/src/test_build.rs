@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use crate::changed::{FEATURES, Selection};
 use crate::parts::{Build, Part};
 
-const LINT_WHILE_BUILDING: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts/rustc-with-clippy\"; ";
+const CLIPPY_WRAPPER_ENV: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts/rustc-with-clippy\"; ";
 /// Environment for an optimised build. Crates that set their own optimisation level in the profile keep it.
-const OPTIMISE: &str =
+const OPTIMISED_BUILD_ENV: &str =
     "export CARGO_PROFILE_TEST_OPT_LEVEL=2 CARGO_PROFILE_TEST_DEBUG=0 CARGO_INCREMENTAL=0; ";
 
 pub(crate) struct TestBuild {
@@ -31,7 +31,7 @@ impl TestBuild {
         let arguments = |names: Vec<&str>| {
             let names = [FEATURES].into_iter().chain(names);
             names
-                .map(|name| format!("-p {}", quoted(name)))
+                .map(|name| format!("-p {}", shell_quote(name)))
                 .collect::<Vec<_>>()
                 .join(" ")
         };
@@ -93,7 +93,7 @@ impl TestBuild {
 
     /// Returns a path in the target directory, quoted for the shell.
     pub(crate) fn path(&self, name: &str) -> String {
-        quoted(&self.target.join(name).to_string_lossy())
+        shell_quote(&self.target.join(name).to_string_lossy())
     }
 
     fn compile(&self) -> String {
@@ -113,9 +113,9 @@ impl TestBuild {
 
     fn environment(&self) -> String {
         if self.is_optimised() {
-            format!("{OPTIMISE}export CARGO_TARGET_DIR={}; ", self.path("optimised"))
+            format!("{OPTIMISED_BUILD_ENV}export CARGO_TARGET_DIR={}; ", self.path("optimised"))
         } else {
-            LINT_WHILE_BUILDING.to_owned()
+            CLIPPY_WRAPPER_ENV.to_owned()
         }
     }
 
@@ -129,6 +129,6 @@ impl TestBuild {
     }
 }
 
-pub(crate) fn quoted(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }

@@ -20,7 +20,7 @@ HEARTH_CRATE_CACHE=/dev/null/unwritable "$0" save "$PWD/a/debug"
 "#;
 
 #[test]
-fn only_foreign_crates_are_restored_and_a_bad_cache_is_harmless() {
+fn only_third_party_crates_are_restored_and_a_bad_cache_is_harmless() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/crate-cache");
     let output = Command::new("bash")
         .args(["-euc", SCENARIO, script])

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// Starts a daemon as `hearth up` does, orphaned and in its own session, and prints its PID.
-const DETACH: &str = "(setsid sleep 600 >/dev/null 2>&1 & echo $!)";
+const START_DAEMON: &str = "(setsid sleep 600 >/dev/null 2>&1 & echo $!)";
 
 /// Runs the shell script `parent` with the supervisor and the step as its arguments, and asserts that the
 /// step's daemon is gone afterwards. If `signal` is given, it is sent to `parent` once the daemon is running.
@@ -16,7 +16,7 @@ const DETACH: &str = "(setsid sleep 600 >/dev/null 2>&1 & echo $!)";
 fn assert_server_ends(parent: &str, step: &str, signal: Option<Signal>) -> bool {
     let mut process = Command::new("sh")
         .args(["-c", parent, "sh", env!("CARGO_BIN_EXE_hearth-ci"), "--supervise"])
-        .args(["sh", "-c", &format!("{DETACH}; {step}")])
+        .args(["sh", "-c", &format!("{START_DAEMON}; {step}")])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
@@ -36,13 +36,13 @@ fn assert_server_ends(parent: &str, step: &str, signal: Option<Signal>) -> bool 
 }
 
 #[test]
-fn after_the_step_has_ended() {
+fn daemon_is_killed_when_the_step_exits() {
     assert!(assert_server_ends(r#"exec "$@""#, "true", None));
     assert!(!assert_server_ends(r#"exec "$@""#, "exit 3", None));
 }
 
 #[test]
-fn when_the_step_is_stopped() {
+fn daemon_is_killed_when_the_step_is_terminated() {
     assert!(!assert_server_ends(
         r#"exec "$@""#,
         "sleep 600",
@@ -51,7 +51,7 @@ fn when_the_step_is_stopped() {
 }
 
 #[test]
-fn when_the_driver_is_killed() {
+fn daemon_is_killed_when_the_driver_is_killed() {
     assert!(!assert_server_ends(
         r#""$@"; true"#,
         "sleep 600",

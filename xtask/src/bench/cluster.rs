@@ -16,9 +16,9 @@ use super::{Product, loads};
 /// Number of client connections, spread over the members.
 const CONNECTIONS: usize = 10;
 /// Maximum time for a cluster to start serving.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum response size. It fits a range of 1000 pairs and a snapshot of many events.
-pub(super) const MAX_ANSWER_BYTES: usize = 64 << 20;
+pub(super) const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Paths of the binaries under comparison.
 #[derive(Debug)]
@@ -30,29 +30,29 @@ pub(super) struct Programs {
 }
 
 pub(super) fn free_ports(count: usize) -> Result<Vec<u16>> {
-    (0..count).map(|_| Ok(test_env::keep_port()?)).collect()
+    (0..count).map(|_| Ok(test_env::reserve_port()?)).collect()
 }
 
 /// Returns the CPU time that a process has used so far, including that of its exited children.
-pub(super) fn cpu_of(process: u32) -> Result<Duration> {
+pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
     let ticks = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The command name can contain spaces, so fields are counted from its closing parenthesis. The four that
     // are summed are `utime`, `stime`, `cutime` and `cstime`.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    let used = fields
+    let tick_counts = fields
         .skip(11)
         .take(4)
         .filter_map(|text| text.parse::<f64>().ok());
-    Ok(Duration::from_secs_f64(used.sum::<f64>() / ticks as f64))
+    Ok(Duration::from_secs_f64(tick_counts.sum::<f64>() / ticks as f64))
 }
 
 /// Reads the size on the line of `/proc/<pid>/<file>` that starts with `prefix`, in MiB.
-pub(super) fn mib_of(process: u32, file: &str, mark: &str) -> Result<f64> {
-    let text = std::fs::read_to_string(format!("/proc/{process}/{file}"))?;
-    let line = text.lines().find_map(|line| line.strip_prefix(mark));
+pub(super) fn proc_field_mib(pid: u32, file: &str, prefix: &str) -> Result<f64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}"))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(prefix));
     let kib = line.and_then(|line| line.split_whitespace().next());
-    Ok(kib.with_context(|| format!("no {mark}"))?.parse::<f64>()? / 1024.0)
+    Ok(kib.with_context(|| format!("no {prefix}"))?.parse::<f64>()? / 1024.0)
 }
 
 /// Combined resource usage of a cluster's servers.
@@ -68,7 +68,7 @@ pub(super) struct Usage {
 #[derive(Debug)]
 pub(super) struct Cluster {
     children: Vec<Child>,
-    clients: Vec<u16>,
+    client_ports: Vec<u16>,
     dir: TempDir,
 }
 
@@ -76,7 +76,7 @@ pub(super) struct Cluster {
 pub(super) fn usage(pids: &[u32]) -> Result<Usage> {
     let mut usage = Usage::default();
     for pid in pids {
-        usage.cpu += cpu_of(*pid)?;
+        usage.cpu += process_cpu_time(*pid)?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = resident.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
@@ -90,12 +90,12 @@ pub(super) fn usage(pids: &[u32]) -> Result<Usage> {
 pub(super) fn write_certificate(
     dir: &Path,
     authority: &Authority,
-    process: &str,
-    path: &str,
+    process_name: &str,
+    identity_path: &str,
 ) -> Result<String> {
     let request = LeafRequest {
         trust_domain: "hearth.internal".into(),
-        path: path.into(),
+        path: identity_path.into(),
         dns: vec!["localhost".into()],
         ips: vec![Ipv4Addr::LOCALHOST.into()],
         lifetime: LEAF_LIFETIME,
@@ -105,11 +105,11 @@ pub(super) fn write_certificate(
     if !dir.join("ca").exists() {
         std::fs::write(dir.join("ca"), authority.cert_pem())?;
     }
-    std::fs::write(dir.join(format!("{process}.crt")), issued.cert_pem)?;
-    std::fs::write(dir.join(format!("{process}.key")), issued.key_pem)?;
+    std::fs::write(dir.join(format!("{process_name}.crt")), issued.cert_pem)?;
+    std::fs::write(dir.join(format!("{process_name}.key")), issued.key_pem)?;
     let dir = dir.display();
     Ok(format!(
-        "[tls]\nca = \"{dir}/ca\"\ncert = \"{dir}/{process}.crt\"\nkey = \"{dir}/{process}.key\"\n"
+        "[tls]\nca = \"{dir}/ca\"\ncert = \"{dir}/{process_name}.crt\"\nkey = \"{dir}/{process_name}.key\"\n"
     ))
 }
 
@@ -131,22 +131,22 @@ impl Cluster {
         let dir = tempfile::Builder::new().prefix("bench-").tempdir_in(dir)?;
         let mut cluster = Cluster {
             children: Vec::new(),
-            clients: clients.to_vec(),
+            client_ports: clients.to_vec(),
             dir,
         };
         let mut tls = String::new();
         if product == Product::Chainfire {
             let authority = Authority::create("hearth.internal", SystemTime::now())?;
-            let folder = cluster.dir.path();
-            tls = write_certificate(folder, &authority, "m", "service/chainfire")?;
+            let cert_dir = cluster.dir.path();
+            tls = write_certificate(cert_dir, &authority, "m", "service/chainfire")?;
             // The DNS benchmark needs certificates for FlashDNS and for the operator who writes its records.
-            write_certificate(folder, &authority, "flashdns", "service/flashdns")?;
-            write_certificate(folder, &authority, "operator", "operator/root")?;
+            write_certificate(cert_dir, &authority, "flashdns", "service/flashdns")?;
+            write_certificate(cert_dir, &authority, "operator", "operator/root")?;
         }
         for n in 0..members {
             let mut command = match product {
-                Product::Etcd => cluster.etcd(n, peers, &programs.etcd),
-                Product::Chainfire => cluster.chainfire(n, peers, hearthd, &tls)?,
+                Product::Etcd => cluster.etcd_command(n, peers, &programs.etcd),
+                Product::Chainfire => cluster.chainfire_command(n, peers, hearthd, &tls)?,
             };
             let log = std::fs::File::create(cluster.dir.path().join(format!("{n}.log")))?;
             let child = command
@@ -161,9 +161,9 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn etcd(&self, n: usize, peers: &[u16], program: &Path) -> Command {
+    fn etcd_command(&self, n: usize, peers: &[u16], program: &Path) -> Command {
         let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let all: Vec<String> = peers
+        let initial_cluster: Vec<String> = peers
             .iter()
             .enumerate()
             .map(|(n, port)| format!("m{n}={}", url(*port)))
@@ -174,9 +174,9 @@ impl Cluster {
             .arg(self.dir.path().join(format!("m{n}")))
             .args([
                 "--listen-client-urls",
-                &url(self.clients[n]),
+                &url(self.client_ports[n]),
                 "--advertise-client-urls",
-                &url(self.clients[n]),
+                &url(self.client_ports[n]),
             ])
             .args([
                 "--listen-peer-urls",
@@ -184,19 +184,19 @@ impl Cluster {
                 "--initial-advertise-peer-urls",
                 &url(peers[n]),
             ])
-            .args(["--initial-cluster", &all.join(",")]);
+            .args(["--initial-cluster", &initial_cluster.join(",")]);
         command
     }
 
-    fn chainfire(&self, n: usize, peers: &[u16], hearthd: &Path, tls: &str) -> Result<Command> {
+    fn chainfire_command(&self, n: usize, peers: &[u16], hearthd: &Path, tls: &str) -> Result<Command> {
         let dir = self.dir.path().display();
         let mut text = format!(
             "[service]\nname = \"m{n}\"\ndata_dir = \"{dir}/m{n}\"\nlog_level = \"warn\"\nshutdown_grace_s = 5\n\
              {tls}[chainfire]\nmember = \"m{n}\"\ncluster = \"bench\"\nlisten_client = \"127.0.0.1:{}\"\n\
              listen_peer = \"127.0.0.1:{}\"\nplaintext_loopback = true\n",
-            self.clients[n], peers[n]
+            self.client_ports[n], peers[n]
         );
-        for (n, (client, peer)) in self.clients.iter().zip(peers).enumerate() {
+        for (n, (client, peer)) in self.client_ports.iter().zip(peers).enumerate() {
             text += &format!(
                 "[[chainfire.members]]\nname = \"m{n}\"\nclient = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n"
             );
@@ -213,18 +213,18 @@ impl Cluster {
     }
 
     /// Returns the directory that holds the cluster's data and certificates.
-    pub(super) fn folder(&self) -> &Path {
+    pub(super) fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// Returns the client address of the first member.
     pub(super) fn endpoint(&self) -> String {
-        format!("127.0.0.1:{}", self.clients[0])
+        format!("127.0.0.1:{}", self.client_ports[0])
     }
 
     /// Returns the client addresses of all members.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        self.clients
+        self.client_ports
             .iter()
             .map(|port| format!("127.0.0.1:{port}"))
             .collect()
@@ -238,12 +238,12 @@ impl Cluster {
     /// Opens connections to the members round-robin, and waits until each connection serves a read.
     pub(super) async fn connect(&self) -> Result<Vec<Channel>> {
         let mut channels = Vec::new();
-        for n in 0..CONNECTIONS.max(self.clients.len()) {
-            let port = self.clients[n % self.clients.len()];
+        for n in 0..CONNECTIONS.max(self.client_ports.len()) {
+            let port = self.client_ports[n % self.client_ports.len()];
             let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}"))?.tcp_nodelay(true);
             channels.push(endpoint.timeout(Duration::from_secs(20)).connect_lazy());
         }
-        let end = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         for channel in &channels {
             let mut kv = KvClient::new(channel.clone());
             while let Err(status) = kv
@@ -254,7 +254,7 @@ impl Cluster {
                 .await
             {
                 ensure!(
-                    Instant::now() < end,
+                    Instant::now() < deadline,
                     "not serving: {status}; logs in {}",
                     self.dir.path().display()
                 );

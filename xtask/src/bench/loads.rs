@@ -16,22 +16,22 @@ use chainfire_client::wire::etcdserverpb::{
 use tonic::transport::Channel;
 
 use super::cluster::{Cluster, Usage};
-use super::{Cell, Figure, Load, load_average};
+use super::{BenchCase, Measurement, Load, load_average};
 
 const VALUE_BYTES: usize = 256;
 /// Number of keys that the workloads cycle through.
-const KEYS: usize = 10_000;
+const KEY_COUNT: usize = 10_000;
 /// Number of keys in one range read.
 const RANGE_KEYS: usize = 1000;
 /// Idle time before each measurement.
-pub(super) const SETTLE: Duration = Duration::from_secs(1);
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Maximum time to wait for outstanding watch events after the last write.
-const EVENT_PATIENCE: Duration = Duration::from_secs(20);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Capacity of a watch's request stream, in messages.
-const REQUEST_QUEUE: usize = 4;
+const REQUEST_QUEUE_CAPACITY: usize = 4;
 
 pub(super) fn key(n: usize) -> Bytes {
-    Bytes::from(format!("bench/{:08}", n % KEYS))
+    Bytes::from(format!("bench/{:08}", n % KEY_COUNT))
 }
 
 fn value() -> Bytes {
@@ -52,7 +52,7 @@ pub(super) async fn fill(channels: &[Channel]) -> Result<()> {
     let fills = (0..workers).map(|worker| {
         let mut kv = KvClient::new(channels[worker % channels.len()].clone());
         async move {
-            for n in (worker..KEYS).step_by(workers) {
+            for n in (worker..KEY_COUNT).step_by(workers) {
                 kv.put(put(n)).await?;
             }
             Ok::<_, tonic::Status>(())
@@ -66,88 +66,88 @@ pub(super) async fn fill(channels: &[Channel]) -> Result<()> {
 pub(super) async fn measure(
     cluster: &Cluster,
     channels: &[Channel],
-    cell: Cell,
-    length: Duration,
-) -> Result<Figure> {
-    tokio::time::sleep(SETTLE).await;
+    case: BenchCase,
+    duration: Duration,
+) -> Result<Measurement> {
+    tokio::time::sleep(SETTLE_TIME).await;
     let load_average = load_average();
     let before = cluster.usage()?;
     let started = Instant::now();
-    let (micros, elapsed) = if cell.load == Load::Watch {
-        watch(channels, cell.clients, length).await?
+    let (latencies_us, elapsed) = if case.load == Load::Watch {
+        run_watchers(channels, case.clients, duration).await?
     } else {
-        let micros = request(channels, cell, length).await?;
-        (micros, started.elapsed())
+        let latencies_us = run_clients(channels, case, duration).await?;
+        (latencies_us, started.elapsed())
     };
     let after = cluster.usage()?;
-    let used = Usage {
+    let resources = Usage {
         cpu: after.cpu.saturating_sub(before.cpu),
         ..after
     };
-    figure(micros, elapsed, used, load_average)
+    summarize_latencies(latencies_us, elapsed, resources, load_average)
 }
 
 /// Computes a measurement from the request latencies and the servers' resource usage over the same period.
-pub(super) fn figure(
-    mut micros: Vec<u32>,
+pub(super) fn summarize_latencies(
+    mut latencies_us: Vec<u32>,
     elapsed: Duration,
-    used: Usage,
+    resources: Usage,
     load_average: f64,
-) -> Result<Figure> {
-    ensure!(!micros.is_empty(), "no request was answered");
-    micros.sort_unstable();
-    let at = |percent: usize| {
-        micros
-            .get((micros.len() - 1) * percent / 100)
+) -> Result<Measurement> {
+    ensure!(!latencies_us.is_empty(), "no request was answered");
+    latencies_us.sort_unstable();
+    let percentile = |percent: usize| {
+        latencies_us
+            .get((latencies_us.len() - 1) * percent / 100)
             .copied()
             .unwrap_or(0)
     };
-    Ok(Figure {
-        per_second: micros.len() as f64 / elapsed.as_secs_f64(),
-        p50_us: at(50),
-        p99_us: at(99),
-        cpu_us: used.cpu.as_secs_f64() * 1e6 / micros.len() as f64,
-        memory_mib: used.memory_mib,
+    Ok(Measurement {
+        per_second: latencies_us.len() as f64 / elapsed.as_secs_f64(),
+        p50_us: percentile(50),
+        p99_us: percentile(99),
+        cpu_us: resources.cpu.as_secs_f64() * 1e6 / latencies_us.len() as f64,
+        memory_mib: resources.memory_mib,
         load_average,
     })
 }
 
-pub(super) fn micros_since(sent: Instant) -> u32 {
-    u32::try_from(sent.elapsed().as_micros()).unwrap_or(u32::MAX)
+pub(super) fn micros_since(sent_at: Instant) -> u32 {
+    u32::try_from(sent_at.elapsed().as_micros()).unwrap_or(u32::MAX)
 }
 
 /// Runs closed-loop clients, which each send the next request as soon as the previous one completes. Returns
 /// all latencies in microseconds.
-async fn request(channels: &[Channel], cell: Cell, length: Duration) -> Result<Vec<u32>> {
-    let end = Instant::now() + length;
-    let workers = (0..cell.clients).map(|worker| {
+async fn run_clients(channels: &[Channel], case: BenchCase, duration: Duration) -> Result<Vec<u32>> {
+    let deadline = Instant::now() + duration;
+    let workers = (0..case.clients).map(|worker| {
         let mut kv = KvClient::new(channels[worker % channels.len()].clone())
-            .max_decoding_message_size(super::cluster::MAX_ANSWER_BYTES);
+            .max_decoding_message_size(super::cluster::MAX_RESPONSE_BYTES);
         // Each client is spawned as a separate task, so that the load generator can use every core.
         async move {
-            let mut micros = Vec::new();
+            let mut latencies_us = Vec::new();
             let mut n = worker * 7919;
-            while Instant::now() < end {
-                let sent = Instant::now();
-                one(&mut kv, cell.load, n).await?;
-                micros.push(micros_since(sent));
+            while Instant::now() < deadline {
+                let sent_at = Instant::now();
+                send_request(&mut kv, case.load, n).await?;
+                latencies_us.push(micros_since(sent_at));
                 n += 1;
             }
-            Ok::<_, tonic::Status>(micros)
+            Ok::<_, tonic::Status>(latencies_us)
         }
     });
     let mut tasks = tokio::task::JoinSet::new();
     for worker in workers {
         tasks.spawn(worker);
     }
-    let mut all = Vec::new();
-    while let Some(micros) = tasks.join_next().await {
-        all.extend(micros??);
+    let mut all_latencies_us = Vec::new();
+    while let Some(latencies_us) = tasks.join_next().await {
+        all_latencies_us.extend(latencies_us??);
     }
-    Ok(all)
+    Ok(all_latencies_us)
 }
 
-async fn one(kv: &mut KvClient<Channel>, load: Load, n: usize) -> Result<(), tonic::Status> {
+async fn send_request(kv: &mut KvClient<Channel>, load: Load, n: usize) -> Result<(), tonic::Status> {
     match load {
         Load::Put => drop(kv.put(put(n)).await?),
         Load::Get | Load::SerializableGet => {
@@ -160,7 +160,7 @@ async fn one(kv: &mut KvClient<Channel>, load: Load, n: usize) -> Result<(), ton
         }
         Load::Txn => drop(kv.txn(txn(n)).await?),
         Load::Range1000 => {
-            let first = n % (KEYS - RANGE_KEYS);
+            let first = n % (KEY_COUNT - RANGE_KEYS);
             let range = RangeRequest {
                 key: key(first),
                 range_end: key(first + RANGE_KEYS),
@@ -200,19 +200,19 @@ fn txn(n: usize) -> TxnRequest {
 
 /// Runs `watchers` watchers on one prefix while one writer writes continuously. Latency is measured from
 /// sending a put to receiving its event. Returns the latencies in microseconds and the elapsed time.
-async fn watch(channels: &[Channel], watchers: usize, length: Duration) -> Result<(Vec<u32>, Duration)> {
+async fn run_watchers(channels: &[Channel], watchers: usize, duration: Duration) -> Result<(Vec<u32>, Duration)> {
     const PREFIX: &[u8] = b"watched/";
     let epoch = Instant::now();
-    let created = tokio::sync::Barrier::new(watchers + 1);
+    let watches_created = tokio::sync::Barrier::new(watchers + 1);
     let written = AtomicBool::new(false);
     // The number of events that each watcher must receive. The writer sets it when it has finished.
-    let total = tokio::sync::watch::Sender::new(usize::MAX);
+    let expected_events = tokio::sync::watch::Sender::new(usize::MAX);
     let listen = (0..watchers).map(|n| {
         let mut client = WatchClient::new(channels[n % channels.len()].clone());
-        let created = &created;
-        let mut total = total.subscribe();
+        let watches_created = &watches_created;
+        let mut expected_events = expected_events.subscribe();
         async move {
-            let (requests, stream) = tokio::sync::mpsc::channel(REQUEST_QUEUE);
+            let (requests, stream) = tokio::sync::mpsc::channel(REQUEST_QUEUE_CAPACITY);
             let create = WatchCreateRequest {
                 key: Bytes::from_static(PREFIX),
                 range_end: Bytes::from_static(b"watched0"),
@@ -225,35 +225,35 @@ async fn watch(channels: &[Channel], watchers: usize, length: Duration) -> Resul
             let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
             let mut responses = client.watch(stream).await?.into_inner();
             responses.message().await?;
-            created.wait().await;
-            let mut micros = Vec::new();
-            while micros.len() < *total.borrow() {
+            watches_created.wait().await;
+            let mut latencies_us = Vec::new();
+            while latencies_us.len() < *expected_events.borrow() {
                 let message = tokio::select! {
                     message = responses.message() => message?,
-                    _ = total.changed() => continue,
+                    _ = expected_events.changed() => continue,
                 };
                 let Some(message) = message else { break };
                 for event in message.events {
-                    let sent: Option<[u8; 8]> = event
+                    let sent_at: Option<[u8; 8]> = event
                         .kv
                         .and_then(|kv| kv.value.get(..8).and_then(|v| v.try_into().ok()));
-                    let sent = sent.map_or(0, u64::from_le_bytes);
+                    let sent_at = sent_at.map_or(0, u64::from_le_bytes);
                     let now = u64::try_from(epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
-                    micros.push(u32::try_from(now.saturating_sub(sent)).unwrap_or(u32::MAX));
+                    latencies_us.push(u32::try_from(now.saturating_sub(sent_at)).unwrap_or(u32::MAX));
                 }
             }
-            anyhow::Ok(micros)
+            anyhow::Ok(latencies_us)
         }
     });
     let write = async {
-        created.wait().await;
+        watches_created.wait().await;
         let started = Instant::now();
         let mut kv = KvClient::new(channels[0].clone());
         let mut count = 0;
-        while started.elapsed() < length {
+        while started.elapsed() < duration {
             let mut value = vec![b'x'; VALUE_BYTES];
-            let sent = u64::try_from(epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
-            value[..8].copy_from_slice(&sent.to_le_bytes());
+            let sent_at = u64::try_from(epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
+            value[..8].copy_from_slice(&sent_at.to_le_bytes());
             let put = PutRequest {
                 key: Bytes::from(format!("watched/{:04}", count % 1000)),
                 value: value.into(),
@@ -262,7 +262,7 @@ async fn watch(channels: &[Channel], watchers: usize, length: Duration) -> Resul
             kv.put(put).await?;
             count += 1;
         }
-        total.send_replace(count);
+        expected_events.send_replace(count);
         written.store(true, Ordering::Relaxed);
         anyhow::Ok(started)
     };
@@ -271,6 +271,6 @@ async fn watch(channels: &[Channel], watchers: usize, length: Duration) -> Resul
         anyhow::Ok(all.into_iter().flatten().collect::<Vec<u32>>())
     };
     let both = async { futures::future::try_join(listen, write).await };
-    let (micros, started) = tokio::time::timeout(length + EVENT_PATIENCE, both).await??;
-    Ok((micros, started.elapsed()))
+    let (latencies_us, started) = tokio::time::timeout(duration + EVENT_TIMEOUT, both).await??;
+    Ok((latencies_us, started.elapsed()))
 }

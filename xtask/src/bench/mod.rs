@@ -1,5 +1,5 @@
 //! `cargo xtask bench`: benchmarks Hearth's services against comparable products on this host. This file
-//! holds the arguments and the `chainfire` benchmark, which runs the same load against etcd and Chainfire.
+//! holds the arguments and the `bench_chainfire` benchmark, which runs the same load against etcd and Chainfire.
 //!
 //! Both use the same disk (never a tmpfs, because fsync must be measured), plaintext client connections, and
 //! their own defaults. Chainfire's members use mutual TLS between themselves, while etcd's use plaintext.
@@ -32,15 +32,15 @@ use anyhow::{Context, Result, bail, ensure};
 use cluster::{Cluster, Programs};
 
 /// Default numbers of concurrent clients.
-const CLIENTS: [usize; 3] = [1, 100, 1000];
+const CLIENT_COUNTS: [usize; 3] = [1, 100, 1000];
 /// Default numbers of cluster members.
-const SIZES: [usize; 2] = [1, 3];
+const CLUSTER_SIZES: [usize; 2] = [1, 3];
 
 /// What to measure.
 #[derive(clap::Args, Debug)]
 pub(crate) struct BenchArgs {
     #[arg(value_enum)]
-    what: What,
+    what: Benchmark,
     /// Interleaved rounds; the median is shown (default: 3; for `summary`, 5).
     #[arg(long)]
     rounds: Option<usize>,
@@ -94,7 +94,7 @@ pub(crate) struct BenchArgs {
 impl BenchArgs {
     fn rounds(&self) -> usize {
         self.rounds
-            .unwrap_or(if self.what == What::Summary { 5 } else { 3 })
+            .unwrap_or(if self.what == Benchmark::Summary { 5 } else { 3 })
     }
 
     fn seconds(&self) -> u64 {
@@ -103,7 +103,7 @@ impl BenchArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum What {
+enum Benchmark {
     /// Every service beside its peer, in one table. Builds etcd with Go, and takes about 20 minutes.
     Summary,
     /// Aegis's remote decisions and policy changes; no option counts.
@@ -150,7 +150,7 @@ enum Load {
 
 /// The parameters of one measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Cell {
+struct BenchCase {
     members: usize,
     load: Load,
     clients: usize,
@@ -158,7 +158,7 @@ struct Cell {
 
 /// The result of one measurement.
 #[derive(Clone, Copy, Debug)]
-struct Figure {
+struct Measurement {
     per_second: f64,
     p50_us: u32,
     p99_us: u32,
@@ -169,25 +169,25 @@ struct Figure {
     load_average: f64,
 }
 
-type Figures = BTreeMap<(Cell, Product), Vec<Figure>>;
+type Measurements = BTreeMap<(BenchCase, Product), Vec<Measurement>>;
 
 /// Runs a benchmark and prints its table.
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     match args.what {
-        What::Summary => summary::run(args),
-        What::Aegis => aegis(),
-        What::Chainfire => chainfire(args),
-        What::Dns => dns::run(args),
-        What::Firewall => firewall(),
-        What::Flaredb => flaredb::run(args, &with_etcd(args)?),
-        What::Realm => realm::run(args),
-        What::Scheduler => scheduler::run(args.seconds()),
-        What::Vm => vm::run(args),
+        Benchmark::Summary => summary::run(args),
+        Benchmark::Aegis => bench_aegis(),
+        Benchmark::Chainfire => bench_chainfire(args),
+        Benchmark::Dns => dns::run(args),
+        Benchmark::Firewall => bench_firewall(),
+        Benchmark::Flaredb => flaredb::run(args, &programs_with_etcd(args)?),
+        Benchmark::Realm => realm::run(args),
+        Benchmark::Scheduler => scheduler::run(args.seconds()),
+        Benchmark::Vm => vm::run(args),
     }
 }
 
 /// Runs the Aegis benchmark. It is a bench target of `iam-server`, because it uses that crate's test harness.
-fn aegis() -> Result<()> {
+fn bench_aegis() -> Result<()> {
     let bench = "bench -p iam-server --bench aegis";
     let status = Command::new("cargo").args(bench.split(' ')).status()?;
     ensure!(status.success(), "the benchmark ended with {status}");
@@ -196,20 +196,20 @@ fn aegis() -> Result<()> {
 
 /// Runs the firewall benchmark. It is an ignored test of the agent, which has the fixture for sending real
 /// packets.
-fn firewall() -> Result<()> {
+fn bench_firewall() -> Result<()> {
     let bench = "test -p plasmavmc-agent --lib -- --ignored --exact net::tests::bench::run --nocapture";
     let status = Command::new("cargo").args(bench.split(' ')).status()?;
     ensure!(status.success(), "the benchmark ended with {status}");
     Ok(())
 }
 
-fn chainfire(args: &BenchArgs) -> Result<()> {
-    let programs = with_etcd(args)?;
-    let chosen = |wanted: &[usize], all: &[usize]| {
-        if wanted.is_empty() {
+fn bench_chainfire(args: &BenchArgs) -> Result<()> {
+    let programs = programs_with_etcd(args)?;
+    let or_default = |requested: &[usize], all: &[usize]| {
+        if requested.is_empty() {
             all.to_vec()
         } else {
-            wanted.to_vec()
+            requested.to_vec()
         }
     };
     let loads = if args.load.is_empty() {
@@ -217,12 +217,12 @@ fn chainfire(args: &BenchArgs) -> Result<()> {
     } else {
         args.load.clone()
     };
-    let clients = chosen(&args.clients, &CLIENTS);
-    let length = Duration::from_secs(args.seconds());
+    let clients = or_default(&args.clients, &CLIENT_COUNTS);
+    let duration = Duration::from_secs(args.seconds());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let mut figures = Figures::new();
+    let mut measurements = Measurements::new();
     for round in 1..=args.rounds() {
-        for members in chosen(&args.members, &SIZES) {
+        for members in or_default(&args.members, &CLUSTER_SIZES) {
             for product in [Product::Etcd, Product::Chainfire] {
                 eprintln!(
                     "round {round}: {product:?}, {members} member(s), load average {:.2}",
@@ -233,35 +233,35 @@ fn chainfire(args: &BenchArgs) -> Result<()> {
                 runtime.block_on(loads::fill(&channels))?;
                 for load in &loads {
                     for clients in &clients {
-                        let cell = Cell {
+                        let case = BenchCase {
                             members,
                             load: *load,
                             clients: *clients,
                         };
-                        let figure = runtime
-                            .block_on(loads::measure(&cluster, &channels, cell, length))
-                            .with_context(|| format!("{product:?}, {cell:?}"))?;
-                        figures.entry((cell, product)).or_default().push(figure);
+                        let measurement = runtime
+                            .block_on(loads::measure(&cluster, &channels, case, duration))
+                            .with_context(|| format!("{product:?}, {case:?}"))?;
+                        measurements.entry((case, product)).or_default().push(measurement);
                     }
                 }
             }
         }
     }
-    table::print(&figures, args, &version(&programs));
+    table::print(&measurements, args, &etcd_version(&programs));
     Ok(())
 }
 
-/// Like `programs`, but also checks that etcd can be run.
-fn with_etcd(args: &BenchArgs) -> Result<Programs> {
-    let programs = programs(args)?;
-    if version(&programs).is_empty() {
+/// Like `resolve_programs`, but also checks that etcd can be run.
+fn programs_with_etcd(args: &BenchArgs) -> Result<Programs> {
+    let programs = resolve_programs(args)?;
+    if etcd_version(&programs).is_empty() {
         bail!("etcd cannot be run (apt install etcd-server, or --etcd FILE)");
     }
     Ok(programs)
 }
 
 /// Validates the arguments, and returns the paths of the binaries and of the data directory.
-fn programs(args: &BenchArgs) -> Result<Programs> {
+fn resolve_programs(args: &BenchArgs) -> Result<Programs> {
     ensure!(
         args.rounds() > 0 && args.seconds() > 0,
         "at least one round and one second"
@@ -271,9 +271,9 @@ fn programs(args: &BenchArgs) -> Result<Programs> {
         .canonicalize()
         .with_context(|| format!("no {}: build it with `./hearth build`", args.hearthd.display()))?;
     std::fs::create_dir_all(&args.dir)?;
-    let kind = nix::sys::statfs::statfs(&args.dir)?.filesystem_type();
+    let fs_type = nix::sys::statfs::statfs(&args.dir)?.filesystem_type();
     ensure!(
-        kind != nix::sys::statfs::TMPFS_MAGIC,
+        fs_type != nix::sys::statfs::TMPFS_MAGIC,
         "{} is no disk (tmpfs); give --dir",
         args.dir.display()
     );
@@ -285,7 +285,7 @@ fn programs(args: &BenchArgs) -> Result<Programs> {
 }
 
 /// Returns the first line of `etcd --version`, or an empty string if etcd cannot be run.
-fn version(programs: &Programs) -> String {
+fn etcd_version(programs: &Programs) -> String {
     let out = Command::new(&programs.etcd)
         .arg("--version")
         .stderr(Stdio::null())

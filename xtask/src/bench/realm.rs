@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 use serde_json::{Value, json};
 
-use super::cluster::{cpu_of, mib_of};
+use super::cluster::{process_cpu_time, proc_field_mib};
 use super::{BenchArgs, load_average};
 
 fn user(n: usize) -> Value {
@@ -37,14 +37,14 @@ fn measure(platform: &Platform, count: usize) -> Result<()> {
     std::fs::write(&file, format!(r#"{{"realm": "bench", "users": [{users}]}}"#))?;
     platform.up_command("--only dns").ok()?;
     let aegis = platform.pid("aegis")?;
-    for (step, words, path, outcome) in [
+    for (step, args_text, path, outcome) in [
         ("import", "iam user import", &file, Some("created")),
         ("second import", "iam user import", &file, Some("unchanged")),
         ("export", "iam user export --credentials", &export, None),
     ] {
-        let begun = Instant::now();
-        let before = cpu_of(aegis)?;
-        let output = platform.hearth(words).arg(path).limit_s(900).ok()?;
+        let started_at = Instant::now();
+        let cpu_before = process_cpu_time(aegis)?;
+        let output = platform.hearth(args_text).arg(path).timeout_s(900).ok()?;
         ensure!(
             outcome.is_none_or(|word| output.stdout.matches(word).count() == count)
                 && !output.stderr.contains("warning"),
@@ -53,10 +53,10 @@ fn measure(platform: &Platform, count: usize) -> Result<()> {
         );
         println!(
             "| {count} | {step} | {:.1} | {:.1} | {:.0} | {:.0} | {:.1} |",
-            begun.elapsed().as_secs_f64(),
-            (cpu_of(aegis)? - before).as_secs_f64(),
-            mib_of(aegis, "status", "VmHWM:")?,
-            mib_of(platform.pid("flashdns")?, "status", "VmRSS:")?,
+            started_at.elapsed().as_secs_f64(),
+            (process_cpu_time(aegis)? - cpu_before).as_secs_f64(),
+            proc_field_mib(aegis, "status", "VmHWM:")?,
+            proc_field_mib(platform.pid("flashdns")?, "status", "VmRSS:")?,
             load_average()
         );
     }
@@ -68,7 +68,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
         "| users | step | seconds | Aegis's CPU seconds | its peak MiB so far | another service's MiB | load |"
     );
     for count in [5000, 50_000] {
-        Platform::scenario_of(args.hearth.canonicalize()?, |platform| measure(platform, count))?;
+        Platform::scenario_with_binary(args.hearth.canonicalize()?, |platform| measure(platform, count))?;
     }
     Ok(())
 }

@@ -17,56 +17,56 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 /// Cluster sizes to measure.
-const NODES: [usize; 3] = [100, 1000, 5000];
+const NODE_COUNTS: [usize; 3] = [100, 1000, 5000];
 const GIB: u64 = 1 << 30;
 
 pub(super) fn run(seconds: u64) -> Result<()> {
     println!("nodes  request     decisions/s  p50 us  p99 us  refused");
-    for nodes in NODES {
-        for (name, fancy) in [("plain", false), ("grouped", true)] {
-            measure(nodes, name, fancy, Duration::from_secs(seconds))?;
+    for nodes in NODE_COUNTS {
+        for (name, constrained) in [("plain", false), ("grouped", true)] {
+            measure(nodes, name, constrained, Duration::from_secs(seconds))?;
         }
     }
     println!("load average {:.2}", super::load_average());
     Ok(())
 }
 
-fn measure(nodes: usize, name: &str, fancy: bool, length: Duration) -> Result<()> {
-    let mut random = SmallRng::seed_from_u64(1);
+fn measure(nodes: usize, name: &str, constrained: bool, duration: Duration) -> Result<()> {
+    let mut rng = SmallRng::seed_from_u64(1);
     let mut cluster = Cluster::new(Policy::default());
     for number in 0..nodes {
-        cluster.upsert(node(number, &mut random)?);
+        cluster.upsert(node(number, &mut rng)?);
     }
-    let mut wanted = request(fancy)?;
-    let mut took_us = Vec::new();
+    let mut placement = request(constrained)?;
+    let mut latencies_us = Vec::new();
     let mut refused = 0_u64;
-    let begin = Instant::now();
-    while begin.elapsed() < length {
-        let at = Instant::now();
-        let decided = cluster.decide(&wanted, Pick::Near, random.random());
-        let Ok(decision) = decided else {
+    let started_at = Instant::now();
+    while started_at.elapsed() < duration {
+        let decision_started_at = Instant::now();
+        let result = cluster.decide(&placement, Pick::NearBest, rng.random());
+        let Ok(decision) = result else {
             refused += 1;
             break;
         };
         // Apply the claim to the cluster view. A node's claims are reset once they exceed 16 GiB, so that the
         // cluster does not fill up.
-        let mut changed = cluster
+        let mut updated_node = cluster
             .node(&decision.node)
             .context("a chosen node is there")?
             .clone();
-        changed.claimed = changed.claimed.saturating_add(wanted.resources);
-        if changed.claimed.memory_bytes > 16 * GIB {
-            changed.claimed = Resources::default();
+        updated_node.claimed = updated_node.claimed.saturating_add(placement.resources);
+        if updated_node.claimed.memory_bytes > 16 * GIB {
+            updated_node.claimed = Resources::default();
         }
-        cluster.upsert(changed);
-        if fancy && took_us.len().is_multiple_of(8) {
-            wanted.groups = groups(&decision.node);
+        cluster.upsert(updated_node);
+        if constrained && latencies_us.len().is_multiple_of(8) {
+            placement.groups = anti_affinity_groups(&decision.node);
         }
-        took_us.push(u32::try_from(at.elapsed().as_micros()).unwrap_or(u32::MAX));
+        latencies_us.push(u32::try_from(decision_started_at.elapsed().as_micros()).unwrap_or(u32::MAX));
     }
-    let rate = took_us.len() as f64 / begin.elapsed().as_secs_f64();
-    took_us.sort_unstable();
-    let percentile = |percent: usize| took_us.get(took_us.len() * percent / 100).copied().unwrap_or(0);
+    let rate = latencies_us.len() as f64 / started_at.elapsed().as_secs_f64();
+    latencies_us.sort_unstable();
+    let percentile = |percent: usize| latencies_us.get(latencies_us.len() * percent / 100).copied().unwrap_or(0);
     println!(
         "{nodes:>5}  {name:<10} {rate:>12.0} {:>7} {:>7} {refused:>8}",
         percentile(50),
@@ -75,7 +75,7 @@ fn measure(nodes: usize, name: &str, fancy: bool, length: Duration) -> Result<()
     Ok(())
 }
 
-fn node(number: usize, random: &mut SmallRng) -> Result<NodeView> {
+fn node(number: usize, rng: &mut SmallRng) -> Result<NodeView> {
     let gib = [32, 64, 128].get(number % 3).copied().unwrap_or(32);
     let rack = BTreeMap::from([("rack".to_owned(), format!("rack{}", number % 4))]);
     Ok(NodeView {
@@ -89,9 +89,9 @@ fn node(number: usize, random: &mut SmallRng) -> Result<NodeView> {
             disk_bytes: 1000 * GIB,
         },
         claimed: Resources {
-            vcpus: random.random_range(0..16),
-            memory_bytes: random.random_range(0..16) * GIB,
-            disk_bytes: random.random_range(0..100) * GIB,
+            vcpus: rng.random_range(0..16),
+            memory_bytes: rng.random_range(0..16) * GIB,
+            disk_bytes: rng.random_range(0..100) * GIB,
         },
         cells: vec![
             Cell {
@@ -115,7 +115,7 @@ fn node(number: usize, random: &mut SmallRng) -> Result<NodeView> {
     })
 }
 
-fn groups(node: &str) -> Vec<Group> {
+fn anti_affinity_groups(node: &str) -> Vec<Group> {
     vec![Group {
         name: "web".to_owned(),
         rule: GroupRule::Apart,
@@ -124,8 +124,8 @@ fn groups(node: &str) -> Vec<Group> {
     }]
 }
 
-fn request(fancy: bool) -> Result<Placement> {
-    let selector = if fancy {
+fn request(constrained: bool) -> Result<Placement> {
+    let selector = if constrained {
         BTreeMap::from([("rack".to_owned(), "rack1".to_owned())])
     } else {
         BTreeMap::new()
@@ -137,20 +137,20 @@ fn request(fancy: bool) -> Result<Placement> {
             memory_bytes: GIB,
             disk_bytes: 4 * GIB,
         },
-        one_cell: fancy,
+        one_cell: constrained,
         node_selector: Labels::try_from(selector)?,
         network_mode: None,
         hypervisor: Hypervisor::KVM,
-        architecture: fancy.then(|| "x86_64".to_owned()),
+        architecture: constrained.then(|| "x86_64".to_owned()),
         node: None,
         pools: BTreeMap::new(),
         platform: plasmavmc_core::platform::Requirement::default(),
-        features: if fancy {
+        features: if constrained {
             BTreeSet::from(["kvm".to_owned()])
         } else {
             BTreeSet::new()
         },
         image: Some("image".to_owned()),
-        groups: if fancy { groups("node00000") } else { Vec::new() },
+        groups: if constrained { anti_affinity_groups("node00000") } else { Vec::new() },
     })
 }

@@ -1,28 +1,28 @@
 //! Prints the Chainfire benchmark's results as a table, with the caveats that apply to them.
 
-use super::{BenchArgs, Figure, Figures, Product};
+use super::{BenchArgs, Measurement, Measurements, Product};
 
-pub(super) fn median<T>(figures: &[T], of: impl Fn(&T) -> f64) -> f64 {
-    let mut values: Vec<f64> = figures.iter().map(of).collect();
+pub(super) fn median<T>(samples: &[T], value_of: impl Fn(&T) -> f64) -> f64 {
+    let mut values: Vec<f64> = samples.iter().map(value_of).collect();
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
 /// Returns one product's median rate and its formatted columns of a row.
-fn side(figures: &[Figure]) -> (f64, String) {
-    let rate = median(figures, |figure| figure.per_second);
+fn product_columns(measurements: &[Measurement]) -> (f64, String) {
+    let rate = median(measurements, |measurement| measurement.per_second);
     let text = format!(
         "{rate:.0} | {:.2} / {:.2} | {:.0} | {:.0}",
-        median(figures, |figure| f64::from(figure.p50_us)) / 1000.0,
-        median(figures, |figure| f64::from(figure.p99_us)) / 1000.0,
-        median(figures, |figure| figure.cpu_us),
-        median(figures, |figure| figure.memory_mib),
+        median(measurements, |measurement| f64::from(measurement.p50_us)) / 1000.0,
+        median(measurements, |measurement| f64::from(measurement.p99_us)) / 1000.0,
+        median(measurements, |measurement| measurement.cpu_us),
+        median(measurements, |measurement| measurement.memory_mib),
     );
     (rate, text)
 }
 
 /// Prints a row for every case that was measured for both etcd and Chainfire.
-pub(super) fn print(figures: &Figures, args: &BenchArgs, etcd: &str) {
+pub(super) fn print(measurements: &Measurements, args: &BenchArgs, etcd_version_line: &str) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let build = if cfg!(debug_assertions) {
         "without optimisation: it takes the servers' cores, use `cargo xtask-release`"
@@ -31,7 +31,7 @@ pub(super) fn print(figures: &Figures, args: &BenchArgs, etcd: &str) {
     };
     println!(
         "median of {} interleaved rounds of {} s; {cores} cores shared by client and servers; the client was built \
-         {build}; peer: {etcd}",
+         {build}; peer: {etcd_version_line}",
         args.rounds(),
         args.seconds()
     );
@@ -43,33 +43,33 @@ pub(super) fn print(figures: &Figures, args: &BenchArgs, etcd: &str) {
         "| members | load | etcd op/s | ms | cpu us | MiB | chainfire op/s | ms | cpu us | MiB | ratio | load average |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|---|");
-    let mut busiest: f64 = 0.0;
-    for ((cell, product), theirs) in figures {
+    let mut highest_min_load: f64 = 0.0;
+    for ((case, product), etcd_results) in measurements {
         if *product != Product::Etcd {
             continue;
         }
-        let Some(ours) = figures.get(&(*cell, Product::Chainfire)) else {
+        let Some(chainfire_results) = measurements.get(&(*case, Product::Chainfire)) else {
             continue;
         };
-        let (their_rate, their_text) = side(theirs);
-        let (our_rate, our_text) = side(ours);
-        let loads = || theirs.iter().chain(ours).map(|figure| figure.load_average);
-        let least = loads().fold(f64::INFINITY, f64::min);
-        let most = loads().fold(0.0, f64::max);
-        busiest = busiest.max(least);
+        let (etcd_rate, etcd_columns) = product_columns(etcd_results);
+        let (chainfire_rate, chainfire_columns) = product_columns(chainfire_results);
+        let loads = || etcd_results.iter().chain(chainfire_results).map(|measurement| measurement.load_average);
+        let min_load = loads().fold(f64::INFINITY, f64::min);
+        let max_load = loads().fold(0.0, f64::max);
+        highest_min_load = highest_min_load.max(min_load);
         println!(
-            "| {} | {:?}, {} | {their_text} | {our_text} | {:.2} | {least:.1} to {most:.1} |",
-            cell.members,
-            cell.load,
-            cell.clients,
-            our_rate / their_rate
+            "| {} | {:?}, {} | {etcd_columns} | {chainfire_columns} | {:.2} | {min_load:.1} to {max_load:.1} |",
+            case.members,
+            case.load,
+            case.clients,
+            chainfire_rate / etcd_rate
         );
     }
     // The benchmark itself raises the load average, so only a much higher value indicates other work on the
     // host.
-    if busiest > 3.0 * cores as f64 {
+    if highest_min_load > 3.0 * cores as f64 {
         println!(
-            "The machine was busy with other work (load average at least {busiest:.1}): the ratios mean little."
+            "The machine was busy with other work (load average at least {highest_min_load:.1}): the ratios mean little."
         );
     }
 }

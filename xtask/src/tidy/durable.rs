@@ -6,7 +6,7 @@ use std::path::Path;
 use super::Finding;
 use super::sources::{is_test_file, without_tests};
 
-const MODULE: &str = "crates/base/hearth-disk/src/durable.rs";
+const DURABLE_MODULE: &str = "crates/base/hearth-disk/src/durable.rs";
 const RAW_CALLS: [&str; 7] = [
     "sync_all",
     "sync_data",
@@ -51,12 +51,12 @@ const UNSYNCED_CREATORS: &[&str] = &[
     "plasmavmc-hypervisor/src/kvm/sandbox/",
 ];
 
-pub(super) fn raw_calls(path: &str, source: &str) -> Vec<Finding> {
+pub(super) fn check(path: &str, source: &str) -> Vec<Finding> {
     let is_product = (path.starts_with("crates/") || path.starts_with("bin/"))
         && path.contains("/src/")
         && !is_test_file(Path::new(path))
         && !test_env::is_support_file(path);
-    if !is_product || path == MODULE {
+    if !is_product || path == DURABLE_MODULE {
         return vec![];
     }
     let may_write = UNSYNCED_WRITERS.iter().any(|writer| path.contains(writer));
@@ -97,12 +97,12 @@ mod tests {
             "fs::write(a, b)?;",
             "File::create(a)?;",
         ] {
-            assert_eq!(raw_calls(product, line).len(), 1, "{line}");
-            assert!(raw_calls(MODULE, line).is_empty());
-            assert!(raw_calls("crates/a/b/tests/main.rs", line).is_empty());
+            assert_eq!(check(product, line).len(), 1, "{line}");
+            assert!(check(DURABLE_MODULE, line).is_empty());
+            assert!(check("crates/a/b/tests/main.rs", line).is_empty());
         }
-        assert!(raw_calls("bin/hearthd/src/source.rs", "fs::write(a, b)?;").is_empty());
-        assert!(raw_calls(product, "durable::commit(&File::create(a)?, a, b)?;").is_empty());
-        assert!(raw_calls(product, "durable::rename(a, b)?; // Not fs::rename.").is_empty());
+        assert!(check("bin/hearthd/src/source.rs", "fs::write(a, b)?;").is_empty());
+        assert!(check(product, "durable::commit(&File::create(a)?, a, b)?;").is_empty());
+        assert!(check(product, "durable::rename(a, b)?; // Not fs::rename.").is_empty());
     }
 }

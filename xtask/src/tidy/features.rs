@@ -4,10 +4,10 @@
 use super::Finding;
 use super::layers::Package;
 
-const CRATE: &str = "hearth-features";
+const FEATURES_CRATE: &str = "hearth-features";
 
 pub(super) fn check(packages: &[Package]) -> Vec<Finding> {
-    let listed = packages.iter().filter(|package| package.name == CRATE);
+    let listed = packages.iter().filter(|package| package.name == FEATURES_CRATE);
     let listed: Vec<_> = listed.flat_map(|package| &package.dependencies).collect();
     let mut findings = vec![];
     for dependency in packages.iter().flat_map(|package| &package.dependencies) {
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_dependency_or_feature_is_found() {
+    fn reports_missing_dependencies_and_features() {
         let metadata = r#"{"packages": [
             {"name": "hearth-features", "manifest_path": "", "dependencies": [{"name": "a"}, {"name": "b"}]},
             {"name": "user", "manifest_path": "", "dependencies": [

@@ -11,7 +11,7 @@ use test_env::is_support_crate;
 use super::Finding;
 
 /// Maximum length of a dependency chain of workspace crates.
-const LONGEST_CHAIN: usize = 7;
+const MAX_CHAIN_LENGTH: usize = 7;
 
 /// A crate's architectural layer, lowest first. A crate may depend only on its own layer or a lower one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,7 +19,7 @@ enum Layer {
     Types,
     Core,
     /// Shared infrastructure that services are built on.
-    Frame,
+    Framework,
     Client,
     Server,
     /// Binaries, tools and end-to-end tests.
@@ -29,7 +29,7 @@ enum Layer {
 /// Each workspace crate with its layer and its owning service, which is empty for shared crates. A new crate
 /// must be added here, so that its layer is a deliberate decision. A server role that only `hearthd` links
 /// needs no entry.
-const TABLE: &[(&str, Layer, &str)] = &[
+const CRATE_LAYERS: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
     ("hearth-text", Layer::Types, ""),
     ("feature-tables", Layer::Types, ""),
@@ -41,22 +41,22 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("flaredb-core", Layer::Core, "flaredb"),
     ("monitor-core", Layer::Core, "monitor"),
     ("plasmavmc-core", Layer::Core, "plasmavmc"),
-    ("kv-engine", Layer::Frame, ""),
-    ("raft-host", Layer::Frame, ""),
-    ("hearth-allocator", Layer::Frame, ""),
-    ("hearth-disk", Layer::Frame, ""),
-    ("hearth-macros", Layer::Frame, ""),
-    ("hearth-seal", Layer::Frame, ""),
-    ("hearth-service", Layer::Frame, ""),
-    ("hearth-node", Layer::Frame, ""),
-    ("hearth-backup", Layer::Frame, ""),
-    ("api-baseline", Layer::Frame, ""),
-    ("test-env", Layer::Frame, ""),
-    ("testkit", Layer::Frame, ""),
-    ("plasmavmc-image", Layer::Frame, "plasmavmc"),
-    ("plasmavmc-hypervisor", Layer::Frame, "plasmavmc"),
+    ("kv-engine", Layer::Framework, ""),
+    ("raft-host", Layer::Framework, ""),
+    ("hearth-allocator", Layer::Framework, ""),
+    ("hearth-disk", Layer::Framework, ""),
+    ("hearth-macros", Layer::Framework, ""),
+    ("hearth-seal", Layer::Framework, ""),
+    ("hearth-service", Layer::Framework, ""),
+    ("hearth-node", Layer::Framework, ""),
+    ("hearth-backup", Layer::Framework, ""),
+    ("api-baseline", Layer::Framework, ""),
+    ("test-env", Layer::Framework, ""),
+    ("testkit", Layer::Framework, ""),
+    ("plasmavmc-image", Layer::Framework, "plasmavmc"),
+    ("plasmavmc-hypervisor", Layer::Framework, "plasmavmc"),
     // For development only: the hypervisor contract test suite and a fake hypervisor.
-    ("plasmavmc-contract", Layer::Frame, "plasmavmc"),
+    ("plasmavmc-contract", Layer::Framework, "plasmavmc"),
     ("chainfire-client", Layer::Client, "chainfire"),
     ("hearth-api", Layer::Client, ""),
     ("hearth-mail", Layer::Client, ""),
@@ -99,7 +99,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
 /// Servers that are split into several crates. The parts are in their server's layer and may depend on each
 /// other. Apart from that, only the server, its simulation and the binaries may depend on them. A server and
 /// its parts count as one crate in a dependency chain.
-const PARTS: &[(&str, &[&str])] = &[
+const SERVER_PARTS: &[(&str, &[&str])] = &[
     ("chainfire-server", &["chainfire-member"]),
     ("flashdns-server", &["flashdns-nameserver"]),
     ("iam-server", &["iam-app"]),
@@ -125,7 +125,7 @@ const SIMULATIONS: &[(&str, &str)] = &[
 
 /// Crates that a pure core must not depend on: async runtimes, and access to the network, files, the clock or
 /// randomness.
-const IMPURE: &[&str] = &[
+const IMPURE_CRATES: &[&str] = &[
     "tokio",
     "tokio-util",
     "tokio-stream",
@@ -171,7 +171,7 @@ pub(super) struct Dependency {
 
 impl Package {
     /// Returns the names of the normal and build dependencies. Dev-dependencies are unrestricted.
-    fn built_on(&self) -> impl Iterator<Item = &str> {
+    fn non_dev_dependencies(&self) -> impl Iterator<Item = &str> {
         self.dependencies
             .iter()
             .filter(|d| d.kind.as_deref() != Some("dev"))
@@ -188,67 +188,67 @@ pub(crate) fn parse(metadata: &str) -> Result<Vec<Package>> {
 }
 
 pub(crate) fn is_pure_core(name: &str) -> bool {
-    matches!(place(name), Some((Layer::Types | Layer::Core, _)))
+    matches!(layer_and_service(name), Some((Layer::Types | Layer::Core, _)))
 }
 
 /// Whether a crate is part of a program that users run.
 pub(super) fn is_product(name: &str) -> bool {
-    let is_tool = matches!(place(name), Some((Layer::Top, _))) && !["hearth", "hearthd"].contains(&name);
+    let is_tool = matches!(layer_and_service(name), Some((Layer::Top, _))) && !["hearth", "hearthd"].contains(&name);
     let is_simulation = SIMULATIONS.iter().any(|(simulation, _)| *simulation == name);
     !is_tool && !is_simulation && !is_support_crate(name)
 }
 
 /// Returns the server that a crate is part of, or the crate itself if it is not a part.
-fn whole(name: &str) -> &str {
-    let found = PARTS.iter().find(|(_, parts)| parts.contains(&name));
-    found.map_or(name, |(server, _)| server)
+fn server_or_self(name: &str) -> &str {
+    let entry = SERVER_PARTS.iter().find(|(_, parts)| parts.contains(&name));
+    entry.map_or(name, |(server, _)| server)
 }
 
-fn place(name: &str) -> Option<(Layer, &'static str)> {
-    TABLE
+fn layer_and_service(name: &str) -> Option<(Layer, &'static str)> {
+    CRATE_LAYERS
         .iter()
-        .find(|(n, ..)| *n == whole(name))
+        .find(|(n, ..)| *n == server_or_self(name))
         .map(|(_, layer, service)| (*layer, *service))
 }
 
 pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
     let mut findings = vec![];
     for package in packages {
-        let users = packages
+        let dependents = packages
             .iter()
-            .filter(|user| user.built_on().any(|name| name == package.name));
-        let is_role = users.map(|user| user.name.as_str()).eq(["hearthd"]);
-        let Some((layer, service)) = place(&package.name).or(is_role.then_some((Layer::Server, ""))) else {
+            .filter(|dependent| dependent.non_dev_dependencies().any(|name| name == package.name));
+        let is_role = dependents.map(|dependent| dependent.name.as_str()).eq(["hearthd"]);
+        let Some((layer, service)) = layer_and_service(&package.name).or(is_role.then_some((Layer::Server, ""))) else {
             findings.push(format!(
                 "`{}` is not in the layer table (xtask/src/tidy/layers.rs): say where it stands",
                 package.name
             ));
             continue;
         };
-        for dependency in package.built_on() {
-            if layer <= Layer::Core && IMPURE.contains(&dependency) {
+        for dependency in package.non_dev_dependencies() {
+            if layer <= Layer::Core && IMPURE_CRATES.contains(&dependency) {
                 findings.push(format!(
                     "`{}` is pure (invariant 2) and may not depend on `{dependency}`",
                     package.name
                 ));
             }
-            if let Some(below) = place(dependency) {
-                findings.extend(edge(&package.name, (layer, service), dependency, below));
+            if let Some(dependency_position) = layer_and_service(dependency) {
+                findings.extend(check_edge(&package.name, (layer, service), dependency, dependency_position));
             }
         }
     }
-    findings.extend(longest_chain(packages));
+    findings.extend(check_chain_length(packages));
     findings
 }
 
 /// Checks one dependency. `from` and `to` hold the layer and service of `name` and of `dependency`.
-fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) -> Vec<Finding> {
+fn check_edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) -> Vec<Finding> {
     let mut findings = vec![];
     // xtask may use two top-layer crates: its benchmarks drive guests with the black-box test harness, and
     // `tidy` parses scenario headers with the same code as `./test`.
-    let test_support = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
+    let is_xtask_exception = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
     let is_among_support = is_support_crate(name) && is_support_crate(dependency);
-    if to.0 > from.0 || (to.0 == Layer::Top && !test_support && !is_among_support) {
+    if to.0 > from.0 || (to.0 == Layer::Top && !is_xtask_exception && !is_among_support) {
         findings.push(format!(
             "`{name}` -> `{dependency}` points up (invariant 1): arrows point down only"
         ));
@@ -266,8 +266,8 @@ fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) ->
     if is_support_crate(dependency) && !is_among_support && from.0 != Layer::Top && simulated.is_none() {
         findings.push(format!("`{name}` -> `{dependency}`: it is a dev-dependency only"));
     }
-    let other = !to.1.is_empty() && to.1 != from.1;
-    if other && from.0 != Layer::Top && to.0 != Layer::Client {
+    let is_other_service = !to.1.is_empty() && to.1 != from.1;
+    if is_other_service && from.0 != Layer::Top && to.0 != Layer::Client {
         findings.push(format!(
             "`{name}` -> `{dependency}` (invariant 3): a service depends on another one's -client only"
         ));
@@ -278,8 +278,8 @@ fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) ->
         ));
     }
     // Each server is a separate process, so it never links another server, even one of the same service.
-    let own = whole(dependency) == simulated.map_or(whole(name), |(_, server)| server);
-    if from.0 == Layer::Server && to.0 == Layer::Server && !own {
+    let is_same_server = server_or_self(dependency) == simulated.map_or(server_or_self(name), |(_, server)| server);
+    if from.0 == Layer::Server && to.0 == Layer::Server && !is_same_server {
         findings.push(format!(
             "`{name}` -> `{dependency}`: servers are processes, not libraries"
         ));
@@ -293,24 +293,24 @@ fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) ->
     findings
 }
 
-fn longest_chain(packages: &[Package]) -> Option<Finding> {
+fn check_chain_length(packages: &[Package]) -> Option<Finding> {
     let mut graph: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for package in packages {
         graph
-            .entry(whole(&package.name))
+            .entry(server_or_self(&package.name))
             .or_default()
-            .extend(package.built_on().map(whole));
+            .extend(package.non_dev_dependencies().map(server_or_self));
     }
     let mut longest: Vec<&str> = vec![];
     for name in graph.keys() {
-        let chain = chain_from(name, &graph, &mut vec![]);
+        let chain = longest_chain_from(name, &graph, &mut vec![]);
         if chain.len() > longest.len() {
             longest = chain;
         }
     }
-    (longest.len() > LONGEST_CHAIN).then(|| {
+    (longest.len() > MAX_CHAIN_LENGTH).then(|| {
         format!(
-            "chain of {} crates, at most {LONGEST_CHAIN} allowed: {}",
+            "chain of {} crates, at most {MAX_CHAIN_LENGTH} allowed: {}",
             longest.len(),
             longest.join(" -> ")
         )
@@ -320,7 +320,7 @@ fn longest_chain(packages: &[Package]) -> Option<Finding> {
 /// Returns the longest dependency chain that starts at `name`. The graph has only tens of crates, so plain
 /// recursion is enough. `path` breaks cycles, such as the self-edge that a server gets from depending on its
 /// own parts.
-fn chain_from<'a>(
+fn longest_chain_from<'a>(
     name: &'a str,
     graph: &BTreeMap<&'a str, BTreeSet<&'a str>>,
     path: &mut Vec<&'a str>,
@@ -336,7 +336,7 @@ fn chain_from<'a>(
         .flatten()
         .filter(|d| graph.contains_key(*d))
     {
-        let chain = chain_from(dependency, graph, path);
+        let chain = longest_chain_from(dependency, graph, path);
         if chain.len() > best.len() {
             best = chain;
         }

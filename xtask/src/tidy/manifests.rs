@@ -48,7 +48,7 @@ pub(crate) fn check(name: &str, manifest: &str) -> Result<Vec<Finding>> {
 }
 
 /// Reports dependencies in the root manifest that come from git or have no row in docs/dependencies.md.
-pub(crate) fn undocumented(workspace: &str, document: &str) -> Result<Vec<Finding>> {
+pub(crate) fn check_dependencies_documented(workspace: &str, document: &str) -> Result<Vec<Finding>> {
     let table: Table = toml::from_str(workspace).context("root Cargo.toml")?;
     let dependencies = table
         .get("workspace")
@@ -62,8 +62,8 @@ pub(crate) fn undocumented(workspace: &str, document: &str) -> Result<Vec<Findin
                 "dependency `{name}` comes from git: only registry releases are allowed"
             ));
         }
-        let ours = value.get("path").is_some();
-        if !ours
+        let is_workspace_crate = value.get("path").is_some();
+        if !is_workspace_crate
             && !document
                 .lines()
                 .any(|line| line.starts_with('|') && line.contains(&format!("`{name}`")))

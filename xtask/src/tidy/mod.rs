@@ -35,7 +35,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     findings.extend(layers::check(&packages));
     let workspace = fs::read_to_string(root.join("Cargo.toml"))?;
     let dependencies = fs::read_to_string(root.join("docs/dependencies.md")).unwrap_or_default();
-    findings.extend(manifests::undocumented(&workspace, &dependencies)?);
+    findings.extend(manifests::check_dependencies_documented(&workspace, &dependencies)?);
     findings.extend(profiles::check(&workspace)?);
     findings.extend(features::check(&packages));
     let mut sources = vec![];
@@ -64,32 +64,32 @@ fn check_sources(
     root: &Path,
     findings: &mut Vec<Finding>,
 ) -> Result<Vec<coverage::SourceFile>> {
-    let folder = package.manifest.parent().context("a manifest lies in a folder")?;
-    let lib = folder.join("src/lib.rs");
+    let crate_dir = package.manifest.parent().context("a manifest lies in a folder")?;
+    let lib = crate_dir.join("src/lib.rs");
     if lib.exists() {
-        findings.extend(sources::header(&package.name, &fs::read_to_string(&lib)?));
+        findings.extend(sources::check_header(&package.name, &fs::read_to_string(&lib)?));
     }
     let host_programs = fs::read_to_string(root.join("packaging/host-programs"))?;
-    let expected_skips = fs::read_to_string(root.join(skips::FILE))?;
+    let expected_skips = fs::read_to_string(root.join(skips::EXPECTED_SKIPS_FILE))?;
     let mut files = vec![];
-    for path in rust_files(folder)? {
+    for path in rust_files(crate_dir)? {
         let text = fs::read_to_string(&path)?;
-        let shown = path.strip_prefix(root).unwrap_or(&path).display().to_string();
-        findings.extend(sources::unowned(&shown, &text));
-        findings.extend(durable::raw_calls(&shown, &text));
-        findings.extend(programs::unlisted(&shown, &text, &host_programs));
-        findings.extend(skips::unlisted(&shown, &text, &expected_skips));
-        let in_src = path.starts_with(folder.join("src"));
+        let display_path = path.strip_prefix(root).unwrap_or(&path).display().to_string();
+        findings.extend(sources::check_to_dos(&display_path, &text));
+        findings.extend(durable::check(&display_path, &text));
+        findings.extend(programs::check(&display_path, &text, &host_programs));
+        findings.extend(skips::check(&display_path, &text, &expected_skips));
+        let in_src = path.starts_with(crate_dir.join("src"));
         if in_src {
-            findings.extend(sources::unrun_test(&shown, &text, manifest));
+            findings.extend(sources::check_tests_can_run(&display_path, &text, manifest));
         }
         if layers::is_pure_core(&package.name) && in_src && !sources::is_test_file(&path) {
-            findings.extend(sources::impure(&shown, &text));
+            findings.extend(sources::check_purity(&display_path, &text));
         }
         files.push(coverage::SourceFile {
             package: package.name.clone(),
-            path: shown,
-            path_in_package: path.strip_prefix(folder)?.display().to_string(),
+            path: display_path,
+            path_in_package: path.strip_prefix(crate_dir)?.display().to_string(),
             text,
         });
     }
@@ -112,10 +112,10 @@ fn metadata(root: &Path) -> Result<String> {
 }
 
 /// Returns all `.rs` files under a directory, sorted, except build output and generated code.
-fn rust_files(folder: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = vec![];
-    let mut open = vec![folder.to_path_buf()];
-    while let Some(dir) = open.pop() {
+fn rust_files(root_dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = vec![];
+    let mut pending_dirs = vec![root_dir.to_path_buf()];
+    while let Some(dir) = pending_dirs.pop() {
         for entry in fs::read_dir(&dir).with_context(|| format!("cannot read {}", dir.display()))? {
             let path = entry?.path();
             let name = path
@@ -125,13 +125,13 @@ fn rust_files(folder: &Path) -> Result<Vec<PathBuf>> {
                 .into_owned();
             if path.is_dir() {
                 if name != "target" && name != "generated" && !name.starts_with('.') {
-                    open.push(path);
+                    pending_dirs.push(path);
                 }
             } else if name.ends_with(".rs") {
-                found.push(path);
+                files.push(path);
             }
         }
     }
-    found.sort();
-    Ok(found)
+    files.sort();
+    Ok(files)
 }

@@ -24,7 +24,7 @@ pub(super) fn check(workspace: &str) -> Result<Vec<Finding>> {
         .collect();
     // An unoptimised crate also slows down its dependents, because they reuse its instantiations of generic
     // functions.
-    for (name, level) in levels(profiles, "release") {
+    for (name, level) in opt_level_overrides(profiles, "release") {
         if level == 0 {
             findings.push(format!(
                 "`release` leaves `{name}` unoptimised; give it opt-level 1 or more"
@@ -32,8 +32,8 @@ pub(super) fn check(workspace: &str) -> Result<Vec<Finding>> {
         }
     }
     // `dist` inherits the per-package overrides of `dev`.
-    let mut dist = levels(profiles, "dev");
-    dist.extend(levels(profiles, "dist"));
+    let mut dist = opt_level_overrides(profiles, "dev");
+    dist.extend(opt_level_overrides(profiles, "dist"));
     for (name, _) in dist.iter().filter(|(_, level)| **level < FULL_OPTIMISATION) {
         findings.push(format!(
             "`dist` lowers the optimisation of `{name}`; give it opt-level 3 in [profile.dist.package]"
@@ -43,7 +43,7 @@ pub(super) fn check(workspace: &str) -> Result<Vec<Finding>> {
 }
 
 /// Returns the per-package `opt-level` overrides of a profile.
-fn levels<'a>(profiles: &'a Table, profile: &str) -> std::collections::BTreeMap<&'a str, i64> {
+fn opt_level_overrides<'a>(profiles: &'a Table, profile: &str) -> std::collections::BTreeMap<&'a str, i64> {
     let packages = profiles
         .get(profile)
         .and_then(|profile| profile.get("package")?.as_table());
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn further_profiles_and_lowered_levels_are_found() {
+    fn reports_unknown_profiles_and_lowered_opt_levels() {
         let manifest = "[profile.fast]\n[profile.release.package]\na.opt-level = 0\nb.opt-level = 1\n\
             [profile.dev.package]\nc.opt-level = 1\nd.opt-level = 2\n[profile.dist.package]\nd.opt-level = 3";
         let findings = check(manifest).unwrap();

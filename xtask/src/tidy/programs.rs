@@ -4,7 +4,7 @@
 use super::Finding;
 
 /// Source text that precedes a program's name, with whitespace removed.
-const CALLS: [&str; 7] = [
+const CALL_PREFIXES: [&str; 7] = [
     "Command::new(\"",
     "find_program(\"",
     "ip::run(\"",
@@ -14,11 +14,11 @@ const CALLS: [&str; 7] = [
     "constPROGRAM:&str=\"",
 ];
 /// The installer is exempt because it runs in its own image.
-const EXEMPT: &str = "/kindling-installer/";
+const EXEMPT_DIR: &str = "/kindling-installer/";
 
-pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
+pub(super) fn check(path: &str, source: &str, list: &str) -> Vec<Finding> {
     let is_product = (path.starts_with("crates/") || path.starts_with("bin/")) && path.contains("/src/");
-    if !is_product || path.contains("tests") || test_env::is_support_file(path) || path.contains(EXEMPT) {
+    if !is_product || path.contains("tests") || test_env::is_support_file(path) || path.contains(EXEMPT_DIR) {
         return vec![];
     }
     let end = ["\nmod tests {", "\npub(crate) mod tests {"]
@@ -31,10 +31,10 @@ pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
     };
     // Pair the text before each quote with the text after it.
     let literals = code.split_inclusive('"').zip(code.split('"').skip(1));
-    let called = literals.filter_map(|(before, literal)| {
+    let program_names = literals.filter_map(|(before, literal)| {
         let before: String = before.split_whitespace().collect();
         let is_call =
-            CALLS.iter().any(|call| before.ends_with(call)) && !before.ends_with("clap::Command::new(\"");
+            CALL_PREFIXES.iter().any(|call| before.ends_with(call)) && !before.ends_with("clap::Command::new(\"");
         let is_call = is_call || (path.contains("/rbd/") && before.ends_with(".run(\""));
         literal
             .split(' ')
@@ -43,7 +43,7 @@ pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
             .next()
             .filter(|name| is_call && !name.contains('{'))
     });
-    called
+    program_names
         .filter(|name| !is_listed(name))
         .map(|name| format!("{path} runs `{name}`; add it to packaging/host-programs"))
         .collect()
@@ -54,13 +54,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_products_calls_of_unlisted_programs_are_found() {
+    fn reports_only_unlisted_programs_in_product_code() {
         let source = "Command::new(\"/bin/ip\"); ip::run(\n &format!(\"ethtool -K {x}\"));\nmod tests { Command::new(\"sleep\") }";
-        let found = |path| unlisted(path, source, "ip ; required");
+        let findings_for = |path| check(path, source, "ip ; required");
         assert_eq!(
-            found("bin/a/src/b.rs"),
+            findings_for("bin/a/src/b.rs"),
             ["bin/a/src/b.rs runs `ethtool`; add it to packaging/host-programs"]
         );
-        assert!(found("bin/a/build.rs").is_empty());
+        assert!(findings_for("bin/a/build.rs").is_empty());
     }
 }

@@ -3,16 +3,16 @@
 
 use super::Finding;
 
-pub(super) const FILE: &str = ".config/expected-skips.txt";
+pub(super) const EXPECTED_SKIPS_FILE: &str = ".config/expected-skips.txt";
 const CALL: &str = concat!("requires_full", "(");
 
-pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
+pub(super) fn check(path: &str, source: &str, list: &str) -> Vec<Finding> {
     let arguments = source.split(CALL).skip(1);
     arguments
         .filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next())
-        .map(|what| format!("{what} runs in ./test --full"))
+        .map(|subject| format!("{subject} runs in ./test --full"))
         .filter(|reason| !list.lines().any(|line| line.trim() == reason))
-        .map(|reason| format!("{path} skips a test; add `{reason}` to {FILE}"))
+        .map(|reason| format!("{path} skips a test; add `{reason}` to {EXPECTED_SKIPS_FILE}"))
         .collect()
 }
 
@@ -21,10 +21,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unlisted_literal_reasons_are_found() {
+    fn reports_only_unlisted_literal_reasons() {
         let source = format!("{CALL}\"Ceph\"); {CALL}\n    \"a rack\",\n); {CALL}&reason); f(\"other\")");
         assert_eq!(
-            unlisted("a.rs", &source, "[below full]\r\nCeph runs in ./test --full\r\n"),
+            check("a.rs", &source, "[below full]\r\nCeph runs in ./test --full\r\n"),
             ["a.rs skips a test; add `a rack runs in ./test --full` to .config/expected-skips.txt"]
         );
     }

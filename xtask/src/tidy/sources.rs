@@ -7,7 +7,7 @@ use super::Finding;
 
 /// Identifiers that a pure core must not use. Address types such as `std::net::Ipv4Addr` are allowed, because
 /// they are plain data.
-const IMPURE: &[&str] = &[
+const IMPURE_IDENTIFIERS: &[&str] = &[
     "std::fs",
     "std::env",
     "std::process",
@@ -32,16 +32,16 @@ const IMPURE: &[&str] = &[
 ];
 
 /// The marker is split so that this file does not match its own check.
-const UNDONE: &str = concat!("TO", "DO");
+const TO_DO_MARKER: &str = concat!("TO", "DO");
 
-pub(crate) fn impure(shown: &str, text: &str) -> Vec<Finding> {
+pub(crate) fn check_purity(display_path: &str, text: &str) -> Vec<Finding> {
     let mut findings = vec![];
     for (number, line) in without_tests(text) {
         let code = line.split("//").next().unwrap_or("");
-        for word in IMPURE {
+        for word in IMPURE_IDENTIFIERS {
             if code.contains(word) {
                 findings.push(format!(
-                    "{shown}:{number}: `{word}` in a pure core (invariant 2): make it an input of the step"
+                    "{display_path}:{number}: `{word}` in a pure core (invariant 2): make it an input of the step"
                 ));
             }
         }
@@ -51,11 +51,11 @@ pub(crate) fn impure(shown: &str, text: &str) -> Vec<Finding> {
 
 /// Returns the numbered lines of `text`, except those of items marked `#[cfg(test)]`.
 pub(super) fn without_tests(text: &str) -> Vec<(usize, &str)> {
-    let mut kept = vec![];
+    let mut product_lines = vec![];
     let mut lines = text.lines().enumerate();
     while let Some((index, line)) = lines.next() {
         if line.trim() != "#[cfg(test)]" {
-            kept.push((index + 1, line));
+            product_lines.push((index + 1, line));
             continue;
         }
         // In rustfmt's layout, the item ends with an unindented line that ends in `;`, or with a `}` at the
@@ -70,7 +70,7 @@ pub(super) fn without_tests(text: &str) -> Vec<(usize, &str)> {
             }
         }
     }
-    kept
+    product_lines
 }
 
 pub(crate) fn is_test_file(path: &Path) -> bool {
@@ -81,12 +81,12 @@ pub(crate) fn is_test_file(path: &Path) -> bool {
 }
 
 /// Reports unit tests in a crate with `test = false`, which cargo silently ignores.
-pub(crate) fn unrun_test(shown: &str, text: &str, manifest: &str) -> Option<Finding> {
+pub(crate) fn check_tests_can_run(display_path: &str, text: &str, manifest: &str) -> Option<Finding> {
     let is_test = |line: &str| line == "#[test]" || line.starts_with("#[tokio::test");
     (manifest.lines().any(|line| line == "test = false") && text.lines().map(str::trim).any(is_test)).then(
         || {
             format!(
-                "{shown}: its tests never run; move them to tests/, or remove `test = false` from Cargo.toml"
+                "{display_path}: its tests never run; move them to tests/, or remove `test = false` from Cargo.toml"
             )
         },
     )
@@ -94,7 +94,7 @@ pub(crate) fn unrun_test(shown: &str, text: &str, manifest: &str) -> Option<Find
 
 /// Checks that `lib.rs` starts by stating what the crate is, what it does not know, its entry points and its
 /// invariants.
-pub(crate) fn header(name: &str, lib: &str) -> Vec<Finding> {
+pub(crate) fn check_header(name: &str, lib: &str) -> Vec<Finding> {
     let text: String = lib
         .lines()
         .take_while(|line| line.starts_with("//!"))
@@ -127,18 +127,18 @@ pub(crate) fn header(name: &str, lib: &str) -> Vec<Finding> {
 }
 
 /// Reports each to-do marker that is not followed by an issue number, as `(#NUMBER)`.
-pub(crate) fn unowned(shown: &str, text: &str) -> Vec<Finding> {
+pub(crate) fn check_to_dos(display_path: &str, text: &str) -> Vec<Finding> {
     let mut findings = vec![];
     for (index, line) in text.lines().enumerate() {
-        let Some((_, rest)) = line.split_once(UNDONE) else {
+        let Some((_, rest)) = line.split_once(TO_DO_MARKER) else {
             continue;
         };
-        let owned = rest
+        let has_issue = rest
             .strip_prefix("(#")
             .is_some_and(|r| r.starts_with(|c: char| c.is_ascii_digit()));
-        if !owned {
+        if !has_issue {
             findings.push(format!(
-                "{shown}:{}: {UNDONE} without an issue number, as {UNDONE}(#12)",
+                "{display_path}:{}: {TO_DO_MARKER} without an issue number, as {TO_DO_MARKER}(#12)",
                 index + 1
             ));
         }

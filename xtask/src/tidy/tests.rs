@@ -4,15 +4,15 @@
 use super::{layers, manifests, sizes, sources};
 
 /// Returns a small valid workspace in the format of `cargo metadata --no-deps`.
-fn sound() -> serde_json::Value {
+fn valid_metadata() -> serde_json::Value {
     serde_json::from_str(include_str!("../../fixtures/sound.json")).unwrap()
 }
 
 fn findings_with(package: &str, dependency: &str, kind: Option<&str>) -> Vec<String> {
-    let mut metadata = sound();
+    let mut metadata = valid_metadata();
     let packages = metadata["packages"].as_array_mut().unwrap();
-    let found = packages.iter_mut().find(|p| p["name"] == package).unwrap();
-    found["dependencies"]
+    let entry = packages.iter_mut().find(|p| p["name"] == package).unwrap();
+    entry["dependencies"]
         .as_array_mut()
         .unwrap()
         .push(serde_json::json!({"name": dependency, "kind": kind}));
@@ -20,32 +20,32 @@ fn findings_with(package: &str, dependency: &str, kind: Option<&str>) -> Vec<Str
 }
 
 #[track_caller]
-fn breaks(package: &str, dependency: &str, words: &str) {
+fn assert_violation(package: &str, dependency: &str, expected: &str) {
     let findings = findings_with(package, dependency, None);
     assert!(
-        findings.iter().any(|f| f.contains(words)),
+        findings.iter().any(|f| f.contains(expected)),
         "{package} -> {dependency}: {findings:?}"
     );
 }
 
 #[test]
-fn the_sound_fixture_has_no_finding() {
-    let packages = layers::parse(&sound().to_string()).unwrap();
+fn valid_fixture_has_no_findings() {
+    let packages = layers::parse(&valid_metadata().to_string()).unwrap();
     assert!(packages.len() > 10);
     assert_eq!(layers::check(&packages), Vec::<String>::new());
 }
 
 #[test]
-fn invariant_1_an_arrow_that_points_up() {
-    breaks("hearth-types", "hearth-service", "points up");
-    breaks("hearth-service", "chainfire-client", "points up");
-    breaks("chainfire-client", "chainfire-server", "points up");
-    breaks("chainfire-core", "kv-engine", "points up");
-    breaks("plasmavmc-server", "xtask", "points up");
+fn invariant_1_rejects_upward_dependency() {
+    assert_violation("hearth-types", "hearth-service", "points up");
+    assert_violation("hearth-service", "chainfire-client", "points up");
+    assert_violation("chainfire-client", "chainfire-server", "points up");
+    assert_violation("chainfire-core", "kv-engine", "points up");
+    assert_violation("plasmavmc-server", "xtask", "points up");
 }
 
 #[test]
-fn invariant_1_a_chain_that_is_too_long() {
+fn invariant_1_rejects_overlong_chain() {
     let names = [
         "hearth",
         "iam-client",
@@ -77,7 +77,7 @@ fn invariant_1_a_chain_that_is_too_long() {
 }
 
 #[test]
-fn invariant_1_a_crate_nobody_placed() {
+fn invariant_1_rejects_crate_missing_from_layer_table() {
     let metadata = r#"{"packages":[{"name":"common","manifest_path":"/x/Cargo.toml","dependencies":[]}]}"#;
     let findings = layers::check(&layers::parse(metadata).unwrap());
     assert!(
@@ -87,11 +87,11 @@ fn invariant_1_a_crate_nobody_placed() {
 }
 
 #[test]
-fn invariant_2_a_pure_core_on_a_runtime() {
-    for foreign in ["tokio", "tonic", "axum", "rand", "getrandom", "nix", "reqwest"] {
-        breaks("chainfire-core", foreign, "is pure");
+fn invariant_2_rejects_impure_dependency_of_a_core() {
+    for impure_crate in ["tokio", "tonic", "axum", "rand", "getrandom", "nix", "reqwest"] {
+        assert_violation("chainfire-core", impure_crate, "is pure");
     }
-    breaks("hearth-types", "tokio", "is pure");
+    assert_violation("hearth-types", "tokio", "is pure");
     assert_eq!(
         findings_with("chainfire-core", "tokio", Some("dev")),
         Vec::<String>::new()
@@ -99,7 +99,7 @@ fn invariant_2_a_pure_core_on_a_runtime() {
 }
 
 #[test]
-fn invariant_2_a_pure_core_that_touches_the_machine() {
+fn invariant_2_rejects_io_in_a_core() {
     for line in [
         "let now = SystemTime::now();",
         "let t = std::time::Instant::now();",
@@ -109,32 +109,32 @@ fn invariant_2_a_pure_core_that_touches_the_machine() {
         "async fn step() {}",
     ] {
         let text = format!("fn f() {{\n    {line}\n}}\n");
-        assert_eq!(sources::impure("core.rs", &text).len(), 1, "{line}");
+        assert_eq!(sources::check_purity("core.rs", &text).len(), 1, "{line}");
     }
     let clean = "use std::net::Ipv4Addr;\n// SystemTime::now() is the shell's\nfn f(now: u64) {}\n";
-    assert_eq!(sources::impure("core.rs", clean), Vec::<String>::new());
+    assert_eq!(sources::check_purity("core.rs", clean), Vec::<String>::new());
     let in_tests = "fn f() {}\n#[cfg(test)]\nmod tests {\n    use std::fs;\n}\nfn g() {}\n";
-    assert_eq!(sources::impure("core.rs", in_tests), Vec::<String>::new());
+    assert_eq!(sources::check_purity("core.rs", in_tests), Vec::<String>::new());
     let after = "#[cfg(test)]\nmod tests;\nfn g() { std::fs::read(p) }\n";
-    assert_eq!(sources::impure("core.rs", after).len(), 1);
+    assert_eq!(sources::check_purity("core.rs", after).len(), 1);
 }
 
 #[test]
-fn invariant_3_a_service_on_anothers_inside() {
-    breaks("plasmavmc-server", "iam-authz", "another one's -client only");
-    breaks("flashdns-server", "chainfire-core", "another one's -client only");
-    breaks("iam-server", "chainfire-server", "servers are processes");
-    breaks(
+fn invariant_3_rejects_dependency_on_service_internals() {
+    assert_violation("plasmavmc-server", "iam-authz", "another one's -client only");
+    assert_violation("flashdns-server", "chainfire-core", "another one's -client only");
+    assert_violation("iam-server", "chainfire-server", "servers are processes");
+    assert_violation(
         "chainfire-server",
         "iam-client",
         "Chainfire knows nothing of Aegis",
     );
-    breaks(
+    assert_violation(
         "chainfire-client",
         "iam-client",
         "Chainfire knows nothing of Aegis",
     );
-    breaks("hearth", "plasmavmc-server", "clients only");
+    assert_violation("hearth", "plasmavmc-server", "clients only");
 }
 
 /// Returns the findings for a space-separated list of crates in which each depends on the next.
@@ -149,39 +149,39 @@ fn findings_of_chain(chain: &str) -> String {
 }
 
 #[test]
-fn a_servers_parts_are_private_and_one_link_of_a_chain() {
-    let seven = "hearthd plasmavmc-server plasmavmc-vms plasmavmc-store iam-client chainfire-client \
+fn server_parts_are_private_and_count_once_in_a_chain() {
+    let longest_allowed = "hearthd plasmavmc-server plasmavmc-vms plasmavmc-store iam-client chainfire-client \
                  hearth-node hearth-service hearth-macros";
-    assert_eq!(findings_of_chain(seven), "");
-    assert!(findings_of_chain(&format!("{seven} hearth-types")).contains("chain of 8"));
+    assert_eq!(findings_of_chain(longest_allowed), "");
+    assert!(findings_of_chain(&format!("{longest_allowed} hearth-types")).contains("chain of 8"));
     assert_eq!(findings_of_chain("hearthd plasmavmc-hub"), "");
     assert_eq!(findings_of_chain("chainfire-sim chainfire-member"), "");
-    for user in ["plasmavmc-agent", "plasmavmc-client", "iam-app", "hearth"] {
+    for dependent in ["plasmavmc-agent", "plasmavmc-client", "iam-app", "hearth"] {
         assert_ne!(
-            findings_of_chain(&format!("{user} plasmavmc-store")),
+            findings_of_chain(&format!("{dependent} plasmavmc-store")),
             "",
-            "{user}"
+            "{dependent}"
         );
     }
 }
 
 #[test]
-fn a_unit_test_that_would_never_run() {
+fn reports_unit_tests_that_would_never_run() {
     for source in ["    #[test]\n", "#[tokio::test(start_paused = true)]\n"] {
-        assert!(sources::unrun_test("a.rs", source, "[lib]\ntest = false\n").is_some());
-        assert!(sources::unrun_test("a.rs", source, "[lib]\ndoctest = false\n").is_none());
+        assert!(sources::check_tests_can_run("a.rs", source, "[lib]\ntest = false\n").is_some());
+        assert!(sources::check_tests_can_run("a.rs", source, "[lib]\ndoctest = false\n").is_none());
     }
 }
 
 #[test]
-fn a_simulation_is_for_xtask() {
-    breaks("hearthd", "chainfire-sim", "for xtask only");
+fn only_xtask_may_depend_on_a_simulation() {
+    assert_violation("hearthd", "chainfire-sim", "for xtask only");
 }
 
 #[test]
-fn testkit_is_for_tests() {
-    breaks("raft-host", "testkit", "dev-dependency only");
-    breaks("raft-host", "test-env", "dev-dependency only");
+fn test_support_crates_are_dev_dependencies_only() {
+    assert_violation("raft-host", "testkit", "dev-dependency only");
+    assert_violation("raft-host", "test-env", "dev-dependency only");
     assert_eq!(
         findings_with("raft-host", "testkit", Some("dev")),
         Vec::<String>::new()
@@ -190,56 +190,56 @@ fn testkit_is_for_tests() {
 
 #[test]
 fn manifests_take_lints_and_versions_from_the_workspace() {
-    let sound = "[package]\nname='a'\nversion.workspace=true\nedition.workspace=true\nlicense.workspace=true\n\
+    let valid = "[package]\nname='a'\nversion.workspace=true\nedition.workspace=true\nlicense.workspace=true\n\
                  [lints]\nworkspace=true\n[dependencies]\nserde.workspace=true\n";
-    assert_eq!(manifests::check("a", sound).unwrap(), Vec::<String>::new());
-    let faults = [
+    assert_eq!(manifests::check("a", valid).unwrap(), Vec::<String>::new());
+    let violations = [
         ("serde.workspace=true", "serde='1'", "states its own version"),
         ("[lints]\nworkspace=true\n", "", "lacks `[lints]"),
         ("edition.workspace=true", "edition='2021'", "package.edition"),
     ];
-    for (from, to, words) in faults {
-        let findings = manifests::check("a", &sound.replace(from, to)).unwrap();
+    for (from, to, expected) in violations {
+        let findings = manifests::check("a", &valid.replace(from, to)).unwrap();
         assert!(
-            findings.iter().any(|f| f.contains(words)),
-            "{words}: {findings:?}"
+            findings.iter().any(|f| f.contains(expected)),
+            "{expected}: {findings:?}"
         );
     }
 }
 
 #[test]
-fn foreign_crates_are_explained() {
+fn third_party_crates_must_be_documented() {
     let root = "[workspace.dependencies]\nserde='1'\nbytes='1'\nours={path='x'}\nbad={git='y'}\n";
     let document = "| `serde` | why | who | how |\n| `bad` | | | |\n";
-    let findings = manifests::undocumented(root, document).unwrap();
+    let findings = manifests::check_dependencies_documented(root, document).unwrap();
     assert_eq!(findings.len(), 2, "{findings:?}");
     assert!(findings.iter().any(|f| f.contains("`bytes` has no line")));
     assert!(findings.iter().any(|f| f.contains("`bad` comes from git")));
 }
 
 #[test]
-fn crates_explain_themselves() {
-    let sound = "//! Places guests on nodes by capacity.\n//!\n//! Does not know: the network.\n\
+fn crate_header_must_have_all_sections() {
+    let valid = "//! Places guests on nodes by capacity.\n//!\n//! Does not know: the network.\n\
                  //! Entry points: `place`.\n//! Invariants: never oversubscribes.\n\npub fn place() {}\n";
-    assert_eq!(sources::header("a", sound), Vec::<String>::new());
+    assert_eq!(sources::check_header("a", valid), Vec::<String>::new());
     for word in ["Does not know", "Entry points", "Invariants"] {
-        assert_eq!(sources::header("a", &sound.replace(word, "x")).len(), 1, "{word}");
+        assert_eq!(sources::check_header("a", &valid.replace(word, "x")).len(), 1, "{word}");
     }
-    assert_eq!(sources::header("a", "//! skeleton\n").len(), 1);
+    assert_eq!(sources::check_header("a", "//! skeleton\n").len(), 1);
 }
 
 #[test]
-fn a_to_do_names_its_issue() {
+fn to_do_must_name_an_issue() {
     let word = concat!("TO", "DO");
-    assert_eq!(sources::unowned("a.rs", &format!("// {word}: later")).len(), 1);
+    assert_eq!(sources::check_to_dos("a.rs", &format!("// {word}: later")).len(), 1);
     assert_eq!(
-        sources::unowned("a.rs", &format!("// {word}(#12): later")),
+        sources::check_to_dos("a.rs", &format!("// {word}(#12): later")),
         Vec::<String>::new()
     );
 }
 
 #[test]
-fn function_lengths_follow_the_layout() {
+fn function_lengths_are_measured_by_indentation() {
     let text = "pub(crate) fn one() {\n    a();\n}\n\nimpl X {\n    async fn two(\n        a: u8,\n    ) {\n        b();\n    }\n}\n";
     assert_eq!(
         sizes::function_lengths(text),

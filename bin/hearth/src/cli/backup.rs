@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use hearth_types::Name;
 
 use super::Wait;
-use super::values::{pair, size};
+use super::values::{key_value_pair, size};
 
 #[derive(Subcommand)]
 pub(crate) enum Backup {
@@ -51,10 +51,10 @@ pub(crate) enum Backup {
         #[command(flatten)]
         backup: BackupRef,
         /// Absolute path of a directory in the guest (default: list the file systems)
-        #[arg(value_parser = guest_path)]
+        #[arg(value_parser = parse_guest_path)]
         path: Option<String>,
         /// Read this file system, such as /dev/sdb1 (default: the guest's operating system, mounted as in its fstab)
-        #[arg(long, value_name = "DEVICE", requires = "path", value_parser = device)]
+        #[arg(long, value_name = "DEVICE", requires = "path", value_parser = parse_device)]
         filesystem: Option<String>,
     },
     /// Download a file, a directory, a raw disk or a database from a backup
@@ -117,32 +117,32 @@ pub(crate) struct Download {
     #[arg(long, conflicts_with = "path")]
     pub(crate) volume: Option<String>,
     /// Download only the file at this absolute path in the guest (needs guestfish)
-    #[arg(long, value_parser = guest_path)]
+    #[arg(long, value_parser = parse_guest_path)]
     pub(crate) path: Option<String>,
     /// The path is a directory; write a tar archive with owners, ACLs and extended attributes
     #[arg(long, requires = "path")]
     pub(crate) tar: bool,
     /// Read this file system from `hearth backup files` (default: the guest's operating system, mounted as in its fstab)
-    #[arg(long, value_name = "DEVICE", requires = "path", value_parser = device)]
+    #[arg(long, value_name = "DEVICE", requires = "path", value_parser = parse_device)]
     pub(crate) filesystem: Option<String>,
     /// Replace the file if it exists
     #[arg(long)]
     pub(crate) force: bool,
 }
 
-fn guest_path(text: &str) -> Result<String, &'static str> {
+fn parse_guest_path(text: &str) -> Result<String, &'static str> {
     text.starts_with('/')
         .then(|| text.to_owned())
         .ok_or("give an absolute path with forward slashes, such as /etc/hosts or /Users")
 }
 
-fn device(text: &str) -> Result<String, &'static str> {
+fn parse_device(text: &str) -> Result<String, &'static str> {
     (text.starts_with("/dev/") || text.starts_with("btrfsvol:/dev/"))
         .then(|| text.to_owned())
         .ok_or("give a device that `hearth backup files BACKUP-ID` lists")
 }
 
-fn bandwidth(text: &str) -> Result<u64, String> {
+fn parse_bandwidth(text: &str) -> Result<u64, String> {
     if text == "0" {
         Ok(0)
     } else {
@@ -153,10 +153,10 @@ fn bandwidth(text: &str) -> Result<u64, String> {
 #[derive(Args)]
 pub(crate) struct Bandwidth {
     /// Bytes per second that all backups together may write to the target, such as 50MiB; 0 for no limit
-    #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth)]
     pub(crate) upload_limit: Option<u64>,
     /// Bytes per second that restores, verifications and downloads may read from it; 0 for no limit
-    #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth)]
     pub(crate) download_limit: Option<u64>,
 }
 
@@ -346,7 +346,7 @@ pub(crate) struct ScheduleOptions {
     #[arg(long)]
     pub(crate) vm: Vec<String>,
     /// Back up the VMs that have this label (repeatable; all must match)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
     pub(crate) label: Vec<(String, String)>,
     /// Back up all VMs of the project
     #[arg(long)]
@@ -361,11 +361,11 @@ pub(crate) struct ScheduleOptions {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) verify: Option<bool>,
     #[command(flatten)]
-    pub(crate) keep: Keep,
+    pub(crate) keep: RetentionOptions,
 }
 
 #[derive(Args)]
-pub(crate) struct Keep {
+pub(crate) struct RetentionOptions {
     /// Keep the newest N backups of each VM, or of the cluster. Without any --keep option, all are kept
     #[arg(long, value_name = "N")]
     pub(crate) keep_last: Option<u32>,

@@ -15,7 +15,7 @@ pub(crate) struct ClusterOptions {
     #[arg(long)]
     pub(crate) name: Option<Name>,
     /// Run only these services, and what they depend on
-    #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = role_sets())]
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = role_set_parser())]
     pub(crate) only: Vec<RoleSet>,
     /// DNS name at which clients reach the cluster
     #[arg(long, value_name = "NAME")]
@@ -40,7 +40,7 @@ pub(crate) struct ClusterOptions {
     pub(crate) address: Option<IpAddr>,
 }
 
-fn role_sets() -> impl TypedValueParser<Value = RoleSet> {
+fn role_set_parser() -> impl TypedValueParser<Value = RoleSet> {
     PossibleValuesParser::new(["dns", "store", "database", "identity", "control-plane"])
         .try_map(|name| name.parse::<RoleSet>())
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use hearth_types::Name;
 
-use super::backup::{Keep, TargetLocation};
+use super::backup::{RetentionOptions, TargetLocation};
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterBackup {
@@ -66,7 +66,7 @@ pub(crate) enum ClusterSchedule {
         #[arg(long)]
         disks: bool,
         #[command(flatten)]
-        keep: Keep,
+        keep: RetentionOptions,
     },
     /// Delete the schedule; its backups are kept
     Delete,

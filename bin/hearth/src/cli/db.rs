@@ -51,7 +51,7 @@ pub(crate) enum Db {
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         quota_rps: Option<u64>,
         /// How long overwritten versions stay readable, such as 3h (default: the cluster's setting)
-        #[arg(long, value_name = "DURATION", value_parser = gc_life_time)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_gc_life_time)]
         gc_life_time: Option<u64>,
         /// Owning project (default: none, so only cluster-wide roles apply)
         #[arg(long)]
@@ -90,7 +90,7 @@ pub(crate) enum Db {
         #[arg(long, value_name = "N", value_parser = count_limit)]
         quota_rps: Option<Limit>,
         /// How long overwritten versions stay readable, such as 3h, or default
-        #[arg(long, value_name = "DURATION", value_parser = gc_life_time)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_gc_life_time)]
         gc_life_time: Option<u64>,
         /// Move it to another project; this revokes its client certificates
         #[arg(long)]
@@ -156,7 +156,7 @@ pub(crate) enum Db {
 }
 
 /// Parses a GC life time into seconds. `default` becomes 0, which selects the cluster's setting.
-fn gc_life_time(text: &str) -> Result<u64, String> {
+fn parse_gc_life_time(text: &str) -> Result<u64, String> {
     match text {
         "default" => Ok(0),
         _ => Some(seconds(text)?)

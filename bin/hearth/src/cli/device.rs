@@ -25,7 +25,7 @@ pub(crate) enum Device {
         #[command(flatten)]
         settings: DeviceSettings,
         /// Withdraw the device that has this address (repeatable)
-        #[arg(long, value_name = "NODE=ADDRESS", value_parser = device)]
+        #[arg(long, value_name = "NODE=ADDRESS", value_parser = parse_device)]
         remove: Vec<MappedDevice>,
     },
     /// Delete a mapping that no VM uses
@@ -40,7 +40,7 @@ pub(crate) struct DeviceSettings {
     /// Name of the mapping
     pub(crate) name: Name,
     /// One device: all PCI functions of its IOMMU group, such as node01=01:00.0,01:00.1, or a USB port, such as node01=1-2 (repeatable)
-    #[arg(long, value_name = "NODE=ADDRESSES", value_parser = device)]
+    #[arg(long, value_name = "NODE=ADDRESSES", value_parser = parse_device)]
     pub(crate) add: Vec<MappedDevice>,
     /// Project that may use the devices (repeatable; replaces the list; default: the current project)
     #[arg(long, value_name = "PROJECT")]
@@ -50,10 +50,10 @@ pub(crate) struct DeviceSettings {
     pub(crate) all_projects: bool,
 }
 
-fn device(text: &str) -> Result<MappedDevice, &'static str> {
+fn parse_device(text: &str) -> Result<MappedDevice, &'static str> {
     let (node, addresses) = text.split_once('=').ok_or("write it like node01=0000:01:00.0")?;
     // lspci omits the PCI domain.
-    let full = |address: &str| {
+    let normalize_address = |address: &str| {
         let domain = if address.matches(':').count() == 1 && address.contains('.') {
             "0000:"
         } else {
@@ -63,6 +63,6 @@ fn device(text: &str) -> Result<MappedDevice, &'static str> {
     };
     let mut device = MappedDevice::default();
     device.node = node.to_owned();
-    device.addresses = addresses.split(',').map(full).collect();
+    device.addresses = addresses.split(',').map(normalize_address).collect();
     Ok(device)
 }

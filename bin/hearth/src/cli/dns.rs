@@ -92,7 +92,7 @@ pub(crate) enum Dns {
         /// Such as example.com
         zone: String,
         /// rsasha256, rsasha512, ecdsap256sha256, ecdsap384sha384, ed25519, or its number
-        #[arg(value_parser = algorithm)]
+        #[arg(value_parser = parse_algorithm)]
         algorithm: Option<Algorithm>,
     },
     /// Write a signed zone's public and private keys as BIND key files
@@ -132,7 +132,7 @@ pub(crate) enum Dns {
     },
 }
 
-fn algorithm(text: &str) -> Result<Algorithm, String> {
+fn parse_algorithm(text: &str) -> Result<Algorithm, String> {
     let all = || Algorithm::ALL.iter().copied();
     all()
         .find(|known| text.eq_ignore_ascii_case(&known.name()) || text.parse() == Ok(known.number()))

@@ -8,7 +8,7 @@ use plasmavmc_client::edge::{
     HealthCheckProtocol, LoadBalancerHealthCheck, LoadBalancerListener, TransportProtocol,
 };
 
-use super::values::pair;
+use super::values::key_value_pair;
 
 #[derive(Subcommand)]
 pub(crate) enum IpPool {
@@ -149,10 +149,10 @@ pub(crate) enum PortForward {
     Create {
         floating_ip: Name,
         /// tcp:2222, or a range such as udp:5000-5100
-        #[arg(value_parser = ports)]
+        #[arg(value_parser = parse_ports)]
         ports: Ports,
         /// The VM, with its port if that differs: web or web:22
-        #[arg(value_name = "VM[:PORT]", value_parser = target)]
+        #[arg(value_name = "VM[:PORT]", value_parser = parse_target)]
         target: (String, Option<u16>),
         /// Index of the VM's NIC
         #[arg(long, value_name = "INDEX", default_value_t = 0)]
@@ -162,7 +162,7 @@ pub(crate) enum PortForward {
     Delete {
         floating_ip: Name,
         /// Its protocol and first port, such as tcp:2222
-        #[arg(value_parser = ports)]
+        #[arg(value_parser = parse_ports)]
         ports: Ports,
     },
 }
@@ -195,13 +195,13 @@ pub(crate) enum LoadBalancer {
 #[derive(Args)]
 pub(crate) struct BalancerSettings {
     /// A label that every backend has (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
     pub(crate) selector: Vec<(String, String)>,
     /// A port to listen on, with the backends' port if that differs: tcp:80, tcp:80:8080, udp:53 (repeatable)
-    #[arg(long, value_name = "LISTENER", value_parser = listener)]
+    #[arg(long, value_name = "LISTENER", value_parser = parse_listener)]
     pub(crate) listen: Vec<LoadBalancerListener>,
     /// The health check: tcp, tcp:PORT, http, http:PORT/PATH or none (default: tcp, on the first TCP listener's backend port)
-    #[arg(long, value_parser = check)]
+    #[arg(long, value_parser = parse_health_check)]
     pub(crate) check: Option<LoadBalancerHealthCheck>,
     /// Time between checks (default: 1s)
     #[arg(long, value_name = "DURATION", value_parser = super::values::duration::<u32>)]
@@ -228,20 +228,20 @@ pub(crate) struct Ports {
     pub(crate) last: Option<u16>,
 }
 
-fn port(text: &str) -> Result<u16, String> {
+fn parse_port(text: &str) -> Result<u16, String> {
     let port = text.parse().ok().filter(|port| *port > 0);
     port.ok_or_else(|| format!("`{text}` is not a port from 1 to 65535"))
 }
 
 /// Splits `text` at `separator` into a prefix and an optional port.
-fn with_port(text: &str, separator: char) -> Result<(&str, Option<u16>), String> {
+fn split_port(text: &str, separator: char) -> Result<(&str, Option<u16>), String> {
     match text.split_once(separator) {
-        Some((head, tail)) => Ok((head, Some(port(tail)?))),
+        Some((head, tail)) => Ok((head, Some(parse_port(tail)?))),
         None => Ok((text, None)),
     }
 }
 
-fn protocol(text: &str) -> Result<(TransportProtocol, &str), String> {
+fn split_protocol(text: &str) -> Result<(TransportProtocol, &str), String> {
     match text.split_once(':') {
         Some((name, rest)) if name.eq_ignore_ascii_case("tcp") => Ok((TransportProtocol::Tcp, rest)),
         Some((name, rest)) if name.eq_ignore_ascii_case("udp") => Ok((TransportProtocol::Udp, rest)),
@@ -249,33 +249,33 @@ fn protocol(text: &str) -> Result<(TransportProtocol, &str), String> {
     }
 }
 
-fn ports(text: &str) -> Result<Ports, String> {
-    let (protocol, rest) = protocol(text)?;
-    let (first, last) = with_port(rest, '-')?;
+fn parse_ports(text: &str) -> Result<Ports, String> {
+    let (protocol, rest) = split_protocol(text)?;
+    let (first, last) = split_port(rest, '-')?;
     Ok(Ports {
         protocol,
-        first: port(first)?,
+        first: parse_port(first)?,
         last,
     })
 }
 
-fn target(text: &str) -> Result<(String, Option<u16>), String> {
-    with_port(text, ':').map(|(vm, port)| (vm.to_owned(), port))
+fn parse_target(text: &str) -> Result<(String, Option<u16>), String> {
+    split_port(text, ':').map(|(vm, port)| (vm.to_owned(), port))
 }
 
-fn listener(text: &str) -> Result<LoadBalancerListener, String> {
-    let (protocol, rest) = protocol(text)?;
-    let (own, target_port) = with_port(rest, ':')?;
+fn parse_listener(text: &str) -> Result<LoadBalancerListener, String> {
+    let (protocol, rest) = split_protocol(text)?;
+    let (listen_port, target_port) = split_port(rest, ':')?;
     let mut listener = LoadBalancerListener::default();
     listener.protocol = protocol;
-    listener.port = port(own)?;
+    listener.port = parse_port(listen_port)?;
     listener.target_port = target_port;
     Ok(listener)
 }
 
-fn check(text: &str) -> Result<LoadBalancerHealthCheck, String> {
+fn parse_health_check(text: &str) -> Result<LoadBalancerHealthCheck, String> {
     let (head, path) = text.split_at(text.find('/').unwrap_or(text.len()));
-    let (kind, port) = with_port(head, ':')?;
+    let (kind, port) = split_port(head, ':')?;
     let mut check = LoadBalancerHealthCheck::default();
     check.protocol = match kind.to_ascii_lowercase().as_str() {
         "tcp" => HealthCheckProtocol::Tcp,
@@ -294,19 +294,19 @@ mod tests {
 
     #[test]
     fn ports_listeners_and_checks_are_parsed() {
-        let range = ports("UDP:5000-5100").unwrap();
+        let range = parse_ports("UDP:5000-5100").unwrap();
         assert_eq!(
             (range.protocol, range.first, range.last),
             (TransportProtocol::Udp, 5000, Some(5100))
         );
-        assert_eq!(target("web:22"), Ok(("web".to_owned(), Some(22))));
-        let moved = listener("tcp:80:8080").unwrap();
-        assert_eq!((moved.port, moved.target_port), (80, Some(8080)));
-        let http = check("http:8080/a:b").unwrap();
+        assert_eq!(parse_target("web:22"), Ok(("web".to_owned(), Some(22))));
+        let remapped = parse_listener("tcp:80:8080").unwrap();
+        assert_eq!((remapped.port, remapped.target_port), (80, Some(8080)));
+        let http = parse_health_check("http:8080/a:b").unwrap();
         assert_eq!((http.port, http.path.as_deref()), (Some(8080), Some("/a:b")));
         for text in ["80", "sctp:80", "tcp:0", "tcp:65536", "tcp:80-", "tcp:"] {
-            assert!(ports(text).is_err() && listener(text).is_err(), "{text}");
+            assert!(parse_ports(text).is_err() && parse_listener(text).is_err(), "{text}");
         }
-        assert!(check("https:443").is_err());
+        assert!(parse_health_check("https:443").is_err());
     }
 }

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use clap::{Args, Subcommand, ValueEnum};
 use hearth_types::Name;
 
-use super::values::{pair, seconds};
+use super::values::{key_value_pair, seconds};
 
 #[derive(Subcommand)]
 pub(crate) enum VmGuest {
@@ -42,7 +42,7 @@ pub(crate) struct VmExec {
     #[arg(long, short = 'i')]
     pub(crate) stdin: bool,
     /// Environment variable (repeatable). Together they replace the guest agent's environment
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
     pub(crate) env: Vec<(String, String)>,
     /// The program and its arguments; no shell is involved
     #[arg(last = true, required = true)]

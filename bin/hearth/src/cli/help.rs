@@ -77,15 +77,15 @@ pub(crate) fn command() -> Command {
     let _ = write!(
         template,
         "\n{header}{}:{header:#}\n{{options}}{{after-help}}",
-        super::GLOBAL
+        super::GLOBAL_OPTIONS_HEADING
     );
     command.help_template(template)
 }
 
 fn with_aliases(command: Command) -> Command {
     let alias = ALIASES.iter().find(|(name, _)| *name == command.get_name());
-    let missing = alias.filter(|(_, alias)| !command.get_all_aliases().any(|known| known == *alias));
-    match missing {
+    let missing_alias = alias.filter(|(_, alias)| !command.get_all_aliases().any(|known| known == *alias));
+    match missing_alias {
         Some((_, alias)) => command.visible_alias(alias),
         None => command.mut_subcommands(with_aliases),
     }

@@ -11,7 +11,7 @@ use super::help::{GROUPS, command};
 /// Commands that only the `./hearth` script implements, not this binary.
 const SCRIPT_COMMANDS: [&str; 2] = ["build", "metal image"];
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
@@ -45,7 +45,7 @@ fn standard_names_are_aliases() {
 
 /// Returns whether `words`, which follow `hearth`, name a command. The check stops at the first argument or
 /// placeholder.
-fn exists(command: &Command, words: &[&str]) -> bool {
+fn command_exists(command: &Command, words: &[&str]) -> bool {
     let is_name = |word: &str| {
         word.starts_with(|c: char| c.is_ascii_lowercase())
             && word.chars().all(|c| c.is_ascii_lowercase() || "-|".contains(c))
@@ -55,7 +55,7 @@ fn exists(command: &Command, words: &[&str]) -> bool {
             word.split('|').all(|name| {
                 command
                     .find_subcommand(name)
-                    .is_some_and(|found| exists(found, rest))
+                    .is_some_and(|subcommand| command_exists(subcommand, rest))
             })
         }
         _ => true,
@@ -72,32 +72,32 @@ fn unknown_commands(command: &Command, text: &str) -> Vec<String> {
     mentions
         .map(|mention| mention.split(['\n', '`', ';', '#']).next().unwrap())
         .filter(|mention| !SCRIPT_COMMANDS.iter().any(|name| mention.starts_with(name)))
-        .filter(|mention| !exists(command, &mention.split_whitespace().collect::<Vec<_>>()))
+        .filter(|mention| !command_exists(command, &mention.split_whitespace().collect::<Vec<_>>()))
         .map(|mention| format!("hearth {mention}"))
         .collect()
 }
 
-fn texts(path: &Path, found: &mut Vec<PathBuf>) {
+fn collect_source_and_doc_files(path: &Path, files: &mut Vec<PathBuf>) {
     let name = path.file_name().unwrap().to_string_lossy();
     if path.is_dir() && name != "target" && name != "node_modules" {
         fs::read_dir(path)
             .unwrap()
-            .for_each(|entry| texts(&entry.unwrap().path(), found));
+            .for_each(|entry| collect_source_and_doc_files(&entry.unwrap().path(), files));
     } else if (name.ends_with(".rs") || name.ends_with(".md")) && !path.ends_with(file!()) {
-        found.push(path.to_owned());
+        files.push(path.to_owned());
     }
 }
 
 #[test]
 fn hints_and_docs_name_only_commands_that_exist() {
     let command = command();
-    let planted = "run `hearth vm list|lost NAME` or `hearth vm create web`\n./hearth projects ls\n";
+    let sample = "run `hearth vm list|lost NAME` or `hearth vm create web`\n./hearth projects ls\n";
     assert_eq!(
-        unknown_commands(&command, planted),
+        unknown_commands(&command, sample),
         ["hearth projects ls", "hearth vm list|lost NAME"]
     );
     let mut files = vec![];
-    for place in [
+    for path in [
         "README.md",
         "ARCHITECTURE.md",
         "CHANGELOG.md",
@@ -105,12 +105,12 @@ fn hints_and_docs_name_only_commands_that_exist() {
         "bin",
         "crates",
     ] {
-        texts(&root().join(place), &mut files);
+        collect_source_and_doc_files(&workspace_root().join(path), &mut files);
     }
     assert!(files.len() > 500, "only {} files were found", files.len());
     let unknown = files.iter().flat_map(|file| {
-        let found = unknown_commands(&command, &fs::read_to_string(file).unwrap());
-        found
+        let unknown_in_file = unknown_commands(&command, &fs::read_to_string(file).unwrap());
+        unknown_in_file
             .into_iter()
             .map(move |mention| format!("{}: {mention}", file.display()))
     });
@@ -118,7 +118,7 @@ fn hints_and_docs_name_only_commands_that_exist() {
 }
 
 /// Appends the reference section for `command` and its subcommands to `page`.
-fn describe(command: &Command, path: &str, page: &mut String) {
+fn write_reference(command: &Command, path: &str, page: &mut String) {
     let level = if path.matches(' ').count() > 1 {
         "###"
     } else {
@@ -133,13 +133,13 @@ fn describe(command: &Command, path: &str, page: &mut String) {
     if !aliases.is_empty() {
         writeln!(page, "\nAlias: {}", aliases.join(", ")).unwrap();
     }
-    let shown = |arg: &&clap::Arg| {
-        let is_inherited = arg.get_help_heading() == Some(super::GLOBAL) && path != "hearth";
+    let is_documented = |arg: &&clap::Arg| {
+        let is_inherited = arg.get_help_heading() == Some(super::GLOBAL_OPTIONS_HEADING) && path != "hearth";
         let is_shared =
-            arg.get_help_heading() == Some(super::listing::TABLE_OPTIONS) && path != "hearth vm list";
+            arg.get_help_heading() == Some(super::listing::TABLE_OPTIONS_HEADING) && path != "hearth vm list";
         !arg.is_hide_set() && !is_inherited && !is_shared && arg.get_id() != "help"
     };
-    for (row, arg) in command.get_arguments().filter(shown).enumerate() {
+    for (row, arg) in command.get_arguments().filter(is_documented).enumerate() {
         if row == 0 {
             page.push_str("\n| argument | description |\n|---|---|\n");
         }
@@ -151,9 +151,9 @@ fn describe(command: &Command, path: &str, page: &mut String) {
     }
     for subcommand in command
         .get_subcommands()
-        .filter(|found| found.get_name() != "help")
+        .filter(|child| child.get_name() != "help")
     {
-        describe(subcommand, &format!("{path} {}", subcommand.get_name()), page);
+        write_reference(subcommand, &format!("{path} {}", subcommand.get_name()), page);
     }
 }
 
@@ -166,6 +166,6 @@ fn the_reference_is_up_to_date() {
         "# CLI reference\n\nGenerated from the program's help by `UPDATE_EXPECT=1 cargo test -p hearth`. \
          See also [the command line](guides/command-line.md).\n",
     );
-    describe(&command, "hearth", &mut page);
+    write_reference(&command, "hearth", &mut page);
     expect_test::expect_file!["../../../../docs/cli.md"].assert_eq(&page);
 }

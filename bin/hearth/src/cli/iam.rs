@@ -103,18 +103,18 @@ pub(crate) enum Iam {
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
         #[command(flatten)]
-        given: Given,
+        given: AssumedContextArgs,
     },
     /// List the subjects that have a permission on a scope
     WhoCan {
         /// The permission
         action: String,
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
         #[command(flatten)]
-        given: Given,
+        given: AssumedContextArgs,
     },
     /// List a subject's permissions on a scope
     WhatCan {
@@ -122,9 +122,9 @@ pub(crate) enum Iam {
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
         #[command(flatten)]
-        given: Given,
+        given: AssumedContextArgs,
     },
     /// List the scopes on which a subject has a permission
     OnWhich {
@@ -134,7 +134,7 @@ pub(crate) enum Iam {
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
-        given: Given,
+        given: AssumedContextArgs,
     },
     /// Dry-run policy changes and show whose access would change
     Simulate {
@@ -148,7 +148,7 @@ pub(crate) enum Iam {
         /// viewer, operator or admin
         role: String,
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
     },
 }
 
@@ -194,13 +194,13 @@ pub(crate) enum Link {
     /// List the federated identities of user/NAME or service-account/PROJECT/NAME
     List { subject: String },
     /// Link a federated identity
-    Create(Linked),
+    Create(FederatedIdentityArgs),
     /// Unlink a federated identity; this ends a user's sessions and API keys
-    Delete(Linked),
+    Delete(FederatedIdentityArgs),
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Linked {
+pub(crate) struct FederatedIdentityArgs {
     /// user/NAME or service-account/PROJECT/NAME
     pub(crate) subject: String,
     /// The provider's name, or `vm`
@@ -258,10 +258,10 @@ pub(crate) struct AuditList {
     #[arg(long)]
     pub(crate) request: Option<String>,
     /// Not before: 90m, 12h or 7d ago, or seconds since 1970
-    #[arg(long, value_parser = super::values::moment)]
+    #[arg(long, value_parser = super::values::point_in_time)]
     pub(crate) since: Option<u64>,
     /// Before: as --since
-    #[arg(long, value_parser = super::values::moment)]
+    #[arg(long, value_parser = super::values::point_in_time)]
     pub(crate) until: Option<u64>,
     /// Maximum number of entries
     #[arg(long, default_value_t = 100)]
@@ -270,7 +270,7 @@ pub(crate) struct AuditList {
 
 /// Where.
 #[derive(clap::Args)]
-pub(crate) struct Place {
+pub(crate) struct ScopeArgs {
     /// Scope: root, organisation/NAME, folder/ORGANISATION/NAME or project/NAME (default: the current project)
     #[arg(long)]
     pub(crate) on: Option<String>,
@@ -278,7 +278,7 @@ pub(crate) struct Place {
 
 /// What is taken as known in a question.
 #[derive(clap::Args)]
-pub(crate) struct Given {
+pub(crate) struct AssumedContextArgs {
     /// Assume this source address
     #[arg(long)]
     pub(crate) source: Option<std::net::IpAddr>,
@@ -292,7 +292,7 @@ pub(crate) struct Given {
 
 /// When a grant counts, or what lifts a guard-rail. All that is given must hold.
 #[derive(clap::Args)]
-pub(crate) struct When {
+pub(crate) struct ConditionArgs {
     /// From this time on, in seconds since 1970
     #[arg(long)]
     pub(crate) not_before: Option<u64>,
@@ -367,7 +367,7 @@ pub(crate) enum Deny {
     /// List the deny policies on a scope
     List {
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
     },
     /// Deny permissions on a scope and everything below it
     Create {
@@ -375,7 +375,7 @@ pub(crate) enum Deny {
         #[arg(required = true)]
         actions: Vec<String>,
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
         /// Only to this subject (repeatable)
         #[arg(long)]
         subject: Vec<String>,
@@ -384,7 +384,7 @@ pub(crate) enum Deny {
         except: Vec<String>,
         /// What lifts it
         #[command(flatten)]
-        unless: Box<When>,
+        unless: Box<ConditionArgs>,
     },
     /// Delete a deny policy
     Delete { id: String },
@@ -398,7 +398,7 @@ pub(crate) enum Boundary {
         subject: String,
         role: String,
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
     },
     /// Remove a permission boundary
     Clear { subject: String },
@@ -524,7 +524,7 @@ pub(crate) enum Binding {
     /// List the role bindings on a scope
     List {
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
     },
     /// Grant a role
     Create {
@@ -533,9 +533,9 @@ pub(crate) enum Binding {
         /// viewer, operator, admin or a custom role
         role: String,
         #[command(flatten)]
-        place: Place,
+        place: ScopeArgs,
         #[command(flatten)]
-        when: Box<When>,
+        when: Box<ConditionArgs>,
     },
     /// Delete a role binding
     Delete { id: String },

@@ -4,7 +4,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command};
 
 use crate::output::TableOptions;
 
-pub(super) const TABLE_OPTIONS: &str = "Table options";
+pub(super) const TABLE_OPTIONS_HEADING: &str = "Table options";
 
 #[derive(Args, Clone, Copy)]
 pub(crate) struct Projects {
@@ -18,7 +18,7 @@ pub(super) fn with_table_options(command: Command) -> Command {
     if command.get_name() != "list" {
         return command.mut_subcommands(with_table_options);
     }
-    let option = |name: &'static str| Arg::new(name).long(name).help_heading(TABLE_OPTIONS);
+    let option = |name: &'static str| Arg::new(name).long(name).help_heading(TABLE_OPTIONS_HEADING);
     command.args([
         option("columns")
             .short('c')
@@ -36,7 +36,7 @@ pub(crate) fn table_options(matches: &ArgMatches) -> TableOptions {
             columns: Vec::from_iter(list.get_many::<String>("columns").into_iter().flatten().cloned()).leak(),
             no_header: list.get_flag("no-header"),
         },
-        Some((_, below)) => table_options(below),
+        Some((_, subcommand)) => table_options(subcommand),
         None => TableOptions::default(),
     }
 }

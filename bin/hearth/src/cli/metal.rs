@@ -83,7 +83,7 @@ pub(crate) enum Metal {
 #[derive(Args)]
 pub(crate) struct Dhcp {
     /// Directory with iPXE's `undionly.kpxe` and `snponly.efi` (default: that of the system's package)
-    #[arg(long, value_name = "DIRECTORY", value_parser = tftp_root)]
+    #[arg(long, value_name = "DIRECTORY", value_parser = parse_tftp_root)]
     pub(crate) ipxe_dir: Option<String>,
     /// Network interface to serve
     #[arg(long)]
@@ -109,7 +109,7 @@ pub(crate) struct Dhcp {
 }
 
 /// Accepts only plain absolute paths, because the value is written into dnsmasq's configuration.
-fn tftp_root(text: &str) -> Result<String, &'static str> {
+fn parse_tftp_root(text: &str) -> Result<String, &'static str> {
     let is_plain = text.starts_with('/')
         && text
             .chars()

@@ -64,7 +64,7 @@ pub(crate) use self::volume::*;
 use crate::output::Format;
 
 /// Help heading for the options that every command accepts.
-const GLOBAL: &str = "Global options";
+const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
 #[derive(Parser)]
 #[command(
@@ -83,19 +83,19 @@ pub(crate) struct Cli {
 #[derive(Args)]
 pub(crate) struct Global {
     /// Output format
-    #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, default_value = "table")]
+    #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_enum, default_value = "table")]
     pub(crate) output: Format,
     /// Context (cluster) to use
-    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_CONTEXT")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, env = "HEARTH_CONTEXT")]
     pub(crate) context: Option<String>,
     /// Project to use (default: the context's)
-    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_PROJECT")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, env = "HEARTH_PROJECT")]
     pub(crate) project: Option<Name>,
     /// Idempotency key: a REST request that is repeated with the same key runs once
-    #[arg(long, global = true, help_heading = GLOBAL, value_name = "KEY")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "KEY")]
     pub(crate) idempotency_key: Option<String>,
     /// Data directory of the cluster on this machine
-    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_DATA_DIR")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, env = "HEARTH_DATA_DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 }
 
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_that_hints_name_lists_projects() {
+    fn project_list_is_a_top_level_command() {
         let cli = Cli::try_parse_from(["hearth", "project", "list"]).unwrap();
         assert!(matches!(cli.command, Command::Project(Project::List { .. })));
     }

@@ -73,16 +73,16 @@ pub(crate) struct NicOptions {
     #[arg(long)]
     pub(crate) security_group: Vec<String>,
     /// Also allow this virtual IP or routed range, optionally with a virtual MAC address (repeatable)
-    #[arg(long, value_name = "IP|CIDR[@MAC]", value_parser = allowed_address)]
+    #[arg(long, value_name = "IP|CIDR[@MAC]", value_parser = parse_allowed_address)]
     pub(crate) allow_address: Vec<AllowedAddress>,
     /// MTU that DHCP announces, 1280 to 9000; 0 for that of the network
     #[arg(long)]
     pub(crate) mtu: Option<u16>,
     /// Limit the traffic to the guest, such as 100Mbit; `none` for no limit
-    #[arg(long, value_name = "RATE", value_parser = rate)]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     pub(crate) ingress_limit: Option<u64>,
     /// Limit the traffic from the guest
-    #[arg(long, value_name = "RATE", value_parser = rate)]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     pub(crate) egress_limit: Option<u64>,
     /// On a bridged network, pass tagged frames of these VLANs unfiltered, such as 10,20
     #[arg(long, value_name = "IDS", value_delimiter = ',')]
@@ -102,7 +102,7 @@ pub(crate) struct CreateNics {
     mac: Option<String>,
     /// A further NIC, with the options of `hearth vm nic add`: network=back,address=10.0.0.5 (repeatable; index=0 configures
     /// the primary NIC)
-    #[arg(long, value_name = "KEY=VALUE,...", value_parser = nic)]
+    #[arg(long, value_name = "KEY=VALUE,...", value_parser = parse_nic)]
     nic: Vec<NicCreate>,
 }
 
@@ -114,9 +114,9 @@ impl CreateNics {
         if self.address.is_none() && self.mac.is_none() {
             return self.nic;
         }
-        let is_open = |nic: &NicCreate| nic.index == Some(0) && nic.address.is_none() && nic.mac.is_none();
-        let given = self.nic.iter().position(is_open);
-        let mut primary = given.map(|at| self.nic.remove(at)).unwrap_or_default();
+        let is_mergeable_primary = |nic: &NicCreate| nic.index == Some(0) && nic.address.is_none() && nic.mac.is_none();
+        let primary_position = self.nic.iter().position(is_mergeable_primary);
+        let mut primary = primary_position.map(|position| self.nic.remove(position)).unwrap_or_default();
         primary.index = Some(0);
         primary.address = self.address;
         primary.mac = self.mac;
@@ -125,7 +125,7 @@ impl CreateNics {
     }
 }
 
-fn allowed_address(text: &str) -> Result<AllowedAddress, String> {
+fn parse_allowed_address(text: &str) -> Result<AllowedAddress, String> {
     match text.split_once('@') {
         None => Ok(AllowedAddress::new(text.to_owned(), None)),
         Some((_, "")) => Err("the MAC address after `@` is missing".to_owned()),
@@ -135,7 +135,7 @@ fn allowed_address(text: &str) -> Result<AllowedAddress, String> {
 
 /// Parses a rate into bits per second; 0 means no limit. The unit is required, because other tools count in
 /// bytes.
-fn rate(text: &str) -> Result<u64, String> {
+fn parse_rate(text: &str) -> Result<u64, String> {
     if matches!(text, "none" | "0") {
         return Ok(0);
     }
@@ -148,8 +148,8 @@ fn rate(text: &str) -> Result<u64, String> {
     bits.ok_or_else(|| "write a whole number with kbit, Mbit or Gbit, such as 100Mbit, or `none`".to_owned())
 }
 
-/// The inverse of [`rate`].
-pub(crate) fn rate_text(bits_per_second: u64) -> String {
+/// The inverse of [`parse_rate`].
+pub(crate) fn format_rate(bits_per_second: u64) -> String {
     let mut units = RATE_UNITS.into_iter();
     let (unit, factor) = units
         .find(|(_, factor)| bits_per_second.is_multiple_of(*factor))
@@ -157,8 +157,8 @@ pub(crate) fn rate_text(bits_per_second: u64) -> String {
     format!("{}{unit}", bits_per_second / factor)
 }
 
-fn nic(text: &str) -> Result<NicCreate, String> {
-    fn once<T>(field: &mut Option<T>, value: Result<T, impl ToString>) -> Result<(), String> {
+fn parse_nic(text: &str) -> Result<NicCreate, String> {
+    fn set_once<T>(field: &mut Option<T>, value: Result<T, impl ToString>) -> Result<(), String> {
         match field.replace(value.map_err(|error| error.to_string())?) {
             None => Ok(()),
             Some(_) => Err("it is given twice".to_owned()),
@@ -169,27 +169,27 @@ fn nic(text: &str) -> Result<NicCreate, String> {
     // An empty string describes a NIC in the shared network.
     for item in text.split_terminator(',') {
         let (key, value) = item.split_once('=').unwrap_or(("network", item));
-        let set = match key {
-            "network" => once(&mut nic.network, value.parse::<String>()),
-            "index" => once(&mut nic.index, value.parse::<u8>()),
-            "address" => once(&mut nic.address, value.parse::<Ipv4Addr>()),
-            "ipv6-address" => once(&mut nic.ipv6_address, value.parse::<Ipv6Addr>()),
-            "unfiltered" => once(&mut unfiltered, value.parse::<bool>()),
+        let result = match key {
+            "network" => set_once(&mut nic.network, value.parse::<String>()),
+            "index" => set_once(&mut nic.index, value.parse::<u8>()),
+            "address" => set_once(&mut nic.address, value.parse::<Ipv4Addr>()),
+            "ipv6-address" => set_once(&mut nic.ipv6_address, value.parse::<Ipv6Addr>()),
+            "unfiltered" => set_once(&mut unfiltered, value.parse::<bool>()),
             "trunk-vlan" => value.parse::<u16>().map(|vlan| nic.trunk_vlans.push(vlan)).map_err(|error| error.to_string()),
-            "mac" => once(&mut nic.mac, value.parse::<String>()),
-            "mtu" => once(&mut nic.mtu, value.parse::<u16>()),
-            "ingress-limit" => once(&mut nic.ingress_bits_per_second, rate(value)),
-            "egress-limit" => once(&mut nic.egress_bits_per_second, rate(value)),
+            "mac" => set_once(&mut nic.mac, value.parse::<String>()),
+            "mtu" => set_once(&mut nic.mtu, value.parse::<u16>()),
+            "ingress-limit" => set_once(&mut nic.ingress_bits_per_second, parse_rate(value)),
+            "egress-limit" => set_once(&mut nic.egress_bits_per_second, parse_rate(value)),
             "security-group" => {
                 nic.security_groups.push(value.to_owned());
                 Ok(())
             }
-            "allow-address" => allowed_address(value).map(|allowed| nic.allowed_addresses.push(allowed)),
+            "allow-address" => parse_allowed_address(value).map(|allowed| nic.allowed_addresses.push(allowed)),
             _ => Err("unknown key; use network, index, address, mac, security-group, allow-address, mtu, ingress-limit, \
                       egress-limit, ipv6-address, trunk-vlan or unfiltered"
                 .to_owned()),
         };
-        set.map_err(|why| format!("`{key}`: {why}"))?;
+        result.map_err(|reason| format!("`{key}`: {reason}"))?;
     }
     nic.unfiltered = unfiltered.unwrap_or(false);
     Ok(nic)
@@ -202,21 +202,21 @@ mod tests {
     #[test]
     fn rates_need_a_unit_in_bits() {
         assert_eq!(
-            [rate("100Mbit"), rate("1gbit/s"), rate("none")],
+            [parse_rate("100Mbit"), parse_rate("1gbit/s"), parse_rate("none")],
             [Ok(100_000_000), Ok(1_000_000_000), Ok(0)]
         );
         for bad in ["", "100", "100MB", "1.5Gbit", "-1Mbit", "99999999999999Gbit"] {
-            assert!(rate(bad).is_err(), "{bad}");
+            assert!(parse_rate(bad).is_err(), "{bad}");
         }
         assert_eq!(
-            [rate_text(1_500_000_000), rate_text(64_001)],
+            [format_rate(1_500_000_000), format_rate(64_001)],
             ["1500Mbit", "64001bit"]
         );
     }
 
     #[test]
-    fn a_nic_is_a_list_of_known_keys() {
-        let parsed = nic(
+    fn nic_option_accepts_only_known_keys_and_valid_values() {
+        let parsed = parse_nic(
             "back,security-group=a,security-group=b,allow-address=10.0.0.9@00:00:5e:00:01:01,egress-limit=1Mbit",
         );
         assert_eq!(
@@ -233,7 +233,7 @@ mod tests {
             "address=10.0.0",
             "a,,b",
         ] {
-            assert!(nic(bad).is_err(), "{bad}");
+            assert!(parse_nic(bad).is_err(), "{bad}");
         }
     }
 }

@@ -113,7 +113,7 @@ pub(crate) struct QuotaSet {
 impl QuotaSet {
     /// Returns the limits that were specified on the command line.
     pub(crate) fn settings(&self) -> Vec<(ResourceKind, QuotaSetting)> {
-        let all = [
+        let options = [
             (ResourceKind::Vms, self.vms),
             (ResourceKind::Vcpus, self.cpus),
             (ResourceKind::MemoryBytes, self.memory),
@@ -142,7 +142,7 @@ impl QuotaSet {
             (ResourceKind::RoleBindings, self.role_bindings),
             (ResourceKind::DenyPolicies, self.deny_policies),
         ];
-        all.into_iter()
+        options.into_iter()
             .filter_map(|(kind, setting)| Some((kind, setting?)))
             .collect()
     }
@@ -152,20 +152,20 @@ impl QuotaSet {
 #[derive(Clone, Copy)]
 pub(crate) enum QuotaSetting {
     Default,
-    Own(Limit),
+    Explicit(Limit),
 }
 
 fn count_setting(text: &str) -> Result<QuotaSetting, String> {
     match text {
         "default" => Ok(QuotaSetting::Default),
-        _ => count_limit(text).map(QuotaSetting::Own),
+        _ => count_limit(text).map(QuotaSetting::Explicit),
     }
 }
 
 fn size_setting(text: &str) -> Result<QuotaSetting, String> {
     match text {
         "default" => Ok(QuotaSetting::Default),
-        _ => size_limit(text).map(QuotaSetting::Own),
+        _ => size_limit(text).map(QuotaSetting::Explicit),
     }
 }
 

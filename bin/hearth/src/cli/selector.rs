@@ -18,7 +18,7 @@ impl Selector {
         self.selector.iter().all(|Requirement { key, value, negated }| {
             labels
                 .get(key)
-                .is_some_and(|found| value.as_ref().is_none_or(|value| value == found))
+                .is_some_and(|actual| value.as_ref().is_none_or(|value| value == actual))
                 != *negated
         })
     }
@@ -71,7 +71,7 @@ mod tests {
         let labels = Labels::try_from(BTreeMap::from([("env".to_owned(), "Prod".to_owned())])).unwrap();
         let matches = |text: &str| {
             text.parse()
-                .map(|one| Selector { selector: vec![one] }.matches(&labels))
+                .map(|requirement| Selector { selector: vec![requirement] }.matches(&labels))
         };
         for text in [
             "env",

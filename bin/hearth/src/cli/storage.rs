@@ -18,7 +18,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    pub(crate) fn on(self, node: Option<String>) -> DiskMove {
+    pub(crate) fn into_request(self, node: Option<String>) -> DiskMove {
         let mut request = DiskMove::default();
         request.class = self.class;
         request.pool = self.pool;

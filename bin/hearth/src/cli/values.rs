@@ -8,14 +8,14 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 pub(crate) fn restart_policy(text: &str) -> Result<RestartPolicy, &'static str> {
-    let found = RestartPolicy::ALL
+    let matching = RestartPolicy::ALL
         .into_iter()
         .find(|policy| policy.as_str() == text);
-    found.ok_or("use on-failure, always or never")
+    matching.ok_or("use on-failure, always or never")
 }
 
 /// Parses `KEY=VALUE`.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn key_value_pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text
         .split_once('=')
         .ok_or_else(|| "use KEY=VALUE, for example rack=a".to_owned())?;
@@ -26,7 +26,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
 pub(crate) fn label_change(text: &str) -> Result<(String, Option<String>), String> {
     match text.strip_suffix('-').filter(|key| !key.contains('=')) {
         Some(key) => Ok((key.to_owned(), None)),
-        None => pair(text)
+        None => key_value_pair(text)
             .map(|(key, value)| (key, Some(value)))
             .map_err(|_| "use KEY=VALUE to set a label, or KEY- to remove one".to_owned()),
     }
@@ -65,11 +65,11 @@ pub(crate) fn duration_in<T: TryFrom<u64>>(
 }
 
 /// Parses Unix seconds, an RFC 3339 time or a duration before now, and returns Unix seconds.
-pub(crate) fn moment(text: &str) -> Result<u64, String> {
+pub(crate) fn point_in_time(text: &str) -> Result<u64, String> {
     let timestamp = OffsetDateTime::parse(text, &Rfc3339).ok();
     let timestamp = timestamp.and_then(|time| u64::try_from(time.unix_timestamp()).ok());
-    let ago = || Some(clock::now_s().saturating_sub(seconds(text).ok()?));
-    text.parse().ok().or(timestamp).or_else(ago).ok_or_else(|| {
+    let parse_relative = || Some(clock::now_s().saturating_sub(seconds(text).ok()?));
+    text.parse().ok().or(timestamp).or_else(parse_relative).ok_or_else(|| {
         "use a duration before now (90m, 12h, 7d), an RFC 3339 time (2030-01-31T08:00:00Z) or Unix seconds".to_owned()
     })
 }
@@ -173,16 +173,16 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_absolute_or_relative() {
+    fn a_point_in_time_is_absolute_or_relative() {
         assert_eq!(
-            (moment("3600"), moment("1970-01-01T02:00:00+01:00")),
+            (point_in_time("3600"), point_in_time("1970-01-01T02:00:00+01:00")),
             (Ok(3600), Ok(3600))
         );
         let before = clock::now_s();
-        let day_ago = moment("1d").unwrap();
+        let day_ago = point_in_time("1d").unwrap();
         let after = clock::now_s();
         assert!((before..=after).contains(&(day_ago + 86_400)));
-        assert!(moment("2030-01-31").is_err() && moment("yesterday").is_err());
+        assert!(point_in_time("2030-01-31").is_err() && point_in_time("yesterday").is_err());
     }
 
     #[test]
@@ -192,6 +192,6 @@ mod tests {
             Ok(("rack".to_owned(), Some("a-".to_owned())))
         );
         assert_eq!(label_change("rack-"), Ok(("rack".to_owned(), None)));
-        assert!(label_change("rack").is_err() && pair("rack").is_err());
+        assert!(label_change("rack").is_err() && key_value_pair("rack").is_err());
     }
 }

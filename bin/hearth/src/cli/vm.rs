@@ -7,7 +7,7 @@ use hearth_types::Name;
 use plasmavmc_client::types::RestartPolicy;
 
 use super::selector::Selector;
-use super::values::{pair, restart_policy, size};
+use super::values::{key_value_pair, restart_policy, size};
 use super::vm_settings::SettingsArgs;
 use super::vm_update::VmUpdateArgs;
 
@@ -279,7 +279,7 @@ pub(crate) struct VmCreate {
     #[arg(long)]
     pub(crate) description: Option<String>,
     /// Label (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
     pub(crate) label: Vec<(String, String)>,
     /// Placement group (repeatable)
     #[arg(long)]
@@ -293,7 +293,7 @@ pub(crate) struct VmCreate {
     #[command(flatten)]
     pub(crate) nics: super::nic::CreateNics,
     /// Require a node label (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
     pub(crate) node_label: Vec<(String, String)>,
     /// Require a CPU architecture, such as x86_64
     #[arg(long)]

@@ -68,13 +68,13 @@ pub(super) fn nic_model() -> impl TypedValueParser<Value = NicModel> {
 
 impl HardwareArgs {
     /// Returns the names of the settings that these options reset to their defaults.
-    pub(super) fn reset(&self) -> impl Iterator<Item = &'static str> {
-        let all = [
+    pub(super) fn settings_to_reset(&self) -> impl Iterator<Item = &'static str> {
+        let candidates = [
             ("volume_buses", self.volume_bus == [DiskBus::Virtio]),
             ("no_cloud_init", self.cloud_init == Some(true)),
             ("devices", self.no_devices),
         ];
-        all.into_iter()
+        candidates.into_iter()
             .filter_map(|(name, is_reset)| is_reset.then_some(name))
     }
 
@@ -107,7 +107,7 @@ impl HardwareArgs {
 }
 
 /// Formats a setting for display, or returns an empty string if it is unset.
-pub(crate) fn word(value: &impl Serialize) -> String {
+pub(crate) fn format_setting(value: &impl Serialize) -> String {
     match serde_json::to_value(value).unwrap_or_default() {
         Value::Null => String::new(),
         Value::String(word) => word,
@@ -118,22 +118,22 @@ pub(crate) fn word(value: &impl Serialize) -> String {
 
 /// Returns the hardware rows for `hearth vm show` and `hearth image show`.
 pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
-    let boot_order: Vec<_> = settings.boot_order.iter().map(word).collect();
+    let boot_order: Vec<_> = settings.boot_order.iter().map(format_setting).collect();
     [
-        ("os", word(&settings.os)),
-        ("firmware", word(&settings.firmware)),
-        ("secure boot", word(&settings.secure_boot)),
-        ("tpm", word(&settings.tpm)),
-        ("disk bus", word(&settings.disk_bus)),
+        ("os", format_setting(&settings.os)),
+        ("firmware", format_setting(&settings.firmware)),
+        ("secure boot", format_setting(&settings.secure_boot)),
+        ("tpm", format_setting(&settings.tpm)),
+        ("disk bus", format_setting(&settings.disk_bus)),
         (
             "volume buses",
-            Vec::from_iter(settings.volume_buses.iter().map(word)).join(","),
+            Vec::from_iter(settings.volume_buses.iter().map(format_setting)).join(","),
         ),
-        ("cloud-init", word(&settings.no_cloud_init.then_some(false))),
+        ("cloud-init", format_setting(&settings.no_cloud_init.then_some(false))),
         ("devices", settings.devices.join(", ")),
-        ("nic model", word(&settings.nic_model)),
+        ("nic model", format_setting(&settings.nic_model)),
         ("boot order", boot_order.join(",")),
-        ("cdrom drives", word(&settings.cdrom_drives)),
+        ("cdrom drives", format_setting(&settings.cdrom_drives)),
     ]
 }
 

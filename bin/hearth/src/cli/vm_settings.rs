@@ -23,22 +23,22 @@ pub(crate) struct SettingsArgs {
     machine_type: Option<String>,
     /// Position among the project's VMs when their node boots, 0 to 9999; they shut down in reverse (default: last)
     #[arg(long, value_name = "N|default")]
-    start_order: Option<OrDefault>,
+    start_order: Option<NumberOrDefault>,
     /// Time between this VM's start and that of the next in the start order, up to 1h; no effect without --start-order
     #[arg(long, value_name = "DURATION|default", value_parser = duration_or_default)]
-    start_delay: Option<OrDefault>,
+    start_delay: Option<NumberOrDefault>,
     /// Time that the guest gets to shut down before it is powered off, 1s to 1h (default: 1m)
     #[arg(long, value_name = "DURATION|default", value_parser = duration_or_default)]
-    shutdown_timeout: Option<OrDefault>,
+    shutdown_timeout: Option<NumberOrDefault>,
     #[command(flatten)]
     hardware: super::vm_hardware::HardwareArgs,
 }
 
 /// A number, or `default` to unset the setting.
 #[derive(Clone, Copy)]
-struct OrDefault(Option<u32>);
+struct NumberOrDefault(Option<u32>);
 
-impl std::str::FromStr for OrDefault {
+impl std::str::FromStr for NumberOrDefault {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -47,23 +47,23 @@ impl std::str::FromStr for OrDefault {
     }
 }
 
-fn duration_or_default(text: &str) -> Result<OrDefault, String> {
+fn duration_or_default(text: &str) -> Result<NumberOrDefault, String> {
     (text != "default")
         .then(|| super::values::duration(text))
         .transpose()
-        .map(OrDefault)
+        .map(NumberOrDefault)
 }
 
 impl SettingsArgs {
     /// Returns a JSON merge patch for the specified options. The patch does not depend on the VM's state, so
     /// a repeated command sends the same request.
     pub(crate) fn patch(&self) -> Result<serde_json::Map<String, serde_json::Value>> {
-        let mut given = VmSettings::default();
-        self.apply(&mut given)?;
-        let mut patch = given.to_map();
+        let mut settings = VmSettings::default();
+        self.apply(&mut settings)?;
+        let mut patch = settings.to_map();
         patch.extend(
             self.hardware
-                .reset()
+                .settings_to_reset()
                 .map(|name| (name.to_owned(), serde_json::Value::Null)),
         );
         // `to_map` omits `false` because it is the default, so insert the value explicitly.
@@ -89,11 +89,11 @@ impl SettingsArgs {
         if let Some(protected) = self.deletion_protection {
             settings.deletion_protection = protected;
         }
-        settings.start_order = self.start_order.map_or(settings.start_order, |given| given.0);
-        settings.start_delay_s = self.start_delay.map_or(settings.start_delay_s, |given| given.0);
+        settings.start_order = self.start_order.map_or(settings.start_order, |option| option.0);
+        settings.start_delay_s = self.start_delay.map_or(settings.start_delay_s, |option| option.0);
         settings.shutdown_timeout_s = self
             .shutdown_timeout
-            .map_or(settings.shutdown_timeout_s, |given| given.0);
+            .map_or(settings.shutdown_timeout_s, |option| option.0);
         self.hardware.apply(settings);
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use plasmavmc_client::hardware::{DiskBus, NicModel};
 
-use super::values::{pair, size};
+use super::values::{key_value_pair, size};
 use super::vm_hardware::{disk_bus, nic_model};
 
 #[derive(Args)]
@@ -25,7 +25,7 @@ pub(crate) struct VmImport {
     #[arg(long, value_name = "DIR")]
     pub(crate) search_dir: Vec<PathBuf>,
     /// File or block device of a disk, such as scsi0=/dev/pve/vm-100-disk-0; also for `efivars` and `tpm` (repeatable)
-    #[arg(long, value_name = "NAME=FILE", value_parser = pair)]
+    #[arg(long, value_name = "NAME=FILE", value_parser = key_value_pair)]
     pub(crate) disk: Vec<(String, String)>,
     /// Leave out a disk, `efivars` or `tpm` (repeatable)
     #[arg(long, value_name = "NAME")]

@@ -6,7 +6,7 @@ use clap::Args;
 use plasmavmc_client::types::RestartPolicy;
 
 use super::Wait;
-use super::values::{pair, restart_policy, size};
+use super::values::{key_value_pair, restart_policy, size};
 use super::vm_settings::SettingsArgs;
 
 #[derive(Args)]
@@ -29,7 +29,7 @@ pub(crate) struct VmUpdateArgs {
     #[arg(long, value_parser = size)]
     pub(crate) disk: Option<u64>,
     /// Set a label (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value_pair)]
     pub(crate) label: Vec<(String, String)>,
     /// Remove a label (repeatable)
     #[arg(long, value_name = "KEY")]

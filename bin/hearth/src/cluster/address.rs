@@ -25,12 +25,12 @@ use crate::failure::fail;
 use crate::output::{Progress, note};
 
 /// Timeout for the best-effort attempt to update the peer URL before the services stop.
-const EARLY_LIMIT: Duration = Duration::from_secs(10);
-const ANNOUNCE_LIMIT: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(500);
+const EARLY_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the path of the marker file, which exists until Chainfire has accepted the new address.
-fn marker(layout: &Layout) -> PathBuf {
+fn marker_path(layout: &Layout) -> PathBuf {
     layout.data.join("conf/.address-changed")
 }
 
@@ -43,7 +43,7 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
     let Some(layout) = Layout::with_address(data, address)? else {
         return Ok(());
     };
-    init::is_own(address)?;
+    init::check_own_address(address)?;
     if layout.spec.runs("chainfire") {
         if !pki::has_ca_key(&layout) {
             return Err(fail(
@@ -52,10 +52,10 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
                 "copy pki/ca.key from another control-plane node's data directory",
             ));
         }
-        durable::write(&marker(&layout), b"", 0o666).context("cannot write to conf/")?;
+        durable::write(&marker_path(&layout), b"", 0o666).context("cannot write to conf/")?;
         // Try the update now, while the old address may still work. In a two-member cluster the other member
         // has no quorum without this one, so the update cannot commit later.
-        let _ = tokio::time::timeout(EARLY_LIMIT, update_member(&layout, address)).await;
+        let _ = tokio::time::timeout(EARLY_UPDATE_TIMEOUT, update_member(&layout, address)).await;
     }
     services::stop(&layout).await?;
     layout.save_address()?;
@@ -66,13 +66,13 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
 /// Sends a pending address change to Chainfire, retrying until it is accepted. This node's member must be
 /// running.
 pub(crate) async fn announce(layout: &Layout) -> Result<()> {
-    let Some(address) = layout.spec.address.filter(|_| marker(layout).exists()) else {
+    let Some(address) = layout.spec.address.filter(|_| marker_path(layout).exists()) else {
         return Ok(());
     };
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut progress = Progress::new();
     while let Err(error) = update_member(layout, address).await {
-        if begin.elapsed() > ANNOUNCE_LIMIT {
+        if started.elapsed() > ANNOUNCE_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
                 format!("cannot tell Chainfire the new address: {error:#}"),
@@ -80,9 +80,9 @@ pub(crate) async fn announce(layout: &Layout) -> Result<()> {
             ));
         }
         progress.show("waiting for Chainfire to accept the new address");
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    durable::remove_file(&marker(layout)).context("cannot write to conf/")
+    durable::remove_file(&marker_path(layout)).context("cannot write to conf/")
 }
 
 /// Sets the peer URL of this node's Chainfire member to `address`, unless the member already has that URL.
@@ -91,12 +91,12 @@ async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {
     let local = format!("127.0.0.1:{}", layout.port(roles::CHAINFIRE_CLIENT));
     // Use a non-linearizable read, because the leader may not be able to reach this member yet.
     let mut cluster = ClusterClient::new(channel(&local, Some(&identity), &ChannelOptions::default())?);
-    let listed = cluster
+    let response = cluster
         .member_list(MemberListRequest { linearizable: false })
         .await?
         .into_inner();
-    let own_id = listed.header.map_or(0, |header| header.member_id);
-    let others = listed.members.iter().filter(|member| member.id != own_id);
+    let own_id = response.header.map_or(0, |header| header.member_id);
+    let others = response.members.iter().filter(|member| member.id != own_id);
     let mut endpoints: Vec<String> = others
         .flat_map(|member| &member.client_ur_ls)
         .map(|url| {

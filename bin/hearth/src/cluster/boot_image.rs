@@ -26,7 +26,7 @@ impl BootImage {
         let image = if script.is_file() {
             let text = std::fs::read_to_string(&script)
                 .with_context(|| format!("cannot read `{}`", script.display()))?;
-            Self::of_nixos(directory, &text).ok_or_else(|| {
+            Self::from_nixos_script(directory, &text).ok_or_else(|| {
                 fail(
                     ErrorKind::InvalidArgument,
                     format!("`{}` has no `kernel` line with `init=`", script.display()),
@@ -50,7 +50,7 @@ impl BootImage {
         }
     }
 
-    fn of_nixos(directory: &Path, script: &str) -> Option<Self> {
+    fn from_nixos_script(directory: &Path, script: &str) -> Option<Self> {
         let mut words = script
             .lines()
             .find_map(|line| line.trim().strip_prefix("kernel "))?
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nixos_image_brings_its_kernel_arguments() {
+    fn kernel_arguments_of_a_nixos_image_are_read_from_its_script() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
         let error = || BootImage::find(dir.path()).unwrap_err().to_string();

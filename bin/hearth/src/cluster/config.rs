@@ -16,7 +16,7 @@ use super::{init, supervisor};
 use crate::cli::config::Config;
 use crate::failure::fail;
 use crate::output::{Format, Output, Row, note, print};
-use crate::processes::Known;
+use crate::processes::ProcessHandle;
 
 impl Row for Setting {
     const HEADER: &'static [&'static str] = &["key", "source", "value"];
@@ -40,7 +40,7 @@ pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()>
         Config::Show { process: None } => show_spec(&Layout::load(data)?, out),
         Config::Show { process: Some(name) } => show_settings(&Layout::load(data)?, &name, out),
         Config::Set { settings, restart } => {
-            let changes: Vec<_> = pairs(&settings)?
+            let changes: Vec<_> = parse_pairs(&settings)?
                 .into_iter()
                 .map(|(key, text)| (key, Some(text)))
                 .collect();
@@ -52,7 +52,7 @@ pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()>
         }
         Config::Apply => {
             let layout = Layout::load(data)?;
-            init::complete(&layout)?;
+            init::complete_setup(&layout)?;
             apply(&layout).await
         }
         Config::Validate => {
@@ -68,7 +68,7 @@ pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()>
 
 fn show_spec(layout: &Layout, out: Output) -> Result<()> {
     if out.format != Format::Table {
-        return out.one(&layout.spec, &[]);
+        return out.show(&layout.spec, &[]);
     }
     print(toml::to_string(&layout.spec)?.trim_end())?;
     for process in layout.processes() {
@@ -88,9 +88,9 @@ fn show_spec(layout: &Layout, out: Output) -> Result<()> {
 }
 
 fn show_settings(layout: &Layout, name: &str, out: Output) -> Result<()> {
-    let all = layout.processes();
+    let processes = layout.processes();
     let mut settings = vec![];
-    for process in all
+    for process in processes
         .iter()
         .filter(|process| ["all", &process.name, process.role.name].contains(&name))
     {
@@ -101,13 +101,13 @@ fn show_settings(layout: &Layout, name: &str, out: Output) -> Result<()> {
         return Err(fail(
             ErrorKind::NotFound,
             message,
-            format!("its processes are {}", names(&all)),
+            format!("its processes are {}", join_names(&processes)),
         ));
     }
     out.list(&settings)
 }
 
-fn names(processes: &[Process]) -> String {
+fn join_names(processes: &[Process]) -> String {
     processes
         .iter()
         .map(|process| process.name.as_str())
@@ -116,7 +116,7 @@ fn names(processes: &[Process]) -> String {
 }
 
 /// Parses arguments of the forms `KEY VALUE` and `KEY=VALUE`.
-fn pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
+fn parse_pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
     let mut words = words.iter();
     let mut pairs = vec![];
     while let Some(word) = words.next() {
@@ -131,26 +131,26 @@ fn pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
 
 /// Returns the possible interpretations of a value, most specific first: TOML, plain text, and a
 /// comma-separated list of either.
-fn readings(text: &str) -> Vec<Value> {
+fn candidate_values(text: &str) -> Vec<Value> {
     let scalar = |text: &str| text.parse().unwrap_or_else(|_| Value::from(text));
     let list = text
         .split(',')
         .map(str::trim)
         .filter(|item| !item.is_empty())
         .map(scalar);
-    let mut all = vec![scalar(text)];
+    let mut candidates = vec![scalar(text)];
     // A leading bracket or quote means that the user intended TOML, so a syntax error must not be stored as
     // text. An IPv6 socket address is the exception.
     if !text.starts_with(['[', '{', '"', '\'']) || text.parse::<std::net::SocketAddr>().is_ok() {
-        all.extend([Value::from(text), Value::Array(list.collect())]);
+        candidates.extend([Value::from(text), Value::Array(list.collect())]);
     }
-    all.dedup();
-    all
+    candidates.dedup();
+    candidates
 }
 
 /// Runs `hearthd validate`, and returns the number of processes.
 fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
-    let program = supervisor::hearthd()?;
+    let program = supervisor::hearthd_path()?;
     let output = Command::new(&program)
         .args(["validate", "--node"])
         .arg(spec)
@@ -170,11 +170,11 @@ fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
 }
 
 /// Validates a changed spec as a whole, using a temporary file so that the saved spec stays untouched.
-fn check(old: &Layout, file: &SpecFile) -> Result<Layout> {
+fn check_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
     let new = Layout::new(&old.data, file.parse()?)?;
     new.spec.validate()?;
     new.check_unchanged()?;
-    if new.spec.networks != old.spec.networks && old.state("plasmavmc").exists() {
+    if new.spec.networks != old.spec.networks && old.state_dir("plasmavmc").exists() {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             "this node has already run with its current networks, and guests would lose their addresses",
@@ -200,9 +200,9 @@ fn check(old: &Layout, file: &SpecFile) -> Result<Layout> {
 
 /// Sets `key` to the first interpretation of `text` that `accept` allows. If none is allowed, returns the
 /// error for the first.
-fn set(file: &mut SpecFile, key: &str, text: &str, accept: impl Fn(&SpecFile) -> Result<()>) -> Result<()> {
+fn set_first_accepted(file: &mut SpecFile, key: &str, text: &str, accept: impl Fn(&SpecFile) -> Result<()>) -> Result<()> {
     let mut first_error = None;
-    for value in readings(text) {
+    for value in candidate_values(text) {
         let mut changed = file.clone();
         match changed
             .set(key, &value)
@@ -221,7 +221,7 @@ fn set(file: &mut SpecFile, key: &str, text: &str, accept: impl Fn(&SpecFile) ->
 
 /// Applies `changes` to a copy of the spec and validates the result. A value of `None` unsets its key.
 fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout> {
-    let mut file = SpecFile::of(&old.data, &old.spec)?;
+    let mut file = SpecFile::from_spec(&old.data, &old.spec)?;
     for (key, text) in changes {
         let Some(text) = text else {
             if !file.unset(key)? && !old.has_edits(key)? {
@@ -230,15 +230,15 @@ fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout
             }
             continue;
         };
-        // Only `hearthd` knows the type of an override, so validate each interpretation with it. If none
+        // Only `hearthd_path` knows the type of an override, so validate each interpretation with it. If none
         // passes, set the key anyway: it may be valid only together with a later key, which the final check
         // decides.
-        let checked = set(&mut file, key, text, |changed| check(old, changed).map(drop));
+        let checked = set_first_accepted(&mut file, key, text, |changed| check_spec(old, changed).map(drop));
         if checked.is_err() {
-            set(&mut file, key, text, |_| Ok(()))?;
+            set_first_accepted(&mut file, key, text, |_| Ok(()))?;
         }
     }
-    check(old, &file)
+    check_spec(old, &file)
 }
 
 /// Rejects a changed volume or backup directory if it is on volatile storage, where the data would be lost.
@@ -260,9 +260,9 @@ fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
             )
         };
         if let Some(directory) = setting(new).filter(|directory| Some(directory) != setting(old).as_ref())
-            && let Some(why) = Volatility::relative_to(Path::new(&directory), &new.data)
+            && let Some(reason) = Volatility::relative_to(Path::new(&directory), &new.data)
         {
-            let message = format!("data in `{directory}` would be lost: it is {why}");
+            let message = format!("data in `{directory}` would be lost: it is {reason}");
             return Err(fail(
                 ErrorKind::InvalidArgument,
                 message,
@@ -290,13 +290,13 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
             ));
         }
     }
-    init::complete(&new)?;
+    init::complete_setup(&new)?;
     drop(lock);
 
     for process in &new.processes() {
-        let was = old.config_from_spec(process);
-        let is = new.config_from_spec(process);
-        for key in new.hidden_changes(process, &was, &is).unwrap_or_default() {
+        let old_config = old.config_from_spec(process);
+        let new_config = new.config_from_spec(process);
+        for key in new.hidden_changes(process, &old_config, &new_config).unwrap_or_default() {
             note(format!(
                 "warning: an edit in conf/ hides the new value of `{key}`; `hearth config unset {key}` reverts it"
             ));
@@ -306,14 +306,14 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     if restart {
         return apply(&new).await;
     }
-    let outdated = outdated(&new);
+    let outdated = outdated_processes(&new);
     if !outdated.is_empty() {
         note(format!(
             "these processes must be restarted: {}; run `hearth config apply`",
-            names(&outdated)
+            join_names(&outdated)
         ));
     }
-    if names(&old.processes()) != names(&new.processes()) {
+    if join_names(&old.processes()) != join_names(&new.processes()) {
         note(
             "the node's set of processes has changed; `hearth config apply` or `hearth up` starts and stops them",
         );
@@ -322,11 +322,11 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
 }
 
 /// Returns the running processes whose configuration has changed since they started, in start order.
-fn outdated(layout: &Layout) -> Vec<Process> {
+fn outdated_processes(layout: &Layout) -> Vec<Process> {
     let mut processes = layout.processes();
     processes.retain(|process| {
         let text = std::fs::read_to_string(layout.running_config(&process.name)).unwrap_or_default();
-        Known::from_file(&layout.pid_file(&process.name)).is_some()
+        ProcessHandle::from_file(&layout.pid_file(&process.name)).is_some()
             && text.parse().ok() != layout.config(process).ok()
     });
     processes.sort_by_key(|process| process.role.stage);
@@ -335,15 +335,15 @@ fn outdated(layout: &Layout) -> Vec<Process> {
 
 async fn apply(layout: &Layout) -> Result<()> {
     validate(&SpecFile::path(&layout.data), &[])?;
-    let outdated = outdated(layout);
-    if !super::systemd::runs_processes(layout) && Known::from_file(&layout.pid_file("supervisor")).is_none() {
+    let outdated = outdated_processes(layout);
+    if !super::systemd::runs_per_process_units(layout) && ProcessHandle::from_file(&layout.pid_file("supervisor")).is_none() {
         if outdated.is_empty() {
             note("nothing to restart");
             return Ok(());
         }
         return Err(fail(
             ErrorKind::FailedPrecondition,
-            format!("no supervisor is running to restart {}", names(&outdated)),
+            format!("no supervisor is running to restart {}", join_names(&outdated)),
             "run `hearth up`, then this command again",
         ));
     }
@@ -363,8 +363,8 @@ mod tests {
             ("[22, 80]", "[22, 80]"),
             ("[::1]:53", r#""[::1]:53" ["[::1]:53"]"#),
         ] {
-            let found: Vec<_> = readings(text).iter().map(Value::to_string).collect();
-            assert_eq!(found.join(" "), expected);
+            let values: Vec<_> = candidate_values(text).iter().map(Value::to_string).collect();
+            assert_eq!(values.join(" "), expected);
         }
     }
 
@@ -372,9 +372,9 @@ mod tests {
     fn pairs_are_two_words_or_one_with_an_equals_sign() {
         let words = ["a.b", "info,raft=warn", "c.d=x=y"].map(str::to_owned);
         assert_eq!(
-            pairs(&words).unwrap(),
+            parse_pairs(&words).unwrap(),
             [("a.b", "info,raft=warn"), ("c.d", "x=y")]
         );
-        assert_eq!(pairs(&words[..1]).unwrap_err().to_string(), "`a.b` has no value");
+        assert_eq!(parse_pairs(&words[..1]).unwrap_err().to_string(), "`a.b` has no value");
     }
 }

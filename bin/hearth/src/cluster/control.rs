@@ -9,13 +9,13 @@ use monitor_probe::control::request;
 use plasmavmc_client::startup::StopReport;
 use serde::Deserialize;
 
-const RESPONSE_LIMIT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns whether the agent responds to a request. Connecting is not enough, because a hung agent still
 /// accepts connections.
 pub(crate) async fn responds(socket: &Path) -> bool {
     matches!(
-        tokio::time::timeout(RESPONSE_LIMIT, request(socket, "GET", "/guests")).await,
+        tokio::time::timeout(RESPONSE_TIMEOUT, request(socket, "GET", "/guests")).await,
         Ok(Ok(_))
     )
 }
@@ -23,20 +23,20 @@ pub(crate) async fn responds(socket: &Path) -> bool {
 /// Returns whether the agent's node is registered with the cluster, or `None` if the agent does not report
 /// it, as older agents do not.
 pub(crate) async fn is_registered(socket: &Path) -> Option<bool> {
-    monitor_probe::control::is_registered(socket, RESPONSE_LIMIT)
+    monitor_probe::control::is_registered(socket, RESPONSE_TIMEOUT)
         .await
         .ok()?
 }
 
 /// Shuts down the agent's guests, and powers off those that exceed the per-guest or the total timeout.
-pub(crate) async fn stop_guests(socket: &Path, guest_s: u64, total_s: u64) -> Result<StopReport> {
-    // Older agents, which do not report their registration, reject the `total_s` parameter.
+pub(crate) async fn stop_guests(socket: &Path, guest_timeout_s: u64, total_timeout_s: u64) -> Result<StopReport> {
+    // Older agents, which do not report their registration, reject the `total_timeout_s` parameter.
     let path = match is_registered(socket).await {
-        Some(_) => format!("/stop-guests?deadline_s={guest_s}&total_s={total_s}"),
-        None => format!("/stop-guests?deadline_s={}", guest_s.min(total_s)),
+        Some(_) => format!("/stop-guests?deadline_s={guest_timeout_s}&total_s={total_timeout_s}"),
+        None => format!("/stop-guests?deadline_s={}", guest_timeout_s.min(total_timeout_s)),
     };
     let body = tokio::time::timeout(
-        Duration::from_secs(total_s) + RESPONSE_LIMIT,
+        Duration::from_secs(total_timeout_s) + RESPONSE_TIMEOUT,
         request(socket, "POST", &path),
     )
     .await
@@ -48,35 +48,39 @@ pub(crate) async fn stop_guests(socket: &Path, guest_s: u64, total_s: u64) -> Re
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct GuardStatus {
     pub(crate) memory: String,
-    pub(crate) standing: GuardStanding,
+    #[serde(rename = "standing")]
+pub(crate) fencing: GuardFencingState,
 }
 
 /// The state of the node's fencing lease and of its HA guests.
 #[derive(Debug, Clone, Default, Deserialize)]
-pub(crate) struct GuardStanding {
+pub(crate) struct GuardFencingState {
     pub(crate) level: String,
     pub(crate) lease_held: bool,
     pub(crate) fenced: bool,
-    pub(crate) movable_guests: u64,
-    pub(crate) guests_still: u64,
-    pub(crate) trouble: String,
+    #[serde(rename = "movable_guests")]
+pub(crate) ha_guests: u64,
+    #[serde(rename = "guests_still")]
+pub(crate) paused_guests: u64,
+    #[serde(rename = "trouble")]
+pub(crate) lease_error: String,
     /// Empty for an older guard.
     #[serde(default)]
     pub(crate) watchdog: String,
 }
 
-impl GuardStanding {
+impl GuardFencingState {
     /// Returns a one-line summary for display.
-    pub(crate) fn line(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let lease = match (self.fenced, self.lease_held) {
             (true, _) => "fenced: its HA guests may run elsewhere".to_owned(),
             (false, true) => "holds its lease".to_owned(),
-            (false, false) => format!("does not hold its lease: {}", self.trouble),
+            (false, false) => format!("does not hold its lease: {}", self.lease_error),
         };
-        let guests = match (self.movable_guests, self.guests_still) {
+        let guests = match (self.ha_guests, self.paused_guests) {
             (0, _) => "no HA guests".to_owned(),
-            (all, 0) => format!("{all} HA guests"),
-            (all, still) => format!("{all} HA guests, {still} paused"),
+            (total, 0) => format!("{total} HA guests"),
+            (total, paused) => format!("{total} HA guests, {paused} paused"),
         };
         match self.watchdog.as_str() {
             "" | "off (not configured)" => format!("{lease}; {guests}"),

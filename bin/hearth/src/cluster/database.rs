@@ -14,13 +14,13 @@ use crate::failure::fail;
 use crate::output::{Progress, note};
 
 /// How long elections may take after the processes have started.
-const READY_LIMIT: Duration = Duration::from_secs(90);
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for an ordinary call to the placement driver.
-const CALL_LIMIT: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(300);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Stores send a heartbeat every second. A store that has missed them for this long does not count as the
 /// leader of any region.
-const SILENT_S: u64 = 5;
+const STORE_SILENCE_TIMEOUT_S: u64 = 5;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Readiness {
@@ -33,21 +33,21 @@ enum Readiness {
 
 /// Returns a placement driver client that uses this machine's operator certificate.
 pub(crate) fn placement_driver(layout: &Layout) -> Result<Pd> {
-    connect(layout, CALL_LIMIT)
+    connect(layout, CALL_TIMEOUT)
 }
 
 /// Like [`placement_driver`], with a longer timeout for calls that wait for an election or change many
 /// regions.
-pub(crate) fn patient_placement_driver(layout: &Layout) -> Result<Pd> {
-    connect(layout, READY_LIMIT)
+pub(crate) fn placement_driver_with_long_timeout(layout: &Layout) -> Result<Pd> {
+    connect(layout, READY_TIMEOUT)
 }
 
-fn connect(layout: &Layout, limit: Duration) -> Result<Pd> {
+fn connect(layout: &Layout, timeout: Duration) -> Result<Pd> {
     let identity = Identity::load(&layout.tls(layout.database_operator()))?;
     Ok(Pd::with_deadline(
         &layout.placement_drivers(),
         Some(identity),
-        limit,
+        timeout,
     )?)
 }
 
@@ -58,25 +58,25 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
         return Ok(());
     }
     let pd = placement_driver(layout)?;
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut progress = Progress::new();
     loop {
-        let late = begin.elapsed() > READY_LIMIT;
+        let timed_out = started.elapsed() > READY_TIMEOUT;
         match readiness(&pd).await {
             Readiness::Ready => return Ok(()),
-            Readiness::Degraded(why) if late => {
+            Readiness::Degraded(reason) if timed_out => {
                 drop(progress);
                 note(format!(
-                    "warning: {why}; `hearth db status --regions` shows which"
+                    "warning: {reason}; `hearth db status --regions` shows which"
                 ));
                 return Ok(());
             }
-            Readiness::Unavailable(why) if late => {
+            Readiness::Unavailable(reason) if timed_out => {
                 return Err(fail(
                     ErrorKind::Unavailable,
                     format!(
-                        "the other services run, but FlareDB is not ready after {} s: {why}",
-                        READY_LIMIT.as_secs()
+                        "the other services run, but FlareDB is not ready after {} s: {reason}",
+                        READY_TIMEOUT.as_secs()
                     ),
                     format!(
                         "a majority of the stores must run with their data: `hearth db status` shows them, and their logs are in {}; if their disks are lost, run `hearth db recover`",
@@ -88,24 +88,24 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
                 progress.show("waiting for FlareDB to elect its leaders")
             }
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn readiness(pd: &Pd) -> Readiness {
     match tokio::try_join!(pd.orphans(), pd.status()) {
-        Ok((orphans, status)) => judge(&status, &orphans.not_ready),
+        Ok((orphans, status)) => evaluate_readiness(&status, &orphans.not_ready),
         Err(error) => Readiness::Unavailable(format!("no placement driver is the leader ({error})")),
     }
 }
 
 /// Derives the readiness from FlareDB's status. `not_ready` is the placement driver's own reason for refusing
 /// to create databases; older releases leave it empty.
-fn judge(status: &StatusReply, not_ready: &str) -> Readiness {
+fn evaluate_readiness(status: &StatusReply, not_ready: &str) -> Readiness {
     let (live, silent): (Vec<_>, Vec<_>) = status
         .stores
         .iter()
-        .partition(|store| store.silent_s.is_some_and(|seconds| seconds < SILENT_S));
+        .partition(|store| store.silent_s.is_some_and(|seconds| seconds < STORE_SILENCE_TIMEOUT_S));
     let (regions, covered) = summary::regions(status);
     let leaderless = regions
         .iter()
@@ -159,19 +159,19 @@ mod tests {
             }],
             ..StatusReply::default()
         };
-        let unavailable = |why: &str| Readiness::Unavailable(why.to_owned());
-        assert_eq!(judge(&status(1, Some(0)), ""), Readiness::Ready);
-        assert_eq!(judge(&status(1, Some(0)), "not yet"), unavailable("not yet"));
+        let unavailable = |reason: &str| Readiness::Unavailable(reason.to_owned());
+        assert_eq!(evaluate_readiness(&status(1, Some(0)), ""), Readiness::Ready);
+        assert_eq!(evaluate_readiness(&status(1, Some(0)), "not yet"), unavailable("not yet"));
         assert_eq!(
-            judge(&status(0, Some(0)), ""),
+            evaluate_readiness(&status(0, Some(0)), ""),
             unavailable("1 of 1 regions have no leader")
         );
         assert_eq!(
-            judge(&status(1, Some(60)), ""),
+            evaluate_readiness(&status(1, Some(60)), ""),
             unavailable("1 of 1 regions have no leader; store flaredb-1 (1) is not responding")
         );
         assert_eq!(
-            judge(&StatusReply::default(), ""),
+            evaluate_readiness(&StatusReply::default(), ""),
             unavailable("not every region has been reported")
         );
     }

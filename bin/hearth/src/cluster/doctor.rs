@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::control;
 use super::health;
-use super::host_programs::{self, Need};
+use super::host_programs::{self, Necessity};
 use super::init;
 use super::layout::Layout;
 use super::orphans;
@@ -23,12 +23,12 @@ use crate::context::Context;
 use crate::failure::fail;
 use crate::host_features;
 use crate::output::{Output, Row, bytes};
-use crate::processes::{Known, holder_of};
+use crate::processes::{ProcessHandle, port_holder};
 
 /// Health checks whose critical findings mean that the API is down.
-const API_BLOCKERS: [&str; 2] = ["chainfire-no-quorum", "services-stopped"];
-const LEAST_DISK: u64 = 5 << 30;
-const LEAST_MEMORY_MIB: u64 = 2048;
+const API_OUTAGE_CHECKS: [&str; 2] = ["chainfire-no-quorum", "services-stopped"];
+const MIN_FREE_DISK_BYTES: u64 = 5 << 30;
+const MIN_MEMORY_MIB: u64 = 2048;
 /// 2026-01-01. A clock that reads earlier than this is wrong, and makes certificates invalid.
 const EARLIEST_CLOCK_S: u64 = 1_767_225_600;
 
@@ -44,8 +44,10 @@ enum Verdict {
 struct Finding {
     check: String,
     verdict: Verdict,
-    found: String,
-    cure: String,
+    #[serde(rename = "found")]
+details: String,
+    #[serde(rename = "cure")]
+fix: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     node: String,
 }
@@ -63,25 +65,25 @@ impl Row for Finding {
             self.check.clone(),
             verdict.to_owned(),
             match self.node.as_str() {
-                "" => self.found.clone(),
-                node => format!("{node}: {}", self.found),
+                "" => self.details.clone(),
+                node => format!("{node}: {}", self.details),
             },
-            self.cure.clone(),
+            self.fix.clone(),
         ]
     }
 }
 
-fn finding(check: &'static str, verdict: Verdict, found: impl Into<String>, cure: &str) -> Finding {
-    let cure = if verdict == Verdict::Ok {
+fn finding(check: &'static str, verdict: Verdict, details: impl Into<String>, fix: &str) -> Finding {
+    let fix = if verdict == Verdict::Ok {
         String::new()
     } else {
-        cure.to_owned()
+        fix.to_owned()
     };
     Finding {
         check: check.to_owned(),
         verdict,
-        found: found.into(),
-        cure,
+        details: details.into(),
+        fix,
         node: String::new(),
     }
 }
@@ -94,9 +96,9 @@ pub(crate) async fn run(
     out: Output,
 ) -> Result<()> {
     let findings = if !local && health::is_remote(data, context) {
-        of_cluster(health::report(None, context).await?)
+        cluster_findings(health::report(None, context).await?)
     } else {
-        of_machine(data, options, context).await?
+        machine_findings(data, options, context).await?
     };
     out.list(&findings)?;
     let faults = findings.iter().filter(|f| f.verdict == Verdict::Fault).count();
@@ -110,7 +112,7 @@ pub(crate) async fn run(
     ))
 }
 
-fn of_cluster(report: HealthReport) -> Vec<Finding> {
+fn cluster_findings(report: HealthReport) -> Vec<Finding> {
     let names: Vec<&str> = report.nodes.iter().map(|node| node.name.as_str()).collect();
     let summary = format!("no critical problem on {}", names.join(", "));
     let summary = report
@@ -122,15 +124,15 @@ fn of_cluster(report: HealthReport) -> Vec<Finding> {
             Severity::Critical => Verdict::Fault,
             Severity::Warning => Verdict::Warning,
         },
-        found: reported.cause,
-        cure: reported.fix,
+        details: reported.cause,
+        fix: reported.fix,
         node: reported.node,
     });
     summary.into_iter().chain(findings).collect()
 }
 
 /// Checks this machine and, if it has a node, its cluster.
-async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) -> Result<Vec<Finding>> {
+async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Context) -> Result<Vec<Finding>> {
     // The command-line options apply only if the node does not exist yet.
     let options = if Layout::exists(data) {
         &ClusterOptions::default()
@@ -152,12 +154,12 @@ async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) ->
         }
     };
     if layout.spec.runs("agent") {
-        findings.extend(packages().await);
-        findings.extend([kvm(), memory(layout.memory_mib)]);
+        findings.extend(check_packages().await);
+        findings.extend([check_kvm(), check_memory(layout.memory_mib)]);
     }
-    findings.extend([disk(data), clock()]);
-    findings.extend(ports(&layout));
-    findings.extend(guards(&layout).await);
+    findings.extend([check_disk(data), check_clock()]);
+    findings.extend(check_ports(&layout));
+    findings.extend(check_guards(&layout).await);
     // If the probe cannot be opened, there is no node yet, or its invalid spec was reported above.
     let Ok(probe) = Probe::open(data) else {
         return Ok(findings);
@@ -176,42 +178,42 @@ async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) ->
     // fail.
     let api_is_down = report
         .critical()
-        .any(|found| API_BLOCKERS.contains(&found.check.as_str()));
+        .any(|item| API_OUTAGE_CHECKS.contains(&item.check.as_str()));
     if !api_is_down {
         if layout.spec.runs("plasmavmc") {
-            findings.extend(nodes(context).await);
+            findings.extend(check_nodes(context).await);
         }
         let orphans = orphans::findings(&layout, context).await;
         if !orphans.is_empty() {
-            report.findings.retain(|found| found.check != "orphans");
+            report.findings.retain(|item| item.check != "orphans");
         }
         findings.extend(
             orphans
                 .into_iter()
-                .map(|found| finding("orphans", Verdict::Warning, found, orphans::CURE)),
+                .map(|item| finding("orphans", Verdict::Warning, item, orphans::ORPHAN_HINT)),
         );
     }
-    findings.extend(of_cluster(report));
+    findings.extend(cluster_findings(report));
     Ok(findings)
 }
 
-async fn packages() -> Vec<Finding> {
+async fn check_packages() -> Vec<Finding> {
     let mut findings = vec![];
     let mut extras = vec![];
-    for program in host_programs::failing().await {
+    for program in host_programs::failing_programs().await {
         let verdict = match program.need {
-            Need::Required => Verdict::Fault,
-            Need::Optional => Verdict::Warning,
-            Need::Extra | Need::System => {
+            Necessity::Required => Verdict::Fault,
+            Necessity::Optional => Verdict::Warning,
+            Necessity::Extra | Necessity::System => {
                 extras.push(program.purpose);
                 continue;
             }
         };
-        let found = format!("missing or broken: {}, for {}", program.name, program.purpose);
+        let details = format!("missing or broken: {}, for {}", program.name, program.purpose);
         findings.push(finding(
             "packages",
             verdict,
-            found,
+            details,
             &host_programs::install_hint(program.name),
         ));
     }
@@ -229,7 +231,7 @@ async fn packages() -> Vec<Finding> {
     findings
 }
 
-fn kvm() -> Finding {
+fn check_kvm() -> Finding {
     match std::fs::File::options().read(true).write(true).open("/dev/kvm") {
         // The agents test whether a real kernel boots under KVM; the `node` finding reports the result.
         Ok(_) => finding("/dev/kvm", Verdict::Ok, "available", ""),
@@ -242,8 +244,8 @@ fn kvm() -> Finding {
     }
 }
 
-fn memory(mib: u64) -> Finding {
-    let verdict = if mib < LEAST_MEMORY_MIB {
+fn check_memory(mib: u64) -> Finding {
+    let verdict = if mib < MIN_MEMORY_MIB {
         Verdict::Warning
     } else {
         Verdict::Ok
@@ -256,21 +258,21 @@ fn memory(mib: u64) -> Finding {
     )
 }
 
-fn disk(data: &Path) -> Finding {
-    let folder = data.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
-    match statvfs(folder) {
+fn check_disk(data: &Path) -> Finding {
+    let dir = data.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
+    match statvfs(dir) {
         Ok(stat) => {
             let free = stat.blocks_available() * stat.fragment_size();
-            let verdict = if free < LEAST_DISK {
+            let verdict = if free < MIN_FREE_DISK_BYTES {
                 Verdict::Fault
             } else {
                 Verdict::Ok
             };
-            let found = format!("{} free at {}", bytes(free >> 30 << 30), folder.display());
+            let details = format!("{} free at {}", bytes(free >> 30 << 30), dir.display());
             finding(
                 "disk",
                 verdict,
-                found,
+                details,
                 "free up space: images, disks and logs need at least 5 GiB",
             )
         }
@@ -283,7 +285,7 @@ fn disk(data: &Path) -> Finding {
     }
 }
 
-fn clock() -> Finding {
+fn check_clock() -> Finding {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap_or_default()
@@ -293,7 +295,7 @@ fn clock() -> Finding {
     } else {
         Verdict::Ok
     };
-    let found = if now < EARLIEST_CLOCK_S {
+    let details = if now < EARLIEST_CLOCK_S {
         "set in the past"
     } else {
         "plausible"
@@ -301,18 +303,18 @@ fn clock() -> Finding {
     finding(
         "clock",
         verdict,
-        found,
+        details,
         "set it, for example with `timedatectl set-ntp true`: certificates depend on it",
     )
 }
 
-fn ports(layout: &Layout) -> Vec<Finding> {
+fn check_ports(layout: &Layout) -> Vec<Finding> {
     let mut findings = vec![];
     for process in layout.processes() {
-        let own = Known::from_file(&layout.pid_file(&process.name));
+        let own_process = ProcessHandle::from_file(&layout.pid_file(&process.name));
         for port in &process.ports {
-            let Some(holder) = holder_of(*port) else { continue };
-            if own.is_some_and(|own| holder.may_be(own.pid)) {
+            let Some(holder) = port_holder(*port) else { continue };
+            if own_process.is_some_and(|own_process| holder.could_be_process(own_process.pid)) {
                 continue;
             }
             findings.push(finding(
@@ -335,30 +337,30 @@ fn ports(layout: &Layout) -> Vec<Finding> {
 }
 
 /// Checks each guard that is running on this machine.
-async fn guards(layout: &Layout) -> Vec<Finding> {
+async fn check_guards(layout: &Layout) -> Vec<Finding> {
     let mut findings = vec![];
     for process in layout.processes_of("guard") {
-        if Known::from_file(&layout.pid_file(&process.name)).is_none() {
+        if ProcessHandle::from_file(&layout.pid_file(&process.name)).is_none() {
             continue;
         }
-        let (verdict, found) = match control::guard_status(&layout.control_socket(&process.name)).await {
+        let (verdict, details) = match control::guard_status(&layout.control_socket(&process.name)).await {
             Ok(status) => {
-                let standing = status.standing;
-                let healthy = standing.lease_held && standing.level == "run" && !standing.fenced;
-                let line = format!("{}: {}; memory {}", process.name, standing.line(), status.memory);
+                let fencing = status.fencing;
+                let healthy = fencing.lease_held && fencing.level == "run" && !fencing.fenced;
+                let line = format!("{}: {}; memory {}", process.name, fencing.summary(), status.memory);
                 (if healthy { Verdict::Ok } else { Verdict::Warning }, line)
             }
             Err(error) => (Verdict::Fault, format!("{}: {error:#}", process.name)),
         };
-        let cure = "HA guests cannot run here without the lease; check Chainfire with `hearth status`, and the guard's log";
-        findings.push(finding("guard", verdict, found, cure));
+        let fix = "HA guests cannot run here without the lease; check Chainfire with `hearth status`, and the guard's log";
+        findings.push(finding("guard", verdict, details, fix));
     }
     findings
 }
 
 /// Reports the accelerator and the missing host features of each node. Returns nothing if the API is
 /// unreachable or the user is not signed in.
-async fn nodes(context: &Context) -> Vec<Finding> {
+async fn check_nodes(context: &Context) -> Vec<Finding> {
     let Ok(client) = context.plasmavmc().await else {
         return vec![];
     };
@@ -402,8 +404,8 @@ async fn missing_host_features(client: &PlasmaClient, nodes: &[Node]) -> Vec<Fin
         }
     }
     let findings = missing.into_iter().map(|((feature, reason), nodes)| {
-        let found = format!("{}: no {feature}: {reason}", nodes.join(", "));
-        finding("host", Verdict::Warning, found, host_features::remedy(&feature))
+        let details = format!("{}: no {feature}: {reason}", nodes.join(", "));
+        finding("host", Verdict::Warning, details, host_features::remedy(&feature))
     });
     findings.collect()
 }

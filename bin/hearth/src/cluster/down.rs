@@ -13,29 +13,29 @@ use super::{quorum_hold, stop_guests};
 use crate::cli::Down;
 use crate::failure::fail;
 use crate::output::{Progress, note};
-use crate::processes::{Known, that_use};
+use crate::processes::{ProcessHandle, processes_using_dir};
 
 /// How long the supervisor may take to stop all its processes.
-const SUPERVISOR_LIMIT: Duration = Duration::from_secs(120);
-const PROCESS_LIMIT: Duration = Duration::from_secs(20);
+const SUPERVISOR_STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const PROCESS_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Default time for all guests together to shut down. It is below the 30 minutes after which systemd forces a
 /// reboot.
-const GUESTS_LIMIT_S: u64 = 1200;
-const POLL: Duration = Duration::from_millis(100);
+const ALL_GUESTS_TIMEOUT_S: u64 = 1200;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     // A mistake in the node spec must not prevent a clean shutdown.
     let layout = Layout::load(data).or_else(|_| Layout::as_created(data))?;
     let mut progress = Progress::new();
-    let begin = Instant::now();
-    let guest_s = options.guest_timeout;
+    let started = Instant::now();
+    let guest_timeout_s = options.guest_timeout;
     let deadline =
-        begin + Duration::from_secs(options.timeout.unwrap_or_else(|| guest_s.max(GUESTS_LIMIT_S)));
+        started + Duration::from_secs(options.timeout.unwrap_or_else(|| guest_timeout_s.max(ALL_GUESTS_TIMEOUT_S)));
     progress.show("stopping the guests");
-    stop_guests::run(&layout, guest_s, deadline, &mut progress).await;
+    stop_guests::run(&layout, guest_timeout_s, deadline, &mut progress).await;
     if let Err(error) = quorum_hold::wait(
         &layout,
-        options.host_shutdown.then_some(begin),
+        options.host_shutdown.then_some(started),
         deadline,
         &mut progress,
     )
@@ -46,9 +46,9 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
         ));
     }
     progress.show("stopping the services");
-    if let Some(supervisor) = Known::from_file(&layout.pid_file("supervisor")) {
+    if let Some(supervisor) = ProcessHandle::from_file(&layout.pid_file("supervisor")) {
         supervisor.signal(Signal::SIGTERM);
-        wait_gone(supervisor, SUPERVISOR_LIMIT).await;
+        wait_for_exit(supervisor, SUPERVISOR_STOP_TIMEOUT).await;
     }
     // If the supervisor was killed, its processes are still running. Stop those that are not in the spec
     // first, then the rest in reverse start order.
@@ -65,22 +65,22 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
             .map_or(u32::MAX, |process| process.role.stage)
     });
     for name in names.iter().rev() {
-        if let Some(process) = Known::from_file(&layout.pid_file(name)) {
+        if let Some(process) = ProcessHandle::from_file(&layout.pid_file(name)) {
             process.signal(Signal::SIGTERM);
-            if !wait_gone(process, PROCESS_LIMIT).await {
+            if !wait_for_exit(process, PROCESS_STOP_TIMEOUT).await {
                 process.signal(Signal::SIGKILL);
-                wait_gone(process, PROCESS_LIMIT).await;
+                wait_for_exit(process, PROCESS_STOP_TIMEOUT).await;
             }
         }
     }
-    if let Some(Err(error)) = Units::of(&layout).map(|units| units.stop()) {
+    if let Some(Err(error)) = Units::for_node(&layout).map(|units| units.stop()) {
         progress.done(format!("warning: {error:#}"));
     }
     // Stop the guests that the agent failed to stop, or that a restarted agent has started again.
-    let deadline = deadline.max(Instant::now() + Duration::from_secs(guest_s));
-    stop_guests::run(&layout, guest_s, deadline, &mut progress).await;
+    let deadline = deadline.max(Instant::now() + Duration::from_secs(guest_timeout_s));
+    stop_guests::run(&layout, guest_timeout_s, deadline, &mut progress).await;
     drop(progress);
-    verify(&layout)?;
+    verify_all_stopped(&layout)?;
     restore_host(&layout)?;
     note(format!(
         "all services have stopped; the data remains in {}",
@@ -90,13 +90,13 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
 }
 
 /// Returns whether the process exited within the timeout.
-pub(super) async fn wait_gone(process: Known, limit: Duration) -> bool {
-    let begin = Instant::now();
+pub(super) async fn wait_for_exit(process: ProcessHandle, timeout: Duration) -> bool {
+    let started = Instant::now();
     while process.is_alive() {
-        if begin.elapsed() > limit {
+        if started.elapsed() > timeout {
             return false;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     true
 }
@@ -105,22 +105,22 @@ pub(super) async fn wait_gone(process: Known, limit: Duration) -> bool {
 fn restore_host(layout: &Layout) -> Result<()> {
     let agents = layout.processes_of("agent").into_iter();
     for directory in agents
-        .map(|agent| layout.state(&agent.name))
+        .map(|agent| layout.state_dir(&agent.name))
         .filter(|directory| directory.exists())
     {
-        let mut command = std::process::Command::new(super::supervisor::hearthd()?);
+        let mut command = std::process::Command::new(super::supervisor::hearthd_path()?);
         let output = command
             .args(["restore-host", "--agent-dir"])
             .arg(directory)
             .output();
         let output = output.context("cannot run `hearthd restore-host`")?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
+            let stderr = String::from_utf8_lossy(&output.stderr);
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!(
                     "all services have stopped, but: {}",
-                    said.trim().trim_start_matches("error: ")
+                    stderr.trim().trim_start_matches("error: ")
                 ),
                 "run `hearth down` again as root; a reboot also undoes Hearth's network changes",
             ));
@@ -132,16 +132,16 @@ fn restore_host(layout: &Layout) -> Result<()> {
 }
 
 /// Fails if any process of this node, including a guest, is still running.
-fn verify(layout: &Layout) -> Result<()> {
-    let mut left = std::collections::BTreeSet::from_iter(that_use(&layout.data));
+fn verify_all_stopped(layout: &Layout) -> Result<()> {
+    let mut remaining = std::collections::BTreeSet::from_iter(processes_using_dir(&layout.data));
     for agent in layout.processes_of("agent") {
         // The agent's state directory may be a symbolic link to another disk.
-        left.extend(that_use(&layout.state(&agent.name)));
+        remaining.extend(processes_using_dir(&layout.state_dir(&agent.name)));
     }
-    if left.is_empty() {
+    if remaining.is_empty() {
         return Ok(());
     }
-    let pids: Vec<String> = left.iter().map(u32::to_string).collect();
+    let pids: Vec<String> = remaining.iter().map(u32::to_string).collect();
     Err(fail(
         ErrorKind::FailedPrecondition,
         format!(

@@ -11,14 +11,14 @@ use plasmavmc_client::{Console, PlasmaClient};
 
 use super::layout::Layout;
 use crate::output::{Progress, note};
-use crate::vm_wait::{WAIT_LIMIT, wait_settled};
+use crate::vm_wait::{DEFAULT_WAIT_TIMEOUT, wait_settled};
 
 pub(crate) const NAME: &str = "hello";
 /// Time allowed for the login prompt to appear. It is enough for an emulated guest on a loaded host.
-const BOOT_LIMIT: Duration = Duration::from_secs(180);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 /// If the console prints nothing for this long, Enter is sent, because the prompt may have appeared before
 /// the connection was opened.
-const SILENCE: Duration = Duration::from_secs(4);
+const CONSOLE_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Creates the VM, unless an interrupted earlier run already has, and shows its console up to the login
 /// prompt.
@@ -31,42 +31,42 @@ pub(crate) async fn run(layout: &Layout, client: &PlasmaClient, project: &Name) 
         Err(error) => return Err(error).context("cannot create the VM `hello`"),
     }
     let mut progress = Progress::new();
-    let vm = wait_settled(client, project, &name, WAIT_LIMIT, &mut progress).await?;
+    let vm = wait_settled(client, project, &name, DEFAULT_WAIT_TIMEOUT, &mut progress).await?;
     drop(progress);
     let mut console = client
         .console(project, &name)
         .await
         .context("cannot open the console of `hello`")?;
     note(format!("the console of `{NAME}`:"));
-    let followed = follow(&mut console).await;
+    let result = follow_console(&mut console).await;
     console.close().await;
-    followed?;
+    result?;
     // Write the marker last, so that the next start repeats an interrupted run.
-    note_decided(layout)?;
+    mark_done(layout)?;
     Ok(vm)
 }
 
 /// Returns whether the example VM has been shown, or skipped on request. Later starts then do not create it
 /// again.
-pub(crate) fn is_decided(layout: &Layout) -> bool {
-    marker(layout).exists()
+pub(crate) fn is_done(layout: &Layout) -> bool {
+    marker_path(layout).exists()
 }
 
-pub(crate) fn note_decided(layout: &Layout) -> Result<()> {
-    durable::write(&marker(layout), b"the first VM was shown or left out\n", 0o666)
+pub(crate) fn mark_done(layout: &Layout) -> Result<()> {
+    durable::write(&marker_path(layout), b"the first VM was shown or left out\n", 0o666)
         .context("cannot write to the data directory")
 }
 
-fn marker(layout: &Layout) -> std::path::PathBuf {
+fn marker_path(layout: &Layout) -> std::path::PathBuf {
     layout.data.join("first-vm")
 }
 
 /// Prints the console output line by line until the login prompt appears.
-async fn follow(console: &mut Console) -> Result<()> {
-    let begin = Instant::now();
+async fn follow_console(console: &mut Console) -> Result<()> {
+    let started = Instant::now();
     let mut line = String::new();
-    while begin.elapsed() < BOOT_LIMIT {
-        match tokio::time::timeout(SILENCE, console.recv()).await {
+    while started.elapsed() < BOOT_TIMEOUT {
+        match tokio::time::timeout(CONSOLE_IDLE_TIMEOUT, console.recv()).await {
             Err(_) => console.send("\r").await?,
             Ok(bytes) => {
                 let Some(bytes) = bytes? else {
@@ -74,13 +74,13 @@ async fn follow(console: &mut Console) -> Result<()> {
                 };
                 for c in String::from_utf8_lossy(&bytes).chars() {
                     match c {
-                        '\n' => show(&mut line),
+                        '\n' => flush_line(&mut line),
                         c if !c.is_control() => line.push(c),
                         _ => {}
                     }
                 }
                 if line.contains("login:") {
-                    show(&mut line);
+                    flush_line(&mut line);
                     return Ok(());
                 }
             }
@@ -88,11 +88,11 @@ async fn follow(console: &mut Console) -> Result<()> {
     }
     anyhow::bail!(
         "no login prompt within {} s; `hearth vm console hello` shows its console",
-        BOOT_LIMIT.as_secs()
+        BOOT_TIMEOUT.as_secs()
     )
 }
 
-fn show(line: &mut String) {
+fn flush_line(line: &mut String) {
     if !line.trim().is_empty() {
         note(format!("  | {}", line.trim_end()));
     }

@@ -23,9 +23,9 @@ pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
         return Ok(());
     }
     let table = std::fs::read_to_string("/proc/self/net/route").unwrap_or_default();
-    let routes = parse(&table);
-    let guests = spec.networks.routed;
-    let Some(route) = conflict(&routes, guests, has_address_in) else {
+    let host_routes = parse_routes(&table);
+    let guest_range = spec.networks.routed;
+    let Some(route) = find_conflict(&host_routes, guest_range, is_attached_subnet) else {
         return Ok(());
     };
     let hint = if spec.joined {
@@ -34,31 +34,31 @@ pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
         let candidates = (78..=99).map(|n| [10, n]).chain((20..=31).map(|n| [172, n]));
         let free = candidates
             .map(|[a, b]| Ipv4Net::new_assert(Ipv4Addr::new(a, b, 0, 0), 16))
-            .find(|candidate| conflict(&routes, *candidate, has_address_in).is_none());
+            .find(|candidate| find_conflict(&host_routes, *candidate, is_attached_subnet).is_none());
         let free = free.map_or_else(|| "CIDR".to_owned(), |free| free.to_string());
         format!("choose another with `hearth up --guest-network {free}`")
     };
     let message = format!(
-        "the guests' range {guests} overlaps {} on `{}`",
+        "the guests' range {guest_range} overlaps {} on `{}`",
         route.network, route.interface
     );
     Err(fail(ErrorKind::FailedPrecondition, message, hint))
 }
 
 /// Returns whether the route's interface has an address in the route's network.
-fn has_address_in(route: &Route<'_>) -> bool {
+fn is_attached_subnet(route: &Route<'_>) -> bool {
     let mut addresses = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    addresses.any(|own| {
-        let address = own
+    addresses.any(|entry| {
+        let address = entry
             .address
             .and_then(|address| Some(address.as_sockaddr_in()?.ip()));
-        own.interface_name == route.interface
+        entry.interface_name == route.interface
             && address.is_some_and(|address| route.network.contains(&address))
     })
 }
 
 /// Parses the contents of `/proc/net/route`.
-fn parse(table: &str) -> Vec<Route<'_>> {
+fn parse_routes(table: &str) -> Vec<Route<'_>> {
     let address = |hex| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
     let routes = table.lines().filter_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
@@ -75,21 +75,21 @@ fn parse(table: &str) -> Vec<Route<'_>> {
 }
 
 /// Returns the first route that conflicts with the guest range.
-fn conflict<'a>(
+fn find_conflict<'a>(
     routes: &'a [Route<'a>],
-    guests: Ipv4Net,
+    guest_range: Ipv4Net,
     is_attached: impl Fn(&Route<'_>) -> bool,
 ) -> Option<&'a Route<'a>> {
     routes.iter().find(|route| {
         if route.interface.starts_with("hv") {
             // The route leads to a guest of another cluster on this host.
             false
-        } else if route.network.contains(&guests) && !(route.network == guests && route.has_gateway) {
+        } else if route.network.contains(&guest_range) && !(route.network == guest_range && route.has_gateway) {
             // A route that covers the whole range is usually a default route, a summary route or one that an
             // earlier version of Hearth left behind. It conflicts only if it is a directly attached subnet.
             route.network.prefix_len() >= 8 && is_attached(route)
         } else {
-            guests.contains(&route.network)
+            guest_range.contains(&route.network)
         }
     })
 }
@@ -119,7 +119,7 @@ mod tests {
                 has_gateway,
             }];
             assert_eq!(
-                conflict(&routes, guests, |_| attached).is_some(),
+                find_conflict(&routes, guests, |_| attached).is_some(),
                 expected,
                 "{routes:?}"
             );

@@ -37,29 +37,29 @@ pub(crate) fn local_probe(data: &Path, context: &Context) -> Result<Option<Probe
 /// compute-only node checks only itself, and merges that result into a monitor's report.
 pub(crate) async fn report(probe: Option<&Probe>, context: &Context) -> Result<HealthReport> {
     let Some(probe) = probe else {
-        return remote(context).await;
+        return remote_report(context).await;
     };
-    let (_, own) = probe.health().await;
+    let (_, local_report) = probe.health().await;
     if !probe.is_compute_only() {
-        return Ok(own);
+        return Ok(local_report);
     }
-    match from_monitor(context).await {
+    match report_from_monitor(context).await {
         Ok(mut report) => {
-            report.add(own.findings);
-            report.nodes.retain(|node| node.name != own.checked_by);
-            report.nodes.extend(own.nodes);
+            report.add(local_report.findings);
+            report.nodes.retain(|node| node.name != local_report.checked_by);
+            report.nodes.extend(local_report.nodes);
             Ok(report)
         }
         Err(error) => {
             note(format!(
                 "only this node was checked; a compute-only node needs a sign-in for the rest: {error:#}"
             ));
-            Ok(own)
+            Ok(local_report)
         }
     }
 }
 
-async fn from_monitor(context: &Context) -> Result<HealthReport> {
+async fn report_from_monitor(context: &Context) -> Result<HealthReport> {
     let client = context.monitor().await?;
     let sent_ms = now_ms();
     let mut report = client.health().await?;
@@ -68,8 +68,8 @@ async fn from_monitor(context: &Context) -> Result<HealthReport> {
     Ok(report)
 }
 
-async fn remote(context: &Context) -> Result<HealthReport> {
-    let error = match from_monitor(context).await {
+async fn remote_report(context: &Context) -> Result<HealthReport> {
+    let error = match report_from_monitor(context).await {
         Ok(report) => return Ok(report),
         Err(error) if failure::kind(&error) == Some(ErrorKind::PermissionDenied) => return Err(error),
         Err(error) => error,
@@ -124,9 +124,9 @@ pub(crate) fn show(report: &HealthReport, out: Output) -> Result<()> {
 }
 
 fn headline(finding: &Finding) -> String {
-    let on = if finding.node.is_empty() { "" } else { " on " };
+    let separator = if finding.node.is_empty() { "" } else { " on " };
     format!(
-        "{}: {}{on}{}: {}",
+        "{}: {}{separator}{}: {}",
         finding.severity.as_str(),
         finding.check,
         finding.node,

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-const LIST: &str = include_str!("../../../../packaging/host-programs");
-const CHECK_LIMIT: Duration = Duration::from_secs(60);
+const PROGRAM_LIST: &str = include_str!("../../../../packaging/host-programs");
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How much a node depends on a program. The header of `packaging/host-programs` defines the levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum Necessity {
     Required,
     Optional,
     Extra,
@@ -21,15 +21,15 @@ pub(super) enum Need {
 
 pub(super) struct Program {
     pub(super) name: &'static str,
-    pub(super) need: Need,
+    pub(super) need: Necessity,
     pub(super) purpose: &'static str,
-    debian: &'static str,
-    rpm: &'static str,
-    check: &'static str,
+    debian_packages: &'static str,
+    rpm_packages: &'static str,
+    check_command: &'static str,
 }
 
 fn rows() -> impl Iterator<Item = &'static str> {
-    LIST.lines().filter(|line| !line.starts_with('#'))
+    PROGRAM_LIST.lines().filter(|line| !line.starts_with('#'))
 }
 
 impl Program {
@@ -37,33 +37,33 @@ impl Program {
         let fields: Vec<_> = row.split(';').map(str::trim).collect();
         let [name, need, debian, rpm, _, purpose, check] = fields.try_into().ok()?;
         let need = match need {
-            "required" => Need::Required,
-            "optional" => Need::Optional,
-            "extra" => Need::Extra,
-            "system" => Need::System,
+            "required" => Necessity::Required,
+            "optional" => Necessity::Optional,
+            "extra" => Necessity::Extra,
+            "system" => Necessity::System,
             _ => return None,
         };
         Some(Self {
             name,
             need,
             purpose,
-            debian,
-            rpm,
-            check,
+            debian_packages: debian,
+            rpm_packages: rpm,
+            check_command: check,
         })
     }
 
     async fn works(&self) -> bool {
         let mut shell = tokio::process::Command::new("/bin/sh");
         shell
-            .args(["-c", self.check])
+            .args(["-c", self.check_command])
             .env("PATH", search_path())
             .kill_on_drop(true);
         shell
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        matches!(tokio::time::timeout(CHECK_LIMIT, shell.status()).await, Ok(Ok(status)) if status.success())
+        matches!(tokio::time::timeout(CHECK_TIMEOUT, shell.status()).await, Ok(Ok(status)) if status.success())
     }
 }
 
@@ -81,12 +81,12 @@ pub(super) fn find(program: &str) -> Option<PathBuf> {
 }
 
 /// Returns the programs that are missing or do not work.
-pub(super) async fn failing() -> Vec<Program> {
-    let listed = rows()
+pub(super) async fn failing_programs() -> Vec<Program> {
+    let programs = rows()
         .filter_map(Program::parse)
-        .filter(|program| program.need != Need::System);
-    let tried = listed.map(|program| async { (!program.works().await).then_some(program) });
-    join_all(tried).await.into_iter().flatten().collect()
+        .filter(|program| program.need != Necessity::System);
+    let checks = programs.map(|program| async { (!program.works().await).then_some(program) });
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Returns advice on installing the named program with this host's package manager.
@@ -95,8 +95,8 @@ pub(super) fn install_hint(name: &str) -> String {
         .filter_map(Program::parse)
         .find(|program| program.name == name)
     {
-        Some(program) if find("apt-get").is_some() => format!("apt-get install {}", program.debian),
-        Some(program) if find("dnf").is_some() => format!("dnf install {}", program.rpm),
+        Some(program) if find("apt-get").is_some() => format!("apt-get install {}", program.debian_packages),
+        Some(program) if find("dnf").is_some() => format!("dnf install {}", program.rpm_packages),
         _ => format!("install {name}, or a system image that has it"),
     }
 }
@@ -110,8 +110,8 @@ mod tests {
         for row in rows() {
             let program = Program::parse(row).expect(row);
             assert_eq!(
-                [program.debian, program.rpm, program.check].contains(&"-"),
-                program.need == Need::System,
+                [program.debian_packages, program.rpm_packages, program.check_command].contains(&"-"),
+                program.need == Necessity::System,
                 "{row}"
             );
         }

@@ -22,8 +22,8 @@ use crate::failure::fail;
 
 const DEFAULT_NAME: &str = "node01";
 /// Agents use the directory of shared volumes only while it contains this file.
-const SHARED_MARK: &str = ".hearth-shared";
-const SHARED_TEXT: &str = "Volumes of the class `shared` are kept here; every node sees this directory.\n";
+const SHARED_MARKER_FILE: &str = ".hearth-shared";
+const SHARED_MARKER_TEXT: &str = "Volumes of the class `shared` are kept here; every node sees this directory.\n";
 
 /// Creates any missing files. Returns the node's layout, and whether the node is new.
 pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool)> {
@@ -41,11 +41,11 @@ pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool
             ));
         }
         super::missing_data::check_unused(&layout)?;
-        layout.spec.address.map(is_own).transpose()?;
-        super::supervisor::ports_are_free(&layout)?;
+        layout.spec.address.map(check_own_address).transpose()?;
+        super::supervisor::check_ports_are_free(&layout)?;
         super::guest_network::check(&layout.spec)?;
     }
-    complete(&layout)?;
+    complete_setup(&layout)?;
     Ok((layout, is_new))
 }
 
@@ -85,7 +85,7 @@ fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
 
 /// Fails if `address` does not belong to this machine, or is a loopback or unspecified address that others
 /// cannot reach.
-pub(crate) fn is_own(address: IpAddr) -> Result<()> {
+pub(crate) fn check_own_address(address: IpAddr) -> Result<()> {
     if !address.is_loopback() && !address.is_unspecified() && UdpSocket::bind((address, 0)).is_ok() {
         return Ok(());
     }
@@ -107,7 +107,7 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
         (!names.is_empty()).then(|| Vec::from_iter(names).join(","))
     };
     let spec = &layout.spec;
-    for (flag, key, given, own) in [
+    for (flag, key, requested, current) in [
         (
             "--name",
             None,
@@ -138,17 +138,17 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
             spec.public.name.clone(),
         ),
     ] {
-        let Some(given) = given.filter(|given| Some(given) != own.as_ref()) else {
+        let Some(requested) = requested.filter(|requested| Some(requested) != current.as_ref()) else {
             continue;
         };
-        let own = own.map_or_else(|| format!("without {flag}"), |own| format!("with {flag} {own}"));
+        let current = current.map_or_else(|| format!("without {flag}"), |current| format!("with {flag} {current}"));
         let alternative = match key {
-            Some(key) => format!("change it with `hearth config set {key} {given}`"),
+            Some(key) => format!("change it with `hearth config set {key} {requested}`"),
             None => "stop it with `hearth down` and create another with --data-dir".to_owned(),
         };
         return Err(fail(
             ErrorKind::FailedPrecondition,
-            format!("the cluster in `{}` was created {own}", layout.data.display()),
+            format!("the cluster in `{}` was created {current}", layout.data.display()),
             format!("omit {flag} to use it, or {alternative}"),
         ));
     }
@@ -156,44 +156,44 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
 }
 
 /// Creates the missing directories and certificates, and brings the configuration files up to date.
-pub(crate) fn complete(layout: &Layout) -> Result<()> {
+pub(crate) fn complete_setup(layout: &Layout) -> Result<()> {
     layout.check_config_versions()?;
     super::missing_data::check_keys(layout)?;
-    directories(layout)?;
+    create_directories(layout)?;
     // A joined node gets its certificates from the cluster.
     if !layout.spec.joined {
-        secrets(layout)?;
+        create_secrets(layout)?;
     }
     Ok(layout.sync()?)
 }
 
-pub(crate) fn directories(layout: &Layout) -> Result<()> {
+pub(crate) fn create_directories(layout: &Layout) -> Result<()> {
     // These directories hold keys, password hashes and guest disks, so they are made private. An existing
     // data directory keeps its mode, because it may hold other files too.
     let is_new = !layout.data.exists();
     for name in ["", "conf", "pki", "log", "run", "shared"] {
         let path = layout.data.join(name);
-        durable::create_dir_all(&path, durable::DEFAULT_DIR)
+        durable::create_dir_all(&path, durable::DEFAULT_DIR_MODE)
             .with_context(|| format!("cannot create the directory `{}`", path.display()))?;
     }
-    for (name, is_ours) in [("", is_new), ("pki", true)] {
-        if is_ours {
+    for (name, make_private) in [("", is_new), ("pki", true)] {
+        if make_private {
             fs::set_permissions(layout.data.join(name), fs::Permissions::from_mode(0o700))?;
         }
     }
     // With several machines, the directory is shared only if the operator mounts it on all of them, so the
     // marker is not created automatically.
-    let mark = layout.shared().join(SHARED_MARK);
-    if layout.spec.address.is_none() && !mark.exists() && !pki::is_drill(layout) {
-        durable::write(&mark, SHARED_TEXT.as_bytes(), 0o666)
-            .with_context(|| format!("cannot write `{}`", mark.display()))?;
+    let marker = layout.shared_dir().join(SHARED_MARKER_FILE);
+    if layout.spec.address.is_none() && !marker.exists() && !pki::is_drill(layout) {
+        durable::write(&marker, SHARED_MARKER_TEXT.as_bytes(), 0o666)
+            .with_context(|| format!("cannot write `{}`", marker.display()))?;
     }
     Ok(())
 }
 
 /// Creates the CA, certificates, seal keys and bootstrap token of the cluster's first node, unless they
 /// exist.
-fn secrets(layout: &Layout) -> Result<()> {
+fn create_secrets(layout: &Layout) -> Result<()> {
     let cert = layout.pki("ca.crt");
     let key = layout.pki("ca.key");
     if !cert.exists() {
@@ -208,14 +208,14 @@ fn secrets(layout: &Layout) -> Result<()> {
         pki::ensure_process(layout, &process)?;
     }
     pki::ensure_operator(layout)?;
-    secret(&layout.pki("seal.key"), &rand::random::<[u8; 32]>())?;
-    secret(&layout.pki("dns-seal.key"), &rand::random::<[u8; 32]>())?;
+    write_secret_if_missing(&layout.pki("seal.key"), &rand::random::<[u8; 32]>())?;
+    write_secret_if_missing(&layout.pki("dns-seal.key"), &rand::random::<[u8; 32]>())?;
     let token = Alphanumeric.sample_string(&mut rand::rng(), 43);
-    secret(&layout.pki("bootstrap.token"), token.as_bytes())
+    write_secret_if_missing(&layout.pki("bootstrap.token"), token.as_bytes())
 }
 
 /// Writes a private file unless it exists.
-pub(crate) fn secret(path: &Path, contents: &[u8]) -> Result<()> {
+pub(crate) fn write_secret_if_missing(path: &Path, contents: &[u8]) -> Result<()> {
     if path.exists() {
         return Ok(());
     }
@@ -230,28 +230,28 @@ mod tests {
     use hearth_service::tls::Identity;
 
     use super::*;
-    use crate::processes::holder_of;
+    use crate::processes::port_holder;
 
-    fn folder_state(data: &Path) -> Vec<(String, Vec<u8>)> {
-        let mut all = vec![];
-        for folder in ["pki", "conf"] {
-            for entry in fs::read_dir(data.join(folder))
+    fn snapshot_files(data: &Path) -> Vec<(String, Vec<u8>)> {
+        let mut files = vec![];
+        for subdir in ["pki", "conf"] {
+            for entry in fs::read_dir(data.join(subdir))
                 .unwrap()
                 .flatten()
                 .filter(|entry| entry.path().is_file())
             {
                 let name = entry.file_name().to_string_lossy().into_owned();
-                all.push((name, fs::read(entry.path()).unwrap()));
+                files.push((name, fs::read(entry.path()).unwrap()));
             }
         }
-        all.sort();
-        all
+        files.sort();
+        files
     }
 
     fn options() -> ClusterOptions {
         ClusterOptions {
             nodes: Some(3),
-            base_port: Some(free_range()),
+            base_port: Some(reserve_port_range()),
             ..ClusterOptions::default()
         }
     }
@@ -259,27 +259,27 @@ mod tests {
     /// Reserves 50 ports for the calling test and returns the first. Tests cannot share ports, because
     /// checking a port binds it briefly. An abstract socket holds the reservation until the process exits.
     /// The range is below the ports of test servers and outgoing connections.
-    fn free_range() -> u16 {
+    fn reserve_port_range() -> u16 {
         let reserve = |base: u16| {
             let name = SocketAddr::from_abstract_name(format!("hearth-test-ports-{base}")).unwrap();
             UnixListener::bind_addr(&name).map(std::mem::forget).is_ok()
         };
         (12_000..20_000)
             .step_by(50)
-            .find(|base| reserve(*base) && (*base..base + 50).all(|port| holder_of(port).is_none()))
+            .find(|base| reserve(*base) && (*base..base + 50).all(|port| port_holder(port).is_none()))
             .unwrap()
     }
 
     #[test]
-    fn init_twice_changes_nothing_and_a_half_finished_one_is_completed() {
+    fn init_is_idempotent_and_completes_an_interrupted_run() {
         let dir = tempfile::tempdir().unwrap();
         let options = options();
-        let (_, new) = run(dir.path(), &options).unwrap();
-        assert!(new);
-        let first = folder_state(dir.path());
-        let (_, new) = run(dir.path(), &options).unwrap();
-        assert!(!new);
-        assert_eq!(folder_state(dir.path()), first);
+        let (_, is_new) = run(dir.path(), &options).unwrap();
+        assert!(is_new);
+        let first = snapshot_files(dir.path());
+        let (_, is_new) = run(dir.path(), &options).unwrap();
+        assert!(!is_new);
+        assert_eq!(snapshot_files(dir.path()), first);
 
         // Simulate an interrupted run: remove the completion marker and some other files.
         for lost in ["conf/cluster.toml", "conf/aegis.toml", "pki/plasmavmc.crt"] {
@@ -287,11 +287,11 @@ mod tests {
         }
         run(dir.path(), &options).unwrap();
         let names = |state: &[(String, Vec<u8>)]| state.iter().map(|(n, _)| n.clone()).collect::<Vec<_>>();
-        let again = folder_state(dir.path());
-        assert_eq!(names(&again), names(&first));
+        let second = snapshot_files(dir.path());
+        assert_eq!(names(&second), names(&first));
         let changed: Vec<_> = first
             .iter()
-            .zip(&again)
+            .zip(&second)
             .filter(|(a, b)| a != b)
             .map(|(a, _)| &a.0)
             .collect();
@@ -302,17 +302,17 @@ mod tests {
     fn keys_are_private_and_certificates_carry_their_identity() {
         let dir = tempfile::tempdir().unwrap();
         let (layout, _) = run(dir.path(), &options()).unwrap();
-        for part in layout.processes() {
-            let files = layout.tls(&part.name);
+        for process in layout.processes() {
+            let files = layout.tls(&process.name);
             let mode = fs::metadata(&files.key).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{}", files.key.display());
-            assert_eq!(Identity::load(&files).unwrap().own().path, part.identity);
+            assert_eq!(Identity::load(&files).unwrap().local_identity().path, process.identity);
         }
         assert_eq!(fs::read(layout.pki("seal.key")).unwrap().len(), 32);
     }
 
     #[test]
-    fn other_choices_for_an_existing_cluster_are_refused() {
+    fn conflicting_options_for_an_existing_cluster_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         run(dir.path(), &options()).unwrap();
         let error = run(
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_named_and_nothing_is_made() {
+    fn a_port_in_use_is_reported_and_nothing_is_created() {
         let dir = tempfile::tempdir().unwrap();
         let options = options();
         let port = options.base_port.unwrap() + 10;
@@ -362,8 +362,8 @@ mod tests {
             let layout = Layout::new(dir.path(), spec).unwrap();
             fs::create_dir(dir.path().join("pki")).unwrap();
             fs::write(layout.pki("incarnation"), incarnation).unwrap();
-            directories(&layout).unwrap();
-            layout.shared().join(SHARED_MARK).exists()
+            create_directories(&layout).unwrap();
+            layout.shared_dir().join(SHARED_MARKER_FILE).exists()
         };
         assert!(is_marked(None, ""));
         assert!(!is_marked(None, "drill-0000000000000001"));
@@ -375,12 +375,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spec = NodeSpec::new(DEFAULT_NAME.parse().unwrap());
         let layout = Layout::new(&dir.path().join("data"), spec).unwrap();
-        complete(&layout).unwrap();
+        complete_setup(&layout).unwrap();
         for private in [layout.data.clone(), layout.data.join("pki")] {
             assert_eq!(fs::metadata(private).unwrap().permissions().mode() & 0o077, 0);
         }
         fs::remove_file(layout.pki("seal.key")).unwrap();
-        assert!(complete(&layout).is_err());
+        assert!(complete_setup(&layout).is_err());
         assert!(!layout.pki("seal.key").exists());
     }
 }

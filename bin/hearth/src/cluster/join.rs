@@ -43,14 +43,14 @@ use crate::output::{Progress, note, print, table};
 
 const KINDLING_PORT: u16 = roles::KINDLING.standard;
 /// How long Chainfire may take to add this node's member, and again to promote it.
-const STORE_LIMIT: Duration = Duration::from_secs(180);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long requests to Kindling are retried while the cluster is unavailable, as during a leader election.
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(500);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Options {
     /// Address of a machine that is already in the cluster.
-    pub(crate) at: String,
+    pub(crate) cluster_address: String,
     pub(crate) units: InstallUnits,
     pub(crate) token: Token,
     /// This machine's address. If `None`, it comes from an existing node spec or from the route to the
@@ -62,9 +62,9 @@ pub(crate) struct Options {
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
     let exists = Layout::exists(data);
     let layout = if exists {
-        known(data, &options.token)?
+        load_joined_node(data, &options.token)?
     } else {
-        let layout = admitted(data, options).await?;
+        let layout = enroll(data, options).await?;
         note("received this node's certificates");
         layout
     };
@@ -74,7 +74,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
 
 /// Loads the layout of a machine that has already joined. Fails unless it joined as the node that `token`
 /// names.
-fn known(data: &Path, token: &Token) -> Result<Layout> {
+fn load_joined_node(data: &Path, token: &Token) -> Result<Layout> {
     let layout = Layout::load(data)?;
     if layout.spec.joined && layout.spec.name == token.node {
         return Ok(layout);
@@ -92,10 +92,10 @@ fn known(data: &Path, token: &Token) -> Result<Layout> {
 /// Starts a joined node that has its certificates. `hearth up` also calls this.
 pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
     if context.settings().is_err() && (context.is_named() || !context.has_ca(&layout.pki("ca.crt"))) {
-        context.save_cluster(&super::sign_in::settings(layout, None))?;
+        context.save_cluster(&super::sign_in::context_settings(layout, None))?;
     }
     if layout.spec.runs("agent") {
-        super::tiny_image::provide(layout, image)?;
+        super::tiny_image::ensure_image(layout, image)?;
     }
     super::services::renew_lapsed_certificates(layout).await?;
     let is_member = layout.spec.runs("chainfire");
@@ -116,22 +116,22 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
     }
     supervisor::wait_registered(layout).await;
     super::orphans::report(layout, context).await;
-    summary(layout)
+    print_summary(layout)
 }
 
 /// Exchanges the token for certificates, and writes the node spec.
-async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
-    let server = resolved(&options.at).await?;
+async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
+    let server = resolve_server(&options.cluster_address).await?;
     let token = &options.token;
     // A node spec may exist already, such as the one that NixOS links into place.
-    let given = SpecFile::read(&SpecFile::path(data))?
+    let existing_spec = SpecFile::read(&SpecFile::path(data))?
         .map(|file| file.spec())
         .transpose()?;
-    let address = match options.address.or_else(|| given.as_ref()?.address) {
+    let address = match options.address.or_else(|| existing_spec.as_ref()?.address) {
         Some(address) => address,
-        None => own_address(server)?,
+        None => source_address(server)?,
     };
-    init::is_own(address)?;
+    init::check_own_address(address)?;
     let spec = NodeSpec {
         address: Some(address),
         joined: true,
@@ -140,47 +140,47 @@ async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
     let mut layout = Layout::new(data, spec)?;
     let url = format!("https://{server}");
     let authority = kindling_client::authority(&url, &token.authority).await?;
-    init::directories(&layout)?;
+    init::create_directories(&layout)?;
     let ca = layout.pki("ca.crt");
     write_private(&ca, authority.as_bytes())?;
     fs::set_permissions(&ca, fs::Permissions::from_mode(0o644))?;
 
     let kindling = KindlingClient::new(&url, &ca, None)?;
-    let plan = plan(&kindling, token).await?;
+    let plan = fetch_plan(&kindling, token).await?;
     let roles = plan.roles.iter().map(|role| role.parse::<RoleSet>());
     layout.spec.roles = roles
         .collect::<Result<_, _>>()
         .context("the token grants a role that this version does not know")?;
-    if let Some(given) = &given {
-        check_spec(given, &layout.spec)?;
+    if let Some(existing_spec) = &existing_spec {
+        check_spec(existing_spec, &layout.spec)?;
     }
-    supervisor::ports_are_free(&layout)?;
+    supervisor::check_ports_are_free(&layout)?;
     if let Some(settings) = &plan.settings {
         layout.spec.networks.routed = settings
             .routed_network
             .parse()
             .context("the cluster's guest range")?;
     }
-    super::guest_network::check(given.as_ref().unwrap_or(&layout.spec))?;
+    super::guest_network::check(existing_spec.as_ref().unwrap_or(&layout.spec))?;
     let request = JoinRequest {
         node: token.node.clone(),
         secret: token.secret.clone(),
         address,
         requests: signing_requests(&layout, &plan)?,
     };
-    let answer = patiently(async || kindling.join(&request).await).await?;
-    store_credentials(&layout, &url, &answer).await?;
-    match given {
-        Some(given) if given.domain != answer.domain => {
-            return Err(mismatch("domain", &given.domain, &answer.domain));
+    let response = retry_while_unavailable(async || kindling.join(&request).await).await?;
+    store_credentials(&layout, &url, &response).await?;
+    match existing_spec {
+        Some(existing_spec) if existing_spec.domain != response.domain => {
+            return Err(mismatch_error("domain", &existing_spec.domain, &response.domain));
         }
-        Some(given) => layout.spec = given,
+        Some(existing_spec) => layout.spec = existing_spec,
         None => {
-            inherit(&mut layout.spec, answer, plan.settings)?;
+            inherit_cluster_settings(&mut layout.spec, response, plan.settings)?;
             layout.save_spec()?;
         }
     }
-    init::complete(&layout)?;
+    init::complete_setup(&layout)?;
     for process in layout.processes() {
         let _ = fs::remove_file(csr_file(&layout, &process.name));
     }
@@ -189,12 +189,12 @@ async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
 
 /// Asks Kindling for the roles and processes that the token grants. Kindling 0.1.0 lacks this call and always
 /// grants both the control-plane and compute roles.
-async fn plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlan, RestError> {
+async fn fetch_plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlan, RestError> {
     let request = JoinPlanRequest {
         node: token.node.clone(),
         secret: token.secret.clone(),
     };
-    match patiently(async || kindling.join_plan(&request).await).await {
+    match retry_while_unavailable(async || kindling.join_plan(&request).await).await {
         Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(JoinPlan {
             roles: [RoleSet::ControlPlane, RoleSet::Compute]
                 .map(|role| role.to_string())
@@ -211,17 +211,17 @@ async fn plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlan, Rest
     }
 }
 
-fn mismatch(key: &str, given: &str, required: &str) -> anyhow::Error {
+fn mismatch_error(key: &str, existing: &str, required: &str) -> anyhow::Error {
     fail(
         ErrorKind::FailedPrecondition,
-        format!("`{key}` is `{given}` in the existing conf/node.toml, but this join needs `{required}`"),
+        format!("`{key}` is `{existing}` in the existing conf/node.toml, but this join needs `{required}`"),
         "correct or delete that file, or create a matching token with `hearth node token create --name NAME --roles ROLES`",
     )
 }
 
 /// Checks that an existing spec describes the same node as the token and the options.
-fn check_spec(given: &NodeSpec, required: &NodeSpec) -> Result<()> {
-    let facts = |spec: &NodeSpec| {
+fn check_spec(existing: &NodeSpec, required: &NodeSpec) -> Result<()> {
+    let fields = |spec: &NodeSpec| {
         let roles: BTreeSet<_> = spec.roles.iter().map(|role| role.as_str()).collect();
         [
             ("name", spec.name.to_string()),
@@ -235,19 +235,19 @@ fn check_spec(given: &NodeSpec, required: &NodeSpec) -> Result<()> {
             ),
         ]
     };
-    let differing = facts(given)
+    let differing = fields(existing)
         .into_iter()
-        .zip(facts(required))
-        .find(|(given, required)| given != required);
-    differing.map_or(Ok(()), |((key, given), (_, required))| {
-        Err(mismatch(key, &given, &required))
+        .zip(fields(required))
+        .find(|(existing, required)| existing != required);
+    differing.map_or(Ok(()), |((key, existing), (_, required))| {
+        Err(mismatch_error(key, &existing, &required))
     })
 }
 
 /// Writes the certificates, and fetches the seal key of each service that has one.
-async fn store_credentials(layout: &Layout, url: &str, answer: &JoinAnswer) -> Result<()> {
+async fn store_credentials(layout: &Layout, url: &str, response: &JoinAnswer) -> Result<()> {
     for process in layout.processes() {
-        let issued = answer
+        let issued = response
             .certificates
             .iter()
             .find(|issued| issued.process == process.role.join_name());
@@ -258,7 +258,7 @@ async fn store_credentials(layout: &Layout, url: &str, answer: &JoinAnswer) -> R
     for (service, file) in [("aegis", "seal.key"), ("flashdns", "dns-seal.key")] {
         if layout.spec.runs(service) {
             let kindling = KindlingClient::with_identity(url, &Identity::load(&layout.tls(service))?)?;
-            let seal = patiently(async || kindling.seal_key().await).await?;
+            let seal = retry_while_unavailable(async || kindling.seal_key().await).await?;
             let key = STANDARD
                 .decode(seal.key)
                 .context("Kindling sent an invalid seal key")?;
@@ -269,34 +269,34 @@ async fn store_credentials(layout: &Layout, url: &str, answer: &JoinAnswer) -> R
 }
 
 /// Retries `call` while the cluster is unavailable. This is safe because the join requests are idempotent.
-async fn patiently<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T, RestError> {
-    let begin = Instant::now();
+async fn retry_while_unavailable<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T, RestError> {
+    let started = Instant::now();
     loop {
         match call().await {
             Err(error)
                 if matches!(
                     error.kind(),
                     Some(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
-                ) && begin.elapsed() < ANSWER_LIMIT =>
+                ) && started.elapsed() < RETRY_TIMEOUT =>
             {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }
 
 /// Copies the cluster-wide settings and the list of peers into `spec`.
-fn inherit(spec: &mut NodeSpec, answer: JoinAnswer, settings: Option<ClusterSettings>) -> Result<()> {
-    let peers = answer.others.into_iter();
+fn inherit_cluster_settings(spec: &mut NodeSpec, response: JoinAnswer, settings: Option<ClusterSettings>) -> Result<()> {
+    let peers = response.others.into_iter();
     spec.peers = peers
         .map(|other| Peer {
             name: other.node,
             address: other.address,
         })
         .collect();
-    spec.domain = answer.domain;
-    spec.issuer = Some(answer.issuer);
+    spec.domain = response.domain;
+    spec.issuer = Some(response.issuer);
     if let Some(settings) = settings {
         let invalid = "Kindling sent an invalid guest network";
         spec.issuer = Some(settings.issuer);
@@ -355,23 +355,23 @@ fn signing_requests(layout: &Layout, plan: &JoinPlan) -> Result<Vec<SigningReque
 
 /// Resolves `HOST` or `HOST:PORT`, where the host is an IP address or a name. The port defaults to
 /// Kindling's.
-async fn resolved(at: &str) -> Result<SocketAddr> {
-    if let Ok(ip) = at.parse::<IpAddr>() {
+async fn resolve_server(host: &str) -> Result<SocketAddr> {
+    if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, KINDLING_PORT));
     }
-    let with_port = if at.contains(':') {
-        at.to_owned()
+    let with_port = if host.contains(':') {
+        host.to_owned()
     } else {
-        format!("{at}:{KINDLING_PORT}")
+        format!("{host}:{KINDLING_PORT}")
     };
-    let found = tokio::net::lookup_host(&with_port)
+    let address = tokio::net::lookup_host(&with_port)
         .await
         .ok()
-        .and_then(|mut all| all.next());
-    found.ok_or_else(|| {
+        .and_then(|mut addresses| addresses.next());
+    address.ok_or_else(|| {
         fail(
             ErrorKind::InvalidArgument,
-            format!("cannot resolve `{at}`"),
+            format!("cannot resolve `{host}`"),
             "use the address of a control-plane node, as shown by `hearth node machines`",
         )
     })
@@ -379,13 +379,13 @@ async fn resolved(at: &str) -> Result<SocketAddr> {
 
 /// Returns the source address that this machine uses to reach `server`. Connecting a UDP socket sends no
 /// packets.
-fn own_address(server: SocketAddr) -> Result<IpAddr> {
-    let any: SocketAddr = if server.is_ipv4() {
+fn source_address(server: SocketAddr) -> Result<IpAddr> {
+    let wildcard: SocketAddr = if server.is_ipv4() {
         ([0, 0, 0, 0], 0).into()
     } else {
         ([0_u16; 8], 0).into()
     };
-    let address = UdpSocket::bind(any).and_then(|socket| {
+    let address = UdpSocket::bind(wildcard).and_then(|socket| {
         socket.connect(server)?;
         socket.local_addr()
     });
@@ -394,7 +394,7 @@ fn own_address(server: SocketAddr) -> Result<IpAddr> {
 }
 
 /// Returns a Chainfire client that uses this node's operator certificate.
-fn store(layout: &Layout) -> Result<Client> {
+fn connect_chainfire(layout: &Layout) -> Result<Client> {
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     // Try the other members first: the local one may not be running yet, and serves few requests while it is
     // a learner.
@@ -411,23 +411,23 @@ fn peer_url(layout: &Layout) -> Result<String> {
     ))
 }
 
-fn own<'a>(members: &'a [Member], url: &str) -> Option<&'a Member> {
-    let is_own = |member: &&Member| member.peer_urls.iter().any(|known| known == url);
-    members.iter().find(is_own)
+fn find_member<'a>(members: &'a [Member], url: &str) -> Option<&'a Member> {
+    let has_url = |member: &&Member| member.peer_urls.iter().any(|candidate| candidate == url);
+    members.iter().find(has_url)
 }
 
 /// Adds this node's member to Chainfire as a learner. Does nothing if the member has local state, so that a
 /// member which was removed from the cluster does not add itself again.
 async fn add_learner(layout: &Layout) -> Result<()> {
     // `hearth chainfire recover` leaves a log without a `member` file.
-    let state = layout.state(&layout.operator());
+    let state = layout.state_dir(&layout.operator());
     if state.join("member").exists() || state.join("raft").exists() {
         return Ok(());
     }
-    let client = store(layout)?;
+    let client = connect_chainfire(layout)?;
     let url = peer_url(layout)?;
-    until_done("Chainfire to add this node as a learner", async || {
-        if own(&client.member_list().await?, &url).is_some() {
+    retry_membership_change("Chainfire to add this node as a learner", async || {
+        if find_member(&client.member_list().await?, &url).is_some() {
             return Ok(true);
         }
         client.member_add(std::slice::from_ref(&url), true).await?;
@@ -438,11 +438,11 @@ async fn add_learner(layout: &Layout) -> Result<()> {
 
 /// Promotes this node's member to a voter, retrying until it has caught up with the leader.
 async fn promote(layout: &Layout) -> Result<()> {
-    let client = store(layout)?;
+    let client = connect_chainfire(layout)?;
     let url = peer_url(layout)?;
-    until_done("this node's Chainfire member to catch up", async || {
+    retry_membership_change("this node's Chainfire member to catch up", async || {
         let members = client.member_list().await?;
-        match own(&members, &url) {
+        match find_member(&members, &url) {
             Some(member) if member.is_learner => {
                 client.member_promote(member.id).await?;
                 Ok(true)
@@ -456,28 +456,28 @@ async fn promote(layout: &Layout) -> Result<()> {
 
 /// Retries a membership change that Chainfire may refuse temporarily, as while another member is joining or
 /// the learner is behind. `attempt` returns `Ok(false)` if this node is not in the member list.
-async fn until_done(what: &str, attempt: impl AsyncFn() -> chainfire_client::Result<bool>) -> Result<()> {
-    let begin = Instant::now();
+async fn retry_membership_change(description: &str, attempt: impl AsyncFn() -> chainfire_client::Result<bool>) -> Result<()> {
+    let started = Instant::now();
     let mut progress = Progress::new();
     loop {
-        let why = match attempt().await {
+        let reason = match attempt().await {
             Ok(true) => return Ok(()),
             Ok(false) => "this node was removed from the cluster".to_owned(),
             Err(error) => error.to_string(),
         };
-        if begin.elapsed() > STORE_LIMIT {
+        if started.elapsed() > MEMBERSHIP_CHANGE_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
-                format!("timed out waiting for {what}: {why}"),
+                format!("timed out waiting for {description}: {reason}"),
                 "check `hearth status` on the other nodes, then run `hearth up` here to retry",
             ));
         }
-        progress.show(format!("waiting for {what} ({why})"));
-        tokio::time::sleep(POLL).await;
+        progress.show(format!("waiting for {description} ({reason})"));
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-fn summary(layout: &Layout) -> Result<()> {
+fn print_summary(layout: &Layout) -> Result<()> {
     let address = layout.spec.address.context("this machine has no address")?;
     let others: Vec<String> = layout
         .spec
@@ -511,15 +511,15 @@ mod tests {
     #[test]
     fn a_new_member_inherits_the_raft_timing() {
         let inherited = |roles: &[RoleSet], timing: &str| {
-            let answer = r#"{"machine":"m","domain":"d","issuer":"i","certificates":[],"others":[]}"#;
+            let response = r#"{"machine":"m","domain":"d","issuer":"i","certificates":[],"others":[]}"#;
             let settings = format!(
                 r#"{{"issuer":"i","routed_network":"10.77.0.0/16","user_network":"127.77.0.0/16"{timing}}}"#
             );
             let mut spec = NodeSpec::new("node02".parse().unwrap());
             spec.roles = roles.to_vec();
-            let answer = serde_json::from_str(answer);
+            let response = serde_json::from_str(response);
             let settings = serde_json::from_str(&settings);
-            inherit(&mut spec, answer.unwrap(), settings.unwrap()).unwrap();
+            inherit_cluster_settings(&mut spec, response.unwrap(), settings.unwrap()).unwrap();
             spec.overrides.get("chainfire").map(ToString::to_string)
         };
         let slow = r#","chainfire_election_timeout_ms":5000"#;
@@ -552,16 +552,16 @@ mod tests {
     }
 
     #[test]
-    fn a_join_takes_over_no_spec_of_another_node() {
+    fn a_join_rejects_the_spec_of_another_node() {
         let required = NodeSpec {
             address: Some([192, 0, 2, 1].into()),
             joined: true,
             ..NodeSpec::new("node02".parse().unwrap())
         };
         let accepts = |change: fn(&mut NodeSpec)| {
-            let mut given = required.clone();
-            change(&mut given);
-            check_spec(&given, &required).is_ok()
+            let mut existing = required.clone();
+            change(&mut existing);
+            check_spec(&existing, &required).is_ok()
         };
         assert!(accepts(|spec| spec.roles.reverse()));
         assert!(!accepts(|spec| spec.name = "node03".parse().unwrap()));
@@ -576,7 +576,7 @@ mod tests {
         let token = Token::new("node01".parse().unwrap(), [7; 16], b"authority");
         let layout = Layout::new(data.path(), NodeSpec::new(token.node.clone())).unwrap();
         layout.sync().unwrap();
-        let error = known(data.path(), &token).unwrap_err().to_string();
+        let error = load_joined_node(data.path(), &token).unwrap_err().to_string();
         assert!(error.contains("already belongs to a cluster"), "{error}");
     }
 }

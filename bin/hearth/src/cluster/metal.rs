@@ -22,7 +22,7 @@ use super::{host_programs, init};
 use crate::cli::metal::Dhcp;
 use crate::failure::fail;
 use crate::output::note;
-use crate::processes::Known;
+use crate::processes::ProcessHandle;
 
 /// Port on which Kindling serves the boot script and the installer's files, separate from its API port.
 const NETBOOT_PORT: u16 = 8446;
@@ -31,16 +31,16 @@ const IPXE_DIRECTORIES: [&str; 2] = ["/usr/lib/ipxe", "/usr/share/ipxe"];
 /// File names of iPXE's UEFI build on Debian and Fedora.
 const IPXE_UEFI: [&str; 2] = ["snponly.efi", "ipxe-snponly-x86_64.efi"];
 /// How long a process may take to exit or to restart.
-const END_LIMIT: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(50);
-const PIECE: usize = 1 << 20;
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// Copies the installer's files into the data directory, signs their manifest, and configures Kindling to
 /// serve them.
-pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Result<()> {
+pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -> Result<()> {
     let mut layout = Layout::load(data)?;
     layout.check_config_versions()?;
-    let address = address(&layout)?;
+    let address = kindling_address(&layout)?;
     if kernel_args.contains(char::is_control) {
         return Err(fail(
             ErrorKind::InvalidArgument,
@@ -48,57 +48,57 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
             "separate the arguments with spaces",
         ));
     }
-    let image = BootImage::find(from)?;
+    let image = BootImage::find(source_dir)?;
     // Do not append the default arguments to those of a NixOS image: the last `console=` wins, and the image
     // already has the one from its inventory.
-    let is_default = kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
-    let given = Some(kernel_args.to_owned()).filter(|_| !is_default);
+    let omit_default_args = kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
+    let extra_args = Some(kernel_args.to_owned()).filter(|_| !omit_default_args);
     let kernel_args = image
         .kernel_args
         .into_iter()
-        .chain(given)
+        .chain(extra_args)
         .collect::<Vec<_>>()
         .join(" ");
     let seed = layout.pki("metal.key");
-    init::secret(&seed, &rand::random::<[u8; 32]>())?;
+    init::write_secret_if_missing(&seed, &rand::random::<[u8; 32]>())?;
     let seed = fs::read(&seed).with_context(|| format!("cannot read `{}`", seed.display()))?;
     let key = ManifestKey::from_seed(&seed)?;
 
-    let folder = layout.data.join("metal");
-    durable::create_dir_all(&folder, durable::DEFAULT_DIR)
-        .with_context(|| format!("cannot create the directory `{}`", folder.display()))?;
+    let dir = layout.data.join("metal");
+    durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE)
+        .with_context(|| format!("cannot create the directory `{}`", dir.display()))?;
     let mut artifacts = vec![];
     for (name, file) in &image.files {
-        artifacts.push(take_over(file, &folder, name)?);
+        artifacts.push(copy_artifact(file, &dir, name)?);
     }
     // Write the manifest after the files. A machine that downloads a file which does not match the manifest
     // retries.
     let text = serde_json::to_vec_pretty(&Manifest::new(artifacts))?;
-    write_private(&folder.join(MANIFEST), &text)?;
+    write_private(&dir.join(MANIFEST), &text)?;
     write_private(
-        &folder.join(kindling_client::manifest::PUBLIC_KEY),
+        &dir.join(kindling_client::manifest::PUBLIC_KEY),
         key.public().as_bytes(),
     )?;
-    write_private(&folder.join(SIGNATURE), key.sign(&text).as_bytes())?;
+    write_private(&dir.join(SIGNATURE), key.sign(&text).as_bytes())?;
 
     let netboot = toml::Table::from_iter(
         [
             ("listen", SocketAddr::new(address, NETBOOT_PORT).to_string()),
-            ("artifacts", folder.display().to_string()),
+            ("artifacts", dir.display().to_string()),
             ("key", key.public()),
             ("kernel_args", kernel_args),
         ]
         .map(|(key, value)| (key.to_owned(), value.into())),
     );
     if set_netboot(&mut layout, netboot)? {
-        let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some();
-        match Known::from_file(&layout.pid_file("kindling")) {
+        let is_supervised = ProcessHandle::from_file(&layout.pid_file("supervisor")).is_some();
+        match ProcessHandle::from_file(&layout.pid_file("kindling")) {
             // The supervisor restarts Kindling with the new configuration.
-            Some(kindling) if supervised => {
-                end(kindling).await;
+            Some(kindling) if is_supervised => {
+                terminate(kindling).await;
                 supervisor::wait_ready(&layout).await?;
             }
-            Some(_) if super::systemd::runs_processes(&layout) => {
+            Some(_) if super::systemd::runs_per_process_units(&layout) => {
                 super::services::restart(&layout, &layout.processes_of("kindling")).await?
             }
             Some(_) => note("restart Kindling to apply this"),
@@ -112,17 +112,17 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     Ok(())
 }
 
-/// Sends SIGTERM and waits up to [`END_LIMIT`] for the process to exit.
-async fn end(process: Known) {
+/// Sends SIGTERM and waits up to [`PROCESS_TIMEOUT`] for the process to exit.
+async fn terminate(process: ProcessHandle) {
     process.signal(Signal::SIGTERM);
-    let begin = Instant::now();
-    while process.is_alive() && begin.elapsed() < END_LIMIT {
-        tokio::time::sleep(LOOK).await;
+    let started = Instant::now();
+    while process.is_alive() && started.elapsed() < PROCESS_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Runs dnsmasq under the supervisor.
-pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
+pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     let layout = Layout::load(data)?;
     let Some(program) = host_programs::find("dnsmasq") else {
         return Err(fail(
@@ -133,12 +133,12 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
     };
     layout.check_config_versions()?;
     let conf = layout.conf("dhcp").with_extension("conf");
-    let list = layout.conf("processes");
-    let own = format!(
+    let process_list = layout.conf("processes");
+    let service_settings = format!(
         "keep-in-foreground\npid-file=\nlog-facility=-\ndhcp-leasefile={}\n",
-        layout.state("dhcp.leases").display()
+        layout.state_dir("dhcp.leases").display()
     );
-    write_private(&conf, (dnsmasq(data, wanted)? + &own).as_bytes())?;
+    write_private(&conf, (dnsmasq_config(data, options)? + &service_settings).as_bytes())?;
     // dnsmasq has no readiness endpoint. Use Kindling's, because booting machines depend on it too.
     let entry = format!(
         "\n[[process]]\nname = \"dhcp\"\nprogram = {program:?}\nargs = [\"--conf-file={}\"]\nstage = 5\n\
@@ -146,32 +146,32 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
         conf.display(),
         layout.port(hearth_node::roles::KINDLING)
     );
-    let processes = fs::read_to_string(&list).with_context(|| format!("cannot read `{}`", list.display()))?;
+    let processes = fs::read_to_string(&process_list).with_context(|| format!("cannot read `{}`", process_list.display()))?;
     if !processes.contains("\nname = \"dhcp\"\n") {
-        write_private(&list, (processes + &entry).as_bytes())?;
+        write_private(&process_list, (processes + &entry).as_bytes())?;
     }
-    let running = || Known::from_file(&layout.pid_file("dhcp"));
+    let running = || ProcessHandle::from_file(&layout.pid_file("dhcp"));
     if let Some(old) = running() {
-        end(old).await;
+        terminate(old).await;
     }
     supervisor::start(&layout)?;
-    let begin = Instant::now();
-    while running().and_then(Known::age_s).is_none_or(|age_s| age_s < 2) {
-        if begin.elapsed() > END_LIMIT {
+    let started = Instant::now();
+    while running().and_then(ProcessHandle::age_s).is_none_or(|age_s| age_s < 2) {
+        if started.elapsed() > PROCESS_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
                 "dnsmasq keeps exiting",
                 format!("see {}", layout.log("dhcp").display()),
             ));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    note(format!("serving DHCP and PXE on `{}`", wanted.interface));
+    note(format!("serving DHCP and PXE on `{}`", options.interface));
     Ok(())
 }
 
 /// Returns the address at which other machines reach this node's Kindling.
-fn address(layout: &Layout) -> Result<IpAddr> {
+fn kindling_address(layout: &Layout) -> Result<IpAddr> {
     layout
         .spec
         .address
@@ -186,28 +186,28 @@ fn address(layout: &Layout) -> Result<IpAddr> {
 }
 
 /// Copies a file atomically to `name` in the directory, and returns its size and digest.
-fn take_over(from: &Path, folder: &Path, name: &str) -> Result<Artifact> {
-    let new = folder.join(format!("{name}.new"));
-    let copied = || -> std::io::Result<(u64, String)> {
+fn copy_artifact(from: &Path, dir: &Path, name: &str) -> Result<Artifact> {
+    let temp_path = dir.join(format!("{name}.new"));
+    let copy = || -> std::io::Result<(u64, String)> {
         let mut source = File::open(from)?;
-        let mut target = File::create(&new)?;
+        let mut target = File::create(&temp_path)?;
         let mut digest = Sha256::new();
         let mut size = 0;
-        let mut piece = vec![0; PIECE];
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
         loop {
-            let length = source.read(&mut piece)?;
-            let Some(read) = piece.get(..length).filter(|read| !read.is_empty()) else {
+            let length = source.read(&mut buffer)?;
+            let Some(chunk) = buffer.get(..length).filter(|chunk| !chunk.is_empty()) else {
                 break;
             };
-            digest.update(read);
-            target.write_all(read)?;
-            size += read.len() as u64;
+            digest.update(chunk);
+            target.write_all(chunk)?;
+            size += chunk.len() as u64;
         }
-        durable::commit(&target, &new, &folder.join(name))?;
+        durable::commit(&target, &temp_path, &dir.join(name))?;
         Ok((size, hex::encode(digest.finalize())))
     };
     let (size_bytes, sha256) =
-        copied().with_context(|| format!("cannot copy `{}` to `{}`", from.display(), folder.display()))?;
+        copy().with_context(|| format!("cannot copy `{}` to `{}`", from.display(), dir.display()))?;
     Ok(Artifact {
         name: name.to_owned(),
         size_bytes,
@@ -240,9 +240,9 @@ fn set_netboot(layout: &mut Layout, netboot: toml::Table) -> Result<bool> {
 
 /// Validates the options and returns a dnsmasq configuration, for either full DHCP or proxy DHCP alongside
 /// another server.
-pub(crate) fn dnsmasq(data: &Path, wanted: &Dhcp) -> Result<String> {
-    let address = address(&Layout::load(data)?)?;
-    if let Some((first, last)) = wanted.first.zip(wanted.last)
+pub(crate) fn dnsmasq_config(data: &Path, options: &Dhcp) -> Result<String> {
+    let address = kindling_address(&Layout::load(data)?)?;
+    if let Some((first, last)) = options.first.zip(options.last)
         && first > last
     {
         return Err(fail(
@@ -251,21 +251,21 @@ pub(crate) fn dnsmasq(data: &Path, wanted: &Dhcp) -> Result<String> {
             "give the lower address as --first",
         ));
     }
-    if !wanted
+    if !options
         .interface
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
     {
         return Err(fail(
             ErrorKind::InvalidArgument,
-            format!("`{}` is not a valid interface name", wanted.interface),
+            format!("`{}` is not a valid interface name", options.interface),
             "`ip -brief link` shows them",
         ));
     }
-    Ok(dnsmasq_text(address, wanted))
+    Ok(render_dnsmasq_config(address, options))
 }
 
-fn dnsmasq_text(address: IpAddr, wanted: &Dhcp) -> String {
+fn render_dnsmasq_config(address: IpAddr, options: &Dhcp) -> String {
     let option = |name: &str, value: Option<Ipv4Addr>| {
         let value = value.map_or_else(String::new, |value| format!(",{value}"));
         format!("dhcp-option=option:{name}{value}\n")
@@ -274,7 +274,7 @@ fn dnsmasq_text(address: IpAddr, wanted: &Dhcp) -> String {
     let installed = IPXE_DIRECTORIES
         .into_iter()
         .find(|directory| Path::new(directory).is_dir());
-    let directory = wanted
+    let directory = options
         .ipxe_dir
         .as_deref()
         .or(installed)
@@ -283,7 +283,7 @@ fn dnsmasq_text(address: IpAddr, wanted: &Dhcp) -> String {
         .into_iter()
         .find(|name| Path::new(directory).join(name).exists())
         .unwrap_or(IPXE_UEFI[0]);
-    let answers = match wanted.first.zip(wanted.last) {
+    let dhcp_settings = match options.first.zip(options.last) {
         Some((first, last)) => format!(
             "# Authoritative: this network must have no other DHCP server.\n\
              # Leases are permanent, because they become the nodes' addresses.\n\
@@ -291,8 +291,8 @@ fn dnsmasq_text(address: IpAddr, wanted: &Dhcp) -> String {
              dhcp-match=set:uefi,option:client-arch,7\ndhcp-match=set:uefi,option:client-arch,9\n\
              dhcp-boot=tag:ipxe,{script}\n\
              dhcp-boot=tag:!ipxe,tag:uefi,{uefi}\ndhcp-boot=tag:!ipxe,tag:!uefi,undionly.kpxe\n",
-            option("router", wanted.router),
-            option("dns-server", wanted.dns),
+            option("router", options.router),
+            option("dns-server", options.dns),
         ),
         None => {
             let kinds = [("x86PC", "undionly.kpxe"), ("BC_EFI", uefi), ("x86-64_EFI", uefi)];
@@ -309,8 +309,8 @@ fn dnsmasq_text(address: IpAddr, wanted: &Dhcp) -> String {
         "# PXE boot of Hearth's installer. Generated by `hearth metal dhcp`.\n\
          port=0\ninterface={}\nbind-interfaces\n\
          # Firmware gets iPXE (Debian's package `ipxe`), iPXE gets its script.\n\
-         enable-tftp\ntftp-root={directory}\ndhcp-match=set:ipxe,175\n{answers}",
-        wanted.interface,
+         enable-tftp\ntftp-root={directory}\ndhcp-match=set:ipxe,175\n{dhcp_settings}",
+        options.interface,
     )
 }
 
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn netboot_settings_survive_beside_a_linked_spec() {
+    fn netboot_settings_persist_when_the_spec_is_a_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let mut spec = hearth_node::NodeSpec::new("first".parse().unwrap());
         spec.address = Some([192, 0, 2, 1].into());
@@ -365,7 +365,7 @@ mod tests {
     fn a_file_is_copied_with_its_digest() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("source"), b"abc").unwrap();
-        let artifact = take_over(&dir.path().join("source"), dir.path(), "kernel").unwrap();
+        let artifact = copy_artifact(&dir.path().join("source"), dir.path(), "kernel").unwrap();
         assert_eq!(fs::read(dir.path().join("kernel")).unwrap(), b"abc");
         assert_eq!(artifact.size_bytes, 3);
         // FIPS 180-2, appendix B.1.
@@ -382,7 +382,7 @@ mod tests {
         };
         fs::write(scenario.dir().join("source"), "kernel").unwrap();
         scenario.assume_durable();
-        take_over(&scenario.dir().join("source"), scenario.dir(), "kernel").unwrap();
+        copy_artifact(&scenario.dir().join("source"), scenario.dir(), "kernel").unwrap();
         scenario.acknowledge("copy");
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use hearth_node::SpecFile;
-use hearth_node::stored::{Missing, is_empty};
+use hearth_node::stored::{MissingNodeData, is_empty};
 use hearth_types::ErrorKind;
 
 use super::layout::Layout;
@@ -17,7 +17,7 @@ use crate::output::note;
 /// The value of `--accept-data-loss` for the whole data directory.
 const WHOLE_NODE: &str = "node";
 
-fn print_finding(layout: &Layout, missing: &Missing) {
+fn print_finding(layout: &Layout, missing: &MissingNodeData) {
     note(format!(
         "critical: data-missing on {}: {}",
         layout.spec.name, missing.cause
@@ -42,8 +42,8 @@ fn check_mount_point(data: &Path, accepted: &[String], is_known_ca: impl Fn(&Pat
         return Ok(());
     }
     let cause = format!("`{}` held a cluster, and is now missing or empty", data.display());
-    let nearest = data.ancestors().find(|path| path.symlink_metadata().is_ok());
-    if nearest.is_some_and(is_empty) {
+    let nearest_existing = data.ancestors().find(|path| path.symlink_metadata().is_ok());
+    if nearest_existing.is_some_and(is_empty) {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             cause,
@@ -78,17 +78,17 @@ pub(super) fn check_unused(layout: &Layout) -> Result<()> {
     // Skip directories with a dot in their names: a restore or a recovery has set them aside.
     let member =
         entries.find(|entry| entry.path().extension().is_none() && entry.path().join("raft/DISK").exists());
-    let gone = [SpecFile::path(&layout.data), layout.pki("ca.crt")]
+    let missing_file = [SpecFile::path(&layout.data), layout.pki("ca.crt")]
         .into_iter()
         .find(|file| !file.exists());
-    match member.zip(gone) {
+    match member.zip(missing_file) {
         None => Ok(()),
-        Some((member, gone)) => Err(fail(
+        Some((member, missing_file)) => Err(fail(
             ErrorKind::FailedPrecondition,
             format!(
                 "`{}` holds a cluster's data, but `{}` is missing",
                 member.path().display(),
-                gone.display()
+                missing_file.display()
             ),
             "mount its file system or move it back; for a new cluster, use another --data-dir",
         )),
@@ -96,7 +96,7 @@ pub(super) fn check_unused(layout: &Layout) -> Result<()> {
 }
 
 /// Handles `--accept-data-loss`: lets the named processes start without their data.
-pub(super) fn accept(layout: &Layout, names: &[String]) -> Result<()> {
+pub(super) fn accept_data_loss(layout: &Layout, names: &[String]) -> Result<()> {
     for name in names.iter().filter(|name| *name != WHOLE_NODE) {
         let process = layout.process(name).ok_or_else(|| {
             fail(
@@ -108,12 +108,12 @@ pub(super) fn accept(layout: &Layout, names: &[String]) -> Result<()> {
         let config = layout.config(&process)?;
         // A Chainfire member that is not configured to join an existing cluster would bootstrap a new, empty
         // one. Refuse that.
-        let state = config.get("chainfire").map(|table| {
+        let cluster_state = config.get("chainfire").map(|table| {
             table
                 .get("initial_cluster_state")
-                .and_then(|state| state.as_str())
+                .and_then(|cluster_state| cluster_state.as_str())
         });
-        if state.is_some_and(|state| state != Some("existing")) && layout.missing_store(&process).is_some() {
+        if cluster_state.is_some_and(|cluster_state| cluster_state != Some("existing")) && layout.missing_store(&process).is_some() {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("`{name}` would start an empty cluster beside this node's other data"),
@@ -167,13 +167,13 @@ mod tests {
 
         write(&data.path().join("chainfire-1/raft/DISK"));
         let files = [SpecFile::path(data.path()), layout.pki("ca.crt")];
-        for gone in &files {
+        for missing_file in &files {
             for file in &files {
                 write(file);
             }
             check_unused(&layout).unwrap();
-            fs::remove_file(gone).unwrap();
-            assert!(check_unused(&layout).is_err(), "{}", gone.display());
+            fs::remove_file(missing_file).unwrap();
+            assert!(check_unused(&layout).is_err(), "{}", missing_file.display());
         }
     }
 
@@ -186,11 +186,11 @@ mod tests {
         assert!(check_keys(&layout).is_err());
 
         let names = [layout.processes_of("chainfire").remove(0).name];
-        accept(&layout, &names).unwrap();
-        let remains = layout.state(&names[0]).join("state/file");
-        write(&remains);
-        assert!(accept(&layout, &names).is_err());
-        assert!(remains.exists());
+        accept_data_loss(&layout, &names).unwrap();
+        let leftover_file = layout.state_dir(&names[0]).join("state/file");
+        write(&leftover_file);
+        assert!(accept_data_loss(&layout, &names).is_err());
+        assert!(leftover_file.exists());
     }
 
     #[test]

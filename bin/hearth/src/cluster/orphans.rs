@@ -12,13 +12,13 @@ use crate::context::Context;
 use crate::output::note;
 
 /// How long `hearth up` waits for nodes to report their VMs and volumes.
-const REPORT_LIMIT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(300);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-pub(crate) const CURE: &str = "`hearth orphan list` shows them; `hearth orphan adopt` gives one to a project, `hearth orphan delete` removes it";
+pub(crate) const ORPHAN_HINT: &str = "`hearth orphan list` shows them; `hearth orphan adopt` gives one to a project, `hearth orphan delete` removes it";
 
 /// Returns a message that names the nodes that have not reported, and the consequences.
-pub(crate) fn awaiting(nodes: &[Name]) -> String {
+pub(crate) fn awaited_nodes_message(nodes: &[Name]) -> String {
     let nodes: Vec<&str> = nodes.iter().map(Name::as_str).collect();
     format!(
         "no report since the restore from: {}; no VM or network can be created until each is started, or given up with \
@@ -29,22 +29,22 @@ pub(crate) fn awaiting(nodes: &[Name]) -> String {
 
 /// Lists the orphaned VMs and volumes. Returns `None` unless this node runs PlasmaVMC, an administrator is
 /// signed in and the request succeeds.
-async fn of_nodes(layout: &Layout, context: &Context) -> Option<OrphanList> {
+async fn list_node_orphans(layout: &Layout, context: &Context) -> Option<OrphanList> {
     layout.spec.runs("plasmavmc").then_some(())?;
     context.plasmavmc().await.ok()?.list_orphans().await.ok()
 }
 
-async fn databases(layout: &Layout) -> Option<usize> {
+async fn count_orphaned_databases(layout: &Layout) -> Option<usize> {
     layout.spec.runs("flaredb-pd").then_some(())?;
-    let listed = database::placement_driver(layout).ok()?.orphans().await.ok()?;
-    Some(listed.orphans.len())
+    let response = database::placement_driver(layout).ok()?.orphans().await.ok()?;
+    Some(response.orphans.len())
 }
 
 /// Returns one message for each problem that needs an administrator's attention.
 pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> {
-    let (listed, databases) = tokio::join!(of_nodes(layout, context), databases(layout));
+    let (node_orphans, databases) = tokio::join!(list_node_orphans(layout, context), count_orphaned_databases(layout));
     let count = |kind| {
-        listed
+        node_orphans
             .iter()
             .flat_map(|list| &list.items)
             .filter(|item| item.kind == kind)
@@ -66,30 +66,30 @@ pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> 
             counts.join(", ")
         )
     });
-    let awaited = listed
+    let awaited = node_orphans
         .map(|list| list.awaited_nodes)
         .filter(|nodes| !nodes.is_empty());
     orphans
         .into_iter()
-        .chain(awaited.as_deref().map(awaiting))
+        .chain(awaited.as_deref().map(awaited_nodes_message))
         .collect()
 }
 
-/// Waits up to [`REPORT_LIMIT`] for the nodes' reports, then prints the findings as warnings.
+/// Waits up to [`REPORT_TIMEOUT`] for the nodes' reports, then prints the findings as warnings.
 pub(crate) async fn report(layout: &Layout, context: &Context) {
-    let begin = Instant::now();
-    while begin.elapsed() < REPORT_LIMIT
-        && of_nodes(layout, context)
+    let started = Instant::now();
+    while started.elapsed() < REPORT_TIMEOUT
+        && list_node_orphans(layout, context)
             .await
             .is_some_and(|list| !list.awaited_nodes.is_empty())
     {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let findings = findings(layout, context).await;
     if !findings.is_empty() {
         findings
             .iter()
             .for_each(|finding| note(format!("warning: {finding}")));
-        note(CURE);
+        note(ORPHAN_HINT);
     }
 }

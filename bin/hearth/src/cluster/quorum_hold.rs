@@ -15,14 +15,14 @@ use super::status::Prober;
 use crate::output::Progress;
 
 /// How long to wait, from the start of this host's shutdown, for other nodes to begin theirs.
-const HEAD_START: Duration = Duration::from_secs(15);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// The longer grace period that applies if stopping this member would lose the quorum.
-const LAST_HEAD_START: Duration = Duration::from_secs(60);
-const READ_LIMIT: Duration = Duration::from_secs(3);
+const LAST_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long reads may keep failing. This allows for a leader election; a longer outage means that the quorum
 /// is already lost.
-const OUTAGE_LIMIT: Duration = Duration::from_secs(12);
-const POLL: Duration = Duration::from_millis(500);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(12);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits, at most until `deadline`, while another node with HA guests is stopping or may be about to.
 /// `host_shutdown` is the time at which this host began to power off, or `None` if it is not powering off.
@@ -34,19 +34,19 @@ pub(super) async fn wait(
 ) -> Result<()> {
     let mut members = layout.processes_of("chainfire").into_iter();
     if layout.spec.address.is_none()
-        || !members.any(|member| crate::processes::Known::from_file(&layout.pid_file(&member.name)).is_some())
+        || !members.any(|member| crate::processes::ProcessHandle::from_file(&layout.pid_file(&member.name)).is_some())
     {
         return Ok(());
     }
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     let client = Client::connect(&ClientConfig::new(layout.chainfire_endpoints()), Some(identity))?
-        .with_deadline(READ_LIMIT);
-    let own = format!("{SESSIONS}{}", layout.spec.name);
-    let mut retry_until = Instant::now() + host_shutdown.map_or(Duration::ZERO, |_| OUTAGE_LIMIT);
+        .with_deadline(READ_TIMEOUT);
+    let own_session_key = format!("{SESSIONS}{}", layout.spec.name);
+    let mut retry_until = Instant::now() + host_shutdown.map_or(Duration::ZERO, |_| OUTAGE_TIMEOUT);
     while Instant::now() < deadline {
         if let Ok(sessions) = client.list(SESSIONS).await {
-            retry_until = Instant::now() + OUTAGE_LIMIT;
-            let others = sessions.kvs.iter().filter(|entry| entry.key_text() != own);
+            retry_until = Instant::now() + OUTAGE_TIMEOUT;
+            let others = sessions.kvs.iter().filter(|entry| entry.key_text() != own_session_key);
             let others = others.filter_map(|entry| serde_json::from_slice::<Session>(&entry.value).ok());
             // `None`: no other node has HA guests. `Some(true)`: at least one such node is stopping.
             match others
@@ -55,7 +55,7 @@ pub(super) async fn wait(
                 .max()
             {
                 Some(true) => progress.show("waiting for other nodes to shut their HA guests down"),
-                Some(false) if is_early(layout, host_shutdown).await? => {
+                Some(false) if is_within_grace_period(layout, host_shutdown).await? => {
                     progress.show("waiting in case other nodes shut down too")
                 }
                 _ => break,
@@ -63,23 +63,23 @@ pub(super) async fn wait(
         } else if Instant::now() >= retry_until {
             break;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Returns whether other nodes may still begin to shut down. The longer period applies if no member can be
 /// spared, or if the members cannot be listed.
-async fn is_early(layout: &Layout, host_shutdown: Option<Instant>) -> Result<bool> {
+async fn is_within_grace_period(layout: &Layout, host_shutdown: Option<Instant>) -> Result<bool> {
     let Some(waited) = host_shutdown
-        .map(|begin| begin.elapsed())
-        .filter(|waited| *waited < LAST_HEAD_START)
+        .map(|started| started.elapsed())
+        .filter(|waited| *waited < LAST_MEMBER_GRACE_PERIOD)
     else {
         return Ok(false);
     };
-    Ok(waited < HEAD_START
+    Ok(waited < SHUTDOWN_GRACE_PERIOD
         || Prober::new(layout)?
-            .listed_members(layout)
+            .count_members(layout)
             .await
-            .is_none_or(|(up, all)| up <= all / 2 + 1))
+            .is_none_or(|(up, total)| up <= total / 2 + 1))
 }

@@ -21,7 +21,7 @@ use crate::output::note;
 
 /// The entries that Hearth creates in a data directory, other than `conf/`, `shared/` and the per-process
 /// directories.
-const ENTRIES: &[&str] = &[
+const FIXED_ENTRIES: &[&str] = &[
     "accelerator",
     "admin-credentials",
     "first-vm",
@@ -39,7 +39,7 @@ const ENTRIES: &[&str] = &[
 const REPOSITORY_FILE: &str = "repository.json";
 /// Shutdown options with minimal timeouts. The guests are about to be deleted, so they need no clean
 /// shutdown.
-const AT_ONCE: Down = Down {
+const IMMEDIATE_SHUTDOWN: Down = Down {
     guest_timeout: 1,
     timeout: Some(1),
     host_shutdown: false,
@@ -50,11 +50,11 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
     if !yes {
         confirm(&layout)?;
     }
-    down::run(data, &AT_ONCE).await?;
+    down::run(data, &IMMEDIATE_SHUTDOWN).await?;
     super::unit_files::remove(&layout)?;
     context.remove_with_ca(&layout.pki("ca.crt"))?;
     // Delete `conf/` last, so that an interrupted reset can be run again.
-    for name in own_entries(&layout)
+    for name in entries_to_delete(&layout)
         .into_iter()
         .chain(iter::once("conf".to_owned()))
     {
@@ -63,11 +63,11 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
     }
     // `remove_dir` fails on a directory that is not empty, so anything else in these directories is
     // preserved.
-    let _ = fs::remove_dir(layout.shared());
+    let _ = fs::remove_dir(layout.shared_dir());
     let _ = fs::remove_dir(&layout.data);
     note(format!("deleted the node `{}`", layout.spec.name));
-    for kept in fs::read_dir(&layout.data).into_iter().flatten().flatten() {
-        note(format!("kept {}", kept.path().display()));
+    for entry in fs::read_dir(&layout.data).into_iter().flatten().flatten() {
+        note(format!("kept {}", entry.path().display()));
     }
     if !layout.spec.peers.is_empty() {
         note(format!(
@@ -80,21 +80,21 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
 
 fn confirm(layout: &Layout) -> Result<()> {
     let name = layout.spec.name.as_str();
-    let loss = format!(
+    let warning = format!(
         "this deletes the VMs, disks, images, databases and keys in `{}`",
         layout.data.display()
     );
     if !io::stdin().is_terminal() {
         return Err(fail(
             ErrorKind::InvalidArgument,
-            loss,
+            warning,
             "add --yes, or run the command in a terminal",
         ));
     }
-    to_stderr!("{loss}\nType the node's name ({name}) to continue: ");
-    let mut typed = String::new();
-    io::stdin().read_line(&mut typed)?;
-    if typed.trim() == name {
+    to_stderr!("{warning}\nType the node's name ({name}) to continue: ");
+    let mut input = String::new();
+    io::stdin().read_line(&mut input)?;
+    if input.trim() == name {
         return Ok(());
     }
     Err(fail(
@@ -106,7 +106,7 @@ fn confirm(layout: &Layout) -> Result<()> {
 
 /// Returns the names of the entries in the data directory that belong to this node. The directory may also
 /// hold other things, such as a backup target.
-fn own_entries(layout: &Layout) -> BTreeSet<String> {
+fn entries_to_delete(layout: &Layout) -> BTreeSet<String> {
     let current = layout.processes().into_iter().map(|process| process.name);
     // Processes that are no longer in the spec are found by their log and configuration files. Empty names
     // and names with a leading dot are excluded, because they could refer to the data directory or its
@@ -120,12 +120,12 @@ fn own_entries(layout: &Layout) -> BTreeSet<String> {
         former.filter(|name| !name.is_empty() && !name.starts_with('.') && layout.conf(name).exists());
     // Keep `shared/` if its volumes may belong to other machines: in a restore drill, on a node that has an
     // address for peers, or if it is a separate mount.
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    let may_be_production = hearth_node::pki::is_drill(layout) && layout.shared().join("volumes").exists();
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    let may_be_production = hearth_node::pki::is_drill(layout) && layout.shared_dir().join("volumes").exists();
     let is_local = !may_be_production
         && layout.spec.address.is_none()
-        && device(&layout.shared()) == device(&layout.data);
-    let fixed = ENTRIES.iter().copied().chain(is_local.then_some("shared"));
+        && device(&layout.shared_dir()) == device(&layout.data);
+    let fixed = FIXED_ENTRIES.iter().copied().chain(is_local.then_some("shared"));
     fixed.map(str::to_owned).chain(current).chain(former).collect()
 }
 
@@ -138,12 +138,12 @@ fn remove(path: &Path) -> io::Result<()> {
         }
         return fs::read_dir(path)?.try_for_each(|entry| remove(&entry?.path()));
     }
-    let removed = if path.is_dir() {
+    let result = if path.is_dir() {
         fs::remove_dir_all(path)
     } else {
         fs::remove_file(path)
     };
-    match removed {
+    match result {
         // A mount point is emptied but cannot be removed (`ResourceBusy`).
         Err(error)
             if matches!(
@@ -153,7 +153,7 @@ fn remove(path: &Path) -> io::Result<()> {
         {
             Ok(())
         }
-        removed => removed,
+        result => result,
     }
 }
 
@@ -181,21 +181,21 @@ mod tests {
     #[test]
     fn backup_repositories_and_the_targets_of_links_are_kept() {
         let data = tempfile::tempdir().unwrap();
-        let kept = [
+        let preserved = [
             "own/deep/backups/repository.json",
             "own/deep/backups/chunks/1",
             "outside/repository.json",
             "outside/file",
         ];
         let deleted = ["own/file", "own/deep/file", "own/disks/file"];
-        for file in kept.iter().chain(&deleted) {
+        for file in preserved.iter().chain(&deleted) {
             write(&data.path().join(file), "");
         }
         let link = data.path().join("own/link");
         std::os::unix::fs::symlink(data.path().join("outside"), &link).unwrap();
         remove(&data.path().join("own")).unwrap();
         assert!(!link.is_symlink());
-        for file in kept {
+        for file in preserved {
             assert!(data.path().join(file).exists(), "{file}");
         }
         for file in deleted {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_former_process_is_known_by_its_log_and_its_configuration() {
+    fn a_former_process_is_identified_by_its_log_and_configuration() {
         let data = tempfile::tempdir().unwrap();
         let layout = node(data.path());
         // The last three would name the data directory or its parent.
@@ -214,7 +214,7 @@ mod tests {
         }
         write(&layout.log("photos"), "");
         write(&layout.conf("notes"), "");
-        let entries = own_entries(&layout);
+        let entries = entries_to_delete(&layout);
         assert!(entries.contains("former"));
         for name in ["", ".", "..", "photos", "notes"] {
             assert!(!entries.contains(name), "`{name}`");
@@ -225,12 +225,12 @@ mod tests {
     fn shared_volumes_are_kept_if_they_may_be_another_machines() {
         let data = tempfile::tempdir().unwrap();
         let layout = node(data.path());
-        let deletes_shared = |layout: &Layout| own_entries(layout).contains("shared");
+        let deletes_shared = |layout: &Layout| entries_to_delete(layout).contains("shared");
         assert!(
             !deletes_shared(&layout),
             "a `shared/` whose device is unknown must be kept"
         );
-        write(&layout.shared().join("volumes/disk"), "");
+        write(&layout.shared_dir().join("volumes/disk"), "");
         assert!(deletes_shared(&layout));
 
         let mut with_peers = layout.clone();

@@ -9,28 +9,28 @@ use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use nix::sys::signal::Signal;
 
-use super::down::wait_gone;
+use super::down::wait_for_exit;
 use super::layout::Layout;
 use super::supervisor;
 use crate::failure::fail;
 use crate::output::Progress;
-use crate::processes::Known;
+use crate::processes::ProcessHandle;
 
-const STOP_LIMIT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a process may take to exit during a restart before it is killed.
-const PROCESS_STOP_LIMIT: Duration = Duration::from_secs(30);
-const REISSUE_LIMIT: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(500);
+const RESTART_STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const REISSUE_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Stops the supervisor and every process. Guests keep running.
 pub(crate) async fn stop(layout: &Layout) -> Result<()> {
     let processes = layout.processes().into_iter().rev().map(|process| process.name);
     for name in std::iter::once("supervisor".to_owned()).chain(processes) {
-        let Some(process) = Known::from_file(&layout.pid_file(&name)) else {
+        let Some(process) = ProcessHandle::from_file(&layout.pid_file(&name)) else {
             continue;
         };
         process.signal(Signal::SIGTERM);
-        if !wait_gone(process, STOP_LIMIT).await {
+        if !wait_for_exit(process, STOP_TIMEOUT).await {
             let message = format!("{name} (pid {}) does not stop", process.pid);
             return Err(fail(
                 ErrorKind::FailedPrecondition,
@@ -45,15 +45,15 @@ pub(crate) async fn stop(layout: &Layout) -> Result<()> {
 /// Restarts these processes one at a time, so that HA guests keep their lease.
 pub(super) async fn restart(layout: &Layout, processes: &[hearth_node::Process]) -> Result<()> {
     supervisor::start(layout)?;
-    let has_units = super::systemd::runs_processes(layout);
+    let has_units = super::systemd::runs_per_process_units(layout);
     for process in processes {
         crate::output::note(format!("restarting {}", process.name));
         if has_units {
             super::systemd::restart(process)?;
-        } else if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
+        } else if let Some(running) = ProcessHandle::from_file(&layout.pid_file(&process.name)) {
             // The supervisor restarts the process when it exits.
             running.signal(Signal::SIGTERM);
-            if !wait_gone(running, PROCESS_STOP_LIMIT).await {
+            if !wait_for_exit(running, RESTART_STOP_TIMEOUT).await {
                 running.signal(Signal::SIGKILL);
             }
         }
@@ -80,10 +80,10 @@ pub(crate) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
         return Ok(());
     }
     supervisor::start(layout)?;
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut progress = Progress::new();
     while is_lapsed() {
-        if begin.elapsed() > REISSUE_LIMIT {
+        if started.elapsed() > REISSUE_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
                 "this node's certificates are not valid at its time or address, and the cluster has not replaced them",
@@ -94,7 +94,7 @@ pub(crate) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
             ));
         }
         progress.show("waiting for the cluster to replace this node's certificates");
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

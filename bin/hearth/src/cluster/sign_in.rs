@@ -18,11 +18,11 @@ use crate::output::note;
 
 const ADMINISTRATOR: &str = "admin";
 /// The project that commands use when none is specified.
-pub(crate) const PROJECT: &str = "default";
+pub(crate) const DEFAULT_PROJECT: &str = "default";
 /// Gives about 142 bits of entropy.
 const PASSWORD_LENGTH: usize = 24;
 /// How long the services may take to accept a new session.
-const SPREAD: Duration = Duration::from_secs(20);
+const SESSION_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the path of the file that stores the administrator's username and password.
 pub(crate) fn credentials_file(layout: &Layout) -> PathBuf {
@@ -39,24 +39,24 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
         return Ok(false);
     }
     let aegis = AegisClient::new(&layout.url(roles::AEGIS), &layout.pki("ca.crt"))?;
-    let password = password(layout)?;
-    let Some(session) = session(layout, &aegis, &password).await? else {
+    let password = load_or_create_password(layout)?;
+    let Some(session) = sign_in_or_bootstrap(layout, &aegis, &password).await? else {
         note(
             "the administrator's password was changed: sign in with `hearth login`, or replace a lost one with `hearth iam recover-admin`",
         );
         return Ok(false);
     };
-    context.save_cluster(&settings(layout, Some(session)))?;
-    project(context).await?;
-    wait_until_known(layout, context).await?;
+    context.save_cluster(&context_settings(layout, Some(session)))?;
+    ensure_default_project(context).await?;
+    wait_until_authorized(layout, context).await?;
     Ok(true)
 }
 
 /// Returns the context settings that point to this node's services.
-pub(crate) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
+pub(crate) fn context_settings(layout: &Layout, session: Option<Session>) -> Settings {
     // A witness neither runs nor relays these services, so it uses its peers' endpoints.
     let is_witness = layout.spec.roles.contains(&hearth_node::RoleSet::Witness);
-    let nearest = |port| {
+    let service_url = |port| {
         let peers = layout
             .endpoints(port)
             .into_iter()
@@ -70,18 +70,18 @@ pub(crate) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
     };
     Settings {
         aegis: layout.url(roles::AEGIS),
-        plasmavmc: nearest(roles::PLASMAVMC),
+        plasmavmc: service_url(roles::PLASMAVMC),
         flashdns: Some(layout.url(roles::FLASHDNS_API)),
-        flaredb: Some(nearest(roles::FLAREDB_GATEWAY)),
+        flaredb: Some(service_url(roles::FLAREDB_GATEWAY)),
         ca: layout.pki("ca.crt"),
-        project: PROJECT.to_owned(),
+        project: DEFAULT_PROJECT.to_owned(),
         session,
     }
 }
 
 /// Returns the password from the credentials file, generating it if the file does not exist. The password is
 /// stored before it is used, so an interrupted start can be repeated.
-fn password(layout: &Layout) -> Result<String> {
+fn load_or_create_password(layout: &Layout) -> Result<String> {
     let path = credentials_file(layout);
     if path.exists() {
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
@@ -98,7 +98,7 @@ fn password(layout: &Layout) -> Result<String> {
 
 /// Signs in as the administrator. If that is refused, tries to create the administrator with the bootstrap
 /// token. Returns `None` if Aegis refuses that too.
-async fn session(layout: &Layout, aegis: &AegisClient, password: &str) -> Result<Option<Session>> {
+async fn sign_in_or_bootstrap(layout: &Layout, aegis: &AegisClient, password: &str) -> Result<Option<Session>> {
     let request = SessionRequest {
         username: ADMINISTRATOR.to_owned(),
         password: password.to_owned(),
@@ -141,13 +141,13 @@ async fn session(layout: &Layout, aegis: &AegisClient, password: &str) -> Result
     Ok(Some(Session::new(tokens, SystemTime::now())))
 }
 
-async fn project(context: &Context) -> Result<()> {
+async fn ensure_default_project(context: &Context) -> Result<()> {
     let aegis = context.aegis().await?;
     let projects = aegis.projects().await.context("cannot list the projects")?;
-    if projects.iter().any(|p| p.name.to_string() == PROJECT) {
+    if projects.iter().any(|p| p.name.to_string() == DEFAULT_PROJECT) {
         return Ok(());
     }
-    let name = PROJECT.parse().context("the project's name")?;
+    let name = DEFAULT_PROJECT.parse().context("the project's name")?;
     match aegis
         .create_project(&NewProject {
             name,
@@ -167,7 +167,7 @@ async fn project(context: &Context) -> Result<()> {
 
 /// Waits until a service accepts the new session. Each service authorizes from its own copy of the policy,
 /// which briefly lags behind Aegis.
-async fn wait_until_known(layout: &Layout, context: &Context) -> Result<()> {
+async fn wait_until_authorized(layout: &Layout, context: &Context) -> Result<()> {
     let request = async || {
         if layout.spec.runs("plasmavmc") {
             context.plasmavmc().await?.list_images().await?;
@@ -178,11 +178,11 @@ async fn wait_until_known(layout: &Layout, context: &Context) -> Result<()> {
         }
         anyhow::Ok(())
     };
-    let begin = Instant::now();
+    let started = Instant::now();
     loop {
         match request().await {
             Ok(()) => return Ok(()),
-            Err(_) if begin.elapsed() < SPREAD => tokio::time::sleep(Duration::from_millis(100)).await,
+            Err(_) if started.elapsed() < SESSION_PROPAGATION_TIMEOUT => tokio::time::sleep(Duration::from_millis(100)).await,
             Err(error) => {
                 return Err(error).context("the services do not accept the administrator's session");
             }

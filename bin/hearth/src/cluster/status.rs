@@ -17,10 +17,10 @@ use super::{control, health};
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Output, Row, bytes, note};
-use crate::processes::Known;
+use crate::processes::ProcessHandle;
 
 /// Timeout for a request to Chainfire or to an agent.
-const LIMIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The current state of one process.
 #[derive(Debug, Serialize)]
@@ -73,7 +73,7 @@ impl Row for ProcessStatus {
                 .map_or_else(|| self.name.clone(), |node| format!("{node}/{}", self.name)),
             state.to_owned(),
             self.pid.map_or_else(|| "-".to_owned(), |p| p.to_string()),
-            self.uptime_s.map_or_else(|| "-".to_owned(), duration),
+            self.uptime_s.map_or_else(|| "-".to_owned(), format_duration),
             self.memory_bytes
                 .map_or_else(|| "-".to_owned(), |b| bytes(b >> 20 << 20)),
             self.version.clone().unwrap_or_else(|| "-".to_owned()),
@@ -83,7 +83,7 @@ impl Row for ProcessStatus {
     }
 }
 
-fn duration(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..=119 => format!("{seconds}s"),
         120..=7199 => format!("{}m", seconds / 60),
@@ -107,7 +107,7 @@ impl Prober {
             Some(identity.clone()),
         )?;
         Ok(Prober {
-            probe: Probe::of(layout)?,
+            probe: Probe::from_layout(layout)?,
             chainfire,
             identity,
         })
@@ -124,34 +124,34 @@ impl Prober {
     /// Returns the number of reachable Chainfire members and the total. Uses the live member list, because
     /// nodes may have joined or left since this node's configuration was written. Returns `None` if this node
     /// has no address or the list is unavailable.
-    pub(super) async fn listed_members(&self, layout: &Layout) -> Option<(usize, usize)> {
+    pub(super) async fn count_members(&self, layout: &Layout) -> Option<(usize, usize)> {
         layout.spec.address?;
-        let listed = self.chainfire.with_deadline(LIMIT).member_list().await.ok()?;
-        let addresses = ClientConfig::new(listed.iter().filter_map(Member::client_address));
-        let answers = Client::connect(&addresses, Some(self.identity.clone()))
+        let members = self.chainfire.with_deadline(REQUEST_TIMEOUT).member_list().await.ok()?;
+        let addresses = ClientConfig::new(members.iter().filter_map(Member::client_address));
+        let responses = Client::connect(&addresses, Some(self.identity.clone()))
             .ok()?
             .status()
             .await;
         Some((
-            answers.iter().filter(|(_, answer)| answer.is_ok()).count(),
-            listed.len(),
+            responses.iter().filter(|(_, response)| response.is_ok()).count(),
+            members.len(),
         ))
     }
 
     /// Adds the Raft role, term and revision to the rows of the local Chainfire members.
-    async fn describe_members(&self, layout: &Layout, all: &mut [ProcessStatus]) {
-        let is_ready = |member: &Process| all.iter().any(|row| row.ready && row.name == member.name);
+    async fn describe_members(&self, layout: &Layout, rows: &mut [ProcessStatus]) {
+        let is_ready = |member: &Process| rows.iter().any(|row| row.ready && row.name == member.name);
         if !layout.processes_of("chainfire").iter().any(is_ready) {
             return;
         }
         let members = self.chainfire.status().await;
         let configured = (
-            members.iter().filter(|(_, answer)| answer.is_ok()).count(),
+            members.iter().filter(|(_, response)| response.is_ok()).count(),
             members.len(),
         );
-        let (answering, expected) = self.listed_members(layout).await.unwrap_or(configured);
-        for (endpoint, answer) in members {
-            let Ok(status) = answer else { continue };
+        let (reachable, total) = self.count_members(layout).await.unwrap_or(configured);
+        for (endpoint, response) in members {
+            let Ok(status) = response else { continue };
             let role = match status.leader {
                 0 => "no leader",
                 leader if leader == status.id => "leader",
@@ -161,12 +161,12 @@ impl Prober {
             let port = endpoint
                 .strip_prefix("127.0.0.1:")
                 .and_then(|port| port.parse::<u16>().ok());
-            if let Some(row) = all
+            if let Some(row) = rows
                 .iter_mut()
                 .find(|row| port.is_some() && row.ports.first().copied() == port && row.ready)
             {
                 row.detail = format!(
-                    "{role}, term {}, revision {}, {answering} of {expected} members reachable",
+                    "{role}, term {}, revision {}, {reachable} of {total} members reachable",
                     status.raft_term, status.revision
                 );
             }
@@ -179,7 +179,7 @@ impl Prober {
 async fn describe_agents(layout: &Layout, rows: &mut [ProcessStatus]) {
     for agent in layout.processes_of("agent") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == agent.name) {
-            match monitor_probe::control::is_registered(&layout.control_socket(&agent.name), LIMIT).await {
+            match monitor_probe::control::is_registered(&layout.control_socket(&agent.name), REQUEST_TIMEOUT).await {
                 Ok(None | Some(true)) => {}
                 Ok(Some(false)) => "not registered".clone_into(&mut row.detail),
                 Err(error) => row.detail = format!("not registered, or not responding: {error}"),
@@ -192,7 +192,7 @@ async fn describe_guards(layout: &Layout, rows: &mut [ProcessStatus]) {
     for guard in layout.processes_of("guard") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == guard.name) {
             row.detail = match control::guard_status(&layout.control_socket(&guard.name)).await {
-                Ok(status) => status.standing.line(),
+                Ok(status) => status.fencing.summary(),
                 Err(error) => format!("{error:#}"),
             };
         }
@@ -232,14 +232,14 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
 }
 
 fn describe_node(layout: &Layout) {
-    let supervisor = Known::from_file(&layout.pid_file("supervisor"));
-    let units = super::systemd::Units::of(layout);
-    let files = layout.data.join("log").display().to_string();
+    let supervisor = ProcessHandle::from_file(&layout.pid_file("supervisor"));
+    let units = super::systemd::Units::for_node(layout);
+    let log_dir = layout.data.join("log").display().to_string();
     let (manager, logs) = match (supervisor, units) {
-        (Some(known), Some(units)) if units.is_active() => {
-            (format!("supervisor: pid {} in {}", known.pid, units.name), files)
+        (Some(process), Some(units)) if units.is_active() => {
+            (format!("supervisor: pid {} in {}", process.pid, units.name), log_dir)
         }
-        (Some(known), _) => (format!("supervisor: pid {}", known.pid), files),
+        (Some(process), _) => (format!("supervisor: pid {}", process.pid), log_dir),
         (None, Some(units)) if units.is_active() => {
             (format!("run by {}", units.name), "in the journal".to_owned())
         }
@@ -262,22 +262,22 @@ fn describe_node(layout: &Layout) {
 /// Prints only this machine's processes. Fails if one is not ready, so that scripts can poll the command.
 async fn run_local(layout: &Layout, out: Output) -> Result<()> {
     let prober = Prober::new(layout)?;
-    let mut all = prober.processes(layout, &layout.processes()).await;
-    describe_agents(layout, &mut all).await;
-    prober.describe_members(layout, &mut all).await;
-    out.list(&all)?;
+    let mut rows = prober.processes(layout, &layout.processes()).await;
+    describe_agents(layout, &mut rows).await;
+    prober.describe_members(layout, &mut rows).await;
+    out.list(&rows)?;
     describe_node(layout);
-    let down: Vec<&str> = all.iter().filter(|p| !p.ready).map(|p| p.name.as_str()).collect();
-    if down.is_empty() {
+    let not_ready: Vec<&str> = rows.iter().filter(|p| !p.ready).map(|p| p.name.as_str()).collect();
+    if not_ready.is_empty() {
         return Ok(());
     }
     Err(fail(
         ErrorKind::Unavailable,
         format!(
             "{} of {} services are not ready: {}",
-            down.len(),
-            all.len(),
-            down.join(", ")
+            not_ready.len(),
+            rows.len(),
+            not_ready.join(", ")
         ),
         format!(
             "`hearth up` starts them; their logs are in {}",

@@ -10,20 +10,20 @@ use plasmavmc_client::startup::StopReport;
 use super::layout::Layout;
 use super::{control, supervisor};
 use crate::output::Progress;
-use crate::processes::{Known, that_use};
+use crate::processes::{ProcessHandle, processes_using_dir};
 
 const RETRIES: usize = 2;
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Stops the guests of all agents concurrently and prints the results. The per-guest timeout applies to VMs
 /// that have no shutdown timeout of their own; `deadline` applies to all guests together.
-pub(super) async fn run(layout: &Layout, guest_s: u64, deadline: Instant, progress: &mut Progress) {
+pub(super) async fn run(layout: &Layout, guest_timeout_s: u64, deadline: Instant, progress: &mut Progress) {
     let stops = layout.processes_of("agent").into_iter().map(|agent| async move {
-        let mut report = attempt(layout, &agent.name, guest_s, deadline).await;
+        let mut report = try_stop_guests(layout, &agent.name, guest_timeout_s, deadline).await;
         // Retry, because an agent may exit, hang or be restarted at any point.
         for _ in 0..RETRIES {
             if report.is_err() {
-                report = attempt(layout, &agent.name, guest_s, deadline).await;
+                report = try_stop_guests(layout, &agent.name, guest_timeout_s, deadline).await;
             }
         }
         (agent.name, report)
@@ -31,7 +31,7 @@ pub(super) async fn run(layout: &Layout, guest_s: u64, deadline: Instant, progre
     for (agent, report) in join_all(stops).await {
         let lines = report.map_or_else(
             |error| vec![format!("cannot stop its guests: {error:#}")],
-            |report| describe(&report),
+            |report| report_lines(&report),
         );
         for line in lines {
             progress.done(format!("{agent}: {line}"));
@@ -40,8 +40,8 @@ pub(super) async fn run(layout: &Layout, guest_s: u64, deadline: Instant, progre
 }
 
 /// Asks the agent to stop its guests. If the agent is or becomes unresponsive, stops them without it.
-async fn attempt(layout: &Layout, agent: &str, guest_s: u64, deadline: Instant) -> Result<StopReport> {
-    let left_s = || deadline.saturating_duration_since(Instant::now()).as_secs() + 1;
+async fn try_stop_guests(layout: &Layout, agent: &str, guest_timeout_s: u64, deadline: Instant) -> Result<StopReport> {
+    let remaining_s = || deadline.saturating_duration_since(Instant::now()).as_secs() + 1;
     let socket = layout.control_socket(agent);
     let unresponsive = async {
         while control::responds(&socket).await {
@@ -49,34 +49,34 @@ async fn attempt(layout: &Layout, agent: &str, guest_s: u64, deadline: Instant) 
         }
     };
     tokio::select! {
-        report = control::stop_guests(&socket, guest_s, left_s()) => if report.is_ok() || control::responds(&socket).await {
+        report = control::stop_guests(&socket, guest_timeout_s, remaining_s()) => if report.is_ok() || control::responds(&socket).await {
             return report;
         },
         () = unresponsive => {}
     }
-    if that_use(&layout.state(agent)).is_empty() {
+    if processes_using_dir(&layout.state_dir(agent)).is_empty() {
         return Ok(StopReport::default());
     }
     // Kill a hung agent first, because it holds the lock on its state directory.
-    if let Some(hung) = Known::from_file(&layout.pid_file(agent)) {
+    if let Some(hung) = ProcessHandle::from_file(&layout.pid_file(agent)) {
         hung.signal(nix::sys::signal::Signal::SIGKILL);
-        super::down::wait_gone(hung, PROBE_INTERVAL).await;
+        super::down::wait_for_exit(hung, PROBE_INTERVAL).await;
     }
-    without_agent(layout, agent, guest_s, left_s()).await
+    stop_without_agent(layout, agent, guest_timeout_s, remaining_s()).await
 }
 
-async fn without_agent(layout: &Layout, agent: &str, guest_s: u64, total_s: u64) -> Result<StopReport> {
+async fn stop_without_agent(layout: &Layout, agent: &str, guest_timeout_s: u64, total_timeout_s: u64) -> Result<StopReport> {
     // Prefer the configuration that the agent last ran with, because a mistake in the node spec may be the
     // reason that it is down.
-    let last =
+    let last_config =
         Some(layout.running_config(agent)).filter(|file| file.metadata().is_ok_and(|file| file.len() > 0));
-    let mut command = std::process::Command::new(supervisor::hearthd()?);
+    let mut command = std::process::Command::new(supervisor::hearthd_path()?);
     command
         .args(["stop-guests", "--config"])
-        .arg(last.unwrap_or_else(|| layout.conf(agent)))
+        .arg(last_config.unwrap_or_else(|| layout.conf(agent)))
         .args([
-            format!("--guest-timeout={guest_s}"),
-            format!("--timeout={total_s}"),
+            format!("--guest-timeout={guest_timeout_s}"),
+            format!("--timeout={total_timeout_s}"),
         ])
         .stdin(Stdio::null());
     let output = tokio::task::spawn_blocking(move || command.output())
@@ -96,7 +96,7 @@ async fn without_agent(layout: &Layout, agent: &str, guest_s: u64, total_s: u64)
     Ok(report)
 }
 
-fn describe(report: &StopReport) -> Vec<String> {
+fn report_lines(report: &StopReport) -> Vec<String> {
     let stopped = report.stopped.len();
     let mut lines = Vec::from_iter((stopped > 0).then(|| format!("{stopped} guests shut down")));
     lines.extend(

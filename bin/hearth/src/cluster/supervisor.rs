@@ -16,21 +16,21 @@ use super::systemd::Units;
 use crate::cli::TOKEN_VARIABLE;
 use crate::failure::fail;
 use crate::output::{Progress, note};
-use crate::processes::{Known, holder_of};
+use crate::processes::{ProcessHandle, port_holder};
 
 /// How long all services may take to become ready.
-pub(super) const READY_LIMIT: Duration = Duration::from_secs(180);
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a joined node waits for its FlareDB store if all other processes are ready.
-const DATABASE_LIMIT: Duration = Duration::from_secs(30);
-const REGISTRATION_LIMIT: Duration = Duration::from_secs(60);
-pub(super) const POLL: Duration = Duration::from_millis(200);
+const FLAREDB_STORE_TIMEOUT: Duration = Duration::from_secs(30);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of log lines shown for a process that does not become ready.
 const LOG_LINES: usize = 12;
 
 /// Starts the node's systemd units or, if it has none, a detached supervisor. A supervisor that is already
 /// running reloads its list of processes instead.
 pub(crate) fn start(layout: &Layout) -> Result<()> {
-    if let Some(running) = Known::from_file(&layout.pid_file("supervisor")) {
+    if let Some(running) = ProcessHandle::from_file(&layout.pid_file("supervisor")) {
         if supervisor_follows_spec(&layout.data) {
             let request = layout.data.join(RELOAD_FILE);
             std::fs::write(&request, "").context("cannot ask the supervisor to reload")?;
@@ -38,8 +38,8 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
             running.signal(nix::sys::signal::Signal::SIGCHLD);
             // The supervisor removes the file when the reload begins. Wait only briefly, because a supervisor
             // that is still starting does this later.
-            let begin = Instant::now();
-            while request.exists() && begin.elapsed() < Duration::from_secs(1) {
+            let started = Instant::now();
+            while request.exists() && started.elapsed() < Duration::from_secs(1) {
                 std::thread::sleep(Duration::from_millis(20));
             }
             return Ok(());
@@ -47,26 +47,26 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
         // The supervisor of release 0.1.0 cannot reload, so replace it. Its processes keep running, and the
         // new supervisor adopts them.
         running.signal(nix::sys::signal::Signal::SIGKILL);
-        let begin = Instant::now();
-        while running.is_alive() && begin.elapsed() < Duration::from_secs(5) {
+        let started = Instant::now();
+        while running.is_alive() && started.elapsed() < Duration::from_secs(5) {
             std::thread::sleep(Duration::from_millis(20));
         }
     }
-    let adopted = layout
+    let has_running_processes = layout
         .processes()
         .iter()
-        .any(|p| Known::from_file(&layout.pid_file(&p.name)).is_some());
+        .any(|p| ProcessHandle::from_file(&layout.pid_file(&p.name)).is_some());
     // Processes that outlived their supervisor legitimately hold their ports, and the new supervisor adopts
     // them.
-    if !adopted {
-        ports_are_free(layout)?;
+    if !has_running_processes {
+        check_ports_are_free(layout)?;
     }
-    if let Some(units) = Units::of(layout)
+    if let Some(units) = Units::for_node(layout)
         && units.start()?
     {
         return Ok(());
     }
-    let program = hearthd()?;
+    let program = hearthd_path()?;
     let log = File::options()
         .create(true)
         .append(true)
@@ -85,10 +85,10 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Returns the path of the `hearthd` binary, which is installed next to this executable.
-pub(crate) fn hearthd() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find the path of this executable")?;
-    let program = own.with_file_name("hearthd");
+/// Returns the path of the `hearthd_path` binary, which is installed next to this executable.
+pub(crate) fn hearthd_path() -> Result<PathBuf> {
+    let current_exe = std::env::current_exe().context("cannot find the path of this executable")?;
+    let program = current_exe.with_file_name("hearthd");
     if program.exists() {
         return Ok(program);
     }
@@ -105,15 +105,15 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
 
 /// Waits until the cluster lists this node with its current settings, so that the next command can use them.
 pub(crate) async fn wait_registered(layout: &Layout) {
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut progress = Progress::new();
     for agent in layout.processes_of("agent") {
         while super::control::is_registered(&layout.control_socket(&agent.name)).await == Some(false) {
-            if begin.elapsed() > REGISTRATION_LIMIT {
+            if started.elapsed() > REGISTRATION_TIMEOUT {
                 return progress.done("warning: this node has not registered yet; `hearth status` shows why");
             }
             progress.show("waiting for this node to register");
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -121,48 +121,48 @@ pub(crate) async fn wait_registered(layout: &Layout) {
 /// Waits until these processes are ready.
 pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<()> {
     let prober = Prober::new(layout)?;
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut progress = Progress::new();
-    let units = Units::of(layout);
+    let units = Units::for_node(layout);
     let mut reported = vec![];
     loop {
-        let round = Instant::now();
-        let all = prober.processes(layout, processes).await;
-        for part in all.iter().filter(|p| p.ready) {
-            if !reported.contains(&part.name) {
-                progress.done(format!("  {:<15} ready", part.name));
-                reported.push(part.name.clone());
+        let poll_started = Instant::now();
+        let statuses = prober.processes(layout, processes).await;
+        for process in statuses.iter().filter(|p| p.ready) {
+            if !reported.contains(&process.name) {
+                progress.done(format!("  {:<15} ready", process.name));
+                reported.push(process.name.clone());
             }
         }
-        let waiting: Vec<&ProcessStatus> = all.iter().filter(|p| !p.ready).collect();
+        let waiting: Vec<&ProcessStatus> = statuses.iter().filter(|p| !p.ready).collect();
         if waiting.is_empty() {
             return Ok(());
         }
         // In a cluster that an earlier release created, FlareDB accepts the stores of other machines only
         // once the first machine is set up for them. Do not fail a joined node if only its store is not
         // ready.
-        let is_rest_ready = waiting.iter().all(|part| part.name == "flaredb-1");
-        if layout.spec.joined && is_rest_ready && begin.elapsed() > DATABASE_LIMIT {
+        let only_store_is_waiting = waiting.iter().all(|process| process.name == "flaredb-1");
+        if layout.spec.joined && only_store_is_waiting && started.elapsed() > FLAREDB_STORE_TIMEOUT {
             drop(progress);
             note("FlareDB has not accepted this node's store yet; check `hearth db status`");
             return Ok(());
         }
-        let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some()
+        let supervised = ProcessHandle::from_file(&layout.pid_file("supervisor")).is_some()
             || units.as_ref().is_some_and(Units::is_active);
-        if begin.elapsed() > READY_LIMIT || (!supervised && begin.elapsed() > Duration::from_secs(5)) {
+        if started.elapsed() > READY_TIMEOUT || (!supervised && started.elapsed() > Duration::from_secs(5)) {
             drop(progress);
-            return Err(not_ready(layout, &waiting, supervised));
+            return Err(report_not_ready(layout, &waiting, supervised));
         }
         let names: Vec<&str> = waiting.iter().map(|p| p.name.as_str()).collect();
         progress.show(format!("waiting for {}", names.join(", ")));
         // Scale the interval with the time that a poll takes, so that on a slow machine polling does not
         // starve the services.
-        tokio::time::sleep((4 * round.elapsed()).clamp(POLL, 25 * POLL)).await;
+        tokio::time::sleep((4 * poll_started.elapsed()).clamp(POLL_INTERVAL, 25 * POLL_INTERVAL)).await;
     }
 }
 
 /// Prints the ends of the relevant logs, and returns the error for the processes that are not ready.
-fn not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> anyhow::Error {
+fn report_not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> anyhow::Error {
     let mut logs: Vec<String> = waiting.iter().take(3).map(|p| p.name.clone()).collect();
     if !supervised {
         logs.insert(0, "supervisor".to_owned());
@@ -176,25 +176,25 @@ fn not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> a
             note(format!("  | {line}"));
         }
     }
-    if Units::of(layout).is_some() {
+    if Units::for_node(layout).is_some() {
         note("--- more is in `journalctl -u 'hearth*'`");
     }
-    let why: Vec<String> = waiting
+    let reasons: Vec<String> = waiting
         .iter()
         .map(|p| format!("{} ({})", p.name, p.detail))
         .collect();
     fail(
         ErrorKind::Unavailable,
-        format!("some services did not become ready: {}", why.join(", ")),
+        format!("some services did not become ready: {}", reasons.join(", ")),
         "see the logs above; `hearth doctor` checks for common causes; `hearth up` retries",
     )
 }
 
 /// Fails if a port that the node needs is in use.
-pub(crate) fn ports_are_free(layout: &Layout) -> Result<()> {
+pub(crate) fn check_ports_are_free(layout: &Layout) -> Result<()> {
     for process in layout.processes() {
         for port in &process.ports {
-            if let Some(holder) = holder_of(*port) {
+            if let Some(holder) = port_holder(*port) {
                 return Err(fail(
                     ErrorKind::FailedPrecondition,
                     format!(

@@ -11,19 +11,19 @@ use hearth_types::ErrorKind;
 
 use super::layout::Layout;
 use crate::failure::fail;
-use crate::processes::Known;
+use crate::processes::ProcessHandle;
 
-pub(super) const SERVICE: &str = "hearth.service";
-pub(super) const GUESTS: &str = "hearth-guests.service";
-const TARGET: &str = "hearth.target";
-const TARGET_STARTER: &str = "hearth-units.service";
+pub(super) const SERVICE_UNIT: &str = "hearth.service";
+pub(super) const GUESTS_UNIT: &str = "hearth-guests.service";
+const TARGET_UNIT: &str = "hearth.target";
+const TARGET_STARTER_UNIT: &str = "hearth-units.service";
 /// If this variable is set, the units are ignored. The first-boot script sets it: the units are ordered after
 /// that script, so it must not wait for them.
 const BYPASS_VARIABLE: &str = "HEARTH_NO_SYSTEMD";
 /// The script that BusyBox's init runs on a bare-metal node.
-const METAL_START: &str = "/etc/hearth/start";
+const METAL_START_SCRIPT: &str = "/etc/hearth/start";
 
-pub(super) fn is_init() -> bool {
+pub(super) fn is_init_system() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
@@ -72,22 +72,22 @@ pub(super) struct Units {
 impl Units {
     /// Returns the units that run this node, or `None` if there are none or they are for another data
     /// directory.
-    pub(super) fn of(layout: &Layout) -> Option<Self> {
+    pub(super) fn for_node(layout: &Layout) -> Option<Self> {
         // A restore ignores the units, because it starts the services in stages under its own supervisor.
-        if !is_init()
+        if !is_init_system()
             || std::env::var_os(BYPASS_VARIABLE).is_some()
             || layout.data.join(RESTORING_FILE).exists()
         {
             return None;
         }
-        let is_target = !is_active(SERVICE) && (is_active(TARGET) || is_enabled(TARGET));
+        let is_target = !is_active(SERVICE_UNIT) && (is_active(TARGET_UNIT) || is_enabled(TARGET_UNIT));
         let command = property(
-            if is_target { "hearth@any.service" } else { SERVICE },
+            if is_target { "hearth@any.service" } else { SERVICE_UNIT },
             "ExecStart",
         );
         let word_after = |marker| command.split_once(marker)?.1.split(' ').next().map(PathBuf::from);
         let units = Self {
-            name: if is_target { TARGET } else { SERVICE },
+            name: if is_target { TARGET_UNIT } else { SERVICE_UNIT },
             program: word_after("path=")?,
         };
         (word_after(" --data-dir ")?.canonicalize().ok()? == layout.data.canonicalize().ok()?)
@@ -95,14 +95,14 @@ impl Units {
     }
 
     pub(super) fn is_per_process(&self) -> bool {
-        self.name == TARGET
+        self.name == TARGET_UNIT
     }
 
     pub(super) fn is_active(&self) -> bool {
         is_active(if self.is_per_process() {
-            TARGET_STARTER
+            TARGET_STARTER_UNIT
         } else {
-            SERVICE
+            SERVICE_UNIT
         })
     }
 
@@ -110,9 +110,9 @@ impl Units {
     /// is not met.
     pub(super) fn start(&self) -> Result<bool> {
         let was_active = self.is_active();
-        systemctl(&["start", self.name, GUESTS])?;
+        systemctl(&["start", self.name, GUESTS_UNIT])?;
         if was_active && self.is_per_process() {
-            systemctl(&["restart", TARGET_STARTER])?;
+            systemctl(&["restart", TARGET_STARTER_UNIT])?;
         }
         Ok(self.is_active())
     }
@@ -121,7 +121,7 @@ impl Units {
     pub(super) fn stop(&self) -> Result<()> {
         // If the guests unit is deactivating, this process is its `ExecStop` command. The other units wait
         // for that command, so stopping them from here would deadlock.
-        if property(GUESTS, "ActiveState") == "deactivating" {
+        if property(GUESTS_UNIT, "ActiveState") == "deactivating" {
             return Ok(());
         }
         systemctl(&["stop", self.name]).map(drop)
@@ -138,40 +138,40 @@ pub(super) fn restart(process: &Process) -> Result<()> {
 }
 
 /// Returns whether the node is running with one unit per process.
-pub(super) fn runs_processes(layout: &Layout) -> bool {
-    Units::of(layout).is_some_and(|units| units.is_per_process() && units.is_active())
+pub(super) fn runs_per_process_units(layout: &Layout) -> bool {
+    Units::for_node(layout).is_some_and(|units| units.is_per_process() && units.is_active())
 }
 
 /// Returns whether a supervisor is running outside `hearth.service`.
 pub(super) fn has_unmanaged_supervisor(layout: &Layout) -> bool {
-    Known::from_file(&layout.pid_file("supervisor"))
-        .is_some_and(|supervisor| supervisor.pid.to_string() != property(SERVICE, "MainPID"))
+    ProcessHandle::from_file(&layout.pid_file("supervisor"))
+        .is_some_and(|supervisor| supervisor.pid.to_string() != property(SERVICE_UNIT, "MainPID"))
 }
 
 /// Returns the problem that a reboot would cause, if any, and its fix.
 pub(super) fn reboot_problem(layout: &Layout) -> Option<(&'static str, String)> {
-    const NOTHING: &str = "nothing starts Hearth at boot or stops it cleanly at shutdown";
-    if std::env::var_os(BYPASS_VARIABLE).is_some() || Path::new(METAL_START).exists() {
+    const NO_INIT_INTEGRATION: &str = "nothing starts Hearth at boot or stops it cleanly at shutdown";
+    if std::env::var_os(BYPASS_VARIABLE).is_some() || Path::new(METAL_START_SCRIPT).exists() {
         return None;
     }
-    if !is_init() {
+    if !is_init_system() {
         return Some((
-            NOTHING,
+            NO_INIT_INTEGRATION,
             "have the init system run `hearth up` and `hearth down --host-shutdown`".to_owned(),
         ));
     }
-    let Some(units) = Units::of(layout) else {
-        return Some((NOTHING, "run `hearth up --install-units` as root".to_owned()));
+    let Some(units) = Units::for_node(layout) else {
+        return Some((NO_INIT_INTEGRATION, "run `hearth up --install-units` as root".to_owned()));
     };
     if !is_enabled(units.name) {
         Some((
             "Hearth does not start at boot",
             format!("run `systemctl enable {}`", units.name),
         ))
-    } else if !is_enabled(GUESTS) || !is_active(GUESTS) {
+    } else if !is_enabled(GUESTS_UNIT) || !is_active(GUESTS_UNIT) {
         Some((
             "guests are killed at shutdown",
-            format!("run `systemctl enable --now {GUESTS}`"),
+            format!("run `systemctl enable --now {GUESTS_UNIT}`"),
         ))
     } else if has_unmanaged_supervisor(layout) {
         Some((

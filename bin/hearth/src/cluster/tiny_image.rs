@@ -20,19 +20,19 @@ const SOURCES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/tiny_sourc
 /// If no path is specified and no image is installed with the binaries (as after `cargo install`), the image
 /// is built from Debian packages. The cluster also works without the image, so a failed build is only a
 /// warning.
-pub(crate) fn provide(layout: &Layout, given: Option<&Path>) -> Result<Option<PathBuf>> {
+pub(crate) fn ensure_image(layout: &Layout, explicit_path: Option<&Path>) -> Result<Option<PathBuf>> {
     let copy = layout.probe_image();
-    let found = given.map(Path::to_path_buf).or_else(beside_programs);
-    if let Some(found) = found.filter(|path| path.exists()) {
+    let source = explicit_path.map(Path::to_path_buf).or_else(installed_image_path);
+    if let Some(source) = source.filter(|path| path.exists()) {
         if !copy.exists() {
-            let new = copy.with_extension("new");
-            fs::copy(&found, &new)
-                .and_then(|_| durable::rename(&new, &copy))
+            let temp_path = copy.with_extension("new");
+            fs::copy(&source, &temp_path)
+                .and_then(|_| durable::rename(&temp_path, &copy))
                 .with_context(|| format!("cannot copy the tiny image to `{}`", copy.display()))?;
         }
-        return Ok(Some(found));
+        return Ok(Some(source));
     }
-    if !copy.exists() && given.is_none() {
+    if !copy.exists() && explicit_path.is_none() {
         note("building the tiny guest image from Debian packages (under a minute)");
         if let Err(error) = build(&copy) {
             note(format!("warning: cannot build the tiny image: {error:#}"));
@@ -45,32 +45,32 @@ pub(crate) fn provide(layout: &Layout, given: Option<&Path>) -> Result<Option<Pa
 }
 
 /// Returns the path at which `./hearth` and the Debian package install the image.
-fn beside_programs() -> Option<PathBuf> {
-    let own = std::env::current_exe().ok()?;
-    Some(own.parent()?.parent()?.join("images/tiny.qcow2"))
+fn installed_image_path() -> Option<PathBuf> {
+    let executable = std::env::current_exe().ok()?;
+    Some(executable.parent()?.parent()?.join("images/tiny.qcow2"))
 }
 
 fn build(image: &Path) -> Result<()> {
     let sources = image.with_extension("sources");
     // Remove the sources that an interrupted build may have left.
     let _ = fs::remove_dir_all(&sources);
-    let built = unpack(&sources).and_then(|()| {
+    let result = unpack(&sources).and_then(|()| {
         let output = Command::new("bash")
             .arg(sources.join("tiny/build.sh"))
             .arg(image)
             .stdin(Stdio::null())
             .output()
             .context("cannot run bash")?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success(),
             "{}",
-            said.trim().trim_start_matches("build.sh: ")
+            stderr.trim().trim_start_matches("build.sh: ")
         );
         Ok(())
     });
     let _ = fs::remove_dir_all(&sources);
-    built
+    result
 }
 
 fn unpack(directory: &Path) -> Result<()> {

@@ -13,24 +13,24 @@ use hearth_disk::durable;
 use hearth_types::ErrorKind;
 
 use super::layout::Layout;
-use super::systemd::{self, GUESTS, SERVICE, Units, systemctl};
+use super::systemd::{self, GUESTS_UNIT, SERVICE_UNIT, Units, systemctl};
 use super::{services, supervisor};
 use crate::failure::fail;
 use crate::output::note;
 
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
-const PROGRAMS: &str = "/usr/local/lib/hearth/bin";
-const PACKAGED_PROGRAMS: &str = "/usr/lib/hearth";
-const PACKAGED_DATA: &str = "/var/lib/hearth";
+const PROGRAM_DIR: &str = "/usr/local/lib/hearth/bin";
+const PACKAGED_PROGRAM_DIR: &str = "/usr/lib/hearth";
+const PACKAGED_DATA_DIR: &str = "/var/lib/hearth";
 const HEADER: &str =
     "# Written by `hearth up --install-units`, which also replaces it. Change it with `systemctl edit`.";
 const UNITS: [(&str, &str); 2] = [
     (
-        SERVICE,
+        SERVICE_UNIT,
         include_str!("../../../../packaging/systemd/hearth.service"),
     ),
     (
-        GUESTS,
+        GUESTS_UNIT,
         include_str!("../../../../packaging/systemd/hearth-guests.service"),
     ),
 ];
@@ -55,25 +55,25 @@ impl InstallUnits {
 
 /// If requested, installs or updates the units and moves running services into them. Guests keep running.
 pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool) -> Result<()> {
-    let is_wanted = choice == InstallUnits::Yes
-        || (choice == InstallUnits::Ask && is_new && check_host(layout).is_ok() && ask()?);
-    if is_wanted && Units::of(layout).is_none() {
+    let should_install = choice == InstallUnits::Yes
+        || (choice == InstallUnits::Ask && is_new && check_host(layout).is_ok() && confirm_install()?);
+    if should_install && Units::for_node(layout).is_none() {
         check_host(layout)?;
         install(layout)?;
-    } else if is_wanted && are_ours() {
-        if supervisor::hearthd()?.starts_with(PACKAGED_PROGRAMS) && layout.data == Path::new(PACKAGED_DATA) {
+    } else if should_install && has_generated_units() {
+        if supervisor::hearthd_path()?.starts_with(PACKAGED_PROGRAM_DIR) && layout.data == Path::new(PACKAGED_DATA_DIR) {
             // Our copies would shadow the package's units and their upgrades.
             uninstall()?;
         } else {
             install(layout)?;
         }
     }
-    let Some(units) = Units::of(layout) else {
+    let Some(units) = Units::for_node(layout) else {
         return Ok(());
     };
-    let is_this_build = stamp(&units.program).ok() == stamp(&supervisor::hearthd()?).ok();
+    let is_this_build = build_stamp(&units.program).ok() == build_stamp(&supervisor::hearthd_path()?).ok();
     if !is_this_build {
-        let fix = if are_ours() {
+        let fix = if has_generated_units() {
             "; --install-units replaces it"
         } else {
             ""
@@ -84,28 +84,28 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
             units.program.display()
         ));
     }
-    if is_wanted && systemd::reboot_problem(layout).is_some() {
-        systemctl(&["enable", units.name, GUESTS])?;
+    if should_install && systemd::reboot_problem(layout).is_some() {
+        systemctl(&["enable", units.name, GUESTS_UNIT])?;
         if is_this_build && systemd::has_unmanaged_supervisor(layout) {
-            hand_over(layout, &units).await?;
+            move_services_into_units(layout, &units).await?;
         }
     }
     if units.is_active() {
-        systemctl(&["start", GUESTS])?;
+        systemctl(&["start", GUESTS_UNIT])?;
     }
     Ok(())
 }
 
 /// Moves services that run under a standalone supervisor into the systemd units.
-async fn hand_over(layout: &Layout, units: &Units) -> Result<()> {
+async fn move_services_into_units(layout: &Layout, units: &Units) -> Result<()> {
     note(format!("moving the services into {}", units.name));
     if units.is_per_process() {
         return services::stop(layout).await;
     }
     // The processes of a killed supervisor keep running, and the unit's supervisor adopts them.
-    if let Some(old) = crate::processes::Known::from_file(&layout.pid_file("supervisor")) {
+    if let Some(old) = crate::processes::ProcessHandle::from_file(&layout.pid_file("supervisor")) {
         old.signal(nix::sys::signal::Signal::SIGKILL);
-        super::down::wait_gone(old, std::time::Duration::from_secs(10)).await;
+        super::down::wait_for_exit(old, std::time::Duration::from_secs(10)).await;
     }
     let mut processes = layout.processes();
     processes.sort_by_key(|process| process.role.stage);
@@ -114,19 +114,19 @@ async fn hand_over(layout: &Layout, units: &Units) -> Result<()> {
 
 /// Removes what [`prepare`] has installed for this node.
 pub(super) fn remove(layout: &Layout) -> Result<()> {
-    if !are_ours() || Units::of(layout).is_none() {
+    if !has_generated_units() || Units::for_node(layout).is_none() {
         return Ok(());
     }
-    systemctl(&["stop", SERVICE, GUESTS])?;
+    systemctl(&["stop", SERVICE_UNIT, GUESTS_UNIT])?;
     uninstall()
 }
 
 fn uninstall() -> Result<()> {
-    systemctl(&["disable", SERVICE, GUESTS])?;
+    systemctl(&["disable", SERVICE_UNIT, GUESTS_UNIT])?;
     let units = UNITS.map(|(name, _)| Path::new(UNIT_DIRECTORY).join(name));
     for file in units
         .into_iter()
-        .chain(["hearth", "hearthd"].map(|name| Path::new(PROGRAMS).join(name)))
+        .chain(["hearth", "hearthd"].map(|name| Path::new(PROGRAM_DIR).join(name)))
     {
         fs::remove_file(&file).with_context(|| format!("cannot remove `{}`", file.display()))?;
     }
@@ -135,11 +135,11 @@ fn uninstall() -> Result<()> {
 
 /// Returns whether the installed units were written by `--install-units`, rather than by a package or an
 /// operator.
-fn are_ours() -> bool {
-    fs::read_to_string(Path::new(UNIT_DIRECTORY).join(SERVICE)).is_ok_and(|text| text.starts_with(HEADER))
+fn has_generated_units() -> bool {
+    fs::read_to_string(Path::new(UNIT_DIRECTORY).join(SERVICE_UNIT)).is_ok_and(|text| text.starts_with(HEADER))
 }
 
-fn ask() -> Result<bool> {
+fn confirm_install() -> Result<bool> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(false);
     }
@@ -150,7 +150,7 @@ fn ask() -> Result<bool> {
 
 fn check_host(layout: &Layout) -> Result<()> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
-    let (why, hint) = if !systemd::is_init() {
+    let (reason, hint) = if !systemd::is_init_system() {
         ("this machine does not run systemd", "omit --install-units")
     } else if !nix::unistd::geteuid().is_root() {
         ("that needs root", "run the command with sudo")
@@ -159,7 +159,7 @@ fn check_host(layout: &Layout) -> Result<()> {
             "the data directory's path has special characters",
             "use a path of letters, digits and `/._-+`",
         )
-    } else if systemd::property(SERVICE, "LoadState") != "not-found" {
+    } else if systemd::property(SERVICE_UNIT, "LoadState") != "not-found" {
         (
             "hearth.service exists, and is masked or runs another data directory",
             "see `systemctl cat hearth`; the units run one node",
@@ -169,17 +169,17 @@ fn check_host(layout: &Layout) -> Result<()> {
     };
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("cannot install the systemd units: {why}"),
+        format!("cannot install the systemd units: {reason}"),
         hint,
     ))
 }
 
 fn install(layout: &Layout) -> Result<()> {
-    let hearthd = supervisor::hearthd()?;
+    let hearthd = supervisor::hearthd_path()?;
     let mut changed = false;
     for (name, from) in [("hearth", std::env::current_exe()?), ("hearthd", hearthd)] {
-        changed |= copy_program(&from, &Path::new(PROGRAMS).join(name))
-            .with_context(|| format!("cannot copy {name} to {PROGRAMS}"))?;
+        changed |= copy_program(&from, &Path::new(PROGRAM_DIR).join(name))
+            .with_context(|| format!("cannot copy {name} to {PROGRAM_DIR}"))?;
     }
     // Write `hearth.service` last, because it marks the installation as complete.
     for (name, packaged) in UNITS.into_iter().rev() {
@@ -191,8 +191,8 @@ fn install(layout: &Layout) -> Result<()> {
             .filter(|line| !line.contains("rescue-backups") && !line.starts_with("ProtectHome="))
             .collect();
         let text = format!("{HEADER}\n{}\n", lines.join("\n"))
-            .replace("/usr/bin/hearth", &format!("{PROGRAMS}/hearth"))
-            .replace(PACKAGED_DATA, &layout.data.to_string_lossy());
+            .replace("/usr/bin/hearth", &format!("{PROGRAM_DIR}/hearth"))
+            .replace(PACKAGED_DATA_DIR, &layout.data.to_string_lossy());
         let file = Path::new(UNIT_DIRECTORY).join(name);
         if !fs::read_to_string(&file).is_ok_and(|old| old == text) {
             durable::write(&file, text.as_bytes(), 0o644)
@@ -203,14 +203,14 @@ fn install(layout: &Layout) -> Result<()> {
     if changed {
         systemctl(&["daemon-reload"])?;
         note(format!(
-            "installed this build in {PROGRAMS}; {SERVICE} runs it from its next start"
+            "installed this build in {PROGRAM_DIR}; {SERVICE_UNIT} runs it from its next start"
         ));
     }
     Ok(())
 }
 
 /// Returns a binary's size and modification time, by which the supervisor also distinguishes builds.
-fn stamp(program: &Path) -> io::Result<(u64, std::time::SystemTime)> {
+fn build_stamp(program: &Path) -> io::Result<(u64, std::time::SystemTime)> {
     program
         .metadata()
         .and_then(|file| Ok((file.len(), file.modified()?)))
@@ -219,11 +219,11 @@ fn stamp(program: &Path) -> io::Result<(u64, std::time::SystemTime)> {
 /// Copies a binary atomically, preserving its modification time. Returns `false` if the copy was already up
 /// to date.
 fn copy_program(from: &Path, to: &Path) -> io::Result<bool> {
-    let source = stamp(from)?;
-    if stamp(to).ok() == Some(source) {
+    let source = build_stamp(from)?;
+    if build_stamp(to).ok() == Some(source) {
         return Ok(false);
     }
-    durable::create_dir_all(Path::new(PROGRAMS), durable::DEFAULT_DIR)?;
+    durable::create_dir_all(Path::new(PROGRAM_DIR), durable::DEFAULT_DIR_MODE)?;
     durable::write_via(&to.with_extension("new"), to, 0o755, |file| {
         io::copy(&mut File::open(from)?, file)?;
         file.set_permissions(fs::Permissions::from_mode(0o755))?;

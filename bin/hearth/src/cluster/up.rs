@@ -15,8 +15,8 @@ use super::init;
 use super::join;
 use super::layout::Layout;
 use super::missing_data;
-use super::sign_in::{self, PROJECT, credentials_file};
-use super::supervisor::{self, POLL, READY_LIMIT};
+use super::sign_in::{self, DEFAULT_PROJECT, credentials_file};
+use super::supervisor::{self, POLL_INTERVAL, READY_TIMEOUT};
 use super::unit_files::{self, InstallUnits};
 use crate::cli::ClusterOptions;
 use crate::context::Context;
@@ -32,34 +32,34 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
-    let begin = Instant::now();
+    let started = Instant::now();
     check_restore_finished(data)?;
     missing_data::check_data_directory(data, &options.accept_data_loss, context)?;
     if let Some(address) = options.cluster.address {
         // Giving a node its first address renames its Chainfire member and the member's directory. A missing
         // directory would not be renamed, so check for missing data first.
-        if let Some(before) = Layout::load(data)
+        if let Some(old_layout) = Layout::load(data)
             .ok()
-            .filter(|before| before.spec.address.is_none())
+            .filter(|old_layout| old_layout.spec.address.is_none())
         {
-            missing_data::accept(&before, &options.accept_data_loss)?;
-            missing_data::report(&before)?;
+            missing_data::accept_data_loss(&old_layout, &options.accept_data_loss)?;
+            missing_data::report(&old_layout)?;
         }
         super::address::change(data, address).await?;
     }
-    let (layout, new) = init::run(data, &options.cluster)?;
-    if new {
+    let (layout, is_new) = init::run(data, &options.cluster)?;
+    if is_new {
         note(format!("created a new cluster in {}", layout.data.display()));
     }
-    missing_data::accept(&layout, &options.accept_data_loss)?;
-    unit_files::prepare(&layout, options.units, new).await?;
+    missing_data::accept_data_loss(&layout, &options.accept_data_loss)?;
+    unit_files::prepare(&layout, options.units, is_new).await?;
     missing_data::report(&layout)?;
     if layout.spec.joined {
         return join::start(&layout, options.image.as_deref(), context).await;
     }
     let runs_guests = layout.spec.runs("agent");
-    let tiny = if runs_guests {
-        super::tiny_image::provide(&layout, options.image.as_deref())?
+    let tiny_image_path = if runs_guests {
+        super::tiny_image::ensure_image(&layout, options.image.as_deref())?
     } else {
         None
     };
@@ -70,27 +70,27 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     super::database::wait_ready(&layout).await?;
     note(format!(
         "all services are ready after {:.1} s",
-        begin.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     ));
     supervisor::wait_registered(&layout).await;
     let signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
     if !(signed_in && runs_guests) {
         super::orphans::report(&layout, context).await;
-        return summary(&layout, None);
+        return print_summary(&layout, None);
     }
     let client = context.plasmavmc().await?;
     wait_nodes(&layout, &client).await?;
     super::orphans::report(&layout, context).await;
-    let image = register_image(&client, tiny).await?;
+    let has_image = register_image(&client, tiny_image_path).await?;
     if !options.first_vm {
-        first_vm::note_decided(&layout)?;
+        first_vm::mark_done(&layout)?;
     }
     let mut vm = None;
-    if image && !first_vm::is_decided(&layout) {
-        let project: Name = PROJECT.parse().context("the project's name")?;
+    if has_image && !first_vm::is_done(&layout) {
+        let project: Name = DEFAULT_PROJECT.parse().context("the project's name")?;
         vm = Some(first_vm::run(&layout, &client, &project).await?);
     }
-    summary(&layout, vm.as_ref())
+    print_summary(&layout, vm.as_ref())
 }
 
 /// Refuses to start a node whose restore was interrupted, because its databases may be incomplete.
@@ -107,7 +107,7 @@ fn check_restore_finished(data: &Path) -> Result<()> {
 
 /// Waits until all nodes on this machine are ready, so that VMs can be placed.
 async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut progress = Progress::new();
     loop {
         let nodes = client.list_nodes().await.context("cannot list the nodes")?.items;
@@ -121,7 +121,7 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
             }
             return Ok(());
         }
-        if begin.elapsed() > READY_LIMIT {
+        if started.elapsed() > READY_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
                 format!("{ready} of {} nodes have registered", layout.spec.local_nodes),
@@ -132,7 +132,7 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
             "waiting for nodes: {ready} of {}",
             layout.spec.local_nodes
         ));
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -175,7 +175,7 @@ pub(super) fn reboot_summary(layout: &Layout) -> String {
     }
 }
 
-fn summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
+fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
     let spec = &layout.spec;
     let pd = layout.port(roles::FLAREDB_PD);
     let dns = layout.port(roles::DNS);

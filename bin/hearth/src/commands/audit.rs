@@ -17,7 +17,7 @@ use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
 use iam_client::ClientError;
 use iam_client::trail::{
-    Checkpoint, ExportHeader, LogKey, TrailError, Tree, Verified, Verifier, verify_export,
+    Checkpoint, ExportHeader, LogKey, AuditLogError, Tree, VerifiedLog, Verifier, verify_export,
 };
 use iam_client::wire::{AuditEntry, AuditFilter, AuditState};
 use time::OffsetDateTime;
@@ -28,13 +28,13 @@ use crate::cli::iam::{Audit, AuditList};
 use crate::failure::fail;
 use crate::output::{Row, note, print};
 
-const SEEN_FORMAT: Format = Format::new("the saved audit checkpoint", 1);
+const SAVED_CHECKPOINT_FORMAT: Format = Format::new("the saved audit checkpoint", 1);
 /// Maximum number of verification attempts. An attempt is repeated only if it failed and the server deleted
 /// old records while it ran.
-const MAX_TRIES: usize = 3;
+const MAX_VERIFY_ATTEMPTS: usize = 3;
 /// How often the access token is checked for expiry during a download. A token is only guaranteed to be valid
 /// for 30 s, and downloading a long log takes minutes.
-const TOKEN_USE: Duration = Duration::from_secs(10);
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Row for AuditEntry {
     const HEADER: &'static [&'static str] = &[
@@ -75,12 +75,12 @@ impl Row for AuditEntry {
 }
 
 /// The audit log's key and the last checkpoint that passed verification, as saved on this computer.
-struct Seen {
+struct SavedCheckpoint {
     key: LogKey,
     checkpoint: String,
 }
 
-impl Seen {
+impl SavedCheckpoint {
     /// Reads the file, if it exists. The key is on the first line, followed by the checkpoint. From format
     /// version 2 on, a `version N` line comes first.
     fn read(path: &Path) -> Result<Option<Self>> {
@@ -93,7 +93,7 @@ impl Seen {
             .strip_prefix("version ")
             .and_then(|rest| rest.split_once('\n'))
         {
-            SEEN_FORMAT.check_text(path.display(), version.as_bytes())?;
+            SAVED_CHECKPOINT_FORMAT.check_text(path.display(), version.as_bytes())?;
             text = rest;
         }
         let (key, checkpoint) = text.split_once('\n').unwrap_or_default();
@@ -127,11 +127,11 @@ pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
     filter.result = serde_json::from_value(list.result.into())?;
     filter.limit = Some(u32::try_from(list.limit).unwrap_or(u32::MAX).clamp(1, 1000));
     // Only `--project` filters the records: HEARTH_PROJECT must not silently hide any.
-    let named = env.global.project_flag();
+    let project_flag = env.global.project_flag();
     filter.project = list
         .project_id
         .map(|id| id.to_string())
-        .or_else(|| named.map(ToString::to_string));
+        .or_else(|| project_flag.map(ToString::to_string));
     let aegis = env.context.aegis().await?;
     let mut entries = aegis.audit_entries(filter.clone(), list.limit).await;
     // A user who may not read the whole log may still be allowed to read the current project's records.
@@ -145,9 +145,9 @@ pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
         && let Ok(project) = env.context.project(env.global.project.as_ref())
     {
         filter.project = Some(project.to_string());
-        if let Ok(own) = aegis.audit_entries(filter, list.limit).await {
+        if let Ok(project_entries) = aegis.audit_entries(filter, list.limit).await {
             note(format!("showing the records of project `{project}`"));
-            entries = Ok(own);
+            entries = Ok(project_entries);
         }
     }
     env.out.list(&entries?)
@@ -157,13 +157,13 @@ pub(crate) async fn run(env: &Env, command: Audit) -> Result<()> {
     match command {
         Audit::List(filters) => list(env, *filters).await,
         Audit::Verify { file, key, since } => {
-            let earlier = since
+            let earlier_checkpoints = since
                 .iter()
                 .map(|path| crate::commands::text_file::read("checkpoint file", path));
-            let earlier = earlier.collect::<Result<Vec<_>>>()?;
+            let earlier_checkpoints = earlier_checkpoints.collect::<Result<Vec<_>>>()?;
             match file {
-                Some(file) => verify_file(env, &file, key, &earlier),
-                None => verify(env, key, earlier).await,
+                Some(file) => verify_file(env, &file, key, &earlier_checkpoints),
+                None => verify(env, key, earlier_checkpoints).await,
             }
         }
         Audit::Export { file } => export(env, &file).await,
@@ -180,8 +180,8 @@ pub(crate) async fn run(env: &Env, command: Audit) -> Result<()> {
     }
 }
 
-fn damaged(error: TrailError) -> anyhow::Error {
-    if matches!(error, TrailError::Newer(_)) {
+fn verification_failure(error: AuditLogError) -> anyhow::Error {
+    if matches!(error, AuditLogError::UnsupportedVersion(_)) {
         let hint = "verify it with the newer build that wrote it";
         return fail(ErrorKind::FailedPrecondition, error.to_string(), hint);
     }
@@ -194,31 +194,31 @@ fn damaged(error: TrailError) -> anyhow::Error {
 }
 
 /// Verifies the signature of each signed checkpoint note and parses it.
-fn opened(key: &LogKey, notes: &[String]) -> Result<Vec<Checkpoint>> {
-    let all = notes.iter().map(|note| key.open(note).map_err(TrailError::from));
-    all.collect::<Result<_, _>>().map_err(damaged)
+fn open_checkpoints(key: &LogKey, notes: &[String]) -> Result<Vec<Checkpoint>> {
+    let checkpoints = notes.iter().map(|note| key.verify_checkpoint(note).map_err(AuditLogError::from));
+    checkpoints.collect::<Result<_, _>>().map_err(verification_failure)
 }
 
-fn tell(env: &Env, verified: &Verified) -> Result<()> {
+fn print_verification(env: &Env, verified: &VerifiedLog) -> Result<()> {
     if !verified.continues {
         note(
             "an earlier checkpoint is older than the first retained record, so the period between them cannot be verified",
         );
     }
-    let people = [
+    let fields = [
         ("records", verified.size.to_string()),
         ("first retained", verified.first.to_string()),
         ("state", "verified".to_owned()),
     ];
-    env.out.one(verified, &people)
+    env.out.show(verified, &fields)
 }
 
-fn verify_file(env: &Env, path: &Path, key: Option<LogKey>, earlier: &[String]) -> Result<()> {
+fn verify_file(env: &Env, path: &Path, key: Option<LogKey>, earlier_checkpoints: &[String]) -> Result<()> {
     let key = match key {
         Some(key) => key,
         None => {
-            let seen = Seen::read(&env.context.trail_file()?)?;
-            let seen = seen.ok_or_else(|| {
+            let saved = SavedCheckpoint::read(&env.context.audit_checkpoint_file()?)?;
+            let saved = saved.ok_or_else(|| {
                 let message = "the audit log's key is not known on this computer";
                 fail(
                     ErrorKind::InvalidArgument,
@@ -226,71 +226,71 @@ fn verify_file(env: &Env, path: &Path, key: Option<LogKey>, earlier: &[String]) 
                     "add `--key KEY`; `hearth audit key` prints it",
                 )
             })?;
-            seen.key
+            saved.key
         }
     };
     let file = File::open(path).with_context(|| format!("cannot open `{}`", path.display()))?;
-    let earlier = opened(&key, earlier)?;
-    tell(
+    let earlier_checkpoints = open_checkpoints(&key, earlier_checkpoints)?;
+    print_verification(
         env,
-        &verify_export(BufReader::new(file), &key, earlier).map_err(damaged)?,
+        &verify_export(BufReader::new(file), &key, earlier_checkpoints).map_err(verification_failure)?,
     )
 }
 
-async fn verify(env: &Env, key: Option<LogKey>, mut earlier: Vec<String>) -> Result<()> {
-    let path: PathBuf = env.context.trail_file()?;
-    let seen = Seen::read(&path)?;
+async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<String>) -> Result<()> {
+    let path: PathBuf = env.context.audit_checkpoint_file()?;
+    let saved = SavedCheckpoint::read(&path)?;
     let mut state = env.context.aegis().await?.audit_state().await?;
-    let shown: LogKey = state.key.parse()?;
-    let expected = key.or_else(|| seen.as_ref().map(|seen| seen.key.clone()));
-    if expected.is_none() {
+    let server_key: LogKey = state.key.parse()?;
+    let expected_key = key.or_else(|| saved.as_ref().map(|saved| saved.key.clone()));
+    if expected_key.is_none() {
         note(format!(
-            "first verification of this audit log; its key is {shown}"
+            "first verification of this audit log; its key is {server_key}"
         ));
     }
-    let key = expected.unwrap_or_else(|| shown.clone());
-    if key != shown {
+    let key = expected_key.unwrap_or_else(|| server_key.clone());
+    if key != server_key {
         return Err(fail(
             ErrorKind::DataLoss,
-            format!("the audit log is signed with another key ({shown}), not with {key}"),
+            format!("the audit log is signed with another key ({server_key}), not with {key}"),
             format!("if the cluster was recreated, delete `{}`", path.display()),
         ));
     }
-    earlier.extend(seen.map(|seen| seen.checkpoint));
-    let earlier = opened(&key, &earlier)?;
-    let mut tries = 1;
+    earlier_checkpoints.extend(saved.map(|saved| saved.checkpoint));
+    let earlier_checkpoints = open_checkpoints(&key, &earlier_checkpoints)?;
+    let mut attempts = 1;
     let verified = loop {
-        let outcome = check(env, &key, &state, earlier.clone()).await?;
-        let now = env.context.aegis().await?.audit_state().await?;
-        if outcome.is_ok() || now.start == state.start || tries >= MAX_TRIES {
-            break outcome.map_err(damaged)?;
+        let outcome = verify_records(env, &key, &state, earlier_checkpoints.clone()).await?;
+        let latest_state = env.context.aegis().await?.audit_state().await?;
+        if outcome.is_ok() || latest_state.start == state.start || attempts >= MAX_VERIFY_ATTEMPTS {
+            break outcome.map_err(verification_failure)?;
         }
-        state = now;
-        tries += 1;
+        state = latest_state;
+        attempts += 1;
     };
-    Seen {
+    SavedCheckpoint {
         key,
         checkpoint: state.checkpoint,
     }
     .write(&path)?;
-    tell(env, &verified)
+    print_verification(env, &verified)
 }
 
-/// Fetches the records from `start` up to the checkpoint's `size` and passes each to `take`. Stops early if
-/// the server has no more. The outer error is a failed request; the inner one comes from `take`.
-async fn records(
+/// Fetches the records from `start` up to the checkpoint's `size` and passes each to `visit`. Stops early if
+/// the server has no more. The outer error is a failed request; the inner one comes from `visit`.
+async fn for_each_record(
     env: &Env,
     start: &Tree,
     size: u64,
-    mut take: impl FnMut(&str) -> Result<(), TrailError>,
-) -> Result<Result<(), TrailError>> {
+    mut visit: impl FnMut(&str) -> Result<(), AuditLogError>,
+) -> Result<Result<(), AuditLogError>> {
     let mut aegis = env.context.aegis().await?;
-    let mut since = Instant::now();
+    let mut token_checked_at = Instant::now();
     let mut next = start.size();
     while next < size {
-        if since.elapsed() >= TOKEN_USE {
+        if token_checked_at.elapsed() >= TOKEN_CHECK_INTERVAL {
             aegis = env.context.aegis().await?;
-            since = Instant::now();
+            token_checked_at = Instant::now();
         }
         let records = aegis.audit_records(next).await?;
         if records.is_empty() {
@@ -300,7 +300,7 @@ async fn records(
             .iter()
             .take(usize::try_from(size - next).unwrap_or(usize::MAX))
         {
-            if let Err(error) = take(record) {
+            if let Err(error) = visit(record) {
                 return Ok(Err(error));
             }
             next += 1;
@@ -311,27 +311,27 @@ async fn records(
 
 /// Verifies all retained records against the current and the earlier checkpoints. The outer error is a failed
 /// request; the inner one is a failed verification.
-async fn check(
+async fn verify_records(
     env: &Env,
     key: &LogKey,
     state: &AuditState,
-    earlier: Vec<Checkpoint>,
-) -> Result<Result<Verified, TrailError>> {
-    let signed = match key.open(&state.checkpoint) {
-        Ok(signed) => signed,
+    earlier_checkpoints: Vec<Checkpoint>,
+) -> Result<Result<VerifiedLog, AuditLogError>> {
+    let checkpoint = match key.verify_checkpoint(&state.checkpoint) {
+        Ok(checkpoint) => checkpoint,
         Err(error) => return Ok(Err(error.into())),
     };
-    let mut verifier = Verifier::new(state.start.clone(), earlier);
-    let taken = records(env, &state.start, signed.size, |record| {
+    let mut verifier = Verifier::new(state.start.clone(), earlier_checkpoints);
+    let download = for_each_record(env, &state.start, checkpoint.size, |record| {
         verifier.push(record.as_bytes())
     });
-    Ok(taken.await?.and_then(|()| verifier.finish(&signed)))
+    Ok(download.await?.and_then(|()| verifier.finish(&checkpoint)))
 }
 
 async fn export(env: &Env, path: &Path) -> Result<()> {
     let state = env.context.aegis().await?.audit_state().await?;
     let key: LogKey = state.key.parse()?;
-    let signed = key.open(&state.checkpoint)?;
+    let checkpoint = key.verify_checkpoint(&state.checkpoint)?;
     // The export contains users' names and addresses, so only its owner may read it.
     let file = File::options()
         .write(true)
@@ -342,10 +342,10 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
     let mut out = BufWriter::new(file);
     let header = ExportHeader::new(state.start.clone());
     writeln!(out, "{}", serde_json::to_string(&header)?)?;
-    let written = records(env, &state.start, signed.size, |record| {
-        writeln!(out, "{record}").map_err(TrailError::from)
+    let download = for_each_record(env, &state.start, checkpoint.size, |record| {
+        writeln!(out, "{record}").map_err(AuditLogError::from)
     });
-    written
+    download
         .await?
         .with_context(|| format!("cannot write `{}`", path.display()))?;
     write!(out, "\n{}", state.checkpoint)?;
@@ -353,7 +353,7 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
     durable::sync_new_file(&file, path)?;
     note(format!(
         "exported {} records; verify them with `hearth audit verify {} --key {key}`",
-        signed.size - state.start.size(),
+        checkpoint.size - state.start.size(),
         path.display()
     ));
     Ok(())
@@ -367,7 +367,7 @@ mod tests {
     fn a_newer_format_is_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), "version 2\nanything\n").unwrap();
-        let error = Seen::read(file.path()).err().unwrap().to_string();
+        let error = SavedCheckpoint::read(file.path()).err().unwrap().to_string();
         assert!(error.contains("has format version 2"), "{error}");
     }
 }

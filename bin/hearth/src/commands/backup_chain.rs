@@ -15,11 +15,11 @@ use time::OffsetDateTime;
 
 const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
 /// The qcow2 specification's limit on the length of a backing file's name.
-const MAX_BACKING_NAME: u32 = 1023;
+const MAX_BACKING_NAME_BYTES: u32 = 1023;
 /// Enough for a chain of 80 000 backups.
 const MAX_CHECKSUM_FILE_BYTES: u64 = 16 << 20;
 /// The pattern of the `TIME` part of a backup's file name, with a 0 for each digit.
-const TIME_SHAPE: &[u8] = b"0000-00-00T000000-000000";
+const TIME_PATTERN: &[u8] = b"0000-00-00T000000-000000";
 
 /// Why a chain cannot be continued.
 #[derive(Debug, thiserror::Error)]
@@ -60,8 +60,8 @@ pub(super) fn file_name(disk: &str, now: OffsetDateTime) -> String {
 fn is_backup_of(disk: &str, name: &str) -> bool {
     let time = || name.strip_prefix(disk)?.strip_prefix('.')?.strip_suffix(".qcow2");
     time().is_some_and(|time| {
-        let shape = time.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b });
-        shape.eq(TIME_SHAPE.iter().copied())
+        let pattern = time.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b });
+        pattern.eq(TIME_PATTERN.iter().copied())
     })
 }
 
@@ -81,7 +81,7 @@ pub(super) fn backing_file(file: &File) -> io::Result<Option<String>> {
     file.read_exact_at(&mut length, 16)?;
     let offset = u64::from_be_bytes(offset);
     let length = u32::from_be_bytes(length);
-    if magic != QCOW2_MAGIC || length > MAX_BACKING_NAME {
+    if magic != QCOW2_MAGIC || length > MAX_BACKING_NAME_BYTES {
         return Err(io::Error::other("it is not a qcow2 file"));
     }
     if offset == 0 {
@@ -98,7 +98,7 @@ impl Chain {
         let mut checksums = read_checksums(directory, newest)?;
         // Check that all files exist first, because hashing them takes a long time.
         for name in checksums.keys() {
-            identity(directory, name)?;
+            file_identity(directory, name)?;
         }
         let mut links = Vec::new();
         let mut next = Some(newest.to_owned());
@@ -107,7 +107,7 @@ impl Chain {
             let Some(sha256) = checksums.remove(&name) else {
                 return Err(ChainError::NoChecksum(name));
             };
-            let identity = identity(directory, &name)?;
+            let identity = file_identity(directory, &name)?;
             let unreadable = |error| ChainError::Unreadable(name.clone(), error);
             let file = File::open(directory.join(&name)).map_err(unreadable)?;
             if sha256_of(&file).map_err(unreadable)? != sha256 {
@@ -131,7 +131,7 @@ impl Chain {
     /// Checks that no file was removed or written to since the chain was verified.
     pub(super) fn check_untouched(&self, directory: &Path) -> Result<(), ChainError> {
         for link in &self.0 {
-            if identity(directory, &link.name)? != link.identity {
+            if file_identity(directory, &link.name)? != link.identity {
                 return Err(ChainError::Changed(link.name.clone()));
             }
         }
@@ -176,17 +176,17 @@ fn read_checksums(directory: &Path, backup: &str) -> Result<BTreeMap<String, Str
         .collect())
 }
 
-fn identity(directory: &Path, name: &str) -> Result<[i128; 4], ChainError> {
+fn file_identity(directory: &Path, name: &str) -> Result<[i128; 4], ChainError> {
     match fs::metadata(directory.join(name)) {
-        Ok(file) if file.is_file() => {
-            let modified = file
+        Ok(metadata) if metadata.is_file() => {
+            let modified = metadata
                 .modified()
                 .ok()
                 .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok())
                 .unwrap_or_default();
             Ok([
-                file.ino().into(),
-                file.len().into(),
+                metadata.ino().into(),
+                metadata.len().into(),
                 modified.as_secs().into(),
                 modified.subsec_nanos().into(),
             ])
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_chain_is_continued_and_sha256sum_agrees() {
+    fn an_intact_chain_verifies_and_passes_sha256sum() {
         let (dir, names) = chain_of_three();
         for other in [
             "web.restored.qcow2",
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_to_any_link_is_found_and_named() {
+    fn damage_to_any_link_is_reported_with_its_file_name() {
         type Damage = fn(&Path, Vec<u8>) -> io::Result<()>;
         let damages: [(Damage, &str); 5] = [
             (|path, _| fs::remove_file(path), "is missing"),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_goes_during_a_backup_is_noticed() {
+    fn a_link_deleted_during_a_backup_is_detected() {
         let (dir, names) = chain_of_three();
         let chain = Chain::verify(dir.path(), &names[2]).unwrap();
         fs::remove_file(dir.path().join(&names[0])).unwrap();

@@ -16,19 +16,19 @@ use hearth_types::ErrorKind;
 use serde::Serialize;
 
 use super::Env;
-use super::databases::told;
-use super::db::age;
+use super::databases::flaredb_failure;
+use super::db::format_age;
 use crate::failure::fail;
 use crate::output::{Output, Progress, note};
 
 /// Buffer size for reading and writing a backup file.
 const BUFFER_BYTES: usize = 1 << 20;
 /// The progress line is updated each time this many more bytes have been processed.
-const PROGRESS_BYTES: u64 = 32 << 20;
+const PROGRESS_INTERVAL_BYTES: u64 = 32 << 20;
 
 /// The description of a backup that the commands print.
 #[derive(Debug, Serialize)]
-struct Shown {
+struct BackupSummary {
     database: String,
     /// Time of the snapshot of the transactional keys, in seconds since the Unix epoch.
     taken_s: u64,
@@ -39,9 +39,9 @@ struct Shown {
     release: String,
 }
 
-impl Shown {
-    fn new(header: &Header, totals: Totals) -> Shown {
-        Shown {
+impl BackupSummary {
+    fn new(header: &Header, totals: Totals) -> BackupSummary {
+        BackupSummary {
             database: header.name.clone(),
             taken_s: physical_ms(header.ts) / 1_000,
             timestamp: header.ts,
@@ -53,11 +53,11 @@ impl Shown {
     }
 
     fn show(&self, out: Output) -> Result<()> {
-        out.one(
+        out.show(
             self,
             &[
                 ("database", self.database.clone()),
-                ("taken", age(self.taken_s, hearth_service::clock::now_s())),
+                ("taken", format_age(self.taken_s, hearth_service::clock::now_s())),
                 ("raw keys", self.raw_pairs.to_string()),
                 ("transactional keys", self.transactional_pairs.to_string()),
                 ("bytes", self.bytes.to_string()),
@@ -67,9 +67,9 @@ impl Shown {
     }
 }
 
-fn failed(error: BackupError) -> anyhow::Error {
+fn backup_failure(error: BackupError) -> anyhow::Error {
     match error {
-        BackupError::Database(error) => told(error),
+        BackupError::Database(error) => flaredb_failure(error),
         BackupError::File(error) => error.into(),
         BackupError::NotEmpty(_) => fail(
             ErrorKind::FailedPrecondition,
@@ -83,13 +83,13 @@ fn failed(error: BackupError) -> anyhow::Error {
     }
 }
 
-/// Returns a callback that updates the progress line every `PROGRESS_BYTES`.
-fn progress() -> impl FnMut(Totals) {
-    let mut shown = 0;
+/// Returns a callback that updates the progress line every `PROGRESS_INTERVAL_BYTES`.
+fn progress_reporter() -> impl FnMut(Totals) {
+    let mut reported_bytes = 0;
     let mut bar = Progress::new();
     move |totals| {
-        if totals.bytes >= shown + PROGRESS_BYTES {
-            shown = totals.bytes;
+        if totals.bytes >= reported_bytes + PROGRESS_INTERVAL_BYTES {
+            reported_bytes = totals.bytes;
             bar.show(format!("{} keys, {} MiB", totals.pairs(), totals.bytes >> 20));
         }
     }
@@ -100,90 +100,90 @@ fn progress() -> impl FnMut(Totals) {
 /// The file is locked, so that two concurrent backups cannot write to it. It is deleted on drop unless it was
 /// committed, so that a failed backup leaves no incomplete file. After a crash it remains under its temporary
 /// name, and the next backup truncates it.
-struct Part {
+struct PartialFile {
     path: PathBuf,
     out: File,
-    kept: bool,
+    committed: bool,
 }
 
-impl Part {
-    fn begin(path: PathBuf) -> Result<Part> {
-        let cannot = || format!("cannot write `{}`", path.display());
+impl PartialFile {
+    fn create(path: PathBuf) -> Result<PartialFile> {
+        let write_error = || format!("cannot write `{}`", path.display());
         let mut options = OpenOptions::new();
         let out = options.write(true).create(true).truncate(false).mode(0o600);
-        let out = out.open(&path).with_context(cannot)?;
+        let out = out.open(&path).with_context(write_error)?;
         // The previous lock holder may have renamed the file between our `open` and `try_lock`. The open file
         // is then a finished backup and must not be truncated, so check that `path` still refers to it.
-        let ours = || Ok::<_, io::Error>(out.metadata()?.ino() == std::fs::metadata(&path)?.ino());
-        if matches!(out.try_lock(), Err(TryLockError::WouldBlock)) || !ours().unwrap_or(false) {
+        let is_still_at_path = || Ok::<_, io::Error>(out.metadata()?.ino() == std::fs::metadata(&path)?.ino());
+        if matches!(out.try_lock(), Err(TryLockError::WouldBlock)) || !is_still_at_path().unwrap_or(false) {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("another backup is being written to `{}`", path.display()),
                 "wait for it to finish, or choose another file",
             ));
         }
-        out.set_len(0).with_context(cannot)?;
-        Ok(Part {
+        out.set_len(0).with_context(write_error)?;
+        Ok(PartialFile {
             path,
             out,
-            kept: false,
+            committed: false,
         })
     }
 
     /// Durably renames the finished backup to `file`.
-    fn keep(mut self, file: &Path) -> Result<()> {
-        let cannot = || format!("cannot write `{}`", file.display());
-        durable::commit(&self.out, &self.path, file).with_context(cannot)?;
-        self.kept = true;
+    fn commit(mut self, file: &Path) -> Result<()> {
+        let write_error = || format!("cannot write `{}`", file.display());
+        durable::commit(&self.out, &self.path, file).with_context(write_error)?;
+        self.committed = true;
         Ok(())
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.committed {
             let _ = std::fs::remove_file(&self.path);
         }
     }
 }
 
 pub(crate) async fn backup(env: &Env, pd: &Pd, identity: Identity, name: &str, file: &Path) -> Result<()> {
-    let keyspace = pd.keyspace(name).await.map_err(told)?;
-    let all = pd.databases().await.map_err(told)?;
+    let keyspace = pd.keyspace(name).await.map_err(flaredb_failure)?;
+    let databases = pd.databases().await.map_err(flaredb_failure)?;
     // The platform's own keyspaces have no database record and no limits, so they use the defaults.
-    let database = all.into_iter().rfind(|database| database.name == name);
+    let database = databases.into_iter().rfind(|database| database.name == name);
     let database = database.unwrap_or_else(|| Database {
         name: name.to_owned(),
         ..Database::default()
     });
-    let part = Part::begin(file.with_added_extension("part"))?;
+    let partial_file = PartialFile::create(file.with_added_extension("part"))?;
     let subject = Subject {
         pd: pd.clone(),
         identity: Some(identity),
         keyspace,
     };
-    let buffered = BufWriter::with_capacity(BUFFER_BYTES, &part.out);
-    let saved = save(&subject, &database, buffered, progress()).await;
-    let (header, totals) = saved
-        .map_err(failed)
+    let buffered = BufWriter::with_capacity(BUFFER_BYTES, &partial_file.out);
+    let result = save(&subject, &database, buffered, progress_reporter()).await;
+    let (header, totals) = result
+        .map_err(backup_failure)
         .with_context(|| format!("no backup was written to `{}`", file.display()))?;
-    part.keep(file)?;
-    Shown::new(&header, totals).show(env.out)
+    partial_file.commit(file)?;
+    BackupSummary::new(&header, totals).show(env.out)
 }
 
 /// Opens and verifies a backup file, on a blocking thread because it reads the whole file.
 async fn open(file: &Path) -> Result<Backup<BufReader<File>>> {
     let input = File::open(file).with_context(|| format!("cannot read `{}`", file.display()))?;
     let input = BufReader::with_capacity(BUFFER_BYTES, input);
-    let checked = tokio::task::spawn_blocking(move || Backup::open(input)).await?;
-    checked
-        .map_err(failed)
+    let backup = tokio::task::spawn_blocking(move || Backup::open(input)).await?;
+    backup
+        .map_err(backup_failure)
         .with_context(|| format!("`{}` cannot be used", file.display()))
 }
 
 pub(crate) async fn status(env: &Env, file: &Path) -> Result<()> {
     let backup = open(file).await?;
-    Shown::new(backup.header(), backup.totals()).show(env.out)
+    BackupSummary::new(backup.header(), backup.totals()).show(env.out)
 }
 
 pub(crate) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, file: &Path) -> Result<()> {
@@ -197,24 +197,24 @@ pub(crate) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, 
                 gc_life_time_s: backup.gc_life_time_s(),
                 ..CreateRequest::default()
             };
-            pd.create_database(&request).await.map_err(told)?;
+            pd.create_database(&request).await.map_err(flaredb_failure)?;
             note(format!(
                 "created the database `{name}` with the limits from the backup"
             ));
-            pd.keyspace(name).await.map_err(told)?
+            pd.keyspace(name).await.map_err(flaredb_failure)?
         }
-        known => known.map_err(told)?,
+        result => result.map_err(flaredb_failure)?,
     };
     let subject = Subject {
         pd: pd.clone(),
         identity: Some(identity),
         keyspace,
     };
-    let found = backup.restore(&subject, progress()).await.map_err(failed)?;
-    if found > 0 {
-        note(format!("{found} keys already existed"));
+    let existing_keys = backup.restore(&subject, progress_reporter()).await.map_err(backup_failure)?;
+    if existing_keys > 0 {
+        note(format!("{existing_keys} keys already existed"));
     }
-    Shown::new(backup.header(), backup.totals()).show(env.out)
+    BackupSummary::new(backup.header(), backup.totals()).show(env.out)
 }
 
 #[cfg(test)]
@@ -222,13 +222,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kept_backup_survives_a_power_cut() {
+    fn a_committed_backup_survives_a_power_cut() {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
-        let mut part = Part::begin(scenario.dir().join("backup.part")).unwrap();
-        io::Write::write_all(&mut part.out, b"backup").unwrap();
-        part.keep(&scenario.dir().join("backup")).unwrap();
+        let mut partial_file = PartialFile::create(scenario.dir().join("backup.part")).unwrap();
+        io::Write::write_all(&mut partial_file.out, b"backup").unwrap();
+        partial_file.commit(&scenario.dir().join("backup")).unwrap();
         scenario.acknowledge("keep");
     }
 }

@@ -65,7 +65,7 @@ async fn manage(env: &Env, command: cli::Bmc) -> Result<()> {
             username,
             options,
         } => {
-            let new = BmcCreate {
+            let request = BmcCreate {
                 machine,
                 address,
                 username,
@@ -75,7 +75,7 @@ async fn manage(env: &Env, command: cli::Bmc) -> Result<()> {
                 system: options.system,
                 auth: options.auth.map(auth).unwrap_or_default(),
             };
-            show(env, &kindling.create_bmc(&new).await?)
+            show(env, &kindling.create_bmc(&request).await?)
         }
         cli::Bmc::Update {
             machine,
@@ -147,23 +147,23 @@ async fn set_power(env: &Env, args: &PowerArgs, action: MachinePowerAction) -> R
             ("previous state", result.previous_state.to_string()),
             ("sent", sent),
         ];
-        return env.out.one(&result, &fields);
+        return env.out.show(&result, &fields);
     }
-    let wanted = match action {
+    let desired_state = match action {
         MachinePowerAction::On | MachinePowerAction::Cycle => MachinePowerState::On,
         MachinePowerAction::Off | MachinePowerAction::Shutdown => MachinePowerState::Off,
     };
-    show_power(env, &wait_for(env, &args.machine, wanted).await?)
+    show_power(env, &wait_for_power_state(env, &args.machine, desired_state).await?)
 }
 
-async fn wait_for(env: &Env, machine: &Mac, wanted: MachinePowerState) -> Result<MachinePower> {
+async fn wait_for_power_state(env: &Env, machine: &Mac, desired_state: MachinePowerState) -> Result<MachinePower> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut progress = Progress::new();
     loop {
         // Create a new client for each poll, because the access token may expire during the wait.
         let power = env.context.kindling().await?.power(machine).await;
         let power = power.context("the BMC accepted the action, but its result cannot be read")?;
-        if power.state == wanted {
+        if power.state == desired_state {
             return Ok(power);
         }
         if Instant::now() >= deadline {
@@ -173,7 +173,7 @@ async fn wait_for(env: &Env, machine: &Mac, wanted: MachinePowerState) -> Result
                 "check the machine's console and the BMC's log",
             ));
         }
-        progress.show(format!("waiting until {machine} is {wanted}"));
+        progress.show(format!("waiting until {machine} is {desired_state}"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -202,7 +202,7 @@ fn show_power(env: &Env, power: &MachinePower) -> Result<()> {
         Some(boot) if boot.continuous => format!("{}, every boot", boot.target),
         Some(boot) => format!("{}, once", boot.target),
     };
-    env.out.one(
+    env.out.show(
         power,
         &[("power", power.state.to_string()), ("boot override", boot)],
     )
@@ -220,5 +220,5 @@ fn show(env: &Env, bmc: &Bmc) -> Result<()> {
     };
     let mut fields: Vec<_> = Bmc::HEADER.iter().copied().zip(bmc.cells()).collect();
     fields.extend([("auth", auth.to_owned()), ("certificate", trust)]);
-    env.out.one(bmc, &fields)
+    env.out.show(bmc, &fields)
 }

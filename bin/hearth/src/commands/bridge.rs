@@ -13,8 +13,8 @@ use crate::failure::fail;
 use crate::output::{Row, note};
 
 /// How long nodes may take to set a network up, or to roll it back.
-const SETUP_LIMIT: Duration = Duration::from_secs(90);
-const POLL: Duration = Duration::from_millis(250);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn interface(config: &BridgedNetworkConfig) -> String {
     let uplink = config.uplink.as_ref().map(|uplink| format!("{uplink} (uplink)"));
@@ -42,7 +42,7 @@ fn projects(config: &BridgedNetworkConfig) -> String {
     }
 }
 
-fn count(network: &BridgedNetwork, state: &str) -> usize {
+fn count_nodes_in_state(network: &BridgedNetwork, state: &str) -> usize {
     network.nodes.iter().filter(|node| node.state == state).count()
 }
 
@@ -53,7 +53,7 @@ impl Row for BridgedNetwork {
         let config = &self.config;
         let ready = match self.nodes.len() {
             0 => "-".to_owned(),
-            nodes => format!("{}/{nodes}", count(self, "ready")),
+            nodes => format!("{}/{nodes}", count_nodes_in_state(self, "ready")),
         };
         vec![
             self.name.clone(),
@@ -91,9 +91,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             if settings.allow_project.is_empty() && !settings.all_projects {
                 network.config.projects.push(project()?.to_string());
             }
-            apply(settings, &mut network.config, BridgedGrants::default())?;
+            apply_settings(settings, &mut network.config, BridgedGrants::default())?;
             client.create_bridged_network(&network).await?;
-            wait(env, &client, &name).await
+            wait_for_setup(env, &client, &name).await
         }
         Command::Update {
             name,
@@ -115,9 +115,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                     BridgeList::TrustedProjects => grants.trusted_projects.clear(),
                 }
             }
-            apply(settings, &mut config, network.grants)?;
+            apply_settings(settings, &mut config, network.grants)?;
             client.update_bridged_network(&name, &config).await?;
-            wait(env, &client, &name).await
+            wait_for_setup(env, &client, &name).await
         }
         Command::Delete { name } => {
             client.delete_bridged_network(&name).await?;
@@ -127,19 +127,19 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-fn replace<T>(list: &mut Vec<T>, given: Vec<T>) {
-    if !given.is_empty() {
-        *list = given;
+fn replace_unless_empty<T>(list: &mut Vec<T>, replacement: Vec<T>) {
+    if !replacement.is_empty() {
+        *list = replacement;
     }
 }
 
 /// Applies the settings from the command line to `config`. Omitted settings keep their values.
-fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: BridgedGrants) -> Result<()> {
-    if given.bridge.is_some() || given.uplink.is_some() {
-        config.bridge = given.bridge;
-        config.uplink = given.uplink;
+fn apply_settings(settings: BridgeSettings, config: &mut BridgedNetworkConfig, current_grants: BridgedGrants) -> Result<()> {
+    if settings.bridge.is_some() || settings.uplink.is_some() {
+        config.bridge = settings.bridge;
+        config.uplink = settings.uplink;
     }
-    for pair in &given.node_interface {
+    for pair in &settings.node_interface {
         let invalid = || {
             fail(
                 ErrorKind::InvalidArgument,
@@ -154,26 +154,26 @@ fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: Brid
                 .insert(node.to_owned(), interface.to_owned()),
         };
     }
-    if given.all_projects || !given.allow_project.is_empty() {
-        config.all_projects = given.all_projects;
-        config.projects = given.allow_project;
+    if settings.all_projects || !settings.allow_project.is_empty() {
+        config.all_projects = settings.all_projects;
+        config.projects = settings.allow_project;
     }
-    config.vlan = given.vlan.or(config.vlan);
-    let mut grants = config.grants.take().unwrap_or_else(|| current.clone());
-    replace(&mut grants.static_ranges, given.static_range);
-    replace(&mut grants.ipv6_prefixes, given.ipv6_prefix);
-    replace(&mut grants.trunk_vlans, given.trunk_vlan);
-    replace(&mut grants.trusted_projects, given.trust_project);
+    config.vlan = settings.vlan.or(config.vlan);
+    let mut grants = config.grants.take().unwrap_or_else(|| current_grants.clone());
+    replace_unless_empty(&mut grants.static_ranges, settings.static_range);
+    replace_unless_empty(&mut grants.ipv6_prefixes, settings.ipv6_prefix);
+    replace_unless_empty(&mut grants.trunk_vlans, settings.trunk_vlan);
+    replace_unless_empty(&mut grants.trusted_projects, settings.trust_project);
     // Send the grants only if they changed, because older servers reject the field.
-    config.grants = Some(grants).filter(|grants| *grants != current);
-    config.custom_macs = given.custom_macs.unwrap_or(config.custom_macs);
-    if given.range.is_some() || given.subnet.is_some() || given.gateway.is_some() || !given.dns.is_empty() {
+    config.grants = Some(grants).filter(|grants| *grants != current_grants);
+    config.custom_macs = settings.custom_macs.unwrap_or(config.custom_macs);
+    if settings.range.is_some() || settings.subnet.is_some() || settings.gateway.is_some() || !settings.dns.is_empty() {
         let mut addresses = config.addresses.take().unwrap_or_default();
-        addresses.range = given.range.unwrap_or(addresses.range);
-        addresses.subnet = given.subnet.unwrap_or(addresses.subnet);
-        addresses.gateway = given.gateway.or(addresses.gateway);
-        if !given.dns.is_empty() {
-            addresses.dns_servers = given.dns;
+        addresses.range = settings.range.unwrap_or(addresses.range);
+        addresses.subnet = settings.subnet.unwrap_or(addresses.subnet);
+        addresses.gateway = settings.gateway.or(addresses.gateway);
+        if !settings.dns.is_empty() {
+            addresses.dns_servers = settings.dns;
         }
         if addresses.range.is_empty() || addresses.subnet.is_empty() {
             return Err(fail(
@@ -188,19 +188,19 @@ fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: Brid
 }
 
 /// Waits until every node has reported its state, and fails if the network is not ready on any node.
-async fn wait(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
+async fn wait_for_setup(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
     let started = Instant::now();
     let network = loop {
         // Retry on errors: the node that serves the request may be moving its own address to the bridge.
         match client.get_bridged_network(name).await {
-            Ok(network) if count(&network, "pending") == 0 => break network,
+            Ok(network) if count_nodes_in_state(&network, "pending") == 0 => break network,
             Err(error) if error.is_not_found() => return Err(error.into()),
-            last if started.elapsed() > SETUP_LIMIT => break last?,
-            _ => tokio::time::sleep(POLL).await,
+            last if started.elapsed() > SETUP_TIMEOUT => break last?,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     };
     show(env, &network)?;
-    if count(&network, "ready") == 0 {
+    if count_nodes_in_state(&network, "ready") == 0 {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             format!("bridged network `{name}` is not ready on any node"),
@@ -248,5 +248,5 @@ fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
         state.extend(node.reason.as_ref().map(|reason| format!(": {reason}")));
         fields.push((&node.node, state));
     }
-    env.out.one(network, &fields)
+    env.out.show(network, &fields)
 }

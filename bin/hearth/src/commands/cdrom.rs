@@ -5,7 +5,7 @@ use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
 
 use super::Env;
-use super::vm::{existing, settle};
+use super::vm::{parse_vm_name, wait_and_show};
 use crate::cli::vm_hardware::Cdrom;
 use crate::output::note;
 
@@ -13,7 +13,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
     match command {
         Cdrom::Insert { name, image, drive } => {
             let vm = client
-                .insert_cdrom(project, &existing(&name)?, drive.number, &image)
+                .insert_cdrom(project, &parse_vm_name(&name)?, drive.number, &image)
                 .await?;
             if vm
                 .pending
@@ -24,19 +24,19 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
                     "the guest was started without this drive; it gets the CD with `hearth vm reboot {name}`"
                 ));
             }
-            settle(env, client, vm, &drive.wait).await
+            wait_and_show(env, client, vm, &drive.wait).await
         }
         Cdrom::Eject { name, drive } => {
             let vm = client
-                .eject_cdrom(project, &existing(&name)?, drive.number)
+                .eject_cdrom(project, &parse_vm_name(&name)?, drive.number)
                 .await?;
-            settle(env, client, vm, &drive.wait).await
+            wait_and_show(env, client, vm, &drive.wait).await
         }
     }
 }
 
 /// Formats the inserted CDs for `hearth vm show`.
-pub(super) fn inserted(cdroms: &[plasmavmc_client::hardware::Cdrom]) -> String {
+pub(super) fn format_cdroms(cdroms: &[plasmavmc_client::hardware::Cdrom]) -> String {
     let drives = cdroms
         .iter()
         .map(|cdrom| format!("{} (drive {})", cdrom.image, cdrom.drive));

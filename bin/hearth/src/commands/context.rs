@@ -40,7 +40,7 @@ impl Row for Summary {
 
 pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let selected = env.context.selected_name()?;
-    let summary = |(name, settings): (String, Settings)| Summary {
+    let summarize = |(name, settings): (String, Settings)| Summary {
         current: name == selected,
         name,
         url: settings.aegis,
@@ -57,13 +57,13 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::List => env
             .out
-            .list(&Vec::from_iter(env.context.list()?.into_iter().map(summary)))?,
+            .list(&Vec::from_iter(env.context.list()?.into_iter().map(summarize)))?,
         Command::Show { name } => {
             let name = name.unwrap_or_else(|| selected.clone());
-            let shown = summary((name.clone(), env.context.get(&name)?));
-            let mut fields = Vec::from_iter(Summary::HEADER.iter().copied().zip(shown.cells()));
-            fields.push(("ca file", shown.ca_file.display().to_string()));
-            env.out.one(&shown, &fields)?;
+            let context_summary = summarize((name.clone(), env.context.get(&name)?));
+            let mut fields = Vec::from_iter(Summary::HEADER.iter().copied().zip(context_summary.cells()));
+            fields.push(("ca file", context_summary.ca_file.display().to_string()));
+            env.out.show(&context_summary, &fields)?;
         }
         Command::Use { name } => {
             env.context.select(&name)?;

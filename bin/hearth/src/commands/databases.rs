@@ -24,12 +24,12 @@ use crate::failure::fail;
 use crate::output::{Row, bytes, note};
 
 /// Formats a database's project, storage quota and request rate limit.
-fn terms(database: &DatabaseView) -> [String; 3] {
-    let none = || "no limit".to_owned();
+fn format_project_and_limits(database: &DatabaseView) -> [String; 3] {
+    let no_limit = || "no limit".to_owned();
     [
         database.project.clone().unwrap_or_else(|| "-".to_owned()),
-        database.quota_bytes.map_or_else(none, bytes),
-        database.quota_rps.map_or_else(none, |rps| format!("{rps}/s")),
+        database.quota_bytes.map_or_else(no_limit, bytes),
+        database.quota_rps.map_or_else(no_limit, |rps| format!("{rps}/s")),
     ]
 }
 
@@ -37,24 +37,24 @@ impl Row for DatabaseView {
     const HEADER: &'static [&'static str] = &["name", "project", "state", "used", "limit", "requests"];
 
     fn cells(&self) -> Vec<String> {
-        let [project, room, rate] = terms(self);
+        let [project, storage_limit, rate_limit] = format_project_and_limits(self);
         vec![
             self.name.clone(),
             project,
             self.state.clone(),
             bytes(self.used_bytes),
-            room,
-            rate,
+            storage_limit,
+            rate_limit,
         ]
     }
 }
 
 /// Converts a FlareDB client error into a CLI error with a hint.
-pub(super) fn told(error: Error) -> anyhow::Error {
+pub(super) fn flaredb_failure(error: Error) -> anyhow::Error {
     match error {
-        Error::Invalid(why) => fail(
+        Error::Invalid(message) => fail(
             ErrorKind::InvalidArgument,
-            why,
+            message,
             "`hearth db list` shows the databases",
         ),
         Error::NoKeyspace(name) => fail(
@@ -72,10 +72,10 @@ pub(super) fn told(error: Error) -> anyhow::Error {
 }
 
 /// Looks up the project `name` in Aegis, if a name was given.
-pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Project>> {
+pub(crate) async fn resolve_project(env: &Env, name: Option<Name>) -> Result<Option<Project>> {
     let Some(name) = name else { return Ok(None) };
     let projects = env.context.aegis().await?.projects().await?;
-    let found = projects
+    let found_project = projects
         .iter()
         .find(|project| project.name == name)
         .ok_or_else(|| {
@@ -86,7 +86,7 @@ pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Proj
             )
         })?;
     Ok(Some(Project {
-        id: found.id.to_string(),
+        id: found_project.id.to_string(),
         name: name.to_string(),
     }))
 }
@@ -101,11 +101,11 @@ async fn check_quota(env: &Env, project: &Project) -> Result<()> {
         .quotas(Some(&project.name.parse()?))
         .await
         .unwrap_or_default();
-    let found = quotas
+    let quota = quotas
         .resources
         .iter()
-        .find(|one| one.kind == ResourceKind::Databases.info().name);
-    match found.and_then(|one| one.used.zip(one.limit)) {
+        .find(|resource| resource.kind == ResourceKind::Databases.info().name);
+    match quota.and_then(|resource| resource.used.zip(resource.limit)) {
         Some((used, limit)) if used >= limit => Err(fail(
             ErrorKind::ResourceExhausted,
             format!("the project has {used} databases, and its quota is {limit}"),
@@ -119,8 +119,8 @@ pub(crate) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result
     if let Some(project) = &request.project {
         check_quota(env, project).await?;
     }
-    let created = pd.create_database(&request).await.map_err(told)?;
-    show_changed(env, created, Some(request.gc_life_time_s))?;
+    let database = pd.create_database(&request).await.map_err(flaredb_failure)?;
+    show_changed(env, database, Some(request.gc_life_time_s))?;
     note(format!(
         "`hearth db credentials {}` issues a client certificate",
         request.name
@@ -129,14 +129,14 @@ pub(crate) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result
 }
 
 pub(crate) async fn change(env: &Env, pd: &Pd, request: ChangeRequest) -> Result<()> {
-    let changed = pd.change_database(&request).await.map_err(told)?;
-    show_changed(env, changed, request.gc_life_time_s)
+    let database = pd.change_database(&request).await.map_err(flaredb_failure)?;
+    show_changed(env, database, request.gc_life_time_s)
 }
 
 /// Prints the database after a change. Fails if the requested GC life time was not applied, because older
 /// placement drivers silently ignore it.
 fn show_changed(env: &Env, database: Database, gc_life_time_s: Option<u64>) -> Result<()> {
-    if gc_life_time_s.is_some_and(|wanted| wanted != database.gc_life_time_s) {
+    if gc_life_time_s.is_some_and(|requested| requested != database.gc_life_time_s) {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             "the placement driver's release has no GC life time per database; the other settings were applied",
@@ -147,12 +147,12 @@ fn show_changed(env: &Env, database: Database, gc_life_time_s: Option<u64>) -> R
 }
 
 /// Lists the databases through the placement driver if `pd` is given, and otherwise through the gateway.
-async fn all(env: &Env, pd: Option<Pd>) -> Result<Vec<DatabaseView>> {
+async fn fetch_databases(env: &Env, pd: Option<Pd>) -> Result<Vec<DatabaseView>> {
     Ok(match pd {
         Some(pd) => pd
             .databases()
             .await
-            .map_err(told)?
+            .map_err(flaredb_failure)?
             .into_iter()
             .map(Into::into)
             .collect(),
@@ -161,20 +161,20 @@ async fn all(env: &Env, pd: Option<Pd>) -> Result<Vec<DatabaseView>> {
 }
 
 pub(crate) async fn list(env: &Env, pd: Option<Pd>) -> Result<()> {
-    env.out.list(&all(env, pd).await?)
+    env.out.list(&fetch_databases(env, pd).await?)
 }
 
 pub(crate) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<()> {
     let Some(pd) = pd else {
-        let described = env.context.flaredb().await?.describe(name.as_str()).await?;
-        return show_view(env, &described.database, described.gc_life_time_s);
+        let description = env.context.flaredb().await?.describe(name.as_str()).await?;
+        return show_view(env, &description.database, description.gc_life_time_s);
     };
-    let all = pd.databases().await.map_err(told)?;
+    let databases = pd.databases().await.map_err(flaredb_failure)?;
     // Use the last database with this name: any earlier ones are still being deleted.
-    let found = all.into_iter().rfind(|database| database.name == name.as_str());
+    let newest = databases.into_iter().rfind(|database| database.name == name.as_str());
     show(
         env,
-        found.ok_or_else(|| told(Error::NoKeyspace(name.to_string())))?,
+        newest.ok_or_else(|| flaredb_failure(Error::NoKeyspace(name.to_string())))?,
     )
 }
 
@@ -184,7 +184,7 @@ pub(super) fn show(env: &Env, database: Database) -> Result<()> {
 }
 
 #[derive(Serialize)]
-struct WithSettings<'a> {
+struct DatabaseWithSettings<'a> {
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     database: &'a DatabaseView,
     /// `None` if the database uses the cluster's setting.
@@ -192,13 +192,13 @@ struct WithSettings<'a> {
 }
 
 fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) -> Result<()> {
-    let [project, room, rate] = terms(database);
+    let [project, storage_limit, rate_limit] = format_project_and_limits(database);
     let mut fields = vec![
         ("name", database.name.clone()),
         ("project", project),
         ("state", database.state.clone()),
-        ("used", format!("{} of {room}", bytes(database.used_bytes))),
-        ("requests", rate),
+        ("used", format!("{} of {storage_limit}", bytes(database.used_bytes))),
+        ("requests", rate_limit),
         ("regions", database.regions.to_string()),
     ];
     if !database.identities.is_empty() {
@@ -206,8 +206,8 @@ fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) ->
     }
     let life_time = gc_life_time_s.map(|seconds| humantime::format_duration(Duration::from_secs(seconds)));
     fields.extend(life_time.map(|time| ("GC life time", time.to_string())));
-    env.out.one(
-        &WithSettings {
+    env.out.show(
+        &DatabaseWithSettings {
             database,
             gc_life_time_s,
         },
@@ -216,7 +216,7 @@ fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) ->
 }
 
 pub(crate) async fn delete(pd: &Pd, name: &str) -> Result<()> {
-    pd.delete_database(name).await.map_err(told)?;
+    pd.delete_database(name).await.map_err(flaredb_failure)?;
     note(format!(
         "deleted the database `{name}`; its data is being removed"
     ));
@@ -225,7 +225,7 @@ pub(crate) async fn delete(pd: &Pd, name: &str) -> Result<()> {
 
 /// Has Aegis issue a client certificate and writes it to `out`. The private key is generated locally and is
 /// never sent.
-pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -> Result<()> {
+pub(crate) async fn issue_credentials(env: &Env, name: &Name, days: u32, out: &Path) -> Result<()> {
     let DatabaseDescription {
         database,
         pd,
@@ -234,7 +234,7 @@ pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -
         ..
     } = env.context.flaredb().await?.describe(name.as_str()).await?;
     let (key, csr) = signing_request(name.as_str())?;
-    let new = NewDatabaseCertificate {
+    let request = NewDatabaseCertificate {
         database: name.clone(),
         project: database.project.as_deref().map(str::parse).transpose()?,
         generation: database.generation,
@@ -243,9 +243,9 @@ pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -
     };
     let issued = aegis_for_credentials(env)
         .await?
-        .create_database_certificate(&new)
+        .create_database_certificate(&request)
         .await?;
-    durable::create_dir_all(out, durable::DEFAULT_DIR)
+    durable::create_dir_all(out, durable::DEFAULT_DIR_MODE)
         .with_context(|| format!("cannot create the directory `{}`", out.display()))?;
     let mut fields = vec![
         ("address", pd.join(",")),
@@ -262,5 +262,5 @@ pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -
         write_private(&path, text.as_bytes())?;
         fields.push((field, path.display().to_string()));
     }
-    env.out.one(&BTreeMap::from_iter(fields.clone()), &fields)
+    env.out.show(&BTreeMap::from_iter(fields.clone()), &fields)
 }

@@ -20,15 +20,15 @@ use crate::failure::fail;
 use crate::output::{Format, bytes, note, print, table};
 
 /// Timeout of a request to the placement driver.
-const LIMIT: Duration = Duration::from_secs(5);
+const PD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Waiting for a drain fails when no replica has left the store for this long.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(600);
-const DRAIN_POLL: Duration = Duration::from_secs(1);
+const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(600);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
-    let pd = || operator(env).map(|(pd, _)| pd);
+    let pd = || connect_as_operator(env).map(|(pd, _)| pd);
     // A user without the cluster's keys goes through the gateway instead, and sees only what Aegis permits.
-    let own_pd = || is_operator(env).then(pd).transpose();
+    let pd_if_operator = || is_operator(env).then(pd).transpose();
     match command {
         Db::Status { regions } => status(env, &pd()?, regions).await,
         Db::LeaveAlone { region, seconds } => Ok(pd()?.cancel(region, seconds).await?),
@@ -53,13 +53,13 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
                 quota_bytes: quota_bytes.unwrap_or(0),
                 quota_rps: quota_rps.unwrap_or(0),
                 gc_life_time_s: gc_life_time.unwrap_or(0),
-                project: databases::project(env, project).await?,
+                project: databases::resolve_project(env, project).await?,
             };
             databases::create(env, &pd()?, request).await
         }
-        Db::List => databases::list(env, own_pd()?).await,
-        Db::Show { name } => databases::show_one(env, own_pd()?, &name).await,
-        Db::Credentials { name, days, out } => databases::credentials(env, &name, days, &out).await,
+        Db::List => databases::list(env, pd_if_operator()?).await,
+        Db::Show { name } => databases::show_one(env, pd_if_operator()?, &name).await,
+        Db::Credentials { name, days, out } => databases::issue_credentials(env, &name, days, &out).await,
         Db::Set {
             name,
             quota_bytes,
@@ -69,14 +69,14 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
             revoke_credentials,
             identity,
         } => {
-            let limit = |wanted: Limit| wanted.0.unwrap_or(0);
+            let limit = |requested: Limit| requested.0.unwrap_or(0);
             let request = ChangeRequest {
                 name: name.to_string(),
                 quota_bytes: quota_bytes.map(limit),
                 quota_rps: quota_rps.map(limit),
                 gc_life_time_s: gc_life_time,
                 identities: identity,
-                project: databases::project(env, project).await?,
+                project: databases::resolve_project(env, project).await?,
                 revoke_credentials,
             };
             databases::change(env, &pd()?, request).await
@@ -98,11 +98,11 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
             keys::delete(env, DbKey { keys, key }).await
         }
         Db::Backup { name, file } => {
-            let (pd, identity) = operator(env)?;
+            let (pd, identity) = connect_as_operator(env)?;
             backups::backup(env, &pd, identity, &name, &file).await
         }
         Db::Restore { name, file } => {
-            let (pd, identity) = operator(env)?;
+            let (pd, identity) = connect_as_operator(env)?;
             backups::restore(env, &pd, identity, &name, &file).await
         }
         Db::BackupStatus { file } => backups::status(env, &file).await,
@@ -115,7 +115,7 @@ fn is_operator(env: &Env) -> bool {
 
 /// Returns a placement driver client, and the certificate with which this node's operator authenticates to
 /// FlareDB.
-fn operator(env: &Env) -> Result<(Pd, Identity)> {
+fn connect_as_operator(env: &Env) -> Result<(Pd, Identity)> {
     if env.context.is_from_environment() {
         return Err(fail(
             ErrorKind::PermissionDenied,
@@ -125,14 +125,14 @@ fn operator(env: &Env) -> Result<(Pd, Identity)> {
     }
     let layout = Layout::load(&data_dir(&env.global))?;
     let identity = Identity::load(&layout.tls(layout.database_operator()))?;
-    let pd = Pd::with_deadline(&layout.placement_drivers(), Some(identity.clone()), LIMIT)?;
+    let pd = Pd::with_deadline(&layout.placement_drivers(), Some(identity.clone()), PD_TIMEOUT)?;
     Ok((pd, identity))
 }
 
 async fn status(env: &Env, pd: &Pd, regions: bool) -> Result<()> {
-    let status = Status::of(&pd.status().await?);
+    let status = Status::from_reply(&pd.status().await?);
     if env.out.format != Format::Table {
-        return env.out.one(&status, &[]);
+        return env.out.show(&status, &[]);
     }
     status.show(regions)
 }
@@ -155,38 +155,38 @@ async fn change_store(pd: &Pd, command: DbStore) -> Result<()> {
 }
 
 async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
-    let mut least = u32::MAX;
-    let mut since = Instant::now();
-    while since.elapsed() < DRAIN_PATIENCE {
-        let left = pd.change_store(store, StoreChange::Drain).await?;
-        if left == 0 {
+    let mut fewest_remaining = u32::MAX;
+    let mut last_progress_at = Instant::now();
+    while last_progress_at.elapsed() < DRAIN_STALL_TIMEOUT {
+        let remaining = pd.change_store(store, StoreChange::Drain).await?;
+        if remaining == 0 {
             note(format!(
                 "store {store} is empty; remove it with `hearth db store remove {store}`"
             ));
             return Ok(());
         }
-        if left < least {
-            note(format!("replicas left on store {store}: {left}"));
-            least = left;
-            since = Instant::now();
+        if remaining < fewest_remaining {
+            note(format!("replicas left on store {store}: {remaining}"));
+            fewest_remaining = remaining;
+            last_progress_at = Instant::now();
         }
         if !wait {
             return Ok(());
         }
-        tokio::time::sleep(DRAIN_POLL).await;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
     Err(fail(
         ErrorKind::Unavailable,
         format!(
             "no replica has left store {store} for {} s",
-            DRAIN_PATIENCE.as_secs()
+            DRAIN_STALL_TIMEOUT.as_secs()
         ),
         "the drain continues; `hearth db status` shows planned moves and unresponsive stores",
     ))
 }
 
 /// Formats how long ago the Unix time `at_s` was. Zero is shown as "the beginning".
-pub(super) fn age(at_s: u64, now_s: u64) -> String {
+pub(super) fn format_age(at_s: u64, now_s: u64) -> String {
     match (at_s, now_s.saturating_sub(at_s)) {
         (0, _) => "the beginning".to_owned(),
         (_, s) if s < 120 => format!("{s} s ago"),
@@ -199,13 +199,14 @@ pub(super) fn age(at_s: u64, now_s: u64) -> String {
 #[derive(Debug, Serialize)]
 struct Status {
     cluster: String,
-    laid_out: bool,
+    #[serde(rename = "laid_out")]
+bootstrapped: bool,
     leader: String,
     stores: Vec<Store>,
     keyspaces: Vec<Keyspace>,
     regions: Vec<Region>,
     /// Operations that the placement driver has scheduled.
-    planned: Vec<Planned>,
+    planned: Vec<PlannedOperation>,
     /// Whether the regions cover the key space exactly once.
     covered: bool,
 }
@@ -218,7 +219,8 @@ struct Store {
     zone: String,
     draining: bool,
     /// Seconds since the store's last heartbeat, or `None` if it has not sent one.
-    heard_s: Option<u64>,
+    #[serde(rename = "heard_s")]
+last_seen_ago_s: Option<u64>,
     leaders: u32,
     /// Requests per second to the regions that this store leads.
     load: u64,
@@ -243,9 +245,10 @@ struct Keyspace {
 }
 
 #[derive(Debug, Serialize)]
-struct Planned {
+struct PlannedOperation {
     region: u64,
-    what: String,
+    #[serde(rename = "what")]
+description: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -261,7 +264,7 @@ struct Region {
 }
 
 impl Status {
-    fn of(reply: &StatusReply) -> Status {
+    fn from_reply(reply: &StatusReply) -> Status {
         let (regions, covered) = summary::regions(reply);
         let mut sizes: BTreeMap<u32, (usize, u64)> = BTreeMap::new();
         for region in &regions {
@@ -273,7 +276,7 @@ impl Status {
         }
         Status {
             cluster: format!("{:x}", reply.cluster),
-            laid_out: reply.bootstrapped,
+            bootstrapped: reply.bootstrapped,
             leader: reply.leader.clone(),
             stores: reply
                 .stores
@@ -284,7 +287,7 @@ impl Status {
                     address: store.address.clone(),
                     zone: store.zone.clone(),
                     draining: store.draining,
-                    heard_s: store.silent_s,
+                    last_seen_ago_s: store.silent_s,
                     leaders: store.leaders,
                     load: store.load,
                     replicas: store.replicas,
@@ -323,9 +326,9 @@ impl Status {
             planned: reply
                 .planned
                 .iter()
-                .map(|planned| Planned {
+                .map(|planned| PlannedOperation {
                     region: planned.region,
-                    what: match planned.held_s {
+                    description: match planned.held_s {
                         0 => planned.what.clone(),
                         s => format!("nothing for {s} s more"),
                     },
@@ -337,8 +340,8 @@ impl Status {
 
     fn show(&self, with_regions: bool) -> Result<()> {
         let stores = self.stores.iter().map(|store| {
-            let heard = store
-                .heard_s
+            let last_seen = store
+                .last_seen_ago_s
                 .map_or_else(|| "never".to_owned(), |s| format!("{s} s ago"));
             vec![
                 store.store.to_string(),
@@ -346,7 +349,7 @@ impl Status {
                 store.address.clone(),
                 store.zone.clone(),
                 if store.draining { "draining" } else { "in use" }.to_owned(),
-                heard,
+                last_seen,
                 store.leaders.to_string(),
                 store.load.to_string(),
                 store.replicas.to_string(),
@@ -373,8 +376,8 @@ impl Status {
                 keyspace.name.clone(),
                 keyspace.regions.to_string(),
                 bytes(keyspace.bytes),
-                age(keyspace.safe_point_s, now_s),
-                age(keyspace.settled_s, now_s),
+                format_age(keyspace.safe_point_s, now_s),
+                format_age(keyspace.settled_s, now_s),
                 keyspace.held_by.clone().unwrap_or_default(),
             ]
         });
@@ -406,18 +409,18 @@ impl Status {
         }
         if !self.planned.is_empty() {
             let planned = self.planned.iter();
-            let planned = planned.map(|planned| vec![planned.region.to_string(), planned.what.clone()]);
+            let planned = planned.map(|planned| vec![planned.region.to_string(), planned.description.clone()]);
             print(table(&["REGION", "PLANNED"], planned).trim_end())?;
         }
-        let led = self.regions.iter().filter(|region| region.leader != 0).count();
-        let state = match (self.laid_out, self.covered) {
+        let with_leader = self.regions.iter().filter(|region| region.leader != 0).count();
+        let state = match (self.bootstrapped, self.covered) {
             (false, _) => "waiting for stores".to_owned(),
             (true, true) => format!(
-                "{} regions, {led} with a leader; all keys covered",
+                "{} regions, {with_leader} with a leader; all keys covered",
                 self.regions.len()
             ),
             (true, false) => format!(
-                "{} regions, {led} with a leader; some key ranges currently have no region",
+                "{} regions, {with_leader} with a leader; some key ranges currently have no region",
                 self.regions.len()
             ),
         };

@@ -14,12 +14,12 @@ use crate::cluster::layout::Layout;
 use crate::failure::fail;
 use crate::output::{Output, Row, note};
 
-const POLL: Duration = Duration::from_millis(200);
-const HEARTBEAT_LIMIT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The effect of the recovery on the regions of one database.
 #[derive(Default, Serialize)]
-struct Outcome {
+struct DatabaseOutcome {
     database: String,
     /// Regions that continue from a remaining replica.
     from_replica: u32,
@@ -27,7 +27,7 @@ struct Outcome {
     emptied: u32,
 }
 
-impl Row for Outcome {
+impl Row for DatabaseOutcome {
     const HEADER: &'static [&'static str] = &["database", "regions kept from a replica", "regions emptied"];
 
     fn cells(&self) -> Vec<String> {
@@ -39,10 +39,10 @@ impl Row for Outcome {
     }
 }
 
-fn outcomes(reply: &RecoverRegionsReply) -> Vec<Outcome> {
-    let mut all: BTreeMap<&str, Outcome> = BTreeMap::new();
+fn outcomes(reply: &RecoverRegionsReply) -> Vec<DatabaseOutcome> {
+    let mut by_database: BTreeMap<&str, DatabaseOutcome> = BTreeMap::new();
     for region in reply.regions.iter().filter(|region| !region.database.is_empty()) {
-        let outcome = all.entry(&region.database).or_default();
+        let outcome = by_database.entry(&region.database).or_default();
         outcome.database.clone_from(&region.database);
         if region.survivor == 0 {
             outcome.emptied += 1;
@@ -50,44 +50,44 @@ fn outcomes(reply: &RecoverRegionsReply) -> Vec<Outcome> {
             outcome.from_replica += 1;
         }
     }
-    all.into_values().collect()
+    by_database.into_values().collect()
 }
 
-/// Starts empty stores in place of this node's stores whose data is missing. If `named` is not empty, only
+/// Starts empty stores in place of this node's stores whose data is missing. If `selected` is not empty, only
 /// the stores that it lists by name or id are replaced.
-async fn replace_missing_stores(layout: &Layout, pd: &Pd, named: &[String]) -> Result<()> {
-    let mut waiting = layout.processes_of("flaredb-server");
-    waiting.retain(|process| layout.missing_store(process).is_some());
-    if waiting.is_empty() {
+async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -> Result<()> {
+    let mut missing = layout.processes_of("flaredb-server");
+    missing.retain(|process| layout.missing_store(process).is_some());
+    if missing.is_empty() {
         return Ok(());
     }
-    let before = pd.status().await?.stores;
-    waiting.retain(|process| {
-        let mut ids = before.iter().filter(|store| store.name == process.cluster_name);
-        named.is_empty()
-            || named.contains(&process.cluster_name)
-            || ids.any(|store| named.contains(&store.store.to_string()))
+    let old_stores = pd.status().await?.stores;
+    missing.retain(|process| {
+        let mut stores = old_stores.iter().filter(|store| store.name == process.cluster_name);
+        selected.is_empty()
+            || selected.contains(&process.cluster_name)
+            || stores.any(|store| selected.contains(&store.store.to_string()))
     });
-    for process in &waiting {
+    for process in &missing {
         layout.accept_loss(process)?;
     }
-    crate::cluster::supervisor::wait_for(layout, &waiting).await?;
+    crate::cluster::supervisor::wait_for(layout, &missing).await?;
     // Wait for each new store's first heartbeat. Until then, the recovery would count it as lost too.
-    let is_unheard =
-        |store: &StoreStatus| store.silent_s.is_none() && before.iter().all(|old| old.store != store.store);
-    let heard = async {
-        while pd.status().await?.stores.iter().any(is_unheard) {
-            tokio::time::sleep(POLL).await;
+    let is_awaiting_heartbeat =
+        |store: &StoreStatus| store.silent_s.is_none() && old_stores.iter().all(|old| old.store != store.store);
+    let first_heartbeats = async {
+        while pd.status().await?.stores.iter().any(is_awaiting_heartbeat) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
-    tokio::time::timeout(HEARTBEAT_LIMIT, heard)
+    tokio::time::timeout(HEARTBEAT_TIMEOUT, first_heartbeats)
         .await
         .context("the new store sends no heartbeats; see its log")?
 }
 
 pub(super) async fn run(layout: &Layout, out: Output, stores: Vec<String>, yes: bool) -> Result<()> {
-    let pd: Pd = database::patient_placement_driver(layout)?;
+    let pd: Pd = database::placement_driver_with_long_timeout(layout)?;
     if yes {
         replace_missing_stores(layout, &pd, &stores).await?;
     }

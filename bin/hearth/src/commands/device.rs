@@ -31,7 +31,7 @@ impl Row for NodeDevice {
             self.description.clone(),
             self.unavailable
                 .as_ref()
-                .map_or_else(|| "yes".to_owned(), |why| format!("no: {why}")),
+                .map_or_else(|| "yes".to_owned(), |reason| format!("no: {reason}")),
         ]
     }
 }
@@ -72,25 +72,25 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Create(settings) => {
             let mut config = DeviceMappingConfig::default();
             config.projects.push(project()?.to_string());
-            apply(&settings, &mut config);
+            apply_settings(&settings, &mut config);
             show(env, &client.create_device_mapping(&settings.name, config).await?)
         }
         Command::Update { settings, remove } => {
             let mut config = client.get_device_mapping(&settings.name).await?.config;
-            for gone in remove {
-                let found = config.devices.iter().position(|device| {
-                    device.node == gone.node
-                        && gone
+            for removal in remove {
+                let index = config.devices.iter().position(|device| {
+                    device.node == removal.node
+                        && removal
                             .addresses
                             .iter()
                             .all(|address| device.addresses.contains(address))
                 });
                 let message = format!(
                     "the mapping has no device {}={}",
-                    gone.node,
-                    gone.addresses.join(",")
+                    removal.node,
+                    removal.addresses.join(",")
                 );
-                config.devices.remove(found.ok_or_else(|| {
+                config.devices.remove(index.ok_or_else(|| {
                     fail(
                         ErrorKind::NotFound,
                         message,
@@ -98,7 +98,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                     )
                 })?);
             }
-            apply(&settings, &mut config);
+            apply_settings(&settings, &mut config);
             show(env, &client.update_device_mapping(&settings.name, &config).await?)
         }
         Command::Delete { name } => {
@@ -109,11 +109,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-fn apply(given: &DeviceSettings, config: &mut DeviceMappingConfig) {
-    config.devices.extend_from_slice(&given.add);
-    if given.all_projects || !given.allow_project.is_empty() {
-        config.all_projects = given.all_projects;
-        config.projects = given.allow_project.clone();
+fn apply_settings(settings: &DeviceSettings, config: &mut DeviceMappingConfig) {
+    config.devices.extend_from_slice(&settings.add);
+    if settings.all_projects || !settings.allow_project.is_empty() {
+        config.all_projects = settings.all_projects;
+        config.projects = settings.allow_project.clone();
     }
 }
 
@@ -126,5 +126,5 @@ fn show(env: &Env, mapping: &DeviceMapping) -> Result<()> {
     for (device, state) in mapping.config.devices.iter().zip(&mapping.states) {
         fields.push((&device.node, format!("{}: {state}", device.addresses.join(","))));
     }
-    env.out.one(mapping, &fields)
+    env.out.show(mapping, &fields)
 }

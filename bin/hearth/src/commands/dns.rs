@@ -16,7 +16,7 @@ use crate::cli::{DenialChoice, Dns as Command, DnsZone, RollRole};
 use crate::output::{Row, note, print};
 
 /// Maximum number of records that a table lists for one change. `--output json` includes all of them.
-const MAX_SHOWN: usize = 4;
+const MAX_RECORDS_PER_ROW: usize = 4;
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.context.flashdns().await?;
@@ -33,8 +33,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             env.out.list(&history.changes)
         }
         Command::Undo { zone, id } => {
-            let undone = client.undo(&zone, &id).await?;
-            env.out.one(&undone, &[("change", undone.id.clone())])
+            let undo_result = client.undo(&zone, &id).await?;
+            env.out.show(&undo_result, &[("change", undo_result.id.clone())])
         }
         Command::Denial {
             zone,
@@ -75,11 +75,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 ));
                 return env.out.list(&status.keys);
             }
-            let signed = client.sign_zone(&zone).await?;
+            let signed_zone = client.sign_zone(&zone).await?;
             note(format!(
                 "signed `{zone}`; once its KSK is ready, `hearth dns ds {zone}` prints the DS record for the parent zone"
             ));
-            env.out.list(&signed.keys)
+            env.out.list(&signed_zone.keys)
         }
         Command::Algorithm { zone, algorithm } => signing::algorithm(env, &client, &zone, algorithm).await,
         Command::ExportKeys { zone, directory } => {
@@ -87,12 +87,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Keys { zone } => env.out.list(&client.signed_zone(&zone).await?.keys),
         Command::Ds { zone, seen, gone } => {
-            let signed = if seen.is_some() || gone {
+            let signed_zone = if seen.is_some() || gone {
                 client.ds_seen(&zone, seen).await?
             } else {
                 client.signed_zone(&zone).await?
             };
-            show_ds(&signed)
+            show_ds(&signed_zone)
         }
         Command::Roll { zone, key } => {
             let role = match key {
@@ -124,26 +124,26 @@ fn show_denial(env: &Env, denial: &Denial) -> Result<()> {
         ]);
     }
     fields.extend(denial.chain.then(|| ("chain", "yes".to_owned())));
-    env.out.one(denial, &fields)
+    env.out.show(denial, &fields)
 }
 
 /// Prints the zone's DS records in zone file format, or a note that explains why there are none.
-fn show_ds(signed: &SignedZone) -> Result<()> {
-    if signed.leaving {
+fn show_ds(signed_zone: &SignedZone) -> Result<()> {
+    if signed_zone.leaving {
         note("DNSSEC is being disabled: the parent zone should have no DS record for this zone");
-    } else if signed.ds.is_empty() {
-        let ready = signed.keys.iter().filter_map(|key| key.ready_s).min();
-        let when = ready.map_or_else(String::new, |ready_s| format!(" before {}", timestamp(ready_s)));
+    } else if signed_zone.ds.is_empty() {
+        let earliest_ready_s = signed_zone.keys.iter().filter_map(|key| key.ready_s).min();
+        let when = earliest_ready_s.map_or_else(String::new, |ready_s| format!(" before {}", timestamp(ready_s)));
         note(format!(
             "no KSK is ready: the parent zone should have no DS record{when}"
         ));
     } else {
-        let waits = signed.keys.iter().find(|key| key.phase == KeyPhase::Ready);
-        print(&signed.ds.join("\n"))?;
-        if let Some(key) = waits {
+        let ready_key = signed_zone.keys.iter().find(|key| key.phase == KeyPhase::Ready);
+        print(&signed_zone.ds.join("\n"))?;
+        if let Some(key) = ready_key {
             note(format!(
                 "once this is the only DS record in the parent zone, run `hearth dns ds {} --seen {}`",
-                signed.zone, key.tag
+                signed_zone.zone, key.tag
             ));
         }
     }
@@ -164,28 +164,28 @@ impl Row for ZoneChange {
     fn cells(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for changed in &self.changed {
-            let gone = changed.before.iter().filter(|line| !changed.after.contains(line));
-            let come = changed.after.iter().filter(|line| !changed.before.contains(line));
-            lines.extend(gone.map(|line| format!("-{} {line}", changed.name)));
-            lines.extend(come.map(|line| format!("+{} {line}", changed.name)));
+            let removed = changed.before.iter().filter(|line| !changed.after.contains(line));
+            let added = changed.after.iter().filter(|line| !changed.before.contains(line));
+            lines.extend(removed.map(|line| format!("-{} {line}", changed.name)));
+            lines.extend(added.map(|line| format!("+{} {line}", changed.name)));
         }
-        let more = lines.len().saturating_sub(MAX_SHOWN);
-        lines.truncate(MAX_SHOWN);
-        if more > 0 {
-            lines.push(format!("and {more} more"));
+        let omitted = lines.len().saturating_sub(MAX_RECORDS_PER_ROW);
+        lines.truncate(MAX_RECORDS_PER_ROW);
+        if omitted > 0 {
+            lines.push(format!("and {omitted} more"));
         }
         if !self.can_undo {
             lines.push(format!("{} names (too many to record)", self.names));
         }
-        let what = match &self.undoes {
-            Some(undone) => format!("{} {undone}", self.what),
+        let description = match &self.undoes {
+            Some(undone_id) => format!("{} {undone_id}", self.what),
             None => self.what.clone(),
         };
         vec![
             self.id.clone(),
             timestamp(self.when_s),
             self.actor.clone(),
-            what,
+            description,
             lines.join("; "),
         ]
     }

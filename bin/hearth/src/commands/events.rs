@@ -35,7 +35,7 @@ pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
                 let now =
                     OffsetDateTime::now_utc().format(format_description!("[hour]:[minute]:[second]Z"))?;
                 let name = |id: &VmId| names.get(id).map_or_else(|| id.to_string(), ToString::to_string);
-                format!("{now}  {}", escape(&shown(&event, name)))
+                format!("{now}  {}", escape(&format_event(&event, name)))
             }
             _ => json!({"id": events.position(), "event": crate::output::unknown::as_sent(&event)?})
                 .to_string(),
@@ -47,26 +47,26 @@ pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
     }
 }
 
-fn shown(event: &Event, name: impl Fn(&VmId) -> String) -> String {
-    let why = |text: &Option<String>| text.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
+fn format_event(event: &Event, vm_name: impl Fn(&VmId) -> String) -> String {
+    let reason_suffix = |text: &Option<String>| text.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
     match event {
         Event::Vm(vm) => {
             let node = vm.node.as_deref().unwrap_or("no node");
             let state = vm.state;
-            format!("vm {}  {state} on {node}{}", vm.name, why(&vm.state_reason))
+            format!("vm {}  {state} on {node}{}", vm.name, reason_suffix(&vm.state_reason))
         }
-        Event::Operation(one) => {
-            let about = one.volume.as_ref().unwrap_or(&one.vm);
-            let state = one.state.as_str();
+        Event::Operation(operation) => {
+            let target = operation.volume.as_ref().unwrap_or(&operation.vm);
+            let state = operation.state.as_str();
             format!(
                 "operation {}  {} by {}, {state}{}",
-                one.kind,
-                about,
-                one.who,
-                why(&one.error)
+                operation.kind,
+                target,
+                operation.who,
+                reason_suffix(&operation.error)
             )
         }
-        Event::Gone(vm) => format!("vm {}  deleted", name(vm)),
+        Event::Gone(vm) => format!("vm {}  deleted", vm_name(vm)),
         Event::Reset => "some events were missed; `hearth vm list` shows the current state".to_owned(),
     }
 }

@@ -17,21 +17,21 @@ use crate::output::Progress;
 
 /// A download fails after this many consecutive attempts without progress.
 const MAX_ATTEMPTS: u32 = 5;
-const CONNECT_LIMIT: Duration = Duration::from_secs(15);
-const SILENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A downloaded temporary file, which is deleted on drop.
 #[derive(Debug)]
-pub(super) struct Fetched(PathBuf);
+pub(super) struct DownloadedFile(PathBuf);
 
-impl Fetched {
+impl DownloadedFile {
     pub(super) fn path(&self) -> &Path {
         &self.0
     }
 }
 
-impl Drop for Fetched {
+impl Drop for DownloadedFile {
     fn drop(&mut self) {
         // A failure is ignored, because the file is in the temporary directory, which the system cleans up.
         let _ = std::fs::remove_file(&self.0);
@@ -42,15 +42,15 @@ impl Drop for Fetched {
 ///
 /// Plain HTTP is allowed only if `has_checksum` is set, which means that the caller verifies the file's
 /// digest afterwards.
-pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
-    if !(url.starts_with("https://") || (checked && url.starts_with("http://"))) {
+pub(super) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFile> {
+    if !(url.starts_with("https://") || (has_checksum && url.starts_with("http://"))) {
         let hint = "use an https:// URL, or http:// together with --checksum, --sha256 or --sha512";
         let message = format!("`{url}` cannot be downloaded securely");
         return Err(fail(ErrorKind::InvalidArgument, message, hint));
     }
-    let client = client(!checked)?;
+    let client = client(!has_checksum)?;
     let path = std::env::temp_dir().join(format!("hearth-fetch-{:032x}", rand::random::<u128>()));
-    let cannot_write = || {
+    let write_error = || {
         format!(
             "cannot write `{}` (set TMPDIR to use another directory)",
             path.display()
@@ -61,55 +61,55 @@ pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
         .create_new(true)
         .mode(0o600)
         .open(&path)
-        .with_context(cannot_write)?;
-    let fetched = Fetched(path.clone());
+        .with_context(write_error)?;
+    let download = DownloadedFile(path.clone());
     let mut progress = Progress::new();
-    let mut version = None;
+    let mut etag = None;
     let mut attempts = 0;
-    let mut have = 0;
+    let mut downloaded_bytes = 0;
     loop {
         let mut request = client.get(url);
-        if let Some(version) = version.as_ref().filter(|_| have > 0) {
+        if let Some(etag) = etag.as_ref().filter(|_| downloaded_bytes > 0) {
             request = request
-                .header(RANGE, format!("bytes={have}-"))
-                .header(IF_RANGE, version);
+                .header(RANGE, format!("bytes={downloaded_bytes}-"))
+                .header(IF_RANGE, etag);
         }
-        let before = have;
-        let broken = match request.send().await.and_then(not_for_now) {
+        let bytes_before_attempt = downloaded_bytes;
+        let transfer_error = match request.send().await.and_then(error_for_server_status) {
             Ok(response) => {
-                let response = accepted(url, response)?;
+                let response = ensure_success(url, response)?;
                 if response.status() != StatusCode::PARTIAL_CONTENT {
-                    have = 0;
+                    downloaded_bytes = 0;
                     file.set_len(0)
                         .and_then(|()| file.rewind())
-                        .with_context(cannot_write)?;
-                    version = response.headers().get(ETAG).cloned().filter(is_strong);
+                        .with_context(write_error)?;
+                    etag = response.headers().get(ETAG).cloned().filter(is_strong);
                 }
-                match take(response, &mut file, &mut have, &mut progress)
+                match write_body(response, &mut file, &mut downloaded_bytes, &mut progress)
                     .await
-                    .with_context(cannot_write)?
+                    .with_context(write_error)?
                 {
-                    None => return Ok(fetched),
-                    Some(broken) => broken,
+                    None => return Ok(download),
+                    Some(transfer_error) => transfer_error,
                 }
             }
             Err(error) => error,
         };
-        attempts = if have > before { 1 } else { attempts + 1 };
+        attempts = if downloaded_bytes > bytes_before_attempt { 1 } else { attempts + 1 };
         if attempts >= MAX_ATTEMPTS {
-            return Err(broken).with_context(|| format!("cannot download `{url}`"));
+            return Err(transfer_error).with_context(|| format!("cannot download `{url}`"));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Fetches a file of at most `max_bytes` into memory.
 pub(super) async fn fetch_small(url: &str, max_bytes: usize) -> Result<Vec<u8>> {
-    let cannot_fetch = || format!("cannot download `{url}`");
+    let download_error = || format!("cannot download `{url}`");
     let response = client(!url.starts_with("http://"))?.get(url).send().await;
-    let mut response = accepted(url, response.with_context(cannot_fetch)?)?;
+    let mut response = ensure_success(url, response.with_context(download_error)?)?;
     let mut bytes = Vec::new();
-    while let Some(chunk) = response.chunk().await.with_context(cannot_fetch)? {
+    while let Some(chunk) = response.chunk().await.with_context(download_error)? {
         bytes.extend_from_slice(&chunk);
         if bytes.len() > max_bytes {
             let message = format!("`{url}` is larger than {max_bytes} bytes");
@@ -132,8 +132,8 @@ pub(super) fn client_builder() -> reqwest::ClientBuilder {
     // This fails only if a provider is already installed, which is fine.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     reqwest::Client::builder()
-        .connect_timeout(CONNECT_LIMIT)
-        .read_timeout(SILENCE)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
 }
 
 /// Only a strong ETag can be used to resume: a weak one does not guarantee identical bytes.
@@ -142,7 +142,7 @@ fn is_strong(tag: &HeaderValue) -> bool {
 }
 
 /// Turns a 5xx response into an error, so that the request is retried.
-fn not_for_now(response: Response) -> reqwest::Result<Response> {
+fn error_for_server_status(response: Response) -> reqwest::Result<Response> {
     if response.status().is_server_error() {
         return response.error_for_status();
     }
@@ -150,7 +150,7 @@ fn not_for_now(response: Response) -> reqwest::Result<Response> {
 }
 
 /// Fails on any unsuccessful status. The caller does not retry these errors.
-fn accepted(url: &str, response: Response) -> Result<Response> {
+fn ensure_success(url: &str, response: Response) -> Result<Response> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
@@ -167,13 +167,13 @@ fn accepted(url: &str, response: Response) -> Result<Response> {
 }
 
 /// Appends the response body to `file`. Returns the transfer error if the body ended early.
-async fn take(
+async fn write_body(
     response: Response,
     file: &mut File,
-    have: &mut u64,
+    downloaded_bytes: &mut u64,
     progress: &mut Progress,
 ) -> std::io::Result<Option<reqwest::Error>> {
-    let all = response.content_length().map(|left| have.saturating_add(left));
+    let total_bytes = response.content_length().map(|remaining| downloaded_bytes.saturating_add(remaining));
     let mut body = response.bytes_stream();
     while let Some(chunk) = body.next().await {
         let chunk = match chunk {
@@ -181,10 +181,10 @@ async fn take(
             Err(error) => return Ok(Some(error)),
         };
         file.write_all(&chunk)?;
-        *have += chunk.len() as u64;
-        progress.show(match all {
-            Some(all) => format!("downloading: {} %", have.saturating_mul(10) / all.max(1) * 10),
-            None => format!("downloading: {} MiB", *have >> 20),
+        *downloaded_bytes += chunk.len() as u64;
+        progress.show(match total_bytes {
+            Some(total_bytes) => format!("downloading: {} %", downloaded_bytes.saturating_mul(10) / total_bytes.max(1) * 10),
+            None => format!("downloading: {} MiB", *downloaded_bytes >> 20),
         });
     }
     Ok(None)
@@ -197,11 +197,11 @@ mod tests {
 
     use super::*;
 
-    const WHOLE: &str = "0123456789";
+    const CONTENT: &str = "0123456789";
 
     /// Starts a server that sends one of the responses to each request, in order. Returns its URL and a
     /// thread that yields the request heads.
-    fn server(answers: Vec<String>) -> (String, std::thread::JoinHandle<Vec<String>>) {
+    fn server(responses: Vec<String>) -> (String, std::thread::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/image", listener.local_addr().unwrap());
         let heads = std::thread::spawn(move || {
@@ -215,24 +215,24 @@ mod tests {
                 stream.write_all(response.as_bytes()).unwrap();
                 head.join("\n")
             };
-            answers.into_iter().map(respond).collect()
+            responses.into_iter().map(respond).collect()
         });
         (url, heads)
     }
 
     #[tokio::test]
-    async fn a_broken_transfer_goes_on_where_it_was() {
+    async fn an_interrupted_download_is_resumed() {
         let head = "Content-Length: 10\r\nETag: \"one\"\r\nConnection: close\r\n\r\n";
         let (url, heads) = server(vec![
-            format!("HTTP/1.1 200 OK\r\n{head}{}", &WHOLE[..4]),
+            format!("HTTP/1.1 200 OK\r\n{head}{}", &CONTENT[..4]),
             "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".to_owned(),
             format!(
                 "HTTP/1.1 206 Partial Content\r\nContent-Length: 6\r\nConnection: close\r\n\r\n{}",
-                &WHOLE[4..]
+                &CONTENT[4..]
             ),
         ]);
-        let fetched = fetch(&url, true).await.unwrap();
-        assert_eq!(std::fs::read_to_string(fetched.path()).unwrap(), WHOLE);
+        let download = fetch(&url, true).await.unwrap();
+        assert_eq!(std::fs::read_to_string(download.path()).unwrap(), CONTENT);
         let heads = heads.join().unwrap();
         assert!(!heads[0].contains("range"), "{}", heads[0]);
         assert!(
@@ -240,13 +240,13 @@ mod tests {
             "{}",
             heads[2]
         );
-        let path = fetched.path().to_owned();
-        drop(fetched);
+        let path = download.path().to_owned();
+        drop(download);
         assert!(!path.exists());
     }
 
     #[tokio::test]
-    async fn what_cannot_be_is_refused_at_once() {
+    async fn insecure_urls_and_missing_files_fail_without_retry() {
         assert!(fetch("http://192.0.2.1/image", false).await.is_err());
         let (url, _) = server(vec![
             "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".to_owned(),

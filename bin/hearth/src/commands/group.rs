@@ -58,12 +58,12 @@ fn show(env: &Env, group: &Group) -> Result<()> {
         .members
         .iter()
         .map(|vm| format!("{} on {}", vm.name, vm.node));
-    let people = [
+    let fields = [
         ("name", group.name.to_string()),
         ("rule", group.rule.as_str().to_owned()),
         ("strict", if group.strict { "yes" } else { "no" }.to_owned()),
         ("vms", vms.collect::<Vec<_>>().join(", ")),
         ("created", group.created_at.clone()),
     ];
-    env.out.one(group, &people)
+    env.out.show(group, &fields)
 }

@@ -15,7 +15,7 @@ const SMALLEST_USER_DATA_LIMIT: usize = 32 << 10;
 
 /// Returns the distinct keys of all files as `authorized_keys` lines.
 pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
-    const WHAT: &str = "SSH key file";
+    const FILE_KIND: &str = "SSH key file";
     let mut lines = Vec::new();
     for file in files {
         // The argument may be a secret, so the error does not echo it.
@@ -26,11 +26,11 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
                 "for example, --ssh-key ~/.ssh/id_ed25519.pub",
             ));
         }
-        let text = decode_text(&read(WHAT, file)?).map_err(|error| refused(WHAT, file, error))?;
-        let keys = parse_ssh_keys(&text).map_err(|error| refused(WHAT, file, error))?;
+        let text = decode_text(&read(FILE_KIND, file)?).map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
+        let keys = parse_ssh_keys(&text).map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
         if keys.is_empty() {
-            return Err(refused(
-                WHAT,
+            return Err(invalid_file_error(
+                FILE_KIND,
                 file,
                 Explanation::new("it contains no key").hint("use a .pub file, such as ~/.ssh/id_ed25519.pub"),
             ));
@@ -49,28 +49,28 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
 
 /// Reads a user data file and returns the value for the request's `user_data`.
 pub(super) fn user_data(file: &Path) -> Result<String> {
-    const WHAT: &str = "user data file";
-    let bytes = read(WHAT, file)?;
+    const FILE_KIND: &str = "user data file";
+    let bytes = read(FILE_KIND, file)?;
     // Only the server knows its size limit. Try increasing limits, so that compressed data is decompressed no
     // further than necessary.
     let data = UserData::from_bytes(&bytes, SMALLEST_USER_DATA_LIMIT)
         .or_else(|_| UserData::from_bytes(&bytes, Limits::default().max_user_data_bytes))
         .or_else(|_| UserData::from_bytes(&bytes, plasmavmc_core::MAX_USER_DATA_LIMIT))
-        .map_err(|error| refused(WHAT, file, error))?;
+        .map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
     if let Some(warning) = data.warning() {
         note(format!("warning: user data `{}`: {warning}", file.display()));
     }
     Ok(data.into_stored())
 }
 
-pub(super) fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
-    super::text_file::bytes(what, file, MAX_FILE_BYTES)
+pub(super) fn read(file_kind: &str, file: &Path) -> Result<Vec<u8>> {
+    super::text_file::read_bytes(file_kind, file, MAX_FILE_BYTES)
 }
 
-pub(super) fn refused(what: &str, file: &Path, why: impl Explain) -> anyhow::Error {
-    let why = why.explain();
-    let message = format!("cannot use the {what} `{}`: {}", file.display(), why.message);
-    fail(ErrorKind::InvalidArgument, message, why.hint.unwrap_or_default())
+pub(super) fn invalid_file_error(file_kind: &str, file: &Path, reason: impl Explain) -> anyhow::Error {
+    let reason = reason.explain();
+    let message = format!("cannot use the {file_kind} `{}`: {}", file.display(), reason.message);
+    fail(ErrorKind::InvalidArgument, message, reason.hint.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop";
 
     #[test]
-    fn key_files_are_decoded_merged_and_refused_by_name() {
+    fn key_files_are_decoded_and_merged_and_errors_name_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, bytes: &[u8]| {
             std::fs::write(dir.path().join(name), bytes).unwrap();
@@ -89,8 +89,8 @@ mod tests {
         };
         let windows = format!("\u{feff}{KEY}\r\n");
         let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let both = [file("a.pub", windows.as_bytes()), file("b.pub", &utf16)];
-        assert_eq!(ssh_keys(&both).unwrap(), [KEY]);
+        let files = [file("a.pub", windows.as_bytes()), file("b.pub", &utf16)];
+        assert_eq!(ssh_keys(&files).unwrap(), [KEY]);
         for (file, expected) in [
             (file("empty.pub", b""), "empty.pub`: it contains no key"),
             (

@@ -23,9 +23,9 @@ use iam_client::wire::{
 };
 
 use super::Env;
-use super::rights::{condition, condition_text, place};
+use super::rights::{parse_condition, condition_text, scope_or_current_project};
 use super::session::aegis_for_credentials;
-use crate::cli::iam::{Binding, Iam, Key, Place, Project, Role, ServiceAccount, Session};
+use crate::cli::iam::{Binding, Iam, Key, ScopeArgs, Project, Role, ServiceAccount, Session};
 use crate::output::{Row, note};
 
 impl Row for ProjectView {
@@ -53,7 +53,7 @@ impl Row for ServiceAccountView {
 }
 
 /// Formats a duration in whole minutes, hours or days.
-fn span(ms: u64) -> String {
+fn format_duration(ms: u64) -> String {
     let minutes = ms / 60_000;
     match minutes {
         0..60 => format!("{minutes} min"),
@@ -65,14 +65,14 @@ fn span(ms: u64) -> String {
 impl Row for ApiKeyView {
     const HEADER: &'static [&'static str] = &["id", "name", "subject", "limited to", "expires in"];
     fn cells(&self) -> Vec<String> {
-        let most = self.limit.as_ref();
+        let restriction = self.limit.as_ref();
         vec![
             self.id.to_string(),
             self.name.to_string(),
             self.subject.clone(),
-            most.map(|limit| format!("{} on {}", limit.role, limit.on))
+            restriction.map(|limit| format!("{} on {}", limit.role, limit.on))
                 .unwrap_or_default(),
-            span((self.expires_s * 1000).saturating_sub(now_ms())),
+            format_duration((self.expires_s * 1000).saturating_sub(now_ms())),
         ]
     }
 }
@@ -81,16 +81,16 @@ impl Row for SignInView {
     const HEADER: &'static [&'static str] = &["id", "client", "address", "age", "expires in"];
     fn cells(&self) -> Vec<String> {
         let now_ms = now_ms();
-        let place = match self.kind {
+        let client = match self.kind {
             SignInKind::Browser => "browser".to_owned(),
             SignInKind::Cluster | SignInKind::Program => self.program.clone(),
         };
         vec![
             self.id.clone(),
-            place,
+            client,
             self.address.clone().unwrap_or_default(),
-            span(now_ms.saturating_sub(self.began_ms)),
-            span(self.end_ms.saturating_sub(now_ms)),
+            format_duration(now_ms.saturating_sub(self.began_ms)),
+            format_duration(self.end_ms.saturating_sub(now_ms)),
         ]
     }
 }
@@ -143,7 +143,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             let aegis = env.context.aegis().await?;
             aegis.rotate_signing_key(&KeyRotation { at_once }).await?;
             if at_once {
-                env.context.forget_access_token()?;
+                env.context.invalidate_access_token()?;
             }
             note("rotated the signing key; existing tokens stay valid unless --at-once was used");
             Ok(())
@@ -159,7 +159,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
 
 /// Returns a client for one step of a command that sends several requests. Each step needs its own
 /// idempotency key.
-fn step(env: &Env, aegis: &AegisClient, name: &str) -> AegisClient {
+fn client_for_step(env: &Env, aegis: &AegisClient, name: &str) -> AegisClient {
     match &env.global.idempotency_key {
         Some(key) => aegis.with_idempotency_key(&format!("{key}-{name}")),
         None => aegis.clone(),
@@ -176,12 +176,12 @@ async fn project(env: &Env, command: Project) -> Result<()> {
             organisation,
             folder,
         } => {
-            let new = NewProject {
+            let request = NewProject {
                 name,
                 organisation,
                 folder,
             };
-            env.out.list(&[aegis.create_project(&new).await?])
+            env.out.list(&[aegis.create_project(&request).await?])
         }
         Project::Delete { name, force } => project_deletion::delete(env, &name, force).await,
         Project::Undelete {
@@ -195,8 +195,8 @@ async fn project(env: &Env, command: Project) -> Result<()> {
             organisation,
             folder,
         } => {
-            let to = ProjectMove { organisation, folder };
-            env.out.list(&[aegis.move_project(name.as_ref(), &to).await?])
+            let destination = ProjectMove { organisation, folder };
+            env.out.list(&[aegis.move_project(name.as_ref(), &destination).await?])
         }
     }
 }
@@ -213,19 +213,19 @@ async fn service_account(env: &Env, command: ServiceAccount) -> Result<()> {
     match command {
         ServiceAccount::List => env.out.list(&aegis.service_accounts(&project).await?),
         ServiceAccount::Create { name } => {
-            let made = aegis
+            let account = aegis
                 .create_service_account(&project, &NewServiceAccount { name })
                 .await?;
-            env.out.list(&[made])
+            env.out.list(&[account])
         }
         ServiceAccount::Secret { name } => {
             let aegis = aegis_for_credentials(env).await?;
             let secret = aegis.create_secret(&project, name.as_ref()).await?;
-            let people = [
+            let fields = [
                 ("client id", secret.client_id.clone()),
                 ("client secret", secret.client_secret.clone()),
             ];
-            env.out.one(&secret, &people)
+            env.out.show(&secret, &fields)
         }
         ServiceAccount::Keys { name, files } => {
             let keys = public_keys(&files)?;
@@ -259,22 +259,22 @@ async fn key(env: &Env, command: Key) -> Result<()> {
                 None => None,
                 Some(role) => Some(Limit {
                     role,
-                    on: place(env, Place { on })?,
+                    on: scope_or_current_project(env, ScopeArgs { on })?,
                 }),
             };
-            let new = NewApiKey {
+            let request = NewApiKey {
                 name,
                 subject,
                 days: Some(days),
                 limit,
             };
-            let made = aegis_for_credentials(env).await?.create_api_key(&new).await?;
-            let people = [
-                ("id", made.key.id.to_string()),
-                ("subject", made.key.subject.clone()),
-                ("key", made.secret.clone()),
+            let api_key = aegis_for_credentials(env).await?.create_api_key(&request).await?;
+            let fields = [
+                ("id", api_key.key.id.to_string()),
+                ("subject", api_key.key.subject.clone()),
+                ("key", api_key.secret.clone()),
             ];
-            env.out.one(&made, &people)
+            env.out.show(&api_key, &fields)
         }
         Key::Revoke { id } => {
             aegis.revoke_api_key(&id).await?;
@@ -302,12 +302,12 @@ async fn role(env: &Env, command: Role) -> Result<()> {
         Role::List => env.out.list(&aegis.roles().await?),
         Role::Create { name, actions, on } => {
             let on = Some(on);
-            let made = aegis.create_role(&NewRole { name, on, actions }).await?;
-            env.out.list(&[made])
+            let role = aegis.create_role(&NewRole { name, on, actions }).await?;
+            env.out.list(&[role])
         }
         Role::Set { name, actions } => {
-            let changed = aegis.change_role(name.as_ref(), &RoleChange { actions }).await?;
-            env.out.list(&[changed])
+            let updated_role = aegis.change_role(name.as_ref(), &RoleChange { actions }).await?;
+            env.out.list(&[updated_role])
         }
         Role::Delete { name } => {
             aegis.delete_role(name.as_ref()).await?;
@@ -320,22 +320,22 @@ async fn role(env: &Env, command: Role) -> Result<()> {
 async fn binding(env: &Env, command: Binding) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Binding::List { place: on } => env.out.list(&aegis.bindings(&place(env, on)?).await?),
+        Binding::List { place: on } => env.out.list(&aegis.bindings(&scope_or_current_project(env, on)?).await?),
         Binding::Create {
             subject,
             role,
             place: on,
             when,
         } => {
-            let made = aegis
+            let binding = aegis
                 .create_binding(&NewBinding {
                     subject,
                     role,
-                    on: place(env, on)?,
-                    condition: condition(*when)?,
+                    on: scope_or_current_project(env, on)?,
+                    condition: parse_condition(*when)?,
                 })
                 .await?;
-            env.out.list(&[made])
+            env.out.list(&[binding])
         }
         Binding::Delete { id } => {
             aegis.delete_binding(&id).await?;

@@ -15,11 +15,11 @@ use crate::output::{Format, Output};
 
 pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let listed = super::listing::collect(env, args.projects, async |project| {
+    let project_vms = super::listing::collect(env, args.projects, async |project| {
         client.all_vm_details(project, usize::MAX).await
     })
     .await?;
-    let mut vms = Vec::from_iter(listed.into_iter().map(|(_, vm)| vm));
+    let mut vms = Vec::from_iter(project_vms.into_iter().map(|(_, vm)| vm));
     vms.retain(|vm| vm.state != VmState::Deleting);
     let document = match args.host.filter(|_| !args.list) {
         None => inventory(&vms),
@@ -38,7 +38,7 @@ pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
         Format::Table => Format::Json,
         chosen => chosen,
     };
-    Output { format, ..env.out }.one(&document, &[])
+    Output { format, ..env.out }.show(&document, &[])
 }
 
 fn inventory(vms: &[VmDetails]) -> Value {
@@ -134,18 +134,18 @@ mod tests {
 
     #[test]
     fn hosts_are_grouped_by_project_and_label() {
-        let listed = inventory(&[
+        let document = inventory(&[
             vm("web", "my-shop", &json!({"app.io/role": "front end"})),
             vm("web", "blog", &json!({"app.io/role": ""})),
         ]);
         let shop = "web.my-shop.test";
         let blog = "web.blog.test";
-        assert_eq!(listed["project_my_shop"]["hosts"], json!([shop]));
-        assert_eq!(listed["label_app_io_role"]["hosts"], json!([blog, shop]));
-        assert_eq!(listed["label_app_io_role_front_end"]["hosts"], json!([shop]));
-        assert_eq!(listed["_meta"]["hostvars"][blog]["ansible_host"], "10.77.0.2");
+        assert_eq!(document["project_my_shop"]["hosts"], json!([shop]));
+        assert_eq!(document["label_app_io_role"]["hosts"], json!([blog, shop]));
+        assert_eq!(document["label_app_io_role_front_end"]["hosts"], json!([shop]));
+        assert_eq!(document["_meta"]["hostvars"][blog]["ansible_host"], "10.77.0.2");
         assert_eq!(
-            listed["_meta"]["hostvars"][blog]["hearth_floating_ips"],
+            document["_meta"]["hostvars"][blog]["hearth_floating_ips"],
             json!(["192.0.2.7"])
         );
         assert_eq!(inventory(&[]), json!({"_meta": {"hostvars": {}}}));

@@ -10,7 +10,7 @@ use crate::cli::listing::Projects;
 use crate::output::{Row, note};
 
 /// Calls `list` for each selected project and returns every item with its project's name. With
-/// `--all-projects`, inaccessible projects are skipped.
+/// `--items-projects`, inaccessible projects are skipped.
 pub(super) async fn collect<T>(
     env: &Env,
     projects: Projects,
@@ -29,7 +29,7 @@ pub(super) async fn collect<T>(
     } else {
         vec![env.context.project(env.global.project.as_ref())?]
     };
-    let mut all = Vec::new();
+    let mut items = Vec::new();
     for project in names {
         match list(&project).await {
             Err(error)
@@ -41,10 +41,10 @@ pub(super) async fn collect<T>(
             {
                 note(format!("skipping project `{project}`: {error}"));
             }
-            listed => all.extend(listed?.into_iter().map(|item| (project.clone(), item))),
+            result => items.extend(result?.into_iter().map(|item| (project.clone(), item))),
         }
     }
-    Ok(all)
+    Ok(items)
 }
 
 pub(super) async fn print<T: Serialize + Row>(
@@ -52,10 +52,10 @@ pub(super) async fn print<T: Serialize + Row>(
     projects: Projects,
     list: impl AsyncFn(&Name) -> Result<Vec<T>, ClientError>,
 ) -> Result<()> {
-    let all = collect(env, projects, list).await?;
+    let items = collect(env, projects, list).await?;
     if projects.all_projects {
-        return env.out.list_with_projects(&all);
+        return env.out.list_with_projects(&items);
     }
     env.out
-        .list(&Vec::from_iter(all.into_iter().map(|(_, item)| item)))
+        .list(&Vec::from_iter(items.into_iter().map(|(_, item)| item)))
 }

@@ -12,9 +12,9 @@ use crate::failure::fail;
 /// Creates a private temporary directory for disk-sized files. Prefers `/var/tmp`, because `/tmp` is often in
 /// memory.
 pub(super) fn work_dir(parent: Option<&Path>) -> Result<TempDir> {
-    let large =
+    let var_tmp =
         Some(Path::new("/var/tmp")).filter(|path| path.is_dir() && std::env::var_os("TMPDIR").is_none());
-    let parent = parent.or(large).map_or_else(std::env::temp_dir, Path::to_owned);
+    let parent = parent.or(var_tmp).map_or_else(std::env::temp_dir, Path::to_owned);
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]
     builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
@@ -24,8 +24,8 @@ pub(super) fn work_dir(parent: Option<&Path>) -> Result<TempDir> {
         .with_context(|| format!("cannot create a directory in `{}`", parent.display()))
 }
 
-pub(super) fn refused(file: &Path, error: &ImportError) -> anyhow::Error {
-    let (kind, why, hint) = match error {
+pub(super) fn import_failure(file: &Path, error: &ImportError) -> anyhow::Error {
+    let (kind, reason, hint) = match error {
         ImportError::Io(cause) => (
             ErrorKind::FailedPrecondition,
             cause.to_string(),
@@ -33,22 +33,22 @@ pub(super) fn refused(file: &Path, error: &ImportError) -> anyhow::Error {
         ),
         _ => (ErrorKind::InvalidArgument, error.to_string(), error.hint()),
     };
-    fail(kind, format!("cannot import `{}`: {why}", file.display()), hint)
+    fail(kind, format!("cannot import `{}`: {reason}", file.display()), hint)
 }
 
 /// Converts a disk into a single temporary qcow2 file if it is split across files or, with `compact`, very
 /// large and mostly sparse. Returns `None` if the disk can be uploaded as it is.
-pub(super) async fn flattened(file: &Path, compact: bool) -> Result<Option<(PathBuf, TempDir)>> {
+pub(super) async fn flatten_if_needed(file: &Path, compact: bool) -> Result<Option<(PathBuf, TempDir)>> {
     if !plasmavmc_image::needs_flattening(file, compact) {
         return Ok(None);
     }
     let directory = work_dir(None)?;
     let source = file.to_owned();
     let target = directory.path().join("disk.qcow2");
-    let written =
+    let task =
         tokio::task::spawn_blocking(move || plasmavmc_image::flatten(&source, &target).map(|()| target));
     Ok(Some((
-        written.await?.map_err(|error| refused(file, &error))?,
+        task.await?.map_err(|error| import_failure(file, &error))?,
         directory,
     )))
 }
@@ -59,10 +59,10 @@ pub(super) async fn until_terminated(work: impl Future<Output = Result<()>>) -> 
     use tokio::signal::unix::{SignalKind, signal};
     // Under `nohup`, SIGHUP (the lowest bit of the mask) is ignored. Installing a handler would undo that.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status
+    let ignored_mask = status
         .lines()
         .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let mut hangup = ignored
+    let mut hangup = ignored_mask
         .filter(|mask| mask & 1 == 0)
         .map(|_| signal(SignalKind::hangup()))
         .transpose()?;

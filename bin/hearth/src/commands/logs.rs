@@ -20,7 +20,7 @@ use crate::cluster::health::local_probe;
 use crate::failure::fail;
 use crate::output::{Format, bytes, escape, note, print};
 
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Each poll overlaps the previous one by this much, because lines from different processes arrive out of
 /// order.
 const OVERLAP_MS: u64 = 10_000;
@@ -35,32 +35,32 @@ pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
     query.since_ms = args
         .since
         .map(|seconds| seconds.saturating_mul(1000).min(MAX_SINCE_MS));
-    let mut last = fetch(env, probe.as_ref(), &query).await?;
-    last.errors
+    let mut last_page = fetch(env, probe.as_ref(), &query).await?;
+    last_page.errors
         .iter()
         .for_each(|error| note(format!("warning: {error}")));
     if !args.follow && env.out.format != Format::Table {
-        return env.out.one(&last.entries, &[]);
+        return env.out.show(&last_page.entries, &[]);
     }
-    show(env, &last.entries)?;
+    show(env, &last_page.entries)?;
     if !args.follow {
         return Ok(());
     }
-    let start = last
+    let start = last_page
         .entries
         .first()
         .map(|entry| entry.time.clone())
         .unwrap_or_default();
     query.lines = Some(MAX_LINES);
     loop {
-        tokio::time::sleep(POLL).await;
-        let newest = last.entries.last().and_then(|entry| time_ms(&entry.time));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let newest = last_page.entries.last().and_then(|entry| time_ms(&entry.time));
         query.since_ms = query.since_ms.max(newest.map(|ms| ms.saturating_sub(OVERLAP_MS)));
         let page = fetch(env, probe.as_ref(), &query).await?;
-        let new_errors = page.errors.iter().filter(|error| !last.errors.contains(error));
+        let new_errors = page.errors.iter().filter(|error| !last_page.errors.contains(error));
         new_errors.for_each(|error| note(format!("warning: {error}")));
-        show(env, &unseen(&last.entries, &page.entries, &start))?;
-        last = page;
+        show(env, &unseen_entries(&last_page.entries, &page.entries, &start))?;
+        last_page = page;
     }
 }
 
@@ -71,7 +71,7 @@ fn time_ms(time: &str) -> Option<u64> {
 
 /// Returns the entries of `page` that are not in `seen` and not older than `start`. Duplicates are counted,
 /// so a line that was logged twice is returned twice.
-fn unseen(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogEntry> {
+fn unseen_entries(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogEntry> {
     let mut counts: BTreeMap<&LogEntry, i64> = BTreeMap::new();
     seen.iter()
         .for_each(|entry| *counts.entry(entry).or_default() += 1);
@@ -85,14 +85,14 @@ fn unseen(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogEntry> {
 
 async fn fetch(env: &Env, probe: Option<&Probe>, query: &LogQuery) -> Result<LogPage> {
     // A compute-only node's certificate cannot read other nodes' logs, so such a query goes to the monitor.
-    let is_elsewhere = |probe: &Probe| {
+    let needs_monitor = |probe: &Probe| {
         probe.is_compute_only()
             && query
                 .node
                 .as_deref()
                 .is_some_and(|node| node != probe.layout().spec.name.as_str())
     };
-    match probe.filter(|probe| !is_elsewhere(probe)) {
+    match probe.filter(|probe| !needs_monitor(probe)) {
         Some(probe) => probe
             .logs(query)
             .await

@@ -12,7 +12,7 @@ use crate::cli::{NodeMaintenance, Wait};
 use crate::failure::fail;
 use crate::output::{Progress, note};
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenance) -> Result<()> {
     match command {
@@ -25,8 +25,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenan
             Ok(())
         }
         NodeMaintenance::Disable { name, wait } => {
-            let begun = client.set_maintenance(&name, false).await?;
-            show(env, &returned(client, &name, begun, &wait).await?)
+            let maintenance = client.set_maintenance(&name, false).await?;
+            show(env, &wait_for_vms_to_return(client, &name, maintenance, &wait).await?)
         }
         NodeMaintenance::Show { name } => show(env, &client.get_maintenance(&name).await?),
     }
@@ -34,33 +34,33 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenan
 
 /// If `--wait` is in effect, polls until the node's VMs have migrated back. Returns the latest maintenance
 /// status.
-pub(super) async fn returned(
+pub(super) async fn wait_for_vms_to_return(
     client: &PlasmaClient,
     name: &Name,
-    mut now: Maintenance,
+    mut maintenance: Maintenance,
     wait: &Wait,
 ) -> Result<Maintenance> {
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut progress = Progress::new();
-    while wait.wait && now.state == MaintenanceState::Returning {
-        if begin.elapsed().as_secs() >= wait.timeout {
+    while wait.wait && maintenance.state == MaintenanceState::Returning {
+        if started.elapsed().as_secs() >= wait.timeout {
             return Err(fail(
                 ErrorKind::DeadlineExceeded,
                 format!(
                     "{} VMs had not returned to `{name}` after {} s",
-                    now.vms_to_return, wait.timeout
+                    maintenance.vms_to_return, wait.timeout
                 ),
                 "they return once the node is ready; check it with `hearth node list`",
             ));
         }
-        progress.show(format!("{name}: {} VMs left to return", now.vms_to_return));
-        tokio::time::sleep(POLL).await;
+        progress.show(format!("{name}: {} VMs left to return", maintenance.vms_to_return));
+        tokio::time::sleep(POLL_INTERVAL).await;
         match client.get_maintenance(name).await {
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {}
-            read => now = read?,
+            result => maintenance = result?,
         }
     }
-    Ok(now)
+    Ok(maintenance)
 }
 
 fn show(env: &Env, maintenance: &Maintenance) -> Result<()> {
@@ -68,5 +68,5 @@ fn show(env: &Env, maintenance: &Maintenance) -> Result<()> {
         ("maintenance", format!("{:?}", maintenance.state).to_lowercase()),
         ("vms to return", maintenance.vms_to_return.to_string()),
     ];
-    env.out.one(maintenance, &fields)
+    env.out.show(maintenance, &fields)
 }

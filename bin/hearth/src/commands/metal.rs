@@ -20,17 +20,17 @@ use crate::failure::fail;
 use crate::output::{Row, escape_lines, note, print};
 
 /// How often `watch` polls the machines.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Row for MetalMachine {
     const HEADER: &'static [&'static str] = &["machine", "state", "node", "last", "disks", "memory", "model"];
 
     fn cells(&self) -> Vec<String> {
         let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-        let disks: Vec<String> = self.facts.disks.iter().map(gib).collect();
+        let disks: Vec<String> = self.facts.disks.iter().map(format_disk_size).collect();
         vec![
             self.machine.to_string(),
-            state(self.state).to_owned(),
+            state_label(self.state).to_owned(),
             or_none(self.node.as_ref().map(ToString::to_string)),
             or_none(
                 self.last
@@ -57,11 +57,11 @@ impl Row for LogEntry {
     }
 }
 
-fn gib(disk: &Disk) -> String {
+fn format_disk_size(disk: &Disk) -> String {
     format!("{} GiB", disk.size_bytes >> 30)
 }
 
-const fn state(state: MetalState) -> &'static str {
+const fn state_label(state: MetalState) -> &'static str {
     match state {
         MetalState::Discovered => "discovered",
         MetalState::Approved => "approved",
@@ -116,20 +116,20 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
         #[cfg(target_os = "linux")]
         Command::Publish { folder, kernel_args } => metal::publish(data, &folder, &kernel_args).await,
         #[cfg(target_os = "linux")]
-        Command::Dhcp(wanted) if wanted.serve => metal::serve_dhcp(data, &wanted).await,
+        Command::Dhcp(args) if args.serve => metal::serve_dhcp(data, &args).await,
         #[cfg(target_os = "linux")]
-        Command::Dhcp(wanted) => print(metal::dnsmasq(data, &wanted)?.trim_end()),
+        Command::Dhcp(args) => print(metal::dnsmasq_config(data, &args)?.trim_end()),
     }
 }
 
 /// Prints installation log entries and state changes until all watched machines have joined the cluster.
-async fn watch(env: &Env, only: Option<&Mac>) -> Result<()> {
+async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
     // For each machine: the last state and the number of the last log entry that were printed.
     let mut states: BTreeMap<Mac, (MetalState, u64)> = BTreeMap::new();
     loop {
         // A new client each time, because the access token may expire during an installation.
         let kindling = env.context.kindling().await?;
-        let machines = match only {
+        let machines = match filter {
             Some(machine) => vec![kindling.metal_machine(machine).await?],
             None => kindling.metal().await?.machines,
         };
@@ -141,32 +141,32 @@ async fn watch(env: &Env, only: Option<&Mac>) -> Result<()> {
             ));
         }
         for machine in &machines {
-            let before = states.get(&machine.machine).copied();
-            let mut shown = before.map_or(0, |(_, number)| number);
-            if machine.last.as_ref().is_some_and(|last| last.number > shown) {
-                for entry in kindling.metal_log(&machine.machine, shown).await?.entries {
-                    shown = entry.number;
-                    let why = match entry.outcome {
+            let previous = states.get(&machine.machine).copied();
+            let mut last_printed = previous.map_or(0, |(_, number)| number);
+            if machine.last.as_ref().is_some_and(|last| last.number > last_printed) {
+                for entry in kindling.metal_log(&machine.machine, last_printed).await?.entries {
+                    last_printed = entry.number;
+                    let failure_log = match entry.outcome {
                         Outcome::Failed => entry.log.as_str(),
                         _ => "",
                     };
-                    let line = format!("{}  {} {} {why}", machine.machine, entry.step, entry.outcome);
+                    let line = format!("{}  {} {} {failure_log}", machine.machine, entry.step, entry.outcome);
                     print(&escape_lines(line.trim_end()))?;
                 }
             }
-            if before.is_none_or(|(state, _)| state != machine.state) {
+            if previous.is_none_or(|(state, _)| state != machine.state) {
                 print(&escape_lines(&format!(
                     "{}  {}",
                     machine.machine,
-                    state(machine.state)
+                    state_label(machine.state)
                 )))?;
             }
-            states.insert(machine.machine.clone(), (machine.state, shown));
+            states.insert(machine.machine.clone(), (machine.state, last_printed));
         }
         if machines.iter().all(|machine| machine.state == MetalState::Joined) {
             return Ok(());
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -212,9 +212,9 @@ async fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
     };
     let devices = setup.devices.clone().unwrap_or_default();
     let facts = &machine.facts;
-    let mut people = vec![
+    let mut fields = vec![
         ("machine", machine.machine.to_string()),
-        ("state", state(machine.state).to_owned()),
+        ("state", state_label(machine.state).to_owned()),
         (
             "node",
             machine.node.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -227,28 +227,28 @@ async fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
         ("cpus", facts.cpus.to_string()),
         ("memory", format!("{} MiB", facts.memory_bytes >> 20)),
     ];
-    people.extend(layout_rows(&setup.layout));
+    fields.extend(layout_rows(&setup.layout));
     for disk in &facts.disks {
         let serial = match disk.serial.as_str() {
             "" => "no serial number",
             serial => serial,
         };
-        let holds = if disk.in_use { "not empty" } else { "blank" };
-        let line = format!("{serial}: {}, {}, {holds}", gib(disk), disk.name);
+        let contents = if disk.in_use { "not empty" } else { "blank" };
+        let line = format!("{serial}: {}, {}, {contents}", format_disk_size(disk), disk.name);
         let parts = [vec![line.as_str()], devices.ids_of(&disk.name)].concat();
-        people.push(("found disk", parts.join(", ")));
+        fields.push(("found disk", parts.join(", ")));
     }
     for interface in &devices.interfaces {
-        people.push(("interface", format!("{}: {}", interface.name, interface.mac)));
+        fields.push(("interface", format!("{}: {}", interface.name, interface.mac)));
     }
     if let Some(last) = &machine.last {
-        people.push(("last", format!("{} {} {}", last.step, last.outcome, last.log)));
+        fields.push(("last", format!("{} {} {}", last.step, last.outcome, last.log)));
     }
-    env.out.one(
+    env.out.show(
         &MachineWithSetup {
             machine,
             setup: &setup,
         },
-        &people,
+        &fields,
     )
 }

@@ -13,8 +13,8 @@ use crate::failure::fail;
 use crate::output::Row;
 
 /// Width of a sparkline, in characters.
-const COLUMNS: usize = 24;
-const LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+const SPARKLINE_COLUMNS: usize = 24;
+const SPARKLINE_LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
@@ -22,14 +22,14 @@ pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let raw = Raw::open(&layout.placement_drivers(), Some(identity), metrics::KEYSPACE).await?;
     let names = metrics::names(&raw).await?;
     let Some(metric) = command.name else {
-        let known = names.into_iter().map(|(name, meaning)| Known {
+        let rows = names.into_iter().map(|(name, metadata)| MetricInfo {
             name,
-            kind: meaning.kind,
-            help: meaning.help,
+            kind: metadata.kind,
+            help: metadata.help,
         });
-        return env.out.list(&known.collect::<Vec<_>>());
+        return env.out.list(&rows.collect::<Vec<_>>());
     };
-    let Some(meaning) = names.get(&metric) else {
+    let Some(metadata) = names.get(&metric) else {
         return Err(fail(
             ErrorKind::NotFound,
             format!("there are no samples of the metric `{metric}`"),
@@ -39,13 +39,13 @@ pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let now_ms = hearth_service::clock::now_ms();
     let since_ms = now_ms.saturating_sub(command.since.saturating_mul(1_000));
     // A cumulative value says little by itself, so the table shows its rate.
-    let grows = matches!(meaning.kind.as_str(), "counter" | "histogram");
-    let found = metrics::course(&raw, &metric, since_ms).await?;
-    let series = found.into_iter().map(|(labels, samples)| {
-        let shown = if grows { rates(&samples) } else { samples.clone() };
+    let is_cumulative = matches!(metadata.kind.as_str(), "counter" | "histogram");
+    let samples_by_labels = metrics::course(&raw, &metric, since_ms).await?;
+    let series = samples_by_labels.into_iter().map(|(labels, samples)| {
+        let points = if is_cumulative { rates(&samples) } else { samples.clone() };
         Series {
-            course: course(&shown, since_ms, now_ms),
-            values: shown.into_iter().map(|(_, value)| value).collect(),
+            sparkline: sparkline(&points, since_ms, now_ms),
+            values: points.into_iter().map(|(_, value)| value).collect(),
             labels,
             samples,
         }
@@ -54,13 +54,13 @@ pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
 }
 
 #[derive(Debug, Serialize)]
-struct Known {
+struct MetricInfo {
     name: String,
     kind: String,
     help: String,
 }
 
-impl Row for Known {
+impl Row for MetricInfo {
     const HEADER: &'static [&'static str] = &["metric", "kind", "description"];
 
     fn cells(&self) -> Vec<String> {
@@ -77,26 +77,26 @@ struct Series {
     #[serde(skip)]
     values: Vec<f64>,
     #[serde(skip)]
-    course: String,
+    sparkline: String,
 }
 
 impl Row for Series {
     const HEADER: &'static [&'static str] = &["now", "min", "max", "trend", "series"];
 
     fn cells(&self) -> Vec<String> {
-        let least = self.values.iter().copied().reduce(f64::min);
-        let most = self.values.iter().copied().reduce(f64::max);
+        let min = self.values.iter().copied().reduce(f64::min);
+        let max = self.values.iter().copied().reduce(f64::max);
         vec![
-            number(self.values.last().copied()),
-            number(least),
-            number(most),
-            self.course.clone(),
+            format_value(self.values.last().copied()),
+            format_value(min),
+            format_value(max),
+            self.sparkline.clone(),
             self.labels.clone(),
         ]
     }
 }
 
-fn number(value: Option<f64>) -> String {
+fn format_value(value: Option<f64>) -> String {
     match value {
         None => "-".to_owned(),
         Some(value) if value.fract() == 0.0 => format!("{value:.0}"),
@@ -108,45 +108,45 @@ fn number(value: Option<f64>) -> String {
 /// the counter began again at zero.
 fn rates(samples: &[(u64, f64)]) -> Vec<(u64, f64)> {
     let pairs = samples.iter().zip(samples.iter().skip(1));
-    let rates = pairs.filter(|((before, _), (at, _))| at > before);
+    let rates = pairs.filter(|((previous_ms, _), (time_ms, _))| time_ms > previous_ms);
     rates
-        .map(|((before, from), (at, to))| {
-            let grown = if to >= from { to - from } else { *to };
-            (*at, grown * 1_000.0 / (at - before) as f64)
+        .map(|((previous_ms, from), (time_ms, to))| {
+            let increase = if to >= from { to - from } else { *to };
+            (*time_ms, increase * 1_000.0 / (time_ms - previous_ms) as f64)
         })
         .collect()
 }
 
 /// Draws the samples between `since_ms` and `now_ms` as a sparkline. Each column shows the mean of its
 /// samples, or is blank if it has none.
-pub(super) fn course(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> String {
-    let mut columns = [(0.0, 0_u32); COLUMNS];
+pub(super) fn sparkline(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> String {
+    let mut columns = [(0.0, 0_u32); SPARKLINE_COLUMNS];
     let span = now_ms.saturating_sub(since_ms).max(1);
-    for (at, value) in samples {
-        let place = at.saturating_sub(since_ms).saturating_mul(COLUMNS as u64) / span;
-        let place = usize::try_from(place).unwrap_or(COLUMNS).min(COLUMNS - 1);
-        if let Some((sum, count)) = columns.get_mut(place) {
+    for (time_ms, value) in samples {
+        let column = time_ms.saturating_sub(since_ms).saturating_mul(SPARKLINE_COLUMNS as u64) / span;
+        let column = usize::try_from(column).unwrap_or(SPARKLINE_COLUMNS).min(SPARKLINE_COLUMNS - 1);
+        if let Some((sum, count)) = columns.get_mut(column) {
             *sum += value;
             *count += 1;
         }
     }
     let means = columns.map(|(sum, count)| (count > 0).then(|| sum / f64::from(count)));
-    let least = means.iter().flatten().copied().fold(f64::INFINITY, f64::min);
-    let most = means.iter().flatten().copied().fold(f64::NEG_INFINITY, f64::max);
-    let sign = |mean: Option<f64>| {
+    let min = means.iter().flatten().copied().fold(f64::INFINITY, f64::min);
+    let max = means.iter().flatten().copied().fold(f64::NEG_INFINITY, f64::max);
+    let symbol = |mean: Option<f64>| {
         let Some(mean) = mean else { return ' ' };
-        let part = if most > least {
-            (mean - least) / (most - least)
+        let fraction = if max > min {
+            (mean - min) / (max - min)
         } else {
             0.0
         };
-        let level = (part * (LEVELS.len() - 1) as f64).round();
+        let level = (fraction * (SPARKLINE_LEVELS.len() - 1) as f64).round();
         let reached = (0_u32..)
-            .zip(LEVELS)
+            .zip(SPARKLINE_LEVELS)
             .take_while(|(index, _)| f64::from(*index) <= level);
-        reached.last().map_or(' ', |(_, sign)| sign)
+        reached.last().map_or(' ', |(_, symbol)| symbol)
     };
-    means.map(sign).iter().collect()
+    means.map(symbol).iter().collect()
 }
 
 #[cfg(test)]
@@ -154,18 +154,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_grows_is_shown_by_its_rate() {
+    fn rates_are_per_second_and_handle_counter_resets() {
         let samples = [(0, 10.0), (2_000, 14.0), (3_000, 14.0), (5_000, 6.0)];
         assert_eq!(rates(&samples), [(2_000, 2.0), (3_000, 0.0), (5_000, 3.0)]);
     }
 
     #[test]
-    fn a_course_is_scaled_and_has_gaps() {
+    fn a_sparkline_is_scaled_and_has_gaps() {
         let samples = [(0, 0.0), (500, 7.0), (999, 3.5), (1_000, 3.5)];
-        let drawn = course(&samples, 0, 1_000);
-        assert_eq!(drawn.chars().count(), COLUMNS);
-        assert!(drawn.starts_with("▁ ") && drawn.ends_with('▅'), "{drawn}");
-        assert_eq!(drawn.chars().nth(12), Some('█'));
-        assert_eq!(course(&[(1, 5.0)], 0, 1_000).trim_end(), "▁");
+        let line = sparkline(&samples, 0, 1_000);
+        assert_eq!(line.chars().count(), SPARKLINE_COLUMNS);
+        assert!(line.starts_with("▁ ") && line.ends_with('▅'), "{line}");
+        assert_eq!(line.chars().nth(12), Some('█'));
+        assert_eq!(sparkline(&[(1, 5.0)], 0, 1_000).trim_end(), "▁");
     }
 }

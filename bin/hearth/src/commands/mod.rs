@@ -155,10 +155,10 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         Command::SupportBundle { file } => logs::support_bundle(&env, &data, file).await,
         #[cfg(target_os = "linux")]
         Command::Cluster(Cluster::Init(options)) => {
-            let (layout, new) = init::run(&data, &options)?;
+            let (layout, is_new) = init::run(&data, &options)?;
             note(format!(
                 "{} in {}; start it with `hearth up`, or each process with `hearthd ROLE --config {}/conf/NAME.toml`",
-                if new {
+                if is_new {
                     "created a new cluster"
                 } else {
                     "the cluster already exists"
@@ -248,7 +248,7 @@ async fn join_cluster(data: &Path, options: Join, context: &Context) -> Result<(
     hide_token()?;
     let options = join::Options {
         units: InstallUnits::from_flags(options.install_units, options.yes),
-        at: options.at,
+        cluster_address: options.at,
         token: options.token,
         address: options.address,
         image: options.tiny_image,
@@ -260,20 +260,20 @@ async fn join_cluster(data: &Path, options: Join, context: &Context) -> Result<(
 /// Every user can read a process's command line, but only its owner can read its environment.
 #[cfg(target_os = "linux")]
 fn hide_token() -> Result<()> {
-    let mut words = vec![];
+    let mut other_args = vec![];
     let mut token = None;
-    let mut all = std::env::args_os().skip(1);
-    while let Some(word) = all.next() {
-        match word.to_str().and_then(|word| word.strip_prefix("--token")) {
-            Some("") => token = all.next(),
+    let mut remaining_args = std::env::args_os().skip(1);
+    while let Some(arg) = remaining_args.next() {
+        match arg.to_str().and_then(|arg| arg.strip_prefix("--token")) {
+            Some("") => token = remaining_args.next(),
             Some(rest) => token = rest.strip_prefix('=').map(OsString::from),
-            None => words.push(word),
+            None => other_args.push(arg),
         }
     }
     let Some(token) = token else { return Ok(()) };
-    let own = std::env::current_exe().context("cannot find the path of this executable")?;
-    let error = std::process::Command::new(own)
-        .args(words)
+    let executable = std::env::current_exe().context("cannot find the path of this executable")?;
+    let error = std::process::Command::new(executable)
+        .args(other_args)
         .env(TOKEN_VARIABLE, token)
         .exec();
     Err(error).context("cannot re-execute without the token on the command line")
@@ -282,8 +282,8 @@ fn hide_token() -> Result<()> {
 /// Returns the data directory: `--data-dir` if set, otherwise /var/lib/hearth for root and a directory under
 /// `XDG_DATA_HOME` for other users.
 fn data_dir(global: &Global) -> PathBuf {
-    if let Some(named) = &global.data_dir {
-        return named.clone();
+    if let Some(dir) = &global.data_dir {
+        return dir.clone();
     }
     #[cfg(target_os = "linux")]
     if nix::unistd::geteuid().is_root() {

@@ -77,7 +77,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 }
 
 fn show(env: &Env, network: &NetworkDetails) -> Result<()> {
-    let people = [
+    let fields = [
         ("name", network.name.to_string()),
         ("subnet", network.subnet.clone()),
         ("gateway", network.gateway.clone()),
@@ -88,5 +88,5 @@ fn show(env: &Env, network: &NetworkDetails) -> Result<()> {
         ("vms", network.vms.join(", ")),
         ("created", network.created_at.clone()),
     ];
-    env.out.one(network, &people)
+    env.out.show(network, &fields)
 }

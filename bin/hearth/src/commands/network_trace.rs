@@ -16,7 +16,7 @@ impl Row for TraceStep {
 
 pub(super) fn show(env: &Env, traffic: &str, trace: &Trace) -> Result<()> {
     if env.out.format != Format::Table {
-        return env.out.one(trace, &[]);
+        return env.out.show(trace, &[]);
     }
     let [from, to] =
         [&trace.source, &trace.destination].map(|address| address.as_deref().unwrap_or("(no address)"));

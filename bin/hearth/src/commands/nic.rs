@@ -6,8 +6,8 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::nics::{Nic, NicCreate, NicUpdate};
 
 use super::Env;
-use super::vm::{existing, settle};
-use crate::cli::nic::{Nic as Command, rate_text};
+use super::vm::{parse_vm_name, wait_and_show};
+use crate::cli::nic::{Nic as Command, format_rate};
 use crate::output::Row;
 
 fn network(nic: &Nic) -> String {
@@ -16,14 +16,14 @@ fn network(nic: &Nic) -> String {
 
 fn addresses(nic: &Nic) -> String {
     let ipv4 = nic.address.map(|address| address.to_string());
-    let all: Vec<String> = ipv4
+    let addresses: Vec<String> = ipv4
         .into_iter()
         .chain(nic.ipv6_address.map(|address| address.to_string()))
         .collect();
-    if all.is_empty() {
+    if addresses.is_empty() {
         "-".to_owned()
     } else {
-        all.join(",")
+        addresses.join(",")
     }
 }
 
@@ -64,8 +64,8 @@ fn show(env: &Env, nic: &Nic) -> Result<()> {
         Some(mac) => format!("{}@{mac}", allowed.address),
         None => allowed.address.clone(),
     });
-    let limit = |rate: Option<u64>| rate.map(rate_text).unwrap_or_default();
-    let people = [
+    let limit = |rate: Option<u64>| rate.map(format_rate).unwrap_or_default();
+    let fields = [
         ("index", nic.index.to_string()),
         ("network", network(nic)),
         ("mac", nic.mac.clone()),
@@ -78,7 +78,7 @@ fn show(env: &Env, nic: &Nic) -> Result<()> {
         ("ingress limit", limit(nic.ingress_bits_per_second)),
         ("egress limit", limit(nic.egress_bits_per_second)),
     ];
-    env.out.one(nic, &people)
+    env.out.show(nic, &fields)
 }
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
@@ -86,10 +86,10 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::List { vm } => {
             return env
                 .out
-                .list(&client.list_nics(project, &existing(&vm)?).await?.items);
+                .list(&client.list_nics(project, &parse_vm_name(&vm)?).await?.items);
         }
         Command::Show { vm, index } => {
-            return show(env, &client.get_nic(project, &existing(&vm)?, index).await?);
+            return show(env, &client.get_nic(project, &parse_vm_name(&vm)?, index).await?);
         }
         Command::Add {
             vm,
@@ -114,7 +114,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             nic.mtu = options.mtu.filter(|mtu| *mtu > 0);
             nic.ingress_bits_per_second = options.ingress_limit;
             nic.egress_bits_per_second = options.egress_limit;
-            (client.add_nic(project, &existing(&vm)?, &nic).await?, wait)
+            (client.add_nic(project, &parse_vm_name(&vm)?, &nic).await?, wait)
         }
         Command::Update {
             vm,
@@ -136,14 +136,14 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.egress_bits_per_second = options.egress_limit;
             (
                 client
-                    .update_nic(project, &existing(&vm)?, index, &update)
+                    .update_nic(project, &parse_vm_name(&vm)?, index, &update)
                     .await?,
                 wait,
             )
         }
         Command::Remove { vm, index, wait } => {
-            (client.remove_nic(project, &existing(&vm)?, index).await?, wait)
+            (client.remove_nic(project, &parse_vm_name(&vm)?, index).await?, wait)
         }
     };
-    settle(env, client, vm, &wait).await
+    wait_and_show(env, client, vm, &wait).await
 }

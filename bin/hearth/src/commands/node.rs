@@ -16,7 +16,7 @@ use crate::failure::fail;
 use crate::host_features;
 use crate::output::{Format, Progress, Row, bytes, note, print};
 
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a listing waits for Kindling.
 const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -80,7 +80,7 @@ impl Row for NodeWithRoles {
         let node = &self.node;
         vec![
             node.name.clone(),
-            state(node),
+            state_label(node),
             node.vms.to_string(),
             format!("{}/{}", node.vcpus_claimed, node.vcpus),
             format!(
@@ -115,14 +115,14 @@ impl Row for MachineDetails {
 }
 
 async fn create_token(env: &Env, request: &TokenRequest) -> Result<()> {
-    let made = env.context.kindling().await?.create_join_token(request).await?;
+    let join_token = env.context.kindling().await?.create_join_token(request).await?;
     if env.out.format != Format::Table {
-        return env.out.one(&made, &[]);
+        return env.out.show(&join_token, &[]);
     }
-    print(&made.token)?;
+    print(&join_token.token)?;
     note(format!(
         "to add {}, run this on the new machine: ./hearth join ADDRESS --token TOKEN",
-        made.node
+        join_token.node
     ));
     Ok(())
 }
@@ -207,69 +207,69 @@ pub(super) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &
         ..NodeUpdate::default()
     };
     client.update_node(name, &change).await?;
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut progress = Progress::new();
-    let left = loop {
+    let remaining = loop {
         match client.node_vms(name).await {
-            Ok(left) if !wait.wait || left.items.iter().all(|vm| vm.stays.is_some()) => break left.items,
-            Ok(left) => {
-                let going = left.items.iter().filter(|vm| vm.stays.is_none()).count();
-                progress.show(format!("{name}: {going} VMs left to migrate"));
+            Ok(remaining) if !wait.wait || remaining.items.iter().all(|vm| vm.stays.is_some()) => break remaining.items,
+            Ok(remaining) => {
+                let migratable = remaining.items.iter().filter(|vm| vm.stays.is_none()).count();
+                progress.show(format!("{name}: {migratable} VMs left to migrate"));
             }
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {
                 progress.show(format!("{name}: waiting for PlasmaVMC"));
             }
             Err(error) => return Err(error.into()),
         }
-        if begin.elapsed().as_secs() >= wait.timeout {
+        if started.elapsed().as_secs() >= wait.timeout {
             return Err(fail(
                 ErrorKind::DeadlineExceeded,
                 format!("node `{name}` was not drained after {} s", wait.timeout),
                 "draining continues; run the same command to keep waiting",
             ));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     drop(progress);
-    env.out.list(&left)?;
-    let stay = left.iter().filter(|vm| vm.stays.is_some()).count();
-    if wait.wait && stay > 0 {
+    env.out.list(&remaining)?;
+    let blocked = remaining.iter().filter(|vm| vm.stays.is_some()).count();
+    if wait.wait && blocked > 0 {
         return Err(fail(
             ErrorKind::FailedPrecondition,
-            format!("{stay} VMs cannot leave node `{name}`"),
+            format!("{blocked} VMs cannot leave node `{name}`"),
             "stop them or resolve the listed causes; the node stays cordoned until `hearth node uncordon`",
         ));
     }
     Ok(())
 }
 
-fn state(node: &Node) -> String {
+fn state_label(node: &Node) -> String {
     let state = match node.state {
         NodeState::Ready => "ready",
         NodeState::Down => "down",
     };
-    let more = match (node.draining, node.schedulable) {
+    let suffix = match (node.draining, node.schedulable) {
         (true, _) => ", draining",
         (false, false) => ", cordoned",
         (false, true) => "",
     };
-    format!("{state}{more}")
+    format!("{state}{suffix}")
 }
 
 async fn show(env: &Env, node: Node) -> Result<()> {
-    let mut shown = NodeWithRoles::new(node, &machines_if_available(env).await);
-    shown.host = host_features::fetch(&env.context.plasmavmc().await?, &shown.node.name).await;
-    let node = &shown.node;
-    let claimed = |claimed: String, all: String| format!("{claimed} of {all} claimed");
+    let mut view = NodeWithRoles::new(node, &machines_if_available(env).await);
+    view.host = host_features::fetch(&env.context.plasmavmc().await?, &view.node.name).await;
+    let node = &view.node;
+    let claimed = |claimed: String, total: String| format!("{claimed} of {total} claimed");
     let labels: Vec<String> = node
         .labels
         .iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    let mut people = vec![
+    let mut fields = vec![
         ("name", node.name.clone()),
-        ("state", state(node)),
-        ("roles", shown.roles.join(", ")),
+        ("state", state_label(node)),
+        ("roles", view.roles.join(", ")),
         ("vms", node.vms.to_string()),
         (
             "cpus",
@@ -294,6 +294,6 @@ async fn show(env: &Env, node: Node) -> Result<()> {
         ),
         ("agent", node.agent_version.clone()),
     ];
-    people.extend(shown.host.iter().flat_map(host_features::rows));
-    env.out.one(&shown, &people)
+    fields.extend(view.host.iter().flat_map(host_features::rows));
+    env.out.show(&view, &fields)
 }

@@ -17,12 +17,12 @@ use crate::output::{Progress, bytes, note};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a request is retried after its first failure.
-const FAILOVER_LIMIT: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for the agent session of a removed machine to end.
-const SESSION_LIMIT: Duration = Duration::from_secs(90);
+const SESSION_END_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// What PlasmaVMC knows about the node that was cordoned.
-struct Cordoned {
+struct CordonedNode {
     is_registered: bool,
     has_disks: bool,
 }
@@ -45,7 +45,7 @@ pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
     }
     drop(progress);
     if node.is_registered {
-        forget(env, name).await?;
+        delete_node_record(env, name).await?;
     }
     note(if node.has_disks {
         format!(
@@ -63,7 +63,7 @@ pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
 }
 
 /// Cordons the node. Without `force`, fails if it has the only copy of some data.
-async fn cordon(env: &Env, name: &Name, force: bool) -> Result<Cordoned> {
+async fn cordon(env: &Env, name: &Name, force: bool) -> Result<CordonedNode> {
     let client = env.plasmavmc().await?;
     let cordon = NodeUpdate {
         schedulable: Some(false),
@@ -103,7 +103,7 @@ async fn cordon(env: &Env, name: &Name, force: bool) -> Result<Cordoned> {
             "restore or purge them with `hearth trash`; --force abandons the data on that node",
         ));
     }
-    Ok(Cordoned {
+    Ok(CordonedNode {
         is_registered: node.is_some(),
         has_disks: !superseded.is_empty()
             || node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0),
@@ -121,10 +121,10 @@ async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Resu
             }
             items => items?,
         };
-        let kept = items
+        let superseded = items
             .iter()
             .filter(|item| item.node.as_ref() == Some(node) && item.expires_at.is_none());
-        names.extend(kept.map(|item| format!("{}/{}", project.name, item.name)));
+        names.extend(superseded.map(|item| format!("{}/{}", project.name, item.name)));
     }
     Ok(names)
 }
@@ -158,14 +158,14 @@ async fn remove_machine(env: &Env, name: &Name) -> Result<()> {
 
 /// Deletes the node's record once its agent has disconnected, so that the next machine with that name does
 /// not start out cordoned.
-async fn forget(env: &Env, name: &Name) -> Result<()> {
-    let begin = Instant::now();
+async fn delete_node_record(env: &Env, name: &Name) -> Result<()> {
+    let started = Instant::now();
     let is_ready = async || Ok(env.plasmavmc().await?.get_node(name).await?.state == NodeState::Ready);
-    while retry_during_failover(&is_ready).await? && begin.elapsed() < SESSION_LIMIT {
+    while retry_during_failover(&is_ready).await? && started.elapsed() < SESSION_END_TIMEOUT {
         sleep(POLL_INTERVAL).await;
     }
-    let deleted = retry_during_failover(async || Ok(env.plasmavmc().await?.delete_node(name).await?)).await;
-    deleted.or_else(|error| match failure::kind(&error) {
+    let result = retry_during_failover(async || Ok(env.plasmavmc().await?.delete_node(name).await?)).await;
+    result.or_else(|error| match failure::kind(&error) {
         Some(ErrorKind::FailedPrecondition) => {
             note(format!("the node stays listed and cordoned: {error}"));
             Ok(())
@@ -190,7 +190,7 @@ async fn retry_during_failover<T>(request: impl AsyncFn() -> Result<T>) -> Resul
     loop {
         let result = request().await;
         if !result.as_ref().is_err_and(is_outage)
-            || first_failure.get_or_insert_with(Instant::now).elapsed() >= FAILOVER_LIMIT
+            || first_failure.get_or_insert_with(Instant::now).elapsed() >= FAILOVER_TIMEOUT
         {
             return result;
         }

@@ -18,7 +18,7 @@ use super::iam::settings::read_ca;
 use crate::cli::notification as cli;
 use crate::output::{Row, note};
 
-fn time(ms: u64) -> String {
+fn format_time(ms: u64) -> String {
     rfc3339(Duration::from_secs(ms / 1000)).unwrap_or_default()
 }
 
@@ -36,7 +36,7 @@ impl Row for NotificationTarget {
             self.kind.as_str().to_owned(),
             self.destination.clone(),
             state.to_owned(),
-            self.delivered_ms.map_or_else(|| "never".to_owned(), time),
+            self.delivered_ms.map_or_else(|| "never".to_owned(), format_time),
         ]
     }
 }
@@ -52,7 +52,7 @@ impl Row for Silence {
             check,
             node,
             project,
-            time(self.ends_ms),
+            format_time(self.ends_ms),
             self.created_by.clone(),
             self.comment.clone(),
         ]
@@ -75,17 +75,17 @@ async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Resu
         cli::Target::List => return env.out.list(&client.targets().await?.targets),
         cli::Target::Show { name } => client.target(&name).await?,
         cli::Target::Create { name, kind, settings } => {
-            let mut new = NotificationTargetCreate::default();
-            new.name = name.to_string();
-            new.settings = read_settings(*settings)?;
-            new.kind = match kind {
+            let mut request = NotificationTargetCreate::default();
+            request.name = name.to_string();
+            request.settings = read_settings(*settings)?;
+            request.kind = match kind {
                 cli::Kind::Mail => NotificationKind::Mail,
                 cli::Kind::Webhook => NotificationKind::Webhook,
                 cli::Kind::Slack => NotificationKind::Slack,
                 cli::Kind::Ntfy => NotificationKind::Ntfy,
                 cli::Kind::Heartbeat => NotificationKind::Heartbeat,
             };
-            let created = client.create_target(&new).await?;
+            let created = client.create_target(&request).await?;
             note(format!("try it with `hearth notification target test {name}`"));
             created
         }
@@ -136,7 +136,7 @@ async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Resu
         ("error", target.error.clone().unwrap_or_default()),
     ]);
     fields.retain(|(_, value)| !value.is_empty());
-    env.out.one(&target, &fields)
+    env.out.show(&target, &fields)
 }
 
 fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
@@ -196,13 +196,13 @@ async fn silence(env: &Env, client: &MonitorClient, command: cli::Silence) -> Re
             if env.global.project.is_some() && in_project.is_none() {
                 note("this silence covers all projects; --in-project limits it to one");
             }
-            let mut new = SilenceCreate::default();
-            new.duration_s = duration;
-            new.comment = comment;
-            new.check = check;
-            new.node = node;
-            new.project = in_project;
-            client.create_silence(&new).await?
+            let mut request = SilenceCreate::default();
+            request.duration_s = duration;
+            request.comment = comment;
+            request.check = check;
+            request.node = node;
+            request.project = in_project;
+            client.create_silence(&request).await?
         }
         cli::Silence::Update {
             id,
@@ -221,5 +221,5 @@ async fn silence(env: &Env, client: &MonitorClient, command: cli::Silence) -> Re
         }
     };
     let fields: Vec<_> = Silence::HEADER.iter().copied().zip(silence.cells()).collect();
-    env.out.one(&silence, &fields)
+    env.out.show(&silence, &fields)
 }

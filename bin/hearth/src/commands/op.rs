@@ -12,9 +12,9 @@ use crate::cli::Op as Command;
 use crate::failure::fail;
 use crate::output::{Progress, Row};
 
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Waiting fails once a running operation has reported an error for this long. The node keeps retrying.
-const TROUBLE_FOR: Duration = Duration::from_secs(10);
+const ERROR_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of operations in a listing.
 const LIST_LIMIT: usize = 20_000;
 
@@ -46,21 +46,21 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::List { cluster: true, .. } => env.out.list(&client.cluster_operations(LIST_LIMIT).await?),
         Command::List { vm, .. } => {
-            let mut all = client.all_operations(&project, LIST_LIMIT).await?;
-            all.retain(|one| vm.as_ref().is_none_or(|vm| one.vm.as_str() == vm));
-            env.out.list(&all)
+            let mut operations = client.all_operations(&project, LIST_LIMIT).await?;
+            operations.retain(|op| vm.as_ref().is_none_or(|vm| op.vm.as_str() == vm));
+            env.out.list(&operations)
         }
         Command::Show { id } => show(env, &find(&client, &project, &id).await?.1),
         Command::Cancel { id, wait } => {
             let (owner, _) = find(&client, &project, &id).await?;
             let mut operation = client.cancel_operation(owner, &id).await?;
-            let begin = Instant::now();
+            let started = Instant::now();
             let limit = Duration::from_secs(wait.timeout);
             while wait.wait && operation.ended_at.is_none() {
-                if begin.elapsed() >= limit {
+                if started.elapsed() >= limit {
                     return Err(timed_out(&id, limit));
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 operation = find(&client, &project, &id).await?.1;
             }
             show(env, &operation)
@@ -68,9 +68,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Wait { id, timeout } => {
             let mut progress = Progress::new();
             let limit = Duration::from_secs(timeout);
-            let ended = wait(&client, &project, &id, limit, &mut progress).await;
+            let result = wait(&client, &project, &id, limit, &mut progress).await;
             drop(progress);
-            show(env, &ended?)
+            show(env, &result?)
         }
     }
 }
@@ -86,7 +86,7 @@ async fn find<'a>(
         Err(error) if error.kind() == Some(ErrorKind::NotFound) => {
             Ok((None, client.get_cluster_operation(id).await.or(Err(error))?))
         }
-        found => Ok((Some(project), found?)),
+        result => Ok((Some(project), result?)),
     }
 }
 
@@ -96,7 +96,7 @@ fn show(env: &Env, operation: &Operation) -> Result<()> {
         .iter()
         .map(|step| format!("{} {}", step.at, step.name))
         .collect();
-    let people = [
+    let fields = [
         ("id", operation.id.clone()),
         ("kind", operation.kind.clone()),
         ("project", operation.project.to_string()),
@@ -118,11 +118,11 @@ fn show(env: &Env, operation: &Operation) -> Result<()> {
         ("started", operation.created_at.clone()),
         ("finished", operation.ended_at.clone().unwrap_or_default()),
     ];
-    env.out.one(operation, &people)
+    env.out.show(operation, &fields)
 }
 
 /// Polls an operation until it is done, and keeps polling while PlasmaVMC is unavailable. Fails if the
-/// operation fails, reports an error for longer than `TROUBLE_FOR`, or is still running after `limit`.
+/// operation fails, reports an error for longer than `ERROR_GRACE_PERIOD`, or is still running after `limit`.
 pub(crate) async fn wait(
     client: &PlasmaClient,
     project: &Name,
@@ -130,15 +130,15 @@ pub(crate) async fn wait(
     limit: Duration,
     progress: &mut Progress,
 ) -> Result<Operation> {
-    let begin = Instant::now();
-    let mut trouble_since = None;
-    while begin.elapsed() < limit {
+    let started = Instant::now();
+    let mut failing_since = None;
+    while started.elapsed() < limit {
         match find(client, project, id).await.map(|(_, operation)| operation) {
             Ok(operation) if operation.state == OperationState::Done => return Ok(operation),
             Ok(operation) => {
                 let kind = &operation.kind;
                 let vm = &operation.vm;
-                let what = match &operation.volume {
+                let target = match &operation.volume {
                     Some(volume) => format!("volume `{volume}`"),
                     None if kind.ends_with("_image") => format!("image `{vm}`"),
                     None if kind == "backup_database" => format!("database `{vm}`"),
@@ -146,7 +146,7 @@ pub(crate) async fn wait(
                     None if kind.starts_with("cluster_") => "cluster".to_owned(),
                     None => format!("VM `{vm}`"),
                 };
-                let (look, give_up) = match &operation.volume {
+                let (show_command, delete_command) = match &operation.volume {
                     Some(volume) => (
                         format!("`hearth volume show {volume}`"),
                         format!("`hearth volume delete {volume}`"),
@@ -156,29 +156,29 @@ pub(crate) async fn wait(
                         format!("`hearth vm delete {vm}`"),
                     ),
                 };
-                let why = operation.error.clone().unwrap_or_default();
+                let reason = operation.error.clone().unwrap_or_default();
                 if operation.state == OperationState::Failed {
                     return Err(fail(
                         ErrorKind::FailedPrecondition,
-                        format!("`{kind}` of the {what} failed: {why}"),
+                        format!("`{kind}` of the {target} failed: {reason}"),
                         format!("`hearth op show {id}` shows its steps and its result"),
                     ));
                 }
                 let step = operation.steps.last().map_or("", |step| step.name.as_str());
-                let comma = if why.is_empty() { "" } else { ", " };
+                let comma = if reason.is_empty() { "" } else { ", " };
                 let detail = operation
                     .detail
                     .as_ref()
                     .map(|detail| format!(" ({detail})"))
                     .unwrap_or_default();
-                progress.show(format!("{what}: {kind}: {step}{detail}{comma}{why}"));
-                if why.is_empty() {
-                    trouble_since = None;
-                } else if trouble_since.get_or_insert_with(Instant::now).elapsed() > TROUBLE_FOR {
+                progress.show(format!("{target}: {kind}: {step}{detail}{comma}{reason}"));
+                if reason.is_empty() {
+                    failing_since = None;
+                } else if failing_since.get_or_insert_with(Instant::now).elapsed() > ERROR_GRACE_PERIOD {
                     return Err(fail(
                         ErrorKind::FailedPrecondition,
-                        format!("the {what} did not reach the requested state: {why}"),
-                        format!("its node keeps retrying; check with {look}, or cancel with {give_up}"),
+                        format!("the {target} did not reach the requested state: {reason}"),
+                        format!("its node keeps retrying; check with {show_command}, or cancel with {delete_command}"),
                     ));
                 }
             }
@@ -187,7 +187,7 @@ pub(crate) async fn wait(
             }
             Err(error) => return Err(error.into()),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(timed_out(id, limit))
 }

@@ -17,7 +17,7 @@ use crate::output::{Row, bytes, note};
 
 /// An orphaned database.
 #[derive(Serialize)]
-struct Database {
+struct DatabaseOrphan {
     id: String,
     kind: &'static str,
     name: Option<String>,
@@ -30,38 +30,38 @@ struct Database {
 
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Item {
+enum AnyOrphan {
     Compute(Orphan),
-    Database(Database),
+    Database(DatabaseOrphan),
 }
 
-impl Item {
+impl AnyOrphan {
     fn id(&self) -> &str {
         match self {
-            Item::Compute(orphan) => &orphan.id,
-            Item::Database(database) => &database.id,
+            AnyOrphan::Compute(orphan) => &orphan.id,
+            AnyOrphan::Database(database) => &database.id,
         }
     }
 
     fn name(&self) -> Option<&str> {
         match self {
-            Item::Compute(orphan) => orphan.name.as_ref().map(Name::as_str),
-            Item::Database(database) => database.name.as_deref(),
+            AnyOrphan::Compute(orphan) => orphan.name.as_ref().map(Name::as_str),
+            AnyOrphan::Database(database) => database.name.as_deref(),
         }
     }
 }
 
-impl Row for Item {
+impl Row for AnyOrphan {
     const HEADER: &'static [&'static str] = &["id", "kind", "name", "project", "node", "details"];
 
     fn cells(&self) -> Vec<String> {
         let (kind, project, node, details) = match self {
-            Item::Database(database) => {
-                let gone = || database.project_id.as_ref().map(|_| "(gone)".to_owned());
-                let project = database.project.as_ref().map(Name::to_string).or_else(gone);
+            AnyOrphan::Database(database) => {
+                let missing_project = || database.project_id.as_ref().map(|_| "(gone)".to_owned());
+                let project = database.project.as_ref().map(Name::to_string).or_else(missing_project);
                 ("database", project, None, bytes(database.used_bytes))
             }
-            Item::Compute(orphan) => {
+            AnyOrphan::Compute(orphan) => {
                 let suffix = if orphan.project_exists { "" } else { " (gone)" };
                 let project = orphan.project.as_ref().map(|name| format!("{name}{suffix}"));
                 let kind = if orphan.kind == OrphanKind::Vm {
@@ -103,24 +103,24 @@ fn details(orphan: &Orphan) -> String {
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     // Query PlasmaVMC first, because it rejects callers who are not administrators.
     let client = env.plasmavmc().await?;
-    let listed = client.list_orphans().await?;
-    let mut items: Vec<Item> = listed.items.into_iter().map(Item::Compute).collect();
+    let response = client.list_orphans().await?;
+    let mut items: Vec<AnyOrphan> = response.items.into_iter().map(AnyOrphan::Compute).collect();
     match orphaned_databases(env).await {
-        Ok(databases) => items.extend(databases.into_iter().map(Item::Database)),
+        Ok(databases) => items.extend(databases.into_iter().map(AnyOrphan::Database)),
         Err(error) => note(format!("databases are not included: {error:#}")),
     }
     match command {
         Command::List => {
-            if !listed.awaited_nodes.is_empty() {
-                note(crate::cluster::orphans::awaiting(&listed.awaited_nodes));
+            if !response.awaited_nodes.is_empty() {
+                note(crate::cluster::orphans::awaited_nodes_message(&response.awaited_nodes));
             }
             env.out.list(&items)
         }
         Command::Adopt { orphan, name } => match find(&items, &orphan)? {
-            Item::Database(database) => adopt_database(env, database, name).await,
-            Item::Compute(orphan) => {
+            AnyOrphan::Database(database) => adopt_database(env, database, name).await,
+            AnyOrphan::Compute(orphan) => {
                 let request = OrphanAdopt {
-                    project: named_project(env).map(|project| project.to_string()),
+                    project: explicit_project(env).map(|project| project.to_string()),
                     name: name.map(|name| name.to_string()),
                 };
                 let adopted = client.adopt_orphan(&orphan.id, &request).await?;
@@ -130,21 +130,21 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                     ("project", adopted.project.to_string()),
                     ("id", adopted.id.clone()),
                 ];
-                env.out.one(&adopted, &fields)
+                env.out.show(&adopted, &fields)
             }
         },
         Command::Delete { orphan } => {
-            let found = find(&items, &orphan)?;
-            match found {
-                Item::Database(database) => {
-                    let deleted = placement_driver(env)?.delete_orphan(database.keyspace).await;
-                    deleted.map_err(databases::told)?;
+            let item = find(&items, &orphan)?;
+            match item {
+                AnyOrphan::Database(database) => {
+                    let result = placement_driver(env)?.delete_orphan(database.keyspace).await;
+                    result.map_err(databases::flaredb_failure)?;
                 }
-                Item::Compute(orphan) => client.delete_orphan(&orphan.id).await?,
+                AnyOrphan::Compute(orphan) => client.delete_orphan(&orphan.id).await?,
             }
             note(format!(
                 "deleted the orphan {}; its data is being removed",
-                found.id()
+                item.id()
             ));
             Ok(())
         }
@@ -153,7 +153,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
 /// Returns the project given with `--project`. `HEARTH_PROJECT` is ignored, because a variable left in the
 /// shell must not hand one tenant's data to another.
-fn named_project(env: &Env) -> Option<Name> {
+fn explicit_project(env: &Env) -> Option<Name> {
     env.global.project_flag().cloned()
 }
 
@@ -161,27 +161,27 @@ fn placement_driver(env: &Env) -> Result<Pd> {
     database::placement_driver(&Layout::load(&data_dir(&env.global))?)
 }
 
-async fn orphaned_databases(env: &Env) -> Result<Vec<Database>> {
+async fn orphaned_databases(env: &Env) -> Result<Vec<DatabaseOrphan>> {
     anyhow::ensure!(
         Layout::exists(&data_dir(&env.global)),
         "manage them on a cluster node, as with `hearth db create`"
     );
-    let listed = placement_driver(env)?.orphans().await?;
-    if !listed.not_ready.is_empty() {
+    let response = placement_driver(env)?.orphans().await?;
+    if !response.not_ready.is_empty() {
         note(format!(
             "the list of databases may be incomplete: {}",
-            listed.not_ready
+            response.not_ready
         ));
     }
-    if listed.orphans.is_empty() {
+    if response.orphans.is_empty() {
         return Ok(Vec::new());
     }
     let projects = env.context.aegis().await?.projects().await?;
-    let shown = |orphan: OrphanDatabase| {
+    let to_row = |orphan: OrphanDatabase| {
         let project = projects
             .iter()
             .find(|project| project.id.to_string() == orphan.project_id);
-        Database {
+        DatabaseOrphan {
             id: format!("keyspace-{}", orphan.keyspace),
             kind: "database",
             name: Some(orphan.name).filter(|name| !name.is_empty()),
@@ -192,42 +192,42 @@ async fn orphaned_databases(env: &Env) -> Result<Vec<Database>> {
             used_bytes: orphan.used_bytes,
         }
     };
-    Ok(listed.orphans.into_iter().map(shown).collect())
+    Ok(response.orphans.into_iter().map(to_row).collect())
 }
 
-fn find<'a>(items: &'a [Item], wanted: &str) -> Result<&'a Item> {
-    if let Some(found) = items.iter().find(|item| item.id() == wanted) {
-        return Ok(found);
+fn find<'a>(items: &'a [AnyOrphan], id_or_name: &str) -> Result<&'a AnyOrphan> {
+    if let Some(by_id) = items.iter().find(|item| item.id() == id_or_name) {
+        return Ok(by_id);
     }
-    let named: Vec<&Item> = items.iter().filter(|item| item.name() == Some(wanted)).collect();
-    match named.as_slice() {
-        [one] => Ok(one),
+    let matches: Vec<&AnyOrphan> = items.iter().filter(|item| item.name() == Some(id_or_name)).collect();
+    match matches.as_slice() {
+        [only_match] => Ok(only_match),
         [] => Err(fail(
             ErrorKind::NotFound,
-            format!("there is no orphan `{wanted}`"),
+            format!("there is no orphan `{id_or_name}`"),
             "`hearth orphan list` shows the orphans",
         )),
         several => Err(fail(
             ErrorKind::InvalidArgument,
-            format!("{} orphans are named `{wanted}`", several.len()),
+            format!("{} orphans are named `{id_or_name}`", several.len()),
             "use the ID from `hearth orphan list`",
         )),
     }
 }
 
-async fn adopt_database(env: &Env, orphan: &Database, name: Option<Name>) -> Result<()> {
-    let missing =
-        |what: &str, hint: &str| fail(ErrorKind::InvalidArgument, format!("{} {what}", orphan.id), hint);
+async fn adopt_database(env: &Env, orphan: &DatabaseOrphan, name: Option<Name>) -> Result<()> {
+    let missing_argument =
+        |problem: &str, hint: &str| fail(ErrorKind::InvalidArgument, format!("{} {problem}", orphan.id), hint);
     let name = name.map(|name| name.to_string()).or_else(|| orphan.name.clone());
-    let name = name.ok_or_else(|| missing("has lost its name", "specify one with `--name`"))?;
-    let project = match (named_project(env), &orphan.project, &orphan.project_id) {
-        (Some(named), ..) => databases::project(env, Some(named)).await?,
+    let name = name.ok_or_else(|| missing_argument("has lost its name", "specify one with `--name`"))?;
+    let project = match (explicit_project(env), &orphan.project, &orphan.project_id) {
+        (Some(explicit), ..) => databases::resolve_project(env, Some(explicit)).await?,
         (None, Some(name), Some(id)) => Some(Project {
             id: id.clone(),
             name: name.to_string(),
         }),
         (None, None, Some(_)) => {
-            return Err(missing(
+            return Err(missing_argument(
                 "belonged to a project that no longer exists",
                 "specify a project with `--project`, or create one with `hearth project create`",
             ));
@@ -240,14 +240,14 @@ async fn adopt_database(env: &Env, orphan: &Database, name: Option<Name>) -> Res
         project,
     };
     let adopted = match placement_driver(env)?.try_adopt_orphan(&request).await {
-        Err(flaredb_client::NamingError::Taken(why)) => {
+        Err(flaredb_client::NamingError::Taken(message)) => {
             return Err(fail(
                 ErrorKind::AlreadyExists,
-                why,
+                message,
                 "give the orphan another name with `--name`",
             ));
         }
-        adopted => adopted.map_err(|error| databases::told(error.into()))?,
+        adopted => adopted.map_err(|error| databases::flaredb_failure(error.into()))?,
     };
     databases::show(env, adopted)?;
     note(format!(

@@ -11,8 +11,8 @@ use crate::cli::bridge::Overlay as Command;
 use crate::failure::fail;
 
 /// How long nodes may take to turn encryption on.
-const SWITCH_LIMIT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(250);
+const ENCRYPTION_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
@@ -28,15 +28,15 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     update.always_tunnel = always_tunnel;
     let mut overlay = client.update_overlay(&update).await?;
     let started = Instant::now();
-    let is_late = |overlay: &Overlay| {
+    let is_encryption_pending = |overlay: &Overlay| {
         overlay.encrypted && overlay.nodes.iter().any(|node| node.transport != "wireguard")
     };
-    while is_late(&overlay) && started.elapsed() < SWITCH_LIMIT {
-        tokio::time::sleep(POLL).await;
+    while is_encryption_pending(&overlay) && started.elapsed() < ENCRYPTION_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
         overlay = client.get_overlay().await?;
     }
     show(env, &overlay)?;
-    if is_late(&overlay) {
+    if is_encryption_pending(&overlay) {
         return Err(fail(
             ErrorKind::Unavailable,
             "encryption is on, but some nodes do not encrypt yet, and the others drop their guests' traffic",
@@ -60,17 +60,17 @@ fn show(env: &Env, overlay: &Overlay) -> Result<()> {
     for node in &overlay.nodes {
         let mut state = node.transport.clone();
         state.extend(node.address.as_ref().map(|address| format!(" from {address}")));
-        let unable = node
+        let encryption_problem = node
             .cannot_encrypt
             .as_ref()
             .map(|reason| format!("cannot encrypt: {reason}"));
         state.extend(
             node.error
                 .clone()
-                .or(unable)
+                .or(encryption_problem)
                 .map(|problem| format!("; {problem}")),
         );
         fields.push((&node.node, state));
     }
-    env.out.one(overlay, &fields)
+    env.out.show(overlay, &fields)
 }

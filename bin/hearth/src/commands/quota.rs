@@ -29,50 +29,50 @@ struct Quotas<'a> {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let defaults = match command {
-        Command::Show => return of_project(env, &[]).await,
-        Command::Set(wanted) => return of_project(env, &wanted.settings()).await,
-        Command::Default(DefaultQuota::Show) => in_aegis(env, None, &[]).await?,
-        Command::Default(DefaultQuota::Set(wanted)) => in_aegis(env, None, &wanted.settings()).await?,
+        Command::Show => return apply_and_show_project(env, &[]).await,
+        Command::Set(args) => return apply_and_show_project(env, &args.settings()).await,
+        Command::Default(DefaultQuota::Show) => apply_in_aegis(env, None, &[]).await?,
+        Command::Default(DefaultQuota::Set(args)) => apply_in_aegis(env, None, &args.settings()).await?,
     };
-    let line = |one: &ResourceQuota| {
-        one.limit
-            .map_or_else(|| "no limit".to_owned(), |limit| amount(one, limit))
+    let line = |resource: &ResourceQuota| {
+        resource.limit
+            .map_or_else(|| "no limit".to_owned(), |limit| format_amount(resource, limit))
     };
     let lines: Vec<_> = defaults
         .resources
         .iter()
-        .map(|one| (label(one), line(one)))
+        .map(|resource| (label(resource), line(resource)))
         .collect();
     print(env, &defaults, &lines)
 }
 
 /// Applies the settings, if any, to the current project, and prints its quotas.
-async fn of_project(env: &Env, settings: &Settings) -> Result<()> {
+async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     let project = env.context.project(env.global.project.as_ref())?;
     let is_compute = |(kind, _): &(Kind, QuotaSetting)| kind.info().limit_route.is_some();
     let mut compute = None;
     if settings.iter().any(is_compute) {
-        compute = Some(in_plasmavmc(env, &project, settings).await?);
+        compute = Some(apply_in_plasmavmc(env, &project, settings).await?);
     }
     // Aegis receives every setting except the numeric limits that PlasmaVMC has just stored.
-    let mut rest = settings.to_vec();
-    rest.retain(|setting| !(is_compute(setting) && matches!(setting.1, QuotaSetting::Own(Limit(Some(_))))));
-    let all = match in_aegis(env, Some(&project), &rest).await {
-        Ok(all) => Ok(all),
+    let mut aegis_settings = settings.to_vec();
+    aegis_settings.retain(|setting| !(is_compute(setting) && matches!(setting.1, QuotaSetting::Explicit(Limit(Some(_))))));
+    let quotas = match apply_in_aegis(env, Some(&project), &aegis_settings).await {
+        Ok(quotas) => Ok(quotas),
         // Tolerate the error if there was nothing to change in Aegis, or if the server is too old to have a
         // default quota that the project could be exempted from. PlasmaVMC's limits are still shown.
-        Err(error) if rest.is_empty() || (rest.iter().all(is_compute) && is_not_found(&error)) => Err(error),
+        Err(error) if aegis_settings.is_empty() || (aegis_settings.iter().all(is_compute) && is_not_found(&error)) => Err(error),
         Err(error) => return Err(error),
     };
     let has_compute =
-        |all: &ResourceQuotas| all.resources.iter().any(|one| one.kind == Kind::Vms.info().name);
-    if compute.is_none() && all.as_ref().map_or(true, has_compute) {
-        compute = Some(in_plasmavmc(env, &project, &[]).await?);
+        |quotas: &ResourceQuotas| quotas.resources.iter().any(|resource| resource.kind == Kind::Vms.info().name);
+    if compute.is_none() && quotas.as_ref().map_or(true, has_compute) {
+        compute = Some(apply_in_plasmavmc(env, &project, &[]).await?);
     }
-    let (resources, warnings) = match all {
-        Ok(all) => (all.resources, all.warnings),
+    let (resources, warnings) = match quotas {
+        Ok(quotas) => (quotas.resources, quotas.warnings),
         Err(error) => (
-            compute.iter().flat_map(own_limits).collect(),
+            compute.iter().flat_map(quotas_from_plasmavmc).collect(),
             vec![error.to_string()],
         ),
     };
@@ -80,7 +80,7 @@ async fn of_project(env: &Env, settings: &Settings) -> Result<()> {
         note(format!("warning: some quotas are not shown: {warning}"));
     }
     let mut lines = vec![("project".to_owned(), project.to_string())];
-    lines.extend(resources.iter().map(|one| (label(one), usage(one))));
+    lines.extend(resources.iter().map(|resource| (label(resource), format_usage(resource))));
     let (compute, network) = compute.unzip();
     print(
         env,
@@ -107,7 +107,7 @@ fn is_not_found(error: &anyhow::Error) -> bool {
 
 /// Applies the settings, if any, to a project or, without one, to the default quota. Returns the resulting
 /// quotas.
-async fn in_aegis(env: &Env, project: Option<&Name>, settings: &Settings) -> Result<ResourceQuotas> {
+async fn apply_in_aegis(env: &Env, project: Option<&Name>, settings: &Settings) -> Result<ResourceQuotas> {
     let aegis = env.context.aegis().await?;
     if settings.is_empty() {
         return Ok(aegis.quotas(project).await?);
@@ -117,15 +117,15 @@ async fn in_aegis(env: &Env, project: Option<&Name>, settings: &Settings) -> Res
         let name = kind.info().name.to_owned();
         match *setting {
             QuotaSetting::Default => update.reset.push(name),
-            QuotaSetting::Own(Limit(None)) => update.unlimited.push(name),
-            QuotaSetting::Own(Limit(Some(limit))) => update.limits.extend([(name, limit)]),
+            QuotaSetting::Explicit(Limit(None)) => update.unlimited.push(name),
+            QuotaSetting::Explicit(Limit(Some(limit))) => update.limits.extend([(name, limit)]),
         }
     }
     Ok(aegis.update_quotas(project, &update).await?)
 }
 
 /// Applies the settings that PlasmaVMC stores, and returns the resulting quotas.
-async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<(Quota, NetworkQuota)> {
+async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<(Quota, NetworkQuota)> {
     let client = env.plasmavmc().await?;
     let mut quota = client.get_quota(project).await?;
     let mut network = match client.get_network_quota(project).await {
@@ -138,7 +138,7 @@ async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<
     for (kind, setting) in settings {
         let limit = match setting {
             QuotaSetting::Default => None,
-            QuotaSetting::Own(limit) => limit.0,
+            QuotaSetting::Explicit(limit) => limit.0,
         };
         let count = limit.map(u32::try_from).transpose();
         match kind {
@@ -156,8 +156,8 @@ async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<
     if addresses != network.limits {
         // This is a second request, so it needs its own idempotency key.
         let key = env.global.idempotency_key.as_ref();
-        let second = key.map(|key| client.with_idempotency_key(&format!("{key}-network")));
-        network = second
+        let network_client = key.map(|key| client.with_idempotency_key(&format!("{key}-network")));
+        network = network_client
             .as_ref()
             .unwrap_or(&client)
             .set_network_quota(project, &addresses)
@@ -170,7 +170,7 @@ async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<
 }
 
 /// Builds the quota list from PlasmaVMC's data alone, for when the request to Aegis failed.
-fn own_limits((quota, network): &(Quota, NetworkQuota)) -> [ResourceQuota; 8] {
+fn quotas_from_plasmavmc((quota, network): &(Quota, NetworkQuota)) -> [ResourceQuota; 8] {
     let size = |kind, used, limit| {
         let mut resource = ResourceQuota::new(kind, &Limits::default(), Some(used));
         resource.limit = limit;
@@ -214,7 +214,7 @@ fn label(resource: &ResourceQuota) -> String {
     }
 }
 
-fn amount(resource: &ResourceQuota, value: u64) -> String {
+fn format_amount(resource: &ResourceQuota, value: u64) -> String {
     match value {
         _ if !resource.kind.ends_with("_bytes") => value.to_string(),
         1.. if value.is_multiple_of(1 << 40) => format!("{} TiB", value >> 40),
@@ -222,13 +222,13 @@ fn amount(resource: &ResourceQuota, value: u64) -> String {
     }
 }
 
-fn usage(resource: &ResourceQuota) -> String {
+fn format_usage(resource: &ResourceQuota) -> String {
     let used = resource
         .used
-        .map_or_else(|| "unknown".to_owned(), |used| amount(resource, used));
+        .map_or_else(|| "unknown".to_owned(), |used| format_amount(resource, used));
     let origin = if resource.is_default { " (default)" } else { "" };
     match resource.limit {
-        Some(limit) => format!("{used} of {}{origin}", amount(resource, limit)),
+        Some(limit) => format!("{used} of {}{origin}", format_amount(resource, limit)),
         None => format!("{used}, no limit"),
     }
 }
@@ -238,5 +238,5 @@ fn print(env: &Env, value: &impl Serialize, lines: &[(String, String)]) -> Resul
         .iter()
         .map(|(label, text)| (label.as_str(), text.clone()))
         .collect();
-    env.out.one(value, &lines)
+    env.out.show(value, &lines)
 }

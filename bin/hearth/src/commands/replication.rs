@@ -14,19 +14,19 @@ use crate::cli::Wait;
 use crate::cli::storage::Replication as Command;
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
-use crate::vm_wait::POLL;
+use crate::vm_wait::VM_POLL_INTERVAL;
 
 /// Maximum number of VMs that a listing examines.
 const LIST_LIMIT: usize = 100_000;
 
 #[derive(Serialize)]
-struct Replicated {
+struct VmReplication {
     vm: Name,
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     replication: Replication,
 }
 
-impl Row for Replicated {
+impl Row for VmReplication {
     const HEADER: &'static [&'static str] = &[
         "vm",
         "to",
@@ -39,13 +39,13 @@ impl Row for Replicated {
     ];
 
     fn cells(&self) -> Vec<String> {
-        let shown = &self.replication;
-        let state = match (shown.lagging, shown.ready) {
+        let replication = &self.replication;
+        let state = match (replication.lagging, replication.ready) {
             (true, _) => "lagging",
             (false, true) => "ready",
             (false, false) => "copying",
         };
-        let [at, sent, took] = shown
+        let [last_run_at, transferred, duration] = replication
             .last_run
             .as_ref()
             .map(|run| {
@@ -58,13 +58,13 @@ impl Row for Replicated {
             .unwrap_or_default();
         vec![
             self.vm.to_string(),
-            shown.node.clone(),
-            format!("{} s", shown.interval_s),
+            replication.node.clone(),
+            format!("{} s", replication.interval_s),
             state.to_owned(),
-            at,
-            sent,
-            took,
-            shown.error.clone().unwrap_or_default(),
+            last_run_at,
+            transferred,
+            duration,
+            replication.error.clone().unwrap_or_default(),
         ]
     }
 }
@@ -74,19 +74,19 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::List => {
             let vms = client.all_vm_details(project, LIST_LIMIT).await?.into_iter();
             return env.out.list(&Vec::from_iter(vms.filter_map(|vm| {
-                Some(Replicated {
+                Some(VmReplication {
                     replication: vm.replication?,
                     vm: vm.vm.name,
                 })
             })));
         }
         Command::Failover { name, wait } => {
-            return super::vm::settle(env, client, client.fail_over(project, &name).await?, &wait).await;
+            return super::vm::wait_and_show(env, client, client.fail_over(project, &name).await?, &wait).await;
         }
         Command::Delete { name } => {
             let had_ha = client.get_vm_details(project, &name).await?.ha;
-            let after = client.delete_replication(project, &name).await?;
-            let ha = if had_ha && !after.ha {
+            let updated = client.delete_replication(project, &name).await?;
+            let ha = if had_ha && !updated.ha {
                 ", and HA is off"
             } else {
                 ""
@@ -131,19 +131,19 @@ async fn wait_for_run(client: &PlasmaClient, project: &Name, vm: &Name, wait: &W
     let mut progress = Progress::new();
     let hint = format!("its node keeps trying; `hearth vm replication show {vm}` shows the state");
     while started.elapsed() < Duration::from_secs(wait.timeout) {
-        let now = client.get_replication(project, vm).await?;
-        if now.ready && !now.pending {
+        let replication = client.get_replication(project, vm).await?;
+        if replication.ready && !replication.pending {
             return Ok(());
         }
-        if let Some(error) = now.error {
+        if let Some(error) = replication.error {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("the replication of `{vm}` failed: {error}"),
                 hint,
             ));
         }
-        progress.show(format!("replicating `{vm}` to {}", now.node));
-        tokio::time::sleep(POLL).await;
+        progress.show(format!("replicating `{vm}` to {}", replication.node));
+        tokio::time::sleep(VM_POLL_INTERVAL).await;
     }
     Err(fail(
         ErrorKind::DeadlineExceeded,
@@ -162,8 +162,8 @@ fn show(env: &Env, replication: Replication, vm: Name) -> Result<()> {
             last.at, last.from, last.replica_age_s
         )
     });
-    let row = Replicated { vm, replication };
-    let mut fields: Vec<_> = Replicated::HEADER.iter().copied().zip(row.cells()).collect();
+    let row = VmReplication { vm, replication };
+    let mut fields: Vec<_> = VmReplication::HEADER.iter().copied().zip(row.cells()).collect();
     fields.push(("last failover", failover.unwrap_or_default()));
-    env.out.one(&row, &fields)
+    env.out.show(&row, &fields)
 }

@@ -14,12 +14,12 @@ use iam_client::{Condition, Hours};
 use serde::Serialize;
 
 use super::Env;
-use crate::cli::iam::{Boundary, Deny, Folder, Iam, Organisation, Place, When};
+use crate::cli::iam::{Boundary, Deny, Folder, Iam, Organisation, ScopeArgs, ConditionArgs};
 use crate::failure::fail;
 use crate::output::{Row, note};
 
 /// Maximum size of the file of changes for `hearth iam simulate`.
-const MAX_FILE: u64 = 64 * 1024;
+const MAX_CHANGES_FILE_BYTES: u64 = 64 * 1024;
 
 impl Row for OrganisationView {
     const HEADER: &'static [&'static str] = &["name", "id"];
@@ -38,7 +38,7 @@ impl Row for FolderView {
 impl Row for DenyView {
     const HEADER: &'static [&'static str] = &["id", "scope", "actions", "subjects", "except", "unless"];
     fn cells(&self) -> Vec<String> {
-        let to = if self.subjects.is_empty() {
+        let subjects = if self.subjects.is_empty() {
             "everybody".to_owned()
         } else {
             self.subjects.join(" ")
@@ -47,7 +47,7 @@ impl Row for DenyView {
             self.id.to_string(),
             self.on.clone(),
             self.actions.join(" "),
-            to,
+            subjects,
             self.except.join(" "),
             condition_text(self.unless.as_ref()),
         ]
@@ -57,12 +57,12 @@ impl Row for DenyView {
 impl Row for Difference {
     const HEADER: &'static [&'static str] = &["subject", "action", "scope", "result"];
     fn cells(&self) -> Vec<String> {
-        let then = if self.allowed { "allowed" } else { "denied" };
+        let decision = if self.allowed { "allowed" } else { "denied" };
         vec![
             self.subject.clone(),
             self.action.clone(),
             self.on.clone(),
-            then.to_owned(),
+            decision.to_owned(),
         ]
     }
 }
@@ -70,9 +70,9 @@ impl Row for Difference {
 /// One result of a permission query, printed as a row.
 #[derive(Serialize)]
 #[serde(transparent)]
-struct Item(String);
+struct QueryResultRow(String);
 
-impl Row for Item {
+impl Row for QueryResultRow {
     const HEADER: &'static [&'static str] = &["result"];
     fn cells(&self) -> Vec<String> {
         vec![self.0.clone()]
@@ -86,38 +86,38 @@ pub(super) fn condition_text(condition: Option<&Condition>) -> String {
         .unwrap_or_default()
 }
 
-fn wrong(message: String, hint: &str) -> anyhow::Error {
+fn invalid_argument(message: String, hint: &str) -> anyhow::Error {
     fail(ErrorKind::InvalidArgument, message, hint)
 }
 
 /// Parses `HH:MM` into minutes since midnight.
-fn minutes(text: &str) -> Option<u16> {
+fn parse_time_of_day(text: &str) -> Option<u16> {
     let (hour, minute) = text.split_once(':')?;
     let hour: u16 = hour.parse().ok()?;
     let minute: u16 = minute.parse().ok()?;
     (hour <= 24 && minute < 60).then_some(hour * 60 + minute)
 }
 
-fn tags(pairs: &[String]) -> Result<BTreeMap<String, String>> {
+fn parse_tags(pairs: &[String]) -> Result<BTreeMap<String, String>> {
     let pair = |text: &String| {
         let (key, value) = text
             .split_once('=')
-            .ok_or_else(|| wrong(format!("`{text}` is not a tag"), "use KEY=VALUE"))?;
+            .ok_or_else(|| invalid_argument(format!("`{text}` is not a tag"), "use KEY=VALUE"))?;
         Ok((key.to_owned(), value.to_owned()))
     };
     pairs.iter().map(pair).collect()
 }
 
 /// Builds a condition from the command-line options. Returns `None` if none was given.
-pub(super) fn condition(when: When) -> Result<Option<Condition>> {
-    let hours = match when.hours.as_deref() {
+pub(super) fn parse_condition(args: ConditionArgs) -> Result<Option<Condition>> {
+    let hours = match args.hours.as_deref() {
         None => None,
         Some(text) => {
             let span = text
                 .split_once('-')
-                .and_then(|(from, until)| Some((minutes(from)?, minutes(until)?)));
+                .and_then(|(from, until)| Some((parse_time_of_day(from)?, parse_time_of_day(until)?)));
             let (from, until) = span.ok_or_else(|| {
-                wrong(
+                invalid_argument(
                     format!("`{text}` is not a time range"),
                     "use the form 08:00-18:00, in UTC",
                 )
@@ -125,24 +125,24 @@ pub(super) fn condition(when: When) -> Result<Option<Condition>> {
             Some(Hours { from, until })
         }
     };
-    let networks = when.network.iter().map(|text| text.parse());
+    let networks = args.network.iter().map(|text| text.parse());
     let networks: Result<Vec<_>, iam_client::ConditionError> = networks.collect();
     let condition = Condition {
-        not_before_s: when.not_before,
-        not_after_s: when.not_after,
+        not_before_s: args.not_before,
+        not_after_s: args.not_after,
         hours,
         networks: networks
-            .map_err(|error| wrong(error.to_string(), "see `hearth iam binding create --help`"))?,
-        mfa_within_s: when.mfa_within,
-        name_prefix: when.name_prefix,
-        tags: tags(&when.tag)?,
-        not_tags: tags(&when.not_tag)?,
+            .map_err(|error| invalid_argument(error.to_string(), "see `hearth iam binding create --help`"))?,
+        mfa_within_s: args.mfa_within,
+        name_prefix: args.name_prefix,
+        tags: parse_tags(&args.tag)?,
+        not_tags: parse_tags(&args.not_tag)?,
     };
     Ok((!condition.is_empty()).then_some(condition))
 }
 
 /// Returns the scope from the command line, defaulting to the current project.
-pub(super) fn place(env: &Env, place: Place) -> Result<String> {
+pub(super) fn scope_or_current_project(env: &Env, place: ScopeArgs) -> Result<String> {
     match place.on {
         Some(on) => Ok(on),
         None => Ok(format!(
@@ -154,7 +154,7 @@ pub(super) fn place(env: &Env, place: Place) -> Result<String> {
 
 /// Returns the request attributes (time, source address, MFA age) that a query assumes when it evaluates
 /// conditions.
-fn given(args: &crate::cli::iam::Given) -> Given {
+fn request_attributes(args: &crate::cli::iam::AssumedContextArgs) -> Given {
     Given {
         time_s: args.at,
         source: args.source,
@@ -163,8 +163,8 @@ fn given(args: &crate::cli::iam::Given) -> Given {
     }
 }
 
-fn found(env: &Env, results: Found) -> Result<()> {
-    let items: Vec<Item> = results.items.into_iter().map(Item).collect();
+fn print_query_results(env: &Env, results: Found) -> Result<()> {
+    let items: Vec<QueryResultRow> = results.items.into_iter().map(QueryResultRow).collect();
     env.out.list(&items)
 }
 
@@ -179,71 +179,71 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             action,
             subject,
             place: on,
-            given: known,
+            given: attributes,
         } => {
             let request = CheckRequest {
-                given: subject.is_some().then(|| given(&known)),
+                given: subject.is_some().then(|| request_attributes(&attributes)),
                 subject,
                 action,
-                on: place(env, on)?,
+                on: scope_or_current_project(env, on)?,
             };
-            let answer = aegis.check(&request).await?;
-            let word = if answer.allowed { "allowed" } else { "denied" };
-            let because = if answer.because.is_empty() {
+            let response = aegis.check(&request).await?;
+            let decision = if response.allowed { "allowed" } else { "denied" };
+            let reason = if response.because.is_empty() {
                 "no role binding allows it".to_owned()
             } else {
-                answer.because.join(" ")
+                response.because.join(" ")
             };
-            let people = [
-                ("decision", word.to_owned()),
-                ("reason", because),
-                ("overridden", answer.overruled.join(" ")),
+            let fields = [
+                ("decision", decision.to_owned()),
+                ("reason", reason),
+                ("overridden", response.overruled.join(" ")),
             ];
-            env.out.one(&answer, &people)
+            env.out.show(&response, &fields)
         }
         Iam::WhoCan {
             action,
             place: on,
-            given: known,
+            given: attributes,
         } => {
-            let on = place(env, on)?;
-            let given = given(&known);
-            found(env, aegis.who_can(&WhoCan { action, on, given }).await?)
+            let on = scope_or_current_project(env, on)?;
+            let given = request_attributes(&attributes);
+            print_query_results(env, aegis.who_can(&WhoCan { action, on, given }).await?)
         }
         Iam::WhatCan {
             subject,
             place: on,
-            given: known,
+            given: attributes,
         } => {
-            let on = place(env, on)?;
-            let given = given(&known);
-            found(env, aegis.what_can(&WhatCan { subject, on, given }).await?)
+            let on = scope_or_current_project(env, on)?;
+            let given = request_attributes(&attributes);
+            print_query_results(env, aegis.what_can(&WhatCan { subject, on, given }).await?)
         }
         Iam::OnWhich {
             action,
             subject,
-            given: known,
+            given: attributes,
         } => {
-            let given = given(&known);
+            let given = request_attributes(&attributes);
             let request = OnWhich {
                 subject,
                 action,
                 given,
             };
-            found(env, aegis.on_which(&request).await?)
+            print_query_results(env, aegis.on_which(&request).await?)
         }
         Iam::Simulate { file } => simulate(env, &file).await,
         Iam::Narrow { role, place: on } => {
             let limit = Limit {
                 role,
-                on: place(env, on)?,
+                on: scope_or_current_project(env, on)?,
             };
             let token = aegis.narrow(&limit).await?;
-            let people = [
+            let fields = [
                 ("token", token.access_token.clone()),
                 ("seconds", token.expires_in.to_string()),
             ];
-            env.out.one(&token, &people)
+            env.out.show(&token, &fields)
         }
         Iam::User(_)
         | Iam::Profile(_)
@@ -273,18 +273,18 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
 }
 
 async fn simulate(env: &Env, file: &Path) -> Result<()> {
-    let text = super::text_file::read_up_to("list of changes", file, MAX_FILE)?;
+    let text = super::text_file::read_up_to("list of changes", file, MAX_CHANGES_FILE_BYTES)?;
     let request: Simulate = serde_json::from_str(&text).map_err(|error| {
-        wrong(
+        invalid_argument(
             format!("invalid list of changes: {error}"),
             "see docs/guides/identity.md for the format",
         )
     })?;
-    let answer = env.context.aegis().await?.simulate(&request).await?;
-    if !answer.complete {
+    let response = env.context.aegis().await?.simulate(&request).await?;
+    if !response.complete {
         note("more differences exist than are shown");
     }
-    env.out.list(&answer.differences)
+    env.out.list(&response.differences)
 }
 
 async fn organisation(env: &Env, command: Organisation) -> Result<()> {
@@ -292,8 +292,8 @@ async fn organisation(env: &Env, command: Organisation) -> Result<()> {
     match command {
         Organisation::List => env.out.list(&aegis.organisations().await?),
         Organisation::Create { name } => {
-            let made = aegis.create_organisation(&NewOrganisation { name }).await?;
-            env.out.list(&[made])
+            let created = aegis.create_organisation(&NewOrganisation { name }).await?;
+            env.out.list(&[created])
         }
         Organisation::Delete { name } => {
             aegis.delete_organisation(name.as_ref()).await?;
@@ -312,18 +312,18 @@ async fn folder(env: &Env, command: Folder) -> Result<()> {
             organisation,
             parent,
         } => {
-            let new = NewFolder { name, parent };
+            let request = NewFolder { name, parent };
             env.out
-                .list(&[aegis.create_folder(organisation.as_ref(), &new).await?])
+                .list(&[aegis.create_folder(organisation.as_ref(), &request).await?])
         }
         Folder::Move {
             name,
             organisation,
             parent,
         } => {
-            let to = FolderMove { parent };
+            let destination = FolderMove { parent };
             let moved = aegis
-                .move_folder(organisation.as_ref(), name.as_ref(), &to)
+                .move_folder(organisation.as_ref(), name.as_ref(), &destination)
                 .await?;
             env.out.list(&[moved])
         }
@@ -338,7 +338,7 @@ async fn folder(env: &Env, command: Folder) -> Result<()> {
 async fn deny(env: &Env, command: Deny) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Deny::List { place: on } => env.out.list(&aegis.denies(&place(env, on)?).await?),
+        Deny::List { place: on } => env.out.list(&aegis.denies(&scope_or_current_project(env, on)?).await?),
         Deny::Create {
             actions,
             place: on,
@@ -346,14 +346,14 @@ async fn deny(env: &Env, command: Deny) -> Result<()> {
             except,
             unless,
         } => {
-            let new = NewDeny {
-                on: place(env, on)?,
+            let request = NewDeny {
+                on: scope_or_current_project(env, on)?,
                 actions,
                 subjects: subject,
                 except,
-                unless: condition(*unless)?,
+                unless: parse_condition(*unless)?,
             };
-            env.out.list(&[aegis.create_deny(&new).await?])
+            env.out.list(&[aegis.create_deny(&request).await?])
         }
         Deny::Delete { id } => {
             aegis.delete_deny(&id).await?;
@@ -370,17 +370,17 @@ async fn boundary(env: &Env, command: Boundary) -> Result<()> {
             role,
             place: on,
         } => {
-            let on = place(env, on)?;
+            let on = scope_or_current_project(env, on)?;
             (subject, Some(Limit { role, on }))
         }
         Boundary::Clear { subject } => (subject, None),
     };
     let aegis = env.context.aegis().await?;
-    let set = aegis.set_boundary(&WireBoundary { subject, limit }).await?;
-    let text = set.limit.as_ref().map_or_else(
+    let updated = aegis.set_boundary(&WireBoundary { subject, limit }).await?;
+    let text = updated.limit.as_ref().map_or_else(
         || "none".to_owned(),
         |limit| format!("{} on {}", limit.role, limit.on),
     );
     env.out
-        .one(&set, &[("subject", set.subject.clone()), ("boundary", text)])
+        .show(&updated, &[("subject", updated.subject.clone()), ("boundary", text)])
 }

@@ -14,11 +14,11 @@ use crate::output::{Progress, note};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The command stops waiting when the rotation has made no progress for this long.
-const STALL_LIMIT: Duration = Duration::from_secs(300);
-const QUESTION: &str = "All access tokens and database certificates become invalid, clients need the new CA certificate, and \
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+const CONFIRMATION_PROMPT: &str = "All access tokens and database certificates become invalid, clients need the new CA certificate, and \
     earlier releases no longer start. Keep removed machines off the network, and pause cluster backups to targets that they \
     can read.\nRotate the keys?";
-const DONE: &str = "rotated the CA, the seal keys and the token signing key. Next:
+const COMPLETION_MESSAGE: &str = "rotated the CA, the seal keys and the token signing key. Next:
   - give clients the new CA certificate (`hearth iam authority export`), and issue new database certificates
   - replace what a removed machine could read and Hearth cannot replace: the first administrator's password, sessions saved
     on that machine, TOTP secrets, TSIG and DNSSEC keys, the public certificate's key, and the credentials of backup targets,
@@ -46,7 +46,7 @@ async fn poll(env: &Env) -> Result<RotationStatus> {
             kind: ErrorKind::Unauthenticated,
             ..
         }) => {
-            env.context.forget_access_token()?;
+            env.context.invalidate_access_token()?;
             Ok(env.context.aegis().await?.key_rotation().await?)
         }
         status => Ok(status?),
@@ -56,7 +56,7 @@ async fn poll(env: &Env) -> Result<RotationStatus> {
 pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
     let mut status = poll(env).await?;
     let is_idle = status.phase == RotationPhase::Idle;
-    if is_idle && !yes && !confirm(QUESTION)? {
+    if is_idle && !yes && !confirm(CONFIRMATION_PROMPT)? {
         return Err(fail(
             ErrorKind::InvalidArgument,
             "cancelled",
@@ -69,14 +69,14 @@ pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
         status = env.context.aegis().await?.rotate_keys(&request).await?;
     }
     let mut progress = Progress::new();
-    let mut changed = Instant::now();
+    let mut last_progress_at = Instant::now();
     while status.phase != RotationPhase::Idle {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (state, fix) = match poll(env).await {
-            Ok(now) => {
-                if now != status {
-                    status = now;
-                    changed = Instant::now();
+        let (state, advice) = match poll(env).await {
+            Ok(latest) => {
+                if latest != status {
+                    status = latest;
+                    last_progress_at = Instant::now();
                 }
                 (
                     describe(&status),
@@ -88,8 +88,8 @@ pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
                 "outside the cluster, this command needs a node's new pki/ca.crt",
             ),
         };
-        if changed.elapsed() > STALL_LIMIT {
-            let hint = format!("the rotation continues, and `hearth status` shows it; {fix}");
+        if last_progress_at.elapsed() > STALL_TIMEOUT {
+            let hint = format!("the rotation continues, and `hearth status` shows it; {advice}");
             return Err(fail(
                 ErrorKind::Unavailable,
                 format!("stopped waiting: {state}"),
@@ -99,6 +99,6 @@ pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
         progress.show(state);
     }
     drop(progress);
-    DONE.lines().for_each(note);
+    COMPLETION_MESSAGE.lines().for_each(note);
     Ok(())
 }

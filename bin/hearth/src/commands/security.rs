@@ -13,17 +13,17 @@ impl Row for SecurityGroup {
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.to_string(),
-            side(self, "ingress", "from"),
-            side(self, "egress", "to"),
+            format_rules(self, "ingress", "from"),
+            format_rules(self, "egress", "to"),
         ]
     }
 }
 
 /// Formats the rules of one direction for display.
-fn side(group: &SecurityGroup, direction: &str, word: &str) -> String {
+fn format_rules(group: &SecurityGroup, direction: &str, preposition: &str) -> String {
     let rules = group.rules.iter().filter(|rule| rule.direction == direction);
     let texts: Vec<String> = rules
-        .map(|rule| format!("{} {word} {}", rule.traffic, rule.peer))
+        .map(|rule| format!("{} {preposition} {}", rule.traffic, rule.peer))
         .collect();
     if texts.is_empty() {
         "nothing".to_owned()
@@ -33,7 +33,7 @@ fn side(group: &SecurityGroup, direction: &str, word: &str) -> String {
 }
 
 /// Builds one rule for each combination of traffic and peer. Without a peer, a rule applies to `anyone`.
-fn rules(asked: &Rules) -> Vec<SecurityRule> {
+fn build_rules(args: &Rules) -> Vec<SecurityRule> {
     let pairs = |direction: &str, traffics: &[String], peers: &[String]| -> Vec<SecurityRule> {
         let anyone = ["anyone".to_owned()];
         let peers = if peers.is_empty() { &anyone } else { peers };
@@ -46,8 +46,8 @@ fn rules(asked: &Rules) -> Vec<SecurityRule> {
         });
         rules.collect()
     };
-    let mut rules = pairs("ingress", &asked.ingress, &asked.from);
-    rules.extend(pairs("egress", &asked.egress, &asked.to));
+    let mut rules = pairs("ingress", &args.ingress, &args.from);
+    rules.extend(pairs("egress", &args.egress, &args.to));
     rules
 }
 
@@ -65,25 +65,25 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Show { name } => show(env, &client.get_security_group(&project, &name).await?),
         Command::Create {
             name,
-            rules: asked,
+            rules: args,
             closed_egress,
         } => {
             let group = SecurityGroupCreate {
                 name,
-                rules: rules(&asked),
+                rules: build_rules(&args),
                 closed_egress,
             };
             show(env, &client.create_security_group(&project, &group).await?)
         }
-        Command::Allow { name, rules: asked } => {
-            let change = change(rules(&asked), Vec::new());
+        Command::Allow { name, rules: args } => {
+            let change = change(build_rules(&args), Vec::new());
             show(
                 env,
                 &client.change_security_rules(&project, &name, &change).await?,
             )
         }
-        Command::Revoke { name, rules: asked } => {
-            let change = change(Vec::new(), rules(&asked));
+        Command::Revoke { name, rules: args } => {
+            let change = change(Vec::new(), build_rules(&args));
             show(
                 env,
                 &client.change_security_rules(&project, &name, &change).await?,
@@ -98,14 +98,14 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 }
 
 fn show(env: &Env, group: &SecurityGroup) -> Result<()> {
-    let people = [
+    let fields = [
         ("name", group.name.to_string()),
-        ("ingress", side(group, "ingress", "from")),
-        ("egress", side(group, "egress", "to")),
+        ("ingress", format_rules(group, "ingress", "from")),
+        ("egress", format_rules(group, "egress", "to")),
         ("vms", group.vms.join(", ")),
         ("created", group.created_at.clone().unwrap_or_default()),
     ];
-    env.out.one(group, &people)
+    env.out.show(group, &fields)
 }
 
 #[cfg(test)]
@@ -113,15 +113,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_traffic_goes_with_each_other_side() {
+    fn rules_combine_each_traffic_with_each_peer() {
         let words = |words: &[&str]| words.iter().map(ToString::to_string).collect();
-        let asked = Rules {
+        let args = Rules {
             ingress: words(&["tcp:80", "tcp:443"]),
             from: words(&["lb", "10.0.0.0/8"]),
             egress: words(&["any"]),
             to: Vec::new(),
         };
-        let texts: Vec<String> = rules(&asked)
+        let texts: Vec<String> = build_rules(&args)
             .iter()
             .map(|rule| format!("{} {} {}", rule.direction, rule.traffic, rule.peer))
             .collect();

@@ -17,7 +17,7 @@ use crate::failure::fail;
 use crate::output::note;
 
 /// The `max_age` for a repeated sign-in: the user must have authenticated within this many seconds.
-const FRESH_S: u64 = 5 * 60;
+const MAX_SIGN_IN_AGE_S: u64 = 5 * 60;
 
 pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
     let (mut settings, discovery) = match &login.url {
@@ -45,15 +45,15 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
     };
     if login.api_key_stdin {
         let key = secret_from_stdin()?;
-        let who = aegis.with_token(&key).whoami().await?;
+        let identity = aegis.with_token(&key).whoami().await?;
         settings.session = Some(Session::of_api_key(key));
         save(&settings)?;
-        note(format!("acting as {}", who.subject));
-        return suggest_project(env, &who);
+        note(format!("acting as {}", identity.subject));
+        return suggest_project(env, &identity);
     }
     let tokens = match &login.username {
         Some(username) => {
-            let password = password(&login)?;
+            let password = read_password(&login)?;
             aegis
                 .sign_in(&SessionRequest {
                     username: username.clone(),
@@ -62,18 +62,18 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
                 })
                 .await?
         }
-        None => device(&aegis, None).await?,
+        None => device_sign_in(&aegis, None).await?,
     };
     settings.session = Some(Session::new(tokens, SystemTime::now()));
     save(&settings)?;
-    let who = env.context.aegis().await?.whoami().await?;
-    note(format!("signed in as {}", who.subject));
-    suggest_project(env, &who)
+    let identity = env.context.aegis().await?.whoami().await?;
+    note(format!("signed in as {}", identity.subject));
+    suggest_project(env, &identity)
 }
 
-fn suggest_project(env: &Env, who: &WhoAmI) -> Result<()> {
+fn suggest_project(env: &Env, identity: &WhoAmI) -> Result<()> {
     let project = env.context.settings()?.project;
-    if let Some(other) = who.projects.first().filter(|_| !who.projects.contains(&project)) {
+    if let Some(other) = identity.projects.first().filter(|_| !identity.projects.contains(&project)) {
         note(format!(
             "you have no role in the project `{project}`; select one with `hearth context set-project {other}`"
         ));
@@ -90,10 +90,10 @@ async fn new_context(url: &str, login: &Login) -> Result<(Settings, Option<Disco
     let url = base_url(url)?;
     let discovery = discover(&url, &ca).await?;
     // The service URLs are stored explicitly, so that the first release's CLI can use the context too.
-    let behind_api = |service: Service| discovery.as_ref().map(|_| service.behind(&url));
+    let behind_api = |service: Service| discovery.as_ref().map(|_| service.proxied_url(&url));
     let plasmavmc = login.vm_url.clone().or_else(|| behind_api(Service::PlasmaVmc));
     let settings = Settings {
-        plasmavmc: plasmavmc.unwrap_or_else(|| Service::PlasmaVmc.beside(&url)),
+        plasmavmc: plasmavmc.unwrap_or_else(|| Service::PlasmaVmc.direct_url(&url)),
         flashdns: login.dns_url.clone().or_else(|| behind_api(Service::FlashDns)),
         flaredb: login.db_url.clone().or_else(|| behind_api(Service::FlareDb)),
         aegis: url,
@@ -104,7 +104,7 @@ async fn new_context(url: &str, login: &Login) -> Result<(Settings, Option<Disco
     Ok((settings, discovery))
 }
 
-fn password(login: &Login) -> Result<String> {
+fn read_password(login: &Login) -> Result<String> {
     if login.password_stdin {
         return secret_from_stdin();
     }
@@ -134,11 +134,11 @@ pub(crate) async fn credentials_token(env: &Env, audience: &str) -> Result<Strin
     }
     note(format!("{too_old}; sign in again"));
     let aegis = env.context.anonymous(&env.context.settings()?).await?;
-    let before = env.context.aegis().await?.whoami().await?;
-    let tokens = device(&aegis, Some(FRESH_S)).await?;
-    let who = aegis.with_token(&tokens.access_token).whoami().await?;
-    if who.id != before.id {
-        let message = format!("you signed in as {} instead of {}", who.subject, before.subject);
+    let previous_identity = env.context.aegis().await?.whoami().await?;
+    let tokens = device_sign_in(&aegis, Some(MAX_SIGN_IN_AGE_S)).await?;
+    let identity = aegis.with_token(&tokens.access_token).whoami().await?;
+    if identity.id != previous_identity.id {
+        let message = format!("you signed in as {} instead of {}", identity.subject, previous_identity.subject);
         return Err(fail(
             ErrorKind::PermissionDenied,
             message,
@@ -153,20 +153,20 @@ pub(crate) async fn credentials_token(env: &Env, audience: &str) -> Result<Strin
 
 /// Signs in with the device authorization grant (RFC 8628): polls until the user has approved the request in
 /// a browser.
-async fn device(aegis: &AegisClient, max_age: Option<u64>) -> Result<TokenResponse> {
-    let begin = aegis.device_begin(max_age).await?;
+async fn device_sign_in(aegis: &AegisClient, max_age: Option<u64>) -> Result<TokenResponse> {
+    let authorization = aegis.device_begin(max_age).await?;
     note(format!(
         "open {} and enter the code {}",
-        begin.verification_uri, begin.user_code
+        authorization.verification_uri, authorization.user_code
     ));
-    note(format!("or open {}", begin.verification_uri_complete));
-    let deadline = Instant::now() + Duration::from_secs(begin.expires_in);
-    let mut pause = Duration::from_secs(begin.interval.max(1));
+    note(format!("or open {}", authorization.verification_uri_complete));
+    let deadline = Instant::now() + Duration::from_secs(authorization.expires_in);
+    let mut poll_interval = Duration::from_secs(authorization.interval.max(1));
     while Instant::now() < deadline {
-        tokio::time::sleep(pause).await;
-        match aegis.device_poll(&begin.device_code, pause).await? {
+        tokio::time::sleep(poll_interval).await;
+        match aegis.device_poll(&authorization.device_code, poll_interval).await? {
             DeviceWait::Done(tokens) => return Ok(tokens),
-            DeviceWait::Pending(next) => pause = next,
+            DeviceWait::Pending(next) => poll_interval = next,
         }
     }
     Err(iam_client::ClientError::DeviceExpired.into())
@@ -193,16 +193,16 @@ pub(crate) async fn logout(context: &Context) -> Result<()> {
 }
 
 pub(crate) async fn whoami(env: &Env) -> Result<()> {
-    let who: WhoAmI = env.context.aegis().await?.whoami().await?;
-    let bindings: Vec<String> = who
+    let identity: WhoAmI = env.context.aegis().await?.whoami().await?;
+    let bindings: Vec<String> = identity
         .bindings
         .iter()
-        .map(|b| format!("{} on {}", b.role, b.on))
+        .map(|binding| format!("{} on {}", binding.role, binding.on))
         .collect();
-    let people = [
-        ("subject", who.subject.clone()),
+    let fields = [
+        ("subject", identity.subject.clone()),
         ("roles", bindings.join(", ")),
-        ("projects", who.projects.join(", ")),
+        ("projects", identity.projects.join(", ")),
     ];
-    env.out.one(&who, &people)
+    env.out.show(&identity, &fields)
 }

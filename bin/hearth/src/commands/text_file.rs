@@ -8,20 +8,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, Result};
 use plasmavmc_core::Explanation;
 
-use super::guest_data::refused;
+use super::guest_data::invalid_file_error;
 
 /// The default size limit: larger than any key, certificate or password, even in UTF-16.
-const SMALL_BYTES: u64 = 2 << 20;
+const DEFAULT_MAX_BYTES: u64 = 2 << 20;
 
-/// Reads `file`, or standard input if it is `-`. `what` describes the file in error messages.
-pub(crate) fn bytes(what: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> {
+/// Reads `file`, or standard input if it is `-`. `file_kind` describes the file in error messages.
+pub(crate) fn read_bytes(file_kind: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut read = |source: &mut dyn Read| source.take(max_bytes + 1).read_to_end(&mut bytes);
     let length = if file == Path::new("-") {
-        static IS_READ: AtomicBool = AtomicBool::new(false);
-        if IS_READ.swap(true, Ordering::Relaxed) {
-            return Err(refused(
-                what,
+        static STDIN_CONSUMED: AtomicBool = AtomicBool::new(false);
+        if STDIN_CONSUMED.swap(true, Ordering::Relaxed) {
+            return Err(invalid_file_error(
+                file_kind,
                 file,
                 Explanation::new("another option has read standard input")
                     .hint("give a file for one of them"),
@@ -29,15 +29,15 @@ pub(crate) fn bytes(what: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> 
         }
         read(&mut std::io::stdin())
     } else {
-        File::open(file).and_then(|mut opened| read(&mut opened))
+        File::open(file).and_then(|mut handle| read(&mut handle))
     };
     if length.with_context(|| format!("cannot read `{}`", file.display()))? as u64 > max_bytes {
         let limit = match max_bytes >> 20 {
             0 => format!("{} KiB", max_bytes >> 10),
             mib => format!("{mib} MiB"),
         };
-        return Err(refused(
-            what,
+        return Err(invalid_file_error(
+            file_kind,
             file,
             Explanation::new(format!("it is larger than {limit}")).hint("check that it is the right file"),
         ));
@@ -45,16 +45,16 @@ pub(crate) fn bytes(what: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> 
     Ok(bytes)
 }
 
-pub(crate) fn read_up_to(what: &str, file: &Path, max_bytes: u64) -> Result<String> {
-    hearth_text::decode_text(&bytes(what, file, max_bytes)?).map_err(|error| refused(what, file, error))
+pub(crate) fn read_up_to(file_kind: &str, file: &Path, max_bytes: u64) -> Result<String> {
+    hearth_text::decode_text(&read_bytes(file_kind, file, max_bytes)?).map_err(|error| invalid_file_error(file_kind, file, error))
 }
 
-pub(crate) fn read(what: &str, file: &Path) -> Result<String> {
-    read_up_to(what, file, SMALL_BYTES)
+pub(crate) fn read(file_kind: &str, file: &Path) -> Result<String> {
+    read_up_to(file_kind, file, DEFAULT_MAX_BYTES)
 }
 
 /// Reads text, tolerating invalid bytes. Meant for formats that are ASCII except for their comments, which
 /// may have any encoding.
-pub(crate) fn read_lossy(what: &str, file: &Path, max_bytes: u64) -> Result<String> {
-    hearth_text::decode_lossy(&bytes(what, file, max_bytes)?).map_err(|error| refused(what, file, error))
+pub(crate) fn read_lossy(file_kind: &str, file: &Path, max_bytes: u64) -> Result<String> {
+    hearth_text::decode_lossy(&read_bytes(file_kind, file, max_bytes)?).map_err(|error| invalid_file_error(file_kind, file, error))
 }

@@ -10,7 +10,7 @@ use crate::cli::trash::Trash as Command;
 use crate::failure::fail;
 use crate::output::{Row, bytes, note};
 
-fn kind(kind: OrphanKind) -> &'static str {
+fn kind_label(kind: OrphanKind) -> &'static str {
     if kind == OrphanKind::Vm { "vm" } else { "volume" }
 }
 
@@ -21,7 +21,7 @@ impl Row for TrashItem {
     fn cells(&self) -> Vec<String> {
         vec![
             self.id.clone(),
-            kind(self.kind).to_owned(),
+            kind_label(self.kind).to_owned(),
             self.name.to_string(),
             self.reason.as_str().to_owned(),
             self.node.as_ref().map_or("-", Name::as_str).to_owned(),
@@ -47,7 +47,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 ("volumes", item.volumes.join(", ")),
                 ("snapshots", item.snapshots.join(", ")),
             ]);
-            env.out.one(item, &fields)
+            env.out.show(item, &fields)
         }
         Command::Restore {
             item,
@@ -67,17 +67,17 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                     restored.name
                 ));
             }
-            env.out.one(
+            env.out.show(
                 &restored,
                 &[
                     ("name", restored.name.to_string()),
-                    ("kind", kind(restored.kind).to_owned()),
+                    ("kind", kind_label(restored.kind).to_owned()),
                     ("id", restored.id.clone()),
                 ],
             )
         }
         Command::Purge { items, all } => {
-            let named = items
+            let selected = items
                 .iter()
                 .map(|item| find(&trash, item))
                 .collect::<Result<Vec<_>>>()?;
@@ -87,10 +87,10 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                         "kept the superseded disk of `{}`; `hearth trash purge {}` destroys it",
                         item.name, item.id
                     ));
-                } else if all || named.contains(&item) {
+                } else if all || selected.contains(&item) {
                     match client.purge_trash_item(&project, &item.id).await {
                         Err(error) if all && error.is_not_found() => {}
-                        purged => purged.map(|()| note(format!("purged `{}` ({})", item.name, item.id)))?,
+                        result => result.map(|()| note(format!("purged `{}` ({})", item.name, item.id)))?,
                     }
                 }
             }
@@ -99,21 +99,21 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-fn find<'a>(trash: &'a [TrashItem], wanted: &str) -> Result<&'a TrashItem> {
-    let found: Vec<_> = trash
+fn find<'a>(trash: &'a [TrashItem], id_or_name: &str) -> Result<&'a TrashItem> {
+    let matches: Vec<_> = trash
         .iter()
-        .filter(|item| item.id == wanted || item.name.as_str() == wanted)
+        .filter(|item| item.id == id_or_name || item.name.as_str() == id_or_name)
         .collect();
-    match found.as_slice() {
-        [one] => Ok(one),
+    match matches.as_slice() {
+        [only_match] => Ok(only_match),
         [] => Err(fail(
             ErrorKind::NotFound,
-            format!("`{wanted}` is not in the trash"),
+            format!("`{id_or_name}` is not in the trash"),
             "list the trash with `hearth trash list`",
         )),
         several => Err(fail(
             ErrorKind::InvalidArgument,
-            format!("{} trash items are named `{wanted}`", several.len()),
+            format!("{} trash items are named `{id_or_name}`", several.len()),
             "use the ID from `hearth trash list`",
         )),
     }

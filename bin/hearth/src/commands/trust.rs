@@ -10,12 +10,12 @@ use iam_client::wire::{self, AuthorityChange, AuthorityStep};
 
 use super::Env;
 use super::session::aegis_for_credentials;
-use crate::cli::iam::{Authority, Force, Issuer, Link, Linked};
+use crate::cli::iam::{Authority, Force, Issuer, Link, FederatedIdentityArgs};
 use crate::output::{Progress, Row, note, print};
 
 /// How long a CA rotation step waits for processes that it would otherwise lock out.
-const CATCH_UP: Duration = Duration::from_secs(120);
-const LOOK: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Row for wire::IssuerView {
     const HEADER: &'static [&'static str] = &["url", "current", "expires"];
@@ -36,13 +36,13 @@ impl Row for wire::Link {
     }
 }
 
-impl From<Linked> for wire::Link {
+impl From<FederatedIdentityArgs> for wire::Link {
     fn from(
-        Linked {
+        FederatedIdentityArgs {
             subject,
             provider,
             sub,
-        }: Linked,
+        }: FederatedIdentityArgs,
     ) -> Self {
         Self {
             subject,
@@ -54,7 +54,7 @@ impl From<Linked> for wire::Link {
 
 pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
     let aegis = env.context.aegis().await?;
-    let (step, force, done) = match command {
+    let (step, force, success_message) = match command {
         Authority::Show => return show(env, &aegis).await,
         Authority::Export => return print(aegis.authorities().await?.bundle.certificates.trim_end()),
         Authority::Prepare => (
@@ -81,39 +81,39 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
         tokio::time::sleep(FIRST_REPORT).await;
     }
     if step != AuthorityStep::Prepare && !force {
-        wait_for_all(env).await?;
+        wait_for_processes(env).await?;
     }
     env.context
         .aegis()
         .await?
         .change_authority(&AuthorityChange { step, force })
         .await?;
-    note(done);
+    note(success_message);
     Ok(())
 }
 
 async fn show(env: &Env, aegis: &AegisClient) -> Result<()> {
-    let all = aegis.authorities().await?;
-    let people = [
-        ("active", all.bundle.signing.clone()),
-        ("prepared", all.bundle.next.clone().unwrap_or_default()),
-        ("to be retired", all.bundle.previous.clone().unwrap_or_default()),
-        ("pending", all.behind.join(", ")),
+    let authorities = aegis.authorities().await?;
+    let fields = [
+        ("active", authorities.bundle.signing.clone()),
+        ("prepared", authorities.bundle.next.clone().unwrap_or_default()),
+        ("to be retired", authorities.bundle.previous.clone().unwrap_or_default()),
+        ("pending", authorities.behind.join(", ")),
     ];
-    env.out.one(&all, &people)
+    env.out.show(&authorities, &fields)
 }
 
 /// Waits until no process is behind. A timeout is not an error here: Aegis then rejects the step and names
 /// the processes.
-async fn wait_for_all(env: &Env) -> Result<()> {
-    let begin = Instant::now();
+async fn wait_for_processes(env: &Env) -> Result<()> {
+    let started = Instant::now();
     let mut progress = Progress::new();
-    while begin.elapsed() < CATCH_UP {
+    while started.elapsed() < CATCH_UP_TIMEOUT {
         match env.context.aegis().await?.authorities().await?.behind.len() {
             0 => break,
             behind => progress.show(format!("waiting for {behind} processes")),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

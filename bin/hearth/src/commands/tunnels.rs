@@ -12,7 +12,7 @@ use crate::output::print;
 
 /// Serves a single viewer. Every user of this computer can reach the port, so it is closed as soon as that
 /// viewer has connected.
-pub(super) async fn vnc(client: &PlasmaClient, project: &Name, vm: &Name, port: u16) -> Result<()> {
+pub(super) async fn forward(client: &PlasmaClient, project: &Name, vm: &Name, port: u16) -> Result<()> {
     let mut screen = client.vnc(project, vm).await?;
     let greeting = screen.recv().await?.context("the VNC connection was closed")?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
@@ -23,15 +23,15 @@ pub(super) async fn vnc(client: &PlasmaClient, project: &Name, vm: &Name, port: 
     drop(listener);
     viewer.set_nodelay(true)?;
     viewer.write_all(&greeting).await?;
-    let mut typed = [0; 4096];
+    let mut buffer = [0; 4096];
     loop {
         tokio::select! {
-            shown = screen.recv() => match shown? {
-                Some(shown) => viewer.write_all(&shown).await?,
+            received = screen.recv() => match received? {
+                Some(received) => viewer.write_all(&received).await?,
                 None => return Ok(()),
             },
-            read = viewer.read(&mut typed) => match read {
-                Ok(read @ 1..) => screen.send(typed[..read].to_vec()).await?,
+            read = viewer.read(&mut buffer) => match read {
+                Ok(read @ 1..) => screen.send(buffer[..read].to_vec()).await?,
                 _ => return Ok(()),
             },
         }

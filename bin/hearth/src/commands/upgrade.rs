@@ -23,10 +23,10 @@ use crate::failure::fail;
 use crate::output::{Progress, Row, note};
 
 /// How long to wait for the cluster to become healthy before the next machine is upgraded.
-const GATE_LIMIT: Duration = Duration::from_secs(30);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long one machine may take to try a release, including a rollback.
-const TRIAL_LIMIT: Duration = Duration::from_secs(1800);
-const POLL: Duration = Duration::from_millis(500);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(1800);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Machine {
     node: Name,
@@ -38,26 +38,26 @@ struct Machine {
 
 /// One row of `hearth cluster releases`.
 #[derive(Serialize)]
-struct Shown {
+struct ReleaseStatus {
     node: Name,
     releases: Option<Releases>,
     /// Why the machine's releases could not be fetched.
     error: Option<String>,
 }
 
-impl Row for Shown {
+impl Row for ReleaseStatus {
     const HEADER: &'static [&'static str] = &["node", "running", "previous", "not ready", "error"];
 
     fn cells(&self) -> Vec<String> {
-        let known = self.releases.as_ref();
+        let releases = self.releases.as_ref();
         let cells = [
             Some(self.node.to_string()),
-            known.map(|known| known.running.to_string()),
-            known
-                .and_then(|known| known.previous.as_ref())
+            releases.map(|releases| releases.running.to_string()),
+            releases
+                .and_then(|releases| releases.previous.as_ref())
                 .map(ToString::to_string),
-            known.map(|known| known.unready.join(", ")),
-            known.map_or(&self.error, |known| &known.failure).clone(),
+            releases.map(|releases| releases.unready.join(", ")),
+            releases.map_or(&self.error, |releases| &releases.failure).clone(),
         ];
         cells.map(Option::unwrap_or_default).into()
     }
@@ -66,13 +66,13 @@ impl Row for Shown {
 impl Machine {
     /// Lists the machines that have an address, in upgrade order: control-plane nodes first, so that no agent
     /// is newer than its servers.
-    async fn all(env: &Env) -> Result<Vec<Machine>> {
-        let mut all = env.context.kindling().await?.machine_details().await?;
-        all.sort_by_key(|machine| machine.compute_only);
-        let first = all.iter().find_map(|machine| machine.address);
-        let joined = all.into_iter().filter_map(|machine| {
-            let own = machine.address?;
-            let host = if machine.compute_only { first? } else { own };
+    async fn list_in_upgrade_order(env: &Env) -> Result<Vec<Machine>> {
+        let mut machines = env.context.kindling().await?.machine_details().await?;
+        machines.sort_by_key(|machine| machine.compute_only);
+        let first_address = machines.iter().find_map(|machine| machine.address);
+        let joined = machines.into_iter().filter_map(|machine| {
+            let own_address = machine.address?;
+            let host = if machine.compute_only { first_address? } else { own_address };
             Some(Machine {
                 node: machine.node,
                 url: format!(
@@ -95,16 +95,16 @@ impl Machine {
     }
 
     async fn releases(&self, env: &Env) -> Result<Releases> {
-        let answer = self.kindling(env).await?.releases().await;
-        answer.with_context(|| format!("cannot get the release status of {}", self.node))
+        let response = self.kindling(env).await?.releases().await;
+        response.with_context(|| format!("cannot get the release status of {}", self.node))
     }
 }
 
 pub(super) async fn list(env: &Env) -> Result<()> {
-    let mut all = Vec::new();
-    for machine in Machine::all(env).await? {
+    let mut rows = Vec::new();
+    for machine in Machine::list_in_upgrade_order(env).await? {
         let releases = machine.releases(env).await;
-        all.push(Shown {
+        rows.push(ReleaseStatus {
             node: machine.node,
             error: releases
                 .as_ref()
@@ -113,11 +113,11 @@ pub(super) async fn list(env: &Env) -> Result<()> {
             releases: releases.ok(),
         });
     }
-    env.out.list(&all)
+    env.out.list(&rows)
 }
 
-pub(super) async fn upgrade(env: &Env, program: Option<&Path>, finalize: bool, force: bool) -> Result<()> {
-    if let Some(path) = program {
+pub(super) async fn upgrade(env: &Env, binary: Option<&Path>, finalize: bool, force: bool) -> Result<()> {
+    if let Some(path) = binary {
         roll_out(env, path).await?;
         if !finalize {
             note("once you need no rollback, run `hearth cluster upgrade --finalize`");
@@ -129,13 +129,13 @@ pub(super) async fn upgrade(env: &Env, program: Option<&Path>, finalize: bool, f
 }
 
 async fn roll_out(env: &Env, path: &Path) -> Result<()> {
-    let program = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
-    let release = Release::of(Sha256::digest(&program).into());
-    roll(env, &Machine::all(env).await?, release, Some(&program)).await
+    let binary = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+    let release = Release::of(Sha256::digest(&binary).into());
+    switch_machines(env, &Machine::list_in_upgrade_order(env).await?, release, Some(&binary)).await
 }
 
 pub(super) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, force: bool) -> Result<()> {
-    let mut machines = Machine::all(env).await?;
+    let mut machines = Machine::list_in_upgrade_order(env).await?;
     let release = match (to, machines.first()) {
         (None, Some(first)) => first.releases(env).await?.previous,
         (to, _) => to,
@@ -149,7 +149,7 @@ pub(super) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, forc
     })?;
     match check_records(env, &machines, &release).await {
         Err(error) if force => note(format!("warning: {error:#}")),
-        checked => checked?,
+        result => result?,
     }
     if dry_run {
         return Ok(());
@@ -157,7 +157,7 @@ pub(super) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, forc
     // Roll back the first machine last. Its previous release is the default target, so an interrupted
     // rollback picks the same target when it is run again.
     machines.reverse();
-    roll(env, &machines, release, None).await
+    switch_machines(env, &machines, release, None).await
 }
 
 impl Row for UnreadableRecords {
@@ -181,7 +181,7 @@ impl Row for UnreadableRecords {
 /// been rolled back yet, because only the newer build knows its own formats.
 async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Result<()> {
     for machine in machines.iter().filter(|machine| !machine.compute_only) {
-        if within(GATE_LIMIT, async || machine.releases(env).await)
+        if retry_for(HEALTH_TIMEOUT, async || machine.releases(env).await)
             .await?
             .running
             == *release
@@ -196,8 +196,8 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
                 ));
                 continue;
             }
-            checked => {
-                checked
+            result => {
+                result
                     .context("cannot check the cluster's records (--force rolls back anyway)")?
                     .unreadable
             }
@@ -225,27 +225,27 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
 
 /// Switches the machines to `release`, one at a time and in order. Machines that already run it are skipped.
 /// The binary, if given, is uploaded to each machine first.
-async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option<&[u8]>) -> Result<()> {
+async fn switch_machines(env: &Env, machines: &[Machine], release: Release, binary: Option<&[u8]>) -> Result<()> {
     let mut progress = Progress::new();
     for machine in machines {
         let node = &machine.node;
-        if let Some(program) = program
+        if let Some(binary) = binary
             && !machine
                 .releases(env)
                 .await
-                .is_ok_and(|known| known.running == release)
+                .is_ok_and(|releases| releases.running == release)
         {
             progress.show(format!("uploading {release} to {node}"));
             let kindling = machine.kindling(env).await?;
             kindling
-                .send_release(&release, program.to_vec())
+                .send_release(&release, binary.to_vec())
                 .await
                 .with_context(|| format!("cannot upload the binary to {node}"))?;
         }
-        gate(env, machines, machine).await?;
+        wait_until_healthy(env, machines, machine).await?;
         if machine.releases(env).await?.running != release {
             progress.show(format!("restarting {node} with {release}"));
-            try_on(env, machine, &release).await?;
+            try_release_on(env, machine, &release).await?;
         }
         progress.done(format!("{node} runs {release}"));
     }
@@ -256,7 +256,7 @@ async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option
 
 /// Waits until every process on all other control-plane nodes is ready, including their Chainfire members, so
 /// that the cluster keeps its quorum while `next` restarts. `next` itself only has to respond.
-async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
+async fn wait_until_healthy(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
     let are_healthy = async || {
         for machine in machines
             .iter()
@@ -272,11 +272,11 @@ async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
         }
         Ok(())
     };
-    within(GATE_LIMIT, are_healthy).await.map_err(|why| {
+    retry_for(HEALTH_TIMEOUT, are_healthy).await.map_err(|error| {
         fail(
             ErrorKind::FailedPrecondition,
             format!(
-                "{} was not upgraded, because the cluster is not healthy: {why:#}",
+                "{} was not upgraded, because the cluster is not healthy: {error:#}",
                 next.node
             ),
             "check `hearth status` on that machine, then run this command again",
@@ -285,13 +285,13 @@ async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
 }
 
 /// Has a machine try `release`, waits for the result, and fails if the machine rolled itself back.
-async fn try_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
+async fn try_release_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
     let trial = Trial {
         release: release.clone(),
     };
     machine.kindling(env).await?.try_release(&trial).await?;
-    let after = within(TRIAL_LIMIT, async || machine.releases(env).await).await?;
-    if after.running == *release {
+    let status = retry_for(UPGRADE_TIMEOUT, async || machine.releases(env).await).await?;
+    if status.running == *release {
         return Ok(());
     }
     Err(fail(
@@ -299,22 +299,22 @@ async fn try_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
         format!(
             "{} rolled back to {}, and the upgrade has stopped: with {release}, {}",
             machine.node,
-            after.running,
-            after.failure.unwrap_or_default()
+            status.running,
+            status.failure.unwrap_or_default()
         ),
         format!(
             "see the log of that process; `hearth cluster rollback --to {}` rolls back the machines that were already upgraded",
-            after.running
+            status.running
         ),
     ))
 }
 
 /// Retries `attempt` until it succeeds or `limit` has passed.
-async fn within<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let begin = Instant::now();
+async fn retry_for<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let started = Instant::now();
     loop {
         match attempt().await {
-            Err(_) if begin.elapsed() < limit => tokio::time::sleep(POLL).await,
+            Err(_) if started.elapsed() < limit => tokio::time::sleep(POLL_INTERVAL).await,
             outcome => return outcome,
         }
     }

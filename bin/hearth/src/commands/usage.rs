@@ -4,7 +4,7 @@ use anyhow::Result;
 use plasmavmc_client::metrics::{MetricHistory, MetricPoint};
 
 use super::Env;
-use super::metrics::course;
+use super::metrics::sparkline;
 use crate::output::{Format, note, print, table};
 
 /// A table row's label, the function that extracts its value from a point, and the function that formats the
@@ -12,38 +12,38 @@ use crate::output::{Format, note, print, table};
 type Series = (&'static str, fn(&MetricPoint) -> Option<f64>, fn(f64) -> String);
 
 const SERIES: [Series; 9] = [
-    ("cpu", |point| Some(point.cpus_used? / point.cpus?), percent),
-    ("memory", |point| point.memory_used_bytes, size),
-    ("disk read", |point| point.disk_read_bytes_per_s, throughput),
-    ("disk write", |point| point.disk_written_bytes_per_s, throughput),
-    ("disk reads", |point| point.disk_reads_per_s, rate),
-    ("disk writes", |point| point.disk_writes_per_s, rate),
+    ("cpu", |point| Some(point.cpus_used? / point.cpus?), format_percent),
+    ("memory", |point| point.memory_used_bytes, format_size),
+    ("disk read", |point| point.disk_read_bytes_per_s, format_throughput),
+    ("disk write", |point| point.disk_written_bytes_per_s, format_throughput),
+    ("disk reads", |point| point.disk_reads_per_s, format_rate),
+    ("disk writes", |point| point.disk_writes_per_s, format_rate),
     (
         "network receive",
         |point| point.network_receive_bytes_per_s,
-        throughput,
+        format_throughput,
     ),
     (
         "network transmit",
         |point| point.network_transmit_bytes_per_s,
-        throughput,
+        format_throughput,
     ),
-    ("storage", |point| point.storage_used_bytes, size),
+    ("storage", |point| point.storage_used_bytes, format_size),
 ];
 
-fn percent(share: f64) -> String {
+fn format_percent(share: f64) -> String {
     format!("{:.1} %", share * 100.0)
 }
 
-fn rate(per_s: f64) -> String {
+fn format_rate(per_s: f64) -> String {
     format!("{per_s:.1}/s")
 }
 
-fn throughput(bytes_per_s: f64) -> String {
-    size(bytes_per_s) + "/s"
+fn format_throughput(bytes_per_s: f64) -> String {
+    format_size(bytes_per_s) + "/s"
 }
 
-pub(super) fn size(bytes: f64) -> String {
+pub(super) fn format_size(bytes: f64) -> String {
     let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let mut scaled = units
         .into_iter()
@@ -56,7 +56,7 @@ pub(super) fn size(bytes: f64) -> String {
 
 pub(super) fn show(env: &Env, history: &MetricHistory, since_s: u64) -> Result<()> {
     if env.out.format != Format::Table {
-        return env.out.one(history, &[]);
+        return env.out.show(history, &[]);
     }
     if history.points.is_empty() {
         note("there are no samples in this period; one is taken every 10 seconds");
@@ -75,7 +75,7 @@ pub(super) fn show(env: &Env, history: &MetricHistory, since_s: u64) -> Result<(
             format(values().next_back()?),
             format(values().sum::<f64>() / samples.len() as f64),
             format(values().reduce(f64::max)?),
-            course(&samples, since_ms, now_ms),
+            sparkline(&samples, since_ms, now_ms),
         ])
     });
     print(&table(&["metric", "last", "average", "max", "trend"], rows))

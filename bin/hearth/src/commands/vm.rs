@@ -20,7 +20,7 @@ use super::{Env, console, guest_data, op, tunnels, vm_backup};
 use crate::cli::{BootWait, Vm as Command, VmCreate as CreateArgs, Wait, WaitFor, vm_settings};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
-use crate::vm_wait::{POLL, wait_settled};
+use crate::vm_wait::{VM_POLL_INTERVAL, wait_settled};
 
 /// Maximum number of VMs in a listing.
 const LIST_LIMIT: usize = 100_000;
@@ -33,7 +33,7 @@ impl Row for Vm {
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.to_string(),
-            state(self),
+            state_label(self),
             self.address.map_or_else(|| "-".to_owned(), |a| a.to_string()),
             self.node.clone().unwrap_or_else(|| "-".to_owned()),
             self.vcpus.to_string(),
@@ -69,7 +69,7 @@ pub(super) fn floating_ips(vm: &VmDetails) -> Vec<String> {
 }
 
 /// Formats a VM's state. The API reports a paused VM as running, but users should see it as paused.
-fn state(vm: &Vm) -> String {
+fn state_label(vm: &Vm) -> String {
     if vm.paused {
         "paused".to_owned()
     } else if vm.rescue_image.is_some() {
@@ -100,11 +100,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             .await
         }
         Command::Show { name } => {
-            let vm = client.get_vm_details(&project, &existing(&name)?).await?;
+            let vm = client.get_vm_details(&project, &parse_vm_name(&name)?).await?;
             show_with_guest(env, &vm, super::guest::info(&client, &vm).await)
         }
         Command::Guest(command) => super::guest::run(env, &client, &project, command).await,
-        Command::Usage { month } => usage(env, client.vm_usage(&project).await?, month.as_deref()),
+        Command::Usage { month } => show_usage(env, client.vm_usage(&project).await?, month.as_deref()),
         Command::Start { vms, wait, boot } => batch(vms, Action::Start(boot), wait).await,
         Command::Stop {
             vms,
@@ -114,18 +114,18 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         } => batch(vms, Action::Stop(VmStop { force, timeout_s }), wait).await,
         Command::Update(args) => super::vm_update::run(env, &client, &project, *args).await,
         Command::Reboot { vms, grace, wait } => {
-            let mut how = VmReboot::default();
-            how.timeout_s = grace;
-            batch(vms, Action::Reboot(how), wait).await
+            let mut request = VmReboot::default();
+            request.timeout_s = grace;
+            batch(vms, Action::Reboot(request), wait).await
         }
         Command::Reset { vms, wait } => batch(vms, Action::Reset, wait).await,
         Command::Migrate { vms, to, wait } => batch(vms, Action::Migrate(VmMigrate { to }), wait).await,
         Command::MoveDisk { name, to, wait } => {
-            settle(
+            wait_and_show(
                 env,
                 &client,
                 client
-                    .move_root_disk(&project, &existing(&name)?, &to.on(None))
+                    .move_root_disk(&project, &parse_vm_name(&name)?, &to.into_request(None))
                     .await?,
                 &wait,
             )
@@ -138,18 +138,18 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Clone(args) => super::vm_snapshot::clone(env, &client, &project, args).await,
         Command::Rescue { name, image, wait } => {
             let vm = client
-                .rescue_vm(&project, &existing(&name)?, &VmRescue { image })
+                .rescue_vm(&project, &parse_vm_name(&name)?, &VmRescue { image })
                 .await?;
-            settle(env, &client, vm, &wait).await
+            wait_and_show(env, &client, vm, &wait).await
         }
         Command::Unrescue { name, wait } => {
-            let vm = client.unrescue_vm(&project, &existing(&name)?).await?;
-            settle(env, &client, vm, &wait).await
+            let vm = client.unrescue_vm(&project, &parse_vm_name(&name)?).await?;
+            wait_and_show(env, &client, vm, &wait).await
         }
         Command::Delete { vms, purge, wait } => batch(vms, Action::Delete { purge }, wait).await,
         Command::Nic(command) => super::nic::run(env, &client, &project, command).await,
         Command::Cdrom(command) => super::cdrom::run(env, &client, &project, command).await,
-        Command::Vnc { name, port } => tunnels::vnc(&client, &project, &existing(&name)?, port).await,
+        Command::Vnc { name, port } => tunnels::forward(&client, &project, &parse_vm_name(&name)?, port).await,
         Command::Backup {
             name,
             folder,
@@ -159,16 +159,16 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             vm_backup::run(
                 &client,
                 &project,
-                &existing(&name)?,
+                &parse_vm_name(&name)?,
                 volume.as_ref(),
                 &folder,
                 full,
             )
             .await
         }
-        Command::Console { name } => console::run(&client, &project, &existing(&name)?).await,
+        Command::Console { name } => console::run(&client, &project, &parse_vm_name(&name)?).await,
         Command::Restore(args) => super::backup::restore(env, &client, &project, *args).await,
-        Command::Explain { name } => explained(env, &client.explain_vm(&project, &existing(&name)?).await?),
+        Command::Explain { name } => show_explanation(env, &client.explain_vm(&project, &parse_vm_name(&name)?).await?),
         Command::Secure { name, groups } => {
             if groups.is_empty() {
                 note(
@@ -179,7 +179,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             show(
                 env,
                 &client
-                    .set_vm_security_groups(&project, &existing(&name)?, &groups)
+                    .set_vm_security_groups(&project, &parse_vm_name(&name)?, &groups)
                     .await?
                     .into(),
             )
@@ -201,7 +201,7 @@ impl Row for VmUsage {
         "size",
     ];
 
-    /// Formats only the first month. `usage` splits each VM into one entry per month beforehand.
+    /// Formats only the first month. `show_usage` splits each VM into one entry per month beforehand.
     fn cells(&self) -> Vec<String> {
         let Some(month) = self.months.first() else {
             return Vec::new();
@@ -229,25 +229,25 @@ impl Row for VmUsage {
 }
 
 /// Prints one row per VM and month, optionally only for `month`.
-fn usage(env: &Env, all: Vec<VmUsage>, month: Option<&str>) -> Result<()> {
-    let mut split: Vec<VmUsage> = Vec::new();
-    for vm in all {
-        let wanted = vm
+fn show_usage(env: &Env, usages: Vec<VmUsage>, month: Option<&str>) -> Result<()> {
+    let mut rows: Vec<VmUsage> = Vec::new();
+    for vm in usages {
+        let selected = vm
             .months
             .iter()
-            .filter(|one| month.is_none_or(|month| one.month == month));
-        split.extend(wanted.map(|one| VmUsage {
-            months: vec![one.clone()],
+            .filter(|entry| month.is_none_or(|month| entry.month == month));
+        rows.extend(selected.map(|entry| VmUsage {
+            months: vec![entry.clone()],
             ..vm.clone()
         }));
     }
-    split.sort_by_key(|vm| (vm.months.first().map(|one| one.month.clone()), vm.id));
-    env.out.list(&split)
+    rows.sort_by_key(|vm| (vm.months.first().map(|entry| entry.month.clone()), vm.id));
+    env.out.list(&rows)
 }
 
 /// Parses the name of an existing VM. An invalid name gets an error that explains it, which is more helpful
 /// than "not found".
-pub(super) fn existing(name: &str) -> Result<Name> {
+pub(super) fn parse_vm_name(name: &str) -> Result<Name> {
     name.parse().map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
@@ -284,8 +284,8 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     if let Some(file) = &args.user_data {
         request.user_data = guest_data::user_data(file)?;
     }
-    request.labels = labels(args.label)?;
-    request.node_selector = labels(args.node_label)?;
+    request.labels = parse_labels(args.label)?;
+    request.node_selector = parse_labels(args.node_label)?;
     request.groups = args.group;
     request.security_groups = args.security_group;
     request.network = args.network;
@@ -297,17 +297,17 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     request.restart = args.restart;
     request.hypervisor = args.hypervisor.unwrap_or_default();
     if args.explain {
-        return explained(env, &client.explain_config(project, &request).await?);
+        return show_explanation(env, &client.explain_config(project, &request).await?);
     }
     let vm = client.create_vm_from(project, &request).await?;
-    super::vm_update::warn(&vm);
+    super::vm_update::print_warnings(&vm);
     if args.no_start {
-        return settle(env, client, vm, &args.wait).await;
+        return wait_and_show(env, client, vm, &args.wait).await;
     }
     boot_and_show(env, client, vm, &args.wait, &args.boot).await
 }
 
-fn labels(pairs: Vec<(String, String)>) -> Result<Labels> {
+fn parse_labels(pairs: Vec<(String, String)>) -> Result<Labels> {
     let pairs: BTreeMap<String, String> = pairs.into_iter().collect();
     Labels::try_from(pairs).map_err(|error| {
         fail(
@@ -323,8 +323,8 @@ impl Row for NodeExplanation {
 
     fn cells(&self) -> Vec<String> {
         // Scores are in millionths.
-        let millionths = |weight: u64| format!("{}.{:02} %", weight / 10_000, weight / 100 % 100);
-        let why = match &self.weight {
+        let percent = |weight: u64| format!("{}.{:02} %", weight / 10_000, weight / 100 % 100);
+        let reason = match &self.weight {
             Some(weight) => {
                 let parts = [
                     ("capacity", weight.room),
@@ -333,7 +333,7 @@ impl Row for NodeExplanation {
                 ];
                 let parts = parts.iter().filter(|(_, weight)| *weight > 0);
                 let parts: Vec<_> = parts
-                    .map(|(what, weight)| format!("{what} {}", millionths(*weight)))
+                    .map(|(label, weight)| format!("{label} {}", percent(*weight)))
                     .collect();
                 parts.join(", ")
             }
@@ -343,16 +343,16 @@ impl Row for NodeExplanation {
             format!("{}{}", self.node, if self.current { " (current)" } else { "" }),
             if self.fits { "yes" } else { "no" }.to_owned(),
             self.weight
-                .map_or_else(|| "-".to_owned(), |weight| millionths(weight.total)),
-            why,
+                .map_or_else(|| "-".to_owned(), |weight| percent(weight.total)),
+            reason,
         ]
     }
 }
 
 /// Prints a placement explanation: a table of the nodes, and notes for reasons that apply to all of them.
-fn explained(env: &Env, explanation: &Explanation) -> Result<()> {
+fn show_explanation(env: &Env, explanation: &Explanation) -> Result<()> {
     if env.out.format != Format::Table {
-        return env.out.one(explanation, &[]);
+        return env.out.show(explanation, &[]);
     }
     if let Some(quota) = &explanation.quota {
         note(format!("it would exceed the quota: {quota}"));
@@ -366,7 +366,7 @@ fn explained(env: &Env, explanation: &Explanation) -> Result<()> {
 }
 
 /// Waits for the VM's operation if `--wait` is in effect, then prints the VM.
-pub(super) async fn settle(
+pub(super) async fn wait_and_show(
     env: &Env,
     client: &PlasmaClient,
     vm: impl Into<VmDetails>,
@@ -379,7 +379,7 @@ pub(super) async fn settle(
     show(env, &wait_for_operation(client, vm, wait).await?)
 }
 
-/// Like [`settle`], for a VM that is starting. With `--wait-for`, it also waits until the guest has booted.
+/// Like [`wait_and_show`], for a VM that is starting. With `--wait-for`, it also waits until the guest has booted.
 pub(super) async fn boot_and_show(
     env: &Env,
     client: &PlasmaClient,
@@ -404,10 +404,10 @@ pub(super) async fn wait_for_boot(
     if !wait.wait && boot.wait_for.is_none() {
         return Ok(vm);
     }
-    let begin = Instant::now();
+    let started = Instant::now();
     let vm = wait_for_operation(client, vm, wait).await?;
-    let left = Duration::from_secs(wait.timeout).saturating_sub(begin.elapsed());
-    super::guest::boot::wait(client, (&vm.project, &vm.name), boot.wait_for, left).await?;
+    let remaining = Duration::from_secs(wait.timeout).saturating_sub(started.elapsed());
+    super::guest::boot::wait(client, (&vm.project, &vm.name), boot.wait_for, remaining).await?;
     Ok(vm)
 }
 
@@ -420,8 +420,8 @@ pub(super) async fn wait_for_operation(
     let limit = Duration::from_secs(wait.timeout);
     let vm = match &vm.operation {
         Some(operation) => {
-            let done = op::wait(client, &vm.project, operation, limit, &mut progress).await?;
-            if let Some(detail) = &done.detail {
+            let finished = op::wait(client, &vm.project, operation, limit, &mut progress).await?;
+            if let Some(detail) = &finished.detail {
                 note(detail);
             }
             client.get_vm_details(&vm.project, &vm.name).await?
@@ -455,8 +455,8 @@ pub(super) async fn wait_for_deletion(client: &PlasmaClient, vm: &VmDetails, wai
         note(format!("deleted the VM `{name}`"));
         return Ok(());
     }
-    let begin = Instant::now();
-    while begin.elapsed() < limit {
+    let started = Instant::now();
+    while started.elapsed() < limit {
         match client.get_vm(project, name).await {
             Err(error) if error.is_not_found() => {
                 drop(progress);
@@ -464,14 +464,14 @@ pub(super) async fn wait_for_deletion(client: &PlasmaClient, vm: &VmDetails, wai
                 return Ok(());
             }
             // Another client has created a new VM with the same name, so the original has been deleted.
-            Ok(now) if now.id != vm.id => return Ok(()),
-            Ok(now) => progress.show(format!("{name}: {}", now.state)),
+            Ok(current) if current.id != vm.id => return Ok(()),
+            Ok(current) => progress.show(format!("{name}: {}", current.state)),
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {
                 progress.show(format!("{name}: waiting for PlasmaVMC"));
             }
             Err(error) => return Err(error.into()),
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(VM_POLL_INTERVAL).await;
     }
     Err(fail(
         ErrorKind::DeadlineExceeded,
@@ -486,18 +486,18 @@ pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
 
 fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Result<()> {
     #[derive(serde::Serialize)]
-    struct Shown<'a> {
+    struct VmWithGuestInfo<'a> {
         #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
         vm: &'a VmDetails,
         #[serde(skip_serializing_if = "Option::is_none")]
         guest: Option<GuestInfo>,
     }
-    let mut people = vec![
+    let mut fields = vec![
         ("name", vm.name.to_string()),
         ("id", vm.id.to_string()),
         ("project", vm.project.to_string()),
         ("description", vm.description.clone()),
-        ("state", state(vm)),
+        ("state", state_label(vm)),
         ("reason", vm.state_reason.clone().unwrap_or_default()),
         ("address", vm.address.map(|a| a.to_string()).unwrap_or_default()),
         ("floating ips", floating_ips(vm).join(", ")),
@@ -530,16 +530,16 @@ fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Resul
         ("memory", bytes(vm.memory_bytes)),
         ("disk", bytes(vm.disk_bytes)),
         ("image", vm.image.clone()),
-        ("cdrom", super::cdrom::inserted(&vm.cdroms)),
+        ("cdrom", super::cdrom::format_cdroms(&vm.cdroms)),
         ("hypervisor", vm.hypervisor.clone()),
         ("accelerator", vm.accelerator.clone().unwrap_or_default()),
         ("created", vm.created_at.clone()),
         ("started", vm.started_at.clone().unwrap_or_default()),
     ];
-    people.extend(super::nic::rows(&vm.nics));
-    people.extend(vm_settings::rows(&vm.settings));
-    people.extend(crate::host_features::vm_rows(&vm.platform));
-    people.extend(super::vm_update::rows(vm));
-    people.extend(guest.iter().flat_map(super::guest::details));
-    env.out.one(&Shown { vm, guest }, &people)
+    fields.extend(super::nic::rows(&vm.nics));
+    fields.extend(vm_settings::rows(&vm.settings));
+    fields.extend(crate::host_features::vm_rows(&vm.platform));
+    fields.extend(super::vm_update::rows(vm));
+    fields.extend(guest.iter().flat_map(super::guest::details));
+    env.out.show(&VmWithGuestInfo { vm, guest }, &fields)
 }

@@ -28,33 +28,33 @@ pub(super) async fn run(
     directory: &Path,
     full: bool,
 ) -> Result<()> {
-    durable::create_dir_all(directory, durable::DEFAULT_DIR)
+    durable::create_dir_all(directory, durable::DEFAULT_DIR_MODE)
         .with_context(|| format!("cannot create the directory `{}`", directory.display()))?;
     let disk = volume.map_or_else(|| vm.to_string(), |volume| format!("{vm}.{volume}"));
     let chain = if full {
         Chain::default()
     } else {
-        base(directory, &disk).await?
+        load_base_chain(directory, &disk).await?
     };
     let name = backup_chain::file_name(&disk, time::OffsetDateTime::now_utc());
     let since = chain.newest().unwrap_or_default();
     let stream = client.backup(project, vm, volume, &name, since).await?;
     let path = directory.join(&name);
-    let part = directory.join(format!("{name}.part"));
-    let saved = async {
-        let (file, sha256) = receive(stream, &part).await?;
-        let summary = seal(&chain, directory, &name, &file, &sha256)?;
-        durable::commit(&file, &part, &path)?;
+    let part_path = directory.join(format!("{name}.part"));
+    let result = async {
+        let (file, sha256) = receive(stream, &part_path).await?;
+        let summary = finalize_backup(&chain, directory, &name, &file, &sha256)?;
+        durable::commit(&file, &part_path, &path)?;
         anyhow::Ok(format!("{}: {summary}", bytes(file.metadata()?.len())))
     };
-    let saved = saved.await.inspect_err(|_| drop(fs::remove_file(&part)));
-    note(saved.with_context(|| format!("no backup of `{disk}` was made"))?);
+    let result = result.await.inspect_err(|_| drop(fs::remove_file(&part_path)));
+    note(result.with_context(|| format!("no backup of `{disk}` was made"))?);
     print(&path.display().to_string())
 }
 
 /// Returns the verified chain to extend, or the empty chain if there is no earlier backup or verification
 /// fails.
-async fn base(directory: &Path, disk: &str) -> Result<Chain> {
+async fn load_base_chain(directory: &Path, disk: &str) -> Result<Chain> {
     let newest = backup_chain::newest(directory, disk)
         .with_context(|| format!("cannot list `{}`", directory.display()))?;
     let Some(newest) = newest else {
@@ -76,7 +76,7 @@ async fn base(directory: &Path, disk: &str) -> Result<Chain> {
 
 /// Checks that the backups on which the received one depends are the expected ones and are unchanged, and
 /// writes its checksum file. Returns a description of the backup for the user.
-fn seal(chain: &Chain, directory: &Path, name: &str, file: &File, sha256: &str) -> Result<String> {
+fn finalize_backup(chain: &Chain, directory: &Path, name: &str, file: &File, sha256: &str) -> Result<String> {
     let Some(backing) = backup_chain::backing_file(file)? else {
         Chain::default().write_checksums(directory, name, sha256)?;
         return Ok(match chain.newest() {
@@ -103,23 +103,23 @@ fn seal(chain: &Chain, directory: &Path, name: &str, file: &File, sha256: &str) 
 
 /// Writes the stream to a new file, and returns the file and its SHA-256. The stream's first message is the
 /// total length.
-async fn receive(mut stream: Console, part: &Path) -> Result<(File, String)> {
+async fn receive(mut stream: Console, part_path: &Path) -> Result<(File, String)> {
     let mut file = File::options()
         .read(true)
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(part)?;
+        .open(part_path)?;
     let mut digest = Sha256::new();
-    let mut next = async || stream.recv().await?.context("the transfer was interrupted");
-    let mut left = u64::from_be_bytes(next().await?.as_ref().try_into()?);
-    while left > 0 {
-        let piece = next().await?;
-        left = left
-            .checked_sub(piece.len() as u64)
+    let mut next_message = async || stream.recv().await?.context("the transfer was interrupted");
+    let mut remaining_bytes = u64::from_be_bytes(next_message().await?.as_ref().try_into()?);
+    while remaining_bytes > 0 {
+        let chunk = next_message().await?;
+        remaining_bytes = remaining_bytes
+            .checked_sub(chunk.len() as u64)
             .context("the node sent more data than it announced")?;
-        digest.update(&piece);
-        file.write_all(&piece)?;
+        digest.update(&chunk);
+        file.write_all(&chunk)?;
     }
     // A full disk may be reported only by the sync, which must therefore happen before the checksum file is
     // written.

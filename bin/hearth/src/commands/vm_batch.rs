@@ -31,10 +31,10 @@ impl Action {
     async fn request(&self, client: &PlasmaClient, project: &Name, name: &Name) -> Result<VmDetails> {
         Ok(match self {
             Self::Start(_) => client.start_vm(project, name).await?.into(),
-            Self::Stop(how) => client.stop_vm(project, name, how).await?.into(),
-            Self::Reboot(how) => client.reboot_vm(project, name, how).await?,
+            Self::Stop(options) => client.stop_vm(project, name, options).await?.into(),
+            Self::Reboot(options) => client.reboot_vm(project, name, options).await?,
             Self::Reset => client.reset_vm(project, name).await?.into(),
-            Self::Migrate(how) => client.migrate_vm(project, name, how).await?.into(),
+            Self::Migrate(options) => client.migrate_vm(project, name, options).await?.into(),
             Self::Pause => client.pause_vm(project, name).await?.into(),
             Self::Resume => client.resume_vm(project, name).await?.into(),
             Self::Delete { purge: true } => client.purge_vm(project, name).await?.into(),
@@ -65,7 +65,7 @@ pub(super) async fn run(
     wait: Wait,
 ) -> Result<()> {
     if let [name] = &vms.names[..] {
-        let vm = action.request(client, project, &vm::existing(name)?).await?;
+        let vm = action.request(client, project, &vm::parse_vm_name(name)?).await?;
         return match &action {
             Action::Start(boot) => vm::boot_and_show(env, client, vm, &wait, boot).await,
             _ => action
@@ -78,9 +78,9 @@ pub(super) async fn run(
     let mut requested = Vec::new();
     let mut done = Vec::new();
     let mut failed = Vec::new();
-    let mut kind = None;
+    let mut first_error_kind = None;
     let mut report = |name: &Name, error: anyhow::Error| {
-        kind = kind.or(failure::kind(&error));
+        first_error_kind = first_error_kind.or(failure::kind(&error));
         failed.push(name.to_string());
         failure::print(&error.context(name.clone()), env.out.format);
     };
@@ -95,10 +95,10 @@ pub(super) async fn run(
             Err(error) => report(name, error),
         }
     }
-    let begin = Instant::now();
+    let started = Instant::now();
     for (name, vm) in requested {
         // Allow at least one second, so that a VM that has finished still counts as done after the timeout.
-        let timeout = wait.timeout.saturating_sub(begin.elapsed().as_secs()).max(1);
+        let timeout = wait.timeout.saturating_sub(started.elapsed().as_secs()).max(1);
         match action.finish(client, vm, &Wait { timeout, ..wait }).await {
             Ok(vm) => done.extend(vm),
             Err(error) => report(name, error),
@@ -117,7 +117,7 @@ pub(super) async fn run(
         failed.join(", ")
     );
     Err(fail(
-        kind.unwrap_or(ErrorKind::Internal),
+        first_error_kind.unwrap_or(ErrorKind::Internal),
         message,
         "see the errors above; `hearth op list` shows what is still running",
     ))
@@ -132,13 +132,13 @@ async fn select(client: &PlasmaClient, project: &Name, vms: &Vms) -> Result<Vec<
             .names
             .iter()
             .filter(|name| seen.insert(*name))
-            .map(|name| vm::existing(name))
+            .map(|name| vm::parse_vm_name(name))
             .collect();
     }
-    let mut all = client.all_vms(project, usize::MAX).await?;
-    all.retain(|vm| vms.selector.matches(&vm.labels));
-    if all.is_empty() {
+    let mut matching = client.all_vms(project, usize::MAX).await?;
+    matching.retain(|vm| vms.selector.matches(&vm.labels));
+    if matching.is_empty() {
         note(format!("no VM of the project `{project}` matches the selector"));
     }
-    Ok(all.into_iter().map(|vm| vm.name).collect())
+    Ok(matching.into_iter().map(|vm| vm.name).collect())
 }

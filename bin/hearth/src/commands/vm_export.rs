@@ -6,37 +6,37 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_image::vm::{Description, OvaWriter};
 
 use super::Env;
-use super::volume_contents::{Partial, show};
+use super::volume_contents::{PartialDownload, show_progress};
 use crate::cli::vm_transfer::VmExport;
 use crate::output::{Progress, bytes, note};
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: VmExport) -> Result<()> {
-    let name = super::vm::existing(&args.name)?;
+    let name = super::vm::parse_vm_name(&args.name)?;
     let path = args.file.unwrap_or_else(|| format!("{name}.ova").into());
-    let partial = Partial::create(&path, args.force)?;
-    let unwritable = || format!("cannot write `{}`", path.display());
+    let partial = PartialDownload::create(&path, args.force)?;
+    let write_error = || format!("cannot write `{}`", path.display());
     let mut export = client.export_vm(project, &name).await?;
     let vm = Description::from_header(&export.next().await?.unwrap_or_default().1)?;
     let mut writer = OvaWriter::new(partial.file.try_clone()?, vm.clone());
     let mut progress = Progress::new();
-    let doing = format!("exporting `{name}`");
+    let progress_label = format!("exporting `{name}`");
     let total = vm.stream_bytes();
     while let Some((offset, data)) = export.next().await? {
-        show(&mut progress, &doing, offset, total);
-        writer.write(offset, &data).with_context(unwritable)?;
+        show_progress(&mut progress, &progress_label, offset, total);
+        writer.write(offset, &data).with_context(write_error)?;
     }
     drop(progress);
-    let file = writer.finish().with_context(unwritable)?;
-    partial.keep(&path, args.force)?;
+    let file = writer.finish().with_context(write_error)?;
+    partial.commit(&path, args.force)?;
     vm.warnings
         .iter()
         .for_each(|warning| note(format!("warning: {warning}")));
     let size_bytes = file.metadata()?.len();
     let file = path.display().to_string();
-    let exported =
+    let summary =
         serde_json::json!({ "vm": name, "file": file, "size_bytes": size_bytes, "warnings": vm.warnings });
-    env.out.one(
-        &exported,
+    env.out.show(
+        &summary,
         &[
             ("vm", name.to_string()),
             ("file", file),

@@ -22,7 +22,7 @@ use crate::cli::{vm_hardware, vm_transfer};
 use crate::output::{Progress, bytes, note};
 
 /// While the source yields only zeros, which are not sent, a keep-alive is sent at this interval.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Generous local limits. The server enforces the real ones.
 const LIMITS: Limits = Limits {
     max_file_bytes: u64::MAX,
@@ -41,22 +41,22 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
             .collect(),
         skipped: args.skip_disk.iter().cloned().collect(),
     };
-    let (describe, described) = oneshot::channel();
-    let (approve, approved) = oneshot::channel();
+    let (description_tx, description_rx) = oneshot::channel();
+    let (approval_tx, approval_rx) = oneshot::channel();
     let file = args.file.clone();
     let work_dir = directory.path().to_owned();
-    let reader = tokio::task::spawn_blocking(move || read(&file, &work_dir, &lookup, describe, approved));
-    if let Ok(vm) = described.await {
+    let reader = tokio::task::spawn_blocking(move || read_source(&file, &work_dir, &lookup, description_tx, approval_rx));
+    if let Ok(vm) = description_rx.await {
         let plan = upload(env, project, &query(&args, true), vm, Stream::default()).await?;
         if args.dry_run {
             return show(env, &plan);
         }
         // If the reader has already ended, its error is reported below.
-        let _ = approve.send(());
+        let _ = approval_tx.send(());
     }
     let (vm, contents) = reader
         .await?
-        .map_err(|error| local_disk::refused(&args.file, &error))?;
+        .map_err(|error| local_disk::import_failure(&args.file, &error))?;
     let imported = upload(env, project, &query(&args, false), vm, contents).await?;
     show(env, &imported)?;
     note(format!(
@@ -83,12 +83,12 @@ fn query(args: &vm_transfer::VmImport, dry_run: bool) -> VmImportQuery {
 }
 
 /// Runs on the reader thread: sends the source's description, waits for approval, then unpacks the disks.
-fn read(
+fn read_source(
     file: &Path,
     work_dir: &Path,
     lookup: &Lookup,
-    describe: oneshot::Sender<Description>,
-    approved: oneshot::Receiver<()>,
+    description_tx: oneshot::Sender<Description>,
+    approval_rx: oneshot::Receiver<()>,
 ) -> Result<(Description, Stream), ImportError> {
     let options = Options {
         declared: None,
@@ -101,10 +101,10 @@ fn read(
     for (disk, path) in source.files() {
         note(format!("{disk}: {}", path.display()));
     }
-    describe
+    description_tx
         .send(source.description().clone())
         .map_err(|_| ImportError::Cancelled)?;
-    approved.blocking_recv().map_err(|_| ImportError::Cancelled)?;
+    approval_rx.blocking_recv().map_err(|_| ImportError::Cancelled)?;
     note("preparing the disks");
     source.load()
 }
@@ -122,12 +122,12 @@ async fn upload(
     let encoder = tokio::task::spawn_blocking(move || encode(&vm, contents, &sender));
     let body =
         stream::poll_fn(move |context| receiver.poll_recv(context)).map(|chunk: Vec<u8>| Ok(chunk.into()));
-    let imported = client.import_vm(project, query, body.boxed()).await;
+    let result = client.import_vm(project, query, body.boxed()).await;
     // Prefer the encoder's error: the server sees a read failure only as a truncated stream.
     if encoder.is_finished() {
         encoder.await??;
     }
-    Ok(imported?)
+    Ok(result?)
 }
 
 /// Encodes the VM's header and disks as a sparse stream and sends it in chunks. Stops early if the request
@@ -140,9 +140,9 @@ fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>
     let send = |bytes: &[u8]| sender.blocking_send(bytes.to_vec()).is_ok();
     let mut is_open = send(&encoder.extent(0, &vm.header()));
     while is_open && let Some((offset, data)) = contents.read()? {
-        volume_contents::show(&mut progress, "uploading the disks", offset, total);
+        volume_contents::show_progress(&mut progress, "uploading the disks", offset, total);
         let mut encoded = encoder.extent(offset, &data);
-        if encoded.is_empty() && sent_at.elapsed() > KEEP_ALIVE {
+        if encoded.is_empty() && sent_at.elapsed() > KEEP_ALIVE_INTERVAL {
             encoded = encoder.keep_alive(offset);
         }
         if !encoded.is_empty() {
@@ -155,25 +155,25 @@ fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>
 }
 
 fn show(env: &Env, vm: &VmImport) -> Result<()> {
-    let mut people = vec![
+    let mut fields = vec![
         ("name", vm.name.clone()),
         ("cpus", vm.vcpus.to_string()),
         ("memory", bytes(vm.memory_bytes)),
         ("uuid", vm.uuid.clone().unwrap_or_default()),
     ];
-    people.extend(vm_hardware::rows(&vm.settings));
+    fields.extend(vm_hardware::rows(&vm.settings));
     for disk in &vm.disks {
         let target = disk
             .volume
             .as_ref()
             .map_or_else(|| "root disk".to_owned(), |name| format!("volume {name}"));
-        people.push((&disk.source, format!("{target}, {}", bytes(disk.size_bytes))));
+        fields.push((&disk.source, format!("{target}, {}", bytes(disk.size_bytes))));
     }
     for nic in &vm.nics {
         let network = nic.network.as_deref().unwrap_or("shared");
         let mac = nic.mac.as_deref().unwrap_or("new MAC address");
-        people.push((&nic.source, format!("{} -> {network}, {mac}", nic.source_network)));
+        fields.push((&nic.source, format!("{} -> {network}, {mac}", nic.source_network)));
     }
-    people.extend(vm.warnings.iter().map(|warning| ("warning", warning.clone())));
-    env.out.one(vm, &people)
+    fields.extend(vm.warnings.iter().map(|warning| ("warning", warning.clone())));
+    env.out.show(vm, &fields)
 }

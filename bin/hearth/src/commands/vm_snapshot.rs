@@ -7,7 +7,7 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshot, VmSnapshotCreate, VmSnapshotState};
 
-use super::vm::{existing, settle};
+use super::vm::{parse_vm_name, wait_and_show};
 use super::{Env, op};
 use crate::cli::Wait;
 use crate::cli::vm_snapshot::{SnapshotName, VmClone as CloneArgs, VmSnapshot as Command};
@@ -40,7 +40,7 @@ fn consistency(snapshot: &VmSnapshot) -> String {
 }
 
 /// Returns the VM's name and the snapshot's name.
-fn names(name: &SnapshotName) -> Result<(Name, Name)> {
+fn parse_names(name: &SnapshotName) -> Result<(Name, Name)> {
     let snapshot = name.snapshot.parse().map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
@@ -48,7 +48,7 @@ fn names(name: &SnapshotName) -> Result<(Name, Name)> {
             "use a name such as `before-upgrade`",
         )
     })?;
-    Ok((existing(&name.vm)?, snapshot))
+    Ok((parse_vm_name(&name.vm)?, snapshot))
 }
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
@@ -58,25 +58,25 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             description,
             wait,
         } => {
-            let (vm, name) = names(&name)?;
+            let (vm, name) = parse_names(&name)?;
             let mut request = VmSnapshotCreate::new(name.as_str());
             request.description = description.unwrap_or_default();
             let mut snapshot = client.create_vm_snapshot(project, &vm, &request).await?;
-            if finish(client, project, &snapshot, &wait).await? {
+            if wait_if_requested(client, project, &snapshot, &wait).await? {
                 snapshot = client.get_vm_snapshot(project, &vm, &name).await?;
             }
             show(env, &snapshot)
         }
         Command::List { vm } => env
             .out
-            .list(&client.list_vm_snapshots(project, &existing(&vm)?).await?),
+            .list(&client.list_vm_snapshots(project, &parse_vm_name(&vm)?).await?),
         Command::Show(name) => {
-            let (vm, name) = names(&name)?;
+            let (vm, name) = parse_names(&name)?;
             show(env, &client.get_vm_snapshot(project, &vm, &name).await?)
         }
         Command::Rollback { name, wait } => {
-            let (vm, name) = names(&name)?;
-            settle(
+            let (vm, name) = parse_names(&name)?;
+            wait_and_show(
                 env,
                 client,
                 client.roll_back_vm(project, &vm, &name).await?,
@@ -85,9 +85,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             .await
         }
         Command::Delete { name, wait } => {
-            let (vm, name) = names(&name)?;
+            let (vm, name) = parse_names(&name)?;
             let snapshot = client.delete_vm_snapshot(project, &vm, &name).await?;
-            let verb = if finish(client, project, &snapshot, &wait).await? {
+            let verb = if wait_if_requested(client, project, &snapshot, &wait).await? {
                 "deleted"
             } else {
                 "deleting"
@@ -102,12 +102,12 @@ pub(super) async fn clone(env: &Env, client: &PlasmaClient, project: &Name, args
     let mut request = VmClone::new(args.new);
     request.snapshot = args.snapshot;
     request.start = !args.no_start;
-    let clone = client.clone_vm(project, &existing(&args.vm)?, &request).await?;
-    settle(env, client, clone, &args.wait).await
+    let clone = client.clone_vm(project, &parse_vm_name(&args.vm)?, &request).await?;
+    wait_and_show(env, client, clone, &args.wait).await
 }
 
 /// Waits for the snapshot's operation if `--wait` is in effect. Returns whether it waited.
-async fn finish(client: &PlasmaClient, project: &Name, snapshot: &VmSnapshot, wait: &Wait) -> Result<bool> {
+async fn wait_if_requested(client: &PlasmaClient, project: &Name, snapshot: &VmSnapshot, wait: &Wait) -> Result<bool> {
     let Some(operation) = snapshot.operation.as_ref().filter(|_| wait.wait) else {
         return Ok(false);
     };
@@ -136,5 +136,5 @@ fn show(env: &Env, snapshot: &VmSnapshot) -> Result<()> {
         ("id", snapshot.id.clone()),
     ];
     let rows: Vec<_> = rows.into_iter().filter(|(_, value)| !value.is_empty()).collect();
-    env.out.one(snapshot, &rows)
+    env.out.show(snapshot, &rows)
 }

@@ -7,14 +7,14 @@ use plasmavmc_client::settings::{PendingChange, VmDetails};
 use plasmavmc_client::update::VmUpdate;
 use serde_json::Value;
 
-use super::vm::{existing, settle};
+use super::vm::{parse_vm_name, wait_and_show};
 use super::{Env, guest_data};
 use crate::cli::vm_update::VmUpdateArgs;
 use crate::failure::fail;
 use crate::output::{bytes, note};
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: VmUpdateArgs) -> Result<()> {
-    let name = existing(&args.vm)?;
+    let name = parse_vm_name(&args.vm)?;
     let mut update = VmUpdate::default();
     update.name = args.name;
     update.description = args.description;
@@ -45,11 +45,11 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     };
     update.settings = args.settings.patch()?;
     let vm = client.update_vm(project, &name, &update, None).await?;
-    warn(&vm);
-    settle(env, client, vm, &args.wait).await
+    print_warnings(&vm);
+    wait_and_show(env, client, vm, &args.wait).await
 }
 
-pub(super) fn warn(vm: &VmDetails) {
+pub(super) fn print_warnings(vm: &VmDetails) {
     for warning in &vm.warnings {
         note(format!("warning: {warning}"));
     }
@@ -77,13 +77,13 @@ fn describe(change: &PendingChange) -> String {
     if field == "guest_data" {
         return "SSH keys and user data".to_owned();
     }
-    let size = field.strip_suffix("_bytes");
-    let text = |value: &Value| match (value, value.as_u64().filter(|_| size.is_some())) {
-        (_, Some(size)) => bytes(size),
+    let size_field = field.strip_suffix("_bytes");
+    let text = |value: &Value| match (value, value.as_u64().filter(|_| size_field.is_some())) {
+        (_, Some(size_field)) => bytes(size_field),
         (Value::Null, _) => "default".to_owned(),
         (Value::String(text), _) => text.clone(),
         (other, _) => other.to_string(),
     };
-    let name = size.unwrap_or(field).replace("vcpus", "cpus").replace('_', " ");
+    let name = size_field.unwrap_or(field).replace("vcpus", "cpus").replace('_', " ");
     format!("{name} {} -> {}", text(&change.current), text(&change.desired))
 }

@@ -25,7 +25,7 @@ impl Row for VolumeDetails {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         vec![
             self.name.to_string(),
-            kind(self).to_owned(),
+            kind_label(self).to_owned(),
             self.state.as_str().to_owned(),
             bytes(self.size_bytes),
             self.class.clone(),
@@ -37,7 +37,7 @@ impl Row for VolumeDetails {
     }
 }
 
-const fn kind(volume: &Volume) -> &'static str {
+const fn kind_label(volume: &Volume) -> &'static str {
     if volume.snapshot { "snapshot" } else { "volume" }
 }
 
@@ -53,7 +53,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Show { name } => show(
             env,
-            &client.get_volume_details(&project, &existing(&name)?).await?,
+            &client.get_volume_details(&project, &parse_volume_name(&name)?).await?,
         ),
         Command::Create(args) => create(env, &client, &project, args).await,
         Command::Update {
@@ -64,37 +64,37 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             update.deletion_protection = deletion_protection;
             show(
                 env,
-                &client.update_volume(&project, &existing(&name)?, &update).await?,
+                &client.update_volume(&project, &parse_volume_name(&name)?, &update).await?,
             )
         }
         Command::Snapshot { name, snapshot, wait } => {
             let request = Request {
                 name: snapshot,
-                source: Some(existing(&name)?.to_string()),
+                source: Some(parse_volume_name(&name)?.to_string()),
                 snapshot: true,
                 ..Request::default()
             };
             let volume = client.create_volume(&project, &request).await?;
-            settle(env, &client, volume, &wait).await
+            wait_and_show(env, &client, volume, &wait).await
         }
         Command::Attach { name, vm, wait } => {
-            let volume = client.attach_volume(&project, &existing(&name)?, &vm).await?;
-            settle(env, &client, volume, &wait).await
+            let volume = client.attach_volume(&project, &parse_volume_name(&name)?, &vm).await?;
+            wait_and_show(env, &client, volume, &wait).await
         }
         Command::Detach { name, wait } => {
-            let volume = client.detach_volume(&project, &existing(&name)?).await?;
-            settle(env, &client, volume, &wait).await
+            let volume = client.detach_volume(&project, &parse_volume_name(&name)?).await?;
+            wait_and_show(env, &client, volume, &wait).await
         }
         Command::Resize { name, size, wait } => {
-            let volume = client.resize_volume(&project, &existing(&name)?, size).await?;
-            settle(env, &client, volume, &wait).await
+            let volume = client.resize_volume(&project, &parse_volume_name(&name)?, size).await?;
+            wait_and_show(env, &client, volume, &wait).await
         }
         Command::Move { name, to, node, wait } => {
-            settle(
+            wait_and_show(
                 env,
                 &client,
                 client
-                    .move_volume(&project, &existing(&name)?, &to.on(node))
+                    .move_volume(&project, &parse_volume_name(&name)?, &to.into_request(node))
                     .await?,
                 &wait,
             )
@@ -102,15 +102,15 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Upload(args) => show(
             env,
-            &volume_contents::upload(&client, &project, &existing(&args.name)?, &args)
+            &volume_contents::upload(&client, &project, &parse_volume_name(&args.name)?, &args)
                 .await?
                 .into(),
         ),
         Command::Download(args) => {
-            volume_contents::download(env, &client, &project, &existing(&args.name)?, &args).await
+            volume_contents::download(env, &client, &project, &parse_volume_name(&args.name)?, &args).await
         }
         Command::Delete { name, purge, wait } => {
-            let name = existing(&name)?;
+            let name = parse_volume_name(&name)?;
             let volume = if purge {
                 client.purge_volume(&project, &name).await?
             } else {
@@ -120,7 +120,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 note(format!("deleting the volume `{name}`"));
                 return Ok(());
             }
-            waited(&client, &volume, &wait).await?;
+            wait_for_operation(&client, &volume, &wait).await?;
             note(format!("deleted the volume `{name}`"));
             Ok(())
         }
@@ -141,12 +141,12 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: VolumeCr
     request.pool = args.pool;
     request.deletion_protection = args.deletion_protection == Some(true);
     let volume = client.create_volume_from(project, &request).await?;
-    settle(env, client, volume, &args.wait).await
+    wait_and_show(env, client, volume, &args.wait).await
 }
 
 /// Parses the name of an existing volume. An invalid name gets an error that explains it, which is more
 /// helpful than "not found".
-fn existing(name: &str) -> Result<Name> {
+fn parse_volume_name(name: &str) -> Result<Name> {
     name.parse().map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
@@ -156,7 +156,7 @@ fn existing(name: &str) -> Result<Name> {
     })
 }
 
-async fn waited(client: &PlasmaClient, volume: &Volume, wait: &Wait) -> Result<()> {
+async fn wait_for_operation(client: &PlasmaClient, volume: &Volume, wait: &Wait) -> Result<()> {
     if let Some(operation) = &volume.operation {
         let limit = Duration::from_secs(wait.timeout);
         op::wait(client, &volume.project, operation, limit, &mut Progress::new()).await?;
@@ -165,7 +165,7 @@ async fn waited(client: &PlasmaClient, volume: &Volume, wait: &Wait) -> Result<(
 }
 
 /// Waits for the volume's operation if `--wait` is in effect, then prints the volume.
-async fn settle(
+async fn wait_and_show(
     env: &Env,
     client: &PlasmaClient,
     volume: impl Into<VolumeDetails>,
@@ -175,7 +175,7 @@ async fn settle(
     if !wait.wait {
         return show(env, &volume);
     }
-    waited(client, &volume, wait).await?;
+    wait_for_operation(client, &volume, wait).await?;
     show(
         env,
         &client.get_volume_details(&volume.project, &volume.name).await?,
@@ -183,11 +183,11 @@ async fn settle(
 }
 
 fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {
-    let people = [
+    let fields = [
         ("name", volume.name.to_string()),
         ("id", volume.id.to_string()),
         ("project", volume.project.to_string()),
-        ("kind", kind(volume).to_owned()),
+        ("kind", kind_label(volume).to_owned()),
         ("state", volume.state.as_str().to_owned()),
         ("reason", volume.state_reason.clone().unwrap_or_default()),
         ("size", bytes(volume.size_bytes)),
@@ -204,5 +204,5 @@ fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {
         ("guest serial", volume.serial.clone()),
         ("created", volume.created_at.clone()),
     ];
-    env.out.one(volume, &people)
+    env.out.show(volume, &fields)
 }

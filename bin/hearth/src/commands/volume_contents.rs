@@ -19,9 +19,9 @@ use crate::failure::fail;
 use crate::output::{Progress, bytes};
 
 /// Shows progress in steps of 10 %.
-pub(super) fn show(progress: &mut Progress, doing: &str, done: u64, total: u64) {
-    let tenths = done.saturating_mul(10).checked_div(total).unwrap_or(10);
-    progress.show(format!("{doing}: {} %", tenths * 10));
+pub(super) fn show_progress(progress: &mut Progress, label: &str, done_bytes: u64, total: u64) {
+    let tenths = done_bytes.saturating_mul(10).checked_div(total).unwrap_or(10);
+    progress.show(format!("{label}: {} %", tenths * 10));
 }
 
 pub(super) async fn upload(
@@ -40,21 +40,21 @@ pub(super) async fn upload(
     let flattened = if args.raw {
         None
     } else {
-        super::local_disk::flattened(&args.file, false).await?
+        super::local_disk::flatten_if_needed(&args.file, false).await?
     };
     let file = flattened.as_ref().map_or(&args.file, |(path, _)| path);
-    let doing = format!("uploading into `{name}`");
+    let label = format!("uploading into `{name}`");
     let progress = Mutex::new(Progress::new());
-    let sent = move |done, total| {
+    let on_progress = move |done_bytes, total| {
         if let Ok(mut progress) = progress.lock() {
-            show(&mut progress, &doing, done, total);
+            show_progress(&mut progress, &label, done_bytes, total);
         }
     };
-    Ok(client.upload_volume(project, name, file, args.raw, sent).await?)
+    Ok(client.upload_volume(project, name, file, args.raw, on_progress).await?)
 }
 
 #[derive(Serialize)]
-struct Downloaded<'a> {
+struct DownloadSummary<'a> {
     volume: &'a Name,
     file: String,
     size_bytes: u64,
@@ -62,12 +62,12 @@ struct Downloaded<'a> {
 
 /// The temporary file of a download in progress, next to its target. It is deleted on drop unless it was
 /// committed.
-pub(super) struct Partial {
+pub(super) struct PartialDownload {
     pub(super) path: PathBuf,
     pub(super) file: File,
 }
 
-impl Partial {
+impl PartialDownload {
     pub(super) fn create(target: &Path, force: bool) -> Result<Self> {
         check_target(target, force)?;
         let path = target.with_file_name(format!(".hearth-download-{:016x}", rand::random::<u64>()));
@@ -83,16 +83,16 @@ impl Partial {
     }
 
     /// Syncs the file and renames it to `target`.
-    pub(super) fn keep(self, target: &Path, force: bool) -> Result<()> {
-        let unwritable = || format!("cannot write `{}`", target.display());
+    pub(super) fn commit(self, target: &Path, force: bool) -> Result<()> {
+        let write_error = || format!("cannot write `{}`", target.display());
         // Do the slow sync first, to keep the window between the check and the rename short.
-        durable::sync_file(&self.file).with_context(unwritable)?;
+        durable::sync_file(&self.file).with_context(write_error)?;
         check_target(target, force)?;
-        durable::commit(&self.file, &self.path, target).with_context(unwritable)
+        durable::commit(&self.file, &self.path, target).with_context(write_error)
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialDownload {
     fn drop(&mut self) {
         // After a commit, the file no longer exists under this name, and the removal fails harmlessly.
         let _ = fs::remove_file(&self.path);
@@ -100,14 +100,14 @@ impl Drop for Partial {
 }
 
 fn check_target(path: &Path, force: bool) -> Result<()> {
-    let refuse = |kind, what: &str, hint| Err(fail(kind, format!("`{}` {what}", path.display()), hint));
+    let refuse = |kind, problem: &str, hint| Err(fail(kind, format!("`{}` {problem}", path.display()), hint));
     match fs::symlink_metadata(path) {
         _ if path == Path::new("-") => refuse(
             ErrorKind::InvalidArgument,
             "(standard output) is not supported",
             "name a file",
         ),
-        Ok(found) if !found.is_file() => {
+        Ok(metadata) if !metadata.is_file() => {
             refuse(ErrorKind::InvalidArgument, "is not a regular file", "name a file")
         }
         Ok(_) if !force => refuse(
@@ -127,27 +127,27 @@ pub(super) async fn download(
     args: &VolumeDownload,
 ) -> Result<()> {
     let path = &args.file;
-    let partial = Partial::create(path, args.force)?;
-    let doing = format!("downloading `{name}`");
+    let partial = PartialDownload::create(path, args.force)?;
+    let label = format!("downloading `{name}`");
     let mut progress = Progress::new();
-    let mut received = |done, total| show(&mut progress, &doing, done, total);
+    let mut on_progress = |done_bytes, total| show_progress(&mut progress, &label, done_bytes, total);
     let size_bytes = client
-        .download_volume(project, name, (&partial.file, path), &mut received)
+        .download_volume(project, name, (&partial.file, path), &mut on_progress)
         .await?;
     drop(progress);
-    partial.keep(path, args.force)?;
+    partial.commit(path, args.force)?;
     let file = path.display().to_string();
-    let people = [
+    let fields = [
         ("volume", name.to_string()),
         ("file", file.clone()),
         ("size", bytes(size_bytes)),
     ];
-    let downloaded = Downloaded {
+    let summary = DownloadSummary {
         volume: name,
         file,
         size_bytes,
     };
-    env.out.one(&downloaded, &people)
+    env.out.show(&summary, &fields)
 }
 
 #[cfg(test)]
@@ -160,9 +160,9 @@ mod tests {
             return;
         };
         let target = scenario.dir().join("volume.raw");
-        let partial = Partial::create(&target, false).unwrap();
+        let partial = PartialDownload::create(&target, false).unwrap();
         partial.file.set_len(512).unwrap();
-        partial.keep(&target, false).unwrap();
+        partial.commit(&target, false).unwrap();
         scenario.acknowledge("keep");
     }
 }

@@ -18,7 +18,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for probing a node. It is long enough for the node to detect that it has no quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long only the context's own address is probed, before the other nodes are probed too.
-const HEAD_START: Duration = Duration::from_secs(1);
+const PROBE_FANOUT_DELAY: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Paths at which operating systems provide their trust store as one PEM file.
@@ -44,8 +44,8 @@ pub(crate) fn system_trust_store() -> Result<PathBuf> {
     if let Some(file) = std::env::var_os("SSL_CERT_FILE").filter(|file| !file.is_empty()) {
         return std::path::absolute(file).context("invalid SSL_CERT_FILE");
     }
-    let found = TRUST_STORES.iter().map(PathBuf::from).find(|path| path.is_file());
-    found.ok_or_else(|| {
+    let trust_store = TRUST_STORES.iter().map(PathBuf::from).find(|path| path.is_file());
+    trust_store.ok_or_else(|| {
         let hint = "install the ca-certificates package, or pass the cluster's CA with --ca FILE";
         fail(
             ErrorKind::FailedPrecondition,
@@ -67,7 +67,7 @@ pub(super) fn client(ca: &Path) -> Result<reqwest::Client> {
 }
 
 /// Requests `/.well-known/hearth`. Returns `None` if the server is not an API proxy.
-async fn request(
+async fn request_discovery(
     client: &reqwest::Client,
     url: &str,
     timeout: Duration,
@@ -89,7 +89,7 @@ async fn request(
 /// Runs discovery against the address passed to `hearth login`. Returns `None` if the server is not an API
 /// proxy.
 pub(crate) async fn discover(url: &str, ca: &Path) -> Result<Option<Discovery>> {
-    request(&client(ca)?, url, LOGIN_TIMEOUT).await.map_err(|error| {
+    request_discovery(&client(ca)?, url, LOGIN_TIMEOUT).await.map_err(|error| {
         let cause = chain(&error.without_url());
         let hint = if cause.contains("UnknownIssuer") {
             "its certificate is not from a trusted CA; pass the cluster's CA (pki/ca.crt in a node's data directory) with --ca FILE"
@@ -127,25 +127,25 @@ async fn read_readiness(request: reqwest::RequestBuilder) -> reqwest::Result<Rea
 /// Returns the index and response of the first address that reports being ready, or else of the earliest one
 /// in `urls` that responds at all.
 ///
-/// The addresses are probed concurrently, so a dead node delays a command once by [`HEAD_START`] instead of
+/// The addresses are probed concurrently, so a dead node delays a command once by [`PROBE_FANOUT_DELAY`] instead of
 /// delaying every request by a connect timeout.
 pub(super) async fn first_ready(client: &reqwest::Client, urls: &[&str]) -> Option<(usize, Discovery)> {
     let mut probes = vec![];
     for (index, url) in urls.iter().enumerate() {
-        probes.push(async move { Some((index, request(client, url, PROBE_TIMEOUT).await.ok()??)) });
+        probes.push(async move { Some((index, request_discovery(client, url, PROBE_TIMEOUT).await.ok()??)) });
     }
-    let mut waiting = probes.into_iter();
-    let mut running: FuturesUnordered<_> = waiting.next().into_iter().collect();
+    let mut unstarted = probes.into_iter();
+    let mut running: FuturesUnordered<_> = unstarted.next().into_iter().collect();
     let mut unready = vec![];
-    let mut response = tokio::time::timeout(HEAD_START, running.next())
+    let mut response = tokio::time::timeout(PROBE_FANOUT_DELAY, running.next())
         .await
         .unwrap_or(Some(None));
-    while let Some(found) = response {
-        match found {
-            Some(found) if found.1.ready => return Some(found),
+    while let Some(probe) = response {
+        match probe {
+            Some(probe) if probe.1.ready => return Some(probe),
             other => unready.extend(other),
         }
-        running.extend(waiting.by_ref());
+        running.extend(unstarted.by_ref());
         response = running.next().await;
     }
     unready.into_iter().min_by_key(|(index, _)| *index)

@@ -20,7 +20,7 @@ use crate::output::note;
 
 /// Seconds until discovery is retried for a cluster whose API port has never responded. Such a cluster may
 /// run an old release or be behind a firewall.
-const RETRY_S: u64 = 600;
+const DISCOVERY_RETRY_INTERVAL_S: u64 = 600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Service {
@@ -34,7 +34,7 @@ pub(crate) enum Service {
 
 impl Service {
     /// Returns the service's base URL behind the API proxy at `api`.
-    pub(crate) fn behind(self, api: &str) -> String {
+    pub(crate) fn proxied_url(self, api: &str) -> String {
         match self {
             // FlashDNS needs a prefix, because its `/v1/keys` route collides with that of Aegis.
             Self::FlashDns => format!("{api}/services/flashdns"),
@@ -45,7 +45,7 @@ impl Service {
     }
 
     /// Returns the service's URL on its default port, on the same host as the Aegis URL `aegis`.
-    pub(crate) fn beside(self, aegis: &str) -> String {
+    pub(crate) fn direct_url(self, aegis: &str) -> String {
         let port = match self {
             Self::Aegis => return aegis.to_owned(),
             Self::PlasmaVmc => roles::PLASMAVMC,
@@ -82,8 +82,8 @@ impl Settings {
         };
         match configured {
             Some(url) => url,
-            None if self.is_api_address() => service.behind(&self.aegis),
-            None => service.beside(&self.aegis),
+            None if self.is_api_address() => service.proxied_url(&self.aegis),
+            None => service.direct_url(&self.aegis),
         }
     }
 
@@ -135,7 +135,7 @@ impl KnownNodes {
         Ok(write_private(file, &serde_json::to_vec_pretty(self)?)?)
     }
 
-    fn learn(&mut self, discovery: &Discovery) {
+    fn update_from(&mut self, discovery: &Discovery) {
         if let Some(nodes) = &discovery.nodes {
             let is_usable = |url: &&String| url.starts_with("https://") && !url.contains(',');
             self.nodes = nodes.iter().filter(is_usable).cloned().collect();
@@ -170,17 +170,17 @@ pub(crate) fn read_ca(path: &Path) -> Result<String> {
 }
 
 /// Replaces the cache after `hearth login --url`. The discovery came over a verified connection, so its CA is trusted.
-pub(super) fn remember(settings: &Settings, discovery: Option<&Discovery>, file: &Path) -> Result<()> {
-    let mut known = KnownNodes::new(settings);
+pub(super) fn save_discovery(settings: &Settings, discovery: Option<&Discovery>, file: &Path) -> Result<()> {
+    let mut cache = KnownNodes::new(settings);
     if let Some(discovery) = discovery {
-        let compact = |pem: &str| pem.split_whitespace().collect::<String>();
-        if !compact(&read_ca(&settings.ca)?).contains(&compact(&discovery.ca)) {
-            // The placeholder makes `learn` store the cluster's CA.
-            known.cluster_ca = Some(String::new());
+        let strip_whitespace = |pem: &str| pem.split_whitespace().collect::<String>();
+        if !strip_whitespace(&read_ca(&settings.ca)?).contains(&strip_whitespace(&discovery.ca)) {
+            // The placeholder makes `update_from` store the cluster's CA.
+            cache.cluster_ca = Some(String::new());
         }
-        known.learn(discovery);
+        cache.update_from(discovery);
     }
-    known.write(file)
+    cache.write(file)
 }
 
 #[derive(Debug)]
@@ -197,7 +197,7 @@ impl Endpoints {
     /// Finds a node that is ready, and updates the cache `file` from its response.
     pub(super) async fn resolve(settings: &Settings, file: &Path) -> Result<Self> {
         let stored = KnownNodes::read(settings, file);
-        let mut known = stored.clone();
+        let mut updated = stored.clone();
         let mut preferred = None;
         let api = settings.api_url();
         if let Some(api) = api.as_deref().filter(|_| now_s() >= stored.retry_at_s) {
@@ -210,11 +210,11 @@ impl Endpoints {
             let client = discovery::client(&stored.trusted_cas(file)?)?;
             match discovery::first_ready(&client, &urls).await {
                 Some((index, discovery)) => {
-                    known.learn(&discovery);
+                    updated.update_from(&discovery);
                     preferred = urls.get(index).filter(|_| index > 0).map(|url| (*url).to_owned());
                 }
                 None if stored.nodes.is_empty() && !settings.is_api_address() => {
-                    known.retry_at_s = now_s() + RETRY_S
+                    updated.retry_at_s = now_s() + DISCOVERY_RETRY_INTERVAL_S
                 }
                 None => {}
             }
@@ -222,33 +222,33 @@ impl Endpoints {
                 note(format!("{api} is unavailable; using {node}"));
             }
         }
-        if known != stored {
+        if updated != stored {
             // The configuration directory may be read-only; the command works without the cache.
-            let _ = known.write(file);
+            let _ = updated.write(file);
         }
-        let ca = known.trusted_cas(file)?;
-        known
+        let ca = updated.trusted_cas(file)?;
+        updated
             .nodes
             .retain(|node| Some(node) != preferred.as_ref() && Some(node) != api.as_ref());
         Ok(Self {
-            context: known.context,
-            others: known.nodes,
+            context: updated.context,
+            others: updated.nodes,
             preferred,
             ca,
         })
     }
 
     /// Returns whether these endpoints were resolved for the same cluster as `settings`.
-    pub(super) fn are_for(&self, settings: &Settings) -> bool {
+    pub(super) fn match_settings(&self, settings: &Settings) -> bool {
         self.context.0 == settings.aegis && self.context.1 == settings.ca
     }
 
     /// Returns the API addresses of the context and of all known nodes.
     pub(super) fn api_urls(&self, settings: &Settings) -> Vec<String> {
-        let own = settings
+        let context_url = settings
             .api_url()
             .unwrap_or_else(|| with_port(&settings.aegis, roles::API));
-        [own]
+        [context_url]
             .into_iter()
             .chain(self.preferred.clone())
             .chain(self.others.clone())
@@ -257,10 +257,10 @@ impl Endpoints {
 
     /// Returns the service's base URLs, comma-separated, in the order in which to try them.
     pub(super) fn urls(&self, settings: &Settings, service: Service) -> String {
-        let behind = |node: &String| service.behind(node);
-        let mut urls: Vec<String> = self.preferred.iter().map(behind).collect();
+        let url_on_node = |node: &String| service.proxied_url(node);
+        let mut urls: Vec<String> = self.preferred.iter().map(url_on_node).collect();
         urls.push(settings.own_url(service));
-        urls.extend(self.others.iter().map(behind));
+        urls.extend(self.others.iter().map(url_on_node));
         urls.join(",")
     }
 }
@@ -305,27 +305,27 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_ca_is_added_only_where_it_is_missing_and_only_for_its_cluster() {
+    fn cluster_ca_is_cached_only_if_missing_and_cache_is_tied_to_its_cluster() {
         let directory = tempfile::tempdir().unwrap();
         let ca = directory.path().join("ca.crt");
         let file = directory.path().join("nodes-x");
-        let own = settings("https://a", "https://a", &ca);
+        let own_settings = settings("https://a", "https://a", &ca);
         let discovery = |ca: &str| Discovery {
             ready: true,
             nodes: Some(vec!["https://n".to_owned(), "http://plain".to_owned()]),
             ca: ca.to_owned(),
         };
-        for (given, trusted) in [("ONE\r\n", "ONE\r\n"), ("PUBLIC", "PUBLIC\nTWO\n")] {
-            fs::write(&ca, given).unwrap();
-            remember(&own, Some(&discovery("ONE\n")), &file).unwrap();
-            let mut known = KnownNodes::read(&own, &file);
-            assert_eq!(known.nodes, ["https://n"]);
-            known.learn(&discovery("TWO\n"));
-            assert_eq!(read_ca(&known.trusted_cas(&file).unwrap()).unwrap(), trusted);
+        for (ca_contents, expected_bundle) in [("ONE\r\n", "ONE\r\n"), ("PUBLIC", "PUBLIC\nTWO\n")] {
+            fs::write(&ca, ca_contents).unwrap();
+            save_discovery(&own_settings, Some(&discovery("ONE\n")), &file).unwrap();
+            let mut cache = KnownNodes::read(&own_settings, &file);
+            assert_eq!(cache.nodes, ["https://n"]);
+            cache.update_from(&discovery("TWO\n"));
+            assert_eq!(read_ca(&cache.trusted_cas(&file).unwrap()).unwrap(), expected_bundle);
         }
         let other = settings("https://b", "https://b", &ca);
         assert_eq!(KnownNodes::read(&other, &file), KnownNodes::new(&other));
         fs::write(&file, "{").unwrap();
-        assert_eq!(KnownNodes::read(&own, &file), KnownNodes::new(&own));
+        assert_eq!(KnownNodes::read(&own_settings, &file), KnownNodes::new(&own_settings));
     }
 }

@@ -23,9 +23,9 @@ impl Environment {
     pub(super) fn read() -> Self {
         let text = |name| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
         let mut options = std::env::args_os().take_while(|word| word != "--");
-        let has_flag = options.any(|word| word.to_string_lossy().split('=').next() == Some("--context"));
+        let has_context_flag = options.any(|word| word.to_string_lossy().split('=').next() == Some("--context"));
         Self {
-            url: text("HEARTH_URL").filter(|url| !url.is_empty() && !has_flag),
+            url: text("HEARTH_URL").filter(|url| !url.is_empty() && !has_context_flag),
             api_key: text("HEARTH_API_KEY").map(|key| key.trim_start_matches('\u{feff}').trim().to_owned()),
             ca_file: std::env::var_os("HEARTH_CA_FILE")
                 .filter(|path| !path.is_empty())
@@ -36,7 +36,7 @@ impl Environment {
     /// Applies the overrides to the `saved` context. If a URL is set, the saved context is not read at all,
     /// so that its session is never sent to another address.
     pub(super) fn apply(&self, saved: impl FnOnce() -> Result<Settings>) -> Result<Settings> {
-        let unusable = |message, variable| {
+        let credentials_error = |message, variable| {
             let hint = format!(
                 "set it to a key from `hearth iam key create`, or unset {variable} to use the saved context"
             );
@@ -44,8 +44,8 @@ impl Environment {
         };
         let mut settings = match (&self.url, self.api_key.as_deref()) {
             // A missing secret in a CI pipeline expands to an empty string.
-            (_, Some("")) => return unusable("HEARTH_API_KEY is empty", "it"),
-            (Some(_), None) => return unusable("HEARTH_URL needs HEARTH_API_KEY", "HEARTH_URL"),
+            (_, Some("")) => return credentials_error("HEARTH_API_KEY is empty", "it"),
+            (Some(_), None) => return credentials_error("HEARTH_URL needs HEARTH_API_KEY", "HEARTH_URL"),
             (Some(url), Some(_)) => Settings {
                 aegis: base_url(url)?,
                 plasmavmc: base_url(url)?,

@@ -8,7 +8,7 @@ use iam_client::wire::TokenResponse;
 use iam_client::{AegisClient, ClientError};
 
 /// The delay before each retry.
-const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(2)];
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(2)];
 
 pub(super) async fn with_retries(
     client: &AegisClient,
@@ -20,11 +20,11 @@ pub(super) async fn with_retries(
     if matches!(&outcome, Err(ClientError::Unreachable { source, .. }) if source.is_connect()) {
         return outcome;
     }
-    for pause in PAUSES {
+    for delay in RETRY_DELAYS {
         if !outcome.as_ref().is_err_and(is_transient) {
             break;
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
         outcome = client.refresh_for(token, audience).await;
     }
     outcome

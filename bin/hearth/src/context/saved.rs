@@ -12,7 +12,7 @@ use super::{Context, Contexts, Settings, endpoints};
 use crate::failure::fail;
 use crate::output::note;
 
-pub(super) const FIRST_NAME: &str = "local";
+pub(super) const DEFAULT_CONTEXT_NAME: &str = "local";
 const MAX_NAME_BYTES: usize = 128;
 
 impl Contexts {
@@ -28,7 +28,7 @@ impl Contexts {
 
     /// Returns an existing context whose side files would have the same names as those of a context called
     /// `name`.
-    fn conflict(&self, name: &str) -> Option<&String> {
+    fn find_conflict(&self, name: &str) -> Option<&String> {
         self.contexts
             .keys()
             .find(|other| file_stem(other).eq_ignore_ascii_case(&file_stem(name)))
@@ -47,14 +47,14 @@ impl Contexts {
             return (*name).clone();
         }
         if self.contexts.is_empty() {
-            return FIRST_NAME.to_owned();
+            return DEFAULT_CONTEXT_NAME.to_owned();
         }
         let host = endpoints::host(url)
             .filter(|host| host != "127.0.0.1")
-            .unwrap_or_else(|| FIRST_NAME.to_owned());
+            .unwrap_or_else(|| DEFAULT_CONTEXT_NAME.to_owned());
         let mut name = host.clone();
         let mut number = 1;
-        while self.conflict(&name).is_some() {
+        while self.find_conflict(&name).is_some() {
             number += 1;
             name = format!("{host}-{number}");
         }
@@ -67,23 +67,23 @@ fn file_stem(name: &str) -> String {
 }
 
 impl Context {
-    pub(super) fn file_of(&self, name: &str, kind: &str) -> PathBuf {
+    pub(super) fn side_file(&self, name: &str, kind: &str) -> PathBuf {
         self.path.with_file_name(format!("{kind}-{}", file_stem(name)))
     }
 
     /// Returns the paths of the side files that a context may have next to the context file.
-    fn files_of(&self, name: &str) -> [PathBuf; 4] {
-        let [audit, ca, nodes] = ["audit", "ca", "nodes"].map(|kind| self.file_of(name, kind));
+    fn side_files(&self, name: &str) -> [PathBuf; 4] {
+        let [audit, ca, nodes] = ["audit", "ca", "nodes"].map(|kind| self.side_file(name, kind));
         [audit, ca, nodes.with_added_extension("pem"), nodes]
     }
 
     /// Removes a context's side files, unless one of the `remaining` contexts shares them, as `lab.a` does
     /// with `lab-a`.
-    fn remove_files_of(&self, name: &str, remaining: &Contexts) {
-        if remaining.conflict(name).is_some() {
+    fn remove_side_files(&self, name: &str, remaining: &Contexts) {
+        if remaining.find_conflict(name).is_some() {
             return;
         }
-        for path in self.files_of(name) {
+        for path in self.side_files(name) {
             let _ = fs::remove_file(path);
         }
     }
@@ -100,7 +100,7 @@ impl Context {
 
     /// Returns the name of the selected context, which need not exist.
     pub(crate) fn selected_name(&self) -> Result<String> {
-        Ok(self.chosen(&self.read()?))
+        Ok(self.selected_name(&self.read()?))
     }
 
     pub(crate) fn list(&self) -> Result<Vec<(String, Settings)>> {
@@ -115,7 +115,7 @@ impl Context {
     /// context becomes the current one, and the context of another cluster is never replaced.
     pub(crate) fn save_cluster(&self, settings: &Settings) -> Result<()> {
         let (previous, name) = self.edit(|file| {
-            let previous = self.chosen(file);
+            let previous = self.selected_name(file);
             let name = self
                 .name
                 .clone()
@@ -142,7 +142,7 @@ impl Context {
         if name != previous {
             note(format!("switched from the context `{previous}` to `{name}`"));
         }
-        let _ = fs::remove_file(self.file_of(&name, "ca"));
+        let _ = fs::remove_file(self.side_file(&name, "ca"));
         *self.selected.lock().unwrap_or_else(PoisonError::into_inner) = Some(name);
         Ok(())
     }
@@ -163,7 +163,7 @@ impl Context {
 
     pub(crate) fn set_project(&self, project: &Name) -> Result<()> {
         self.edit(|file| {
-            file.existing(&self.chosen(file))?.project = project.to_string();
+            file.existing(&self.selected_name(file))?.project = project.to_string();
             Ok(())
         })
     }
@@ -183,14 +183,14 @@ impl Context {
         self.edit(|file| {
             let settings = file.existing(old)?.clone();
             file.contexts.remove(old);
-            if let Some(other) = file.conflict(new) {
+            if let Some(other) = file.find_conflict(new) {
                 return Err(fail(
                     ErrorKind::AlreadyExists,
                     format!("the context `{other}` exists"),
                     "choose another name",
                 ));
             }
-            for (from, to) in self.files_of(old).iter().zip(self.files_of(new)) {
+            for (from, to) in self.side_files(old).iter().zip(self.side_files(new)) {
                 if from.exists() {
                     write_private(
                         &to,
@@ -206,7 +206,7 @@ impl Context {
             }
             Ok(())
         })?;
-        self.remove_files_of(old, &self.read()?);
+        self.remove_side_files(old, &self.read()?);
         Ok(())
     }
 
@@ -218,7 +218,7 @@ impl Context {
             file.contexts.remove(name);
             Ok(())
         })?;
-        self.remove_files_of(name, &self.read()?);
+        self.remove_side_files(name, &self.read()?);
         Ok(())
     }
 
@@ -227,7 +227,7 @@ impl Context {
         let _lock = self.lock()?;
         let mut file = self.read()?;
         for (name, _) in Vec::from_iter(file.contexts.extract_if(.., |_, settings| settings.ca == ca)) {
-            self.remove_files_of(&name, &file);
+            self.remove_side_files(&name, &file);
         }
         self.write(&file)?;
         if file.contexts.is_empty() {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_never_changes_its_cluster_unasked() {
+    fn commands_never_switch_clusters_implicitly() {
         let directory = tempfile::tempdir().unwrap();
         let command = || Context {
             path: directory.path().join("config.toml"),

@@ -18,15 +18,15 @@ impl TableOptions {
         let text = if self.columns.is_empty() {
             super::table(header, rows.into_iter())
         } else {
-            let mut chosen = vec![Vec::new(); rows.len()];
+            let mut selected_rows = vec![Vec::new(); rows.len()];
             for name in self.columns {
-                for (row, cell) in chosen.iter_mut().zip(column(name, header, &rows, values)) {
+                for (row, cell) in selected_rows.iter_mut().zip(column(name, header, &rows, values)) {
                     row.push(if cell.is_empty() { "-".to_owned() } else { cell });
                 }
             }
             super::table(
                 &Vec::from_iter(self.columns.iter().map(|name| name.trim())),
-                chosen.into_iter(),
+                selected_rows.into_iter(),
             )
         };
         if self.no_header {
@@ -41,11 +41,11 @@ impl TableOptions {
 /// Returns the cells of the column `name`: a default column with that heading, or else that field of each
 /// row's JSON.
 fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -> Vec<String> {
-    let spelled = |name: &str| name.replace([' ', '-'], "_");
+    let normalize = |name: &str| name.replace([' ', '-'], "_");
     let name = name.trim().to_lowercase();
     if let Some(index) = header
         .iter()
-        .position(|heading| spelled(heading).eq_ignore_ascii_case(&spelled(&name)))
+        .position(|heading| normalize(heading).eq_ignore_ascii_case(&normalize(&name)))
     {
         return rows
             .iter()
@@ -56,34 +56,34 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
     let label = name.strip_prefix("labels.");
     let pointer = match label {
         Some(key) => format!("/labels/{}", key.replace('/', "~1")),
-        None => format!("/{}", spelled(&name).replace('.', "/")),
+        None => format!("/{}", normalize(&name).replace('.', "/")),
     };
-    let found = Vec::from_iter(values.iter().map(|value| value.pointer(&pointer)));
-    if label.is_none() && !found.is_empty() && found.iter().all(Option::is_none) {
+    let field_values = Vec::from_iter(values.iter().map(|value| value.pointer(&pointer)));
+    if label.is_none() && !field_values.is_empty() && field_values.iter().all(Option::is_none) {
         let fields = values
             .iter()
             .filter_map(Value::as_object)
             .flat_map(|object| object.keys().cloned());
-        let known: BTreeSet<String> = header.iter().copied().map(spelled).chain(fields).collect();
+        let available_columns: BTreeSet<String> = header.iter().copied().map(normalize).chain(fields).collect();
         // Only warn: the JSON omits empty fields, and whether a script fails must not depend on the data.
         super::note(format!(
             "warning: no listed item has `{name}`; the columns are {}",
-            Vec::from_iter(known).join(", ")
+            Vec::from_iter(available_columns).join(", ")
         ));
     }
-    found
+    field_values
         .into_iter()
-        .map(|value| value.map(cell).unwrap_or_default())
+        .map(|value| value.map(format_cell).unwrap_or_default())
         .collect()
 }
 
-fn cell(value: &Value) -> String {
+fn format_cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
-        Value::Array(items) => Vec::from_iter(items.iter().map(cell)).join(","),
+        Value::Array(items) => Vec::from_iter(items.iter().map(format_cell)).join(","),
         Value::Object(fields) => {
-            Vec::from_iter(fields.iter().map(|(key, value)| format!("{key}={}", cell(value)))).join(",")
+            Vec::from_iter(fields.iter().map(|(key, value)| format!("{key}={}", format_cell(value)))).join(",")
         }
         other => other.to_string(),
     }

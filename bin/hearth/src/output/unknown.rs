@@ -7,49 +7,49 @@
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
-use hearth_service::rest::tolerance::{Received, UnknownValue, restore};
+use hearth_service::rest::tolerance::{DecodedResponse, UnknownValue, restore};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 /// Maximum number of cached response parts, which bounds memory in commands that follow a stream. Above it,
 /// the cache is cleared.
-const MAX_PARTS: usize = 200_000;
+const MAX_CACHED_PARTS: usize = 200_000;
 
 #[derive(Default)]
-struct Responses {
+struct ResponseCache {
     /// Maps the JSON of a parsed value to the JSON that the server sent, for each object and array in which
     /// the two differ.
-    sent: HashMap<Value, Value>,
+    originals: HashMap<Value, Value>,
     unknown_values: Vec<UnknownValue>,
 }
 
-static RESPONSES: LazyLock<Mutex<Responses>> = LazyLock::new(Mutex::default);
+static RESPONSES: LazyLock<Mutex<ResponseCache>> = LazyLock::new(Mutex::default);
 
-fn responses() -> MutexGuard<'static, Responses> {
+fn responses() -> MutexGuard<'static, ResponseCache> {
     RESPONSES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Caches a response, and warns once about each unknown enum value.
-pub(crate) fn record(response: &Received) {
+pub(crate) fn record(response: &DecodedResponse) {
     let mut responses = responses();
-    if responses.sent.len() > MAX_PARTS {
-        responses.sent.clear();
+    if responses.originals.len() > MAX_CACHED_PARTS {
+        responses.originals.clear();
     }
-    responses.insert(&response.known, &response.sent);
+    responses.insert(&response.decoded, &response.original);
     for unknown in &response.unknown_values {
         if !responses.unknown_values.contains(unknown) {
             super::note(format!(
                 "warning: this version of `hearth` does not know the {} `{}`, and treats it as `{}`; upgrade `hearth`",
-                unknown.field, unknown.value, unknown.stand_in
+                unknown.field, unknown.value, unknown.fallback
             ));
             responses.unknown_values.push(unknown.clone());
         }
     }
 }
 
-impl Responses {
-    fn insert(&mut self, known: &Value, sent: &Value) {
-        match (known, sent) {
+impl ResponseCache {
+    fn insert(&mut self, parsed: &Value, sent: &Value) {
+        match (parsed, sent) {
             (Value::Object(fields), Value::Object(_)) if !fields.is_empty() => {
                 for (name, field) in fields {
                     self.insert(field, &sent[name]);
@@ -63,16 +63,16 @@ impl Responses {
             // Scalars and empty containers are too common to identify a part of a response.
             _ => return,
         }
-        if known == sent {
-            self.sent.remove(known);
+        if parsed == sent {
+            self.originals.remove(parsed);
         } else {
-            self.sent.insert(known.clone(), sent.clone());
+            self.originals.insert(parsed.clone(), sent.clone());
         }
     }
 
     fn restore(&self, value: &mut Value) {
-        if let Some((known, sent)) = self.sent.get_key_value(value) {
-            return restore(value, known, sent);
+        if let Some((parsed, sent)) = self.originals.get_key_value(value) {
+            return restore(value, parsed, sent);
         }
         match value {
             Value::Object(fields) => fields.values_mut().for_each(|field| self.restore(field)),
@@ -107,43 +107,43 @@ pub(super) fn has_unknown_values() -> bool {
 
 /// Replaces fallback values in a row's `cells` with the unknown values that `item`, a result of [`as_sent`],
 /// contains. Returns the unknown values for which no cell was found.
-pub(super) fn show_in_cells(item: &Value, headings: &[&str], cells: &mut [String]) -> Vec<UnknownValue> {
+pub(super) fn restore_in_cells(item: &Value, headings: &[&str], cells: &mut [String]) -> Vec<UnknownValue> {
     let mut without_cell = responses().unknown_values.clone();
-    without_cell.retain(|unknown| contains(item, "", unknown) && !show(unknown, item, headings, cells));
+    without_cell.retain(|unknown| contains_unknown(item, "", unknown) && !restore_in_cell(unknown, item, headings, cells));
     without_cell
 }
 
-fn contains(json: &Value, field: &str, unknown: &UnknownValue) -> bool {
+fn contains_unknown(json: &Value, field: &str, unknown: &UnknownValue) -> bool {
     match json {
         Value::String(text) => field == unknown.field && *text == unknown.value,
-        Value::Array(items) => items.iter().any(|item| contains(item, field, unknown)),
-        Value::Object(fields) => fields.iter().any(|(name, value)| contains(value, name, unknown)),
+        Value::Array(items) => items.iter().any(|item| contains_unknown(item, field, unknown)),
+        Value::Object(fields) => fields.iter().any(|(name, value)| contains_unknown(value, name, unknown)),
         _ => false,
     }
 }
 
 /// Writes `unknown` into the cell whose heading is the field's name, or else into the only cell that equals
 /// the fallback value. Returns whether there is such a cell.
-fn show(unknown: &UnknownValue, item: &Value, headings: &[&str], cells: &mut [String]) -> bool {
+fn restore_in_cell(unknown: &UnknownValue, item: &Value, headings: &[&str], cells: &mut [String]) -> bool {
     let own_field = item.get(&unknown.field);
-    if own_field.is_some_and(|value| !contains(value, &unknown.field, unknown)) {
+    if own_field.is_some_and(|value| !contains_unknown(value, &unknown.field, unknown)) {
         // The unknown value is in a nested object, but a cell with this heading shows the item's own field.
         return false;
     }
-    let is_named = |heading: &&str| heading.replace(' ', "_") == unknown.field;
+    let matches_field = |heading: &&str| heading.replace(' ', "_") == unknown.field;
     if let Some(cell) = headings
         .iter()
-        .position(is_named)
+        .position(matches_field)
         .and_then(|index| cells.get_mut(index))
     {
-        *cell = if cell.contains(unknown.stand_in) {
-            cell.replacen(unknown.stand_in, &unknown.value, 1)
+        *cell = if cell.contains(unknown.fallback) {
+            cell.replacen(unknown.fallback, &unknown.value, 1)
         } else {
             unknown.value.clone()
         };
         return true;
     }
-    let mut candidates = cells.iter_mut().filter(|cell| **cell == unknown.stand_in);
+    let mut candidates = cells.iter_mut().filter(|cell| **cell == unknown.fallback);
     let Some(cell) = candidates.next().filter(|_| candidates.next().is_none()) else {
         return false;
     };
@@ -158,34 +158,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_of_responses_are_shown_as_they_were_last_sent() {
-        let known = json!({"name": "web", "state": "pending", "settings": {"bus": "virtio"}});
+    fn response_parts_are_restored_from_the_latest_response() {
+        let parsed = json!({"name": "web", "state": "pending", "settings": {"bus": "virtio"}});
         let sent = json!({"name": "web", "state": "paused", "settings": {"bus": "nvme", "later": 1}});
         let unknown = |field: &str, value: &str, stand_in| UnknownValue {
             field: field.to_owned(),
             value: value.to_owned(),
-            stand_in,
+            fallback: stand_in,
         };
-        record(&Received {
-            known: json!({"items": [known]}),
-            sent: json!({"items": [sent]}),
+        record(&DecodedResponse {
+            decoded: json!({"items": [parsed]}),
+            original: json!({"items": [sent]}),
             unknown_values: vec![
                 unknown("state", "paused", "pending"),
                 unknown("bus", "nvme", "virtio"),
             ],
         });
-        assert_eq!(as_sent(&json!({"vm": known})).unwrap(), json!({"vm": sent}));
+        assert_eq!(as_sent(&json!({"vm": parsed})).unwrap(), json!({"vm": sent}));
 
         let mut cells = ["pending", "pending (1 s)"].map(str::to_owned);
-        let without_cell = show_in_cells(&sent, &["name", "state"], &mut cells);
+        let without_cell = restore_in_cells(&sent, &["name", "state"], &mut cells);
         assert_eq!(cells, ["pending", "paused (1 s)"]);
         assert_eq!(without_cell, [unknown("bus", "nvme", "virtio")]);
 
-        record(&Received {
-            known: known.clone(),
-            sent: known.clone(),
+        record(&DecodedResponse {
+            decoded: parsed.clone(),
+            original: parsed.clone(),
             unknown_values: vec![],
         });
-        assert_eq!(as_sent(&known).unwrap(), known);
+        assert_eq!(as_sent(&parsed).unwrap(), parsed);
     }
 }

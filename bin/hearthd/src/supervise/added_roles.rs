@@ -17,7 +17,7 @@ pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
     if supervisor_follows_spec(data_dir) {
         return;
     }
-    let mut processes = match added(data_dir) {
+    let mut processes = match added_processes(data_dir) {
         Ok(processes) => processes,
         Err(error) => {
             return tracing::error!(
@@ -44,10 +44,10 @@ pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
 }
 
 /// Returns the processes that are in this build's plan but not in the plan file that the supervisor read.
-fn added(data_dir: &Path) -> Result<Vec<Process>> {
+fn added_processes(data_dir: &Path) -> Result<Vec<Process>> {
     let mut entries = Plan::prepare(data_dir)?.process;
-    let known = Plan::read(data_dir)?;
-    entries.retain(|entry| known.entry(&entry.name).is_none());
+    let supervisor_plan = Plan::read(data_dir)?;
+    entries.retain(|entry| supervisor_plan.entry(&entry.name).is_none());
     let program = std::env::current_exe()?;
     Ok(entries
         .into_iter()

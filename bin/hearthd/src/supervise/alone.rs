@@ -6,29 +6,29 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use hearth_node::plan::{Entry, Plan};
+use hearth_node::plan::{PlanEntry, Plan};
 
 use super::pidfile;
 
 /// The flag that makes a process leave the supervisor's session. It is removed here, because an init system
 /// has already started a new session.
-const OWN_SESSION: &str = "--own-session";
+const OWN_SESSION_FLAG: &str = "--own-session";
 
 /// Replaces this process with the plan's process `name`, after writing the pid file that `hearth status` and
 /// `hearth down` use. Returns only on failure.
-pub(crate) fn become_process(data_dir: &Path, name: &str) -> Result<()> {
+pub(crate) fn exec_process(data_dir: &Path, name: &str) -> Result<()> {
     let mut processes = Plan::prepare(data_dir)?.process;
-    let Some(at) = processes.iter().position(|process| process.name == name) else {
-        let known: Vec<&str> = processes.iter().map(|process| process.name.as_str()).collect();
+    let Some(index) = processes.iter().position(|process| process.name == name) else {
+        let names: Vec<&str> = processes.iter().map(|process| process.name.as_str()).collect();
         bail!(
             "this node has no process `{name}`; its processes are: {}",
-            known.join(", ")
+            names.join(", ")
         );
     };
-    let Entry { args, program, .. } = processes.swap_remove(at);
-    let run = data_dir.join("run");
-    fs::create_dir_all(&run).with_context(|| format!("cannot create {}", run.display()))?;
-    let pid_file = run.join(format!("{name}.pid"));
+    let PlanEntry { args, program, .. } = processes.swap_remove(index);
+    let run_dir = data_dir.join("run");
+    fs::create_dir_all(&run_dir).with_context(|| format!("cannot create {}", run_dir.display()))?;
+    let pid_file = run_dir.join(format!("{name}.pid"));
     if let Some(running) = pidfile::read(&pid_file) {
         bail!(
             "`{name}` is already running with pid {}; stop the supervised processes with `hearth down`",
@@ -41,7 +41,7 @@ pub(crate) fn become_process(data_dir: &Path, name: &str) -> Result<()> {
         None => std::env::current_exe().context("cannot find this program")?,
     };
     let error = Command::new(&program)
-        .args(args.iter().filter(|arg| *arg != OWN_SESSION))
+        .args(args.iter().filter(|arg| *arg != OWN_SESSION_FLAG))
         .exec();
     Err(error).with_context(|| format!("cannot run {}", program.display()))
 }

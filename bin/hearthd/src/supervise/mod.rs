@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use hearth_node::plan::{Entry, FOLLOWS_SPEC_FILE, Plan, RELOAD_FILE};
+use hearth_node::plan::{PlanEntry, FOLLOWS_SPEC_FILE, Plan, RELOAD_FILE};
 use hearth_service::config::ServiceConfig;
 use kindling_client::release::Release;
 use nix::fcntl::{Flock, FlockArg};
@@ -32,7 +32,7 @@ mod releases;
 mod trial;
 
 pub(crate) use added_roles::spawn_added_roles;
-pub(crate) use alone::become_process;
+pub(crate) use alone::exec_process;
 pub(crate) use plan::print_plan;
 use process::{Process, STOP_TIMEOUT, TICK, stop_all};
 pub(crate) use releases::KINDLING;
@@ -63,7 +63,7 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
         fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let _lock = lock(data_dir)?;
-    crate::stored::make_room(data_dir, chainfire_server::release_for_node_start);
+    crate::stored::release_disk_reserves(data_dir, chainfire_server::release_for_node_start);
     crate::log_rotation::start();
     let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");
@@ -103,11 +103,11 @@ struct Supervisor {
 impl Supervisor {
     async fn new(data_dir: &Path) -> Result<Supervisor> {
         let releases = ReleaseStore::open(data_dir)?;
-        let program = releases.running();
+        let program = releases.running_program();
         let plan = if releases.selection.running == Release::default() {
             Plan::prepare(data_dir)?
         } else {
-            plan::of_program(&program, data_dir).await?
+            plan::query_plan(&program, data_dir).await?
         };
         let mut supervisor = Supervisor {
             processes: vec![],
@@ -121,14 +121,14 @@ impl Supervisor {
 
     /// Stops the processes that are not in `entries`, and adds the new ones, which will be started with
     /// `program`.
-    async fn apply(&mut self, mut entries: Vec<Entry>, program: &Path) {
+    async fn apply(&mut self, mut entries: Vec<PlanEntry>, program: &Path) {
         // The sort is stable, so the plan's order is preserved within a stage.
         entries.sort_by_key(|entry| entry.stage);
         let mut old = std::mem::take(&mut self.processes);
         for entry in entries {
             self.processes.push(
                 match old.iter().position(|process| process.entry.name == entry.name) {
-                    Some(at) => old.remove(at).with_entry(entry),
+                    Some(index) => old.remove(index).with_entry(entry),
                     None => Process::new(entry, &self.data_dir, program.to_owned()),
                 },
             );
@@ -143,8 +143,8 @@ impl Supervisor {
     }
 
     async fn reload(&mut self) {
-        let program = self.releases.running();
-        match plan::of_program(&program, &self.data_dir).await {
+        let program = self.releases.running_program();
+        match plan::query_plan(&program, &self.data_dir).await {
             Ok(plan) => self.apply(plan.process, &program).await,
             Err(error) => tracing::error!(
                 error = format!("{error:#}"),
@@ -154,11 +154,11 @@ impl Supervisor {
     }
 
     async fn run(mut self) -> Result<()> {
-        let takes_upgrades = self
+        let accepts_upgrades = self
             .processes
             .iter()
             .any(|process| UPGRADE_CLIENTS.contains(&process.entry.name.as_str()));
-        let requests = takes_upgrades.then(|| self.releases.listen()).transpose()?;
+        let requests = accepts_upgrades.then(|| self.releases.listen()).transpose()?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let exits = signal(SignalKind::child())?;
@@ -185,32 +185,32 @@ impl Supervisor {
     async fn supervise(&mut self, requests: Option<UnixListener>, mut exits: Signal) {
         let stages: BTreeSet<u32> = self.processes.iter().map(|process| process.entry.stage).collect();
         for stage in stages {
-            let begin = Instant::now();
+            let stage_start = Instant::now();
             let in_stage = self
                 .processes
                 .iter()
                 .filter(|process| process.entry.stage == stage);
-            let mut waiting: Vec<String> = in_stage.map(|process| process.entry.ready.clone()).collect();
-            while begin.elapsed() < STAGE_TIMEOUT {
+            let mut pending_targets: Vec<String> = in_stage.map(|process| process.entry.ready.clone()).collect();
+            while stage_start.elapsed() < STAGE_TIMEOUT {
                 self.tick(stage);
-                let probing = Instant::now();
-                while let Some(target) = waiting.last()
+                let probe_start = Instant::now();
+                while let Some(target) = pending_targets.last()
                     && self.probe.is_ready(target).await
                 {
-                    waiting.pop();
+                    pending_targets.pop();
                 }
-                if waiting.is_empty() {
+                if pending_targets.is_empty() {
                     break;
                 }
                 // Each probe is a TLS handshake, so back off on a slow machine to leave CPU time for the
                 // services.
-                tokio::time::sleep((4 * probing.elapsed()).clamp(TICK, 10 * TICK)).await;
+                tokio::time::sleep((4 * probe_start.elapsed()).clamp(TICK, 10 * TICK)).await;
             }
-            let ready = begin.elapsed() < STAGE_TIMEOUT;
+            let ready = stage_start.elapsed() < STAGE_TIMEOUT;
             tracing::info!(
                 stage,
                 ready,
-                took_ms = begin.elapsed().as_millis(),
+                took_ms = stage_start.elapsed().as_millis(),
                 "stage started"
             );
         }

@@ -20,7 +20,7 @@ pub(crate) fn print_plan(data_dir: &Path) -> Result<()> {
 }
 
 /// Runs `hearthd plan` with the build at `program` and parses its output.
-pub(super) async fn of_program(program: &Path, data_dir: &Path) -> Result<Plan> {
+pub(super) async fn query_plan(program: &Path, data_dir: &Path) -> Result<Plan> {
     let mut command = Command::new(program);
     command
         .args(["plan", "--data-dir"])

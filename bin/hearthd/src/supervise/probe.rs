@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hearth_node::plan::Entry;
+use hearth_node::plan::PlanEntry;
 use hearth_service::config::TlsConfig;
 use hearth_service::tls::Identity;
 use monitor_probe::control;
 
-const LIMIT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Probe {
     identity: Identity,
@@ -29,18 +29,18 @@ impl Probe {
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(config)
             .no_proxy()
-            .timeout(LIMIT);
+            .timeout(PROBE_TIMEOUT);
         http.build()?.get(url).send().await
     }
 
     /// Returns whether an agent is registered, or a guard holds its lease. Readiness does not imply this,
     /// because both must work during a control-plane outage. Other processes, and agents too old to report
     /// it, count as connected.
-    pub(crate) async fn is_connected(entry: &Entry) -> bool {
+    pub(crate) async fn is_connected(entry: &PlanEntry) -> bool {
         let socket = Path::new(entry.ready.trim_start_matches("unix:"));
         match entry.args.first().map(String::as_str) {
-            Some("agent") => matches!(control::is_registered(socket, LIMIT).await, Ok(None | Some(true))),
-            Some("guard") => control::holds_lease(socket, LIMIT).await,
+            Some("agent") => matches!(control::is_registered(socket, PROBE_TIMEOUT).await, Ok(None | Some(true))),
+            Some("guard") => control::holds_lease(socket, PROBE_TIMEOUT).await,
             _ => true,
         }
     }
@@ -51,7 +51,7 @@ impl Probe {
             return control::accepts(Path::new(path)).await;
         }
         match self.get(target).await {
-            Ok(answer) => answer.status().is_success(),
+            Ok(response) => response.status().is_success(),
             Err(_) => false,
         }
     }

@@ -6,26 +6,26 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use hearth_node::plan::Entry;
+use hearth_node::plan::PlanEntry;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::pidfile::{self, Known};
+use super::pidfile::{self, ProcessIdentity};
 
 /// How often processes are polled.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// How long a process gets between SIGTERM and SIGKILL.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Delay before the first restart. It doubles with each restart, up to `LONGEST_DELAY`.
-const FIRST_DELAY: Duration = Duration::from_millis(250);
-const LONGEST_DELAY: Duration = Duration::from_secs(15);
+/// Delay before the first restart. It doubles with each restart, up to `MAX_RESTART_DELAY`.
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(250);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(15);
 /// A process that has run for this long counts as recovered, and its restart delay is reset.
-const SOUND_AFTER: Duration = Duration::from_secs(30);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(30);
 
 enum State {
     Down,
     Running {
-        known: Known,
+        identity: ProcessIdentity,
         /// `None` if the process was adopted from an earlier supervisor.
         child: Option<Child>,
         since: Instant,
@@ -36,31 +36,31 @@ enum State {
 }
 
 pub(crate) struct Process {
-    pub(crate) entry: Entry,
+    pub(crate) entry: PlanEntry,
     /// The `hearthd` binary that is used for the next start.
     pub(crate) hearthd: PathBuf,
     state: State,
-    delay: Duration,
+    restart_delay: Duration,
     pid_file: PathBuf,
     log: PathBuf,
 }
 
 impl Process {
-    pub(crate) fn new(entry: Entry, data_dir: &Path, hearthd: PathBuf) -> Process {
+    pub(crate) fn new(entry: PlanEntry, data_dir: &Path, hearthd: PathBuf) -> Process {
         let pid_file = data_dir.join(format!("run/{}.pid", entry.name));
         let log = data_dir.join(format!("log/{}.log", entry.name));
         Process {
             entry,
             hearthd,
             state: State::Down,
-            delay: FIRST_DELAY,
+            restart_delay: MIN_RESTART_DELAY,
             pid_file,
             log,
         }
     }
 
     /// Replaces the plan entry. A running process keeps its old arguments until its next start.
-    pub(crate) fn with_entry(self, entry: Entry) -> Process {
+    pub(crate) fn with_entry(self, entry: PlanEntry) -> Process {
         Process { entry, ..self }
     }
 
@@ -68,10 +68,10 @@ impl Process {
     pub(crate) fn tick(&mut self, now: Instant) {
         match &mut self.state {
             State::Down => match pidfile::read(&self.pid_file) {
-                Some(known) => {
-                    tracing::info!(process = self.entry.name, pid = known.pid, "adopted");
+                Some(identity) => {
+                    tracing::info!(process = self.entry.name, pid = identity.pid, "adopted");
                     self.state = State::Running {
-                        known,
+                        identity,
                         child: None,
                         since: now,
                     };
@@ -81,9 +81,9 @@ impl Process {
             State::Waiting { until } if now >= *until => self.start(now),
             State::Waiting { .. } => {}
             State::Running { since, .. } => {
-                let ran = now.saturating_duration_since(*since);
+                let uptime = now.saturating_duration_since(*since);
                 if !self.is_alive() {
-                    self.ended(now, ran);
+                    self.handle_exit(now, uptime);
                 }
             }
         }
@@ -91,10 +91,10 @@ impl Process {
 
     fn start(&mut self, now: Instant) {
         match self.spawn() {
-            Ok((known, child)) => {
-                tracing::info!(process = self.entry.name, pid = known.pid, "started");
+            Ok((identity, child)) => {
+                tracing::info!(process = self.entry.name, pid = identity.pid, "started");
                 self.state = State::Running {
-                    known,
+                    identity,
                     child: Some(child),
                     since: now,
                 };
@@ -105,12 +105,12 @@ impl Process {
                     error = format!("{error:#}"),
                     "cannot start"
                 );
-                self.wait(now);
+                self.schedule_restart(now);
             }
         }
     }
 
-    fn spawn(&self) -> Result<(Known, Child)> {
+    fn spawn(&self) -> Result<(ProcessIdentity, Child)> {
         // `hearthd` rotates its own log, but other programs do not.
         crate::log_rotation::rotate_if_large(&self.log)?;
         // On a full disk, removing the old pid file frees space for the new one.
@@ -129,11 +129,11 @@ impl Process {
             let _ = child.wait();
             return Err(error);
         }
-        let known = Known::now(child.id()).context("it exited immediately; see its log")?;
-        Ok((known, child))
+        let identity = ProcessIdentity::lookup(child.id()).context("it exited immediately; see its log")?;
+        Ok((identity, child))
     }
 
-    fn ended(&mut self, now: Instant, ran: Duration) {
+    fn handle_exit(&mut self, now: Instant, uptime: Duration) {
         let status = match &mut self.state {
             State::Running {
                 child: Some(child), ..
@@ -144,21 +144,21 @@ impl Process {
         tracing::warn!(
             process = self.entry.name,
             status,
-            ran_s = ran.as_secs(),
+            ran_s = uptime.as_secs(),
             log = %self.log.display(),
             "exited; restarting it"
         );
-        if ran > SOUND_AFTER {
-            self.delay = FIRST_DELAY;
+        if uptime > BACKOFF_RESET_UPTIME {
+            self.restart_delay = MIN_RESTART_DELAY;
         }
-        self.wait(now);
+        self.schedule_restart(now);
     }
 
-    fn wait(&mut self, now: Instant) {
+    fn schedule_restart(&mut self, now: Instant) {
         self.state = State::Waiting {
-            until: now + self.delay,
+            until: now + self.restart_delay,
         };
-        self.delay = (self.delay * 2).min(LONGEST_DELAY);
+        self.restart_delay = (self.restart_delay * 2).min(MAX_RESTART_DELAY);
     }
 
     pub(crate) fn is_alive(&mut self) -> bool {
@@ -168,7 +168,7 @@ impl Process {
             State::Running {
                 child: Some(child), ..
             } => matches!(child.try_wait(), Ok(None)),
-            State::Running { known, .. } => known.is_alive(),
+            State::Running { identity, .. } => identity.is_alive(),
             State::Down | State::Waiting { .. } => false,
         }
     }
@@ -200,16 +200,16 @@ impl Process {
 
     /// Signals only this process, never its group, so that an agent's guests keep running.
     fn signal(&mut self, signal: Signal) {
-        if let State::Running { known, .. } = &self.state
-            && known.is_alive()
-            && let Ok(pid) = i32::try_from(known.pid)
+        if let State::Running { identity, .. } = &self.state
+            && identity.is_alive()
+            && let Ok(pid) = i32::try_from(identity.pid)
         {
             let _ = kill(Pid::from_raw(pid), signal);
         }
     }
 
     /// Resets the state and removes the pid file after the process has been stopped.
-    fn forget(&mut self) {
+    fn mark_stopped(&mut self) {
         self.state = State::Down;
         let _ = fs::remove_file(&self.pid_file);
     }
@@ -218,12 +218,12 @@ impl Process {
 /// Sends SIGTERM to all `processes`, then SIGKILL to those that do not stop within `STOP_TIMEOUT`.
 pub(super) async fn stop_all(processes: &mut [Process]) {
     processes.iter_mut().for_each(Process::terminate);
-    let begin = Instant::now();
+    let started_at = Instant::now();
     while processes.iter_mut().any(Process::is_alive) {
-        if begin.elapsed() > STOP_TIMEOUT {
+        if started_at.elapsed() > STOP_TIMEOUT {
             processes.iter_mut().for_each(Process::kill);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    processes.iter_mut().for_each(Process::forget);
+    processes.iter_mut().for_each(Process::mark_stopped);
 }

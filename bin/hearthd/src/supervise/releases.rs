@@ -14,8 +14,8 @@ use tokio::net::UnixListener;
 
 /// Name of the process that receives uploaded releases, and of its directory.
 pub(crate) const KINDLING: &str = "kindling";
-const CHOICE: &str = "choice.json";
-const CHOICE_FORMAT: Format = Format::new("the release selection", 1);
+const SELECTION_FILE: &str = "choice.json";
+const SELECTION_FORMAT: Format = Format::new("the release selection", 1);
 
 /// The release selection, which is stored durably and survives a power failure.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -31,33 +31,33 @@ pub(super) struct Selection {
 }
 
 pub(super) struct ReleaseStore {
-    folder: PathBuf,
+    directory: PathBuf,
     installed: PathBuf,
     pub(super) selection: Selection,
 }
 
 impl ReleaseStore {
     pub(super) fn open(data_dir: &Path) -> Result<ReleaseStore> {
-        let folder = data_dir.join(KINDLING).join(FOLDER);
+        let directory = data_dir.join(KINDLING).join(FOLDER);
         let installed = std::env::current_exe().context("cannot find this program")?;
-        let stamp = fs::metadata(&installed).map(|file| (file.len(), file.mtime()))?;
-        let path = folder.join(CHOICE);
+        let fingerprint = fs::metadata(&installed).map(|file| (file.len(), file.mtime()))?;
+        let path = directory.join(SELECTION_FILE);
         let mut selection = match fs::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Selection::default(),
             text => {
                 let text = text?;
-                CHOICE_FORMAT.check_json(path.display(), "version", &text)?;
+                SELECTION_FORMAT.check_json(path.display(), "version", &text)?;
                 serde_json::from_slice(&text).with_context(|| format!("cannot read {}", path.display()))?
             }
         };
-        if selection.installed != stamp {
+        if selection.installed != fingerprint {
             selection = Selection {
-                installed: stamp,
+                installed: fingerprint,
                 ..Selection::default()
             };
         }
         Ok(ReleaseStore {
-            folder,
+            directory,
             installed,
             selection,
         })
@@ -65,27 +65,27 @@ impl ReleaseStore {
 
     /// Binds the socket on which the supervisor receives upgrade requests.
     pub(super) fn listen(&self) -> Result<UnixListener> {
-        let made = durable::create_dir_all(&self.folder, durable::PRIVATE_DIR);
-        made.and_then(|()| hearth_service::socket::bind(&self.folder.join(SOCKET)))
-            .with_context(|| format!("cannot listen in {}", self.folder.display()))
+        let created = durable::create_dir_all(&self.directory, durable::PRIVATE_DIR_MODE);
+        created.and_then(|()| hearth_service::socket::bind(&self.directory.join(SOCKET)))
+            .with_context(|| format!("cannot listen in {}", self.directory.display()))
     }
 
     pub(super) fn program(&self, release: &Release) -> PathBuf {
         release
             .file_name()
-            .map_or_else(|| self.installed.clone(), |name| self.folder.join(name))
+            .map_or_else(|| self.installed.clone(), |name| self.directory.join(name))
     }
 
-    pub(super) fn running(&self) -> PathBuf {
+    pub(super) fn running_program(&self) -> PathBuf {
         self.program(&self.selection.running)
     }
 
     /// Applies `change` to the selection. The file is written first, so that memory never holds a selection
     /// that a crash would lose.
-    pub(super) fn select(&mut self, change: impl FnOnce(&mut Selection)) -> Result<()> {
+    pub(super) fn update_selection(&mut self, change: impl FnOnce(&mut Selection)) -> Result<()> {
         let mut selection = self.selection.clone();
         change(&mut selection);
-        write_private(&self.folder.join(CHOICE), &serde_json::to_vec(&selection)?)?;
+        write_private(&self.directory.join(SELECTION_FILE), &serde_json::to_vec(&selection)?)?;
         self.selection = selection;
         Ok(())
     }
@@ -93,14 +93,14 @@ impl ReleaseStore {
     /// Removes all programs except the running and the previous release.
     pub(super) fn prune(&self) {
         let previous = self.selection.previous.as_ref().and_then(Release::file_name);
-        let kept = [
-            Some(CHOICE),
+        let retained = [
+            Some(SELECTION_FILE),
             Some(SOCKET),
             self.selection.running.file_name(),
             previous,
         ];
-        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
-            if !kept.contains(&entry.file_name().to_str()) {
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            if !retained.contains(&entry.file_name().to_str()) {
                 let _ = fs::remove_file(entry.path());
             }
         }
@@ -114,9 +114,9 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join(KINDLING).join(FOLDER);
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(folder.join(CHOICE), r#"{"version":2}"#).unwrap();
+        let directory = dir.path().join(KINDLING).join(FOLDER);
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join(SELECTION_FILE), r#"{"version":2}"#).unwrap();
         let error = ReleaseStore::open(dir.path()).err().unwrap().to_string();
         assert!(error.contains("choice.json` has format version 2"), "{error}");
     }
@@ -128,47 +128,47 @@ mod tests {
         };
         let mut store = ReleaseStore::open(scenario.dir()).unwrap();
         let _listener = store.listen().unwrap();
-        store.select(|selection| selection.is_trying = true).unwrap();
+        store.update_selection(|selection| selection.is_trying = true).unwrap();
         scenario.acknowledge("select");
     }
 
     #[test]
-    fn pruning_keeps_the_running_release_and_the_one_before() {
+    fn pruning_keeps_the_running_and_previous_releases() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = ReleaseStore::open(dir.path()).unwrap();
         let [old, previous, running] = [1, 2, 3].map(|byte| Release::of([byte; 32]));
-        let kept = [
+        let retained = [
             store.program(&previous),
             store.program(&running),
-            store.folder.join(CHOICE),
-            store.folder.join(SOCKET),
+            store.directory.join(SELECTION_FILE),
+            store.directory.join(SOCKET),
         ];
-        fs::create_dir_all(&store.folder).unwrap();
-        for file in kept.iter().chain([&store.program(&old)]) {
+        fs::create_dir_all(&store.directory).unwrap();
+        for file in retained.iter().chain([&store.program(&old)]) {
             fs::write(file, "").unwrap();
         }
         store.selection.running = running;
         store.selection.previous = Some(previous);
         store.prune();
         assert!(!store.program(&old).exists());
-        for file in kept {
+        for file in retained {
             assert!(file.exists(), "{}", file.display());
         }
     }
 
     #[test]
-    fn a_selection_holds_only_for_the_program_that_was_installed_then() {
+    fn selection_is_reset_when_the_installed_program_changes() {
         let dir = tempfile::tempdir().unwrap();
         let reopen = || ReleaseStore::open(dir.path());
         let mut store = reopen().unwrap();
-        fs::create_dir_all(&store.folder).unwrap();
+        fs::create_dir_all(&store.directory).unwrap();
         store
-            .select(|selection| selection.running = Release::of([1; 32]))
+            .update_selection(|selection| selection.running = Release::of([1; 32]))
             .unwrap();
-        assert_eq!(reopen().unwrap().running(), store.running());
-        store.select(|selection| selection.installed.1 += 1).unwrap();
-        assert_eq!(reopen().unwrap().running(), store.installed);
-        fs::write(store.folder.join(CHOICE), "{}").unwrap();
+        assert_eq!(reopen().unwrap().running_program(), store.running_program());
+        store.update_selection(|selection| selection.installed.1 += 1).unwrap();
+        assert_eq!(reopen().unwrap().running_program(), store.installed);
+        fs::write(store.directory.join(SELECTION_FILE), "{}").unwrap();
         assert!(reopen().is_err());
     }
 }

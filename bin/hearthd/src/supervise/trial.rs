@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
-use hearth_node::plan::Entry;
+use hearth_node::plan::PlanEntry;
 use kindling_client::release::{Release, Releases, Trial};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -52,13 +52,13 @@ impl Supervisor {
         stream.write_all(&serde_json::to_vec(&response)?).await?;
         drop(stream);
         if let (Some(Trial { release }), Ok(_)) = (trial, response) {
-            let before = self.entries();
-            let mut touched = Vec::new();
-            let connected = self.connected().await;
-            match self.try_release(&release, &connected, &mut touched).await {
+            let previous_entries = self.entries();
+            let mut restarted = Vec::new();
+            let connected = self.connected_processes().await;
+            match self.try_release(&release, &connected, &mut restarted).await {
                 Ok(()) => tracing::info!(%release, "upgrade complete"),
                 Err(error) => {
-                    self.roll_back(before, &connected, &touched, format!("{error:#}"))
+                    self.roll_back(previous_entries, &connected, &restarted, format!("{error:#}"))
                         .await
                 }
             }
@@ -81,7 +81,7 @@ impl Supervisor {
     }
 
     async fn status(&self) -> Releases {
-        let unready = async |process: &Process| {
+        let name_if_unready = async |process: &Process| {
             let is_ready = self.probe.is_ready(&process.entry.ready).await;
             (!is_ready).then(|| process.entry.name.clone())
         };
@@ -90,7 +90,7 @@ impl Supervisor {
             running: selection.running,
             previous: selection.previous,
             failure: selection.failure,
-            unready: join_all(self.processes.iter().map(unready))
+            unready: join_all(self.processes.iter().map(name_if_unready))
                 .await
                 .into_iter()
                 .flatten()
@@ -98,7 +98,7 @@ impl Supervisor {
         }
     }
 
-    fn entries(&self) -> Vec<Entry> {
+    fn entries(&self) -> Vec<PlanEntry> {
         self.processes
             .iter()
             .map(|process| process.entry.clone())
@@ -107,12 +107,12 @@ impl Supervisor {
 
     /// Returns the names of the processes that run `hearthd`, in start order.
     fn hearthd_processes(&self) -> Vec<String> {
-        let own = self.entries().into_iter().filter(|entry| entry.program.is_none());
-        own.map(|entry| entry.name).collect()
+        let entries = self.entries().into_iter().filter(|entry| entry.program.is_none());
+        entries.map(|entry| entry.name).collect()
     }
 
     /// Returns the names of the processes that are connected to the cluster.
-    async fn connected(&self) -> Vec<String> {
+    async fn connected_processes(&self) -> Vec<String> {
         let mut names = Vec::new();
         for entry in self.entries() {
             if Probe::is_connected(&entry).await {
@@ -131,20 +131,20 @@ impl Supervisor {
     }
 
     /// Restarts all `hearthd` processes with `release`, and selects it if they all stay ready. Each process
-    /// is added to `touched` before its restart, so that a rollback can restart it again.
+    /// is added to `restarted` before its restart, so that a rollback can restart it again.
     async fn try_release(
         &mut self,
         release: &Release,
         connected: &[String],
-        touched: &mut Vec<String>,
+        restarted: &mut Vec<String>,
     ) -> Result<()> {
         let program = self.releases.program(release);
-        self.releases.select(|selection| selection.is_trying = true)?;
-        let plan = plan::of_program(&program, &self.data_dir).await?;
+        self.releases.update_selection(|selection| selection.is_trying = true)?;
+        let plan = plan::query_plan(&program, &self.data_dir).await?;
         self.apply(plan.process, &program).await;
         let mut started = Vec::new();
         for name in self.hearthd_processes() {
-            touched.push(name.clone());
+            restarted.push(name.clone());
             self.process(&name)?.hearthd.clone_from(&program);
             started.push((self.restart(&name, connected).await?, name));
         }
@@ -152,7 +152,7 @@ impl Supervisor {
         for (since, name) in started {
             self.wait_ready(&name, since, connected).await?;
         }
-        self.releases.select(|selection| {
+        self.releases.update_selection(|selection| {
             selection.previous = Some(std::mem::replace(&mut selection.running, release.clone()));
             selection.failure = None;
             selection.is_trying = false;
@@ -163,27 +163,27 @@ impl Supervisor {
     /// the failure.
     async fn roll_back(
         &mut self,
-        before: Vec<Entry>,
+        previous_entries: Vec<PlanEntry>,
         connected: &[String],
-        touched: &[String],
+        restarted: &[String],
         reason: String,
     ) {
         tracing::warn!(reason, release = %self.releases.selection.running, "the upgrade failed; rolling back");
-        let program = self.releases.running();
-        self.apply(before, &program).await;
+        let program = self.releases.running_program();
+        self.apply(previous_entries, &program).await;
         for process in &mut self.processes {
             process.hearthd.clone_from(&program);
         }
         for name in self
             .hearthd_processes()
             .iter()
-            .filter(|name| touched.contains(name))
+            .filter(|name| restarted.contains(name))
         {
             if let Err(error) = self.restart(name, connected).await {
                 tracing::error!(%error, "the previous release fails too");
             }
         }
-        let recorded = self.releases.select(|selection| {
+        let recorded = self.releases.update_selection(|selection| {
             selection.failure = Some(reason);
             selection.is_trying = false;
         });
@@ -204,17 +204,17 @@ impl Supervisor {
         Ok(since)
     }
 
-    /// Waits until a process is ready and, if it is in `connected`, connected again. Fails if the instance
+    /// Waits until a process is ready and, if it is in `connected_processes`, connected again. Fails if the instance
     /// that was started at `since` exits.
     async fn wait_ready(&mut self, name: &str, since: Instant, connected: &[String]) -> Result<()> {
-        let begin = Instant::now();
+        let wait_start = Instant::now();
         let entry = self.process(name)?.entry.clone();
         loop {
             ensure!(
                 self.process(name)?.running_since() == Some(since),
                 "`{name}` exited"
             );
-            let missing = if !self.probe.is_ready(&entry.ready).await {
+            let unmet_condition = if !self.probe.is_ready(&entry.ready).await {
                 "ready"
             } else if connected.contains(&entry.name) && !Probe::is_connected(&entry).await {
                 "connected to the cluster"
@@ -222,8 +222,8 @@ impl Supervisor {
                 return Ok(());
             };
             ensure!(
-                begin.elapsed() < READY_TIMEOUT,
-                "`{name}` is not {missing} after {READY_TIMEOUT:?}"
+                wait_start.elapsed() < READY_TIMEOUT,
+                "`{name}` is not {unmet_condition} after {READY_TIMEOUT:?}"
             );
             tokio::time::sleep(TICK).await;
             self.tick(u32::MAX);

@@ -17,14 +17,14 @@
 use flaredb_client::{Pair, Raw};
 use iam_authn::trail::Hash;
 
-use crate::store::records::{TRAIL, TRAIL_BLOCKS, TrailBlockRecord, VERSION, trail_record_key};
-use crate::store::{Commit, Store, StoreError, Stored};
+use crate::store::records::{AUDIT_RECORDS, AUDIT_BLOCKS, AuditBlockRecord, VERSION, audit_record_key};
+use crate::store::{Commit, Store, StoreError, StoredEntry};
 
 /// Number of records that are archived and expired together. Their keys differ only in the last two hex
 /// digits.
-pub(crate) const BLOCK: usize = 256;
+pub(crate) const RECORDS_PER_BLOCK: usize = 256;
 /// Maximum number of blocks that one sweep archives. The next sweep continues with the rest.
-const MAX_MOVED: usize = 256;
+const MAX_BLOCKS_PER_SWEEP: usize = 256;
 /// Maximum size of one write to FlareDB.
 const MAX_PUT_BYTES: usize = 1 << 20;
 
@@ -45,11 +45,11 @@ fn block_prefix(record_key: &str) -> &str {
 
 /// Returns the Chainfire key of the pointer to the block of `record_key`.
 fn pointer_key(record_key: &str) -> String {
-    block_prefix(record_key).replacen(TRAIL, TRAIL_BLOCKS, 1)
+    block_prefix(record_key).replacen(AUDIT_RECORDS, AUDIT_BLOCKS, 1)
 }
 
 /// Returns the key prefix of a block in FlareDB. Each key continues with the record's number.
-fn folder(pointer: &TrailBlockRecord) -> String {
+fn archive_prefix(pointer: &AuditBlockRecord) -> String {
     format!("trail/{}/", pointer.last)
 }
 
@@ -63,50 +63,50 @@ impl Archive {
     }
 
     /// Reads the block that `pointer` refers to from FlareDB, and restores the records' Chainfire keys.
-    async fn fetch(&self, pointer: &Stored) -> Result<Vec<Stored>, StoreError> {
-        let start = folder(&pointer.read()?);
+    async fn fetch_block(&self, pointer: &StoredEntry) -> Result<Vec<StoredEntry>, StoreError> {
+        let start = archive_prefix(&pointer.read()?);
         let end = format!("{start}~");
         let pairs = self
             .database()?
-            .scan(start.as_bytes(), end.as_bytes(), BLOCK)
+            .scan(start.as_bytes(), end.as_bytes(), RECORDS_PER_BLOCK)
             .await?;
-        if pairs.len() < BLOCK {
+        if pairs.len() < RECORDS_PER_BLOCK {
             return Err(StoreError::LostBlock(pointer.key.clone()));
         }
-        let stored = |pair: Pair| Stored {
-            key: String::from_utf8_lossy(&pair.key).replacen(&start, TRAIL, 1),
+        let to_stored = |pair: Pair| StoredEntry {
+            key: String::from_utf8_lossy(&pair.key).replacen(&start, AUDIT_RECORDS, 1),
             value: pair.value.into(),
             mod_revision: pointer.mod_revision,
         };
-        Ok(pairs.into_iter().map(stored).collect())
+        Ok(pairs.into_iter().map(to_stored).collect())
     }
 
     /// Writes a block to FlareDB. A `ttl_s` of 0 means that it does not expire.
-    async fn put(&self, pointer: &TrailBlockRecord, block: &[Stored], ttl_s: u64) -> Result<(), StoreError> {
-        let pair = |stored: &Stored| Pair {
-            key: stored.key.replacen(TRAIL, &folder(pointer), 1).into(),
+    async fn put_block(&self, pointer: &AuditBlockRecord, block: &[StoredEntry], ttl_s: u64) -> Result<(), StoreError> {
+        let pair = |stored: &StoredEntry| Pair {
+            key: stored.key.replacen(AUDIT_RECORDS, &archive_prefix(pointer), 1).into(),
             value: stored.value.clone().into(),
         };
         let pairs: Vec<Pair> = block.iter().map(pair).collect();
         // Size the batches by the largest record, because a record of a group's members can reach 120 KiB.
         let largest = pairs.iter().map(|pair| pair.value.len()).max().unwrap_or(0);
-        for some in pairs.chunks((MAX_PUT_BYTES / (largest + 1)).max(1)) {
-            self.database()?.put_all(some, ttl_s).await?;
+        for batch in pairs.chunks((MAX_PUT_BYTES / (largest + 1)).max(1)) {
+            self.database()?.put_all(batch, ttl_s).await?;
         }
         Ok(())
     }
 
     /// Returns the records from `number` on, in order, up to the size of one block.
-    pub(crate) async fn onwards(&self, number: u64) -> Result<Vec<Stored>, StoreError> {
-        let key = trail_record_key(number);
-        let mut records = self.store.list_on(TRAIL, &key, BLOCK).await?;
+    pub(crate) async fn records_from(&self, number: u64) -> Result<Vec<StoredEntry>, StoreError> {
+        let key = audit_record_key(number);
+        let mut records = self.store.list_from(AUDIT_RECORDS, &key, RECORDS_PER_BLOCK).await?;
         if let Some(pointer) = self
             .store
-            .list_on(TRAIL_BLOCKS, &pointer_key(&key), 1)
+            .list_from(AUDIT_BLOCKS, &pointer_key(&key), 1)
             .await?
             .first()
         {
-            records = self.fetch(pointer).await?;
+            records = self.fetch_block(pointer).await?;
             records.retain(|record| record.key >= key);
         }
         Ok(records)
@@ -114,18 +114,18 @@ impl Archive {
 
     /// Returns the last `limit` records before `number`, newest first, or fewer if it reaches the start of
     /// the log.
-    pub(crate) async fn before(&self, number: Option<u64>, limit: usize) -> Result<Vec<Stored>, StoreError> {
-        let end = trail_record_key(number.unwrap_or(u64::MAX));
-        let mut records = self.store.list_back(TRAIL, Some(&end), limit).await?;
+    pub(crate) async fn records_before(&self, number: Option<u64>, limit: usize) -> Result<Vec<StoredEntry>, StoreError> {
+        let end = audit_record_key(number.unwrap_or(u64::MAX));
+        let mut records = self.store.list_descending(AUDIT_RECORDS, Some(&end), limit).await?;
         let end = records.last().map_or(end, |oldest| oldest.key.clone());
-        let behind = pointer_key(&end) + "~";
+        let pointers_end = pointer_key(&end) + "~";
         for pointer in self
             .store
-            .list_back(TRAIL_BLOCKS, Some(&behind), limit / BLOCK + 2)
+            .list_descending(AUDIT_BLOCKS, Some(&pointers_end), limit / RECORDS_PER_BLOCK + 2)
             .await?
         {
             if records.len() < limit {
-                let block = self.fetch(&pointer).await?.into_iter().rev();
+                let block = self.fetch_block(&pointer).await?.into_iter().rev();
                 records.extend(block.filter(|record| record.key < end));
             }
         }
@@ -134,8 +134,8 @@ impl Archive {
     }
 
     /// Returns the block that starts at record `first`, or `None` if it is incomplete or has a gap.
-    pub(crate) async fn block(&self, first: u64) -> Result<Option<Vec<Stored>>, StoreError> {
-        Ok(Some(self.onwards(first).await?).filter(|block| is_block(block, &trail_record_key(first))))
+    pub(crate) async fn block(&self, first: u64) -> Result<Option<Vec<StoredEntry>>, StoreError> {
+        Ok(Some(self.records_from(first).await?).filter(|block| is_complete_block(block, &audit_record_key(first))))
     }
 
     /// Returns the Chainfire writes that delete the block that starts at record `first`.
@@ -143,20 +143,20 @@ impl Archive {
     /// If the block is archived, its copy in FlareDB is first rewritten to expire after `grace_s`. The writes
     /// are guarded by the pointer's revision, so they fail if another server archives or deletes the block
     /// meanwhile.
-    pub(crate) async fn removal(
+    pub(crate) async fn prepare_removal(
         &self,
         first: u64,
-        block: &[Stored],
+        block: &[StoredEntry],
         grace_s: u64,
     ) -> Result<Commit, StoreError> {
-        let key = trail_record_key(first);
+        let key = audit_record_key(first);
         let pointer = self.store.get(&pointer_key(&key)).await?;
         if let Some(pointer) = &pointer {
-            self.put(&pointer.read()?, block, grace_s).await?;
+            self.put_block(&pointer.read()?, block, grace_s).await?;
         }
-        let at = pointer.map_or(0, |pointer| pointer.mod_revision);
+        let pointer_revision = pointer.map_or(0, |pointer| pointer.mod_revision);
         let mut commit = Commit::default()
-            .guard(pointer_key(&key), at)
+            .guard(pointer_key(&key), pointer_revision)
             .delete(pointer_key(&key));
         commit.delete_prefixes.push(block_prefix(&key).to_owned());
         Ok(commit)
@@ -165,21 +165,21 @@ impl Archive {
     /// Moves the oldest complete blocks to FlareDB, and returns the number of records moved. At least one
     /// block's worth of records stays in Chainfire, so that recent records can be read while FlareDB is
     /// unavailable.
-    pub(crate) async fn move_out(&self) -> Result<usize, StoreError> {
+    pub(crate) async fn archive_old_blocks(&self) -> Result<usize, StoreError> {
         let mut moved = 0;
-        while self.database.is_some() && moved < MAX_MOVED * BLOCK {
-            let oldest = self.store.list_on(TRAIL, TRAIL, 2 * BLOCK).await?;
-            let Some(block @ [first, .., last]) = oldest.get(..BLOCK) else {
+        while self.database.is_some() && moved < MAX_BLOCKS_PER_SWEEP * RECORDS_PER_BLOCK {
+            let oldest = self.store.list_from(AUDIT_RECORDS, AUDIT_RECORDS, 2 * RECORDS_PER_BLOCK).await?;
+            let Some(block @ [first, .., last]) = oldest.get(..RECORDS_PER_BLOCK) else {
                 break;
             };
-            if oldest.len() < 2 * BLOCK || !is_block(block, &first.key) {
+            if oldest.len() < 2 * RECORDS_PER_BLOCK || !is_complete_block(block, &first.key) {
                 break;
             }
-            let pointer = TrailBlockRecord {
+            let pointer = AuditBlockRecord {
                 v: VERSION,
                 last: Hash::of_record(&last.value),
             };
-            self.put(&pointer, block, 0).await?;
+            self.put_block(&pointer, block, 0).await?;
             let key = pointer_key(&first.key);
             // The guards make the commit fail if the block was archived or deleted after it was read.
             let mut commit = Commit::default()
@@ -188,7 +188,7 @@ impl Archive {
                 .put(&key, &pointer);
             commit.delete_prefixes.push(block_prefix(&first.key).to_owned());
             match self.store.commit(commit).await {
-                Ok(_) => moved += BLOCK,
+                Ok(_) => moved += RECORDS_PER_BLOCK,
                 // Another server is working on the same block.
                 Err(StoreError::Conflict) => break,
                 Err(other) => return Err(other),
@@ -198,8 +198,8 @@ impl Archive {
     }
 }
 
-fn is_block(records: &[Stored], first_key: &str) -> bool {
-    records.len() == BLOCK
+fn is_complete_block(records: &[StoredEntry], first_key: &str) -> bool {
+    records.len() == RECORDS_PER_BLOCK
         && records
             .iter()
             .all(|record| block_prefix(&record.key) == block_prefix(first_key))
@@ -211,14 +211,14 @@ mod tests {
 
     #[test]
     fn only_a_complete_block_is_archived() {
-        let record = |number: usize| Stored {
+        let record = |number: usize| StoredEntry {
             key: format!("/audit/{number:04x}"),
             value: Vec::new(),
             mod_revision: 1,
         };
-        let records: Vec<Stored> = (0..=BLOCK).map(record).collect();
-        assert!(is_block(&records[..BLOCK], &records[0].key));
-        assert!(!is_block(&records[..BLOCK - 1], &records[0].key));
-        assert!(!is_block(&records[1..], &records[1].key));
+        let records: Vec<StoredEntry> = (0..=RECORDS_PER_BLOCK).map(record).collect();
+        assert!(is_complete_block(&records[..RECORDS_PER_BLOCK], &records[0].key));
+        assert!(!is_complete_block(&records[..RECORDS_PER_BLOCK - 1], &records[0].key));
+        assert!(!is_complete_block(&records[1..], &records[1].key));
     }
 }

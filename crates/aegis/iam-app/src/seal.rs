@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn opens_the_released_layout() {
+    fn opens_a_secret_sealed_in_the_released_format() {
         let sealed = Sealed("AAECAwQFBgcICQoLa+SKAnh9VyFdndsGZqj4boUQbs0b1g==".to_owned());
         assert_eq!(sealed.open(&Sealer::new([7; 32]), "CA key").unwrap(), b"secret");
     }

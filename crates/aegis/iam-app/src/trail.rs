@@ -22,28 +22,28 @@ use iam_client::records::{POLICY_KEY, PUBLIC_PREFIX};
 use serde_json::Value;
 use tokio::sync::Mutex;
 
-use self::shares::Shares;
+use self::shares::TenantShares;
 pub use self::size_limit::AuditLimits;
-use crate::app::{Acting, Metrics, SetupError, now_ms};
+use crate::app::{AuditActor, Metrics, SetupError, now_ms};
 use crate::archive::{self, Archive};
 use crate::seal::{Sealed, Sealer};
 use crate::store::records::{
-    AuditRecord, ChangeRecord, LOOSE_RECORDS, RequestFields, TRAIL, TRAIL_HEAD, TRAIL_KEY, TRAIL_START,
-    TrailHeadRecord, TrailKeyRecord, TrailStartRecord, VERSION, trail_record_key,
+    AuditRecord, ChangeRecord, LEGACY_AUDIT_RECORDS, RequestFields, AUDIT_RECORDS, AUDIT_HEAD_KEY, AUDIT_SIGNING_KEY, AUDIT_START_KEY,
+    AuditHeadRecord, AuditKeyRecord, AuditStartRecord, VERSION, audit_record_key,
 };
-use crate::store::{Commit, Store, StoreError, Stored};
+use crate::store::{Commit, Store, StoreError, StoredEntry};
 
 const KEY_PURPOSE: &str = "audit trail key";
 /// Maximum number of attempts under contention. An attempt fails only because another server's write
 /// succeeded.
-const MAX_TRIES: u32 = 64;
+const MAX_ATTEMPTS: u32 = 64;
 /// Maximum time to wait for this server's earlier appends.
-const TURN: Duration = Duration::from_secs(10);
-const BLOCK: u64 = archive::BLOCK as u64;
+const HEAD_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const RECORDS_PER_BLOCK: u64 = archive::RECORDS_PER_BLOCK as u64;
 /// Maximum number of blocks that one sweep expires. The next sweep continues with the rest.
-const MAX_BLOCKS: usize = 16;
+const MAX_EXPIRED_BLOCKS_PER_SWEEP: usize = 16;
 /// Number of legacy records, from before the signed log, that one transaction imports.
-const ADOPTED: usize = 50;
+const LEGACY_IMPORT_BATCH_SIZE: usize = 50;
 /// Maximum number of records and deletions in one transaction. Chainfire accepts 128 operations.
 pub(crate) const MAX_BATCH_OPS: usize = 120;
 pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -71,20 +71,20 @@ pub struct Audited {
 /// The signed head of the log, as stored in Chainfire.
 #[derive(Clone, Debug, Default)]
 struct Head {
-    record: TrailHeadRecord,
+    record: AuditHeadRecord,
     /// The revision at which the head was written, or 0 if the log has no head yet.
-    at: i64,
+    revision: i64,
 }
 
 /// Appends records to the audit log, and expires old ones.
 #[derive(Debug)]
-pub(crate) struct Trail {
+pub(crate) struct AuditLog {
     store: Store,
     key: SigningKey,
     metrics: Metrics,
     /// The cached head, or `None` if it must be read again. The lock is held for the whole of an append.
     head: Mutex<Option<Head>>,
-    pub(crate) shares: Shares,
+    pub(crate) shares: TenantShares,
     /// Held while this server moves records from the outboxes into the log.
     pub(crate) collecting: Mutex<()>,
 }
@@ -114,21 +114,21 @@ impl Audited {
 impl Commit {
     /// Attaches an audit record to these writes, with the actor, the action, its target and a human-readable
     /// detail.
-    pub fn audit(self, by: &Acting, action: &str, target: &str, detail: &str) -> Audited {
+    pub fn audit(self, acting: &AuditActor, action: &str, target: &str, detail: &str) -> Audited {
         let record = AuditRecord {
             v: VERSION,
             time_ms: now_ms(),
-            actor: by.actor.clone(),
-            actor_name: by.name.clone(),
-            credential: by.credential.clone(),
-            address: by.address.clone(),
+            actor: acting.actor.clone(),
+            actor_name: acting.name.clone(),
+            credential: acting.credential.clone(),
+            address: acting.address.clone(),
             action: action.to_owned(),
             target: target.to_owned(),
-            request_id: by.request_id.clone(),
+            request_id: acting.request_id.clone(),
             detail: detail.to_owned(),
-            allowed_by: by.allowed_by.clone(),
-            policy_revision: by.policy_revision,
-            changes: changes(&self),
+            allowed_by: acting.allowed_by.clone(),
+            policy_revision: acting.policy_revision,
+            changes: policy_changes(&self),
             ..AuditRecord::default()
         };
         Audited {
@@ -140,25 +140,25 @@ impl Commit {
 
 /// Describes the policy records that `commit` changes. Secrets and sign-ins are stored outside the public
 /// prefix, so they never appear.
-fn changes(commit: &Commit) -> Vec<ChangeRecord> {
+fn policy_changes(commit: &Commit) -> Vec<ChangeRecord> {
     let deletes = commit.deletes.iter().map(|key| (key, None));
     let puts = commit
         .puts
         .iter()
         .map(|(key, value)| (key, Some(value.as_slice())));
-    let shown = deletes.chain(puts).filter_map(|(key, value)| {
-        let what = key.strip_prefix(PUBLIC_PREFIX).filter(|_| key != POLICY_KEY)?;
-        let before = commit.before.iter().find(|(one, _)| one == key);
+    let change_records = deletes.chain(puts).filter_map(|(key, value)| {
+        let relative_key = key.strip_prefix(PUBLIC_PREFIX).filter(|_| key != POLICY_KEY)?;
+        let before = commit.before.iter().find(|(old_key, _)| old_key == key);
         let after = value.and_then(|value| serde_json::from_slice(value).ok());
         let before = before.map(|(_, old)| old.clone());
-        let (before, after) = differing(without_digest(before), without_digest(after));
+        let (before, after) = diff_objects(without_digest(before), without_digest(after));
         Some(ChangeRecord {
-            what: what.to_owned(),
+            key: relative_key.to_owned(),
             before,
             after,
         })
     });
-    shown.collect()
+    change_records.collect()
 }
 
 /// Removes the `digest` member. The log contains nothing derived from a secret, not even a digest that every
@@ -172,7 +172,7 @@ fn without_digest(mut value: Option<Value>) -> Option<Value> {
 
 /// Reduces two JSON objects to the members that differ. Where such a member is an array in both, only the
 /// elements that the other array lacks are kept. Values other than objects are returned unchanged.
-fn differing(before: Option<Value>, after: Option<Value>) -> (Option<Value>, Option<Value>) {
+fn diff_objects(before: Option<Value>, after: Option<Value>) -> (Option<Value>, Option<Value>) {
     let (mut old, mut new) = match (before, after) {
         (Some(Value::Object(old)), Some(Value::Object(new))) => (old, new),
         other => return other,
@@ -184,21 +184,21 @@ fn differing(before: Option<Value>, after: Option<Value>) -> (Option<Value>, Opt
         new.remove(name);
     }
     for (name, value) in &mut old {
-        if let (Value::Array(was), Some(Value::Array(is))) = (value, new.get_mut(name)) {
+        if let (Value::Array(old_items), Some(Value::Array(new_items))) = (value, new.get_mut(name)) {
             let texts = |list: &[Value]| list.iter().map(Value::to_string).collect::<BTreeSet<_>>();
-            let in_old = texts(was);
-            let in_new = texts(is);
-            was.retain(|one| !in_new.contains(&one.to_string()));
-            is.retain(|one| !in_old.contains(&one.to_string()));
+            let in_old = texts(old_items);
+            let in_new = texts(new_items);
+            old_items.retain(|item| !in_new.contains(&item.to_string()));
+            new_items.retain(|item| !in_old.contains(&item.to_string()));
         }
     }
     (Some(Value::Object(old)), Some(Value::Object(new)))
 }
 
 impl Head {
-    /// Builds the transaction that appends the records of `audited` after this head, and returns it with the
+    /// Builds the transaction that appends the records of `set_audit_records` after this head, and returns it with the
     /// new head.
-    fn append(&self, audited: &Audited, key: &SigningKey) -> (TrailHeadRecord, Commit) {
+    fn append(&self, audited: &Audited, key: &SigningKey) -> (AuditHeadRecord, Commit) {
         let mut tree = self.record.tree.clone();
         let mut last = self.record.last;
         let mut commit = audited.commit.clone();
@@ -214,27 +214,27 @@ impl Head {
             tree.push(last);
             // The key must not exist. A record beyond the head was not written by Aegis, and must be neither
             // overwritten nor signed.
-            let place = trail_record_key(record.n);
-            commit = commit.guard(&place, 0);
-            commit.puts.push((place, bytes));
+            let record_key = audit_record_key(record.n);
+            commit = commit.guard(&record_key, 0);
+            commit.puts.push((record_key, bytes));
         }
-        let next = TrailHeadRecord {
+        let next = AuditHeadRecord {
             v: VERSION,
             checkpoint: key.sign(&tree),
             tree,
             last,
         };
-        if self.at == 0 {
+        if self.revision == 0 {
             // Likewise, do not start a new log if the head is missing but the start record of an earlier log
             // exists.
-            commit = commit.guard(TRAIL_START, 0);
+            commit = commit.guard(AUDIT_START_KEY, 0);
         }
-        let commit = commit.guard(TRAIL_HEAD, self.at).put(TRAIL_HEAD, &next);
+        let commit = commit.guard(AUDIT_HEAD_KEY, self.revision).put(AUDIT_HEAD_KEY, &next);
         (next, commit)
     }
 }
 
-impl Trail {
+impl AuditLog {
     /// Opens the audit log, and creates its signing key on the first start. `name` identifies the log in that
     /// key.
     pub(crate) async fn open(
@@ -244,16 +244,16 @@ impl Trail {
         metrics: Metrics,
     ) -> Result<Self, SetupError> {
         let seed = loop {
-            if let Some(stored) = store.get(TRAIL_KEY).await? {
-                break stored.read::<TrailKeyRecord>()?.seed.open(sealer, KEY_PURPOSE)?;
+            if let Some(stored) = store.get(AUDIT_SIGNING_KEY).await? {
+                break stored.read::<AuditKeyRecord>()?.seed.open(sealer, KEY_PURPOSE)?;
             }
             let mut seed = [0_u8; 32];
             getrandom::fill(&mut seed).map_err(|_| SetupError::TrailKey)?;
-            let record = TrailKeyRecord {
+            let record = AuditKeyRecord {
                 v: VERSION,
                 seed: Sealed::new(sealer, KEY_PURPOSE, &seed)?,
             };
-            let commit = Commit::default().guard(TRAIL_KEY, 0).put(TRAIL_KEY, &record);
+            let commit = Commit::default().guard(AUDIT_SIGNING_KEY, 0).put(AUDIT_SIGNING_KEY, &record);
             match store.commit(commit).await {
                 // Read the key back. Another server may have created it first, or the response to this commit
                 // may have been lost.
@@ -269,40 +269,40 @@ impl Trail {
             key,
             metrics,
             head: Mutex::new(None),
-            shares: Shares::default(),
+            shares: TenantShares::default(),
             collecting: Mutex::new(()),
         })
     }
 
     async fn read_head(&self) -> Result<Head, StoreError> {
-        let Some(stored) = self.store.get(TRAIL_HEAD).await? else {
+        let Some(stored) = self.store.get(AUDIT_HEAD_KEY).await? else {
             return Ok(Head::default());
         };
         Ok(Head {
             record: stored.read()?,
-            at: stored.mod_revision,
+            revision: stored.mod_revision,
         })
     }
 
     /// Reads the head, and verifies that Aegis signed it. Appending to an unverified head would make the next
     /// signature cover whatever another writer had put there.
-    async fn signed_head(&self) -> Result<Head, StoreError> {
+    async fn read_verified_head(&self) -> Result<Head, StoreError> {
         let head = self.read_head().await?;
         let size = head.record.tree.size();
         let root = head.record.tree.root();
-        let signed = self.key.public().open(&head.record.checkpoint);
-        let is_ours = signed.is_ok_and(|signed| (signed.size, signed.root) == (size, root));
-        if head.at == 0 || is_ours {
+        let signed = self.key.public().verify_checkpoint(&head.record.checkpoint);
+        let is_authentic = signed.is_ok_and(|signed| (signed.size, signed.root) == (size, root));
+        if head.revision == 0 || is_authentic {
             return Ok(head);
         }
         tracing::error!("the head of the audit log was not signed by Aegis");
-        Err(StoreError::Trail(TRAIL_HEAD.to_owned()))
+        Err(StoreError::AuditLogTampered(AUDIT_HEAD_KEY.to_owned()))
     }
 
     /// Like [`Self::commit`], for actions of users. It completes the records from the current request, and
     /// counts them against their tenants' shares.
     #[hearth_service::boxed]
-    pub(crate) async fn commit_for(
+    pub(crate) async fn commit_for_user(
         &self,
         mut audited: Audited,
         snapshot: &iam_client::Snapshot,
@@ -312,10 +312,10 @@ impl Trail {
             let event = call.event(None);
             let access = call.access();
             // A tenant that is throttled can still revoke access, and administrators are never throttled.
-            let revokes = call.deletes() || event.operation == "change_password";
+            let revokes = call.is_deletion() || event.operation == "change_password";
             if access
                 .tenant()
-                .is_some_and(|tenant| self.shares.must_wait(&tenant))
+                .is_some_and(|tenant| self.shares.is_throttled(&tenant))
                 && !(revokes || access.is_administrator())
             {
                 return Err(StoreError::AuditFull);
@@ -330,9 +330,9 @@ impl Trail {
                 record.request.get_or_insert_with(|| request.clone());
             }
         }
-        let added = self.shares.mark(snapshot, &mut audited.records);
+        let added = self.shares.mark_excess(snapshot, &mut audited.records);
         let revision = self.commit(audited.with_full_names(snapshot)).await?;
-        self.shares.count(added);
+        self.shares.record_appended(added);
         if let Some(call) = call {
             call.mark_recorded();
         }
@@ -342,41 +342,41 @@ impl Trail {
     /// Commits an action and its record atomically, and returns the revision of the commit.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] if one of the action's own guards fails, or [`StoreError::Trail`] if
+    /// [`StoreError::Conflict`] if one of the action's own guards fails, or [`StoreError::AuditLogTampered`] if
     /// something other than Aegis has written to the log.
     pub(crate) async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
-        let turn = tokio::time::timeout(TURN, self.head.lock()).await;
-        let mut known = turn.map_err(|_| StoreError::Busy)?;
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let lock_result = tokio::time::timeout(HEAD_LOCK_TIMEOUT, self.head.lock()).await;
+        let mut cached_head = lock_result.map_err(|_| StoreError::Busy)?;
+        let mut retry = Retry::with_limit(MAX_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             // Take the head out of the cache. If this future is cancelled or the outcome is unknown, the
             // cache stays empty, and the next append reads the head again.
-            let head = match known.take() {
+            let head = match cached_head.take() {
                 Some(head) => head,
-                None => self.signed_head().await?,
+                None => self.read_verified_head().await?,
             };
             let (record, commit) = head.append(&audited, &self.key);
             match self.store.commit(commit).await {
-                Ok(at) => {
-                    self.metrics.audited(record.tree.size());
-                    *known = Some(Head { record, at });
-                    return Ok(at);
+                Ok(revision) => {
+                    self.metrics.set_audit_records(record.tree.size());
+                    *cached_head = Some(Head { record, revision });
+                    return Ok(revision);
                 }
                 Err(StoreError::Conflict) => {
-                    let now = self.signed_head().await?;
-                    let had = head.record.tree.size();
-                    let has = now.record.tree.size();
-                    if has < had {
-                        tracing::error!(had, has, "the audit log was rolled back to an earlier state");
+                    let current_head = self.read_verified_head().await?;
+                    let old_size = head.record.tree.size();
+                    let new_size = current_head.record.tree.size();
+                    if new_size < old_size {
+                        tracing::error!(had = old_size, has = new_size, "the audit log was rolled back to an earlier state");
                     }
                     // If the head has moved, another server appended first, and the loop retries. Otherwise,
                     // either a guard of the action failed, or an unsigned record is in the way.
-                    let was_ours = now.at == head.at;
-                    let next = trail_record_key(has);
-                    *known = Some(now);
-                    if was_ours {
+                    let head_unchanged = current_head.revision == head.revision;
+                    let next_key = audit_record_key(new_size);
+                    *cached_head = Some(current_head);
+                    if head_unchanged {
                         return Err(self
-                            .foreign(&next, head.at)
+                            .find_unsigned_record(&next_key, head.revision)
                             .await?
                             .unwrap_or(StoreError::Conflict));
                     }
@@ -389,32 +389,32 @@ impl Trail {
 
     /// Returns the error to report if a record exists at or after `next_key`, beyond the signed head. Such a
     /// record means that the head was rolled back or that the record was forged.
-    async fn foreign(&self, next: &str, head_at: i64) -> Result<Option<StoreError>, StoreError> {
-        let behind = self.store.list_on(TRAIL, next, 1).await?;
-        let Some(found) = behind.into_iter().next() else {
+    async fn find_unsigned_record(&self, next_key: &str, head_revision: i64) -> Result<Option<StoreError>, StoreError> {
+        let beyond_head = self.store.list_from(AUDIT_RECORDS, next_key, 1).await?;
+        let Some(record) = beyond_head.into_iter().next() else {
             return Ok(None);
         };
         // If the head has moved since it was read, another server has appended and signed the record.
-        if self.read_head().await?.at != head_at {
+        if self.read_head().await?.revision != head_revision {
             return Ok(None);
         }
         tracing::error!(
-            key = found.key,
+            key = record.key,
             "a record that Aegis did not sign is in the audit log"
         );
-        Ok(Some(StoreError::Trail(found.key)))
+        Ok(Some(StoreError::AuditLogTampered(record.key)))
     }
 
     /// Returns the public key, the signed checkpoint, and the Merkle tree of the expired records.
     pub(crate) async fn state(&self) -> Result<(String, String, Tree), StoreError> {
-        let mut at = self.read_start().await?.1;
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let mut previous_revision = self.read_start().await?.1;
+        let mut retry = Retry::with_limit(MAX_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let head = self.read_head().await?.record;
-            let (start, now) = self.read_start().await?;
+            let (start, start_revision) = self.read_start().await?;
             // The head and the start must be consistent: the checkpoint must cover the record that reports
             // the latest expiry. They are if the start did not change while the head was read.
-            if now == at {
+            if start_revision == previous_revision {
                 let checkpoint = if head.checkpoint.is_empty() {
                     self.key.sign(&head.tree)
                 } else {
@@ -422,16 +422,16 @@ impl Trail {
                 };
                 return Ok((self.key.public().to_string(), checkpoint, start.tree));
             }
-            at = now;
+            previous_revision = start_revision;
         }
         Err(StoreError::Busy)
     }
 
     /// Reads the log's start record, which holds the tree of the expired records, and its revision (0 if it
     /// is absent).
-    async fn read_start(&self) -> Result<(TrailStartRecord, i64), StoreError> {
-        match self.store.get(TRAIL_START).await? {
-            None => Ok((TrailStartRecord::default(), 0)),
+    async fn read_start(&self) -> Result<(AuditStartRecord, i64), StoreError> {
+        match self.store.get(AUDIT_START_KEY).await? {
+            None => Ok((AuditStartRecord::default(), 0)),
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
         }
     }
@@ -439,48 +439,48 @@ impl Trail {
     /// Deletes the oldest blocks whose records are all older than `before_ms`, and returns the number of
     /// records deleted. The rest of the log stays verifiable, and each deletion appends a record that
     /// verifiers look for.
-    pub(crate) async fn forget(&self, records: &Archive, before_ms: u64) -> Result<u64, StoreError> {
-        let mut gone = 0;
-        for _ in 0..MAX_BLOCKS {
-            if !self.forget_block(records, Expiry::Age(before_ms)).await? {
+    pub(crate) async fn expire_before(&self, record_store: &Archive, before_ms: u64) -> Result<u64, StoreError> {
+        let mut expired = 0;
+        for _ in 0..MAX_EXPIRED_BLOCKS_PER_SWEEP {
+            if !self.expire_oldest_block(record_store, Expiry::Age(before_ms)).await? {
                 break;
             }
-            gone += BLOCK;
+            expired += RECORDS_PER_BLOCK;
         }
-        Ok(gone)
+        Ok(expired)
     }
 
     /// Expires the oldest block if it qualifies, and returns whether it did.
     ///
     /// One transaction deletes the records, advances the start and appends the audit record. It is guarded by
     /// the start's revision, so two servers cannot both expire the same block.
-    async fn forget_block(&self, records: &Archive, expiry: Expiry) -> Result<bool, StoreError> {
-        let (start, at) = self.read_start().await?;
+    async fn expire_oldest_block(&self, record_store: &Archive, expiry: Expiry) -> Result<bool, StoreError> {
+        let (start, start_revision) = self.read_start().await?;
         let first = start.tree.size();
         // Keep an incomplete block. Also keep a block with a gap, which is evidence for an investigation.
-        let Some(block) = records.block(first).await? else {
+        let Some(block) = record_store.block(first).await? else {
             return Ok(false);
         };
         let mut tree = start.tree;
-        let mut newest = 0;
-        let mut prevs = Vec::new();
+        let mut newest_ms = 0;
+        let mut prev_hashes = Vec::new();
         let mut hashes = Vec::new();
         for stored in &block {
             let record: AuditRecord = stored.read()?;
-            newest = newest.max(kept_since(&record));
-            prevs.push(record.prev);
+            newest_ms = newest_ms.max(retention_start_ms(&record));
+            prev_hashes.push(record.prev);
             hashes.push(Hash::of_record(&stored.value));
         }
-        if matches!(expiry, Expiry::Age(before_ms) if newest >= before_ms) {
+        if matches!(expiry, Expiry::Age(before_ms) if newest_ms >= before_ms) {
             return Ok(false);
         }
-        if let Some(stored) = records.onwards(first + BLOCK).await?.first() {
-            prevs.push(stored.read::<AuditRecord>()?.prev);
+        if let Some(stored) = record_store.records_from(first + RECORDS_PER_BLOCK).await?.first() {
+            prev_hashes.push(stored.read::<AuditRecord>()?.prev);
         }
         // Each record holds the hash of its predecessor, so a mismatch means that a record was modified.
         // Deleting the block would then make the rest of the log unverifiable for good, and would destroy the
         // evidence.
-        let mut links = prevs.iter().skip(1).zip(&hashes);
+        let mut links = prev_hashes.iter().skip(1).zip(&hashes);
         if links.any(|(prev, hash)| prev != hash) {
             tracing::error!(first, "the audit log was modified; its old records are kept");
             return Ok(false);
@@ -488,7 +488,7 @@ impl Trail {
         for hash in hashes {
             tree.push(hash);
         }
-        let next = TrailStartRecord { v: VERSION, tree };
+        let new_start = AuditStartRecord { v: VERSION, tree };
         let (reason, grace_s) = match expiry {
             Expiry::Age(_) => ("", GRACE_S),
             Expiry::Size(limit) => {
@@ -496,14 +496,14 @@ impl Trail {
                 ("the log is full: ", SHORT_GRACE_S)
             }
         };
-        let detail = format!("{reason}records {first} to {}", first + BLOCK - 1);
-        let commit = records
-            .removal(first, &block, grace_s)
+        let detail = format!("{reason}records {first} to {}", first + RECORDS_PER_BLOCK - 1);
+        let commit = record_store
+            .prepare_removal(first, &block, grace_s)
             .await?
-            .guard(TRAIL_START, at)
-            .put(TRAIL_START, &next);
+            .guard(AUDIT_START_KEY, start_revision)
+            .put(AUDIT_START_KEY, &new_start);
         match self
-            .commit(commit.audit(&Acting::itself(), "audit.forget", "audit", &detail))
+            .commit(commit.audit(&AuditActor::system(), "audit.forget", "audit", &detail))
             .await
         {
             Ok(_) => Ok(true),
@@ -515,15 +515,15 @@ impl Trail {
 
     /// Imports the legacy records that servers from before the signed log wrote, and still write during an
     /// upgrade. Returns the number of records imported.
-    pub(crate) async fn adopt(&self) -> Result<usize, StoreError> {
-        let loose = self.store.list(LOOSE_RECORDS).await?;
-        let mut taken = 0;
-        for some in loose.chunks(ADOPTED) {
+    pub(crate) async fn import_legacy_records(&self) -> Result<usize, StoreError> {
+        let legacy = self.store.list(LEGACY_AUDIT_RECORDS).await?;
+        let mut imported = 0;
+        for batch in legacy.chunks(LEGACY_IMPORT_BATCH_SIZE) {
             let mut audited = Audited {
                 commit: Commit::default(),
                 records: Vec::new(),
             };
-            for stored in some {
+            for stored in batch {
                 let Ok(record) = stored.read::<AuditRecord>() else {
                     // Leave the unreadable record in place, and continue with the others.
                     tracing::error!(key = stored.key, "a legacy audit record cannot be read");
@@ -533,7 +533,7 @@ impl Trail {
                     adopted_ms: Some(now_ms()),
                     ..record
                 });
-                let Stored {
+                let StoredEntry {
                     key, mod_revision, ..
                 } = stored;
                 audited.commit = audited.commit.guard(key, *mod_revision).delete(key);
@@ -543,18 +543,18 @@ impl Trail {
                 continue;
             }
             match self.commit(audited).await {
-                Ok(_) => taken += count,
+                Ok(_) => imported += count,
                 Err(StoreError::Conflict) => break,
                 Err(other) => return Err(other),
             }
         }
-        Ok(taken)
+        Ok(imported)
     }
 }
 
 /// Returns the time from which a record's retention is counted. For a legacy record, this is the time of its
 /// import.
-fn kept_since(record: &AuditRecord) -> u64 {
+fn retention_start_ms(record: &AuditRecord) -> u64 {
     record.adopted_ms.unwrap_or(record.time_ms)
 }
 
@@ -565,16 +565,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_differs_is_shown() {
+    fn diff_keeps_only_changed_members_and_elements() {
         let old = json!({"name": "ops", "epoch": 1, "members": ["a", "b", "c"]});
         let new = json!({"name": "ops", "epoch": 2, "members": ["c", "a", "d"], "boundary": "x"});
         assert_eq!(
-            differing(Some(old.clone()), Some(new)),
+            diff_objects(Some(old.clone()), Some(new)),
             (
                 Some(json!({"epoch": 1, "members": ["b"]})),
                 Some(json!({"epoch": 2, "members": ["d"], "boundary": "x"}))
             )
         );
-        assert_eq!(differing(Some(old.clone()), None), (Some(old), None));
+        assert_eq!(diff_objects(Some(old.clone()), None), (Some(old), None));
     }
 }

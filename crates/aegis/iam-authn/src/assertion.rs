@@ -20,12 +20,12 @@ pub const ALGORITHMS: [&str; 4] = ["ES256", "RS256", "PS256", "EdDSA"];
 /// hour.
 pub const MAX_LIFETIME_S: u64 = 3600;
 /// Tolerated skew of a client's clock, in seconds.
-pub(crate) const CLOCK_SLACK_S: u64 = 60;
+pub(crate) const MAX_CLOCK_SKEW_S: u64 = 60;
 /// Maximum size of an assertion or ID token. Longer input is rejected without parsing.
-pub(crate) const MAX_LENGTH: usize = 32 << 10;
-const MAX_ID: usize = 256;
+pub(crate) const MAX_TOKEN_BYTES: usize = 32 << 10;
+const MAX_JTI_BYTES: usize = 256;
 /// Minimum size of an RSA key in DER: a 2048-bit modulus plus the exponent and encoding overhead.
-const MIN_RSA: usize = 266;
+const MIN_RSA_DER_BYTES: usize = 266;
 
 /// The public key of an OAuth client, a service account or an external issuer.
 pub struct ClientKey {
@@ -35,11 +35,11 @@ pub struct ClientKey {
 
 /// The identity of a verified assertion. The caller must record it to prevent replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proven {
+pub struct VerifiedAssertion {
     /// The `jti` claim, unique per client.
     pub id: String,
     /// Expiry time, in Unix seconds. The assertion could be replayed until then.
-    pub until_s: u64,
+    pub expires_at_s: u64,
 }
 
 /// The reason why a key or an assertion is rejected.
@@ -98,7 +98,7 @@ impl ClientKey {
         }
         let key = DecodingKey::from_rsa_pem(pem).map_err(|_| AssertionError::Key)?;
         let algorithms = &[Algorithm::RS256, Algorithm::PS256];
-        (length(&key) >= MIN_RSA)
+        (length(&key) >= MIN_RSA_DER_BYTES)
             .then_some(Self { key, algorithms })
             .ok_or(AssertionError::Key)
     }
@@ -128,8 +128,8 @@ impl ClientKey {
     }
 
     /// Returns the token's claims if this key signed it. The claims are not validated.
-    pub(crate) fn open<T: DeserializeOwned>(&self, assertion: &str) -> Option<T> {
-        if assertion.len() > MAX_LENGTH {
+    pub(crate) fn decode_verified<T: DeserializeOwned>(&self, assertion: &str) -> Option<T> {
+        if assertion.len() > MAX_TOKEN_BYTES {
             return None;
         }
         let mut validation = Validation::new(*self.algorithms.first()?);
@@ -152,11 +152,11 @@ impl fmt::Debug for ClientKey {
 /// Returns the assertion's `sub` claim without verifying the signature.
 #[must_use]
 pub fn claimed_client(assertion: &str) -> Option<String> {
-    claimed(assertion, "sub")
+    unverified_claim(assertion, "sub")
 }
 
 /// Returns a string claim without verifying the token's signature.
-pub(crate) fn claimed(token: &str, name: &str) -> Option<String> {
+pub(crate) fn unverified_claim(token: &str, name: &str) -> Option<String> {
     Some(unverified_claims(token)?.get(name)?.as_str()?.to_owned())
 }
 
@@ -174,8 +174,8 @@ pub fn verify(
     client: &str,
     audiences: &[&str],
     now_s: u64,
-) -> Result<Proven, AssertionError> {
-    let claims = keys.iter().find_map(|key| key.open(assertion));
+) -> Result<VerifiedAssertion, AssertionError> {
+    let claims = keys.iter().find_map(|key| key.decode_verified(assertion));
     let claims: Claims = claims.ok_or(AssertionError::Signature)?;
     let is_accepted =
         |audience: &serde_json::Value| audience.as_str().is_some_and(|name| audiences.contains(&name));
@@ -183,20 +183,20 @@ pub fn verify(
         serde_json::Value::Array(list) => list.iter().any(is_accepted),
         single => is_accepted(single),
     };
-    let has_id = (1..=MAX_ID).contains(&claims.jti.len());
+    let has_id = (1..=MAX_JTI_BYTES).contains(&claims.jti.len());
     if claims.iss != client || claims.sub != client || !audience_matches || !has_id {
         return Err(AssertionError::Claims);
     }
-    let latest = now_s.saturating_add(MAX_LIFETIME_S + CLOCK_SLACK_S);
+    let max_expiry = now_s.saturating_add(MAX_LIFETIME_S + MAX_CLOCK_SKEW_S);
     let has_begun = claims
         .nbf
-        .is_none_or(|begin| begin <= now_s.saturating_add(CLOCK_SLACK_S));
-    if claims.exp <= now_s || claims.exp > latest || !has_begun {
+        .is_none_or(|not_before| not_before <= now_s.saturating_add(MAX_CLOCK_SKEW_S));
+    if claims.exp <= now_s || claims.exp > max_expiry || !has_begun {
         return Err(AssertionError::Times);
     }
-    Ok(Proven {
+    Ok(VerifiedAssertion {
         id: claims.jti,
-        until_s: claims.exp,
+        expires_at_s: claims.exp,
     })
 }
 
@@ -209,32 +209,32 @@ mod tests {
 
     const URL: &str = "https://aegis.test";
 
-    fn signed(pair: &rcgen::KeyPair, claims: &serde_json::Value) -> String {
+    fn sign_assertion(pair: &rcgen::KeyPair, claims: &serde_json::Value) -> String {
         let key = EncodingKey::from_ec_der(&pair.serialize_der());
         jsonwebtoken::encode(&Header::new(Algorithm::ES256), claims, &key).unwrap()
     }
 
     #[test]
-    fn only_the_clients_own_words_count() {
+    fn accepts_only_valid_assertions_signed_by_the_client() {
         let pair = rcgen::KeyPair::generate().unwrap();
         let other = rcgen::KeyPair::generate().unwrap();
         let keys = [ClientKey::from_pem(&pair.public_key_pem()).unwrap()];
-        let good = json!({"iss": "wiki", "sub": "wiki", "aud": URL, "exp": 200, "jti": "1"});
-        let with = |name: &str, value: serde_json::Value| {
-            let mut claims = good.clone();
+        let valid_claims = json!({"iss": "wiki", "sub": "wiki", "aud": URL, "exp": 200, "jti": "1"});
+        let with_claim = |name: &str, value: serde_json::Value| {
+            let mut claims = valid_claims.clone();
             claims[name] = value;
             claims
         };
         let check = |text: &str| verify(text, &keys, "wiki", &[URL], 100);
-        let proven = Proven {
+        let expected = VerifiedAssertion {
             id: "1".to_owned(),
-            until_s: 200,
+            expires_at_s: 200,
         };
-        let text = signed(&pair, &good);
+        let text = sign_assertion(&pair, &valid_claims);
         assert_eq!(claimed_client(&text).as_deref(), Some("wiki"));
-        assert_eq!(check(&text), Ok(proven.clone()));
-        assert_eq!(check(&signed(&pair, &with("aud", json!(["x", URL])))), Ok(proven));
-        assert_eq!(check(&signed(&other, &good)), Err(AssertionError::Signature));
+        assert_eq!(check(&text), Ok(expected.clone()));
+        assert_eq!(check(&sign_assertion(&pair, &with_claim("aud", json!(["x", URL])))), Ok(expected));
+        assert_eq!(check(&sign_assertion(&other, &valid_claims)), Err(AssertionError::Signature));
         for (name, value, error) in [
             ("iss", json!("app"), AssertionError::Claims),
             ("sub", json!("app"), AssertionError::Claims),
@@ -247,21 +247,21 @@ mod tests {
             ("exp", json!("200"), AssertionError::Signature),
         ] {
             assert_eq!(
-                check(&signed(&pair, &with(name, value.clone()))),
+                check(&sign_assertion(&pair, &with_claim(name, value.clone()))),
                 Err(error),
                 "{name} {value}"
             );
         }
         // Algorithm confusion attacks: HMAC with the public key as its secret, then a missing signature.
         let secret = EncodingKey::from_secret(pair.public_key_pem().as_bytes());
-        let hmac = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &good, &secret).unwrap();
+        let hmac = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &valid_claims, &secret).unwrap();
         assert_eq!(check(&hmac), Err(AssertionError::Signature));
-        let (head, rest) = text.split_once('.').unwrap();
-        let none = URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#);
-        let bare = rest.split_once('.').unwrap().0;
+        let (header, rest) = text.split_once('.').unwrap();
+        let none_header = URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#);
+        let payload = rest.split_once('.').unwrap().0;
         for text in [
-            format!("{none}.{bare}."),
-            format!("{head}.{bare}."),
+            format!("{none_header}.{payload}."),
+            format!("{header}.{payload}."),
             String::new(),
         ] {
             assert_eq!(check(&text), Err(AssertionError::Signature), "{text}");
@@ -269,14 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn private_keys_and_weak_ones_are_refused() {
+    fn private_and_unsupported_keys_are_rejected() {
         let pair = rcgen::KeyPair::generate().unwrap();
-        let strong = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
-        let edwards = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
-        assert!(ClientKey::from_pem(&edwards.public_key_pem()).is_ok());
+        let p384 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+        let ed25519 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
+        assert!(ClientKey::from_pem(&ed25519.public_key_pem()).is_ok());
         for pem in [
             pair.serialize_pem(),
-            strong.public_key_pem(),
+            p384.public_key_pem(),
             "x".to_owned(),
             String::new(),
         ] {

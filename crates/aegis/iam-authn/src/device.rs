@@ -7,15 +7,15 @@ pub const POLL_INTERVAL_S: u64 = 2;
 /// Only consonants, so that codes spell no words and have no easily confused characters (RFC 8628 section
 /// 6.1).
 const ALPHABET: &[u8; 20] = b"BCDFGHJKLMNPQRSTVWXZ";
-const LENGTH: usize = 8;
+const CODE_LENGTH: usize = 8;
 
 /// Formats fresh random bytes as a user code such as `BCDF-GHJK`. A code has only 34 bits of entropy, so it
 /// relies on a short lifetime and a limit on attempts.
 #[must_use]
-pub fn user_code(random: &[u8; LENGTH]) -> String {
-    let mut code = String::with_capacity(LENGTH + 1);
-    for (at, byte) in random.iter().enumerate() {
-        if at == LENGTH / 2 {
+pub fn user_code(random: &[u8; CODE_LENGTH]) -> String {
+    let mut code = String::with_capacity(CODE_LENGTH + 1);
+    for (index, byte) in random.iter().enumerate() {
+        if index == CODE_LENGTH / 2 {
             code.push('-');
         }
         // 256 is not a multiple of 20, but the modulo bias costs only a fraction of a bit.
@@ -31,14 +31,14 @@ pub fn user_code(random: &[u8; LENGTH]) -> String {
 /// Converts user input to the format of [`user_code`], ignoring case, whitespace and hyphens. Returns `None`
 /// if it is not a valid code.
 #[must_use]
-pub fn normalise(typed: &str) -> Option<String> {
-    let letters: Vec<char> = typed
+pub fn normalise(input: &str) -> Option<String> {
+    let letters: Vec<char> = input
         .chars()
         .filter(|c| !c.is_whitespace() && *c != '-')
         .map(|c| c.to_ascii_uppercase())
-        .take(LENGTH + 1)
+        .take(CODE_LENGTH + 1)
         .collect();
-    let valid = letters.len() == LENGTH
+    let valid = letters.len() == CODE_LENGTH
         && letters
             .iter()
             .all(|c| u8::try_from(*c).is_ok_and(|byte| ALPHABET.contains(&byte)));
@@ -46,7 +46,7 @@ pub fn normalise(typed: &str) -> Option<String> {
         let (first, second): (Vec<_>, Vec<_>) = letters
             .into_iter()
             .enumerate()
-            .partition(|(at, _)| *at < LENGTH / 2);
+            .partition(|(index, _)| *index < CODE_LENGTH / 2);
         let text = |half: Vec<(usize, char)>| half.into_iter().map(|(_, c)| c).collect::<String>();
         format!("{}-{}", text(first), text(second))
     })
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_code() {
+    fn rejects_invalid_codes() {
         for bad in ["", "BCDF", "BCDF-GHJA", "BCDF-GHJKL", "ÄCDF-GHJK"] {
             assert_eq!(normalise(bad), None, "{bad}");
         }

@@ -4,8 +4,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::assertion::{CLOCK_SLACK_S, ClientKey, claimed};
-use crate::token::{Expectation, KeySet, SigningKey, TokenError, open_as, sign_as};
+use crate::assertion::{MAX_CLOCK_SKEW_S, ClientKey, unverified_claim};
+use crate::token::{Expectation, KeySet, SigningKey, TokenError, decode_with_type, sign_with_type};
 
 /// The `typ` header of VM tokens. It keeps them distinct from access tokens and users' ID tokens (RFC 8725
 /// section 3.11).
@@ -13,7 +13,7 @@ const VM_TYPE: &str = "vm+jwt";
 
 /// The claims of a verified identity token.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Vouched {
+pub struct VerifiedClaims {
     iss: String,
     aud: Value,
     exp: u64,
@@ -48,7 +48,7 @@ pub struct VmClaims<'a> {
 /// Returns the token's `iss` claim without verifying the signature.
 #[must_use]
 pub fn claimed_issuer(token: &str) -> Option<String> {
-    claimed(token, "iss")
+    unverified_claim(token, "iss")
 }
 
 /// Verifies a token of an external issuer at Unix time `now_s`.
@@ -59,11 +59,11 @@ pub fn claimed_issuer(token: &str) -> Option<String> {
 pub fn verify(
     token: &str,
     keys: &[ClientKey],
-    expect: Expectation<'_>,
+    expected: Expectation<'_>,
     now_s: u64,
-) -> Result<Vouched, TokenError> {
-    let said = keys.iter().find_map(|key| key.open(token));
-    checked(said.ok_or(TokenError::Signature)?, expect, now_s)
+) -> Result<VerifiedClaims, TokenError> {
+    let claims = keys.iter().find_map(|key| key.decode_verified(token));
+    validate_claims(claims.ok_or(TokenError::Signature)?, expected, now_s)
 }
 
 /// Signs a VM's identity token.
@@ -71,35 +71,35 @@ pub fn verify(
 /// # Errors
 /// Returns [`TokenError::Signature`] if the key is unusable.
 pub fn sign_for_vm(claims: &VmClaims<'_>, key: &SigningKey) -> Result<String, TokenError> {
-    sign_as(VM_TYPE, claims, key)
+    sign_with_type(VM_TYPE, claims, key)
 }
 
 /// Verifies a VM's identity token at Unix time `now_s`.
-pub fn verify_of_vm(
+pub fn verify_vm_token(
     token: &str,
     keys: &KeySet,
-    expect: Expectation<'_>,
+    expected: Expectation<'_>,
     now_s: u64,
-) -> Result<Vouched, TokenError> {
-    checked(open_as(VM_TYPE, token, keys)?, expect, now_s)
+) -> Result<VerifiedClaims, TokenError> {
+    validate_claims(decode_with_type(VM_TYPE, token, keys)?, expected, now_s)
 }
 
-fn checked(said: Vouched, expect: Expectation<'_>, now_s: u64) -> Result<Vouched, TokenError> {
-    if said.iss != expect.issuer {
+fn validate_claims(claims: VerifiedClaims, expected: Expectation<'_>, now_s: u64) -> Result<VerifiedClaims, TokenError> {
+    if claims.iss != expected.issuer {
         return Err(TokenError::Issuer);
     }
     // Reject tokens with additional audiences, because any of them could replay the token here.
-    if said.aud != expect.audience && said.aud != serde_json::json!([expect.audience]) {
+    if claims.aud != expected.audience && claims.aud != serde_json::json!([expected.audience]) {
         return Err(TokenError::Audience);
     }
-    if said.exp <= now_s {
+    if claims.exp <= now_s {
         return Err(TokenError::Expired);
     }
-    if said
+    if claims
         .nbf
-        .is_some_and(|begin| begin > now_s.saturating_add(CLOCK_SLACK_S))
+        .is_some_and(|not_before| not_before > now_s.saturating_add(MAX_CLOCK_SKEW_S))
     {
         return Err(TokenError::Times);
     }
-    Ok(said)
+    Ok(claims)
 }

@@ -50,7 +50,7 @@ pub enum NameError {
 
 /// Replaces U+2019, which keyboards and word processors substitute for an apostrophe, with the ASCII
 /// character.
-fn plain_apostrophe(c: char) -> char {
+fn normalize_apostrophe(c: char) -> char {
     if c == '\u{2019}' { '\'' } else { c }
 }
 
@@ -66,7 +66,7 @@ pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
     if text.len() > 4 * MAX_LENGTH {
         return Err(NameError::TooLong);
     }
-    let normalized: String = text.trim().nfkc().map(plain_apostrophe).collect();
+    let normalized: String = text.trim().nfkc().map(normalize_apostrophe).collect();
     let words = normalized.split(' ').filter(|word| !word.is_empty());
     let name = Vec::from_iter(words).join(" ");
     if name.len() > MAX_LENGTH {
@@ -76,8 +76,8 @@ pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
     let is_separator = |c: char| punctuation.contains(c) || is_symbol(c);
     let is_allowed =
         |c: char| c.is_ascii_alphanumeric() || is_separator(c) || !c.is_ascii() && c.identifier_allowed();
-    if let Some(refused) = name.chars().find(|c| !is_allowed(*c)) {
-        return Err(NameError::Character(refused, punctuation));
+    if let Some(forbidden) = name.chars().find(|c| !is_allowed(*c)) {
+        return Err(NameError::Character(forbidden, punctuation));
     }
     if !name.chars().any(char::is_alphanumeric) {
         return Err(NameError::Empty);
@@ -98,7 +98,7 @@ impl FoldedName {
     /// Folds arbitrary text. Text that is far too long to be a name is truncated first.
     #[must_use]
     pub fn new(text: &str) -> Self {
-        let chars = text.trim().chars().take(4 * MAX_LENGTH).map(plain_apostrophe);
+        let chars = text.trim().chars().take(4 * MAX_LENGTH).map(normalize_apostrophe);
         Self(
             chars
                 .nfd()
@@ -131,12 +131,12 @@ impl FoldedName {
 /// For two ASCII names, only `I`, `l` and `|` are treated as confusable, because `amie` and `arnie` are both
 /// ordinary names.
 #[must_use]
-pub fn confusable(one: &str, other: &str) -> bool {
-    let are_alike = |one: &str, other: &str| skeleton(one).eq(skeleton(other));
-    if one.is_ascii() && other.is_ascii() {
-        return one.replace(['I', '|'], "l") == other.replace(['I', '|'], "l");
+pub fn confusable(first: &str, second: &str) -> bool {
+    let are_alike = |first: &str, second: &str| skeleton(first).eq(skeleton(second));
+    if first.is_ascii() && second.is_ascii() {
+        return first.replace(['I', '|'], "l") == second.replace(['I', '|'], "l");
     }
-    are_alike(one, other) || are_alike(FoldedName::new(one).as_str(), FoldedName::new(other).as_str())
+    are_alike(first, second) || are_alike(FoldedName::new(first).as_str(), FoldedName::new(second).as_str())
 }
 
 /// Returns index keys for a name. Any two [`confusable`] names share at least one key.
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn case_and_unicode_form_do_not_count() {
+    fn matching_ignores_case_and_unicode_form() {
         for (typed, stored) in [
             ("Ada ", "ada"),
             ("JO\u{308}RG", "jörg"),
@@ -256,22 +256,22 @@ mod tests {
     }
 
     #[test]
-    fn look_alikes_are_found() {
-        for (one, other) in [
+    fn confusable_names_are_detected() {
+        for (first, second) in [
             ("\u{430}\u{441}\u{435}", "ace"),
             ("\u{410}\u{441}\u{435}", "ace"),
             ("pauI", "paul"),
         ] {
-            assert!(confusable(one, other), "{one}");
-            assert!(skeletons(one).iter().any(|key| skeletons(other).contains(key)));
+            assert!(confusable(first, second), "{first}");
+            assert!(skeletons(first).iter().any(|key| skeletons(second).contains(key)));
         }
-        for (one, other) in [
+        for (first, second) in [
             ("amie", "arnie"),
             ("amie@example.org", "arnie@example.org"),
             ("jörg", "jorg"),
             ("Ian", "Lan"),
         ] {
-            assert!(!confusable(one, other), "{one}");
+            assert!(!confusable(first, second), "{first}");
         }
     }
 }

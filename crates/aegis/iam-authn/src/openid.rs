@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::assertion::ClientKey;
-use crate::token::{KeySet, MAX_LIFETIME_S, SigningKey, TokenError, open_as, sign_as};
+use crate::token::{KeySet, MAX_LIFETIME_S, SigningKey, TokenError, decode_with_type, sign_with_type};
 
 /// The `typ` header of ID tokens, which must differ from that of access tokens.
 const ID_TYPE: &str = "JWT";
@@ -134,7 +134,7 @@ pub enum Signer<'a> {
 impl Signer<'_> {
     fn sign(self, typ: &str, claims: &impl Serialize) -> Result<String, TokenError> {
         match self {
-            Self::Es256(key) => sign_as(typ, claims, key),
+            Self::Es256(key) => sign_with_type(typ, claims, key),
             Self::Rs256(key) => {
                 let mut header = Header::new(Algorithm::RS256);
                 header.typ = Some(typ.to_owned());
@@ -230,7 +230,7 @@ impl ResourceClaims {
 
     /// Returns whether the token looks like a resource token. The signature is not verified.
     #[must_use]
-    pub fn is_claimed_by(text: &str) -> bool {
+    pub fn looks_like_resource_token(text: &str) -> bool {
         crate::assertion::unverified_claims(text).is_some_and(|claims| claims.contains_key("azp"))
     }
 
@@ -238,8 +238,8 @@ impl ResourceClaims {
     /// to parse because they lack `azp`.
     #[must_use]
     pub fn verify(text: &str, keys: &KeySet, rsa_keys: &[&RsaKey], issuer: &str, now_s: u64) -> Option<Self> {
-        let by_rsa = rsa_keys.iter().find_map(|key| key.public.open(text));
-        let claims: Self = by_rsa.or_else(|| open_as(ACCESS_TYPE, text, keys).ok())?;
+        let rsa_claims = rsa_keys.iter().find_map(|key| key.public.decode_verified(text));
+        let claims: Self = rsa_claims.or_else(|| decode_with_type(ACCESS_TYPE, text, keys).ok())?;
         (claims.iss == issuer && now_s < claims.exp).then_some(claims)
     }
 }
@@ -270,7 +270,7 @@ pub fn sign_access(claims: &AppClaims, key: &SigningKey) -> Result<String, Token
     if claims.exp.saturating_sub(claims.iat) > MAX_LIFETIME_S {
         return Err(TokenError::Times);
     }
-    sign_as(ACCESS_TYPE, claims, key)
+    sign_with_type(ACCESS_TYPE, claims, key)
 }
 
 /// Verifies the `id_token_hint` that a client sends with a logout request. Expired tokens are accepted
@@ -285,9 +285,9 @@ pub fn verify_hint(
     rsa_keys: &[&RsaKey],
     issuer: &str,
 ) -> Result<IdTokenHint, TokenError> {
-    let claims: IdTokenHint = match rsa_keys.iter().find_map(|key| key.public.open(token)) {
+    let claims: IdTokenHint = match rsa_keys.iter().find_map(|key| key.public.decode_verified(token)) {
         Some(claims) => claims,
-        None => open_as(ID_TYPE, token, keys)?,
+        None => decode_with_type(ID_TYPE, token, keys)?,
     };
     if claims.iss != issuer {
         return Err(TokenError::Issuer);
@@ -297,7 +297,7 @@ pub fn verify_hint(
 
 /// Verifies an OAuth client's access token at Unix time `now_s`.
 pub fn verify_access(token: &str, keys: &KeySet, issuer: &str, now_s: u64) -> Result<AppClaims, TokenError> {
-    let claims: AppClaims = open_as(ACCESS_TYPE, token, keys)?;
+    let claims: AppClaims = decode_with_type(ACCESS_TYPE, token, keys)?;
     if claims.iss != issuer {
         return Err(TokenError::Issuer);
     }

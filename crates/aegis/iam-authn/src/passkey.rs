@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 /// (RFC 8812).
 pub const ALGORITHMS: [i32; 3] = [-7, -8, -257];
 /// Maximum length of a credential ID (section 4, "Credential ID").
-const MAX_ID: usize = 1023;
+const MAX_CREDENTIAL_ID_BYTES: usize = 1023;
 
 /// The values that the server requires in a WebAuthn response.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +57,7 @@ pub enum PasskeyError {
     Malformed,
     /// The response is for another origin, relying party, ceremony type or challenge.
     #[error("the passkey was used for another page or request")]
-    Elsewhere,
+    WrongContext,
     /// The user-presence flag is missing, or user verification was required and not performed.
     #[error("the authenticator did not verify the user")]
     Unverified,
@@ -68,7 +68,7 @@ pub enum PasskeyError {
     Signature,
     /// The signature counter did not increase, which suggests a cloned authenticator.
     #[error("the passkey's signature counter did not increase; it may have been cloned")]
-    Copied,
+    CounterNotIncreased,
 }
 
 /// The client data that the browser supplies and whose hash is signed (section 5.8.1). Unknown members are
@@ -84,7 +84,7 @@ struct ClientData {
 }
 
 /// The authenticator data after the relying party ID hash (section 6.1).
-struct DeviceData<'a> {
+struct AuthenticatorData<'a> {
     flags: u8,
     counter: u32,
     rest: &'a [u8],
@@ -94,66 +94,66 @@ const USER_PRESENT: u8 = 0x01;
 const USER_VERIFIED: u8 = 0x04;
 const BACKUP_ELIGIBLE: u8 = 0x08;
 const BACKED_UP: u8 = 0x10;
-const HAS_KEY: u8 = 0x40;
+const HAS_CREDENTIAL_DATA: u8 = 0x40;
 
-fn check_client(expect: &Expectation<'_>, kind: &str, client_data: &[u8]) -> Result<(), PasskeyError> {
+fn check_client_data(expected: &Expectation<'_>, kind: &str, client_data: &[u8]) -> Result<(), PasskeyError> {
     let data: ClientData = serde_json::from_slice(client_data).map_err(|_| PasskeyError::Malformed)?;
-    let is_here = data.kind == kind
-        && data.challenge == expect.challenge
-        && data.origin == expect.origin
+    let is_expected = data.kind == kind
+        && data.challenge == expected.challenge
+        && data.origin == expected.origin
         // Reject requests made from a cross-origin frame.
         && !data.cross_origin;
-    if is_here {
+    if is_expected {
         Ok(())
     } else {
-        Err(PasskeyError::Elsewhere)
+        Err(PasskeyError::WrongContext)
     }
 }
 
 /// Parses the authenticator data and checks its relying party ID hash and flags.
-fn read_device<'a>(expect: &Expectation<'_>, data: &'a [u8]) -> Result<DeviceData<'a>, PasskeyError> {
-    let split = data.split_first_chunk::<32>().and_then(|(host, rest)| {
+fn parse_authenticator_data<'a>(expected: &Expectation<'_>, data: &'a [u8]) -> Result<AuthenticatorData<'a>, PasskeyError> {
+    let parsed = data.split_first_chunk::<32>().and_then(|(rp_id_hash, rest)| {
         let (flags, rest) = rest.split_first()?;
         let (counter, rest) = rest.split_first_chunk::<4>()?;
         let counter = u32::from_be_bytes(*counter);
         Some((
-            host,
-            DeviceData {
+            rp_id_hash,
+            AuthenticatorData {
                 flags: *flags,
                 counter,
                 rest,
             },
         ))
     });
-    let (host, data) = split.ok_or(PasskeyError::Malformed)?;
-    if host.as_slice() != Sha256::digest(expect.rp_id.as_bytes()).as_slice() {
-        return Err(PasskeyError::Elsewhere);
+    let (rp_id_hash, data) = parsed.ok_or(PasskeyError::Malformed)?;
+    if rp_id_hash.as_slice() != Sha256::digest(expected.rp_id.as_bytes()).as_slice() {
+        return Err(PasskeyError::WrongContext);
     }
     if data.flags & (BACKUP_ELIGIBLE | BACKED_UP) == BACKED_UP {
         return Err(PasskeyError::Malformed);
     }
-    let needed = if expect.user_verified {
+    let required_flags = if expected.user_verified {
         USER_PRESENT | USER_VERIFIED
     } else {
         USER_PRESENT
     };
-    if data.flags & needed != needed {
+    if data.flags & required_flags != required_flags {
         return Err(PasskeyError::Unverified);
     }
     Ok(data)
 }
 
 /// The components of a COSE public key.
-enum Parts<'a> {
+enum CoseKey<'a> {
     Es256 { x: &'a [u8], y: &'a [u8] },
     Ed25519(&'a [u8]),
     Rs256(&'a [u8]),
 }
 
-impl<'a> Parts<'a> {
+impl<'a> CoseKey<'a> {
     /// Parses the key at the start of `bytes` and returns it with the remaining bytes. The byte literals are
     /// the fixed CBOR labels, types and lengths around the key's numbers.
-    fn read(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
+    fn parse(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         if let Some(rest) = bytes.strip_prefix(b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20") {
             let (x, rest) = rest.split_at_checked(32)?;
             let (y, rest) = rest.strip_prefix(b"\x22\x58\x20")?.split_at_checked(32)?;
@@ -170,7 +170,7 @@ impl<'a> Parts<'a> {
         Some((Self::Rs256(n), rest.strip_prefix(b"\x21\x43\x01\x00\x01")?))
     }
 
-    fn accepts(&self, message: &[u8], signature: &[u8]) -> bool {
+    fn verify_signature(&self, message: &[u8], signature: &[u8]) -> bool {
         let outcome = match self {
             Self::Es256 { x, y } => {
                 let point = [[4].as_slice(), x, y].concat();
@@ -197,13 +197,13 @@ impl fmt::Debug for PasskeyKey {
 
 /// Verifies a registration from the browser's `clientDataJSON` and the result of `getAuthenticatorData()`.
 pub fn register(
-    expect: &Expectation<'_>,
+    expected: &Expectation<'_>,
     client_data: &[u8],
-    device_data: &[u8],
+    authenticator_data: &[u8],
 ) -> Result<NewPasskey, PasskeyError> {
-    check_client(expect, "webauthn.create", client_data)?;
-    let data = read_device(expect, device_data)?;
-    if data.flags & HAS_KEY == 0 {
+    check_client_data(expected, "webauthn.create", client_data)?;
+    let data = parse_authenticator_data(expected, authenticator_data)?;
+    if data.flags & HAS_CREDENTIAL_DATA == 0 {
         return Err(PasskeyError::Malformed);
     }
     // Skip the 16-byte AAGUID, which identifies the authenticator's model (section 6.5.1).
@@ -212,16 +212,16 @@ pub fn register(
         rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))
     });
     let (id, rest) = id_and_key.ok_or(PasskeyError::Malformed)?;
-    if !(1..=MAX_ID).contains(&id.len()) {
+    if !(1..=MAX_CREDENTIAL_ID_BYTES).contains(&id.len()) {
         return Err(PasskeyError::Malformed);
     }
-    let (parts, after) = Parts::read(rest).ok_or(PasskeyError::Key)?;
-    if let Parts::Es256 { x, y } = parts {
+    let (cose_key, trailing) = CoseKey::parse(rest).ok_or(PasskeyError::Key)?;
+    if let CoseKey::Es256 { x, y } = cose_key {
         // Reject a point that is not on the curve, because such a key could never verify a sign-in.
         ParsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, [[4].as_slice(), x, y].concat())
             .map_err(|_| PasskeyError::Key)?;
     }
-    let key = rest.strip_suffix(after).unwrap_or(rest);
+    let key = rest.strip_suffix(trailing).unwrap_or(rest);
     Ok(NewPasskey {
         id: URL_SAFE_NO_PAD.encode(id),
         key: PasskeyKey(URL_SAFE_NO_PAD.encode(key)),
@@ -232,24 +232,24 @@ pub fn register(
 /// Verifies a sign-in assertion against the stored `key` and signature `counter`. Returns the new counter
 /// value.
 pub fn verify(
-    expect: &Expectation<'_>,
+    expected: &Expectation<'_>,
     key: &PasskeyKey,
     counter: u32,
     client_data: &[u8],
-    device_data: &[u8],
+    authenticator_data: &[u8],
     signature: &[u8],
 ) -> Result<u32, PasskeyError> {
-    check_client(expect, "webauthn.get", client_data)?;
-    let data = read_device(expect, device_data)?;
+    check_client_data(expected, "webauthn.get", client_data)?;
+    let data = parse_authenticator_data(expected, authenticator_data)?;
     let key = URL_SAFE_NO_PAD.decode(&key.0).map_err(|_| PasskeyError::Key)?;
-    let (parts, _) = Parts::read(&key).ok_or(PasskeyError::Key)?;
-    let message = [device_data, Sha256::digest(client_data).as_slice()].concat();
-    if !parts.accepts(&message, signature) {
+    let (cose_key, _) = CoseKey::parse(&key).ok_or(PasskeyError::Key)?;
+    let message = [authenticator_data, Sha256::digest(client_data).as_slice()].concat();
+    if !cose_key.verify_signature(&message, signature) {
         return Err(PasskeyError::Signature);
     }
     // An authenticator without a counter always reports 0. Otherwise the counter must increase.
     if (data.counter, counter) != (0, 0) && data.counter <= counter {
-        return Err(PasskeyError::Copied);
+        return Err(PasskeyError::CounterNotIncreased);
     }
     Ok(data.counter)
 }

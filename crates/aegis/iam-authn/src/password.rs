@@ -29,7 +29,7 @@ pub enum PasswordError {
     #[error("the password contains the user's name; choose another")]
     ContainsName,
     #[error("the password has too few distinct characters; use a few words")]
-    TooPlain,
+    TooFewDistinctCharacters,
     /// The argon2 library returned an error.
     #[error("the password could not be hashed")]
     Hash,
@@ -49,7 +49,7 @@ pub fn check(password: &str, username: &str) -> Result<(), PasswordError> {
     }
     let distinct: std::collections::BTreeSet<char> = password.chars().collect();
     if distinct.len() < 4 {
-        return Err(PasswordError::TooPlain);
+        return Err(PasswordError::TooFewDistinctCharacters);
     }
     Ok(())
 }
@@ -121,24 +121,24 @@ mod tests {
     }
 
     #[test]
-    fn the_unicode_form_does_not_count() {
+    fn verification_ignores_unicode_normalization() {
         let composed = "grüne Wiese";
         let decomposed = "gru\u{308}ne Wiese";
         assert!(verify(
             composed,
             Some(&hash(decomposed, &[7; SALT_LENGTH]).unwrap())
         ));
-        let as_typed: PasswordHash = argon2()
+        let unnormalized_hash: PasswordHash = argon2()
             .unwrap()
             .hash_password_with_salt(decomposed.as_bytes(), &[7; SALT_LENGTH])
             .unwrap();
-        assert!(verify(composed, Some(&as_typed.to_string())));
+        assert!(verify(composed, Some(&unnormalized_hash.to_string())));
     }
 
     #[test]
     fn weak_passwords_are_refused_with_a_reason() {
         assert_eq!(check("short", "ada"), Err(PasswordError::TooShort));
-        assert_eq!(check("aaaaaaaaaaaaa", "bob"), Err(PasswordError::TooPlain));
+        assert_eq!(check("aaaaaaaaaaaaa", "bob"), Err(PasswordError::TooFewDistinctCharacters));
         assert_eq!(
             check("my-name-is-Ada-yes", "ada"),
             Err(PasswordError::ContainsName)

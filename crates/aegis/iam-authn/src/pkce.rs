@@ -25,7 +25,7 @@ pub fn challenge_of(verifier: &str) -> String {
 
 /// Returns whether `verifier` is well-formed (RFC 7636 section 4.1) and matches `challenge`.
 #[must_use]
-pub fn fits(challenge: &str, verifier: &str) -> bool {
+pub fn verify(challenge: &str, verifier: &str) -> bool {
     let unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let is_verifier = (43..=128).contains(&verifier.len()) && verifier.bytes().all(unreserved);
     let hash = challenge_of(verifier);
@@ -41,14 +41,14 @@ mod tests {
     const CHALLENGE: &str = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM";
 
     #[test]
-    fn the_rfc_s_example_fits_and_nothing_else_does() {
-        assert!(is_challenge(CHALLENGE) && fits(CHALLENGE, VERIFIER));
+    fn accepts_the_rfc_example_and_rejects_invalid_input() {
+        assert!(is_challenge(CHALLENGE) && verify(CHALLENGE, VERIFIER));
         // The `plain` method, where the challenge equals the verifier, must be rejected.
-        assert!(!fits(VERIFIER, VERIFIER));
-        assert!(!fits("", ""));
+        assert!(!verify(VERIFIER, VERIFIER));
+        assert!(!verify("", ""));
         for short in ["", "x", &VERIFIER[1..]] {
             let hash = URL_SAFE_NO_PAD.encode(Sha256::digest(short.as_bytes()));
-            assert!(!fits(&hash, short), "a short verifier must be rejected");
+            assert!(!verify(&hash, short), "a short verifier must be rejected");
         }
         for wrong in [
             "",

@@ -39,7 +39,7 @@ pub enum RedirectError {
     #[error(
         "invalid URI `{0}`: it has characters that must be percent-encoded, or is longer than {MAX_LENGTH}"
     )]
-    Text(String),
+    Malformed(String),
     /// The scheme is missing or unsafe, or an HTTP(S) URI has no host.
     #[error(
         "`{0}` must begin with https://, http:// or a native application's scheme, such as com.example.app:/"
@@ -84,14 +84,14 @@ fn is_private(host: &str) -> bool {
 pub fn check(uri: &str) -> Result<(), RedirectError> {
     let is_uri_byte = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
     if uri.len() > MAX_LENGTH || uri.is_empty() || !uri.bytes().all(is_uri_byte) {
-        return Err(RedirectError::Text(uri.to_owned()));
+        return Err(RedirectError::Malformed(uri.to_owned()));
     }
     let path = uri.split('?').next().unwrap_or_default();
-    let dots = path.split('/').any(|segment| segment == "." || segment == "..");
-    if uri.contains(['#', '*', '@']) || dots {
+    let has_dot_segment = path.split('/').any(|segment| segment == "." || segment == "..");
+    if uri.contains(['#', '*', '@']) || has_dot_segment {
         return Err(RedirectError::Ambiguous(uri.to_owned()));
     }
-    let safe = match uri.split_once(':') {
+    let has_safe_scheme = match uri.split_once(':') {
         Some((scheme @ ("http" | "https"), _)) => match host(uri).filter(|host| !host.is_empty()) {
             Some(host) if scheme == "http" && !is_private(host) => {
                 return Err(RedirectError::Insecure(uri.to_owned()));
@@ -108,36 +108,36 @@ pub fn check(uri: &str) -> Result<(), RedirectError> {
         }
         None => false,
     };
-    safe.then_some(())
+    has_safe_scheme.then_some(())
         .ok_or_else(|| RedirectError::Scheme(uri.to_owned()))
 }
 
 /// Splits a URI with a loopback IP literal into the parts before and after its optional port. Returns `None`
 /// for other hosts or an invalid port.
-fn without_port(uri: &str) -> Option<(&str, &str)> {
-    let at = ["http://127.0.0.1", "http://[::1]"]
+fn split_loopback_uri(uri: &str) -> Option<(&str, &str)> {
+    let host_end = ["http://127.0.0.1", "http://[::1]"]
         .into_iter()
         .find(|start| uri.starts_with(start))?
         .len();
-    let rest = uri.get(at..)?;
+    let rest = uri.get(host_end..)?;
     let Some(port) = rest.strip_prefix(':') else {
-        return (rest.is_empty() || rest.starts_with(['/', '?'])).then_some((uri.get(..at)?, rest));
+        return (rest.is_empty() || rest.starts_with(['/', '?'])).then_some((uri.get(..host_end)?, rest));
     };
     let end = port.find(|c: char| !c.is_ascii_digit()).unwrap_or(port.len());
     let (digits, rest) = port.split_at_checked(end)?;
     let is_port = digits.parse::<u16>().is_ok_and(|port| port != 0);
-    (is_port && (rest.is_empty() || rest.starts_with(['/', '?']))).then_some((uri.get(..at)?, rest))
+    (is_port && (rest.is_empty() || rest.starts_with(['/', '?']))).then_some((uri.get(..host_end)?, rest))
 }
 
 /// Returns whether the redirect URI of a request matches a registered one.
 #[must_use]
-pub fn matches(registered: &str, given: &str) -> bool {
-    if registered == given {
+pub fn matches(registered: &str, requested: &str) -> bool {
+    if registered == requested {
         return true;
     }
     // A URI that differs only in its port must still pass the registration checks.
-    check(given).is_ok()
-        && without_port(registered).is_some_and(|registered| without_port(given) == Some(registered))
+    check(requested).is_ok()
+        && split_loopback_uri(registered).is_some_and(|registered| split_loopback_uri(requested) == Some(registered))
 }
 
 /// Percent-encodes a URI component (RFC 3986 section 2.1).
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_safe_addresses_are_registered() {
+    fn only_safe_uris_can_be_registered() {
         for good in [
             "https://app.example/cb",
             "https://app.example:8443/cb?x=1",
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_text_or_the_same_loopback_address_with_another_port() {
+    fn matching_is_exact_except_for_loopback_ports() {
         let registered = "https://app.example/cb";
         assert!(matches(registered, registered));
         for other in [
@@ -279,12 +279,12 @@ mod tests {
 
     #[test]
     fn parameters_are_encoded_and_added() {
-        let to = with_parameters(
+        let uri = with_parameters(
             "https://a.example/cb?x=1",
             &[("state", "a b&c=d#\u{e4}"), ("iss", "https://i")],
         );
         assert_eq!(
-            to,
+            uri,
             "https://a.example/cb?x=1&state=a%20b%26c%3Dd%23%C3%A4&iss=https%3A%2F%2Fi"
         );
         assert_eq!(

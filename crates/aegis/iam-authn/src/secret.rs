@@ -13,7 +13,7 @@ use subtle::ConstantTimeEq;
 /// Number of random bytes in a secret, matching the strength of SHA-256.
 const SECRET_BYTES: usize = 32;
 /// Maximum length of the handle that precedes the random part.
-const MAX_HANDLE: usize = 64;
+const MAX_HANDLE_BYTES: usize = 64;
 
 /// The purpose of a secret. Each kind has its own prefix, so that secret scanners can find leaked ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,10 +100,10 @@ impl Secret {
         if prefix != kind.prefix() {
             return Err(SecretError);
         }
-        let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        let handle_is_plain = (1..=MAX_HANDLE).contains(&handle.len()) && handle.chars().all(plain);
+        let is_handle_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        let is_handle_valid = (1..=MAX_HANDLE_BYTES).contains(&handle.len()) && handle.chars().all(is_handle_char);
         let decoded = URL_SAFE_NO_PAD.decode(secret).map_err(|_| SecretError)?;
-        if !handle_is_plain || decoded.len() != SECRET_BYTES {
+        if !is_handle_valid || decoded.len() != SECRET_BYTES {
             return Err(SecretError);
         }
         Ok(Self {
@@ -150,7 +150,7 @@ impl SecretHash {
 
     /// Returns whether this is the hash of `text`, comparing in constant time.
     #[must_use]
-    pub fn is_of(&self, text: &str) -> bool {
+    pub fn matches_plaintext(&self, text: &str) -> bool {
         self.0.as_bytes().ct_eq(Self::of(text).0.as_bytes()).into()
     }
 
@@ -191,22 +191,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reveals_once_and_stores_a_hash() {
+    fn plaintext_round_trips_and_debug_hides_the_secret() {
         let secret = Secret::new(SecretKind::Refresh, "0199-a", &[3; SECRET_BYTES]);
         let text = secret.reveal();
         assert!(text.starts_with("hearth-rt.0199-a."));
-        let read = Secret::parse(SecretKind::Refresh, &text).unwrap();
+        let parsed = Secret::parse(SecretKind::Refresh, &text).unwrap();
         assert_eq!(
-            (read.handle(), read.hash().as_str()),
+            (parsed.handle(), parsed.hash().as_str()),
             ("0199-a", secret.hash().as_str())
         );
-        assert!(read.hash().matches(&secret.hash()));
+        assert!(parsed.hash().matches(&secret.hash()));
         assert!(!text.contains(secret.hash().as_str()));
         assert!(!format!("{secret:?}").contains(&secret.secret));
     }
 
     #[test]
-    fn refuses_other_kinds_and_shapes() {
+    fn rejects_other_kinds_and_malformed_input() {
         let text = Secret::new(SecretKind::Refresh, "h", &[3; SECRET_BYTES]).reveal();
         assert!(Secret::parse(SecretKind::ServiceAccount, &text).is_err());
         for bad in [

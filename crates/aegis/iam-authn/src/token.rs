@@ -18,8 +18,8 @@ pub const MAX_LIFETIME_S: u64 = 600;
 /// Maximum size of an access token, in bytes. Longer input is rejected without parsing.
 pub const MAX_TOKEN_LENGTH: usize = 4096;
 /// How far the issuer's clock may be ahead of the verifier's, in seconds. Expiry has no such tolerance.
-const CLOCK_SLACK_S: u64 = 30;
-const TYPE: &str = "at+jwt";
+const MAX_CLOCK_SKEW_S: u64 = 30;
+const ACCESS_TOKEN_TYPE: &str = "at+jwt";
 
 /// The claims of an access token: those of RFC 9068 section 2.2, plus `epoch` and `mfa_at`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,16 +111,16 @@ impl PublicKey {
     /// # Errors
     /// Returns [`KeyError`] if `point` has any other format.
     pub fn from_point(kid: &str, point: &[u8]) -> Result<Self, KeyError> {
-        let wrong = || KeyError(kid.to_owned());
+        let invalid_key = || KeyError(kid.to_owned());
         let (4, rest) = point
             .split_first()
             .map(|(tag, rest)| (*tag, rest))
-            .ok_or_else(wrong)?
+            .ok_or_else(invalid_key)?
         else {
-            return Err(wrong());
+            return Err(invalid_key());
         };
         if rest.len() != 64 {
-            return Err(wrong());
+            return Err(invalid_key());
         }
         let (x, y) = rest.split_at(32);
         Ok(Self {
@@ -201,11 +201,11 @@ pub fn sign(claims: &AccessClaims, key: &SigningKey) -> Result<String, TokenErro
     if claims.exp.saturating_sub(claims.iat) > MAX_LIFETIME_S {
         return Err(TokenError::Times);
     }
-    sign_as(TYPE, claims, key)
+    sign_with_type(ACCESS_TOKEN_TYPE, claims, key)
 }
 
 /// Signs `claims` with the given `typ` header, so that verifiers of other token types reject the token.
-pub(crate) fn sign_as(typ: &str, claims: &impl Serialize, key: &SigningKey) -> Result<String, TokenError> {
+pub(crate) fn sign_with_type(typ: &str, claims: &impl Serialize, key: &SigningKey) -> Result<String, TokenError> {
     let mut header = Header::new(Algorithm::ES256);
     header.typ = Some(typ.to_owned());
     header.kid = Some(key.kid.clone());
@@ -230,22 +230,22 @@ struct StrictHeader {
 pub fn verify(
     token: &str,
     keys: &KeySet,
-    expect: Expectation<'_>,
+    expected: Expectation<'_>,
     now_s: u64,
 ) -> Result<AccessClaims, TokenError> {
     if token.len() > MAX_TOKEN_LENGTH {
         return Err(TokenError::Malformed);
     }
-    let claims: AccessClaims = open_as(TYPE, token, keys)?;
-    check_claims(&claims, expect, now_s)?;
+    let claims: AccessClaims = decode_with_type(ACCESS_TOKEN_TYPE, token, keys)?;
+    check_claims(&claims, expected, now_s)?;
     Ok(claims)
 }
 
 /// Returns the claims of a token that has type `typ` and is signed by one of `keys`. The caller must check
 /// the times, issuer and audience.
-pub(crate) fn open_as<T: DeserializeOwned>(typ: &str, token: &str, keys: &KeySet) -> Result<T, TokenError> {
+pub(crate) fn decode_with_type<T: DeserializeOwned>(typ: &str, token: &str, keys: &KeySet) -> Result<T, TokenError> {
     // This limit is higher than `MAX_TOKEN_LENGTH`, because application tokens list the user's groups.
-    if token.len() > crate::assertion::MAX_LENGTH {
+    if token.len() > crate::assertion::MAX_TOKEN_BYTES {
         return Err(TokenError::Malformed);
     }
     let mut parts = token.split('.');
@@ -274,18 +274,18 @@ pub(crate) fn open_as<T: DeserializeOwned>(typ: &str, token: &str, keys: &KeySet
     Ok(data.claims)
 }
 
-fn check_claims(claims: &AccessClaims, expect: Expectation<'_>, now_s: u64) -> Result<(), TokenError> {
-    if claims.iss != expect.issuer {
+fn check_claims(claims: &AccessClaims, expected: Expectation<'_>, now_s: u64) -> Result<(), TokenError> {
+    if claims.iss != expected.issuer {
         return Err(TokenError::Issuer);
     }
-    if claims.aud != expect.audience {
+    if claims.aud != expected.audience {
         return Err(TokenError::Audience);
     }
     if claims.exp <= now_s {
         return Err(TokenError::Expired);
     }
     let lifetime = claims.exp.checked_sub(claims.iat).ok_or(TokenError::Times)?;
-    if lifetime > MAX_LIFETIME_S || claims.iat > now_s.saturating_add(CLOCK_SLACK_S) {
+    if lifetime > MAX_LIFETIME_S || claims.iat > now_s.saturating_add(MAX_CLOCK_SKEW_S) {
         return Err(TokenError::Times);
     }
     Ok(())

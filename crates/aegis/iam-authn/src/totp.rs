@@ -21,24 +21,24 @@ const BASE32: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 pub fn base32(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(5) * 8);
     let mut bits = 0_u32;
-    let mut count = 0;
+    let mut bit_count = 0;
     for byte in bytes {
         bits = (bits << 8) | u32::from(*byte);
-        count += 8;
-        while count >= 5 {
-            count -= 5;
-            out.push(letter(bits >> count));
+        bit_count += 8;
+        while bit_count >= 5 {
+            bit_count -= 5;
+            out.push(letter(bits >> bit_count));
         }
     }
-    if count > 0 {
-        out.push(letter(bits << (5 - count)));
+    if bit_count > 0 {
+        out.push(letter(bits << (5 - bit_count)));
     }
     out
 }
 
 fn letter(bits: u32) -> char {
-    let at = usize::try_from(bits & 31).unwrap_or_default();
-    BASE32.get(at).copied().map_or('A', char::from)
+    let index = usize::try_from(bits & 31).unwrap_or_default();
+    BASE32.get(index).copied().map_or('A', char::from)
 }
 
 /// Decodes base32 in either case, with or without padding.
@@ -46,16 +46,16 @@ fn letter(bits: u32) -> char {
 pub fn from_base32(text: &str) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     let mut bits = 0_usize;
-    let mut count = 0;
+    let mut bit_count = 0;
     for letter in text.trim_end_matches('=').bytes() {
         bits = (bits << 5)
             | BASE32
                 .iter()
-                .position(|one| *one == letter.to_ascii_uppercase())?;
-        count += 5;
-        if count >= 8 {
-            count -= 8;
-            out.push(u8::try_from((bits >> count) & 0xff).ok()?);
+                .position(|symbol| *symbol == letter.to_ascii_uppercase())?;
+        bit_count += 5;
+        if bit_count >= 8 {
+            bit_count -= 8;
+            out.push(u8::try_from((bits >> bit_count) & 0xff).ok()?);
         }
     }
     Some(out)
@@ -103,7 +103,7 @@ impl Parameters {
         let tag = tag.as_ref();
         let offset = usize::from(tag.last().copied().unwrap_or_default() & 15);
         let word = tag.get(offset..offset + 4).unwrap_or_default();
-        let number = word.iter().fold(0_u32, |all, byte| (all << 8) | u32::from(*byte)) & 0x7fff_ffff;
+        let number = word.iter().fold(0_u32, |value, byte| (value << 8) | u32::from(*byte)) & 0x7fff_ffff;
         let digits = self.digits.clamp(6, 8);
         format!("{:01$}", number % 10_u32.pow(digits.into()), usize::from(digits))
     }
@@ -112,14 +112,14 @@ impl Parameters {
     /// to allow for clock skew and typing time. Steps up to the last used one are rejected, because a code is
     /// valid only once (RFC 6238 section 5.2).
     #[must_use]
-    pub fn verify(self, key: &[u8], typed: &str, now_s: u64, used: u64) -> Option<u64> {
-        let typed: String = typed.chars().filter(|c| !c.is_whitespace()).collect();
-        let now = now_s.checked_div(self.period_s)?;
-        let steps = now.saturating_sub(1)..=now + 1;
+    pub fn verify(self, key: &[u8], input: &str, now_s: u64, last_used_step: u64) -> Option<u64> {
+        let input: String = input.chars().filter(|c| !c.is_whitespace()).collect();
+        let current_step = now_s.checked_div(self.period_s)?;
+        let steps = current_step.saturating_sub(1)..=current_step + 1;
         // Check every step without returning early, so that timing does not reveal which one matched.
-        steps.fold(None, |found, step| {
-            let fits = bool::from(self.code(key, step).as_bytes().ct_eq(typed.as_bytes()));
-            if fits && step > used { Some(step) } else { found }
+        steps.fold(None, |matched_step, step| {
+            let is_match = bool::from(self.code(key, step).as_bytes().ct_eq(input.as_bytes()));
+            if is_match && step > last_used_step { Some(step) } else { matched_step }
         })
     }
 }
@@ -132,13 +132,13 @@ pub fn code(key: &[u8], step: u64) -> String {
 
 /// [`Parameters::verify`] with the default parameters.
 #[must_use]
-pub fn verify(key: &[u8], typed: &str, now_s: u64, used: u64) -> Option<u64> {
-    Parameters::default().verify(key, typed, now_s, used)
+pub fn verify(key: &[u8], input: &str, now_s: u64, last_used_step: u64) -> Option<u64> {
+    Parameters::default().verify(key, input, now_s, last_used_step)
 }
 
 /// Returns the `otpauth://` URI that an authenticator app imports, usually from a QR code.
 #[must_use]
-pub fn address(key: &[u8], issuer: &str, account: &str) -> String {
+pub fn provisioning_uri(key: &[u8], issuer: &str, account: &str) -> String {
     let label = crate::redirect::encode(&format!("{issuer}:{account}"));
     let issuer = crate::redirect::encode(issuer);
     format!("otpauth://totp/{label}?secret={}&issuer={issuer}", base32(key))
@@ -155,15 +155,15 @@ pub fn recovery_code(random: &[u8; RECOVERY_BYTES]) -> String {
 /// Converts user input to the format of [`recovery_code`], ignoring case, whitespace and hyphens. Returns
 /// `None` if it is not a valid code.
 #[must_use]
-pub fn normalise_recovery(typed: &str) -> Option<String> {
-    let plain = typed.chars().filter(|c| !c.is_whitespace() && *c != '-');
-    let letters: Vec<char> = plain.map(|c| c.to_ascii_uppercase()).take(17).collect();
-    let is_one = letters.len() == 16
+pub fn normalise_recovery(input: &str) -> Option<String> {
+    let significant_chars = input.chars().filter(|c| !c.is_whitespace() && *c != '-');
+    let letters: Vec<char> = significant_chars.map(|c| c.to_ascii_uppercase()).take(17).collect();
+    let is_valid = letters.len() == 16
         && letters
             .iter()
             .all(|c| u8::try_from(*c).is_ok_and(|c| BASE32.contains(&c)));
     let groups = letters.chunks(4).map(|group| group.iter().collect::<String>());
-    is_one.then(|| groups.collect::<Vec<_>>().join("-"))
+    is_valid.then(|| groups.collect::<Vec<_>>().join("-"))
 }
 
 #[cfg(test)]
@@ -173,7 +173,7 @@ mod tests {
     const KEY: &[u8] = b"12345678901234567890";
 
     #[test]
-    fn codes_are_those_of_the_rfcs() {
+    fn codes_match_the_rfc_test_vectors() {
         // RFC 4226 appendix D.
         for (step, expected) in ["755224", "287082", "359152", "969429", "338314"]
             .iter()
@@ -209,27 +209,27 @@ mod tests {
     }
 
     #[test]
-    fn a_code_is_good_once_and_not_for_long() {
+    fn code_is_single_use_and_expires() {
         let now = 1_700_000_000;
-        let typed = code(KEY, now / 30);
+        let input = code(KEY, now / 30);
         assert_eq!(
-            verify(KEY, &format!("{} {}", &typed[..3], &typed[3..]), now, 0),
+            verify(KEY, &format!("{} {}", &input[..3], &input[3..]), now, 0),
             Some(now / 30)
         );
-        assert_eq!(verify(KEY, &typed, now + 30, 0), Some(now / 30), "one step late");
-        assert_eq!(verify(KEY, &typed, now + 60, 0), None, "too late");
-        assert_eq!(verify(KEY, &typed, now, now / 30), None, "already used");
+        assert_eq!(verify(KEY, &input, now + 30, 0), Some(now / 30), "one step late");
+        assert_eq!(verify(KEY, &input, now + 60, 0), None, "too late");
+        assert_eq!(verify(KEY, &input, now, now / 30), None, "already used");
         for wrong in ["", "000000", "12345", "1234567", "abcdef"] {
             assert_eq!(verify(KEY, wrong, now, 0), None, "{wrong}");
         }
     }
 
     #[test]
-    fn recovery_codes_survive_careless_typing() {
+    fn recovery_codes_ignore_case_and_separators() {
         let code = recovery_code(&[0x5a; RECOVERY_BYTES]);
         assert_eq!(code.len(), 19);
-        let careless = format!(" {}", code.to_lowercase().replace('-', " "));
-        assert_eq!(normalise_recovery(&careless), Some(code.clone()));
+        let unformatted = format!(" {}", code.to_lowercase().replace('-', " "));
+        assert_eq!(normalise_recovery(&unformatted), Some(code.clone()));
         for wrong in [
             "",
             "ABCD",
@@ -242,9 +242,9 @@ mod tests {
     }
 
     #[test]
-    fn a_step_must_be_near_and_later_than_the_last_one_used() {
+    fn step_must_be_in_the_window_and_after_the_last_used_step() {
         let now_s = 100 * STEP_S;
-        for (step, used, is_accepted) in [
+        for (step, last_used_step, is_accepted) in [
             (98, 0, false),
             (99, 98, true),
             (99, 99, false),
@@ -257,15 +257,15 @@ mod tests {
             (101, 500, false),
             (102, 0, false),
         ] {
-            let verified = verify(KEY, &code(KEY, step), now_s, used);
-            assert_eq!(verified, is_accepted.then_some(step), "{step} after {used}");
+            let verified = verify(KEY, &code(KEY, step), now_s, last_used_step);
+            assert_eq!(verified, is_accepted.then_some(step), "{step} after {last_used_step}");
         }
     }
 
     #[test]
-    fn a_part_of_a_code_is_refused() {
-        let typed = code(KEY, 100);
-        for wrong in [&typed[..5], &typed[1..], &format!("{typed}0")] {
+    fn code_of_the_wrong_length_is_rejected() {
+        let input = code(KEY, 100);
+        for wrong in [&input[..5], &input[1..], &format!("{input}0")] {
             assert_eq!(verify(KEY, wrong, 100 * STEP_S, 0), None, "{wrong}");
         }
     }

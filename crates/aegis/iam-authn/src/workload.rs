@@ -52,15 +52,15 @@ impl FromStr for WorkloadPath {
     type Err = WorkloadPathError;
 
     fn from_str(text: &str) -> Result<Self, WorkloadPathError> {
-        let wrong = || WorkloadPathError(text.to_owned());
-        let (kind, name) = text.split_once('/').ok_or_else(wrong)?;
+        let invalid_path = || WorkloadPathError(text.to_owned());
+        let (kind, name) = text.split_once('/').ok_or_else(invalid_path)?;
         let kind = WorkloadKind::ALL
             .into_iter()
             .find(|known| known.as_str() == kind)
-            .ok_or_else(wrong)?;
+            .ok_or_else(invalid_path)?;
         Ok(Self {
             kind,
-            name: name.parse().map_err(|_| wrong())?,
+            name: name.parse().map_err(|_| invalid_path())?,
         })
     }
 }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_kinds_and_nothing_else() {
+    fn parses_valid_paths_and_rejects_others() {
         for good in ["service/aegis", "node/node01", "operator/root"] {
             assert_eq!(good.parse::<WorkloadPath>().unwrap().to_string(), good);
         }

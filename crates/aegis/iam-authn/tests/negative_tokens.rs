@@ -3,7 +3,7 @@
 mod other_kinds;
 
 use hearth_types::PrincipalId;
-use iam_authn::federation::{VmClaims, sign_for_vm, verify_of_vm};
+use iam_authn::federation::{VmClaims, sign_for_vm, verify_vm_token};
 use iam_authn::openid::{AppClaims, ResourceClaims, Signer, sign_access, verify_access};
 use iam_authn::token::{AccessClaims, Expectation, KeySet, PublicKey, SigningKey, TokenError, sign, verify};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
@@ -11,25 +11,25 @@ use rcgen::{KeyPair, PublicKeyData};
 use serde_json::{Value, json};
 
 const NOW: u64 = 1_800_000_000;
-const EXPECT: Expectation<'static> = Expectation {
+const EXPECTED: Expectation<'static> = Expectation {
     issuer: "https://aegis.test",
     audience: "hearth",
 };
 
-struct Bench {
+struct Fixture {
     pair: KeyPair,
     key: SigningKey,
     keys: KeySet,
     public: PublicKey,
 }
 
-fn bench() -> Bench {
+fn new_fixture() -> Fixture {
     let pair = KeyPair::generate().unwrap();
     let public = PublicKey::from_point("k1", pair.der_bytes()).unwrap();
     let mut keys = KeySet::default();
     keys.insert(public.clone()).unwrap();
     let key = SigningKey::from_pkcs8_der("k1", &pair.serialize_der());
-    Bench {
+    Fixture {
         pair,
         key,
         keys,
@@ -39,11 +39,11 @@ fn bench() -> Bench {
 
 fn claims() -> AccessClaims {
     AccessClaims {
-        iss: EXPECT.issuer.to_owned(),
+        iss: EXPECTED.issuer.to_owned(),
         sub: "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d"
             .parse::<PrincipalId>()
             .unwrap(),
-        aud: EXPECT.audience.to_owned(),
+        aud: EXPECTED.audience.to_owned(),
         exp: NOW + 300,
         iat: NOW,
         jti: "t1".to_owned(),
@@ -59,13 +59,13 @@ fn b64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(bytes)
 }
 
-impl Bench {
+impl Fixture {
     fn check(&self, token: &str) -> Result<AccessClaims, TokenError> {
-        verify(token, &self.keys, EXPECT, NOW)
+        verify(token, &self.keys, EXPECTED, NOW)
     }
 
     /// Signs an arbitrary header and claims with the trusted key.
-    fn signed(&self, header: &Value, claims: &Value) -> String {
+    fn sign_raw(&self, header: &Value, claims: &Value) -> String {
         let message = format!(
             "{}.{}",
             b64(header.to_string().as_bytes()),
@@ -82,47 +82,47 @@ fn header() -> Value {
 }
 
 #[test]
-fn a_good_token_passes() {
-    let bench = bench();
-    let token = sign(&claims(), &bench.key).unwrap();
-    assert_eq!(bench.check(&token), Ok(claims()));
+fn valid_token_is_accepted() {
+    let fixture = new_fixture();
+    let token = sign(&claims(), &fixture.key).unwrap();
+    assert_eq!(fixture.check(&token), Ok(claims()));
     assert_eq!(
-        bench.check(&bench.signed(&header(), &serde_json::to_value(claims()).unwrap())),
+        fixture.check(&fixture.sign_raw(&header(), &serde_json::to_value(claims()).unwrap())),
         Ok(claims())
     );
 }
 
 #[test]
-fn algorithms_of_the_callers_choice_are_refused() {
-    let bench = bench();
+fn algorithms_other_than_es256_are_rejected() {
+    let fixture = new_fixture();
     let body = serde_json::to_value(claims()).unwrap();
     for alg in [
         "none", "None", "NONE", "", "HS256", "RS256", "ES384", "EdDSA", "es256",
     ] {
-        let token = bench.signed(&json!({"alg": alg, "typ": "at+jwt", "kid": "k1"}), &body);
-        assert_eq!(bench.check(&token), Err(TokenError::Malformed), "{alg}");
+        let token = fixture.sign_raw(&json!({"alg": alg, "typ": "at+jwt", "kid": "k1"}), &body);
+        assert_eq!(fixture.check(&token), Err(TokenError::Malformed), "{alg}");
         let unsigned = format!("{}.", token.rsplit_once('.').unwrap().0);
-        assert!(bench.check(&unsigned).is_err(), "{alg} without a signature");
+        assert!(fixture.check(&unsigned).is_err(), "{alg} without a signature");
     }
     assert_eq!(
-        bench.check(&bench.signed(&json!({"typ": "at+jwt", "kid": "k1"}), &body)),
+        fixture.check(&fixture.sign_raw(&json!({"typ": "at+jwt", "kid": "k1"}), &body)),
         Err(TokenError::Malformed)
     );
 }
 
 #[test]
-fn the_public_key_is_no_hmac_secret() {
-    let bench = bench();
+fn hmac_with_the_public_key_as_secret_is_rejected() {
+    let fixture = new_fixture();
     for secret in [
-        bench.pair.public_key_pem().into_bytes(),
-        bench.pair.der_bytes().to_vec(),
-        bench.public.x.clone().into_bytes(),
+        fixture.pair.public_key_pem().into_bytes(),
+        fixture.pair.der_bytes().to_vec(),
+        fixture.public.x.clone().into_bytes(),
     ] {
         let mut header = Header::new(Algorithm::HS256);
         header.typ = Some("at+jwt".to_owned());
         header.kid = Some("k1".to_owned());
         let token = jsonwebtoken::encode(&header, &claims(), &EncodingKey::from_secret(&secret)).unwrap();
-        assert_eq!(bench.check(&token), Err(TokenError::Malformed));
+        assert_eq!(fixture.check(&token), Err(TokenError::Malformed));
         // Put the same HMAC signature under a header that claims ES256.
         let (_, rest) = token.split_once('.').unwrap();
         let forged = format!(
@@ -131,18 +131,18 @@ fn the_public_key_is_no_hmac_secret() {
                 .to_string()
                 .as_bytes())
         );
-        assert!(bench.check(&forged).is_err());
+        assert!(fixture.check(&forged).is_err());
     }
 }
 
 #[test]
-fn a_token_cannot_bring_or_point_to_its_key() {
-    let bench = bench();
+fn token_cannot_embed_or_link_to_its_own_key() {
+    let fixture = new_fixture();
     let body = serde_json::to_value(claims()).unwrap();
     let other = KeyPair::generate().unwrap();
-    let own = PublicKey::from_point("k1", other.der_bytes()).unwrap().to_jwk();
+    let attacker_jwk = PublicKey::from_point("k1", other.der_bytes()).unwrap().to_jwk();
     for (member, value) in [
-        ("jwk", own),
+        ("jwk", attacker_jwk),
         ("jku", json!("https://evil.test/jwks")),
         ("x5u", json!("https://evil.test/chain")),
         ("x5c", json!(["AAAA"])),
@@ -153,25 +153,25 @@ fn a_token_cannot_bring_or_point_to_its_key() {
         let mut header = header();
         header[member] = value;
         assert_eq!(
-            bench.check(&bench.signed(&header, &body)),
+            fixture.check(&fixture.sign_raw(&header, &body)),
             Err(TokenError::Malformed),
             "{member}"
         );
     }
     for kid in ["k2", "", "../../dev/null", "k1\u{0}", "K1", "' or 1=1"] {
-        let token = bench.signed(&json!({"alg": "ES256", "typ": "at+jwt", "kid": kid}), &body);
-        assert_eq!(bench.check(&token), Err(TokenError::UnknownKey), "{kid:?}");
+        let token = fixture.sign_raw(&json!({"alg": "ES256", "typ": "at+jwt", "kid": kid}), &body);
+        assert_eq!(fixture.check(&token), Err(TokenError::UnknownKey), "{kid:?}");
     }
     let foreign = SigningKey::from_pkcs8_der("k1", &other.serialize_der());
     assert_eq!(
-        bench.check(&sign(&claims(), &foreign).unwrap()),
+        fixture.check(&sign(&claims(), &foreign).unwrap()),
         Err(TokenError::Signature)
     );
 }
 
 #[test]
 fn other_types_of_token_are_refused() {
-    let bench = bench();
+    let fixture = new_fixture();
     let body = serde_json::to_value(claims()).unwrap();
     for typ in [
         "JWT",
@@ -182,12 +182,12 @@ fn other_types_of_token_are_refused() {
         "application/at+jwt",
         "",
     ] {
-        let token = bench.signed(&json!({"alg": "ES256", "typ": typ, "kid": "k1"}), &body);
-        assert_eq!(bench.check(&token), Err(TokenError::Malformed), "{typ}");
+        let token = fixture.sign_raw(&json!({"alg": "ES256", "typ": typ, "kid": "k1"}), &body);
+        assert_eq!(fixture.check(&token), Err(TokenError::Malformed), "{typ}");
     }
     assert!(
-        bench
-            .check(&bench.signed(&json!({"alg": "ES256", "kid": "k1"}), &body))
+        fixture
+            .check(&fixture.sign_raw(&json!({"alg": "ES256", "kid": "k1"}), &body))
             .is_err()
     );
 }
@@ -196,7 +196,7 @@ type Edit = fn(&mut Value);
 
 #[test]
 fn wrong_claims_are_refused() {
-    let bench = bench();
+    let fixture = new_fixture();
     let cases: [(&str, Edit, TokenError); 17] = [
         (
             "issuer",
@@ -288,7 +288,7 @@ fn wrong_claims_are_refused() {
         let mut body = serde_json::to_value(claims()).unwrap();
         edit(&mut body);
         assert_eq!(
-            bench.check(&bench.signed(&header(), &body)),
+            fixture.check(&fixture.sign_raw(&header(), &body)),
             Err(expected),
             "{name}"
         );
@@ -297,7 +297,7 @@ fn wrong_claims_are_refused() {
 
 #[test]
 fn duplicate_members_are_refused() {
-    let bench = bench();
+    let fixture = new_fixture();
     let body = serde_json::to_string(&claims()).unwrap().replacen(
         '{',
         "{\"sub\":\"0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e\",",
@@ -308,26 +308,26 @@ fn duplicate_members_are_refused() {
         b64(header().to_string().as_bytes()),
         b64(body.as_bytes())
     );
-    let key = EncodingKey::from_ec_der(&bench.pair.serialize_der());
+    let key = EncodingKey::from_ec_der(&fixture.pair.serialize_der());
     let signature = jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::ES256).unwrap();
     assert_eq!(
-        bench.check(&format!("{message}.{signature}")),
+        fixture.check(&format!("{message}.{signature}")),
         Err(TokenError::Malformed)
     );
 }
 
 #[test]
-fn tampering_is_found_at_every_byte() {
-    let bench = bench();
-    let token = sign(&claims(), &bench.key).unwrap();
-    for at in 0..token.len() {
+fn tampering_is_detected_at_every_byte() {
+    let fixture = new_fixture();
+    let token = sign(&claims(), &fixture.key).unwrap();
+    for index in 0..token.len() {
         let mut bytes = token.clone().into_bytes();
-        bytes[at] = if bytes[at] == b'A' { b'B' } else { b'A' };
+        bytes[index] = if bytes[index] == b'A' { b'B' } else { b'A' };
         let forged = String::from_utf8(bytes).unwrap();
         // The last base64url character of a part can have unused bits. If a change there is accepted, the
         // claims must be unchanged.
-        if let Ok(read) = bench.check(&forged) {
-            assert_eq!(read, claims(), "byte {at} changed the claims");
+        if let Ok(accepted_claims) = fixture.check(&forged) {
+            assert_eq!(accepted_claims, claims(), "byte {index} changed the claims");
         }
     }
     for bad in [
@@ -343,33 +343,33 @@ fn tampering_is_found_at_every_byte() {
         &format!("{token} "),
         &"x".repeat(5000),
     ] {
-        assert!(bench.check(bad).is_err(), "{bad:?}");
+        assert!(fixture.check(bad).is_err(), "{bad:?}");
     }
 }
 
 #[test]
-fn a_removed_key_voids_its_tokens() {
-    let mut bench = bench();
-    let token = sign(&claims(), &bench.key).unwrap();
-    bench.keys.remove("k1");
-    assert_eq!(bench.check(&token), Err(TokenError::UnknownKey));
+fn removing_a_key_invalidates_its_tokens() {
+    let mut fixture = new_fixture();
+    let token = sign(&claims(), &fixture.key).unwrap();
+    fixture.keys.remove("k1");
+    assert_eq!(fixture.check(&token), Err(TokenError::UnknownKey));
 }
 
 #[test]
-fn no_token_is_made_that_lives_too_long() {
-    let bench = bench();
+fn signing_rejects_an_excessive_lifetime() {
+    let fixture = new_fixture();
     let mut claims = claims();
     claims.exp = claims.iat + 601;
-    assert_eq!(sign(&claims, &bench.key), Err(TokenError::Times));
+    assert_eq!(sign(&claims, &fixture.key), Err(TokenError::Times));
 }
 
 #[test]
-fn an_oauth_clients_access_token_expires_and_is_for_its_issuer() {
-    let bench = bench();
+fn oauth_access_token_checks_expiry_issuer_and_audience() {
+    let fixture = new_fixture();
     let good = AppClaims {
-        iss: EXPECT.issuer.to_owned(),
+        iss: EXPECTED.issuer.to_owned(),
         sub: claims().sub,
-        aud: EXPECT.issuer.to_owned(),
+        aud: EXPECTED.issuer.to_owned(),
         exp: NOW + 300,
         iat: NOW,
         jti: "t1".to_owned(),
@@ -379,8 +379,8 @@ fn an_oauth_clients_access_token_expires_and_is_for_its_issuer() {
         chain: "c1".to_owned(),
     };
     let error = |claims: &AppClaims, now_s| {
-        let token = sign_access(claims, &bench.key).unwrap();
-        verify_access(&token, &bench.keys, EXPECT.issuer, now_s).err()
+        let token = sign_access(claims, &fixture.key).unwrap();
+        verify_access(&token, &fixture.keys, EXPECTED.issuer, now_s).err()
     };
     assert_eq!(error(&good, NOW + 299), None);
     assert_eq!(error(&good, NOW + 300), Some(TokenError::Expired));
@@ -393,17 +393,17 @@ fn an_oauth_clients_access_token_expires_and_is_for_its_issuer() {
 
     // Tokens for an application's API are also checked for expiry and issuer.
     let token = ResourceClaims::from(good)
-        .sign(Signer::Es256(&bench.key))
+        .sign(Signer::Es256(&fixture.key))
         .unwrap();
-    let is_valid = |issuer, now_s| ResourceClaims::verify(&token, &bench.keys, &[], issuer, now_s).is_some();
-    assert!(is_valid(EXPECT.issuer, NOW + 299));
-    assert!(!is_valid(EXPECT.issuer, NOW + 300));
+    let is_valid = |issuer, now_s| ResourceClaims::verify(&token, &fixture.keys, &[], issuer, now_s).is_some();
+    assert!(is_valid(EXPECTED.issuer, NOW + 299));
+    assert!(!is_valid(EXPECTED.issuer, NOW + 300));
     assert!(!is_valid("https://other.test", NOW));
 }
 
 #[test]
-fn a_vms_token_expires_and_is_for_its_audience() {
-    let bench = bench();
+fn vm_token_checks_expiry_issuer_and_audience() {
+    let fixture = new_fixture();
     let error = |iss, aud, now_s| {
         let claims = VmClaims {
             iss,
@@ -414,17 +414,17 @@ fn a_vms_token_expires_and_is_for_its_audience() {
             project: "default",
             name: "web",
         };
-        let token = sign_for_vm(&claims, &bench.key).unwrap();
-        verify_of_vm(&token, &bench.keys, EXPECT, now_s).err()
+        let token = sign_for_vm(&claims, &fixture.key).unwrap();
+        verify_vm_token(&token, &fixture.keys, EXPECTED, now_s).err()
     };
-    assert_eq!(error(EXPECT.issuer, EXPECT.audience, NOW + 299), None);
+    assert_eq!(error(EXPECTED.issuer, EXPECTED.audience, NOW + 299), None);
     assert_eq!(
-        error(EXPECT.issuer, EXPECT.audience, NOW + 300),
+        error(EXPECTED.issuer, EXPECTED.audience, NOW + 300),
         Some(TokenError::Expired)
     );
-    assert_eq!(error(EXPECT.issuer, "other", NOW), Some(TokenError::Audience));
+    assert_eq!(error(EXPECTED.issuer, "other", NOW), Some(TokenError::Audience));
     assert_eq!(
-        error("https://other.test", EXPECT.audience, NOW),
+        error("https://other.test", EXPECTED.audience, NOW),
         Some(TokenError::Issuer)
     );
 }

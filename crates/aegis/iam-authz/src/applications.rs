@@ -20,7 +20,7 @@ impl World {
     /// application.
     pub fn put_application<'a>(&mut self, name: &str, actions: impl IntoIterator<Item = &'a String>) {
         let qualified = actions.into_iter().map(|action| format!("{name}.{action}"));
-        let actions: BTreeSet<String> = qualified.filter(|full| crate::action(full).is_none()).collect();
+        let actions: BTreeSet<String> = qualified.filter(|full_name| crate::action(full_name).is_none()).collect();
         if actions.is_empty() {
             self.policies.applications.remove(name);
         } else {
@@ -40,12 +40,12 @@ impl World {
 
     /// Returns the names of the built-in permissions, followed by those of the applications.
     pub fn action_names(&self) -> impl Iterator<Item = &str> {
-        let defined = self
+        let application_actions = self
             .policies
             .applications
             .values()
             .flat_map(|actions| actions.iter());
-        let own = ACTIONS.iter().map(|action| action.name);
-        own.chain(defined.map(String::as_str))
+        let built_in = ACTIONS.iter().map(|action| action.name);
+        built_in.chain(application_actions.map(String::as_str))
     }
 }

@@ -21,7 +21,7 @@ pub const MAX_NETWORKS: usize = 16;
 pub const MAX_TAGS: usize = 16;
 /// Maximum length of a name prefix, tag key or tag value, in bytes.
 pub const MAX_TEXT: usize = 63;
-const MINUTES_OF_DAY: u16 = 24 * 60;
+const MINUTES_PER_DAY: u16 = 24 * 60;
 
 /// Tests that must all hold. An empty condition always holds and is equivalent to no condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -98,12 +98,12 @@ impl FromStr for Network {
     fn from_str(text: &str) -> Result<Self, ConditionError> {
         // Reject host bits and IPv4-mapped addresses. A mapped network would never match, because client
         // addresses are converted to IPv4 first.
-        let is_plain = |net: &IpNet| net.addr() == net.network() && net.addr().to_canonical() == net.addr();
+        let is_canonical = |net: &IpNet| net.addr() == net.network() && net.addr().to_canonical() == net.addr();
         // Use the standard library's parser, because ipnet's accepts leading zeros, which other tools read as
         // octal.
         let parse =
             |(address, length): (&str, &str)| IpNet::new(address.parse().ok()?, length.parse().ok()?).ok();
-        let network = text.split_once('/').and_then(parse).filter(is_plain);
+        let network = text.split_once('/').and_then(parse).filter(is_canonical);
         network
             .map(Self)
             .ok_or_else(|| ConditionError::Network(text.to_owned()))
@@ -138,7 +138,7 @@ fn bits(address: IpAddr) -> u128 {
 
 /// Splits an address into its high and low halves as Cedar's signed integers. The sign bits are flipped, so
 /// that signed order equals address order.
-pub(crate) fn halves(bits: u128) -> (i64, i64) {
+pub(crate) fn ordered_halves(bits: u128) -> (i64, i64) {
     const SIGN: u64 = 1 << 63;
     let ordered = |half: u64| i64::from_ne_bytes((half ^ SIGN).to_ne_bytes());
     let low = u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
@@ -151,11 +151,11 @@ pub(crate) fn address_bits(address: IpAddr) -> u128 {
 }
 
 impl Network {
-    fn first(&self) -> u128 {
+    fn first_address(&self) -> u128 {
         bits(self.0.network())
     }
 
-    fn last(&self) -> u128 {
+    fn last_address(&self) -> u128 {
         bits(self.0.broadcast())
     }
 
@@ -165,28 +165,28 @@ impl Network {
     }
 
     /// Returns a Cedar expression that tests whether the source address is in this network.
-    fn cedar(&self) -> String {
+    fn to_cedar(&self) -> String {
         match self.0.addr() {
             IpAddr::V4(_) => format!(
                 "(context has ip4 && context.ip4 >= {} && context.ip4 <= {})",
-                self.first(),
-                self.last()
+                self.first_address(),
+                self.last_address()
             ),
             IpAddr::V6(_) => {
-                let (high_from, low_from) = halves(self.first());
-                let (high_to, low_to) = halves(self.last());
+                let (high_from, low_from) = ordered_halves(self.first_address());
+                let (high_to, low_to) = ordered_halves(self.last_address());
                 if self.0.prefix_len() <= 64 {
                     format!(
                         "(context has ip6h && context.ip6h >= {} && context.ip6h <= {})",
-                        number(high_from),
-                        number(high_to)
+                        integer_literal(high_from),
+                        integer_literal(high_to)
                     )
                 } else {
                     format!(
                         "(context has ip6h && context has ip6l && context.ip6h == {} && context.ip6l >= {} && context.ip6l <= {})",
-                        number(high_from),
-                        number(low_from),
-                        number(low_to)
+                        integer_literal(high_from),
+                        integer_literal(low_from),
+                        integer_literal(low_to)
                     )
                 }
             }
@@ -196,7 +196,7 @@ impl Network {
 
 /// Formats a Cedar integer literal. `i64::MIN` is written as a subtraction, because its magnitude does not
 /// fit in an `i64`.
-fn number(value: i64) -> String {
+fn integer_literal(value: i64) -> String {
     if value == i64::MIN {
         format!("({} - 1)", i64::MIN + 1)
     } else {
@@ -205,12 +205,12 @@ fn number(value: i64) -> String {
 }
 
 fn check_text(text: &str) -> Result<(), ConditionError> {
-    let fits = !text.is_empty()
+    let is_valid = !text.is_empty()
         && text.len() <= MAX_TEXT
         && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"._/-".contains(&byte));
-    if fits {
+    if is_valid {
         Ok(())
     } else {
         Err(ConditionError::Text(text.to_owned()))
@@ -242,7 +242,7 @@ impl Condition {
             return Err(ConditionError::Times);
         }
         if let Some(hours) = self.hours
-            && (hours.from >= hours.until || hours.until > MINUTES_OF_DAY)
+            && (hours.from >= hours.until || hours.until > MINUTES_PER_DAY)
         {
             return Err(ConditionError::Hours);
         }
@@ -293,7 +293,7 @@ impl Condition {
     }
 
     /// Returns the condition as a Cedar expression. The condition must have passed [`Self::check`].
-    pub(crate) fn cedar(&self) -> String {
+    pub(crate) fn to_cedar(&self) -> String {
         let mut tests: Vec<String> = Vec::new();
         let mut test = |text: String| tests.push(text);
         if let Some(from) = self.not_before_s {
@@ -308,8 +308,8 @@ impl Condition {
             ));
         }
         if !self.networks.is_empty() {
-            let any: Vec<String> = self.networks.iter().map(Network::cedar).collect();
-            test(format!("({})", any.join(" || ")));
+            let alternatives: Vec<String> = self.networks.iter().map(Network::to_cedar).collect();
+            test(format!("({})", alternatives.join(" || ")));
         }
         if let Some(age) = self.mfa_within_s {
             test(format!("context has mfa_age && context.mfa_age <= {age}"));
@@ -330,13 +330,13 @@ impl Condition {
         if tests.is_empty() {
             return "true".to_owned();
         }
-        let mut all = String::new();
+        let mut expression = String::new();
         for (n, test) in tests.iter().enumerate() {
-            let and = if n == 0 { "" } else { " && " };
+            let separator = if n == 0 { "" } else { " && " };
             // Writing to a String cannot fail.
-            let _written = write!(all, "{and}({test})");
+            let _written = write!(expression, "{separator}({test})");
         }
-        all
+        expression
     }
 }
 
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_break_a_policy_is_refused() {
+    fn invalid_and_unsafe_conditions_are_rejected() {
         for json in [
             r#"{"name_prefix":"a\"*"}"#,
             r#"{"name_prefix":""}"#,
@@ -374,10 +374,10 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_implies_the_wider_ones_only() {
-        let all = r#"{"not_before_s":10,"not_after_s":20,"hours":{"from":60,"until":120},"networks":["10.1.0.0/16"],
+    fn a_condition_implies_only_wider_conditions() {
+        let narrow = r#"{"not_before_s":10,"not_after_s":20,"hours":{"from":60,"until":120},"networks":["10.1.0.0/16"],
             "mfa_within_s":60,"name_prefix":"web-a","tags":{"env":"dev"}}"#;
-        let all = condition(all).unwrap();
+        let narrow = condition(narrow).unwrap();
         for (json, expected) in [
             ("{}", true),
             (r#"{"not_before_s":10}"#, true),
@@ -395,15 +395,15 @@ mod tests {
             (r#"{"tags":{"env":"prod"}}"#, false),
             (r#"{"not_tags":{"env":"prod"}}"#, false),
         ] {
-            assert_eq!(all.implies(&condition(json).unwrap()), expected, "{json}");
+            assert_eq!(narrow.implies(&condition(json).unwrap()), expected, "{json}");
         }
-        assert!(!Condition::default().implies(&all));
+        assert!(!Condition::default().implies(&narrow));
     }
 
     #[test]
     fn halves_keep_the_order_of_addresses() {
         let addresses = ["::", "::1", "7fff::", "8000::", "8000::8000:0:0:1", "ffff::"];
-        let halves: Vec<_> = addresses.map(|text| halves(bits(text.parse().unwrap()))).to_vec();
+        let halves: Vec<_> = addresses.map(|text| ordered_halves(bits(text.parse().unwrap()))).to_vec();
         assert!(halves.is_sorted(), "{halves:?}");
     }
 }

@@ -9,7 +9,7 @@ use crate::{
 
 /// A request to decide whether `subject` may perform `action` on `resource`.
 #[derive(Clone, Copy, Debug)]
-pub struct Question<'a> {
+pub struct AuthzRequest<'a> {
     pub subject: &'a Subject,
     /// A name from [`crate::ACTIONS`], or an application's permission.
     pub action: &'a str,
@@ -19,7 +19,7 @@ pub struct Question<'a> {
     pub attributes: Attributes<'a>,
 }
 
-impl<'a> Question<'a> {
+impl<'a> AuthzRequest<'a> {
     /// Creates a request without resource attributes.
     #[must_use]
     pub fn new(subject: &'a Subject, action: &'a str, resource: &'a ResourceRef, context: Context) -> Self {
@@ -43,7 +43,7 @@ pub struct Decision {
 }
 
 impl Decision {
-    pub(crate) const NOTHING_PERMITS: Self = Self {
+    pub(crate) const DEFAULT_DENY: Self = Self {
         allowed: false,
         determining: Vec::new(),
     };
@@ -59,8 +59,8 @@ pub struct Explanation {
 
 /// Decides a request. Unknown principals, resources and actions are denied.
 #[must_use]
-pub fn decide(world: &World, question: &Question<'_>) -> Decision {
-    ask(world, question, true)
+pub fn decide(world: &World, request: &AuthzRequest<'_>) -> Decision {
+    evaluate(world, request, true)
 }
 
 /// Decides a request, and also reports the permits that forbids overruled.
@@ -68,21 +68,21 @@ pub fn decide(world: &World, question: &Question<'_>) -> Decision {
 /// If the request is allowed by bindings alone, removing exactly the determining bindings denies it. If it is
 /// denied and a permit was overruled, removing exactly the determining forbids allows it.
 #[must_use]
-pub fn explain(world: &World, question: &Question<'_>) -> Explanation {
-    let decision = decide(world, question);
+pub fn explain(world: &World, request: &AuthzRequest<'_>) -> Explanation {
+    let decision = decide(world, request);
     let overruled = if decision.allowed || decision.determining.is_empty() {
         Vec::new()
     } else {
-        let bare = Question {
+        let uncapped = AuthzRequest {
             context: Context {
                 cap: None,
-                ..question.context
+                ..request.context
             },
-            ..*question
+            ..*request
         };
-        let without = ask(world, &bare, false);
-        if without.allowed {
-            without.determining
+        let without_forbids = evaluate(world, &uncapped, false);
+        if without_forbids.allowed {
+            without_forbids.determining
         } else {
             Vec::new()
         }
@@ -90,61 +90,61 @@ pub fn explain(world: &World, question: &Question<'_>) -> Explanation {
     Explanation { decision, overruled }
 }
 
-/// Evaluates a request. If `forbids` is false, deny policies and the permission boundary are ignored.
-fn ask(world: &World, question: &Question<'_>, forbids: bool) -> Decision {
-    if action(question.action).is_none() && !world.is_application_action(question.action) {
-        return Decision::NOTHING_PERMITS;
+/// Evaluates a request. If `apply_forbids` is false, deny policies and the permission boundary are ignored.
+fn evaluate(world: &World, request: &AuthzRequest<'_>, apply_forbids: bool) -> Decision {
+    if action(request.action).is_none() && !world.is_application_action(request.action) {
+        return Decision::DEFAULT_DENY;
     }
     // A group cannot be a caller.
-    if matches!(question.subject, Subject::Group(_)) {
-        return Decision::NOTHING_PERMITS;
+    if matches!(request.subject, Subject::Group(_)) {
+        return Decision::DEFAULT_DENY;
     }
-    let Some(subjects) = world.subjects_of(question.subject) else {
-        return Decision::NOTHING_PERMITS;
+    let Some(subjects) = world.subjects_of(request.subject) else {
+        return Decision::DEFAULT_DENY;
     };
-    let Some(chain) = world.chain(question.resource.node()) else {
-        return Decision::NOTHING_PERMITS;
+    let Some(chain) = world.chain(request.resource.node()) else {
+        return Decision::DEFAULT_DENY;
     };
-    let principal = question.subject.id().and_then(|id| world.principal(id));
+    let principal = request.subject.id().and_then(|id| world.principal(id));
     let caller = Caller {
         subjects: &subjects,
         disabled: principal.is_some_and(|principal| principal.disabled),
     };
     let target = Target {
-        action: question.action,
-        resource: question.resource,
+        action: request.action,
+        resource: request.resource,
         chain: &chain,
-        attributes: question.attributes,
+        attributes: request.attributes,
     };
-    let slice = slice(world, &subjects, &target, question.subject, forbids);
-    let verdict = unconditional::verdict(&caller, &target, &question.context, &slice)
-        .or_else(|| ENGINE.ask(world, &caller, &target, &question.context, &slice));
-    let cap = question.context.cap;
-    let outside = cap.is_some_and(|cap| !world.within(&cap, question.action, &chain));
-    verdict.map_or(Decision::NOTHING_PERMITS, |verdict| capped(verdict, outside))
+    let slice = build_slice(world, &subjects, &target, request.subject, apply_forbids);
+    let verdict = unconditional::verdict(&caller, &target, &request.context, &slice)
+        .or_else(|| ENGINE.evaluate_slice(world, &caller, &target, &request.context, &slice));
+    let cap = request.context.cap;
+    let exceeds_cap = cap.is_some_and(|cap| !world.cap_allows(&cap, request.action, &chain));
+    verdict.map_or(Decision::DEFAULT_DENY, |verdict| apply_token_scope(verdict, exceeds_cap))
 }
 
 /// Collects the policies that can affect this request.
-fn slice<'a>(
+fn build_slice<'a>(
     world: &'a World,
     subjects: &'a [Subject],
     target: &Target<'a>,
     subject: &Subject,
-    forbids: bool,
+    apply_forbids: bool,
 ) -> Slice<'a> {
-    let bindings: Vec<_> = world.slice(subjects, target.chain, target.action).collect();
-    let denies = if forbids && world.has_denies() {
-        world.denies_of(target.chain, target.action).collect()
+    let bindings: Vec<_> = world.bindings_granting(subjects, target.chain, target.action).collect();
+    let denies = if apply_forbids && world.has_denies() {
+        world.denies_covering(target.chain, target.action).collect()
     } else {
         Vec::new()
     };
-    let boundary = world.boundary(subject).filter(|_| forbids);
+    let boundary = world.boundary(subject).filter(|_| apply_forbids);
     let cap = subject.id().and_then(|id| world.principal(id)?.boundary);
-    let named = bindings
+    let referenced_roles = bindings
         .iter()
         .map(|entry| entry.binding.role)
         .chain(cap.map(|cap| cap.role));
-    let roles: BTreeSet<_> = named
+    let roles: BTreeSet<_> = referenced_roles
         .filter(|role| world.role_has(*role, target.action))
         .filter_map(|role| match role {
             RoleRef::BuiltIn(_) => None,
@@ -161,12 +161,12 @@ fn slice<'a>(
 
 /// Applies the token's scope like any other forbid: if the request is outside it, the request is denied and
 /// `TokenScope` is added to the determining forbids.
-fn capped(verdict: Verdict, outside: bool) -> Decision {
+fn apply_token_scope(verdict: Verdict, exceeds_cap: bool) -> Decision {
     let Verdict {
         allowed,
         mut determining,
     } = verdict;
-    if !outside {
+    if !exceeds_cap {
         return Decision { allowed, determining };
     }
     if allowed || determining.iter().any(is_permit) {
@@ -180,8 +180,8 @@ fn capped(verdict: Verdict, outside: bool) -> Decision {
     }
 }
 
-fn is_permit(by: &PolicyRef) -> bool {
-    match by {
+fn is_permit(policy: &PolicyRef) -> bool {
+    match policy {
         PolicyRef::Binding(_) => true,
         PolicyRef::Platform(name) => *name != "disabled-principal",
         PolicyRef::Deny(_) | PolicyRef::Boundary(_) | PolicyRef::TokenScope => false,
@@ -191,17 +191,17 @@ fn is_permit(by: &PolicyRef) -> bool {
 /// Whether the caller may know that the resource's scope exists. That is the case if it has any permission on
 /// the scope or a descendant. Other callers get the same response as for a scope that does not exist.
 #[must_use]
-pub fn visible(world: &World, subject: &Subject, resource: &ResourceRef, context: Context) -> bool {
-    let may = |action: &str, resource: &ResourceRef| {
-        decide(world, &Question::new(subject, action, resource, context)).allowed
+pub fn is_scope_visible(world: &World, subject: &Subject, resource: &ResourceRef, context: Context) -> bool {
+    let is_allowed = |action: &str, resource: &ResourceRef| {
+        decide(world, &AuthzRequest::new(subject, action, resource, context)).allowed
     };
     let node = resource.node();
-    let (read, here) = match node {
+    let (read_action, scope_resource) = match node {
         Node::Root => return true,
         Node::Organisation(_) | Node::Folder(_) => ("iam.organisation.get", node.as_resource()),
         Node::Project(_) => ("iam.project.get", node.as_resource()),
     };
-    if may(read, &here) {
+    if is_allowed(read_action, &scope_resource) {
         return true;
     }
     let Some(chain) = world.chain(node) else {
@@ -212,28 +212,28 @@ pub fn visible(world: &World, subject: &Subject, resource: &ResourceRef, context
     };
     // A scope is visible if any permission on it is usable, even if the role lacks the read permission or a
     // deny policy blocks that.
-    let usable =
-        |role: RoleRef, at: &ResourceRef| world.role_actions(role).into_iter().any(|one| may(one, at));
-    let mut tried = BTreeSet::new();
+    let has_usable_action =
+        |role: RoleRef, target: &ResourceRef| world.role_actions(role).into_iter().any(|action_name| is_allowed(action_name, target));
+    let mut checked_roles = BTreeSet::new();
     if world
-        .applying(&subjects, &chain)
-        .any(|entry| tried.insert(entry.binding.role) && usable(entry.binding.role, &here))
+        .applicable_bindings(&subjects, &chain)
+        .any(|entry| checked_roles.insert(entry.binding.role) && has_usable_action(entry.binding.role, &scope_resource))
     {
         return true;
     }
     !matches!(node, Node::Project(_))
         && world.bindings_of(&subjects).any(|binding| {
-            let place = binding.node;
-            let is_beneath = place != node && world.chain(place).is_some_and(|chain| chain.contains(&node));
-            is_beneath && (usable(binding.role, &place.as_resource()) || any_project(world, place, &may))
+            let scope = binding.node;
+            let is_descendant = scope != node && world.chain(scope).is_some_and(|chain| chain.contains(&node));
+            is_descendant && (has_usable_action(binding.role, &scope.as_resource()) || can_read_any_project(world, scope, &is_allowed))
         })
 }
 
-/// Whether the caller may read any project under `place`. A deny policy that blocks access to the scope
+/// Whether the caller may read any project under `scope`. A deny policy that blocks access to the scope
 /// itself need not apply to its contents.
-fn any_project(world: &World, place: Node, may: &impl Fn(&str, &ResourceRef) -> bool) -> bool {
+fn can_read_any_project(world: &World, scope: Node, is_allowed: &impl Fn(&str, &ResourceRef) -> bool) -> bool {
     world
-        .beneath(place)
+        .subtree(scope)
         .into_iter()
-        .any(|node| matches!(node, Node::Project(_)) && may("iam.project.get", &node.as_resource()))
+        .any(|node| matches!(node, Node::Project(_)) && is_allowed("iam.project.get", &node.as_resource()))
 }

@@ -16,7 +16,7 @@ use cedar_policy::{
 };
 use hearth_types::{BindingId, DenyId, PrincipalId, RoleId};
 
-use crate::condition::{address_bits, halves};
+use crate::condition::{address_bits, ordered_halves};
 use crate::policies::{BindingEntry, DenyEntry};
 use crate::{ACTIONS, Binding, Cap, Condition, Deny, Node, ResourceRef, Role, RoleRef, Subject, World};
 
@@ -145,7 +145,7 @@ pub(crate) struct Engine {
     authorizer: Authorizer,
     /// Denies everything. It replaces a forbid that fails to compile, so that the failure cannot allow a
     /// request.
-    nothing: Policy,
+    deny_all: Policy,
     /// The platform policies and the templates of the built-in roles.
     base: PolicySet,
     types: HashMap<&'static str, EntityTypeName>,
@@ -161,7 +161,7 @@ pub(crate) static ENGINE: LazyLock<Engine> = LazyLock::new(|| {
     Engine::new().expect("the built-in policies parse")
 });
 
-const TYPES: [&str; 9] = [
+const ENTITY_TYPES: [&str; 9] = [
     "User",
     "ServiceAccount",
     "Group",
@@ -195,7 +195,7 @@ pub(crate) fn compile_binding(binding: &Binding, condition: &Condition) -> Optio
         ENGINE.subject_uid(&binding.subject)?,
         binding.role,
         ENGINE.node_uid(&binding.node)?,
-        condition.cedar()
+        condition.to_cedar()
     );
     Policy::parse(Some(PolicyId::new(format!("binding/{}", binding.id))), text).ok()
 }
@@ -205,7 +205,7 @@ pub(crate) fn compile_deny(deny: &Deny) -> Policy {
     let id = || PolicyId::new(format!("deny/{}", deny.id));
     deny_text(deny)
         .and_then(|text| Policy::parse(Some(id()), text).ok())
-        .unwrap_or_else(|| ENGINE.nothing.new_id(id()))
+        .unwrap_or_else(|| ENGINE.deny_all.new_id(id()))
 }
 
 fn deny_text(deny: &Deny) -> Option<String> {
@@ -216,17 +216,17 @@ fn deny_text(deny: &Deny) -> Option<String> {
         .chain([APPLICATION_ACTION])
         .map(|name| format!("Iam::Action::\"{name}\""))
         .collect();
-    let among = |subjects: &[Subject]| -> Option<String> {
+    let principal_in = |subjects: &[Subject]| -> Option<String> {
         let uids = subjects
             .iter()
-            .map(|one| ENGINE.subject_uid(one).map(|uid| uid.to_string()))
+            .map(|subject| ENGINE.subject_uid(subject).map(|uid| uid.to_string()))
             .collect::<Option<Vec<_>>>()?;
         Some(format!("principal in [{}]", uids.join(", ")))
     };
     let when = if deny.subjects.is_empty() {
         "true".to_owned()
     } else {
-        among(&deny.subjects)?
+        principal_in(&deny.subjects)?
     };
     // A host's root shell is exempt, so that an operator can recover a cluster that has locked itself out.
     let mut unless = vec![
@@ -234,10 +234,10 @@ fn deny_text(deny: &Deny) -> Option<String> {
             .to_owned(),
     ];
     if !deny.except.is_empty() {
-        unless.push(format!("({})", among(&deny.except)?));
+        unless.push(format!("({})", principal_in(&deny.except)?));
     }
     if let Some(condition) = deny.unless.as_ref().filter(|condition| condition.check().is_ok()) {
-        unless.push(format!("({})", condition.cedar()));
+        unless.push(format!("({})", condition.to_cedar()));
     }
     Some(format!(
         "forbid(principal, action in [{}], resource in {}) when {{ {when} }} unless {{ {} }};",
@@ -252,7 +252,7 @@ pub(crate) fn compile_boundary(subject: &Subject, id: PrincipalId, cap: &Cap) ->
     let name = || PolicyId::new(format!("boundary/{id}"));
     cap_text(subject, cap)
         .and_then(|text| Policy::parse(Some(name()), text).ok())
-        .unwrap_or_else(|| ENGINE.nothing.new_id(name()))
+        .unwrap_or_else(|| ENGINE.deny_all.new_id(name()))
 }
 
 pub(crate) fn cap_text(subject: &Subject, cap: &Cap) -> Option<String> {
@@ -270,7 +270,7 @@ type BuildError = Box<dyn std::error::Error>;
 impl Engine {
     fn new() -> Result<Self, BuildError> {
         let mut types = HashMap::new();
-        for name in TYPES {
+        for name in ENTITY_TYPES {
             types.insert(name, EntityTypeName::from_str(&format!("Iam::{name}"))?);
         }
         let action_type = EntityTypeName::from_str("Iam::Action")?;
@@ -280,10 +280,10 @@ impl Engine {
             .map(|action| {
                 let mut parents: HashSet<EntityUid> = Role::ALL
                     .into_iter()
-                    .filter(|role| action.least_role <= *role)
+                    .filter(|role| action.min_role <= *role)
                     .map(|role| action_uid(&format!("role/{role}")))
                     .collect();
-                if action.everyone {
+                if action.granted_to_everyone {
                     parents.insert(action_uid("everyone"));
                 }
                 (
@@ -293,11 +293,11 @@ impl Engine {
             })
             .collect();
         let admin = HashSet::from([action_uid(&format!("role/{}", Role::Admin))]);
-        let of_applications = Entity::new_no_attrs(action_uid(APPLICATION_ACTION), admin);
-        actions.insert(APPLICATION_ACTION, of_applications);
+        let application_action = Entity::new_no_attrs(action_uid(APPLICATION_ACTION), admin);
+        actions.insert(APPLICATION_ACTION, application_action);
         Ok(Self {
             authorizer: Authorizer::new(),
-            nothing: Policy::parse(None, "forbid(principal, action, resource);")?,
+            deny_all: Policy::parse(None, "forbid(principal, action, resource);")?,
             action_type,
             base: base_policies()?,
             types,
@@ -345,7 +345,7 @@ impl Engine {
 
     /// Evaluates a request against its slice. `None` indicates a bug, such as a malformed entity, and callers
     /// treat it as a denial.
-    pub(crate) fn ask(
+    pub(crate) fn evaluate_slice(
         &self,
         world: &World,
         caller: &Caller<'_>,
@@ -360,7 +360,7 @@ impl Engine {
                 .ok()?;
         }
         for entry in &slice.bindings {
-            self.bind(&mut policies, entry)?;
+            self.add_binding(&mut policies, entry)?;
         }
         let forbids = slice.denies.iter().map(|entry| &entry.policy);
         for policy in forbids.chain(slice.boundary) {
@@ -386,17 +386,17 @@ impl Engine {
         let response = self.authorizer.is_authorized(&request, policies, entities);
         // Cedar skips a policy that fails to evaluate. Skipping a forbid could allow the request, so any
         // error denies.
-        let erred = response.diagnostics().errors().next().is_some();
+        let has_errors = response.diagnostics().errors().next().is_some();
         let mut determining: Vec<PolicyRef> =
             response.diagnostics().reason().filter_map(policy_ref).collect();
         determining.sort();
         Some(Verdict {
-            allowed: response.decision() == CedarDecision::Allow && !erred,
+            allowed: response.decision() == CedarDecision::Allow && !has_errors,
             determining,
         })
     }
 
-    pub(crate) fn bind(&self, policies: &mut PolicySet, entry: &BindingEntry) -> Option<()> {
+    pub(crate) fn add_binding(&self, policies: &mut PolicySet, entry: &BindingEntry) -> Option<()> {
         if let Some(policy) = &entry.policy {
             return policies.add(policy.clone()).ok();
         }
@@ -412,11 +412,11 @@ impl Engine {
     /// Returns the action's entity. Its parents are the built-in roles that include it, and the custom
     /// `roles`.
     pub(crate) fn action_entity(&self, action: &str, roles: &BTreeSet<RoleId>) -> Option<Entity> {
-        let known = self.action(action)?;
+        let base_entity = self.action(action)?;
         if roles.is_empty() {
-            return Some(known.clone());
+            return Some(base_entity.clone());
         }
-        let (uid, _, mut parents) = known.clone().into_inner();
+        let (uid, _, mut parents) = base_entity.clone().into_inner();
         parents.extend(roles.iter().map(|id| {
             let name = format!("role/{}", RoleRef::Custom(*id));
             EntityUid::from_type_name_and_id(self.action_type.clone(), EntityId::new(name))
@@ -458,13 +458,13 @@ impl Engine {
         let principal = self.principal_entity(subject, caller.disabled, groups)?;
         let uid = self.resource_uid(target.resource)?;
         // List all ancestors as direct parents, so that Cedar needs no intermediate entities.
-        let mut above = target
+        let mut ancestors = target
             .chain
             .iter()
             .map(|node| self.node_uid(node))
             .collect::<Option<HashSet<_>>>()?;
-        above.remove(&uid);
-        let resource = Entity::new_no_attrs(uid, above);
+        ancestors.remove(&uid);
+        let resource = Entity::new_no_attrs(uid, ancestors);
         let action = self.action_entity(target.action, roles)?;
         Entities::from_entities([principal, resource, action], None).ok()
     }
@@ -479,23 +479,23 @@ fn cedar_context(context: &Context, attributes: &Attributes<'_>) -> Option<Cedar
             AuthenticatedBy::Certificate => "certificate",
         }),
     )];
-    let mut number =
+    let mut push_number =
         |name: &'static str, value: i64| pairs.push((name, RestrictedExpression::new_long(value)));
     if let Some(time) = context.time_s.and_then(|time| i64::try_from(time).ok()) {
-        number("time", time);
-        number("minute", time / 60 % (24 * 60));
+        push_number("time", time);
+        push_number("minute", time / 60 % (24 * 60));
     }
     if let Some(age) = context.mfa_age_s.and_then(|age| i64::try_from(age).ok()) {
-        number("mfa_age", age);
+        push_number("mfa_age", age);
     }
     if let Some(source) = context.source.map(|source| source.to_canonical()) {
         let bits = address_bits(source);
         if source.is_ipv4() {
-            number("ip4", i64::try_from(bits).ok()?);
+            push_number("ip4", i64::try_from(bits).ok()?);
         } else {
-            let (high, low) = halves(bits);
-            number("ip6h", high);
-            number("ip6l", low);
+            let (high, low) = ordered_halves(bits);
+            push_number("ip6h", high);
+            push_number("ip6l", low);
         }
     }
     if let Some(name) = attributes.name {
@@ -532,8 +532,8 @@ fn policy_ref(id: &PolicyId) -> Option<PolicyRef> {
         ("scope", _) => Some(PolicyRef::TokenScope),
         ("platform", name) => PLATFORM_POLICIES
             .iter()
-            .find(|(known, _)| *known == name)
-            .map(|(known, _)| PolicyRef::Platform(known)),
+            .find(|(policy_name, _)| *policy_name == name)
+            .map(|(policy_name, _)| PolicyRef::Platform(policy_name)),
         _ => None,
     }
 }

@@ -12,8 +12,8 @@
 //! # Entry points
 //! - [`World`]: the entity graph and its policies, updated one record at a time.
 //! - [`decide`] and [`explain`]: evaluate a request.
-//! - [`needs`] and [`no_gain`]: the two checks that a [`Change`] must pass.
-//! - [`who_can`] and the other searches.
+//! - [`permissions_for_change`] and [`check_no_escalation`]: the two checks that a [`Change`] must pass.
+//! - [`allowed_subjects`] and the other searches.
 //! - [`ACTIONS`]: every built-in permission.
 //!
 //! # Invariants
@@ -42,12 +42,12 @@ pub use actions::{ACTIONS, Action, Role, RoleError, action};
 pub use applications::is_service_name;
 pub use change::Change;
 pub use condition::{Condition, ConditionError, Hours, MAX_NETWORKS, MAX_TAGS, MAX_TEXT, Network};
-pub use decide::{Decision, Explanation, Question, decide, explain, visible};
+pub use decide::{Decision, Explanation, AuthzRequest, decide, explain, is_scope_visible};
 pub use engine::{Attributes, AuthenticatedBy, Context, PLATFORM_POLICIES, PolicyRef, SCHEMA};
-pub use guard::{Asker, Refusal, holds_outright, needs, no_gain, refuse_stronger};
+pub use guard::{ChangeRequester, ChangeRefusal, require_unconditional_permission, permissions_for_change, check_no_escalation, require_permissions_of};
 pub use model::{
     Binding, Cap, CapError, CustomRole, Deny, Folder, Group, Node, NodeError, Organisation, Principal,
     PrincipalKind, Project, ResourceRef, RoleRef, RoleRefError, Subject,
 };
-pub use search::{Access, MAX_DIFFERENCES, difference, on_which, what_can, who_can};
-pub use world::{GraphError, MAX_FOLDER_DEPTH, MAX_GROUP_DEPTH, MAX_GROUPS_OF_ONE, World};
+pub use search::{AccessChange, MAX_DIFFERENCES, access_changes, allowed_scopes, allowed_actions, allowed_subjects};
+pub use world::{GraphError, MAX_FOLDER_DEPTH, MAX_GROUP_DEPTH, MAX_GROUPS_PER_PRINCIPAL, World};

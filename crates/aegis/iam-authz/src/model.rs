@@ -153,7 +153,7 @@ impl FromStr for Node {
     type Err = NodeError;
 
     fn from_str(text: &str) -> Result<Self, NodeError> {
-        let wrong = || NodeError(text.to_owned());
+        let invalid = || NodeError(text.to_owned());
         let node = match text.split_once('/') {
             None if text == "root" => Some(Self::Root),
             Some(("organisation", id)) => id.parse().ok().map(Self::Organisation),
@@ -161,7 +161,7 @@ impl FromStr for Node {
             Some(("project", id)) => id.parse().ok().map(Self::Project),
             _ => None,
         };
-        node.ok_or_else(wrong)
+        node.ok_or_else(invalid)
     }
 }
 
@@ -242,10 +242,10 @@ impl FromStr for RoleRef {
     type Err = RoleRefError;
 
     fn from_str(text: &str) -> Result<Self, RoleRefError> {
-        let wrong = || RoleRefError(text.to_owned());
+        let invalid = || RoleRefError(text.to_owned());
         match text.strip_prefix("custom/") {
-            Some(id) => id.parse().map(Self::Custom).map_err(|_| wrong()),
-            None => text.parse().map(Self::BuiltIn).map_err(|_| wrong()),
+            Some(id) => id.parse().map(Self::Custom).map_err(|_| invalid()),
+            None => text.parse().map(Self::BuiltIn).map_err(|_| invalid()),
         }
     }
 }
@@ -357,8 +357,8 @@ impl Deny {
     /// Whether the policy applies to a caller, ignoring `unless`. `subjects` is the caller and all groups
     /// that it belongs to.
     #[must_use]
-    pub fn hits(&self, subjects: &[Subject]) -> bool {
-        let among = |list: &[Subject]| list.iter().any(|one| subjects.contains(one));
-        (self.subjects.is_empty() || among(&self.subjects)) && !among(&self.except)
+    pub fn applies_to(&self, subjects: &[Subject]) -> bool {
+        let matches_any = |list: &[Subject]| list.iter().any(|subject| subjects.contains(subject));
+        (self.subjects.is_empty() || matches_any(&self.subjects)) && !matches_any(&self.except)
     }
 }

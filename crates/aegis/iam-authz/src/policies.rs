@@ -19,9 +19,9 @@ pub(crate) struct Policies {
     bindings: BTreeMap<BindingId, Arc<BindingEntry>>,
     /// Binding IDs by subject, then by scope. A caller without bindings costs one lookup for itself and one
     /// per group.
-    index: HashMap<Subject, BTreeMap<Node, BTreeSet<BindingId>>>,
+    bindings_by_subject: HashMap<Subject, BTreeMap<Node, BTreeSet<BindingId>>>,
     denies: BTreeMap<DenyId, Arc<DenyEntry>>,
-    denies_on: HashMap<Node, BTreeSet<DenyId>>,
+    denies_by_scope: HashMap<Node, BTreeSet<DenyId>>,
     /// Fully qualified permission names, by the application that defines them.
     pub(crate) applications: BTreeMap<String, Arc<BTreeSet<String>>>,
 }
@@ -74,7 +74,7 @@ impl World {
             },
         };
         self.policies
-            .index
+            .bindings_by_subject
             .entry(binding.subject.clone())
             .or_default()
             .entry(binding.node)
@@ -89,17 +89,17 @@ impl World {
         let Some(old) = self.policies.bindings.remove(&id) else {
             return;
         };
-        let Some(places) = self.policies.index.get_mut(&old.binding.subject) else {
+        let Some(by_scope) = self.policies.bindings_by_subject.get_mut(&old.binding.subject) else {
             return;
         };
-        if let Some(ids) = places.get_mut(&old.binding.node) {
+        if let Some(ids) = by_scope.get_mut(&old.binding.node) {
             ids.remove(&id);
             if ids.is_empty() {
-                places.remove(&old.binding.node);
+                by_scope.remove(&old.binding.node);
             }
         }
-        if places.is_empty() {
-            self.policies.index.remove(&old.binding.subject);
+        if by_scope.is_empty() {
+            self.policies.bindings_by_subject.remove(&old.binding.subject);
         }
     }
 
@@ -109,7 +109,7 @@ impl World {
         self.remove_deny(deny.id);
         let policy = engine::compile_deny(&deny);
         self.policies
-            .denies_on
+            .denies_by_scope
             .entry(deny.node)
             .or_default()
             .insert(deny.id);
@@ -122,48 +122,48 @@ impl World {
         let Some(old) = self.policies.denies.remove(&id) else {
             return;
         };
-        if let Some(ids) = self.policies.denies_on.get_mut(&old.deny.node) {
+        if let Some(ids) = self.policies.denies_by_scope.get_mut(&old.deny.node) {
             ids.remove(&id);
             if ids.is_empty() {
-                self.policies.denies_on.remove(&old.deny.node);
+                self.policies.denies_by_scope.remove(&old.deny.node);
             }
         }
     }
 
     /// Returns the bindings of any of `subjects` on any of `nodes` whose role includes `action`.
-    pub(crate) fn slice<'a>(
+    pub(crate) fn bindings_granting<'a>(
         &'a self,
         subjects: &'a [Subject],
         nodes: &'a [Node],
         action: &'a str,
     ) -> impl Iterator<Item = &'a Arc<BindingEntry>> + 'a {
-        self.applying(subjects, nodes)
+        self.applicable_bindings(subjects, nodes)
             .filter(move |entry| self.role_has(entry.binding.role, action))
     }
 
     /// Returns the bindings of any of `subjects` on any of `nodes`, regardless of their role.
-    pub(crate) fn applying<'a>(
+    pub(crate) fn applicable_bindings<'a>(
         &'a self,
         subjects: &'a [Subject],
         nodes: &'a [Node],
     ) -> impl Iterator<Item = &'a Arc<BindingEntry>> + 'a {
         subjects
             .iter()
-            .filter_map(|subject| self.policies.index.get(subject))
-            .flat_map(move |places| nodes.iter().filter_map(|node| places.get(node)))
+            .filter_map(|subject| self.policies.bindings_by_subject.get(subject))
+            .flat_map(move |by_scope| nodes.iter().filter_map(|node| by_scope.get(node)))
             .flatten()
             .filter_map(|id| self.policies.bindings.get(id))
     }
 
     /// Returns the deny policies on any of `nodes` that cover `action`.
-    pub(crate) fn denies_of<'a>(
+    pub(crate) fn denies_covering<'a>(
         &'a self,
         nodes: &'a [Node],
         action: &'a str,
     ) -> impl Iterator<Item = &'a Arc<DenyEntry>> + 'a {
         nodes
             .iter()
-            .filter_map(|node| self.policies.denies_on.get(node))
+            .filter_map(|node| self.policies.denies_by_scope.get(node))
             .flatten()
             .filter_map(|id| self.policies.denies.get(id))
             .filter(move |entry| entry.deny.covers(action))
@@ -188,7 +188,7 @@ impl World {
     pub fn role_has(&self, role: RoleRef, name: &str) -> bool {
         match role {
             RoleRef::BuiltIn(role) => match action(name) {
-                Some(action) => action.least_role <= role,
+                Some(action) => action.min_role <= role,
                 None => role == Role::Admin && self.is_application_action(name),
             },
             RoleRef::Custom(id) => self.role(id).is_some_and(|role| {
@@ -205,15 +205,15 @@ impl World {
             RoleRef::BuiltIn(Role::Admin) => self.action_names().collect(),
             RoleRef::BuiltIn(role) => role.actions().map(|action| action.name).collect(),
             RoleRef::Custom(id) => self.role(id).map_or_else(Vec::new, |role| {
-                let of_applications = role.application_actions.iter().map(String::as_str);
-                let defined = of_applications.filter(|name| self.is_application_action(name));
+                let application_actions = role.application_actions.iter().map(String::as_str);
+                let defined = application_actions.filter(|name| self.is_application_action(name));
                 defined.chain(role.actions.iter().map(|name| &**name)).collect()
             }),
         }
     }
 
     /// Returns whether `cap` allows `action` on the scope whose ancestor chain is `chain`.
-    pub(crate) fn within(&self, cap: &Cap, action: &str, chain: &[Node]) -> bool {
+    pub(crate) fn cap_allows(&self, cap: &Cap, action: &str, chain: &[Node]) -> bool {
         chain.contains(&cap.node) && self.role_has(cap.role, action)
     }
 
@@ -246,7 +246,7 @@ impl World {
     pub fn bindings_of<'a>(&'a self, subjects: &'a [Subject]) -> impl Iterator<Item = &'a Binding> + 'a {
         subjects
             .iter()
-            .filter_map(|subject| self.policies.index.get(subject))
+            .filter_map(|subject| self.policies.bindings_by_subject.get(subject))
             .flat_map(BTreeMap::values)
             .flatten()
             .filter_map(|id| self.binding(*id))
@@ -271,13 +271,13 @@ impl World {
 #[cfg(test)]
 impl World {
     /// Adds a binding whose condition raises a Cedar evaluation error. No user-written condition can do that.
-    pub(crate) fn put_erring_binding(&mut self, mut binding: Binding) {
+    pub(crate) fn put_failing_binding(&mut self, mut binding: Binding) {
         binding.condition = Some(crate::Condition::default());
         let id = binding.id;
         self.put_binding(binding);
         if let Some(entry) = self.policies.bindings.get_mut(&id) {
             let text = entry.policy.as_ref().map(ToString::to_string).unwrap_or_default();
-            let policy = erring(&text, &format!("binding/{id}"));
+            let policy = with_failing_condition(&text, &format!("binding/{id}"));
             *entry = Arc::new(BindingEntry {
                 binding: entry.binding.clone(),
                 policy,
@@ -286,13 +286,13 @@ impl World {
     }
 
     /// Adds a deny policy whose condition raises a Cedar evaluation error.
-    pub(crate) fn put_erring_deny(&mut self, mut deny: Deny) {
+    pub(crate) fn put_failing_deny(&mut self, mut deny: Deny) {
         deny.unless = Some(crate::Condition::default());
         let id = deny.id;
         self.put_deny(deny);
         if let Some(entry) = self.policies.denies.get_mut(&id) {
             let text = entry.policy.to_string();
-            if let Some(policy) = erring(&text, &format!("deny/{id}")) {
+            if let Some(policy) = with_failing_condition(&text, &format!("deny/{id}")) {
                 *entry = Arc::new(DenyEntry {
                     deny: entry.deny.clone(),
                     policy,
@@ -304,7 +304,7 @@ impl World {
 
 /// Appends a clause that reads a missing context attribute to the policy `text`, so that evaluating it fails.
 #[cfg(test)]
-fn erring(text: &str, id: &str) -> Option<Policy> {
+fn with_failing_condition(text: &str, id: &str) -> Option<Policy> {
     let text = text.trim_end().trim_end_matches(';');
     let text = format!("{text} when {{ context.nothing == 1 }};");
     Policy::parse(Some(cedar_policy::PolicyId::new(id)), text).ok()

@@ -8,20 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::world::subject_of;
 use crate::{
-    Attributes, AuthenticatedBy, Binding, Change, Context, Deny, Node, Question, ResourceRef, Subject, World,
+    Attributes, AuthenticatedBy, Binding, Change, Context, Deny, Node, AuthzRequest, ResourceRef, Subject, World,
     action, decide,
 };
 
 /// Maximum number of differences that a dry run returns.
 pub const MAX_DIFFERENCES: usize = 1000;
 /// Maximum number of decisions that a dry run evaluates in each of the two worlds.
-const MAX_QUESTIONS: usize = 100_000;
+const MAX_DRY_RUN_DECISIONS: usize = 100_000;
 /// Workload path of a root shell on a cluster node, the break-glass identity.
 pub(crate) const ROOT_SHELL: &str = "operator/root";
 
 /// An authorization decision that a change reverses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Access {
+pub struct AccessChange {
     pub subject: Subject,
     pub action: String,
     pub node: Node,
@@ -31,7 +31,7 @@ pub struct Access {
 
 /// Returns `context` with the authentication method that `subject` would use, instead of that of the
 /// searching caller: a certificate for a workload, otherwise a token.
-fn as_it_would_come(subject: &Subject, context: Context) -> Context {
+fn context_for_subject(subject: &Subject, context: Context) -> Context {
     let authenticated_by = match subject {
         Subject::Workload(_) => AuthenticatedBy::Certificate,
         Subject::User(_) | Subject::ServiceAccount(_) | Subject::Group(_) => AuthenticatedBy::Token,
@@ -42,7 +42,7 @@ fn as_it_would_come(subject: &Subject, context: Context) -> Context {
     }
 }
 
-fn may(
+fn is_allowed(
     world: &World,
     subject: &Subject,
     action: &str,
@@ -50,18 +50,18 @@ fn may(
     context: Context,
     attributes: Attributes<'_>,
 ) -> bool {
-    let question = Question {
+    let request = AuthzRequest {
         subject,
         action,
         resource,
-        context: as_it_would_come(subject, context),
+        context: context_for_subject(subject, context),
         attributes,
     };
-    decide(world, &question).allowed
+    decide(world, &request).allowed
 }
 
 /// Returns all users and service accounts, the workloads that have a binding, and the root shell.
-fn everybody(world: &World) -> BTreeSet<Subject> {
+fn all_subjects(world: &World) -> BTreeSet<Subject> {
     let principals = world
         .principals()
         .map(|(id, principal)| subject_of(principal, id));
@@ -77,9 +77,9 @@ fn everybody(world: &World) -> BTreeSet<Subject> {
 /// Returns the subjects that may perform the action on `resource`. Workloads are only considered if they have
 /// a binding or are the root shell.
 #[must_use]
-pub fn who_can(
+pub fn allowed_subjects(
     world: &World,
-    name: &str,
+    action_name: &str,
     resource: &ResourceRef,
     context: Context,
     attributes: Attributes<'_>,
@@ -87,13 +87,13 @@ pub fn who_can(
     let Some(chain) = world.chain(resource.node()) else {
         return BTreeSet::new();
     };
-    let candidates = if action(name).is_some_and(|action| action.everyone) {
-        everybody(world)
+    let candidates = if action(action_name).is_some_and(|action| action.granted_to_everyone) {
+        all_subjects(world)
     } else {
-        let bound = world
+        let granting_bindings = world
             .bindings()
-            .filter(|binding| chain.contains(&binding.node) && world.role_has(binding.role, name));
-        let mut candidates: BTreeSet<Subject> = bound
+            .filter(|binding| chain.contains(&binding.node) && world.role_has(binding.role, action_name));
+        let mut candidates: BTreeSet<Subject> = granting_bindings
             .flat_map(|binding| world.members_of(&binding.subject))
             .collect();
         candidates.insert(Subject::Workload(ROOT_SHELL.to_owned()));
@@ -101,13 +101,13 @@ pub fn who_can(
     };
     candidates
         .into_iter()
-        .filter(|subject| may(world, subject, name, resource, context, attributes))
+        .filter(|subject| is_allowed(world, subject, action_name, resource, context, attributes))
         .collect()
 }
 
 /// Returns the actions that `subject` may perform on `resource`.
 #[must_use]
-pub fn what_can<'a>(
+pub fn allowed_actions<'a>(
     world: &'a World,
     subject: &Subject,
     resource: &ResourceRef,
@@ -116,66 +116,66 @@ pub fn what_can<'a>(
 ) -> Vec<&'a str> {
     world
         .action_names()
-        .filter(|name| may(world, subject, name, resource, context, attributes))
+        .filter(|action_name| is_allowed(world, subject, action_name, resource, context, attributes))
         .collect()
 }
 
 /// Returns the scopes in which `subject` may perform the action.
 #[must_use]
-pub fn on_which(world: &World, subject: &Subject, name: &str, context: Context) -> Vec<Node> {
+pub fn allowed_scopes(world: &World, subject: &Subject, action_name: &str, context: Context) -> Vec<Node> {
     let Some(subjects) = world.subjects_of(subject) else {
         return Vec::new();
     };
-    let everywhere = action(name).is_some_and(|action| action.everyone)
+    let needs_no_binding = action(action_name).is_some_and(|action| action.granted_to_everyone)
         || *subject == Subject::Workload(ROOT_SHELL.to_owned());
-    let bound: BTreeSet<Node> = world
+    let bound_scopes: BTreeSet<Node> = world
         .bindings_of(&subjects)
-        .filter(|binding| world.role_has(binding.role, name))
+        .filter(|binding| world.role_has(binding.role, action_name))
         .map(|binding| binding.node)
         .collect();
-    let is_possible = |node: &Node| {
-        everywhere
+    let is_candidate = |node: &Node| {
+        needs_no_binding
             || world
                 .chain(*node)
-                .is_some_and(|chain| chain.iter().any(|above| bound.contains(above)))
+                .is_some_and(|chain| chain.iter().any(|ancestor| bound_scopes.contains(ancestor)))
     };
     let attributes = Attributes::default();
     world
         .nodes()
-        .filter(is_possible)
-        .filter(|node| may(world, subject, name, &node.as_resource(), context, attributes))
+        .filter(is_candidate)
+        .filter(|node| is_allowed(world, subject, action_name, &node.as_resource(), context, attributes))
         .collect()
 }
 
 /// Returns the sorted decisions that differ between `before` and `after`, and whether that list is complete.
-/// The search stops at [`MAX_DIFFERENCES`] results or `MAX_QUESTIONS` evaluated decisions.
+/// The search stops at [`MAX_DIFFERENCES`] results or `MAX_DRY_RUN_DECISIONS` evaluated decisions.
 #[must_use]
-pub fn difference(
+pub fn access_changes(
     before: &World,
     after: &World,
     changes: &[Change],
     context: Context,
-) -> (Vec<Access>, bool) {
-    let mut reach = Reach::default();
+) -> (Vec<AccessChange>, bool) {
+    let mut affected = AffectedPairs::default();
     for change in changes {
-        reach.of_change(before, change);
-        reach.of_change(after, change);
+        affected.add_change(before, change);
+        affected.add_change(after, change);
     }
-    let mut found = Vec::new();
-    let mut asked = 0;
-    for (node, who) in &reach.pairs {
+    let mut differences = Vec::new();
+    let mut evaluated_count = 0;
+    for (node, subjects) in &affected.subjects_by_scope {
         let resource = node.as_resource();
-        for subject in who {
+        for subject in subjects {
             for action in after.action_names() {
-                if asked == MAX_QUESTIONS || found.len() == MAX_DIFFERENCES {
-                    found.sort();
-                    return (found, false);
+                if evaluated_count == MAX_DRY_RUN_DECISIONS || differences.len() == MAX_DIFFERENCES {
+                    differences.sort();
+                    return (differences, false);
                 }
-                asked += 1;
-                let ask = |world| may(world, subject, action, &resource, context, Attributes::default());
-                let allowed = ask(after);
-                if ask(before) != allowed {
-                    found.push(Access {
+                evaluated_count += 1;
+                let is_allowed_in = |world| is_allowed(world, subject, action, &resource, context, Attributes::default());
+                let allowed = is_allowed_in(after);
+                if is_allowed_in(before) != allowed {
+                    differences.push(AccessChange {
                         subject: subject.clone(),
                         action: action.to_owned(),
                         node: *node,
@@ -185,25 +185,25 @@ pub fn difference(
             }
         }
     }
-    found.sort();
-    (found, true)
+    differences.sort();
+    (differences, true)
 }
 
 /// The scopes and subjects whose decisions a set of changes can affect.
 #[derive(Default)]
-struct Reach {
-    pairs: BTreeMap<Node, BTreeSet<Subject>>,
+struct AffectedPairs {
+    subjects_by_scope: BTreeMap<Node, BTreeSet<Subject>>,
 }
 
-impl Reach {
+impl AffectedPairs {
     /// Marks the given subjects as affected in `node` and in all its descendants.
-    fn add(&mut self, world: &World, node: Node, who: &BTreeSet<Subject>) {
-        for one in world.beneath(node) {
-            self.pairs.entry(one).or_default().extend(who.iter().cloned());
+    fn add(&mut self, world: &World, node: Node, subjects: &BTreeSet<Subject>) {
+        for scope in world.subtree(node) {
+            self.subjects_by_scope.entry(scope).or_default().extend(subjects.iter().cloned());
         }
     }
 
-    fn of_change(&mut self, world: &World, change: &Change) {
+    fn add_change(&mut self, world: &World, change: &Change) {
         match change {
             Change::PutBinding(Binding { id, .. }) | Change::RemoveBinding(id) => {
                 if let Some(binding) = world.binding(*id) {
@@ -212,7 +212,7 @@ impl Reach {
             }
             Change::PutDeny(Deny { id, .. }) | Change::RemoveDeny(id) => {
                 if let Some(deny) = world.deny(*id) {
-                    self.add(world, deny.node, &everybody(world));
+                    self.add(world, deny.node, &all_subjects(world));
                 }
             }
             Change::PutGroup(id, _) | Change::RemoveGroup(id) => {
@@ -224,16 +224,16 @@ impl Reach {
                 }
             }
             Change::PutFolder(id, _) | Change::RemoveFolder(id) => {
-                self.add(world, Node::Folder(*id), &everybody(world));
+                self.add(world, Node::Folder(*id), &all_subjects(world));
             }
             Change::PutProject(id, _) | Change::RemoveProject(id) => {
-                self.add(world, Node::Project(*id), &everybody(world));
+                self.add(world, Node::Project(*id), &all_subjects(world));
             }
             Change::PutOrganisation(id, _) | Change::RemoveOrganisation(id) => {
-                self.add(world, Node::Organisation(*id), &everybody(world));
+                self.add(world, Node::Organisation(*id), &all_subjects(world));
             }
             Change::PutRole(..) | Change::RemoveRole(_) => {
-                self.add(world, Node::Root, &everybody(world));
+                self.add(world, Node::Root, &all_subjects(world));
             }
         }
     }

@@ -18,7 +18,7 @@ pub(crate) fn verdict(
     }
     let bindings = slice.bindings.iter().map(|entry| entry.binding.id);
     let mut determining: Vec<PolicyRef> = bindings.map(PolicyRef::Binding).collect();
-    if action(target.action).is_some_and(|action| action.everyone) {
+    if action(target.action).is_some_and(|action| action.granted_to_everyone) {
         determining.push(PolicyRef::Platform(EVERYONE_SIGNED_IN));
     }
     let is_operator =

@@ -18,7 +18,7 @@ use crate::{Folder, Group, Node, Organisation, Principal, PrincipalKind, Project
 pub const MAX_GROUP_DEPTH: usize = 8;
 /// Maximum number of groups that a principal may belong to, directly or transitively. All requests of a
 /// principal above this limit are denied.
-pub const MAX_GROUPS_OF_ONE: usize = 256;
+pub const MAX_GROUPS_PER_PRINCIPAL: usize = 256;
 /// Maximum nesting depth of folders.
 pub const MAX_FOLDER_DEPTH: usize = 16;
 
@@ -29,9 +29,9 @@ pub enum GraphError {
     #[error("group `{0}` would contain itself")]
     Cycle(Name),
     /// Groups would nest deeper than [`MAX_GROUP_DEPTH`], or a member would belong to more than
-    /// [`MAX_GROUPS_OF_ONE`] groups.
+    /// [`MAX_GROUPS_PER_PRINCIPAL`] groups.
     #[error(
-        "group `{0}` would nest deeper than {MAX_GROUP_DEPTH} or put a member into more than {MAX_GROUPS_OF_ONE} groups"
+        "group `{0}` would nest deeper than {MAX_GROUP_DEPTH} or put a member into more than {MAX_GROUPS_PER_PRINCIPAL} groups"
     )]
     TooDeep(Name),
     /// The new parent is the folder itself or a descendant, does not exist, cannot hold folders, or is in
@@ -39,7 +39,7 @@ pub enum GraphError {
     #[error(
         "the folder `{0}` cannot be moved into itself, into one of its subfolders or to another organisation"
     )]
-    Place(Name),
+    InvalidParent(Name),
     /// Folders would nest deeper than [`MAX_FOLDER_DEPTH`].
     #[error("the folder `{0}` would nest deeper than {MAX_FOLDER_DEPTH} folders")]
     FolderDepth(Name),
@@ -52,7 +52,7 @@ pub struct World {
     principals: imbl::HashMap<PrincipalId, Arc<Principal>>,
     groups: imbl::HashMap<PrincipalId, Arc<Group>>,
     /// Reverse index of `groups`: the groups that list each subject as a direct member.
-    groups_of: imbl::HashMap<Subject, BTreeSet<PrincipalId>>,
+    groups_by_member: imbl::HashMap<Subject, BTreeSet<PrincipalId>>,
     organisations: BTreeMap<OrganisationId, Arc<Organisation>>,
     folders: BTreeMap<FolderId, Arc<Folder>>,
     projects: BTreeMap<ProjectId, Arc<Project>>,
@@ -95,7 +95,7 @@ impl World {
     pub fn put_group(&mut self, id: PrincipalId, group: Group) {
         self.remove_group(id);
         for member in &group.members {
-            self.groups_of.entry(member.clone()).or_default().insert(id);
+            self.groups_by_member.entry(member.clone()).or_default().insert(id);
         }
         self.groups.insert(id, Arc::new(group));
     }
@@ -105,10 +105,10 @@ impl World {
             return;
         };
         for member in &old.members {
-            if let Some(groups) = self.groups_of.get_mut(member) {
+            if let Some(groups) = self.groups_by_member.get_mut(member) {
                 groups.remove(&id);
                 if groups.is_empty() {
-                    self.groups_of.remove(member);
+                    self.groups_by_member.remove(member);
                 }
             }
         }
@@ -121,26 +121,26 @@ impl World {
     ///
     /// Returns [`GraphError::Cycle`] or [`GraphError::TooDeep`] with the group's name.
     pub fn check_group(&self, id: PrincipalId, group: &Group) -> Result<(), GraphError> {
-        let mut next = self.clone();
-        next.put_group(id, group.clone());
-        if next
-            .above(&Subject::Group(id))
-            .is_some_and(|above| above.contains(&id))
+        let mut updated = self.clone();
+        updated.put_group(id, group.clone());
+        if updated
+            .ancestor_groups(&Subject::Group(id))
+            .is_some_and(|ancestors| ancestors.contains(&id))
         {
             return Err(GraphError::Cycle(group.name.clone()));
         }
         // Only the new members and their transitive members gain groups, so only they need checking.
         let is_new = |member: &&Subject| self.direct_groups(member).all(|parent| parent != id);
-        let mut open: Vec<&Subject> = group.members.iter().filter(is_new).collect();
-        let mut seen = BTreeSet::new();
-        while let Some(member) = open.pop() {
-            if next.above(member).is_none() {
+        let mut pending: Vec<&Subject> = group.members.iter().filter(is_new).collect();
+        let mut visited = BTreeSet::new();
+        while let Some(member) = pending.pop() {
+            if updated.ancestor_groups(member).is_none() {
                 return Err(GraphError::TooDeep(group.name.clone()));
             }
-            if let Subject::Group(below) = member
-                && seen.insert(below)
+            if let Subject::Group(subgroup) = member
+                && visited.insert(subgroup)
             {
-                open.extend(next.group(*below).into_iter().flat_map(|below| &below.members));
+                pending.extend(updated.group(*subgroup).into_iter().flat_map(|subgroup| &subgroup.members));
             }
         }
         Ok(())
@@ -148,15 +148,15 @@ impl World {
 
     /// Returns the groups that `subject` belongs to, directly or transitively, or `None` if their depth or
     /// number exceeds the limit.
-    fn above(&self, subject: &Subject) -> Option<BTreeSet<PrincipalId>> {
-        let mut found = BTreeSet::new();
-        let mut layer: BTreeSet<PrincipalId> = self.groups_of.get(subject).cloned().unwrap_or_default();
+    fn ancestor_groups(&self, subject: &Subject) -> Option<BTreeSet<PrincipalId>> {
+        let mut ancestors = BTreeSet::new();
+        let mut layer: BTreeSet<PrincipalId> = self.groups_by_member.get(subject).cloned().unwrap_or_default();
         for _ in 0..MAX_GROUP_DEPTH {
-            let mut next = BTreeSet::new();
+            let mut next_layer = BTreeSet::new();
             for id in layer {
-                if found.insert(id) {
-                    next.extend(
-                        self.groups_of
+                if ancestors.insert(id) {
+                    next_layer.extend(
+                        self.groups_by_member
                             .get(&Subject::Group(id))
                             .into_iter()
                             .flatten()
@@ -164,15 +164,15 @@ impl World {
                     );
                 }
             }
-            if found.len() > MAX_GROUPS_OF_ONE {
+            if ancestors.len() > MAX_GROUPS_PER_PRINCIPAL {
                 return None;
             }
-            if next.is_empty() {
-                return Some(found);
+            if next_layer.is_empty() {
+                return Some(ancestors);
             }
-            layer = next;
+            layer = next_layer;
         }
-        layer.is_subset(&found).then_some(found)
+        layer.is_subset(&ancestors).then_some(ancestors)
     }
 
     /// Returns `subject` followed by all groups that it belongs to, or `None` if it does not exist or exceeds
@@ -194,11 +194,11 @@ impl World {
         if !exists {
             return None;
         }
-        let above = self.above(subject)?;
-        let mut all = Vec::with_capacity(above.len() + 1);
-        all.push(subject.clone());
-        all.extend(above.into_iter().map(Subject::Group));
-        Some(all)
+        let groups = self.ancestor_groups(subject)?;
+        let mut subjects = Vec::with_capacity(groups.len() + 1);
+        subjects.push(subject.clone());
+        subjects.extend(groups.into_iter().map(Subject::Group));
+        Some(subjects)
     }
 
     /// Adds or replaces an organisation.
@@ -220,31 +220,31 @@ impl World {
     ///
     /// # Errors
     ///
-    /// Returns [`GraphError::Place`] or [`GraphError::FolderDepth`] with the folder's name.
+    /// Returns [`GraphError::InvalidParent`] or [`GraphError::FolderDepth`] with the folder's name.
     pub fn check_folder(&self, id: FolderId, folder: &Folder) -> Result<(), GraphError> {
-        let wrong = || GraphError::Place(folder.name.clone());
+        let invalid_parent = || GraphError::InvalidParent(folder.name.clone());
         if !matches!(folder.parent, Node::Organisation(_) | Node::Folder(_)) {
-            return Err(wrong());
+            return Err(invalid_parent());
         }
-        let chain = self.chain(folder.parent).ok_or_else(wrong)?;
+        let chain = self.chain(folder.parent).ok_or_else(invalid_parent)?;
         if chain.contains(&Node::Folder(id)) {
-            return Err(wrong());
+            return Err(invalid_parent());
         }
-        if let Some(old) = self.chain(Node::Folder(id))
-            && organisation_in(&old) != organisation_in(&chain)
+        if let Some(old_chain) = self.chain(Node::Folder(id))
+            && organisation_in(&old_chain) != organisation_in(&chain)
         {
-            return Err(wrong());
+            return Err(invalid_parent());
         }
         // Subfolders move with the folder and must stay within the depth limit too.
-        let above = chain
+        let parent_depth = chain
             .iter()
             .filter(|node| matches!(node, Node::Folder(_)))
             .count();
-        let below = self.folders.keys().filter_map(|other| {
+        let subfolder_depths = self.folders.keys().filter_map(|other| {
             let chain = self.chain(Node::Folder(*other))?;
             chain.iter().position(|node| *node == Node::Folder(id))
         });
-        if above + below.max().unwrap_or(0) + 1 > MAX_FOLDER_DEPTH {
+        if parent_depth + subfolder_depths.max().unwrap_or(0) + 1 > MAX_FOLDER_DEPTH {
             return Err(GraphError::FolderDepth(folder.name.clone()));
         }
         Ok(())
@@ -274,11 +274,11 @@ impl World {
     #[must_use]
     pub fn chain(&self, node: Node) -> Option<Vec<Node>> {
         let mut chain = vec![node];
-        let mut at = node;
+        let mut current = node;
         // The longest valid chain is a project, `MAX_FOLDER_DEPTH` folders, an organisation and the root. The
         // bound also ends the loop if the stored folders form a cycle.
         for _ in 0..MAX_FOLDER_DEPTH + 3 {
-            let next = match at {
+            let next = match current {
                 Node::Root => return Some(chain),
                 Node::Organisation(id) => self.organisations.get(&id).map(|_| Node::Root)?,
                 Node::Folder(id) => self.folders.get(&id)?.parent,
@@ -290,7 +290,7 @@ impl World {
                 }
             };
             chain.push(next);
-            at = next;
+            current = next;
         }
         None
     }
@@ -376,38 +376,38 @@ impl World {
     /// Returns `node` and all its descendants. This scans the whole hierarchy, so it suits changes and
     /// searches but not decisions.
     #[must_use]
-    pub fn beneath(&self, node: Node) -> Vec<Node> {
-        let is_beneath = |one: &Node| self.chain(*one).is_some_and(|chain| chain.contains(&node));
-        self.nodes().filter(is_beneath).collect()
+    pub fn subtree(&self, node: Node) -> Vec<Node> {
+        let is_in_subtree = |candidate: &Node| self.chain(*candidate).is_some_and(|chain| chain.contains(&node));
+        self.nodes().filter(is_in_subtree).collect()
     }
 
     /// Returns the users, service accounts and workloads in a group, including nested groups. For any other
     /// subject, returns the subject itself.
     #[must_use]
     pub fn members_of(&self, subject: &Subject) -> BTreeSet<Subject> {
-        let mut found = BTreeSet::new();
-        let mut seen = BTreeSet::new();
-        let mut open = vec![subject.clone()];
-        while let Some(next) = open.pop() {
+        let mut members = BTreeSet::new();
+        let mut visited = BTreeSet::new();
+        let mut pending = vec![subject.clone()];
+        while let Some(next) = pending.pop() {
             match next {
                 Subject::Group(id) => {
-                    if seen.insert(id)
+                    if visited.insert(id)
                         && let Some(group) = self.groups.get(&id)
                     {
-                        open.extend(group.members.iter().cloned());
+                        pending.extend(group.members.iter().cloned());
                     }
                 }
-                one => {
-                    found.insert(one);
+                member => {
+                    members.insert(member);
                 }
             }
         }
-        found
+        members
     }
 
     /// Returns the groups that list `subject` as a direct member, whether or not the subject exists.
     pub fn direct_groups<'a>(&'a self, subject: &Subject) -> impl Iterator<Item = PrincipalId> + use<'a> {
-        self.groups_of.get(subject).into_iter().flatten().copied()
+        self.groups_by_member.get(subject).into_iter().flatten().copied()
     }
 }
 

@@ -9,13 +9,13 @@ use expect_test::expect_file;
 use hearth_types::{BindingId, OrganisationId, PrincipalId, ProjectId};
 use iam_authz::{
     ACTIONS, AuthenticatedBy, Binding, Context, Node, Organisation, Principal, PrincipalKind, Project,
-    Question, ResourceRef, Role, Subject, World, decide,
+    AuthzRequest, ResourceRef, Role, Subject, World, decide,
 };
 use uuid::Uuid;
 
 const ORGANISATION: OrganisationId = OrganisationId::from_uuid(Uuid::from_u128(1));
 const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(2));
-const OTHER: ProjectId = ProjectId::from_uuid(Uuid::from_u128(3));
+const OTHER_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(3));
 
 /// A column of the matrix: the user's name, the user's binding, and whether the user is disabled.
 type Column = (String, Option<(Role, Node)>, bool);
@@ -30,7 +30,7 @@ fn world() -> (World, Vec<(String, Subject)>) {
             name: "org".parse().unwrap(),
         },
     );
-    for (id, name) in [(PROJECT, "here"), (OTHER, "there")] {
+    for (id, name) in [(PROJECT, "here"), (OTHER_PROJECT, "there")] {
         let name = name.parse().unwrap();
         world.put_project(
             id,
@@ -42,19 +42,19 @@ fn world() -> (World, Vec<(String, Subject)>) {
         );
     }
     let mut columns: Vec<Column> = Vec::new();
-    let places = [
+    let scopes = [
         ("root", Node::Root),
         ("org", Node::Organisation(ORGANISATION)),
         ("proj", Node::Project(PROJECT)),
     ];
-    for (place, node) in places {
+    for (scope, node) in scopes {
         for role in Role::ALL {
-            columns.push((format!("{place}-{role}"), Some((role, node)), false));
+            columns.push((format!("{scope}-{role}"), Some((role, node)), false));
         }
     }
     columns.push((
         "other-admin".to_owned(),
-        Some((Role::Admin, Node::Project(OTHER))),
+        Some((Role::Admin, Node::Project(OTHER_PROJECT))),
         false,
     ));
     columns.push(("unbound".to_owned(), None, false));
@@ -63,7 +63,7 @@ fn world() -> (World, Vec<(String, Subject)>) {
         Some((Role::Admin, Node::Root)),
         true,
     ));
-    let mut people = Vec::new();
+    let mut users = Vec::new();
     for (n, (name, grant, disabled)) in (100_u128..).zip(columns) {
         let id = PrincipalId::from_uuid(Uuid::from_u128(n));
         let subject = Subject::User(id);
@@ -86,14 +86,14 @@ fn world() -> (World, Vec<(String, Subject)>) {
                 condition: None,
             });
         }
-        people.push((name, subject));
+        users.push((name, subject));
     }
-    (world, people)
+    (world, users)
 }
 
 #[test]
-fn role_by_place_by_action() {
-    let (world, people) = world();
+fn access_matrix_matches_snapshot() {
+    let (world, users) = world();
     let child = ResourceRef::Child {
         project: PROJECT,
         kind: "vm",
@@ -105,47 +105,47 @@ fn role_by_place_by_action() {
         ("on the project", ResourceRef::Project(PROJECT)),
         ("on a resource of the project", child),
     ];
-    let mut picture = String::new();
+    let mut matrix = String::new();
     for (title, resource) in targets {
-        writeln!(picture, "{title}").unwrap();
-        for (column, (name, _)) in people.iter().enumerate() {
-            writeln!(picture, "{:26}{}{name}", "", "| ".repeat(column)).unwrap();
+        writeln!(matrix, "{title}").unwrap();
+        for (column, (name, _)) in users.iter().enumerate() {
+            writeln!(matrix, "{:26}{}{name}", "", "| ".repeat(column)).unwrap();
         }
         for action in ACTIONS {
-            let marks: Vec<&str> = people
+            let marks: Vec<&str> = users
                 .iter()
                 .map(|(_, subject)| {
                     let context = Context::new(AuthenticatedBy::Token);
-                    let question = Question::new(subject, action.name, &resource, context);
-                    if decide(&world, &question).allowed {
+                    let request = AuthzRequest::new(subject, action.name, &resource, context);
+                    if decide(&world, &request).allowed {
                         "x"
                     } else {
                         "."
                     }
                 })
                 .collect();
-            writeln!(picture, "{:26}{}", action.name, marks.join(" ")).unwrap();
+            writeln!(matrix, "{:26}{}", action.name, marks.join(" ")).unwrap();
         }
-        picture.push('\n');
+        matrix.push('\n');
     }
-    expect_file!["roles.txt"].assert_eq(&picture);
+    expect_file!["roles.txt"].assert_eq(&matrix);
 }
 
 #[test]
-fn the_root_shell_is_known_by_certificate_only() {
+fn root_shell_must_authenticate_with_a_certificate() {
     let (world, _) = world();
-    let ask = |path: &str, authenticated_by| {
+    let is_allowed = |path: &str, authenticated_by| {
         let subject = Subject::Workload(path.to_owned());
         let context = Context::new(authenticated_by);
         let resource = ResourceRef::Project(PROJECT);
         decide(
             &world,
-            &Question::new(&subject, "vmc.vm.delete", &resource, context),
+            &AuthzRequest::new(&subject, "vmc.vm.delete", &resource, context),
         )
         .allowed
     };
-    assert!(ask("operator/root", AuthenticatedBy::Certificate));
-    assert!(!ask("operator/root", AuthenticatedBy::Token));
-    assert!(!ask("operator/toor", AuthenticatedBy::Certificate));
-    assert!(!ask("service/plasmavmc", AuthenticatedBy::Certificate));
+    assert!(is_allowed("operator/root", AuthenticatedBy::Certificate));
+    assert!(!is_allowed("operator/root", AuthenticatedBy::Token));
+    assert!(!is_allowed("operator/toor", AuthenticatedBy::Certificate));
+    assert!(!is_allowed("service/plasmavmc", AuthenticatedBy::Certificate));
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{PrincipalId, ProjectId};
-use iam_authz::{Question, decide, visible};
+use iam_authz::{AuthzRequest, decide, is_scope_visible};
 
 use crate::{Actor, Attributes, AuthnError, Authorizer, Node, ProjectRef, ResourceRef, Snapshot};
 
@@ -72,8 +72,8 @@ impl Check {
         iam_authz::action(self.action).is_some_and(|action| action.mutates)
     }
 
-    fn holds(&self, actor: &Actor, snapshot: &Snapshot) -> bool {
-        let mut question = Question::new(actor.subject(), self.action, &self.resource, actor.context());
+    fn is_allowed(&self, actor: &Actor, snapshot: &Snapshot) -> bool {
+        let mut question = AuthzRequest::new(actor.subject(), self.action, &self.resource, actor.context());
         question.attributes = Attributes {
             name: self.name.as_deref(),
             tags: self.tags.as_ref(),
@@ -87,7 +87,7 @@ fn with_current<T>(change: impl FnOnce(&mut State) -> T) -> Option<T> {
     CURRENT.try_with(|access| change(&mut access.state())).ok()
 }
 
-pub(crate) fn note_caller(actor: &Actor, authorizer: &Authorizer) {
+pub(crate) fn record_caller(actor: &Actor, authorizer: &Authorizer) {
     with_current(|state| {
         state
             .caller
@@ -95,23 +95,23 @@ pub(crate) fn note_caller(actor: &Actor, authorizer: &Authorizer) {
     });
 }
 
-pub(crate) fn note_rejection(error: &AuthnError, authorizer: &Authorizer) {
+pub(crate) fn record_rejection(error: &AuthnError, authorizer: &Authorizer) {
     if matches!(error, AuthnError::Key | AuthnError::Revoked) {
         with_current(|state| state.rejected_by = Some(authorizer.clone()));
     }
 }
 
 /// Returns the current request's caller if it was authenticated less than `AUTHENTICATION_REUSE` ago.
-pub(crate) fn just_authenticated() -> Option<Actor> {
+pub(crate) fn recently_authenticated_actor() -> Option<Actor> {
     with_current(|state| {
-        let (actor, _, at) = state.caller.as_ref()?;
-        (at.elapsed() < AUTHENTICATION_REUSE).then(|| actor.clone())
+        let (actor, _, authenticated_at) = state.caller.as_ref()?;
+        (authenticated_at.elapsed() < AUTHENTICATION_REUSE).then(|| actor.clone())
     })?
 }
 
 /// Records the result of a permission check for the current request. Checks for other subjects are ignored,
 /// as are repeats among the latest checks on the same project.
-pub(crate) fn note_check(
+pub(crate) fn record_check(
     actor: &Actor,
     action: &'static str,
     resource: &ResourceRef,
@@ -208,7 +208,7 @@ impl RequestAccess {
     #[must_use]
     pub fn is_administrator(&self) -> bool {
         self.caller().is_some_and(|(actor, authorizer)| {
-            let question = Question::new(
+            let question = AuthzRequest::new(
                 actor.subject(),
                 "iam.user.update",
                 &ResourceRef::Root,
@@ -228,7 +228,7 @@ impl RequestAccess {
     #[must_use]
     pub fn sees(&self, project: ProjectId) -> bool {
         self.caller().is_some_and(|(actor, authorizer)| {
-            visible(
+            is_scope_visible(
                 authorizer.snapshot().world(),
                 actor.subject(),
                 &ResourceRef::Project(project),
@@ -241,7 +241,7 @@ impl RequestAccess {
     /// either may be newer than the snapshot. A hidden project also triggers a refresh, so that timing does
     /// not distinguish it from a missing one. Returns whether the snapshot was refreshed.
     pub async fn refresh_if_unknown(&self, project: Option<&str>) -> bool {
-        let is_unknown = |name: &&str| self.project_named(name).is_none_or(|found| !self.sees(found.id));
+        let is_unknown = |name: &&str| self.project_named(name).is_none_or(|project_ref| !self.sees(project_ref.id));
         let rejected_by = self.state().rejected_by.take();
         match rejected_by.or_else(|| project.filter(is_unknown).and_then(|_| Some(self.caller()?.1))) {
             Some(authorizer) => crate::watch::refresh(&authorizer).await,
@@ -260,9 +260,9 @@ impl RequestAccess {
     #[must_use]
     pub fn granted(&self) -> Option<(&'static str, Option<ProjectId>)> {
         let state = self.state();
-        let mut changes = state.passed.iter().filter(|check| check.mutates());
-        let project = changes.clone().rev().find_map(Check::project);
-        changes
+        let mut write_checks = state.passed.iter().filter(|check| check.mutates());
+        let project = write_checks.clone().rev().find_map(Check::project);
+        write_checks
             .find(|check| check.project() == project)
             .map(|check| (check.action, project))
     }
@@ -292,8 +292,8 @@ impl RequestAccess {
                 return error.into();
             }
             let passed = self.state().passed.clone();
-            if let Some(lost) = passed.iter().find(|check| !check.holds(&actor, &snapshot)) {
-                let message = format!("you no longer have the permission `{}`", lost.action);
+            if let Some(failed_check) = passed.iter().find(|check| !check.is_allowed(&actor, &snapshot)) {
+                let message = format!("you no longer have the permission `{}`", failed_check.action);
                 return ApiError::new(ErrorKind::PermissionDenied, message);
             }
             let _ = tokio::time::timeout(RECHECK_PERIOD, authorizer.changed_since(snapshot.revision())).await;

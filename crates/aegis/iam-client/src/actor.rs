@@ -138,7 +138,7 @@ impl Actor {
         let mfa_age_s = self
             .mfa_at
             .zip(time_s)
-            .and_then(|(then, now)| now.checked_sub(then));
+            .and_then(|(mfa_at, now)| now.checked_sub(mfa_at));
         Context {
             authenticated_by: self.authenticated_by,
             time_s,

@@ -15,8 +15,8 @@ use hearth_types::{Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authn::token::{self, Expectation};
 use iam_authn::{Secret, SecretKind, WorkloadPath};
 use iam_authz::{
-    Attributes, AuthenticatedBy, Context, Decision, PolicyRef, PrincipalKind, Question, ResourceRef, Subject,
-    action, decide, visible,
+    Attributes, AuthenticatedBy, Context, Decision, PolicyRef, PrincipalKind, AuthzRequest, ResourceRef, Subject,
+    action, decide, is_scope_visible,
 };
 
 use crate::{Actor, AuthnError, Credential, DNS_KEYS_AUDIENCE, Delegation, Snapshot, TokenSource};
@@ -77,7 +77,7 @@ pub enum StartError {
 
 /// How up to date the snapshot is, in Chainfire revisions.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Reach {
+pub(crate) struct SyncProgress {
     /// Revision of the last change applied.
     pub(crate) applied: i64,
     /// The snapshot is confirmed to contain every policy change up to this revision.
@@ -94,10 +94,10 @@ pub struct Authorizer {
 pub(crate) struct Inner {
     config: AuthorizerConfig,
     snapshot: ArcSwap<Snapshot>,
-    pub(crate) reach: tokio::sync::watch::Sender<Reach>,
-    age: Mutex<Age>,
+    pub(crate) progress: tokio::sync::watch::Sender<SyncProgress>,
+    age: Mutex<Freshness>,
     /// Requests an immediate freshness check.
-    pub(crate) poke: tokio::sync::Notify,
+    pub(crate) check_now: tokio::sync::Notify,
     /// Requests a rate-limited freshness check. Used for requests that unauthenticated clients can trigger.
     pub(crate) refresh: tokio::sync::Notify,
     /// Whether a request has used the snapshot since the last freshness check.
@@ -107,11 +107,11 @@ pub(crate) struct Inner {
 }
 
 #[derive(Debug)]
-enum Age {
+enum Freshness {
     /// No snapshot yet.
-    Never,
+    NotLoaded,
     /// The snapshot was complete at this instant.
-    Since(Instant),
+    VerifiedAt(Instant),
     /// A constant age, for tests and the in-memory store.
     Fixed(Duration),
 }
@@ -175,7 +175,7 @@ impl From<Denied> for ApiError {
     fn from(denied: Denied) -> Self {
         match &denied {
             Denied::Forbidden { action: name } => {
-                let role = action(name).map_or("admin", |action| action.least_role.as_str());
+                let role = action(name).map_or("admin", |action| action.min_role.as_str());
                 Self::new(ErrorKind::PermissionDenied, denied.to_string())
                     .hint(format!("an administrator can grant you the role `{role}`"))
             }
@@ -217,11 +217,11 @@ impl Authorizer {
         if config.trust_domain.is_empty() {
             return Err(StartError::Missing("trust domain"));
         }
-        let authorizer = Self::with(config, Snapshot::empty(), Age::Never);
+        let authorizer = Self::build(config, Snapshot::empty(), Freshness::NotLoaded);
         crate::watch::spawn(chainfire, authorizer.clone(), tasks);
-        let mut reach = authorizer.inner.reach.subscribe();
-        let loaded = reach.wait_for(|reach| reach.verified > 0);
-        if tokio::time::timeout(crate::watch::FIRST_LOAD, loaded)
+        let mut progress = authorizer.inner.progress.subscribe();
+        let loaded = progress.wait_for(|progress| progress.verified > 0);
+        if tokio::time::timeout(crate::watch::FIRST_LOAD_TIMEOUT, loaded)
             .await
             .is_err()
         {
@@ -236,11 +236,11 @@ impl Authorizer {
     /// for Aegis on its in-memory store.
     #[must_use]
     pub fn from_snapshot(config: AuthorizerConfig, snapshot: Snapshot, staleness: Duration) -> Self {
-        Self::with(config, snapshot, Age::Fixed(staleness))
+        Self::build(config, snapshot, Freshness::Fixed(staleness))
     }
 
-    fn with(config: AuthorizerConfig, snapshot: Snapshot, age: Age) -> Self {
-        let reach = Reach {
+    fn build(config: AuthorizerConfig, snapshot: Snapshot, age: Freshness) -> Self {
+        let progress = SyncProgress {
             applied: snapshot.revision(),
             verified: snapshot.revision(),
         };
@@ -248,9 +248,9 @@ impl Authorizer {
             inner: SyncArc::new(Inner {
                 config,
                 snapshot: ArcSwap::from_pointee(snapshot),
-                reach: tokio::sync::watch::Sender::new(reach),
+                progress: tokio::sync::watch::Sender::new(progress),
                 age: Mutex::new(age),
-                poke: tokio::sync::Notify::new(),
+                check_now: tokio::sync::Notify::new(),
                 refresh: tokio::sync::Notify::new(),
                 used: AtomicBool::new(true),
                 reload: tokio::sync::Notify::new(),
@@ -275,38 +275,38 @@ impl Authorizer {
         let revision = snapshot.revision();
         self.inner.snapshot.store(Arc::new(snapshot));
         self.inner
-            .reach
-            .send_modify(|reach| reach.applied = reach.applied.max(revision));
+            .progress
+            .send_modify(|progress| progress.applied = progress.applied.max(revision));
     }
 
     /// Records that the snapshot was complete at the instant `at`, when Chainfire was at `revision`.
-    pub(crate) fn proven(&self, at: Instant, revision: i64) {
+    pub(crate) fn mark_verified(&self, at: Instant, revision: i64) {
         let mut age = self.inner.age.lock().unwrap_or_else(PoisonError::into_inner);
         *age = match *age {
-            Age::Since(earlier) => Age::Since(earlier.max(at)),
-            Age::Never | Age::Fixed(_) => Age::Since(at),
+            Freshness::VerifiedAt(earlier) => Freshness::VerifiedAt(earlier.max(at)),
+            Freshness::NotLoaded | Freshness::Fixed(_) => Freshness::VerifiedAt(at),
         };
         drop(age);
         self.inner
-            .reach
-            .send_modify(|reach| reach.verified = reach.verified.max(revision));
+            .progress
+            .send_modify(|progress| progress.verified = progress.verified.max(revision));
     }
 
     /// Returns an upper bound on the snapshot's age, or `None` before the first load.
     #[must_use]
     pub fn staleness(&self) -> Option<Duration> {
         match *self.inner.age.lock().unwrap_or_else(PoisonError::into_inner) {
-            Age::Never => None,
-            Age::Since(at) => Some(at.elapsed()),
-            Age::Fixed(age) => Some(age),
+            Freshness::NotLoaded => None,
+            Freshness::VerifiedAt(at) => Some(at.elapsed()),
+            Freshness::Fixed(age) => Some(age),
         }
     }
 
     /// Returns when the last successful freshness check was sent; `None` without a watch or a snapshot.
-    pub(crate) fn proven_at(&self) -> Option<Instant> {
+    pub(crate) fn verified_at(&self) -> Option<Instant> {
         match *self.inner.age.lock().unwrap_or_else(PoisonError::into_inner) {
-            Age::Since(at) => Some(at),
-            Age::Never | Age::Fixed(_) => None,
+            Freshness::VerifiedAt(at) => Some(at),
+            Freshness::NotLoaded | Freshness::Fixed(_) => None,
         }
     }
 
@@ -327,8 +327,8 @@ impl Authorizer {
     /// Returns the Chainfire revision that decisions currently reflect.
     #[must_use]
     pub fn revision(&self) -> i64 {
-        let reach = *self.inner.reach.borrow();
-        reach.applied.max(reach.verified)
+        let progress = *self.inner.progress.borrow();
+        progress.applied.max(progress.verified)
     }
 
     /// Waits until decisions reflect at least `revision`, such as the `hearth-revision` header of a response
@@ -338,14 +338,14 @@ impl Authorizer {
     /// [`Denied::Stale`] if that takes longer than `timeout`.
     #[hearth_service::boxed]
     pub async fn at_least(&self, revision: i64, timeout: Duration) -> Result<(), Denied> {
-        let mut reach = self.inner.reach.subscribe();
+        let mut progress = self.inner.progress.subscribe();
         // Borrow only once: a second borrow would deadlock behind a writer that is waiting for the first.
-        let now = *reach.borrow();
-        if now.applied.max(now.verified) >= revision {
+        let current = *progress.borrow();
+        if current.applied.max(current.verified) >= revision {
             return Ok(());
         }
-        self.inner.poke.notify_one();
-        let reached = reach.wait_for(|reach| reach.applied.max(reach.verified) >= revision);
+        self.inner.check_now.notify_one();
+        let reached = progress.wait_for(|progress| progress.applied.max(progress.verified) >= revision);
         match tokio::time::timeout(timeout, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(Denied::Stale),
@@ -359,11 +359,11 @@ impl Authorizer {
         }
         let now_s = now
             .duration_since(SystemTime::UNIX_EPOCH)
-            .map_err(|_| TokenTimes)?
+            .map_err(|_| ClockBeforeEpoch)?
             .as_secs();
         let snapshot = self.inner.snapshot.load();
-        if let Ok(given) = Secret::parse(SecretKind::ApiKey, bearer) {
-            return key_holder(&snapshot, &given, now_s);
+        if let Ok(secret) = Secret::parse(SecretKind::ApiKey, bearer) {
+            return authenticate_api_key(&snapshot, &secret, now_s);
         }
         let config = &self.inner.config;
         let issuer = snapshot.expected_issuer(bearer, &config.issuer, now_s);
@@ -468,7 +468,7 @@ impl Authorizer {
     pub fn projects_visible_to(&self, actor: &Actor) -> Vec<ProjectRef> {
         let snapshot = self.inner.snapshot.load();
         let world = snapshot.world();
-        let may_see = |id| visible(world, &actor.subject, &ResourceRef::Project(id), actor.context());
+        let may_see = |id| is_scope_visible(world, &actor.subject, &ResourceRef::Project(id), actor.context());
         world
             .projects()
             .filter(|(id, _)| may_see(*id))
@@ -511,7 +511,7 @@ impl Authorizer {
         let context = actor.context();
         let decision = decide(
             world,
-            &Question {
+            &AuthzRequest {
                 subject: &actor.subject,
                 action,
                 resource,
@@ -519,7 +519,7 @@ impl Authorizer {
                 attributes,
             },
         );
-        crate::access::note_check(actor, action, resource, attributes, decision.allowed);
+        crate::access::record_check(actor, action, resource, attributes, decision.allowed);
         if decision.allowed {
             return Ok(Allowed {
                 action,
@@ -527,7 +527,7 @@ impl Authorizer {
                 by: decision.determining,
             });
         }
-        if visible(world, &actor.subject, resource, context) {
+        if is_scope_visible(world, &actor.subject, resource, context) {
             Err(Denied::Forbidden {
                 action: action.to_owned(),
             })
@@ -542,7 +542,7 @@ impl Authorizer {
     /// # Errors
     /// [`Denied::Stale`] if the snapshot is too old.
     pub fn can_decide(&self, action: &str) -> Result<(), Denied> {
-        let mutates = iam_authz::action(action).is_none_or(|known| known.mutates);
+        let mutates = iam_authz::action(action).is_none_or(|definition| definition.mutates);
         let limit = if mutates {
             MAX_STALE_MUTATION
         } else {
@@ -591,7 +591,7 @@ impl Authorizer {
         context: Context,
     ) -> Explanation {
         let snapshot = self.inner.snapshot.load();
-        let question = Question::new(subject, action, resource, context);
+        let question = AuthzRequest::new(subject, action, resource, context);
         let iam_authz::Explanation { decision, overruled } = iam_authz::explain(snapshot.world(), &question);
         Explanation {
             decision,
@@ -607,14 +607,14 @@ impl Authorizer {
     pub fn allowed_actions(&self, actor: &Actor, resource: &ResourceRef) -> BTreeSet<&'static str> {
         let snapshot = self.inner.snapshot.load();
         let context = actor.context();
-        let may = |action: &str| {
-            let question = Question::new(&actor.subject, action, resource, context);
+        let is_allowed = |action: &str| {
+            let question = AuthzRequest::new(&actor.subject, action, resource, context);
             decide(snapshot.world(), &question).allowed
         };
         iam_authz::ACTIONS
             .iter()
             .map(|action| action.name)
-            .filter(|name| may(name))
+            .filter(|name| is_allowed(name))
             .collect()
     }
 }
@@ -627,11 +627,11 @@ const fn subject(kind: PrincipalKind, id: PrincipalId) -> Subject {
 }
 
 /// Authenticates an API key. The secret is compared in constant time.
-fn key_holder(snapshot: &Snapshot, given: &Secret, now_s: u64) -> Result<Actor, AuthnError> {
-    let id = given.handle().parse().map_err(|_| AuthnError::Key)?;
+fn authenticate_api_key(snapshot: &Snapshot, secret: &Secret, now_s: u64) -> Result<Actor, AuthnError> {
+    let id = secret.handle().parse().map_err(|_| AuthnError::Key)?;
     let key = snapshot
         .api_key(id)
-        .filter(|key| key.digest.matches(&given.hash()))
+        .filter(|key| key.digest.matches(&secret.hash()))
         .ok_or(AuthnError::Key)?;
     let holder = snapshot.holder(key, now_s).ok_or(AuthnError::Key)?;
     Ok(Actor {
@@ -655,10 +655,10 @@ fn key_holder(snapshot: &Snapshot, given: &Secret, now_s: u64) -> Result<Actor, 
 }
 
 /// The system clock is set to before the Unix epoch.
-struct TokenTimes;
+struct ClockBeforeEpoch;
 
-impl From<TokenTimes> for AuthnError {
-    fn from(_: TokenTimes) -> Self {
+impl From<ClockBeforeEpoch> for AuthnError {
+    fn from(_: ClockBeforeEpoch) -> Self {
         Self::Token(token::TokenError::Times)
     }
 }

@@ -14,13 +14,13 @@ use hearth_disk::durable;
 use hearth_service::config::TlsConfig;
 use hearth_service::pki::{PkiError, signing_request, write_private};
 use hearth_service::tasks::{Kind, Tasks, chain};
-use hearth_service::tls::{Identity, RECHECK};
+use hearth_service::tls::{Identity, RELOAD_CHECK_INTERVAL};
 
 use crate::wire::{RenewRequest, Standing};
 use crate::{AegisClient, ClientError};
 
 /// The pause between polls of Aegis while no CA rotation is in progress.
-const PERIOD: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// A process reports its certificate within this time of its first start. Until then, Aegis does not know it.
 pub const FIRST_REPORT: Duration = Duration::from_secs(15);
 
@@ -62,19 +62,19 @@ pub fn spawn_renewer(identity: Identity, process: &str, aegis_url: &str, tasks: 
 async fn renew_forever(identity: &Identity, process: &str, url: &str) {
     let mut has_failed = false;
     loop {
-        let mut trusted = identity.trusted();
+        let mut trusted = identity.trusted_ca_names();
         trusted.push(feature_tables::FeatureLevel::NEWEST.label());
-        let standing = Standing {
+        let status = Standing {
             process: process.to_owned(),
             issuer: identity.issuer(),
             trusted,
         };
         // Aegis advances a CA rotation based on this report, so wait until every other user of the TLS files
         // in this process has reloaded them too.
-        tokio::time::sleep(RECHECK).await;
-        let outcome = follow(identity, &standing, url).await;
+        tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
+        let outcome = sync_with_aegis(identity, &status, url).await;
         match &outcome {
-            Ok(true) => tokio::time::sleep(PERIOD).await,
+            Ok(true) => tokio::time::sleep(POLL_INTERVAL).await,
             Err(error) if !has_failed => {
                 tracing::warn!(error = %chain(error), "cannot check or renew the certificate; retrying")
             }
@@ -86,15 +86,15 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
 
 /// Reports the certificate status to Aegis, then updates the trusted CAs and renews the certificate as
 /// needed. Returns `true` if no CA rotation is in progress.
-async fn follow(identity: &Identity, standing: &Standing, url: &str) -> Result<bool, RenewError> {
+async fn sync_with_aegis(identity: &Identity, status: &Standing, url: &str) -> Result<bool, RenewError> {
     let bundle = AegisClient::with_identity(url, identity)?
-        .report_standing(standing)
+        .report_standing(status)
         .await?;
     let issuer = identity.issuer();
     if issuer != bundle.signing && Some(&issuer) != bundle.previous.as_ref() {
         return Err(RenewError::UnknownIssuer(issuer));
     }
-    trust(identity.files(), &bundle.certificates)?;
+    write_trusted_cas(identity.files(), &bundle.certificates)?;
     if issuer != bundle.signing || is_due(identity.validity(), SystemTime::now()) {
         renew(identity, url).await?;
         tracing::info!("the certificate was renewed");
@@ -104,13 +104,13 @@ async fn follow(identity: &Identity, standing: &Standing, url: &str) -> Result<b
 
 /// Atomically replaces the CA file if it differs. All processes on a host share the file, so the temporary
 /// name is unique.
-fn trust(files: &TlsConfig, certificates: &str) -> Result<(), RenewError> {
-    if std::fs::read_to_string(&files.ca).is_ok_and(|known| known == certificates) {
+fn write_trusted_cas(files: &TlsConfig, certificates: &str) -> Result<(), RenewError> {
+    if std::fs::read_to_string(&files.ca).is_ok_and(|current| current == certificates) {
         return Ok(());
     }
-    let own = files.ca.with_added_extension(uuid::Uuid::now_v7().to_string());
-    let fill = |file: &mut File| file.write_all(certificates.as_bytes());
-    durable::write_via(&own, &files.ca, 0o644, fill).map_err(|source| PkiError::Write {
+    let temp_path = files.ca.with_added_extension(uuid::Uuid::now_v7().to_string());
+    let write_contents = |file: &mut File| file.write_all(certificates.as_bytes());
+    durable::write_via(&temp_path, &files.ca, 0o644, write_contents).map_err(|source| PkiError::Write {
         path: files.ca.display().to_string(),
         source,
     })?;
@@ -121,8 +121,8 @@ fn trust(files: &TlsConfig, certificates: &str) -> Result<(), RenewError> {
 /// Returns whether two thirds of the certificate's lifetime have passed.
 #[must_use]
 pub fn is_due((not_before, not_after): (SystemTime, SystemTime), now: SystemTime) -> bool {
-    let life = not_after.duration_since(not_before).unwrap_or_default();
-    now >= not_before + life * 2 / 3
+    let lifetime = not_after.duration_since(not_before).unwrap_or_default();
+    now >= not_before + lifetime * 2 / 3
 }
 
 /// Renews the certificate immediately.
@@ -133,14 +133,14 @@ pub fn is_due((not_before, not_after): (SystemTime, SystemTime), now: SystemTime
 #[hearth_service::boxed]
 pub async fn renew(identity: &Identity, aegis_url: &str) -> Result<(), RenewError> {
     let client = AegisClient::with_identity(aegis_url, identity)?;
-    let (key, csr) = signing_request(&identity.own().path)?;
-    let answer = client.renew_certificate(&RenewRequest { csr }).await?;
+    let (key, csr) = signing_request(&identity.local_identity().path)?;
+    let response = client.renew_certificate(&RenewRequest { csr }).await?;
     let files = identity.files();
     // With this order, `recover` can tell how far a renewal got from which staged files exist.
-    write_private(&staged(&files.key), key.as_bytes())?;
-    write_private(&staged(&files.cert), answer.certificate.as_bytes())?;
-    rename(&staged(&files.key), &files.key)?;
-    rename(&staged(&files.cert), &files.cert)
+    write_private(&staged_path(&files.key), key.as_bytes())?;
+    write_private(&staged_path(&files.cert), response.certificate.as_bytes())?;
+    rename(&staged_path(&files.key), &files.key)?;
+    rename(&staged_path(&files.cert), &files.cert)
 }
 
 /// Completes a renewal that a crash interrupted between its two renames, or discards one that had not reached
@@ -149,8 +149,8 @@ pub async fn renew(identity: &Identity, aegis_url: &str) -> Result<(), RenewErro
 /// # Errors
 /// [`RenewError::Rename`] if the staged certificate cannot be moved into place.
 pub fn recover(files: &TlsConfig) -> Result<(), RenewError> {
-    let cert = staged(&files.cert);
-    let key = staged(&files.key);
+    let cert = staged_path(&files.cert);
+    let key = staged_path(&files.key);
     match (cert.exists(), key.exists()) {
         // The new key is in place, but its certificate is still staged.
         (true, false) => rename(&cert, &files.cert),
@@ -165,7 +165,7 @@ pub fn recover(files: &TlsConfig) -> Result<(), RenewError> {
     }
 }
 
-fn staged(path: &Path) -> PathBuf {
+fn staged_path(path: &Path) -> PathBuf {
     path.with_added_extension("next")
 }
 
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_at_any_point_leaves_a_pair_that_belongs_together() {
+    fn recovery_leaves_a_matching_key_and_certificate() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let files = TlsConfig {
@@ -230,7 +230,7 @@ mod tests {
             cert: path("cert"),
             key: path("key"),
         };
-        trust(&files, "authorities").unwrap();
+        write_trusted_cas(&files, "authorities").unwrap();
         scenario.acknowledge("trust");
 
         std::fs::write(path("cert.next"), "new").unwrap();

@@ -14,9 +14,9 @@ use hearth_service::tls::PeerIdentity;
 use crate::{Actor, Allowed, Attributes, AuthnError, Authorizer, Denied, ResourceRef, access};
 
 /// Maximum number of passed checks recorded per request.
-const MAX_PASSED: usize = 32;
+const MAX_RECORDED_CHECKS: usize = 32;
 /// The time limit of a request, unless its handler sets another.
-const DEADLINE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The caller, from the `Authorization` header or else from the client certificate. Rejects with 401 (or 503).
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ impl OpContext {
     /// Creates a context for a caller that was authenticated without the extractor, for example over gRPC.
     #[must_use]
     pub fn new(actor: Actor, request_id: &str, deadline: Instant, authorizer: Authorizer) -> Self {
-        access::note_caller(&actor, &authorizer);
+        access::record_caller(&actor, &authorizer);
         Self {
             actor,
             request_id: request_id.to_owned(),
@@ -93,7 +93,7 @@ impl OpContext {
     /// automatically.
     pub fn note(&self, allowed: &Allowed) {
         let mut passed = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
-        if passed.len() < MAX_PASSED && !passed.contains(allowed) {
+        if passed.len() < MAX_RECORDED_CHECKS && !passed.contains(allowed) {
             passed.push(allowed.clone());
         }
     }
@@ -124,16 +124,16 @@ impl Authorizer {
 }
 
 fn authenticate(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnError> {
-    if let Some(actor) = access::just_authenticated() {
+    if let Some(actor) = access::recently_authenticated_actor() {
         return Ok(actor);
     }
-    let actor = identify(parts, authorizer).inspect_err(|error| access::note_rejection(error, authorizer))?;
+    let actor = identify(parts, authorizer).inspect_err(|error| access::record_rejection(error, authorizer))?;
     // Use the connection's peer address. Forwarding headers are not trusted.
     let actor = match parts.extensions.get::<ConnectInfo<SocketAddr>>() {
         Some(peer) => actor.from_address(peer.0.ip()),
         None => actor,
     };
-    access::note_caller(&actor, authorizer);
+    access::record_caller(&actor, authorizer);
     Ok(actor)
 }
 
@@ -151,8 +151,8 @@ fn identify(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnError>
         (Some(header), None) => {
             let text = header.to_str().map_err(|_| AuthnError::Malformed)?;
             let (scheme, token) = text.split_once(' ').ok_or(AuthnError::Malformed)?;
-            let plain = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-            if !scheme.eq_ignore_ascii_case("bearer") || !plain {
+            let is_well_formed = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+            if !scheme.eq_ignore_ascii_case("bearer") || !is_well_formed {
                 return Err(AuthnError::Malformed);
             }
             authorizer.authenticate(token, SystemTime::now())
@@ -191,7 +191,7 @@ where
         Ok(Self {
             actor,
             request_id,
-            deadline: Instant::now() + DEADLINE,
+            deadline: Instant::now() + REQUEST_TIMEOUT,
             authorizer,
             passed: Arc::default(),
         })

@@ -23,8 +23,8 @@ impl AegisClient {
     }
 
     /// Creates an OAuth client. Its secret is returned only once.
-    pub async fn create_oauth_client(&self, new: &OAuthClientCreate) -> Result<OAuthClientCredentials> {
-        self.post("/v1/clients", new).await
+    pub async fn create_oauth_client(&self, request: &OAuthClientCreate) -> Result<OAuthClientCredentials> {
+        self.post("/v1/clients", request).await
     }
 
     /// Changes an OAuth client.

@@ -17,7 +17,7 @@ impl AegisClient {
     }
 
     /// Lists up to `max_records` matching audit records, newest first.
-    pub async fn audit(&self, query: AuditQuery, most: usize) -> Result<Vec<AuditView>> {
+    pub async fn audit(&self, query: AuditQuery, max_records: usize) -> Result<Vec<AuditView>> {
         let AuditQuery {
             actor,
             action,
@@ -39,12 +39,12 @@ impl AegisClient {
             page,
             ..AuditFilter::default()
         };
-        let entries = self.audit_entries(filter, most).await?;
+        let entries = self.audit_entries(filter, max_records).await?;
         Ok(entries.into_iter().map(|entry| entry.record).collect())
     }
 
     /// Like [`Self::audit`], with all filters and fields.
-    pub async fn audit_entries(&self, mut filter: AuditFilter, most: usize) -> Result<Vec<AuditEntry>> {
+    pub async fn audit_entries(&self, mut filter: AuditFilter, max_records: usize) -> Result<Vec<AuditEntry>> {
         let mut items = Vec::new();
         for _ in 0..MAX_PAGES {
             let page: Page<AuditEntry> = self
@@ -52,11 +52,11 @@ impl AegisClient {
                 .await?;
             items.extend(page.items);
             filter.page = page.next_page;
-            if items.len() >= most || filter.page.is_none() {
+            if items.len() >= max_records || filter.page.is_none() {
                 break;
             }
         }
-        items.truncate(most);
+        items.truncate(max_records);
         Ok(items)
     }
 
@@ -67,7 +67,7 @@ impl AegisClient {
 
     /// Gets raw audit records for verification, starting at sequence number `from`.
     pub async fn audit_records(&self, from: u64) -> Result<Vec<String>> {
-        let answer: AuditRecords = self.get(&format!("/v1/audit/records?from={from}")).await?;
-        Ok(answer.records)
+        let response: AuditRecords = self.get(&format!("/v1/audit/records?from={from}")).await?;
+        Ok(response.records)
     }
 }

@@ -21,7 +21,7 @@ use crate::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 
 /// The OAuth `client_id` of the CLI, which is a public client.
 pub const CLI_CLIENT: &str = "hearth-cli";
-const TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const SERVER: Server = Server {
     name: "Aegis",
     hint: "`hearth status` shows what runs",
@@ -31,7 +31,7 @@ const SERVER: Server = Server {
 /// Aegis does not deduplicate OAuth requests, sign-ins or the bootstrap. A key would make the client retry
 /// them, although a one-time code, for example, works only once. The other requests change nothing, and would
 /// only use up the key.
-const UNKEYED: [&str; 8] = [
+const PATHS_WITHOUT_IDEMPOTENCY_KEY: [&str; 8] = [
     "/v1/user-exports",
     "/oauth2/",
     "/v1/sessions",
@@ -42,7 +42,7 @@ const UNKEYED: [&str; 8] = [
     "/v1/whoami/tokens",
 ];
 /// A token is refreshed when its remaining lifetime is below this.
-const RENEW_BEFORE: Duration = Duration::from_secs(30);
+const REFRESH_MARGIN: Duration = Duration::from_secs(30);
 /// Maximum number of pages in one listing, so that a faulty server cannot make the client loop forever.
 const MAX_PAGES: usize = 1000;
 
@@ -144,7 +144,7 @@ impl Session {
     #[must_use]
     pub fn needs_refresh(&self, now: SystemTime) -> bool {
         let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Duration::from_secs(self.expires_at) <= now + RENEW_BEFORE
+        Duration::from_secs(self.expires_at) <= now + REFRESH_MARGIN
     }
 }
 
@@ -201,7 +201,7 @@ impl AegisClient {
     /// # Errors
     /// [`ClientError::Tls`] if `ca` cannot be used.
     pub fn new(url: &str, ca: &Path) -> Result<Self> {
-        Self::with(url, anonymous_client_config(ca)?)
+        Self::with_tls(url, anonymous_client_config(ca)?)
     }
 
     /// Creates a client that presents the identity's certificate, for servers and for root on a node.
@@ -209,12 +209,12 @@ impl AegisClient {
     /// # Errors
     /// [`ClientError::Unreachable`] if the HTTP client cannot be built.
     pub fn with_identity(url: &str, identity: &Identity) -> Result<Self> {
-        Self::with(url, rustls::ClientConfig::clone(&identity.client_config()))
+        Self::with_tls(url, rustls::ClientConfig::clone(&identity.client_config()))
     }
 
-    fn with(url: &str, tls: rustls::ClientConfig) -> Result<Self> {
+    fn with_tls(url: &str, tls: rustls::ClientConfig) -> Result<Self> {
         Ok(Self {
-            rest: RestClient::new(SERVER, url, tls, None, TIMEOUT)?.with_tolerance(crate::TOLERANCE),
+            rest: RestClient::new(SERVER, url, tls, None, REQUEST_TIMEOUT)?.with_tolerance(crate::TOLERANCE),
             idempotency_key: None,
         })
     }
@@ -245,7 +245,7 @@ impl AegisClient {
     }
 
     pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let is_keyed = !method.is_safe() && !UNKEYED.iter().any(|prefix| path.starts_with(prefix));
+        let is_keyed = !method.is_safe() && !PATHS_WITHOUT_IDEMPOTENCY_KEY.iter().any(|prefix| path.starts_with(prefix));
         let request = self.rest.request(method, path);
         match self.idempotency_key.as_ref().filter(|_| is_keyed) {
             Some(key) => request.header(IDEMPOTENCY_KEY, key),
@@ -272,17 +272,17 @@ impl AegisClient {
 
     pub(crate) async fn list<T: DeserializeOwned + Serialize>(&self, path: &str) -> Result<Vec<T>> {
         let mut items = Vec::new();
-        let mut next: Option<String> = None;
+        let mut next_page: Option<String> = None;
         for _ in 0..MAX_PAGES {
             let request = self.request(Method::GET, path);
-            let request = match &next {
+            let request = match &next_page {
                 Some(page) => request.query(&[("page", page)]),
                 None => request,
             };
             let page: Page<T> = self.json(request).await?;
             items.extend(page.items);
-            next = page.next_page;
-            if next.is_none() {
+            next_page = page.next_page;
+            if next_page.is_none() {
                 break;
             }
         }
@@ -445,8 +445,8 @@ impl AegisClient {
     }
 
     /// Creates an organisation.
-    pub async fn create_organisation(&self, new: &NewOrganisation) -> Result<OrganisationView> {
-        self.post("/v1/organisations", new).await
+    pub async fn create_organisation(&self, request: &NewOrganisation) -> Result<OrganisationView> {
+        self.post("/v1/organisations", request).await
     }
 
     /// Lists the projects that the caller may see.
@@ -455,8 +455,8 @@ impl AegisClient {
     }
 
     /// Creates a project.
-    pub async fn create_project(&self, new: &NewProject) -> Result<ProjectView> {
-        self.post("/v1/projects", new).await
+    pub async fn create_project(&self, request: &NewProject) -> Result<ProjectView> {
+        self.post("/v1/projects", request).await
     }
 
     /// Lists the users.
@@ -465,8 +465,8 @@ impl AegisClient {
     }
 
     /// Creates a user.
-    pub async fn create_user(&self, new: &NewUser) -> Result<UserView> {
-        self.post("/v1/users", new).await
+    pub async fn create_user(&self, request: &NewUser) -> Result<UserView> {
+        self.post("/v1/users", request).await
     }
 
     /// Disables or enables a user.
@@ -488,9 +488,9 @@ impl AegisClient {
     pub async fn create_service_account(
         &self,
         project: &str,
-        new: &NewServiceAccount,
+        request: &NewServiceAccount,
     ) -> Result<ServiceAccountView> {
-        self.post(&format!("/v1/projects/{project}/service-accounts"), new)
+        self.post(&format!("/v1/projects/{project}/service-accounts"), request)
             .await
     }
 
@@ -534,8 +534,8 @@ impl AegisClient {
     }
 
     /// Creates a role binding.
-    pub async fn create_binding(&self, new: &NewBinding) -> Result<BindingView> {
-        self.post("/v1/bindings", new).await
+    pub async fn create_binding(&self, request: &NewBinding) -> Result<BindingView> {
+        self.post("/v1/bindings", request).await
     }
 
     /// Deletes a role binding.
@@ -559,8 +559,8 @@ impl AegisClient {
     }
 
     /// Issues a client certificate for a database. Requires a token that can create long-lived credentials.
-    pub async fn create_database_certificate(&self, new: &NewDatabaseCertificate) -> Result<RenewAnswer> {
-        self.post("/v1/certificates/database", new).await
+    pub async fn create_database_certificate(&self, request: &NewDatabaseCertificate) -> Result<RenewAnswer> {
+        self.post("/v1/certificates/database", request).await
     }
 }
 

@@ -21,8 +21,8 @@ impl AegisClient {
     }
 
     /// Creates an API key. Its secret is returned only once.
-    pub async fn create_api_key(&self, new: &NewApiKey) -> Result<NewApiKeySecret> {
-        self.post("/v1/keys", new).await
+    pub async fn create_api_key(&self, request: &NewApiKey) -> Result<NewApiKeySecret> {
+        self.post("/v1/keys", request).await
     }
 
     /// Rotates the token signing key.

@@ -21,8 +21,8 @@ use crate::wire::{GroupMembers, ProjectView};
 /// The timeout of calls that change thousands of users, one transaction each.
 const BULK_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-fn user_path(name: &str, rest: &str) -> String {
-    format!("/v1/users/{}{rest}", segment(name))
+fn user_path(name: &str, suffix: &str) -> String {
+    format!("/v1/users/{}{suffix}", segment(name))
 }
 
 fn group_path(name: &str) -> String {
@@ -58,8 +58,8 @@ impl AegisClient {
     }
 
     /// Creates a user with a profile.
-    pub async fn add_user(&self, new: &UserCreate) -> Result<User> {
-        self.post("/v1/users", new).await
+    pub async fn add_user(&self, request: &UserCreate) -> Result<User> {
+        self.post("/v1/users", request).await
     }
 
     /// Updates a user.
@@ -74,8 +74,8 @@ impl AegisClient {
     }
 
     /// Creates an invitation or password reset link.
-    pub async fn create_password_link(&self, name: &str, new: &NewPasswordLink) -> Result<PasswordLink> {
-        self.post(&user_path(name, "/password-link"), new).await
+    pub async fn create_password_link(&self, name: &str, request: &NewPasswordLink) -> Result<PasswordLink> {
+        self.post(&user_path(name, "/password-link"), request).await
     }
 
     /// Makes a user an enabled administrator without credentials, creating the user if necessary, and returns
@@ -103,10 +103,10 @@ impl AegisClient {
     }
 
     /// Replaces a user's attributes.
-    pub async fn set_user_attributes(&self, name: &str, all: &UserAttributes) -> Result<UserAttributes> {
+    pub async fn set_user_attributes(&self, name: &str, attributes: &UserAttributes) -> Result<UserAttributes> {
         self.json(
             self.request(Method::PUT, &user_path(name, "/attributes"))
-                .json(all),
+                .json(attributes),
         )
         .await
     }
@@ -128,8 +128,8 @@ impl AegisClient {
     }
 
     /// Adds an SSH key to a user, or to the caller.
-    pub async fn add_ssh_key(&self, user: Option<&str>, new: &NewSshKey) -> Result<SshKey> {
-        self.post(&ssh_keys_path(user), new).await
+    pub async fn add_ssh_key(&self, user: Option<&str>, request: &NewSshKey) -> Result<SshKey> {
+        self.post(&ssh_keys_path(user), request).await
     }
 
     /// Deletes an SSH key of a user, or of the caller.

@@ -7,7 +7,7 @@ use crate::AegisClient;
 use crate::http_client::Result;
 use crate::wire::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys, SignInView};
 
-fn sessions(user: Option<&str>) -> String {
+fn sessions_path(user: Option<&str>) -> String {
     user.map_or_else(
         || "/v1/whoami/sessions".to_owned(),
         |user| format!("/v1/users/{}/sessions", segment(user)),
@@ -26,8 +26,8 @@ impl AegisClient {
     }
 
     /// Creates an OAuth client. Its secret is returned only once.
-    pub async fn create_program(&self, new: &NewClient) -> Result<NewClientSecret> {
-        self.post("/v1/clients", new).await
+    pub async fn create_program(&self, request: &NewClient) -> Result<NewClientSecret> {
+        self.post("/v1/clients", request).await
     }
 
     /// Creates a new secret for an OAuth client. It is returned only once.
@@ -49,7 +49,7 @@ impl AegisClient {
 
     /// Lists a user's sessions, by default the caller's.
     pub async fn sign_ins(&self, user: Option<&str>) -> Result<Vec<SignInView>> {
-        self.list(&sessions(user)).await
+        self.list(&sessions_path(user)).await
     }
 
     /// Removes the second factor of a user who has lost it.
@@ -59,7 +59,7 @@ impl AegisClient {
 
     /// Ends one session of a user, by default of the caller.
     pub async fn end_sign_in(&self, user: Option<&str>, id: &str) -> Result<()> {
-        self.delete(&format!("{}/{id}", sessions(user))).await
+        self.delete(&format!("{}/{id}", sessions_path(user))).await
     }
 
     /// Deletes an OAuth client, which revokes its tokens.

@@ -18,15 +18,15 @@ impl AegisClient {
     }
 
     /// Creates a folder.
-    pub async fn create_folder(&self, organisation: &str, new: &NewFolder) -> Result<FolderView> {
-        self.post(&format!("/v1/organisations/{organisation}/folders"), new)
+    pub async fn create_folder(&self, organisation: &str, request: &NewFolder) -> Result<FolderView> {
+        self.post(&format!("/v1/organisations/{organisation}/folders"), request)
             .await
     }
 
     /// Moves a folder.
-    pub async fn move_folder(&self, organisation: &str, name: &str, to: &FolderMove) -> Result<FolderView> {
+    pub async fn move_folder(&self, organisation: &str, name: &str, destination: &FolderMove) -> Result<FolderView> {
         let path = format!("/v1/organisations/{organisation}/folders/{name}");
-        self.json(self.request(Method::PATCH, &path).json(to)).await
+        self.json(self.request(Method::PATCH, &path).json(destination)).await
     }
 
     /// Deletes an empty folder.
@@ -36,14 +36,14 @@ impl AegisClient {
     }
 
     /// Moves a project.
-    pub async fn move_project(&self, name: &str, to: &ProjectMove) -> Result<ProjectView> {
+    pub async fn move_project(&self, name: &str, destination: &ProjectMove) -> Result<ProjectView> {
         let path = format!("/v1/projects/{name}");
-        self.json(self.request(Method::PATCH, &path).json(to)).await
+        self.json(self.request(Method::PATCH, &path).json(destination)).await
     }
 
     /// Creates a custom role.
-    pub async fn create_role(&self, new: &NewRole) -> Result<RoleView> {
-        self.post("/v1/roles", new).await
+    pub async fn create_role(&self, request: &NewRole) -> Result<RoleView> {
+        self.post("/v1/roles", request).await
     }
 
     /// Replaces the permissions of a custom role.
@@ -63,8 +63,8 @@ impl AegisClient {
     }
 
     /// Creates a deny policy.
-    pub async fn create_deny(&self, new: &NewDeny) -> Result<DenyView> {
-        self.post("/v1/denies", new).await
+    pub async fn create_deny(&self, request: &NewDeny) -> Result<DenyView> {
+        self.post("/v1/denies", request).await
     }
 
     /// Deletes a deny policy.

@@ -23,8 +23,8 @@ impl AegisClient {
     }
 
     /// Reports this process's certificate status, and returns the CAs that it should trust.
-    pub async fn report_standing(&self, standing: &Standing) -> Result<TrustBundle> {
-        self.post("/v1/authorities/holders", standing).await
+    pub async fn report_standing(&self, status: &Standing) -> Result<TrustBundle> {
+        self.post("/v1/authorities/holders", status).await
     }
 
     /// Gets the state of the key rotation.
@@ -64,10 +64,10 @@ impl AegisClient {
     }
 
     /// Creates an identity provider, or updates Aegis's client registration with it.
-    pub async fn set_provider(&self, name: &Name, new: &NewProvider) -> Result<ProviderView> {
+    pub async fn set_provider(&self, name: &Name, request: &NewProvider) -> Result<ProviderView> {
         self.json(
             self.request(Method::PUT, &format!("/v1/providers/{name}"))
-                .json(new),
+                .json(request),
         )
         .await
     }
@@ -98,7 +98,7 @@ impl AegisClient {
     }
 
     /// Issues an identity token for a VM. PlasmaVMC calls this on behalf of the guest.
-    pub async fn create_vm_token(&self, new: &NewVmToken) -> Result<VmToken> {
-        self.post("/v1/vm-tokens", new).await
+    pub async fn create_vm_token(&self, request: &NewVmToken) -> Result<VmToken> {
+        self.post("/v1/vm-tokens", request).await
     }
 }

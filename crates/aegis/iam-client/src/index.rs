@@ -34,7 +34,7 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    pub(crate) fn of(snapshot: &Snapshot) -> Self {
+    pub(crate) fn build(snapshot: &Snapshot) -> Self {
         let mut index = Self::default();
         let world = snapshot.world();
         let groups = world.groups().map(|(id, _)| id);
@@ -50,25 +50,25 @@ impl Index {
             return Vec::new();
         };
         let hash = |key: IndexKey<'_>| self.hasher.hash_one(key);
-        let mut all = vec![
+        let mut key_hashes = vec![
             hash(IndexKey::Name(label.as_str())),
             hash(IndexKey::Name(FoldedName::new(name).as_str())),
         ];
-        all.extend(skeletons(name).map(|skeleton| hash(IndexKey::Skeleton(&skeleton))));
+        key_hashes.extend(skeletons(name).map(|skeleton| hash(IndexKey::Skeleton(&skeleton))));
         if let Some(profile) = snapshot.profile(id) {
             let email = profile.email.as_ref().filter(|_| profile.email_verified);
-            all.extend(email.map(|email| hash(IndexKey::Email(&email.to_ascii_lowercase()))));
-            all.extend(
+            key_hashes.extend(email.map(|email| hash(IndexKey::Email(&email.to_ascii_lowercase()))));
+            key_hashes.extend(
                 profile
                     .directory_id
                     .as_deref()
                     .map(IndexKey::DirectoryId)
                     .map(hash),
             );
-            all.extend(profile.external_id.as_deref().map(IndexKey::ExternalId).map(hash));
+            key_hashes.extend(profile.external_id.as_deref().map(IndexKey::ExternalId).map(hash));
         }
-        all.dedup();
-        all
+        key_hashes.dedup();
+        key_hashes
     }
 
     /// Updates the entries of `id` after a change. `old` holds its hashes from before the change.

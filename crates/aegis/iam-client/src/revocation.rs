@@ -87,7 +87,7 @@ impl Credential {
                 holder.ok_or(AuthnError::Key)
             }
             Some(TokenSource::Session(session)) => match snapshot.revocations(id) {
-                Some(list) if list.covers(session, self.issued_s) => Err(AuthnError::Revoked),
+                Some(list) if list.revokes(session, self.issued_s) => Err(AuthnError::Revoked),
                 _ => Ok(owner),
             },
         }
@@ -147,7 +147,7 @@ impl RevocationList {
             .all(|(_, ended_s)| now_s >= ended_s + RETENTION_S)
     }
 
-    fn covers(&self, session: Uuid, issued_s: u64) -> bool {
+    fn revokes(&self, session: Uuid, issued_s: u64) -> bool {
         issued_s < self.not_before_s || self.sessions.iter().any(|(id, _)| *id == session)
     }
 }
@@ -176,9 +176,9 @@ impl Authorizer {
 
     /// Waits until the snapshot is newer than `revision`, which is a [`Snapshot::revision`].
     pub async fn changed_since(&self, revision: i64) {
-        let mut reach = self.inner.reach.subscribe();
+        let mut progress = self.inner.progress.subscribe();
         // The wait cannot fail, because `self` holds the sender.
-        drop(reach.wait_for(|reach| reach.applied > revision).await);
+        drop(progress.wait_for(|progress| progress.applied > revision).await);
     }
 }
 
@@ -187,15 +187,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_list_stays_bounded_and_forgets_no_revocation() {
+    fn a_full_list_stays_bounded_and_loses_no_revocation() {
         let mut list = RevocationList::default();
         let session = |number: u64| Uuid::from_u64_pair(0, number);
         for second in 1..=300 {
             list.add(session(second), second);
         }
         assert_eq!(list.sessions.len(), MAX_ENTRIES);
-        assert!((1..=300).all(|second| list.covers(session(second), second)));
-        assert!(!list.covers(session(0), 300));
+        assert!((1..=300).all(|second| list.revokes(session(second), second)));
+        assert!(!list.revokes(session(0), 300));
         assert!(!list.is_expired(300 + MAX_LIFETIME_S) && list.is_expired(300 + RETENTION_S));
     }
 
@@ -209,14 +209,14 @@ mod tests {
             list.add(Uuid::now_v7(), 1010);
         }
         assert!(
-            !list.covers(unlisted, 0),
+            !list.revokes(unlisted, 0),
             "the list is full, and has dropped nothing"
         );
 
         list.add(Uuid::now_v7(), 1010);
-        for (issued_s, is_covered) in [(0, true), (999, true), (1000, true), (1001, false)] {
-            assert_eq!(list.covers(dropped, issued_s), is_covered, "{issued_s}");
-            assert_eq!(list.covers(unlisted, issued_s), is_covered, "{issued_s}");
+        for (issued_s, is_revoked) in [(0, true), (999, true), (1000, true), (1001, false)] {
+            assert_eq!(list.revokes(dropped, issued_s), is_revoked, "{issued_s}");
+            assert_eq!(list.revokes(unlisted, issued_s), is_revoked, "{issued_s}");
         }
     }
 
@@ -227,24 +227,24 @@ mod tests {
         for _ in 0..=MAX_ENTRIES {
             list.add(Uuid::now_v7(), 900);
         }
-        assert!(list.covers(Uuid::nil(), 1000));
-        assert!(!list.covers(Uuid::nil(), 1001));
+        assert!(list.revokes(Uuid::nil(), 1000));
+        assert!(!list.revokes(Uuid::nil(), 1001));
     }
 
     #[test]
-    fn an_unreadable_list_covers_every_session_even_after_a_change() {
+    fn an_unreadable_list_revokes_every_session_even_after_a_change() {
         let mut list = RevocationList::unreadable();
         for issued_s in [0, 1_800_000_000, u64::MAX - 1] {
-            assert!(list.covers(Uuid::nil(), issued_s), "{issued_s}");
-            assert!(!RevocationList::default().covers(Uuid::nil(), issued_s));
+            assert!(list.revokes(Uuid::nil(), issued_s), "{issued_s}");
+            assert!(!RevocationList::default().revokes(Uuid::nil(), issued_s));
         }
         list.add(Uuid::now_v7(), 1000);
         list.remove(Uuid::nil());
-        assert!(list.covers(Uuid::nil(), 1_800_000_000));
+        assert!(list.revokes(Uuid::nil(), 1_800_000_000));
     }
 
     #[test]
-    fn an_entry_lasts_for_the_retention_unless_it_is_taken_back() {
+    fn an_entry_lasts_for_the_retention_period_unless_removed() {
         let first = Uuid::from_u128(1);
         let second = Uuid::from_u128(2);
         let last_s = 1000 + RETENTION_S - 1;
@@ -252,12 +252,12 @@ mod tests {
         list.add(first, 1000);
         assert!(!list.is_expired(last_s));
         list.add(second, last_s);
-        assert!(list.covers(first, 1000));
-        assert!(list.covers(first, 2000), "the issuer's clock may be ahead");
+        assert!(list.revokes(first, 1000));
+        assert!(list.revokes(first, 2000), "the issuer's clock may be ahead");
         assert!(!list.is_expired(last_s + 1), "only the first entry has expired");
 
         list.remove(first);
-        assert!(!list.covers(first, 1000));
-        assert!(list.covers(second, 1000));
+        assert!(!list.revokes(first, 1000));
+        assert!(list.revokes(second, 1000));
     }
 }

@@ -68,8 +68,8 @@ impl Snapshot {
 
     /// The published issuers that have not expired at `now_s`, in Unix seconds.
     pub fn issuers(&self, now_s: u64) -> impl Iterator<Item = &IssuerRecord> {
-        let all = self.issuers.values().map(Arc::as_ref);
-        all.filter(move |record| now_s < record.expires_s)
+        let records = self.issuers.values().map(Arc::as_ref);
+        records.filter(move |record| now_s < record.expires_s)
     }
 
     /// Returns the issuer to verify `token` against: the token's own `iss` if the cluster has published it,
@@ -108,7 +108,7 @@ impl Snapshot {
     /// the caller must compare each. It does not reflect changes made through [`Self::world_mut`].
     #[must_use]
     pub fn candidates(&self, key: IndexKey<'_>) -> Vec<PrincipalId> {
-        self.index.get_or_init(|| Index::of(self)).find(key)
+        self.index.get_or_init(|| Index::build(self)).find(key)
     }
 
     /// A principal's recently ended sessions.
@@ -144,8 +144,8 @@ impl Snapshot {
     #[must_use]
     pub fn holder(&self, key: &ApiKeyRecord, now_s: u64) -> Option<&Principal> {
         let holder = self.world.principal(key.principal)?;
-        let works = !holder.disabled && holder.epoch <= key.epoch && now_s < key.expires_s;
-        works.then_some(holder)
+        let is_valid = !holder.disabled && holder.epoch <= key.epoch && now_s < key.expires_s;
+        is_valid.then_some(holder)
     }
 
     /// The Chainfire revision that the snapshot reflects; 0 before the first load.
@@ -168,12 +168,12 @@ impl Snapshot {
         else {
             return;
         };
-        let version = value.map_or(Ok(()), |value| FORMAT.check_json(key, "v", value));
+        let version_check = value.map_or(Ok(()), |value| FORMAT.check_json(key, "v", value));
         // If the index is built, note the entry's old hashes, so that it can be updated after the change.
-        let indexed = parse_id(id).filter(|_| matches!(kind, "principals" | "groups" | "profiles"));
-        let indexed = indexed.and_then(|id| Some((id, self.index.get()?.hashes(self, id))));
+        let index_entry = parse_id(id).filter(|_| matches!(kind, "principals" | "groups" | "profiles"));
+        let index_entry = index_entry.and_then(|id| Some((id, self.index.get()?.hashes(self, id))));
         // Each `apply_*` method returns `None` if the record cannot be read.
-        let known = match kind {
+        let applied = match kind {
             "principals" => self.apply_principal(id, value),
             "groups" => self.apply_group(id, value),
             "organisations" => self.apply_organisation(id, value),
@@ -197,19 +197,19 @@ impl Snapshot {
         // record is fixed.
         if let ("groups" | "folders" | "organisations", Some(id)) = (kind, parse_id::<DenyId>(id)) {
             self.world.remove_deny(id);
-            if known.is_none() {
+            if applied.is_none() {
                 self.deny_everything(id);
             }
         }
-        if let Some((id, old)) = indexed
+        if let Some((id, old)) = index_entry
             && let Some(mut index) = self.index.take()
         {
             index.update(self, id, &old);
             self.index = index.into();
         }
-        if let Err(error) = version {
+        if let Err(error) = version_check {
             tracing::error!(%error, "an Aegis record was rejected and grants nothing");
-        } else if known.is_none() {
+        } else if applied.is_none() {
             tracing::error!(
                 key,
                 "an Aegis record cannot be read and grants nothing; is this server too old?"
@@ -249,10 +249,10 @@ impl Snapshot {
         self.profiles.remove(&id);
         let Some(value) = value else { return Some(()) };
         let record = read(value);
-        let known = record.is_some();
+        let is_readable = record.is_some();
         self.profiles
             .insert(id, Arc::new(record.unwrap_or_else(ProfileRecord::unreadable)));
-        known.then_some(())
+        is_readable.then_some(())
     }
 
     fn apply_revocations(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
@@ -260,17 +260,17 @@ impl Snapshot {
         self.revocations.remove(&id);
         let Some(value) = value else { return Some(()) };
         let list = read(value);
-        let known = list.is_some();
+        let is_readable = list.is_some();
         self.revocations
             .insert(id, Arc::new(list.unwrap_or_else(RevocationList::unreadable)));
-        known.then_some(())
+        is_readable.then_some(())
     }
 
     fn apply_sign_in_settings(&mut self, value: Option<&[u8]>) -> Option<()> {
         let record = value.map_or_else(|| Some(SignInSettingsRecord::default()), read);
-        let known = record.is_some();
+        let is_readable = record.is_some();
         self.sign_in_settings = record.unwrap_or_else(SignInSettingsRecord::unreadable);
-        known.then_some(())
+        is_readable.then_some(())
     }
 
     fn apply_group(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
@@ -328,10 +328,10 @@ impl Snapshot {
         let RoleRecord {
             name, owner, actions, ..
         } = read(value)?;
-        let of_applications = actions
+        let application_names = actions
             .iter()
             .filter_map(|name| name.strip_prefix(APPLICATION_ACTION_PREFIX));
-        let application_actions = of_applications.map(str::to_owned).collect();
+        let application_actions = application_names.map(str::to_owned).collect();
         let actions = actions
             .iter()
             .filter_map(|name| action(name).map(|action| action.name))
@@ -382,10 +382,10 @@ impl Snapshot {
             self.deny_everything(id);
             return None;
         };
-        let readable = record.unless.is_none();
+        let is_unconditional = record.unless.is_none();
         // An exemption that cannot be parsed is dropped, so the policy applies unconditionally.
         let unless = record.unless.and_then(|json| serde_json::from_value(json).ok());
-        let known = readable || unless.is_some();
+        let is_readable = is_unconditional || unless.is_some();
         self.world.put_deny(Deny {
             id,
             node: record.node,
@@ -394,7 +394,7 @@ impl Snapshot {
             except: record.except,
             unless,
         });
-        known.then_some(())
+        is_readable.then_some(())
     }
 
     fn deny_everything(&mut self, id: DenyId) {
@@ -460,7 +460,7 @@ mod tests {
     const ID: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 
     #[test]
-    fn an_unreadable_record_takes_the_old_one_away() {
+    fn an_unreadable_record_removes_its_previous_value() {
         let mut snapshot = Snapshot::empty();
         let key = format!("{PUBLIC_PREFIX}principals/{ID}");
         snapshot.apply(
@@ -474,38 +474,38 @@ mod tests {
 
     /// Uses records in the format that the first release wrote.
     #[test]
-    fn records_from_before_there_were_folders_and_conditions_read_the_same() {
+    fn records_that_predate_folders_and_conditions_stay_compatible() {
         let mut snapshot = Snapshot::empty();
-        let place = |kind: &str| format!("{PUBLIC_PREFIX}{kind}/{ID}");
+        let key = |kind: &str| format!("{PUBLIC_PREFIX}{kind}/{ID}");
         let organisation: &[u8] = br#"{"v":1,"name":"default"}"#;
         let project = format!(r#"{{"v":1,"name":"web","organisation":"{ID}"}}"#);
         let user = br#"{"v":1,"kind":"user","name":"ada","disabled":false,"epoch":1}"#;
         let binding = format!(
             r#"{{"v":1,"subject":{{"kind":"user","id":"{ID}"}},"role":"operator","node":{{"kind":"organisation","id":"{ID}"}}}}"#
         );
-        snapshot.apply(&place("organisations"), Some(organisation));
-        snapshot.apply(&place("projects"), Some(project.as_bytes()));
-        snapshot.apply(&place("principals"), Some(user));
-        snapshot.apply(&place("bindings"), Some(binding.as_bytes()));
+        snapshot.apply(&key("organisations"), Some(organisation));
+        snapshot.apply(&key("projects"), Some(project.as_bytes()));
+        snapshot.apply(&key("principals"), Some(user));
+        snapshot.apply(&key("bindings"), Some(binding.as_bytes()));
         let world = snapshot.world();
         let subject = iam_authz::Subject::User(ID.parse().unwrap());
         let resource = iam_authz::ResourceRef::Project(ID.parse().unwrap());
         let context = iam_authz::Context::new(iam_authz::AuthenticatedBy::Token);
-        let ask = |action| {
+        let is_allowed = |action| {
             iam_authz::decide(
                 world,
-                &iam_authz::Question::new(&subject, action, &resource, context),
+                &iam_authz::AuthzRequest::new(&subject, action, &resource, context),
             )
             .allowed
         };
-        assert!(ask("vmc.vm.start") && !ask("iam.binding.create"));
+        assert!(is_allowed("vmc.vm.start") && !is_allowed("iam.binding.create"));
         // A record that uses no newer field must serialize exactly as it did in the first release.
-        let read: BindingRecord = serde_json::from_str(&binding).unwrap();
-        assert_eq!(serde_json::to_string(&read).unwrap(), binding);
+        let parsed: BindingRecord = serde_json::from_str(&binding).unwrap();
+        assert_eq!(serde_json::to_string(&parsed).unwrap(), binding);
     }
 
     #[test]
-    fn what_cannot_be_read_of_a_guard_rail_denies() {
+    fn an_unreadable_deny_policy_fails_closed() {
         let mut snapshot = Snapshot::empty();
         let key = format!("{PUBLIC_PREFIX}denies/{ID}");
         let newer = br#"{"v":1,"node":{"kind":"root"},"actions":["vmc.*"],"unless":{"moon":"full"}}"#;
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_fields_and_foreign_keys_do_no_harm() {
+    fn unknown_fields_and_keys_are_ignored() {
         let mut snapshot = Snapshot::empty();
         let key = format!("{PUBLIC_PREFIX}organisations/{ID}");
         snapshot.apply(&key, Some(br#"{"v":1,"name":"default","colour":"red"}"#));

@@ -34,7 +34,7 @@ pub struct TestWorld {
 #[error("the test world cannot be made: {0}")]
 pub struct TestWorldError(String);
 
-fn text(name: &str) -> Result<Name, TestWorldError> {
+fn parse_name(name: &str) -> Result<Name, TestWorldError> {
     name.parse().map_err(|error| TestWorldError(format!("{error}")))
 }
 
@@ -44,9 +44,9 @@ impl TestWorld {
     /// # Errors
     /// [`TestWorldError`] if the key cannot be generated.
     pub fn new() -> Result<Self, TestWorldError> {
-        let failed = |error: &dyn std::fmt::Display| TestWorldError(error.to_string());
-        let pair = rcgen::KeyPair::generate().map_err(|error| failed(&error))?;
-        let public = PublicKey::from_point(KID, pair.der_bytes()).map_err(|error| failed(&error))?;
+        let to_error = |error: &dyn std::fmt::Display| TestWorldError(error.to_string());
+        let pair = rcgen::KeyPair::generate().map_err(|error| to_error(&error))?;
+        let public = PublicKey::from_point(KID, pair.der_bytes()).map_err(|error| to_error(&error))?;
         let config = AuthorizerConfig::new(ISSUER, DOMAIN);
         let world = Self {
             authorizer: Authorizer::from_snapshot(config, Snapshot::empty(), Duration::ZERO),
@@ -62,7 +62,7 @@ impl TestWorld {
         );
         let record = OrganisationRecord {
             v: VERSION,
-            name: text("default")?,
+            name: parse_name("default")?,
         };
         world.put(&organisation_key(world.organisation), &record);
         Ok(world)
@@ -89,7 +89,7 @@ impl TestWorld {
         let id = ProjectId::from_uuid(Uuid::now_v7());
         let record = ProjectRecord {
             v: VERSION,
-            name: text(name)?,
+            name: parse_name(name)?,
             organisation: self.organisation,
             folder: None,
         };
@@ -103,16 +103,16 @@ impl TestWorld {
     /// [`TestWorldError`] if `name` is not a valid name.
     pub fn user(&self, name: &str) -> Result<PrincipalId, TestWorldError> {
         let id = PrincipalId::from_uuid(Uuid::now_v7());
-        self.put(&principal_key(id), &self.record(name, false, 0)?);
+        self.put(&principal_key(id), &self.user_record(name, false, 0)?);
         Ok(id)
     }
 
     #[expect(clippy::unused_self, reason = "reads better beside the others")]
-    fn record(&self, name: &str, disabled: bool, epoch: u64) -> Result<PrincipalRecord, TestWorldError> {
+    fn user_record(&self, name: &str, disabled: bool, epoch: u64) -> Result<PrincipalRecord, TestWorldError> {
         Ok(PrincipalRecord {
             v: VERSION,
             kind: PrincipalKind::User,
-            name: text(name)?,
+            name: parse_name(name)?,
             disabled,
             epoch,
             project: None,
@@ -125,7 +125,7 @@ impl TestWorld {
     /// # Errors
     /// [`TestWorldError`] if `name` is not a valid name.
     pub fn disable(&self, id: PrincipalId, name: &str) -> Result<(), TestWorldError> {
-        self.put(&principal_key(id), &self.record(name, true, 1)?);
+        self.put(&principal_key(id), &self.user_record(name, true, 1)?);
         Ok(())
     }
 
@@ -175,7 +175,7 @@ impl TestWorld {
         let secret = Secret::new(SecretKind::ApiKey, &id.to_string(), &bytes);
         let record = ApiKeyRecord {
             v: VERSION,
-            name: text("test")?,
+            name: parse_name("test")?,
             principal: user,
             epoch: holder.epoch,
             digest: secret.hash(),
@@ -213,7 +213,7 @@ impl TestWorld {
     /// # Errors
     /// [`TestWorldError`] if `name` is not a valid name.
     pub fn revoke_credentials(&self, id: PrincipalId, name: &str) -> Result<(), TestWorldError> {
-        self.put(&principal_key(id), &self.record(name, false, 1)?);
+        self.put(&principal_key(id), &self.user_record(name, false, 1)?);
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 /// Public for the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
-    stand_ins: &["unknown", "resealing"],
+    fallback_values: &["unknown", "resealing"],
     write_backs: &[
         WriteBack::field("/v1/applications/{application}", "/resources"),
         WriteBack::field("/v1/clients/{client}", "/settings"),

@@ -17,28 +17,28 @@ use crate::records::{POLICY_KEY, PUBLIC_PREFIX};
 use crate::{Authorizer, MAX_STALE_MUTATION, Snapshot};
 
 /// How long `start` waits for the first snapshot.
-pub(crate) const FIRST_LOAD: Duration = Duration::from_secs(5);
-const PROOF_PERIOD: Duration = Duration::from_secs(1);
-const IDLE_PROOF_PERIOD: Duration = Duration::from_secs(2);
+pub(crate) const FIRST_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
+const IDLE_CHECK_PERIOD: Duration = Duration::from_secs(2);
 /// A service is idle after this long without a request and without a slow or failed check.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The minimum pause between two scheduled freshness checks.
-const MIN_PROOF_PAUSE: Duration = Duration::from_millis(250);
+const MIN_CHECK_PAUSE: Duration = Duration::from_millis(250);
 /// The minimum interval between the checks that [`refresh`] triggers.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
 /// The timeout of the read in a freshness check.
-const PROOF_DEADLINE: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the watch may lag behind a freshness check before the snapshot is reloaded.
 const MAX_LAG: Duration = Duration::from_secs(3);
 /// Pause after a failed load.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) fn spawn(client: Client, authorizer: Authorizer, tasks: &Tasks) {
-    let follow = (client.clone(), authorizer.clone(), tasks.clone());
+    let watch_handles = (client.clone(), authorizer.clone(), tasks.clone());
     tasks.spawn("aegis-snapshot", Kind::Critical, async move {
-        let (client, authorizer, tasks) = follow;
+        let (client, authorizer, tasks) = watch_handles;
         tokio::select! {
-            () = follow_forever(&client, &authorizer) => {}
+            () = watch_policy(&client, &authorizer) => {}
             () = tasks.stopping() => {}
         }
         Ok(())
@@ -46,18 +46,18 @@ pub(crate) fn spawn(client: Client, authorizer: Authorizer, tasks: &Tasks) {
     let stop = tasks.clone();
     tasks.spawn("aegis-freshness", Kind::Critical, async move {
         tokio::select! {
-            () = prove_forever(&client, &authorizer) => {}
+            () = check_freshness(&client, &authorizer) => {}
             () = stop.stopping() => {}
         }
         Ok(())
     });
 }
 
-async fn follow_forever(client: &Client, authorizer: &Authorizer) {
+async fn watch_policy(client: &Client, authorizer: &Authorizer) {
     let mut updates = client.list_watch(PUBLIC_PREFIX);
     let mut is_loaded = false;
     loop {
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let update = tokio::select! {
             update = updates.next() => update,
             // Never restart a load that is in progress, or a slow one would never finish.
@@ -77,13 +77,13 @@ async fn follow_forever(client: &Client, authorizer: &Authorizer) {
                 }
                 snapshot.set_revision(listing.revision);
                 authorizer.replace(snapshot);
-                authorizer.proven(sent, listing.revision);
+                authorizer.mark_verified(sent_at, listing.revision);
                 tracing::debug!(revision = listing.revision, "the policy snapshot is loaded");
             }
             Ok(ListWatchUpdate::Events { revision, events }) => apply(authorizer, revision, &events),
             Err(error) => {
                 tracing::warn!(%error, "cannot load the policy snapshot; retrying");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -106,22 +106,22 @@ fn apply(authorizer: &Authorizer, revision: i64, events: &[WatchEvent]) {
     );
 }
 
-async fn prove_forever(client: &Client, authorizer: &Authorizer) {
-    let client = client.with_deadline(PROOF_DEADLINE);
-    let mut reach = authorizer.inner.reach.subscribe();
-    let mut pace = Pace {
+async fn check_freshness(client: &Client, authorizer: &Authorizer) {
+    let client = client.with_deadline(CHECK_TIMEOUT);
+    let mut progress = authorizer.inner.progress.subscribe();
+    let mut schedule = CheckSchedule {
         busy_at: Instant::now(),
     };
     loop {
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         match client.get_at(POLICY_KEY, 0).await {
             Ok(outcome) => {
-                let needed = outcome.kv.map_or(0, |kv| kv.mod_revision);
+                let required_revision = outcome.kv.map_or(0, |kv| kv.mod_revision);
                 // `verified > 0` means that the first load has completed.
-                let caught_up = reach.wait_for(|reach| reach.applied >= needed && reach.verified > 0);
+                let caught_up = progress.wait_for(|progress| progress.applied >= required_revision && progress.verified > 0);
                 let in_time = tokio::time::timeout(MAX_LAG, caught_up).await.is_ok();
                 if in_time {
-                    authorizer.proven(sent, outcome.revision);
+                    authorizer.mark_verified(sent_at, outcome.revision);
                 } else if authorizer.staleness().is_some() {
                     authorizer.inner.reload.notify_one();
                 }
@@ -130,12 +130,12 @@ async fn prove_forever(client: &Client, authorizer: &Authorizer) {
         }
         let used = authorizer.inner.used.swap(false, Ordering::Relaxed);
         let age = authorizer.staleness().unwrap_or(Duration::MAX);
-        let pause = pace.pause(Instant::now(), since_epoch(), used, age);
+        let pause = schedule.next_pause(Instant::now(), since_epoch(), used, age);
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = authorizer.inner.poke.notified() => {}
+            () = authorizer.inner.check_now.notified() => {}
             () = authorizer.inner.refresh.notified() => {
-                tokio::time::sleep(MIN_REFRESH_INTERVAL.saturating_sub(sent.elapsed())).await;
+                tokio::time::sleep(MIN_REFRESH_INTERVAL.saturating_sub(sent_at.elapsed())).await;
             }
         }
     }
@@ -145,31 +145,31 @@ async fn prove_forever(client: &Client, authorizer: &Authorizer) {
 /// Concurrent calls share one freshness check. Returns `false` immediately once a Chainfire outage has made
 /// the snapshot stale.
 pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
-    let called = Instant::now();
+    let called_at = Instant::now();
     if authorizer
-        .proven_at()
+        .verified_at()
         .is_none_or(|at| at.elapsed() > MAX_STALE_MUTATION)
     {
         return false;
     }
-    let mut reach = authorizer.inner.reach.subscribe();
+    let mut progress = authorizer.inner.progress.subscribe();
     authorizer.inner.refresh.notify_one();
-    let proven = reach.wait_for(|_| authorizer.proven_at() >= Some(called));
-    tokio::time::timeout(MAX_LAG, proven).await.is_ok()
+    let verified = progress.wait_for(|_| authorizer.verified_at() >= Some(called_at));
+    tokio::time::timeout(MAX_LAG, verified).await.is_ok()
 }
 
 /// Decides when the next freshness check is due.
-struct Pace {
+struct CheckSchedule {
     /// When the service last handled a request or had a slow or failed check.
     busy_at: Instant,
 }
 
-impl Pace {
+impl CheckSchedule {
     /// Returns the pause before the next check. `age` is the age of the snapshot. All services check on the
     /// full second, so that their reads share one round of Raft messages.
-    fn pause(&mut self, now: Instant, wall_clock: Duration, used: bool, age: Duration) -> Duration {
+    fn next_pause(&mut self, now: Instant, wall_clock: Duration, used: bool, age: Duration) -> Duration {
         let was_idle = now - self.busy_at >= IDLE_AFTER;
-        let is_late = age > MIN_PROOF_PAUSE;
+        let is_late = age > MIN_CHECK_PAUSE;
         if used || is_late {
             self.busy_at = now;
         }
@@ -177,8 +177,8 @@ impl Pace {
             // Retry immediately to make up for the skipped second, so that the retry is no later than a busy
             // service's.
             (true, true) => Duration::ZERO,
-            (true, false) if !used => until_tick(wall_clock, IDLE_PROOF_PERIOD),
-            _ => MIN_PROOF_PAUSE + until_tick(wall_clock + MIN_PROOF_PAUSE, PROOF_PERIOD),
+            (true, false) if !used => until_tick(wall_clock, IDLE_CHECK_PERIOD),
+            _ => MIN_CHECK_PAUSE + until_tick(wall_clock + MIN_CHECK_PAUSE, CHECK_PERIOD),
         }
     }
 }
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_proof_is_on_a_full_second_and_not_at_once() {
+    fn checks_align_to_full_seconds_after_a_minimum_pause() {
         for (now_ms, pause_ms) in [
             (7_000, 1000),
             (7_003, 997),
@@ -198,16 +198,16 @@ mod tests {
         ] {
             let now = Instant::now();
             let pause =
-                Pace { busy_at: now }.pause(now, Duration::from_millis(now_ms), false, Duration::ZERO);
+                CheckSchedule { busy_at: now }.next_pause(now, Duration::from_millis(now_ms), false, Duration::ZERO);
             assert_eq!(pause, Duration::from_millis(pause_ms), "{now_ms}");
         }
     }
 
     #[test]
-    fn only_a_service_without_requests_and_failures_skips_proofs() {
+    fn only_an_idle_service_skips_checks() {
         let start = Instant::now();
         let seconds = Duration::from_secs;
-        let mut pace = Pace { busy_at: start };
+        let mut schedule = CheckSchedule { busy_at: start };
         for (at_s, used, age_s, pause_s) in [
             (8, false, 0, 1),
             (10, false, 0, 2),
@@ -218,7 +218,7 @@ mod tests {
             (26, false, 4, 1),
             (28, false, 0, 1),
         ] {
-            let pause = pace.pause(start + seconds(at_s), seconds(at_s), used, seconds(age_s));
+            let pause = schedule.next_pause(start + seconds(at_s), seconds(at_s), used, seconds(age_s));
             assert_eq!(pause, seconds(pause_s), "at {at_s} s");
         }
     }

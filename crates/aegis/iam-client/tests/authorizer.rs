@@ -21,38 +21,38 @@ use tower::ServiceExt as _;
 
 /// Two projects and the tokens of three users. The viewer and the operator have roles on the project `here`;
 /// the outsider has a role only on `there`.
-struct Cast {
+struct Fixture {
     world: TestWorld,
     authorizer: Authorizer,
     viewer: String,
     operator: String,
-    stranger: String,
+    outsider: String,
 }
 
-fn cast() -> Cast {
+fn setup() -> Fixture {
     let world = TestWorld::new().unwrap();
-    let here = world.project("here").unwrap();
-    let there = world.project("there").unwrap();
+    let main_project = world.project("here").unwrap();
+    let other_project = world.project("there").unwrap();
     let viewer = world.user("vera").unwrap();
     let operator = world.user("otto").unwrap();
-    let stranger = world.user("sten").unwrap();
-    world.bind(viewer, Role::Viewer, Node::Project(here));
-    world.bind(operator, Role::Operator, Node::Project(here));
-    world.bind(stranger, Role::Operator, Node::Project(there));
+    let outsider = world.user("sten").unwrap();
+    world.bind(viewer, Role::Viewer, Node::Project(main_project));
+    world.bind(operator, Role::Operator, Node::Project(main_project));
+    world.bind(outsider, Role::Operator, Node::Project(other_project));
     let token = |user| world.token(user).unwrap();
     let viewer = token(viewer);
     let operator = token(operator);
-    let stranger = token(stranger);
-    Cast {
+    let outsider = token(outsider);
+    Fixture {
         authorizer: world.authorizer(),
         world,
         viewer,
         operator,
-        stranger,
+        outsider,
     }
 }
 
-impl Cast {
+impl Fixture {
     fn actor(&self, token: &str) -> Actor {
         self.authorizer.authenticate(token, SystemTime::now()).unwrap()
     }
@@ -63,51 +63,51 @@ fn name(text: &str) -> Name {
 }
 
 #[test]
-fn a_viewer_reads_an_operator_runs_and_a_stranger_sees_nothing() {
-    let cast = cast();
-    let here = cast.authorizer.project(&name("here")).unwrap();
-    let on = ResourceRef::Child {
-        project: here.id,
+fn viewer_reads_operator_writes_and_outsider_sees_nothing() {
+    let fixture = setup();
+    let project = fixture.authorizer.project(&name("here")).unwrap();
+    let resource = ResourceRef::Child {
+        project: project.id,
         kind: "vm",
         id: "web".to_owned(),
     };
-    let check = |token: &str, action| cast.authorizer.check(&cast.actor(token), action, &on).map(|_| ());
+    let check = |token: &str, action| fixture.authorizer.check(&fixture.actor(token), action, &resource).map(|_| ());
     let forbidden = |action: &str| {
         Err(Denied::Forbidden {
             action: action.to_owned(),
         })
     };
-    assert_eq!(check(&cast.viewer, "vmc.vm.get"), Ok(()));
-    assert_eq!(check(&cast.viewer, "vmc.vm.create"), forbidden("vmc.vm.create"));
-    assert_eq!(check(&cast.operator, "vmc.vm.create"), Ok(()));
+    assert_eq!(check(&fixture.viewer, "vmc.vm.get"), Ok(()));
+    assert_eq!(check(&fixture.viewer, "vmc.vm.create"), forbidden("vmc.vm.create"));
+    assert_eq!(check(&fixture.operator, "vmc.vm.create"), Ok(()));
     assert_eq!(
-        check(&cast.operator, "iam.binding.create"),
+        check(&fixture.operator, "iam.binding.create"),
         forbidden("iam.binding.create")
     );
-    assert_eq!(check(&cast.stranger, "vmc.vm.get"), Err(Denied::Invisible));
-    assert_eq!(check(&cast.stranger, "vmc.vm.create"), Err(Denied::Invisible));
+    assert_eq!(check(&fixture.outsider, "vmc.vm.get"), Err(Denied::Invisible));
+    assert_eq!(check(&fixture.outsider, "vmc.vm.create"), Err(Denied::Invisible));
     let visible = |token: &str| -> Vec<String> {
-        cast.authorizer
-            .projects_visible_to(&cast.actor(token))
+        fixture.authorizer
+            .projects_visible_to(&fixture.actor(token))
             .into_iter()
             .map(|p| p.name.to_string())
             .collect()
     };
-    assert_eq!(visible(&cast.viewer), ["here"]);
-    assert_eq!(visible(&cast.stranger), ["there"]);
+    assert_eq!(visible(&fixture.viewer), ["here"]);
+    assert_eq!(visible(&fixture.outsider), ["there"]);
 }
 
 #[test]
 fn an_invisible_project_looks_like_one_that_does_not_exist() {
-    let cast = cast();
-    let stranger = cast.actor(&cast.stranger);
-    let ask = |project: &str| {
-        cast.authorizer
-            .check_project(&stranger, "vmc.vm.list", &name(project))
+    let fixture = setup();
+    let outsider = fixture.actor(&fixture.outsider);
+    let check_error = |project: &str| {
+        fixture.authorizer
+            .check_project(&outsider, "vmc.vm.list", &name(project))
             .unwrap_err()
     };
-    let invisible = ask("here");
-    let missing = ask("nowhere");
+    let invisible = check_error("here");
+    let missing = check_error("nowhere");
     assert_eq!(invisible.kind, missing.kind);
     assert_eq!(
         invisible.to_string().replace("`here`", "X"),
@@ -118,42 +118,42 @@ fn an_invisible_project_looks_like_one_that_does_not_exist() {
 /// Any server that embeds the authorizer accepts an API key in place of a token, and detects its expiry or
 /// revocation locally.
 #[test]
-fn an_api_key_is_its_holder_for_as_long_and_as_much_as_it_says() {
+fn an_api_key_honours_its_restriction_expiry_and_revocation() {
     let world = TestWorld::new().unwrap();
     let project = world.project("here").unwrap();
     let user = world.user("otto").unwrap();
     world.bind(user, Role::Operator, Node::Project(project));
     let authorizer = world.authorizer();
     let start = SystemTime::UNIX_EPOCH;
-    let end = Duration::from_secs(1000);
-    let viewer = iam_client::Cap {
+    let lifetime = Duration::from_secs(1000);
+    let viewer_cap = iam_client::Cap {
         role: Role::Viewer.into(),
         node: Node::Project(project),
     };
-    let (id, key) = world.api_key(user, None, end.as_secs()).unwrap();
-    let (_, less) = world.api_key(user, Some(viewer), end.as_secs()).unwrap();
+    let (id, key) = world.api_key(user, None, lifetime.as_secs()).unwrap();
+    let (_, restricted_key) = world.api_key(user, Some(viewer_cap), lifetime.as_secs()).unwrap();
     let resource = ResourceRef::Project(project);
-    let may = |key: &str, action| {
+    let is_allowed = |key: &str, action| {
         let actor = authorizer.authenticate(key, start).unwrap();
         assert_eq!(actor.name(), "otto");
         authorizer.check(&actor, action, &resource).is_ok()
     };
-    assert!(may(&key, "vmc.vm.start") && may(&key, "vmc.vm.get"));
-    assert!(!may(&less, "vmc.vm.start") && may(&less, "vmc.vm.get"));
-    let over = |key: &str, at| authorizer.authenticate(key, at) == Err(AuthnError::Key);
-    assert!(!over(&key, start + end - Duration::from_secs(1)) && over(&key, start + end));
+    assert!(is_allowed(&key, "vmc.vm.start") && is_allowed(&key, "vmc.vm.get"));
+    assert!(!is_allowed(&restricted_key, "vmc.vm.start") && is_allowed(&restricted_key, "vmc.vm.get"));
+    let is_rejected = |key: &str, at| authorizer.authenticate(key, at) == Err(AuthnError::Key);
+    assert!(!is_rejected(&key, start + lifetime - Duration::from_secs(1)) && is_rejected(&key, start + lifetime));
     let last = key.chars().next_back().unwrap();
-    let wrong = key[..key.len() - 2].to_owned() + if last == 'A' { "BA" } else { "AA" };
-    assert!(over(&wrong, start) || authorizer.authenticate(&wrong, start).is_err());
-    assert!(over(&key.replace(&id.to_string(), "nothing"), start));
+    let wrong_key = key[..key.len() - 2].to_owned() + if last == 'A' { "BA" } else { "AA" };
+    assert!(is_rejected(&wrong_key, start) || authorizer.authenticate(&wrong_key, start).is_err());
+    assert!(is_rejected(&key.replace(&id.to_string(), "nothing"), start));
     world.revoke_api_key(id);
-    assert!(over(&key, start) && !over(&less, start));
+    assert!(is_rejected(&key, start) && !is_rejected(&restricted_key, start));
     world.disable(user, "otto").unwrap();
-    assert!(over(&less, start));
+    assert!(is_rejected(&restricted_key, start));
 }
 
 #[test]
-fn disabling_and_unbinding_work_at_once() {
+fn disabling_and_unbinding_take_effect_immediately() {
     let world = TestWorld::new().unwrap();
     let project = world.project("here").unwrap();
     let user = world.user("otto").unwrap();
@@ -161,11 +161,11 @@ fn disabling_and_unbinding_work_at_once() {
     let authorizer = world.authorizer();
     let token = world.token(user).unwrap();
     let actor = authorizer.authenticate(&token, SystemTime::now()).unwrap();
-    let on = ResourceRef::Project(project);
-    assert!(authorizer.check(&actor, "vmc.vm.create", &on).is_ok());
+    let resource = ResourceRef::Project(project);
+    assert!(authorizer.check(&actor, "vmc.vm.create", &resource).is_ok());
     world.unbind(binding);
     assert_eq!(
-        authorizer.check(&actor, "vmc.vm.create", &on),
+        authorizer.check(&actor, "vmc.vm.create", &resource),
         Err(Denied::Invisible)
     );
     world.disable(user, "otto").unwrap();
@@ -175,17 +175,17 @@ fn disabling_and_unbinding_work_at_once() {
     );
     // An actor that authenticated before it was disabled also loses all permissions.
     world.bind(user, Role::Admin, Node::Root);
-    assert_ne!(authorizer.check(&actor, "vmc.vm.create", &on).map(|_| ()), Ok(()));
+    assert_ne!(authorizer.check(&actor, "vmc.vm.create", &resource).map(|_| ()), Ok(()));
 }
 
 #[test]
-fn a_stale_snapshot_denies_changes_first_and_reads_later_and_says_so() {
+fn a_stale_snapshot_rejects_writes_before_reads() {
     let config = || AuthorizerConfig::new(ISSUER, DOMAIN);
     let root = PeerIdentity {
         trust_domain: DOMAIN.to_owned(),
         path: "operator/root".to_owned(),
     };
-    for (age_s, changes, reads) in [
+    for (age_s, allows_writes, allows_reads) in [
         (0, true, true),
         (5, true, true),
         (6, false, true),
@@ -194,9 +194,9 @@ fn a_stale_snapshot_denies_changes_first_and_reads_later_and_says_so() {
     ] {
         let authorizer = Authorizer::from_snapshot(config(), Snapshot::empty(), Duration::from_secs(age_s));
         let actor = authorizer.authenticate_peer(&root).unwrap();
-        let ask = |action| authorizer.check(&actor, action, &ResourceRef::Root);
-        for (action, expected) in [("vmc.image.import", changes), ("vmc.node.list", reads)] {
-            match ask(action) {
+        let check = |action| authorizer.check(&actor, action, &ResourceRef::Root);
+        for (action, expected) in [("vmc.image.import", allows_writes), ("vmc.node.list", allows_reads)] {
+            match check(action) {
                 Ok(_) => assert!(expected, "{action} at {age_s} s"),
                 Err(denied) => assert!(
                     !expected && denied == Denied::Stale,
@@ -206,7 +206,7 @@ fn a_stale_snapshot_denies_changes_first_and_reads_later_and_says_so() {
         }
         assert_eq!(
             authorizer.authenticate("x", SystemTime::now()) == Err(AuthnError::Stale),
-            !reads
+            !allows_reads
         );
     }
     assert_eq!(
@@ -216,10 +216,10 @@ fn a_stale_snapshot_denies_changes_first_and_reads_later_and_says_so() {
 }
 
 #[test]
-fn certificates_are_known_by_trust_domain_and_kind() {
-    let cast = cast();
+fn certificates_authenticate_by_trust_domain_and_workload_kind() {
+    let fixture = setup();
     let peer = |domain: &str, path: &str| {
-        cast.authorizer.authenticate_peer(&PeerIdentity {
+        fixture.authorizer.authenticate_peer(&PeerIdentity {
             trust_domain: domain.to_owned(),
             path: path.to_owned(),
         })
@@ -231,16 +231,16 @@ fn certificates_are_known_by_trust_domain_and_kind() {
     assert_eq!(peer("evil.test", "service/flashdns"), Err(AuthnError::Peer));
     assert_eq!(peer(DOMAIN, "user/ada"), Err(AuthnError::Peer));
     // A service has no implicit permissions on users' resources.
-    let project = cast.authorizer.project(&name("here")).unwrap();
+    let project = fixture.authorizer.project(&name("here")).unwrap();
     let flashdns = peer(DOMAIN, "service/flashdns").unwrap();
     assert!(
-        cast.authorizer
+        fixture.authorizer
             .check(&flashdns, "vmc.vm.get", &ResourceRef::Project(project.id))
             .is_err()
     );
 }
 
-async fn who(Authenticated(actor): Authenticated) -> String {
+async fn caller_name(Authenticated(actor): Authenticated) -> String {
     actor.name().to_owned()
 }
 
@@ -251,17 +251,17 @@ async fn create(context: OpContext) -> Result<String, ApiError> {
     Ok(project.name.to_string())
 }
 
-fn app(cast: &Cast) -> Router {
+fn app(fixture: &Fixture) -> Router {
     Router::new()
-        .route("/who", get(who))
+        .route("/who", get(caller_name))
         .route("/create", get(create))
-        .with_state(cast.authorizer.clone())
+        .with_state(fixture.authorizer.clone())
 }
 
 /// Sends a GET request, optionally with the client certificate of `peer`. Returns the status, the body, and
 /// whether the response has a `WWW-Authenticate` header.
-async fn ask(
-    cast: &Cast,
+async fn send(
+    fixture: &Fixture,
     path: &str,
     headers: &[(&str, &str)],
     peer: Option<&str>,
@@ -277,23 +277,23 @@ async fn ask(
             path: path.to_owned(),
         });
     }
-    let response = app(cast).oneshot(request).await.unwrap();
+    let response = app(fixture).oneshot(request).await.unwrap();
     let status = response.status();
-    let challenge = response.headers().contains_key("www-authenticate");
+    let has_challenge = response.headers().contains_key("www-authenticate");
     let body = to_bytes(response.into_body(), 10_000).await.unwrap();
-    (status, String::from_utf8(body.to_vec()).unwrap(), challenge)
+    (status, String::from_utf8(body.to_vec()).unwrap(), has_challenge)
 }
 
 #[tokio::test]
-async fn a_credential_that_is_wrong_is_never_anonymous() {
-    let cast = cast();
-    let good = format!("Bearer {}", cast.viewer);
+async fn invalid_credentials_are_rejected_with_401() {
+    let fixture = setup();
+    let valid = format!("Bearer {}", fixture.viewer);
     let hour_ago = SystemTime::now() - Duration::from_secs(3600);
-    let user = cast.world.user("late").unwrap();
-    let expired = format!("Bearer {}", cast.world.token_at(user, hour_ago).unwrap());
-    let tabbed = format!("Bearer\t{}", cast.viewer);
-    let double = format!("Bearer  {}", cast.viewer);
-    let bad: [&[(&str, &str)]; 9] = [
+    let user = fixture.world.user("late").unwrap();
+    let expired = format!("Bearer {}", fixture.world.token_at(user, hour_ago).unwrap());
+    let tabbed = format!("Bearer\t{}", fixture.viewer);
+    let double_space = format!("Bearer  {}", fixture.viewer);
+    let invalid_headers: [&[(&str, &str)]; 9] = [
         &[],
         &[("authorization", "")],
         &[("authorization", "Bearer")],
@@ -301,21 +301,21 @@ async fn a_credential_that_is_wrong_is_never_anonymous() {
         &[("authorization", "Basic YTpi")],
         &[("authorization", &expired)],
         &[("authorization", &tabbed)],
-        &[("authorization", &double)],
-        &[("authorization", &good), ("authorization", &good)],
+        &[("authorization", &double_space)],
+        &[("authorization", &valid), ("authorization", &valid)],
     ];
-    for headers in bad {
-        let (status, body, challenge) = ask(&cast, "/who", headers, None).await;
+    for headers in invalid_headers {
+        let (status, body, has_challenge) = send(&fixture, "/who", headers, None).await;
         assert_eq!(
-            (status, challenge),
+            (status, has_challenge),
             (StatusCode::UNAUTHORIZED, true),
             "{headers:?}"
         );
         assert!(body.contains("\"kind\":\"unauthenticated\""), "{body}");
     }
     // An invalid token is rejected even if the certificate is valid.
-    let (status, ..) = ask(
-        &cast,
+    let (status, ..) = send(
+        &fixture,
         "/who",
         &[("authorization", "Bearer x.y.z")],
         Some("service/flashdns"),
@@ -323,14 +323,14 @@ async fn a_credential_that_is_wrong_is_never_anonymous() {
     .await;
     assert_eq!(status, StatusCode::UNAUTHORIZED);
     assert_eq!(
-        ask(&cast, "/who", &[("authorization", &good)], None).await.1,
+        send(&fixture, "/who", &[("authorization", &valid)], None).await.1,
         "vera"
     );
     assert_eq!(
-        ask(
-            &cast,
+        send(
+            &fixture,
             "/who",
-            &[("authorization", &good.replace("Bearer", "bearer"))],
+            &[("authorization", &valid.replace("Bearer", "bearer"))],
             None
         )
         .await
@@ -338,14 +338,14 @@ async fn a_credential_that_is_wrong_is_never_anonymous() {
         "vera"
     );
     assert_eq!(
-        ask(&cast, "/who", &[], Some("service/flashdns")).await.1,
+        send(&fixture, "/who", &[], Some("service/flashdns")).await.1,
         "service/flashdns"
     );
     assert_eq!(
-        ask(
-            &cast,
+        send(
+            &fixture,
             "/who",
-            &[("authorization", &good)],
+            &[("authorization", &valid)],
             Some("service/flashdns")
         )
         .await
@@ -355,34 +355,34 @@ async fn a_credential_that_is_wrong_is_never_anonymous() {
 }
 
 #[tokio::test]
-async fn statuses_of_a_handler() {
-    let cast = cast();
+async fn handler_returns_200_403_or_404_depending_on_access() {
+    let fixture = setup();
     for (token, expected) in [
-        (&cast.operator, StatusCode::OK),
-        (&cast.viewer, StatusCode::FORBIDDEN),
-        (&cast.stranger, StatusCode::NOT_FOUND),
+        (&fixture.operator, StatusCode::OK),
+        (&fixture.viewer, StatusCode::FORBIDDEN),
+        (&fixture.outsider, StatusCode::NOT_FOUND),
     ] {
         let header = format!("Bearer {token}");
-        let (status, body, _) = ask(&cast, "/create", &[("authorization", &header)], None).await;
+        let (status, body, _) = send(&fixture, "/create", &[("authorization", &header)], None).await;
         assert_eq!(status, expected, "{body}");
     }
 }
 
 #[tokio::test]
-async fn at_least_waits_and_gives_up() {
-    let cast = cast();
-    let next = cast.authorizer.revision() + 1;
-    let waiting = cast.authorizer.at_least(next, Duration::from_secs(10));
+async fn at_least_waits_for_the_revision_or_times_out() {
+    let fixture = setup();
+    let next = fixture.authorizer.revision() + 1;
+    let waiting = fixture.authorizer.at_least(next, Duration::from_secs(10));
     tokio::pin!(waiting);
     assert!(
         tokio::time::timeout(Duration::from_millis(20), waiting.as_mut())
             .await
             .is_err()
     );
-    cast.world.user("next").unwrap();
+    fixture.world.user("next").unwrap();
     assert_eq!(waiting.await, Ok(()));
     assert_eq!(
-        cast.authorizer
+        fixture.authorizer
             .at_least(next + 1, Duration::from_millis(20))
             .await,
         Err(Denied::Stale)

@@ -76,29 +76,29 @@ impl Fixture {
     }
 
     /// Returns the error from authenticating `token` at `after_s` seconds after `NOW_S`, if any.
-    fn refusal(&self, token: &str, after_s: u64) -> Option<AuthnError> {
+    fn authn_error(&self, token: &str, after_s: u64) -> Option<AuthnError> {
         self.authenticate(token, after_s).err()
     }
 }
 
 #[test]
-fn each_service_takes_only_its_audiences() {
+fn each_service_accepts_only_its_audiences() {
     let fixture = Fixture::new();
     let service = AuthorizerConfig::new(ISSUER, DOMAIN);
     let aegis = service.clone().of_aegis();
     let mut application = service.clone();
     application.audience = "wiki".to_owned();
-    let refused = || Err(AuthnError::Token(TokenError::Audience));
+    let audience_error = || Err(AuthnError::Token(TokenError::Audience));
     for (config, audience, can_make_credentials) in [
         (&service, DEFAULT_AUDIENCE, Ok(false)),
         (&service, DNS_KEYS_AUDIENCE, Ok(true)),
-        (&service, CREDENTIALS_AUDIENCE, refused()),
+        (&service, CREDENTIALS_AUDIENCE, audience_error()),
         (&aegis, DEFAULT_AUDIENCE, Ok(false)),
         (&aegis, CREDENTIALS_AUDIENCE, Ok(true)),
-        (&aegis, DNS_KEYS_AUDIENCE, refused()),
+        (&aegis, DNS_KEYS_AUDIENCE, audience_error()),
         (&application, "wiki", Ok(false)),
-        (&application, DEFAULT_AUDIENCE, refused()),
-        (&application, DNS_KEYS_AUDIENCE, refused()),
+        (&application, DEFAULT_AUDIENCE, audience_error()),
+        (&application, DNS_KEYS_AUDIENCE, audience_error()),
     ] {
         let snapshot = Snapshot::clone(&fixture.world.authorizer().snapshot());
         let authorizer = Authorizer::from_snapshot(config.clone(), snapshot, Duration::ZERO);
@@ -110,24 +110,24 @@ fn each_service_takes_only_its_audiences() {
 }
 
 #[test]
-fn another_issuer_counts_only_while_it_is_published() {
+fn another_issuer_is_accepted_only_while_published() {
     let fixture = Fixture::new();
-    let of_issuer = |url: &str| fixture.token(|claims| url.clone_into(&mut claims.iss));
+    let token_of_issuer = |url: &str| fixture.token(|claims| url.clone_into(&mut claims.iss));
     let record = json!({"v": 1, "url": "https://former.test", "expires_s": NOW_S + 100});
     put(&fixture.world, &format!("{PUBLIC_PREFIX}issuers/former"), &record);
-    let refused = Some(AuthnError::Token(TokenError::Issuer));
-    assert_eq!(fixture.refusal(&of_issuer("https://former.test"), 99), None);
-    assert_eq!(fixture.refusal(&of_issuer("https://former.test"), 100), refused);
-    assert_eq!(fixture.refusal(&of_issuer("https://other.test"), 0), refused);
+    let issuer_error = Some(AuthnError::Token(TokenError::Issuer));
+    assert_eq!(fixture.authn_error(&token_of_issuer("https://former.test"), 99), None);
+    assert_eq!(fixture.authn_error(&token_of_issuer("https://former.test"), 100), issuer_error);
+    assert_eq!(fixture.authn_error(&token_of_issuer("https://other.test"), 0), issuer_error);
 }
 
 #[test]
-fn a_token_ends_with_its_session_and_when_the_revocation_list_is_unreadable() {
+fn a_token_is_rejected_if_its_session_ended_or_the_revocation_list_is_unreadable() {
     let fixture = Fixture::new();
     let session = Uuid::now_v7();
-    let ended = fixture.token_from(TokenSource::Session(session));
-    let other = fixture.token_from(TokenSource::Session(Uuid::now_v7()));
-    assert_eq!(fixture.refusal(&ended, 0), None);
+    let revoked_token = fixture.token_from(TokenSource::Session(session));
+    let other_token = fixture.token_from(TokenSource::Session(Uuid::now_v7()));
+    assert_eq!(fixture.authn_error(&revoked_token, 0), None);
 
     let key = format!("{REVOCATIONS}{}", fixture.ada);
     let mut list = RevocationList::default();
@@ -135,26 +135,26 @@ fn a_token_ends_with_its_session_and_when_the_revocation_list_is_unreadable() {
     // A later entry must not displace one whose tokens may still be valid.
     list.add(Uuid::now_v7(), NOW_S + 600);
     put(&fixture.world, &key, &list);
-    assert_eq!(fixture.refusal(&ended, 0), Some(AuthnError::Revoked));
-    assert_eq!(fixture.refusal(&other, 0), None);
+    assert_eq!(fixture.authn_error(&revoked_token, 0), Some(AuthnError::Revoked));
+    assert_eq!(fixture.authn_error(&other_token, 0), None);
 
     put(&fixture.world, &key, &json!({"v": 1}));
-    assert_eq!(fixture.refusal(&other, 0), Some(AuthnError::Revoked));
+    assert_eq!(fixture.authn_error(&other_token, 0), Some(AuthnError::Revoked));
 }
 
 #[test]
-fn a_token_ends_with_the_api_key_that_it_came_from() {
+fn a_token_is_rejected_once_its_api_key_expires_or_is_revoked() {
     let fixture = Fixture::new();
     let (id, _) = fixture.world.api_key(fixture.ada, None, NOW_S + 100).unwrap();
     let token = fixture.token_from(TokenSource::ApiKey(id));
-    assert_eq!(fixture.refusal(&token, 99), None);
-    assert_eq!(fixture.refusal(&token, 100), Some(AuthnError::Key));
+    assert_eq!(fixture.authn_error(&token, 99), None);
+    assert_eq!(fixture.authn_error(&token, 100), Some(AuthnError::Key));
     fixture.world.revoke_api_key(id);
-    assert_eq!(fixture.refusal(&token, 0), Some(AuthnError::Key));
+    assert_eq!(fixture.authn_error(&token, 0), Some(AuthnError::Key));
 }
 
 #[test]
-fn disabling_and_a_new_epoch_each_end_tokens_and_keys() {
+fn disabling_or_a_new_epoch_revokes_tokens_and_keys() {
     let fixture = Fixture::new();
     let token = fixture.token(|_| {});
     let (_, key) = fixture.world.api_key(fixture.ada, None, u64::MAX).unwrap();
@@ -162,12 +162,12 @@ fn disabling_and_a_new_epoch_each_end_tokens_and_keys() {
         let record = json!({"v": 1, "kind": "user", "name": "ada", "disabled": disabled, "epoch": epoch});
         put(&fixture.world, &principal_key(fixture.ada), &record);
         assert_eq!(
-            fixture.refusal(&token, 0),
+            fixture.authn_error(&token, 0),
             is_refused.then_some(AuthnError::Revoked),
             "{record}"
         );
         assert_eq!(
-            fixture.refusal(&key, 0),
+            fixture.authn_error(&key, 0),
             is_refused.then_some(AuthnError::Key),
             "{record}"
         );
@@ -175,7 +175,7 @@ fn disabling_and_a_new_epoch_each_end_tokens_and_keys() {
 }
 
 #[test]
-fn a_tokens_scope_limits_it_and_an_unreadable_scope_voids_it() {
+fn a_scope_restricts_the_token_and_a_malformed_scope_is_rejected() {
     let fixture = Fixture::new();
     let may_update = |scope: &str| {
         let token = fixture.token(|claims| claims.scope = Some(scope.to_owned()));
@@ -200,17 +200,17 @@ fn a_tokens_scope_limits_it_and_an_unreadable_scope_voids_it() {
 }
 
 #[test]
-fn a_signing_key_ends_with_its_record() {
+fn deleting_a_signing_key_invalidates_its_tokens() {
     let fixture = Fixture::new();
     let token = fixture.token(|_| {});
-    assert_eq!(fixture.refusal(&token, 0), None);
+    assert_eq!(fixture.authn_error(&token, 0), None);
     let authorizer = fixture.world.authorizer();
     authorizer.apply(
         authorizer.revision() + 1,
         [(signing_key_key("own").as_str(), None)],
     );
     assert_eq!(
-        fixture.refusal(&token, 0),
+        fixture.authn_error(&token, 0),
         Some(AuthnError::Token(TokenError::UnknownKey))
     );
 }

@@ -16,48 +16,48 @@ use iam_client::{
 };
 
 /// Simulates an open console request that has passed its permission check.
-async fn open_stream(world: &TestWorld, token: &str, on: &ResourceRef) -> RequestAccess {
+async fn open_stream(world: &TestWorld, token: &str, resource: &ResourceRef) -> RequestAccess {
     let access = RequestAccess::default();
     let check = async {
         let actor = world.authorizer().authenticate(token, SystemTime::now()).unwrap();
         let context = OpContext::new(actor, "test", Instant::now(), world.authorizer());
-        context.check("vmc.vm.console", on).unwrap();
+        context.check("vmc.vm.console", resource).unwrap();
     };
     access.observe(check).await;
     access
 }
 
 /// Returns the error that would close the stream now, or `None` if it may stay open.
-async fn end_of(stream: &RequestAccess) -> Option<ErrorKind> {
-    let ended = tokio::time::timeout(Duration::ZERO, stream.revoked()).await;
-    ended.ok().map(|error| error.kind)
+async fn close_reason(stream: &RequestAccess) -> Option<ErrorKind> {
+    let outcome = tokio::time::timeout(Duration::ZERO, stream.revoked()).await;
+    outcome.ok().map(|error| error.kind)
 }
 
 #[tokio::test]
-async fn a_stream_ends_with_its_permission_its_credential_and_its_project() {
+async fn a_stream_closes_when_its_permission_credential_or_project_is_removed() {
     let world = TestWorld::new().unwrap();
     let project = world.project("shop").unwrap();
-    let on = ResourceRef::Project(project);
+    let resource = ResourceRef::Project(project);
     let ada = world.user("ada").unwrap();
     let binding = world.bind(ada, Role::Admin, Node::Root);
     let (key_id, key) = world.api_key(ada, None, u64::MAX).unwrap();
-    let of_key = open_stream(&world, &key, &on).await;
-    let of_token = open_stream(&world, &world.token(ada).unwrap(), &on).await;
-    assert_eq!(end_of(&of_key).await, None);
+    let key_stream = open_stream(&world, &key, &resource).await;
+    let token_stream = open_stream(&world, &world.token(ada).unwrap(), &resource).await;
+    assert_eq!(close_reason(&key_stream).await, None);
 
     world.revoke_api_key(key_id);
-    assert_eq!(end_of(&of_key).await, Some(ErrorKind::Unauthenticated));
-    assert_eq!(end_of(&of_token).await, None);
+    assert_eq!(close_reason(&key_stream).await, Some(ErrorKind::Unauthenticated));
+    assert_eq!(close_reason(&token_stream).await, None);
 
     world.unbind(binding);
-    assert_eq!(end_of(&of_token).await, Some(ErrorKind::PermissionDenied));
+    assert_eq!(close_reason(&token_stream).await, Some(ErrorKind::PermissionDenied));
     world.bind(ada, Role::Admin, Node::Root);
-    assert_eq!(end_of(&of_token).await, None);
+    assert_eq!(close_reason(&token_stream).await, None);
 
     let authorizer = world.authorizer();
     let record = iam_client::records::project_key(project);
     authorizer.apply(authorizer.revision() + 1, [(record.as_str(), None)]);
-    assert_eq!(end_of(&of_token).await, Some(ErrorKind::PermissionDenied));
+    assert_eq!(close_reason(&token_stream).await, Some(ErrorKind::PermissionDenied));
 }
 
 /// A stored response is replayed to any caller with the same scope, without a permission check.
@@ -88,7 +88,7 @@ fn a_delegation_keeps_its_limit_and_needs_a_recent_policy() {
     let authorizer = world.authorizer();
     let ada = world.user("ada").unwrap();
     world.bind(ada, Role::Admin, Node::Root);
-    for (role, may) in [(Role::Viewer, false), (Role::Admin, true)] {
+    for (role, is_allowed) in [(Role::Viewer, false), (Role::Admin, true)] {
         let cap = Cap {
             role: role.into(),
             node: Node::Root,
@@ -96,43 +96,43 @@ fn a_delegation_keeps_its_limit_and_needs_a_recent_policy() {
         let (id, key) = world.api_key(ada, Some(cap), u64::MAX).unwrap();
         let actor = authorizer.authenticate(&key, SystemTime::now()).unwrap();
         let creator = authorizer.creator_of(&actor).unwrap();
-        assert_eq!(authorizer.creator_may(&creator, "vmc.node.update"), Ok(may));
+        assert_eq!(authorizer.creator_may(&creator, "vmc.node.update"), Ok(is_allowed));
         world.revoke_api_key(id);
         assert_eq!(authorizer.creator_may(&creator, "vmc.node.update"), Ok(false));
     }
 
     let too_old = MAX_STALE_READ + Duration::from_secs(1);
-    for (age, refusal) in [(MAX_STALE_READ, None), (too_old, Some(AuthnError::Stale))] {
+    for (age, expected_error) in [(MAX_STALE_READ, None), (too_old, Some(AuthnError::Stale))] {
         let snapshot = Snapshot::clone(&authorizer.snapshot());
-        let aged = Authorizer::from_snapshot(AuthorizerConfig::new(ISSUER, DOMAIN), snapshot, age);
+        let aged_authorizer = Authorizer::from_snapshot(AuthorizerConfig::new(ISSUER, DOMAIN), snapshot, age);
         assert_eq!(
-            aged.delegate(&Subject::User(ada), &Delegation::default()).err(),
-            refusal
+            aged_authorizer.delegate(&Subject::User(ada), &Delegation::default()).err(),
+            expected_error
         );
     }
 }
 
 #[test]
-fn a_delegation_ends_with_its_owners_epoch_and_record() {
+fn a_delegation_is_revoked_by_a_new_epoch_disabling_or_deletion() {
     let world = TestWorld::new().unwrap();
     let authorizer = world.authorizer();
     let ada = world.user("ada").unwrap();
     let token = world.token(ada).unwrap();
     let actor = authorizer.authenticate(&token, SystemTime::now()).unwrap();
-    let of_token = authorizer.delegation_of(&actor);
+    let with_epoch = authorizer.delegation_of(&actor);
     let without_epoch = Delegation::default();
-    let refusal = |delegation: &Delegation| authorizer.delegate(&Subject::User(ada), delegation).err();
-    assert_eq!(refusal(&of_token), None);
+    let delegation_error = |delegation: &Delegation| authorizer.delegate(&Subject::User(ada), delegation).err();
+    assert_eq!(delegation_error(&with_epoch), None);
 
     world.revoke_credentials(ada, "ada").unwrap();
-    assert_eq!(refusal(&of_token), Some(AuthnError::Revoked));
-    assert_eq!(refusal(&without_epoch), None);
+    assert_eq!(delegation_error(&with_epoch), Some(AuthnError::Revoked));
+    assert_eq!(delegation_error(&without_epoch), None);
 
     world.disable(ada, "ada").unwrap();
-    assert_eq!(refusal(&without_epoch), Some(AuthnError::Revoked));
+    assert_eq!(delegation_error(&without_epoch), Some(AuthnError::Revoked));
 
     let record = iam_client::records::principal_key(ada);
     authorizer.apply(authorizer.revision() + 1, [(record.as_str(), None)]);
-    assert_eq!(refusal(&without_epoch), Some(AuthnError::Revoked));
+    assert_eq!(delegation_error(&without_epoch), Some(AuthnError::Revoked));
     assert_eq!(authorizer.revalidate(&actor), Err(AuthnError::Revoked));
 }

@@ -11,14 +11,14 @@ use iam_client::testing::TestWorld;
 use iam_client::{Node, ResourceRef, Role, Snapshot};
 use uuid::Uuid;
 
-const NEWER: &[u8] = br#"{"v":2}"#;
+const NEWER_VERSION: &[u8] = br#"{"v":2}"#;
 const JUNK: &[u8] = b"junk";
-const EMPTY: &[u8] = br#"{"v":1}"#;
+const EMPTY_RECORD: &[u8] = br#"{"v":1}"#;
 
 #[test]
 fn unreadable_settings_and_profiles_require_mfa() {
     let ada = TestWorld::new().unwrap().user("ada").unwrap();
-    for (value, requires_mfa) in [(NEWER, true), (JUNK, true), (EMPTY, false)] {
+    for (value, requires_mfa) in [(NEWER_VERSION, true), (JUNK, true), (EMPTY_RECORD, false)] {
         let mut snapshot = Snapshot::empty();
         snapshot.apply(SIGN_IN_SETTINGS_KEY, Some(value));
         snapshot.apply(&profile_key(ada), Some(value));
@@ -28,11 +28,11 @@ fn unreadable_settings_and_profiles_require_mfa() {
 }
 
 #[test]
-fn a_newer_group_folder_or_organisation_denies_until_it_is_deleted() {
+fn group_folder_or_organisation_of_a_newer_version_denies_all_until_deleted() {
     for kind in ["groups", "folders", "organisations"] {
         let key = format!("{PUBLIC_PREFIX}{kind}/{}", Uuid::now_v7());
         let mut snapshot = Snapshot::empty();
-        snapshot.apply(&key, Some(NEWER));
+        snapshot.apply(&key, Some(NEWER_VERSION));
         let denies_all = snapshot
             .world()
             .denies()
@@ -45,7 +45,7 @@ fn a_newer_group_folder_or_organisation_denies_until_it_is_deleted() {
 
 #[test]
 fn an_unreadable_key_or_binding_does_not_keep_its_earlier_value() {
-    for value in [NEWER, JUNK] {
+    for value in [NEWER_VERSION, JUNK] {
         let world = TestWorld::new().unwrap();
         let authorizer = world.authorizer();
         let ada = world.user("ada").unwrap();

@@ -32,20 +32,20 @@ const CHANGES: usize = 300;
 /// Number of concurrent clients.
 const CLIENTS: usize = 32;
 /// Duration of each load run. It is also the timeout for a change to reach the servers.
-const ASKING: Duration = Duration::from_secs(5);
+const RUN_DURATION: Duration = Duration::from_secs(5);
 
-fn show(what: &str, mut times: Vec<Duration>) {
+fn print_percentiles(label: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
-    let at = |part: f64| times[((times.len() - 1) as f64 * part) as usize].as_secs_f64() * 1e6;
-    println!("{what}: p50 {:.1} us, p99 {:.1} us", at(0.5), at(0.99));
+    let percentile_us = |fraction: f64| times[((times.len() - 1) as f64 * fraction) as usize].as_secs_f64() * 1e6;
+    println!("{label}: p50 {:.1} us, p99 {:.1} us", percentile_us(0.5), percentile_us(0.99));
 }
 
 fn main() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    whole_cedar(10_000);
-    runtime.block_on(remote());
-    runtime.block_on(spread());
-    keystone();
+    bench_plain_cedar(10_000);
+    runtime.block_on(bench_remote_checks());
+    runtime.block_on(bench_propagation());
+    bench_keystone();
     println!(
         "load average {}",
         std::fs::read_to_string("/proc/loadavg").unwrap().trim()
@@ -53,7 +53,7 @@ fn main() {
 }
 
 /// Baseline: Cedar as it is usually used, with all bindings in one policy set.
-fn whole_cedar(bindings: usize) {
+fn bench_plain_cedar(bindings: usize) {
     use cedar_policy as cedar;
     let uids = |n: usize| {
         [
@@ -74,18 +74,18 @@ fn whole_cedar(bindings: usize) {
     let time = |n: usize| {
         let [user, action, project] = uids(n).map(|uid| uid.parse().unwrap());
         let request = cedar::Request::new(user, action, project, cedar::Context::empty(), None).unwrap();
-        let begun = Instant::now();
-        let answer = cedar::Authorizer::new().is_authorized(&request, &policies, &cedar::Entities::empty());
-        assert_eq!(answer.decision(), cedar::Decision::Allow);
-        begun.elapsed()
+        let started_at = Instant::now();
+        let response = cedar::Authorizer::new().is_authorized(&request, &policies, &cedar::Entities::empty());
+        assert_eq!(response.decision(), cedar::Decision::Allow);
+        started_at.elapsed()
     };
-    show(
+    print_percentiles(
         &format!("{bindings} bindings, Cedar over all of them"),
         (0..200).map(time).collect(),
     );
 }
 
-fn keystone() {
+fn bench_keystone() {
     let Some(python) = std::env::var_os("AEGIS_KEYSTONE") else {
         return println!("SKIPPED: AEGIS_KEYSTONE names no Python that has PyPI's `keystone`");
     };
@@ -100,60 +100,60 @@ fn keystone() {
 }
 
 /// Measures authorization checks that clients send over HTTPS and gRPC.
-async fn remote() {
+async fn bench_remote_checks() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let (server, url) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
-    let token = server.first_administrator().await;
+    let token = server.create_first_administrator().await;
     let client = AegisClient::new(&url, &dir.path().join("ca.crt"))
         .unwrap()
         .with_token(&token);
-    let question = Arc::new(CheckRequest {
+    let request = Arc::new(CheckRequest {
         subject: None,
         action: "vmc.vm.get".to_owned(),
         on: "project/default".to_owned(),
         given: None,
     });
-    let decisions = tls::decisions(dir.path(), &url);
+    let decisions = tls::connect_decisions(dir.path(), &url);
     // In the gRPC case a service checks a user's access, and authenticates with its client certificate.
     server
         .bind(&token, "workload/service/aegis", "viewer", "root")
         .await;
     for clients in [1, CLIENTS] {
-        ask("HTTPS with a token", clients, || {
+        run_load("HTTPS with a token", clients, || {
             let client = client.clone();
-            let question = Arc::clone(&question);
-            async move { client.check(&question).await.unwrap().allowed }
+            let request = Arc::clone(&request);
+            async move { client.check(&request).await.unwrap().allowed }
         })
         .await;
-        ask("gRPC with a certificate", clients, || {
+        run_load("gRPC with a certificate", clients, || {
             let mut decisions = decisions.clone();
-            let asked = iam_client::grpc::CheckRequest {
+            let grpc_request = iam_client::grpc::CheckRequest {
                 subject: "user/root".to_owned(),
-                action: question.action.clone(),
-                on: question.on.clone(),
+                action: request.action.clone(),
+                on: request.on.clone(),
                 at_least_revision: 0,
             };
-            async move { decisions.check(asked).await.unwrap().get_ref().allowed }
+            async move { decisions.check(grpc_request).await.unwrap().get_ref().allowed }
         })
         .await;
     }
     tasks.stop("benchmark finished");
 }
 
-/// Keeps `clients` checks in flight for `ASKING`, then prints their rate and latency.
-async fn ask<F: Future<Output = bool> + Send + 'static>(how: &str, clients: usize, question: impl Fn() -> F) {
-    let begun = Instant::now();
-    let mut asking = tokio::task::JoinSet::new();
+/// Keeps `clients` checks in flight for `RUN_DURATION`, then prints their rate and latency.
+async fn run_load<F: Future<Output = bool> + Send + 'static>(transport: &str, clients: usize, send_check: impl Fn() -> F) {
+    let started_at = Instant::now();
+    let mut in_flight = tokio::task::JoinSet::new();
     let mut times = Vec::new();
-    while begun.elapsed() < ASKING {
-        while asking.len() < clients {
-            let asked = Instant::now();
-            let answer = question();
-            asking.spawn(async move { answer.await.then(|| asked.elapsed()) });
+    while started_at.elapsed() < RUN_DURATION {
+        while in_flight.len() < clients {
+            let sent_at = Instant::now();
+            let response = send_check();
+            in_flight.spawn(async move { response.await.then(|| sent_at.elapsed()) });
         }
         times.push(
-            asking
+            in_flight
                 .join_next()
                 .await
                 .unwrap()
@@ -161,15 +161,15 @@ async fn ask<F: Future<Output = bool> + Send + 'static>(how: &str, clients: usiz
                 .expect("the check should be allowed"),
         );
     }
-    let rate = times.len() as f64 / begun.elapsed().as_secs_f64();
-    show(
-        &format!("a question over {how}, {clients} at once, {rate:.0} a second"),
+    let rate = times.len() as f64 / started_at.elapsed().as_secs_f64();
+    print_percentiles(
+        &format!("a question over {transport}, {clients} at once, {rate:.0} a second"),
         times,
     );
 }
 
 /// Measures the time from a request that changes the policy until every server has applied the change.
-async fn spread() {
+async fn bench_propagation() {
     let cluster = Cluster::new();
     let tasks = Tasks::new();
     for member in &cluster.members.all {
@@ -178,22 +178,22 @@ async fn spread() {
     }
     test_cluster::leader(&cluster.client()).await.unwrap();
     let server = cluster.server(&tasks).await;
-    let root = server.first_administrator().await;
+    let root = server.create_first_administrator().await;
     let mut servers = Vec::new();
     for _ in 0..SERVERS {
         // `sign_in` returns tokens whose audience is Aegis, so these authorizers must accept that audience.
         let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
         servers.push(Authorizer::start(cluster.client(), config, &tasks).await.unwrap());
     }
-    let mut answered = Vec::new();
-    let mut known = Vec::new();
+    let mut response_times = Vec::new();
+    let mut propagation_times = Vec::new();
     for n in 0..CHANGES {
         let grant = json!({"subject": format!("workload/node/n{n}"), "role": Role::ALL[n % 3].to_string(), "on": "project/default"});
-        let begun = Instant::now();
-        let answer = server.post("/v1/bindings", Some(&root), &grant).await;
-        answered.push(begun.elapsed());
-        assert_eq!(answer.status, 201, "{}", answer.text);
-        let revision: i64 = answer.headers["hearth-revision"]
+        let started_at = Instant::now();
+        let response = server.post("/v1/bindings", Some(&root), &grant).await;
+        response_times.push(started_at.elapsed());
+        assert_eq!(response.status, 201, "{}", response.text);
+        let revision: i64 = response.headers["hearth-revision"]
             .to_str()
             .unwrap()
             .parse()
@@ -204,20 +204,20 @@ async fn spread() {
         {
             tokio::time::sleep(Duration::from_micros(200)).await;
         }
-        known.push(begun.elapsed());
+        propagation_times.push(started_at.elapsed());
     }
-    show("a change of rights, until it is answered", answered);
-    show(
+    print_percentiles("a change of rights, until it is answered", response_times);
+    print_percentiles(
         &format!("a change of rights, until {SERVERS} servers decide by it"),
-        known,
+        propagation_times,
     );
-    revocations(&server, &servers).await;
+    bench_revocations(&server, &servers).await;
     tasks.stop("benchmark finished");
 }
 
 /// Measures the time from a revocation request until every server denies access, while one thread polls all
 /// of them continuously.
-async fn revocations(server: &common::Server, servers: &[Authorizer]) {
+async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
     let allows = |server: &Authorizer, token: &str| {
         let actor = server.authenticate(token, SystemTime::now());
         actor.is_ok_and(|actor| server.check(&actor, "iam.user.list", &ResourceRef::Root).is_ok())
@@ -226,16 +226,16 @@ async fn revocations(server: &common::Server, servers: &[Authorizer]) {
     for n in 0..CHANGES {
         let root = server.sign_in("root").await;
         let name = format!("u{n}");
-        let token = server.user(&root, &name).await;
+        let token = server.create_user(&root, &name).await;
         let binding = server
             .bind(&root, &format!("user/{name}"), "viewer", "root")
             .await;
-        for one in servers {
-            one.at_least(server.aegis.authorizer().snapshot().revision(), ASKING)
+        for authorizer in servers {
+            authorizer.at_least(server.aegis.authorizer().snapshot().revision(), RUN_DURATION)
                 .await
                 .unwrap();
-            let actor = one.authenticate(&token, SystemTime::now());
-            assert!(allows(one, &token), "{name} is refused too early: {actor:?}");
+            let actor = authorizer.authenticate(&token, SystemTime::now());
+            assert!(allows(authorizer, &token), "{name} is refused too early: {actor:?}");
         }
         let (method, path, body) = match n % 3 {
             0 => ("PATCH", format!("/v1/users/{name}"), json!({"disabled": true})),
@@ -243,25 +243,25 @@ async fn revocations(server: &common::Server, servers: &[Authorizer]) {
             _ => ("POST", "/v1/signing-keys".to_owned(), json!({"at_once": true})),
         };
         let servers = servers.to_vec();
-        let begun = Instant::now();
-        let load = tokio::task::spawn_blocking(move || {
-            while servers.iter().any(|one| allows(one, &token)) {
-                assert!(begun.elapsed() < ASKING, "access was not revoked in time");
+        let started_at = Instant::now();
+        let poller = tokio::task::spawn_blocking(move || {
+            while servers.iter().any(|authorizer| allows(authorizer, &token)) {
+                assert!(started_at.elapsed() < RUN_DURATION, "access was not revoked in time");
             }
-            begun.elapsed()
+            started_at.elapsed()
         });
         server
             .send(
                 method,
                 &path,
-                &common::As::Token(root),
+                &common::RequestAuth::Token(root),
                 "application/json",
                 body.to_string(),
             )
             .await;
-        times[n % 3].push(load.await.unwrap());
+        times[n % 3].push(poller.await.unwrap());
     }
-    for (what, times) in [
+    for (label, times) in [
         "a user is disabled",
         "a binding is removed",
         "the key is replaced",
@@ -269,6 +269,6 @@ async fn revocations(server: &common::Server, servers: &[Authorizer]) {
     .into_iter()
     .zip(times)
     {
-        show(&format!("{what}, until the last allow"), times);
+        print_percentiles(&format!("{label}, until the last allow"), times);
     }
 }

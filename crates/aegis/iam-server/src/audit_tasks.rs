@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 /// Lets records accumulate into one transaction. Readers of the log do not wait for it.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
 const DEFAULT_MAX_ARCHIVED: u64 = 2_000_000;
 const DEFAULT_MAX_IN_CHAINFIRE: u64 = 200_000;
@@ -20,23 +20,23 @@ const DEFAULT_MAX_IN_CHAINFIRE: u64 = 200_000;
 const QUOTA_BYTES_PER_RECORD: u64 = 16 << 10;
 
 pub(crate) fn spawn(aegis: &Aegis, client: &Client, max_records: Option<u64>, tasks: &Tasks) {
-    let arrived = Arc::new(Notify::new());
+    let new_records = Arc::new(Notify::new());
     for outbox in OUTBOXES {
-        until_stop(
+        spawn_until_shutdown(
             tasks,
             "audit-watch",
-            watch(client.clone(), outbox, arrived.clone()),
+            watch_outbox(client.clone(), outbox, new_records.clone()),
         );
     }
-    until_stop(tasks, "audit-collect", collect(aegis.clone(), arrived));
-    until_stop(
+    spawn_until_shutdown(tasks, "audit-collect", collect(aegis.clone(), new_records));
+    spawn_until_shutdown(
         tasks,
         "audit-maintenance",
         maintain(aegis.clone(), client.clone(), max_records),
     );
 }
 
-fn until_stop(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+fn spawn_until_shutdown(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
     let stop = tasks.clone();
     tasks.spawn(name, Kind::Background, async move {
         tokio::select! {
@@ -48,7 +48,7 @@ fn until_stop(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> 
 }
 
 /// Notifies the collector whenever `outbox` has audit records.
-async fn watch(client: Client, outbox: &'static str, arrived: Arc<Notify>) {
+async fn watch_outbox(client: Client, outbox: &'static str, new_records: Arc<Notify>) {
     let mut updates = client.list_watch(outbox);
     loop {
         let has_records = match updates.next().await {
@@ -58,28 +58,28 @@ async fn watch(client: Client, outbox: &'static str, arrived: Arc<Notify>) {
             }
             Err(error) => {
                 tracing::debug!(%error, outbox, "cannot watch for audit records; retrying");
-                sleep(RETRY).await;
+                sleep(RETRY_INTERVAL).await;
                 false
             }
         };
         if has_records {
-            arrived.notify_one();
+            new_records.notify_one();
         }
     }
 }
 
-async fn collect(aegis: Aegis, arrived: Arc<Notify>) {
+async fn collect(aegis: Aegis, new_records: Arc<Notify>) {
     loop {
-        arrived.notified().await;
+        new_records.notified().await;
         sleep(BATCH_DELAY).await;
         while !aegis.collect_audit_records().await {
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
 /// Computes the audit log's size limits from the configuration and Chainfire's quota.
-async fn limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> AuditLimits {
+async fn audit_limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> AuditLimits {
     let members = client.status().await.into_iter();
     let quotas = members.filter_map(|(_, status)| u64::try_from(status.ok()?.db_size_quota).ok());
     // Use the largest quota, so that one misconfigured member does not cause records to be deleted.
@@ -100,7 +100,7 @@ async fn limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> Aud
 
 async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
     // Logs the outcome of a step and returns whether it processed any records.
-    let report = |outcome| match outcome {
+    let log_progress = |outcome| match outcome {
         Ok(0) => false,
         Ok(records) => {
             tracing::info!(records, "audit records were imported, archived or expired");
@@ -113,13 +113,13 @@ async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
     };
     loop {
         let has_more = max_records != Some(0)
-            && report(aegis.trim_audit(limits(&aegis, &client, max_records).await).await);
+            && log_progress(aegis.trim_audit(audit_limits(&aegis, &client, max_records).await).await);
         if !has_more {
             tokio::select! {
                 () = sleep(MAINTENANCE_PERIOD) => {}
                 () = aegis.audit_maintenance_due() => {}
             }
         }
-        report(aegis.tend_trail().await);
+        log_progress(aegis.maintain_audit_log().await);
     }
 }

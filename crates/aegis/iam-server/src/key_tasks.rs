@@ -10,7 +10,7 @@ use hearth_service::tasks::{Kind, Tasks, chain};
 use iam_app::app::Aegis;
 
 /// The pause between two rounds, which also bounds the work that a burst of policy changes causes.
-const PAUSE: Duration = Duration::from_millis(500);
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn spawn(aegis: &Aegis, revoked_grants: PathBuf, tasks: &Tasks) {
     on_policy_change("aegis-key-rotation", aegis, tasks, |aegis| async move {
@@ -46,8 +46,8 @@ fn on_policy_change<F>(
         let mut has_failed = false;
         loop {
             let revision = aegis.authorizer().snapshot().revision();
-            let running = Box::pin(round(aegis.clone()));
-            let outcome = running.await;
+            let round_future = Box::pin(round(aegis.clone()));
+            let outcome = round_future.await;
             let failure = outcome
                 .as_ref()
                 .err()
@@ -56,7 +56,7 @@ fn on_policy_change<F>(
                 tracing::warn!(task = name, error = %chain(error), "a background task failed; retrying");
             }
             has_failed = failure.is_some();
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ROUND_INTERVAL).await;
             if matches!(outcome, Ok(false)) {
                 aegis.authorizer().changed_since(revision).await;
             }

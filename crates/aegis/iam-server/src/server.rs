@@ -17,7 +17,7 @@ use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_app::{
-    app::{Aegis, KeyFiles, Secrets, Settings, SetupError, Witness},
+    app::{Aegis, KeyFiles, Secrets, Settings, SetupError, RevocationSnapshotFile},
     store::{ChainfireStore, Store, StoreError},
 };
 use iam_authn::token::MAX_LIFETIME_S;
@@ -27,15 +27,15 @@ use crate::Config;
 use crate::api;
 
 /// Chainfire prefix under which `hearth-api` stores idempotency records and locks.
-const REQUESTS: &str = "/aegis/v1/requests/";
+const REQUEST_STORE_PREFIX: &str = "/aegis/v1/requests/";
 /// How often expired records, such as sessions and device codes, are deleted.
 const SWEEP_PERIOD: Duration = Duration::from_secs(60);
 /// How often signing keys and identity providers are reloaded and the revocation snapshot is written.
-const TEND_PERIOD: Duration = Duration::from_secs(10);
+const REFRESH_PERIOD: Duration = Duration::from_secs(10);
 /// Delay before a failed store access at startup, or a failed readiness check, is retried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a starting process waits for the store.
-const OPEN_DEADLINE: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An error that prevents Aegis from starting.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ pub enum RunError {
     Setup(#[from] SetupError),
     /// Detecting or repairing a store that was restored from a backup failed.
     #[error("cannot check whether Chainfire was restored from a backup")]
-    Witness(#[source] ApiError),
+    RestoreCheck(#[source] ApiError),
     /// A configuration value is invalid.
     #[error("`{key}` is {value}; it must be {expected}")]
     Config {
@@ -70,7 +70,7 @@ pub enum RunError {
     },
 }
 
-fn read(path: &Path) -> Result<String, RunError> {
+fn read_file(path: &Path) -> Result<String, RunError> {
     std::fs::read_to_string(path).map_err(|source| RunError::Read {
         path: path.to_owned(),
         source,
@@ -126,7 +126,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let listener = Listener::bind_with(config.aegis.listen, config.service.address).await?;
         let secrets = Secrets {
             sealer: Arc::new(Sealer::load(&config.aegis.seal_key_file)?),
-            ca_cert: read(&config.tls.ca)?,
+            ca_cert: read_file(&config.tls.ca)?,
             // Only the cluster's first start needs these two files. Setup reports an error if they are
             // missing then.
             ca_key: std::fs::read_to_string(&config.aegis.ca_key).ok(),
@@ -135,30 +135,30 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let issuer = AuthorizerConfig::new(&settings.public_url, &settings.domain).of_aegis();
         let authorizer = Authorizer::start(client.clone(), issuer, &tasks).await?;
-        let callers = authorizer.clone();
-        let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
-            callers.caller_scope(parts)
+        let caller_authorizer = authorizer.clone();
+        let requests = RequestStore::new(&client, REQUEST_STORE_PREFIX, &tasks, move |parts| {
+            caller_authorizer.caller_scope(parts)
         })
         .sealed(&secrets.sealer.derive_key("idempotency records"));
         let store = Store::Chainfire(ChainfireStore::new(client.clone(), secrets.sealer.clone()));
         let key_files = sync_key_files(&config, &identity, &store).await;
-        let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
+        let aegis = open_with_retry(store, authorizer, settings, &secrets, &tasks).await?;
         aegis.set_key_files(key_files);
-        let aegis = aegis.at(config.service.address);
-        let in_files = secrets
+        let aegis = aegis.with_address(config.service.address);
+        let local_authority = secrets
             .ca_key
             .as_ref()
             .and_then(|key| Authority::load(&secrets.ca_cert, key).ok());
-        let mut witness = Witness::new(&config.service.data_dir, in_files);
+        let mut revocation_snapshot = RevocationSnapshotFile::new(&config.service.data_dir, local_authority);
         drop(secrets);
         let previous_issuer = config
             .aegis
             .previous_public_url
             .as_deref()
             .map(|url| url.trim_end_matches('/'));
-        tend_first(&aegis, &mut witness, previous_issuer, &tasks).await?;
+        initial_refresh(&aegis, &mut revocation_snapshot, previous_issuer, &tasks).await?;
 
-        if let Err(error) = tend_key_file(&aegis, &config.aegis.ca_key).await {
+        if let Err(error) = update_ca_key_file(&aegis, &config.aegis.ca_key).await {
             tracing::warn!(error = %chain(&error), "cannot store the CA key; retrying later");
         }
         let health = Health::new(&config.service.name);
@@ -171,19 +171,19 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             &tasks,
         );
         crate::project_tasks::spawn(&aegis, &identity, &config.aegis.project_services, &tasks);
-        sweep_forever(&aegis, &tasks);
+        spawn_sweep_task(&aegis, &tasks);
         crate::audit_tasks::spawn(&aegis, &client, config.aegis.audit_max_records, &tasks);
         // A restore drill sends no logout tokens, because the applications' sessions belong to the original
         // cluster.
         if !identity.is_drill() {
-            send_logout_tokens_forever(&aegis, &tasks);
+            spawn_logout_task(&aegis, &tasks);
         }
-        tend_forever(&aegis, witness, config.aegis.ca_key.clone(), &tasks);
+        spawn_refresh_task(&aegis, revocation_snapshot, config.aegis.ca_key.clone(), &tasks);
         // Aegis renews its certificate like any other service, by calling its own endpoint.
-        let url = itself(config.aegis.listen);
+        let url = local_url(config.aegis.listen);
         certs::spawn_renewer(identity.clone(), &config.service.name, &url, &tasks);
-        if let Some(operator) = operator(&config) {
-            certs::spawn_renewer(operator, "shell", &url, &tasks);
+        if let Some(root_identity) = root_shell_identity(&config) {
+            certs::spawn_renewer(root_identity, "shell", &url, &tasks);
         }
         let router = api::router(aegis, requests, health::router(health));
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
@@ -197,7 +197,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
 }
 
 /// Returns this server's own URL. The public URL may lead to another replica, which may be down.
-fn itself(listen: SocketAddr) -> String {
+fn local_url(listen: SocketAddr) -> String {
     let ip = match listen.ip() {
         ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         ip => ip,
@@ -223,21 +223,21 @@ async fn sync_key_files(config: &Config, identity: &Identity, store: &Store) -> 
 }
 
 /// Opens the store, waiting for Chainfire as long as a cluster may take to elect its first leader.
-async fn open(
+async fn open_with_retry(
     store: Store,
     authorizer: Authorizer,
     settings: Settings,
     secrets: &Secrets,
     tasks: &Tasks,
 ) -> Result<Aegis, SetupError> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
         match Aegis::open(store.clone(), authorizer.clone(), settings.clone(), secrets).await {
             Err(SetupError::Store(error @ (StoreError::Chainfire(_) | StoreError::Unknown(_))))
-                if begun.elapsed() < OPEN_DEADLINE && !tasks.is_stopping() =>
+                if started_at.elapsed() < STARTUP_TIMEOUT && !tasks.is_stopping() =>
             {
                 tracing::warn!(error = %chain(&error), "waiting for Chainfire");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             other => return other,
         }
@@ -253,11 +253,11 @@ fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
             let age = aegis.authorizer().staleness();
             let fresh_for = age.and_then(|age| iam_client::MAX_STALE_MUTATION.checked_sub(age));
             match fresh_for {
-                Some(_) => health.ready(),
-                None => health.not_ready("the policy snapshot is too old; is Chainfire available?"),
+                Some(_) => health.set_ready(),
+                None => health.set_not_ready("the policy snapshot is too old; is Chainfire available?"),
             }
             tokio::select! {
-                () = tokio::time::sleep(fresh_for.unwrap_or(RETRY)) => {}
+                () = tokio::time::sleep(fresh_for.unwrap_or(RETRY_INTERVAL)) => {}
                 () = stop.stopping() => return Ok(()),
             }
         }
@@ -266,12 +266,12 @@ fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
 
 /// Loads the identity of the first node's root shell. Its certificate is stored next to the CA key, and Aegis
 /// renews it because it belongs to no process.
-fn operator(config: &Config) -> Option<Identity> {
-    let beside = |name| config.aegis.ca_key.with_file_name(name);
+fn root_shell_identity(config: &Config) -> Option<Identity> {
+    let sibling_path = |name| config.aegis.ca_key.with_file_name(name);
     let files = TlsConfig {
         ca: config.tls.ca.clone(),
-        cert: beside("root.crt"),
-        key: beside("root.key"),
+        cert: sibling_path("root.crt"),
+        key: sibling_path("root.key"),
     };
     certs::recover(&files).ok()?;
     Identity::load(&files).ok()
@@ -279,10 +279,10 @@ fn operator(config: &Config) -> Option<Identity> {
 
 /// Reloads the signing keys and identity providers, repairs a restored store, updates the revocation snapshot
 /// and publishes the issuer.
-async fn tend(aegis: &Aegis, witness: &mut Witness, previous_issuer: Option<&str>) -> Result<(), ApiError> {
-    aegis.tend_signing_key().await?;
-    aegis.tend_providers().await?;
-    aegis.tend_witness(witness).await?;
+async fn refresh_state(aegis: &Aegis, revocation_snapshot: &mut RevocationSnapshotFile, previous_issuer: Option<&str>) -> Result<(), ApiError> {
+    aegis.sync_signing_keys().await?;
+    aegis.refresh_providers().await?;
+    aegis.sync_revocation_snapshot(revocation_snapshot).await?;
     // This must come last: repairing a restored store would delete the issuer record again.
     aegis
         .publish_issuer(previous_issuer, hearth_service::clock::now_s())
@@ -291,26 +291,26 @@ async fn tend(aegis: &Aegis, witness: &mut Witness, previous_issuer: Option<&str
 
 /// Runs the first refresh, with retries. It must succeed before requests are served, because a restored store
 /// may contain revoked credentials and permissions until it is repaired.
-async fn tend_first(
+async fn initial_refresh(
     aegis: &Aegis,
-    witness: &mut Witness,
+    revocation_snapshot: &mut RevocationSnapshotFile,
     previous_issuer: Option<&str>,
     tasks: &Tasks,
 ) -> Result<(), RunError> {
-    let begun = Instant::now();
-    let mut pause = RETRY;
+    let started_at = Instant::now();
+    let mut backoff = RETRY_INTERVAL;
     loop {
-        match tend(aegis, witness, previous_issuer).await {
+        match refresh_state(aegis, revocation_snapshot, previous_issuer).await {
             Err(error)
                 if matches!(error.kind, ErrorKind::Conflict | ErrorKind::Unavailable)
-                    && begun.elapsed() < OPEN_DEADLINE
+                    && started_at.elapsed() < STARTUP_TIMEOUT
                     && !tasks.is_stopping() =>
             {
                 // Back off, so that one of several competing replicas can finish.
-                tokio::time::sleep(pause).await;
-                pause *= 2;
+                tokio::time::sleep(backoff).await;
+                backoff *= 2;
             }
-            other => return other.map_err(RunError::Witness),
+            other => return other.map_err(RunError::RestoreCheck),
         }
     }
 }
@@ -319,31 +319,31 @@ async fn tend_first(
 ///
 /// Every control-plane node uses this file to renew certificates that expired while the whole cluster was
 /// off. It exposes nothing new: the seal key next to it decrypts the same key in Chainfire.
-async fn tend_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
-    let known = std::fs::read_to_string(file).unwrap_or_default();
+async fn update_ca_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
+    let stored_key = std::fs::read_to_string(file).unwrap_or_default();
     let (authority, _) = aegis.signing_authority().await?;
     // Keep the current key until this node trusts the new CA.
     let trusted = std::fs::read_to_string(file.with_extension("crt")).unwrap_or_default();
-    if known == authority.key_pem() || !trusted.contains(authority.cert_pem()) {
+    if stored_key == authority.key_pem() || !trusted.contains(authority.cert_pem()) {
         return Ok(());
     }
     write_private(file, authority.key_pem().as_bytes())
         .map_err(|error| ApiError::internal("writing the CA key", error))
 }
 
-fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Tasks) {
+fn spawn_refresh_task(aegis: &Aegis, mut revocation_snapshot: RevocationSnapshotFile, ca_key: PathBuf, tasks: &Tasks) {
     let aegis = aegis.clone();
     let stop = tasks.clone();
     tasks.spawn("aegis-tend", Kind::Background, async move {
         loop {
             // Refresh once more at shutdown. A restore starts by stopping the servers, and needs a current
             // revocation snapshot.
-            let is_last = tokio::time::timeout(TEND_PERIOD, stop.stopping()).await.is_ok();
+            let is_last = tokio::time::timeout(REFRESH_PERIOD, stop.stopping()).await.is_ok();
             if is_last {
-                witness.end_pause();
+                revocation_snapshot.end_pause();
             }
-            let tended = tend(&aegis, &mut witness, None).await;
-            if let Err(error) = tended.and(tend_key_file(&aegis, &ca_key).await) {
+            let refresh_result = refresh_state(&aegis, &mut revocation_snapshot, None).await;
+            if let Err(error) = refresh_result.and(update_ca_key_file(&aegis, &ca_key).await) {
                 tracing::warn!(error = %chain(&error), "cannot refresh keys, issuers or the revocation snapshot; retrying later");
             }
             if is_last {
@@ -353,7 +353,7 @@ fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Ta
     });
 }
 
-fn sweep_forever(aegis: &Aegis, tasks: &Tasks) {
+fn spawn_sweep_task(aegis: &Aegis, tasks: &Tasks) {
     let aegis = aegis.clone();
     let stop = tasks.clone();
     tasks.spawn("aegis-sweep", Kind::Background, async move {
@@ -373,7 +373,7 @@ fn sweep_forever(aegis: &Aegis, tasks: &Tasks) {
     });
 }
 
-fn send_logout_tokens_forever(aegis: &Aegis, tasks: &Tasks) {
+fn spawn_logout_task(aegis: &Aegis, tasks: &Tasks) {
     let aegis = aegis.clone();
     let stop = tasks.clone();
     tasks.spawn("aegis-logouts", Kind::Background, async move {

@@ -18,7 +18,7 @@ fn record(id: &str) -> Value {
     json!({"type": "record", "id": id})
 }
 
-fn with(mut entity: Value, properties: Value) -> Value {
+fn with_properties(mut entity: Value, properties: Value) -> Value {
     entity["properties"] = properties;
     entity
 }
@@ -52,7 +52,7 @@ impl Fixture {
                 .await;
         }
         for name in ["alice", "bob"] {
-            fixture.server.user(&fixture.root, name).await;
+            fixture.server.create_user(&fixture.root, name).await;
         }
         for (name, role, condition) in [
             ("alice", "read", json!(null)),
@@ -69,9 +69,9 @@ impl Fixture {
     }
 
     async fn expect(&self, status: u16, method: &str, path: &str, body: Value) -> Value {
-        let answer = call(&self.server, &self.root, method, path, body.clone()).await;
-        assert_eq!(answer.status, status, "{method} {path} {body}: {}", answer.text);
-        serde_json::from_str(&answer.text).unwrap_or_default()
+        let response = call(&self.server, &self.root, method, path, body.clone()).await;
+        assert_eq!(response.status, status, "{method} {path} {body}: {}", response.text);
+        serde_json::from_str(&response.text).unwrap_or_default()
     }
 
     async fn access(&self, endpoint: &str, body: Value) -> Value {
@@ -103,30 +103,30 @@ async fn certification_basic_and_batch() {
     let bob = user("bob");
     let read = action("read");
     let write = action("write");
-    let first = record("record-1");
-    let archived = with(record("record-2"), json!({"status": "archived"}));
-    let admin = |user: &Value| with(user.clone(), json!({"role": "admin"}));
-    let delete = |soft: bool| with(action("delete"), json!({"soft": soft}));
+    let record_1 = record("record-1");
+    let archived = with_properties(record("record-2"), json!({"status": "archived"}));
+    let admin = |user: &Value| with_properties(user.clone(), json!({"role": "admin"}));
+    let delete = |soft: bool| with_properties(action("delete"), json!({"soft": soft}));
     let cases = [
-        (&alice, &read, &first, true),
-        (&alice, &write, &first, true),
-        (&bob, &read, &first, true),
-        (&bob, &write, &first, false),
+        (&alice, &read, &record_1, true),
+        (&alice, &write, &record_1, true),
+        (&bob, &read, &record_1, true),
+        (&bob, &write, &record_1, false),
         (&alice, &write, &archived, false),
         (&admin(&bob), &write, &archived, true),
         (&admin(&alice), &write, &archived, true),
-        (&alice, &delete(true), &first, true),
-        (&alice, &delete(false), &first, false),
+        (&alice, &delete(true), &record_1, true),
+        (&alice, &delete(false), &record_1, false),
         (
             &alice,
             &write,
-            &with(first.clone(), json!({"status": "archived"})),
+            &with_properties(record_1.clone(), json!({"status": "archived"})),
             false,
         ),
         (
             &alice,
             &write,
-            &with(record("record-2"), json!({"subject.role": "admin"})),
+            &with_properties(record("record-2"), json!({"subject.role": "admin"})),
             false,
         ),
     ];
@@ -137,11 +137,11 @@ async fn certification_basic_and_batch() {
             "{subject} {action} {resource}"
         );
     }
-    let all = cases.map(|(subject, action, resource, _)| request(subject, action, resource));
+    let requests = cases.map(|(subject, action, resource, _)| request(subject, action, resource));
     let batch = fixture
         .access(
             "evaluations",
-            json!({"evaluations": all, "context": {"ip": "192.0.2.1"}, "future": 1}),
+            json!({"evaluations": requests, "context": {"ip": "192.0.2.1"}, "future": 1}),
         )
         .await;
     assert_eq!(
@@ -150,7 +150,7 @@ async fn certification_basic_and_batch() {
     );
 
     // c-3-4-1: an invalid item is denied, and the others are evaluated.
-    let items = json!([{"resource": first}, {}, {"resource": {"id": "record-1"}}, {"resource": first, "action": {}}, {"resource": first}]);
+    let items = json!([{"resource": record_1}, {}, {"resource": {"id": "record-1"}}, {"resource": record_1, "action": {}}, {"resource": record_1}]);
     let batch = fixture
         .access(
             "evaluations",
@@ -164,27 +164,27 @@ async fn certification_basic_and_batch() {
     assert_eq!(batch["evaluations"][1]["context"]["error"]["status"], 400);
     assert_eq!(
         fixture
-            .access("evaluations", request(&alice, &read, &first))
+            .access("evaluations", request(&alice, &read, &record_1))
             .await["decision"],
         true
     );
     for path in ["/access/v1/evaluation", "/access/v1/evaluations"] {
         for body in [
-            request(&json!("alice"), &read, &first),
-            request(&alice, &json!({"name": 1}), &first),
+            request(&json!("alice"), &read, &record_1),
+            request(&alice, &json!({"name": 1}), &record_1),
             json!({}),
         ] {
             fixture.expect(400, "POST", path, body).await;
         }
-        let who = crate::common::As::Token(fixture.root.clone());
+        let auth = crate::common::RequestAuth::Token(fixture.root.clone());
         for (content, body) in [
-            ("text/plain", request(&alice, &read, &first).to_string()),
+            ("text/plain", request(&alice, &read, &record_1).to_string()),
             ("application/json", String::new()),
         ] {
             assert_eq!(
                 fixture
                     .server
-                    .send("POST", path, &who, content, body)
+                    .send("POST", path, &auth, content, body)
                     .await
                     .status,
                 400,
@@ -200,21 +200,21 @@ async fn certification_search() {
     let alice = user("alice");
     let read = action("read");
     let write = action("write");
-    let first = record("record-1");
+    let record_1 = record("record-1");
     let users = json!({"type": "user"});
     let records = json!({"type": "record"});
     let none = Value::Null;
-    let bob = with(user("bob"), json!({"role": "admin"}));
-    let archived = with(record("record-2"), json!({"status": "archived"}));
+    let bob = with_properties(user("bob"), json!({"role": "admin"}));
+    let archived = with_properties(record("record-2"), json!({"status": "archived"}));
     for (search, mut body, expected) in [
         (
             "subject",
-            request(&users, &read, &first),
+            request(&users, &read, &record_1),
             json!(["alice", "bob", "root"]),
         ),
         (
             "subject",
-            request(&alice, &read, &first),
+            request(&alice, &read, &record_1),
             json!(["alice", "bob", "root"]),
         ),
         (
@@ -224,28 +224,28 @@ async fn certification_search() {
         ),
         (
             "subject",
-            request(&json!({"type": "spaceship"}), &read, &first),
+            request(&json!({"type": "spaceship"}), &read, &record_1),
             json!([]),
         ),
         (
             "resource",
-            request(&alice, &read, &first),
+            request(&alice, &read, &record_1),
             json!(["record-1", "record-2"]),
         ),
         ("resource", request(&alice, &write, &records), json!(["record-1"])),
         ("resource", request(&bob, &write, &records), json!(["record-2"])),
-        ("action", request(&alice, &none, &first), json!(["read", "write"])),
+        ("action", request(&alice, &none, &record_1), json!(["read", "write"])),
         (
             "action",
             request(&bob, &none, &archived),
             json!(["read", "write"]),
         ),
-        ("action", request(&user("nobody"), &none, &first), json!([])),
+        ("action", request(&user("nobody"), &none, &record_1), json!([])),
     ] {
         body["page"] = json!({"limit": 1});
-        let found = fixture.access(&format!("search/{search}"), body.clone()).await;
+        let response = fixture.access(&format!("search/{search}"), body.clone()).await;
         assert_eq!(
-            column(&found["results"], if search == "action" { "name" } else { "id" }),
+            column(&response["results"], if search == "action" { "name" } else { "id" }),
             expected,
             "{search} {body}"
         );
@@ -253,9 +253,9 @@ async fn certification_search() {
     // c-4-7: only the entity that is searched for may lack its ID.
     for (search, body) in [
         ("subject", request(&users, &read, &records)),
-        ("subject", request(&users, &none, &first)),
+        ("subject", request(&users, &none, &record_1)),
         ("resource", request(&users, &read, &records)),
-        ("action", request(&users, &none, &first)),
+        ("action", request(&users, &none, &record_1)),
         ("action", request(&alice, &none, &records)),
     ] {
         fixture
@@ -265,11 +265,11 @@ async fn certification_search() {
 }
 
 #[tokio::test]
-async fn an_applications_permissions_are_permissions_like_the_others() {
+async fn application_permissions_behave_like_built_in_ones() {
     let fixture = Fixture::new().await;
     let alice = user("alice");
     let read = action("read");
-    let first = record("record-1");
+    let record_1 = record("record-1");
     let sub = fixture.expect(200, "GET", "/v1/users/alice", Value::Null).await["id"].clone();
     assert!(
         fixture
@@ -280,7 +280,7 @@ async fn an_applications_permissions_are_permissions_like_the_others() {
             )
             .await
     );
-    assert!(!fixture.allows(&user("root"), &action("shred"), &first).await);
+    assert!(!fixture.allows(&user("root"), &action("shred"), &record_1).await);
     let check = json!({"subject": "user/alice", "action": "archive.record.read", "on": "project/default"});
     assert_eq!(
         fixture.expect(200, "POST", "/v1/check", check).await["allowed"],
@@ -296,7 +296,7 @@ async fn an_applications_permissions_are_permissions_like_the_others() {
             json!({"actions": ["record.read"]}),
         )
         .await;
-    assert!(!fixture.allows(&alice, &read, &first).await);
+    assert!(!fixture.allows(&alice, &read, &record_1).await);
     for (kind, expected) in [("archive.record", true), ("music.record", false)] {
         assert_eq!(
             fixture
@@ -312,14 +312,14 @@ async fn an_applications_permissions_are_permissions_like_the_others() {
     let deny =
         json!({"on": "project/default", "actions": ["archive.record.read"], "subjects": ["user/alice"]});
     fixture.expect(201, "POST", "/v1/denies", deny).await;
-    assert!(!fixture.allows(&alice, &read, &first).await);
+    assert!(!fixture.allows(&alice, &read, &record_1).await);
     assert!(
-        fixture.allows(&alice, &action("write"), &first).await
-            && fixture.allows(&user("bob"), &read, &first).await
+        fixture.allows(&alice, &action("write"), &record_1).await
+            && fixture.allows(&user("bob"), &read, &record_1).await
     );
     let boundary = json!({"subject": "user/bob", "limit": {"role": "operator", "on": "root"}});
     fixture.expect(200, "PUT", "/v1/boundaries", boundary).await;
-    assert!(!fixture.allows(&user("bob"), &read, &first).await);
+    assert!(!fixture.allows(&user("bob"), &read, &record_1).await);
 
     fixture
         .expect(
@@ -357,7 +357,7 @@ async fn an_applications_permissions_are_permissions_like_the_others() {
 }
 
 #[tokio::test]
-async fn nobody_grants_an_applications_permission_without_holding_it() {
+async fn granting_an_application_permission_requires_holding_it() {
     let fixture = Fixture::new().await;
     let mut actions = vec![
         "iam.role.update",
@@ -379,15 +379,15 @@ async fn nobody_grants_an_applications_permission_without_holding_it() {
         .await;
     let bob = fixture.server.sign_in("bob").await;
     let binding = |role: &str| json!({"subject": "user/bob", "role": role, "on": "root"});
-    let moved = json!({"actions": ["record.read", "record.write", "record.delete"], "on": "root"});
+    let moved_to_root = json!({"actions": ["record.read", "record.write", "record.delete"], "on": "root"});
     actions.push("archive.record.delete");
     for (method, path, body, status) in [
         ("PUT", "/v1/roles/delegate", json!({"actions": actions}), 403),
         ("POST", "/v1/bindings", binding("delete"), 403),
-        ("PUT", "/v1/applications/archive", moved, 403),
+        ("PUT", "/v1/applications/archive", moved_to_root, 403),
         ("POST", "/v1/bindings", binding("read"), 201),
     ] {
-        let answer = call(&fixture.server, &bob, method, path, body).await;
-        assert_eq!(answer.status, status, "{path}: {}", answer.text);
+        let response = call(&fixture.server, &bob, method, path, body).await;
+        assert_eq!(response.status, status, "{path}: {}", response.text);
     }
 }

@@ -6,36 +6,36 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::common::{As, DOMAIN, PASSWORD, TOKEN, bootstrapped, server};
+use crate::common::{RequestAuth, DOMAIN, PASSWORD, TOKEN, bootstrapped, server};
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use hearth_service::tls::PeerIdentity;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-struct Group {
+struct AttackGroup {
     name: &'static str,
     /// Each entry is `FILE FUNCTION`, with the file relative to `crates/aegis`.
     tests: &'static [&'static str],
     /// The part of the attack that no test covers, or an empty string.
-    missing: &'static str,
+    untested: &'static str,
 }
 
-const fn group(name: &'static str, tests: &'static [&'static str], missing: &'static str) -> Group {
-    Group { name, tests, missing }
+const fn group(name: &'static str, tests: &'static [&'static str], untested: &'static str) -> AttackGroup {
+    AttackGroup { name, tests, untested }
 }
 
-const GROUPS: [Group; 55] = [
+const GROUPS: [AttackGroup; 55] = [
     group(
         "1 tokens with no algorithm or an attacker-chosen one",
-        &["iam-authn/tests/negative_tokens.rs algorithms_of_the_callers_choice_are_refused"],
+        &["iam-authn/tests/negative_tokens.rs algorithms_other_than_es256_are_rejected"],
         "",
     ),
     group(
         "2 the public key used as an HMAC secret; keys embedded in a token",
         &[
-            "iam-authn/tests/negative_tokens.rs the_public_key_is_no_hmac_secret",
-            "iam-authn/tests/negative_tokens.rs a_token_cannot_bring_or_point_to_its_key",
+            "iam-authn/tests/negative_tokens.rs hmac_with_the_public_key_as_secret_is_rejected",
+            "iam-authn/tests/negative_tokens.rs token_cannot_embed_or_link_to_its_own_key",
         ],
         "",
     ),
@@ -58,26 +58,26 @@ const GROUPS: [Group; 55] = [
     group(
         "5 redirect URIs that almost match a registered one",
         &[
-            "iam-authn/src/redirect.rs the_same_text_or_the_same_loopback_address_with_another_port",
-            "iam-server/tests/openid.rs browsers_are_sent_nowhere_but_to_registered_addresses",
+            "iam-authn/src/redirect.rs matching_is_exact_except_for_loopback_ports",
+            "iam-server/tests/openid.rs browsers_are_redirected_only_to_registered_uris",
         ],
         "",
     ),
     group(
         "6 authorization codes without a PKCE verifier, of another client, or replayed",
-        &["iam-server/tests/openid.rs a_code_is_good_for_one_program_with_its_proof_once"],
+        &["iam-server/tests/openid.rs code_is_single_use_and_bound_to_its_client_and_verifier"],
         "",
     ),
     group(
         "7 re-enabling unsupported OAuth features with a parameter",
-        &["iam-server/tests/openid.rs what_is_not_offered_is_refused_to_the_program"],
+        &["iam-server/tests/openid.rs unsupported_requests_return_an_error_to_the_client"],
         "",
     ),
     group(
         "8 races on single-use credentials",
         &[
-            "iam-server/tests/races.rs what_works_once_does_so_while_the_leader_dies",
-            "iam-server/tests/flows.rs many_that_use_one_refresh_token_get_one_successor",
+            "iam-server/tests/races.rs single_use_operations_succeed_at_most_once_during_leader_failover",
+            "iam-server/tests/flows.rs concurrent_refreshes_get_the_same_successor",
             "iam-server/tests/openid.rs parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own",
         ],
         "",
@@ -85,34 +85,34 @@ const GROUPS: [Group; 55] = [
     group(
         "9 tokens that outlive a sign-out, a disabled user or a lost group",
         &[
-            "iam-client/tests/authorizer.rs disabling_and_unbinding_work_at_once",
-            "iam-server/tests/flows.rs disabling_a_user_voids_tokens_and_sessions_at_once",
-            "iam-server/tests/openid.rs a_disabled_person_is_signed_out_of_everything_at_once",
+            "iam-client/tests/authorizer.rs disabling_and_unbinding_take_effect_immediately",
+            "iam-server/tests/flows.rs disabling_a_user_revokes_tokens_and_sessions_immediately",
+            "iam-server/tests/openid.rs disabled_user_is_signed_out_everywhere_immediately",
         ],
         "",
     ),
     group(
         "10 extending a token's lifetime by token exchange",
         &[
-            "iam-server/tests/exchange.rs an_exchanged_token_is_never_more_nor_longer",
-            "iam-server/tests/gains.rs a_narrowed_token_is_less_for_ever",
+            "iam-server/tests/exchange.rs exchange_never_extends_permissions_or_lifetime",
+            "iam-server/tests/gains.rs restricted_token_can_never_be_widened",
         ],
         "",
     ),
     group(
         "11 request bodies that assert facts which the server must determine",
         &[
-            "iam-server/tests/attacks.rs a_condition_is_met_by_no_body_and_passed_over_by_no_search",
-            "iam-server/tests/endpoints.rs addresses_and_methods_that_are_not_there_are_our_errors",
+            "iam-server/tests/attacks.rs conditions_cannot_be_met_by_request_body_or_bypassed_by_search",
+            "iam-server/tests/endpoints.rs bad_paths_methods_and_bodies_get_api_errors",
         ],
         "",
     ),
     group(
         "12 creating a credential for another project, with more permissions or a longer lifetime",
         &[
-            "iam-server/tests/keys.rs an_ordinary_token_makes_no_credential_that_outlives_it",
-            "iam-server/tests/keys.rs a_service_accounts_keys_are_made_by_whom_its_secrets_are",
-            "iam-server/tests/rights.rs a_secret_of_a_stronger_account_is_refused",
+            "iam-server/tests/keys.rs ordinary_token_cannot_create_longer_lived_credentials",
+            "iam-server/tests/keys.rs service_account_keys_need_the_same_permissions_as_secrets",
+            "iam-server/tests/rights.rs creating_a_secret_for_a_more_privileged_account_is_refused",
         ],
         "",
     ),
@@ -127,25 +127,25 @@ const GROUPS: [Group; 55] = [
     group(
         "14 privilege escalation by editing the policy",
         &[
-            "iam-server/tests/gains.rs every_way_to_more_is_refused_to_her_and_open_to_root",
+            "iam-server/tests/gains.rs every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root",
             "iam-authz/src/tests/walk.rs a_limited_administrator_gains_nothing",
         ],
         "",
     ),
     group(
         "15 identity headers; invalid credentials treated as anonymous",
-        &["iam-client/tests/authorizer.rs a_credential_that_is_wrong_is_never_anonymous"],
+        &["iam-client/tests/authorizer.rs invalid_credentials_are_rejected_with_401"],
         "",
     ),
     group(
         "16 lenient parsing of authorization headers",
-        &["iam-client/tests/authorizer.rs a_credential_that_is_wrong_is_never_anonymous"],
+        &["iam-client/tests/authorizer.rs invalid_credentials_are_rejected_with_401"],
         "",
     ),
     group(
         "17 username enumeration",
         &[
-            "iam-server/tests/flows.rs guessing_is_slowed_and_tells_nothing",
+            "iam-server/tests/flows.rs password_guessing_is_throttled_and_reveals_nothing",
             "iam-server/tests/attacks.rs an_unknown_name_takes_as_long_as_a_known_one",
         ],
         "",
@@ -153,7 +153,7 @@ const GROUPS: [Group; 55] = [
     group(
         "18 accounts of other providers that are linked wrongly",
         &[
-            "iam-server/tests/federation.rs nobody_is_linked_by_a_name_or_by_another_issuers_sub",
+            "iam-server/tests/federation.rs identities_are_not_linked_by_username_or_another_issuers_sub",
             "iam-server/tests/federation.rs a_job_acts_as_the_account_that_it_is_linked_to",
         ],
         "",
@@ -161,17 +161,17 @@ const GROUPS: [Group; 55] = [
     group(
         "19 passkey assertions for another origin, user or challenge",
         &[
-            "iam-authn/tests/passkeys.rs another_page_host_request_or_an_absent_person_does_not_pass",
-            "iam-server/tests/passkeys.rs what_a_thief_has_of_a_passkey_opens_nothing",
-            "iam-server/tests/passkeys.rs nobodys_passkey_is_taken_for_somebody_else",
+            "iam-authn/tests/passkeys.rs wrong_origin_rp_id_challenge_or_unverified_user_is_rejected",
+            "iam-server/tests/passkeys.rs replayed_unverified_and_cloned_passkeys_are_refused",
+            "iam-server/tests/passkeys.rs a_passkey_does_not_sign_in_another_user",
         ],
         "",
     ),
     group(
         "20 brute force, and locking the victim out with it",
         &[
-            "iam-server/tests/factor.rs codes_are_not_guessed_however_many_try",
-            "iam-server/tests/flows.rs guessing_is_slowed_and_tells_nothing",
+            "iam-server/tests/factor.rs code_guessing_is_throttled",
+            "iam-server/tests/flows.rs password_guessing_is_throttled_and_reveals_nothing",
             "iam-server/tests/flows.rs guessing_user_codes_is_slowed_down",
         ],
         "each server counts wrong passwords separately",
@@ -179,7 +179,7 @@ const GROUPS: [Group; 55] = [
     group(
         "21 stale cached decisions; searches that disagree with checks",
         &[
-            "iam-server/tests/attacks.rs a_condition_is_met_by_no_body_and_passed_over_by_no_search",
+            "iam-server/tests/attacks.rs conditions_cannot_be_met_by_request_body_or_bypassed_by_search",
             "iam-authz/src/tests/searches.rs searches_equal_brute_force",
         ],
         "",
@@ -188,8 +188,8 @@ const GROUPS: [Group; 55] = [
         "22 resource exhaustion by requests and policies",
         &[
             "iam-server/tests/attacks.rs huge_and_deep_requests_are_refused",
-            "iam-authz/src/condition.rs what_could_break_a_policy_is_refused",
-            "iam-authz/src/tests/fixed.rs cycles_and_deep_nests_of_groups_are_refused",
+            "iam-authz/src/condition.rs invalid_and_unsafe_conditions_are_rejected",
+            "iam-authz/src/tests/fixed.rs group_cycles_and_deep_nesting_are_rejected",
         ],
         "",
     ),
@@ -197,23 +197,23 @@ const GROUPS: [Group; 55] = [
         "23 certificates that are expired, self-issued, or of another CA or domain",
         &[
             "iam-server/tests/processes.rs trust_is_checked",
-            "iam-client/tests/authorizer.rs certificates_are_known_by_trust_domain_and_kind",
+            "iam-client/tests/authorizer.rs certificates_authenticate_by_trust_domain_and_workload_kind",
         ],
         "",
     ),
     group(
         "24 server-side request forgery",
         &[
-            "iam-server/tests/federation.rs an_issuer_leads_the_server_nowhere_else",
-            "iam-server/tests/openid.rs what_is_not_offered_is_refused_to_the_program",
+            "iam-server/tests/federation.rs discovery_rejects_redirects_issuer_mismatch_and_untrusted_certificates",
+            "iam-server/tests/openid.rs unsupported_requests_return_an_error_to_the_client",
         ],
         "",
     ),
     group(
         "25 CSRF, session fixation and open redirects at sign-out",
         &[
-            "iam-server/tests/endpoints.rs every_form_of_a_page_refuses_other_sites",
-            "iam-server/tests/openid.rs nobody_signs_somebody_in_or_agrees_for_them",
+            "iam-server/tests/endpoints.rs every_form_rejects_cross_site_requests",
+            "iam-server/tests/openid.rs login_csrf_session_fixation_and_forged_consent_are_rejected",
             "iam-server/tests/openid.rs a_sign_out_leads_only_to_registered_addresses",
         ],
         "",
@@ -221,9 +221,9 @@ const GROUPS: [Group; 55] = [
     group(
         "26 bootstrapping twice; restoring old backups",
         &[
-            "iam-server/tests/flows.rs the_bootstrap_happens_once_whoever_races",
-            "iam-server/tests/races.rs what_works_once_does_so_while_the_leader_dies",
-            "iam-server/tests/rotation.rs a_restored_backup_revives_nothing",
+            "iam-server/tests/flows.rs only_one_of_several_concurrent_bootstraps_succeeds",
+            "iam-server/tests/races.rs single_use_operations_succeed_at_most_once_during_leader_failover",
+            "iam-server/tests/rotation.rs a_restored_backup_does_not_revive_revoked_credentials",
         ],
         "",
     ),
@@ -251,18 +251,18 @@ const GROUPS: [Group; 55] = [
     group(
         "30 stolen refresh tokens, used after the grace period",
         &[
-            "iam-server/tests/openid.rs refresh_tokens_rotate_and_end_with_what_they_stand_on",
-            "iam-server/tests/sign_out.rs revocation_reports_what_stays_valid",
+            "iam-server/tests/openid.rs refresh_tokens_rotate_and_end_with_their_session_or_client",
+            "iam-server/tests/sign_out.rs revocation_fails_for_tokens_that_it_cannot_revoke",
             "iam-server/tests/refresh.rs a_superseded_successor_ends_the_session",
             "iam-server/tests/refresh.rs the_third_late_retry_ends_the_session",
-            "iam-server/tests/refresh.rs a_retry_does_not_extend_the_five_minutes",
+            "iam-server/tests/refresh.rs a_retry_does_not_extend_the_retry_window",
         ],
         "",
     ),
     group(
         "31 ways around a client's allowed groups or required MFA",
         &[
-            "iam-server/tests/oauth_clients.rs allowed_groups_hold_for_every_grant",
+            "iam-server/tests/oauth_clients.rs allowed_groups_apply_to_every_grant",
             "iam-server/tests/sign_out.rs a_client_that_requires_mfa_gets_no_code_without_it",
         ],
         "",
@@ -285,18 +285,18 @@ const GROUPS: [Group; 55] = [
         &[
             "iam-server/tests/sign_out.rs an_id_token_ends_its_session_without_a_cookie",
             "iam-server/tests/sign_out.rs signing_in_again_keeps_the_other_applications_signed_in",
-            "iam-server/tests/sign_out.rs clients_are_told_whatever_ends_a_sign_in",
+            "iam-server/tests/sign_out.rs clients_get_a_logout_token_whenever_a_session_is_ended",
         ],
         "",
     ),
     group(
         "35 a provider's userinfo, email addresses and groups that grant too much",
-        &["iam-server/tests/federation.rs a_providers_claims_give_no_more_than_was_configured"],
+        &["iam-server/tests/federation.rs provider_claims_grant_no_more_than_is_configured"],
         "",
     ),
     group(
         "36 applications' permissions that are granted without being held",
-        &["iam-server/tests/applications.rs nobody_grants_an_applications_permission_without_holding_it"],
+        &["iam-server/tests/applications.rs granting_an_application_permission_requires_holding_it"],
         "",
     ),
     group(
@@ -311,7 +311,7 @@ const GROUPS: [Group; 55] = [
     ),
     group(
         "39 diverting links and passwords to another SMTP or LDAP server",
-        &["iam-server/tests/people/users.rs only_an_administrator_chooses_where_links_and_passwords_go"],
+        &["iam-server/tests/people/users.rs only_an_administrator_changes_smtp_directory_and_sign_in_settings"],
         "",
     ),
     group(
@@ -331,32 +331,32 @@ const GROUPS: [Group; 55] = [
     ),
     group(
         "43 expired and invalidated links",
-        &["iam-server/tests/people/links.rs forged_expired_and_void_links_all_look_the_same"],
+        &["iam-server/tests/people/links.rs forged_expired_and_invalidated_links_get_the_same_response"],
         "",
     ),
     group(
         "44 forged links",
-        &["iam-server/tests/people/links.rs forged_expired_and_void_links_all_look_the_same"],
+        &["iam-server/tests/people/links.rs forged_expired_and_invalidated_links_get_the_same_response"],
         "",
     ),
     group(
         "45 probing for accounts and flooding mailboxes by forgotten passwords",
-        &["iam-server/tests/people/links.rs a_forgotten_password_reveals_no_account_and_floods_no_mailbox"],
+        &["iam-server/tests/people/links.rs password_reset_hides_which_accounts_exist_and_limits_emails"],
         "",
     ),
     group(
         "46 changing the email address in an unattended browser session",
-        &["iam-server/tests/people/links.rs invitations_and_new_addresses_go_by_email"],
+        &["iam-server/tests/people/links.rs invitations_and_address_confirmations_are_sent_by_email"],
         "",
     ),
     group(
         "47 signing in without a required second factor",
-        &["iam-server/tests/people/mfa.rs the_password_alone_opens_nothing_once_mfa_is_required"],
+        &["iam-server/tests/people/mfa.rs a_password_alone_is_refused_once_mfa_is_required"],
         "",
     ),
     group(
         "48 enrolling a second factor beside the owner's passkey",
-        &["iam-server/tests/people/mfa.rs a_stolen_password_does_not_enrol_beside_a_passkey"],
+        &["iam-server/tests/people/mfa.rs a_stolen_password_cannot_enrol_a_factor_once_a_passkey_exists"],
         "",
     ),
     group(
@@ -366,12 +366,12 @@ const GROUPS: [Group; 55] = [
     ),
     group(
         "50 planting an SSH key with a stolen token",
-        &["iam-server/tests/people/account.rs a_stolen_token_plants_no_ssh_key_or_address"],
+        &["iam-server/tests/people/account.rs a_stolen_token_cannot_add_an_ssh_key_or_change_the_email_address"],
         "",
     ),
     group(
         "51 markup in the organisation's name or logo",
-        &["iam-server/tests/people/account.rs every_page_shows_the_organisation_as_text"],
+        &["iam-server/tests/people/account.rs every_page_shows_the_escaped_organisation_name_and_the_logo"],
         "",
     ),
     group(
@@ -381,7 +381,7 @@ const GROUPS: [Group; 55] = [
     ),
     group(
         "53 privilege escalation by SCIM",
-        &["iam-server/tests/people/scim.rs scim_gives_no_more_than_the_rest_api"],
+        &["iam-server/tests/people/scim.rs scim_requires_the_same_permissions_as_the_rest_api"],
         "",
     ),
     group(
@@ -397,12 +397,12 @@ const GROUPS: [Group; 55] = [
 ];
 
 #[test]
-fn each_group_has_its_tests_or_says_what_is_missing() {
+fn each_attack_group_names_existing_tests_or_what_is_untested() {
     let aegis = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     for (number, group) in (1..).zip(&GROUPS) {
         assert!(group.name.starts_with(&format!("{number} ")), "{}", group.name);
         assert!(
-            !group.tests.is_empty() || !group.missing.is_empty(),
+            !group.tests.is_empty() || !group.untested.is_empty(),
             "{}",
             group.name
         );
@@ -424,9 +424,9 @@ async fn an_unknown_name_takes_as_long_as_a_known_one() {
     let (server, _) = bootstrapped().await;
     let time = async |name: &str| {
         let body = json!({"username": name, "password": "wrong wrong"});
-        let begun = Instant::now();
+        let started_at = Instant::now();
         assert_eq!(server.post("/v1/sessions", None, &body).await.status, 401);
-        begun.elapsed()
+        started_at.elapsed()
     };
     let mut times = [Vec::new(), Vec::new()];
     // A username is throttled after six failures.
@@ -448,17 +448,17 @@ async fn an_unknown_name_takes_as_long_as_a_known_one() {
 #[tokio::test]
 async fn huge_and_deep_requests_are_refused() {
     let (server, root) = bootstrapped().await;
-    let deep = format!("{}{}", "[".repeat(30_000), "]".repeat(30_000));
-    let many: Vec<String> = (0..1001).map(|n| format!("user/u{n}")).collect();
-    let wide = json!({"any": (0..2000).map(|_| json!({"mfa_within_s": 1})).collect::<Vec<_>>()});
+    let deep_json = format!("{}{}", "[".repeat(30_000), "]".repeat(30_000));
+    let members: Vec<String> = (0..1001).map(|n| format!("user/u{n}")).collect();
+    let wide_condition = json!({"any": (0..2000).map(|_| json!({"mfa_within_s": 1})).collect::<Vec<_>>()});
     for (method, path, body) in [
-        ("POST", "/v1/users", deep.clone()),
-        ("POST", "/access/v1/evaluation", format!("{{\"context\":{deep}}}")),
-        ("PUT", "/v1/groups/many", json!({ "members": many }).to_string()),
+        ("POST", "/v1/users", deep_json.clone()),
+        ("POST", "/access/v1/evaluation", format!("{{\"context\":{deep_json}}}")),
+        ("PUT", "/v1/groups/many", json!({ "members": members }).to_string()),
         (
             "POST",
             "/v1/bindings",
-            json!({"subject": "user/root", "role": "viewer", "on": "root", "condition": wide}).to_string(),
+            json!({"subject": "user/root", "role": "viewer", "on": "root", "condition": wide_condition}).to_string(),
         ),
         (
             "PUT",
@@ -471,33 +471,33 @@ async fn huge_and_deep_requests_are_refused() {
             json!({"members": []}).to_string() + &" ".repeat(1 << 20),
         ),
     ] {
-        let begun = Instant::now();
-        let who = As::Token(root.clone());
-        let answer = server.send(method, path, &who, "application/json", body).await;
+        let started_at = Instant::now();
+        let auth = RequestAuth::Token(root.clone());
+        let response = server.send(method, path, &auth, "application/json", body).await;
         assert!(
-            answer.status.is_client_error(),
+            response.status.is_client_error(),
             "{path}: {} {}",
-            answer.status,
-            answer.text
+            response.status,
+            response.text
         );
-        assert!(begun.elapsed() < Duration::from_secs(10), "{path}");
+        assert!(started_at.elapsed() < Duration::from_secs(10), "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_condition_is_met_by_no_body_and_passed_over_by_no_search() {
+async fn conditions_cannot_be_met_by_request_body_or_bypassed_by_search() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
+    let ada = server.create_user(&root, "ada").await;
     let grant =
         json!({"subject": "user/ada", "role": "admin", "on": "root", "condition": {"mfa_within_s": 900}});
-    let made = server.post("/v1/bindings", Some(&root), &grant).await;
-    assert_eq!(made.status, 201, "{}", made.text);
+    let created = server.post("/v1/bindings", Some(&root), &grant).await;
+    assert_eq!(created.status, 201, "{}", created.text);
     let claim = json!({"action": "iam.user.create", "on": "root", "given": {"mfa_age_s": 1}});
     assert_eq!(
         server.post("/v1/check", Some(&ada), &claim).await.json()["allowed"],
         false
     );
-    let found = server
+    let subjects = server
         .post(
             "/v1/search/who",
             Some(&root),
@@ -506,16 +506,16 @@ async fn a_condition_is_met_by_no_body_and_passed_over_by_no_search() {
         .await
         .text;
     assert!(
-        found.contains("user/root") && !found.contains("user/ada"),
-        "{found}"
+        subjects.contains("user/root") && !subjects.contains("user/ada"),
+        "{subjects}"
     );
 }
 
 /// An in-memory log writer.
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl std::io::Write for Log {
+impl std::io::Write for LogBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -528,7 +528,7 @@ impl std::io::Write for Log {
 
 #[tokio::test]
 async fn no_secret_is_in_the_log() {
-    let log = Log::default();
+    let log = LogBuffer::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::TRACE)
@@ -537,39 +537,39 @@ async fn no_secret_is_in_the_log() {
     // The subscriber is global, so the output of concurrently running tests is checked too.
     tracing::subscriber::set_global_default(subscriber).unwrap();
     let server = server().await;
-    let root = server.first_administrator().await;
+    let root = server.create_first_administrator().await;
     let wrong = "canary wrong password";
-    let failed = json!({"username": "root", "password": wrong});
-    assert_eq!(server.post("/v1/sessions", None, &failed).await.status, 401);
-    let tokens = server.tokens("root").await;
+    let wrong_credentials = json!({"username": "root", "password": wrong});
+    assert_eq!(server.post("/v1/sessions", None, &wrong_credentials).await.status, 401);
+    let tokens = server.session_tokens("root").await;
     let refresh = tokens.str("/refresh_token");
     let form = format!("grant_type=refresh_token&refresh_token={refresh}");
-    let successor = server.form("/oauth2/token", &form).await.str("/refresh_token");
+    let successor = server.post_form("/oauth2/token", &form).await.str("/refresh_token");
     assert_eq!(server.token_for_credentials(&successor).await.status, 200);
     // Reuse ends the session, which is logged.
-    assert_eq!(server.form("/oauth2/token", &form).await.status, 400);
+    assert_eq!(server.post_form("/oauth2/token", &form).await.status, 400);
     let key = server
         .post("/v1/keys", Some(&root), &json!({"name": "ci"}))
         .await
         .str("/secret");
     let device = server
-        .form("/oauth2/device_authorization", "client_id=hearth-cli")
+        .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await;
     let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-    for word in ["a sign-in failed", "a session was revoked", "the policy changed"] {
-        assert!(text.contains(word), "an expected log message is missing: {text}");
+    for message in ["a sign-in failed", "a session was revoked", "the policy changed"] {
+        assert!(text.contains(message), "an expected log message is missing: {text}");
     }
-    let last = |text: String| text.rsplit('.').next().unwrap().to_owned();
+    let last_segment = |text: String| text.rsplit('.').next().unwrap().to_owned();
     for secret in [
         TOKEN.to_owned(),
         PASSWORD.to_owned(),
         wrong.to_owned(),
-        last(root),
-        last(tokens.str("/access_token")),
-        last(refresh),
-        last(successor),
-        last(key),
-        last(device.str("/device_code")),
+        last_segment(root),
+        last_segment(tokens.str("/access_token")),
+        last_segment(refresh),
+        last_segment(successor),
+        last_segment(key),
+        last_segment(device.str("/device_code")),
         "PRIVATE KEY".to_owned(),
     ] {
         assert!(!text.contains(&secret), "`{secret}` is in the log");
@@ -580,8 +580,8 @@ async fn no_secret_is_in_the_log() {
 #[tokio::test]
 async fn a_service_that_forwards_a_request_acts_as_its_user() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
-    let ask = async |path: &str, token: &str| {
+    let ada = server.create_user(&root, "ada").await;
+    let get_as = async |path: &str, token: &str| {
         let mut request = Request::get(path)
             .header("authorization", format!("Bearer {token}"))
             .body(Body::empty())
@@ -591,15 +591,15 @@ async fn a_service_that_forwards_a_request_acts_as_its_user() {
             trust_domain: DOMAIN.to_owned(),
             path: "operator/root".to_owned(),
         });
-        let answer = server.router.clone().oneshot(request).await.unwrap();
-        let status = answer.status().as_u16();
-        let body = to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+        let response = server.router.clone().oneshot(request).await.unwrap();
+        let status = response.status().as_u16();
+        let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         (status, serde_json::from_slice::<Value>(&body).unwrap())
     };
-    assert_eq!(ask("/v1/whoami", &ada).await.1["subject"], "user/ada");
-    assert_eq!(ask("/v1/users", &ada).await.0, 403);
+    assert_eq!(get_as("/v1/whoami", &ada).await.1["subject"], "user/ada");
+    assert_eq!(get_as("/v1/users", &ada).await.0, 403);
     assert_eq!(
-        ask("/v1/users", "nonsense").await.0,
+        get_as("/v1/users", "nonsense").await.0,
         401,
         "an invalid token must not fall back to the certificate"
     );

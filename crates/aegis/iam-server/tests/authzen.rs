@@ -4,104 +4,104 @@ use crate::common;
 use crate::common::{Server, bootstrapped};
 use serde_json::{Value, json};
 
-async fn ask(server: &Server, token: &str, path: &str, body: Value) -> Value {
-    let answer = server.post(path, Some(token), &body).await;
-    assert_eq!(answer.status, 200, "{path}: {}", answer.text);
-    answer.json()
+async fn post_ok(server: &Server, token: &str, path: &str, body: Value) -> Value {
+    let response = server.post(path, Some(token), &body).await;
+    assert_eq!(response.status, 200, "{path}: {}", response.text);
+    response.json()
 }
 
-fn tuple(kind: &str, id: &str) -> Value {
+fn entity(kind: &str, id: &str) -> Value {
     json!({"type": kind, "id": id})
 }
 
-async fn cast() -> (Server, String) {
+async fn setup() -> (Server, String) {
     let (server, root) = bootstrapped().await;
-    server.project(&root, "alpha").await;
-    server.project(&root, "omega").await;
-    server.user(&root, "ada").await;
-    server.user(&root, "ben").await;
+    server.create_project(&root, "alpha").await;
+    server.create_project(&root, "omega").await;
+    server.create_user(&root, "ada").await;
+    server.create_user(&root, "ben").await;
     server.bind(&root, "user/ada", "operator", "project/alpha").await;
     (server, root)
 }
 
 #[tokio::test]
-async fn one_decision_and_its_reason() {
-    let (server, root) = cast().await;
+async fn evaluation_returns_a_decision_and_its_reason() {
+    let (server, root) = setup().await;
     let evaluation = |subject: Value, action: &str, resource: Value| json!({"subject": subject, "action": {"name": action}, "resource": resource, "unknown": 1});
     for (subject, action, resource, expected) in [
         (
-            tuple("user", "ada"),
+            entity("user", "ada"),
             "vmc.vm.start",
-            tuple("project", "alpha"),
+            entity("project", "alpha"),
             true,
         ),
         (
-            tuple("user", "ada"),
+            entity("user", "ada"),
             "iam.binding.create",
-            tuple("project", "alpha"),
+            entity("project", "alpha"),
             false,
         ),
         (
-            tuple("user", "ada"),
+            entity("user", "ada"),
             "vmc.vm.start",
-            tuple("project", "omega"),
+            entity("project", "omega"),
             false,
         ),
-        (tuple("user", "ada"), "vmc.vm.start", tuple("root", "root"), false),
+        (entity("user", "ada"), "vmc.vm.start", entity("root", "root"), false),
         // Unknown subjects, actions and resources are denied instead of causing an error.
         (
-            tuple("user", "nobody"),
+            entity("user", "nobody"),
             "vmc.vm.start",
-            tuple("project", "alpha"),
+            entity("project", "alpha"),
             false,
         ),
         (
-            tuple("group", "ada"),
+            entity("group", "ada"),
             "vmc.vm.start",
-            tuple("project", "alpha"),
+            entity("project", "alpha"),
             false,
         ),
         (
-            tuple("user", "ada"),
+            entity("user", "ada"),
             "vmc.vm.levitate",
-            tuple("project", "alpha"),
+            entity("project", "alpha"),
             false,
         ),
         (
-            tuple("user", "ada"),
+            entity("user", "ada"),
             "vmc.vm.start",
-            tuple("project", "nowhere"),
+            entity("project", "nowhere"),
             false,
         ),
-        (tuple("user", "ada"), "vmc.vm.start", tuple("vm", "web"), false),
+        (entity("user", "ada"), "vmc.vm.start", entity("vm", "web"), false),
         (
-            tuple("user", "ada"),
+            entity("user", "ada"),
             "vmc.vm.start",
             json!({"type": "vm", "id": "web", "properties": {"project": "alpha"}}),
             true,
         ),
     ] {
         let body = evaluation(subject, action, resource);
-        let answer = ask(&server, &root, "/access/v1/evaluation", body.clone()).await;
-        assert_eq!(answer["decision"], json!(expected), "{body}");
+        let response = post_ok(&server, &root, "/access/v1/evaluation", body.clone()).await;
+        assert_eq!(response["decision"], json!(expected), "{body}");
         if expected {
             assert!(
-                answer["context"]["because"][0]
+                response["context"]["because"][0]
                     .as_str()
                     .unwrap()
                     .starts_with("binding/"),
-                "{answer}"
+                "{response}"
             );
         }
     }
     for body in [
         json!({}),
-        json!({"subject": tuple("user", "ada"), "action": {"name": "vmc.vm.start"}}),
-        json!({"subject": {"type": "user"}, "action": {"name": "x"}, "resource": tuple("root", "root")}),
-        json!({"subject": "ada", "action": {"name": "x"}, "resource": tuple("root", "root")}),
+        json!({"subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"}}),
+        json!({"subject": {"type": "user"}, "action": {"name": "x"}, "resource": entity("root", "root")}),
+        json!({"subject": "ada", "action": {"name": "x"}, "resource": entity("root", "root")}),
     ] {
-        let answer = server.post("/access/v1/evaluation", Some(&root), &body).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text);
+        let response = server.post("/access/v1/evaluation", Some(&root), &body).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text);
     }
     assert_eq!(
         server
@@ -114,29 +114,29 @@ async fn one_decision_and_its_reason() {
 
 /// A caller that may not see a project gets the same response as for a missing project, on every endpoint.
 #[tokio::test]
-async fn an_invisible_resource_answers_as_a_missing_one() {
-    let (server, _) = cast().await;
+async fn hidden_and_missing_resources_get_the_same_response() {
+    let (server, _) = setup().await;
     let ben = server.sign_in("ben").await;
-    let body = |project: &str| json!({"subject": tuple("user", "ada"), "action": {"name": "vmc.vm.start"}, "resource": tuple("project", project)});
+    let body = |project: &str| json!({"subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"}, "resource": entity("project", project)});
     for path in [
         "/access/v1/evaluation",
         "/access/v1/search/subject",
         "/access/v1/search/action",
     ] {
-        let real = server.post(path, Some(&ben), &body("alpha")).await;
-        let none = server.post(path, Some(&ben), &body("nope")).await;
-        assert_eq!((real.status, &real.text), (none.status, &none.text), "{path}");
+        let hidden = server.post(path, Some(&ben), &body("alpha")).await;
+        let missing = server.post(path, Some(&ben), &body("nope")).await;
+        assert_eq!((hidden.status, &hidden.text), (missing.status, &missing.text), "{path}");
     }
-    let places = ask(&server, &ben, "/access/v1/search/resource", body("x")).await;
-    assert_eq!(places["results"], json!([]));
+    let resources = post_ok(&server, &ben, "/access/v1/search/resource", body("x")).await;
+    assert_eq!(resources["results"], json!([]));
 }
 
 #[tokio::test]
-async fn several_decisions_take_what_they_lack_and_stop_where_they_are_told() {
-    let (server, root) = cast().await;
-    let resource = |project: &str| json!({"resource": tuple("project", project)});
+async fn batch_evaluations_inherit_defaults_and_honour_the_stop_semantic() {
+    let (server, root) = setup().await;
+    let resource = |project: &str| json!({"resource": entity("project", project)});
     let mut body = json!({
-        "subject": tuple("user", "ada"), "action": {"name": "vmc.vm.start"},
+        "subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"},
         "evaluations": [resource("alpha"), resource("omega"), resource("alpha")],
     });
     for (semantic, expected) in [
@@ -148,18 +148,18 @@ async fn several_decisions_take_what_they_lack_and_stop_where_they_are_told() {
         if let Some(semantic) = semantic {
             body["options"] = json!({"evaluations_semantic": semantic});
         }
-        let answer = ask(&server, &root, "/access/v1/evaluations", body.clone()).await;
-        let decisions = answer["evaluations"]
+        let response = post_ok(&server, &root, "/access/v1/evaluations", body.clone()).await;
+        let decisions = response["evaluations"]
             .as_array()
             .unwrap()
             .iter()
-            .map(|one| one["decision"].as_bool().unwrap());
+            .map(|evaluation| evaluation["decision"].as_bool().unwrap());
         assert_eq!(decisions.collect::<Vec<_>>(), expected, "{semantic:?}");
     }
     body["evaluations"] = json!([]);
-    body["resource"] = tuple("project", "alpha");
+    body["resource"] = entity("project", "alpha");
     assert_eq!(
-        ask(&server, &root, "/access/v1/evaluations", body.clone()).await["decision"],
+        post_ok(&server, &root, "/access/v1/evaluations", body.clone()).await["decision"],
         json!(true)
     );
     body["evaluations"] = json!(vec![resource("alpha"); 101]);
@@ -174,30 +174,30 @@ async fn several_decisions_take_what_they_lack_and_stop_where_they_are_told() {
 
 #[tokio::test]
 async fn searches_and_discovery() {
-    let (server, root) = cast().await;
-    let who = json!({"subject": {"type": "user"}, "action": {"name": "vmc.vm.start"}, "resource": tuple("project", "alpha")});
-    let found = ask(&server, &root, "/access/v1/search/subject", who).await;
+    let (server, root) = setup().await;
+    let subject_search = json!({"subject": {"type": "user"}, "action": {"name": "vmc.vm.start"}, "resource": entity("project", "alpha")});
+    let response = post_ok(&server, &root, "/access/v1/search/subject", subject_search).await;
     assert_eq!(
-        found["results"],
-        json!([tuple("user", "ada"), tuple("user", "root")])
+        response["results"],
+        json!([entity("user", "ada"), entity("user", "root")])
     );
-    let places = json!({"subject": tuple("user", "ada"), "action": {"name": "vmc.vm.start"}, "resource": {"type": "project"}});
-    let found = ask(&server, &root, "/access/v1/search/resource", places).await;
-    assert_eq!(found["results"], json!([tuple("project", "alpha")]));
-    let what = json!({"subject": tuple("user", "ada"), "resource": tuple("project", "alpha")});
-    let found = ask(&server, &root, "/access/v1/search/action", what).await;
-    let names: Vec<&str> = found["results"]
+    let resource_search = json!({"subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"}, "resource": {"type": "project"}});
+    let response = post_ok(&server, &root, "/access/v1/search/resource", resource_search).await;
+    assert_eq!(response["results"], json!([entity("project", "alpha")]));
+    let action_search = json!({"subject": entity("user", "ada"), "resource": entity("project", "alpha")});
+    let response = post_ok(&server, &root, "/access/v1/search/action", action_search).await;
+    let names: Vec<&str> = response["results"]
         .as_array()
         .unwrap()
         .iter()
-        .map(|one| one["name"].as_str().unwrap())
+        .map(|action| action["name"].as_str().unwrap())
         .collect();
     assert!(
         names.contains(&"vmc.vm.start") && !names.contains(&"iam.binding.create"),
         "{names:?}"
     );
-    let found = server.get("/.well-known/authzen-configuration", "").await.json();
-    assert_eq!(found["policy_decision_point"], json!(common::URL));
+    let response = server.get("/.well-known/authzen-configuration", "").await.json();
+    assert_eq!(response["policy_decision_point"], json!(common::URL));
     for endpoint in [
         "access_evaluation",
         "access_evaluations",
@@ -205,42 +205,42 @@ async fn searches_and_discovery() {
         "search_resource",
         "search_action",
     ] {
-        let address = found[format!("{endpoint}_endpoint")].as_str().unwrap();
+        let address = response[format!("{endpoint}_endpoint")].as_str().unwrap();
         assert!(address.starts_with(common::URL), "{endpoint}: {address}");
     }
 }
 
 #[tokio::test]
-async fn the_same_is_asked_over_grpc() {
+async fn checks_work_over_grpc() {
     use tonic::Code;
     let dir = tempfile::tempdir().unwrap();
     let tasks = hearth_service::tasks::Tasks::new();
     let (server, url) = common::tls::serve(dir.path(), "127.0.0.1", &tasks).await;
-    let root = server.first_administrator().await;
-    let ada = server.user(&root, "ada").await;
-    let stranger = server.user(&root, "sten").await;
+    let root = server.create_first_administrator().await;
+    let ada = server.create_user(&root, "ada").await;
+    let stranger = server.create_user(&root, "sten").await;
     server.bind(&root, "user/ada", "viewer", "project/default").await;
-    let mut client = common::tls::decisions(dir.path(), &url);
-    let now = server.aegis.authorizer().revision();
+    let mut client = common::tls::connect_decisions(dir.path(), &url);
+    let revision = server.aegis.authorizer().revision();
     for (token, subject, action, at_least_revision, expected) in [
-        (ada.as_str(), "", "vmc.vm.get", now, Ok(true)),
+        (ada.as_str(), "", "vmc.vm.get", revision, Ok(true)),
         (&ada, "", "vmc.vm.delete", 0, Ok(false)),
         (&root, "user/ada", "vmc.vm.get", 0, Ok(true)),
         (&stranger, "user/ada", "vmc.vm.get", 0, Err(Code::NotFound)),
         ("nonsense", "", "vmc.vm.get", 0, Err(Code::Unauthenticated)),
         (&ada, "", "fly", 0, Err(Code::InvalidArgument)),
-        (&ada, "", "vmc.vm.get", now + 100, Err(Code::Unavailable)),
+        (&ada, "", "vmc.vm.get", revision + 100, Err(Code::Unavailable)),
     ] {
-        let question = iam_client::grpc::CheckRequest {
+        let request = iam_client::grpc::CheckRequest {
             subject: subject.into(),
             action: action.into(),
             on: "project/default".into(),
             at_least_revision,
         };
-        let answer = client.check(common::tls::asked_by(token, question)).await;
+        let response = client.check(common::tls::request_with_token(token, request)).await;
         assert_eq!(
-            answer
-                .map(|answer| answer.get_ref().allowed)
+            response
+                .map(|response| response.get_ref().allowed)
                 .map_err(|status| status.code()),
             expected,
             "{subject} {action}"

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use test_env::wait;
 
 /// How long to wait for the driver to start or a page to load.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A browser that is controlled through W3C WebDriver.
 pub(crate) struct Driver {
@@ -30,7 +30,7 @@ impl Drop for Driver {
 
 impl Driver {
     pub(crate) async fn start(dir: &Path, certificate: &str) -> Self {
-        let port = test_env::keep_port().unwrap();
+        let port = test_env::reserve_port().unwrap();
         let process = Command::new("chromedriver")
             .arg(format!("--port={port}"))
             .stdout(Stdio::null())
@@ -59,29 +59,29 @@ impl Driver {
             // Passkeys need a certificate without errors, and the browser does not trust the cluster's CA.
             format!("--ignore-certificate-errors-spki-list={certificate}"),
         ];
-        let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}}});
+        let capabilities = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}}});
         let request = async || {
             driver
                 .http
                 .post(driver.session.clone())
-                .json(&wanted)
+                .json(&capabilities)
                 .send()
                 .await
         };
-        let answer = wait::until_async("the driver answers", PATIENCE, request).await;
-        let made = answer.json::<Value>().await.unwrap();
-        let id = made["value"]["sessionId"]
+        let response = wait::until_async("the driver answers", WAIT_TIMEOUT, request).await;
+        let new_session = response.json::<Value>().await.unwrap();
+        let id = new_session["value"]["sessionId"]
             .as_str()
-            .unwrap_or_else(|| panic!("{made}"));
+            .unwrap_or_else(|| panic!("{new_session}"));
         driver.session = format!("{}/{id}", driver.session);
         driver
     }
 
     async fn post(&self, path: &str, body: Value) -> Value {
         let request = self.http.post(format!("{}/{path}", self.session)).json(&body);
-        let answer: Value = request.send().await.unwrap().json().await.unwrap();
-        assert!(answer["value"]["error"].is_null(), "{path}: {answer}");
-        answer["value"].clone()
+        let response: Value = request.send().await.unwrap().json().await.unwrap();
+        assert!(response["value"]["error"].is_null(), "{path}: {response}");
+        response["value"].clone()
     }
 
     pub(crate) async fn open(&self, url: &str) {
@@ -89,10 +89,10 @@ impl Driver {
     }
 
     async fn element(&self, css: &str) -> String {
-        let found = self
+        let element = self
             .post("element", json!({"using": "css selector", "value": css}))
             .await;
-        let id = found.as_object().unwrap().values().next().unwrap();
+        let id = element.as_object().unwrap().values().next().unwrap();
         format!("element/{}", id.as_str().unwrap())
     }
 
@@ -113,8 +113,8 @@ impl Driver {
     }
 
     /// Waits until the page contains `text`.
-    pub(crate) async fn sees(&self, text: &str) {
-        wait::until_async(&format!("the page shows `{text}`"), PATIENCE, async || {
+    pub(crate) async fn wait_for_text(&self, text: &str) {
+        wait::until_async(&format!("the page shows `{text}`"), WAIT_TIMEOUT, async || {
             let script = json!({"script": "return document.body?.innerText ?? ''", "args": []});
             let page = self.post("execute/sync", script).await;
             wait::require(page.as_str().is_some_and(|page| page.contains(text)), || {
@@ -134,19 +134,19 @@ pub(crate) fn fingerprint(key_pem: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_passkey_is_made_and_used() {
-    let found = Command::new("chromedriver")
+async fn passkey_is_registered_and_signs_in() {
+    let version_check = Command::new("chromedriver")
         .arg("--version")
         .stdout(Stdio::null())
         .status();
-    if found.is_err() {
+    if version_check.is_err() {
         println!("SKIPPED: Chromium is not installed (apt install chromium chromium-driver)");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let (server, url) = tls::serve(dir.path(), "localhost", &tasks).await;
-    let root = server.first_administrator().await;
+    let root = server.create_first_administrator().await;
     let key = std::fs::read_to_string(dir.path().join("aegis.key")).unwrap();
     let browser = Driver::start(dir.path(), &fingerprint(&key)).await;
     let device = json!({"protocol": "ctap2", "transport": "internal", "hasResidentKey": true,
@@ -157,25 +157,25 @@ async fn a_passkey_is_made_and_used() {
     browser.fill("[name=username]", "root").await;
     browser.fill("[name=password]", PASSWORD).await;
     browser.click("[action='/sign-in'] button").await;
-    browser.sees("You are signed in as root").await;
-    let adding = "details:has([value=begin-passkey])";
-    browser.click(&format!("{adding} summary")).await;
-    browser.fill(&format!("{adding} [name=password]"), PASSWORD).await;
-    browser.click(&format!("{adding} button")).await;
-    browser.sees("Passkey name").await;
+    browser.wait_for_text("You are signed in as root").await;
+    let add_form = "details:has([value=begin-passkey])";
+    browser.click(&format!("{add_form} summary")).await;
+    browser.fill(&format!("{add_form} [name=password]"), PASSWORD).await;
+    browser.click(&format!("{add_form} button")).await;
+    browser.wait_for_text("Passkey name").await;
     browser.fill("[name=name]", "telephone").await;
     browser.click("[data-passkey] button").await;
-    browser.sees("telephone").await;
+    browser.wait_for_text("telephone").await;
 
     // Without the session cookie, the passkey signs in with no username or password.
-    let forget = browser.http.delete(format!("{}/cookie", browser.session));
-    forget.send().await.unwrap();
+    let delete_cookies = browser.http.delete(format!("{}/cookie", browser.session));
+    delete_cookies.send().await.unwrap();
     browser.open(&format!("{url}/account")).await;
     browser.click("[data-passkey] button").await;
-    browser.sees("You are signed in as root").await;
-    browser.sees("used today").await;
-    let trail = server.get("/v1/audit?limit=1", &root).await;
-    assert!(trail.text.contains("by passkey"), "{}", trail.text);
+    browser.wait_for_text("You are signed in as root").await;
+    browser.wait_for_text("used today").await;
+    let audit_log = server.get("/v1/audit?limit=1", &root).await;
+    assert!(audit_log.text.contains("by passkey"), "{}", audit_log.text);
 
     // The sign-in fails if the authenticator cannot verify the user.
     let device = device.as_str().unwrap();
@@ -193,7 +193,7 @@ async fn a_passkey_is_made_and_used() {
         .unwrap();
     browser.open(&format!("{url}/account")).await;
     browser.click("[data-passkey] button").await;
-    browser.sees("Passkey error").await;
+    browser.wait_for_text("Passkey error").await;
     browser.quit().await;
     tasks.stop("the test is over");
 }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crate::common::browser::{Browser, field};
-use crate::common::{As, PASSWORD, bootstrapped};
+use crate::common::{RequestAuth, PASSWORD, bootstrapped};
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn every_form_of_a_page_refuses_other_sites() {
+async fn every_form_rejects_cross_site_requests() {
     let (server, _) = bootstrapped().await;
     let document: Value = serde_json::from_str(&iam_server::api::openapi()).unwrap();
     let mut forms = document["paths"].as_object().unwrap().clone();
@@ -15,7 +15,7 @@ async fn every_form_of_a_page_refuses_other_sites() {
     assert!(forms.len() >= 6, "{}", forms.len());
     for path in forms.keys() {
         // The request has no `Origin` header.
-        let response = server.form(path, "token=x").await;
+        let response = server.post_form(path, "token=x").await;
         assert_eq!(response.status, 403, "{path}: {}", response.text);
     }
 }
@@ -24,15 +24,15 @@ async fn every_form_of_a_page_refuses_other_sites() {
 #[tokio::test]
 async fn invisible_and_missing_look_the_same() {
     let (server, root) = bootstrapped().await;
-    server.project(&root, "alpha").await;
-    server.project(&root, "omega").await;
-    server.user(&root, "vera").await;
+    server.create_project(&root, "alpha").await;
+    server.create_project(&root, "omega").await;
+    server.create_user(&root, "vera").await;
     let robot = json!({"name": "robot"});
     let created = server
         .post("/v1/projects/alpha/service-accounts", Some(&root), &robot)
         .await;
     assert_eq!(created.status, 201, "{}", created.text);
-    let stranger = &As::Token(server.user(&root, "sten").await);
+    let stranger = &RequestAuth::Token(server.create_user(&root, "sten").await);
     server.bind(&root, "user/sten", "operator", "project/omega").await;
     for (method, url, body) in [
         ("GET", "/v1/projects/alpha", Value::Null),
@@ -70,27 +70,27 @@ async fn invisible_and_missing_look_the_same() {
         } else {
             ("application/json", body.to_string())
         };
-        let real = server.send(method, url, stranger, content, text.clone()).await;
+        let hidden = server.send(method, url, stranger, content, text.clone()).await;
         let url = url.replace("alpha", "nope");
         let text = text.replace("alpha", "nope");
-        let none = server.send(method, &url, stranger, content, text).await;
-        assert_eq!(real.status, 404, "{method} {url}");
-        assert_eq!(real.text.replace("alpha", "nope"), none.text, "{method} {url}");
+        let missing = server.send(method, &url, stranger, content, text).await;
+        assert_eq!(hidden.status, 404, "{method} {url}");
+        assert_eq!(hidden.text.replace("alpha", "nope"), missing.text, "{method} {url}");
     }
 }
 
 #[tokio::test]
-async fn addresses_and_methods_that_are_not_there_are_our_errors() {
+async fn bad_paths_methods_and_bodies_get_api_errors() {
     let (server, root) = bootstrapped().await;
-    let root = As::Token(root);
+    let root = RequestAuth::Token(root);
     for (method, path, status) in [
         ("GET", "/v1/nothing", 404),
         ("PUT", "/v1/users", 405),
         ("GET", "/", 404),
     ] {
-        let answer = server.send(method, path, &root, "", String::new()).await;
-        assert_eq!(answer.status, status, "{method} {path}");
-        assert!(answer.json()["error"]["message"].is_string());
+        let response = server.send(method, path, &root, "", String::new()).await;
+        assert_eq!(response.status, status, "{method} {path}");
+        assert!(response.json()["error"]["message"].is_string());
     }
     for body in [
         "",
@@ -99,20 +99,20 @@ async fn addresses_and_methods_that_are_not_there_are_our_errors() {
         r#"{"name":"UPPER","password":"x"}"#,
         r#"{"name":"a","password":"x","admin":true}"#,
     ] {
-        let answer = server
+        let response = server
             .send("POST", "/v1/users", &root, "application/json", body.to_owned())
             .await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text);
+        assert_eq!(response.status, 400, "{body}: {}", response.text);
     }
     let long = format!(r#"{{"name":"a","password":"{}"}}"#, "x".repeat(100_000));
-    let answer = server
+    let response = server
         .send("POST", "/v1/users", &root, "application/json", long)
         .await;
-    assert_eq!(answer.status, 413, "{}", answer.text);
+    assert_eq!(response.status, 413, "{}", response.text);
 }
 
 #[tokio::test]
-async fn lists_take_both_spellings_of_the_page_token_and_times_come_in_rfc_3339() {
+async fn lists_accept_both_page_token_names_and_return_rfc_3339_times() {
     let (server, root) = bootstrapped().await;
     for path in ["/v1/roles", "/v1/audit"] {
         let all = server.get(path, &root).await.json();
@@ -146,7 +146,7 @@ async fn a_form_needs_the_token_of_its_own_browser() {
     }
     let [mut own, mut other] = browsers;
     let device = server
-        .form("/oauth2/device_authorization", "client_id=hearth-cli")
+        .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await;
     let user_code = device.str("/user_code");
     let sign_out = field(&own.get(&server, "/oauth2/logout").await.text, "request").unwrap();

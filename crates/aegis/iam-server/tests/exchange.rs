@@ -3,39 +3,39 @@
 use std::process::{Command, Stdio};
 
 use crate::common;
-use crate::common::{Answer, As, Server, bootstrapped};
+use crate::common::{TestResponse, RequestAuth, Server, bootstrapped};
 use serde_json::json;
 
-const TYPE: &str = "urn%3Aietf%3Aparams%3Aoauth%3Atoken-type%3Aaccess_token";
+const ACCESS_TOKEN_TYPE: &str = "urn%3Aietf%3Aparams%3Aoauth%3Atoken-type%3Aaccess_token";
 
-async fn exchange(server: &Server, token: &str, more: &str) -> Answer {
+async fn exchange(server: &Server, token: &str, extra_params: &str) -> TestResponse {
     let form = format!(
-        "grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Atoken-exchange&subject_token_type={TYPE}\
-         &subject_token={token}{more}"
+        "grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Atoken-exchange&subject_token_type={ACCESS_TOKEN_TYPE}\
+         &subject_token={token}{extra_params}"
     );
-    server.form("/oauth2/token", &form).await
+    server.post_form("/oauth2/token", &form).await
 }
 
 #[tokio::test]
-async fn an_exchanged_token_is_never_more_nor_longer() {
+async fn exchange_never_extends_permissions_or_lifetime() {
     let (server, root) = bootstrapped().await;
     let id = server.get("/v1/whoami", &root).await.str("/id").parse().unwrap();
     let earlier = std::time::SystemTime::now() - std::time::Duration::from_secs(500);
     let old = server.aegis.access_token_at(id, 1, "test", earlier).unwrap();
-    let left_s = exchange(&server, &old, "").await.json()["expires_in"]
+    let remaining_s = exchange(&server, &old, "").await.json()["expires_in"]
         .as_u64()
         .unwrap();
-    assert!(left_s <= 100, "a token with 100 s left became one of {left_s} s");
+    assert!(remaining_s <= 100, "a token with 100 s left became one of {remaining_s} s");
     let body = json!({"name": "ci", "limit": {"role": "operator", "on": "project/default"}});
     let key = server.post("/v1/keys", Some(&root), &body).await.str("/secret");
     // Exchanging an API key gives a short-lived token with the key's permissions, so an application need not
     // see the key.
-    let same = exchange(&server, &key, "").await;
-    assert_eq!(same.status, 200, "{}", same.text);
-    assert_eq!(same.headers["cache-control"], "no-store");
-    assert!(same.str("/issued_token_type").ends_with(":access_token"));
-    assert!(same.json()["expires_in"].as_u64().unwrap() <= 600);
-    let token = same.str("/access_token");
+    let exchanged = exchange(&server, &key, "").await;
+    assert_eq!(exchanged.status, 200, "{}", exchanged.text);
+    assert_eq!(exchanged.headers["cache-control"], "no-store");
+    assert!(exchanged.str("/issued_token_type").ends_with(":access_token"));
+    assert!(exchanged.json()["expires_in"].as_u64().unwrap() <= 600);
+    let token = exchanged.str("/access_token");
     assert_eq!(
         server.get("/v1/whoami", &token).await.str("/subject"),
         "user/root"
@@ -45,12 +45,12 @@ async fn an_exchanged_token_is_never_more_nor_longer() {
         403,
         "the token must have the key's limit"
     );
-    let less = exchange(&server, &token, "&scope=viewer%40project%2Fdefault").await;
-    assert_eq!(less.str("/scope"), "viewer@project/default");
-    let less = less.str("/access_token");
-    for (token, more, error) in [
+    let restricted = exchange(&server, &token, "&scope=viewer%40project%2Fdefault").await;
+    assert_eq!(restricted.str("/scope"), "viewer@project/default");
+    let restricted = restricted.str("/access_token");
+    for (token, extra_params, error) in [
         (
-            less.as_str(),
+            restricted.as_str(),
             "&scope=operator%40project%2Fdefault",
             "invalid_scope",
         ),
@@ -63,11 +63,11 @@ async fn an_exchanged_token_is_never_more_nor_longer() {
         ("nonsense", "", "invalid_request"),
         ("", "", "invalid_request"),
     ] {
-        let refused = exchange(&server, token, more).await;
+        let refused = exchange(&server, token, extra_params).await;
         assert_eq!(
             (refused.status.as_u16(), refused.str("/error").as_str()),
             (400, error),
-            "{more}"
+            "{extra_params}"
         );
     }
     // Even the token for an unrestricted key cannot create new keys.
@@ -83,7 +83,7 @@ async fn an_exchanged_token_is_never_more_nor_longer() {
         .await;
     assert_eq!(another.status, 403, "{}", another.text);
     let untyped = server
-        .form(
+        .post_form(
             "/oauth2/token",
             &format!("grant_type=urn:ietf:params:oauth:grant-type:token-exchange&subject_token={root}"),
         )
@@ -105,13 +105,13 @@ fn sign(key: &str, client: &str, audience: &str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn an_assertion_counts_once_and_only_while_its_key_does() {
+async fn assertion_is_single_use_and_requires_a_registered_key() {
     let (server, root) = bootstrapped().await;
     let accounts = "/v1/projects/default/service-accounts";
-    let made = server
+    let created = server
         .post(accounts, Some(&root), &json!({"name": "robot"}))
         .await;
-    let id = made.str("/id");
+    let id = created.str("/id");
     let pair = Command::new("openssl")
         .args([
             "genpkey",
@@ -131,18 +131,18 @@ async fn an_assertion_counts_once_and_only_while_its_key_does() {
         .output()
         .unwrap();
     let public = String::from_utf8(public.stdout).unwrap();
-    let set = async |keys: serde_json::Value| {
-        let who = As::Token(root.clone());
+    let set_keys = async |keys: serde_json::Value| {
+        let auth = RequestAuth::Token(root.clone());
         let path = format!("{accounts}/robot/public-keys");
         let body = json!({ "keys": keys }).to_string();
         server
-            .send("PUT", &path, &who, "application/json", body)
+            .send("PUT", &path, &auth, "application/json", body)
             .await
             .status
             .as_u16()
     };
-    assert_eq!(set(json!([private])).await, 400, "a private key must be rejected");
-    assert_eq!(set(json!([public])).await, 204);
+    assert_eq!(set_keys(json!([private])).await, 400, "a private key must be rejected");
+    assert_eq!(set_keys(json!([public])).await, 204);
     let endpoint = format!("{}/oauth2/token", common::URL);
     let Some(assertion) = sign(&private, &id, &endpoint) else {
         println!("SKIPPED: authlib is not installed (apt install python3-authlib)");
@@ -154,11 +154,11 @@ async fn an_assertion_counts_once_and_only_while_its_key_does() {
              &client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3Aclient-assertion-type%3Ajwt-bearer"
         )
     };
-    let mut set_of_tries = tokio::task::JoinSet::new();
+    let mut attempts = tokio::task::JoinSet::new();
     for _ in 0..16 {
         let router = server.router.clone();
         let form = form(&assertion);
-        set_of_tries.spawn(async move {
+        attempts.spawn(async move {
             use tower::ServiceExt as _;
             let request = axum::http::Request::post("/oauth2/token")
                 .header("content-type", "application/x-www-form-urlencoded")
@@ -167,33 +167,33 @@ async fn an_assertion_counts_once_and_only_while_its_key_does() {
             router.oneshot(request).await.unwrap().status().as_u16()
         });
     }
-    let statuses = set_of_tries.join_all().await;
-    let won = statuses.iter().filter(|status| **status == 200).count();
-    assert_eq!(won, 1, "{statuses:?}");
+    let statuses = attempts.join_all().await;
+    let successes = statuses.iter().filter(|status| **status == 200).count();
+    assert_eq!(successes, 1, "{statuses:?}");
     assert!(
         statuses.iter().all(|status| [200, 401].contains(status)),
         "{statuses:?}"
     );
-    let elsewhere = sign(&private, &id, "https://evil.test").unwrap();
-    assert_eq!(server.form("/oauth2/token", &form(&elsewhere)).await.status, 401);
+    let wrong_audience = sign(&private, &id, "https://evil.test").unwrap();
+    assert_eq!(server.post_form("/oauth2/token", &form(&wrong_audience)).await.status, 401);
     let fresh = sign(&private, &id, common::URL).unwrap();
-    let both = form(&fresh) + "&client_secret=x";
+    let with_secret = form(&fresh) + "&client_secret=x";
     assert_eq!(
-        server.form("/oauth2/token", &both).await.str("/error"),
+        server.post_form("/oauth2/token", &with_secret).await.str("/error"),
         "invalid_request"
     );
     let token = async || {
         server
-            .form("/oauth2/token", &form(&sign(&private, &id, common::URL).unwrap()))
+            .post_form("/oauth2/token", &form(&sign(&private, &id, common::URL).unwrap()))
             .await
             .str("/access_token")
     };
     let issued = token().await;
-    assert_eq!(set(json!([public])).await, 204);
+    assert_eq!(set_keys(json!([public])).await, 204);
     assert_eq!(server.get("/v1/whoami", &issued).await.status, 200);
-    assert_eq!(set(json!([])).await, 204);
+    assert_eq!(set_keys(json!([])).await, 204);
     assert_eq!(server.get("/v1/whoami", &issued).await.status, 401);
-    assert_eq!(server.form("/oauth2/token", &form(&fresh)).await.status, 401);
-    assert_eq!(set(json!([public])).await, 204);
+    assert_eq!(server.post_form("/oauth2/token", &form(&fresh)).await.status, 401);
+    assert_eq!(set_keys(json!([public])).await, 204);
     assert_eq!(server.get("/v1/whoami", &token().await).await.status, 200);
 }

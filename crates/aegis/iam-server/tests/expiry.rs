@@ -5,8 +5,8 @@ use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, field};
-use crate::common::program::{Program, claims, edit_records};
-use crate::common::{Answer, Server, bootstrapped};
+use crate::common::program::{RelyingParty, claims, edit_records};
+use crate::common::{TestResponse, Server, bootstrapped};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -31,7 +31,7 @@ impl Deadline {
     }
 
     /// Moves the deadline of all existing records back by the whole lifetime.
-    async fn pass(self, server: &Server) {
+    async fn expire(self, server: &Server) {
         edit_records(server, self.prefix, |record| {
             record[self.field] = json!(record[self.field].as_u64().unwrap() - self.lifetime_ms);
         })
@@ -48,18 +48,18 @@ const FAMILY_IDLE: Deadline = Deadline::new("chains/", "idle_end_ms", 14 * DAY_M
 const DEVICE: Deadline = Deadline::new("devices/", "end_ms", 10 * MINUTE_MS);
 const CLIENT_DEVICE: Deadline = Deadline::new("client-devices/", "end_ms", 10 * MINUTE_MS);
 
-fn error(response: &Answer) -> Value {
+fn error(response: &TestResponse) -> Value {
     response.json()["error"].clone()
 }
 
-async fn with_client() -> (Server, Program) {
+async fn server_with_client() -> (Server, RelyingParty) {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     (server, wiki)
 }
 
 /// Whether the user info endpoint, introspection and the refresh grant accept a client's tokens.
-async fn accepted(server: &Server, client: &Program, tokens: &Answer) -> [bool; 3] {
+async fn accepted(server: &Server, client: &RelyingParty, tokens: &TestResponse) -> [bool; 3] {
     let refresh_token = tokens.str("/refresh_token");
     let user_info = server.get("/oauth2/userinfo", &tokens.str("/access_token")).await;
     let introspection = client
@@ -75,23 +75,23 @@ async fn accepted(server: &Server, client: &Program, tokens: &Answer) -> [bool; 
 
 #[tokio::test]
 async fn an_authorization_code_expires() {
-    let (server, wiki) = with_client().await;
+    let (server, wiki) = server_with_client().await;
     let mut browser = Browser::default();
-    let expired = wiki.code(&server, &mut browser, &[]).await;
-    CODE.pass(&server).await;
-    let fresh = wiki.code(&server, &mut browser, &[]).await;
+    let expired = wiki.authorization_code(&server, &mut browser, &[]).await;
+    CODE.expire(&server).await;
+    let fresh = wiki.authorization_code(&server, &mut browser, &[]).await;
     assert_eq!(error(&wiki.redeem(&server, &expired).await), "invalid_grant");
     assert_eq!(wiki.redeem(&server, &fresh).await.status, 200);
 }
 
 #[tokio::test]
 async fn a_clients_tokens_expire_with_their_family() {
-    let (server, wiki) = with_client().await;
+    let (server, wiki) = server_with_client().await;
     let mut browser = Browser::default();
     for deadline in [FAMILY, FAMILY_IDLE] {
-        let expired = wiki.signed_in(&server, &mut browser).await;
-        deadline.pass(&server).await;
-        let fresh = wiki.signed_in(&server, &mut browser).await;
+        let expired = wiki.sign_in(&server, &mut browser).await;
+        deadline.expire(&server).await;
+        let fresh = wiki.sign_in(&server, &mut browser).await;
         assert_eq!(
             accepted(&server, &wiki, &expired).await,
             [false; 3],
@@ -102,19 +102,19 @@ async fn a_clients_tokens_expire_with_their_family() {
 }
 
 #[tokio::test]
-async fn a_browser_session_expires_with_all_but_its_offline_tokens() {
-    let (server, wiki) = with_client().await;
+async fn browser_session_expiry_ends_all_tokens_except_offline_ones() {
+    let (server, wiki) = server_with_client().await;
     let mut browser = Browser::default();
-    let online = wiki.signed_in(&server, &mut browser).await;
+    let online = wiki.sign_in(&server, &mut browser).await;
     let code = wiki
-        .code(&server, &mut browser, &[("scope", Some("openid offline_access"))])
+        .authorization_code(&server, &mut browser, &[("scope", Some("openid offline_access"))])
         .await;
     let offline = wiki.redeem(&server, &code).await;
-    let unused_code = wiki.code(&server, &mut browser, &[]).await;
+    let unused_code = wiki.authorization_code(&server, &mut browser, &[]).await;
     let cookie = browser.cookie.clone().unwrap();
     assert!(server.aegis.browser(&cookie).await.unwrap().is_some());
 
-    BROWSER.pass(&server).await;
+    BROWSER.expire(&server).await;
     assert!(server.aegis.browser(&cookie).await.unwrap().is_none());
     assert!(
         field(&browser.get(&server, "/account").await.text, "then").is_some(),
@@ -129,9 +129,9 @@ async fn a_browser_session_expires_with_all_but_its_offline_tokens() {
 async fn a_session_of_the_cli_expires() {
     let (server, _) = bootstrapped().await;
     for deadline in [SESSION, SESSION_IDLE] {
-        let expired = server.tokens("root").await.str("/refresh_token");
-        deadline.pass(&server).await;
-        let fresh = server.tokens("root").await.str("/refresh_token");
+        let expired = server.session_tokens("root").await.str("/refresh_token");
+        deadline.expire(&server).await;
+        let fresh = server.session_tokens("root").await.str("/refresh_token");
         assert_eq!(
             error(&server.token_for_credentials(&expired).await),
             "invalid_grant",
@@ -143,15 +143,15 @@ async fn a_session_of_the_cli_expires() {
 
 #[tokio::test]
 async fn a_device_code_and_its_user_code_expire() {
-    let (server, wiki) = with_client().await;
-    let cli = Program {
+    let (server, wiki) = server_with_client().await;
+    let cli = RelyingParty {
         name: "hearth-cli",
         secret: None,
     };
     let mut browser = Browser::default();
     for (client, deadline) in [(&cli, DEVICE), (&wiki, CLIENT_DEVICE)] {
         let begin = async || client.post(&server, "/oauth2/device_authorization", &[]).await;
-        let poll = async |request: &Answer| {
+        let poll = async |request: &TestResponse| {
             let code = request.str("/device_code");
             error(
                 &client
@@ -160,17 +160,17 @@ async fn a_device_code_and_its_user_code_expire() {
             )
         };
         let expired = begin().await;
-        deadline.pass(&server).await;
+        deadline.expire(&server).await;
         let fresh = begin().await;
         assert_eq!(poll(&expired).await, "expired_token", "{deadline:?}");
         assert_eq!(poll(&fresh).await, "authorization_pending");
         let refused = browser
-            .decide(&server, &expired.str("/user_code"), "approve")
+            .submit_device_decision(&server, &expired.str("/user_code"), "approve")
             .await;
         assert_eq!(refused.status, 404, "{deadline:?}: {}", refused.text);
         assert_eq!(
             browser
-                .decide(&server, &fresh.str("/user_code"), "approve")
+                .submit_device_decision(&server, &fresh.str("/user_code"), "approve")
                 .await
                 .status,
             200
@@ -178,10 +178,10 @@ async fn a_device_code_and_its_user_code_expire() {
 
         let approved = begin().await;
         let approval = browser
-            .decide(&server, &approved.str("/user_code"), "approve")
+            .submit_device_decision(&server, &approved.str("/user_code"), "approve")
             .await;
         assert_eq!(approval.status, 200, "{deadline:?}: {}", approval.text);
-        deadline.pass(&server).await;
+        deadline.expire(&server).await;
         assert_eq!(poll(&approved).await, "expired_token", "{deadline:?}");
     }
 }

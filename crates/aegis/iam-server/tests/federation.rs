@@ -6,9 +6,9 @@ mod refusals;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::common::browser::{Browser, field, form, onward, parameter};
-use crate::common::program::{Program, call as ask, claims, create_person};
-use crate::common::{Answer, As, Server, URL, bootstrapped, tls};
+use crate::common::browser::{Browser, field, form, redirect_target, parameter};
+use crate::common::program::{RelyingParty, call as ask, claims, create_user_with_profile};
+use crate::common::{TestResponse, RequestAuth, Server, URL, bootstrapped, tls};
 use axum::response::{IntoResponse as _, Redirect};
 use hearth_service::pki::Authority;
 use hearth_service::tasks::Tasks;
@@ -26,33 +26,33 @@ async fn link(server: &Server, token: &str, subject: &str, provider: &str, sub: 
     server.post("/v1/links", Some(token), &link).await.status.as_u16()
 }
 
-async fn exchange(server: &Server, token: &str, account: &str) -> Answer {
+async fn exchange(server: &Server, token: &str, account: &str) -> TestResponse {
     let fields = [
         ("grant_type", EXCHANGE_GRANT),
         ("subject_token_type", JWT_TOKEN_TYPE),
         ("subject_token", token),
         ("client_id", account),
     ];
-    server.form("/oauth2/token", &form(&fields)).await
+    server.post_form("/oauth2/token", &form(&fields)).await
 }
 
-async fn with_accounts() -> (Server, String) {
+async fn server_with_accounts() -> (Server, String) {
     let (server, root) = bootstrapped().await;
     for name in ["robot", "other"] {
-        let made = server
+        let created = server
             .post(
                 "/v1/projects/default/service-accounts",
                 Some(&root),
                 &json!({"name": name}),
             )
             .await;
-        assert_eq!(made.status, 201);
+        assert_eq!(created.status, 201);
     }
     (server, root)
 }
 
 /// Returns the username of the browser's session, or `None` if it is not signed in.
-async fn name(server: &Server, browser: &Browser) -> Option<String> {
+async fn signed_in_user(server: &Server, browser: &Browser) -> Option<String> {
     let user = server
         .aegis
         .browser(browser.cookie.as_ref()?)
@@ -68,7 +68,7 @@ async fn name(server: &Server, browser: &Browser) -> Option<String> {
 }
 
 /// An OpenID Connect provider that the test controls.
-struct Puppet {
+struct FakeProvider {
     url: String,
     ca: String,
     /// The signing key, the ID token that is returned for any code, and the userinfo response.
@@ -76,9 +76,9 @@ struct Puppet {
     _dir: tempfile::TempDir,
 }
 
-impl Puppet {
+impl FakeProvider {
     async fn start() -> Self {
-        let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()));
+        let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::reserve_port().unwrap()));
         let state = Arc::new(Mutex::new((
             KeyPair::generate().unwrap(),
             String::new(),
@@ -86,7 +86,7 @@ impl Puppet {
         )));
         let url = format!("https://{address}");
         let shared = Arc::clone(&state);
-        let answer = move |uri: axum::http::Uri| async move {
+        let handler = move |uri: axum::http::Uri| async move {
             let guard = shared.lock().unwrap();
             let (key, id_token, userinfo) = &*guard;
             let url = format!("https://{address}");
@@ -108,7 +108,7 @@ impl Puppet {
             dir.path(),
             &authority,
             address,
-            axum::Router::new().fallback(answer),
+            axum::Router::new().fallback(handler),
             &Tasks::new(),
         )
         .await;
@@ -120,117 +120,117 @@ impl Puppet {
         }
     }
 
-    /// Starts a provider and registers it with `server` under `name`.
-    async fn known_as(name: &str, server: &Server, root: &str) -> Self {
-        let puppet = Self::start().await;
-        let new = json!({"issuer": puppet.url, "ca": puppet.ca, "client": {"id": "hearth", "secret": "s", "creates_users": true}});
-        let made = ask(server, root, "PUT", &format!("/v1/providers/{name}"), new).await;
-        assert_eq!(made.status, 200, "{}", made.text);
-        puppet
+    /// Starts a provider and registers it with `server` under `signed_in_user`.
+    async fn start_registered(name: &str, server: &Server, root: &str) -> Self {
+        let fake = Self::start().await;
+        let spec = json!({"issuer": fake.url, "ca": fake.ca, "client": {"id": "hearth", "secret": "s", "creates_users": true}});
+        let response = ask(server, root, "PUT", &format!("/v1/providers/{name}"), spec).await;
+        assert_eq!(response.status, 200, "{}", response.text);
+        fake
     }
 
-    fn claims(&self, changes: &[Value]) -> Value {
+    fn claims(&self, overrides: &[Value]) -> Value {
         let mut claims = json!({"iss": self.url, "sub": JOB, "aud": URL, "exp": UNIX_EPOCH.elapsed().unwrap().as_secs() + 600});
-        for (name, value) in changes.iter().flat_map(|change| change.as_object().unwrap()) {
+        for (name, value) in overrides.iter().flat_map(|change| change.as_object().unwrap()) {
             claims[name] = value.clone();
         }
         claims
     }
 
-    fn token(&self, changes: &[Value]) -> String {
+    fn token(&self, overrides: &[Value]) -> String {
         let key = EncodingKey::from_ec_der(&self.state.lock().unwrap().0.serialize_der());
-        jsonwebtoken::encode(&Header::new(Algorithm::ES256), &self.claims(changes), &key).unwrap()
+        jsonwebtoken::encode(&Header::new(Algorithm::ES256), &self.claims(overrides), &key).unwrap()
     }
 
     /// Starts a federated sign-in in `browser`, prepares an ID token with `claims` and returns the callback
     /// URL.
-    async fn visit(&self, provider: &str, server: &Server, browser: &mut Browser, claims: Value) -> String {
-        let to = onward(&browser.get(server, &format!("/federation/{provider}")).await).unwrap();
-        let token = self.token(&[json!({"aud": "hearth", "nonce": parameter(&to, "nonce")}), claims]);
+    async fn begin_sign_in(&self, provider: &str, server: &Server, browser: &mut Browser, claims: Value) -> String {
+        let authorization_url = redirect_target(&browser.get(server, &format!("/federation/{provider}")).await).unwrap();
+        let token = self.token(&[json!({"aud": "hearth", "nonce": parameter(&authorization_url, "nonce")}), claims]);
         self.state.lock().unwrap().1 = token;
         format!(
             "/federation/{provider}/callback?code=c&state={}",
-            parameter(&to, "state").unwrap()
+            parameter(&authorization_url, "state").unwrap()
         )
     }
 
-    async fn arrives(&self, provider: &str, server: &Server, claims: Value) -> (Browser, Answer) {
+    async fn complete_sign_in(&self, provider: &str, server: &Server, claims: Value) -> (Browser, TestResponse) {
         let mut browser = Browser::default();
-        let back = self.visit(provider, server, &mut browser, claims).await;
-        let answer = browser.get(server, &back).await;
-        (browser, answer)
+        let callback = self.begin_sign_in(provider, server, &mut browser, claims).await;
+        let response = browser.get(server, &callback).await;
+        (browser, response)
     }
 
     /// Signs in with `claims` and returns the resulting username, or `None` if the sign-in is rejected.
-    async fn signs_in(&self, provider: &str, server: &Server, claims: Value) -> Option<String> {
-        let (browser, answer) = self.arrives(provider, server, claims).await;
-        assert!(answer.status == 303 || answer.status == 401, "{}", answer.text);
-        name(server, &browser).await
+    async fn try_sign_in(&self, provider: &str, server: &Server, claims: Value) -> Option<String> {
+        let (browser, response) = self.complete_sign_in(provider, server, claims).await;
+        assert!(response.status == 303 || response.status == 401, "{}", response.text);
+        signed_in_user(server, &browser).await
     }
 }
 
 #[tokio::test]
-async fn a_person_signs_in_at_another_aegis() {
+async fn user_signs_in_through_another_aegis() {
     let dir = tempfile::tempdir().unwrap();
-    let (theirs, issuer) = tls::serve(dir.path(), "127.0.0.1", &Tasks::new()).await;
-    let their_root = theirs.first_administrator().await;
+    let (upstream, issuer) = tls::serve(dir.path(), "127.0.0.1", &Tasks::new()).await;
+    let upstream_root = upstream.create_first_administrator().await;
     let client = json!({"name": "hearth", "redirect_uris": [format!("{URL}/federation/corp/callback")]});
-    let secret = theirs
-        .post("/v1/clients", Some(&their_root), &client)
+    let secret = upstream
+        .post("/v1/clients", Some(&upstream_root), &client)
         .await
         .str("/client_secret");
-    let (ours, root) = bootstrapped().await;
-    let new = json!({"issuer": issuer, "ca": theirs.ca_cert, "client": {"id": "hearth", "secret": secret}});
+    let (local, root) = bootstrapped().await;
+    let spec = json!({"issuer": issuer, "ca": upstream.ca_cert, "client": {"id": "hearth", "secret": secret}});
     assert_eq!(
-        ask(&ours, &root, "PUT", "/v1/providers/corp", new).await.status,
+        ask(&local, &root, "PUT", "/v1/providers/corp", spec).await.status,
         200
     );
-    let journey = async || {
-        let mut here = Browser::default();
-        let mut there = Browser::default();
+    let federated_sign_in = async || {
+        let mut local_browser = Browser::default();
+        let mut upstream_browser = Browser::default();
         let button = "/federation/corp?then=%2Fdevice";
-        assert!(here.get(&ours, "/device").await.text.contains(button));
-        let page = there
-            .get(&theirs, &onward(&here.get(&ours, button).await).unwrap())
+        assert!(local_browser.get(&local, "/device").await.text.contains(button));
+        let page = upstream_browser
+            .get(&upstream, &redirect_target(&local_browser.get(&local, button).await).unwrap())
             .await;
-        let mut page = there.sign_in(&theirs, &page, "root").await;
+        let mut page = upstream_browser.sign_in(&upstream, &page, "root").await;
         if field(&page.text, "request").is_some() {
-            page = there.consent(&theirs, &page, "agree").await;
+            page = upstream_browser.consent(&upstream, &page, "agree").await;
         }
-        (here.get(&ours, &onward(&page).unwrap()).await, here)
+        (local_browser.get(&local, &redirect_target(&page).unwrap()).await, local_browser)
     };
-    let sub = theirs.get("/v1/whoami", &their_root).await.str("/id");
-    let (page, _) = journey().await;
+    let sub = upstream.get("/v1/whoami", &upstream_root).await.str("/id");
+    let (page, _) = federated_sign_in().await;
     assert!(page.status == 401 && page.text.contains(&sub), "{}", page.text);
 
-    ours.user(&root, "ada").await;
-    assert_eq!(link(&ours, &root, "user/ada", "corp", &sub).await, 204);
-    assert_eq!(link(&ours, &root, "user/root", "corp", &sub).await, 409);
-    let (page, browser) = journey().await;
-    assert_eq!(onward(&page).as_deref(), Some("/device"), "{}", page.text);
-    assert_eq!(name(&ours, &browser).await.as_deref(), Some("ada"));
+    local.create_user(&root, "ada").await;
+    assert_eq!(link(&local, &root, "user/ada", "corp", &sub).await, 204);
+    assert_eq!(link(&local, &root, "user/root", "corp", &sub).await, 409);
+    let (page, browser) = federated_sign_in().await;
+    assert_eq!(redirect_target(&page).as_deref(), Some("/device"), "{}", page.text);
+    assert_eq!(signed_in_user(&local, &browser).await.as_deref(), Some("ada"));
 
     let path = format!("/v1/links?subject=user/ada&provider=corp&sub={sub}");
-    assert_eq!(ask(&ours, &root, "DELETE", &path, Value::Null).await.status, 204);
-    assert_eq!(name(&ours, &browser).await, None);
+    assert_eq!(ask(&local, &root, "DELETE", &path, Value::Null).await.status, 204);
+    assert_eq!(signed_in_user(&local, &browser).await, None);
 }
 
 #[tokio::test]
-async fn nobody_is_linked_by_a_name_or_by_another_issuers_sub() {
+async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
-    let evil = Puppet::known_as("evil", &server, &root).await;
-    for (puppet, provider, sub, wanted, becomes) in [
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
+    let evil = FakeProvider::start_registered("evil", &server, &root).await;
+    for (fake, provider, sub, claimed_name, expected_user) in [
         (&corp, "corp", "1", "Ada@corp.example", Some("Ada@corp.example")),
         (&corp, "corp", "1", "root", Some("Ada@corp.example")),
         (&corp, "corp", "2", "root", None),
         (&evil, "evil", "1", "Ada@corp.example", None),
     ] {
         let claims =
-            json!({"sub": sub, "preferred_username": wanted, "email": wanted, "email_verified": true});
+            json!({"sub": sub, "preferred_username": claimed_name, "email": claimed_name, "email_verified": true});
         assert_eq!(
-            puppet.signs_in(provider, &server, claims).await.as_deref(),
-            becomes,
+            fake.try_sign_in(provider, &server, claims).await.as_deref(),
+            expected_user,
             "{sub} of {provider}"
         );
     }
@@ -248,10 +248,10 @@ async fn nobody_is_linked_by_a_name_or_by_another_issuers_sub() {
             .status,
         204
     );
-    let successor = Puppet::known_as("corp", &server, &root).await;
+    let successor = FakeProvider::start_registered("corp", &server, &root).await;
     assert_eq!(
         successor
-            .signs_in(
+            .try_sign_in(
                 "corp",
                 &server,
                 json!({"sub": "1", "preferred_username": "Ada@corp.example"})
@@ -262,23 +262,23 @@ async fn nobody_is_linked_by_a_name_or_by_another_issuers_sub() {
 }
 
 #[tokio::test]
-async fn an_answer_counts_for_the_sign_in_that_asked_for_it() {
+async fn callback_is_valid_only_for_the_sign_in_that_started_it() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
     assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
     let mut victim = Browser::default();
     let mut attacker = Browser::default();
-    corp.visit("corp", &server, &mut victim, json!({})).await;
-    let back = corp.visit("corp", &server, &mut attacker, json!({})).await;
-    assert_eq!(victim.get(&server, &back).await.status, 401);
-    assert_eq!(attacker.get(&server, &back).await.status, 303);
+    corp.begin_sign_in("corp", &server, &mut victim, json!({})).await;
+    let callback = corp.begin_sign_in("corp", &server, &mut attacker, json!({})).await;
+    assert_eq!(victim.get(&server, &callback).await.status, 401);
+    assert_eq!(attacker.get(&server, &callback).await.status, 303);
     for wrong in [
         json!({"nonce": "of another"}),
         json!({"aud": "wiki"}),
         json!({"auth_time": 1}),
     ] {
         assert_eq!(
-            corp.signs_in("corp", &server, wrong.clone()).await,
+            corp.try_sign_in("corp", &server, wrong.clone()).await,
             None,
             "{wrong}"
         );
@@ -287,9 +287,9 @@ async fn an_answer_counts_for_the_sign_in_that_asked_for_it() {
 
 #[tokio::test]
 async fn a_job_acts_as_the_account_that_it_is_linked_to() {
-    let (server, root) = with_accounts().await;
-    let ci = Puppet::known_as("ci", &server, &root).await;
-    let unknown = Puppet::start().await;
+    let (server, root) = server_with_accounts().await;
+    let ci = FakeProvider::start_registered("ci", &server, &root).await;
+    let unknown = FakeProvider::start().await;
     assert_eq!(link(&server, &root, ROBOT, "ci", "repo:acme/*").await, 400);
     assert_eq!(link(&server, &root, ROBOT, "ci", "x\n999  admin").await, 400);
     assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
@@ -305,7 +305,7 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
         401
     );
 
-    let shared = jsonwebtoken::encode(
+    let hmac_token = jsonwebtoken::encode(
         &Header::default(),
         &ci.claims(&[]),
         &EncodingKey::from_secret(b"secret"),
@@ -318,7 +318,7 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
             .text,
         refusal.text
     );
-    for (what, token) in [
+    for (case, token) in [
         ("another job", ci.token(&[json!({"sub": format!("{JOB}2")})])),
         (
             "another audience",
@@ -332,13 +332,13 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
         ("not yet", ci.token(&[json!({"nbf": u32::MAX})])),
         ("another issuer", unknown.token(&[])),
         ("another key", unknown.token(&[json!({"iss": ci.url})])),
-        ("a published secret", shared.unwrap()),
+        ("a published secret", hmac_token.unwrap()),
         ("an access token", access),
     ] {
         assert_eq!(
             exchange(&server, &token, ROBOT).await.text,
             refusal.text,
-            "{what}"
+            "{case}"
         );
     }
 
@@ -348,35 +348,35 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
     assert_eq!(exchange(&server, &ci.token(&[]), ROBOT).await.status, 200);
 
     // A user cannot link a job to an account that has more permissions than the user.
-    let anna = server.user(&root, "anna").await;
+    let anna = server.create_user(&root, "anna").await;
     server.bind(&root, "user/anna", "admin", "project/default").await;
     server.bind(&root, ROBOT, "admin", "root").await;
     assert_eq!(link(&server, &anna, ROBOT, "ci", "hers").await, 403);
 }
 
 #[tokio::test]
-async fn an_issuer_leads_the_server_nowhere_else() {
+async fn discovery_rejects_redirects_issuer_mismatch_and_untrusted_certificates() {
     let (server, root) = bootstrapped().await;
-    let puppet = Puppet::start().await;
-    for (path, ca, why) in [
-        ("/moved", &puppet.ca, "responded with 303"),
-        ("/tenant", &puppet.ca, "names the issuer"),
+    let fake = FakeProvider::start().await;
+    for (path, ca, expected_error) in [
+        ("/moved", &fake.ca, "responded with 303"),
+        ("/tenant", &fake.ca, "names the issuer"),
         ("", &server.ca_cert, "certificate"),
     ] {
-        let new = json!({"issuer": format!("{}{path}", puppet.url), "ca": ca});
-        let answer = ask(&server, &root, "PUT", "/v1/providers/corp", new).await;
+        let spec = json!({"issuer": format!("{}{path}", fake.url), "ca": ca});
+        let response = ask(&server, &root, "PUT", "/v1/providers/corp", spec).await;
         assert!(
-            answer.status == 412 && answer.text.contains(why),
+            response.status == 412 && response.text.contains(expected_error),
             "{} {}",
-            answer.status,
-            answer.text
+            response.status,
+            response.text
         );
     }
 }
 
 #[tokio::test]
-async fn the_token_of_a_vm_opens_its_account_and_nothing_else() {
-    let (server, root) = with_accounts().await;
+async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
+    let (server, root) = server_with_accounts().await;
     let [web, db] = [(); 2].map(|()| uuid::Uuid::now_v7().to_string());
     assert_eq!(link(&server, &root, ROBOT, "vm", &web).await, 204);
     for (vm, audience, status) in [
@@ -384,18 +384,18 @@ async fn the_token_of_a_vm_opens_its_account_and_nothing_else() {
         (&db, None, 400),
         (&web, Some("https://vault"), 400),
     ] {
-        let new = json!({"vm": vm, "name": "web", "project": "default", "audience": audience}).to_string();
-        let made = server
+        let request = json!({"vm": vm, "name": "web", "project": "default", "audience": audience}).to_string();
+        let issued = server
             .send(
                 "POST",
                 "/v1/vm-tokens",
-                &As::Certificate("service/plasmavmc"),
+                &RequestAuth::Certificate("service/plasmavmc"),
                 "application/json",
-                new,
+                request,
             )
             .await;
-        assert_eq!(server.get("/v1/whoami", &made.str("/token")).await.status, 401);
-        assert_eq!(exchange(&server, &made.str("/token"), ROBOT).await.status, status);
+        assert_eq!(server.get("/v1/whoami", &issued.str("/token")).await.status, 401);
+        assert_eq!(exchange(&server, &issued.str("/token"), ROBOT).await.status, status);
     }
 }
 
@@ -407,9 +407,9 @@ async fn configure(server: &Server, token: &str, settings: Value) -> u16 {
 }
 
 #[tokio::test]
-async fn new_users_are_named_as_the_provider_names_them() {
+async fn new_users_get_their_username_from_the_provider() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
     let names = [
         "jörg.müller@corp.example",
         "o'brien@corp.example",
@@ -423,7 +423,7 @@ async fn new_users_are_named_as_the_provider_names_them() {
         let sub = format!("s{sub}");
         corp.state.lock().unwrap().2 = json!({"sub": sub, "preferred_username": name});
         assert_eq!(
-            corp.signs_in("corp", &server, json!({"sub": sub}))
+            corp.try_sign_in("corp", &server, json!({"sub": sub}))
                 .await
                 .as_deref(),
             Some(name)
@@ -443,19 +443,19 @@ async fn new_users_are_named_as_the_provider_names_them() {
         let claims = json!({"sub": userinfo["sub"]});
         corp.state.lock().unwrap().2 = userinfo;
         assert_eq!(
-            corp.signs_in("corp", &server, claims).await.as_deref(),
+            corp.try_sign_in("corp", &server, claims).await.as_deref(),
             Some(name)
         );
     }
     corp.state.lock().unwrap().2 = json!({"sub": "c", "preferred_username": "ROOT"});
-    let (_, page) = corp.arrives("corp", &server, json!({"sub": "c"})).await;
+    let (_, page) = corp.complete_sign_in("corp", &server, json!({"sub": "c"})).await;
     assert!(page.text.contains("user `root` already exists"), "{}", page.text);
 }
 
 #[tokio::test]
 async fn profile_groups_and_mfa_follow_the_provider() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
     for group in ["developers", "local"] {
         ask(
             &server,
@@ -472,21 +472,21 @@ async fn profile_groups_and_mfa_follow_the_provider() {
         200
     );
     // Replacing the secret keeps the settings.
-    let again = json!({"issuer": corp.url, "ca": corp.ca, "client": {"id": "hearth", "secret": "t", "creates_users": true}});
-    let provider = ask(&server, &root, "PUT", "/v1/providers/corp", again)
+    let updated_spec = json!({"issuer": corp.url, "ca": corp.ca, "client": {"id": "hearth", "secret": "t", "creates_users": true}});
+    let provider = ask(&server, &root, "PUT", "/v1/providers/corp", updated_spec)
         .await
         .json();
     assert_eq!(provider["settings"]["group_mappings"], mappings);
-    crate::common::assert_released_clients_read("ProviderSettings", &provider["settings"]);
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    crate::common::assert_readable_by_released_clients("ProviderSettings", &provider["settings"]);
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let sign_in = async |userinfo: Value, amr: Value| {
         corp.state.lock().unwrap().2 = userinfo;
         let (mut browser, page) = corp
-            .arrives("corp", &server, json!({"sub": "ada", "amr": amr}))
+            .complete_sign_in("corp", &server, json!({"sub": "ada", "amr": amr}))
             .await;
         assert_eq!(page.status, 303, "{}", page.text);
         let code = wiki
-            .code(
+            .authorization_code(
                 &server,
                 &mut browser,
                 &[("scope", Some("openid profile email groups"))],
@@ -495,9 +495,9 @@ async fn profile_groups_and_mfa_follow_the_provider() {
         let id = claims(&wiki.redeem(&server, &code).await.str("/id_token"));
         json!([id["name"], id["email"], id["groups"], id["acr"]])
     };
-    let first = json!({"sub": "ada", "preferred_username": "ada", "name": "Ada", "email": "ada@corp.example", "groups": ["/Engineering", "local"]});
+    let initial_userinfo = json!({"sub": "ada", "preferred_username": "ada", "name": "Ada", "email": "ada@corp.example", "groups": ["/Engineering", "local"]});
     assert_eq!(
-        sign_in(first, json!(["pwd", "otp"])).await,
+        sign_in(initial_userinfo, json!(["pwd", "otp"])).await,
         json!(["Ada", "ada@corp.example", ["developers"], "2"])
     );
     ask(
@@ -508,41 +508,41 @@ async fn profile_groups_and_mfa_follow_the_provider() {
         json!({"members": ["user/ada"]}),
     )
     .await;
-    let later = json!({"sub": "ada", "name": "Ada Lovelace"});
+    let updated_userinfo = json!({"sub": "ada", "name": "Ada Lovelace"});
     assert_eq!(
-        sign_in(later.clone(), json!(["pwd"])).await,
+        sign_in(updated_userinfo.clone(), json!(["pwd"])).await,
         json!(["Ada Lovelace", "ada@corp.example", ["local"], "1"])
     );
     assert_eq!(configure(&server, &root, json!({"trust_mfa": false})).await, 200);
-    assert_eq!(sign_in(later, json!(["mfa"])).await[3], "1");
+    assert_eq!(sign_in(updated_userinfo, json!(["mfa"])).await[3], "1");
 }
 
 #[tokio::test]
-async fn a_providers_claims_give_no_more_than_was_configured() {
+async fn provider_claims_grant_no_more_than_is_configured() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
-    create_person(&server, &root, "ada", "Ada", "ada@corp.example").await;
-    let arrives = async |sub: &str, verified: bool| {
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
+    create_user_with_profile(&server, &root, "ada", "Ada", "ada@corp.example").await;
+    let sign_in_as = async |sub: &str, verified: bool| {
         let claims = json!({"sub": sub, "preferred_username": "ada", "email": "Ada@corp.example", "email_verified": verified});
-        corp.signs_in("corp", &server, claims).await
+        corp.try_sign_in("corp", &server, claims).await
     };
-    assert_eq!(arrives("1", true).await, None, "links by email are off");
+    assert_eq!(sign_in_as("1", true).await, None, "links by email are off");
     assert_eq!(
         configure(&server, &root, json!({"link_by_email": true})).await,
         200
     );
-    assert_eq!(arrives("1", false).await, None, "the address is not verified");
-    assert_eq!(arrives("1", true).await.as_deref(), Some("ada"));
+    assert_eq!(sign_in_as("1", false).await, None, "the address is not verified");
+    assert_eq!(sign_in_as("1", true).await.as_deref(), Some("ada"));
     assert_eq!(
-        arrives("2", true).await,
+        sign_in_as("2", true).await,
         None,
         "the provider has reassigned the address"
     );
     corp.state.lock().unwrap().2 = json!({"sub": "2"});
-    assert_eq!(arrives("1", true).await, None, "the userinfo is another user's");
+    assert_eq!(sign_in_as("1", true).await, None, "the userinfo is another user's");
 
     // Managing providers and groups is not enough to hand out an administrator's permissions.
-    let eve = server.user(&root, "eve").await;
+    let eve = server.create_user(&root, "eve").await;
     let role = json!({"name": "sso", "actions": ["iam.provider.set", "iam.group.update"]});
     server.post("/v1/roles", Some(&root), &role).await;
     server.bind(&root, "user/eve", "sso", "root").await;
@@ -573,8 +573,8 @@ async fn a_providers_claims_give_no_more_than_was_configured() {
 
 #[tokio::test]
 async fn an_exchanged_token_ends_with_its_federated_identity() {
-    let (server, root) = with_accounts().await;
-    let ci = Puppet::known_as("ci", &server, &root).await;
+    let (server, root) = server_with_accounts().await;
+    let ci = FakeProvider::start_registered("ci", &server, &root).await;
     // The second round checks that a relinked identity works immediately.
     for _ in 0..2 {
         assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
@@ -594,8 +594,8 @@ async fn an_exchanged_token_ends_with_its_federated_identity() {
 #[tokio::test]
 async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
-    create_person(&server, &root, "ada", "Ada", "ada@corp.example").await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
+    create_user_with_profile(&server, &root, "ada", "Ada", "ada@corp.example").await;
     let bob = server
         .post(
             "/scim/v2/Users",
@@ -604,7 +604,7 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
         )
         .await
         .str("/id");
-    let eve = server.user(&root, "eve").await;
+    let eve = server.create_user(&root, "eve").await;
     let role = json!({"name": "sso", "actions": ["iam.provider.set", "iam.user.list", "iam.user.update"]});
     server.post("/v1/roles", Some(&root), &role).await;
     server.bind(&root, "user/eve", "sso", "root").await;
@@ -634,16 +634,16 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
             json!({"email": "ada@corp.example", "xms_edov": false}),
         ),
     ] {
-        let arrives = async |mut claims: Value| {
+        let sign_in_with = async |mut claims: Value| {
             claims["sub"] = json!(name);
             claims["preferred_username"] = json!(name);
-            corp.signs_in("corp", &server, claims).await
+            corp.try_sign_in("corp", &server, claims).await
         };
-        assert_eq!(arrives(right.clone()).await, None);
+        assert_eq!(sign_in_with(right.clone()).await, None);
         assert_eq!(configure(&server, &eve, setting.clone()).await, 403);
         assert_eq!(configure(&server, &root, setting).await, 200);
-        assert_eq!(arrives(wrong).await, None);
-        assert_eq!(arrives(right).await.as_deref(), Some(name));
+        assert_eq!(sign_in_with(wrong).await, None);
+        assert_eq!(sign_in_with(right).await.as_deref(), Some(name));
     }
 }
 
@@ -653,9 +653,9 @@ async fn a_sign_in_at_another_provider_expires() {
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
     assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
-    let stored = crate::common::memory(&server)
+    let stored = crate::common::memory_store(&server)
         .get("/aegis/v1/secret/providers/corp")
         .await;
     let record: Value = stored.unwrap().unwrap().read().unwrap();
@@ -663,13 +663,13 @@ async fn a_sign_in_at_another_provider_expires() {
     let sealer = crate::common::sealer();
     for (age_s, status) in [(600, 401), (1, 303)] {
         let mut browser = Browser::default();
-        let callback = corp.visit("corp", &server, &mut browser, json!({})).await;
-        let sealed = URL_SAFE_NO_PAD.decode(browser.away.unwrap()).unwrap();
+        let callback = corp.begin_sign_in("corp", &server, &mut browser, json!({})).await;
+        let sealed = URL_SAFE_NO_PAD.decode(browser.federation_cookie.unwrap()).unwrap();
         let mut state: Value =
             serde_json::from_slice(&sealer.open(provider.as_bytes(), &sealed).unwrap()).unwrap();
         state["begun_s"] = json!(state["begun_s"].as_u64().unwrap() - age_s);
         let aged = sealer.seal(provider.as_bytes(), state.to_string().as_bytes());
-        browser.away = Some(URL_SAFE_NO_PAD.encode(aged.unwrap()));
+        browser.federation_cookie = Some(URL_SAFE_NO_PAD.encode(aged.unwrap()));
         assert_eq!(
             browser.get(&server, &callback).await.status,
             status,

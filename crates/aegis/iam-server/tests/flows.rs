@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use crate::common;
-use crate::common::browser::{Browser, field, form, onward};
-use crate::common::{As, PASSWORD, Server, TOKEN, bootstrapped, server};
+use crate::common::browser::{Browser, field, form, redirect_target};
+use crate::common::{RequestAuth, PASSWORD, Server, TOKEN, bootstrapped, server};
 use axum::http::StatusCode;
 use serde_json::json;
 
 #[tokio::test]
-async fn the_bootstrap_happens_once_whoever_races() {
+async fn only_one_of_several_concurrent_bootstraps_succeeds() {
     let server = server().await;
     let wrong = json!({"token": "wrong", "username": "eve", "password": PASSWORD});
-    let answer = server.post("/v1/bootstrap", None, &wrong).await;
-    assert_eq!(answer.status, StatusCode::FORBIDDEN, "{}", answer.text);
+    let response = server.post("/v1/bootstrap", None, &wrong).await;
+    assert_eq!(response.status, StatusCode::FORBIDDEN, "{}", response.text);
     let weak = json!({"token": TOKEN, "username": "root", "password": "short"});
     assert_eq!(
         server.post("/v1/bootstrap", None, &weak).await.status,
@@ -22,30 +22,30 @@ async fn the_bootstrap_happens_once_whoever_races() {
     let body = |n: u32| json!({"token": TOKEN, "username": format!("root{n}"), "password": PASSWORD});
     let bodies: Vec<_> = (0..8).map(body).collect();
     let racing = bodies.iter().map(|body| server.post("/v1/bootstrap", None, body));
-    let mut won = 0;
-    for answer in join(racing).await {
-        match answer.status {
-            StatusCode::CREATED => won += 1,
-            other => assert_eq!(other, StatusCode::PRECONDITION_FAILED, "{}", answer.text),
+    let mut successes = 0;
+    for response in join_all(racing).await {
+        match response.status {
+            StatusCode::CREATED => successes += 1,
+            other => assert_eq!(other, StatusCode::PRECONDITION_FAILED, "{}", response.text),
         }
     }
-    assert_eq!(won, 1);
+    assert_eq!(successes, 1);
     // A restart neither allows another bootstrap nor initializes the cluster again.
-    let again = iam_server::app::Aegis::open(
+    let reopened = iam_server::app::Aegis::open(
         server.store.clone().into_store(),
         server.aegis.authorizer().clone(),
         common::settings(),
         &iam_server::app::Secrets {
             ca_key: None,
             bootstrap_token: None,
-            ..first_secrets(&server)
+            ..initial_secrets(&server)
         },
     )
     .await
     .unwrap();
-    let router = common::router(&again);
+    let router = common::router(&reopened);
     let restarted = Server {
-        aegis: again,
+        aegis: reopened,
         router,
         store: server.store.clone(),
         ca_key: String::new(),
@@ -59,13 +59,13 @@ async fn the_bootstrap_happens_once_whoever_races() {
         .store
         .dump()
         .iter()
-        .filter(|one| one.key.contains("/public/principals/"))
+        .filter(|stored| stored.key.contains("/public/principals/"))
         .count();
     assert_eq!(users, 1);
 }
 
 /// Returns the secrets of a first start, with the CA certificate that matches the server's imported key.
-fn first_secrets(server: &Server) -> iam_server::app::Secrets {
+fn initial_secrets(server: &Server) -> iam_server::app::Secrets {
     iam_server::app::Secrets {
         ca_cert: server.ca_cert.clone(),
         ..common::secrets()
@@ -73,14 +73,14 @@ fn first_secrets(server: &Server) -> iam_server::app::Secrets {
 }
 
 /// Polls the futures concurrently and returns their outputs in order.
-async fn join<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
+async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
     let mut pending: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
     std::future::poll_fn(|context| {
         let mut waiting = false;
-        for (future, done) in &mut pending {
-            if done.is_none() {
+        for (future, output) in &mut pending {
+            if output.is_none() {
                 match future.as_mut().poll(context) {
-                    std::task::Poll::Ready(value) => *done = Some(value),
+                    std::task::Poll::Ready(value) => *output = Some(value),
                     std::task::Poll::Pending => waiting = true,
                 }
             }
@@ -92,28 +92,28 @@ async fn join<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<
         }
     })
     .await;
-    pending.into_iter().filter_map(|(_, done)| done).collect()
+    pending.into_iter().filter_map(|(_, output)| output).collect()
 }
 
 #[tokio::test]
 async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
     let (server, _) = bootstrapped().await;
-    let first = server.tokens("root").await.str("/refresh_token");
+    let first = server.session_tokens("root").await.str("/refresh_token");
     let refresh = async |token: &str| {
         server
-            .form(
+            .post_form(
                 "/oauth2/token",
                 &format!("grant_type=refresh_token&client_id=hearth-cli&refresh_token={token}"),
             )
             .await
     };
-    let answer = refresh(&first).await;
-    assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
-    assert_eq!(answer.headers["cache-control"], "no-store");
-    let second = answer.str("/refresh_token");
+    let response = refresh(&first).await;
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text);
+    assert_eq!(response.headers["cache-control"], "no-store");
+    let second = response.str("/refresh_token");
     assert_eq!(
         server
-            .get("/v1/whoami", &answer.str("/access_token"))
+            .get("/v1/whoami", &response.str("/access_token"))
             .await
             .status,
         StatusCode::OK
@@ -126,9 +126,9 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
         (StatusCode::BAD_REQUEST, "invalid_grant".to_owned())
     );
     assert_eq!(refresh(&third).await.str("/error"), "invalid_grant");
-    let trail = server.get("/v1/audit", &server.sign_in("root").await).await;
-    assert!(trail.text.contains("session.refresh-reuse"), "{}", trail.text);
-    for nonsense in [
+    let audit_log = server.get("/v1/audit", &server.sign_in("root").await).await;
+    assert!(audit_log.text.contains("session.refresh-reuse"), "{}", audit_log.text);
+    for invalid_token in [
         "",
         "x",
         "hearth-rt.a.b",
@@ -136,18 +136,18 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
         &format!("{first}x"),
     ] {
         assert_eq!(
-            refresh(nonsense).await.str("/error"),
+            refresh(invalid_token).await.str("/error"),
             "invalid_grant",
-            "{nonsense}"
+            "{invalid_token}"
         );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn many_that_use_one_refresh_token_get_one_successor() {
+async fn concurrent_refreshes_get_the_same_successor() {
     let (server, _) = bootstrapped().await;
     for _ in 0..10 {
-        let token = server.tokens("root").await.str("/refresh_token");
+        let token = server.session_tokens("root").await.str("/refresh_token");
         let form = format!("grant_type=refresh_token&refresh_token={token}");
         let racing = (0..64).map(|_| {
             let router = server.router.clone();
@@ -165,7 +165,7 @@ async fn many_that_use_one_refresh_token_get_one_successor() {
             }
         });
         let mut set = tokio::task::JoinSet::new();
-        racing.for_each(|one| drop(set.spawn(one)));
+        racing.for_each(|request_future| drop(set.spawn(request_future)));
         let mut successors = set.join_all().await;
         successors.dedup();
         assert_eq!(successors.len(), 1, "the session has forked");
@@ -175,49 +175,49 @@ async fn many_that_use_one_refresh_token_get_one_successor() {
 #[tokio::test]
 async fn revoking_ends_the_session() {
     let (server, _) = bootstrapped().await;
-    let token = server.tokens("root").await.str("/refresh_token");
+    let token = server.session_tokens("root").await.str("/refresh_token");
     assert_eq!(
         server
-            .form("/oauth2/revoke", &format!("token={token}"))
+            .post_form("/oauth2/revoke", &format!("token={token}"))
             .await
             .status,
         StatusCode::OK
     );
-    let answer = server
-        .form(
+    let response = server
+        .post_form(
             "/oauth2/token",
             &format!("grant_type=refresh_token&refresh_token={token}"),
         )
         .await;
-    assert_eq!(answer.str("/error"), "invalid_grant");
+    assert_eq!(response.str("/error"), "invalid_grant");
 }
 
 #[tokio::test]
-async fn disabling_a_user_voids_tokens_and_sessions_at_once() {
+async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
     let (server, root) = bootstrapped().await;
-    server.user(&root, "ada").await;
-    let tokens = server.tokens("ada").await;
+    server.create_user(&root, "ada").await;
+    let tokens = server.session_tokens("ada").await;
     let access = tokens.str("/access_token");
     let refresh = tokens.str("/refresh_token");
-    let set = async |disabled: bool| {
+    let set_disabled = async |disabled: bool| {
         let body = json!({"disabled": disabled}).to_string();
-        let answer = server
+        let response = server
             .send(
                 "PATCH",
                 "/v1/users/ada",
-                &As::Token(root.clone()),
+                &RequestAuth::Token(root.clone()),
                 "application/json",
                 body,
             )
             .await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
-        answer.headers["hearth-revision"]
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text);
+        response.headers["hearth-revision"]
             .to_str()
             .unwrap()
             .parse::<i64>()
             .unwrap()
     };
-    let revision = set(true).await;
+    let revision = set_disabled(true).await;
     assert!(server.aegis.authorizer().revision() >= revision);
     assert_eq!(
         server.get("/v1/whoami", &access).await.status,
@@ -228,19 +228,19 @@ async fn disabling_a_user_voids_tokens_and_sessions_at_once() {
         server.post("/v1/sessions", None, &sign_in).await.status,
         StatusCode::UNAUTHORIZED
     );
-    set(false).await;
+    set_disabled(false).await;
     assert_eq!(
         server.get("/v1/whoami", &access).await.status,
         StatusCode::UNAUTHORIZED,
         "old tokens stay invalid"
     );
-    let answer = server
-        .form(
+    let response = server
+        .post_form(
             "/oauth2/token",
             &format!("grant_type=refresh_token&refresh_token={refresh}"),
         )
         .await;
-    assert_eq!(answer.str("/error"), "invalid_grant", "old sessions stay ended");
+    assert_eq!(response.str("/error"), "invalid_grant", "old sessions stay ended");
     assert_eq!(
         server
             .get("/v1/whoami", &server.sign_in("ada").await)
@@ -250,22 +250,22 @@ async fn disabling_a_user_voids_tokens_and_sessions_at_once() {
     );
     // Users cannot disable themselves.
     let body = json!({"disabled": true}).to_string();
-    let own = server
+    let self_disable = server
         .send(
             "PATCH",
             "/v1/users/root",
-            &As::Token(root.clone()),
+            &RequestAuth::Token(root.clone()),
             "application/json",
             body,
         )
         .await;
-    assert_eq!(own.status, StatusCode::PRECONDITION_FAILED);
+    assert_eq!(self_disable.status, StatusCode::PRECONDITION_FAILED);
 }
 
 #[tokio::test]
 async fn a_changed_password_ends_other_sign_ins() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
+    let ada = server.create_user(&root, "ada").await;
     let change = json!({"old_password": PASSWORD, "new_password": "another fine phrase"});
     let wrong = json!({"old_password": "not it at all", "new_password": "another fine phrase"});
     assert_eq!(
@@ -275,8 +275,8 @@ async fn a_changed_password_ends_other_sign_ins() {
             .status,
         StatusCode::UNAUTHORIZED
     );
-    let answer = server.post("/v1/whoami/password", Some(&ada), &change).await;
-    assert_eq!(answer.status, StatusCode::NO_CONTENT, "{}", answer.text);
+    let response = server.post("/v1/whoami/password", Some(&ada), &change).await;
+    assert_eq!(response.status, StatusCode::NO_CONTENT, "{}", response.text);
     assert_eq!(
         server.get("/v1/whoami", &ada).await.status,
         StatusCode::UNAUTHORIZED
@@ -294,7 +294,7 @@ async fn a_changed_password_ends_other_sign_ins() {
 }
 
 #[tokio::test]
-async fn guessing_is_slowed_and_tells_nothing() {
+async fn password_guessing_is_throttled_and_reveals_nothing() {
     let (server, _) = bootstrapped().await;
     let guess = async |name: &str| {
         server
@@ -323,60 +323,60 @@ async fn guessing_is_slowed_and_tells_nothing() {
 }
 
 /// Starts a device flow and returns its device code and user code.
-async fn begin(server: &Server) -> (String, String) {
-    let answer = server
-        .form("/oauth2/device_authorization", "client_id=hearth-cli")
+async fn begin_device_flow(server: &Server) -> (String, String) {
+    let response = server
+        .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await;
-    assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
-    assert_eq!(answer.str("/verification_uri"), format!("{}/device", common::URL));
-    (answer.str("/device_code"), answer.str("/user_code"))
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text);
+    assert_eq!(response.str("/verification_uri"), format!("{}/device", common::URL));
+    (response.str("/device_code"), response.str("/user_code"))
 }
 
-async fn poll(server: &Server, code: &str) -> common::Answer {
+async fn poll(server: &Server, code: &str) -> common::TestResponse {
     let form = format!(
         "grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Adevice_code&client_id=hearth-cli&device_code={code}"
     );
-    server.form("/oauth2/token", &form).await
+    server.post_form("/oauth2/token", &form).await
 }
 
 #[tokio::test]
-async fn a_device_is_let_in_by_its_person() {
+async fn user_approves_a_device() {
     let (server, _) = bootstrapped().await;
-    let (device, user) = begin(&server).await;
+    let (device_code, user_code) = begin_device_flow(&server).await;
     assert_eq!(
-        poll(&server, &device).await.str("/error"),
+        poll(&server, &device_code).await.str("/error"),
         "authorization_pending"
     );
-    assert_eq!(poll(&server, &device).await.str("/error"), "slow_down");
+    assert_eq!(poll(&server, &device_code).await.str("/error"), "slow_down");
     let mut browser = Browser::default();
-    let page = browser.get(&server, &format!("/device?user_code={user}")).await;
+    let page = browser.get(&server, &format!("/device?user_code={user_code}")).await;
     assert_eq!(
         field(&page.text, "then").unwrap(),
-        format!("/device?user_code={user}")
+        format!("/device?user_code={user_code}")
     );
     let page = browser.sign_in(&server, &page, "root").await;
-    let page = browser.get(&server, &onward(&page).unwrap()).await;
-    assert_eq!(field(&page.text, "user_code").as_ref(), Some(&user));
+    let page = browser.get(&server, &redirect_target(&page).unwrap()).await;
+    assert_eq!(field(&page.text, "user_code").as_ref(), Some(&user_code));
     assert_eq!(
-        browser.decide(&server, "BCDF-GHJK", "approve").await.status,
+        browser.submit_device_decision(&server, "BCDF-GHJK", "approve").await.status,
         StatusCode::NOT_FOUND
     );
-    let nasty = browser.decide(&server, "\"><script>", "approve").await;
-    assert!(nasty.text.contains("&lt;script&gt;"), "{}", nasty.text);
+    let injection = browser.submit_device_decision(&server, "\"><script>", "approve").await;
+    assert!(injection.text.contains("&lt;script&gt;"), "{}", injection.text);
     assert_eq!(
-        browser.decide(&server, &user, "perhaps").await.status,
+        browser.submit_device_decision(&server, &user_code, "perhaps").await.status,
         StatusCode::BAD_REQUEST
     );
-    let typed = user.to_lowercase().replace('-', " ");
-    let done = browser.decide(&server, &typed, "approve").await;
-    assert_eq!(done.status, StatusCode::OK, "{}", done.text);
+    let typed = user_code.to_lowercase().replace('-', " ");
+    let approved = browser.submit_device_decision(&server, &typed, "approve").await;
+    assert_eq!(approved.status, StatusCode::OK, "{}", approved.text);
     assert_eq!(
-        browser.decide(&server, &user, "approve").await.status,
+        browser.submit_device_decision(&server, &user_code, "approve").await.status,
         StatusCode::NOT_FOUND,
         "a code can be approved only once"
     );
     tokio::time::sleep(Duration::from_millis(2100)).await;
-    let tokens = poll(&server, &device).await;
+    let tokens = poll(&server, &device_code).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert_eq!(
         server
@@ -386,60 +386,60 @@ async fn a_device_is_let_in_by_its_person() {
         "user/root"
     );
     assert_eq!(
-        poll(&server, &device).await.str("/error"),
+        poll(&server, &device_code).await.str("/error"),
         "expired_token",
         "a code gives tokens once"
     );
 }
 
 #[tokio::test]
-async fn a_device_is_refused_by_its_person_or_another_site() {
+async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
     let (server, _) = bootstrapped().await;
-    let (device, user) = begin(&server).await;
+    let (device_code, user_code) = begin_device_flow(&server).await;
     let mut browser = Browser::default();
     assert_eq!(
-        browser.decide(&server, &user, "deny").await.status,
+        browser.submit_device_decision(&server, &user_code, "deny").await.status,
         StatusCode::OK
     );
-    assert_eq!(poll(&server, &device).await.str("/error"), "access_denied");
-    assert_eq!(poll(&server, &device).await.str("/error"), "expired_token");
-    for nonsense in ["", "x", "hearth-dc.a.b"] {
-        assert_eq!(poll(&server, nonsense).await.str("/error"), "expired_token");
+    assert_eq!(poll(&server, &device_code).await.str("/error"), "access_denied");
+    assert_eq!(poll(&server, &device_code).await.str("/error"), "expired_token");
+    for invalid_token in ["", "x", "hearth-dc.a.b"] {
+        assert_eq!(poll(&server, invalid_token).await.str("/error"), "expired_token");
     }
-    let answer = server
-        .form("/oauth2/device_authorization", "client_id=evil")
+    let response = server
+        .post_form("/oauth2/device_authorization", "client_id=evil")
         .await;
-    assert_eq!(answer.str("/error"), "invalid_client");
-    let (_, user) = begin(&server).await;
+    assert_eq!(response.str("/error"), "invalid_client");
+    let (_, user_code) = begin_device_flow(&server).await;
     let page = browser.get(&server, "/device").await;
     let token = field(&page.text, "token").unwrap();
-    let approve = |token: &str| form(&[("user_code", &user), ("token", token), ("decision", "approve")]);
+    let approve = |token: &str| form(&[("user_code", &user_code), ("token", token), ("decision", "approve")]);
     for (origin, token) in [
         (Some("https://evil.test"), token.as_str()),
         (Some("null"), &token),
         (None, &token),
         (Some(common::URL), "x"),
     ] {
-        let answer = browser
-            .ask(&server, "POST", "/device", origin, approve(token))
+        let response = browser
+            .send(&server, "POST", "/device", origin, approve(token))
             .await;
-        assert_eq!(answer.status, StatusCode::FORBIDDEN, "{origin:?}");
+        assert_eq!(response.status, StatusCode::FORBIDDEN, "{origin:?}");
     }
-    let nobody = Browser::default()
-        .ask(&server, "POST", "/device", Some(common::URL), approve(&token))
+    let anonymous = Browser::default()
+        .send(&server, "POST", "/device", Some(common::URL), approve(&token))
         .await;
-    assert_eq!(nobody.status, StatusCode::UNAUTHORIZED);
+    assert_eq!(anonymous.status, StatusCode::UNAUTHORIZED);
 }
 
 #[tokio::test]
 async fn guessing_user_codes_is_slowed_down() {
     let (server, _) = bootstrapped().await;
-    let (_, user) = begin(&server).await;
+    let (_, user_code) = begin_device_flow(&server).await;
     let mut browser = Browser::default();
     let mut statuses = Vec::new();
     for letter in "BCDFGHJ".chars() {
         let guess = format!("{letter}{letter}{letter}{letter}-ZZZZ");
-        statuses.push(browser.decide(&server, &guess, "approve").await.status);
+        statuses.push(browser.submit_device_decision(&server, &guess, "approve").await.status);
     }
     assert_eq!(statuses.first(), Some(&StatusCode::NOT_FOUND));
     assert_eq!(
@@ -449,7 +449,7 @@ async fn guessing_user_codes_is_slowed_down() {
     );
     // The correct code is throttled too, so the response does not reveal whether a guess was right.
     assert_eq!(
-        browser.decide(&server, &user, "approve").await.status,
+        browser.submit_device_decision(&server, &user_code, "approve").await.status,
         StatusCode::TOO_MANY_REQUESTS
     );
 }
@@ -457,14 +457,14 @@ async fn guessing_user_codes_is_slowed_down() {
 #[tokio::test]
 async fn service_accounts_sign_in_with_their_secret() {
     let (server, root) = bootstrapped().await;
-    let made = server
+    let created = server
         .post(
             "/v1/projects/default/service-accounts",
             Some(&root),
             &json!({"name": "robot"}),
         )
         .await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     server
         .bind(
             &root,
@@ -485,93 +485,93 @@ async fn service_accounts_sign_in_with_their_secret() {
         (StatusCode::CREATED, "no-store")
     );
     let id = secret.str("/client_id");
-    let text = secret.str("/client_secret");
+    let client_secret = secret.str("/client_secret");
     let sign_in = async |id: &str, secret: &str| {
         server
-            .form(
+            .post_form(
                 "/oauth2/token",
                 &format!("grant_type=client_credentials&client_id={id}&client_secret={secret}"),
             )
             .await
     };
-    let tokens = sign_in(&id, &text).await;
+    let tokens = sign_in(&id, &client_secret).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert!(tokens.json().get("refresh_token").is_none());
     let access = tokens.str("/access_token");
-    let me = server.get("/v1/whoami", &access).await;
-    assert_eq!(me.str("/subject"), "service-account/default/robot");
-    assert_eq!(me.str("/bindings/0/role"), "operator");
+    let identity = server.get("/v1/whoami", &access).await;
+    assert_eq!(identity.str("/subject"), "service-account/default/robot");
+    assert_eq!(identity.str("/bindings/0/role"), "operator");
     let other = server.get("/v1/whoami", &root).await.str("/id");
     for (id, secret) in [
-        (other.as_str(), text.as_str()),
+        (other.as_str(), client_secret.as_str()),
         (&id, "wrong"),
-        ("x", &text),
-        (&id, &text.replace("hearth-sa", "hearth-rt")),
+        ("x", &client_secret),
+        (&id, &client_secret.replace("hearth-sa", "hearth-rt")),
     ] {
-        let answer = sign_in(id, secret).await;
+        let response = sign_in(id, secret).await;
         assert_eq!(
-            (answer.status, answer.str("/error")),
+            (response.status, response.str("/error")),
             (StatusCode::UNAUTHORIZED, "invalid_client".to_owned())
         );
     }
-    let who = As::Token(root.clone());
-    let gone = server
+    let auth = RequestAuth::Token(root.clone());
+    let deleted = server
         .send(
             "DELETE",
             "/v1/projects/default/service-accounts/robot",
-            &who,
+            &auth,
             "",
             String::new(),
         )
         .await;
-    assert_eq!(gone.status, StatusCode::NO_CONTENT, "{}", gone.text);
+    assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text);
     assert_eq!(
         server.get("/v1/whoami", &access).await.status,
         StatusCode::UNAUTHORIZED
     );
-    assert_eq!(sign_in(&id, &text).await.str("/error"), "invalid_client");
-    let left: Vec<_> = server
+    assert_eq!(sign_in(&id, &client_secret).await.str("/error"), "invalid_client");
+    let remaining: Vec<_> = server
         .store
         .dump()
         .into_iter()
-        .filter(|one| one.key.contains("/service-accounts/"))
+        .filter(|stored| stored.key.contains("/service-accounts/"))
         .collect();
-    assert!(left.is_empty(), "{left:?}");
+    assert!(remaining.is_empty(), "{remaining:?}");
 }
 
 #[tokio::test]
 async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
     let (server, _) = bootstrapped().await;
-    begin(&server).await;
+    begin_device_flow(&server).await;
     assert_eq!(server.aegis.sweep().await.unwrap(), 0);
     let store = server.store.clone().into_store();
     for prefix in ["/aegis/v1/secret/sessions/", "/aegis/v1/secret/devices/"] {
-        for one in store.list(prefix).await.unwrap() {
-            let mut record: serde_json::Value = one.read().unwrap();
+        for stored in store.list(prefix).await.unwrap() {
+            let mut record: serde_json::Value = stored.read().unwrap();
             record["end_ms"] = json!(1);
             store
-                .commit(iam_server::store::Commit::default().put(&one.key, &record))
+                .commit(iam_server::store::Commit::default().put(&stored.key, &record))
                 .await
                 .unwrap();
         }
     }
     // Store more expired assertions than a sweep's limit for other kinds of record.
     let old = json!({"v": 1, "end_ms": 1});
-    let used = (0..600).fold(iam_server::store::Commit::default(), |commit, n| {
+    let used_assertions = (0..600).fold(iam_server::store::Commit::default(), |commit, n| {
         commit.put(format!("/aegis/v1/secret/assertions/{n}"), &old)
     });
-    store.commit(used).await.unwrap();
+    store.commit(used_assertions).await.unwrap();
     assert_eq!(server.aegis.sweep().await.unwrap(), 602);
-    let left = |text: &str| {
+    let count_remaining = |text: &str| {
         server
             .store
             .dump()
             .iter()
-            .filter(|one| one.key.contains(text))
+            .filter(|stored| stored.key.contains(text))
             .count()
     };
     assert_eq!(
-        (left("/sessions/"), left("/devices/"), left("/user-codes/")),
+        (count_remaining("/sessions/"), count_remaining("/devices/"), count_remaining("/user-codes/")),
         (0, 0, 0)
     );
 }

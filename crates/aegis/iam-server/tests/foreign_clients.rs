@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::common;
-use crate::common::browser::{Browser, field, onward, parameter};
-use crate::common::program::Program;
+use crate::common::browser::{Browser, field, redirect_target, parameter};
+use crate::common::program::RelyingParty;
 use crate::common::{PASSWORD, Server, tls};
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 const PYTHON: &str = "/usr/bin/python3";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn authlib_signs_people_in() {
+async fn authlib_signs_users_in() {
     let modules = Command::new(PYTHON)
         .args(["-c", "import authlib, requests"])
         .stderr(Stdio::null())
@@ -28,14 +28,14 @@ async fn authlib_signs_people_in() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
-    let root = server.first_administrator().await;
-    let program = async |name: &str, public: bool| {
-        let new = json!({"name": name, "public": public, "redirect_uris": ["https://wiki.example/cb"]});
-        let made = server.post("/v1/clients", Some(&root), &new).await.json();
-        made["client_secret"].clone()
+    let root = server.create_first_administrator().await;
+    let create_client = async |name: &str, public: bool| {
+        let spec = json!({"name": name, "public": public, "redirect_uris": ["https://wiki.example/cb"]});
+        let created = server.post("/v1/clients", Some(&root), &spec).await.json();
+        created["client_secret"].clone()
     };
-    let secret = program("wiki", false).await;
-    program("app", true).await;
+    let secret = create_client("wiki", false).await;
+    create_client("app", true).await;
     let accounts = "/v1/projects/default/service-accounts";
     server
         .post(accounts, Some(&root), &json!({"name": "robot"}))
@@ -66,27 +66,27 @@ async fn authlib_signs_people_in() {
         ],
         "",
     );
-    program("signer", false).await;
+    create_client("signer", false).await;
     for (path, key) in [
         ("/v1/clients/signer/public-keys".to_owned(), &rsa),
         (format!("{accounts}/robot/public-keys"), &ec),
     ] {
         let keys = json!({"keys": [openssl(&["pkey", "-pubout"], key)]}).to_string();
-        let who = common::As::Token(root.clone());
-        let set = server.send("PUT", &path, &who, "application/json", keys).await;
-        assert_eq!(set.status, 204, "{}", set.text);
+        let auth = common::RequestAuth::Token(root.clone());
+        let response = server.send("PUT", &path, &auth, "application/json", keys).await;
+        assert_eq!(response.status, 204, "{}", response.text);
     }
-    let given = json!({
+    let input = json!({
         "issuer": issuer, "ca": dir.path().join("ca.crt"), "username": "root", "password": PASSWORD,
         "secret": secret, "robot": robot["client_id"], "robot_secret": robot["client_secret"],
         "rsa": rsa, "ec": ec,
     });
-    let seen = tokio::task::spawn_blocking(move || run("authlib_client.py", &given))
+    let results = tokio::task::spawn_blocking(move || run_python_client("authlib_client.py", &input))
         .await
         .unwrap();
     tasks.stop("the test is over");
     assert_eq!(
-        seen,
+        results,
         json!({
             "wiki client_secret_basic": ["root", 401],
             "wiki client_secret_post": ["root", 401],
@@ -116,7 +116,7 @@ fn openssl(arguments: &[&str], input: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn run(script: &str, given: &Value) -> Value {
+fn run_python_client(script: &str, input: &Value) -> Value {
     let script = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/foreign")
         .join(script);
@@ -136,7 +136,7 @@ fn run(script: &str, given: &Value) -> Value {
         .stdin
         .take()
         .unwrap()
-        .write_all(given.to_string().as_bytes())
+        .write_all(input.to_string().as_bytes())
         .unwrap();
     let output = child.wait_with_output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -147,16 +147,16 @@ fn run(script: &str, given: &Value) -> Value {
 /// Runs the client in `tests/compat/openidconnect`, which uses the `openidconnect` crate. That crate does not
 /// support token exchange.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_openidconnect_crate_signs_people_in() {
+async fn openidconnect_crate_signs_users_in() {
     if test_env::requires_full("the openidconnect crate, which builds 200 packages,") {
         return;
     }
-    let program = tokio::task::spawn_blocking(build).await.unwrap();
+    let program = tokio::task::spawn_blocking(build_openidconnect_client).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
-    let root = server.first_administrator().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let root = server.create_first_administrator().await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let accounts = "/v1/projects/default/service-accounts";
     server
         .post(accounts, Some(&root), &json!({"name": "robot"}))
@@ -180,17 +180,17 @@ async fn the_openidconnect_crate_signs_people_in() {
     let mut input = child.stdin.take().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut browser = Browser::default();
-    let patience = std::time::Duration::from_secs(60);
+    let line_timeout = std::time::Duration::from_secs(60);
     loop {
-        let line = tokio::time::timeout(patience, lines.next_line()).await.unwrap();
+        let line = tokio::time::timeout(line_timeout, lines.next_line()).await.unwrap();
         let line = line
             .unwrap()
             .expect("the program ended early; see its error above");
         if line == "done" {
             break;
         }
-        let out = visit(&server, &mut browser, line.strip_prefix(&issuer).unwrap()).await;
-        input.write_all(format!("{out}\n").as_bytes()).await.unwrap();
+        let redirect_url = visit(&server, &mut browser, line.strip_prefix(&issuer).unwrap()).await;
+        input.write_all(format!("{redirect_url}\n").as_bytes()).await.unwrap();
     }
     tasks.stop("the test is over");
 }
@@ -198,7 +198,7 @@ async fn the_openidconnect_crate_signs_people_in() {
 /// Acts as the user `root` at a URL that the client printed. Returns the URL at which the browser ends up.
 async fn visit(server: &Server, browser: &mut Browser, path: &str) -> String {
     if let Some(code) = parameter(path, "user_code") {
-        let decided = browser.decide(server, &code, "approve").await;
+        let decided = browser.submit_device_decision(server, &code, "approve").await;
         assert_eq!(decided.status, 200, "{}", decided.text);
         return path.to_owned();
     }
@@ -209,20 +209,20 @@ async fn visit(server: &Server, browser: &mut Browser, path: &str) -> String {
     if field(&page.text, "request").is_some() {
         page = browser.consent(server, &page, "agree").await;
     }
-    onward(&page).unwrap_or_else(|| panic!("{}", page.text))
+    redirect_target(&page).unwrap_or_else(|| panic!("{}", page.text))
 }
 
-fn build() -> std::path::PathBuf {
+fn build_openidconnect_client() -> std::path::PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
-    let own = std::env::current_exe().unwrap();
-    let target = own.ancestors().nth(3).unwrap().join("compat");
+    let test_binary = std::env::current_exe().unwrap();
+    let target = test_binary.ancestors().nth(3).unwrap().join("compat");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo)
+    let exit_status = Command::new(cargo)
         .args(["build", "--locked", "--quiet", "--manifest-path"])
         .arg(root.join("tests/compat/openidconnect/Cargo.toml"))
         .env("CARGO_TARGET_DIR", &target)
         .status()
         .unwrap();
-    assert!(built.success(), "{built}");
+    assert!(exit_status.success(), "{exit_status}");
     target.join("debug/openidconnect-client")
 }

@@ -2,24 +2,24 @@
 //! permissions, which shows that the request itself is valid.
 
 use crate::common;
-use crate::common::{Answer, As, Server, bootstrapped};
+use crate::common::{TestResponse, RequestAuth, Server, bootstrapped};
 use serde_json::{Value, json};
 
-async fn send(server: &Server, token: &str, method: &str, path: &str, body: Value) -> Answer {
+async fn send(server: &Server, token: &str, method: &str, path: &str, body: Value) -> TestResponse {
     let (content, text) = if body.is_null() {
         ("", String::new())
     } else {
         ("application/json", body.to_string())
     };
     server
-        .send(method, path, &As::Token(token.to_owned()), content, text)
+        .send(method, path, &RequestAuth::Token(token.to_owned()), content, text)
         .await
 }
 
-async fn done(server: &Server, token: &str, method: &str, path: &str, body: Value) -> Answer {
-    let answer = send(server, token, method, path, body).await;
-    assert!(answer.status.is_success(), "{method} {path}: {}", answer.text);
-    answer
+async fn send_ok(server: &Server, token: &str, method: &str, path: &str, body: Value) -> TestResponse {
+    let response = send(server, token, method, path, body).await;
+    assert!(response.status.is_success(), "{method} {path}: {}", response.text);
+    response
 }
 
 const FOLDERS: &str = "/v1/organisations/default/folders";
@@ -29,12 +29,12 @@ const FOLDERS: &str = "/v1/organisations/default/folders";
 /// Anna is an admin of the folder `hers`, and manages groups, roles and boundaries on the root scope. Her
 /// targets for escalation are the folder `theirs`, a more privileged group, a more privileged service account
 /// in her project, and a role that is bound where she has few permissions.
-async fn cast() -> (Server, String, String) {
+async fn setup() -> (Server, String, String) {
     let (server, root) = bootstrapped().await;
     for name in ["hers", "theirs"] {
-        done(&server, &root, "POST", FOLDERS, json!({"name": name})).await;
+        send_ok(&server, &root, "POST", FOLDERS, json!({"name": name})).await;
     }
-    done(
+    send_ok(
         &server,
         &root,
         "POST",
@@ -52,7 +52,7 @@ async fn cast() -> (Server, String, String) {
         "iam.deny.list",
         "iam.binding.create",
     ];
-    done(
+    send_ok(
         &server,
         &root,
         "POST",
@@ -60,7 +60,7 @@ async fn cast() -> (Server, String, String) {
         json!({"name": "delegate", "actions": actions}),
     )
     .await;
-    done(
+    send_ok(
         &server,
         &root,
         "POST",
@@ -68,9 +68,9 @@ async fn cast() -> (Server, String, String) {
         json!({"name": "small", "actions": ["vmc.vm.get"]}),
     )
     .await;
-    let anna = server.user(&root, "anna").await;
+    let anna = server.create_user(&root, "anna").await;
     for name in ["bob", "strong"] {
-        server.user(&root, name).await;
+        server.create_user(&root, name).await;
     }
     server.bind(&root, "user/anna", "delegate", "root").await;
     server
@@ -83,10 +83,10 @@ async fn cast() -> (Server, String, String) {
         .bind(&root, "user/bob", "admin", "folder/default/theirs")
         .await;
     server.bind(&root, "user/strong", "admin", "root").await;
-    done(&server, &root, "PUT", "/v1/groups/ops", json!({"members": []})).await;
+    send_ok(&server, &root, "PUT", "/v1/groups/ops", json!({"members": []})).await;
     server.bind(&root, "group/ops", "operator", "root").await;
     let accounts = "/v1/projects/alpha/service-accounts";
-    done(&server, &root, "POST", accounts, json!({"name": "robot"})).await;
+    send_ok(&server, &root, "POST", accounts, json!({"name": "robot"})).await;
     server
         .bind(&root, "service-account/alpha/robot", "viewer", "root")
         .await;
@@ -94,8 +94,8 @@ async fn cast() -> (Server, String, String) {
 }
 
 #[tokio::test]
-async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
-    let (server, root, anna) = cast().await;
+async fn every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root() {
+    let (server, root, anna) = setup().await;
     let bind = |subject: &str, role: &str, on: &str, condition: Value| {
         let mut body = json!({"subject": subject, "role": role, "on": on});
         if !condition.is_null() {
@@ -103,17 +103,17 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
         }
         ("POST", "/v1/bindings".to_owned(), body)
     };
-    let hers = "folder/default/hers";
+    let annas_folder = "folder/default/hers";
     // Anna can grant the permissions that she holds, with or without a condition.
     for (role, on, condition) in [
-        ("admin", hers, Value::Null),
+        ("admin", annas_folder, Value::Null),
         ("operator", "project/alpha", json!({"mfa_within_s": 60})),
         ("small", "folder/default/theirs", Value::Null),
     ] {
         let (method, path, body) = bind("user/bob", role, on, condition);
-        done(&server, &anna, method, &path, body).await;
+        send_ok(&server, &anna, method, &path, body).await;
     }
-    done(
+    send_ok(
         &server,
         &root,
         "PATCH",
@@ -122,7 +122,7 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
     )
     .await;
     let role = |actions: &[&str]| json!({ "actions": actions });
-    let ways = [
+    let escalations = [
         (
             "bind on a parent scope",
             bind("user/bob", "viewer", "organisation/default", Value::Null),
@@ -181,24 +181,24 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
             ("PUT", "/v1/roles/delegate".to_owned(), role(&["iam.user.create"])),
         ),
     ];
-    for (name, (method, path, body)) in ways {
-        let answer = send(&server, &anna, method, &path, body.clone()).await;
+    for (name, (method, path, body)) in escalations {
+        let response = send(&server, &anna, method, &path, body.clone()).await;
         assert!(
-            [403, 404].contains(&answer.status.as_u16()),
+            [403, 404].contains(&response.status.as_u16()),
             "{name}: {} {}",
-            answer.status,
-            answer.text
+            response.status,
+            response.text
         );
-        done(&server, &root, method, &path, body).await;
+        send_ok(&server, &root, method, &path, body).await;
     }
 }
 
 #[tokio::test]
-async fn a_move_gives_nothing_and_leaves_no_guard_rail_behind() {
-    let (server, root, anna) = cast().await;
+async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
+    let (server, root, anna) = setup().await;
     // Anna may move projects into `theirs`, where Bob is an admin and she has almost no permissions.
     let actions = ["iam.project.create", "iam.organisation.get"];
-    done(
+    send_ok(
         &server,
         &root,
         "POST",
@@ -209,71 +209,71 @@ async fn a_move_gives_nothing_and_leaves_no_guard_rail_behind() {
     server
         .bind(&root, "user/anna", "mover", "folder/default/theirs")
         .await;
-    let into = |folder: &str| json!({ "folder": folder });
-    let moved = async |token: &str, folder: &str| {
-        send(&server, token, "PATCH", "/v1/projects/alpha", into(folder))
+    let move_body = |folder: &str| json!({ "folder": folder });
+    let move_project = async |token: &str, folder: &str| {
+        send(&server, token, "PATCH", "/v1/projects/alpha", move_body(folder))
             .await
             .status
             .as_u16()
     };
     // The move is allowed, because Anna holds every permission on the project that Bob gains by it.
-    assert_eq!(moved(&anna, "theirs").await, 200);
-    assert_eq!(moved(&root, "hers").await, 200);
-    let rail = json!({"on": "folder/default/hers", "actions": ["vmc.vm.delete"]});
-    let refused = send(&server, &anna, "POST", "/v1/denies", rail.clone()).await;
+    assert_eq!(move_project(&anna, "theirs").await, 200);
+    assert_eq!(move_project(&root, "hers").await, 200);
+    let deny_policy = json!({"on": "folder/default/hers", "actions": ["vmc.vm.delete"]});
+    let refused = send(&server, &anna, "POST", "/v1/denies", deny_policy.clone()).await;
     assert_eq!(
         refused.status, 403,
         "a deny policy needs permission on the parent scope: {}",
         refused.text
     );
-    let rail = done(&server, &root, "POST", "/v1/denies", rail).await.str("/id");
+    let deny_policy = send_ok(&server, &root, "POST", "/v1/denies", deny_policy).await.str("/id");
     let check = json!({"subject": "user/anna", "action": "vmc.vm.delete", "on": "project/alpha"});
-    let answer = done(&server, &root, "POST", "/v1/check", check.clone())
+    let response = send_ok(&server, &root, "POST", "/v1/check", check.clone())
         .await
         .json();
-    assert_eq!(answer["because"], json!([format!("deny/{rail}")]));
-    assert_eq!(answer["overruled"].as_array().unwrap().len(), 1, "{answer}");
+    assert_eq!(response["because"], json!([format!("deny/{deny_policy}")]));
+    assert_eq!(response["overruled"].as_array().unwrap().len(), 1, "{response}");
     assert_eq!(
-        moved(&anna, "theirs").await,
+        move_project(&anna, "theirs").await,
         403,
         "the move would escape the deny policy"
     );
-    let gone = send(
+    let deletion = send(
         &server,
         &anna,
         "DELETE",
-        &format!("/v1/denies/{rail}"),
+        &format!("/v1/denies/{deny_policy}"),
         Value::Null,
     )
     .await;
-    assert_eq!(gone.status, 403, "{}", gone.text);
-    done(
+    assert_eq!(deletion.status, 403, "{}", deletion.text);
+    send_ok(
         &server,
         &root,
         "DELETE",
-        &format!("/v1/denies/{rail}"),
+        &format!("/v1/denies/{deny_policy}"),
         Value::Null,
     )
     .await;
     assert_eq!(
-        done(&server, &root, "POST", "/v1/check", check).await.json()["allowed"],
+        send_ok(&server, &root, "POST", "/v1/check", check).await.json()["allowed"],
         json!(true)
     );
     // A moved project inherits the bindings of its new folder.
-    let may = async |on: &str| {
+    let bob_is_allowed = async |on: &str| {
         let body = json!({"subject": "user/bob", "action": "vmc.vm.start", "on": on});
-        done(&server, &root, "POST", "/v1/check", body).await.json()["allowed"] == json!(true)
+        send_ok(&server, &root, "POST", "/v1/check", body).await.json()["allowed"] == json!(true)
     };
-    assert!(!may("project/alpha").await);
-    assert_eq!(moved(&root, "theirs").await, 200);
-    assert!(may("project/alpha").await);
+    assert!(!bob_is_allowed("project/alpha").await);
+    assert_eq!(move_project(&root, "theirs").await, 200);
+    assert!(bob_is_allowed("project/alpha").await);
 }
 
 #[tokio::test]
-async fn a_boundary_caps_and_is_not_changed_by_whom_it_binds() {
-    let (server, root, anna) = cast().await;
+async fn boundary_limits_its_subject_who_cannot_change_it() {
+    let (server, root, anna) = setup().await;
     let limit = json!({"role": "viewer", "on": "root"});
-    done(
+    send_ok(
         &server,
         &root,
         "PUT",
@@ -306,7 +306,7 @@ async fn a_boundary_caps_and_is_not_changed_by_whom_it_binds() {
             .status,
         200
     );
-    done(
+    send_ok(
         &server,
         &root,
         "PUT",
@@ -333,12 +333,12 @@ async fn a_boundary_caps_and_is_not_changed_by_whom_it_binds() {
         403,
         "Anna cannot set her own boundary"
     );
-    done(&server, &anna, "POST", "/v1/bindings", grant).await;
+    send_ok(&server, &anna, "POST", "/v1/bindings", grant).await;
 }
 
 #[tokio::test]
-async fn a_narrowed_token_is_less_for_ever() {
-    let (server, root, anna) = cast().await;
+async fn restricted_token_can_never_be_widened() {
+    let (server, root, anna) = setup().await;
     let narrow = async |token: &str, role: &str, on: &str| {
         send(
             &server,
@@ -349,48 +349,48 @@ async fn a_narrowed_token_is_less_for_ever() {
         )
         .await
     };
-    let answer = narrow(&root, "viewer", "project/alpha").await;
-    assert_eq!(answer.status, 200, "{}", answer.text);
-    assert!(answer.json()["expires_in"].as_u64().unwrap() <= 600);
-    let less = answer.str("/access_token");
+    let response = narrow(&root, "viewer", "project/alpha").await;
+    assert_eq!(response.status, 200, "{}", response.text);
+    assert!(response.json()["expires_in"].as_u64().unwrap() <= 600);
+    let restricted = response.str("/access_token");
     assert_eq!(
-        send(&server, &less, "GET", "/v1/projects/alpha", Value::Null)
+        send(&server, &restricted, "GET", "/v1/projects/alpha", Value::Null)
             .await
             .status,
         200
     );
     assert_eq!(
-        send(&server, &less, "GET", "/v1/projects/default", Value::Null)
+        send(&server, &restricted, "GET", "/v1/projects/default", Value::Null)
             .await
             .status,
         404
     );
     assert_eq!(
-        send(&server, &less, "GET", "/v1/users", Value::Null).await.status,
+        send(&server, &restricted, "GET", "/v1/users", Value::Null).await.status,
         403
     );
     let grant = json!({"subject": "user/anna", "role": "viewer", "on": "project/alpha"});
     assert_eq!(
-        send(&server, &less, "POST", "/v1/bindings", grant).await.status,
+        send(&server, &restricted, "POST", "/v1/bindings", grant).await.status,
         403
     );
     let password = json!({"old_password": common::PASSWORD, "new_password": "another correct horse"});
     assert_eq!(
-        send(&server, &less, "POST", "/v1/whoami/password", password)
+        send(&server, &restricted, "POST", "/v1/whoami/password", password)
             .await
             .status,
         403
     );
     // The token can be restricted further, but never widened in role, scope or lifetime.
-    assert_eq!(narrow(&less, "viewer", "project/alpha").await.status, 200);
-    assert_eq!(narrow(&less, "operator", "project/alpha").await.status, 403);
-    assert!([403, 404].contains(&narrow(&less, "viewer", "root").await.status.as_u16()));
+    assert_eq!(narrow(&restricted, "viewer", "project/alpha").await.status, 200);
+    assert_eq!(narrow(&restricted, "operator", "project/alpha").await.status, 403);
+    assert!([403, 404].contains(&narrow(&restricted, "viewer", "root").await.status.as_u16()));
     // Custom roles are refused, because they could gain permissions later.
     assert_eq!(narrow(&anna, "small", "project/alpha").await.status, 400);
     // A restricted token never has more permissions than its principal.
-    let anna_less = narrow(&anna, "admin", "root").await.str("/access_token");
+    let anna_restricted = narrow(&anna, "admin", "root").await.str("/access_token");
     assert_eq!(
-        send(&server, &anna_less, "GET", "/v1/users", Value::Null)
+        send(&server, &anna_restricted, "GET", "/v1/users", Value::Null)
             .await
             .status,
         403
@@ -398,48 +398,48 @@ async fn a_narrowed_token_is_less_for_ever() {
 }
 
 #[tokio::test]
-async fn searches_and_dry_runs_answer_what_checks_say_and_change_nothing() {
-    let (server, root, anna) = cast().await;
+async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
+    let (server, root, anna) = setup().await;
     let items = async |token: &str, path: &str, body: Value| {
-        done(&server, token, "POST", path, body).await.json()["items"].clone()
+        send_ok(&server, token, "POST", path, body).await.json()["items"].clone()
     };
-    let who = items(
+    let subjects = items(
         &root,
         "/v1/search/who",
         json!({"action": "iam.user.create", "on": "root"}),
     )
     .await;
-    assert_eq!(who, json!(["user/root", "user/strong", "workload/operator/root"]));
-    let places = items(
+    assert_eq!(subjects, json!(["user/root", "user/strong", "workload/operator/root"]));
+    let scopes = items(
         &root,
         "/v1/search/where",
         json!({"subject": "user/bob", "action": "vmc.vm.start"}),
     )
     .await;
-    assert_eq!(places, json!(["folder/default/theirs"]));
+    assert_eq!(scopes, json!(["folder/default/theirs"]));
     // When searching for another user, Anna sees only the scopes whose bindings she may list.
-    let places = items(
+    let scopes = items(
         &anna,
         "/v1/search/where",
         json!({"subject": "user/bob", "action": "vmc.vm.start"}),
     )
     .await;
-    assert_eq!(places, json!([]));
-    let what = items(&anna, "/v1/search/what", json!({"on": "folder/default/theirs"})).await;
+    assert_eq!(scopes, json!([]));
+    let actions = items(&anna, "/v1/search/what", json!({"on": "folder/default/theirs"})).await;
     assert!(
-        what.as_array().unwrap().contains(&json!("vmc.vm.get")) && !what.to_string().contains("vmc.vm.list")
+        actions.as_array().unwrap().contains(&json!("vmc.vm.get")) && !actions.to_string().contains("vmc.vm.list")
     );
-    let trial = json!({"changes": [
+    let dry_run = json!({"changes": [
         {"change": "put_group", "name": "ops", "members": ["user/bob"]},
         {"change": "create_deny", "on": "root", "actions": ["vmc.vm.console"]},
     ]});
     let before = server.store.dump();
-    let simulation = done(&server, &root, "POST", "/v1/simulate", trial).await.json();
+    let simulation = send_ok(&server, &root, "POST", "/v1/simulate", dry_run).await.json();
     assert_eq!(server.store.dump(), before, "a dry run writes nothing");
     let differences = simulation["differences"].as_array().unwrap();
     let has = |subject: &str, action: &str, on: &str, allowed: bool| {
-        let one = json!({"subject": subject, "action": action, "on": on, "allowed": allowed});
-        differences.contains(&one)
+        let difference = json!({"subject": subject, "action": action, "on": on, "allowed": allowed});
+        differences.contains(&difference)
     };
     assert!(
         has("user/bob", "vmc.vm.start", "project/alpha", true),
@@ -456,29 +456,29 @@ async fn searches_and_dry_runs_answer_what_checks_say_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn a_database_s_certificate_frees_nobody_of_a_condition() {
+async fn database_certificate_requires_unconditional_permissions() {
     let (server, root) = bootstrapped().await;
-    let anna = server.user(&root, "anna").await;
+    let anna = server.create_user(&root, "anna").await;
     let (key, csr) = hearth_service::pki::signing_request("any").unwrap();
-    let new = json!({"database": "shop", "project": "default", "generation": 255, "days": 30, "csr": csr});
-    let ask = async |token: &str| server.post("/v1/certificates/database", Some(token), &new).await;
-    let holds_now = json!({"not_after_s": 9_000_000_000_u64});
+    let request = json!({"database": "shop", "project": "default", "generation": 255, "days": 30, "csr": csr});
+    let request_certificate = async |token: &str| server.post("/v1/certificates/database", Some(token), &request).await;
+    let true_condition = json!({"not_after_s": 9_000_000_000_u64});
 
     let binding =
-        json!({"subject": "user/anna", "role": "admin", "on": "project/default", "condition": holds_now});
-    done(&server, &root, "POST", "/v1/bindings", binding).await;
-    assert!(ask(&anna).await.text.contains("do not hold `db.key.read`"));
+        json!({"subject": "user/anna", "role": "admin", "on": "project/default", "condition": true_condition});
+    send_ok(&server, &root, "POST", "/v1/bindings", binding).await;
+    assert!(request_certificate(&anna).await.text.contains("do not hold `db.key.read`"));
     server.bind(&root, "user/anna", "admin", "project/default").await;
-    assert_eq!(ask(&anna).await.status, 200);
+    assert_eq!(request_certificate(&anna).await.status, 200);
     assert_eq!(
-        ask(&server.tokens("anna").await.str("/access_token"))
+        request_certificate(&server.session_tokens("anna").await.str("/access_token"))
             .await
             .status,
         401
     );
 
     // The certificate expires with the API key that requested it, and cannot be used as a server certificate.
-    let api_key = done(
+    let api_key = send_ok(
         &server,
         &anna,
         "POST",
@@ -486,20 +486,20 @@ async fn a_database_s_certificate_frees_nobody_of_a_condition() {
         json!({"name": "ci", "days": 1}),
     )
     .await;
-    let issued = ask(&api_key.str("/secret")).await;
-    let folder = tempfile::tempdir().unwrap();
+    let issued = request_certificate(&api_key.str("/secret")).await;
+    let dir = tempfile::tempdir().unwrap();
     let [ca, cert, key] = [
         ("ca", issued.str("/ca")),
         ("cert", issued.str("/certificate")),
         ("key", key),
     ]
     .map(|(name, text)| {
-        std::fs::write(folder.path().join(name), text).unwrap();
-        folder.path().join(name)
+        std::fs::write(dir.path().join(name), text).unwrap();
+        dir.path().join(name)
     });
     let identity =
         hearth_service::tls::Identity::load(&hearth_service::config::TlsConfig { ca, cert, key }).unwrap();
-    assert!(identity.own().path.ends_with("/shop/ff"));
+    assert!(identity.local_identity().path.ends_with("/shop/ff"));
     // Its only name is that of its grant, which matches no server.
     let names = identity.names();
     assert!(
@@ -510,7 +510,7 @@ async fn a_database_s_certificate_frees_nobody_of_a_condition() {
     let (from, until) = identity.validity();
     assert_eq!(until.duration_since(from).unwrap().as_secs() / 3600, 24);
 
-    let rail = json!({"on": "organisation/default", "actions": ["db.key.write"], "unless": holds_now});
-    done(&server, &root, "POST", "/v1/denies", rail).await;
-    assert!(ask(&anna).await.text.contains("do not hold `db.key.write`"));
+    let deny_policy = json!({"on": "organisation/default", "actions": ["db.key.write"], "unless": true_condition});
+    send_ok(&server, &root, "POST", "/v1/denies", deny_policy).await;
+    assert!(request_certificate(&anna).await.text.contains("do not hold `db.key.write`"));
 }

@@ -7,9 +7,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_client::{AuthnError, Authorizer, AuthorizerConfig, Snapshot};
 use serde_json::{Value, json};
 
-use crate::common::browser::{Browser, field, form, onward, parameter};
-use crate::common::program::Program;
-use crate::common::{As, DOMAIN, PASSWORD, Server, URL as OLD, bootstrapped};
+use crate::common::browser::{Browser, field, form, redirect_target, parameter};
+use crate::common::program::RelyingParty;
+use crate::common::{RequestAuth, DOMAIN, PASSWORD, Server, URL as OLD, bootstrapped};
 
 const NEW: &str = "https://cloud.test:8440";
 const DAY_S: u64 = 24 * 3600;
@@ -34,30 +34,30 @@ fn verify(cluster: &Server, issuer: &str, token: &str) -> Result<String, AuthnEr
 
 const REJECTED: Result<String, AuthnError> = Err(AuthnError::Token(iam_authn::token::TokenError::Issuer));
 
-async fn started(server: Server) -> Server {
+async fn with_published_issuer(server: Server) -> Server {
     server.aegis.publish_issuer(None, now_s()).await.unwrap();
     server
 }
 
-async fn published(server: &Server, root: &str) -> Vec<String> {
+async fn published_issuers(server: &Server, root: &str) -> Vec<String> {
     let list = server.get("/v1/issuers", root).await.json();
     let urls = list["items"].as_array().unwrap().iter();
-    urls.map(|one| one["url"].as_str().unwrap().to_owned()).collect()
+    urls.map(|issuer| issuer["url"].as_str().unwrap().to_owned()).collect()
 }
 
 #[tokio::test]
 async fn credentials_survive_the_change_and_every_verifier_accepts_both_issuers() {
     let (old, root) = bootstrapped().await;
-    let old = started(old).await;
-    let before = old.tokens("root").await;
+    let old = with_published_issuer(old).await;
+    let before = old.session_tokens("root").await;
     let key = old.post("/v1/keys", Some(&root), &json!({"name": "ci"})).await;
 
     let new = old.replica(NEW).await;
-    let after = new.tokens("root").await.str("/access_token");
+    let after = new.session_tokens("root").await.str("/access_token");
     assert_eq!(issuer_of(&after), NEW);
     assert_eq!(verify(&old, OLD, &after), REJECTED, "not published yet");
 
-    let new = started(new).await;
+    let new = with_published_issuer(new).await;
     for configured in [OLD, NEW] {
         for token in [&before.str("/access_token"), &after, &key.str("/secret")] {
             assert_eq!(verify(&new, configured, token).as_deref(), Ok("root"));
@@ -68,14 +68,14 @@ async fn credentials_survive_the_change_and_every_verifier_accepts_both_issuers(
         before.str("/refresh_token")
     );
     assert_eq!(
-        issuer_of(&new.form("/oauth2/token", &refresh).await.str("/access_token")),
+        issuer_of(&new.post_form("/oauth2/token", &refresh).await.str("/access_token")),
         NEW
     );
     let log = new.get("/v1/audit?action=issuer.*", &root).await.json();
     assert_eq!(log["items"].as_array().unwrap().len(), 1, "{log}");
     assert_eq!(log["items"][0]["detail"], NEW);
 
-    let admin = As::Token(root.clone());
+    let admin = RequestAuth::Token(root.clone());
     let delete = async |url: &str| {
         let path = format!("/v1/issuers?{}", form(&[("url", url)]));
         new.send("DELETE", &path, &admin, "", String::new()).await.status
@@ -100,7 +100,7 @@ async fn credentials_survive_the_change_and_every_verifier_accepts_both_issuers(
 #[tokio::test]
 async fn an_issuer_expires_90_days_after_its_last_use() {
     let (old, root) = bootstrapped().await;
-    let token = old.tokens("root").await.str("/access_token");
+    let token = old.session_tokens("root").await.str("/access_token");
     old.aegis
         .publish_issuer(None, now_s() - 90 * DAY_S)
         .await
@@ -112,13 +112,13 @@ async fn an_issuer_expires_90_days_after_its_last_use() {
         .unwrap();
     assert!(verify(&old, NEW, &token).is_ok(), "renewed while it is in use");
 
-    let new = started(old.replica(NEW).await).await;
-    assert_eq!(published(&new, &root).await, [OLD, NEW]);
+    let new = with_published_issuer(old.replica(NEW).await).await;
+    assert_eq!(published_issuers(&new, &root).await, [OLD, NEW]);
     let revision = new.aegis.authorizer().revision();
     new.aegis.publish_issuer(None, now_s() + 3600).await.unwrap();
     assert_eq!(new.aegis.authorizer().revision(), revision, "renewed only daily");
     new.aegis.publish_issuer(None, now_s() + 2 * DAY_S).await.unwrap();
-    assert_eq!(published(&new, &root).await, [NEW]);
+    assert_eq!(published_issuers(&new, &root).await, [NEW]);
 }
 
 #[tokio::test]
@@ -126,40 +126,40 @@ async fn a_cluster_that_is_upgraded_and_renamed_at_once_keeps_its_old_issuer() {
     let (old, root) = bootstrapped().await;
     let new = old.replica(NEW).await;
     new.aegis.publish_issuer(Some(OLD), now_s()).await.unwrap();
-    assert_eq!(published(&new, &root).await, [OLD, NEW]);
+    assert_eq!(published_issuers(&new, &root).await, [OLD, NEW]);
     // Once it has expired, the configuration does not bring it back.
     for _restart in 0..2 {
         new.aegis
             .publish_issuer(Some(OLD), now_s() + 91 * DAY_S)
             .await
             .unwrap();
-        assert_eq!(published(&new, &root).await, [NEW]);
+        assert_eq!(published_issuers(&new, &root).await, [NEW]);
     }
 }
 
 #[tokio::test]
-async fn an_oidc_client_sees_the_issuer_that_it_addresses() {
+async fn oidc_client_gets_the_issuer_of_the_host_that_it_uses() {
     let (old, root) = bootstrapped().await;
-    let old = started(old).await;
-    let wiki = Program::new(&old, &root, "wiki", false).await;
+    let old = with_published_issuer(old).await;
+    let wiki = RelyingParty::new(&old, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let first = wiki.signed_in(&old, &mut browser).await;
-    let new = started(old.replica(NEW).await).await;
+    let first = wiki.sign_in(&old, &mut browser).await;
+    let new = with_published_issuer(old.replica(NEW).await).await;
 
     let mut refresh = first.str("/refresh_token");
     for (server, issuer) in [
-        (new.at("aegis.test"), OLD),
-        (new.at("AEGIS.test:443"), OLD),
-        (new.at("cloud.test:8440"), NEW),
-        (old.at("cloud.test:8440"), NEW),
-        (new.at("elsewhere.test"), NEW),
+        (new.with_host("aegis.test"), OLD),
+        (new.with_host("AEGIS.test:443"), OLD),
+        (new.with_host("cloud.test:8440"), NEW),
+        (old.with_host("cloud.test:8440"), NEW),
+        (new.with_host("elsewhere.test"), NEW),
     ] {
         let discovery = server.get("/.well-known/openid-configuration", "").await;
         assert_eq!(discovery.str("/issuer"), issuer);
         assert_eq!(discovery.str("/token_endpoint"), format!("{issuer}/oauth2/token"));
-        let back = onward(&browser.get(&server, &wiki.request(&[])).await).unwrap();
-        assert_eq!(parameter(&back, "iss").unwrap(), issuer);
-        let tokens = wiki.redeem(&server, &parameter(&back, "code").unwrap()).await;
+        let redirect = redirect_target(&browser.get(&server, &wiki.authorize_path(&[])).await).unwrap();
+        assert_eq!(parameter(&redirect, "iss").unwrap(), issuer);
+        let tokens = wiki.redeem(&server, &parameter(&redirect, "code").unwrap()).await;
         assert_eq!(issuer_of(&tokens.str("/id_token")), issuer);
         let refreshed = wiki.refresh(&server, &refresh).await;
         assert_eq!(issuer_of(&refreshed.str("/id_token")), issuer);
@@ -167,7 +167,7 @@ async fn an_oidc_client_sees_the_issuer_that_it_addresses() {
         let info = server.get("/oauth2/userinfo", &first.str("/access_token")).await;
         assert_eq!(info.str("/preferred_username"), "root");
         let device = server
-            .form("/oauth2/device_authorization", "client_id=hearth-cli")
+            .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
             .await;
         assert_eq!(device.str("/verification_uri"), format!("{issuer}/device"));
     }
@@ -182,7 +182,7 @@ async fn an_oidc_client_sees_the_issuer_that_it_addresses() {
 #[tokio::test]
 async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
     let (old, _) = bootstrapped().await;
-    let new = started(started(old).await.replica(NEW).await).await;
+    let new = with_published_issuer(with_published_issuer(old).await.replica(NEW).await).await;
     let sign_in = form(&[("then", "/account"), ("username", "root"), ("password", PASSWORD)]);
     for (host, origin, status) in [
         ("cloud.test:8440", NEW, 303),
@@ -195,10 +195,10 @@ async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
         ("10.0.0.2:8440", "http://10.0.0.2:8440", 403),
         ("10.0.0.2:8440", "https://10.0.0.3:8440", 403),
     ] {
-        let server = new.at(host);
+        let server = new.with_host(host);
         let mut browser = Browser::default();
         let page = browser
-            .ask(&server, "POST", "/sign-in", Some(origin), sign_in.clone())
+            .send(&server, "POST", "/sign-in", Some(origin), sign_in.clone())
             .await;
         assert_eq!(page.status, status, "{origin} at {host}");
         let account = browser.get(&server, "/account").await;
@@ -209,7 +209,7 @@ async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
 #[tokio::test]
 async fn a_vm_token_of_the_old_issuer_can_still_be_exchanged() {
     let (old, root) = bootstrapped().await;
-    let old = started(old).await;
+    let old = with_published_issuer(old).await;
     let vm = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
     let account = "service-account/default/robot";
     let accounts = "/v1/projects/default/service-accounts";
@@ -217,12 +217,12 @@ async fn a_vm_token_of_the_old_issuer_can_still_be_exchanged() {
     let link = json!({"subject": account, "provider": "vm", "sub": vm});
     assert_eq!(old.post("/v1/links", Some(&root), &link).await.status, 204);
     let request = json!({"vm": vm, "name": "web", "project": "default"}).to_string();
-    let plasmavmc = As::Certificate("service/plasmavmc");
+    let plasmavmc = RequestAuth::Certificate("service/plasmavmc");
     let token = old
         .send("POST", "/v1/vm-tokens", &plasmavmc, "application/json", request)
         .await;
 
-    let new = started(old.replica(NEW).await).await;
+    let new = with_published_issuer(old.replica(NEW).await).await;
     let exchange = form(&[
         ("grant_type", iam_client::wire::EXCHANGE_GRANT),
         ("subject_token_type", iam_client::wire::JWT_TOKEN_TYPE),
@@ -230,7 +230,7 @@ async fn a_vm_token_of_the_old_issuer_can_still_be_exchanged() {
         ("client_id", account),
     ]);
     assert_eq!(
-        issuer_of(&new.form("/oauth2/token", &exchange).await.str("/access_token")),
+        issuer_of(&new.post_form("/oauth2/token", &exchange).await.str("/access_token")),
         NEW
     );
 }

@@ -3,38 +3,38 @@
 use std::time::{Duration, SystemTime};
 
 use crate::common::browser::Browser;
-use crate::common::{Answer, As, DOMAIN, PASSWORD, Server, URL, bootstrapped, memory};
+use crate::common::{TestResponse, RequestAuth, DOMAIN, PASSWORD, Server, URL, bootstrapped, memory_store};
 use iam_authn::token::TokenError;
 use iam_client::{AuthnError, Authorizer, AuthorizerConfig, Snapshot};
 use iam_server::store::Commit;
 use serde_json::{Value, json};
 
-async fn make(server: &Server, token: &str, body: Value) -> Answer {
+async fn create_key(server: &Server, token: &str, body: Value) -> TestResponse {
     server.post("/v1/keys", Some(token), &body).await
 }
 
 async fn revoke(server: &Server, token: &str, id: &str) -> u16 {
-    let who = As::Token(token.to_owned());
+    let auth = RequestAuth::Token(token.to_owned());
     let path = format!("/v1/keys/{id}");
-    let answer = server.send("DELETE", &path, &who, "", String::new()).await;
-    answer.status.as_u16()
+    let response = server.send("DELETE", &path, &auth, "", String::new()).await;
+    response.status.as_u16()
 }
 
 #[tokio::test]
-async fn a_key_is_shown_once_works_like_a_token_and_is_void_when_revoked() {
+async fn key_is_shown_once_and_authenticates_until_revoked() {
     let (server, root) = bootstrapped().await;
-    let made = make(&server, &root, json!({"name": "laptop", "days": 2})).await;
+    let created = create_key(&server, &root, json!({"name": "laptop", "days": 2})).await;
     assert_eq!(
-        (made.status.as_u16(), &made.headers["cache-control"]),
+        (created.status.as_u16(), &created.headers["cache-control"]),
         (201, &"no-store".parse().unwrap())
     );
-    let secret = made.str("/secret");
-    let id = made.str("/key/id");
+    let secret = created.str("/secret");
+    let id = created.str("/key/id");
     assert!(secret.starts_with("hearth-ak."));
-    let me = server.get("/v1/whoami", &secret).await;
-    assert_eq!(me.str("/subject"), "user/root");
+    let identity = server.get("/v1/whoami", &secret).await;
+    assert_eq!(identity.str("/subject"), "user/root");
     assert_eq!(server.get("/v1/users", &secret).await.status, 200);
-    assert_eq!(make(&server, &root, json!({"name": "laptop"})).await.status, 409);
+    assert_eq!(create_key(&server, &root, json!({"name": "laptop"})).await.status, 409);
     let listed = server.get("/v1/keys", &root).await;
     assert_eq!(listed.json()["items"][0]["name"], "laptop");
     assert!(!listed.text.contains(&secret), "{}", listed.text);
@@ -43,12 +43,12 @@ async fn a_key_is_shown_once_works_like_a_token_and_is_void_when_revoked() {
     let dump = server.store.dump();
     assert!(
         dump.iter()
-            .all(|one| !String::from_utf8_lossy(&one.value).contains(random))
+            .all(|stored| !String::from_utf8_lossy(&stored.value).contains(random))
     );
-    server.project(&secret, "made").await;
-    let trail = server.get("/v1/audit?limit=2", &root).await;
-    assert_eq!(trail.json()["items"][0]["credential"], format!("key/{id}"));
-    assert!(!trail.text.contains("digest"), "{}", trail.text);
+    server.create_project(&secret, "made").await;
+    let audit_log = server.get("/v1/audit?limit=2", &root).await;
+    assert_eq!(audit_log.json()["items"][0]["credential"], format!("key/{id}"));
+    assert!(!audit_log.text.contains("digest"), "{}", audit_log.text);
     // A leaked key cannot be used to obtain a credential that outlives it.
     for (path, body) in [
         ("/v1/keys", json!({"name": "second"})),
@@ -62,8 +62,8 @@ async fn a_key_is_shown_once_works_like_a_token_and_is_void_when_revoked() {
     }
     assert_eq!(server.get("/v1/whoami/sessions", &secret).await.status, 403);
     assert_eq!(revoke(&server, &root, &id).await, 204);
-    let over = server.get("/v1/whoami", &secret).await;
-    assert_eq!(over.status, 401, "{}", over.text);
+    let after_revocation = server.get("/v1/whoami", &secret).await;
+    assert_eq!(after_revocation.status, 401, "{}", after_revocation.text);
     assert_eq!(revoke(&server, &root, &id).await, 404);
     for (body, status) in [
         (json!({"name": "a", "days": 0}), 400),
@@ -77,36 +77,36 @@ async fn a_key_is_shown_once_works_like_a_token_and_is_void_when_revoked() {
             404,
         ),
     ] {
-        assert_eq!(make(&server, &root, body.clone()).await.status, status, "{body}");
+        assert_eq!(create_key(&server, &root, body.clone()).await.status, status, "{body}");
     }
 }
 
 #[tokio::test]
-async fn keys_are_narrowed_few_and_end_with_their_holders_sign_ins() {
+async fn keys_are_restrictable_limited_in_number_and_revoked_by_a_password_change() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
+    let ada = server.create_user(&root, "ada").await;
     server.bind(&root, "user/ada", "admin", "project/default").await;
     let limit = json!({"role": "viewer", "on": "project/default"});
-    let less = make(&server, &ada, json!({"name": "less", "limit": limit})).await;
-    let less = less.str("/secret");
-    let project = "/v1/projects/default/service-accounts";
-    assert_eq!(server.get(project, &less).await.status, 200);
+    let restricted = create_key(&server, &ada, json!({"name": "less", "limit": limit})).await;
+    let restricted = restricted.str("/secret");
+    let accounts_path = "/v1/projects/default/service-accounts";
+    assert_eq!(server.get(accounts_path, &restricted).await.status, 200);
     assert_eq!(
         server
-            .post(project, Some(&less), &json!({"name": "x"}))
+            .post(accounts_path, Some(&restricted), &json!({"name": "x"}))
             .await
             .status,
         403
     );
     for n in 1..10 {
         assert_eq!(
-            make(&server, &ada, json!({"name": format!("key-{n}")}))
+            create_key(&server, &ada, json!({"name": format!("key-{n}")}))
                 .await
                 .status,
             201
         );
     }
-    assert_eq!(make(&server, &ada, json!({"name": "more"})).await.status, 429);
+    assert_eq!(create_key(&server, &ada, json!({"name": "more"})).await.status, 429);
     let change = json!({"old_password": PASSWORD, "new_password": "another fine phrase"});
     assert_eq!(
         server
@@ -115,83 +115,83 @@ async fn keys_are_narrowed_few_and_end_with_their_holders_sign_ins() {
             .status,
         204
     );
-    assert_eq!(server.get(project, &less).await.status, 401);
+    assert_eq!(server.get(accounts_path, &restricted).await.status, 401);
     let listed = server.get("/v1/keys?subject=user/ada", &root).await.json();
     assert_eq!(listed["items"], json!([]), "revoked keys must not be listed");
 }
 
 #[tokio::test]
-async fn a_service_accounts_keys_are_made_by_whom_its_secrets_are() {
+async fn service_account_keys_need_the_same_permissions_as_secrets() {
     let (server, root) = bootstrapped().await;
-    server.project(&root, "alpha").await;
+    server.create_project(&root, "alpha").await;
     let accounts = "/v1/projects/alpha/service-accounts";
     server
         .post(accounts, Some(&root), &json!({"name": "robot"}))
         .await;
     let robot = "service-account/alpha/robot";
-    let anna = server.user(&root, "anna").await;
-    let sten = server.user(&root, "sten").await;
+    let anna = server.create_user(&root, "anna").await;
+    let sten = server.create_user(&root, "sten").await;
     server.bind(&root, "user/anna", "admin", "project/alpha").await;
-    let of_robot = |name: &str| json!({"name": name, "subject": robot});
-    let made = make(&server, &anna, of_robot("ci")).await;
-    let secret = made.str("/secret");
-    let id = made.str("/key/id");
+    let robot_key = |name: &str| json!({"name": name, "subject": robot});
+    let created = create_key(&server, &anna, robot_key("ci")).await;
+    let secret = created.str("/secret");
+    let id = created.str("/key/id");
     assert_eq!(server.get("/v1/whoami", &secret).await.str("/subject"), robot);
     // A user without access cannot even tell whether the account or the key exists.
-    let real = make(&server, &sten, of_robot("x")).await;
-    let none = make(
+    let hidden = create_key(&server, &sten, robot_key("x")).await;
+    let missing = create_key(
         &server,
         &sten,
         json!({"name": "x", "subject": "service-account/alpha/nobody"}),
     )
     .await;
     assert_eq!(
-        (real.status.as_u16(), real.text.replace("robot", "nobody")),
-        (404, none.text)
+        (hidden.status.as_u16(), hidden.text.replace("robot", "nobody")),
+        (404, missing.text)
     );
     assert_eq!(revoke(&server, &sten, &id).await, 404);
     assert_eq!(
-        make(&server, &root, json!({"name": "x", "subject": "user/anna"}))
+        create_key(&server, &root, json!({"name": "x", "subject": "user/anna"}))
             .await
             .status,
         403
     );
     // Anna cannot create a key once the account has more permissions than she does.
     let binding = server.bind(&root, robot, "viewer", "root").await;
-    assert_eq!(make(&server, &anna, of_robot("more")).await.status, 403);
-    let who = As::Token(root.clone());
+    assert_eq!(create_key(&server, &anna, robot_key("more")).await.status, 403);
+    let auth = RequestAuth::Token(root.clone());
     let path = format!("/v1/bindings/{binding}");
-    server.send("DELETE", &path, &who, "", String::new()).await;
+    server.send("DELETE", &path, &auth, "", String::new()).await;
     assert_eq!(revoke(&server, &anna, &id).await, 204);
-    let made = make(&server, &anna, of_robot("ci")).await.str("/secret");
+    let created = create_key(&server, &anna, robot_key("ci")).await.str("/secret");
     // As a project admin, the account can use its key to create secrets for other accounts, but not for
     // itself: those would outlive a leaked key.
     server.bind(&anna, robot, "admin", "project/alpha").await;
     let other = json!({"name": "other"});
-    assert_eq!(server.post(accounts, Some(&made), &other).await.status, 201);
+    assert_eq!(server.post(accounts, Some(&created), &other).await.status, 201);
     for (name, status) in [("other", 201), ("robot", 403)] {
         let path = format!("{accounts}/{name}/secrets");
-        let secret = server.post(&path, Some(&made), &json!({})).await;
+        let secret = server.post(&path, Some(&created), &json!({})).await;
         assert_eq!(secret.status, status, "{name}: {}", secret.text);
     }
     let path = format!("{accounts}/robot");
     assert_eq!(
-        server.send("DELETE", &path, &who, "", String::new()).await.status,
+        server.send("DELETE", &path, &auth, "", String::new()).await.status,
         204
     );
-    assert_eq!(server.get("/v1/whoami", &made).await.status, 401);
-    let left = server.store.dump();
-    assert!(left.iter().all(|one| !one.key.contains("/api-keys/")));
+    assert_eq!(server.get("/v1/whoami", &created).await.status, 401);
+    let remaining = server.store.dump();
+    assert!(remaining.iter().all(|stored| !stored.key.contains("/api-keys/")));
 }
 
 /// Moves the timestamp at the given JSON pointer far into the past, in every record under a key prefix.
-async fn long_ago(server: &Server, records: &str, time: &str) {
-    let store = memory(server);
-    for one in store.list(records).await.unwrap() {
-        let mut record: Value = one.read().unwrap();
-        *record.pointer_mut(time).unwrap() = json!(1);
+async fn backdate(server: &Server, prefix: &str, pointer: &str) {
+    let store = memory_store(server);
+    for stored in store.list(prefix).await.unwrap() {
+        let mut record: Value = stored.read().unwrap();
+        *record.pointer_mut(pointer).unwrap() = json!(1);
         store
-            .commit(Commit::default().put(&one.key, &record))
+            .commit(Commit::default().put(&stored.key, &record))
             .await
             .unwrap();
     }
@@ -199,21 +199,21 @@ async fn long_ago(server: &Server, records: &str, time: &str) {
 
 /// A server that receives a ten-minute access token must not be able to turn it into a key that lasts a year.
 #[tokio::test]
-async fn an_ordinary_token_makes_no_credential_that_outlives_it() {
+async fn ordinary_token_cannot_create_longer_lived_credentials() {
     let (server, root) = bootstrapped().await;
     let accounts = "/v1/projects/default/service-accounts";
     server
         .post(accounts, Some(&root), &json!({"name": "robot"}))
         .await;
-    server.user(&root, "ada").await;
-    let tokens = server.tokens("root").await;
+    server.create_user(&root, "ada").await;
+    let tokens = server.session_tokens("root").await;
     let ordinary = tokens.str("/access_token");
     let refresh = tokens.str("/refresh_token");
     let before = server.store.dump();
-    let of_robot = json!({"name": "ci", "subject": "service-account/default/robot"});
+    let robot_key = json!({"name": "ci", "subject": "service-account/default/robot"});
     for (method, path, body) in [
         ("POST", "/v1/keys".to_owned(), json!({"name": "mine"})),
-        ("POST", "/v1/keys".to_owned(), of_robot),
+        ("POST", "/v1/keys".to_owned(), robot_key),
         ("POST", format!("{accounts}/robot/secrets"), json!({})),
         (
             "PUT",
@@ -227,34 +227,34 @@ async fn an_ordinary_token_makes_no_credential_that_outlives_it() {
         ),
         ("DELETE", "/v1/users/ada/factor".to_owned(), json!({})),
     ] {
-        let who = As::Token(ordinary.clone());
+        let auth = RequestAuth::Token(ordinary.clone());
         let refused = server
-            .send(method, &path, &who, "application/json", body.to_string())
+            .send(method, &path, &auth, "application/json", body.to_string())
             .await;
         assert_eq!(refused.status, 401, "{method} {path}: {}", refused.text);
         assert!(refused.text.contains("hearth-credentials"), "{}", refused.text);
     }
     assert_eq!(server.store.dump(), before);
     // Other servers reject the token that can create credentials, so clients never send it to them.
-    let special = server.token_for_credentials(&refresh).await;
+    let credentials_tokens = server.token_for_credentials(&refresh).await;
     let snapshot = Snapshot::clone(&server.aegis.authorizer().snapshot());
-    let other = Authorizer::from_snapshot(AuthorizerConfig::new(URL, DOMAIN), snapshot, Duration::ZERO);
-    let take = |token: &str| other.authenticate(token, SystemTime::now()).map(|_| ());
-    assert_eq!(take(&ordinary), Ok(()));
+    let other_service = Authorizer::from_snapshot(AuthorizerConfig::new(URL, DOMAIN), snapshot, Duration::ZERO);
+    let authenticate = |token: &str| other_service.authenticate(token, SystemTime::now()).map(|_| ());
+    assert_eq!(authenticate(&ordinary), Ok(()));
     assert_eq!(
-        take(&special.str("/access_token")),
+        authenticate(&credentials_tokens.str("/access_token")),
         Err(AuthnError::Token(TokenError::Audience))
     );
     // A session with an old sign-in gets no such token, but can still be refreshed.
-    long_ago(&server, "/aegis/v1/secret/sessions/", "/auth_at").await;
-    let refresh = special.str("/refresh_token");
+    backdate(&server, "/aegis/v1/secret/sessions/", "/auth_at").await;
+    let refresh = credentials_tokens.str("/refresh_token");
     let refused = server.token_for_credentials(&refresh).await;
     assert_eq!(refused.str("/error"), "insufficient_user_authentication");
     let form = format!("grant_type=refresh_token&refresh_token={refresh}");
-    assert_eq!(server.form("/oauth2/token", &form).await.status, 200);
+    assert_eq!(server.post_form("/oauth2/token", &form).await.status, 200);
     assert_eq!(
         server
-            .form("/oauth2/token", &format!("{form}&audience=else"))
+            .post_form("/oauth2/token", &format!("{form}&audience=else"))
             .await
             .str("/error"),
         "invalid_target"
@@ -267,12 +267,12 @@ async fn a_device_can_ask_for_a_fresh_sign_in() {
     let mut browser = Browser::default();
     let page = browser.get(&server, "/account").await;
     browser.sign_in(&server, &page, "root").await;
-    long_ago(&server, "/aegis/v1/secret/browsers/", "/proof/at_s").await;
-    let begin = "client_id=hearth-cli&max_age=300";
-    let begun = server.form("/oauth2/device_authorization", begin).await;
-    let code = begun.str("/user_code");
-    let page = browser.decide(&server, &code, "approve").await;
+    backdate(&server, "/aegis/v1/secret/browsers/", "/proof/at_s").await;
+    let request_form = "client_id=hearth-cli&max_age=300";
+    let authorization = server.post_form("/oauth2/device_authorization", request_form).await;
+    let code = authorization.str("/user_code");
+    let page = browser.submit_device_decision(&server, &code, "approve").await;
     assert_eq!(page.status, 401, "{}", page.text);
     browser.sign_in(&server, &page, "root").await;
-    assert_eq!(browser.decide(&server, &code, "approve").await.status, 200);
+    assert_eq!(browser.submit_device_decision(&server, &code, "approve").await.status, 200);
 }

@@ -11,21 +11,21 @@ use iam_server::store::Commit;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-use crate::common::browser::{Browser, field, form, onward, parameter};
-use crate::common::program::{CALLBACK, Program, VERIFIER, call, claims, create_person, jwt_part};
-use crate::common::{Answer, Server, URL, bootstrapped, memory};
+use crate::common::browser::{Browser, field, form, redirect_target, parameter};
+use crate::common::program::{CALLBACK, RelyingParty, VERIFIER, call, claims, create_user_with_profile, jwt_part};
+use crate::common::{TestResponse, Server, URL, bootstrapped, memory_store};
 
 const NO_PKCE: [(&str, Option<&str>); 2] = [("code_challenge", None), ("code_challenge_method", None)];
 
-async fn error_of(server: &Server, browser: &mut Browser, request: &str) -> Option<String> {
-    let answer = browser.get(server, request).await;
+async fn authorization_error(server: &Server, browser: &mut Browser, request: &str) -> Option<String> {
+    let response = browser.get(server, request).await;
     parameter(
-        &onward(&answer).unwrap_or_else(|| panic!("{}", answer.text)),
+        &redirect_target(&response).unwrap_or_else(|| panic!("{}", response.text)),
         "error",
     )
 }
 
-async fn raw(
+async fn send_with_headers(
     server: &Server,
     method: &str,
     path: &str,
@@ -49,9 +49,9 @@ async fn raw(
 }
 
 /// Returns whether a key of the published JWKS verifies the ID token.
-async fn verifies(server: &Server, token: &str) -> bool {
-    let set = server.get("/jwks.json", "").await.json();
-    let keys: Vec<_> = set["keys"]
+async fn is_valid_id_token(server: &Server, token: &str) -> bool {
+    let jwks = server.get("/jwks.json", "").await.json();
+    let keys: Vec<_> = jwks["keys"]
         .as_array()
         .unwrap()
         .iter()
@@ -64,24 +64,24 @@ async fn verifies(server: &Server, token: &str) -> bool {
     iam_authn::federation::verify(token, &keys, expect, 0).is_ok()
 }
 
-fn version(server: &Server) -> Value {
+fn client_record_version(server: &Server) -> Value {
     let stored = server
         .store
         .dump()
         .into_iter()
-        .find(|one| one.key.ends_with("/clients/wiki"));
+        .find(|record| record.key.ends_with("/clients/wiki"));
     stored.unwrap().read::<Value>().unwrap()["v"].clone()
 }
 
 #[tokio::test]
 async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let first = wiki.signed_in(&server, &mut browser).await.str("/id_token");
+    let first = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     assert_eq!(jwt_part(&first, 0)["alg"], "RS256");
-    assert!(verifies(&server, &first).await);
-    assert_eq!(version(&server), 2);
+    assert!(is_valid_id_token(&server, &first).await);
+    assert_eq!(client_record_version(&server), 2);
 
     // The RSA key rotates with the signing key: it is published before it is used, and withdrawn with that
     // key.
@@ -93,27 +93,27 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
         server.get("/jwks.json", "").await.text.matches("\"RSA\"").count()
     };
     assert_eq!(rotate(&root, false).await, 2);
-    assert!(verifies(&server, &first).await);
+    assert!(is_valid_id_token(&server, &first).await);
     assert_eq!(rotate(&root, true).await, 1);
-    assert!(!verifies(&server, &first).await);
+    assert!(!is_valid_id_token(&server, &first).await);
     assert!(
-        verifies(
+        is_valid_id_token(
             &server,
-            &wiki.signed_in(&server, &mut browser).await.str("/id_token")
+            &wiki.sign_in(&server, &mut browser).await.str("/id_token")
         )
         .await
     );
 
     // Without its options record, the client looks like one that an older release created.
-    let older = Commit {
+    let delete_options = Commit {
         delete_prefixes: vec!["/aegis/v1/secret/client-options/".to_owned()],
         ..Commit::default()
     };
-    memory(&server).commit(older).await.unwrap();
-    let token = wiki.signed_in(&server, &mut browser).await.str("/id_token");
+    memory_store(&server).commit(delete_options).await.unwrap();
+    let token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     assert_eq!(jwt_part(&token, 0)["alg"], "ES256");
     assert_eq!(
-        error_of(&server, &mut browser, &wiki.request(&NO_PKCE))
+        authorization_error(&server, &mut browser, &wiki.authorize_path(&NO_PKCE))
             .await
             .unwrap(),
         "invalid_request"
@@ -123,9 +123,9 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
 #[tokio::test]
 async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let code = wiki.code(&server, &mut browser, &NO_PKCE).await;
+    let code = wiki.authorization_code(&server, &mut browser, &NO_PKCE).await;
     // The client sent a PKCE challenge, which an attacker stripped from the request.
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     let fields = [
@@ -135,18 +135,18 @@ async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
     ];
     assert_eq!(wiki.token(&server, &fields).await.status, 200);
 
-    let plain = wiki.request(&[
+    let plain = wiki.authorize_path(&[
         ("code_challenge", Some(VERIFIER)),
         ("code_challenge_method", None),
     ]);
     assert_eq!(
-        error_of(&server, &mut browser, &plain).await.unwrap(),
+        authorization_error(&server, &mut browser, &plain).await.unwrap(),
         "invalid_request"
     );
     wiki.configure(&server, &root, json!({"require_pkce": true}))
         .await;
     assert_eq!(
-        error_of(&server, &mut browser, &wiki.request(&NO_PKCE))
+        authorization_error(&server, &mut browser, &wiki.authorize_path(&NO_PKCE))
             .await
             .unwrap(),
         "invalid_request"
@@ -156,7 +156,7 @@ async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
 #[tokio::test]
 async fn scopes_release_the_profile_and_the_email_address() {
     let (server, root) = bootstrapped().await;
-    create_person(
+    create_user_with_profile(
         &server,
         &root,
         "Jane.Doe@example.org",
@@ -164,16 +164,16 @@ async fn scopes_release_the_profile_and_the_email_address() {
         "jane@example.org",
     )
     .await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     wiki.configure(&server, &root, json!({"first_party": true})).await;
     let mut browser = Browser::default();
     let page = browser
-        .get(&server, &wiki.request(&[("login_hint", Some("jane\"<"))]))
+        .get(&server, &wiki.authorize_path(&[("login_hint", Some("jane\"<"))]))
         .await;
     assert_eq!(field(&page.text, "username").unwrap(), "jane\"<");
     let signed_in = browser.sign_in(&server, &page, "Jane.Doe@example.org").await;
     assert!(
-        onward(&signed_in).is_some(),
+        redirect_target(&signed_in).is_some(),
         "a first party needs no consent: {}",
         signed_in.text
     );
@@ -195,10 +195,10 @@ async fn scopes_release_the_profile_and_the_email_address() {
             .to_vec();
         changes.push(("scope", Some(scope)));
         let tokens = wiki
-            .redeem(&server, &wiki.code(&server, &mut browser, &changes).await)
+            .redeem(&server, &wiki.authorization_code(&server, &mut browser, &changes).await)
             .await;
         let in_form = form(&[("access_token", &tokens.str("/access_token"))]);
-        let mut info = server.form("/oauth2/userinfo", &in_form).await.json();
+        let mut info = server.post_form("/oauth2/userinfo", &in_form).await.json();
         let id_token = tokens.json()["id_token"].as_str().map(claims);
         assert_eq!(id_token.is_some(), scope.contains("openid"));
         for id_token in id_token.iter() {
@@ -214,12 +214,12 @@ async fn scopes_release_the_profile_and_the_email_address() {
 #[tokio::test]
 async fn basic_credentials_are_form_decoded() {
     let (server, root) = bootstrapped().await;
-    let secret = Program::new(&server, &root, "my-wiki", false)
+    let secret = RelyingParty::new(&server, &root, "my-wiki", false)
         .await
         .secret
         .unwrap();
     let encoded = secret.replace('-', "%2D").replace('.', "%2E").replace('_', "%5F");
-    for (pair, more, status) in [
+    for (pair, extra_params, status) in [
         (format!("my%2Dwiki:{encoded}"), String::new(), 200),
         (
             format!("my-wiki:{secret}"),
@@ -241,17 +241,17 @@ async fn basic_credentials_are_form_decoded() {
         let basic = format!("Basic {}", STANDARD.encode(&pair));
         let headers = [("authorization", basic.as_str())];
         assert_eq!(
-            raw(
+            send_with_headers(
                 &server,
                 "POST",
                 "/oauth2/introspect",
                 &headers,
-                format!("token=x{more}")
+                format!("token=x{extra_params}")
             )
             .await
             .0,
             status,
-            "{pair}{more}"
+            "{pair}{extra_params}"
         );
     }
 }
@@ -263,7 +263,7 @@ async fn only_registered_origins_read_responses() {
         let mut allowed = Vec::new();
         for method in ["OPTIONS", "POST"] {
             let headers = [("origin", origin), ("access-control-request-method", "POST")];
-            let (_, headers) = raw(&server, method, path, &headers, String::new()).await;
+            let (_, headers) = send_with_headers(&server, method, path, &headers, String::new()).await;
             assert!(!headers.contains_key("access-control-allow-credentials"));
             allowed.push(
                 headers
@@ -276,7 +276,7 @@ async fn only_registered_origins_read_responses() {
     };
     let wiki = "https://wiki.example";
     assert_eq!(allows("/oauth2/token", wiki).await, None);
-    let client = Program::new(&server, &root, "wiki", true).await;
+    let client = RelyingParty::new(&server, &root, "wiki", true).await;
     client
         .configure(
             &server,
@@ -317,13 +317,13 @@ async fn only_registered_origins_read_responses() {
 #[tokio::test]
 async fn form_post_carries_the_response_as_text() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
     let state = "\"><script>alert(1)</script>";
-    let request = |more| wiki.request(&[("response_mode", Some("form_post")), ("state", Some(state)), more]);
+    let request = |extra_param| wiki.authorize_path(&[("response_mode", Some("form_post")), ("state", Some(state)), extra_param]);
     let page = browser.get(&server, &request(("prompt", Some("none")))).await;
     assert_eq!(field(&page.text, "error").unwrap(), "login_required");
-    wiki.signed_in(&server, &mut browser).await;
+    wiki.sign_in(&server, &mut browser).await;
     let page = browser.get(&server, &request(("prompt", None))).await;
     assert!(
         page.text.contains(&format!("action=\"{CALLBACK}\"")),
@@ -340,31 +340,31 @@ async fn form_post_carries_the_response_as_text() {
             .status,
         200
     );
-    let elsewhere = browser
+    let unregistered_uri = browser
         .get(&server, &request(("redirect_uri", Some("https://evil.example/"))))
         .await;
-    assert!(elsewhere.status == 400 && !elsewhere.text.contains("<form"));
+    assert!(unregistered_uri.status == 400 && !unregistered_uri.text.contains("<form"));
 }
 
 /// Starts a device request, and lets the browser's user approve it. Returns the device code and the last page.
 pub(crate) async fn approve_device(
     server: &Server,
-    client: &Program,
+    client: &RelyingParty,
     browser: &mut Browser,
-) -> (String, Answer) {
-    let begun = client
+) -> (String, TestResponse) {
+    let authorization = client
         .post(
             server,
             "/oauth2/device_authorization",
             &[("scope", "openid groups")],
         )
         .await;
-    let code = begun.str("/user_code");
+    let code = authorization.str("/user_code");
     // Even a form that submits `approve` leads to the review page, which names the client.
-    let review = browser.decide(server, &code, "approve").await;
-    let named = format!("<strong>{}</strong> at <code>0.0.0.0</code>", client.name);
+    let review = browser.submit_device_decision(server, &code, "approve").await;
+    let client_label = format!("<strong>{}</strong> at <code>0.0.0.0</code>", client.name);
     assert!(
-        review.text.contains(&named) && review.text.contains("group memberships"),
+        review.text.contains(&client_label) && review.text.contains("group memberships"),
         "{}",
         review.text
     );
@@ -375,12 +375,12 @@ pub(crate) async fn approve_device(
         ("decision", "approve"),
     ];
     (
-        begun.str("/device_code"),
+        authorization.str("/device_code"),
         browser.submit(server, "/device", &fields).await,
     )
 }
 
-async fn poll(server: &Server, client: &Program, code: &str) -> Answer {
+async fn poll(server: &Server, client: &RelyingParty, code: &str) -> TestResponse {
     client
         .token(server, &[("grant_type", DEVICE_GRANT), ("device_code", code)])
         .await
@@ -389,11 +389,11 @@ async fn poll(server: &Server, client: &Program, code: &str) -> Answer {
 #[tokio::test]
 async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let other = Program::new(&server, &root, "other", true).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let other = RelyingParty::new(&server, &root, "other", true).await;
     let (code, page) = approve_device(&server, &wiki, &mut Browser::default()).await;
     assert!(page.text.contains("Device approved"), "{}", page.text);
-    let without_secret = |name| Program { name, secret: None };
+    let without_secret = |name| RelyingParty { name, secret: None };
     for (client, error) in [
         (&other, "expired_token"),
         (&without_secret("hearth-cli"), "expired_token"),
@@ -407,7 +407,7 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
         );
     }
     let tokens = poll(&server, &wiki, &code).await;
-    assert!(verifies(&server, &tokens.str("/id_token")).await);
+    assert!(is_valid_id_token(&server, &tokens.str("/id_token")).await);
     assert_eq!(
         server
             .get("/v1/whoami", &tokens.str("/access_token"))
@@ -425,10 +425,10 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
 }
 
 #[tokio::test]
-async fn allowed_groups_hold_for_every_grant() {
+async fn allowed_groups_apply_to_every_grant() {
     let (server, root) = bootstrapped().await;
     let members = async |members: Value| {
-        let set = call(
+        let response = call(
             &server,
             &root,
             "PUT",
@@ -436,7 +436,7 @@ async fn allowed_groups_hold_for_every_grant() {
             json!({"members": members}),
         )
         .await;
-        assert!(set.status.is_success(), "{}", set.text);
+        assert!(response.status.is_success(), "{}", response.text);
     };
     members(json!(["user/root"])).await;
     call(
@@ -447,17 +447,17 @@ async fn allowed_groups_hold_for_every_grant() {
         json!({"members": ["group/ops"]}),
     )
     .await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     wiki.configure(&server, &root, json!({"allowed_groups": ["staff"]}))
         .await;
     let mut browser = Browser::default();
-    let tokens = wiki.signed_in(&server, &mut browser).await;
-    let code = wiki.code(&server, &mut browser, &[]).await;
+    let tokens = wiki.sign_in(&server, &mut browser).await;
+    let code = wiki.authorization_code(&server, &mut browser, &[]).await;
     let (device_code, _) = approve_device(&server, &wiki, &mut browser).await;
 
     members(json!([])).await;
     assert_eq!(
-        error_of(&server, &mut browser, &wiki.request(&[])).await.unwrap(),
+        authorization_error(&server, &mut browser, &wiki.authorize_path(&[])).await.unwrap(),
         "access_denied"
     );
     assert_eq!(
@@ -496,19 +496,19 @@ async fn allowed_groups_hold_for_every_grant() {
     )
     .await;
     assert_eq!(
-        error_of(&server, &mut browser, &wiki.request(&[])).await.unwrap(),
+        authorization_error(&server, &mut browser, &wiki.authorize_path(&[])).await.unwrap(),
         "access_denied"
     );
     wiki.configure(&server, &root, json!({"allowed_groups": []}))
         .await;
-    assert_eq!(error_of(&server, &mut browser, &wiki.request(&[])).await, None);
+    assert_eq!(authorization_error(&server, &mut browser, &wiki.authorize_path(&[])).await, None);
 }
 
 #[tokio::test]
-async fn a_client_is_changed_whole_or_not_at_all() {
+async fn client_updates_are_validated_and_atomic() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    Program::new(&server, &root, "app", true).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    RelyingParty::new(&server, &root, "app", true).await;
     let update = async |name: &str, body: Value| {
         call(&server, &root, "PATCH", &format!("/v1/clients/{name}"), body).await
     };
@@ -555,8 +555,8 @@ async fn a_client_is_changed_whole_or_not_at_all() {
     .await;
     assert_eq!(updated.json()["redirect_uris"], uris);
     let mut browser = Browser::default();
-    assert_eq!(browser.get(&server, &wiki.request(&[])).await.status, 400);
-    wiki.code(
+    assert_eq!(browser.get(&server, &wiki.authorize_path(&[])).await.status, 400);
+    wiki.authorization_code(
         &server,
         &mut browser,
         &[("redirect_uri", Some("oc://android.owncloud.com"))],
@@ -571,7 +571,7 @@ async fn a_client_is_changed_whole_or_not_at_all() {
         )
         .await
         .json();
-    crate::common::assert_released_clients_read("ClientSettings", &rotated["client"]["settings"]);
+    crate::common::assert_readable_by_released_clients("ClientSettings", &rotated["client"]["settings"]);
     assert_eq!(
         [
             &rotated["client"]["has_old_secret"],

@@ -1,28 +1,28 @@
 //! OpenID Connect sign-in for OAuth clients: the authorization code flow, and the attacks on it.
 
 use crate::common;
-use crate::common::browser::{Browser, encode, field, form, onward, parameter};
-use crate::common::program::{AFTER, CALLBACK, CHALLENGE, Program, VERIFIER, claims, edit_records};
-use crate::common::{Answer, As, Server, URL, bootstrapped};
+use crate::common::browser::{Browser, encode, field, form, redirect_target, parameter};
+use crate::common::program::{POST_LOGOUT_URI, CALLBACK, CHALLENGE, RelyingParty, VERIFIER, claims, edit_records};
+use crate::common::{TestResponse, RequestAuth, Server, URL, bootstrapped};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-async fn user_info(server: &Server, token: &str) -> Answer {
+async fn user_info(server: &Server, token: &str) -> TestResponse {
     server.get("/oauth2/userinfo", token).await
 }
 
 #[tokio::test]
-async fn a_program_learns_who_signed_in_and_nothing_else_opens_for_it() {
+async fn client_learns_the_users_identity_but_gets_no_api_access() {
     let (server, root) = bootstrapped().await;
     let group = json!({"members": ["user/root"]}).to_string();
-    let who = As::Token(root.clone());
+    let auth = RequestAuth::Token(root.clone());
     server
-        .send("PUT", "/v1/groups/ops", &who, "application/json", group)
+        .send("PUT", "/v1/groups/ops", &auth, "application/json", group)
         .await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
 
-    let page = browser.get(&server, &wiki.request(&[])).await;
+    let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     assert!(page.text.contains("<strong>wiki</strong>"), "{}", page.text);
     let page = browser.sign_in(&server, &page, "root").await;
     assert!(page.text.contains("your group memberships"), "{}", page.text);
@@ -31,12 +31,12 @@ async fn a_program_learns_who_signed_in_and_nothing_else_opens_for_it() {
         "{}",
         page.text
     );
-    let back = onward(&browser.consent(&server, &page, "agree").await).unwrap();
-    assert!(back.starts_with("https://wiki.example/cb?code="), "{back}");
-    assert_eq!(parameter(&back, "state").unwrap(), "a&b");
-    assert_eq!(parameter(&back, "iss").unwrap(), URL);
+    let redirect = redirect_target(&browser.consent(&server, &page, "agree").await).unwrap();
+    assert!(redirect.starts_with("https://wiki.example/cb?code="), "{redirect}");
+    assert_eq!(parameter(&redirect, "state").unwrap(), "a&b");
+    assert_eq!(parameter(&redirect, "iss").unwrap(), URL);
 
-    let tokens = wiki.redeem(&server, &parameter(&back, "code").unwrap()).await;
+    let tokens = wiki.redeem(&server, &parameter(&redirect, "code").unwrap()).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert_eq!(tokens.headers["cache-control"], "no-store");
     let id = claims(&tokens.str("/id_token"));
@@ -52,9 +52,9 @@ async fn a_program_learns_who_signed_in_and_nothing_else_opens_for_it() {
     assert!(id["auth_time"].is_u64());
 
     let access = tokens.str("/access_token");
-    let known = user_info(&server, &access).await;
+    let info = user_info(&server, &access).await;
     assert_eq!(
-        (&known.json()["sub"], known.str("/preferred_username")),
+        (&info.json()["sub"], info.str("/preferred_username")),
         (&id["sub"], "root".to_owned())
     );
     // The client cannot act as the user, and the userinfo endpoint rejects the cluster's own tokens.
@@ -66,20 +66,20 @@ async fn a_program_learns_who_signed_in_and_nothing_else_opens_for_it() {
 
     // A second request needs no prompt, and a smaller scope releases fewer claims.
     let code = wiki
-        .code(
+        .authorization_code(
             &server,
             &mut browser,
             &[("prompt", Some("none")), ("scope", Some("openid"))],
         )
         .await;
-    let less = wiki.redeem(&server, &code).await;
-    let id = claims(&less.str("/id_token"));
+    let minimal_tokens = wiki.redeem(&server, &code).await;
+    let id = claims(&minimal_tokens.str("/id_token"));
     assert!(
         id.get("preferred_username").is_none() && id.get("groups").is_none(),
         "{id}"
     );
     assert_eq!(
-        user_info(&server, &less.str("/access_token"))
+        user_info(&server, &minimal_tokens.str("/access_token"))
             .await
             .json()
             .as_object()
@@ -90,11 +90,11 @@ async fn a_program_learns_who_signed_in_and_nothing_else_opens_for_it() {
 }
 
 #[tokio::test]
-async fn browsers_are_sent_nowhere_but_to_registered_addresses() {
+async fn browsers_are_redirected_only_to_registered_uris() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    wiki.signed_in(&server, &mut browser).await;
+    wiki.sign_in(&server, &mut browser).await;
     for address in [
         "https://wiki.example/cb/",
         "https://wiki.example/cb?x=1",
@@ -112,42 +112,42 @@ async fn browsers_are_sent_nowhere_but_to_registered_addresses() {
         "javascript:alert(1)",
         "",
     ] {
-        let answer = browser
-            .get(&server, &wiki.request(&[("redirect_uri", Some(address))]))
+        let response = browser
+            .get(&server, &wiki.authorize_path(&[("redirect_uri", Some(address))]))
             .await;
         assert_eq!(
-            (answer.status, onward(&answer)),
+            (response.status, redirect_target(&response)),
             (StatusCode::BAD_REQUEST, None),
             "{address}"
         );
     }
     // A repeated redirect URI, an unknown client and an empty request are rejected too.
-    let twice = format!(
+    let repeated_uri = format!(
         "{}&redirect_uri={}",
-        wiki.request(&[]),
+        wiki.authorize_path(&[]),
         encode("https://evil.example/")
     );
-    let unknown = wiki.request(&[("client_id", Some("nobody"))]);
-    for request in [twice, unknown, "/oauth2/authorize".to_owned()] {
-        let answer = browser.get(&server, &request).await;
+    let unknown = wiki.authorize_path(&[("client_id", Some("nobody"))]);
+    for request in [repeated_uri, unknown, "/oauth2/authorize".to_owned()] {
+        let response = browser.get(&server, &request).await;
         assert_eq!(
-            (answer.status, onward(&answer)),
+            (response.status, redirect_target(&response)),
             (StatusCode::BAD_REQUEST, None),
             "{request}"
         );
     }
     // A native application on the user's computer gets its port from the OS, so any loopback port is
     // accepted.
-    let local = wiki.request(&[("redirect_uri", Some("http://127.0.0.1:51004/cb"))]);
-    let to = onward(&browser.get(&server, &local).await).unwrap();
-    assert!(to.starts_with("http://127.0.0.1:51004/cb?code="), "{to}");
+    let local = wiki.authorize_path(&[("redirect_uri", Some("http://127.0.0.1:51004/cb"))]);
+    let redirect = redirect_target(&browser.get(&server, &local).await).unwrap();
+    assert!(redirect.starts_with("http://127.0.0.1:51004/cb?code="), "{redirect}");
 }
 
 /// Every error is returned to the client with the issuer, to prevent mix-up attacks (RFC 9207).
 #[tokio::test]
-async fn what_is_not_offered_is_refused_to_the_program() {
+async fn unsupported_requests_return_an_error_to_the_client() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", true).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", true).await;
     let mut browser = Browser::default();
     let none: Option<&str> = None;
     for (changes, error) in [
@@ -183,49 +183,49 @@ async fn what_is_not_offered_is_refused_to_the_program() {
         (vec![("prompt", Some("none"))], "login_required"),
         (vec![("prompt", Some("none login"))], "invalid_request"),
     ] {
-        let answer = browser.get(&server, &wiki.request(&changes)).await;
-        let to = onward(&answer).unwrap_or_else(|| panic!("{changes:?}: {}", answer.text));
-        assert!(to.starts_with(CALLBACK), "{to}");
-        let told = ["error", "state", "iss"].map(|name| parameter(&to, name).unwrap());
-        assert_eq!(told, [error, "a&b", URL], "{changes:?}");
-        assert!(parameter(&to, "code").is_none());
+        let response = browser.get(&server, &wiki.authorize_path(&changes)).await;
+        let redirect = redirect_target(&response).unwrap_or_else(|| panic!("{changes:?}: {}", response.text));
+        assert!(redirect.starts_with(CALLBACK), "{redirect}");
+        let returned = ["error", "state", "iss"].map(|name| parameter(&redirect, name).unwrap());
+        assert_eq!(returned, [error, "a&b", URL], "{changes:?}");
+        assert!(parameter(&redirect, "code").is_none());
     }
     for grant in ["password", "implicit", ""] {
-        let answer = wiki
+        let response = wiki
             .token(
                 &server,
                 &[("grant_type", grant), ("username", "root"), ("password", "x")],
             )
             .await;
-        assert_eq!(answer.str("/error"), "unsupported_grant_type", "{grant}");
+        assert_eq!(response.str("/error"), "unsupported_grant_type", "{grant}");
     }
     // The user denies consent.
-    let page = browser.get(&server, &wiki.request(&[])).await;
+    let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     let page = browser.sign_in(&server, &page, "root").await;
-    let to = onward(&browser.consent(&server, &page, "refuse").await).unwrap();
-    assert_eq!(parameter(&to, "error").unwrap(), "access_denied");
-    let to = onward(
+    let redirect = redirect_target(&browser.consent(&server, &page, "refuse").await).unwrap();
+    assert_eq!(parameter(&redirect, "error").unwrap(), "access_denied");
+    let redirect = redirect_target(
         &browser
-            .get(&server, &wiki.request(&[("prompt", Some("none"))]))
+            .get(&server, &wiki.authorize_path(&[("prompt", Some("none"))]))
             .await,
     )
     .unwrap();
     assert_eq!(
-        parameter(&to, "error").unwrap(),
+        parameter(&redirect, "error").unwrap(),
         "consent_required",
         "a refusal must not be stored as consent"
     );
 }
 
 #[tokio::test]
-async fn a_code_is_good_for_one_program_with_its_proof_once() {
+async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let other = Program::new(&server, &root, "other", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let other = RelyingParty::new(&server, &root, "other", false).await;
     let mut browser = Browser::default();
-    let code = wiki.code(&server, &mut browser, &[]).await;
-    let usual = [("grant_type", "authorization_code"), ("code", code.as_str())];
-    let with = |more: &[(&'static str, &'static str)]| [&usual[..], more].concat();
+    let code = wiki.authorization_code(&server, &mut browser, &[]).await;
+    let base_fields = [("grant_type", "authorization_code"), ("code", code.as_str())];
+    let with_fields = |extra_fields: &[(&'static str, &'static str)]| [&base_fields[..], extra_fields].concat();
 
     assert_eq!(
         other.redeem(&server, &code).await.str("/error"),
@@ -233,17 +233,17 @@ async fn a_code_is_good_for_one_program_with_its_proof_once() {
         "another client's code"
     );
     for (fields, error) in [
-        (with(&[("redirect_uri", CALLBACK)]), "invalid_request"),
+        (with_fields(&[("redirect_uri", CALLBACK)]), "invalid_request"),
         (
-            with(&[("redirect_uri", CALLBACK), ("code_verifier", "")]),
+            with_fields(&[("redirect_uri", CALLBACK), ("code_verifier", "")]),
             "invalid_grant",
         ),
         (
-            with(&[("redirect_uri", CALLBACK), ("code_verifier", CHALLENGE)]),
+            with_fields(&[("redirect_uri", CALLBACK), ("code_verifier", CHALLENGE)]),
             "invalid_grant",
         ),
         (
-            with(&[("redirect_uri", AFTER), ("code_verifier", VERIFIER)]),
+            with_fields(&[("redirect_uri", POST_LOGOUT_URI), ("code_verifier", VERIFIER)]),
             "invalid_grant",
         ),
     ] {
@@ -253,9 +253,9 @@ async fn a_code_is_good_for_one_program_with_its_proof_once() {
             "{fields:?}"
         );
     }
-    let without_uri = wiki.token(&server, &with(&[("code_verifier", VERIFIER)])).await;
+    let without_uri = wiki.token(&server, &with_fields(&[("code_verifier", VERIFIER)])).await;
     assert_eq!(without_uri.str("/error"), "invalid_request");
-    let thief = Program {
+    let thief = RelyingParty {
         name: "wiki",
         secret: None,
     };
@@ -281,11 +281,11 @@ async fn a_code_is_good_for_one_program_with_its_proof_once() {
             .str("/error"),
         "invalid_grant"
     );
-    let trail = server.get("/v1/audit", &root).await;
-    assert!(trail.text.contains("client.code-reuse"), "{}", trail.text);
+    let audit_log = server.get("/v1/audit", &root).await;
+    assert!(audit_log.text.contains("client.code-reuse"), "{}", audit_log.text);
 }
 
-async fn end_grace(server: &Server) {
+async fn end_grace_period(server: &Server) {
     edit_records(server, "chains/", |chain| {
         chain["rotation"]["until_ms"] = json!(0);
         chain["rotation"]["retry_until_ms"] = json!(0);
@@ -318,16 +318,16 @@ async fn race(server: &Server, body: &str) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
     let (server, root) = bootstrapped().await;
-    let app = Program::new(&server, &root, "app", true).await;
+    let app = RelyingParty::new(&server, &root, "app", true).await;
     let chains = || {
-        let all = server.store.dump();
-        all.iter()
-            .filter(|one| one.key.contains("/secret/chains/"))
+        let records = server.store.dump();
+        records.iter()
+            .filter(|stored| stored.key.contains("/secret/chains/"))
             .count()
     };
     for _ in 0..5 {
         let mut browser = Browser::default();
-        let refresh = app.signed_in(&server, &mut browser).await.str("/refresh_token");
+        let refresh = app.sign_in(&server, &mut browser).await.str("/refresh_token");
         assert_eq!(chains(), 1);
         let fields = [
             ("grant_type", "refresh_token"),
@@ -336,10 +336,10 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
         ];
         assert_eq!(race(&server, &form(&fields)).await, 64);
         assert_eq!(chains(), 1);
-        end_grace(&server).await;
+        end_grace_period(&server).await;
         assert_eq!(race(&server, &form(&fields)).await, 0);
         assert_eq!(chains(), 0, "a late reuse has ended the chain");
-        let code = app.code(&server, &mut browser, &[]).await;
+        let code = app.authorization_code(&server, &mut browser, &[]).await;
         let fields = [
             ("grant_type", "authorization_code"),
             ("client_id", "app"),
@@ -353,13 +353,13 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
 }
 
 #[tokio::test]
-async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
+async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
     let (server, root) = bootstrapped().await;
-    server.user(&root, "ada").await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let other = Program::new(&server, &root, "other", true).await;
+    server.create_user(&root, "ada").await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let other = RelyingParty::new(&server, &root, "other", true).await;
     let mut browser = Browser::default();
-    let first = wiki.signed_in(&server, &mut browser).await;
+    let first = wiki.sign_in(&server, &mut browser).await;
     let refresh = first.str("/refresh_token");
     assert_eq!(
         other.refresh(&server, &refresh).await.str("/error"),
@@ -385,7 +385,7 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
         second.str("/refresh_token")
     );
     // After the grace period, reusing the old token ends the whole chain.
-    end_grace(&server).await;
+    end_grace_period(&server).await;
     assert_eq!(
         wiki.refresh(&server, &refresh).await.str("/error"),
         "invalid_grant"
@@ -398,10 +398,10 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
     );
 
     // After the browser signs out, only the chain with `offline_access` stays valid.
-    let here = wiki.signed_in(&server, &mut browser).await;
+    let online_tokens = wiki.sign_in(&server, &mut browser).await;
     let offline = [("scope", Some("openid offline_access"))];
-    let code = wiki.code(&server, &mut browser, &offline).await;
-    let away = wiki.redeem(&server, &code).await;
+    let code = wiki.authorization_code(&server, &mut browser, &offline).await;
+    let offline_tokens = wiki.redeem(&server, &code).await;
     let page = browser.get(&server, "/oauth2/logout").await;
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
@@ -410,48 +410,48 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
         .await;
     assert_eq!(browser.cookie, None);
     assert_eq!(
-        user_info(&server, &here.str("/access_token")).await.status,
+        user_info(&server, &online_tokens.str("/access_token")).await.status,
         StatusCode::UNAUTHORIZED
     );
     assert_eq!(
-        wiki.refresh(&server, &here.str("/refresh_token"))
+        wiki.refresh(&server, &online_tokens.str("/refresh_token"))
             .await
             .str("/error"),
         "invalid_grant"
     );
-    let away = wiki.refresh(&server, &away.str("/refresh_token")).await;
-    assert_eq!(away.status, StatusCode::OK, "{}", away.text);
+    let offline_tokens = wiki.refresh(&server, &offline_tokens.str("/refresh_token")).await;
+    assert_eq!(offline_tokens.status, StatusCode::OK, "{}", offline_tokens.text);
 
     // Tokens also end when their client revokes them or is deleted.
-    let revoke = async |program: &Program, token: &str| {
-        let secret = program.secret.as_deref().unwrap_or_default();
+    let revoke = async |client: &RelyingParty, token: &str| {
+        let secret = client.secret.as_deref().unwrap_or_default();
         let fields = [
             ("token", token),
-            ("client_id", program.name),
+            ("client_id", client.name),
             ("client_secret", secret),
         ];
-        server.form("/oauth2/revoke", &form(&fields)).await.status
+        server.post_form("/oauth2/revoke", &form(&fields)).await.status
     };
     assert_eq!(
-        revoke(&other, &away.str("/refresh_token")).await,
+        revoke(&other, &offline_tokens.str("/refresh_token")).await,
         StatusCode::BAD_REQUEST
     );
     assert_eq!(
-        user_info(&server, &away.str("/access_token")).await.status,
+        user_info(&server, &offline_tokens.str("/access_token")).await.status,
         StatusCode::OK,
         "a client cannot revoke another client's token"
     );
-    assert_eq!(revoke(&wiki, &away.str("/refresh_token")).await, StatusCode::OK);
+    assert_eq!(revoke(&wiki, &offline_tokens.str("/refresh_token")).await, StatusCode::OK);
     assert_eq!(
-        user_info(&server, &away.str("/access_token")).await.status,
+        user_info(&server, &offline_tokens.str("/access_token")).await.status,
         StatusCode::UNAUTHORIZED
     );
-    let last = wiki.signed_in(&server, &mut browser).await;
-    let who = As::Token(root.clone());
-    let gone = server
-        .send("DELETE", "/v1/clients/wiki", &who, "", String::new())
+    let last = wiki.sign_in(&server, &mut browser).await;
+    let auth = RequestAuth::Token(root.clone());
+    let deleted = server
+        .send("DELETE", "/v1/clients/wiki", &auth, "", String::new())
         .await;
-    assert_eq!(gone.status, StatusCode::NO_CONTENT, "{}", gone.text);
+    assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text);
     assert_eq!(
         user_info(&server, &last.str("/access_token")).await.status,
         StatusCode::UNAUTHORIZED
@@ -463,11 +463,11 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
         "invalid_client"
     );
     // A new client with the same name needs the user's consent again.
-    let again = Program::new(&server, &root, "wiki", false).await;
-    let page = browser.get(&server, &again.request(&[])).await;
+    let recreated = RelyingParty::new(&server, &root, "wiki", false).await;
+    let page = browser.get(&server, &recreated.authorize_path(&[])).await;
     assert!(field(&page.text, "request").is_some(), "{}", page.text);
     assert_eq!(
-        again
+        recreated
             .refresh(&server, &last.str("/refresh_token"))
             .await
             .str("/error"),
@@ -476,34 +476,34 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
 }
 
 #[tokio::test]
-async fn a_disabled_person_is_signed_out_of_everything_at_once() {
+async fn disabled_user_is_signed_out_everywhere_immediately() {
     let (server, root) = bootstrapped().await;
-    server.user(&root, "ada").await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    server.create_user(&root, "ada").await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let page = browser.get(&server, &wiki.request(&[])).await;
+    let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     let page = browser.sign_in(&server, &page, "ada").await;
-    let to = onward(&browser.consent(&server, &page, "agree").await).unwrap();
-    let tokens = wiki.redeem(&server, &parameter(&to, "code").unwrap()).await;
-    let waiting = onward(&browser.get(&server, &wiki.request(&[])).await).unwrap();
+    let redirect = redirect_target(&browser.consent(&server, &page, "agree").await).unwrap();
+    let tokens = wiki.redeem(&server, &parameter(&redirect, "code").unwrap()).await;
+    let pending_redirect = redirect_target(&browser.get(&server, &wiki.authorize_path(&[])).await).unwrap();
     for disabled in [true, false] {
         let body = json!({"disabled": disabled}).to_string();
-        let who = As::Token(root.clone());
+        let auth = RequestAuth::Token(root.clone());
         server
-            .send("PATCH", "/v1/users/ada", &who, "application/json", body)
+            .send("PATCH", "/v1/users/ada", &auth, "application/json", body)
             .await;
         assert_eq!(
             user_info(&server, &tokens.str("/access_token")).await.status,
             StatusCode::UNAUTHORIZED
         );
-        let answer = browser.get(&server, &wiki.request(&[])).await;
+        let response = browser.get(&server, &wiki.authorize_path(&[])).await;
         assert!(
-            field(&answer.text, "then").is_some(),
+            field(&response.text, "then").is_some(),
             "must sign in again: {}",
-            answer.text
+            response.text
         );
     }
-    let code = parameter(&waiting, "code").unwrap();
+    let code = parameter(&pending_redirect, "code").unwrap();
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     assert_eq!(
         wiki.refresh(&server, &tokens.str("/refresh_token"))
@@ -518,9 +518,9 @@ async fn a_disabled_person_is_signed_out_of_everything_at_once() {
 async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
     use base64::Engine as _;
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let tokens = wiki.signed_in(&server, &mut browser).await;
+    let tokens = wiki.sign_in(&server, &mut browser).await;
     let access = tokens.str("/access_token");
     let id = tokens.str("/id_token");
     let keys = server.get("/jwks.json", &root).await.json();
@@ -544,31 +544,31 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
         format!("{signed}.{signature}")
     };
     assert_eq!(user_info(&server, &access).await.status, StatusCode::OK);
-    for wrong in [
+    for invalid_token in [
         forge(&access, "HS256"),
         forge(&access, "none"),
         forge(&access, "ES256"),
         id.clone(),
     ] {
         assert_eq!(
-            user_info(&server, &wrong).await.status,
+            user_info(&server, &invalid_token).await.status,
             StatusCode::UNAUTHORIZED,
-            "{wrong}"
+            "{invalid_token}"
         );
         assert_eq!(
-            server.get("/v1/whoami", &wrong).await.status,
+            server.get("/v1/whoami", &invalid_token).await.status,
             StatusCode::UNAUTHORIZED
         );
     }
     // Invalid tokens are ignored as `id_token_hint`, so the user is asked to confirm the sign-out.
-    for wrong in [
+    for invalid_token in [
         forge(&id, "HS256"),
         forge(&id, "none"),
         forge(&id, "RS256"),
         access,
     ] {
         let page = browser
-            .get(&server, &format!("/oauth2/logout?id_token_hint={wrong}"))
+            .get(&server, &format!("/oauth2/logout?id_token_hint={invalid_token}"))
             .await;
         assert!(field(&page.text, "token").is_some(), "{}", page.text);
     }
@@ -585,35 +585,35 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
 #[tokio::test]
 async fn a_sign_out_leads_only_to_registered_addresses() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let id = wiki.signed_in(&server, &mut browser).await.str("/id_token");
-    let to = |uri: &str, more: &str| format!("/oauth2/logout?post_logout_redirect_uri={}{more}", encode(uri));
+    let id = wiki.sign_in(&server, &mut browser).await.str("/id_token");
+    let logout_url = |uri: &str, extra_params: &str| format!("/oauth2/logout?post_logout_redirect_uri={}{extra_params}", encode(uri));
     for request in [
-        to(AFTER, ""),
-        to(AFTER, "&client_id=nobody"),
-        to("https://evil.example/", "&client_id=wiki"),
-        to("https://evil.example/", &format!("&id_token_hint={id}")),
-        to(CALLBACK, "&client_id=wiki"),
-        to("https://wiki.example/bye/../x", "&client_id=wiki"),
-        to("//evil.example", "&client_id=wiki"),
-        to(AFTER, &format!("&client_id=other&id_token_hint={id}")),
+        logout_url(POST_LOGOUT_URI, ""),
+        logout_url(POST_LOGOUT_URI, "&client_id=nobody"),
+        logout_url("https://evil.example/", "&client_id=wiki"),
+        logout_url("https://evil.example/", &format!("&id_token_hint={id}")),
+        logout_url(CALLBACK, "&client_id=wiki"),
+        logout_url("https://wiki.example/bye/../x", "&client_id=wiki"),
+        logout_url("//evil.example", "&client_id=wiki"),
+        logout_url(POST_LOGOUT_URI, &format!("&client_id=other&id_token_hint={id}")),
     ] {
-        let answer = browser.get(&server, &request).await;
+        let response = browser.get(&server, &request).await;
         assert_eq!(
-            (answer.status, onward(&answer)),
+            (response.status, redirect_target(&response)),
             (StatusCode::BAD_REQUEST, None),
             "{request}"
         );
         assert!(browser.cookie.is_some(), "the user must stay signed in");
     }
     // A link from another site only shows the confirmation page, and a cross-site form is rejected.
-    let page = browser.get(&server, &to(AFTER, "&client_id=wiki&state=s")).await;
+    let page = browser.get(&server, &logout_url(POST_LOGOUT_URI, "&client_id=wiki&state=s")).await;
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
     let forged = form(&[("request", &request), ("token", "x")]);
     let refused = browser
-        .ask(
+        .send(
             &server,
             "POST",
             "/sign-out",
@@ -624,7 +624,7 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     assert_eq!(refused.status, StatusCode::FORBIDDEN);
     assert_eq!(
         browser
-            .ask(&server, "POST", "/sign-out", Some(URL), forged)
+            .send(&server, "POST", "/sign-out", Some(URL), forged)
             .await
             .status,
         StatusCode::FORBIDDEN
@@ -632,20 +632,20 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     let other = form(&[("request", ""), ("token", &token)]);
     assert_eq!(
         browser
-            .ask(&server, "POST", "/sign-out", Some(URL), other)
+            .send(&server, "POST", "/sign-out", Some(URL), other)
             .await
             .status,
         StatusCode::FORBIDDEN
     );
-    let answer = browser
+    let response = browser
         .submit(&server, "/sign-out", &[("request", &request), ("token", &token)])
         .await;
-    assert_eq!(onward(&answer).unwrap(), format!("{AFTER}?state=s"));
+    assert_eq!(redirect_target(&response).unwrap(), format!("{POST_LOGOUT_URI}?state=s"));
     assert!(browser.cookie.is_none());
     // A client may also POST a form. It arrives without the cookie, so it is redirected to the GET endpoint.
-    let body = form(&[("client_id", "wiki"), ("post_logout_redirect_uri", AFTER)]);
-    let answer = Browser::default()
-        .ask(
+    let body = form(&[("client_id", "wiki"), ("post_logout_redirect_uri", POST_LOGOUT_URI)]);
+    let response = Browser::default()
+        .send(
             &server,
             "POST",
             "/oauth2/logout",
@@ -654,31 +654,31 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
         )
         .await;
     assert!(
-        onward(&answer)
+        redirect_target(&response)
             .unwrap()
             .starts_with("/oauth2/logout?client_id=wiki"),
         "{}",
-        answer.text
+        response.text
     );
 }
 
 #[tokio::test]
-async fn nobody_signs_somebody_in_or_agrees_for_them() {
+async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
     let (server, root) = bootstrapped().await;
-    server.user(&root, "eve").await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    server.create_user(&root, "eve").await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let page = browser.get(&server, &wiki.request(&[])).await;
-    let then = field(&page.text, "then").unwrap();
+    let page = browser.get(&server, &wiki.authorize_path(&[])).await;
+    let return_to = field(&page.text, "then").unwrap();
     // Login CSRF: the attacker tries to sign the victim in to the attacker's account.
     let sign_in = form(&[
-        ("then", &then),
+        ("then", &return_to),
         ("username", "eve"),
         ("password", common::PASSWORD),
     ]);
     for origin in [None, Some("https://evil.example"), Some("null")] {
         let refused = browser
-            .ask(&server, "POST", "/sign-in", origin, sign_in.clone())
+            .send(&server, "POST", "/sign-in", origin, sign_in.clone())
             .await;
         assert_eq!(
             (refused.status, browser.cookie.is_none()),
@@ -690,25 +690,25 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
     let mut eve = Browser::default();
     let page = eve.get(&server, "/device").await;
     eve.sign_in(&server, &page, "eve").await;
-    let prepared = eve.cookie.clone().unwrap();
-    browser.cookie = Some(prepared.clone());
+    let planted_cookie = eve.cookie.clone().unwrap();
+    browser.cookie = Some(planted_cookie.clone());
     let page = browser
-        .get(&server, &wiki.request(&[("prompt", Some("login"))]))
+        .get(&server, &wiki.authorize_path(&[("prompt", Some("login"))]))
         .await;
     let page = browser.sign_in(&server, &page, "root").await;
-    assert_ne!(browser.cookie.as_ref(), Some(&prepared));
+    assert_ne!(browser.cookie.as_ref(), Some(&planted_cookie));
     assert!(
         field(&eve.get(&server, "/device").await.text, "then").is_some(),
         "the planted session must have ended"
     );
-    for made_up in ["x", "hearth-bs.a.b", &prepared.replace("hearth-bs", "hearth-ar")] {
+    for forged_cookie in ["x", "hearth-bs.a.b", &planted_cookie.replace("hearth-bs", "hearth-ar")] {
         let mut other = Browser {
-            away: None,
-            cookie: Some(made_up.to_owned()),
+            federation_cookie: None,
+            cookie: Some(forged_cookie.to_owned()),
         };
         assert!(
             field(&other.get(&server, "/device").await.text, "then").is_some(),
-            "{made_up}"
+            "{forged_cookie}"
         );
     }
     // Forged consent: from another origin, without the CSRF token, or with the token of a different request.
@@ -717,7 +717,7 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
     let agree =
         |request: &str, token: &str| form(&[("request", request), ("token", token), ("decision", "agree")]);
     let foreign = browser
-        .ask(
+        .send(
             &server,
             "POST",
             "/consent",
@@ -726,84 +726,84 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
         )
         .await;
     assert_eq!(foreign.status, StatusCode::FORBIDDEN);
-    let more = request.replace("openid", "openid%20offline_access");
-    assert_ne!(more, request);
-    for (request, token) in [(request.as_str(), ""), (&request, "x"), (&more, &token)] {
-        let answer = browser
-            .ask(&server, "POST", "/consent", Some(URL), agree(request, token))
+    let widened_request = request.replace("openid", "openid%20offline_access");
+    assert_ne!(widened_request, request);
+    for (request, token) in [(request.as_str(), ""), (&request, "x"), (&widened_request, &token)] {
+        let response = browser
+            .send(&server, "POST", "/consent", Some(URL), agree(request, token))
             .await;
         assert!(
-            onward(&answer).is_none(),
+            redirect_target(&response).is_none(),
             "consent must be requested again: {}",
-            answer.text
+            response.text
         );
     }
-    let answer = browser
-        .ask(&server, "POST", "/consent", Some(URL), agree(&request, &token))
+    let response = browser
+        .send(&server, "POST", "/consent", Some(URL), agree(&request, &token))
         .await;
-    assert!(onward(&answer).unwrap().contains("code="));
+    assert!(redirect_target(&response).unwrap().contains("code="));
 }
 
 #[tokio::test]
-async fn a_program_can_insist_on_a_fresh_sign_in() {
+async fn client_can_require_a_fresh_sign_in() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    wiki.signed_in(&server, &mut browser).await;
+    wiki.sign_in(&server, &mut browser).await;
     for changes in [("prompt", Some("login")), ("prompt", Some("select_account"))] {
-        let page = browser.get(&server, &wiki.request(&[changes])).await;
-        let answer = browser.sign_in(&server, &page, "root").await;
+        let page = browser.get(&server, &wiki.authorize_path(&[changes])).await;
+        let response = browser.sign_in(&server, &page, "root").await;
         assert!(
-            onward(&answer).unwrap().contains("code="),
+            redirect_target(&response).unwrap().contains("code="),
             "{changes:?}: {}",
-            answer.text
+            response.text
         );
     }
     // A sign-in from an hour ago satisfies `max_age=7200`, but not `max_age=600`.
-    let earlier = |record: &mut Value| {
+    let backdate = |record: &mut Value| {
         record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 3600)
     };
-    edit_records(&server, "browsers/", earlier).await;
+    edit_records(&server, "browsers/", backdate).await;
     let two_hours = browser
-        .get(&server, &wiki.request(&[("max_age", Some("7200"))]))
+        .get(&server, &wiki.authorize_path(&[("max_age", Some("7200"))]))
         .await;
-    assert!(onward(&two_hours).is_some());
+    assert!(redirect_target(&two_hours).is_some());
     let silent = [("max_age", Some("600")), ("prompt", Some("none"))];
-    let to = onward(&browser.get(&server, &wiki.request(&silent)).await).unwrap();
-    assert_eq!(parameter(&to, "error").unwrap(), "login_required");
+    let redirect = redirect_target(&browser.get(&server, &wiki.authorize_path(&silent)).await).unwrap();
+    assert_eq!(parameter(&redirect, "error").unwrap(), "login_required");
     let page = browser
-        .get(&server, &wiki.request(&[("max_age", Some("0"))]))
+        .get(&server, &wiki.authorize_path(&[("max_age", Some("0"))]))
         .await;
-    let answer = browser.sign_in(&server, &page, "root").await;
-    assert!(onward(&answer).unwrap().contains("code="), "{}", answer.text);
+    let response = browser.sign_in(&server, &page, "root").await;
+    assert!(redirect_target(&response).unwrap().contains("code="), "{}", response.text);
 }
 
 #[tokio::test]
-async fn people_see_where_they_are_signed_in_and_end_it() {
+async fn users_list_and_end_their_sessions() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let ada = server.create_user(&root, "ada").await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let tokens = wiki.signed_in(&server, &mut browser).await;
+    let tokens = wiki.sign_in(&server, &mut browser).await;
     let listed = server.get("/v1/whoami/sessions", &root).await.json();
     let of_kind = |kind: &str| {
-        let all = listed["items"].as_array().unwrap();
-        let found = all.iter().find(|one| one["kind"] == kind);
-        found.unwrap_or_else(|| panic!("no {kind} in {listed}")).clone()
+        let sessions = listed["items"].as_array().unwrap();
+        let matching = sessions.iter().find(|session| session["kind"] == kind);
+        matching.unwrap_or_else(|| panic!("no {kind} in {listed}")).clone()
     };
     assert_eq!(of_kind("cluster")["program"], "hearth-cli");
     let id = of_kind("program")["id"].as_str().unwrap().to_owned();
     let end = async |path: String, token: &str| {
-        let who = As::Token(token.to_owned());
-        server.send("DELETE", &path, &who, "", String::new()).await.status
+        let auth = RequestAuth::Token(token.to_owned());
+        server.send("DELETE", &path, &auth, "", String::new()).await.status
     };
-    let own = format!("/v1/whoami/sessions/{id}");
+    let own_path = format!("/v1/whoami/sessions/{id}");
     assert_eq!(
-        end(own.clone(), &ada).await,
+        end(own_path.clone(), &ada).await,
         StatusCode::NOT_FOUND,
         "the session belongs to another user"
     );
-    assert_eq!(end(own, &root).await, StatusCode::NO_CONTENT);
+    assert_eq!(end(own_path, &root).await, StatusCode::NO_CONTENT);
     let refused = user_info(&server, &tokens.str("/access_token")).await;
     assert_eq!(refused.status, StatusCode::UNAUTHORIZED);
     let id = of_kind("browser")["id"].as_str().unwrap().to_owned();
@@ -815,30 +815,30 @@ async fn people_see_where_they_are_signed_in_and_end_it() {
 }
 
 #[tokio::test]
-async fn programs_with_a_secret_ask_what_a_token_is() {
+async fn confidential_clients_introspect_tokens() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let gateway = Program::new(&server, &root, "gateway", false).await;
-    Program::new(&server, &root, "app", true).await;
-    let tokens = wiki.signed_in(&server, &mut Browser::default()).await;
-    let ask = async |program: &Program, token: &str| {
-        let secret = program.secret.as_deref().unwrap_or_default();
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let gateway = RelyingParty::new(&server, &root, "gateway", false).await;
+    RelyingParty::new(&server, &root, "app", true).await;
+    let tokens = wiki.sign_in(&server, &mut Browser::default()).await;
+    let introspect = async |client: &RelyingParty, token: &str| {
+        let secret = client.secret.as_deref().unwrap_or_default();
         let fields = [
             ("token", token),
-            ("client_id", program.name),
+            ("client_id", client.name),
             ("client_secret", secret),
         ];
-        server.form("/oauth2/introspect", &form(&fields)).await
+        server.post_form("/oauth2/introspect", &form(&fields)).await
     };
     let access = tokens.str("/access_token");
     let refresh = tokens.str("/refresh_token");
-    let answer = ask(&gateway, &access).await.json();
+    let response = introspect(&gateway, &access).await.json();
     assert_eq!(
         (
-            &answer["active"],
-            &answer["username"],
-            &answer["client_id"],
-            &answer["scope"]
+            &response["active"],
+            &response["username"],
+            &response["client_id"],
+            &response["scope"]
         ),
         (
             &json!(true),
@@ -847,49 +847,49 @@ async fn programs_with_a_secret_ask_what_a_token_is() {
             &json!("openid profile groups")
         )
     );
-    let clusters = server.tokens("root").await.str("/access_token");
-    assert_eq!(ask(&gateway, &clusters).await.json()["aud"], "hearth");
+    let cluster_token = server.session_tokens("root").await.str("/access_token");
+    assert_eq!(introspect(&gateway, &cluster_token).await.json()["aud"], "hearth");
     assert_eq!(
-        ask(&gateway, &root).await.json()["active"],
+        introspect(&gateway, &root).await.json()["active"],
         false,
         "the token's audience is Aegis only"
     );
-    assert_eq!(ask(&wiki, &refresh).await.json()["active"], true);
-    for (program, token) in [
+    assert_eq!(introspect(&wiki, &refresh).await.json()["active"], true);
+    for (client, token) in [
         (&gateway, refresh.as_str()),
         (&wiki, "x"),
         (&wiki, &tokens.str("/id_token")),
     ] {
-        assert_eq!(ask(program, token).await.text, "{\"active\":false}", "{token}");
+        assert_eq!(introspect(client, token).await.text, "{\"active\":false}", "{token}");
     }
     for (name, secret) in [("app", None), ("wiki", Some("x".to_owned())), ("nobody", None)] {
         assert_eq!(
-            ask(&Program { name, secret }, &access).await.status,
+            introspect(&RelyingParty { name, secret }, &access).await.status,
             StatusCode::UNAUTHORIZED,
             "{name}"
         );
     }
     // A new secret invalidates the old one immediately, unless `keep_old` is set.
-    let new = async |keep_old: bool| {
-        let made = server
+    let rotate_secret = async |keep_old: bool| {
+        let rotated = server
             .post(
                 "/v1/clients/wiki/secrets",
                 Some(&root),
                 &json!({"keep_old": keep_old}),
             )
             .await;
-        Program {
+        RelyingParty {
             name: "wiki",
-            secret: Some(made.str("/client_secret")),
+            secret: Some(rotated.str("/client_secret")),
         }
     };
-    let second = new(false).await;
-    assert_eq!(ask(&wiki, &access).await.status, StatusCode::UNAUTHORIZED);
-    let third = new(true).await;
-    for program in [&second, &third] {
-        assert_eq!(ask(program, &access).await.status, StatusCode::OK);
+    let second = rotate_secret(false).await;
+    assert_eq!(introspect(&wiki, &access).await.status, StatusCode::UNAUTHORIZED);
+    let third = rotate_secret(true).await;
+    for client in [&second, &third] {
+        assert_eq!(introspect(client, &access).await.status, StatusCode::OK);
     }
-    let secrets = [&wiki, &second, &third].map(|program| program.secret.clone().unwrap());
+    let secrets = [&wiki, &second, &third].map(|client| client.secret.clone().unwrap());
     for stored in server.store.dump() {
         let text = String::from_utf8(stored.value).unwrap();
         let leaked = secrets
@@ -901,9 +901,9 @@ async fn programs_with_a_secret_ask_what_a_token_is() {
 }
 
 #[tokio::test]
-async fn only_sensible_programs_are_registered() {
+async fn invalid_client_registrations_are_rejected() {
     let (server, root) = bootstrapped().await;
-    Program::new(&server, &root, "wiki", false).await;
+    RelyingParty::new(&server, &root, "wiki", false).await;
     let uris = |uri: &str| json!([uri]);
     for (name, uris, status) in [
         ("wiki", uris(CALLBACK), 409),
@@ -916,14 +916,14 @@ async fn only_sensible_programs_are_registered() {
         ("../x", uris(CALLBACK), 400),
     ] {
         let body = json!({"name": name, "redirect_uris": uris});
-        let answer = server.post("/v1/clients", Some(&root), &body).await;
-        assert_eq!(answer.status, status, "{body}: {}", answer.text);
+        let response = server.post("/v1/clients", Some(&root), &body).await;
+        assert_eq!(response.status, status, "{body}: {}", response.text);
     }
-    let none = server
+    let missing = server
         .post("/v1/clients/nobody/secrets", Some(&root), &json!({}))
         .await;
-    assert_eq!(none.status, StatusCode::NOT_FOUND);
-    Program::new(&server, &root, "app", true).await;
+    assert_eq!(missing.status, StatusCode::NOT_FOUND);
+    RelyingParty::new(&server, &root, "app", true).await;
     let public = server
         .post("/v1/clients/app/secrets", Some(&root), &json!({}))
         .await;

@@ -3,19 +3,19 @@
 
 mod refusals;
 
-use crate::common::browser::{Browser, field, onward};
-use crate::common::{Answer, As, PASSWORD, Server, URL, bootstrapped};
+use crate::common::browser::{Browser, field, redirect_target};
+use crate::common::{TestResponse, RequestAuth, PASSWORD, Server, URL, bootstrapped};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 /// The WebAuthn flags "user present" (0x01) and "user verified" (0x04).
-const VERIFIED: u8 = 0x05;
+const FLAGS_USER_VERIFIED: u8 = 0x05;
 
 /// A software WebAuthn authenticator, in place of a phone or a security key.
 pub(crate) struct Device {
-    pair: EcdsaKeyPair,
+    key_pair: EcdsaKeyPair,
     id: &'static str,
     user: String,
     counter: u32,
@@ -44,7 +44,7 @@ fn client_data(kind: &str, challenge: &str) -> String {
 
 impl Device {
     /// Returns the fixed part of the authenticator data: relying party ID hash, flags and signature counter.
-    fn head(&self, flags: u8) -> Vec<u8> {
+    fn authenticator_data(&self, flags: u8) -> Vec<u8> {
         [
             sha256(b"aegis.test"),
             vec![flags],
@@ -54,7 +54,7 @@ impl Device {
     }
 
     /// Registers a new passkey for the user who is signed in to `browser`.
-    pub(crate) async fn register(server: &Server, browser: &mut Browser, id: &'static str) -> (Self, Answer) {
+    pub(crate) async fn register(server: &Server, browser: &mut Browser, id: &'static str) -> (Self, TestResponse) {
         let page = browser.get(server, "/account").await;
         let token = field(&page.text, "token").unwrap();
         let begin = [
@@ -64,28 +64,28 @@ impl Device {
         ];
         let page = browser.submit(server, "/account", &begin).await;
         let device = Self {
-            pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
+            key_pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
             id,
             user: attribute(&page.text, "data-user"),
             counter: 1,
         };
-        let made = device
-            .make(server, browser, &attribute(&page.text, "data-challenge"))
+        let response = device
+            .submit_registration(server, browser, &attribute(&page.text, "data-challenge"))
             .await;
-        (device, made)
+        (device, response)
     }
 
-    /// Submits this device's credential to the account page in response to `challenge`.
-    async fn make(&self, server: &Server, browser: &mut Browser, challenge: &str) -> Answer {
+    /// Submits this device's credential to the account page in response to `fetch_challenge`.
+    async fn submit_registration(&self, server: &Server, browser: &mut Browser, challenge: &str) -> TestResponse {
         let page = browser.get(server, "/account").await;
         let token = field(&page.text, "token").unwrap();
-        let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
+        let (x, y) = self.key_pair.public_key().as_ref()[1..].split_at(32);
         let length = u16::try_from(self.id.len()).unwrap().to_be_bytes();
-        let head = self.head(VERIFIED | 0x40); // "attested credential data included"
+        let header = self.authenticator_data(FLAGS_USER_VERIFIED | 0x40); // "attested credential data included"
         // After the header come the AAGUID, the credential ID with its length, and the ES256 public key in
         // COSE format.
         let data = [
-            head.as_slice(),
+            header.as_slice(),
             &[0; 16],
             &length,
             self.id.as_bytes(),
@@ -94,37 +94,37 @@ impl Device {
             b"\x22\x58\x20",
             y,
         ];
-        let client = encode(client_data("create", challenge));
+        let encoded_client_data = encode(client_data("create", challenge));
         let data = encode(data.concat());
         let fields = [
             ("token", token.as_str()),
             ("act", "add-passkey"),
             ("name", "<laptop>"),
-            ("client_data", &client),
+            ("client_data", &encoded_client_data),
             ("device_data", &data),
         ];
         browser.submit(server, "/account", &fields).await
     }
 
-    /// Signs `challenge` and returns the form fields that the sign-in page's script would send.
+    /// Signs `fetch_challenge` and returns the form fields that the sign-in page's script would send.
     fn sign(&mut self, challenge: &str, flags: u8) -> Vec<(&'static str, String)> {
         self.counter += 1;
-        let client = client_data("get", challenge);
-        let data = self.head(flags);
-        let message = [data.clone(), sha256(client.as_bytes())].concat();
-        let signature = self.pair.sign(&SystemRandom::new(), &message).unwrap();
+        let client_json = client_data("get", challenge);
+        let data = self.authenticator_data(flags);
+        let message = [data.clone(), sha256(client_json.as_bytes())].concat();
+        let signature = self.key_pair.sign(&SystemRandom::new(), &message).unwrap();
         vec![
             ("then", "/account".to_owned()),
             ("id", encode(self.id)),
             ("user", self.user.clone()),
-            ("client_data", encode(client)),
+            ("client_data", encode(client_json)),
             ("device_data", encode(data)),
             ("signature", encode(signature)),
         ]
     }
 }
 
-async fn show(server: &Server, browser: &mut Browser, fields: &[(&'static str, String)]) -> Answer {
+async fn submit_assertion(server: &Server, browser: &mut Browser, fields: &[(&'static str, String)]) -> TestResponse {
     let fields: Vec<_> = fields
         .iter()
         .map(|(name, value)| (*name, value.as_str()))
@@ -132,13 +132,13 @@ async fn show(server: &Server, browser: &mut Browser, fields: &[(&'static str, S
     browser.submit(server, "/passkey", &fields).await
 }
 
-async fn challenge(server: &Server) -> String {
+async fn fetch_challenge(server: &Server) -> String {
     let page = Browser::default().get(server, "/account").await;
     attribute(&page.text, "data-challenge")
 }
 
 /// Returns a browser in which user `name` has signed in with a password.
-async fn signed_in(server: &Server, name: &str) -> Browser {
+async fn signed_in_browser(server: &Server, name: &str) -> Browser {
     let mut browser = Browser::default();
     let page = browser.get(server, "/account").await;
     browser.sign_in(server, &page, name).await;
@@ -146,28 +146,28 @@ async fn signed_in(server: &Server, name: &str) -> Browser {
 }
 
 #[tokio::test]
-async fn a_passkey_signs_its_person_in_until_it_is_removed() {
+async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     let (server, root) = bootstrapped().await;
-    server.user(&root, "ada").await;
-    let mut browser = signed_in(&server, "ada").await;
-    let (mut device, made) = Device::register(&server, &mut browser, "one").await;
-    assert!(made.text.contains("&lt;laptop&gt;"), "{}", made.text);
-    let mut other = Browser::default();
-    let done = show(
+    server.create_user(&root, "ada").await;
+    let mut browser = signed_in_browser(&server, "ada").await;
+    let (mut device, registered) = Device::register(&server, &mut browser, "one").await;
+    assert!(registered.text.contains("&lt;laptop&gt;"), "{}", registered.text);
+    let mut other_browser = Browser::default();
+    let response = submit_assertion(
         &server,
-        &mut other,
-        &device.sign(&challenge(&server).await, VERIFIED),
+        &mut other_browser,
+        &device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
     )
     .await;
-    assert_eq!(onward(&done).as_deref(), Some("/account"), "{}", done.text);
-    let page = other.get(&server, "/account").await;
+    assert_eq!(redirect_target(&response).as_deref(), Some("/account"), "{}", response.text);
+    let page = other_browser.get(&server, "/account").await;
     assert!(
         page.text.contains("<strong>ada</strong>") && page.text.contains("used today"),
         "{}",
         page.text
     );
-    let trail = server.get("/v1/audit?limit=1", &root).await;
-    assert!(trail.text.contains("by passkey"), "{}", trail.text);
+    let audit_log = server.get("/v1/audit?limit=1", &root).await;
+    assert!(audit_log.text.contains("by passkey"), "{}", audit_log.text);
 
     let token = field(&page.text, "token").unwrap();
     let (_, rest) = page.text.split_once("name=\"passkey\" value=\"").unwrap();
@@ -180,14 +180,14 @@ async fn a_passkey_signs_its_person_in_until_it_is_removed() {
             ("password", password),
         ]
     };
-    let wrong = other.submit(&server, "/account", &remove("not it at all")).await;
-    assert_eq!(wrong.status, 401);
-    let gone = other.submit(&server, "/account", &remove(PASSWORD)).await;
-    assert!(!gone.text.contains("laptop"), "{}", gone.text);
-    let refused = show(
+    let wrong_password = other_browser.submit(&server, "/account", &remove("not it at all")).await;
+    assert_eq!(wrong_password.status, 401);
+    let after_removal = other_browser.submit(&server, "/account", &remove(PASSWORD)).await;
+    assert!(!after_removal.text.contains("laptop"), "{}", after_removal.text);
+    let refused = submit_assertion(
         &server,
         &mut Browser::default(),
-        &device.sign(&challenge(&server).await, VERIFIED),
+        &device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
     )
     .await;
     assert_eq!(refused.status, 401, "{}", refused.text);
@@ -195,125 +195,125 @@ async fn a_passkey_signs_its_person_in_until_it_is_removed() {
     // An administrator can remove a user's passkeys, for example when one is lost or was added by an
     // attacker.
     let (mut device, _) = Device::register(&server, &mut browser, "two").await;
-    let who = As::Token(root);
+    let admin = RequestAuth::Token(root);
     let path = "/v1/users/ada/factor";
     assert_eq!(
-        server.send("DELETE", path, &who, "", String::new()).await.status,
+        server.send("DELETE", path, &admin, "", String::new()).await.status,
         204
     );
-    let refused = show(
+    let refused = submit_assertion(
         &server,
         &mut Browser::default(),
-        &device.sign(&challenge(&server).await, VERIFIED),
+        &device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
     )
     .await;
     assert_eq!(refused.status, 401, "{}", refused.text);
 }
 
 #[tokio::test]
-async fn what_a_thief_has_of_a_passkey_opens_nothing() {
+async fn replayed_unverified_and_cloned_passkeys_are_refused() {
     let (server, root) = bootstrapped().await;
-    server.user(&root, "eve").await;
-    let mut browser = signed_in(&server, "root").await;
+    server.create_user(&root, "eve").await;
+    let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
-    let fields = device.sign(&challenge(&server).await, VERIFIED);
-    assert_eq!(show(&server, &mut Browser::default(), &fields).await.status, 303);
-    let again = show(&server, &mut Browser::default(), &fields).await;
+    let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
+    assert_eq!(submit_assertion(&server, &mut Browser::default(), &fields).await.status, 303);
+    let replay = submit_assertion(&server, &mut Browser::default(), &fields).await;
     assert_eq!(
-        again.status, 401,
+        replay.status, 401,
         "a signature must be accepted only once: {}",
-        again.text
+        replay.text
     );
     // A stolen device without its PIN reports "user present" but not "user verified".
-    let unverified = device.sign(&challenge(&server).await, 0x01);
+    let unverified = device.sign(&fetch_challenge(&server).await, 0x01);
     assert_eq!(
-        show(&server, &mut Browser::default(), &unverified).await.status,
+        submit_assertion(&server, &mut Browser::default(), &unverified).await.status,
         401
     );
     // A cloned device has a signature counter that is behind the original's.
     device.counter = 0;
-    let copied = device.sign(&challenge(&server).await, VERIFIED);
+    let cloned = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
     assert!(
-        show(&server, &mut Browser::default(), &copied)
+        submit_assertion(&server, &mut Browser::default(), &cloned)
             .await
             .text
             .contains("cloned")
     );
     device.counter = 100;
     // Neither a made-up challenge nor a registration challenge is valid for signing in.
-    let mut eves = signed_in(&server, "eve").await;
-    let (eve, _) = Device::register(&server, &mut eves, "two").await;
-    let page = eves.get(&server, "/account").await;
+    let mut eve_browser = signed_in_browser(&server, "eve").await;
+    let (eve_device, _) = Device::register(&server, &mut eve_browser, "two").await;
+    let page = eve_browser.get(&server, "/account").await;
     let token = field(&page.text, "token").unwrap();
     let begin = [
         ("token", token.as_str()),
         ("act", "begin-passkey"),
         ("password", PASSWORD),
     ];
-    let page = eves.submit(&server, "/account", &begin).await;
+    let page = eve_browser.submit(&server, "/account", &begin).await;
     let registration = attribute(&page.text, "data-challenge");
     for challenge in ["AAAA", &registration] {
-        let refused = show(
+        let refused = submit_assertion(
             &server,
             &mut Browser::default(),
-            &device.sign(challenge, VERIFIED),
+            &device.sign(challenge, FLAGS_USER_VERIFIED),
         )
         .await;
         assert_eq!(refused.status, 401, "{challenge}");
     }
     // A registration challenge adds only one passkey.
     for (id, status) in [("three", 200), ("four", 401)] {
-        let another = Device {
-            pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
+        let new_device = Device {
+            key_pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
             id,
             user: String::new(),
             counter: 1,
         };
-        let made = another.make(&server, &mut eves, &registration).await;
-        assert_eq!(made.status, status, "{}", made.text);
+        let response = new_device.submit_registration(&server, &mut eve_browser, &registration).await;
+        assert_eq!(response.status, status, "{}", response.text);
     }
     // Neither Eve's registration challenge nor a sign-in challenge can add a passkey in root's browser.
-    for challenge in [registration, challenge(&server).await] {
-        assert_eq!(eve.make(&server, &mut browser, &challenge).await.status, 401);
+    for challenge in [registration, fetch_challenge(&server).await] {
+        assert_eq!(eve_device.submit_registration(&server, &mut browser, &challenge).await.status, 401);
     }
 }
 
 #[tokio::test]
-async fn nobodys_passkey_is_taken_for_somebody_else() {
+async fn a_passkey_does_not_sign_in_another_user() {
     let (server, root) = bootstrapped().await;
-    server.user(&root, "eve").await;
-    let mut roots = signed_in(&server, "root").await;
-    let (mut device, _) = Device::register(&server, &mut roots, "one").await;
-    let mut eves = signed_in(&server, "eve").await;
+    server.create_user(&root, "eve").await;
+    let mut root_browser = signed_in_browser(&server, "root").await;
+    let (mut device, _) = Device::register(&server, &mut root_browser, "one").await;
+    let mut eve_browser = signed_in_browser(&server, "eve").await;
     // Devices choose the credential ID, so Eve can register the same ID as root.
-    let (mut eve, made) = Device::register(&server, &mut eves, "one").await;
-    assert_eq!(made.status, 200, "{}", made.text);
-    let own = show(
+    let (mut eve_device, response) = Device::register(&server, &mut eve_browser, "one").await;
+    assert_eq!(response.status, 200, "{}", response.text);
+    let own_sign_in = submit_assertion(
         &server,
         &mut Browser::default(),
-        &eve.sign(&challenge(&server).await, VERIFIED),
+        &eve_device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
     )
     .await;
-    assert_eq!(own.status, 303, "{}", own.text);
-    std::mem::swap(&mut eve.user, &mut device.user);
-    for device in [&mut eve, &mut device] {
-        let fields = device.sign(&challenge(&server).await, VERIFIED);
-        let refused = show(&server, &mut Browser::default(), &fields).await;
+    assert_eq!(own_sign_in.status, 303, "{}", own_sign_in.text);
+    std::mem::swap(&mut eve_device.user, &mut device.user);
+    for device in [&mut eve_device, &mut device] {
+        let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
+        let refused = submit_assertion(&server, &mut Browser::default(), &fields).await;
         assert_eq!(refused.status, 401, "{}", refused.text);
     }
 }
 
 #[tokio::test]
 async fn after_a_change_of_issuer_a_passkey_works_at_the_old_address_only() {
-    let (old, _) = bootstrapped().await;
-    let mut browser = signed_in(&old, "root").await;
-    let (mut device, _) = Device::register(&old, &mut browser, "one").await;
-    let new = old.replica("https://cloud.test:8440").await;
+    let (old_server, _) = bootstrapped().await;
+    let mut browser = signed_in_browser(&old_server, "root").await;
+    let (mut device, _) = Device::register(&old_server, &mut browser, "one").await;
+    let new_server = old_server.replica("https://cloud.test:8440").await;
     let now_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    new.aegis.publish_issuer(Some(URL), now_s).await.unwrap();
+    new_server.aegis.publish_issuer(Some(URL), now_s).await.unwrap();
     for (host, status) in [("cloud.test:8440", 401), ("aegis.test", 303)] {
-        let server = new.at(host);
-        let fields = device.sign(&challenge(&server).await, VERIFIED);
+        let server = new_server.with_host(host);
+        let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
         let fields: Vec<_> = fields
             .iter()
             .map(|(name, value)| (*name, value.as_str()))
@@ -321,7 +321,7 @@ async fn after_a_change_of_issuer_a_passkey_works_at_the_old_address_only() {
         let origin = format!("https://{host}");
         let body = crate::common::browser::form(&fields);
         let page = Browser::default()
-            .ask(&server, "POST", "/passkey", Some(&origin), body)
+            .send(&server, "POST", "/passkey", Some(&origin), body)
             .await;
         assert_eq!(page.status, status, "{host}: {}", page.text);
     }
@@ -330,15 +330,15 @@ async fn after_a_change_of_issuer_a_passkey_works_at_the_old_address_only() {
 #[tokio::test]
 async fn a_challenge_expires() {
     let (server, _) = bootstrapped().await;
-    let mut browser = signed_in(&server, "root").await;
+    let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
     let now_ms = iam_server::app::now_ms();
-    for (end_ms, status) in [(now_ms - 1, 401), (now_ms + 600_000, 303)] {
-        let note = format!("{end_ms} sign-in");
-        let challenge = crate::common::sealer().seal(b"passkey challenge", note.as_bytes());
-        let fields = device.sign(&encode(challenge.unwrap()), VERIFIED);
+    for (expires_ms, status) in [(now_ms - 1, 401), (now_ms + 600_000, 303)] {
+        let payload = format!("{expires_ms} sign-in");
+        let challenge = crate::common::sealer().seal(b"passkey challenge", payload.as_bytes());
+        let fields = device.sign(&encode(challenge.unwrap()), FLAGS_USER_VERIFIED);
         assert_eq!(
-            show(&server, &mut Browser::default(), &fields).await.status,
+            submit_assertion(&server, &mut Browser::default(), &fields).await.status,
             status
         );
     }

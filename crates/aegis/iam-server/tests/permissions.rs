@@ -16,15 +16,15 @@ async fn user_id(server: &Server, token: &str) -> PrincipalId {
 #[tokio::test]
 async fn every_request_needs_exactly_its_permissions() {
     let (server, root) = bootstrapped().await;
-    server.project(&root, OTHER_PROJECT).await;
-    let token = server.user(&root, "caller").await;
+    server.create_project(&root, OTHER_PROJECT).await;
+    let token = server.create_user(&root, "caller").await;
     let hour_ago = SystemTime::now() - Duration::from_secs(3600);
     let root_id = user_id(&server, &root).await;
     let caller = Caller {
         authorizer: server.aegis.authorizer().clone(),
         user: user_id(&server, &token).await,
         token,
-        ordinary_token: server.tokens("caller").await.str("/access_token"),
+        ordinary_token: server.session_tokens("caller").await.str("/access_token"),
         admin_token: root,
         expired_token: server
             .aegis

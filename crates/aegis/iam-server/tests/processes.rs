@@ -26,10 +26,10 @@ const DOMAIN: &str = "hearth.test";
 const TOKEN: &str = "bootstrap-token-0123456789abcdef";
 const PASSWORD: &str = "correct horse battery";
 /// Upper bound for every wait. It is generous because the host may be under load.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn free_port() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()))
+fn free_address() -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], test_env::reserve_port().unwrap()))
 }
 
 /// A single Chainfire member, and a directory with the cluster's certificates.
@@ -44,12 +44,12 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 impl Cluster {
     async fn start() -> Self {
         let pki = Pki::new(DOMAIN);
-        let folder = pki.folder.path();
-        std::fs::write(folder.join("ca.key"), pki.authority.key_pem()).unwrap();
-        std::fs::write(folder.join("bootstrap.token"), format!("{TOKEN}\n")).unwrap();
-        std::fs::write(folder.join("seal.key"), [5; 32]).unwrap();
+        let dir = pki.dir.path();
+        std::fs::write(dir.join("ca.key"), pki.authority.key_pem()).unwrap();
+        std::fs::write(dir.join("bootstrap.token"), format!("{TOKEN}\n")).unwrap();
+        std::fs::write(dir.join("seal.key"), [5; 32]).unwrap();
         let cluster = Self {
-            store: Member::start_alone(&pki),
+            store: Member::start_single(&pki),
             pki,
         };
         test_cluster::leader(&cluster.client("operator/root"))
@@ -67,7 +67,7 @@ impl Cluster {
     }
 
     fn config(&self, name: &str, listen: SocketAddr, public_url: &str) -> Config {
-        let path = |file: &str| self.pki.folder.path().join(file);
+        let path = |file: &str| self.pki.dir.path().join(file);
         std::fs::create_dir_all(path(name)).unwrap();
         Config {
             service: ServiceConfig {
@@ -99,7 +99,7 @@ impl Cluster {
     }
 
     /// Starts an embedded authorizer, as PlasmaVMC and FlashDNS do.
-    async fn other_server(&self, issuer: &str, tasks: &Tasks) -> Authorizer {
+    async fn embedded_authorizer(&self, issuer: &str, tasks: &Tasks) -> Authorizer {
         let client = self.client("service/plasmavmc");
         Authorizer::start(client, AuthorizerConfig::new(issuer, DOMAIN), tasks)
             .await
@@ -107,11 +107,11 @@ impl Cluster {
     }
 }
 
-async fn eventually<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
-    wait::until_async(what, PATIENCE, look).await
+async fn eventually<T>(description: &str, poll: impl AsyncFnMut() -> Option<T>) -> T {
+    wait::until_async(description, WAIT_TIMEOUT, poll).await
 }
 
-fn boot(username: &str) -> BootstrapRequest {
+fn bootstrap_request(username: &str) -> BootstrapRequest {
     BootstrapRequest {
         token: TOKEN.to_owned(),
         username: username.parse().unwrap(),
@@ -120,7 +120,7 @@ fn boot(username: &str) -> BootstrapRequest {
 }
 
 /// Signs in as `username` and returns a client whose access token may create credentials.
-async fn signed_in(client: &AegisClient, username: &str) -> AegisClient {
+async fn signed_in_client(client: &AegisClient, username: &str) -> AegisClient {
     let request = SessionRequest {
         username: username.to_owned(),
         password: PASSWORD.to_owned(),
@@ -133,28 +133,28 @@ async fn signed_in(client: &AegisClient, username: &str) -> AegisClient {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn two_replicas_one_world_and_a_server_that_watches_it() {
+async fn two_replicas_and_an_embedded_authorizer_share_state() {
     let cluster = Cluster::start().await;
     let tasks = Tasks::new();
-    let one = free_port();
-    let two = free_port();
-    let issuer = format!("https://{one}");
+    let first_address = free_address();
+    let second_address = free_address();
+    let issuer = format!("https://{first_address}");
     // Both replicas start at the same time on an empty store. One creates the initial state, and the other
     // reads it.
     let (first, second) = tokio::join!(
-        iam_server::run(cluster.config("aegis-1", one, &issuer), tasks.clone()),
-        iam_server::run(cluster.config("aegis-2", two, &issuer), tasks.clone())
+        iam_server::run(cluster.config("aegis-1", first_address, &issuer), tasks.clone()),
+        iam_server::run(cluster.config("aegis-2", second_address, &issuer), tasks.clone())
     );
     first.unwrap();
     second.unwrap();
-    let authorizer = cluster.other_server(&issuer, &tasks).await;
-    let here = AegisClient::new(&issuer, &cluster.ca()).unwrap();
-    let there = AegisClient::new(&format!("https://{two}"), &cluster.ca()).unwrap();
+    let authorizer = cluster.embedded_authorizer(&issuer, &tasks).await;
+    let first_replica = AegisClient::new(&issuer, &cluster.ca()).unwrap();
+    let second_replica = AegisClient::new(&format!("https://{second_address}"), &cluster.ca()).unwrap();
 
     // Send concurrent bootstrap requests to both replicas.
-    let boot_one = boot("root");
-    let boot_two = boot("toor");
-    let (a, b) = tokio::join!(here.bootstrap(&boot_one), there.bootstrap(&boot_two));
+    let first_bootstrap = bootstrap_request("root");
+    let second_bootstrap = bootstrap_request("toor");
+    let (a, b) = tokio::join!(first_replica.bootstrap(&first_bootstrap), second_replica.bootstrap(&second_bootstrap));
     let admin = match (a, b) {
         (Ok(_), Err(ClientError::Api { .. })) => "root",
         (Err(ClientError::Api { .. }), Ok(_)) => "toor",
@@ -167,23 +167,23 @@ async fn two_replicas_one_world_and_a_server_that_watches_it() {
         code: None,
     };
     eventually("the sign-in at the second replica", async || {
-        there.sign_in(&request).await.ok()
+        second_replica.sign_in(&request).await.ok()
     })
     .await;
-    let root = signed_in(&here, admin).await;
-    rights_reach_the_server(&root, &there, &authorizer).await;
+    let root = signed_in_client(&first_replica, admin).await;
+    permission_changes_reach_the_authorizer(&root, &second_replica, &authorizer).await;
     service_accounts_and_groups(&root).await;
-    device_flow(&cluster, &here, &issuer, admin).await;
-    trust_is_checked(&cluster, &issuer).await;
+    device_flow(&cluster, &first_replica, &issuer, admin).await;
+    untrusted_certificates_are_refused(&cluster, &issuer).await;
     certificates_renew(&cluster, &issuer).await;
-    a_keyed_request_runs_once(&cluster, [one, two], admin).await;
-    a_stale_update_is_refused(&cluster, [one, two], admin).await;
-    a_renamed_node_is_accepted(&cluster, admin, &authorizer, &tasks).await;
-    the_trail_is_whole(&root, &there).await;
+    an_idempotent_request_runs_once(&cluster, [first_address, second_address], admin).await;
+    a_stale_update_is_refused(&cluster, [first_address, second_address], admin).await;
+    a_new_issuer_url_is_accepted(&cluster, admin, &authorizer, &tasks).await;
+    audit_log_verifies(&root, &second_replica).await;
     secrets_are_sealed(&cluster).await;
-    staleness_is_told(cluster, &authorizer).await;
+    a_stale_authorizer_denies_writes(cluster, &authorizer).await;
     tasks.stop("the test is over");
-    assert!(tasks.finished(PATIENCE).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
 }
 
 /// Secrets are stored encrypted, including password hashes, so read access to Chainfire does not allow
@@ -193,32 +193,32 @@ async fn secrets_are_sealed(cluster: &Cluster) {
     let listing = client.list("/aegis/v1/secret/").await.unwrap();
     assert!(listing.kvs.len() > 3, "{} secrets", listing.kvs.len());
     for kv in listing.kvs {
-        let readable = serde_json::from_slice::<serde_json::Value>(&kv.value).is_ok();
-        let hash = kv.value.windows(6).any(|window| window == b"argon2");
-        assert!(!readable && !hash, "{} is not sealed", kv.key_text());
+        let is_json = serde_json::from_slice::<serde_json::Value>(&kv.value).is_ok();
+        let contains_hash = kv.value.windows(6).any(|window| window == b"argon2");
+        assert!(!is_json && !contains_hash, "{} is not sealed", kv.key_text());
     }
 }
 
 /// The audit log verifies against its checkpoint although both replicas have appended to it, sometimes
 /// concurrently.
-async fn the_trail_is_whole(root: &AegisClient, there: &AegisClient) {
+async fn audit_log_verifies(root: &AegisClient, anonymous: &AegisClient) {
     let state = root.audit_state().await.unwrap();
     let key: trail::LogKey = state.key.parse().unwrap();
-    let signed = key.open(&state.checkpoint).unwrap();
+    let checkpoint = key.verify_checkpoint(&state.checkpoint).unwrap();
     let mut verifier = trail::Verifier::new(state.start, Vec::new());
-    while verifier.next() < signed.size {
+    while verifier.next() < checkpoint.size {
         for record in root.audit_records(verifier.next()).await.unwrap() {
             verifier.push(record.as_bytes()).unwrap();
         }
     }
-    assert_eq!(verifier.finish(&signed).unwrap().size, signed.size);
+    assert_eq!(verifier.finish(&checkpoint).unwrap().size, checkpoint.size);
     assert!(
-        there.audit_state().await.is_err(),
+        anonymous.audit_state().await.is_err(),
         "the audit state must require authentication"
     );
 }
 
-async fn rights_reach_the_server(root: &AegisClient, there: &AegisClient, authorizer: &Authorizer) {
+async fn permission_changes_reach_the_authorizer(root: &AegisClient, second_replica: &AegisClient, authorizer: &Authorizer) {
     let project = root
         .create_project(&NewProject {
             name: "web".parse().unwrap(),
@@ -246,7 +246,7 @@ async fn rights_reach_the_server(root: &AegisClient, there: &AegisClient, author
         code: None,
     };
     let tokens = eventually("the new user at the second replica", async || {
-        there.sign_in(&request).await.ok()
+        second_replica.sign_in(&request).await.ok()
     })
     .await;
     let token = tokens.access_token;
@@ -267,12 +267,12 @@ async fn rights_reach_the_server(root: &AegisClient, there: &AegisClient, author
     // A revocation arrives through the watch, normally well within the five seconds allowed during a
     // partition.
     root.delete_binding(&binding.id.to_string()).await.unwrap();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     eventually("the revocation", async || {
         authorizer.check(&actor, "vmc.vm.create", &vm).err()
     })
     .await;
-    println!("a revocation was seen after {:?}", begun.elapsed());
+    println!("a revocation was seen after {:?}", started_at.elapsed());
     assert_eq!(
         authorizer.check(&actor, "vmc.vm.create", &vm),
         Err(Denied::Invisible)
@@ -284,20 +284,20 @@ async fn rights_reach_the_server(root: &AegisClient, there: &AegisClient, author
         (authorizer.authenticate(&token, SystemTime::now()) == Err(AuthnError::Revoked)).then_some(())
     })
     .await;
-    let refused = there.refresh(&tokens.refresh_token.unwrap()).await.unwrap_err();
+    let refused = second_replica.refresh(&tokens.refresh_token.unwrap()).await.unwrap_err();
     assert!(matches!(refused, ClientError::OAuth { .. }), "{refused:?}");
     // `at_least` also returns for a Chainfire revision at which no policy changed.
-    let ahead = authorizer.revision();
-    assert_eq!(authorizer.at_least(ahead, PATIENCE).await, Ok(()));
+    let revision = authorizer.revision();
+    assert_eq!(authorizer.at_least(revision, WAIT_TIMEOUT).await, Ok(()));
     let check = CheckRequest {
         subject: None,
         action: "iam.user.create".to_owned(),
         on: "root".to_owned(),
         given: None,
     };
-    let answer = root.check(&check).await.unwrap();
-    assert!(answer.allowed);
-    assert_eq!(authorizer.at_least(answer.revision, PATIENCE).await, Ok(()));
+    let response = root.check(&check).await.unwrap();
+    assert!(response.allowed);
+    assert_eq!(authorizer.at_least(response.revision, WAIT_TIMEOUT).await, Ok(()));
 }
 
 async fn service_accounts_and_groups(root: &AegisClient) {
@@ -314,27 +314,27 @@ async fn service_accounts_and_groups(root: &AegisClient) {
         .client_credentials(&secret.client_id, &secret.client_secret)
         .await
         .unwrap();
-    let me = root.with_token(&tokens.access_token).whoami().await.unwrap();
-    assert_eq!(me.subject, "service-account/web/robot");
+    let whoami = root.with_token(&tokens.access_token).whoami().await.unwrap();
+    assert_eq!(whoami.subject, "service-account/web/robot");
     assert_eq!(root.service_accounts("web").await.unwrap().len(), 1);
     root.delete_service_account("web", "robot").await.unwrap();
     assert!(root.service_accounts("web").await.unwrap().is_empty());
     assert_eq!(root.roles().await.unwrap().len(), 3);
-    let last = AuditQuery {
+    let latest_two = AuditQuery {
         limit: Some(2),
         ..AuditQuery::default()
     };
-    let trail = root.audit_page(&last).await.unwrap();
-    assert_eq!(trail.items[0].action, "iam.serviceaccount.delete");
-    assert_eq!(trail.items[0].address, "127.0.0.1");
-    assert!(trail.next_page.is_some());
+    let audit_page = root.audit_page(&latest_two).await.unwrap();
+    assert_eq!(audit_page.items[0].action, "iam.serviceaccount.delete");
+    assert_eq!(audit_page.items[0].address, "127.0.0.1");
+    assert!(audit_page.next_page.is_some());
 }
 
 /// Runs the device authorization flow: the CLI polls while the user approves in a browser.
 async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admin: &str) {
-    let begun = client.device_begin(None).await.unwrap();
-    let interval = Duration::from_secs(begun.interval);
-    let pending = client.device_poll(&begun.device_code, interval).await.unwrap();
+    let authorization = client.device_begin(None).await.unwrap();
+    let interval = Duration::from_secs(authorization.interval);
+    let pending = client.device_poll(&authorization.device_code, interval).await.unwrap();
     assert!(
         matches!(pending, DeviceWait::Pending(pause) if pause == interval),
         "{pending:?}"
@@ -347,32 +347,32 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         .build()
         .unwrap();
     let page = browser
-        .get(&begun.verification_uri_complete)
+        .get(&authorization.verification_uri_complete)
         .send()
         .await
         .unwrap()
         .text()
         .await
         .unwrap();
-    assert!(page.contains(&begun.user_code), "{page}");
-    let then = field(&page, "then").unwrap();
-    let signed_in = browser
+    assert!(page.contains(&authorization.user_code), "{page}");
+    let return_path = field(&page, "then").unwrap();
+    let sign_in_response = browser
         .post(format!("{issuer}/sign-in"))
         .header("origin", issuer)
         .form(&[
-            ("then", then.as_str()),
+            ("then", return_path.as_str()),
             ("username", admin),
             ("password", PASSWORD),
         ])
         .send()
         .await
         .unwrap();
-    assert_eq!(signed_in.status(), 303);
-    assert_eq!(signed_in.headers()["location"], then.as_str());
-    let cookie = signed_in.headers()["set-cookie"].to_str().unwrap();
+    assert_eq!(sign_in_response.status(), 303);
+    assert_eq!(sign_in_response.headers()["location"], return_path.as_str());
+    let cookie = sign_in_response.headers()["set-cookie"].to_str().unwrap();
     let cookie = cookie.split(';').next().unwrap().to_owned();
     let page = browser
-        .get(&begun.verification_uri_complete)
+        .get(&authorization.verification_uri_complete)
         .header("cookie", &cookie)
         .send()
         .await
@@ -381,40 +381,40 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         .await
         .unwrap();
     let form = [
-        ("user_code", begun.user_code.as_str()),
+        ("user_code", authorization.user_code.as_str()),
         ("token", &field(&page, "token").unwrap()),
         ("decision", "approve"),
     ];
-    let decided = browser
-        .post(&begun.verification_uri)
+    let approval = browser
+        .post(&authorization.verification_uri)
         .header("origin", issuer)
         .header("cookie", &cookie)
         .form(&form)
         .send()
         .await
         .unwrap();
-    assert_eq!(decided.status(), 200);
+    assert_eq!(approval.status(), 200);
     tokio::time::sleep(interval).await;
-    let DeviceWait::Done(tokens) = client.device_poll(&begun.device_code, interval).await.unwrap() else {
+    let DeviceWait::Done(tokens) = client.device_poll(&authorization.device_code, interval).await.unwrap() else {
         panic!("approved and still pending");
     };
     let session = Session::new(tokens, SystemTime::now());
     assert!(
         !session.needs_refresh(SystemTime::now()) && session.needs_refresh(SystemTime::now() + 600 * SECOND)
     );
-    let next = client.refresh(&session.refresh_token.unwrap()).await.unwrap();
-    let me = client.with_token(&next.access_token).whoami().await.unwrap();
-    assert_eq!(me.subject, format!("user/{admin}"));
-    client.revoke(&next.refresh_token.clone().unwrap()).await.unwrap();
-    let ended = client.refresh(&next.refresh_token.unwrap()).await.unwrap_err();
+    let refreshed = client.refresh(&session.refresh_token.unwrap()).await.unwrap();
+    let whoami = client.with_token(&refreshed.access_token).whoami().await.unwrap();
+    assert_eq!(whoami.subject, format!("user/{admin}"));
+    client.revoke(&refreshed.refresh_token.clone().unwrap()).await.unwrap();
+    let error_after_revoke = client.refresh(&refreshed.refresh_token.unwrap()).await.unwrap_err();
     assert!(
-        matches!(&ended, ClientError::OAuth { error, .. } if error == "invalid_grant"),
-        "{ended:?}"
+        matches!(&error_after_revoke, ClientError::OAuth { error, .. } if error == "invalid_grant"),
+        "{error_after_revoke:?}"
     );
 }
 
 /// TLS connections fail with a peer whose certificate is from another cluster, forged or expired.
-async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
+async fn untrusted_certificates_are_refused(cluster: &Cluster, issuer: &str) {
     let foreign = Pki::new(DOMAIN);
     let client = AegisClient::new(issuer, &foreign.ca()).unwrap();
     assert!(
@@ -432,13 +432,13 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
     // An operator certificate that a node signed with its own key.
     let node = cluster.pki.issue("node/thief");
     let read = |path: &Path| std::fs::read_to_string(path).unwrap();
-    let own = rcgen::KeyPair::from_pem(&read(&node.key)).unwrap();
-    let issuer_node = rcgen::Issuer::from_ca_cert_pem(&read(&node.cert), own).unwrap();
-    let mut wanted = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    let node_key = rcgen::KeyPair::from_pem(&read(&node.key)).unwrap();
+    let node_issuer = rcgen::Issuer::from_ca_cert_pem(&read(&node.cert), node_key).unwrap();
+    let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     let uri = format!("spiffe://{DOMAIN}/operator/root").try_into().unwrap();
-    wanted.subject_alt_names.push(rcgen::SanType::URI(uri));
+    params.subject_alt_names.push(rcgen::SanType::URI(uri));
     let key = rcgen::KeyPair::generate().unwrap();
-    let forged = wanted.signed_by(&key, &issuer_node).unwrap();
+    let forged = params.signed_by(&key, &node_issuer).unwrap();
     std::fs::write(&node.cert, forged.pem() + &read(&node.cert)).unwrap();
     std::fs::write(&node.key, key.serialize_pem()).unwrap();
     let forger = AegisClient::with_identity(issuer, &Identity::load(&node).unwrap()).unwrap();
@@ -449,9 +449,9 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
     // An expired certificate from this cluster's CA.
     let files = cluster.pki.issue_for("service/late", Duration::ZERO);
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    let late = AegisClient::with_identity(issuer, &Identity::load(&files).unwrap()).unwrap();
+    let expired = AegisClient::with_identity(issuer, &Identity::load(&files).unwrap()).unwrap();
     assert!(
-        matches!(late.whoami().await, Err(ClientError::Unreachable { .. })),
+        matches!(expired.whoami().await, Err(ClientError::Unreachable { .. })),
         "an expired certificate"
     );
 }
@@ -467,17 +467,17 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
     assert_ne!(std::fs::read_to_string(&files.cert).unwrap(), before);
     // The new certificate matches the new key, has the same identity, and is accepted by the server.
     let renewed = Identity::load(&files).unwrap();
-    assert_eq!(renewed.own().path, "service/flashdns");
+    assert_eq!(renewed.local_identity().path, "service/flashdns");
     assert!(
         renewed.validity().1 > identity.validity().1 || renewed.validity().1 > SystemTime::now() + 20 * DAY
     );
-    let me = AegisClient::with_identity(issuer, &renewed)
+    let whoami = AegisClient::with_identity(issuer, &renewed)
         .unwrap()
         .whoami()
         .await
         .unwrap();
-    assert_eq!(me.subject, "workload/service/flashdns");
-    let names: Vec<_> = std::fs::read_dir(cluster.pki.folder.path())
+    assert_eq!(whoami.subject, "workload/service/flashdns");
+    let names: Vec<_> = std::fs::read_dir(cluster.pki.dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .collect();
@@ -504,23 +504,23 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
 }
 
 /// When Chainfire is down, the authorizer denies writes with `Denied::Stale` but still allows reads.
-async fn staleness_is_told(mut cluster: Cluster, authorizer: &Authorizer) {
+async fn a_stale_authorizer_denies_writes(mut cluster: Cluster, authorizer: &Authorizer) {
     let root = hearth_service::tls::PeerIdentity {
         trust_domain: DOMAIN.to_owned(),
         path: "operator/root".to_owned(),
     };
     let actor = authorizer.authenticate_peer(&root).unwrap();
-    let ask = |action| authorizer.check(&actor, action, &ResourceRef::Root).map(|_| ());
-    eventually("a fresh snapshot", async || ask("vmc.image.import").ok()).await;
+    let authorize = |action| authorizer.check(&actor, action, &ResourceRef::Root).map(|_| ());
+    eventually("a fresh snapshot", async || authorize("vmc.image.import").ok()).await;
     cluster.store.kill();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     eventually("the snapshot to become stale", async || {
-        ask("vmc.image.import").err()
+        authorize("vmc.image.import").err()
     })
     .await;
-    println!("changes were refused after {:?}", begun.elapsed());
-    assert_eq!(ask("vmc.image.import"), Err(Denied::Stale));
-    assert_eq!(ask("vmc.node.list"), Ok(()), "reads must still be allowed");
+    println!("changes were refused after {:?}", started_at.elapsed());
+    assert_eq!(authorize("vmc.image.import"), Err(Denied::Stale));
+    assert_eq!(authorize("vmc.node.list"), Ok(()), "reads must still be allowed");
     assert_eq!(
         authorizer.at_least(i64::MAX, Duration::from_millis(100)).await,
         Err(Denied::Stale)
@@ -528,12 +528,12 @@ async fn staleness_is_told(mut cluster: Cluster, authorizer: &Authorizer) {
     // Chainfire restarts with the same data, and the authorizer recovers without being restarted.
     cluster.store.start();
     eventually("the snapshot to be fresh again", async || {
-        ask("vmc.image.import").ok()
+        authorize("vmc.image.import").ok()
     })
     .await;
 }
 
-async fn session(client: &AegisClient, username: &str) -> iam_client::wire::TokenResponse {
+async fn start_session(client: &AegisClient, username: &str) -> iam_client::wire::TokenResponse {
     let request = SessionRequest {
         username: username.to_owned(),
         password: PASSWORD.to_owned(),
@@ -544,17 +544,17 @@ async fn session(client: &AegisClient, username: &str) -> iam_client::wire::Toke
 
 /// A request with an idempotency key runs once across both replicas. Its response contains a secret, so it is
 /// not replayed for a token that could not have created that secret.
-async fn a_keyed_request_runs_once(cluster: &Cluster, [one, two]: [SocketAddr; 2], admin: &str) {
-    let keyed = |urls: String| {
+async fn an_idempotent_request_runs_once(cluster: &Cluster, [first_address, second_address]: [SocketAddr; 2], admin: &str) {
+    let client_with_key = |urls: String| {
         AegisClient::new(&urls, &cluster.ca())
             .unwrap()
             .with_idempotency_key("once")
     };
-    let here = keyed(format!("https://{one}"));
-    let there = keyed(format!("https://{},https://{two}", free_port()));
-    let first = signed_in(&here, admin).await;
-    let second = signed_in(&there, admin).await;
-    assert_eq!(second.url(), format!("https://{two}"), "the dead node is skipped");
+    let first_replica = client_with_key(format!("https://{first_address}"));
+    let second_replica = client_with_key(format!("https://{},https://{second_address}", free_address()));
+    let first = signed_in_client(&first_replica, admin).await;
+    let second = signed_in_client(&second_replica, admin).await;
+    assert_eq!(second.url(), format!("https://{second_address}"), "the dead node is skipped");
     let check = CheckRequest {
         subject: None,
         action: "iam.user.list".to_owned(),
@@ -565,27 +565,27 @@ async fn a_keyed_request_runs_once(cluster: &Cluster, [one, two]: [SocketAddr; 2
         first.check(&check).await.unwrap().allowed,
         "a permission check must not consume the idempotency key"
     );
-    let new = iam_client::wire::NewApiKey {
+    let new_key = iam_client::wire::NewApiKey {
         name: "once".parse().unwrap(),
         subject: None,
         days: None,
         limit: None,
     };
-    let made = first.create_api_key(&new).await.unwrap();
-    assert_eq!(second.create_api_key(&new).await.unwrap(), made);
-    let ordinary = here.with_token(&session(&here, admin).await.access_token);
-    let refused = ordinary.create_api_key(&new).await.unwrap_err();
+    let created = first.create_api_key(&new_key).await.unwrap();
+    assert_eq!(second.create_api_key(&new_key).await.unwrap(), created);
+    let ordinary = first_replica.with_token(&start_session(&first_replica, admin).await.access_token);
+    let refused = ordinary.create_api_key(&new_key).await.unwrap_err();
     assert!(refused.to_string().contains("ordinary access token"), "{refused}");
 }
 
-async fn a_stale_update_is_refused(cluster: &Cluster, [one, two]: [SocketAddr; 2], admin: &str) {
-    let aegis = AegisClient::new(&format!("https://{one}"), &cluster.ca()).unwrap();
-    let new = NewUser {
+async fn a_stale_update_is_refused(cluster: &Cluster, [first_address, second_address]: [SocketAddr; 2], admin: &str) {
+    let aegis = AegisClient::new(&format!("https://{first_address}"), &cluster.ca()).unwrap();
+    let new_user = NewUser {
         name: "tagged".parse().unwrap(),
         password: PASSWORD.to_owned(),
     };
-    signed_in(&aegis, admin).await.create_user(&new).await.unwrap();
-    let token = session(&aegis, admin).await.access_token;
+    signed_in_client(&aegis, admin).await.create_user(&new_user).await.unwrap();
+    let token = start_session(&aegis, admin).await.access_token;
     let mut tls = hearth_service::tls::anonymous_client_config(&cluster.ca()).unwrap();
     tls.alpn_protocols.clear();
     let http = reqwest::Client::builder()
@@ -609,28 +609,28 @@ async fn a_stale_update_is_refused(cluster: &Cluster, [one, two]: [SocketAddr; 2
         ),
     ] {
         let read = http
-            .get(format!("https://{one}{path}{query}"))
+            .get(format!("https://{first_address}{path}{query}"))
             .bearer_auth(&token);
-        let tag = read.send().await.unwrap().headers()["etag"].clone();
-        for (replica, status) in [(one, 200), (two, 412)] {
+        let etag = read.send().await.unwrap().headers()["etag"].clone();
+        for (replica, status) in [(first_address, 200), (second_address, 412)] {
             let update = http.request(method.clone(), format!("https://{replica}{path}"));
-            let update = update.bearer_auth(&token).header("if-match", &tag).json(&body);
+            let update = update.bearer_auth(&token).header("if-match", &etag).json(&body);
             assert_eq!(update.send().await.unwrap().status(), status, "{path}");
         }
     }
 }
 
 /// An authorizer that is still configured with the old issuer learns the new one from Chainfire.
-async fn a_renamed_node_is_accepted(cluster: &Cluster, admin: &str, authorizer: &Authorizer, tasks: &Tasks) {
-    const NAME: &str = "https://cloud.test:8440";
-    let three = free_port();
-    iam_server::run(cluster.config("aegis-3", three, NAME), tasks.clone())
+async fn a_new_issuer_url_is_accepted(cluster: &Cluster, admin: &str, authorizer: &Authorizer, tasks: &Tasks) {
+    const NEW_ISSUER: &str = "https://cloud.test:8440";
+    let third_address = free_address();
+    iam_server::run(cluster.config("aegis-3", third_address, NEW_ISSUER), tasks.clone())
         .await
         .unwrap();
-    let renamed = AegisClient::new(&format!("https://{three}"), &cluster.ca()).unwrap();
-    let token = session(&renamed, admin).await.access_token;
+    let renamed = AegisClient::new(&format!("https://{third_address}"), &cluster.ca()).unwrap();
+    let token = start_session(&renamed, admin).await.access_token;
     let issuers = renamed.with_token(&token).issuers().await.unwrap();
-    let current: Vec<_> = issuers.iter().map(|one| (one.url == NAME, one.current)).collect();
+    let current: Vec<_> = issuers.iter().map(|issuer| (issuer.url == NEW_ISSUER, issuer.current)).collect();
     assert_eq!(current, [(false, false), (true, true)]);
     eventually("the new issuer at the authorizer", async || {
         authorizer.authenticate(&token, SystemTime::now()).ok()

@@ -4,16 +4,16 @@ use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, form};
-use crate::common::program::{Program, call, claims, jwt_part};
+use crate::common::program::{RelyingParty, call, claims, jwt_part};
 use crate::common::{URL, bootstrapped};
 
-const OWN: (&str, &str) = ("grant_type", "client_credentials");
+const CLIENT_CREDENTIALS_GRANT: (&str, &str) = ("grant_type", "client_credentials");
 
 #[tokio::test]
 async fn an_api_verifies_tokens_with_its_audience_and_roles() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let other = Program::new(&server, &root, "other", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let other = RelyingParty::new(&server, &root, "other", false).await;
     for (path, body) in [
         ("/v1/groups/ops", json!({"members": ["user/root"]})),
         ("/v1/groups/jobs", json!({"members": []})),
@@ -25,45 +25,45 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
         assert_eq!(call(&server, &root, "PUT", path, body).await.status, 200);
     }
     assert_eq!(
-        wiki.token(&server, &[OWN]).await.str("/error"),
+        wiki.token(&server, &[CLIENT_CREDENTIALS_GRANT]).await.str("/error"),
         "unauthorized_client"
     );
     let settings = json!({"audiences": ["api", "search"], "client_credentials": true, "service_groups": ["jobs"],
         "roles": [{"role": "Admin", "group": "ops"}, {"role": "Batch", "group": "jobs"}],
         "claims": [{"name": "https://x.example/sites", "source": "attributes:site"}, {"name": "plan.seats", "source": "json:5"}]});
     wiki.configure(&server, &root, settings).await;
-    let user = wiki
-        .signed_in(&server, &mut Browser::default())
+    let user_token = wiki
+        .sign_in(&server, &mut Browser::default())
         .await
         .str("/access_token");
-    let own = wiki
-        .token(&server, &[OWN, ("audience", "api")])
+    let client_token = wiki
+        .token(&server, &[CLIENT_CREDENTIALS_GRANT, ("audience", "api")])
         .await
         .str("/access_token");
     let keys: jsonwebtoken::jwk::JwkSet = serde_json::from_value(server.aegis.jwks().await).unwrap();
     let mut validation = Validation::new(Algorithm::RS256);
     validation.set_audience(&["api"]);
     validation.set_issuer(&[URL]);
-    let introspect = async |by: &Program, token: &str| {
-        by.post(&server, "/oauth2/introspect", &[("token", token)])
+    let introspect = async |client: &RelyingParty, token: &str| {
+        client.post(&server, "/oauth2/introspect", &[("token", token)])
             .await
             .json()
     };
     for (token, expected) in [
-        (&user, json!([["api", "search"], ["Admin"], ["a", "b"], 5])),
-        (&own, json!([["api"], ["Batch"], null, 5])),
+        (&user_token, json!([["api", "search"], ["Admin"], ["a", "b"], 5])),
+        (&client_token, json!([["api"], ["Batch"], null, 5])),
     ] {
         let key =
             DecodingKey::from_jwk(keys.find(jwt_part(token, 0)["kid"].as_str().unwrap()).unwrap()).unwrap();
-        let seen = jsonwebtoken::decode::<Value>(token, &key, &validation)
+        let decoded = jsonwebtoken::decode::<Value>(token, &key, &validation)
             .unwrap()
             .claims;
         assert_eq!(
             json!([
-                seen["aud"],
-                seen["roles"],
-                seen["https://x.example/sites"],
-                seen["plan"]["seats"]
+                decoded["aud"],
+                decoded["roles"],
+                decoded["https://x.example/sites"],
+                decoded["plan"]["seats"]
             ]),
             expected
         );
@@ -71,24 +71,24 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
         assert_eq!(introspect(&other, token).await["roles"], Value::Null);
     }
     assert_eq!(
-        wiki.token(&server, &[OWN, ("audience", "hearth")])
+        wiki.token(&server, &[CLIENT_CREDENTIALS_GRANT, ("audience", "hearth")])
             .await
             .str("/error"),
         "invalid_target"
     );
-    assert_eq!(server.get("/oauth2/userinfo", &own).await.status, 401);
-    wiki.post(&server, "/oauth2/revoke", &[("token", &user)]).await;
+    assert_eq!(server.get("/oauth2/userinfo", &client_token).await.status, 401);
+    wiki.post(&server, "/oauth2/revoke", &[("token", &user_token)]).await;
     wiki.configure(&server, &root, json!({"client_credentials": false}))
         .await;
-    for token in [&user, &own] {
+    for token in [&user_token, &client_token] {
         assert_eq!(introspect(&wiki, token).await, json!({"active": false}));
     }
 }
 
 #[tokio::test]
-async fn no_setting_makes_a_token_of_the_cluster() {
+async fn no_client_setting_yields_a_token_that_hearth_accepts() {
     let (server, root) = bootstrapped().await;
-    let app = Program::new(&server, &root, "hearth", false).await;
+    let app = RelyingParty::new(&server, &root, "hearth", false).await;
     let claim = |name: &str| json!({"claims": [{"name": name, "source": "json:1"}]});
     for settings in [
         json!({"audiences": ["hearth"]}),
@@ -112,8 +112,8 @@ async fn no_setting_makes_a_token_of_the_cluster() {
     let settings = json!({"id_token_algorithm": "ES256", "audiences": [URL], "client_credentials": true,
         "claims": [{"name": "resource_access.hearth", "source": "json:1"}]});
     app.configure(&server, &root, settings).await;
-    let eve = server.user(&root, "eve").await;
-    let ordinary = server.tokens("root").await.str("/access_token");
+    let eve = server.create_user(&root, "eve").await;
+    let ordinary = server.session_tokens("root").await.str("/access_token");
     server
         .post(
             "/v1/roles",
@@ -148,29 +148,29 @@ async fn no_setting_makes_a_token_of_the_cluster() {
             status
         );
     }
-    let user = app.signed_in(&server, &mut Browser::default()).await;
-    let own = app
-        .token(&server, &[OWN, ("audience", "hearth")])
+    let user_tokens = app.sign_in(&server, &mut Browser::default()).await;
+    let client_token = app
+        .token(&server, &[CLIENT_CREDENTIALS_GRANT, ("audience", "hearth")])
         .await
         .str("/access_token");
-    assert_eq!(claims(&own)["aud"], json!(["hearth"]));
-    for token in [user.str("/access_token"), user.str("/id_token"), own] {
+    assert_eq!(claims(&client_token)["aud"], json!(["hearth"]));
+    for token in [user_tokens.str("/access_token"), user_tokens.str("/id_token"), client_token] {
         assert_eq!(server.get("/v1/whoami", &token).await.status, 401);
         let exchange = [
             ("grant_type", iam_client::wire::EXCHANGE_GRANT),
             ("subject_token_type", iam_client::wire::ACCESS_TOKEN_TYPE),
             ("subject_token", &token),
         ];
-        assert_eq!(server.form("/oauth2/token", &form(&exchange)).await.status, 400);
+        assert_eq!(server.post_form("/oauth2/token", &form(&exchange)).await.status, 400);
     }
 }
 
 #[tokio::test]
 async fn a_request_without_a_known_scope_gets_the_default_ones() {
     let (server, root) = bootstrapped().await;
-    let grafana = Program::new(&server, &root, "grafana", false).await;
+    let grafana = RelyingParty::new(&server, &root, "grafana", false).await;
     let code = grafana
-        .code(&server, &mut Browser::default(), &[("scope", Some("user:email"))])
+        .authorization_code(&server, &mut Browser::default(), &[("scope", Some("user:email"))])
         .await;
     assert_eq!(
         grafana.redeem(&server, &code).await.str("/scope"),

@@ -4,25 +4,25 @@
 use std::collections::BTreeSet;
 
 use crate::common;
-use crate::common::{As, PASSWORD, TOKEN, bootstrapped};
+use crate::common::{RequestAuth, PASSWORD, TOKEN, bootstrapped};
 use axum::http::StatusCode;
 use hearth_service::pki::signing_request;
 use serde_json::json;
 
 #[tokio::test]
-async fn nobody_grants_what_they_do_not_hold() {
+async fn a_user_cannot_grant_permissions_they_lack() {
     let (server, root) = bootstrapped().await;
-    server.project(&root, "alpha").await;
-    server.project(&root, "omega").await;
-    let anna = server.user(&root, "anna").await;
-    server.user(&root, "bert").await;
+    server.create_project(&root, "alpha").await;
+    server.create_project(&root, "omega").await;
+    let anna = server.create_user(&root, "anna").await;
+    server.create_user(&root, "bert").await;
     server.bind(&root, "user/anna", "admin", "project/alpha").await;
-    let grant = async |token: &str, subject: &str, role: &str, on: &str| {
+    let grant = async |token: &str, subject: &str, role: &str, scope: &str| {
         server
             .post(
                 "/v1/bindings",
                 Some(token),
-                &json!({"subject": subject, "role": role, "on": on}),
+                &json!({"subject": subject, "role": role, "on": scope}),
             )
             .await
             .status
@@ -36,11 +36,11 @@ async fn nobody_grants_what_they_do_not_hold() {
         StatusCode::CONFLICT,
         "granted already"
     );
-    for on in ["root", "organisation/default"] {
+    for scope in ["root", "organisation/default"] {
         assert_eq!(
-            grant(&anna, "user/anna", "viewer", on).await,
+            grant(&anna, "user/anna", "viewer", scope).await,
             StatusCode::FORBIDDEN,
-            "{on}"
+            "{scope}"
         );
     }
     assert_eq!(
@@ -64,10 +64,10 @@ async fn nobody_grants_what_they_do_not_hold() {
 /// A service account's secret lets its holder act as that account, so creating one is equivalent to granting
 /// all of the account's permissions.
 #[tokio::test]
-async fn a_secret_of_a_stronger_account_is_refused() {
+async fn creating_a_secret_for_a_more_privileged_account_is_refused() {
     let (server, root) = bootstrapped().await;
-    server.project(&root, "alpha").await;
-    let anna = server.user(&root, "anna").await;
+    server.create_project(&root, "alpha").await;
+    let anna = server.create_user(&root, "anna").await;
     server.bind(&root, "user/anna", "admin", "project/alpha").await;
     let accounts = "/v1/projects/alpha/service-accounts";
     assert_eq!(
@@ -77,13 +77,13 @@ async fn a_secret_of_a_stronger_account_is_refused() {
             .status,
         StatusCode::CREATED
     );
-    let secret = async || {
+    let create_secret = async || {
         server
             .post(&format!("{accounts}/robot/secrets"), Some(&anna), &json!({}))
             .await
             .status
     };
-    assert_eq!(secret().await, StatusCode::CREATED);
+    assert_eq!(create_secret().await, StatusCode::CREATED);
     let binding = server
         .bind(
             &root,
@@ -92,66 +92,66 @@ async fn a_secret_of_a_stronger_account_is_refused() {
             "organisation/default",
         )
         .await;
-    assert_eq!(secret().await, StatusCode::FORBIDDEN);
-    let gone = server
+    assert_eq!(create_secret().await, StatusCode::FORBIDDEN);
+    let deleted = server
         .send(
             "DELETE",
             &format!("/v1/bindings/{binding}"),
-            &As::Token(root.clone()),
+            &RequestAuth::Token(root.clone()),
             "",
             String::new(),
         )
         .await;
-    assert_eq!(gone.status, StatusCode::NO_CONTENT);
-    assert_eq!(secret().await, StatusCode::CREATED);
+    assert_eq!(deleted.status, StatusCode::NO_CONTENT);
+    assert_eq!(create_secret().await, StatusCode::CREATED);
     // Permissions that the account has through a group count too.
     let members = json!({"members": ["service-account/alpha/robot"]}).to_string();
     let group = server
         .send(
             "PUT",
             "/v1/groups/ops",
-            &As::Token(root.clone()),
+            &RequestAuth::Token(root.clone()),
             "application/json",
             members,
         )
         .await;
     assert_eq!(group.status, StatusCode::OK, "{}", group.text);
     server.bind(&root, "group/ops", "viewer", "root").await;
-    assert_eq!(secret().await, StatusCode::FORBIDDEN);
+    assert_eq!(create_secret().await, StatusCode::FORBIDDEN);
 }
 
 #[tokio::test]
-async fn groups_give_what_is_bound_to_them_and_take_it_back() {
+async fn group_membership_grants_and_revokes_permissions() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
-    let put = async |name: &str, members: &[&str]| {
+    let ada = server.create_user(&root, "ada").await;
+    let set_members = async |name: &str, members: &[&str]| {
         let body = json!({"members": members}).to_string();
         server
             .send(
                 "PUT",
                 &format!("/v1/groups/{name}"),
-                &As::Token(root.clone()),
+                &RequestAuth::Token(root.clone()),
                 "application/json",
                 body,
             )
             .await
     };
-    assert_eq!(put("inner", &["user/ada"]).await.status, StatusCode::OK);
-    assert_eq!(put("outer", &["group/inner"]).await.status, StatusCode::OK);
-    let cycle = put("inner", &["user/ada", "group/outer"]).await;
+    assert_eq!(set_members("inner", &["user/ada"]).await.status, StatusCode::OK);
+    assert_eq!(set_members("outer", &["group/inner"]).await.status, StatusCode::OK);
+    let cycle = set_members("inner", &["user/ada", "group/outer"]).await;
     assert_eq!(cycle.status, StatusCode::PRECONDITION_FAILED);
     assert!(cycle.text.contains("contain itself"), "{}", cycle.text);
-    assert_eq!(put("inner", &["group/nope"]).await.status, StatusCode::NOT_FOUND);
+    assert_eq!(set_members("inner", &["group/nope"]).await.status, StatusCode::NOT_FOUND);
     server
         .bind(&root, "group/outer", "operator", "project/default")
         .await;
     let check = async || {
         let body = json!({"action": "vmc.vm.create", "on": "project/default"});
-        let answer = server.post("/v1/check", Some(&ada), &body).await;
-        (answer.status == StatusCode::OK).then(|| answer.json()["allowed"].as_bool().unwrap())
+        let response = server.post("/v1/check", Some(&ada), &body).await;
+        (response.status == StatusCode::OK).then(|| response.json()["allowed"].as_bool().unwrap())
     };
     assert_eq!(check().await, Some(true));
-    assert_eq!(put("inner", &[]).await.status, StatusCode::OK);
+    assert_eq!(set_members("inner", &[]).await.status, StatusCode::OK);
     assert_eq!(
         check().await,
         None,
@@ -162,34 +162,34 @@ async fn groups_give_what_is_bound_to_them_and_take_it_back() {
 }
 
 #[tokio::test]
-async fn an_explanation_names_what_decided() {
+async fn a_check_names_the_deciding_binding_or_policy() {
     let (server, root) = bootstrapped().await;
-    server.user(&root, "ada").await;
+    server.create_user(&root, "ada").await;
     let binding = server
         .bind(&root, "user/ada", "operator", "project/default")
         .await;
-    let ask = async |action: &str| {
+    let check = async |action: &str| {
         let body = json!({"subject": "user/ada", "action": action, "on": "project/default"});
         server.post("/v1/check", Some(&root), &body).await.json()
     };
-    let yes = ask("vmc.vm.create").await;
+    let allowed = check("vmc.vm.create").await;
     assert_eq!(
-        (&yes["allowed"], &yes["because"]),
+        (&allowed["allowed"], &allowed["because"]),
         (&json!(true), &json!([format!("binding/{binding}")]))
     );
-    let no = ask("iam.binding.create").await;
-    assert_eq!((&no["allowed"], &no["because"]), (&json!(false), &json!([])));
+    let denied = check("iam.binding.create").await;
+    assert_eq!((&denied["allowed"], &denied["because"]), (&json!(false), &json!([])));
     let body = json!({"disabled": true}).to_string();
     server
         .send(
             "PATCH",
             "/v1/users/ada",
-            &As::Token(root.clone()),
+            &RequestAuth::Token(root.clone()),
             "application/json",
             body,
         )
         .await;
-    let forbidden = ask("vmc.vm.create").await;
+    let forbidden = check("vmc.vm.create").await;
     assert_eq!(
         (&forbidden["allowed"], &forbidden["because"]),
         (&json!(false), &json!(["platform/disabled-principal"]))
@@ -208,18 +208,18 @@ async fn an_explanation_names_what_decided() {
 }
 
 #[tokio::test]
-async fn the_last_administrator_stays() {
+async fn the_last_administrator_cannot_be_removed() {
     let (server, root) = bootstrapped().await;
     let bindings = server.get("/v1/bindings", &root).await;
-    let own = bindings.str("/items/0/id");
-    let path = format!("/v1/bindings/{own}");
-    let who = As::Token(root.clone());
-    let answer = server.send("DELETE", &path, &who, "", String::new()).await;
-    assert_eq!(answer.status, StatusCode::PRECONDITION_FAILED, "{}", answer.text);
-    server.user(&root, "second").await;
+    let root_binding = bindings.str("/items/0/id");
+    let path = format!("/v1/bindings/{root_binding}");
+    let caller = RequestAuth::Token(root.clone());
+    let response = server.send("DELETE", &path, &caller, "", String::new()).await;
+    assert_eq!(response.status, StatusCode::PRECONDITION_FAILED, "{}", response.text);
+    server.create_user(&root, "second").await;
     server.bind(&root, "user/second", "admin", "root").await;
     assert_eq!(
-        server.send("DELETE", &path, &who, "", String::new()).await.status,
+        server.send("DELETE", &path, &caller, "", String::new()).await.status,
         StatusCode::NO_CONTENT
     );
     assert_eq!(server.get("/v1/users", &root).await.status, StatusCode::FORBIDDEN);
@@ -230,44 +230,44 @@ async fn the_last_administrator_stays() {
 async fn two_administrators_cannot_remove_each_other_at_the_same_time() {
     for _ in 0..10 {
         let (server, root) = bootstrapped().await;
-        let second = server.user(&root, "second").await;
-        let own = server.get("/v1/bindings", &root).await.str("/items/0/id");
-        let other = server.bind(&root, "user/second", "admin", "root").await;
-        let one = format!("/v1/bindings/{other}");
-        let two = format!("/v1/bindings/{own}");
-        let root_as = As::Token(root.clone());
-        let second_as = As::Token(second);
+        let second = server.create_user(&root, "second").await;
+        let root_binding = server.get("/v1/bindings", &root).await.str("/items/0/id");
+        let second_binding = server.bind(&root, "user/second", "admin", "root").await;
+        let second_binding_path = format!("/v1/bindings/{second_binding}");
+        let root_binding_path = format!("/v1/bindings/{root_binding}");
+        let as_root = RequestAuth::Token(root.clone());
+        let as_second = RequestAuth::Token(second);
         let (a, b) = tokio::join!(
-            server.send("DELETE", &one, &root_as, "", String::new()),
-            server.send("DELETE", &two, &second_as, "", String::new())
+            server.send("DELETE", &second_binding_path, &as_root, "", String::new()),
+            server.send("DELETE", &root_binding_path, &as_second, "", String::new())
         );
-        let gone = [a.status, b.status]
+        let deleted_count = [a.status, b.status]
             .iter()
             .filter(|status| **status == StatusCode::NO_CONTENT)
             .count();
-        assert_eq!(gone, 1, "{} {}", a.text, b.text);
+        assert_eq!(deleted_count, 1, "{} {}", a.text, b.text);
     }
 }
 
 #[tokio::test]
-async fn every_change_has_one_record_and_pages_give_all() {
+async fn every_change_has_one_audit_record_and_paging_returns_all() {
     let (server, root) = bootstrapped().await;
-    let changes = |dump: &[iam_server::store::Stored]| {
+    let policy_generation = |dump: &[iam_server::store::StoredEntry]| {
         dump.iter()
-            .find(|one| one.key.ends_with("/public/policy"))
+            .find(|entry| entry.key.ends_with("/public/policy"))
             .unwrap()
             .read::<serde_json::Value>()
             .unwrap()["generation"]
             .as_u64()
             .unwrap()
     };
-    let records = |dump: &[iam_server::store::Stored]| {
+    let audit_record_count = |dump: &[iam_server::store::StoredEntry]| {
         dump.iter()
-            .filter(|one| one.key.starts_with("/aegis/v1/trail/records/"))
+            .filter(|entry| entry.key.starts_with("/aegis/v1/trail/records/"))
             .count()
     };
     let before = server.store.dump();
-    server.project(&root, "alpha").await;
+    server.create_project(&root, "alpha").await;
     server
         .post(
             "/v1/users",
@@ -280,7 +280,7 @@ async fn every_change_has_one_record_and_pages_give_all() {
         .send(
             "DELETE",
             &format!("/v1/bindings/{binding}"),
-            &As::Token(root.clone()),
+            &RequestAuth::Token(root.clone()),
             "",
             String::new(),
         )
@@ -294,27 +294,27 @@ async fn every_change_has_one_record_and_pages_give_all() {
         )
         .await;
     let after = server.store.dump();
-    assert_eq!(changes(&after) - changes(&before), 4);
-    assert_eq!(records(&after) - records(&before), 4);
-    let mut seen = BTreeSet::new();
+    assert_eq!(policy_generation(&after) - policy_generation(&before), 4);
+    assert_eq!(audit_record_count(&after) - audit_record_count(&before), 4);
+    let mut seen_ids = BTreeSet::new();
     let mut page = String::new();
     loop {
-        let answer = server
+        let response = server
             .get(&format!("/v1/audit?limit=3{page}"), &root)
             .await
             .json();
-        for item in answer["items"].as_array().unwrap() {
-            assert!(seen.insert(item["id"].as_u64().unwrap()), "listed twice: {item}");
+        for item in response["items"].as_array().unwrap() {
+            assert!(seen_ids.insert(item["id"].as_u64().unwrap()), "listed twice: {item}");
         }
-        match answer["next_page"].as_str() {
+        match response["next_page"].as_str() {
             Some(next) => page = format!("&page={next}"),
             None => break,
         }
     }
-    assert_eq!(seen.len(), records(&after));
-    let first = server.get("/v1/audit?limit=1", &root).await.json();
+    assert_eq!(seen_ids.len(), audit_record_count(&after));
+    let newest = server.get("/v1/audit?limit=1", &root).await.json();
     assert_eq!(
-        (&first["items"][0]["action"], &first["items"][0]["actor_name"]),
+        (&newest["items"][0]["action"], &newest["items"][0]["actor_name"]),
         (&json!("iam.binding.delete"), &json!("root"))
     );
 }
@@ -322,7 +322,7 @@ async fn every_change_has_one_record_and_pages_give_all() {
 #[tokio::test]
 async fn no_secret_is_in_the_store() {
     let (server, root) = bootstrapped().await;
-    let tokens = server.tokens("root").await;
+    let tokens = server.session_tokens("root").await;
     server
         .post(
             "/v1/projects/default/service-accounts",
@@ -338,10 +338,10 @@ async fn no_secret_is_in_the_store() {
         )
         .await;
     let device = server
-        .form("/oauth2/device_authorization", "client_id=hearth-cli")
+        .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await
         .str("/device_code");
-    let last = |text: &str| text.rsplit('.').next().unwrap().to_owned();
+    let last_segment = |text: &str| text.rsplit('.').next().unwrap().to_owned();
     let key_body: String = server
         .ca_key
         .lines()
@@ -352,56 +352,56 @@ async fn no_secret_is_in_the_store() {
         PASSWORD.to_owned(),
         root.clone(),
         tokens.str("/access_token"),
-        last(&tokens.str("/refresh_token")),
-        last(&secret.str("/client_secret")),
-        last(&device),
+        last_segment(&tokens.str("/refresh_token")),
+        last_segment(&secret.str("/client_secret")),
+        last_segment(&device),
         key_body.chars().take(40).collect(),
         "PRIVATE KEY".to_owned(),
     ];
     let dump = server.store.dump();
     assert!(dump.len() > 10);
-    for one in &dump {
-        let text = String::from_utf8_lossy(&one.value);
+    for entry in &dump {
+        let text = String::from_utf8_lossy(&entry.value);
         for canary in &canaries {
             assert!(
-                !text.contains(canary.as_str()) && !one.key.contains(canary.as_str()),
+                !text.contains(canary.as_str()) && !entry.key.contains(canary.as_str()),
                 "{canary} is in {}",
-                one.key
+                entry.key
             );
         }
     }
     // Every service can read the public prefix, so it must not contain hashes of secrets.
-    for one in dump.iter().filter(|one| one.key.starts_with("/aegis/v1/public/")) {
-        let text = String::from_utf8_lossy(&one.value);
+    for entry in dump.iter().filter(|entry| entry.key.starts_with("/aegis/v1/public/")) {
+        let text = String::from_utf8_lossy(&entry.value);
         assert!(
             !text.contains("argon2") && !text.contains("hash"),
             "{}: {text}",
-            one.key
+            entry.key
         );
     }
 }
 
 #[tokio::test]
-async fn a_certificate_is_renewed_for_exactly_who_asks() {
+async fn a_renewed_certificate_has_the_callers_identity() {
     let (server, root) = bootstrapped().await;
     // The signing request names another identity, which the server must ignore.
     let (_, csr) = signing_request("service/aegis").unwrap();
     let body = json!({"csr": csr}).to_string();
-    let ask = async |who: &As| {
+    let renew = async |caller: &RequestAuth| {
         server
             .send(
                 "POST",
                 "/v1/certificates/renew",
-                who,
+                caller,
                 "application/json",
                 body.clone(),
             )
             .await
     };
-    let renewed = async |identity| {
-        let answer = ask(&As::Certificate(identity)).await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
-        let pem = answer.str("/certificate");
+    let renewed_certificate_text = async |identity| {
+        let response = renew(&RequestAuth::Certificate(identity)).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text);
+        let pem = response.str("/certificate");
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("leaf.pem");
         std::fs::write(&path, &pem).unwrap();
@@ -412,20 +412,20 @@ async fn a_certificate_is_renewed_for_exactly_who_asks() {
             .unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
-    let proxy = renewed("service/api").await;
-    let shown = renewed("node/node01").await;
+    let proxy = renewed_certificate_text("service/api").await;
+    let node = renewed_certificate_text("node/node01").await;
     assert!(
         proxy.contains("DNS:aegis.test"),
         "the proxy gets the public name: {proxy}"
     );
-    assert!(!shown.contains("aegis.test"), "{shown}");
-    assert!(shown.contains("URI:spiffe://hearth.test/node/node01"), "{shown}");
+    assert!(!node.contains("aegis.test"), "{node}");
+    assert!(node.contains("URI:spiffe://hearth.test/node/node01"), "{node}");
     assert!(
-        !shown.contains("service/aegis") && shown.contains("CA:FALSE"),
-        "{shown}"
+        !node.contains("service/aegis") && node.contains("CA:FALSE"),
+        "{node}"
     );
-    assert_eq!(ask(&As::Token(root)).await.status, StatusCode::FORBIDDEN);
-    assert_eq!(ask(&As::Nobody).await.status, StatusCode::UNAUTHORIZED);
+    assert_eq!(renew(&RequestAuth::Token(root)).await.status, StatusCode::FORBIDDEN);
+    assert_eq!(renew(&RequestAuth::Anonymous).await.status, StatusCode::UNAUTHORIZED);
 }
 
 #[tokio::test]
@@ -447,9 +447,9 @@ async fn another_seal_key_does_not_open_the_store() {
 }
 
 #[tokio::test]
-async fn an_organisation_is_bounded_for_its_own_administrators() {
+async fn an_organisations_size_limit_applies_to_its_own_administrators() {
     let (server, root) = bootstrapped().await;
-    let anna = server.user(&root, "anna").await;
+    let anna = server.create_user(&root, "anna").await;
     server
         .bind(&root, "user/anna", "admin", "organisation/default")
         .await;

@@ -5,31 +5,31 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common;
-use crate::common::program::Program;
-use crate::common::{Server, bootstrapped, memory};
+use crate::common::program::RelyingParty;
+use crate::common::{Server, bootstrapped, memory_store};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_client::records::signing_key_key;
-use iam_server::app::Witness;
-use iam_server::store::trust_records::HOME_KEY;
-use iam_server::store::{Commit, Stored};
+use iam_server::app::RevocationSnapshotFile;
+use iam_server::store::trust_records::CLUSTER_ID_KEY;
+use iam_server::store::{Commit, StoredEntry};
 use serde_json::{Value, json};
 
-fn key_of(token: &str) -> String {
+fn signing_key_id(token: &str) -> String {
     let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap()).unwrap();
     let header: Value = serde_json::from_slice(&header).unwrap();
     header["kid"].as_str().unwrap().to_owned()
 }
 
-async fn rotate(server: &Server, token: &str, at_once: bool) -> u16 {
-    let body = json!({ "at_once": at_once });
-    let answer = server.post("/v1/signing-keys", Some(token), &body).await;
-    answer.status.as_u16()
+async fn rotate(server: &Server, token: &str, immediately: bool) -> u16 {
+    let body = json!({ "at_once": immediately });
+    let response = server.post("/v1/signing-keys", Some(token), &body).await;
+    response.status.as_u16()
 }
 
 /// Moves the next signing key's activation time to `ago_ms` milliseconds ago, then runs key maintenance.
-async fn later(server: &Server, ago_ms: u128) {
-    let store = memory(server);
+async fn backdate_next_key(server: &Server, ago_ms: u128) {
+    let store = memory_store(server);
     let stored = store.get("/aegis/v1/secret/root").await.unwrap().unwrap();
     let mut root: Value = stored.read().unwrap();
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis();
@@ -38,12 +38,12 @@ async fn later(server: &Server, ago_ms: u128) {
         .commit(Commit::default().put(&stored.key, &root))
         .await
         .unwrap();
-    server.aegis.tend_signing_key().await.unwrap();
+    server.aegis.sync_signing_keys().await.unwrap();
 }
 
-async fn published(server: &Server) -> usize {
+async fn published_key_count(server: &Server) -> usize {
     let keys = server
-        .send("GET", "/jwks.json", &common::As::Nobody, "", String::new())
+        .send("GET", "/jwks.json", &common::RequestAuth::Anonymous, "", String::new())
         .await;
     keys.json()["keys"].as_array().unwrap().len()
 }
@@ -53,88 +53,88 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     let (server, root) = bootstrapped().await;
     let server = Arc::new(server);
     // A background client keeps sending requests and refreshing its session.
-    let works = Arc::clone(&server);
-    let over = Arc::new(AtomicBool::new(false));
-    let stop = Arc::clone(&over);
-    let mut tokens = server.tokens("root").await;
-    let mut work = tokio::task::JoinSet::new();
-    work.spawn(async move {
+    let client_server = Arc::clone(&server);
+    let finished = Arc::new(AtomicBool::new(false));
+    let stop = Arc::clone(&finished);
+    let mut tokens = server.session_tokens("root").await;
+    let mut background = tokio::task::JoinSet::new();
+    background.spawn(async move {
         let mut calls = 0;
         while !stop.load(Ordering::Relaxed) {
-            let me = works.get("/v1/whoami", &tokens.str("/access_token")).await;
-            assert_eq!(me.status, 200, "{}", me.text);
+            let whoami = client_server.get("/v1/whoami", &tokens.str("/access_token")).await;
+            assert_eq!(whoami.status, 200, "{}", whoami.text);
             let form = format!(
                 "grant_type=refresh_token&refresh_token={}",
                 tokens.str("/refresh_token")
             );
-            tokens = works.form("/oauth2/token", &form).await;
+            tokens = client_server.post_form("/oauth2/token", &form).await;
             assert_eq!(tokens.status, 200, "{}", tokens.text);
             calls += 2;
         }
         calls
     });
-    let old = key_of(&root);
+    let old_key_id = signing_key_id(&root);
     assert_eq!(rotate(&server, &root, false).await, 204);
     assert_eq!(
         rotate(&server, &root, false).await,
         412,
         "only one rotation may run at a time"
     );
-    assert_eq!(published(&server).await, 2);
+    assert_eq!(published_key_count(&server).await, 2);
     let before = server.sign_in("root").await;
     assert_eq!(
-        key_of(&before),
-        old,
+        signing_key_id(&before),
+        old_key_id,
         "the next key must not sign before verifiers know it"
     );
-    later(&server, 1).await;
+    backdate_next_key(&server, 1).await;
     let after = server.sign_in("root").await;
-    assert_ne!(key_of(&after), old);
+    assert_ne!(signing_key_id(&after), old_key_id);
     for token in [&root, &before, &after] {
         assert_eq!(server.get("/v1/whoami", token).await.status, 200);
     }
     // Give the background client time to refresh several times with the new key.
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-    over.store(true, Ordering::Relaxed);
+    finished.store(true, Ordering::Relaxed);
     println!(
         "{} calls while the key was replaced",
-        work.join_next().await.unwrap().unwrap()
+        background.join_next().await.unwrap().unwrap()
     );
-    later(&server, 16 * 60 * 1000).await;
-    assert_eq!(published(&server).await, 1);
+    backdate_next_key(&server, 16 * 60 * 1000).await;
+    assert_eq!(published_key_count(&server).await, 1);
     for (token, status) in [(&root, 401), (&before, 401), (&after, 200)] {
         assert_eq!(server.get("/v1/whoami", token).await.status, status);
     }
 
     // An immediate rotation, as for a stolen key, invalidates access tokens but keeps sessions.
-    let refresh = server.tokens("root").await.str("/refresh_token");
+    let refresh = server.session_tokens("root").await.str("/refresh_token");
     assert_eq!(rotate(&server, &after, true).await, 204);
     assert_eq!(server.get("/v1/whoami", &after).await.status, 401);
-    let next = server.token_for_credentials(&refresh).await;
+    let refreshed = server.token_for_credentials(&refresh).await;
     assert_eq!(
-        server.get("/v1/whoami", &next.str("/access_token")).await.status,
+        server.get("/v1/whoami", &refreshed.str("/access_token")).await.status,
         200
     );
-    assert_eq!(published(&server).await, 1);
+    assert_eq!(published_key_count(&server).await, 1);
 }
 
 /// Simulates a server that has not yet read the new key after another server did an immediate rotation.
 #[tokio::test]
-async fn a_refresh_token_that_brought_nothing_stays_good() {
+async fn a_refresh_token_stays_valid_after_a_failed_refresh() {
     let (server, _) = bootstrapped().await;
-    let tokens = server.tokens("root").await;
+    let tokens = server.session_tokens("root").await;
     let refresh = tokens.str("/refresh_token");
-    let store = memory(&server);
-    let key = signing_key_key(&key_of(&tokens.str("/access_token")));
-    let old: Value = store.get(&key).await.unwrap().unwrap().read().unwrap();
+    let store = memory_store(&server);
+    let key = signing_key_key(&signing_key_id(&tokens.str("/access_token")));
+    let key_record: Value = store.get(&key).await.unwrap().unwrap().read().unwrap();
     store.commit(Commit::default().delete(&key)).await.unwrap();
     assert_eq!(server.token_for_credentials(&refresh).await.status, 503);
-    store.commit(Commit::default().put(&key, &old)).await.unwrap();
+    store.commit(Commit::default().put(&key, &key_record)).await.unwrap();
     assert_eq!(server.token_for_credentials(&refresh).await.status, 200);
 }
 
 #[tokio::test]
-async fn a_step_with_the_authority_waits_for_every_process() {
+async fn a_ca_rotation_step_waits_for_every_process() {
     let (server, root) = bootstrapped().await;
     let step = async |step: &str, force: bool| {
         server
@@ -146,8 +146,8 @@ async fn a_step_with_the_authority_waits_for_every_process() {
             .await
     };
     let report = async |issuer: &str, trusted: &[&str]| {
-        let standing = json!({"process": "agent", "issuer": issuer, "trusted": trusted}).to_string();
-        let node = common::As::Certificate("node/node01");
+        let certificate_status = json!({"process": "agent", "issuer": issuer, "trusted": trusted}).to_string();
+        let node = common::RequestAuth::Certificate("node/node01");
         assert_eq!(
             server
                 .send(
@@ -155,7 +155,7 @@ async fn a_step_with_the_authority_waits_for_every_process() {
                     "/v1/authorities/holders",
                     &node,
                     "application/json",
-                    standing
+                    certificate_status
                 )
                 .await
                 .status,
@@ -187,10 +187,10 @@ async fn a_step_with_the_authority_waits_for_every_process() {
 
 /// Replaces the store's contents with `backup` and records a different cluster ID, so that Aegis detects a
 /// restore.
-async fn restore(server: &Server, backup: &[Stored]) {
-    let store = memory(server);
-    let all = store.list("/aegis/").await.unwrap();
-    let deletes = all.into_iter().map(|stored| stored.key).collect();
+async fn restore(server: &Server, backup: &[StoredEntry]) {
+    let store = memory_store(server);
+    let entries = store.list("/aegis/").await.unwrap();
+    let deletes = entries.into_iter().map(|stored| stored.key).collect();
     store
         .commit(Commit {
             deletes,
@@ -210,23 +210,23 @@ async fn restore(server: &Server, backup: &[Stored]) {
         .await
         .unwrap();
     store
-        .commit(Commit::default().put(HOME_KEY, &json!({"v": 1, "cluster_id": 7})))
+        .commit(Commit::default().put(CLUSTER_ID_KEY, &json!({"v": 1, "cluster_id": 7})))
         .await
         .unwrap();
 }
 
 #[tokio::test]
-async fn a_restored_backup_revives_nothing() {
-    for has_witness in [true, false] {
+async fn a_restored_backup_does_not_revive_revoked_credentials() {
+    for has_snapshot in [true, false] {
         let (server, root) = bootstrapped().await;
         let dir = tempfile::tempdir().unwrap();
-        let key = async |name: &str| server.post("/v1/keys", Some(&root), &json!({"name": name})).await;
-        let revoked = key("revoked").await;
-        let kept = key("kept").await;
-        server.user(&root, "ada").await;
+        let create_key = async |name: &str| server.post("/v1/keys", Some(&root), &json!({"name": name})).await;
+        let revoked = create_key("revoked").await;
+        let retained = create_key("kept").await;
+        server.create_user(&root, "ada").await;
         let binding = server.bind(&root, "user/ada", "admin", "root").await;
-        let refresh = server.tokens("root").await.str("/refresh_token");
-        let backup = memory(&server).list("/aegis/").await.unwrap();
+        let refresh = server.session_tokens("root").await.str("/refresh_token");
+        let backup = memory_store(&server).list("/aegis/").await.unwrap();
 
         let id = revoked.str("/secret").split('.').nth(1).unwrap().to_owned();
         for path in [format!("/v1/keys/{id}"), format!("/v1/bindings/{binding}")] {
@@ -235,7 +235,7 @@ async fn a_restored_backup_revives_nothing() {
                     .send(
                         "DELETE",
                         &path,
-                        &common::As::Token(root.clone()),
+                        &common::RequestAuth::Token(root.clone()),
                         "",
                         String::new()
                     )
@@ -244,29 +244,29 @@ async fn a_restored_backup_revives_nothing() {
                 204
             );
         }
-        server.form("/oauth2/revoke", &format!("token={refresh}")).await;
+        server.post_form("/oauth2/revoke", &format!("token={refresh}")).await;
         assert_eq!(rotate(&server, &root, true).await, 204);
-        let mut witness = Witness::new(dir.path(), None);
-        if has_witness {
-            server.aegis.tend_witness(&mut witness).await.unwrap();
+        let mut revocation_snapshot = RevocationSnapshotFile::new(dir.path(), None);
+        if has_snapshot {
+            server.aegis.sync_revocation_snapshot(&mut revocation_snapshot).await.unwrap();
         }
         restore(&server, &backup).await;
-        server.aegis.tend_witness(&mut witness).await.unwrap();
+        server.aegis.sync_revocation_snapshot(&mut revocation_snapshot).await.unwrap();
 
-        let works = async |token: &str| server.get("/v1/users", token).await.status == 200;
-        assert!(!works(&revoked.str("/secret")).await, "the revoked key works");
-        assert!(!works(&root).await, "the retired signing key is accepted");
+        let is_accepted = async |token: &str| server.get("/v1/users", token).await.status == 200;
+        assert!(!is_accepted(&revoked.str("/secret")).await, "the revoked key works");
+        assert!(!is_accepted(&root).await, "the retired signing key is accepted");
         assert_eq!(server.token_for_credentials(&refresh).await.status, 400);
-        assert_eq!(works(&kept.str("/secret")).await, has_witness);
+        assert_eq!(is_accepted(&retained.str("/secret")).await, has_snapshot);
         // Without a revocation snapshot, the backup is the only record of role bindings, so the deleted
         // binding returns.
-        assert_eq!(works(&server.sign_in("ada").await).await, !has_witness);
+        assert_eq!(is_accepted(&server.sign_in("ada").await).await, !has_snapshot);
     }
 }
 
 #[tokio::test]
-async fn a_restore_ends_every_sign_in_and_only_a_current_witness_keeps_secrets() {
-    let sign_ins = [
+async fn a_restore_ends_all_sessions_and_keeps_secrets_only_with_a_current_revocation_snapshot() {
+    let session_kinds = [
         "user-links",
         "sessions",
         "browsers",
@@ -277,30 +277,30 @@ async fn a_restore_ends_every_sign_in_and_only_a_current_witness_keeps_secrets()
         "client-devices",
         "user-codes",
     ];
-    let secrets = ["service-accounts", "account-keys"];
+    let secret_kinds = ["service-accounts", "account-keys"];
     let key_of_kind = |kind: &str| format!("/aegis/v1/secret/{kind}/sample");
     for is_current in [true, false] {
         let (server, root) = bootstrapped().await;
-        let store = memory(&server);
+        let store = memory_store(&server);
         let dir = tempfile::tempdir().unwrap();
-        let wiki = Program::new(&server, &root, "wiki", false).await;
-        for kind in sign_ins.into_iter().chain(secrets) {
+        let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+        for kind in session_kinds.into_iter().chain(secret_kinds) {
             let commit = Commit::default().put(key_of_kind(kind), &json!({"v": 1}));
             store.commit(commit).await.unwrap();
         }
-        let mut witness = Witness::new(dir.path(), None);
-        server.aegis.tend_witness(&mut witness).await.unwrap();
+        let mut revocation_snapshot = RevocationSnapshotFile::new(dir.path(), None);
+        server.aegis.sync_revocation_snapshot(&mut revocation_snapshot).await.unwrap();
         if !is_current {
-            server.project(&root, "later").await;
+            server.create_project(&root, "later").await;
         }
         let backup = store.list("/aegis/").await.unwrap();
         restore(&server, &backup).await;
-        server.aegis.tend_witness(&mut witness).await.unwrap();
+        server.aegis.sync_revocation_snapshot(&mut revocation_snapshot).await.unwrap();
 
-        for kind in sign_ins {
+        for kind in session_kinds {
             assert!(store.get(&key_of_kind(kind)).await.unwrap().is_none(), "{kind}");
         }
-        for kind in secrets {
+        for kind in secret_kinds {
             assert_eq!(
                 store.get(&key_of_kind(kind)).await.unwrap().is_some(),
                 is_current,

@@ -39,7 +39,7 @@ pub const PROJECT: &str = "default";
 pub const OTHER_PROJECT: &str = "other";
 
 /// Reads a file, given its path relative to the repository root.
-fn read(path: &str) -> String {
+fn read_repo_file(path: &str) -> String {
     let path = format!("{}/../../../{path}", env!("CARGO_MANIFEST_DIR"));
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("cannot read {path}: {error}"))
 }

@@ -23,8 +23,8 @@ const JSON: &str = "application/json";
 impl Operations {
     /// Reads `openapi/SERVICE.json`. Each server has a test that checks that this file is up to date.
     #[must_use]
-    pub fn of(service: Service) -> Self {
-        let text = crate::read(&format!("openapi/{}.json", service.name));
+    pub fn load(service: Service) -> Self {
+        let text = crate::read_repo_file(&format!("openapi/{}.json", service.name));
         let document: Value = serde_json::from_str(&text).unwrap();
         let mut routes = BTreeMap::new();
         for (path, methods) in document["paths"].as_object().unwrap() {

@@ -15,7 +15,7 @@ use crate::{Caller, Operations, PROJECT, SERVICES, Table, Transport};
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 const WAIT_LIMIT_AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// Maximum number of characters of a response body that a failure message includes.
-const MAX_SHOWN: usize = 300;
+const MAX_BODY_CHARS: usize = 300;
 /// Certificate path of a service that no route grants special access to.
 const UNPRIVILEGED_SERVICE: &str = "service/metrics";
 /// A grant that makes the project visible to the caller, so that a refusal is a 403 and can be told from the
@@ -43,12 +43,12 @@ pub struct PermissionTest<'a> {
 struct Case {
     label: String,
     request: Request,
-    expected: Expected,
+    expected: ExpectedResponse,
 }
 
 /// The parsed response column of a row.
 #[derive(Default)]
-struct Expected {
+struct ExpectedResponse {
     status: u16,
     present: Vec<String>,
     absent: Vec<String>,
@@ -56,8 +56,8 @@ struct Expected {
     captures: BTreeMap<String, String>,
 }
 
-impl Expected {
-    fn fits(&self, response: &Response) -> bool {
+impl ExpectedResponse {
+    fn matches(&self, response: &Response) -> bool {
         response.status == self.status
             && self.present.iter().all(|text| response.body.contains(text))
             && !self.absent.iter().any(|text| response.body.contains(text))
@@ -95,10 +95,10 @@ impl<'a> PermissionTest<'a> {
     /// Loads the permission table of `service`, which must be listed in [`SERVICES`].
     #[must_use]
     pub fn new(service: &str, transport: Transport<'a>, caller: Caller) -> Self {
-        let service = SERVICES.into_iter().find(|known| known.name == service).unwrap();
+        let service = SERVICES.into_iter().find(|candidate| candidate.name == service).unwrap();
         Self {
-            steps: Table::of(service).steps.into_iter(),
-            operations: Operations::of(service),
+            steps: Table::load(service).steps.into_iter(),
+            operations: Operations::load(service),
             transport,
             credential: bearer(&caller.token),
             caller,
@@ -152,18 +152,18 @@ impl<'a> PermissionTest<'a> {
     async fn run_row(&mut self, row: &Row) {
         let case = Case {
             label: format!("line {}: {}", row.line, row.operation),
-            request: self.request(row),
-            expected: self.expected(&row.response),
+            request: self.build_request(row),
+            expected: self.parse_expected_response(&row.response),
         };
         let as_admin = case.with_header(bearer(&self.caller.admin_token));
         match &row.requirement {
             Requirement::Setup => self.expect_success(&case, as_admin).await,
-            Requirement::Wait => self.wait(&case, as_admin).await,
+            Requirement::Wait => self.poll_until_expected(&case, as_admin).await,
             Requirement::Public => self.expect_success(&case, case.request.clone()).await,
             Requirement::Certificate(path) => {
                 let anonymous = self.transport.send(case.request.clone()).await;
                 if !matches!(anonymous.status, 401 | 403) {
-                    self.fail(&case, "no credential is not refused", &anonymous);
+                    self.record_failure(&case, "no credential is not refused", &anonymous);
                 }
                 self.expect_refusal(&case, "the administrator", as_admin, 403)
                     .await;
@@ -205,7 +205,7 @@ impl<'a> PermissionTest<'a> {
     /// first permission is on the project.
     async fn check_outsiders(&mut self, case: &Case, permissions: &[Permission]) {
         let first = permissions.first().filter(|first| first.scope == Scope::Project);
-        let Some(refusal) = first.and_then(|first| first.refusal) else {
+        let Some(refusal) = first.and_then(|first| first.refusal_status) else {
             return;
         };
         self.caller.set_grants(&[Grant {
@@ -219,13 +219,13 @@ impl<'a> PermissionTest<'a> {
         let response = self.transport.send(request).await;
         // A 404 always counts as a refusal, because the 404 of a hidden project can match the row's expected
         // response.
-        if response.status != 404 && (response.status != status || case.expected.fits(&response)) {
-            self.fail(case, "another project's administrator is not refused", &response);
+        if response.status != 404 && (response.status != status || case.expected.matches(&response)) {
+            self.record_failure(case, "another project's administrator is not refused", &response);
         }
         let request = case.with_certificate(UNPRIVILEGED_SERVICE);
         let response = self.transport.send(request).await;
-        if response.status < 400 && case.expected.fits(&response) {
-            self.fail(case, "a service is not refused", &response);
+        if response.status < 400 && case.expected.matches(&response) {
+            self.record_failure(case, "a service is not refused", &response);
         }
     }
 
@@ -234,14 +234,14 @@ impl<'a> PermissionTest<'a> {
     async fn check_permissions(&mut self, case: &Case, permissions: &[Permission]) {
         let request = case.with_header(self.credential.clone());
         for (index, permission) in permissions.iter().enumerate() {
-            let Some(refusal) = permission.refusal else {
+            let Some(refusal) = permission.refusal_status else {
                 continue;
             };
             let mut grants = exact_grants(permissions);
-            grants[index].scope = permission.scope.insufficient();
+            grants[index].scope = permission.scope.widest_insufficient();
             self.caller.set_grants(&grants);
-            let who = format!("a caller without `{}`", permission.action);
-            self.expect_refusal(case, &who, request.clone(), refusal).await;
+            let caller_label = format!("a caller without `{}`", permission.action);
+            self.expect_refusal(case, &caller_label, request.clone(), refusal).await;
             if permission.action == ADMIN_ROLE {
                 let mut grants = exact_grants(permissions);
                 grants[index].action = ALL_PERMISSIONS;
@@ -257,41 +257,41 @@ impl<'a> PermissionTest<'a> {
         }
     }
 
-    async fn expect_refusal(&mut self, case: &Case, who: &str, request: Request, status: u16) {
+    async fn expect_refusal(&mut self, case: &Case, caller_label: &str, request: Request, status: u16) {
         let response = self.transport.send(request).await;
-        if response.status != status || case.expected.fits(&response) {
-            self.fail(case, &format!("{who} is not refused with {status}"), &response);
+        if response.status != status || case.expected.matches(&response) {
+            self.record_failure(case, &format!("{caller_label} is not refused with {status}"), &response);
         } else if response.status == 401 && case.request.path.starts_with("/v1/") && !response.has_challenge {
-            self.fail(case, "the 401 lacks `WWW-Authenticate`", &response);
+            self.record_failure(case, "the 401 lacks `WWW-Authenticate`", &response);
         }
     }
 
     async fn expect_success(&mut self, case: &Case, request: Request) {
         let response = self.transport.send(request).await;
-        self.accept(case, &response);
+        self.check_response(case, &response);
     }
 
-    async fn wait(&mut self, case: &Case, request: Request) {
+    async fn poll_until_expected(&mut self, case: &Case, request: Request) {
         // After a failure the awaited state may never be reached, so use a shorter timeout.
         let limit = if self.failures == 0 {
             WAIT_LIMIT
         } else {
             WAIT_LIMIT_AFTER_FAILURE
         };
-        let mut last = None;
-        // The timeout error can be ignored, because `accept` reports the last response as a mismatch.
+        let mut last_response = None;
+        // The timeout error can be ignored, because `check_response` reports the last response as a mismatch.
         let _ = wait::try_until_async("the response matches the row", limit, async || {
-            let response = last.insert(self.transport.send(request.clone()).await);
-            case.expected.fits(response)
+            let response = last_response.insert(self.transport.send(request.clone()).await);
+            case.expected.matches(response)
         })
         .await;
-        self.accept(case, &last.unwrap());
+        self.check_response(case, &last_response.unwrap());
     }
 
     /// Compares a permitted caller's response with the row, and stores its fields in variables.
-    fn accept(&mut self, case: &Case, response: &Response) {
-        if !case.expected.fits(response) {
-            self.fail(
+    fn check_response(&mut self, case: &Case, response: &Response) {
+        if !case.expected.matches(response) {
+            self.record_failure(
                 case,
                 "the permitted caller's response differs from the row",
                 response,
@@ -304,15 +304,15 @@ impl<'a> PermissionTest<'a> {
                 Some(value) => self.set_variable(name, value),
                 None => {
                     self.set_variable(name, "missing");
-                    self.fail(case, &format!("the response has no `{pointer}`"), response);
+                    self.record_failure(case, &format!("the response has no `{pointer}`"), response);
                 }
             }
         }
     }
 
-    fn fail(&mut self, case: &Case, problem: &str, response: &Response) {
+    fn record_failure(&mut self, case: &Case, problem: &str, response: &Response) {
         println!(
-            "{}: {problem}: {} {:.MAX_SHOWN$}",
+            "{}: {problem}: {} {:.MAX_BODY_CHARS$}",
             case.label, response.status, response.body
         );
         self.failures += 1;
@@ -332,11 +332,11 @@ impl<'a> PermissionTest<'a> {
         expanded
     }
 
-    fn expected(&self, column: &str) -> Expected {
+    fn parse_expected_response(&self, column: &str) -> ExpectedResponse {
         let mut words = column.split_whitespace();
-        let mut expected = Expected {
+        let mut expected = ExpectedResponse {
             status: words.next().and_then(|word| word.parse().ok()).expect("a status"),
-            ..Expected::default()
+            ..ExpectedResponse::default()
         };
         for word in words {
             if let Some((name, pointer)) = word.strip_prefix('$').and_then(|word| word.split_once('=')) {
@@ -350,7 +350,7 @@ impl<'a> PermissionTest<'a> {
         expected
     }
 
-    fn request(&self, row: &Row) -> Request {
+    fn build_request(&self, row: &Row) -> Request {
         let route = self.operations.route(&row.operation);
         let column = self.expand(&row.request);
         let mut parameters = self.variables.clone();

@@ -94,7 +94,7 @@ pub struct Permission {
     /// The scope at which the caller must hold the permission.
     pub scope: Scope,
     /// The status that a caller without the permission must get. `None` if that case is not tested.
-    pub refusal: Option<u16>,
+    pub refusal_status: Option<u16>,
 }
 
 /// Where a permission is granted.
@@ -113,8 +113,8 @@ pub enum Scope {
 impl Table {
     /// Reads a service's table. This happens at run time, so that changing a row needs no rebuild.
     #[must_use]
-    pub fn of(service: Service) -> Self {
-        let text = crate::read(&format!("{}/tests/permissions.txt", service.server));
+    pub fn load(service: Service) -> Self {
+        let text = crate::read_repo_file(&format!("{}/tests/permissions.txt", service.server));
         let steps = (1..)
             .zip(text.lines())
             .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
@@ -125,7 +125,7 @@ impl Table {
     }
 
     /// Returns the rows that test access, which excludes `setup` and `wait` rows.
-    pub fn tests(&self) -> impl Iterator<Item = &Row> {
+    pub fn test_rows(&self) -> impl Iterator<Item = &Row> {
         self.steps.iter().filter_map(|step| match step {
             Step::Row(row) if !matches!(row.requirement, Requirement::Setup | Requirement::Wait) => Some(row),
             _ => None,
@@ -199,14 +199,14 @@ impl Permission {
         Self {
             action: action.trim_start_matches('+').to_owned(),
             scope,
-            refusal: (!action.starts_with('+')).then(|| refusal.parse().expect("a status after `:`")),
+            refusal_status: (!action.starts_with('+')).then(|| refusal.parse().expect("a status after `:`")),
         }
     }
 }
 
 impl Scope {
     /// Returns the widest scope at which a grant must not satisfy a requirement at this scope.
-    pub(crate) const fn insufficient(self) -> Self {
+    pub(crate) const fn widest_insufficient(self) -> Self {
         match self {
             Self::Root => Self::Organisation,
             Self::Organisation | Self::OtherProject => Self::Project,

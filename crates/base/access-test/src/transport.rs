@@ -68,7 +68,7 @@ impl<'a> Transport<'a> {
 
     pub(crate) async fn send(&mut self, request: Request) -> Response {
         match &mut self.0 {
-            Kind::Router(router) => call(router, request).await,
+            Kind::Router(router) => call_router(router, request).await,
             Kind::Https {
                 address,
                 issue,
@@ -77,7 +77,7 @@ impl<'a> Transport<'a> {
                 let client = clients
                     .entry(request.certificate.clone())
                     .or_insert_with(|| https_client(issue, request.certificate.as_deref()));
-                fetch(client, *address, request).await
+                send_over_https(client, *address, request).await
             }
         }
     }
@@ -96,7 +96,7 @@ fn https_client(issue: &dyn Fn(&str) -> TlsConfig, certificate: Option<&str>) ->
     builder.tls_backend_preconfigured(tls).build().unwrap()
 }
 
-async fn fetch(client: &reqwest::Client, address: SocketAddr, request: Request) -> Response {
+async fn send_over_https(client: &reqwest::Client, address: SocketAddr, request: Request) -> Response {
     let url = format!("https://{address}{}", request.path);
     let mut builder = client.request(request.method.parse().unwrap(), url);
     for (name, value) in request.headers {
@@ -110,7 +110,7 @@ async fn fetch(client: &reqwest::Client, address: SocketAddr, request: Request) 
     }
 }
 
-async fn call(router: &Router, request: Request) -> Response {
+async fn call_router(router: &Router, request: Request) -> Response {
     let mut builder = axum::http::Request::builder()
         .method(request.method.as_str())
         .uri(request.path)

@@ -11,7 +11,7 @@ use iam_client::Role;
 
 /// Permissions that appear in a service's source but cannot be tested by a row, as (service, permission,
 /// reason).
-const WITHOUT_ROW: &[(&str, &str, &str)] = &[
+const UNTESTABLE_PERMISSIONS: &[(&str, &str, &str)] = &[
     ("aegis", "iam.role.list", "everyone has it"),
     (
         "flashdns",
@@ -32,7 +32,7 @@ const WITHOUT_ROW: &[(&str, &str, &str)] = &[
 ];
 
 /// Permissions that roles can hold, but that guard no operation.
-const UNUSED: &[&str] = &[
+const UNUSED_PERMISSIONS: &[&str] = &[
     "iam.binding.get",
     "iam.folder.list",
     "iam.group.get",
@@ -41,7 +41,7 @@ const UNUSED: &[&str] = &[
     "iam.organisation.update",
 ];
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
 }
 
@@ -51,12 +51,12 @@ fn actions() -> impl Iterator<Item = &'static str> {
 
 fn tested_actions(service: Service) -> BTreeSet<String> {
     let mut tested = BTreeSet::new();
-    for row in Table::of(service).tests() {
+    for row in Table::load(service).test_rows() {
         if let Requirement::User { permissions, .. } = &row.requirement {
-            let refusing = permissions
+            let enforced = permissions
                 .iter()
-                .filter(|permission| permission.refusal.is_some());
-            tested.extend(refusing.map(|permission| permission.action.clone()));
+                .filter(|permission| permission.refusal_status.is_some());
+            tested.extend(enforced.map(|permission| permission.action.clone()));
         }
     }
     tested
@@ -77,7 +77,7 @@ fn read_sources(path: &Path, sources: &mut String) {
 /// Returns the permissions that appear as string literals in any crate of the service.
 fn named_actions(service: Service) -> BTreeSet<&'static str> {
     let mut sources = String::new();
-    let server = root().join(service.server);
+    let server = repo_root().join(service.server);
     for entry in server.parent().unwrap().read_dir().unwrap() {
         let path = entry.unwrap().path();
         // Skip the two crates that define and evaluate the permissions of all services.
@@ -91,7 +91,7 @@ fn named_actions(service: Service) -> BTreeSet<&'static str> {
 
 #[test]
 fn every_openapi_document_has_a_table() {
-    let documents = root().join("openapi").read_dir().unwrap();
+    let documents = repo_root().join("openapi").read_dir().unwrap();
     let documents: BTreeSet<_> = documents
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
@@ -102,9 +102,9 @@ fn every_openapi_document_has_a_table() {
 #[test]
 fn every_operation_has_a_row() {
     for service in SERVICES {
-        let table = Table::of(service);
-        let tested: BTreeSet<&str> = table.tests().map(|row| row.operation.as_str()).collect();
-        let operations = Operations::of(service);
+        let table = Table::load(service);
+        let tested: BTreeSet<&str> = table.test_rows().map(|row| row.operation.as_str()).collect();
+        let operations = Operations::load(service);
         let missing: Vec<&str> = operations.ids().filter(|id| !tested.contains(id)).collect();
         assert!(
             missing.is_empty(),
@@ -120,10 +120,10 @@ fn every_permission_that_a_service_names_has_a_row_in_its_table() {
         let tested = tested_actions(service);
         let mut missing = named_actions(service);
         missing.retain(|action| !tested.contains(*action));
-        let excused = WITHOUT_ROW.iter().filter(|(name, ..)| *name == service.name);
-        let excused: BTreeSet<&str> = excused.map(|(_, action, _)| *action).collect();
+        let exempt = UNTESTABLE_PERMISSIONS.iter().filter(|(name, ..)| *name == service.name);
+        let exempt: BTreeSet<&str> = exempt.map(|(_, action, _)| *action).collect();
         assert_eq!(
-            missing, excused,
+            missing, exempt,
             "permissions without a row in {}/tests/permissions.txt",
             service.server
         );
@@ -134,5 +134,5 @@ fn every_permission_that_a_service_names_has_a_row_in_its_table() {
 fn every_permission_is_checked_by_a_service() {
     let named: BTreeSet<&str> = SERVICES.into_iter().flat_map(named_actions).collect();
     let unchecked: Vec<&str> = actions().filter(|action| !named.contains(action)).collect();
-    assert_eq!(unchecked, UNUSED);
+    assert_eq!(unchecked, UNUSED_PERMISSIONS);
 }

@@ -9,7 +9,7 @@ use toml::{Table, Value};
 
 use crate::Facts;
 
-const UNKNOWN: &str = "no-such-name";
+const UNKNOWN_NAME: &str = "no-such-name";
 
 /// The roles of `hearthd`, as (role, name of its TOML table, whether it also has `[chainfire_client]`).
 pub const ROLES: [(&str, &str, bool); 15] = [
@@ -59,41 +59,41 @@ fn for_each_sample(
     mut visit: impl FnMut(&str, &Table, Parser) -> Result<()>,
 ) -> Result<()> {
     let samples: Table = crate::read(&crate::directory(release).join("config-samples.toml"))?.parse()?;
-    for (role, own, has_client) in ROLES.into_iter().filter(|role| samples.contains_key(role.1)) {
+    for (role, role_table, has_client) in ROLES.into_iter().filter(|role| samples.contains_key(role.1)) {
         let mut sample = samples.clone();
         sample.retain(|table, _| {
-            ["service", "tls", own].contains(&table) || has_client && table == "chainfire_client"
+            ["service", "tls", role_table].contains(&table) || has_client && table == "chainfire_client"
         });
         let command = ["hearthd", role, "--check-config", "--config", "role.toml"];
         visit(role, &sample, &|text| run(programs, &command, "role.toml", text))?;
     }
     // Each of these commands reads the file and then fails on its argument, before it does anything.
-    let spec = [
+    let node_command = [
         "hearthd",
         "agent",
         "--check-config",
         "--node",
         "conf/node.toml",
         "--process",
-        UNKNOWN,
+        UNKNOWN_NAME,
     ];
     let files: [(&str, &str, &[&str]); 5] = [
-        ("node", "conf/node.toml", &spec),
-        ("local_node", "conf/node.toml", &spec),
+        ("node", "conf/node.toml", &node_command),
+        ("local_node", "conf/node.toml", &node_command),
         (
             "cluster",
             "conf/cluster.toml",
-            &["hearth", "--data-dir", ".", "metal", "publish", UNKNOWN],
+            &["hearth", "--data-dir", ".", "metal", "publish", UNKNOWN_NAME],
         ),
         (
             "processes",
             "conf/processes.toml",
-            &["hearthd", "process", UNKNOWN, "--data-dir", "."],
+            &["hearthd", "process", UNKNOWN_NAME, "--data-dir", "."],
         ),
         (
             "context",
             "context.toml",
-            &["hearth", "--context", UNKNOWN, "whoami"],
+            &["hearth", "--context", UNKNOWN_NAME, "whoami"],
         ),
     ];
     for (name, file, command) in files {
@@ -134,7 +134,7 @@ fn run(programs: &Path, command: &[&str], file: &str, text: &str) -> Result<Opti
 /// Fails if the unmodified sample is rejected.
 pub fn describe_file(name: &str, sample: &Table, parser: Parser, facts: &mut Facts) -> Result<()> {
     check_sample(name, sample, parser)?;
-    Prober { name, sample, parser }.table(&[], sample, facts)
+    Prober { name, sample, parser }.describe_table(&[], sample, facts)
 }
 
 fn check_sample(name: &str, sample: &Table, parser: Parser) -> Result<()> {
@@ -152,10 +152,10 @@ struct Prober<'a> {
 }
 
 impl Prober<'_> {
-    fn table(&self, path: &[&str], table: &Table, facts: &mut Facts) -> Result<()> {
+    fn describe_table(&self, path: &[&str], table: &Table, facts: &mut Facts) -> Result<()> {
         let item = format!("{} [{}]", self.name, path.join("."));
-        let known = expected_names(self.try_with(path, UNKNOWN, Some(0.into()))?, "unknown field");
-        for key in &known {
+        let known_keys = expected_names(self.try_with(path, UNKNOWN_NAME, Some(0.into()))?, "unknown field");
+        for key in &known_keys {
             // A key that is missing from the sample would go untested. Mark it as `unsampled`, which the
             // generator checks for.
             facts.add(
@@ -173,13 +173,13 @@ impl Prober<'_> {
             }
             if value.is_str() {
                 for variant in
-                    expected_names(self.try_with(path, key, Some(UNKNOWN.into()))?, "unknown variant")
+                    expected_names(self.try_with(path, key, Some(UNKNOWN_NAME.into()))?, "unknown variant")
                 {
                     facts.add(&item, format!("{key} = {variant}"));
                 }
             }
             if let Some(inner) = value.get(0).unwrap_or(value).as_table() {
-                self.table(&[path, &[key]].concat(), inner, facts)?;
+                self.describe_table(&[path, &[key]].concat(), inner, facts)?;
             }
         }
         Ok(())
@@ -208,7 +208,7 @@ impl Prober<'_> {
 /// Extracts the expected names from a serde error such as "unknown field `x`, expected one of `a`, `b`".
 fn expected_names(message: Option<String>, problem: &str) -> Vec<String> {
     let message = message.unwrap_or_default();
-    let list = message.split_once(&format!("{problem} `{UNKNOWN}`, expected"));
+    let list = message.split_once(&format!("{problem} `{UNKNOWN_NAME}`, expected"));
     let line = list.and_then(|(_, rest)| rest.lines().next()).unwrap_or_default();
     line.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }

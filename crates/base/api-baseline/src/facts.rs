@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-const REQUIRED: &str = "required ";
+const REQUIRED_PREFIX: &str = "required ";
 
 /// Items (a command, a message, a type) with their facts (a flag, a field, a method).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Facts {
 
     /// Records that callers of `item` must supply a value under one of `names`.
     pub fn require(&mut self, item: &str, names: &[String]) {
-        self.add(item, format!("{REQUIRED}{}", names.join("|")));
+        self.add(item, format!("{REQUIRED_PREFIX}{}", names.join("|")));
     }
 
     /// Returns the breaking changes: everything that `current` has removed from this baseline or newly
@@ -51,7 +51,7 @@ impl Facts {
                 breaks.push(format!("`{item}` is gone"));
                 continue;
             };
-            let removed = old.difference(new).filter(|fact| !fact.starts_with(REQUIRED));
+            let removed = old.difference(new).filter(|fact| !fact.starts_with(REQUIRED_PREFIX));
             breaks.extend(removed.map(|fact| format!("{item}: `{fact}` is gone")));
             for names in requirements(new) {
                 // A requirement is not new if every way to meet some old requirement also meets it.
@@ -69,8 +69,8 @@ impl Facts {
     #[must_use]
     pub fn breaks_ignoring_names(&self, current: &Self) -> Vec<String> {
         let missing = |(item, old): (&String, &BTreeSet<String>)| {
-            let each = current.0.values().map(|new| Vec::from_iter(old.difference(new)));
-            let fewest = each.min_by_key(Vec::len).unwrap_or_else(|| Vec::from_iter(old));
+            let differences = current.0.values().map(|new| Vec::from_iter(old.difference(new)));
+            let fewest = differences.min_by_key(Vec::len).unwrap_or_else(|| Vec::from_iter(old));
             Vec::from_iter(fewest.into_iter().map(|fact| format!("{item}: `{fact}` is gone")))
         };
         self.0.iter().flat_map(missing).collect()
@@ -80,13 +80,13 @@ impl Facts {
     /// item. A new item with the same facts as a removed one counts as a rename and is left out.
     #[must_use]
     pub fn additions(&self, current: &Self) -> BTreeSet<String> {
-        let vanished = self.0.iter().filter(|(item, _)| !current.0.contains_key(*item));
-        let vanished = Vec::from_iter(vanished.map(|(_, facts)| facts));
+        let removed = self.0.iter().filter(|(item, _)| !current.0.contains_key(*item));
+        let removed = Vec::from_iter(removed.map(|(_, facts)| facts));
         let mut added = BTreeSet::new();
         for (item, facts) in &current.0 {
             if let Some(old) = self.0.get(item) {
                 added.extend(facts.difference(old).map(|fact| format!("{item}.{fact}")));
-            } else if !vanished.contains(&facts) {
+            } else if !removed.contains(&facts) {
                 added.insert(item.clone());
             }
         }
@@ -97,7 +97,7 @@ impl Facts {
 fn requirements(facts: &BTreeSet<String>) -> impl Iterator<Item = BTreeSet<&str>> {
     facts
         .iter()
-        .filter_map(|fact| Some(fact.strip_prefix(REQUIRED)?.split('|').collect()))
+        .filter_map(|fact| Some(fact.strip_prefix(REQUIRED_PREFIX)?.split('|').collect()))
 }
 
 impl fmt::Display for Facts {

@@ -48,17 +48,17 @@ fn compile(file: &Path, others: &[PathBuf], root: &Path) -> Result<DescriptorPoo
 }
 
 fn describe_pool(pool: &DescriptorPool, facts: &mut Facts) {
-    let stream = |streams: bool| if streams { "stream " } else { "" };
+    let stream_prefix = |is_streaming: bool| if is_streaming { "stream " } else { "" };
     for service in pool.services() {
         for method in service.methods() {
             let input = format!(
                 "{}{}",
-                stream(method.is_client_streaming()),
+                stream_prefix(method.is_client_streaming()),
                 method.input().full_name()
             );
             let output = format!(
                 "{}{}",
-                stream(method.is_server_streaming()),
+                stream_prefix(method.is_server_streaming()),
                 method.output().full_name()
             );
             facts.add(

@@ -55,8 +55,8 @@ pub fn baseline(release: &str, name: &str) -> Result<Facts> {
 pub fn breaks(name: &str, current: &Facts) -> Result<Vec<String>> {
     let mut breaks = vec![];
     for release in RELEASES {
-        let found = baseline(release, name)?.breaks(current);
-        breaks.extend(found.iter().map(|text| format!("{release}: {text}")));
+        let release_breaks = baseline(release, name)?.breaks(current);
+        breaks.extend(release_breaks.iter().map(|text| format!("{release}: {text}")));
     }
     Ok(breaks)
 }
@@ -81,13 +81,13 @@ fn read(path: &Path) -> Result<String> {
 /// Returns the files with this extension at or below `path`, sorted.
 fn files(path: &Path, extension: &str) -> Result<Vec<PathBuf>> {
     if path.is_file() {
-        let matches = path.extension().is_some_and(|found| found == extension);
+        let matches = path.extension().is_some_and(|actual| actual == extension);
         return Ok(matches.then(|| path.to_owned()).into_iter().collect());
     }
-    let mut all = vec![];
+    let mut paths = vec![];
     for entry in std::fs::read_dir(path).with_context(|| format!("cannot list {}", path.display()))? {
-        all.extend(files(&entry?.path(), extension)?);
+        paths.extend(files(&entry?.path(), extension)?);
     }
-    all.sort();
-    Ok(all)
+    paths.sort();
+    Ok(paths)
 }

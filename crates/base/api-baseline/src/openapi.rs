@@ -59,10 +59,10 @@ pub fn breaks(old: &Value, new: &Value) -> Vec<String> {
     }
     for (path, methods) in entries(&old["paths"]) {
         for (method, operation) in entries(methods) {
-            let at = format!("{} {path}", method.to_uppercase());
+            let location = format!("{} {path}", method.to_uppercase());
             match &new["paths"][path][method] {
-                Value::Null => breaks.push(format!("{at} is gone")),
-                current => breaks.extend(documents.operation(&at, operation, current)),
+                Value::Null => breaks.push(format!("{location} is gone")),
+                current => breaks.extend(documents.compare_operation(&location, operation, current)),
             }
         }
     }
@@ -82,7 +82,7 @@ struct Documents<'a> {
 }
 
 impl Documents<'_> {
-    fn operation(&self, at: &str, old: &Value, new: &Value) -> Vec<String> {
+    fn compare_operation(&self, location: &str, old: &Value, new: &Value) -> Vec<String> {
         let mut breaks = vec![];
         // An operation id may change if several operations shared it, because that made the old document
         // invalid.
@@ -92,52 +92,52 @@ impl Documents<'_> {
             .count()
             == 1;
         if is_unique && old["operationId"] != new["operationId"] {
-            breaks.push(format!("{at}: operation id {} is gone", old["operationId"]));
+            breaks.push(format!("{location}: operation id {} is gone", old["operationId"]));
         }
         for parameter in items(&old["parameters"]) {
-            let at = format!("{at} parameter {}", parameter["name"]);
-            match same_parameter(new, parameter) {
+            let location = format!("{location} parameter {}", parameter["name"]);
+            match find_parameter(new, parameter) {
                 Some(current) => {
-                    breaks.extend(self.schema(
-                        &at,
+                    breaks.extend(self.compare_schema(
+                        &location,
                         &without_null(&parameter["schema"]),
                         &current["schema"],
                         Direction::Request,
                         &[],
                     ));
                 }
-                None => breaks.push(format!("{at} is gone")),
+                None => breaks.push(format!("{location} is gone")),
             }
         }
         for parameter in items(&new["parameters"]).filter(|parameter| parameter["required"] == true) {
-            if same_parameter(old, parameter).is_none_or(|old| old["required"] != true) {
-                breaks.push(format!("{at} parameter {} is now required", parameter["name"]));
+            if find_parameter(old, parameter).is_none_or(|old| old["required"] != true) {
+                breaks.push(format!("{location} parameter {} is now required", parameter["name"]));
             }
         }
         let old_body = &old["requestBody"];
         let new_body = &new["requestBody"];
         if new_body["required"] == true && old_body["required"] != true {
-            breaks.push(format!("{at} request is now required"));
+            breaks.push(format!("{location} request is now required"));
         }
-        breaks.extend(self.body(&format!("{at} request"), old_body, new_body, Direction::Request));
+        breaks.extend(self.compare_body(&format!("{location} request"), old_body, new_body, Direction::Request));
         for (status, response) in entries(&old["responses"]) {
-            let at = format!("{at} response {status}");
+            let location = format!("{location} response {status}");
             match &new["responses"][status] {
-                Value::Null => breaks.push(format!("{at} is gone")),
-                current => breaks.extend(self.body(&at, response, current, Direction::Response)),
+                Value::Null => breaks.push(format!("{location} is gone")),
+                current => breaks.extend(self.compare_body(&location, response, current, Direction::Response)),
             }
         }
         breaks
     }
 
-    fn body(&self, at: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
+    fn compare_body(&self, location: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
         let mut breaks = vec![];
         for (header, _) in entries(&old["headers"]).filter(|(header, _)| new["headers"][header].is_null()) {
-            breaks.push(format!("{at} header {header} is gone"));
+            breaks.push(format!("{location} header {header} is gone"));
         }
         for (media_type, content) in entries(&old["content"]) {
             match &new["content"][media_type] {
-                Value::Null => breaks.push(format!("{at} as {media_type} is gone")),
+                Value::Null => breaks.push(format!("{location} as {media_type} is gone")),
                 // Raw bytes are the same on the wire, whatever schema describes them.
                 _ if media_type == "application/octet-stream" => {}
                 current => {
@@ -145,7 +145,7 @@ impl Documents<'_> {
                         Direction::Request => without_null(&content["schema"]),
                         Direction::Response => content["schema"].clone(),
                     };
-                    breaks.extend(self.schema(at, &old, &current["schema"], direction, &[]));
+                    breaks.extend(self.compare_schema(location, &old, &current["schema"], direction, &[]));
                 }
             }
         }
@@ -154,58 +154,58 @@ impl Documents<'_> {
 
     /// Returns the breaking changes between two schemas. `ancestors` lists the references that are already
     /// being compared further up the call stack, which stops the recursion for recursive types.
-    fn schema(
+    fn compare_schema(
         &self,
-        at: &str,
+        location: &str,
         old: &Value,
         new: &Value,
         direction: Direction,
-        open: &[&Value],
+        ancestors: &[&Value],
     ) -> Vec<String> {
-        if old.is_null() || open.contains(&old) {
+        if old.is_null() || ancestors.contains(&old) {
             return vec![];
         }
         if old["$ref"].is_string() {
-            return self.schema(
-                at,
+            return self.compare_schema(
+                location,
                 resolve(self.old, old),
                 new,
                 direction,
-                &[open, &[old]].concat(),
+                &[ancestors, &[old]].concat(),
             );
         }
         let new = resolve(self.new, new);
         if old["oneOf"].is_array() {
             let variants = items(&old["oneOf"]);
             return variants
-                .flat_map(|variant| self.schema(at, variant, new, direction, open))
+                .flat_map(|variant| self.compare_schema(location, variant, new, direction, ancestors))
                 .collect();
         }
         if new["oneOf"].is_array() && old["type"].is_array() {
             // Each of the old types must match one of the new variants.
-            let only = |kind: &Value| {
+            let compare_single_type = |kind: &Value| {
                 let mut schema = if kind == "null" { Value::Null } else { old.clone() };
                 schema["type"] = kind.clone();
-                self.schema(at, &schema, new, direction, open)
+                self.compare_schema(location, &schema, new, direction, ancestors)
             };
-            return items(&old["type"]).flat_map(only).collect();
+            return items(&old["type"]).flat_map(compare_single_type).collect();
         }
         if new["oneOf"].is_array() {
             // The old schema needs to match only one variant, so report the closest.
-            let each = items(&new["oneOf"]).map(|variant| self.schema(at, old, variant, direction, open));
-            return each.min_by_key(Vec::len).unwrap_or_default();
+            let per_variant = items(&new["oneOf"]).map(|variant| self.compare_schema(location, old, variant, direction, ancestors));
+            return per_variant.min_by_key(Vec::len).unwrap_or_default();
         }
-        let mut breaks = constraints(at, old, new, direction);
+        let mut breaks = compare_constraints(location, old, new, direction);
         for (name, field) in entries(&old["properties"]) {
-            let at = format!("{at} .{name}");
+            let location = format!("{location} .{name}");
             match &new["properties"][name] {
-                Value::Null => breaks.push(format!("{at} is gone")),
-                current => breaks.extend(self.schema(&at, field, current, direction, open)),
+                Value::Null => breaks.push(format!("{location} is gone")),
+                current => breaks.extend(self.compare_schema(&location, field, current, direction, ancestors)),
             }
         }
         for inner in ["items", "additionalProperties"] {
             if old[inner].is_object() {
-                breaks.extend(self.schema(&format!("{at}[]"), &old[inner], &new[inner], direction, open));
+                breaks.extend(self.compare_schema(&format!("{location}[]"), &old[inner], &new[inner], direction, ancestors));
             }
         }
         breaks
@@ -213,10 +213,10 @@ impl Documents<'_> {
 }
 
 /// Compares the types, enum values and required fields of two schemas.
-fn constraints(at: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
+fn compare_constraints(location: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
     let mut breaks = vec![];
     // The reader must accept every type that the writer may send, and get every field that it relies on.
-    let (writer, reader, verdict) = match direction {
+    let (writer, reader, problem) = match direction {
         Direction::Request => (old, new, "is now required"),
         Direction::Response => (new, old, "may now be missing"),
     };
@@ -224,17 +224,17 @@ fn constraints(at: &str, old: &Value, new: &Value, direction: Direction) -> Vec<
     let is_null_variant = types(old) == ["null"] && types(new).contains(&"null");
     if !accepted.is_empty() && !is_null_variant && !types(writer).iter().all(|kind| accepted.contains(kind)) {
         breaks.push(format!(
-            "{at} changed its type from {} to {}",
+            "{location} changed its type from {} to {}",
             old["type"], new["type"]
         ));
     }
     for name in missing(&reader["required"], &writer["required"]).filter_map(Value::as_str) {
         if !new["properties"][name].is_null() {
-            breaks.push(format!("{at} .{name} {verdict}"));
+            breaks.push(format!("{location} .{name} {problem}"));
         }
     }
     if new["enum"].is_array() {
-        breaks.extend(missing(&old["enum"], &new["enum"]).map(|value| format!("{at} value {value} is gone")));
+        breaks.extend(missing(&old["enum"], &new["enum"]).map(|value| format!("{location} value {value} is gone")));
     }
     breaks
 }
@@ -251,8 +251,8 @@ fn without_null(schema: &Value) -> Value {
     schema
 }
 
-fn same_parameter<'a>(operation: &'a Value, like: &Value) -> Option<&'a Value> {
-    items(&operation["parameters"]).find(|other| other["name"] == like["name"] && other["in"] == like["in"])
+fn find_parameter<'a>(operation: &'a Value, parameter: &Value) -> Option<&'a Value> {
+    items(&operation["parameters"]).find(|other| other["name"] == parameter["name"] && other["in"] == parameter["in"])
 }
 
 fn resolve<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {

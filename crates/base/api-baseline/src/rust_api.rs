@@ -37,10 +37,10 @@ pub fn describe(root: &Path, crates: &[&str]) -> Result<Facts> {
         };
         let directory = root.join(path).join("src");
         let mut scanner = Scanner {
-            name,
+            crate_name: name,
             facts: &mut facts,
         };
-        scanner.module(&parse(&directory.join("lib.rs"))?.items, &directory, name, true)?;
+        scanner.scan_module(&parse(&directory.join("lib.rs"))?.items, &directory, name, true)?;
     }
     Ok(facts)
 }
@@ -54,9 +54,9 @@ pub(crate) fn parse_source(file: &Path, source: &str) -> Result<syn::File> {
 }
 
 /// Formats tokens as text, normalized so that line wrapping does not affect the result.
-pub(crate) fn text(tokens: &impl ToTokens) -> String {
+pub(crate) fn tokens_to_string(tokens: &impl ToTokens) -> String {
     let spaced = tokens.to_token_stream().to_string();
-    let pairs = [
+    let replacements = [
         (" ::", "::"),
         (":: ", "::"),
         (" <", "<"),
@@ -67,19 +67,19 @@ pub(crate) fn text(tokens: &impl ToTokens) -> String {
         (",>", ">"),
         (",)", ")"),
     ];
-    let text = pairs
+    let text = replacements
         .iter()
         .fold(spaced, |text, (from, to)| text.replace(from, to));
     text.trim_end_matches(',').to_owned()
 }
 
-/// Returns the arguments of all attributes called `name`, such as `Clone` and `Debug` for `#[derive(Clone,
+/// Returns the arguments of all attributes called `crate_name`, such as `Clone` and `Debug` for `#[derive(Clone,
 /// Debug)]`.
-pub(crate) fn arguments(attributes: &[Attribute], name: &str) -> Vec<String> {
+pub(crate) fn attribute_arguments(attributes: &[Attribute], name: &str) -> Vec<String> {
     let lists = attributes
         .iter()
         .filter(|attribute| attribute.path().is_ident(name));
-    let lists = lists.filter_map(|attribute| Some(text(&attribute.meta.require_list().ok()?.tokens)));
+    let lists = lists.filter_map(|attribute| Some(tokens_to_string(&attribute.meta.require_list().ok()?.tokens)));
     lists
         .flat_map(|list| {
             list.split(',')
@@ -90,12 +90,12 @@ pub(crate) fn arguments(attributes: &[Attribute], name: &str) -> Vec<String> {
 }
 
 pub(crate) fn is_test(attributes: &[Attribute]) -> bool {
-    arguments(attributes, "cfg") == ["test"]
+    attribute_arguments(attributes, "cfg") == ["test"]
 }
 
 fn last_segment(path: &str) -> String {
     let name_end = path.find('<').unwrap_or(path.len());
-    let start = path[..name_end].rfind("::").map_or(0, |at| at + 2);
+    let start = path[..name_end].rfind("::").map_or(0, |index| index + 2);
     path[start..].to_owned()
 }
 
@@ -105,7 +105,7 @@ const fn is_public(visibility: &Visibility) -> bool {
 
 /// Collects the facts about one crate's public API.
 struct Scanner<'a> {
-    name: &'a str,
+    crate_name: &'a str,
     facts: &'a mut Facts,
 }
 
@@ -114,27 +114,27 @@ impl Scanner<'_> {
     ///
     /// A name is recorded under each module that exports it, and its definition under the crate, so moving an
     /// item behind a re-export is not a breaking change.
-    fn module(&mut self, items: &[Item], directory: &Path, path: &str, public: bool) -> Result<()> {
+    fn scan_module(&mut self, items: &[Item], directory: &Path, path: &str, public: bool) -> Result<()> {
         for item in items {
             let names = match item {
                 Item::Mod(module) if !is_test(&module.attrs) => {
                     let name = module.ident.to_string();
-                    let below = directory.join(&name);
+                    let child_dir = directory.join(&name);
                     let items = match &module.content {
                         Some((_, items)) => items.clone(),
-                        None if below.join("mod.rs").exists() => parse(&below.join("mod.rs"))?.items,
-                        None => parse(&below.with_extension("rs"))?.items,
+                        None if child_dir.join("mod.rs").exists() => parse(&child_dir.join("mod.rs"))?.items,
+                        None => parse(&child_dir.with_extension("rs"))?.items,
                     };
-                    self.module(
+                    self.scan_module(
                         &items,
-                        &below,
+                        &child_dir,
                         &format!("{path}::{name}"),
                         public && is_public(&module.vis),
                     )?;
                     is_public(&module.vis).then_some(name).into_iter().collect()
                 }
-                Item::Use(export) if is_public(&export.vis) => exported(&export.tree),
-                other => self.definition(other).into_iter().collect(),
+                Item::Use(export) if is_public(&export.vis) => exported_names(&export.tree),
+                other => self.record_definition(other).into_iter().collect(),
             };
             for name in names.into_iter().filter(|_| public) {
                 self.facts.add(&format!("mod {path}"), name);
@@ -144,26 +144,26 @@ impl Scanner<'_> {
     }
 
     /// Records a public item and returns its name.
-    fn definition(&mut self, item: &Item) -> Option<String> {
+    fn record_definition(&mut self, item: &Item) -> Option<String> {
         let (name, fact) = match item {
             Item::Fn(function) if is_public(&function.vis) => (&function.sig.ident, signature(&function.sig)),
             Item::Const(constant) if is_public(&constant.vis) => (
                 &constant.ident,
-                format!("const {}: {}", constant.ident, text(&constant.ty)),
+                format!("const {}: {}", constant.ident, tokens_to_string(&constant.ty)),
             ),
             Item::Type(alias) if is_public(&alias.vis) => (
                 &alias.ident,
-                format!("type {} = {}", alias.ident, text(&alias.ty)),
+                format!("type {} = {}", alias.ident, tokens_to_string(&alias.ty)),
             ),
             Item::Struct(structure) if is_public(&structure.vis) => {
-                let item = self.derives(&structure.ident, &structure.attrs);
-                self.fields(&item, &structure.fields, &structure.attrs, false);
+                let item = self.record_derives(&structure.ident, &structure.attrs);
+                self.record_fields(&item, &structure.fields, &structure.attrs, false);
                 (&structure.ident, format!("struct {}", structure.ident))
             }
             Item::Enum(enumeration) if is_public(&enumeration.vis) => {
-                let item = self.derives(&enumeration.ident, &enumeration.attrs);
+                let item = self.record_derives(&enumeration.ident, &enumeration.attrs);
                 for variant in &enumeration.variants {
-                    self.fields(
+                    self.record_fields(
                         &format!("{item}::{}", variant.ident),
                         &variant.fields,
                         &variant.attrs,
@@ -173,7 +173,7 @@ impl Scanner<'_> {
                 (&enumeration.ident, format!("enum {}", enumeration.ident))
             }
             Item::Trait(definition) if is_public(&definition.vis) => {
-                let item = format!("{} {}", self.name, definition.ident);
+                let item = format!("{} {}", self.crate_name, definition.ident);
                 for member in &definition.items {
                     let TraitItem::Fn(method) = member else { continue };
                     self.facts.add(&item, signature(&method.sig));
@@ -184,20 +184,20 @@ impl Scanner<'_> {
                 (&definition.ident, format!("trait {}", definition.ident))
             }
             Item::Impl(block) => {
-                self.methods(block);
+                self.record_methods(block);
                 return None;
             }
             _ => return None,
         };
-        self.facts.add(self.name, fact);
+        self.facts.add(self.crate_name, fact);
         Some(name.to_string())
     }
 
     /// Records the derived traits that callers rely on, and returns the item name under which the type's
     /// facts are stored.
-    fn derives(&mut self, name: &syn::Ident, attributes: &[Attribute]) -> String {
-        let item = format!("{} {name}", self.name);
-        let derived = arguments(attributes, "derive");
+    fn record_derives(&mut self, name: &syn::Ident, attributes: &[Attribute]) -> String {
+        let item = format!("{} {name}", self.crate_name);
+        let derived = attribute_arguments(attributes, "derive");
         for name in derived
             .iter()
             .filter(|name| matches!(name.as_str(), "Clone" | "Copy" | "Eq" | "Ord" | "Hash"))
@@ -209,14 +209,14 @@ impl Scanner<'_> {
 
     /// Records the visible fields of a struct or variant. If callers can build it with a literal, every field
     /// is recorded as required, because adding a field would break that literal.
-    fn fields(&mut self, item: &str, fields: &Fields, attributes: &[Attribute], in_enum: bool) {
+    fn record_fields(&mut self, item: &str, fields: &Fields, attributes: &[Attribute], in_enum: bool) {
         self.facts.add_item(item);
         let is_visible = |field: &syn::Field| in_enum || is_public(&field.vis);
-        let is_open = attributes
+        let is_non_exhaustive = attributes
             .iter()
             .any(|attribute| attribute.path().is_ident("non_exhaustive"));
-        let has_literal = !is_open && fields.iter().all(is_visible);
-        if has_literal && !in_enum {
+        let allows_literal = !is_non_exhaustive && fields.iter().all(is_visible);
+        if allows_literal && !in_enum {
             self.facts.add(item, "struct literal");
         }
         for (index, field) in fields.iter().enumerate().filter(|(_, field)| is_visible(field)) {
@@ -224,15 +224,15 @@ impl Scanner<'_> {
                 .ident
                 .as_ref()
                 .map_or_else(|| index.to_string(), ToString::to_string);
-            self.facts.add(item, format!("{name}: {}", text(&field.ty)));
-            if has_literal {
+            self.facts.add(item, format!("{name}: {}", tokens_to_string(&field.ty)));
+            if allows_literal {
                 self.facts.require(item, &[name]);
             }
         }
     }
 
-    fn methods(&mut self, block: &ItemImpl) {
-        let item = format!("{} {}", self.name, last_segment(&text(&block.self_ty)));
+    fn record_methods(&mut self, block: &ItemImpl) {
+        let item = format!("{} {}", self.crate_name, last_segment(&tokens_to_string(&block.self_ty)));
         for member in &block.items {
             match member {
                 ImplItem::Fn(method) if is_public(&method.vis) => {
@@ -240,7 +240,7 @@ impl Scanner<'_> {
                 }
                 ImplItem::Const(constant) if is_public(&constant.vis) => {
                     self.facts
-                        .add(&item, format!("const {}: {}", constant.ident, text(&constant.ty)));
+                        .add(&item, format!("const {}: {}", constant.ident, tokens_to_string(&constant.ty)));
                 }
                 _ => {}
             }
@@ -251,30 +251,30 @@ impl Scanner<'_> {
 /// Formats a signature without the names of its parameters.
 fn signature(function: &Signature) -> String {
     let parameters = function.inputs.iter().map(|input| match input {
-        FnArg::Receiver(receiver) => text(&receiver.ty),
-        FnArg::Typed(parameter) => text(&parameter.ty),
+        FnArg::Receiver(receiver) => tokens_to_string(&receiver.ty),
+        FnArg::Typed(parameter) => tokens_to_string(&parameter.ty),
     });
     let parts = [
-        text(&function.asyncness),
+        tokens_to_string(&function.asyncness),
         format!(
             "fn {}{}({})",
             function.ident,
-            text(&function.generics),
+            tokens_to_string(&function.generics),
             parameters.collect::<Vec<_>>().join(", ")
         ),
-        text(&function.output),
-        text(&function.generics.where_clause),
+        tokens_to_string(&function.output),
+        tokens_to_string(&function.generics.where_clause),
     ];
     parts.join(" ").trim().to_owned()
 }
 
-fn exported(tree: &UseTree) -> Vec<String> {
+fn exported_names(tree: &UseTree) -> Vec<String> {
     match tree {
         UseTree::Path(path) if matches!(*path.tree, UseTree::Glob(_)) => vec![format!("{}::*", path.ident)],
-        UseTree::Path(path) => exported(&path.tree),
+        UseTree::Path(path) => exported_names(&path.tree),
         UseTree::Name(name) => vec![name.ident.to_string()],
         UseTree::Rename(rename) => vec![rename.rename.to_string()],
-        UseTree::Group(group) => group.items.iter().flat_map(exported).collect(),
+        UseTree::Group(group) => group.items.iter().flat_map(exported_names).collect(),
         UseTree::Glob(_) => vec![],
     }
 }

@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Fields, Ident, ItemEnum, ItemMod, ItemStruct, Visibility};
 
 use crate::Facts;
-use crate::rust_api::{arguments, is_test, parse_source, text};
+use crate::rust_api::{attribute_arguments, is_test, parse_source, tokens_to_string};
 use crate::unlisted::serde_option;
 
 /// Describes each stored type as `CRATE::Type`, with its fields and variants.
@@ -55,20 +55,20 @@ pub fn describe(root: &Path) -> Result<Facts> {
 
 /// A struct or enum that derives a serde or protobuf trait.
 #[derive(Default)]
-struct Type {
+struct SerializedType {
     package: String,
     name: String,
     /// Whether the type is stored in its own right, rather than only as a field of a stored type.
     is_root: bool,
     members: BTreeSet<String>,
     /// Every identifier that appears in the types of the fields.
-    mentions: BTreeSet<String>,
+    referenced_names: BTreeSet<String>,
 }
 
-impl Type {
+impl SerializedType {
     fn add_fields(&mut self, prefix: &str, fields: &Fields) {
         for (index, field) in fields.iter().enumerate() {
-            if arguments(&field.attrs, "serde")
+            if attribute_arguments(&field.attrs, "serde")
                 .iter()
                 .any(|option| option == "skip")
             {
@@ -80,9 +80,9 @@ impl Type {
                 .map_or_else(|| index.to_string(), Ident::to_string);
             self.members
                 .insert(format!("{prefix}{}", stored_name(name, &field.attrs)));
-            let field_type = text(&field.ty);
+            let field_type = tokens_to_string(&field.ty);
             let words = field_type.split(|character: char| !character.is_alphanumeric());
-            self.mentions.extend(words.map(str::to_owned));
+            self.referenced_names.extend(words.map(str::to_owned));
         }
     }
 }
@@ -90,7 +90,7 @@ impl Type {
 /// Returns the stored name or protobuf tag of a field or variant. Names are normalized to snake case, so
 /// renaming a variant while keeping its name with `#[serde(rename)]` is not reported as a change.
 fn stored_name(name: String, attributes: &[Attribute]) -> String {
-    let prost = arguments(attributes, "prost");
+    let prost = attribute_arguments(attributes, "prost");
     if let Some(tag) = prost.iter().find_map(|option| option.strip_prefix("tag = ")) {
         return format!("tag_{}", tag.trim_matches('"'));
     }
@@ -111,45 +111,45 @@ fn stored_name(name: String, attributes: &[Attribute]) -> String {
 #[derive(Default)]
 struct Scanner {
     package: String,
-    types: Vec<Type>,
+    types: Vec<SerializedType>,
 }
 
 impl Scanner {
     /// Registers a type and returns its entry, or returns `None` if the type is not serialized.
-    fn start(&mut self, name: &Ident, attributes: &[Attribute]) -> Option<&mut Type> {
-        let derived = arguments(attributes, "derive");
-        let derives = |name: &str| derived.iter().any(|found| found == name);
+    fn register_type(&mut self, name: &Ident, attributes: &[Attribute]) -> Option<&mut SerializedType> {
+        let derived = attribute_arguments(attributes, "derive");
+        let derives = |name: &str| derived.iter().any(|derive_name| derive_name == name);
         let is_protobuf = derives("Message") || derives("Oneof");
         if !is_protobuf && !derives("Serialize") && !derives("Deserialize") {
             return None;
         }
-        self.types.push(Type {
+        self.types.push(SerializedType {
             package: self.package.clone(),
             name: name.to_string(),
             is_root: is_protobuf || derives("Serialize") && derives("Deserialize") && !derives("ToSchema"),
-            ..Type::default()
+            ..SerializedType::default()
         });
         self.types.last_mut()
     }
 
     /// Returns the root types and every type that is reachable through their fields.
     fn stored_types(&self) -> Facts {
-        let mut by_name: BTreeMap<&str, Vec<&Type>> = BTreeMap::new();
-        for found in &self.types {
-            by_name.entry(&found.name).or_default().push(found);
+        let mut by_name: BTreeMap<&str, Vec<&SerializedType>> = BTreeMap::new();
+        for candidate in &self.types {
+            by_name.entry(&candidate.name).or_default().push(candidate);
         }
         let mut facts = Facts::default();
-        let mut pending: Vec<&Type> = self.types.iter().filter(|found| found.is_root).collect();
+        let mut pending: Vec<&SerializedType> = self.types.iter().filter(|candidate| candidate.is_root).collect();
         while let Some(stored) = pending.pop() {
             for member in &stored.members {
                 facts.add(&format!("{}::{}", stored.package, stored.name), member);
             }
             // Paths are not resolved, so every type with a referenced name is included.
-            let mentioned = stored
-                .mentions
+            let referenced = stored
+                .referenced_names
                 .iter()
                 .filter_map(|name| by_name.remove(name.as_str()));
-            pending.extend(mentioned.flatten().filter(|found| !found.is_root));
+            pending.extend(referenced.flatten().filter(|candidate| !candidate.is_root));
         }
         facts
     }
@@ -163,23 +163,23 @@ impl Visit<'_> for Scanner {
     }
 
     fn visit_item_struct(&mut self, item: &ItemStruct) {
-        if let Some(found) = self.start(&item.ident, &item.attrs) {
-            found.add_fields("", &item.fields);
+        if let Some(entry) = self.register_type(&item.ident, &item.attrs) {
+            entry.add_fields("", &item.fields);
             // A private struct in a client crate only wraps a REST response and is not stored, unless it has
             // a format version.
-            let is_private = matches!(item.vis, Visibility::Inherited) && found.package.ends_with("-client");
-            found.is_root &= !is_private || ["v", "version"].iter().any(|name| found.members.contains(*name));
+            let is_private = matches!(item.vis, Visibility::Inherited) && entry.package.ends_with("-client");
+            entry.is_root &= !is_private || ["v", "version"].iter().any(|name| entry.members.contains(*name));
         }
     }
 
     fn visit_item_enum(&mut self, item: &ItemEnum) {
-        let Some(found) = self.start(&item.ident, &item.attrs) else {
+        let Some(entry) = self.register_type(&item.ident, &item.attrs) else {
             return;
         };
         for variant in &item.variants {
             let name = stored_name(variant.ident.to_string(), &variant.attrs);
-            found.add_fields(&format!("{name}."), &variant.fields);
-            found.members.insert(name);
+            entry.add_fields(&format!("{name}."), &variant.fields);
+            entry.members.insert(name);
         }
     }
 }

@@ -10,22 +10,22 @@ use crate::Facts;
 pub fn describe(schemas: &Value) -> Facts {
     let mut facts = Facts::default();
     for (_, provider) in entries(&schemas["provider_schemas"]) {
-        block(&mut facts, "provider", &provider["provider"]["block"]);
+        describe_block(&mut facts, "provider", &provider["provider"]["block"]);
         for (kind, key) in [("resource", "resource_schemas"), ("data", "data_source_schemas")] {
             for (name, schema) in entries(&provider[key]) {
-                block(&mut facts, &format!("{kind} {name}"), &schema["block"]);
+                describe_block(&mut facts, &format!("{kind} {name}"), &schema["block"]);
             }
         }
     }
     facts
 }
 
-fn block(facts: &mut Facts, item: &str, schema: &Value) {
+fn describe_block(facts: &mut Facts, item: &str, schema: &Value) {
     facts.add_item(item);
     for (name, attribute) in entries(&schema["attributes"]) {
         if let Some(nested) = attribute.get("nested_type") {
             facts.add(item, format!("{name}: {} of objects", nested["nesting_mode"]));
-            block(facts, &format!("{item}.{name}"), nested);
+            describe_block(facts, &format!("{item}.{name}"), nested);
         } else {
             facts.add(item, format!("{name}: {}", attribute["type"]));
         }
@@ -38,7 +38,7 @@ fn block(facts: &mut Facts, item: &str, schema: &Value) {
     }
     for (name, nested) in entries(&schema["block_types"]) {
         facts.add(item, format!("{name}: {} of blocks", nested["nesting_mode"]));
-        block(facts, &format!("{item}.{name}"), &nested["block"]);
+        describe_block(facts, &format!("{item}.{name}"), &nested["block"]);
     }
 }
 

@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Expr, ExprMethodCall, ItemEnum, ItemMod, ItemStruct, Macro};
 
 use crate::Facts;
-use crate::rust_api::{arguments, is_test, parse, text};
+use crate::rust_api::{attribute_arguments, is_test, parse, tokens_to_string};
 
 /// The name of each baseline file, with the sources that it describes.
 pub const AREAS: [(&str, &[&str]); 5] = [
@@ -64,7 +64,7 @@ pub fn describe(root: &Path, sources: &[&str]) -> Result<Facts> {
     for source in sources {
         for file in crate::files(&root.join(source), "rs")? {
             scanner.file = file.strip_prefix(root)?.display().to_string();
-            scanner.objects = 0;
+            scanner.json_count = 0;
             scanner.visit_file(&parse(&file)?);
         }
     }
@@ -76,11 +76,11 @@ struct Scanner {
     facts: Facts,
     file: String,
     /// Number of `json!` calls seen so far in the current file.
-    objects: usize,
+    json_count: usize,
 }
 
 fn is_serde(attributes: &[Attribute]) -> bool {
-    arguments(attributes, "derive")
+    attribute_arguments(attributes, "derive")
         .iter()
         .any(|name| name == "Serialize" || name == "Deserialize")
 }
@@ -96,18 +96,18 @@ pub(crate) fn serde_option(attributes: &[Attribute], key: &str) -> Option<String
                 .to_owned(),
         )
     };
-    arguments(attributes, "serde").iter().find_map(value)
+    attribute_arguments(attributes, "serde").iter().find_map(value)
 }
 
 impl Scanner {
-    fn member(
+    fn record_member(
         &mut self,
         owner: &syn::Ident,
         container: &[Attribute],
         name: String,
         attributes: &[Attribute],
     ) {
-        if arguments(attributes, "serde")
+        if attribute_arguments(attributes, "serde")
             .iter()
             .any(|option| option == "skip" || option == "skip_serializing")
         {
@@ -129,14 +129,14 @@ impl Visit<'_> for Scanner {
     fn visit_item_struct(&mut self, item: &ItemStruct) {
         for field in item.fields.iter().filter(|_| is_serde(&item.attrs)) {
             if let Some(name) = &field.ident {
-                self.member(&item.ident, &item.attrs, name.to_string(), &field.attrs);
+                self.record_member(&item.ident, &item.attrs, name.to_string(), &field.attrs);
             }
         }
     }
 
     fn visit_item_enum(&mut self, item: &ItemEnum) {
         for variant in item.variants.iter().filter(|_| is_serde(&item.attrs)) {
-            self.member(
+            self.record_member(
                 &item.ident,
                 &item.attrs,
                 variant.ident.to_string(),
@@ -149,8 +149,8 @@ impl Visit<'_> for Scanner {
         if call.path.segments.last().is_none_or(|name| name.ident != "json") {
             return;
         }
-        self.objects += 1;
-        let item = format!("{} json! {}", self.file, self.objects);
+        self.json_count += 1;
+        let item = format!("{} json! {}", self.file, self.json_count);
         // Take every quoted string that is directly followed by a colon as an object key.
         let body = call.tokens.to_string().replace("\" :", "\":");
         let mut pieces = body.split("\":").collect::<Vec<_>>();
@@ -165,7 +165,7 @@ impl Visit<'_> for Scanner {
             (call.method == "route", call.args.get(0), call.args.get(1))
         {
             for method in http_methods(handler) {
-                let route = format!("{} {}", method.to_uppercase(), text(path).trim_matches('"'));
+                let route = format!("{} {}", method.to_uppercase(), tokens_to_string(path).trim_matches('"'));
                 self.facts.add(&route, route.clone());
             }
         }
@@ -176,7 +176,7 @@ impl Visit<'_> for Scanner {
 /// Returns the HTTP methods of a route's handler, such as `get` and `post` for `get(a).post(b)`.
 fn http_methods(handler: &Expr) -> Vec<String> {
     match handler {
-        Expr::Call(call) => vec![text(&call.func)],
+        Expr::Call(call) => vec![tokens_to_string(&call.func)],
         Expr::MethodCall(call) => [http_methods(&call.receiver), vec![call.method.to_string()]].concat(),
         _ => vec![],
     }

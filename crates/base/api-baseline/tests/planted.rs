@@ -11,14 +11,14 @@ use serde_json::{Value, json};
 /// Asserts that one of `breaks` contains `expected`. If `expected` is empty, asserts that there are no
 /// breaks.
 #[track_caller]
-fn check(breaks: &[String], expected: &str) {
+fn assert_breaks(breaks: &[String], expected: &str) {
     assert_eq!(
         breaks.is_empty(),
         expected.is_empty(),
         "expected `{expected}`, got {breaks:?}"
     );
     assert!(
-        expected.is_empty() || breaks.iter().any(|found| found.contains(expected)),
+        expected.is_empty() || breaks.iter().any(|message| message.contains(expected)),
         "expected `{expected}`, got {breaks:?}"
     );
 }
@@ -39,7 +39,7 @@ fn check_edits(
     for (from, to, expected) in edits {
         assert!(source.contains(from), "{from}");
         fs::write(&path, source.replace(from, to)).unwrap();
-        check(&compare(&old, &describe(dir.path())), expected);
+        assert_breaks(&compare(&old, &describe(dir.path())), expected);
     }
 }
 
@@ -64,20 +64,20 @@ fn command_line_breaks_are_found() {
             )
     };
     let describe = |command: Command| command_line::describe(Command::new("p").subcommand(command));
-    let size = |change: fn(Arg) -> Arg| create().mut_arg("size", change);
-    let added = || Arg::new("zone").long("zone");
+    let with_size_arg = |change: fn(Arg) -> Arg| create().mut_arg("size", change);
+    let new_arg = || Arg::new("zone").long("zone");
     for (changed, expected) in [
-        (create().arg(added()), ""),
+        (create().arg(new_arg()), ""),
         (create().name("make").alias("create"), ""),
-        (size(|arg| arg.long("bytes").alias("size")), ""),
+        (with_size_arg(|arg| arg.long("bytes").alias("size")), ""),
         (create().mut_arg("name", |arg| arg.required(false)), ""),
         (create().name("make"), "`p create` is gone"),
         (create().alias(None), "`p new` is gone"),
-        (size(|arg| arg.long("bytes")), "`--size VALUE` is gone"),
-        (size(|arg| arg.short(None)), "`-s VALUE` is gone"),
-        (size(|arg| arg.env(None)), "$PLANTED_SIZE` is gone"),
+        (with_size_arg(|arg| arg.long("bytes")), "`--size VALUE` is gone"),
+        (with_size_arg(|arg| arg.short(None)), "`-s VALUE` is gone"),
+        (with_size_arg(|arg| arg.env(None)), "$PLANTED_SIZE` is gone"),
         (
-            size(|arg| arg.action(ArgAction::SetTrue)),
+            with_size_arg(|arg| arg.action(ArgAction::SetTrue)),
             "`--size VALUE` is gone",
         ),
         (
@@ -92,9 +92,9 @@ fn command_line_breaks_are_found() {
             create().mut_arg("kind", |arg| arg.action(ArgAction::Set)),
             "`--kind repeats` is gone",
         ),
-        (create().arg(added().required(true)), "`--zone` is now required"),
+        (create().arg(new_arg().required(true)), "`--zone` is now required"),
         (
-            create().arg(added().required_unless_present("size")),
+            create().arg(new_arg().required_unless_present("size")),
             "`--zone` is now required",
         ),
         (
@@ -102,7 +102,7 @@ fn command_line_breaks_are_found() {
             "`#2` is now required",
         ),
     ] {
-        check(&describe(create()).breaks(&describe(changed)), expected);
+        assert_breaks(&describe(create()).breaks(&describe(changed)), expected);
     }
 }
 
@@ -184,7 +184,7 @@ fn rest_breaks_are_found() {
             (Some(Value::Array(items)), value) => items.push(value),
             (_, value) => drop(object.insert(key.to_owned(), value)),
         }
-        check(&openapi::breaks(&old, &new), expected);
+        assert_breaks(&openapi::breaks(&old, &new), expected);
     }
 }
 
@@ -270,12 +270,12 @@ fn configuration_breaks_are_found() {
         Ok(facts)
     }
     #[derive(Deserialize)]
-    enum Two {
+    enum TwoVariants {
         A,
         B,
     }
     #[derive(Deserialize)]
-    enum One {
+    enum OneVariant {
         A,
     }
     #[derive(Deserialize)]
@@ -286,20 +286,20 @@ fn configuration_breaks_are_found() {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Renamed {
-        kind: Option<Two>,
+        kind: Option<TwoVariants>,
     }
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Extended<T> {
-        mode: Option<Two>,
+        mode: Option<TwoVariants>,
         added: T,
     }
-    let old = describe::<File<Option<Two>>>().unwrap();
+    let old = describe::<File<Option<TwoVariants>>>().unwrap();
     let breaks =
         |new: anyhow::Result<Facts>| new.map_or_else(|error| vec![error.to_string()], |new| old.breaks(&new));
-    check(&breaks(describe::<Extended<Option<u8>>>()), "");
-    check(&breaks(describe::<Extended<u8>>()), "missing field `added`");
-    check(&breaks(describe::<Renamed>()), "unknown field `mode`");
-    check(&breaks(describe::<File<Two>>()), "`mode is optional` is gone");
-    check(&breaks(describe::<File<Option<One>>>()), "`mode = B` is gone");
+    assert_breaks(&breaks(describe::<Extended<Option<u8>>>()), "");
+    assert_breaks(&breaks(describe::<Extended<u8>>()), "missing field `added`");
+    assert_breaks(&breaks(describe::<Renamed>()), "unknown field `mode`");
+    assert_breaks(&breaks(describe::<File<TwoVariants>>()), "`mode is optional` is gone");
+    assert_breaks(&breaks(describe::<File<Option<OneVariant>>>()), "`mode = B` is gone");
 }

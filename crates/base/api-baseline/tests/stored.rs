@@ -6,12 +6,12 @@ use std::fs;
 
 use api_baseline::{PREVIOUS_RELEASE, baseline, stored};
 
-use crate::root;
+use crate::repo_root;
 
 #[test]
 fn every_new_stored_field_has_a_row() {
     let previous = baseline(PREVIOUS_RELEASE, "stored").unwrap();
-    let added = previous.additions(&stored::describe(&root()).unwrap());
+    let added = previous.additions(&stored::describe(&repo_root()).unwrap());
     let listed = feature_tables::all().flat_map(|feature| feature.stored);
     let listed: BTreeSet<String> = listed.map(|name| (*name).to_owned()).collect();
     let unlisted = Vec::from_iter(added.difference(&listed));
@@ -28,7 +28,7 @@ fn every_new_stored_field_has_a_row() {
 
 #[test]
 fn the_upgrade_notes_are_current() {
-    let path = root().join("docs/guides/upgrade-notes.md");
+    let path = repo_root().join("docs/guides/upgrade-notes.md");
     let page = fs::read_to_string(&path).unwrap();
     let (introduction, _) = page.split_once("| service |").unwrap();
     let expected = format!("{introduction}{}", feature_tables::upgrade_notes());
@@ -47,7 +47,7 @@ const RECORDS: &str = "
     #[derive(prost::Message)] struct Entry { #[prost(uint64, tag = \"1\")] index: u64 }";
 
 #[test]
-fn planted_fields_are_found_and_renamed_ones_are_not() {
+fn added_fields_are_reported_and_renamed_ones_are_not() {
     let describe = |source: &str| {
         let root = tempfile::tempdir().unwrap();
         let package = root.path().join("crates/a");

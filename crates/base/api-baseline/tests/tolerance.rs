@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use quote::ToTokens;
 use syn::{Fields, Item};
 
-use crate::root;
+use crate::repo_root;
 
 const SOURCES: [&str; 7] = [
     "crates/aegis/iam-client/src",
@@ -36,7 +36,7 @@ const OPAQUE_TYPES: [(&str, &str); 10] = [
 ];
 
 /// Files that parse JSON without the decoder, each with a description of what it parses.
-const OWN_PARSERS: [(&str, &str); 9] = [
+const DIRECT_PARSERS: [(&str, &str); 9] = [
     ("iam-client/src/feature_level.rs", "a stored record"),
     ("iam-client/src/http_client.rs", "OAuth's errors"),
     ("iam-client/src/projects/limits.rs", "stored records"),
@@ -51,8 +51,8 @@ const OWN_PARSERS: [(&str, &str); 9] = [
     ("plasmavmc-client/src/update.rs", "requests"),
 ];
 
-fn files() -> Vec<PathBuf> {
-    let mut pending = Vec::from(SOURCES.map(|path| root().join(path)));
+fn source_files() -> Vec<PathBuf> {
+    let mut pending = Vec::from(SOURCES.map(|path| repo_root().join(path)));
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
@@ -65,21 +65,21 @@ fn files() -> Vec<PathBuf> {
 }
 
 /// Parses the items of a source file, leaving out tests and comments.
-fn items(source: &str) -> Vec<Item> {
+fn non_test_items(source: &str) -> Vec<Item> {
     let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
     let mut items = syn::parse_file(&Vec::from_iter(code).join("\n")).unwrap().items;
-    items.retain(|item| !text(item).starts_with("#[cfg(test)]"));
+    items.retain(|item| !compact_text(item).starts_with("#[cfg(test)]"));
     items
 }
 
-fn text(tokens: &impl ToTokens) -> String {
+fn compact_text(tokens: &impl ToTokens) -> String {
     tokens.to_token_stream().to_string().replace(' ', "")
 }
 
 /// Returns the name of the type if the decoder cannot handle it: either it hides serde's "unknown field" and
 /// "unknown variant" errors, or it is an enum with data, for which the decoder has no placeholder value.
 fn opaque_type(item: &Item) -> Option<String> {
-    let code = text(item).replace("try_from=\"String\"", "");
+    let code = compact_text(item).replace("try_from=\"String\"", "");
     let attributes = code
         .split("#[serde(")
         .skip(1)
@@ -87,19 +87,19 @@ fn opaque_type(item: &Item) -> Option<String> {
     let mut options = attributes
         .flat_map(|list| list.split(','))
         .filter_map(|option| option.split('=').next());
-    let hides =
+    let hides_errors =
         options.any(|name| ["untagged", "tag", "try_from", "with", "deserialize_with"].contains(&name));
     match item {
-        Item::Struct(structure) if code.contains("Deserialize") => hides.then(|| structure.ident.to_string()),
-        Item::Enum(choice) if code.contains("Deserialize") => {
-            let has_data = choice
+        Item::Struct(structure) if code.contains("Deserialize") => hides_errors.then(|| structure.ident.to_string()),
+        Item::Enum(enumeration) if code.contains("Deserialize") => {
+            let has_data = enumeration
                 .variants
                 .iter()
                 .any(|variant| !matches!(variant.fields, Fields::Unit));
-            (hides || has_data).then(|| choice.ident.to_string())
+            (hides_errors || has_data).then(|| enumeration.ident.to_string())
         }
-        Item::Impl(block) if text(&block.trait_.as_ref()?.1).contains("Deserialize<") => {
-            Some(text(&block.self_ty))
+        Item::Impl(block) if compact_text(&block.trait_.as_ref()?.1).contains("Deserialize<") => {
+            Some(compact_text(&block.self_ty))
         }
         _ => None,
     }
@@ -107,28 +107,28 @@ fn opaque_type(item: &Item) -> Option<String> {
 
 #[test]
 fn every_wire_type_can_be_read_tolerantly() {
-    let mut found = BTreeSet::new();
-    for file in files() {
-        found.extend(
-            items(&std::fs::read_to_string(file).unwrap())
+    let mut opaque_types = BTreeSet::new();
+    for file in source_files() {
+        opaque_types.extend(
+            non_test_items(&std::fs::read_to_string(file).unwrap())
                 .iter()
                 .filter_map(opaque_type),
         );
     }
     assert_eq!(
-        found,
+        opaque_types,
         OPAQUE_TYPES.iter().map(|(name, _)| (*name).to_owned()).collect(),
         "a response needs derived structs and enums without data; list any other type with its reason"
     );
 }
 
 #[test]
-fn no_call_parses_its_response_by_itself() {
-    let mut found = BTreeSet::new();
-    for file in files() {
-        let code: String = items(&std::fs::read_to_string(&file).unwrap())
+fn no_call_bypasses_the_tolerant_decoder() {
+    let mut parsing_files = BTreeSet::new();
+    for file in source_files() {
+        let code: String = non_test_items(&std::fs::read_to_string(&file).unwrap())
             .iter()
-            .map(text)
+            .map(compact_text)
             .collect();
         assert!(
             !code.contains(".json().await") && !code.contains(".json::<"),
@@ -136,13 +136,13 @@ fn no_call_parses_its_response_by_itself() {
             file.display()
         );
         if code.contains("serde_json::from_") {
-            let path = file.strip_prefix(root().join("crates")).unwrap();
-            found.insert(path.iter().skip(1).collect::<PathBuf>());
+            let path = file.strip_prefix(repo_root().join("crates")).unwrap();
+            parsing_files.insert(path.iter().skip(1).collect::<PathBuf>());
         }
     }
     assert_eq!(
-        found,
-        OWN_PARSERS.iter().map(|(path, _)| PathBuf::from(path)).collect(),
+        parsing_files,
+        DIRECT_PARSERS.iter().map(|(path, _)| PathBuf::from(path)).collect(),
         "read responses with `RestClient::json` or `decode`"
     );
 }
@@ -158,6 +158,6 @@ fn the_check_finds_each_way_to_hide_an_error() {
         #[derive(Deserialize)] struct Custom { #[serde(default, deserialize_with = "f")] a: A }
         impl<'de> Deserialize<'de> for Manual {}
     "#;
-    let found = Vec::from_iter(items(source).iter().filter_map(opaque_type));
-    assert_eq!(found, ["Untagged", "Data", "Converted", "Custom", "Manual"]);
+    let opaque_types = Vec::from_iter(non_test_items(source).iter().filter_map(opaque_type));
+    assert_eq!(opaque_types, ["Untagged", "Data", "Converted", "Custom", "Manual"]);
 }

@@ -73,12 +73,12 @@ pub struct Feature {
 /// A feature was requested before the upgrade was finalized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{summary} needs feature level {needed}, but the cluster is at level {current}; upgrade all machines, then run \
+    "{summary} needs feature level {required}, but the cluster is at level {current}; upgrade all machines, then run \
      `hearth cluster upgrade --finalize`"
 )]
 pub struct NotFinalized {
     summary: &'static str,
-    needed: FeatureLevel,
+    required: FeatureLevel,
     current: FeatureLevel,
 }
 
@@ -94,7 +94,7 @@ impl Feature {
         }
         Err(NotFinalized {
             summary: self.summary,
-            needed: self.level,
+            required: self.level,
             current: cluster,
         })
     }
@@ -118,10 +118,10 @@ pub fn upgrade_notes() -> String {
     for (service, features) in tables::SERVICES {
         for feature in *features {
             let is_gated = feature.require(FeatureLevel::PREVIOUS).is_err();
-            let moment = if is_gated { "when finalized" } else { "at once" };
+            let takes_effect = if is_gated { "when finalized" } else { "at once" };
             let _ = writeln!(
                 text,
-                "| {service} | {} | {moment} | {} |",
+                "| {service} | {} | {takes_effect} | {} |",
                 feature.summary, feature.note
             );
         }
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_feature_waits_for_its_level_and_then_prevents_a_rollback() {
+    fn feature_is_gated_by_its_level_and_then_prevents_a_rollback() {
         let feature = tables::aegis::FEATURE_LEVEL;
         let refusal = feature.require(FeatureLevel::PREVIOUS).unwrap_err().to_string();
         assert!(
@@ -143,8 +143,8 @@ mod tests {
         );
         assert_eq!(feature.require(FeatureLevel::NEWEST), Ok(()));
 
-        let blocks = |build, cluster| unknown_to(build, cluster).any(|found| *found == feature);
-        assert!(blocks(FeatureLevel::PREVIOUS, FeatureLevel::NEWEST));
+        let blocks_rollback = |build, cluster| unknown_to(build, cluster).any(|candidate| *candidate == feature);
+        assert!(blocks_rollback(FeatureLevel::PREVIOUS, FeatureLevel::NEWEST));
         assert_eq!(
             unknown_to(FeatureLevel::PREVIOUS, FeatureLevel::PREVIOUS).count(),
             0
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_without_a_label_is_of_the_previous_release() {
+    fn missing_label_means_the_previous_release() {
         assert_eq!(
             FeatureLevel::from_labels(["ca", "feature-level/x"]),
             FeatureLevel::PREVIOUS

@@ -12,11 +12,11 @@ use crate::derived::{Conversion, DerivedField, TimeUnit};
 use crate::document::{self, Conventions};
 use crate::dry_run::{self, DryRunState, DryRunner};
 use crate::extract::DOCUMENT_HINT;
-use crate::frame::Frame;
+use crate::frame::ApiMiddleware;
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
-use crate::rules::Exceptions;
-use crate::streams::Streams;
+use crate::rules::RuleOverrides;
+use crate::streams::StreamLimiter;
 
 /// Builder for a service's REST API.
 ///
@@ -35,59 +35,59 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         let (router, openapi) = routes.split_for_parts();
         Self {
             router,
-            document: document::start(title, description, &openapi),
+            document: document::initial_document(title, description, &openapi),
             conventions: Conventions::default(),
         }
     }
 
     /// Sets the maximum size of a request body. Larger requests get 413. The default is 64 KiB.
     pub const fn body_limit(mut self, bytes: usize) -> Self {
-        self.conventions.exceptions.body_limit = Some(bytes as u64);
+        self.conventions.overrides.body_limit = Some(bytes as u64);
         self
     }
 
     /// Overrides the body size limit for these operations.
     pub fn body_limit_of(mut self, operations: &'static [&'static str], bytes: u64) -> Self {
-        self.conventions.exceptions.limits.push((operations, bytes));
+        self.conventions.overrides.limits.push((operations, bytes));
         self
     }
 
     /// Disables audit records for these operations. `reason` is published in the OpenAPI document.
     pub fn unaudited(mut self, operations: &'static [&'static str], reason: &'static str) -> Self {
-        self.conventions.exceptions.unaudited.push((operations, reason));
+        self.conventions.overrides.unaudited.push((operations, reason));
         self
     }
 
     /// Treats these operations as streams. WebSockets, event streams and binary transfers are detected
     /// automatically.
     pub fn streams(mut self, operations: &'static [&'static str]) -> Self {
-        self.conventions.exceptions.streams.push((operations, true));
+        self.conventions.overrides.streams.push((operations, true));
         self
     }
 
     /// Lets these operations write to Chainfire's reserved space, so that they work when it is nearly full.
     /// Reads and deletions are always allowed to.
     pub fn essential(mut self, operations: &'static [&'static str]) -> Self {
-        self.conventions.exceptions.essential.push((operations, true));
+        self.conventions.overrides.essential.push((operations, true));
         self
     }
 
     /// Excludes these operations from an earlier call to [`Self::essential`].
     pub fn inessential(mut self, operations: &'static [&'static str]) -> Self {
-        self.conventions.exceptions.essential.push((operations, false));
+        self.conventions.overrides.essential.push((operations, false));
         self
     }
 
     /// Marks short operations on a tenant's data, which are neither audited nor counted as streams.
     pub fn data_plane(mut self, operations: &'static [&'static str]) -> Self {
-        self.conventions.exceptions.streams.push((operations, false));
+        self.conventions.overrides.streams.push((operations, false));
         self.unaudited(operations, "data plane")
     }
 
     /// Enables dry runs of `operations`, given by ID, through the endpoint `route`. Their handlers must have
     /// no side effects except through the [`DryRunState`].
     pub fn dry_runs(mut self, route: &'static [&'static str], operations: &'static [&'static str]) -> Self {
-        self.conventions.exceptions.dry_runs = operations;
+        self.conventions.overrides.dry_runs = operations;
         self.unaudited(route, dry_run::AUDIT_EXEMPTION)
             .body_limit_of(route, dry_run::MAX_BODY_BYTES)
     }
@@ -124,15 +124,15 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
     /// Adds a response field `name` next to every field `field`, which must hold a time since the Unix epoch.
     /// The new field holds the same time in RFC 3339.
     pub fn timestamp(self, field: &'static str, unit: TimeUnit, name: &'static str) -> Self {
-        self.derive(field, name, Conversion::Timestamp(unit))
+        self.add_derived_field(field, name, Conversion::Timestamp(unit))
     }
 
     /// Adds a response field `name` with the same value next to every field `field`.
     pub fn alias(self, field: &'static str, name: &'static str) -> Self {
-        self.derive(field, name, Conversion::Copy)
+        self.add_derived_field(field, name, Conversion::Copy)
     }
 
-    fn derive(mut self, source: &'static str, name: &'static str, conversion: Conversion) -> Self {
+    fn add_derived_field(mut self, source: &'static str, name: &'static str, conversion: Conversion) -> Self {
         self.conventions.derived.push(DerivedField {
             source,
             name,
@@ -171,7 +171,7 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
             &self.document,
             routes,
             requests,
-            &self.conventions.exceptions,
+            &self.conventions.overrides,
         )
     }
 }
@@ -183,7 +183,7 @@ fn assemble(
     document: &Value,
     routes: Routes,
     requests: RequestStore,
-    exceptions: &Exceptions,
+    exceptions: &RuleOverrides,
 ) -> Router {
     debug_assert_eq!(exceptions.unused_selector(document), None);
     let text = axum::body::Bytes::from(document.to_string());
@@ -198,13 +198,13 @@ fn assemble(
         .merge(others)
         // Set the fallback last, because the gRPC routes in `others` have a fallback of their own.
         .fallback(not_found);
-    Frame {
+    ApiMiddleware {
         handlers,
         routes,
         requests,
         body_limit: exceptions.default_limit(),
-        limits: exceptions.limits.clone(),
-        streams: Streams::default(),
+        limit_overrides: exceptions.limits.clone(),
+        streams: StreamLimiter::default(),
     }
     .into_router()
 }

@@ -73,22 +73,22 @@ pub(crate) enum Step {
 
 /// Adds the derived fields to the schema at the JSON pointer `location` and to the schemas that it refers to.
 /// Returns the steps that add those fields to a value of that schema.
-pub(crate) fn plan(document: &mut Value, at: &str, fields: &[DerivedField]) -> Vec<Step> {
-    plan_below(document, at, fields, &mut Vec::new())
+pub(crate) fn plan(document: &mut Value, location: &str, fields: &[DerivedField]) -> Vec<Step> {
+    plan_schema(document, location, fields, &mut Vec::new())
 }
 
 /// Implements [`plan`]. `ancestors` holds the pointers of the enclosing schemas, which stops the recursion
 /// for recursive types.
-fn plan_below(document: &mut Value, at: &str, fields: &[DerivedField], open: &mut Vec<String>) -> Vec<Step> {
-    let schema = document.pointer_mut(at).filter(|schema| schema.is_object());
-    let Some(schema) = schema.filter(|_| !open.iter().any(|other| other == at)) else {
+fn plan_schema(document: &mut Value, location: &str, fields: &[DerivedField], ancestors: &mut Vec<String>) -> Vec<Step> {
+    let schema = document.pointer_mut(location).filter(|schema| schema.is_object());
+    let Some(schema) = schema.filter(|_| !ancestors.iter().any(|other| other == location)) else {
         return Vec::new();
     };
     let mut steps = Vec::new();
-    let mut names = Vec::new();
+    let mut nested_properties = Vec::new();
     if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
         let nested = properties.iter().filter(|(_, property)| has_subschemas(property));
-        names.extend(nested.map(|(name, _)| name.clone()));
+        nested_properties.extend(nested.map(|(name, _)| name.clone()));
         for field in fields {
             if let Some(derived) = properties.get(field.source).map(|source| field.schema(source)) {
                 properties.entry(field.name).or_insert(derived);
@@ -103,28 +103,28 @@ fn plan_below(document: &mut Value, at: &str, fields: &[DerivedField], open: &mu
     let mut alternatives: Vec<String> = reference.map(str::to_owned).into_iter().collect();
     for keyword in COMBINATIONS {
         let count = schema.get(keyword).and_then(Value::as_array).map_or(0, Vec::len);
-        alternatives.extend((0..count).map(|index| format!("{at}/{keyword}/{index}")));
+        alternatives.extend((0..count).map(|index| format!("{location}/{keyword}/{index}")));
     }
     let mut containers = CONTAINERS.to_vec();
     containers.retain(|keyword| schema.get(keyword).is_some_and(has_subschemas));
-    open.push(at.to_owned());
+    ancestors.push(location.to_owned());
     for alternative in alternatives {
-        steps.extend(plan_below(document, &alternative, fields, open));
+        steps.extend(plan_schema(document, &alternative, fields, ancestors));
     }
-    for name in names {
-        let inner = plan_below(
+    for name in nested_properties {
+        let inner = plan_schema(
             document,
-            &format!("{at}/properties/{}", escape(&name)),
+            &format!("{location}/properties/{}", escape(&name)),
             fields,
-            open,
+            ancestors,
         );
         steps.extend((!inner.is_empty()).then_some(Step::Field(name, inner)));
     }
     for keyword in containers {
-        let inner = plan_below(document, &format!("{at}/{keyword}"), fields, open);
+        let inner = plan_schema(document, &format!("{location}/{keyword}"), fields, ancestors);
         steps.extend((!inner.is_empty()).then_some(Step::Each(inner)));
     }
-    open.pop();
+    ancestors.pop();
     steps
 }
 

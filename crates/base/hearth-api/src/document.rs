@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::derived::{self, DerivedField, escape};
 use crate::idempotency::{KEY_PATTERN, MAX_KEY_LENGTH};
 use crate::routes::{Precondition, Route, Routes, is_parameter};
-use crate::rules::Exceptions;
+use crate::rules::RuleOverrides;
 
 const JSON: &str = "application/json";
 const METHODS: [Method; 6] = [
@@ -30,11 +30,11 @@ pub(crate) struct Conventions {
     /// Path prefixes whose responses get no derived fields.
     pub(crate) verbatim: Vec<&'static str>,
     pub(crate) derived: Vec<DerivedField>,
-    pub(crate) exceptions: Exceptions,
+    pub(crate) overrides: RuleOverrides,
 }
 
 /// Converts utoipa's document to JSON and fills in its `info` section.
-pub(crate) fn start(title: &str, description: &str, openapi: &utoipa::openapi::OpenApi) -> Value {
+pub(crate) fn initial_document(title: &str, description: &str, openapi: &utoipa::openapi::OpenApi) -> Value {
     let mut document = json!(openapi);
     document["info"] = json!({
         "title": title,
@@ -52,13 +52,13 @@ pub(crate) fn operations(document: &Value) -> Vec<(String, Method)> {
         .flat_map(|(path, item)| {
             let methods = METHODS
                 .into_iter()
-                .filter(|method| item.get(key_of(method)).is_some());
+                .filter(|method| item.get(method_key(method)).is_some());
             methods.map(|method| (path.clone(), method))
         })
         .collect()
 }
 
-pub(crate) fn key_of(method: &Method) -> String {
+pub(crate) fn method_key(method: &Method) -> String {
     method.as_str().to_lowercase()
 }
 
@@ -75,56 +75,56 @@ pub(crate) fn finish(document: &mut Value, conventions: &Conventions) -> Routes 
 }
 
 fn finish_operation(document: &mut Value, path: String, method: Method, conventions: &Conventions) -> Route {
-    let is_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
-    let public = is_in(&conventions.public);
-    let foreign = is_in(&conventions.protocols);
-    let resource = resource_of(&document["paths"], &path);
+    let has_prefix_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
+    let is_public = has_prefix_in(&conventions.public);
+    let is_foreign_protocol = has_prefix_in(&conventions.protocols);
+    let resource = precondition_for(&document["paths"], &path);
     // A POST creates a resource if its path is a collection, that is, if a path `PATH/{id}` exists too.
-    let member = format!("{path}/{{");
+    let member_prefix = format!("{path}/{{");
     let mut paths = document["paths"].as_object().into_iter().flatten();
-    let creates = method == Method::POST && paths.any(|(other, _)| other.starts_with(&member));
-    let operation = &mut document["paths"][&path][key_of(&method)];
-    tidy_prose(operation);
-    if public && operation.get("security").is_none() {
+    let is_create = method == Method::POST && paths.any(|(other, _)| other.starts_with(&member_prefix));
+    let operation = &mut document["paths"][&path][method_key(&method)];
+    normalize_descriptions(operation);
+    if is_public && operation.get("security").is_none() {
         operation["security"] = json!([]);
     }
-    let mutation = !(method.is_safe() || public || foreign);
-    let idempotent = mutation && !declares(operation, "Idempotency-Key");
-    let precondition = if mutation && !declares(operation, "If-Match") {
+    let is_mutation = !(method.is_safe() || is_public || is_foreign_protocol);
+    let accepts_idempotency_key = is_mutation && !declares_parameter(operation, "Idempotency-Key");
+    let precondition = if is_mutation && !declares_parameter(operation, "If-Match") {
         resource
     } else {
         Precondition::Handler
     };
-    if idempotent {
-        add_parameter(operation, idempotency_key());
+    if accepts_idempotency_key {
+        add_parameter(operation, idempotency_key_parameter());
     }
     if matches!(precondition, Precondition::Resource(_)) && method != Method::POST {
-        add_parameter(operation, if_match());
+        add_parameter(operation, if_match_parameter());
     }
-    let upload = operation
+    let is_upload = operation
         .pointer("/requestBody/content/application~1octet-stream")
         .is_some();
-    let rules = conventions.exceptions.apply(operation, &method, &path, upload);
+    let rules = conventions.overrides.apply(operation, &method, &path, is_upload);
     let mut derived = Vec::new();
-    if !foreign {
+    if !is_foreign_protocol {
         let statuses = finish_responses(&mut operation["responses"], &method);
-        for status in statuses.iter().filter(|_| !is_in(&conventions.verbatim)) {
+        for status in statuses.iter().filter(|_| !has_prefix_in(&conventions.verbatim)) {
             let path = escape(&path);
-            let method = key_of(&method);
+            let method = method_key(&method);
             let json = escape(JSON);
-            let at = format!("/paths/{path}/{method}/responses/{status}/content/{json}/schema");
-            derived.extend(derived::plan(document, &at, &conventions.derived));
+            let pointer = format!("/paths/{path}/{method}/responses/{status}/content/{json}/schema");
+            derived.extend(derived::plan(document, &pointer, &conventions.derived));
         }
     }
     Route {
         method,
         template: path,
-        foreign,
-        public,
-        creates,
+        is_foreign_protocol,
+        is_public,
+        is_create,
         rules,
-        idempotent,
-        upload,
+        accepts_idempotency_key,
+        is_upload,
         precondition,
         derived,
     }
@@ -132,31 +132,31 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
 
 /// Finds the resource whose ETag guards a mutation: the mutation's own path if it has a GET, or else the
 /// nearest parent with a GET if the path ends in an action or sub-resource, such as `/stop`.
-fn resource_of(paths: &Value, mut path: &str) -> Precondition {
-    let mut trailing = 0;
+fn precondition_for(paths: &Value, mut path: &str) -> Precondition {
+    let mut trailing_segments = 0;
     while paths[path].get("get").is_none() {
         match path.rsplit_once('/') {
             Some((parent, last)) if !is_parameter(last) => {
                 path = parent;
-                trailing = trailing + 1;
+                trailing_segments = trailing_segments + 1;
             }
             _ => return Precondition::Unsupported,
         }
     }
-    Precondition::Resource(trailing)
+    Precondition::Resource(trailing_segments)
 }
 
 /// Removes the full stop from the summary, which is a title, and fills in missing response descriptions,
 /// which OpenAPI requires.
-fn tidy_prose(operation: &mut Value) {
+fn normalize_descriptions(operation: &mut Value) {
     if let Some(Value::String(summary)) = operation.get_mut("summary") {
         summary.truncate(summary.trim_end_matches('.').len());
     }
     for (status, response) in operation["responses"].as_object_mut().into_iter().flatten() {
-        let described = response["description"]
+        let has_description = response["description"]
             .as_str()
             .is_some_and(|text| !text.is_empty());
-        if !described {
+        if !has_description {
             let reason = status
                 .parse::<StatusCode>()
                 .ok()
@@ -191,7 +191,7 @@ fn finish_responses(responses: &mut Value, method: &Method) -> Vec<String> {
     successes
 }
 
-fn declares(operation: &Value, header: &str) -> bool {
+fn declares_parameter(operation: &Value, header: &str) -> bool {
     let mut parameters = operation["parameters"].as_array().into_iter().flatten();
     parameters.any(|parameter| {
         parameter["name"]
@@ -207,7 +207,7 @@ fn add_parameter(operation: &mut Value, parameter: Value) {
     }
 }
 
-fn idempotency_key() -> Value {
+fn idempotency_key_parameter() -> Value {
     json!({
         "name": "Idempotency-Key",
         "in": "header",
@@ -217,7 +217,7 @@ fn idempotency_key() -> Value {
     })
 }
 
-fn if_match() -> Value {
+fn if_match_parameter() -> Value {
     json!({
         "name": "If-Match",
         "in": "header",

@@ -29,8 +29,8 @@ use tracing::Instrument;
 use utoipa::ToSchema;
 
 use crate::audit::{AuditedCall, target};
-use crate::extract::invalid;
-use crate::guard::{origin, oversized};
+use crate::extract::invalid_input;
+use crate::guard::{request_metadata, body_too_large_response};
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
 
@@ -94,7 +94,7 @@ pub trait DryRunState: Clone + Send + Sync + 'static {
     fn for_dry_run(&self) -> BoxFuture<'_, Result<Self, ApiError>>;
 
     /// Applies to the copy the changes that nodes and background tasks would make after a request.
-    fn settle(&self) -> BoxFuture<'_, Result<(), ApiError>>;
+    fn simulate_background_work(&self) -> BoxFuture<'_, Result<(), ApiError>>;
 }
 
 /// Runs the dry runs of a service; see [`crate::Api::into_dry_runner`].
@@ -103,7 +103,7 @@ pub struct DryRunner<S> {
     handlers: Router<S>,
     routes: Routes,
     slots: Semaphore,
-    turns: Mutex<HashMap<String, Arc<Mutex<()>>>>,
+    caller_locks: Mutex<HashMap<String, Arc<Mutex<()>>>>,
 }
 
 impl<S: DryRunState> DryRunner<S> {
@@ -112,21 +112,21 @@ impl<S: DryRunState> DryRunner<S> {
             handlers,
             routes,
             slots: Semaphore::new(MAX_CONCURRENT),
-            turns: Mutex::default(),
+            caller_locks: Mutex::default(),
         }
     }
 
     /// Returns the lock that serializes the caller's dry runs. Every dry run in progress holds a reference to
     /// it, so the reference count enforces `MAX_PER_CALLER`.
-    async fn turn_of(&self, ctx: &OpContext) -> Result<Arc<Mutex<()>>, ApiError> {
-        let mut turns = self.turns.lock().await;
-        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        let turn = turns.entry(format!("{:?}", ctx.actor().subject())).or_default();
-        if Arc::strong_count(turn) > MAX_PER_CALLER {
+    async fn caller_lock(&self, ctx: &OpContext) -> Result<Arc<Mutex<()>>, ApiError> {
+        let mut locks = self.caller_locks.lock().await;
+        locks.retain(|_, caller_mutex| Arc::strong_count(caller_mutex) > 1);
+        let caller_mutex = locks.entry(format!("{:?}", ctx.actor().subject())).or_default();
+        if Arc::strong_count(caller_mutex) > MAX_PER_CALLER {
             let message = format!("you already have {MAX_PER_CALLER} dry runs in progress");
             return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again when one has ended"));
         }
-        Ok(Arc::clone(turn))
+        Ok(Arc::clone(caller_mutex))
     }
 
     /// Runs the requests with the credentials of `caller`.
@@ -141,34 +141,34 @@ impl<S: DryRunState> DryRunner<S> {
         run: DryRun,
     ) -> Result<DryRunResult, ApiError> {
         if !(1..=MAX_REQUESTS).contains(&run.requests.len()) {
-            return Err(invalid(
+            return Err(invalid_input(
                 "dry run",
                 &format!("it must have 1 to {MAX_REQUESTS} requests"),
             ));
         }
-        let exceeded = |kind, what: &str| {
-            ApiError::new(kind, format!("the dry run {what}")).hint("try again, or send fewer requests")
+        let limit_error = |kind, problem: &str| {
+            ApiError::new(kind, format!("the dry run {problem}")).hint("try again, or send fewer requests")
         };
         let work = async {
-            let _turn = self.turn_of(ctx).await?.lock_owned().await;
+            let _caller_guard = self.caller_lock(ctx).await?.lock_owned().await;
             let _slot = self.slots.acquire().await;
             let state = state.for_dry_run().await?;
             let handlers = self.handlers.clone().with_state(state.clone());
             let mut responses = Vec::new();
-            let mut room = MAX_RESPONSE_BYTES;
+            let mut remaining_bytes = MAX_RESPONSE_BYTES;
             let mut has_changed = false;
             for request in run.requests {
                 if has_changed {
-                    state.settle().await?;
+                    state.simulate_background_work().await?;
                 }
                 let is_read = request.method == "GET";
-                let (head, body) = call(&handlers, &self.routes, caller, request.into_http(caller)?)
+                let (head, body) = dispatch(&handlers, &self.routes, caller, request.into_http(caller)?)
                     .await
                     .into_parts();
-                let body = axum::body::to_bytes(body, room).await;
+                let body = axum::body::to_bytes(body, remaining_bytes).await;
                 let body =
-                    body.map_err(|_| exceeded(ErrorKind::ResourceExhausted, "has too large responses"))?;
-                room -= body.len();
+                    body.map_err(|_| limit_error(ErrorKind::ResourceExhausted, "has too large responses"))?;
+                remaining_bytes -= body.len();
                 has_changed = !is_read && head.status.is_success();
                 responses.push(DryRunResponse {
                     status: head.status.as_u16(),
@@ -180,15 +180,15 @@ impl<S: DryRunState> DryRunner<S> {
         // An error-level span is enabled at every log level, so all that the handlers log is marked as a dry
         // run.
         let result = tokio::time::timeout(TIMEOUT, work.instrument(tracing::error_span!("dry_run"))).await;
-        result.map_err(|_| exceeded(ErrorKind::DeadlineExceeded, "timed out"))?
+        result.map_err(|_| limit_error(ErrorKind::DeadlineExceeded, "timed out"))?
     }
 }
 
 /// Sends one request of a dry run to its handler, and writes an audit record if the request is denied.
-async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Request<String>) -> Response {
+async fn dispatch(handlers: &Router, routes: &Routes, caller: &Parts, request: Request<String>) -> Response {
     let method = request.method();
     let path = request.uri().path();
-    let Some(route) = routes.find(method, path).filter(|route| route.rules.dry_run) else {
+    let Some(route) = routes.find(method, path).filter(|route| route.rules.supports_dry_run) else {
         return ApiError::new(
             ErrorKind::Unimplemented,
             format!("`{:.20} {path:.200}` has no dry run", method.as_str()),
@@ -197,17 +197,17 @@ async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Reque
         .into_response();
     };
     if request.body().len() as u64 > route.rules.body_limit {
-        return oversized(route);
+        return body_too_large_response(route);
     }
     let name = route
-        .creates
-        .then(|| target::name_in(request.body().as_bytes()))
+        .is_create
+        .then(|| target::name_from_body(request.body().as_bytes()))
         .flatten();
     let request = request.map(Body::from);
     let store = caller
         .extensions
         .get::<RequestStore>()
-        .filter(|_| route.rules.audited);
+        .filter(|_| route.rules.is_audited);
     let Some((store, outbox)) = store.and_then(|store| Some((store, store.outbox.as_ref()?))) else {
         let Ok(response) = handlers.clone().oneshot(request).await;
         return response;
@@ -217,9 +217,9 @@ async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Reque
     let _ = access.observe(async { (store.authenticate)(caller) }).await;
     let project =
         target::project(&route.template, request.uri().path()).and_then(|name| access.project_named(&name));
-    let record = AuditedCall::new(outbox, access.clone(), origin(route, &request, project));
+    let record = AuditedCall::new(outbox, access.clone(), request_metadata(route, &request, project));
     if let Some(name) = name {
-        record.created().get_or_init(|| name);
+        record.created_name().get_or_init(|| name);
     }
     // `record` is not installed as the task's current audit call, so no handler can commit it as a success.
     let Ok(response) = access.observe(handlers.clone().oneshot(request)).await;
@@ -229,28 +229,28 @@ async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Reque
 
 impl DryRunRequest {
     fn into_http(self, caller: &Parts) -> Result<Request<String>, ApiError> {
-        fn copy<T: Clone + Send + Sync + 'static>(from: &Parts, to: &mut Request<String>) {
+        fn copy_extension<T: Clone + Send + Sync + 'static>(from: &Parts, to: &mut Request<String>) {
             if let Some(value) = from.extensions.get::<T>() {
                 to.extensions_mut().insert(value.clone());
             }
         }
         if !self.path.starts_with('/') {
-            return Err(invalid("dry run", "each path must begin with `/`"));
+            return Err(invalid_input("dry run", "each path must begin with `/`"));
         }
         let body = self.body.map(|body| body.to_string()).unwrap_or_default();
         let request = Request::builder()
             .method(self.method.as_str())
             .uri(self.path)
             .body(body);
-        let mut request = request.map_err(|error| invalid("dry run", &error.to_string()))?;
+        let mut request = request.map_err(|error| invalid_input("dry run", &error.to_string()))?;
         let headers = request.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         for name in [header::AUTHORIZATION, header::USER_AGENT] {
             headers.extend(caller.headers.get(&name).map(|value| (name, value.clone())));
         }
-        copy::<ConnectInfo<SocketAddr>>(caller, &mut request);
-        copy::<PeerIdentity>(caller, &mut request);
-        copy::<RequestId>(caller, &mut request);
+        copy_extension::<ConnectInfo<SocketAddr>>(caller, &mut request);
+        copy_extension::<PeerIdentity>(caller, &mut request);
+        copy_extension::<RequestId>(caller, &mut request);
         Ok(request)
     }
 }
@@ -261,18 +261,18 @@ mod tests {
 
     /// A grant or a denial may depend on the caller's address.
     #[test]
-    fn a_tried_request_has_its_callers_token_and_address() {
+    fn dry_run_request_inherits_the_callers_token_and_address() {
         let source = SocketAddr::from(([192, 0, 2, 1], 1));
         let caller = Request::builder()
             .header(header::AUTHORIZATION, "Bearer token")
             .extension(ConnectInfo(source));
         let (caller, ()) = caller.body(()).unwrap().into_parts();
-        let tried = DryRunRequest {
+        let dry_run_request = DryRunRequest {
             method: "GET".to_owned(),
             path: "/v1/things".to_owned(),
             body: None,
         };
-        let request = tried.into_http(&caller).unwrap();
+        let request = dry_run_request.into_http(&caller).unwrap();
         assert_eq!(request.headers()[header::AUTHORIZATION], "Bearer token");
         assert_eq!(
             request.extensions().get::<ConnectInfo<SocketAddr>>().unwrap().0,

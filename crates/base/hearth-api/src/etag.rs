@@ -25,25 +25,25 @@ use crate::routes::Precondition;
 /// takes.
 const LOCK_TTL_S: i64 = 60;
 /// How long a request waits for the lock.
-const LOCK_WAIT: Duration = Duration::from_secs(10);
-const LOCK_POLL: Duration = Duration::from_millis(50);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Computes an ETag from a resource's settings only. A GET handler whose response also contains status, such
 /// as a last-seen time, sets this as its `ETag` header, so that only a change of the settings fails an
 /// `If-Match`.
 pub fn etag_of(settings: &impl Serialize) -> HeaderValue {
-    of_bytes(&serde_json::to_vec(settings).unwrap_or_default())
+    etag_from_bytes(&serde_json::to_vec(settings).unwrap_or_default())
 }
 
-pub(crate) fn of_bytes(bytes: &[u8]) -> HeaderValue {
+pub(crate) fn etag_from_bytes(bytes: &[u8]) -> HeaderValue {
     let tag = format!("\"{:.32}\"", hex::encode(digest(&SHA256, bytes)));
     HeaderValue::try_from(tag).unwrap_or_else(|_| unreachable!("hexadecimal digits are a valid header value"))
 }
 
 /// Evaluates the request's `If-Match` against `current`, the response to a GET of its resource. Returns the
 /// error response to send, or `None` if the precondition holds.
-pub(crate) fn failure(request: &Parts, current: Response) -> Option<Response> {
-    let changed = |message| {
+pub(crate) fn precondition_failure(request: &Parts, current: Response) -> Option<Response> {
+    let mismatch = |message| {
         let error = ApiError::new(ErrorKind::FailedPrecondition, message).reason(ErrorReason::EtagMismatch);
         Some(
             error
@@ -52,7 +52,7 @@ pub(crate) fn failure(request: &Parts, current: Response) -> Option<Response> {
         )
     };
     if current.status() == StatusCode::NOT_FOUND && request.method == Method::PUT {
-        return changed("`If-Match` failed: the resource does not exist");
+        return mismatch("`If-Match` failed: the resource does not exist");
     }
     if !current.status().is_success() {
         return Some(current);
@@ -65,19 +65,19 @@ pub(crate) fn failure(request: &Parts, current: Response) -> Option<Response> {
         .filter_map(|value| value.to_str().ok());
     let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
     // A reverse proxy that compresses responses marks their ETags as weak.
-    if expected.any(|one| one == "*" || tag.is_some_and(|tag| tag == one.trim_start_matches("W/"))) {
+    if expected.any(|candidate| candidate == "*" || tag.is_some_and(|tag| tag == candidate.trim_start_matches("W/"))) {
         return None;
     }
-    changed("`If-Match` failed: the resource has changed")
+    mismatch("`If-Match` failed: the resource has changed")
 }
 
 /// A lock in Chainfire that serializes the conditional updates of one resource.
-pub(crate) struct Lock {
+pub(crate) struct ResourceLock {
     lease: Lease,
     resource: Uri,
 }
 
-impl Lock {
+impl ResourceLock {
     /// Locks the resource that `request` changes. The caller is authenticated first, so that unauthenticated
     /// requests cannot write to Chainfire.
     pub(crate) async fn acquire(
@@ -86,7 +86,7 @@ impl Lock {
         resource: Precondition,
     ) -> Result<Self, ApiError> {
         (store.authenticate)(request)?;
-        let Precondition::Resource(trailing) = resource else {
+        let Precondition::Resource(trailing_segments) = resource else {
             let error = ApiError::new(
                 ErrorKind::InvalidArgument,
                 "this operation's resource has no ETag",
@@ -96,7 +96,7 @@ impl Lock {
         let path = request
             .uri
             .path()
-            .rsplitn(trailing + 1, '/')
+            .rsplitn(trailing_segments + 1, '/')
             .last()
             .unwrap_or_default();
         let resource = path
@@ -112,16 +112,16 @@ impl Lock {
             .lease_grant(LOCK_TTL_S)
             .await
             .map_err(TableError::from)?;
-        let deadline = Instant::now() + LOCK_WAIT;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
         while Instant::now() < deadline {
-            let take =
+            let create_if_absent =
                 Txn::new()
                     .when([Compare::absent(&key)])
                     .then([Op::put_with_lease(&key, "", lease.id())]);
-            if store.client.txn(take).await.map_err(TableError::from)?.succeeded {
+            if store.client.txn(create_if_absent).await.map_err(TableError::from)?.succeeded {
                 return Ok(Self { lease, resource });
             }
-            tokio::time::sleep(LOCK_POLL).await;
+            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
         }
         Err(ApiError::new(
             ErrorKind::Conflict,
@@ -150,7 +150,7 @@ impl Lock {
 mod tests {
     use super::*;
 
-    fn holds(method: Method, if_match: &str, status: StatusCode, etag: Option<&'static str>) -> bool {
+    fn precondition_holds(method: Method, if_match: &str, status: StatusCode, etag: Option<&'static str>) -> bool {
         let request = Request::builder()
             .method(method)
             .header(header::IF_MATCH, if_match);
@@ -161,26 +161,26 @@ mod tests {
                 .headers_mut()
                 .insert(header::ETAG, HeaderValue::from_static(etag));
         }
-        failure(&parts, current).is_none()
+        precondition_failure(&parts, current).is_none()
     }
 
     #[test]
     fn a_precondition_holds_only_for_the_tag_of_a_readable_resource() {
         let tag = Some("\"a\"");
         for if_match in ["\"a\"", "W/\"a\"", "\"b\", \"a\"", "*"] {
-            assert!(holds(Method::PUT, if_match, StatusCode::OK, tag), "{if_match}");
+            assert!(precondition_holds(Method::PUT, if_match, StatusCode::OK, tag), "{if_match}");
         }
         for if_match in ["\"b\"", "\"ab\"", "a", ""] {
-            assert!(!holds(Method::PUT, if_match, StatusCode::OK, tag), "{if_match}");
+            assert!(!precondition_holds(Method::PUT, if_match, StatusCode::OK, tag), "{if_match}");
         }
-        assert!(!holds(Method::PUT, "\"a\"", StatusCode::OK, None));
+        assert!(!precondition_holds(Method::PUT, "\"a\"", StatusCode::OK, None));
         for status in [
             StatusCode::NOT_FOUND,
             StatusCode::FORBIDDEN,
             StatusCode::SERVICE_UNAVAILABLE,
         ] {
-            assert!(!holds(Method::PUT, "*", status, tag), "{status}");
-            assert!(!holds(Method::DELETE, "*", status, tag), "{status}");
+            assert!(!precondition_holds(Method::PUT, "*", status, tag), "{status}");
+            assert!(!precondition_holds(Method::DELETE, "*", status, tag), "{status}");
         }
     }
 }

@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 
 pub(crate) const DOCUMENT_HINT: &str = "`GET /openapi.json` describes the API";
 
-pub(crate) fn invalid(what: &str, why: &str) -> ApiError {
-    ApiError::new(ErrorKind::InvalidArgument, format!("invalid {what}: {why:.500}")).hint(DOCUMENT_HINT)
+pub(crate) fn invalid_input(subject: &str, reason: &str) -> ApiError {
+    ApiError::new(ErrorKind::InvalidArgument, format!("invalid {subject}: {reason:.500}")).hint(DOCUMENT_HINT)
 }
 
 /// A JSON request or response body.
@@ -27,7 +27,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         match axum::Json::from_request(request, &()).await {
             Ok(axum::Json(value)) => Ok(Self(value)),
-            Err(rejection) => Err(invalid("request body", &rejection.body_text())),
+            Err(rejection) => Err(invalid_input("request body", &rejection.body_text())),
         }
     }
 }
@@ -60,13 +60,13 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for OptionalJ
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         let bytes = Bytes::from_request(request, &()).await;
-        let bytes = bytes.map_err(|rejection| invalid("request body", &rejection.body_text()))?;
+        let bytes = bytes.map_err(|rejection| invalid_input("request body", &rejection.body_text()))?;
         if bytes.is_empty() {
             return Ok(Self(T::default()));
         }
         match axum::Json::from_bytes(&bytes) {
             Ok(axum::Json(value)) => Ok(Self(value)),
-            Err(rejection) => Err(invalid("request body", &rejection.body_text())),
+            Err(rejection) => Err(invalid_input("request body", &rejection.body_text())),
         }
     }
 }
@@ -81,7 +81,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Form<T> {
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         match axum::Form::from_request(request, &()).await {
             Ok(axum::Form(value)) => Ok(Self(value)),
-            Err(rejection) => Err(invalid("form", &rejection.body_text())),
+            Err(rejection) => Err(invalid_input("form", &rejection.body_text())),
         }
     }
 }
@@ -94,7 +94,7 @@ impl<T: DeserializeOwned> Query<T> {
     pub(crate) fn parse(uri: &axum::http::Uri) -> Result<T, ApiError> {
         match axum::extract::Query::try_from_uri(uri) {
             Ok(axum::extract::Query(value)) => Ok(value),
-            Err(rejection) => Err(invalid("query string", &rejection.body_text())),
+            Err(rejection) => Err(invalid_input("query string", &rejection.body_text())),
         }
     }
 }
@@ -117,7 +117,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         match axum::extract::Path::from_request_parts(parts, &()).await {
             Ok(axum::extract::Path(value)) => Ok(Self(value)),
-            Err(rejection) => Err(invalid("path", &rejection.body_text())),
+            Err(rejection) => Err(invalid_input("path", &rejection.body_text())),
         }
     }
 }

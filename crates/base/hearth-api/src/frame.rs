@@ -18,12 +18,12 @@ use tower::ServiceExt;
 use tracing::Instrument;
 
 use crate::extract::DOCUMENT_HINT;
-use crate::guard::oversized;
-use crate::request_body::{SMALL_BYTES, declared_length, discard, too_large};
+use crate::guard::body_too_large_response;
+use crate::request_body::{MAX_SMALL_BODY_BYTES, declared_length, discard, too_large};
 use crate::request_store::RequestStore;
 use crate::routes::{Precondition, Route, Routes};
-use crate::rules::{Selection, select};
-use crate::streams::{OpenStream, Streams};
+use crate::rules::{Selectors, find_override};
+use crate::streams::{OpenStream, StreamLimiter};
 use crate::{derived, etag, idempotency};
 
 /// Maximum body size for paths that are not in the OpenAPI document, such as SCIM's.
@@ -31,57 +31,57 @@ const MAX_UNDOCUMENTED_BYTES: u64 = 1 << 20;
 
 /// Wraps a service's handlers and applies the API conventions to each request.
 #[derive(Debug)]
-pub(crate) struct Frame {
+pub(crate) struct ApiMiddleware {
     pub(crate) handlers: Router,
     pub(crate) routes: Routes,
     pub(crate) requests: RequestStore,
     pub(crate) body_limit: u64,
     /// Body limit overrides. They are looked up here only for paths that are not in the OpenAPI document.
-    pub(crate) limits: Vec<(Selection, u64)>,
-    pub(crate) streams: Streams,
+    pub(crate) limit_overrides: Vec<(Selectors, u64)>,
+    pub(crate) streams: StreamLimiter,
 }
 
-impl Frame {
+impl ApiMiddleware {
     /// Returns a router that sends every request to the middleware. The middleware wraps the handlers' router
     /// instead of being a layer inside it, because checking a precondition needs a second request, which must
     /// be routed too.
     pub(crate) fn into_router(self) -> Router {
-        let frame = Arc::new(self);
-        Router::new().fallback(async move |request: Request| frame.serve(request).await)
+        let middleware = Arc::new(self);
+        Router::new().fallback(async move |request: Request| middleware.serve(request).await)
     }
 
     async fn serve(self: Arc<Self>, mut request: Request) -> Response {
         let length = declared_length(&request);
-        let Some(route) = self.route_of(&request) else {
-            let limit = select(&self.limits, "", request.uri().path()).unwrap_or(MAX_UNDOCUMENTED_BYTES);
+        let Some(route) = self.find_route(&request) else {
+            let limit = find_override(&self.limit_overrides, "", request.uri().path()).unwrap_or(MAX_UNDOCUMENTED_BYTES);
             if length.is_some_and(|bytes| bytes > limit) {
                 discard(request.into_body(), &self.requests.tasks);
                 return too_large(limit, DOCUMENT_HINT);
             }
-            return self.call(request).await;
+            return self.call_handlers(request).await;
         };
         if length.is_some_and(|bytes| bytes > route.rules.body_limit) {
             discard(request.into_body(), &self.requests.tasks);
-            return oversized(route);
+            return body_too_large_response(route);
         }
-        if route.rules.dry_runner {
+        if route.rules.is_dry_run_endpoint {
             request.extensions_mut().insert(self.requests.clone());
         }
-        if !is_keyed(route, request.headers()) && resource_to_check(route, request.headers()).is_none() {
-            let is_small = length.is_some_and(|bytes| bytes <= SMALL_BYTES);
-            if is_small && !(route.rules.audited || route.rules.stream) {
+        if !has_idempotency_key(route, request.headers()) && resource_to_check(route, request.headers()).is_none() {
+            let is_small = length.is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES);
+            if is_small && !(route.rules.is_audited || route.rules.is_stream) {
                 let (access, request) = self.authenticate(route, request).await;
                 return access.observe(self.handle(route, request)).await;
             }
-            return self.serve_guarded(route, request).await;
+            return self.serve_with_rules(route, request).await;
         }
         // The request takes a lock or creates an idempotency record. Run it in its own task, so that a client
         // disconnect cannot cancel it and leave the lock held or the record unfinished.
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let frame = self.clone();
+        let middleware = self.clone();
         let work = async move {
-            if let Some(route) = frame.route_of(&request) {
-                let _ = sender.send(frame.serve_guarded(route, request).await);
+            if let Some(route) = middleware.find_route(&request) {
+                let _ = sender.send(middleware.serve_with_rules(route, request).await);
             }
             Ok(())
         };
@@ -93,7 +93,7 @@ impl Frame {
         receiver.await.unwrap_or_else(|_| aborted())
     }
 
-    fn route_of(&self, request: &Request) -> Option<&Route> {
+    fn find_route(&self, request: &Request) -> Option<&Route> {
         let find = |method| self.routes.find(method, request.uri().path());
         // axum serves HEAD with the GET handler, so use the GET route for it.
         find(request.method()).or_else(|| find(&Method::GET).filter(|_| request.method() == Method::HEAD))
@@ -101,27 +101,27 @@ impl Frame {
 
     /// Serves the request at most once per idempotency key, replaying the stored response to a retry.
     #[hearth_service::boxed]
-    pub(crate) async fn serve_once(
+    pub(crate) async fn serve_idempotently(
         &self,
         route: &Route,
         request: Request,
         access: &RequestAccess,
     ) -> Response {
-        if !is_keyed(route, request.headers()) {
+        if !has_idempotency_key(route, request.headers()) {
             return self.serve_conditionally(route, request).await;
         }
-        let limit = if route.upload {
+        let limit = if route.is_upload {
             self.body_limit
         } else {
             route.rules.body_limit
         };
-        match idempotency::begin(&self.requests, route.upload, limit, access.tenant(), request).await {
-            Ok(idempotency::Start::First(claim, request)) => {
+        match idempotency::begin(&self.requests, route.is_upload, limit, access.tenant(), request).await {
+            Ok(idempotency::ClaimOutcome::First(claim, request)) => {
                 claim
                     .finish(self.serve_conditionally(route, *request).await)
                     .await
             }
-            Ok(idempotency::Start::Replay(response)) => response,
+            Ok(idempotency::ClaimOutcome::Replay(response)) => response,
             Err(error) => error.into_response(),
         }
     }
@@ -132,15 +132,15 @@ impl Frame {
             return self.handle(route, request).await;
         };
         let (parts, body) = request.into_parts();
-        let show = async |request: Request| match self.route_of(&request) {
+        let read_resource = async |request: Request| match self.find_route(&request) {
             Some(route) => self.handle(route, request).await,
-            None => self.call(request).await,
+            None => self.call_handlers(request).await,
         };
-        let lock = match etag::Lock::acquire(&self.requests, &parts, resource).await {
+        let lock = match etag::ResourceLock::acquire(&self.requests, &parts, resource).await {
             Ok(lock) => lock,
             Err(error) => return error.into_response(),
         };
-        let response = match etag::failure(&parts, show(lock.read_request(&parts)).await) {
+        let response = match etag::precondition_failure(&parts, read_resource(lock.read_request(&parts)).await) {
             Some(failure) => failure,
             None => self.handle(route, Request::from_parts(parts, body)).await,
         };
@@ -150,7 +150,7 @@ impl Frame {
 
     /// Runs the handler, and adds the ETag and derived fields to a successful JSON response.
     async fn handle(&self, route: &Route, request: Request) -> Response {
-        let is_verbatim = route.foreign || request.method() != route.method;
+        let is_verbatim = route.is_foreign_protocol || request.method() != route.method;
         // A stream's handler is cancelled when the caller's access is revoked. POST handlers are exempt,
         // because they start work that they must get the chance to clean up.
         let stream = request
@@ -158,7 +158,7 @@ impl Frame {
             .get::<OpenStream>()
             .filter(|_| route.method != Method::POST)
             .cloned();
-        let call = chainfire_client::with_reserve(route.rules.essential, self.call(request));
+        let call = chainfire_client::with_reserve(route.rules.is_essential, self.call_handlers(request));
         let response = match stream {
             None => call.await,
             Some(stream) => tokio::select! {
@@ -170,23 +170,23 @@ impl Frame {
         if is_verbatim {
             return response;
         }
-        let tagged = route.method == Method::GET && response.status() == StatusCode::OK;
+        let needs_etag = route.method == Method::GET && response.status() == StatusCode::OK;
         let is_json = response
             .headers()
             .get(header::CONTENT_TYPE)
-            .is_some_and(|kind| kind == "application/json");
-        if !(response.status().is_success() && is_json && (tagged || !route.derived.is_empty())) {
+            .is_some_and(|content_type| content_type == "application/json");
+        if !(response.status().is_success() && is_json && (needs_etag || !route.derived.is_empty())) {
             return response;
         }
-        let (mut parts, mut body) = match buffer(response).await {
+        let (mut parts, mut body) = match buffer_response(response).await {
             Ok(buffered) => buffered,
             Err(streamed) => return *streamed,
         };
-        if tagged {
+        if needs_etag {
             parts
                 .headers
                 .entry(header::ETAG)
-                .or_insert_with(|| etag::of_bytes(&body));
+                .or_insert_with(|| etag::etag_from_bytes(&body));
         }
         if !route.derived.is_empty()
             && let Ok(mut value) = serde_json::from_slice::<Value>(&body)
@@ -198,14 +198,14 @@ impl Frame {
         Response::from_parts(parts, Body::from(body))
     }
 
-    async fn call(&self, request: Request) -> Response {
+    async fn call_handlers(&self, request: Request) -> Response {
         let Ok(response) = self.handlers.clone().oneshot(request).await;
         response
     }
 }
 
-fn is_keyed(route: &Route, headers: &HeaderMap) -> bool {
-    route.idempotent && headers.contains_key(IDEMPOTENCY_KEY)
+fn has_idempotency_key(route: &Route, headers: &HeaderMap) -> bool {
+    route.accepts_idempotency_key && headers.contains_key(IDEMPOTENCY_KEY)
 }
 
 /// Returns the precondition that the middleware must check, or `None` if the request has no `If-Match` or the
@@ -217,7 +217,7 @@ fn resource_to_check(route: &Route, headers: &HeaderMap) -> Option<Precondition>
 
 /// Splits a response whose body is already in memory into its head and bytes. `Err` holds the response to
 /// send instead: the original if it is streamed, or an error if its body cannot be read.
-pub(crate) async fn buffer(
+pub(crate) async fn buffer_response(
     response: Response,
 ) -> Result<(axum::http::response::Parts, Bytes), Box<Response>> {
     if response.body().size_hint().exact().is_none() {

@@ -28,8 +28,8 @@ use hearth_service::rest::IDEMPOTENCY_KEY;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::extract::invalid;
-use crate::frame::buffer;
+use crate::extract::invalid_input;
+use crate::frame::buffer_response;
 use crate::record_budget::RecordBudget;
 use crate::request_store::RequestStore;
 
@@ -43,8 +43,8 @@ const MAX_STORED_BYTES: usize = 512 << 10;
 /// Maximum number of request bytes that are buffered before the handler has checked the caller's permissions.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 /// How long a retry waits for the first request to finish.
-const WAIT: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(50);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The validated `Idempotency-Key` header, for handlers that store the response in their own transaction.
 #[derive(Clone, Debug, Default)]
@@ -83,7 +83,8 @@ struct Record {
     version: u32,
     /// A keyed digest of the request's method, path, query and body, which detects reuse of the key for
     /// another request.
-    request: String,
+    #[serde(rename = "request")]
+request_digest: String,
     state: State,
 }
 
@@ -105,9 +106,9 @@ struct StoredResponse {
 
 /// A key derived from the seal key, the caller and the idempotency key. The record's name, the request digest
 /// and the response's encryption key are derived from it. The idempotency key itself is never stored.
-struct Secret(hmac::Key);
+struct RecordSecret(hmac::Key);
 
-impl Secret {
+impl RecordSecret {
     fn new(seal_key: &[u8], caller: &str, key: &str) -> Self {
         let seal = Self(hmac::Key::new(HMAC_SHA256, seal_key));
         let secret = seal.derive(&[b"idempotency", caller.as_bytes(), key.as_bytes()]);
@@ -138,16 +139,16 @@ impl Secret {
             headers: headers.collect(),
             body: BASE64.encode(body),
         };
-        let plain = serde_json::to_vec(&response).ok()?;
-        let (nonce, sealed) = self.sealer()?.seal_detached(&[], plain)?;
+        let plaintext = serde_json::to_vec(&response).ok()?;
+        let (nonce, sealed) = self.sealer()?.seal_detached(&[], plaintext)?;
         Some(State::Done(BASE64.encode(nonce), BASE64.encode(sealed)))
     }
 
     fn open(&self, nonce: &str, sealed: &str) -> Option<Response> {
         let nonce = BASE64.decode(nonce).ok()?;
         let sealed = BASE64.decode(sealed).ok()?;
-        let plain = self.sealer()?.open_detached(&[], &nonce, sealed)?;
-        let stored: StoredResponse = serde_json::from_slice(&plain).ok()?;
+        let plaintext = self.sealer()?.open_detached(&[], &nonce, sealed)?;
+        let stored: StoredResponse = serde_json::from_slice(&plaintext).ok()?;
         let mut response = Response::new(Body::from(BASE64.decode(stored.body).ok()?));
         *response.status_mut() = StatusCode::from_u16(stored.status).ok()?;
         for (name, value) in stored.headers {
@@ -163,7 +164,7 @@ impl Secret {
 }
 
 /// The result of looking up a request's idempotency key.
-pub(crate) enum Start {
+pub(crate) enum ClaimOutcome {
     /// The key is new. The caller must run the request and pass its response to [`Claim::finish`].
     First(Box<Claim>, Box<Request>),
     /// The key was used before, and this is the stored response.
@@ -174,8 +175,8 @@ pub(crate) enum Start {
 pub(crate) struct Claim {
     table: Table<Record>,
     name: String,
-    request: String,
-    secret: Secret,
+    request_digest: String,
+    secret: RecordSecret,
     lease: Option<Lease>,
     tenant: String,
     budget: RecordBudget,
@@ -184,17 +185,17 @@ pub(crate) struct Claim {
 /// Authenticates the caller, and either claims the request's idempotency key or returns the stored response.
 pub(crate) async fn begin(
     store: &RequestStore,
-    upload: bool,
+    is_upload: bool,
     body_limit: u64,
     tenant: Option<String>,
     request: Request,
-) -> Result<Start, ApiError> {
+) -> Result<ClaimOutcome, ApiError> {
     let (parts, body) = request.into_parts();
     let caller = (store.authenticate)(&parts)?;
     let key = IdempotencyKey::parse(&parts.headers)?.0.unwrap_or_default();
     let size = body.size_hint().exact();
     // A large upload is identified by its length alone, so that it is never held in memory.
-    let (content, body) = if upload && size.is_none_or(|size| size > body_limit) {
+    let (content, body) = if is_upload && size.is_none_or(|size| size > body_limit) {
         (format!("{size:?}").into(), body)
     } else {
         fingerprint(
@@ -205,20 +206,20 @@ pub(crate) async fn begin(
         )
         .await?
     };
-    let secret = Secret::new(&store.seal_key, &caller, &key);
+    let secret = RecordSecret::new(&store.seal_key, &caller, &key);
     let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
     let mut claim = Box::new(Claim {
         table: Table::new(&store.client, &format!("{}keys/", store.prefix)).versioned(FORMAT, "version"),
         name: hex::encode(secret.derive(&[b"name"])),
-        request: hex::encode(secret.derive(&[parts.method.as_str().as_bytes(), target.as_bytes(), &content])),
+        request_digest: hex::encode(secret.derive(&[parts.method.as_str().as_bytes(), target.as_bytes(), &content])),
         secret,
         lease: None,
         tenant: tenant.unwrap_or(caller),
         budget: store.budget.clone(),
     });
     Ok(match claim.acquire().await? {
-        Some(response) => Start::Replay(response),
-        None => Start::First(claim, Box::new(Request::from_parts(parts, body))),
+        Some(response) => ClaimOutcome::Replay(response),
+        None => ClaimOutcome::First(claim, Box::new(Request::from_parts(parts, body))),
     })
 }
 
@@ -233,7 +234,7 @@ async fn fingerprint(body: Body, limit: usize) -> Result<(Bytes, Body), ApiError
             let whole = Bytes::from(head);
             return Ok((whole.clone(), Body::from(whole)));
         };
-        head.extend_from_slice(&chunk.map_err(|error| invalid("request body", &error.to_string()))?);
+        head.extend_from_slice(&chunk.map_err(|error| invalid_input("request body", &error.to_string()))?);
     }
     let content = [&head[..limit], format!("{size:?}").as_bytes()].concat();
     let head = futures::stream::iter([Ok(Bytes::from(head))]);
@@ -245,33 +246,33 @@ impl Claim {
     /// and returns its response.
     async fn acquire(&mut self) -> Result<Option<Response>, ApiError> {
         let conflict = |message: &str, hint: &str| ApiError::new(ErrorKind::Conflict, message).hint(hint);
-        let unknown = || {
+        let outcome_unknown = || {
             conflict(
                 "the first request with this idempotency key is still running or has left no response",
                 "check whether the change was made; if not, retry with a new key",
             )
         };
-        let deadline = Instant::now() + WAIT;
+        let deadline = Instant::now() + FIRST_REQUEST_TIMEOUT;
         while Instant::now() < deadline {
             match self.table.get(&self.name).await?.map(|stored| stored.value) {
                 None if self.create().await? => return Ok(None),
                 None => {}
-                Some(record) if record.request != self.request => {
+                Some(record) if record.request_digest != self.request_digest => {
                     return Err(conflict(
                         "this idempotency key was used for another request",
                         "use a new key for a new request",
                     ));
                 }
                 Some(record) => match record.state {
-                    State::Running => tokio::time::sleep(POLL).await,
+                    State::Running => tokio::time::sleep(POLL_INTERVAL).await,
                     State::Done(nonce, sealed) => {
-                        return self.secret.open(&nonce, &sealed).map(Some).ok_or_else(unknown);
+                        return self.secret.open(&nonce, &sealed).map(Some).ok_or_else(outcome_unknown);
                     }
                     State::Unknown => break,
                 },
             }
         }
-        Err(unknown())
+        Err(outcome_unknown())
     }
 
     /// Creates the record in the state `Running` if it does not exist. Returns `false` if another request
@@ -296,7 +297,7 @@ impl Claim {
     fn record(&self, state: State) -> Record {
         Record {
             version: VERSION,
-            request: self.request.clone(),
+            request_digest: self.request_digest.clone(),
             state,
         }
     }
@@ -307,10 +308,10 @@ impl Claim {
         let (state, response) = if status.is_client_error() {
             (None, response)
         } else {
-            match buffer(response).await {
+            match buffer_response(response).await {
                 Ok((head, body)) => {
-                    let storable = !status.is_server_error() && body.len() <= MAX_STORED_BYTES;
-                    let sealed = storable.then(|| self.secret.seal(&head, &body)).flatten();
+                    let is_storable = !status.is_server_error() && body.len() <= MAX_STORED_BYTES;
+                    let sealed = is_storable.then(|| self.secret.seal(&head, &body)).flatten();
                     (
                         Some(sealed.unwrap_or(State::Unknown)),
                         Response::from_parts(head, Body::from(body)),
@@ -319,14 +320,14 @@ impl Claim {
                 Err(streamed) => (Some(State::Unknown), *streamed),
             }
         };
-        if let Err(error) = self.store(state).await {
+        if let Err(error) = self.store_outcome(state).await {
             tracing::warn!(%error, "cannot store the response to an idempotent request");
         }
         response
     }
 
     /// Writes the record's final state, or deletes the record if `state` is `None`.
-    async fn store(&self, state: Option<State>) -> Result<(), TableError> {
+    async fn store_outcome(&self, state: Option<State>) -> Result<(), TableError> {
         let lease = self.lease.as_ref().map_or(0, Lease::id);
         let client = self.table.client();
         match state {
@@ -353,9 +354,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn opens_the_released_layout() {
+    fn response_sealed_by_a_released_version_can_be_opened() {
         let sealed = "UAx24dZyzhcIGcHlAw2W4s5TLQw0tjLUjBnAdT6aVz2hntfun5+CyVd6qrEFwxvUsgNKa4k=";
-        let response = Secret::new(&[7; 32], "caller", "key").open("AAECAwQFBgcICQoL", sealed);
+        let response = RecordSecret::new(&[7; 32], "caller", "key").open("AAECAwQFBgcICQoL", sealed);
         assert_eq!(response.unwrap().status(), 201);
     }
 
@@ -378,16 +379,16 @@ mod tests {
     #[test]
     fn a_stored_response_opens_only_for_its_cluster_caller_and_key() {
         let (head, ()) = Response::new(()).into_parts();
-        let own = Secret::new(&[7; 32], "caller", "key");
-        let Some(State::Done(nonce, sealed)) = own.seal(&head, b"secret") else {
+        let secret = RecordSecret::new(&[7; 32], "caller", "key");
+        let Some(State::Done(nonce, sealed)) = secret.seal(&head, b"secret") else {
             panic!("the response is not sealed");
         };
-        assert!(own.open(&nonce, &sealed).is_some());
+        assert!(secret.open(&nonce, &sealed).is_some());
         for other in [
-            Secret::new(&[8; 32], "caller", "key"),
-            Secret::new(&[7; 32], "other", "key"),
-            Secret::new(&[7; 32], "caller", "other"),
-            Secret::new(&[7; 32], "callerk", "ey"),
+            RecordSecret::new(&[8; 32], "caller", "key"),
+            RecordSecret::new(&[7; 32], "other", "key"),
+            RecordSecret::new(&[7; 32], "caller", "other"),
+            RecordSecret::new(&[7; 32], "callerk", "ey"),
         ] {
             assert!(other.open(&nonce, &sealed).is_none());
         }

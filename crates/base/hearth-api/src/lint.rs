@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::document::{key_of, operations};
+use crate::document::{method_key, operations};
 
 const MAX_SUMMARY_LENGTH: usize = 80;
 
@@ -15,9 +15,9 @@ pub fn lint(document: &Value) -> Vec<String> {
     let mut defects = Vec::new();
     let mut ids = BTreeSet::new();
     for (path, method) in operations(document) {
-        let operation = &document["paths"][&path][key_of(&method)];
-        let mut require = |holds: bool, defect: &str| {
-            defects.extend((!holds).then(|| format!("{method} {path}: {defect}")));
+        let operation = &document["paths"][&path][method_key(&method)];
+        let mut require = |condition: bool, defect: &str| {
+            defects.extend((!condition).then(|| format!("{method} {path}: {defect}")));
         };
         let id = operation["operationId"].as_str();
         require(
@@ -43,18 +43,18 @@ pub fn lint(document: &Value) -> Vec<String> {
             "the path parameters differ from the path",
         );
         let distinct: BTreeSet<_> = parameters()
-            .map(|one| (one["in"].as_str(), one["name"].as_str()))
+            .map(|entry| (entry["in"].as_str(), entry["name"].as_str()))
             .collect();
         require(
             distinct.len() == parameters().count(),
             "a parameter is declared twice",
         );
     }
-    dangling_references(document, document, &mut defects);
+    find_dangling_references(document, document, &mut defects);
     defects
 }
 
-fn dangling_references(document: &Value, value: &Value, defects: &mut Vec<String>) {
+fn find_dangling_references(document: &Value, value: &Value, defects: &mut Vec<String>) {
     if let Some(target) = value["$ref"].as_str()
         && document.pointer(target.trim_start_matches('#')).is_none()
     {
@@ -62,7 +62,7 @@ fn dangling_references(document: &Value, value: &Value, defects: &mut Vec<String
     }
     let fields = value.as_object().into_iter().flat_map(|object| object.values());
     for inner in fields.chain(value.as_array().into_iter().flatten()) {
-        dangling_references(document, inner, defects);
+        find_dangling_references(document, inner, defects);
     }
 }
 

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use url::form_urlencoded;
 use utoipa::IntoParams;
 
-use crate::extract::{Query, invalid};
+use crate::extract::{Query, invalid_input};
 
 /// The requested page. Add this type to the operation's `params` to document it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, IntoParams)]
@@ -64,9 +64,9 @@ impl Pagination {
             items.retain(|item| key(item).as_str() > after);
         }
         let limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
-        let more = items.len() > limit;
+        let has_more = items.len() > limit;
         items.truncate(limit);
-        let last = items.last().filter(|_| more);
+        let last = items.last().filter(|_| has_more);
         let next = last.and_then(|last| PageToken::after(&key(last)).ok());
         (items, next)
     }
@@ -76,7 +76,7 @@ impl Pagination {
         let mut page = Self::default();
         let mut rest = form_urlencoded::Serializer::for_suffix("/?".to_owned(), 2);
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-            let repeated = match &*name {
+            let is_duplicate = match &*name {
                 "limit" | "page_size" => page.limit.replace(parse_limit(&name, &value)?).is_some(),
                 "page_token" | "page" => {
                     let token = value.parse::<PageToken>();
@@ -89,8 +89,8 @@ impl Pagination {
                     false
                 }
             };
-            if repeated {
-                return Err(invalid(
+            if is_duplicate {
+                return Err(invalid_input(
                     "query string",
                     &format!("`{name}` or its alias is given twice"),
                 ));
@@ -99,7 +99,7 @@ impl Pagination {
         let rest = rest.finish().parse::<Uri>();
         Ok((
             page,
-            rest.map_err(|error| invalid("query string", &error.to_string()))?,
+            rest.map_err(|error| invalid_input("query string", &error.to_string()))?,
         ))
     }
 }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_mean_the_same_and_other_parameters_pass() {
+    fn aliases_are_equivalent_and_other_parameters_are_preserved() {
         let (page, rest) = Pagination::split("limit=2&name=a%26b&page_token=61").unwrap();
         assert_eq!((page.limit, page.after()), (Some(2), Some("a")));
         assert_eq!(rest.query(), Some("name=a%26b"));

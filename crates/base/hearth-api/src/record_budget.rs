@@ -11,15 +11,15 @@ use crate::idempotency::RETENTION_S;
 const MAX_BYTES: usize = 4 << 20;
 /// Higher limit that applies to recent records, because their clients may still be retrying.
 const MAX_RECENT_BYTES: usize = 8 << 20;
-const RECENT: Duration = Duration::from_secs(900);
+const MAX_RECENT_AGE: Duration = Duration::from_secs(900);
 /// Estimated size of a record's key, digest and lease.
 const OVERHEAD_BYTES: usize = 300;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RecordBudget(Arc<Mutex<HashMap<String, Records>>>);
+pub(crate) struct RecordBudget(Arc<Mutex<HashMap<String, TenantRecords>>>);
 
 #[derive(Debug, Default)]
-struct Records {
+struct TenantRecords {
     bytes: usize,
     /// The lease ID, size and creation time of each record, oldest first.
     leases: VecDeque<(i64, usize, Instant)>,
@@ -36,9 +36,9 @@ impl RecordBudget {
             .push_back((lease, bytes + OVERHEAD_BYTES, Instant::now()));
         records.bytes += bytes + OVERHEAD_BYTES;
         let mut evicted = Vec::new();
-        while let Some(&(lease, bytes, at)) = records.leases.front() {
-            let has_expired = at.elapsed().as_secs() > RETENTION_S.unsigned_abs();
-            let limit = if at.elapsed() < RECENT {
+        while let Some(&(lease, bytes, created_at)) = records.leases.front() {
+            let has_expired = created_at.elapsed().as_secs() > RETENTION_S.unsigned_abs();
+            let limit = if created_at.elapsed() < MAX_RECENT_AGE {
                 MAX_RECENT_BYTES
             } else {
                 MAX_BYTES

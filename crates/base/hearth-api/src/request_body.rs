@@ -18,13 +18,13 @@ use hyper::body::{Frame, SizeHint};
 use iam_client::access::RequestAccess;
 
 /// Maximum size of an unread body that the listener drains by itself before it responds.
-pub(crate) const SMALL_BYTES: u64 = 64 << 10;
+pub(crate) const MAX_SMALL_BODY_BYTES: u64 = 64 << 10;
 /// How long the server keeps reading and discarding a rejected body. Closing the connection at once would
 /// reset it, and a client that is still sending would lose the response.
-const LINGER: Duration = Duration::from_secs(3);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before discarding starts, so that the response is sent first. Reading earlier would send `100
 /// Continue`.
-const LINGER_DELAY: Duration = Duration::from_millis(50);
+const DISCARD_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns a 413 response. `hint` tells the client what to do.
 #[must_use]
@@ -50,16 +50,16 @@ pub(crate) fn declared_length(request: &Request) -> Option<u64> {
     request.body().size_hint().exact().or_else(header)
 }
 
-/// Reads and discards a rejected body in the background, for at most `LINGER`.
+/// Reads and discards a rejected body in the background, for at most `DISCARD_TIMEOUT`.
 pub(crate) fn discard(body: Body, tasks: &Tasks) {
     // Requests are also dropped while the runtime shuts down, when no task can be spawned.
     if tokio::runtime::Handle::try_current().is_err() {
         return;
     }
     tasks.spawn("refused body", Kind::Background, async move {
-        tokio::time::sleep(LINGER_DELAY).await;
+        tokio::time::sleep(DISCARD_DELAY).await;
         let mut chunks = body.into_data_stream();
-        let _ = tokio::time::timeout(LINGER, async { while let Some(Ok(_)) = chunks.next().await {} }).await;
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = chunks.next().await {} }).await;
         Ok(())
     });
 }
@@ -67,7 +67,7 @@ pub(crate) fn discard(body: Body, tasks: &Tasks) {
 /// The reason why a body was aborted. The handler sees only a read error, so the middleware uses this to
 /// replace its response.
 #[derive(Debug)]
-pub(crate) enum Cut {
+pub(crate) enum AbortReason {
     TooLarge,
     Revoked(ApiError),
 }
@@ -75,13 +75,13 @@ pub(crate) enum Cut {
 /// A request body that fails when it exceeds its size limit or the caller's access is revoked.
 pub(crate) struct GuardedBody {
     body: Body,
-    left: u64,
+    remaining_bytes: u64,
     /// Completes when the caller's access is revoked. `None` once the body has been aborted.
     revoked: Option<BoxFuture<'static, ApiError>>,
     /// Whether the inner body has ever returned `Pending`. Revocation is checked only from then on.
     has_waited: bool,
     has_ended: bool,
-    cut: Arc<OnceLock<Cut>>,
+    abort_reason: Arc<OnceLock<AbortReason>>,
     tasks: Tasks,
 }
 
@@ -92,26 +92,26 @@ impl GuardedBody {
         limit: u64,
         access: &RequestAccess,
         tasks: &Tasks,
-    ) -> (Request, Arc<OnceLock<Cut>>) {
-        let cut = Arc::new(OnceLock::new());
+    ) -> (Request, Arc<OnceLock<AbortReason>>) {
+        let abort_reason = Arc::new(OnceLock::new());
         let access = access.clone();
         let request = request.map(|body| {
             Body::new(Self {
                 body,
-                left: limit,
+                remaining_bytes: limit,
                 revoked: Some(Box::pin(async move { access.revoked().await })),
                 has_waited: false,
                 has_ended: false,
-                cut: cut.clone(),
+                abort_reason: abort_reason.clone(),
                 tasks: tasks.clone(),
             })
         });
-        (request, cut)
+        (request, abort_reason)
     }
 
-    fn cut(&mut self, why: Cut) {
+    fn abort(&mut self, reason: AbortReason) {
         self.revoked = None;
-        self.cut.get_or_init(|| why);
+        self.abort_reason.get_or_init(|| reason);
     }
 }
 
@@ -134,15 +134,15 @@ impl HttpBody for GuardedBody {
             && let Some(revoked) = &mut this.revoked
             && let Poll::Ready(error) = revoked.as_mut().poll(context)
         {
-            this.cut(Cut::Revoked(error));
+            this.abort(AbortReason::Revoked(error));
         }
         if let Poll::Ready(Some(Ok(frame))) = &frame {
             match this
-                .left
+                .remaining_bytes
                 .checked_sub(frame.data_ref().map_or(0, |data| data.len() as u64))
             {
-                Some(left) => this.left = left,
-                None => this.cut(Cut::TooLarge),
+                Some(remaining) => this.remaining_bytes = remaining,
+                None => this.abort(AbortReason::TooLarge),
             }
         }
         if this.revoked.is_none() {
@@ -164,7 +164,7 @@ impl Drop for GuardedBody {
             .body
             .size_hint()
             .upper()
-            .is_some_and(|bytes| bytes <= SMALL_BYTES);
+            .is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES);
         // Drain an unfinished body, unless it is small enough for the listener to drain.
         if !(self.has_ended || self.body.is_end_stream() || (is_small && !self.has_waited)) {
             discard(std::mem::take(&mut self.body), &self.tasks);

@@ -21,16 +21,16 @@ pub(crate) struct Route {
     pub(crate) method: Method,
     pub(crate) template: String,
     /// Whether the route follows a foreign protocol; see [`crate::Api::protocol`].
-    pub(crate) foreign: bool,
+    pub(crate) is_foreign_protocol: bool,
     /// Whether the route can be called without a bearer token.
-    pub(crate) public: bool,
+    pub(crate) is_public: bool,
     /// Whether the route creates a resource in a collection.
-    pub(crate) creates: bool,
+    pub(crate) is_create: bool,
     pub(crate) rules: Rules,
     /// Whether the middleware handles `Idempotency-Key` for this route.
-    pub(crate) idempotent: bool,
+    pub(crate) accepts_idempotency_key: bool,
     /// Whether the request body is a file.
-    pub(crate) upload: bool,
+    pub(crate) is_upload: bool,
     pub(crate) precondition: Precondition,
     /// The steps that add derived fields to a successful response.
     pub(crate) derived: Vec<Step>,
@@ -49,7 +49,7 @@ impl Routes {
 
     pub(crate) fn find(&self, method: &Method, path: &str) -> Option<&Route> {
         let mut routes = self.0.iter();
-        routes.find(|route| route.method == method && matches(&route.template, path))
+        routes.find(|route| route.method == method && matches_template(&route.template, path))
     }
 }
 
@@ -57,12 +57,12 @@ pub(crate) fn is_parameter(segment: &str) -> bool {
     segment.starts_with('{')
 }
 
-fn matches(template: &str, path: &str) -> bool {
+fn matches_template(template: &str, path: &str) -> bool {
     let mut segments = path.split('/');
-    let fits = |expected| {
+    let segment_matches = |expected| {
         segments
             .next()
             .is_some_and(|segment| segment == expected || is_parameter(expected))
     };
-    template.split('/').all(fits) && segments.next().is_none()
+    template.split('/').all(segment_matches) && segments.next().is_none()
 }

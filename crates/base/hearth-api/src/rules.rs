@@ -6,54 +6,54 @@ use serde_json::Value;
 
 const DEFAULT_BODY_LIMIT: u64 = 64 << 10;
 /// An operation whose body limit exceeds this counts as a stream, like an upload, whatever its media type.
-const MAX_PLAIN_BYTES: u64 = 16 << 20;
+const MAX_NON_STREAM_BYTES: u64 = 16 << 20;
 
 /// A list of selectors, each of which is an operation ID or a path prefix.
-pub(crate) type Selection = &'static [&'static str];
+pub(crate) type Selectors = &'static [&'static str];
 
 /// A service's overrides of the default rules; see [`crate::Api`]. In each list, the last matching entry
 /// wins.
 #[derive(Debug, Default)]
-pub(crate) struct Exceptions {
+pub(crate) struct RuleOverrides {
     pub(crate) body_limit: Option<u64>,
-    pub(crate) limits: Vec<(Selection, u64)>,
-    pub(crate) unaudited: Vec<(Selection, &'static str)>,
-    pub(crate) streams: Vec<(Selection, bool)>,
-    pub(crate) essential: Vec<(Selection, bool)>,
-    pub(crate) dry_runs: Selection,
+    pub(crate) limits: Vec<(Selectors, u64)>,
+    pub(crate) unaudited: Vec<(Selectors, &'static str)>,
+    pub(crate) streams: Vec<(Selectors, bool)>,
+    pub(crate) essential: Vec<(Selectors, bool)>,
+    pub(crate) dry_runs: Selectors,
 }
 
 /// The rules that apply to one operation.
 #[derive(Debug)]
 pub(crate) struct Rules {
-    pub(crate) operation: String,
+    pub(crate) operation_id: String,
     pub(crate) body_limit: u64,
-    pub(crate) audited: bool,
-    pub(crate) stream: bool,
-    pub(crate) dry_run: bool,
+    pub(crate) is_audited: bool,
+    pub(crate) is_stream: bool,
+    pub(crate) supports_dry_run: bool,
     /// Whether this is the endpoint that performs dry runs.
-    pub(crate) dry_runner: bool,
+    pub(crate) is_dry_run_endpoint: bool,
     /// Whether the operation may write to Chainfire's reserved space.
-    pub(crate) essential: bool,
+    pub(crate) is_essential: bool,
     /// Whether the stream also counts towards its project's limit.
-    pub(crate) per_project: bool,
+    pub(crate) has_project_limit: bool,
     /// Whether the operation's protocol has its own error format instead of `ErrorBody`.
-    pub(crate) foreign_errors: bool,
+    pub(crate) has_foreign_errors: bool,
 }
 
-fn selects(selector: &str, id: &str, path: &str) -> bool {
+fn selector_matches(selector: &str, id: &str, path: &str) -> bool {
     selector == id || path.starts_with(selector)
 }
 
 /// Returns the value of the last entry that selects the operation.
-pub(crate) fn select<T: Copy>(entries: &[(Selection, T)], id: &str, path: &str) -> Option<T> {
+pub(crate) fn find_override<T: Copy>(entries: &[(Selectors, T)], id: &str, path: &str) -> Option<T> {
     entries
         .iter()
-        .rfind(|(selection, _)| selection.iter().any(|one| selects(one, id, path)))
+        .rfind(|(selection, _)| selection.iter().any(|selector| selector_matches(selector, id, path)))
         .map(|(_, value)| *value)
 }
 
-impl Exceptions {
+impl RuleOverrides {
     pub(crate) fn default_limit(&self) -> u64 {
         self.body_limit.unwrap_or(DEFAULT_BODY_LIMIT)
     }
@@ -76,7 +76,7 @@ impl Exceptions {
                 .any(|(path, item)| {
                     let mut operations = item.as_object().into_iter().flatten();
                     operations.any(|(_, operation)| {
-                        selects(
+                        selector_matches(
                             selector,
                             operation["operationId"].as_str().unwrap_or_default(),
                             path,
@@ -92,23 +92,23 @@ impl Exceptions {
         selectors.find(|selector| !is_used(selector))
     }
 
-    /// Computes the rules for `operation`, and publishes them in its `x-` extension fields.
-    pub(crate) fn apply(&self, operation: &mut Value, method: &Method, path: &str, upload: bool) -> Rules {
+    /// Computes the rules for `operation_id`, and publishes them in its `x-` extension fields.
+    pub(crate) fn apply(&self, operation: &mut Value, method: &Method, path: &str, is_upload: bool) -> Rules {
         let id = operation["operationId"].as_str().unwrap_or_default().to_owned();
         let responses = &operation["responses"];
-        let returns = |media: &str| responses["200"]["content"].get(media).is_some();
-        let exports = responses.get("101").is_some() || returns("application/octet-stream");
-        let body_limit = select(&self.limits, &id, path).unwrap_or_else(|| self.default_limit());
-        let is_long = exports || upload || returns("text/event-stream") || body_limit > MAX_PLAIN_BYTES;
-        let stream = select(&self.streams, &id, path).unwrap_or(is_long);
+        let returns_media_type = |media: &str| responses["200"]["content"].get(media).is_some();
+        let is_download_or_websocket = responses.get("101").is_some() || returns_media_type("application/octet-stream");
+        let body_limit = find_override(&self.limits, &id, path).unwrap_or_else(|| self.default_limit());
+        let is_long_lived = is_download_or_websocket || is_upload || returns_media_type("text/event-stream") || body_limit > MAX_NON_STREAM_BYTES;
+        let is_stream = find_override(&self.streams, &id, path).unwrap_or(is_long_lived);
         let error = responses["4XX"]["content"]["application/json"]["schema"]["$ref"].as_str();
-        let foreign_errors = error.is_some_and(|schema| !schema.ends_with("/ErrorBody"));
-        let needs_record = exports || !method.is_safe();
-        let exemption = select(&self.unaudited, &id, path).filter(|_| needs_record);
+        let has_foreign_errors = error.is_some_and(|schema| !schema.ends_with("/ErrorBody"));
+        let needs_record = is_download_or_websocket || !method.is_safe();
+        let exemption = find_override(&self.unaudited, &id, path).filter(|_| needs_record);
         if let Some(reason) = exemption {
             operation["x-audit-exempt"] = reason.into();
         }
-        if stream {
+        if is_stream {
             operation["x-stream"] = true.into();
         }
         if operation.get("requestBody").is_some() {
@@ -119,17 +119,17 @@ impl Exceptions {
             operation["x-dry-run"] = true.into();
         }
         Rules {
-            dry_run,
-            dry_runner: exemption == Some(crate::dry_run::AUDIT_EXEMPTION),
-            essential: method.is_safe()
+            supports_dry_run: dry_run,
+            is_dry_run_endpoint: exemption == Some(crate::dry_run::AUDIT_EXEMPTION),
+            is_essential: method.is_safe()
                 || method == Method::DELETE
-                || select(&self.essential, &id, path) == Some(true),
-            operation: id,
+                || find_override(&self.essential, &id, path) == Some(true),
+            operation_id: id,
             body_limit,
-            audited: needs_record && exemption.is_none(),
-            stream,
-            per_project: is_long,
-            foreign_errors,
+            is_audited: needs_record && exemption.is_none(),
+            is_stream,
+            has_project_limit: is_long_lived,
+            has_foreign_errors,
         }
     }
 }

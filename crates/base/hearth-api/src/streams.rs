@@ -32,27 +32,27 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Counts the open streams, keyed by tenant or by project and operation.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Streams(Arc<Mutex<HashMap<String, usize>>>);
+pub(crate) struct StreamLimiter(Arc<Mutex<HashMap<String, usize>>>);
 
 /// One open stream counted under a key. Dropping the slot decrements the count.
 #[derive(Debug)]
-struct Slot(Streams, String);
+struct Slot(StreamLimiter, String);
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut open = lock(&self.0.0);
-        match open.get_mut(&self.1) {
+        let mut counts = lock(&self.0.0);
+        match counts.get_mut(&self.1) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(open.remove(&self.1)),
+            _ => drop(counts.remove(&self.1)),
         }
     }
 }
 
-impl Streams {
+impl StreamLimiter {
     /// Counts a stream under `key`, or fails if `limit` is reached. `holder` begins the error message.
-    fn take(&self, key: String, limit: usize, holder: &str) -> Result<Slot, ApiError> {
-        let mut open = lock(&self.0);
-        let count = open.entry(key.clone()).or_default();
+    fn acquire_slot(&self, key: String, limit: usize, holder: &str) -> Result<Slot, ApiError> {
+        let mut counts = lock(&self.0);
+        let count = counts.entry(key.clone()).or_default();
         if *count >= limit {
             let message = format!("{holder} reached the limit of {limit} open streams on this server");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
@@ -72,10 +72,10 @@ impl Streams {
         // Administrators are exempt, so that they can still open the consoles of a project that has reached
         // its limit.
         if let Some(tenant) = access.tenant().filter(|_| !access.is_administrator()) {
-            slots.push(self.take(tenant, MAX_PER_TENANT, "you have")?);
+            slots.push(self.acquire_slot(tenant, MAX_PER_TENANT, "you have")?);
             if let Some(project) = project.filter(|project| access.sees(project.id)) {
                 let holder = format!("project `{}` has", project.name);
-                slots.push(self.take(format!("{}/{operation}", project.id), MAX_PER_PROJECT, &holder)?);
+                slots.push(self.acquire_slot(format!("{}/{operation}", project.id), MAX_PER_PROJECT, &holder)?);
             }
         }
         Ok(OpenStream {
@@ -117,7 +117,7 @@ impl OpenStream {
     }
 
     /// Wraps the response so that its body is aborted when the caller's access is revoked.
-    pub(crate) fn guard(self, response: Response, tasks: &Tasks) -> Response {
+    pub(crate) fn abort_on_revocation(self, response: Response, tasks: &Tasks) -> Response {
         // A WebSocket outlives its response. If the handler kept no clone of the permit, nothing would close
         // the socket on revocation.
         if response.status() == StatusCode::SWITCHING_PROTOCOLS && Arc::strong_count(&self.slots) == 1 {
@@ -136,10 +136,10 @@ impl OpenStream {
             return response;
         }
         response.map(|body| {
-            let source = Arc::new(Mutex::new(Some(Source {
+            let source = Arc::new(Mutex::new(Some(BodyState {
                 body,
-                rest: Bytes::new(),
-                reader: None,
+                unsent: Bytes::new(),
+                waker: None,
             })));
             let (alive, dropped) = oneshot::channel::<()>();
             let shared = source.clone();
@@ -152,7 +152,7 @@ impl OpenStream {
                 }
                 let source = lock(&shared).take();
                 source
-                    .and_then(|source| source.reader)
+                    .and_then(|source| source.waker)
                     .into_iter()
                     .for_each(Waker::wake);
                 Ok(())
@@ -166,15 +166,15 @@ impl OpenStream {
 }
 
 /// The state of a [`RevocableBody`]. The task that waits for the revocation drops it to abort the response.
-struct Source {
+struct BodyState {
     body: Body,
     /// The part of the last data frame that has not been sent yet.
-    rest: Bytes,
-    reader: Option<Waker>,
+    unsent: Bytes,
+    waker: Option<Waker>,
 }
 
 struct RevocableBody {
-    source: Arc<Mutex<Option<Source>>>,
+    source: Arc<Mutex<Option<BodyState>>>,
     /// Dropped with the body, which stops the task that waits for the revocation.
     _alive: oneshot::Sender<()>,
 }
@@ -193,21 +193,21 @@ impl HttpBody for RevocableBody {
         let Some(source) = source.as_mut() else {
             return Poll::Ready(Some(Err(axum::Error::new("access was revoked"))));
         };
-        source.reader = Some(context.waker().clone());
-        if source.rest.is_empty() {
+        source.waker = Some(context.waker().clone());
+        if source.unsent.is_empty() {
             match ready!(Pin::new(&mut source.body).poll_frame(context)) {
-                Some(Ok(frame)) if frame.is_data() => source.rest = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) if frame.is_data() => source.unsent = frame.into_data().unwrap_or_default(),
                 other => return Poll::Ready(other),
             }
         }
-        let length = source.rest.len().min(MAX_CHUNK_BYTES);
-        Poll::Ready(Some(Ok(Frame::data(source.rest.split_to(length)))))
+        let length = source.unsent.len().min(MAX_CHUNK_BYTES);
+        Poll::Ready(Some(Ok(Frame::data(source.unsent.split_to(length)))))
     }
 
     fn size_hint(&self) -> SizeHint {
         let exact = lock(&self.source)
             .as_ref()
-            .and_then(|source| Some(source.body.size_hint().exact()? + source.rest.len() as u64));
+            .and_then(|source| Some(source.body.size_hint().exact()? + source.unsent.len() as u64));
         exact.map(SizeHint::with_exact).unwrap_or_default()
     }
 }

@@ -90,8 +90,8 @@ fn servers(chainfire: &Chainfire, total: &Total) -> [Router; 2] {
     })
 }
 
-async fn call(server: &Router, line: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value, HeaderMap) {
-    let (method, path) = line.split_once(' ').unwrap();
+async fn call(server: &Router, request_line: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value, HeaderMap) {
+    let (method, path) = request_line.split_once(' ').unwrap();
     let request = Request::builder()
         .method(method)
         .uri(path)
@@ -112,24 +112,24 @@ async fn call(server: &Router, line: &str, headers: &[(&str, &str)], body: &str)
     )
 }
 
-const SHOW: &str = "GET /v1/counters/a";
-const ADD: &str = "PUT /v1/counters/a/add";
+const GET_COUNTER: &str = "GET /v1/counters/a";
+const ADD_TO_COUNTER: &str = "PUT /v1/counters/a/add";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_with_an_idempotency_key_runs_at_most_once() {
     let chainfire = Chainfire::start().await;
     let total = Total::default();
-    let [one, other] = &servers(&chainfire, &total);
-    let keyed = |user, key| [("user", user), ("idempotency-key", key)];
+    let [server_a, server_b] = &servers(&chainfire, &total);
+    let headers_with_key = |user, key| [("user", user), ("idempotency-key", key)];
 
-    assert_eq!(call(one, ADD, &[("idempotency-key", "k")], "5").await.0, 401);
-    assert_eq!(call(one, ADD, &keyed("a", "not valid"), "5").await.0, 400);
-    assert_eq!(call(one, ADD, &keyed("a", "k"), "not JSON").await.0, 400);
+    assert_eq!(call(server_a, ADD_TO_COUNTER, &[("idempotency-key", "k")], "5").await.0, 401);
+    assert_eq!(call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "not valid"), "5").await.0, 400);
+    assert_eq!(call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "k"), "not JSON").await.0, 400);
     assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());
 
-    let headers = keyed("a", "k");
+    let headers = headers_with_key("a", "k");
     let responses =
-        futures::future::join_all([one, other, one, other].map(|server| call(server, ADD, &headers, "5")))
+        futures::future::join_all([server_a, server_b, server_a, server_b].map(|server| call(server, ADD_TO_COUNTER, &headers, "5")))
             .await;
     assert!(
         responses
@@ -144,34 +144,34 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
             .count(),
         3
     );
-    assert_eq!(call(other, ADD, &keyed("a", "k"), "6").await.0, 409);
-    assert_eq!(call(other, ADD, &keyed("b", "k"), "5").await.1["total"], 10);
+    assert_eq!(call(server_b, ADD_TO_COUNTER, &headers_with_key("a", "k"), "6").await.0, 409);
+    assert_eq!(call(server_b, ADD_TO_COUNTER, &headers_with_key("b", "k"), "5").await.1["total"], 10);
 
     let flaky = "PUT /v1/counters/flaky/add";
-    assert_eq!(call(one, flaky, &keyed("a", "f"), "1").await.0, 503);
-    assert_eq!(call(other, flaky, &keyed("a", "f"), "1").await.0, 409);
+    assert_eq!(call(server_a, flaky, &headers_with_key("a", "f"), "1").await.0, 503);
+    assert_eq!(call(server_b, flaky, &headers_with_key("a", "f"), "1").await.0, 409);
     assert_eq!(total.load(SeqCst), 11);
     let records = chainfire.client.list("/test/").await.unwrap().kvs;
     assert_eq!(records.iter().filter(|record| record.lease != 0).count(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_concurrent_updates_with_one_etag_one_succeeds() {
+async fn only_one_of_concurrent_updates_with_the_same_etag_succeeds() {
     let chainfire = Chainfire::start().await;
     let total = Total::default();
-    let [one, other] = &servers(&chainfire, &total);
-    let (.., headers) = call(one, SHOW, &[], "").await;
+    let [server_a, server_b] = &servers(&chainfire, &total);
+    let (.., headers) = call(server_a, GET_COUNTER, &[], "").await;
     let conditional = [("user", "a"), ("if-match", headers["etag"].to_str().unwrap())];
 
     let responses = futures::future::join_all(
-        [one, other, one, other].map(|server| call(server, ADD, &conditional, "1")),
+        [server_a, server_b, server_a, server_b].map(|server| call(server, ADD_TO_COUNTER, &conditional, "1")),
     )
     .await;
     let mut statuses: Vec<u16> = responses.iter().map(|response| response.0).collect();
     statuses.sort_unstable();
     assert_eq!((statuses, total.load(SeqCst)), (vec![200, 412, 412, 412], 1));
     assert_eq!(
-        call(one, ADD, &[("user", "a"), ("if-match", "\"x\", *")], "1")
+        call(server_a, ADD_TO_COUNTER, &[("user", "a"), ("if-match", "\"x\", *")], "1")
             .await
             .0,
         200
@@ -180,7 +180,7 @@ async fn of_concurrent_updates_with_one_etag_one_succeeds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn responses_and_errors_are_as_the_served_document_says() {
+async fn responses_and_errors_match_the_served_document() {
     let chainfire = Chainfire::start().await;
     let [server, _] = &servers(&chainfire, &Total::default());
     let expected = json!({
@@ -189,7 +189,7 @@ async fn responses_and_errors_are_as_the_served_document_says() {
         "history": [{"when_s": 86_400, "time": "1970-01-02T00:00:00Z"}],
         "user_data": {"when_s": 1},
     });
-    assert_eq!(call(server, SHOW, &[], "").await.1, expected);
+    assert_eq!(call(server, GET_COUNTER, &[], "").await.1, expected);
     let (status, body, headers) = call(server, "DELETE /v1/counters/a", &[], "").await;
     assert_eq!((status, &body["error"]["kind"]), (405, &json!("unimplemented")));
     assert_eq!(headers["allow"], "GET,HEAD");
@@ -210,7 +210,7 @@ async fn responses_and_errors_are_as_the_served_document_says() {
         .as_array()
         .unwrap()
         .iter()
-        .map(|one| &one["name"])
+        .map(|parameter| &parameter["name"])
         .collect();
     assert_eq!(parameters, ["name", "Idempotency-Key", "If-Match"]);
     assert_eq!(operation["summary"], "Add to counter");

@@ -53,21 +53,21 @@ struct Service {
 const ADA: usize = 0;
 const BOB: usize = 1;
 const ROOT: usize = 2;
-const PUT: &str = "PUT /v1/projects/shop/things/a";
+const PUT_THING: &str = "PUT /v1/projects/shop/things/a";
 
 impl Service {
     async fn start() -> Self {
         let chainfire = Chainfire::start().await;
         let world = TestWorld::new().unwrap();
         let shop = Node::Project(world.project("shop").unwrap());
-        let users = [("ada", shop), ("bob", shop), ("root", Node::Root)].map(|(name, on)| {
+        let users = [("ada", shop), ("bob", shop), ("root", Node::Root)].map(|(name, scope)| {
             let id = world.user(name).unwrap();
-            world.bind(id, Role::Admin, on);
+            world.bind(id, Role::Admin, scope);
             (id, format!("Bearer {}", world.token(id).unwrap()))
         });
-        let callers = world.authorizer();
+        let authorizer = world.authorizer();
         let requests = RequestStore::new(&chainfire.client, "/test/", &chainfire.tasks, move |parts| {
-            callers.caller_scope(parts)
+            authorizer.caller_scope(parts)
         });
         let routes = OpenApiRouter::new()
             .routes(routes!(change))
@@ -83,8 +83,8 @@ impl Service {
         }
     }
 
-    async fn send(&self, user: usize, line: &str, key: Option<&str>, body: impl Into<Body>) -> Response {
-        let (method, path) = line.split_once(' ').unwrap();
+    async fn send(&self, user: usize, request_line: &str, key: Option<&str>, body: impl Into<Body>) -> Response {
+        let (method, path) = request_line.split_once(' ').unwrap();
         let mut request = Request::builder()
             .method(method)
             .uri(path)
@@ -98,8 +98,8 @@ impl Service {
         self.router.clone().oneshot(request.unwrap()).await.unwrap()
     }
 
-    async fn flood(&self, line: &str, count: usize) -> Vec<u16> {
-        let requests = stream::iter(0..count).map(|_| self.send(ADA, line, None, "0"));
+    async fn flood(&self, request_line: &str, count: usize) -> Vec<u16> {
+        let requests = stream::iter(0..count).map(|_| self.send(ADA, request_line, None, "0"));
         requests
             .buffered(100)
             .map(|response| response.status().as_u16())
@@ -117,15 +117,15 @@ impl Service {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_fills_only_its_own_part_of_the_outbox() {
+async fn request_flood_fills_only_its_own_tenants_outbox() {
     let service = Service::start().await;
     service.flood("PUT /v1/projects/other/things/a", 700).await;
-    let statuses = service.flood(&format!("{PUT}{}", "a".repeat(250)), 4000).await;
+    let statuses = service.flood(&format!("{PUT_THING}{}", "a".repeat(250)), 4000).await;
     assert_eq!(statuses.last(), Some(&429));
     let accepted = statuses.iter().filter(|status| **status == 200).count();
     assert_eq!(service.events().await.len(), 600 + accepted);
     for user in [BOB, ROOT] {
-        assert_eq!(service.send(user, PUT, None, "0").await.status(), 200);
+        assert_eq!(service.send(user, PUT_THING, None, "0").await.status(), 200);
     }
     service
         .chainfire
@@ -134,14 +134,14 @@ async fn a_flood_fills_only_its_own_part_of_the_outbox() {
         .await
         .unwrap();
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
-    assert_eq!(service.flood(PUT, 1).await, [200]);
+    assert_eq!(service.flood(PUT_THING, 1).await, [200]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tenant_displaces_only_its_own_idempotency_records() {
+async fn a_tenant_evicts_only_its_own_idempotency_records() {
     let service = Service::start().await;
     let is_replayed = async |user, key: usize| {
-        let response = service.send(user, PUT, Some(&key.to_string()), "400000").await;
+        let response = service.send(user, PUT_THING, Some(&key.to_string()), "400000").await;
         assert_eq!(response.status(), 200);
         response.headers().contains_key("idempotent-replayed")
     };
@@ -156,10 +156,10 @@ async fn a_tenant_displaces_only_its_own_idempotency_records() {
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_requests_fail_and_are_recorded() {
     let service = Service::start().await;
-    let withheld = || Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
-    assert!(service.send(ADA, PUT, None, withheld()).now_or_never().is_none());
-    let mut held = Box::pin(service.send(ADA, PUT, None, withheld()));
-    assert!((&mut held).now_or_never().is_none());
+    let stalled_body = || Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
+    assert!(service.send(ADA, PUT_THING, None, stalled_body()).now_or_never().is_none());
+    let mut pending_request = Box::pin(service.send(ADA, PUT_THING, None, stalled_body()));
+    assert!((&mut pending_request).now_or_never().is_none());
     let mut file = service
         .send(ADA, "GET /v1/file", None, "")
         .await
@@ -168,11 +168,11 @@ async fn interrupted_requests_fail_and_are_recorded() {
     assert!(file.next().await.unwrap().is_ok());
 
     service.world.disable(service.users[ADA].0, "ada").unwrap();
-    assert_eq!(held.await.status(), 401);
+    assert_eq!(pending_request.await.status(), 401);
     while file.next().await.unwrap().is_ok() {
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     }
-    service.send(BOB, PUT, None, "0").await;
+    service.send(BOB, PUT_THING, None, "0").await;
     let events = service
         .events()
         .await

@@ -81,9 +81,9 @@ impl Service {
         let client = gated_client(&chainfire, Arc::clone(&gate)).await;
         let config = AuthorizerConfig::new(ISSUER, DOMAIN);
         let authorizer = Authorizer::start(client, config, &chainfire.tasks).await.unwrap();
-        let callers = authorizer.clone();
+        let shared_authorizer = authorizer.clone();
         let requests = RequestStore::new(&chainfire.client, "/test/", &chainfire.tasks, move |parts| {
-            callers.caller_scope(parts)
+            shared_authorizer.caller_scope(parts)
         });
         let api = Api::new("Test", "Things.", OpenApiRouter::new().routes(routes!(show)));
         let router = api.into_router(authorizer, requests, Router::new());
@@ -99,7 +99,7 @@ impl Service {
     async fn status_after(&self, changes: &[(String, Value)], secret: &str, project: &str) -> u16 {
         let config = ClientConfig::new([self.chainfire.address.clone()]);
         let writer = Client::connect(&config, Some(self.chainfire.identity.clone())).unwrap();
-        let closed = self.gate.write().await;
+        let gate_guard = self.gate.write().await;
         let marker = (records::POLICY_KEY.to_owned(), json!({"v": records::VERSION}));
         for (key, value) in changes.iter().chain([&marker]) {
             writer.put(key, value.to_string()).await.unwrap();
@@ -107,11 +107,11 @@ impl Service {
         let request = Request::get(format!("/v1/projects/{project}/thing"))
             .header("authorization", format!("Bearer {secret}"))
             .body(Body::empty());
-        let open = async {
+        let open_gate = async {
             tokio::time::sleep(LAG).await;
-            drop(closed);
+            drop(gate_guard);
         };
-        let (response, ()) = tokio::join!(self.router.clone().oneshot(request.unwrap()), open);
+        let (response, ()) = tokio::join!(self.router.clone().oneshot(request.unwrap()), open_gate);
         response.unwrap().status().as_u16()
     }
 }
@@ -130,11 +130,11 @@ fn binding(user: PrincipalId, node: Node) -> (String, Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_key_project_and_membership_work_at_once() {
+async fn new_key_project_and_membership_take_effect_immediately() {
     let service = Service::start().await;
     let world = TestWorld::new().unwrap();
     let user = world.user("ada").unwrap();
-    let [(key, secret), (_, unknown)] = [(); 2].map(|()| world.api_key(user, None, u64::MAX).unwrap());
+    let [(key, secret), (_, unknown_secret)] = [(); 2].map(|()| world.api_key(user, None, u64::MAX).unwrap());
     let organisation = OrganisationId::from_uuid(Uuid::now_v7());
     let [shop, blog, foreign] = ["shop", "blog", "foreign"].map(|name| project(organisation, name));
     let v = records::VERSION;
@@ -162,7 +162,7 @@ async fn a_new_key_project_and_membership_work_at_once() {
         service.status_after(&[foreign.1], &secret, "foreign").await,
         service.status_after(&new_member, &secret, "foreign").await,
         service.status_after(&[], &secret, "missing").await,
-        service.status_after(&[], &unknown, "shop").await,
+        service.status_after(&[], &unknown_secret, "shop").await,
     ];
     assert_eq!(statuses, [200, 200, 404, 200, 404, 401]);
 }

@@ -13,7 +13,7 @@ async fn increment(table: &Table<u32>, name: &str) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_updates_lose_nothing_and_pages_follow_each_other() {
+async fn concurrent_updates_are_not_lost_and_pages_are_contiguous() {
     let chainfire = Chainfire::start().await;
     let table = Table::<u32>::new(&chainfire.client, "/counters/");
     futures::future::join_all(
@@ -25,10 +25,10 @@ async fn concurrent_updates_lose_nothing_and_pages_follow_each_other() {
     .await;
     chainfire.client.put("/counters0", "outside").await.unwrap();
 
-    let (first, more) = table.page(None, 1).await.unwrap();
-    assert_eq!((first[0].name.as_str(), first[0].value, more), ("a", 12, true));
-    let (rest, more) = table.page(Some("a"), 2).await.unwrap();
-    assert!(!more);
+    let (first, has_more) = table.page(None, 1).await.unwrap();
+    assert_eq!((first[0].name.as_str(), first[0].value, has_more), ("a", 12, true));
+    let (rest, has_more) = table.page(Some("a"), 2).await.unwrap();
+    assert!(!has_more);
     assert_eq!([first, rest].concat(), table.list().await.unwrap());
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Repository;
 use crate::crypto::KEY_BYTES;
-use crate::error::{BackupError, Result, blocking};
+use crate::error::{BackupError, Result, run_blocking};
 use crate::manifest::BackupFile;
 
 /// Files are split into chunks at multiples of this size.
@@ -34,7 +34,7 @@ pub(crate) fn object_name(namespace: &str, id: &ChunkId) -> String {
     format!("chunks/{namespace}/{:02x}/{}", id[0], hex::encode(id))
 }
 
-pub(crate) fn id_of(object: &str) -> Option<ChunkId> {
+pub(crate) fn parse_chunk_id(object: &str) -> Option<ChunkId> {
     hex::FromHex::from_hex(object.rsplit('/').next()?).ok()
 }
 
@@ -85,7 +85,7 @@ impl Repository {
         }
         let key = self.key().clone();
         let namespace = namespace.to_owned();
-        blocking(move || {
+        run_blocking(move || {
             let compressed = key.open(&object, sealed)?;
             zstd::bulk::decompress(&compressed, CHUNK_BYTES)
                 .ok()
@@ -110,7 +110,7 @@ impl Repository {
         let objects = self.store().list(&format!("chunks/{namespace}/")).await?;
         Ok(objects
             .iter()
-            .filter_map(|object| Some((id_of(&object.name)?, object.size_bytes)))
+            .filter_map(|object| Some((parse_chunk_id(&object.name)?, object.size_bytes)))
             .collect())
     }
 }

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn opens_the_released_layout() {
+    fn secret_sealed_by_a_released_version_can_be_opened() {
         let sealed = "2df3dd471d8239a036b8f6125d7c2458c26393a45652000102030405060708090a0b";
         assert_eq!(
             Sealer::new(Keyring::new([7; 32])).open("a", sealed).unwrap(),

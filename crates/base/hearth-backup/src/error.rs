@@ -67,7 +67,7 @@ impl BackupError {
 pub(crate) type Result<T> = std::result::Result<T, BackupError>;
 
 /// Runs file I/O, hashing or compression off the async runtime.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)

@@ -15,7 +15,7 @@ use crate::{BackupError, Location, Manifest, Repository};
 const PASSPHRASE: &str = "correct horse";
 const PROJECT: &str = "project";
 
-async fn repository() -> (tempfile::TempDir, Repository) {
+async fn new_repository() -> (tempfile::TempDir, Repository) {
     let directory = tempfile::tempdir().unwrap();
     let location = Location::Directory(directory.path().to_owned());
     let repository = Repository::open_or_create(&location, PASSPHRASE, "test")
@@ -46,8 +46,8 @@ async fn put_sealed(repository: &Repository, object: &str, contents: Vec<u8>) {
 }
 
 #[tokio::test]
-async fn damage_is_found_and_never_costs_another_backup_its_chunks() {
-    let (directory, repository) = repository().await;
+async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
+    let (directory, repository) = new_repository().await;
     let first = back_up(&repository, "first", b"one").await;
     let second = back_up(&repository, "second", b"two").await;
     let id = chunk_id(&repository, b"one");
@@ -69,17 +69,17 @@ async fn damage_is_found_and_never_costs_another_backup_its_chunks() {
     );
 
     // Verifying a replacement skips a chunk only if every replaced backup contains that chunk.
-    let damaged = async |replaced: &[&Manifest]| {
+    let count_damaged = async |replaced: &[&Manifest]| {
         repository
             .verify_replacement(&first, replaced)
             .await
             .unwrap()
             .damaged_chunks
     };
-    assert_eq!(damaged(&[&first]).await, 0);
-    assert_eq!(damaged(&[&first, &second]).await, 1);
-    assert_eq!(damaged(&[&second, &first]).await, 1);
-    assert_eq!(damaged(&[]).await, 1);
+    assert_eq!(count_damaged(&[&first]).await, 0);
+    assert_eq!(count_damaged(&[&first, &second]).await, 1);
+    assert_eq!(count_damaged(&[&second, &first]).await, 1);
+    assert_eq!(count_damaged(&[]).await, 1);
     assert_eq!(
         repository.collect_garbage(PROJECT).await.unwrap().objects,
         0,
@@ -132,7 +132,7 @@ async fn damage_is_found_and_never_costs_another_backup_its_chunks() {
 
 #[tokio::test]
 async fn a_lock_excludes_others_until_it_has_expired() {
-    let (_directory, repository) = repository().await;
+    let (_directory, repository) = new_repository().await;
     back_up(&repository, "first", b"one").await;
     let object = format!("locks/{PROJECT}/other");
     for (is_held_exclusively, age_minutes, wants_exclusive, is_granted) in [
@@ -149,7 +149,7 @@ async fn a_lock_excludes_others_until_it_has_expired() {
         let outcomes = if wants_exclusive {
             vec![repository.collect_garbage(PROJECT).await.map(drop)]
         } else {
-            let begun = match repository.begin(PROJECT, "second").await {
+            let begin_result = match repository.begin(PROJECT, "second").await {
                 Ok(writer) => {
                     writer.abort().await;
                     Ok(())
@@ -157,7 +157,7 @@ async fn a_lock_excludes_others_until_it_has_expired() {
                 Err(error) => Err(error),
             };
             vec![
-                begun,
+                begin_result,
                 repository
                     .set_metadata(PROJECT, "first", Value::Null)
                     .await
@@ -182,24 +182,24 @@ async fn a_lock_excludes_others_until_it_has_expired() {
 
 #[tokio::test]
 async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
-    let (directory, repository) = repository().await;
+    let (directory, repository) = new_repository().await;
     back_up(&repository, "first", b"one").await;
     let location = Location::Directory(directory.path().to_owned());
-    let drill = Repository::open_read_only(&location, PASSPHRASE, "a drill".to_owned())
+    let read_only = Repository::open_read_only(&location, PASSPHRASE, "a drill".to_owned())
         .await
         .unwrap();
     assert!(matches!(
-        drill.delete(PROJECT, "first").await,
+        read_only.delete(PROJECT, "first").await,
         Err(BackupError::Refused(_))
     ));
     assert!(matches!(
-        drill.begin(PROJECT, "second").await,
+        read_only.begin(PROJECT, "second").await,
         Err(BackupError::Refused(_))
     ));
 
     let key_file = directory.path().join("repository.json");
-    let own = fs::read_to_string(&key_file).unwrap();
-    fs::write(&key_file, own.replace(repository.id(), "another")).unwrap();
+    let original_key_file = fs::read_to_string(&key_file).unwrap();
+    fs::write(&key_file, original_key_file.replace(repository.id(), "another")).unwrap();
     for outcome in [
         repository.delete(PROJECT, "first").await,
         repository.begin(PROJECT, "second").await.map(drop),
@@ -214,20 +214,20 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
         );
     }
 
-    fs::write(&key_file, &own).unwrap();
+    fs::write(&key_file, &original_key_file).unwrap();
     let backup = repository.begin(PROJECT, "second").await.unwrap();
     fs::remove_file(&key_file).unwrap();
     assert!(matches!(
         backup.commit(Value::Null).await,
         Err(BackupError::NoRepository(_))
     ));
-    fs::write(&key_file, &own).unwrap();
+    fs::write(&key_file, &original_key_file).unwrap();
     assert_eq!(repository.ids(PROJECT).await.unwrap(), ["first"]);
 }
 
 #[tokio::test]
-async fn a_backup_with_a_wrong_or_failed_write_is_never_committed() {
-    let (directory, repository) = repository().await;
+async fn backup_with_an_invalid_or_failed_write_is_never_committed() {
+    let (directory, repository) = new_repository().await;
     let base = back_up(&repository, "base", b"four").await;
     let mut backup = repository.begin(PROJECT, "wrong").await.unwrap();
     assert!(

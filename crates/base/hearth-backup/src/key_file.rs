@@ -12,9 +12,9 @@ pub(crate) const KEY_FILE: &str = "repository.json";
 const FORMAT: Format = Format::new("the backup repository", 1);
 const MIN_PASSPHRASE_CHARS: usize = 8;
 /// The Argon2id parameters are the second recommended option in RFC 9106, section 4.
-const MEMORY_KIB: u32 = 64 * 1024;
-const PASSES: u32 = 3;
-const LANES: u32 = 4;
+const ARGON2_MEMORY_KIB: u32 = 64 * 1024;
+const ARGON2_PASSES: u32 = 3;
+const ARGON2_LANES: u32 = 4;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeyFile {
@@ -25,8 +25,8 @@ pub(crate) struct KeyFile {
 }
 
 /// Derives the key that encrypts the master key from the passphrase.
-fn stretch(passphrase: &str, salt: &[u8]) -> Result<MasterKey> {
-    let params = Params::new(MEMORY_KIB, PASSES, LANES, None).map_err(BackupError::internal)?;
+fn derive_passphrase_key(passphrase: &str, salt: &[u8]) -> Result<MasterKey> {
+    let params = Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, None).map_err(BackupError::internal)?;
     let mut key = [0; KEY_BYTES];
     Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
         .hash_password_into(passphrase.as_bytes(), salt, &mut key)
@@ -34,7 +34,7 @@ fn stretch(passphrase: &str, salt: &[u8]) -> Result<MasterKey> {
     Ok(MasterKey(key))
 }
 
-fn unreadable<E>(_: E) -> BackupError {
+fn unreadable_error<E>(_: E) -> BackupError {
     BackupError::damaged(
         KEY_FILE,
         "is unreadable; restore it from a copy of the repository",
@@ -52,7 +52,7 @@ impl KeyFile {
         let file = Self {
             version: 1,
             salt: hex::encode(salt),
-            sealed_key: hex::encode(stretch(passphrase, &salt)?.seal(&id, key.0.to_vec())?),
+            sealed_key: hex::encode(derive_passphrase_key(passphrase, &salt)?.seal(&id, key.0.to_vec())?),
             id,
         };
         serde_json::to_vec_pretty(&file).map_err(BackupError::internal)
@@ -60,20 +60,20 @@ impl KeyFile {
 
     pub(crate) fn decode(bytes: &[u8], location: &str) -> Result<Self> {
         // Check the version before the other fields, so that a newer format is not reported as damage.
-        let fields: serde_json::Value = serde_json::from_slice(bytes).map_err(unreadable)?;
+        let fields: serde_json::Value = serde_json::from_slice(bytes).map_err(unreadable_error)?;
         FORMAT.check(
             location,
-            fields["version"].as_u64().ok_or(()).map_err(unreadable)?,
+            fields["version"].as_u64().ok_or(()).map_err(unreadable_error)?,
         )?;
-        serde_json::from_value(fields).map_err(unreadable)
+        serde_json::from_value(fields).map_err(unreadable_error)
     }
 
     pub(crate) fn unlock(&self, passphrase: &str, location: &str) -> Result<MasterKey> {
-        let salt = hex::decode(&self.salt).map_err(unreadable)?;
-        let sealed = hex::decode(&self.sealed_key).map_err(unreadable)?;
-        let key = stretch(passphrase, &salt)?
+        let salt = hex::decode(&self.salt).map_err(unreadable_error)?;
+        let sealed = hex::decode(&self.sealed_key).map_err(unreadable_error)?;
+        let key = derive_passphrase_key(passphrase, &salt)?
             .open(&self.id, sealed)
             .map_err(|_| BackupError::WrongPassphrase(location.to_owned()))?;
-        key.try_into().map(MasterKey).map_err(unreadable)
+        key.try_into().map(MasterKey).map_err(unreadable_error)
     }
 }

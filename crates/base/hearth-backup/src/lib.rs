@@ -37,7 +37,7 @@ pub use chunk::CHUNK_BYTES;
 pub use crypto::Sealer;
 pub use error::BackupError;
 pub use hearth_seal::Keyring;
-pub use maintenance::{Collected, Verification};
+pub use maintenance::{GcStats, Verification};
 pub use manifest::{BackupFile, Listing, Manifest};
 pub use plain::scratch_file;
 pub use repository::Repository;

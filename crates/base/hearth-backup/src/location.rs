@@ -6,13 +6,13 @@ use crate::error::{BackupError, Result};
 use crate::key_file::{KEY_FILE, KeyFile};
 use crate::store::{DATA_PREFIXES, Location, Object, Store};
 
-async fn objects(store: &Store) -> Result<Vec<Object>> {
-    let mut all = Vec::new();
+async fn list_data_objects(store: &Store) -> Result<Vec<Object>> {
+    let mut data_objects = Vec::new();
     for prefix in DATA_PREFIXES {
-        all.extend(store.list(prefix).await?);
+        data_objects.extend(store.list(prefix).await?);
     }
-    all.retain(|object| !object.is_temporary());
-    Ok(all)
+    data_objects.retain(|object| !object.is_temporary());
+    Ok(data_objects)
 }
 
 impl Location {
@@ -28,7 +28,7 @@ impl Location {
     /// Returns the total size of the backup data at this location.
     #[hearth_service::boxed]
     pub async fn size_bytes(&self) -> Result<u64> {
-        Ok(objects(&Store::new(self)?)
+        Ok(list_data_objects(&Store::new(self)?)
             .await?
             .iter()
             .map(|object| object.size_bytes)
@@ -61,12 +61,12 @@ impl Location {
                 )));
             }
         }
-        let copied: BTreeSet<String> = objects(&to)
+        let copied: BTreeSet<String> = list_data_objects(&to)
             .await?
             .into_iter()
             .map(|object| object.name)
             .collect();
-        for Object { name, .. } in objects(&from).await? {
+        for Object { name, .. } in list_data_objects(&from).await? {
             if !copied.contains(&name) {
                 to.put(&name, from.get(&name).await?.ok_or_else(missing)?).await?;
             }

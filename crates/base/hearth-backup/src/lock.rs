@@ -22,9 +22,9 @@ use crate::error::{BackupError, Result};
 
 const REFRESH_PERIOD: Duration = Duration::from_secs(30);
 /// How long after the last refresh a holder may rely on its lock.
-const TRUSTED_MS: u64 = 5 * 60_000;
+const VALIDITY_MS: u64 = 5 * 60_000;
 /// How long after the last refresh other holders may delete a lock.
-const EXPIRES_MS: u64 = 15 * 60_000;
+const EXPIRY_MS: u64 = 15 * 60_000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct LockRecord {
@@ -39,9 +39,9 @@ struct LockRecord {
 impl LockRecord {
     /// Returns whether this lock has expired or was left by an earlier process of the observer's holder. The
     /// observer's refresh time serves as the current time.
-    fn is_dead(&self, seen_by: &Self) -> bool {
-        let predecessor = self.holder == seen_by.holder && self.process != seen_by.process;
-        predecessor || seen_by.refreshed_at_ms.saturating_sub(self.refreshed_at_ms) > EXPIRES_MS
+    fn is_stale(&self, observer: &Self) -> bool {
+        let from_previous_process = self.holder == observer.holder && self.process != observer.process;
+        from_previous_process || observer.refreshed_at_ms.saturating_sub(self.refreshed_at_ms) > EXPIRY_MS
     }
 }
 
@@ -84,7 +84,7 @@ impl Lock {
             stop,
             refresher,
         };
-        match check_others(repository, namespace, &object, &record).await {
+        match check_for_conflicts(repository, namespace, &object, &record).await {
             Ok(()) => Ok(lock),
             Err(error) => {
                 lock.release().await;
@@ -96,8 +96,8 @@ impl Lock {
     /// Fails if the lock has not been refreshed recently enough. Call this before each step that relies on
     /// the lock.
     pub(crate) fn check(&self) -> Result<()> {
-        let trusted = now_ms().saturating_sub(self.refreshed_at_ms.load(Ordering::Relaxed)) <= TRUSTED_MS;
-        trusted.then_some(()).ok_or(BackupError::LockLost)
+        let is_valid = now_ms().saturating_sub(self.refreshed_at_ms.load(Ordering::Relaxed)) <= VALIDITY_MS;
+        is_valid.then_some(()).ok_or(BackupError::LockLost)
     }
 
     pub(crate) async fn release(self) {
@@ -128,7 +128,7 @@ async fn refresh(
         // Once the lock has gone unrefreshed for too long, another holder may have treated it as expired. The
         // timestamp is then never advanced again, so `Lock::check` keeps failing.
         if write(&repository, &object, &record).await.is_ok()
-            && now_ms().saturating_sub(refreshed_at_ms.load(Ordering::Relaxed)) <= TRUSTED_MS
+            && now_ms().saturating_sub(refreshed_at_ms.load(Ordering::Relaxed)) <= VALIDITY_MS
         {
             refreshed_at_ms.store(record.refreshed_at_ms, Ordering::Relaxed);
         }
@@ -137,7 +137,7 @@ async fn refresh(
 }
 
 /// Fails if another live lock conflicts with `own`. Deletes the stale locks that it finds.
-async fn check_others(
+async fn check_for_conflicts(
     repository: &Repository,
     namespace: &str,
     own_name: &str,
@@ -158,7 +158,7 @@ async fn check_others(
                 "is not a lock; delete it while no backup is running",
             )
         })?;
-        if other.is_dead(own) {
+        if other.is_stale(own) {
             store.delete(&object.name).await?;
         } else if other.exclusive || own.exclusive {
             let activity = if other.exclusive {
@@ -186,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_dead_when_expired_or_left_by_a_predecessor() {
-        let own = record("a", "new", EXPIRES_MS + 1);
-        assert!(record("b", "other", 0).is_dead(&own));
-        assert!(record("a", "old", EXPIRES_MS).is_dead(&own));
-        assert!(!record("b", "other", 1).is_dead(&own));
-        assert!(!record("a", "new", 1).is_dead(&own));
-        assert!(!record("b", "other", 2 * EXPIRES_MS).is_dead(&own));
+    fn a_lock_is_stale_when_expired_or_left_by_a_previous_process() {
+        let own = record("a", "new", EXPIRY_MS + 1);
+        assert!(record("b", "other", 0).is_stale(&own));
+        assert!(record("a", "old", EXPIRY_MS).is_stale(&own));
+        assert!(!record("b", "other", 1).is_stale(&own));
+        assert!(!record("a", "new", 1).is_stale(&own));
+        assert!(!record("b", "other", 2 * EXPIRY_MS).is_stale(&own));
     }
 }
 

@@ -28,7 +28,7 @@ pub struct Verification {
 
 /// What garbage collection has removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Collected {
+pub struct GcStats {
     /// Number of chunks and temporary files removed.
     pub objects: u64,
     /// Total size of the removed objects.
@@ -75,12 +75,12 @@ impl Repository {
         self.check().await?;
         let mut report = Verification::default();
         for file in &backup.files {
-            let before = report.damaged_chunks;
+            let damaged_before = report.damaged_chunks;
             let index_chunks = file.index.iter().map(|chunk| chunk.id).collect();
             self.verify_chunks(&backup.namespace, file, index_chunks, &mut report)
                 .await?;
             // The data chunks can only be listed if the file's index is intact.
-            if report.damaged_chunks == before {
+            if report.damaged_chunks == damaged_before {
                 let index = self.read_index(&backup.namespace, file).await?;
                 let data_chunks = index
                     .values()
@@ -128,13 +128,13 @@ impl Repository {
         }
         if matches!(result, Err(BackupError::Damaged { .. })) {
             // Best effort, because the repository may be read-only.
-            let _ = self.set_aside(namespace, id).await;
+            let _ = self.quarantine_chunk(namespace, id).await;
         }
         result.map(drop)
     }
 
     /// Moves a damaged chunk to `damaged/`. The original is deleted only after the copy has been written.
-    async fn set_aside(&self, namespace: &str, id: ChunkId) -> Result<()> {
+    async fn quarantine_chunk(&self, namespace: &str, id: ChunkId) -> Result<()> {
         let object = chunk::object_name(namespace, &id);
         if let Some(bytes) = self.store().get(&object).await? {
             let copy = format!("damaged/{namespace}/{}", hex::encode(id));
@@ -150,13 +150,13 @@ impl Repository {
     /// Fails with [`BackupError::Locked`] while a backup is being written. It removes nothing while any backup is
     /// unreadable, since that backup's chunks are unknown.
     #[hearth_service::boxed]
-    pub async fn collect_garbage(&self, namespace: &str) -> Result<Collected> {
+    pub async fn collect_garbage(&self, namespace: &str) -> Result<GcStats> {
         check_name("namespace", namespace)?;
         self.check().await?;
         let lock = Lock::acquire(self, namespace, true).await?;
-        let collected = self.sweep(namespace, &lock).await;
+        let result = self.sweep(namespace, &lock).await;
         lock.release().await;
-        collected
+        result
     }
 
     /// Returns the total size of a namespace's chunks, including garbage that has not been collected yet.
@@ -169,12 +169,12 @@ impl Repository {
 
     /// Returns the index and data chunks of all backups in `namespace`. Fails if any manifest or index is
     /// unreadable.
-    async fn needed_chunks(&self, namespace: &str) -> Result<HashSet<ChunkId>> {
+    async fn referenced_chunks(&self, namespace: &str) -> Result<HashSet<ChunkId>> {
         let listing = self.list(namespace).await?;
         if let Some((_, error)) = listing.unreadable.into_iter().next() {
             return Err(error);
         }
-        let mut needed = HashSet::new();
+        let mut referenced = HashSet::new();
         for backup in &listing.backups {
             for file in &backup.files {
                 let index = self
@@ -187,21 +187,21 @@ impl Repository {
                         ),
                         other => other,
                     })?;
-                needed.extend(file.index.iter().chain(index.values()).map(|chunk| chunk.id));
+                referenced.extend(file.index.iter().chain(index.values()).map(|chunk| chunk.id));
             }
         }
-        Ok(needed)
+        Ok(referenced)
     }
 
     /// Deletes unreferenced chunks and temporary files. `lock` must be exclusive, because no manifest
     /// references the chunks of a backup in progress. The lock is checked again before each deletion.
-    pub(crate) async fn sweep(&self, namespace: &str, lock: &Lock) -> Result<Collected> {
-        let needed = self.needed_chunks(namespace).await?;
+    pub(crate) async fn sweep(&self, namespace: &str, lock: &Lock) -> Result<GcStats> {
+        let referenced = self.referenced_chunks(namespace).await?;
         let mut garbage = Vec::new();
         for kind in ["chunks", "damaged"] {
             let objects = self.store().list(&format!("{kind}/{namespace}/")).await?;
             garbage.extend(objects.into_iter().filter(|object| {
-                object.is_temporary() || chunk::id_of(&object.name).is_some_and(|id| !needed.contains(&id))
+                object.is_temporary() || chunk::parse_chunk_id(&object.name).is_some_and(|id| !referenced.contains(&id))
             }));
         }
         for prefix in [
@@ -211,7 +211,7 @@ impl Repository {
             let objects = self.store().list(&prefix).await?;
             garbage.extend(objects.into_iter().filter(|object| object.is_temporary()));
         }
-        let collected = Collected {
+        let stats = GcStats {
             objects: garbage.len() as u64,
             bytes: garbage.iter().map(|object| object.size_bytes).sum(),
         };
@@ -223,6 +223,6 @@ impl Repository {
             .buffer_unordered(PARALLEL_DELETES)
             .try_collect::<()>()
             .await?;
-        Ok(collected)
+        Ok(stats)
     }
 }

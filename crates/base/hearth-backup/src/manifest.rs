@@ -52,13 +52,13 @@ pub(crate) fn object_name(namespace: &str, id: &str) -> String {
 }
 
 /// Validates a namespace or backup id. Both become parts of paths and URLs.
-pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
+pub(crate) fn check_name(kind: &str, name: &str) -> Result<()> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     if (1..=128).contains(&name.len()) && name.bytes().all(allowed) {
         return Ok(());
     }
     Err(BackupError::Invalid(format!(
-        "invalid {what} {name:.140?}; use 1 to 128 letters, digits, `-` and `_`"
+        "invalid {kind} {name:.140?}; use 1 to 128 letters, digits, `-` and `_`"
     )))
 }
 

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 
 use crate::crypto::random;
-use crate::error::{BackupError, Result, blocking};
+use crate::error::{BackupError, Result, run_blocking};
 use crate::{BackupWriter, CHUNK_BYTES, Manifest, Repository};
 
-fn local(action: &str, name: &str, error: &io::Error) -> BackupError {
+fn local_io_error(action: &str, name: &str, error: &io::Error) -> BackupError {
     BackupError::Unavailable(format!("cannot {action} `{name}`: {error}"))
 }
 
@@ -30,7 +30,7 @@ pub fn scratch_file(directory: &Path) -> Result<File> {
         .open(&path);
     created
         .and_then(|file| fs::remove_file(&path).map(|()| file))
-        .map_err(|error| local("create a temporary file in", &directory.to_string_lossy(), &error))
+        .map_err(|error| local_io_error("create a temporary file in", &directory.to_string_lossy(), &error))
 }
 
 impl BackupWriter {
@@ -39,17 +39,17 @@ impl BackupWriter {
     pub async fn add_file(&mut self, name: &str, source: File) -> Result<()> {
         let size = source
             .metadata()
-            .map_err(|error| local("read", name, &error))?
+            .map_err(|error| local_io_error("read", name, &error))?
             .len();
         let source = Arc::new(source);
         let mut file = self.file(name, size, None).await?;
         for offset in (0..size).step_by(CHUNK_BYTES) {
             let source = source.clone();
             let name = name.to_owned();
-            let chunk = blocking(move || {
+            let chunk = run_blocking(move || {
                 let mut chunk = vec![0; chunk_length(size - offset)];
                 let read = source.read_exact_at(&mut chunk, offset);
-                read.map(|()| chunk).map_err(|error| local("read", &name, &error))
+                read.map(|()| chunk).map_err(|error| local_io_error("read", &name, &error))
             });
             file.write(offset, &chunk.await?).await?;
         }
@@ -78,20 +78,20 @@ impl Repository {
     ) -> Result<BoxStream<'static, Result<Bytes>>> {
         // An empty chunk at the end of the range, so that a trailing hole is filled with zeroes like any
         // other gap.
-        let end = (
+        let end_marker = (
             backup.file(name).map_or(0, |file| file.size_bytes).min(range.end),
             Bytes::new(),
         );
         let mut position = range.start;
         let chunks = self.read_chunks(backup, name, range).await?;
-        let filled = chunks.chain(stream::iter([Ok(end)])).flat_map(move |chunk| {
+        let filled = chunks.chain(stream::iter([Ok(end_marker)])).flat_map(move |chunk| {
             let (offset, data) = match chunk {
                 Ok(chunk) => chunk,
                 Err(error) => return stream::iter([Err(error)]).boxed(),
             };
             let gap = (position..offset).step_by(CHUNK_BYTES);
             position = offset + data.len() as u64;
-            let zeroes = gap.map(move |at| Bytes::from(vec![0; chunk_length(offset - at)]));
+            let zeroes = gap.map(move |gap_offset| Bytes::from(vec![0; chunk_length(offset - gap_offset)]));
             stream::iter(zeroes.chain([data]).map(Ok)).boxed()
         });
         Ok(filled.boxed())
@@ -103,7 +103,7 @@ impl Repository {
         let mut contents = self.read_all(backup, name).await?;
         while let Some(data) = contents.next().await {
             out.write_all(&data?)
-                .map_err(|error| local("write", name, &error))?;
+                .map_err(|error| local_io_error("write", name, &error))?;
         }
         Ok(())
     }

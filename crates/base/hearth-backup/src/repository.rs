@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::chunk::{CHUNK_BYTES, PARALLEL_CHUNKS};
 use crate::crypto::{MasterKey, random};
-use crate::error::{BackupError, Result, blocking};
+use crate::error::{BackupError, Result, run_blocking};
 use crate::key_file::{KEY_FILE, KeyFile};
 use crate::lock::Lock;
 use crate::manifest::{self, Listing, Manifest, check_name};
@@ -48,9 +48,9 @@ impl Repository {
 
     /// Opens an existing repository read-only. Every write and deletion fails with `reason` as its message.
     #[hearth_service::boxed]
-    pub async fn open_read_only(location: &Location, passphrase: &str, why: String) -> Result<Self> {
+    pub async fn open_read_only(location: &Location, passphrase: &str, reason: String) -> Result<Self> {
         let mut store = Store::new(location)?;
-        store.read_only = Some(why);
+        store.read_only = Some(reason);
         Self::unlock(store, passphrase, "").await
     }
 
@@ -71,7 +71,7 @@ impl Repository {
             return Err(BackupError::NoRepository(location));
         };
         let passphrase = passphrase.to_owned();
-        let (key, id) = blocking(move || {
+        let (key, id) = run_blocking(move || {
             let file = KeyFile::decode(&bytes, &location)?;
             Ok((file.unlock(&passphrase, &location)?, file.id))
         })
@@ -90,7 +90,7 @@ impl Repository {
     pub async fn open_or_create(location: &Location, passphrase: &str, holder: &str) -> Result<Self> {
         match Self::open(location, passphrase, holder).await {
             Err(BackupError::NoRepository(_)) => {}
-            opened => return opened,
+            result => return result,
         }
         let id = hex::encode(random::<16>()?);
         let key = MasterKey(random()?);
@@ -294,12 +294,12 @@ impl Repository {
                     .await
                     .ok_or_else(|| BackupError::internal("a read was lost"))?;
                 let data = Bytes::from(joined.map_err(BackupError::internal)??);
-                let inside = |at: u64| {
-                    usize::try_from(at.saturating_sub(offset))
+                let index_in_chunk = |file_offset: u64| {
+                    usize::try_from(file_offset.saturating_sub(offset))
                         .unwrap_or(usize::MAX)
                         .min(data.len())
                 };
-                Ok((offset.max(start), data.slice(inside(start)..inside(end))))
+                Ok((offset.max(start), data.slice(index_in_chunk(start)..index_in_chunk(end))))
             }
         });
         Ok(chunks.buffered(PARALLEL_CHUNKS).boxed())
@@ -316,5 +316,5 @@ async fn encode_key_file(id: &str, key: &MasterKey, passphrase: &str) -> Result<
     let id = id.to_owned();
     let key = key.clone();
     let passphrase = passphrase.to_owned();
-    blocking(move || KeyFile::encode(id, &key, &passphrase)).await
+    run_blocking(move || KeyFile::encode(id, &key, &passphrase)).await
 }

@@ -9,17 +9,17 @@ use tokio::task::JoinSet;
 use crate::Repository;
 use crate::chunk::{self, CHUNK_BYTES, ChunkId, ChunkRef, Index, PARALLEL_CHUNKS, ZSTD_LEVEL};
 use crate::crypto::SEAL_OVERHEAD;
-use crate::error::{BackupError, Result, blocking};
+use crate::error::{BackupError, Result, run_blocking};
 use crate::lock::Lock;
 use crate::manifest::{self, BackupFile, Manifest};
 use crate::repository::checked_object_name;
 
-const CHUNK: u64 = CHUNK_BYTES as u64;
-const MAX_FILE_BYTES: u64 = CHUNK * u32::MAX as u64;
+const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
+const MAX_FILE_BYTES: u64 = CHUNK_BYTES_U64 * u32::MAX as u64;
 
 /// The chunks that exist in the writer's namespace, used for deduplication.
 #[derive(Debug, Default)]
-struct Known {
+struct ChunkInventory {
     /// The stored size of each chunk, from the initial listing and from this writer's uploads.
     sizes: HashMap<ChunkId, u64>,
     /// Chunks whose stored size has been confirmed against a base index or by compressing their contents.
@@ -31,12 +31,12 @@ struct Known {
 struct Uploader {
     repository: Repository,
     namespace: String,
-    known: Mutex<Known>,
+    inventory: Mutex<ChunkInventory>,
 }
 
 impl Uploader {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn inventory(&self) -> MutexGuard<'_, ChunkInventory> {
+        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Hashes, compresses and encrypts a chunk. Returns its reference, and the bytes to upload unless the
@@ -44,38 +44,38 @@ impl Uploader {
     fn prepare(&self, contents: &[u8]) -> Result<(ChunkRef, Option<Vec<u8>>)> {
         let key = self.repository.key();
         let id = key.hash(&self.namespace, contents);
-        let chunk = |size: u64| {
+        let chunk_ref = |size: u64| {
             let stored_bytes = u32::try_from(size).map_err(BackupError::internal)?;
             Ok::<_, BackupError>(ChunkRef { id, stored_bytes })
         };
-        let (stored, intact) = {
-            let known = self.known();
-            (known.sizes.get(&id).copied(), known.intact.contains(&id))
+        let (stored_size, intact) = {
+            let inventory = self.inventory();
+            (inventory.sizes.get(&id).copied(), inventory.intact.contains(&id))
         };
-        if let (Some(size), true) = (stored, intact) {
-            return Ok((chunk(size)?, None));
+        if let (Some(size), true) = (stored_size, intact) {
+            return Ok((chunk_ref(size)?, None));
         }
         let compressed = zstd::bulk::compress(contents, ZSTD_LEVEL).map_err(BackupError::internal)?;
         let size = (compressed.len() + SEAL_OVERHEAD) as u64;
-        let mut known = self.known();
+        let mut inventory = self.inventory();
         // The chunk counts as stored from here on. That is safe because a failed upload fails the whole
         // backup.
-        let stored = known.sizes.insert(id, size);
-        known.intact.insert(id);
+        let stored_size = inventory.sizes.insert(id, size);
+        inventory.intact.insert(id);
         // An existing object is reused only if it has the expected size. Otherwise it is overwritten, which
         // repairs a truncated chunk.
-        if stored == Some(size) {
-            return Ok((chunk(size)?, None));
+        if stored_size == Some(size) {
+            return Ok((chunk_ref(size)?, None));
         }
-        known.added_bytes += size;
-        drop(known);
+        inventory.added_bytes += size;
+        drop(inventory);
         let sealed = key.seal(&chunk::object_name(&self.namespace, &id), compressed)?;
-        Ok((chunk(size)?, Some(sealed)))
+        Ok((chunk_ref(size)?, Some(sealed)))
     }
 
     async fn upload(self: Arc<Self>, contents: Vec<u8>) -> Result<ChunkRef> {
         let uploader = self.clone();
-        let (chunk, sealed) = blocking(move || uploader.prepare(&contents)).await?;
+        let (chunk, sealed) = run_blocking(move || uploader.prepare(&contents)).await?;
         if let Some(sealed) = sealed {
             let object = chunk::object_name(&self.namespace, &chunk.id);
             self.repository.store().uploads.admit(sealed.len()).await;
@@ -110,15 +110,15 @@ impl Repository {
         let lock = Lock::acquire(self, namespace, false).await?;
         // List the chunks only while holding the lock, so that garbage collection cannot delete one that this
         // backup reuses.
-        let known = Known {
+        let inventory = ChunkInventory {
             sizes: self.list_chunks(namespace).await?,
-            ..Known::default()
+            ..ChunkInventory::default()
         };
         Ok(BackupWriter {
             uploader: Arc::new(Uploader {
                 repository: self.clone(),
                 namespace: namespace.to_owned(),
-                known: Mutex::new(known),
+                inventory: Mutex::new(inventory),
             }),
             lock,
             id: id.to_owned(),
@@ -149,13 +149,13 @@ impl BackupWriter {
             ..
         } = &*self.uploader;
         let index = repository.read_index(namespace, base).await?;
-        let mut known = self.uploader.known();
+        let mut inventory = self.uploader.inventory();
         for chunk in index.values() {
-            if known.sizes.get(&chunk.id) != Some(&chunk.stored_bytes.into()) {
+            if inventory.sizes.get(&chunk.id) != Some(&chunk.stored_bytes.into()) {
                 let object = chunk::object_name(namespace, &chunk.id);
                 return Err(BackupError::damaged(&object, "is missing or truncated"));
             }
-            known.intact.insert(chunk.id);
+            inventory.intact.insert(chunk.id);
         }
         Ok(index)
     }
@@ -168,7 +168,7 @@ impl BackupWriter {
         size_bytes: u64,
         base: Option<&BackupFile>,
     ) -> Result<FileWriter<'_>> {
-        self.expect_complete()?;
+        self.ensure_complete()?;
         let invalid = |reason: &str| Err(BackupError::Invalid(format!("cannot back up `{name}`: {reason}")));
         if self.files.iter().any(|file| file.name == name) {
             return invalid("the backup already has a file of that name");
@@ -188,13 +188,13 @@ impl BackupWriter {
             size_bytes,
             index,
             position: 0,
-            open: None,
+            current_chunk: None,
             uploads: JoinSet::new(),
             failed: false,
         })
     }
 
-    fn expect_complete(&self) -> Result<()> {
+    fn ensure_complete(&self) -> Result<()> {
         if self.incomplete {
             return Err(BackupError::Invalid(
                 "a file of the backup is incomplete; begin the backup again".to_owned(),
@@ -206,22 +206,22 @@ impl BackupWriter {
     /// Commits the backup by durably writing its manifest.
     #[hearth_service::boxed]
     pub async fn commit(self, metadata: Value) -> Result<Manifest> {
-        self.expect_complete()?;
+        self.ensure_complete()?;
         let manifest = Manifest {
             version: manifest::VERSION,
             namespace: self.uploader.namespace.clone(),
             id: self.id,
             metadata,
             files: self.files,
-            added_bytes: self.uploader.known().added_bytes,
+            added_bytes: self.uploader.inventory().added_bytes,
         };
-        let written = self
+        let result = self
             .uploader
             .repository
             .write_manifest(&manifest, &self.lock)
             .await;
         self.lock.release().await;
-        written.map(|()| manifest)
+        result.map(|()| manifest)
     }
 
     /// Abandons the backup. Dropping the writer does the same, but does not wait for the lock to be released.
@@ -240,7 +240,7 @@ pub struct FileWriter<'a> {
     index: Index,
     position: u64,
     /// The number and contents of the chunk that is being filled.
-    open: Option<(u32, Vec<u8>)>,
+    current_chunk: Option<(u32, Vec<u8>)>,
     uploads: JoinSet<Result<(u32, ChunkRef)>>,
     /// Set if a write has failed or was cancelled.
     failed: bool,
@@ -261,7 +261,7 @@ impl FileWriter<'_> {
 
     /// Writes `data`, or zeroes if it is `None`, to the given range.
     async fn fill(&mut self, offset: u64, length: u64, mut data: Option<&[u8]>) -> Result<()> {
-        self.expect_sound()?;
+        self.ensure_not_failed()?;
         // Cleared on success, so it stays set if this future fails or is dropped.
         self.failed = true;
         let end = offset.saturating_add(length);
@@ -273,11 +273,11 @@ impl FileWriter<'_> {
         }
         self.position = offset;
         while self.position < end {
-            let number = u32::try_from(self.position / CHUNK).map_err(BackupError::internal)?;
-            let start = (self.position % CHUNK) as usize;
-            let count = (end - self.position).min(CHUNK - start as u64) as usize;
+            let number = u32::try_from(self.position / CHUNK_BYTES_U64).map_err(BackupError::internal)?;
+            let start = (self.position % CHUNK_BYTES_U64) as usize;
+            let count = (end - self.position).min(CHUNK_BYTES_U64 - start as u64) as usize;
             self.position += count as u64;
-            if self.open.as_ref().is_some_and(|(open, _)| *open != number) {
+            if self.current_chunk.as_ref().is_some_and(|(current_number, _)| *current_number != number) {
                 self.flush().await?;
             }
             // The whole chunk is overwritten, so its contents in the base need not be read.
@@ -285,7 +285,7 @@ impl FileWriter<'_> {
                 self.index.remove(&number);
             }
             // Zeroing a chunk that is already a hole changes nothing.
-            if data.is_none() && self.open.is_none() && !self.index.contains_key(&number) {
+            if data.is_none() && self.current_chunk.is_none() && !self.index.contains_key(&number) {
                 continue;
             }
             let range = &mut self.buffer(number).await?[start..start + count];
@@ -304,8 +304,8 @@ impl FileWriter<'_> {
     /// Returns the buffer of the current chunk. A new buffer starts with the base's contents for chunk
     /// `number`, or with zeroes.
     async fn buffer(&mut self, number: u32) -> Result<&mut Vec<u8>> {
-        let open = match self.open.take() {
-            Some(open) => open,
+        let current = match self.current_chunk.take() {
+            Some(current) => current,
             None => {
                 let mut buffer = vec![0; CHUNK_BYTES];
                 if let Some(chunk) = self.index.remove(&number) {
@@ -320,13 +320,13 @@ impl FileWriter<'_> {
                 (number, buffer)
             }
         };
-        Ok(&mut self.open.insert(open).1)
+        Ok(&mut self.current_chunk.insert(current).1)
     }
 
     /// Starts uploading the current chunk without its trailing zeroes. An all-zero chunk is not stored.
     #[hearth_service::boxed]
     async fn flush(&mut self) -> Result<()> {
-        let Some((number, mut contents)) = self.open.take() else {
+        let Some((number, mut contents)) = self.current_chunk.take() else {
             return Ok(());
         };
         contents.truncate(chunk::used_length(&contents));
@@ -341,8 +341,8 @@ impl FileWriter<'_> {
         Ok(())
     }
 
-    async fn wait_for_uploads(&mut self, remaining: usize) -> Result<()> {
-        while self.uploads.len() > remaining
+    async fn wait_for_uploads(&mut self, max_pending: usize) -> Result<()> {
+        while self.uploads.len() > max_pending
             && let Some(upload) = self.uploads.join_next().await
         {
             let (number, chunk) = upload.map_err(BackupError::internal)??;
@@ -351,16 +351,16 @@ impl FileWriter<'_> {
         Ok(())
     }
 
-    fn expect_sound(&self) -> Result<()> {
+    fn ensure_not_failed(&self) -> Result<()> {
         if self.failed {
-            return self.backup.expect_complete();
+            return self.backup.ensure_complete();
         }
         Ok(())
     }
 
     /// Waits for the uploads and adds the file to the backup.
     pub async fn finish(mut self) -> Result<()> {
-        self.expect_sound()?;
+        self.ensure_not_failed()?;
         self.flush().await?;
         self.wait_for_uploads(0).await?;
         let mut index = Vec::new();

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use hearth_backup::{BackupError, Location, Repository};
 
-use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, in_directory, noise, restore};
+use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, temp_repository, noise, restore};
 
 fn flip_a_bit(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
@@ -14,8 +14,8 @@ fn flip_a_bit(path: &Path) {
 }
 
 #[tokio::test]
-async fn a_missing_or_truncated_chunk_is_no_base_and_a_full_backup_repairs_it() {
-    let (directory, repository) = in_directory().await;
+async fn a_base_with_a_missing_or_truncated_chunk_is_rejected_and_a_full_backup_repairs_it() {
+    let (directory, repository) = temp_repository().await;
     let disk = noise(1, MIB);
     let first = back_up(&repository, "first", &disk).await;
     let chunk = files(directory.path()).remove(0);
@@ -37,7 +37,7 @@ async fn a_missing_or_truncated_chunk_is_no_base_and_a_full_backup_repairs_it() 
 
 #[tokio::test]
 async fn verification_finds_a_flipped_bit_and_the_next_backup_repairs_it() {
-    let (directory, repository) = in_directory().await;
+    let (directory, repository) = temp_repository().await;
     let disk = noise(1, MIB);
     let first = back_up(&repository, "first", &disk).await;
     flip_a_bit(&files(directory.path())[0]);
@@ -52,8 +52,8 @@ async fn verification_finds_a_flipped_bit_and_the_next_backup_repairs_it() {
 }
 
 #[tokio::test]
-async fn an_unreadable_manifest_is_listed_and_keeps_all_chunks() {
-    let (directory, repository) = in_directory().await;
+async fn an_unreadable_manifest_is_listed_and_blocks_garbage_collection() {
+    let (directory, repository) = temp_repository().await;
     back_up(&repository, "a", b"one").await;
     back_up(&repository, "b", b"two").await;
     let backups = directory.path().join("backups").join(PROJECT);
@@ -74,8 +74,8 @@ async fn an_unreadable_manifest_is_listed_and_keeps_all_chunks() {
 }
 
 #[tokio::test]
-async fn a_repository_that_is_gone_or_newer_is_not_taken_for_an_empty_one() {
-    let (directory, repository) = in_directory().await;
+async fn a_missing_or_newer_repository_is_not_treated_as_empty() {
+    let (directory, repository) = temp_repository().await;
     back_up(&repository, "a", b"one").await;
     let key_file = directory.path().join("repository.json");
     let location = Location::Directory(directory.path().to_owned());

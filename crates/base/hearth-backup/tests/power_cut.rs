@@ -7,7 +7,7 @@ use test_env::power_cut;
 use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, noise};
 
 #[tokio::test]
-async fn a_backup_exists_only_after_its_chunks_and_stays_deleted() {
+async fn chunks_are_durable_before_the_manifest_and_deletion_is_durable() {
     let Some(scenario) = power_cut::begin() else {
         return;
     };

@@ -5,14 +5,14 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
-use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, in_directory, noise, restore};
+use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, temp_repository, noise, restore};
 
 /// Takes incremental backups of a growing disk, deletes them in random order, and compares each restore with
 /// an in-memory copy.
-pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u64) {
+pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rounds: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut disk = vec![0; 2 * CHUNK_BYTES + 512];
-    let mut kept: Vec<(String, Vec<u8>)> = Vec::new();
+    let mut retained: Vec<(String, Vec<u8>)> = Vec::new();
     let mut base: Option<Manifest> = None;
     for round in 0..rounds {
         disk.extend_from_slice(&vec![0; rng.random_range(0..2) * (MIB + 512)]);
@@ -58,13 +58,13 @@ pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u
                 "seed {seed}, round {round}: at {start}"
             );
         }
-        if kept.len() > 1 {
-            let (id, _) = kept.remove(rng.random_range(0..kept.len()));
+        if retained.len() > 1 {
+            let (id, _) = retained.remove(rng.random_range(0..retained.len()));
             repository.delete(PROJECT, &id).await.unwrap();
             repository.collect_garbage(PROJECT).await.unwrap();
         }
-        kept.push((format!("b{round}"), disk.clone()));
-        for (id, expected) in &kept {
+        retained.push((format!("b{round}"), disk.clone()));
+        for (id, expected) in &retained {
             assert!(
                 restore(repository, id).await == *expected,
                 "seed {seed}, round {round}: {id} differs"
@@ -73,7 +73,7 @@ pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u
     }
     assert_eq!(repository.namespaces().await.unwrap(), [PROJECT]);
     let listing = repository.list(PROJECT).await.unwrap();
-    assert_eq!(listing.backups.len(), kept.len());
+    assert_eq!(listing.backups.len(), retained.len());
     for backup in listing.backups {
         assert_eq!(repository.verify(&backup).await.unwrap().problems, [""; 0]);
         repository.delete(PROJECT, &backup.id).await.unwrap();
@@ -83,10 +83,10 @@ pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u
 }
 
 #[tokio::test]
-async fn incremental_backups_restore_whichever_others_are_deleted() {
-    let (directory, repository) = in_directory().await;
+async fn incremental_backups_restore_after_other_backups_are_deleted() {
+    let (directory, repository) = temp_repository().await;
     for seed in 0..test_env::size(1, 30) {
-        random_history(&repository, seed, 6).await;
+        check_random_history(&repository, seed, 6).await;
         assert_eq!(
             files(directory.path()),
             [directory.path().join("repository.json")]
@@ -96,7 +96,7 @@ async fn incremental_backups_restore_whichever_others_are_deleted() {
 
 #[tokio::test]
 async fn data_is_deduplicated_compressed_and_encrypted() {
-    let (directory, repository) = in_directory().await;
+    let (directory, repository) = temp_repository().await;
     let mut disk = [
         noise(1, CHUNK_BYTES),
         vec![0; 2 * CHUNK_BYTES],
@@ -116,8 +116,8 @@ async fn data_is_deduplicated_compressed_and_encrypted() {
         );
     }
     assert!(repository.list("other").await.unwrap().backups.is_empty());
-    let again = repository.begin(PROJECT, "first").await;
-    assert!(matches!(again, Err(BackupError::AlreadyExists(_))));
+    let duplicate = repository.begin(PROJECT, "first").await;
+    assert!(matches!(duplicate, Err(BackupError::AlreadyExists(_))));
     for name in ["", "..", "../project", "a/b", "a.tmp"] {
         assert!(
             matches!(repository.list(name).await, Err(BackupError::Invalid(_))),
@@ -135,22 +135,22 @@ async fn data_is_deduplicated_compressed_and_encrypted() {
 
 #[tokio::test]
 async fn only_the_current_passphrase_opens_the_repository() {
-    let (directory, repository) = in_directory().await;
+    let (directory, repository) = temp_repository().await;
     back_up(&repository, "b", b"contents").await;
     repository.change_passphrase("another one").await.unwrap();
     let location = Location::Directory(directory.path().to_owned());
-    let old = Repository::open_or_create(&location, PASSPHRASE, "elsewhere").await;
-    assert!(matches!(old, Err(BackupError::WrongPassphrase(_))));
-    let opened = Repository::open(&location, "another one", "elsewhere")
+    let with_old_passphrase = Repository::open_or_create(&location, PASSPHRASE, "elsewhere").await;
+    assert!(matches!(with_old_passphrase, Err(BackupError::WrongPassphrase(_))));
+    let reopened = Repository::open(&location, "another one", "elsewhere")
         .await
         .unwrap();
-    assert_eq!(opened.id(), repository.id());
-    assert_eq!(restore(&opened, "b").await, b"contents");
+    assert_eq!(reopened.id(), repository.id());
+    assert_eq!(restore(&reopened, "b").await, b"contents");
 }
 
 #[tokio::test]
-async fn garbage_collection_waits_for_writers_and_removes_what_they_leave() {
-    let (directory, repository) = in_directory().await;
+async fn garbage_collection_is_blocked_by_writers_and_removes_uncommitted_chunks() {
+    let (directory, repository) = temp_repository().await;
     let mut backup = repository.begin(PROJECT, "b").await.unwrap();
     let mut file = backup.file("disk", 100, None).await.unwrap();
     file.write(0, b"data").await.unwrap();
@@ -189,7 +189,7 @@ fn a_sealed_secret_opens_only_with_its_key_and_name() {
 /// Only lower bounds on the duration are asserted, so a slow machine cannot fail this test.
 #[tokio::test]
 async fn parallel_chunks_share_the_bandwidth_limits() {
-    let (_directory, repository) = in_directory().await;
+    let (_directory, repository) = temp_repository().await;
     // Each chunk compresses to just over 64 KiB.
     let disk = [1, 2, 3].map(|seed| noise(seed, CHUNK_BYTES)).concat();
     repository.limit_bandwidth(96 << 10, 96 << 10);

@@ -3,7 +3,7 @@
 use hearth_backup::{BackupError, Location, Repository, S3Location};
 use test_env::S3Server;
 
-use crate::round_trip::random_history;
+use crate::round_trip::check_random_history;
 use crate::support::{PASSPHRASE, PROJECT};
 
 #[tokio::test]
@@ -24,7 +24,7 @@ async fn a_real_s3_server_holds_a_repository() {
         Repository::open_or_create(&Location::S3(location), PASSPHRASE, "test").await
     };
     let repository = open(location.clone()).await.unwrap();
-    random_history(&repository, 1, 4).await;
+    check_random_history(&repository, 1, 4).await;
 
     // At the full test size, there are more objects than fit on one page of a listing.
     let count = test_env::size(3, 1100_u64);
@@ -46,10 +46,10 @@ async fn a_real_s3_server_holds_a_repository() {
         secret_key: "wrong-secret".to_owned(),
         ..location.clone()
     };
-    let refused = open(wrong_key).await.unwrap_err().to_string();
+    let message = open(wrong_key).await.unwrap_err().to_string();
     assert!(
-        refused.contains("check the access key") && !refused.contains("wrong-secret"),
-        "{refused}"
+        message.contains("check the access key") && !message.contains("wrong-secret"),
+        "{message}"
     );
     for endpoint in [
         "s3.example.org",

@@ -13,7 +13,7 @@ pub(crate) const PASSPHRASE: &str = "correct horse";
 pub(crate) const PROJECT: &str = "project";
 pub(crate) const MIB: usize = 1 << 20;
 
-pub(crate) async fn in_directory() -> (TempDir, Repository) {
+pub(crate) async fn temp_repository() -> (TempDir, Repository) {
     let directory = tempfile::tempdir().unwrap();
     let location = Location::Directory(directory.path().to_owned());
     (
@@ -55,15 +55,15 @@ pub(crate) async fn restore(repository: &Repository, id: &str) -> Vec<u8> {
 
 /// Lists all files under `directory` recursively, largest first.
 pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for entry in std::fs::read_dir(directory).into_iter().flatten() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(files(&path));
+            paths.extend(files(&path));
         } else {
-            found.push(path);
+            paths.push(path);
         }
     }
-    found.sort_by_key(|path| std::cmp::Reverse(path.metadata().unwrap().len()));
-    found
+    paths.sort_by_key(|path| std::cmp::Reverse(path.metadata().unwrap().len()));
+    paths
 }

@@ -19,9 +19,9 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 /// The mode of a directory that only its owner may enter.
-pub const PRIVATE_DIR: u32 = 0o700;
+pub const PRIVATE_DIR_MODE: u32 = 0o700;
 /// The mode of a directory whose permissions are left to the umask.
-pub const DEFAULT_DIR: u32 = 0o777;
+pub const DEFAULT_DIR_MODE: u32 = 0o777;
 
 /// Replaces a file atomically, using `PATH.new` as the temporary file. Callers must not write the same path
 /// concurrently.
@@ -43,14 +43,14 @@ pub fn write_via<T>(
 ) -> io::Result<T> {
     // Remove any leftover first. An old file would keep its permissions, and a symbolic link would redirect
     // the write.
-    if_present(fs::remove_file(temporary))?;
+    ignore_not_found(fs::remove_file(temporary))?;
     let mut file = create_new(temporary, mode)?;
-    let written = fill(&mut file).and_then(|value| commit(&file, temporary, path).map(|()| value));
-    if written.is_err() {
+    let result = fill(&mut file).and_then(|value| commit(&file, temporary, path).map(|()| value));
+    if result.is_err() {
         // The temporary file may hold secrets, or occupy the last free blocks of the disk.
         let _ = fs::remove_file(temporary);
     }
-    written
+    result
 }
 
 /// Syncs `file`, whose current path is `temporary`, and renames it to `path`. The caller must flush any
@@ -114,7 +114,7 @@ pub fn create_dir_all(path: &Path, mode: u32) -> io::Result<()> {
 
 /// Removes a file, if it exists.
 pub fn remove_file(path: &Path) -> io::Result<()> {
-    if if_present(fs::remove_file(path))? {
+    if ignore_not_found(fs::remove_file(path))? {
         sync_parent(path)?;
     }
     Ok(())
@@ -123,7 +123,7 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
 /// Removes a directory with its contents, if it exists. A power cut during the call may leave any part of the
 /// contents.
 pub fn remove_dir_all(path: &Path) -> io::Result<()> {
-    if if_present(fs::remove_dir_all(path))? {
+    if ignore_not_found(fs::remove_dir_all(path))? {
         sync_parent(path)?;
     }
     Ok(())
@@ -205,7 +205,7 @@ fn parent_of(path: &Path) -> &Path {
 }
 
 /// Treats `NotFound` as success. Returns whether anything was removed.
-fn if_present(removal: io::Result<()>) -> io::Result<bool> {
+fn ignore_not_found(removal: io::Result<()>) -> io::Result<bool> {
     match removal {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),

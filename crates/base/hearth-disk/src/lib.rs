@@ -3,7 +3,7 @@
 //!
 //! This crate knows nothing about the contents of the files.
 //!
-//! Entry points: [`durable`], [`Space`], [`check_room`].
+//! Entry points: [`durable`], [`Space`], [`check_free_space`].
 //!
 //! Invariants:
 //! - [`durable`] is the only product code that syncs or renames a file, apart from the storage libraries;
@@ -14,4 +14,4 @@ pub mod durable;
 mod space;
 
 #[cfg(target_os = "linux")]
-pub use space::{RESERVE_BYTES, Space, check_room};
+pub use space::{RESERVE_BYTES, Space, check_free_space};

@@ -19,13 +19,13 @@ impl Space {
     /// system reports no size.
     #[must_use]
     pub fn of(path: &Path) -> Option<Self> {
-        let found = path
+        let stats = path
             .ancestors()
             .find_map(|path| nix::sys::statvfs::statvfs(path).ok())?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-        (found.blocks() > 0).then(|| Self {
-            free_bytes: bytes(found.blocks_available()),
-            total_bytes: bytes(found.blocks()),
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+        (stats.blocks() > 0).then(|| Self {
+            free_bytes: bytes(stats.blocks_available()),
+            total_bytes: bytes(stats.blocks()),
         })
     }
 
@@ -44,7 +44,7 @@ impl Space {
 
 /// Fails with [`io::ErrorKind::StorageFull`] if the free space at `path` is below the reserve. Call this
 /// between the blocks of a long write.
-pub fn check_room(path: &Path) -> io::Result<()> {
+pub fn check_free_space(path: &Path) -> io::Result<()> {
     match Space::of(path) {
         Some(space) if !space.has_room(0) => Err(io::ErrorKind::StorageFull.into()),
         _ => Ok(()),

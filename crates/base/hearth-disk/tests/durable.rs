@@ -6,7 +6,7 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use hearth_disk::{RESERVE_BYTES, Space, check_room, durable};
+use hearth_disk::{RESERVE_BYTES, Space, check_free_space, durable};
 use test_env::power_cut;
 
 fn unsynced_file(path: &Path) -> File {
@@ -50,7 +50,7 @@ fn directories_survive_a_power_cut() {
         return;
     };
     let path = |name| scenario.dir().join(name);
-    durable::create_dir_all(&path("a/b/c"), durable::PRIVATE_DIR).unwrap();
+    durable::create_dir_all(&path("a/b/c"), durable::PRIVATE_DIR_MODE).unwrap();
     scenario.acknowledge("create");
     assert_eq!(path("a").metadata().unwrap().permissions().mode() & 0o777, 0o700);
     unsynced_file(&path("a/b/c/file"));
@@ -73,10 +73,10 @@ fn a_bare_file_name_is_in_the_working_directory() {
 }
 
 #[test]
-fn a_file_is_not_taken_for_a_directory() {
+fn create_dir_all_fails_on_an_existing_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    assert!(durable::create_dir_all(file.path(), durable::DEFAULT_DIR).is_err());
-    assert!(durable::create_dir_all(&file.path().join("sub"), durable::DEFAULT_DIR).is_err());
+    assert!(durable::create_dir_all(file.path(), durable::DEFAULT_DIR_MODE).is_err());
+    assert!(durable::create_dir_all(&file.path().join("sub"), durable::DEFAULT_DIR_MODE).is_err());
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_failed_write_leaves_no_temporary_file() {
 }
 
 #[test]
-fn a_leftover_temporary_file_does_not_lend_its_permissions() {
+fn a_write_does_not_inherit_the_permissions_of_a_leftover_temporary_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("key");
     fs::write(directory.path().join("key.new"), "longer old content").unwrap();
@@ -105,17 +105,17 @@ fn a_write_that_fails_midway_keeps_the_old_contents() {
     let path = directory.path().join("key");
     let temporary = directory.path().join("key.part");
     fs::write(&path, "old").unwrap();
-    let written: std::io::Result<()> = durable::write_via(&temporary, &path, 0o600, |file| {
+    let result: std::io::Result<()> = durable::write_via(&temporary, &path, 0o600, |file| {
         file.write_all(b"ne")?;
         Err(std::io::Error::other("the source broke off"))
     });
-    assert!(written.is_err());
+    assert!(result.is_err());
     assert_eq!(fs::read(&path).unwrap(), b"old");
     assert!(!temporary.exists());
 }
 
 #[test]
-fn a_failed_removal_is_not_taken_for_an_absent_file() {
+fn a_failed_removal_is_not_treated_as_a_missing_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
     fs::write(&file, "data").unwrap();
@@ -141,7 +141,7 @@ fn a_write_has_room_only_above_the_reserve() {
 fn a_file_system_without_a_size_is_not_full() {
     let sizeless = Path::new("/proc");
     assert!(Space::of(sizeless).is_none());
-    check_room(sizeless).unwrap();
+    check_free_space(sizeless).unwrap();
     let directory = tempfile::tempdir().unwrap();
     assert!(Space::of(&directory.path().join("not/yet/created")).is_some());
 }

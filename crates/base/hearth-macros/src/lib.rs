@@ -33,9 +33,9 @@ fn box_future(mut function: ItemFn) -> syn::Result<ItemFn> {
         return Err(Error::new_spanned(&signature.ident, message));
     }
     let mut captures = vec![];
-    let mut borrows = NameLifetimes { found: false };
+    let mut lifetime_namer = LifetimeNamer { has_elided_lifetime: false };
     for input in &mut signature.inputs {
-        borrows.visit_fn_arg_mut(input);
+        lifetime_namer.visit_fn_arg_mut(input);
         captures.push(match input {
             FnArg::Receiver(receiver) => receiver.self_token.to_token_stream(),
             FnArg::Typed(argument) => match &*argument.pat {
@@ -49,7 +49,7 @@ fn box_future(mut function: ItemFn) -> syn::Result<ItemFn> {
             },
         });
     }
-    let lifetime = if borrows.found {
+    let lifetime = if lifetime_namer.has_elided_lifetime {
         signature.generics = parse_quote!(<'boxed>);
         quote!('boxed)
     } else {
@@ -78,11 +78,11 @@ fn box_future(mut function: ItemFn) -> syn::Result<ItemFn> {
 }
 
 /// Replaces the elided lifetimes of arguments with `'boxed`.
-struct NameLifetimes {
-    found: bool,
+struct LifetimeNamer {
+    has_elided_lifetime: bool,
 }
 
-impl VisitMut for NameLifetimes {
+impl VisitMut for LifetimeNamer {
     fn visit_receiver_mut(&mut self, receiver: &mut syn::Receiver) {
         if let Some((_, lifetime)) = &mut receiver.reference {
             lifetime.get_or_insert(parse_quote!('_));
@@ -98,7 +98,7 @@ impl VisitMut for NameLifetimes {
     fn visit_lifetime_mut(&mut self, lifetime: &mut Lifetime) {
         if lifetime.ident == "_" {
             *lifetime = parse_quote!('boxed);
-            self.found = true;
+            self.has_elided_lifetime = true;
         }
     }
 

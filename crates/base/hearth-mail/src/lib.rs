@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 /// Time limit for sending one message.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_SENDER_BYTES: usize = 500;
 
 /// Validated SMTP settings. They include the password, so callers store them encrypted.
@@ -84,10 +84,10 @@ pub fn install_tls_provider() {
 /// Returns `InvalidArgument` unless `pem` holds only valid certificates.
 pub fn parse_ca(pem: &str) -> Result<RootCertStore, ApiError> {
     let mut roots = RootCertStore::empty();
-    let (added, refused) =
+    let (added, rejected) =
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
     // Reject private keys, because the PEM text is later shown to users who can view the settings.
-    if added == 0 || refused > 0 || pem.contains("PRIVATE KEY") {
+    if added == 0 || rejected > 0 || pem.contains("PRIVATE KEY") {
         return Err(invalid("`ca` must hold only CA certificates in PEM format")
             .hint("convert a DER file with `openssl x509 -inform der -in FILE`"));
     }
@@ -199,8 +199,8 @@ impl SmtpServer {
     /// Returns a single-line description of the failure, cut to 300 characters.
     #[hearth_service::boxed]
     pub async fn send(&self, mail: Mail<'_>) -> Result<(), String> {
-        let sent = tokio::time::timeout(TIMEOUT, self.submit(mail)).await;
-        sent.map_err(|_| "the SMTP server did not respond in time")?
+        let result = tokio::time::timeout(SEND_TIMEOUT, self.submit(mail)).await;
+        result.map_err(|_| "the SMTP server did not respond in time")?
             .map_err(|error| {
                 error
                     .to_string()

@@ -18,15 +18,15 @@ impl Layout {
     pub fn with_address(data: &Path, address: IpAddr) -> Result<Option<Self>, NodeError> {
         // `load` would fail after an interrupted change, which leaves different addresses in `node.toml` and
         // `cluster.toml`.
-        let before = Self::as_created(data)?;
-        if before.spec.address == Some(address) {
+        let original = Self::as_created(data)?;
+        if original.spec.address == Some(address) {
             return Ok(None);
         }
         let path = SpecFile::path(data);
         if path.is_symlink() {
             return Err(NodeError::ManagedElsewhere(path));
         }
-        let mut spec = SpecFile::read(&path)?.map_or_else(|| Ok(before.spec.clone()), |file| file.spec())?;
+        let mut spec = SpecFile::read(&path)?.map_or_else(|| Ok(original.spec.clone()), |file| file.spec())?;
         if spec.local_nodes > 1 || spec.base_port.is_some() {
             let reason = "a cluster that was created with several local nodes or with --base-port cannot take an address; \
                           back it up, then run `hearth cluster restore --address ADDRESS` with another data directory";
@@ -52,22 +52,22 @@ impl Layout {
     /// `conf/cluster.toml` is written after the other files that hold the address, so repeating an
     /// interrupted change completes it.
     pub fn save_address(&self) -> Result<(), NodeError> {
-        let before = Self::as_created(&self.data)?;
+        let original = Self::as_created(&self.data)?;
         // Setting the first address renames the Chainfire member, so move its data and configuration to the
         // new name.
-        let members = before.processes_of("chainfire").into_iter();
+        let members = original.processes_of("chainfire").into_iter();
         for (old, new) in members.zip(self.processes_of("chainfire")) {
-            for path in [Self::state, Self::conf, Self::baseline_path] {
-                let from = path(self, &old.name);
-                let to = path(self, &new.name);
+            for path_of in [Self::state_dir, Self::conf, Self::baseline_path] {
+                let from = path_of(self, &old.name);
+                let to = path_of(self, &new.name);
                 match durable::rename(&from, &to) {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    renamed => renamed.map_err(NodeError::io("rename", &from))?,
+                    result => result.map_err(NodeError::io("rename", &from))?,
                 }
             }
         }
         pki::renew_lapsed(self)?;
-        self.write_spec(&SpecFile::of(&self.data, &self.spec)?)?;
+        self.write_spec(&SpecFile::from_spec(&self.data, &self.spec)?)?;
         self.write_cluster_file()?;
         self.sync()
     }

@@ -39,12 +39,12 @@ struct Machine {
     issuer: String,
     /// The peers of a joined node. Empty on the cluster's first node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    others: Vec<Other>,
+    others: Vec<PeerEntry>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Other {
+struct PeerEntry {
     node: Name,
     address: IpAddr,
 }
@@ -91,14 +91,14 @@ impl ClusterFile {
         self.machine.map(|machine| machine.name)
     }
 
-    pub(crate) fn of(layout: &Layout) -> Self {
+    pub(crate) fn from_layout(layout: &Layout) -> Self {
         let spec = &layout.spec;
         let others = spec.peers.iter().filter(|_| spec.joined);
         Self {
             name: Some(spec.name.clone()),
             domain: spec.domain.clone(),
             nodes: spec.local_nodes,
-            members: members(spec),
+            members: member_count(spec),
             base_port: spec.base_port,
             machine: spec.address.map(|address| Machine {
                 node: spec.name.clone(),
@@ -106,7 +106,7 @@ impl ClusterFile {
                 address,
                 issuer: layout.internal_issuer(),
                 others: others
-                    .map(|peer| Other {
+                    .map(|peer| PeerEntry {
                         node: peer.name.clone(),
                         address: peer.address,
                     })
@@ -117,7 +117,7 @@ impl ClusterFile {
 
     /// Infers a spec from this file, for a node that has no `node.toml`, such as one created by release
     /// 0.1.0.
-    pub(crate) fn spec(&self) -> Result<NodeSpec, NodeError> {
+    pub(crate) fn to_spec(&self) -> Result<NodeSpec, NodeError> {
         let others = self.machine.iter().flat_map(|machine| &machine.others);
         let mut spec = NodeSpec {
             domain: self.domain.clone(),
@@ -150,7 +150,7 @@ impl ClusterFile {
 
     /// Fails if `spec` changes a setting that is fixed when the node is created.
     pub(crate) fn check_unchanged(&self, spec: &NodeSpec) -> Result<(), NodeError> {
-        fn same<T: PartialEq + ToString>(
+        fn ensure_same<T: PartialEq + ToString>(
             key: &'static str,
             old: Option<T>,
             new: Option<T>,
@@ -161,25 +161,25 @@ impl ClusterFile {
             let value = old.map_or_else(|| "(unset)".to_owned(), |value| value.to_string());
             Err(NodeError::Immutable { key, value })
         }
-        same("domain", Some(&self.domain), Some(&spec.domain))?;
-        same(
+        ensure_same("domain", Some(&self.domain), Some(&spec.domain))?;
+        ensure_same(
             "address",
             self.machine.as_ref().map(|machine| machine.address),
             spec.address,
         )?;
-        same("base_port", self.base_port, spec.base_port)?;
-        same("joined", Some(self.joined()), Some(spec.joined))?;
-        same("local_nodes", Some(self.nodes), Some(spec.local_nodes))?;
-        if (self.members == 0) != (members(spec) == 0) {
+        ensure_same("base_port", self.base_port, spec.base_port)?;
+        ensure_same("joined", Some(self.joined()), Some(spec.joined))?;
+        ensure_same("local_nodes", Some(self.nodes), Some(spec.local_nodes))?;
+        if (self.members == 0) != (member_count(spec) == 0) {
             let reason = "a joined node cannot gain or lose `control-plane`; remove it with `hearth node remove` and join it again";
             return Err(NodeError::invalid("roles", reason));
         }
-        same("local_members", Some(self.members), Some(members(spec)))?;
-        same("name", Some(self.name()?), Some(&spec.name))
+        ensure_same("local_members", Some(self.members), Some(member_count(spec)))?;
+        ensure_same("name", Some(self.name()?), Some(&spec.name))
     }
 }
 
-fn members(spec: &NodeSpec) -> u32 {
+fn member_count(spec: &NodeSpec) -> u32 {
     if spec.runs("chainfire") {
         spec.local_members
     } else {

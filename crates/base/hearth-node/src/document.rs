@@ -12,15 +12,15 @@ use toml_edit::{DocumentMut, Item, TableLike};
 use crate::NodeError;
 
 /// Maximum size of a configuration file.
-const MAX_BYTES: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// Reads a text file. Returns `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, NodeError> {
     let mut bytes = vec![];
-    match std::fs::File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes)) {
+    match std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(NodeError::io("read", path)(error)),
-        Ok(length) if length as u64 > MAX_BYTES => {
+        Ok(length) if length as u64 > MAX_FILE_BYTES => {
             return Err(NodeError::parse(path, "it is larger than 4 MiB"));
         }
         Ok(_) => {}
@@ -67,7 +67,7 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
         .iter()
         .filter(|(key, value)| old.get(*key) != Some(value))
         .collect();
-    entries.sort_by_key(|(key, _)| order.iter().position(|first| first == key).unwrap_or(usize::MAX));
+    entries.sort_by_key(|(key, _)| order.iter().position(|ordered_key| ordered_key == key).unwrap_or(usize::MAX));
     for (key, value) in entries {
         match (target.get_mut(key), old.get(key), value) {
             (Some(item), Some(Value::Table(old)), Value::Table(new)) => {
@@ -83,13 +83,13 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
                 *slot.decor_mut() = decor;
             }
             _ if inline => drop(target.insert(key, Item::Value(inline_value(value)))),
-            _ => drop(target.insert(key, item(value))),
+            _ => drop(target.insert(key, to_item(value))),
         }
     }
 }
 
 /// Converts a value to a document item, using `[table]` and `[[array]]` sections where possible.
-fn item(value: &Value) -> Item {
+fn to_item(value: &Value) -> Item {
     let table = |contents: &Table| {
         let mut table = toml_edit::Table::new();
         table.set_implicit(!contents.is_empty());

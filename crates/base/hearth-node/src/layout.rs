@@ -86,25 +86,25 @@ impl Layout {
     /// # Errors
     /// Fails if there is no node, or its spec is unreadable, invalid, or changes an immutable setting.
     pub fn load(data: &Path) -> Result<Self, NodeError> {
-        let created = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
+        let cluster_file = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
         let Some(file) = SpecFile::read(&SpecFile::path(data))? else {
-            return Self::new(data, created.spec()?);
+            return Self::new(data, cluster_file.to_spec()?);
         };
         let spec = file.spec()?;
-        created.check_unchanged(&spec)?;
+        cluster_file.check_unchanged(&spec)?;
         Self::new(data, spec)
     }
 
     /// Loads the node from `conf/cluster.toml` alone, for use when its spec cannot be read.
     pub fn as_created(data: &Path) -> Result<Self, NodeError> {
-        let created = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
-        Self::new(data, created.spec()?)
+        let cluster_file = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
+        Self::new(data, cluster_file.to_spec()?)
     }
 
     /// Fails with [`NodeError::Immutable`] if the node exists and the spec changes a setting that was fixed
     /// at its creation.
     pub fn check_unchanged(&self) -> Result<(), NodeError> {
-        ClusterFile::read(&self.data)?.map_or(Ok(()), |created| created.check_unchanged(&self.spec))
+        ClusterFile::read(&self.data)?.map_or(Ok(()), |cluster_file| cluster_file.check_unchanged(&self.spec))
     }
 
     /// Returns all processes, in the order of the role table.
@@ -114,7 +114,7 @@ impl Layout {
         let nodes = self.spec.node_names();
         let mut roles = spec.active_roles();
         roles.retain(|role| !self.first_release_only || role.is_in_first_release());
-        let mut all = vec![];
+        let mut processes = vec![];
         for role in roles {
             // Several processes of one role use consecutive blocks of ports.
             let stride = u16::try_from(role.ports.len()).unwrap_or_default();
@@ -127,7 +127,7 @@ impl Layout {
                     Scale::One | Scale::Stores if spec.address.is_some() => format!("{name}-{node}"),
                     _ => name.clone(),
                 };
-                all.push(Process {
+                processes.push(Process {
                     name,
                     cluster_name,
                     role,
@@ -141,15 +141,15 @@ impl Layout {
                 });
             }
         }
-        all
+        processes
     }
 
     /// Returns the processes of one role.
     #[must_use]
     pub fn processes_of(&self, role: &str) -> Vec<Process> {
-        let mut all = self.processes();
-        all.retain(|process| process.role.name == role);
-        all
+        let mut processes = self.processes();
+        processes.retain(|process| process.role.name == role);
+        processes
     }
 
     #[must_use]
@@ -295,14 +295,14 @@ impl Layout {
 
     /// Returns the data directory of a process.
     #[must_use]
-    pub fn state(&self, name: &str) -> PathBuf {
+    pub fn state_dir(&self, name: &str) -> PathBuf {
         self.data.join(name)
     }
 
     /// Returns the path of the control socket of an agent or a guard.
     #[must_use]
     pub fn control_socket(&self, name: &str) -> PathBuf {
-        self.state(name).join("control.sock")
+        self.state_dir(name).join("control.sock")
     }
 
     /// Returns the path of the image whose kernel agents boot to test KVM.
@@ -313,7 +313,7 @@ impl Layout {
 
     /// Returns the directory of shared volumes.
     #[must_use]
-    pub fn shared(&self) -> PathBuf {
+    pub fn shared_dir(&self) -> PathBuf {
         self.data.join("shared")
     }
 }

@@ -16,13 +16,13 @@ use crate::{Layout, NodeError, Process};
 
 /// A certificate with less validity left than this is reissued, because its process was stopped for too long
 /// to renew it.
-const RENEW_BELOW: Duration = Duration::from_secs(3 * 24 * 3600);
+const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(3 * 24 * 3600);
 
-const OPERATOR: &str = "operator/root";
+const OPERATOR_IDENTITY: &str = "operator/root";
 /// The file in `pki/` that holds the incarnation on the nodes of a restored cluster.
 const INCARNATION_FILE: &str = "incarnation";
 
-fn names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
+fn certificate_names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
     let leaf = CertificateDer::from_pem_file(layout.tls(certificate).cert).ok()?;
     Some(PeerNames::of(&leaf))
 }
@@ -31,7 +31,7 @@ fn names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
 /// by this name. Kindling assigns the name to joining nodes.
 #[must_use]
 pub fn machine_name(layout: &Layout) -> String {
-    let assigned = names(layout, &layout.operator()).and_then(|names| names.machine().map(str::to_owned));
+    let assigned = certificate_names(layout, &layout.operator()).and_then(|names| names.machine().map(str::to_owned));
     assigned
         .or_else(|| layout.recorded_machine_name())
         .unwrap_or_else(|| {
@@ -48,7 +48,7 @@ fn recorded_incarnation(layout: &Layout) -> Option<Incarnation> {
 /// learns it from its first certificates.
 #[must_use]
 pub fn incarnation(layout: &Layout) -> Option<Incarnation> {
-    recorded_incarnation(layout).or_else(|| Incarnation::of(&names(layout, &layout.operator())?))
+    recorded_incarnation(layout).or_else(|| Incarnation::of(&certificate_names(layout, &layout.operator())?))
 }
 
 /// Returns whether the node's cluster is a restore drill.
@@ -74,14 +74,14 @@ fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> 
 /// spec requires.
 #[must_use]
 pub fn is_current(layout: &Layout, process: &Process) -> bool {
-    let has = |name| names(layout, &process.name).is_some_and(|names| names.dns.contains(name));
-    is_valid(layout, &process.name) && public_name(layout, process).is_none_or(has)
+    let has_dns_name = |name| certificate_names(layout, &process.name).is_some_and(|names| names.dns.contains(name));
+    is_valid(layout, &process.name) && public_name(layout, process).is_none_or(has_dns_name)
 }
 
 fn is_valid(layout: &Layout, certificate: &str) -> bool {
     let identity = Identity::load(&layout.tls(certificate));
     identity.is_ok_and(|identity| {
-        !is_lapsed(layout, &identity) && identity.validity().1 > SystemTime::now() + RENEW_BELOW
+        !is_lapsed(layout, &identity) && identity.validity().1 > SystemTime::now() + MIN_REMAINING_VALIDITY
     })
 }
 
@@ -91,7 +91,7 @@ fn is_valid(layout: &Layout, certificate: &str) -> bool {
 pub fn is_lapsed(layout: &Layout, identity: &Identity) -> bool {
     let (not_before, not_after) = identity.validity();
     !(not_before..not_after).contains(&SystemTime::now())
-        || recorded_incarnation(layout).is_some_and(|own| identity.incarnation() != Some(own))
+        || recorded_incarnation(layout).is_some_and(|recorded| identity.incarnation() != Some(recorded))
         || layout
             .spec
             .address
@@ -121,8 +121,8 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
     if needs_renewal("root") {
         ensure_operator(layout)?;
     }
-    if let (None, Some(learned)) = (recorded_incarnation(layout), incarnation(layout)) {
-        record_incarnation(layout, &learned)?;
+    if let (None, Some(from_certificate)) = (recorded_incarnation(layout), incarnation(layout)) {
+        record_incarnation(layout, &from_certificate)?;
     }
     Ok(())
 }
@@ -130,7 +130,7 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
 /// Issues the operator certificate of a cluster's new first node with the given machine name. The node's
 /// other certificates then inherit that name.
 pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
-    issue(layout, machine, "root", OPERATOR, None)
+    issue(layout, machine, "root", OPERATOR_IDENTITY, None)
 }
 
 /// Issues a process's certificate with the CA key in `pki/`, unless it [`is_current`].

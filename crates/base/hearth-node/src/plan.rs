@@ -32,13 +32,13 @@ pub const RESTORE_ROLES: [&str; 3] = ["chainfire", "flaredb-pd", "flaredb-server
 pub struct Plan {
     /// The certificate for readiness probes.
     pub tls: TlsConfig,
-    pub process: Vec<Entry>,
+    pub process: Vec<PlanEntry>,
 }
 
 /// One process of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Entry {
+pub struct PlanEntry {
     /// The name of the process's log and pid files.
     pub name: String,
     pub args: Vec<String>,
@@ -92,7 +92,7 @@ impl Plan {
             // Pass `--config` instead of `--node`, because the supervisor may have to roll back to a release
             // that lacks `--node`.
             let config = layout.conf(&process.name).display().to_string();
-            Entry {
+            PlanEntry {
                 args: [process.role.name, "--config", &config, "--own-session"]
                     .map(str::to_owned)
                     .into(),
@@ -131,11 +131,11 @@ impl Plan {
     }
 
     #[must_use]
-    pub fn entry(&self, name: &str) -> Option<&Entry> {
+    pub fn entry(&self, name: &str) -> Option<&PlanEntry> {
         self.process.iter().find(|entry| entry.name == name)
     }
 
-    fn add_missing(&mut self, mut entries: Vec<Entry>) {
+    fn add_missing(&mut self, mut entries: Vec<PlanEntry>) {
         entries.retain(|entry| self.entry(&entry.name).is_none());
         self.process.extend(entries);
     }

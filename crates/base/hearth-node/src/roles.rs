@@ -169,7 +169,7 @@ pub struct Role {
     /// The role sets that include this role.
     pub sets: &'static [RoleSet],
     /// An additional condition that the spec must meet for the role to be selected.
-    pub when: fn(&NodeSpec) -> bool,
+    pub enabled_if: fn(&NodeSpec) -> bool,
     /// The roles that must run on the same node.
     pub needs: &'static [&'static str],
     /// Lower stages start, and become ready, first.
@@ -196,19 +196,19 @@ pub struct Role {
 /// The identity of roles that act for their node.
 pub const NODE_IDENTITY: &str = "node/NODE";
 /// Number of leading entries in [`ROLES`] that release 0.1.0 has.
-const FIRST_RELEASE_ROLES: usize = 11;
-const POLICY: &str = "/aegis/v1/public/";
+const FIRST_RELEASE_ROLE_COUNT: usize = 11;
+const POLICY_PREFIX: &str = "/aegis/v1/public/";
 /// Memory reserved for the host when several nodes share a machine, in MiB.
-const RESERVE_MIB: u64 = 1536;
+const HOST_RESERVE_MIB: u64 = 1536;
 
 /// Default values for the entries of [`ROLES`].
-const SERVICE: Role = Role {
+const ROLE_DEFAULTS: Role = Role {
     name: "",
     about: "",
     table: "",
     identity: "",
     sets: &[RoleSet::ControlPlane],
-    when: |_| true,
+    enabled_if: |_| true,
     needs: &["chainfire", "aegis"],
     stage: 3,
     scale: Scale::One,
@@ -233,8 +233,8 @@ pub static ROLES: &[Role] = &[
         scale: Scale::Members,
         ports: &[CHAINFIRE_CLIENT, CHAINFIRE_PEER],
         store: StoreAccess::Full,
-        settings: chainfire,
-        ..SERVICE
+        settings: chainfire_settings,
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "aegis",
@@ -256,9 +256,9 @@ pub static ROLES: &[Role] = &[
             ],
             read: &[],
         },
-        settings: aegis,
+        settings: aegis_settings,
         newer_keys: &["previous_public_url", "project_services", "console_url"],
-        ..SERVICE
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "flashdns",
@@ -269,10 +269,10 @@ pub static ROLES: &[Role] = &[
         ports: &[FLASHDNS_API, DNS],
         store: StoreAccess::Prefixes {
             write: &["/flashdns/"],
-            read: &[POLICY, "/plasmavmc/v1/names/"],
+            read: &[POLICY_PREFIX, "/plasmavmc/v1/names/"],
         },
-        settings: flashdns,
-        ..SERVICE
+        settings: flashdns_settings,
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "plasmavmc",
@@ -282,11 +282,11 @@ pub static ROLES: &[Role] = &[
         ports: &[PLASMAVMC],
         store: StoreAccess::Prefixes {
             write: &["/plasmavmc/"],
-            read: &[POLICY],
+            read: &[POLICY_PREFIX],
         },
-        settings: plasmavmc,
+        settings: plasmavmc_settings,
         newer_keys: &["seal_key_file", "routed_network6"],
-        ..SERVICE
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "kindling",
@@ -294,15 +294,15 @@ pub static ROLES: &[Role] = &[
         table: "kindling",
         identity: "service/kindling",
         sets: &[RoleSet::ControlPlane, RoleSet::Witness],
-        when: |spec| spec.address.is_some(),
+        enabled_if: |spec| spec.address.is_some(),
         ports: &[KINDLING],
         store: StoreAccess::Prefixes {
             write: &["/kindling/"],
-            read: &[POLICY],
+            read: &[POLICY_PREFIX],
         },
-        settings: kindling,
+        settings: kindling_settings,
         newer_keys: &["node_dir"],
-        ..SERVICE
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "flaredb-pd",
@@ -316,9 +316,9 @@ pub static ROLES: &[Role] = &[
             write: &["/flaredb/"],
             read: &[],
         },
-        settings: flaredb_pd,
+        settings: flaredb_pd_settings,
         newer_keys: &["v1_txn_port", "v1_raw_port"],
-        ..SERVICE
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "flaredb-server",
@@ -329,8 +329,8 @@ pub static ROLES: &[Role] = &[
         needs: &["flaredb-pd"],
         scale: Scale::Stores,
         ports: &[FLAREDB_STORE],
-        settings: flaredb_server,
-        ..SERVICE
+        settings: flaredb_server_settings,
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "flaredb-gateway",
@@ -342,10 +342,10 @@ pub static ROLES: &[Role] = &[
         ports: &[FLAREDB_GATEWAY],
         store: StoreAccess::Prefixes {
             write: &["/flaredb/v1/requests/"],
-            read: &[POLICY],
+            read: &[POLICY_PREFIX],
         },
-        settings: flaredb_gateway,
-        ..SERVICE
+        settings: flaredb_gateway_settings,
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "metrics",
@@ -356,8 +356,8 @@ pub static ROLES: &[Role] = &[
         stage: 4,
         ports: &[METRICS],
         exposed: false,
-        settings: metrics,
-        ..SERVICE
+        settings: metrics_settings,
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "guard",
@@ -371,9 +371,9 @@ pub static ROLES: &[Role] = &[
         scale: Scale::Nodes,
         exposed: false,
         store: StoreAccess::Node,
-        settings: guard,
+        settings: guard_settings,
         newer_keys: &["watchdog"],
-        ..SERVICE
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "agent",
@@ -386,8 +386,8 @@ pub static ROLES: &[Role] = &[
         scale: Scale::Nodes,
         exposed: false,
         store: StoreAccess::Node,
-        settings: agent,
-        ..SERVICE
+        settings: agent_settings,
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "relay",
@@ -395,12 +395,12 @@ pub static ROLES: &[Role] = &[
         table: "relay",
         identity: NODE_IDENTITY,
         sets: &[RoleSet::Compute],
-        when: |spec| !spec.roles.contains(&RoleSet::ControlPlane),
+        enabled_if: |spec| !spec.roles.contains(&RoleSet::ControlPlane),
         needs: &[],
         stage: 1,
         ports: &[RELAY],
-        settings: relay,
-        ..SERVICE
+        settings: relay_settings,
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "api",
@@ -414,7 +414,7 @@ pub static ROLES: &[Role] = &[
             RoleSet::Identity,
         ],
         // A single-service install needs the proxy only to serve the public issuer URL.
-        when: |spec| {
+        enabled_if: |spec| {
             spec.roles.contains(&RoleSet::ControlPlane)
                 || spec.public.name.is_some()
                 || spec.public.url.is_some()
@@ -426,9 +426,9 @@ pub static ROLES: &[Role] = &[
             write: &[],
             read: &[],
         },
-        settings: api,
+        settings: api_settings,
         newer_keys: &["downloads_dir"],
-        ..SERVICE
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "monitor",
@@ -440,10 +440,10 @@ pub static ROLES: &[Role] = &[
         store: StoreAccess::Prefixes {
             // This is under a prefix that every release reserves, whereas `/monitor/` may hold users' keys.
             write: &["/aegis/monitor/"],
-            read: &[POLICY],
+            read: &[POLICY_PREFIX],
         },
-        settings: monitor,
-        ..SERVICE
+        settings: monitor_settings,
+        ..ROLE_DEFAULTS
     },
     Role {
         name: "node-monitor",
@@ -451,11 +451,11 @@ pub static ROLES: &[Role] = &[
         table: "node_monitor",
         identity: NODE_IDENTITY,
         sets: &[RoleSet::Compute],
-        when: |spec| !spec.roles.contains(&RoleSet::ControlPlane),
+        enabled_if: |spec| !spec.roles.contains(&RoleSet::ControlPlane),
         needs: &[],
         ports: &[NODE_MONITOR],
         settings: |layout, process| json!({ "listen": process.listen(0), "node_dir": layout.data }),
-        ..SERVICE
+        ..ROLE_DEFAULTS
     },
 ];
 
@@ -486,16 +486,16 @@ impl Role {
     pub fn is_in_first_release(&self) -> bool {
         ROLES
             .iter()
-            .take(FIRST_RELEASE_ROLES)
+            .take(FIRST_RELEASE_ROLE_COUNT)
             .any(|role| role.name == self.name)
     }
 }
 
-fn chainfire(layout: &Layout, process: &Process) -> Value {
+fn chainfire_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
     let member = |name: &str, address: IpAddr, index: u16| {
-        let at = |port: Port| SocketAddr::new(address, layout.port(port) + 2 * index);
-        json!({ "name": name, "client": at(CHAINFIRE_CLIENT), "peer": at(CHAINFIRE_PEER) })
+        let socket_addr = |port: Port| SocketAddr::new(address, layout.port(port) + 2 * index);
+        json!({ "name": name, "client": socket_addr(CHAINFIRE_CLIENT), "peer": socket_addr(CHAINFIRE_PEER) })
     };
     let address = spec.address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let local = spec.process_names(process.role);
@@ -517,7 +517,7 @@ fn chainfire(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn aegis(layout: &Layout, process: &Process) -> Value {
+fn aegis_settings(layout: &Layout, process: &Process) -> Value {
     let services = [
         ("plasmavmc", PLASMAVMC),
         ("flashdns", FLASHDNS_API),
@@ -544,9 +544,9 @@ fn aegis(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn flashdns(layout: &Layout, process: &Process) -> Value {
+fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
-    let outside = spec
+    let external_listen = spec
         .address
         .map(|address| SocketAddr::new(address, layout.port(DNS)));
     // Reverse zones end at octet boundaries.
@@ -561,19 +561,19 @@ fn flashdns(layout: &Layout, process: &Process) -> Value {
     let reverse6 = spec.networks.routed6.map(|network| network.to_string());
     // Guests' queries arrive on loopback, from their node's agent. A node without guests must not forward
     // loopback queries, or the clients of a local proxy would get recursion.
-    let forwarded = Vec::from_iter((spec.runs("plasmavmc") || spec.runs("agent")).then_some("127.0.0.0/8"));
+    let forward_networks = Vec::from_iter((spec.runs("plasmavmc") || spec.runs("agent")).then_some("127.0.0.0/8"));
     json!({
-        "listen_dns": process.listen(1).into_iter().chain(outside).collect::<Vec<_>>(),
+        "listen_dns": process.listen(1).into_iter().chain(external_listen).collect::<Vec<_>>(),
         "listen_api": process.listen(0),
         "domain": spec.domain,
         "reverse_networks": reverse.chain(reverse6).collect::<Vec<_>>(),
         "aegis_url": layout.issuer(),
         "seal_key_file": layout.pki("dns-seal.key"),
-        "forward": { "networks": forwarded },
+        "forward": { "networks": forward_networks },
     })
 }
 
-fn plasmavmc(layout: &Layout, process: &Process) -> Value {
+fn plasmavmc_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "listen": process.listen(0),
         "domain": layout.spec.domain,
@@ -586,7 +586,7 @@ fn plasmavmc(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn kindling(layout: &Layout, process: &Process) -> Value {
+fn kindling_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "node": process.node,
         "listen": process.listen(0),
@@ -599,21 +599,21 @@ fn kindling(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn flaredb_pd(layout: &Layout, process: &Process) -> Value {
+fn flaredb_pd_settings(layout: &Layout, process: &Process) -> Value {
     // A multi-machine cluster starts with one store and reaches three replicas when the third machine joins.
-    let grows = layout.spec.address.is_some();
+    let is_multi_machine = layout.spec.address.is_some();
     json!({
         "name": process.cluster_name,
         "listen": process.listen(0),
         "v1_txn_port": layout.port(FLAREDB_V1_TXN),
         "v1_raw_port": layout.port(FLAREDB_V1_RAW),
-        "replicas": if grows { 3 } else { layout.spec.local_members },
-        "first_stores": grows.then_some(1),
+        "replicas": if is_multi_machine { 3 } else { layout.spec.local_members },
+        "first_stores": is_multi_machine.then_some(1),
         "plaintext_loopback": true,
     })
 }
 
-fn flaredb_server(layout: &Layout, process: &Process) -> Value {
+fn flaredb_server_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "store": process.cluster_name,
         "listen": process.listen(0),
@@ -622,7 +622,7 @@ fn flaredb_server(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn flaredb_gateway(layout: &Layout, process: &Process) -> Value {
+fn flaredb_gateway_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "listen": process.listen(0),
         "pd": layout.placement_drivers(),
@@ -631,7 +631,7 @@ fn flaredb_gateway(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn metrics(layout: &Layout, process: &Process) -> Value {
+fn metrics_settings(layout: &Layout, process: &Process) -> Value {
     let others = layout
         .processes()
         .into_iter()
@@ -645,7 +645,7 @@ fn metrics(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn monitor(layout: &Layout, process: &Process) -> Value {
+fn monitor_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "listen": process.listen(0),
         "node_dir": layout.data,
@@ -654,7 +654,7 @@ fn monitor(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn relay(layout: &Layout, process: &Process) -> Value {
+fn relay_settings(layout: &Layout, process: &Process) -> Value {
     let services = ROLES
         .iter()
         .filter(|role| role.exposed && role.sets.contains(&RoleSet::ControlPlane));
@@ -664,11 +664,11 @@ fn relay(layout: &Layout, process: &Process) -> Value {
         "forward_ports": services.filter_map(|role| Some(layout.port(*role.ports.first()?))).collect::<Vec<_>>(),
         "kindling_port": layout.port(KINDLING),
         // The supervisor expects releases in this directory on every node.
-        "releases": layout.state("kindling").join("releases"),
+        "releases": layout.state_dir("kindling").join("releases"),
     })
 }
 
-fn api(layout: &Layout, process: &Process) -> Value {
+fn api_settings(layout: &Layout, process: &Process) -> Value {
     // Aegis must be first, because the first backend serves the static files of the sign-in pages.
     let services = [
         "aegis",
@@ -698,21 +698,21 @@ fn api(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn guard(layout: &Layout, process: &Process) -> Value {
+fn guard_settings(layout: &Layout, process: &Process) -> Value {
     json!({
         "node": process.node,
-        "agent_data_dir": layout.state(&format!("agent-{}", process.node)),
+        "agent_data_dir": layout.state_dir(&format!("agent-{}", process.node)),
         // A single-machine cluster has no failover, so it needs no watchdog.
         "watchdog": layout.spec.address.map(|_| "/dev/watchdog"),
     })
 }
 
-fn agent(layout: &Layout, process: &Process) -> Value {
+fn agent_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
     // Nodes on one machine split its memory; CPUs are time-shared anyway.
     let memory_mib = match spec.local_nodes {
         0 | 1 => 0,
-        nodes => layout.memory_mib.saturating_sub(RESERVE_MIB).max(512) / u64::from(nodes),
+        nodes => layout.memory_mib.saturating_sub(HOST_RESERVE_MIB).max(512) / u64::from(nodes),
     };
     let guests = spec.networks.routed;
     let has_dns = spec.runs("flashdns");
@@ -731,8 +731,8 @@ fn agent(layout: &Layout, process: &Process) -> Value {
         "memory_mib": memory_mib,
         "probe_image": layout.probe_image(),
         "verdict_dir": layout.data.join("accelerator"),
-        "guard_dir": layout.state(&format!("guard-{}", process.node)),
-        "shared_dir": layout.shared(),
+        "guard_dir": layout.state_dir(&format!("guard-{}", process.node)),
+        "shared_dir": layout.shared_dir(),
         "lan": spec.address.map(|address| {
             json!({ "address": address, "guests": guests.network(), "guests_prefix": guests.prefix_len() })
         }),

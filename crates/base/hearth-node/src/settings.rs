@@ -13,7 +13,7 @@ use toml::{Table, Value};
 use crate::cluster_file::ClusterFile;
 use crate::merge::{self, Change, Key};
 use crate::roles::{self, StoreAccess};
-use crate::spec::ALL;
+use crate::spec::ALL_TARGET;
 use crate::{Layout, NodeError, Process, document};
 
 /// The TOML tables that all roles share, in file order. Any other key in an override belongs to the role's
@@ -69,7 +69,7 @@ impl Layout {
         let touches =
             |changes: &[Change], key: &Key| changes.iter().any(|(changed, _)| merge::overlap(changed, key));
         let removed = edits.iter().filter(|(_, value)| value.is_none()).cloned();
-        let all = merge::leaves(&self.config(process)?).into_iter().chain(removed);
+        let entries = merge::leaves(&self.config(process)?).into_iter().chain(removed);
         let setting = |(key, value): Change| {
             let source = match (touches(&edits, &key), touches(&overrides, &key)) {
                 (true, _) => Source::FileEdit,
@@ -82,7 +82,7 @@ impl Layout {
                 source,
             }
         };
-        Ok(all.map(setting).collect())
+        Ok(entries.map(setting).collect())
     }
 
     /// Returns the keys that differ between two results of [`Layout::config_from_spec`], but whose change has
@@ -102,15 +102,15 @@ impl Layout {
     fn derived(&self, process: &Process) -> Table {
         let role = process.role;
         // Aegis renews its own certificate. On a node without Aegis, `hearth up` renews all certificates.
-        let renews = role.name != "aegis" && (self.spec.joined || self.spec.runs("aegis"));
+        let renews_via_aegis = role.name != "aegis" && (self.spec.joined || self.spec.runs("aegis"));
         let is_client = matches!(role.store, StoreAccess::Node | StoreAccess::Prefixes { .. });
         let config = json!({
             "service": {
                 "name": process.cluster_name,
-                "data_dir": self.state(&process.name),
+                "data_dir": self.state_dir(&process.name),
                 "log_level": "info",
                 "shutdown_grace_s": 10,
-                "renew_certificate_at": renews.then(|| self.url(roles::AEGIS)),
+                "renew_certificate_at": renews_via_aegis.then(|| self.url(roles::AEGIS)),
                 "address": self.spec.address.filter(|_| role.exposed),
             },
             "tls": self.tls(&process.name),
@@ -126,7 +126,7 @@ impl Layout {
     /// Returns the spec's overrides for a process, from the least to the most specific target.
     fn overrides(&self, process: &Process) -> Vec<Change> {
         let mut changes = vec![];
-        for target in [ALL, process.role.name, &process.name] {
+        for target in [ALL_TARGET, process.role.name, &process.name] {
             for (key, value) in self
                 .spec
                 .overrides
@@ -163,12 +163,12 @@ impl Layout {
     }
 
     /// Returns the layout that release 0.1.0 derives from this directory's `cluster.toml`.
-    pub(crate) fn first_release(&self) -> Result<Option<Self>, NodeError> {
+    pub(crate) fn first_release_layout(&self) -> Result<Option<Self>, NodeError> {
         let Some(created) = ClusterFile::read(&self.data)? else {
             return Ok(None);
         };
         Ok(Some(Self {
-            spec: created.spec()?,
+            spec: created.to_spec()?,
             first_release_only: true,
             ..self.clone()
         }))
@@ -183,7 +183,7 @@ impl Layout {
             Some(baseline) => baseline,
             None => {
                 // Release 0.1.0 wrote no baseline, so reconstruct the file that it generated.
-                let old = self.first_release()?;
+                let old = self.first_release_layout()?;
                 let old = old.and_then(|old| Some(old.generated(&old.process(&process.name)?)));
                 old.unwrap_or_else(|| self.generated(process))
             }
@@ -194,9 +194,9 @@ impl Layout {
 
 /// Formats a key of a process's file in the form that `hearth config set` takes.
 fn dotted(process: &Process, key: &[String]) -> String {
-    let is_own = key.first().is_some_and(|table| table == process.role.table);
+    let is_in_role_table = key.first().is_some_and(|table| table == process.role.table);
     key.iter()
-        .skip(usize::from(is_own))
+        .skip(usize::from(is_in_role_table))
         .fold(process.name.clone(), |dotted, part| format!("{dotted}.{part}"))
 }
 
@@ -205,11 +205,11 @@ fn dotted(process: &Process, key: &[String]) -> String {
 pub(crate) fn file_key(process: &Process, target: &str, key: &[String]) -> Option<Key> {
     let first = key.first()?.as_str();
     let has_no_client = matches!(process.role.store, StoreAccess::None | StoreAccess::Full);
-    if ![ALL, process.role.name, &process.name].contains(&target)
-        || (target == ALL && first == "chainfire_client" && has_no_client)
+    if ![ALL_TARGET, process.role.name, &process.name].contains(&target)
+        || (target == ALL_TARGET && first == "chainfire_client" && has_no_client)
     {
         return None;
     }
-    let own = (!SHARED_TABLES.contains(&first)).then(|| process.role.table.to_owned());
-    Some(own.into_iter().chain(key.iter().cloned()).collect())
+    let role_table = (!SHARED_TABLES.contains(&first)).then(|| process.role.table.to_owned());
+    Some(role_table.into_iter().chain(key.iter().cloned()).collect())
 }

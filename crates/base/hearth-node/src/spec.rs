@@ -19,7 +19,7 @@ pub const MAX_LOCAL_NODES: u32 = 16;
 /// other roles.
 const MAX_LOCAL_MEMBERS: u32 = 3;
 /// The target of overrides that apply to every process.
-pub(crate) const ALL: &str = "all";
+pub(crate) const ALL_TARGET: &str = "all";
 
 /// The configuration of one node: the contents of `conf/node.toml`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -44,10 +44,10 @@ pub struct NodeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// Number of nodes to simulate on this machine, 1 to 16. Their names count up from `name`. Cannot be changed.
-    #[serde(default = "one")]
+    #[serde(default = "default_count")]
     pub local_nodes: u32,
     /// Number of Chainfire members and FlareDB stores on this machine, 1 to 3. Cannot be changed.
-    #[serde(default = "one")]
+    #[serde(default = "default_count")]
     pub local_members: u32,
     /// Use consecutive ports from this one instead of the standard ports. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -169,12 +169,12 @@ fn default_roles() -> Vec<RoleSet> {
     vec![RoleSet::ControlPlane, RoleSet::Compute]
 }
 
-const fn one() -> u32 {
+const fn default_count() -> u32 {
     1
 }
 
-fn require(holds: bool, key: &str, reason: impl Into<String>) -> Result<(), NodeError> {
-    if holds {
+fn require(condition: bool, key: &str, reason: impl Into<String>) -> Result<(), NodeError> {
+    if condition {
         Ok(())
     } else {
         Err(NodeError::invalid(key, reason))
@@ -207,7 +207,7 @@ impl NodeSpec {
     #[must_use]
     pub fn active_roles(&self) -> Vec<&'static Role> {
         let selected =
-            |role: &&Role| role.sets.iter().any(|set| self.roles.contains(set)) && (role.when)(self);
+            |role: &&Role| role.sets.iter().any(|set| self.roles.contains(set)) && (role.enabled_if)(self);
         let mut pending: Vec<&Role> = ROLES.iter().filter(selected).collect();
         let mut names = BTreeSet::new();
         while let Some(role) = pending.pop() {
@@ -234,9 +234,9 @@ impl NodeSpec {
             Ok(first) => (stem, digits.len(), u64::from(first)),
             Err(_) => (name, 0, 1),
         };
-        let further = (1..self.local_nodes.min(MAX_LOCAL_NODES))
+        let other_names = (1..self.local_nodes.min(MAX_LOCAL_NODES))
             .map(|n| format!("{stem}{:0width$}", first + u64::from(n)));
-        std::iter::once(name.to_owned()).chain(further).collect()
+        std::iter::once(name.to_owned()).chain(other_names).collect()
     }
 
     /// Returns the names of a role's processes on this node.
@@ -272,11 +272,11 @@ impl NodeSpec {
             validate_url("issuer", issuer)?;
         }
         for target in self.overrides.keys() {
-            let names_role = |role: &Role| role.name == target || self.process_names(role).contains(target);
-            if target != ALL && !ROLES.iter().any(names_role) {
+            let matches_target = |role: &Role| role.name == target || self.process_names(role).contains(target);
+            if target != ALL_TARGET && !ROLES.iter().any(matches_target) {
                 let roles: Vec<_> = ROLES.iter().map(|role| role.name).collect();
                 let reason = format!(
-                    "no such setting, role or process; use a key of the node spec, `{ALL}`, a process from `hearth status`, or one of {}",
+                    "no such setting, role or process; use a key of the node spec, `{ALL_TARGET}`, a process from `hearth status`, or one of {}",
                     roles.join(", ")
                 );
                 return Err(NodeError::invalid(target, reason));
@@ -366,9 +366,9 @@ impl NodeSpec {
                 "a `witness` joins an existing cluster with `hearth join`, and has no other role",
             );
         }
-        let full = |set: &RoleSet| matches!(set, RoleSet::ControlPlane | RoleSet::Compute);
+        let is_joinable = |set: &RoleSet| matches!(set, RoleSet::ControlPlane | RoleSet::Compute);
         require(
-            !self.joined || self.roles.iter().all(full),
+            !self.joined || self.roles.iter().all(is_joinable),
             "roles",
             "a joined node runs `control-plane`, `compute`, both, or `witness`",
         )?;
@@ -384,14 +384,14 @@ impl NodeSpec {
 
 impl Networks {
     fn validate(self, address: Option<IpAddr>) -> Result<(), NodeError> {
-        for (key, network, shortest) in [
+        for (key, network, min_prefix_len) in [
             ("networks.routed", self.routed, 8),
             ("networks.user", self.user, 16),
         ] {
             require(
-                (shortest..=24).contains(&network.prefix_len()),
+                (min_prefix_len..=24).contains(&network.prefix_len()),
                 key,
-                format!("{network} has an unsupported size; use /{shortest} to /24"),
+                format!("{network} has an unsupported size; use /{min_prefix_len} to /24"),
             )?;
             require(
                 network == network.trunc(),

@@ -61,7 +61,7 @@ impl SpecFile {
 
     /// Renders `spec` as text, by changing the existing file in `data` as little as possible, or from scratch
     /// if there is none. Writes nothing.
-    pub fn of(data: &Path, spec: &NodeSpec) -> Result<Self, NodeError> {
+    pub fn from_spec(data: &Path, spec: &NodeSpec) -> Result<Self, NodeError> {
         let path = Self::path(data);
         let table = |spec: &NodeSpec| Table::try_from(spec).map_err(|error| NodeError::parse(&path, error));
         let (mut file, changes) = match Self::read(&path)? {

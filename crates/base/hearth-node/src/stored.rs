@@ -13,12 +13,12 @@ use hearth_disk::durable;
 
 use crate::{Layout, NodeError, Process};
 
-const RECORDS: &str = "conf/.stores";
+const RECORDS_DIR: &str = "conf/.stores";
 /// A file in the records directory. Once it exists, the records also cover the stores that earlier releases
 /// created.
-const COMPLETE: &str = ".complete";
+const RECORDS_COMPLETE_FILE: &str = ".complete";
 /// On a node from an earlier release, any of these paths shows that its processes have run.
-const TRACES: [&str; 5] = [
+const EARLIER_RUN_PATHS: [&str; 5] = [
     "admin-credentials",
     "aegis",
     "run/started",
@@ -39,11 +39,11 @@ pub enum StoreKind {
 
 /// Returns whether a directory has an entry whose name matches `predicate`. An unreadable directory counts as
 /// having one; the process that uses it reports the error.
-fn has_entry(dir: &Path, counts: impl Fn(&str) -> bool) -> bool {
+fn has_entry(dir: &Path, predicate: impl Fn(&str) -> bool) -> bool {
     match fs::read_dir(dir) {
         Ok(entries) => entries
             .flatten()
-            .any(|entry| counts(&entry.file_name().to_string_lossy())),
+            .any(|entry| predicate(&entry.file_name().to_string_lossy())),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
@@ -75,9 +75,9 @@ impl StoreKind {
             &["raft", "state"]
         };
         let mut directories = std::iter::once(dir.to_owned()).chain(parts.iter().map(|part| dir.join(part)));
-        let identity = Some(dir.join("store"))
+        let missing_identity_file = Some(dir.join("store"))
             .filter(|file| self == Self::FlareDb && matches!(file.try_exists(), Ok(false)));
-        directories.find(|path| is_empty(path)).or(identity)
+        directories.find(|path| is_empty(path)).or(missing_identity_file)
     }
 
     /// Returns the missing part of a store whose remaining files prove that it was once complete.
@@ -97,7 +97,7 @@ impl StoreKind {
 
 /// A store or key that once existed and is now missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Missing {
+pub struct MissingNodeData {
     /// The process that owns the store. Empty for a key.
     pub process: String,
     /// A description of what is missing.
@@ -109,7 +109,7 @@ pub struct Missing {
     pub may_join: bool,
 }
 
-impl Missing {
+impl MissingNodeData {
     fn store(kind: StoreKind, process: &str, path: &Path) -> Self {
         let accept = format!("`hearth up --accept-data-loss {process}`");
         let if_lost = match kind {
@@ -140,8 +140,8 @@ impl Missing {
 }
 
 impl Layout {
-    fn record(&self, name: &str) -> PathBuf {
-        self.data.join(RECORDS).join(name)
+    fn record_path(&self, name: &str) -> PathBuf {
+        self.data.join(RECORDS_DIR).join(name)
     }
 
     fn text_setting(&self, process: &Process, table: &str, key: &str) -> Option<String> {
@@ -159,39 +159,39 @@ impl Layout {
     fn store(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
         let kind = StoreKind::of(process.role.name)?;
         let dir = self.text_setting(process, "service", "data_dir");
-        Some((kind, dir.map_or_else(|| self.state(&process.name), PathBuf::from)))
+        Some((kind, dir.map_or_else(|| self.state_dir(&process.name), PathBuf::from)))
     }
 
     /// Returns whether the process is known to have created its store at some point.
-    fn has_created(&self, process: &Process, dir: &Path) -> bool {
+    fn has_created_store(&self, process: &Process, dir: &Path) -> bool {
         // Earlier releases kept no records, so look for signs that the node has run. A store that still has
         // its identity file is left out, because its own files show whether it was complete.
         let by_earlier_release = || {
-            !self.record(COMPLETE).exists()
+            !self.record_path(RECORDS_COMPLETE_FILE).exists()
                 && self.conf(&process.name).exists()
-                && TRACES.iter().any(|trace| self.data.join(trace).exists())
+                && EARLIER_RUN_PATHS.iter().any(|path| self.data.join(path).exists())
                 && !["member", "store"].iter().any(|file| dir.join(file).exists())
         };
-        self.record(&process.name).exists() || by_earlier_release()
+        self.record_path(&process.name).exists() || by_earlier_release()
     }
 
     /// Returns what is missing from a process's store, if anything.
     #[must_use]
-    pub fn missing_store(&self, process: &Process) -> Option<Missing> {
+    pub fn missing_store(&self, process: &Process) -> Option<MissingNodeData> {
         let (kind, dir) = self.store(process)?;
         let partial = kind.missing_part(&dir);
         let state = self.text_setting(process, "chainfire", "initial_cluster_state");
         let may_join = partial.is_none() && state.as_deref() == Some("existing");
-        let path = partial.or_else(|| kind.absent_part(&dir).filter(|_| self.has_created(process, &dir)))?;
-        Some(Missing {
+        let path = partial.or_else(|| kind.absent_part(&dir).filter(|_| self.has_created_store(process, &dir)))?;
+        Some(MissingNodeData {
             may_join,
-            ..Missing::store(kind, &process.name, &path)
+            ..MissingNodeData::store(kind, &process.name, &path)
         })
     }
 
     /// Returns what is missing from the stores of all processes.
     #[must_use]
-    pub fn missing_stores(&self) -> Vec<Missing> {
+    pub fn missing_stores(&self) -> Vec<MissingNodeData> {
         self.processes()
             .iter()
             .filter_map(|process| self.missing_store(process))
@@ -201,19 +201,19 @@ impl Layout {
     /// Reports a missing CA certificate or seal key. They must not be regenerated, because new ones could not
     /// open the cluster's data.
     #[must_use]
-    pub fn missing_keys(&self) -> Option<Missing> {
+    pub fn missing_keys(&self) -> Option<MissingNodeData> {
         let files = [
             ("ca.crt", true),
             ("seal.key", self.spec.runs("aegis")),
             ("dns-seal.key", self.spec.runs("flashdns")),
         ];
-        let gone = files
+        let missing = files
             .into_iter()
             .filter(|(file, is_used)| *is_used && matches!(self.pki(file).try_exists(), Ok(false)));
-        let gone: Vec<&str> = gone.map(|(file, _)| file).collect();
-        (!gone.is_empty() && Self::exists(&self.data)).then(|| Missing {
+        let missing: Vec<&str> = missing.map(|(file, _)| file).collect();
+        (!missing.is_empty() && Self::exists(&self.data)).then(|| MissingNodeData {
             process: String::new(),
-            cause: format!("{} no longer has {}", self.data.join("pki").display(), gone.join(", ")),
+            cause: format!("{} no longer has {}", self.data.join("pki").display(), missing.join(", ")),
             fix: "mount its file system, or copy the files from another control-plane node, then run `hearth up`; if they \
                   are lost, restore a cluster backup (docs/runbooks/missing-data.md)".to_owned(),
             may_join: false,
@@ -223,7 +223,7 @@ impl Layout {
     /// Returns whether a process has no store, or has a record of having created it.
     #[must_use]
     pub fn is_store_recorded(&self, process: &Process) -> bool {
-        StoreKind::of(process.role.name).is_none() || self.record(&process.name).exists()
+        StoreKind::of(process.role.name).is_none() || self.record_path(&process.name).exists()
     }
 
     /// Writes a record for each store that exists now or was created by an earlier release.
@@ -231,7 +231,7 @@ impl Layout {
         let is_new = |process: &Process| {
             !self.is_store_recorded(process)
                 && self.store(process).is_some_and(|(kind, dir)| {
-                    kind.absent_part(&dir).is_none() || self.has_created(process, &dir)
+                    kind.absent_part(&dir).is_none() || self.has_created_store(process, &dir)
                 })
         };
         let names = self
@@ -239,15 +239,15 @@ impl Layout {
             .into_iter()
             .filter(is_new)
             .map(|process| process.name);
-        let records = self.data.join(RECORDS);
+        let records = self.data.join(RECORDS_DIR);
         // The completion marker is written last, so that a crash cannot leave it in place while records are
         // missing.
         for path in names
-            .chain([COMPLETE.to_owned()])
-            .map(|name| self.record(&name))
+            .chain([RECORDS_COMPLETE_FILE.to_owned()])
+            .map(|name| self.record_path(&name))
             .filter(|path| !path.exists())
         {
-            durable::create_dir_all(&records, durable::DEFAULT_DIR)
+            durable::create_dir_all(&records, durable::DEFAULT_DIR_MODE)
                 .and_then(|()| create_record(&path))
                 .map_err(NodeError::io("create", &path))?;
         }
@@ -265,10 +265,10 @@ impl Layout {
         };
         self.record_stores()?;
         // The record keeps the process from starting until all files have been moved, even after a crash.
-        let record = self.record(&process.name);
+        let record = self.record_path(&process.name);
         create_record(&record).map_err(NodeError::io("create", &record))?;
         if kind != StoreKind::Images && !is_empty(&dir) {
-            set_remains_aside(&dir).map_err(NodeError::io("move aside the contents of", &dir))?;
+            move_contents_aside(&dir).map_err(NodeError::io("move aside the contents of", &dir))?;
         }
         durable::remove_file(&record).map_err(NodeError::io("remove", &record))
     }
@@ -281,13 +281,13 @@ fn create_record(path: &Path) -> io::Result<()> {
 
 /// Moves the contents of `dir` into a new subdirectory. Nothing leaves `dir`, and empty directories stay in
 /// place, because they may be mount points.
-fn set_remains_aside(dir: &Path) -> io::Result<()> {
+fn move_contents_aside(dir: &Path) -> io::Result<()> {
     const PREFIX: &str = "before-loss-";
-    let kept = dir.join(format!("{PREFIX}{}", hearth_service::clock::now_ms()));
-    durable::create_dir_all(&kept, durable::DEFAULT_DIR)?;
+    let archive_dir = dir.join(format!("{PREFIX}{}", hearth_service::clock::now_ms()));
+    durable::create_dir_all(&archive_dir, durable::DEFAULT_DIR_MODE)?;
     for entry in fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()? {
         if !entry.file_name().to_string_lossy().starts_with(PREFIX) && !is_empty(&entry.path()) {
-            durable::rename(&entry.path(), &kept.join(entry.file_name()))?;
+            durable::rename(&entry.path(), &archive_dir.join(entry.file_name()))?;
         }
     }
     Ok(())

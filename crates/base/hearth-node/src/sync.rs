@@ -18,7 +18,7 @@ use crate::{Layout, NodeError, Process, SpecFile, document};
 
 const HEADER: &str = "# Generated from node.toml. Edits here are kept and take precedence over it.\n\
                       # `hearth config show PROCESS` lists the effective settings.\n\n";
-const PLAN: &str = "processes";
+const PLAN_NAME: &str = "processes";
 
 impl Layout {
     /// Brings `conf/` up to date with the spec, keeping all edits, and marks the node as created. Writes the
@@ -28,15 +28,15 @@ impl Layout {
     /// Fails if a file cannot be written. If any file is from a newer build, fails before writing anything.
     pub fn sync(&self) -> Result<(), NodeError> {
         self.check_config_versions()?;
-        let generated = self.data.join("conf/.generated");
-        durable::create_dir_all(&generated, durable::DEFAULT_DIR)
-            .map_err(NodeError::io("create", &generated))?;
+        let baseline_dir = self.data.join("conf/.generated");
+        durable::create_dir_all(&baseline_dir, durable::DEFAULT_DIR_MODE)
+            .map_err(NodeError::io("create", &baseline_dir))?;
         // Record the stores before writing configuration files, because the existing files show which
         // processes an earlier release has run.
         self.record_stores()?;
         let _lock = self.lock(true)?;
         if !SpecFile::path(&self.data).exists() {
-            self.write_spec(&SpecFile::of(&self.data, &self.spec)?)?;
+            self.write_spec(&SpecFile::from_spec(&self.data, &self.spec)?)?;
         }
         for process in self.processes() {
             match self.edits(&process) {
@@ -57,7 +57,7 @@ impl Layout {
     pub(crate) fn write_cluster_file(&self) -> Result<(), NodeError> {
         let path = ClusterFile::path(&self.data);
         let header = ClusterFile::header(&self.spec.name);
-        write_table(&path, &header, &table(&path, &ClusterFile::of(self))?, &[])
+        write_table(&path, &header, &to_table(&path, &ClusterFile::from_layout(self))?, &[])
     }
 
     /// Writes `self.spec` to `conf/node.toml`, preserving the file's comments. Call [`Layout::sync`]
@@ -70,28 +70,28 @@ impl Layout {
         self.spec.validate()?;
         self.check_unchanged()?;
         let conf = self.data.join("conf");
-        durable::create_dir_all(&conf, durable::DEFAULT_DIR).map_err(NodeError::io("create", &conf))?;
+        durable::create_dir_all(&conf, durable::DEFAULT_DIR_MODE).map_err(NodeError::io("create", &conf))?;
         let _lock = self.lock(true)?;
-        self.write_spec(&SpecFile::of(&self.data, &self.spec)?)
+        self.write_spec(&SpecFile::from_spec(&self.data, &self.spec)?)
     }
 
     /// Returns whether an edit in any `conf/NAME.toml` takes precedence over the override `key`.
     pub fn has_edits(&self, key: &str) -> Result<bool, NodeError> {
-        Ok(!self.without_edits(key)?.is_empty())
+        Ok(!self.processes_editing(key)?.is_empty())
     }
 
     /// Reverts the edits that take precedence over the override `key`, and returns whether there were any.
     pub fn drop_edits(&self, key: &str) -> Result<bool, NodeError> {
         let _lock = self.lock(true)?;
-        let edited = self.without_edits(key)?;
-        for (process, kept) in &edited {
-            self.write_config(process, kept)?;
+        let edited = self.processes_editing(key)?;
+        for (process, remaining_edits) in &edited {
+            self.write_config(process, remaining_edits)?;
         }
         Ok(!edited.is_empty())
     }
 
     /// Returns each process whose file has an edit of the override `key`, together with its other edits.
-    fn without_edits(&self, key: &str) -> Result<Vec<(Process, Vec<Change>)>, NodeError> {
+    fn processes_editing(&self, key: &str) -> Result<Vec<(Process, Vec<Change>)>, NodeError> {
         let path = full_key(key)?;
         let (target, rest) = match path.as_slice() {
             [overrides, target, rest @ ..] if overrides == "overrides" => (target, rest),
@@ -102,12 +102,12 @@ impl Layout {
             let Some(key) = file_key(&process, target, rest) else {
                 continue;
             };
-            let (dropped, kept): (Vec<_>, Vec<_>) = self
+            let (dropped, remaining_edits): (Vec<_>, Vec<_>) = self
                 .edits(&process)?
                 .into_iter()
                 .partition(|(edited, _)| merge::overlap(edited, &key));
             if !dropped.is_empty() {
-                edited.push((process, kept));
+                edited.push((process, remaining_edits));
             }
         }
         Ok(edited)
@@ -117,7 +117,7 @@ impl Layout {
     /// before changing anything.
     pub fn check_config_versions(&self) -> Result<(), NodeError> {
         let names = self.processes().into_iter().map(|process| process.name);
-        for name in names.chain([PLAN.to_owned()]) {
+        for name in names.chain([PLAN_NAME.to_owned()]) {
             if let Err(error @ NodeError::Version(_)) = document::load::<Table>(&self.conf(&name)) {
                 return Err(error);
             }
@@ -131,14 +131,14 @@ impl Layout {
         let path = self.data.join("conf");
         let directory = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            opened => opened.map_err(NodeError::io("open", &path))?,
+            result => result.map_err(NodeError::io("open", &path))?,
         };
-        let locked = if exclusive {
+        let lock_result = if exclusive {
             directory.lock()
         } else {
             directory.lock_shared()
         };
-        locked.map_err(NodeError::io("lock", &path))?;
+        lock_result.map_err(NodeError::io("lock", &path))?;
         Ok(Some(directory))
     }
 
@@ -161,20 +161,20 @@ impl Layout {
     }
 
     fn write_plan(&self) -> Result<(), NodeError> {
-        let path = self.conf(PLAN);
+        let path = self.conf(PLAN_NAME);
         let generated = Plan::derive(&Self {
             first_release_only: true,
             ..self.clone()
         });
-        let baseline = match document::load(&self.baseline_path(PLAN))? {
+        let baseline = match document::load(&self.baseline_path(PLAN_NAME))? {
             Some(baseline) => Some(baseline),
-            None => self.first_release()?.as_ref().map(Plan::derive),
+            None => self.first_release_layout()?.as_ref().map(Plan::derive),
         };
         let edited = match document::load::<Plan>(&path)? {
             Some(current) => current.rebased(baseline.as_ref().unwrap_or(&generated), &generated),
             None => generated.clone(),
         };
-        self.write_with_baseline(PLAN, &table(&path, &edited)?, &table(&path, &generated)?)
+        self.write_with_baseline(PLAN_NAME, &to_table(&path, &edited)?, &to_table(&path, &generated)?)
     }
 
     fn write_with_baseline(&self, name: &str, edited: &Table, generated: &Table) -> Result<(), NodeError> {
@@ -198,7 +198,7 @@ impl Layout {
     }
 }
 
-fn table(path: &Path, value: &impl Serialize) -> Result<Table, NodeError> {
+fn to_table(path: &Path, value: &impl Serialize) -> Result<Table, NodeError> {
     Table::try_from(value).map_err(|error| NodeError::parse(path, error))
 }
 

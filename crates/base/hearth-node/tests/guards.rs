@@ -24,7 +24,7 @@ fn write(path: &Path) {
 }
 
 #[test]
-fn each_part_of_a_recorded_store_is_missed_until_its_loss_is_accepted() {
+fn any_missing_part_of_a_recorded_store_is_reported_until_the_loss_is_accepted() {
     for (name, files) in [
         ("chainfire-1", &["raft/file", "state/file"][..]),
         ("flaredb-1", &["raft/file", "state/file", "store"]),
@@ -33,7 +33,7 @@ fn each_part_of_a_recorded_store_is_missed_until_its_loss_is_accepted() {
         let data = tempfile::tempdir().unwrap();
         let layout = node(data.path());
         let process = layout.process(name).unwrap();
-        let dir = layout.state(name);
+        let dir = layout.state_dir(name);
         let create = || files.iter().for_each(|file| write(&dir.join(file)));
         layout.record_stores().unwrap();
         assert_eq!(layout.missing_store(&process), None, "{name} is new");
@@ -62,7 +62,7 @@ fn each_part_of_a_recorded_store_is_missed_until_its_loss_is_accepted() {
 }
 
 #[test]
-fn the_remains_of_an_unrecorded_store_are_noticed_and_kept() {
+fn a_partial_unrecorded_store_is_detected_and_its_files_are_preserved() {
     for (name, file) in [
         ("chainfire-1", "raft/1.raftlog"),
         ("chainfire-1", "state/file"),
@@ -73,20 +73,20 @@ fn the_remains_of_an_unrecorded_store_are_noticed_and_kept() {
         let data = tempfile::tempdir().unwrap();
         let layout = node(data.path());
         let process = layout.process(name).unwrap();
-        write(&layout.state(name).join(file));
+        write(&layout.state_dir(name).join(file));
         assert!(
             layout.missing_store(&process).is_some(),
             "{name} with only {file}"
         );
         layout.accept_loss(&process).unwrap();
         assert_eq!(layout.missing_store(&process), None);
-        let kept = fs::read_dir(layout.state(name)).unwrap().next().unwrap().unwrap();
-        assert!(kept.path().join(file).exists());
+        let archive_dir = fs::read_dir(layout.state_dir(name)).unwrap().next().unwrap().unwrap();
+        assert!(archive_dir.path().join(file).exists());
     }
 }
 
 #[test]
-fn each_key_is_missed() {
+fn each_missing_key_is_reported() {
     let data = tempfile::tempdir().unwrap();
     let layout = node(data.path());
     let keys = ["ca.crt", "seal.key", "dns-seal.key"];
@@ -99,7 +99,7 @@ fn each_key_is_missed() {
 }
 
 #[test]
-fn a_store_of_an_earlier_release_is_missed_by_any_trace_of_its_run() {
+fn any_sign_of_an_earlier_release_run_makes_an_absent_store_count_as_missing() {
     for trace in [
         "admin-credentials",
         "aegis",
@@ -120,14 +120,14 @@ fn a_store_of_an_earlier_release_is_missed_by_any_trace_of_its_run() {
 }
 
 #[test]
-fn only_a_joined_member_without_remains_may_start_empty() {
+fn only_a_joined_member_without_leftover_files_may_start_empty() {
     for (fixture, may_join) in [(crate::SINGLE, false), (crate::JOINED, true)] {
         let data = crate::unpack(fixture);
         let layout = crate::load(&data);
         let member = layout.processes_of("chainfire").remove(0);
         write(&data.path().join("run/started"));
         assert_eq!(layout.missing_store(&member).unwrap().may_join, may_join);
-        write(&layout.state(&member.name).join("raft/1.raftlog"));
+        write(&layout.state_dir(&member.name).join("raft/1.raftlog"));
         assert!(!layout.missing_store(&member).unwrap().may_join);
     }
 }
@@ -167,11 +167,11 @@ fn a_renewed_certificate_keeps_its_machine_name() {
 }
 
 #[test]
-fn each_choice_that_stored_data_depends_on_is_fixed() {
+fn settings_that_stored_data_depends_on_are_immutable() {
     let data = tempfile::tempdir().unwrap();
     let layout = node(data.path());
     layout.check_unchanged().unwrap();
-    let refusal = |change: fn(&mut NodeSpec)| {
+    let rejected_key = |change: fn(&mut NodeSpec)| {
         let mut changed = layout.clone();
         change(&mut changed.spec);
         match changed.check_unchanged() {
@@ -179,19 +179,19 @@ fn each_choice_that_stored_data_depends_on_is_fixed() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(refusal(|spec| spec.domain = "other.test".to_owned()), "domain");
+    assert_eq!(rejected_key(|spec| spec.domain = "other.test".to_owned()), "domain");
     assert_eq!(
-        refusal(|spec| spec.address = Some([192, 0, 2, 1].into())),
+        rejected_key(|spec| spec.address = Some([192, 0, 2, 1].into())),
         "address"
     );
-    assert_eq!(refusal(|spec| spec.base_port = Some(1)), "base_port");
-    assert_eq!(refusal(|spec| spec.joined = true), "joined");
-    assert_eq!(refusal(|spec| spec.local_nodes = 3), "local_nodes");
-    assert_eq!(refusal(|spec| spec.local_members = 3), "local_members");
+    assert_eq!(rejected_key(|spec| spec.base_port = Some(1)), "base_port");
+    assert_eq!(rejected_key(|spec| spec.joined = true), "joined");
+    assert_eq!(rejected_key(|spec| spec.local_nodes = 3), "local_nodes");
+    assert_eq!(rejected_key(|spec| spec.local_members = 3), "local_members");
 }
 
 #[test]
-fn a_compute_node_gains_no_member_by_losing_its_spec() {
+fn a_compute_node_without_a_spec_does_not_run_chainfire() {
     let data = crate::unpack(crate::JOINED);
     assert!(crate::load(&data).spec.runs("chainfire"));
     crate::replace(

@@ -53,12 +53,12 @@ fn layout(text: &str) -> Layout {
     Layout::new(Path::new("/d"), spec(text).unwrap()).unwrap()
 }
 
-fn names(layout: &Layout) -> String {
-    let old = layout
+fn first_release_process_names(layout: &Layout) -> String {
+    let processes = layout
         .processes()
         .into_iter()
         .filter(|process| process.role.is_in_first_release());
-    old.map(|process| process.name).collect::<Vec<_>>().join(" ")
+    processes.map(|process| process.name).collect::<Vec<_>>().join(" ")
 }
 
 fn replace(path: &Path, from: &str, to: &str) {
@@ -69,7 +69,7 @@ fn replace(path: &Path, from: &str, to: &str) {
 
 fn set(data: &TempDir, key: &str, value: &str) -> Layout {
     let mut layout = load(data);
-    let mut file = SpecFile::of(data.path(), &layout.spec).unwrap();
+    let mut file = SpecFile::from_spec(data.path(), &layout.spec).unwrap();
     file.set(key, &value.parse().unwrap()).unwrap();
     layout.spec = file.spec().unwrap();
     layout.save_spec().unwrap();
@@ -80,19 +80,19 @@ fn set(data: &TempDir, key: &str, value: &str) -> Layout {
 /// Returns the value and source of a setting.
 fn setting(layout: &Layout, key: &str) -> (String, Source) {
     let process = layout.process(key.split('.').next().unwrap()).unwrap();
-    let found = layout
+    let entry = layout
         .settings(&process)
         .unwrap()
         .into_iter()
         .find(|setting| setting.key == key)
         .unwrap();
     (
-        found.value.map(|value| value.to_string()).unwrap_or_default(),
-        found.source,
+        entry.value.map(|value| value.to_string()).unwrap_or_default(),
+        entry.source,
     )
 }
 
-fn files(data: &TempDir) -> BTreeMap<String, String> {
+fn conf_files(data: &TempDir) -> BTreeMap<String, String> {
     let entries = fs::read_dir(data.path().join("conf"))
         .unwrap()
         .map(Result::unwrap);
@@ -107,11 +107,11 @@ fn files(data: &TempDir) -> BTreeMap<String, String> {
 
 fn keys(text: &str) -> BTreeSet<String> {
     let tables = text.parse::<Table>().unwrap().into_iter();
-    let inner = |(name, value): (String, toml::Value)| {
+    let qualified_keys = |(name, value): (String, toml::Value)| {
         let keys = value.as_table().into_iter().flat_map(Table::keys);
         keys.map(|key| format!("{name}.{key}")).collect::<Vec<_>>()
     };
-    tables.flat_map(inner).collect()
+    tables.flat_map(qualified_keys).collect()
 }
 
 /// Fails if a derived value changes, or a new derived key is missing from `newer_keys`.
@@ -119,7 +119,7 @@ fn keys(text: &str) -> BTreeSet<String> {
 fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() {
     for fixture in [SINGLE, FIRST, JOINED] {
         let data = unpack(fixture);
-        let before = files(&data);
+        let before = conf_files(&data);
         let layout = load(&data);
         layout.spec.validate().unwrap();
         for _ in 0..2 {
@@ -134,7 +134,7 @@ fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() 
         assert_eq!(load(&data).spec, layout.spec);
         set(&data, "public.name", "'cloud.example.com'");
         set(&data, "aegis.key_of_a_later_release", "1");
-        let after = files(&data);
+        let after = conf_files(&data);
         for (name, text) in &before {
             assert_eq!(keys(&after[name]), keys(text), "{name}");
         }
@@ -166,7 +166,7 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
         "\n[[process]]\nname = 'dhcp'\nprogram = '/bin/dnsmasq'\nargs = []\nstage = 5\nready = 'unix:/x'\n";
     fs::write(
         layout.conf("processes"),
-        files(&data)["processes.toml"].clone() + dhcp,
+        conf_files(&data)["processes.toml"].clone() + dhcp,
     )
     .unwrap();
     layout.sync().unwrap();
@@ -195,7 +195,7 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
     ] {
         assert_eq!(setting(&layout, key), (value.to_owned(), source), "{key}");
     }
-    assert!(files(&data)["agent-node01.toml"].contains("# Measured.\nvcpus = 8 # not more"));
+    assert!(conf_files(&data)["agent-node01.toml"].contains("# Measured.\nvcpus = 8 # not more"));
 
     assert!(layout.drop_edits("agent.vcpus").unwrap());
     assert_eq!(
@@ -218,7 +218,7 @@ fn a_malformed_file_is_kept_and_fails_only_its_own_process() {
     let layout = load(&data);
     fs::write(layout.conf("aegis"), "[aegis\n").unwrap();
     layout.sync().unwrap();
-    assert_eq!(files(&data)["aegis.toml"], "[aegis\n");
+    assert_eq!(conf_files(&data)["aegis.toml"], "[aegis\n");
     let error = layout
         .config(&layout.process("aegis").unwrap())
         .unwrap_err()
@@ -240,7 +240,7 @@ fn a_change_keeps_the_comments_of_the_spec_and_refuses_what_is_immutable() {
         "# Agreed with the network team.\n[networks]\n",
     );
     set(&data, "public.trusted_proxies", "['192.0.2.1']");
-    assert!(files(&data)["node.toml"].contains("# Agreed with the network team.\n[networks]\n"));
+    assert!(conf_files(&data)["node.toml"].contains("# Agreed with the network team.\n[networks]\n"));
     for (from, to, expected) in [
         (
             "name = \"rack-b\"",
@@ -286,7 +286,7 @@ fn a_linked_spec_is_never_replaced() {
 }
 
 #[test]
-fn role_sets_bring_what_they_need_under_any_name() {
+fn role_sets_include_their_dependencies_for_any_node_name() {
     let joined = "address = '10.0.0.2'\njoined = true\npeers = [{ name = 'a', address = '10.0.0.1' }]";
     for (text, expected) in [
         ("roles = ['store']", "chainfire-1"),
@@ -299,7 +299,7 @@ fn role_sets_bring_what_they_need_under_any_name() {
         (&format!("roles = ['compute']\n{joined}"), "guard-lab agent-lab"),
     ] {
         let layout = layout(&format!("name = 'lab'\n{text}"));
-        assert_eq!(names(&layout), expected);
+        assert_eq!(first_release_process_names(&layout), expected);
         assert_eq!(layout.spec.runs("relay"), text.contains("compute"), "{text}");
     }
     assert_eq!(
@@ -316,10 +316,10 @@ fn role_sets_bring_what_they_need_under_any_name() {
 
 #[test]
 fn the_role_table_is_consistent() {
-    let three = "name = 'a'\nlocal_nodes = 3\nlocal_members = 3";
+    let three_nodes = "name = 'a'\nlocal_nodes = 3\nlocal_members = 3";
     for text in [
-        three,
-        &format!("{three}\nbase_port = 20000"),
+        three_nodes,
+        &format!("{three_nodes}\nbase_port = 20000"),
         "name = 'a'\naddress = '10.0.0.1'",
     ] {
         let ports: Vec<u16> = layout(text)
@@ -333,13 +333,13 @@ fn the_role_table_is_consistent() {
             "{ports:?}"
         );
     }
-    let three = layout(three);
+    let three_nodes = layout(three_nodes);
     assert_eq!(
-        three.chainfire_endpoints(),
+        three_nodes.chainfire_endpoints(),
         ["127.0.0.1:2379", "127.0.0.1:2381", "127.0.0.1:2383"]
     );
-    assert_eq!(three.process("chainfire-3").unwrap().ports, [2383, 2384]);
-    assert_eq!(three.process("flaredb-3").unwrap().ports, [20162]);
+    assert_eq!(three_nodes.process("chainfire-3").unwrap().ports, [2383, 2384]);
+    assert_eq!(three_nodes.process("flaredb-3").unwrap().ports, [20162]);
     for role in ROLES {
         assert!(
             role.needs
@@ -352,7 +352,7 @@ fn the_role_table_is_consistent() {
 }
 
 #[test]
-fn invalid_specs_name_the_key_at_fault() {
+fn errors_for_invalid_specs_name_the_invalid_key() {
     for (text, expected) in [
         ("local_nodes = 0", "`local_nodes`"),
         ("local_nodes = 99", "`local_nodes`"),

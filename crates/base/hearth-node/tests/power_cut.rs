@@ -34,12 +34,12 @@ fn the_spec_the_certificates_and_a_new_address_are_durable() {
     layout.sync().unwrap();
     scenario.acknowledge("write the configuration");
 
-    fs::create_dir(layout.state("chainfire-1")).unwrap();
+    fs::create_dir(layout.state_dir("chainfire-1")).unwrap();
     scenario.assume_durable();
     let moved = Layout::with_address(scenario.dir(), [192, 0, 2, 1].into()).unwrap();
     moved.unwrap().save_address().unwrap();
     scenario.acknowledge("change the address");
-    assert!(!layout.state("chainfire-1").exists());
+    assert!(!layout.state_dir("chainfire-1").exists());
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn the_records_of_stores_and_an_accepted_loss_are_durable() {
     };
     let layout = new_node(&scenario);
     layout.sync().unwrap();
-    let member = layout.state("chainfire-1");
+    let member = layout.state_dir("chainfire-1");
     for part in ["raft", "state"] {
         fs::create_dir_all(member.join(part)).unwrap();
         fs::write(member.join(part).join("file"), "data").unwrap();

@@ -25,8 +25,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FETCH_BYTES: usize = 16 << 20;
 /// Services close a connection after 30 idle seconds. Staying well below that avoids sending a request on a
 /// connection that is closing.
-const MAX_IDLE: Duration = Duration::from_secs(15);
-const MAX_POOLED: usize = 64;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_POOLED_CONNECTIONS: usize = 64;
 
 /// A failure to get a response from a service.
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +76,7 @@ impl Backend {
             };
             match connection.try_send_request(request).await {
                 Ok(response) => {
-                    self.put_back(connection);
+                    self.return_to_pool(connection);
                     return Ok(response);
                 }
                 Err(mut error) => match error.take_message() {
@@ -120,8 +120,8 @@ impl Backend {
                 body.map_err(|error| BackendError::Broken(error.into()))?,
             ))
         };
-        let fetched = tokio::time::timeout(timeout, fetch).await;
-        fetched.unwrap_or(Err(BackendError::Timeout))
+        let result = tokio::time::timeout(timeout, fetch).await;
+        result.unwrap_or(Err(BackendError::Timeout))
     }
 
     /// Closes idle connections, which would delay shutdown. Busy connections finish their response first.
@@ -135,14 +135,14 @@ impl Backend {
 
     fn take_idle(&self) -> Option<SendRequest<Body>> {
         let mut pool = self.pool();
-        pool.retain(|(connection, used)| !connection.is_closed() && used.elapsed() < MAX_IDLE);
+        pool.retain(|(connection, last_used)| !connection.is_closed() && last_used.elapsed() < IDLE_TIMEOUT);
         let index = pool.iter().rposition(|(connection, _)| connection.is_ready())?;
         Some(pool.remove(index).0)
     }
 
-    fn put_back(&self, connection: SendRequest<Body>) {
+    fn return_to_pool(&self, connection: SendRequest<Body>) {
         let mut pool = self.pool();
-        if pool.len() < MAX_POOLED && !self.tasks.is_stopping() {
+        if pool.len() < MAX_POOLED_CONNECTIONS && !self.tasks.is_stopping() {
             pool.push((connection, Instant::now()));
         }
     }
@@ -161,12 +161,12 @@ impl Backend {
         // Check the peer's identity before sending users' tokens. The TLS handshake is not enough, because
         // every certificate in the cluster is valid for 127.0.0.1.
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let found = leaf
+        let peer_path = leaf
             .and_then(peer_identity)
             .map(|peer| peer.path)
             .unwrap_or_default();
-        if found.strip_prefix("service/") != Some(&self.name) {
-            return Err(BackendError::Identity(found));
+        if peer_path.strip_prefix("service/") != Some(&self.name) {
+            return Err(BackendError::Identity(peer_path));
         }
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await

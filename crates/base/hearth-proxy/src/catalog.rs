@@ -14,13 +14,13 @@ use crate::routes::Routes;
 /// How long a complete snapshot is cached. A service may restart with new endpoints in the meantime.
 const MAX_AGE: Duration = Duration::from_secs(30);
 /// Minimum time between attempts while a document is missing.
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
     current: Mutex<Arc<Snapshot>>,
     /// When the last refresh ended. The lock is held during a refresh, so that concurrent requests share it.
-    refreshed: tokio::sync::Mutex<Option<Instant>>,
+    refreshed_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ impl Snapshot {
     }
 
     /// Returns the index of the first backend whose document has never been fetched.
-    pub(crate) fn missing(&self) -> Option<usize> {
+    pub(crate) fn first_missing(&self) -> Option<usize> {
         self.documents.iter().position(Option::is_none)
     }
 }
@@ -50,11 +50,11 @@ impl Catalog {
     }
 
     /// Returns the snapshot, refreshing it first if it is stale or incomplete.
-    pub(crate) async fn fresh(&self, backends: &[Backend]) -> Arc<Snapshot> {
-        let mut refreshed = self.refreshed.lock().await;
+    pub(crate) async fn refresh_if_stale(&self, backends: &[Backend]) -> Arc<Snapshot> {
+        let mut refreshed_at = self.refreshed_at.lock().await;
         let old = self.current();
-        let max_age = if old.missing().is_some() { RETRY } else { MAX_AGE };
-        if refreshed.is_some_and(|at| at.elapsed() < max_age) {
+        let max_age = if old.first_missing().is_some() { RETRY_INTERVAL } else { MAX_AGE };
+        if refreshed_at.is_some_and(|at| at.elapsed() < max_age) {
             return old;
         }
         let fetched = join_all(backends.iter().map(fetch)).await;
@@ -75,7 +75,7 @@ impl Catalog {
         }
         let new = Arc::new(new);
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = new.clone();
-        *refreshed = Some(Instant::now());
+        *refreshed_at = Some(Instant::now());
         new
     }
 }

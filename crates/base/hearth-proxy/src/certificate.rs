@@ -39,7 +39,7 @@ impl CertificateFiles {
     pub(crate) fn load(&self) -> Result<CertifiedKey, CertificateError> {
         let invalid = |problem: String| error(&self.certificate, problem);
         let chain: Result<Vec<_>, _> =
-            CertificateDer::pem_slice_iter(read(&self.certificate)?.as_bytes()).collect();
+            CertificateDer::pem_slice_iter(read_pem(&self.certificate)?.as_bytes()).collect();
         let mut chain = chain.map_err(|cause| invalid(format!("is truncated or damaged ({cause})")))?;
         if chain.is_empty() {
             return Err(invalid("contains no PEM certificate".to_owned()));
@@ -55,7 +55,7 @@ impl CertificateFiles {
             )));
         };
         let leaf = chain.remove(index);
-        self.check(&leaf).map_err(invalid)?;
+        self.check_leaf(&leaf).map_err(invalid)?;
         // If the leaf came last, the rest of the chain is in reverse order too.
         if index == chain.len() {
             chain.reverse();
@@ -65,7 +65,7 @@ impl CertificateFiles {
     }
 
     fn load_key(&self) -> Result<std::sync::Arc<dyn rustls::sign::SigningKey>, CertificateError> {
-        let text = read(&self.key)?;
+        let text = read_pem(&self.key)?;
         if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
             return Err(error(
                 &self.key,
@@ -81,7 +81,7 @@ impl CertificateFiles {
         })
     }
 
-    fn check(&self, leaf: &CertificateDer<'_>) -> Result<(), String> {
+    fn check_leaf(&self, leaf: &CertificateDer<'_>) -> Result<(), String> {
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|cause| format!("is damaged ({cause})"))?;
         let validity = parsed.validity();
         if !validity.is_valid() {
@@ -110,7 +110,7 @@ pub(crate) fn covers(leaf: &CertificateDer<'_>, name: &str) -> bool {
 
 /// Reads a PEM file, removing what editors and copy-and-paste add: byte order marks, indentation and CR line
 /// endings.
-fn read(path: &Path) -> Result<String, CertificateError> {
+fn read_pem(path: &Path) -> Result<String, CertificateError> {
     let unreadable = |cause| error(path, format!("cannot be read: {cause}"));
     let metadata = std::fs::metadata(path).map_err(unreadable)?;
     if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
@@ -138,10 +138,10 @@ pub(crate) mod tests {
     pub(crate) const NAME: &str = "cloud.example.com";
 
     /// Returns a self-signed certificate and its key.
-    pub(crate) fn issue(name: &str, last_year: i32) -> (String, String) {
+    pub(crate) fn issue(name: &str, expiry_year: i32) -> (String, String) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
-        params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+        params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
         (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
     }
 
@@ -163,7 +163,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_chain_loads_however_it_was_saved() {
+    fn a_chain_loads_regardless_of_formatting_and_order() {
         let (leaf, key) = issue("*.example.com", 3000);
         let middle = issue("middle", 3000).0;
         let root = issue("root", 3000).0;
@@ -205,8 +205,8 @@ pub(crate) mod tests {
             if output.status.code() == Some(127) {
                 return test_env::skip("openssl is not installed (apt install openssl)");
             }
-            let both = String::from_utf8(output.stdout).unwrap();
-            assert_eq!(load(&both, &both).map(|chain| chain.len()), Ok(1), "{generate}");
+            let key_and_certificate = String::from_utf8(output.stdout).unwrap();
+            assert_eq!(load(&key_and_certificate, &key_and_certificate).map(|chain| chain.len()), Ok(1), "{generate}");
         }
     }
 

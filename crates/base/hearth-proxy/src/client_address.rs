@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn only_trusted_proxies_are_believed() {
+    fn forwarded_addresses_are_accepted_only_from_trusted_proxies() {
         assert_eq!(check("198.51.100.1", &["10.0.0.9"]), "198.51.100.1");
         assert_eq!(check("198.51.100.1", &["junk"]), "198.51.100.1");
         assert_eq!(check("10.0.0.1", &[]), "10.0.0.1");

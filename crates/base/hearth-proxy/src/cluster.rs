@@ -20,7 +20,7 @@ pub(crate) struct Cluster {
     chainfire: Option<Client>,
     /// The time and result of the last check. The lock is held during a check, so that concurrent requests
     /// share it.
-    last: tokio::sync::Mutex<(Option<Instant>, Status)>,
+    last_check: tokio::sync::Mutex<(Option<Instant>, Status)>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -37,16 +37,16 @@ impl Cluster {
     pub(crate) fn new(chainfire: Option<Client>) -> Self {
         Self {
             chainfire,
-            last: tokio::sync::Mutex::default(),
+            last_check: tokio::sync::Mutex::default(),
         }
     }
 
     pub(crate) async fn status(&self, backends: &[Backend]) -> Status {
-        let (checked, status) = &mut *self.last.lock().await;
-        if checked.is_some_and(|at| at.elapsed() < MAX_AGE) {
+        let (checked_at, status) = &mut *self.last_check.lock().await;
+        if checked_at.is_some_and(|at| at.elapsed() < MAX_AGE) {
             return status.clone();
         }
-        let (problems, members) = join(join_all(backends.iter().map(problem)), self.members()).await;
+        let (problems, members) = join(join_all(backends.iter().map(readiness_problem)), self.members()).await;
         let not_ready = backends
             .iter()
             .zip(&problems)
@@ -54,7 +54,7 @@ impl Cluster {
         status.waiting_for = not_ready.map(|(backend, _)| backend.name.clone()).collect();
         status.problems = problems.into_iter().flatten().collect();
         match members {
-            Ok(members) => status.nodes = Some(members.iter().filter_map(address).collect()),
+            Ok(members) => status.nodes = Some(members.iter().filter_map(member_ip).collect()),
             // Members that run the first release deny the proxy's role, which they do not know. That does not
             // mean that the quorum is lost.
             Err(ErrorKind::PermissionDenied) => {}
@@ -63,7 +63,7 @@ impl Cluster {
                 status.waiting_for.push("quorum".to_owned());
             }
         }
-        *checked = Some(Instant::now());
+        *checked_at = Some(Instant::now());
         status.clone()
     }
 
@@ -80,12 +80,12 @@ impl Cluster {
     }
 }
 
-fn address(member: &Member) -> Option<IpAddr> {
+fn member_ip(member: &Member) -> Option<IpAddr> {
     let address: SocketAddr = member.client_address()?.parse().ok()?;
     Some(address.ip()).filter(|ip| !ip.is_loopback())
 }
 
-async fn problem(backend: &Backend) -> Option<String> {
+async fn readiness_problem(backend: &Backend) -> Option<String> {
     match backend.fetch("/readyz").await {
         Ok((status, _)) if status.is_success() => None,
         Ok(_) => Some(format!("{} is not ready", backend.name)),

@@ -6,11 +6,11 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 /// Every page of the console is below this path.
 const PREFIX: &str = "/console/";
 /// Files in this directory have a hash of their content in their name.
-const HASHED: &str = "assets/";
+const HASHED_ASSETS_DIR: &str = "assets/";
 const INDEX: &str = "index.html";
 /// `img-src` allows `data:` URLs because noVNC uses them to draw the guest's cursor and compressed
 /// rectangles.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
 /// A file of the web console.
@@ -34,7 +34,7 @@ pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &Hea
     }
     let path = path.strip_prefix(PREFIX)?;
     let find = |path: &str| assets.iter().find(|asset| asset.path == path);
-    let is_hashed = path.starts_with(HASHED);
+    let is_hashed = path.starts_with(HASHED_ASSETS_DIR);
     // An unknown path outside the assets directory is a client-side route, so it gets the index page.
     let Some(asset) = find(path).or_else(|| find(INDEX).filter(|_| !is_hashed)) else {
         return Some(StatusCode::NOT_FOUND.into_response());
@@ -44,24 +44,24 @@ pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &Hea
     } else {
         "no-cache"
     };
-    let fields = [
+    let response_headers = [
         (header::CONTENT_TYPE, content_type(asset.path)),
         (header::CACHE_CONTROL, caching),
         (header::VARY, "accept-encoding"),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         // With `no-referrer`, browsers would send `Origin: null`.
         (header::REFERRER_POLICY, "same-origin"),
     ];
     if !accepts(headers, &header::ACCEPT_ENCODING, "gzip") {
-        return Some((fields, asset.plain).into_response());
+        return Some((response_headers, asset.plain).into_response());
     }
     let encoding = [(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"))];
-    Some((fields, encoding, asset.gzip).into_response())
+    Some((response_headers, encoding, asset.gzip).into_response())
 }
 
-/// Returns whether the header `name` lists `wanted` with a weight above zero (RFC 9110 section 12.4.2).
-fn accepts(headers: &HeaderMap, name: &header::HeaderName, wanted: &str) -> bool {
+/// Returns whether the header `name` lists `token` with a weight above zero (RFC 9110 section 12.4.2).
+fn accepts(headers: &HeaderMap, name: &header::HeaderName, token: &str) -> bool {
     let values = headers
         .get_all(name)
         .iter()
@@ -69,7 +69,7 @@ fn accepts(headers: &HeaderMap, name: &header::HeaderName, wanted: &str) -> bool
     values.flat_map(|value| value.split(',')).any(|item| {
         let (value, weight) = item.split_once(';').unwrap_or((item, ""));
         let weight = weight.trim().strip_prefix("q=");
-        value.trim() == wanted && weight.is_none_or(|weight| !weight.trim_matches(['0', '.']).is_empty())
+        value.trim() == token && weight.is_none_or(|weight| !weight.trim_matches(['0', '.']).is_empty())
     })
 }
 
@@ -126,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn only_browsers_are_sent_from_the_root_to_the_console() {
+    fn only_browsers_are_redirected_from_the_root_to_the_console() {
         let browser = get("/", &[(header::ACCEPT, "text/html,*/*;q=0.8")]).unwrap();
         assert_eq!(browser.headers()[header::LOCATION], PREFIX);
         assert!(get("/", &[(header::ACCEPT, "*/*")]).is_none());
     }
 
     #[test]
-    fn compression_follows_the_request() {
+    fn compression_follows_accept_encoding() {
         for (accepted, expected) in [
             ("br, gzip", true),
             ("gzip;q=0.5", true),

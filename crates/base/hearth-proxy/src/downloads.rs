@@ -123,13 +123,13 @@ async fn download(
     let chunks = ReaderStream::with_capacity(file, CHUNK_BYTES).inspect(move |_| {
         let _held = &permit;
     });
-    let fields = [
+    let headers = [
         (header::CONTENT_TYPE, "application/octet-stream"),
         (header::CONTENT_DISPOSITION, "attachment"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
     Ok((
-        fields,
+        headers,
         [(header::CONTENT_LENGTH, size)],
         Body::from_stream(chunks),
     )

@@ -38,7 +38,7 @@ const HOP_BY_HOP: [&str; 8] = [
 ];
 /// Headers in which a client can claim an origin. They are removed, and services get one verified address
 /// instead.
-const ORIGIN_CLAIMS: [&str; 5] = [
+const FORWARDING_HEADERS: [&str; 5] = [
     "forwarded",
     FORWARDED_FOR,
     "x-forwarded-host",
@@ -77,7 +77,7 @@ impl Forwarder {
             return self.websocket(backend, head, upgrade).await;
         }
         let response = backend.send(Request::from_parts(head, body)).await;
-        Ok(relay(response.map_err(|error| failure(backend, error))?))
+        Ok(relay(response.map_err(|error| to_api_error(backend, error))?))
     }
 
     async fn websocket(
@@ -92,12 +92,12 @@ impl Forwarder {
         })?;
         set_upgrade(&mut head.headers);
         let request = || Request::from_parts(head.clone(), Body::empty());
-        let failed = |error| failure(backend, error);
-        let mut response = backend.send(request()).await.map_err(failed)?;
+        let map_error = |error| to_api_error(backend, error);
+        let mut response = backend.send(request()).await.map_err(map_error)?;
         // PlasmaVMC redirects a VM console to the server that the VM's node is connected to. Follow the
         // redirect here, because the client may only be able to reach the cluster's public address.
-        if let Some(address) = redirect(&response) {
-            response = backend.send_to(address, request()).await.map_err(failed)?;
+        if let Some(address) = redirect_address(&response) {
+            response = backend.send_to(address, request()).await.map_err(map_error)?;
         }
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Ok(relay(response));
@@ -148,7 +148,7 @@ async fn tunnel(
     Ok(())
 }
 
-fn redirect(response: &http::Response<Incoming>) -> Option<std::net::SocketAddr> {
+fn redirect_address(response: &http::Response<Incoming>) -> Option<std::net::SocketAddr> {
     let location = response.headers().get(header::LOCATION)?;
     let location = Uri::try_from(location.as_bytes()).ok()?;
     let address = location.authority()?.as_str().parse().ok();
@@ -164,7 +164,7 @@ fn set_upgrade(headers: &mut HeaderMap) {
 fn rewrite(head: &mut Parts, target: Uri, client: IpAddr) {
     let headers = &mut head.headers;
     remove_hop_by_hop(headers);
-    for name in ORIGIN_CLAIMS {
+    for name in FORWARDING_HEADERS {
         headers.remove(name);
     }
     // RFC 9113 section 8.2.3: HTTP/2 may split the cookies, HTTP/1.1 needs them in one header.
@@ -214,7 +214,7 @@ fn relay(response: http::Response<Incoming>) -> Response {
 
 /// Converts a backend error to an API error. Clients may retry an `Unavailable` request on another node, so a
 /// request that may have reached the service gets a different kind.
-fn failure(backend: &Backend, error: BackendError) -> ApiError {
+fn to_api_error(backend: &Backend, error: BackendError) -> ApiError {
     match error {
         BackendError::Connect(_) | BackendError::Identity(_) => unavailable(&backend.name).source(error),
         BackendError::Broken(_) | BackendError::Timeout => {

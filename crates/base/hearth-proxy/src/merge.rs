@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::routes::{SERVICE_PREFIX, shape};
 
 /// Paths that the proxy serves itself.
-pub(crate) const OWN_PATHS: [&str; 8] = [
+pub(crate) const PROXY_PATHS: [&str; 8] = [
     "/.well-known/hearth",
     "/health",
     "/healthz",
@@ -20,7 +20,7 @@ pub(crate) const OWN_PATHS: [&str; 8] = [
 const METHODS: [&str; 8] = [
     "get", "put", "post", "delete", "options", "head", "patch", "trace",
 ];
-const COMPONENTS: &str = "#/components/";
+const COMPONENT_REF_PREFIX: &str = "#/components/";
 
 /// Components by `SECTION/NAME`.
 type Components = BTreeMap<String, Value>;
@@ -30,13 +30,13 @@ type Renames = BTreeMap<String, String>;
 /// Merges the documents of the named services. If names or paths collide, the earlier service keeps them and
 /// the later one gets a prefix.
 pub(crate) fn merge(documents: &[(&str, &Value)]) -> Value {
-    let own: Value = serde_json::from_str(include_str!("openapi.json")).unwrap_or_default();
-    let mut merged = Merged::default();
+    let proxy_document: Value = serde_json::from_str(include_str!("openapi.json")).unwrap_or_default();
+    let mut merged = MergedDocument::default();
     for (service, document) in documents {
-        merged.add(service, document, &OWN_PATHS);
+        merged.add(service, document, &PROXY_PATHS);
     }
-    merged.add("api", &own, &[]);
-    let mut document = own;
+    merged.add("api", &proxy_document, &[]);
+    let mut document = proxy_document;
     document["info"]["version"] = hearth_service::VERSION.into();
     document["paths"] = merged.paths.into();
     document["tags"] = merged.tags.into();
@@ -50,7 +50,7 @@ pub(crate) fn merge(documents: &[(&str, &Value)]) -> Value {
 }
 
 #[derive(Default)]
-struct Merged {
+struct MergedDocument {
     paths: Map<String, Value>,
     shapes: BTreeSet<Vec<Option<String>>>,
     operation_ids: BTreeSet<String>,
@@ -58,17 +58,17 @@ struct Merged {
     tags: Vec<Value>,
 }
 
-impl Merged {
+impl MergedDocument {
     fn add(&mut self, service: &str, document: &Value, skipped: &[&str]) {
         let components = components(document);
         let renames = self.renames(service, &components);
         for (key, component) in &components {
             let key = renames.get(key).unwrap_or(key);
-            self.components.insert(key.clone(), renamed(component, &renames));
+            self.components.insert(key.clone(), apply_renames(component, &renames));
         }
         for (path, item) in entries(&document["paths"]).filter(|(path, _)| !skipped.contains(&path.as_str()))
         {
-            let mut item = renamed(item, &renames);
+            let mut item = apply_renames(item, &renames);
             for method in METHODS {
                 if let Some(Value::Object(operation)) = item.get_mut(method) {
                     self.make_id_unique(service, operation);
@@ -83,7 +83,7 @@ impl Merged {
             }
         }
         for tag in document["tags"].as_array().into_iter().flatten() {
-            if !self.tags.iter().any(|known| known["name"] == tag["name"]) {
+            if !self.tags.iter().any(|existing| existing["name"] == tag["name"]) {
                 self.tags.push(tag.clone());
             }
         }
@@ -98,14 +98,14 @@ impl Merged {
         let mut renames = Renames::new();
         loop {
             let collision = components.iter().find(|(key, component)| {
-                let known = self.components.get(*key).filter(|_| !renames.contains_key(*key));
-                known.is_some_and(|known| *known != renamed(component, &renames))
+                let existing = self.components.get(*key).filter(|_| !renames.contains_key(*key));
+                existing.is_some_and(|existing| *existing != apply_renames(component, &renames))
             });
             let Some((key, _)) = collision else {
                 return renames;
             };
             let (section, name) = key.split_once('/').unwrap_or_default();
-            let new = unused(&format!("{section}/{prefix}{}", capitalize(name)), &|new| {
+            let new = unique_name(&format!("{section}/{prefix}{}", capitalize(name)), &|new| {
                 self.components.contains_key(new) || components.contains_key(new)
             });
             renames.insert(key.clone(), new);
@@ -118,7 +118,7 @@ impl Merged {
         };
         if self.operation_ids.contains(id) {
             let prefixed = format!("{}_{id}", service.replace('-', "_"));
-            *id = unused(&prefixed, &|id| self.operation_ids.contains(id));
+            *id = unique_name(&prefixed, &|id| self.operation_ids.contains(id));
         }
         self.operation_ids.insert(id.clone());
     }
@@ -148,39 +148,39 @@ fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
 }
 
 fn components(document: &Value) -> Components {
-    let mut all = Components::new();
+    let mut flattened = Components::new();
     for (section, components) in entries(&document["components"]) {
-        all.extend(entries(components).map(|(name, value)| (format!("{section}/{name}"), value.clone())));
+        flattened.extend(entries(components).map(|(name, value)| (format!("{section}/{name}"), value.clone())));
     }
-    all
+    flattened
 }
 
 /// Returns `value` with its component references renamed. Every string is checked, because references appear
 /// in discriminator mappings as well as in `$ref`.
-fn renamed(value: &Value, renames: &Renames) -> Value {
+fn apply_renames(value: &Value, renames: &Renames) -> Value {
     match value {
-        Value::String(text) => match text.strip_prefix(COMPONENTS).and_then(|key| renames.get(key)) {
-            Some(key) => format!("{COMPONENTS}{key}").into(),
+        Value::String(text) => match text.strip_prefix(COMPONENT_REF_PREFIX).and_then(|key| renames.get(key)) {
+            Some(key) => format!("{COMPONENT_REF_PREFIX}{key}").into(),
             None => value.clone(),
         },
-        Value::Array(items) => items.iter().map(|item| renamed(item, renames)).collect(),
+        Value::Array(items) => items.iter().map(|item| apply_renames(item, renames)).collect(),
         Value::Object(fields) => {
             let fields = fields
                 .iter()
-                .map(|(name, field)| (name.clone(), renamed(field, renames)));
+                .map(|(name, field)| (name.clone(), apply_renames(field, renames)));
             Value::Object(fields.collect())
         }
         _ => value.clone(),
     }
 }
 
-/// Returns `wanted`, with a number appended if the name is taken.
-fn unused(wanted: &str, is_taken: &dyn Fn(&str) -> bool) -> String {
-    let mut name = wanted.to_owned();
+/// Returns `preferred`, with a number appended if the name is taken.
+fn unique_name(preferred: &str, is_taken: &dyn Fn(&str) -> bool) -> String {
+    let mut name = preferred.to_owned();
     let mut number = 1;
     while is_taken(&name) {
         number += 1;
-        name = format!("{wanted}{number}");
+        name = format!("{preferred}{number}");
     }
     name
 }
@@ -195,20 +195,20 @@ mod tests {
     use super::*;
 
     /// Returns `value` with its references replaced by their targets, up to `depth` levels.
-    fn resolved(value: &Value, document: &Value, depth: u8) -> Value {
+    fn resolve_refs(value: &Value, document: &Value, depth: u8) -> Value {
         match value {
-            Value::String(text) if text.starts_with(COMPONENTS) => {
+            Value::String(text) if text.starts_with(COMPONENT_REF_PREFIX) => {
                 let target = document
                     .pointer(&text[1..])
                     .unwrap_or_else(|| panic!("{text} is missing"));
                 depth
                     .checked_sub(1)
-                    .map_or(Value::Null, |depth| resolved(target, document, depth))
+                    .map_or(Value::Null, |depth| resolve_refs(target, document, depth))
             }
-            Value::Array(items) => items.iter().map(|item| resolved(item, document, depth)).collect(),
+            Value::Array(items) => items.iter().map(|item| resolve_refs(item, document, depth)).collect(),
             Value::Object(fields) => fields
                 .iter()
-                .map(|(name, field)| (name.clone(), resolved(field, document, depth)))
+                .map(|(name, field)| (name.clone(), resolve_refs(field, document, depth)))
                 .collect(),
             _ => value.clone(),
         }
@@ -225,19 +225,19 @@ mod tests {
         let mut ids = BTreeSet::new();
         for (service, document) in named {
             for (path, item) in
-                entries(&document["paths"]).filter(|(path, _)| !OWN_PATHS.contains(&path.as_str()))
+                entries(&document["paths"]).filter(|(path, _)| !PROXY_PATHS.contains(&path.as_str()))
             {
                 let moved = merged["paths"].get(format!("{SERVICE_PREFIX}{service}{path}"));
-                let found = moved.unwrap_or_else(|| &merged["paths"][path]);
+                let merged_item = moved.unwrap_or_else(|| &merged["paths"][path]);
                 for method in METHODS.into_iter().filter(|method| item.get(method).is_some()) {
                     assert!(
-                        ids.insert(found[method]["operationId"].as_str().unwrap()),
+                        ids.insert(merged_item[method]["operationId"].as_str().unwrap()),
                         "{path}"
                     );
                     for part in ["parameters", "requestBody", "responses"] {
-                        let before = resolved(&item[method][part], document, 5);
+                        let before = resolve_refs(&item[method][part], document, 5);
                         assert_eq!(
-                            resolved(&found[method][part], &merged, 5),
+                            resolve_refs(&merged_item[method][part], &merged, 5),
                             before,
                             "{method} {path}"
                         );

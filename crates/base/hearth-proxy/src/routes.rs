@@ -50,9 +50,9 @@ impl Routes {
         let segments: Vec<&str> = path.split('/').skip(1).collect();
         let ranked = self.0.iter().map(|route| {
             let pairs = route.segments.iter().zip(&segments);
-            let shared = pairs.take_while(|(own, given)| own.as_deref().is_none_or(|own| own == **given));
-            let (count, literals) = shared.fold((0, 0), |(count, literals), (own, _)| {
-                (count + 1, literals + usize::from(own.is_some()))
+            let shared = pairs.take_while(|(expected, actual)| expected.as_deref().is_none_or(|expected| expected == **actual));
+            let (count, literals) = shared.fold((0, 0), |(count, literals), (expected, _)| {
+                (count + 1, literals + usize::from(expected.is_some()))
             });
             let exact = count == segments.len() && count == route.segments.len();
             (count, exact, literals, std::cmp::Reverse(route.backend))
@@ -100,8 +100,8 @@ pub(crate) mod tests {
         for (backend, (name, document)) in documents().iter().enumerate() {
             for template in document["paths"].as_object().unwrap().keys() {
                 assert!(!template.starts_with(SERVICE_PREFIX), "{template}");
-                let is_own = crate::merge::OWN_PATHS.contains(&template.as_str());
-                if !is_own && routes.find(template) != (Match { backend, exact: true }) {
+                let is_proxy_path = crate::merge::PROXY_PATHS.contains(&template.as_str());
+                if !is_proxy_path && routes.find(template) != (Match { backend, exact: true }) {
                     shadowed.push(format!("{name} {template}"));
                 }
             }

@@ -64,7 +64,7 @@ struct Proxy {
     requests: Family<[(&'static str, String); 2], Counter>,
 }
 
-type Shared = State<Arc<Proxy>>;
+type ProxyState = State<Arc<Proxy>>;
 
 /// Starts the proxy in the task group and returns once it is listening.
 ///
@@ -79,8 +79,8 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
         let api = config.api;
-        if identity.own().path != PROXY_IDENTITY {
-            return Err(ServerError::Identity(identity.own().path));
+        if identity.local_identity().path != PROXY_IDENTITY {
+            return Err(ServerError::Identity(identity.local_identity().path));
         }
         if api.backends.is_empty() {
             return Err(ServerError::Config("`backends` is empty"));
@@ -149,7 +149,7 @@ async fn version() -> Json<Value> {
     Json(json!({ "service": "api", "version": hearth_service::version() }))
 }
 
-async fn readyz(State(proxy): Shared) -> Response {
+async fn readyz(State(proxy): ProxyState) -> Response {
     let status = proxy.status().await;
     if status.problems.is_empty() {
         return "ok\n".into_response();
@@ -161,7 +161,7 @@ async fn readyz(State(proxy): Shared) -> Response {
 
 /// Serves metrics to collectors on this node only, because the port may be exposed to the internet.
 async fn metrics(
-    State(proxy): Shared,
+    State(proxy): ProxyState,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     headers: HeaderMap,
 ) -> Response {
@@ -180,7 +180,7 @@ fn no_metrics() -> ApiError {
     .hint("scrape each service's own port, or use `hearth metrics`")
 }
 
-async fn discovery(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
+async fn discovery(State(proxy): ProxyState) -> Result<Json<Value>, ApiError> {
     let status = proxy.status().await;
     let port = proxy.api.listen.port();
     let ca = tokio::fs::read_to_string(&proxy.identity.files().ca).await;
@@ -206,8 +206,8 @@ async fn discovery(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
 
 /// Serves the merged OpenAPI document. Fails while any service's document is missing, because a client
 /// generated from the rest would silently lack that service.
-async fn openapi(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
-    let snapshot = proxy.catalog.fresh(&proxy.backends).await;
+async fn openapi(State(proxy): ProxyState) -> Result<Json<Value>, ApiError> {
+    let snapshot = proxy.catalog.refresh_if_stale(&proxy.backends).await;
     let mut documents = vec![];
     for (index, backend) in proxy.backends.iter().enumerate() {
         let document = snapshot
@@ -221,7 +221,7 @@ async fn openapi(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
 /// Handles every request without a route of its own: serves a console file, or forwards the request to a
 /// service.
 async fn dispatch(
-    State(proxy): Shared,
+    State(proxy): ProxyState,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -243,14 +243,14 @@ async fn dispatch(
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
     let client = client_address::resolve(peer.ip(), request.headers(), &proxy.api.trusted_proxies)?;
-    let (index, target, unknown) = match target.strip_prefix(SERVICE_PREFIX) {
+    let (index, target, missing_service) = match target.strip_prefix(SERVICE_PREFIX) {
         Some(rest) => {
             let (name, target) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
             (proxy.backend_named(name)?, target, None)
         }
         None => {
-            let (index, unknown) = proxy.route(request.uri().path()).await?;
-            (index, target, unknown)
+            let (index, missing_service) = proxy.route(request.uri().path()).await?;
+            (index, target, missing_service)
         }
     };
     let (Some(backend), Ok(target)) = (proxy.backends.get(index), target.parse::<Uri>()) else {
@@ -269,7 +269,7 @@ async fn dispatch(
     ];
     proxy.requests.get_or_create(&labels).inc();
     // A 404 is not conclusive if the path may belong to a service whose routes are still unknown.
-    match unknown {
+    match missing_service {
         Some(service) if response.status() == StatusCode::NOT_FOUND => Err(unavailable(service)),
         _ => Ok(response),
     }
@@ -285,7 +285,7 @@ impl Proxy {
         mut request: Request,
     ) -> Result<Response, ApiError> {
         let aegis = self.backends.iter().find(|backend| backend.name == AEGIS);
-        let session = Session::of(&request, target.path(), self.api.public_url.as_deref())?;
+        let session = Session::from_request(&request, target.path(), self.api.public_url.as_deref())?;
         let (Some(aegis), Some(session)) = (aegis, session) else {
             return self.forwarder.forward(backend, target, client, request).await;
         };
@@ -299,7 +299,7 @@ impl Proxy {
             )
             .await?;
         let mut response = self.forwarder.forward(backend, target, client, request).await?;
-        session::protect(&mut response);
+        session::add_security_headers(&mut response);
         Ok(response)
     }
 
@@ -311,7 +311,7 @@ impl Proxy {
         status
     }
 
-    fn name(&self, backend: usize) -> &str {
+    fn backend_name(&self, backend: usize) -> &str {
         self.backends.get(backend).map_or("", |backend| &backend.name)
     }
 
@@ -331,19 +331,19 @@ impl Proxy {
     async fn route(&self, path: &str) -> Result<(usize, Option<&str>), ApiError> {
         let mut snapshot = self.catalog.current();
         if snapshot.document(0).is_none() || !snapshot.routes.find(path).exact {
-            snapshot = self.catalog.fresh(&self.backends).await;
+            snapshot = self.catalog.refresh_if_stale(&self.backends).await;
         }
         // The first service takes precedence on shared paths, so no route is certain without its document.
         if snapshot.document(0).is_none() {
-            return Err(unavailable(self.name(0)));
+            return Err(unavailable(self.backend_name(0)));
         }
-        let found = snapshot.routes.find(path);
-        let unknown = snapshot.missing().filter(|_| !found.exact);
-        Ok((found.backend, unknown.map(|index| self.name(index))))
+        let route_match = snapshot.routes.find(path);
+        let missing_backend = snapshot.first_missing().filter(|_| !route_match.exact);
+        Ok((route_match.backend, missing_backend.map(|index| self.backend_name(index))))
     }
 
     async fn service_document(&self, index: usize, name: &str) -> Result<Response, ApiError> {
-        let snapshot = self.catalog.fresh(&self.backends).await;
+        let snapshot = self.catalog.refresh_if_stale(&self.backends).await;
         let mut document = snapshot.document(index).ok_or_else(|| unavailable(name))?.clone();
         document["servers"] = json!([{ "url": format!("{SERVICE_PREFIX}{name}") }]);
         Ok(Json(document).into_response())

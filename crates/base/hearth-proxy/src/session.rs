@@ -17,7 +17,7 @@ use crate::forward::unavailable;
 
 /// The service that owns sessions.
 pub(crate) const AEGIS: &str = "aegis";
-const COOKIE: &str = "__Host-hearth=";
+const COOKIE_PREFIX: &str = "__Host-hearth=";
 const SESSION_HEADER: &str = "hearth-session";
 /// The exchange reads from Chainfire, so the timeout must allow for a busy node or a leader election.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -33,14 +33,14 @@ impl Session {
     ///
     /// # Errors
     /// Returns 403 for a cross-origin request, or a request for an access token.
-    pub(crate) fn of(
+    pub(crate) fn from_request(
         request: &Request,
         path: &str,
         public_url: Option<&str>,
     ) -> Result<Option<Self>, ApiError> {
         let headers = request.headers();
         let applies = path.starts_with(API_PREFIX) && !headers.contains_key(header::AUTHORIZATION);
-        let Some(cookie) = cookie(headers).filter(|_| applies) else {
+        let Some(cookie) = session_cookie(headers).filter(|_| applies) else {
             return Ok(None);
         };
         let denied = |message: &str| {
@@ -102,7 +102,7 @@ impl Session {
 
 /// Adds headers that keep a response out of caches, and prevent user data in it from running as a page of
 /// this origin.
-pub(crate) fn protect(response: &mut Response) {
+pub(crate) fn add_security_headers(response: &mut Response) {
     for (name, value) in [
         (header::CACHE_CONTROL, "no-store"),
         (
@@ -118,15 +118,15 @@ pub(crate) fn protect(response: &mut Response) {
 }
 
 /// Returns the session cookie, if there is exactly one.
-fn cookie(headers: &HeaderMap) -> Option<HeaderValue> {
+fn session_cookie(headers: &HeaderMap) -> Option<HeaderValue> {
     let values = headers
         .get_all(header::COOKIE)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    let mut found = values
+    let mut sessions = values
         .flat_map(|value| value.split(';'))
-        .filter_map(|pair| pair.trim().strip_prefix(COOKIE));
-    match (found.next(), found.next()) {
+        .filter_map(|pair| pair.trim().strip_prefix(COOKIE_PREFIX));
+    match (sessions.next(), sessions.next()) {
         (Some(value), None) => HeaderValue::from_str(value).ok(),
         _ => None,
     }
@@ -162,19 +162,19 @@ fn is_same_origin(request: &Request, public_url: Option<&str>) -> bool {
 mod tests {
     use super::*;
 
-    const OWN: (&str, &str) = ("origin", "https://cloud.test:8440");
+    const SAME_ORIGIN: (&str, &str) = ("origin", "https://cloud.test:8440");
 
     /// Returns whether the session is used, or `None` if the request is rejected.
-    fn outcome(method: &str, path: &str, fields: &[(&str, &str)]) -> Option<bool> {
+    fn outcome(method: &str, path: &str, extra_headers: &[(&str, &str)]) -> Option<bool> {
         let mut request = http::Request::builder().method(method).uri(path);
-        let always = [
+        let common_headers = [
             ("host", "cloud.test:8440"),
             ("cookie", "a=1; __Host-hearth=secret"),
         ];
-        for (name, value) in always.iter().chain(fields) {
+        for (name, value) in common_headers.iter().chain(extra_headers) {
             request = request.header(*name, *value);
         }
-        let session = Session::of(
+        let session = Session::from_request(
             &request.body(Body::empty()).unwrap(),
             path,
             Some("https://public.test/"),
@@ -183,14 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn changes_and_websockets_need_our_own_origin() {
+    fn writes_and_websockets_require_the_same_origin() {
         let websocket = ("upgrade", "websocket");
-        assert_eq!(outcome("POST", "/v1/x", &[OWN]), Some(true));
+        assert_eq!(outcome("POST", "/v1/x", &[SAME_ORIGIN]), Some(true));
         assert_eq!(
             outcome("POST", "/v1/x", &[("origin", "https://public.test")]),
             Some(true)
         );
-        assert_eq!(outcome("GET", "/v1/x", &[OWN, websocket]), Some(true));
+        assert_eq!(outcome("GET", "/v1/x", &[SAME_ORIGIN, websocket]), Some(true));
         assert_eq!(outcome("DELETE", "/v1/x", &[]), None);
         assert_eq!(outcome("GET", "/v1/x", &[websocket]), None);
         for other in [
@@ -230,11 +230,11 @@ mod tests {
             outcome("POST", "/v1/x", &[("authorization", "Bearer x")]),
             Some(false)
         );
-        assert_eq!(outcome("POST", "/oauth2/token", &[OWN]), Some(false));
+        assert_eq!(outcome("POST", "/oauth2/token", &[SAME_ORIGIN]), Some(false));
         assert_eq!(
             outcome("GET", "/v1/x", &[("cookie", "__Host-hearth=second")]),
             Some(false)
         );
-        assert_eq!(outcome("POST", TOKENS_PATH, &[OWN]), None);
+        assert_eq!(outcome("POST", TOKENS_PATH, &[SAME_ORIGIN]), None);
     }
 }

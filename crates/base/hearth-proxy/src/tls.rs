@@ -4,14 +4,14 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use hearth_service::tls::{ClientAuth, Identity, RECHECK};
+use hearth_service::tls::{ClientAuth, Identity, RELOAD_CHECK_INTERVAL};
 use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
 use crate::certificate::{CertificateFiles, covers};
 
-/// The operator's certificate. Its files are reloaded on use, at most once per [`RECHECK`].
+/// The operator's certificate. Its files are reloaded on use, at most once per [`RELOAD_CHECK_INTERVAL`].
 #[derive(Debug)]
 pub(crate) struct PublicCertificate {
     files: CertificateFiles,
@@ -20,7 +20,7 @@ pub(crate) struct PublicCertificate {
 
 #[derive(Debug, Default)]
 struct State {
-    checked: Option<Instant>,
+    checked_at: Option<Instant>,
     current: Option<Arc<CertifiedKey>>,
     /// The error of the last load, if it failed. Each distinct error is logged once.
     error: Option<String>,
@@ -45,14 +45,14 @@ impl PublicCertificate {
 
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.checked.is_none_or(|at| at.elapsed() >= RECHECK) {
+        if state.checked_at.is_none_or(|at| at.elapsed() >= RELOAD_CHECK_INTERVAL) {
             self.reload(&mut state);
         }
         state
     }
 
     fn reload(&self, state: &mut State) {
-        state.checked = Some(Instant::now());
+        state.checked_at = Some(Instant::now());
         match self.files.load() {
             Ok(pair) => {
                 if state.current.as_ref().is_none_or(|old| old.cert != pair.cert) {
@@ -125,7 +125,7 @@ mod tests {
         assert!(public.problem().unwrap().contains("no PEM certificate"));
         let served_after = |certificate: &str, key: &str| {
             write(directory.path(), certificate, key);
-            public.state.lock().unwrap().checked = Instant::now().checked_sub(RECHECK);
+            public.state.lock().unwrap().checked_at = Instant::now().checked_sub(RELOAD_CHECK_INTERVAL);
             assert_eq!(public.problem(), None);
             public.state().current.clone().unwrap().cert.clone()
         };

@@ -22,7 +22,7 @@ pub(crate) struct Fixture {
 }
 
 pub(crate) fn free_address() -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, test_env::keep_port().unwrap()).into()
+    (Ipv4Addr::LOCALHOST, test_env::reserve_port().unwrap()).into()
 }
 
 impl Fixture {
@@ -58,7 +58,7 @@ impl Fixture {
     }
 
     /// Serves `router` as the service `name`, with an OpenAPI document that lists `paths`.
-    pub(crate) async fn service(&self, name: &str, address: SocketAddr, paths: &[&str], router: Router) {
+    pub(crate) async fn start_service(&self, name: &str, address: SocketAddr, paths: &[&str], router: Router) {
         let paths: Value = paths.iter().map(|path| (*path, json!({"get": {}}))).collect();
         let router = router
             .route("/openapi.json", get(Json(json!({ "paths": paths }))))
@@ -91,7 +91,7 @@ impl Fixture {
             .unwrap()
     }
 
-    pub(crate) async fn proxy(&self, backends: &[(&str, SocketAddr)], api: Value) {
+    pub(crate) async fn start_proxy(&self, backends: &[(&str, SocketAddr)], api: Value) {
         let config = self.config("api", backends, api);
         hearth_proxy::run(config, self.tasks.clone()).await.unwrap();
     }

@@ -20,7 +20,7 @@ use tokio_rustls::client::TlsStream;
 use crate::fixture::{Fixture, free_address};
 
 /// Returns a router that responds at `path` with the service's name and the request's URI.
-fn named(name: &'static str, path: &str) -> Router {
+fn echo_router(name: &'static str, path: &str) -> Router {
     Router::new().route(
         path,
         any(move |uri: http::Uri| async move { format!("{name} {uri}") }),
@@ -41,10 +41,10 @@ async fn routes_are_learned_from_services_that_start_later() {
     let aegis = free_address();
     let dns = free_address();
     fixture
-        .service("aegis", aegis, &["/v1/keys"], named("aegis", "/v1/keys"))
+        .start_service("aegis", aegis, &["/v1/keys"], echo_router("aegis", "/v1/keys"))
         .await;
     fixture
-        .proxy(&[("aegis", aegis), ("flashdns", dns)], json!({}))
+        .start_proxy(&[("aegis", aegis), ("flashdns", dns)], json!({}))
         .await;
     assert_eq!(
         fixture.get("/v1/keys?a=%2F").await,
@@ -64,9 +64,9 @@ async fn routes_are_learned_from_services_that_start_later() {
         );
     }
 
-    let router = named("dns", "/v1/keys").merge(named("dns", "/v1/zones/{zone}"));
+    let router = echo_router("dns", "/v1/keys").merge(echo_router("dns", "/v1/zones/{zone}"));
     fixture
-        .service("flashdns", dns, &["/v1/keys", "/v1/zones/{zone}"], router)
+        .start_service("flashdns", dns, &["/v1/keys", "/v1/zones/{zone}"], router)
         .await;
     wait::until_async("the proxy is ready", Duration::from_secs(60), async || {
         fixture.get("/readyz").await.0 == 200 && fixture.get("/openapi.json").await.0 == 200
@@ -85,8 +85,8 @@ async fn routes_are_learned_from_services_that_start_later() {
             .1
             .contains("/services/flashdns/v1/keys")
     );
-    let own: Value = serde_json::from_str(&fixture.get("/services/flashdns/openapi.json").await.1).unwrap();
-    assert_eq!(own["servers"][0]["url"], "/services/flashdns");
+    let dns_document: Value = serde_json::from_str(&fixture.get("/services/flashdns/openapi.json").await.1).unwrap();
+    assert_eq!(dns_document["servers"][0]["url"], "/services/flashdns");
     for path in [
         "/v1/nothing",
         "/services/nobody/v1/keys",
@@ -115,7 +115,7 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
         let fixture = Fixture::new();
         let aegis = free_address();
         fixture
-            .service(
+            .start_service(
                 "aegis",
                 aegis,
                 &["/who"],
@@ -123,7 +123,7 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
             )
             .await;
         fixture
-            .proxy(&[("aegis", aegis)], json!({ "trusted_proxies": trusted }))
+            .start_proxy(&[("aegis", aegis)], json!({ "trusted_proxies": trusted }))
             .await;
         let stream = TokioIo::new(connect(&fixture, b"h2").await);
         let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream)
@@ -147,8 +147,8 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
                 .await
                 .unwrap()
         };
-        let (seen, _) = tokio::join!(calls, connection);
-        assert_eq!(seen, format!("{client} None \"a=1; b=2\""));
+        let (body, _) = tokio::join!(calls, connection);
+        assert_eq!(body, format!("{client} None \"a=1; b=2\""));
     }
 }
 
@@ -156,8 +156,8 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
 async fn identities_are_checked_on_both_sides() {
     let fixture = Fixture::new();
     let aegis = free_address();
-    let borrowed = fixture.config("kindling", &[("aegis", aegis)], json!({}));
-    let error = hearth_proxy::run(borrowed, fixture.tasks.clone())
+    let wrong_identity = fixture.config("kindling", &[("aegis", aegis)], json!({}));
+    let error = hearth_proxy::run(wrong_identity, fixture.tasks.clone())
         .await
         .unwrap_err();
     assert!(
@@ -166,9 +166,9 @@ async fn identities_are_checked_on_both_sides() {
     );
 
     fixture
-        .service("metrics", aegis, &["/a"], named("metrics", "/a"))
+        .start_service("metrics", aegis, &["/a"], echo_router("metrics", "/a"))
         .await;
-    fixture.proxy(&[("aegis", aegis)], json!({})).await;
+    fixture.start_proxy(&[("aegis", aegis)], json!({})).await;
     assert_eq!(fixture.get("/services/aegis/a").await.0, 503);
     assert!(
         fixture
@@ -185,8 +185,8 @@ async fn bodies_are_streamed_in_both_directions() {
     let fixture = Fixture::new();
     let service = free_address();
     let echo = Router::new().route("/echo", put(async |body: Body| body));
-    fixture.service("plasmavmc", service, &["/echo"], echo).await;
-    fixture.proxy(&[("plasmavmc", service)], json!({})).await;
+    fixture.start_service("plasmavmc", service, &["/echo"], echo).await;
+    fixture.start_proxy(&[("plasmavmc", service)], json!({})).await;
     let (mut chunks, body) = futures::channel::mpsc::channel::<std::io::Result<Vec<u8>>>(1);
     chunks.send(Ok(vec![0; 100_000])).await.unwrap();
     let request = fixture.client("ca.crt").put(fixture.url("/echo"));
@@ -206,7 +206,7 @@ async fn bodies_are_streamed_in_both_directions() {
 }
 
 #[tokio::test]
-async fn a_websocket_follows_the_service_to_another_node() {
+async fn a_websocket_follows_a_redirect_to_another_node() {
     let fixture = Fixture::new();
     let local = free_address();
     let remote = free_address();
@@ -222,12 +222,12 @@ async fn a_websocket_follows_the_service_to_another_node() {
         .route("/here", get(echo))
         .route("/there", get(redirect));
     fixture
-        .service("plasmavmc", local, &["/here", "/there"], router)
+        .start_service("plasmavmc", local, &["/here", "/there"], router)
         .await;
     fixture
-        .service("plasmavmc", remote, &[], Router::new().route("/there", get(echo)))
+        .start_service("plasmavmc", remote, &[], Router::new().route("/there", get(echo)))
         .await;
-    fixture.proxy(&[("plasmavmc", local)], json!({})).await;
+    fixture.start_proxy(&[("plasmavmc", local)], json!({})).await;
     for path in ["/here", "/there"] {
         let url = fixture.url(path).replace("https", "wss");
         let stream = connect(&fixture, b"http/1.1").await;
@@ -238,15 +238,15 @@ async fn a_websocket_follows_the_service_to_another_node() {
 }
 
 #[tokio::test]
-async fn the_public_name_gets_the_operators_certificate_and_an_address_the_clusters() {
+async fn the_operator_certificate_is_served_only_for_the_public_name() {
     let fixture = Fixture::new();
     let aegis = free_address();
     let issued = rcgen::generate_simple_self_signed(["cloud.example.com".to_owned()]).unwrap();
     let file = fixture.directory.path().join("public.pem");
     std::fs::write(&file, issued.cert.pem() + &issued.signing_key.serialize_pem()).unwrap();
-    fixture.service("aegis", aegis, &[], Router::new()).await;
+    fixture.start_service("aegis", aegis, &[], Router::new()).await;
     let api = json!({"public_name": "cloud.example.com", "certificate": file});
-    fixture.proxy(&[("aegis", aegis)], api).await;
+    fixture.start_proxy(&[("aegis", aegis)], api).await;
 
     let url = format!("https://cloud.example.com:{}", fixture.address.port());
     let request = fixture

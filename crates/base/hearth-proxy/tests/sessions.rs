@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::fixture::{Fixture, free_address};
 
-const ORIGIN_CLAIMS: [&str; 5] = [
+const FORWARDING_HEADERS: [&str; 5] = [
     "forwarded",
     "x-forwarded-for",
     "x-forwarded-host",
@@ -27,13 +27,13 @@ async fn exchange(uri: Uri, headers: HeaderMap) -> (StatusCode, String) {
 }
 
 async fn echo(headers: HeaderMap) -> String {
-    let names = ["authorization", "cookie"].into_iter().chain(ORIGIN_CLAIMS);
+    let names = ["authorization", "cookie"].into_iter().chain(FORWARDING_HEADERS);
     let values = names.filter_map(|name| headers.get(name)?.to_str().ok());
     values.collect::<Vec<_>>().join(", ")
 }
 
 #[tokio::test]
-async fn a_session_becomes_the_weakest_token_that_the_request_needs() {
+async fn a_session_is_exchanged_for_the_least_privileged_token() {
     let fixture = Fixture::new();
     let aegis = free_address();
     let dns = free_address();
@@ -41,10 +41,10 @@ async fn a_session_becomes_the_weakest_token_that_the_request_needs() {
         .route("/session/token", post(exchange))
         .fallback(any(echo));
     fixture
-        .service("aegis", aegis, &["/v1/users", "/v1/whoami/tokens"], router)
+        .start_service("aegis", aegis, &["/v1/users", "/v1/whoami/tokens"], router)
         .await;
     fixture
-        .service(
+        .start_service(
             "flashdns",
             dns,
             &["/v1/keys", "/v1/zones"],
@@ -52,50 +52,50 @@ async fn a_session_becomes_the_weakest_token_that_the_request_needs() {
         )
         .await;
     fixture
-        .proxy(&[("aegis", aegis), ("flashdns", dns)], json!({}))
+        .start_proxy(&[("aegis", aegis), ("flashdns", dns)], json!({}))
         .await;
-    let send = async |line: &str, session: &str, origin: &str| {
-        let (method, path) = line.split_once(' ').unwrap();
+    let send = async |request_line: &str, session: &str, origin: &str| {
+        let (method, path) = request_line.split_once(' ').unwrap();
         let mut request = fixture
             .client("ca.crt")
             .request(method.parse().unwrap(), fixture.url(path));
         request = request
             .header("cookie", format!("__Host-hearth={session}"))
             .header("origin", origin);
-        for name in ORIGIN_CLAIMS {
+        for name in FORWARDING_HEADERS {
             request = request.header(name, "192.0.2.1");
         }
         request.send().await.unwrap()
     };
-    let own = fixture.url("");
+    let own_origin = fixture.url("");
 
-    for (line, token) in [
+    for (request_line, token) in [
         ("POST /services/aegis/v1/users", "Bearer for_aegis=true"),
         ("POST /services/flashdns/v1/keys", "Bearer for_dns_keys=true"),
         ("GET /services/flashdns/v1/keys", "Bearer ordinary"),
         ("POST /services/flashdns/v1/zones", "Bearer ordinary"),
     ] {
         assert_eq!(
-            send(line, "live", &own).await.text().await.unwrap(),
+            send(request_line, "live", &own_origin).await.text().await.unwrap(),
             token,
-            "{line}"
+            "{request_line}"
         );
     }
-    for (line, session, origin, status) in [
-        ("POST /services/aegis/v1/users", "ended", own.as_str(), 401),
-        ("POST /services/aegis/v1/users", "unchecked", &own, 503),
+    for (request_line, session, origin, status) in [
+        ("POST /services/aegis/v1/users", "ended", own_origin.as_str(), 401),
+        ("POST /services/aegis/v1/users", "unchecked", &own_origin, 503),
         (
             "POST /services/aegis/v1/users",
             "live",
             "https://other.example",
             403,
         ),
-        ("POST /services/aegis/v1/whoami/tokens", "live", &own, 403),
+        ("POST /services/aegis/v1/whoami/tokens", "live", &own_origin, 403),
     ] {
         assert_eq!(
-            send(line, session, origin).await.status(),
+            send(request_line, session, origin).await.status(),
             status,
-            "{line} from {origin}"
+            "{request_line} from {origin}"
         );
     }
 }

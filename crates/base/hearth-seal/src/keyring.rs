@@ -99,7 +99,7 @@ impl Keyring {
 
     /// Adds a key for opening data. It is not used for sealing until [`Self::activate`] is called.
     pub fn add(&mut self, key: Key) {
-        if !self.keys().any(|known| *known == key) {
+        if !self.keys().any(|existing| *existing == key) {
             self.later.push(key);
         }
     }
@@ -108,8 +108,8 @@ impl Keyring {
     pub fn activate(&mut self, key: &Key) {
         if self
             .keys()
-            .skip_while(|known| **known != self.current)
-            .any(|known| known == key)
+            .skip_while(|existing| **existing != self.current)
+            .any(|existing| existing == key)
         {
             self.current = *key;
         }

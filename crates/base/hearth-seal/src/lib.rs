@@ -73,10 +73,10 @@ impl Sealer {
     /// Reloads the key file and returns the keys. The file is ignored if it is unreadable or lacks a key that
     /// was loaded earlier, so existing data can still be opened.
     pub fn keyring(&self) -> Keyring {
-        if let Some(Ok(read)) = self.file.as_deref().map(Keyring::load) {
-            let mut known = self.keyring.write().unwrap_or_else(PoisonError::into_inner);
-            if known.keys().all(|key| read.keys().any(|other| other == key)) {
-                *known = read;
+        if let Some(Ok(loaded)) = self.file.as_deref().map(Keyring::load) {
+            let mut cached = self.keyring.write().unwrap_or_else(PoisonError::into_inner);
+            if cached.keys().all(|key| loaded.keys().any(|other| other == key)) {
+                *cached = loaded;
             }
         }
         self.cached()
@@ -158,11 +158,11 @@ mod tests {
         assert_ne!(sealer.seal(b"a", b"secret").unwrap(), sealed);
         assert_eq!(sealer.open(b"b", &sealed), None);
         assert_eq!(Sealer::new([8; 32]).open(b"a", &sealed), None);
-        for at in 0..sealed.len() {
+        for index in 0..sealed.len() {
             let mut modified = sealed.clone();
-            modified[at] ^= 1;
-            assert_eq!(sealer.open(b"a", &modified), None, "byte {at}");
-            assert_eq!(sealer.open(b"a", &sealed[..at]), None, "length {at}");
+            modified[index] ^= 1;
+            assert_eq!(sealer.open(b"a", &modified), None, "byte {index}");
+            assert_eq!(sealer.open(b"a", &sealed[..index]), None, "length {index}");
         }
         assert!(matches!(load(&[7; 31]), Err(KeyFileError::Length(_, 31))));
     }
@@ -182,11 +182,11 @@ mod tests {
         keyring.activate(&[8; 32]);
         keyring.activate(&[7; 32]);
         let after = seal_with(&keyring);
-        let former = Sealer::new([7; 32]);
-        assert!(former.open(b"a", &before).is_some() && former.open(b"a", &after).is_none());
+        let old_key_sealer = Sealer::new([7; 32]);
+        assert!(old_key_sealer.open(b"a", &before).is_some() && old_key_sealer.open(b"a", &after).is_none());
         assert!(reader.open(b"a", &after).is_some() && reader.open(b"a", &before).is_some());
         assert_eq!(reader.open_current(b"a", &before), None);
-        assert_eq!(reader.derive_key("a"), former.derive_key("a"));
+        assert_eq!(reader.derive_key("a"), old_key_sealer.derive_key("a"));
         let bytes = keyring.to_bytes();
         assert!((KEY_LEN + 1..bytes.len()).all(|length| Keyring::parse(&bytes[..length]).is_none()));
     }

@@ -18,9 +18,9 @@ fn a_key_file_that_has_lost_a_key_is_ignored() {
 
     let bytes = rotated.to_bytes();
     assert_eq!(Keyring::parse(&bytes), Some(rotated));
-    for (field, at) in [("magic", 0), ("version", 11), ("index of the current key", 15)] {
+    for (field, offset) in [("magic", 0), ("version", 11), ("index of the current key", 15)] {
         let mut changed = bytes.clone();
-        changed[at] += 1;
+        changed[offset] += 1;
         assert_eq!(Keyring::parse(&changed), None, "{field}");
     }
 }

@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::external_tls::ExternalTls;
-use crate::preface::Confirmed;
+use crate::preface::ConfirmedStream;
 use crate::socket::Stream;
 use crate::tls::{Identity, peer_identity, server_name};
 
@@ -29,7 +29,7 @@ pub struct ChannelOptions {
     pub keep_alive: Duration,
     /// The identity path that the server must have, for example `service/chainfire`. With `None`, any
     /// certificate from the cluster's CA is accepted.
-    pub expect: Option<&'static str>,
+    pub expected_identity: Option<&'static str>,
 }
 
 impl Default for ChannelOptions {
@@ -38,7 +38,7 @@ impl Default for ChannelOptions {
             connect_timeout: Duration::from_secs(3),
             timeout: None,
             keep_alive: Duration::from_secs(10),
-            expect: None,
+            expected_identity: None,
         }
     }
 }
@@ -113,10 +113,10 @@ pub fn external_channel(
 }
 
 fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<Channel, AddressError> {
-    let wrong = || AddressError(endpoint.to_owned());
-    let uri: Uri = format!("http://{endpoint}").parse().map_err(|_| wrong())?;
+    let invalid_address = || AddressError(endpoint.to_owned());
+    let uri: Uri = format!("http://{endpoint}").parse().map_err(|_| invalid_address())?;
     if uri.port_u16().is_none() || uri.host().is_none_or(str::is_empty) {
-        return Err(wrong());
+        return Err(invalid_address());
     }
     let mut builder = Endpoint::from(uri)
         .tcp_nodelay(true)
@@ -130,7 +130,7 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
     }
     Ok(builder.connect_with_connector_lazy(Connector {
         security,
-        expect: options.expect,
+        expected_identity: options.expected_identity,
         timeout: options.connect_timeout,
     }))
 }
@@ -139,7 +139,7 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
 #[derive(Clone, Debug)]
 struct Connector {
     security: Security,
-    expect: Option<&'static str>,
+    expected_identity: Option<&'static str>,
     /// The connect timeout. It is applied here because tonic does not report its own connect timeout as a
     /// connect error, which [`never_sent`] relies on.
     timeout: Duration,
@@ -166,8 +166,8 @@ impl tower::Service<Uri> for Connector {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.clone();
         Box::pin(async move {
-            let connected = tokio::time::timeout(connector.timeout, connector.connect(&uri)).await;
-            Ok(connected.map_err(|_| ConnectError::Io(std::io::ErrorKind::TimedOut.into()))??)
+            let result = tokio::time::timeout(connector.timeout, connector.connect(&uri)).await;
+            Ok(result.map_err(|_| ConnectError::Io(std::io::ErrorKind::TimedOut.into()))??)
         })
     }
 }
@@ -179,13 +179,13 @@ impl Connector {
         let tcp = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
         tcp.set_nodelay(true)?;
         let config = match &self.security {
-            Security::Plaintext => return Ok(TokioIo::new(Box::new(Confirmed::new(tcp).await?))),
+            Security::Plaintext => return Ok(TokioIo::new(Box::new(ConfirmedStream::new(tcp).await?))),
             Security::Identity(identity) => identity.client_config(),
             Security::External(tls) => tls.client_config(),
         };
         let name = server_name(host).ok_or(ConnectError::Address)?;
         let tls = TlsConnector::from(config).connect(name, tcp).await?;
-        if let Some(expected) = self.expect {
+        if let Some(expected) = self.expected_identity {
             let peer = tls
                 .get_ref()
                 .1

@@ -34,8 +34,8 @@ pub fn next_tick(period: Duration) -> tokio::time::Sleep {
 /// Returns the time from `now` to the next multiple of `period`.
 #[must_use]
 pub fn until_tick(now: Duration, period: Duration) -> Duration {
-    let past = now.as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
-    period.saturating_sub(Duration::from_nanos(u64::try_from(past).unwrap_or(0)))
+    let nanos_since_tick = now.as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
+    period.saturating_sub(Duration::from_nanos(u64::try_from(nanos_since_tick).unwrap_or(0)))
 }
 
 /// Formats a time since the Unix epoch in UTC. Returns `None` after the year 9999, which RFC 3339 cannot

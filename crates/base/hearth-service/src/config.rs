@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_stand_here() {
+    fn omitted_keys_get_their_defaults() {
         let file = parse("[service]\nname = \"a\"\ndata_dir = \"/d\"\n").unwrap();
         assert_eq!(
             (file.service.log_level.as_str(), file.service.shutdown_grace_s),
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_named_with_their_line() {
+    fn unknown_keys_are_reported_with_their_line() {
         let error = parse("[service]\nname = \"a\"\ndata_dir = \"/d\"\ncolour = 1\n")
             .unwrap_err()
             .to_string();

@@ -95,10 +95,10 @@ impl ApiError {
         self
     }
 
-    /// Creates an error for a bug or an internal failure. The caller sees only `doing`; the cause is logged.
+    /// Creates an error for a bug or an internal failure. The caller sees only `operation`; the cause is logged.
     #[must_use]
-    pub fn internal(doing: &str, source: impl Error + Send + Sync + 'static) -> Self {
-        Self::new(ErrorKind::Internal, format!("{doing} failed inside the server"))
+    pub fn internal(operation: &str, source: impl Error + Send + Sync + 'static) -> Self {
+        Self::new(ErrorKind::Internal, format!("{operation} failed inside the server"))
             .hint("look for the request id in the server's log")
             .source(source)
     }

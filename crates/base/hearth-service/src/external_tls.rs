@@ -18,7 +18,7 @@ use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use self::verifier::Verifier;
-use crate::tls::RECHECK;
+use crate::tls::RELOAD_CHECK_INTERVAL;
 
 /// A certificate chain, leaf first, and its private key, as PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub enum ExternalTlsError {
     Setup(#[from] rustls::Error),
 }
 
-fn unusable(path: &Path, reason: impl ToString) -> ExternalTlsError {
+fn file_error(path: &Path, reason: impl ToString) -> ExternalTlsError {
     ExternalTlsError::File {
         path: path.to_owned(),
         reason: reason.to_string(),
@@ -73,12 +73,12 @@ fn unusable(path: &Path, reason: impl ToString) -> ExternalTlsError {
 
 /// Loaded [`TlsSettings`]. Clones share the state.
 #[derive(Clone, Debug)]
-pub struct ExternalTls(Arc<(TlsSettings, Mutex<Loaded>)>);
+pub struct ExternalTls(Arc<(TlsSettings, Mutex<LoadedConfigs>)>);
 
 #[derive(Debug)]
-struct Loaded {
-    checked: Instant,
-    modified: Vec<Option<SystemTime>>,
+struct LoadedConfigs {
+    checked_at: Instant,
+    modified_times: Vec<Option<SystemTime>>,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
@@ -103,13 +103,13 @@ impl ExternalTls {
     }
 
     /// Returns the configurations, reloading them first if any file has changed. The files are checked at
-    /// most once per [`RECHECK`].
-    fn current(&self) -> std::sync::MutexGuard<'_, Loaded> {
+    /// most once per [`RELOAD_CHECK_INTERVAL`].
+    fn current(&self) -> std::sync::MutexGuard<'_, LoadedConfigs> {
         let (settings, loaded) = &*self.0;
         let mut loaded = loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        if loaded.checked.elapsed() >= RECHECK {
-            loaded.checked = Instant::now();
-            if loaded.modified != settings.modified() {
+        if loaded.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL {
+            loaded.checked_at = Instant::now();
+            if loaded.modified_times != settings.modified_times() {
                 match settings.load() {
                     Ok(new) => {
                         tracing::info!("reloaded the TLS files");
@@ -132,19 +132,19 @@ pub fn supports_cipher_suite(name: &str) -> bool {
 }
 
 fn is_named(suite: rustls::SupportedCipherSuite, name: &str) -> bool {
-    let own = suite
+    let iana_name = suite
         .suite()
         .as_str()
         .unwrap_or_default()
         .replace("TLS13_", "TLS_");
     // Go also accepts the names of the ChaCha20 suites without the hash suffix.
-    own == name || (name.ends_with("POLY1305") && own.starts_with(name))
+    iana_name == name || (name.ends_with("POLY1305") && iana_name.starts_with(name))
 }
 
 impl TlsSettings {
-    fn modified(&self) -> Vec<Option<SystemTime>> {
-        let own = self.key_pair.iter().flat_map(|pair| [&pair.cert, &pair.key]);
-        own.chain(&self.ca)
+    fn modified_times(&self) -> Vec<Option<SystemTime>> {
+        let key_pair_paths = self.key_pair.iter().flat_map(|pair| [&pair.cert, &pair.key]);
+        key_pair_paths.chain(&self.ca)
             .chain(&self.crl)
             .map(|path| std::fs::metadata(path).and_then(|meta| meta.modified()).ok())
             .collect()
@@ -161,37 +161,37 @@ impl TlsSettings {
         Arc::new(provider)
     }
 
-    fn load(&self) -> Result<Loaded, ExternalTlsError> {
-        let modified = self.modified();
+    fn load(&self) -> Result<LoadedConfigs, ExternalTlsError> {
+        let modified_times = self.modified_times();
         let provider = self.provider();
         let versions: &[&SupportedProtocolVersion] = match self.only_version {
             None => rustls::ALL_VERSIONS,
             Some(TlsVersion::V1_2) => &[&rustls::version::TLS12],
             Some(TlsVersion::V1_3) => &[&rustls::version::TLS13],
         };
-        let own = match &self.key_pair {
+        let certified_key = match &self.key_pair {
             Some(files) => read_key_pair(files, &provider)?,
             None => self_signed(&provider)?,
         };
-        let own = Arc::new(SingleCertAndKey::from(own));
+        let certified_key = Arc::new(SingleCertAndKey::from(certified_key));
         let verifier = Arc::new(Verifier::load(self, &provider)?);
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)?
             .with_client_cert_verifier(verifier.clone())
-            .with_cert_resolver(own.clone());
+            .with_cert_resolver(certified_key.clone());
         server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)?
             .dangerous()
             .with_custom_certificate_verifier(verifier);
         let mut client = match self.key_pair {
-            Some(_) => client.with_client_cert_resolver(own),
+            Some(_) => client.with_client_cert_resolver(certified_key),
             None => client.with_no_client_auth(),
         };
         client.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Loaded {
-            checked: Instant::now(),
-            modified,
+        Ok(LoadedConfigs {
+            checked_at: Instant::now(),
+            modified_times,
             server: Arc::new(server),
             client: Arc::new(client),
         })
@@ -200,17 +200,17 @@ impl TlsSettings {
 
 /// Reads a file, removing the byte order mark that some editors add.
 fn read(path: &Path) -> Result<Vec<u8>, ExternalTlsError> {
-    let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
+    let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
     Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec())
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ExternalTlsError> {
     let certs: Vec<_> = CertificateDer::pem_slice_iter(&read(path)?)
         .collect::<Result<_, _>>()
-        .map_err(|error| unusable(path, format!("its PEM is malformed ({error})")))?;
+        .map_err(|error| file_error(path, format!("its PEM is malformed ({error})")))?;
     if certs.is_empty() {
         let reason = "it has no PEM certificate; convert a DER file with `openssl x509 -inform der`";
-        return Err(unusable(path, reason));
+        return Err(file_error(path, reason));
     }
     Ok(certs)
 }
@@ -219,15 +219,15 @@ fn read_key_pair(files: &KeyPairFiles, provider: &CryptoProvider) -> Result<Cert
     let certs = read_certificates(&files.cert)?;
     let key = PrivateKeyDer::from_pem_slice(&read(&files.key)?).map_err(|_| {
         let reason = "it has no unencrypted PEM private key; decrypt or convert it with `openssl pkey`";
-        unusable(&files.key, reason)
+        file_error(&files.key, reason)
     })?;
     let key = provider.key_provider.load_private_key(key).map_err(|_| {
         let reason = "the key must be RSA of at least 2048 bits, ECDSA (P-256, P-384, P-521) or Ed25519";
-        unusable(&files.key, reason)
+        file_error(&files.key, reason)
     })?;
     // Check here that the key matches the certificate, because rustls cannot parse X.509 version 1
     // certificates.
-    let (_, leaf) = X509Certificate::from_der(&certs[0]).map_err(|error| unusable(&files.cert, error))?;
+    let (_, leaf) = X509Certificate::from_der(&certs[0]).map_err(|error| file_error(&files.cert, error))?;
     if key
         .public_key()
         .is_some_and(|public| *public != *leaf.public_key().raw)
@@ -236,7 +236,7 @@ fn read_key_pair(files: &KeyPairFiles, provider: &CryptoProvider) -> Result<Cert
             "it is not the key of the first certificate in `{}`",
             files.cert.display()
         );
-        return Err(unusable(&files.key, reason));
+        return Err(file_error(&files.key, reason));
     }
     if !leaf.validity().is_valid() {
         let cert = files.cert.display();
@@ -247,10 +247,10 @@ fn read_key_pair(files: &KeyPairFiles, provider: &CryptoProvider) -> Result<Cert
 }
 
 fn self_signed(provider: &CryptoProvider) -> Result<CertifiedKey, rustls::Error> {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()])
         .map_err(|error| rustls::Error::General(error.to_string()))?;
-    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-    CertifiedKey::from_der(vec![made.cert.der().clone()], key, provider)
+    let key = PrivateKeyDer::Pkcs8(generated.signing_key.serialize_der().into());
+    CertifiedKey::from_der(vec![generated.cert.der().clone()], key, provider)
 }
 
 /// Returns the serial numbers in a revocation list. As in etcd, the file is trusted: its signature and dates
@@ -259,14 +259,14 @@ fn read_revoked(path: &Path) -> Result<Vec<Vec<u8>>, ExternalTlsError> {
     let bytes = read(path)?;
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
         .collect::<Result<_, _>>()
-        .map_err(|error| unusable(path, format!("its PEM is malformed ({error})")))?;
+        .map_err(|error| file_error(path, format!("its PEM is malformed ({error})")))?;
     if lists.is_empty() {
         lists.push(bytes.into());
     }
     let mut serials = Vec::new();
     for list in &lists {
         let (_, list) = CertificateRevocationList::from_der(list)
-            .map_err(|_| unusable(path, "it is not a certificate revocation list in PEM or DER form"))?;
+            .map_err(|_| file_error(path, "it is not a certificate revocation list in PEM or DER form"))?;
         serials.extend(
             list.iter_revoked_certificates()
                 .map(|entry| entry.serial().to_bytes_be()),

@@ -5,7 +5,7 @@
 //!
 //! - For a separate process, the test creates a file with the point's name in `DATA/fail-points`. On reaching
 //!   the point, the process removes the file and aborts. Release builds ignore these files; see
-//!   [`FailPoints::below`].
+//!   [`FailPoints::from_data_dir`].
 //! - Within its own process, the test calls [`FailPoints::arm`]. The task that reaches the point then hangs
 //!   until the test drops the runtime.
 
@@ -16,14 +16,14 @@ use tokio::sync::oneshot;
 
 /// The fail points of one process. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct FailPoints(Option<Arc<Kind>>);
+pub struct FailPoints(Option<Arc<Trigger>>);
 
 #[derive(Debug)]
-enum Kind {
+enum Trigger {
     /// Points are armed by files in this directory.
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// The armed points, each with the sender that notifies the test.
-    Here(Mutex<Vec<(String, oneshot::Sender<()>)>>),
+    InProcess(Mutex<Vec<(String, oneshot::Sender<()>)>>),
 }
 
 impl FailPoints {
@@ -36,46 +36,46 @@ impl FailPoints {
     /// Returns fail points that are armed by files in `DATA/fail-points`. They are disabled unless this is a
     /// debug build and that directory already exists.
     #[must_use]
-    pub fn below(data_dir: &Path) -> Self {
-        let folder = data_dir.join("fail-points");
-        if cfg!(debug_assertions) && folder.is_dir() {
-            tracing::warn!(folder = %folder.display(), "a test may end this process at its fail points");
-            return Self(Some(Arc::new(Kind::Folder(folder))));
+    pub fn from_data_dir(data_dir: &Path) -> Self {
+        let dir = data_dir.join("fail-points");
+        if cfg!(debug_assertions) && dir.is_dir() {
+            tracing::warn!(folder = %dir.display(), "a test may end this process at its fail points");
+            return Self(Some(Arc::new(Trigger::Directory(dir))));
         }
         Self::none()
     }
 
     /// Returns fail points that a test arms with [`Self::arm`].
     #[must_use]
-    pub fn here() -> Self {
-        Self(Some(Arc::new(Kind::Here(Mutex::default()))))
+    pub fn in_process() -> Self {
+        Self(Some(Arc::new(Trigger::InProcess(Mutex::default()))))
     }
 
     /// Arms a point for the next task that reaches it. The receiver is notified when that happens.
     #[must_use]
     pub fn arm(&self, point: &str) -> oneshot::Receiver<()> {
-        let (reached, hears) = oneshot::channel();
-        if let Some(Kind::Here(armed)) = self.0.as_deref() {
+        let (sender, receiver) = oneshot::channel();
+        if let Some(Trigger::InProcess(armed)) = self.0.as_deref() {
             let mut armed = armed.lock().unwrap_or_else(PoisonError::into_inner);
-            armed.push((point.to_owned(), reached));
+            armed.push((point.to_owned(), sender));
         }
-        hears
+        receiver
     }
 
     /// Returns at once unless `point` is armed. An armed point aborts the process or never returns.
     pub async fn reach(&self, point: &'static str) {
         match self.0.as_deref() {
             None => {}
-            Some(Kind::Folder(folder)) => end_if_armed(folder, point),
-            Some(Kind::Here(armed)) => {
-                let reached = {
+            Some(Trigger::Directory(dir)) => abort_if_armed(dir, point),
+            Some(Trigger::InProcess(armed)) => {
+                let sender = {
                     let mut armed = armed.lock().unwrap_or_else(PoisonError::into_inner);
-                    let at = armed.iter().position(|(name, _)| name == point);
-                    at.map(|at| armed.swap_remove(at).1)
+                    let index = armed.iter().position(|(name, _)| name == point);
+                    index.map(|index| armed.swap_remove(index).1)
                 };
-                if let Some(reached) = reached {
+                if let Some(sender) = sender {
                     // The test may have stopped listening.
-                    let _ = reached.send(());
+                    let _ = sender.send(());
                     std::future::pending::<()>().await;
                 }
             }
@@ -85,8 +85,8 @@ impl FailPoints {
 
 /// Aborts the process if the point's file exists. The file is removed first, so that the restarted process
 /// does not abort again.
-fn end_if_armed(folder: &Path, point: &str) {
-    if std::fs::remove_file(folder.join(point)).is_ok() {
+fn abort_if_armed(dir: &Path, point: &str) {
+    if std::fs::remove_file(dir.join(point)).is_ok() {
         tracing::error!(point, "ending this process, as a test wants");
         std::process::abort();
     }
@@ -99,24 +99,24 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_armed_point_holds_whoever_reaches_it_first() {
+    async fn an_armed_point_blocks_only_the_first_caller() {
         FailPoints::none().reach("a").await;
-        let points = FailPoints::here();
-        let mut hears = points.arm("a");
+        let points = FailPoints::in_process();
+        let mut reached = points.arm("a");
         points.reach("b").await;
-        assert!(hears.try_recv().is_err());
-        let stands = tokio::time::timeout(Duration::from_millis(20), points.reach("a")).await;
-        assert!(stands.is_err(), "the armed point did not block");
-        hears.try_recv().unwrap();
+        assert!(reached.try_recv().is_err());
+        let result = tokio::time::timeout(Duration::from_millis(20), points.reach("a")).await;
+        assert!(result.is_err(), "the armed point did not block");
+        reached.try_recv().unwrap();
         points.reach("a").await;
     }
 
     #[tokio::test]
-    async fn without_a_folder_there_are_no_points() {
+    async fn fail_points_are_disabled_without_their_directory() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(FailPoints::below(dir.path()).0.is_none());
+        assert!(FailPoints::from_data_dir(dir.path()).0.is_none());
         std::fs::create_dir(dir.path().join("fail-points")).unwrap();
-        let points = FailPoints::below(dir.path());
+        let points = FailPoints::from_data_dir(dir.path());
         assert_eq!(points.0.is_some(), cfg!(debug_assertions));
         points.reach("not armed").await;
     }

@@ -151,7 +151,7 @@ pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, toml::de::Error>
         // Blank the line instead of removing it, so that errors keep their line numbers.
         let value = marker.span();
         let line = text.get(..value.start).and_then(|before| before.rfind('\n'));
-        text.replace_range(line.map_or(0, |at| at + 1)..value.end, "");
+        text.replace_range(line.map_or(0, |newline| newline + 1)..value.end, "");
     }
     toml::from_str(&text)
 }

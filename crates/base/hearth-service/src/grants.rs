@@ -27,7 +27,7 @@ pub fn revoked_file(ca: &Path) -> PathBuf {
 }
 
 /// Returns the grant that a certificate names, if any.
-pub(crate) fn of(names: &PeerNames) -> Option<&str> {
+pub(crate) fn grant_of(names: &PeerNames) -> Option<&str> {
     names.dns.iter().find_map(|name| name.strip_suffix(SUFFIX))
 }
 

@@ -21,7 +21,7 @@ pub struct Health(Arc<Shared>);
 struct Shared {
     service: String,
     /// The reason why the server is not ready, or `None` if it is ready.
-    not_ready: Mutex<Option<String>>,
+    not_ready_reason: Mutex<Option<String>>,
     registry: Mutex<Registry>,
 }
 
@@ -31,26 +31,26 @@ impl Health {
     pub fn new(service: &str) -> Self {
         Self(Arc::new(Shared {
             service: service.to_owned(),
-            not_ready: Mutex::new(Some("starting".to_owned())),
+            not_ready_reason: Mutex::new(Some("starting".to_owned())),
             registry: Mutex::new(Registry::default()),
         }))
     }
 
     /// Marks the server as ready.
-    pub fn ready(&self) {
-        *self.0.not_ready.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    pub fn set_ready(&self) {
+        *self.0.not_ready_reason.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Marks the server as not ready.
-    pub fn not_ready(&self, why: impl Into<String>) {
-        *self.0.not_ready.lock().unwrap_or_else(PoisonError::into_inner) = Some(why.into());
+    pub fn set_not_ready(&self, reason: impl Into<String>) {
+        *self.0.not_ready_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason.into());
     }
 
     /// Returns the reason why the server is not ready, or `None` if it is ready.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         self.0
-            .not_ready
+            .not_ready_reason
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
@@ -135,13 +135,13 @@ pub async fn grpc(service: &'static str, tasks: &Tasks) -> HealthServer<HealthSe
 async fn readyz(State(health): State<Health>) -> (StatusCode, String) {
     match health.reason() {
         None => (StatusCode::OK, "ok\n".to_owned()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {why}\n")),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
     }
 }
 
 async fn metrics(State(health): State<Health>) -> ([(header::HeaderName, &'static str); 1], String) {
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, kind)], health.metrics())
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(header::CONTENT_TYPE, content_type)], health.metrics())
 }
 
 async fn version(State(health): State<Health>) -> axum::Json<serde_json::Value> {

@@ -76,12 +76,12 @@ impl fmt::Display for Incarnation {
 
 /// A certificate verifier that wraps `V` and also rejects internal peers from another incarnation.
 #[derive(Debug)]
-pub(crate) struct SameIncarnation<V: ?Sized> {
+pub(crate) struct IncarnationVerifier<V: ?Sized> {
     own: Option<Incarnation>,
     inner: Arc<V>,
 }
 
-impl<V: ?Sized> SameIncarnation<V> {
+impl<V: ?Sized> IncarnationVerifier<V> {
     pub(crate) fn new(own: &PeerNames, inner: Arc<V>) -> Arc<Self> {
         Arc::new(Self {
             own: Incarnation::of(own),
@@ -97,19 +97,19 @@ impl<V: ?Sized> SameIncarnation<V> {
                     .any(|kind| identity.path.starts_with(kind))
             })
         };
-        let theirs = Incarnation::of(&PeerNames::of(peer));
-        if theirs == self.own || !is_internal() {
+        let peer_incarnation = Incarnation::of(&PeerNames::of(peer));
+        if peer_incarnation == self.own || !is_internal() {
             return Ok(());
         }
-        let [theirs, own] =
-            [&theirs, &self.own].map(|side| side.as_ref().map_or("original", |side| side.0.as_str()));
+        let [peer_incarnation, own] =
+            [&peer_incarnation, &self.own].map(|side| side.as_ref().map_or("original", |side| side.0.as_str()));
         Err(Error::General(format!(
-            "the peer belongs to another incarnation of this cluster (`{theirs}`, not `{own}`); a restored cluster and its original refuse each other"
+            "the peer belongs to another incarnation of this cluster (`{peer_incarnation}`, not `{own}`); a restored cluster and its original refuse each other"
         )))
     }
 }
 
-impl<V: ServerCertVerifier + ?Sized> ServerCertVerifier for SameIncarnation<V> {
+impl<V: ServerCertVerifier + ?Sized> ServerCertVerifier for IncarnationVerifier<V> {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -147,7 +147,7 @@ impl<V: ServerCertVerifier + ?Sized> ServerCertVerifier for SameIncarnation<V> {
     }
 }
 
-impl<V: ClientCertVerifier + ?Sized> ClientCertVerifier for SameIncarnation<V> {
+impl<V: ClientCertVerifier + ?Sized> ClientCertVerifier for IncarnationVerifier<V> {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn only_users_pass_between_incarnations() {
+    fn only_user_certificates_are_accepted_across_incarnations() {
         let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
         let incarnations = [
             None,
@@ -227,16 +227,16 @@ mod tests {
         ];
         for own in &incarnations {
             let names = PeerNames::of(&certificate(&authority, "service/own", own.as_ref()));
-            let verifier = SameIncarnation::new(&names, Arc::new(()));
-            for theirs in &incarnations {
+            let verifier = IncarnationVerifier::new(&names, Arc::new(()));
+            for peer_incarnation in &incarnations {
                 let accepts = |path: &str| {
                     verifier
-                        .check(&certificate(&authority, path, theirs.as_ref()))
+                        .check(&certificate(&authority, path, peer_incarnation.as_ref()))
                         .is_ok()
                 };
                 assert!(accepts("user/ada"));
                 for path in ["service/aegis", "node/node01", "operator/root"] {
-                    assert_eq!(accepts(path), own == theirs, "{path} of {theirs:?} at {own:?}");
+                    assert_eq!(accepts(path), own == peer_incarnation, "{path} of {peer_incarnation:?} at {own:?}");
                 }
             }
         }

@@ -34,13 +34,13 @@ impl PeerNames {
         let Ok((_, parsed)) = X509Certificate::from_der(cert) else {
             return names;
         };
-        let Ok(Some(all)) = parsed.subject_alternative_name() else {
+        let Ok(Some(alt_names)) = parsed.subject_alternative_name() else {
             return names;
         };
-        for name in &all.value.general_names {
+        for name in &alt_names.value.general_names {
             match name {
                 GeneralName::DNSName(name) => names.dns.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => names.ips.extend(address(bytes)),
+                GeneralName::IPAddress(bytes) => names.ips.extend(parse_ip(bytes)),
                 _ => {}
             }
         }
@@ -56,7 +56,7 @@ impl PeerNames {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes)
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
@@ -77,7 +77,7 @@ pub fn refused_file(ca: &Path) -> PathBuf {
 
 /// Reads the list of refused machines. A missing file counts as an empty list; any other read error is
 /// returned.
-pub fn refused(ca: &Path) -> std::io::Result<BTreeSet<String>> {
+pub fn read_refused(ca: &Path) -> std::io::Result<BTreeSet<String>> {
     match std::fs::read_to_string(refused_file(ca)) {
         Ok(text) => Ok(text.lines().map(str::trim).map(str::to_owned).collect()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(BTreeSet::new()),
@@ -90,13 +90,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_missing_list_refuses_nobody() {
+    fn a_missing_list_is_empty_and_an_unreadable_list_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let ca = directory.path().join("ca.crt");
-        assert!(refused(&ca).unwrap().is_empty());
+        assert!(read_refused(&ca).unwrap().is_empty());
         std::fs::write(refused_file(&ca), "a \r\nb").unwrap();
-        assert_eq!(Vec::from_iter(refused(&ca).unwrap()), ["a", "b"]);
+        assert_eq!(Vec::from_iter(read_refused(&ca).unwrap()), ["a", "b"]);
         std::fs::write(refused_file(&ca), [0xff]).unwrap();
-        assert!(refused(&ca).is_err());
+        assert!(read_refused(&ca).is_err());
     }
 }

@@ -21,7 +21,7 @@ pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// The default lifetime of a leaf certificate: thirty days. Services renew theirs after two thirds of it.
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Certificates are backdated by this much, for peers whose clocks are behind.
-const CLOCK_SLACK: Duration = Duration::from_secs(300);
+const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(300);
 
 /// An error in creating or reading a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -71,19 +71,19 @@ pub struct LeafRequest {
 
 /// A new leaf certificate and its private key, both in PEM format.
 #[derive(Clone, Debug)]
-pub struct Issued {
+pub struct IssuedLeaf {
     pub cert_pem: String,
     /// The private key (PKCS#8).
     pub key_pem: String,
 }
 
-fn certificate(action: &'static str) -> impl FnOnce(rcgen::Error) -> PkiError {
+fn rcgen_error(action: &'static str) -> impl FnOnce(rcgen::Error) -> PkiError {
     move |source| PkiError::Certificate { action, source }
 }
 
-fn validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) -> Result<(), PkiError> {
-    let instant = |at: Option<SystemTime>| at.map(OffsetDateTime::from).ok_or(PkiError::Clock);
-    params.not_before = instant(now.checked_sub(CLOCK_SLACK))?;
+fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) -> Result<(), PkiError> {
+    let instant = |time: Option<SystemTime>| time.map(OffsetDateTime::from).ok_or(PkiError::Clock);
+    params.not_before = instant(now.checked_sub(CLOCK_SKEW_MARGIN))?;
     params.not_after = instant(now.checked_add(lifetime))?;
     Ok(())
 }
@@ -95,14 +95,14 @@ fn subject(common_name: &str) -> DistinguishedName {
     name
 }
 
-fn serial() -> SerialNumber {
+fn new_serial() -> SerialNumber {
     SerialNumber::from_slice(uuid::Uuid::now_v7().as_bytes())
 }
 
 impl Authority {
     /// Creates a root certificate for a trust domain, with a new ECDSA P-256 key.
     pub fn create(trust_domain: &str, now: SystemTime) -> Result<Self, PkiError> {
-        let key = KeyPair::generate().map_err(certificate("make a key"))?;
+        let key = KeyPair::generate().map_err(rcgen_error("make a key"))?;
         let mut params = CertificateParams::default();
         // The name has a random suffix, because two roots are trusted during a rotation and a leaf identifies
         // its root by name.
@@ -113,9 +113,9 @@ impl Authority {
         params.distinguished_name = subject(&name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.serial_number = Some(serial());
-        validity(&mut params, now, ROOT_LIFETIME)?;
-        let cert = params.self_signed(&key).map_err(certificate("sign the root"))?;
+        params.serial_number = Some(new_serial());
+        set_validity(&mut params, now, ROOT_LIFETIME)?;
+        let cert = params.self_signed(&key).map_err(rcgen_error("sign the root"))?;
         Ok(Self {
             name,
             cert_pem: cert.pem(),
@@ -128,18 +128,18 @@ impl Authority {
     /// # Errors
     /// Fails if the key is malformed, or no certificate in the bundle matches it.
     pub fn load(trusted_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
-        let key = KeyPair::from_pem(key_pem).map_err(certificate("read the authority's key"))?;
-        let own = |text: &str| {
+        let key = KeyPair::from_pem(key_pem).map_err(rcgen_error("read the authority's key"))?;
+        let if_key_matches = |text: &str| {
             let (_, pem) = parse_x509_pem(text.as_bytes()).ok()?;
             let cert = pem.parse_x509().ok()?;
             (cert.public_key().subject_public_key.as_ref() == key.der_bytes()).then(|| Self {
-                name: crate::tls::name_of(cert.subject()),
+                name: crate::tls::common_name_of(cert.subject()),
                 cert_pem: format!("{}\n", text.trim()),
                 key_pem: key_pem.to_owned(),
             })
         };
-        let mut all = trusted_pem.split_inclusive("-----END CERTIFICATE-----");
-        all.find_map(own).ok_or(PkiError::ForeignKey)
+        let mut certificates = trusted_pem.split_inclusive("-----END CERTIFICATE-----");
+        certificates.find_map(if_key_matches).ok_or(PkiError::ForeignKey)
     }
 
     /// Returns the common name of the root certificate.
@@ -162,21 +162,21 @@ impl Authority {
     }
 
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, PkiError> {
-        let key = KeyPair::from_pem(&self.key_pem).map_err(certificate("read the authority's key"))?;
-        Issuer::from_ca_cert_pem(&self.cert_pem, key).map_err(certificate("read the authority's certificate"))
+        let key = KeyPair::from_pem(&self.key_pem).map_err(rcgen_error("read the authority's key"))?;
+        Issuer::from_ca_cert_pem(&self.cert_pem, key).map_err(rcgen_error("read the authority's certificate"))
     }
 
     /// Generates a key and issues a leaf certificate for it.
     ///
     /// # Errors
     /// Fails if a name is not allowed in a certificate.
-    pub fn issue(&self, request: &LeafRequest, now: SystemTime) -> Result<Issued, PkiError> {
-        let key = KeyPair::generate().map_err(certificate("make a key"))?;
-        let params = leaf(request, now)?;
+    pub fn issue(&self, request: &LeafRequest, now: SystemTime) -> Result<IssuedLeaf, PkiError> {
+        let key = KeyPair::generate().map_err(rcgen_error("make a key"))?;
+        let params = leaf_params(request, now)?;
         let cert = params
             .signed_by(&key, &self.issuer()?)
-            .map_err(certificate("sign the certificate"))?;
-        Ok(Issued {
+            .map_err(rcgen_error("sign the certificate"))?;
+        Ok(IssuedLeaf {
             cert_pem: cert.pem(),
             key_pem: key.serialize_pem(),
         })
@@ -189,18 +189,18 @@ impl Authority {
         common_name: &str,
         lifetime: Duration,
         now: SystemTime,
-    ) -> Result<Issued, PkiError> {
-        let key = KeyPair::generate().map_err(certificate("make a key"))?;
+    ) -> Result<IssuedLeaf, PkiError> {
+        let key = KeyPair::generate().map_err(rcgen_error("make a key"))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(common_name);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.serial_number = Some(serial());
-        validity(&mut params, now, lifetime)?;
+        params.serial_number = Some(new_serial());
+        set_validity(&mut params, now, lifetime)?;
         let cert = params
             .signed_by(&key, &self.issuer()?)
-            .map_err(certificate("sign the certificate"))?;
-        Ok(Issued {
+            .map_err(rcgen_error("sign the certificate"))?;
+        Ok(IssuedLeaf {
             cert_pem: cert.pem(),
             key_pem: key.serialize_pem(),
         })
@@ -218,27 +218,27 @@ impl Authority {
         now: SystemTime,
     ) -> Result<String, PkiError> {
         let mut csr = CertificateSigningRequestParams::from_pem(csr_pem)
-            .map_err(certificate("read the signing request"))?;
-        csr.params = leaf(request, now)?;
+            .map_err(rcgen_error("read the signing request"))?;
+        csr.params = leaf_params(request, now)?;
         let cert = csr
             .signed_by(&self.issuer()?)
-            .map_err(certificate("sign the certificate"))?;
+            .map_err(rcgen_error("sign the certificate"))?;
         Ok(cert.pem())
     }
 }
 
-fn leaf(request: &LeafRequest, now: SystemTime) -> Result<CertificateParams, PkiError> {
+fn leaf_params(request: &LeafRequest, now: SystemTime) -> Result<CertificateParams, PkiError> {
     let uri = format!("spiffe://{}/{}", request.trust_domain, request.path);
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(&request.path);
-    let text = |name: &str| {
+    let to_ia5_string = |name: &str| {
         name.to_owned()
             .try_into()
             .map_err(|_| PkiError::Name(name.to_owned()))
     };
-    params.subject_alt_names.push(SanType::URI(text(&uri)?));
+    params.subject_alt_names.push(SanType::URI(to_ia5_string(&uri)?));
     for name in &request.dns {
-        params.subject_alt_names.push(SanType::DnsName(text(name)?));
+        params.subject_alt_names.push(SanType::DnsName(to_ia5_string(name)?));
     }
     params
         .subject_alt_names
@@ -249,24 +249,24 @@ fn leaf(request: &LeafRequest, now: SystemTime) -> Result<CertificateParams, Pki
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    params.serial_number = Some(serial());
+    params.serial_number = Some(new_serial());
     params.use_authority_key_identifier_extension = true;
-    validity(&mut params, now, request.lifetime)?;
+    set_validity(&mut params, now, request.lifetime)?;
     Ok(params)
 }
 
 /// Generates a private key and a certificate signing request for it, and returns both in PEM format. A
 /// service sends the request to renew its certificate.
 pub fn signing_request(path: &str) -> Result<(String, String), PkiError> {
-    let key = KeyPair::generate().map_err(certificate("make a key"))?;
+    let key = KeyPair::generate().map_err(rcgen_error("make a key"))?;
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(path);
     let csr = params
         .serialize_request(&key)
-        .map_err(certificate("make the signing request"))?;
+        .map_err(rcgen_error("make the signing request"))?;
     Ok((
         key.serialize_pem(),
-        csr.pem().map_err(certificate("write the signing request"))?,
+        csr.pem().map_err(rcgen_error("write the signing request"))?,
     ))
 }
 
@@ -277,7 +277,7 @@ pub fn signing_request(path: &str) -> Result<(String, String), PkiError> {
 /// Fails if the request is malformed or its signature is invalid.
 pub fn requested_key(csr_pem: &str) -> Result<Vec<u8>, PkiError> {
     let csr = CertificateSigningRequestParams::from_pem(csr_pem)
-        .map_err(certificate("read the signing request"))?;
+        .map_err(rcgen_error("read the signing request"))?;
     Ok(csr.public_key.der_bytes().to_vec())
 }
 

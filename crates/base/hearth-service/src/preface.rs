@@ -15,14 +15,14 @@ use tokio::net::TcpStream;
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A connection whose server has responded to the preface.
-pub(crate) struct Confirmed {
+pub(crate) struct ConfirmedStream {
     stream: TcpStream,
     /// Number of written bytes still to discard. The preface was already sent, and hyper writes it a second
     /// time.
-    skip: usize,
+    bytes_to_skip: usize,
 }
 
-impl Confirmed {
+impl ConfirmedStream {
     /// Sends the preface and waits for the server's first byte, without consuming it.
     pub(crate) async fn new(mut stream: TcpStream) -> io::Result<Self> {
         stream.write_all(PREFACE).await?;
@@ -31,11 +31,11 @@ impl Confirmed {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
         }
         let skip = PREFACE.len();
-        Ok(Self { stream, skip })
+        Ok(Self { stream, bytes_to_skip: skip })
     }
 }
 
-impl AsyncRead for Confirmed {
+impl AsyncRead for ConfirmedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -45,7 +45,7 @@ impl AsyncRead for Confirmed {
     }
 }
 
-impl AsyncWrite for Confirmed {
+impl AsyncWrite for ConfirmedStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
@@ -55,11 +55,11 @@ impl AsyncWrite for Confirmed {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.skip == 0 {
+        if self.bytes_to_skip == 0 {
             return Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         }
-        let skipped = self.skip.min(slices.iter().map(|slice| slice.len()).sum());
-        self.skip -= skipped;
+        let skipped = self.bytes_to_skip.min(slices.iter().map(|slice| slice.len()).sum());
+        self.bytes_to_skip -= skipped;
         Poll::Ready(Ok(skipped))
     }
 

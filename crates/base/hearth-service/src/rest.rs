@@ -25,9 +25,9 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The connect timeout with one endpoint.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The connect timeout with several endpoints. It bounds the delay that a dead node causes.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const FAILOVER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before the second round over the endpoints; it doubles with each round.
-const FIRST_BACKOFF: Duration = Duration::from_millis(150);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(150);
 
 /// An error from a REST call.
 #[derive(Debug, thiserror::Error)]
@@ -131,17 +131,17 @@ impl RestClient {
         let endpoints = Arc::new(Endpoints::parse(url));
         // This build of reqwest supports only HTTP/1.1.
         tls.alpn_protocols.clear();
-        let known = endpoints.clone();
+        let api_endpoints = endpoints.clone();
         // Follow redirects for files on other hosts, which may have moved. Do not follow the API's own
         // redirects, which are meant for browsers.
         let redirects = Policy::custom(move |attempt| match attempt.previous().first() {
-            Some(first) if known.split(first).is_some() => attempt.stop(),
+            Some(first) if api_endpoints.path_and_query(first).is_some() => attempt.stop(),
             _ => Policy::default().redirect(attempt),
         });
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .connect_timeout(if endpoints.len() > 1 {
-                FAILOVER_TIMEOUT
+                FAILOVER_CONNECT_TIMEOUT
             } else {
                 CONNECT_TIMEOUT
             })
@@ -256,11 +256,11 @@ impl RestClient {
         if request.try_clone().is_none() {
             self.reachable_url().await?;
         }
-        let target = self.endpoints.split(request.url()).unwrap_or_default();
+        let target = self.endpoints.path_and_query(request.url()).unwrap_or_default();
         let path = target.split('?').next().unwrap_or_default();
         let body = request.body().and_then(reqwest::Body::as_bytes);
         let method = request.method().as_str();
-        if let Some(completed) = body.and_then(|body| self.decoder.complete(method, path, body)) {
+        if let Some(completed) = body.and_then(|body| self.decoder.restore_unknown_parts(method, path, body)) {
             *request.body_mut() = Some(completed.into());
         }
         let is_read = request.method() == Method::GET;
@@ -275,7 +275,7 @@ impl RestClient {
     /// requested only once.
     #[crate::boxed]
     async fn fail_over(&self, mut request: Request) -> Result<Response, RestError> {
-        let Some(path) = self.endpoints.split(request.url()) else {
+        let Some(path) = self.endpoints.path_and_query(request.url()) else {
             return self
                 .http
                 .execute(request)
@@ -283,13 +283,13 @@ impl RestClient {
                 .map_err(|error| self.unreachable(error));
         };
         let repeatable = request.method().is_safe() || request.headers().contains_key(IDEMPOTENCY_KEY);
-        let first = self.endpoints.current();
-        let mut index = first;
+        let first_index = self.endpoints.current();
+        let mut index = first_index;
         let mut round = 1;
-        let mut backoff = FIRST_BACKOFF;
+        let mut backoff = INITIAL_BACKOFF;
         // Keep the last 502 or 503 response: it tells the caller more than a connection error from a later
         // endpoint.
-        let mut refusal = None;
+        let mut last_response = None;
         loop {
             if let Ok(url) = format!("{}{path}", self.endpoints.get(index)).parse() {
                 *request.url_mut() = url;
@@ -303,22 +303,22 @@ impl RestClient {
                 }
                 Err(error) => repeatable || error.is_connect(),
             };
-            let next = (index + 1) % self.endpoints.len();
-            let exhausted = next == first && round == self.rounds;
+            let next_index = (index + 1) % self.endpoints.len();
+            let exhausted = next_index == first_index && round == self.rounds;
             let Some(copy) = copy.filter(|_| retry && !exhausted) else {
                 if outcome.is_ok() {
                     self.endpoints.set_current(index);
                 }
-                return outcome.or_else(|error| refusal.ok_or_else(|| self.unreachable(error)));
+                return outcome.or_else(|error| last_response.ok_or_else(|| self.unreachable(error)));
             };
-            refusal = outcome.ok().or(refusal);
-            if next == first {
+            last_response = outcome.ok().or(last_response);
+            if next_index == first_index {
                 tokio::time::sleep(backoff).await;
                 round += 1;
                 backoff *= 2;
             }
             request = copy;
-            index = next;
+            index = next_index;
         }
     }
 
@@ -381,10 +381,10 @@ impl RestClient {
     #[must_use]
     pub fn unreachable(&self, source: reqwest::Error) -> RestError {
         // Report the origin that was actually requested: a file may be on another host than the API.
-        let asked = source.url().map(|url| url.origin().ascii_serialization());
+        let origin = source.url().map(|url| url.origin().ascii_serialization());
         RestError::Unreachable {
             server: self.server,
-            url: asked.unwrap_or_else(|| self.url().to_owned()),
+            url: origin.unwrap_or_else(|| self.url().to_owned()),
             source,
         }
     }

@@ -47,13 +47,13 @@ use tracing::Instrument;
 pub use self::external::{ExternalClient, ExternalConnection, serve_external};
 pub use self::forwarded::{CLIENT_ADDRESS, PROXY_IDENTITY};
 pub use self::rejected::{log_failed_handshake, log_rejected};
-pub use self::unary::{MESSAGE_PREFIX, UnaryFuture, UnaryReply, UnaryService};
+pub use self::unary::{MESSAGE_PREFIX_BYTES, UnaryFuture, UnaryReply, UnaryService};
 use crate::error::{ApiError, ErrorKind};
 use crate::machines::PeerNames;
 use crate::socket::Stream;
 use crate::tasks::{Kind, Tasks, chain};
 use crate::tls::{
-    ClientAuth, CommonName, Identity, PeerIdentity, Plaintext, RECHECK, bare_common_name, peer_identity,
+    ClientAuth, CommonName, Identity, PeerIdentity, Plaintext, RELOAD_CHECK_INTERVAL, bare_common_name, peer_identity,
 };
 
 /// Time limit for a client's TLS handshake, and for its first byte on ports that accept both TLS and plain
@@ -62,9 +62,9 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for an HTTP/1 client to send its request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default time that in-flight requests get to finish after shutdown begins.
-pub const DRAIN: Duration = Duration::from_secs(3);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long after it opens a connection may still send its first request if the server starts to shut down.
-const FIRST_CALL: Duration = Duration::from_secs(1);
+const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 /// How long a stopping server waits for an HTTP/1 client to close. Idle ones often never do.
 const HTTP1_LINGER: Duration = Duration::from_secs(1);
 /// Default limit on concurrent HTTP/2 streams per connection.
@@ -72,7 +72,7 @@ const MAX_STREAMS: u32 = 4096;
 /// Maximum response bytes buffered per HTTP/2 stream. Bounds the memory used for a client that stops reading.
 const MAX_SEND_BUFFER: usize = 64 << 10;
 /// Delay after a failed accept, so that the loop does not spin when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The first byte that a TLS client sends.
 pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
@@ -100,7 +100,7 @@ pub struct Listener {
     socket: TcpListener,
     address: SocketAddr,
     /// A second socket on the same port, bound to the address that other hosts use.
-    outside: Option<TcpListener>,
+    external_socket: Option<TcpListener>,
     /// The server's data directory, if plain-text clients are identified.
     data_dir: Option<PathBuf>,
     /// Replaces the TLS configuration of the server's identity.
@@ -172,13 +172,13 @@ impl Listener {
     /// # Errors
     /// Fails if the address is in use or is not local.
     pub async fn bind(address: SocketAddr) -> Result<Self, BindError> {
-        let failed = |source| BindError { address, source };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let local = listener.local_addr().map_err(failed)?;
+        let bind_error = |source| BindError { address, source };
+        let listener = TcpListener::bind(address).await.map_err(bind_error)?;
+        let local = listener.local_addr().map_err(bind_error)?;
         Ok(Self {
             socket: listener,
             address: local,
-            outside: None,
+            external_socket: None,
             data_dir: None,
             tls_config: None,
             max_streams: MAX_STREAMS,
@@ -192,12 +192,12 @@ impl Listener {
     /// # Errors
     /// Fails if either address is in use or is not local.
     #[crate::boxed]
-    pub async fn bind_with(address: SocketAddr, outside: Option<IpAddr>) -> Result<Self, BindError> {
+    pub async fn bind_with(address: SocketAddr, external_ip: Option<IpAddr>) -> Result<Self, BindError> {
         let mut listener = Self::bind(address).await?;
-        if let Some(ip) = outside.filter(|ip| *ip != address.ip() && !address.ip().is_unspecified()) {
+        if let Some(ip) = external_ip.filter(|ip| *ip != address.ip() && !address.ip().is_unspecified()) {
             let address = SocketAddr::new(ip, listener.address.port());
             let bound = TcpListener::bind(address).await;
-            listener.outside = Some(bound.map_err(|source| BindError { address, source })?);
+            listener.external_socket = Some(bound.map_err(|source| BindError { address, source })?);
         }
         Ok(listener)
     }
@@ -231,12 +231,12 @@ impl Listener {
     }
 
     async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
-        let Some(outside) = &self.outside else {
+        let Some(external_socket) = &self.external_socket else {
             return self.socket.accept().await;
         };
         tokio::select! {
             accepted = self.socket.accept() => accepted,
-            accepted = outside.accept() => accepted,
+            accepted = external_socket.accept() => accepted,
         }
     }
 
@@ -256,7 +256,7 @@ impl ServeOptions {
             plaintext_loopback: false,
             common_names: false,
             max_connections: 4096,
-            drain: DRAIN,
+            drain: DRAIN_TIMEOUT,
         }
     }
 }
@@ -287,7 +287,7 @@ pub async fn serve(
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             },
@@ -295,8 +295,8 @@ pub async fn serve(
         };
         let router = router.clone();
         let options = options.clone();
-        let stop = tasks.clone();
-        let port = Port {
+        let connection_tasks = tasks.clone();
+        let settings = ListenerSettings {
             data_dir: listener.data_dir.clone(),
             tls_config: listener.tls_config.clone(),
             limits: ConnectionOptions {
@@ -308,7 +308,7 @@ pub async fn serve(
         tasks.spawn("connection", Kind::Background, async move {
             let _slot = slot;
             // Connection errors are caused by clients, so they are logged only at debug level.
-            if let Err(error) = accept(stream, remote, router, &options, port, &stop).await {
+            if let Err(error) = handle_connection(stream, remote, router, &options, settings, &connection_tasks).await {
                 tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
             }
             Ok(())
@@ -320,7 +320,7 @@ type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The [`Listener`] settings that a connection needs. They are copied because the listener must close at
 /// shutdown while connections are still draining.
-struct Port {
+struct ListenerSettings {
     data_dir: Option<PathBuf>,
     tls_config: Option<Arc<rustls::ServerConfig>>,
     limits: ConnectionOptions,
@@ -331,19 +331,19 @@ struct Port {
 /// Certificates are verified only in the handshake, so a long-lived connection is also monitored: it is
 /// dropped at once if the peer's grant is revoked or expires or its host is removed, and shut down gracefully
 /// if its CA is no longer trusted.
-async fn accept(
+async fn handle_connection(
     stream: TcpStream,
     remote: SocketAddr,
     router: Router,
     options: &ServeOptions,
-    port: Port,
-    stop: &Tasks,
+    settings: ListenerSettings,
+    tasks: &Tasks,
 ) -> Result<(), ConnectionError> {
-    let Port {
+    let ListenerSettings {
         data_dir,
         tls_config,
         limits,
-    } = port;
+    } = settings;
     let reject = |reason: &'static str| {
         log_rejected(&remote, &reason);
         ConnectionError::from(reason)
@@ -355,9 +355,9 @@ async fn accept(
         (None, true) => false,
         (None, false) => return Err(reject("plain text from another machine is refused")),
         (Some(_), true) => {
-            let mut first = [0_u8; 1];
-            let read = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
-            read == 1 && first == [TLS_HANDSHAKE_RECORD]
+            let mut first_byte = [0_u8; 1];
+            let read = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await??;
+            read == 1 && first_byte == [TLS_HANDSHAKE_RECORD]
         }
     };
     if !encrypted {
@@ -369,13 +369,13 @@ async fn accept(
             None => None,
         };
         let peer = Peer::Plaintext(user);
-        let ending = Box::pin(stop.stopping());
-        return drive(Box::new(stream), remote, peer, router, limits, ending).await;
+        let shutdown = Box::pin(tasks.stopping());
+        return serve_connection(Box::new(stream), remote, peer, router, limits, shutdown).await;
     }
     let Some((identity, client_auth)) = &options.tls else {
         return Err("a TLS client on a plain-text port".into());
     };
-    let trusted = identity.trusted();
+    let trusted = identity.trusted_ca_names();
     let acceptor = TlsAcceptor::from(tls_config.unwrap_or_else(|| identity.server_config(*client_auth)));
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await?;
     let stream = stream.inspect_err(|error| log_failed_handshake(&remote, error))?;
@@ -395,40 +395,40 @@ async fn accept(
             (None, false) => return Err(reject("the client's certificate carries no spiffe:// identity")),
         },
     };
-    let ending = async {
+    let shutdown = async {
         tokio::select! {
-            () = stop.stopping() => {}
-            () = retirement(identity, trusted, &chain), if !chain.is_empty() => {}
+            () = tasks.stopping() => {}
+            () = wait_for_ca_retirement(identity, trusted, &chain), if !chain.is_empty() => {}
         }
     };
     let stream = Box::new(stream);
-    let ending = Box::pin(ending);
+    let shutdown = Box::pin(shutdown);
     let Peer::Certificate(_, names) = &peer else {
-        return drive(stream, remote, peer, router, limits, ending).await;
+        return serve_connection(stream, remote, peer, router, limits, shutdown).await;
     };
     let names = names.clone();
-    let grant = crate::grants::of(&names);
+    let grant = crate::grants::grant_of(&names);
     if grant.is_some_and(|grant| identity.is_grant_revoked(grant)) {
         return Err(reject("the client's certificate was revoked"));
     }
-    if identity.refuses(&names) {
+    if identity.is_removed_machine(&names) {
         return Err(reject("the client's machine was removed from the cluster"));
     }
     tokio::select! {
-        () = revocation(identity, grant, &chain) => Err("the client's certificate was revoked or has expired".into()),
-        ended = drive(stream, remote, peer, router, limits, ending) => ended,
-        () = removal(identity, &names) => Err("the client's machine was removed from the cluster".into()),
+        () = wait_for_revocation(identity, grant, &chain) => Err("the client's certificate was revoked or has expired".into()),
+        result = serve_connection(stream, remote, peer, router, limits, shutdown) => result,
+        () = wait_for_machine_removal(identity, &names) => Err("the client's machine was removed from the cluster".into()),
     }
 }
 
 /// Resolves when the CA that issued the peer's certificate is no longer trusted. The peer may have a new
 /// certificate by then, so the caller closes the connection gracefully.
-async fn retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[CertificateDer<'_>]) {
-    let shown = UnixTime::now();
+async fn wait_for_ca_retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[CertificateDer<'_>]) {
+    let handshake_time = UnixTime::now();
     loop {
-        crate::clock::next_tick(RECHECK).await;
-        let before = std::mem::replace(&mut trusted, identity.trusted());
-        if before != trusted && !identity.vouches_for(chain, shown) {
+        crate::clock::next_tick(RELOAD_CHECK_INTERVAL).await;
+        let previously_trusted = std::mem::replace(&mut trusted, identity.trusted_ca_names());
+        if previously_trusted != trusted && !identity.trusts_client_chain(chain, handshake_time) {
             return;
         }
     }
@@ -436,25 +436,25 @@ async fn retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[Cert
 
 /// Resolves when a user's certificate is revoked or expires. Never resolves if the certificate names no
 /// grant.
-async fn revocation(identity: &Identity, grant: Option<&str>, chain: &[CertificateDer<'_>]) {
-    const PERIOD: Duration = Duration::from_secs(2);
+async fn wait_for_revocation(identity: &Identity, grant: Option<&str>, chain: &[CertificateDer<'_>]) {
+    const POLL_INTERVAL: Duration = Duration::from_secs(2);
     let validity = grant.and(chain.first()).and_then(crate::tls::validity);
     let Some((grant, (_, not_after))) = grant.zip(validity) else {
         return std::future::pending().await;
     };
     while !identity.is_grant_revoked(grant) && std::time::SystemTime::now() <= not_after {
-        crate::clock::next_tick(PERIOD).await;
+        crate::clock::next_tick(POLL_INTERVAL).await;
     }
 }
 
 /// Resolves when the peer's host is removed from the cluster. Never resolves if the certificate names no
 /// host.
-async fn removal(identity: &Identity, peer: &PeerNames) {
+async fn wait_for_machine_removal(identity: &Identity, peer: &PeerNames) {
     if peer.machine().is_none() {
         return std::future::pending().await;
     }
-    while !identity.refuses(peer) {
-        crate::clock::next_tick(RECHECK).await;
+    while !identity.is_removed_machine(peer) {
+        crate::clock::next_tick(RELOAD_CHECK_INTERVAL).await;
     }
 }
 
@@ -468,18 +468,18 @@ enum Peer {
     External(ExternalClient, Option<CommonName>),
 }
 
-/// Serves HTTP on `stream` until the client closes it or `ending` resolves, then drains in-flight requests.
-async fn drive(
+/// Serves HTTP on `stream` until the client closes it or `shutdown` resolves, then drains in-flight requests.
+async fn serve_connection(
     stream: Box<dyn Stream>,
     remote: SocketAddr,
     peer: Peer,
     router: Router,
     limits: ConnectionOptions,
-    ending: BoxFuture<'_, ()>,
+    shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), ConnectionError> {
     let linger = Arc::new(OnceLock::new());
-    let stream = linger::Lingering::new(stream, linger.clone());
-    let stream = authority::Repaired::new(Box::new(stream));
+    let stream = linger::LingeringStream::new(stream, linger.clone());
+    let stream = authority::AuthorityRepairStream::new(Box::new(stream));
     let (mut driver, stream, executor) = match limits.dispatch {
         Dispatch::Spawned => (
             None,
@@ -491,10 +491,10 @@ async fn drive(
             (Some(driver), stream, executor)
         }
     };
-    let young = Instant::now() + FIRST_CALL;
+    let first_request_deadline = Instant::now() + FIRST_REQUEST_GRACE;
     let handler = Arc::new(Handler::new(router, remote, peer, &limits.dispatch));
-    let own = handler.clone();
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| own.clone().handle(request));
+    let service_handler = handler.clone();
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| service_handler.clone().handle(request));
     let mut builder = hyper_util::server::conn::auto::Builder::new(executor);
     builder
         .http1()
@@ -511,26 +511,26 @@ async fn drive(
         .keep_alive_timeout(Duration::from_secs(20));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
-    let leaving = async {
-        ending.await;
+    let ready_to_close = async {
+        shutdown.await;
         // Closing a connection before its first request has arrived would lose a request that is already in
         // transit.
-        let _ = tokio::time::timeout_at(young, handler.called.notified()).await;
+        let _ = tokio::time::timeout_at(first_request_deadline, handler.request_received.notified()).await;
     };
     tokio::select! {
-        ended = run(&mut driver, connection.as_mut()) => return ended,
-        () = leaving => connection.as_mut().graceful_shutdown(),
+        result = poll_connection(&mut driver, connection.as_mut()) => return result,
+        () = ready_to_close => connection.as_mut().graceful_shutdown(),
     }
     // An HTTP/2 client keeps writing while it reads, so closing the socket first can make it lose a response.
     let is_http2 = handler.is_http2.load(Ordering::Relaxed);
     linger.get_or_init(|| if is_http2 { limits.drain } else { HTTP1_LINGER });
     // Streams that never end on their own are aborted when the drain timeout expires.
-    tokio::time::timeout(limits.drain, run(&mut driver, connection))
+    tokio::time::timeout(limits.drain, poll_connection(&mut driver, connection))
         .await
         .unwrap_or(Ok(()))
 }
 
-async fn run(
+async fn poll_connection(
     driver: &mut Option<inline::Driver>,
     mut connection: Pin<&mut (dyn Future<Output = Result<(), ConnectionError>> + Send + '_)>,
 ) -> Result<(), ConnectionError> {
@@ -545,9 +545,9 @@ struct Handler {
     router: Router,
     remote: SocketAddr,
     peer: Peer,
-    direct: Option<unary::Direct>,
+    direct: Option<unary::DirectDispatcher>,
     /// Notified whenever a request arrives.
-    called: Notify,
+    request_received: Notify,
     is_http2: AtomicBool,
 }
 
@@ -557,9 +557,9 @@ impl Handler {
             // The proxy forwards requests from many clients, so its connection cannot have one fixed origin.
             Dispatch::Direct(service) if !forwarded::is_proxy(&peer) => {
                 let mut origin = Extensions::new();
-                note_origin(&mut origin, remote, peer.clone());
+                insert_client_extensions(&mut origin, remote, peer.clone());
                 let service = service.clone();
-                Some(unary::Direct { service, origin })
+                Some(unary::DirectDispatcher { service, origin })
             }
             _ => None,
         };
@@ -568,7 +568,7 @@ impl Handler {
             remote,
             peer,
             direct,
-            called: Notify::new(),
+            request_received: Notify::new(),
             is_http2: AtomicBool::new(false),
         }
     }
@@ -580,16 +580,16 @@ impl Handler {
     ) -> BoxFuture<'static, Result<Response, Infallible>> {
         let is_http2 = request.version() == http::Version::HTTP_2;
         self.is_http2.store(is_http2, Ordering::Relaxed);
-        self.called.notify_one();
+        self.request_received.notify_one();
         Box::pin(async move {
             let request = match self.direct.as_ref().filter(|direct| direct.accepts(&request)) {
-                Some(direct) => match direct.answer(request).await {
+                Some(direct) => match direct.try_handle(request).await {
                     Ok(response) => return Ok(response),
                     Err(request) => *request,
                 },
                 None => request.map(Body::new),
             };
-            Ok(Box::pin(answer(
+            Ok(Box::pin(handle_request(
                 self.router.clone(),
                 request,
                 self.remote,
@@ -601,37 +601,37 @@ impl Handler {
 }
 
 /// Routes one request inside its tracing span, and adds the request id to the response.
-async fn answer(router: Router, request: Request<Body>, remote: SocketAddr, peer: Peer) -> Response {
+async fn handle_request(router: Router, request: Request<Body>, remote: SocketAddr, peer: Peer) -> Response {
     let (parts, body) = request.into_parts();
     let (body, unread) = unread::ReadOnDemand::wrap(body);
     let mut request = Request::from_parts(parts, body);
-    let grpc = unknown_path::is_grpc(request.headers());
-    let echo = request.headers().get(REQUEST_ID).cloned();
-    let id = request_id(&request).unwrap_or_else(next_id);
-    let (remote, peer) = forwarded::client(request.headers(), remote, peer);
-    note_origin(request.extensions_mut(), remote, peer);
+    let is_grpc = unknown_path::is_grpc(request.headers());
+    let client_id_header = request.headers().get(REQUEST_ID).cloned();
+    let id = request_id(&request).unwrap_or_else(next_request_id);
+    let (remote, peer) = forwarded::resolve_client(request.headers(), remote, peer);
+    insert_client_extensions(request.extensions_mut(), remote, peer);
     request.extensions_mut().insert(RequestId(id.clone()));
-    let span = if grpc {
+    let span = if is_grpc {
         tracing::info_span!("request", id = %id, path = %request.uri().path())
     } else {
         tracing::info_span!("request", id = %id, method = %request.method(), path = %request.uri().path())
     };
-    let mut response = route(router, request, grpc).instrument(span.clone()).await;
+    let mut response = route(router, request, is_grpc).instrument(span.clone()).await;
     unread::drain(unread).await;
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
         response = span.in_scope(|| finish_error(response, &error, &id));
     }
     // Every Chainfire read and write is a gRPC call, so to keep those cheap a generated id is sent only with
     // gRPC errors.
-    let send_id = !grpc || response.headers().contains_key("grpc-status");
-    if let Some(value) = echo.or_else(|| send_id.then(|| HeaderValue::from_str(&id).ok())?) {
+    let send_id = !is_grpc || response.headers().contains_key("grpc-status");
+    if let Some(value) = client_id_header.or_else(|| send_id.then(|| HeaderValue::from_str(&id).ok())?) {
         response.headers_mut().insert(REQUEST_ID, value);
     }
     response
 }
 
-async fn route(router: Router, request: Request<Body>, grpc: bool) -> Response {
-    if grpc {
+async fn route(router: Router, request: Request<Body>, is_grpc: bool) -> Response {
+    if is_grpc {
         let Ok(response) = router.oneshot(request).await;
         return unknown_path::for_grpc(response);
     }
@@ -645,7 +645,7 @@ async fn route(router: Router, request: Request<Body>, grpc: bool) -> Response {
 }
 
 /// Adds the client's address and identity to `extensions`.
-fn note_origin(extensions: &mut Extensions, remote: SocketAddr, peer: Peer) {
+fn insert_client_extensions(extensions: &mut Extensions, remote: SocketAddr, peer: Peer) {
     extensions.insert(ConnectInfo(remote));
     match peer {
         Peer::Plaintext(user) => {
@@ -670,12 +670,12 @@ fn note_origin(extensions: &mut Extensions, remote: SocketAddr, peer: Peer) {
 }
 
 /// Generates a unique request id from a random per-process prefix and a counter.
-fn next_id() -> String {
-    static PROCESS: LazyLock<uuid::Uuid> = LazyLock::new(uuid::Uuid::now_v7);
+fn next_request_id() -> String {
+    static PROCESS_ID: LazyLock<uuid::Uuid> = LazyLock::new(uuid::Uuid::now_v7);
     static NEXT: AtomicU64 = AtomicU64::new(1);
     format!(
         "{:x}-{:x}",
-        PROCESS.as_u128() as u64,
+        PROCESS_ID.as_u128() as u64,
         NEXT.fetch_add(1, Ordering::Relaxed)
     )
 }
@@ -695,7 +695,7 @@ fn finish_error(response: Response, error: &ApiError, id: &str) -> Response {
 
 /// Returns the request id that the client sent, if it is safe to log: a plain token of at most 64 bytes.
 fn request_id<B>(request: &Request<B>) -> Option<String> {
-    let given = request.headers().get(REQUEST_ID)?.to_str().ok()?;
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':');
-    ((1..=64).contains(&given.len()) && given.bytes().all(plain)).then(|| given.to_owned())
+    let id = request.headers().get(REQUEST_ID)?.to_str().ok()?;
+    let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':');
+    ((1..=64).contains(&id.len()) && id.bytes().all(is_token_byte)).then(|| id.to_owned())
 }

@@ -20,16 +20,16 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// Opens the parent directory of `path` and returns it with a short equivalent path, which is valid while the
 /// directory stays open.
 #[cfg(target_os = "linux")]
-fn shortened(path: &Path) -> io::Result<(File, std::path::PathBuf)> {
-    let folder = File::open(path.parent().unwrap_or(Path::new("/")))?;
-    let short = std::path::PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
-    Ok((folder, short.join(path.file_name().unwrap_or_default())))
+fn short_path(path: &Path) -> io::Result<(File, std::path::PathBuf)> {
+    let dir = File::open(path.parent().unwrap_or(Path::new("/")))?;
+    let short = std::path::PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
+    Ok((dir, short.join(path.file_name().unwrap_or_default())))
 }
 
 /// Connects to the socket at `path`.
 #[cfg(target_os = "linux")]
 pub async fn connect(path: &Path) -> io::Result<UnixStream> {
-    let (_folder, short) = shortened(path)?;
+    let (_dir, short) = short_path(path)?;
     UnixStream::connect(short).await
 }
 
@@ -42,7 +42,7 @@ pub async fn connect(_path: &Path) -> io::Result<tokio::io::Empty> {
 /// Listens at `path`, replacing any socket that an earlier process left there.
 #[cfg(target_os = "linux")]
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
-    let (_folder, short) = shortened(path)?;
+    let (_dir, short) = short_path(path)?;
     let _ = std::fs::remove_file(path);
     UnixListener::bind(short)
 }

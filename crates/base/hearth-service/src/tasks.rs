@@ -61,9 +61,9 @@ struct Inner {
     stop: CancellationToken,
     tracker: TaskTracker,
     failure: Arc<Mutex<Option<TaskFailure>>>,
-    foundation: OnceLock<Tasks>,
+    dependencies: OnceLock<Tasks>,
     /// Set only in a dependency group: the stop token of the group that depends on it.
-    above: Option<CancellationToken>,
+    parent_stop: Option<CancellationToken>,
 }
 
 /// A group of supervised tasks with one stop signal. Clones share the group.
@@ -80,18 +80,18 @@ impl Tasks {
     /// group's tasks have exited, within the same grace period. If a critical task in it fails, both groups
     /// stop.
     #[must_use]
-    pub fn foundation(&self) -> Self {
-        let foundation = self.0.foundation.get_or_init(|| {
+    pub fn dependency_group(&self) -> Self {
+        let dependencies = self.0.dependencies.get_or_init(|| {
             Self(Arc::new(Inner {
                 failure: self.0.failure.clone(),
-                above: Some(self.0.stop.clone()),
+                parent_stop: Some(self.0.stop.clone()),
                 ..Inner::default()
             }))
         });
-        foundation.clone()
+        dependencies.clone()
     }
 
-    /// Spawns `future` as a supervised task. It should return soon after [`Tasks::stopping`] resolves.
+    /// Spawns `max_start_revision` as a supervised task. It should return soon after [`Tasks::stopping`] resolves.
     pub fn spawn<F>(&self, name: &'static str, kind: Kind, future: F)
     where
         F: Future<Output = Result<(), TaskError>> + Send + 'static,
@@ -104,12 +104,12 @@ impl Tasks {
         let tasks = self.clone();
         self.0.tracker.spawn(async move {
             let outcome = AssertUnwindSafe(future).catch_unwind().await;
-            tasks.ended(name, kind, outcome);
+            tasks.on_task_exit(name, kind, outcome);
         });
     }
 
     /// Handles a task's exit. If the task was critical, records the first failure and stops the group.
-    fn ended(&self, name: &'static str, kind: Kind, outcome: std::thread::Result<Result<(), TaskError>>) {
+    fn on_task_exit(&self, name: &'static str, kind: Kind, outcome: std::thread::Result<Result<(), TaskError>>) {
         let failure = match (outcome, kind) {
             (Ok(Ok(())), Kind::Critical) if !self.is_stopping() => TaskFailure::Ended(name),
             (Ok(Ok(())), _) => return,
@@ -130,8 +130,8 @@ impl Tasks {
         }
         drop(slot);
         self.0.stop.cancel();
-        if let Some(above) = &self.0.above {
-            above.cancel();
+        if let Some(parent_stop) = &self.0.parent_stop {
+            parent_stop.cancel();
         }
     }
 
@@ -147,9 +147,9 @@ impl Tasks {
     }
 
     /// Asks every task to stop.
-    pub fn stop(&self, why: &str) {
+    pub fn stop(&self, reason: &str) {
         if !self.is_stopping() {
-            tracing::info!(why, "stopping");
+            tracing::info!(why = reason, "stopping");
         }
         self.0.stop.cancel();
     }
@@ -157,17 +157,17 @@ impl Tasks {
     /// Waits up to `grace` for all tasks to exit, then stops the dependency group and waits for it within the
     /// same limit. Returns whether all tasks exited in time.
     pub async fn finished(&self, grace: Duration) -> bool {
-        let all = async {
-            self.ended_all().await;
-            if let Some(foundation) = self.0.foundation.get() {
-                foundation.0.stop.cancel();
-                foundation.ended_all().await;
+        let wait_for_all = async {
+            self.join_all().await;
+            if let Some(dependencies) = self.0.dependencies.get() {
+                dependencies.0.stop.cancel();
+                dependencies.join_all().await;
             }
         };
-        tokio::time::timeout(grace, all).await.is_ok()
+        tokio::time::timeout(grace, wait_for_all).await.is_ok()
     }
 
-    async fn ended_all(&self) {
+    async fn join_all(&self) {
         self.0.tracker.close();
         self.0.tracker.wait().await;
     }
@@ -188,7 +188,7 @@ impl Tasks {
             () = self.stopping() => {}
         }
         tokio::select! {
-            all = self.finished(grace) => if !all {
+            all_exited = self.finished(grace) => if !all_exited {
                 tracing::warn!(grace_s = grace.as_secs(), "tasks were still running at the end of the grace period");
             },
             _ = terminate.recv() => {}
@@ -220,7 +220,7 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
 mod tests {
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     #[tokio::test]
     async fn a_critical_failure_stops_the_group_and_is_reported() {
@@ -231,7 +231,7 @@ mod tests {
             Ok(())
         });
         tasks.spawn("disk", Kind::Critical, async { Err("no space".into()) });
-        let failure = tokio::time::timeout(SOON, tasks.run_until_signal(SOON))
+        let failure = tokio::time::timeout(TIMEOUT, tasks.run_until_signal(TIMEOUT))
             .await
             .unwrap()
             .unwrap_err();
@@ -243,7 +243,7 @@ mod tests {
         let tasks = Tasks::new();
         tasks.spawn("short", Kind::Background, async { Ok(()) });
         tasks.spawn("server", Kind::Critical, async { Ok(()) });
-        let failure = tokio::time::timeout(SOON, tasks.run_until_signal(SOON))
+        let failure = tokio::time::timeout(TIMEOUT, tasks.run_until_signal(TIMEOUT))
             .await
             .unwrap()
             .unwrap_err();
@@ -251,35 +251,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_foundation_stops_when_nothing_stands_on_it_any_more() {
+    async fn dependency_group_stops_after_all_other_tasks_exit() {
         let tasks = Tasks::new();
-        let foundation = tasks.foundation();
-        let work = tasks.clone();
-        let base = foundation.clone();
+        let dependencies = tasks.dependency_group();
+        let group = tasks.clone();
+        let dependency_handle = dependencies.clone();
         tasks.spawn("work", Kind::Critical, async move {
-            work.stopping().await;
+            group.stopping().await;
             tokio::task::yield_now().await;
-            assert!(!base.is_stopping(), "the dependency group stopped too early");
+            assert!(!dependency_handle.is_stopping(), "the dependency group stopped too early");
             Ok(())
         });
-        let base = foundation.clone();
-        foundation.spawn("base", Kind::Critical, async move {
-            base.stopping().await;
+        let dependency_handle = dependencies.clone();
+        dependencies.spawn("base", Kind::Critical, async move {
+            dependency_handle.stopping().await;
             Ok(())
         });
         tasks.stop("test");
-        assert!(tasks.finished(SOON).await);
-        assert!(foundation.is_stopping());
-        tasks.run_until_signal(SOON).await.unwrap();
+        assert!(tasks.finished(TIMEOUT).await);
+        assert!(dependencies.is_stopping());
+        tasks.run_until_signal(TIMEOUT).await.unwrap();
     }
 
     #[tokio::test]
-    async fn the_failure_of_a_foundation_is_the_groups() {
+    async fn critical_failure_in_dependency_group_stops_the_parent_group() {
         let tasks = Tasks::new();
         tasks
-            .foundation()
+            .dependency_group()
             .spawn("disk", Kind::Critical, async { Err("no space".into()) });
-        let failure = tasks.run_until_signal(SOON).await.unwrap_err();
+        let failure = tasks.run_until_signal(TIMEOUT).await.unwrap_err();
         assert_eq!(chain(&failure), "`disk` failed: no space");
     }
 

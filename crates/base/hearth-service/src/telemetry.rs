@@ -24,7 +24,7 @@ fn writer() -> std::io::Stderr {
 /// Sends logs to standard error, one line per event, filtered by `log_level`. An invalid filter falls back to
 /// `info` with a warning. Only the first call in a process has an effect.
 pub fn init(service: &ServiceConfig) {
-    let (filter, complaint) = match EnvFilter::try_new(&service.log_level) {
+    let (filter, filter_error) = match EnvFilter::try_new(&service.log_level) {
         Ok(filter) => (filter, None),
         Err(error) => (EnvFilter::new("info"), Some(error)),
     };
@@ -37,7 +37,7 @@ pub fn init(service: &ServiceConfig) {
         .with_target(true)
         .try_init()
         .is_ok();
-    if installed && let Some(error) = complaint {
+    if installed && let Some(error) = filter_error {
         tracing::warn!(log_level = %service.log_level, %error, "log_level is not a valid filter; using `info`");
     }
 }

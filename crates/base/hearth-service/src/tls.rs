@@ -1,6 +1,6 @@
 //! TLS identities: this process's certificate, the trusted CAs, and the identity of a peer.
 //!
-//! When an identity is used, its files are checked for changes at most once per [`RECHECK`], so a renewed
+//! When an identity is used, its files are checked for changes at most once per [`RELOAD_CHECK_INTERVAL`], so a renewed
 //! certificate takes effect without a restart. If a file cannot be read, the error is logged and the old
 //! certificate stays in use.
 
@@ -22,11 +22,11 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use crate::config::TlsConfig;
 use crate::grants::RevokedGrants;
-use crate::incarnation::{Incarnation, SameIncarnation};
+use crate::incarnation::{Incarnation, IncarnationVerifier};
 use crate::machines::{self, PeerNames};
 
 /// Interval between checks for changed certificate files.
-pub const RECHECK: Duration = Duration::from_secs(5);
+pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The SPIFFE identity of a connection's peer, taken from its verified certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -72,7 +72,7 @@ pub enum TlsError {
     Setup(#[source] rustls::Error),
     /// The list of hosts that were removed from the cluster cannot be read.
     #[error("cannot read `{path}`, the list of machines that were removed")]
-    Refused { path: PathBuf, source: std::io::Error },
+    RemovedMachinesFile { path: PathBuf, source: std::io::Error },
     /// The certificate has no identity.
     #[error("the certificate `{path}` carries no spiffe:// identity")]
     NoIdentity { path: PathBuf },
@@ -80,21 +80,21 @@ pub enum TlsError {
 
 /// This process's certificate, key and trusted CAs. Clones share the state.
 #[derive(Clone, Debug)]
-pub struct Identity(Arc<Shared>);
+pub struct Identity(Arc<IdentityState>);
 
 #[derive(Debug)]
-struct Shared {
+struct IdentityState {
     files: TlsConfig,
-    loaded: ArcSwap<Loaded>,
+    loaded: ArcSwap<LoadedIdentity>,
     /// The time of the last check for changes, and the files' modification times at the last successful load.
-    checked: Mutex<(Instant, Vec<Option<SystemTime>>)>,
+    last_check: Mutex<(Instant, Vec<Option<SystemTime>>)>,
     revoked_grants: RevokedGrants,
 }
 
 /// Everything derived from one version of the files. It is replaced as a whole on reload.
 #[derive(Debug)]
-struct Loaded {
-    own: PeerIdentity,
+struct LoadedIdentity {
+    identity: PeerIdentity,
     names: PeerNames,
     not_after: SystemTime,
     not_before: SystemTime,
@@ -102,29 +102,29 @@ struct Loaded {
     server_optional: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     /// Hosts that were removed from the cluster. Their certificates are rejected.
-    refused: BTreeSet<String>,
+    removed_machines: BTreeSet<String>,
     issuer: String,
-    trusted: Vec<String>,
-    clients: Arc<dyn ClientCertVerifier>,
+    trusted_ca_names: Vec<String>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl Identity {
     /// Loads the CA, certificate and key files.
     pub fn load(files: &TlsConfig) -> Result<Self, TlsError> {
-        let loaded = Loaded::read(files)?;
-        let checked = Mutex::new((Instant::now(), modification_times(files)));
-        Ok(Self(Arc::new(Shared {
+        let loaded = LoadedIdentity::read(files)?;
+        let last_check = Mutex::new((Instant::now(), modification_times(files)));
+        Ok(Self(Arc::new(IdentityState {
             files: files.clone(),
             loaded: ArcSwap::from_pointee(loaded),
-            checked,
+            last_check,
             revoked_grants: RevokedGrants::default(),
         })))
     }
 
     /// Returns the identity in this process's certificate.
     #[must_use]
-    pub fn own(&self) -> PeerIdentity {
-        self.current().own.clone()
+    pub fn local_identity(&self) -> PeerIdentity {
+        self.current().identity.clone()
     }
 
     /// Returns the names and addresses in this process's certificate.
@@ -161,17 +161,17 @@ impl Identity {
 
     /// Returns the names of the trusted CAs.
     #[must_use]
-    pub fn trusted(&self) -> Vec<String> {
-        self.current().trusted.clone()
+    pub fn trusted_ca_names(&self) -> Vec<String> {
+        self.current().trusted_ca_names.clone()
     }
 
     /// Returns whether the client certificate `chain` verifies against the currently trusted CAs. Validity
-    /// periods are checked as of `shown`.
-    pub(crate) fn vouches_for(&self, chain: &[CertificateDer<'_>], shown: UnixTime) -> bool {
-        let clients = &self.current().clients;
+    /// periods are checked as of `presented_at`.
+    pub(crate) fn trusts_client_chain(&self, chain: &[CertificateDer<'_>], presented_at: UnixTime) -> bool {
+        let verifier = &self.current().client_verifier;
         chain
             .split_first()
-            .is_some_and(|(leaf, rest)| clients.verify_client_cert(leaf, rest, shown).is_ok())
+            .is_some_and(|(leaf, rest)| verifier.verify_client_cert(leaf, rest, presented_at).is_ok())
     }
 
     /// The files that this identity is read from.
@@ -201,38 +201,38 @@ impl Identity {
     /// Returns whether the peer's certificate was issued to a host that has since been removed from the
     /// cluster.
     #[must_use]
-    pub fn refuses(&self, peer: &PeerNames) -> bool {
+    pub fn is_removed_machine(&self, peer: &PeerNames) -> bool {
         peer.machine()
-            .is_some_and(|machine| self.current().refused.contains(machine))
+            .is_some_and(|machine| self.current().removed_machines.contains(machine))
     }
 
     pub(crate) fn is_grant_revoked(&self, grant: &str) -> bool {
         self.0.revoked_grants.contains(&self.0.files.ca, grant)
     }
 
-    fn current(&self) -> Arc<Loaded> {
+    fn current(&self) -> Arc<LoadedIdentity> {
         self.refresh();
         self.0.loaded.load_full()
     }
 
     fn refresh(&self) {
-        let mut checked = self.0.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_check = self.0.last_check.lock().unwrap_or_else(PoisonError::into_inner);
         // Check once per wall-clock tick rather than per elapsed interval, so that a task that wakes on the
         // tick sees the current files.
-        if checked.0.elapsed() + crate::clock::until_tick(crate::clock::since_epoch(), RECHECK) < RECHECK {
+        if last_check.0.elapsed() + crate::clock::until_tick(crate::clock::since_epoch(), RELOAD_CHECK_INTERVAL) < RELOAD_CHECK_INTERVAL {
             return;
         }
         let times = modification_times(&self.0.files);
-        let changed = times != checked.1;
-        checked.0 = Instant::now();
+        let changed = times != last_check.1;
+        last_check.0 = Instant::now();
         if !changed {
             return;
         }
-        match Loaded::read(&self.0.files) {
+        match LoadedIdentity::read(&self.0.files) {
             Ok(loaded) => {
                 tracing::info!(cert = %self.0.files.cert.display(), "reloaded the certificate");
                 self.0.loaded.store(Arc::new(loaded));
-                checked.1 = times;
+                last_check.1 = times;
             }
             // The stored modification times stay unchanged, so the next check retries. The files may be only
             // partly replaced.
@@ -255,21 +255,21 @@ fn modification_times(files: &TlsConfig) -> Vec<Option<SystemTime>> {
 
 /// Loads the CA certificates from a PEM file. Fails if the file has none, or one that is unusable.
 pub fn roots(path: &std::path::Path) -> Result<RootCertStore, TlsError> {
-    let file = |source| TlsError::File {
+    let file_error = |source| TlsError::File {
         path: path.to_owned(),
         source,
     };
     let mut store = RootCertStore::empty();
-    for cert in CertificateDer::pem_file_iter(path).map_err(file)? {
+    for cert in CertificateDer::pem_file_iter(path).map_err(file_error)? {
         store
-            .add(cert.map_err(file)?)
+            .add(cert.map_err(file_error)?)
             .map_err(|source| TlsError::Certificate {
                 path: path.to_owned(),
                 source,
             })?;
     }
     if store.is_empty() {
-        return Err(file(rustls::pki_types::pem::Error::NoItemsFound));
+        return Err(file_error(rustls::pki_types::pem::Error::NoItemsFound));
     }
     Ok(store)
 }
@@ -281,31 +281,31 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 /// Builds a client configuration without a client certificate that trusts the CAs in `ca`. User-facing tools
 /// use it.
 pub fn anonymous_client_config(ca: &std::path::Path) -> Result<ClientConfig, TlsError> {
-    let failed = |source| TlsError::Certificate {
+    let certificate_error = |source| TlsError::Certificate {
         path: ca.to_owned(),
         source,
     };
     Ok(ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(failed)?
+        .map_err(certificate_error)?
         .with_root_certificates(roots(ca)?)
         .with_no_client_auth())
 }
 
-impl Loaded {
+impl LoadedIdentity {
     fn read(files: &TlsConfig) -> Result<Self, TlsError> {
-        let cert_file = |source| TlsError::File {
+        let cert_file_error = |source| TlsError::File {
             path: files.cert.clone(),
             source,
         };
-        let unusable = |source| TlsError::Certificate {
+        let certificate_error = |source| TlsError::Certificate {
             path: files.cert.clone(),
             source,
         };
         let certs: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(&files.cert)
-            .map_err(cert_file)?
+            .map_err(cert_file_error)?
             .collect::<Result<_, _>>()
-            .map_err(cert_file)?;
+            .map_err(cert_file_error)?;
         let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|source| TlsError::File {
             path: files.key.clone(),
             source,
@@ -313,66 +313,66 @@ impl Loaded {
         let roots = Arc::new(roots(&files.ca)?);
         let leaf = certs
             .first()
-            .ok_or_else(|| cert_file(rustls::pki_types::pem::Error::NoItemsFound))?;
+            .ok_or_else(|| cert_file_error(rustls::pki_types::pem::Error::NoItemsFound))?;
         let no_identity = || TlsError::NoIdentity {
             path: files.cert.clone(),
         };
-        let own = peer_identity(leaf).ok_or_else(no_identity)?;
+        let identity = peer_identity(leaf).ok_or_else(no_identity)?;
         let (not_before, not_after) = validity(leaf).ok_or_else(no_identity)?;
 
-        let required = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
-        let [anybody, clients] = [required.clone().allow_unauthenticated(), required].map(|verifier| {
+        let verifier_builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+        let [optional_verifier, client_verifier] = [verifier_builder.clone().allow_unauthenticated(), verifier_builder].map(|verifier| {
             verifier
                 .build()
-                .map_err(|error| unusable(rustls::Error::General(error.to_string())))
+                .map_err(|error| certificate_error(rustls::Error::General(error.to_string())))
         });
-        let anybody = anybody?;
-        let clients = clients?;
-        let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
+        let optional_verifier = optional_verifier?;
+        let client_verifier = client_verifier?;
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
             .build()
-            .map_err(|error| unusable(rustls::Error::General(error.to_string())))?;
+            .map_err(|error| certificate_error(rustls::Error::General(error.to_string())))?;
         let names = PeerNames::of(leaf);
-        let server = |verifier: Arc<dyn ClientCertVerifier>| -> Result<Arc<ServerConfig>, TlsError> {
+        let server_config = |verifier: Arc<dyn ClientCertVerifier>| -> Result<Arc<ServerConfig>, TlsError> {
             let mut config = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()
-                .map_err(unusable)?
-                .with_client_cert_verifier(SameIncarnation::<dyn ClientCertVerifier>::new(&names, verifier))
+                .map_err(certificate_error)?
+                .with_client_cert_verifier(IncarnationVerifier::<dyn ClientCertVerifier>::new(&names, verifier))
                 .with_single_cert(certs.clone(), key.clone_key())
-                .map_err(unusable)?;
+                .map_err(certificate_error)?;
             config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
             Ok(Arc::new(config))
         };
         let mut client = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(unusable)?
+            .map_err(certificate_error)?
             .dangerous()
-            .with_custom_certificate_verifier(SameIncarnation::<WebPkiServerVerifier>::new(&names, servers))
+            .with_custom_certificate_verifier(IncarnationVerifier::<WebPkiServerVerifier>::new(&names, server_verifier))
             .with_client_auth_cert(certs.clone(), key.clone_key())
-            .map_err(unusable)?;
+            .map_err(certificate_error)?;
         client.alpn_protocols = vec![b"h2".to_vec()];
-        let server_required = server(clients.clone())?;
-        let server_optional = server(anybody)?;
+        let server_required = server_config(client_verifier.clone())?;
+        let server_optional = server_config(optional_verifier)?;
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| no_identity())?;
         let subjects = roots.subjects();
         let trusted = subjects
             .iter()
             .filter_map(|name| X509Name::from_der(name.as_ref()).ok());
-        let refused = machines::refused(&files.ca).map_err(|source| TlsError::Refused {
+        let removed_machines = machines::read_refused(&files.ca).map_err(|source| TlsError::RemovedMachinesFile {
             path: machines::refused_file(&files.ca),
             source,
         })?;
         Ok(Self {
-            own,
+            identity,
             names,
             not_before,
             not_after,
             server_required,
             server_optional,
             client: Arc::new(client),
-            refused,
-            issuer: name_of(parsed.issuer()),
-            trusted: trusted.map(|(_, name)| name_of(&name)).collect(),
-            clients,
+            removed_machines,
+            issuer: common_name_of(parsed.issuer()),
+            trusted_ca_names: trusted.map(|(_, name)| common_name_of(&name)).collect(),
+            client_verifier,
         })
     }
 }
@@ -399,12 +399,12 @@ pub fn peer_identity(cert: &CertificateDer<'_>) -> Option<PeerIdentity> {
 #[must_use]
 pub fn common_name(cert: &CertificateDer<'_>) -> Option<CommonName> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
-    let name = name_of(parsed.subject());
+    let name = common_name_of(parsed.subject());
     (!name.is_empty()).then_some(CommonName(name))
 }
 
 /// Returns the common name in `name`, or an empty string if it has none.
-pub(crate) fn name_of(name: &X509Name<'_>) -> String {
+pub(crate) fn common_name_of(name: &X509Name<'_>) -> String {
     let common = name.iter_common_name().next().and_then(|name| name.as_str().ok());
     common.unwrap_or_default().to_owned()
 }
@@ -433,12 +433,12 @@ pub(crate) fn bare_common_name(cert: &CertificateDer<'_>) -> Option<CommonName> 
 
 pub(crate) fn validity(cert: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
-    let instant =
+    let to_system_time =
         |seconds: i64| Some(SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).ok()?));
     let validity = parsed.validity();
     Some((
-        instant(validity.not_before.timestamp())?,
-        instant(validity.not_after.timestamp())?,
+        to_system_time(validity.not_before.timestamp())?,
+        to_system_time(validity.not_after.timestamp())?,
     ))
 }
 

@@ -40,7 +40,7 @@ impl Volatility {
     /// as volatile. A throwaway cluster in `/tmp` may store everything there.
     #[must_use]
     pub fn relative_to(directory: &Path, data_dir: &Path) -> Option<Self> {
-        relative(&resolve(directory), &resolve(data_dir), &mount_table())
+        relative_volatility(&resolve(directory), &resolve(data_dir), &mount_table())
     }
 }
 
@@ -55,8 +55,8 @@ pub fn resolve(path: &Path) -> PathBuf {
             continue;
         }
         let next = resolved.join(part);
-        let dangling = |_| next.read_link().map(|target| resolved.join(target));
-        resolved = next.canonicalize().or_else(dangling).unwrap_or(next);
+        let follow_dangling_link = |_| next.read_link().map(|target| resolved.join(target));
+        resolved = next.canonicalize().or_else(follow_dangling_link).unwrap_or(next);
     }
     resolved
 }
@@ -87,16 +87,16 @@ fn parse_mount(line: &str) -> Option<Mount<'_>> {
 
 /// Returns the volatility of a resolved path and the device that holds it.
 fn classify<'a>(path: &Path, mounts: &'a str) -> Option<(Volatility, &'a str)> {
-    let above = mounts
+    let enclosing_mounts = mounts
         .lines()
         .filter_map(parse_mount)
         .filter(|mount| path.starts_with(&mount.point));
     // If several mounts share a mount point, the last one is visible. `max_by_key` returns the last maximum.
-    let mount = above
+    let mount = enclosing_mounts
         .max_by_key(|mount| mount.point.as_os_str().len())
         .unwrap_or_default();
     // The cleanup of a temporary directory does not descend into file systems mounted below it.
-    let is_cleaned_with = |top: &str| path.starts_with(top) && Path::new(top).starts_with(&mount.point);
+    let is_cleaned_with = |temp_dir: &str| path.starts_with(temp_dir) && Path::new(temp_dir).starts_with(&mount.point);
     let rules = [
         (mount.root.contains("/systemd-private-"), Volatility::Private),
         (
@@ -111,10 +111,10 @@ fn classify<'a>(path: &Path, mounts: &'a str) -> Option<(Volatility, &'a str)> {
         .find_map(|(applies, volatility)| applies.then_some((volatility, mount.device)))
 }
 
-fn relative(directory: &Path, data_dir: &Path, mounts: &str) -> Option<Volatility> {
+fn relative_volatility(directory: &Path, data_dir: &Path, mounts: &str) -> Option<Volatility> {
     let (volatility, device) = classify(directory, mounts)?;
     let is_throwaway =
-        classify(data_dir, mounts).is_some_and(|(own, own_device)| own >= volatility && own_device == device);
+        classify(data_dir, mounts).is_some_and(|(data_volatility, data_device)| data_volatility >= volatility && data_device == device);
     (!is_throwaway).then_some(volatility)
 }
 
@@ -123,30 +123,30 @@ mod tests {
     use super::Volatility::{Memory, Private, Tmp, VarTmp};
     use super::*;
 
-    const HOST: &str = "1 0 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
+    const HOST_MOUNTS: &str = "1 0 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
 2 1 0:20 / /mnt/ram\\040disk rw - tmpfs none rw
 3 1 0:21 / /tmp/nas rw - nfs4 nas:/ rw
 ";
 
     #[test]
-    fn a_directory_is_judged_by_its_mount_and_its_path() {
-        let unit = format!(
-            "{HOST}4 1 8:1 /var/tmp/systemd-private-1-hearth.service-a/tmp /var/tmp rw - ext4 /dev/sda1 rw"
+    fn directory_is_classified_by_mount_and_path() {
+        let unit_mounts = format!(
+            "{HOST_MOUNTS}4 1 8:1 /var/tmp/systemd-private-1-hearth.service-a/tmp /var/tmp rw - ext4 /dev/sda1 rw"
         );
         for (directory, data_dir, mounts, expected) in [
-            ("/srv/backups", "/data", HOST, None),
-            ("/tmpfiles", "/data", HOST, None),
-            ("/tmp/nas/backups", "/data", HOST, None),
-            ("/tmp/backups", "/data", HOST, Some(Tmp)),
+            ("/srv/backups", "/data", HOST_MOUNTS, None),
+            ("/tmpfiles", "/data", HOST_MOUNTS, None),
+            ("/tmp/nas/backups", "/data", HOST_MOUNTS, None),
+            ("/tmp/backups", "/data", HOST_MOUNTS, Some(Tmp)),
             ("/tmp/backups", "/data", "", Some(Tmp)),
-            ("/tmp/backups", "/var/tmp/data", HOST, Some(Tmp)),
-            ("/tmp/backups", "/tmp/data", HOST, None),
-            ("/mnt/ram disk/backups", "/tmp/data", HOST, Some(Memory)),
-            ("/var/tmp/backups", "/data", HOST, Some(VarTmp)),
-            ("/var/tmp/backups", "/data", unit.as_str(), Some(Private)),
+            ("/tmp/backups", "/var/tmp/data", HOST_MOUNTS, Some(Tmp)),
+            ("/tmp/backups", "/tmp/data", HOST_MOUNTS, None),
+            ("/mnt/ram disk/backups", "/tmp/data", HOST_MOUNTS, Some(Memory)),
+            ("/var/tmp/backups", "/data", HOST_MOUNTS, Some(VarTmp)),
+            ("/var/tmp/backups", "/data", unit_mounts.as_str(), Some(Private)),
         ] {
             assert_eq!(
-                relative(Path::new(directory), Path::new(data_dir), mounts),
+                relative_volatility(Path::new(directory), Path::new(data_dir), mounts),
                 expected,
                 "{directory} {data_dir}"
             );

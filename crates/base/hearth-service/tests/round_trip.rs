@@ -50,7 +50,7 @@ fn write_restored_identity(dir: &Path, authority: &Authority, path: &str, restor
     Identity::load(&files).unwrap()
 }
 
-async fn who(request: Request) -> String {
+async fn describe_peer(request: Request) -> String {
     let extensions = request.extensions();
     match (extensions.get::<PeerIdentity>(), extensions.get::<Plaintext>()) {
         (Some(peer), None) => peer.path.clone(),
@@ -60,8 +60,8 @@ async fn who(request: Request) -> String {
     }
 }
 
-async fn start(server: Identity, tasks: &Tasks) -> SocketAddr {
-    let router = Router::new().route("/who", get(who)).route(
+async fn start_server(server: Identity, tasks: &Tasks) -> SocketAddr {
+    let router = Router::new().route("/who", get(describe_peer)).route(
         "/fail",
         get(|| async {
             ApiError::new(ErrorKind::NotFound, "no such `thing`")
@@ -83,16 +83,16 @@ async fn start(server: Identity, tasks: &Tasks) -> SocketAddr {
     address
 }
 
-/// Sends a GET request and returns the response's status, headers and body. `expect` is the identity that the
+/// Sends a GET request and returns the response's status, headers and body. `expected_identity` is the identity that the
 /// server must have.
-async fn ask(
+async fn send_get(
     address: SocketAddr,
     path: &str,
     identity: Option<&Identity>,
     expect: Option<&'static str>,
 ) -> Result<(http::StatusCode, http::HeaderMap, String), String> {
     let options = ChannelOptions {
-        expect,
+        expected_identity: expect,
         timeout: Some(Duration::from_secs(5)),
         ..ChannelOptions::default()
     };
@@ -114,23 +114,23 @@ async fn ask(
 }
 
 #[tokio::test]
-async fn one_port_serves_tls_and_plain_text_and_knows_its_peers() {
+async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let tasks = Tasks::new();
-    let address = start(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
+    let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
     let node = write_identity(dir.path(), &authority, "node/node01");
 
     assert_eq!(
-        ask(address, "/who", Some(&node), Some("service/one"))
+        send_get(address, "/who", Some(&node), Some("service/one"))
             .await
             .unwrap()
             .2,
         "node/node01"
     );
-    assert_eq!(ask(address, "/who", None, None).await.unwrap().2, "plaintext");
+    assert_eq!(send_get(address, "/who", None, None).await.unwrap().2, "plaintext");
 
-    let wrong_server = ask(address, "/who", Some(&node), Some("service/other"))
+    let wrong_server = send_get(address, "/who", Some(&node), Some("service/other"))
         .await
         .unwrap_err();
     assert!(
@@ -138,12 +138,12 @@ async fn one_port_serves_tls_and_plain_text_and_knows_its_peers() {
         "{wrong_server}"
     );
 
-    let stranger = write_identity(
+    let untrusted_client = write_identity(
         dir.path(),
         &Authority::create(DOMAIN, SystemTime::now()).unwrap(),
         "node/evil",
     );
-    ask(address, "/who", Some(&stranger), None).await.unwrap_err();
+    send_get(address, "/who", Some(&untrusted_client), None).await.unwrap_err();
 
     tasks.stop("test over");
     assert!(tasks.finished(Duration::from_secs(10)).await);
@@ -155,12 +155,12 @@ async fn a_restored_cluster_refuses_other_incarnations_and_serves_its_users() {
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let identity = |path, restore| write_restored_identity(dir.path(), &authority, path, restore);
     let tasks = Tasks::new();
-    let original = start(identity("service/original", None), &tasks).await;
-    let restored = start(identity("service/restored", Some(1)), &tasks).await;
+    let original = start_server(identity("service/original", None), &tasks).await;
+    let restored = start_server(identity("service/restored", Some(1)), &tasks).await;
 
-    let own = identity("node/own", Some(1));
-    ask(restored, "/who", Some(&own), None).await.unwrap();
-    let error = ask(original, "/who", Some(&own), None).await.unwrap_err();
+    let restored_node = identity("node/own", Some(1));
+    send_get(restored, "/who", Some(&restored_node), None).await.unwrap();
+    let error = send_get(original, "/who", Some(&restored_node), None).await.unwrap_err();
     assert!(error.contains("another incarnation"), "{error}");
 
     // These clients verify only the CA, as older builds and users' programs do.
@@ -190,8 +190,8 @@ async fn errors_carry_the_request_id() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let tasks = Tasks::new();
-    let address = start(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
-    let (status, headers, body) = ask(address, "/fail", None, None).await.unwrap();
+    let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
+    let (status, headers, body) = send_get(address, "/fail", None, None).await.unwrap();
     assert_eq!(status, http::StatusCode::NOT_FOUND);
     let body: ErrorBody = serde_json::from_str(&body).unwrap();
     assert_eq!(body.error.message, "no such `thing`");
@@ -205,11 +205,11 @@ async fn errors_carry_the_request_id() {
 }
 
 #[tokio::test]
-async fn any_request_id_is_echoed_but_only_a_plain_one_is_logged() {
+async fn any_request_id_is_echoed_but_only_a_plain_token_is_logged() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let tasks = Tasks::new();
-    let address = start(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
+    let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
     let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
     for (id, logged) in [
         ("gw.7:41", true),
@@ -231,7 +231,7 @@ async fn any_request_id_is_echoed_but_only_a_plain_one_is_logged() {
 
 /// Returns the status of a call whose server reads the request, sends GOAWAY with `last_stream` and closes
 /// the connection.
-async fn after_go_away(last_stream: u8) -> tonic::Status {
+async fn status_after_go_away(last_stream: u8) -> tonic::Status {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const HEADERS: u8 = 1;
@@ -261,19 +261,19 @@ async fn after_go_away(last_stream: u8) -> tonic::Status {
 
 #[tokio::test]
 async fn only_a_call_that_a_stopping_server_did_not_accept_is_safe_to_retry() {
-    assert!(hearth_service::client::never_sent(&after_go_away(0).await));
-    assert!(!hearth_service::client::never_sent(&after_go_away(1).await));
+    assert!(hearth_service::client::never_sent(&status_after_go_away(0).await));
+    assert!(!hearth_service::client::never_sent(&status_after_go_away(1).await));
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
+async fn bind_error_names_the_address_in_use() {
     let first = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let error = Listener::bind(first.local_addr()).await.unwrap_err().to_string();
     assert!(error.contains(&first.local_addr().to_string()), "{error}");
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_signed_for_the_key_of_the_request_only() {
+async fn certificate_signed_from_a_csr_loads_only_with_its_own_key() {
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let (key_pem, csr_pem) = hearth_service::pki::signing_request("service/one").unwrap();
     let request = LeafRequest {
@@ -293,7 +293,7 @@ async fn a_renewed_certificate_is_signed_for_the_key_of_the_request_only() {
     std::fs::write(&files.ca, authority.cert_pem()).unwrap();
     std::fs::write(&files.cert, &cert_pem).unwrap();
     hearth_service::pki::write_private(&files.key, key_pem.as_bytes()).unwrap();
-    assert_eq!(Identity::load(&files).unwrap().own().path, "service/one");
+    assert_eq!(Identity::load(&files).unwrap().local_identity().path, "service/one");
     let other = authority.issue(&request, SystemTime::now()).unwrap();
     std::fs::write(&files.key, other.key_pem).unwrap();
     assert!(
@@ -303,14 +303,14 @@ async fn a_renewed_certificate_is_signed_for_the_key_of_the_request_only() {
 }
 
 #[tokio::test]
-async fn a_body_that_nobody_reads_does_not_cost_the_answer() {
+async fn response_arrives_when_the_handler_ignores_the_request_body() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let tasks = Tasks::new();
-    let address = start(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
+    let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
     let node = write_identity(dir.path(), &authority, "node/node01");
     let channel = channel(&address.to_string(), Some(&node), &ChannelOptions::default()).unwrap();
-    for (size, slow) in [
+    for (size, never_ends) in [
         (0, false),
         (10, false),
         (60_000, false),
@@ -321,7 +321,7 @@ async fn a_body_that_nobody_reads_does_not_cost_the_answer() {
             .into_iter()
             .map(|chunk| Ok::<_, std::io::Error>(bytes::Bytes::from(chunk)));
         let body = futures::stream::iter(chunks);
-        let body = if slow {
+        let body = if never_ends {
             // This body sends a few bytes and never ends.
             axum::body::Body::from_stream(futures::StreamExt::chain(body, futures::stream::pending()))
         } else {
@@ -330,11 +330,11 @@ async fn a_body_that_nobody_reads_does_not_cost_the_answer() {
         let request = http::Request::get(format!("http://{address}/fail"))
             .body(tonic::body::Body::new(body))
             .unwrap();
-        let answer = tokio::time::timeout(Duration::from_secs(5), channel.clone().oneshot(request));
+        let response = tokio::time::timeout(Duration::from_secs(5), channel.clone().oneshot(request));
         assert_eq!(
-            answer.await.unwrap().unwrap().status(),
+            response.await.unwrap().unwrap().status(),
             http::StatusCode::NOT_FOUND,
-            "{size} {slow}"
+            "{size} {never_ends}"
         );
     }
     tasks.stop("test over");
@@ -371,7 +371,7 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
             "/grpc.health.v1.Health/Check",
             "/grpc.health.v1.Health/x",
         ] {
-            let (status, headers, body) = ask(address, path, None, None).await.unwrap();
+            let (status, headers, body) = send_get(address, path, None, None).await.unwrap();
             assert_eq!(status, http::StatusCode::NOT_FOUND, "{path}");
             assert!(!headers.contains_key("grpc-status"), "{path}");
             let error = serde_json::from_str::<ErrorBody>(&body).unwrap().error;

@@ -32,7 +32,7 @@ pub enum EncodingError {
 }
 
 /// Magic numbers of unsupported formats, with their names for the error message.
-const OTHER_FORMATS: [(&[u8], &str); 8] = [
+const UNSUPPORTED_FORMATS: [(&[u8], &str); 8] = [
     (b"\xff\xfe\0\0", "UTF-32"),
     (b"\0\0\xfe\xff", "UTF-32"),
     (b"\x1f\x8b", "gzip data"),
@@ -47,27 +47,27 @@ const OTHER_FORMATS: [(&[u8], &str); 8] = [
 pub fn decode_text(bytes: &[u8]) -> Result<String, EncodingError> {
     decode_with(bytes, |text, _| {
         Err(EncodingError::NotUtf8 {
-            line: last_line(text),
+            line: last_line_number(text),
         })
     })
 }
 
-/// Like [`decode_text`], but calls `other` with the text decoded so far for each byte that is not valid
+/// Like [`decode_text`], but calls `on_invalid_byte` with the text decoded so far for each byte that is not valid
 /// UTF-8.
 ///
 /// # Errors
-/// Fails for invalid UTF-16, for unsupported formats, and if `other` fails.
+/// Fails for invalid UTF-16, for unsupported formats, and if `on_invalid_byte` fails.
 pub fn decode_with(
     bytes: &[u8],
-    other: fn(&mut String, u8) -> Result<(), EncodingError>,
+    on_invalid_byte: fn(&mut String, u8) -> Result<(), EncodingError>,
 ) -> Result<String, EncodingError> {
-    if let Some((_, format)) = OTHER_FORMATS.iter().find(|(magic, _)| bytes.starts_with(magic)) {
+    if let Some((_, format)) = UNSUPPORTED_FORMATS.iter().find(|(magic, _)| bytes.starts_with(magic)) {
         return Err(EncodingError::Format(format));
     }
     // Without a byte order mark, UTF-16 is recognised by the zero byte in its first (ASCII) character.
     let mut text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
+        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => decode_utf16_text(bytes, u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => decode_utf16_text(bytes, u16::from_be_bytes)?,
         _ => {
             let mut text = String::with_capacity(bytes.len());
             for chunk in bytes.utf8_chunks() {
@@ -75,7 +75,7 @@ pub fn decode_with(
                 chunk
                     .invalid()
                     .iter()
-                    .try_for_each(|byte| other(&mut text, *byte))?;
+                    .try_for_each(|byte| on_invalid_byte(&mut text, *byte))?;
             }
             text
         }
@@ -96,17 +96,17 @@ pub fn decode_lossy(bytes: &[u8]) -> Result<String, EncodingError> {
     })
 }
 
-fn last_line(text: &str) -> usize {
+fn last_line_number(text: &str) -> usize {
     1 + text.matches('\n').count()
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
-    let (pairs, odd) = bytes.as_chunks();
+fn decode_utf16_text(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
+    let (pairs, trailing_byte) = bytes.as_chunks();
     let mut text = String::with_capacity(pairs.len());
-    let characters = char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok);
-    for character in characters.chain(odd.iter().map(|_| None)) {
+    let characters = char::decode_utf16(pairs.iter().copied().map(to_code_unit)).map(Result::ok);
+    for character in characters.chain(trailing_byte.iter().map(|_| None)) {
         text.push(character.ok_or_else(|| EncodingError::Utf16 {
-            line: last_line(&text),
+            line: last_line_number(&text),
         })?);
     }
     Ok(text)
@@ -119,17 +119,17 @@ mod tests {
     #[test]
     fn every_unicode_form_gives_the_same_text() {
         let text = "# grüß 🔑\n";
-        for marked in [text.to_owned(), format!("{BOM}{text}")] {
-            let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [marked.as_bytes(), &little, &big] {
+        for input in [text.to_owned(), format!("{BOM}{text}")] {
+            let little_endian: Vec<u8> = input.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big_endian: Vec<u8> = input.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [input.as_bytes(), &little_endian, &big_endian] {
                 assert_eq!(decode_text(bytes).unwrap(), text);
             }
         }
     }
 
     #[test]
-    fn other_bytes_are_refused_by_name() {
+    fn other_encodings_are_rejected_with_a_specific_error() {
         assert_eq!(
             decode_text(b"a\ngr\xfc\xdf"),
             Err(EncodingError::NotUtf8 { line: 2 })

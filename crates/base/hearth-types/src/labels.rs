@@ -66,11 +66,11 @@ impl TryFrom<BTreeMap<String, String>> for Labels {
         }
         let mut labels = BTreeMap::new();
         for (key, value) in pairs {
-            let key_fits = (1..=MAX_KEY_LENGTH).contains(&key.len())
+            let is_key_valid = (1..=MAX_KEY_LENGTH).contains(&key.len())
                 && key.bytes().all(
                     |b| matches!(b, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'/'),
                 );
-            if !key_fits {
+            if !is_key_valid {
                 return Err(LabelError::Key(key));
             }
             if value.len() > MAX_VALUE_LENGTH || value.chars().any(char::is_control) {
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn selects_by_every_pair() {
+    fn selector_matches_only_if_every_pair_matches() {
         let node = labels(&[("rack", "a"), ("disk", "nvme")]).unwrap();
         assert!(node.matches(&labels(&[("rack", "a")]).unwrap()));
         assert!(node.matches(&labels(&[("Rack", "a")]).unwrap()));
@@ -122,7 +122,7 @@ mod tests {
             Err(LabelError::Duplicate(_))
         ));
         assert!(matches!(labels(&[("a", "x\n")]), Err(LabelError::Value(_))));
-        let many: BTreeMap<_, _> = (0..65).map(|i| (format!("k{i}"), String::new())).collect();
-        assert_eq!(Labels::try_from(many), Err(LabelError::TooMany(65)));
+        let too_many: BTreeMap<_, _> = (0..65).map(|i| (format!("k{i}"), String::new())).collect();
+        assert_eq!(Labels::try_from(too_many), Err(LabelError::TooMany(65)));
     }
 }

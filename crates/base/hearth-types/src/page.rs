@@ -54,7 +54,7 @@ impl FromStr for PageToken {
         }
         let bytes: Option<Vec<u8>> = (0..text.len())
             .step_by(2)
-            .map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok())
+            .map(|offset| u8::from_str_radix(text.get(offset..offset + 2)?, 16).ok())
             .collect();
         let position = bytes
             .and_then(|bytes| String::from_utf8(bytes).ok())
@@ -87,8 +87,8 @@ mod tests {
         #[test]
         fn round_trips(position in "\\PC{1,40}") {
             let token = PageToken::after(&position).unwrap();
-            let back: PageToken = token.to_string().parse().unwrap();
-            prop_assert_eq!(back.position(), position);
+            let parsed: PageToken = token.to_string().parse().unwrap();
+            prop_assert_eq!(parsed.position(), position);
         }
 
         #[test]

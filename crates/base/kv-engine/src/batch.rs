@@ -25,7 +25,7 @@ pub(crate) enum Op {
 }
 
 /// The final value of every key that a batch touches. `None` means that the key is deleted.
-pub(crate) type Resolved = BTreeMap<Keyspace, BTreeMap<Bytes, Option<Bytes>>>;
+pub(crate) type ResolvedBatch = BTreeMap<Keyspace, BTreeMap<Bytes, Option<Bytes>>>;
 
 impl Batch {
     pub fn new() -> Batch {
@@ -45,9 +45,9 @@ impl Batch {
     /// Removes all keys in `bounds`, including those put earlier in this batch. Applying it requires a scan
     /// of the range.
     pub fn delete_range(&mut self, keyspace: &Keyspace, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
-        let own = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
+        let to_owned_bound = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
         self.ops
-            .push(Op::DeleteRange(keyspace.clone(), (own(bounds.0), own(bounds.1))));
+            .push(Op::DeleteRange(keyspace.clone(), (to_owned_bound(bounds.0), to_owned_bound(bounds.1))));
     }
 
     /// Number of changes.
@@ -59,7 +59,7 @@ impl Batch {
         self.ops.is_empty()
     }
 
-    pub(crate) fn check(&self) -> Result<(), EngineError> {
+    pub(crate) fn validate_keys(&self) -> Result<(), EngineError> {
         for op in &self.ops {
             if let Op::Put(_, key, _) | Op::Delete(_, key) = op
                 && (key.is_empty() || key.len() > MAX_KEY_BYTES)
@@ -70,13 +70,13 @@ impl Batch {
         Ok(())
     }
 
-    /// Reduces the batch to one final value per key. `existing` must return the stored keys in a range, so
+    /// Reduces the batch to one final value per key. `existing_keys` must return the stored keys in a range, so
     /// that range deletes can be expanded.
     pub(crate) fn resolve(
         self,
-        mut existing: impl FnMut(&Keyspace, (Bound<&[u8]>, Bound<&[u8]>)) -> Result<Vec<Bytes>, EngineError>,
-    ) -> Result<Resolved, EngineError> {
-        let mut resolved = Resolved::new();
+        mut existing_keys: impl FnMut(&Keyspace, (Bound<&[u8]>, Bound<&[u8]>)) -> Result<Vec<Bytes>, EngineError>,
+    ) -> Result<ResolvedBatch, EngineError> {
+        let mut resolved = ResolvedBatch::new();
         for op in self.ops {
             match op {
                 Op::Put(keyspace, key, value) => {
@@ -86,18 +86,18 @@ impl Batch {
                     resolved.entry(keyspace).or_default().insert(key, None);
                 }
                 Op::DeleteRange(keyspace, owned) => {
-                    let bounds = (borrow(&owned.0), borrow(&owned.1));
+                    let bounds = (borrow_bound(&owned.0), borrow_bound(&owned.1));
                     if is_empty(bounds) {
                         continue;
                     }
-                    let gone = existing(&keyspace, bounds)?;
+                    let deleted_keys = existing_keys(&keyspace, bounds)?;
                     let keys = resolved.entry(keyspace).or_default();
                     for (key, value) in keys.iter_mut() {
                         if contains(bounds, key) {
                             *value = None;
                         }
                     }
-                    keys.extend(gone.into_iter().map(|key| (key, None)));
+                    keys.extend(deleted_keys.into_iter().map(|key| (key, None)));
                 }
             }
         }
@@ -105,6 +105,6 @@ impl Batch {
     }
 }
 
-fn borrow(bound: &Bound<Bytes>) -> Bound<&[u8]> {
+fn borrow_bound(bound: &Bound<Bytes>) -> Bound<&[u8]> {
     bound.as_ref().map(|b| b.as_ref())
 }

@@ -23,7 +23,7 @@ use crate::unfinished;
 use crate::{EngineConfig, EngineError, Keyspace};
 
 /// Name of the fjall keyspace that maps each keyspace name to its current generation (u64, little-endian).
-const GENERATIONS: &str = "#generations";
+const GENERATIONS_KEYSPACE: &str = "#generations";
 
 /// The size of one journal file, which is also the smallest total journal limit that fjall accepts.
 const JOURNAL_BYTES: u64 = 64 << 20;
@@ -44,17 +44,17 @@ struct Inner {
     memtable_bytes: u64,
     handles: RwLock<Handles>,
     /// Held while a batch is resolved and written, and while generations change.
-    writer: Mutex<Writer>,
+    writer: Mutex<WriteStats>,
     /// The state before the batch that is being written, which new snapshots use in the meantime. A flush
     /// that finishes during the write advances fjall's visible sequence number past the batch, so a fresh
     /// fjall snapshot could see part of it.
     before_write: Mutex<Option<Arc<fjall::Snapshot>>>,
     /// Locked for the duration of a reclaim pass.
-    reclaimed: Mutex<reclaim::History>,
+    reclaim_history: Mutex<reclaim::History>,
 }
 
 #[derive(Default)]
-struct Writer {
+struct WriteStats {
     written_bytes: u64,
     /// Number of deletions per keyspace since the engine was opened.
     deletions: BTreeMap<Arc<str>, u64>,
@@ -73,26 +73,26 @@ impl std::fmt::Debug for Disk {
 impl Disk {
     pub(crate) fn open(path: &Path, config: &EngineConfig) -> Result<Disk, EngineError> {
         // fjall would create the directory without syncing its parent.
-        durable::create_dir_all(path, durable::DEFAULT_DIR).map_err(|e| io_error(path, &e))?;
+        durable::create_dir_all(path, durable::DEFAULT_DIR_MODE).map_err(|e| io_error(path, &e))?;
         unfinished::clear(path)?;
         let builder = Database::builder(path)
             .cache_size(config.cache_bytes)
             .max_journaling_size(JOURNAL_BYTES)
-            .with_compaction_filter_factories(Arc::new(|_| Some(rewrite::filters())))
+            .with_compaction_filter_factories(Arc::new(|_| Some(rewrite::filter_factory())))
             .worker_threads(config.workers);
         // fjall panics on some kinds of corruption. Turn that into an error for the caller.
         let opened = catch_unwind(AssertUnwindSafe(|| builder.open()));
         let db = match opened {
             Ok(result) => result.map_err(|e| engine_error(path, e))?,
             Err(_) => {
-                let what = "its files contradict each other".to_owned();
+                let reason = "its files contradict each other".to_owned();
                 return Err(EngineError::Damaged {
                     path: path.to_owned(),
-                    what,
+                    reason,
                 });
             }
         };
-        let generations = open_keyspace(&db, path, GENERATIONS, KeyspaceCreateOptions::default())?;
+        let generations = open_keyspace(&db, path, GENERATIONS_KEYSPACE, KeyspaceCreateOptions::default())?;
         let inner = Inner {
             path: path.to_owned(),
             db,
@@ -101,7 +101,7 @@ impl Disk {
             handles: RwLock::default(),
             writer: Mutex::default(),
             before_write: Mutex::default(),
-            reclaimed: Mutex::new(reclaim::History::new()),
+            reclaim_history: Mutex::new(reclaim::History::new()),
         };
         Ok(Disk {
             inner: Arc::new(inner),
@@ -121,12 +121,12 @@ impl Disk {
     }
 
     fn handle(&self, keyspace: &Keyspace) -> Result<fjall::Keyspace, EngineError> {
-        find(&self.handles(), keyspace)
+        find_handle(&self.handles(), keyspace)
     }
 
     /// Takes the writer lock. Poisoning is ignored, because fjall's batches are atomic and a panicked writer
     /// leaves no partial write.
-    fn writer(&self) -> MutexGuard<'_, Writer> {
+    fn lock_writer(&self) -> MutexGuard<'_, WriteStats> {
         self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -144,9 +144,9 @@ impl Disk {
         handle: fjall::Keyspace,
     ) -> Option<fjall::Keyspace> {
         let mut handles = self.inner.handles.write().unwrap_or_else(PoisonError::into_inner);
-        let mut changed = BTreeMap::clone(&handles);
-        let old = changed.insert(name, (generation, handle));
-        *handles = Arc::new(changed);
+        let mut updated = BTreeMap::clone(&handles);
+        let old = updated.insert(name, (generation, handle));
+        *handles = Arc::new(updated);
         old.map(|(_, handle)| handle)
     }
 
@@ -159,7 +159,7 @@ impl Disk {
 
     /// Opens the current generation of keyspace `name`, creating it if needed.
     pub(crate) fn create(&self, name: &str) -> Result<(), EngineError> {
-        let _writer = self.writer();
+        let _writer = self.lock_writer();
         if self.handles().contains_key(name) {
             return Ok(());
         }
@@ -169,20 +169,20 @@ impl Disk {
             Some(bytes) => <[u8; 8]>::try_from(bytes.as_ref())
                 .map(u64::from_le_bytes)
                 .map_err(|_| {
-                    let what = format!("the generation of keyspace `{name}` is malformed");
+                    let reason = format!("the generation of keyspace `{name}` is malformed");
                     EngineError::Damaged {
                         path: self.inner.path.clone(),
-                        what,
+                        reason,
                     }
                 })?,
         };
         // Delete other generations, which an interrupted import or its cleanup left behind.
-        for other in self.inner.db.list_keyspace_names() {
-            let Some((owner, found)) = other.rsplit_once('.') else {
+        for fjall_name in self.inner.db.list_keyspace_names() {
+            let Some((base_name, suffix)) = fjall_name.rsplit_once('.') else {
                 continue;
             };
-            if owner == name && found != generation.to_string() {
-                let stale = self.inner.db.keyspace(&other, KeyspaceCreateOptions::default);
+            if base_name == name && suffix != generation.to_string() {
+                let stale = self.inner.db.keyspace(&fjall_name, KeyspaceCreateOptions::default);
                 let stale = stale.map_err(|e| self.error(e))?;
                 self.inner.db.delete_keyspace(stale).map_err(|e| self.error(e))?;
             }
@@ -193,16 +193,16 @@ impl Disk {
     }
 
     pub(crate) fn write(&self, batch: Batch) -> Result<(), EngineError> {
-        let mut writer = self.writer();
+        let mut writer = self.lock_writer();
         let handles = self.handles();
         let resolved = batch.resolve(|keyspace, bounds| {
-            let handle = find(&handles, keyspace)?;
+            let handle = find_handle(&handles, keyspace)?;
             let keys = handle.range::<&[u8], _>(bounds).map(|g| g.key().map(Bytes::from));
             keys.collect::<Result<_, _>>().map_err(|e| self.error(e))
         })?;
         let mut batch = self.inner.db.batch();
         for (keyspace, keys) in resolved {
-            let handle = find(&handles, &keyspace)?;
+            let handle = find_handle(&handles, &keyspace)?;
             *writer.deletions.entry(keyspace.name).or_default() +=
                 keys.values().filter(|value| value.is_none()).count() as u64;
             for (key, value) in keys {
@@ -241,7 +241,7 @@ impl Disk {
     /// Skips the sync if nothing was written since the last one, because many Raft groups share an engine and
     /// each calls this.
     pub(crate) fn persist(&self) -> Result<(), EngineError> {
-        let mut writer = self.writer();
+        let mut writer = self.lock_writer();
         if writer.synced_bytes != Some(writer.written_bytes) {
             self.sync()?;
             writer.synced_bytes = Some(writer.written_bytes);
@@ -262,9 +262,9 @@ impl Disk {
 
     /// Starts an import by opening an empty next generation of each keyspace.
     pub(crate) fn begin_replace(&self, keyspaces: &[Keyspace]) -> Result<DiskReplace, EngineError> {
-        let _writer = self.writer();
+        let _writer = self.lock_writer();
         let handles = self.handles();
-        let mut next = BTreeMap::new();
+        let mut next_generations = BTreeMap::new();
         for keyspace in keyspaces {
             let Some((current, _)) = handles.get(&keyspace.name) else {
                 return Err(EngineError::NoKeyspace(keyspace.name().to_owned()));
@@ -277,11 +277,11 @@ impl Disk {
             if !handle.is_empty().map_err(|e| self.error(e))? {
                 handle.clear().map_err(|e| self.error(e))?;
             }
-            next.insert(keyspace.name.clone(), (generation, handle));
+            next_generations.insert(keyspace.name.clone(), (generation, handle));
         }
         Ok(DiskReplace {
             disk: self.clone(),
-            next,
+            next_generations,
         })
     }
 }
@@ -302,15 +302,15 @@ fn open_keyspace(
     Ok(keyspace)
 }
 
-fn find(handles: &Handles, keyspace: &Keyspace) -> Result<fjall::Keyspace, EngineError> {
-    let found = handles.get(&keyspace.name).map(|(_, handle)| handle.clone());
-    found.ok_or_else(|| EngineError::NoKeyspace(keyspace.name().to_owned()))
+fn find_handle(handles: &Handles, keyspace: &Keyspace) -> Result<fjall::Keyspace, EngineError> {
+    let fjall_keyspace = handles.get(&keyspace.name).map(|(_, handle)| handle.clone());
+    fjall_keyspace.ok_or_else(|| EngineError::NoKeyspace(keyspace.name().to_owned()))
 }
 
 /// An import in progress, which writes to the next generation of each keyspace.
 pub(crate) struct DiskReplace {
     disk: Disk,
-    next: BTreeMap<Arc<str>, (u64, fjall::Keyspace)>,
+    next_generations: BTreeMap<Arc<str>, (u64, fjall::Keyspace)>,
 }
 
 impl std::fmt::Debug for DiskReplace {
@@ -323,12 +323,12 @@ impl std::fmt::Debug for DiskReplace {
 
 impl DiskReplace {
     pub(crate) fn put(&mut self, name: &str, pairs: Vec<(Bytes, Bytes)>) -> Result<(), EngineError> {
-        let Some((_, handle)) = self.next.get(name) else {
+        let Some((_, handle)) = self.next_generations.get(name) else {
             return Err(EngineError::Import(
                 "it has a keyspace that is not being replaced",
             ));
         };
-        let _writer = self.disk.writer();
+        let _writer = self.disk.lock_writer();
         let mut batch = self.disk.inner.db.batch();
         for (key, value) in pairs {
             batch.insert(handle, key, value);
@@ -339,17 +339,17 @@ impl DiskReplace {
     /// Switches all keyspaces to their new generations in one batch, and deletes the old generations once
     /// that is durable.
     pub(crate) fn finish(mut self) -> Result<(), EngineError> {
-        let next = std::mem::take(&mut self.next);
+        let next_generations = std::mem::take(&mut self.next_generations);
         let disk = &self.disk;
-        let _writer = disk.writer();
+        let _writer = disk.lock_writer();
         let mut batch = disk.inner.db.batch();
-        for (name, (generation, _)) in &next {
+        for (name, (generation, _)) in &next_generations {
             batch.insert(&disk.inner.generations, name.as_bytes(), generation.to_le_bytes());
         }
         // All keyspaces share one ordered journal, so once the switch is durable, so is the imported data.
         batch.commit().map_err(|e| disk.error(e))?;
         disk.sync()?;
-        for (name, (generation, handle)) in next {
+        for (name, (generation, handle)) in next_generations {
             if let Some(old) = disk.set_handle(name, generation, handle) {
                 disk.inner.db.delete_keyspace(old).map_err(|e| disk.error(e))?;
             }
@@ -361,7 +361,7 @@ impl DiskReplace {
 impl Drop for DiskReplace {
     /// Frees the space of an unfinished import. If that fails, the next import or the next open clears it.
     fn drop(&mut self) {
-        for (_, handle) in self.next.values() {
+        for (_, handle) in self.next_generations.values() {
             let _ = handle.clear();
         }
     }
@@ -384,7 +384,7 @@ impl std::fmt::Debug for DiskSnapshot {
 
 impl DiskSnapshot {
     pub(crate) fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let handle = find(&self.handles, keyspace)?;
+        let handle = find_handle(&self.handles, keyspace)?;
         let value = self.snapshot.get(&handle, key).map_err(|e| self.disk.error(e))?;
         Ok(value.map(Bytes::from))
     }
@@ -394,7 +394,7 @@ impl DiskSnapshot {
         keyspace: &Keyspace,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> Result<Range, EngineError> {
-        let handle = find(&self.handles, keyspace)?;
+        let handle = find_handle(&self.handles, keyspace)?;
         let iter = self.snapshot.range::<&[u8], _>(&handle, bounds);
         Ok(Range::disk(DiskRange {
             iter,
@@ -434,7 +434,7 @@ impl DiskRange {
 fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
     EngineError::Io {
         path: path.to_owned(),
-        what: error.to_string(),
+        reason: error.to_string(),
     }
 }
 
@@ -442,35 +442,35 @@ fn engine_error(path: &Path, error: fjall::Error) -> EngineError {
     let path = path.to_owned();
     match error {
         fjall::Error::Locked => EngineError::Locked { path },
-        fjall::Error::Io(e) if is_structural(&e) => EngineError::Damaged {
+        fjall::Error::Io(e) if is_corruption(&e) => EngineError::Damaged {
             path,
-            what: e.to_string(),
+            reason: e.to_string(),
         },
         fjall::Error::Io(e) => EngineError::Io {
             path,
-            what: e.to_string(),
+            reason: e.to_string(),
         },
-        fjall::Error::InvalidVersion(found) => EngineError::Version {
+        fjall::Error::InvalidVersion(version) => EngineError::Version {
             path,
-            what: format!("{found:?}"),
+            version: format!("{version:?}"),
         },
         fjall::Error::Poisoned => EngineError::Io {
             path,
-            what: "an earlier write or sync failed".to_owned(),
+            reason: "an earlier write or sync failed".to_owned(),
         },
-        fjall::Error::Storage(fjall::LsmError::Io(e)) if !is_structural(&e) => EngineError::Io {
+        fjall::Error::Storage(fjall::LsmError::Io(e)) if !is_corruption(&e) => EngineError::Io {
             path,
-            what: e.to_string(),
+            reason: e.to_string(),
         },
         other => EngineError::Damaged {
             path,
-            what: format!("{other:?}"),
+            reason: format!("{other:?}"),
         },
     }
 }
 
 /// Whether an I/O error is caused by the files' content and not by the operating system.
-fn is_structural(error: &std::io::Error) -> bool {
+fn is_corruption(error: &std::io::Error) -> bool {
     use std::io::ErrorKind as K;
     matches!(error.kind(), K::UnexpectedEof | K::InvalidData | K::NotFound)
 }

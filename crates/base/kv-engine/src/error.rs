@@ -22,32 +22,32 @@ pub enum EngineError {
     Locked { path: PathBuf },
     /// A checksum or the structure of the files is invalid.
     #[error(
-        "the database in `{path}` is damaged: {what}; delete this directory and let the member be rebuilt by its \
+        "the database in `{path}` is damaged: {reason}; delete this directory and let the member be rebuilt by its \
          peers, or restore a backup"
     )]
     Damaged {
         path: PathBuf,
         /// Description of the damage.
-        what: String,
+        reason: String,
     },
     /// The database was written by an incompatible version of the program.
     #[error(
-        "the database in `{path}` was written by another version of this program ({what}); use that version"
+        "the database in `{path}` was written by another version of this program ({version}); use that version"
     )]
     Version {
         path: PathBuf,
         /// The format version found on disk.
-        what: String,
+        version: String,
     },
     /// A read or write failed. After a failed write or sync, no more writes succeed until the engine is
     /// reopened.
     #[error(
-        "the database in `{path}` cannot be read or written: {what}; check the free space, the permissions and the disk"
+        "the database in `{path}` cannot be read or written: {reason}; check the free space, the permissions and the disk"
     )]
     Io {
         path: PathBuf,
         /// The operating system's error message.
-        what: String,
+        reason: String,
     },
     /// The keyspace name is invalid.
     #[error("`{0}` is not a valid keyspace name; use 1 to 64 of a-z, 0-9, _ and -")]

@@ -17,7 +17,7 @@ use crate::range::Range;
 use crate::{EngineError, Keyspace, Snapshot};
 
 /// Size of a frame's length and checksum.
-const HEAD: usize = 8;
+const HEADER_BYTES: usize = 8;
 /// A longer frame is treated as corruption.
 const MAX_FRAME_BYTES: usize = 1 << 30;
 const KIND_PAIRS: u8 = 1;
@@ -30,8 +30,8 @@ pub struct Export {
     /// The keyspaces that remain to be exported, in reverse order.
     keyspaces: Vec<Keyspace>,
     /// The keyspace being exported and its iterator.
-    open: Option<(Keyspace, Range)>,
-    pairs: u64,
+    current: Option<(Keyspace, Range)>,
+    pair_count: u64,
     ended: bool,
 }
 
@@ -41,8 +41,8 @@ impl Export {
         Export {
             snapshot,
             keyspaces,
-            open: None,
-            pairs: 0,
+            current: None,
+            pair_count: 0,
             ended: false,
         }
     }
@@ -54,46 +54,46 @@ impl Export {
             return Ok(None);
         }
         loop {
-            if self.open.is_none() {
+            if self.current.is_none() {
                 let Some(keyspace) = self.keyspaces.pop() else {
                     self.ended = true;
                     let mut payload = BytesMut::new();
                     payload.put_u8(KIND_END);
-                    payload.put_u64_le(self.pairs);
-                    return Ok(Some(frame(&payload)));
+                    payload.put_u64_le(self.pair_count);
+                    return Ok(Some(encode_frame(&payload)));
                 };
                 let range = self
                     .snapshot
                     .range(&keyspace, (Bound::Unbounded, Bound::Unbounded))?;
-                self.open = Some((keyspace, range));
+                self.current = Some((keyspace, range));
             }
-            let Some((keyspace, range)) = &mut self.open else {
+            let Some((keyspace, range)) = &mut self.current else {
                 continue;
             };
             let mut payload = BytesMut::new();
             payload.put_u8(KIND_PAIRS);
             payload.put_u8(u8::try_from(keyspace.name().len()).unwrap_or(u8::MAX));
             payload.put_slice(keyspace.name().as_bytes());
-            let empty = payload.len();
-            while payload.len() < max.max(empty + 1) {
+            let prefix_len = payload.len();
+            while payload.len() < max.max(prefix_len + 1) {
                 let Some(pair) = range.next() else { break };
                 let (key, value) = pair?;
                 payload.put_u32_le(u32::try_from(key.len()).map_err(|_| EngineError::Key(key.len()))?);
                 payload.put_u32_le(u32::try_from(value.len()).map_err(|_| EngineError::Key(value.len()))?);
                 payload.put_slice(&key);
                 payload.put_slice(&value);
-                self.pairs += 1;
+                self.pair_count += 1;
             }
-            if payload.len() > empty {
-                return Ok(Some(frame(&payload)));
+            if payload.len() > prefix_len {
+                return Ok(Some(encode_frame(&payload)));
             }
-            self.open = None;
+            self.current = None;
         }
     }
 }
 
-fn frame(payload: &[u8]) -> Bytes {
-    let mut framed = BytesMut::with_capacity(HEAD + payload.len());
+fn encode_frame(payload: &[u8]) -> Bytes {
+    let mut framed = BytesMut::with_capacity(HEADER_BYTES + payload.len());
     framed.put_u32_le(u32::try_from(payload.len()).unwrap_or(u32::MAX));
     framed.put_u32_le(crc32fast::hash(payload));
     framed.put_slice(payload);
@@ -101,7 +101,7 @@ fn frame(payload: &[u8]) -> Bytes {
 }
 
 #[derive(Debug)]
-pub(crate) enum Target {
+pub(crate) enum ImportTarget {
     Disk(DiskReplace),
     Memory(MemoryReplace),
 }
@@ -110,14 +110,14 @@ pub(crate) enum Target {
 /// [`ExportReader::is_complete`].
 #[derive(Debug, Default)]
 pub struct ExportReader {
-    rest: BytesMut,
-    pairs: u64,
+    buffer: BytesMut,
+    pair_count: u64,
     ended: bool,
 }
 
 /// Pairs of one keyspace, in the order of the export.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exported {
+pub struct ExportedPairs {
     pub keyspace: String,
     pub pairs: Vec<(Bytes, Bytes)>,
 }
@@ -125,30 +125,30 @@ pub struct Exported {
 impl ExportReader {
     /// Consumes the next bytes and returns the pairs of the frames that they complete. Bytes after the end of
     /// the export remain in [`ExportReader::rest`].
-    pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Exported>, EngineError> {
-        self.rest.extend_from_slice(bytes);
-        let mut found = Vec::new();
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<ExportedPairs>, EngineError> {
+        self.buffer.extend_from_slice(bytes);
+        let mut decoded = Vec::new();
         loop {
             if self.ended {
-                return Ok(found);
+                return Ok(decoded);
             }
-            let Some((mut head, _)) = self.rest.split_at_checked(HEAD) else {
-                return Ok(found);
+            let Some((mut header, _)) = self.buffer.split_at_checked(HEADER_BYTES) else {
+                return Ok(decoded);
             };
-            let length = head.get_u32_le() as usize;
-            let crc = head.get_u32_le();
+            let length = header.get_u32_le() as usize;
+            let crc = header.get_u32_le();
             if length > MAX_FRAME_BYTES {
                 return Err(EngineError::Import("a frame has an impossible length"));
             }
-            if self.rest.len() < HEAD + length {
-                return Ok(found);
+            if self.buffer.len() < HEADER_BYTES + length {
+                return Ok(decoded);
             }
-            self.rest.advance(HEAD);
-            let payload = self.rest.split_to(length).freeze();
+            self.buffer.advance(HEADER_BYTES);
+            let payload = self.buffer.split_to(length).freeze();
             if crc32fast::hash(&payload) != crc {
                 return Err(EngineError::Import("a checksum is wrong"));
             }
-            found.extend(self.frame(payload)?);
+            decoded.extend(self.decode_frame(payload)?);
         }
     }
 
@@ -159,41 +159,41 @@ impl ExportReader {
 
     /// Returns the bytes that were fed but not consumed: a partial frame, or data after the end of the
     /// export.
-    pub fn rest(&self) -> &[u8] {
-        &self.rest
+    pub fn unconsumed(&self) -> &[u8] {
+        &self.buffer
     }
 
     /// Returns the number of pairs read so far.
-    pub fn pairs(&self) -> u64 {
-        self.pairs
+    pub fn pair_count(&self) -> u64 {
+        self.pair_count
     }
 
-    fn frame(&mut self, mut payload: Bytes) -> Result<Option<Exported>, EngineError> {
-        const SHORT: EngineError = EngineError::Import("a frame is too short");
-        match payload.try_get_u8().map_err(|_| SHORT)? {
+    fn decode_frame(&mut self, mut payload: Bytes) -> Result<Option<ExportedPairs>, EngineError> {
+        const TRUNCATED_FRAME: EngineError = EngineError::Import("a frame is too short");
+        match payload.try_get_u8().map_err(|_| TRUNCATED_FRAME)? {
             KIND_END => {
                 self.ended = true;
-                let told = payload.try_get_u64_le().map_err(|_| SHORT)?;
-                if told == self.pairs {
+                let expected_count = payload.try_get_u64_le().map_err(|_| TRUNCATED_FRAME)?;
+                if expected_count == self.pair_count {
                     Ok(None)
                 } else {
                     Err(EngineError::Import("pairs are missing"))
                 }
             }
             KIND_PAIRS => {
-                let name = take(&mut payload, |p| p.try_get_u8().map(usize::from)).ok_or(SHORT)?;
+                let name = take_length_prefixed(&mut payload, |p| p.try_get_u8().map(usize::from)).ok_or(TRUNCATED_FRAME)?;
                 let keyspace = String::from_utf8_lossy(&name).into_owned();
                 let mut pairs = Vec::new();
                 while payload.has_remaining() {
-                    let key_length = payload.try_get_u32_le().map_err(|_| SHORT)? as usize;
-                    let value = payload.try_get_u32_le().map_err(|_| SHORT)? as usize;
-                    if payload.len() < key_length + value {
-                        return Err(SHORT);
+                    let key_length = payload.try_get_u32_le().map_err(|_| TRUNCATED_FRAME)? as usize;
+                    let value_length = payload.try_get_u32_le().map_err(|_| TRUNCATED_FRAME)? as usize;
+                    if payload.len() < key_length + value_length {
+                        return Err(TRUNCATED_FRAME);
                     }
-                    pairs.push((payload.split_to(key_length), payload.split_to(value)));
+                    pairs.push((payload.split_to(key_length), payload.split_to(value_length)));
                 }
-                self.pairs += pairs.len() as u64;
-                Ok(Some(Exported { keyspace, pairs }))
+                self.pair_count += pairs.len() as u64;
+                Ok(Some(ExportedPairs { keyspace, pairs }))
             }
             _ => Err(EngineError::Import("a frame of an unknown kind")),
         }
@@ -206,12 +206,12 @@ impl ExportReader {
 /// same keyspaces may run at the same time. Writes to them during the import are lost when it finishes.
 #[derive(Debug)]
 pub struct Import {
-    target: Target,
+    target: ImportTarget,
     reader: ExportReader,
 }
 
 impl Import {
-    pub(crate) fn new(target: Target) -> Import {
+    pub(crate) fn new(target: ImportTarget) -> Import {
         Import {
             target,
             reader: ExportReader::default(),
@@ -220,13 +220,13 @@ impl Import {
 
     /// Consumes the next bytes of the export.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), EngineError> {
-        for Exported { keyspace, pairs } in self.reader.feed(bytes)? {
+        for ExportedPairs { keyspace, pairs } in self.reader.feed(bytes)? {
             match &mut self.target {
-                Target::Disk(target) => target.put(&keyspace, pairs),
-                Target::Memory(target) => target.put(&keyspace, pairs),
+                ImportTarget::Disk(target) => target.put(&keyspace, pairs),
+                ImportTarget::Memory(target) => target.put(&keyspace, pairs),
             }?;
         }
-        if self.reader.is_complete() && !self.reader.rest().is_empty() {
+        if self.reader.is_complete() && !self.reader.unconsumed().is_empty() {
             return Err(EngineError::Import("something follows its end"));
         }
         Ok(())
@@ -238,14 +238,14 @@ impl Import {
             return Err(EngineError::Import("its end is missing"));
         }
         match self.target {
-            Target::Disk(target) => target.finish(),
-            Target::Memory(target) => target.finish(),
+            ImportTarget::Disk(target) => target.finish(),
+            ImportTarget::Memory(target) => target.finish(),
         }
     }
 }
 
 /// Reads a length with `length`, then splits off that many bytes.
-fn take<E>(payload: &mut Bytes, length: impl FnOnce(&mut Bytes) -> Result<usize, E>) -> Option<Bytes> {
+fn take_length_prefixed<E>(payload: &mut Bytes, length: impl FnOnce(&mut Bytes) -> Result<usize, E>) -> Option<Bytes> {
     let length = length(payload).ok()?;
     (payload.len() >= length).then(|| payload.split_to(length))
 }

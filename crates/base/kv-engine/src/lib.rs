@@ -36,7 +36,7 @@ use bytes::Bytes;
 
 pub use batch::Batch;
 pub use error::EngineError;
-pub use export::{Export, ExportReader, Exported, Import};
+pub use export::{Export, ExportReader, ExportedPairs, Import};
 pub use memory::MemoryDisk;
 pub use range::Range;
 
@@ -67,7 +67,7 @@ impl Default for EngineConfig {
 
 /// Selects the keyspaces that [`Engine::reclaim`] compacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reclaim {
+pub enum ReclaimMode {
     /// Compacts keyspaces in which a third of the data is deleted or overwritten.
     Background,
     /// Compacts all keyspaces, except those that were written after an open snapshot was taken.
@@ -89,11 +89,11 @@ impl Keyspace {
 /// An open engine. Clones are cheap and share the same engine.
 #[derive(Clone, Debug)]
 pub struct Engine {
-    kind: Kind,
+    backend: Backend,
 }
 
 #[derive(Clone, Debug)]
-enum Kind {
+enum Backend {
     Disk(disk::Disk),
     Memory(memory::Memory),
 }
@@ -102,7 +102,7 @@ impl Engine {
     /// Opens or creates an engine in the directory `path`. Only one process can have it open.
     pub fn open(path: &Path, config: &EngineConfig) -> Result<Engine, EngineError> {
         Ok(Engine {
-            kind: Kind::Disk(disk::Disk::open(path, config)?),
+            backend: Backend::Disk(disk::Disk::open(path, config)?),
         })
     }
 
@@ -110,7 +110,7 @@ impl Engine {
     /// operation.
     pub fn memory(disk: &MemoryDisk) -> Engine {
         Engine {
-            kind: Kind::Memory(memory::Memory::open(disk)),
+            backend: Backend::Memory(memory::Memory::open(disk)),
         }
     }
 
@@ -120,71 +120,71 @@ impl Engine {
         if name.is_empty() || name.len() > 64 || !name.bytes().all(allowed) {
             return Err(EngineError::Name(name.to_owned()));
         }
-        match &self.kind {
-            Kind::Disk(disk) => disk.create(name)?,
-            Kind::Memory(memory) => memory.create(name)?,
+        match &self.backend {
+            Backend::Disk(disk) => disk.create(name)?,
+            Backend::Memory(memory) => memory.create(name)?,
         }
         Ok(Keyspace { name: name.into() })
     }
 
     /// Applies a batch atomically. It is not durable until [`Engine::persist`] is called.
     pub fn write(&self, batch: Batch) -> Result<(), EngineError> {
-        batch.check()?;
-        match &self.kind {
-            Kind::Disk(disk) => disk.write(batch),
-            Kind::Memory(memory) => memory.write(batch),
+        batch.validate_keys()?;
+        match &self.backend {
+            Backend::Disk(disk) => disk.write(batch),
+            Backend::Memory(memory) => memory.write(batch),
         }
     }
 
     /// Returns the current value of `key`.
     pub fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match &self.kind {
-            Kind::Disk(disk) => disk.get(keyspace, key),
-            Kind::Memory(memory) => memory.snapshot()?.get(keyspace, key),
+        match &self.backend {
+            Backend::Disk(disk) => disk.get(keyspace, key),
+            Backend::Memory(memory) => memory.snapshot()?.get(keyspace, key),
         }
     }
 
     /// Returns a snapshot of all keyspaces. Taking one is cheap, but data that is overwritten later cannot be
     /// reclaimed until it is dropped.
     pub fn snapshot(&self) -> Result<Snapshot, EngineError> {
-        let kind = match &self.kind {
-            Kind::Disk(disk) => SnapshotKind::Disk(disk.snapshot()?),
-            Kind::Memory(memory) => SnapshotKind::Memory(memory.snapshot()?),
+        let backend = match &self.backend {
+            Backend::Disk(disk) => SnapshotBackend::Disk(disk.snapshot()?),
+            Backend::Memory(memory) => SnapshotBackend::Memory(memory.snapshot()?),
         };
-        Ok(Snapshot { kind })
+        Ok(Snapshot { backend })
     }
 
     /// Makes everything written so far durable (fsync).
     pub fn persist(&self) -> Result<(), EngineError> {
-        match &self.kind {
-            Kind::Disk(disk) => disk.persist(),
-            Kind::Memory(memory) => memory.persist(),
+        match &self.backend {
+            Backend::Disk(disk) => disk.persist(),
+            Backend::Memory(memory) => memory.persist(),
         }
     }
 
     /// Returns the approximate disk usage.
     pub fn disk_bytes(&self) -> Result<u64, EngineError> {
-        match &self.kind {
-            Kind::Disk(disk) => disk.disk_bytes(),
-            Kind::Memory(memory) => memory.disk_bytes(),
+        match &self.backend {
+            Backend::Disk(disk) => disk.disk_bytes(),
+            Backend::Memory(memory) => memory.disk_bytes(),
         }
     }
 
     /// Returns the size of the stored keys and values, including deleted and overwritten ones but excluding
     /// the journals.
     pub fn data_bytes(&self) -> Result<u64, EngineError> {
-        match &self.kind {
-            Kind::Disk(disk) => Ok(disk.data_bytes()),
-            Kind::Memory(memory) => memory.disk_bytes(),
+        match &self.backend {
+            Backend::Disk(disk) => Ok(disk.data_bytes()),
+            Backend::Memory(memory) => memory.disk_bytes(),
         }
     }
 
     /// Whether the disk has enough free space to trim a Raft log, which copies its live entries before it
     /// frees the rest.
     pub fn has_headroom(&self) -> bool {
-        match &self.kind {
-            Kind::Disk(disk) => disk.require_space(64 << 20).is_ok(),
-            Kind::Memory(_) => true,
+        match &self.backend {
+            Backend::Disk(disk) => disk.require_space(64 << 20).is_ok(),
+            Backend::Memory(_) => true,
         }
     }
 
@@ -193,19 +193,19 @@ impl Engine {
     ///
     /// It aborts instead of stalling writers or filling the disk, except that it cannot abort while it scans
     /// a range that holds only deleted keys.
-    pub fn reclaim(&self, mode: Reclaim) -> Result<(), EngineError> {
-        match &self.kind {
-            Kind::Disk(disk) => disk.reclaim(mode),
-            Kind::Memory(_) => Ok(()),
+    pub fn reclaim(&self, mode: ReclaimMode) -> Result<(), EngineError> {
+        match &self.backend {
+            Backend::Disk(disk) => disk.reclaim(mode),
+            Backend::Memory(_) => Ok(()),
         }
     }
 
     /// Starts replacing the whole content of `keyspaces` with the output of [`Snapshot::export`]; see
     /// [`Import`].
     pub fn import(&self, keyspaces: &[Keyspace]) -> Result<Import, EngineError> {
-        let target = match &self.kind {
-            Kind::Disk(disk) => export::Target::Disk(disk.begin_replace(keyspaces)?),
-            Kind::Memory(memory) => export::Target::Memory(memory.begin_replace(keyspaces)?),
+        let target = match &self.backend {
+            Backend::Disk(disk) => export::ImportTarget::Disk(disk.begin_replace(keyspaces)?),
+            Backend::Memory(memory) => export::ImportTarget::Memory(memory.begin_replace(keyspaces)?),
         };
         Ok(Import::new(target))
     }
@@ -214,11 +214,11 @@ impl Engine {
 /// A consistent point-in-time view of an engine. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    kind: SnapshotKind,
+    backend: SnapshotBackend,
 }
 
 #[derive(Clone, Debug)]
-enum SnapshotKind {
+enum SnapshotBackend {
     Disk(disk::DiskSnapshot),
     Memory(memory::MemorySnapshot),
 }
@@ -226,9 +226,9 @@ enum SnapshotKind {
 impl Snapshot {
     /// Returns the value of `key`.
     pub fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match &self.kind {
-            SnapshotKind::Disk(snapshot) => snapshot.get(keyspace, key),
-            SnapshotKind::Memory(snapshot) => snapshot.get(keyspace, key),
+        match &self.backend {
+            SnapshotBackend::Disk(snapshot) => snapshot.get(keyspace, key),
+            SnapshotBackend::Memory(snapshot) => snapshot.get(keyspace, key),
         }
     }
 
@@ -240,11 +240,11 @@ impl Snapshot {
         bounds: (Bound<&'a [u8]>, Bound<&'a [u8]>),
     ) -> Result<Range, EngineError> {
         if range::is_empty(bounds) {
-            return Ok(Range::nothing());
+            return Ok(Range::empty());
         }
-        match &self.kind {
-            SnapshotKind::Disk(snapshot) => snapshot.range(keyspace, bounds),
-            SnapshotKind::Memory(snapshot) => snapshot.range(keyspace, bounds),
+        match &self.backend {
+            SnapshotBackend::Disk(snapshot) => snapshot.range(keyspace, bounds),
+            SnapshotBackend::Memory(snapshot) => snapshot.range(keyspace, bounds),
         }
     }
 

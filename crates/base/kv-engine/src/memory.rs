@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use crate::batch::{Batch, Resolved};
+use crate::batch::{Batch, ResolvedBatch};
 use crate::range::Range;
 use crate::{EngineError, Keyspace};
 
@@ -33,7 +33,7 @@ struct Shared {
 #[derive(Clone, Debug)]
 enum Change {
     Create(Arc<str>),
-    Write(Resolved),
+    Write(ResolvedBatch),
 }
 
 impl MemoryDisk {
@@ -120,11 +120,11 @@ impl Memory {
     pub(crate) fn write(&self, batch: Batch) -> Result<(), EngineError> {
         let mut shared = self.shared()?;
         let resolved = batch.resolve(|keyspace, bounds| {
-            let map = find(&shared.current, keyspace)?;
+            let map = find_keyspace(&shared.current, keyspace)?;
             Ok(map.range::<[u8], _>(bounds).map(|(key, _)| key.clone()).collect())
         })?;
         for keyspace in resolved.keys() {
-            find(&shared.current, keyspace)?;
+            find_keyspace(&shared.current, keyspace)?;
         }
         apply(&mut shared.current, Change::Write(resolved.clone()));
         shared.unsynced.push(Change::Write(resolved));
@@ -152,19 +152,19 @@ impl Memory {
 
     pub(crate) fn begin_replace(&self, keyspaces: &[Keyspace]) -> Result<MemoryReplace, EngineError> {
         let shared = self.shared()?;
-        let mut next = BTreeMap::new();
+        let mut imported = BTreeMap::new();
         for keyspace in keyspaces {
-            find(&shared.current, keyspace)?;
-            next.insert(keyspace.name.clone(), Map::new());
+            find_keyspace(&shared.current, keyspace)?;
+            imported.insert(keyspace.name.clone(), Map::new());
         }
         Ok(MemoryReplace {
             memory: self.clone(),
-            next,
+            imported,
         })
     }
 }
 
-fn find<'a>(state: &'a State, keyspace: &Keyspace) -> Result<&'a Arc<Map>, EngineError> {
+fn find_keyspace<'a>(state: &'a State, keyspace: &Keyspace) -> Result<&'a Arc<Map>, EngineError> {
     state
         .get(&keyspace.name)
         .ok_or_else(|| EngineError::NoKeyspace(keyspace.name().to_owned()))
@@ -174,12 +174,12 @@ fn find<'a>(state: &'a State, keyspace: &Keyspace) -> Result<&'a Arc<Map>, Engin
 #[derive(Debug)]
 pub(crate) struct MemoryReplace {
     memory: Memory,
-    next: BTreeMap<Arc<str>, Map>,
+    imported: BTreeMap<Arc<str>, Map>,
 }
 
 impl MemoryReplace {
     pub(crate) fn put(&mut self, name: &str, pairs: Vec<(Bytes, Bytes)>) -> Result<(), EngineError> {
-        let Some(map) = self.next.get_mut(name) else {
+        let Some(map) = self.imported.get_mut(name) else {
             return Err(EngineError::Import(
                 "it has a keyspace that is not being replaced",
             ));
@@ -190,7 +190,7 @@ impl MemoryReplace {
 
     pub(crate) fn finish(self) -> Result<(), EngineError> {
         let mut shared = self.memory.shared()?;
-        for (name, map) in self.next {
+        for (name, map) in self.imported {
             shared.current.insert(name, Arc::new(map));
         }
         shared.durable = shared.current.clone();
@@ -206,7 +206,7 @@ pub(crate) struct MemorySnapshot {
 
 impl MemorySnapshot {
     pub(crate) fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(find(&self.state, keyspace)?.get(key).cloned())
+        Ok(find_keyspace(&self.state, keyspace)?.get(key).cloned())
     }
 
     pub(crate) fn range(
@@ -214,12 +214,12 @@ impl MemorySnapshot {
         keyspace: &Keyspace,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> Result<Range, EngineError> {
-        let own = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
-        let map = find(&self.state, keyspace)?.clone();
+        let to_owned_bound = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
+        let map = find_keyspace(&self.state, keyspace)?.clone();
         Ok(Range::memory(MemoryRange {
             map,
-            from: own(bounds.0),
-            to: own(bounds.1),
+            from: to_owned_bound(bounds.0),
+            to: to_owned_bound(bounds.1),
             done: false,
         }))
     }
@@ -235,7 +235,7 @@ pub(crate) struct MemoryRange {
 }
 
 impl MemoryRange {
-    fn step(&mut self, back: bool) -> Option<(Bytes, Bytes)> {
+    fn step(&mut self, from_back: bool) -> Option<(Bytes, Bytes)> {
         let bounds = (
             self.from.as_ref().map(|b| b.as_ref()),
             self.to.as_ref().map(|b| b.as_ref()),
@@ -244,14 +244,14 @@ impl MemoryRange {
             return None;
         }
         let mut range = self.map.range::<[u8], _>(bounds);
-        let found = if back { range.next_back() } else { range.next() };
-        let found = found.map(|(k, v)| (k.clone(), v.clone()));
-        match &found {
+        let pair = if from_back { range.next_back() } else { range.next() };
+        let pair = pair.map(|(k, v)| (k.clone(), v.clone()));
+        match &pair {
             None => self.done = true,
-            Some((key, _)) if back => self.to = Bound::Excluded(key.clone()),
+            Some((key, _)) if from_back => self.to = Bound::Excluded(key.clone()),
             Some((key, _)) => self.from = Bound::Excluded(key.clone()),
         }
-        found
+        pair
     }
 
     pub(crate) fn next(&mut self) -> Option<(Bytes, Bytes)> {

@@ -16,14 +16,14 @@ pub struct Range {
 
 #[derive(Debug)]
 enum Kind {
-    Nothing,
+    Empty,
     Disk(DiskRange),
     Memory(MemoryRange),
 }
 
 impl Range {
-    pub(crate) fn nothing() -> Range {
-        Range { kind: Kind::Nothing }
+    pub(crate) fn empty() -> Range {
+        Range { kind: Kind::Empty }
     }
 
     pub(crate) fn disk(range: DiskRange) -> Range {
@@ -44,7 +44,7 @@ impl Iterator for Range {
 
     fn next(&mut self) -> Option<Self::Item> {
         match &mut self.kind {
-            Kind::Nothing => None,
+            Kind::Empty => None,
             Kind::Disk(range) => range.next(),
             Kind::Memory(range) => range.next().map(Ok),
         }
@@ -54,7 +54,7 @@ impl Iterator for Range {
 impl DoubleEndedIterator for Range {
     fn next_back(&mut self) -> Option<Self::Item> {
         match &mut self.kind {
-            Kind::Nothing => None,
+            Kind::Empty => None,
             Kind::Disk(range) => range.next_back(),
             Kind::Memory(range) => range.next_back().map(Ok),
         }
@@ -72,23 +72,23 @@ pub(crate) fn is_empty(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
 
 /// Whether `key` is within `bounds`.
 pub(crate) fn contains(bounds: (Bound<&[u8]>, Bound<&[u8]>), key: &[u8]) -> bool {
-    let from = match bounds.0 {
+    let after_start = match bounds.0 {
         Bound::Included(a) => key >= a,
         Bound::Excluded(a) => key > a,
         Bound::Unbounded => true,
     };
-    let to = match bounds.1 {
+    let before_end = match bounds.1 {
         Bound::Included(b) => key <= b,
         Bound::Excluded(b) => key < b,
         Bound::Unbounded => true,
     };
-    from && to
+    after_start && before_end
 }
 
 /// Returns the smallest key that is greater than every key with `prefix`, or `None` if there is no such key.
 pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let keep = prefix.iter().rposition(|b| *b != 0xFF)?;
-    let mut end = prefix.get(..=keep)?.to_vec();
+    let last_index = prefix.iter().rposition(|b| *b != 0xFF)?;
+    let mut end = prefix.get(..=last_index)?.to_vec();
     if let Some(last) = end.last_mut() {
         *last += 1;
     }

@@ -11,10 +11,10 @@ use std::path::Path;
 use crate::EngineError;
 
 /// The marker file. This name and the three below are defined by fjall.
-const MARKER: &str = "version";
-const LOCK: &str = "lock";
-const KEYSPACES: &str = "keyspaces";
-const FIRST_JOURNAL: &str = "0.jnl";
+const MARKER_FILE: &str = "version";
+const LOCK_FILE: &str = "lock";
+const KEYSPACES_DIR: &str = "keyspaces";
+const FIRST_JOURNAL_FILE: &str = "0.jnl";
 
 /// Removes the files left by a process that was killed while creating a database. Does nothing if `path`
 /// holds a complete database or none at all.
@@ -23,39 +23,39 @@ const FIRST_JOURNAL: &str = "0.jnl";
 /// Fails if another process is creating the database, or if there are keyspaces but no marker. The latter is
 /// corruption, so nothing is deleted.
 pub(crate) fn clear(path: &Path) -> Result<(), EngineError> {
-    let failed = |error: io::Error| EngineError::Io {
+    let io_error = |error: io::Error| EngineError::Io {
         path: path.to_owned(),
-        what: error.to_string(),
+        reason: error.to_string(),
     };
-    if !is_unfinished(path).map_err(failed)? {
+    if !is_unfinished(path).map_err(io_error)? {
         return Ok(());
     }
     let lock = File::options()
         .write(true)
         .create(true)
         .truncate(false)
-        .open(path.join(LOCK))
-        .map_err(failed)?;
+        .open(path.join(LOCK_FILE))
+        .map_err(io_error)?;
     lock.try_lock().map_err(|error| match error {
         TryLockError::WouldBlock => EngineError::Locked {
             path: path.to_owned(),
         },
-        TryLockError::Error(error) => failed(error),
+        TryLockError::Error(error) => io_error(error),
     })?;
     // Check again, because the previous holder of the lock may have finished creating the database.
-    if !is_unfinished(path).map_err(failed)? {
+    if !is_unfinished(path).map_err(io_error)? {
         return Ok(());
     }
-    if has_entries(&path.join(KEYSPACES)).map_err(failed)? {
+    if has_entries(&path.join(KEYSPACES_DIR)).map_err(io_error)? {
         return Err(EngineError::Damaged {
             path: path.to_owned(),
-            what: format!("it has keyspaces, but its file `{MARKER}` is missing or empty"),
+            reason: format!("it has keyspaces, but its file `{MARKER_FILE}` is missing or empty"),
         });
     }
     tracing::info!(path = %path.display(), "recreating an incompletely created database");
-    for name in [FIRST_JOURNAL, MARKER] {
+    for name in [FIRST_JOURNAL_FILE, MARKER_FILE] {
         match fs::remove_file(path.join(name)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(io_error(error)),
             _ => {}
         }
     }
@@ -63,17 +63,17 @@ pub(crate) fn clear(path: &Path) -> Result<(), EngineError> {
 }
 
 fn is_unfinished(path: &Path) -> io::Result<bool> {
-    match fs::metadata(path.join(MARKER)) {
+    match fs::metadata(path.join(MARKER_FILE)) {
         Ok(marker) => Ok(marker.len() == 0),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            Ok(path.join(FIRST_JOURNAL).try_exists()? || has_entries(&path.join(KEYSPACES))?)
+            Ok(path.join(FIRST_JOURNAL_FILE).try_exists()? || has_entries(&path.join(KEYSPACES_DIR))?)
         }
         Err(error) => Err(error),
     }
 }
 
-fn has_entries(folder: &Path) -> io::Result<bool> {
-    match fs::read_dir(folder) {
+fn has_entries(dir: &Path) -> io::Result<bool> {
+    match fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_some()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kv_engine::{Batch, Engine, EngineConfig, EngineError, Keyspace, MemoryDisk, Reclaim, Snapshot};
+use kv_engine::{Batch, Engine, EngineConfig, EngineError, Keyspace, MemoryDisk, ReclaimMode, Snapshot};
 use proptest::prelude::*;
 
-fn both(test: impl Fn(Engine)) {
+fn on_both_backends(test: impl Fn(Engine)) {
     test(Engine::memory(&MemoryDisk::new()));
-    let folder = tempfile::tempdir().unwrap();
-    test(Engine::open(folder.path(), &EngineConfig::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    test(Engine::open(dir.path(), &EngineConfig::default()).unwrap());
 }
 
 fn put(engine: &Engine, keyspace: &Keyspace, pairs: &[(&str, &str)]) {
@@ -25,7 +25,7 @@ fn put(engine: &Engine, keyspace: &Keyspace, pairs: &[(&str, &str)]) {
     engine.write(batch).unwrap();
 }
 
-fn all(snapshot: &Snapshot, keyspace: &Keyspace) -> Vec<(String, String)> {
+fn read_all(snapshot: &Snapshot, keyspace: &Keyspace) -> Vec<(String, String)> {
     let text = |b: Bytes| String::from_utf8(b.to_vec()).unwrap();
     let range = snapshot
         .range(keyspace, (Bound::Unbounded, Bound::Unbounded))
@@ -35,13 +35,13 @@ fn all(snapshot: &Snapshot, keyspace: &Keyspace) -> Vec<(String, String)> {
         .collect()
 }
 
-fn pairs(of: &[(&str, &str)]) -> Vec<(String, String)> {
-    of.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect()
+fn pairs(items: &[(&str, &str)]) -> Vec<(String, String)> {
+    items.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect()
 }
 
 #[test]
 fn a_batch_spans_keyspaces_and_the_last_change_of_a_key_wins() {
-    both(|engine| {
+    on_both_backends(|engine| {
         let a = engine.keyspace("a").unwrap();
         let b = engine.keyspace("b").unwrap();
         put(&engine, &a, &[("k1", "old"), ("k2", "old"), ("k3", "old")]);
@@ -56,18 +56,18 @@ fn a_batch_spans_keyspaces_and_the_last_change_of_a_key_wins() {
         engine.write(batch).unwrap();
         let snapshot = engine.snapshot().unwrap();
         assert_eq!(
-            all(&snapshot, &a),
+            read_all(&snapshot, &a),
             pairs(&[("k1", "put after it"), ("k3", "old"), ("k9", "outside")])
         );
-        assert_eq!(all(&snapshot, &b), pairs(&[("y", "2")]));
+        assert_eq!(read_all(&snapshot, &b), pairs(&[("y", "2")]));
         assert_eq!(engine.get(&b, b"x").unwrap(), None);
         assert!(engine.disk_bytes().unwrap() > 0);
     });
 }
 
 #[test]
-fn ranges_run_both_ways_and_prefixes_end_where_they_should() {
-    both(|engine| {
+fn ranges_iterate_in_both_directions_and_respect_prefixes() {
+    on_both_backends(|engine| {
         let a = engine.keyspace("a").unwrap();
         put(
             &engine,
@@ -100,12 +100,12 @@ fn ranges_run_both_ways_and_prefixes_end_where_they_should() {
 
 #[test]
 fn a_snapshot_does_not_see_later_writes() {
-    both(|engine| {
+    on_both_backends(|engine| {
         let a = engine.keyspace("a").unwrap();
         put(&engine, &a, &[("k", "before")]);
         let snapshot = engine.snapshot().unwrap();
         put(&engine, &a, &[("k", "after"), ("l", "new")]);
-        assert_eq!(all(&snapshot, &a), pairs(&[("k", "before")]));
+        assert_eq!(read_all(&snapshot, &a), pairs(&[("k", "before")]));
         assert_eq!(snapshot.get(&a, b"l").unwrap(), None);
         assert_eq!(engine.get(&a, b"k").unwrap().unwrap(), "after");
     });
@@ -113,7 +113,7 @@ fn a_snapshot_does_not_see_later_writes() {
 
 #[test]
 fn bad_names_and_keys_are_refused() {
-    both(|engine| {
+    on_both_backends(|engine| {
         for name in ["", "a.b", "A", "#generations"] {
             assert!(
                 matches!(engine.keyspace(name), Err(EngineError::Name(_))),
@@ -127,7 +127,7 @@ fn bad_names_and_keys_are_refused() {
     });
 }
 
-fn export(engine: &Engine, keyspaces: &[Keyspace], chunk: usize) -> Vec<u8> {
+fn export_bytes(engine: &Engine, keyspaces: &[Keyspace], chunk: usize) -> Vec<u8> {
     let mut export = engine.snapshot().unwrap().export(keyspaces);
     let mut bytes = Vec::new();
     while let Some(chunk) = export.next_chunk(chunk).unwrap() {
@@ -143,8 +143,8 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
     let b = source.keyspace("b").unwrap();
     put(&source, &a, &[("1", "one"), ("2", "two"), ("3", "three")]);
     put(&source, &b, &[("x", "y")]);
-    let bytes = export(&source, &[a.clone(), b.clone()], 10);
-    both(|engine| {
+    let bytes = export_bytes(&source, &[a.clone(), b.clone()], 10);
+    on_both_backends(|engine| {
         let a = engine.keyspace("a").unwrap();
         let b = engine.keyspace("b").unwrap();
         let other = engine.keyspace("other").unwrap();
@@ -163,7 +163,7 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
         let mut damaged = engine.import(&[a.clone(), b.clone()]).unwrap();
         assert!(matches!(damaged.feed(&flipped), Err(EngineError::Import(_))));
         drop(damaged);
-        assert_eq!(all(&engine.snapshot().unwrap(), &a), pairs(&[("stale", "1")]));
+        assert_eq!(read_all(&engine.snapshot().unwrap(), &a), pairs(&[("stale", "1")]));
 
         let mut import = engine.import(&[a.clone(), b.clone()]).unwrap();
         for piece in bytes.chunks(7) {
@@ -172,74 +172,74 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
         import.finish().unwrap();
         let after = engine.snapshot().unwrap();
         assert_eq!(
-            all(&after, &a),
+            read_all(&after, &a),
             pairs(&[("1", "one"), ("2", "two"), ("3", "three")])
         );
-        assert_eq!(all(&after, &b), pairs(&[("x", "y")]));
-        assert_eq!(all(&after, &other), pairs(&[("kept", "1")]));
+        assert_eq!(read_all(&after, &b), pairs(&[("x", "y")]));
+        assert_eq!(read_all(&after, &other), pairs(&[("kept", "1")]));
         assert_eq!(
-            all(&before, &a),
+            read_all(&before, &a),
             pairs(&[("stale", "1")]),
             "a snapshot outlives an import"
         );
         put(&engine, &a, &[("4", "four")]);
-        assert_eq!(all(&engine.snapshot().unwrap(), &a).len(), 4);
+        assert_eq!(read_all(&engine.snapshot().unwrap(), &a).len(), 4);
     });
 }
 
 #[test]
-fn what_was_synced_is_there_after_a_new_open() {
-    let folder = tempfile::tempdir().unwrap();
+fn synced_data_survives_a_reopen() {
+    let dir = tempfile::tempdir().unwrap();
     let config = EngineConfig::default();
-    let engine = Engine::open(folder.path(), &config).unwrap();
+    let engine = Engine::open(dir.path(), &config).unwrap();
     let a = engine.keyspace("a").unwrap();
     put(&engine, &a, &[("k", "v")]);
-    let bytes = export(&engine, std::slice::from_ref(&a), 100);
+    let bytes = export_bytes(&engine, std::slice::from_ref(&a), 100);
     let mut import = engine.import(std::slice::from_ref(&a)).unwrap();
     import.feed(&bytes).unwrap();
     import.finish().unwrap();
     put(&engine, &a, &[("l", "w")]);
     engine.persist().unwrap();
     assert!(matches!(
-        Engine::open(folder.path(), &config),
+        Engine::open(dir.path(), &config),
         Err(EngineError::Locked { .. })
     ));
     drop(engine);
-    let engine = Engine::open(folder.path(), &config).unwrap();
+    let engine = Engine::open(dir.path(), &config).unwrap();
     let a = engine.keyspace("a").unwrap();
     assert_eq!(
-        all(&engine.snapshot().unwrap(), &a),
+        read_all(&engine.snapshot().unwrap(), &a),
         pairs(&[("k", "v"), ("l", "w")])
     );
 }
 
 #[test]
-fn damage_gives_a_message_with_the_folder_and_the_cure() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_corruption_error_names_the_directory_and_a_remedy() {
+    let dir = tempfile::tempdir().unwrap();
     let config = EngineConfig::default();
-    let engine = Engine::open(folder.path(), &config).unwrap();
+    let engine = Engine::open(dir.path(), &config).unwrap();
     let a = engine.keyspace("a").unwrap();
     put(&engine, &a, &[("k", "v")]);
     engine.persist().unwrap();
     drop(engine);
-    std::fs::write(folder.path().join("version"), b"garbage").unwrap();
-    let error = Engine::open(folder.path(), &config).unwrap_err().to_string();
-    assert!(error.contains(folder.path().to_str().unwrap()), "{error}");
+    std::fs::write(dir.path().join("version"), b"garbage").unwrap();
+    let error = Engine::open(dir.path(), &config).unwrap_err().to_string();
+    assert!(error.contains(dir.path().to_str().unwrap()), "{error}");
     assert!(error.contains("; "), "{error}");
 }
 
 /// Tests each state that a process can leave behind if it is killed while creating a database.
 #[test]
-fn a_database_that_was_never_finished_is_made_anew() {
-    for left in [
+fn an_incompletely_created_database_is_recreated() {
+    for leftover_files in [
         &["lock"][..],
         &["lock", "keyspaces/"],
         &["lock", "keyspaces/", "0.jnl"],
         &["lock", "keyspaces/", "0.jnl", "version"],
     ] {
-        let folder = tempfile::tempdir().unwrap();
-        for name in left {
-            let path = folder.path().join(name);
+        let dir = tempfile::tempdir().unwrap();
+        for name in leftover_files {
+            let path = dir.path().join(name);
             if name.ends_with('/') {
                 std::fs::create_dir(path).unwrap();
             } else {
@@ -247,8 +247,8 @@ fn a_database_that_was_never_finished_is_made_anew() {
             }
         }
         for _ in 0..2 {
-            let engine = Engine::open(folder.path(), &EngineConfig::default())
-                .unwrap_or_else(|error| panic!("{left:?}: {error}"));
+            let engine = Engine::open(dir.path(), &EngineConfig::default())
+                .unwrap_or_else(|error| panic!("{leftover_files:?}: {error}"));
             let a = engine.keyspace("a").unwrap();
             put(&engine, &a, &[("k", "v")]);
             engine.persist().unwrap();
@@ -257,41 +257,41 @@ fn a_database_that_was_never_finished_is_made_anew() {
 }
 
 #[test]
-fn a_database_that_another_process_is_making_is_left_alone() {
-    let folder = tempfile::tempdir().unwrap();
-    let journal = folder.path().join("0.jnl");
+fn a_database_that_another_process_is_creating_is_not_modified() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = dir.path().join("0.jnl");
     std::fs::write(&journal, "").unwrap();
-    let lock = std::fs::File::create(folder.path().join("lock")).unwrap();
+    let lock = std::fs::File::create(dir.path().join("lock")).unwrap();
     lock.lock().unwrap();
-    let error = Engine::open(folder.path(), &EngineConfig::default()).unwrap_err();
+    let error = Engine::open(dir.path(), &EngineConfig::default()).unwrap_err();
     assert!(matches!(error, EngineError::Locked { .. }), "{error}");
     assert!(journal.exists());
 
     lock.unlock().unwrap();
-    Engine::open(folder.path(), &EngineConfig::default()).unwrap();
+    Engine::open(dir.path(), &EngineConfig::default()).unwrap();
 }
 
 #[test]
-fn a_database_without_its_marker_is_left_alone() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_database_without_its_marker_is_refused_and_not_modified() {
+    let dir = tempfile::tempdir().unwrap();
     let config = EngineConfig::default();
-    let engine = Engine::open(folder.path(), &config).unwrap();
+    let engine = Engine::open(dir.path(), &config).unwrap();
     let a = engine.keyspace("a").unwrap();
     put(&engine, &a, &[("k", "v")]);
     engine.persist().unwrap();
     drop(engine);
-    let marker = folder.path().join("version");
+    let marker = dir.path().join("version");
     let content = std::fs::read(&marker).unwrap();
     for damage in [None, Some("")] {
         std::fs::remove_file(&marker).unwrap();
         if let Some(text) = damage {
             std::fs::write(&marker, text).unwrap();
         }
-        let error = Engine::open(folder.path(), &config).unwrap_err();
+        let error = Engine::open(dir.path(), &config).unwrap_err();
         assert!(matches!(error, EngineError::Damaged { .. }), "{error}");
         std::fs::write(&marker, &content).unwrap();
     }
-    let engine = Engine::open(folder.path(), &config).unwrap();
+    let engine = Engine::open(dir.path(), &config).unwrap();
     let a = engine.keyspace("a").unwrap();
     assert_eq!(engine.get(&a, b"k").unwrap().unwrap(), "v");
 }
@@ -310,7 +310,7 @@ fn a_crash_of_the_memory_disk_keeps_a_prefix() {
     disk.crash(2);
     assert!(matches!(engine.get(&a, b"0"), Err(EngineError::Crashed)));
     let engine = Engine::memory(&disk);
-    let keys: Vec<String> = all(&engine.snapshot().unwrap(), &a)
+    let keys: Vec<String> = read_all(&engine.snapshot().unwrap(), &a)
         .into_iter()
         .map(|(k, _)| k)
         .collect();
@@ -380,12 +380,12 @@ proptest! {
 }
 
 /// Returns the total size of the tables and the number of journals.
-fn files(directory: &std::path::Path) -> (u64, usize) {
+fn disk_usage(directory: &std::path::Path) -> (u64, usize) {
     let paths = std::fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path());
     paths.fold((0, 0), |(bytes, journals), path| match path.extension() {
-        _ if path.is_dir() => (bytes + files(&path).0, journals),
+        _ if path.is_dir() => (bytes + disk_usage(&path).0, journals),
         Some(extension) if extension == "jnl" => (bytes, journals + 1),
         _ => (bytes + path.metadata().map_or(0, |file| file.len()), journals),
     })
@@ -393,17 +393,17 @@ fn files(directory: &std::path::Path) -> (u64, usize) {
 
 #[test]
 fn deleted_data_frees_its_space_and_the_rest_survives() {
-    for mode in [Reclaim::Background, Reclaim::Now] {
-        let folder = tempfile::tempdir().unwrap();
+    for mode in [ReclaimMode::Background, ReclaimMode::Now] {
+        let dir = tempfile::tempdir().unwrap();
         let open = || {
-            let engine = Engine::open(folder.path(), &EngineConfig::default()).unwrap();
+            let engine = Engine::open(dir.path(), &EngineConfig::default()).unwrap();
             let keyspaces = ["large", "small"].map(|name| engine.keyspace(name).unwrap());
             (engine, keyspaces)
         };
         let (engine, [large, small]) = open();
-        let kept = [("#flush", "1"), ("z", "2")];
-        put(&engine, &small, &kept);
-        put(&engine, &large, &kept);
+        let surviving_pairs = [("#flush", "1"), ("z", "2")];
+        put(&engine, &small, &surviving_pairs);
+        put(&engine, &large, &surviving_pairs);
         // The value is smaller than the size at which the journal compresses.
         let value = Bytes::from(vec![7; 4000]);
         for first in (0..20_000).step_by(100) {
@@ -421,22 +421,22 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
         // A background pass may leave 4 MiB of the 80 MB.
         assert!(engine.data_bytes().unwrap() < 5 << 20);
         drop(engine);
-        let (bytes, journals) = files(folder.path());
+        let (bytes, journals) = disk_usage(dir.path());
         assert!(
             bytes < 5 << 20 && journals == 1,
             "{mode:?}: {bytes} bytes, {journals} journals"
         );
         let (engine, keyspaces) = open();
         for keyspace in keyspaces {
-            assert_eq!(all(&engine.snapshot().unwrap(), &keyspace), pairs(&kept));
+            assert_eq!(read_all(&engine.snapshot().unwrap(), &keyspace), pairs(&surviving_pairs));
         }
     }
 }
 
 #[test]
 fn snapshots_see_whole_batches_while_memtables_are_flushed() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = Engine::open(folder.path(), &EngineConfig::default()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path(), &EngineConfig::default()).unwrap();
     let [a, b] = ["a", "b"].map(|name| engine.keyspace(name).unwrap());
     put(&engine, &b, &[("0", "first")]);
     let first = engine.snapshot().unwrap();
@@ -449,7 +449,7 @@ fn snapshots_see_whole_batches_while_memtables_are_flushed() {
                 engine.write(batch).unwrap();
             }
         });
-        scope.spawn(|| (0..5).for_each(|_| engine.reclaim(Reclaim::Now).unwrap()));
+        scope.spawn(|| (0..5).for_each(|_| engine.reclaim(ReclaimMode::Now).unwrap()));
         while !writer.is_finished() {
             let snapshot = engine.snapshot().unwrap();
             assert_eq!(
@@ -458,28 +458,28 @@ fn snapshots_see_whole_batches_while_memtables_are_flushed() {
             );
         }
     });
-    assert_eq!(all(&first, &b), pairs(&[("0", "first")]));
+    assert_eq!(read_all(&first, &b), pairs(&[("0", "first")]));
 }
 
 #[test]
-fn an_open_snapshot_puts_compactions_off() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = Engine::open(folder.path(), &EngineConfig::default()).unwrap();
+fn an_open_snapshot_postpones_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path(), &EngineConfig::default()).unwrap();
     let a = engine.keyspace("a").unwrap();
     put(&engine, &a, &[("k", "first")]);
     let snapshot = engine.snapshot().unwrap();
     put(&engine, &a, &[("k", &"x".repeat(1 << 20))]);
     put(&engine, &a, &[("k", "last")]);
-    engine.reclaim(Reclaim::Now).unwrap();
+    engine.reclaim(ReclaimMode::Now).unwrap();
     // A compaction would have compressed the large value.
     assert!(engine.data_bytes().unwrap() > 1 << 20);
     drop(snapshot);
-    engine.reclaim(Reclaim::Now).unwrap();
+    engine.reclaim(ReclaimMode::Now).unwrap();
     assert!(engine.data_bytes().unwrap() < 1 << 16);
 }
 
 #[test]
-fn a_nearly_full_disk_gets_its_space_back() {
+fn space_is_reclaimed_on_a_nearly_full_disk() {
     use nix::mount::{MntFlags, MsFlags, mount, umount2};
     use nix::sched::{CloneFlags, unshare};
 
@@ -487,13 +487,13 @@ fn a_nearly_full_disk_gets_its_space_back() {
         test_env::unsupported("only root may mount the small disk of this test");
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let disk = folder.path();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = dir.path();
     let none = None::<&str>;
     let tmpfs = Some("tmpfs");
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
     mount(tmpfs, disk, tmpfs, MsFlags::empty(), Some("size=80m")).unwrap();
-    let free = || {
+    let free_bytes = || {
         let stat = nix::sys::statvfs::statvfs(disk).unwrap();
         stat.blocks_available() * stat.fragment_size()
     };
@@ -503,28 +503,28 @@ fn a_nearly_full_disk_gets_its_space_back() {
     put(&engine, &a, &[("kept", "v")]);
     let snapshot = engine.snapshot().unwrap();
     put(&engine, &a, &[("large", &"x".repeat(15 << 20))]);
-    engine.reclaim(Reclaim::Now).unwrap();
+    engine.reclaim(ReclaimMode::Now).unwrap();
     drop(snapshot);
     put(&engine, &a, &[("large", "")]);
     std::fs::write(
         disk.join("filler"),
-        vec![1; usize::try_from(free() - (8 << 20)).unwrap()],
+        vec![1; usize::try_from(free_bytes() - (8 << 20)).unwrap()],
     )
     .unwrap();
 
     assert!(!engine.has_headroom(), "trimming a Raft log could fill this disk");
-    engine.reclaim(Reclaim::Now).unwrap();
+    engine.reclaim(ReclaimMode::Now).unwrap();
     assert_eq!(
-        all(&engine.snapshot().unwrap(), &a),
+        read_all(&engine.snapshot().unwrap(), &a),
         pairs(&[("kept", "v"), ("large", "")])
     );
     drop(engine);
-    assert!(free() > 20 << 20, "{} bytes are free", free());
+    assert!(free_bytes() > 20 << 20, "{} bytes are free", free_bytes());
     umount2(disk, MntFlags::MNT_DETACH).unwrap();
 }
 
 #[test]
-fn what_is_persisted_or_imported_survives_a_power_cut() {
+fn persisted_and_imported_data_survives_a_power_cut() {
     let Some(scenario) = test_env::power_cut::begin() else {
         return;
     };

@@ -15,7 +15,7 @@ use crate::{GroupId, ReadError};
 pub(crate) type Reader = oneshot::Sender<Result<(), ReadError>>;
 
 #[derive(Default)]
-struct Group {
+struct GroupReaders {
     /// Readers that will share the next request.
     waiting: Vec<Reader>,
     /// Number of read-index requests in flight.
@@ -25,11 +25,11 @@ struct Group {
 #[derive(Default)]
 struct State {
     /// Holds only groups that have readers, so that idle groups add nothing to the cost of a round.
-    groups: BTreeMap<GroupId, Group>,
+    groups: BTreeMap<GroupId, GroupReaders>,
     /// Groups in which this node is the only member and has confirmed a read as leader. The node applies
     /// every entry before any client learns of it, so the state machine is always current and reads need no
     /// barrier.
-    alone: BTreeSet<GroupId>,
+    single_member_groups: BTreeSet<GroupId>,
     stopped: bool,
 }
 
@@ -67,7 +67,7 @@ impl Barriers {
         if state.stopped {
             return Admission::Done(Err(ReadError::Stopped));
         }
-        if state.alone.contains(&group) {
+        if state.single_member_groups.contains(&group) {
             return Admission::Done(Ok(()));
         }
         let group = state.groups.entry(group).or_default();
@@ -99,9 +99,9 @@ impl Barriers {
         due
     }
 
-    /// Records that a request has completed. `alone` is true if it succeeded and this node is the group's
+    /// Records that a request has completed. `is_sole_member` is true if it succeeded and this node is the group's
     /// only member.
-    pub(crate) fn answered(&self, id: GroupId, alone: bool) {
+    pub(crate) fn complete_request(&self, id: GroupId, is_sole_member: bool) {
         let mut state = self.state();
         let Some(group) = state.groups.get_mut(&id) else {
             return;
@@ -110,19 +110,19 @@ impl Barriers {
         if group.in_flight == 0 && group.waiting.is_empty() {
             state.groups.remove(&id);
         }
-        if alone {
-            state.alone.insert(id);
+        if is_sole_member {
+            state.single_member_groups.insert(id);
         } else {
-            state.alone.remove(&id);
+            state.single_member_groups.remove(&id);
         }
     }
 
     /// Makes reads of `groups` wait for a barrier again. Must be called before any message of such a group is
     /// sent, and before any change of its members or leader is published.
-    pub(crate) fn not_alone(&self, groups: impl Iterator<Item = GroupId>) {
+    pub(crate) fn clear_single_member(&self, groups: impl Iterator<Item = GroupId>) {
         let mut state = self.state();
         for id in groups {
-            state.alone.remove(&id);
+            state.single_member_groups.remove(&id);
         }
     }
 
@@ -138,14 +138,14 @@ impl Barriers {
 mod tests {
     use super::*;
 
-    fn wakes(barriers: &Barriers) -> bool {
+    fn admit_wakes_host(barriers: &Barriers) -> bool {
         match barriers.admit(1) {
             Admission::Wait { wake_host, .. } => wake_host,
             Admission::Done(outcome) => panic!("the reader did not wait: {outcome:?}"),
         }
     }
 
-    fn due(barriers: &Barriers, ticked: bool) -> usize {
+    fn take_due_count(barriers: &Barriers, ticked: bool) -> usize {
         let due = barriers.take_due(ticked);
         due.iter().map(|(_, readers)| readers.len()).sum()
     }
@@ -153,37 +153,37 @@ mod tests {
     #[test]
     fn readers_that_arrive_during_a_request_share_the_next() {
         let barriers = Barriers::new(10);
-        assert!(wakes(&barriers));
-        assert_eq!(due(&barriers, false), 1);
-        assert!(!wakes(&barriers) && !wakes(&barriers));
+        assert!(admit_wakes_host(&barriers));
+        assert_eq!(take_due_count(&barriers, false), 1);
+        assert!(!admit_wakes_host(&barriers) && !admit_wakes_host(&barriers));
         assert!(!barriers.any_due());
-        assert_eq!(due(&barriers, false), 0);
-        barriers.answered(1, false);
+        assert_eq!(take_due_count(&barriers, false), 0);
+        barriers.complete_request(1, false);
         assert!(barriers.any_due());
-        assert_eq!(due(&barriers, false), 2);
+        assert_eq!(take_due_count(&barriers, false), 2);
     }
 
     #[test]
     fn an_unanswered_request_delays_others_until_the_tick() {
         let barriers = Barriers::new(1);
-        wakes(&barriers);
-        due(&barriers, false);
-        wakes(&barriers);
+        admit_wakes_host(&barriers);
+        take_due_count(&barriers, false);
+        admit_wakes_host(&barriers);
         assert!(matches!(barriers.admit(1), Admission::Done(Err(ReadError::Busy))));
-        assert_eq!(due(&barriers, true), 1);
+        assert_eq!(take_due_count(&barriers, true), 1);
     }
 
     #[test]
-    fn an_only_member_skips_the_barrier_until_it_has_a_peer_or_stops() {
+    fn a_sole_member_skips_the_barrier_until_it_has_a_peer_or_stops() {
         let barriers = Barriers::new(10);
         let confirm = || {
-            assert!(wakes(&barriers));
-            due(&barriers, false);
-            barriers.answered(1, true);
+            assert!(admit_wakes_host(&barriers));
+            take_due_count(&barriers, false);
+            barriers.complete_request(1, true);
             assert!(matches!(barriers.admit(1), Admission::Done(Ok(()))));
         };
         confirm();
-        barriers.not_alone([1].into_iter());
+        barriers.clear_single_member([1].into_iter());
         confirm();
         barriers.stop();
         assert!(matches!(

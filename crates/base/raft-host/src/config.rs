@@ -56,7 +56,7 @@ pub struct HostConfig {
     pub max_append_bytes: u64,
     /// Capacity of the host thread's input queue. When it is full, requests fail with `Busy` and peer
     /// messages are dropped.
-    pub queue: usize,
+    pub queue_capacity: usize,
     pub log: LogConfig,
     /// A deliberate bug, used to test that the simulator's checkers detect it.
     #[cfg(feature = "planted-bugs")]
@@ -84,7 +84,7 @@ impl Default for HostConfig {
             max_snapshot_bytes: None,
             hold_log_bytes: 1 << 30,
             max_append_bytes: 1 << 20,
-            queue: 16_384,
+            queue_capacity: 16_384,
             log: LogConfig::default(),
             #[cfg(feature = "planted-bugs")]
             planted: None,

@@ -12,7 +12,7 @@ use crate::wire;
 /// `Forward`, so neither is listed.
 fn network_kind(kind: i32) -> Option<eraftpb::MessageType> {
     use eraftpb::MessageType as T;
-    let known = [
+    let allowed = [
         T::MsgAppend,
         T::MsgAppendResponse,
         T::MsgRequestVote,
@@ -25,7 +25,7 @@ fn network_kind(kind: i32) -> Option<eraftpb::MessageType> {
         T::MsgRequestPreVote,
         T::MsgRequestPreVoteResponse,
     ];
-    known.into_iter().find(|t| *t as i32 == kind)
+    allowed.into_iter().find(|t| *t as i32 == kind)
 }
 
 fn entry_kind(kind: i32) -> Option<eraftpb::EntryType> {
@@ -72,33 +72,33 @@ pub(crate) fn from_wire(
     wire: wire::RaftMessage,
 ) -> Result<eraftpb::Message, &'static str> {
     let kind = network_kind(wire.kind).ok_or("a kind that peers do not send")?;
-    let mut message = head(kind, from, to, &wire);
+    let mut message = message_header(kind, from, to, &wire);
     // Index and term of the previous entry. Appended entries must have consecutive indices, and terms that
     // neither decrease nor exceed the message's term.
     let mut previous = (wire.index, wire.log_term);
     let mut entries = Vec::with_capacity(wire.entries.len());
-    for e in wire.entries {
+    for wire_entry in wire.entries {
         if kind == eraftpb::MessageType::MsgAppend {
-            if e.index != previous.0 + 1 || e.term < previous.1 || e.term > message.term {
+            if wire_entry.index != previous.0 + 1 || wire_entry.term < previous.1 || wire_entry.term > message.term {
                 return Err("entries that do not follow each other");
             }
-            previous = (e.index, e.term);
+            previous = (wire_entry.index, wire_entry.term);
         }
         let entry = eraftpb::Entry {
-            entry_type: entry_kind(e.kind).ok_or("an unknown kind of entry")?,
-            term: e.term,
-            index: e.index,
-            data: e.data,
-            context: e.context,
+            entry_type: entry_kind(wire_entry.kind).ok_or("an unknown kind of entry")?,
+            term: wire_entry.term,
+            index: wire_entry.index,
+            data: wire_entry.data,
+            context: wire_entry.context,
             ..eraftpb::Entry::default()
         };
         entries.push(entry);
     }
-    let reads = matches!(
+    let is_read_index = matches!(
         kind,
         eraftpb::MessageType::MsgReadIndex | eraftpb::MessageType::MsgReadIndexResp
     );
-    if reads && entries.len() != 1 {
+    if is_read_index && entries.len() != 1 {
         return Err("a read-index message without its context");
     }
     if kind == eraftpb::MessageType::MsgReadIndex && message.term != 0 {
@@ -121,12 +121,12 @@ pub(crate) fn snapshot_message(
     let membership = meta
         .membership
         .as_ref()
-        .map(membership_from)
+        .map(membership_from_record)
         .ok_or("a snapshot without members")?;
     if wire.term == 0 || meta.index == 0 || meta.term == 0 || meta.term > wire.term {
         return Err("a snapshot with an impossible place");
     }
-    let mut message = head(eraftpb::MessageType::MsgSnapshot, from, to, wire);
+    let mut message = message_header(eraftpb::MessageType::MsgSnapshot, from, to, wire);
     let metadata = message.mut_snapshot().mut_metadata();
     metadata.index = meta.index;
     metadata.term = meta.term;
@@ -135,7 +135,7 @@ pub(crate) fn snapshot_message(
 }
 
 /// Builds a message with all fields except its entries and snapshot.
-fn head(kind: eraftpb::MessageType, from: u64, to: u64, wire: &wire::RaftMessage) -> eraftpb::Message {
+fn message_header(kind: eraftpb::MessageType, from: u64, to: u64, wire: &wire::RaftMessage) -> eraftpb::Message {
     let mut message = eraftpb::Message::default();
     message.set_msg_type(kind);
     message.from = from;
@@ -154,7 +154,7 @@ fn head(kind: eraftpb::MessageType, from: u64, to: u64, wire: &wire::RaftMessage
 }
 
 /// Converts a membership to the form in which it is stored and sent.
-pub(crate) fn membership_to(membership: &Membership) -> wire::MembershipRecord {
+pub(crate) fn membership_to_record(membership: &Membership) -> wire::MembershipRecord {
     wire::MembershipRecord {
         members: membership
             .members
@@ -171,8 +171,8 @@ pub(crate) fn membership_to(membership: &Membership) -> wire::MembershipRecord {
     }
 }
 
-/// The reverse of [`membership_to`].
-pub(crate) fn membership_from(record: &wire::MembershipRecord) -> Membership {
+/// The reverse of [`membership_to_record`].
+pub(crate) fn membership_from_record(record: &wire::MembershipRecord) -> Membership {
     Membership {
         members: record
             .members

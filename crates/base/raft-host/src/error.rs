@@ -115,33 +115,33 @@ pub enum TransferError {
 pub enum OpenError {
     /// The log fails its checksums, or records that were durable are missing.
     #[error(
-        "the raft log in `{dir}` is damaged: {what}; this member must not vote with it: remove the member from \
+        "the raft log in `{dir}` is damaged: {reason}; this member must not vote with it: remove the member from \
          the cluster, delete `{dir}` and the member's state, and add it again as a new member (with one member \
          only: restore a backup)"
     )]
     Damaged {
         dir: PathBuf,
         /// Description of the damage, including the file if it is known.
-        what: String,
+        reason: String,
     },
     /// The log or its directory could not be read or written.
     #[error(
-        "the raft log in `{dir}` cannot be opened: {what}; check the permissions, the free space and the disk"
+        "the raft log in `{dir}` cannot be opened: {reason}; check the permissions, the free space and the disk"
     )]
     Io {
         dir: PathBuf,
         /// The operating system's error message.
-        what: String,
+        reason: String,
     },
     /// Another process is using the log directory.
     #[error("the raft log in `{dir}` is in use by another process; stop that process first")]
     Locked { dir: PathBuf },
     /// The state machine does not match the log.
-    #[error("group {group}: {what}; restore both from one backup, or add this node again as a new member")]
+    #[error("group {group}: {reason}; restore both from one backup, or add this node again as a new member")]
     Mismatch {
         group: GroupId,
         /// Description of the mismatch.
-        what: String,
+        reason: String,
     },
     /// The configuration is not usable.
     #[error("the raft host's configuration is not usable: {0}")]
@@ -151,8 +151,8 @@ pub enum OpenError {
 /// An error that stops the host; the process must exit. The log holds everything up to the last successful
 /// fsync.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("raft host stopped: {what}")]
+#[error("raft host stopped: {reason}")]
 pub struct Fatal {
     /// Description of the failure, including the file or group.
-    pub what: String,
+    pub reason: String,
 }

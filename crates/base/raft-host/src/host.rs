@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_engine::env::FileSystem;
 
-use crate::group::{Group, Trust};
+use crate::group::{Group, ReplayMode};
 use crate::log::Log;
-use crate::nodes::Nodes;
+use crate::nodes::NodeLiveness;
 use crate::{
-    Applied, ConfChange, ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership,
+    AppliedProposal, ConfChange, ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership,
     NodeId, OpenError, PeerMessage, ProposeError, ReadError, Status, TransferError,
 };
 
@@ -23,7 +23,7 @@ pub type RequestId = u64;
 const MAX_PASSES: usize = 64;
 /// Maximum number of unknown groups reported per round. The rest are reported when peers send their next
 /// messages.
-const MAX_UNKNOWN: usize = 64;
+const MAX_UNKNOWN_GROUPS: usize = 64;
 
 /// An event or request for a host to process.
 #[derive(Clone, Debug)]
@@ -75,7 +75,7 @@ pub enum Input {
 
 impl Input {
     /// Returns the request id, if this input gets a [`Reply`].
-    pub fn request(&self) -> Option<RequestId> {
+    pub fn request_id(&self) -> Option<RequestId> {
         match self {
             Input::Propose { id, .. }
             | Input::ReadIndex { id, .. }
@@ -95,7 +95,7 @@ impl Input {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// Result of [`Input::Propose`].
-    Proposed(RequestId, Result<Applied, ProposeError>),
+    Proposed(RequestId, Result<AppliedProposal, ProposeError>),
     /// Result of [`Input::ReadIndex`].
     Read(RequestId, Result<u64, ReadError>),
     /// Result of [`Input::ConfChange`].
@@ -129,21 +129,21 @@ pub struct Output {
     /// Groups whose members changed.
     pub memberships: Vec<(GroupId, Membership)>,
     /// Groups that do not run on this node but received a message, each with the message's sender.
-    pub unknown: Vec<(GroupId, NodeId)>,
+    pub unknown_groups: Vec<(GroupId, NodeId)>,
 }
 
-/// Calls `act` on each group in `ids` that is neither hibernating nor ended.
-fn each_awake<F: FileSystem>(
+/// Calls `action` on each group in `ids` that is neither hibernating nor ended.
+fn for_each_awake<F: FileSystem>(
     groups: &mut BTreeMap<GroupId, Box<Group<F>>>,
     ids: &BTreeSet<GroupId>,
-    mut act: impl FnMut(&mut Group<F>) -> Result<(), Fatal>,
+    mut action: impl FnMut(&mut Group<F>) -> Result<(), Fatal>,
 ) -> Result<(), Fatal> {
     for id in ids {
         if let Some(group) = groups
             .get_mut(id)
             .filter(|group| !group.is_asleep() && !group.has_ended())
         {
-            act(group)?;
+            action(group)?;
         }
     }
     Ok(())
@@ -162,13 +162,13 @@ pub struct Host<F: FileSystem> {
     awake: BTreeSet<GroupId>,
     /// Groups that the current round processes. The others add nothing to the cost of a round.
     touched: BTreeSet<GroupId>,
-    nodes: Nodes,
+    nodes: NodeLiveness,
     /// Ticks since the start.
     now: u64,
     /// The [`Input::Clock`] reading of the current round.
     clock: Option<Duration>,
     /// The error that stopped the host.
-    stopped: Option<Fatal>,
+    fatal_error: Option<Fatal>,
 }
 
 impl<F: FileSystem> std::fmt::Debug for Host<F> {
@@ -191,33 +191,33 @@ impl<F: FileSystem> Host<F> {
             return Err(OpenError::Config("node id 0 is not allowed".to_owned()));
         }
         let mut log = Log::open(&config.log_dir, &config.log, file_system)?;
-        let mut open = BTreeMap::new();
+        let mut opened_groups = BTreeMap::new();
         for group in groups {
             let id = group.id;
-            if id == GroupId::MAX || open.contains_key(&id) {
+            if id == GroupId::MAX || opened_groups.contains_key(&id) {
                 return Err(OpenError::Config(format!(
                     "group id {id} is reserved or used twice"
                 )));
             }
-            open.insert(
+            opened_groups.insert(
                 id,
-                Box::new(Group::open(&config, &mut log, group, Trust::Committed)?),
+                Box::new(Group::open(&config, &mut log, group, ReplayMode::Committed)?),
             );
         }
-        log.confirm().map_err(|e| OpenError::Io {
+        log.refresh_mark().map_err(|e| OpenError::Io {
             dir: config.log_dir.clone(),
-            what: e.what,
+            reason: e.reason,
         })?;
         Ok(Host {
-            nodes: Nodes::new(&config),
+            nodes: NodeLiveness::new(&config),
             config,
             log,
-            awake: open.keys().copied().collect(),
-            touched: open.keys().copied().collect(),
-            groups: open,
+            awake: opened_groups.keys().copied().collect(),
+            touched: opened_groups.keys().copied().collect(),
+            groups: opened_groups,
             now: 0,
             clock: None,
-            stopped: None,
+            fatal_error: None,
         })
     }
 
@@ -225,7 +225,7 @@ impl<F: FileSystem> Host<F> {
     /// between rounds. Fails if the group is already open.
     pub fn add_group(&mut self, group: GroupConfig) -> Result<(), OpenError> {
         let id = group.id;
-        if let Some(fatal) = &self.stopped {
+        if let Some(fatal) = &self.fatal_error {
             return Err(OpenError::Config(fatal.to_string()));
         }
         if id == GroupId::MAX || self.groups.contains_key(&id) {
@@ -233,7 +233,7 @@ impl<F: FileSystem> Host<F> {
                 "group id {id} is reserved or used twice"
             )));
         }
-        let group = Group::open(&self.config, &mut self.log, group, Trust::Committed)?;
+        let group = Group::open(&self.config, &mut self.log, group, ReplayMode::Committed)?;
         self.groups.insert(id, Box::new(group));
         self.awake.insert(id);
         self.touched.insert(id);
@@ -249,10 +249,10 @@ impl<F: FileSystem> Host<F> {
     /// Returns the replies to the group's pending requests, or `None` if the group has a leader. In that case
     /// it is still in use and is not removed.
     pub fn remove_group(&mut self, id: GroupId) -> Result<Option<Vec<Reply>>, Fatal> {
-        if let Some(fatal) = &self.stopped {
+        if let Some(fatal) = &self.fatal_error {
             return Err(fatal.clone());
         }
-        if self.groups.get(&id).is_some_and(|group| !group.is_leftover()) {
+        if self.groups.get(&id).is_some_and(|group| !group.is_removable()) {
             return Ok(None);
         }
         self.awake.remove(&id);
@@ -260,71 +260,71 @@ impl<F: FileSystem> Host<F> {
             .groups
             .remove(&id)
             .map_or(Ok(Vec::new()), |group| group.remove());
-        let done = replies.and_then(|replies| match self.log.forget(id) {
+        let result = replies.and_then(|replies| match self.log.clear_group(id) {
             Ok(()) => Ok(Some(replies)),
             Err(e) => Err(Fatal {
-                what: format!("forgetting the log of group {id} failed: {e}"),
+                reason: format!("forgetting the log of group {id} failed: {e}"),
             }),
         });
-        if let Err(fatal) = &done {
-            self.stopped = Some(fatal.clone());
+        if let Err(fatal) = &result {
+            self.fatal_error = Some(fatal.clone());
         }
-        done
+        result
     }
 
     /// Processes all inputs since the previous round. After an error, every later round fails with the same
     /// error.
     ///
-    /// `early` is called before the log is synced, with the output that need not wait for the sync: a
+    /// `before_sync` is called before the log is synced, with the output that need not wait for the sync: a
     /// leader's appends, so that its followers write in parallel (Ongaro's thesis, 10.2.1), and the replies
-    /// for entries that were already committed. Output that `early` takes is valid even if the round fails.
+    /// for entries that were already committed. Output that `before_sync` takes is valid even if the round fails.
     /// Output that it leaves is returned with the rest.
-    pub fn round(&mut self, inputs: Vec<Input>, early: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
-        if let Some(fatal) = &self.stopped {
+    pub fn round(&mut self, inputs: Vec<Input>, before_sync: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
+        if let Some(fatal) = &self.fatal_error {
             return Err(fatal.clone());
         }
-        let result = self.run_round(inputs, early);
+        let result = self.run_round(inputs, before_sync);
         if let Err(fatal) = &result {
-            self.stopped = Some(fatal.clone());
+            self.fatal_error = Some(fatal.clone());
         }
         result
     }
 
-    fn run_round(&mut self, inputs: Vec<Input>, early: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
+    fn run_round(&mut self, inputs: Vec<Input>, before_sync: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
         let mut out = Output::default();
         self.clock = None;
         let ticked = inputs.iter().any(|input| matches!(input, Input::Tick));
-        let trims = inputs.iter().any(|input| matches!(input, Input::TrimLog));
+        let should_trim = inputs.iter().any(|input| matches!(input, Input::TrimLog));
         for input in inputs {
-            self.take(input, &mut out)?;
+            self.handle_input(input, &mut out)?;
         }
-        each_awake(&mut self.groups, &self.touched, |group| {
+        for_each_awake(&mut self.groups, &self.touched, |group| {
             group.issue_reads(self.now, self.clock);
             Ok(())
         })?;
         for _ in 0..MAX_PASSES {
-            let mut batch = self.log.batch();
-            let mut busy = false;
-            each_awake(&mut self.groups, &self.touched, |group| {
-                busy |= group.begin_ready(&mut self.log, &mut batch, self.now, &mut out)?;
+            let mut batch = self.log.new_batch();
+            let mut any_ready = false;
+            for_each_awake(&mut self.groups, &self.touched, |group| {
+                any_ready |= group.begin_ready(&mut self.log, &mut batch, self.now, &mut out)?;
                 Ok(())
             })?;
-            if !busy {
+            if !any_ready {
                 break;
             }
             // A changed term or vote must be durable before any message that depends on it is sent.
             if batch.has_only_entries() {
-                early(&mut out);
+                before_sync(&mut out);
             }
             self.log.commit(batch)?;
-            each_awake(&mut self.groups, &self.touched, |group| {
+            for_each_awake(&mut self.groups, &self.touched, |group| {
                 group.finish_ready(&mut self.log, self.now, &mut out)
             })?;
         }
         let mut compacted = false;
-        each_awake(&mut self.groups, &self.touched, |group| {
+        for_each_awake(&mut self.groups, &self.touched, |group| {
             compacted |= group.end_round(&mut self.log, self.now, &mut out)?;
-            group.rest(&self.nodes, self.now, ticked, &mut out);
+            group.try_sleep(&self.nodes, self.now, ticked, &mut out);
             Ok(())
         })?;
         for id in std::mem::take(&mut self.touched) {
@@ -337,7 +337,7 @@ impl<F: FileSystem> Host<F> {
         if compacted {
             self.log.purge()?;
         }
-        if trims {
+        if should_trim {
             self.trim_log()?;
         }
         Ok(out)
@@ -346,13 +346,13 @@ impl<F: FileSystem> Host<F> {
     /// Handles [`Input::TrimLog`].
     fn trim_log(&mut self) -> Result<(), Fatal> {
         // The queue of rewritten records always counts as one file.
-        let used = self.log.used_bytes();
-        let is_large = used > self.config.log.purge_bytes + self.config.log.file_bytes;
-        let mut batch = self.log.batch();
+        let used_bytes = self.log.used_bytes();
+        let is_large = used_bytes > self.config.log.purge_bytes + self.config.log.file_bytes;
+        let mut batch = self.log.new_batch();
         for group in self.groups.values_mut().filter(|group| !group.has_ended()) {
-            let old = group.age_entries(used, self.now);
+            let compact_index = group.next_trim_index(used_bytes, self.now);
             if is_large {
-                group.compact(&mut batch, old)?;
+                group.compact(&mut batch, compact_index)?;
             }
         }
         self.log.commit(batch)?;
@@ -360,38 +360,38 @@ impl<F: FileSystem> Host<F> {
     }
 
     /// Wakes `group` to handle a request. Returns `None` if it does not run here or has ended.
-    fn roused(&mut self, group: GroupId) -> Option<&mut Group<F>> {
+    fn wake_group(&mut self, group: GroupId) -> Option<&mut Group<F>> {
         self.touched.insert(group);
         let group = self.groups.get_mut(&group).filter(|group| !group.has_ended())?;
         group.wake(self.now);
         Some(group)
     }
 
-    fn take(&mut self, input: Input, out: &mut Output) -> Result<(), Fatal> {
+    fn handle_input(&mut self, input: Input, out: &mut Output) -> Result<(), Fatal> {
         let now = self.now;
         match input {
             Input::Tick => {
                 self.now += 1;
-                let changed = self.nodes.tick(self.now, &self.groups, out);
-                if !changed.is_empty() {
+                let failed_nodes = self.nodes.tick(self.now, &self.groups, out);
+                if !failed_nodes.is_empty() {
                     for (id, group) in self
                         .groups
                         .iter_mut()
-                        .filter(|(_, group)| group.concerns(&changed))
+                        .filter(|(_, group)| group.has_member_in(&failed_nodes))
                     {
                         group.wake(self.now);
                         self.touched.insert(*id);
                     }
                 }
                 self.touched.extend(&self.awake);
-                each_awake(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
+                for_each_awake(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
             }
             // Handled at the end of the round, when no group has work outstanding.
             Input::TrimLog => {}
             Input::Clock(clock) => self.clock = Some(clock),
             Input::Unreachable { node } => {
-                each_awake(&mut self.groups, &self.awake, |group| {
-                    group.unreachable(node);
+                for_each_awake(&mut self.groups, &self.awake, |group| {
+                    group.report_unreachable(node);
                     Ok(())
                 })?;
             }
@@ -403,39 +403,39 @@ impl<F: FileSystem> Host<F> {
                         "a message for somebody else is dropped"
                     );
                 } else if message.group == GroupId::MAX {
-                    self.nodes.heard(&message, self.now);
+                    self.nodes.record_heartbeat(&message, self.now);
                 } else if let Some(group) = self.groups.get_mut(&message.group) {
                     if !group.has_ended() {
                         self.touched.insert(message.group);
-                        group.peer(*message, self.now, out)?;
+                        group.handle_peer_message(*message, self.now, out)?;
                     }
-                } else if out.unknown.len() < MAX_UNKNOWN {
-                    out.unknown.push((message.group, message.from));
+                } else if out.unknown_groups.len() < MAX_UNKNOWN_GROUPS {
+                    out.unknown_groups.push((message.group, message.from));
                 }
             }
             Input::Campaign { group } => {
-                if let Some(group) = self.roused(group) {
+                if let Some(group) = self.wake_group(group) {
                     group.campaign();
                 }
             }
-            Input::Propose { group, id, data } => match self.roused(group) {
+            Input::Propose { group, id, data } => match self.wake_group(group) {
                 Some(g) => g.propose(id, data, now, out),
                 None => out
                     .replies
                     .push(Reply::Proposed(id, Err(ProposeError::NoGroup(group)))),
             },
-            Input::ReadIndex { group, id } => match self.roused(group) {
+            Input::ReadIndex { group, id } => match self.wake_group(group) {
                 Some(g) => g.read(id, now),
                 None => out.replies.push(Reply::Read(id, Err(ReadError::NoGroup(group)))),
             },
-            Input::ConfChange { group, id, change } => match self.roused(group) {
+            Input::ConfChange { group, id, change } => match self.wake_group(group) {
                 Some(g) => g.conf_change(id, &change, now, out),
                 None => out
                     .replies
                     .push(Reply::ConfChanged(id, Err(ConfChangeError::NoGroup(group)))),
             },
-            Input::Transfer { group, id, to } => match self.roused(group) {
-                Some(g) => g.transfer(id, to, now, out),
+            Input::Transfer { group, id, to } => match self.wake_group(group) {
+                Some(g) => g.transfer_leader(id, to, now, out),
                 None => out
                     .replies
                     .push(Reply::Transferred(id, Err(TransferError::NoGroup(group)))),
@@ -451,7 +451,7 @@ impl<F: FileSystem> Host<F> {
     }
 
     /// Returns the number of hibernating groups.
-    pub fn sleeping(&self) -> usize {
+    pub fn sleeping_groups(&self) -> usize {
         self.groups.len() - self.awake.len()
     }
 
@@ -467,7 +467,7 @@ impl<F: FileSystem> Host<F> {
             log_bytes: self.log.used_bytes(),
             syncs: times.count,
             fsyncs: times.latest.iter().copied().collect(),
-            sync_classes: times.classes(),
+            sync_buckets: times.bucket_counts(),
             sync_total: times.total,
             ..status
         })

@@ -97,7 +97,7 @@ pub trait SnapshotSink: Any + Send {
 
     /// Called after the last chunk. Returns whether the snapshot can replace the state now. If not, the
     /// sender starts again later.
-    fn fits(&mut self) -> Result<bool, MachineError> {
+    fn can_restore(&mut self) -> Result<bool, MachineError> {
         Ok(true)
     }
 }

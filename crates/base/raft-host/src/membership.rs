@@ -67,11 +67,11 @@ impl Membership {
         // A node that votes only in the outgoing configuration is about to become a learner (`learners_next`)
         // or to be removed. Until the joint change ends, it is neither a voter nor a learner of the incoming
         // configuration.
-        let leaving = |id: &NodeId| self.learners_next.contains(id) || self.outgoing.contains(id);
+        let is_leaving = |id: &NodeId| self.learners_next.contains(id) || self.outgoing.contains(id);
         let learners = self.members.iter().filter(|m| m.learner).map(|m| m.id);
         ConfState {
             voters: self.voters().collect(),
-            learners: learners.filter(|id| !leaving(id)).collect(),
+            learners: learners.filter(|id| !is_leaving(id)).collect(),
             voters_outgoing: self.outgoing.clone(),
             learners_next: self.learners_next.clone(),
             auto_leave: self.auto_leave,
@@ -90,14 +90,14 @@ impl Membership {
             .chain(&state.learners_next)
             .chain(&state.voters_outgoing)
         {
-            if !ids.iter().any(|(known, _)| known == id) {
+            if !ids.iter().any(|(listed_id, _)| listed_id == id) {
                 ids.push((*id, true));
             }
         }
         ids.sort_unstable();
         let address = |id: NodeId| {
-            let new = added.iter().find(|p| p.id == id).map(|p| p.address.clone());
-            new.or_else(|| self.get(id).map(|m| m.address.clone()))
+            let added_address = added.iter().find(|p| p.id == id).map(|p| p.address.clone());
+            added_address.or_else(|| self.get(id).map(|m| m.address.clone()))
                 .unwrap_or_default()
         };
         Membership {

@@ -11,40 +11,40 @@ use crate::wire::{Alive, Body, PeerMessage};
 use crate::{GroupId, HostConfig, NodeId};
 
 /// The set of peers is rebuilt from the groups' memberships once per this many heartbeats.
-const LOOK_EVERY: u64 = 8;
+const PEER_REFRESH_HEARTBEATS: u64 = 8;
 
-struct Node {
-    heard_at: u64,
+struct PeerLiveness {
+    last_heartbeat_at: u64,
     incarnation: u64,
-    /// Cleared when `Nodes::tick` reports the node as dead, so that it is reported only once.
+    /// Cleared when `NodeLiveness::tick` reports the node as dead, so that it is reported only once.
     alive: bool,
 }
 
 /// Tracks the liveness of the nodes that share a group with this one.
-pub(crate) struct Nodes {
-    own: NodeId,
+pub(crate) struct NodeLiveness {
+    local_id: NodeId,
     incarnation: u64,
     /// Ticks between node heartbeats, or `None` if hibernation is disabled.
-    period: Option<u64>,
+    heartbeat_ticks: Option<u64>,
     /// Ticks of silence after which a node counts as dead.
-    patience: u64,
+    timeout_ticks: u64,
     /// The nodes to which heartbeats are sent.
     peers: BTreeSet<NodeId>,
     /// The nodes from which a heartbeat has been received.
-    known: BTreeMap<NodeId, Node>,
+    liveness: BTreeMap<NodeId, PeerLiveness>,
     /// The nodes whose incarnation has changed since the last tick.
     restarted: BTreeSet<NodeId>,
 }
 
-impl Nodes {
-    pub(crate) fn new(config: &HostConfig) -> Nodes {
-        Nodes {
-            own: config.node,
+impl NodeLiveness {
+    pub(crate) fn new(config: &HostConfig) -> NodeLiveness {
+        NodeLiveness {
+            local_id: config.node,
             incarnation: config.incarnation,
-            period: config.sleep_ticks.map(|_| config.heartbeat_ticks.max(1) as u64),
-            patience: config.election_ticks as u64,
+            heartbeat_ticks: config.sleep_ticks.map(|_| config.heartbeat_ticks.max(1) as u64),
+            timeout_ticks: config.election_ticks as u64,
             peers: BTreeSet::new(),
-            known: BTreeMap::new(),
+            liveness: BTreeMap::new(),
             restarted: BTreeSet::new(),
         }
     }
@@ -57,30 +57,30 @@ impl Nodes {
         groups: &BTreeMap<GroupId, Box<Group<F>>>,
         out: &mut Output,
     ) -> BTreeSet<NodeId> {
-        let Some(period) = self.period else {
+        let Some(period) = self.heartbeat_ticks else {
             return BTreeSet::new();
         };
         if now.is_multiple_of(period) {
-            if self.peers.is_empty() || (now / period).is_multiple_of(LOOK_EVERY) {
+            if self.peers.is_empty() || (now / period).is_multiple_of(PEER_REFRESH_HEARTBEATS) {
                 let members = groups.values().flat_map(|group| &group.membership().members);
                 self.peers = members
                     .map(|member| member.id)
-                    .filter(|id| *id != self.own)
+                    .filter(|id| *id != self.local_id)
                     .collect();
             }
-            let sign = Alive {
+            let heartbeat = Alive {
                 incarnation: self.incarnation,
             };
             out.messages.extend(self.peers.iter().map(|to| PeerMessage {
                 group: GroupId::MAX,
-                from: self.own,
+                from: self.local_id,
                 to: *to,
-                body: Some(Body::Alive(sign)),
+                body: Some(Body::Alive(heartbeat)),
             }));
         }
         let mut changed = std::mem::take(&mut self.restarted);
-        for (id, node) in &mut self.known {
-            if node.alive && now.saturating_sub(node.heard_at) > self.patience {
+        for (id, node) in &mut self.liveness {
+            if node.alive && now.saturating_sub(node.last_heartbeat_at) > self.timeout_ticks {
                 node.alive = false;
                 changed.insert(*id);
             }
@@ -88,22 +88,22 @@ impl Nodes {
         changed
     }
 
-    pub(crate) fn heard(&mut self, message: &PeerMessage, now: u64) {
-        let Some(Body::Alive(sign)) = message.body else {
+    pub(crate) fn record_heartbeat(&mut self, message: &PeerMessage, now: u64) {
+        let Some(Body::Alive(heartbeat)) = message.body else {
             return;
         };
-        let node = Node {
-            heard_at: now,
-            incarnation: sign.incarnation,
+        let node = PeerLiveness {
+            last_heartbeat_at: now,
+            incarnation: heartbeat.incarnation,
             alive: true,
         };
-        let before = self.known.insert(message.from, node);
-        if before.is_some_and(|before| before.incarnation != sign.incarnation) {
+        let previous = self.liveness.insert(message.from, node);
+        if previous.is_some_and(|previous| previous.incarnation != heartbeat.incarnation) {
             self.restarted.insert(message.from);
         }
     }
 
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
-        node == self.own || self.known.get(&node).is_some_and(|node| node.alive)
+        node == self.local_id || self.liveness.get(&node).is_some_and(|node| node.alive)
     }
 }

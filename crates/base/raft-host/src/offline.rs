@@ -1,6 +1,6 @@
 //! Operations on the log of a stopped host: inspecting it, creating it, and applying all its entries.
 //!
-//! [`settle`] deliberately breaks Raft's commit rule: it treats every entry in the log as committed,
+//! [`force_apply`] deliberately breaks Raft's commit rule: it treats every entry in the log as committed,
 //! including entries that never reached a majority. That is safe only if the majority is permanently lost and
 //! the result continues as a **different** group with new node ids. Run it on a copy, because a member that
 //! was recovered this way must never rejoin its old group.
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use raft_engine::env::FileSystem;
 
-use crate::group::{Group, Trust};
+use crate::group::{Group, ReplayMode};
 use crate::host::Output;
 use crate::log::Log;
 use crate::{Fatal, GroupConfig, GroupId, HostConfig, LogConfig, Membership, OpenError, Peer};
@@ -20,7 +20,7 @@ const MAX_ROUNDS: u64 = 1 << 32;
 
 /// A summary of one group's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct LogSummary {
     /// The latest term that the member has seen.
     pub term: u64,
     /// The stored commit index. It is a lower bound, because a change of the commit index alone is not
@@ -37,7 +37,7 @@ pub struct Found {
     pub membership: Membership,
 }
 
-/// Why [`settle`] failed.
+/// Why [`force_apply`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     /// The log cannot be opened.
@@ -59,29 +59,29 @@ pub enum OfflineError {
     },
 }
 
-/// Returns a summary of `group` in the log in `dir`, or `None` if the log has no record of it. Like a normal
+/// Returns a summary of `open_group` in the log in `dir`, or `None` if the log has no record of it. Like a normal
 /// start, this truncates a torn tail and fails while another process has the log open.
 pub fn inspect<F: FileSystem>(
     dir: &Path,
     config: &LogConfig,
     file_system: Arc<F>,
     group: GroupId,
-) -> Result<Option<Found>, OpenError> {
+) -> Result<Option<LogSummary>, OpenError> {
     if !dir.is_dir() {
         return Ok(None);
     }
-    alone(|| {
+    run_on_new_thread(|| {
         let mut log = Log::open(dir, config, file_system)?;
-        if !log.knows(group) {
+        if !log.has_group(group) {
             return Ok(None);
         }
-        Ok(Some(log.group(group, &Membership::default())?.found()))
+        Ok(Some(log.open_group(group, &Membership::default())?.summary()))
     })
 }
 
 /// Runs `work` on a new thread, because raft-engine's per-thread block cache does not distinguish between the
 /// files of different engines (see [`crate::Host`]).
-fn alone<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+fn run_on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| match scope.spawn(work).join() {
         Ok(value) => value,
         Err(panic) => std::panic::resume_unwind(panic),
@@ -90,57 +90,57 @@ fn alone<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 
 /// Creates a log in `dir` for a group with the members `initial`. All members must use the same list, and
 /// their state machines must hold the same state at applied index 0 or 1.
-pub fn begin<F: FileSystem>(
+pub fn bootstrap<F: FileSystem>(
     dir: &Path,
     config: &LogConfig,
     file_system: Arc<F>,
     group: GroupId,
     initial: &[Peer],
-) -> Result<Found, OpenError> {
-    alone(|| {
+) -> Result<LogSummary, OpenError> {
+    run_on_new_thread(|| {
         let mut log = Log::open(dir, config, file_system)?;
-        if log.knows(group) {
+        if log.has_group(group) {
             return Err(OpenError::Config(format!(
                 "the log in `{}` has a group {group} already",
                 dir.display()
             )));
         }
-        Ok(log.group(group, &Membership::initial(initial))?.found())
+        Ok(log.open_group(group, &Membership::initial(initial))?.summary())
     })
 }
 
 /// Applies every entry in the log, committed or not, and makes the state machine durable. The module
 /// documentation says when this is safe.
-pub fn settle<F: FileSystem>(
+pub fn force_apply<F: FileSystem>(
     config: &HostConfig,
     file_system: Arc<F>,
     group: GroupConfig,
-) -> Result<Found, OfflineError> {
-    alone(|| apply_everything(config, file_system, group))
+) -> Result<LogSummary, OfflineError> {
+    run_on_new_thread(|| apply_everything(config, file_system, group))
 }
 
 fn apply_everything<F: FileSystem>(
     config: &HostConfig,
     file_system: Arc<F>,
     group: GroupConfig,
-) -> Result<Found, OfflineError> {
+) -> Result<LogSummary, OfflineError> {
     let id = group.id;
     let mut log = Log::open(&config.log_dir, &config.log, file_system)?;
-    if !log.knows(id) {
+    if !log.has_group(id) {
         return Err(OfflineError::NoGroup(id));
     }
-    let mut group = Group::open(config, &mut log, group, Trust::Everything)?;
+    let mut group = Group::open(config, &mut log, group, ReplayMode::Everything)?;
     for _ in 0..MAX_ROUNDS {
         // The output is discarded: there are no peers to send to and no callers to reply to.
         let mut out = Output::default();
-        let mut batch = log.batch();
+        let mut batch = log.new_batch();
         if !group.begin_ready(&mut log, &mut batch, 0, &mut out)? {
             break;
         }
         log.commit(batch)?;
         group.finish_ready(&mut log, 0, &mut out)?;
     }
-    let (applied, last) = group.progress();
+    let (applied, last) = group.applied_and_last_index();
     if applied != last {
         return Err(OfflineError::Stuck {
             next: applied + 1,
@@ -148,5 +148,5 @@ fn apply_everything<F: FileSystem>(
         });
     }
     group.persist_machine()?;
-    Ok(group.found())
+    Ok(group.log_summary())
 }

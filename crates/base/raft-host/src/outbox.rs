@@ -11,10 +11,10 @@ use tokio::sync::mpsc;
 use crate::{HostHandle, PeerMessage};
 
 /// Maximum number of frames queued for one peer.
-const FRAME_QUEUE: usize = 16;
+const FRAME_QUEUE_CAPACITY: usize = 16;
 /// No further message is added to a frame once it has reached this size.
-const FRAME_BYTES: usize = 1 << 20;
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+const TARGET_FRAME_BYTES: usize = 1 << 20;
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// A service's protocol for streaming to one peer.
 pub trait PeerLink {
@@ -35,7 +35,7 @@ pub trait PeerLink {
     fn stream(&self, frames: mpsc::Receiver<Self::Frame>) -> impl Future<Output = Self::Error> + Send;
 
     /// Reports a failed handshake or stream. `is_new` is false while one outage repeats the same error.
-    fn failed(&self, error: &Self::Error, is_new: bool);
+    fn report_failure(&self, error: &Self::Error, is_new: bool);
 }
 
 /// Delivers the messages in `queue` until it closes. Connects only when there is a message to send.
@@ -43,32 +43,32 @@ pub async fn deliver(link: impl PeerLink, mut queue: mpsc::Receiver<PeerMessage>
     let mut last_error = None;
     while let Some(first) = queue.recv().await {
         let peer = first.to;
-        let Err(error) = stream(&link, first, &mut queue, &mut last_error).await else {
+        let Err(error) = run_stream(&link, first, &mut queue, &mut last_error).await else {
             return;
         };
         let previous = last_error.replace(error.to_string());
-        link.failed(&error, previous != last_error);
-        raft.unreachable(peer);
-        tokio::time::sleep(RECONNECT_PAUSE).await;
+        link.report_failure(&error, previous != last_error);
+        raft.report_unreachable(peer);
+        tokio::time::sleep(RECONNECT_DELAY).await;
         // Drop the messages that queued up in the meantime. They are stale, and Raft retransmits.
         while queue.try_recv().is_ok() {}
     }
 }
 
 /// Runs one stream. Returns `Ok` when the queue has closed.
-async fn stream<L: PeerLink>(
+async fn run_stream<L: PeerLink>(
     link: &L,
     mut message: PeerMessage,
     queue: &mut mpsc::Receiver<PeerMessage>,
     last_error: &mut Option<String>,
 ) -> Result<(), L::Error> {
     link.handshake().await?;
-    let (frames, receiver) = mpsc::channel(FRAME_QUEUE);
+    let (frames, receiver) = mpsc::channel(FRAME_QUEUE_CAPACITY);
     let feed = async {
         for count in 0.. {
-            let frame = link.frame(batch(&message, queue), count == 0);
+            let frame = link.frame(encode_batch(&message, queue), count == 0);
             // Once more frames were accepted than the queue can hold, the connection is known to work.
-            if frames.send(frame).await.is_ok() && count >= FRAME_QUEUE {
+            if frames.send(frame).await.is_ok() && count >= FRAME_QUEUE_CAPACITY {
                 *last_error = None;
             }
             let Some(next) = queue.recv().await else { break };
@@ -81,12 +81,12 @@ async fn stream<L: PeerLink>(
     }
 }
 
-/// Encodes `first` and the messages already in `queue`, until the batch reaches `FRAME_BYTES`.
-fn batch(first: &PeerMessage, queue: &mut mpsc::Receiver<PeerMessage>) -> Vec<Bytes> {
+/// Encodes `first` and the messages already in `queue`, until the batch reaches `TARGET_FRAME_BYTES`.
+fn encode_batch(first: &PeerMessage, queue: &mut mpsc::Receiver<PeerMessage>) -> Vec<Bytes> {
     let first = first.encode_to_vec();
     let mut bytes = first.len();
     let mut messages = vec![first.into()];
-    while bytes < FRAME_BYTES {
+    while bytes < TARGET_FRAME_BYTES {
         let Ok(message) = queue.try_recv() else { break };
         let encoded = message.encode_to_vec();
         bytes += encoded.len();

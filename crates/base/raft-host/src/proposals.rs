@@ -8,11 +8,11 @@ use crate::host::RequestId;
 use crate::{NodeId, ProposeError};
 
 /// Maximum number of sequence numbers that a leader retains per origin. Older ones are treated as duplicates.
-const SEEN_PER_ORIGIN: usize = 65_536;
+const MAX_SEEN_PER_ORIGIN: usize = 65_536;
 
 /// The result of an applied proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedProposal {
     /// Index of the proposal's log entry.
     pub index: u64,
     /// The term in which it was proposed.
@@ -51,7 +51,7 @@ impl Origin {
     }
 }
 
-struct Waiting {
+struct PendingProposal {
     request: RequestId,
     deadline: u64,
     /// The only term in which the proposal can enter the log. `None` once an installed snapshot may contain
@@ -64,9 +64,9 @@ struct Waiting {
 /// duplicates.
 struct Resend {
     data: Bytes,
-    due: u64,
+    due_at: u64,
     /// Doubles on each retransmission, so that a slow leader receives few duplicates.
-    pause: u64,
+    backoff_ticks: u64,
 }
 
 /// This node's proposals that have no outcome yet.
@@ -77,48 +77,48 @@ struct Resend {
 #[derive(Default)]
 pub(crate) struct Proposals {
     next_seq: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    pending: BTreeMap<u64, PendingProposal>,
     /// The highest term of any applied entry.
-    reached: u64,
+    applied_term: u64,
 }
 
 impl Proposals {
     pub(crate) fn len(&self) -> usize {
-        self.waiting.len()
+        self.pending.len()
     }
 
     /// Registers a proposal made in `term` and returns its sequence number.
     pub(crate) fn add(&mut self, request: RequestId, term: u64, deadline: u64) -> u64 {
         self.next_seq += 1;
-        let waiting = Waiting {
+        let proposal = PendingProposal {
             request,
             deadline,
             term: Some(term),
             resend: None,
         };
-        self.waiting.insert(self.next_seq, waiting);
+        self.pending.insert(self.next_seq, proposal);
         self.next_seq
     }
 
-    /// Schedules a forwarded proposal to be sent again after `pause` ticks without an outcome.
-    pub(crate) fn resend_after(&mut self, seq: u64, data: Bytes, now: u64, pause: u64) {
-        if let Some(waiting) = self.waiting.get_mut(&seq) {
-            let due = now + pause;
-            waiting.resend = Some(Resend { data, due, pause });
+    /// Schedules a forwarded proposal to be sent again after `backoff_ticks` ticks without an outcome.
+    pub(crate) fn resend_after(&mut self, seq: u64, data: Bytes, now: u64, backoff_ticks: u64) {
+        if let Some(proposal) = self.pending.get_mut(&seq) {
+            let due_at = now + backoff_ticks;
+            proposal.resend = Some(Resend { data, due_at, backoff_ticks });
         }
     }
 
     /// Returns the proposals to retransmit now. Only proposals of `term` qualify, because the leader of a
     /// later term could not detect a duplicate.
-    pub(crate) fn due(&mut self, term: u64, now: u64) -> Vec<(u64, Bytes)> {
+    pub(crate) fn due_for_resend(&mut self, term: u64, now: u64) -> Vec<(u64, Bytes)> {
         let mut due = Vec::new();
-        for (seq, waiting) in &mut self.waiting {
-            if let Some(resend) = &mut waiting.resend
-                && waiting.term == Some(term)
-                && resend.due <= now
+        for (seq, proposal) in &mut self.pending {
+            if let Some(resend) = &mut proposal.resend
+                && proposal.term == Some(term)
+                && resend.due_at <= now
             {
-                resend.pause *= 2;
-                resend.due = now + resend.pause;
+                resend.backoff_ticks *= 2;
+                resend.due_at = now + resend.backoff_ticks;
                 due.push((*seq, resend.data.clone()));
             }
         }
@@ -126,98 +126,98 @@ impl Proposals {
     }
 
     pub(crate) fn take(&mut self, seq: u64) -> Option<RequestId> {
-        self.waiting.remove(&seq).map(|w| w.request)
+        self.pending.remove(&seq).map(|w| w.request)
     }
 
     /// Records that an entry of `term` was applied. Returns the proposals of earlier terms, which will never
     /// be applied.
-    pub(crate) fn reached(&mut self, term: u64) -> Vec<RequestId> {
-        if term <= self.reached {
+    pub(crate) fn on_entry_applied(&mut self, term: u64) -> Vec<RequestId> {
+        if term <= self.applied_term {
             return Vec::new();
         }
-        self.reached = term;
-        self.end(|made| made < term)
+        self.applied_term = term;
+        self.remove_by_term(|proposal_term| proposal_term < term)
     }
 
     /// Records that a snapshot whose last entry is of `term` was installed. Returns the proposals of earlier
     /// terms, whose outcome can no longer be determined.
-    pub(crate) fn jumped(&mut self, term: u64) -> Vec<RequestId> {
-        self.reached = self.reached.max(term);
-        let gone = self.end(|made| made < term);
-        self.waiting.values_mut().for_each(|waiting| waiting.term = None);
-        gone
+    pub(crate) fn on_snapshot_installed(&mut self, term: u64) -> Vec<RequestId> {
+        self.applied_term = self.applied_term.max(term);
+        let removed = self.remove_by_term(|proposal_term| proposal_term < term);
+        self.pending.values_mut().for_each(|proposal| proposal.term = None);
+        removed
     }
 
-    fn end(&mut self, over: impl Fn(u64) -> bool) -> Vec<RequestId> {
-        let ended = self
-            .waiting
-            .extract_if(.., |_, waiting| waiting.term.is_some_and(&over));
-        ended.map(|(_, waiting)| waiting.request).collect()
+    fn remove_by_term(&mut self, should_remove: impl Fn(u64) -> bool) -> Vec<RequestId> {
+        let removed = self
+            .pending
+            .extract_if(.., |_, proposal| proposal.term.is_some_and(&should_remove));
+        removed.map(|(_, proposal)| proposal.request).collect()
     }
 
-    pub(crate) fn expired(&mut self, now: u64) -> Vec<RequestId> {
+    pub(crate) fn take_expired(&mut self, now: u64) -> Vec<RequestId> {
         // Deadlines increase with sequence numbers, so the expired proposals come first.
-        let mut gone = Vec::new();
-        while let Some(first) = self.waiting.first_entry() {
+        let mut requests = Vec::new();
+        while let Some(first) = self.pending.first_entry() {
             if first.get().deadline > now {
                 break;
             }
-            gone.push(first.remove().request);
+            requests.push(first.remove().request);
         }
-        gone
+        requests
     }
 }
 
 /// The forwarded proposals that this node has seen in the last term that it led.
 #[derive(Default)]
-pub(crate) struct Forwarded {
+pub(crate) struct ForwardDeduplicator {
     term: u64,
     seen: BTreeMap<(NodeId, u64), BTreeSet<u64>>,
 }
 
 /// What to do with a forwarded proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ForwardAction {
     /// Propose it, as it has not been seen before.
-    Take,
+    Accept,
     /// Tell the origin that it was not and will not be proposed.
     Refuse,
     /// Send no response, because it is a duplicate or this node cannot know its outcome.
     Ignore,
 }
 
-impl Forwarded {
-    /// Decides how to handle a proposal that was forwarded for `term`. `leading` is the term that this node
+impl ForwardDeduplicator {
+    /// Decides how to handle a proposal that was forwarded for `term`. `leader_term` is the term that this node
     /// currently leads, if any. Once a proposal has been accepted or refused, its duplicates are ignored.
-    pub(crate) fn judge(&mut self, origin: Origin, term: u64, leading: Option<u64>) -> Verdict {
-        if let Some(led) = leading
-            && led != self.term
+    pub(crate) fn decide(&mut self, origin: Origin, term: u64, leader_term: Option<u64>) -> ForwardAction {
+        if let Some(current_term) = leader_term
+            && current_term != self.term
         {
-            self.term = led;
+            self.term = current_term;
             self.seen.clear();
         }
         if term != self.term || term == 0 {
-            return Verdict::Ignore;
+            return ForwardAction::Ignore;
         }
         let seen = self.seen.entry((origin.node, origin.incarnation)).or_default();
-        let forgotten =
-            seen.len() >= SEEN_PER_ORIGIN && seen.first().is_some_and(|first| origin.seq < *first);
-        if forgotten || !seen.insert(origin.seq) {
-            return Verdict::Ignore;
+        let is_evicted =
+            seen.len() >= MAX_SEEN_PER_ORIGIN && seen.first().is_some_and(|first| origin.seq < *first);
+        if is_evicted || !seen.insert(origin.seq) {
+            return ForwardAction::Ignore;
         }
-        if seen.len() > SEEN_PER_ORIGIN {
+        if seen.len() > MAX_SEEN_PER_ORIGIN {
             seen.pop_first();
         }
-        if leading == Some(term) {
-            Verdict::Take
+        if leader_term == Some(term) {
+            ForwardAction::Accept
         } else {
-            Verdict::Refuse
+            ForwardAction::Refuse
         }
     }
 }
 
 /// Returns the error for a proposal that the leader refused.
-pub(crate) fn refusal(busy: bool, leader: Option<NodeId>) -> ProposeError {
+pub(crate) fn refusal_error(busy: bool, leader: Option<NodeId>) -> ProposeError {
     if busy {
         ProposeError::Busy
     } else {
@@ -238,36 +238,36 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_proposal_is_taken_once_and_only_by_the_leader_of_its_term() {
-        let mut forwarded = Forwarded::default();
-        assert_eq!(forwarded.judge(origin(1), 0, None), Verdict::Ignore);
-        assert_eq!(forwarded.judge(origin(1), 5, Some(5)), Verdict::Take);
-        assert_eq!(forwarded.judge(origin(1), 5, Some(5)), Verdict::Ignore);
+    fn a_forwarded_proposal_is_accepted_once_and_only_by_the_leader_of_its_term() {
+        let mut deduplicator = ForwardDeduplicator::default();
+        assert_eq!(deduplicator.decide(origin(1), 0, None), ForwardAction::Ignore);
+        assert_eq!(deduplicator.decide(origin(1), 5, Some(5)), ForwardAction::Accept);
+        assert_eq!(deduplicator.decide(origin(1), 5, Some(5)), ForwardAction::Ignore);
         for term in [4, 6] {
-            assert_eq!(forwarded.judge(origin(2), term, Some(5)), Verdict::Ignore);
+            assert_eq!(deduplicator.decide(origin(2), term, Some(5)), ForwardAction::Ignore);
         }
         let restarted = Origin {
             incarnation: 2,
             ..origin(1)
         };
         let other_node = Origin { node: 3, ..origin(1) };
-        assert_eq!(forwarded.judge(restarted, 5, Some(5)), Verdict::Take);
-        assert_eq!(forwarded.judge(other_node, 5, Some(5)), Verdict::Take);
+        assert_eq!(deduplicator.decide(restarted, 5, Some(5)), ForwardAction::Accept);
+        assert_eq!(deduplicator.decide(other_node, 5, Some(5)), ForwardAction::Accept);
 
         // A refusal promises that the proposal is never applied, so a deposed leader must not refuse one that it accepted.
-        assert_eq!(forwarded.judge(origin(1), 5, None), Verdict::Ignore);
-        assert_eq!(forwarded.judge(origin(2), 5, None), Verdict::Refuse);
-        assert_eq!(forwarded.judge(origin(1), 5, Some(6)), Verdict::Ignore);
+        assert_eq!(deduplicator.decide(origin(1), 5, None), ForwardAction::Ignore);
+        assert_eq!(deduplicator.decide(origin(2), 5, None), ForwardAction::Refuse);
+        assert_eq!(deduplicator.decide(origin(1), 5, Some(6)), ForwardAction::Ignore);
     }
 
     #[test]
-    fn a_proposal_that_the_leader_has_forgotten_is_not_taken_again() {
-        let mut forwarded = Forwarded::default();
-        for seq in 1..=SEEN_PER_ORIGIN as u64 + 1 {
-            assert_eq!(forwarded.judge(origin(seq), 5, Some(5)), Verdict::Take);
+    fn an_evicted_proposal_is_not_accepted_again() {
+        let mut deduplicator = ForwardDeduplicator::default();
+        for seq in 1..=MAX_SEEN_PER_ORIGIN as u64 + 1 {
+            assert_eq!(deduplicator.decide(origin(seq), 5, Some(5)), ForwardAction::Accept);
         }
         for seq in [1, 2] {
-            assert_eq!(forwarded.judge(origin(seq), 5, Some(5)), Verdict::Ignore);
+            assert_eq!(deduplicator.decide(origin(seq), 5, Some(5)), ForwardAction::Ignore);
         }
     }
 
@@ -276,27 +276,27 @@ mod tests {
         let mut proposals = Proposals::default();
         let seq = proposals.add(7, 5, 100);
         proposals.resend_after(seq, Bytes::new(), 0, 2);
-        assert!(proposals.due(5, 1).is_empty());
-        assert!(proposals.due(6, 2).is_empty());
-        assert_eq!(proposals.due(5, 2), [(seq, Bytes::new())]);
+        assert!(proposals.due_for_resend(5, 1).is_empty());
+        assert!(proposals.due_for_resend(6, 2).is_empty());
+        assert_eq!(proposals.due_for_resend(5, 2), [(seq, Bytes::new())]);
     }
 
     #[test]
     fn a_proposal_counts_as_dropped_only_after_an_entry_of_a_later_term() {
         let mut proposals = Proposals::default();
         proposals.add(7, 5, 100);
-        assert!(proposals.reached(5).is_empty());
-        assert_eq!(proposals.reached(6), [7]);
+        assert!(proposals.on_entry_applied(5).is_empty());
+        assert_eq!(proposals.on_entry_applied(6), [7]);
     }
 
     #[test]
-    fn a_proposal_that_a_snapshot_may_hide_never_counts_as_dropped() {
+    fn a_proposal_that_a_snapshot_may_contain_never_counts_as_dropped() {
         let mut proposals = Proposals::default();
         proposals.add(7, 4, 100);
         proposals.add(8, 5, 100);
-        assert_eq!(proposals.jumped(5), [7]);
-        assert!(proposals.reached(6).is_empty());
-        assert!(proposals.expired(99).is_empty());
-        assert_eq!(proposals.expired(100), [8]);
+        assert_eq!(proposals.on_snapshot_installed(5), [7]);
+        assert!(proposals.on_entry_applied(6).is_empty());
+        assert!(proposals.take_expired(99).is_empty());
+        assert_eq!(proposals.take_expired(100), [8]);
     }
 }

@@ -20,12 +20,12 @@ struct Read {
 
 /// Reads that share one read-index request.
 #[derive(Default)]
-struct Asked {
+struct ReadIndexRequest {
     reads: Vec<Read>,
     /// The tick at which the request was sent.
-    at: u64,
+    sent_at_tick: u64,
     /// The clock reading when the request was sent. A leader lease starts from it.
-    clock: Duration,
+    sent_at_clock: Duration,
 }
 
 #[derive(Default)]
@@ -34,9 +34,9 @@ pub(crate) struct Reads {
     /// Reads for which no request has been sent yet.
     waiting: Vec<Read>,
     /// Unconfirmed requests, keyed by context.
-    asked: BTreeMap<u64, Asked>,
+    in_flight: BTreeMap<u64, ReadIndexRequest>,
     /// Confirmed reads, keyed by the index that must be applied before they complete.
-    known: BTreeMap<u64, Vec<Read>>,
+    confirmed: BTreeMap<u64, Vec<Read>>,
 }
 
 impl Reads {
@@ -45,7 +45,7 @@ impl Reads {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.asked.is_empty() && self.known.is_empty()
+        self.waiting.is_empty() && self.in_flight.is_empty() && self.confirmed.is_empty()
     }
 
     /// Moves all waiting reads into a new request and returns its context, or `None` if no read is waiting.
@@ -58,35 +58,35 @@ impl Reads {
             self.next_context += 1;
         }
         let reads = std::mem::take(&mut self.waiting);
-        let asked = self.asked.entry(self.next_context).or_default();
-        asked.reads.extend(reads);
-        asked.at = now;
-        asked.clock = clock;
+        let index_request = self.in_flight.entry(self.next_context).or_default();
+        index_request.reads.extend(reads);
+        index_request.sent_at_tick = now;
+        index_request.sent_at_clock = clock;
         Some(self.next_context)
     }
 
     /// Records that the leader confirmed `context` at `index`, and returns the clock reading at which the
     /// request was sent. Returns `None` for an invalidated context.
-    pub(crate) fn confirmed(&mut self, context: u64, index: u64) -> Option<Duration> {
-        let asked = self.asked.remove(&context)?;
-        self.known.entry(index).or_default().extend(asked.reads);
-        Some(asked.clock)
+    pub(crate) fn confirm(&mut self, context: u64, index: u64) -> Option<Duration> {
+        let index_request = self.in_flight.remove(&context)?;
+        self.confirmed.entry(index).or_default().extend(index_request.reads);
+        Some(index_request.sent_at_clock)
     }
 
     /// Confirms all waiting reads at `index` without a read-index request. The caller must be certain that
     /// this node is the leader.
-    pub(crate) fn certain(&mut self, index: u64) {
+    pub(crate) fn confirm_locally(&mut self, index: u64) {
         if !self.waiting.is_empty() {
             let reads = std::mem::take(&mut self.waiting);
-            self.known.entry(index).or_default().extend(reads);
+            self.confirmed.entry(index).or_default().extend(reads);
         }
     }
 
     /// Invalidates every context after a change of leader or term. The reads are requested again under a new
     /// context.
     pub(crate) fn reset(&mut self) {
-        for asked in std::mem::take(&mut self.asked).into_values() {
-            self.waiting.extend(asked.reads);
+        for index_request in std::mem::take(&mut self.in_flight).into_values() {
+            self.waiting.extend(index_request.reads);
         }
     }
 
@@ -94,48 +94,48 @@ impl Reads {
     /// new context.
     pub(crate) fn retry(&mut self, before: u64) {
         let stale: Vec<u64> = self
-            .asked
+            .in_flight
             .iter()
-            .filter(|(_, asked)| asked.at < before)
+            .filter(|(_, index_request)| index_request.sent_at_tick < before)
             .map(|(context, _)| *context)
             .collect();
         for context in stale {
-            if let Some(asked) = self.asked.remove(&context) {
-                self.waiting.extend(asked.reads);
+            if let Some(index_request) = self.in_flight.remove(&context) {
+                self.waiting.extend(index_request.reads);
             }
         }
     }
 
     /// Removes and returns the reads whose index has been applied.
-    pub(crate) fn done(&mut self, applied: u64) -> Vec<(RequestId, u64)> {
-        let mut done = Vec::new();
-        while let Some(first) = self.known.first_entry() {
+    pub(crate) fn take_completed(&mut self, applied: u64) -> Vec<(RequestId, u64)> {
+        let mut completed = Vec::new();
+        while let Some(first) = self.confirmed.first_entry() {
             let index = *first.key();
             if index > applied {
                 break;
             }
-            done.extend(first.remove().into_iter().map(|r| (r.request, index)));
+            completed.extend(first.remove().into_iter().map(|r| (r.request, index)));
         }
-        done
+        completed
     }
 
-    pub(crate) fn expired(&mut self, now: u64) -> Vec<RequestId> {
-        let mut gone = Vec::new();
+    pub(crate) fn take_expired(&mut self, now: u64) -> Vec<RequestId> {
+        let mut timed_out = Vec::new();
         let mut sweep = |reads: &mut Vec<Read>| {
             reads.retain(|r| {
                 let keep = r.deadline > now;
                 if !keep {
-                    gone.push(r.request);
+                    timed_out.push(r.request);
                 }
                 keep
             });
         };
         sweep(&mut self.waiting);
-        self.asked.values_mut().for_each(|asked| sweep(&mut asked.reads));
-        self.known.values_mut().for_each(&mut sweep);
-        self.asked.retain(|_, asked| !asked.reads.is_empty());
-        self.known.retain(|_, reads| !reads.is_empty());
-        gone
+        self.in_flight.values_mut().for_each(|index_request| sweep(&mut index_request.reads));
+        self.confirmed.values_mut().for_each(&mut sweep);
+        self.in_flight.retain(|_, index_request| !index_request.reads.is_empty());
+        self.confirmed.retain(|_, reads| !reads.is_empty());
+        timed_out
     }
 }
 
@@ -154,31 +154,31 @@ mod tests {
         let first = issue(&mut reads);
         reads.add(2, 100);
         let second = issue(&mut reads);
-        assert!(reads.confirmed(first, 10).is_some());
-        assert!(reads.done(9).is_empty());
-        assert_eq!(reads.done(10), [(1, 10)]);
+        assert!(reads.confirm(first, 10).is_some());
+        assert!(reads.take_completed(9).is_empty());
+        assert_eq!(reads.take_completed(10), [(1, 10)]);
 
         reads.add(3, 100);
-        reads.certain(11);
-        assert!(reads.done(10).is_empty());
-        assert_eq!(reads.done(11), [(3, 11)]);
-        assert!(reads.confirmed(second, 11).is_some());
-        assert_eq!(reads.done(11), [(2, 11)]);
+        reads.confirm_locally(11);
+        assert!(reads.take_completed(10).is_empty());
+        assert_eq!(reads.take_completed(11), [(3, 11)]);
+        assert!(reads.confirm(second, 11).is_some());
+        assert_eq!(reads.take_completed(11), [(2, 11)]);
     }
 
     #[test]
-    fn a_late_confirmation_of_a_void_context_answers_no_read() {
+    fn a_late_confirmation_of_an_invalidated_context_completes_no_read() {
         let causes: [fn(&mut Reads); 2] = [Reads::reset, |reads| reads.retry(1)];
-        for void_contexts in causes {
+        for invalidate_contexts in causes {
             let mut reads = Reads::default();
             reads.add(1, 100);
             let old = issue(&mut reads);
-            void_contexts(&mut reads);
+            invalidate_contexts(&mut reads);
             let new = issue(&mut reads);
-            assert_eq!(reads.confirmed(old, 10), None);
-            assert!(reads.done(20).is_empty());
-            assert!(reads.confirmed(new, 20).is_some());
-            assert_eq!(reads.done(20), [(1, 20)]);
+            assert_eq!(reads.confirm(old, 10), None);
+            assert!(reads.take_completed(20).is_empty());
+            assert!(reads.confirm(new, 20).is_some());
+            assert_eq!(reads.take_completed(20), [(1, 20)]);
         }
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{oneshot, watch};
 use crate::barriers::{Admission, Barriers, Reader};
 use crate::host::{Host, Input, Output, Reply, RequestId};
 use crate::{
-    Applied, ConfChange, ConfChangeError, Fatal, FileSystem, GroupConfig, GroupId, HostConfig, LeaderInfo,
+    AppliedProposal, ConfChange, ConfChangeError, Fatal, FileSystem, GroupConfig, GroupId, HostConfig, LeaderInfo,
     Membership, NodeId, OpenError, PeerMessage, ProposeError, ReadError, Role, Status, TransferError,
     Transport,
 };
@@ -36,47 +36,47 @@ where
     T: Transport + 'static,
 {
     let tick = config.tick;
-    let queue = config.queue;
-    let barriers = Arc::new(Barriers::new(queue));
-    let next = Arc::new(AtomicU64::new(1));
-    let leases = config.lease_ticks > 0;
+    let queue_capacity = config.queue_capacity;
+    let barriers = Arc::new(Barriers::new(queue_capacity));
+    let next_request_id = Arc::new(AtomicU64::new(1));
+    let uses_leases = config.lease_ticks > 0;
     let ids: Vec<GroupId> = groups.iter().map(|g| g.id).collect();
     let host = Host::open(config, file_system, groups)?;
     let sync_latency = host.sync_latency();
-    let (sender, receiver) = sync_channel(queue);
+    let (sender, receiver) = sync_channel(queue_capacity);
     let (failed, failed_watch) = watch::channel(None);
     let watches = Arc::new(RwLock::new(HashMap::new()));
-    let overview = Arc::new(Overview::default());
-    let mut owner = Owner {
+    let host_state = Arc::new(HostState::default());
+    let mut host_thread = HostThread {
         host,
         receiver,
-        outside: Outside {
+        dispatcher: OutputDispatcher {
             transport,
             leaders: BTreeMap::new(),
             memberships: BTreeMap::new(),
-            waiting: HashMap::new(),
-            overview: overview.clone(),
+            waiters: HashMap::new(),
+            host_state: host_state.clone(),
             barriers: barriers.clone(),
         },
-        next: next.clone(),
+        next_request_id: next_request_id.clone(),
         watches: watches.clone(),
         failed,
         after_round: Vec::new(),
-        clock: leases.then(Instant::now),
+        clock_origin: uses_leases.then(Instant::now),
     };
     for id in ids {
-        owner.watch(id);
+        host_thread.create_watches(id);
     }
     std::thread::Builder::new()
         .name("raft-host".to_owned())
-        .spawn(move || owner.run(tick))
+        .spawn(move || host_thread.run(tick))
         .map_err(|e| OpenError::Config(format!("no thread for the host: {e}")))?;
     let inner = Inner {
         sender,
-        next,
+        next_request_id,
         barriers,
         watches,
-        overview,
+        host_state,
         sync_latency,
         failed: failed_watch,
     };
@@ -87,10 +87,10 @@ where
 
 /// A message from a handle to the host thread.
 enum Request {
-    Do(Input, Option<Waiter>),
+    Input(Input, Option<Waiter>),
     Status(GroupId, oneshot::Sender<Option<Status>>),
-    Add(Box<GroupConfig>, oneshot::Sender<Result<(), OpenError>>),
-    Remove(GroupId, oneshot::Sender<bool>),
+    AddGroup(Box<GroupConfig>, oneshot::Sender<Result<(), OpenError>>),
+    RemoveGroup(GroupId, oneshot::Sender<bool>),
     TrimLog(oneshot::Sender<()>),
     /// Wakes the thread because readers are waiting for a barrier.
     Wake,
@@ -99,40 +99,40 @@ enum Request {
 
 /// The channel on which a request's result is returned.
 enum Waiter {
-    Propose(oneshot::Sender<Result<Applied, ProposeError>>),
+    Propose(oneshot::Sender<Result<AppliedProposal, ProposeError>>),
     Read(oneshot::Sender<Result<u64, ReadError>>),
     Barrier(GroupId, Vec<Reader>),
-    Conf(oneshot::Sender<Result<Membership, ConfChangeError>>),
+    ConfChange(oneshot::Sender<Result<Membership, ConfChangeError>>),
     Transfer(oneshot::Sender<Result<(), TransferError>>),
 }
 
 struct Inner {
     sync_latency: Arc<crate::log::SyncLatency>,
     sender: SyncSender<Request>,
-    next: Arc<AtomicU64>,
+    next_request_id: Arc<AtomicU64>,
     barriers: Arc<Barriers>,
     watches: Watches,
-    overview: Arc<Overview>,
+    host_state: Arc<HostState>,
     failed: watch::Receiver<Option<Fatal>>,
 }
 
 /// Host-wide state that the host thread publishes to its handles.
 #[derive(Default)]
-struct Overview {
+struct HostState {
     /// The groups that this node leads, with their terms.
-    led: RwLock<BTreeMap<GroupId, u64>>,
-    sleeping: AtomicUsize,
+    led_groups: RwLock<BTreeMap<GroupId, u64>>,
+    sleeping_groups: AtomicUsize,
     ticks_stopped: AtomicBool,
     late_ticks: AtomicU64,
 }
 
-impl Overview {
-    fn note(&self, group: GroupId, info: LeaderInfo) {
-        let mut led = self.led.write().unwrap_or_else(PoisonError::into_inner);
+impl HostState {
+    fn update_leader(&self, group: GroupId, info: LeaderInfo) {
+        let mut led_groups = self.led_groups.write().unwrap_or_else(PoisonError::into_inner);
         if info.role == Role::Leader {
-            led.insert(group, info.term);
+            led_groups.insert(group, info.term);
         } else {
-            led.remove(&group);
+            led_groups.remove(&group);
         }
     }
 }
@@ -164,15 +164,15 @@ impl HostHandle {
     /// Returns the median duration of recent log syncs, or the age of a sync that is stalled. Zero while the
     /// log is idle.
     pub fn sync_latency(&self) -> Duration {
-        self.inner.sync_latency.at(Instant::now())
+        self.inner.sync_latency.current(Instant::now())
     }
 
     /// Proposes a command and waits until it is applied **on this node**. The response comes from this node's
     /// state machine. A follower forwards the proposal to the leader.
-    pub async fn propose(&self, group: GroupId, data: Bytes) -> Result<Applied, ProposeError> {
+    pub async fn propose(&self, group: GroupId, data: Bytes) -> Result<AppliedProposal, ProposeError> {
         let (tx, rx) = oneshot::channel();
-        let id = self.id();
-        match self.send(Request::Do(
+        let id = self.next_request_id();
+        match self.send(Request::Input(
             Input::Propose { group, id, data },
             Some(Waiter::Propose(tx)),
         )) {
@@ -186,8 +186,8 @@ impl HostHandle {
     /// machine has applied at least that index, which covers every write acknowledged before the call.
     pub async fn read_index(&self, group: GroupId) -> Result<u64, ReadError> {
         let (tx, rx) = oneshot::channel();
-        let id = self.id();
-        match self.send(Request::Do(
+        let id = self.next_request_id();
+        match self.send(Request::Input(
             Input::ReadIndex { group, id },
             Some(Waiter::Read(tx)),
         )) {
@@ -220,10 +220,10 @@ impl HostHandle {
         change: ConfChange,
     ) -> Result<Membership, ConfChangeError> {
         let (tx, rx) = oneshot::channel();
-        let id = self.id();
-        match self.send(Request::Do(
+        let id = self.next_request_id();
+        match self.send(Request::Input(
             Input::ConfChange { group, id, change },
-            Some(Waiter::Conf(tx)),
+            Some(Waiter::ConfChange(tx)),
         )) {
             Ok(()) => rx.await.unwrap_or(Err(ConfChangeError::Stopped)),
             Err(_) => Err(ConfChangeError::Stopped),
@@ -233,8 +233,8 @@ impl HostHandle {
     /// Transfers leadership to the voter `to`. Must be called on the leader. Returns once `to` is the leader.
     pub async fn transfer_leader(&self, group: GroupId, to: NodeId) -> Result<(), TransferError> {
         let (tx, rx) = oneshot::channel();
-        let id = self.id();
-        match self.send(Request::Do(
+        let id = self.next_request_id();
+        match self.send(Request::Input(
             Input::Transfer { group, id, to },
             Some(Waiter::Transfer(tx)),
         )) {
@@ -254,43 +254,43 @@ impl HostHandle {
     /// Subscribes to changes of a group's leader and term, as this node sees them. `None` if the group does
     /// not run here.
     pub fn leader(&self, group: GroupId) -> Option<watch::Receiver<LeaderInfo>> {
-        self.watched(group).map(|watch| watch.leader)
+        self.group_watch(group).map(|watch| watch.leader)
     }
 
     /// Returns the groups that this node believes it leads, sorted by id, each with its term.
-    pub fn led(&self) -> Vec<(GroupId, u64)> {
-        let led = self
+    pub fn led_groups(&self) -> Vec<(GroupId, u64)> {
+        let led_groups = self
             .inner
-            .overview
-            .led
+            .host_state
+            .led_groups
             .read()
             .unwrap_or_else(PoisonError::into_inner);
-        led.iter().map(|(group, term)| (*group, *term)).collect()
+        led_groups.iter().map(|(group, term)| (*group, *term)).collect()
     }
 
     /// Returns the number of groups that were hibernating after the last round.
-    pub fn sleeping(&self) -> usize {
-        self.inner.overview.sleeping.load(Ordering::Relaxed)
+    pub fn sleeping_groups(&self) -> usize {
+        self.inner.host_state.sleeping_groups.load(Ordering::Relaxed)
     }
 
     /// Returns the number of ticks that were more than one tick late while this node led a group, usually
     /// because of a slow disk.
     pub fn late_ticks(&self) -> u64 {
-        self.inner.overview.late_ticks.load(Ordering::Relaxed)
+        self.inner.host_state.late_ticks.load(Ordering::Relaxed)
     }
 
     /// Whether the host wakes up for ticks. It does not while all its groups are idle and have no other
     /// member.
     pub fn is_ticking(&self) -> bool {
-        !self.inner.overview.ticks_stopped.load(Ordering::Relaxed)
+        !self.inner.host_state.ticks_stopped.load(Ordering::Relaxed)
     }
 
     /// Subscribes to a group's membership as applied on this node. `None` if the group does not run here.
     pub fn membership(&self, group: GroupId) -> Option<watch::Receiver<Membership>> {
-        self.watched(group).map(|watch| watch.membership)
+        self.group_watch(group).map(|watch| watch.membership)
     }
 
-    fn watched(&self, group: GroupId) -> Option<GroupWatch> {
+    fn group_watch(&self, group: GroupId) -> Option<GroupWatch> {
         let watches = self.inner.watches.read().unwrap_or_else(PoisonError::into_inner);
         watches.get(&group).cloned()
     }
@@ -299,8 +299,8 @@ impl HostHandle {
     pub async fn add_group(&self, group: GroupConfig) -> Result<(), OpenError> {
         let stopped = || OpenError::Config("the raft host has stopped".to_owned());
         let (tx, rx) = oneshot::channel();
-        self.send(Request::Add(Box::new(group), tx)).map_err(|full| {
-            if full {
+        self.send(Request::AddGroup(Box::new(group), tx)).map_err(|is_queue_full| {
+            if is_queue_full {
                 OpenError::Config("too many requests are waiting; retry later".to_owned())
             } else {
                 stopped()
@@ -313,7 +313,7 @@ impl HostHandle {
     /// stopped or overloaded.
     pub async fn remove_group(&self, group: GroupId) -> bool {
         let (tx, rx) = oneshot::channel();
-        match self.send(Request::Remove(group, tx)) {
+        match self.send(Request::RemoveGroup(group, tx)) {
             Ok(()) => rx.await.unwrap_or(false),
             Err(_) => false,
         }
@@ -322,7 +322,7 @@ impl HostHandle {
     /// Starts an election in `group` now. The request is dropped if the queue is full; the election timeout
     /// then starts the election.
     pub fn campaign(&self, group: GroupId) {
-        let _ = self.send(Request::Do(Input::Campaign { group }, None));
+        let _ = self.send(Request::Input(Input::Campaign { group }, None));
     }
 
     /// Frees the disk space of old entries; see [`Input::TrimLog`]. Returns when that is done, or immediately
@@ -336,14 +336,14 @@ impl HostHandle {
     /// Passes a peer's message to the host. Returns false if it was dropped because the queue is full or the
     /// host has stopped. Raft treats that like any lost message.
     pub fn step(&self, message: PeerMessage) -> bool {
-        self.send(Request::Do(Input::Peer(Box::new(message)), None))
+        self.send(Request::Input(Input::Peer(Box::new(message)), None))
             .is_ok()
     }
 
     /// Reports that `node` is unreachable, so that the leader stops pipelining appends to it.
-    pub fn unreachable(&self, node: NodeId) {
+    pub fn report_unreachable(&self, node: NodeId) {
         // Losing this report only wastes bandwidth, and the next failed send repeats it.
-        let _ = self.send(Request::Do(Input::Unreachable { node }, None));
+        let _ = self.send(Request::Input(Input::Unreachable { node }, None));
     }
 
     /// Stops the host after the current round. Pending requests fail with `Stopped`. The channel from
@@ -358,8 +358,8 @@ impl HostHandle {
         self.inner.failed.clone()
     }
 
-    fn id(&self) -> RequestId {
-        self.inner.next.fetch_add(1, Ordering::Relaxed)
+    fn next_request_id(&self) -> RequestId {
+        self.inner.next_request_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Queues a request. Fails with `true` if the queue is full, and with `false` if the host has stopped.
@@ -372,41 +372,41 @@ impl HostHandle {
 }
 
 /// The state owned by the host thread.
-struct Owner<F: FileSystem, T> {
+struct HostThread<F: FileSystem, T> {
     host: Host<F>,
     receiver: Receiver<Request>,
-    outside: Outside<T>,
-    next: Arc<AtomicU64>,
+    dispatcher: OutputDispatcher<T>,
+    next_request_id: Arc<AtomicU64>,
     watches: Watches,
     failed: watch::Sender<Option<Fatal>>,
     /// Senders that are dropped at the end of the round, which wakes their callers.
     after_round: Vec<oneshot::Sender<()>>,
     /// The origin of the lease clock, or `None` if leases are disabled.
-    clock: Option<Instant>,
+    clock_origin: Option<Instant>,
 }
 
-impl<F: FileSystem, T: Transport> Owner<F, T> {
+impl<F: FileSystem, T: Transport> HostThread<F, T> {
     fn run(mut self, tick: Duration) {
         for (node, address) in self.host.addresses() {
-            self.outside.transport.peer_changed(node, Some(&address));
+            self.dispatcher.transport.peer_changed(node, Some(&address));
         }
         let mut next_tick = Some(Instant::now() + tick);
         loop {
-            let (inputs, stop) = self.collect(&mut next_tick, tick);
+            let (inputs, stop) = self.collect_inputs(&mut next_tick, tick);
             let ticked = matches!(inputs.last(), Some(Input::Tick));
-            let mut early = |output: &mut Output| self.outside.deliver(std::mem::take(output));
+            let mut before_sync = |output: &mut Output| self.dispatcher.deliver(std::mem::take(output));
             // The underlying libraries can panic (raft-engine does so on a failed fsync). A panic must stop
             // the host like any other fatal error, so that callers are not left waiting.
-            let result = catch_unwind(AssertUnwindSafe(|| self.host.round(inputs, &mut early)));
+            let result = catch_unwind(AssertUnwindSafe(|| self.host.round(inputs, &mut before_sync)));
             let result = result.unwrap_or_else(|panic| {
                 Err(Fatal {
-                    what: panic_text(&*panic),
+                    reason: panic_text(&*panic),
                 })
             });
             match result {
-                Ok(output) => self.outside.deliver(output),
+                Ok(output) => self.dispatcher.deliver(output),
                 Err(fatal) => {
-                    tracing::error!(what = %fatal.what, "the raft host stops");
+                    tracing::error!(what = %fatal.reason, "the raft host stops");
                     self.failed.send_replace(Some(fatal));
                     return;
                 }
@@ -415,11 +415,11 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
             if ticked && !self.host.needs_ticks() {
                 next_tick = None;
             }
-            let overview = &self.outside.overview;
-            overview
+            let host_state = &self.dispatcher.host_state;
+            host_state
                 .ticks_stopped
                 .store(next_tick.is_none(), Ordering::Relaxed);
-            overview.sleeping.store(self.host.sleeping(), Ordering::Relaxed);
+            host_state.sleeping_groups.store(self.host.sleeping_groups(), Ordering::Relaxed);
             if stop {
                 return;
             }
@@ -427,23 +427,23 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
     }
 
     /// Creates the watch channels through which handles observe a group.
-    fn watch(&mut self, id: GroupId) {
+    fn create_watches(&mut self, id: GroupId) {
         let (tx, leader) = watch::channel(self.host.leader(id).unwrap_or_default());
-        self.outside.leaders.insert(id, tx);
+        self.dispatcher.leaders.insert(id, tx);
         let members = self.host.membership(id).cloned().unwrap_or_default();
         let (tx, membership) = watch::channel(members);
-        self.outside.memberships.insert(id, tx);
+        self.dispatcher.memberships.insert(id, tx);
         let mut watches = self.watches.write().unwrap_or_else(PoisonError::into_inner);
         watches.insert(id, GroupWatch { leader, membership });
     }
 
-    fn add(&mut self, group: GroupConfig) -> Result<(), OpenError> {
+    fn add_group(&mut self, group: GroupConfig) -> Result<(), OpenError> {
         let id = group.id;
         self.host.add_group(group)?;
-        self.watch(id);
+        self.create_watches(id);
         let members = self.host.membership(id).cloned().unwrap_or_default();
         for member in members.members {
-            self.outside
+            self.dispatcher
                 .transport
                 .peer_changed(member.id, Some(&member.address));
         }
@@ -451,19 +451,19 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
     }
 
     /// Returns whether the group was removed. A fatal error during removal is reported by the next round.
-    fn remove(&mut self, id: GroupId) -> bool {
+    fn remove_group(&mut self, id: GroupId) -> bool {
         let Ok(Some(replies)) = self.host.remove_group(id) else {
             return false;
         };
-        self.outside.barriers.not_alone(std::iter::once(id));
-        self.outside.leaders.remove(&id);
-        self.outside.overview.note(id, LeaderInfo::default());
-        self.outside.memberships.remove(&id);
+        self.dispatcher.barriers.clear_single_member(std::iter::once(id));
+        self.dispatcher.leaders.remove(&id);
+        self.dispatcher.host_state.update_leader(id, LeaderInfo::default());
+        self.dispatcher.memberships.remove(&id);
         self.watches
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .remove(&id);
-        self.outside.deliver(Output {
+        self.dispatcher.deliver(Output {
             replies,
             ..Output::default()
         });
@@ -472,11 +472,11 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
 
     /// Waits for a request or the next tick, then drains the queue. Returns the round's inputs and whether
     /// the host should stop.
-    fn collect(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> (Vec<Input>, bool) {
+    fn collect_inputs(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> (Vec<Input>, bool) {
         let mut inputs = Vec::new();
         let mut stop = false;
-        let mut added = false;
-        let wait = if self.outside.barriers.any_due() {
+        let mut group_added = false;
+        let wait = if self.dispatcher.barriers.any_due() {
             Duration::ZERO
         } else {
             next_tick.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
@@ -486,20 +486,20 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return (inputs, true),
         };
-        while let Some(taken) = request {
-            match taken {
-                Request::Do(input, waiter) => {
-                    if let (Some(id), Some(waiter)) = (input.request(), waiter) {
-                        self.outside.waiting.insert(id, waiter);
+        while let Some(current) = request {
+            match current {
+                Request::Input(input, waiter) => {
+                    if let (Some(id), Some(waiter)) = (input.request_id(), waiter) {
+                        self.dispatcher.waiters.insert(id, waiter);
                     }
                     inputs.push(input);
                 }
                 Request::Status(group, reply) => drop(reply.send(self.host.status(group))),
-                Request::Add(group, reply) => {
-                    added = true;
-                    drop(reply.send(self.add(*group)));
+                Request::AddGroup(group, reply) => {
+                    group_added = true;
+                    drop(reply.send(self.add_group(*group)));
                 }
-                Request::Remove(group, reply) => drop(reply.send(self.remove(group))),
+                Request::RemoveGroup(group, reply) => drop(reply.send(self.remove_group(group))),
                 Request::TrimLog(done) => {
                     self.after_round.push(done);
                     inputs.push(Input::TrimLog);
@@ -516,22 +516,22 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
             request = self.receiver.try_recv().ok();
         }
         let due_tick = next_tick.filter(|at| Instant::now() >= *at);
-        for (group, readers) in self.outside.barriers.take_due(due_tick.is_some()) {
-            let id = self.next.fetch_add(1, Ordering::Relaxed);
-            self.outside.waiting.insert(id, Waiter::Barrier(group, readers));
+        for (group, readers) in self.dispatcher.barriers.take_due(due_tick.is_some()) {
+            let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+            self.dispatcher.waiters.insert(id, Waiter::Barrier(group, readers));
             inputs.push(Input::ReadIndex { group, id });
         }
         let now = Instant::now();
-        if added || !inputs.is_empty() {
+        if group_added || !inputs.is_empty() {
             next_tick.get_or_insert(now + tick);
         }
-        let clock = self.clock.map(|began| Input::Clock(now - began));
+        let clock = self.clock_origin.map(|origin| Input::Clock(now - origin));
         inputs.extend(clock);
         if let Some(due) = due_tick {
             inputs.push(Input::Tick);
-            let overview = &self.outside.overview;
-            if now > due + tick && overview.led.read().is_ok_and(|led| !led.is_empty()) {
-                overview.late_ticks.fetch_add(1, Ordering::Relaxed);
+            let host_state = &self.dispatcher.host_state;
+            if now > due + tick && host_state.led_groups.read().is_ok_and(|led_groups| !led_groups.is_empty()) {
+                host_state.late_ticks.fetch_add(1, Ordering::Relaxed);
             }
             // Ticks missed during a stall (a slow fsync, SIGSTOP) are not replayed, because a burst of ticks
             // would trigger elections although all peers are healthy.
@@ -542,47 +542,47 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
 }
 
 /// Delivers a round's output to the transport, the watch channels and the waiting callers.
-struct Outside<T> {
+struct OutputDispatcher<T> {
     transport: T,
     leaders: BTreeMap<GroupId, watch::Sender<LeaderInfo>>,
     memberships: BTreeMap<GroupId, watch::Sender<Membership>>,
-    waiting: HashMap<RequestId, Waiter>,
-    overview: Arc<Overview>,
+    waiters: HashMap<RequestId, Waiter>,
+    host_state: Arc<HostState>,
     barriers: Arc<Barriers>,
 }
 
-impl<T> Drop for Outside<T> {
+impl<T> Drop for OutputDispatcher<T> {
     fn drop(&mut self) {
         self.barriers.stop();
     }
 }
 
-impl<T: Transport> Outside<T> {
+impl<T: Transport> OutputDispatcher<T> {
     /// Whether this node leads the group and is its only member.
-    fn is_alone(&self, group: GroupId) -> bool {
-        let leads = |leader: &watch::Sender<LeaderInfo>| leader.borrow().role == Role::Leader;
-        let is_one = |membership: &watch::Sender<Membership>| {
+    fn leads_as_sole_member(&self, group: GroupId) -> bool {
+        let is_leader = |leader: &watch::Sender<LeaderInfo>| leader.borrow().role == Role::Leader;
+        let has_one_member = |membership: &watch::Sender<Membership>| {
             let membership = membership.borrow();
             membership.members.len() == 1 && membership.outgoing.is_empty()
         };
-        self.leaders.get(&group).is_some_and(leads) && self.memberships.get(&group).is_some_and(is_one)
+        self.leaders.get(&group).is_some_and(is_leader) && self.memberships.get(&group).is_some_and(has_one_member)
     }
 
     fn deliver(&mut self, output: Output) {
-        let is_silent = output.messages.is_empty();
+        let has_no_messages = output.messages.is_empty();
         let sending = output.messages.iter().map(|message| message.group);
         let reconfigured = output.memberships.iter().map(|(group, _)| *group);
         let elected = output.leaders.iter().map(|(group, _)| *group);
         // Disable the single-member read shortcut before any of this output becomes visible.
         self.barriers
-            .not_alone(sending.chain(reconfigured).chain(elected));
+            .clear_single_member(sending.chain(reconfigured).chain(elected));
         for (node, address) in &output.addresses {
             self.transport.peer_changed(*node, address.as_deref());
         }
         for message in output.messages {
             self.transport.send(message);
         }
-        for (group, from) in output.unknown {
+        for (group, from) in output.unknown_groups {
             self.transport.unknown_group(group, from);
         }
         for (group, members) in output.memberships {
@@ -591,25 +591,25 @@ impl<T: Transport> Outside<T> {
             }
         }
         for (group, info) in output.leaders {
-            self.overview.note(group, info);
+            self.host_state.update_leader(group, info);
             if let Some(watch) = self.leaders.get(&group) {
                 watch.send_replace(info);
             }
         }
         for reply in output.replies {
             // A send fails only if the caller has stopped waiting.
-            match (self.waiting.remove(&reply.id()), reply) {
-                (Some(Waiter::Propose(tx)), Reply::Proposed(_, r)) => drop(tx.send(r)),
-                (Some(Waiter::Read(tx)), Reply::Read(_, r)) => drop(tx.send(r)),
-                (Some(Waiter::Barrier(group, readers)), Reply::Read(_, r)) => {
-                    let alone = r.is_ok() && is_silent && self.is_alone(group);
-                    self.barriers.answered(group, alone);
+            match (self.waiters.remove(&reply.id()), reply) {
+                (Some(Waiter::Propose(tx)), Reply::Proposed(_, result)) => drop(tx.send(result)),
+                (Some(Waiter::Read(tx)), Reply::Read(_, result)) => drop(tx.send(result)),
+                (Some(Waiter::Barrier(group, readers)), Reply::Read(_, result)) => {
+                    let is_sole_member = result.is_ok() && has_no_messages && self.leads_as_sole_member(group);
+                    self.barriers.complete_request(group, is_sole_member);
                     for reader in readers {
-                        let _ = reader.send(r.clone().map(drop));
+                        let _ = reader.send(result.clone().map(drop));
                     }
                 }
-                (Some(Waiter::Conf(tx)), Reply::ConfChanged(_, r)) => drop(tx.send(r)),
-                (Some(Waiter::Transfer(tx)), Reply::Transferred(_, r)) => drop(tx.send(r)),
+                (Some(Waiter::ConfChange(tx)), Reply::ConfChanged(_, result)) => drop(tx.send(result)),
+                (Some(Waiter::Transfer(tx)), Reply::Transferred(_, result)) => drop(tx.send(result)),
                 _ => {}
             }
         }

@@ -66,9 +66,9 @@ pub struct Status {
     pub syncs: u64,
     /// Durations (write and fsync) of the host's most recent log syncs, oldest first; at most 128.
     pub fsyncs: Vec<Duration>,
-    /// Histogram of all log syncs over the buckets of [`crate::SYNC_CLASSES_US`]. The last bucket has no
+    /// Histogram of all log syncs over the buckets of [`crate::SYNC_BUCKETS_US`]. The last bucket has no
     /// upper bound.
-    pub sync_classes: Vec<u64>,
+    pub sync_buckets: Vec<u64>,
     /// Total duration of all log syncs.
     pub sync_total: Duration,
 }

@@ -14,29 +14,29 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_host::wire::{Body, Entry, PeerMessage, RaftMessage};
 use raft_host::{
-    Applied, Committed, ConfChange, ConfChangeError, DefaultFileSystem, GroupConfig, HostConfig, HostHandle,
+    AppliedProposal, Committed, ConfChange, ConfChangeError, DefaultFileSystem, GroupConfig, HostConfig, HostHandle,
     LogConfig, MachineError, NodeId, OpenError, Payload, Peer, ProposeError, SnapshotSink, SnapshotSource,
     StateMachine, TransferError, Transport,
 };
 use test_env::wait;
 
-const LONG: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A state machine that records every command as a line of text. Clones share the state, so a test can
 /// inspect it and reuse it across restarts.
 #[derive(Clone, Default)]
-struct Lines {
+struct LineMachine {
     /// The applied index and the recorded lines.
     state: Arc<Mutex<(u64, Vec<String>)>>,
 }
 
-impl Lines {
-    fn all(&self) -> Vec<String> {
+impl LineMachine {
+    fn lines(&self) -> Vec<String> {
         self.state.lock().unwrap().1.clone()
     }
 }
 
-impl StateMachine for Lines {
+impl StateMachine for LineMachine {
     fn applied_index(&self) -> u64 {
         self.state.lock().unwrap().0
     }
@@ -59,7 +59,7 @@ impl StateMachine for Lines {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
-        Ok(Box::new(LinesSource(self.all().join("\n").into())))
+        Ok(Box::new(LinesSource(self.lines().join("\n").into())))
     }
 
     fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {
@@ -94,21 +94,21 @@ struct LinesSource(Bytes);
 
 impl SnapshotSource for LinesSource {
     fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, MachineError> {
-        let take = max.min(self.0.len());
-        Ok((take > 0).then(|| self.0.split_to(take)))
+        let len = max.min(self.0.len());
+        Ok((len > 0).then(|| self.0.split_to(len)))
     }
 }
 
 type Routes = Arc<Mutex<HashMap<NodeId, HostHandle>>>;
 
 /// Delivers messages directly to the receiving host's queue.
-struct Queues(Routes);
+struct LocalTransport(Routes);
 
-impl Transport for Queues {
+impl Transport for LocalTransport {
     fn send(&mut self, message: PeerMessage) {
-        let to = self.0.lock().unwrap().get(&message.to).cloned();
-        if let Some(to) = to {
-            to.step(message);
+        let receiver = self.0.lock().unwrap().get(&message.to).cloned();
+        if let Some(receiver) = receiver {
+            receiver.step(message);
         }
     }
 
@@ -143,11 +143,11 @@ fn peer(id: NodeId) -> Peer {
     }
 }
 
-fn start(node: NodeId, dir: &Path, initial: &[Peer], lines: &Lines, routes: &Routes) -> HostHandle {
-    start_as(config(node, dir), initial, lines, routes)
+fn start(node: NodeId, dir: &Path, initial: &[Peer], lines: &LineMachine, routes: &Routes) -> HostHandle {
+    start_with_config(config(node, dir), initial, lines, routes)
 }
 
-fn start_as(config: HostConfig, initial: &[Peer], lines: &Lines, routes: &Routes) -> HostHandle {
+fn start_with_config(config: HostConfig, initial: &[Peer], lines: &LineMachine, routes: &Routes) -> HostHandle {
     let node = config.node;
     let group = GroupConfig {
         id: 1,
@@ -155,7 +155,7 @@ fn start_as(config: HostConfig, initial: &[Peer], lines: &Lines, routes: &Routes
         machine: Box::new(lines.clone()),
     };
     let file_system = Arc::new(DefaultFileSystem);
-    let handle = raft_host::start(config, file_system, Queues(routes.clone()), vec![group]).unwrap();
+    let handle = raft_host::start(config, file_system, LocalTransport(routes.clone()), vec![group]).unwrap();
     routes.lock().unwrap().insert(node, handle.clone());
     handle
 }
@@ -170,17 +170,17 @@ async fn stop(handle: HostHandle, routes: &Routes, node: NodeId) {
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
-async fn leader(of: &HostHandle) -> NodeId {
-    let mut watch = of.leader(1).unwrap();
-    let found = tokio::time::timeout(LONG, watch.wait_for(|info| info.leader.is_some())).await;
-    found.expect("a leader in time").unwrap().leader.unwrap()
+async fn wait_for_leader(host: &HostHandle) -> NodeId {
+    let mut watch = host.leader(1).unwrap();
+    let result = tokio::time::timeout(TIMEOUT, watch.wait_for(|info| info.leader.is_some())).await;
+    result.expect("a leader in time").unwrap().leader.unwrap()
 }
 
 /// Retries a proposal until it is applied. Leadership can move on a busy machine, and the retried errors
 /// guarantee that the proposal was not applied.
-async fn propose(host: &HostHandle, text: String) -> Applied {
+async fn propose(host: &HostHandle, text: String) -> AppliedProposal {
     let host = host.clone();
-    wait::until_async("a leader accepts the proposal", LONG, async move || {
+    wait::until_async("a leader accepts the proposal", TIMEOUT, async move || {
         match host.propose(1, text.clone().into()).await {
             Ok(applied) => Some(applied),
             Err(ProposeError::NotLeader { .. } | ProposeError::Dropped | ProposeError::Busy) => None,
@@ -190,55 +190,55 @@ async fn propose(host: &HostHandle, text: String) -> Applied {
     .await
 }
 
-async fn until(what: &str, done: impl AsyncFnMut() -> bool) {
-    wait::until_async(what, LONG, done).await;
+async fn wait_until(description: &str, condition: impl AsyncFnMut() -> bool) {
+    wait::until_async(description, TIMEOUT, condition).await;
 }
 
 /// Three hosts that form one group.
-struct Three {
+struct TestCluster {
     dir: tempfile::TempDir,
     routes: Routes,
-    lines: HashMap<NodeId, Lines>,
+    machines: HashMap<NodeId, LineMachine>,
     hosts: HashMap<NodeId, HostHandle>,
 }
 
-fn three() -> Three {
-    three_with(None)
+fn start_cluster() -> TestCluster {
+    start_cluster_with_sleep_ticks(None)
 }
 
-fn three_with(sleep_ticks: Option<u64>) -> Three {
+fn start_cluster_with_sleep_ticks(sleep_ticks: Option<u64>) -> TestCluster {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
     let peers = [peer(1), peer(2), peer(3)];
-    let lines: HashMap<NodeId, Lines> = (1..=3).map(|id| (id, Lines::default())).collect();
+    let machines: HashMap<NodeId, LineMachine> = (1..=3).map(|id| (id, LineMachine::default())).collect();
     let hosts = (1..=3)
         .map(|id| {
             let config = HostConfig {
                 sleep_ticks,
                 ..config(id, dir.path())
             };
-            (id, start_as(config, &peers, &lines[&id], &routes))
+            (id, start_with_config(config, &peers, &machines[&id], &routes))
         })
         .collect();
-    Three {
+    TestCluster {
         dir,
         routes,
-        lines,
+        machines,
         hosts,
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_member_takes_proposals_and_reads() {
-    let three = three();
-    let leader = leader(&three.hosts[&1]).await;
+async fn every_member_accepts_proposals_and_reads() {
+    let cluster = start_cluster();
+    let leader = wait_for_leader(&cluster.hosts[&1]).await;
     let mut index = 0;
     for id in 1..=3 {
-        until("a leader is known", async || {
-            three.hosts[&id].leader(1).unwrap().borrow().leader == Some(leader)
+        wait_until("a leader is known", async || {
+            cluster.hosts[&id].leader(1).unwrap().borrow().leader == Some(leader)
         })
         .await;
-        let applied = propose(&three.hosts[&id], format!("from {id}")).await;
+        let applied = propose(&cluster.hosts[&id], format!("from {id}")).await;
         assert_eq!(
             applied.response,
             id.to_string(),
@@ -246,73 +246,73 @@ async fn every_member_takes_proposals_and_reads() {
         );
         assert!(applied.index > index);
         index = applied.index;
-        assert_eq!(three.lines[&id].all().len() as u64, id);
+        assert_eq!(cluster.machines[&id].lines().len() as u64, id);
     }
     for id in 1..=3 {
-        assert!(three.hosts[&id].read_index(1).await.unwrap() >= index);
-        assert_eq!(three.lines[&id].all(), ["from 1", "from 2", "from 3"]);
+        assert!(cluster.hosts[&id].read_index(1).await.unwrap() >= index);
+        assert_eq!(cluster.machines[&id].lines(), ["from 1", "from 2", "from 3"]);
     }
-    let status = three.hosts[&leader].status(1).await.unwrap();
+    let status = cluster.hosts[&leader].status(1).await.unwrap();
     assert_eq!(status.leader.leader, Some(leader));
     assert!(status.applied >= index && !status.fsyncs.is_empty());
     assert_eq!(status.progress.len(), 2);
     assert_eq!(status.membership.voters().collect::<Vec<_>>(), [1, 2, 3]);
 
     let big = vec![0u8; (2 << 20) + 1];
-    let error = three.hosts[&leader].propose(1, big.into()).await.unwrap_err();
+    let error = cluster.hosts[&leader].propose(1, big.into()).await.unwrap_err();
     assert!(matches!(error, ProposeError::TooBig { .. }));
     assert_eq!(
-        three.hosts[&1].propose(9, Bytes::new()).await,
+        cluster.hosts[&1].propose(9, Bytes::new()).await,
         Err(ProposeError::NoGroup(9))
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_groups_sleep_until_there_is_news() {
-    let mut three = three_with(Some(5));
-    let first = leader(&three.hosts[&1]).await;
-    async fn all_asleep(three: &Three) {
-        for host in three.hosts.values() {
-            until("a group falls asleep", async || {
+async fn idle_groups_sleep_until_there_is_activity() {
+    let mut cluster = start_cluster_with_sleep_ticks(Some(5));
+    let first_leader = wait_for_leader(&cluster.hosts[&1]).await;
+    async fn wait_until_all_asleep(cluster: &TestCluster) {
+        for host in cluster.hosts.values() {
+            wait_until("a group falls asleep", async || {
                 host.status(1).await.unwrap().asleep
             })
             .await;
         }
     }
-    all_asleep(&three).await;
+    wait_until_all_asleep(&cluster).await;
     // A write and a read on a follower wake the group, which then goes back to sleep.
-    let follower = three.hosts.keys().copied().find(|id| *id != first).unwrap();
-    let applied = propose(&three.hosts[&follower], "news".to_owned()).await;
-    assert!(three.hosts[&follower].read_index(1).await.unwrap() >= applied.index);
-    all_asleep(&three).await;
+    let follower = cluster.hosts.keys().copied().find(|id| *id != first_leader).unwrap();
+    let applied = propose(&cluster.hosts[&follower], "news".to_owned()).await;
+    assert!(cluster.hosts[&follower].read_index(1).await.unwrap() >= applied.index);
+    wait_until_all_asleep(&cluster).await;
     // A sleeping leader sends no Raft heartbeats, but its failure is still detected.
-    let gone = leader(&three.hosts[&follower]).await;
-    stop(three.hosts.remove(&gone).unwrap(), &three.routes, gone).await;
-    let left = three.hosts.keys().copied().next().unwrap();
-    until("another leader is elected", async || {
-        let known = three.hosts[&left].leader(1).unwrap().borrow().leader;
-        known.is_some_and(|id| id != gone)
+    let stopped_leader = wait_for_leader(&cluster.hosts[&follower]).await;
+    stop(cluster.hosts.remove(&stopped_leader).unwrap(), &cluster.routes, stopped_leader).await;
+    let survivor = cluster.hosts.keys().copied().next().unwrap();
+    wait_until("another leader is elected", async || {
+        let known_leader = cluster.hosts[&survivor].leader(1).unwrap().borrow().leader;
+        known_leader.is_some_and(|id| id != stopped_leader)
     })
     .await;
-    propose(&three.hosts[&left], "after".to_owned()).await;
-    assert_eq!(three.lines[&left].all(), ["news", "after"]);
+    propose(&cluster.hosts[&survivor], "after".to_owned()).await;
+    assert_eq!(cluster.machines[&survivor].lines(), ["news", "after"]);
 }
 
 /// Drops the first copy of a node's first forwarded proposal, and delivers all later forwards twice.
-struct Unreliable {
-    queues: Queues,
-    has_lost: bool,
+struct LossyTransport {
+    inner: LocalTransport,
+    has_dropped: bool,
 }
 
-impl Transport for Unreliable {
+impl Transport for LossyTransport {
     fn send(&mut self, message: PeerMessage) {
         if matches!(message.body, Some(Body::Forward(_))) {
-            if !std::mem::replace(&mut self.has_lost, true) {
+            if !std::mem::replace(&mut self.has_dropped, true) {
                 return;
             }
-            self.queues.send(message.clone());
+            self.inner.send(message.clone());
         }
-        self.queues.send(message);
+        self.inner.send(message);
     }
 
     fn peer_changed(&mut self, _node: NodeId, _address: Option<&str>) {}
@@ -326,14 +326,14 @@ async fn a_lost_forward_is_sent_again_and_applied_once() {
         let group = GroupConfig {
             id: 1,
             initial: [1, 2, 3].map(peer).into(),
-            machine: Box::new(Lines::default()),
+            machine: Box::new(LineMachine::default()),
         };
-        let transport = Unreliable {
-            queues: Queues(routes.clone()),
-            has_lost: false,
+        let transport = LossyTransport {
+            inner: LocalTransport(routes.clone()),
+            has_dropped: false,
         };
-        let files = Arc::new(DefaultFileSystem);
-        let host = raft_host::start(config(node, dir.path()), files, transport, vec![group]).unwrap();
+        let file_system = Arc::new(DefaultFileSystem);
+        let host = raft_host::start(config(node, dir.path()), file_system, transport, vec![group]).unwrap();
         routes.lock().unwrap().insert(node, host.clone());
         host
     });
@@ -347,47 +347,47 @@ async fn a_lost_forward_is_sent_again_and_applied_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_proposals_share_a_sync() {
-    let three = three();
-    let host = three.hosts[&leader(&three.hosts[&1]).await].clone();
-    let waits = (0..2000).map(|n| {
+    let cluster = start_cluster();
+    let host = cluster.hosts[&wait_for_leader(&cluster.hosts[&1]).await].clone();
+    let proposals = (0..2000).map(|n| {
         let host = host.clone();
         async move { propose(&host, n.to_string()).await }
     });
-    let waits: Vec<_> = waits.map(Box::pin).collect();
-    let begin = host.status(1).await.unwrap();
+    let proposals: Vec<_> = proposals.map(Box::pin).collect();
+    let status_before = host.status(1).await.unwrap();
     let mut set = tokio::task::JoinSet::new();
-    for wait in waits {
-        set.spawn(wait);
+    for proposal in proposals {
+        set.spawn(proposal);
     }
     let applied = set.join_all().await;
     assert_eq!(applied.len(), 2000);
-    let end = host.status(1).await.unwrap();
-    assert!(end.applied - begin.applied >= 2000);
-    let syncs = end.syncs - begin.syncs;
+    let status_after = host.status(1).await.unwrap();
+    assert!(status_after.applied - status_before.applied >= 2000);
+    let syncs = status_after.syncs - status_before.syncs;
     assert!(syncs < 500, "{syncs} syncs for 2000 proposals");
-    let leader_lines = three.lines[&end.node].all();
+    let leader_lines = cluster.machines[&status_after.node].lines();
     assert_eq!(leader_lines.len(), 2000, "each proposal is applied exactly once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_moves_and_members_change_under_snapshots() {
-    let mut three = three();
-    let first = leader(&three.hosts[&1]).await;
-    let other = if first == 1 { 2 } else { 1 };
+async fn leadership_transfer_and_membership_changes_work_with_snapshots() {
+    let mut cluster = start_cluster();
+    let first_leader = wait_for_leader(&cluster.hosts[&1]).await;
+    let new_leader = if first_leader == 1 { 2 } else { 1 };
     assert!(matches!(
-        three.hosts[&other].transfer_leader(1, other).await,
+        cluster.hosts[&new_leader].transfer_leader(1, new_leader).await,
         Err(TransferError::NotLeader { .. })
     ));
     assert_eq!(
-        three.hosts[&first].transfer_leader(1, 9).await,
+        cluster.hosts[&first_leader].transfer_leader(1, 9).await,
         Err(TransferError::NotVoter(9))
     );
-    three.hosts[&first].transfer_leader(1, other).await.unwrap();
-    until("the new leader has taken over", async || {
-        three.hosts[&other].leader(1).unwrap().borrow().leader == Some(other)
+    cluster.hosts[&first_leader].transfer_leader(1, new_leader).await.unwrap();
+    wait_until("the new leader has taken over", async || {
+        cluster.hosts[&new_leader].leader(1).unwrap().borrow().leader == Some(new_leader)
     })
     .await;
-    let host = three.hosts[&other].clone();
+    let host = cluster.hosts[&new_leader].clone();
     for n in 0..200 {
         propose(&host, format!("line {n}")).await;
     }
@@ -395,42 +395,42 @@ async fn leadership_moves_and_members_change_under_snapshots() {
     assert!(status.first_index > 100, "the log is compacted: {status:?}");
 
     assert_eq!(
-        host.conf_change(1, ConfChange::Remove(other)).await,
+        host.conf_change(1, ConfChange::Remove(new_leader)).await,
         Err(ConfChangeError::IsLeader)
     );
     assert!(matches!(
         host.conf_change(1, ConfChange::Promote(4)).await,
         Err(ConfChangeError::Invalid(_))
     ));
-    let lines = Lines::default();
-    let joined = start(4, three.dir.path(), &[], &lines, &three.routes);
+    let lines = LineMachine::default();
+    let joined = start(4, cluster.dir.path(), &[], &lines, &cluster.routes);
     let members = host
         .conf_change(1, ConfChange::AddLearner(peer(4)))
         .await
         .unwrap();
     assert!(members.get(4).unwrap().learner);
-    until("the learner has caught up", async || lines.all().len() == 200).await;
+    wait_until("the learner has caught up", async || lines.lines().len() == 200).await;
     host.conf_change(1, ConfChange::Promote(4)).await.unwrap();
-    let gone = (1..=3).find(|id| *id != other).unwrap();
-    let members = host.conf_change(1, ConfChange::Remove(gone)).await.unwrap();
-    assert_eq!(members.get(gone), None);
+    let removed_id = (1..=3).find(|id| *id != new_leader).unwrap();
+    let members = host.conf_change(1, ConfChange::Remove(removed_id)).await.unwrap();
+    assert_eq!(members.get(removed_id), None);
     assert_eq!(members.get(4).unwrap().address, "node-4");
     let moved = Peer {
         id: 4,
         address: "elsewhere".to_owned(),
     };
-    let before = members.voters().count();
+    let voters_before = members.voters().count();
     let members = host.conf_change(1, ConfChange::Update(moved)).await.unwrap();
     assert_eq!(
         (members.get(4).unwrap().address.as_str(), members.voters().count()),
-        ("elsewhere", before)
+        ("elsewhere", voters_before)
     );
-    let nobody = ConfChange::Update(peer(77));
+    let update_of_non_member = ConfChange::Update(peer(77));
     assert!(matches!(
-        host.conf_change(1, nobody).await,
+        host.conf_change(1, update_of_non_member).await,
         Err(ConfChangeError::Invalid(_))
     ));
-    until("the new member knows its own address", async || {
+    wait_until("the new member knows its own address", async || {
         joined
             .membership(1)
             .unwrap()
@@ -439,19 +439,19 @@ async fn leadership_moves_and_members_change_under_snapshots() {
             .is_some_and(|m| m.address == "elsewhere")
     })
     .await;
-    let removed = three.hosts.remove(&gone).unwrap();
-    stop(removed, &three.routes, gone).await;
+    let removed = cluster.hosts.remove(&removed_id).unwrap();
+    stop(removed, &cluster.routes, removed_id).await;
     propose(&joined, "from the new one".to_owned()).await;
-    assert_eq!(lines.all().last().unwrap(), "from the new one");
+    assert_eq!(lines.lines().last().unwrap(), "from the new one");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_group_is_gone_and_can_come_back() {
-    let three = three();
-    let leader = leader(&three.hosts[&1]).await;
-    let away = (1..=3).find(|id| *id != leader).unwrap();
-    let host = &three.hosts[&away];
-    until("a leader is known", async || {
+async fn a_removed_group_is_deleted_and_can_be_added_again() {
+    let cluster = start_cluster();
+    let leader = wait_for_leader(&cluster.hosts[&1]).await;
+    let follower = (1..=3).find(|id| *id != leader).unwrap();
+    let host = &cluster.hosts[&follower];
+    wait_until("a leader is known", async || {
         host.leader(1).unwrap().borrow().leader == Some(leader)
     })
     .await;
@@ -460,68 +460,68 @@ async fn a_removed_group_is_gone_and_can_come_back() {
         !host.remove_group(1).await,
         "a group with a leader is not removed"
     );
-    let change = |change| three.hosts[&leader].conf_change(1, change);
-    change(ConfChange::Remove(away)).await.unwrap();
-    until("the leaderless group is removed", async || {
+    let change = |change| cluster.hosts[&leader].conf_change(1, change);
+    change(ConfChange::Remove(follower)).await.unwrap();
+    wait_until("the leaderless group is removed", async || {
         host.remove_group(1).await
     })
     .await;
-    assert!(host.status(1).await.is_none() && three.lines[&away].all().is_empty());
-    let back = GroupConfig {
+    assert!(host.status(1).await.is_none() && cluster.machines[&follower].lines().is_empty());
+    let group_config = GroupConfig {
         id: 1,
         initial: Vec::new(),
-        machine: Box::new(three.lines[&away].clone()),
+        machine: Box::new(cluster.machines[&follower].clone()),
     };
-    host.add_group(back).await.unwrap();
-    change(ConfChange::AddLearner(peer(away))).await.unwrap();
-    until("the re-added member has caught up", async || {
-        three.lines[&away].all() == ["one"]
+    host.add_group(group_config).await.unwrap();
+    change(ConfChange::AddLearner(peer(follower))).await.unwrap();
+    wait_until("the re-added member has caught up", async || {
+        cluster.machines[&follower].lines() == ["one"]
     })
     .await;
     assert!(host.status(1).await.unwrap().leader.term > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_host_has_its_log_and_a_busy_folder_is_refused() {
+async fn a_restarted_host_replays_its_log_and_a_locked_directory_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
-    let host = start(1, dir.path(), &[peer(1)], &Lines::default(), &routes);
-    leader(&host).await;
+    let host = start(1, dir.path(), &[peer(1)], &LineMachine::default(), &routes);
+    wait_for_leader(&host).await;
     for n in 0..30 {
         propose(&host, n.to_string()).await;
     }
-    let twice = raft_host::start(
+    let second_start = raft_host::start(
         config(1, dir.path()),
         Arc::new(DefaultFileSystem),
-        Queues(routes.clone()),
+        LocalTransport(routes.clone()),
         vec![],
     );
-    assert!(matches!(twice, Err(OpenError::Locked { .. })), "{twice:?}");
+    assert!(matches!(second_start, Err(OpenError::Locked { .. })), "{second_start:?}");
     stop(host, &routes, 1).await;
     // Restart with an empty state machine, so that the whole log is replayed.
-    let lines = Lines::default();
+    let lines = LineMachine::default();
     let host = start(1, dir.path(), &[peer(1)], &lines, &routes);
-    leader(&host).await;
+    wait_for_leader(&host).await;
     host.read_barrier(1).await.unwrap();
-    assert_eq!(lines.all().len(), 30);
+    assert_eq!(lines.lines().len(), 30);
     stop(host.clone(), &routes, 1).await;
     assert_eq!(host.read_barrier(1).await, Err(raft_host::ReadError::Stopped));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_barriers_see_every_acknowledged_write() {
-    let three = Arc::new(three());
+    let cluster = Arc::new(start_cluster());
     let mut readers = tokio::task::JoinSet::new();
     for reader in 0..30 {
-        let three = three.clone();
+        let cluster = cluster.clone();
         readers.spawn(async move {
-            let writes_at = 1 + reader % 3;
-            let reads_at = 1 + (reader + 1) % 3;
+            let write_node = 1 + reader % 3;
+            let read_node = 1 + (reader + 1) % 3;
             for round in 0..5 {
                 let text = format!("{reader}/{round}");
-                propose(&three.hosts[&writes_at], text.clone()).await;
-                three.hosts[&reads_at].read_barrier(1).await.unwrap();
-                assert!(three.lines[&reads_at].all().contains(&text), "{text} is missing");
+                propose(&cluster.hosts[&write_node], text.clone()).await;
+                cluster.hosts[&read_node].read_barrier(1).await.unwrap();
+                assert!(cluster.machines[&read_node].lines().contains(&text), "{text} is missing");
             }
         });
     }
@@ -529,14 +529,14 @@ async fn shared_barriers_see_every_acknowledged_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_only_member_needs_a_majority_for_reads_once_it_has_a_second_voter() {
+async fn a_sole_member_needs_a_majority_for_reads_once_it_has_a_second_voter() {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
     let settings = HostConfig {
         request_timeout_ticks: 60,
         ..config(1, dir.path())
     };
-    let host = start_as(settings, &[peer(1)], &Lines::default(), &routes);
+    let host = start_with_config(settings, &[peer(1)], &LineMachine::default(), &routes);
     propose(&host, "first".to_owned()).await;
     for _ in 0..2 {
         host.read_barrier(1).await.unwrap();
@@ -551,31 +551,31 @@ async fn an_only_member_needs_a_majority_for_reads_once_it_has_a_second_voter() 
     stop(host, &routes, 1).await;
 }
 
-async fn ticks_stop(host: &HostHandle) {
-    until("the host stops ticking", async || !host.is_ticking()).await;
+async fn wait_until_ticks_stop(host: &HostHandle) {
+    wait_until("the host stops ticking", async || !host.is_ticking()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_only_member_stops_ticking_until_it_has_a_peer() {
+async fn a_sole_member_stops_ticking_until_it_has_a_peer() {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
-    let host = start(1, dir.path(), &[peer(1)], &Lines::default(), &routes);
-    ticks_stop(&host).await;
+    let host = start(1, dir.path(), &[peer(1)], &LineMachine::default(), &routes);
+    wait_until_ticks_stop(&host).await;
     host.propose(1, "first".into()).await.unwrap();
     host.read_barrier(1).await.unwrap();
-    ticks_stop(&host).await;
+    wait_until_ticks_stop(&host).await;
     host.conf_change(1, ConfChange::AddLearner(peer(2)))
         .await
         .unwrap();
     // After this call the first append has been dropped, so only a heartbeat can reach the learner.
     host.status(1).await.unwrap();
-    let lines = Lines::default();
+    let lines = LineMachine::default();
     let learner = start(2, dir.path(), &[], &lines, &routes);
-    until("the learner has caught up", async || lines.all() == ["first"]).await;
+    wait_until("the learner has caught up", async || lines.lines() == ["first"]).await;
     assert!(host.is_ticking() && learner.is_ticking());
     stop(learner, &routes, 2).await;
     host.conf_change(1, ConfChange::Remove(2)).await.unwrap();
-    ticks_stop(&host).await;
+    wait_until_ticks_stop(&host).await;
     stop(host, &routes, 1).await;
 }
 
@@ -583,31 +583,31 @@ async fn an_only_member_stops_ticking_until_it_has_a_peer() {
 async fn a_group_added_to_a_host_without_ticks_elects_its_leader() {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
-    let host = start(1, dir.path(), &[peer(1)], &Lines::default(), &routes);
-    ticks_stop(&host).await;
+    let host = start(1, dir.path(), &[peer(1)], &LineMachine::default(), &routes);
+    wait_until_ticks_stop(&host).await;
     let group = GroupConfig {
         id: 2,
         initial: vec![peer(1)],
-        machine: Box::new(Lines::default()),
+        machine: Box::new(LineMachine::default()),
     };
     host.add_group(group).await.unwrap();
-    until("the host leads both groups", async || host.led().len() == 2).await;
-    ticks_stop(&host).await;
+    wait_until("the host leads both groups", async || host.led_groups().len() == 2).await;
+    wait_until_ticks_stop(&host).await;
     stop(host, &routes, 1).await;
 }
 
 /// Writes a log with 30 commands and closes it.
-async fn closed_log(dir: &Path) {
+async fn write_closed_log(dir: &Path) {
     let routes = Routes::default();
-    let host = start(1, dir, &[peer(1)], &Lines::default(), &routes);
-    leader(&host).await;
+    let host = start(1, dir, &[peer(1)], &LineMachine::default(), &routes);
+    wait_for_leader(&host).await;
     for n in 0..30 {
         propose(&host, n.to_string()).await;
     }
     stop(host, &routes, 1).await;
 }
 
-fn open(dir: &Path, lines: Lines) -> Result<HostHandle, OpenError> {
+fn open(dir: &Path, lines: LineMachine) -> Result<HostHandle, OpenError> {
     let group = GroupConfig {
         id: 1,
         initial: vec![peer(1)],
@@ -616,17 +616,17 @@ fn open(dir: &Path, lines: Lines) -> Result<HostHandle, OpenError> {
     raft_host::start(
         config(1, dir),
         Arc::new(DefaultFileSystem),
-        Queues(Routes::default()),
+        LocalTransport(Routes::default()),
         vec![group],
     )
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_log_is_refused_with_folder_and_cure() {
+async fn a_damaged_log_is_refused_with_its_directory_and_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
-    closed_log(dir.path()).await;
-    let folder = dir.path().join("log-1");
-    let mut files: Vec<_> = std::fs::read_dir(&folder)
+    write_closed_log(dir.path()).await;
+    let log_dir = dir.path().join("log-1");
+    let mut files: Vec<_> = std::fs::read_dir(&log_dir)
         .unwrap()
         .map(|e| e.unwrap().path())
         .collect();
@@ -637,14 +637,14 @@ async fn a_damaged_log_is_refused_with_folder_and_cure() {
     bytes[middle] ^= 1;
     std::fs::write(path, bytes).unwrap();
     for attempt in 0..2 {
-        let error = open(dir.path(), Lines::default()).unwrap_err();
+        let error = open(dir.path(), LineMachine::default()).unwrap_err();
         assert!(
             matches!(error, OpenError::Damaged { .. }),
             "attempt {attempt}: {error}"
         );
         let text = error.to_string();
         assert!(
-            text.contains(folder.to_str().unwrap()) && text.contains("add it again"),
+            text.contains(log_dir.to_str().unwrap()) && text.contains("add it again"),
             "{text}"
         );
     }
@@ -653,8 +653,8 @@ async fn a_damaged_log_is_refused_with_folder_and_cure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_ahead_of_its_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    closed_log(dir.path()).await;
-    let ahead = Lines::default();
+    write_closed_log(dir.path()).await;
+    let ahead = LineMachine::default();
     ahead.state.lock().unwrap().0 = 5_000;
     let error = open(dir.path(), ahead).unwrap_err();
     assert!(matches!(error, OpenError::Mismatch { group: 1, .. }), "{error}");
@@ -662,10 +662,10 @@ async fn a_state_ahead_of_its_log_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_messages_of_a_peer_change_nothing() {
-    let three = three();
-    let leader = leader(&three.hosts[&1]).await;
+    let cluster = start_cluster();
+    let leader = wait_for_leader(&cluster.hosts[&1]).await;
     let victim = if leader == 1 { 2 } else { 1 };
-    let host = &three.hosts[&victim];
+    let host = &cluster.hosts[&victim];
     let term = host.status(1).await.unwrap().leader.term;
     let raft = |kind, index, entries| {
         Body::Raft(RaftMessage {
@@ -681,7 +681,7 @@ async fn malformed_messages_of_a_peer_change_nothing() {
         term,
         ..Entry::default()
     };
-    let bad = [
+    let malformed_bodies = [
         None,
         Some(raft(0, 0, vec![])),
         Some(raft(2, 0, vec![entry(1, 1)])),
@@ -692,7 +692,7 @@ async fn malformed_messages_of_a_peer_change_nothing() {
         Some(raft(15, 0, vec![])),
         Some(raft(16, 0, vec![])),
     ];
-    for body in bad {
+    for body in malformed_bodies {
         host.step(PeerMessage {
             group: 1,
             from: leader,
@@ -717,12 +717,12 @@ async fn malformed_messages_of_a_peer_change_nothing() {
 }
 
 /// Drops snapshot acknowledgements until its flag is set.
-struct Hoarse(Queues, Arc<AtomicBool>);
+struct AckDroppingTransport(LocalTransport, Arc<AtomicBool>);
 
-impl Transport for Hoarse {
+impl Transport for AckDroppingTransport {
     fn send(&mut self, message: PeerMessage) {
-        let lost = matches!(message.body, Some(Body::Ack(_))) && !self.1.load(Ordering::SeqCst);
-        if !lost {
+        let is_dropped = matches!(message.body, Some(Body::Ack(_))) && !self.1.load(Ordering::SeqCst);
+        if !is_dropped {
             self.0.send(message);
         }
     }
@@ -732,57 +732,57 @@ impl Transport for Hoarse {
 
 /// The leader retains the entries that follow a snapshot while a slow member receives it.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_is_held_for_a_member_that_gets_a_snapshot() {
-    let three = three();
-    let host = three.hosts[&leader(&three.hosts[&1]).await].clone();
+async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
+    let cluster = start_cluster();
+    let host = cluster.hosts[&wait_for_leader(&cluster.hosts[&1]).await].clone();
     for n in 0..200 {
         propose(&host, format!("line {n}")).await;
     }
-    let lines = Lines::default();
-    let heard = Arc::new(AtomicBool::new(false));
+    let lines = LineMachine::default();
+    let deliver_acks = Arc::new(AtomicBool::new(false));
     let group = GroupConfig {
         id: 1,
         initial: Vec::new(),
         machine: Box::new(lines.clone()),
     };
-    let transport = Hoarse(Queues(three.routes.clone()), heard.clone());
+    let transport = AckDroppingTransport(LocalTransport(cluster.routes.clone()), deliver_acks.clone());
     let joined = raft_host::start(
-        config(4, three.dir.path()),
+        config(4, cluster.dir.path()),
         Arc::new(DefaultFileSystem),
         transport,
         vec![group],
     )
     .unwrap();
-    three.routes.lock().unwrap().insert(4, joined);
+    cluster.routes.lock().unwrap().insert(4, joined);
     host.conf_change(1, ConfChange::AddLearner(peer(4)))
         .await
         .unwrap();
-    let begun = async || {
+    let transfer_started = async || {
         let status = host.status(1).await.unwrap();
         status.progress.iter().any(|p| p.id == 4 && p.snapshot)
     };
-    until("the snapshot transfer has started", begun).await;
-    let at = host.status(1).await.unwrap().applied;
+    wait_until("the snapshot transfer has started", transfer_started).await;
+    let applied_at_start = host.status(1).await.unwrap().applied;
     for n in 200..500 {
         propose(&host, format!("line {n}")).await;
     }
     let status = host.status(1).await.unwrap();
     assert!(
-        status.first_index <= at + 1,
-        "entries after {at} must be retained: {}",
+        status.first_index <= applied_at_start + 1,
+        "entries after {applied_at_start} must be retained: {}",
         status.first_index
     );
-    heard.store(true, Ordering::SeqCst);
-    until("the learner has caught up", async || lines.all().len() == 500).await;
-    until("the log is compacted again", async || {
+    deliver_acks.store(true, Ordering::SeqCst);
+    wait_until("the learner has caught up", async || lines.lines().len() == 500).await;
+    wait_until("the log is compacted again", async || {
         propose(&host, "more".to_owned()).await;
-        host.status(1).await.unwrap().first_index > at + 100
+        host.status(1).await.unwrap().first_index > applied_at_start + 100
     })
     .await;
 }
 
 #[test]
-fn appends_leave_before_the_sync_unless_their_term_is_not_on_disk_yet() {
+fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
     use raft_host::{Host, Input};
 
     let dir = tempfile::tempdir().unwrap();
@@ -790,7 +790,7 @@ fn appends_leave_before_the_sync_unless_their_term_is_not_on_disk_yet() {
         let group = GroupConfig {
             id: 1,
             initial: vec![peer(1)],
-            machine: Box::<Lines>::default(),
+            machine: Box::<LineMachine>::default(),
         };
         Host::open(config(1, dir.path()), Arc::new(DefaultFileSystem), vec![group]).unwrap()
     };
@@ -848,28 +848,28 @@ fn appends_leave_before_the_sync_unless_their_term_is_not_on_disk_yet() {
 async fn a_log_of_few_large_entries_is_trimmed() {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
-    let lines = Lines::default();
+    let lines = LineMachine::default();
     let config = HostConfig {
         keep_entries: 1_000,
         ..config(1, dir.path())
     };
-    let host = start_as(config.clone(), &[peer(1)], &lines, &routes);
-    let trimmed = async || {
+    let host = start_with_config(config.clone(), &[peer(1)], &lines, &routes);
+    let trim = async || {
         host.trim_log().await;
         host.status(1).await.unwrap()
     };
     propose(&host, "small".to_owned()).await;
-    let first_index = trimmed().await.first_index;
-    assert_eq!(trimmed().await.first_index, first_index, "a small log is kept");
-    let large = propose(&host, "x".repeat(7_000)).await.index;
+    let first_index = trim().await.first_index;
+    assert_eq!(trim().await.first_index, first_index, "a small log is kept");
+    let first_large_index = propose(&host, "x".repeat(7_000)).await.index;
     for _ in 0..100 {
         propose(&host, "x".repeat(7_000)).await;
     }
-    assert_eq!(trimmed().await.first_index, large, "recent entries are kept");
-    let status = trimmed().await;
+    assert_eq!(trim().await.first_index, first_large_index, "recent entries are kept");
+    let status = trim().await;
     assert!(status.log_bytes <= config.log.purge_bytes, "{status:?}");
     stop(host, &routes, 1).await;
-    let host = start_as(config, &[peer(1)], &lines, &routes);
+    let host = start_with_config(config, &[peer(1)], &lines, &routes);
     assert_eq!(propose(&host, "after".to_owned()).await.response, "103");
 }
 
@@ -884,7 +884,7 @@ async fn applied_proposals_survive_a_power_cut() {
     // In this test the rewrite file holds only its header, which raft-engine rewrites if it is torn.
     scenario.ignore("*.rewrite");
     let routes = Routes::default();
-    let host = start(1, scenario.dir(), &[peer(1)], &Lines::default(), &routes);
+    let host = start(1, scenario.dir(), &[peer(1)], &LineMachine::default(), &routes);
     // These proposals fill several log files.
     for _ in 0..4 {
         let noise = (0..10_000_u32).map(|n| format!("{:x}", n.wrapping_mul(0x9e37_79b9)));

@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 
 use crate::{DOMAIN, Member, Pki, child};
 
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running Chainfire member, which is stopped on drop.
 #[derive(Debug)]
@@ -34,22 +34,22 @@ impl Chainfire {
         let config = toml::from_str(&member.config_text(&pki, [&member], "")).unwrap();
         let tasks = Tasks::new();
         let runtime = child::runtime();
-        let started = runtime.spawn(chainfire_server::run(config, tasks.clone()));
+        let startup = runtime.spawn(chainfire_server::run(config, tasks.clone()));
         let chainfire = Self {
             address: member.client,
             tasks,
             pki,
             runtime: Some(runtime),
         };
-        started.await.unwrap().expect("Chainfire starts");
+        startup.await.unwrap().expect("Chainfire starts");
         let client = chainfire.client("operator/root");
-        wait::until_async("Chainfire serves", START_LIMIT, async || client.get("/").await).await;
+        wait::until_async("Chainfire serves", START_TIMEOUT, async || client.get("/").await).await;
         chainfire
     }
 
     /// Returns a temporary directory that lives as long as the member.
     pub fn directory(&self) -> &Path {
-        self.pki.folder.path()
+        self.pki.dir.path()
     }
 
     /// Returns the `service` and `tls` tables for a service's configuration file.

@@ -12,22 +12,22 @@ use std::time::Duration;
 use hearth_service::tasks::{Tasks, chain};
 use tokio::runtime::Runtime;
 
-const ROLE: &str = "HEARTH_TEST_CHILD_ROLE";
-const CONFIG: &str = "HEARTH_TEST_CHILD_CONFIG";
+const ROLE_ENV_VAR: &str = "HEARTH_TEST_CHILD_ROLE";
+const CONFIG_ENV_VAR: &str = "HEARTH_TEST_CHILD_CONFIG";
 
 /// Default time that a child's tasks get to finish after SIGTERM.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// The result of starting a role.
-pub type Started = Result<(), Box<dyn Error>>;
+pub type StartResult = Result<(), Box<dyn Error>>;
 
 /// Calls `start` with the role and the configuration file, then runs until a signal arrives. On failure,
 /// prints the error and exits with code 1. Does nothing in a process that is not a child.
-pub fn run(shutdown_grace: Duration, start: impl AsyncFnOnce(&str, &Path, Tasks) -> Started) {
-    let (Ok(role), Some(config)) = (std::env::var(ROLE), std::env::var_os(CONFIG)) else {
+pub fn run(shutdown_grace: Duration, start: impl AsyncFnOnce(&str, &Path, Tasks) -> StartResult) {
+    let (Ok(role), Some(config)) = (std::env::var(ROLE_ENV_VAR), std::env::var_os(CONFIG_ENV_VAR)) else {
         return;
     };
-    let outcome: Started = runtime().block_on(async {
+    let outcome: StartResult = runtime().block_on(async {
         let tasks = Tasks::new();
         start(&role, config.as_ref(), tasks.clone()).await?;
         Ok(tasks.run_until_signal(shutdown_grace).await?)
@@ -46,7 +46,7 @@ pub fn run_chainfire() {
 }
 
 /// Starts the role `chainfire`.
-pub async fn start_chainfire(config: &Path, tasks: Tasks) -> Started {
+pub async fn start_chainfire(config: &Path, tasks: Tasks) -> StartResult {
     let config: chainfire_server::Config = hearth_service::config::load(config)?;
     hearth_service::telemetry::init(&config.service);
     Ok(chainfire_server::run(config, tasks).await?)
@@ -55,7 +55,7 @@ pub async fn start_chainfire(config: &Path, tasks: Tasks) -> Started {
 pub(crate) fn command(role: &str, config: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "common::child", "--ignored", "--nocapture"]);
-    command.env(ROLE, role).env(CONFIG, config);
+    command.env(ROLE_ENV_VAR, role).env(CONFIG_ENV_VAR, config);
     command
 }
 

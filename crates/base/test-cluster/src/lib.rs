@@ -34,5 +34,5 @@ pub const DOMAIN: &str = "hearth.test";
 
 /// Returns a loopback address whose port stays reserved until the test process exits.
 pub fn free_address() -> String {
-    format!("127.0.0.1:{}", test_env::keep_port().unwrap())
+    format!("127.0.0.1:{}", test_env::reserve_port().unwrap())
 }

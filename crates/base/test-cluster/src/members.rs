@@ -11,7 +11,7 @@ use test_env::wait;
 
 use crate::{Pki, Server, free_address};
 
-const ELECTION_LIMIT: Duration = Duration::from_secs(60);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A [`Server`] in the role `chainfire`, with its addresses.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct Member {
 impl Member {
     /// Reserves the member's ports and creates its directory. Call [`Member::configure`] before starting it.
     pub fn new(pki: &Pki, name: &str) -> Self {
-        let dir = pki.folder.path().join(name);
+        let dir = pki.dir.path().join(name);
         fs::create_dir(&dir).unwrap();
         Self {
             client: free_address(),
@@ -39,7 +39,7 @@ impl Member {
     }
 
     /// Starts a single-member cluster without waiting until it serves requests.
-    pub fn start_alone(pki: &Pki) -> Self {
+    pub fn start_single(pki: &Pki) -> Self {
         let mut member = Self::new(pki, "chainfire");
         member.configure(pki, [&member], "");
         member.start();
@@ -155,7 +155,7 @@ impl Members {
 
 /// Waits for a leader and returns its index among the client's endpoints.
 pub async fn leader(client: &Client) -> Result<usize, wait::Timeout> {
-    wait::try_until_async("Chainfire has a leader", ELECTION_LIMIT, async || {
+    wait::try_until_async("Chainfire has a leader", ELECTION_TIMEOUT, async || {
         let mut statuses = client.status().await.into_iter();
         statuses.position(|(_, status)| status.is_ok_and(|status| status.leader == status.id))
     })

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use chainfire_client::{Client, ClientConfig};
 use hearth_service::config::TlsConfig;
-use hearth_service::pki::{Authority, Issued, LEAF_LIFETIME, LeafRequest};
+use hearth_service::pki::{Authority, IssuedLeaf, LEAF_LIFETIME, LeafRequest};
 use hearth_service::tls::{Identity, anonymous_client_config};
 use tempfile::TempDir;
 
@@ -16,25 +16,25 @@ use tempfile::TempDir;
 #[derive(Debug)]
 pub struct Pki {
     /// Holds `ca.crt` and the certificates. Tests put their other files here too.
-    pub folder: TempDir,
+    pub dir: TempDir,
     pub authority: Authority,
     domain: String,
-    issued: AtomicU32,
+    issued_count: AtomicU32,
 }
 
 impl Pki {
     /// Creates a CA for a trust domain.
     pub fn new(domain: &str) -> Self {
-        Self::in_folder(tempfile::tempdir().unwrap(), domain)
+        Self::in_dir(tempfile::tempdir().unwrap(), domain)
     }
 
     /// Like [`Pki::new`], for tests that choose the file system.
-    pub fn in_folder(folder: TempDir, domain: &str) -> Self {
+    pub fn in_dir(dir: TempDir, domain: &str) -> Self {
         let pki = Self {
-            folder,
+            dir,
             authority: Authority::create(domain, SystemTime::now()).unwrap(),
             domain: domain.to_owned(),
-            issued: AtomicU32::new(0),
+            issued_count: AtomicU32::new(0),
         };
         fs::write(pki.ca(), pki.authority.cert_pem()).unwrap();
         pki
@@ -42,7 +42,7 @@ impl Pki {
 
     /// Returns the path of the CA certificate.
     pub fn ca(&self) -> PathBuf {
-        self.folder.path().join("ca.crt")
+        self.dir.path().join("ca.crt")
     }
 
     /// Issues a certificate that is valid for loopback, for an identity path such as `service/aegis`.
@@ -99,12 +99,12 @@ impl Pki {
 
     /// Writes a certificate and its key to new files. Existing files are never overwritten, because a running
     /// server may be reading them.
-    fn write(&self, issued: &Issued) -> TlsConfig {
-        let number = self.issued.fetch_add(1, Ordering::Relaxed);
+    fn write(&self, issued: &IssuedLeaf) -> TlsConfig {
+        let number = self.issued_count.fetch_add(1, Ordering::Relaxed);
         let files = TlsConfig {
             ca: self.ca(),
-            cert: self.folder.path().join(format!("leaf-{number}.crt")),
-            key: self.folder.path().join(format!("leaf-{number}.key")),
+            cert: self.dir.path().join(format!("leaf-{number}.crt")),
+            key: self.dir.path().join(format!("leaf-{number}.key")),
         };
         fs::write(&files.cert, &issued.cert_pem).unwrap();
         fs::write(&files.key, &issued.key_pem).unwrap();

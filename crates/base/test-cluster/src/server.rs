@@ -14,8 +14,8 @@ use crate::child;
 
 /// Environment variable with the path of a `hearthd` to run instead of the test binary, for measuring an
 /// optimised build.
-const HEARTHD: &str = "HEARTH_TEST_HEARTHD";
-const EXIT_LIMIT: Duration = Duration::from_secs(60);
+const HEARTHD_ENV_VAR: &str = "HEARTH_TEST_HEARTHD";
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One of `hearthd`'s roles, running in its own process and killed on drop. Changes to the fields take effect
 /// at the next start.
@@ -53,7 +53,7 @@ impl Server {
     pub fn start(&mut self) {
         assert!(!self.is_running(), "{} is already running", self.name);
         let hearthd = self.release.clone().map(PathBuf::into_os_string);
-        let mut command = match hearthd.or_else(|| std::env::var_os(HEARTHD)) {
+        let mut command = match hearthd.or_else(|| std::env::var_os(HEARTHD_ENV_VAR)) {
             Some(hearthd) => {
                 let mut command = Command::new(hearthd);
                 command.args([self.role, "--config"]).arg(&self.config);
@@ -67,7 +67,7 @@ impl Server {
 
     /// Runs a separate process with the same configuration and returns its exit code and output. Used to test
     /// starts that must fail.
-    pub fn run_to_end(&self) -> (Option<i32>, String) {
+    pub fn run_to_exit(&self) -> (Option<i32>, String) {
         let output = child::command(self.role, &self.config).output().unwrap();
         let text = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8_lossy(&text).into_owned())
@@ -81,13 +81,13 @@ impl Server {
     /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(&mut self) {
         self.signal(Signal::SIGTERM);
-        self.ended().await;
+        self.wait_for_exit().await;
     }
 
     /// Waits until the process exits on its own, and returns its log.
-    pub async fn ended(&mut self) -> String {
-        let what = format!("{} exits", self.name);
-        wait::until_async(&what, EXIT_LIMIT, async || !self.is_running()).await;
+    pub async fn wait_for_exit(&mut self) -> String {
+        let description = format!("{} exits", self.name);
+        wait::until_async(&description, EXIT_TIMEOUT, async || !self.is_running()).await;
         self.process = None;
         self.log()
     }
@@ -102,19 +102,19 @@ impl Server {
 
     /// Returns whether the test has started the server and not stopped it. The process may have crashed
     /// since.
-    pub fn runs(&self) -> bool {
+    pub fn is_started(&self) -> bool {
         self.process.is_some()
     }
 
     /// Returns whether the process has exited although the test did not stop it.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         let process = self.process.as_mut();
-        process.is_some_and(|process| process.ended().unwrap().is_some())
+        process.is_some_and(|process| process.exit_status().unwrap().is_some())
     }
 
     /// Returns whether the process is alive.
     pub fn is_running(&mut self) -> bool {
-        self.runs() && !self.has_ended()
+        self.is_started() && !self.has_exited()
     }
 
     /// Panics with the tail of the log if the process [has exited](Server::has_ended).
@@ -130,7 +130,7 @@ impl Server {
     }
 
     /// Returns the CPU time used since the last start, or zero if the server is stopped.
-    pub fn used(&self) -> Duration {
+    pub fn cpu_time(&self) -> Duration {
         let Some(stat) = self.proc_file("stat") else {
             return Duration::ZERO;
         };

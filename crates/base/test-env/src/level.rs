@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 
-const VARIABLE: &str = "HEARTH_TEST_LEVEL";
+const LEVEL_ENV_VAR: &str = "HEARTH_TEST_LEVEL";
 
 /// How thorough a test run is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,11 +23,11 @@ impl Level {
     /// Panics if the variable has an unknown value, so that a typo does not silently select the small sizes.
     #[must_use]
     pub fn current() -> Level {
-        let text = std::env::var(VARIABLE).unwrap_or_default();
+        let text = std::env::var(LEVEL_ENV_VAR).unwrap_or_default();
         let level = Level::parse(&text);
         assert!(
             level.is_some(),
-            "{VARIABLE} is `{text}`; use quick, standard or full"
+            "{LEVEL_ENV_VAR} is `{text}`; use quick, standard or full"
         );
         level.unwrap_or(Level::Standard)
     }
@@ -76,10 +76,10 @@ pub fn seed(fixed: u64) -> u64 {
 /// Reports a skip and returns true unless this run is `./test --full`. The test should then return
 /// immediately.
 #[must_use]
-pub fn requires_full(what: &str) -> bool {
+pub fn requires_full(description: &str) -> bool {
     let skipped = !is_full();
     if skipped {
-        skip(format_args!("{what} runs in ./test --full"));
+        skip(format_args!("{description} runs in ./test --full"));
     }
     skipped
 }

@@ -3,7 +3,7 @@
 //!
 //! This crate does not know about any service, and only tests and benchmarks depend on it.
 //!
-//! Entry points: [`wait::until`], [`free_port`], [`keep_port`], [`size`], [`seed`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
+//! Entry points: [`wait::until`], [`free_port`], [`reserve_port`], [`size`], [`seed`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
 //! [`run_in_guest`], [`power_cut::begin`], [`is_support_crate`].
 //!
 //! Invariants:
@@ -20,6 +20,6 @@ pub mod wait;
 
 pub use guest::{is_in_guest, run_in_guest};
 pub use level::{Level, is_full, requires_full, seed, size, skip, unsupported};
-pub use ports::{PortLease, free_port, keep_port};
+pub use ports::{PortLease, free_port, reserve_port};
 pub use s3::S3Server;
 pub use support::{is_support_crate, is_support_file};

@@ -15,18 +15,18 @@ use std::{
 };
 
 /// The start of the leased range, which is below the kernel's ephemeral ports.
-const FIRST: u16 = 20_000;
-const LAST: u16 = 31_999;
+const FIRST_PORT: u16 = 20_000;
+const LAST_PORT: u16 = 31_999;
 
 /// The offset at which this process's next search starts.
-static NEXT: AtomicU32 = AtomicU32::new(0);
+static NEXT_OFFSET: AtomicU32 = AtomicU32::new(0);
 
 /// A loopback port that was free for both TCP and UDP when it was leased. No other test that uses this crate
 /// gets it while the lease exists.
 #[derive(Debug)]
 pub struct PortLease {
     port: u16,
-    _held: UnixListener,
+    _lock: UnixListener,
 }
 
 impl PortLease {
@@ -37,28 +37,28 @@ impl PortLease {
 
 /// Leases a free port. Fails if there is none.
 pub fn free_port() -> io::Result<PortLease> {
-    let span = u32::from(LAST - FIRST) + 1;
+    let span = u32::from(LAST_PORT - FIRST_PORT) + 1;
     // Processes start at different offsets, so that they rarely try the same port.
-    let begin = std::process::id().wrapping_mul(97);
+    let start_offset = std::process::id().wrapping_mul(97);
     for _ in 0..span {
-        let offset = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % span;
-        let port = FIRST + u16::try_from(offset).unwrap_or(0);
+        let offset = start_offset.wrapping_add(NEXT_OFFSET.fetch_add(1, Ordering::Relaxed)) % span;
+        let port = FIRST_PORT + u16::try_from(offset).unwrap_or(0);
         let name = SocketAddr::from_abstract_name(format!("hearth-test-port-{port}"))?;
-        let Ok(held) = UnixListener::bind_addr(&name) else {
+        let Ok(lock) = UnixListener::bind_addr(&name) else {
             continue;
         };
         if is_free(port) {
-            return Ok(PortLease { port, _held: held });
+            return Ok(PortLease { port, _lock: lock });
         }
     }
     Err(io::Error::new(
         io::ErrorKind::AddrInUse,
-        format!("no free port from {FIRST} to {LAST}"),
+        format!("no free port from {FIRST_PORT} to {LAST_PORT}"),
     ))
 }
 
 /// Leases a free port until this process exits. Fails if there is none.
-pub fn keep_port() -> io::Result<u16> {
+pub fn reserve_port() -> io::Result<u16> {
     let lease = free_port()?;
     let port = lease.port();
     mem::forget(lease);
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::wait;
 
-    const LIMIT: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     #[test]
     fn leases_differ_and_can_be_bound() {
@@ -90,13 +90,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_seen_by_others_and_ends() {
+    fn lease_is_exclusive_until_dropped() {
         let lease = free_port().unwrap();
         let name = SocketAddr::from_abstract_name(format!("hearth-test-port-{}", lease.port())).unwrap();
         assert!(UnixListener::bind_addr(&name).is_err());
         drop(lease);
         // A child that another test is forking may hold the socket until it calls exec.
-        wait::until("the lease ends", LIMIT, || UnixListener::bind_addr(&name));
+        wait::until("the lease ends", TIMEOUT, || UnixListener::bind_addr(&name));
     }
 
     #[test]
@@ -106,6 +106,6 @@ mod tests {
         assert!(!is_free(lease.port()));
         drop(listener);
         // A child that another test is forking may hold the listener until it calls exec.
-        wait::until("the port is free", LIMIT, || is_free(lease.port()));
+        wait::until("the port is free", TIMEOUT, || is_free(lease.port()));
     }
 }

@@ -1,7 +1,7 @@
 //! Identifies the crates that exist only for tests, so that checks of product code can skip them.
 
 /// The names of the test-only crates, which are also their directory names.
-const CRATES: [&str; 6] = [
+const SUPPORT_CRATES: [&str; 6] = [
     "access-test",
     "api-baseline",
     "plasmavmc-contract",
@@ -12,7 +12,7 @@ const CRATES: [&str; 6] = [
 
 /// Returns whether the named crate exists only for tests.
 pub fn is_support_crate(name: &str) -> bool {
-    CRATES.contains(&name)
+    SUPPORT_CRATES.contains(&name)
 }
 
 /// Returns whether a repository-relative path is in a crate that exists only for tests.

@@ -7,9 +7,9 @@
 use std::fmt::{self, Display};
 use std::time::{Duration, Instant};
 
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 /// The pause between checks doubles up to this length.
-const STEADY_PAUSE: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// Upper limit for the pause, which exceeds the backoff after a slow check.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
@@ -50,7 +50,7 @@ impl<T, E: Display> Outcome for Result<T, E> {
 /// The error returned when a condition does not hold within its time limit.
 #[derive(Debug)]
 pub struct Timeout {
-    what: String,
+    description: String,
     limit: Duration,
     last_error: Option<String>,
 }
@@ -60,7 +60,7 @@ impl Display for Timeout {
         write!(
             formatter,
             "{}: not within {} s",
-            self.what,
+            self.description,
             self.limit.as_secs_f64()
         )?;
         match &self.last_error {
@@ -77,26 +77,26 @@ impl std::error::Error for Timeout {}
 /// # Panics
 /// Panics after `limit`, with the description and the condition's last error.
 #[track_caller]
-pub fn until<O: Outcome>(what: &str, limit: Duration, condition: impl FnMut() -> O) -> O::Value {
-    or_panic(try_until(what, limit, condition))
+pub fn until<O: Outcome>(description: &str, limit: Duration, condition: impl FnMut() -> O) -> O::Value {
+    or_panic(try_until(description, limit, condition))
 }
 
 /// Like [`until`], for asynchronous tests.
 pub async fn until_async<O: Outcome>(
-    what: &str,
+    description: &str,
     limit: Duration,
     condition: impl AsyncFnMut() -> O,
 ) -> O::Value {
-    or_panic(try_until_async(what, limit, condition).await)
+    or_panic(try_until_async(description, limit, condition).await)
 }
 
 /// Like [`until`], but returns a timeout as an error.
 pub fn try_until<O: Outcome>(
-    what: &str,
+    description: &str,
     limit: Duration,
     mut condition: impl FnMut() -> O,
 ) -> Result<O::Value, Timeout> {
-    let mut schedule = Schedule::new(what, limit);
+    let mut schedule = Schedule::new(description, limit);
     loop {
         let check_started = Instant::now();
         let pause = match condition().into_result() {
@@ -109,11 +109,11 @@ pub fn try_until<O: Outcome>(
 
 /// Like [`until_async`], but returns a timeout as an error.
 pub async fn try_until_async<O: Outcome>(
-    what: &str,
+    description: &str,
     limit: Duration,
     mut condition: impl AsyncFnMut() -> O,
 ) -> Result<O::Value, Timeout> {
-    let mut schedule = Schedule::new(what, limit);
+    let mut schedule = Schedule::new(description, limit);
     loop {
         let check_started = Instant::now();
         let pause = match condition().await.into_result() {
@@ -125,8 +125,8 @@ pub async fn try_until_async<O: Outcome>(
 }
 
 /// Turns a `bool` into an outcome whose timeout message describes the actual state.
-pub fn require(holds: bool, found: impl FnOnce() -> String) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(found()) }
+pub fn require(condition: bool, describe_state: impl FnOnce() -> String) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(describe_state()) }
 }
 
 #[track_caller]
@@ -140,7 +140,7 @@ fn or_panic<T>(result: Result<T, Timeout>) -> T {
 
 /// The pauses and the deadline of one wait.
 struct Schedule<'a> {
-    what: &'a str,
+    description: &'a str,
     limit: Duration,
     started: Instant,
     backoff: Duration,
@@ -148,12 +148,12 @@ struct Schedule<'a> {
 }
 
 impl<'a> Schedule<'a> {
-    fn new(what: &'a str, limit: Duration) -> Self {
+    fn new(description: &'a str, limit: Duration) -> Self {
         Self {
-            what,
+            description,
             limit,
             started: Instant::now(),
-            backoff: FIRST_PAUSE,
+            backoff: INITIAL_BACKOFF,
             last_error: None,
         }
     }
@@ -166,7 +166,7 @@ impl<'a> Schedule<'a> {
         let waited = self.started.elapsed();
         let Some(remaining) = self.limit.checked_sub(waited) else {
             return Err(Timeout {
-                what: self.what.to_owned(),
+                description: self.description.to_owned(),
                 limit: self.limit,
                 last_error: self.last_error.take(),
             });
@@ -175,7 +175,7 @@ impl<'a> Schedule<'a> {
         // waited, so that a long wait uses an ever smaller share of a CPU.
         let factor = u32::try_from(2 + waited.as_secs()).unwrap_or(u32::MAX);
         let pause = check_time.saturating_mul(factor).clamp(self.backoff, MAX_PAUSE);
-        self.backoff = (2 * self.backoff).min(STEADY_PAUSE);
+        self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
         Ok(pause.min(remaining))
     }
 }
@@ -184,12 +184,12 @@ impl<'a> Schedule<'a> {
 mod tests {
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
     fn a_wait_returns_the_first_value() {
-        let mut answers = [None, None, Some(3), Some(4)].into_iter();
-        assert_eq!(until("a value", LONG, || answers.next().flatten()), 3);
+        let mut results = [None, None, Some(3), Some(4)].into_iter();
+        assert_eq!(until("a value", LONG_TIMEOUT, || results.next().flatten()), 3);
         until("what holds already", Duration::ZERO, || true);
     }
 
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_and_are_longer_after_slow_checks() {
-        let mut schedule = Schedule::new("", LONG);
+        let mut schedule = Schedule::new("", LONG_TIMEOUT);
         let pauses_ms = [0, 0, 0, 0, 0, 0, 0, 0, 150, 900, 0].map(|check_ms| {
             let pause = schedule.next_pause(Duration::from_millis(check_ms), None);
             pause.unwrap().as_millis()

@@ -8,20 +8,20 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-use crate::netns::{NetnsError, available, tool};
+use crate::netns::{NetnsError, available, run_command};
 
 const NONE: Option<&str> = None;
 
-/// The network and mount namespaces of the thread that [`Island::run`] spawns, which are inherited by every
+/// The network and mount namespaces of the thread that [`IsolatedNamespace::run`] spawns, which are inherited by every
 /// thread and process that it starts.
 #[derive(Debug)]
-pub struct Island(());
+pub struct IsolatedNamespace(());
 
-impl Island {
+impl IsolatedNamespace {
     /// Runs `test` in new namespaces, which disappear with their last process. This requires root, `ip` and
     /// `nft`; without them, a skip is reported and `test` is called with `None`.
-    pub fn run(test: impl FnOnce(Option<&Island>) + Send) -> io::Result<()> {
-        let enter = || {
+    pub fn run(test: impl FnOnce(Option<&IsolatedNamespace>) + Send) -> io::Result<()> {
+        let run_in_namespace = || {
             if !available() {
                 io::Write::write_all(
                     &mut io::stdout(),
@@ -32,21 +32,21 @@ impl Island {
             }
             unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)?;
             mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
-            tool(&["ip", "link", "set", "lo", "up"]).map_err(io::Error::other)?;
+            run_command(&["ip", "link", "set", "lo", "up"]).map_err(io::Error::other)?;
             let chain =
                 "add table inet island; add chain inet island cut { type filter hook output priority 0; }";
-            tool(&["nft", chain]).map_err(io::Error::other)?;
-            test(Some(&Island(())));
+            run_command(&["nft", chain]).map_err(io::Error::other)?;
+            test(Some(&IsolatedNamespace(())));
             Ok(())
         };
-        std::thread::scope(|scope| scope.spawn(enter).join())
+        std::thread::scope(|scope| scope.spawn(run_in_namespace).join())
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Drops the packets that processes in `group` send to the TCP `port`, until [`Island::heal`] is called.
+    /// Drops the packets that processes in `group` send to the TCP `port`, until [`IsolatedNamespace::heal`] is called.
     /// Connections in the other direction are not affected.
     pub fn cut(&self, group: u32, port: u16) -> Result<(), NetnsError> {
-        tool(&[
+        run_command(&[
             "nft",
             &format!("add rule inet island cut meta skgid {group} tcp dport {port} counter drop"),
         ])
@@ -55,26 +55,26 @@ impl Island {
 
     /// Removes all partitions and returns the number of packets that were dropped.
     pub fn heal(&self) -> Result<u64, NetnsError> {
-        let rules = tool(&["nft", "list chain inet island cut"])?;
-        tool(&["nft", "flush chain inet island cut"])?;
+        let rules = run_command(&["nft", "list chain inet island cut"])?;
+        run_command(&["nft", "flush chain inet island cut"])?;
         let counters = rules.split("packets ").skip(1);
         Ok(counters
             .filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok())
             .sum())
     }
 
-    /// Mounts an empty in-memory file system of `mib` MiB at `folder`.
-    pub fn disk(&self, folder: &Path, mib: u32) -> io::Result<Disk> {
+    /// Mounts an empty in-memory file system of `mib` MiB at `mount_point`.
+    pub fn mount_disk(&self, mount_point: &Path, mib: u32) -> io::Result<Disk> {
         let size = format!("size={mib}m");
         mount(
             Some("tmpfs"),
-            folder,
+            mount_point,
             Some("tmpfs"),
             MsFlags::empty(),
             Some(size.as_str()),
         )?;
         Ok(Disk {
-            folder: folder.into(),
+            mount_point: mount_point.into(),
             mib,
         })
     }
@@ -83,17 +83,17 @@ impl Island {
 /// A small tmpfs that is unmounted on drop.
 #[derive(Debug)]
 pub struct Disk {
-    folder: PathBuf,
+    mount_point: PathBuf,
     mib: u32,
 }
 
 impl Disk {
     /// Fills all remaining space. The space is freed when the returned file is closed.
     pub fn fill(&self) -> io::Result<std::fs::File> {
-        let mut ballast = tempfile::tempfile_in(&self.folder)?;
-        match io::copy(&mut io::repeat(0).take(u64::from(self.mib) << 20), &mut ballast) {
+        let mut filler = tempfile::tempfile_in(&self.mount_point)?;
+        match io::copy(&mut io::repeat(0).take(u64::from(self.mib) << 20), &mut filler) {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
-            _ => Ok(ballast),
+            _ => Ok(filler),
         }
     }
 }
@@ -101,6 +101,6 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         // If this fails, the mount disappears with the namespace.
-        let _ = umount2(&self.folder, MntFlags::MNT_DETACH);
+        let _ = umount2(&self.mount_point, MntFlags::MNT_DETACH);
     }
 }

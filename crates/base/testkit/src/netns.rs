@@ -12,9 +12,9 @@ use std::time::Duration;
 use crate::process::{ProcessError, run_bounded};
 
 /// Time limit for one `ip` or `nft` command.
-const WITHIN: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-static NEXT: AtomicU32 = AtomicU32::new(0);
+static NEXT_NAMESPACE_NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// An error setting up or changing a namespace.
 #[derive(Debug, thiserror::Error)]
@@ -24,19 +24,19 @@ pub enum NetnsError {
     Process(#[from] ProcessError),
     /// A command exited with an error.
     #[error("`{command}` failed: {output}")]
-    Refused { command: String, output: String },
+    CommandFailed { command: String, output: String },
 }
 
 /// Runs a command, given as the program followed by its arguments, and returns its output.
-pub(crate) fn tool(words: &[&str]) -> Result<String, NetnsError> {
-    let mut command = Command::new(words.first().copied().unwrap_or("ip"));
-    command.args(words.get(1..).unwrap_or(&[]));
-    let (status, output) = run_bounded(words.first().unwrap_or(&"ip"), command, WITHIN)?;
+pub(crate) fn run_command(args: &[&str]) -> Result<String, NetnsError> {
+    let mut command = Command::new(args.first().copied().unwrap_or("ip"));
+    command.args(args.get(1..).unwrap_or(&[]));
+    let (status, output) = run_bounded(args.first().unwrap_or(&"ip"), command, COMMAND_TIMEOUT)?;
     if status.success() {
         return Ok(output);
     }
-    Err(NetnsError::Refused {
-        command: words.join(" "),
+    Err(NetnsError::CommandFailed {
+        command: args.join(" "),
         output: output.trim().to_owned(),
     })
 }
@@ -44,8 +44,8 @@ pub(crate) fn tool(words: &[&str]) -> Result<String, NetnsError> {
 /// Returns whether this process can create namespaces, which requires root, `ip` and `nft`.
 pub fn available() -> bool {
     nix::unistd::geteuid().is_root()
-        && tool(&["ip", "netns", "list"]).is_ok()
-        && tool(&["nft", "--version"]).is_ok()
+        && run_command(&["ip", "netns", "list"]).is_ok()
+        && run_command(&["nft", "--version"]).is_ok()
         && Namespace::new("probe").is_ok()
 }
 
@@ -58,9 +58,9 @@ pub struct Namespace {
 impl Namespace {
     /// Creates a namespace whose name includes `label` and is unique on this host.
     pub fn new(label: &str) -> Result<Namespace, NetnsError> {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_NAMESPACE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("hearth-{label}-{}-{number}", std::process::id());
-        tool(&["ip", "netns", "add", &name])?;
+        run_command(&["ip", "netns", "add", &name])?;
         let namespace = Namespace { name };
         namespace.run(&["ip", "link", "set", "lo", "up"])?;
         Ok(namespace)
@@ -79,10 +79,10 @@ impl Namespace {
     }
 
     /// Runs a short command inside the namespace and returns its output.
-    pub fn run(&self, words: &[&str]) -> Result<String, NetnsError> {
-        let mut all = vec!["ip", "netns", "exec", &self.name];
-        all.extend_from_slice(words);
-        tool(&all)
+    pub fn run(&self, args: &[&str]) -> Result<String, NetnsError> {
+        let mut command_line = vec!["ip", "netns", "exec", &self.name];
+        command_line.extend_from_slice(args);
+        run_command(&command_line)
     }
 
     /// Drops every incoming packet from `address` until [`Namespace::unblock`] is called. Outgoing packets
@@ -119,7 +119,7 @@ impl Namespace {
 impl Drop for Namespace {
     fn drop(&mut self) {
         // An error cannot be handled during drop, so it is ignored.
-        drop(tool(&["ip", "netns", "delete", &self.name]));
+        drop(run_command(&["ip", "netns", "delete", &self.name]));
     }
 }
 
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_stops_packets_in_one_direction_and_ends() {
+    fn block_drops_packets_until_unblocked() {
         if !available() {
             test_env::unsupported("needs root, ip and nft");
             return;
@@ -193,7 +193,7 @@ mod tests {
         let reaches = |from: &Namespace, to: &Ipv4Addr| {
             from.run(&["ping", "-c", "1", "-W", "1", &to.to_string()]).is_ok()
         };
-        if tool(&["ping", "-V"]).is_err() {
+        if run_command(&["ping", "-V"]).is_err() {
             test_env::skip("ping is not installed (apt install iputils-ping)");
             return;
         }
@@ -204,6 +204,6 @@ mod tests {
         assert!(reaches(a, b_address));
         let name = a.name().to_owned();
         drop(network);
-        assert!(!tool(&["ip", "netns", "list"]).unwrap().contains(&name));
+        assert!(!run_command(&["ip", "netns", "list"]).unwrap().contains(&name));
     }
 }

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use test_env::wait;
 
 /// Number of trailing log lines included in an error.
-const LOG_LINES: usize = 40;
+const LOG_TAIL_LINES: usize = 40;
 
 /// An error from managing a process.
 #[derive(Debug, thiserror::Error)]
@@ -24,17 +24,17 @@ pub enum ProcessError {
     Io { name: String, source: io::Error },
     /// The process exited unexpectedly.
     #[error("process `{name}` ended ({status}); the end of its log:\n{log}")]
-    Ended {
+    Exited {
         name: String,
         status: ExitStatus,
         log: String,
     },
     /// An expected event did not happen in time.
-    #[error("process `{name}`: {what} did not happen within {within:?}; the end of its log:\n{log}")]
+    #[error("process `{name}`: {event} did not happen within {timeout:?}; the end of its log:\n{log}")]
     TimedOut {
         name: String,
-        what: String,
-        within: Duration,
+        event: String,
+        timeout: Duration,
         log: String,
     },
 }
@@ -93,12 +93,12 @@ impl Process {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
         lines
-            .get(lines.len().saturating_sub(LOG_LINES)..)
+            .get(lines.len().saturating_sub(LOG_TAIL_LINES)..)
             .unwrap_or(&[])
             .join("\n")
     }
 
-    fn io(&self, source: io::Error) -> ProcessError {
+    fn io_error(&self, source: io::Error) -> ProcessError {
         ProcessError::Io {
             name: self.name.clone(),
             source,
@@ -107,21 +107,21 @@ impl Process {
 
     pub fn signal(&self, signal: Signal) -> Result<(), ProcessError> {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap_or(0));
-        kill(pid, signal).map_err(|e| self.io(e.into()))
+        kill(pid, signal).map_err(|e| self.io_error(e.into()))
     }
 
     /// Returns the exit status if the process has exited.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>, ProcessError> {
-        let status = self.child.try_wait().map_err(|error| self.io(error))?;
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>, ProcessError> {
+        let status = self.child.try_wait().map_err(|error| self.io_error(error))?;
         self.is_reaped = status.is_some();
         Ok(status)
     }
 
     /// Fails with the tail of the log if the process has exited.
     pub fn check_alive(&mut self) -> Result<(), ProcessError> {
-        match self.ended()? {
+        match self.exit_status()? {
             None => Ok(()),
-            Some(status) => Err(ProcessError::Ended {
+            Some(status) => Err(ProcessError::Exited {
                 name: self.name.clone(),
                 status,
                 log: self.log_tail(),
@@ -132,7 +132,7 @@ impl Process {
     /// Sends SIGKILL and waits for the exit. Also removes the shared memory of a preloaded libfaketime, which
     /// gets no chance to clean up.
     pub fn kill(&mut self) -> Result<ExitStatus, ProcessError> {
-        self.child.kill().map_err(|error| self.io(error))?;
+        self.child.kill().map_err(|error| self.io_error(error))?;
         // Remove the files before waiting, while the process id in their names cannot be reused.
         if !self.is_reaped {
             for name in ["faketime_shm", "sem.faketime_sem"] {
@@ -140,7 +140,7 @@ impl Process {
             }
         }
         self.is_reaped = true;
-        self.child.wait().map_err(|error| self.io(error))
+        self.child.wait().map_err(|error| self.io_error(error))
     }
 
     /// Pauses the process with SIGSTOP.
@@ -154,21 +154,21 @@ impl Process {
     }
 
     /// Sends SIGTERM and waits for the exit. On error, the process is left running.
-    pub fn terminate(&mut self, within: Duration) -> Result<ExitStatus, ProcessError> {
+    pub fn terminate(&mut self, timeout: Duration) -> Result<ExitStatus, ProcessError> {
         if !self.is_reaped {
             self.signal(Signal::SIGTERM)?;
         }
-        self.wait_for_exit(within)
+        self.wait_for_exit(timeout)
     }
 
     /// Waits for the process to exit. On error, the process is left running.
-    pub fn wait_for_exit(&mut self, within: Duration) -> Result<ExitStatus, ProcessError> {
-        self.wait_until("its end", within, Process::ended)
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> Result<ExitStatus, ProcessError> {
+        self.wait_until("its end", timeout, Process::exit_status)
     }
 
     /// Waits until the process listens on `address`. Fails immediately if it exits.
-    pub fn wait_for_port(&mut self, address: SocketAddr, within: Duration) -> Result<(), ProcessError> {
-        self.wait_until(&format!("listening on {address}"), within, |process| {
+    pub fn wait_for_port(&mut self, address: SocketAddr, timeout: Duration) -> Result<(), ProcessError> {
+        self.wait_until(&format!("listening on {address}"), timeout, |process| {
             if TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_ok() {
                 return Ok(Some(()));
             }
@@ -177,8 +177,8 @@ impl Process {
     }
 
     /// Waits until the log contains `text`. Fails immediately if the process exits without having logged it.
-    pub fn wait_for_log(&mut self, text: &str, within: Duration) -> Result<(), ProcessError> {
-        self.wait_until(&format!("`{text}` in its log"), within, |process| {
+    pub fn wait_for_log(&mut self, text: &str, timeout: Duration) -> Result<(), ProcessError> {
+        self.wait_until(&format!("`{text}` in its log"), timeout, |process| {
             // Check for an exit before reading the log, because `text` may be the last thing that the process
             // writes.
             let alive = process.check_alive();
@@ -192,19 +192,19 @@ impl Process {
     /// Polls `check` until it returns a value. An error from `check` ends the wait immediately.
     fn wait_until<T>(
         &mut self,
-        what: &str,
-        within: Duration,
+        event: &str,
+        timeout: Duration,
         mut check: impl FnMut(&mut Process) -> Result<Option<T>, ProcessError>,
     ) -> Result<T, ProcessError> {
-        let outcome = wait::try_until(what, within, || check(self).transpose());
-        outcome.map_err(|_| self.timed_out(what, within))?
+        let outcome = wait::try_until(event, timeout, || check(self).transpose());
+        outcome.map_err(|_| self.timed_out(event, timeout))?
     }
 
-    fn timed_out(&self, what: &str, within: Duration) -> ProcessError {
+    fn timed_out(&self, event: &str, timeout: Duration) -> ProcessError {
         ProcessError::TimedOut {
             name: self.name.clone(),
-            what: what.to_owned(),
-            within,
+            event: event.to_owned(),
+            timeout,
             log: self.log_tail(),
         }
     }
@@ -222,16 +222,16 @@ impl Drop for Process {
 pub fn run_bounded(
     name: &str,
     mut command: Command,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<(ExitStatus, String), ProcessError> {
-    let folder = tempfile::tempdir().map_err(|source| ProcessError::Io {
+    let dir = tempfile::tempdir().map_err(|source| ProcessError::Io {
         name: name.to_owned(),
         source,
     })?;
-    let log = folder.path().join("output");
+    let log = dir.path().join("output");
     command.stdin(Stdio::null());
     let mut process = Process::spawn(name, command, &log)?;
-    let status = process.wait_for_exit(within)?;
+    let status = process.wait_for_exit(timeout)?;
     Ok((status, process.log()))
 }
 
@@ -254,51 +254,51 @@ mod tests {
 
     #[test]
     fn a_process_is_paused_resumed_and_killed() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut process = Process::spawn(
             "sleeper",
             shell("echo ready; exec sleep 60"),
-            &folder.path().join("log"),
+            &dir.path().join("log"),
         )
         .unwrap();
         process.wait_for_log("ready", Duration::from_secs(10)).unwrap();
-        let reaches = |wanted: &dyn Fn(char) -> bool| {
+        let wait_for_state = |predicate: &dyn Fn(char) -> bool| {
             wait::until("the state changes", Duration::from_secs(10), || {
-                state(process.pid()).is_some_and(wanted)
+                state(process.pid()).is_some_and(predicate)
             });
         };
         process.pause().unwrap();
-        reaches(&|s| s == 'T');
+        wait_for_state(&|s| s == 'T');
         process.resume().unwrap();
-        reaches(&|s| s != 'T');
+        wait_for_state(&|s| s != 'T');
         assert!(!process.kill().unwrap().success());
-        assert!(process.ended().unwrap().is_some());
+        assert!(process.exit_status().unwrap().is_some());
     }
 
     #[test]
-    fn an_early_end_shows_its_log_and_a_wait_is_bounded() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("log");
+    fn wait_reports_an_early_exit_with_its_log_or_times_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
         let port = test_env::free_port().unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], port.port()));
-        let mut early = Process::spawn("early", shell("echo no such file; exit 3"), &log).unwrap();
-        let error = early
+        let mut exiting_process = Process::spawn("early", shell("echo no such file; exit 3"), &log).unwrap();
+        let error = exiting_process
             .wait_for_port(address, Duration::from_secs(10))
             .unwrap_err()
             .to_string();
         assert!(error.contains("no such file") && error.contains('3'), "{error}");
-        let mut never = Process::spawn("never", shell("exec sleep 60"), &log).unwrap();
-        let error = never
+        let mut idle_process = Process::spawn("never", shell("exec sleep 60"), &log).unwrap();
+        let error = idle_process
             .wait_for_port(address, Duration::from_millis(100))
             .unwrap_err();
         assert!(matches!(error, ProcessError::TimedOut { .. }), "{error}");
-        never.terminate(Duration::from_secs(10)).unwrap();
+        idle_process.terminate(Duration::from_secs(10)).unwrap();
     }
 
     #[test]
-    fn dropping_a_process_ends_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let process = Process::spawn("dropped", shell("exec sleep 60"), &folder.path().join("log")).unwrap();
+    fn dropping_a_process_kills_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let process = Process::spawn("dropped", shell("exec sleep 60"), &dir.path().join("log")).unwrap();
         let pid = process.pid();
         drop(process);
         assert_eq!(state(pid), None);
@@ -309,8 +309,8 @@ mod tests {
         let (status, output) =
             run_bounded("echo", shell("echo hello; exit 2"), Duration::from_secs(10)).unwrap();
         assert_eq!((status.code(), output.as_str()), (Some(2), "hello\n"));
-        let begin = Instant::now();
+        let started_at = Instant::now();
         run_bounded("sleep", shell("exec sleep 60"), Duration::from_millis(100)).unwrap_err();
-        assert!(begin.elapsed() < Duration::from_secs(20));
+        assert!(started_at.elapsed() < Duration::from_secs(20));
     }
 }

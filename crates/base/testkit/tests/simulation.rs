@@ -5,7 +5,7 @@
 use testkit::sim::registers::{self as sim, Bug};
 
 #[test]
-fn three_members_survive() {
+fn three_member_cluster_has_no_violations() {
     let seeds = test_env::size(16, 40);
     let summary = sim::run_many(0, seeds, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(summary.seeds, seeds);
@@ -13,7 +13,7 @@ fn three_members_survive() {
 }
 
 #[test]
-fn five_members_survive() {
+fn five_member_cluster_has_no_violations() {
     let seeds = test_env::size(10, 20);
     let summary = sim::run_many(1_000, seeds, 5, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(summary.seeds, seeds);
@@ -22,8 +22,8 @@ fn five_members_survive() {
 #[test]
 fn every_planted_bug_is_found_within_its_budget() {
     for (bug, budget) in Bug::ALL {
-        let found = sim::find_bug(bug, 0, budget, 3).unwrap();
-        let report = found.unwrap_or_else(|| panic!("{} was not found in {budget} seeds", bug.name()));
+        let failing_run = sim::find_bug(bug, 0, budget, 3).unwrap();
+        let report = failing_run.unwrap_or_else(|| panic!("{} was not found in {budget} seeds", bug.name()));
         eprintln!(
             "{}: seed {}: {}",
             bug.name(),
@@ -34,8 +34,8 @@ fn every_planted_bug_is_found_within_its_budget() {
 }
 
 #[test]
-fn seeds_that_once_failed_pass() {
-    let found = [
+fn regression_seeds_pass() {
+    let regression_seeds = [
         // All members share one thread, and therefore raft-engine's block cache
         // (docs/decisions/0012-one-host-per-thread.md).
         (1000, 5),
@@ -46,7 +46,7 @@ fn seeds_that_once_failed_pass() {
         // A removed member stops, and the leader fails before a follower knows that the removal is committed.
         (3804, 3),
     ];
-    for (seed, members) in found {
+    for (seed, members) in regression_seeds {
         sim::run_many(seed, 1, members, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
     }
 }

@@ -3,8 +3,8 @@
 use crate::{
     Client, Error, Result,
     conn::{CallKind, STATUS_DEADLINE, cluster_stub, maintenance_stub, request},
-    error::{Attempt, judge},
-    login::link,
+    error::{AttemptFailure, classify_status},
+    login::auth_channel,
     wire::etcdserverpb::{self as pb, MemberListRequest, StatusRequest},
 };
 
@@ -61,7 +61,7 @@ pub struct MemberStatus {
     pub errors: Vec<String>,
 }
 
-fn member(member: pb::Member) -> Member {
+fn member_from_proto(member: pb::Member) -> Member {
     Member {
         id: member.id,
         name: member.name,
@@ -81,7 +81,7 @@ impl Client {
                 async move { Ok(cluster_stub(channel).member_list(message).await?.into_inner()) }
             })
             .await?;
-        Ok(reply.members.into_iter().map(member).collect())
+        Ok(reply.members.into_iter().map(member_from_proto).collect())
     }
 
     /// Adds a member with the given `peer_urls`. Returns the new member, with its assigned ID, and the full
@@ -101,8 +101,8 @@ impl Client {
                 async move { Ok(cluster_stub(channel).member_add(message).await?.into_inner()) }
             })
             .await?;
-        let all = reply.members.into_iter().map(member).collect();
-        Ok((reply.member.map(member), all))
+        let members = reply.members.into_iter().map(member_from_proto).collect();
+        Ok((reply.member.map(member_from_proto), members))
     }
 
     /// Removes a member permanently. Returns the remaining members.
@@ -114,7 +114,7 @@ impl Client {
                 async move { Ok(cluster_stub(channel).member_remove(message).await?.into_inner()) }
             })
             .await?;
-        Ok(reply.members.into_iter().map(member).collect())
+        Ok(reply.members.into_iter().map(member_from_proto).collect())
     }
 
     /// Replaces a member's peer URLs.
@@ -129,7 +129,7 @@ impl Client {
                 async move { Ok(cluster_stub(channel).member_update(message).await?.into_inner()) }
             })
             .await?;
-        Ok(reply.members.into_iter().map(member).collect())
+        Ok(reply.members.into_iter().map(member_from_proto).collect())
     }
 
     /// Promotes a learner to a voting member.
@@ -141,24 +141,24 @@ impl Client {
                 async move { Ok(cluster_stub(channel).member_promote(message).await?.into_inner()) }
             })
             .await?;
-        Ok(reply.members.into_iter().map(member).collect())
+        Ok(reply.members.into_iter().map(member_from_proto).collect())
     }
 
     /// Queries the status of all endpoints concurrently. Returns a status or an error for each.
     #[hearth_service::boxed]
     pub async fn status(&self) -> Vec<(String, Result<MemberStatus>)> {
-        let asks = self.endpoints().iter().map(|(endpoint, channel)| async move {
+        let queries = self.endpoints().iter().map(|(endpoint, channel)| async move {
             // Omit `hasleader`, so that a member without a leader still reports its status.
-            let mut stub = maintenance_stub(link(self.login(), channel.clone()));
-            let answer = match tokio::time::timeout(STATUS_DEADLINE, stub.status(StatusRequest {})).await {
+            let mut stub = maintenance_stub(auth_channel(self.login(), channel.clone()));
+            let response = match tokio::time::timeout(STATUS_DEADLINE, stub.status(StatusRequest {})).await {
                 Err(_) => Err(Error::Timeout),
-                Ok(Err(status)) => Err(match judge(&status) {
-                    Attempt::NotApplied(error) | Attempt::Final(error) => error,
-                    Attempt::Unknown(detail) => Error::Unavailable { detail },
+                Ok(Err(status)) => Err(match classify_status(&status) {
+                    AttemptFailure::NotApplied(error) | AttemptFailure::Final(error) => error,
+                    AttemptFailure::Unknown(detail) => Error::Unavailable { detail },
                 }),
                 Ok(Ok(reply)) => Ok(reply.into_inner()),
             };
-            let status = answer.map(|reply| {
+            let status = response.map(|reply| {
                 let header = reply.header.unwrap_or_default();
                 MemberStatus {
                     endpoint: endpoint.clone(),
@@ -178,6 +178,6 @@ impl Client {
             });
             (endpoint.clone(), status)
         });
-        futures::future::join_all(asks).await
+        futures::future::join_all(queries).await
     }
 }

@@ -21,8 +21,8 @@ use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 
 use crate::{
     ClientConfig, Error, Result,
-    error::{Attempt, judge},
-    login::{self, Link, Login},
+    error::{AttemptFailure, classify_status},
+    login::{self, AuthChannel, Login},
     overlay::{self, Overlay},
     wire::etcdserverpb::{
         cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
@@ -33,16 +33,16 @@ use crate::{
 /// Time limit for a call, including retries. Overridden by [`Client::with_deadline`].
 pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 /// Time limit for one read attempt, after which the next endpoint is tried.
-const READ_ATTEMPT: Duration = Duration::from_secs(3);
+const READ_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of re-authentications in one call. More than one may be needed, because every change to
 /// users or roles invalidates the token.
 const MAX_SIGN_INS: u32 = 5;
 /// Time limit for a status request to one member.
 pub(crate) const STATUS_DEADLINE: Duration = Duration::from_secs(2);
-/// Backoff after every endpoint has failed once. It doubles each round, up to [`MAX_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+/// Backoff after every endpoint has failed once. It doubles each round, up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum backoff between rounds over the endpoints.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// The identity required in a member's certificate. Other servers signed by the cluster CA are rejected.
 const SERVER_IDENTITY: &str = "service/chainfire";
 /// Maximum response size. It is generous because a watch delivers a whole revision in one message.
@@ -121,7 +121,7 @@ impl Client {
         )
     }
 
-    fn open(config: &ClientConfig, open: &dyn Fn(&str) -> Opened, login: Option<Login>) -> Result<Client> {
+    fn open(config: &ClientConfig, open: &dyn Fn(&str) -> ChannelResult, login: Option<Login>) -> Result<Client> {
         if config.endpoints.is_empty() {
             return Err(Error::Endpoint {
                 endpoint: String::new(),
@@ -147,7 +147,7 @@ impl Client {
         Ok(Client {
             shared: SyncArc::new(shared),
             deadline: DEFAULT_DEADLINE,
-            attempt_timeout: READ_ATTEMPT,
+            attempt_timeout: READ_ATTEMPT_TIMEOUT,
             overlay: None,
         })
     }
@@ -201,8 +201,8 @@ impl Client {
     }
 
     /// Discards the auth token if `status` rejects it. Returns whether to retry with a new token.
-    pub(crate) fn renews(&self, status: &Status) -> bool {
-        login::renews(self.login(), status.message())
+    pub(crate) fn discard_rejected_token(&self, status: &Status) -> bool {
+        login::discard_rejected_token(self.login(), status.message())
     }
 
     pub(crate) fn login(&self) -> Option<&Arc<Login>> {
@@ -229,80 +229,80 @@ impl Client {
     /// Runs `attempt`, retrying on other endpoints with backoff as far as `kind` and the deadline allow.
     pub(crate) async fn call<T, F, Fut>(&self, kind: CallKind, attempt: F) -> Result<T>
     where
-        F: Fn(Link) -> Fut,
+        F: Fn(AuthChannel) -> Fut,
         Fut: Future<Output = std::result::Result<T, Status>>,
     {
         if self.is_dry_run() {
             return Err(overlay::unsupported());
         }
-        let end = Instant::now() + self.deadline;
-        let mut pause = FIRST_PAUSE;
+        let deadline = Instant::now() + self.deadline;
+        let mut backoff = INITIAL_BACKOFF;
         let mut failures = 0;
         let mut sign_ins = 0;
         // The error that caused the last backoff. If the deadline expires during an attempt, it is more
         // informative than a timeout.
-        let mut refused = None;
+        let mut last_error = None;
         loop {
             let (index, channel) = self.current();
-            let attempt_end = match kind {
-                CallKind::Idempotent => end.min(Instant::now() + self.attempt_timeout),
+            let attempt_deadline = match kind {
+                CallKind::Idempotent => deadline.min(Instant::now() + self.attempt_timeout),
                 // Abandoning a write leaves its outcome unknown, so it gets the whole deadline.
-                CallKind::Write | CallKind::Slow => end,
+                CallKind::Write | CallKind::Slow => deadline,
             };
-            let signed_in = timeout_at(attempt_end, login::sign_in(self.login(), channel)).await;
-            let failed = match signed_in {
-                Ok(Ok(link)) => match timeout_at(attempt_end, attempt(link)).await {
+            let signed_in = timeout_at(attempt_deadline, login::sign_in(self.login(), channel)).await;
+            let failure = match signed_in {
+                Ok(Ok(link)) => match timeout_at(attempt_deadline, attempt(link)).await {
                     Ok(Ok(reply)) => return Ok(reply),
-                    Ok(Err(status)) if sign_ins < MAX_SIGN_INS && self.renews(&status) => {
+                    Ok(Err(status)) if sign_ins < MAX_SIGN_INS && self.discard_rejected_token(&status) => {
                         sign_ins += 1;
                         continue;
                     }
-                    Ok(Err(status)) => judge(&status),
-                    Err(_) => Attempt::Unknown("no answer within the deadline".into()),
+                    Ok(Err(status)) => classify_status(&status),
+                    Err(_) => AttemptFailure::Unknown("no answer within the deadline".into()),
                 },
                 // Only the sign-in was sent, so the call itself was not applied.
-                Ok(Err(status)) => match judge(&status) {
-                    Attempt::Unknown(detail) => Attempt::NotApplied(Error::Unavailable { detail }),
-                    judged => judged,
+                Ok(Err(status)) => match classify_status(&status) {
+                    AttemptFailure::Unknown(detail) => AttemptFailure::NotApplied(Error::Unavailable { detail }),
+                    other => other,
                 },
-                Err(_) => Attempt::NotApplied(Error::Unavailable {
+                Err(_) => AttemptFailure::NotApplied(Error::Unavailable {
                     detail: "no answer to the sign-in within the deadline".into(),
                 }),
             };
             // Rotate even if this call returns now, so that the next call does not wait for the same
             // unresponsive member.
-            if !matches!(failed, Attempt::Final(_)) {
+            if !matches!(failure, AttemptFailure::Final(_)) {
                 self.rotate(index);
             }
-            let error = match (failed, kind) {
-                (Attempt::Final(error), _) => return Err(error),
-                (Attempt::NotApplied(error), _) => error,
-                (Attempt::Unknown(detail), CallKind::Write) => return Err(Error::UnknownOutcome { detail }),
-                (Attempt::Unknown(_), _) if Instant::now() >= end => {
-                    return Err(refused.unwrap_or(Error::Timeout));
+            let error = match (failure, kind) {
+                (AttemptFailure::Final(error), _) => return Err(error),
+                (AttemptFailure::NotApplied(error), _) => error,
+                (AttemptFailure::Unknown(detail), CallKind::Write) => return Err(Error::UnknownOutcome { detail }),
+                (AttemptFailure::Unknown(_), _) if Instant::now() >= deadline => {
+                    return Err(last_error.unwrap_or(Error::Timeout));
                 }
-                (Attempt::Unknown(detail), _) => Error::Unavailable { detail },
+                (AttemptFailure::Unknown(detail), _) => Error::Unavailable { detail },
             };
             failures += 1;
             if failures % self.shared.endpoints.len() == 0 {
-                let wake = Instant::now() + pause;
-                if wake >= end {
+                let retry_at = Instant::now() + backoff;
+                if retry_at >= deadline {
                     return Err(error);
                 }
-                refused = Some(error);
-                sleep_until(wake).await;
-                pause = (pause * 2).min(MAX_PAUSE);
+                last_error = Some(error);
+                sleep_until(retry_at).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }
     }
 }
 
-type Opened = std::result::Result<Channel, AddressError>;
+type ChannelResult = std::result::Result<Channel, AddressError>;
 
 /// Opens a channel: mutual TLS with an identity, plain text without one.
-fn open_channel(endpoint: &str, identity: Option<&Identity>) -> Opened {
+fn open_channel(endpoint: &str, identity: Option<&Identity>) -> ChannelResult {
     let options = ChannelOptions {
-        expect: Some(SERVER_IDENTITY),
+        expected_identity: Some(SERVER_IDENTITY),
         ..ChannelOptions::default()
     };
     channel(endpoint, identity, &options)
@@ -315,7 +315,7 @@ pub(crate) fn request<T>(message: T) -> Request<T> {
     request
         .metadata_mut()
         .insert("hasleader", MetadataValue::from_static("true"));
-    if crate::reserve::is_outside() {
+    if crate::reserve::must_avoid_reserve() {
         request
             .metadata_mut()
             .insert(crate::OUTSIDE_RESERVE_KEY, MetadataValue::from_static("true"));
@@ -323,23 +323,23 @@ pub(crate) fn request<T>(message: T) -> Request<T> {
     request
 }
 
-pub(crate) fn kv_stub(channel: Link) -> KvClient<Link> {
+pub(crate) fn kv_stub(channel: AuthChannel) -> KvClient<AuthChannel> {
     KvClient::new(channel).max_decoding_message_size(MAX_REPLY_BYTES)
 }
 
-pub(crate) fn watch_stub(channel: Link) -> WatchClient<Link> {
+pub(crate) fn watch_stub(channel: AuthChannel) -> WatchClient<AuthChannel> {
     WatchClient::new(channel).max_decoding_message_size(MAX_REPLY_BYTES)
 }
 
-pub(crate) fn lease_stub(channel: Link) -> LeaseClient<Link> {
+pub(crate) fn lease_stub(channel: AuthChannel) -> LeaseClient<AuthChannel> {
     LeaseClient::new(channel).max_decoding_message_size(MAX_REPLY_BYTES)
 }
 
-pub(crate) fn cluster_stub(channel: Link) -> ClusterClient<Link> {
+pub(crate) fn cluster_stub(channel: AuthChannel) -> ClusterClient<AuthChannel> {
     ClusterClient::new(channel)
 }
 
-pub(crate) fn maintenance_stub(channel: Link) -> MaintenanceClient<Link> {
+pub(crate) fn maintenance_stub(channel: AuthChannel) -> MaintenanceClient<AuthChannel> {
     MaintenanceClient::new(channel)
 }
 
@@ -370,7 +370,7 @@ mod tests {
         let config = ClientConfig::new(["127.0.0.1:1", "127.0.0.1:2"]);
         let client = Client::connect(&config, None).unwrap();
         let dry_run = client.for_dry_run();
-        for (sender, kind, first_answer, expected_attempts) in [
+        for (sender, kind, first_error, expected_attempts) in [
             (&client, CallKind::Write, "connection reset", 1),
             (&client, CallKind::Write, "etcdserver: no leader", 2),
             (&client, CallKind::Idempotent, "connection reset", 2),
@@ -380,12 +380,12 @@ mod tests {
             let call = sender.call(kind, |_| {
                 attempts.set(attempts.get() + 1);
                 std::future::ready(match attempts.get() {
-                    1 => Err(Status::unavailable(first_answer)),
+                    1 => Err(Status::unavailable(first_error)),
                     _ => Ok(()),
                 })
             });
             let outcome = call.await;
-            assert_eq!(attempts.get(), expected_attempts, "{kind:?} {first_answer}");
+            assert_eq!(attempts.get(), expected_attempts, "{kind:?} {first_error}");
             assert_eq!(outcome.is_ok(), expected_attempts == 2, "{outcome:?}");
         }
     }

@@ -58,17 +58,17 @@ impl Election {
                 other => other?,
             };
             if outcome.succeeded {
-                return Ok(self.won(outcome.revision));
+                return Ok(self.leadership(outcome.revision));
             }
             match outcome.get(0) {
-                Some(holder) if holder.lease == lease.id() => return Ok(self.won(holder.create_revision)),
-                Some(_) => self.vacant(outcome.revision + 1).await?,
+                Some(holder) if holder.lease == lease.id() => return Ok(self.leadership(holder.create_revision)),
+                Some(_) => self.wait_until_vacant(outcome.revision + 1).await?,
                 None => {}
             }
         }
     }
 
-    fn won(&self, token: i64) -> Leadership {
+    fn leadership(&self, token: i64) -> Leadership {
         Leadership {
             client: self.client.clone(),
             key: self.key.clone(),
@@ -78,7 +78,7 @@ impl Election {
 
     /// Resolves when the key has been deleted at or after `from`.
     #[hearth_service::boxed]
-    async fn vacant(&self, from: i64) -> Result<()> {
+    async fn wait_until_vacant(&self, from: i64) -> Result<()> {
         let mut watcher = self
             .client
             .watch_with(WatchOptions::key(&self.key).from_revision(from));
@@ -116,15 +116,15 @@ impl Leadership {
     #[hearth_service::boxed]
     pub async fn lost(&self) -> Result<()> {
         loop {
-            let now = self.client.get_at(&self.key, 0).await?;
-            if now.kv.is_none_or(|kv| kv.create_revision != self.token) {
+            let current = self.client.get_at(&self.key, 0).await?;
+            if current.kv.is_none_or(|kv| kv.create_revision != self.token) {
                 return Ok(());
             }
             let election = Election {
                 client: self.client.clone(),
                 key: self.key.clone(),
             };
-            election.vacant(now.revision + 1).await?;
+            election.wait_until_vacant(current.revision + 1).await?;
         }
     }
 

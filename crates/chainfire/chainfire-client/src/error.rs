@@ -90,7 +90,7 @@ impl Error {
 
 /// Classification of a failed attempt, which decides whether the call may be retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Attempt {
+pub(crate) enum AttemptFailure {
     /// Known not to have been applied. Any call may be retried on another endpoint.
     NotApplied(Error),
     /// May have been applied. Only idempotent calls may be retried.
@@ -100,40 +100,40 @@ pub(crate) enum Attempt {
 }
 
 /// Classifies the status of a failed attempt.
-pub(crate) fn judge(status: &Status) -> Attempt {
+pub(crate) fn classify_status(status: &Status) -> AttemptFailure {
     let message = status.message();
     if never_sent(status) {
-        return Attempt::NotApplied(Error::Unavailable {
+        return AttemptFailure::NotApplied(Error::Unavailable {
             detail: message.to_owned(),
         });
     }
     match message.strip_prefix(ETCD_PREFIX) {
-        Some("no leader" | "not leader") => return Attempt::NotApplied(Error::NoLeader),
+        Some("no leader" | "not leader") => return AttemptFailure::NotApplied(Error::NoLeader),
         // The server rejects these before it proposes anything to Raft.
         Some("too many requests" | "not capable" | "rpc not supported for learner") => {
-            return Attempt::NotApplied(Error::Unavailable {
+            return AttemptFailure::NotApplied(Error::Unavailable {
                 detail: message.to_owned(),
             });
         }
-        Some("mvcc: required revision has been compacted") => return Attempt::Final(Error::Compacted),
-        Some("requested lease not found") => return Attempt::Final(Error::LeaseNotFound),
-        Some("permission denied") => return Attempt::Final(Error::PermissionDenied),
+        Some("mvcc: required revision has been compacted") => return AttemptFailure::Final(Error::Compacted),
+        Some("requested lease not found") => return AttemptFailure::Final(Error::LeaseNotFound),
+        Some("permission denied") => return AttemptFailure::Final(Error::PermissionDenied),
         _ => {}
     }
     if std::error::Error::source(status).is_some() {
         // The status comes from the transport, not from the server, so its code is misleading: HTTP/2's
         // ENHANCE_YOUR_CALM maps to `ResourceExhausted`, which would look like a full disk.
-        return Attempt::Unknown(message.to_owned());
+        return AttemptFailure::Unknown(message.to_owned());
     }
     match status.code() {
-        Code::PermissionDenied => Attempt::Final(Error::PermissionDenied),
+        Code::PermissionDenied => AttemptFailure::Final(Error::PermissionDenied),
         // The stream or connection broke, or the server gave up waiting: the write may be in the log.
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal
             if !message.starts_with(ETCD_PREFIX) || status.code() == Code::Unavailable =>
         {
-            Attempt::Unknown(message.to_owned())
+            AttemptFailure::Unknown(message.to_owned())
         }
-        code => Attempt::Final(Error::Etcd {
+        code => AttemptFailure::Final(Error::Etcd {
             code,
             message: message.to_owned(),
         }),
@@ -145,45 +145,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_judged_by_code_and_text() {
-        let judged = |code, text: &str| judge(&Status::new(code, text));
+    fn statuses_are_classified_by_code_and_message() {
+        let classify = |code, text: &str| classify_status(&Status::new(code, text));
         assert_eq!(
-            judged(Code::Unavailable, "etcdserver: no leader"),
-            Attempt::NotApplied(Error::NoLeader)
+            classify(Code::Unavailable, "etcdserver: no leader"),
+            AttemptFailure::NotApplied(Error::NoLeader)
         );
         assert!(matches!(
-            judged(Code::Unavailable, "etcdserver: request timed out"),
-            Attempt::Unknown(_)
+            classify(Code::Unavailable, "etcdserver: request timed out"),
+            AttemptFailure::Unknown(_)
         ));
         assert!(matches!(
-            judged(Code::Unavailable, "connection reset"),
-            Attempt::Unknown(_)
+            classify(Code::Unavailable, "connection reset"),
+            AttemptFailure::Unknown(_)
         ));
         assert!(matches!(
-            judged(Code::Unknown, "transport error"),
-            Attempt::Unknown(_)
+            classify(Code::Unknown, "transport error"),
+            AttemptFailure::Unknown(_)
         ));
         assert_eq!(
-            judged(
+            classify(
                 Code::OutOfRange,
                 "etcdserver: mvcc: required revision has been compacted"
             ),
-            Attempt::Final(Error::Compacted)
+            AttemptFailure::Final(Error::Compacted)
         );
         assert_eq!(
-            judged(Code::NotFound, "etcdserver: requested lease not found"),
-            Attempt::Final(Error::LeaseNotFound)
+            classify(Code::NotFound, "etcdserver: requested lease not found"),
+            AttemptFailure::Final(Error::LeaseNotFound)
         );
         assert_eq!(
-            judged(Code::PermissionDenied, "etcdserver: permission denied"),
-            Attempt::Final(Error::PermissionDenied)
+            classify(Code::PermissionDenied, "etcdserver: permission denied"),
+            AttemptFailure::Final(Error::PermissionDenied)
         );
         assert!(matches!(
-            judged(
+            classify(
                 Code::InvalidArgument,
                 "etcdserver: duplicate key given in txn request"
             ),
-            Attempt::Final(Error::Etcd {
+            AttemptFailure::Final(Error::Etcd {
                 code: Code::InvalidArgument,
                 ..
             })
@@ -191,32 +191,32 @@ mod tests {
     }
 
     #[test]
-    fn what_the_connection_says_is_no_word_of_the_server() {
+    fn a_transport_error_has_an_unknown_outcome() {
         let mut status = Status::resource_exhausted("h2 protocol error: http2 error");
-        assert!(matches!(judge(&status), Attempt::Final(_)));
+        assert!(matches!(classify_status(&status), AttemptFailure::Final(_)));
         status.set_source(std::sync::Arc::new(std::io::Error::other("enhance your calm")));
-        assert!(matches!(judge(&status), Attempt::Unknown(_)));
+        assert!(matches!(classify_status(&status), AttemptFailure::Unknown(_)));
     }
 
     #[test]
-    fn a_refused_connection_is_never_sent() {
+    fn a_refused_connection_counts_as_not_applied() {
         let refused = tonic::ConnectError("connection refused".into());
         let status = Status::from_error(Box::new(refused));
         assert!(matches!(
-            judge(&status),
-            Attempt::NotApplied(Error::Unavailable { .. })
+            classify_status(&status),
+            AttemptFailure::NotApplied(Error::Unavailable { .. })
         ));
     }
 
     #[test]
     fn a_write_that_may_be_in_the_log_is_neither_refused_nor_retryable() {
         for code in [Code::Cancelled, Code::DeadlineExceeded, Code::Internal] {
-            let attempt = judge(&Status::new(code, "stream closed"));
-            assert!(matches!(attempt, Attempt::Unknown(_)), "{code:?}");
+            let attempt = classify_status(&Status::new(code, "stream closed"));
+            assert!(matches!(attempt, AttemptFailure::Unknown(_)), "{code:?}");
         }
         for text in ["etcdserver: leader changed", "etcdserver: server stopped"] {
             assert!(
-                matches!(judge(&Status::unavailable(text)), Attempt::Unknown(_)),
+                matches!(classify_status(&Status::unavailable(text)), AttemptFailure::Unknown(_)),
                 "{text}"
             );
         }

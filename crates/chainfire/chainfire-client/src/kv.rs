@@ -23,7 +23,7 @@ pub const PAGE_KEYS: i64 = 500;
 pub const MAX_LIST_RESTARTS: usize = 5;
 
 /// Maximum wait for the next message of a streamed range.
-const PIECE_PATIENCE: Duration = Duration::from_secs(10);
+const STREAM_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A stored key-value pair with its revision metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -165,7 +165,7 @@ impl Client {
             match self.list_pages(prefix, |page| kvs.extend(page)).await {
                 // The revision was compacted between two pages. Restart at a newer revision.
                 Err(Error::Compacted) if restarts < MAX_LIST_RESTARTS => restarts += 1,
-                done => return done.map(|revision| Listing { revision, kvs }),
+                result => return result.map(|revision| Listing { revision, kvs }),
             }
         }
     }
@@ -179,43 +179,43 @@ impl Client {
     pub async fn list_pages(
         &self,
         prefix: impl AsRef<[u8]>,
-        mut take: impl FnMut(Vec<KeyValue>),
+        mut on_page: impl FnMut(Vec<KeyValue>),
     ) -> Result<i64> {
         let (key, range_end) = prefix_range(prefix.as_ref());
-        let mut rest = RangeRequest {
+        let mut remaining = RangeRequest {
             key,
             range_end,
             ..Default::default()
         };
-        let mut take = |rest: &mut RangeRequest, page: RangeResponse| {
+        let mut on_page = |remaining: &mut RangeRequest, page: RangeResponse| {
             if let Some(last) = page.kvs.last() {
                 // Continue at the smallest key after `last`.
-                rest.key = [&last.key[..], &[0]].concat().into();
+                remaining.key = [&last.key[..], &[0]].concat().into();
             }
-            take(page.kvs.into_iter().map(KeyValue::from).collect());
+            on_page(page.kvs.into_iter().map(KeyValue::from).collect());
         };
         loop {
             let page = self
                 .range(RangeRequest {
                     limit: PAGE_KEYS,
-                    ..rest.clone()
+                    ..remaining.clone()
                 })
                 .await?;
-            if rest.revision == 0 {
-                rest.revision = revision_of(page.header.as_ref());
+            if remaining.revision == 0 {
+                remaining.revision = revision_of(page.header.as_ref());
             }
             let more = page.more && !page.kvs.is_empty();
-            take(&mut rest, page);
+            on_page(&mut remaining, page);
             if !more {
-                return Ok(rest.revision);
+                return Ok(remaining.revision);
             }
-            let Ok(mut pieces) = self.range_stream(&rest).await else {
+            let Ok(mut stream) = self.range_stream(&remaining).await else {
                 continue;
             };
             // Stream errors are ignored: the next page request either confirms the end of the range or
             // returns the error.
-            while let Ok(Ok(Some(piece))) = timeout(PIECE_PATIENCE, pieces.message()).await {
-                take(&mut rest, piece.range_response.unwrap_or_default());
+            while let Ok(Ok(Some(chunk))) = timeout(STREAM_MESSAGE_TIMEOUT, stream.message()).await {
+                on_page(&mut remaining, chunk.range_response.unwrap_or_default());
             }
         }
     }
@@ -253,11 +253,11 @@ impl Client {
     #[hearth_service::boxed]
     async fn send_put(&self, put: PutRequest) -> Result<PutOutcome> {
         if self.is_dry_run() {
-            let done = self
+            let outcome = self
                 .txn(Txn::new().then([Op::put_with_lease(put.key, put.value, put.lease)]))
                 .await?;
             return Ok(PutOutcome {
-                revision: done.revision,
+                revision: outcome.revision,
             });
         }
         let reply = self

@@ -11,12 +11,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     Client,
     conn::maintenance_stub,
-    login::link,
+    login::auth_channel,
     wire::etcdserverpb::{StatusRequest, StatusResponse},
 };
 
 /// Response metadata key in which a member reports how long it has been without a leader.
-const LEADERLESS: &str = "hearth-leaderless-ms";
+const LEADERLESS_MS_KEY: &str = "hearth-leaderless-ms";
 
 /// The result of querying one member for its leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,26 +37,26 @@ pub enum LeaderAnswer {
 impl Client {
     /// Queries all members concurrently for whether they have a leader. The results are in endpoint order.
     #[hearth_service::boxed]
-    pub async fn ask_leaders(&self, within: Duration) -> Vec<LeaderAnswer> {
-        let end = Instant::now() + within;
+    pub async fn ask_leaders(&self, timeout: Duration) -> Vec<LeaderAnswer> {
+        let deadline = Instant::now() + timeout;
         join_all(self.endpoints().iter().map(|(endpoint, channel)| async move {
-            let mut stub = maintenance_stub(link(self.login(), channel.clone()));
-            match timeout_at(end, stub.status(StatusRequest {})).await {
-                Ok(Ok(reply)) => judge(&reply),
-                _ => knock(endpoint, end).await,
+            let mut stub = maintenance_stub(auth_channel(self.login(), channel.clone()));
+            match timeout_at(deadline, stub.status(StatusRequest {})).await {
+                Ok(Ok(reply)) => parse_leader_status(&reply),
+                _ => probe_tcp(endpoint, deadline).await,
             }
         }))
         .await
     }
 }
 
-fn judge(reply: &tonic::Response<StatusResponse>) -> LeaderAnswer {
+fn parse_leader_status(reply: &tonic::Response<StatusResponse>) -> LeaderAnswer {
     if reply.get_ref().leader != 0 {
         return LeaderAnswer::Leader;
     }
     let for_ms = reply
         .metadata()
-        .get(LEADERLESS)
+        .get(LEADERLESS_MS_KEY)
         .and_then(|v| v.to_str().ok()?.parse().ok());
     LeaderAnswer::NoLeader {
         for_ms: for_ms.unwrap_or(0),
@@ -65,8 +65,8 @@ fn judge(reply: &tonic::Response<StatusResponse>) -> LeaderAnswer {
 
 /// Opens a TCP connection after a failed status request, to distinguish a host that refuses connections from
 /// one that does not respond.
-async fn knock(endpoint: &str, end: Instant) -> LeaderAnswer {
-    match timeout_at(end, TcpStream::connect(endpoint)).await {
+async fn probe_tcp(endpoint: &str, deadline: Instant) -> LeaderAnswer {
+    match timeout_at(deadline, TcpStream::connect(endpoint)).await {
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => LeaderAnswer::Refused,
         _ => LeaderAnswer::Nothing,
     }

@@ -172,55 +172,55 @@ impl Lease {
     /// Renews the lease in a background task until it is lost or the process stops. The task does not revoke
     /// the lease; the owner should do that on a clean shutdown.
     pub fn keep_alive_in(&self, tasks: &Tasks) -> KeepAlive {
-        let first = LeaseState::Held {
+        let initial = LeaseState::Held {
             sent_at: self.granted_at,
             ttl_s: self.ttl_s,
         };
-        let (say, state) = watch::channel(first);
-        let say = Arc::new(say);
+        let (state_tx, state) = watch::channel(initial);
+        let state_tx = Arc::new(state_tx);
         let lease = self.clone();
-        let stopping = tasks.clone();
+        let shutdown = tasks.clone();
         tasks.spawn("lease keep-alive", Kind::Background, async move {
             tokio::select! {
-                () = stopping.stopping() => {}
-                () = lease.renew_until_lost(&say) => {}
+                () = shutdown.stopping() => {}
+                () = lease.renew_until_lost(&state_tx) => {}
             }
             Ok(())
         });
         KeepAlive { state }
     }
 
-    async fn renew_until_lost(&self, say: &watch::Sender<LeaseState>) {
+    async fn renew_until_lost(&self, state_tx: &watch::Sender<LeaseState>) {
         let mut sent_at = self.granted_at;
         let mut ttl = seconds(self.ttl_s);
-        let mut wake = sent_at + ttl / RENEWALS_PER_TTL;
+        let mut renew_at = sent_at + ttl / RENEWALS_PER_TTL;
         loop {
-            sleep_until(wake).await;
+            sleep_until(renew_at).await;
             let now = Instant::now();
-            let end = sent_at + ttl;
-            if now >= end {
-                say.send_replace(LeaseState::Lost);
+            let expires_at = sent_at + ttl;
+            if now >= expires_at {
+                state_tx.send_replace(LeaseState::Lost);
                 return;
             }
             match self
                 .client
-                .with_deadline(end - now)
+                .with_deadline(expires_at - now)
                 .lease_keep_alive_once(self.id)
                 .await
             {
                 Ok(ttl_s) => {
                     sent_at = now;
                     ttl = seconds(ttl_s);
-                    wake = sent_at + ttl / RENEWALS_PER_TTL;
-                    say.send_replace(LeaseState::Held { sent_at, ttl_s });
+                    renew_at = sent_at + ttl / RENEWALS_PER_TTL;
+                    state_tx.send_replace(LeaseState::Held { sent_at, ttl_s });
                 }
                 Err(Error::LeaseNotFound) => {
-                    say.send_replace(LeaseState::Lost);
+                    state_tx.send_replace(LeaseState::Lost);
                     return;
                 }
                 Err(error) => {
                     tracing::warn!(%error, lease = self.id, "lease not renewed; trying again");
-                    wake = Instant::now() + RETRY_PAUSE;
+                    renew_at = Instant::now() + RETRY_PAUSE;
                 }
             }
         }
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_past_its_time_is_lost_before_the_renewal_task_notices() {
+    fn an_expired_lease_is_lost_before_the_renewal_task_notices() {
         for (ttl_s, is_lost) in [(3600, false), (0, true)] {
             let sent_at = Instant::now();
             let (_sender, state) = watch::channel(LeaseState::Held { sent_at, ttl_s });

@@ -17,28 +17,28 @@ use tonic::{
 use crate::wire::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 
 /// Metadata key for the auth token.
-const TOKEN: &str = "token";
+const TOKEN_METADATA_KEY: &str = "token";
 /// Error messages for a rejected token. In both cases the call was not applied.
-const STALE: &[&str] = &[
+const STALE_TOKEN_ERRORS: &[&str] = &[
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
 ];
 /// Error message for a sign-in while authentication is disabled.
-const OFF: &str = "etcdserver: authentication is not enabled";
+const AUTH_DISABLED_ERROR: &str = "etcdserver: authentication is not enabled";
 
 type Token = MetadataValue<tonic::metadata::Ascii>;
 
 /// A channel that adds the auth token, if there is one, to each request.
-pub(crate) type Link = InterceptedService<Channel, Attach>;
+pub(crate) type AuthChannel = InterceptedService<Channel, TokenInterceptor>;
 
 /// Adds the token to a request.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Attach(Option<Arc<Login>>);
+pub(crate) struct TokenInterceptor(Option<Arc<Login>>);
 
-impl Interceptor for Attach {
+impl Interceptor for TokenInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(token) = self.0.as_ref().and_then(|login| login.token()) {
-            request.metadata_mut().insert(TOKEN, token);
+            request.metadata_mut().insert(TOKEN_METADATA_KEY, token);
         }
         Ok(request)
     }
@@ -50,7 +50,7 @@ pub(crate) struct Login {
     password: String,
     token: RwLock<Option<Token>>,
     /// Serializes sign-ins, so that concurrent calls with a stale token sign in only once.
-    turn: Mutex<()>,
+    sign_in_lock: Mutex<()>,
 }
 
 impl std::fmt::Debug for Login {
@@ -67,7 +67,7 @@ impl Login {
             name,
             password,
             token: RwLock::default(),
-            turn: Mutex::default(),
+            sign_in_lock: Mutex::default(),
         }
     }
 
@@ -75,58 +75,58 @@ impl Login {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, token: Option<Token>) {
+    fn set_token(&self, token: Option<Token>) {
         *self.token.write().unwrap_or_else(PoisonError::into_inner) = token;
     }
 
     /// Signs in unless there already is a token. Succeeds without a token if authentication is disabled.
-    async fn ensure(&self, channel: Channel) -> Result<(), Status> {
+    async fn ensure_token(&self, channel: Channel) -> Result<(), Status> {
         if self.token().is_some() {
             return Ok(());
         }
-        let _turn = self.turn.lock().await;
+        let _guard = self.sign_in_lock.lock().await;
         if self.token().is_some() {
             return Ok(());
         }
-        let ask = AuthenticateRequest {
+        let request = AuthenticateRequest {
             name: self.name.clone(),
             password: self.password.clone(),
         };
-        let token = match AuthClient::new(channel).authenticate(ask).await {
+        let token = match AuthClient::new(channel).authenticate(request).await {
             Ok(reply) => reply.into_inner().token,
-            Err(status) if status.message() == OFF => return Ok(()),
+            Err(status) if status.message() == AUTH_DISABLED_ERROR => return Ok(()),
             Err(status) => return Err(status),
         };
         let token = MetadataValue::try_from(token)
             .map_err(|_| Status::internal("the server gave a token that is no metadata"))?;
-        self.set(Some(token));
+        self.set_token(Some(token));
         Ok(())
     }
 }
 
 /// Signs in if the client has credentials, and returns a channel that sends the token.
-pub(crate) async fn sign_in(login: Option<&Arc<Login>>, channel: Channel) -> Result<Link, Status> {
+pub(crate) async fn sign_in(login: Option<&Arc<Login>>, channel: Channel) -> Result<AuthChannel, Status> {
     if let Some(login) = login {
-        login.ensure(channel.clone()).await?;
+        login.ensure_token(channel.clone()).await?;
     }
-    Ok(link(login, channel))
+    Ok(auth_channel(login, channel))
 }
 
 /// Returns a channel that sends the current token, if any, without signing in.
-pub(crate) fn link(login: Option<&Arc<Login>>, channel: Channel) -> Link {
-    InterceptedService::new(channel, Attach(login.cloned()))
+pub(crate) fn auth_channel(login: Option<&Arc<Login>>, channel: Channel) -> AuthChannel {
+    InterceptedService::new(channel, TokenInterceptor(login.cloned()))
 }
 
 /// Discards the token if the error `message` says that it is stale or missing. Returns whether to retry the
 /// call with a new token, which is never the case for a client without credentials.
-pub(crate) fn renews(login: Option<&Arc<Login>>, message: &str) -> bool {
+pub(crate) fn discard_rejected_token(login: Option<&Arc<Login>>, message: &str) -> bool {
     let Some(login) = login else {
         return false;
     };
     let stale =
-        STALE.contains(&message) || (message == "etcdserver: user name is empty" && login.token().is_none());
+        STALE_TOKEN_ERRORS.contains(&message) || (message == "etcdserver: user name is empty" && login.token().is_none());
     if stale {
-        login.set(None);
+        login.set_token(None);
     }
     stale
 }

@@ -7,7 +7,7 @@ use tonic::Streaming;
 use crate::{
     Client, Error, Result,
     conn::{CallKind, maintenance_stub, request},
-    error::{Attempt, judge},
+    error::{AttemptFailure, classify_status},
     wire::etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
 
@@ -37,7 +37,7 @@ pub struct Alarm {
 #[derive(Debug)]
 pub struct SnapshotPieces {
     stream: Streaming<pb::SnapshotResponse>,
-    ended: bool,
+    is_complete: bool,
 }
 
 impl SnapshotPieces {
@@ -46,10 +46,10 @@ impl SnapshotPieces {
     pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>> {
         match self.stream.message().await {
             Ok(Some(piece)) => {
-                self.ended = piece.remaining_bytes == 0;
+                self.is_complete = piece.remaining_bytes == 0;
                 Ok(Some((piece.blob, piece.remaining_bytes)))
             }
-            Ok(None) if self.ended => Ok(None),
+            Ok(None) if self.is_complete => Ok(None),
             Ok(None) => Err(Error::Unavailable {
                 detail: "the backup ended before its last piece".to_owned(),
             }),
@@ -59,9 +59,9 @@ impl SnapshotPieces {
 }
 
 fn final_error(status: &tonic::Status) -> Error {
-    match judge(status) {
-        Attempt::NotApplied(error) | Attempt::Final(error) => error,
-        Attempt::Unknown(detail) => Error::Unavailable { detail },
+    match classify_status(status) {
+        AttemptFailure::NotApplied(error) | AttemptFailure::Final(error) => error,
+        AttemptFailure::Unknown(detail) => Error::Unavailable { detail },
     }
 }
 
@@ -77,7 +77,7 @@ impl Client {
                 Ok(stub.snapshot(pb::SnapshotRequest {}).await?.into_inner())
             })
             .await?;
-        Ok(SnapshotPieces { stream, ended: false })
+        Ok(SnapshotPieces { stream, is_complete: false })
     }
 
     /// Returns a checksum of the serving member's state up to `revision` (0 for the latest). The member reads

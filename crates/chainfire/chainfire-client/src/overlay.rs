@@ -121,8 +121,8 @@ impl View {
     async fn read_store(&mut self, mut range: RangeRequest) -> Result<RangeResponse> {
         range.revision = 0;
         let id = range.encode_to_vec();
-        if let Some(known) = self.reads.get(&id) {
-            return Ok(known.clone());
+        if let Some(cached) = self.reads.get(&id) {
+            return Ok(cached.clone());
         }
         range.revision = self.base.map_or(0, |header| header.revision);
         let read = self.store.call(CallKind::Idempotent, |channel| {
@@ -172,21 +172,21 @@ impl View {
         }
         // Raise the limit by one per deleted key so that the page is still full after the merge, and compute
         // how the writes change the total count.
-        let mut wider = range.clone();
-        let mut added = 0;
+        let mut widened = range.clone();
+        let mut count_delta = 0;
         for (key, kv) in &written {
-            added += i64::from(kv.is_some()) - i64::from(!self.created.contains(key));
-            wider.limit += i64::from(range.limit > 0 && kv.is_none());
+            count_delta += i64::from(kv.is_some()) - i64::from(!self.created.contains(key));
+            widened.limit += i64::from(range.limit > 0 && kv.is_none());
         }
-        let stored = self.read_store(wider).await?;
-        let count = stored.count + added;
-        let mut all: BTreeMap<_, _> = stored
+        let stored = self.read_store(widened).await?;
+        let count = stored.count + count_delta;
+        let mut merged: BTreeMap<_, _> = stored
             .kvs
             .into_iter()
             .map(|kv| (kv.key.clone(), Some(kv)))
             .collect();
-        all.extend(written);
-        let mut kvs: Vec<KeyValue> = all.into_values().flatten().collect();
+        merged.extend(written);
+        let mut kvs: Vec<KeyValue> = merged.into_values().flatten().collect();
         let more = !range.count_only && (1..count).contains(&range.limit);
         if range.count_only {
             kvs.clear();
@@ -258,9 +258,9 @@ impl View {
 
     async fn holds(&mut self, compare: &Compare) -> Result<bool> {
         let target = compare.target_union.as_ref().ok_or_else(unsupported)?;
-        let is_of_value = matches!(target, TargetUnion::Value(_));
-        let found = self
-            .pairs(compare.key.clone(), compare.range_end.clone(), is_of_value)
+        let compares_value = matches!(target, TargetUnion::Value(_));
+        let kvs = self
+            .pairs(compare.key.clone(), compare.range_end.clone(), compares_value)
             .await?;
         let holds = |kv: &KeyValue| {
             let order = match target {
@@ -277,10 +277,10 @@ impl View {
                 CompareResult::Less => order == Ordering::Less,
             }
         };
-        if found.is_empty() {
-            return Ok(!is_of_value && holds(&KeyValue::default()));
+        if kvs.is_empty() {
+            return Ok(!compares_value && holds(&KeyValue::default()));
         }
-        Ok(found.iter().all(holds))
+        Ok(kvs.iter().all(holds))
     }
 
     async fn put(&mut self, put: PutRequest, commit: i64) -> Result<OpOutcome> {

@@ -13,7 +13,7 @@ pub fn with_reserve<F: Future>(is_allowed: bool, work: F) -> impl Future<Output 
     MAY_USE_RESERVE.scope(is_allowed, work)
 }
 
-pub(crate) fn is_outside() -> bool {
+pub(crate) fn must_avoid_reserve() -> bool {
     MAY_USE_RESERVE
         .try_with(|is_allowed| !is_allowed)
         .unwrap_or(false)

@@ -9,7 +9,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 const DEFAULT_LIMIT: u32 = 64;
 /// Number of attempts made without a pause. Most conflicts are with a single other writer, which has already
 /// finished.
-const IMMEDIATE: u32 = 4;
+const IMMEDIATE_ATTEMPTS: u32 = 4;
 /// The upper bound of the random pause grows by this much per attempt, up to [`MAX_PAUSE`].
 const PAUSE_STEP: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(25);
@@ -68,10 +68,10 @@ impl Retry {
             });
         }
         self.attempts += 1;
-        if self.attempts > IMMEDIATE {
-            let longest = (PAUSE_STEP * (self.attempts - IMMEDIATE)).min(MAX_PAUSE);
+        if self.attempts > IMMEDIATE_ATTEMPTS {
+            let max_pause = (PAUSE_STEP * (self.attempts - IMMEDIATE_ATTEMPTS)).min(MAX_PAUSE);
             let random = RandomState::new().hash_one(self.attempts) as u8;
-            tokio::time::sleep(longest * u32::from(random) / u32::from(u8::MAX)).await;
+            tokio::time::sleep(max_pause * u32::from(random) / u32::from(u8::MAX)).await;
         }
         Ok(())
     }

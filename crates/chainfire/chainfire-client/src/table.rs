@@ -171,8 +171,8 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
 
     /// Reads one record.
     pub async fn get(&self, name: &str) -> Result<Option<Stored<T>>, TableError> {
-        let found = self.client.get(self.key(name)).await?;
-        found.map(|kv| self.decode(&kv)).transpose()
+        let entry = self.client.get(self.key(name)).await?;
+        entry.map(|kv| self.decode(&kv)).transpose()
     }
 
     /// Reads all records at one revision, in name order.
@@ -208,9 +208,9 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
         let mut retry = Retry::new();
         loop {
             retry.attempt().await.map_err(TableError::from)?;
-            let found = self.get(name).await?;
-            let unchanged = self.unchanged(name, found.as_ref().map_or(0, |stored| stored.revision));
-            let (op, result) = match change(found.map(|stored| stored.value))? {
+            let current = self.get(name).await?;
+            let unchanged = self.unchanged(name, current.as_ref().map_or(0, |stored| stored.revision));
+            let (op, result) = match change(current.map(|stored| stored.value))? {
                 (Update::Put(value), result) => (self.put_op(name, &value, 0)?, result),
                 (Update::Delete, result) => (Op::delete(self.key(name)), result),
                 (Update::Keep, result) => return Ok((result, 0)),

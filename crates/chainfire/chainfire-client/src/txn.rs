@@ -253,8 +253,8 @@ impl Txn {
 
     /// Whether both branches only read, which makes the transaction safe to retry.
     fn only_reads(&self) -> bool {
-        let reads = |op: &Op| matches!(op.0, OpRequest::RequestRange(_));
-        self.success.iter().all(reads) && self.failure.iter().all(reads)
+        let is_read = |op: &Op| matches!(op.0, OpRequest::RequestRange(_));
+        self.success.iter().all(is_read) && self.failure.iter().all(is_read)
     }
 }
 

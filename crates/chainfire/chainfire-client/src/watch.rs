@@ -24,7 +24,7 @@ use tonic::{Status, Streaming};
 use crate::{
     Client, Error, KeyValue, Result,
     conn::{request, watch_stub},
-    error::{Attempt, judge},
+    error::{AttemptFailure, classify_status},
     kv::{prefix_range, revision_of},
     login::{self, Login},
     wire::{
@@ -36,13 +36,13 @@ use crate::{
     },
 };
 
-/// Backoff before a broken stream is reopened. It doubles up to [`MAX_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// Backoff before a broken stream is reopened. It doubles up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Time limit for a member to accept a watch.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
 /// Capacity of a stream's request queue, which carries the create request and progress requests.
-const REQUEST_QUEUE: usize = 4;
+const REQUEST_QUEUE_CAPACITY: usize = 4;
 
 /// The key range, start revision and options of a watch.
 #[derive(Debug, Clone)]
@@ -148,7 +148,7 @@ pub struct Watcher {
     /// current revision.
     next: i64,
     state: State,
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl std::fmt::Debug for Watcher {
@@ -160,16 +160,16 @@ impl std::fmt::Debug for Watcher {
     }
 }
 
-type Opening = Pin<Box<dyn Future<Output = std::result::Result<Open, Status>> + Send>>;
+type OpenFuture = Pin<Box<dyn Future<Output = std::result::Result<OpenStream, Status>> + Send>>;
 
 enum State {
     Waiting { until: Instant },
-    Opening { endpoint: usize, opening: Opening },
-    Open { endpoint: usize, open: Box<Open> },
+    Opening { endpoint: usize, opening: OpenFuture },
+    Open { endpoint: usize, open: Box<OpenStream> },
     Done(Error),
 }
 
-struct Open {
+struct OpenStream {
     requests: mpsc::Sender<WatchRequest>,
     replies: Streaming<WatchResponse>,
     /// The server's response to the create request, until it has been handled.
@@ -193,7 +193,7 @@ impl Client {
             options,
             next,
             state,
-            pause: FIRST_PAUSE,
+            backoff: INITIAL_BACKOFF,
         }
     }
 }
@@ -222,7 +222,7 @@ impl Watcher {
                             let open = Box::new(open);
                             self.state = State::Open { endpoint, open };
                         }
-                        Err(status) => self.broke(endpoint, &status),
+                        Err(status) => self.handle_stream_error(endpoint, &status),
                     }
                 }
                 State::Open { endpoint, open } => {
@@ -233,12 +233,12 @@ impl Watcher {
                     };
                     match reply {
                         Some(Ok(reply)) => {
-                            if let Some(update) = self.take(endpoint, reply) {
+                            if let Some(update) = self.handle_response(endpoint, reply) {
                                 return Ok(update);
                             }
                         }
-                        Some(Err(status)) => self.broke(endpoint, &status),
-                        None => self.broke(endpoint, &Status::unavailable("the watch stream ended")),
+                        Some(Err(status)) => self.handle_stream_error(endpoint, &status),
+                        None => self.handle_stream_error(endpoint, &Status::unavailable("the watch stream ended")),
                     }
                 }
             }
@@ -249,10 +249,10 @@ impl Watcher {
     /// nothing if the stream is not open or the request queue is full.
     pub fn request_progress(&self) {
         if let State::Open { open, .. } = &self.state {
-            let ask = WatchRequest {
+            let progress_request = WatchRequest {
                 request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
             };
-            let _ = open.requests.try_send(ask);
+            let _ = open.requests.try_send(progress_request);
         }
     }
 
@@ -264,22 +264,22 @@ impl Watcher {
 
     /// Schedules a reconnect to the next endpoint at the same revision, or ends the watcher if the error is
     /// final.
-    fn broke(&mut self, endpoint: usize, status: &Status) {
-        let renews = login::renews(self.client.login(), status.message());
-        self.state = match judge(status) {
-            Attempt::Final(error) if !renews => State::Done(error),
+    fn handle_stream_error(&mut self, endpoint: usize, status: &Status) {
+        let needs_new_token = login::discard_rejected_token(self.client.login(), status.message());
+        self.state = match classify_status(status) {
+            AttemptFailure::Final(error) if !needs_new_token => State::Done(error),
             _ => {
                 tracing::debug!(%status, next = self.next, "watch stream broke; resuming");
                 self.client.rotate(endpoint);
-                let until = Instant::now() + self.pause;
-                self.pause = (self.pause * 2).min(MAX_PAUSE);
+                let until = Instant::now() + self.backoff;
+                self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
                 State::Waiting { until }
             }
         };
     }
 
     /// Processes one response. Returns `None` if it contains no update for the caller.
-    fn take(&mut self, endpoint: usize, reply: WatchResponse) -> Option<WatchUpdate> {
+    fn handle_response(&mut self, endpoint: usize, reply: WatchResponse) -> Option<WatchUpdate> {
         let revision = revision_of(reply.header.as_ref());
         if reply.compact_revision > 0 {
             self.state = State::Done(Error::Compacted);
@@ -290,13 +290,13 @@ impl Watcher {
         if reply.canceled {
             // A rejected create request has both `created` and `canceled` set. With only `canceled`, the
             // server dropped an established watch.
-            if login::renews(self.client.login(), &reply.cancel_reason) {
-                self.broke(endpoint, &Status::unavailable(reply.cancel_reason));
+            if login::discard_rejected_token(self.client.login(), &reply.cancel_reason) {
+                self.handle_stream_error(endpoint, &Status::unavailable(reply.cancel_reason));
                 return None;
             }
             let denied = reply.cancel_reason.contains("permission denied");
-            let refusal = reply.created && !reply.cancel_reason.is_empty();
-            match (denied, refusal) {
+            let rejected = reply.created && !reply.cancel_reason.is_empty();
+            match (denied, rejected) {
                 (true, _) => self.state = State::Done(Error::PermissionDenied),
                 (false, true) => {
                     let error = Error::Etcd {
@@ -305,18 +305,18 @@ impl Watcher {
                     };
                     self.state = State::Done(error);
                 }
-                (false, false) => self.broke(endpoint, &Status::unavailable(reply.cancel_reason)),
+                (false, false) => self.handle_stream_error(endpoint, &Status::unavailable(reply.cancel_reason)),
             }
             return None;
         }
-        self.pause = FIRST_PAUSE;
+        self.backoff = INITIAL_BACKOFF;
         if reply.created {
             if self.next == 0 {
                 self.next = revision + 1;
             }
             return None;
         }
-        let Some(last) = reply
+        let Some(last_revision) = reply
             .events
             .iter()
             .filter_map(|event| event.kv.as_ref())
@@ -326,10 +326,10 @@ impl Watcher {
             self.next = self.next.max(revision + 1);
             return Some(WatchUpdate::Progress { revision });
         };
-        self.next = last + 1;
+        self.next = last_revision + 1;
         Some(WatchUpdate::Events {
-            revision: last,
-            events: reply.events.into_iter().filter_map(event).collect(),
+            revision: last_revision,
+            events: reply.events.into_iter().filter_map(event_from_proto).collect(),
         })
     }
 }
@@ -339,8 +339,8 @@ async fn open(
     login: Option<Arc<Login>>,
     options: WatchOptions,
     start_revision: i64,
-) -> std::result::Result<Open, Status> {
-    let (requests, queue) = mpsc::channel(REQUEST_QUEUE);
+) -> std::result::Result<OpenStream, Status> {
+    let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let create = WatchCreateRequest {
         key: options.key,
         range_end: options.range_end,
@@ -362,19 +362,19 @@ async fn open(
             .await?
             .into_inner();
         let created = replies.next().await.transpose()?;
-        Ok(Open {
+        Ok(OpenStream {
             requests,
             replies,
             created,
         })
     };
     match timeout(OPEN_DEADLINE, open).await {
-        Ok(opened) => opened,
+        Ok(result) => result,
         Err(_) => Err(Status::unavailable("the watch was not accepted in time")),
     }
 }
 
-fn event(event: mvccpb::Event) -> Option<WatchEvent> {
+fn event_from_proto(event: mvccpb::Event) -> Option<WatchEvent> {
     let deleted = event.r#type == i32::from(mvccpb::event::EventType::Delete);
     let kv = event.kv?;
     let prev = event.prev_kv.map(KeyValue::from);

@@ -13,14 +13,14 @@ use chainfire_client::{
 use hearth_service::{format::Format, tasks::Tasks};
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A single-member etcd process that is killed on drop.
 struct Etcd {
     child: Child,
     dir: tempfile::TempDir,
     port: u16,
-    peer: u16,
+    peer_port: u16,
 }
 
 impl Drop for Etcd {
@@ -31,7 +31,7 @@ impl Drop for Etcd {
 }
 
 fn free_port() -> u16 {
-    test_env::keep_port().unwrap()
+    test_env::reserve_port().unwrap()
 }
 
 fn spawn(dir: &std::path::Path, port: u16, peer: u16) -> Child {
@@ -78,20 +78,20 @@ fn start() -> Option<(Etcd, Client)> {
             child,
             dir,
             port,
-            peer,
+            peer_port: peer,
         },
         client,
     ))
 }
 
-async fn ready(client: &Client) {
-    timeout(PATIENCE, async { while client.get("ready").await.is_err() {} })
+async fn wait_until_ready(client: &Client) {
+    timeout(WAIT_TIMEOUT, async { while client.get("ready").await.is_err() {} })
         .await
         .expect("etcd did not start");
 }
 
-async fn next(watcher: &mut chainfire_client::Watcher) -> WatchUpdate {
-    timeout(PATIENCE, watcher.next())
+async fn next_update(watcher: &mut chainfire_client::Watcher) -> WatchUpdate {
+    timeout(WAIT_TIMEOUT, watcher.next())
         .await
         .expect("no update in time")
         .unwrap()
@@ -100,7 +100,7 @@ async fn next(watcher: &mut chainfire_client::Watcher) -> WatchUpdate {
 #[tokio::test]
 async fn keys_lists_and_transactions() {
     let Some((_etcd, client)) = start() else { return };
-    ready(&client).await;
+    wait_until_ready(&client).await;
     assert_eq!(client.get("a").await.unwrap(), None);
     let put = client.put("a", "1").await.unwrap();
     let kv = client.get("a").await.unwrap().unwrap();
@@ -126,9 +126,9 @@ async fn keys_lists_and_transactions() {
     let second = client.txn(claim("second")).await.unwrap();
     assert!(!second.succeeded);
     assert_eq!(second.get(0).unwrap().value.as_ref(), b"first");
-    let wrong = Txn::new().then([Op::put("twice", "1"), Op::put("twice", "2")]);
+    let duplicate_key = Txn::new().then([Op::put("twice", "1"), Op::put("twice", "2")]);
     assert!(matches!(
-        client.txn(wrong).await,
+        client.txn(duplicate_key).await,
         Err(Error::Etcd {
             code: tonic::Code::InvalidArgument,
             ..
@@ -139,36 +139,36 @@ async fn keys_lists_and_transactions() {
 #[tokio::test]
 async fn a_watcher_survives_a_restart_without_gap_or_duplicate() {
     let Some((mut etcd, client)) = start() else { return };
-    ready(&client).await;
+    wait_until_ready(&client).await;
     let first = client.put("w/0", "0").await.unwrap().revision;
     let mut watcher = client.watch("w/", first);
-    let mut seen = Vec::new();
+    let mut keys = Vec::new();
     for n in 1..=5 {
         client.put(format!("w/{n}"), "x").await.unwrap();
     }
-    collect(&mut watcher, &mut seen, 6).await;
+    collect_keys(&mut watcher, &mut keys, 6).await;
     etcd.child.kill().unwrap();
     etcd.child.wait().unwrap();
-    etcd.child = spawn(etcd.dir.path(), etcd.port, etcd.peer);
-    ready(&client).await;
+    etcd.child = spawn(etcd.dir.path(), etcd.port, etcd.peer_port);
+    wait_until_ready(&client).await;
     for n in 6..=9 {
         client.put(format!("w/{n}"), "x").await.unwrap();
     }
-    collect(&mut watcher, &mut seen, 10).await;
+    collect_keys(&mut watcher, &mut keys, 10).await;
     let expected: Vec<String> = (0..10).map(|n| format!("w/{n}")).collect();
-    assert_eq!(seen, expected);
+    assert_eq!(keys, expected);
 
     let head = client.put("w/0", "y").await.unwrap().revision;
     client.compact(head).await.unwrap();
     let mut late = client.watch("w/", first);
-    assert_eq!(next(&mut late).await, WatchUpdate::Compacted { revision: head });
+    assert_eq!(next_update(&mut late).await, WatchUpdate::Compacted { revision: head });
     assert_eq!(late.next().await, Err(Error::Compacted));
 }
 
-async fn collect(watcher: &mut chainfire_client::Watcher, seen: &mut Vec<String>, until: usize) {
-    while seen.len() < until {
-        if let WatchUpdate::Events { events, .. } = next(watcher).await {
-            seen.extend(
+async fn collect_keys(watcher: &mut chainfire_client::Watcher, keys: &mut Vec<String>, count: usize) {
+    while keys.len() < count {
+        if let WatchUpdate::Events { events, .. } = next_update(watcher).await {
+            keys.extend(
                 events
                     .iter()
                     .map(|event| String::from_utf8_lossy(event.key()).into_owned()),
@@ -178,53 +178,53 @@ async fn collect(watcher: &mut chainfire_client::Watcher, seen: &mut Vec<String>
 }
 
 #[tokio::test]
-async fn leases_end_with_their_keys_and_elections_change_hands() {
+async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     let Some((_etcd, client)) = start() else { return };
-    ready(&client).await;
+    wait_until_ready(&client).await;
     let tasks = Tasks::new();
     let first = client.lease_grant(5).await.unwrap();
-    let mut kept = first.keep_alive_in(&tasks);
+    let mut keep_alive = first.keep_alive_in(&tasks);
     let second = client.lease_grant(60).await.unwrap();
     let election = client.election("leader");
     let leader = election.campaign(&first, "first").await.unwrap();
     assert_eq!(client.lease_time_to_live(first.id()).await.unwrap().keys.len(), 1);
 
-    let waiting = election.campaign(&second, "second");
-    tokio::pin!(waiting);
+    let second_campaign = election.campaign(&second, "second");
+    tokio::pin!(second_campaign);
     assert!(
-        timeout(Duration::from_millis(300), &mut waiting).await.is_err(),
+        timeout(Duration::from_millis(300), &mut second_campaign).await.is_err(),
         "two leaders at once"
     );
     let guarded = Txn::new().when([leader.guard()]).then([Op::put("act", "1")]);
     assert!(client.txn(guarded.clone()).await.unwrap().succeeded);
 
     first.clone().revoke().await.unwrap();
-    let successor = timeout(PATIENCE, waiting).await.unwrap().unwrap();
+    let successor = timeout(WAIT_TIMEOUT, second_campaign).await.unwrap().unwrap();
     assert!(successor.token() > leader.token(), "tokens must grow");
-    timeout(PATIENCE, leader.lost()).await.unwrap().unwrap();
+    timeout(WAIT_TIMEOUT, leader.lost()).await.unwrap().unwrap();
     assert!(
         !client.txn(guarded).await.unwrap().succeeded,
         "the old leader's guard must fail"
     );
-    timeout(PATIENCE, kept.lost())
+    timeout(WAIT_TIMEOUT, keep_alive.lost())
         .await
         .expect("the loss of the lease must be seen");
     assert_eq!(first.keep_alive_once().await, Err(Error::LeaseNotFound));
     assert_eq!(client.lease_revoke(first.id()).await, Err(Error::LeaseNotFound));
 
     leader.clone().resign().await.unwrap();
-    let again = timeout(PATIENCE, election.campaign(&second, "second"))
+    let repeated_campaign = timeout(WAIT_TIMEOUT, election.campaign(&second, "second"))
         .await
         .unwrap()
         .unwrap();
     assert_eq!(
-        again.token(),
+        repeated_campaign.token(),
         successor.token(),
         "a former leader must not depose its successor"
     );
 
     let mut watcher = client.watch("leader", 0);
-    let (update, ()) = tokio::join!(next(&mut watcher), async {
+    let (update, ()) = tokio::join!(next_update(&mut watcher), async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         successor.resign().await.unwrap();
     });
@@ -232,7 +232,7 @@ async fn leases_end_with_their_keys_and_elections_change_hands() {
         matches!(update, WatchUpdate::Events { events, .. } if matches!(events[..], [WatchEvent::Delete { .. }]))
     );
     tasks.stop("end of test");
-    assert!(tasks.finished(PATIENCE).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
     tables_lose_no_update_and_keep_unreadable_records(&client).await;
 }
 
@@ -269,17 +269,17 @@ async fn tables_lose_no_update_and_keep_unreadable_records(client: &Client) {
 }
 
 #[tokio::test]
-async fn a_dead_endpoint_is_passed_over_and_all_dead_is_unavailable() {
+async fn a_dead_endpoint_is_skipped_and_calls_fail_when_all_are_dead() {
     let Some((etcd, client)) = start() else { return };
-    ready(&client).await;
+    wait_until_ready(&client).await;
     let endpoints = [
         format!("127.0.0.1:{}", free_port()),
         format!("127.0.0.1:{}", etcd.port),
     ];
-    let both = Client::connect(&ClientConfig::new(endpoints), None).unwrap();
-    both.put("k", "v").await.unwrap();
-    assert_eq!(both.member_list().await.unwrap().len(), 1);
-    let status = both.status().await;
+    let failover_client = Client::connect(&ClientConfig::new(endpoints), None).unwrap();
+    failover_client.put("k", "v").await.unwrap();
+    assert_eq!(failover_client.member_list().await.unwrap().len(), 1);
+    let status = failover_client.status().await;
     assert!(status[0].1.is_err());
     assert_eq!(
         status[1].1.as_ref().unwrap().leader,
@@ -298,7 +298,7 @@ async fn a_dead_endpoint_is_passed_over_and_all_dead_is_unavailable() {
 #[tokio::test]
 async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
     let Some((_etcd, client)) = start() else { return };
-    ready(&client).await;
+    wait_until_ready(&client).await;
     // Write more keys than fit in one page.
     for batch in 0..11 {
         let puts = (0..100).map(|key| Op::put(format!("/k/{batch:02}/{key:02}"), "old"));
@@ -308,7 +308,7 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
         let nested = Txn::new()
             .when([Compare::absent("/k/new")])
             .then([Op::put("/k/nested", "1")]);
-        let mut seen = Vec::new();
+        let mut results = Vec::new();
         for txn in [
             Txn::new().then([
                 Op::put("/k/new", "1"),
@@ -326,19 +326,19 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
                 .then([Op::delete_prefix("/k/")]),
         ] {
             let outcome = client.txn(txn).await.unwrap();
-            seen.push((
+            results.push((
                 outcome.succeeded,
                 outcome.revision,
                 outcome.get(1).cloned(),
                 client.list("/k/").await.unwrap().kvs,
             ));
         }
-        seen
+        results
     };
     let before = client.list("/k/").await.unwrap().kvs;
-    let trial = client.for_dry_run();
-    let tried = run(&trial).await;
-    assert!(trial.compact(5).await.is_err());
+    let dry_run = client.for_dry_run();
+    let dry_run_results = run(&dry_run).await;
+    assert!(dry_run.compact(5).await.is_err());
     assert!(client.list("/k/").await.unwrap().kvs == before);
-    assert!(tried == run(&client).await);
+    assert!(dry_run_results == run(&client).await);
 }

@@ -40,7 +40,7 @@ impl Alarms {
         self.0.remove(&alarm)
     }
 
-    pub fn is_on(&self, alarm: Alarm) -> bool {
+    pub fn is_active(&self, alarm: Alarm) -> bool {
         self.0.contains(&alarm)
     }
 
@@ -54,30 +54,30 @@ impl Alarms {
     /// Corruption of a known member stops only that member. If the corrupt member is unknown, no copy of the
     /// state can be trusted, so everything except alarm changes and lease expiry is refused. A `NoSpace`
     /// alarm refuses only puts and lease grants, so that clients can still free space.
-    pub(crate) fn refuse(&self, command: &Command) -> Option<OpError> {
-        let unknown = Alarm {
+    pub(crate) fn rejection_for(&self, command: &Command) -> Option<OpError> {
+        let unattributed_corruption = Alarm {
             kind: AlarmKind::Corrupt,
             member: 0,
         };
-        if self.is_on(unknown) && !matches!(command, Command::Alarm(_) | Command::LeaseExpire { .. }) {
+        if self.is_active(unattributed_corruption) && !matches!(command, Command::Alarm(_) | Command::LeaseExpire { .. }) {
             return Some(OpError::Corrupt);
         }
-        let grows = match command {
+        let adds_data = match command {
             Command::Put(_) | Command::LeaseGrant { .. } => true,
-            Command::Txn(txn) => puts(txn),
+            Command::Txn(txn) => contains_put(txn),
             _ => false,
         };
-        let full = self.0.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
-        (grows && full).then_some(OpError::NoSpace)
+        let is_out_of_space = self.0.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
+        (adds_data && is_out_of_space).then_some(OpError::NoSpace)
     }
 }
 
 /// Whether any branch of a transaction contains a put.
-fn puts(txn: &Txn) -> bool {
+fn contains_put(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,
-        Op::Txn(txn) => puts(txn),
-        Op::Range(_) | Op::Delete(_) | Op::Nothing => false,
+        Op::Txn(txn) => contains_put(txn),
+        Op::Range(_) | Op::Delete(_) | Op::Unset => false,
     })
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use crate::{DeleteRange, KeyRange, Put};
 
     #[test]
-    fn a_full_member_stops_what_grows_and_nothing_else() {
+    fn no_space_alarm_refuses_only_commands_that_add_data() {
         let mut alarms = Alarms::default();
         let put = Command::Put(Put::default());
         let nested = Command::Txn(Txn {
@@ -104,36 +104,36 @@ mod tests {
         let grant = Command::LeaseGrant {
             id: 1,
             ttl_s: 1,
-            life: 1,
+            generation: 1,
         };
-        assert_eq!(alarms.refuse(&put), None);
-        let full = |member| Alarm {
+        assert_eq!(alarms.rejection_for(&put), None);
+        let no_space = |member| Alarm {
             kind: AlarmKind::NoSpace,
             member,
         };
-        assert!(alarms.raise(full(7)) && alarms.raise(full(8)) && !alarms.raise(full(8)));
+        assert!(alarms.raise(no_space(7)) && alarms.raise(no_space(8)) && !alarms.raise(no_space(8)));
         for command in [&put, &nested, &grant] {
-            assert_eq!(alarms.refuse(command), Some(OpError::NoSpace));
+            assert_eq!(alarms.rejection_for(command), Some(OpError::NoSpace));
         }
         for command in [
             &delete,
             &Command::Compact { revision: 1 },
             &Command::LeaseRevoke { id: 1 },
         ] {
-            assert_eq!(alarms.refuse(command), None);
+            assert_eq!(alarms.rejection_for(command), None);
         }
-        assert!(alarms.clear(full(7)) && !alarms.clear(full(7)));
+        assert!(alarms.clear(no_space(7)) && !alarms.clear(no_space(7)));
         assert_eq!(
-            alarms.refuse(&put),
+            alarms.rejection_for(&put),
             Some(OpError::NoSpace),
             "another member is full"
         );
-        assert!(alarms.clear(full(8)));
-        assert_eq!(alarms.refuse(&put), None);
+        assert!(alarms.clear(no_space(8)));
+        assert_eq!(alarms.rejection_for(&put), None);
     }
 
     #[test]
-    fn only_a_corruption_that_nobody_can_place_stops_everything() {
+    fn only_corruption_of_an_unknown_member_blocks_commands() {
         let mut alarms = Alarms::default();
         let corrupt = |member| Alarm {
             kind: AlarmKind::Corrupt,
@@ -141,9 +141,9 @@ mod tests {
         };
         let revoke = Command::LeaseRevoke { id: 1 };
         alarms.raise(corrupt(7));
-        assert_eq!(alarms.refuse(&revoke), None);
+        assert_eq!(alarms.rejection_for(&revoke), None);
         alarms.raise(corrupt(0));
-        assert_eq!(alarms.refuse(&revoke), Some(OpError::Corrupt));
-        assert_eq!(alarms.refuse(&Command::LeaseExpire { leases: vec![] }), None);
+        assert_eq!(alarms.rejection_for(&revoke), Some(OpError::Corrupt));
+        assert_eq!(alarms.rejection_for(&Command::LeaseExpire { leases: vec![] }), None);
     }
 }

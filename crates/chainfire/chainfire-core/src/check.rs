@@ -18,13 +18,13 @@ pub const MAX_KEY_BYTES: usize = 65_000;
 
 /// Validates a range request.
 pub fn range(range: &Range) -> Result<(), OpError> {
-    non_empty(range.keys.start())
+    require_key(range.keys.start())
 }
 
 /// Validates a put request.
 pub fn put(put: &Put) -> Result<(), OpError> {
-    non_empty(&put.key)?;
-    storable(&put.key)?;
+    require_key(&put.key)?;
+    key_size(&put.key)?;
     if put.ignore_value && !put.value.is_empty() {
         return Err(OpError::ValueProvided);
     }
@@ -36,23 +36,23 @@ pub fn put(put: &Put) -> Result<(), OpError> {
 
 /// Validates a delete request.
 pub fn delete(delete: &DeleteRange) -> Result<(), OpError> {
-    non_empty(delete.keys.start())
+    require_key(delete.keys.start())
 }
 
 /// Validates a transaction: first its sizes and keys, then that it writes no key twice.
 pub fn txn(txn: &Txn) -> Result<(), OpError> {
-    txn_within(txn, MAX_TXN_OPS)
+    txn_with_limit(txn, MAX_TXN_OPS)
 }
 
 /// Like [`txn`], but with `max_ops` in place of [`MAX_TXN_OPS`].
-pub fn txn_within(txn: &Txn, max_ops: usize) -> Result<(), OpError> {
-    sizes(txn, max_ops, 0)?;
-    written(&txn.success)?;
-    written(&txn.failure)?;
+pub fn txn_with_limit(txn: &Txn, max_ops: usize) -> Result<(), OpError> {
+    check_sizes_and_ops(txn, max_ops, 0)?;
+    collect_writes(&txn.success)?;
+    collect_writes(&txn.failure)?;
     Ok(())
 }
 
-fn non_empty(key: &Bytes) -> Result<(), OpError> {
+fn require_key(key: &Bytes) -> Result<(), OpError> {
     if key.is_empty() {
         Err(OpError::EmptyKey)
     } else {
@@ -61,11 +61,11 @@ fn non_empty(key: &Bytes) -> Result<(), OpError> {
 }
 
 /// Rejects a key that is too long to store. etcd limits only the size of the whole request.
-pub(crate) fn storable(key: &Bytes) -> Result<(), OpError> {
+pub(crate) fn key_size(key: &Bytes) -> Result<(), OpError> {
     // Most keys are too short to exceed the limit, and need not be scanned for zero bytes.
-    let long = key.len() > MAX_KEY_BYTES / 2
+    let is_too_long = key.len() > MAX_KEY_BYTES / 2
         && key.len() + key.iter().filter(|byte| **byte == 0).count() > MAX_KEY_BYTES;
-    if long {
+    if is_too_long {
         Err(OpError::RequestTooLarge)
     } else {
         Ok(())
@@ -74,21 +74,21 @@ pub(crate) fn storable(key: &Bytes) -> Result<(), OpError> {
 
 /// Checks the list lengths, the nesting depth and each operation. A nested transaction gets the `budget` that
 /// its parent's longest list leaves.
-fn sizes(txn: &Txn, budget: usize, depth: usize) -> Result<(), OpError> {
+fn check_sizes_and_ops(txn: &Txn, budget: usize, depth: usize) -> Result<(), OpError> {
     let used = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     if used > budget || depth > MAX_TXN_DEPTH {
         return Err(OpError::TooManyOps);
     }
     for compare in &txn.compare {
-        non_empty(compare.keys.start())?;
+        require_key(compare.keys.start())?;
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
             Op::Range(op) => range(op)?,
             Op::Put(op) => put(op)?,
             Op::Delete(op) => delete(op)?,
-            Op::Txn(op) => sizes(op, budget - used, depth + 1)?,
-            Op::Nothing => return Err(OpError::KeyNotFound),
+            Op::Txn(op) => check_sizes_and_ops(op, budget - used, depth + 1)?,
+            Op::Unset => return Err(OpError::KeyNotFound),
         }
     }
     Ok(())
@@ -96,52 +96,52 @@ fn sizes(txn: &Txn, budget: usize, depth: usize) -> Result<(), OpError> {
 
 /// The keys that one list of operations puts, and the ranges that it deletes.
 #[derive(Default)]
-struct Written<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a Bytes>,
     deletes: Vec<&'a KeyRange>,
 }
 
-impl Written<'_> {
-    fn deletes(&self, key: &Bytes) -> bool {
+impl WriteSet<'_> {
+    fn is_deleted(&self, key: &Bytes) -> bool {
         self.deletes.iter().any(|keys| keys.contains(key))
     }
 }
 
 /// Collects the writes of `ops`. Fails if a key is put twice, or is both put and deleted. Two deletes may
 /// overlap. So may the two branches of a nested transaction, because only one of them runs.
-fn written(ops: &[Op]) -> Result<Written<'_>, OpError> {
-    let mut all = Written::default();
+fn collect_writes(ops: &[Op]) -> Result<WriteSet<'_>, OpError> {
+    let mut writes = WriteSet::default();
     for op in ops {
         if let Op::Delete(delete) = op {
-            all.deletes.push(&delete.keys);
+            writes.deletes.push(&delete.keys);
         }
     }
     for op in ops {
         let Op::Txn(nested) = op else { continue };
-        let success = written(&nested.success)?;
-        let failure = written(&nested.failure)?;
+        let success = collect_writes(&nested.success)?;
+        let failure = collect_writes(&nested.failure)?;
         for key in &success.puts {
-            if all.puts.contains(key) || all.deletes(key) {
+            if writes.puts.contains(key) || writes.is_deleted(key) {
                 return Err(OpError::DuplicateKey);
             }
         }
-        all.puts.extend(&success.puts);
+        writes.puts.extend(&success.puts);
         for key in &failure.puts {
-            if (all.puts.contains(key) && !success.puts.contains(key)) || all.deletes(key) {
+            if (writes.puts.contains(key) && !success.puts.contains(key)) || writes.is_deleted(key) {
                 return Err(OpError::DuplicateKey);
             }
         }
-        all.puts.extend(&failure.puts);
-        all.deletes.extend(success.deletes);
-        all.deletes.extend(failure.deletes);
+        writes.puts.extend(&failure.puts);
+        writes.deletes.extend(success.deletes);
+        writes.deletes.extend(failure.deletes);
     }
     for op in ops {
         let Op::Put(put) = op else { continue };
-        if all.deletes(&put.key) || !all.puts.insert(&put.key) {
+        if writes.is_deleted(&put.key) || !writes.puts.insert(&put.key) {
             return Err(OpError::DuplicateKey);
         }
     }
-    Ok(all)
+    Ok(writes)
 }
 
 #[cfg(test)]
@@ -171,7 +171,7 @@ mod tests {
         })
     }
 
-    fn verdict(success: Vec<Op>) -> Result<(), OpError> {
+    fn check_ops(success: Vec<Op>) -> Result<(), OpError> {
         txn(&Txn {
             compare: vec![],
             success,
@@ -180,32 +180,32 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_written_once() {
+    fn a_key_may_be_written_only_once() {
         let duplicate = Err(OpError::DuplicateKey);
-        assert_eq!(verdict(vec![put("a"), put("b")]), Ok(()));
-        assert_eq!(verdict(vec![put("a"), put("a")]), duplicate);
-        assert_eq!(verdict(vec![put("b"), delete("a", "c")]), duplicate);
-        assert_eq!(verdict(vec![put("c"), delete("a", "c")]), Ok(()));
-        assert_eq!(verdict(vec![delete("a", "c"), delete("b", "")]), Ok(()));
-        assert_eq!(verdict(vec![put("a"), nested(vec![put("a")], vec![])]), duplicate);
-        assert_eq!(verdict(vec![nested(vec![put("a")], vec![put("a")])]), Ok(()));
+        assert_eq!(check_ops(vec![put("a"), put("b")]), Ok(()));
+        assert_eq!(check_ops(vec![put("a"), put("a")]), duplicate);
+        assert_eq!(check_ops(vec![put("b"), delete("a", "c")]), duplicate);
+        assert_eq!(check_ops(vec![put("c"), delete("a", "c")]), Ok(()));
+        assert_eq!(check_ops(vec![delete("a", "c"), delete("b", "")]), Ok(()));
+        assert_eq!(check_ops(vec![put("a"), nested(vec![put("a")], vec![])]), duplicate);
+        assert_eq!(check_ops(vec![nested(vec![put("a")], vec![put("a")])]), Ok(()));
         assert_eq!(
-            verdict(vec![
+            check_ops(vec![
                 nested(vec![put("a")], vec![]),
                 nested(vec![], vec![put("a")])
             ]),
             duplicate
         );
         assert_eq!(
-            verdict(vec![delete("a", ""), nested(vec![], vec![put("a")])]),
+            check_ops(vec![delete("a", ""), nested(vec![], vec![put("a")])]),
             duplicate
         );
         assert_eq!(
-            verdict(vec![put("a"), nested(vec![delete("a", "")], vec![])]),
+            check_ops(vec![put("a"), nested(vec![delete("a", "")], vec![])]),
             duplicate
         );
         assert_eq!(
-            verdict(vec![
+            check_ops(vec![
                 nested(vec![delete("a", "")], vec![]),
                 nested(vec![put("a")], vec![])
             ]),
@@ -214,23 +214,23 @@ mod tests {
     }
 
     #[test]
-    fn both_branches_are_checked_apart() {
-        let apart = Txn {
+    fn both_branches_may_put_the_same_key() {
+        let same_key_in_both = Txn {
             compare: vec![],
             success: vec![put("a")],
             failure: vec![put("a")],
         };
-        assert_eq!(txn(&apart), Ok(()));
+        assert_eq!(txn(&same_key_in_both), Ok(()));
     }
 
     #[test]
-    fn sizes_come_first_and_nested_transactions_share_the_budget() {
-        let many = |n| (0..n).map(|_| put("same")).collect::<Vec<_>>();
-        assert_eq!(verdict(many(MAX_TXN_OPS + 1)), Err(OpError::TooManyOps));
-        assert_eq!(verdict(many(MAX_TXN_OPS)), Err(OpError::DuplicateKey));
+    fn sizes_are_checked_first_and_nested_transactions_share_the_budget() {
+        let duplicate_puts = |n| (0..n).map(|_| put("same")).collect::<Vec<_>>();
+        assert_eq!(check_ops(duplicate_puts(MAX_TXN_OPS + 1)), Err(OpError::TooManyOps));
+        assert_eq!(check_ops(duplicate_puts(MAX_TXN_OPS)), Err(OpError::DuplicateKey));
         let child = |n: usize| nested((0..n).map(|_| delete("x", "")).collect(), vec![]);
-        assert_eq!(verdict(vec![child(MAX_TXN_OPS - 1)]), Ok(()));
-        assert_eq!(verdict(vec![child(MAX_TXN_OPS)]), Err(OpError::TooManyOps));
-        assert_eq!(verdict(vec![put("")]), Err(OpError::EmptyKey));
+        assert_eq!(check_ops(vec![child(MAX_TXN_OPS - 1)]), Ok(()));
+        assert_eq!(check_ops(vec![child(MAX_TXN_OPS)]), Err(OpError::TooManyOps));
+        assert_eq!(check_ops(vec![put("")]), Err(OpError::EmptyKey));
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The hash is not cryptographic. It detects bugs and memory errors, but not tampering.
 
-use crate::{Applied, Event, EventKind, Version};
+use crate::{ApplyOutcome, Event, EventKind, Version};
 
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 const PRIME: u64 = 0xff51_afd7_ed55_8ccd;
@@ -45,38 +45,38 @@ impl Digest {
         self.0
     }
 
-    fn word(&mut self, word: u64) {
+    fn mix_word(&mut self, word: u64) {
         let mixed = (self.0 ^ word).wrapping_mul(PRIME);
         self.0 = mixed ^ (mixed >> 29);
     }
 
-    fn bytes(&mut self, bytes: &[u8]) {
+    fn mix_bytes(&mut self, bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks::<8>();
         for word in words {
-            self.word(u64::from_le_bytes(*word));
+            self.mix_word(u64::from_le_bytes(*word));
         }
         let mut last = [0; 8];
         for (to, from) in last.iter_mut().zip(rest) {
             *to = *from;
         }
-        self.word(u64::from_le_bytes(last));
+        self.mix_word(u64::from_le_bytes(last));
         // Hashing the length distinguishes trailing zeros from padding, and separates consecutive parts.
-        self.word(bytes.len() as u64);
+        self.mix_word(bytes.len() as u64);
     }
 
     /// Hashes one effect. Every change that a command makes goes through this function.
     ///
     /// Callers must pass only actual changes, in log order, and never data that is local to one member.
     pub fn add(&mut self, effect: Effect, numbers: &[i64], parts: &[&[u8]]) {
-        self.word(u64::from(effect as u8));
+        self.mix_word(u64::from(effect as u8));
         numbers
             .iter()
-            .for_each(|number| self.word(number.cast_unsigned()));
-        parts.iter().for_each(|part| self.bytes(part));
+            .for_each(|number| self.mix_word(number.cast_unsigned()));
+        parts.iter().for_each(|part| self.mix_bytes(part));
     }
 
     /// Hashes all effects of an applied command. A refused command has none.
-    pub fn add_applied(&mut self, applied: &Applied) {
+    pub fn add_applied(&mut self, applied: &ApplyOutcome) {
         for (revision, events) in &applied.changes {
             for event in events {
                 self.add_event(*revision, event);
@@ -89,14 +89,14 @@ impl Digest {
             let numbers = [lease.id, lease.ttl_s, lease.remaining_s];
             self.add(Effect::LeaseCheckpoint, &numbers, &[]);
         }
-        for id in &applied.ended {
+        for id in &applied.ended_leases {
             self.add(Effect::LeaseEnded, &[*id], &[]);
         }
         if let Some(revision) = applied.compacted {
             self.add(Effect::Compacted, &[revision], &[]);
         }
-        for (alarm, on) in &applied.alarms {
-            let numbers = [alarm.kind as i64, alarm.member.cast_signed(), i64::from(*on)];
+        for (alarm, is_raised) in &applied.alarms {
+            let numbers = [alarm.kind as i64, alarm.member.cast_signed(), i64::from(*is_raised)];
             self.add(Effect::Alarms, &numbers, &[]);
         }
     }
@@ -116,8 +116,8 @@ impl Digest {
     /// Hashes a stored version of a key. Used to hash a whole state.
     pub fn add_version(&mut self, key: &[u8], version: &Version, value_crc: u32) {
         let numbers = [
-            version.at.main,
-            i64::from(version.at.sub),
+            version.revision.main,
+            i64::from(version.revision.sub),
             version.create_revision,
             version.version,
             version.lease,
@@ -137,22 +137,22 @@ impl Digest {
 mod tests {
     use super::*;
 
-    fn of(parts: &[&[u8]]) -> u64 {
+    fn digest_of(parts: &[&[u8]]) -> u64 {
         let mut digest = Digest::default();
         digest.add(Effect::Change, &[1, 2], parts);
         digest.value()
     }
 
     #[test]
-    fn every_difference_shows() {
-        let base = of(&[b"key", b"value"]);
-        assert_eq!(base, of(&[b"key", b"value"]));
+    fn different_inputs_hash_differently() {
+        let base = digest_of(&[b"key", b"value"]);
+        assert_eq!(base, digest_of(&[b"key", b"value"]));
         for other in [
-            of(&[b"keyv", b"alue"]),
-            of(&[b"key", b"value\0"]),
-            of(&[b"key", b"valuf"]),
-            of(&[b"key"]),
-            of(&[b"key", b"value", b""]),
+            digest_of(&[b"keyv", b"alue"]),
+            digest_of(&[b"key", b"value\0"]),
+            digest_of(&[b"key", b"valuf"]),
+            digest_of(&[b"key"]),
+            digest_of(&[b"key", b"value", b""]),
         ] {
             assert_ne!(base, other);
         }
@@ -163,9 +163,9 @@ mod tests {
 
     /// Members that run different releases compare their hashes, so the function must not change.
     #[test]
-    fn the_function_stays_what_it_is() {
-        assert_eq!(of(&[b"key", b"a longer value"]), PINNED);
+    fn hash_function_is_stable() {
+        assert_eq!(digest_of(&[b"key", b"a longer value"]), EXPECTED_HASH);
     }
 
-    const PINNED: u64 = 417_744_740_131_844_491;
+    const EXPECTED_HASH: u64 = 417_744_740_131_844_491;
 }

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_agrees_with_its_error_and_no_text_is_used_twice() {
+    fn table_matches_the_errors_and_messages_are_unique() {
         let mut texts = std::collections::BTreeSet::new();
         for (error, code, text) in TABLE {
             assert_eq!((error.code(), error.text()), (*code, *text));

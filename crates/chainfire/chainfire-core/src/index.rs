@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::{Event, EventKind, KeyRange, Point};
+use crate::{Event, EventKind, KeyRange, EventRevision};
 
 /// The metadata of one version of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Version {
     /// The event that wrote this version.
-    pub at: Point,
+    pub revision: EventRevision,
     /// Revision at which the key was created, or 0 for a deletion.
     pub create_revision: i64,
     /// Number of puts since the key was created, or 0 for a deletion.
@@ -25,16 +25,16 @@ pub struct Version {
 
 impl Version {
     /// Extracts the version metadata from an event.
-    pub fn of(at: Point, event: &Event) -> Version {
+    pub fn from_event(revision: EventRevision, event: &Event) -> Version {
         match event.kind {
             EventKind::Delete => Version {
-                at,
+                revision,
                 create_revision: 0,
                 version: 0,
                 lease: 0,
             },
             EventKind::Put => Version {
-                at,
+                revision,
                 create_revision: event.kv.create_revision,
                 version: event.kv.version,
                 lease: event.kv.lease,
@@ -70,7 +70,7 @@ impl KeyIndex {
         }
         match self.keys.get_mut(key.as_ref()) {
             Some(current) => {
-                assert!(current.at < version.at, "versions are recorded in order");
+                assert!(current.revision < version.revision, "versions are recorded in order");
                 Some(std::mem::replace(current, version))
             }
             // Copy the key: it is a slice of a whole request, and would keep that buffer alive.

@@ -19,7 +19,7 @@ pub const MIN_LEASE_TTL_S: i64 = 2;
 pub struct Lease {
     /// Distinguishes leases that have had the same ID, and increases with each grant. It is 0 if an earlier
     /// release granted the lease.
-    pub life: u64,
+    pub generation: u64,
     /// Time to live after each renewal.
     pub ttl_s: i64,
     /// The checkpointed remaining time, which a new leader starts from. 0 means the full TTL.
@@ -33,15 +33,15 @@ pub struct Lease {
 /// The ID alone is not enough: it may be revoked and granted again before the decision is applied, and the
 /// new lease must not be affected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LeaseLife {
+pub struct LeaseRef {
     pub id: i64,
     /// The lease's generation. `None` matches any, because leaders of earlier releases do not send one.
-    pub life: Option<u64>,
+    pub generation: Option<u64>,
 }
 
-impl LeaseLife {
-    fn is(self, lease: &Lease) -> bool {
-        self.life.is_none_or(|life| life == lease.life)
+impl LeaseRef {
+    fn matches(self, lease: &Lease) -> bool {
+        self.generation.is_none_or(|life| life == lease.generation)
     }
 }
 
@@ -49,8 +49,8 @@ impl LeaseLife {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SavedLease {
     pub id: i64,
-    /// See [`Lease::life`].
-    pub life: u64,
+    /// See [`Lease::generation`].
+    pub generation: u64,
     /// See [`Lease::ttl_s`].
     pub ttl_s: i64,
     /// See [`Lease::remaining_s`].
@@ -65,7 +65,7 @@ pub struct Leases {
 
 impl Leases {
     /// Creates a lease, and returns the TTL that was granted.
-    pub(crate) fn grant(&mut self, id: i64, ttl_s: i64, life: u64) -> Result<i64, OpError> {
+    pub(crate) fn grant(&mut self, id: i64, ttl_s: i64, generation: u64) -> Result<i64, OpError> {
         if id == 0 {
             return Err(OpError::LeaseNotFound);
         }
@@ -79,7 +79,7 @@ impl Leases {
         self.leases.insert(
             id,
             Lease {
-                life,
+                generation,
                 ttl_s,
                 remaining_s: 0,
                 keys: BTreeSet::new(),
@@ -93,7 +93,7 @@ impl Leases {
         self.leases.insert(
             saved.id,
             Lease {
-                life: saved.life,
+                generation: saved.generation,
                 ttl_s: saved.ttl_s,
                 remaining_s: saved.remaining_s,
                 keys: BTreeSet::new(),
@@ -103,20 +103,20 @@ impl Leases {
 
     /// Records a lease's remaining time, or clears it if `remaining_s` is 0. Returns the record to persist,
     /// or `None` if the lease no longer exists.
-    pub(crate) fn checkpoint(&mut self, of: LeaseLife, remaining_s: i64) -> Option<SavedLease> {
-        let lease = self.leases.get_mut(&of.id).filter(|lease| of.is(lease))?;
+    pub(crate) fn checkpoint(&mut self, lease_ref: LeaseRef, remaining_s: i64) -> Option<SavedLease> {
+        let lease = self.leases.get_mut(&lease_ref.id).filter(|lease| lease_ref.matches(lease))?;
         lease.remaining_s = remaining_s.clamp(0, lease.ttl_s);
         Some(SavedLease {
-            id: of.id,
-            life: lease.life,
+            id: lease_ref.id,
+            generation: lease.generation,
             ttl_s: lease.ttl_s,
             remaining_s: lease.remaining_s,
         })
     }
 
     /// Whether the referenced lease still exists, and has not been replaced by another with the same ID.
-    pub(crate) fn lives(&self, of: LeaseLife) -> bool {
-        self.leases.get(&of.id).is_some_and(|lease| of.is(lease))
+    pub(crate) fn contains(&self, lease_ref: LeaseRef) -> bool {
+        self.leases.get(&lease_ref.id).is_some_and(|lease| lease_ref.matches(lease))
     }
 
     pub(crate) fn remove(&mut self, id: i64) -> Option<Lease> {

@@ -2,7 +2,7 @@
 //! functions.
 //!
 //! The crate deliberately does not depend on tokio, gRPC, Raft, files, the clock or randomness. Time, IDs and
-//! the caller's identity ([`auth::By`]) are inputs. The values of past revisions are behind the
+//! the caller's identity ([`auth::Principal`]) are inputs. The values of past revisions are behind the
 //! [`storage::RevisionStore`] trait.
 //!
 //! Entry points:
@@ -44,12 +44,12 @@ pub use alarm::{Alarm, AlarmKind, Alarms};
 pub use digest::{Digest, Effect};
 pub use error::{Code, OpError};
 pub use index::{KeyIndex, Version};
-pub use lease::{Lease, LeaseLife, Leases, MAX_LEASE_TTL_S, MIN_LEASE_TTL_S, SavedLease};
+pub use lease::{Lease, LeaseRef, Leases, MAX_LEASE_TTL_S, MIN_LEASE_TTL_S, SavedLease};
 pub use plan::{Page, RangePlan};
 pub use range::{Bounds, KeyRange};
 pub use request::{
     AlarmChange, Command, Compare, CompareOp, CompareTarget, DeleteOutcome, DeleteRange, Op, OpReply, Put,
     PutOutcome, Range, RangeOutcome, Reply, SortOrder, SortTarget, Txn, TxnOutcome,
 };
-pub use store::{Applied, Failure, Saved, Store};
-pub use types::{Event, EventKind, KeyValue, Point};
+pub use store::{ApplyOutcome, StoreFailure, SavedState, Store};
+pub use types::{Event, EventKind, KeyValue, EventRevision};

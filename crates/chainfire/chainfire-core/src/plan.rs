@@ -15,15 +15,15 @@ use crate::{
 #[derive(Debug, Clone)]
 pub struct RangePlan {
     /// The store's revision when the plan was made.
-    now: i64,
+    store_revision: i64,
     range: Range,
-    picked: Picked,
+    selection: Selection,
 }
 
 #[derive(Debug, Clone)]
-enum Picked {
+enum Selection {
     /// A read at the current revision, with the versions selected from the index.
-    Now {
+    Current {
         count: i64,
         entries: Vec<(Bytes, Version)>,
     },
@@ -33,61 +33,61 @@ enum Picked {
 
 impl RangePlan {
     /// Plans a read at the current revision.
-    pub(crate) fn now<'a>(
+    pub(crate) fn current<'a>(
         range: &Range,
-        now: i64,
+        store_revision: i64,
         keys: impl Iterator<Item = (&'a Bytes, Version)>,
     ) -> RangePlan {
-        let mut picker = Picker::new(range);
+        let mut selector = Selector::new(range);
         for (key, version) in keys {
-            picker.offer(key, version);
+            selector.offer(key, version);
         }
         RangePlan {
-            now,
+            store_revision,
             range: range.clone(),
-            picked: Picked::Now {
-                count: picker.count,
-                entries: picker.entries,
+            selection: Selection::Current {
+                count: selector.count,
+                entries: selector.entries,
             },
         }
     }
 
-    /// Plans a read at the past revision `at`.
-    pub(crate) fn past(range: &Range, now: i64, at: i64) -> RangePlan {
+    /// Plans a read at the past revision `read_revision`.
+    pub(crate) fn past(range: &Range, store_revision: i64, read_revision: i64) -> RangePlan {
         RangePlan {
-            now,
+            store_revision,
             range: range.clone(),
-            picked: Picked::Past(at),
+            selection: Selection::Past(read_revision),
         }
     }
 
     /// Returns the number of pairs that fetching will read from storage, or `usize::MAX` if that is unknown.
     pub fn cost(&self) -> usize {
-        match &self.picked {
-            Picked::Now { entries, .. } => entries.len(),
-            Picked::Past(_) if self.range.keys.is_single() => 1,
-            Picked::Past(_) => usize::MAX,
+        match &self.selection {
+            Selection::Current { entries, .. } => entries.len(),
+            Selection::Past(_) if self.range.keys.is_single() => 1,
+            Selection::Past(_) => usize::MAX,
         }
     }
 
     /// Completes the read from storage. Returns `None` if compaction has since removed data that the plan
     /// needs; the caller must then plan again.
     pub fn fetch<S: RevisionReader>(self, storage: &S) -> Result<Option<RangeOutcome>, S::Error> {
-        let (count, entries) = match self.picked {
-            Picked::Now { count, entries } => (count, entries),
-            Picked::Past(at) => {
-                let mut picker = Picker::new(&self.range);
-                let there = storage.versions_at(&self.range.keys, at, &mut |key, version| {
-                    picker.offer(key, version);
+        let (count, entries) = match self.selection {
+            Selection::Current { count, entries } => (count, entries),
+            Selection::Past(read_revision) => {
+                let mut selector = Selector::new(&self.range);
+                let is_readable = storage.versions_at(&self.range.keys, read_revision, &mut |key, version| {
+                    selector.offer(key, version);
                     ControlFlow::Continue(())
                 })?;
-                if !there {
+                if !is_readable {
                     return Ok(None);
                 }
-                (picker.count, picker.entries)
+                (selector.count, selector.entries)
             }
         };
-        finish(&self.range, self.now, count, entries, storage)
+        build_outcome(&self.range, self.store_revision, count, entries, storage)
     }
 }
 
@@ -95,23 +95,23 @@ impl RangePlan {
 #[derive(Debug, Clone)]
 pub struct Page {
     /// The store's revision when the page was planned.
-    pub now: i64,
-    stretch: Stretch,
+    pub store_revision: i64,
+    selection: PageSelection,
 }
 
 #[derive(Debug, Clone)]
-enum Stretch {
-    Now {
+enum PageSelection {
+    Current {
         entries: Vec<(Bytes, Version)>,
         more: bool,
     },
-    /// Up to `limit` keys of the range, at the past revision `at`.
-    Past { keys: KeyRange, at: i64, limit: usize },
+    /// Up to `limit` keys of the range, at the past revision `revision`.
+    Past { keys: KeyRange, revision: i64, limit: usize },
 }
 
 impl Page {
-    pub(crate) fn now<'a>(
-        now: i64,
+    pub(crate) fn current<'a>(
+        store_revision: i64,
         mut keys: impl Iterator<Item = (&'a Bytes, Version)>,
         limit: usize,
     ) -> Page {
@@ -122,16 +122,16 @@ impl Page {
             .collect();
         let more = keys.next().is_some();
         Page {
-            now,
-            stretch: Stretch::Now { entries, more },
+            store_revision,
+            selection: PageSelection::Current { entries, more },
         }
     }
 
-    pub(crate) fn past(now: i64, keys: &KeyRange, at: i64, limit: usize) -> Page {
+    pub(crate) fn past(store_revision: i64, keys: &KeyRange, read_revision: i64, limit: usize) -> Page {
         let keys = keys.clone();
         Page {
-            now,
-            stretch: Stretch::Past { keys, at, limit },
+            store_revision,
+            selection: PageSelection::Past { keys, revision: read_revision, limit },
         }
     }
 
@@ -143,12 +143,12 @@ impl Page {
         keys_only: bool,
         max_bytes: usize,
     ) -> Result<Option<(Vec<KeyValue>, bool)>, S::Error> {
-        let (entries, more) = match self.stretch {
-            Stretch::Now { entries, more } => (entries, more),
-            Stretch::Past { keys, at, limit } => {
+        let (entries, more) = match self.selection {
+            PageSelection::Current { entries, more } => (entries, more),
+            PageSelection::Past { keys, revision: read_revision, limit } => {
                 let mut entries = Vec::new();
                 let mut more = false;
-                let there = storage.versions_at(&keys, at, &mut |key, version| {
+                let is_readable = storage.versions_at(&keys, read_revision, &mut |key, version| {
                     more = entries.len() == limit;
                     if more {
                         return ControlFlow::Break(());
@@ -156,7 +156,7 @@ impl Page {
                     entries.push((key.clone(), version));
                     ControlFlow::Continue(())
                 })?;
-                if !there {
+                if !is_readable {
                     return Ok(None);
                 }
                 (entries, more)
@@ -171,42 +171,42 @@ impl Page {
             let value = if keys_only {
                 Bytes::new()
             } else {
-                let Some(value) = storage.value(version.at)? else {
+                let Some(value) = storage.value(version.revision)? else {
                     return Ok(None);
                 };
                 value
             };
             bytes += key.len() + value.len();
-            kvs.push(pair(key, version, value));
+            kvs.push(to_key_value(key, version, value));
         }
         Ok(Some((kvs, more)))
     }
 }
 
 /// Counts all keys of a range, and collects those that may be in the response.
-struct Picker<'a> {
+struct Selector<'a> {
     range: &'a Range,
     /// Maximum number of entries to collect.
-    keep: usize,
+    max_entries: usize,
     count: i64,
     entries: Vec<(Bytes, Version)>,
 }
 
-impl<'a> Picker<'a> {
-    fn new(range: &'a Range) -> Picker<'a> {
+impl<'a> Selector<'a> {
+    fn new(range: &'a Range) -> Selector<'a> {
         // Sorting and filtering need every entry. Otherwise one entry beyond the limit is enough to determine
         // `more`. With a sort target but no sort order, the limit applies before sorting; that is what etcd
         // does.
-        let keep = if range.count_only {
+        let max_entries = if range.count_only {
             0
         } else if range.sort_order != SortOrder::None || is_filtered(range) {
             usize::MAX
         } else {
-            limit(range).saturating_add(1)
+            effective_limit(range).saturating_add(1)
         };
-        Picker {
+        Selector {
             range,
-            keep,
+            max_entries,
             count: 0,
             entries: Vec::new(),
         }
@@ -214,7 +214,7 @@ impl<'a> Picker<'a> {
 
     fn offer(&mut self, key: &Bytes, version: Version) {
         self.count += 1;
-        if self.entries.len() < self.keep && passes(self.range, &version) {
+        if self.entries.len() < self.max_entries && matches_filters(self.range, &version) {
             self.entries.push((key.clone(), version));
         }
     }
@@ -222,41 +222,41 @@ impl<'a> Picker<'a> {
 
 /// Sorts the entries, applies the limit and fetches the values. Returns `None` if a value has been reclaimed
 /// by compaction.
-fn finish<S: RevisionReader>(
+fn build_outcome<S: RevisionReader>(
     range: &Range,
-    now: i64,
+    store_revision: i64,
     count: i64,
     mut entries: Vec<(Bytes, Version)>,
     storage: &S,
 ) -> Result<Option<RangeOutcome>, S::Error> {
-    let limit = limit(range);
+    let limit = effective_limit(range);
     let count = if planted::is(Bug::CountLimited) {
         count.min(i64::try_from(limit).unwrap_or(i64::MAX))
     } else {
         count
     };
     // Sorting by value needs every value, so in that case the limit applies only after fetching.
-    let by_value = sort(range, &mut entries);
-    if by_value.is_none() {
+    let value_order = sort(range, &mut entries);
+    if value_order.is_none() {
         entries.truncate(limit.saturating_add(1));
     }
     let mut more = entries.len() > limit;
-    if by_value.is_none() {
+    if value_order.is_none() {
         entries.truncate(limit);
     }
     let mut kvs = Vec::with_capacity(entries.len());
     for (key, version) in entries {
-        let value = if range.keys_only && by_value.is_none() {
+        let value = if range.keys_only && value_order.is_none() {
             Bytes::new()
         } else {
-            let Some(value) = storage.value(version.at)? else {
+            let Some(value) = storage.value(version.revision)? else {
                 return Ok(None);
             };
             value
         };
-        kvs.push(pair(key, version, value));
+        kvs.push(to_key_value(key, version, value));
     }
-    match by_value {
+    match value_order {
         Some(SortOrder::Descend) => kvs.sort_by(|a, b| b.value.cmp(&a.value)),
         Some(_) => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
         None => {}
@@ -267,25 +267,25 @@ fn finish<S: RevisionReader>(
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
     Ok(Some(RangeOutcome {
-        revision: now,
+        revision: store_revision,
         kvs,
         more,
         count,
     }))
 }
 
-fn pair(key: Bytes, version: Version, value: Bytes) -> KeyValue {
+fn to_key_value(key: Bytes, version: Version, value: Bytes) -> KeyValue {
     KeyValue {
         key,
         create_revision: version.create_revision,
-        mod_revision: version.at.main,
+        mod_revision: version.revision.main,
         version: version.version,
         value,
         lease: version.lease,
     }
 }
 
-fn limit(range: &Range) -> usize {
+fn effective_limit(range: &Range) -> usize {
     usize::try_from(range.limit)
         .ok()
         .filter(|limit| *limit > 0)
@@ -303,9 +303,9 @@ fn is_filtered(range: &Range) -> bool {
     .any(|bound| *bound != 0)
 }
 
-fn passes(range: &Range, version: &Version) -> bool {
+fn matches_filters(range: &Range, version: &Version) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
-    within(version.at.main, range.min_mod_revision, range.max_mod_revision)
+    within(version.revision.main, range.min_mod_revision, range.max_mod_revision)
         && within(
             version.create_revision,
             range.min_create_revision,
@@ -322,16 +322,16 @@ fn sort(range: &Range, entries: &mut [(Bytes, Version)]) -> Option<SortOrder> {
         (SortOrder::None, _) => SortOrder::Ascend,
         (order, _) => order,
     };
-    let by = |of: fn(&Version) -> i64, entries: &mut [(Bytes, Version)]| match order {
-        SortOrder::Descend => entries.sort_by_key(|entry| std::cmp::Reverse(of(&entry.1))),
-        _ => entries.sort_by_key(|entry| of(&entry.1)),
+    let sort_by_field = |field: fn(&Version) -> i64, entries: &mut [(Bytes, Version)]| match order {
+        SortOrder::Descend => entries.sort_by_key(|entry| std::cmp::Reverse(field(&entry.1))),
+        _ => entries.sort_by_key(|entry| field(&entry.1)),
     };
     match range.sort_target {
         SortTarget::Key if order == SortOrder::Descend => entries.reverse(),
         SortTarget::Key => {}
-        SortTarget::Version => by(|version| version.version, entries),
-        SortTarget::Create => by(|version| version.create_revision, entries),
-        SortTarget::Mod => by(|version| version.at.main, entries),
+        SortTarget::Version => sort_by_field(|version| version.version, entries),
+        SortTarget::Create => sort_by_field(|version| version.create_revision, entries),
+        SortTarget::Mod => sort_by_field(|version| version.revision.main, entries),
         SortTarget::Value => return Some(order),
     }
     None
@@ -339,13 +339,13 @@ fn sort(range: &Range, entries: &mut [(Bytes, Version)]) -> Option<SortOrder> {
 
 /// Resolves a requested revision, where 0 or less means the current one. Fails if it is in the future or has
 /// been compacted.
-pub(crate) fn readable(revision: i64, now: i64, compacted: i64) -> Result<i64, OpError> {
-    let at = if revision <= 0 { now } else { revision };
-    if at > now {
+pub(crate) fn resolve_revision(revision: i64, store_revision: i64, compacted: i64) -> Result<i64, OpError> {
+    let read_revision = if revision <= 0 { store_revision } else { revision };
+    if read_revision > store_revision {
         return Err(OpError::FutureRevision);
     }
-    if at < compacted {
+    if read_revision < compacted {
         return Err(OpError::Compacted);
     }
-    Ok(at)
+    Ok(read_revision)
 }

@@ -20,7 +20,7 @@ pub enum Bug {
     /// Compaction reclaims the version that is visible at the compacted revision.
     CompactsTooMuch,
     /// Watchers do not receive delete events.
-    DeletionUntold,
+    DeleteEventDropped,
 }
 
 pub const ALL: [Bug; 8] = [
@@ -31,7 +31,7 @@ pub const ALL: [Bug; 8] = [
     Bug::ReadsPast,
     Bug::StaysAttached,
     Bug::CompactsTooMuch,
-    Bug::DeletionUntold,
+    Bug::DeleteEventDropped,
 ];
 
 impl Bug {
@@ -45,7 +45,7 @@ impl Bug {
             Bug::ReadsPast => "reads-past",
             Bug::StaysAttached => "stays-attached",
             Bug::CompactsTooMuch => "compacts-too-much",
-            Bug::DeletionUntold => "deletion-untold",
+            Bug::DeleteEventDropped => "deletion-untold",
         }
     }
 }

@@ -50,7 +50,7 @@ impl KeyRange {
     }
 
     /// Returns the exclusive end, or `None` for an unbounded or single-key range.
-    pub(crate) fn end_before(&self) -> Option<&Bytes> {
+    pub(crate) fn exclusive_end(&self) -> Option<&Bytes> {
         match &self.end {
             End::Single | End::Unbounded => None,
             End::Before(end) => Some(end),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn containment() {
+    fn contains_respects_each_kind_of_end() {
         assert!(range(b"a", b"").contains(b"a") && !range(b"a", b"").contains(b"aa"));
         assert!(range(b"a", b"\0").contains(b"zzz") && !range(b"b", b"\0").contains(b"a"));
         assert!(range(b"a", b"b").contains(b"azz") && !range(b"a", b"b").contains(b"b"));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_key_the_rest_of_the_range_comes() {
+    fn after_returns_the_rest_of_the_range() {
         assert_eq!(range(b"a", b"c").after(b"b"), range(b"b\0", b"c"));
         assert_eq!(range(b"a", b"\0").after(b"b"), range(b"b\0", b"\0"));
         assert!(range(b"a", b"b").after(b"a").contains(b"aa"));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_stays_within_a_prefix_or_does_not() {
+    fn within_prefix_requires_every_key_to_match() {
         assert!(range(b"/aegis/x", b"").within_prefix(b"/aegis/"));
         assert!(range(b"/aegis/", b"/aegis0").within_prefix(b"/aegis/"));
         assert!(!range(b"/aegis/", b"/aegis1").within_prefix(b"/aegis/"));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_touches_a_prefix_or_does_not() {
+    fn touches_prefix_requires_any_key_to_match() {
         assert!(range(b"/", b"\0").touches_prefix(b"/aegis/"));
         assert!(range(b"/a", b"/b").touches_prefix(b"/aegis/"));
         assert!(range(b"/aegis/secret", b"").touches_prefix(b"/aegis/"));

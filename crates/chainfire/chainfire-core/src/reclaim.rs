@@ -10,7 +10,7 @@
 //! ```
 
 use crate::{
-    Event, EventKind, Point,
+    Event, EventKind, EventRevision,
     planted::{self, Bug},
 };
 
@@ -20,12 +20,12 @@ use crate::{
 /// Every event at exactly `compacted` is retained, because a watcher may start there. That includes deletes,
 /// and a put that the same revision overwrote, which nested transactions can do. The next scan therefore
 /// starts with the events of `compacted` again.
-pub fn superfluous(at: Point, event: &Event, compacted: i64) -> impl Iterator<Item = Point> {
+pub fn obsolete_events(at: EventRevision, event: &Event, compacted: i64) -> impl Iterator<Item = EventRevision> {
     assert!(at.main <= compacted, "only what is compacted is reclaimed");
-    let own = (event.kind == EventKind::Delete && at.main < compacted || planted::is(Bug::CompactsTooMuch))
+    let obsolete_tombstone = (event.kind == EventKind::Delete && at.main < compacted || planted::is(Bug::CompactsTooMuch))
         .then_some(at);
     let replaced = event.prev.filter(|prev| prev.main < compacted);
-    replaced.into_iter().chain(own)
+    replaced.into_iter().chain(obsolete_tombstone)
 }
 
 #[cfg(test)]
@@ -34,15 +34,15 @@ mod tests {
     use crate::KeyValue;
 
     #[test]
-    fn a_revision_that_changes_a_key_twice_is_kept_whole_while_a_watcher_may_begin_there() {
-        let put = Point { main: 7, sub: 0 };
+    fn all_events_of_the_compacted_revision_are_retained() {
+        let put = EventRevision { main: 7, sub: 0 };
         let deletion = Event {
             kind: EventKind::Delete,
             kv: KeyValue::default(),
             prev: Some(put),
         };
-        let gone = |compacted| superfluous(put.next(), &deletion, compacted).collect::<Vec<_>>();
-        assert_eq!(gone(7), []);
-        assert_eq!(gone(8), [put, put.next()]);
+        let obsolete = |compacted| obsolete_events(put.next(), &deletion, compacted).collect::<Vec<_>>();
+        assert_eq!(obsolete(7), []);
+        assert_eq!(obsolete(8), [put, put.next()]);
     }
 }

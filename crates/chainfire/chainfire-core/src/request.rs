@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{Alarm, KeyRange, KeyValue, LeaseLife, OpError, auth::AuthCommand};
+use crate::{Alarm, KeyRange, KeyValue, LeaseRef, OpError, auth::AuthCommand};
 
 /// Direction of a sorted range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,7 +48,7 @@ pub struct Range {
 
 impl Range {
     /// Creates a request for all of `keys` at the current revision.
-    pub fn of(keys: KeyRange) -> Range {
+    pub fn for_keys(keys: KeyRange) -> Range {
         Range {
             keys,
             limit: 0,
@@ -157,7 +157,7 @@ pub enum Op {
     Txn(Txn),
     /// A request message with no operation set. [`crate::check`] rejects it with "key not found", as etcd
     /// does.
-    Nothing,
+    Unset,
 }
 
 /// A transaction: etcd's `TxnRequest`.
@@ -174,7 +174,7 @@ impl Txn {
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| match op {
             Op::Range(_) => true,
-            Op::Put(_) | Op::Delete(_) | Op::Nothing => false,
+            Op::Put(_) | Op::Delete(_) | Op::Unset => false,
             Op::Txn(txn) => txn.is_read_only(),
         })
     }
@@ -220,18 +220,18 @@ pub enum Command {
         /// The ID, which the proposer chooses. It must not be 0.
         id: i64,
         ttl_s: i64,
-        /// A number that no earlier lease with this ID had (see [`crate::Lease::life`]).
-        life: u64,
+        /// A number that no earlier lease with this ID had (see [`crate::Lease::generation`]).
+        generation: u64,
     },
     /// End a lease at a client's request.
     LeaseRevoke { id: i64 },
     /// Record the remaining time of leases for the next leader. Leases that no longer exist are skipped.
     LeaseCheckpoint {
         /// Each lease with its remaining seconds. 0 clears the checkpoint.
-        leases: Vec<(LeaseLife, i64)>,
+        leases: Vec<(LeaseRef, i64)>,
     },
     /// End a batch of expired leases in one log entry. Leases that no longer exist are skipped.
-    LeaseExpire { leases: Vec<LeaseLife> },
+    LeaseExpire { leases: Vec<LeaseRef> },
     /// Change users, roles or permissions, or issue a token.
     Auth(AuthCommand),
     /// Raise or clear an alarm.

@@ -4,23 +4,23 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
 
-use crate::{Event, KeyRange, Point, Version, reclaim::superfluous};
+use crate::{Event, KeyRange, EventRevision, Version, reclaim::obsolete_events};
 
-/// Reads the [`Event`] stored at each [`Point`] that has not been reclaimed.
+/// Reads the [`Event`] stored at each [`EventRevision`] that has not been reclaimed.
 pub trait RevisionReader {
     /// A storage failure. It is fatal: the member stops.
     type Error: std::error::Error + Send + Sync + 'static;
 
     /// Returns the event at `at`, if it is still stored.
-    fn get(&self, at: Point) -> Result<Option<Event>, Self::Error>;
+    fn get(&self, at: EventRevision) -> Result<Option<Event>, Self::Error>;
 
     /// Returns only the value of the event at `at`.
-    fn value(&self, at: Point) -> Result<Option<Bytes>, Self::Error> {
+    fn value(&self, at: EventRevision) -> Result<Option<Bytes>, Self::Error> {
         Ok(self.get(at)?.map(|event| event.kv.value))
     }
 
     /// Returns up to `limit` events in order, starting at `from`.
-    fn scan(&self, from: Point, limit: usize) -> Result<Vec<(Point, Event)>, Self::Error>;
+    fn scan(&self, from: EventRevision, limit: usize) -> Result<Vec<(EventRevision, Event)>, Self::Error>;
 
     /// Calls `visit` with each key of the range that existed at the end of `revision`, and its version at
     /// that time. Keys are visited in order until `visit` breaks.
@@ -31,7 +31,7 @@ pub trait RevisionReader {
         &self,
         keys: &KeyRange,
         revision: i64,
-        show: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> Result<bool, Self::Error>;
 }
 
@@ -41,18 +41,18 @@ pub trait RevisionReader {
 /// command's other changes; the server commits them in one batch.
 pub trait RevisionStore: RevisionReader {
     /// Stores an event, which is the latest for its key.
-    fn put(&mut self, at: Point, event: &Event) -> Result<(), Self::Error>;
+    fn put(&mut self, at: EventRevision, event: &Event) -> Result<(), Self::Error>;
 
     /// Drops an event, to implement a planted bug (see [`crate::faulty`]).
     #[cfg(feature = "planted-bugs")]
-    fn eat(&mut self, _at: Point) -> Result<(), Self::Error> {
+    fn drop_event(&mut self, _at: EventRevision) -> Result<(), Self::Error> {
         Ok(())
     }
 }
 
 /// A [`RevisionStore`] that keeps all events in memory.
 #[derive(Debug, Default, Clone)]
-pub struct MemoryStore(BTreeMap<Point, Event>);
+pub struct MemoryStore(BTreeMap<EventRevision, Event>);
 
 impl MemoryStore {
     /// Returns the number of stored events.
@@ -66,20 +66,20 @@ impl MemoryStore {
 
     /// Scans up to `limit` events starting at `from`, and removes the events that compaction to `compacted`
     /// has made obsolete. Returns where to resume, or `None` when the scan is complete.
-    pub fn reclaim(&mut self, from: Point, compacted: i64, limit: usize) -> Option<Point> {
-        let walked: Vec<(Point, Event)> = self
+    pub fn reclaim(&mut self, from: EventRevision, compacted: i64, limit: usize) -> Option<EventRevision> {
+        let scanned: Vec<(EventRevision, Event)> = self
             .0
             .range(from..)
             .take_while(|(at, _)| at.main <= compacted)
             .take(limit)
             .map(|(at, event)| (*at, event.clone()))
             .collect();
-        for (at, event) in &walked {
-            for gone in superfluous(*at, event, compacted) {
-                self.0.remove(&gone);
+        for (at, event) in &scanned {
+            for obsolete in obsolete_events(*at, event, compacted) {
+                self.0.remove(&obsolete);
             }
         }
-        let (last, _) = walked.last()?;
+        let (last, _) = scanned.last()?;
         Some(last.next())
     }
 }
@@ -87,11 +87,11 @@ impl MemoryStore {
 impl RevisionReader for MemoryStore {
     type Error = std::convert::Infallible;
 
-    fn get(&self, at: Point) -> Result<Option<Event>, Self::Error> {
+    fn get(&self, at: EventRevision) -> Result<Option<Event>, Self::Error> {
         Ok(self.0.get(&at).cloned())
     }
 
-    fn scan(&self, from: Point, limit: usize) -> Result<Vec<(Point, Event)>, Self::Error> {
+    fn scan(&self, from: EventRevision, limit: usize) -> Result<Vec<(EventRevision, Event)>, Self::Error> {
         Ok(self
             .0
             .range(from..)
@@ -104,16 +104,16 @@ impl RevisionReader for MemoryStore {
         &self,
         keys: &KeyRange,
         revision: i64,
-        show: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> Result<bool, Self::Error> {
-        let mut then = BTreeMap::new();
+        let mut versions = BTreeMap::new();
         for (at, event) in self.0.iter().take_while(|(at, _)| at.main <= revision) {
             if keys.contains(&event.kv.key) {
-                then.insert(&event.kv.key, Version::of(*at, event));
+                versions.insert(&event.kv.key, Version::from_event(*at, event));
             }
         }
-        for (key, version) in then {
-            if !version.is_deletion() && show(key, version).is_break() {
+        for (key, version) in versions {
+            if !version.is_deletion() && visit(key, version).is_break() {
                 break;
             }
         }
@@ -122,7 +122,7 @@ impl RevisionReader for MemoryStore {
 }
 
 impl RevisionStore for MemoryStore {
-    fn put(&mut self, at: Point, event: &Event) -> Result<(), Self::Error> {
+    fn put(&mut self, at: EventRevision, event: &Event) -> Result<(), Self::Error> {
         self.0.insert(at, event.clone());
         Ok(())
     }

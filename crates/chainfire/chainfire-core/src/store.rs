@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use crate::{
     Alarm, AlarmChange, Alarms, Command, DeleteOutcome, DeleteRange, Event, EventKind, KeyIndex, KeyRange,
-    KeyValue, Leases, OpError, Page, Point, Put, PutOutcome, Range, RangeOutcome, RangePlan, Reply,
+    KeyValue, Leases, OpError, Page, EventRevision, Put, PutOutcome, Range, RangeOutcome, RangePlan, Reply,
     SavedLease, Txn, TxnOutcome, Version,
-    auth::{Auth, AuthChange, By},
+    auth::{Auth, AuthChange, Principal},
     check, plan,
     planted::{self, Bug},
     storage::RevisionStore,
@@ -29,7 +29,7 @@ pub struct Store<S> {
 
 /// The state that must be persisted in addition to the events and the keys.
 #[derive(Debug, Clone, Default)]
-pub struct Saved {
+pub struct SavedState {
     /// Revision of the last change.
     pub revision: i64,
     /// Oldest readable revision, or -1 before the first compaction.
@@ -41,7 +41,7 @@ pub struct Saved {
 
 /// The reply to a command, and all of its effects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
+pub struct ApplyOutcome {
     /// The reply for the proposer.
     pub reply: Reply,
     /// The events of each new revision, in order.
@@ -51,7 +51,7 @@ pub struct Applied {
     /// Leases whose remaining time was checkpointed or cleared.
     pub checkpoints: Vec<SavedLease>,
     /// IDs of the leases that were revoked or expired.
-    pub ended: Vec<i64>,
+    pub ended_leases: Vec<i64>,
     /// The new compacted revision, if the command was a compaction.
     pub compacted: Option<i64>,
     /// Alarms that were raised (`true`) or cleared (`false`).
@@ -60,14 +60,14 @@ pub struct Applied {
     pub auth: Vec<AuthChange>,
 }
 
-impl Applied {
+impl ApplyOutcome {
     /// Creates an outcome that has no effects yet.
-    fn new(reply: Reply) -> Applied {
-        Applied {
+    fn new(reply: Reply) -> ApplyOutcome {
+        ApplyOutcome {
             reply,
             changes: Vec::new(),
             granted: None,
-            ended: Vec::new(),
+            ended_leases: Vec::new(),
             checkpoints: Vec::new(),
             auth: Vec::new(),
             compacted: None,
@@ -78,16 +78,16 @@ impl Applied {
 
 /// The reason why a store operation failed.
 #[derive(Debug)]
-pub enum Failure<E> {
+pub enum StoreFailure<E> {
     /// The request was refused, and nothing has changed.
     Refused(OpError),
     /// Storage failed; the state is unusable.
     Storage(E),
 }
 
-impl<E> From<OpError> for Failure<E> {
-    fn from(error: OpError) -> Failure<E> {
-        Failure::Refused(error)
+impl<E> From<OpError> for StoreFailure<E> {
+    fn from(error: OpError) -> StoreFailure<E> {
+        StoreFailure::Refused(error)
     }
 }
 
@@ -123,7 +123,7 @@ impl<S: RevisionStore> Store<S> {
     /// allocations. Auth is restored separately, with [`Store::restore_auth`].
     pub fn open(
         storage: S,
-        saved: Saved,
+        saved: SavedState,
         keys: impl Iterator<Item = Result<(Bytes, Version), S::Error>>,
     ) -> Result<Store<S>, S::Error> {
         let mut leases = Leases::default();
@@ -147,9 +147,9 @@ impl<S: RevisionStore> Store<S> {
     }
 
     /// Records an event as the latest version of its key, and moves the key to the event's lease.
-    fn index_event(&mut self, at: Point, event: &Event) {
+    fn index_event(&mut self, at: EventRevision, event: &Event) {
         let key = &event.kv.key;
-        if let Some(old) = self.index.record(key, Version::of(at, event))
+        if let Some(old) = self.index.record(key, Version::from_event(at, event))
             && !planted::is(Bug::StaysAttached)
         {
             self.leases.detach(old.lease, key);
@@ -163,7 +163,7 @@ impl<S: RevisionStore> Store<S> {
     /// ahead, a watcher that resumes at any revision of the old cluster gets a compaction error, even if this
     /// state never reached that revision. The auth revision advances by the same amount, which invalidates
     /// the old cluster's tokens, including those issued after this state was saved.
-    pub fn jump(&mut self, revision: i64) {
+    pub fn bump_revision(&mut self, revision: i64) {
         assert!(revision > self.revision, "revisions only grow");
         self.auth.revision += revision.abs_diff(self.revision);
         self.revision = revision;
@@ -217,55 +217,55 @@ impl<S: RevisionStore> Store<S> {
     }
 
     /// Executes a range read.
-    pub fn range(&self, range: &Range) -> Result<RangeOutcome, Failure<S::Error>> {
+    pub fn range(&self, range: &Range) -> Result<RangeOutcome, StoreFailure<S::Error>> {
         self.range_at(range, self.revision)
     }
 
-    pub(crate) fn range_at(&self, range: &Range, now: i64) -> Result<RangeOutcome, Failure<S::Error>> {
-        let plan = self.plan_at(range, now)?;
+    pub(crate) fn range_at(&self, range: &Range, current_revision: i64) -> Result<RangeOutcome, StoreFailure<S::Error>> {
+        let plan = self.plan_at(range, current_revision)?;
         // Nothing can be compacted between plan and fetch: both borrow the store.
         plan.fetch(&self.storage)
-            .map_err(Failure::Storage)?
-            .ok_or(Failure::Refused(OpError::Compacted))
+            .map_err(StoreFailure::Storage)?
+            .ok_or(StoreFailure::Refused(OpError::Compacted))
     }
 
     /// Plans a read of the first `limit` pairs of a range, in key order. A `revision` of 0 or less means the
     /// current one.
     pub fn page(&self, keys: &KeyRange, revision: i64, limit: usize) -> Result<Page, OpError> {
-        let at = plan::readable(revision, self.revision, self.compacted)?;
-        Ok(if at == self.revision {
-            Page::now(at, self.index.range(keys), limit)
+        let read_revision = plan::resolve_revision(revision, self.revision, self.compacted)?;
+        Ok(if read_revision == self.revision {
+            Page::current(read_revision, self.index.range(keys), limit)
         } else {
-            Page::past(self.revision, keys, at, limit)
+            Page::past(self.revision, keys, read_revision, limit)
         })
     }
 
-    fn plan_at(&self, range: &Range, now: i64) -> Result<RangePlan, OpError> {
-        let at = plan::readable(range.revision, now, self.compacted)?;
-        Ok(if at == now {
-            RangePlan::now(range, now, self.index.range(&range.keys))
+    fn plan_at(&self, range: &Range, current_revision: i64) -> Result<RangePlan, OpError> {
+        let read_revision = plan::resolve_revision(range.revision, current_revision, self.compacted)?;
+        Ok(if read_revision == current_revision {
+            RangePlan::current(range, current_revision, self.index.range(&range.keys))
         } else {
-            RangePlan::past(range, now, at)
+            RangePlan::past(range, current_revision, read_revision)
         })
     }
 
     /// Applies a committed command on behalf of a principal. Permissions are checked again here, at the
     /// command's position in the log, because they may have changed since it was proposed.
-    pub fn apply_by(&mut self, by: &By, command: &Command) -> Result<Applied, S::Error> {
-        match self.auth.permit(by, &self.leases, command) {
+    pub fn apply_as(&mut self, principal: &Principal, command: &Command) -> Result<ApplyOutcome, S::Error> {
+        match self.auth.authorize(principal, &self.leases, command) {
             Ok(()) => self.apply(command),
-            Err(error) => Ok(Applied::new(Reply::Refused(error))),
+            Err(error) => Ok(ApplyOutcome::new(Reply::Refused(error))),
         }
     }
 
     /// Applies a committed command without checking permissions, as for the members' own commands.
     ///
     /// An `Err` is a fatal storage failure. An invalid command yields `Ok` with [`Reply::Refused`].
-    pub fn apply(&mut self, command: &Command) -> Result<Applied, S::Error> {
-        let before = self.revision;
+    pub fn apply(&mut self, command: &Command) -> Result<ApplyOutcome, S::Error> {
+        let revision_before = self.revision;
         // The reply is a placeholder, which is replaced below.
-        let mut applied = Applied::new(Reply::Revoked);
-        if let Some(error) = self.alarms.refuse(command) {
+        let mut applied = ApplyOutcome::new(Reply::Revoked);
+        if let Some(error) = self.alarms.rejection_for(command) {
             applied.reply = Reply::Refused(error);
             return Ok(applied);
         }
@@ -280,11 +280,11 @@ impl<S: RevisionStore> Store<S> {
             Command::Txn(txn) => self.write(&mut applied, |writer| writer.txn(txn).map(Reply::Txn)),
             Command::Compact { revision } => self.compact(*revision, &mut applied),
             Command::Alarm(change) => Ok(Reply::Alarms(self.change_alarms(*change, &mut applied))),
-            Command::LeaseGrant { id, ttl_s, life } => match self.leases.grant(*id, *ttl_s, *life) {
+            Command::LeaseGrant { id, ttl_s, generation: life } => match self.leases.grant(*id, *ttl_s, *life) {
                 Ok(ttl_s) => {
                     applied.granted = Some(SavedLease {
                         id: *id,
-                        life: *life,
+                        generation: *life,
                         ttl_s,
                         remaining_s: 0,
                     });
@@ -295,19 +295,19 @@ impl<S: RevisionStore> Store<S> {
             Command::LeaseRevoke { id } => match self.end_lease(*id, &mut applied) {
                 Ok(true) => Ok(Reply::Revoked),
                 Ok(false) => Err(OpError::LeaseNotFound.into()),
-                Err(error) => Err(Failure::Storage(error)),
+                Err(error) => Err(StoreFailure::Storage(error)),
             },
             Command::LeaseCheckpoint { leases } => {
-                let known = leases
+                let checkpoints = leases
                     .iter()
                     .filter_map(|(lease, remaining_s)| self.leases.checkpoint(*lease, *remaining_s));
-                applied.checkpoints.extend(known);
+                applied.checkpoints.extend(checkpoints);
                 Ok(Reply::Checkpointed)
             }
             Command::LeaseExpire { leases } => {
                 let mut ended = 0;
                 for lease in leases {
-                    if self.leases.lives(*lease) {
+                    if self.leases.contains(*lease) {
                         ended += u64::from(self.end_lease(lease.id, &mut applied)?);
                     }
                 }
@@ -323,11 +323,11 @@ impl<S: RevisionStore> Store<S> {
         };
         applied.reply = match reply {
             Ok(reply) => reply,
-            Err(Failure::Refused(error)) => {
-                assert_eq!(self.revision, before, "a refused command changes nothing");
+            Err(StoreFailure::Refused(error)) => {
+                assert_eq!(self.revision, revision_before, "a refused command changes nothing");
                 Reply::Refused(error)
             }
-            Err(Failure::Storage(error)) => return Err(error),
+            Err(StoreFailure::Storage(error)) => return Err(error),
         };
         Ok(applied)
     }
@@ -335,9 +335,9 @@ impl<S: RevisionStore> Store<S> {
     /// Runs `run` with a writer for the next revision. The revision advances only if something was written.
     fn write(
         &mut self,
-        applied: &mut Applied,
-        run: impl FnOnce(&mut Writer<'_, S>) -> Result<Reply, Failure<S::Error>>,
-    ) -> Result<Reply, Failure<S::Error>> {
+        applied: &mut ApplyOutcome,
+        run: impl FnOnce(&mut Writer<'_, S>) -> Result<Reply, StoreFailure<S::Error>>,
+    ) -> Result<Reply, StoreFailure<S::Error>> {
         let mut writer = Writer {
             store: self,
             events: Vec::new(),
@@ -353,7 +353,7 @@ impl<S: RevisionStore> Store<S> {
 
     /// Makes the revisions before `revision` unreadable. Their storage is reclaimed separately (see
     /// [`crate::reclaim`]).
-    fn compact(&mut self, revision: i64, applied: &mut Applied) -> Result<Reply, Failure<S::Error>> {
+    fn compact(&mut self, revision: i64, applied: &mut ApplyOutcome) -> Result<Reply, StoreFailure<S::Error>> {
         if revision <= self.compacted {
             return Err(OpError::Compacted.into());
         }
@@ -363,15 +363,15 @@ impl<S: RevisionStore> Store<S> {
         self.compacted = revision;
         #[cfg(feature = "planted-bugs")]
         if self.planted == Some(crate::faulty::PlantedBug::CompactionEatsKey) {
-            let all = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-            let mut old = self
+            let all_keys = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+            let mut old_versions = self
                 .index
-                .range(&all)
-                .filter(|(_, version)| version.at.main <= revision);
-            let eaten = old.next().map(|(_, version)| version.at);
-            drop(old);
-            if let Some(point) = eaten {
-                self.storage.eat(point).map_err(Failure::Storage)?;
+                .range(&all_keys)
+                .filter(|(_, version)| version.revision.main <= revision);
+            let victim = old_versions.next().map(|(_, version)| version.revision);
+            drop(old_versions);
+            if let Some(point) = victim {
+                self.storage.drop_event(point).map_err(StoreFailure::Storage)?;
             }
         }
         applied.compacted = Some(revision);
@@ -382,24 +382,24 @@ impl<S: RevisionStore> Store<S> {
 
     /// Raises or clears an alarm. Returns the alarms to list in the reply: the alarm itself, unless the
     /// command cleared one that was not active.
-    fn change_alarms(&mut self, change: AlarmChange, applied: &mut Applied) -> Vec<Alarm> {
-        let (alarm, on, changed) = match change {
+    fn change_alarms(&mut self, change: AlarmChange, applied: &mut ApplyOutcome) -> Vec<Alarm> {
+        let (alarm, is_raised, changed) = match change {
             AlarmChange::Raise(alarm) => (alarm, true, self.alarms.raise(alarm)),
             AlarmChange::Clear(alarm) => (alarm, false, self.alarms.clear(alarm)),
         };
         if changed {
-            applied.alarms.push((alarm, on));
+            applied.alarms.push((alarm, is_raised));
         }
-        (changed || on).then_some(alarm).into_iter().collect()
+        (changed || is_raised).then_some(alarm).into_iter().collect()
     }
 
     /// Ends a lease and deletes its keys in one revision. Returns `false` if the lease does not exist.
-    fn end_lease(&mut self, id: i64, applied: &mut Applied) -> Result<bool, S::Error> {
+    fn end_lease(&mut self, id: i64, applied: &mut ApplyOutcome) -> Result<bool, S::Error> {
         let Some(lease) = self.leases.remove(id) else {
             return Ok(false);
         };
-        applied.ended.push(id);
-        let done = self.write(applied, |writer| {
+        applied.ended_leases.push(id);
+        let result = self.write(applied, |writer| {
             for key in lease.keys {
                 writer.delete(&DeleteRange {
                     keys: KeyRange::single(key),
@@ -408,15 +408,15 @@ impl<S: RevisionStore> Store<S> {
             }
             Ok(Reply::Revoked)
         });
-        match done {
-            Err(Failure::Storage(error)) => Err(error),
+        match result {
+            Err(StoreFailure::Storage(error)) => Err(error),
             // A deletion of single keys cannot be refused.
-            Ok(_) | Err(Failure::Refused(_)) => Ok(true),
+            Ok(_) | Err(StoreFailure::Refused(_)) => Ok(true),
         }
     }
 
     /// Executes a read-only transaction.
-    pub fn read_txn(&self, txn: &Txn) -> Result<TxnOutcome, Failure<S::Error>> {
+    pub fn read_txn(&self, txn: &Txn) -> Result<TxnOutcome, StoreFailure<S::Error>> {
         assert!(txn.is_read_only(), "only reading transactions bypass the log");
         crate::txn::read(self, txn)
     }
@@ -431,7 +431,7 @@ pub(crate) struct Writer<'a, S> {
 
 impl<S: RevisionStore> Writer<'_, S> {
     /// Returns the revision that reads see: the new revision once something has been written.
-    pub(crate) fn now(&self) -> i64 {
+    pub(crate) fn visible_revision(&self) -> i64 {
         self.store.revision + i64::from(!self.events.is_empty())
     }
 
@@ -443,17 +443,17 @@ impl<S: RevisionStore> Writer<'_, S> {
         }
     }
 
-    fn fetch(&self, version: Version) -> Result<KeyValue, Failure<S::Error>> {
-        let event = self.store.storage.get(version.at).map_err(Failure::Storage)?;
+    fn fetch(&self, version: Version) -> Result<KeyValue, StoreFailure<S::Error>> {
+        let event = self.store.storage.get(version.revision).map_err(StoreFailure::Storage)?;
         event
             .map(|event| event.kv)
-            .ok_or(Failure::Refused(OpError::Corrupt))
+            .ok_or(StoreFailure::Refused(OpError::Corrupt))
     }
 
-    pub(crate) fn put(&mut self, put: &Put) -> Result<PutOutcome, Failure<S::Error>> {
+    pub(crate) fn put(&mut self, put: &Put) -> Result<PutOutcome, StoreFailure<S::Error>> {
         // This was checked before the proposal, but storage cannot hold such a key, so do not rely on the
         // proposer.
-        check::storable(&put.key)?;
+        check::key_size(&put.key)?;
         let old = self.store.index.get(&put.key);
         if (put.ignore_value || put.ignore_lease) && old.is_none() {
             return Err(OpError::KeyNotFound.into());
@@ -486,8 +486,8 @@ impl<S: RevisionStore> Writer<'_, S> {
         })
     }
 
-    pub(crate) fn delete(&mut self, delete: &DeleteRange) -> Result<DeleteOutcome, Failure<S::Error>> {
-        let doomed: Vec<(Bytes, Version)> = self
+    pub(crate) fn delete(&mut self, delete: &DeleteRange) -> Result<DeleteOutcome, StoreFailure<S::Error>> {
+        let to_delete: Vec<(Bytes, Version)> = self
             .store
             .index
             .range(&delete.keys)
@@ -495,13 +495,13 @@ impl<S: RevisionStore> Writer<'_, S> {
             .collect();
         let mut prev_kvs = Vec::new();
         if delete.prev_kv {
-            for (_, version) in &doomed {
+            for (_, version) in &to_delete {
                 prev_kvs.push(self.fetch(*version)?);
             }
         }
-        let deleted = i64::try_from(doomed.len()).unwrap_or(i64::MAX);
+        let deleted = i64::try_from(to_delete.len()).unwrap_or(i64::MAX);
         let mod_revision = self.store.revision + 1;
-        for (key, old) in doomed {
+        for (key, old) in to_delete {
             let kv = KeyValue {
                 key,
                 mod_revision,
@@ -510,7 +510,7 @@ impl<S: RevisionStore> Writer<'_, S> {
             self.record(EventKind::Delete, kv, Some(old))?;
         }
         Ok(DeleteOutcome {
-            revision: self.now(),
+            revision: self.visible_revision(),
             deleted,
             prev_kvs,
         })
@@ -521,18 +521,18 @@ impl<S: RevisionStore> Writer<'_, S> {
         kind: EventKind,
         kv: KeyValue,
         old: Option<Version>,
-    ) -> Result<(), Failure<S::Error>> {
+    ) -> Result<(), StoreFailure<S::Error>> {
         let event = Event {
             kind,
             kv,
-            prev: old.map(|old| old.at),
+            prev: old.map(|old| old.revision),
         };
-        let sub = u32::try_from(self.events.len()).map_err(|_| Failure::Refused(OpError::TooManyOps))?;
-        let at = Point {
+        let sub = u32::try_from(self.events.len()).map_err(|_| StoreFailure::Refused(OpError::TooManyOps))?;
+        let at = EventRevision {
             main: self.store.revision + 1,
             sub,
         };
-        self.store.storage.put(at, &event).map_err(Failure::Storage)?;
+        self.store.storage.put(at, &event).map_err(StoreFailure::Storage)?;
         self.store.index_event(at, &event);
         self.events.push(event);
         Ok(())

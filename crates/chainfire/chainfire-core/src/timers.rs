@@ -27,9 +27,9 @@ struct Timer {
     /// When the next checkpoint is due.
     checkpoint_ms: Option<u64>,
     /// Whether a checkpoint has been committed or proposed.
-    stored: bool,
+    is_checkpointed: bool,
     /// Whether the expiry has been proposed, which makes it too late to renew.
-    ending: bool,
+    is_expiring: bool,
 }
 
 /// The result of an attempt to renew a lease.
@@ -38,8 +38,8 @@ pub enum Renewal {
     /// The lease has its full TTL again.
     Renewed,
     /// The lease was not renewed, because its checkpoint must be cleared first (see
-    /// [`LeaseTimers::cleared`]).
-    Stored,
+    /// [`LeaseTimers::checkpoint_cleared`]).
+    Checkpointed,
     /// The lease does not exist or is expiring.
     Unknown,
 }
@@ -52,13 +52,13 @@ pub struct LeaseTimers {
     by_checkpoint: BTreeSet<(u64, i64)>,
 }
 
-fn ms(seconds: i64) -> u64 {
+fn seconds_to_ms(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
 }
 
 /// Returns when the next checkpoint is due: first when half of the TTL is left, then when a quarter is left.
 fn next_checkpoint(ttl_ms: u64, deadline_ms: u64, now_ms: u64) -> Option<u64> {
-    if ttl_ms < ms(MIN_CHECKPOINT_TTL_S) {
+    if ttl_ms < seconds_to_ms(MIN_CHECKPOINT_TTL_S) {
         return None;
     }
     [ttl_ms / 2, ttl_ms / 4]
@@ -72,28 +72,28 @@ impl LeaseTimers {
     pub fn start(leases: &Leases, now_ms: u64) -> LeaseTimers {
         let mut timers = LeaseTimers::default();
         for (id, lease) in leases.iter() {
-            let stored = lease.remaining_s > 0;
-            let left_s = if stored { lease.remaining_s } else { lease.ttl_s };
-            timers.begin(
+            let is_checkpointed = lease.remaining_s > 0;
+            let left_s = if is_checkpointed { lease.remaining_s } else { lease.ttl_s };
+            timers.insert_timer(
                 id,
-                ms(lease.ttl_s),
-                now_ms.saturating_add(ms(left_s)),
+                seconds_to_ms(lease.ttl_s),
+                now_ms.saturating_add(seconds_to_ms(left_s)),
                 now_ms,
-                stored,
+                is_checkpointed,
             );
         }
         timers
     }
 
-    fn begin(&mut self, id: i64, ttl_ms: u64, deadline_ms: u64, now_ms: u64, stored: bool) {
+    fn insert_timer(&mut self, id: i64, ttl_ms: u64, deadline_ms: u64, now_ms: u64, is_checkpointed: bool) {
         self.remove(id);
         let checkpoint_ms = next_checkpoint(ttl_ms, deadline_ms, now_ms);
         let timer = Timer {
             ttl_ms,
             deadline_ms,
             checkpoint_ms,
-            stored,
-            ending: false,
+            is_checkpointed,
+            is_expiring: false,
         };
         self.timers.insert(id, timer);
         self.by_deadline.insert((deadline_ms, id));
@@ -104,18 +104,18 @@ impl LeaseTimers {
 
     /// Starts the timer of a newly granted lease.
     pub fn set(&mut self, id: i64, ttl_s: i64, now_ms: u64) {
-        let ttl_ms = ms(ttl_s);
-        self.begin(id, ttl_ms, now_ms.saturating_add(ttl_ms), now_ms, false);
+        let ttl_ms = seconds_to_ms(ttl_s);
+        self.insert_timer(id, ttl_ms, now_ms.saturating_add(ttl_ms), now_ms, false);
     }
 
     /// Renews a lease, unless it is expiring or has a checkpoint.
     pub fn renew(&mut self, id: i64, now_ms: u64) -> Renewal {
         match self.timers.get(&id) {
-            None | Some(Timer { ending: true, .. }) => Renewal::Unknown,
-            Some(Timer { stored: true, .. }) => Renewal::Stored,
+            None | Some(Timer { is_expiring: true, .. }) => Renewal::Unknown,
+            Some(Timer { is_checkpointed: true, .. }) => Renewal::Checkpointed,
             Some(Timer { ttl_ms, .. }) => {
                 let ttl_ms = *ttl_ms;
-                self.begin(id, ttl_ms, now_ms.saturating_add(ttl_ms), now_ms, false);
+                self.insert_timer(id, ttl_ms, now_ms.saturating_add(ttl_ms), now_ms, false);
                 Renewal::Renewed
             }
         }
@@ -123,9 +123,9 @@ impl LeaseTimers {
 
     /// Records that a lease's checkpoint was cleared through the log. The caller must not have proposed
     /// another checkpoint since.
-    pub fn cleared(&mut self, id: i64) {
+    pub fn checkpoint_cleared(&mut self, id: i64) {
         if let Some(timer) = self.timers.get_mut(&id) {
-            timer.stored = false;
+            timer.is_checkpointed = false;
         }
     }
 
@@ -150,8 +150,8 @@ impl LeaseTimers {
     /// Returns up to `max` leases that are due for a checkpoint, each with its remaining seconds rounded up.
     /// They count as checkpointed from now on, and the caller must propose the checkpoint.
     pub fn checkpoint(&mut self, now_ms: u64, max: usize) -> Vec<(i64, i64)> {
-        let mut taken = Vec::new();
-        while taken.len() < max
+        let mut batch = Vec::new();
+        while batch.len() < max
             && let Some((at, id)) = self.by_checkpoint.first().copied()
             && at <= now_ms
         {
@@ -161,17 +161,17 @@ impl LeaseTimers {
             };
             timer.checkpoint_ms = None;
             let left_ms = timer.deadline_ms.saturating_sub(now_ms);
-            if timer.ending || left_ms == 0 {
+            if timer.is_expiring || left_ms == 0 {
                 continue;
             }
-            timer.stored = true;
+            timer.is_checkpointed = true;
             timer.checkpoint_ms = next_checkpoint(timer.ttl_ms, timer.deadline_ms, now_ms);
             if let Some(at) = timer.checkpoint_ms {
                 self.by_checkpoint.insert((at, id));
             }
-            taken.push((id, i64::try_from(left_ms.div_ceil(1000)).unwrap_or(i64::MAX)));
+            batch.push((id, i64::try_from(left_ms.div_ceil(1000)).unwrap_or(i64::MAX)));
         }
-        taken
+        batch
     }
 
     /// Returns up to `max` expired leases whose total `cost` is within `budget`, but at least one if any has
@@ -183,28 +183,28 @@ impl LeaseTimers {
         budget: usize,
         cost: impl Fn(i64) -> usize,
     ) -> Vec<i64> {
-        let mut taken = Vec::new();
+        let mut batch = Vec::new();
         let mut spent = 0;
-        while taken.len() < max
+        while batch.len() < max
             && let Some((at, id)) = self.by_deadline.first().copied()
             && at <= now_ms
         {
             spent += cost(id);
-            if spent > budget && !taken.is_empty() {
+            if spent > budget && !batch.is_empty() {
                 break;
             }
             self.by_deadline.pop_first();
             if let Some(timer) = self.timers.get_mut(&id) {
-                timer.ending = true;
+                timer.is_expiring = true;
             }
-            taken.push(id);
+            batch.push(id);
         }
-        taken
+        batch
     }
 
     /// Makes leases due for expiry again after a failed proposal. They still cannot be renewed, because the
     /// proposal may yet be committed.
-    pub fn not_expired(&mut self, ids: &[i64], now_ms: u64) {
+    pub fn retry_expiry(&mut self, ids: &[i64], now_ms: u64) {
         for id in ids {
             if let Some(timer) = self.timers.get_mut(id) {
                 timer.deadline_ms = now_ms;
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_runs_out_once_and_cannot_be_renewed_then() {
+    fn a_lease_expires_once_and_cannot_be_renewed_afterwards() {
         let mut timers = LeaseTimers::default();
         timers.set(1, 5, 0);
         timers.set(2, 10, 0);
@@ -252,7 +252,7 @@ mod tests {
             expire(&mut timers, 9999, 10).is_empty(),
             "an expiry is proposed only once"
         );
-        timers.not_expired(&[1], 10_000);
+        timers.retry_expiry(&[1], 10_000);
         assert_eq!(
             expire(&mut timers, 10_000, 1),
             [1],
@@ -270,19 +270,19 @@ mod tests {
         let mut timers = LeaseTimers::default();
         (1..=10).for_each(|id| timers.set(id, 2, 0));
         assert_eq!(expire(&mut timers, 2000, 4).len(), 4);
-        let keys = |id| if id == 7 { 1000 } else { 3 };
-        assert_eq!(timers.expire(2000, 100, 8, keys), [5, 6]);
+        let key_count = |id| if id == 7 { 1000 } else { 3 };
+        assert_eq!(timers.expire(2000, 100, 8, key_count), [5, 6]);
         assert_eq!(
-            timers.expire(2000, 100, 8, keys),
+            timers.expire(2000, 100, 8, key_count),
             [7],
             "a lease over the budget gets its own batch"
         );
-        assert_eq!(timers.expire(2000, 100, 8, keys), [8, 9]);
-        assert_eq!(timers.expire(2000, 100, 8, keys), [10]);
+        assert_eq!(timers.expire(2000, 100, 8, key_count), [8, 9]);
+        assert_eq!(timers.expire(2000, 100, 8, key_count), [10]);
     }
 
     #[test]
-    fn the_time_left_of_a_lease_that_nobody_renews_is_stored_twice() {
+    fn an_unrenewed_lease_is_checkpointed_twice() {
         let mut timers = LeaseTimers::default();
         timers.set(1, 60, 0);
         timers.set(2, 60, 0);
@@ -294,8 +294,8 @@ mod tests {
         assert_eq!(timers.checkpoint(45_001, 9), [(1, 15)], "rounded up");
         assert_eq!(timers.next_checkpoint_ms(), Some(59_999));
         // The owner resumes renewing, which succeeds only after the checkpoint is cleared.
-        assert_eq!(timers.renew(1, 50_000), Renewal::Stored);
-        timers.cleared(1);
+        assert_eq!(timers.renew(1, 50_000), Renewal::Checkpointed);
+        timers.checkpoint_cleared(1);
         assert_eq!(timers.renew(1, 50_000), Renewal::Renewed);
         assert_eq!(timers.remaining_s(1, 50_000), Some(60));
         assert_eq!(timers.checkpoint(80_001, 1), [(2, 10)], "a batch is bounded");
@@ -303,12 +303,12 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_from_what_is_stored() {
+    fn a_new_leader_resumes_from_checkpoints() {
         let mut leases = Leases::default();
         for (id, remaining_s) in [(1, 0), (2, 20)] {
             leases.restore(SavedLease {
                 id,
-                life: 0,
+                generation: 0,
                 ttl_s: 60,
                 remaining_s,
             });
@@ -317,7 +317,7 @@ mod tests {
         assert_eq!(timers.remaining_s(1, 5_000), Some(60));
         assert_eq!(timers.remaining_s(2, 5_000), Some(20));
         assert_eq!(timers.renew(1, 5_000), Renewal::Renewed);
-        assert_eq!(timers.renew(2, 5_000), Renewal::Stored);
+        assert_eq!(timers.renew(2, 5_000), Renewal::Checkpointed);
         assert_eq!(timers.checkpoint(10_000, 9), [(2, 15)]);
         assert_eq!(expire(&mut timers, 25_000, 9), [2]);
     }

@@ -10,16 +10,16 @@ use crate::{
     Compare, CompareOp, CompareTarget, Op, OpError, OpReply, Range, Store, Txn, TxnOutcome, Version, check,
     planted::{self, Bug},
     storage::RevisionStore,
-    store::{Failure, Writer},
+    store::{StoreFailure, Writer},
 };
 
 /// The branch that a transaction takes, and the branches of its nested transactions in order of appearance.
-struct Path {
+struct BranchPath {
     succeeded: bool,
-    nested: Vec<Path>,
+    nested: Vec<BranchPath>,
 }
 
-fn branch<'a>(txn: &'a Txn, path: &Path) -> &'a [Op] {
+fn branch<'a>(txn: &'a Txn, path: &BranchPath) -> &'a [Op] {
     if path.succeeded {
         &txn.success
     } else {
@@ -27,13 +27,13 @@ fn branch<'a>(txn: &'a Txn, path: &Path) -> &'a [Op] {
     }
 }
 
-fn choose<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<Path, Failure<S::Error>> {
-    let mut path = Path {
+fn choose_path<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<BranchPath, StoreFailure<S::Error>> {
+    let mut path = BranchPath {
         succeeded: true,
         nested: Vec::new(),
     };
     for compare in &txn.compare {
-        if !holds(store, compare)? {
+        if !compare_holds(store, compare)? {
             path.succeeded = false;
             break;
         }
@@ -41,7 +41,7 @@ fn choose<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<Path, Failure
     let mut nested = Vec::new();
     for op in branch(txn, &path) {
         if let Op::Txn(txn) = op {
-            nested.push(choose(store, txn)?);
+            nested.push(choose_path(store, txn)?);
         }
     }
     path.nested = nested;
@@ -49,22 +49,22 @@ fn choose<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<Path, Failure
 }
 
 /// Whether the comparison holds for every key in its range.
-fn holds<S: RevisionStore>(store: &Store<S>, compare: &Compare) -> Result<bool, Failure<S::Error>> {
-    let mut any = false;
+fn compare_holds<S: RevisionStore>(store: &Store<S>, compare: &Compare) -> Result<bool, StoreFailure<S::Error>> {
+    let mut has_keys = false;
     for (_, version) in store.index().range(&compare.keys) {
-        any = true;
+        has_keys = true;
         if !version_holds(store, compare, version)? {
             return Ok(false);
         }
     }
     // If no key exists, a value comparison fails, and the numeric fields compare as 0.
     let missing = Version {
-        at: crate::Point { main: 0, sub: 0 },
+        revision: crate::EventRevision { main: 0, sub: 0 },
         create_revision: 0,
         version: 0,
         lease: 0,
     };
-    match (&compare.target, any) {
+    match (&compare.target, has_keys) {
         (_, true) => Ok(true),
         (CompareTarget::Value(_), false) => Ok(planted::is(Bug::MissingValueHolds)),
         (_, false) => version_holds(store, compare, missing),
@@ -75,16 +75,16 @@ fn version_holds<S: RevisionStore>(
     store: &Store<S>,
     compare: &Compare,
     version: Version,
-) -> Result<bool, Failure<S::Error>> {
+) -> Result<bool, StoreFailure<S::Error>> {
     let ordering = match &compare.target {
         CompareTarget::Version(value) => version.version.cmp(value),
         CompareTarget::Create(value) => version.create_revision.cmp(value),
-        CompareTarget::Mod(value) => version.at.main.cmp(value),
+        CompareTarget::Mod(value) => version.revision.main.cmp(value),
         CompareTarget::Lease(value) => version.lease.cmp(value),
         CompareTarget::Value(value) => {
-            let event = store.storage().get(version.at).map_err(Failure::Storage)?;
+            let event = store.storage().get(version.revision).map_err(StoreFailure::Storage)?;
             event
-                .ok_or(Failure::Refused(OpError::Corrupt))?
+                .ok_or(StoreFailure::Refused(OpError::Corrupt))?
                 .kv
                 .value
                 .cmp(value)
@@ -99,16 +99,16 @@ fn version_holds<S: RevisionStore>(
 }
 
 /// Calls `check` for every operation on the chosen path.
-fn on_path<'a>(
+fn check_each_op<'a>(
     txn: &'a Txn,
-    path: &Path,
+    path: &BranchPath,
     check: &mut impl FnMut(&'a Op) -> Result<(), OpError>,
 ) -> Result<(), OpError> {
     let mut nested = path.nested.iter();
     for op in branch(txn, path) {
         check(op)?;
         if let (Op::Txn(txn), Some(path)) = (op, nested.next_if_txn(op)) {
-            on_path(txn, path, check)?;
+            check_each_op(txn, path, check)?;
         }
     }
     Ok(())
@@ -116,11 +116,11 @@ fn on_path<'a>(
 
 /// Advances an iterator over nested paths only if the operation is a transaction.
 trait NextIfTxn<'p> {
-    fn next_if_txn(&mut self, op: &Op) -> Option<&'p Path>;
+    fn next_if_txn(&mut self, op: &Op) -> Option<&'p BranchPath>;
 }
 
-impl<'p> NextIfTxn<'p> for std::slice::Iter<'p, Path> {
-    fn next_if_txn(&mut self, op: &Op) -> Option<&'p Path> {
+impl<'p> NextIfTxn<'p> for std::slice::Iter<'p, BranchPath> {
+    fn next_if_txn(&mut self, op: &Op) -> Option<&'p BranchPath> {
         if matches!(op, Op::Txn(_)) {
             self.next()
         } else {
@@ -142,9 +142,9 @@ fn check_range<S: RevisionStore>(store: &Store<S>, range: &Range) -> Result<(), 
 }
 
 /// Executes a read-only transaction.
-pub(crate) fn read<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<TxnOutcome, Failure<S::Error>> {
-    let path = choose(store, txn)?;
-    on_path(txn, &path, &mut |op| match op {
+pub(crate) fn read<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<TxnOutcome, StoreFailure<S::Error>> {
+    let path = choose_path(store, txn)?;
+    check_each_op(txn, &path, &mut |op| match op {
         Op::Range(range) => check_range(store, range),
         _ => Ok(()),
     })?;
@@ -156,8 +156,8 @@ pub(crate) fn read<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<TxnO
 fn read_ops<S: RevisionStore>(
     store: &Store<S>,
     txn: &Txn,
-    path: &Path,
-) -> Result<TxnOutcome, Failure<S::Error>> {
+    path: &BranchPath,
+) -> Result<TxnOutcome, StoreFailure<S::Error>> {
     let mut outcome = TxnOutcome {
         succeeded: path.succeeded,
         ..TxnOutcome::default()
@@ -174,44 +174,44 @@ fn read_ops<S: RevisionStore>(
 }
 
 impl<S: RevisionStore> Writer<'_, S> {
-    pub(crate) fn txn(&mut self, txn: &Txn) -> Result<TxnOutcome, Failure<S::Error>> {
-        let path = choose(self.store, txn)?;
-        on_path(txn, &path, &mut |op| match op {
+    pub(crate) fn txn(&mut self, txn: &Txn) -> Result<TxnOutcome, StoreFailure<S::Error>> {
+        let path = choose_path(self.store, txn)?;
+        check_each_op(txn, &path, &mut |op| match op {
             Op::Put(put) => {
                 let needs_key = put.ignore_value || put.ignore_lease;
                 if needs_key && self.store.index().get(&put.key).is_none() {
                     return Err(OpError::KeyNotFound);
                 }
-                check::storable(&put.key)?;
+                check::key_size(&put.key)?;
                 self.check_lease(put.lease)
             }
-            Op::Nothing => Err(OpError::KeyNotFound),
+            Op::Unset => Err(OpError::KeyNotFound),
             _ => Ok(()),
         })?;
-        on_path(txn, &path, &mut |op| match op {
+        check_each_op(txn, &path, &mut |op| match op {
             Op::Range(range) => check_range(self.store, range),
             _ => Ok(()),
         })?;
         let mut outcome = self.run(txn, &path)?;
-        outcome.revision = self.now();
+        outcome.revision = self.visible_revision();
         Ok(outcome)
     }
 
     /// Returns the revision that a range in this transaction reads at.
-    fn seen(&self) -> i64 {
+    fn read_revision(&self) -> i64 {
         if planted::is(Bug::ReadsPast) {
             self.store.revision()
         } else {
-            self.now()
+            self.visible_revision()
         }
     }
 
     #[cfg(feature = "planted-bugs")]
-    fn judges_late(&self) -> bool {
+    fn has_late_compares_bug(&self) -> bool {
         self.store.planted() == Some(crate::faulty::PlantedBug::LateCompares)
     }
 
-    fn run(&mut self, txn: &Txn, path: &Path) -> Result<TxnOutcome, Failure<S::Error>> {
+    fn run(&mut self, txn: &Txn, path: &BranchPath) -> Result<TxnOutcome, StoreFailure<S::Error>> {
         let mut outcome = TxnOutcome {
             succeeded: path.succeeded,
             ..TxnOutcome::default()
@@ -219,18 +219,18 @@ impl<S: RevisionStore> Writer<'_, S> {
         let mut nested = path.nested.iter();
         for op in branch(txn, path) {
             let reply = match (op, nested.next_if_txn(op)) {
-                (Op::Range(range), _) => OpReply::Range(self.store.range_at(range, self.seen())?),
+                (Op::Range(range), _) => OpReply::Range(self.store.range_at(range, self.read_revision())?),
                 (Op::Put(put), _) => OpReply::Put(self.put(put)?),
                 (Op::Delete(delete), _) => OpReply::Delete(self.delete(delete)?),
                 #[cfg(feature = "planted-bugs")]
-                (Op::Txn(txn), _) if self.judges_late() => {
-                    let path = choose(self.store, txn)?;
+                (Op::Txn(txn), _) if self.has_late_compares_bug() => {
+                    let path = choose_path(self.store, txn)?;
                     OpReply::Txn(self.run(txn, &path)?)
                 }
                 (Op::Txn(txn), Some(path)) => OpReply::Txn(self.run(txn, path)?),
                 (Op::Txn(_), None) => unreachable!("every transaction on the path has a path"),
                 // Validation has already rejected this, both before the proposal and in `Writer::txn`.
-                (Op::Nothing, _) => return Err(OpError::KeyNotFound.into()),
+                (Op::Unset, _) => return Err(OpError::KeyNotFound.into()),
             };
             outcome.replies.push(reply);
         }

@@ -19,19 +19,19 @@ pub struct KeyValue {
 
 /// The position of an event in history, like etcd's main and sub revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Point {
+pub struct EventRevision {
     /// The store revision.
     pub main: i64,
     /// Index of the event within the store revision, starting at 0.
     pub sub: u32,
 }
 
-impl Point {
+impl EventRevision {
     /// Returns the next possible position.
-    pub fn next(self) -> Point {
+    pub fn next(self) -> EventRevision {
         match self.sub.checked_add(1) {
-            Some(sub) => Point { sub, ..self },
-            None => Point {
+            Some(sub) => EventRevision { sub, ..self },
+            None => EventRevision {
                 main: self.main + 1,
                 sub: 0,
             },
@@ -47,19 +47,19 @@ pub enum EventKind {
     Delete,
 }
 
-/// A change to one key. Storage holds one event for each [`Point`].
+/// A change to one key. Storage holds one event for each [`EventRevision`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     pub kind: EventKind,
     /// The key-value pair after the change.
     pub kv: KeyValue,
     /// Position of the version that this event replaced, if the key existed.
-    pub prev: Option<Point>,
+    pub prev: Option<EventRevision>,
 }
 
 impl Event {
     /// Returns the approximate memory use in bytes, for enforcing size limits.
-    pub fn weight(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         size_of::<Event>() + self.kv.key.len() + self.kv.value.len()
     }
 }

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use chainfire_core::{
     Command, DeleteRange, KeyRange, OpError, Put, Reply, Store,
-    auth::{Access, AuthCommand as C, By, Permission, RangeSet},
+    auth::{Access, AuthCommand as C, Principal, Permission, RangeSet},
     storage::MemoryStore,
 };
 use proptest::prelude::*;
 
-type Memory = Store<MemoryStore>;
+type TestStore = Store<MemoryStore>;
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
@@ -26,21 +26,21 @@ fn add_user(name: &str) -> C {
     }
 }
 
-fn grant(user: &str, role: &str) -> C {
+fn grant_role(user: &str, role: &str) -> C {
     C::UserGrantRole {
         user: user.into(),
         role: role.into(),
     }
 }
 
-fn revoke(user: &str, role: &str) -> C {
+fn revoke_role(user: &str, role: &str) -> C {
     C::UserRevokeRole {
         user: user.into(),
         role: role.into(),
     }
 }
 
-fn permit(role: &str, access: Access, key: &str, end: &str) -> C {
+fn grant_permission(role: &str, access: Access, key: &str, end: &str) -> C {
     C::RoleGrantPermission {
         role: role.into(),
         permission: Some(Permission {
@@ -51,7 +51,7 @@ fn permit(role: &str, access: Access, key: &str, end: &str) -> C {
     }
 }
 
-fn forbid(role: &str, key: &str, end: &str) -> C {
+fn revoke_permission(role: &str, key: &str, end: &str) -> C {
     C::RoleRevokePermission {
         role: role.into(),
         key: bytes(key),
@@ -67,7 +67,7 @@ fn delete_role(name: &str) -> C {
     C::RoleDelete { name: name.into() }
 }
 
-fn apply(store: &mut Memory, command: C) -> Result<(), OpError> {
+fn apply(store: &mut TestStore, command: C) -> Result<(), OpError> {
     match store.apply(&Command::Auth(command)).unwrap().reply {
         Reply::Auth => Ok(()),
         Reply::Refused(error) => Err(error),
@@ -75,7 +75,7 @@ fn apply(store: &mut Memory, command: C) -> Result<(), OpError> {
     }
 }
 
-fn store_of(commands: impl IntoIterator<Item = C>) -> Memory {
+fn store_after(commands: impl IntoIterator<Item = C>) -> TestStore {
     let mut store = Store::new(MemoryStore::default());
     for command in commands {
         apply(&mut store, command).unwrap();
@@ -83,8 +83,8 @@ fn store_of(commands: impl IntoIterator<Item = C>) -> Memory {
     store
 }
 
-fn by(store: &Memory, name: &str) -> By {
-    By::User {
+fn as_user(store: &TestStore, name: &str) -> Principal {
+    Principal::User {
         name: name.into(),
         revision: store.auth().revision(),
     }
@@ -92,10 +92,10 @@ fn by(store: &Memory, name: &str) -> By {
 
 /// Applies the commands in sequence. Each row has the expected error and the auth revision afterwards.
 #[test]
-fn administration_answers_as_etcd_does() {
+fn admin_commands_match_etcd_errors_and_revisions() {
     use OpError as E;
     let add_role = |name: &str| C::RoleAdd { name: name.into() };
-    let password = |name: &str| C::UserChangePassword {
+    let change_password = |name: &str| C::UserChangePassword {
         name: name.into(),
         password: bytes("other"),
     };
@@ -104,7 +104,7 @@ fn administration_answers_as_etcd_does() {
         token: "t".into(),
         revision,
     };
-    let nothing = C::RoleGrantPermission {
+    let grant_without_permission = C::RoleGrantPermission {
         role: "r".into(),
         permission: None,
     };
@@ -116,38 +116,38 @@ fn administration_answers_as_etcd_does() {
         (add_user("root"), None, 2),
         (add_user("root"), Some(E::UserAlreadyExists), 2),
         (C::Enable, Some(E::RootRoleNotExist), 2),
-        (grant("root", "root"), None, 3),
-        (grant("root", "root"), None, 3),
-        (grant("nobody", "root"), Some(E::UserNotFound), 3),
-        (grant("root", "r"), Some(E::RoleNotFound), 3),
+        (grant_role("root", "root"), None, 3),
+        (grant_role("root", "root"), None, 3),
+        (grant_role("nobody", "root"), Some(E::UserNotFound), 3),
+        (grant_role("root", "r"), Some(E::RoleNotFound), 3),
         (add_role(""), Some(E::RoleEmpty), 3),
         (add_role("r"), None, 4),
         (add_role("r"), Some(E::RoleAlreadyExists), 4),
-        (nothing, Some(E::PermissionNotGiven), 4),
+        (grant_without_permission, Some(E::PermissionNotGiven), 4),
         (
-            permit("none", Access::Read, "b", "a"),
+            grant_permission("none", Access::Read, "b", "a"),
             Some(E::InvalidAuthMgmt),
             4,
         ),
-        (permit("none", Access::Read, "", ""), Some(E::InvalidAuthMgmt), 4),
+        (grant_permission("none", Access::Read, "", ""), Some(E::InvalidAuthMgmt), 4),
         (
-            permit("none", Access::Read, "a", "a"),
+            grant_permission("none", Access::Read, "a", "a"),
             Some(E::InvalidAuthMgmt),
             4,
         ),
-        (permit("none", Access::Read, "a", "b"), Some(E::RoleNotFound), 4),
-        (permit("r", Access::Read, "a", "b"), None, 5),
-        (permit("r", Access::Read, "a", "b"), None, 6),
-        (permit("r", Access::ReadWrite, "a", "\0"), None, 7),
-        (permit("r", Access::Write, "\0", "\0"), None, 8),
-        (forbid("none", "a", "b"), Some(E::RoleNotFound), 8),
-        (forbid("r", "a", "c"), Some(E::PermissionNotGranted), 8),
-        (forbid("r", "a", "b"), None, 9),
-        (forbid("r", "a", "b"), Some(E::PermissionNotGranted), 9),
+        (grant_permission("none", Access::Read, "a", "b"), Some(E::RoleNotFound), 4),
+        (grant_permission("r", Access::Read, "a", "b"), None, 5),
+        (grant_permission("r", Access::Read, "a", "b"), None, 6),
+        (grant_permission("r", Access::ReadWrite, "a", "\0"), None, 7),
+        (grant_permission("r", Access::Write, "\0", "\0"), None, 8),
+        (revoke_permission("none", "a", "b"), Some(E::RoleNotFound), 8),
+        (revoke_permission("r", "a", "c"), Some(E::PermissionNotGranted), 8),
+        (revoke_permission("r", "a", "b"), None, 9),
+        (revoke_permission("r", "a", "b"), Some(E::PermissionNotGranted), 9),
         (add_user("alice"), None, 10),
-        (grant("alice", "r"), None, 11),
-        (password("nobody"), Some(E::UserNotFound), 11),
-        (password("alice"), None, 12),
+        (grant_role("alice", "r"), None, 11),
+        (change_password("nobody"), Some(E::UserNotFound), 11),
+        (change_password("alice"), None, 12),
         (C::Enable, None, 12),
         (C::Enable, None, 12),
         (authenticate("nobody", 12), Some(E::AuthFailed), 12),
@@ -155,12 +155,12 @@ fn administration_answers_as_etcd_does() {
         (authenticate("alice", 12), None, 12),
         (delete_user("root"), Some(E::InvalidAuthMgmt), 12),
         (delete_role("root"), Some(E::InvalidAuthMgmt), 12),
-        (revoke("root", "root"), Some(E::InvalidAuthMgmt), 12),
-        (revoke("nobody", "r"), Some(E::UserNotFound), 12),
-        (revoke("alice", "x"), Some(E::RoleNotGranted), 12),
+        (revoke_role("root", "root"), Some(E::InvalidAuthMgmt), 12),
+        (revoke_role("nobody", "r"), Some(E::UserNotFound), 12),
+        (revoke_role("alice", "x"), Some(E::RoleNotGranted), 12),
         (delete_role("x"), Some(E::RoleNotFound), 12),
         (delete_role("r"), None, 13),
-        (revoke("alice", "r"), Some(E::RoleNotGranted), 13),
+        (revoke_role("alice", "r"), Some(E::RoleNotGranted), 13),
         (delete_user("alice"), None, 14),
         (delete_user("alice"), Some(E::UserNotFound), 14),
         (C::Disable, None, 15),
@@ -168,11 +168,11 @@ fn administration_answers_as_etcd_does() {
         (delete_user("root"), None, 16),
         (C::Enable, Some(E::RootUserNotExist), 16),
     ];
-    let mut store = store_of([]);
+    let mut store = store_after([]);
     for (n, (command, error, revision)) in table.into_iter().enumerate() {
-        let answer = apply(&mut store, command.clone()).err();
+        let actual_error = apply(&mut store, command.clone()).err();
         assert_eq!(
-            (answer, store.auth().revision()),
+            (actual_error, store.auth().revision()),
             (error, revision),
             "{n}: {command:?}"
         );
@@ -180,44 +180,44 @@ fn administration_answers_as_etcd_does() {
 }
 
 #[test]
-fn granting_again_replaces_the_access_also_beside_other_ranges_of_the_key() {
-    let mut store = store_of([
+fn granting_again_replaces_the_access_when_several_ranges_share_a_key() {
+    let mut store = store_after([
         C::RoleAdd { name: "r".into() },
-        permit("r", Access::ReadWrite, "a", ""),
-        permit("r", Access::ReadWrite, "a", "c"),
-        permit("r", Access::Read, "a", "c"),
-        permit("r", Access::Write, "A", ""),
+        grant_permission("r", Access::ReadWrite, "a", ""),
+        grant_permission("r", Access::ReadWrite, "a", "c"),
+        grant_permission("r", Access::Read, "a", "c"),
+        grant_permission("r", Access::Write, "A", ""),
     ]);
-    let shown: Vec<(Bytes, Bytes, Access)> = store
+    let actual: Vec<(Bytes, Bytes, Access)> = store
         .auth()
         .role("r")
         .unwrap()
         .permissions
         .iter()
-        .map(|held| (held.key.clone(), held.range_end.clone(), held.access))
+        .map(|permission| (permission.key.clone(), permission.range_end.clone(), permission.access))
         .collect();
     assert_eq!(
-        shown,
+        actual,
         [
             (bytes("A"), bytes(""), Access::Write),
             (bytes("a"), bytes(""), Access::ReadWrite),
             (bytes("a"), bytes("c"), Access::Read),
         ]
     );
-    apply(&mut store, forbid("r", "a", "")).unwrap();
+    apply(&mut store, revoke_permission("r", "a", "")).unwrap();
     assert_eq!(store.auth().role("r").unwrap().permissions.len(), 2);
 }
 
-fn with_alice(permissions: &[(Access, &str, &str)]) -> Memory {
-    let mut store = store_of([
+fn store_with_alice(permissions: &[(Access, &str, &str)]) -> TestStore {
+    let mut store = store_after([
         add_user("root"),
-        grant("root", "root"),
+        grant_role("root", "root"),
         add_user("alice"),
         C::RoleAdd { name: "r".into() },
-        grant("alice", "r"),
+        grant_role("alice", "r"),
     ]);
     for (access, key, end) in permissions {
-        apply(&mut store, permit("r", *access, key, end)).unwrap();
+        apply(&mut store, grant_permission("r", *access, key, end)).unwrap();
     }
     apply(&mut store, C::Enable).unwrap();
     store
@@ -233,9 +233,9 @@ fn put(key: &str, lease: i64, prev_kv: bool) -> Command {
     })
 }
 
-fn refusal(store: &mut Memory, by: &By, command: &Command) -> Option<OpError> {
+fn refusal(store: &mut TestStore, principal: &Principal, command: &Command) -> Option<OpError> {
     let before = store.revision();
-    match store.apply_by(by, command).unwrap().reply {
+    match store.apply_as(principal, command).unwrap().reply {
         Reply::Refused(error) => {
             assert_eq!(store.revision(), before, "a refused command changes nothing");
             Some(error)
@@ -245,10 +245,10 @@ fn refusal(store: &mut Memory, by: &By, command: &Command) -> Option<OpError> {
 }
 
 #[test]
-fn rights_are_checked_again_when_a_command_is_applied() {
+fn permissions_are_checked_again_when_a_command_is_applied() {
     use OpError as E;
-    let mut store = with_alice(&[(Access::Write, "a", "c"), (Access::Read, "a", "")]);
-    let alice = by(&store, "alice");
+    let mut store = store_with_alice(&[(Access::Write, "a", "c"), (Access::Read, "a", "")]);
+    let alice = as_user(&store, "alice");
     assert_eq!(refusal(&mut store, &alice, &put("a", 0, false)), None);
     assert_eq!(refusal(&mut store, &alice, &put("a", 0, true)), None);
     let denied = Some(E::PermissionDenied);
@@ -264,10 +264,10 @@ fn rights_are_checked_again_when_a_command_is_applied() {
     assert_eq!(refusal(&mut store, &alice, &delete("a", "c", true)), denied);
     assert_eq!(refusal(&mut store, &alice, &delete("a", "d", false)), denied);
     assert_eq!(
-        refusal(&mut store, &By::NOBODY, &put("a", 0, false)),
+        refusal(&mut store, &Principal::ANONYMOUS, &put("a", 0, false)),
         Some(E::UserEmpty)
     );
-    let mallory = by(&store, "mallory");
+    let mallory = as_user(&store, "mallory");
     assert_eq!(refusal(&mut store, &mallory, &put("a", 0, false)), denied);
     let administration = Command::Auth(add_user("x"));
     assert_eq!(refusal(&mut store, &alice, &administration), denied);
@@ -276,31 +276,31 @@ fn rights_are_checked_again_when_a_command_is_applied() {
         Some(E::UserNotFound)
     );
     // Any auth change invalidates the proposals that were in flight.
-    let root = by(&store, "root");
-    let old_root = by(&store, "root");
+    let root = as_user(&store, "root");
+    let old_root = as_user(&store, "root");
     assert_eq!(refusal(&mut store, &root, &administration), None);
-    let old = Some(E::AuthOldRevision);
-    assert_eq!(refusal(&mut store, &alice, &put("a", 0, false)), old);
-    assert_eq!(refusal(&mut store, &old_root, &Command::Auth(add_user("y"))), old);
-    assert_eq!(refusal(&mut store, &By::System, &put("zzz", 0, false)), None);
+    let old_revision = Some(E::AuthOldRevision);
+    assert_eq!(refusal(&mut store, &alice, &put("a", 0, false)), old_revision);
+    assert_eq!(refusal(&mut store, &old_root, &Command::Auth(add_user("y"))), old_revision);
+    assert_eq!(refusal(&mut store, &Principal::System, &put("zzz", 0, false)), None);
     apply(&mut store, C::Disable).unwrap();
-    assert_eq!(refusal(&mut store, &By::NOBODY, &put("zzz", 0, false)), None);
+    assert_eq!(refusal(&mut store, &Principal::ANONYMOUS, &put("zzz", 0, false)), None);
 }
 
 #[test]
-fn a_lease_with_keys_of_others_is_closed() {
-    let mut store = with_alice(&[(Access::ReadWrite, "a", "b")]);
+fn a_lease_with_another_users_keys_cannot_be_used_or_revoked() {
+    let mut store = store_with_alice(&[(Access::ReadWrite, "a", "b")]);
     for id in [1, 2] {
-        let granted = Command::LeaseGrant {
+        let lease_grant = Command::LeaseGrant {
             id,
             ttl_s: 60,
-            life: 0,
+            generation: 0,
         };
-        store.apply(&granted).unwrap();
+        store.apply(&lease_grant).unwrap();
     }
     store.apply(&put("x", 1, false)).unwrap();
-    let alice = by(&store, "alice");
-    let root = by(&store, "root");
+    let alice = as_user(&store, "alice");
+    let root = as_user(&store, "root");
     let denied = Some(OpError::PermissionDenied);
     assert_eq!(refusal(&mut store, &alice, &put("a", 1, false)), denied);
     assert_eq!(refusal(&mut store, &alice, &put("a", 2, false)), None);
@@ -310,38 +310,38 @@ fn a_lease_with_keys_of_others_is_closed() {
         Err(OpError::PermissionDenied)
     );
     assert_eq!(store.auth().may_see_leases(&root, &leases), Ok(()));
-    let end = |id| Command::LeaseRevoke { id };
-    assert_eq!(refusal(&mut store, &alice, &end(1)), denied);
-    assert_eq!(refusal(&mut store, &alice, &end(2)), None);
-    assert_eq!(refusal(&mut store, &alice, &end(3)), Some(OpError::LeaseNotFound));
+    let revoke_lease = |id| Command::LeaseRevoke { id };
+    assert_eq!(refusal(&mut store, &alice, &revoke_lease(1)), denied);
+    assert_eq!(refusal(&mut store, &alice, &revoke_lease(2)), None);
+    assert_eq!(refusal(&mut store, &alice, &revoke_lease(3)), Some(OpError::LeaseNotFound));
     assert_eq!(
-        refusal(&mut store, &By::NOBODY, &end(1)),
+        refusal(&mut store, &Principal::ANONYMOUS, &revoke_lease(1)),
         Some(OpError::UserEmpty)
     );
-    assert_eq!(refusal(&mut store, &root, &end(1)), None);
+    assert_eq!(refusal(&mut store, &root, &revoke_lease(1)), None);
 }
 
 #[test]
-fn a_state_comes_back_from_what_is_stored() {
-    let store = with_alice(&[(Access::Read, "a", "c"), (Access::Write, "b", "\0")]);
+fn restore_rebuilds_the_same_state() {
+    let store = store_with_alice(&[(Access::Read, "a", "c"), (Access::Write, "b", "\0")]);
     let auth = store.auth();
-    let again = chainfire_core::auth::Auth::restore(
+    let restored = chainfire_core::auth::Auth::restore(
         auth.enabled(),
         auth.revision(),
         auth.users().cloned(),
         auth.roles().cloned(),
     );
-    assert_eq!(again, *auth);
+    assert_eq!(restored, *auth);
 }
 
 #[test]
-fn every_way_to_take_a_right_away_works_at_once() {
+fn every_way_of_revoking_access_takes_effect_immediately() {
     let add_role = C::RoleAdd { name: "r".into() };
-    for (commands, keeps_right) in [
+    for (commands, keeps_access) in [
         (vec![], true),
-        (vec![forbid("r", "b", "")], true),
-        (vec![forbid("r", "a", "")], false),
-        (vec![revoke("alice", "r")], false),
+        (vec![revoke_permission("r", "b", "")], true),
+        (vec![revoke_permission("r", "a", "")], false),
+        (vec![revoke_role("alice", "r")], false),
         (vec![delete_role("r")], false),
         (vec![delete_user("alice")], false),
         (vec![delete_user("alice"), add_user("alice")], false),
@@ -349,41 +349,41 @@ fn every_way_to_take_a_right_away_works_at_once() {
             vec![
                 delete_role("r"),
                 add_role,
-                permit("r", Access::ReadWrite, "a", ""),
+                grant_permission("r", Access::ReadWrite, "a", ""),
             ],
             false,
         ),
     ] {
-        let mut store = with_alice(&[(Access::ReadWrite, "a", ""), (Access::ReadWrite, "b", "")]);
+        let mut store = store_with_alice(&[(Access::ReadWrite, "a", ""), (Access::ReadWrite, "b", "")]);
         for command in &commands {
             apply(&mut store, command.clone()).unwrap();
         }
-        let alice = by(&store, "alice");
+        let alice = as_user(&store, "alice");
         let auth = store.auth();
         assert_eq!(
             auth.may_read(&alice, &keys("a", "")).is_ok(),
-            keeps_right,
+            keeps_access,
             "{commands:?}"
         );
         assert_eq!(
             auth.may_write(&alice, &keys("a", "")).is_ok(),
-            keeps_right,
+            keeps_access,
             "{commands:?}"
         );
     }
 }
 
 #[test]
-fn a_new_password_or_a_new_user_of_the_same_name_voids_tokens() {
-    let since = |store: &Memory| store.auth().user("alice").unwrap().since;
-    let mut store = with_alice(&[]);
-    let first = since(&store);
-    apply(&mut store, revoke("alice", "r")).unwrap();
-    assert_eq!(since(&store), first);
+fn changing_the_password_or_recreating_the_user_invalidates_tokens() {
+    let credential_revision = |store: &TestStore| store.auth().user("alice").unwrap().credential_revision;
+    let mut store = store_with_alice(&[]);
+    let first = credential_revision(&store);
+    apply(&mut store, revoke_role("alice", "r")).unwrap();
+    assert_eq!(credential_revision(&store), first);
 
     apply(&mut store, delete_user("alice")).unwrap();
     apply(&mut store, add_user("alice")).unwrap();
-    let second = since(&store);
+    let second = credential_revision(&store);
     assert!(second > first);
 
     let change = C::UserChangePassword {
@@ -391,13 +391,13 @@ fn a_new_password_or_a_new_user_of_the_same_name_voids_tokens() {
         password: bytes("other"),
     };
     apply(&mut store, change).unwrap();
-    assert!(since(&store) > second);
+    assert!(credential_revision(&store) > second);
 }
 
 #[test]
 fn a_user_without_a_password_gets_neither_a_password_nor_a_token() {
     for no_password in [false, true] {
-        let mut store = with_alice(&[]);
+        let mut store = store_with_alice(&[]);
         let add = C::UserAdd {
             name: "bob".into(),
             password: bytes("hash"),
@@ -423,34 +423,34 @@ fn a_user_without_a_password_gets_neither_a_password_nor_a_token() {
 
 #[test]
 fn a_user_sees_only_itself_and_its_roles_and_only_at_the_current_revision() {
-    let store = with_alice(&[]);
+    let store = store_with_alice(&[]);
     let auth = store.auth();
-    let alice = by(&store, "alice");
+    let alice = as_user(&store, "alice");
     assert_eq!(auth.may_see_user(&alice, "alice"), Ok(()));
     assert_eq!(auth.may_see_role(&alice, "r"), Ok(()));
     assert_eq!(auth.may_see_user(&alice, "root"), Err(OpError::PermissionDenied));
     assert_eq!(auth.may_see_role(&alice, "root"), Err(OpError::PermissionDenied));
 
-    let stale = By::User {
+    let stale = Principal::User {
         name: "alice".into(),
         revision: auth.revision() - 1,
     };
     assert_eq!(auth.may_see_user(&stale, "alice"), Err(OpError::AuthOldRevision));
     assert_eq!(auth.may_see_role(&stale, "r"), Err(OpError::AuthOldRevision));
-    assert_eq!(auth.known(&by(&store, "")), Err(OpError::UserEmpty));
+    assert_eq!(auth.require_authenticated(&as_user(&store, "")), Err(OpError::UserEmpty));
 }
 
 #[test]
-fn ending_a_lease_needs_the_right_to_write_each_of_its_keys() {
-    let mut store = with_alice(&[(Access::ReadWrite, "a", ""), (Access::Read, "b", "")]);
-    let granted = Command::LeaseGrant {
+fn ending_a_lease_needs_write_access_to_each_of_its_keys() {
+    let mut store = store_with_alice(&[(Access::ReadWrite, "a", ""), (Access::Read, "b", "")]);
+    let lease_grant = Command::LeaseGrant {
         id: 1,
         ttl_s: 60,
-        life: 0,
+        generation: 0,
     };
-    store.apply(&granted).unwrap();
+    store.apply(&lease_grant).unwrap();
     store.apply(&put("a", 1, false)).unwrap();
-    let alice = by(&store, "alice");
+    let alice = as_user(&store, "alice");
     assert_eq!(store.auth().may_end_lease(&alice, store.leases(), 1), Ok(()));
 
     store.apply(&put("b", 1, false)).unwrap();
@@ -463,29 +463,29 @@ fn ending_a_lease_needs_the_right_to_write_each_of_its_keys() {
 }
 
 /// Generates short keys, so that ranges often overlap or are adjacent.
-fn some_key() -> impl Strategy<Value = String> {
+fn arb_key() -> impl Strategy<Value = String> {
     proptest::string::string_regex("[abc\\x00]{1,3}").unwrap()
 }
 
-fn some_range() -> impl Strategy<Value = (String, String)> {
+fn arb_range() -> impl Strategy<Value = (String, String)> {
     let end = prop_oneof![
         2 => Just(String::new()),
         1 => Just("\0".to_owned()),
-        5 => some_key(),
+        5 => arb_key(),
     ];
-    (some_key(), end)
+    (arb_key(), end)
 }
 
 /// The naive model. A range is covered if its start is covered, and so is every end of a permitted range that
 /// falls within it. The first uncovered key can only be one of these.
-fn naive(permitted: &[KeyRange], asked: &KeyRange) -> bool {
+fn naive_covers(permitted: &[KeyRange], requested: &KeyRange) -> bool {
     let covered = |key: &[u8]| permitted.iter().any(|keys| keys.contains(key));
     let ends = permitted.iter().filter_map(|keys| match keys.bounds()?.1 {
         std::ops::Bound::Included(key) => Some([key, b"\0"].concat()),
         std::ops::Bound::Excluded(end) => Some(end.to_vec()),
         std::ops::Bound::Unbounded => None,
     });
-    covered(asked.start()) && ends.filter(|end| asked.contains(end)).all(|end| covered(&end))
+    covered(requested.start()) && ends.filter(|end| requested.contains(end)).all(|end| covered(&end))
 }
 
 proptest! {
@@ -493,21 +493,21 @@ proptest! {
 
     #[test]
     fn merged_ranges_cover_what_the_naive_model_covers(
-        permitted in prop::collection::vec(some_range(), 0..7),
-        asked in some_range(),
+        permitted in prop::collection::vec(arb_range(), 0..7),
+        asked in arb_range(),
     ) {
         let permitted: Vec<KeyRange> = permitted.iter().map(|(key, end)| keys(key, end)).collect();
         let asked = keys(&asked.0, &asked.1);
         let set = RangeSet::union(&permitted);
-        prop_assert_eq!(set.covers(&asked), naive(&permitted, &asked));
+        prop_assert_eq!(set.covers(&asked), naive_covers(&permitted, &asked));
     }
 
     /// Permissions on single keys never cover a range that contains any other key.
     #[test]
     fn single_keys_never_make_a_range(
-        permitted in prop::collection::vec(some_key(), 0..6),
-        asked in some_range(),
-        other in some_key(),
+        permitted in prop::collection::vec(arb_key(), 0..6),
+        asked in arb_range(),
+        other in arb_key(),
     ) {
         let singles: Vec<KeyRange> = permitted.iter().map(|key| keys(key, "")).collect();
         let asked = keys(&asked.0, &asked.1);

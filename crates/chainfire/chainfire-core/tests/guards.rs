@@ -5,24 +5,24 @@ use std::convert::Infallible;
 use chainfire_core::storage::MemoryStore;
 use chainfire_core::timers::{LeaseTimers, Renewal};
 use chainfire_core::{
-    Alarm, AlarmChange, AlarmKind, Command, DeleteRange, KeyRange, LeaseLife, MAX_LEASE_TTL_S, Op, OpError,
-    Put, Range, Reply, Saved, SavedLease, Store, Txn, check,
+    Alarm, AlarmChange, AlarmKind, Command, DeleteRange, KeyRange, LeaseRef, MAX_LEASE_TTL_S, Op, OpError,
+    Put, Range, Reply, SavedState, SavedLease, Store, Txn, check,
 };
 
-type Memory = Store<MemoryStore>;
+type TestStore = Store<MemoryStore>;
 
-fn apply(store: &mut Memory, command: Command) -> Reply {
+fn apply(store: &mut TestStore, command: Command) -> Reply {
     store.apply(&command).unwrap().reply
 }
 
-fn refusal(store: &mut Memory, command: Command) -> Option<OpError> {
+fn refusal(store: &mut TestStore, command: Command) -> Option<OpError> {
     match apply(store, command) {
         Reply::Refused(error) => Some(error),
         _ => None,
     }
 }
 
-fn store_of(commands: impl IntoIterator<Item = Command>) -> Memory {
+fn store_after(commands: impl IntoIterator<Item = Command>) -> TestStore {
     let mut store = Store::new(MemoryStore::default());
     for command in commands {
         assert_eq!(refusal(&mut store, command), None);
@@ -30,8 +30,8 @@ fn store_of(commands: impl IntoIterator<Item = Command>) -> Memory {
     store
 }
 
-fn grant(id: i64, life: u64) -> Command {
-    Command::LeaseGrant { id, ttl_s: 60, life }
+fn grant(id: i64, generation: u64) -> Command {
+    Command::LeaseGrant { id, ttl_s: 60, generation }
 }
 
 fn put(key: &'static str, lease: i64) -> Put {
@@ -63,14 +63,14 @@ fn on_failure(failure: Vec<Op>) -> Txn {
     }
 }
 
-fn has_key(store: &Memory, key: &'static str) -> bool {
-    let range = Range::of(KeyRange::single(key.into()));
+fn has_key(store: &TestStore, key: &'static str) -> bool {
+    let range = Range::for_keys(KeyRange::single(key.into()));
     store.range(&range).unwrap().count == 1
 }
 
 #[test]
-fn an_expiry_deletes_keys_only_of_exactly_the_life_that_it_names() {
-    for (granted, named, ends) in [
+fn an_expiry_applies_only_to_the_matching_lease_generation() {
+    for (granted_generation, expired_generation, should_expire) in [
         (9, 9, true),
         (9, 8, false),
         (9, 10, false),
@@ -78,30 +78,30 @@ fn an_expiry_deletes_keys_only_of_exactly_the_life_that_it_names() {
         (0, 9, false),
         (0, 0, true),
     ] {
-        let mut store = store_of([
-            grant(1, granted),
+        let mut store = store_after([
+            grant(1, granted_generation),
             grant(2, 5),
             Command::Put(put("first", 1)),
             Command::Put(put("second", 2)),
         ]);
-        let of = |id, life| LeaseLife { id, life: Some(life) };
+        let lease_ref = |id, generation| LeaseRef { id, generation: Some(generation) };
         let checkpoint = Command::LeaseCheckpoint {
-            leases: vec![(of(1, named), 30)],
+            leases: vec![(lease_ref(1, expired_generation), 30)],
         };
         apply(&mut store, checkpoint);
-        let is_stored = store.leases().get(1).unwrap().remaining_s == 30;
-        assert_eq!(is_stored, ends, "{granted} {named}");
+        let is_checkpointed = store.leases().get(1).unwrap().remaining_s == 30;
+        assert_eq!(is_checkpointed, should_expire, "{granted_generation} {expired_generation}");
 
-        let leases = vec![of(2, 5), of(1, named)];
+        let leases = vec![lease_ref(2, 5), lease_ref(1, expired_generation)];
         apply(&mut store, Command::LeaseExpire { leases });
-        assert_eq!(has_key(&store, "first"), !ends, "{granted} {named}");
+        assert_eq!(has_key(&store, "first"), !should_expire, "{granted_generation} {expired_generation}");
         assert!(!has_key(&store, "second"));
     }
 }
 
 #[test]
 fn a_grant_needs_a_free_id_and_a_ttl_within_the_limit() {
-    let mut store = store_of([grant(1, 7), Command::Put(put("key", 1))]);
+    let mut store = store_after([grant(1, 7), Command::Put(put("key", 1))]);
     let before = store.leases().get(1).cloned();
     assert_eq!(refusal(&mut store, grant(1, 8)), Some(OpError::LeaseExists));
     assert_eq!(store.leases().get(1).cloned(), before);
@@ -111,7 +111,7 @@ fn a_grant_needs_a_free_id_and_a_ttl_within_the_limit() {
     let with_ttl = |ttl_s| Command::LeaseGrant {
         id: 2,
         ttl_s,
-        life: 8,
+        generation: 8,
     };
     assert_eq!(
         refusal(&mut store, with_ttl(MAX_LEASE_TTL_S + 1)),
@@ -121,8 +121,8 @@ fn a_grant_needs_a_free_id_and_a_ttl_within_the_limit() {
 }
 
 #[test]
-fn a_key_that_left_a_lease_survives_its_end() {
-    let mut store = store_of([grant(1, 1), grant(2, 2)]);
+fn a_key_detached_from_a_lease_survives_its_revocation() {
+    let mut store = store_after([grant(1, 1), grant(2, 2)]);
     for key in ["stays", "detached", "moved", "recreated"] {
         apply(&mut store, Command::Put(put(key, 1)));
     }
@@ -138,17 +138,17 @@ fn a_key_that_left_a_lease_survives_its_end() {
 }
 
 #[test]
-fn a_reopened_store_remembers_lives_and_alarms() {
+fn a_reopened_store_keeps_lease_generations_and_alarms() {
     let alarm = Alarm {
         kind: AlarmKind::Corrupt,
         member: 0,
     };
-    let saved = Saved {
+    let saved = SavedState {
         revision: 1,
         compacted: -1,
         leases: vec![SavedLease {
             id: 1,
-            life: 9,
+            generation: 9,
             ttl_s: 60,
             remaining_s: 0,
         }],
@@ -156,7 +156,7 @@ fn a_reopened_store_remembers_lives_and_alarms() {
     };
     let keys = std::iter::empty::<Result<_, Infallible>>();
     let mut store = Store::open(MemoryStore::default(), saved, keys).unwrap();
-    assert_eq!(store.leases().get(1).unwrap().life, 9);
+    assert_eq!(store.leases().get(1).unwrap().generation, 9);
     let write = Command::Put(put("key", 0));
     assert_eq!(refusal(&mut store, write.clone()), Some(OpError::Corrupt));
     apply(&mut store, Command::Alarm(AlarmChange::Clear(alarm)));
@@ -180,7 +180,7 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
     let read_at = |revision| {
         Op::Range(Range {
             revision,
-            ..Range::of(KeyRange::single("old".into()))
+            ..Range::for_keys(KeyRange::single("old".into()))
         })
     };
     for (op, expected) in [
@@ -198,17 +198,17 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
         (read_at(2), None),
         (read_at(1), Some(OpError::Compacted)),
         (read_at(3), Some(OpError::FutureRevision)),
-        (Op::Nothing, Some(OpError::KeyNotFound)),
+        (Op::Unset, Some(OpError::KeyNotFound)),
     ] {
         let mut commands = Vec::new();
-        if let Op::Put(alone) = &op {
-            commands.push(Command::Put(alone.clone()));
+        if let Op::Put(standalone_put) = &op {
+            commands.push(Command::Put(standalone_put.clone()));
         }
         for last in [Op::Txn(on_success(vec![op.clone()])), op] {
             commands.push(Command::Txn(on_success(vec![Op::Put(put("first", 0)), last])));
         }
         for command in commands {
-            let mut store = store_of([
+            let mut store = store_after([
                 grant(1, 1),
                 Command::Put(put("old", 0)),
                 Command::Compact { revision: 2 },
@@ -221,7 +221,7 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
 
 #[test]
 fn compaction_only_advances_and_stops_at_the_current_revision() {
-    let mut store = store_of([Command::Put(put("a", 0)), Command::Put(put("b", 0))]);
+    let mut store = store_after([Command::Put(put("a", 0)), Command::Put(put("b", 0))]);
     for (revision, expected) in [
         (4, Some(OpError::FutureRevision)),
         (3, None),
@@ -234,9 +234,9 @@ fn compaction_only_advances_and_stops_at_the_current_revision() {
 }
 
 #[test]
-fn a_write_anywhere_in_a_transaction_sends_it_through_the_log() {
+fn a_transaction_with_a_write_anywhere_is_not_read_only() {
     for (op, is_read_only) in [
-        (Op::Range(Range::of(KeyRange::single("key".into()))), true),
+        (Op::Range(Range::for_keys(KeyRange::single("key".into()))), true),
         (Op::Put(put("key", 0)), false),
         (Op::Delete(delete("key")), false),
     ] {
@@ -279,9 +279,9 @@ fn a_lease_whose_expiry_may_be_in_the_log_is_not_renewed() {
     let mut timers = LeaseTimers::default();
     timers.set(1, 60, 0);
     assert_eq!(timers.expire(60_000, 1, 1, |_| 1), [1]);
-    timers.not_expired(&[1], 60_000);
+    timers.retry_expiry(&[1], 60_000);
     assert_eq!(timers.renew(1, 60_000), Renewal::Unknown);
-    timers.cleared(1);
+    timers.checkpoint_cleared(1);
     assert_eq!(timers.renew(1, 60_000), Renewal::Unknown);
 
     // The next lease with this ID does not inherit the old deadline.

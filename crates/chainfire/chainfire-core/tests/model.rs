@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use chainfire_core::storage::RevisionReader;
 use chainfire_core::{
-    Command, Compare, CompareOp, CompareTarget, DeleteRange, EventKind, KeyRange, KeyValue, LeaseLife, Op,
-    OpError, OpReply, Point, Put, Range, Reply, Saved, SavedLease, Store, Txn, Version, check,
+    Command, Compare, CompareOp, CompareTarget, DeleteRange, EventKind, KeyRange, KeyValue, LeaseRef, Op,
+    OpError, OpReply, EventRevision, Put, Range, Reply, SavedState, SavedLease, Store, Txn, Version, check,
     storage::MemoryStore,
 };
 use proptest::prelude::*;
@@ -24,7 +24,7 @@ impl Model {
         self.history.len() as i64
     }
 
-    fn now(&self) -> &Pairs {
+    fn current_pairs(&self) -> &Pairs {
         self.history.last().unwrap()
     }
 
@@ -55,11 +55,11 @@ impl Model {
         (before - pairs.len()) as i64
     }
 
-    fn refuses(&self, put: &Put) -> Option<OpError> {
+    fn put_error(&self, put: &Put) -> Option<OpError> {
         if put.lease != 0 && !self.leases.contains(&put.lease) {
             return Some(OpError::LeaseNotFound);
         }
-        let missing = (put.ignore_value || put.ignore_lease) && !self.now().contains_key(&put.key);
+        let missing = (put.ignore_value || put.ignore_lease) && !self.current_pairs().contains_key(&put.key);
         missing.then_some(OpError::KeyNotFound)
     }
 }
@@ -109,7 +109,7 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         put().prop_map(Op::Put),
         keys().prop_map(|keys| Op::Delete(DeleteRange { keys, prev_kv: false })),
-        keys().prop_map(|keys| Op::Range(Range::of(keys))),
+        keys().prop_map(|keys| Op::Range(Range::for_keys(keys))),
     ]
 }
 
@@ -128,23 +128,23 @@ fn command() -> impl Strategy<Value = Command> {
         2 => keys().prop_map(|keys| Command::Delete(DeleteRange { keys, prev_kv: true })),
         4 => txn,
         1 => (0i64..20).prop_map(|revision| Command::Compact { revision }),
-        1 => (1i64..3).prop_map(|id| Command::LeaseGrant { id, ttl_s: 5, life: 0 }),
+        1 => (1i64..3).prop_map(|id| Command::LeaseGrant { id, ttl_s: 5, generation: 0 }),
         1 => (1i64..3).prop_map(|id| Command::LeaseRevoke { id }),
     ]
 }
 
-fn holds(pairs: &Pairs, compare: &Compare) -> bool {
-    let found: Vec<&KeyValue> = pairs
+fn compare_holds(pairs: &Pairs, compare: &Compare) -> bool {
+    let matching: Vec<&KeyValue> = pairs
         .values()
         .filter(|kv| compare.keys.contains(&kv.key))
         .collect();
     let missing = KeyValue::default();
-    let found = match (&compare.target, found.is_empty()) {
+    let matching = match (&compare.target, matching.is_empty()) {
         (CompareTarget::Value(_), true) => return false,
         (_, true) => vec![&missing],
-        (_, false) => found,
+        (_, false) => matching,
     };
-    found.into_iter().all(|kv| {
+    matching.into_iter().all(|kv| {
         let ordering = match &compare.target {
             CompareTarget::Version(value) => kv.version.cmp(value),
             CompareTarget::Create(value) => kv.create_revision.cmp(value),
@@ -163,18 +163,18 @@ fn holds(pairs: &Pairs, compare: &Compare) -> bool {
 
 /// Applies a command to the model and compares the reply.
 fn step(model: &mut Model, command: &Command, reply: &Reply) {
-    let next = model.revision() + 1;
-    let mut pairs = model.now().clone();
+    let next_revision = model.revision() + 1;
+    let mut pairs = model.current_pairs().clone();
     match command {
-        Command::Put(put) => match model.refuses(put) {
+        Command::Put(put) => match model.put_error(put) {
             Some(error) => assert_eq!(*reply, Reply::Refused(error)),
             None => {
                 let prev = pairs.get(&put.key).cloned().filter(|_| put.prev_kv);
-                Model::put(&mut pairs, put, next);
+                Model::put(&mut pairs, put, next_revision);
                 let Reply::Put(outcome) = reply else {
                     panic!("{reply:?}")
                 };
-                assert_eq!((outcome.revision, &outcome.prev_kv), (next, &prev));
+                assert_eq!((outcome.revision, &outcome.prev_kv), (next_revision, &prev));
             }
         },
         Command::Delete(delete) => {
@@ -219,17 +219,17 @@ fn step(model: &mut Model, command: &Command, reply: &Reply) {
             unreachable!("not generated")
         }
     }
-    if pairs != *model.now() {
+    if pairs != *model.current_pairs() {
         model.history.push(pairs);
     }
 }
 
 fn step_txn(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
-    let succeeded = txn.compare.iter().all(|compare| holds(pairs, compare));
+    let succeeded = txn.compare.iter().all(|compare| compare_holds(pairs, compare));
     let ops = if succeeded { &txn.success } else { &txn.failure };
     for op in ops {
         if let Op::Put(put) = op
-            && let Some(error) = model.refuses(put)
+            && let Some(error) = model.put_error(put)
         {
             assert!(
                 matches!(
@@ -245,10 +245,10 @@ fn step_txn(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
         panic!("{reply:?}")
     };
     assert_eq!(outcome.succeeded, succeeded);
-    let next = model.revision() + 1;
+    let next_revision = model.revision() + 1;
     for (op, reply) in ops.iter().zip(&outcome.replies) {
         match (op, reply) {
-            (Op::Put(put), OpReply::Put(_)) => Model::put(pairs, put, next),
+            (Op::Put(put), OpReply::Put(_)) => Model::put(pairs, put, next_revision),
             (Op::Delete(delete), OpReply::Delete(outcome)) => {
                 assert_eq!(Model::delete(pairs, &delete.keys), outcome.deleted);
             }
@@ -268,7 +268,7 @@ fn compare_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, l
         let read = store.range(&Range {
             revision,
             limit,
-            ..Range::of(keys.clone())
+            ..Range::for_keys(keys.clone())
         });
         if revision > model.revision() {
             assert!(read.is_err(), "a future revision must not be readable");
@@ -285,15 +285,15 @@ fn compare_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, l
             .cloned()
             .collect();
         let read = read.unwrap();
-        let shown = if limit == 0 {
+        let returned = if limit == 0 {
             expected.len()
         } else {
             expected.len().min(limit as usize)
         };
-        assert_eq!(read.kvs, expected[..shown]);
+        assert_eq!(read.kvs, expected[..returned]);
         assert_eq!(
             (read.count, read.more),
-            (expected.len() as i64, shown < expected.len())
+            (expected.len() as i64, returned < expected.len())
         );
     }
 }
@@ -310,7 +310,7 @@ proptest! {
     ) {
         let mut store = Store::new(MemoryStore::default());
         let mut model = Model { history: vec![Pairs::new()], compacted: -1, leases: vec![] };
-        let mut mark = Walk { next: Point { main: 0, sub: 0 }, target: 0, done: -1 };
+        let mut mark = ReclaimProgress { next: EventRevision { main: 0, sub: 0 }, target: 0, completed: -1 };
         for (command, walk) in commands.iter().zip(reclaimed) {
             if let Command::Txn(txn) = command && check::txn(txn).is_err() {
                 continue;
@@ -337,20 +337,20 @@ proptest! {
         }
         compare_history(&store, &model, &keys, limit);
         for (id, lease) in store.leases().iter() {
-            let attached: Vec<&Bytes> = model.now().values().filter(|kv| kv.lease == id).map(|kv| &kv.key).collect();
+            let attached: Vec<&Bytes> = model.current_pairs().values().filter(|kv| kv.lease == id).map(|kv| &kv.key).collect();
             prop_assert_eq!(lease.keys.iter().collect::<Vec<_>>(), attached);
         }
 
         // After full reclamation, storage holds only the events that a read or a watcher can still see.
         while reclaim(&mut store, &mut mark, 1) {}
         compare_history(&store, &model, &keys, limit);
-        prop_assert_eq!(store.storage().len(), visible(&store, &model));
+        prop_assert_eq!(store.storage().len(), count_visible_events(&store, &model));
 
         // The storage, the saved state and the live keys are enough to rebuild the same store.
-        let saved = Saved {
+        let saved = SavedState {
             revision: store.revision(),
             compacted: store.compacted(),
-            leases: store.leases().iter().map(|(id, lease)| SavedLease { id, life: lease.life, ttl_s: lease.ttl_s, remaining_s: lease.remaining_s }).collect(),
+            leases: store.leases().iter().map(|(id, lease)| SavedLease { id, generation: lease.generation, ttl_s: lease.ttl_s, remaining_s: lease.remaining_s }).collect(),
             alarms: vec![],
         };
         let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
@@ -363,40 +363,40 @@ proptest! {
 }
 
 /// The progress of space reclamation. A compaction that happens during a pass is handled by the next pass.
-struct Walk {
+struct ReclaimProgress {
     /// Where the current pass resumes.
-    next: Point,
+    next: EventRevision,
     /// The compacted revision that the current pass works towards.
     target: i64,
     /// The compacted revision of the last completed pass.
-    done: i64,
+    completed: i64,
 }
 
 /// Scans up to `limit` events for reclamation. Returns `false` when there is nothing left to scan.
-fn reclaim(store: &mut Store<MemoryStore>, walk: &mut Walk, limit: usize) -> bool {
+fn reclaim(store: &mut Store<MemoryStore>, progress: &mut ReclaimProgress, limit: usize) -> bool {
     let compacted = store.compacted();
-    if limit == 0 || walk.done >= compacted {
+    if limit == 0 || progress.completed >= compacted {
         return false;
     }
-    if walk.target <= walk.done {
-        walk.target = compacted;
+    if progress.target <= progress.completed {
+        progress.target = compacted;
     }
-    match store.storage_mut().reclaim(walk.next, walk.target, limit) {
-        Some(next) => walk.next = next,
+    match store.storage_mut().reclaim(progress.next, progress.target, limit) {
+        Some(next_revision) => progress.next = next_revision,
         None => {
             // The next pass starts with the events of the compacted revision again.
-            walk.done = walk.target;
-            walk.next = Point {
-                main: walk.target,
+            progress.completed = progress.target;
+            progress.next = EventRevision {
+                main: progress.target,
                 sub: 0,
             };
         }
     }
-    walk.done < compacted
+    progress.completed < compacted
 }
 
 /// Counts the events that a read or a watcher can still see at some readable revision.
-fn visible(store: &Store<MemoryStore>, model: &Model) -> usize {
+fn count_visible_events(store: &Store<MemoryStore>, model: &Model) -> usize {
     let compacted = store.compacted().max(1);
     let current = model.history[compacted as usize - 1]
         .values()
@@ -405,7 +405,7 @@ fn visible(store: &Store<MemoryStore>, model: &Model) -> usize {
     let later = store
         .storage()
         .scan(
-            Point {
+            EventRevision {
                 main: compacted,
                 sub: 0,
             },
@@ -430,7 +430,7 @@ fn nested_conditions_see_the_state_before_the_first_write_and_reads_see_the_writ
         op: CompareOp::Equal,
         target: CompareTarget::Create(0),
     };
-    let read = Op::Range(Range::of(KeyRange::single(key)));
+    let read = Op::Range(Range::for_keys(KeyRange::single(key)));
     let nested = Op::Txn(Txn {
         compare: vec![absent],
         success: vec![read],
@@ -463,19 +463,19 @@ fn nested_conditions_see_the_state_before_the_first_write_and_reads_see_the_writ
 }
 
 #[test]
-fn a_bad_read_in_a_transaction_leaves_nothing_behind() {
+fn an_invalid_read_aborts_a_transaction_without_writes() {
     let mut store = Store::new(MemoryStore::default());
     let write = Op::Put(Put {
         key: Bytes::from_static(b"k"),
         ..Put::default()
     });
-    let future = Op::Range(Range {
+    let future_read = Op::Range(Range {
         revision: 99,
-        ..Range::of(KeyRange::single(Bytes::from_static(b"k")))
+        ..Range::for_keys(KeyRange::single(Bytes::from_static(b"k")))
     });
     let txn = Txn {
         compare: vec![],
-        success: vec![write, future],
+        success: vec![write, future_read],
         failure: vec![],
     };
     let applied = store.apply(&Command::Txn(txn)).unwrap();
@@ -494,7 +494,7 @@ fn a_batch_of_expired_leases_makes_one_revision_for_each_lease_with_keys() {
             .apply(&Command::LeaseGrant {
                 id,
                 ttl_s: 1,
-                life: 0,
+                generation: 0,
             })
             .unwrap();
     }
@@ -508,52 +508,52 @@ fn a_batch_of_expired_leases_makes_one_revision_for_each_lease_with_keys() {
     }
     let applied = store
         .apply(&Command::LeaseExpire {
-            leases: [1, 2, 3, 99].map(|id| LeaseLife { id, life: None }).to_vec(),
+            leases: [1, 2, 3, 99].map(|id| LeaseRef { id, generation: None }).to_vec(),
         })
         .unwrap();
     assert_eq!(applied.reply, Reply::Expired { ended: 3 });
-    assert_eq!(applied.ended, [1, 2, 3]);
-    let shape: Vec<(i64, usize)> = applied
+    assert_eq!(applied.ended_leases, [1, 2, 3]);
+    let events_per_revision: Vec<(i64, usize)> = applied
         .changes
         .iter()
         .map(|(revision, events)| (*revision, events.len()))
         .collect();
-    assert_eq!(shape, [(5, 2), (6, 1)]);
+    assert_eq!(events_per_revision, [(5, 2), (6, 1)]);
 }
 
 #[test]
-fn what_was_decided_about_a_lease_is_not_done_to_the_next_one_with_its_id() {
+fn stale_expiry_and_checkpoint_skip_a_new_lease_with_the_same_id() {
     let mut store = Store::new(MemoryStore::default());
-    let grant = |life| Command::LeaseGrant {
+    let grant = |generation| Command::LeaseGrant {
         id: 1,
         ttl_s: 60,
-        life,
+        generation,
     };
-    let of = |life| LeaseLife { id: 1, life };
+    let lease_ref = |generation| LeaseRef { id: 1, generation };
     store.apply(&grant(7)).unwrap();
     store.apply(&Command::LeaseRevoke { id: 1 }).unwrap();
     store.apply(&grant(9)).unwrap();
 
-    let checkpoint = |life| Command::LeaseCheckpoint {
-        leases: vec![(of(life), 30)],
+    let checkpoint = |generation| Command::LeaseCheckpoint {
+        leases: vec![(lease_ref(generation), 30)],
     };
     assert_eq!(store.apply(&checkpoint(Some(7))).unwrap().checkpoints, []);
     assert_eq!(store.leases().get(1).unwrap().remaining_s, 0);
     assert_eq!(store.apply(&checkpoint(Some(9))).unwrap().checkpoints.len(), 1);
     assert_eq!(store.leases().get(1).unwrap().remaining_s, 30);
 
-    let expire = |life| Command::LeaseExpire {
-        leases: vec![of(life)],
+    let expire = |generation| Command::LeaseExpire {
+        leases: vec![lease_ref(generation)],
     };
     assert_eq!(
         store.apply(&expire(Some(7))).unwrap().reply,
         Reply::Expired { ended: 0 }
     );
     assert!(store.leases().get(1).is_some(), "the new lease must survive");
-    assert_eq!(store.apply(&expire(Some(9))).unwrap().ended, [1]);
+    assert_eq!(store.apply(&expire(Some(9))).unwrap().ended_leases, [1]);
     store.apply(&grant(11)).unwrap();
     assert_eq!(
-        store.apply(&expire(None)).unwrap().ended,
+        store.apply(&expire(None)).unwrap().ended_leases,
         [1],
         "an expiry from an earlier release has no generation and matches any"
     );

@@ -1,6 +1,6 @@
 //! Tests that every part of a transaction, and every other command, is authorized separately.
 
-use chainfire_core::auth::{Access, Auth, By, Permission, Role, User};
+use chainfire_core::auth::{Access, Auth, Principal, Permission, Role, User};
 use chainfire_core::storage::MemoryStore;
 use chainfire_core::{
     Alarm, AlarmChange, AlarmKind, Command, Compare, CompareOp, CompareTarget, DeleteRange, KeyRange, Op,
@@ -27,7 +27,7 @@ fn store() -> Store<MemoryStore> {
         password: "".into(),
         no_password: true,
         roles: vec![role.into()],
-        since: 1,
+        credential_revision: 1,
     };
     let mut store = Store::new(MemoryStore::default());
     store.restore_auth(Auth::restore(
@@ -39,24 +39,24 @@ fn store() -> Store<MemoryStore> {
     store
 }
 
-fn by(name: &str) -> By {
-    By::User {
+fn as_user(name: &str) -> Principal {
+    Principal::User {
         name: name.into(),
         revision: 2,
     }
 }
 
-fn refusal(by: &By, command: &Command) -> Option<OpError> {
-    match store().apply_by(by, command).unwrap().reply {
+fn refusal(principal: &Principal, command: &Command) -> Option<OpError> {
+    match store().apply_as(principal, command).unwrap().reply {
         Reply::Refused(error) => Some(error),
         _ => None,
     }
 }
 
 #[test]
-fn each_part_of_a_transaction_is_checked_wherever_it_stands() {
+fn each_part_of_a_transaction_is_authorized_in_both_branches() {
     let keys = |key: &'static str| KeyRange::single(key.into());
-    let get = |key| Op::Range(Range::of(keys(key)));
+    let get = |key| Op::Range(Range::for_keys(keys(key)));
     let put = |key: &'static str, prev_kv| {
         Op::Put(Put {
             key: key.into(),
@@ -100,7 +100,7 @@ fn each_part_of_a_transaction_is_checked_wherever_it_stands() {
             };
             for txn in [on_success, on_failure] {
                 let command = Command::Txn(txn);
-                assert_eq!(refusal(&by("alice"), &command), expected, "{command:?}");
+                assert_eq!(refusal(&as_user("alice"), &command), expected, "{command:?}");
             }
         }
     }
@@ -111,28 +111,28 @@ fn leases_need_a_user_and_only_root_expires_them() {
     let grant = Command::LeaseGrant {
         id: 1,
         ttl_s: 60,
-        life: 0,
+        generation: 0,
     };
-    assert_eq!(refusal(&By::NOBODY, &grant), Some(OpError::UserEmpty));
-    assert_eq!(refusal(&by("alice"), &grant), None);
+    assert_eq!(refusal(&Principal::ANONYMOUS, &grant), Some(OpError::UserEmpty));
+    assert_eq!(refusal(&as_user("alice"), &grant), None);
     for command in [
         Command::LeaseExpire { leases: Vec::new() },
         Command::LeaseCheckpoint { leases: Vec::new() },
     ] {
-        assert_eq!(refusal(&by("alice"), &command), Some(OpError::PermissionDenied));
-        assert_eq!(refusal(&by("root"), &command), None);
+        assert_eq!(refusal(&as_user("alice"), &command), Some(OpError::PermissionDenied));
+        assert_eq!(refusal(&as_user("root"), &command), None);
     }
 }
 
 #[test]
 fn compaction_and_revocation_need_a_user_and_alarms_need_root() {
     let compact = Command::Compact { revision: 1 };
-    assert_eq!(refusal(&By::NOBODY, &compact), Some(OpError::UserEmpty));
-    assert_eq!(refusal(&by("root"), &compact), None);
+    assert_eq!(refusal(&Principal::ANONYMOUS, &compact), Some(OpError::UserEmpty));
+    assert_eq!(refusal(&as_user("root"), &compact), None);
 
     let revoke = Command::LeaseRevoke { id: 1 };
-    assert_eq!(refusal(&By::NOBODY, &revoke), Some(OpError::UserEmpty));
-    assert_eq!(refusal(&by("alice"), &revoke), Some(OpError::LeaseNotFound));
+    assert_eq!(refusal(&Principal::ANONYMOUS, &revoke), Some(OpError::UserEmpty));
+    assert_eq!(refusal(&as_user("alice"), &revoke), Some(OpError::LeaseNotFound));
 
     let alarm = Alarm {
         kind: AlarmKind::NoSpace,
@@ -140,7 +140,7 @@ fn compaction_and_revocation_need_a_user_and_alarms_need_root() {
     };
     for change in [AlarmChange::Raise(alarm), AlarmChange::Clear(alarm)] {
         let command = Command::Alarm(change);
-        assert_eq!(refusal(&by("alice"), &command), Some(OpError::PermissionDenied));
-        assert_eq!(refusal(&by("root"), &command), None);
+        assert_eq!(refusal(&as_user("alice"), &command), Some(OpError::PermissionDenied));
+        assert_eq!(refusal(&as_user("root"), &command), None);
     }
 }

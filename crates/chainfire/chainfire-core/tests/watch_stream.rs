@@ -19,13 +19,13 @@ use std::{collections::BTreeMap, convert::Infallible};
 use bytes::Bytes;
 use chainfire_core::{
     Event, EventKind, KeyRange, KeyValue, OpError,
-    watch::{Change, Create, Interest, Limits, Mark, Page, Pull, Response, Say, Source, Stream},
+    watch::{Change, CreateWatcher, WatchFilter, Limits, Mark, Page, PullOutcome, Response, ResponseKind, ChangeSource, Stream},
 };
 use expect_test::{Expect, expect};
 use proptest::prelude::*;
 
 /// Number of changes in a full page.
-const PAGE: usize = 2;
+const PAGE_CHANGES: usize = 2;
 
 #[derive(Default)]
 struct History {
@@ -36,15 +36,15 @@ struct History {
 
 impl History {
     fn page(&self, from: i64, until: i64) -> Page {
-        let wanted = self
+        let in_range = self
             .changes
             .iter()
             .filter(|change| (from..=until).contains(&change.revision));
-        let changes: Vec<Change> = wanted.take(PAGE).cloned().collect();
-        let full = changes.len() == PAGE;
+        let changes: Vec<Change> = in_range.take(PAGE_CHANGES).cloned().collect();
+        let is_full = changes.len() == PAGE_CHANGES;
         let through = changes
             .last()
-            .filter(|_| full)
+            .filter(|_| is_full)
             .map_or(until, |change| change.revision);
         Page { changes, through }
     }
@@ -53,7 +53,7 @@ impl History {
         self.changes.last().map_or(1, |change| change.revision)
     }
 
-    fn at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
+    fn value_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
         let events = self
             .changes
             .iter()
@@ -66,7 +66,7 @@ impl History {
     fn write(&mut self, changes: &[(&str, Option<&str>)]) {
         let revision = self.revision() + 1;
         let events = changes.iter().map(|(key, value)| {
-            let old = self.at(key.as_bytes(), revision - 1);
+            let old = self.value_at(key.as_bytes(), revision - 1);
             let key = Bytes::copy_from_slice(key.as_bytes());
             let kv = match value {
                 Some(value) => KeyValue {
@@ -95,7 +95,7 @@ impl History {
     }
 }
 
-impl Source for History {
+impl ChangeSource for History {
     type Error = Infallible;
 
     fn compacted(&self) -> i64 {
@@ -110,39 +110,39 @@ impl Source for History {
         Ok((from >= self.compacted).then(|| self.page(from, until)))
     }
 
-    fn before(&self, event: &Event) -> Result<Option<KeyValue>, Infallible> {
-        let before = event.kv.mod_revision - 1;
+    fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, Infallible> {
+        let previous_revision = event.kv.mod_revision - 1;
         Ok(self
-            .at(&event.kv.key, before)
-            .filter(|_| before >= self.compacted))
+            .value_at(&event.kv.key, previous_revision)
+            .filter(|_| previous_revision >= self.compacted))
     }
 }
 
-struct World {
+struct Fixture {
     history: History,
     stream: Stream,
     /// The state of the simulated hub: the keys of each registered watcher, and the last revision that it has
     /// matched.
-    known: BTreeMap<i64, KeyRange>,
+    registered: BTreeMap<i64, KeyRange>,
     matched: i64,
 }
 
-impl World {
-    fn new(limits: Limits) -> World {
-        World {
+impl Fixture {
+    fn new(limits: Limits) -> Fixture {
+        Fixture {
             history: History::default(),
             stream: Stream::new(limits, 1),
-            known: BTreeMap::new(),
+            registered: BTreeMap::new(),
             matched: 1,
         }
     }
 
-    fn hub(&mut self) {
+    fn run_hub(&mut self) {
         for change in &self.history.changes {
             if change.revision <= self.matched {
                 continue;
             }
-            for (id, keys) in &self.known {
+            for (id, keys) in &self.registered {
                 if change.events.iter().any(|event| keys.contains(&event.kv.key)) {
                     let first = change.revision;
                     let last = change.revision;
@@ -151,63 +151,63 @@ impl World {
             }
         }
         self.matched = self.history.revision();
-        self.stream.published(self.matched);
+        self.stream.set_published(self.matched);
     }
 
-    fn create(&mut self, create: Create, permitted: Result<(), OpError>) {
-        if let Some(enrol) = self.stream.create(create, self.history.revision(), permitted) {
-            self.known.insert(enrol.watch_id, enrol.keys);
-            self.stream.enrolled(enrol.watch_id, self.matched);
-            self.stream.published(self.matched);
+    fn create(&mut self, request: CreateWatcher, permitted: Result<(), OpError>) {
+        if let Some(registration) = self.stream.create(request, self.history.revision(), permitted) {
+            self.registered.insert(registration.watch_id, registration.keys);
+            self.stream.confirm_registration(registration.watch_id, self.matched);
+            self.stream.set_published(self.matched);
         }
     }
 
-    fn withdraw(&mut self) {
-        for id in self.stream.take_withdrawn() {
-            self.known.remove(&id);
+    fn unregister_removed(&mut self) {
+        for id in self.stream.take_removed() {
+            self.registered.remove(&id);
         }
     }
 
     fn pull(&mut self) -> Vec<Response> {
-        let mut said = Vec::new();
+        let mut responses = Vec::new();
         loop {
             match self.stream.pull(&self.history).unwrap() {
-                Pull::Response(response) => said.push(response),
-                Pull::Again => {}
-                Pull::Idle => break,
+                PullOutcome::Response(response) => responses.push(response),
+                PullOutcome::Again => {}
+                PullOutcome::Idle => break,
             }
         }
-        self.withdraw();
-        said
+        self.unregister_removed();
+        responses
     }
 
-    fn deep(&mut self) -> Vec<Response> {
-        let said = self.stream.pull_stored(&self.history).unwrap();
-        self.withdraw();
-        said.into_iter().collect()
+    fn pull_from_storage(&mut self) -> Vec<Response> {
+        let responses = self.stream.pull_stored(&self.history).unwrap();
+        self.unregister_removed();
+        responses.into_iter().collect()
     }
 
     fn step(&mut self, line: &str) -> Vec<Response> {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let number = |place: usize| words[place].parse::<i64>().unwrap();
+        let number = |index: usize| words[index].parse::<i64>().unwrap();
         let now = self.history.revision();
         match words[0] {
             "put" | "del" => {
-                let mut put = true;
+                let mut is_put = true;
                 let mut changes = Vec::new();
                 for word in &words {
                     match *word {
-                        "put" => put = true,
-                        "del" => put = false,
+                        "put" => is_put = true,
+                        "del" => is_put = false,
                         word => {
                             let (key, value) = word.split_once('=').unwrap_or((word, "v"));
-                            changes.push((key, put.then_some(value)));
+                            changes.push((key, is_put.then_some(value)));
                         }
                     }
                 }
                 self.history.write(&changes);
             }
-            "hub" => self.hub(),
+            "hub" => self.run_hub(),
             "ring" => self.history.ring_from = number(1),
             "compact" => self.history.compacted = number(1),
             "watch" => {
@@ -217,24 +217,24 @@ impl World {
                 } else {
                     Ok(())
                 };
-                self.create(create(&words), permitted);
+                self.create(parse_create_request(&words), permitted);
             }
             "cancel" => self.stream.cancel(number(1), now),
             "progress" => self.stream.request_progress(now),
             "tick" => self.stream.notify_progress(),
             "recheck" => self
                 .stream
-                .recheck(now, |keys| keys.within_prefix(words[1].as_bytes())),
+                .recheck_permissions(now, |keys| keys.within_prefix(words[1].as_bytes())),
             "pull" => return self.pull(),
-            "deep" => return self.deep(),
+            "deep" => return self.pull_from_storage(),
             other => panic!("{other}"),
         }
-        self.withdraw();
+        self.unregister_removed();
         Vec::new()
     }
 }
 
-fn create(words: &[&str]) -> Create {
+fn parse_create_request(words: &[&str]) -> CreateWatcher {
     let (key, end) = words[2].split_once("..").unwrap_or((words[2], ""));
     let keys = KeyRange::new(
         Bytes::copy_from_slice(key.as_bytes()),
@@ -242,9 +242,9 @@ fn create(words: &[&str]) -> Create {
     );
     let has = |word| words.contains(&word);
     let from = words.iter().find_map(|word| word.strip_prefix("from="));
-    Create {
+    CreateWatcher {
         watch_id: words[1].parse().unwrap(),
-        interest: Interest {
+        filter: WatchFilter {
             keys,
             no_put: has("noput"),
             no_delete: has("nodelete"),
@@ -256,58 +256,58 @@ fn create(words: &[&str]) -> Create {
     }
 }
 
-fn show(response: &Response) -> String {
+fn format_response(response: &Response) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-    let what = match &response.say {
-        Say::Created => "created".to_owned(),
-        Say::Refused { reason } => format!("refused: {reason}"),
-        Say::Canceled {
+    let description = match &response.kind {
+        ResponseKind::Created => "created".to_owned(),
+        ResponseKind::Refused { reason } => format!("refused: {reason}"),
+        ResponseKind::Canceled {
             reason,
             compact_revision,
         } => format!("canceled: {reason} {compact_revision}"),
-        Say::Progress => "progress".to_owned(),
-        Say::Events { events, fragment } => {
-            let events = events.iter().map(|told| {
-                let kv = &told.event.kv;
-                let prev = told
+        ResponseKind::Progress => "progress".to_owned(),
+        ResponseKind::Events { events, fragment } => {
+            let events = events.iter().map(|delivered| {
+                let kv = &delivered.event.kv;
+                let prev = delivered
                     .prev
                     .as_ref()
                     .map(|prev| format!(" (was {}@{})", text(&prev.value), prev.mod_revision));
-                let what = match told.event.kind {
+                let description = match delivered.event.kind {
                     EventKind::Put => format!("{}={}", text(&kv.key), text(&kv.value)),
                     EventKind::Delete => format!("-{}", text(&kv.key)),
                 };
-                format!("{what}@{}{}", kv.mod_revision, prev.unwrap_or_default())
+                format!("{description}@{}{}", kv.mod_revision, prev.unwrap_or_default())
             });
-            let part = if *fragment { " .." } else { "" };
-            events.collect::<Vec<_>>().join(", ") + part
+            let fragment_suffix = if *fragment { " .." } else { "" };
+            events.collect::<Vec<_>>().join(", ") + fragment_suffix
         }
     };
-    format!("{} at {}: {what}", response.watch_id, response.revision)
+    format!("{} at {}: {description}", response.watch_id, response.revision)
 }
 
-const SMALL: Limits = Limits {
+const SMALL_LIMITS: Limits = Limits {
     watchers: 4,
     page_bytes: 200,
 };
 
 fn check(script: &str, expected: Expect) {
-    let mut world = World::new(SMALL);
-    let mut said = String::new();
+    let mut fixture = Fixture::new(SMALL_LIMITS);
+    let mut transcript = String::new();
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        for response in world.step(line) {
-            said += &show(&response);
-            said.push('\n');
+        for response in fixture.step(line) {
+            transcript += &format_response(&response);
+            transcript.push('\n');
         }
         if line == "pull" || line == "deep" {
-            said += "--\n";
+            transcript += "--\n";
         }
     }
-    expected.assert_eq(&said);
+    expected.assert_eq(&transcript);
 }
 
 #[test]
-fn creation_comes_first_and_refusals_say_why() {
+fn creation_precedes_events_and_refusals_have_a_reason() {
     check(
         "put a=1
          hub
@@ -338,7 +338,7 @@ fn creation_comes_first_and_refusals_say_why() {
 }
 
 #[test]
-fn only_what_is_wanted_from_the_start_on() {
+fn watchers_receive_only_matching_events_from_their_start_revision() {
     check(
         "put a=1
          put a=2 b=2
@@ -371,7 +371,7 @@ fn only_what_is_wanted_from_the_start_on() {
 }
 
 #[test]
-fn the_future_shows_nothing_older_and_no_progress() {
+fn a_future_start_revision_suppresses_earlier_events_and_progress() {
     check(
         "watch 1 a from=4 notify
          progress
@@ -401,7 +401,7 @@ fn the_future_shows_nothing_older_and_no_progress() {
 }
 
 #[test]
-fn the_pair_before_comes_along_where_it_is_stored() {
+fn prev_kv_is_included_unless_compacted() {
     check(
         "put a=1
          put a=2
@@ -481,7 +481,7 @@ fn compacted_history_ends_a_watcher() {
 }
 
 #[test]
-fn cancellation_is_the_last_word_also_while_catching_up() {
+fn nothing_follows_a_cancellation_even_while_catching_up() {
     check(
         "put a=1
          put a=2
@@ -523,7 +523,7 @@ fn cancellation_is_the_last_word_also_while_catching_up() {
 }
 
 #[test]
-fn all_of_a_revision_in_one_response_or_in_fragments() {
+fn a_revision_is_split_only_if_fragments_are_enabled() {
     // About three events fill a response.
     check(
         "put a=1
@@ -595,7 +595,7 @@ fn progress_never_overtakes_an_event() {
 }
 
 #[test]
-fn progress_is_complete_up_to_its_revision_although_more_has_happened() {
+fn progress_reports_the_delivered_revision_despite_newer_events() {
     check(
         "watch 1 a
          pull
@@ -628,7 +628,7 @@ fn progress_is_complete_up_to_its_revision_although_more_has_happened() {
 }
 
 #[test]
-fn idle_watchers_are_notified_when_they_wish() {
+fn idle_watchers_get_progress_notifications_if_enabled() {
     check(
         "watch 1 a notify
          watch 2 b
@@ -663,7 +663,7 @@ fn idle_watchers_are_notified_when_they_wish() {
 }
 
 #[test]
-fn lost_rights_end_watchers() {
+fn losing_read_permission_cancels_watchers() {
     check(
         "put a=1
          hub
@@ -686,7 +686,7 @@ fn lost_rights_end_watchers() {
 }
 
 #[test]
-fn one_that_lags_far_holds_up_nobody_on_its_stream() {
+fn a_lagging_watcher_does_not_delay_others_on_its_stream() {
     check(
         "put a=1
          put a=2
@@ -731,7 +731,7 @@ fn one_that_lags_far_holds_up_nobody_on_its_stream() {
 
 /// One step of the randomized test.
 #[derive(Debug, Clone)]
-enum Act {
+enum Action {
     Write(Vec<(u8, bool)>),
     Hub,
     Ring(i64),
@@ -739,34 +739,34 @@ enum Act {
     Cancel(usize),
     Progress,
     Pull,
-    Deep,
+    PullFromStorage,
 }
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const RANGES: [&str; 5] = ["a", "c", "a..c", "b..f", "d"];
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn arb_actions() -> impl Strategy<Value = Vec<Action>> {
     let changes = proptest::collection::btree_map(0..6_u8, any::<bool>(), 1..4);
-    let act = prop_oneof![
-        4 => changes.prop_map(|changes| Act::Write(changes.into_iter().collect())),
-        3 => Just(Act::Hub),
-        1 => (0..6_i64).prop_map(Act::Ring),
-        2 => (0..5_usize, -3..3_i64, any::<bool>()).prop_map(|(range, from, fragment)| Act::Watch(range, from, fragment)),
-        1 => (0..3_usize).prop_map(Act::Cancel),
-        1 => Just(Act::Progress),
-        4 => Just(Act::Pull),
-        3 => Just(Act::Deep),
+    let action = prop_oneof![
+        4 => changes.prop_map(|changes| Action::Write(changes.into_iter().collect())),
+        3 => Just(Action::Hub),
+        1 => (0..6_i64).prop_map(Action::Ring),
+        2 => (0..5_usize, -3..3_i64, any::<bool>()).prop_map(|(range, from, fragment)| Action::Watch(range, from, fragment)),
+        1 => (0..3_usize).prop_map(Action::Cancel),
+        1 => Just(Action::Progress),
+        4 => Just(Action::Pull),
+        3 => Just(Action::PullFromStorage),
     ];
-    proptest::collection::vec(act, 1..60)
+    proptest::collection::vec(action, 1..60)
 }
 
 /// A watcher's keys, its start revision, and the revision and key of each event that it received.
-type Watched = (KeyRange, i64, Vec<(i64, Bytes)>);
+type WatcherLog = (KeyRange, i64, Vec<(i64, Bytes)>);
 
 /// A model client that checks the responses against the stream's guarantees.
 #[derive(Default)]
 struct Client {
-    watchers: BTreeMap<i64, Watched>,
+    watchers: BTreeMap<i64, WatcherLog>,
     created: Vec<i64>,
     canceled: Vec<i64>,
     /// The revision of the last progress notification that covered each watcher.
@@ -774,24 +774,24 @@ struct Client {
 }
 
 impl Client {
-    fn hear(&mut self, response: &Response, history: &History) {
+    fn check_response(&mut self, response: &Response, history: &History) {
         let id = response.watch_id;
-        match &response.say {
-            Say::Created => self.created.push(id),
-            Say::Canceled { .. } => self.canceled.push(id),
-            Say::Refused { .. } => panic!("everything is permitted here"),
-            Say::Progress => {
+        match &response.kind {
+            ResponseKind::Created => self.created.push(id),
+            ResponseKind::Canceled { .. } => self.canceled.push(id),
+            ResponseKind::Refused { .. } => panic!("everything is permitted here"),
+            ResponseKind::Progress => {
                 assert_eq!(id, -1);
                 for id in self.created.iter().filter(|id| !self.canceled.contains(id)) {
-                    let before = self.progress.insert(*id, response.revision);
-                    assert!(before <= Some(response.revision), "progress must not decrease");
-                    self.complete(*id, response.revision, history);
+                    let previous = self.progress.insert(*id, response.revision);
+                    assert!(previous <= Some(response.revision), "progress must not decrease");
+                    self.assert_complete(*id, response.revision, history);
                 }
             }
-            Say::Events { events, .. } => {
+            ResponseKind::Events { events, .. } => {
                 assert!(self.created.contains(&id) && !self.canceled.contains(&id));
-                for told in events {
-                    let kv = &told.event.kv;
+                for delivered in events {
+                    let kv = &delivered.event.kv;
                     assert!(
                         self.progress
                             .get(&id)
@@ -808,9 +808,9 @@ impl Client {
     }
 
     /// Asserts that the watcher received exactly the events on its keys up to `revision`.
-    fn complete(&self, id: i64, revision: i64, history: &History) {
-        let (keys, from, told) = &self.watchers[&id];
-        let happened: Vec<(i64, Bytes)> = history
+    fn assert_complete(&self, id: i64, revision: i64, history: &History) {
+        let (keys, from, received) = &self.watchers[&id];
+        let expected: Vec<(i64, Bytes)> = history
             .changes
             .iter()
             .filter(|change| (*from..=revision).contains(&change.revision))
@@ -818,66 +818,66 @@ impl Client {
             .filter(|event| keys.contains(&event.kv.key))
             .map(|event| (event.kv.mod_revision, event.kv.key.clone()))
             .collect();
-        let told: Vec<_> = told.iter().filter(|(at, _)| *at <= revision).cloned().collect();
-        assert_eq!(told, happened, "watcher {id} from {from} at {revision}");
+        let received: Vec<_> = received.iter().filter(|(at, _)| *at <= revision).cloned().collect();
+        assert_eq!(received, expected, "watcher {id} from {from} at {revision}");
     }
 }
 
 proptest! {
     #[test]
-    fn every_watcher_hears_everything_once_in_order_whatever_happens(acts in acts()) {
-        let mut world = World::new(Limits { watchers: 100, page_bytes: 150 });
+    fn every_watcher_hears_everything_once_in_order_whatever_happens(acts in arb_actions()) {
+        let mut world = Fixture::new(Limits { watchers: 100, page_bytes: 150 });
         let mut client = Client::default();
         let mut next_id = 1;
-        for act in acts.into_iter().chain([Act::Hub]) {
+        for act in acts.into_iter().chain([Action::Hub]) {
             let now = world.history.revision();
             let said = match act {
-                Act::Write(changes) => {
+                Action::Write(changes) => {
                     let changes: Vec<_> = changes.iter().map(|(key, put)| (KEYS[usize::from(*key)], put.then_some("v"))).collect();
                     world.history.write(&changes);
                     Vec::new()
                 }
-                Act::Hub => { world.hub(); Vec::new() }
-                Act::Ring(back) => {
+                Action::Hub => { world.run_hub(); Vec::new() }
+                Action::Ring(back) => {
                     world.history.ring_from = world.history.ring_from.max(now - back);
                     Vec::new()
                 }
-                Act::Watch(range, from, fragment) => {
+                Action::Watch(range, from, fragment) => {
                     let from = (now + from).max(1);
                     let flag = if fragment { "fragment" } else { "" };
                     let line = format!("watch {next_id} {} from={from} {flag}", RANGES[range]);
                     let words: Vec<&str> = line.split_whitespace().collect();
-                    let create = create(&words);
-                    client.watchers.insert(next_id, (create.interest.keys.clone(), from, Vec::new()));
+                    let create = parse_create_request(&words);
+                    client.watchers.insert(next_id, (create.filter.keys.clone(), from, Vec::new()));
                     world.create(create, Ok(()));
                     next_id += 1;
                     Vec::new()
                 }
-                Act::Cancel(place) => {
-                    if let Some(id) = world.known.keys().nth(place).copied() {
+                Action::Cancel(place) => {
+                    if let Some(id) = world.registered.keys().nth(place).copied() {
                         world.stream.cancel(id, now);
-                        world.withdraw();
+                        world.unregister_removed();
                     }
                     Vec::new()
                 }
-                Act::Progress => { world.stream.request_progress(now); Vec::new() }
-                Act::Pull => world.pull(),
-                Act::Deep => world.deep(),
+                Action::Progress => { world.stream.request_progress(now); Vec::new() }
+                Action::Pull => world.pull(),
+                Action::PullFromStorage => world.pull_from_storage(),
             };
-            said.iter().for_each(|response| client.hear(response, &world.history));
+            said.iter().for_each(|response| client.check_response(response, &world.history));
         }
         // Once the stream is drained, every watcher must have received all of its events.
         loop {
             let mut said = world.pull();
-            let deep = world.stream.wants_storage();
-            said.extend(world.deep());
-            said.iter().for_each(|response| client.hear(response, &world.history));
+            let deep = world.stream.needs_storage();
+            said.extend(world.pull_from_storage());
+            said.iter().for_each(|response| client.check_response(response, &world.history));
             if !deep {
                 break;
             }
         }
         for id in client.created.iter().filter(|id| !client.canceled.contains(id)) {
-            client.complete(*id, world.history.revision(), &world.history);
+            client.assert_complete(*id, world.history.revision(), &world.history);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use chainfire_core::{Applied, EventKind, Reply};
+use chainfire_core::{ApplyOutcome, EventKind, Reply};
 use prometheus_client::{
     metrics::{
         counter::Counter,
@@ -79,7 +79,7 @@ pub struct Activity {
 
 impl Activity {
     /// Updates the counters for one applied command.
-    pub(crate) fn count(&self, applied: &Applied) {
+    pub(crate) fn record_applied(&self, applied: &ApplyOutcome) {
         for event in applied.changes.iter().flat_map(|(_, events)| events) {
             if event.kind == EventKind::Delete {
                 self.deletes.inc();

@@ -19,8 +19,8 @@ use crate::{
 };
 
 /// How often the current revision is sampled, unless a short retention needs more frequent samples.
-const STEP: Duration = Duration::from_secs(300);
-const MIN_STEP: Duration = Duration::from_millis(100);
+const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(300);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How much history an on-demand compaction leaves for paginated lists and lagging watchers.
 const SHORTEST_RETENTION: Duration = Duration::from_secs(5);
 
@@ -33,7 +33,7 @@ pub(crate) enum Retention {
 
 impl Retention {
     /// Parses the settings as etcd does. Returns `None` if automatic compaction is disabled.
-    pub(crate) fn of(config: &Chainfire) -> Result<Option<Retention>, &'static str> {
+    pub(crate) fn from_config(config: &Chainfire) -> Result<Option<Retention>, &'static str> {
         let text = config.auto_compaction_retention.trim();
         Ok(match (config.auto_compaction_mode, text.parse::<u32>()) {
             (_, Ok(0)) => None,
@@ -52,44 +52,44 @@ impl Retention {
         })
     }
 
-    fn step(self) -> Duration {
+    fn sample_interval(self) -> Duration {
         match self {
-            Retention::Time(time) => (time / 10).clamp(MIN_STEP, STEP),
-            Retention::Revisions(_) => STEP,
+            Retention::Time(time) => (time / 10).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL),
+            Retention::Revisions(_) => MAX_SAMPLE_INTERVAL,
         }
     }
 }
 
 /// Samples of the store's revision over time, oldest first.
 #[derive(Debug, Default)]
-struct Notes(VecDeque<(Instant, i64)>);
+struct RevisionSamples(VecDeque<(Instant, i64)>);
 
-impl Notes {
+impl RevisionSamples {
     /// Records the current revision. Returns the revision to compact to, if any history is older than
     /// `retention`.
-    fn note(&mut self, now: Instant, revision: i64, retention: Retention) -> Option<i64> {
-        let retain = match retention {
+    fn record(&mut self, now: Instant, revision: i64, retention: Retention) -> Option<i64> {
+        let retention_period = match retention {
             Retention::Time(time) => time,
-            Retention::Revisions(count) => return Some(revision - count).filter(|old| *old > 0),
+            Retention::Revisions(count) => return Some(revision - count).filter(|compact_to| *compact_to > 0),
         };
         self.0.push_back((now, revision));
-        let mut old = None;
-        while let Some((at, revision)) = self.0.front().copied()
-            && now.duration_since(at) >= retain
+        let mut compact_to = None;
+        while let Some((sampled_at, revision)) = self.0.front().copied()
+            && now.duration_since(sampled_at) >= retention_period
         {
-            old = Some(revision);
+            compact_to = Some(revision);
             self.0.pop_front();
         }
-        old
+        compact_to
     }
 }
 
 /// Runs automatic compaction, if it is enabled. Never returns.
 pub(crate) async fn run(node: &Node) {
-    let Ok(Some(retention)) = Retention::of(&node.config) else {
+    let Ok(Some(retention)) = Retention::from_config(&node.config) else {
         return std::future::pending().await;
     };
-    tokio::join!(by_retention(node, retention), on_demand(node));
+    tokio::join!(compact_periodically(node, retention), compact_on_demand(node));
 }
 
 /// Compacts early when Hearth's services need space. Tenant quotas do not limit history, so rewriting one
@@ -98,43 +98,43 @@ pub(crate) async fn run(node: &Node) {
 /// Each compaction restarts slow listings, so it runs only after usage has grown by 5 % of the quota. Above
 /// 70 % of the quota it also runs without growth, because deletes may have left space to reclaim. Those
 /// attempts back off exponentially while they free nothing.
-async fn on_demand(node: &Node) {
+async fn compact_on_demand(node: &Node) {
     let quota = node.config.quota_bytes;
     // Usage at the last compaction, lowered when space is reclaimed.
-    let mut floor = 0;
-    let mut pause = Duration::ZERO;
-    let mut last = Instant::now();
+    let mut baseline_bytes = 0;
+    let mut backoff = Duration::ZERO;
+    let mut last_compaction = Instant::now();
     loop {
         node.needs_space.notified().await;
-        let stored = node.shared.live_bytes();
-        if stored + quota / 100 < floor {
-            floor = stored;
-            pause = Duration::ZERO;
+        let used_bytes = node.shared.live_bytes();
+        if used_bytes + quota / 100 < baseline_bytes {
+            baseline_bytes = used_bytes;
+            backoff = Duration::ZERO;
         }
-        if stored > floor + quota / 20 || (stored > quota / 10 * 7 && last.elapsed() >= pause) {
+        if used_bytes > baseline_bytes + quota / 20 || (used_bytes > quota / 10 * 7 && last_compaction.elapsed() >= backoff) {
             let revision = node.shared.store().revision();
             tokio::time::sleep(SHORTEST_RETENTION).await;
             compact(node, revision).await;
-            floor = stored;
-            pause = (pause * 2).clamp(SHORTEST_RETENTION, STEP);
-            last = Instant::now();
+            baseline_bytes = used_bytes;
+            backoff = (backoff * 2).clamp(SHORTEST_RETENTION, MAX_SAMPLE_INTERVAL);
+            last_compaction = Instant::now();
         }
     }
 }
 
 /// Periodically compacts the history that is older than `retention`, while this member is the leader.
-async fn by_retention(node: &Node, retention: Retention) {
-    let mut notes = Notes::default();
-    let mut steps = interval(retention.step());
-    steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
+async fn compact_periodically(node: &Node, retention: Retention) {
+    let mut samples = RevisionSamples::default();
+    let mut ticker = interval(retention.sample_interval());
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let now = steps.tick().await;
-        if !node.leads() {
-            notes = Notes::default();
+        let now = ticker.tick().await;
+        if !node.is_leader() {
+            samples = RevisionSamples::default();
             continue;
         }
-        let newest = node.shared.store().revision();
-        if let Some(revision) = notes.note(now, newest, retention) {
+        let current_revision = node.shared.store().revision();
+        if let Some(revision) = samples.record(now, current_revision, retention) {
             compact(node, revision).await;
         }
     }
@@ -163,11 +163,11 @@ pub(crate) async fn reclaim(node: &Node) -> Result<(), StorageError> {
     loop {
         let shared = node.shared.clone();
         // A step reads from disk, so it runs on a blocking thread.
-        let Ok(step) = tokio::task::spawn_blocking(move || shared.reclaimer.step()).await else {
+        let Ok(has_more) = tokio::task::spawn_blocking(move || shared.reclaimer.step()).await else {
             // The runtime is shutting down.
             return std::future::pending().await;
         };
-        if step? {
+        if has_more? {
             tokio::time::sleep(RECLAIM_PAUSE).await;
         } else {
             node.shared.reclaimer.wake.notified().await;
@@ -182,43 +182,43 @@ mod tests {
     const HOUR: Retention = Retention::Time(Duration::from_hours(1));
 
     #[test]
-    fn the_retention_is_read_as_etcd_reads_it() {
-        let read = |mode, text: &str| {
-            Retention::of(&Chainfire {
+    fn retention_is_parsed_as_in_etcd() {
+        let parse = |mode, text: &str| {
+            Retention::from_config(&Chainfire {
                 auto_compaction_mode: mode,
                 auto_compaction_retention: text.to_owned(),
                 ..Chainfire::new("one", "test", Vec::new())
             })
         };
         for text in ["1", "1h", "60m", "0h60m0s", "0.5h30m"] {
-            assert_eq!(read(CompactionMode::Periodic, text), Ok(Some(HOUR)), "{text}");
+            assert_eq!(parse(CompactionMode::Periodic, text), Ok(Some(HOUR)), "{text}");
         }
-        assert_eq!(read(CompactionMode::Periodic, "0s"), Ok(None));
-        assert_eq!(read(CompactionMode::Revision, "0"), Ok(None));
+        assert_eq!(parse(CompactionMode::Periodic, "0s"), Ok(None));
+        assert_eq!(parse(CompactionMode::Revision, "0"), Ok(None));
         assert!(
-            read(CompactionMode::Revision, "1h").is_err() && read(CompactionMode::Periodic, "-1").is_err()
+            parse(CompactionMode::Revision, "1h").is_err() && parse(CompactionMode::Periodic, "-1").is_err()
         );
-        let thousand = read(CompactionMode::Revision, "1000").unwrap().unwrap();
-        let mut notes = Notes::default();
-        assert_eq!(notes.note(Instant::now(), 1000, thousand), None);
-        assert_eq!(notes.note(Instant::now(), 1500, thousand), Some(500));
-        assert_eq!(HOUR.step(), STEP);
+        let thousand = parse(CompactionMode::Revision, "1000").unwrap().unwrap();
+        let mut samples = RevisionSamples::default();
+        assert_eq!(samples.record(Instant::now(), 1000, thousand), None);
+        assert_eq!(samples.record(Instant::now(), 1500, thousand), Some(500));
+        assert_eq!(HOUR.sample_interval(), MAX_SAMPLE_INTERVAL);
     }
 
     #[test]
-    fn history_is_kept_for_the_whole_time_and_no_longer() {
-        let mut notes = Notes::default();
+    fn history_is_kept_for_exactly_the_retention_period() {
+        let mut samples = RevisionSamples::default();
         let start = Instant::now();
         for step in 0..12 {
             assert_eq!(
-                notes.note(start + STEP * step, i64::from(step) * 10, HOUR),
+                samples.record(start + MAX_SAMPLE_INTERVAL * step, i64::from(step) * 10, HOUR),
                 None,
                 "step {step}"
             );
         }
-        assert_eq!(notes.note(start + STEP * 12, 120, HOUR), Some(0));
-        assert_eq!(notes.note(start + STEP * 13, 130, HOUR), Some(10));
+        assert_eq!(samples.record(start + MAX_SAMPLE_INTERVAL * 12, 120, HOUR), Some(0));
+        assert_eq!(samples.record(start + MAX_SAMPLE_INTERVAL * 13, 130, HOUR), Some(10));
         // After a stall several samples expire at once, and the newest of them is used.
-        assert_eq!(notes.note(start + STEP * 20, 200, HOUR), Some(80));
+        assert_eq!(samples.record(start + MAX_SAMPLE_INTERVAL * 20, 200, HOUR), Some(80));
     }
 }

@@ -12,7 +12,7 @@ use raft_host::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    auth::{self, TokenConfig, TokenConfigProblem},
+    auth::{self, TokenConfig, TokenConfigError},
     compaction::Retention,
 };
 
@@ -244,25 +244,25 @@ fn default_quota_bytes() -> u64 {
 
 /// An invalid Chainfire configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigProblem {
+pub enum ChainfireConfigError {
     /// `member` is not in `members`.
     #[error("[chainfire] member `{0}` is not listed in [[chainfire.members]]; add it or correct the name")]
-    Unlisted(String),
+    MemberNotListed(String),
     /// The backup interval or the number of backups to retain is 0.
     #[error("[chainfire] backup_every_s and backup_keep must be at least 1 where backup_dir is given")]
-    Backups,
+    BackupSchedule,
     /// Two members share a name.
     #[error("[[chainfire.members]] lists `{0}` twice; names are unique")]
-    Twice(String),
+    DuplicateMember(String),
     /// A joining member lists no other member to contact.
     #[error(
         "[chainfire] initial_cluster_state is `existing`, but [[chainfire.members]] lists nobody else; list some \
          members that run"
     )]
-    Alone,
+    NoOtherMembers,
     /// `join_token_sha256` is not a SHA-256 digest.
     #[error("[chainfire] join_token_sha256 is not a SHA-256 digest in hex; make it with `sha256sum`")]
-    Digest,
+    JoinTokenDigest,
     /// The interval of progress notifications is too short.
     #[error(
         "[chainfire] watch_progress_notify_interval_ms is {0}; at least {MIN_PROGRESS_NOTIFY_MS} is needed"
@@ -276,18 +276,18 @@ pub enum ConfigProblem {
     Setting(&'static str, String),
     /// `auth_token` is invalid.
     #[error(transparent)]
-    Tokens(#[from] TokenConfigProblem),
+    Tokens(#[from] TokenConfigError),
 }
 
 impl Chainfire {
     /// Creates a configuration with default settings. Both listen addresses are loopback with port 0.
     pub fn new(member: &str, cluster: &str, members: Vec<Member>) -> Chainfire {
-        let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
+        let any_loopback_port = SocketAddr::from(([127, 0, 0, 1], 0));
         Chainfire {
             member: member.to_owned(),
             cluster: cluster.to_owned(),
-            listen_client: nowhere,
-            listen_peer: nowhere,
+            listen_client: any_loopback_port,
+            listen_peer: any_loopback_port,
             plaintext_loopback: false,
             client_cert_required: default_client_cert_required(),
             auth_token: default_auth_token(),
@@ -317,36 +317,36 @@ impl Chainfire {
     }
 
     /// Validates the constraints that deserialization cannot enforce.
-    pub fn check(&self) -> Result<(), ConfigProblem> {
+    pub fn check(&self) -> Result<(), ChainfireConfigError> {
         let mut names = BTreeSet::new();
         for member in &self.members {
             if !names.insert(&member.name) {
-                return Err(ConfigProblem::Twice(member.name.clone()));
+                return Err(ChainfireConfigError::DuplicateMember(member.name.clone()));
             }
         }
         if !names.contains(&self.member) {
-            return Err(ConfigProblem::Unlisted(self.member.clone()));
+            return Err(ChainfireConfigError::MemberNotListed(self.member.clone()));
         }
         if self.initial_cluster_state == InitialState::Existing && names.len() == 1 {
-            return Err(ConfigProblem::Alone);
+            return Err(ChainfireConfigError::NoOtherMembers);
         }
         let is_digest = |text: &String| text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
         if !self.join_token_sha256.as_ref().is_none_or(is_digest) {
-            return Err(ConfigProblem::Digest);
+            return Err(ChainfireConfigError::JoinTokenDigest);
         }
         if self.backup_dir.is_some() && (self.backup_every_s == 0 || self.backup_keep == 0) {
-            return Err(ConfigProblem::Backups);
+            return Err(ChainfireConfigError::BackupSchedule);
         }
         let progress_ms = self.watch_progress_notify_interval_ms;
         if progress_ms < MIN_PROGRESS_NOTIFY_MS {
-            return Err(ConfigProblem::ProgressInterval(progress_ms));
+            return Err(ChainfireConfigError::ProgressInterval(progress_ms));
         }
-        if !auth::COSTS.contains(&self.bcrypt_cost) {
-            return Err(ConfigProblem::BcryptCost(self.bcrypt_cost));
+        if !auth::VALID_COSTS.contains(&self.bcrypt_cost) {
+            return Err(ChainfireConfigError::BcryptCost(self.bcrypt_cost));
         }
         TokenConfig::parse(&self.auth_token)?;
         self.invalid_setting()
-            .map_or(Ok(()), |(key, reason)| Err(ConfigProblem::Setting(key, reason)))
+            .map_or(Ok(()), |(key, reason)| Err(ChainfireConfigError::Setting(key, reason)))
     }
 
     /// Returns the name of the first invalid limit or timing setting, and the reason.
@@ -393,7 +393,7 @@ impl Chainfire {
                 ),
             ));
         }
-        Retention::of(self)
+        Retention::from_config(self)
             .err()
             .map(|reason| ("auto_compaction_retention", reason.to_owned()))
     }
@@ -409,7 +409,7 @@ impl Chainfire {
 
     /// How long a request or stream waits for a leader. It is long enough for an election not to fail the
     /// request.
-    pub fn leader_patience(&self) -> Duration {
+    pub fn leader_wait_timeout(&self) -> Duration {
         (3 * self.election_timeout()).max(Duration::from_secs(3))
     }
 
@@ -427,7 +427,7 @@ impl Chainfire {
     /// The URLs to advertise for a member's `client`. Hearth's members serve plain text only on loopback.
     pub fn client_urls(&self, address: &str) -> Vec<String> {
         if self.is_standalone() {
-            return crate::members::urls::listed(address);
+            return crate::members::urls::display_urls(address);
         }
         let host = address
             .rsplit_once(':')
@@ -498,33 +498,33 @@ mod tests {
         assert_eq!(config(&["one", "two"]).check(), Ok(()));
         assert_eq!(
             config(&["two"]).check(),
-            Err(ConfigProblem::Unlisted("one".into()))
+            Err(ChainfireConfigError::MemberNotListed("one".into()))
         );
         assert_eq!(
             config(&["one", "two", "two"]).check(),
-            Err(ConfigProblem::Twice("two".into()))
+            Err(ChainfireConfigError::DuplicateMember("two".into()))
         );
-        let hasty = Chainfire {
+        let too_frequent = Chainfire {
             watch_progress_notify_interval_ms: 99,
             ..config(&["one"])
         };
-        assert_eq!(hasty.check(), Err(ConfigProblem::ProgressInterval(99)));
+        assert_eq!(too_frequent.check(), Err(ChainfireConfigError::ProgressInterval(99)));
     }
 
     #[test]
-    fn joining_needs_somebody_to_ask_and_a_digest_is_a_digest() {
-        let mut alone = config(&["one"]);
-        alone.initial_cluster_state = InitialState::Existing;
-        assert_eq!(alone.check(), Err(ConfigProblem::Alone));
+    fn joining_needs_another_member_and_a_valid_token_digest() {
+        let mut single_member = config(&["one"]);
+        single_member.initial_cluster_state = InitialState::Existing;
+        assert_eq!(single_member.check(), Err(ChainfireConfigError::NoOtherMembers));
         let mut token = config(&["one"]);
         token.join_token_sha256 = Some("secret".into());
-        assert_eq!(token.check(), Err(ConfigProblem::Digest));
+        assert_eq!(token.check(), Err(ChainfireConfigError::JoinTokenDigest));
         token.join_token_sha256 = Some("ab".repeat(32));
         assert_eq!(token.check(), Ok(()));
     }
 
     #[test]
-    fn ids_stay_what_they_are() {
+    fn derived_ids_are_stable() {
         let config = config(&["one"]);
         assert_eq!(config.cluster_id(), 16_415_847_917_753_018_577);
         assert_ne!(config.node_id("one"), config.node_id("two"));

@@ -34,7 +34,7 @@ fn is_page(range: &Range) -> bool {
                 limit: range.limit,
                 revision: range.revision,
                 keys_only: range.keys_only,
-                ..Range::of(range.keys.clone())
+                ..Range::for_keys(range.keys.clone())
             }
 }
 
@@ -46,12 +46,12 @@ impl Continuations {
         }
         let mut lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_continued = |list: &Continuation| list.revision == range.revision && list.keys == range.keys;
-        let at = lists.iter().rposition(is_continued)?;
-        lists.remove(at).map(|list| list.count)
+        let index = lists.iter().rposition(is_continued)?;
+        lists.remove(index).map(|list| list.count)
     }
 
     /// Caches the count of the keys that follow `page`.
-    pub(crate) fn remember(&self, range: &Range, page: &RangeOutcome) {
+    pub(crate) fn cache_remainder(&self, range: &Range, page: &RangeOutcome) {
         let Some(last) = page.kvs.last().filter(|_| page.more && is_page(range)) else {
             return;
         };
@@ -83,7 +83,7 @@ mod tests {
         Range {
             limit: 1,
             revision,
-            ..Range::of(KeyRange::new(from.into(), "z".into()))
+            ..Range::for_keys(KeyRange::new(from.into(), "z".into()))
         }
     }
 
@@ -101,9 +101,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_same_rest_at_the_same_revision_has_a_count() {
+    fn count_is_cached_only_for_the_same_remainder_and_revision() {
         let lists = Continuations::default();
-        lists.remember(&page("a", 0), &first_of_ten(7));
+        lists.cache_remainder(&page("a", 0), &first_of_ten(7));
         let other_end = Range {
             keys: KeyRange::new("a\0".into(), "y".into()),
             ..page("a\0", 7)
@@ -117,27 +117,27 @@ mod tests {
         }
         assert_eq!(lists.take_count(&page("a\0", 7)), Some(9));
 
-        lists.remember(&page("a", 5), &first_of_ten(7));
+        lists.cache_remainder(&page("a", 5), &first_of_ten(7));
         assert_eq!(lists.take_count(&page("a\0", 7)), None);
         assert_eq!(lists.take_count(&page("a\0", 5)), Some(9));
     }
 
     #[test]
-    fn a_sorted_page_says_nothing_about_the_keys_after_it() {
+    fn a_sorted_page_is_not_cached() {
         let lists = Continuations::default();
         let sorted = Range {
             sort_order: SortOrder::Descend,
             ..page("a", 7)
         };
-        lists.remember(&sorted, &first_of_ten(7));
+        lists.cache_remainder(&sorted, &first_of_ten(7));
         assert_eq!(lists.take_count(&page("a\0", 7)), None);
     }
 
     #[test]
-    fn the_oldest_list_is_forgotten() {
+    fn the_oldest_list_is_evicted() {
         let lists = Continuations::default();
         for revision in (1..).take(MAX_LISTS + 1) {
-            lists.remember(&page("a", 0), &first_of_ten(revision));
+            lists.cache_remainder(&page("a", 0), &first_of_ten(revision));
         }
         assert_eq!(lists.take_count(&page("a\0", 1)), None);
         assert_eq!(lists.take_count(&page("a\0", 2)), Some(9));

@@ -20,7 +20,7 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
-use raft_host::{NodeId, SYNC_CLASSES_US, Status};
+use raft_host::{NodeId, SYNC_BUCKETS_US, Status};
 
 use crate::{
     node::Node,
@@ -29,21 +29,21 @@ use crate::{
     version::{CLUSTER_VERSION, ETCD_VERSION},
 };
 
-type Number = Gauge<i64, AtomicI64>;
+type IntGauge = Gauge<i64, AtomicI64>;
 
 /// The histogram of Raft log sync durations from `raft-host`: the count in each bucket, and the total time.
 #[derive(Debug, Default)]
-struct Syncs(Mutex<(Vec<u64>, Duration)>);
+struct WalSyncCollector(Mutex<(Vec<u64>, Duration)>);
 
-impl Collector for Syncs {
+impl Collector for WalSyncCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let (classes, total) = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let bounds = SYNC_CLASSES_US
+        let (bucket_counts, total) = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let bounds = SYNC_BUCKETS_US
             .iter()
             .map(|us| Duration::from_micros(*us).as_secs_f64())
             .chain([f64::INFINITY]);
-        let buckets: Vec<(f64, u64)> = bounds.zip(classes.iter().copied()).collect();
-        let count = classes.iter().sum();
+        let buckets: Vec<(f64, u64)> = bounds.zip(bucket_counts.iter().copied()).collect();
+        let count = bucket_counts.iter().sum();
         encoder
             .encode_descriptor(
                 "etcd_disk_wal_fsync_duration",
@@ -57,9 +57,9 @@ impl Collector for Syncs {
 
 /// The database's sizes, read when they are scraped so that they agree with `Status`.
 #[derive(Debug)]
-struct Sizes(Weak<SharedState>);
+struct DbSizeCollector(Weak<SharedState>);
 
-impl Collector for Sizes {
+impl Collector for DbSizeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let Some((total, in_use)) = self.0.upgrade().map(|shared| shared.sizes()) else {
             return Ok(());
@@ -78,7 +78,7 @@ impl Collector for Sizes {
         ] {
             encoder
                 .encode_descriptor(name, help, None, MetricType::Gauge)?
-                .encode_gauge(&number(bytes))?;
+                .encode_gauge(&saturating_i64(bytes))?;
         }
         Ok(())
     }
@@ -86,47 +86,47 @@ impl Collector for Sizes {
 
 /// Counts this member's proposals.
 #[derive(Debug, Default)]
-pub(crate) struct Proposals {
-    pending: Number,
+pub(crate) struct ProposalMetrics {
+    pending: IntGauge,
     failed: Counter,
 }
 
 /// Tracks a pending proposal. If it is dropped before the proposal is applied, the proposal counts as failed:
 /// it was refused, timed out or was abandoned.
-pub(crate) struct Proposal<'a> {
-    counts: &'a Proposals,
-    applied: bool,
+pub(crate) struct ProposalGuard<'a> {
+    metrics: &'a ProposalMetrics,
+    is_applied: bool,
 }
 
-impl Proposals {
-    pub(crate) fn begin(&self) -> Proposal<'_> {
+impl ProposalMetrics {
+    pub(crate) fn begin(&self) -> ProposalGuard<'_> {
         self.pending.inc();
-        Proposal {
-            counts: self,
-            applied: false,
+        ProposalGuard {
+            metrics: self,
+            is_applied: false,
         }
     }
 }
 
-impl Proposal<'_> {
-    pub(crate) fn applied(mut self) {
-        self.applied = true;
+impl ProposalGuard<'_> {
+    pub(crate) fn mark_applied(mut self) {
+        self.is_applied = true;
     }
 }
 
-impl Drop for Proposal<'_> {
+impl Drop for ProposalGuard<'_> {
     fn drop(&mut self) {
-        self.counts.pending.dec();
-        if !self.applied {
-            self.counts.failed.inc();
+        self.metrics.pending.dec();
+        if !self.is_applied {
+            self.metrics.failed.inc();
         }
     }
 }
 
 /// Registers the metrics that other components update, and the constant ones.
-fn register_others(registry: &mut Registry, node: &Node) {
+fn register_other_metrics(registry: &mut Registry, node: &Node) {
     registry.register_collector(Box::new(ProcessMetrics::new()));
-    registry.register_collector(Box::new(Sizes(Arc::downgrade(&node.shared))));
+    registry.register_collector(Box::new(DbSizeCollector(Arc::downgrade(&node.shared))));
     node.shared.activity.register(registry);
     node.peers.traffic().register(registry);
     let commits = node.shared.commit_times.clone();
@@ -149,7 +149,7 @@ fn register_others(registry: &mut Registry, node: &Node) {
     server.register(
         "quota_backend_bytes",
         "The storage quota",
-        ConstGauge::new(number(node.config.quota_bytes)),
+        ConstGauge::new(saturating_i64(node.config.quota_bytes)),
     );
     let minor_version = CLUSTER_VERSION.trim_end_matches(".0");
     for (name, label, value) in [
@@ -168,68 +168,68 @@ fn register_others(registry: &mut Registry, node: &Node) {
 
 /// The etcd metrics that are refreshed periodically from Raft and the store.
 #[derive(Debug, Default)]
-pub(crate) struct Dashboards {
-    has_leader: Number,
-    is_leader: Number,
-    is_learner: Number,
+pub(crate) struct EtcdMetrics {
+    has_leader: IntGauge,
+    is_leader: IntGauge,
+    is_learner: IntGauge,
     leader_changes: Counter<u64, AtomicU64>,
     late_heartbeats: Counter,
-    committed: Number,
-    applied: Number,
-    keys: Number,
-    revision: Number,
-    compacted: Number,
-    syncs: Arc<Syncs>,
+    committed: IntGauge,
+    applied: IntGauge,
+    keys: IntGauge,
+    revision: IntGauge,
+    compacted: IntGauge,
+    syncs: Arc<WalSyncCollector>,
     /// The last leader that was seen, for counting leader changes.
-    leader: Option<NodeId>,
+    last_leader: Option<NodeId>,
 }
 
-fn number(value: impl TryInto<i64>) -> i64 {
+fn saturating_i64(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
 
-impl Dashboards {
+impl EtcdMetrics {
     /// Creates and registers all etcd metrics.
-    pub(crate) fn new(registry: &mut Registry, node: &Node) -> Dashboards {
-        let all = Dashboards::default();
-        registry.register_collector(Box::new(all.syncs.clone()));
-        register_others(registry, node);
+    pub(crate) fn new(registry: &mut Registry, node: &Node) -> EtcdMetrics {
+        let metrics = EtcdMetrics::default();
+        registry.register_collector(Box::new(metrics.syncs.clone()));
+        register_other_metrics(registry, node);
         let server = registry.sub_registry_with_prefix("etcd_server");
-        let mut gauge = |name: &str, help: &str, gauge: &Number| server.register(name, help, gauge.clone());
-        gauge("has_leader", "Whether a leader is known", &all.has_leader);
-        gauge("is_leader", "Whether this member is the leader", &all.is_leader);
-        gauge("is_learner", "Whether this member is a learner", &all.is_learner);
+        let mut gauge = |name: &str, help: &str, gauge: &IntGauge| server.register(name, help, gauge.clone());
+        gauge("has_leader", "Whether a leader is known", &metrics.has_leader);
+        gauge("is_leader", "Whether this member is the leader", &metrics.is_leader);
+        gauge("is_learner", "Whether this member is a learner", &metrics.is_learner);
         // As in etcd, these are gauges although their names end in `_total`.
         gauge(
             "proposals_committed_total",
             "Last log entry known to be committed",
-            &all.committed,
+            &metrics.committed,
         );
-        gauge("proposals_applied_total", "Last log entry applied", &all.applied);
-        let changes = all.leader_changes.clone();
+        gauge("proposals_applied_total", "Last log entry applied", &metrics.applied);
+        let changes = metrics.leader_changes.clone();
         server.register("leader_changes_seen", "Changes of leader seen", changes);
         server.register(
             "heartbeat_send_failures",
             "Heartbeats that the leader sent a whole interval late",
-            all.late_heartbeats.clone(),
+            metrics.late_heartbeats.clone(),
         );
         let debugging = registry.sub_registry_with_prefix("etcd_debugging_mvcc");
         debugging.register(
             "keys_total",
             "Keys, deleted and not yet compacted ones included",
-            all.keys.clone(),
+            metrics.keys.clone(),
         );
         debugging.register(
             "current_revision",
             "Revision of the last change applied",
-            all.revision.clone(),
+            metrics.revision.clone(),
         );
         debugging.register(
             "compact_revision",
             "Oldest readable revision",
-            all.compacted.clone(),
+            metrics.compacted.clone(),
         );
-        all
+        metrics
     }
 
     /// Refreshes the metrics from Raft's status and the store.
@@ -237,20 +237,20 @@ impl Dashboards {
         let leader = raft.leader.leader;
         self.has_leader.set(i64::from(leader.is_some()));
         self.is_leader.set(i64::from(leader == Some(node.id)));
-        let own = raft.membership.get(node.id);
-        self.is_learner.set(i64::from(own.is_some_and(|own| own.learner)));
-        if leader.is_some() && leader != self.leader {
-            self.leader = leader;
+        let own_member = raft.membership.get(node.id);
+        self.is_learner.set(i64::from(own_member.is_some_and(|own_member| own_member.learner)));
+        if leader.is_some() && leader != self.last_leader {
+            self.last_leader = leader;
             self.leader_changes.inc();
         }
-        let times = (raft.sync_classes.clone(), raft.sync_total);
+        let times = (raft.sync_buckets.clone(), raft.sync_total);
         *self.syncs.0.lock().unwrap_or_else(PoisonError::into_inner) = times;
         self.late_heartbeats
             .inc_by(node.raft.late_ticks() - self.late_heartbeats.get());
-        self.committed.set(number(raft.commit));
-        self.applied.set(number(raft.applied));
+        self.committed.set(saturating_i64(raft.commit));
+        self.applied.set(saturating_i64(raft.applied));
         let store = node.shared.store();
-        self.keys.set(number(store.index().len()));
+        self.keys.set(saturating_i64(store.index().len()));
         self.revision.set(store.revision());
         self.compacted.set(store.compacted());
     }

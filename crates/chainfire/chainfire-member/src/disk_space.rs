@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chainfire_core::OpError;
-use kv_engine::{EngineError, Reclaim};
+use kv_engine::{EngineError, ReclaimMode};
 use tokio::time::sleep;
 use tonic::Status;
 
@@ -12,21 +12,21 @@ use crate::{
     status::{status, storage_status},
 };
 
-const PERIOD: Duration = Duration::from_secs(60);
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Periodically trims the Raft log and reclaims space in the engine. Never returns.
 pub(crate) async fn run(node: &Node) {
     loop {
         // All replicas delete the same data at the same time. The jitter keeps them from all compacting their
         // files at once.
-        sleep(PERIOD.mul_f64(rand::random_range(0.75..1.25))).await;
+        sleep(RECLAIM_INTERVAL.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = node.shared.tables.engine.clone();
         if engine.has_headroom() {
             node.raft.trim_log().await;
         } else {
             tracing::warn!("the disk is too full to trim the Raft log; delete other files, or enlarge it");
         }
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.reclaim(Reclaim::Background)).await
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.reclaim(ReclaimMode::Background)).await
         {
             tracing::warn!(%error, "cannot reclaim disk space");
         }
@@ -38,18 +38,18 @@ pub(crate) async fn run(node: &Node) {
 pub async fn defragment(node: &Node) -> Result<(), Status> {
     let shared = node.shared.clone();
     // The guard moves to the blocking thread, so the lock stays held even if the caller cancels the request.
-    let turn = node.defragmenting.clone().lock_owned().await;
+    let guard = node.defragmenting.clone().lock_owned().await;
     let compacted = shared.store().compacted();
-    node.reclaimed(compacted).await.map_err(status)?;
+    node.wait_until_reclaimed(compacted).await.map_err(status)?;
     if shared.tables.engine.has_headroom() {
         // Trim twice: the second trim drops the entries that were applied before the first.
         node.raft.trim_log().await;
         node.raft.trim_log().await;
     }
     let work = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
+        let _turn = guard;
         let _timer = shared.activity.defragmentation.start();
-        shared.tables.engine.reclaim(Reclaim::Now)
+        shared.tables.engine.reclaim(ReclaimMode::Now)
     });
     work.await
         .map_err(|_| status(OpError::Stopped))?

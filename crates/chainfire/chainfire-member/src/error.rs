@@ -6,7 +6,7 @@ use hearth_service::{server::BindError, tls::TlsError};
 use raft_host::OpenError;
 
 use crate::{
-    auth::TokenConfigProblem, config::ConfigProblem, peer::wire::MEMBER_IDENTITY, state::error::StorageError,
+    auth::TokenConfigError, config::ChainfireConfigError, peer::wire::MEMBER_IDENTITY, state::error::StorageError,
 };
 
 /// Why a member cannot start, or had to stop.
@@ -14,7 +14,7 @@ use crate::{
 pub enum ServerError {
     /// The configuration is invalid.
     #[error(transparent)]
-    Config(#[from] ConfigProblem),
+    Config(#[from] ChainfireConfigError),
     /// The certificate cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -42,7 +42,7 @@ pub enum ServerError {
     NotAdded { member: String, peer: String },
     /// Joining the cluster failed.
     #[error("cannot join the cluster: {0}")]
-    Unjoined(String),
+    JoinFailed(String),
     /// The member was removed from the cluster.
     #[error(
         "this member was removed from the cluster permanently: delete its data directory, add it again as a new \
@@ -67,10 +67,10 @@ pub enum ServerError {
     },
     /// The token configuration or its signing keys are invalid.
     #[error(transparent)]
-    Tokens(#[from] TokenConfigProblem),
+    Tokens(#[from] TokenConfigError),
     /// A file or directory in the data directory cannot be created or read.
     #[error("cannot create or read `{path}`; check its permissions and the disk")]
-    Folder { path: PathBuf, source: std::io::Error },
+    DataDir { path: PathBuf, source: std::io::Error },
     /// The cluster's incarnation file is unreadable or invalid.
     #[error(
         "cannot read `{path}`, which `hearth chainfire restore` or `recover` wrote; without it this member would be \

@@ -48,7 +48,7 @@ pub fn full_name(cluster: &str, incarnation: &str) -> String {
 }
 
 /// Returns a copy of `config` whose cluster name includes the incarnation.
-pub fn applied_to(config: &Chainfire, incarnation: &str) -> Chainfire {
+pub fn apply_to_config(config: &Chainfire, incarnation: &str) -> Chainfire {
     Chainfire {
         cluster: full_name(&config.cluster, incarnation),
         ..config.clone()
@@ -60,19 +60,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_first_life_has_none_and_rubbish_is_refused() {
+    fn a_missing_file_reads_as_empty_and_invalid_content_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), "");
         std::fs::write(dir.path().join(FILE), "a1-b_2\n").unwrap();
         assert_eq!(read(dir.path()).unwrap(), "a1-b_2");
-        for rubbish in ["", "a b", "a#b", &"x".repeat(65)] {
-            std::fs::write(dir.path().join(FILE), rubbish).unwrap();
-            assert!(read(dir.path()).is_err(), "{rubbish}");
+        for invalid in ["", "a b", "a#b", &"x".repeat(65)] {
+            std::fs::write(dir.path().join(FILE), invalid).unwrap();
+            assert!(read(dir.path()).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn names_of_lives_differ() {
+    fn incarnations_have_distinct_names() {
         assert_eq!(full_name("hearth", ""), "hearth");
         assert_ne!(full_name("hearth", "a"), full_name("hearth", "b"));
     }

@@ -11,40 +11,40 @@ use raft_host::LeaderInfo;
 use tokio::{sync::watch, time::Instant};
 
 /// The metadata key in a status response that holds the time without a leader, in milliseconds.
-pub const METADATA: &str = "hearth-leaderless-ms";
+pub const METADATA_KEY: &str = "hearth-leaderless-ms";
 
 /// The time since which this member has had no leader, or `None` while it has one.
 #[derive(Debug, Default)]
-pub struct Leaderless(Mutex<Option<Instant>>);
+pub struct LeaderlessTimer(Mutex<Option<Instant>>);
 
-impl Leaderless {
+impl LeaderlessTimer {
     /// Returns the time without a leader, or 0 while there is one.
-    pub fn for_ms(&self) -> u64 {
+    pub fn elapsed_ms(&self) -> u64 {
         let since = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         since.map_or(0, |since| {
             u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
         })
     }
 
-    fn set(&self, leaderless: bool) {
-        let since = leaderless.then(Instant::now);
+    fn set(&self, is_leaderless: bool) {
+        let since = is_leaderless.then(Instant::now);
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 }
 
 /// Updates `timer` on each change of the leader, until the member stops.
-pub(crate) async fn follow(timer: &Leaderless, mut leader: watch::Receiver<LeaderInfo>, tasks: &Tasks) {
-    let follow = async {
+pub(crate) async fn track_leader(timer: &LeaderlessTimer, mut leader: watch::Receiver<LeaderInfo>, tasks: &Tasks) {
+    let updates = async {
         loop {
-            let leaderless = leader.borrow_and_update().leader.is_none();
-            timer.set(leaderless);
+            let is_leaderless = leader.borrow_and_update().leader.is_none();
+            timer.set(is_leaderless);
             if leader.changed().await.is_err() {
                 return;
             }
         }
     };
     tokio::select! {
-        () = follow => {}
+        () = updates => {}
         () = tasks.stopping() => {}
     }
 }

@@ -29,7 +29,7 @@ use tokio_rustls::TlsAcceptor;
 
 const BACKLOG: u32 = 4096;
 /// Delay after a failed accept, so that the loop does not spin when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A socket to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,11 +140,11 @@ impl Service {
                 tls,
             } = &listener.port;
             tracing::info!(%address, plaintext, tls, "{name} is listening");
-            let own = service.clone();
+            let acceptor = service.clone();
             service.tasks.spawn(name, Kind::Critical, async move {
                 tokio::select! {
-                    () = own.tasks.stopping() => {}
-                    () = own.clone().accept_all(listener) => {}
+                    () = acceptor.tasks.stopping() => {}
+                    () = acceptor.clone().accept_all(listener) => {}
                 }
                 Ok(())
             });
@@ -157,7 +157,7 @@ impl Service {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -168,7 +168,7 @@ impl Service {
                 let handshake =
                     tokio::time::timeout(HANDSHAKE_TIMEOUT, service.handshake(&port, stream, remote));
                 let connection = tokio::select! {
-                    done = handshake => done.ok().flatten(),
+                    result = handshake => result.ok().flatten(),
                     () = service.tasks.stopping() => None,
                 };
                 if let Some(connection) = connection {

@@ -8,11 +8,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
-    dashboards::Dashboards,
+    dashboards::EtcdMetrics,
     node::{GROUP, Node},
 };
 
-const PERIOD: Duration = Duration::from_secs(5);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default, Clone)]
 struct Gauges {
@@ -30,64 +30,64 @@ struct Gauges {
     cluster_level: Gauge<i64, AtomicI64>,
 }
 
-fn number(value: impl TryInto<i64>) -> i64 {
+fn saturating_i64(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
 
 /// Returns the nearest-rank percentile of sorted durations in microseconds, or 0 if there are none.
-fn quantile_us(sorted: &[Duration], share: usize) -> i64 {
-    let rank = (sorted.len() * share).div_ceil(100);
-    let found = sorted.get(rank.saturating_sub(1)).copied();
-    number(found.unwrap_or_default().as_micros())
+fn percentile_us(sorted: &[Duration], percent: usize) -> i64 {
+    let rank = (sorted.len() * percent).div_ceil(100);
+    let duration = sorted.get(rank.saturating_sub(1)).copied();
+    saturating_i64(duration.unwrap_or_default().as_micros())
 }
 
 /// Keeps the gauges and the readiness up to date until the member stops.
 pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter) {
-    let mut dashboards = None;
+    let mut etcd_metrics = None;
     let gauges = Gauges::default();
-    let shown = gauges.clone();
+    let exported = gauges.clone();
     health.register(|registry| {
-        dashboards = Some(Dashboards::new(registry, node));
+        etcd_metrics = Some(EtcdMetrics::new(registry, node));
         let registry = registry.sub_registry_with_prefix("chainfire");
         registry.register(
             "revision",
             "Revision of the last change applied here",
-            shown.revision,
+            exported.revision,
         );
-        registry.register("has_leader", "1 when a leader is known", shown.has_leader);
-        registry.register("is_leader", "1 when this member is the leader", shown.is_leader);
+        registry.register("has_leader", "1 when a leader is known", exported.has_leader);
+        registry.register("is_leader", "1 when this member is the leader", exported.is_leader);
         registry.register(
             "raft_applied_index",
             "Last log entry applied here",
-            shown.raft_applied,
+            exported.raft_applied,
         );
         registry.register(
             "raft_log_bytes",
             "Bytes of the log still needed",
-            shown.raft_log_bytes,
+            exported.raft_log_bytes,
         );
         registry.register(
             "fsync_p50_us",
             "Median duration of the last 128 log syncs, in microseconds",
-            shown.fsync_p50_us,
+            exported.fsync_p50_us,
         );
         registry.register(
             "fsync_p99_us",
             "99th percentile of the last 128 log syncs, in microseconds",
-            shown.fsync_p99_us,
+            exported.fsync_p99_us,
         );
         registry.register(
             "fsync_worst_us",
             "Slowest of the last 128 log syncs, microseconds",
-            shown.fsync_worst_us,
+            exported.fsync_worst_us,
         );
-        registry.register("keys", "Live keys", shown.keys);
-        registry.register("leases", "Leases", shown.leases);
-        registry.register("is_learner", "1 when this member is a learner", shown.is_learner);
+        registry.register("keys", "Live keys", exported.keys);
+        registry.register("leases", "Leases", exported.leases);
+        registry.register("is_learner", "1 when this member is a learner", exported.is_learner);
         registry.register(
             "cluster_level",
             "Feature level that all members support; 0 until all have reported theirs",
-            shown.cluster_level,
+            exported.cluster_level,
         );
     });
     let mut leader = node.leader.clone();
@@ -95,9 +95,9 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
         let info = *leader.borrow_and_update();
         let has_state = node.has_state();
         match info.leader {
-            Some(_) if has_state => health.ready(),
-            Some(_) => health.not_ready("catching up with the cluster"),
-            None => health.not_ready("no leader: a majority of the members is needed"),
+            Some(_) if has_state => health.set_ready(),
+            Some(_) => health.set_not_ready("catching up with the cluster"),
+            None => health.set_not_ready("no leader: a majority of the members is needed"),
         }
         let serving = match info.leader {
             Some(_) if has_state => ServingStatus::Serving,
@@ -105,32 +105,32 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
         };
         reporter.set_service_status("", serving).await;
         gauges.has_leader.set(i64::from(info.leader.is_some()));
-        gauges.is_leader.set(i64::from(node.leads()));
+        gauges.is_leader.set(i64::from(node.is_leader()));
         gauges.is_learner.set(i64::from(node.is_learner()));
         gauges.cluster_level.set(i64::from(node.shared.members().level()));
         if let Some(raft) = node.raft.status(GROUP).await {
-            if let Some(dashboards) = &mut dashboards {
-                dashboards.update(node, &raft);
+            if let Some(etcd_metrics) = &mut etcd_metrics {
+                etcd_metrics.update(node, &raft);
             }
-            gauges.raft_applied.set(number(raft.applied));
-            gauges.raft_log_bytes.set(number(raft.log_bytes));
+            gauges.raft_applied.set(saturating_i64(raft.applied));
+            gauges.raft_log_bytes.set(saturating_i64(raft.log_bytes));
             let mut syncs = raft.fsyncs;
             syncs.sort_unstable();
-            gauges.fsync_p50_us.set(quantile_us(&syncs, 50));
-            gauges.fsync_p99_us.set(quantile_us(&syncs, 99));
-            gauges.fsync_worst_us.set(quantile_us(&syncs, 100));
+            gauges.fsync_p50_us.set(percentile_us(&syncs, 50));
+            gauges.fsync_p99_us.set(percentile_us(&syncs, 99));
+            gauges.fsync_worst_us.set(percentile_us(&syncs, 100));
         }
         {
             let store = node.shared.store();
             gauges.revision.set(store.revision());
-            gauges.keys.set(number(store.index().len()));
-            gauges.leases.set(number(store.leases().len()));
+            gauges.keys.set(saturating_i64(store.index().len()));
+            gauges.leases.set(saturating_i64(store.leases().len()));
         }
         tokio::select! {
             () = node.tasks.stopping() => return,
             changed = leader.changed() => if changed.is_err() { return },
-            () = node.until_has_state(), if !has_state => {}
-            () = next_tick(PERIOD) => {}
+            () = node.wait_for_state(), if !has_state => {}
+            () = next_tick(UPDATE_INTERVAL) => {}
         }
     }
 }
@@ -140,9 +140,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_those_of_the_nearest_rank() {
+    fn percentiles_use_the_nearest_rank() {
         let times = |count: u64| (1..=count).map(Duration::from_micros).collect::<Vec<_>>();
-        for (count, share, expected) in [
+        for (count, percent, expected) in [
             (0, 50, 0),
             (1, 50, 1),
             (1, 99, 1),
@@ -152,9 +152,9 @@ mod tests {
             (128, 100, 128),
         ] {
             assert_eq!(
-                quantile_us(&times(count), share),
+                percentile_us(&times(count), percent),
                 expected,
-                "{share} % of {count}"
+                "{percent} % of {count}"
             );
         }
     }

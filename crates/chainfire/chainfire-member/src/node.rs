@@ -11,7 +11,7 @@ use std::{
 };
 
 use chainfire_client::wire::etcdserverpb as pb;
-use chainfire_core::{Alarm, AlarmKind, OpError, Range, RangeOutcome, auth::By};
+use chainfire_core::{Alarm, AlarmKind, OpError, Range, RangeOutcome, auth::Principal};
 use hearth_service::SyncArc;
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::Tasks;
@@ -29,9 +29,9 @@ use crate::{
     auth::{Caller, TokenProvider, record::CallerRecord},
     config::Chainfire,
     continuations::Continuations,
-    dashboards::Proposals,
+    dashboards::ProposalMetrics,
     grpc::slow::Warnings,
-    leaderless::Leaderless,
+    leaderless::LeaderlessTimer,
     peer::outbox::Peers,
     state::{
         error::StorageError,
@@ -45,14 +45,14 @@ use crate::{
 /// The ID of Chainfire's only Raft group.
 pub const GROUP: GroupId = 1;
 /// Delay before retrying a proposal that was definitely not applied.
-const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A range with more pairs than this is fetched on a blocking thread.
-const INLINE_PAIRS: usize = 256;
+const MAX_INLINE_PAIRS: usize = 256;
 /// Maximum number of attempts at a range read that a concurrent compaction keeps invalidating.
 const MAX_REPLANS: usize = 8;
 /// The disk counts as full, and writes are refused, when it has less free space than this.
-const RESERVED_BYTES: u64 = 64 << 20;
-const SPACE_PERIOD: Duration = Duration::from_secs(2);
+const MIN_FREE_BYTES: u64 = 64 << 20;
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A handle to this member. Clones share the same state.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ pub struct NodeInner {
     pub tokens: TokenProvider,
     pub raft: HostHandle,
     pub leader: watch::Receiver<LeaderInfo>,
-    pub leaderless: Leaderless,
+    pub leaderless: LeaderlessTimer,
     /// The Raft membership that this member has applied.
     pub membership: watch::Receiver<Membership>,
     /// Becomes true once the member has the cluster's state.
@@ -77,14 +77,14 @@ pub struct NodeInner {
     /// The tasks that serve clients. Raft and the peer connections run in this group's foundation, so they
     /// stop only after these tasks have ended.
     pub tasks: Tasks,
-    pub(crate) no_space: AtomicBool,
+    pub(crate) is_disk_full: AtomicBool,
     /// Requests an on-demand compaction.
     pub(crate) needs_space: tokio::sync::Notify,
     /// Serializes updates of the quota alarm.
     pub(crate) updating_alarm: tokio::sync::Mutex<()>,
     /// Serializes defragmentations.
     pub(crate) defragmenting: Arc<tokio::sync::Mutex<()>>,
-    pub(crate) proposals: Proposals,
+    pub(crate) proposals: ProposalMetrics,
     pub(crate) continuations: Continuations,
 }
 
@@ -97,7 +97,7 @@ impl std::ops::Deref for Node {
 }
 
 /// Whether the client asked, with etcd's `hasleader` metadata, to fail rather than wait for a leader.
-pub(crate) fn wants_leader(metadata: &MetadataMap) -> bool {
+pub(crate) fn requires_leader(metadata: &MetadataMap) -> bool {
     metadata.get("hasleader").is_some_and(|value| value == "true")
 }
 
@@ -111,7 +111,7 @@ impl Node {
         *self.leader.borrow()
     }
 
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leader_info().role == Role::Leader
     }
 
@@ -124,7 +124,7 @@ impl Node {
 
     /// Fails immediately if there is no leader and the client requires one.
     pub fn require_leader(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        if wants_leader(metadata) && self.leader_info().leader.is_none() {
+        if requires_leader(metadata) && self.leader_info().leader.is_none() {
             return Err(status(OpError::NoLeader));
         }
         Ok(())
@@ -146,7 +146,7 @@ impl Node {
     }
 
     /// Completes a header in which only the revision is set.
-    pub fn fill(&self, header: &mut Option<pb::ResponseHeader>) {
+    pub fn fill_header(&self, header: &mut Option<pb::ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
         *header = self.header_at(revision);
     }
@@ -177,7 +177,7 @@ impl Node {
             Some(count) => self.read_page(range, count).await?,
             None => self.read_and_count(range).await?,
         };
-        self.continuations.remember(range, &outcome);
+        self.continuations.cache_remainder(range, &outcome);
         Ok(outcome)
     }
 
@@ -187,7 +187,7 @@ impl Node {
         let keys_only = range.keys_only;
         let page = self.shared.store().page(&range.keys, range.revision, limit);
         let page = page.map_err(status)?;
-        let revision = page.now;
+        let revision = page.store_revision;
         let fetch = move |tables: &Tables| page.fetch(tables, keys_only, usize::MAX);
         let fetched = self.scan(fetch).await?;
         let (kvs, more) = fetched.ok_or_else(|| status(OpError::Compacted))?;
@@ -202,7 +202,7 @@ impl Node {
     async fn read_and_count(&self, range: &Range) -> Result<RangeOutcome, Status> {
         for _ in 0..MAX_REPLANS {
             let plan = self.shared.store().plan(range).map_err(status)?;
-            let fetched = if plan.cost() <= INLINE_PAIRS {
+            let fetched = if plan.cost() <= MAX_INLINE_PAIRS {
                 plan.fetch(&self.shared.tables)
                     .map_err(|error| storage_status(&error))?
             } else {
@@ -224,19 +224,19 @@ impl Node {
     pub async fn propose_for(&self, caller: &Caller, body: LogBody) -> Result<ReplyBody, OpError> {
         let mut record = LogRecord {
             body: Some(body),
-            caller: CallerRecord::of(caller.by()),
+            caller: CallerRecord::from_principal(caller.principal()),
         };
         loop {
-            let refusal = match self.put_through(&record).await {
+            let refusal = match self.propose_record(&record).await {
                 Err(refusal @ (OpError::AuthOldRevision | OpError::UserEmpty)) => refusal,
-                answer => return answer,
+                result => return result,
             };
-            let now = CallerRecord::of(self.caller(caller.credential()).await?.by());
-            if now == record.caller {
+            let current_caller = CallerRecord::from_principal(self.caller(caller.credential()).await?.principal());
+            if current_caller == record.caller {
                 // Nothing changed: the caller has a signed token of an old revision, or is in fact anonymous.
                 return Err(refusal);
             }
-            record.caller = now;
+            record.caller = current_caller;
         }
     }
 
@@ -244,22 +244,22 @@ impl Node {
     pub async fn propose(&self, body: LogBody) -> Result<ReplyBody, OpError> {
         let record = LogRecord {
             body: Some(body),
-            caller: CallerRecord::of(&By::System),
+            caller: CallerRecord::from_principal(&Principal::System),
         };
-        self.put_through(&record).await
+        self.propose_record(&record).await
     }
 
     /// Replicates a record and decodes the state machine's reply.
-    async fn put_through(&self, record: &LogRecord) -> Result<ReplyBody, OpError> {
+    async fn propose_record(&self, record: &LogRecord) -> Result<ReplyBody, OpError> {
         let data = bytes::Bytes::from(record.encode_to_vec());
         if data.len() > self.config.max_request_bytes {
             return Err(OpError::RequestTooLarge);
         }
         let proposal = self.proposals.begin();
         let reply = ReplyRecord::decode(self.replicate(data).await?).map_err(|_| OpError::Corrupt)?;
-        proposal.applied();
+        proposal.mark_applied();
         match reply.body.ok_or(OpError::Corrupt)? {
-            ReplyBody::Refused(place) => Err(ReplyBody::error(place)),
+            ReplyBody::Refused(error_index) => Err(ReplyBody::error(error_index)),
             body => Ok(body),
         }
     }
@@ -269,13 +269,13 @@ impl Node {
     /// Retries only while the proposal was definitely not applied. An unknown outcome is reported as a
     /// timeout, because a retry could apply the command twice.
     async fn replicate(&self, data: bytes::Bytes) -> Result<bytes::Bytes, OpError> {
-        let end = Instant::now() + self.config.leader_patience();
+        let deadline = Instant::now() + self.config.leader_wait_timeout();
         loop {
             match self.raft.propose(GROUP, data.clone()).await {
                 Ok(applied) => return Ok(applied.response),
-                Err(ProposeError::NotLeader { .. } | ProposeError::Dropped) if Instant::now() < end => {
-                    sleep(PROPOSE_PAUSE).await;
-                    self.await_leader(end.saturating_duration_since(Instant::now()))
+                Err(ProposeError::NotLeader { .. } | ProposeError::Dropped) if Instant::now() < deadline => {
+                    sleep(PROPOSE_RETRY_DELAY).await;
+                    self.await_leader(deadline.saturating_duration_since(Instant::now()))
                         .await?;
                 }
                 Err(ProposeError::NotLeader { .. } | ProposeError::Dropped) => return Err(OpError::NoLeader),
@@ -288,10 +288,10 @@ impl Node {
     }
 
     /// Waits until this member knows a leader.
-    pub(crate) async fn await_leader(&self, patience: Duration) -> Result<(), OpError> {
+    pub(crate) async fn await_leader(&self, max_wait: Duration) -> Result<(), OpError> {
         let mut leader = self.leader.clone();
-        let known = leader.wait_for(|info| info.leader.is_some());
-        match timeout(patience, known).await {
+        let leader_known = leader.wait_for(|info| info.leader.is_some());
+        match timeout(max_wait, leader_known).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(OpError::Stopped),
             Err(_) => Err(OpError::NoLeader),
@@ -306,7 +306,7 @@ impl Node {
         }
         let mut leader = self.leader.clone();
         while leader.wait_for(|info| info.leader.is_none()).await.is_ok() {
-            if self.await_leader(self.config.leader_patience()).await.is_err() {
+            if self.await_leader(self.config.leader_wait_timeout()).await.is_err() {
                 return;
             }
         }
@@ -317,29 +317,29 @@ impl Node {
     /// The state machine enforces the `NoSpace` alarm as well. Checking here avoids a trip through the log,
     /// and keeps writers from getting far beyond the quota before the alarm is raised.
     pub(crate) fn check_space(&self, may_use_reserve: bool, bytes: usize) -> Result<(), OpError> {
-        let full = (self.disk_full()
+        let is_full = (self.disk_full()
             && !(may_use_reserve && crate::reserve::make_room(&self.data_dir, bytes)))
             || self.shared.live_bytes() > self.config.quota_bytes
             || self.shared.has_no_space_alarm();
-        if full { Err(OpError::NoSpace) } else { Ok(()) }
+        if is_full { Err(OpError::NoSpace) } else { Ok(()) }
     }
 
     /// Returns the active alarms. A full disk is not replicated, so only the affected member reports it.
     pub fn alarms(&self) -> Vec<Alarm> {
         let mut alarms: Vec<Alarm> = self.shared.store().alarms().iter().collect();
-        let own = Alarm {
+        let disk_alarm = Alarm {
             kind: AlarmKind::NoSpace,
             member: self.id,
         };
-        if self.disk_full() && !alarms.contains(&own) {
-            alarms.push(own);
+        if self.disk_full() && !alarms.contains(&disk_alarm) {
+            alarms.push(disk_alarm);
         }
         alarms
     }
 
     /// Whether the disk that holds the data directory is nearly full.
     pub fn disk_full(&self) -> bool {
-        self.no_space.load(Ordering::Relaxed)
+        self.is_disk_full.load(Ordering::Relaxed)
     }
 
     /// Monitors free disk space and maintains the disk reserve, until the member stops.
@@ -349,9 +349,9 @@ impl Node {
             match nix::sys::statvfs::statvfs(&self.data_dir) {
                 Ok(stat) => {
                     let free = stat.blocks_available() * stat.fragment_size();
-                    let low = free < RESERVED_BYTES;
-                    if low != self.no_space.swap(low, Ordering::Relaxed) {
-                        if low {
+                    let is_low = free < MIN_FREE_BYTES;
+                    if is_low != self.is_disk_full.swap(is_low, Ordering::Relaxed) {
+                        if is_low {
                             tracing::error!(dir = %self.data_dir.display(), free, "the disk is full: writes are refused until there is space again");
                         } else {
                             tracing::info!(free, "disk space is available again: writes are accepted");
@@ -362,7 +362,7 @@ impl Node {
             }
             tokio::select! {
                 () = self.tasks.stopping() => return,
-                () = next_tick(SPACE_PERIOD) => {}
+                () = next_tick(SPACE_CHECK_INTERVAL) => {}
             }
         }
     }
@@ -380,10 +380,10 @@ impl Node {
     }
 
     /// Waits until this member has reclaimed the space of the history before `compacted`.
-    pub(crate) async fn reclaimed(&self, compacted: i64) -> Result<(), OpError> {
-        let mut done = self.shared.reclaimer.done();
+    pub(crate) async fn wait_until_reclaimed(&self, compacted: i64) -> Result<(), OpError> {
+        let mut reclaimed_revision = self.shared.reclaimer.subscribe_progress();
         tokio::select! {
-            reached = done.wait_for(|done| *done >= compacted) => {
+            reached = reclaimed_revision.wait_for(|reclaimed_revision| *reclaimed_revision >= compacted) => {
                 reached.map(|_| ()).map_err(|_| OpError::Stopped)
             }
             () = self.tasks.stopping() => Err(OpError::Stopped),

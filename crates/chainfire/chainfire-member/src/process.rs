@@ -17,14 +17,14 @@ const RESERVED_FILES: u64 = 512;
 
 /// Raises the soft limit on open files to the hard limit, as Go programs do. Returns how many of the
 /// requested connections fit within it.
-pub fn allow_connections(wanted: usize) -> usize {
+pub fn allow_connections(requested: usize) -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
-        return wanted;
+        return requested;
     };
     let limit = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard);
-    let room = limit.saturating_sub(RESERVED_FILES).max(limit / 2);
-    let allowed = wanted.min(usize::try_from(room).unwrap_or(wanted));
-    if allowed < wanted {
+    let available = limit.saturating_sub(RESERVED_FILES).max(limit / 2);
+    let allowed = requested.min(usize::try_from(available).unwrap_or(requested));
+    if allowed < requested {
         tracing::info!(
             limit,
             connections = allowed,
@@ -50,7 +50,7 @@ impl ProcessMetrics {
 impl Collector for ProcessMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let bytes = |field: &str| {
+        let status_bytes = |field: &str| {
             let rest = status.lines().find_map(|line| line.strip_prefix(field))?;
             Some(rest.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
         };
@@ -62,9 +62,9 @@ impl Collector for ProcessMetrics {
             (
                 "process_resident_memory_bytes",
                 "Resident memory",
-                bytes("VmRSS:"),
+                status_bytes("VmRSS:"),
             ),
-            ("process_virtual_memory_bytes", "Virtual memory", bytes("VmSize:")),
+            ("process_virtual_memory_bytes", "Virtual memory", status_bytes("VmSize:")),
             ("process_open_fds", "Open file descriptors", open_files),
             ("os_fd_used", "Open file descriptors", open_files),
             ("os_fd_limit", "Limit on open file descriptors", max_files),

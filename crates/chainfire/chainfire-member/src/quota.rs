@@ -16,28 +16,28 @@ use hearth_service::clock::next_tick;
 
 use crate::{
     node::Node,
-    state::{convert, members::MEMBER_ENTRIES, record::LogBody},
+    state::{convert, members::MEMBER_ENTRIES_LEVEL, record::LogBody},
 };
 
 /// How often usage is checked while keys are being written or the alarm is active.
-const PERIOD: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often an idle member checks. It must still check, because an operator can raise the alarm without a
 /// write.
-const IDLE_PERIOD: Duration = Duration::from_secs(2);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The alarm is cleared only when usage is below the quota by at least the quota divided by this.
-const MARGIN: u64 = 64;
+const MARGIN_DIVISOR: u64 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Change {
+enum AlarmTransition {
     Raise,
-    Lower,
+    Clear,
 }
 
-fn change(stored: u64, quota: u64, raised: bool) -> Option<Change> {
-    if stored > quota && !raised {
-        Some(Change::Raise)
-    } else if raised && stored <= quota - quota / MARGIN {
-        Some(Change::Lower)
+fn next_transition(stored: u64, quota: u64, is_raised: bool) -> Option<AlarmTransition> {
+    if stored > quota && !is_raised {
+        Some(AlarmTransition::Raise)
+    } else if is_raised && stored <= quota - quota / MARGIN_DIVISOR {
+        Some(AlarmTransition::Clear)
     } else {
         None
     }
@@ -45,11 +45,11 @@ fn change(stored: u64, quota: u64, raised: bool) -> Option<Change> {
 
 /// Builds the log entry that raises or clears an alarm.
 pub(crate) fn alarm_request(action: AlarmAction, alarm: Alarm) -> LogBody {
-    let member = convert::alarm(alarm);
+    let wire_alarm = convert::alarm(alarm);
     LogBody::Alarm(AlarmRequest {
         action: action.into(),
-        member_id: member.member_id,
-        alarm: member.alarm,
+        member_id: wire_alarm.member_id,
+        alarm: wire_alarm.alarm,
     })
 }
 
@@ -63,15 +63,15 @@ pub(crate) async fn update(node: &Node) -> bool {
         member: node.id,
     };
     let stored = node.shared.live_bytes();
-    let raised = node.shared.store().alarms().is_on(alarm);
-    let action = match change(stored, quota, raised) {
+    let is_raised = node.shared.store().alarms().is_active(alarm);
+    let action = match next_transition(stored, quota, is_raised) {
         None => None,
-        Some(Change::Raise) => Some(AlarmAction::Activate),
-        Some(Change::Lower) => Some(AlarmAction::Deactivate),
+        Some(AlarmTransition::Raise) => Some(AlarmAction::Activate),
+        Some(AlarmTransition::Clear) => Some(AlarmAction::Deactivate),
     };
     // A member of an earlier release would stop on this log entry, so propose it only if every member
     // supports it.
-    if let Some(action) = action.filter(|_| node.shared.members().level() >= MEMBER_ENTRIES) {
+    if let Some(action) = action.filter(|_| node.shared.members().level() >= MEMBER_ENTRIES_LEVEL) {
         match node.propose(alarm_request(action, alarm)).await {
             Ok(_) if action == AlarmAction::Activate => {
                 tracing::error!(
@@ -84,7 +84,7 @@ pub(crate) async fn update(node: &Node) -> bool {
             Err(error) => tracing::warn!(%error, "cannot update the quota alarm yet"),
         }
     }
-    !raised && action.is_none()
+    !is_raised && action.is_none()
 }
 
 /// Keeps the quota alarm up to date. Never returns.
@@ -95,10 +95,10 @@ pub(crate) async fn run(node: &Node) {
         if update(node).await {
             tokio::select! {
                 Ok(()) = revisions.changed() => {}
-                () = next_tick(IDLE_PERIOD) => continue,
+                () = next_tick(IDLE_CHECK_INTERVAL) => continue,
             }
         }
-        next_tick(PERIOD).await;
+        next_tick(CHECK_INTERVAL).await;
     }
 }
 
@@ -107,13 +107,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_alarm_is_raised_above_the_quota_and_lowered_clearly_below_it() {
+    fn the_alarm_is_raised_above_the_quota_and_cleared_below_the_margin() {
         let quota = 6400;
-        assert_eq!(change(6400, quota, false), None);
-        assert_eq!(change(6401, quota, false), Some(Change::Raise));
-        assert_eq!(change(6401, quota, true), None);
-        assert_eq!(change(6301, quota, true), None, "still within the margin");
-        assert_eq!(change(6300, quota, true), Some(Change::Lower));
-        assert_eq!(change(0, 0, true), Some(Change::Lower), "a quota of zero");
+        assert_eq!(next_transition(6400, quota, false), None);
+        assert_eq!(next_transition(6401, quota, false), Some(AlarmTransition::Raise));
+        assert_eq!(next_transition(6401, quota, true), None);
+        assert_eq!(next_transition(6301, quota, true), None, "still within the margin");
+        assert_eq!(next_transition(6300, quota, true), Some(AlarmTransition::Clear));
+        assert_eq!(next_transition(0, 0, true), Some(AlarmTransition::Clear), "a quota of zero");
     }
 }

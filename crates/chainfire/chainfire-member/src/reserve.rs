@@ -23,55 +23,55 @@ use nix::unistd::{Whence, lseek};
 
 use crate::members::begin::{LOG_DIR, STATE_DIR};
 
-const FILE: &str = "reserve";
-const SIZE_BYTES: u64 = 64 << 20;
+const RESERVE_FILE: &str = "reserve";
+const FULL_SIZE_BYTES: u64 = 64 << 20;
 /// The reserve grows only with free space in excess of this.
-const PLENTY_BYTES: u64 = 2 * SIZE_BYTES;
+const GROW_THRESHOLD_BYTES: u64 = 2 * FULL_SIZE_BYTES;
 /// The part of the reserve that only a start of the whole node may release, so that a crash-looping process
 /// cannot use it up.
-const LAST_BYTES: u64 = 12 << 20;
+const LAST_RESORT_BYTES: u64 = 12 << 20;
 /// Largest write that may rely on preallocated space. Larger writes soon make the engine create new files,
 /// which have none.
 const SMALL_WRITE_BYTES: usize = 32 << 10;
 /// The Raft log grows in steps of this size.
-const STEP_BYTES: u64 = 2 << 20;
+const LOG_GROWTH_BYTES: u64 = 2 << 20;
 /// Minimum preallocated space in each file.
-const AHEAD_BYTES: u64 = 2 * STEP_BYTES;
+const MIN_PREALLOCATED_BYTES: u64 = 2 * LOG_GROWTH_BYTES;
 /// The directory and extension of each kind of file that is appended to. The file with the highest number is
 /// the active one.
-const APPENDED: [(&str, &str); 2] = [(LOG_DIR, "raftlog"), (STATE_DIR, "jnl")];
+const APPENDED_FILES: [(&str, &str); 2] = [(LOG_DIR, "raftlog"), (STATE_DIR, "jnl")];
 /// Minimum interval between two releases for services, which limits how much a runaway writer can consume.
-const SERVICE_PAUSE: Duration = Duration::from_secs(1);
+const SERVICE_RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shrinks the reserve until the disk has `target_free_bytes` free, but not below `min_reserve_bytes`.
 #[derive(Clone, Copy)]
-struct Release {
-    free: u64,
-    keep: u64,
+struct ReleasePolicy {
+    target_free_bytes: u64,
+    min_reserve_bytes: u64,
 }
 
-const WHEN_FULL: Release = Release {
-    free: 8 << 20,
-    keep: 48 << 20,
+const WHEN_FULL: ReleasePolicy = ReleasePolicy {
+    target_free_bytes: 8 << 20,
+    min_reserve_bytes: 48 << 20,
 };
-const FOR_SERVICES: Release = Release {
-    free: 256 << 10,
-    keep: 32 << 20,
+const FOR_SERVICES: ReleasePolicy = ReleasePolicy {
+    target_free_bytes: 256 << 10,
+    min_reserve_bytes: 32 << 20,
 };
-const FOR_PID_FILE: Release = Release {
-    free: 64 << 10,
-    keep: LAST_BYTES,
+const FOR_PID_FILE: ReleasePolicy = ReleasePolicy {
+    target_free_bytes: 64 << 10,
+    min_reserve_bytes: LAST_RESORT_BYTES,
 };
-const FOR_START: Release = Release {
-    free: AHEAD_BYTES + STEP_BYTES,
-    keep: LAST_BYTES,
+const FOR_START: ReleasePolicy = ReleasePolicy {
+    target_free_bytes: MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES,
+    min_reserve_bytes: LAST_RESORT_BYTES,
 };
 
-impl Release {
+impl ReleasePolicy {
     /// Returns the size that the reserve should have, given its current size and the free space.
-    fn wanted(self, size: u64, free: u64) -> u64 {
-        let released = self.free.saturating_sub(free).min(size.saturating_sub(self.keep));
-        (size - released + free.saturating_sub(PLENTY_BYTES)).min(SIZE_BYTES)
+    fn target_size(self, size: u64, free: u64) -> u64 {
+        let released = self.target_free_bytes.saturating_sub(free).min(size.saturating_sub(self.min_reserve_bytes));
+        (size - released + free.saturating_sub(GROW_THRESHOLD_BYTES)).min(FULL_SIZE_BYTES)
     }
 
     /// Resizes the reserve in `dir`. Errors are only logged, because not every file system supports
@@ -83,10 +83,10 @@ impl Release {
     }
 
     fn resize(self, dir: &Path) -> io::Result<()> {
-        let path = dir.join(FILE);
+        let path = dir.join(RESERVE_FILE);
         let size = path.metadata().map_or(0, |file| file.len());
-        let wanted = self.wanted(size, free_bytes(dir)?);
-        if wanted == size {
+        let new_size = self.target_size(size, free_bytes(dir)?);
+        if new_size == size {
             return Ok(());
         }
         let file = File::options()
@@ -94,14 +94,14 @@ impl Release {
             .truncate(false)
             .write(true)
             .open(path)?;
-        if wanted < size {
-            return file.set_len(wanted);
+        if new_size < size {
+            return file.set_len(new_size);
         }
         Ok(fallocate(
             &file,
             FallocateFlags::empty(),
             0,
-            wanted.cast_signed(),
+            new_size.cast_signed(),
         )?)
     }
 }
@@ -140,31 +140,31 @@ fn open_newest(dir: &Path, extension: &str) -> io::Result<File> {
 }
 
 /// Preallocates blocks after the data in each appended file, without changing its length or contents.
-fn allocate_ahead(dir: &Path) -> io::Result<()> {
-    for (subdirectory, extension) in APPENDED {
+fn preallocate(dir: &Path) -> io::Result<()> {
+    for (subdirectory, extension) in APPENDED_FILES {
         let file = open_newest(&dir.join(subdirectory), extension)?;
         // The file is longer than its data, so find the first hole. The call fails for an empty file.
-        let end = lseek(&file, 0, Whence::SeekHole).unwrap_or(0);
-        let ahead = (file.metadata()?.blocks() * 512).saturating_sub(end.cast_unsigned());
-        if ahead >= AHEAD_BYTES {
+        let data_end = lseek(&file, 0, Whence::SeekHole).unwrap_or(0);
+        let preallocated = (file.metadata()?.blocks() * 512).saturating_sub(data_end.cast_unsigned());
+        if preallocated >= MIN_PREALLOCATED_BYTES {
             continue;
         }
         // On a full disk, take the space from the reserve, because other processes need what is still free.
-        let wanted = AHEAD_BYTES + STEP_BYTES;
-        let free = free_bytes(dir)?.clamp(FOR_SERVICES.free, AHEAD_BYTES) + wanted - ahead;
-        Release {
-            free,
-            keep: LAST_BYTES,
+        let target_bytes = MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES;
+        let free = free_bytes(dir)?.clamp(FOR_SERVICES.target_free_bytes, MIN_PREALLOCATED_BYTES) + target_bytes - preallocated;
+        ReleasePolicy {
+            target_free_bytes: free,
+            min_reserve_bytes: LAST_RESORT_BYTES,
         }
         .apply(dir);
-        if free_bytes(dir)? < wanted - ahead + FOR_PID_FILE.free {
+        if free_bytes(dir)? < target_bytes - preallocated + FOR_PID_FILE.target_free_bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
         fallocate(
             &file,
             FallocateFlags::FALLOC_FL_KEEP_SIZE,
-            end,
-            wanted.cast_signed(),
+            data_end,
+            target_bytes.cast_signed(),
         )?;
     }
     Ok(())
@@ -173,7 +173,7 @@ fn allocate_ahead(dir: &Path) -> io::Result<()> {
 /// Preallocates blocks, and grows or shrinks the reserve to suit the free space. Called periodically.
 pub(crate) fn adjust(dir: &Path) {
     let _lock = lock();
-    if let Err(error) = allocate_ahead(dir) {
+    if let Err(error) = preallocate(dir) {
         tracing::debug!(%error, "cannot allocate disk space ahead");
     }
     WHEN_FULL.apply(dir);
@@ -183,15 +183,15 @@ pub(crate) fn adjust(dir: &Path) {
 /// service's own files.
 pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
     if bytes > SMALL_WRITE_BYTES {
-        return free_bytes(dir).is_ok_and(|free| free >= 2 * WHEN_FULL.free);
+        return free_bytes(dir).is_ok_and(|free| free >= 2 * WHEN_FULL.target_free_bytes);
     }
     let mut last_release = lock();
-    let is_allocated = allocate_ahead(dir).is_ok();
-    if last_release.is_none_or(|at| at.elapsed() >= SERVICE_PAUSE) {
+    let is_allocated = preallocate(dir).is_ok();
+    if last_release.is_none_or(|at| at.elapsed() >= SERVICE_RELEASE_INTERVAL) {
         FOR_SERVICES.apply(dir);
         *last_release = Some(Instant::now());
     }
-    is_allocated || free_bytes(dir).is_ok_and(|free| free >= AHEAD_BYTES)
+    is_allocated || free_bytes(dir).is_ok_and(|free| free >= MIN_PREALLOCATED_BYTES)
 }
 
 /// On a full disk, releases the space that the member needs to open its data. Does not create a reserve, so
@@ -209,22 +209,22 @@ pub fn release_for_pid_file(dir: &Path) {
 /// the node.
 pub fn release_for_node_start(dir: &Path) {
     if dir
-        .join(FILE)
+        .join(RESERVE_FILE)
         .metadata()
-        .is_ok_and(|file| file.len() < 2 * LAST_BYTES)
+        .is_ok_and(|file| file.len() < 2 * LAST_RESORT_BYTES)
     {
         release_existing(
             dir,
-            Release {
-                free: 2 * LAST_BYTES,
-                keep: 0,
+            ReleasePolicy {
+                target_free_bytes: 2 * LAST_RESORT_BYTES,
+                min_reserve_bytes: 0,
             },
         );
     }
 }
 
-fn release_existing(dir: &Path, release: Release) {
-    if dir.join(FILE).exists() && free_bytes(dir).is_ok_and(|free| free < release.free) {
+fn release_existing(dir: &Path, release: ReleasePolicy) {
+    if dir.join(RESERVE_FILE).exists() && free_bytes(dir).is_ok_and(|free| free < release.target_free_bytes) {
         let _lock = lock();
         release.apply(dir);
     }
@@ -235,19 +235,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reserve_is_released_as_needed_and_taken_only_from_plenty() {
-        assert_eq!(WHEN_FULL.wanted(0, PLENTY_BYTES + 2 * SIZE_BYTES), SIZE_BYTES);
-        assert_eq!(WHEN_FULL.wanted(0, PLENTY_BYTES), 0);
-        assert_eq!(WHEN_FULL.wanted(SIZE_BYTES, WHEN_FULL.free), SIZE_BYTES);
-        assert_eq!(WHEN_FULL.wanted(SIZE_BYTES, 0), SIZE_BYTES - WHEN_FULL.free);
-        assert_eq!(FOR_START.wanted(LAST_BYTES + 1, 0), LAST_BYTES);
+    fn the_reserve_shrinks_as_needed_and_grows_only_above_the_threshold() {
+        assert_eq!(WHEN_FULL.target_size(0, GROW_THRESHOLD_BYTES + 2 * FULL_SIZE_BYTES), FULL_SIZE_BYTES);
+        assert_eq!(WHEN_FULL.target_size(0, GROW_THRESHOLD_BYTES), 0);
+        assert_eq!(WHEN_FULL.target_size(FULL_SIZE_BYTES, WHEN_FULL.target_free_bytes), FULL_SIZE_BYTES);
+        assert_eq!(WHEN_FULL.target_size(FULL_SIZE_BYTES, 0), FULL_SIZE_BYTES - WHEN_FULL.target_free_bytes);
+        assert_eq!(FOR_START.target_size(LAST_RESORT_BYTES + 1, 0), LAST_RESORT_BYTES);
     }
 
     #[test]
-    fn a_program_that_takes_all_free_space_never_gets_the_members_share() {
-        let left = (0..1000).fold(SIZE_BYTES, |size, _| {
-            FOR_SERVICES.wanted(WHEN_FULL.wanted(size, 0), 0)
+    fn a_runaway_writer_cannot_consume_the_members_share() {
+        let remaining = (0..1000).fold(FULL_SIZE_BYTES, |size, _| {
+            FOR_SERVICES.target_size(WHEN_FULL.target_size(size, 0), 0)
         });
-        assert_eq!(left, FOR_SERVICES.keep);
+        assert_eq!(remaining, FOR_SERVICES.min_reserve_bytes);
     }
 }

@@ -8,9 +8,9 @@ use std::sync::{Arc, atomic::AtomicU64};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{
-    Event, Failure, KeyValue, OpError, Point, check,
+    Event, StoreFailure, KeyValue, OpError, EventRevision, check,
     storage::RevisionReader,
-    watch::{Change, Page, Source},
+    watch::{Change, Page, ChangeSource},
 };
 use kv_engine::{Batch, Engine};
 use prost::Message;
@@ -23,8 +23,8 @@ use crate::{
         convert,
         error::StorageError,
         hash::hash_all,
-        machine::{Machine, SharedState, previous},
-        members::{self, LEVEL},
+        machine::{Machine, SharedState, previous_kv},
+        members::{self, FEATURE_LEVEL},
         record::{CheckpointLeases, ExpireLeases, LogBody, LogRecord, ReplyBody, ReplyRecord},
         tables::Tables,
     },
@@ -33,7 +33,7 @@ use crate::{
 /// Size of the ring of recent changes. It is small so that watchers often fall back to storage.
 const RING_BYTES: usize = 4 << 10;
 /// Maximum number of revisions in one page that is read for a watcher.
-const PAGE: usize = 16;
+const PAGE_REVISIONS: usize = 16;
 
 /// A command that the simulator proposes to Raft.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,17 +46,17 @@ pub enum Command {
     Grant(pb::LeaseGrantRequest),
     Revoke(pb::LeaseRevokeRequest),
     /// Revokes leases that have expired on the leader's clock.
-    Expire(Decided),
+    Expire(LeaseDecision),
     /// Records each lease's remaining TTL on the leader's clock, in seconds. 0 clears the checkpoint.
-    Checkpoint(Decided, Vec<i64>),
+    Checkpoint(LeaseDecision, Vec<i64>),
 }
 
 /// The leases that a leader has decided to expire or checkpoint.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Decided {
+pub struct LeaseDecision {
     pub ids: Vec<i64>,
     /// Log index of each lease's grant. It distinguishes a lease from a later one with the same id.
-    pub lives: Vec<u64>,
+    pub grant_indexes: Vec<u64>,
     /// Term of the leader that made the decision.
     pub term: u64,
 }
@@ -64,7 +64,7 @@ pub struct Decided {
 /// The state machine's response to a [`Command`].
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "the names are those of etcd's calls")]
-pub enum Answer {
+pub enum CommandResponse {
     Put(pb::PutResponse),
     Delete(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
@@ -92,12 +92,12 @@ impl Command {
             Command::Compact(message) => LogBody::Compact(message),
             Command::Grant(message) => LogBody::Grant(message),
             Command::Revoke(message) => LogBody::Revoke(message),
-            Command::Expire(of) => LogBody::Expire(ExpireLeases {
-                ids: of.ids,
-                lives: of.lives,
-                term: of.term,
+            Command::Expire(decision) => LogBody::Expire(ExpireLeases {
+                ids: decision.ids,
+                grant_indexes: decision.grant_indexes,
+                term: decision.term,
             }),
-            Command::Checkpoint(of, remaining_s) => LogBody::Checkpoint(checkpoint(of, remaining_s)),
+            Command::Checkpoint(decision, remaining_s) => LogBody::Checkpoint(checkpoint_record(decision, remaining_s)),
         };
         let record = LogRecord {
             body: Some(body),
@@ -116,51 +116,51 @@ impl Command {
             LogBody::Grant(message) => Command::Grant(message),
             LogBody::Revoke(message) => Command::Revoke(message),
             LogBody::Expire(message) => Command::Expire(message.into()),
-            LogBody::Checkpoint(message) => decided(message),
+            LogBody::Checkpoint(message) => checkpoint_command(message),
             _ => return None,
         })
     }
 }
 
-impl From<ExpireLeases> for Decided {
-    fn from(expire: ExpireLeases) -> Decided {
-        Decided {
+impl From<ExpireLeases> for LeaseDecision {
+    fn from(expire: ExpireLeases) -> LeaseDecision {
+        LeaseDecision {
             ids: expire.ids,
-            lives: expire.lives,
+            grant_indexes: expire.grant_indexes,
             term: expire.term,
         }
     }
 }
 
-fn checkpoint(of: Decided, remaining_s: Vec<i64>) -> CheckpointLeases {
+fn checkpoint_record(decision: LeaseDecision, remaining_s: Vec<i64>) -> CheckpointLeases {
     CheckpointLeases {
-        ids: of.ids,
+        ids: decision.ids,
         remaining_s,
-        lives: of.lives,
-        term: of.term,
+        grant_indexes: decision.grant_indexes,
+        term: decision.term,
     }
 }
 
-fn decided(checkpoint: CheckpointLeases) -> Command {
-    let of = Decided {
+fn checkpoint_command(checkpoint: CheckpointLeases) -> Command {
+    let decision = LeaseDecision {
         ids: checkpoint.ids,
-        lives: checkpoint.lives,
+        grant_indexes: checkpoint.grant_indexes,
         term: checkpoint.term,
     };
-    Command::Checkpoint(of, checkpoint.remaining_s)
+    Command::Checkpoint(decision, checkpoint.remaining_s)
 }
 
-impl Answer {
+impl CommandResponse {
     /// Decodes the state machine's reply.
-    pub fn decode(bytes: &[u8]) -> Result<Answer, OpError> {
+    pub fn decode(bytes: &[u8]) -> Result<CommandResponse, OpError> {
         let reply = ReplyRecord::decode(bytes).map_err(|_| OpError::Corrupt)?;
         Ok(match reply.body.ok_or(OpError::Corrupt)? {
-            ReplyBody::Refused(place) => return Err(ReplyBody::error(place)),
-            ReplyBody::Put(reply) => Answer::Put(reply),
-            ReplyBody::Delete(reply) => Answer::Delete(reply),
-            ReplyBody::Txn(reply) => Answer::Txn(reply),
-            ReplyBody::Granted(reply) => Answer::Granted(reply),
-            ReplyBody::Done(revision) => Answer::Done(revision),
+            ReplyBody::Refused(error_code) => return Err(ReplyBody::error(error_code)),
+            ReplyBody::Put(reply) => CommandResponse::Put(reply),
+            ReplyBody::Delete(reply) => CommandResponse::Delete(reply),
+            ReplyBody::Txn(reply) => CommandResponse::Txn(reply),
+            ReplyBody::Granted(reply) => CommandResponse::Granted(reply),
+            ReplyBody::Done(revision) => CommandResponse::Done(revision),
             _ => return Err(OpError::Corrupt),
         })
     }
@@ -171,7 +171,7 @@ impl Answer {
 pub enum LeaseStep {
     /// Propose this command, which expires the leases with these ids.
     Expire(Command, Vec<i64>),
-    /// Propose this command, and pass it to [`Member::checkpointed`] once it is applied.
+    /// Propose this command, and pass it to [`Member::on_checkpoint_applied`] once it is applied.
     Checkpoint(Command),
     /// Nothing is due for this many milliseconds.
     Wait(u64),
@@ -190,7 +190,7 @@ impl Member {
         clock: Arc<AtomicU64>,
         #[cfg(feature = "planted-bugs")] plant: Option<chainfire_core::faulty::PlantedBug>,
     ) -> Result<(Box<dyn StateMachine>, Member), String> {
-        begin_at_level(&engine).map_err(|error| error.to_string())?;
+        init_feature_level(&engine).map_err(|error| error.to_string())?;
         let (machine, shared) =
             Machine::open(engine, Clock::Simulated(clock), RING_BYTES).map_err(|e| e.to_string())?;
         #[cfg(feature = "planted-bugs")]
@@ -225,9 +225,9 @@ impl Member {
 
     /// Checksum of everything that is replicated.
     pub fn digest(&self) -> Result<u64, String> {
-        let hashed = hash_all(&self.shared.tables).map_err(|e| e.to_string())?;
+        let state_hash = hash_all(&self.shared.tables).map_err(|e| e.to_string())?;
         let store = self.shared.store();
-        let mut digest = u64::from(hashed.hash);
+        let mut digest = u64::from(state_hash.hash);
         let mut mix = |number: u64| digest = (digest ^ number).wrapping_mul(0x0100_0000_01B3).rotate_left(17);
         mix(store.revision().cast_unsigned());
         mix(store.compacted().cast_unsigned());
@@ -246,8 +246,8 @@ impl Member {
 
     /// Returns the running hash of all entries up to `index`, if it is still retained.
     pub fn state_hash(&self, index: u64) -> Option<u64> {
-        let stamp = self.shared.stamp(index)?;
-        (stamp.index == index).then(|| stamp.digest.value())
+        let hash = self.shared.state_hash_at(index)?;
+        (hash.index == index).then(|| hash.digest.value())
     }
 
     /// Runs one step of reclaiming space after a compaction. Returns false if there was nothing to do.
@@ -259,7 +259,7 @@ impl Member {
     pub fn range(&self, message: pb::RangeRequest) -> Result<pb::RangeResponse, OpError> {
         let range = convert::range(message)?;
         check::range(&range)?;
-        let outcome = self.shared.store().range(&range).map_err(refused)?;
+        let outcome = self.shared.store().range(&range).map_err(to_op_error)?;
         Ok(convert::range_reply(outcome))
     }
 
@@ -272,7 +272,7 @@ impl Member {
     pub fn read_txn(&self, message: pb::TxnRequest) -> Result<pb::TxnResponse, OpError> {
         let txn = convert::txn(message)?;
         check::txn(&txn)?;
-        let outcome = self.shared.store().read_txn(&txn).map_err(refused)?;
+        let outcome = self.shared.store().read_txn(&txn).map_err(to_op_error)?;
         Ok(convert::txn_reply(outcome))
     }
 
@@ -287,26 +287,26 @@ impl Member {
     }
 
     /// Returns the leader's next action on leases.
-    pub fn due(&self) -> LeaseStep {
-        match self.shared.due() {
+    pub fn next_lease_step(&self) -> LeaseStep {
+        match self.shared.next_lease_action() {
             LeaseAction::Expire(expire) => {
                 let ids = expire.ids.clone();
                 LeaseStep::Expire(Command::Expire(expire.into()), ids)
             }
-            LeaseAction::Checkpoint(checkpoint) => LeaseStep::Checkpoint(decided(checkpoint)),
+            LeaseAction::Checkpoint(checkpoint) => LeaseStep::Checkpoint(checkpoint_command(checkpoint)),
             LeaseAction::Wait(wait) => LeaseStep::Wait(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
         }
     }
 
     /// Reports that the proposal to expire these leases failed.
-    pub fn not_expired(&self, ids: &[i64]) {
-        self.shared.not_expired(ids);
+    pub fn on_expiry_failed(&self, ids: &[i64]) {
+        self.shared.on_expiry_failed(ids);
     }
 
     /// Reports that a checkpoint command was applied.
-    pub fn checkpointed(&self, command: &Command) {
-        if let Command::Checkpoint(of, remaining_s) = command.clone() {
-            self.shared.checkpointed(&checkpoint(of, remaining_s));
+    pub fn on_checkpoint_applied(&self, command: &Command) {
+        if let Command::Checkpoint(decision, remaining_s) = command.clone() {
+            self.shared.on_checkpoint_applied(&checkpoint_record(decision, remaining_s));
         }
     }
 
@@ -314,8 +314,8 @@ impl Member {
     ///
     /// [`OpError::NotLeader`] is also returned when the renewal must be retried after the next [`LeaseStep`].
     pub fn renew(&self, id: i64, info: LeaderInfo) -> Result<i64, OpError> {
-        let answers = self.shared.renew(&[id], info)?;
-        answers.first().copied().flatten().ok_or(OpError::NotLeader)
+        let ttls = self.shared.renew(&[id], info)?;
+        ttls.first().copied().flatten().ok_or(OpError::NotLeader)
     }
 
     /// Returns a lease's remaining TTL. The caller must pass a read barrier first.
@@ -326,21 +326,21 @@ impl Member {
 
 /// Sets the cluster's feature level to this release's, as if every member had run it from the first log
 /// entry.
-fn begin_at_level(engine: &Engine) -> Result<(), StorageError> {
+fn init_feature_level(engine: &Engine) -> Result<(), StorageError> {
     let tables = Tables::open(engine.clone())?;
-    if tables.members()?.level() >= LEVEL {
+    if tables.members()?.level() >= FEATURE_LEVEL {
         return Ok(());
     }
-    let (key, value) = members::level_pair(LEVEL);
+    let (key, value) = members::level_pair(FEATURE_LEVEL);
     let mut batch = Batch::new();
     batch.put(&tables.members, key, value);
     Ok(tables.engine.write(batch)?)
 }
 
-fn refused(failure: Failure<StorageError>) -> OpError {
+fn to_op_error(failure: StoreFailure<StorageError>) -> OpError {
     match failure {
-        Failure::Refused(error) => error,
-        Failure::Storage(_) => OpError::Corrupt,
+        StoreFailure::Refused(error) => error,
+        StoreFailure::Storage(_) => OpError::Corrupt,
     }
 }
 
@@ -355,7 +355,7 @@ impl From<StorageError> for ReadError {
     }
 }
 
-impl Source for Member {
+impl ChangeSource for Member {
     type Error = ReadError;
 
     fn compacted(&self) -> i64 {
@@ -363,7 +363,7 @@ impl Source for Member {
     }
 
     fn recent(&self, from: i64, until: i64) -> Option<Page> {
-        self.shared.ring().page(from, until, PAGE)
+        self.shared.ring().page(from, until, PAGE_REVISIONS)
     }
 
     fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, ReadError> {
@@ -373,21 +373,21 @@ impl Source for Member {
         let events = self
             .shared
             .tables
-            .scan(Point { main: from, sub: 0 }, usize::MAX)?;
+            .scan(EventRevision { main: from, sub: 0 }, usize::MAX)?;
         let mut changes: Vec<(i64, Vec<Event>)> = Vec::new();
-        for (at, event) in events {
-            let same = changes.last().is_some_and(|(revision, _)| *revision == at.main);
-            if !same && (at.main > until || changes.len() == PAGE) {
+        for (position, event) in events {
+            let same_revision = changes.last().is_some_and(|(revision, _)| *revision == position.main);
+            if !same_revision && (position.main > until || changes.len() == PAGE_REVISIONS) {
                 break;
             }
-            if !same {
-                changes.push((at.main, Vec::new()));
+            if !same_revision {
+                changes.push((position.main, Vec::new()));
             }
             if let Some((_, events)) = changes.last_mut() {
                 events.push(event);
             }
         }
-        let full = changes.len() == PAGE;
+        let page_is_full = changes.len() == PAGE_REVISIONS;
         let last = changes.last().map(|(revision, _)| *revision);
         Ok(Some(Page {
             changes: changes
@@ -397,11 +397,11 @@ impl Source for Member {
                     events: events.into(),
                 })
                 .collect(),
-            through: last.filter(|_| full).unwrap_or(until.max(from)),
+            through: last.filter(|_| page_is_full).unwrap_or(until.max(from)),
         }))
     }
 
-    fn before(&self, event: &Event) -> Result<Option<KeyValue>, ReadError> {
-        Ok(previous(&self.shared, event)?)
+    fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, ReadError> {
+        Ok(previous_kv(&self.shared, event)?)
     }
 }

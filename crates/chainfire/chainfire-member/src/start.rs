@@ -21,7 +21,7 @@ use crate::{
     compaction,
     config::Config,
     continuations::Continuations,
-    dashboards::Proposals,
+    dashboards::ProposalMetrics,
     grpc::{
         call_metrics::{self, CallMetrics},
         direct::DirectKv,
@@ -31,13 +31,13 @@ use crate::{
         slow::Warnings,
     },
     incarnation,
-    leaderless::{self, Leaderless},
+    leaderless::{self, LeaderlessTimer},
     lease::{lessor::Lessor, queue::Renewals},
     members::{
         adopt,
-        begin::{self, Begun},
+        begin::{self, MemberIdentity},
         catch_up,
-        change::Changer,
+        change::MembershipChanger,
         handover,
         identity::MemberFile,
         join, learner, publish,
@@ -55,7 +55,7 @@ use crate::{
     quota,
     state::{
         machine::{Machine, SharedState},
-        members::LEVEL,
+        members::FEATURE_LEVEL,
     },
     tuning::Tuning,
     watch::{Hub, HubLimits, WatchService},
@@ -73,11 +73,11 @@ impl LogStorage {
     /// The real file system.
     #[inline(never)]
     pub fn disk() -> Self {
-        Self::on(Arc::new(DefaultFileSystem))
+        Self::with_file_system(Arc::new(DefaultFileSystem))
     }
 
     /// A custom file system. Tests use it to inject latency and failures.
-    pub fn on<F: FileSystem + 'static>(file_system: Arc<F>) -> Self {
+    pub fn with_file_system<F: FileSystem + 'static>(file_system: Arc<F>) -> Self {
         Self(Box::new(|host, outbox, group| {
             raft_host::start(host, file_system, outbox, vec![group])
         }))
@@ -85,15 +85,15 @@ impl LogStorage {
 }
 
 /// A running member.
-pub struct Running {
+pub struct RunningMember {
     pub node: Node,
-    pub changer: Changer,
+    pub changer: MembershipChanger,
     pub health: Health,
     /// The KV, Watch and Lease services, before [`with_admission`].
     pub routes: Routes,
     pub peer_router: Router,
     /// Time that in-flight client calls get to finish at shutdown.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
 }
 
 /// Starts a member in `tasks`. It reports its readiness to `reporter`.
@@ -105,23 +105,23 @@ pub async fn start(
     storage: LogStorage,
     reporter: HealthReporter,
     tasks: &Tasks,
-) -> Result<Running, ServerError> {
+) -> Result<RunningMember, ServerError> {
     let health = Health::new(&config.service.name);
     // Client calls get half of the shutdown grace period.
-    let drain = Duration::from_secs(config.service.shutdown_grace_s) / 2;
+    let drain_timeout = Duration::from_secs(config.service.shutdown_grace_s) / 2;
     let (node, file) = open_node(config, tuning, dialer, tasks, storage).await?;
     let (lessor, renewals) = Lessor::new(node.clone());
-    let changer = Changer::new(node.clone());
+    let changer = MembershipChanger::new(node.clone());
     let limits = HubLimits {
-        watchers: node.config.max_watchers,
+        max_watchers: node.config.max_watchers,
         progress_ms: node.config.watch_progress_notify_interval_ms,
     };
     let hub = Hub::new(node.shared.clone(), limits);
-    supervise(tasks, &node, &health, &reporter);
+    spawn_maintenance_tasks(tasks, &node, &health, &reporter);
     spawn_lessor(tasks, &lessor, renewals);
     spawn_watch_hub(tasks, &hub);
-    supervise_membership(tasks, &node, file);
-    spawn_last_handover(tasks, &node, drain);
+    spawn_membership_tasks(tasks, &node, file);
+    spawn_shutdown_handover(tasks, &node, drain_timeout);
 
     let kv = KvServer::new(KvService::new(node.clone()))
         .max_decoding_message_size(node.config.max_message_bytes());
@@ -129,13 +129,13 @@ pub async fn start(
         .add_service(WatchServer::new(WatchService::new(node.clone(), hub)))
         .add_service(LeaseServer::new(LeaseService::new(node.clone(), lessor.clone())));
     let peer_service = PeerServer::new(PeerService::new(node.clone(), lessor, changer.clone()));
-    Ok(Running {
+    Ok(RunningMember {
         node,
         changer,
         health,
         routes,
         peer_router: Routes::new(peer_service.max_decoding_message_size(MAX_FRAME_BYTES)).into_axum_router(),
-        drain,
+        drain_timeout,
     })
 }
 
@@ -151,78 +151,78 @@ async fn open_node(
     crate::reserve::release_for_start(&config.service.data_dir);
     adopt::learn_incarnation(&config, &dialer).await?;
     // From here on, the configuration yields the ids of the cluster's current incarnation.
-    let life = incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
+    let current_incarnation = incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
         path: config.service.data_dir.join(incarnation::FILE),
         source,
     })?;
-    config.chainfire = incarnation::applied_to(&config.chainfire, &life);
-    let begun = begin::begin(&config, &dialer).await?;
-    let own = begun.file.id;
+    config.chainfire = incarnation::apply_to_config(&config.chainfire, &current_incarnation);
+    let identity = begin::load_identity(&config, &dialer).await?;
+    let member_id = identity.file.id;
     let sender = Sender {
         cluster: config.chainfire.cluster_id(),
-        member: own,
-        disk: begun.disk,
-        level: LEVEL,
+        member: member_id,
+        disk: identity.disk,
+        level: FEATURE_LEVEL,
         address: join::own_address(&config.chainfire),
     };
     let peers = Peers::new(sender, dialer.clone());
-    let (raft, shared) = open(&config, &begun, Outbox(peers.clone()), storage).await?;
+    let (raft, shared) = open_state_and_log(&config, &identity, Outbox(peers.clone()), storage).await?;
     let no_group = || ServerError::State("the group does not run".to_owned());
     let leader = raft.leader(GROUP).ok_or_else(no_group)?;
     let membership = raft.membership(GROUP).ok_or_else(no_group)?;
     let joining = membership.borrow().members.is_empty();
     if joining {
         // A joining member has no local member list until it receives its first snapshot.
-        let members = begin::others(&config, &dialer, &begun).await?;
-        peers.set(&members, &raft, &shared, &tasks.foundation());
+        let members = begin::fetch_members(&config, &dialer, &identity).await?;
+        peers.set_members(&members, &raft, &shared, &tasks.dependency_group());
     }
     let node = Node::new(NodeInner {
-        id: own,
+        id: member_id,
         config: config.chainfire.clone(),
         data_dir: config.service.data_dir.clone(),
         shared,
         tokens,
         raft: raft.clone(),
         leader,
-        leaderless: Leaderless::default(),
+        leaderless: LeaderlessTimer::default(),
         membership,
         caught_up: tokio::sync::watch::Sender::new(false),
         peers,
         tasks: tasks.clone(),
-        no_space: false.into(),
+        is_disk_full: false.into(),
         needs_space: tokio::sync::Notify::new(),
         tuning,
         warnings: Warnings::default(),
         updating_alarm: tokio::sync::Mutex::default(),
         defragmenting: Arc::default(),
-        proposals: Proposals::default(),
+        proposals: ProposalMetrics::default(),
         continuations: Continuations::default(),
     });
     let token_ttl = Duration::from_secs(config.chainfire.auth_token_ttl_s);
     node.shared.auth.tokens.set_ttl(token_ttl);
     tracing::info!(
         member = config.chainfire.member,
-        id = own,
+        id = member_id,
         joining,
         "Chainfire member started"
     );
-    Ok((node, begun.file))
+    Ok((node, identity.file))
 }
 
 /// Opens the state and the Raft log on a blocking thread, because both may take a while to replay.
-async fn open(
+async fn open_state_and_log(
     config: &Config,
-    begun: &Begun,
+    identity: &MemberIdentity,
     outbox: Outbox,
     storage: LogStorage,
 ) -> Result<(HostHandle, Arc<SharedState>), ServerError> {
     let data_dir = config.service.data_dir.clone();
-    let host = host_config(config, begun.file.id);
+    let host = host_config(config, identity.file.id);
     let ring_bytes = config.chainfire.watch_ring_bytes;
-    let initial = begin::initial(&config.chainfire, begun);
-    let opened = tokio::task::spawn_blocking(move || {
+    let initial = begin::initial_peers(&config.chainfire, identity);
+    let open_task = tokio::task::spawn_blocking(move || {
         let state_dir = data_dir.join(begin::STATE_DIR);
-        begin::folder(&state_dir)?;
+        begin::ensure_dir(&state_dir)?;
         let (machine, shared) = Machine::on_disk(&state_dir, ring_bytes)?;
         let group = GroupConfig {
             id: GROUP,
@@ -232,17 +232,17 @@ async fn open(
         let raft = (storage.0)(host, outbox, group)?;
         Ok((raft, shared))
     });
-    opened
+    open_task
         .await
         .unwrap_or_else(|error| Err(ServerError::State(format!("opening it failed: {error}"))))
 }
 
-fn host_config(config: &Config, own: NodeId) -> HostConfig {
+fn host_config(config: &Config, member_id: NodeId) -> HostConfig {
     let settings = &config.chainfire;
     let defaults = HostConfig::default();
     let ticks = |ms: u64| ms / settings.heartbeat_interval_ms;
     HostConfig {
-        node: own,
+        node: member_id,
         log_dir: config.service.data_dir.join(begin::LOG_DIR),
         incarnation: rand::random(),
         seed: rand::random(),
@@ -258,9 +258,9 @@ fn host_config(config: &Config, own: NodeId) -> HostConfig {
 }
 
 /// Spawns the tasks that track cluster membership, leadership and peer connectivity.
-fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
+fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
     let follower = node.clone();
-    let foundation = tasks.foundation();
+    let foundation = tasks.dependency_group();
     let stop = foundation.clone();
     foundation.spawn("peers", Kind::Critical, async move {
         let changes = follower.membership.clone();
@@ -277,9 +277,9 @@ fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
         }
         Ok(())
     });
-    let teller = node.clone();
+    let publisher = node.clone();
     tasks.spawn("publish", Kind::Critical, async move {
-        publish::run(&teller).await;
+        publish::run(&publisher).await;
         Ok(())
     });
     let leader = node.clone();
@@ -289,7 +289,7 @@ fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
     });
     let follower = node.clone();
     tasks.spawn("leaderless", Kind::Critical, async move {
-        leaderless::follow(&follower.leaderless, follower.leader.clone(), &follower.tasks).await;
+        leaderless::track_leader(&follower.leaderless, follower.leader.clone(), &follower.tasks).await;
         Ok(())
     });
     let prober = node.clone();
@@ -302,14 +302,14 @@ fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
     });
     let member = node.clone();
     tasks.spawn("membership", Kind::Critical, async move {
-        Ok(begin::until_out(&member, file).await?)
+        Ok(begin::watch_for_removal(&member, file).await?)
     });
 }
 
 /// Wraps the services in admission checks: the member must have caught up with the cluster, and a learner
 /// rejects the calls that it does not serve.
 pub fn with_admission(node: &Node, routes: Routes) -> Routes {
-    let refuse = middleware::from_fn_with_state(node.clone(), learner::refuse);
+    let refuse = middleware::from_fn_with_state(node.clone(), learner::reject_unsupported);
     let require_state = middleware::from_fn_with_state(node.clone(), catch_up::require_state);
     let translate = middleware::map_response(oversize::translate);
     Routes::from(
@@ -336,10 +336,10 @@ pub fn with_metrics(node: &Node, routes: Routes, health: &Health) -> Result<(Rou
 }
 
 /// Spawns the task that transfers leadership at shutdown.
-fn spawn_last_handover(tasks: &Tasks, node: &Node, patience: Duration) {
+fn spawn_shutdown_handover(tasks: &Tasks, node: &Node, timeout: Duration) {
     let leader = node.clone();
     tasks.spawn("last hand-over", Kind::Critical, async move {
-        handover::at_stop(&leader, patience).await;
+        handover::transfer_at_shutdown(&leader, timeout).await;
         Ok(())
     });
 }
@@ -372,9 +372,9 @@ fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
 
 /// Spawns the Raft supervisor and the maintenance tasks: disk space, consistency check, quota, compaction and
 /// metrics.
-fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
+fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
     let raft = node.raft.clone();
-    let foundation = tasks.foundation();
+    let foundation = tasks.dependency_group();
     let stop = foundation.clone();
     foundation.spawn("raft host", Kind::Critical, async move {
         let mut failed = raft.failed();
@@ -382,8 +382,8 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
             () = stop.stopping() => {}
             // An error means that the Raft thread exited without reporting a reason.
             ended = failed.wait_for(Option::is_some) => {
-                let why = ended.map(|fatal| fatal.clone());
-                return Err(match why {
+                let reason = ended.map(|fatal| fatal.clone());
+                return Err(match reason {
                     Ok(Some(fatal)) => fatal.into(),
                     _ => "the raft host ended without a reason".into(),
                 });

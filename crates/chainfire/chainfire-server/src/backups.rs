@@ -19,7 +19,7 @@ use hearth_disk::durable;
 use hearth_service::volatile::Volatility;
 use tokio::time::sleep;
 
-use crate::offline::{BackupError, BackupInfo, Maker, WriteEnd, check_backup, take};
+use crate::offline::{BackupError, BackupInfo, BackupOrigin, BackupWriteError, check_backup, take};
 
 /// File name extension of a backup.
 const EXTENSION: &str = "chainfire";
@@ -63,7 +63,7 @@ pub(crate) async fn run(node: &Node) {
             tracing::warn!("backup skipped: this member does not have the cluster's state yet");
             continue;
         }
-        match one(node, &dir).await {
+        match create_backup(node, &dir).await {
             Ok((path, info)) => {
                 tracing::info!(path = %path.display(), revision = info.revision, bytes = info.bytes, "backup created");
                 let dir = dir.clone();
@@ -85,9 +85,9 @@ pub(crate) async fn run(node: &Node) {
 ///
 /// The file is written as `NAME.part` and gets its final name only after verification, so a crash never
 /// leaves an incomplete file under a backup's name.
-async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleError> {
+async fn create_backup(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleError> {
     let raft = node.raft.status(GROUP).await.ok_or(ScheduleError::Stopping)?;
-    let maker = Maker {
+    let origin = BackupOrigin {
         cluster: node.config.cluster.clone(),
         cluster_id: node.config.cluster_id(),
         member: node.config.member.clone(),
@@ -98,31 +98,31 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
     let shared = node.shared.clone();
     let dir = dir.to_owned();
     let work = move || {
-        let picture = take(&shared, maker)?;
+        let snapshot = take(&shared, origin)?;
         let seconds = hearth_service::clock::now_s();
         // The timestamp has ten digits until the year 2286, so names sort by age.
         let name = format!(
             "{}-{seconds}-r{}.{EXTENSION}",
-            picture.header.member, picture.header.revision
+            snapshot.header.member, snapshot.header.revision
         );
         let path = dir.join(&name);
-        let part = dir.join(name + ".part");
-        let cannot = |source| ScheduleError::Write {
-            path: part.clone(),
+        let part_path = dir.join(name + ".part");
+        let write_error = |source| ScheduleError::Write {
+            path: part_path.clone(),
             source,
         };
-        durable::create_dir_all(&dir, durable::DEFAULT_DIR).map_err(cannot)?;
-        let mut file = File::create(&part).map_err(cannot)?;
-        let written = picture.write(|bytes| file.write_all(bytes));
-        let kept = match written {
+        durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE).map_err(write_error)?;
+        let mut file = File::create(&part_path).map_err(write_error)?;
+        let write_outcome = snapshot.write(|bytes| file.write_all(bytes));
+        let write_result = match write_outcome {
             Ok(()) => Ok(()),
-            Err(WriteEnd::Engine(error)) => Err(ScheduleError::State(error.to_string())),
-            Err(WriteEnd::Sink(error)) => Err(cannot(error)),
+            Err(BackupWriteError::Engine(error)) => Err(ScheduleError::State(error.to_string())),
+            Err(BackupWriteError::Sink(error)) => Err(write_error(error)),
         };
-        let checked = kept.and_then(|()| Ok(check_backup(&part)?));
-        let info = checked.inspect_err(|_| drop(fs::remove_file(&part)))?;
-        let committed = durable::commit(&file, &part, &path).map_err(cannot);
-        committed.inspect_err(|_| drop(fs::remove_file(&part)))?;
+        let check_result = write_result.and_then(|()| Ok(check_backup(&part_path)?));
+        let info = check_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
+        let commit_result = durable::commit(&file, &part_path, &path).map_err(write_error);
+        commit_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
         Ok((path, info))
     };
     tokio::task::spawn_blocking(work)
@@ -132,7 +132,7 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
 
 /// Removes all but the newest `keep` backups of this member.
 fn rotate(dir: &Path, member: &str, keep: usize) {
-    let mut names: Vec<PathBuf> = match fs::read_dir(dir) {
+    let mut paths: Vec<PathBuf> = match fs::read_dir(dir) {
         Ok(entries) => entries
             .flatten()
             .map(|entry| entry.path())
@@ -140,9 +140,9 @@ fn rotate(dir: &Path, member: &str, keep: usize) {
             .collect(),
         Err(error) => return tracing::warn!(%error, dir = %dir.display(), "old backups cannot be listed"),
     };
-    names.sort();
-    let old = names.len().saturating_sub(keep.max(1));
-    for path in names.into_iter().take(old) {
+    paths.sort();
+    let excess = paths.len().saturating_sub(keep.max(1));
+    for path in paths.into_iter().take(excess) {
         if let Err(error) = durable::remove_file(&path) {
             tracing::warn!(%error, path = %path.display(), "an old backup cannot be removed");
         }
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_own_old_backups_go() {
+    fn rotation_deletes_only_old_backups_of_this_member() {
         let dir = tempfile::tempdir().unwrap();
         let names = [
             "m1-1700000001-r5.chainfire",
@@ -183,21 +183,21 @@ mod tests {
             fs::write(dir.path().join(name), "").unwrap();
         }
         rotate(dir.path(), "m1", 2);
-        let mut left: Vec<String> = fs::read_dir(dir.path())
+        let mut remaining: Vec<String> = fs::read_dir(dir.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
-        left.sort();
+        remaining.sort();
         let mut expected: Vec<&str> = names.into_iter().skip(1).collect();
         expected.sort_unstable();
-        assert_eq!(left, expected);
+        assert_eq!(remaining, expected);
     }
 
     #[test]
     fn the_newest_backup_and_files_with_similar_names_always_stay() {
         let dir = tempfile::tempdir().unwrap();
         let oldest = dir.path().join("m1-1700000001-r1.chainfire");
-        let kept = [
+        let retained = [
             "m1-1700000002-r1.chainfire",
             "m10-1700000000-r1.chainfire",
             "m1-1700000000-r1-copy.chainfire",
@@ -206,12 +206,12 @@ mod tests {
             "m1-1700000000-r1",
         ];
         fs::write(&oldest, "").unwrap();
-        for name in kept {
+        for name in retained {
             fs::write(dir.path().join(name), "").unwrap();
         }
         rotate(dir.path(), "m1", 0);
         assert!(!oldest.exists());
-        for name in kept {
+        for name in retained {
             assert!(dir.path().join(name).exists(), "{name}");
         }
     }

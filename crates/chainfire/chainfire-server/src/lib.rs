@@ -19,8 +19,8 @@ pub mod standalone;
 mod start;
 
 pub use chainfire_member::{
-    auth::TokenConfigProblem,
-    config::{Chainfire, CompactionMode, Config, ConfigProblem, InitialState, Member},
+    auth::TokenConfigError,
+    config::{Chainfire, CompactionMode, Config, ChainfireConfigError, InitialState, Member},
     error::ServerError,
     reserve::{release_for_node_start, release_for_pid_file},
 };

@@ -13,13 +13,13 @@ use test_env::wait;
 use crate::Config;
 use crate::offline::{self, DEFAULT_BUMP, RecoverOptions, RestoreOptions};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Configures a single-member cluster that creates a backup every second and keeps one.
 fn configure(dir: &Path, pki: &Pki) -> Config {
     let header = pki.config_header("m1", "service/chainfire", &dir.join("running"));
-    let client = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
-    let peer = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
+    let client = format!("127.0.0.1:{}", test_env::reserve_port().unwrap());
+    let peer = format!("127.0.0.1:{}", test_env::reserve_port().unwrap());
     let root = dir.display();
     let text = format!(
         r#"
@@ -58,9 +58,9 @@ async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
     scenario.protect("backups/*.chainfire");
     let tasks = Tasks::new();
     crate::run(config, tasks.clone()).await.unwrap();
-    wait::until_async("the old backup is deleted", LIMIT, async || !old_backup.exists()).await;
+    wait::until_async("the old backup is deleted", WAIT_TIMEOUT, async || !old_backup.exists()).await;
     tasks.stop("the test is over");
-    assert!(tasks.finished(LIMIT).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
     scenario.acknowledge("start and back up");
 }
 

@@ -20,9 +20,9 @@ use http::{StatusCode, header};
 use tokio::time::timeout;
 
 /// Time limit for a probe's read, after which the member counts as unhealthy. Matches etcd's request timeout.
-const READ: Duration = Duration::from_secs(7);
+const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-const NO_STATE: &str = "the member does not have the cluster's state yet";
+const NO_STATE_MESSAGE: &str = "the member does not have the cluster's state yet";
 
 /// One check of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,8 +34,8 @@ enum Check {
     SerializableRead,
 }
 
-const LIVE: &[Check] = &[Check::SerializableRead];
-const READY: &[Check] = &[
+const LIVENESS_CHECKS: &[Check] = &[Check::SerializableRead];
+const READINESS_CHECKS: &[Check] = &[
     Check::DataCorruption,
     Check::LinearizableRead,
     Check::NonLearner,
@@ -46,27 +46,27 @@ const READY: &[Check] = &[
 pub(crate) fn router(node: &Node) -> Router {
     Router::new()
         .route("/health", get(health))
-        .route("/livez", get(|node, query| all(node, query, LIVE)))
+        .route("/livez", get(|node, query| run_all_checks(node, query, LIVENESS_CHECKS)))
         .route(
             "/livez/{check}",
-            get(|node, path, query| one(node, path, query, LIVE)),
+            get(|node, path, query| run_named_check(node, path, query, LIVENESS_CHECKS)),
         )
-        .route("/readyz", get(|node, query| all(node, query, READY)))
+        .route("/readyz", get(|node, query| run_all_checks(node, query, READINESS_CHECKS)))
         .route(
             "/readyz/{check}",
-            get(|node, path, query| one(node, path, query, READY)),
+            get(|node, path, query| run_named_check(node, path, query, READINESS_CHECKS)),
         )
         .route("/version", get(version))
         .with_state(node.clone())
 }
 
 /// Returns all values of the query parameter `param`. A parameter without `=` has an empty value.
-fn values<'a>(query: Option<&'a str>, wanted: &str) -> BTreeSet<&'a str> {
+fn query_values<'a>(query: Option<&'a str>, param: &str) -> BTreeSet<&'a str> {
     query
         .unwrap_or_default()
         .split('&')
         .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
-        .filter(|(name, _)| *name == wanted)
+        .filter(|(name, _)| *name == param)
         .map(|(_, value)| value)
         .collect()
 }
@@ -78,11 +78,11 @@ async fn read(node: &Node, linearizable: bool) -> Result<(), String> {
                 .await
                 .map_err(|error| error.text().to_owned())?;
         }
-        let range = Range::of(KeyRange::single("health".into()));
+        let range = Range::for_keys(KeyRange::single("health".into()));
         let read = node.read(&range).await;
         read.map(drop).map_err(|error| error.message().to_owned())
     };
-    timeout(READ, read)
+    timeout(READ_TIMEOUT, read)
         .await
         .unwrap_or_else(|_| Err(OpError::Timeout.text().to_owned()))
 }
@@ -108,13 +108,13 @@ impl Check {
                     Ok(())
                 }
             }
-            Check::LinearizableRead if !node.has_state() => Err(NO_STATE.to_owned()),
+            Check::LinearizableRead if !node.has_state() => Err(NO_STATE_MESSAGE.to_owned()),
             Check::LinearizableRead => read(node, true).await,
             Check::SerializableRead => read(node, false).await,
             Check::NonLearner => {
                 let status = node.raft.status(GROUP).await.ok_or("the member stops")?;
-                let own = status.membership.get(node.id);
-                if own.is_some_and(|own| own.learner) {
+                let member = status.membership.get(node.id);
+                if member.is_some_and(|member| member.learner) {
                     Err("not supported for learner".to_owned())
                 } else {
                     Ok(())
@@ -128,45 +128,45 @@ impl Check {
 /// other members, and `exclude=NOSPACE` ignores that alarm.
 async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response {
     let query = query.as_deref();
-    let serializable = values(query, "serializable").contains("true");
-    let excluded = values(query, "exclude");
+    let serializable = query_values(query, "serializable").contains("true");
+    let excluded = query_values(query, "exclude");
     let alarms = node.alarms().into_iter().map(|alarm| match alarm.kind {
         AlarmKind::NoSpace => "NOSPACE",
         AlarmKind::Corrupt => "CORRUPT",
     });
     let alarm = alarms.into_iter().find(|name| !excluded.contains(name));
-    let unhealthy = if let Some(name) = alarm {
+    let failure = if let Some(name) = alarm {
         Some(format!("ALARM {name}"))
     } else if !serializable && node.leader_info().leader.is_none() {
         Some("RAFT NO LEADER".to_owned())
     } else if !node.has_state() {
-        Some(NO_STATE.to_owned())
+        Some(NO_STATE_MESSAGE.to_owned())
     } else {
         let read = read(&node, !serializable).await;
         read.err().map(|error| format!("RANGE ERROR:{error}"))
     };
-    let reason = unhealthy.clone().unwrap_or_default();
-    let healthy = unhealthy.is_none();
+    let reason = failure.clone().unwrap_or_default();
+    let healthy = failure.is_none();
     let text = format!(
         "{{\"health\":\"{healthy}\",\"reason\":{}}}",
         serde_json::Value::from(reason)
     );
     if healthy {
         node.shared.activity.health_successes.inc();
-        text_answer(StatusCode::OK, text)
+        text_response(StatusCode::OK, text)
     } else {
         node.shared.activity.health_failures.inc();
-        text_answer(StatusCode::SERVICE_UNAVAILABLE, text + "\n")
+        text_response(StatusCode::SERVICE_UNAVAILABLE, text + "\n")
     }
 }
 
-async fn all(State(node): State<Node>, RawQuery(query): RawQuery, checks: &'static [Check]) -> Response {
-    let excluded = values(query.as_deref(), "exclude");
-    let left = checks.iter().filter(|check| !excluded.contains(check.name()));
-    report(&node, left.copied().collect(), query.as_deref()).await
+async fn run_all_checks(State(node): State<Node>, RawQuery(query): RawQuery, checks: &'static [Check]) -> Response {
+    let excluded = query_values(query.as_deref(), "exclude");
+    let selected = checks.iter().filter(|check| !excluded.contains(check.name()));
+    report(&node, selected.copied().collect(), query.as_deref()).await
 }
 
-async fn one(
+async fn run_named_check(
     State(node): State<Node>,
     Path(name): Path<String>,
     RawQuery(query): RawQuery,
@@ -174,7 +174,7 @@ async fn one(
 ) -> Response {
     match checks.iter().find(|check| check.name() == name) {
         Some(check) => report(&node, vec![*check], query.as_deref()).await,
-        None => text_answer(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()),
+        None => text_response(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()),
     }
 }
 
@@ -184,14 +184,14 @@ async fn report(node: &Node, checks: Vec<Check>, query: Option<&str>) -> Respons
     for check in checks {
         lines += &match check.run(node).await {
             Ok(()) => format!("[+]{} ok\n", check.name()),
-            Err(why) => {
+            Err(reason) => {
                 failed = true;
-                format!("[-]{} failed: {why}\n", check.name())
+                format!("[-]{} failed: {reason}\n", check.name())
             }
         };
     }
     if failed {
-        return text_answer(StatusCode::SERVICE_UNAVAILABLE, lines + "\n");
+        return text_response(StatusCode::SERVICE_UNAVAILABLE, lines + "\n");
     }
     let verbose = query.is_some_and(|query| {
         query
@@ -199,7 +199,7 @@ async fn report(node: &Node, checks: Vec<Check>, query: Option<&str>) -> Respons
             .any(|pair| pair.split('=').next() == Some("verbose"))
     });
     let details = if verbose { lines } else { String::new() };
-    text_answer(StatusCode::OK, details + "ok\n")
+    text_response(StatusCode::OK, details + "ok\n")
 }
 
 /// Reports the etcd version that clients check for, along with Chainfire's real name and version.
@@ -213,7 +213,7 @@ async fn version() -> axum::Json<serde_json::Value> {
     }))
 }
 
-fn text_answer(status: StatusCode, text: String) -> Response {
+fn text_response(status: StatusCode, text: String) -> Response {
     (
         status,
         [(header::CONTENT_TYPE, "text/plain; charset=utf-8")],
@@ -227,11 +227,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_are_etcds() {
+    fn query_parameters_are_parsed_as_in_etcd() {
         let query = Some("exclude=NOSPACE&exclude=x&serializable=true&verbose");
-        assert_eq!(values(query, "exclude"), BTreeSet::from(["NOSPACE", "x"]));
-        assert!(values(query, "serializable").contains("true"));
-        assert!(values(query, "verbose").contains(""));
-        assert!(values(None, "verbose").is_empty());
+        assert_eq!(query_values(query, "exclude"), BTreeSet::from(["NOSPACE", "x"]));
+        assert!(query_values(query, "serializable").contains("true"));
+        assert!(query_values(query, "verbose").contains(""));
+        assert!(query_values(None, "verbose").is_empty());
     }
 }

@@ -15,7 +15,7 @@ use chainfire_member::{
     config::Config,
     error::ServerError,
     gateway::{self, Policy},
-    members::change::Changer,
+    members::change::MembershipChanger,
     node::Node,
     peer::{dialer::Dialer, wire::MEMBER_IDENTITY},
     process,
@@ -57,7 +57,7 @@ pub async fn run_on<F>(config: Config, tasks: Tasks, file_system: Arc<F>) -> Res
 where
     F: FileSystem + 'static,
 {
-    run_with(config, tasks, LogStorage::on(file_system)).await
+    run_with(config, tasks, LogStorage::with_file_system(file_system)).await
 }
 
 #[hearth_service::boxed]
@@ -70,7 +70,7 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
         .with_max_streams(config.chainfire.max_concurrent_streams);
     let peer_port = Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?;
     let dialer = Dialer::hearth(identity.clone(), &config.chainfire);
-    let started = member(
+    let started = start_member(
         config,
         Tuning::default(),
         dialer,
@@ -99,7 +99,7 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
         max_connections: MAX_PEERS,
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
-    let foundation = tasks.foundation();
+    let foundation = tasks.dependency_group();
     let peer_port = peer_port.with_dispatch(Dispatch::Inline);
     let peers = serve(peer_port, started.peer_router, options, foundation.clone());
     foundation.spawn("peer port", Kind::Critical, async move { Ok(peers.await?) });
@@ -123,7 +123,7 @@ fn load_identity(config: &Config) -> Result<Identity, ServerError> {
         TlsError::NoIdentity { path } => ServerError::ForeignCertificate(path),
         other => other.into(),
     })?;
-    let found = identity.own().path;
+    let found = identity.local_identity().path;
     if found != MEMBER_IDENTITY {
         return Err(ServerError::Identity { found });
     }
@@ -131,13 +131,13 @@ fn load_identity(config: &Config) -> Result<Identity, ServerError> {
 }
 
 /// A running member whose ports are not being served yet.
-pub(crate) struct Started {
+pub(crate) struct StartedMember {
     pub(crate) node: Node,
     pub(crate) client_router: Router,
     pub(crate) client_dispatch: Dispatch,
     /// Serves only the probes and metrics.
     pub(crate) probe_router: Router,
-    /// Must be served in the foundation task group (`Tasks::foundation`).
+    /// Must be served in the foundation task group (`Tasks::dependency_group`).
     pub(crate) peer_router: Router,
     pub(crate) max_clients: usize,
     /// How long in-flight client calls may take to finish at shutdown.
@@ -145,21 +145,21 @@ pub(crate) struct Started {
 }
 
 /// Starts a member and builds its routers. The caller serves them on the ports.
-pub(crate) async fn member(
+pub(crate) async fn start_member(
     config: Config,
     tuning: Tuning,
     dialer: Dialer,
     policy: Policy,
     tasks: &Tasks,
     storage: LogStorage,
-) -> Result<Started, ServerError> {
+) -> Result<StartedMember, ServerError> {
     let max_clients = process::allow_connections(config.chainfire.max_connections);
     let (reporter, grpc_health) = tonic_health::server::health_reporter();
     let running = start(config, tuning, dialer, storage, reporter, tasks).await?;
     let node = running.node;
-    let source = node.clone();
+    let backup_node = node.clone();
     tasks.spawn("backups", Kind::Critical, async move {
-        backups::run(&source).await;
+        backups::run(&backup_node).await;
         Ok(())
     });
     let routes = add_services(running.routes, &node, running.changer).add_service(grpc_health);
@@ -170,7 +170,7 @@ pub(crate) async fn member(
     let probe_router = probes::router(&node)
         .merge(health::sync_latency_router(move || raft.sync_latency()))
         .merge(health::metrics_router(running.health));
-    Ok(Started {
+    Ok(StartedMember {
         client_router: routes
             .into_axum_router()
             .merge(gateway)
@@ -180,11 +180,11 @@ pub(crate) async fn member(
         peer_router: running.peer_router,
         node,
         max_clients,
-        drain: running.drain,
+        drain: running.drain_timeout,
     })
 }
 
-fn add_services(routes: Routes, node: &Node, changer: Changer) -> Routes {
+fn add_services(routes: Routes, node: &Node, changer: MembershipChanger) -> Routes {
     let hasher = Hasher::new(node.config.bcrypt_cost);
     let routes = routes
         .add_service(AuthServer::new(AuthService::new(node.clone(), hasher)))

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Cluster, PATIENCE};
+use crate::common::{Cluster, WAIT_TIMEOUT};
 use chainfire_client::wire::{
     authpb,
     etcdserverpb::{
@@ -26,19 +26,19 @@ use tonic::{
 };
 
 /// The lowest bcrypt cost, because these tests hash many passwords.
-const QUICK: &str = "bcrypt_cost = 4";
+const FAST_BCRYPT: &str = "bcrypt_cost = 4";
 
 /// Runs etcdctl over TLS with a certificate that has only a common name, and optionally as a user.
-struct Ctl<'a> {
+struct Etcdctl<'a> {
     cluster: &'a Cluster,
     tls: Vec<String>,
     user: Option<&'a str>,
 }
 
-impl<'a> Ctl<'a> {
-    fn new(cluster: &'a Cluster, common_name: &str) -> Ctl<'a> {
-        let files = cluster.named(common_name);
-        Ctl {
+impl<'a> Etcdctl<'a> {
+    fn new(cluster: &'a Cluster, common_name: &str) -> Etcdctl<'a> {
+        let files = cluster.issue_certificate(common_name);
+        Etcdctl {
             cluster,
             tls: vec![
                 format!("--cacert={}", files.ca.display()),
@@ -49,8 +49,8 @@ impl<'a> Ctl<'a> {
         }
     }
 
-    fn user(&self, user: &'a str) -> Ctl<'a> {
-        Ctl {
+    fn user(&self, user: &'a str) -> Etcdctl<'a> {
+        Etcdctl {
             cluster: self.cluster,
             tls: self.tls.clone(),
             user: Some(user),
@@ -59,10 +59,10 @@ impl<'a> Ctl<'a> {
 
     fn run(&self, args: &[&str]) -> Output {
         let user = self.user.map(|user| format!("--user={user}"));
-        let mut all: Vec<&str> = self.tls.iter().map(String::as_str).collect();
-        all.extend(user.as_deref());
-        all.extend(args);
-        self.cluster.etcdctl_tls(&all)
+        let mut all_args: Vec<&str> = self.tls.iter().map(String::as_str).collect();
+        all_args.extend(user.as_deref());
+        all_args.extend(args);
+        self.cluster.etcdctl_tls(&all_args)
     }
 
     /// Runs a command that must succeed, and returns its standard output.
@@ -79,55 +79,55 @@ impl<'a> Ctl<'a> {
     }
 
     /// Runs a command that must fail with `expected_error` in its standard error.
-    fn fails(&self, args: &[&str], why: &str) {
+    fn fails(&self, args: &[&str], expected_error: &str) {
         let out = self.run(args);
         assert!(!out.status.success(), "etcdctl {args:?} must fail");
         let errors = String::from_utf8_lossy(&out.stderr);
-        assert!(errors.contains(why), "etcdctl {args:?}: {errors}");
+        assert!(errors.contains(expected_error), "etcdctl {args:?}: {errors}");
     }
 }
 
 /// Returns an etcdctl that uses TLS without a client certificate.
-fn bare<'a>(cluster: &'a Cluster, user: Option<&'a str>) -> Ctl<'a> {
-    let ca = format!("--cacert={}", cluster.named("nobody").ca.display());
-    Ctl {
+fn without_client_cert<'a>(cluster: &'a Cluster, user: Option<&'a str>) -> Etcdctl<'a> {
+    let ca = format!("--cacert={}", cluster.issue_certificate("nobody").ca.display());
+    Etcdctl {
         cluster,
         tls: vec![ca, "--command-timeout=5s".into()],
         user,
     }
 }
 
-fn installed(cluster: &Cluster) -> bool {
-    let found = cluster.etcdctl(&["version"]).is_some();
-    if !found {
+fn is_etcdctl_installed(cluster: &Cluster) -> bool {
+    let is_installed = cluster.etcdctl(&["version"]).is_some();
+    if !is_installed {
         println!("SKIPPED: etcdctl is not installed (apt install etcd-client)");
     }
-    found
+    is_installed
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcdctls_tour_with_tls_and_auth() {
-    let cluster = Cluster::start_with(3, QUICK).await;
-    if !installed(&cluster) {
+async fn etcdctl_manages_users_and_roles_over_tls() {
+    let cluster = Cluster::start_with(3, FAST_BCRYPT).await;
+    if !is_etcdctl_installed(&cluster) {
         return;
     }
-    let ctl = Ctl::new(&cluster, "nobody-special");
+    let ctl = Etcdctl::new(&cluster, "nobody-special");
     ctl.fails(&["auth", "enable"], "etcdserver: root user does not exist");
-    users_and_roles(&ctl);
+    create_users_and_roles(&ctl);
     // etcdctl 3.4 grants the root role to the root user by itself, which requires that user's credentials.
     assert_eq!(
         ctl.user("root:r").ok(&["auth", "enable"]),
         "Authentication Enabled\n"
     );
-    with_auth_on(&ctl);
-    changes(&ctl);
+    check_permissions_are_enforced(&ctl);
+    check_auth_changes_take_effect(&ctl);
     let root = ctl.user("root:r");
     assert_eq!(root.ok(&["auth", "disable"]), "Authentication Disabled\n");
     assert_eq!(ctl.ok(&["put", "anything", "1"]), "OK\n");
     ctl.user("root:r").ok(&["get", "anything"]);
 }
 
-fn users_and_roles(ctl: &Ctl<'_>) {
+fn create_users_and_roles(ctl: &Etcdctl<'_>) {
     assert_eq!(ctl.ok(&["user", "add", "root:r"]), "User root created\n");
     assert_eq!(ctl.ok(&["user", "add", "alice:a"]), "User alice created\n");
     assert_eq!(
@@ -147,12 +147,12 @@ fn users_and_roles(ctl: &Ctl<'_>) {
     ctl.ok(&["role", "grant-permission", "reader", "read", "p", "--prefix"]);
     ctl.ok(&["role", "grant-permission", "writer", "readwrite", "w", "w5"]);
     ctl.ok(&["role", "grant-permission", "writer", "write", "z", "--from-key"]);
-    let shown = ctl.ok(&["role", "get", "reader"]);
-    assert!(shown.contains("KV Read:\n\tk\n\t[p, q) (prefix p)\n"), "{shown}");
-    let shown = ctl.ok(&["role", "get", "writer"]);
+    let output = ctl.ok(&["role", "get", "reader"]);
+    assert!(output.contains("KV Read:\n\tk\n\t[p, q) (prefix p)\n"), "{output}");
+    let output = ctl.ok(&["role", "get", "writer"]);
     assert!(
-        shown.contains("\t[w, w5)\n") && shown.contains("\t[z, <open ended>\n"),
-        "{shown}"
+        output.contains("\t[w, w5)\n") && output.contains("\t[z, <open ended>\n"),
+        "{output}"
     );
     ctl.fails(&["role", "get", "none"], "etcdserver: role name not found");
     ctl.fails(
@@ -178,7 +178,7 @@ fn users_and_roles(ctl: &Ctl<'_>) {
     ctl.ok(&["put", "q", "1"]);
 }
 
-fn with_auth_on(ctl: &Ctl<'_>) {
+fn check_permissions_are_enforced(ctl: &Etcdctl<'_>) {
     let denied = "etcdserver: permission denied";
     // The certificate's common name is not a user.
     ctl.fails(&["get", "k"], denied);
@@ -217,7 +217,7 @@ fn with_auth_on(ctl: &Ctl<'_>) {
     ctl.user("nobody:a").fails(&["get", "k"], failed);
     ctl.user("bob:x").fails(&["get", "k"], failed);
     // Bob authenticates with a certificate.
-    let bob = Ctl::new(ctl.cluster, "bob");
+    let bob = Etcdctl::new(ctl.cluster, "bob");
     assert_eq!(bob.ok(&["put", "w1", "1"]), "OK\n");
     assert_eq!(bob.ok(&["get", "w", "w5"]), "w1\n1\n");
     assert_eq!(bob.ok(&["put", "zz", "1"]), "OK\n");
@@ -228,7 +228,7 @@ fn with_auth_on(ctl: &Ctl<'_>) {
     bob.user("alice:a").fails(&["put", "w1", "2"], denied);
 }
 
-fn changes(ctl: &Ctl<'_>) {
+fn check_auth_changes_take_effect(ctl: &Etcdctl<'_>) {
     let denied = "etcdserver: permission denied";
     let root = ctl.user("root:r");
     let alice = ctl.user("alice:a");
@@ -261,7 +261,7 @@ fn changes(ctl: &Ctl<'_>) {
     passwd
         .args(&root.tls)
         .args(["--user=root:r", "user", "passwd", "alice", "--interactive=false"]);
-    let out = common::fed(passwd, "new\n");
+    let out = common::run_with_stdin(passwd, "new\n");
     assert!(out.status.success(), "{out:?}");
     alice.fails(&["get", "p1"], "authentication failed");
     ctl.user("alice:new").fails(&["get", "p1"], denied);
@@ -272,22 +272,22 @@ fn changes(ctl: &Ctl<'_>) {
 
 /// A plain-text gRPC client for one member, with an optional auth token.
 #[derive(Clone)]
-struct Tool {
+struct RawClient {
     channel: Channel,
     token: Option<String>,
 }
 
-impl Tool {
-    fn of(cluster: &Cluster, member: usize) -> Tool {
+impl RawClient {
+    fn connect(cluster: &Cluster, member: usize) -> RawClient {
         let url = format!("http://{}", cluster.members[member].client);
-        Tool {
+        RawClient {
             channel: Endpoint::from_shared(url).unwrap().connect_lazy(),
             token: None,
         }
     }
 
-    fn with(&self, token: &str) -> Tool {
-        Tool {
+    fn with_token(&self, token: &str) -> RawClient {
+        RawClient {
             channel: self.channel.clone(),
             token: Some(token.to_owned()),
         }
@@ -295,7 +295,7 @@ impl Tool {
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(PATIENCE);
+        request.set_timeout(WAIT_TIMEOUT);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.parse().unwrap());
         }
@@ -306,7 +306,7 @@ impl Tool {
         AuthClient::new(self.channel.clone())
     }
 
-    async fn user(&self, name: &str) {
+    async fn add_user(&self, name: &str) {
         let message = pb::AuthUserAddRequest {
             name: name.into(),
             password: name.into(),
@@ -315,12 +315,12 @@ impl Tool {
         self.auth().user_add(self.request(message)).await.unwrap();
     }
 
-    async fn role(&self, name: &str) {
+    async fn add_role(&self, name: &str) {
         let message = pb::AuthRoleAddRequest { name: name.into() };
         self.auth().role_add(self.request(message)).await.unwrap();
     }
 
-    async fn grant(&self, user: &str, role: &str) {
+    async fn grant_role(&self, user: &str, role: &str) {
         let message = pb::AuthUserGrantRoleRequest {
             user: user.into(),
             role: role.into(),
@@ -328,7 +328,7 @@ impl Tool {
         self.auth().user_grant_role(self.request(message)).await.unwrap();
     }
 
-    async fn permit(&self, role: &str, key: &'static str, end: &'static str) {
+    async fn grant_permission(&self, role: &str, key: &'static str, end: &'static str) {
         let message = pb::AuthRoleGrantPermissionRequest {
             name: role.into(),
             perm: Some(authpb::Permission {
@@ -343,7 +343,7 @@ impl Tool {
             .unwrap();
     }
 
-    async fn forbid(&self, role: &str, key: &'static str, end: &'static str) {
+    async fn revoke_permission(&self, role: &str, key: &'static str, end: &'static str) {
         let message = pb::AuthRoleRevokePermissionRequest {
             role: role.into(),
             key: key.into(),
@@ -359,17 +359,17 @@ impl Tool {
     /// and enables auth.
     async fn set_up(&self) {
         for name in ["root", "alice"] {
-            self.user(name).await;
+            self.add_user(name).await;
         }
-        self.grant("root", "root").await;
-        self.role("r").await;
-        self.permit("r", "a", "c").await;
-        self.grant("alice", "r").await;
+        self.grant_role("root", "root").await;
+        self.add_role("r").await;
+        self.grant_permission("r", "a", "c").await;
+        self.grant_role("alice", "r").await;
         let enable = self.request(pb::AuthEnableRequest {});
         self.auth().auth_enable(enable).await.unwrap();
     }
 
-    async fn token(&self, name: &str) -> Result<String, Status> {
+    async fn authenticate(&self, name: &str) -> Result<String, Status> {
         let message = pb::AuthenticateRequest {
             name: name.into(),
             password: name.into(),
@@ -428,8 +428,8 @@ impl Tool {
     }
 }
 
-async fn heard(stream: &mut tonic::Streaming<pb::WatchResponse>) -> pb::WatchResponse {
-    let next = tokio::time::timeout(PATIENCE, stream.message()).await;
+async fn next_response(stream: &mut tonic::Streaming<pb::WatchResponse>) -> pb::WatchResponse {
+    let next = tokio::time::timeout(WAIT_TIMEOUT, stream.message()).await;
     next.expect("no watch response in time")
         .unwrap()
         .expect("the watch stream ended")
@@ -440,74 +440,74 @@ fn refused(code: Code, text: &str) -> Result<(), (Code, String)> {
 }
 
 /// The line that a member logs when it installs a snapshot.
-const INSTALLED: &str = "the state was replaced by a snapshot";
+const SNAPSHOT_INSTALLED_LOG: &str = "the state was replaced by a snapshot";
 const DENIED: &str = "etcdserver: permission denied";
-const INVALID: &str = "etcdserver: invalid auth token";
+const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_ends_with_the_right_to_it() {
-    let cluster = Cluster::start_with(1, QUICK).await;
-    let tool = Tool::of(&cluster, 0);
-    let mut from_before = tool.watch("a", "").await;
-    assert!(heard(&mut from_before).await.created);
-    tool.set_up().await;
+async fn a_watch_is_canceled_when_its_permission_is_revoked() {
+    let cluster = Cluster::start_with(1, FAST_BCRYPT).await;
+    let client = RawClient::connect(&cluster, 0);
+    let mut pre_auth_watch = client.watch("a", "").await;
+    assert!(next_response(&mut pre_auth_watch).await.created);
+    client.set_up().await;
     // The anonymous watch is canceled once auth is enabled.
-    let end = heard(&mut from_before).await;
+    let end = next_response(&mut pre_auth_watch).await;
     assert!(end.canceled && end.cancel_reason == DENIED, "{end:?}");
-    let root = tool.with(&tool.token("root").await.unwrap());
-    let alice = tool.with(&tool.token("alice").await.unwrap());
+    let root = client.with_token(&client.authenticate("root").await.unwrap());
+    let alice = client.with_token(&client.authenticate("alice").await.unwrap());
 
     for (key, end) in [("a", "d"), ("a", "\0"), ("c", ""), ("\0", "\0")] {
-        let refused = heard(&mut alice.watch(key, end).await).await;
+        let refused = next_response(&mut alice.watch(key, end).await).await;
         assert!(refused.created && refused.canceled, "{key} {end}: {refused:?}");
         assert_eq!((refused.watch_id, refused.cancel_reason.as_str()), (-1, DENIED));
     }
-    let anonymous = heard(&mut tool.watch("a", "").await).await;
+    let anonymous = next_response(&mut client.watch("a", "").await).await;
     assert_eq!(anonymous.cancel_reason, "etcdserver: user name is empty");
-    let wrong = heard(&mut tool.with("rubbish.1").watch("a", "").await).await;
-    assert_eq!(wrong.cancel_reason, INVALID);
+    let bad_token = next_response(&mut client.with_token("rubbish.1").watch("a", "").await).await;
+    assert_eq!(bad_token.cancel_reason, INVALID_TOKEN);
 
-    root.permit("r", "x", "").await;
-    let mut wide = alice.watch("a", "c").await;
-    let mut single = alice.watch("x", "").await;
-    assert!(heard(&mut wide).await.created && heard(&mut single).await.created);
+    root.grant_permission("r", "x", "").await;
+    let mut range_watch = alice.watch("a", "c").await;
+    let mut key_watch = alice.watch("x", "").await;
+    assert!(next_response(&mut range_watch).await.created && next_response(&mut key_watch).await.created);
     root.put("b").await.unwrap();
-    assert_eq!(heard(&mut wide).await.events.len(), 1);
-    root.forbid("r", "a", "c").await;
+    assert_eq!(next_response(&mut range_watch).await.events.len(), 1);
+    root.revoke_permission("r", "a", "c").await;
     root.put("b").await.unwrap();
-    let end = heard(&mut wide).await;
+    let end = next_response(&mut range_watch).await;
     assert!(end.canceled && end.events.is_empty(), "{end:?}");
     assert_eq!(end.cancel_reason, DENIED);
     // The other watch keeps working until its user is deleted.
     root.put("x").await.unwrap();
-    assert_eq!(heard(&mut single).await.events.len(), 1);
+    assert_eq!(next_response(&mut key_watch).await.events.len(), 1);
     let message = pb::AuthUserDeleteRequest { name: "alice".into() };
     root.auth().user_delete(root.request(message)).await.unwrap();
-    let end = heard(&mut single).await;
+    let end = next_response(&mut key_watch).await;
     assert!(end.canceled && end.events.is_empty(), "{end:?}");
-    assert_eq!(alice.put("x").await, refused(Code::Unauthenticated, INVALID));
+    assert_eq!(alice.put("x").await, refused(Code::Unauthenticated, INVALID_TOKEN));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn simple_tokens_outlive_the_member_that_gave_them_and_users_outlive_all() {
-    let mut cluster = Cluster::start_with(3, QUICK).await;
-    let tools: Vec<Tool> = (0..3).map(|member| Tool::of(&cluster, member)).collect();
-    tools[0].set_up().await;
-    let token = tools[0].token("alice").await.unwrap();
+async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
+    let mut cluster = Cluster::start_with(3, FAST_BCRYPT).await;
+    let clients: Vec<RawClient> = (0..3).map(|member| RawClient::connect(&cluster, member)).collect();
+    clients[0].set_up().await;
+    let token = clients[0].authenticate("alice").await.unwrap();
     // The token works immediately, even on members that have not applied its log entry yet.
-    for tool in &tools {
-        assert_eq!(tool.with(&token).put("a").await, Ok(()));
-        assert_eq!(tool.with(&token).get("a", "c").await, Ok(1));
-        assert_eq!(tool.with(&token).get("a", "d").await, Err(DENIED.into()));
-        assert_eq!(tool.put("a").await.unwrap_err().0, Code::InvalidArgument);
-        let wrong = tool.with("abc.1").put("a").await;
-        assert_eq!(wrong, refused(Code::Unauthenticated, INVALID));
+    for client in &clients {
+        assert_eq!(client.with_token(&token).put("a").await, Ok(()));
+        assert_eq!(client.with_token(&token).get("a", "c").await, Ok(1));
+        assert_eq!(client.with_token(&token).get("a", "d").await, Err(DENIED.into()));
+        assert_eq!(client.put("a").await.unwrap_err().0, Code::InvalidArgument);
+        let bad_token = client.with_token("abc.1").put("a").await;
+        assert_eq!(bad_token, refused(Code::Unauthenticated, INVALID_TOKEN));
     }
     cluster.members[0].kill();
-    for tool in &tools[1..] {
+    for client in &clients[1..] {
         // As in etcd, a write that was forwarded to the dead leader times out.
         common::eventually("a new leader is elected", async || {
-            let put = tool.with(&token).put("b").await;
+            let put = client.with_token(&token).put("b").await;
             assert!(matches!(put, Ok(()) | Err((Code::Unavailable, _))), "{put:?}");
             put.is_ok()
         })
@@ -521,111 +521,111 @@ async fn simple_tokens_outlive_the_member_that_gave_them_and_users_outlive_all()
     }
     common::eventually("the members serve", async || {
         for member in 0..3 {
-            if Tool::of(&cluster, member).token("alice").await.is_err() {
+            if RawClient::connect(&cluster, member).authenticate("alice").await.is_err() {
                 return false;
             }
         }
         true
     })
     .await;
-    let again = Tool::of(&cluster, 1);
-    let alice = again.with(&again.token("alice").await.unwrap());
+    let restarted = RawClient::connect(&cluster, 1);
+    let alice = restarted.with_token(&restarted.authenticate("alice").await.unwrap());
     assert_eq!(alice.get("a", "c").await, Ok(2));
     assert_eq!(alice.get("c", "").await, Err(DENIED.into()));
     assert_eq!(
-        again.token("mallory").await.unwrap_err().code(),
+        restarted.authenticate("mallory").await.unwrap_err().code(),
         Code::InvalidArgument
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
-    let mut cluster = Cluster::start_with(3, &format!("{QUICK}\nkeep_log_entries = 20")).await;
-    let tool = Tool::of(&cluster, 0);
-    let late = Tool::of(&cluster, 2);
+    let mut cluster = Cluster::start_with(3, &format!("{FAST_BCRYPT}\nkeep_log_entries = 20")).await;
+    let client = RawClient::connect(&cluster, 0);
+    let lagging = RawClient::connect(&cluster, 2);
     // Create state that the member knows before it falls behind. The permission is revoked while it is down.
-    tool.user("mallory").await;
-    tool.role("old").await;
-    tool.permit("old", "a", "z").await;
-    tool.grant("mallory", "old").await;
+    client.add_user("mallory").await;
+    client.add_role("old").await;
+    client.grant_permission("old", "a", "z").await;
+    client.grant_role("mallory", "old").await;
     common::eventually("the lagging member knows mallory's role", async || {
-        let question = late.request(pb::AuthUserGetRequest {
+        let request = lagging.request(pb::AuthUserGetRequest {
             name: "mallory".into(),
         });
-        let found = late.auth().user_get(question).await;
-        found.is_ok_and(|found| !found.into_inner().roles.is_empty())
+        let response = lagging.auth().user_get(request).await;
+        response.is_ok_and(|response| !response.into_inner().roles.is_empty())
     })
     .await;
     cluster.members[2].kill();
-    let before = cluster.members[2].log().matches(INSTALLED).count();
+    let before = cluster.members[2].log().matches(SNAPSHOT_INSTALLED_LOG).count();
     // Wait until the two remaining members agree on a leader.
     common::eventually("the remaining members accept writes", async || {
-        tool.put("a").await.is_ok()
+        client.put("a").await.is_ok()
     })
     .await;
-    tool.set_up().await;
-    let root = tool.with(&tool.token("root").await.unwrap());
-    root.forbid("old", "a", "z").await;
+    client.set_up().await;
+    let root = client.with_token(&client.authenticate("root").await.unwrap());
+    root.revoke_permission("old", "a", "z").await;
     let writes = (0..400).map(|_| root.put("filler"));
-    for written in futures::future::join_all(writes).await {
-        written.unwrap();
+    for result in futures::future::join_all(writes).await {
+        result.unwrap();
     }
 
     cluster.members[2].start();
     // The member's first response must already reflect the new state.
     common::eventually("the restarted member serves requests", async || {
-        late.token("alice").await.is_ok()
+        lagging.authenticate("alice").await.is_ok()
     })
     .await;
-    let after = cluster.members[2].log().matches(INSTALLED).count();
+    let after = cluster.members[2].log().matches(SNAPSHOT_INSTALLED_LOG).count();
     assert!(after > before, "no snapshot\n{}", cluster.members[2].log());
-    let alice = late.with(&late.token("alice").await.unwrap());
+    let alice = lagging.with_token(&lagging.authenticate("alice").await.unwrap());
     assert_eq!(alice.get("a", "c").await, Ok(1));
     assert_eq!(alice.get("filler", "").await, Err(DENIED.into()));
     assert_eq!(alice.put("b").await, Ok(()));
     assert_eq!(alice.put("c").await, refused(Code::PermissionDenied, DENIED));
     assert_eq!(
-        late.put("a").await.unwrap_err().1,
+        lagging.put("a").await.unwrap_err().1,
         "etcdserver: user name is empty"
     );
-    let mallory = late.with(&late.token("mallory").await.unwrap());
+    let mallory = lagging.with_token(&lagging.authenticate("mallory").await.unwrap());
     assert_eq!(mallory.get("a", "").await, Err(DENIED.into()));
     assert_eq!(mallory.put("a").await, refused(Code::PermissionDenied, DENIED));
-    let watch = heard(&mut mallory.watch("a", "").await).await;
+    let watch = next_response(&mut mallory.watch("a", "").await).await;
     assert!(watch.canceled && watch.cancel_reason == DENIED, "{watch:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn signed_tokens_hold_at_every_member_and_for_one_revision() {
+async fn signed_tokens_are_valid_on_every_member_until_auth_changes() {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secret");
     std::fs::write(&secret, "a secret of the members").unwrap();
-    let more = format!(
-        "{QUICK}\nauth_token = \"jwt,priv-key={},sign-method=HS256,ttl=10m\"",
+    let extra_config = format!(
+        "{FAST_BCRYPT}\nauth_token = \"jwt,priv-key={},sign-method=HS256,ttl=10m\"",
         secret.display()
     );
-    let cluster = Cluster::start_with(3, &more).await;
-    let tools: Vec<Tool> = (0..3).map(|member| Tool::of(&cluster, member)).collect();
-    tools[0].set_up().await;
-    let token = tools[0].token("alice").await.unwrap();
-    for tool in &tools {
-        assert_eq!(tool.with(&token).put("a").await, Ok(()));
+    let cluster = Cluster::start_with(3, &extra_config).await;
+    let clients: Vec<RawClient> = (0..3).map(|member| RawClient::connect(&cluster, member)).collect();
+    clients[0].set_up().await;
+    let token = clients[0].authenticate("alice").await.unwrap();
+    for client in &clients {
+        assert_eq!(client.with_token(&token).put("a").await, Ok(()));
         assert_eq!(
-            tool.with(&token).put("c").await,
+            client.with_token(&token).put("c").await,
             refused(Code::PermissionDenied, DENIED)
         );
     }
-    let root = tools[1].with(&tools[1].token("root").await.unwrap());
-    root.role("another").await;
-    let old = "etcdserver: revision of auth store is old";
-    for tool in &tools {
+    let root = clients[1].with_token(&clients[1].authenticate("root").await.unwrap());
+    root.add_role("another").await;
+    let old_revision_error = "etcdserver: revision of auth store is old";
+    for client in &clients {
         // A lagging member rejects the write too, because the token is checked at the write's position in the
         // log.
         assert_eq!(
-            tool.with(&token).put("a").await,
-            refused(Code::InvalidArgument, old)
+            client.with_token(&token).put("a").await,
+            refused(Code::InvalidArgument, old_revision_error)
         );
-        assert_eq!(tool.with(&token).get("a", "").await, Err(old.into()));
+        assert_eq!(client.with_token(&token).get("a", "").await, Err(old_revision_error.into()));
     }
     let list = root
         .auth()
@@ -633,23 +633,23 @@ async fn signed_tokens_hold_at_every_member_and_for_one_revision() {
         .await;
     assert_eq!(
         list.unwrap_err().message(),
-        old,
+        old_revision_error,
         "an administrator's token is stale too"
     );
-    let fresh = tools[2].token("alice").await.unwrap();
-    assert_eq!(tools[0].with(&fresh).put("a").await, Ok(()));
+    let fresh = clients[2].authenticate("alice").await.unwrap();
+    assert_eq!(clients[0].with_token(&fresh).put("a").await, Ok(()));
 }
 
 /// Permissions change while clients work through members that have not applied the change yet. No request may
 /// fail because of that.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_lags_refuses_nobody_because_rights_changed() {
-    let cluster = Cluster::start_with(3, QUICK).await;
-    let tools: Vec<Tool> = (0..3).map(|member| Tool::of(&cluster, member)).collect();
-    tools[0].set_up().await;
-    let signed_in = async |name: &str| -> Vec<Tool> {
-        let token = tools[0].token(name).await.unwrap();
-        tools.iter().map(|tool| tool.with(&token)).collect()
+async fn a_lagging_member_rejects_no_request_during_auth_changes() {
+    let cluster = Cluster::start_with(3, FAST_BCRYPT).await;
+    let clients: Vec<RawClient> = (0..3).map(|member| RawClient::connect(&cluster, member)).collect();
+    clients[0].set_up().await;
+    let signed_in = async |name: &str| -> Vec<RawClient> {
+        let token = clients[0].authenticate(name).await.unwrap();
+        clients.iter().map(|client| client.with_token(&token)).collect()
     };
     let roots = signed_in("root").await;
     let alices = signed_in("alice").await;
@@ -661,10 +661,10 @@ async fn a_member_that_lags_refuses_nobody_because_rights_changed() {
             }
         });
         let name = format!("r{round}");
-        tokio::join!(roots[0].role(&name), futures::future::join_all(work));
+        tokio::join!(roots[0].add_role(&name), futures::future::join_all(work));
         // Send each change through a different member, without waiting in between.
-        roots[1].permit(&name, "x", "").await;
-        roots[2].grant("alice", &name).await;
+        roots[1].grant_permission(&name, "x", "").await;
+        roots[2].grant_role("alice", &name).await;
         for alice in &alices {
             assert_eq!(alice.put("a").await, Ok(()), "round {round}");
         }
@@ -673,15 +673,15 @@ async fn a_member_that_lags_refuses_nobody_because_rights_changed() {
 
 /// Generates a key pair with OpenSSL, as an operator would. Returns the paths of the private key (PKCS#8) and
 /// the public key, or `None` if OpenSSL is not installed.
-fn key_pair(dir: &Path, name: &str, made_by: &[&str]) -> Option<(PathBuf, PathBuf)> {
+fn key_pair(dir: &Path, name: &str, genpkey_args: &[&str]) -> Option<(PathBuf, PathBuf)> {
     let private = dir.join(format!("{name}.key"));
     let public = dir.join(format!("{name}.pub"));
-    let openssl = |args: &[&str], last: &[&Path]| {
-        let out = Command::new("openssl").args(args).args(last).output().ok()?;
+    let openssl = |args: &[&str], paths: &[&Path]| {
+        let out = Command::new("openssl").args(args).args(paths).output().ok()?;
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
         Some(())
     };
-    let genpkey = [&["genpkey"], made_by, &["-out"]].concat();
+    let genpkey = [&["genpkey"], genpkey_args, &["-out"]].concat();
     openssl(&genpkey, &[&private])?;
     openssl(
         &["pkey", "-pubout", "-in"],
@@ -704,74 +704,74 @@ async fn tokens_are_signed_with_keys_of_every_family() {
         ),
         ("EdDSA", &["-algorithm", "ED25519"]),
     ];
-    let mut foreign = "a.b.c".to_owned();
-    for (method, made_by) in families {
-        let Some((private, public)) = key_pair(dir.path(), method, made_by) else {
+    let mut foreign_token = "a.b.c".to_owned();
+    for (method, genpkey_args) in families {
+        let Some((private, public)) = key_pair(dir.path(), method, genpkey_args) else {
             println!("SKIPPED: openssl is not installed (apt install openssl)");
             return;
         };
-        let more = format!(
-            "{QUICK}\nauth_token = \"jwt,pub-key={},priv-key={},sign-method={method},ttl=10m\"",
+        let extra_config = format!(
+            "{FAST_BCRYPT}\nauth_token = \"jwt,pub-key={},priv-key={},sign-method={method},ttl=10m\"",
             public.display(),
             private.display()
         );
-        let cluster = Cluster::start_with(1, &more).await;
-        let tool = Tool::of(&cluster, 0);
-        tool.set_up().await;
-        let token = tool.token("alice").await.unwrap();
-        assert_eq!(tool.with(&token).put("a").await, Ok(()), "{method}");
+        let cluster = Cluster::start_with(1, &extra_config).await;
+        let client = RawClient::connect(&cluster, 0);
+        client.set_up().await;
+        let token = client.authenticate("alice").await.unwrap();
+        assert_eq!(client.with_token(&token).put("a").await, Ok(()), "{method}");
         assert_eq!(
-            tool.with(&token).put("c").await,
+            client.with_token(&token).put("c").await,
             refused(Code::PermissionDenied, DENIED)
         );
         // Reject a token signed with another key, and a valid token with one character of its signature
         // changed.
         let (signed, signature) = token.rsplit_once('.').unwrap();
         let other = if signature.starts_with('A') { "B" } else { "A" };
-        let spoiled = format!("{signed}.{other}{}", &signature[1..]);
-        for wrong in [&foreign, &spoiled] {
+        let tampered = format!("{signed}.{other}{}", &signature[1..]);
+        for bad_token in [&foreign_token, &tampered] {
             assert_eq!(
-                tool.with(wrong).put("a").await,
-                refused(Code::Unauthenticated, INVALID),
+                client.with_token(bad_token).put("a").await,
+                refused(Code::Unauthenticated, INVALID_TOKEN),
                 "{method}"
             );
         }
-        foreign = token;
+        foreign_token = token;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_certificate_a_client_needs_a_token_where_that_is_allowed() {
-    let strict = Cluster::start_with(1, QUICK).await;
-    if !installed(&strict) {
+async fn a_client_without_a_certificate_needs_a_token_if_certificates_are_optional() {
+    let strict = Cluster::start_with(1, FAST_BCRYPT).await;
+    if !is_etcdctl_installed(&strict) {
         return;
     }
     assert!(
-        !bare(&strict, None).run(&["get", "a"]).status.success(),
+        !without_client_cert(&strict, None).run(&["get", "a"]).status.success(),
         "TLS must require a client certificate"
     );
 
-    let lenient = Cluster::start_with(1, &format!("{QUICK}\nclient_cert_required = false")).await;
-    bare(&lenient, None).fails(&["put", "a", "1"], DENIED);
-    bare(&lenient, None).fails(&["get", "a"], DENIED);
-    Tool::of(&lenient, 0).set_up().await;
-    bare(&lenient, None).fails(&["put", "a", "1"], "user name is empty");
-    assert_eq!(bare(&lenient, Some("alice:alice")).ok(&["put", "a", "1"]), "OK\n");
-    bare(&lenient, Some("alice:alice")).fails(&["put", "z", "1"], DENIED);
-    bare(&lenient, Some("alice:guessed")).fails(&["put", "a", "1"], "authentication failed");
+    let lenient = Cluster::start_with(1, &format!("{FAST_BCRYPT}\nclient_cert_required = false")).await;
+    without_client_cert(&lenient, None).fails(&["put", "a", "1"], DENIED);
+    without_client_cert(&lenient, None).fails(&["get", "a"], DENIED);
+    RawClient::connect(&lenient, 0).set_up().await;
+    without_client_cert(&lenient, None).fails(&["put", "a", "1"], "user name is empty");
+    assert_eq!(without_client_cert(&lenient, Some("alice:alice")).ok(&["put", "a", "1"]), "OK\n");
+    without_client_cert(&lenient, Some("alice:alice")).fails(&["put", "z", "1"], DENIED);
+    without_client_cert(&lenient, Some("alice:guessed")).fails(&["put", "a", "1"], "authentication failed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_with_a_name_signs_in_and_signs_in_again() {
+async fn a_client_with_credentials_signs_in_and_renews_its_token() {
     let cluster = Cluster::start_with(3, "bcrypt_cost = 4\nauth_token_ttl_s = 1").await;
-    let tools: Vec<Tool> = (0..3).map(|member| Tool::of(&cluster, member)).collect();
+    let clients: Vec<RawClient> = (0..3).map(|member| RawClient::connect(&cluster, member)).collect();
     let config = ClientConfig::new(cluster.endpoints());
-    let named = |name: &str, password: &str| Client::connect_as(&config, None, name, password).unwrap();
+    let connect_user = |name: &str, password: &str| Client::connect_as(&config, None, name, password).unwrap();
     // While auth is disabled, the credentials are ignored.
-    let early = named("alice", "not-hers-yet");
+    let early = connect_user("alice", "not-hers-yet");
     early.put("free", "1").await.unwrap();
-    tools[0].set_up().await;
-    let alice = named("alice", "alice");
+    clients[0].set_up().await;
+    let alice = connect_user("alice", "alice");
     alice.put("a", "1").await.unwrap();
     let first = alice.put("a", "2").await.unwrap().revision;
     let mut watcher = alice.watch_with(WatchOptions::key("a").from_revision(first));
@@ -781,7 +781,7 @@ async fn a_client_with_a_name_signs_in_and_signs_in_again() {
         tokio::time::sleep(Duration::from_millis(2500)).await;
         alice.put("a", "3").await.unwrap();
         while seen <= n {
-            let update = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
+            let update = tokio::time::timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap();
             if let WatchUpdate::Events { events, .. } = update.unwrap() {
                 seen += events.len();
             }
@@ -790,8 +790,8 @@ async fn a_client_with_a_name_signs_in_and_signs_in_again() {
     }
     let denied = alice.put("z", "1").await.unwrap_err();
     assert_eq!(denied, Error::PermissionDenied);
-    let wrong = named("alice", "guessed").put("a", "1").await.unwrap_err();
-    assert!(wrong.to_string().contains("authentication failed"), "{wrong}");
+    let wrong_password = connect_user("alice", "guessed").put("a", "1").await.unwrap_err();
+    assert!(wrong_password.to_string().contains("authentication failed"), "{wrong_password}");
     let anonymous = Client::connect(&config, None)
         .unwrap()
         .put("a", "1")
@@ -802,7 +802,7 @@ async fn a_client_with_a_name_signs_in_and_signs_in_again() {
         "{anonymous}"
     );
     // An auth change invalidates all tokens, so the client, including its watch, signs in again.
-    let root = tools[0].with(&tools[0].token("root").await.unwrap());
-    root.user("bob").await;
+    let root = clients[0].with_token(&clients[0].authenticate("root").await.unwrap());
+    root.add_user("bob").await;
     alice.put("a", "4").await.unwrap();
 }

@@ -8,42 +8,42 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::{Client, WatchUpdate};
 use tokio::time::{Instant, sleep, timeout};
 
-const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+const LIBFAKETIME_PATH: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// The clock offsets of the three members in each round, in seconds. None is negative, because the
 /// certificates would not be valid yet.
-const JUMPS: [[i64; 3]; 4] = [[1800, 0, 0], [1800, 1800, 3000], [0, 3000, 60], [0, 0, 0]];
+const CLOCK_OFFSETS_S: [[i64; 3]; 4] = [[1800, 0, 0], [1800, 1800, 3000], [0, 3000, 60], [0, 0, 0]];
 /// Time to live of the lease that is left to expire.
-const SHORT: i64 = 4;
+const SHORT_TTL_S: i64 = 4;
 
 /// Returns the environment that makes a process offset its wall clock by the value in `file`. The monotonic
 /// clock is unaffected.
-fn environment(file: &Path) -> Vec<(&'static str, String)> {
-    let one = || "1".to_owned();
+fn faketime_env(file: &Path) -> Vec<(&'static str, String)> {
+    let enabled = || "1".to_owned();
     vec![
-        ("LD_PRELOAD", LIBRARY.into()),
+        ("LD_PRELOAD", LIBFAKETIME_PATH.into()),
         ("FAKETIME_TIMESTAMP_FILE", file.display().to_string()),
-        ("FAKETIME_NO_CACHE", one()),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", one()),
-        ("DONT_FAKE_MONOTONIC", one()),
+        ("FAKETIME_NO_CACHE", enabled()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", enabled()),
+        ("DONT_FAKE_MONOTONIC", enabled()),
     ]
 }
 
-fn set(file: &Path, offset_s: i64) {
+fn set_offset(file: &Path, offset_s: i64) {
     // Replace the file atomically, because a member may read it at any time.
-    let fresh = file.with_extension("fresh");
-    std::fs::write(&fresh, format!("{offset_s:+}\n")).unwrap();
-    std::fs::rename(fresh, file).unwrap();
+    let temp_path = file.with_extension("fresh");
+    std::fs::write(&temp_path, format!("{offset_s:+}\n")).unwrap();
+    std::fs::rename(temp_path, file).unwrap();
 }
 
 /// Measures how many seconds the clock of a process in that environment is ahead of the real clock.
-fn offset(file: &Path) -> i64 {
+fn measure_offset(file: &Path) -> i64 {
     let out = Command::new("date")
         .arg("+%s")
-        .envs(environment(file))
+        .envs(faketime_env(file))
         .output()
         .unwrap();
     let text = String::from_utf8(out.stdout).unwrap();
@@ -52,20 +52,20 @@ fn offset(file: &Path) -> i64 {
 }
 
 /// Grants a lease without renewing it, and asserts that it expires neither early nor much too late.
-async fn runs_out(client: &Client) {
-    let granted = Instant::now();
-    let lease = client.lease_grant(SHORT).await.unwrap().id();
-    let life = Duration::from_secs(SHORT.unsigned_abs());
+async fn assert_lease_expires_on_time(client: &Client) {
+    let granted_at = Instant::now();
+    let lease = client.lease_grant(SHORT_TTL_S).await.unwrap().id();
+    let ttl = Duration::from_secs(SHORT_TTL_S.unsigned_abs());
     client.put_with_lease("short", "x", lease).await.unwrap();
     loop {
-        let is_there = client.get("short").await.unwrap().is_some();
-        let age = granted.elapsed();
-        assert!(is_there || age >= life, "the lease expired after only {age:?}");
+        let key_exists = client.get("short").await.unwrap().is_some();
+        let age = granted_at.elapsed();
+        assert!(key_exists || age >= ttl, "the lease expired after only {age:?}");
         assert!(
-            !is_there || age < life + PATIENCE,
+            !key_exists || age < ttl + WAIT_TIMEOUT,
             "the lease still exists after {age:?}"
         );
-        if !is_there {
+        if !key_exists {
             return;
         }
         sleep(Duration::from_millis(100)).await;
@@ -73,8 +73,8 @@ async fn runs_out(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clocks_of_day_that_jump_change_nothing() {
-    if !Path::new(LIBRARY).is_file() {
+async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
+    if !Path::new(LIBFAKETIME_PATH).is_file() {
         println!("SKIPPED: libfaketime is not installed (apt install --no-install-recommends faketime)");
         return;
     }
@@ -82,9 +82,9 @@ async fn clocks_of_day_that_jump_change_nothing() {
     let mut files: Vec<PathBuf> = Vec::new();
     for member in &mut cluster.members {
         let file = member.dir.join("clock");
-        set(&file, 0);
+        set_offset(&file, 0);
         member.kill();
-        member.environment = environment(&file);
+        member.environment = faketime_env(&file);
         member.start();
         files.push(file);
     }
@@ -98,41 +98,41 @@ async fn clocks_of_day_that_jump_change_nothing() {
         );
     }
     let client = cluster.plain();
-    let kept = client.lease_grant(6).await.unwrap();
-    client.put_with_lease("kept", "x", kept.id()).await.unwrap();
+    let renewed = client.lease_grant(6).await.unwrap();
+    client.put_with_lease("kept", "x", renewed.id()).await.unwrap();
     // This lease is never renewed, but is far from expiring during the test.
-    let long = client.lease_grant(600).await.unwrap();
-    client.put_with_lease("long", "x", long.id()).await.unwrap();
+    let long_lease = client.lease_grant(600).await.unwrap();
+    client.put_with_lease("long", "x", long_lease.id()).await.unwrap();
     let first = client.put("k", "begin").await.unwrap().revision;
     let mut watcher = client.watch("k", first);
     let mut puts = 1;
-    for jump in JUMPS {
+    for jump in CLOCK_OFFSETS_S {
         for (file, offset_s) in files.iter().zip(jump) {
-            set(file, offset_s);
-            assert!((offset(file) - offset_s).abs() < 60, "the clock did not jump");
+            set_offset(file, offset_s);
+            assert!((measure_offset(file) - offset_s).abs() < 60, "the clock did not jump");
         }
         for _ in 0..20 {
-            assert_eq!(client.lease_keep_alive_once(kept.id()).await, Ok(6));
+            assert_eq!(client.lease_keep_alive_once(renewed.id()).await, Ok(6));
             client.put("k", "x").await.unwrap();
             puts += 1;
         }
         let renewing = async {
             loop {
-                assert_eq!(client.lease_keep_alive_once(kept.id()).await, Ok(6));
+                assert_eq!(client.lease_keep_alive_once(renewed.id()).await, Ok(6));
                 sleep(Duration::from_millis(500)).await;
             }
         };
         tokio::select! {
-            () = runs_out(&client) => {}
+            () = assert_lease_expires_on_time(&client) => {}
             () = renewing => {}
         }
         assert!(client.get("kept").await.unwrap().is_some());
-        let left = client.lease_time_to_live(long.id()).await.unwrap().ttl;
-        assert!((300..=600).contains(&left), "{left} s are left of 600");
+        let remaining_s = client.lease_time_to_live(long_lease.id()).await.unwrap().ttl;
+        assert!((300..=600).contains(&remaining_s), "{remaining_s} s are left of 600");
     }
     let mut seen = 0;
     while seen < puts {
-        let update = timeout(PATIENCE, watcher.next())
+        let update = timeout(WAIT_TIMEOUT, watcher.next())
             .await
             .expect("the watch missed an event")
             .unwrap();
@@ -143,7 +143,7 @@ async fn clocks_of_day_that_jump_change_nothing() {
     assert_eq!(seen, puts);
     // Restart the leader with a wrong clock.
     let leader = cluster.leader().await;
-    set(&files[leader], 2400);
+    set_offset(&files[leader], 2400);
     cluster.members[leader].kill();
     cluster.members[leader].start();
     cluster.ready().await;

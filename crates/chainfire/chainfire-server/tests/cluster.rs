@@ -4,18 +4,18 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::common;
-use crate::common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::{Compare, Error, Op, Txn, WatchEvent, WatchUpdate};
 use hearth_service::tasks::Tasks;
 use tokio::time::{sleep, timeout};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
+async fn every_member_serves_requests_and_a_killed_member_catches_up() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     for n in 0..3 {
-        let one = cluster.client_of(n, "operator/root");
-        let put = one.put(format!("via/{n}"), "x").await.unwrap();
+        let member_client = cluster.client_of(n, "operator/root");
+        let put = member_client.put(format!("via/{n}"), "x").await.unwrap();
         for m in 0..3 {
             let read = cluster
                 .client_of(m, "operator/root")
@@ -61,9 +61,9 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
 
     // Every member must return all acknowledged writes.
     for n in 0..3 {
-        let one = cluster.client_of(n, "operator/root");
-        let listing = one.list("load/").await.unwrap();
-        let found: BTreeMap<String, String> = listing
+        let member_client = cluster.client_of(n, "operator/root");
+        let listing = member_client.list("load/").await.unwrap();
+        let stored: BTreeMap<String, String> = listing
             .kvs
             .iter()
             .map(|kv| {
@@ -73,13 +73,13 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
                 )
             })
             .collect();
-        assert_eq!(found, acknowledged, "member {n}");
+        assert_eq!(stored, acknowledged, "member {n}");
     }
     // The watcher failed over between members and must have seen every key once, in order.
-    let mut last = 0;
+    let mut last_revision = 0;
     let mut seen = BTreeMap::new();
     while seen.len() < acknowledged.len() {
-        let update = timeout(PATIENCE, watcher.next())
+        let update = timeout(WAIT_TIMEOUT, watcher.next())
             .await
             .expect("a lost event")
             .unwrap();
@@ -90,8 +90,8 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
             let WatchEvent::Put { kv, .. } = event else {
                 panic!("nothing was deleted")
             };
-            assert!(kv.mod_revision > last, "an event is out of order or duplicated");
-            last = kv.mod_revision;
+            assert!(kv.mod_revision > last_revision, "an event is out of order or duplicated");
+            last_revision = kv.mod_revision;
             seen.insert(
                 kv.key_text().into_owned(),
                 String::from_utf8_lossy(&kv.value).into_owned(),
@@ -99,11 +99,11 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
         }
     }
     assert_eq!(seen, acknowledged);
-    same_state_everywhere(&cluster).await;
+    wait_for_equal_state_hashes(&cluster).await;
 }
 
 /// Waits until all members report the same checksum of the whole history.
-async fn same_state_everywhere(cluster: &Cluster) {
+async fn wait_for_equal_state_hashes(cluster: &Cluster) {
     let Some(_) = cluster.etcdctl(&["version"]) else {
         return;
     };
@@ -118,7 +118,7 @@ async fn same_state_everywhere(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_killed_at_once_loses_nothing() {
+async fn killing_all_members_at_once_loses_no_data() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     for n in 0..50 {
@@ -138,15 +138,15 @@ async fn all_killed_at_once_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_kept_lease_survives_its_leader_and_a_forgotten_one_ends() {
+async fn a_renewed_lease_survives_a_leader_change_and_an_abandoned_one_expires() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     let tasks = Tasks::new();
-    let kept = root.lease_grant(4).await.unwrap();
-    let mut keeper = kept.keep_alive_in(&tasks);
-    let forgotten = root.lease_grant(4).await.unwrap();
-    root.put_with_lease("kept", "v", kept.id()).await.unwrap();
-    root.put_with_lease("forgotten", "v", forgotten.id())
+    let renewed = root.lease_grant(4).await.unwrap();
+    let mut keep_alive = renewed.keep_alive_in(&tasks);
+    let abandoned = root.lease_grant(4).await.unwrap();
+    root.put_with_lease("kept", "v", renewed.id()).await.unwrap();
+    root.put_with_lease("forgotten", "v", abandoned.id())
         .await
         .unwrap();
     let leader = cluster.leader().await;
@@ -160,14 +160,14 @@ async fn a_kept_lease_survives_its_leader_and_a_forgotten_one_ends() {
         root.get("kept").await.unwrap().is_some(),
         "a renewed lease must not expire"
     );
-    assert!(timeout(Duration::from_millis(10), keeper.lost()).await.is_err());
-    assert_eq!(forgotten.keep_alive_once().await, Err(Error::LeaseNotFound));
+    assert!(timeout(Duration::from_millis(10), keep_alive.lost()).await.is_err());
+    assert_eq!(abandoned.keep_alive_once().await, Err(Error::LeaseNotFound));
     tasks.stop("end of test");
-    assert!(tasks.finished(PATIENCE).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rights_hold_on_reads_writes_transactions_and_watches() {
+async fn permissions_apply_to_reads_writes_transactions_and_watches() {
     let cluster = Cluster::start(1).await;
     let aegis = cluster.client("service/aegis");
     let node = cluster.client("node/node01");
@@ -184,16 +184,16 @@ async fn rights_hold_on_reads_writes_transactions_and_watches() {
         node.get("/plasmavmc/v1/sessions/node02").await,
         Err(Error::PermissionDenied)
     );
-    let sneaky = Txn::new()
+    let nested_forbidden_read = Txn::new()
         .when([Compare::absent("/plasmavmc/v1/sessions/node01")])
         .otherwise([
             Op::get("/plasmavmc/v1/sessions/node01"),
             Op::txn(Txn::new().then([Op::get("/aegis/v1/secret/x")])),
         ]);
-    assert_eq!(node.txn(sneaky).await, Err(Error::PermissionDenied));
+    assert_eq!(node.txn(nested_forbidden_read).await, Err(Error::PermissionDenied));
     let mut watcher = node.watch("/aegis/", 0);
     assert_eq!(
-        timeout(PATIENCE, watcher.next()).await.unwrap(),
+        timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap(),
         Err(Error::PermissionDenied)
     );
     assert!(plain.get("/aegis/v1/secret/x").await.unwrap().is_some());
@@ -211,12 +211,12 @@ async fn rights_hold_on_reads_writes_transactions_and_watches() {
         .unwrap();
     assert_eq!(node.lease_revoke(lease.id()).await, Err(Error::PermissionDenied));
     // An identity that is not in the access table has no permissions.
-    let stranger = cluster.client("user/somebody");
-    assert_eq!(stranger.get("/other").await, Err(Error::PermissionDenied));
+    let unknown_identity = cluster.client("user/somebody");
+    assert_eq!(unknown_identity.get("/other").await, Err(Error::PermissionDenied));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_calls_end_in_no_leader_and_with_one_again_they_work() {
+async fn calls_fail_with_no_leader_until_a_majority_is_back() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster
         .client_of(0, "operator/root")

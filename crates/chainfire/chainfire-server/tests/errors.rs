@@ -15,23 +15,23 @@ use tonic::{
 };
 
 /// How one row of the error table is covered.
-enum Case {
+enum Coverage {
     /// A call in this test produced this status.
-    Made(Status),
+    Produced(Status),
     /// Another test, named here, produces the error.
-    Tested(&'static str),
+    TestedElsewhere(&'static str),
     /// The error cannot occur, for the given reason.
-    Never(&'static str),
+    Impossible(&'static str),
 }
 use crate::common;
-use Case::{Never, Tested};
+use Coverage::{Impossible, TestedElsewhere};
 
 /// These errors need users and roles, which have their own tests.
-const USERS: Case = Tested("the tests of users and roles");
-const DOWNGRADE: Case = Never("no target is valid, so no downgrade is ever under way");
+const TESTED_IN_AUTH: Coverage = TestedElsewhere("the tests of users and roles");
+const NO_DOWNGRADES: Coverage = Impossible("no target is valid, so no downgrade is ever under way");
 
-fn made<T>(reply: Result<T, Status>) -> Case {
-    Case::Made(reply.err().expect("the call must fail"))
+fn expect_error<T>(reply: Result<T, Status>) -> Coverage {
+    Coverage::Produced(reply.err().expect("the call must fail"))
 }
 
 fn put(key: &'static str) -> pb::PutRequest {
@@ -58,35 +58,35 @@ fn range(revision: i64, sort_order: i32) -> pb::RangeRequest {
 }
 
 /// gRPC clients for one member.
-struct Calls {
+struct MemberClients {
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
     cluster: ClusterClient<Channel>,
     maintenance: MaintenanceClient<Channel>,
 }
 
-impl Calls {
-    async fn put(&mut self, put: pb::PutRequest) -> Case {
-        made(self.kv.put(put).await)
+impl MemberClients {
+    async fn put(&mut self, put: pb::PutRequest) -> Coverage {
+        expect_error(self.kv.put(put).await)
     }
 
-    async fn txn(&mut self, success: Vec<pb::RequestOp>) -> Case {
+    async fn txn(&mut self, success: Vec<pb::RequestOp>) -> Coverage {
         let txn = pb::TxnRequest {
             success,
             ..Default::default()
         };
-        made(self.kv.txn(txn).await)
+        expect_error(self.kv.txn(txn).await)
     }
 
-    async fn grant(&mut self, ttl: i64) -> Case {
+    async fn grant_existing_lease(&mut self, ttl: i64) -> Coverage {
         self.lease
             .lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 5 })
             .await
             .ok();
-        made(self.lease.lease_grant(pb::LeaseGrantRequest { ttl, id: 5 }).await)
+        expect_error(self.lease.lease_grant(pb::LeaseGrantRequest { ttl, id: 5 }).await)
     }
 
-    async fn compacted(&mut self) -> Case {
+    async fn read_compacted_revision(&mut self) -> Coverage {
         let put = self.kv.put(put("a")).await.unwrap().into_inner();
         let revision = put.header.unwrap().revision;
         let physical = true;
@@ -94,20 +94,20 @@ impl Calls {
             .compact(pb::CompactionRequest { revision, physical })
             .await
             .unwrap();
-        made(self.kv.range(range(1, 0)).await)
+        expect_error(self.kv.range(range(1, 0)).await)
     }
 
-    async fn downgrade(&mut self, action: Downgrade, version: &str) -> Case {
-        let wish = pb::DowngradeRequest {
+    async fn downgrade(&mut self, action: Downgrade, version: &str) -> Coverage {
+        let request = pb::DowngradeRequest {
             action: action.into(),
             version: version.into(),
         };
-        made(self.maintenance.downgrade(wish).await)
+        expect_error(self.maintenance.downgrade(request).await)
     }
 
-    async fn member(&mut self) -> Case {
+    async fn promote_unknown_member(&mut self) -> Coverage {
         let promote = pb::MemberPromoteRequest { id: 12345 };
-        made(self.cluster.member_promote(promote).await)
+        expect_error(self.cluster.member_promote(promote).await)
     }
 
     async fn own_id(&mut self) -> u64 {
@@ -115,17 +115,17 @@ impl Calls {
         status.into_inner().header.unwrap().member_id
     }
 
-    async fn case(&mut self, row: OpError) -> Case {
+    async fn coverage(&mut self, row: OpError) -> Coverage {
         use OpError as E;
         match row {
             E::EmptyKey => self.put(put("")).await,
             E::KeyNotFound => {
-                let keep = pb::PutRequest {
+                let keep_value = pb::PutRequest {
                     value: Bytes::new(),
                     ignore_value: true,
                     ..put("missing")
                 };
-                self.put(keep).await
+                self.put(keep_value).await
             }
             E::ValueProvided => {
                 self.put(pb::PutRequest {
@@ -144,9 +144,9 @@ impl Calls {
             }
             E::TooManyOps => self.txn(vec![op(put("a")); 129]).await,
             E::DuplicateKey => self.txn(vec![op(put("a")); 2]).await,
-            E::InvalidSortOption => made(self.kv.range(range(0, 9)).await),
-            E::Compacted => self.compacted().await,
-            E::FutureRevision => made(self.kv.range(range(i64::MAX, 0)).await),
+            E::InvalidSortOption => expect_error(self.kv.range(range(0, 9)).await),
+            E::Compacted => self.read_compacted_revision().await,
+            E::FutureRevision => expect_error(self.kv.range(range(i64::MAX, 0)).await),
             E::LeaseNotFound => {
                 self.put(pb::PutRequest {
                     lease: 404,
@@ -154,8 +154,8 @@ impl Calls {
                 })
                 .await
             }
-            E::LeaseExists => self.grant(600).await,
-            E::LeaseTtlTooLarge => self.grant(9_000_000_001).await,
+            E::LeaseExists => self.grant_existing_lease(600).await,
+            E::LeaseTtlTooLarge => self.grant_existing_lease(9_000_000_001).await,
             E::RequestTooLarge => {
                 let large = Bytes::from(vec![b'x'; 1_700_000]);
                 self.put(pb::PutRequest {
@@ -165,21 +165,21 @@ impl Calls {
                 .await
             }
             E::KeyReserved | E::LeaseReserved | E::OwnerRequired | E::SpaceReserved => {
-                Tested("local_users.rs")
+                TestedElsewhere("local_users.rs")
             }
             E::PermissionDenied => self.put(put("/aegis/v1/secret")).await,
             E::BadLeaderTransferee => {
                 let target = pb::MoveLeaderRequest { target_id: 12345 };
-                made(self.maintenance.move_leader(target).await)
+                expect_error(self.maintenance.move_leader(target).await)
             }
-            E::MemberNotFound => self.member().await,
+            E::MemberNotFound => self.promote_unknown_member().await,
             E::MemberNotLearner => {
                 let promote = pb::MemberPromoteRequest {
                     id: self.own_id().await,
                 };
-                made(self.cluster.member_promote(promote).await)
+                expect_error(self.cluster.member_promote(promote).await)
             }
-            E::NoLeader | E::NotLeader => Tested(
+            E::NoLeader | E::NotLeader => TestedElsewhere(
                 "a_member_without_a_majority_returns_no_leader, and etcdctl's move-leader at a follower",
             ),
             E::MemberExists
@@ -189,28 +189,28 @@ impl Calls {
             | E::LearnerNotReady
             | E::TooManyLearners
             | E::NotSupportedForLearner
-            | E::Unhealthy => Tested("tests/members.rs"),
-            E::NoSpace => Tested("a full disk (tests/faults.rs in the root) and the quota's tests"),
-            E::TooManyRequests => Tested("raft-host's bounded queues: a proposal beyond them is Busy"),
-            E::Timeout | E::Stopped => Tested("tests/faults.rs: members that are killed and paused"),
+            | E::Unhealthy => TestedElsewhere("tests/members.rs"),
+            E::NoSpace => TestedElsewhere("a full disk (tests/faults.rs in the root) and the quota's tests"),
+            E::TooManyRequests => TestedElsewhere("raft-host's bounded queues: a proposal beyond them is Busy"),
+            E::Timeout | E::Stopped => TestedElsewhere("tests/faults.rs: members that are killed and paused"),
             E::TimeoutLeaderFailed => {
-                Never("needs a leadership transfer that times out, which no test can force")
+                Impossible("needs a leadership transfer that times out, which no test can force")
             }
-            E::WatchCanceled => Never("only etcd's client produces it, when a stream ends"),
+            E::WatchCanceled => Impossible("only etcd's client produces it, when a stream ends"),
             E::RequestCanceled | E::DeadlineExceeded => {
-                Never("an abandoned call gets no response; clients produce these errors themselves")
+                Impossible("an abandoned call gets no response; clients produce these errors themselves")
             }
             E::InvalidClientApiVersion | E::NotCapable => {
-                Never("all members of a cluster serve all calls, whatever version a client names")
+                Impossible("all members of a cluster serve all calls, whatever version a client names")
             }
             E::ClusterIdMismatch => {
-                Never("members of another cluster are refused by certificate and join token")
+                Impossible("members of another cluster are refused by certificate and join token")
             }
-            E::LeaderChanged => Never("a barrier is repeated under the new leader instead"),
+            E::LeaderChanged => Impossible("a barrier is repeated under the new leader instead"),
             E::TimeoutConnectionLost | E::TimeoutWaitApplied => {
-                Never("Chainfire reports all of etcd's timeout reasons as `request timed out`")
+                Impossible("Chainfire reports all of etcd's timeout reasons as `request timed out`")
             }
-            E::Corrupt => Never("needs a stored record that cannot be read, which stops the member first"),
+            E::Corrupt => Impossible("needs a stored record that cannot be read, which stops the member first"),
             E::RootUserNotExist
             | E::RootRoleNotExist
             | E::UserAlreadyExists
@@ -226,20 +226,20 @@ impl Calls {
             | E::AuthNotEnabled
             | E::InvalidAuthToken
             | E::InvalidAuthMgmt
-            | E::AuthOldRevision => USERS,
+            | E::AuthOldRevision => TESTED_IN_AUTH,
             E::WrongDowngradeVersionFormat => self.downgrade(Downgrade::Validate, "old").await,
             E::InvalidDowngradeTargetVersion => self.downgrade(Downgrade::Enable, "3.5").await,
             E::NoInflightDowngrade => self.downgrade(Downgrade::Cancel, "").await,
-            E::ClusterVersionUnavailable | E::DowngradeInProcess => DOWNGRADE,
+            E::ClusterVersionUnavailable | E::DowngradeInProcess => NO_DOWNGRADES,
         }
     }
 }
 
-fn calls(address: &str) -> Calls {
+fn connect(address: &str) -> MemberClients {
     let channel = Endpoint::from_shared(format!("http://{address}"))
         .unwrap()
         .connect_lazy();
-    Calls {
+    MemberClients {
         kv: KvClient::new(channel.clone()),
         lease: LeaseClient::new(channel.clone()),
         cluster: ClusterClient::new(channel.clone()),
@@ -248,19 +248,19 @@ fn calls(address: &str) -> Calls {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_row_has_its_call() {
+async fn every_row_of_the_error_table_is_covered() {
     let cluster = Cluster::start(1).await;
-    let mut calls = calls(&cluster.members[0].client);
+    let mut clients = connect(&cluster.members[0].client);
     let mut produced = 0;
     for (row, code, text) in TABLE {
-        match calls.case(*row).await {
-            Case::Made(status) => {
+        match clients.coverage(*row).await {
+            Coverage::Produced(status) => {
                 let expected = (tonic::Code::from_i32(*code as i32), *text);
                 assert_eq!((status.code(), status.message()), expected, "{row:?}");
                 produced += 1;
             }
-            Tested(elsewhere) => println!("{row:?}: {elsewhere}"),
-            Never(why) => println!("{row:?}: cannot occur: {why}"),
+            TestedElsewhere(elsewhere) => println!("{row:?}: {elsewhere}"),
+            Impossible(reason) => println!("{row:?}: cannot occur: {reason}"),
         }
     }
     assert!(produced >= 17, "only {produced} rows were produced");
@@ -268,17 +268,17 @@ async fn every_row_has_its_call() {
 
 /// A message above the connection's size limit gets gRPC's error instead of etcd's.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_beyond_the_limit() {
+async fn an_oversized_message_is_rejected_by_grpc() {
     let cluster = Cluster::start(1).await;
-    let mut calls = calls(&cluster.members[0].client);
+    let mut clients = connect(&cluster.members[0].client);
     let value = Bytes::from(vec![b'x'; 3_000_000]);
-    let refused = calls
+    let error = clients
         .kv
         .put(pb::PutRequest { value, ..put("a") })
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-    let text = refused.message();
+    assert_eq!(error.code(), tonic::Code::ResourceExhausted);
+    let text = error.message();
     assert!(
         text.starts_with("grpc: received message larger than max (30000") && text.ends_with(" vs. 2097152)"),
         "{text}"
@@ -286,11 +286,11 @@ async fn a_message_beyond_the_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority() {
+async fn a_member_without_a_majority_returns_no_leader() {
     let mut cluster = Cluster::start(3).await;
     cluster.members[1].kill();
     cluster.members[2].kill();
-    let mut calls = calls(&cluster.members[0].client);
+    let mut clients = connect(&cluster.members[0].client);
     common::eventually(
         "a request that requires a leader fails with `no leader`",
         async || {
@@ -299,8 +299,8 @@ async fn without_a_majority() {
             request
                 .metadata_mut()
                 .insert("hasleader", "true".parse().unwrap());
-            let refused = calls.kv.range(request).await.err();
-            refused.is_some_and(|status| {
+            let error = clients.kv.range(request).await.err();
+            error.is_some_and(|status| {
                 status.code() == tonic::Code::Unavailable && status.message() == OpError::NoLeader.text()
             })
         },

@@ -11,54 +11,54 @@ use test_env::wait;
 use crate::common;
 use crate::common::Cluster;
 
-struct Ctl<'a> {
+struct Etcdctl<'a> {
     cluster: &'a Cluster,
     endpoints: Vec<String>,
     /// Command-line flags for TLS and the user's credentials.
-    tls: Vec<String>,
+    auth_flags: Vec<String>,
 }
 
-impl<'a> Ctl<'a> {
+impl<'a> Etcdctl<'a> {
     /// Connects in plain text.
-    fn plain(cluster: &'a Cluster) -> Ctl<'a> {
-        Ctl {
+    fn plain(cluster: &'a Cluster) -> Etcdctl<'a> {
+        Etcdctl {
             cluster,
             endpoints: cluster.endpoints(),
-            tls: vec![],
+            auth_flags: vec![],
         }
     }
 
     /// Connects over TLS, with a certificate that has only a common name.
-    fn with_certificate(cluster: &'a Cluster) -> Ctl<'a> {
-        let files = cluster.named("tour");
+    fn with_certificate(cluster: &'a Cluster) -> Etcdctl<'a> {
+        let files = cluster.issue_certificate("tour");
         let tls = vec![
             format!("--cacert={}", files.ca.display()),
             format!("--cert={}", files.cert.display()),
             format!("--key={}", files.key.display()),
         ];
-        Ctl {
+        Etcdctl {
             cluster,
             endpoints: cluster
                 .endpoints()
                 .iter()
                 .map(|endpoint| format!("https://{endpoint}"))
                 .collect(),
-            tls,
+            auth_flags: tls,
         }
     }
 
     /// Authenticates as `user`, which has the form `NAME:PASSWORD`.
-    fn signed_in(mut self, user: &str) -> Ctl<'a> {
-        self.tls.push(format!("--user={user}"));
+    fn with_user(mut self, user: &str) -> Etcdctl<'a> {
+        self.auth_flags.push(format!("--user={user}"));
         self
     }
 
     /// Returns a copy that connects to only one member.
-    fn of_member(&self, member: usize) -> Ctl<'a> {
-        Ctl {
+    fn for_member(&self, member: usize) -> Etcdctl<'a> {
+        Etcdctl {
             cluster: self.cluster,
             endpoints: vec![self.endpoints[member].clone()],
-            tls: self.tls.clone(),
+            auth_flags: self.auth_flags.clone(),
         }
     }
 
@@ -87,7 +87,7 @@ impl<'a> Ctl<'a> {
     }
 
     /// Runs a command with text on its standard input.
-    fn fed(&self, args: &[&str], input: &str) -> String {
+    fn ok_with_stdin(&self, args: &[&str], input: &str) -> String {
         let mut child = self
             .command(args)
             .stdin(Stdio::piped())
@@ -105,14 +105,14 @@ impl<'a> Ctl<'a> {
         command
             .env("ETCDCTL_API", "3")
             .arg(format!("--endpoints={}", self.endpoints.join(",")))
-            .args(&self.tls)
+            .args(&self.auth_flags)
             .args(args);
         command
     }
 }
 
 /// Parses the first integer field called `name` in a JSON response, which etcdctl prints on one line.
-fn number_after(text: &str, name: &str) -> i64 {
+fn json_integer(text: &str, name: &str) -> i64 {
     let rest = text
         .split(&format!("\"{name}\":"))
         .nth(1)
@@ -124,44 +124,44 @@ fn number_after(text: &str, name: &str) -> i64 {
         .unwrap()
 }
 
-fn installed(cluster: &Cluster) -> bool {
-    let found = cluster.etcdctl(&["version"]).is_some();
-    if !found {
+fn is_etcdctl_installed(cluster: &Cluster) -> bool {
+    let is_present = cluster.etcdctl(&["version"]).is_some();
+    if !is_present {
         println!("SKIPPED: etcdctl is not installed (apt install etcd-client)");
     }
-    found
+    is_present
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tour() {
+async fn etcdctl_commands_work_in_plain_text() {
     let cluster = Cluster::start(3).await;
-    if installed(&cluster) {
-        tour(&Ctl::plain(&cluster)).await;
+    if is_etcdctl_installed(&cluster) {
+        tour(&Etcdctl::plain(&cluster)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_tour_over_tls_with_users_and_roles_on() {
+async fn etcdctl_commands_work_with_tls_and_auth() {
     let cluster = Cluster::start_with(3, "bcrypt_cost = 4").await;
-    if !installed(&cluster) {
+    if !is_etcdctl_installed(&cluster) {
         return;
     }
-    let ctl = Ctl::with_certificate(&cluster);
+    let ctl = Etcdctl::with_certificate(&cluster);
     ctl.ok(&["user", "add", "root:r"]);
-    let root = Ctl::with_certificate(&cluster).signed_in("root:r");
+    let root = Etcdctl::with_certificate(&cluster).with_user("root:r");
     root.ok(&["auth", "enable"]);
     let denied = ctl.fails(&["put", "a", "1"]);
     assert!(denied.contains("etcdserver: permission denied"), "{denied}");
     tour(&root).await;
     // A client without a certificate gets no response.
-    let without = Ctl {
-        tls: ctl.tls[..1].to_vec(),
-        ..Ctl::with_certificate(&cluster)
+    let without_certificate = Etcdctl {
+        auth_flags: ctl.auth_flags[..1].to_vec(),
+        ..Etcdctl::with_certificate(&cluster)
     };
-    without.fails(&["get", "a", "--command-timeout=2s", "--dial-timeout=1s"]);
+    without_certificate.fails(&["get", "a", "--command-timeout=2s", "--dial-timeout=1s"]);
 }
 
-async fn tour(ctl: &Ctl<'_>) {
+async fn tour(ctl: &Etcdctl<'_>) {
     keys(ctl);
     transactions(ctl);
     watches(ctl);
@@ -182,20 +182,20 @@ async fn check_perf() {
         return;
     }
     let cluster = Cluster::start(3).await;
-    if !installed(&cluster) {
+    if !is_etcdctl_installed(&cluster) {
         return;
     }
-    let ctl = Ctl::plain(&cluster);
-    let said = ctl.ok(&["check", "perf", "--load=s"]);
-    println!("{said}");
-    assert!(said.contains("PASS") && !said.contains("FAIL"), "{said}");
+    let ctl = Etcdctl::plain(&cluster);
+    let report = ctl.ok(&["check", "perf", "--load=s"]);
+    println!("{report}");
+    assert!(report.contains("PASS") && !report.contains("FAIL"), "{report}");
     assert_eq!(
         ctl.ok(&["get", "/etcdctl-check-perf/", "--prefix", "--keys-only"]),
         ""
     );
 }
 
-fn keys(ctl: &Ctl<'_>) {
+fn keys(ctl: &Etcdctl<'_>) {
     assert_eq!(ctl.ok(&["put", "a", "1"]), "OK\n");
     assert_eq!(ctl.ok(&["put", "a", "2", "--prev-kv"]), "OK\na\n1\n");
     assert_eq!(ctl.ok(&["put", "ab", "3"]), "OK\n");
@@ -215,7 +215,7 @@ fn keys(ctl: &Ctl<'_>) {
     );
     assert_eq!(ctl.ok(&["get", "", "--from-key", "--print-value-only"]), "2\n3\n");
     let json = ctl.ok(&["get", "a", "-w", "json"]);
-    let revision = number_after(&json, "mod_revision");
+    let revision = json_integer(&json, "mod_revision");
     assert_eq!(
         ctl.ok(&["get", "a", &format!("--rev={}", revision - 1)]),
         "a\n1\n"
@@ -256,21 +256,21 @@ fn keys(ctl: &Ctl<'_>) {
         .unwrap()
         .write_all(&vec![b'x'; 1_600_000])
         .unwrap();
-    let complaint = big.wait_with_output().unwrap().stderr;
-    assert!(String::from_utf8_lossy(&complaint).contains("etcdserver: request is too large"));
+    let stderr = big.wait_with_output().unwrap().stderr;
+    assert!(String::from_utf8_lossy(&stderr).contains("etcdserver: request is too large"));
 }
 
-fn transactions(ctl: &Ctl<'_>) {
+fn transactions(ctl: &Etcdctl<'_>) {
     let input = "value(\"a\") = \"2\"\n\nput a 3\nget a\n\nput a 9\n\n";
-    assert_eq!(ctl.fed(&["txn"], input), "SUCCESS\n\nOK\n\na\n3\n");
+    assert_eq!(ctl.ok_with_stdin(&["txn"], input), "SUCCESS\n\nOK\n\na\n3\n");
     assert_eq!(
-        ctl.fed(&["txn"], "value(\"a\") = \"2\"\n\nput a 3\n\nget a\n\n"),
+        ctl.ok_with_stdin(&["txn"], "value(\"a\") = \"2\"\n\nput a 3\n\nget a\n\n"),
         "FAILURE\n\na\n3\n"
     );
 }
 
-fn watches(ctl: &Ctl<'_>) {
-    let start = number_after(&ctl.ok(&["get", "a", "-w", "json"]), "revision");
+fn watches(ctl: &Etcdctl<'_>) {
+    let start = json_integer(&ctl.ok(&["get", "a", "-w", "json"]), "revision");
     let args = [
         "watch",
         "--prefix",
@@ -304,29 +304,29 @@ fn watches(ctl: &Ctl<'_>) {
             .map(ToString::to_string)
             .collect::<Vec<_>>()
     );
-    let old = ctl
+    let compacted_watch = ctl
         .command(&["watch", "w", "--rev=2"])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .output()
         .unwrap();
     assert!(
-        String::from_utf8_lossy(&old.stderr).contains("compacted"),
-        "{old:?}"
+        String::from_utf8_lossy(&compacted_watch.stderr).contains("compacted"),
+        "{compacted_watch:?}"
     );
 }
 
-fn leases(ctl: &Ctl<'_>) {
+fn leases(ctl: &Etcdctl<'_>) {
     let granted = ctl.ok(&["lease", "grant", "60"]);
     assert!(granted.ends_with("granted with TTL(60s)\n"), "{granted}");
     let id = granted.split_whitespace().nth(1).unwrap();
     assert_eq!(ctl.ok(&["put", "leased", "v", &format!("--lease={id}")]), "OK\n");
-    let kept = ctl.ok(&["lease", "keep-alive", "--once", id]);
-    assert_eq!(kept, format!("lease {id} keepalived with TTL(60)\n"));
-    let left = ctl.ok(&["lease", "timetolive", id, "--keys"]);
+    let keep_alive_output = ctl.ok(&["lease", "keep-alive", "--once", id]);
+    assert_eq!(keep_alive_output, format!("lease {id} keepalived with TTL(60)\n"));
+    let ttl_output = ctl.ok(&["lease", "timetolive", id, "--keys"]);
     assert!(
-        left.contains("granted with TTL(60s), remaining(") && left.contains("attached keys([leased])"),
-        "{left}"
+        ttl_output.contains("granted with TTL(60s), remaining(") && ttl_output.contains("attached keys([leased])"),
+        "{ttl_output}"
     );
     assert!(ctl.ok(&["lease", "list"]).contains(id));
     assert_eq!(ctl.ok(&["lease", "revoke", id]), format!("lease {id} revoked\n"));
@@ -348,33 +348,33 @@ fn leases(ctl: &Ctl<'_>) {
 
 /// `lock` is implemented in the client, so it exercises leases, transactions, sorted ranges and watches
 /// together.
-fn locks(ctl: &Ctl<'_>) {
+fn locks(ctl: &Etcdctl<'_>) {
     assert_eq!(
         ctl.ok(&["lock", "mutex", "--ttl=5", "--", "echo", "held"]),
         "held\n"
     );
-    let waiting: Vec<_> = (0..5)
+    let waiters: Vec<_> = (0..5)
         .map(|n| {
-            let held = n.to_string();
-            ctl.command(&["lock", "mutex", "--", "echo", &held])
+            let label = n.to_string();
+            ctl.command(&["lock", "mutex", "--", "echo", &label])
                 .stdout(Stdio::piped())
                 .spawn()
                 .unwrap()
         })
         .collect();
-    for (n, child) in waiting.into_iter().enumerate() {
+    for (n, child) in waiters.into_iter().enumerate() {
         let out = child.wait_with_output().unwrap();
         assert_eq!(String::from_utf8_lossy(&out.stdout), format!("{n}\n"));
     }
 }
 
 /// `watch -i` and `txn -i` read their commands from standard input.
-fn interactive(ctl: &Ctl<'_>) {
-    let shown = ctl.fed(
+fn interactive(ctl: &Etcdctl<'_>) {
+    let txn_output = ctl.ok_with_stdin(
         &["txn", "-i"],
         "mod(\"a\") > \"0\"\n\nput interactive 1\n\nget a\n\n",
     );
-    assert!(shown.contains("SUCCESS\n\nOK\n"), "{shown}");
+    assert!(txn_output.contains("SUCCESS\n\nOK\n"), "{txn_output}");
     let mut child = ctl
         .command(&["watch", "-i"])
         .stdin(Stdio::piped())
@@ -404,22 +404,22 @@ fn interactive(ctl: &Ctl<'_>) {
 
     let granted = ctl.ok(&["lease", "grant", "2"]);
     let id = granted.split_whitespace().nth(1).unwrap();
-    let mut keeper = ctl
+    let mut keep_alive = ctl
         .command(&["lease", "keep-alive", id])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let kept: Vec<String> = BufReader::new(keeper.stdout.take().unwrap())
+    let renewals: Vec<String> = BufReader::new(keep_alive.stdout.take().unwrap())
         .lines()
         .map_while(Result::ok)
         .take(3)
         .collect();
-    keeper.kill().unwrap();
-    keeper.wait().unwrap();
-    assert_eq!(kept, vec![format!("lease {id} keepalived with TTL(2)"); 3]);
+    keep_alive.kill().unwrap();
+    keep_alive.wait().unwrap();
+    assert_eq!(renewals, vec![format!("lease {id} keepalived with TTL(2)"); 3]);
 }
 
-fn elections(ctl: &Ctl<'_>) {
+fn elections(ctl: &Etcdctl<'_>) {
     let listen = |lines: usize| {
         let mut child = ctl
             .command(&["elect", "--listen", "post"])
@@ -444,11 +444,11 @@ fn elections(ctl: &Ctl<'_>) {
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         (child, lines)
     };
-    let (first, mut said) = candidate("one");
-    assert!(said.next().unwrap().unwrap().starts_with("post/"));
-    assert_eq!(said.next().unwrap().unwrap(), "one");
+    let (first, mut first_lines) = candidate("one");
+    assert!(first_lines.next().unwrap().unwrap().starts_with("post/"));
+    assert_eq!(first_lines.next().unwrap().unwrap(), "one");
     assert_eq!(listen(2).last().unwrap(), "one");
-    let (mut second, mut said_second) = candidate("two");
+    let (mut second, mut second_lines) = candidate("two");
     // SIGINT makes the first candidate resign.
     nix::sys::signal::kill(
         nix::unistd::Pid::from_raw(first.id().cast_signed()),
@@ -456,17 +456,17 @@ fn elections(ctl: &Ctl<'_>) {
     )
     .unwrap();
     first.wait_with_output().unwrap();
-    assert!(said_second.next().unwrap().unwrap().starts_with("post/"));
-    assert_eq!(said_second.next().unwrap().unwrap(), "two");
+    assert!(second_lines.next().unwrap().unwrap().starts_with("post/"));
+    assert_eq!(second_lines.next().unwrap().unwrap(), "two");
     second.kill().unwrap();
     second.wait().unwrap();
 }
 
 /// `make-mirror` copies the existing keys under a prefix to another cluster, and then replicates later
 /// changes.
-async fn mirrors(ctl: &Ctl<'_>) {
+async fn mirrors(ctl: &Etcdctl<'_>) {
     let other = Cluster::start(1).await;
-    let there = Ctl::plain(&other);
+    let destination = Etcdctl::plain(&other);
     ctl.ok(&["put", "mirror/1", "x"]);
     let endpoint = &other.members[0].client;
     let mut mirror = ctl
@@ -475,13 +475,13 @@ async fn mirrors(ctl: &Ctl<'_>) {
         .spawn()
         .unwrap();
     common::eventually("the mirror has the existing key", async || {
-        there.ok(&["get", "mirror/1", "--print-value-only"]) == "x\n"
+        destination.ok(&["get", "mirror/1", "--print-value-only"]) == "x\n"
     })
     .await;
     ctl.ok(&["put", "mirror/2", "y"]);
     ctl.ok(&["del", "mirror/1"]);
     common::eventually("the mirror has the later changes", async || {
-        there.ok(&["get", "mirror/", "--prefix"]) == "mirror/2\ny\n"
+        destination.ok(&["get", "mirror/", "--prefix"]) == "mirror/2\ny\n"
     })
     .await;
     mirror.kill().unwrap();
@@ -489,21 +489,21 @@ async fn mirrors(ctl: &Ctl<'_>) {
 }
 
 /// The file that `etcdctl snapshot save` writes is a complete Chainfire backup.
-fn snapshots(ctl: &Ctl<'_>) {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("snapshot");
-    let revision = number_after(&ctl.ok(&["put", "snapshot", "x", "-w", "json"]), "revision");
-    let one = ctl.of_member(0);
+fn snapshots(ctl: &Etcdctl<'_>) {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("snapshot");
+    let revision = json_integer(&ctl.ok(&["put", "snapshot", "x", "-w", "json"]), "revision");
+    let member_ctl = ctl.for_member(0);
     // This member may not have applied the put yet. A linearizable read waits until it has.
-    one.ok(&["get", "snapshot"]);
+    member_ctl.ok(&["get", "snapshot"]);
     let save = ["snapshot", "save", file.to_str().unwrap()];
-    assert!(one.ok(&save).contains("Snapshot saved at"));
+    assert!(member_ctl.ok(&save).contains("Snapshot saved at"));
     let info = chainfire_server::offline::check_backup(&file).unwrap();
     assert_eq!((info.member.as_str(), info.revision), ("m0", revision));
     assert_eq!(info.members.len(), 3);
 }
 
-fn cluster_and_maintenance(ctl: &Ctl<'_>) {
+fn cluster_and_maintenance(ctl: &Etcdctl<'_>) {
     let list = ctl.ok(&["member", "list"]);
     assert_eq!(
         list.lines().filter(|line| line.contains("started")).count(),
@@ -528,7 +528,7 @@ fn cluster_and_maintenance(ctl: &Ctl<'_>) {
     members(ctl);
 }
 
-fn members(ctl: &Ctl<'_>) {
+fn members(ctl: &Etcdctl<'_>) {
     let add = [
         "member",
         "add",
@@ -552,26 +552,26 @@ fn members(ctl: &Ctl<'_>) {
     );
     let id = added.split_whitespace().nth(1).unwrap();
     // Poll, because each list comes from one member, which may not have applied the last change yet.
-    let becomes = |wanted: Option<&str>| {
+    let wait_for_member_line = |expected: Option<&str>| {
         wait::until(
-            &format!("the member is {wanted:?}"),
+            &format!("the member is {expected:?}"),
             std::time::Duration::from_secs(20),
             || {
                 let list = ctl.ok(&["member", "list"]);
                 let line = list.lines().find(|line| line.starts_with(id));
-                wait::require(line == wanted, || format!("{line:?}"))
+                wait::require(line == expected, || format!("{line:?}"))
             },
         );
     };
-    becomes(Some(&format!("{id}, unstarted, , https://127.0.0.1:9, , true")));
-    let early = ctl.fails(&["member", "promote", id]);
-    assert!(early.contains("in sync with leader"), "{early}");
-    let twice = ctl.fails(&["member", "add", "m4", "--peer-urls=https://127.0.0.1:9"]);
-    assert!(twice.contains("Peer URLs already exists"), "{twice}");
+    wait_for_member_line(Some(&format!("{id}, unstarted, , https://127.0.0.1:9, , true")));
+    let promote_error = ctl.fails(&["member", "promote", id]);
+    assert!(promote_error.contains("in sync with leader"), "{promote_error}");
+    let duplicate_error = ctl.fails(&["member", "add", "m4", "--peer-urls=https://127.0.0.1:9"]);
+    assert!(duplicate_error.contains("Peer URLs already exists"), "{duplicate_error}");
     ctl.ok(&["member", "update", id, "--peer-urls=https://127.0.0.1:10"]);
-    becomes(Some(&format!("{id}, unstarted, , https://127.0.0.1:10, , true")));
+    wait_for_member_line(Some(&format!("{id}, unstarted, , https://127.0.0.1:10, , true")));
     assert!(ctl.ok(&["member", "remove", id]).contains("removed from cluster"));
-    becomes(None);
-    let gone = ctl.fails(&["member", "remove", id]);
-    assert!(gone.contains("member not found"), "{gone}");
+    wait_for_member_line(None);
+    let remove_error = ctl.fails(&["member", "remove", id]);
+    assert!(remove_error.contains("member not found"), "{remove_error}");
 }

@@ -11,32 +11,32 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::{Compare, Error, Op, Txn, WatchUpdate};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
-use testkit::island::Island;
+use testkit::island::IsolatedNamespace;
 use tokio::time::{sleep, timeout};
 
 /// Number of concurrent puts through one client.
-const PARALLEL: usize = 64;
+const CONCURRENT_PUTS: usize = 64;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_missed_too_much_gets_a_snapshot_and_its_watchers_go_on() {
+async fn lagging_member_catches_up_from_a_snapshot_with_watch_history() {
     // Keep the log short, so that a member cannot catch up on a thousand writes from it.
     let mut cluster = Cluster::start_with(3, "keep_log_entries = 100").await;
     let root = cluster.client("operator/root");
-    let first = root.put("before", "x").await.unwrap().revision;
-    let late = (cluster.leader().await + 1) % 3;
-    cluster.members[late].kill();
+    let first_revision = root.put("before", "x").await.unwrap().revision;
+    let lagging = (cluster.leader().await + 1) % 3;
+    cluster.members[lagging].kill();
     // Write through a running member. A write in flight to the killed member would have an unknown outcome,
     // and retrying it could create an extra event.
-    let others = (late + 1) % 3;
-    let living = cluster.client_of(others, "operator/root");
+    let survivor = (lagging + 1) % 3;
+    let survivor_client = cluster.client_of(survivor, "operator/root");
     let total = 1_000;
     let next = Arc::new(AtomicU64::new(0));
-    let workers = (0..PARALLEL).map(|_| {
-        let root = living.clone();
+    let workers = (0..CONCURRENT_PUTS).map(|_| {
+        let root = survivor_client.clone();
         let next = next.clone();
         async move {
             loop {
@@ -50,21 +50,21 @@ async fn a_member_that_missed_too_much_gets_a_snapshot_and_its_watchers_go_on() 
             }
         }
     });
-    timeout(PATIENCE * 4, futures::future::join_all(workers))
+    timeout(WAIT_TIMEOUT * 4, futures::future::join_all(workers))
         .await
         .expect("too slow");
-    let expected = living.list("k/").await.unwrap();
-    cluster.members[late].start();
+    let expected = survivor_client.list("k/").await.unwrap();
+    cluster.members[lagging].start();
     cluster.ready().await;
-    let one = cluster.client_of(late, "operator/root");
-    let found = one.list("k/").await.unwrap();
-    assert_eq!(found.kvs, expected.kvs);
+    let lagging_client = cluster.client_of(lagging, "operator/root");
+    let actual = lagging_client.list("k/").await.unwrap();
+    assert_eq!(actual.kvs, expected.kvs);
     // The snapshot includes the history: a watch on the lagging member from the first revision sees every
     // event.
-    let mut watcher = one.watch("k/", first);
+    let mut watcher = lagging_client.watch("k/", first_revision);
     let mut seen = 0;
     while seen < total {
-        let WatchUpdate::Events { events, .. } = timeout(PATIENCE, watcher.next())
+        let WatchUpdate::Events { events, .. } = timeout(WAIT_TIMEOUT, watcher.next())
             .await
             .expect("the watch missed events")
             .unwrap()
@@ -76,7 +76,7 @@ async fn a_member_that_missed_too_much_gets_a_snapshot_and_its_watchers_go_on() 
     assert_eq!(seen, total);
     // The member also counts towards the quorum: with another member killed, the remaining two are a
     // majority.
-    cluster.members[others].kill();
+    cluster.members[survivor].kill();
     eventually("the lagging member completes a quorum", async || {
         root.put("after", "x").await.is_ok()
     })
@@ -84,11 +84,11 @@ async fn a_member_that_missed_too_much_gets_a_snapshot_and_its_watchers_go_on() 
 }
 
 #[test]
-fn paused_killed_and_cut_off_leaders_give_no_stale_read_and_lose_no_write() {
-    Island::run(|island| {
+fn leader_faults_cause_no_stale_reads_or_lost_writes() {
+    IsolatedNamespace::run(|island| {
         tokio::runtime::Runtime::new()
             .unwrap()
-            .block_on(count_through_faults(island))
+            .block_on(increment_counter_under_faults(island))
     })
     .unwrap();
 }
@@ -101,13 +101,13 @@ enum Fault {
     /// The leader is partitioned from its peers in both directions.
     Isolated,
     /// The leader can connect to its peers, but traffic from them to its peer port is dropped.
-    Deaf,
+    InboundBlocked,
 }
 
 /// Pauses the leader until another member is elected, then resumes it with a read pending. The old leader
 /// must notice the new term before it responds.
 async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
-    let paused = cluster.client_of(leader, "operator/root").with_deadline(PATIENCE);
+    let paused = cluster.client_of(leader, "operator/root").with_deadline(WAIT_TIMEOUT);
     let other = cluster.client_of((leader + 1) % 3, "operator/root");
     let other = other.with_deadline(Duration::from_secs(2));
     eventually("a write", async || paused.put("paused", "old").await.is_ok()).await;
@@ -126,7 +126,7 @@ async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
     }
 }
 
-async fn strike(cluster: &mut Cluster, island: Option<&Island>, fault: Fault) {
+async fn inject_fault(cluster: &mut Cluster, island: Option<&IsolatedNamespace>, fault: Fault) {
     let leader = cluster.leader().await;
     match (fault, island) {
         (Fault::Paused, _) => pause_until_deposed(cluster, leader).await,
@@ -135,12 +135,12 @@ async fn strike(cluster: &mut Cluster, island: Option<&Island>, fault: Fault) {
             sleep(Duration::from_secs(1)).await;
             cluster.members[leader].start();
         }
-        (Fault::Isolated | Fault::Deaf, Some(island)) => {
-            let own = cluster.members[leader].peer_port();
-            for other in cluster.members.iter().map(common::Member::peer_port) {
-                island.cut(other.into(), own).unwrap();
+        (Fault::Isolated | Fault::InboundBlocked, Some(island)) => {
+            let leader_port = cluster.members[leader].peer_port();
+            for member_port in cluster.members.iter().map(common::Member::peer_port) {
+                island.cut(member_port.into(), leader_port).unwrap();
                 if fault == Fault::Isolated {
-                    island.cut(own.into(), other).unwrap();
+                    island.cut(leader_port.into(), member_port).unwrap();
                 }
             }
             let client = |member: usize| {
@@ -148,14 +148,14 @@ async fn strike(cluster: &mut Cluster, island: Option<&Island>, fault: Fault) {
                     .client_of(member % 3, "operator/root")
                     .with_deadline(Duration::from_secs(2))
             };
-            let alone = client(leader);
-            let others = client(leader + 1);
+            let isolated_client = client(leader);
+            let majority_client = client(leader + 1);
             eventually("the majority accepts writes", async || {
-                others.put("cut", "x").await.is_ok()
+                majority_client.put("cut", "x").await.is_ok()
             })
             .await;
             assert!(
-                alone.get("cut").await.is_err(),
+                isolated_client.get("cut").await.is_err(),
                 "the partitioned leader served a read"
             );
             assert!(island.heal().unwrap() > 0, "no packet was dropped");
@@ -166,13 +166,13 @@ async fn strike(cluster: &mut Cluster, island: Option<&Island>, fault: Fault) {
 
 /// Increments a counter by compare-and-swap while faults are injected. Every read must return at least the
 /// value that was acknowledged before the read began.
-async fn count_through_faults(island: Option<&Island>) {
+async fn increment_counter_under_faults(island: Option<&IsolatedNamespace>) {
     let mut cluster = Cluster::start(3).await;
     let tasks = Tasks::new();
     let acknowledged = Arc::new(AtomicI64::new(0));
     let reads = Arc::new(AtomicU64::new(0));
     let writes = Arc::new(AtomicU64::new(0));
-    let wrong = Arc::new(AtomicBool::new(false));
+    let saw_stale_read = Arc::new(AtomicBool::new(false));
 
     let root = cluster
         .client("operator/root")
@@ -180,7 +180,7 @@ async fn count_through_faults(island: Option<&Island>) {
     root.put("counter", "0").await.unwrap();
     let stop = tasks.clone();
     let floor = acknowledged.clone();
-    let done = writes.clone();
+    let write_count = writes.clone();
     tasks.spawn("writer", Kind::Background, async move {
         while !stop.is_stopping() {
             common::pace().await;
@@ -194,7 +194,7 @@ async fn count_through_faults(island: Option<&Island>) {
             match root.txn(swap).await {
                 Ok(outcome) if outcome.succeeded => {
                     floor.fetch_max(value + 1, Ordering::SeqCst);
-                    done.fetch_add(1, Ordering::Relaxed);
+                    write_count.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(_) | Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -203,23 +203,23 @@ async fn count_through_faults(island: Option<&Island>) {
         Ok(())
     });
     for member in 0..3 {
-        let one = cluster
+        let member_client = cluster
             .client_of(member, "operator/root")
             .with_deadline(Duration::from_secs(2));
         let stop = tasks.clone();
         let floor = acknowledged.clone();
-        let wrong = wrong.clone();
+        let saw_stale_read = saw_stale_read.clone();
         let reads = reads.clone();
         tasks.spawn("reader", Kind::Background, async move {
             while !stop.is_stopping() {
                 common::pace().await;
-                let least = floor.load(Ordering::SeqCst);
-                if let Ok(Some(kv)) = one.get("counter").await {
+                let minimum = floor.load(Ordering::SeqCst);
+                if let Ok(Some(kv)) = member_client.get("counter").await {
                     let value: i64 = String::from_utf8_lossy(&kv.value).parse()?;
                     reads.fetch_add(1, Ordering::Relaxed);
-                    if value < least {
-                        println!("member {member} read {value} after {least} was acknowledged");
-                        wrong.store(true, Ordering::SeqCst);
+                    if value < minimum {
+                        println!("member {member} read {value} after {minimum} was acknowledged");
+                        saw_stale_read.store(true, Ordering::SeqCst);
                     }
                 }
             }
@@ -232,9 +232,9 @@ async fn count_through_faults(island: Option<&Island>) {
         Fault::Isolated,
         Fault::Paused,
         Fault::Killed,
-        Fault::Deaf,
+        Fault::InboundBlocked,
     ] {
-        strike(&mut cluster, island, fault).await;
+        inject_fault(&mut cluster, island, fault).await;
         let before = (writes.load(Ordering::Relaxed), reads.load(Ordering::Relaxed));
         eventually("reads and writes resume", async || {
             writes.load(Ordering::Relaxed) >= before.0 + 20 && reads.load(Ordering::Relaxed) >= before.1 + 60
@@ -242,11 +242,11 @@ async fn count_through_faults(island: Option<&Island>) {
         .await;
     }
     tasks.stop("end of test");
-    assert!(tasks.finished(PATIENCE).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
     let reads = reads.load(Ordering::Relaxed);
     let writes = writes.load(Ordering::Relaxed);
     println!("{writes} swaps, {reads} reads");
-    assert!(!wrong.load(Ordering::SeqCst), "a stale read");
+    assert!(!saw_stale_read.load(Ordering::SeqCst), "a stale read");
     assert!(
         writes > 50 && reads > 50,
         "{writes} swaps and {reads} reads are too few for a meaningful test"

@@ -13,7 +13,7 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, fed};
+use crate::common::{Cluster, run_with_stdin};
 
 const OTHER_UID: u32 = 54_321;
 const SECRET: &str = "/aegis/v1/secret/key";
@@ -53,12 +53,12 @@ impl User {
 
     fn ok(&self, line: &str) -> String {
         let output = self.etcdctl_command(line).output().unwrap();
-        assert!(output.status.success(), "etcdctl {line}: {}", text(&output));
-        text(&output)
+        assert!(output.status.success(), "etcdctl {line}: {}", combined_output(&output));
+        combined_output(&output)
     }
 
-    fn refused(&self, line: &str, error: OpError) {
-        let output = text(&self.etcdctl_command(line).output().unwrap());
+    fn assert_refused(&self, line: &str, error: OpError) {
+        let output = combined_output(&self.etcdctl_command(line).output().unwrap());
         assert!(output.contains(error.text()), "etcdctl {line}: {output}");
     }
 
@@ -69,7 +69,7 @@ impl User {
         let mut curl = self.command("curl");
         curl.args(["-sS", "--max-time", "60", "-D-", "--data-binary", "@-"])
             .args(options);
-        text(
+        combined_output(
             &curl
                 .arg(format!("http://{}{path}", self.endpoint))
                 .stdin(file)
@@ -108,7 +108,7 @@ impl User {
     }
 }
 
-fn text(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
@@ -140,7 +140,7 @@ async fn start(config: &str) -> Option<(Cluster, i64)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_as_the_owner_and_as_another_user() {
-    let Some((cluster, held)) = start("bcrypt_cost = 4").await else {
+    let Some((cluster, service_lease)) = start("bcrypt_cost = 4").await else {
         return;
     };
     let root = User::new(0, &cluster);
@@ -149,9 +149,9 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     other.ok("put /app/a 1");
     assert_eq!(other.ok("get --prefix /app/"), "/app/a\n1\n");
     other.ok("endpoint health");
-    other.refused("member add x --peer-urls https://127.0.0.1:1", OwnerRequired);
-    other.refused("user add root:secret", OwnerRequired);
-    other.refused("compact 2", OwnerRequired);
+    other.assert_refused("member add x --peer-urls https://127.0.0.1:1", OwnerRequired);
+    other.assert_refused("user add root:secret", OwnerRequired);
+    other.assert_refused("compact 2", OwnerRequired);
     for line in [
         &format!("get {SECRET}"),
         "get --prefix /",
@@ -159,38 +159,38 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
         "del --prefix /",
         "watch --rev 1 --prefix /",
     ] {
-        other.refused(line, KeyReserved);
+        other.assert_refused(line, KeyReserved);
     }
     let compare = format!("value(\"{SECRET}\") > \"a\"\n\n\n\n");
-    assert!(text(&fed(other.etcdctl_command("txn"), &compare)).contains(KeyReserved.text()));
+    assert!(combined_output(&run_with_stdin(other.etcdctl_command("txn"), &compare)).contains(KeyReserved.text()));
     let files = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(files.path(), Some(OTHER_UID), None).unwrap();
     let save = format!("snapshot save {}/backup", files.path().display());
-    other.refused(&save, OwnerRequired);
+    other.assert_refused(&save, OwnerRequired);
 
     // The other user can list and use its own leases, but not a service's, even one that has no key yet.
-    let unused = cluster
+    let unused_lease = cluster
         .client("service/aegis")
         .lease_grant(3_600)
         .await
         .unwrap()
         .id();
-    let own = other.ok("lease grant 3600").split(' ').nth(1).unwrap().to_owned();
-    assert_eq!(other.ok("lease list"), format!("found 1 leases\n{own}\n"));
-    other.ok(&format!("put --lease {own} /app/b 1"));
-    other.ok(&format!("lease keep-alive --once {own}"));
-    other.ok(&format!("lease revoke {own}"));
+    let own_lease = other.ok("lease grant 3600").split(' ').nth(1).unwrap().to_owned();
+    assert_eq!(other.ok("lease list"), format!("found 1 leases\n{own_lease}\n"));
+    other.ok(&format!("put --lease {own_lease} /app/b 1"));
+    other.ok(&format!("lease keep-alive --once {own_lease}"));
+    other.ok(&format!("lease revoke {own_lease}"));
     other.ok("lock /app/lock true");
-    other.refused(&format!("lease revoke {held:x}"), LeaseReserved);
-    let all = root.ok("lease list");
+    other.assert_refused(&format!("lease revoke {service_lease:x}"), LeaseReserved);
+    let all_leases = root.ok("lease list");
     assert!(
-        all.contains(&format!("{held:x}")) && all.contains(&format!("{unused:x}")),
-        "{all}"
+        all_leases.contains(&format!("{service_lease:x}")) && all_leases.contains(&format!("{unused_lease:x}")),
+        "{all_leases}"
     );
 
     // Root and the owner of the data directory have full access.
     let owner = User::new(OTHER_UID + 1, &cluster);
-    owner.refused(&format!("get {SECRET}"), KeyReserved);
+    owner.assert_refused(&format!("get {SECRET}"), KeyReserved);
     std::os::unix::fs::chown(cluster.members[0].dir.join("data"), Some(owner.uid), None).unwrap();
     for user in [&root, &owner] {
         assert!(user.ok("get --prefix /").contains("sealed"));
@@ -208,45 +208,45 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
 
     // etcd's roles can only restrict the access that the connection has. They never extend it.
     other.ok("--user root:secret put /app/a 2");
-    other.refused(&format!("--user root:secret get {SECRET}"), KeyReserved);
-    other.refused("--user root:secret auth disable", OwnerRequired);
+    other.assert_refused(&format!("--user root:secret get {SECRET}"), KeyReserved);
+    other.assert_refused("--user root:secret auth disable", OwnerRequired);
 }
 
 /// A request for each method, with the error that another user should get. Watch is tested with etcdctl
 /// instead.
-fn requests(held: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
+fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
     let secret = base64(SECRET);
-    let own = base64("/app/a");
+    let own_key = base64("/app/a");
     let name = base64("/aegis/v1");
-    let all = json!({"key": base64("\0"), "range_end": base64("\0")});
+    let all_keys = json!({"key": base64("\0"), "range_end": base64("\0")});
     let nested = |op: Value| json!({"failure": [{"request_txn": {"success": [op]}}]});
     let leader = json!({"leader": {"name": name, "key": secret, "rev": 2}});
     let url = json!({"peerURLs": ["https://127.0.0.1:1"]});
     let mut table = vec![
-        ("Range", json!({"key": own}), None),
+        ("Range", json!({"key": own_key}), None),
         (
             "Range",
             json!({"key": secret, "count_only": true, "serializable": true}),
             Some(KeyReserved),
         ),
-        ("RangeStream", all.clone(), Some(KeyReserved)),
+        ("RangeStream", all_keys.clone(), Some(KeyReserved)),
         ("Put", json!({"key": secret}), Some(KeyReserved)),
-        ("Put", json!({"key": own, "lease": held}), Some(LeaseReserved)),
-        ("DeleteRange", all.clone(), Some(KeyReserved)),
-        ("Txn", nested(json!({"request_range": all})), Some(KeyReserved)),
+        ("Put", json!({"key": own_key, "lease": service_lease}), Some(LeaseReserved)),
+        ("DeleteRange", all_keys.clone(), Some(KeyReserved)),
+        ("Txn", nested(json!({"request_range": all_keys})), Some(KeyReserved)),
         (
             "Txn",
-            nested(json!({"request_put": {"key": own, "lease": held}})),
+            nested(json!({"request_put": {"key": own_key, "lease": service_lease}})),
             Some(LeaseReserved),
         ),
-        ("Txn", nested(json!({"request_put": {"key": own}})), None),
+        ("Txn", nested(json!({"request_put": {"key": own_key}})), None),
         ("LeaseGrant", json!({"TTL": 60}), None),
         ("LeaseLeases", json!({}), None),
-        ("LeaseRevoke", json!({"ID": held}), Some(LeaseReserved)),
-        ("LeaseKeepAlive", json!({"ID": held}), Some(LeaseReserved)),
-        ("LeaseTimeToLive", json!({"ID": held}), Some(LeaseReserved)),
+        ("LeaseRevoke", json!({"ID": service_lease}), Some(LeaseReserved)),
+        ("LeaseKeepAlive", json!({"ID": service_lease}), Some(LeaseReserved)),
+        ("LeaseTimeToLive", json!({"ID": service_lease}), Some(LeaseReserved)),
         ("Lock", json!({"name": name}), Some(KeyReserved)),
-        ("Lock", json!({"name": own, "lease": held}), Some(LeaseReserved)),
+        ("Lock", json!({"name": own_key, "lease": service_lease}), Some(LeaseReserved)),
         ("Unlock", json!({"key": secret}), Some(KeyReserved)),
         ("Campaign", json!({"name": name}), Some(KeyReserved)),
         ("Leader", json!({"name": name}), Some(KeyReserved)),
@@ -278,8 +278,8 @@ fn requests(held: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_method_and_the_gateway_as_another_user() {
-    let Some((cluster, held)) = start("").await else {
+async fn another_user_is_restricted_in_every_method_and_the_gateway() {
+    let Some((cluster, service_lease)) = start("").await else {
         return;
     };
     let other = User::new(OTHER_UID, &cluster);
@@ -289,7 +289,7 @@ async fn every_method_and_the_gateway_as_another_user() {
         .flat_map(|service| service.methods().collect::<Vec<_>>())
         .collect();
     let mut tested = BTreeSet::from(["Watch"]);
-    for (name, request, refusal) in requests(held) {
+    for (name, request, refusal) in requests(service_lease) {
         let method = methods.iter().find(|method| method.name() == name).unwrap();
         assert_eq!(
             other.grpc(method, &request),
@@ -323,10 +323,10 @@ async fn another_user_cannot_use_up_the_quota() {
         return;
     };
     let other = User::new(OTHER_UID, &cluster);
-    let output = fed(other.etcdctl_command("put /app/big"), &"x".repeat(QUOTA / 2));
-    assert!(output.status.success(), "{}", text(&output));
+    let output = run_with_stdin(other.etcdctl_command("put /app/big"), &"x".repeat(QUOTA / 2));
+    assert!(output.status.success(), "{}", combined_output(&output));
     // The owner could make a write of this size, although it would exceed the quota.
-    let output = fed(other.etcdctl_command("put /app/more"), &"x".repeat(QUOTA * 2 / 3));
-    assert!(text(&output).contains(SpaceReserved.text()), "{}", text(&output));
+    let output = run_with_stdin(other.etcdctl_command("put /app/more"), &"x".repeat(QUOTA * 2 / 3));
+    assert!(combined_output(&output).contains(SpaceReserved.text()), "{}", combined_output(&output));
     cluster.client("service/aegis").put(SECRET, "new").await.unwrap();
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Cluster, PATIENCE, disk::FAULT, eventually};
+use crate::common::{Cluster, WAIT_TIMEOUT, disk::FAULT_FILE_NAME, eventually};
 use chainfire_client::{
     Client, ClientConfig, Error, Op, Txn,
     wire::etcdserverpb::{self as pb, cluster_client::ClusterClient, maintenance_client::MaintenanceClient},
@@ -27,7 +27,7 @@ struct Admin(ClusterClient<Channel>);
 type Members = Vec<pb::Member>;
 
 impl Admin {
-    async fn of(cluster: &Cluster, member: usize) -> Admin {
+    async fn connect(cluster: &Cluster, member: usize) -> Admin {
         let url = format!("http://{}", cluster.members[member].client);
         let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
         Admin(ClusterClient::new(channel))
@@ -66,28 +66,28 @@ impl Admin {
     }
 }
 
-fn url(cluster: &Cluster, member: usize) -> String {
+fn peer_url(cluster: &Cluster, member: usize) -> String {
     format!("https://{}", cluster.members[member].peer)
 }
 
-fn refusal<T: std::fmt::Debug>(outcome: Result<T, Status>) -> String {
+fn error_message<T: std::fmt::Debug>(outcome: Result<T, Status>) -> String {
     outcome.unwrap_err().message().to_owned()
 }
 
 /// Waits until all members have published their attributes, and returns their ids by name. The member list is
 /// read from member `via`.
-async fn published(cluster: &Cluster, through: usize) -> BTreeMap<String, u64> {
-    let mut admin = Admin::of(cluster, through).await;
+async fn wait_until_published(cluster: &Cluster, via: usize) -> BTreeMap<String, u64> {
+    let mut admin = Admin::connect(cluster, via).await;
     let mut ids = BTreeMap::new();
     eventually("all members are published", async || {
         let members = admin.list().await.unwrap_or_default();
         ids = members.iter().map(|m| (m.name.clone(), m.id)).collect();
-        let data = |n: usize| cluster.members[n].dir.join("data/member").exists();
+        let has_data = |n: usize| cluster.members[n].dir.join("data/member").exists();
         !members.is_empty()
             && members.iter().all(|m| !m.name.is_empty())
             && (0..cluster.members.len())
-                .filter(|n| cluster.members[*n].runs())
-                .all(data)
+                .filter(|n| cluster.members[*n].is_started())
+                .all(has_data)
             && published_in_log(cluster)
     })
     .await;
@@ -97,16 +97,16 @@ async fn published(cluster: &Cluster, through: usize) -> BTreeMap<String, u64> {
 /// Checks the logs, because a member from the initial configuration is listed with its name before it has
 /// published its attributes.
 fn published_in_log(cluster: &Cluster) -> bool {
-    let running = cluster.members.iter().filter(|member| member.runs());
+    let running = cluster.members.iter().filter(|member| member.is_started());
     running
         .into_iter()
         .all(|member| member.log().contains("published this member's attributes"))
 }
 
 /// Promotes a learner as soon as it is ready.
-async fn promote(cluster: &Cluster, through: usize, id: u64) {
-    let mut admin = Admin::of(cluster, through).await;
-    wait::until_async("the learner is promoted", PATIENCE, async || {
+async fn promote(cluster: &Cluster, via: usize, id: u64) {
+    let mut admin = Admin::connect(cluster, via).await;
+    wait::until_async("the learner is promoted", WAIT_TIMEOUT, async || {
         let promoted = admin.promote(id).await;
         if let Err(error) = &promoted {
             let is_early = error.message().contains("in sync with leader");
@@ -118,17 +118,17 @@ async fn promote(cluster: &Cluster, through: usize, id: u64) {
 }
 
 /// Adds a member as a learner, starts it, and promotes it to a voter.
-async fn grow(cluster: &mut Cluster, member: usize, through: usize) -> u64 {
-    let mut admin = Admin::of(cluster, through).await;
+async fn add_voter(cluster: &mut Cluster, member: usize, via: usize) -> u64 {
+    let mut admin = Admin::connect(cluster, via).await;
     // The request is refused until the previously added member has been in contact.
-    let (id, _) = wait::until_async("the member is added", PATIENCE, async || {
-        let added = admin.add(&url(cluster, member), true).await;
+    let (id, _) = wait::until_async("the member is added", WAIT_TIMEOUT, async || {
+        let added = admin.add(&peer_url(cluster, member), true).await;
         added.map_err(|error| format!("{error}\n{}", cluster.logs()))
     })
     .await;
     cluster.configure_joining(member, "");
     cluster.members[member].start();
-    promote(cluster, through, id).await;
+    promote(cluster, via, id).await;
     id
 }
 
@@ -146,13 +146,13 @@ impl Appender {
             .unwrap()
             .with_deadline(Duration::from_secs(3));
         let stop = tasks.clone();
-        let done = acknowledged.clone();
+        let next_index = acknowledged.clone();
         tasks.spawn("appender", Kind::Background, async move {
             while !stop.is_stopping() {
-                let n = done.load(Ordering::SeqCst);
+                let n = next_index.load(Ordering::SeqCst);
                 // After an error the outcome is unknown, so the same put is retried.
                 match client.put(format!("load/{n:06}"), n.to_string()).await {
-                    Ok(_) => drop(done.fetch_add(1, Ordering::SeqCst)),
+                    Ok(_) => drop(next_index.fetch_add(1, Ordering::SeqCst)),
                     Err(_) => sleep(Duration::from_millis(20)).await,
                 }
                 common::pace().await;
@@ -166,20 +166,20 @@ impl Appender {
         self.acknowledged.load(Ordering::SeqCst)
     }
 
-    async fn goes_on(&self) {
+    async fn wait_for_progress(&self) {
         let before = self.count();
         eventually("writes are acknowledged", async || self.count() >= before + 10).await;
     }
 
     /// Stops writing, and checks that each of `members` has every acknowledged write.
-    async fn check(self, cluster: &Cluster, members: &[usize]) {
-        self.goes_on().await;
+    async fn stop_and_verify(self, cluster: &Cluster, members: &[usize]) {
+        self.wait_for_progress().await;
         self.tasks.stop("end of test");
-        assert!(self.tasks.finished(PATIENCE).await);
+        assert!(self.tasks.finished(WAIT_TIMEOUT).await);
         for member in members {
-            let one = cluster.client_of(*member, "operator/root");
-            let listing = one.list("load/").await.unwrap();
-            let found: Vec<_> = listing
+            let member_client = cluster.client_of(*member, "operator/root");
+            let listing = member_client.list("load/").await.unwrap();
+            let stored: Vec<_> = listing
                 .kvs
                 .iter()
                 .map(|kv| {
@@ -189,13 +189,13 @@ impl Appender {
                     )
                 })
                 .collect();
-            let all = self.count();
+            let acknowledged_count = self.count();
             assert!(
-                found.len() as u64 >= all,
-                "{} of {all} on member {member}",
-                found.len()
+                stored.len() as u64 >= acknowledged_count,
+                "{} of {acknowledged_count} on member {member}",
+                stored.len()
             );
-            for (n, (key, value)) in found.iter().enumerate() {
+            for (n, (key, value)) in stored.iter().enumerate() {
                 assert_eq!(
                     (key, value),
                     (&format!("load/{n:06}"), &n.to_string()),
@@ -211,60 +211,60 @@ impl Appender {
 async fn a_cluster_grows_from_one_to_five_under_load() {
     let mut cluster = Cluster::start(1).await;
     for _ in 0..4 {
-        cluster.spare();
+        cluster.add_spare();
     }
-    published(&cluster, 0).await;
+    wait_until_published(&cluster, 0).await;
     let appender = Appender::start(cluster.endpoints());
-    appender.goes_on().await;
-    let mut admin = Admin::of(&cluster, 0).await;
+    appender.wait_for_progress().await;
+    let mut admin = Admin::connect(&cluster, 0).await;
 
     // Add the first member step by step, and check the requests that must be refused at each step.
-    let (id, members) = admin.add(&url(&cluster, 1), true).await.unwrap();
+    let (id, members) = admin.add(&peer_url(&cluster, 1), true).await.unwrap();
     let added = members.iter().find(|member| member.id == id).unwrap();
     assert!(added.is_learner && added.name.is_empty() && added.client_ur_ls.is_empty());
-    assert_eq!(added.peer_ur_ls, [url(&cluster, 1)]);
-    let many = admin.add(&url(&cluster, 2), true).await;
-    assert_eq!(refusal(many), "etcdserver: too many learner members in cluster");
+    assert_eq!(added.peer_ur_ls, [peer_url(&cluster, 1)]);
+    let second_learner = admin.add(&peer_url(&cluster, 2), true).await;
+    assert_eq!(error_message(second_learner), "etcdserver: too many learner members in cluster");
     let not_ready = "etcdserver: can only promote a learner member which is in sync with leader";
-    assert_eq!(refusal(admin.promote(id).await), not_ready);
+    assert_eq!(error_message(admin.promote(id).await), not_ready);
     cluster.configure_joining(1, "");
     cluster.members[1].start();
     let root = cluster.client("operator/root");
-    let one = cluster.client_of(1, "operator/root");
+    let member_client = cluster.client_of(1, "operator/root");
     eventually("the learner responds", async || {
-        one.status().await[0]
+        member_client.status().await[0]
             .1
             .as_ref()
             .is_ok_and(|status| status.raft_applied_index > 1)
     })
     .await;
-    let learner = |error: &Error| format!("{error:?}").contains("etcdserver: rpc not supported for learner");
-    let error = one.put("x", "y").await.unwrap_err();
-    assert!(learner(&error), "{error:?}");
-    let error = one.get("x").await.unwrap_err();
-    assert!(learner(&error), "a linearizable read: {error:?}");
+    let is_learner_error = |error: &Error| format!("{error:?}").contains("etcdserver: rpc not supported for learner");
+    let error = member_client.put("x", "y").await.unwrap_err();
+    assert!(is_learner_error(&error), "{error:?}");
+    let error = member_client.get("x").await.unwrap_err();
+    assert!(is_learner_error(&error), "a linearizable read: {error:?}");
     promote(&cluster, 0, id).await;
     assert_eq!(
-        refusal(admin.promote(id).await),
+        error_message(admin.promote(id).await),
         "etcdserver: can only promote a learner member"
     );
     cluster.ready().await;
     for member in 2..5 {
         // Any member accepts the request, not only the leader.
-        grow(&mut cluster, member, member - 1).await;
-        appender.goes_on().await;
+        add_voter(&mut cluster, member, member - 1).await;
+        appender.wait_for_progress().await;
     }
-    let names = published(&cluster, 4).await;
+    let names = wait_until_published(&cluster, 4).await;
     assert_eq!(names.keys().collect::<Vec<_>>(), ["m0", "m1", "m2", "m3", "m4"]);
     cluster.ready().await;
-    appender.check(&cluster, &[0, 1, 2, 3, 4]).await;
+    appender.stop_and_verify(&cluster, &[0, 1, 2, 3, 4]).await;
     assert_eq!(root.member_list().await.unwrap().len(), 5);
     // A cluster of five tolerates the loss of two members.
     cluster.members[0].kill();
     cluster.members[1].kill();
-    let rest = cluster.client_of(4, "operator/root");
+    let survivor_client = cluster.client_of(4, "operator/root");
     eventually("three of five members accept writes", async || {
-        rest.put("after", "x").await.is_ok()
+        survivor_client.put("after", "x").await.is_ok()
     })
     .await;
 }
@@ -273,132 +273,132 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
 async fn every_member_is_replaced_in_turn_under_load() {
     let mut cluster = Cluster::start(3).await;
     for _ in 0..3 {
-        cluster.spare();
+        cluster.add_spare();
     }
-    let ids = published(&cluster, 0).await;
+    let ids = wait_until_published(&cluster, 0).await;
     let appender = Appender::start(cluster.endpoints());
     for old in 0..3 {
         let new = old + 3;
-        let fresh = grow(&mut cluster, new, old).await;
-        assert!(!ids.values().any(|id| *id == fresh));
+        let new_id = add_voter(&mut cluster, new, old).await;
+        assert!(!ids.values().any(|id| *id == new_id));
         // Each member is asked to remove itself. If it is the leader, it transfers leadership first.
-        let gone = ids[&format!("m{old}")];
-        let mut admin = Admin::of(&cluster, old).await;
-        let members = wait::until_async("the member is removed", PATIENCE, async || {
-            let removed = admin.remove(gone).await;
+        let old_id = ids[&format!("m{old}")];
+        let mut admin = Admin::connect(&cluster, old).await;
+        let members = wait::until_async("the member is removed", WAIT_TIMEOUT, async || {
+            let removed = admin.remove(old_id).await;
             removed.map_err(|error| format!("{error}\n{}", cluster.logs()))
         })
         .await;
-        assert!(members.iter().all(|member| member.id != gone));
-        let said = cluster.members[old].ended().await;
-        assert!(said.contains("was removed from the cluster"), "{said}");
-        let (code, said) = cluster.members[old].run_to_end();
+        assert!(members.iter().all(|member| member.id != old_id));
+        let log = cluster.members[old].wait_for_exit().await;
+        assert!(log.contains("was removed from the cluster"), "{log}");
+        let (code, log) = cluster.members[old].run_to_exit();
         assert!(
-            code != Some(0) && said.contains("was removed from the cluster"),
-            "{said}"
+            code != Some(0) && log.contains("was removed from the cluster"),
+            "{log}"
         );
-        let again = Admin::of(&cluster, new).await.remove(gone).await;
-        assert_eq!(refusal(again), "etcdserver: member not found");
-        appender.goes_on().await;
+        let second_removal = Admin::connect(&cluster, new).await.remove(old_id).await;
+        assert_eq!(error_message(second_removal), "etcdserver: member not found");
+        appender.wait_for_progress().await;
     }
-    appender.check(&cluster, &[3, 4, 5]).await;
+    appender.stop_and_verify(&cluster, &[3, 4, 5]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_lost_its_disk_stops_and_comes_back_as_a_new_one() {
+async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
     let mut cluster = Cluster::start(3).await;
-    let ids = published(&cluster, 0).await;
+    let ids = wait_until_published(&cluster, 0).await;
     let root = cluster.client("operator/root");
     root.put("k", "1").await.unwrap();
     let lost = (cluster.leader().await + 1) % 3;
-    let through = (lost + 1) % 3;
+    let via = (lost + 1) % 3;
     cluster.members[lost].kill();
     std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    let (code, said) = cluster.members[lost].run_to_end();
+    let (code, log) = cluster.members[lost].run_to_exit();
     assert!(
-        code != Some(0) && said.contains("is not the one that the cluster knows"),
-        "{said}"
+        code != Some(0) && log.contains("is not the one that the cluster knows"),
+        "{log}"
     );
     eventually("the cluster accepts writes", async || {
         root.put("k", "2").await.is_ok()
     })
     .await;
 
-    let mut admin = Admin::of(&cluster, through).await;
+    let mut admin = Admin::connect(&cluster, via).await;
     let old = ids[&cluster.members[lost].name];
     eventually("the dead member is removed", async || {
         admin.remove(old).await.is_ok()
     })
     .await;
     std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    let new = grow(&mut cluster, lost, through).await;
+    let new = add_voter(&mut cluster, lost, via).await;
     assert_ne!(new, old);
     cluster.ready().await;
-    let one = cluster.client_of(lost, "operator/root");
-    assert_eq!(one.get("k").await.unwrap().unwrap().value, "2");
+    let member_client = cluster.client_of(lost, "operator/root");
+    assert_eq!(member_client.get("k").await.unwrap().unwrap().value, "2");
     // Wipe the disk again. This time the member is one that joined, rather than an initial member.
-    published(&cluster, through).await;
+    wait_until_published(&cluster, via).await;
     cluster.members[lost].kill();
     std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    let (code, said) = cluster.members[lost].run_to_end();
+    let (code, log) = cluster.members[lost].run_to_exit();
     assert!(
-        code != Some(0) && said.contains("is not the one that the cluster knows"),
-        "{said}"
+        code != Some(0) && log.contains("is not the one that the cluster knows"),
+        "{log}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_would_harm_the_cluster_is_refused_and_a_member_moves() {
+async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     let token = "5f2d0a6c9b1e4478";
     let digest = "c5cf94cdfb24a4f36bb4c6d5ffe9a0dd9d2b2b5bd4bb4fb5ab2cfa0e3e8ac56f";
     let digest = sha256_of(token).unwrap_or_else(|| digest.to_owned());
     let mut cluster = Cluster::start_with(3, &format!("join_token_sha256 = \"{digest}\"")).await;
-    let spare = cluster.spare();
-    let ids = published(&cluster, 0).await;
-    let mut admin = Admin::of(&cluster, 0).await;
-    let bad = "etcdserver: given member URLs are invalid";
-    assert_eq!(refusal(admin.add("nonsense", false).await), bad);
-    assert_eq!(refusal(admin.update(ids["m1"], "https://a/b:1").await), bad);
-    let exists = "etcdserver: Peer URLs already exists";
-    assert_eq!(refusal(admin.add(&url(&cluster, 1), false).await), exists);
-    assert_eq!(refusal(admin.update(ids["m1"], &url(&cluster, 2)).await), exists);
+    let spare = cluster.add_spare();
+    let ids = wait_until_published(&cluster, 0).await;
+    let mut admin = Admin::connect(&cluster, 0).await;
+    let invalid_url = "etcdserver: given member URLs are invalid";
+    assert_eq!(error_message(admin.add("nonsense", false).await), invalid_url);
+    assert_eq!(error_message(admin.update(ids["m1"], "https://a/b:1").await), invalid_url);
+    let duplicate_url = "etcdserver: Peer URLs already exists";
+    assert_eq!(error_message(admin.add(&peer_url(&cluster, 1), false).await), duplicate_url);
+    assert_eq!(error_message(admin.update(ids["m1"], &peer_url(&cluster, 2)).await), duplicate_url);
     let not_found = "etcdserver: member not found";
-    assert_eq!(refusal(admin.remove(1).await), not_found);
-    assert_eq!(refusal(admin.promote(1).await), not_found);
-    assert_eq!(refusal(admin.update(1, "https://a:1").await), not_found);
+    assert_eq!(error_message(admin.remove(1).await), not_found);
+    assert_eq!(error_message(admin.promote(1).await), not_found);
+    assert_eq!(error_message(admin.update(1, "https://a:1").await), not_found);
     let not_learner = "etcdserver: can only promote a learner member";
-    assert_eq!(refusal(admin.promote(ids["m2"]).await), not_learner);
+    assert_eq!(error_message(admin.promote(ids["m2"]).await), not_learner);
 
     // Joining fails without the token, fails with it until the member has been added, and then succeeds.
     cluster.configure_joining(spare, "");
-    let (code, said) = cluster.members[spare].run_to_end();
-    assert!(code != Some(0) && said.contains("join token"), "{said}");
+    let (code, log) = cluster.members[spare].run_to_exit();
+    assert!(code != Some(0) && log.contains("join token"), "{log}");
     let file = cluster.members[spare].dir.join("token");
     std::fs::write(&file, format!("{token}\n")).unwrap();
     cluster.configure_joining(spare, &format!("join_token_file = \"{}\"", file.display()));
-    let (code, said) = cluster.members[spare].run_to_end();
-    assert!(code != Some(0) && said.contains("member add m3"), "{said}");
-    let (id, _) = admin.add(&url(&cluster, spare), true).await.unwrap();
+    let (code, log) = cluster.members[spare].run_to_exit();
+    assert!(code != Some(0) && log.contains("member add m3"), "{log}");
+    let (id, _) = admin.add(&peer_url(&cluster, spare), true).await.unwrap();
     cluster.members[spare].start();
     promote(&cluster, 0, id).await;
     cluster.ready().await;
     admin.remove(id).await.unwrap();
-    cluster.members[spare].ended().await;
+    cluster.members[spare].wait_for_exit().await;
 
     // A member moves to another port.
     let root = cluster.client("operator/root");
-    let old = cluster.members[1].peer.clone();
+    let old_peer = cluster.members[1].peer.clone();
     cluster.members[1].peer = format!("127.0.0.1:{}", common::free_ports(1)[0]);
-    let members = admin.update(ids["m1"], &url(&cluster, 1)).await.unwrap();
+    let members = admin.update(ids["m1"], &peer_url(&cluster, 1)).await.unwrap();
     assert!(
         members
             .iter()
-            .any(|member| member.peer_ur_ls == [url(&cluster, 1)])
+            .any(|member| member.peer_ur_ls == [peer_url(&cluster, 1)])
     );
     cluster.members[1].kill();
     let conf = cluster.members[1].dir.join("conf.toml");
     let text = std::fs::read_to_string(&conf).unwrap();
-    std::fs::write(&conf, text.replace(&old, &cluster.members[1].peer)).unwrap();
+    std::fs::write(&conf, text.replace(&old_peer, &cluster.members[1].peer)).unwrap();
     cluster.members[1].start();
     cluster.ready().await;
 
@@ -414,37 +414,37 @@ async fn what_would_harm_the_cluster_is_refused_and_a_member_moves() {
             .is_err_and(|error| error.message() == unhealthy)
     })
     .await;
-    assert_eq!(refusal(admin.remove(ids["m2"]).await), unhealthy);
+    assert_eq!(error_message(admin.remove(ids["m2"]).await), unhealthy);
     root.put("k", "1").await.unwrap();
     admin.remove(ids["m1"]).await.unwrap();
     root.put("k", "2").await.unwrap();
     // The member was down when it was removed, so it learns of its removal from the others.
-    let (code, said) = cluster.members[1].run_to_end();
+    let (code, log) = cluster.members[1].run_to_exit();
     assert!(
-        code != Some(0) && said.contains("was removed from the cluster"),
-        "{said}"
+        code != Some(0) && log.contains("was removed from the cluster"),
+        "{log}"
     );
     // A member can be removed and added again within one term. It gets a new id.
     std::fs::remove_dir_all(cluster.members[1].dir.join("data")).unwrap();
     cluster.configure_joining(1, &format!("join_token_file = \"{}\"", file.display()));
-    let (id, _) = admin.add(&url(&cluster, 1), false).await.unwrap();
+    let (id, _) = admin.add(&peer_url(&cluster, 1), false).await.unwrap();
     cluster.members[1].start();
     cluster.ready().await;
     assert_ne!(id, ids["m1"]);
-    assert_eq!(published(&cluster, 0).await["m1"], id);
+    assert_eq!(wait_until_published(&cluster, 0).await["m1"], id);
 }
 
 /// A member that was down during a membership change must follow a leader that is missing from its own
 /// configuration.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_away_follows_a_leader_that_came_meanwhile() {
+async fn restarted_member_follows_a_leader_added_while_it_was_down() {
     let mut cluster = Cluster::start(4).await;
-    let spare = cluster.spare();
-    published(&cluster, 0).await;
-    let away = (cluster.leader().await + 1) % 4;
-    let through = (away + 1) % 4;
-    cluster.members[away].kill();
-    let id = grow(&mut cluster, spare, through).await;
+    let spare = cluster.add_spare();
+    wait_until_published(&cluster, 0).await;
+    let offline = (cluster.leader().await + 1) % 4;
+    let via = (offline + 1) % 4;
+    cluster.members[offline].kill();
+    let id = add_voter(&mut cluster, spare, via).await;
     eventually("the new member is the leader", async || {
         let leader = cluster.leader().await;
         let endpoint = format!("http://{}", cluster.members[leader].client);
@@ -456,17 +456,17 @@ async fn a_member_that_was_away_follows_a_leader_that_came_meanwhile() {
     .await;
     let root = cluster.client("operator/root");
     root.put("k", "1").await.unwrap();
-    cluster.members[away].start();
+    cluster.members[offline].start();
     cluster.ready().await;
-    let one = cluster.client_of(away, "operator/root");
-    assert_eq!(one.get("k").await.unwrap().unwrap().value, "1");
+    let member_client = cluster.client_of(offline, "operator/root");
+    assert_eq!(member_client.get("k").await.unwrap().unwrap().value, "1");
     // With two other members killed, the restarted member is needed for a quorum of three out of five.
-    for other in (0..4).filter(|n| ![away, through].contains(n)) {
+    for other in (0..4).filter(|n| ![offline, via].contains(n)) {
         cluster.members[other].kill();
     }
-    let rest = cluster.client_of(through, "operator/root");
+    let survivor_client = cluster.client_of(via, "operator/root");
     eventually("the restarted member completes a quorum", async || {
-        rest.put("k", "2").await.is_ok()
+        survivor_client.put("k", "2").await.is_ok()
     })
     .await;
 }
@@ -474,26 +474,26 @@ async fn a_member_that_was_away_follows_a_leader_that_came_meanwhile() {
 /// Adds a second voter directly, without a learner phase. The cluster has no quorum until that voter has
 /// started.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_voter_joins_a_single_one() {
+async fn second_voter_joins_a_single_member_cluster() {
     let mut cluster = Cluster::start(1).await;
-    let spare = cluster.spare();
-    published(&cluster, 0).await;
+    let spare = cluster.add_spare();
+    wait_until_published(&cluster, 0).await;
     let root = cluster.client_of(0, "operator/root");
     root.put("k", "1").await.unwrap();
-    let mut admin = Admin::of(&cluster, 0).await;
-    admin.add(&url(&cluster, spare), false).await.unwrap();
+    let mut admin = Admin::connect(&cluster, 0).await;
+    admin.add(&peer_url(&cluster, spare), false).await.unwrap();
     let third = admin.add("https://127.0.0.1:1", false).await;
-    let refused = refusal(third);
+    let message = error_message(third);
     assert!(
-        refused == "etcdserver: re-configuration failed due to not enough started members"
-            || refused == "etcdserver: no leader",
-        "{refused}"
+        message == "etcdserver: re-configuration failed due to not enough started members"
+            || message == "etcdserver: no leader",
+        "{message}"
     );
     cluster.configure_joining(spare, "");
     cluster.members[spare].start();
     cluster.ready().await;
-    let one = cluster.client_of(spare, "operator/root");
-    assert_eq!(one.get("k").await.unwrap().unwrap().value, "1");
+    let member_client = cluster.client_of(spare, "operator/root");
+    assert_eq!(member_client.get("k").await.unwrap().unwrap().value, "1");
 }
 
 /// Computes the token's digest with the command that the documentation gives.
@@ -519,32 +519,32 @@ fn peak_mib(pid: u32) -> u64 {
 
 /// Waits until `member` has received `mib` MiB of a snapshot. The member first deletes the remains of an
 /// interrupted transfer, so growth is measured from the smallest size observed.
-async fn arrives(cluster: &Cluster, member: usize, mib: u64) {
+async fn wait_for_snapshot_progress(cluster: &Cluster, member: usize, mib: u64) {
     let state = cluster.members[member].dir.join("data/state");
-    let mut least = u64::MAX;
-    let mut now = 0;
-    let end = Instant::now() + PATIENCE * 3;
-    while now <= least.saturating_add(mib << 20) {
+    let mut min_bytes = u64::MAX;
+    let mut current_bytes = 0;
+    let deadline = Instant::now() + WAIT_TIMEOUT * 3;
+    while current_bytes <= min_bytes.saturating_add(mib << 20) {
         assert!(
-            Instant::now() < end,
-            "no snapshot: {now} bytes\n{}",
+            Instant::now() < deadline,
+            "no snapshot: {current_bytes} bytes\n{}",
             cluster.logs()
         );
         sleep(Duration::from_millis(20)).await;
-        now = folder_bytes(&state);
-        least = least.min(now);
+        current_bytes = dir_size_bytes(&state);
+        min_bytes = min_bytes.min(current_bytes);
     }
 }
 
 /// Returns the total size of the files under `dir`.
-fn folder_bytes(dir: &std::path::Path) -> u64 {
+fn dir_size_bytes(dir: &std::path::Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else {
         return 0;
     };
     entries
         .flatten()
         .map(|entry| match entry.metadata() {
-            Ok(meta) if meta.is_dir() => folder_bytes(&entry.path()),
+            Ok(meta) if meta.is_dir() => dir_size_bytes(&entry.path()),
             Ok(meta) => meta.len(),
             Err(_) => 0,
         })
@@ -552,12 +552,12 @@ fn folder_bytes(dir: &std::path::Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_snapshot_survives_kills_at_both_ends_in_little_memory() {
+async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
     let mib: u64 = test_env::size(96, 1024);
     let mut cluster = Cluster::start_with(1, "keep_log_entries = 20").await;
-    let spare = cluster.spare();
-    published(&cluster, 0).await;
-    let root = cluster.client_of(0, "operator/root").with_deadline(PATIENCE);
+    let spare = cluster.add_spare();
+    wait_until_published(&cluster, 0).await;
+    let root = cluster.client_of(0, "operator/root").with_deadline(WAIT_TIMEOUT);
     // Use pseudo-random data, because the storage engine compresses values.
     let mut random = 1_u64;
     let value: String = (0..16 << 10)
@@ -570,25 +570,25 @@ async fn a_large_snapshot_survives_kills_at_both_ends_in_little_memory() {
         let puts = (0..64).map(|m| Op::put(format!("big/{n:05}/{m:02}"), format!("{n} {value}")));
         root.txn(Txn::new().then(puts)).await.unwrap();
     }
-    let mut admin = Admin::of(&cluster, 0).await;
-    let (id, _) = admin.add(&url(&cluster, spare), true).await.unwrap();
+    let mut admin = Admin::connect(&cluster, 0).await;
+    let (id, _) = admin.add(&peer_url(&cluster, spare), true).await.unwrap();
     cluster.configure_joining(spare, "");
     cluster.members[spare].start();
-    arrives(&cluster, spare, mib / 6).await;
+    wait_for_snapshot_progress(&cluster, spare, mib / 6).await;
     cluster.members[spare].kill();
     cluster.members[spare].start();
-    arrives(&cluster, spare, mib / 6).await;
+    wait_for_snapshot_progress(&cluster, spare, mib / 6).await;
     cluster.members[0].kill();
     cluster.members[0].start();
     eventually("the leader is back", async || root.put("back", "x").await.is_ok()).await;
     promote(&cluster, 0, id).await;
-    let one = cluster.client_of(spare, "operator/root").with_deadline(PATIENCE);
+    let member_client = cluster.client_of(spare, "operator/root").with_deadline(WAIT_TIMEOUT);
     eventually("the new member serves reads", async || {
-        one.get("big/00000/00").await.is_ok()
+        member_client.get("big/00000/00").await.is_ok()
     })
     .await;
     for n in [0, mib / 2, mib - 1] {
-        let kv = one.get(format!("big/{n:05}/63")).await.unwrap().unwrap();
+        let kv = member_client.get(format!("big/{n:05}/63")).await.unwrap().unwrap();
         assert!(kv.value.starts_with(format!("{n} ").as_bytes()) && kv.value.len() > 16 << 10);
     }
     let peak = peak_mib(cluster.members[spare].pid());
@@ -599,15 +599,15 @@ async fn a_large_snapshot_survives_kills_at_both_ends_in_little_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_a_slow_disk_hands_over_and_one_with_a_failing_disk_ends() {
+async fn slow_disk_transfers_leadership_and_failing_disk_stops_the_member() {
     let mut cluster = Cluster::start(3).await;
-    published(&cluster, 0).await;
+    wait_until_published(&cluster, 0).await;
     let appender = Appender::start(cluster.endpoints());
-    appender.goes_on().await;
+    appender.wait_for_progress().await;
     let slow = cluster.leader().await;
-    let fault = cluster.members[slow].dir.join(FAULT);
+    let fault = cluster.members[slow].dir.join(FAULT_FILE_NAME);
     std::fs::write(&fault, "slow 350").unwrap();
-    wait::until_async("the slow leader transfers leadership", PATIENCE * 2, async || {
+    wait::until_async("the slow leader transfers leadership", WAIT_TIMEOUT * 2, async || {
         let log = cluster.members[slow].log();
         wait::require(
             log.contains("transferring leadership: this member's disk is slow"),
@@ -622,15 +622,15 @@ async fn a_leader_with_a_slow_disk_hands_over_and_one_with_a_failing_disk_ends()
     })
     .await;
     std::fs::remove_file(&fault).unwrap();
-    appender.goes_on().await;
+    appender.wait_for_progress().await;
 
-    std::fs::write(cluster.members[leader].dir.join(FAULT), "fail").unwrap();
-    let said = cluster.members[leader].ended().await;
-    assert!(said.contains("raft"), "{said}");
-    appender.goes_on().await;
+    std::fs::write(cluster.members[leader].dir.join(FAULT_FILE_NAME), "fail").unwrap();
+    let exit_log = cluster.members[leader].wait_for_exit().await;
+    assert!(exit_log.contains("raft"), "{exit_log}");
+    appender.wait_for_progress().await;
     assert_ne!(cluster.leader().await, leader);
-    std::fs::remove_file(cluster.members[leader].dir.join(FAULT)).unwrap();
+    std::fs::remove_file(cluster.members[leader].dir.join(FAULT_FILE_NAME)).unwrap();
     cluster.members[leader].start();
     cluster.ready().await;
-    appender.check(&cluster, &[0, 1, 2]).await;
+    appender.stop_and_verify(&cluster, &[0, 1, 2]).await;
 }

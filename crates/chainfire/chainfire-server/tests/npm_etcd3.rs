@@ -17,66 +17,66 @@ const FILES: [&str; 3] = ["package.json", "package-lock.json", "tour.js"];
 /// Number of steps in `tour.js`. Each prints one `ok` line.
 const STEPS: usize = 10;
 
-const INSTALL_LIMIT: Duration = Duration::from_secs(120);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-const TOUR_LIMIT: Duration = Duration::from_secs(180);
+const TOUR_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_whole_tour() {
-    let folder = tempfile::tempdir().unwrap();
-    if let Err(reason) = install(folder.path()) {
+async fn etcd3_api_tour_passes() {
+    let dir = tempfile::tempdir().unwrap();
+    if let Err(reason) = install(dir.path()) {
         println!("SKIPPED: {reason}");
         return;
     }
     let cluster = Cluster::start_with(3, "bcrypt_cost = 4").await;
-    let files = cluster.named("tour");
+    let files = cluster.issue_certificate("tour");
     let hosts: Vec<String> = cluster
         .endpoints()
         .iter()
         .map(|endpoint| format!("https://{endpoint}"))
         .collect();
     let mut tour = Command::new("node");
-    tour.current_dir(folder.path())
+    tour.current_dir(dir.path())
         .arg("tour.js")
         .arg(hosts.join(","))
         .args([&files.ca, &files.cert, &files.key]);
-    let out = limited(tour, folder.path(), TOUR_LIMIT).unwrap();
-    let (said, errors) = texts(&out);
-    assert!(out.status.success(), "{said}{errors}\n{}", cluster.logs());
+    let out = run_with_timeout(tour, dir.path(), TOUR_TIMEOUT).unwrap();
+    let (stdout, stderr) = stdout_and_stderr(&out);
+    assert!(out.status.success(), "{stdout}{stderr}\n{}", cluster.logs());
     assert_eq!(
-        said.lines().filter(|line| line.starts_with("ok ")).count(),
+        stdout.lines().filter(|line| line.starts_with("ok ")).count(),
         STEPS,
-        "{said}{errors}"
+        "{stdout}{stderr}"
     );
 }
 
 /// Installs the package and its dependencies at the versions in the lock file, without running their install
 /// scripts.
-fn install(folder: &Path) -> Result<(), String> {
+fn install(dir: &Path) -> Result<(), String> {
     for program in ["node", "npm"] {
-        let found = Command::new(program).arg("--version").output();
-        if !found.is_ok_and(|out| out.status.success()) {
+        let version_output = Command::new(program).arg("--version").output();
+        if !version_output.is_ok_and(|out| out.status.success()) {
             return Err(format!("{program} is not installed"));
         }
     }
     let source = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/compat/etcd3");
     for file in FILES {
-        std::fs::copy(source.join(file), folder.join(file)).unwrap();
+        std::fs::copy(source.join(file), dir.join(file)).unwrap();
     }
     let mut npm = Command::new("npm");
-    npm.current_dir(folder)
+    npm.current_dir(dir)
         .args(["ci", "--no-audit", "--no-fund", "--ignore-scripts"])
         .args(["--prefer-offline", "--fetch-retries=1", "--fetch-timeout=20000"]);
-    let out = limited(npm, folder, INSTALL_LIMIT)?;
+    let out = run_with_timeout(npm, dir, INSTALL_TIMEOUT)?;
     if out.status.success() {
         return Ok(());
     }
-    let (_, errors) = texts(&out);
+    let (_, stderr) = stdout_and_stderr(&out);
     // An inconsistent lock file is a bug in this project and fails the test. A failed download only skips it.
-    let code = errors.lines().find(|line| line.contains("code E")).unwrap_or("");
+    let code = stderr.lines().find(|line| line.contains("code E")).unwrap_or("");
     assert!(
         !code.contains("EUSAGE") && !code.contains("EINTEGRITY"),
-        "{errors}"
+        "{stderr}"
     );
     Err(format!(
         "npm cannot install the package etcd3 here ({})",
@@ -86,30 +86,30 @@ fn install(folder: &Path) -> Result<(), String> {
 
 /// Runs a command to completion, or kills it after `limit`. Output goes to files, so that a full pipe cannot
 /// block the command.
-fn limited(mut command: Command, folder: &Path, limit: Duration) -> Result<Output, String> {
+fn run_with_timeout(mut command: Command, dir: &Path, limit: Duration) -> Result<Output, String> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let said = folder.join("said");
-    let errors = folder.join("errors");
+    let stdout_file = dir.join("said");
+    let stderr_file = dir.join("errors");
     let mut child = command
         .stdin(Stdio::null())
-        .stdout(std::fs::File::create(&said).unwrap())
-        .stderr(std::fs::File::create(&errors).unwrap())
+        .stdout(std::fs::File::create(&stdout_file).unwrap())
+        .stderr(std::fs::File::create(&stderr_file).unwrap())
         .spawn()
         .map_err(|error| format!("{name}: {error}"))?;
     let Ok(status) = wait::try_until(&name, limit, || child.try_wait().unwrap()) else {
         let _ = child.kill();
         let _ = child.wait();
-        let said = std::fs::read_to_string(&said).unwrap();
-        return Err(format!("{name} did not finish within {limit:?}; output: {said}"));
+        let stdout_file = std::fs::read_to_string(&stdout_file).unwrap();
+        return Err(format!("{name} did not finish within {limit:?}; output: {stdout_file}"));
     };
     Ok(Output {
         status,
-        stdout: std::fs::read(&said).unwrap(),
-        stderr: std::fs::read(&errors).unwrap(),
+        stdout: std::fs::read(&stdout_file).unwrap(),
+        stderr: std::fs::read(&stderr_file).unwrap(),
     })
 }
 
-fn texts(out: &Output) -> (String, String) {
+fn stdout_and_stderr(out: &Output) -> (String, String) {
     (
         String::from_utf8_lossy(&out.stdout).into_owned(),
         String::from_utf8_lossy(&out.stderr).into_owned(),

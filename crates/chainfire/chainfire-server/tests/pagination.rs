@@ -8,8 +8,8 @@ use tonic::{Code, transport::Channel};
 
 use crate::common::Cluster;
 
-const KEYS: usize = 30;
-const LIMIT: usize = 4;
+const KEY_COUNT: usize = 30;
+const PAGE_SIZE: usize = 4;
 
 fn key(number: usize) -> String {
     format!("/pods/{number:02}")
@@ -29,7 +29,7 @@ fn first_page() -> RangeRequest {
     RangeRequest {
         key: "/pods/".into(),
         range_end: "/pods0".into(),
-        limit: LIMIT as i64,
+        limit: PAGE_SIZE as i64,
         ..Default::default()
     }
 }
@@ -48,32 +48,32 @@ async fn every_page_has_the_keys_and_the_count_of_the_first_revision() {
     let address = format!("http://{}", cluster.members[0].client);
     let mut kv = KvClient::connect(address).await.unwrap();
     let mut revision = 0;
-    for number in 0..KEYS {
+    for number in 0..KEY_COUNT {
         revision = put(&mut kv, key(number), "old").await;
     }
 
     let mut request = first_page();
-    let mut now = revision;
-    for first in (0..KEYS).step_by(LIMIT) {
+    let mut current_revision = revision;
+    for first in (0..KEY_COUNT).step_by(PAGE_SIZE) {
         let page = kv.range(request).await.unwrap().into_inner();
         let keys: Vec<_> = page.kvs.iter().map(|kv| kv.key.clone()).collect();
-        let expected: Vec<_> = (first..KEYS).take(LIMIT).map(key).collect();
+        let expected: Vec<_> = (first..KEY_COUNT).take(PAGE_SIZE).map(key).collect();
         assert_eq!(keys, expected);
         assert!(page.kvs.iter().all(|kv| kv.value == "old"), "{page:?}");
-        assert_eq!(page.count, (KEYS - first) as i64);
-        assert_eq!(page.more, first + LIMIT < KEYS);
-        assert_eq!(page.header.as_ref().unwrap().revision, now);
+        assert_eq!(page.count, (KEY_COUNT - first) as i64);
+        assert_eq!(page.more, first + PAGE_SIZE < KEY_COUNT);
+        assert_eq!(page.header.as_ref().unwrap().revision, current_revision);
         request = page_after(&page, revision);
         // Start writing only after the second page, so that one page is read while its revision is still the
         // latest.
         if first > 0 {
             let delete = DeleteRangeRequest {
-                key: key(first + LIMIT).into(),
+                key: key(first + PAGE_SIZE).into(),
                 ..Default::default()
             };
             kv.delete_range(delete).await.unwrap();
-            put(&mut kv, key(KEYS - 1), "new").await;
-            now = put(&mut kv, key(KEYS + first), "new").await;
+            put(&mut kv, key(KEY_COUNT - 1), "new").await;
+            current_revision = put(&mut kv, key(KEY_COUNT + first), "new").await;
         }
     }
 
@@ -83,6 +83,6 @@ async fn every_page_has_the_keys_and_the_count_of_the_first_revision() {
         physical: false,
     };
     kv.compact(compaction).await.unwrap();
-    let refusal = kv.range(page_after(&page, now)).await.unwrap_err();
-    assert_eq!(refusal.code(), Code::OutOfRange, "{refusal}");
+    let error = kv.range(page_after(&page, current_revision)).await.unwrap_err();
+    assert_eq!(error.code(), Code::OutOfRange, "{error}");
 }

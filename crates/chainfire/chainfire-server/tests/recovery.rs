@@ -14,7 +14,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::{Client, Compare, Op, Txn, WatchUpdate};
 use chainfire_server::{
     Config,
@@ -26,7 +26,7 @@ use hearth_service::tasks::{Kind, Tasks};
 use tokio::time::{sleep, timeout};
 
 const ACCOUNTS: usize = 8;
-const MONEY: i64 = 100;
+const INITIAL_BALANCE: i64 = 100;
 /// Number of concurrent writers at the moment when the disks are lost.
 const WORKERS: usize = 16;
 
@@ -42,7 +42,7 @@ fn configs(cluster: &Cluster) -> Vec<Config> {
     (0..cluster.members.len()).map(|n| config(cluster, n)).collect()
 }
 
-fn data_of(cluster: &Cluster, n: usize) -> PathBuf {
+fn data_dir(cluster: &Cluster, n: usize) -> PathBuf {
     cluster.members[n].dir.join("data")
 }
 
@@ -64,7 +64,7 @@ fn recover_options(name: &str) -> RecoverOptions {
     }
 }
 
-const RESTORE: RestoreOptions = RestoreOptions {
+const RESTORE_OPTIONS: RestoreOptions = RestoreOptions {
     bump: DEFAULT_BUMP,
     token: None,
 };
@@ -75,22 +75,22 @@ async fn offline<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
 }
 
 async fn backup(client: &Client, file: &Path) -> BackupInfo {
-    let mut pieces = client.snapshot().await.unwrap();
+    let mut chunks = client.snapshot().await.unwrap();
     let mut bytes = Vec::new();
-    let mut left = None;
-    while let Some((piece, remaining)) = pieces.next().await.unwrap() {
-        assert!(piece.len() <= 32 << 10);
-        if let Some(left) = left {
+    let mut previous_remaining = None;
+    while let Some((chunk, remaining)) = chunks.next().await.unwrap() {
+        assert!(chunk.len() <= 32 << 10);
+        if let Some(previous_remaining) = previous_remaining {
             assert_eq!(
-                left,
-                piece.len() as u64 + remaining,
+                previous_remaining,
+                chunk.len() as u64 + remaining,
                 "the remaining byte count is exact"
             );
         }
-        left = Some(remaining);
-        bytes.extend_from_slice(&piece);
+        previous_remaining = Some(remaining);
+        bytes.extend_from_slice(&chunk);
     }
-    assert_eq!(left, Some(0));
+    assert_eq!(previous_remaining, Some(0));
     assert_eq!(bytes.len() % 512, 32, "etcd's clients require this length");
     std::fs::write(file, bytes).unwrap();
     let file = file.to_owned();
@@ -99,7 +99,7 @@ async fn backup(client: &Client, file: &Path) -> BackupInfo {
 
 async fn open_accounts(client: &Client) {
     for n in 0..ACCOUNTS {
-        client.put(account(n), MONEY.to_string()).await.unwrap();
+        client.put(account(n), INITIAL_BALANCE.to_string()).await.unwrap();
     }
 }
 
@@ -113,37 +113,37 @@ async fn transfer(client: Client, seed: usize, stop: Arc<AtomicBool>) {
         if from == to {
             continue;
         }
-        let (Ok(Some(a)), Ok(Some(b))) = (client.get(&from).await, client.get(&to).await) else {
+        let (Ok(Some(source)), Ok(Some(destination))) = (client.get(&from).await, client.get(&to).await) else {
             continue;
         };
-        let number = |value: &[u8]| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap();
+        let parse_balance = |value: &[u8]| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap();
         let txn = Txn::new()
             .when([
-                Compare::mod_revision(&from).equal(a.mod_revision),
-                Compare::mod_revision(&to).equal(b.mod_revision),
+                Compare::mod_revision(&from).equal(source.mod_revision),
+                Compare::mod_revision(&to).equal(destination.mod_revision),
             ])
             .then([
-                Op::put(&from, (number(&a.value) - 1).to_string()),
-                Op::put(&to, (number(&b.value) + 1).to_string()),
+                Op::put(&from, (parse_balance(&source.value) - 1).to_string()),
+                Op::put(&to, (parse_balance(&destination.value) + 1).to_string()),
             ]);
         let _ = client.txn(txn).await;
     }
 }
 
-async fn sum(client: &Client) -> i64 {
+async fn total_balance(client: &Client) -> i64 {
     let listing = client.list("bank/").await.unwrap();
     assert_eq!(listing.kvs.len(), ACCOUNTS);
-    let number = |value: &[u8]| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap();
-    listing.kvs.iter().map(|kv| number(&kv.value)).sum()
+    let parse_balance = |value: &[u8]| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap();
+    listing.kvs.iter().map(|kv| parse_balance(&kv.value)).sum()
 }
 
 /// Asserts that every member reports a compaction to a watcher that resumes after `revision` of the old
 /// cluster.
-async fn is_compacted_for_old_watchers(cluster: &Cluster, revision: i64) {
+async fn assert_compacted_for_old_watchers(cluster: &Cluster, revision: i64) {
     for n in 0..cluster.members.len() {
         let client = cluster.client_of(n, "operator/root");
         let mut watcher = client.watch("", revision + 1);
-        let update = timeout(PATIENCE, watcher.next()).await.unwrap().unwrap();
+        let update = timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap().unwrap();
         assert!(
             matches!(update, WatchUpdate::Compacted { .. }),
             "{revision}: {update:?}"
@@ -151,20 +151,20 @@ async fn is_compacted_for_old_watchers(cluster: &Cluster, revision: i64) {
     }
 }
 
-async fn members_agree(cluster: &Cluster) {
-    let mut hashes = Vec::new();
+async fn wait_for_equal_state_hashes(cluster: &Cluster) {
+    let mut clients = Vec::new();
     for n in 0..cluster.members.len() {
-        hashes.push(cluster.client_of(n, "operator/root"));
+        clients.push(cluster.client_of(n, "operator/root"));
     }
     eventually("all members have the same state", async || {
-        let mut found = Vec::new();
-        for client in &hashes {
+        let mut state_hashes = Vec::new();
+        for client in &clients {
             let Ok(hash) = client.state_hash(0).await else {
                 return false;
             };
-            found.push((hash.hash, hash.hash_revision, hash.compact_revision));
+            state_hashes.push((hash.hash, hash.hash_revision, hash.compact_revision));
         }
-        found.windows(2).all(|pair| pair.first() == pair.last())
+        state_hashes.windows(2).all(|pair| pair.first() == pair.last())
     })
     .await;
 }
@@ -220,15 +220,15 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
 
     for (round, (file, info)) in infos.iter().enumerate().step_by(5) {
         for n in 0..3 {
-            let _ = std::fs::remove_dir_all(data_of(&cluster, n));
+            let _ = std::fs::remove_dir_all(data_dir(&cluster, n));
         }
-        let all = configs(&cluster);
-        let from = file.clone();
+        let all_configs = configs(&cluster);
+        let backup_file = file.clone();
         let restored = offline(move || {
             // Restore each member separately, as an operator would on three hosts.
             let mut last = None;
-            for one in all {
-                last = Some(offline::restore(&from, &[one], &RESTORE).unwrap());
+            for member_config in all_configs {
+                last = Some(offline::restore(&backup_file, &[member_config], &RESTORE_OPTIONS).unwrap());
             }
             last.unwrap()
         })
@@ -237,68 +237,68 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
         start_all(&mut cluster);
         cluster.ready().await;
         let root = cluster.client("operator/root");
-        assert_eq!(sum(&root).await, MONEY * ACCOUNTS as i64, "backup {round}");
+        assert_eq!(total_balance(&root).await, INITIAL_BALANCE * ACCOUNTS as i64, "backup {round}");
         assert!(root.get("after").await.unwrap().is_none());
-        let left = root.lease_time_to_live(lease.id()).await.unwrap();
+        let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
         assert!(
-            (500..=600).contains(&left.ttl) && left.granted_ttl == 600,
-            "{left:?}"
+            (500..=600).contains(&lease_status.ttl) && lease_status.granted_ttl == 600,
+            "{lease_status:?}"
         );
-        for old in [2, info.revision, newest, newest + 1000] {
-            is_compacted_for_old_watchers(&cluster, old).await;
+        for old_revision in [2, info.revision, newest, newest + 1000] {
+            assert_compacted_for_old_watchers(&cluster, old_revision).await;
         }
         assert!(root.put("new", "x").await.unwrap().revision > info.revision + i64::from(DEFAULT_BUMP));
-        members_agree(&cluster).await;
+        wait_for_equal_state_hashes(&cluster).await;
         let id = cluster_id(&cluster).await;
         assert!(id != id_before && id == restored.cluster_id);
         kill_all(&mut cluster);
     }
-    a_repeated_restore_changes_nothing(&cluster, &infos[5].0).await;
+    assert_restore_is_idempotent(&cluster, &infos[5].0).await;
 
     // Restore the same backup into a single-member cluster.
     let mut single = Cluster::start(1).await;
     kill_all(&mut single);
-    let one = configs(&single);
-    let from = infos[5].0.clone();
-    let refused = {
-        let one = one.clone();
-        let from = from.clone();
-        offline(move || offline::restore(&from, &one, &RESTORE)).await
+    let member_config = configs(&single);
+    let backup_file = infos[5].0.clone();
+    let result = {
+        let member_config = member_config.clone();
+        let backup_file = backup_file.clone();
+        offline(move || offline::restore(&backup_file, &member_config, &RESTORE_OPTIONS)).await
     };
     assert!(
-        matches!(refused, Err(OfflineError::NotEmpty { .. })),
-        "{refused:?}"
+        matches!(result, Err(OfflineError::NotEmpty { .. })),
+        "{result:?}"
     );
-    std::fs::remove_dir_all(data_of(&single, 0)).unwrap();
-    offline(move || offline::restore(&from, &one, &RESTORE).unwrap()).await;
+    std::fs::remove_dir_all(data_dir(&single, 0)).unwrap();
+    offline(move || offline::restore(&backup_file, &member_config, &RESTORE_OPTIONS).unwrap()).await;
     start_all(&mut single);
     single.ready().await;
     assert_eq!(
-        sum(&single.client("operator/root")).await,
-        MONEY * ACCOUNTS as i64
+        total_balance(&single.client("operator/root")).await,
+        INITIAL_BALANCE * ACCOUNTS as i64
     );
 }
 
-async fn a_repeated_restore_changes_nothing(cluster: &Cluster, file: &Path) {
-    let all = configs(cluster);
-    let from = file.to_owned();
-    let again = offline(move || offline::restore(&from, &all, &RESTORE).unwrap()).await;
-    assert_eq!((again.members.len(), again.already.len()), (0, 3));
-    let all = configs(cluster);
-    let from = file.to_owned();
-    let other = RestoreOptions {
+async fn assert_restore_is_idempotent(cluster: &Cluster, file: &Path) {
+    let all_configs = configs(cluster);
+    let backup_file = file.to_owned();
+    let repeated = offline(move || offline::restore(&backup_file, &all_configs, &RESTORE_OPTIONS).unwrap()).await;
+    assert_eq!((repeated.members.len(), repeated.already_restored.len()), (0, 3));
+    let all_configs = configs(cluster);
+    let backup_file = file.to_owned();
+    let other_token = RestoreOptions {
         token: Some("second".into()),
-        ..RESTORE
+        ..RESTORE_OPTIONS
     };
-    let refused = offline(move || offline::restore(&from, &all, &other)).await;
+    let result = offline(move || offline::restore(&backup_file, &all_configs, &other_token)).await;
     assert!(
-        matches!(refused, Err(OfflineError::NotEmpty { .. })),
-        "{refused:?}"
+        matches!(result, Err(OfflineError::NotEmpty { .. })),
+        "{result:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_damage_of_a_backup_is_refused() {
+async fn any_corruption_of_a_backup_is_detected() {
     let cluster = Cluster::start(1).await;
     let root = cluster.client("operator/root");
     for n in 0..20 {
@@ -308,59 +308,59 @@ async fn every_damage_of_a_backup_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("sound");
     backup(&root, &file).await;
-    let sound = std::fs::read(&file).unwrap();
-    let bad = dir.path().join("bad");
+    let intact = std::fs::read(&file).unwrap();
+    let corrupt_file = dir.path().join("bad");
     offline(move || {
-        let refused = |bytes: &[u8], what: &str| {
-            std::fs::write(&bad, bytes).unwrap();
-            let error = check_backup(&bad).expect_err(what).to_string();
+        let assert_rejected = |bytes: &[u8], description: &str| {
+            std::fs::write(&corrupt_file, bytes).unwrap();
+            let error = check_backup(&corrupt_file).expect_err(description).to_string();
             assert!(error.contains("bad"), "the error must name the file: {error}");
         };
-        for at in 0..sound.len() {
-            let mut bytes = sound.clone();
-            bytes[at] ^= 1 << (at % 8);
-            refused(&bytes, &format!("bit flipped in byte {at}"));
+        for offset in 0..intact.len() {
+            let mut bytes = intact.clone();
+            bytes[offset] ^= 1 << (offset % 8);
+            assert_rejected(&bytes, &format!("bit flipped in byte {offset}"));
         }
-        for length in (0..sound.len())
+        for length in (0..intact.len())
             .step_by(31)
-            .chain([sound.len() - 1, sound.len() - 512])
+            .chain([intact.len() - 1, intact.len() - 512])
         {
-            refused(&sound[..length], &format!("cut at {length}"));
+            assert_rejected(&intact[..length], &format!("cut at {length}"));
         }
-        for more in [1, 480, 512] {
-            let longer = [sound.clone(), vec![0; more]].concat();
-            refused(&longer, &format!("{more} bytes more"));
+        for extra in [1, 480, 512] {
+            let longer = [intact.clone(), vec![0; extra]].concat();
+            assert_rejected(&longer, &format!("{extra} bytes more"));
         }
         // Remove a whole sector, so that the length check alone cannot detect the damage.
-        let hole = [&sound[..512], &sound[1024..]].concat();
-        refused(&hole, "a sector is missing");
-        std::fs::write(&bad, &sound).unwrap();
-        check_backup(&bad).unwrap();
+        let hole = [&intact[..512], &intact[1024..]].concat();
+        assert_rejected(&hole, "a sector is missing");
+        std::fs::write(&corrupt_file, &intact).unwrap();
+        check_backup(&corrupt_file).unwrap();
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_three_disks_lost_under_load_and_one_command_brings_everything_back() {
+async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     let lease = root.lease_grant(600).await.unwrap();
     root.put_with_lease("leased", "x", lease.id()).await.unwrap();
     let id_before = cluster_id(&cluster).await;
     let leader = cluster.leader().await;
-    let acked = load(&cluster, leader).await;
+    let acked = write_then_kill_cluster(&cluster, leader).await;
     kill_all(&mut cluster);
     let newest = acked.values().copied().max().unwrap();
     // Lose two disks: one is wiped, and the other's Raft files are overwritten.
-    let one = (leader + 1) % 3;
-    let two = (leader + 2) % 3;
-    std::fs::remove_dir_all(data_of(&cluster, one)).unwrap();
-    for file in std::fs::read_dir(data_of(&cluster, two).join("raft")).unwrap() {
+    let wiped = (leader + 1) % 3;
+    let corrupted = (leader + 2) % 3;
+    std::fs::remove_dir_all(data_dir(&cluster, wiped)).unwrap();
+    for file in std::fs::read_dir(data_dir(&cluster, corrupted).join("raft")).unwrap() {
         std::fs::write(file.unwrap().path(), "rubbish").unwrap();
     }
 
-    let all = configs(&cluster);
-    let recovered = offline(move || offline::recover(&all, &recover_options("life2")).unwrap()).await;
+    let all_configs = configs(&cluster);
+    let recovered = offline(move || offline::recover(&all_configs, &recover_options("life2")).unwrap()).await;
     assert_eq!(
         recovered.survivor.as_deref(),
         Some(cluster.members[leader].name.as_str())
@@ -369,12 +369,12 @@ async fn two_of_three_disks_lost_under_load_and_one_command_brings_everything_ba
         recovered.revision >= newest + i64::from(DEFAULT_BUMP),
         "{recovered:?}"
     );
-    assert_eq!(recovered.kept.len(), 2, "old data is kept: {:?}", recovered.kept);
+    assert_eq!(recovered.old_data_dirs.len(), 2, "old data is kept: {:?}", recovered.old_data_dirs);
     start_all(&mut cluster);
     cluster.ready().await;
 
     let root = cluster.client("operator/root");
-    let found: BTreeMap<String, i64> = root
+    let stored: BTreeMap<String, i64> = root
         .list("load/")
         .await
         .unwrap()
@@ -383,43 +383,43 @@ async fn two_of_three_disks_lost_under_load_and_one_command_brings_everything_ba
         .map(|kv| (kv.key_text().into_owned(), kv.mod_revision))
         .collect();
     for (key, revision) in &acked {
-        assert_eq!(found.get(key), Some(revision), "{key} was acknowledged");
+        assert_eq!(stored.get(key), Some(revision), "{key} was acknowledged");
     }
     assert_eq!(
         root.lease_time_to_live(lease.id()).await.unwrap().granted_ttl,
         600
     );
-    for old in [2, newest, newest + 10_000] {
-        is_compacted_for_old_watchers(&cluster, old).await;
+    for old_revision in [2, newest, newest + 10_000] {
+        assert_compacted_for_old_watchers(&cluster, old_revision).await;
     }
     assert!(root.put("new", "x").await.unwrap().revision > recovered.revision);
-    members_agree(&cluster).await;
+    wait_for_equal_state_hashes(&cluster).await;
     assert_ne!(cluster_id(&cluster).await, id_before);
 
     // A recovered cluster can be recovered again. This time a single member continues alone.
     kill_all(&mut cluster);
-    let alone = vec![config(&cluster, one)];
-    let recovered = offline(move || offline::recover(&alone, &recover_options("life3")).unwrap()).await;
+    let single_config = vec![config(&cluster, wiped)];
+    let recovered = offline(move || offline::recover(&single_config, &recover_options("life3")).unwrap()).await;
     assert_eq!((recovered.members.len(), recovered.missing.len()), (1, 2));
-    cluster.members[one].start();
+    cluster.members[wiped].start();
     cluster.ready().await;
-    let single = cluster.client_of(one, "operator/root");
-    assert_eq!(single.list("load/").await.unwrap().kvs.len(), found.len());
+    let single = cluster.client_of(wiped, "operator/root");
+    assert_eq!(single.list("load/").await.unwrap().kvs.len(), stored.len());
     assert_eq!(single.member_list().await.unwrap().len(), 1);
 }
 
 /// Writes through the leader from many clients, and kills all members while the writes are in flight. Returns
 /// the revision of each acknowledged key.
-async fn load(cluster: &Cluster, leader: usize) -> BTreeMap<String, i64> {
+async fn write_then_kill_cluster(cluster: &Cluster, leader: usize) -> BTreeMap<String, i64> {
     let acked = Arc::new(Mutex::new(BTreeMap::new()));
     let tasks = Tasks::new();
-    let ended = Arc::new(AtomicUsize::new(0));
+    let stopped_writers = Arc::new(AtomicUsize::new(0));
     for worker in 0..WORKERS {
         let client = cluster
             .client_of(leader, "operator/root")
             .with_deadline(Duration::from_secs(2));
         let acked = acked.clone();
-        let ended = ended.clone();
+        let stopped_writers = stopped_writers.clone();
         tasks.spawn("load", Kind::Background, async move {
             for n in 0.. {
                 let key = format!("load/{worker}/{n}");
@@ -428,7 +428,7 @@ async fn load(cluster: &Cluster, leader: usize) -> BTreeMap<String, i64> {
                 };
                 acked.lock().unwrap().insert(key, put.revision);
             }
-            ended.fetch_add(1, Ordering::Relaxed);
+            stopped_writers.fetch_add(1, Ordering::Relaxed);
             Ok(())
         });
     }
@@ -443,7 +443,7 @@ async fn load(cluster: &Cluster, leader: usize) -> BTreeMap<String, i64> {
     }
     // Wait for all writers to stop, so that none of them writes to the recovered cluster.
     eventually("all writers have given up", async || {
-        ended.load(Ordering::Relaxed) == WORKERS
+        stopped_writers.load(Ordering::Relaxed) == WORKERS
     })
     .await;
     let acked = acked.lock().unwrap();
@@ -451,14 +451,14 @@ async fn load(cluster: &Cluster, leader: usize) -> BTreeMap<String, i64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_living_cluster_is_not_recovered_by_mistake() {
+async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
     let mut cluster = Cluster::start(3).await;
     cluster.client("operator/root").put("k", "v").await.unwrap();
-    let all = configs(&cluster);
-    let running = offline(move || offline::recover(&all, &recover_options("x"))).await;
+    let all_configs = configs(&cluster);
+    let while_running = offline(move || offline::recover(&all_configs, &recover_options("x"))).await;
     assert!(
-        matches!(running, Err(OfflineError::Running { .. })),
-        "{running:?}"
+        matches!(while_running, Err(OfflineError::Running { .. })),
+        "{while_running:?}"
     );
     let others = offline::others_with_leader(&config(&cluster, 0)).await.unwrap();
     assert_eq!(others, ["m1", "m2"]);
@@ -470,11 +470,11 @@ async fn a_living_cluster_is_not_recovered_by_mistake() {
             .len(),
         0
     );
-    let all = configs(&cluster);
-    let sound = offline(move || offline::recover(&all, &recover_options("x"))).await;
+    let all_configs = configs(&cluster);
+    let with_majority = offline(move || offline::recover(&all_configs, &recover_options("x"))).await;
     assert!(
-        matches!(sound, Err(OfflineError::MajorityLeft { sound: 3, members: 3 })),
-        "{sound:?}"
+        matches!(with_majority, Err(OfflineError::MajorityIntact { intact: 3, members: 3 })),
+        "{with_majority:?}"
     );
     for n in 0..3 {
         let inspected = offline({
@@ -487,26 +487,26 @@ async fn a_living_cluster_is_not_recovered_by_mistake() {
             inspected.last_index >= inspected.applied && inspected.last_term >= 2,
             "{inspected:?}"
         );
-        std::fs::remove_dir_all(data_of(&cluster, n)).unwrap();
+        std::fs::remove_dir_all(data_dir(&cluster, n)).unwrap();
     }
-    let all = configs(&cluster);
-    let nothing = offline(move || offline::recover(&all, &recover_options("x"))).await;
+    let all_configs = configs(&cluster);
+    let without_survivor = offline(move || offline::recover(&all_configs, &recover_options("x"))).await;
     assert!(
-        matches!(nothing, Err(OfflineError::NoSurvivor { .. })),
-        "{nothing:?}"
+        matches!(without_survivor, Err(OfflineError::NoSurvivor { .. })),
+        "{without_survivor:?}"
     );
 }
 
 /// Environment variable that makes a child process run a recovery. It holds the members' configuration paths,
 /// separated by colons.
-const RECOVER: &str = "CHAINFIRE_TEST_RECOVER";
+const RECOVER_ENV_VAR: &str = "CHAINFIRE_TEST_RECOVER";
 
 /// Entry point of the child process that runs a recovery and gets killed. It does nothing in a normal test
 /// run.
 #[test]
 #[ignore = "entry point of a child process"]
 fn recovering_process() {
-    let Some(paths) = std::env::var_os(RECOVER) else {
+    let Some(paths) = std::env::var_os(RECOVER_ENV_VAR) else {
         return;
     };
     let paths = paths.into_string().unwrap();
@@ -514,11 +514,11 @@ fn recovering_process() {
         .split(':')
         .map(|path| hearth_service::config::load(Path::new(path)).unwrap())
         .collect();
-    let life = format!("life-{}", std::process::id());
-    match offline::recover(&configs, &recover_options(&life)) {
-        // `MajorityLeft` means that an earlier attempt was killed after its last step. It must have completed
+    let incarnation = format!("life-{}", std::process::id());
+    match offline::recover(&configs, &recover_options(&incarnation)) {
+        // `MajorityIntact` means that an earlier attempt was killed after its last step. It must have completed
         // the recovery, because two of the three data directories were missing before.
-        Ok(_) | Err(OfflineError::MajorityLeft { sound: 3, .. }) => {}
+        Ok(_) | Err(OfflineError::MajorityIntact { intact: 3, .. }) => {}
         Err(error) => panic!("{error}"),
     }
 }
@@ -533,7 +533,7 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
     }
     kill_all(&mut cluster);
     for n in (0..3).filter(|n| *n != leader) {
-        std::fs::remove_dir_all(data_of(&cluster, n)).unwrap();
+        std::fs::remove_dir_all(data_dir(&cluster, n)).unwrap();
     }
     let paths: Vec<String> = (0..3)
         .map(|n| cluster.members[n].dir.join("conf.toml").display().to_string())
@@ -547,23 +547,23 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
                 "--ignored",
                 "--nocapture",
             ])
-            .env(RECOVER, paths.join(":"))
+            .env(RECOVER_ENV_VAR, paths.join(":"))
             .stdout(Stdio::null())
             .spawn()
             .unwrap()
     };
     let mut kills = 0;
     // Kill each attempt later than the previous one, until an attempt finishes in time.
-    let mut life = Duration::from_millis(20);
+    let mut kill_after = Duration::from_millis(20);
     for attempt in 1..60 {
         let mut child = start();
-        let end = std::time::Instant::now() + life;
-        life = life * 5 / 4;
+        let deadline = std::time::Instant::now() + kill_after;
+        kill_after = kill_after * 5 / 4;
         let status = loop {
             if let Some(status) = child.try_wait().unwrap() {
                 break Some(status);
             }
-            if std::time::Instant::now() >= end {
+            if std::time::Instant::now() >= deadline {
                 child.kill().unwrap();
                 child.wait().unwrap();
                 break None;
@@ -577,18 +577,18 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
         kills += 1;
         // The survivor's data directory is always intact, in either its old or its new version.
         let survivor = config(&cluster, leader);
-        let found = offline(move || offline::inspect(&survivor)).await;
+        let inspected = offline(move || offline::inspect(&survivor)).await;
         assert_eq!(
-            found.condition,
+            inspected.condition,
             Condition::Sound,
-            "after {kills} kills: {found:?}"
+            "after {kills} kills: {inspected:?}"
         );
     }
     println!("killed {kills} times");
     start_all(&mut cluster);
     cluster.ready().await;
     assert_eq!(cluster.plain().list("k/").await.unwrap().kvs.len(), 200);
-    members_agree(&cluster).await;
+    wait_for_equal_state_hashes(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -607,20 +607,20 @@ async fn etcdctl_saves_a_snapshot_that_our_tool_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scheduled_backups_are_sound_and_rotated() {
+async fn scheduled_backups_are_valid_and_rotated() {
     let dir = tempfile::tempdir().unwrap();
-    let more = format!(
+    let backup_config = format!(
         "backup_dir = \"{}\"\nbackup_every_s = 1\nbackup_keep = 2",
         dir.path().display()
     );
-    let cluster = Cluster::start_with(1, &more).await;
+    let cluster = Cluster::start_with(1, &backup_config).await;
     let root = cluster.client("operator/root");
     root.put("k", "v").await.unwrap();
     let backups = || {
         let mut names: Vec<PathBuf> = std::fs::read_dir(dir.path())
             .unwrap()
             .map(|entry| entry.unwrap().path())
-            .filter(|path| path.extension().is_some_and(|end| end == "chainfire"))
+            .filter(|path| path.extension().is_some_and(|extension| extension == "chainfire"))
             .collect();
         names.sort();
         names
@@ -628,8 +628,8 @@ async fn scheduled_backups_are_sound_and_rotated() {
     eventually("there are backups", async || !backups().is_empty()).await;
     let first = backups().first().unwrap().clone();
     eventually("the first is gone and two are left", async || {
-        let now = backups();
-        now.len() == 2 && !now.contains(&first)
+        let current = backups();
+        current.len() == 2 && !current.contains(&first)
     })
     .await;
     drop(cluster);

@@ -13,7 +13,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Cluster, PATIENCE};
+use crate::common::{Cluster, WAIT_TIMEOUT};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
     self as pb, WatchCreateRequest, WatchRequest, kv_client::KvClient, lease_client::LeaseClient,
@@ -33,12 +33,12 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-fn full() -> bool {
+fn is_full_run() -> bool {
     test_env::Level::current() == test_env::Level::Full
 }
 
-fn sized(small: usize, large: usize) -> usize {
-    if full() { large } else { small }
+fn size_for_level(small: usize, large: usize) -> usize {
+    if is_full_run() { large } else { small }
 }
 
 /// Creates a channel that has its own connection.
@@ -56,7 +56,7 @@ fn resident_kib(pid: u32) -> usize {
 }
 
 /// Returns the CPU time that a process has used, or zero if it has exited.
-fn cpu(pid: u32) -> Duration {
+fn cpu_time(pid: u32) -> Duration {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return Duration::ZERO;
     };
@@ -66,21 +66,21 @@ fn cpu(pid: u32) -> Duration {
 }
 
 /// Formats the p50 and p99 of `times`.
-fn show(times: &mut [Duration]) -> String {
+fn format_percentiles(times: &mut [Duration]) -> String {
     if times.is_empty() {
         return "no samples".to_owned();
     }
     times.sort();
-    let at = |part: usize| times[(times.len() * part / 100).min(times.len() - 1)];
+    let percentile = |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)];
     format!(
         "p50 {:.2} ms, p99 {:.2} ms of {}",
-        at(50).as_secs_f64() * 1e3,
-        at(99).as_secs_f64() * 1e3,
+        percentile(50).as_secs_f64() * 1e3,
+        percentile(99).as_secs_f64() * 1e3,
         times.len()
     )
 }
 
-fn load() -> String {
+fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().unwrap_or_default().to_owned()
 }
@@ -94,7 +94,7 @@ async fn put(kv: &mut KvClient<Channel>, key: String, value: Bytes) -> i64 {
     kv.put(put).await.unwrap().into_inner().header.unwrap().revision
 }
 
-fn create(id: i64, key: &str, range_end: &str, start_revision: i64) -> WatchRequest {
+fn create_watch_request(id: i64, key: &str, range_end: &str, start_revision: i64) -> WatchRequest {
     WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),
@@ -106,56 +106,56 @@ fn create(id: i64, key: &str, range_end: &str, start_revision: i64) -> WatchRequ
     }
 }
 
-type Watching = (mpsc::Sender<WatchRequest>, Streaming<pb::WatchResponse>);
+type WatchStream = (mpsc::Sender<WatchRequest>, Streaming<pb::WatchResponse>);
 
 /// Opens a watch stream, and waits until each of `watchers` has been created on it.
-async fn watch(channel: &Channel, watchers: Vec<WatchRequest>) -> Watching {
-    let (asks, queue) = mpsc::channel(16);
+async fn open_watch_stream(channel: &Channel, watchers: Vec<WatchRequest>) -> WatchStream {
+    let (requests, queue) = mpsc::channel(16);
     let mut stub = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let mut replies = stub.watch(ReceiverStream::new(queue)).await.unwrap().into_inner();
     for watcher in watchers {
-        asks.send(watcher).await.unwrap();
-        let reply = timeout(PATIENCE, replies.message())
+        requests.send(watcher).await.unwrap();
+        let reply = timeout(WAIT_TIMEOUT, replies.message())
             .await
             .unwrap()
             .unwrap()
             .unwrap();
         assert!(reply.created && !reply.canceled, "{reply:?}");
     }
-    (asks, replies)
+    (requests, replies)
 }
 
 /// The events received by the watchers that read their streams.
 #[derive(Default)]
-struct Told {
+struct ReceivedEvents {
     /// The revisions that each watcher received, in order, by watch id.
     revisions: Mutex<BTreeMap<i64, Vec<i64>>>,
     /// The time from each put to the arrival of its event.
-    took: Mutex<Vec<Duration>>,
+    latencies: Mutex<Vec<Duration>>,
     events: AtomicUsize,
 }
 
 /// Records the events of a stream until it ends. Each value begins with the time at which it was sent, in
 /// microseconds since `start`.
-async fn listen((_asks, mut replies): Watching, told: Arc<Told>, start: Instant) {
+async fn record_events((_requests, mut replies): WatchStream, received: Arc<ReceivedEvents>, start: Instant) {
     while let Ok(Some(reply)) = replies.message().await {
         let now = start.elapsed();
         let count = reply.events.len();
-        let mut revisions = told.revisions.lock().unwrap();
-        let mut took = told.took.lock().unwrap();
+        let mut revisions = received.revisions.lock().unwrap();
+        let mut latencies = received.latencies.lock().unwrap();
         for event in reply.events {
             let kv = event.kv.unwrap();
             let sent = u64::from_be_bytes(kv.value[..8].try_into().unwrap());
-            took.push(now.saturating_sub(Duration::from_micros(sent)));
+            latencies.push(now.saturating_sub(Duration::from_micros(sent)));
             revisions.entry(reply.watch_id).or_default().push(kv.mod_revision);
         }
-        drop((revisions, took));
-        told.events.fetch_add(count, Ordering::SeqCst);
+        drop((revisions, latencies));
+        received.events.fetch_add(count, Ordering::SeqCst);
     }
 }
 
 /// Writes `count` revisions concurrently.
-async fn history(address: &str, count: usize) {
+async fn write_history(address: &str, count: usize) {
     let kv = KvClient::new(connect(address));
     stream::iter(0..count)
         .for_each_concurrent(256, |n| {
@@ -175,22 +175,22 @@ async fn timed_puts(
     key: impl Fn(usize) -> String,
 ) -> (Vec<Duration>, Vec<(String, i64)>) {
     let mut times = Vec::new();
-    let mut made = Vec::new();
+    let mut written = Vec::new();
     for n in 0..count {
         let sent = start.elapsed();
         let mut value = vec![b'x'; 1024];
         value[..8].copy_from_slice(&u64::try_from(sent.as_micros()).unwrap().to_be_bytes());
         let revision = put(kv, key(n), value.into()).await;
         times.push(start.elapsed() - sent);
-        made.push((key(n), revision));
+        written.push((key(n), revision));
     }
-    (times, made)
+    (times, written)
 }
 
-const PER_STREAM: usize = 10;
-const PER_CONNECTION: usize = 100;
+const WATCHERS_PER_STREAM: usize = 10;
+const STREAMS_PER_CONNECTION: usize = 100;
 /// Id of the watcher that watches all keys under `w/`.
-const ALL: i64 = 1_000_000;
+const PREFIX_WATCH_ID: i64 = 1_000_000;
 /// Memory budget for one stream and its watchers, from SPECIFICATION.md.
 const STREAM_KIB: usize = 40;
 /// Memory budget for a client that has stopped reading, from SPECIFICATION.md.
@@ -199,55 +199,55 @@ const STUCK_KIB: usize = 384;
 const BASE_KIB: usize = 128 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
-    let watchers = sized(500, 10_000);
-    let behind = sized(5_000, 500_000);
-    let puts = sized(300, 3_000);
-    let stuck = watchers / 100 / PER_STREAM;
+async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory() {
+    let watchers = size_for_level(500, 10_000);
+    let backlog = size_for_level(5_000, 500_000);
+    let puts = size_for_level(300, 3_000);
+    let stuck = watchers / 100 / WATCHERS_PER_STREAM;
     let stuck = stuck.max(2);
     let cluster = Cluster::start(1).await;
     let address = cluster.members[0].client.clone();
     let pid = cluster.members[0].pid();
     let tasks = Tasks::new();
     let start = Instant::now();
-    history(&address, behind).await;
-    println!("{behind} revisions written in {:.1?}", start.elapsed());
+    write_history(&address, backlog).await;
+    println!("{backlog} revisions written in {:.1?}", start.elapsed());
     let mut kv = KvClient::new(connect(&address));
     let (mut idle, _) = timed_puts(&mut kv, puts, start, |n| format!("quiet/{n}")).await;
-    let before = resident_kib(pid);
+    let baseline_kib = resident_kib(pid);
 
-    let told = Arc::new(Told::default());
+    let received = Arc::new(ReceivedEvents::default());
     let mut channels = Vec::new();
-    for first in (0..watchers).step_by(PER_STREAM) {
-        let stream = first / PER_STREAM;
-        if stream.is_multiple_of(PER_CONNECTION) {
+    for first in (0..watchers).step_by(WATCHERS_PER_STREAM) {
+        let stream = first / WATCHERS_PER_STREAM;
+        if stream.is_multiple_of(STREAMS_PER_CONNECTION) {
             channels.push(connect(&address));
         }
-        let ids = first..watchers.min(first + PER_STREAM);
-        let creates = ids.map(|id| create(i64::try_from(id + 1).unwrap(), &format!("w/{id}"), "", 0));
-        let watching = watch(channels.last().unwrap(), creates.collect()).await;
-        let told = told.clone();
+        let ids = first..watchers.min(first + WATCHERS_PER_STREAM);
+        let creates = ids.map(|id| create_watch_request(i64::try_from(id + 1).unwrap(), &format!("w/{id}"), "", 0));
+        let watching = open_watch_stream(channels.last().unwrap(), creates.collect()).await;
+        let received = received.clone();
         tasks.spawn("watcher", Kind::Background, async move {
-            listen(watching, told, start).await;
+            record_events(watching, received, start).await;
             Ok(())
         });
     }
-    let everything = watch(&connect(&address), vec![create(ALL, "w/", "w0", 0)]).await;
-    let all_told = told.clone();
+    let prefix_stream = open_watch_stream(&connect(&address), vec![create_watch_request(PREFIX_WATCH_ID, "w/", "w0", 0)]).await;
+    let received_clone = received.clone();
     tasks.spawn("watcher of everything", Kind::Background, async move {
-        listen(everything, all_told, start).await;
+        record_events(prefix_stream, received_clone, start).await;
         Ok(())
     });
     // Stuck clients never read. Each has its own connection, and each of its watchers matches every event.
     let mut stuck_streams = Vec::new();
     for _ in 0..stuck {
-        let creates = (1..=10).map(|id| create(id, "w/", "w0", 0)).collect();
-        stuck_streams.push(watch(&connect(&address), creates).await);
+        let creates = (1..=10).map(|id| create_watch_request(id, "w/", "w0", 0)).collect();
+        stuck_streams.push(open_watch_stream(&connect(&address), creates).await);
     }
-    let idle_watchers = resident_kib(pid);
+    let with_watchers_kib = resident_kib(pid);
 
     // The lagging watcher starts at the first revision.
-    let (_asks, mut lagging) = watch(&connect(&address), vec![create(1, "load/", "load0", 2)]).await;
+    let (_requests, mut lagging) = open_watch_stream(&connect(&address), vec![create_watch_request(1, "load/", "load0", 2)]).await;
     let lag_started = Instant::now();
     let caught_up = Arc::new(AtomicUsize::new(0));
     let seen = caught_up.clone();
@@ -259,62 +259,62 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
                 next += 1;
                 seen.fetch_add(1, Ordering::SeqCst);
             }
-            if seen.load(Ordering::SeqCst) == behind {
-                println!("caught up {behind} revisions in {:.1?}", lag_started.elapsed());
+            if seen.load(Ordering::SeqCst) == backlog {
+                println!("caught up {backlog} revisions in {:.1?}", lag_started.elapsed());
             }
         }
         Ok(())
     });
-    let still_behind = AtomicUsize::new(0);
-    let (mut loaded, made) = timed_puts(&mut kv, puts, start, |n| {
-        if caught_up.load(Ordering::SeqCst) < behind {
-            still_behind.store(n, Ordering::SeqCst);
+    let puts_during_catch_up = AtomicUsize::new(0);
+    let (mut loaded, written) = timed_puts(&mut kv, puts, start, |n| {
+        if caught_up.load(Ordering::SeqCst) < backlog {
+            puts_during_catch_up.store(n, Ordering::SeqCst);
         }
         format!("w/{}", n * 7919 % watchers)
     })
     .await;
     common::eventually("every event arrives", async || {
-        told.events.load(Ordering::SeqCst) >= 2 * puts
+        received.events.load(Ordering::SeqCst) >= 2 * puts
     })
     .await;
-    let after = resident_kib(pid);
+    let final_kib = resident_kib(pid);
 
     // Each watcher must receive every matching event exactly once, in order.
     let mut expected: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
-    for (key, revision) in &made {
+    for (key, revision) in &written {
         let id: i64 = key[2..].parse::<i64>().unwrap() + 1;
         expected.entry(id).or_default().push(*revision);
-        expected.entry(ALL).or_default().push(*revision);
+        expected.entry(PREFIX_WATCH_ID).or_default().push(*revision);
     }
-    assert_eq!(*told.revisions.lock().unwrap(), expected);
-    wait::until_async("all watchers catch up", PATIENCE * 10, async || {
-        let done = caught_up.load(Ordering::SeqCst);
-        wait::require(done >= behind, || format!("{done} events received"))
+    assert_eq!(*received.revisions.lock().unwrap(), expected);
+    wait::until_async("all watchers catch up", WAIT_TIMEOUT * 10, async || {
+        let received_count = caught_up.load(Ordering::SeqCst);
+        wait::require(received_count >= backlog, || format!("{received_count} events received"))
     })
     .await;
-    println!("put without watchers: {}", show(&mut idle));
-    let still_behind = still_behind.into_inner();
+    println!("put without watchers: {}", format_percentiles(&mut idle));
+    let puts_during_catch_up = puts_during_catch_up.into_inner();
     println!(
         "put beside {watchers} watchers while one catches up: {}, after it: {}",
-        show(&mut loaded[..still_behind].to_vec()),
-        show(&mut loaded[still_behind..].to_vec())
+        format_percentiles(&mut loaded[..puts_during_catch_up].to_vec()),
+        format_percentiles(&mut loaded[puts_during_catch_up..].to_vec())
     );
-    println!("put beside {watchers} watchers: {}", show(&mut loaded));
-    println!("event: {}", show(&mut told.took.lock().unwrap()));
-    let streams = watchers.div_ceil(PER_STREAM) + 2;
+    println!("put beside {watchers} watchers: {}", format_percentiles(&mut loaded));
+    println!("event: {}", format_percentiles(&mut received.latencies.lock().unwrap()));
+    let streams = watchers.div_ceil(WATCHERS_PER_STREAM) + 2;
     println!(
-        "resident KiB: {before} before, {idle_watchers} with {streams} streams and {stuck} stuck ones, {after} after the \
+        "resident KiB: {baseline_kib} before, {with_watchers_kib} with {streams} streams and {stuck} stuck ones, {final_kib} after the \
          load; load average {}",
-        load()
+        load_average()
     );
     let bound = BASE_KIB + streams * STREAM_KIB + stuck * STUCK_KIB;
-    assert!(after <= before + bound, "{after} KiB, {before} before");
+    assert!(final_kib <= baseline_kib + bound, "{final_kib} KiB, {baseline_kib} before");
 
     // When a stuck client finally reads, it must receive every event.
-    let (_asks, replies) = stuck_streams.first_mut().unwrap();
-    let mut heard: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
-    while heard.values().map(Vec::len).sum::<usize>() < 10 * puts {
-        let reply = timeout(PATIENCE, replies.message())
+    let (_requests, replies) = stuck_streams.first_mut().unwrap();
+    let mut delivered: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
+    while delivered.values().map(Vec::len).sum::<usize>() < 10 * puts {
+        let reply = timeout(WAIT_TIMEOUT, replies.message())
             .await
             .expect("a lost event")
             .unwrap()
@@ -323,32 +323,32 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
             .events
             .into_iter()
             .map(|event| event.kv.unwrap().mod_revision);
-        heard.entry(reply.watch_id).or_default().extend(revisions);
+        delivered.entry(reply.watch_id).or_default().extend(revisions);
     }
-    assert!(heard.values().all(|revisions| *revisions == expected[&ALL]));
+    assert!(delivered.values().all(|revisions| *revisions == expected[&PREFIX_WATCH_ID]));
     drop(stuck_streams);
     drop(cluster);
     tasks.stop("end of test");
-    assert!(tasks.finished(PATIENCE).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
 }
 
 /// Shared bookkeeping for the leases that the test keeps alive.
-struct Kept {
+struct RenewalTracker {
     ttl: Duration,
     /// For each lease, the time at which its last confirmed renewal was sent.
     renewed: Mutex<Vec<Instant>>,
     /// Descriptions of the leases that expired before their TTL had passed. Any entry fails the test.
-    early: Mutex<Vec<String>>,
+    expired_early: Mutex<Vec<String>>,
     /// Leases that expired because the test itself renewed them too late, on an overloaded host.
     missed: Mutex<BTreeSet<usize>>,
     renewals: AtomicUsize,
 }
 
 /// First id of the renewed leases. The ids of abandoned leases start at 1.
-const KEPT_FROM: usize = 1_000_000;
+const FIRST_RENEWED_ID: usize = 1_000_000;
 
-fn kept_id(place: usize) -> i64 {
-    i64::try_from(KEPT_FROM + place).unwrap()
+fn renewed_lease_id(index: usize) -> i64 {
+    i64::try_from(FIRST_RENEWED_ID + index).unwrap()
 }
 
 async fn grant(address: &str, ids: impl Iterator<Item = i64>, ttl_s: i64) {
@@ -366,13 +366,13 @@ async fn grant(address: &str, ids: impl Iterator<Item = i64>, ttl_s: i64) {
 
 /// Renews each of the given leases once every third of its TTL. Moves on to the next member whenever the
 /// stream fails.
-async fn keep(endpoints: Vec<String>, first: usize, places: Vec<usize>, kept: Arc<Kept>) {
-    let pace = kept.ttl / 3 / u32::try_from(places.len()).unwrap();
+async fn renew_leases(endpoints: Vec<String>, first: usize, indices: Vec<usize>, tracker: Arc<RenewalTracker>) {
+    let interval = tracker.ttl / 3 / u32::try_from(indices.len()).unwrap();
     let mut endpoint = first;
     loop {
         endpoint += 1;
         let address = &endpoints[endpoint % endpoints.len()];
-        let (asks, queue) = mpsc::channel(64);
+        let (requests, queue) = mpsc::channel(64);
         let mut stub = LeaseClient::new(connect(address));
         let opened = stub.lease_keep_alive(ReceiverStream::new(queue));
         let Ok(Ok(replies)) = timeout(Duration::from_secs(2), opened).await else {
@@ -380,42 +380,42 @@ async fn keep(endpoints: Vec<String>, first: usize, places: Vec<usize>, kept: Ar
             continue;
         };
         let mut replies = replies.into_inner();
-        let asked = Mutex::new(VecDeque::new());
-        let ask = async {
-            let mut at = Instant::now();
-            for place in places.iter().cycle() {
-                asked.lock().unwrap().push_back((*place, Instant::now()));
-                let ask = pb::LeaseKeepAliveRequest { id: kept_id(*place) };
-                if asks.send(ask).await.is_err() {
+        let in_flight = Mutex::new(VecDeque::new());
+        let send_renewal = async {
+            let mut next_send = Instant::now();
+            for index in indices.iter().cycle() {
+                in_flight.lock().unwrap().push_back((*index, Instant::now()));
+                let send_renewal = pb::LeaseKeepAliveRequest { id: renewed_lease_id(*index) };
+                if requests.send(send_renewal).await.is_err() {
                     return;
                 }
-                at += pace;
-                tokio::time::sleep_until(at).await;
+                next_send += interval;
+                tokio::time::sleep_until(next_send).await;
             }
         };
-        let hear = async {
+        let receive_replies = async {
             // A paused member never responds, so time out. The timeout is longer than an election.
             while let Ok(Ok(Some(reply))) = timeout(Duration::from_secs(2), replies.message()).await {
-                let (place, sent) = asked.lock().unwrap().pop_front().unwrap();
-                assert_eq!(reply.id, kept_id(place));
-                kept.renewals.fetch_add(1, Ordering::Relaxed);
-                let mut renewed = kept.renewed.lock().unwrap();
+                let (index, sent) = in_flight.lock().unwrap().pop_front().unwrap();
+                assert_eq!(reply.id, renewed_lease_id(index));
+                tracker.renewals.fetch_add(1, Ordering::Relaxed);
+                let mut renewed = tracker.renewed.lock().unwrap();
                 if reply.ttl > 0 {
-                    renewed[place] = sent;
-                } else if Instant::now() < renewed[place] + kept.ttl {
-                    let left = renewed[place] + kept.ttl - Instant::now();
-                    kept.early
+                    renewed[index] = sent;
+                } else if Instant::now() < renewed[index] + tracker.ttl {
+                    let remaining = renewed[index] + tracker.ttl - Instant::now();
+                    tracker.expired_early
                         .lock()
                         .unwrap()
-                        .push(format!("{place}: {left:?} early"));
+                        .push(format!("{index}: {remaining:?} early"));
                 } else {
-                    kept.missed.lock().unwrap().insert(place);
+                    tracker.missed.lock().unwrap().insert(index);
                 }
             }
         };
         tokio::select! {
-            () = ask => {}
-            () = hear => {}
+            () = send_renewal => {}
+            () = receive_replies => {}
         }
     }
 }
@@ -439,20 +439,20 @@ async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
 async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
     let mut kv = KvClient::new(connect(&cluster.members[(cluster.leader().await + 1) % 3].client));
     let mut times = Vec::new();
-    for _ in 0..sized(20, 3_000) {
+    for _ in 0..size_for_level(20, 3_000) {
         times.extend(paced_put(&mut kv).await);
     }
     times
 }
 
-async fn has_ended(address: &str, id: i64) -> bool {
+async fn has_expired(address: &str, id: i64) -> bool {
     let mut stub = LeaseClient::new(connect(address));
-    let asked = stub.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false });
-    let result = timeout(Duration::from_secs(5), asked).await;
+    let request = stub.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false });
+    let result = timeout(Duration::from_secs(5), request).await;
     result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.get_ref().ttl < 0))
 }
 
-async fn living(address: &str) -> Option<BTreeSet<i64>> {
+async fn live_lease_ids(address: &str) -> Option<BTreeSet<i64>> {
     let mut stub = LeaseClient::new(connect(address));
     let listing = timeout(
         Duration::from_secs(5),
@@ -463,10 +463,10 @@ async fn living(address: &str) -> Option<BTreeSet<i64>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
-    let kept_count = sized(120, 50_000);
-    let abandoned = sized(500, 50_000);
-    let ttl_s = sized(6, 60);
+async fn leases_survive_leader_changes_and_expire_without_renewal() {
+    let renewed_count = size_for_level(120, 50_000);
+    let abandoned = size_for_level(500, 50_000);
+    let ttl_s = size_for_level(6, 60);
     let ttl = Duration::from_secs(ttl_s as u64);
     let mut cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();
@@ -475,44 +475,44 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
 
     let granting = Instant::now();
     let ttl_i64 = i64::try_from(ttl_s).unwrap();
-    let kept = Arc::new(Kept {
+    let tracker = Arc::new(RenewalTracker {
         ttl,
-        renewed: Mutex::new(vec![granting; kept_count]),
-        early: Mutex::default(),
+        renewed: Mutex::new(vec![granting; renewed_count]),
+        expired_early: Mutex::default(),
         missed: Mutex::default(),
         renewals: AtomicUsize::new(0),
     });
     // Grant the leases in batches, and start renewing each batch as soon as it is granted.
-    let keepers = 12;
-    for keeper in 0..keepers {
-        let places: Vec<usize> = (keeper..kept_count).step_by(keepers).collect();
+    let renewer_count = 12;
+    for renewer in 0..renewer_count {
+        let indices: Vec<usize> = (renewer..renewed_count).step_by(renewer_count).collect();
         let before = Instant::now();
-        grant(&endpoints[0], places.iter().map(|place| kept_id(*place)), ttl_i64).await;
-        places
+        grant(&endpoints[0], indices.iter().map(|index| renewed_lease_id(*index)), ttl_i64).await;
+        indices
             .iter()
-            .for_each(|place| kept.renewed.lock().unwrap()[*place] = before);
+            .for_each(|index| tracker.renewed.lock().unwrap()[*index] = before);
         let stop = tasks.clone();
         let endpoints = endpoints.clone();
-        let kept = kept.clone();
+        let tracker = tracker.clone();
         tasks.spawn("keeper", Kind::Background, async move {
             tokio::select! {
                 () = stop.stopping() => {}
-                () = keep(endpoints, keeper, places, kept) => {}
+                () = renew_leases(endpoints, renewer, indices, tracker) => {}
             }
             Ok(())
         });
     }
-    println!("{kept_count} leases granted in {:.1?}", granting.elapsed());
+    println!("{renewed_count} leases granted in {:.1?}", granting.elapsed());
 
     // Measure the CPU cost of the renewals in the steady state.
     let members: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
-    let used = |members: &[u32]| members.iter().map(|pid| cpu(*pid)).sum::<Duration>();
-    let window = Duration::from_secs(sized(2, 20) as u64);
-    let from = used(&members);
-    let renewals = kept.renewals.load(Ordering::Relaxed);
+    let total_cpu_time = |members: &[u32]| members.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
+    let window = Duration::from_secs(size_for_level(2, 20) as u64);
+    let cpu_before = total_cpu_time(&members);
+    let renewals = tracker.renewals.load(Ordering::Relaxed);
     sleep(window).await;
-    let renewals = kept.renewals.load(Ordering::Relaxed) - renewals;
-    let percent = (used(&members) - from).as_secs_f64() / window.as_secs_f64() * 100.0;
+    let renewals = tracker.renewals.load(Ordering::Relaxed) - renewals;
+    let percent = (total_cpu_time(&members) - cpu_before).as_secs_f64() / window.as_secs_f64() * 100.0;
     println!("{renewals} renewals in {window:?}: {percent:.1} % of a core, three members together");
     let mut loaded = paced_puts(&cluster).await;
 
@@ -534,31 +534,31 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     cluster.members[leader].signal(Signal::SIGSTOP);
     let other = endpoints[(leader + 1) % 3].clone();
     let paused = Instant::now();
-    let mut gone = None;
-    let mut listed = paused;
-    let mut beside_expiry = Vec::new();
+    let mut all_expired_after = None;
+    let mut last_listed = paused;
+    let mut latencies_during_expiry = Vec::new();
     let mut failed = 0;
     let mut other_kv = KvClient::new(connect(&other));
-    while paused.elapsed() < ttl * 2 || gone.is_none() {
-        if gone.is_none() && listed.elapsed() > ttl / 60 {
+    while paused.elapsed() < ttl * 2 || all_expired_after.is_none() {
+        if all_expired_after.is_none() && last_listed.elapsed() > ttl / 60 {
             // List the leases only after the last abandoned one has expired, because listing is itself
             // expensive.
-            if has_ended(&other, i64::try_from(abandoned).unwrap()).await
-                && living(&other)
+            if has_expired(&other, i64::try_from(abandoned).unwrap()).await
+                && live_lease_ids(&other)
                     .await
-                    .is_some_and(|living| living.iter().all(|id| *id >= kept_id(0)))
+                    .is_some_and(|live_ids| live_ids.iter().all(|id| *id >= renewed_lease_id(0)))
             {
-                gone = Some(all_granted.elapsed());
+                all_expired_after = Some(all_granted.elapsed());
             }
-            listed = Instant::now();
+            last_listed = Instant::now();
         }
         match paced_put(&mut other_kv).await {
-            Some(took) => beside_expiry.push(took),
+            Some(latency) => latencies_during_expiry.push(latency),
             None => failed += 1,
         }
         // With two leader changes, allow twice the TTL, plus time for the elections and for a busy host.
         assert!(
-            all_granted.elapsed() < ttl * 2 + PATIENCE * 2,
+            all_granted.elapsed() < ttl * 2 + WAIT_TIMEOUT * 2,
             "abandoned leases did not expire"
         );
     }
@@ -566,36 +566,36 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     sleep(ttl / 2).await;
     cluster.ready().await;
 
-    println!("put beside no lease: {}", show(&mut idle));
-    println!("put beside {kept_count} kept leases: {}", show(&mut loaded));
+    println!("put beside no lease: {}", format_percentiles(&mut idle));
+    println!("put beside {renewed_count} kept leases: {}", format_percentiles(&mut loaded));
     println!(
         "put from the pause of the leader on, elections and expiry included: {}; {failed} failed",
-        show(&mut beside_expiry)
+        format_percentiles(&mut latencies_during_expiry)
     );
     println!(
         "{abandoned} abandoned leases of {ttl:?} gone {:.1?} after the last grant, with two changes of leader; load \
          average {}",
-        gone.unwrap(),
-        load()
+        all_expired_after.unwrap(),
+        load_average()
     );
-    assert!(kept.renewals.load(Ordering::Relaxed) > 0, "no lease was renewed");
-    let early = kept.early.lock().unwrap().clone();
+    assert!(tracker.renewals.load(Ordering::Relaxed) > 0, "no lease was renewed");
+    let early = tracker.expired_early.lock().unwrap().clone();
     assert!(early.is_empty(), "revoked early: {early:?}\n{}", cluster.logs());
     // Every lease that was renewed in time must still exist, on every member.
-    let missed = kept.missed.lock().unwrap().clone();
+    let missed = tracker.missed.lock().unwrap().clone();
     println!("{} leases were renewed too late by this test", missed.len());
     for address in &endpoints {
-        let living = living(address).await.unwrap();
-        assert!(!living.is_empty(), "no lease was kept alive");
-        let renewed = kept.renewed.lock().unwrap().clone();
-        for (place, renewed) in renewed.iter().enumerate() {
-            let alive = living.contains(&kept_id(place));
+        let live_ids = live_lease_ids(address).await.unwrap();
+        assert!(!live_ids.is_empty(), "no lease was kept alive");
+        let renewed = tracker.renewed.lock().unwrap().clone();
+        for (index, renewed) in renewed.iter().enumerate() {
+            let alive = live_ids.contains(&renewed_lease_id(index));
             assert!(
-                alive || renewed.elapsed() > ttl || missed.contains(&place),
-                "{place} is gone"
+                alive || renewed.elapsed() > ttl || missed.contains(&index),
+                "{index} is gone"
             );
         }
     }
     tasks.stop("end of test");
-    assert!(tasks.finished(PATIENCE).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
 }

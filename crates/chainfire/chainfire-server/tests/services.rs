@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{Cluster, PATIENCE, eventually, free_ports};
+use crate::common::{Cluster, WAIT_TIMEOUT, eventually, free_ports};
 use bytes::Bytes;
 use chainfire_client::wire::{
     etcdserverpb::{self as pb, kv_client::KvClient, lease_client::LeaseClient},
@@ -25,7 +25,7 @@ fn channel(address: &str) -> Channel {
         .connect_lazy()
 }
 
-async fn lease(channel: &Channel) -> i64 {
+async fn grant_lease(channel: &Channel) -> i64 {
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 0 };
     let granted = LeaseClient::new(channel.clone()).lease_grant(grant).await;
     granted.unwrap().into_inner().id
@@ -45,7 +45,7 @@ async fn put(channel: &Channel, key: impl Into<Bytes>, value: impl Into<Bytes>) 
     reply.header.unwrap().revision
 }
 
-async fn keys(channel: &Channel, prefix: &'static str) -> usize {
+async fn count_keys(channel: &Channel, prefix: &'static str) -> usize {
     let mut range_end = prefix.as_bytes().to_vec();
     *range_end.last_mut().unwrap() += 1;
     let range = pb::RangeRequest {
@@ -63,7 +63,7 @@ async fn keys(channel: &Channel, prefix: &'static str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
+async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
     let cluster = Cluster::start(1).await;
     let channel = channel(&cluster.members[0].client);
     let mut locks = LockClient::new(channel.clone());
@@ -71,23 +71,23 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
         name: "mutex".into(),
         lease,
     };
-    let first = lease(&channel).await;
-    let second = lease(&channel).await;
+    let first = grant_lease(&channel).await;
+    let second = grant_lease(&channel).await;
     let held = locks.lock(request(first)).await.unwrap().into_inner();
     assert_eq!(held.key, format!("mutex/{first:x}"));
     // Locking again with the same lease returns the same key immediately.
-    let again = timeout(PATIENCE, locks.lock(request(first)))
+    let relocked = timeout(WAIT_TIMEOUT, locks.lock(request(first)))
         .await
         .unwrap()
         .unwrap()
         .into_inner();
-    assert_eq!(again.key, held.key);
+    assert_eq!(relocked.key, held.key);
 
     // A waiter that cancels its call must not leave its key behind.
     let waiting = timeout(Duration::from_millis(500), locks.lock(request(second))).await;
     assert!(waiting.is_err(), "two leases hold the lock");
     eventually("the candidate is withdrawn", async || {
-        keys(&channel, "mutex/").await == 1
+        count_keys(&channel, "mutex/").await == 1
     })
     .await;
 
@@ -95,7 +95,7 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
     let waiting = async { waiter.lock(request(second)).await.unwrap().into_inner() };
     let release = async {
         eventually("the second lease is waiting", async || {
-            keys(&channel, "mutex/").await == 2
+            count_keys(&channel, "mutex/").await == 2
         })
         .await;
         let unlock = UnlockRequest {
@@ -103,18 +103,18 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
         };
         LockClient::new(channel.clone()).unlock(unlock).await.unwrap()
     };
-    let (taken, released) = timeout(PATIENCE, async { tokio::join!(waiting, release) })
+    let (acquired, released) = timeout(WAIT_TIMEOUT, async { tokio::join!(waiting, release) })
         .await
         .unwrap();
     let revision = |header: Option<pb::ResponseHeader>| header.unwrap().revision;
-    let token = revision(taken.header);
+    let token = revision(acquired.header);
     let before = revision(held.header);
     assert!(token > before, "the fencing token grows: {before}, {token}");
     assert!(token >= revision(released.into_inner().header));
 
-    let strange = locks.lock(request(12345)).await.unwrap_err();
+    let unknown_lease = locks.lock(request(12345)).await.unwrap_err();
     assert_eq!(
-        (strange.code(), strange.message()),
+        (unknown_lease.code(), unknown_lease.message()),
         (Code::Unknown, "etcdserver: requested lease not found")
     );
     // With lease 0, the server creates a lease.
@@ -134,7 +134,7 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rights_are_the_callers_own() {
+async fn locks_and_gateway_use_the_callers_permissions() {
     let cluster = Cluster::start(1).await;
     let channel = channel(&cluster.members[0].client);
     let mut locks = LockClient::new(channel.clone());
@@ -142,13 +142,13 @@ async fn rights_are_the_callers_own() {
         name: "/aegis/mutex".into(),
         lease: 0,
     };
-    let refused = locks.lock(reserved).await.unwrap_err();
-    assert_eq!(refused.message(), "etcdserver: permission denied");
+    let error = locks.lock(reserved).await.unwrap_err();
+    assert_eq!(error.message(), "etcdserver: permission denied");
     let unlock = UnlockRequest {
         key: "/aegis/x".into(),
     };
-    let refused = locks.unlock(unlock).await.unwrap_err();
-    assert_eq!(refused.message(), "etcdserver: permission denied");
+    let error = locks.unlock(unlock).await.unwrap_err();
+    assert_eq!(error.message(), "etcdserver: permission denied");
     let key = "L2FlZ2lzL3g="; // /aegis/x
     let (status, text) = curl(
         &cluster.members[0].client,
@@ -169,9 +169,9 @@ async fn an_election_has_one_leader_after_another() {
     let cluster = Cluster::start(3).await;
     let channel = channel(&cluster.members[1].client);
     let mut elections = ElectionClient::new(channel.clone());
-    let none = leader(&mut elections).await.unwrap_err();
+    let no_leader = leader(&mut elections).await.unwrap_err();
     assert_eq!(
-        (none.code(), none.message()),
+        (no_leader.code(), no_leader.message()),
         (Code::Unknown, "election: no leader")
     );
     let campaign = |lease, value: &'static str| epb::CampaignRequest {
@@ -179,64 +179,64 @@ async fn an_election_has_one_leader_after_another() {
         lease,
         value: value.into(),
     };
-    let one = lease(&channel).await;
-    let two = lease(&channel).await;
+    let first_lease = grant_lease(&channel).await;
+    let second_lease = grant_lease(&channel).await;
     let observe = epb::LeaderRequest { name: "e".into() };
     let mut observer = elections.clone();
     let observed = async { observer.observe(observe).await.unwrap().into_inner() };
     let won = async {
         elections
             .clone()
-            .campaign(campaign(one, "1"))
+            .campaign(campaign(first_lease, "1"))
             .await
             .unwrap()
             .into_inner()
     };
     // The observer is notified of the leader whether it starts before or after the campaign.
-    let (mut observed, won) = timeout(PATIENCE, async { tokio::join!(observed, won) })
+    let (mut observed, won) = timeout(WAIT_TIMEOUT, async { tokio::join!(observed, won) })
         .await
         .unwrap();
     let mut next = async || {
-        let reply = timeout(PATIENCE, observed.message())
+        let reply = timeout(WAIT_TIMEOUT, observed.message())
             .await
             .expect("a leader")
             .unwrap();
         reply.unwrap().kv.unwrap().value
     };
     assert_eq!(next().await, "1");
-    let own = won.leader.unwrap();
-    assert_eq!(own.rev, won.header.unwrap().revision);
+    let leader_key = won.leader.unwrap();
+    assert_eq!(leader_key.rev, won.header.unwrap().revision);
     // A second campaign by the current leader proclaims the new value.
-    elections.campaign(campaign(one, "1b")).await.unwrap();
+    elections.campaign(campaign(first_lease, "1b")).await.unwrap();
     assert_eq!(next().await, "1b");
     let proclaim = |leader: &epb::LeaderKey, value: &'static str| epb::ProclaimRequest {
         leader: Some(leader.clone()),
         value: value.into(),
     };
-    elections.proclaim(proclaim(&own, "1c")).await.unwrap();
+    elections.proclaim(proclaim(&leader_key, "1c")).await.unwrap();
     assert_eq!(next().await, "1c");
 
     let mut second = elections.clone();
-    let waiting = async { second.campaign(campaign(two, "2")).await.unwrap().into_inner() };
+    let waiting = async { second.campaign(campaign(second_lease, "2")).await.unwrap().into_inner() };
     let resign = async {
         eventually("the second candidate is waiting", async || {
-            keys(&channel, "e/").await == 2
+            count_keys(&channel, "e/").await == 2
         })
         .await;
         let resign = epb::ResignRequest {
-            leader: Some(own.clone()),
+            leader: Some(leader_key.clone()),
         };
         elections.clone().resign(resign).await.unwrap();
     };
-    let (second, ()) = timeout(PATIENCE, async { tokio::join!(waiting, resign) })
+    let (second, ()) = timeout(WAIT_TIMEOUT, async { tokio::join!(waiting, resign) })
         .await
         .unwrap();
     assert_eq!(next().await, "2");
-    assert!(second.leader.unwrap().rev > own.rev, "the fencing token grows");
+    assert!(second.leader.unwrap().rev > leader_key.rev, "the fencing token grows");
     assert_eq!(leader(&mut elections).await.unwrap(), "2");
-    let late = elections.proclaim(proclaim(&own, "late")).await.unwrap_err();
+    let stale_proclaim = elections.proclaim(proclaim(&leader_key, "late")).await.unwrap_err();
     assert_eq!(
-        (late.code(), late.message()),
+        (stale_proclaim.code(), stale_proclaim.message()),
         (Code::Unknown, "election: not leader")
     );
     let empty = elections
@@ -247,7 +247,7 @@ async fn an_election_has_one_leader_after_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_in_pieces_is_the_same_range() {
+async fn streamed_range_equals_unary_range() {
     const PAIRS: i64 = 60;
     let cluster = Cluster::start(1).await;
     let channel = channel(&cluster.members[0].client);
@@ -297,23 +297,23 @@ async fn a_range_in_pieces_is_the_same_range() {
         },
     ];
     for request in requests {
-        let whole = kv.range(request.clone()).await.unwrap().into_inner();
+        let unary = kv.range(request.clone()).await.unwrap().into_inner();
         let mut stream = kv.range_stream(request.clone()).await.unwrap().into_inner();
         let mut kvs = Vec::new();
         let last = loop {
-            let piece = stream.message().await.unwrap().unwrap().range_response.unwrap();
-            let bytes: usize = piece.kvs.iter().map(|kv| kv.value.len()).sum();
+            let chunk = stream.message().await.unwrap().unwrap().range_response.unwrap();
+            let bytes: usize = chunk.kvs.iter().map(|kv| kv.value.len()).sum();
             assert!(bytes < 1_700_000, "a chunk of {bytes} bytes");
-            kvs.extend(piece.kvs.clone());
-            if piece.header.is_some() {
-                break piece;
+            kvs.extend(chunk.kvs.clone());
+            if chunk.header.is_some() {
+                break chunk;
             }
         };
         assert!(stream.message().await.unwrap().is_none());
         let merged = pb::RangeResponse { kvs, ..last };
-        assert!(merged == whole, "{request:?}");
+        assert!(merged == unary, "{request:?}");
     }
-    let refused = [
+    let invalid_requests = [
         (
             pb::RangeRequest {
                 sort_order: 2,
@@ -339,7 +339,7 @@ async fn a_range_in_pieces_is_the_same_range() {
             "etcdserver: key is not provided",
         ),
     ];
-    for (request, code, text) in refused {
+    for (request, code, text) in invalid_requests {
         let error = kv.range_stream(request).await.unwrap_err();
         assert_eq!((error.code(), error.message()), (code, text));
     }
@@ -364,10 +364,10 @@ fn curl(address: &str, path: &str, body: &str) -> (u16, String) {
     curl_with(address, path, &["-d", body])
 }
 
-fn curl_with(address: &str, path: &str, more: &[&str]) -> (u16, String) {
+fn curl_with(address: &str, path: &str, extra_args: &[&str]) -> (u16, String) {
     let out = Command::new("curl")
         .args(["-s", "-N", "-m", "2", "-w", "\n%{http_code}"])
-        .args(more)
+        .args(extra_args)
         .arg(format!("http://{address}{path}"))
         .output()
         .unwrap();
@@ -420,7 +420,7 @@ fn start_etcd(dir: &std::path::Path) -> Option<(Etcd, String)> {
 }
 
 /// Removes the header values that differ between servers.
-fn blank(text: &str) -> String {
+fn strip_server_ids(text: &str) -> String {
     let mut out = text.to_owned();
     for name in ["cluster_id", "member_id", "raft_term"] {
         let begin = format!("\"{name}\":\"");
@@ -437,7 +437,7 @@ fn blank(text: &str) -> String {
 }
 
 /// Gateway requests, as path and JSON body, that are sent in this order to both Chainfire and etcd.
-const SCRIPT: &[(&str, &str)] = &[
+const GATEWAY_REQUESTS: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"YQ==","value":"Yg=="}"#),
     (
         "kv/put",
@@ -542,46 +542,46 @@ const SCRIPT: &[(&str, &str)] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_gateway_speaks_etcds_json() {
+async fn gateway_responses_match_etcd() {
     let cluster = Cluster::start(1).await;
-    let ours = &cluster.members[0].client;
+    let chainfire_address = &cluster.members[0].client;
     let dir = tempfile::tempdir().unwrap();
     let etcd = start_etcd(dir.path());
     match &etcd {
         None => println!("SKIPPED: the comparison, etcd is not installed (apt install etcd-server)"),
-        Some((_, theirs)) => {
+        Some((_, etcd_address)) => {
             eventually("etcd serves", async || {
-                curl(theirs, "/v3/kv/range", r#"{"key":"YQ=="}"#).0 == 200
+                curl(etcd_address, "/v3/kv/range", r#"{"key":"YQ=="}"#).0 == 200
             })
             .await;
             let mut differences = Vec::new();
-            for (path, body) in SCRIPT {
+            for (path, body) in GATEWAY_REQUESTS {
                 let path = format!("/v3/{path}");
-                let mine = curl(ours, &path, body);
-                let mut their = curl(theirs, &path, body);
-                if their.0 == 412 {
+                let actual = curl(chainfire_address, &path, body);
+                let mut expected = curl(etcd_address, &path, body);
+                if expected.0 == 412 {
                     // etcd 3.4 maps "failed precondition" to 412, and 3.6 maps it to 400.
-                    their.0 = 400;
+                    expected.0 = 400;
                 }
-                if (mine.0, blank(&mine.1)) != (their.0, blank(&their.1)) {
-                    differences.push(format!("{path} {body}\n  ours   {mine:?}\n  etcd's {their:?}"));
+                if (actual.0, strip_server_ids(&actual.1)) != (expected.0, strip_server_ids(&expected.1)) {
+                    differences.push(format!("{path} {body}\n  ours   {actual:?}\n  etcd's {expected:?}"));
                 }
             }
             assert!(differences.is_empty(), "{}", differences.join("\n"));
         }
     }
-    let (code, text) = curl(ours, "/v3/kv/range", r#"{"key":5}"#);
+    let (code, text) = curl(chainfire_address, "/v3/kv/range", r#"{"key":5}"#);
     assert!(code == 400 && text.contains("\"code\":3"), "{code} {text}");
-    assert_eq!(curl(ours, "/v3/kv/nothing", "{}").0, 404);
-    assert_eq!(curl_with(ours, "/v3/kv/range", &[]).0, 405);
-    let page = ["-d", "{\"key\":\"YQ==\"}", "-H", "Origin: http://evil.example"];
-    assert_eq!(curl_with(ours, "/v3/kv/range", &page).0, 403);
-    let (_, status) = curl(ours, "/v3/maintenance/status", "{}");
+    assert_eq!(curl(chainfire_address, "/v3/kv/nothing", "{}").0, 404);
+    assert_eq!(curl_with(chainfire_address, "/v3/kv/range", &[]).0, 405);
+    let cross_origin = ["-d", "{\"key\":\"YQ==\"}", "-H", "Origin: http://evil.example"];
+    assert_eq!(curl_with(chainfire_address, "/v3/kv/range", &cross_origin).0, 403);
+    let (_, status) = curl(chainfire_address, "/v3/maintenance/status", "{}");
     assert!(status.contains("\"version\":\"3.6."), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn probes_are_etcds() {
+async fn health_probes_are_compatible_with_etcd() {
     let mut cluster = Cluster::start(3).await;
     let address = cluster.members[0].client.clone();
     let get = |path: &str| curl_with(&address, path, &[]);
@@ -633,14 +633,14 @@ async fn probes_are_etcds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_list_is_streamed_and_of_one_revision() {
+async fn long_list_is_streamed_at_a_single_revision() {
     use chainfire_client::{Op, Txn};
 
     let cluster = Cluster::start(1).await;
     let client = cluster.plain();
     let keys: Vec<String> = (0..3000).map(|n| format!("list/{n:04}")).collect();
-    for some in keys.chunks(100) {
-        let puts = some.iter().map(|key| Op::put(key, "x"));
+    for batch in keys.chunks(100) {
+        let puts = batch.iter().map(|key| Op::put(key, "x"));
         client.txn(Txn::new().then(puts)).await.unwrap();
     }
     let mut listed = Vec::new();

@@ -10,14 +10,14 @@ use crate::common::{Cluster, eventually};
 use chainfire_client::Error;
 
 /// Truncates the first file under `dir` whose name ends in `suffix`, and returns its path.
-fn damage(dir: &Path, suffix: &str) -> PathBuf {
+fn truncate_first_file(dir: &Path, suffix: &str) -> PathBuf {
     let mut files = Vec::new();
-    let mut folders = vec![dir.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    let mut pending_dirs = vec![dir.to_owned()];
+    while let Some(current_dir) = pending_dirs.pop() {
+        for entry in std::fs::read_dir(current_dir).unwrap() {
             let entry = entry.unwrap();
             if entry.file_type().unwrap().is_dir() {
-                folders.push(entry.path());
+                pending_dirs.push(entry.path());
             } else if entry.file_name().to_string_lossy().ends_with(suffix) {
                 files.push(entry.path());
             }
@@ -39,52 +39,52 @@ fn damage(dir: &Path, suffix: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_log_a_taken_port_and_a_wrong_configuration_are_explained() {
+async fn startup_errors_explain_a_used_port_bad_config_and_damaged_log() {
     let mut cluster = Cluster::start(1).await;
     let root = cluster.client("operator/root");
     for n in 0..100 {
         root.put(format!("k/{n}"), "x".repeat(100)).await.unwrap();
     }
     let conf = cluster.members[0].dir.join("conf.toml");
-    let good = std::fs::read_to_string(&conf).unwrap();
-    let (code, text) = cluster.members[0].run_to_end();
+    let valid_config = std::fs::read_to_string(&conf).unwrap();
+    let (code, output) = cluster.members[0].run_to_exit();
     assert!(
-        code != Some(0) && text.contains("cannot listen on 127.0.0.1"),
-        "{text}"
+        code != Some(0) && output.contains("cannot listen on 127.0.0.1"),
+        "{output}"
     );
 
     cluster.members[0].kill();
-    std::fs::write(&conf, good.replace("member = \"m0\"", "member = \"nobody\"")).unwrap();
-    let (code, text) = cluster.members[0].run_to_end();
+    std::fs::write(&conf, valid_config.replace("member = \"m0\"", "member = \"nobody\"")).unwrap();
+    let (code, output) = cluster.members[0].run_to_exit();
     assert!(
-        code != Some(0) && text.contains("`nobody` is not listed in [[chainfire.members]]"),
-        "{text}"
+        code != Some(0) && output.contains("`nobody` is not listed in [[chainfire.members]]"),
+        "{output}"
     );
-    std::fs::write(&conf, good.replace("[chainfire]", "[chainfire]\nunknown = 1")).unwrap();
-    let (code, text) = cluster.members[0].run_to_end();
-    assert!(code != Some(0) && text.contains("unknown"), "{text}");
-    std::fs::write(&conf, good).unwrap();
+    std::fs::write(&conf, valid_config.replace("[chainfire]", "[chainfire]\nunknown = 1")).unwrap();
+    let (code, output) = cluster.members[0].run_to_exit();
+    assert!(code != Some(0) && output.contains("unknown"), "{output}");
+    std::fs::write(&conf, valid_config).unwrap();
 
-    damage(&cluster.members[0].dir.join("data/raft"), ".raftlog");
-    let (code, text) = cluster.members[0].run_to_end();
+    truncate_first_file(&cluster.members[0].dir.join("data/raft"), ".raftlog");
+    let (code, output) = cluster.members[0].run_to_exit();
     assert!(
-        code != Some(0) && text.contains("data/raft") && text.contains("damaged"),
-        "{text}"
+        code != Some(0) && output.contains("data/raft") && output.contains("damaged"),
+        "{output}"
     );
     // A second start must fail too: the first must not have "repaired" the log by discarding records.
-    let (code, again) = cluster.members[0].run_to_end();
-    assert!(code != Some(0) && again.contains("damaged"), "{again}");
+    let (code, second_output) = cluster.members[0].run_to_exit();
+    assert!(code != Some(0) && second_output.contains("damaged"), "{second_output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_taken_port_leaves_nothing_half_made() {
+async fn port_in_use_leaves_no_partial_data_directory() {
     let mut cluster = Cluster::start(1).await;
     cluster.members[0].kill();
     let data = cluster.members[0].dir.join("data");
     std::fs::remove_dir_all(&data).unwrap();
-    let _held = TcpListener::bind(&cluster.members[0].peer).unwrap();
-    let (code, text) = cluster.members[0].run_to_end();
-    assert!(code != Some(0) && text.contains("cannot listen"), "{text}");
+    let _listener = TcpListener::bind(&cluster.members[0].peer).unwrap();
+    let (code, output) = cluster.members[0].run_to_exit();
+    assert!(code != Some(0) && output.contains("cannot listen"), "{output}");
     assert!(
         !data.join("raft").exists(),
         "the Raft directory must not be created"
@@ -92,7 +92,7 @@ async fn a_taken_port_leaves_nothing_half_made() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_the_clusters_state_serves_nobody() {
+async fn member_without_cluster_state_refuses_requests() {
     let mut cluster = Cluster::start(2).await;
     cluster.members.iter_mut().for_each(|member| member.kill());
     std::fs::remove_dir_all(cluster.members[0].dir.join("data")).unwrap();
@@ -127,7 +127,7 @@ async fn a_member_without_the_clusters_state_serves_nobody() {
 }
 
 /// Returns the CPU ticks and the resident memory, in KiB, of a process.
-fn cost(pid: u32) -> (u64, u64) {
+fn resource_usage(pid: u32) -> (u64, u64) {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
     let ticks = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
@@ -140,14 +140,14 @@ fn cost(pid: u32) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_member_is_small_and_quiet() {
+async fn idle_member_uses_little_memory_and_cpu() {
     let cluster = Cluster::start(3).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let before: Vec<(u64, u64)> = cluster.members.iter().map(|member| cost(member.pid())).collect();
+    let before: Vec<(u64, u64)> = cluster.members.iter().map(|member| resource_usage(member.pid())).collect();
     let seconds = 10;
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     for (member, before) in cluster.members.iter().zip(before) {
-        let (ticks, rss_kib) = cost(member.pid());
+        let (ticks, rss_kib) = resource_usage(member.pid());
         let percent = (ticks - before.0) as f64 / seconds as f64;
         println!(
             "{}: {:.1} MiB, {percent:.1} % of a core (unoptimised build)",
@@ -161,9 +161,9 @@ async fn an_idle_member_is_small_and_quiet() {
 }
 
 /// Unmounts a small tmpfs when dropped.
-struct SmallDisk(PathBuf);
+struct TmpfsGuard(PathBuf);
 
-impl Drop for SmallDisk {
+impl Drop for TmpfsGuard {
     fn drop(&mut self) {
         let _ = nix::mount::umount2(&self.0, nix::mount::MntFlags::MNT_DETACH);
     }
@@ -189,7 +189,7 @@ async fn a_disk_that_fills_up_refuses_writes_and_recovers() {
         test_env::unsupported("only root may mount the small disk of this test");
         return;
     }
-    let _disk = SmallDisk(data.clone());
+    let _disk = TmpfsGuard(data.clone());
     cluster.members[0].start();
     cluster.ready().await;
     let root = cluster.client("operator/root");
@@ -198,10 +198,10 @@ async fn a_disk_that_fills_up_refuses_writes_and_recovers() {
     let stat = nix::sys::statvfs::statvfs(&data).unwrap();
     let free = stat.blocks_available() * stat.fragment_size();
     std::fs::write(&filler, vec![1; usize::try_from(free - (32 << 20)).unwrap()]).unwrap();
-    let refused = |error: &Error| matches!(error, Error::Etcd { message, .. } if message == "etcdserver: mvcc: database space exceeded");
+    let is_no_space = |error: &Error| matches!(error, Error::Etcd { message, .. } if message == "etcdserver: mvcc: database space exceeded");
     eventually(
         "writes are refused",
-        async || matches!(root.put("k", "x").await, Err(error) if refused(&error)),
+        async || matches!(root.put("k", "x").await, Err(error) if is_no_space(&error)),
     )
     .await;
     assert!(root.get("k").await.unwrap().is_some(), "reads must still succeed");

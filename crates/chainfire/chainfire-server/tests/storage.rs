@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::wire::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
     PutRequest, RangeRequest, StatusRequest, alarm_request::AlarmAction, kv_client::KvClient,
@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 /// Number of concurrent puts.
-const PARALLEL: usize = 64;
+const CONCURRENT_PUTS: usize = 64;
 
 async fn channel(address: &str) -> Channel {
     Channel::from_shared(format!("http://{address}"))
@@ -40,7 +40,7 @@ async fn maintenance(cluster: &Cluster, member: usize) -> MaintenanceClient<Chan
 /// Puts `count` keys concurrently.
 async fn fill(kv: &KvClient<Channel>, count: usize, key: impl Fn(usize) -> String, value: &[u8]) {
     let keys: Vec<String> = (0..count).map(key).collect();
-    let size = count.div_ceil(PARALLEL);
+    let size = count.div_ceil(CONCURRENT_PUTS);
     let workers = keys.chunks(size.max(1)).map(|keys| {
         let mut kv = kv.clone();
         async move {
@@ -54,12 +54,12 @@ async fn fill(kv: &KvClient<Channel>, count: usize, key: impl Fn(usize) -> Strin
             }
         }
     });
-    timeout(PATIENCE * 4, futures::future::join_all(workers))
+    timeout(WAIT_TIMEOUT * 4, futures::future::join_all(workers))
         .await
         .expect("too slow");
 }
 
-fn everything(revision: i64) -> RangeRequest {
+fn range_all(revision: i64) -> RangeRequest {
     RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
@@ -69,7 +69,7 @@ fn everything(revision: i64) -> RangeRequest {
 }
 
 async fn pairs(kv: &mut KvClient<Channel>, revision: i64) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let reply = kv.range(everything(revision)).await.unwrap().into_inner();
+    let reply = kv.range(range_all(revision)).await.unwrap().into_inner();
     reply
         .kvs
         .into_iter()
@@ -78,7 +78,7 @@ async fn pairs(kv: &mut KvClient<Channel>, revision: i64) -> BTreeMap<Vec<u8>, V
 }
 
 /// Returns a member's key-value hash and its database size in use.
-async fn measures(cluster: &Cluster, member: usize) -> (u32, i64) {
+async fn hash_and_size(cluster: &Cluster, member: usize) -> (u32, i64) {
     let mut client = maintenance(cluster, member).await;
     let hash = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
     let status = client.status(StatusRequest {}).await.unwrap();
@@ -86,7 +86,7 @@ async fn measures(cluster: &Cluster, member: usize) -> (u32, i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_killed_while_it_reclaims_comes_back_right_and_reclaims_the_rest() {
+async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
     let mut cluster = Cluster::start(1).await;
     let mut kv = kv(&cluster, 0).await;
     for round in 0..8 {
@@ -100,7 +100,7 @@ async fn a_member_killed_while_it_reclaims_comes_back_right_and_reclaims_the_res
         kv.delete_range(delete).await.unwrap();
     }
     let last = kv
-        .range(everything(0))
+        .range(range_all(0))
         .await
         .unwrap()
         .into_inner()
@@ -108,15 +108,15 @@ async fn a_member_killed_while_it_reclaims_comes_back_right_and_reclaims_the_res
         .unwrap()
         .revision;
     let middle = last - 1500;
-    let near = last - 50;
+    let recent = last - 50;
     let expected: Vec<_> = [
         pairs(&mut kv, middle).await,
-        pairs(&mut kv, near).await,
+        pairs(&mut kv, recent).await,
         pairs(&mut kv, last).await,
     ]
     .into();
-    let (_, full) = measures(&cluster, 0).await;
-    let mut previous = full;
+    let (_, initial_size) = hash_and_size(&cluster, 0).await;
+    let mut previous_size = initial_size;
     for (round, delay_ms) in [0, 2, 5, 10, 0].into_iter().enumerate() {
         let compaction = CompactionRequest {
             revision: middle - 8 + i64::try_from(round).unwrap() * 2,
@@ -128,33 +128,33 @@ async fn a_member_killed_while_it_reclaims_comes_back_right_and_reclaims_the_res
         cluster.members[0].start();
         cluster.ready().await;
         kv = self::kv(&cluster, 0).await;
-        let error = kv.range(everything(compaction.revision - 1)).await.unwrap_err();
+        let error = kv.range(range_all(compaction.revision - 1)).await.unwrap_err();
         assert_eq!(
             error.message(),
             "etcdserver: mvcc: required revision has been compacted"
         );
-        for (revision, expected) in [middle, near, last].into_iter().zip(&expected) {
+        for (revision, expected) in [middle, recent, last].into_iter().zip(&expected) {
             assert!(pairs(&mut kv, revision).await == *expected, "at {revision}");
         }
-        let (_, now) = measures(&cluster, 0).await;
-        assert!(now <= previous, "{now} bytes after {previous}");
-        previous = now;
+        let (_, current_size) = hash_and_size(&cluster, 0).await;
+        assert!(current_size <= previous_size, "{current_size} bytes after {previous_size}");
+        previous_size = current_size;
     }
     // The hash does not depend on how far reclamation has progressed. A physical compaction responds only
     // after reclamation has finished.
     let compaction = CompactionRequest {
-        revision: near,
+        revision: recent,
         physical: false,
     };
     kv.compact(compaction).await.unwrap();
-    let (hash, _) = measures(&cluster, 0).await;
+    let (hash, _) = hash_and_size(&cluster, 0).await;
     let compaction = CompactionRequest {
         revision: last,
         physical: true,
     };
-    let before = measures(&cluster, 0).await;
+    let before = hash_and_size(&cluster, 0).await;
     kv.compact(compaction).await.unwrap();
-    let (_, reclaimed) = measures(&cluster, 0).await;
+    let (_, reclaimed) = hash_and_size(&cluster, 0).await;
     assert_eq!(before.0, hash);
     // Of about 4 100 changes, 200 live keys remain, plus the deletion at the compaction revision.
     assert!(reclaimed < 201 * 220, "{reclaimed} bytes are still counted");
@@ -162,7 +162,7 @@ async fn a_member_killed_while_it_reclaims_comes_back_right_and_reclaims_the_res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
+async fn delete_and_compact_recover_from_an_exhausted_quota() {
     let cluster = Cluster::start_with(3, "quota_bytes = 1000000").await;
     let mut kv = kv(&cluster, 0).await;
     let mut lease = LeaseClient::new(channel(&cluster.members[1].client).await);
@@ -173,17 +173,17 @@ async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
         ..Default::default()
     };
     let mut written = 0;
-    let refused = loop {
+    let quota_error = loop {
         match kv.put(put(written)).await {
             Ok(_) => written += 1,
             Err(error) => break error,
         }
         assert!(written < 2000, "the quota was not enforced");
     };
-    let full = "etcdserver: mvcc: database space exceeded";
+    let no_space_message = "etcdserver: mvcc: database space exceeded";
     assert_eq!(
-        (refused.code(), refused.message()),
-        (tonic::Code::ResourceExhausted, full)
+        (quota_error.code(), quota_error.message()),
+        (tonic::Code::ResourceExhausted, no_space_message)
     );
     assert!(written > 400, "{written} of a quota of about 475");
     let list = AlarmRequest {
@@ -201,7 +201,7 @@ async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
     })
     .await;
     let grant = lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await;
-    assert_eq!(grant.unwrap_err().message(), full);
+    assert_eq!(grant.unwrap_err().message(), no_space_message);
     let status = admin.status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.db_size_quota, 1_000_000);
     assert!(status.db_size_in_use > 900_000, "{}", status.db_size_in_use);
@@ -217,15 +217,15 @@ async fn a_used_up_quota_is_recovered_from_by_deleting_and_compacting_alone() {
             member_id: alarm.member_id,
             alarm: alarm.alarm,
         };
-        let gone = admin.alarm(disarm).await.unwrap().into_inner().alarms;
-        assert!(gone.len() <= 1);
+        let disarmed = admin.alarm(disarm).await.unwrap().into_inner().alarms;
+        assert!(disarmed.len() <= 1);
     }
     eventually("the alarm is raised again", async || {
         let mut admin = admin.clone();
         !admin.alarm(list).await.unwrap().into_inner().alarms.is_empty()
     })
     .await;
-    assert!(kv.range(everything(0)).await.is_ok(), "reads must still succeed");
+    assert!(kv.range(range_all(0)).await.is_ok(), "reads must still succeed");
 
     let delete = DeleteRangeRequest {
         key: "k/".into(),
@@ -258,9 +258,9 @@ fn tamper(state: &std::path::Path, from: &[u8], to: &[u8]) {
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
     for pair in engine.snapshot().unwrap().range(&revisions, all).unwrap() {
         let (key, value) = pair.unwrap();
-        if let Some(at) = value.windows(from.len()).position(|window| window == from) {
+        if let Some(offset) = value.windows(from.len()).position(|window| window == from) {
             let mut changed = value.to_vec();
-            changed.splice(at..at + from.len(), to.iter().copied());
+            changed.splice(offset..offset + from.len(), to.iter().copied());
             batch.put(&revisions, key, changed);
         }
     }
@@ -270,14 +270,14 @@ fn tamper(state: &std::path::Path, from: &[u8], to: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_state_went_wrong_stops_and_no_other() {
+async fn only_the_member_with_corrupt_state_stops() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     root.put("secret", "right-value").await.unwrap();
-    let wrong = (cluster.leader().await + 1) % 3;
-    let one = cluster.client_of(wrong, "operator/root");
+    let corrupt = (cluster.leader().await + 1) % 3;
+    let corrupt_client = cluster.client_of(corrupt, "operator/root");
     eventually("the member has the value", async || {
-        one.get("secret").await.unwrap().is_some()
+        corrupt_client.get("secret").await.unwrap().is_some()
     })
     .await;
     // While all members agree, none may stop. Wait for longer than two hash comparisons take.
@@ -288,13 +288,13 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
         cluster.logs()
     );
 
-    cluster.members[wrong].kill();
+    cluster.members[corrupt].kill();
     tamper(
-        &cluster.members[wrong].dir.join("data/state"),
+        &cluster.members[corrupt].dir.join("data/state"),
         b"right-value",
         b"wrong-value",
     );
-    cluster.members[wrong].start();
+    cluster.members[corrupt].start();
     cluster.ready().await;
     let txn = Txn::new()
         .when([Compare::value("secret").equal("right-value")])
@@ -308,16 +308,16 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
         }
     })
     .await;
-    wait::until_async("the corrupt member stops", PATIENCE, async || {
-        wait::require(!cluster.members[wrong].is_running(), || cluster.logs())
+    wait::until_async("the corrupt member stops", WAIT_TIMEOUT, async || {
+        wait::require(!cluster.members[corrupt].is_running(), || cluster.logs())
     })
     .await;
-    let log = cluster.members[wrong].log();
+    let log = cluster.members[corrupt].log();
     assert!(
         log.contains("state of this member differs from the majority's"),
         "{log}"
     );
-    let other = (wrong + 1) % 3;
+    let other = (corrupt + 1) % 3;
     let list = AlarmRequest {
         action: AlarmAction::Get.into(),
         ..Default::default()
@@ -333,17 +333,17 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
     assert_eq!(alarms[0].alarm, i32::from(AlarmType::Corrupt));
     // The other members must keep running and accepting writes after another hash comparison.
     sleep(Duration::from_secs(6)).await;
-    let living = cluster.client_of(other, "operator/root");
-    living.put("after", "x").await.unwrap();
+    let healthy_client = cluster.client_of(other, "operator/root");
+    healthy_client.put("after", "x").await.unwrap();
     for (member, process) in cluster.members.iter_mut().enumerate() {
         let running = process.is_running();
-        assert_eq!(running, member != wrong, "member {member}");
+        assert_eq!(running, member != corrupt, "member {member}");
     }
-    assert_eq!(&living.get("outcome").await.unwrap().unwrap().value[..], b"then");
+    assert_eq!(&healthy_client.get("outcome").await.unwrap().unwrap().value[..], b"then");
     // The state is still corrupt after a restart, so the member stops again.
-    cluster.members[wrong].start();
-    wait::until_async("the corrupt member stops", PATIENCE, async || {
-        !cluster.members[wrong].is_running()
+    cluster.members[corrupt].start();
+    wait::until_async("the corrupt member stops", WAIT_TIMEOUT, async || {
+        !cluster.members[corrupt].is_running()
     })
     .await;
 }
@@ -365,13 +365,13 @@ async fn a_restart_reads_the_keys_only() {
         fill(&kv, until - from, |n| keys(from + n), &value).await;
     }
     println!("{count} keys in {:.1} s", started.elapsed().as_secs_f64());
-    let (_, in_use) = measures(&cluster, 0).await;
+    let (_, in_use) = hash_and_size(&cluster, 0).await;
     cluster.members[0].kill();
     let started = Instant::now();
     cluster.members[0].start();
     // `Cluster::ready` is not used, because its timeout is shorter than this restart may take.
-    let mut answered = false;
-    while !answered {
+    let mut is_serving = false;
+    while !is_serving {
         assert!(started.elapsed() < Duration::from_secs(300), "{}", cluster.logs());
         sleep(Duration::from_millis(20)).await;
         let Ok(channel) = Channel::from_shared(format!("http://{}", cluster.members[0].client))
@@ -385,12 +385,12 @@ async fn a_restart_reads_the_keys_only() {
             key: keys(count - 1).into(),
             ..Default::default()
         };
-        answered = KvClient::new(channel)
+        is_serving = KvClient::new(channel)
             .range(read)
             .await
             .is_ok_and(|reply| reply.into_inner().count == 1);
     }
-    let took = started.elapsed();
+    let restart_time = started.elapsed();
     let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.members[0].pid())).unwrap();
     let memory: BTreeSet<&str> = status
         .lines()
@@ -398,6 +398,6 @@ async fn a_restart_reads_the_keys_only() {
         .collect();
     println!(
         "{in_use} logical bytes: read after {:.2} s; {memory:?}",
-        took.as_secs_f64()
+        restart_time.as_secs_f64()
     );
 }

@@ -15,18 +15,18 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::{Client, ClientConfig, Error};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
 
 /// Environment variable that names a directory with one subdirectory of programs for each release.
-const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
+const BASELINE_ENV_VAR: &str = "HEARTH_BASELINE_PROGRAMS";
 const PREVIOUS_RELEASE: &str = "42771329";
 
 /// Counters and stop flag of the upgrade test's writer.
 #[derive(Default)]
-struct Written {
+struct WriterState {
     acknowledged: AtomicU64,
     unknown: AtomicU64,
     stop: AtomicBool,
@@ -34,52 +34,52 @@ struct Written {
 
 /// State shared by the clients that run during a rolling restart.
 #[derive(Default)]
-struct Used {
+struct Workload {
     written: Mutex<BTreeSet<String>>,
     reads: AtomicU64,
-    failed: Mutex<Vec<String>>,
+    failures: Mutex<Vec<String>>,
     stop: AtomicBool,
 }
 
-impl Used {
-    fn go_on(&self) -> bool {
-        !self.stop.load(Ordering::SeqCst) && self.failed.lock().unwrap().is_empty()
+impl Workload {
+    fn should_continue(&self) -> bool {
+        !self.stop.load(Ordering::SeqCst) && self.failures.lock().unwrap().is_empty()
     }
 
-    fn fail(&self, what: String) {
-        self.failed.lock().unwrap().push(what);
+    fn record_failure(&self, message: String) {
+        self.failures.lock().unwrap().push(message);
     }
 
     /// Writes consecutively numbered keys, each exactly once.
     async fn write(&self, client: Client, name: String) {
         let mut n = 0;
-        while self.go_on() {
+        while self.should_continue() {
             let key = format!("r/{name}/{n:06}");
             match client.put(&key, "x").await {
                 Ok(_) => {
                     self.written.lock().unwrap().insert(key);
                     n += 1;
                 }
-                Err(error) => self.fail(format!("{key}: {error}")),
+                Err(error) => self.record_failure(format!("{key}: {error}")),
             }
         }
     }
 
     async fn read(&self, client: Client) {
-        while self.go_on() {
+        while self.should_continue() {
             match client.get("kept").await {
                 Ok(Some(_)) => drop(self.reads.fetch_add(1, Ordering::SeqCst)),
-                Ok(None) => self.fail("a key is gone".to_owned()),
-                Err(error) => self.fail(format!("a read: {error}")),
+                Ok(None) => self.record_failure("a key is gone".to_owned()),
+                Err(error) => self.record_failure(format!("a read: {error}")),
             }
         }
     }
 }
 
 /// A child process that is killed when dropped.
-struct Beside(Child);
+struct ChildGuard(Child);
 
-impl Drop for Beside {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -89,9 +89,9 @@ impl Drop for Beside {
 /// Two `etcdctl` processes that run through the whole restart and must reconnect by themselves: a watch and a
 /// lease keep-alive.
 struct Etcdctl {
-    seen: PathBuf,
-    _watch: Beside,
-    keeper: Beside,
+    watch_output: PathBuf,
+    _watch: ChildGuard,
+    keep_alive: ChildGuard,
 }
 
 impl Etcdctl {
@@ -104,19 +104,19 @@ impl Etcdctl {
             let endpoints = cluster.endpoints().join(",");
             let mut command = std::process::Command::new("etcdctl");
             command.env("ETCDCTL_API", "3").args(["--endpoints", &endpoints]);
-            Beside(command.args(args).stdout(out).spawn().unwrap())
+            ChildGuard(command.args(args).stdout(out).spawn().unwrap())
         };
-        let seen = dir.join("seen");
-        let out = std::fs::File::create(&seen).unwrap();
+        let output_path = dir.join("seen");
+        let out = std::fs::File::create(&output_path).unwrap();
         Some(Etcdctl {
             _watch: run(&["watch", "--prefix", "r/", "--rev=1"], out.into()),
-            keeper: run(&["lease", "keep-alive", &format!("{lease:x}")], Stdio::null()),
-            seen,
+            keep_alive: run(&["lease", "keep-alive", &format!("{lease:x}")], Stdio::null()),
+            watch_output: output_path,
         })
     }
 
-    fn seen(&self) -> Vec<String> {
-        let text = std::fs::read_to_string(&self.seen).unwrap();
+    fn watched_keys(&self) -> Vec<String> {
+        let text = std::fs::read_to_string(&self.watch_output).unwrap();
         let keys = text.lines().filter(|line| line.starts_with("r/"));
         keys.map(str::to_owned).collect()
     }
@@ -126,7 +126,7 @@ impl Etcdctl {
 async fn members_restart_one_by_one_and_no_call_fails() {
     let mut cluster = Cluster::start(3).await;
     let dir = tempfile::tempdir().unwrap();
-    let root = cluster.client("operator/root").with_deadline(PATIENCE);
+    let root = cluster.client("operator/root").with_deadline(WAIT_TIMEOUT);
     let lease = root.lease_grant(60).await.unwrap();
     root.put_with_lease("kept", "x", lease.id()).await.unwrap();
     let mut etcdctl = Etcdctl::start(&cluster, dir.path(), lease.id());
@@ -135,72 +135,72 @@ async fn members_restart_one_by_one_and_no_call_fails() {
         lease.keep_alive_in(&tasks);
     }
 
-    let used = Arc::new(Used::default());
+    let workload = Arc::new(Workload::default());
     for n in 0..6 {
         // Make the clients start with different members.
         let mut endpoints = cluster.endpoints();
         endpoints.rotate_left(n % 3);
         let client = Client::connect(&ClientConfig::new(endpoints), None)
             .unwrap()
-            .with_deadline(PATIENCE);
-        let used = used.clone();
+            .with_deadline(WAIT_TIMEOUT);
+        let workload = workload.clone();
         tasks.spawn("client", Kind::Background, async move {
             if n < 4 {
-                used.write(client, n.to_string()).await;
+                workload.write(client, n.to_string()).await;
             } else {
-                used.read(client).await;
+                workload.read(client).await;
             }
             Ok(())
         });
     }
-    let written = || used.written.lock().unwrap().len();
+    let written = || workload.written.lock().unwrap().len();
     eventually("every client writes", async || written() > 50).await;
     let mut stops = 0;
-    let mut given_way = 0;
+    let mut leadership_transfers = 0;
     // Restart every member once, and continue until a leader has been restarted. Leadership can change
     // between looking up the leader and stopping it.
-    while stops < 3 || given_way == 0 {
+    while stops < 3 || leadership_transfers == 0 {
         let n = if stops < 3 { stops } else { cluster.leader().await };
         cluster.members[n].signal(Signal::SIGTERM);
-        cluster.members[n].ended().await;
+        cluster.members[n].wait_for_exit().await;
         cluster.members[n].start();
         cluster.ready().await;
         let before = written();
-        eventually("writes resume", async || written() > before + 50 || !used.go_on()).await;
+        eventually("writes resume", async || written() > before + 50 || !workload.should_continue()).await;
         stops += 1;
-        given_way = cluster
+        leadership_transfers = cluster
             .logs()
             .matches("transferred leadership before shutdown")
             .count();
-        let failed = used.failed.lock().unwrap().clone();
+        let failed = workload.failures.lock().unwrap().clone();
         assert!(failed.is_empty(), "{failed:#?}\n{}", cluster.logs());
     }
-    used.stop.store(true, Ordering::SeqCst);
+    workload.stop.store(true, Ordering::SeqCst);
     tasks.stop("used enough");
-    assert!(tasks.finished(PATIENCE).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
 
-    let written = used.written.lock().unwrap().clone();
-    let found = root.list("r/").await.unwrap();
-    let found: Vec<String> = found.kvs.iter().map(|kv| kv.key_text().into_owned()).collect();
-    assert_eq!(found, written.iter().cloned().collect::<Vec<_>>());
+    let written = workload.written.lock().unwrap().clone();
+    let stored = root.list("r/").await.unwrap();
+    let stored: Vec<String> = stored.kvs.iter().map(|kv| kv.key_text().into_owned()).collect();
+    assert_eq!(stored, written.iter().cloned().collect::<Vec<_>>());
     if let Some(etcdctl) = &mut etcdctl {
         eventually("etcdctl's watch sees every write", async || {
-            etcdctl.seen().len() >= written.len()
+            etcdctl.watched_keys().len() >= written.len()
         })
         .await;
-        let mut seen = etcdctl.seen();
+        let mut seen = etcdctl.watched_keys();
         seen.sort();
-        assert_eq!(seen, found, "the watch must see each key once");
+        assert_eq!(seen, stored, "the watch must see each key once");
         assert!(
-            etcdctl.keeper.0.try_wait().unwrap().is_none(),
+            etcdctl.keep_alive.0.try_wait().unwrap().is_none(),
             "the keep-alive process has exited"
         );
     }
     assert!(root.get("kept").await.unwrap().is_some(), "the lease has expired");
     println!(
-        "{stops} stops, {given_way} of them a leader's; {} writes and {} reads, none failed",
+        "{stops} stops, {leadership_transfers} of them a leader's; {} writes and {} reads, none failed",
         written.len(),
-        used.reads.load(Ordering::SeqCst)
+        workload.reads.load(Ordering::SeqCst)
     );
 }
 
@@ -209,29 +209,29 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     if test_env::requires_full("the upgrade from the baseline release") {
         return;
     }
-    let Some(old) =
-        std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join(PREVIOUS_RELEASE).join("hearthd"))
+    let Some(old_program) =
+        std::env::var_os(BASELINE_ENV_VAR).map(|baseline_dir| PathBuf::from(baseline_dir).join(PREVIOUS_RELEASE).join("hearthd"))
     else {
-        return test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
+        return test_env::skip(format_args!("{BASELINE_ENV_VAR} is not set; ./test --full sets it"));
     };
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start_release(dir, 3, "", None, Some(old.clone())).await;
+    let baseline_dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_release(baseline_dir, 3, "", None, Some(old_program.clone())).await;
     let root = cluster.client("operator/root");
-    let kept = root.lease_grant(600).await.unwrap();
-    root.put_with_lease("kept", "x", kept.id()).await.unwrap();
+    let lease = root.lease_grant(600).await.unwrap();
+    root.put_with_lease("kept", "x", lease.id()).await.unwrap();
 
     let tasks = Tasks::new();
-    let written = Arc::new(Written::default());
+    let written = Arc::new(WriterState::default());
     let writer = cluster.client("operator/root");
-    let notes = written.clone();
+    let writer_state = written.clone();
     tasks.spawn("writer", Kind::Background, async move {
-        while !notes.stop.load(Ordering::SeqCst) {
-            let n = notes.acknowledged.load(Ordering::SeqCst);
+        while !writer_state.stop.load(Ordering::SeqCst) {
+            let n = writer_state.acknowledged.load(Ordering::SeqCst);
             match writer.put(format!("w/{n:06}"), "x").await {
-                Ok(_) => notes.acknowledged.fetch_add(1, Ordering::SeqCst),
+                Ok(_) => writer_state.acknowledged.fetch_add(1, Ordering::SeqCst),
                 Err(Error::UnknownOutcome { detail }) => {
                     println!("w/{n:06} is repeated: {detail}");
-                    notes.unknown.fetch_add(1, Ordering::SeqCst)
+                    writer_state.unknown.fetch_add(1, Ordering::SeqCst)
                 }
                 Err(error) => return Err(error.into()),
             };
@@ -244,7 +244,7 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     let order: Vec<usize> = (0..3).filter(|n| *n != leader).chain([leader]).collect();
     for (done, n) in order.into_iter().enumerate() {
         cluster.members[n].signal(Signal::SIGTERM);
-        cluster.members[n].ended().await;
+        cluster.members[n].wait_for_exit().await;
         cluster.members[n].release = None;
         cluster.members[n].start();
         cluster.ready().await;
@@ -267,7 +267,7 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     .await;
     written.stop.store(true, Ordering::SeqCst);
     tasks.stop("written enough");
-    assert!(tasks.finished(PATIENCE).await);
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
     let unknown = written.unknown.load(Ordering::SeqCst);
     assert!(
         unknown <= 6,
@@ -275,12 +275,12 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     );
 
     let count = written.acknowledged.load(Ordering::SeqCst);
-    let found = root.list("w/").await.unwrap();
-    assert_eq!(found.kvs.len() as u64, count, "an acknowledged write is gone");
-    let left = root.lease_time_to_live(kept.id()).await.unwrap();
-    assert!(left.ttl > 0 && left.granted_ttl == 600, "{left:?}");
+    let stored = root.list("w/").await.unwrap();
+    assert_eq!(stored.kvs.len() as u64, count, "an acknowledged write is gone");
+    let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
+    assert!(lease_status.ttl > 0 && lease_status.granted_ttl == 600, "{lease_status:?}");
     // A lease that was granted by the earlier release can be revoked, which deletes its key.
-    root.lease_revoke(kept.id()).await.unwrap();
+    root.lease_revoke(lease.id()).await.unwrap();
     assert!(root.get("kept").await.unwrap().is_none());
     let revision = root.put("last", "x").await.unwrap().revision;
     let mut hashes = Vec::new();
@@ -299,11 +299,11 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
 
     // Roll back each member, after a defragmentation has rewritten its tables and it has been killed.
     for n in 0..3 {
-        let member = cluster.client_of(n, "operator/root").with_deadline(PATIENCE);
+        let member = cluster.client_of(n, "operator/root").with_deadline(WAIT_TIMEOUT);
         member.defragment().await.unwrap();
         member.put(format!("back/{n}"), "x").await.unwrap();
         cluster.members[n].kill();
-        cluster.members[n].release = Some(old.clone());
+        cluster.members[n].release = Some(old_program.clone());
         cluster.members[n].start();
         cluster.ready().await;
         assert_eq!(member.list("w/").await.unwrap().kvs.len() as u64, count);

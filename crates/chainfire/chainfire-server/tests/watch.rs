@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Cluster, PATIENCE, free_ports};
+use crate::common::{Cluster, WAIT_TIMEOUT, free_ports};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
     self as pb, WatchCreateRequest, WatchResponse, kv_client::KvClient, watch_client::WatchClient,
@@ -22,23 +22,23 @@ use tonic::{
 };
 
 struct Stream {
-    asks: mpsc::Sender<pb::WatchRequest>,
+    requests: mpsc::Sender<pb::WatchRequest>,
     replies: Streaming<WatchResponse>,
 }
 
 impl Stream {
     async fn open(channel: &Channel) -> Stream {
-        let (asks, queue) = mpsc::channel(16);
+        let (requests, queue) = mpsc::channel(16);
         let mut stub = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         // etcd sends the response headers only with its first response, so queue a request before opening the
         // stream.
         let first = create("warm-up", |create| create.watch_id = 77);
-        asks.send(first).await.unwrap();
+        requests.send(first).await.unwrap();
         let replies = stub.watch(ReceiverStream::new(queue)).await.unwrap().into_inner();
-        let mut stream = Stream { asks, replies };
+        let mut stream = Stream { requests, replies };
         assert!(stream.next().await.created);
         stream
-            .ask(RequestUnion::CancelRequest(pb::WatchCancelRequest {
+            .send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
                 watch_id: 77,
             }))
             .await;
@@ -46,8 +46,8 @@ impl Stream {
         stream
     }
 
-    async fn ask(&self, request: RequestUnion) {
-        self.asks
+    async fn send(&self, request: RequestUnion) {
+        self.requests
             .send(pb::WatchRequest {
                 request_union: Some(request),
             })
@@ -55,12 +55,12 @@ impl Stream {
             .unwrap();
     }
 
-    async fn create(&self, key: &'static str, more: impl FnOnce(&mut WatchCreateRequest)) {
-        self.asks.send(create(key, more)).await.unwrap();
+    async fn create(&self, key: &'static str, customize: impl FnOnce(&mut WatchCreateRequest)) {
+        self.requests.send(create(key, customize)).await.unwrap();
     }
 
     async fn next(&mut self) -> WatchResponse {
-        timeout(PATIENCE, self.replies.message())
+        timeout(WAIT_TIMEOUT, self.replies.message())
             .await
             .expect("no response")
             .unwrap()
@@ -106,12 +106,12 @@ impl Stream {
     }
 }
 
-fn create(key: &'static str, more: impl FnOnce(&mut WatchCreateRequest)) -> pb::WatchRequest {
+fn create(key: &'static str, customize: impl FnOnce(&mut WatchCreateRequest)) -> pb::WatchRequest {
     let mut create = WatchCreateRequest {
         key: Bytes::from_static(key.as_bytes()),
         ..Default::default()
     };
-    more(&mut create);
+    customize(&mut create);
     pb::WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     }
@@ -135,19 +135,19 @@ async fn delete(kv: &mut KvClient<Channel>, key: &'static str) {
 }
 
 /// Runs the script against a fresh server, and returns the transcript.
-async fn play(channel: Channel) -> Vec<String> {
+async fn run_script(channel: Channel) -> Vec<String> {
     let mut kv = KvClient::new(channel.clone());
     let mut stream = Stream::open(&channel).await;
-    let mut said = Vec::new();
+    let mut transcript = Vec::new();
     let end = Bytes::from_static(b"b");
 
     // Watch from the current revision, then from revision 2 with previous values, then a single key with a
     // filter.
     assert_eq!(put(&mut kv, "a1", "one").await, 2);
     stream.create("a", |create| create.range_end = end.clone()).await;
-    said.extend(stream.lines(1).await);
+    transcript.extend(stream.lines(1).await);
     put(&mut kv, "a1", "two").await;
-    said.extend(stream.lines(1).await);
+    transcript.extend(stream.lines(1).await);
     stream
         .create("a", |create| {
             create.range_end = end.clone();
@@ -155,13 +155,13 @@ async fn play(channel: Channel) -> Vec<String> {
             create.prev_kv = true;
         })
         .await;
-    said.extend(stream.lines(3).await);
+    transcript.extend(stream.lines(3).await);
     stream
-        .ask(RequestUnion::CancelRequest(pb::WatchCancelRequest {
+        .send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
             watch_id: 0,
         }))
         .await;
-    said.extend(stream.lines(1).await);
+    transcript.extend(stream.lines(1).await);
     stream
         .create("a1", |create| {
             create.watch_id = 9;
@@ -169,27 +169,27 @@ async fn play(channel: Channel) -> Vec<String> {
             create.filters = vec![0];
         })
         .await;
-    said.extend(stream.lines(1).await);
+    transcript.extend(stream.lines(1).await);
     delete(&mut kv, "a1").await;
-    let mut both = stream.lines(2).await;
-    both.sort();
-    said.extend(both);
+    let mut delete_events = stream.lines(2).await;
+    delete_events.sort();
+    transcript.extend(delete_events);
 
     // Reuse a watch id that is taken, and cancel an id that does not exist.
     stream.create("a", |create| create.watch_id = 9).await;
-    said.extend(stream.lines(1).await);
+    transcript.extend(stream.lines(1).await);
     stream
-        .ask(RequestUnion::CancelRequest(pb::WatchCancelRequest {
+        .send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
             watch_id: 1234,
         }))
         .await;
 
     // A watch that starts at a future revision gets no earlier event.
     stream.create("f", |create| create.start_revision = 6).await;
-    said.extend(stream.lines(1).await);
+    transcript.extend(stream.lines(1).await);
     assert_eq!(put(&mut kv, "f", "too early").await, 5);
     assert_eq!(put(&mut kv, "f", "in time").await, 6);
-    said.extend(stream.lines(1).await);
+    transcript.extend(stream.lines(1).await);
 
     // Watch from a revision that has been compacted.
     kv.compact(pb::CompactionRequest {
@@ -204,19 +204,19 @@ async fn play(channel: Channel) -> Vec<String> {
             create.start_revision = 3;
         })
         .await;
-    said.extend(stream.lines(2).await);
+    transcript.extend(stream.lines(2).await);
 
     // Request a progress notification after all events have been delivered.
     stream
-        .ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+        .send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
         .await;
     let progress = stream.next().await;
-    said.push(format!(
+    transcript.push(format!(
         "progress {} at {}",
         progress.watch_id,
         progress.header.unwrap().revision
     ));
-    said
+    transcript
 }
 
 struct Etcd(Child);
@@ -272,12 +272,12 @@ fn channel(cluster: &Cluster) -> Channel {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_script_gets_the_same_transcript() {
+async fn watch_transcript_matches_etcd() {
     let cluster = Cluster::start(1).await;
-    let ours = play(channel(&cluster)).await;
+    let chainfire_transcript = run_script(channel(&cluster)).await;
     let dir = tempfile::tempdir().unwrap();
     let Some((_etcd, etcd)) = start_etcd(dir.path()) else {
-        println!("SKIPPED: the comparison, etcd is not installed (apt install etcd-server)\n{ours:#?}");
+        println!("SKIPPED: the comparison, etcd is not installed (apt install etcd-server)\n{chainfire_transcript:#?}");
         return;
     };
     common::eventually("etcd serves", async || {
@@ -290,12 +290,12 @@ async fn the_same_script_gets_the_same_transcript() {
             .is_ok()
     })
     .await;
-    let theirs = play(etcd).await;
-    assert_eq!(ours, theirs);
+    let etcd_transcript = run_script(etcd).await;
+    assert_eq!(chainfire_transcript, etcd_transcript);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stuck_watcher_holds_up_nobody_and_catches_up_from_storage() {
+async fn stuck_watcher_blocks_no_other_and_catches_up_from_storage() {
     let cluster = Cluster::start(1).await;
     let mut kv = KvClient::new(channel(&cluster));
     // This watcher has its own connection and does not read, so flow control blocks the server's sends to it.
@@ -311,12 +311,12 @@ async fn a_stuck_watcher_holds_up_nobody_and_catches_up_from_storage() {
         "400 puts of 64 KiB beside a stuck watcher: {:?}",
         started.elapsed()
     );
-    let mut prompt = Stream::open(&channel(&cluster)).await;
-    prompt.create("k", |_| {}).await;
-    assert!(prompt.next().await.created);
+    let mut healthy = Stream::open(&channel(&cluster)).await;
+    healthy.create("k", |_| {}).await;
+    assert!(healthy.next().await.created);
     put(&mut kv, "k", "now").await;
     assert_eq!(
-        timeout(Duration::from_secs(2), prompt.lines(1))
+        timeout(Duration::from_secs(2), healthy.lines(1))
             .await
             .expect("the stuck watcher blocked another one")
             .len(),
@@ -335,7 +335,7 @@ async fn a_stuck_watcher_holds_up_nobody_and_catches_up_from_storage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_revision_comes_whole_or_in_fragments() {
+async fn large_revision_is_fragmented_only_on_request() {
     let cluster = Cluster::start(1).await;
     let channel = channel(&cluster);
     let mut kv = KvClient::new(channel.clone());
@@ -381,16 +381,16 @@ async fn a_large_revision_comes_whole_or_in_fragments() {
         prev_kv: false,
     };
     kv.delete_range(all).await.unwrap();
-    let mut whole = Vec::new();
+    let mut unfragmented = Vec::new();
     let mut fragments = Vec::new();
-    while whole.iter().sum::<usize>() < 192 || fragments.iter().map(|(count, _)| count).sum::<usize>() < 192 {
+    while unfragmented.iter().sum::<usize>() < 192 || fragments.iter().map(|(count, _)| count).sum::<usize>() < 192 {
         let reply = stream.next().await;
         match reply.watch_id {
-            1 => whole.push(reply.events.len()),
+            1 => unfragmented.push(reply.events.len()),
             _ => fragments.push((reply.events.len(), reply.fragment)),
         }
     }
-    assert_eq!(whole, [192], "all events of a revision in one response");
+    assert_eq!(unfragmented, [192], "all events of a revision in one response");
     assert!(fragments.len() > 1, "{fragments:?}");
     let (last, before) = fragments.split_last().unwrap();
     assert!(
@@ -400,16 +400,16 @@ async fn a_large_revision_comes_whole_or_in_fragments() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn grpc_health_answers() {
+async fn grpc_health_reports_serving() {
     let cluster = Cluster::start(1).await;
     let mut stub = tonic_health::pb::health_client::HealthClient::new(channel(&cluster));
     common::eventually("serving", async || {
-        let ask = tonic_health::pb::HealthCheckRequest {
+        let request = tonic_health::pb::HealthCheckRequest {
             service: String::new(),
         };
-        let answer = stub.check(ask).await;
-        answer.is_ok_and(|answer| {
-            answer.into_inner().status() == tonic_health::pb::health_check_response::ServingStatus::Serving
+        let response = stub.check(request).await;
+        response.is_ok_and(|response| {
+            response.into_inner().status() == tonic_health::pb::health_check_response::ServingStatus::Serving
         })
     })
     .await;

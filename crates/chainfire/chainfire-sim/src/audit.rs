@@ -16,9 +16,9 @@ pub(crate) struct Entry {
     pub(crate) term: u64,
     /// `None` for no-op and membership entries.
     pub(crate) command: Option<Bytes>,
-    pub(crate) answer: Bytes,
+    pub(crate) result: Bytes,
     /// When the entry was first applied, in microseconds of true time.
-    pub(crate) at: u64,
+    pub(crate) applied_at: u64,
 }
 
 /// The applied entries of the Raft group, by index.
@@ -36,7 +36,7 @@ type Digests = Arc<Mutex<BTreeMap<u64, u64>>>;
 
 /// The records that the wrappers of all members share.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Notes {
+pub(crate) struct SharedAudit {
     pub(crate) log: Log,
     digests: Digests,
     /// The current true time, in microseconds.
@@ -44,61 +44,61 @@ pub(crate) struct Notes {
 }
 
 /// A member reclaims space after a batch whose last index, plus the node id, is a multiple of this.
-const RECLAIM_EVERY: u64 = 3;
+const RECLAIM_INTERVAL_ENTRIES: u64 = 3;
 
 /// A state machine that records what it applies, and reports divergence to the simulator's journal.
-pub(crate) struct Audited {
+pub(crate) struct AuditedMachine {
     pub(crate) node: u64,
     pub(crate) inner: Box<dyn StateMachine>,
     pub(crate) member: Member,
     pub(crate) journal: SharedJournal,
-    pub(crate) notes: Notes,
+    pub(crate) audit: SharedAudit,
     pub(crate) applied: u64,
 }
 
-impl StateMachine for Audited {
+impl StateMachine for AuditedMachine {
     fn applied_index(&self) -> u64 {
         self.inner.applied_index()
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
         let before = self.member.revision();
-        let answers = self.inner.apply(entries)?;
+        let results = self.inner.apply(entries)?;
         // Members reclaim space at different indices, to check that nothing visible to clients depends on
         // reclamation.
         if entries
             .last()
-            .is_some_and(|entry| (entry.index + self.node).is_multiple_of(RECLAIM_EVERY))
+            .is_some_and(|entry| (entry.index + self.node).is_multiple_of(RECLAIM_INTERVAL_ENTRIES))
         {
             self.member.reclaim()?;
         }
         let mut journal = self.journal.lock();
-        let mut log = self.notes.log.lock();
+        let mut log = self.audit.log.lock();
         if self.member.revision() < before {
             journal.fail(format!(
                 "the revision of node {} went back from {before}",
                 self.node
             ));
         }
-        for (entry, answer) in entries.iter().zip(&answers) {
+        for (entry, result) in entries.iter().zip(&results) {
             let (content, command) = match entry.payload {
                 Payload::Command(bytes) => (crc32fast::hash(bytes), Some(bytes)),
                 Payload::Noop => (1, None),
                 Payload::Membership(_) => (2, None),
             };
-            journal.entry(self.node, entry.index, entry.term, content);
+            journal.record_entry(self.node, entry.index, entry.term, content);
             // The running hash must be equal on all members, or the corruption check would stop healthy ones.
             let hash = self.member.state_hash(entry.index).unwrap_or_default();
-            journal.state(self.node, entry.index, u64::from(crc32fast::hash(answer)) ^ hash);
+            journal.record_state(self.node, entry.index, u64::from(crc32fast::hash(result)) ^ hash);
             log.entry(entry.index).or_insert_with(|| Entry {
                 term: entry.term,
                 command: command.map(Bytes::copy_from_slice),
-                answer: answer.clone(),
-                at: self.notes.now.load(Ordering::Relaxed),
+                result: result.clone(),
+                applied_at: self.audit.now.load(Ordering::Relaxed),
             });
             self.applied = entry.index;
         }
-        Ok(answers)
+        Ok(results)
     }
 
     fn persist(&mut self) -> Result<u64, MachineError> {
@@ -107,13 +107,13 @@ impl StateMachine for Audited {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
         let digest = self.member.digest()?;
-        let mut digests = self.notes.digests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut digests = self.audit.digests.lock().unwrap_or_else(PoisonError::into_inner);
         if *digests.entry(self.applied).or_insert(digest) != digest {
-            let what = format!(
+            let message = format!(
                 "the state of node {} at {} differs from the other members'",
                 self.node, self.applied
             );
-            self.journal.lock().fail(what);
+            self.journal.lock().fail(message);
         }
         drop(digests);
         self.inner.snapshot()
@@ -128,20 +128,20 @@ impl StateMachine for Audited {
         self.inner.restore(index, sink)?;
         self.applied = index;
         let digest = self.member.digest()?;
-        let digests = self.notes.digests.lock().unwrap_or_else(PoisonError::into_inner);
-        if digests.get(&index).is_some_and(|of_sender| *of_sender != digest) {
-            let what = format!(
+        let digests = self.audit.digests.lock().unwrap_or_else(PoisonError::into_inner);
+        if digests.get(&index).is_some_and(|sender_digest| *sender_digest != digest) {
+            let message = format!(
                 "node {} restored a state at {index} that differs from the sender's",
                 self.node
             );
-            self.journal.lock().fail(what);
+            self.journal.lock().fail(message);
         }
         if self.member.revision() < before {
-            let what = format!(
+            let message = format!(
                 "the revision of node {} went back from {before} in a restore",
                 self.node
             );
-            self.journal.lock().fail(what);
+            self.journal.lock().fail(message);
         }
         Ok(())
     }

@@ -68,18 +68,18 @@ impl Bug {
     }
 
     /// Looks up a bug by its command-line name.
-    pub fn named(name: &str) -> Option<Bug> {
+    pub fn from_name(name: &str) -> Option<Bug> {
         let mut all = Bug::ALL.into_iter().map(|(bug, _)| bug);
         all.find(|bug| bug.name() == name)
     }
 
     /// The corresponding bug in the Raft host, if this bug is located there.
-    pub(crate) fn host(self) -> Option<HostBug> {
+    pub(crate) fn host_bug(self) -> Option<HostBug> {
         (self == Bug::ReusedReadContext).then_some(HostBug::ReusedReadContext)
     }
 
     /// The corresponding bug in watch streams, if this bug is located there.
-    pub(crate) fn stream(self) -> Option<Core> {
+    pub(crate) fn watch_stream_bug(self) -> Option<Core> {
         match self {
             Bug::LostWatchEvent => Some(Core::LostWatchEvent),
             Bug::ProgressOvertakes => Some(Core::ProgressOvertakes),
@@ -91,7 +91,7 @@ impl Bug {
     }
 
     /// The corresponding bug in the state machine, if this bug is located there.
-    pub(crate) fn machine(self) -> Option<Core> {
+    pub(crate) fn state_machine_bug(self) -> Option<Core> {
         match self {
             Bug::OldLeadersClock => Some(Core::OldLeadersClock),
             Bug::AppliedIndexApart => Some(Core::AppliedIndexApart),

@@ -7,47 +7,47 @@ use chainfire_member::simulation::{Command, LeaseStep};
 use raft_host::{Input, LeaderInfo, Reply, Role};
 use testkit::sim::{GROUP, MS, SimRng, World};
 
-use crate::{Ask, Bug, Chainfire, Event};
+use crate::{PendingRequest, Bug, Chainfire, Event};
 
 /// Maximum time between two checks of the leader's lease timers.
-const LOOK_US: u64 = 150 * MS;
+const MAX_TIMER_CHECK_INTERVAL_US: u64 = 150 * MS;
 
-const PAUSE_US: u64 = 100 * MS;
-const AGAIN: u64 = 20;
+const RENEWAL_RETRY_DELAY_US: u64 = 100 * MS;
+const MAX_RENEWAL_RETRIES: u64 = 20;
 
 /// One grant of a lease, from its owner's point of view. An id can be granted again after a revocation.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub(crate) id: i64,
     pub(crate) ttl_s: i64,
-    pub(crate) granted: u64,
-    pub(crate) known: u64,
+    pub(crate) grant_called_at: u64,
+    pub(crate) grant_acknowledged_at: u64,
     pub(crate) renewals: Vec<Renewal>,
     /// Time between renewals: either a third of the TTL, or a random value up to 90 % of it.
-    every: u64,
+    renewal_interval: u64,
     /// The owner has stopped renewing the lease, or has learned that it no longer exists.
-    pub(crate) left: bool,
+    pub(crate) is_abandoned: bool,
     pub(crate) revoked: bool,
 }
 
 /// One renewal of a lease.
 #[derive(Debug)]
 pub(crate) struct Renewal {
-    pub(crate) called: u64,
+    pub(crate) called_at: u64,
     /// When the owner received the confirmation, if it did.
-    pub(crate) acknowledged: Option<u64>,
+    pub(crate) acknowledged_at: Option<u64>,
 }
 
 /// A renewal in flight.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Attempt {
+pub(crate) struct RenewalAttempt {
     /// Index into `Leases::all`.
     lease: usize,
     /// Index into the lease's `renewals`.
-    number: usize,
+    renewal_index: usize,
     /// The member that forwarded the renewal to the leader, if any.
     via: Option<u64>,
-    again: u64,
+    retries_left: u64,
 }
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(crate) struct Leases {
     pub(crate) leaders: Vec<(u64, u64)>,
     /// The times at which new leaders passed their read barrier and started their lease timers. This can be
     /// long after the election, if the leader first had to bring other members up to date.
-    pub(crate) duties: Vec<u64>,
+    pub(crate) timer_starts: Vec<u64>,
 }
 
 impl Leases {
@@ -67,20 +67,20 @@ impl Leases {
             rng,
             all: Vec::new(),
             leaders: Vec::new(),
-            duties: Vec::new(),
+            timer_starts: Vec::new(),
         }
     }
 
-    fn live(&mut self, id: i64) -> Option<&mut Lease> {
+    fn latest_grant(&mut self, id: i64) -> Option<&mut Lease> {
         self.all.iter_mut().rev().find(|lease| lease.id == id)
     }
 }
 
 /// Records a successful grant. Clients may now attach keys to the lease, and its owner starts renewing it.
-pub(crate) fn granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, called: u64, at: u64) {
+pub(crate) fn on_granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, called_at: u64, at: u64) {
     let leases = &mut world.service.leases;
     let ttl_us = ttl_s.cast_unsigned() * 1_000 * MS;
-    let every = if leases.rng.chance(500) {
+    let renewal_interval = if leases.rng.chance(500) {
         ttl_us / 3
     } else {
         leases.rng.between(ttl_us / 3, ttl_us * 9 / 10)
@@ -88,87 +88,87 @@ pub(crate) fn granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, cal
     leases.all.push(Lease {
         id,
         ttl_s,
-        granted: called,
-        known: at,
+        grant_called_at: called_at,
+        grant_acknowledged_at: at,
         renewals: Vec::new(),
-        every,
-        left: false,
+        renewal_interval,
+        is_abandoned: false,
         revoked: false,
     });
     let lease = leases.all.len() - 1;
-    let first = at + leases.rng.below(every);
-    world.service.clients.ops.leases.push(id);
-    world.faults.note("LeaseGranted", 1);
-    world.schedule(first, Event::KeepAlive { lease });
+    let first_renewal_at = at + leases.rng.below(renewal_interval);
+    world.service.clients.generator.leases.push(id);
+    world.faults.add_service_event("LeaseGranted", 1);
+    world.schedule(first_renewal_at, Event::KeepAlive { lease });
 }
 
 /// Records that a client has revoked a lease.
-pub(crate) fn revoked(world: &mut World<'_, Chainfire>, id: i64) {
-    world.service.clients.ops.leases.retain(|other| *other != id);
-    world.service.clients.ops.ended.push(id);
-    if let Some(lease) = world.service.leases.live(id) {
-        lease.left = true;
+pub(crate) fn on_revoked(world: &mut World<'_, Chainfire>, id: i64) {
+    world.service.clients.generator.leases.retain(|other| *other != id);
+    world.service.clients.generator.revoked_leases.push(id);
+    if let Some(lease) = world.service.leases.latest_grant(id) {
+        lease.is_abandoned = true;
         lease.revoked = true;
     }
 }
 
 /// Sends the owner's next renewal. Occasionally the owner abandons the lease instead.
 pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
-    let resting = world.service.clients.resting;
-    let up = world.up();
+    let is_draining = world.service.clients.is_draining;
+    let up = world.running_nodes();
     let now = world.now;
     let leases = &mut world.service.leases;
-    let forget = leases.rng.chance(40);
-    let any = leases.rng.pick(&up).copied();
-    let believe = leases.rng.chance(400);
+    let should_abandon = leases.rng.chance(40);
+    let random_node = leases.rng.pick(&up).copied();
+    let prefer_leader = leases.rng.chance(400);
     // Often pick a member that considers itself the leader. It may be deposed, which is the interesting case.
-    let believers: Vec<u64> = up
+    let claimed_leaders: Vec<u64> = up
         .iter()
         .copied()
         .filter(|node| {
-            believe
+            prefer_leader
                 && world
                     .leader_of(*node)
                     .is_some_and(|info| info.leader == Some(*node))
         })
         .collect();
     let leases = &mut world.service.leases;
-    let node = leases.rng.pick(&believers).copied().or(any);
-    let Some(it) = leases.all.get_mut(lease).filter(|lease| !lease.left) else {
+    let node = leases.rng.pick(&claimed_leaders).copied().or(random_node);
+    let Some(state) = leases.all.get_mut(lease).filter(|lease| !lease.is_abandoned) else {
         return;
     };
-    if resting || forget {
-        it.left = true;
-        let id = it.id;
-        world.service.clients.ops.leases.retain(|other| *other != id);
+    if is_draining || should_abandon {
+        state.is_abandoned = true;
+        let id = state.id;
+        world.service.clients.generator.leases.retain(|other| *other != id);
         return;
     }
-    it.renewals.push(Renewal {
-        called: now,
-        acknowledged: None,
+    state.renewals.push(Renewal {
+        called_at: now,
+        acknowledged_at: None,
     });
-    let mut attempt = Attempt {
+    let mut attempt = RenewalAttempt {
         lease,
-        number: it.renewals.len() - 1,
+        renewal_index: state.renewals.len() - 1,
         via: None,
-        again: AGAIN,
+        retries_left: MAX_RENEWAL_RETRIES,
     };
-    let every = it.every;
-    world.schedule(now + every, Event::KeepAlive { lease });
+    let renewal_interval = state.renewal_interval;
+    world.schedule(now + renewal_interval, Event::KeepAlive { lease });
     let Some(node) = node else { return };
     let Some(leader) = world.leader_of(node).and_then(|info| info.leader) else {
         return;
     };
     if leader == node {
-        return renew_here(world, node, attempt);
+        return start_renewal(world, node, attempt);
     }
     attempt.via = Some(node);
-    if let Some(arrives) = world.hop(node, leader, now) {
+    if let Some(arrives_at) = world.simulate_delivery(node, leader, now) {
         world.schedule(
-            arrives,
+            arrives_at,
             Event::PeerRenew {
                 from: node,
-                at: leader,
+                to: leader,
                 attempt,
             },
         );
@@ -176,35 +176,35 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
 }
 
 /// Handles a renewal that another member has forwarded to this one.
-pub(crate) fn peer_renew(world: &mut World<'_, Chainfire>, from: u64, at: u64, attempt: Attempt) {
-    if world.free_at(at) > world.now {
-        world.schedule(world.free_at(at), Event::PeerRenew { from, at, attempt });
-    } else if world.view(at).is_some() && world.connected(from, at) {
-        renew_here(world, at, attempt);
+pub(crate) fn on_forwarded_renewal(world: &mut World<'_, Chainfire>, from: u64, to: u64, attempt: RenewalAttempt) {
+    if world.free_at(to) > world.now {
+        world.schedule(world.free_at(to), Event::PeerRenew { from, to, attempt });
+    } else if world.view(to).is_some() && world.connected(from, to) {
+        start_renewal(world, to, attempt);
     }
 }
 
 /// Retries a renewal on the member that is serving it.
-pub(crate) fn renew_again(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt) {
+pub(crate) fn retry_renewal(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt) {
     if world.view(node).is_some() {
-        renew_here(world, node, attempt);
+        start_renewal(world, node, attempt);
     }
 }
 
 /// Starts a renewal on `node` with a read barrier, which confirms that the member is still the leader.
-fn renew_here(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt) {
+fn start_renewal(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt) {
     if world.service.bug == Some(Bug::RenewalByDeposed) {
         return renew(world, node, attempt, world.free_at(node));
     }
-    let ask = Ask::Renew { attempt };
-    world.ask(node, ask, |id| Input::ReadIndex { group: GROUP, id });
+    let pending = PendingRequest::Renew { attempt };
+    world.send_request(node, pending, |id| Input::ReadIndex { group: GROUP, id });
 }
 
 /// Renews the lease if the read barrier succeeded.
-pub(crate) fn barrier_passed(
+pub(crate) fn on_renewal_barrier(
     world: &mut World<'_, Chainfire>,
     node: u64,
-    attempt: Attempt,
+    attempt: RenewalAttempt,
     reply: &Reply,
     at: u64,
 ) {
@@ -213,7 +213,7 @@ pub(crate) fn barrier_passed(
     }
 }
 
-fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt, at: u64) {
+fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt, at: u64) {
     crate::set_clock(world, node);
     let id = world.service.leases.all.get(attempt.lease).map(|lease| lease.id);
     let (Some(id), Some(info), Some(view)) = (id, world.leader_of(node), world.view(node)) else {
@@ -222,159 +222,159 @@ fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: Attempt, at: u64)
     let ttl_s = match view.member.renew(id, info) {
         Ok(ttl_s) => ttl_s,
         // The lease's stored checkpoint may have to be cleared first, so the leader retries after a delay.
-        Err(_) if attempt.again > 0 && info.role == Role::Leader => {
-            let attempt = Attempt {
-                again: attempt.again - 1,
+        Err(_) if attempt.retries_left > 0 && info.role == Role::Leader => {
+            let attempt = RenewalAttempt {
+                retries_left: attempt.retries_left - 1,
                 ..attempt
             };
-            return world.schedule(at + PAUSE_US, Event::RenewAgain { node, attempt });
+            return world.schedule(at + RENEWAL_RETRY_DELAY_US, Event::RetryRenewal { node, attempt });
         }
         Err(_) => return,
     };
     match attempt.via {
-        None => renewed(world, attempt, ttl_s),
+        None => on_renewed(world, attempt, ttl_s),
         Some(via) => {
-            if let Some(arrives) = world.hop(node, via, at) {
-                world.schedule(arrives, Event::Renewed { attempt, ttl_s });
+            if let Some(arrives_at) = world.simulate_delivery(node, via, at) {
+                world.schedule(arrives_at, Event::Renewed { attempt, ttl_s });
             }
         }
     }
 }
 
 /// Delivers the result of a renewal to the owner. A TTL of 0 means that the lease no longer exists.
-pub(crate) fn renewed(world: &mut World<'_, Chainfire>, attempt: Attempt, ttl_s: i64) {
-    world.note(&[attempt.lease as u64, attempt.number as u64, ttl_s.cast_unsigned()]);
-    let mut gone = None;
+pub(crate) fn on_renewed(world: &mut World<'_, Chainfire>, attempt: RenewalAttempt, ttl_s: i64) {
+    world.record_trace(&[attempt.lease as u64, attempt.renewal_index as u64, ttl_s.cast_unsigned()]);
+    let mut abandoned_id = None;
     let now = world.now;
     let leases = &mut world.service.leases;
     // Simulate owners that crash right after a renewal.
-    let dies = leases.rng.chance(150);
+    let owner_crashes = leases.rng.chance(150);
     if let Some(lease) = leases.all.get_mut(attempt.lease) {
         if ttl_s == 0 {
-            lease.left = true;
-            gone = Some(lease.id);
-        } else if let Some(renewal) = lease.renewals.get_mut(attempt.number) {
-            renewal.acknowledged = Some(now);
-            if dies {
-                lease.left = true;
-                gone = Some(lease.id);
+            lease.is_abandoned = true;
+            abandoned_id = Some(lease.id);
+        } else if let Some(renewal) = lease.renewals.get_mut(attempt.renewal_index) {
+            renewal.acknowledged_at = Some(now);
+            if owner_crashes {
+                lease.is_abandoned = true;
+                abandoned_id = Some(lease.id);
             }
         }
     }
-    if let Some(id) = gone {
-        world.service.clients.ops.leases.retain(|other| *other != id);
+    if let Some(id) = abandoned_id {
+        world.service.clients.generator.leases.retain(|other| *other != id);
     }
-    world.faults.note("LeaseRenewed", u64::from(ttl_s > 0));
-    world.faults.note("LeaseFoundGone", u64::from(ttl_s == 0));
+    world.faults.add_service_event("LeaseRenewed", u64::from(ttl_s > 0));
+    world.faults.add_service_event("LeaseFoundGone", u64::from(ttl_s == 0));
 }
 
 /// Handles a change of leader or term on a member. Its lease task notices the change after a delay.
 pub(crate) fn leader_changed(world: &mut World<'_, Chainfire>, node: u64, info: LeaderInfo, at: u64) {
     let rng = &mut world.service.leases.rng;
-    let mut later = at + rng.below(2 * MS);
+    let mut observed_at = at + rng.below(2 * MS);
     // In a busy process, the task may run much later.
     if rng.chance(150) {
-        later += rng.below(1_500) * MS;
+        observed_at += rng.below(1_500) * MS;
     }
     if info.role == Role::Leader {
         world.service.leases.leaders.push((at, node));
     }
-    let life = world.life(node);
-    world.schedule(later, Event::LeaderSeen { node, life });
+    let incarnation = world.generation(node);
+    world.schedule(observed_at, Event::LeaderChangeObserved { node, incarnation });
 }
 
 /// Runs a member's lease task after a change of leader or term.
-pub(crate) fn leader_seen(world: &mut World<'_, Chainfire>, node: u64, life: u64) {
-    if world.life(node) != life {
+pub(crate) fn observe_leader_change(world: &mut World<'_, Chainfire>, node: u64, incarnation: u64) {
+    if world.generation(node) != incarnation {
         return;
     }
     if world.free_at(node) > world.now {
         let at = world.free_at(node);
-        return world.schedule(at, Event::LeaderSeen { node, life });
+        return world.schedule(at, Event::LeaderChangeObserved { node, incarnation });
     }
     // The task sees only the latest state, not the intermediate ones.
     let Some(info) = world.leader_of(node) else { return };
     let Some((view, _)) = world.view_mut(node) else {
         return;
     };
-    if (info.term, info.role) == view.seen {
+    if (info.term, info.role) == view.observed_role {
         return;
     }
-    view.seen = (info.term, info.role);
+    view.observed_role = (info.term, info.role);
     view.member.end_leading();
     if info.role == Role::Leader {
-        lead_barrier(world, node, life, info.term);
+        start_leader_barrier(world, node, incarnation, info.term);
     }
 }
 
 /// Starts the read barrier that a new leader must pass before it runs lease timers.
-pub(crate) fn lead_barrier(world: &mut World<'_, Chainfire>, node: u64, life: u64, term: u64) {
-    let leads = world
+pub(crate) fn start_leader_barrier(world: &mut World<'_, Chainfire>, node: u64, incarnation: u64, term: u64) {
+    let is_leader = world
         .view(node)
-        .is_some_and(|view| view.seen == (term, Role::Leader));
-    if leads && world.life(node) == life {
-        let ask = Ask::Lead { life, term };
-        world.ask(node, ask, |id| Input::ReadIndex { group: GROUP, id });
+        .is_some_and(|view| view.observed_role == (term, Role::Leader));
+    if is_leader && world.generation(node) == incarnation {
+        let pending = PendingRequest::LeaderBarrier { incarnation, term };
+        world.send_request(node, pending, |id| Input::ReadIndex { group: GROUP, id });
     }
 }
 
 /// Starts the lease timers if the new leader's read barrier succeeded, and retries the barrier otherwise.
-pub(crate) fn lead(
+pub(crate) fn on_leader_barrier(
     world: &mut World<'_, Chainfire>,
     node: u64,
-    life: u64,
+    incarnation: u64,
     term: u64,
     reply: &Reply,
     at: u64,
 ) {
     if !matches!(reply, Reply::Read(_, Ok(_))) {
-        return world.schedule(at + 100 * MS, Event::LeadAgain { node, life, term });
+        return world.schedule(at + 100 * MS, Event::RetryLeaderBarrier { node, incarnation, term });
     }
     crate::set_clock(world, node);
-    if let Some(view) = world.view(node).filter(|view| view.seen == (term, Role::Leader)) {
+    if let Some(view) = world.view(node).filter(|view| view.observed_role == (term, Role::Leader)) {
         view.member.begin_leading(term);
-        world.service.leases.duties.push(at);
-        world.schedule(at, Event::LookAtLeases { node, life, term });
+        world.service.leases.timer_starts.push(at);
+        world.schedule(at, Event::CheckLeaseTimers { node, incarnation, term });
     }
 }
 
 /// Checks the leader's lease timers, and schedules an expiry, a checkpoint or the next check.
-pub(crate) fn look(world: &mut World<'_, Chainfire>, node: u64, life: u64, term: u64) {
-    if world.life(node) != life {
+pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnation: u64, term: u64) {
+    if world.generation(node) != incarnation {
         return;
     }
-    let again = Event::LookAtLeases { node, life, term };
+    let next_check = Event::CheckLeaseTimers { node, incarnation, term };
     if world.free_at(node) > world.now {
-        return world.schedule(world.free_at(node), again);
+        return world.schedule(world.free_at(node), next_check);
     }
     crate::set_clock(world, node);
-    let Some(view) = world.view(node).filter(|view| view.seen == (term, Role::Leader)) else {
+    let Some(view) = world.view(node).filter(|view| view.observed_role == (term, Role::Leader)) else {
         return;
     };
-    match view.member.due() {
+    match view.member.next_lease_step() {
         LeaseStep::Wait(ms) => {
-            let wait = (ms * MS).clamp(MS, LOOK_US);
-            world.schedule(world.now + wait, again);
+            let wait = (ms * MS).clamp(MS, MAX_TIMER_CHECK_INTERVAL_US);
+            world.schedule(world.now + wait, next_check);
         }
         LeaseStep::Expire(command, ids) => {
             let rng = &mut world.service.leases.rng;
             // Between the decision and the proposal, the task may be descheduled and the member may lose its
             // leadership.
-            let mut late = rng.below(MS);
+            let mut delay = rng.below(MS);
             if rng.chance(300) {
-                late += rng.below(1_500) * MS;
+                delay += rng.below(1_500) * MS;
             }
-            let stop = rng.chance(120).then(|| rng.between(1_000, 4_000) * MS);
-            let at = world.now + late;
-            if let Some(stop) = stop.filter(|_| !world.healed) {
+            let pause_us = rng.chance(120).then(|| rng.between(1_000, 4_000) * MS);
+            let at = world.now + delay;
+            if let Some(pause_us) = pause_us.filter(|_| !world.healed) {
                 // Pause the process at the worst moment: after the decision, but before the proposal.
-                world.pause(node, stop);
+                world.pause(node, pause_us);
             }
             world.schedule(
                 at,
                 Event::Expire {
                     node,
-                    life,
+                    incarnation,
                     term,
                     command,
                     ids,
@@ -382,12 +382,12 @@ pub(crate) fn look(world: &mut World<'_, Chainfire>, node: u64, life: u64, term:
             );
         }
         LeaseStep::Checkpoint(command) => {
-            world.faults.note("LeaseCheckpoint", 1);
+            world.faults.add_service_event("LeaseCheckpoint", 1);
             world.schedule(
                 world.now,
                 Event::Expire {
                     node,
-                    life,
+                    incarnation,
                     term,
                     command,
                     ids: Vec::new(),
@@ -398,19 +398,19 @@ pub(crate) fn look(world: &mut World<'_, Chainfire>, node: u64, life: u64, term:
 }
 
 /// Proposes a lease expiry or checkpoint.
-pub(crate) fn expire(
+pub(crate) fn propose_lease_command(
     world: &mut World<'_, Chainfire>,
     node: u64,
-    life: u64,
+    incarnation: u64,
     term: u64,
     command: Command,
     ids: Vec<i64>,
 ) {
     // Once the task has noticed that it is no longer the leader, it drops its pending work.
-    let leads = world
+    let is_leader = world
         .view(node)
-        .is_some_and(|view| view.seen == (term, Role::Leader));
-    if world.life(node) != life || !leads {
+        .is_some_and(|view| view.observed_role == (term, Role::Leader));
+    if world.generation(node) != incarnation || !is_leader {
         return;
     }
     if world.free_at(node) > world.now {
@@ -419,7 +419,7 @@ pub(crate) fn expire(
             at,
             Event::Expire {
                 node,
-                life,
+                incarnation,
                 term,
                 command,
                 ids,
@@ -427,13 +427,13 @@ pub(crate) fn expire(
         );
     }
     let Ok(data) = command.encode() else { return };
-    let ask = Ask::Expire {
-        life,
+    let pending = PendingRequest::Expire {
+        incarnation,
         term,
         command,
         ids,
     };
-    world.ask(node, ask, |id| Input::Propose {
+    world.send_request(node, pending, |id| Input::Propose {
         group: GROUP,
         id,
         data,
@@ -441,30 +441,30 @@ pub(crate) fn expire(
 }
 
 /// Handles the result of a proposed expiry or checkpoint, and schedules the next timer check.
-pub(crate) fn expired(
+pub(crate) fn on_lease_command_reply(
     world: &mut World<'_, Chainfire>,
     node: u64,
-    (life, term): (u64, u64),
+    (incarnation, term): (u64, u64),
     (command, ids): (&Command, &[i64]),
     reply: &Reply,
     at: u64,
 ) {
     // A task that has noticed a loss of leadership or a new term no longer waits for this reply.
-    let waits = world
+    let is_waiting = world
         .view(node)
-        .is_some_and(|view| view.seen == (term, Role::Leader));
-    if world.life(node) != life || !waits {
+        .is_some_and(|view| view.observed_role == (term, Role::Leader));
+    if world.generation(node) != incarnation || !is_waiting {
         return;
     }
     let failed = !matches!(reply, Reply::Proposed(_, Ok(_)));
     crate::set_clock(world, node);
     if let Some(view) = world.view(node) {
         if failed {
-            view.member.not_expired(ids);
+            view.member.on_expiry_failed(ids);
         } else {
-            view.member.checkpointed(command);
+            view.member.on_checkpoint_applied(command);
         }
     }
     let pause = if failed { 500 * MS } else { 0 };
-    world.schedule(at + pause, Event::LookAtLeases { node, life, term });
+    world.schedule(at + pause, Event::CheckLeaseTimers { node, incarnation, term });
 }

@@ -41,27 +41,27 @@ use chainfire_core::watch::Response;
 use chainfire_member::simulation::{Command, Member};
 use kv_engine::Engine;
 use raft_host::{GroupConfig, LeaderInfo, Reply, Role};
-use testkit::sim::{self, Boot, Fault, MS, Options, Report, Service, SimRng, Summary, Totals, World};
+use testkit::sim::{self, BootContext, Fault, MS, Options, Report, Service, SimRng, Summary, Totals, World};
 
-use audit::{Audited, Notes};
+use audit::{AuditedMachine, SharedAudit};
 use clients::{Clients, Outcome};
-use leases::{Attempt, Leases};
+use leases::{RenewalAttempt, Leases};
 use watchers::Watchers;
 
 pub use bug::Bug;
 
 /// Simulated time allowed at the end of a run for leases to expire, watch events to arrive, and members to
 /// converge.
-const AGREE_MS: u64 = 40_000;
+const CONVERGENCE_TIMEOUT_MS: u64 = 40_000;
 
 /// Clients to add to the simulator's default, which is sized for its simpler register workload.
-const MORE_CLIENTS: u32 = 3;
+const EXTRA_CLIENTS: u32 = 3;
 
 /// The simulated service: the state of its clients, and the record of what the members applied.
 #[derive(Debug)]
 pub struct Chainfire {
     bug: Option<Bug>,
-    notes: Notes,
+    audit: SharedAudit,
     clients: Clients,
     leases: Leases,
     watchers: Watchers,
@@ -71,12 +71,12 @@ pub struct Chainfire {
 
 /// The state of a running member that the simulated clients and tasks can access.
 #[derive(Debug)]
-pub struct View {
+pub struct MemberView {
     member: Member,
     /// The member's local clock in milliseconds, which drifts from true time.
     clock: Arc<AtomicU64>,
     /// The term and role that the member's lease task last observed.
-    seen: (u64, Role),
+    observed_role: (u64, Role),
 }
 
 /// An event on the simulator's timeline.
@@ -90,25 +90,25 @@ pub enum Event {
     /// A client starts its next operation.
     Client { client: u32 },
     /// A client's operation times out.
-    GiveUp { client: u32, op: u64 },
+    ClientTimeout { client: u32, op: u64 },
     /// A lease's owner sends a renewal.
     KeepAlive { lease: usize },
     /// A forwarded renewal reaches the leader.
-    PeerRenew { from: u64, at: u64, attempt: Attempt },
+    PeerRenew { from: u64, to: u64, attempt: RenewalAttempt },
     /// The leader retries a renewal.
-    RenewAgain { node: u64, attempt: Attempt },
+    RetryRenewal { node: u64, attempt: RenewalAttempt },
     /// The result of a forwarded renewal reaches the lease's owner.
-    Renewed { attempt: Attempt, ttl_s: i64 },
+    Renewed { attempt: RenewalAttempt, ttl_s: i64 },
     /// A member's lease task notices a change of term or role.
-    LeaderSeen { node: u64, life: u64 },
+    LeaderChangeObserved { node: u64, incarnation: u64 },
     /// A new leader retries its read barrier.
-    LeadAgain { node: u64, life: u64, term: u64 },
+    RetryLeaderBarrier { node: u64, incarnation: u64, term: u64 },
     /// The leader checks its lease timers.
-    LookAtLeases { node: u64, life: u64, term: u64 },
+    CheckLeaseTimers { node: u64, incarnation: u64, term: u64 },
     /// The leader proposes a lease expiry or checkpoint.
     Expire {
         node: u64,
-        life: u64,
+        incarnation: u64,
         term: u64,
         command: Command,
         ids: Vec<i64>,
@@ -124,9 +124,9 @@ pub enum Event {
     /// A watch stream's task runs.
     Pump { client: usize, session: u64 },
     /// A watch stream's read from storage completes.
-    Stored { client: usize, session: u64 },
+    StorageReadDone { client: usize, session: u64 },
     /// A watch response reaches its client.
-    Told {
+    WatchResponseArrived {
         client: usize,
         session: u64,
         response: Box<Response>,
@@ -137,16 +137,16 @@ pub enum Event {
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the handlers document the fields")]
 #[expect(private_interfaces, reason = "only this crate constructs requests")]
-pub enum Ask {
+pub enum PendingRequest {
     /// A client's proposal or linearizable read.
     Operation { client: u32, op: u64, to_follower: bool },
     /// The read barrier before a lease renewal.
-    Renew { attempt: Attempt },
+    Renew { attempt: RenewalAttempt },
     /// The read barrier after which a new leader starts its lease timers.
-    Lead { life: u64, term: u64 },
+    LeaderBarrier { incarnation: u64, term: u64 },
     /// The proposal of a lease expiry or checkpoint.
     Expire {
-        life: u64,
+        incarnation: u64,
         term: u64,
         command: Command,
         ids: Vec<i64>,
@@ -155,18 +155,18 @@ pub enum Ask {
 
 /// Updates the shared true time, and the local clock of `node`.
 fn set_clock(world: &World<'_, Chainfire>, node: u64) {
-    world.service.notes.now.store(world.now, Ordering::Relaxed);
+    world.service.audit.now.store(world.now, Ordering::Relaxed);
     if let Some(view) = world.view(node) {
-        let own = world.now * 100_000 / world.tick_us(node).max(1) / MS;
-        view.clock.store(own, Ordering::Relaxed);
+        let local_ms = world.now * 100_000 / world.tick_us(node).max(1) / MS;
+        view.clock.store(local_ms, Ordering::Relaxed);
     }
 }
 
 impl Service for Chainfire {
-    type View = View;
+    type View = MemberView;
     type Event = Event;
-    type Ask = Ask;
-    const KINDS: &'static [&'static str] = &[
+    type RequestContext = PendingRequest;
+    const REQUIRED_EVENTS: &'static [&'static str] = &[
         "LinearizableRead",
         "SerializableRead",
         "PastRead",
@@ -194,23 +194,23 @@ impl Service for Chainfire {
         "WatchCompacted",
     ];
 
-    fn open(&mut self, boot: &Boot<'_>) -> Result<(Vec<GroupConfig>, View), String> {
+    fn open(&mut self, boot: &BootContext<'_>) -> Result<(Vec<GroupConfig>, MemberView), String> {
         let clock = Arc::new(AtomicU64::new(0));
-        let plant = self.bug.and_then(Bug::machine);
-        let (inner, member) = Member::open(Engine::memory(boot.disk), clock.clone(), plant)?;
-        let machine = Audited {
+        let injected_bug = self.bug.and_then(Bug::state_machine_bug);
+        let (inner, member) = Member::open(Engine::memory(boot.disk), clock.clone(), injected_bug)?;
+        let machine = AuditedMachine {
             node: boot.node,
             applied: inner.applied_index(),
             inner,
             member: member.clone(),
             journal: boot.journal.clone(),
-            notes: self.notes.clone(),
+            audit: self.audit.clone(),
         };
-        let seen = (0, Role::Follower);
-        Ok((boot.one_group(Box::new(machine)), View { member, clock, seen }))
+        let observed_role = (0, Role::Follower);
+        Ok((boot.one_group(Box::new(machine)), MemberView { member, clock, observed_role }))
     }
 
-    fn begin(world: &mut World<'_, Chainfire>) {
+    fn on_start(world: &mut World<'_, Chainfire>) {
         for client in 0..world.service.clients.count() {
             world.schedule(u64::from(client) * MS, Event::Client { client });
         }
@@ -219,43 +219,43 @@ impl Service for Chainfire {
         }
     }
 
-    fn act(world: &mut World<'_, Chainfire>, event: Event) {
+    fn on_event(world: &mut World<'_, Chainfire>, event: Event) {
         match event {
-            Event::Client { client } => clients::act(world, client),
-            Event::GiveUp { client, op } => clients::lost(world, client, op),
+            Event::Client { client } => clients::start_operation(world, client),
+            Event::ClientTimeout { client, op } => clients::on_no_reply(world, client, op),
             Event::KeepAlive { lease } => leases::keep_alive(world, lease),
-            Event::PeerRenew { from, at, attempt } => leases::peer_renew(world, from, at, attempt),
-            Event::RenewAgain { node, attempt } => leases::renew_again(world, node, attempt),
-            Event::Renewed { attempt, ttl_s } => leases::renewed(world, attempt, ttl_s),
-            Event::LeaderSeen { node, life } => leases::leader_seen(world, node, life),
-            Event::LeadAgain { node, life, term } => leases::lead_barrier(world, node, life, term),
-            Event::LookAtLeases { node, life, term } => leases::look(world, node, life, term),
+            Event::PeerRenew { from, to, attempt } => leases::on_forwarded_renewal(world, from, to, attempt),
+            Event::RetryRenewal { node, attempt } => leases::retry_renewal(world, node, attempt),
+            Event::Renewed { attempt, ttl_s } => leases::on_renewed(world, attempt, ttl_s),
+            Event::LeaderChangeObserved { node, incarnation } => leases::observe_leader_change(world, node, incarnation),
+            Event::RetryLeaderBarrier { node, incarnation, term } => leases::start_leader_barrier(world, node, incarnation, term),
+            Event::CheckLeaseTimers { node, incarnation, term } => leases::check_timers(world, node, incarnation, term),
             Event::Expire {
                 node,
-                life,
+                incarnation,
                 term,
                 command,
                 ids,
-            } => leases::expire(world, node, life, term, command, ids),
-            Event::Watch { client } => watchers::act(world, client),
+            } => leases::propose_lease_command(world, node, incarnation, term, command, ids),
+            Event::Watch { client } => watchers::step_client(world, client),
             Event::Enrolled {
                 client,
                 session,
                 watch_id,
-            } => watchers::enrolled(world, client, session, watch_id),
+            } => watchers::on_enrolled(world, client, session, watch_id),
             Event::Pump { client, session } => watchers::pump(world, client, session),
-            Event::Stored { client, session } => watchers::stored(world, client, session),
-            Event::Told {
+            Event::StorageReadDone { client, session } => watchers::on_storage_read(world, client, session),
+            Event::WatchResponseArrived {
                 client,
                 session,
                 response,
-            } => watchers::told(world, client, session, *response),
+            } => watchers::on_response(world, client, session, *response),
         }
     }
 
-    fn answered(world: &mut World<'_, Chainfire>, ask: Ask, node: u64, reply: Reply, at: u64) {
-        match ask {
-            Ask::Operation {
+    fn on_reply(world: &mut World<'_, Chainfire>, pending: PendingRequest, node: u64, reply: Reply, at: u64) {
+        match pending {
+            PendingRequest::Operation {
                 client,
                 op,
                 to_follower,
@@ -263,22 +263,22 @@ impl Service for Chainfire {
                 if to_follower && matches!(reply, Reply::Proposed(_, Ok(_))) {
                     world.faults.add(Fault::ProposalForwarded, 1);
                 }
-                clients::answered(world, client, op, node, reply, at);
+                clients::on_reply(world, client, op, node, reply, at);
             }
-            Ask::Renew { attempt } => leases::barrier_passed(world, node, attempt, &reply, at),
-            Ask::Lead { life, term } => leases::lead(world, node, life, term, &reply, at),
-            Ask::Expire {
-                life,
+            PendingRequest::Renew { attempt } => leases::on_renewal_barrier(world, node, attempt, &reply, at),
+            PendingRequest::LeaderBarrier { incarnation, term } => leases::on_leader_barrier(world, node, incarnation, term, &reply, at),
+            PendingRequest::Expire {
+                incarnation,
                 term,
                 command,
                 ids,
-            } => leases::expired(world, node, (life, term), (&command, &ids), &reply, at),
+            } => leases::on_lease_command_reply(world, node, (incarnation, term), (&command, &ids), &reply, at),
         }
     }
 
-    fn lost(world: &mut World<'_, Chainfire>, ask: Ask) {
-        if let Ask::Operation { client, op, .. } = ask {
-            clients::lost(world, client, op);
+    fn on_request_lost(world: &mut World<'_, Chainfire>, pending: PendingRequest) {
+        if let PendingRequest::Operation { client, op, .. } = pending {
+            clients::on_no_reply(world, client, op);
         }
     }
 
@@ -293,7 +293,7 @@ impl Service for Chainfire {
         watchers::after_round(world, node, at);
     }
 
-    fn healed(world: &mut World<'_, Chainfire>) {
+    fn on_healed(world: &mut World<'_, Chainfire>) {
         world.service.healed_at = world.now;
     }
 
@@ -301,30 +301,30 @@ impl Service for Chainfire {
         self.clients.successes
     }
 
-    fn rest(&mut self) {
-        self.clients.resting = true;
+    fn quiesce_clients(&mut self) {
+        self.clients.is_draining = true;
     }
 
-    fn busy(world: &World<'_, Chainfire>) -> Option<&'static str> {
+    fn pending_work(world: &World<'_, Chainfire>) -> Option<&'static str> {
         let service = &world.service;
-        let leases = |node: u64| {
+        let has_leases = |node: u64| {
             world
                 .view(node)
                 .is_some_and(|view| !view.member.leases().is_empty())
         };
         let published = |node: u64| Some(world.view(node)?.member.published());
-        if service.clients.busy() {
+        if service.clients.is_busy() {
             Some("a client operation is in flight")
-        } else if world.leader().is_none_or(leases) {
+        } else if world.leader().is_none_or(has_leases) {
             Some("a lease has not expired")
-        } else if service.watchers.busy(published) {
+        } else if service.watchers.is_busy(published) {
             Some("a watcher has undelivered events")
         } else {
             None
         }
     }
 
-    fn digest(view: &View) -> Result<u64, String> {
+    fn digest(view: &MemberView) -> Result<u64, String> {
         view.member.digest()
     }
 
@@ -332,14 +332,14 @@ impl Service for Chainfire {
         let now = world.now;
         world.service.clients.finish(now);
         world.service.watchers.finish();
-        check::all(world)
+        check::check_run(world)
     }
 
     fn totals(&self) -> Totals {
         let unknown = |record: &&clients::Record| matches!(record.outcome, Outcome::Unknown);
         Totals {
             operations: self.clients.records.len() as u64,
-            unknown: self.clients.records.iter().filter(unknown).count() as u64,
+            unknown_outcomes: self.clients.records.iter().filter(unknown).count() as u64,
         }
     }
 }
@@ -347,14 +347,14 @@ impl Service for Chainfire {
 /// Runs one seed.
 pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report> {
     let mut options = Options {
-        plant: bug.and_then(Bug::host),
-        ..Options::of(seed, members)
+        planted_bug: bug.and_then(Bug::host_bug),
+        ..Options::from_seed(seed, members)
     };
-    options.agree_ms = AGREE_MS;
-    options.clients += MORE_CLIENTS;
+    options.agree_ms = CONVERGENCE_TIMEOUT_MS;
+    options.clients += EXTRA_CLIENTS;
     sim::run(&options, |options, mut rng: SimRng| Chainfire {
         bug,
-        notes: Notes::default(),
+        audit: SharedAudit::default(),
         clients: Clients::new(options.clients, rng.fork()),
         leases: Leases::new(rng.fork()),
         watchers: Watchers::new(rng.fork()),
@@ -371,16 +371,16 @@ pub fn run_many(
     progress: impl Fn(&Report) + Sync,
 ) -> Result<Summary, String> {
     let run = |seed| run(seed, members, None);
-    let repeat = |seed| format!("cargo xtask sim chainfire --seed {seed} --members {members}");
-    sim::run_many(first, seeds, jobs, &run, &repeat, progress)
+    let replay_command = |seed| format!("cargo xtask sim chainfire --seed {seed} --members {members}");
+    sim::run_many(first, seeds, jobs, &run, &replay_command, progress)
 }
 
 /// Runs at most `seeds` seeds with `bug` injected, and returns the report of the first run that detects it.
 pub fn find_bug(bug: Bug, first: u64, seeds: u64, members: u64) -> std::io::Result<Option<Report>> {
-    sim::find(first, seeds, |seed| run(seed, members, Some(bug)))
+    sim::find_violation(first, seeds, |seed| run(seed, members, Some(bug)))
 }
 
 /// The Chainfire-specific kinds of event that a complete run must exercise.
 pub fn kinds() -> &'static [&'static str] {
-    Chainfire::KINDS
+    Chainfire::REQUIRED_EVENTS
 }

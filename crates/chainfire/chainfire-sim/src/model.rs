@@ -13,7 +13,7 @@ use chainfire_client::wire::{
     mvccpb::{Event, KeyValue, event::EventType},
 };
 use chainfire_core::OpError;
-use chainfire_member::simulation::{Answer, Command};
+use chainfire_member::simulation::{CommandResponse, Command};
 
 /// The shortest TTL that is granted, in seconds.
 const MIN_TTL_S: i64 = 2;
@@ -31,12 +31,12 @@ pub(crate) struct Model {
     /// The TTL of each existing lease, by id.
     pub(crate) leases: BTreeMap<i64, i64>,
     /// The log index of each lease's latest grant, which distinguishes the grants of a reused id.
-    lives: BTreeMap<i64, u64>,
+    grant_indices: BTreeMap<i64, u64>,
 }
 
-/// Whether `key` is in the range `start..end`. As in etcd, an empty `end` selects one key, and `\0` has no
+/// Whether `key` is in the range `start..end`. As in etcd, an empty `remove_lease` selects one key, and `\0` has no
 /// upper bound.
-pub(crate) fn within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
+pub(crate) fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == start,
         [0] => key >= start,
@@ -60,7 +60,7 @@ struct Draft {
 
 impl Draft {
     /// The revision that reads see: the new one after the first write, and the previous one until then.
-    fn now(&self) -> i64 {
+    fn visible_revision(&self) -> i64 {
         self.revision - i64::from(self.events.is_empty())
     }
 
@@ -92,13 +92,13 @@ impl Draft {
     }
 
     fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-        let doomed: Vec<KeyValue> = self
+        let removed: Vec<KeyValue> = self
             .state
             .values()
-            .filter(|kv| within(&kv.key, &delete.key, &delete.range_end))
+            .filter(|kv| in_range(&kv.key, &delete.key, &delete.range_end))
             .cloned()
             .collect();
-        for kv in &doomed {
+        for kv in &removed {
             self.state.remove(&kv.key);
             self.events.push(Event {
                 r#type: EventType::Delete.into(),
@@ -111,9 +111,9 @@ impl Draft {
             });
         }
         pb::DeleteRangeResponse {
-            header: header(self.now()),
-            deleted: i64::try_from(doomed.len()).unwrap_or(i64::MAX),
-            prev_kvs: if delete.prev_kv { doomed } else { Vec::new() },
+            header: header(self.visible_revision()),
+            deleted: i64::try_from(removed.len()).unwrap_or(i64::MAX),
+            prev_kvs: if delete.prev_kv { removed } else { Vec::new() },
         }
     }
 }
@@ -126,7 +126,7 @@ impl Model {
             events: BTreeMap::new(),
             compacted: -1,
             leases: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            grant_indices: BTreeMap::new(),
         }
     }
 
@@ -159,7 +159,7 @@ impl Model {
     }
 
     /// Appends the draft as a new revision, unless it changed nothing.
-    fn keep(&mut self, draft: Draft) {
+    fn commit(&mut self, draft: Draft) {
         if !draft.events.is_empty() {
             self.events.insert(draft.revision, draft.events);
             self.states.push(draft.state);
@@ -167,42 +167,42 @@ impl Model {
     }
 
     /// Applies one entry of the log.
-    pub(crate) fn apply(&mut self, index: u64, command: &Command) -> Result<Answer, OpError> {
+    pub(crate) fn apply(&mut self, index: u64, command: &Command) -> Result<CommandResponse, OpError> {
         let mut draft = self.draft();
-        let answer = match command {
+        let response = match command {
             Command::Put(put) => {
                 self.check_put(&draft.state, put, true)?;
-                Answer::Put(draft.put(put))
+                CommandResponse::Put(draft.put(put))
             }
-            Command::Delete(delete) => Answer::Delete(draft.delete(delete)),
-            Command::Txn(txn) => Answer::Txn(self.txn(&mut draft, txn)?),
+            Command::Delete(delete) => CommandResponse::Delete(draft.delete(delete)),
+            Command::Txn(txn) => CommandResponse::Txn(self.txn(&mut draft, txn)?),
             Command::Compact(compact) => return self.compact(compact.revision),
             Command::Grant(grant) => return self.grant(index, grant),
             Command::Revoke(revoke) => {
-                return if self.end(revoke.id) {
-                    Ok(Answer::Done(self.revision()))
+                return if self.remove_lease(revoke.id) {
+                    Ok(CommandResponse::Done(self.revision()))
                 } else {
                     Err(OpError::LeaseNotFound)
                 };
             }
             // A checkpoint only stores the remaining TTLs, which the model does not track.
-            Command::Checkpoint(..) => return Ok(Answer::Done(self.revision())),
-            Command::Expire(of) => {
-                for (id, life) in of.ids.iter().zip(&of.lives) {
+            Command::Checkpoint(..) => return Ok(CommandResponse::Done(self.revision())),
+            Command::Expire(expiry) => {
+                for (id, grant_index) in expiry.ids.iter().zip(&expiry.grant_indexes) {
                     // The id may have been revoked and granted again since the decision. The new lease has
                     // not expired.
-                    if self.lives.get(id) == Some(life) {
-                        self.end(*id);
+                    if self.grant_indices.get(id) == Some(grant_index) {
+                        self.remove_lease(*id);
                     }
                 }
-                return Ok(Answer::Done(self.revision()));
+                return Ok(CommandResponse::Done(self.revision()));
             }
         };
-        self.keep(draft);
-        Ok(answer)
+        self.commit(draft);
+        Ok(response)
     }
 
-    fn compact(&mut self, revision: i64) -> Result<Answer, OpError> {
+    fn compact(&mut self, revision: i64) -> Result<CommandResponse, OpError> {
         if revision <= self.compacted {
             return Err(OpError::Compacted);
         }
@@ -210,17 +210,17 @@ impl Model {
             return Err(OpError::FutureRevision);
         }
         self.compacted = revision;
-        Ok(Answer::Done(self.revision()))
+        Ok(CommandResponse::Done(self.revision()))
     }
 
-    fn grant(&mut self, index: u64, grant: &pb::LeaseGrantRequest) -> Result<Answer, OpError> {
+    fn grant(&mut self, index: u64, grant: &pb::LeaseGrantRequest) -> Result<CommandResponse, OpError> {
         if self.leases.contains_key(&grant.id) {
             return Err(OpError::LeaseExists);
         }
         let ttl = grant.ttl.max(MIN_TTL_S);
         self.leases.insert(grant.id, ttl);
-        self.lives.insert(grant.id, index);
-        Ok(Answer::Granted(pb::LeaseGrantResponse {
+        self.grant_indices.insert(grant.id, index);
+        Ok(CommandResponse::Granted(pb::LeaseGrantResponse {
             header: header(self.revision()),
             id: grant.id,
             ttl,
@@ -229,7 +229,7 @@ impl Model {
     }
 
     /// Removes a lease, and deletes its keys in one revision. Returns whether the lease existed.
-    fn end(&mut self, id: i64) -> bool {
+    fn remove_lease(&mut self, id: i64) -> bool {
         if self.leases.remove(&id).is_none() {
             return false;
         }
@@ -246,7 +246,7 @@ impl Model {
                 ..Default::default()
             });
         }
-        self.keep(draft);
+        self.commit(draft);
         true
     }
 
@@ -263,62 +263,62 @@ impl Model {
     }
 
     /// Whether all conditions hold on `state`.
-    fn holds(state: &State, txn: &pb::TxnRequest) -> bool {
+    fn conditions_hold(state: &State, txn: &pb::TxnRequest) -> bool {
         txn.compare.iter().all(|compare| {
             let mut pairs = state
                 .values()
-                .filter(|kv| within(&kv.key, &compare.key, &compare.range_end))
+                .filter(|kv| in_range(&kv.key, &compare.key, &compare.range_end))
                 .peekable();
             if pairs.peek().is_none() {
-                return compare.target() != CompareTarget::Value && compares(compare, &KeyValue::default());
+                return compare.target() != CompareTarget::Value && comparison_holds(compare, &KeyValue::default());
             }
-            pairs.all(|kv| compares(compare, kv))
+            pairs.all(|kv| comparison_holds(compare, kv))
         })
     }
 
     /// Returns the operations that will run, in order, including nested ones. All conditions are evaluated on
     /// `state`, the state before the transaction.
-    fn chosen<'a>(state: &State, txn: &'a pb::TxnRequest) -> Vec<&'a pb::RequestOp> {
-        let branch = if Model::holds(state, txn) {
+    fn selected_ops<'a>(state: &State, txn: &'a pb::TxnRequest) -> Vec<&'a pb::RequestOp> {
+        let branch = if Model::conditions_hold(state, txn) {
             &txn.success
         } else {
             &txn.failure
         };
-        let mut all = Vec::new();
+        let mut ops = Vec::new();
         for op in branch {
-            all.push(op);
+            ops.push(op);
             if let Some(Request::RequestTxn(nested)) = &op.request {
-                all.extend(Model::chosen(state, nested));
+                ops.extend(Model::selected_ops(state, nested));
             }
         }
-        all
+        ops
     }
 
     fn txn(&self, draft: &mut Draft, txn: &pb::TxnRequest) -> Result<pb::TxnResponse, OpError> {
         let before = draft.state.clone();
-        let chosen = Model::chosen(&before, txn);
-        for op in &chosen {
+        let selected = Model::selected_ops(&before, txn);
+        for op in &selected {
             if let Some(Request::RequestPut(put)) = &op.request {
                 self.check_put(&before, put, false)?;
             }
         }
-        for op in &chosen {
+        for op in &selected {
             if let Some(Request::RequestRange(range)) = &op.request {
                 self.check_revision(range.revision, self.revision())?;
             }
         }
-        let mut reply = self.run(draft, &before, txn)?;
-        reply.header = header(draft.now());
+        let mut reply = self.execute_txn(draft, &before, txn)?;
+        reply.header = header(draft.visible_revision());
         Ok(reply)
     }
 
-    fn run(
+    fn execute_txn(
         &self,
         draft: &mut Draft,
         before: &State,
         txn: &pb::TxnRequest,
     ) -> Result<pb::TxnResponse, OpError> {
-        let succeeded = Model::holds(before, txn);
+        let succeeded = Model::conditions_hold(before, txn);
         let branch = if succeeded { &txn.success } else { &txn.failure };
         let mut responses = Vec::new();
         for op in branch {
@@ -328,7 +328,7 @@ impl Model {
                     Response::ResponseDeleteRange(draft.delete(delete))
                 }
                 Some(Request::RequestTxn(nested)) => {
-                    let mut reply = self.run(draft, before, nested)?;
+                    let mut reply = self.execute_txn(draft, before, nested)?;
                     reply.header = header(0);
                     Response::ResponseTxn(reply)
                 }
@@ -338,7 +338,7 @@ impl Model {
                     } else {
                         &draft.state
                     };
-                    Response::ResponseRange(select(state, range, draft.now()))
+                    Response::ResponseRange(evaluate_range(state, range, draft.visible_revision()))
                 }
                 None => return Err(OpError::KeyNotFound),
             };
@@ -353,8 +353,8 @@ impl Model {
         })
     }
 
-    fn check_revision(&self, revision: i64, now: i64) -> Result<(), OpError> {
-        if revision > now {
+    fn check_revision(&self, revision: i64, current_revision: i64) -> Result<(), OpError> {
+        if revision > current_revision {
             Err(OpError::FutureRevision)
         } else if revision > 0 && revision < self.compacted {
             Err(OpError::Compacted)
@@ -364,28 +364,28 @@ impl Model {
     }
 
     /// Evaluates a range request as if `current_revision` were the latest revision. Ignores compaction.
-    pub(crate) fn range_at(&self, range: &pb::RangeRequest, now: i64) -> Option<pb::RangeResponse> {
-        let at = if range.revision > 0 { range.revision } else { now };
-        Some(select(self.state(at).filter(|_| at <= now)?, range, now))
+    pub(crate) fn range_at(&self, range: &pb::RangeRequest, current_revision: i64) -> Option<pb::RangeResponse> {
+        let read_revision = if range.revision > 0 { range.revision } else { current_revision };
+        Some(evaluate_range(self.state(read_revision).filter(|_| read_revision <= current_revision)?, range, current_revision))
     }
 
     /// Evaluates a read-only transaction as if `current_revision` were the latest revision. Ignores
     /// compaction.
-    pub(crate) fn read_txn_at(&self, txn: &pb::TxnRequest, now: i64) -> Option<pb::TxnResponse> {
-        let state = self.state(now)?.clone();
+    pub(crate) fn read_txn_at(&self, txn: &pb::TxnRequest, current_revision: i64) -> Option<pb::TxnResponse> {
+        let state = self.state(current_revision)?.clone();
         let mut draft = Draft {
             state,
-            revision: now + 1,
+            revision: current_revision + 1,
             events: Vec::new(),
         };
         let before = draft.state.clone();
-        let mut reply = self.run(&mut draft, &before, txn).ok()?;
-        reply.header = header(now);
+        let mut reply = self.execute_txn(&mut draft, &before, txn).ok()?;
+        reply.header = header(current_revision);
         Some(reply)
     }
 }
 
-fn compares(compare: &pb::Compare, kv: &KeyValue) -> bool {
+fn comparison_holds(compare: &pb::Compare, kv: &KeyValue) -> bool {
     let ordering = match &compare.target_union {
         Some(TargetUnion::Version(value)) => kv.version.cmp(value),
         Some(TargetUnion::CreateRevision(value)) => kv.create_revision.cmp(value),
@@ -403,10 +403,10 @@ fn compares(compare: &pb::Compare, kv: &KeyValue) -> bool {
 }
 
 /// Evaluates a range request on `state`: selects, filters, sorts and limits the pairs.
-fn select(state: &State, range: &pb::RangeRequest, now: i64) -> pb::RangeResponse {
+fn evaluate_range(state: &State, range: &pb::RangeRequest, current_revision: i64) -> pb::RangeResponse {
     let mut kvs: Vec<KeyValue> = state
         .values()
-        .filter(|kv| within(&kv.key, &range.key, &range.range_end))
+        .filter(|kv| in_range(&kv.key, &range.key, &range.range_end))
         .cloned()
         .collect();
     let count = i64::try_from(kvs.len()).unwrap_or(i64::MAX);
@@ -457,7 +457,7 @@ fn select(state: &State, range: &pb::RangeRequest, now: i64) -> pb::RangeRespons
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
     pb::RangeResponse {
-        header: header(now),
+        header: header(current_revision),
         kvs,
         more,
         count,

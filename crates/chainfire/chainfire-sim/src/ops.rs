@@ -9,16 +9,16 @@ use chainfire_member::simulation::Command;
 use testkit::sim::SimRng;
 
 /// Number of keys that all clients share.
-const KEYS: u64 = 6;
+const KEY_COUNT: u64 = 6;
 /// Number of registers in use at a time. A register is a key that gets only single-key operations.
-const REGISTERS: u64 = 2;
+const REGISTER_COUNT: u64 = 2;
 /// The registers move to fresh keys at this interval. Otherwise, an operation with an unknown outcome would
 /// slow down the linearizability search for the rest of the run.
-const EPOCH_US: u64 = 4_000_000;
+const REGISTER_EPOCH_US: u64 = 4_000_000;
 
 /// A client's request.
 #[derive(Clone, Debug)]
-pub(crate) enum Asked {
+pub(crate) enum ClientRequest {
     /// A command that is proposed to the Raft log.
     Write(Command),
     /// A range read, which is linearizable unless the message says otherwise.
@@ -29,7 +29,7 @@ pub(crate) enum Asked {
 
 /// Generates operations from recently observed revisions, leases and values.
 #[derive(Debug)]
-pub(crate) struct Ops {
+pub(crate) struct OpGenerator {
     rng: SimRng,
     next_value: u64,
     /// The newest revision in any response so far.
@@ -38,7 +38,7 @@ pub(crate) struct Ops {
     pub(crate) leases: Vec<i64>,
     next_lease: i64,
     /// Ids of revoked leases, which may be granted again.
-    pub(crate) ended: Vec<i64>,
+    pub(crate) revoked_leases: Vec<i64>,
     /// The last value written to each register.
     registers: Vec<Bytes>,
 }
@@ -48,16 +48,16 @@ fn key(number: u64) -> Bytes {
     format!("k/{number}").into()
 }
 
-impl Ops {
-    pub(crate) fn new(rng: SimRng) -> Ops {
-        Ops {
+impl OpGenerator {
+    pub(crate) fn new(rng: SimRng) -> OpGenerator {
+        OpGenerator {
             rng,
             next_value: 1,
             revision: 1,
             leases: Vec::new(),
             next_lease: 1,
-            ended: Vec::new(),
-            registers: vec![Bytes::new(); usize::try_from(REGISTERS).unwrap_or(1)],
+            revoked_leases: Vec::new(),
+            registers: vec![Bytes::new(); usize::try_from(REGISTER_COUNT).unwrap_or(1)],
         }
     }
 
@@ -66,15 +66,15 @@ impl Ops {
     }
 
     /// Generates the next operation. `now` is the true time, in microseconds.
-    pub(crate) fn next(&mut self, now: u64) -> Asked {
+    pub(crate) fn next(&mut self, now: u64) -> ClientRequest {
         match self.rng.below(100) {
-            0..=15 => Asked::Write(Command::Put(self.put())),
-            16..=21 => Asked::Write(Command::Delete(self.delete())),
+            0..=15 => ClientRequest::Write(Command::Put(self.put())),
+            16..=21 => ClientRequest::Write(Command::Delete(self.delete())),
             22..=35 => self.txn_or_read(),
-            36..=57 => Asked::Range(self.range(false)),
-            58..=65 => Asked::Range(self.range(true)),
-            66..=68 => Asked::Write(Command::Compact(self.compaction())),
-            69..=74 => Asked::Write(self.grant()),
+            36..=57 => ClientRequest::Range(self.range(false)),
+            58..=65 => ClientRequest::Range(self.range(true)),
+            66..=68 => ClientRequest::Write(Command::Compact(self.compaction())),
+            69..=74 => ClientRequest::Write(self.grant()),
             75..=76 => self.revoke(),
             _ => self.register(now),
         }
@@ -86,15 +86,15 @@ impl Ops {
     }
 
     fn any_key(&mut self) -> Bytes {
-        key(self.rng.below(KEYS))
+        key(self.rng.below(KEY_COUNT))
     }
 
     /// Generates a key and a range end that select one key, several keys, or all keys.
-    fn keys(&mut self) -> (Bytes, Bytes) {
-        let start = self.rng.below(KEYS);
+    fn key_range(&mut self) -> (Bytes, Bytes) {
+        let start = self.rng.below(KEY_COUNT);
         match self.rng.below(4) {
             0 => ("k/".into(), "k0".into()),
-            1 => (key(start), key(start + self.rng.below(KEYS))),
+            1 => (key(start), key(start + self.rng.below(KEY_COUNT))),
             2 if self.rng.chance(300) => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
             _ => (key(start), Bytes::new()),
         }
@@ -124,8 +124,8 @@ impl Ops {
             (self.any_key(), Bytes::new())
         } else {
             // Stay within the shared keys, because registers must not be deleted.
-            let start = self.rng.below(KEYS);
-            (key(start), key(start + 1 + self.rng.below(KEYS - 1)))
+            let start = self.rng.below(KEY_COUNT);
+            (key(start), key(start + 1 + self.rng.below(KEY_COUNT - 1)))
         };
         pb::DeleteRangeRequest {
             key,
@@ -135,13 +135,13 @@ impl Ops {
     }
 
     /// Generates a revision near the newest known one: usually in the past, sometimes just in the future.
-    fn past(&mut self) -> i64 {
-        let back = i64::try_from(self.rng.below(40)).unwrap_or(0);
-        (self.revision - back + 2).max(1)
+    fn nearby_revision(&mut self) -> i64 {
+        let distance = i64::try_from(self.rng.below(40)).unwrap_or(0);
+        (self.revision - distance + 2).max(1)
     }
 
     fn range(&mut self, serializable: bool) -> pb::RangeRequest {
-        let (key, range_end) = self.keys();
+        let (key, range_end) = self.key_range();
         let mut range = pb::RangeRequest {
             key,
             range_end,
@@ -151,7 +151,7 @@ impl Ops {
             ..Default::default()
         };
         if self.rng.chance(250) {
-            range.revision = self.past();
+            range.revision = self.nearby_revision();
         }
         if self.rng.chance(250) {
             range.limit = i64::try_from(self.rng.between(1, 4)).unwrap_or(1);
@@ -174,10 +174,10 @@ impl Ops {
             range.sort_target = self.rng.pick(&targets).copied().unwrap_or(SortTarget::Key).into();
         }
         if self.rng.chance(80) {
-            range.min_mod_revision = self.past();
+            range.min_mod_revision = self.nearby_revision();
         }
         if self.rng.chance(80) {
-            range.max_create_revision = self.past();
+            range.max_create_revision = self.nearby_revision();
         }
         range
     }
@@ -188,8 +188,8 @@ impl Ops {
                 let version = i64::try_from(self.rng.below(4)).unwrap_or(0);
                 (CompareTarget::Version, TargetUnion::Version(version))
             }
-            1 => (CompareTarget::Create, TargetUnion::CreateRevision(self.past())),
-            2 => (CompareTarget::Mod, TargetUnion::ModRevision(self.past())),
+            1 => (CompareTarget::Create, TargetUnion::CreateRevision(self.nearby_revision())),
+            2 => (CompareTarget::Mod, TargetUnion::ModRevision(self.nearby_revision())),
             3 => {
                 let value = format!("v{}", self.next_value.saturating_sub(self.rng.below(12)));
                 (CompareTarget::Value, TargetUnion::Value(value.into()))
@@ -205,7 +205,7 @@ impl Ops {
         let (key, range_end) = if self.rng.chance(800) {
             (self.any_key(), Bytes::new())
         } else {
-            self.keys()
+            self.key_range()
         };
         pb::Compare {
             result: self
@@ -223,20 +223,20 @@ impl Ops {
 
     fn ops(&mut self, depth: u64, writes: bool) -> Vec<pb::RequestOp> {
         let count = self.rng.below(4);
-        let mut puts = self.rng.below(KEYS);
+        let mut key_number = self.rng.below(KEY_COUNT);
         let ops = (0..count).map(|_| {
             let request = match self.rng.below(10) {
                 0..=4 if writes => {
                     // Write consecutive keys to make duplicates rare, because a transaction may write each
                     // key only once.
-                    puts += 1;
-                    let key = key(puts % KEYS);
+                    key_number += 1;
+                    let key = key(key_number % KEY_COUNT);
                     Request::RequestPut(pb::PutRequest { key, ..self.put() })
                 }
                 5..=6 if writes => {
-                    puts += 1;
+                    key_number += 1;
                     Request::RequestDeleteRange(pb::DeleteRangeRequest {
-                        key: key(puts % KEYS),
+                        key: key(key_number % KEY_COUNT),
                         range_end: Bytes::new(),
                         prev_kv: self.rng.chance(300),
                     })
@@ -265,9 +265,9 @@ impl Ops {
 
     /// Generates a transaction that puts a key, and then compares the key with the new value in a nested
     /// transaction. The comparison must see the state before the put.
-    fn nested_question(&mut self) -> pb::TxnRequest {
+    fn put_then_nested_compare(&mut self) -> pb::TxnRequest {
         let put = self.put();
-        let asked = pb::Compare {
+        let compare = pb::Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Value.into(),
             key: put.key.clone(),
@@ -275,7 +275,7 @@ impl Ops {
             target_union: Some(TargetUnion::Value(put.value.clone())),
         };
         let nested = pb::TxnRequest {
-            compare: vec![asked],
+            compare: vec![compare],
             ..Default::default()
         };
         let op = |request| pb::RequestOp {
@@ -288,33 +288,33 @@ impl Ops {
         }
     }
 
-    fn txn_or_read(&mut self) -> Asked {
+    fn txn_or_read(&mut self) -> ClientRequest {
         let txn = match self.rng.below(10) {
-            0..=1 => self.nested_question(),
+            0..=1 => self.put_then_nested_compare(),
             2 => self.txn(0, false),
             _ => self.txn(0, true),
         };
         if chainfire_member::simulation::Member::is_read_only(&txn) {
-            Asked::Read(txn)
+            ClientRequest::Read(txn)
         } else {
-            Asked::Write(Command::Txn(txn))
+            ClientRequest::Write(Command::Txn(txn))
         }
     }
 
     fn compaction(&mut self) -> pb::CompactionRequest {
         pb::CompactionRequest {
-            revision: self.past(),
+            revision: self.nearby_revision(),
             physical: self.rng.chance(500),
         }
     }
 
     fn grant(&mut self) -> Command {
-        let again = if self.rng.chance(300) {
-            self.ended.pop()
+        let reused_id = if self.rng.chance(300) {
+            self.revoked_leases.pop()
         } else {
             None
         };
-        let id = again.unwrap_or_else(|| {
+        let id = reused_id.unwrap_or_else(|| {
             self.next_lease += 1;
             self.next_lease
         });
@@ -328,40 +328,40 @@ impl Ops {
         Command::Grant(pb::LeaseGrantRequest { ttl, id })
     }
 
-    fn revoke(&mut self) -> Asked {
+    fn revoke(&mut self) -> ClientRequest {
         match self.rng.pick(&self.leases).copied() {
-            Some(id) => Asked::Write(Command::Revoke(pb::LeaseRevokeRequest { id })),
-            None => Asked::Write(self.grant()),
+            Some(id) => ClientRequest::Write(Command::Revoke(pb::LeaseRevokeRequest { id })),
+            None => ClientRequest::Write(self.grant()),
         }
     }
 
     /// Generates a put, a get or a compare-and-swap of one register.
-    fn register(&mut self, now: u64) -> Asked {
-        let slot = self.rng.below(REGISTERS);
-        let key: Bytes = format!("r/{}", now / EPOCH_US * REGISTERS + slot).into();
+    fn register(&mut self, now: u64) -> ClientRequest {
+        let slot = self.rng.below(REGISTER_COUNT);
+        let key: Bytes = format!("r/{}", now / REGISTER_EPOCH_US * REGISTER_COUNT + slot).into();
         let value = self.value();
         let last = self.registers.get_mut(usize::try_from(slot).unwrap_or(0));
         let old = last.as_ref().map(|last| (**last).clone()).unwrap_or_default();
-        let wrote = |value: &Bytes| {
+        let record_write = |value: &Bytes| {
             if let Some(last) = last {
                 *last = value.clone();
             }
         };
         match self.rng.below(10) {
             0..=3 => {
-                wrote(&value);
-                Asked::Write(Command::Put(pb::PutRequest {
+                record_write(&value);
+                ClientRequest::Write(Command::Put(pb::PutRequest {
                     key,
                     value,
                     ..Default::default()
                 }))
             }
-            4..=7 => Asked::Range(pb::RangeRequest {
+            4..=7 => ClientRequest::Range(pb::RangeRequest {
                 key,
                 ..Default::default()
             }),
             _ => {
-                wrote(&value);
+                record_write(&value);
                 let compare = pb::Compare {
                     result: CompareResult::Equal.into(),
                     target: CompareTarget::Value.into(),
@@ -374,7 +374,7 @@ impl Ops {
                     value,
                     ..Default::default()
                 });
-                Asked::Write(Command::Txn(pb::TxnRequest {
+                ClientRequest::Write(Command::Txn(pb::TxnRequest {
                     compare: vec![compare],
                     success: vec![pb::RequestOp { request: Some(put) }],
                     failure: Vec::new(),

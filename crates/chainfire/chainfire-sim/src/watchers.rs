@@ -7,25 +7,25 @@
 
 use bytes::Bytes;
 use chainfire_core::KeyRange;
-use chainfire_core::watch::{Create, Interest, Limits, Mark, NO_WATCHER, Pull, Response, Say, Stream};
+use chainfire_core::watch::{CreateWatcher, WatchFilter, Limits, Mark, NO_WATCHER, PullOutcome, Response, ResponseKind, Stream};
 use testkit::sim::{MS, SimRng, World};
 
 use crate::{Chainfire, Event};
 
-const CLIENTS: usize = 3;
-const WATCHERS: u64 = 3;
-const IN_FLIGHT: usize = 4;
+const CLIENT_COUNT: usize = 3;
+const MAX_WATCHERS_PER_CLIENT: u64 = 3;
+const MAX_RESPONSES_IN_FLIGHT: usize = 4;
 /// Stream limits. The page size is small, so that revisions have to be fragmented.
 const LIMITS: Limits = Limits {
     watchers: 8,
     page_bytes: 400,
 };
 /// Maximum number of pulls before a stream's task yields.
-const PULLS: usize = 64;
+const MAX_PULLS_PER_PUMP: usize = 64;
 
 /// The keys and options of a watch, which stay the same across reconnections.
 #[derive(Clone, Debug)]
-pub(crate) struct Wish {
+pub(crate) struct WatchSpec {
     pub(crate) key: Bytes,
     pub(crate) range_end: Bytes,
     pub(crate) no_put: bool,
@@ -38,23 +38,23 @@ pub(crate) struct Wish {
 /// A watcher on one connection, with every response that it received.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    pub(crate) wish: Wish,
+    pub(crate) spec: WatchSpec,
     pub(crate) node: u64,
     pub(crate) session: u64,
     /// The requested start revision, or 0 to receive only new events.
     pub(crate) start: i64,
     /// Each response with its arrival time, including creation, progress and cancellation responses.
-    pub(crate) told: Vec<(u64, Response)>,
+    pub(crate) responses: Vec<(u64, Response)>,
     /// Whether the watcher was still open at the end of the run.
     pub(crate) open: bool,
 }
 
 /// A client's watch, which is resumed with a new [`Watcher`] on each connection.
 #[derive(Debug)]
-struct Logical {
-    wish: Wish,
+struct Subscription {
+    spec: WatchSpec,
     /// The revision at which to resume, or 0 to receive only new events.
-    next: i64,
+    resume_revision: i64,
     /// Index in `Watchers::all` of the watcher on the current connection.
     current: Option<usize>,
 }
@@ -64,10 +64,10 @@ struct Logical {
 pub(crate) struct Session {
     number: u64,
     node: u64,
-    life: u64,
+    incarnation: u64,
     stream: Stream,
     /// The newest published revision that the stream has been notified of.
-    seen: i64,
+    notified_revision: i64,
     in_flight: usize,
     /// Number of watchers that the member has not finished registering.
     enrolling: usize,
@@ -76,15 +76,15 @@ pub(crate) struct Session {
     /// When the stream's task is next scheduled to run.
     pump_at: Option<u64>,
     /// When the pending read from storage completes.
-    stored_at: Option<u64>,
+    storage_read_at: Option<u64>,
     /// Maximum time that the client takes to read one response.
-    slowness: u64,
+    max_read_delay_us: u64,
 }
 
 #[derive(Debug)]
 struct Client {
     session: Option<Session>,
-    logical: Vec<Logical>,
+    subscriptions: Vec<Subscription>,
 }
 
 #[derive(Debug)]
@@ -97,10 +97,10 @@ pub(crate) struct Watchers {
 
 impl Watchers {
     pub(crate) fn new(mut rng: SimRng) -> Watchers {
-        let clients = (0..CLIENTS).map(|_| Client {
+        let clients = (0..CLIENT_COUNT).map(|_| Client {
             session: None,
-            logical: (0..rng.between(1, WATCHERS))
-                .map(|_| Logical::new(&mut rng, 0))
+            subscriptions: (0..rng.between(1, MAX_WATCHERS_PER_CLIENT))
+                .map(|_| Subscription::new(&mut rng, 0))
                 .collect(),
         });
         Watchers {
@@ -115,20 +115,20 @@ impl Watchers {
         self.clients.len()
     }
 
-    fn session(&mut self, client: usize, number: u64) -> Option<&mut Session> {
+    fn session(&mut self, client: usize, session_number: u64) -> Option<&mut Session> {
         let session = self.clients.get_mut(client)?.session.as_mut()?;
-        (session.number == number).then_some(session)
+        (session.number == session_number).then_some(session)
     }
 
     /// Whether any watcher may still receive a response.
-    pub(crate) fn busy(&self, published: impl Fn(u64) -> Option<i64>) -> bool {
+    pub(crate) fn is_busy(&self, published: impl Fn(u64) -> Option<i64>) -> bool {
         self.clients.iter().any(|client| {
             client.session.as_ref().is_none_or(|session| {
                 session.in_flight > 0
                     || session.enrolling > 0
                     || session.pump_at.is_some()
-                    || session.stored_at.is_some()
-                    || published(session.node).is_none_or(|revision| revision > session.seen)
+                    || session.storage_read_at.is_some()
+                    || published(session.node).is_none_or(|revision| revision > session.notified_revision)
             })
         })
     }
@@ -136,7 +136,7 @@ impl Watchers {
     /// Marks the watchers that are still open at the end of the run.
     pub(crate) fn finish(&mut self) {
         for client in &self.clients {
-            for current in client.logical.iter().filter_map(|logical| logical.current) {
+            for current in client.subscriptions.iter().filter_map(|subscription| subscription.current) {
                 if let Some(watcher) = self.all.get_mut(current) {
                     watcher.open = client.session.is_some();
                 }
@@ -145,23 +145,23 @@ impl Watchers {
     }
 }
 
-impl Logical {
-    fn new(rng: &mut SimRng, revision: i64) -> Logical {
-        let key = |number: u64| Bytes::from(format!("k/{number}"));
+impl Subscription {
+    fn new(rng: &mut SimRng, revision: i64) -> Subscription {
+        let key = |key_number: u64| Bytes::from(format!("k/{key_number}"));
         let start = rng.below(6);
         let (key, range_end) = match rng.below(4) {
             0 | 1 => ("k/".into(), "k0".into()),
             2 => (key(start), Bytes::new()),
             _ => (key(start), key(start + 1 + rng.below(4))),
         };
-        let next = match rng.below(5) {
+        let resume_revision = match rng.below(5) {
             // Start in the past, possibly at a compacted revision, or in the future.
             0 | 1 if revision > 0 => (revision - 30 + i64::try_from(rng.below(45)).unwrap_or(0)).max(1),
             _ => 0,
         };
         let filter = rng.below(6);
-        Logical {
-            wish: Wish {
+        Subscription {
+            spec: WatchSpec {
                 key,
                 range_end,
                 no_put: filter == 0,
@@ -170,7 +170,7 @@ impl Logical {
                 fragment: rng.chance(400),
                 progress_notify: rng.chance(500),
             },
-            next,
+            resume_revision,
             current: None,
         }
     }
@@ -178,46 +178,46 @@ impl Logical {
 
 /// Performs a client's next action: connect, disconnect, replace a watcher, trigger a progress notification,
 /// or nothing.
-pub(crate) fn act(world: &mut World<'_, Chainfire>, client: usize) {
+pub(crate) fn step_client(world: &mut World<'_, Chainfire>, client: usize) {
     let pause = world.service.watchers.rng.between(100, 900) * MS;
     world.schedule(world.now + pause, Event::Watch { client });
-    let resting = world.service.clients.resting;
-    let connected = session_lives(world, client);
+    let is_draining = world.service.clients.is_draining;
+    let connected = is_connected(world, client);
     if !connected {
         drop_session(world, client);
         return connect(world, client);
     }
-    create_missing(world, client);
+    create_missing_watchers(world, client);
     let watchers = &mut world.service.watchers;
-    let now = watchers.rng.below(100);
+    let roll = watchers.rng.below(100);
     if let Some(session) = watchers.clients.get_mut(client).and_then(|c| c.session.as_mut()) {
         // Vary the client's read speed over time.
-        session.slowness = match watchers.rng.below(6) {
-            0 if !resting => 900 * MS,
-            1 if !resting => 200 * MS,
+        session.max_read_delay_us = match watchers.rng.below(6) {
+            0 if !is_draining => 900 * MS,
+            1 if !is_draining => 200 * MS,
             _ => 3 * MS,
         };
     }
-    match now {
-        0..=9 if !resting => drop_session(world, client),
-        10..=15 if !resting => replace_one(world, client),
-        16..=45 => progress(world, client, true),
-        46..=65 => progress(world, client, false),
+    match roll {
+        0..=9 if !is_draining => drop_session(world, client),
+        10..=15 if !is_draining => replace_subscription(world, client),
+        16..=45 => trigger_progress(world, client, true),
+        46..=65 => trigger_progress(world, client, false),
         _ => {}
     }
 }
 
-fn session_lives(world: &World<'_, Chainfire>, client: usize) -> bool {
+fn is_connected(world: &World<'_, Chainfire>, client: usize) -> bool {
     let session = world
         .service
         .watchers
         .clients
         .get(client)
         .and_then(|c| c.session.as_ref());
-    let resting = world.service.clients.resting;
+    let is_draining = world.service.clients.is_draining;
     session.is_some_and(|s| {
         // At the end of a run, clients leave a member that has been removed but has not noticed.
-        world.view(s.node).is_some() && world.life(s.node) == s.life && (!resting || world.is_member(s.node))
+        world.view(s.node).is_some() && world.generation(s.node) == s.incarnation && (!is_draining || world.is_member(s.node))
     })
 }
 
@@ -228,148 +228,148 @@ fn drop_session(world: &mut World<'_, Chainfire>, client: usize) {
         && client.session.take().is_some()
     {
         client
-            .logical
+            .subscriptions
             .iter_mut()
-            .for_each(|logical| logical.current = None);
-        world.faults.note("WatchBroken", 1);
+            .for_each(|subscription| subscription.current = None);
+        world.faults.add_service_event("WatchBroken", 1);
     }
 }
 
 fn connect(world: &mut World<'_, Chainfire>, client: usize) {
-    let up = world.up();
+    let up = world.running_nodes();
     // At the end of a run, avoid nodes that are not members yet, whose watchers would never catch up.
-    let resting = world.service.clients.resting;
+    let is_draining = world.service.clients.is_draining;
     let members: Vec<u64> = up
         .into_iter()
-        .filter(|node| !resting || world.is_member(*node))
+        .filter(|node| !is_draining || world.is_member(*node))
         .collect();
     let Some(node) = world.service.watchers.rng.pick(&members).copied() else {
         return;
     };
-    let Some(seen) = world.view(node).map(|view| view.member.published()) else {
+    let Some(notified_revision) = world.view(node).map(|view| view.member.published()) else {
         return;
     };
-    let life = world.life(node);
+    let incarnation = world.generation(node);
     let now = world.now;
     let watchers = &mut world.service.watchers;
     watchers.sessions += 1;
-    let mut stream = Stream::new(LIMITS, seen);
-    if let Some(bug) = world.service.bug.and_then(crate::Bug::stream) {
+    let mut stream = Stream::new(LIMITS, notified_revision);
+    if let Some(bug) = world.service.bug.and_then(crate::Bug::watch_stream_bug) {
         stream.plant(bug);
     }
     let session = Session {
         number: watchers.sessions,
         node,
-        life,
+        incarnation,
         stream,
-        seen,
+        notified_revision,
         in_flight: 0,
         enrolling: 0,
         last_arrival: now,
         pump_at: None,
-        stored_at: None,
-        slowness: 3 * MS,
+        storage_read_at: None,
+        max_read_delay_us: 3 * MS,
     };
     if let Some(client) = watchers.clients.get_mut(client) {
         client.session = Some(session);
     }
-    create_missing(world, client);
+    create_missing_watchers(world, client);
 }
 
 /// Creates a watcher for each of the client's subscriptions that has none on the current connection.
-fn create_missing(world: &mut World<'_, Chainfire>, client: usize) {
+fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
     let session = world
         .service
         .watchers
         .clients
         .get(client)
         .and_then(|c| c.session.as_ref());
-    let Some((node, number)) = session.map(|s| (s.node, s.number)) else {
+    let Some((node, session_number)) = session.map(|s| (s.node, s.number)) else {
         return;
     };
-    let Some(now) = world.view(node).map(|view| view.member.revision()) else {
+    let Some(revision) = world.view(node).map(|view| view.member.revision()) else {
         return;
     };
     let at = world.now;
     let watchers = &mut world.service.watchers;
-    let Some(it) = watchers.clients.get_mut(client) else {
+    let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
     let mut enrolled = Vec::new();
     let mut resumed = 0;
-    for logical in &mut it.logical {
-        let Some(session) = it.session.as_mut().filter(|_| logical.current.is_none()) else {
+    for subscription in &mut client_state.subscriptions {
+        let Some(session) = client_state.session.as_mut().filter(|_| subscription.current.is_none()) else {
             continue;
         };
-        logical.current = Some(watchers.all.len());
-        let wish = &logical.wish;
-        let create = Create {
+        subscription.current = Some(watchers.all.len());
+        let spec = &subscription.spec;
+        let create = CreateWatcher {
             // The id is the watcher's index plus one, so that a response can be mapped back to its watcher.
             watch_id: i64::try_from(watchers.all.len()).unwrap_or(0) + 1,
-            interest: Interest {
-                keys: KeyRange::new(wish.key.clone(), wish.range_end.clone()),
-                no_put: wish.no_put,
-                no_delete: wish.no_delete,
+            filter: WatchFilter {
+                keys: KeyRange::new(spec.key.clone(), spec.range_end.clone()),
+                no_put: spec.no_put,
+                no_delete: spec.no_delete,
             },
-            start_revision: logical.next,
-            prev_kv: wish.prev_kv,
-            fragment: wish.fragment,
-            progress_notify: wish.progress_notify,
+            start_revision: subscription.resume_revision,
+            prev_kv: spec.prev_kv,
+            fragment: spec.fragment,
+            progress_notify: spec.progress_notify,
         };
-        resumed += u64::from(logical.next > 0);
+        resumed += u64::from(subscription.resume_revision > 0);
         watchers.all.push(Watcher {
-            wish: wish.clone(),
+            spec: spec.clone(),
             node,
-            session: number,
-            start: logical.next,
-            told: Vec::new(),
+            session: session_number,
+            start: subscription.resume_revision,
+            responses: Vec::new(),
             open: false,
         });
-        if let Some(enrol) = session.stream.create(create, now, Ok(())) {
-            let later = at + watchers.rng.below(5 * MS);
+        if let Some(enrol) = session.stream.create(create, revision, Ok(())) {
+            let run_at = at + watchers.rng.below(5 * MS);
             session.enrolling += 1;
-            enrolled.push((later, enrol.watch_id));
+            enrolled.push((run_at, enrol.watch_id));
         }
     }
-    world.faults.note("WatchResumed", resumed);
-    for (later, watch_id) in enrolled {
+    world.faults.add_service_event("WatchResumed", resumed);
+    for (run_at, watch_id) in enrolled {
         world.schedule(
-            later,
+            run_at,
             Event::Enrolled {
                 client,
-                session: number,
+                session: session_number,
                 watch_id,
             },
         );
     }
-    pump_at(world, client, at);
+    schedule_pump(world, client, at);
 }
 
 /// Cancels one of the client's subscriptions, and replaces it with a new one.
-fn replace_one(world: &mut World<'_, Chainfire>, client: usize) {
-    let revision = world.service.clients.ops.revision;
+fn replace_subscription(world: &mut World<'_, Chainfire>, client: usize) {
+    let revision = world.service.clients.generator.revision;
     let watchers = &mut world.service.watchers;
-    let Some(it) = watchers.clients.get_mut(client) else {
+    let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
-    let place = usize::try_from(watchers.rng.below(it.logical.len() as u64)).unwrap_or(0);
-    let new = Logical::new(&mut watchers.rng, revision);
-    let Some(old) = it.logical.get_mut(place) else {
+    let index = usize::try_from(watchers.rng.below(client_state.subscriptions.len() as u64)).unwrap_or(0);
+    let new = Subscription::new(&mut watchers.rng, revision);
+    let Some(old) = client_state.subscriptions.get_mut(index) else {
         return;
     };
     let old = std::mem::replace(old, new);
-    let now = it.session.as_ref().map(|session| session.seen).unwrap_or(0);
-    if let (Some(current), Some(session)) = (old.current, it.session.as_mut()) {
+    let current_revision = client_state.session.as_ref().map(|session| session.notified_revision).unwrap_or(0);
+    if let (Some(current), Some(session)) = (old.current, client_state.session.as_mut()) {
         session
             .stream
-            .cancel(i64::try_from(current).unwrap_or(0) + 1, now);
+            .cancel(i64::try_from(current).unwrap_or(0) + 1, current_revision);
     }
-    world.faults.note("WatchCancelled", 1);
-    create_missing(world, client);
+    world.faults.add_service_event("WatchCancelled", 1);
+    create_missing_watchers(world, client);
 }
 
 /// Triggers a progress notification: one that the client requests, or else a periodic one.
-fn progress(world: &mut World<'_, Chainfire>, client: usize, asked: bool) {
+fn trigger_progress(world: &mut World<'_, Chainfire>, client: usize, is_requested: bool) {
     let session = world
         .service
         .watchers
@@ -386,24 +386,24 @@ fn progress(world: &mut World<'_, Chainfire>, client: usize, asked: bool) {
         .get_mut(client)
         .and_then(|c| c.session.as_mut());
     if let (Some(session), Some(revision)) = (session, revision) {
-        if asked {
+        if is_requested {
             session.stream.request_progress(revision);
         } else {
             session.stream.notify_progress();
         }
     }
-    pump_at(world, client, world.now);
+    schedule_pump(world, client, world.now);
 }
 
 /// Completes the registration of a watcher on its member.
-pub(crate) fn enrolled(world: &mut World<'_, Chainfire>, client: usize, number: u64, watch_id: i64) {
-    feed(world, client, number);
-    if let Some(session) = world.service.watchers.session(client, number) {
-        let seen = session.seen;
+pub(crate) fn on_enrolled(world: &mut World<'_, Chainfire>, client: usize, session_number: u64, watch_id: i64) {
+    notify_published(world, client, session_number);
+    if let Some(session) = world.service.watchers.session(client, session_number) {
+        let notified_revision = session.notified_revision;
         session.enrolling -= 1;
-        session.stream.enrolled(watch_id, seen);
+        session.stream.confirm_registration(watch_id, notified_revision);
     }
-    pump_at(world, client, world.now);
+    schedule_pump(world, client, world.now);
 }
 
 /// Wakes the streams of a member that has published new revisions.
@@ -418,160 +418,160 @@ pub(crate) fn after_round(world: &mut World<'_, Chainfire>, node: u64, at: u64) 
             .clients
             .get(client)
             .and_then(|c| c.session.as_ref());
-        if session.is_some_and(|s| s.node == node && s.seen < published) {
-            let later = at + world.service.watchers.rng.below(3 * MS);
-            pump_at(world, client, later);
+        if session.is_some_and(|s| s.node == node && s.notified_revision < published) {
+            let run_at = at + world.service.watchers.rng.below(3 * MS);
+            schedule_pump(world, client, run_at);
         }
     }
 }
 
 /// Schedules the stream's task to run at `at`, unless it is already scheduled for that time or earlier.
-fn pump_at(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
+fn schedule_pump(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
     let session = world
         .service
         .watchers
         .clients
         .get_mut(client)
         .and_then(|c| c.session.as_mut());
-    let Some(session) = session.filter(|session| session.pump_at.is_none_or(|already| at < already)) else {
+    let Some(session) = session.filter(|session| session.pump_at.is_none_or(|scheduled| at < scheduled)) else {
         return;
     };
     session.pump_at = Some(at);
-    let number = session.number;
+    let session_number = session.number;
     world.schedule(
         at,
         Event::Pump {
             client,
-            session: number,
+            session: session_number,
         },
     );
 }
 
 /// Notifies a stream of newly published revisions, either one at a time or all at once. Returns the stream's
 /// node, or `None` if the session or its process has ended.
-fn feed(world: &mut World<'_, Chainfire>, client: usize, number: u64) -> Option<u64> {
-    let session = world.service.watchers.session(client, number)?;
+fn notify_published(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) -> Option<u64> {
+    let session = world.service.watchers.session(client, session_number)?;
     let node = session.node;
-    let life = session.life;
+    let incarnation = session.incarnation;
     let published = world.view(node).map(|view| view.member.published())?;
-    if world.life(node) != life {
+    if world.generation(node) != incarnation {
         return None;
     }
-    let pieces = world.service.watchers.rng.chance(500);
-    let session = world.service.watchers.session(client, number)?;
-    while session.seen < published {
-        let last = if pieces { session.seen + 1 } else { published };
+    let one_at_a_time = world.service.watchers.rng.chance(500);
+    let session = world.service.watchers.session(client, session_number)?;
+    while session.notified_revision < published {
+        let last = if one_at_a_time { session.notified_revision + 1 } else { published };
         session.stream.mark_all(Mark {
-            first: session.seen + 1,
+            first: session.notified_revision + 1,
             last,
         });
-        session.stream.published(last);
-        session.seen = last;
+        session.stream.set_published(last);
+        session.notified_revision = last;
     }
     Some(node)
 }
 
 /// Runs a stream's task: pulls responses and sends them, until the stream is idle or too many are in flight.
-pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, number: u64) {
+pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) {
     let now = world.now;
-    match world.service.watchers.session(client, number) {
+    match world.service.watchers.session(client, session_number) {
         Some(session) if session.pump_at.is_some_and(|at| at <= now) => session.pump_at = None,
         _ => return,
     }
-    let Some(node) = feed(world, client, number) else {
+    let Some(node) = notify_published(world, client, session_number) else {
         return;
     };
     if world.free_at(node) > now {
         let at = world.free_at(node);
-        return pump_at(world, client, at);
+        return schedule_pump(world, client, at);
     }
-    for _ in 0..PULLS {
+    for _ in 0..MAX_PULLS_PER_PUMP {
         let Some(member) = world.view(node).map(|view| view.member.clone()) else {
             return;
         };
-        let Some(session) = world.service.watchers.session(client, number) else {
+        let Some(session) = world.service.watchers.session(client, session_number) else {
             return;
         };
-        if session.in_flight >= IN_FLIGHT {
-            world.faults.note("WatchClientSlow", 1);
+        if session.in_flight >= MAX_RESPONSES_IN_FLIGHT {
+            world.faults.add_service_event("WatchClientSlow", 1);
             return;
         }
         match session.stream.pull(&member) {
-            Ok(Pull::Response(response)) => send(world, client, number, response),
-            Ok(Pull::Again) => {}
-            Ok(Pull::Idle) => return read_storage(world, client, number),
+            Ok(PullOutcome::Response(response)) => send(world, client, session_number, response),
+            Ok(PullOutcome::Again) => {}
+            Ok(PullOutcome::Idle) => return schedule_storage_read(world, client, session_number),
             Err(error) => return world.fail(format!("a watch stream of node {node} failed: {error}")),
         }
     }
-    pump_at(world, client, now + MS);
+    schedule_pump(world, client, now + MS);
 }
 
 /// Schedules a read from storage if the stream needs one. The delay simulates the wait for a blocking thread.
-fn read_storage(world: &mut World<'_, Chainfire>, client: usize, number: u64) {
+fn schedule_storage_read(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) {
     let now = world.now;
     let delay = world.service.watchers.rng.below(20 * MS);
-    let Some(session) = world.service.watchers.session(client, number) else {
+    let Some(session) = world.service.watchers.session(client, session_number) else {
         return;
     };
-    if session.stream.wants_storage() && session.stored_at.is_none() {
-        session.stored_at = Some(now + delay);
+    if session.stream.needs_storage() && session.storage_read_at.is_none() {
+        session.storage_read_at = Some(now + delay);
         world.schedule(
             now + delay,
-            Event::Stored {
+            Event::StorageReadDone {
                 client,
-                session: number,
+                session: session_number,
             },
         );
     }
 }
 
 /// Completes a stream's read from storage, and sends the resulting page.
-pub(crate) fn stored(world: &mut World<'_, Chainfire>, client: usize, number: u64) {
-    let Some(session) = world.service.watchers.session(client, number) else {
+pub(crate) fn on_storage_read(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) {
+    let Some(session) = world.service.watchers.session(client, session_number) else {
         return;
     };
-    session.stored_at = None;
+    session.storage_read_at = None;
     let node = session.node;
     if world.free_at(node) > world.now {
         let at = world.free_at(node);
-        if let Some(session) = world.service.watchers.session(client, number) {
-            session.stored_at = Some(at);
+        if let Some(session) = world.service.watchers.session(client, session_number) {
+            session.storage_read_at = Some(at);
         }
         return world.schedule(
             at,
-            Event::Stored {
+            Event::StorageReadDone {
                 client,
-                session: number,
+                session: session_number,
             },
         );
     }
     let Some(member) = world.view(node).map(|view| view.member.clone()) else {
         return;
     };
-    let Some(session) = world.service.watchers.session(client, number) else {
+    let Some(session) = world.service.watchers.session(client, session_number) else {
         return;
     };
-    if session.in_flight < IN_FLIGHT {
+    if session.in_flight < MAX_RESPONSES_IN_FLIGHT {
         match session.stream.pull_stored(&member) {
             Ok(Some(response)) => {
-                world.faults.note("WatchFromStorage", 1);
-                send(world, client, number, response);
+                world.faults.add_service_event("WatchFromStorage", 1);
+                send(world, client, session_number, response);
             }
             Ok(None) => {}
             Err(error) => return world.fail(format!("a watch stream of node {node} failed: {error}")),
         }
     }
-    pump_at(world, client, world.now);
+    schedule_pump(world, client, world.now);
 }
 
-fn send(world: &mut World<'_, Chainfire>, client: usize, number: u64, response: Response) {
+fn send(world: &mut World<'_, Chainfire>, client: usize, session_number: u64, response: Response) {
     let now = world.now;
     let watchers = &mut world.service.watchers;
-    let slowness = watchers
-        .session(client, number)
-        .map_or(0, |session| session.slowness);
-    let delay = 100 + watchers.rng.below(slowness);
-    let Some(session) = watchers.session(client, number) else {
+    let max_read_delay_us = watchers
+        .session(client, session_number)
+        .map_or(0, |session| session.max_read_delay_us);
+    let delay = 100 + watchers.rng.below(max_read_delay_us);
+    let Some(session) = watchers.session(client, session_number) else {
         return;
     };
     session.in_flight += 1;
@@ -580,84 +580,84 @@ fn send(world: &mut World<'_, Chainfire>, client: usize, number: u64, response: 
     let response = Box::new(response);
     world.schedule(
         at,
-        Event::Told {
+        Event::WatchResponseArrived {
             client,
-            session: number,
+            session: session_number,
             response,
         },
     );
 }
 
 /// Delivers a response to its client, and records it for the checker.
-pub(crate) fn told(world: &mut World<'_, Chainfire>, client: usize, number: u64, response: Response) {
+pub(crate) fn on_response(world: &mut World<'_, Chainfire>, client: usize, session_number: u64, response: Response) {
     let now = world.now;
-    world.note(&[
+    world.record_trace(&[
         client as u64,
         response.watch_id.cast_unsigned(),
         response.revision.cast_unsigned(),
     ]);
     let watchers = &mut world.service.watchers;
-    let Some(session) = watchers.session(client, number) else {
+    let Some(session) = watchers.session(client, session_number) else {
         return;
     };
     session.in_flight -= 1;
-    let Some(it) = watchers.clients.get_mut(client) else {
+    let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
-    let place = usize::try_from(response.watch_id - 1).ok();
-    if let Say::Refused { reason } = response.say {
+    let index = usize::try_from(response.watch_id - 1).ok();
+    if let ResponseKind::Refused { reason } = response.kind {
         return world.fail(format!("a watcher was refused: {reason}"));
     }
-    let stream_wide = response.watch_id == NO_WATCHER && response.say == Say::Progress;
+    let stream_wide = response.watch_id == NO_WATCHER && response.kind == ResponseKind::Progress;
     let mut kind = None;
-    for logical in &mut it.logical {
-        let Some(watcher) = logical.current.and_then(|current| watchers.all.get_mut(current)) else {
+    for subscription in &mut client_state.subscriptions {
+        let Some(watcher) = subscription.current.and_then(|current| watchers.all.get_mut(current)) else {
             continue;
         };
-        let created = watcher.told.iter().any(|(_, told)| told.say == Say::Created);
-        if (stream_wide && created) || logical.current == place {
-            watcher.told.push((now, response.clone()));
-            kind = Some(logical.hears(&response));
+        let created = watcher.responses.iter().any(|(_, received)| received.kind == ResponseKind::Created);
+        if (stream_wide && created) || subscription.current == index {
+            watcher.responses.push((now, response.clone()));
+            kind = Some(subscription.advance(&response));
         }
     }
-    if let Some(watcher) = place.and_then(|place| watchers.all.get_mut(place))
+    if let Some(watcher) = index.and_then(|index| watchers.all.get_mut(index))
         && kind.is_none()
     {
         // The watcher was cancelled while the response was in flight.
-        watcher.told.push((now, response));
+        watcher.responses.push((now, response));
     }
     if let Some(kind) = kind {
-        world.faults.note(kind, 1);
+        world.faults.add_service_event(kind, 1);
     }
-    pump_at(world, client, now);
+    schedule_pump(world, client, now);
 }
 
-impl Logical {
+impl Subscription {
     /// Advances the resume revision past `response`. Returns the kind of response, for the coverage counters.
-    fn hears(&mut self, response: &Response) -> &'static str {
-        match &response.say {
-            Say::Created => {
-                if self.next == 0 {
-                    self.next = response.revision + 1;
+    fn advance(&mut self, response: &Response) -> &'static str {
+        match &response.kind {
+            ResponseKind::Created => {
+                if self.resume_revision == 0 {
+                    self.resume_revision = response.revision + 1;
                 }
                 "WatchCreated"
             }
-            Say::Progress => {
-                self.next = self.next.max(response.revision + 1);
+            ResponseKind::Progress => {
+                self.resume_revision = self.resume_revision.max(response.revision + 1);
                 "WatchProgress"
             }
-            Say::Events { events, fragment } => {
+            ResponseKind::Events { events, fragment } => {
                 let last = events.last().map_or(0, |event| event.event.kv.mod_revision);
                 // After a fragment, the revision is incomplete, so a reconnection must request it again.
-                self.next = last + i64::from(!*fragment);
+                self.resume_revision = last + i64::from(!*fragment);
                 if *fragment { "WatchFragment" } else { "WatchEvents" }
             }
-            Say::Canceled { compact_revision, .. } => {
+            ResponseKind::Canceled { compact_revision, .. } => {
                 self.current = None;
-                self.next = (*compact_revision).max(self.next);
+                self.resume_revision = (*compact_revision).max(self.resume_revision);
                 "WatchCompacted"
             }
-            Say::Refused { .. } => "WatchRefused",
+            ResponseKind::Refused { .. } => "WatchRefused",
         }
     }
 }

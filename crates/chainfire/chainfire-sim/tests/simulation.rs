@@ -5,7 +5,7 @@
 use chainfire_sim::Bug;
 
 #[test]
-fn members_survive() {
+fn clusters_of_three_and_five_pass_all_checks() {
     for members in [3, 5] {
         let summary = chainfire_sim::run_many(0, 3, members, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
         assert_eq!((summary.seeds, summary.repeated), (3, 1));
@@ -17,13 +17,13 @@ fn members_survive() {
 fn lost_watch_events_and_stale_reads_are_found() {
     for bug in [Bug::LostWatchEvent, Bug::StaleRead, Bug::ReusedReadContext] {
         let (_, budget) = Bug::ALL.into_iter().find(|(other, _)| *other == bug).unwrap();
-        let found = chainfire_sim::find_bug(bug, 0, budget, 3).unwrap();
-        assert!(found.is_some(), "{} was not found in {budget} seeds", bug.name());
+        let report = chainfire_sim::find_bug(bug, 0, budget, 3).unwrap();
+        assert!(report.is_some(), "{} was not found in {budget} seeds", bug.name());
     }
 }
 
 #[test]
-fn seeds_that_once_failed_pass() {
+fn regression_seeds_pass() {
     // The result of a proposal from an earlier term reached the lease timers of a later term (a bug in the
     // simulation).
     chainfire_sim::run_many(100_154, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::router::{ATTEMPT, stub};
+use crate::router::{ATTEMPT_TIMEOUT, stub};
 use crate::wire::tikvpb::batch_commands_request::Request;
 pub(crate) use crate::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 pub(crate) use crate::wire::tikvpb::batch_commands_response::response::Cmd as Answered;
@@ -22,30 +22,30 @@ use crate::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 
 /// Maximum number of requests in flight on one stream. It is also the capacity of the queue in front of the
 /// stream.
-const MAX_OPEN: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 /// Larger requests are not batched: they gain nothing from it and would delay the others.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 /// An idle stream is closed after this long. Otherwise a store that shuts down would cut the stream, possibly
 /// just as a new request is sent on it.
-const LINGER: Duration = Duration::from_millis(20);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
-type Reply = oneshot::Sender<Result<Answered, Status>>;
+type ReplySender = oneshot::Sender<Result<Answered, Status>>;
 
 /// Handle to the shared stream to one store. The background task is aborted when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Batcher {
-    calls: mpsc::Sender<(Asked, Reply)>,
-    _carrier: Arc<JoinSet<()>>,
+    calls: mpsc::Sender<(Asked, ReplySender)>,
+    _task: Arc<JoinSet<()>>,
 }
 
 impl Batcher {
     pub(crate) fn new(connection: Channel) -> Batcher {
-        let (calls, queue) = mpsc::channel(MAX_OPEN);
-        let mut carrier = JoinSet::new();
-        carrier.spawn(carry(connection, queue));
+        let (calls, queue) = mpsc::channel(MAX_IN_FLIGHT);
+        let mut task = JoinSet::new();
+        task.spawn(run_streams(connection, queue));
         Batcher {
             calls,
-            _carrier: Arc::new(carrier),
+            _task: Arc::new(task),
         }
     }
 
@@ -53,20 +53,20 @@ impl Batcher {
     ///
     /// `Ok(None)` means that the request was not sent, and the caller should make a unary call instead. After
     /// an error, the request may or may not have been applied.
-    pub(crate) async fn ask(&self, asked: Asked) -> Result<Option<Answered>, Status> {
-        let (reply, answer) = oneshot::channel();
-        if asked.encoded_len() > MAX_REQUEST_BYTES || self.calls.send((asked, reply)).await.is_err() {
+    pub(crate) async fn call(&self, request: Asked) -> Result<Option<Answered>, Status> {
+        let (reply, response) = oneshot::channel();
+        if request.encoded_len() > MAX_REQUEST_BYTES || self.calls.send((request, reply)).await.is_err() {
             return Ok(None);
         }
-        answer.await.ok().transpose()
+        response.await.ok().transpose()
     }
 }
 
 /// Opens a stream whenever requests are queued, and serves it until it ends. Dropping a request's reply
 /// sender tells the caller that the request was not sent.
-async fn carry(connection: Channel, mut queue: mpsc::Receiver<(Asked, Reply)>) {
+async fn run_streams(connection: Channel, mut queue: mpsc::Receiver<(Asked, ReplySender)>) {
     let mut calls = Vec::new();
-    while queue.recv_many(&mut calls, MAX_OPEN).await > 0 {
+    while queue.recv_many(&mut calls, MAX_IN_FLIGHT).await > 0 {
         if let Some(mut stream) = Stream::open(connection.clone()).await {
             stream.serve(&mut calls, &mut queue).await;
         }
@@ -76,72 +76,72 @@ async fn carry(connection: Channel, mut queue: mpsc::Receiver<(Asked, Reply)>) {
 
 struct Stream {
     requests: mpsc::Sender<BatchCommandsRequest>,
-    answers: Streaming<BatchCommandsResponse>,
-    open: HashMap<u64, Reply>,
+    responses: Streaming<BatchCommandsResponse>,
+    in_flight: HashMap<u64, ReplySender>,
     last_id: u64,
 }
 
 impl Stream {
     async fn open(connection: Channel) -> Option<Stream> {
-        let (requests, mut waiting) = mpsc::channel(MAX_OPEN);
-        let body = futures::stream::poll_fn(move |context| waiting.poll_recv(context));
+        let (requests, mut request_rx) = mpsc::channel(MAX_IN_FLIGHT);
+        let body = futures::stream::poll_fn(move |context| request_rx.poll_recv(context));
         // No limit is needed here: the store limits the size of each response and the number of responses per
         // message.
         let mut stub = stub(connection).max_decoding_message_size(usize::MAX);
-        let answers = timeout(ATTEMPT, stub.batch_commands(body)).await.ok()?.ok()?;
+        let responses = timeout(ATTEMPT_TIMEOUT, stub.batch_commands(body)).await.ok()?.ok()?;
         Some(Stream {
             requests,
-            answers: answers.into_inner(),
-            open: HashMap::new(),
+            responses: responses.into_inner(),
+            in_flight: HashMap::new(),
             last_id: 0,
         })
     }
 
     /// Sends requests and delivers responses until the stream breaks, the store stops responding, or the
     /// stream is idle.
-    async fn serve(&mut self, calls: &mut Vec<(Asked, Reply)>, queue: &mut mpsc::Receiver<(Asked, Reply)>) {
-        let mut heard = Instant::now();
+    async fn serve(&mut self, calls: &mut Vec<(Asked, ReplySender)>, queue: &mut mpsc::Receiver<(Asked, ReplySender)>) {
+        let mut last_response_at = Instant::now();
         while self.send(calls) {
-            let room = MAX_OPEN - self.open.len();
-            let patience = if self.open.is_empty() { LINGER } else { ATTEMPT };
+            let free_slots = MAX_IN_FLIGHT - self.in_flight.len();
+            let max_silence = if self.in_flight.is_empty() { IDLE_TIMEOUT } else { ATTEMPT_TIMEOUT };
             tokio::select! {
                 biased;
-                message = self.answers.message() => {
+                message = self.responses.message() => {
                     let Ok(Some(message)) = message else { return };
                     self.deliver(message);
-                    heard = Instant::now();
+                    last_response_at = Instant::now();
                 }
-                1.. = queue.recv_many(calls, room) => {}
-                () = sleep_until(heard + patience) => return,
+                1.. = queue.recv_many(calls, free_slots) => {}
+                () = sleep_until(last_response_at + max_silence) => return,
             }
         }
     }
 
     /// Sends the queued calls as one message. Returns `false` if the stream has ended.
-    fn send(&mut self, calls: &mut Vec<(Asked, Reply)>) -> bool {
+    fn send(&mut self, calls: &mut Vec<(Asked, ReplySender)>) -> bool {
         // The channel cannot be full, because each message in it holds at least one in-flight request.
-        let Ok(room) = self.requests.try_reserve() else {
+        let Ok(permit) = self.requests.try_reserve() else {
             return calls.is_empty();
         };
         let mut message = BatchCommandsRequest::default();
-        for (asked, reply) in calls.drain(..).filter(|(_, reply)| !reply.is_closed()) {
+        for (request, reply) in calls.drain(..).filter(|(_, reply)| !reply.is_closed()) {
             self.last_id += 1;
-            self.open.insert(self.last_id, reply);
+            self.in_flight.insert(self.last_id, reply);
             message.request_ids.push(self.last_id);
-            message.requests.push(Request { cmd: Some(asked) });
+            message.requests.push(Request { cmd: Some(request) });
         }
         if !message.requests.is_empty() {
-            room.send(message);
+            permit.send(message);
         }
         true
     }
 
     fn deliver(&mut self, message: BatchCommandsResponse) {
-        for (id, answer) in message.request_ids.into_iter().zip(message.responses) {
-            if let Some(reply) = self.open.remove(&id) {
+        for (id, response) in message.request_ids.into_iter().zip(message.responses) {
+            if let Some(reply) = self.in_flight.remove(&id) {
                 // The caller may have stopped waiting.
                 let _ = reply.send(
-                    answer
+                    response
                         .cmd
                         .ok_or_else(|| Status::internal("the store's response is empty")),
                 );
@@ -152,7 +152,7 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        for (_, reply) in self.open.drain() {
+        for (_, reply) in self.in_flight.drain() {
             let _ = reply.send(Err(Status::unavailable(
                 "the stream to the store ended before the response",
             )));

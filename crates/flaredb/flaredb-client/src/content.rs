@@ -13,7 +13,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::fate::Met;
+use crate::fate::BlockingLock;
 use crate::pd::next_start;
 use crate::router::Router;
 use crate::wire::errorpb;
@@ -24,11 +24,11 @@ use crate::{Error, Fate, Fates, Pd, Result};
 /// Maximum response size: a full page plus one value of the maximum size.
 const MAX_REPLY_BYTES: usize = 32 << 20;
 /// How long to keep retrying while stores are unavailable or a running transaction blocks the read.
-const PATIENCE: Duration = Duration::from_secs(300);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of bypassed transactions to remember. Above it, the set is cleared and their status is
 /// queried again when needed.
-const MAX_PASSED: usize = 4_096;
+const MAX_BYPASSED_TXNS: usize = 4_096;
 
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,11 +45,11 @@ pub struct Item {
 /// A cursor that reads a keyspace from its first key to its last, raw keys first.
 pub struct Content {
     router: Router,
-    fates: Fates,
+    resolver: Fates,
     keyspace: KeyspaceId,
     ts: u64,
     /// Start timestamps of the transactions whose locks a reader at `ts` can ignore.
-    passed: BTreeSet<u64>,
+    bypassed_txns: BTreeSet<u64>,
     /// Items that were fetched but not yet returned.
     page: VecDeque<Item>,
     /// Start of the next page. `None` after the last page.
@@ -74,10 +74,10 @@ impl Content {
         let (start, _) = bounds(Mode::Raw, keyspace);
         Content {
             router: Router::new(pd.clone(), identity.clone()),
-            fates: Fates::new(pd.clone(), identity),
+            resolver: Fates::new(pd.clone(), identity),
             keyspace,
             ts,
-            passed: BTreeSet::new(),
+            bypassed_txns: BTreeSet::new(),
             page: VecDeque::new(),
             next: Some((Mode::Raw, start)),
             end: None,
@@ -96,11 +96,11 @@ impl Content {
         let start = prefixed(mode, keyspace, start);
         let end = prefixed_end(mode, keyspace, end);
         Content {
-            fates: Fates::with_router(router.clone()),
+            resolver: Fates::with_router(router.clone()),
             router,
             keyspace,
             ts,
-            passed: BTreeSet::new(),
+            bypassed_txns: BTreeSet::new(),
             page: VecDeque::new(),
             next: (start < end).then_some((mode, start)),
             end: Some(end),
@@ -111,7 +111,7 @@ impl Content {
     /// position.
     #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<Option<Item>> {
-        let mut began = Instant::now();
+        let mut last_progress_at = Instant::now();
         loop {
             if let Some(item) = self.page.pop_front() {
                 return Ok(Some(item));
@@ -119,9 +119,9 @@ impl Content {
             let Some((mode, from)) = self.next.clone() else {
                 return Ok(None);
             };
-            let why = match self.read(mode, &from).await {
+            let reason = match self.read_page(mode, &from).await {
                 Ok(None) => {
-                    began = Instant::now();
+                    last_progress_at = Instant::now();
                     continue;
                 }
                 Ok(Some(lock)) => format!(
@@ -129,42 +129,42 @@ impl Content {
                     lock.start_ts,
                     lock.key.escape_ascii()
                 ),
-                Err(Error::Unavailable(why)) => why,
+                Err(Error::Unavailable(reason)) => reason,
                 Err(error) => return Err(error),
             };
-            if began.elapsed() >= PATIENCE {
-                return Err(Error::Unavailable(why));
+            if last_progress_at.elapsed() >= RETRY_TIMEOUT {
+                return Err(Error::Unavailable(reason));
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Reads a page. Returns a lock of a running transaction that has to be waited for.
-    async fn read(&mut self, mode: Mode, from: &Bytes) -> Result<Option<Met>> {
-        let passed: Vec<u64> = self.passed.iter().copied().collect();
+    async fn read_page(&mut self, mode: Mode, from: &Bytes) -> Result<Option<BlockingLock>> {
+        let passed: Vec<u64> = self.bypassed_txns.iter().copied().collect();
         let (reply, route) = self
             .router
-            .call_at(from, true, |place| {
+            .call_at(from, true, |target| {
                 let request = ReadRequest {
-                    region: place.region.id,
-                    version: place.region.epoch.version,
+                    region: target.region.id,
+                    version: target.region.epoch.version,
                     start: from.clone(),
                     ts: self.ts,
                     passed: passed.clone(),
                     end: self.end.clone().unwrap_or_default(),
                 };
-                let stub = ContentClient::new(place.connection);
+                let stub = ContentClient::new(target.connection);
                 async move {
                     let mut stub = stub.max_decoding_message_size(MAX_REPLY_BYTES);
-                    let reply = stub.read(request).await.map_err(known)?.into_inner();
+                    let reply = stub.read(request).await.map_err(explain_unimplemented)?.into_inner();
                     Ok((region_error(&reply)?, String::new(), reply))
                 }
             })
             .await?;
-        let own = prefix(mode, self.keyspace);
+        let key_prefix = prefix(mode, self.keyspace);
         let end = self.end.clone().unwrap_or_else(|| bounds(mode, self.keyspace).1);
         for entry in reply.entries {
-            if !entry.key.starts_with(&own) {
+            if !entry.key.starts_with(&key_prefix) {
                 return Err(Error::Invalid(
                     "a store returned a key of another keyspace".to_owned(),
                 ));
@@ -179,19 +179,19 @@ impl Content {
                 ends_at_s: entry.ends_at_s,
             });
         }
-        let behind = if reply.next.is_empty() {
+        let resume_key = if reply.next.is_empty() {
             next_start(&route)
         } else {
             Some(reply.next)
         };
-        self.next = match behind.filter(|next| *next < end) {
+        self.next = match resume_key.filter(|next| *next < end) {
             Some(next) => Some((mode, next)),
             None if mode == Mode::Raw && self.end.is_none() => {
                 Some((Mode::Txn, bounds(Mode::Txn, self.keyspace).0))
             }
             None => None,
         };
-        self.clear(reply.obstacles).await
+        self.resolve_locks(reply.obstacles).await
     }
 
     /// Resolves the locks that block the read. Returns the lock of a transaction that is still running, if
@@ -201,33 +201,33 @@ impl Content {
     /// readable. One that was rolled back, or that commits after `ts`, is bypassed. The status query also
     /// pushes a running transaction's commit timestamp past `ts` where possible, and rolls back one whose TTL
     /// has expired.
-    async fn clear(&mut self, obstacles: Vec<Obstacle>) -> Result<Option<Met>> {
+    async fn resolve_locks(&mut self, obstacles: Vec<Obstacle>) -> Result<Option<BlockingLock>> {
         if obstacles.is_empty() {
             return Ok(None);
         }
-        if self.passed.len() > MAX_PASSED {
-            self.passed.clear();
+        if self.bypassed_txns.len() > MAX_BYPASSED_TXNS {
+            self.bypassed_txns.clear();
         }
         let now = self.router.pd().timestamp().await?;
-        let mut asked = BTreeSet::new();
+        let mut checked_txns = BTreeSet::new();
         let mut running = None;
-        for found in obstacles {
-            if !asked.insert(found.start_ts) {
+        for obstacle in obstacles {
+            if !checked_txns.insert(obstacle.start_ts) {
                 continue;
             }
-            let lock = Met {
-                key: found.key,
-                primary: found.primary,
-                start_ts: found.start_ts,
-                ttl_ms: found.ttl_ms,
+            let lock = BlockingLock {
+                key: obstacle.key,
+                primary: obstacle.primary,
+                start_ts: obstacle.start_ts,
+                ttl_ms: obstacle.ttl_ms,
             };
-            match self.fates.met(&lock, self.ts, now).await? {
+            match self.resolver.status_of_lock(&lock, self.ts, now).await? {
                 Some(Fate::Running) => running = Some(lock),
-                Some(Fate::Committed(at)) if at <= self.ts => {
-                    self.fates.end(&lock.key, lock.start_ts, at).await?;
+                Some(Fate::Committed(commit_ts)) if commit_ts <= self.ts => {
+                    self.resolver.resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts).await?;
                 }
                 Some(Fate::Committed(_) | Fate::RolledBack) | None => {
-                    self.passed.insert(lock.start_ts);
+                    self.bypassed_txns.insert(lock.start_ts);
                 }
             }
         }
@@ -236,7 +236,7 @@ impl Content {
 }
 
 /// Replaces the bare `Unimplemented` status of an older store with a message that says what to do.
-fn known(status: Status) -> Status {
+fn explain_unimplemented(status: Status) -> Status {
     if status.code() == Code::Unimplemented {
         return Status::unimplemented("a store runs a release without backup support; upgrade all stores");
     }

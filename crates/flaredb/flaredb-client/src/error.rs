@@ -1,6 +1,6 @@
 //! The client's error types, and their mapping from gRPC statuses and to API errors.
 
-use flaredb_core::quota::FULL;
+use flaredb_core::quota::DATABASE_FULL_MESSAGE;
 use hearth_service::error::{ApiError, ErrorKind};
 use tonic::{Code, Status};
 
@@ -42,7 +42,7 @@ pub enum NamingError {
 impl NamingError {
     /// Moves a name conflict into the inner result, leaving the outer one for the failures that the client's
     /// retry loop handles.
-    pub(crate) fn separate<T>(reply: Result<tonic::Response<T>, Status>) -> Result<Result<T, Self>, Status> {
+    pub(crate) fn from_reply<T>(reply: Result<tonic::Response<T>, Status>) -> Result<Result<T, Self>, Status> {
         match reply {
             Err(status) if status.code() == Code::AlreadyExists => {
                 Ok(Err(Self::Taken(status.message().to_owned())))
@@ -55,7 +55,7 @@ impl NamingError {
 impl From<NamingError> for Error {
     fn from(error: NamingError) -> Error {
         match error {
-            NamingError::Taken(why) => Error::Invalid(why),
+            NamingError::Taken(message) => Error::Invalid(message),
             NamingError::Other(error) => error,
         }
     }
@@ -63,14 +63,14 @@ impl From<NamingError> for Error {
 
 impl From<Error> for ApiError {
     fn from(error: Error) -> ApiError {
-        if let Some(why) = error.quota_exceeded() {
-            return ApiError::new(ErrorKind::ResourceExhausted, why);
+        if let Some(message) = error.quota_exceeded() {
+            return ApiError::new(ErrorKind::ResourceExhausted, message);
         }
-        let told = ApiError::new(error.kind(), error.to_string());
+        let api_error = ApiError::new(error.kind(), error.to_string());
         match error {
-            Error::Unavailable(_) => told.hint("retry in a moment"),
-            Error::Unknown(_) => told.hint("read the key before retrying the write"),
-            _ => told,
+            Error::Unavailable(_) => api_error.hint("retry in a moment"),
+            Error::Unknown(_) => api_error.hint("read the key before retrying the write"),
+            _ => api_error,
         }
     }
 }
@@ -88,17 +88,17 @@ impl Error {
     }
 
     /// The store's message, if it refused a write because the database is full. kvproto carries such a refusal only
-    /// as text, so [`FULL`] is part of the protocol, and this is the one place that reads it.
+    /// as text, so [`DATABASE_FULL_MESSAGE`] is part of the protocol, and this is the one place that reads it.
     pub fn quota_exceeded(&self) -> Option<&str> {
         match self {
-            Error::Invalid(why) if why.starts_with("the database `") && why.contains(FULL) => Some(why),
+            Error::Invalid(message) if message.starts_with("the database `") && message.contains(DATABASE_FULL_MESSAGE) => Some(message),
             _ => None,
         }
     }
 
     /// Classifies a gRPC status. For a write, the caller must still check whether `Unavailable` really means
     /// that it was not applied.
-    pub(crate) fn of(status: &Status) -> Error {
+    pub(crate) fn from_status(status: &Status) -> Error {
         let message = status.message().to_owned();
         match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => Error::Refused(message),

@@ -8,8 +8,8 @@ use flaredb_core::tso::physical_ms;
 use hearth_service::tls::Identity;
 use tonic::transport::Channel;
 
-use crate::remote::Remote;
-use crate::router::{Attempt, Router};
+use crate::remote::RemoteCluster;
+use crate::router::{AttemptResult, Router};
 use crate::wire::kvrpcpb as kv;
 use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Pd, Result};
@@ -27,7 +27,7 @@ pub enum Fate {
 
 /// A lock that blocks a read or a write.
 #[derive(Clone, Debug)]
-pub(crate) struct Met {
+pub(crate) struct BlockingLock {
     pub(crate) key: Bytes,
     /// The transaction's primary key, whose state determines the transaction's status.
     pub(crate) primary: Bytes,
@@ -56,8 +56,8 @@ pub struct Fates(Stores);
 /// The cluster that holds the transactions: this FlareDB, or the source of an import.
 #[derive(Clone)]
 enum Stores {
-    Own(Router),
-    Remote(Remote),
+    Local(Router),
+    Remote(RemoteCluster),
 }
 
 impl Stores {
@@ -68,10 +68,10 @@ impl Stores {
         attempt: impl Fn(TikvClient<Channel>, Option<kv::Context>) -> F,
     ) -> Result<T>
     where
-        F: Future<Output = Attempt<T>>,
+        F: Future<Output = AttemptResult<T>>,
     {
         match self {
-            Stores::Own(router) => router.call(key, true, attempt).await,
+            Stores::Local(router) => router.call(key, true, attempt).await,
             Stores::Remote(remote) => Ok(remote.call(key, attempt).await?.0),
         }
     }
@@ -83,7 +83,7 @@ impl std::fmt::Debug for Fates {
     }
 }
 
-fn refused(error: &kv::KeyError) -> String {
+fn status_error_message(error: &kv::KeyError) -> String {
     format!("cannot determine the transaction's status: {error:?}")
 }
 
@@ -94,29 +94,29 @@ impl Fates {
     }
 
     pub(crate) fn with_router(router: Router) -> Fates {
-        Fates(Stores::Own(router))
+        Fates(Stores::Local(router))
     }
 
-    pub(crate) fn of_remote(remote: Remote) -> Fates {
+    pub(crate) fn with_remote(remote: RemoteCluster) -> Fates {
         Fates(Stores::Remote(remote))
     }
 
     /// Removes a lock if its transaction has finished. `ts` is the timestamp of the reader that encountered
     /// the lock, or 0 for a writer.
     pub(crate) async fn resolve(&self, lock: &kv::LockInfo, ts: u64, now: u64) -> Result<Resolution> {
-        let lock = Met {
+        let lock = BlockingLock {
             key: lock.key.clone(),
             primary: lock.primary_lock.clone(),
             start_ts: lock.lock_version,
             ttl_ms: lock.lock_ttl,
         };
-        let commit_ts = match self.met(&lock, ts, now).await? {
-            Some(Fate::Committed(at)) => at,
+        let commit_ts = match self.status_of_lock(&lock, ts, now).await? {
+            Some(Fate::Committed(committed_at)) => committed_at,
             Some(Fate::RolledBack) => 0,
             Some(Fate::Running) => return Ok(Resolution::Wait),
             None => return Ok(Resolution::Bypass),
         };
-        self.end(&lock.key, lock.start_ts, commit_ts).await?;
+        self.resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts).await?;
         Ok(Resolution::Removed)
     }
 
@@ -131,8 +131,8 @@ impl Fates {
             rollback_if_not_exist: true,
             ..Default::default()
         };
-        let status = self.status(&request).await?;
-        self.judge(status, start_ts, now).await
+        let status = self.check_txn_status(&request).await?;
+        self.interpret_status(status, start_ts, now).await
     }
 
     /// Returns the status of the transaction that holds `lock`. `ts` is the timestamp of the reader that
@@ -140,8 +140,8 @@ impl Fates {
     ///
     /// `None` means that the transaction is running and will commit after `ts`. A transaction whose TTL has
     /// not expired is never rolled back.
-    pub(crate) async fn met(&self, lock: &Met, ts: u64, now: u64) -> Result<Option<Fate>> {
-        let end_ms = physical_ms(lock.start_ts).saturating_add(lock.ttl_ms);
+    pub(crate) async fn status_of_lock(&self, lock: &BlockingLock, ts: u64, now: u64) -> Result<Option<Fate>> {
+        let expires_at_ms = physical_ms(lock.start_ts).saturating_add(lock.ttl_ms);
         let request = kv::CheckTxnStatusRequest {
             primary_key: lock.primary.clone(),
             lock_ts: lock.start_ts,
@@ -149,26 +149,26 @@ impl Fates {
             current_ts: now,
             // Secondary locks may be written before the primary lock, so a missing primary justifies a
             // rollback only after the TTL has expired.
-            rollback_if_not_exist: end_ms < physical_ms(now),
+            rollback_if_not_exist: expires_at_ms < physical_ms(now),
             ..Default::default()
         };
-        let status = self.status(&request).await?;
-        let absent = status
+        let status = self.check_txn_status(&request).await?;
+        let is_primary_missing = status
             .error
             .as_ref()
             .is_some_and(|error| error.txn_not_found.is_some());
-        if absent {
+        if is_primary_missing {
             return Ok(Some(Fate::Running));
         }
         if status.action() == kv::Action::MinCommitTsPushed {
             return Ok(None);
         }
-        self.judge(status, lock.start_ts, now).await.map(Some)
+        self.interpret_status(status, lock.start_ts, now).await.map(Some)
     }
 
     /// Resolves a transaction's remaining locks in the region of `key`: commits them at `commit_ts`, or rolls
     /// them back if `commit_ts` is 0.
-    pub(crate) async fn end(&self, key: &Bytes, start_ts: u64, commit_ts: u64) -> Result<()> {
+    pub(crate) async fn resolve_locks_in_region(&self, key: &Bytes, start_ts: u64, commit_ts: u64) -> Result<()> {
         let error = self
             .0
             .call(key, |mut stub, context| async move {
@@ -182,47 +182,47 @@ impl Fates {
                 Ok((reply.region_error, String::new(), reply.error))
             })
             .await?;
-        error.map_or(Ok(()), |error| Err(Error::Invalid(refused(&error))))
+        error.map_or(Ok(()), |error| Err(Error::Invalid(status_error_message(&error))))
     }
 
     /// Derives a transaction's status from the response for its primary key. For an expired async-commit
     /// transaction, this also checks the secondary keys.
-    async fn judge(&self, status: kv::CheckTxnStatusResponse, start_ts: u64, now: u64) -> Result<Fate> {
+    async fn interpret_status(&self, status: kv::CheckTxnStatusResponse, start_ts: u64, now: u64) -> Result<Fate> {
         if let Some(error) = &status.error {
-            return Err(Error::Invalid(refused(error)));
+            return Err(Error::Invalid(status_error_message(error)));
         }
         let Some(lock) = status.lock_info else {
             return Ok(match status.commit_version {
                 // Older TiKV releases report a running transaction only by its TTL.
                 0 if status.lock_ttl > 0 => Fate::Running,
                 0 => Fate::RolledBack,
-                at => Fate::Committed(at),
+                committed_at => Fate::Committed(committed_at),
             });
         };
-        let end_ms = physical_ms(start_ts).saturating_add(lock.lock_ttl);
-        if !lock.use_async_commit || end_ms >= physical_ms(now) {
+        let expires_at_ms = physical_ms(start_ts).saturating_add(lock.lock_ttl);
+        if !lock.use_async_commit || expires_at_ms >= physical_ms(now) {
             return Ok(Fate::Running);
         }
         // An async-commit transaction counts as committed once all its keys are prewritten. Its commit
         // timestamp is the largest `min_commit_ts` of their locks.
-        let mut latest = lock.min_commit_ts;
+        let mut commit_ts = lock.min_commit_ts;
         for key in &lock.secondaries {
-            let found = self.secondary(key, start_ts).await?;
-            match (found.locks.first(), found.commit_ts) {
+            let reply = self.check_secondary_lock(key, start_ts).await?;
+            match (reply.locks.first(), reply.commit_ts) {
                 // In TiKV, this means that the transaction fell back to two-phase commit, so its secondary
                 // keys do not determine its status.
                 (Some(lock), _) if !lock.use_async_commit && matches!(self.0, Stores::Remote(_)) => {
                     return Ok(Fate::Running);
                 }
-                (Some(sealed), _) => latest = latest.max(sealed.min_commit_ts),
+                (Some(secondary_lock), _) => commit_ts = commit_ts.max(secondary_lock.min_commit_ts),
                 (None, 0) => return Ok(Fate::RolledBack),
-                (None, at) => return Ok(Fate::Committed(at)),
+                (None, committed_at) => return Ok(Fate::Committed(committed_at)),
             }
         }
-        Ok(Fate::Committed(latest))
+        Ok(Fate::Committed(commit_ts))
     }
 
-    async fn status(&self, request: &kv::CheckTxnStatusRequest) -> Result<kv::CheckTxnStatusResponse> {
+    async fn check_txn_status(&self, request: &kv::CheckTxnStatusRequest) -> Result<kv::CheckTxnStatusResponse> {
         self.0
             .call(&request.primary_key, |mut stub, context| async move {
                 let request = kv::CheckTxnStatusRequest {
@@ -235,7 +235,7 @@ impl Fates {
             .await
     }
 
-    async fn secondary(&self, key: &Bytes, start_ts: u64) -> Result<kv::CheckSecondaryLocksResponse> {
+    async fn check_secondary_lock(&self, key: &Bytes, start_ts: u64) -> Result<kv::CheckSecondaryLocksResponse> {
         let reply = self
             .0
             .call(key, |mut stub, context| async move {
@@ -249,7 +249,7 @@ impl Fates {
             })
             .await?;
         match &reply.error {
-            Some(error) => Err(Error::Invalid(refused(error))),
+            Some(error) => Err(Error::Invalid(status_error_message(error))),
             None => Ok(reply),
         }
     }
@@ -282,11 +282,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_transaction_is_over_only_when_its_status_proves_it() {
+    async fn transaction_is_finished_only_when_its_status_proves_it() {
         // No lock has secondary keys, so nothing connects to this listener.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let pd = Pd::connect(&[listener.local_addr().unwrap().to_string()], None).unwrap();
-        let fates = Fates::new(pd, None);
+        let resolver = Fates::new(pd, None);
         let start_ts = compose(1_000, 0);
         let now = compose(1_100, 0);
         let failed = kv::CheckTxnStatusResponse {
@@ -302,8 +302,8 @@ mod tests {
             (locked(true, 100), Some(Fate::Running)),
             (locked(true, 99), Some(Fate::Committed(9))),
         ] {
-            let fate = fates.judge(status.clone(), start_ts, now).await;
-            assert_eq!(fate.ok(), expected, "{status:?}");
+            let txn_status = resolver.interpret_status(status.clone(), start_ts, now).await;
+            assert_eq!(txn_status.ok(), expected, "{status:?}");
         }
     }
 }

@@ -127,7 +127,7 @@ impl DatabaseDescription {
         v1_txn_port: u32,
         v1_raw_port: u32,
     ) -> DatabaseDescription {
-        let at = |port: u32| {
+        let endpoints_on_port = |port: u32| {
             let hosts = pd
                 .iter()
                 .filter_map(|address| address.rsplit_once(':'))
@@ -137,8 +137,8 @@ impl DatabaseDescription {
         DatabaseDescription {
             gc_life_time_s: Some(database.gc_life_time_s).filter(|seconds| *seconds > 0),
             database: database.into(),
-            pd_v1_txn: at(v1_txn_port),
-            pd_v1_raw: at(v1_raw_port),
+            pd_v1_txn: endpoints_on_port(v1_txn_port),
+            pd_v1_raw: endpoints_on_port(v1_raw_port),
             pd,
         }
     }

@@ -7,16 +7,16 @@ use bytes::Bytes;
 use flaredb_core::keys::{KeyspaceId, Mode, prefixed};
 use tokio::time::{Instant, sleep};
 
-use crate::backup::fill::described;
+use crate::backup::fill::describe_key_error;
 use crate::fate::Resolution;
-use crate::router::DEADLINE;
+use crate::router::CALL_TIMEOUT;
 use crate::wire::kvrpcpb as kv;
 use crate::{Content, Error, Fates, Raw, Result};
 
 /// TTL of the lock that remains if the store fails between the two steps of a one-phase commit.
 const LOCK_TTL_MS: u64 = 5_000;
 /// Delay between attempts while another transaction holds the key.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The raw or the transactional keys of a keyspace. Clones share connections.
 #[derive(Clone, Debug)]
@@ -97,10 +97,10 @@ impl Kv {
 
     async fn read(&self, key: &[u8], ts: u64) -> Result<Option<Bytes>> {
         let key = &prefixed(Mode::Txn, self.keyspace(), key);
-        let deadline = Instant::now() + DEADLINE;
-        let mut passed = Vec::new();
+        let deadline = Instant::now() + CALL_TIMEOUT;
+        let mut bypassed_txns = Vec::new();
         loop {
-            let resolved = &passed;
+            let resolved = &bypassed_txns;
             let reply = self.raw.router.call(key, true, |mut stub, context| async move {
                 let request = kv::GetRequest {
                     context: context.map(|context| kv::Context {
@@ -118,7 +118,7 @@ impl Kv {
             let Some(error) = reply.error else {
                 return Ok((!reply.not_found).then_some(reply.value));
             };
-            passed.extend(self.back_off(&error, ts, deadline).await?);
+            bypassed_txns.extend(self.back_off(&error, ts, deadline).await?);
         }
     }
 
@@ -140,7 +140,7 @@ impl Kv {
             value: Bytes::copy_from_slice(value.unwrap_or_default()),
             ..Default::default()
         };
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + CALL_TIMEOUT;
         loop {
             let start_ts = self.raw.pd().timestamp().await?;
             if let Some(expected) = expected
@@ -178,21 +178,21 @@ impl Kv {
     /// Returns the start timestamp of a transaction whose locks the reader at `ts` may bypass.
     async fn back_off(&self, error: &kv::KeyError, ts: u64, deadline: Instant) -> Result<Option<u64>> {
         if error.locked.is_none() && error.conflict.is_none() && error.retryable.is_empty() {
-            return Err(Error::Invalid(described(error)));
+            return Err(Error::Invalid(describe_key_error(error)));
         }
         if Instant::now() >= deadline {
             return Err(Error::Unavailable("another transaction holds the key".to_owned()));
         }
         if let Some(lock) = &error.locked {
-            let fates = Fates::with_router(self.raw.router.clone());
+            let resolver = Fates::with_router(self.raw.router.clone());
             let now = self.raw.pd().timestamp().await?;
-            match Box::pin(fates.resolve(lock, ts, now)).await? {
+            match Box::pin(resolver.resolve(lock, ts, now)).await? {
                 Resolution::Removed => return Ok(None),
                 Resolution::Bypass => return Ok(Some(lock.lock_version)),
                 Resolution::Wait => {}
             }
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
         Ok(None)
     }
 }

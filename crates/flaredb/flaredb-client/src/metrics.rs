@@ -66,25 +66,25 @@ impl Block {
         if self.times_ms.last() != Some(&at_ms) {
             self.times_ms.push(at_ms);
         }
-        let before = self.times_ms.len() - 1;
-        let place = self.series.iter().position(|series| series.labels == labels);
-        let place = place.unwrap_or_else(|| {
+        let time_index = self.times_ms.len() - 1;
+        let series_index = self.series.iter().position(|series| series.labels == labels);
+        let series_index = series_index.unwrap_or_else(|| {
             self.series.push(Series {
                 labels: labels.to_owned(),
                 values: Vec::new(),
             });
             self.series.len() - 1
         });
-        if let Some(series) = self.series.get_mut(place) {
-            series.values.resize(before, f64::NAN);
+        if let Some(series) = self.series.get_mut(series_index) {
+            series.values.resize(time_index, f64::NAN);
             series.values.push(value);
         }
     }
 
     /// Encodes the block as the key-value pair that is stored.
-    pub fn pair(&self, metric: &str, begin_ms: u64, machine: &str) -> Pair {
+    pub fn pair(&self, metric: &str, begin_ms: u64, node: &str) -> Pair {
         Pair {
-            key: [block_key(metric, begin_ms).as_slice(), machine.as_bytes()]
+            key: [block_key(metric, begin_ms).as_slice(), node.as_bytes()]
                 .concat()
                 .into(),
             value: self.encode_to_vec().into(),
@@ -117,12 +117,12 @@ fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
 /// Returns the metadata of all recorded metrics, by name.
 #[hearth_service::boxed]
 pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
-    let kept = raw.scan(&[0], &[1], MAX_BLOCKS).await?;
-    let each = |pair: Pair| -> Result<_> {
+    let pairs = raw.scan(&[0], &[1], MAX_BLOCKS).await?;
+    let decode_entry = |pair: Pair| -> Result<_> {
         let name = String::from_utf8_lossy(pair.key.get(1..).unwrap_or_default()).into_owned();
         Ok((name, decode(pair.value)?))
     };
-    kept.into_iter().map(each).collect()
+    pairs.into_iter().map(decode_entry).collect()
 }
 
 /// Returns a metric's samples since `since_ms`, grouped by labels. Each sample is a time in Unix milliseconds
@@ -131,17 +131,17 @@ pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
 pub async fn course(raw: &Raw, metric: &str, since_ms: u64) -> Result<BTreeMap<String, Vec<(u64, f64)>>> {
     let begin = block_key(metric, since_ms.saturating_sub(BLOCK_MS));
     let end = [metric.as_bytes(), &[1]].concat();
-    let mut found: BTreeMap<String, Vec<(u64, f64)>> = BTreeMap::new();
+    let mut samples_by_labels: BTreeMap<String, Vec<(u64, f64)>> = BTreeMap::new();
     for pair in raw.scan(&begin, &end, MAX_BLOCKS).await? {
         let block: Block = decode(pair.value)?;
         for series in block.series {
             let samples = block.times_ms.iter().copied().zip(series.values);
-            let wanted = samples.filter(|(at, value)| *at >= since_ms && !value.is_nan());
-            found.entry(series.labels).or_default().extend(wanted);
+            let in_range = samples.filter(|(time_ms, value)| *time_ms >= since_ms && !value.is_nan());
+            samples_by_labels.entry(series.labels).or_default().extend(in_range);
         }
     }
-    found.retain(|_, samples| !samples.is_empty());
-    Ok(found)
+    samples_by_labels.retain(|_, samples| !samples.is_empty());
+    Ok(samples_by_labels)
 }
 
 #[cfg(test)]
@@ -155,13 +155,13 @@ mod tests {
         block.add(20, "a", 2.0);
         block.add(20, "b", 5.0);
         block.add(30, "b", 6.0);
-        let kept: Block = decode(block.pair("m", 10, "node01").value).unwrap();
-        assert_eq!(kept.times_ms, [10, 20, 30]);
-        assert_eq!(kept.series[0].values, [1.0, 2.0]);
-        assert!(kept.series[1].values[0].is_nan());
-        assert_eq!(kept.series[1].values[1..], [5.0, 6.0]);
+        let decoded: Block = decode(block.pair("m", 10, "node01").value).unwrap();
+        assert_eq!(decoded.times_ms, [10, 20, 30]);
+        assert_eq!(decoded.series[0].values, [1.0, 2.0]);
+        assert!(decoded.series[1].values[0].is_nan());
+        assert_eq!(decoded.series[1].values[1..], [5.0, 6.0]);
         // The blocks of a metric are adjacent in key order, and sorted by time.
-        let key = |metric, at| block.pair(metric, at, "").key;
+        let key = |metric, begin_ms| block.pair(metric, begin_ms, "").key;
         assert!(key("m", 1) < key("m", 256) && key("m", u64::MAX) < key("m_total", 0));
     }
 

@@ -27,13 +27,13 @@ use crate::{Error, NamingError, Result, from_wire};
 /// The identity that a placement driver's certificate must have.
 pub(crate) const PD_IDENTITY: &str = "service/flaredb-pd";
 /// Default timeout of a call, including all retries.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of one attempt, after which the next placement driver is tried.
-const ATTEMPT: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a call in which the placement driver waits for the stores.
-const LONG: Duration = Duration::from_secs(70);
+const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(70);
 /// Delay before the next round, after all placement drivers have failed.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A client of a cluster's placement drivers. Clones share the connections.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ struct Inner {
 
 fn connection(address: &str, identity: Option<&Identity>) -> Result<Channel> {
     let options = ChannelOptions {
-        expect: identity.is_some().then_some(PD_IDENTITY),
+        expected_identity: identity.is_some().then_some(PD_IDENTITY),
         ..ChannelOptions::default()
     };
     channel(address, identity, &options).map_err(|_| Error::Address(address.to_owned()))
@@ -70,7 +70,7 @@ pub struct Route {
 impl Pd {
     /// Creates a client of the placement drivers at these addresses. Connections are opened on first use.
     pub fn connect(endpoints: &[String], identity: Option<Identity>) -> Result<Pd> {
-        Pd::with_deadline(endpoints, identity, DEADLINE)
+        Pd::with_deadline(endpoints, identity, CALL_TIMEOUT)
     }
 
     /// Like [`Pd::connect`], with a custom timeout for each call.
@@ -103,7 +103,7 @@ impl Pd {
     async fn find_leader(&self) -> bool {
         for (_, endpoint) in &self.0.endpoints {
             let mut stub = PdClient::new(endpoint.clone());
-            let members = timeout(ATTEMPT, stub.get_members(pdpb::GetMembersRequest::default())).await;
+            let members = timeout(ATTEMPT_TIMEOUT, stub.get_members(pdpb::GetMembersRequest::default())).await;
             let Ok(Ok(members)) = members else { continue };
             let urls = members.into_inner().leader.map(|leader| leader.client_urls);
             let url = urls.into_iter().flatten().next().unwrap_or_default();
@@ -129,7 +129,7 @@ impl Pd {
     where
         F: Future<Output = std::result::Result<T, Status>>,
     {
-        let end = Instant::now() + self.0.deadline;
+        let deadline = Instant::now() + self.0.deadline;
         let mut failures = 0;
         loop {
             let channels = self.channels();
@@ -138,47 +138,47 @@ impl Pd {
             let Some(channel) = channels.get(index) else {
                 return Err(Error::Address(String::new()));
             };
-            let left = end.saturating_duration_since(Instant::now()).min(ATTEMPT);
-            let error = match timeout(left, attempt(channel.clone())).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(status)) => match Error::of(&status) {
+            let attempt_timeout = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_TIMEOUT);
+            let error = match timeout(attempt_timeout, attempt(channel.clone())).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(status)) => match Error::from_status(&status) {
                     Error::Unavailable(_) if status.code() == Code::NotFound => {
                         return Err(Error::NoKeyspace(status.message().to_owned()));
                     }
-                    Error::Unavailable(why) => Error::Unavailable(why),
-                    refused => return Err(refused),
+                    Error::Unavailable(reason) => Error::Unavailable(reason),
+                    rejection => return Err(rejection),
                 },
                 Err(_) => Error::Unavailable("timed out".to_owned()),
             };
             self.0.current.store((index + 1) % count, Ordering::Relaxed);
             failures += 1;
-            if Instant::now() + PAUSE >= end {
+            if Instant::now() + RETRY_INTERVAL >= deadline {
                 return Err(error);
             }
-            if failures % count == 0 && !timeout_at(end, self.find_leader()).await.unwrap_or(false) {
-                sleep(PAUSE).await;
+            if failures % count == 0 && !timeout_at(deadline, self.find_leader()).await.unwrap_or(false) {
+                sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
     /// Calls the leader without retrying once a placement driver may have accepted the request.
-    pub(crate) async fn once<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T>
+    pub(crate) async fn call_once<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T>
     where
         F: Future<Output = std::result::Result<T, Status>>,
     {
-        let mut why = Error::Address(String::new());
+        let mut last_error = Error::Address(String::new());
         loop {
             for endpoint in self.channels() {
-                match timeout(LONG, attempt(endpoint)).await {
-                    Ok(Ok(answer)) => return Ok(answer),
+                match timeout(SLOW_CALL_TIMEOUT, attempt(endpoint)).await {
+                    Ok(Ok(response)) => return Ok(response),
                     // This placement driver is not the leader, or is unreachable.
-                    Ok(Err(status)) if status.code() == Code::Unavailable => why = Error::of(&status),
+                    Ok(Err(status)) if status.code() == Code::Unavailable => last_error = Error::from_status(&status),
                     Ok(Err(status)) => return Err(Error::Invalid(status.message().to_owned())),
                     Err(_) => return Err(Error::Unknown("timed out".to_owned())),
                 }
             }
             if !self.find_leader().await {
-                return Err(why);
+                return Err(last_error);
             }
         }
     }
@@ -195,8 +195,8 @@ impl Pd {
         &self,
         request: &CreateRequest,
     ) -> std::result::Result<Database, NamingError> {
-        self.once(|channel| async move {
-            NamingError::separate(DatabasesClient::new(channel).create(request.clone()).await)
+        self.call_once(|channel| async move {
+            NamingError::from_reply(DatabasesClient::new(channel).create(request.clone()).await)
         })
         .await?
     }
@@ -205,7 +205,7 @@ impl Pd {
     #[hearth_service::boxed]
     pub async fn change_database(&self, request: &ChangeRequest) -> Result<Database> {
         let reply = self
-            .once(|channel| async move { DatabasesClient::new(channel).change(request.clone()).await })
+            .call_once(|channel| async move { DatabasesClient::new(channel).change(request.clone()).await })
             .await?;
         Ok(reply.into_inner())
     }
@@ -242,7 +242,7 @@ impl Pd {
             name: name.to_owned(),
         };
         let reply = self
-            .once(|channel| {
+            .call_once(|channel| {
                 let request = request.clone();
                 async move { DatabasesClient::new(channel).delete(request).await }
             })
@@ -264,9 +264,9 @@ impl Pd {
             })
             .await?
             .into_inner();
-        let missing = reply.header.as_ref().and_then(|h| h.error.as_ref()).is_some();
+        let has_error = reply.header.as_ref().and_then(|h| h.error.as_ref()).is_some();
         match reply.keyspace {
-            Some(meta) if !missing => {
+            Some(meta) if !has_error => {
                 let keyspacepb::keyspace_meta::Keyspace::Id(id) = meta
                     .keyspace
                     .unwrap_or(keyspacepb::keyspace_meta::Keyspace::Id(0));
@@ -459,10 +459,10 @@ pub(crate) async fn request_timestamp(
     let mut replies = PdClient::new(channel).tso(stream).await?.into_inner();
     let stamp = replies.message().await?.and_then(|reply| reply.timestamp);
     let stamp = stamp.ok_or_else(|| Status::unavailable("the stream of timestamps ended"))?;
-    let number = |n: i64| u64::try_from(n).unwrap_or(0);
+    let to_unsigned = |n: i64| u64::try_from(n).unwrap_or(0);
     Ok(flaredb_core::tso::compose(
-        number(stamp.physical),
-        number(stamp.logical),
+        to_unsigned(stamp.physical),
+        to_unsigned(stamp.logical),
     ))
 }
 

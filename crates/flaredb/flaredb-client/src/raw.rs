@@ -7,14 +7,14 @@ use tonic::Status;
 
 use crate::batcher::{Answered, Asked};
 use crate::pd::next_start;
-use crate::router::{Place, Router, stub};
+use crate::router::{RequestTarget, Router, stub};
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, Pd, Result};
 
 /// Maximum number of pairs per scan request.
-const SCAN_PAGE: u32 = 1024;
+const MAX_SCAN_PAIRS: u32 = 1024;
 /// Maximum number of pairs per batch put request.
-const PUT_PAGE: usize = 1024;
+const MAX_PUT_PAIRS: usize = 1024;
 
 /// A key and its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,18 +77,18 @@ impl Raw {
     /// The value of a key.
     #[hearth_service::boxed]
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let key = &self.key(key);
-        let get = |place: Place| async move {
+        let key = &self.prefixed_key(key);
+        let get = |target: RequestTarget| async move {
             let request = kv::RawGetRequest {
-                context: Some(place.context),
+                context: Some(target.context),
                 key: key.clone(),
                 ..Default::default()
             };
-            let mut reply = match place.batcher.ask(Asked::RawGet(request.clone())).await? {
+            let mut reply = match target.batcher.call(Asked::RawGet(request.clone())).await? {
                 Some(Answered::RawGet(reply)) if reply.error.is_empty() => reply,
                 // The request was not batched, or the store rejected it. A rejected request is sent again
                 // because only a unary call has a gRPC status that tells the kind of error.
-                _ => Box::pin(stub(place.connection).raw_get(request))
+                _ => Box::pin(stub(target.connection).raw_get(request))
                     .await?
                     .into_inner(),
             };
@@ -101,19 +101,19 @@ impl Raw {
     /// Sets a key with a TTL of `ttl_s` seconds. 0 means no TTL.
     #[hearth_service::boxed]
     pub async fn put(&self, key: &[u8], value: &[u8], ttl_s: u64) -> Result<()> {
-        let key = &self.key(key);
+        let key = &self.prefixed_key(key);
         let value = &Bytes::copy_from_slice(value);
-        let put = |place: Place| async move {
+        let put = |target: RequestTarget| async move {
             let request = kv::RawPutRequest {
-                context: Some(place.context),
+                context: Some(target.context),
                 key: key.clone(),
                 value: value.clone(),
                 ttl: ttl_s,
                 ..Default::default()
             };
-            let reply = match place.batcher.ask(Asked::RawPut(request.clone())).await? {
+            let reply = match target.batcher.call(Asked::RawPut(request.clone())).await? {
                 Some(Answered::RawPut(reply)) if reply.error.is_empty() => reply,
-                _ => Box::pin(stub(place.connection).raw_put(request))
+                _ => Box::pin(stub(target.connection).raw_put(request))
                     .await?
                     .into_inner(),
             };
@@ -129,24 +129,24 @@ impl Raw {
     #[hearth_service::boxed]
     pub async fn put_all(&self, pairs: &[Pair], ttl_s: u64) -> Result<()> {
         let pairs = pairs.iter().map(|pair| kv::KvPair {
-            key: self.key(&pair.key),
+            key: self.prefixed_key(&pair.key),
             value: pair.value.clone(),
             ..Default::default()
         });
         let pairs: Vec<kv::KvPair> = pairs.collect();
         let mut rest = pairs.as_slice();
         while let Some(first) = rest.first() {
-            let put = |place: Place| {
-                let own = rest.iter().take(PUT_PAGE);
-                let own = own.take_while(|pair| place.region.contains(&pair.key));
+            let put = |target: RequestTarget| {
+                let batch = rest.iter().take(MAX_PUT_PAIRS);
+                let batch = batch.take_while(|pair| target.region.contains(&pair.key));
                 let request = kv::RawBatchPutRequest {
-                    context: Some(place.context),
-                    pairs: own.cloned().collect(),
+                    context: Some(target.context),
+                    pairs: batch.cloned().collect(),
                     ttl: ttl_s,
                     ..Default::default()
                 };
                 let count = request.pairs.len();
-                let mut stub = stub(place.connection);
+                let mut stub = stub(target.connection);
                 async move {
                     let reply = stub.raw_batch_put(request).await?.into_inner();
                     Ok::<_, Status>((reply.region_error, reply.error, count))
@@ -161,7 +161,7 @@ impl Raw {
     /// Removes a key.
     #[hearth_service::boxed]
     pub async fn delete(&self, key: &[u8]) -> Result<()> {
-        let key = self.key(key);
+        let key = self.prefixed_key(key);
         self.router
             .call(&key, false, |mut stub, context| {
                 let key = key.clone();
@@ -188,7 +188,7 @@ impl Raw {
         value: Option<&[u8]>,
         ttl_s: u64,
     ) -> Result<Swap> {
-        let key = self.key(key);
+        let key = self.prefixed_key(key);
         let value = value.map(Bytes::copy_from_slice);
         let expected = expected.map(Bytes::copy_from_slice);
         let reply = self
@@ -223,29 +223,29 @@ impl Raw {
     /// keyspace.
     #[hearth_service::boxed]
     pub async fn scan(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Pair>> {
-        self.walk(start, end, limit, false).await
+        self.scan_regions(start, end, limit, false).await
     }
 
     /// Like [`Raw::scan`], but returns only the keys.
     #[hearth_service::boxed]
     pub async fn keys(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Bytes>> {
-        let pairs = self.walk(start, end, limit, true).await?;
+        let pairs = self.scan_regions(start, end, limit, true).await?;
         Ok(pairs.into_iter().map(|pair| pair.key).collect())
     }
 
-    async fn walk(&self, start: &[u8], end: &[u8], limit: usize, key_only: bool) -> Result<Vec<Pair>> {
+    async fn scan_regions(&self, start: &[u8], end: &[u8], limit: usize, key_only: bool) -> Result<Vec<Pair>> {
         let (_, keyspace_end) = keys::bounds(Mode::Raw, self.keyspace);
-        let mut from = self.key(start);
+        let mut from = self.prefixed_key(start);
         let to = if end.is_empty() {
             keyspace_end
         } else {
-            self.key(end)
+            self.prefixed_key(end)
         };
-        let mut found = Vec::new();
-        while found.len() < limit && from < to {
-            let page = u32::try_from(limit - found.len())
-                .unwrap_or(SCAN_PAGE)
-                .min(SCAN_PAGE);
+        let mut pairs = Vec::new();
+        while pairs.len() < limit && from < to {
+            let page_size = u32::try_from(limit - pairs.len())
+                .unwrap_or(MAX_SCAN_PAIRS)
+                .min(MAX_SCAN_PAIRS);
             let (reply, route) = self
                 .router
                 .call_routed(&from, true, |mut stub, context| {
@@ -256,7 +256,7 @@ impl Raw {
                             context,
                             start_key,
                             end_key,
-                            limit: page,
+                            limit: page_size,
                             key_only,
                             ..Default::default()
                         };
@@ -265,9 +265,9 @@ impl Raw {
                     }
                 })
                 .await?;
-            let full = reply.kvs.len() >= page as usize;
+            let is_page_full = reply.kvs.len() >= page_size as usize;
             let next = match reply.kvs.last() {
-                Some(last) if full => Some(Bytes::from([last.key.as_ref(), &[0]].concat())),
+                Some(last) if is_page_full => Some(Bytes::from([last.key.as_ref(), &[0]].concat())),
                 _ => next_start(&route),
             };
             for pair in reply.kvs {
@@ -278,7 +278,7 @@ impl Raw {
                         "a store returned a key of another keyspace".to_owned(),
                     ));
                 }
-                found.push(Pair {
+                pairs.push(Pair {
                     key: pair.key.slice(PREFIX_BYTES..),
                     value: pair.value,
                 });
@@ -288,13 +288,13 @@ impl Raw {
                 None => break,
             }
         }
-        found.truncate(limit);
-        Ok(found)
+        pairs.truncate(limit);
+        Ok(pairs)
     }
 
-    fn key(&self, user: &[u8]) -> Bytes {
+    fn prefixed_key(&self, user_key: &[u8]) -> Bytes {
         let mut key = BytesMut::from(keys::prefix(Mode::Raw, self.keyspace).as_slice());
-        key.extend_from_slice(user);
+        key.extend_from_slice(user_key);
         key.freeze()
     }
 }

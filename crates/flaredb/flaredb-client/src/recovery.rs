@@ -71,8 +71,8 @@ impl Pd {
         &self,
         request: &AdoptOrphanRequest,
     ) -> std::result::Result<Database, NamingError> {
-        self.once(|channel| async move {
-            NamingError::separate(RecoveryClient::new(channel).adopt_orphan(request.clone()).await)
+        self.call_once(|channel| async move {
+            NamingError::from_reply(RecoveryClient::new(channel).adopt_orphan(request.clone()).await)
         })
         .await?
     }
@@ -94,7 +94,7 @@ impl Pd {
     #[hearth_service::boxed]
     pub async fn delete_orphan(&self, keyspace: u32) -> Result<()> {
         let request = DeleteOrphanRequest { keyspace };
-        self.once(|channel| async move { RecoveryClient::new(channel).delete_orphan(request).await })
+        self.call_once(|channel| async move { RecoveryClient::new(channel).delete_orphan(request).await })
             .await
             .map(drop)
     }

@@ -1,7 +1,7 @@
 //! Conversion between FlareDB's regions and kvproto's. In kvproto, boundary keys are encoded, and a peer's ID
 //! equals its store's ID.
 
-use flaredb_core::keys::{KeyError, decode_border, encode_border};
+use flaredb_core::keys::{KeyError, decode_boundary, encode_boundary};
 use flaredb_core::region::{Epoch, Region, Replica};
 
 use crate::wire::metapb;
@@ -10,8 +10,8 @@ use crate::wire::metapb;
 pub fn to_wire(region: &Region) -> metapb::Region {
     metapb::Region {
         id: region.id,
-        start_key: encode_border(&region.start),
-        end_key: encode_border(&region.end),
+        start_key: encode_boundary(&region.start),
+        end_key: encode_boundary(&region.end),
         region_epoch: Some(metapb::RegionEpoch {
             conf_ver: region.epoch.conf_ver,
             version: region.epoch.version,
@@ -26,8 +26,8 @@ pub fn from_wire(region: &metapb::Region) -> Result<Region, KeyError> {
     let epoch = region.region_epoch.unwrap_or_default();
     Ok(Region {
         id: region.id,
-        start: decode_border(&region.start_key)?,
-        end: decode_border(&region.end_key)?,
+        start: decode_boundary(&region.start_key)?,
+        end: decode_boundary(&region.end_key)?,
         epoch: Epoch {
             conf_ver: epoch.conf_ver,
             version: epoch.version,

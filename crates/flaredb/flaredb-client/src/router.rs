@@ -21,16 +21,16 @@ use crate::{Error, Pd, Result, Route};
 /// The identity that a store's certificate must have.
 pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
 /// Timeout of a call, including all retries.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of one attempt. It is longer than a store waits for Raft.
-pub(crate) const ATTEMPT: Duration = Duration::from_secs(8);
-/// Delay before the first retry. It doubles up to [`MAX_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-const MAX_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Delay before the first retry. It doubles up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of cached regions. The cache is cleared when it is full.
 const MAX_ROUTES: usize = 16_384;
 /// Maximum size of a store's response: 64 MiB of pairs plus encoding overhead.
-const MAX_ANSWER_BYTES: usize = 66 << 20;
+const MAX_RESPONSE_BYTES: usize = 66 << 20;
 
 /// Sends requests to region leaders. Clones share connections and the region cache.
 #[derive(Clone)]
@@ -45,16 +45,16 @@ struct Inner {
 }
 
 /// The failure of one attempt, classified by whether the request may be retried.
-enum Failed {
+enum AttemptError {
     /// The request was certainly not applied, so it is safe to retry.
-    Moved(String),
+    NotApplied(String),
     /// The request may have been applied. Only an idempotent request may be retried.
-    Lost(String),
-    Final(Error),
+    OutcomeUnknown(String),
+    Permanent(Error),
 }
 
 /// The store and region to which one attempt is sent.
-pub(crate) struct Place {
+pub(crate) struct RequestTarget {
     /// Connection to the store that is believed to lead the region.
     pub(crate) connection: Channel,
     /// Batching stream to the same store, shared with other small requests.
@@ -65,10 +65,10 @@ pub(crate) struct Place {
 
 /// The result of one attempt: the region error, the request's error message (empty if none), and the
 /// response.
-pub(crate) type Attempt<T> = std::result::Result<(Option<errorpb::Error>, String, T), Status>;
+pub(crate) type AttemptResult<T> = std::result::Result<(Option<errorpb::Error>, String, T), Status>;
 
 pub(crate) fn stub(connection: Channel) -> TikvClient<Channel> {
-    TikvClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES)
+    TikvClient::new(connection).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -94,13 +94,13 @@ impl Router {
     pub(crate) async fn call<T, F>(
         &self,
         key: &Bytes,
-        again: bool,
+        is_idempotent: bool,
         attempt: impl Fn(TikvClient<Channel>, Option<kv::Context>) -> F,
     ) -> Result<T>
     where
-        F: Future<Output = Attempt<T>>,
+        F: Future<Output = AttemptResult<T>>,
     {
-        self.call_routed(key, again, attempt)
+        self.call_routed(key, is_idempotent, attempt)
             .await
             .map(|(reply, _)| reply)
     }
@@ -109,14 +109,14 @@ impl Router {
     pub(crate) async fn call_routed<T, F>(
         &self,
         key: &Bytes,
-        again: bool,
+        is_idempotent: bool,
         attempt: impl Fn(TikvClient<Channel>, Option<kv::Context>) -> F,
     ) -> Result<(T, Route)>
     where
-        F: Future<Output = Attempt<T>>,
+        F: Future<Output = AttemptResult<T>>,
     {
-        let attempt = |place: Place| attempt(stub(place.connection), Some(place.context));
-        self.call_at(key, again, attempt).await
+        let attempt = |target: RequestTarget| attempt(stub(target.connection), Some(target.context));
+        self.call_at(key, is_idempotent, attempt).await
     }
 
     /// Like [`Router::call_routed`], for a request that depends on the region's boundaries or goes to another
@@ -124,50 +124,50 @@ impl Router {
     pub(crate) async fn call_at<T, F>(
         &self,
         key: &Bytes,
-        again: bool,
-        attempt: impl Fn(Place) -> F,
+        is_idempotent: bool,
+        attempt: impl Fn(RequestTarget) -> F,
     ) -> Result<(T, Route)>
     where
-        F: Future<Output = Attempt<T>>,
+        F: Future<Output = AttemptResult<T>>,
     {
-        let end = Instant::now() + DEADLINE;
-        let mut pause = FIRST_PAUSE;
+        let deadline = Instant::now() + CALL_TIMEOUT;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            let why = match self.attempt(key, &attempt).await {
-                Ok(done) => return Ok(done),
-                Err(Failed::Final(error)) => return Err(error),
-                Err(Failed::Lost(why)) if !again => return Err(Error::Unknown(why)),
-                Err(Failed::Lost(why) | Failed::Moved(why)) => why,
+            let reason = match self.attempt(key, &attempt).await {
+                Ok(response) => return Ok(response),
+                Err(AttemptError::Permanent(error)) => return Err(error),
+                Err(AttemptError::OutcomeUnknown(reason)) if !is_idempotent => return Err(Error::Unknown(reason)),
+                Err(AttemptError::OutcomeUnknown(reason) | AttemptError::NotApplied(reason)) => reason,
             };
-            if Instant::now() + pause >= end {
-                return Err(Error::Unavailable(why));
+            if Instant::now() + backoff >= deadline {
+                return Err(Error::Unavailable(reason));
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_PAUSE);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
     async fn attempt<T, F>(
         &self,
         key: &Bytes,
-        attempt: &impl Fn(Place) -> F,
-    ) -> std::result::Result<(T, Route), Failed>
+        attempt: &impl Fn(RequestTarget) -> F,
+    ) -> std::result::Result<(T, Route), AttemptError>
     where
-        F: Future<Output = Attempt<T>>,
+        F: Future<Output = AttemptResult<T>>,
     {
-        let moved = |e: Error| match e {
-            Error::Unavailable(why) => Failed::Moved(why),
-            other => Failed::Final(other),
+        let routing_error = |e: Error| match e {
+            Error::Unavailable(reason) => AttemptError::NotApplied(reason),
+            other => AttemptError::Permanent(other),
         };
-        let route = self.route(key).await.map_err(moved)?;
+        let route = self.route(key).await.map_err(routing_error)?;
         // If the leader is unknown, try any replica. Its error names the leader.
-        let first = route.region.replicas.first().map(|r| r.store);
-        let Some(store) = route.leader.or(first) else {
-            return Err(Failed::Moved("the region has no replicas".to_owned()));
+        let first_store = route.region.replicas.first().map(|r| r.store);
+        let Some(store) = route.leader.or(first_store) else {
+            return Err(AttemptError::NotApplied("the region has no replicas".to_owned()));
         };
         // A cached route may name a store that has been removed since.
-        let found = self.store(store).await.inspect_err(|_| self.forget(&route));
-        let (connection, batcher) = found.map_err(moved)?;
+        let store_result = self.store(store).await.inspect_err(|_| self.invalidate(&route));
+        let (connection, batcher) = store_result.map_err(routing_error)?;
         let context = kv::Context {
             region_id: route.region.id,
             region_epoch: Some(metapb::RegionEpoch {
@@ -182,49 +182,49 @@ impl Router {
             api_version: kv::ApiVersion::V2.into(),
             ..Default::default()
         };
-        let place = Place {
+        let target = RequestTarget {
             connection,
             batcher,
             context,
             region: route.region.clone(),
         };
-        let outcome = timeout(ATTEMPT, attempt(place)).await;
+        let outcome = timeout(ATTEMPT_TIMEOUT, attempt(target)).await;
         match outcome {
             Ok(Ok((None, error, reply))) if error.is_empty() => Ok((reply, route)),
-            Ok(Ok((None, error, _))) => Err(Failed::Final(Error::Invalid(error))),
+            Ok(Ok((None, error, _))) => Err(AttemptError::Permanent(Error::Invalid(error))),
             Ok(Ok((Some(error), ..))) if error.raft_entry_too_large.is_some() => {
-                Err(Failed::Final(Error::Invalid(error.message)))
+                Err(AttemptError::Permanent(Error::Invalid(error.message)))
             }
             Ok(Ok((Some(error), ..))) => {
-                self.learn(&route, &error);
-                Err(Failed::Moved(error.message))
+                self.handle_region_error(&route, &error);
+                Err(AttemptError::NotApplied(error.message))
             }
             Ok(Err(status)) => {
-                self.forget(&route);
+                self.invalidate(&route);
                 lock(&self.0.stores).remove(&store);
-                Err(match Error::of(&status) {
-                    Error::Unavailable(why) if never_sent(&status) => Failed::Moved(why),
-                    Error::Unavailable(why) => Failed::Lost(why),
-                    refused => Failed::Final(refused),
+                Err(match Error::from_status(&status) {
+                    Error::Unavailable(reason) if never_sent(&status) => AttemptError::NotApplied(reason),
+                    Error::Unavailable(reason) => AttemptError::OutcomeUnknown(reason),
+                    rejection => AttemptError::Permanent(rejection),
                 })
             }
             Err(_) => {
-                self.forget(&route);
-                Err(Failed::Lost("timed out".to_owned()))
+                self.invalidate(&route);
+                Err(AttemptError::OutcomeUnknown("timed out".to_owned()))
             }
         }
     }
 
     async fn route(&self, key: &Bytes) -> Result<Route> {
-        let known = {
+        let cached = {
             let routes = lock(&self.0.routes);
-            let found = routes
+            let candidate = routes
                 .range(..=key.clone())
                 .next_back()
                 .map(|(_, route)| route.clone());
-            found.filter(|route| route.region.contains(key))
+            candidate.filter(|route| route.region.contains(key))
         };
-        if let Some(route) = known {
+        if let Some(route) = cached {
             return Ok(route);
         }
         let route = self.0.pd.region(key).await?;
@@ -236,13 +236,13 @@ impl Router {
         Ok(route)
     }
 
-    fn forget(&self, route: &Route) {
+    fn invalidate(&self, route: &Route) {
         lock(&self.0.routes).remove(&route.region.start);
     }
 
     /// Updates the cache after a region error. Keeps the route if the store is only busy, follows a leader
     /// hint, and otherwise evicts the route.
-    fn learn(&self, route: &Route, error: &errorpb::Error) {
+    fn handle_region_error(&self, route: &Route, error: &errorpb::Error) {
         if error.server_is_busy.is_some() {
             return;
         }
@@ -253,27 +253,27 @@ impl Router {
             .map(|l| l.store_id);
         let mut routes = lock(&self.0.routes);
         match (hint, routes.get_mut(&route.region.start)) {
-            (Some(store), Some(known)) if known.region.replica(store).is_some() => known.leader = Some(store),
+            (Some(store), Some(cached)) if cached.region.replica(store).is_some() => cached.leader = Some(store),
             _ => drop(routes.remove(&route.region.start)),
         }
     }
 
     async fn store(&self, id: u64) -> Result<(Channel, Batcher)> {
-        let known = lock(&self.0.stores).get(&id).cloned();
-        if let Some(connection) = known {
+        let cached = lock(&self.0.stores).get(&id).cloned();
+        if let Some(connection) = cached {
             return Ok(connection);
         }
         let address = self.0.pd.store_address(id).await?;
         let options = ChannelOptions {
-            expect: self.0.identity.is_some().then_some(STORE_IDENTITY),
+            expected_identity: self.0.identity.is_some().then_some(STORE_IDENTITY),
             ..ChannelOptions::default()
         };
-        let made = channel(&address, self.0.identity.as_ref(), &options)
+        let new_channel = channel(&address, self.0.identity.as_ref(), &options)
             .map_err(|_| Error::Address(address.clone()))?;
         let mut stores = lock(&self.0.stores);
         Ok(stores
             .entry(id)
-            .or_insert_with(|| (made.clone(), Batcher::new(made)))
+            .or_insert_with(|| (new_channel.clone(), Batcher::new(new_channel)))
             .clone())
     }
 }

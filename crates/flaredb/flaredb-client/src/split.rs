@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use hearth_service::tls::Identity;
 
-use crate::router::{Place, Router, stub};
+use crate::router::{RequestTarget, Router, stub};
 use crate::wire::kvrpcpb as kv;
 use crate::{Pd, Result};
 
@@ -31,26 +31,26 @@ impl Splitter {
     pub async fn split(&self, mut keys: Vec<Bytes>) -> Result<Vec<u64>> {
         keys.sort();
         let mut rest = keys.as_slice();
-        let mut created = Vec::new();
+        let mut new_region_ids = Vec::new();
         while let Some(first) = rest.first() {
-            let split = |place: Place| {
-                let own = rest
+            let split = |target: RequestTarget| {
+                let batch = rest
                     .iter()
                     .take(MAX_KEYS)
-                    .take_while(|key| place.region.contains(key));
+                    .take_while(|key| target.region.contains(key));
                 let request = kv::SplitRegionRequest {
-                    split_keys: own.cloned().collect(),
-                    context: Some(place.context),
+                    split_keys: batch.cloned().collect(),
+                    context: Some(target.context),
                     ..Default::default()
                 };
                 async move {
                     let count = request.split_keys.len();
-                    let reply = stub(place.connection).split_region(request).await?.into_inner();
+                    let reply = stub(target.connection).split_region(request).await?.into_inner();
                     Ok((reply.region_error, String::new(), (count, reply.regions)))
                 }
             };
             let ((count, regions), route) = self.0.call_at(first, true, split).await?;
-            created.extend(
+            new_region_ids.extend(
                 regions
                     .iter()
                     .map(|region| region.id)
@@ -58,6 +58,6 @@ impl Splitter {
             );
             rest = rest.get(count.max(1)..).unwrap_or_default();
         }
-        Ok(created)
+        Ok(new_region_ids)
     }
 }

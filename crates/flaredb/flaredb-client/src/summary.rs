@@ -1,6 +1,6 @@
 //! Converts the placement driver's status into a form for display to users.
 
-use flaredb_core::region::{Region, first_flaw};
+use flaredb_core::region::{Region, first_gap_or_overlap};
 use prost::Message;
 
 use crate::wire::own::StatusReply;
@@ -27,21 +27,21 @@ pub struct ShownRegion {
 
 /// Returns all regions, and whether they cover the key space without gaps or overlaps.
 pub fn regions(reply: &StatusReply) -> (Vec<ShownRegion>, bool) {
-    let decoded = reply.regions.iter().filter_map(|told| {
-        let region = Region::decode(told.region.clone()).ok()?;
-        Some((region, told))
+    let decoded = reply.regions.iter().filter_map(|status| {
+        let region = Region::decode(status.region.clone()).ok()?;
+        Some((region, status))
     });
     let decoded: Vec<_> = decoded.collect();
-    let covered = first_flaw(decoded.iter().map(|(region, _)| region)).is_none();
-    let shown = decoded.into_iter().map(|(region, told)| ShownRegion {
+    let is_covered = first_gap_or_overlap(decoded.iter().map(|(region, _)| region)).is_none();
+    let views = decoded.into_iter().map(|(region, status)| ShownRegion {
         id: region.id,
         keyspace: region.keyspace().map(|(_, id)| id.0),
         start: region.start.escape_ascii().to_string(),
         end: region.end.escape_ascii().to_string(),
-        leader: told.leader,
+        leader: status.leader,
         stores: region.replicas.iter().map(|r| r.store).collect(),
-        keys: told.keys,
-        bytes: told.bytes,
+        keys: status.keys,
+        bytes: status.bytes,
     });
-    (shown.collect(), covered && !reply.regions.is_empty())
+    (views.collect(), is_covered && !reply.regions.is_empty())
 }

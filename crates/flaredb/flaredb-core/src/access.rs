@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::keys::{DEFAULT, IAM, KeyspaceId, METRICS};
 
 /// Identities with access to everything: FlareDB's own services and the operator's break-glass identity.
-const UNLIMITED: [&str; 3] = ["service/flaredb", "service/flaredb-pd", "operator/root"];
+const UNRESTRICTED_IDENTITIES: [&str; 3] = ["service/flaredb", "service/flaredb-pd", "operator/root"];
 /// The reserved keyspaces, each with the service that may access it in addition to its configured grants.
-const RESERVED: [(&str, KeyspaceId); 2] = [("service/aegis", IAM), ("service/metrics", METRICS)];
+const RESERVED_KEYSPACES: [(&str, KeyspaceId); 2] = [("service/aegis", IAM), ("service/metrics", METRICS)];
 
 /// The keyspaces that a caller may access.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,34 +43,34 @@ pub struct Grants(BTreeMap<String, BTreeSet<KeyspaceId>>);
 impl Grants {
     /// Grants `identity` access to `keyspace`. A grant of a reserved keyspace is ignored.
     pub fn add(&mut self, identity: &str, keyspace: KeyspaceId) {
-        if RESERVED.iter().all(|(_, reserved)| *reserved != keyspace) {
+        if RESERVED_KEYSPACES.iter().all(|(_, reserved)| *reserved != keyspace) {
             self.0.entry(identity.to_owned()).or_default().insert(keyspace);
         }
     }
 
     /// Returns the access of the certificate whose identity is `path`.
-    pub fn of_identity(&self, path: &str) -> Access {
-        if UNLIMITED.contains(&path) {
+    pub fn access_for(&self, path: &str) -> Access {
+        if UNRESTRICTED_IDENTITIES.contains(&path) {
             return Access::All;
         }
-        let mut reached = self.0.get(path).cloned().unwrap_or_default();
-        let reserved = RESERVED.iter().filter(|(holder, _)| *holder == path);
-        reached.extend(reserved.map(|(_, keyspace)| *keyspace));
-        Access::Some(reached)
+        let mut keyspaces = self.0.get(path).cloned().unwrap_or_default();
+        let reserved = RESERVED_KEYSPACES.iter().filter(|(holder, _)| *holder == path);
+        keyspaces.extend(reserved.map(|(_, keyspace)| *keyspace));
+        Access::Some(keyspaces)
     }
 
     /// Returns the access of local plaintext connections, if the server accepts them.
-    pub fn of_plaintext() -> Access {
+    pub fn plaintext_access() -> Access {
         Access::Some(BTreeSet::from([DEFAULT]))
     }
 }
 
 impl Access {
     /// Returns whether `keyspace` may be accessed. `None` stands for the key ranges outside all keyspaces.
-    pub fn reaches(&self, keyspace: Option<KeyspaceId>) -> bool {
+    pub fn allows(&self, keyspace: Option<KeyspaceId>) -> bool {
         match (self, keyspace) {
             (Access::All, _) => true,
-            (Access::Some(reached), Some(id)) => reached.contains(&id),
+            (Access::Some(keyspaces), Some(id)) => keyspaces.contains(&id),
             (Access::Some(_), None) => false,
         }
     }
@@ -79,9 +79,9 @@ impl Access {
     /// otherwise the client's only keyspace.
     pub fn v1_keyspace(&self) -> Result<KeyspaceId, NoV1Keyspace> {
         match self {
-            Access::Some(reached) if !reached.contains(&DEFAULT) => match reached.first() {
+            Access::Some(keyspaces) if !keyspaces.contains(&DEFAULT) => match keyspaces.first() {
                 None => Err(NoV1Keyspace::NoAccess),
-                Some(only) if reached.len() == 1 => Ok(*only),
+                Some(only) if keyspaces.len() == 1 => Ok(*only),
                 Some(_) => Err(NoV1Keyspace::Ambiguous),
             },
             _ => Ok(DEFAULT),
@@ -95,16 +95,16 @@ mod tests {
 
     #[test]
     fn a_v1_client_gets_default_or_its_only_database() {
-        let of = |ids: &[u32]| Access::Some(ids.iter().copied().map(KeyspaceId).collect()).v1_keyspace();
+        let keyspace_for = |ids: &[u32]| Access::Some(ids.iter().copied().map(KeyspaceId).collect()).v1_keyspace();
         assert_eq!(Access::All.v1_keyspace(), Ok(DEFAULT));
-        assert_eq!(of(&[0, 7]), Ok(DEFAULT));
-        assert_eq!(of(&[7]), Ok(KeyspaceId(7)));
-        assert_eq!(of(&[7, 8]), Err(NoV1Keyspace::Ambiguous));
-        assert_eq!(of(&[]), Err(NoV1Keyspace::NoAccess));
+        assert_eq!(keyspace_for(&[0, 7]), Ok(DEFAULT));
+        assert_eq!(keyspace_for(&[7]), Ok(KeyspaceId(7)));
+        assert_eq!(keyspace_for(&[7, 8]), Err(NoV1Keyspace::Ambiguous));
+        assert_eq!(keyspace_for(&[]), Err(NoV1Keyspace::NoAccess));
     }
 
     #[test]
-    fn who_reaches_what() {
+    fn identities_access_only_granted_and_own_reserved_keyspaces() {
         let mut grants = Grants::default();
         grants.add("tenant/a", KeyspaceId(7));
         grants.add("tenant/a", IAM);
@@ -124,14 +124,14 @@ mod tests {
             ("operator/root", Some(IAM), true),
             ("operator/root", None, true),
         ];
-        for (who, keyspace, expected) in table {
+        for (identity, keyspace, expected) in table {
             assert_eq!(
-                grants.of_identity(who).reaches(keyspace),
+                grants.access_for(identity).allows(keyspace),
                 expected,
-                "{who} {keyspace:?}"
+                "{identity} {keyspace:?}"
             );
         }
-        assert!(Grants::of_plaintext().reaches(Some(DEFAULT)));
-        assert!(!Grants::of_plaintext().reaches(Some(IAM)));
+        assert!(Grants::plaintext_access().allows(Some(DEFAULT)));
+        assert!(!Grants::plaintext_access().allows(Some(IAM)));
     }
 }

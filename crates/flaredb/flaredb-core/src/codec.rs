@@ -28,8 +28,8 @@ impl Codec {
     pub fn decode_key(self, key: &[u8]) -> Result<Bytes, KeyError> {
         Ok(match self {
             Codec::V1(Mode::Raw, id) => keys::prefixed(Mode::Raw, id, key),
-            Codec::V1(Mode::Txn, id) => keys::prefixed(Mode::Txn, id, &keys::decode_border(key)?),
-            Codec::V2 => keys::decode_border(key)?,
+            Codec::V1(Mode::Txn, id) => keys::prefixed(Mode::Txn, id, &keys::decode_boundary(key)?),
+            Codec::V2 => keys::decode_boundary(key)?,
         })
     }
 
@@ -46,8 +46,8 @@ impl Codec {
     pub fn boundaries(self, region: &Region) -> Option<(Bytes, Bytes)> {
         let Codec::V1(mode, id) = self else {
             return Some((
-                keys::encode_border(&region.start),
-                keys::encode_border(&region.end),
+                keys::encode_boundary(&region.start),
+                keys::encode_boundary(&region.end),
             ));
         };
         let prefix = keys::prefix(mode, id);
@@ -55,7 +55,7 @@ impl Codec {
             let key = boundary.strip_prefix(prefix.as_slice()).unwrap_or_default();
             match mode {
                 Mode::Raw => Bytes::copy_from_slice(key),
-                Mode::Txn => keys::encode_border(key),
+                Mode::Txn => keys::encode_boundary(key),
             }
         };
         (region.keyspace() == Some((mode, id))).then(|| (encode(&region.start), encode(&region.end)))

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::keys;
 
 /// Lifetime of a wait-for edge. A client that is still waiting retries within this time.
-pub const REMEMBERED_MS: u64 = 3_000;
+pub const WAIT_TTL_MS: u64 = 3_000;
 /// Maximum number of edges. Further waits are not recorded, so their deadlocks end only by timeout.
 const MAX_WAITS: usize = 65_536;
 
@@ -27,98 +27,98 @@ pub struct Wait {
 }
 
 #[derive(Clone, Debug)]
-struct Fact {
+struct Edge {
     key: Bytes,
-    until_ms: u64,
+    expires_at_ms: u64,
 }
 
 /// The graph of which transactions wait for which.
 #[derive(Clone, Debug, Default)]
-pub struct Waits {
+pub struct WaitForGraph {
     /// Edges by waiter, then by holder.
-    of: BTreeMap<u64, BTreeMap<u64, Fact>>,
-    count: usize,
+    edges: BTreeMap<u64, BTreeMap<u64, Edge>>,
+    edge_count: usize,
 }
 
-impl Waits {
+impl WaitForGraph {
     /// Records `wait`, unless it would close a cycle. In that case, returns the cycle, starting with `wait`.
     pub fn add(&mut self, wait: Wait, now_ms: u64) -> Option<Vec<Wait>> {
-        if let Some(mut circle) = self.path(&wait, now_ms) {
-            circle.insert(0, wait);
-            return Some(circle);
+        if let Some(mut cycle) = self.find_path(&wait, now_ms) {
+            cycle.insert(0, wait);
+            return Some(cycle);
         }
-        if self.count >= MAX_WAITS {
-            self.forget(now_ms);
+        if self.edge_count >= MAX_WAITS {
+            self.remove_expired(now_ms);
         }
-        if self.count < MAX_WAITS {
-            let fact = Fact {
+        if self.edge_count < MAX_WAITS {
+            let edge = Edge {
                 key: wait.key,
-                until_ms: now_ms.saturating_add(REMEMBERED_MS),
+                expires_at_ms: now_ms.saturating_add(WAIT_TTL_MS),
             };
-            let before = self.of.entry(wait.waiter).or_default().insert(wait.holder, fact);
-            self.count += usize::from(before.is_none());
+            let previous = self.edges.entry(wait.waiter).or_default().insert(wait.holder, edge);
+            self.edge_count += usize::from(previous.is_none());
         }
         None
     }
 
     /// Removes the edges of a transaction that has acquired its lock or given up.
-    pub fn over(&mut self, waiter: u64) {
-        self.count -= self.of.remove(&waiter).map_or(0, |facts| facts.len());
+    pub fn remove_waiter(&mut self, waiter: u64) {
+        self.edge_count -= self.edges.remove(&waiter).map_or(0, |waiter_edges| waiter_edges.len());
     }
 
-    fn forget(&mut self, now_ms: u64) {
-        self.of.retain(|_, facts| {
-            facts.retain(|_, fact| fact.until_ms > now_ms);
-            !facts.is_empty()
+    fn remove_expired(&mut self, now_ms: u64) {
+        self.edges.retain(|_, waiter_edges| {
+            waiter_edges.retain(|_, edge| edge.expires_at_ms > now_ms);
+            !waiter_edges.is_empty()
         });
-        self.count = self.of.values().map(BTreeMap::len).sum();
+        self.edge_count = self.edges.values().map(BTreeMap::len).sum();
     }
 
     /// Finds a chain of waits from the new wait's holder back to its waiter. Only waits in the same keyspace
     /// count: clients choose their own timestamps, so a client of another keyspace could otherwise abort
     /// these transactions and learn their keys.
-    fn path(&self, closing: &Wait, now_ms: u64) -> Option<Vec<Wait>> {
-        let from = closing.holder;
-        let to = closing.waiter;
+    fn find_path(&self, new_wait: &Wait, now_ms: u64) -> Option<Vec<Wait>> {
+        let from = new_wait.holder;
+        let to = new_wait.waiter;
         let keyspace = |key: &[u8]| keys::keyspace_of(key).ok();
-        let counts = |fact: &Fact| fact.until_ms > now_ms && keyspace(&fact.key) == keyspace(&closing.key);
+        let is_relevant = |edge: &Edge| edge.expires_at_ms > now_ms && keyspace(&edge.key) == keyspace(&new_wait.key);
         // For each visited transaction, the edge through which the search reached it.
-        let mut reached: BTreeMap<u64, Wait> = BTreeMap::new();
-        let mut seen = BTreeSet::from([from]);
-        let mut next = vec![from];
-        while let Some(waiter) = next.pop() {
-            let facts = self.of.get(&waiter).into_iter().flatten();
-            for (holder, fact) in facts.filter(|(_, fact)| counts(fact)) {
-                if !seen.insert(*holder) {
+        let mut predecessors: BTreeMap<u64, Wait> = BTreeMap::new();
+        let mut visited = BTreeSet::from([from]);
+        let mut pending = vec![from];
+        while let Some(waiter) = pending.pop() {
+            let waiter_edges = self.edges.get(&waiter).into_iter().flatten();
+            for (holder, edge) in waiter_edges.filter(|(_, edge)| is_relevant(edge)) {
+                if !visited.insert(*holder) {
                     continue;
                 }
                 let wait = Wait {
                     waiter,
                     holder: *holder,
-                    key: fact.key.clone(),
+                    key: edge.key.clone(),
                 };
-                reached.insert(*holder, wait);
+                predecessors.insert(*holder, wait);
                 if *holder == to {
-                    return Some(way_back(&reached, from, to));
+                    return Some(reconstruct_path(&predecessors, from, to));
                 }
-                next.push(*holder);
+                pending.push(*holder);
             }
         }
         None
     }
 }
 
-fn way_back(reached: &BTreeMap<u64, Wait>, from: u64, to: u64) -> Vec<Wait> {
-    let mut way = Vec::new();
-    let mut at = to;
-    while at != from
-        && let Some(wait) = reached.get(&at)
+fn reconstruct_path(predecessors: &BTreeMap<u64, Wait>, from: u64, to: u64) -> Vec<Wait> {
+    let mut path = Vec::new();
+    let mut current = to;
+    while current != from
+        && let Some(wait) = predecessors.get(&current)
     {
-        at = wait.waiter;
-        way.push(wait.clone());
+        current = wait.waiter;
+        path.push(wait.clone());
     }
-    way.reverse();
-    way
+    path.reverse();
+    path
 }
 
 #[cfg(test)]
@@ -136,38 +136,38 @@ mod tests {
     }
 
     #[test]
-    fn whoever_closes_the_circle_hears_of_it() {
-        let mut waits = Waits::default();
+    fn wait_that_closes_a_cycle_reports_it() {
+        let mut waits = WaitForGraph::default();
         for (waiter, holder) in [(1, 2), (2, 3), (3, 4), (2, 9), (4, 5)] {
             assert_eq!(waits.add(wait(waiter, holder), 0), None);
         }
-        let circle = waits.add(wait(5, 1), 10).unwrap();
+        let cycle = waits.add(wait(5, 1), 10).unwrap();
         let expected = [(5, 1), (1, 2), (2, 3), (3, 4), (4, 5)].map(|(a, b)| wait(a, b));
-        assert_eq!(circle, expected);
-        waits.over(3);
+        assert_eq!(cycle, expected);
+        waits.remove_waiter(3);
         assert_eq!(waits.add(wait(5, 1), 10), None);
         // The edge from 5 to 1 expires unless it is refreshed.
         assert!(waits.add(wait(1, 5), 10).is_some());
-        assert_eq!(waits.add(wait(1, 5), REMEMBERED_MS + 10), None);
+        assert_eq!(waits.add(wait(1, 5), WAIT_TTL_MS + 10), None);
     }
 
     #[test]
-    fn waits_in_different_keyspaces_make_no_circle() {
-        let at = |key: &'static [u8], waiter, holder| Wait {
+    fn waits_in_different_keyspaces_form_no_cycle() {
+        let wait_on = |key: &'static [u8], waiter, holder| Wait {
             key: Bytes::from_static(key),
             ..wait(waiter, holder)
         };
-        let mut waits = Waits::default();
-        assert_eq!(waits.add(at(b"x\0\0\x10salary", 1, 2), 0), None);
-        assert_eq!(waits.add(at(b"x\0\0\0other", 2, 1), 0), None);
-        assert!(waits.add(at(b"x\0\0\x10bonus", 2, 1), 0).is_some());
+        let mut waits = WaitForGraph::default();
+        assert_eq!(waits.add(wait_on(b"x\0\0\x10salary", 1, 2), 0), None);
+        assert_eq!(waits.add(wait_on(b"x\0\0\0other", 2, 1), 0), None);
+        assert!(waits.add(wait_on(b"x\0\0\x10bonus", 2, 1), 0).is_some());
     }
 
     proptest! {
         /// The graph stays acyclic, and a wait is rejected only if it would close a cycle.
         #[test]
         fn graph_stays_acyclic(waits in proptest::collection::vec((0u64..8, 0u64..8), 1..60)) {
-            let mut graph = Waits::default();
+            let mut graph = WaitForGraph::default();
             let mut edges: BTreeSet<(u64, u64)> = BTreeSet::new();
             for (waiter, holder) in waits.into_iter().filter(|(a, b)| a != b) {
                 let mut reachable = BTreeSet::from([holder]);

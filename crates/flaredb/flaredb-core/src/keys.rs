@@ -15,9 +15,9 @@ pub const MAX_USER_KEY_BYTES: usize = 32 << 10;
 /// end boundary.
 pub const MAX_KEYSPACE_ID: u32 = 0x00FF_FFFE;
 
-const GROUP: usize = 8;
+const GROUP_BYTES: usize = 8;
 /// The marker after a full group. Each padding byte lowers it by one.
-const MARKER: u8 = 0xFF;
+const FULL_GROUP_MARKER: u8 = 0xFF;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyspaceId(pub u32);
@@ -125,17 +125,17 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
 
 /// Encodes a key in memory-comparable form.
 pub fn encode(key: &[u8]) -> Bytes {
-    let mut out = Vec::with_capacity((key.len() / GROUP + 1) * (GROUP + 1));
-    let mut groups = key.chunks_exact(GROUP);
+    let mut out = Vec::with_capacity((key.len() / GROUP_BYTES + 1) * (GROUP_BYTES + 1));
+    let mut groups = key.chunks_exact(GROUP_BYTES);
     for group in &mut groups {
         out.extend_from_slice(group);
-        out.push(MARKER);
+        out.push(FULL_GROUP_MARKER);
     }
     let rest = groups.remainder();
     out.extend_from_slice(rest);
-    out.resize(out.len() + GROUP - rest.len(), 0);
-    let padding = u8::try_from(GROUP - rest.len()).unwrap_or(0);
-    out.push(MARKER - padding);
+    out.resize(out.len() + GROUP_BYTES - rest.len(), 0);
+    let padding = u8::try_from(GROUP_BYTES - rest.len()).unwrap_or(0);
+    out.push(FULL_GROUP_MARKER - padding);
     out.into()
 }
 
@@ -144,16 +144,16 @@ pub fn decode(encoded: &[u8]) -> Result<(Bytes, &[u8]), KeyError> {
     let mut key = Vec::with_capacity(encoded.len());
     let mut rest = encoded;
     loop {
-        let (group, behind) = rest
-            .split_first_chunk::<{ GROUP + 1 }>()
+        let (group, remainder) = rest
+            .split_first_chunk::<{ GROUP_BYTES + 1 }>()
             .ok_or(KeyError::Encoding)?;
-        rest = behind;
+        rest = remainder;
         let [body @ .., marker] = group;
-        let padding = usize::from(MARKER - marker);
-        if padding > GROUP {
+        let padding = usize::from(FULL_GROUP_MARKER - marker);
+        if padding > GROUP_BYTES {
             return Err(KeyError::Encoding);
         }
-        let (data, zeros) = body.split_at(GROUP - padding);
+        let (data, zeros) = body.split_at(GROUP_BYTES - padding);
         if zeros.iter().any(|b| *b != 0) {
             return Err(KeyError::Encoding);
         }
@@ -165,12 +165,12 @@ pub fn decode(encoded: &[u8]) -> Result<(Bytes, &[u8]), KeyError> {
 }
 
 /// Encodes a region boundary for kvproto. The empty boundaries at both ends of the key space stay empty.
-pub fn encode_border(key: &[u8]) -> Bytes {
+pub fn encode_boundary(key: &[u8]) -> Bytes {
     if key.is_empty() { Bytes::new() } else { encode(key) }
 }
 
-/// The inverse of [`encode_border`].
-pub fn decode_border(encoded: &[u8]) -> Result<Bytes, KeyError> {
+/// The inverse of [`encode_boundary`].
+pub fn decode_boundary(encoded: &[u8]) -> Result<Bytes, KeyError> {
     if encoded.is_empty() {
         return Ok(Bytes::new());
     }
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keyspaces_are_told_apart() {
+    fn keyspace_parsing_and_range_bounds() {
         assert_eq!(keyspace_of(b"r\0\0\x01abc"), Ok((Mode::Raw, IAM)));
         assert_eq!(keyspace_of(b"x\0\0\0"), Ok((Mode::Txn, DEFAULT)));
         for bad in [&b"z\0\0\0"[..], b"r\0\0", b"", b"r\xff\xff\xff"] {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_is_that_of_the_published_format() {
+    fn encoding_matches_the_published_format() {
         // These examples are from the format's documentation.
         let table: [(&[u8], &[u8]); 4] = [
             (b"", &[0, 0, 0, 0, 0, 0, 0, 0, 247]),

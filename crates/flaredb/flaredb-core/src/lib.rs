@@ -5,12 +5,12 @@
 //! randomness are inputs. Stored data is read through [`txn::Reader`], and writes are returned as
 //! [`txn::Change`]s.
 //!
-//! Entry points: [`keys`], [`codec`], [`region::Region`], [`region::layout`], [`merge`], [`raw`],
+//! Entry points: [`keys`], [`codec`], [`region::Region`], [`region::initial_layout`], [`merge`], [`raw`],
 //! [`tso::Oracle`], [`txn`].
 //!
 //! Invariants:
 //! 1. Regions cover the key space without gaps or overlaps, and no region spans two keyspaces
-//!    ([`region::layout`], [`region::Region::split`], [`merge`]).
+//!    ([`region::initial_layout`], [`region::Region::split`], [`merge`]).
 //! 2. Every change of a region's boundaries increments its `version`, and every change of its replicas
 //!    increments its `conf_ver`.
 //! 3. Timestamps increase strictly, even across leader changes, provided that each window is persisted before

@@ -29,22 +29,22 @@ pub struct Entry {
     pub load: u64,
     /// When the region's boundaries last changed, in milliseconds on the caller's clock. Carried over from
     /// earlier reports.
-    pub since_ms: u64,
+    pub boundaries_since_ms: u64,
     /// When the leader last changed, on the same clock. Carried over from earlier reports.
-    pub led_since_ms: u64,
+    pub leader_since_ms: u64,
 }
 
 /// The effect of a leader's report on the map.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Report {
+pub enum ReportOutcome {
     /// The report is older than the map's state and is ignored.
     Stale,
     /// The region is unchanged and need not be persisted. Its leader may have changed.
-    Known,
+    Unchanged,
     /// The region is new or changed and must be persisted.
     Changed {
         /// IDs of the overlapping regions that it replaces, which must be deleted.
-        gone: Vec<u64>,
+        replaced: Vec<u64>,
     },
 }
 
@@ -55,7 +55,7 @@ pub struct RegionMap {
     starts: BTreeMap<Bytes, u64>,
 }
 
-fn newer(a: Epoch, b: Epoch) -> bool {
+fn is_newer(a: Epoch, b: Epoch) -> bool {
     a.version > b.version || a.version == b.version && a.conf_ver > b.conf_ver
 }
 
@@ -71,7 +71,7 @@ impl RegionMap {
     fn insert(&mut self, mut entry: Entry) {
         if let Some(known) = self.entries.get(&entry.region.id) {
             if known.region.epoch.version == entry.region.epoch.version {
-                entry.since_ms = known.since_ms;
+                entry.boundaries_since_ms = known.boundaries_since_ms;
                 // A new leader has not measured the region yet. Keep the old figures so that it does not
                 // appear empty.
                 if !entry.measured {
@@ -80,7 +80,7 @@ impl RegionMap {
                 }
             }
             if known.leader == entry.leader {
-                entry.led_since_ms = known.led_since_ms;
+                entry.leader_since_ms = known.leader_since_ms;
             }
         }
         self.remove(entry.region.id);
@@ -97,17 +97,17 @@ impl RegionMap {
     }
 
     /// Returns the effect that a report would have, without applying it.
-    pub fn judge(&self, entry: &Entry) -> Report {
+    pub fn classify_report(&self, entry: &Entry) -> ReportOutcome {
         let region = &entry.region;
         if let Some(known) = self.entries.get(&region.id) {
-            if newer(known.region.epoch, region.epoch) || known.term > entry.term {
-                return Report::Stale;
+            if is_newer(known.region.epoch, region.epoch) || known.term > entry.term {
+                return ReportOutcome::Stale;
             }
             if known.region == *region {
-                return Report::Known;
+                return ReportOutcome::Unchanged;
             }
         }
-        let mut gone = Vec::new();
+        let mut replaced = Vec::new();
         for other in self.overlapping(&region.start, &region.end) {
             if other.region.id == region.id {
                 continue;
@@ -115,23 +115,23 @@ impl RegionMap {
             // Splits and merges raise the version, so of two overlapping regions the one with the higher
             // version is current.
             if other.region.epoch.version >= region.epoch.version {
-                return Report::Stale;
+                return ReportOutcome::Stale;
             }
-            gone.push(other.region.id);
+            replaced.push(other.region.id);
         }
-        Report::Changed { gone }
+        ReportOutcome::Changed { replaced }
     }
 
     /// Applies a report unless it is stale.
-    pub fn take(&mut self, entry: Entry) -> Report {
-        let report = self.judge(&entry);
-        match &report {
-            Report::Stale => return report,
-            Report::Known => {}
-            Report::Changed { gone } => gone.iter().for_each(|id| self.remove(*id)),
+    pub fn apply_report(&mut self, entry: Entry) -> ReportOutcome {
+        let outcome = self.classify_report(&entry);
+        match &outcome {
+            ReportOutcome::Stale => return outcome,
+            ReportOutcome::Unchanged => {}
+            ReportOutcome::Changed { replaced } => replaced.iter().for_each(|id| self.remove(*id)),
         }
         self.insert(entry);
-        report
+        outcome
     }
 
     /// Returns the region that contains `key`.
@@ -165,14 +165,14 @@ impl RegionMap {
 
     /// Returns the splits that are needed to give `keyspace` its own regions, as pairs of region ID and split
     /// key.
-    pub fn missing_cuts(&self, keyspace: KeyspaceId) -> Vec<(u64, Bytes)> {
-        let borders = [Mode::Raw, Mode::Txn].map(|mode| keys::bounds(mode, keyspace));
-        let borders = borders.into_iter().flat_map(|(start, end)| [start, end]);
-        let cut = |key: Bytes| {
+    pub fn missing_splits(&self, keyspace: KeyspaceId) -> Vec<(u64, Bytes)> {
+        let boundaries = [Mode::Raw, Mode::Txn].map(|mode| keys::bounds(mode, keyspace));
+        let boundaries = boundaries.into_iter().flat_map(|(start, end)| [start, end]);
+        let split_at = |key: Bytes| {
             let region = &self.find(&key)?.region;
             (region.start != key).then_some((region.id, key))
         };
-        borders.filter_map(cut).collect()
+        boundaries.filter_map(split_at).collect()
     }
 
     /// Iterates over all regions in key order.
@@ -192,7 +192,7 @@ impl RegionMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::region::{first_flaw, layout};
+    use crate::region::{first_gap_or_overlap, initial_layout};
 
     fn entry(region: &Region, term: u64) -> Entry {
         Entry {
@@ -203,27 +203,27 @@ mod tests {
         }
     }
 
-    fn whole() -> (RegionMap, Region) {
+    fn single_region_map() -> (RegionMap, Region) {
         let mut map = RegionMap::default();
-        let regions = layout(&[], &[1], 1);
+        let regions = initial_layout(&[], &[1], 1);
         let region = regions[0].clone();
         map.load(region.clone());
         (map, region)
     }
 
     #[test]
-    fn a_split_is_learnt_in_either_order() {
+    fn halves_of_a_split_can_report_in_either_order() {
         for upper_first in [true, false] {
-            let (mut map, region) = whole();
+            let (mut map, region) = single_region_map();
             let (low, high) = region.split(b"m", 2).unwrap();
             let mut order = [low.clone(), high.clone()];
             if upper_first {
                 order.reverse();
             }
             for half in &order {
-                assert!(matches!(map.take(entry(half, 5)), Report::Changed { .. }));
+                assert!(matches!(map.apply_report(entry(half, 5)), ReportOutcome::Changed { .. }));
             }
-            assert_eq!(first_flaw(map.iter().map(|e| &e.region)), None);
+            assert_eq!(first_gap_or_overlap(map.iter().map(|e| &e.region)), None);
             assert_eq!(
                 (
                     map.find(b"a").unwrap().region.id,
@@ -234,7 +234,7 @@ mod tests {
             assert_eq!(map.find_before(b"m").unwrap().region.id, 1);
             assert!(map.find_before(b"a").is_none());
             // A report from before the split is stale, even with a higher term.
-            assert_eq!(map.take(entry(&region, 9)), Report::Stale);
+            assert_eq!(map.apply_report(entry(&region, 9)), ReportOutcome::Stale);
             assert_eq!(map.len(), 2);
             let ids = |start: &'static [u8], end: &'static [u8]| {
                 map.overlapping(start, end)
@@ -249,65 +249,65 @@ mod tests {
     }
 
     #[test]
-    fn merged_regions_are_one() {
-        let (mut map, region) = whole();
+    fn merged_region_replaces_its_source() {
+        let (mut map, region) = single_region_map();
         let (low, high) = region.split(b"r\0\0\0m", 2).unwrap();
         let (low, rest) = low.split(b"r\0\0\0b", 3).unwrap();
         let (high, last) = high.split(b"r\0\0\0y", 4).unwrap();
         for part in [&low, &rest, &high, &last] {
-            map.take(entry(part, 5));
+            map.apply_report(entry(part, 5));
         }
-        let merging = crate::merge::Merging {
+        let merging = crate::merge::PendingMerge {
             target: rest.id,
             epoch: rest.epoch,
         };
         let frozen = high.freeze(merging).unwrap();
-        map.take(entry(&frozen, 5));
+        map.apply_report(entry(&frozen, 5));
         let merged = rest.absorb(&frozen).unwrap();
         assert_eq!(
-            map.take(entry(&merged, 5)),
-            Report::Changed { gone: vec![high.id] }
+            map.apply_report(entry(&merged, 5)),
+            ReportOutcome::Changed { replaced: vec![high.id] }
         );
-        assert_eq!(first_flaw(map.iter().map(|e| &e.region)), None);
+        assert_eq!(first_gap_or_overlap(map.iter().map(|e| &e.region)), None);
         // Reports from before the merge are stale.
         for old in [&high, &frozen, &rest] {
-            assert_eq!(map.take(entry(old, 9)), Report::Stale);
+            assert_eq!(map.apply_report(entry(old, 9)), ReportOutcome::Stale);
         }
         assert_eq!(map.len(), 3);
     }
 
     #[test]
-    fn a_new_keyspace_is_cut_out_of_what_belongs_to_none() {
+    fn new_keyspace_is_split_from_unassigned_ranges() {
         let mut map = RegionMap::default();
-        for region in layout(&[keys::DEFAULT], &[1], 1) {
+        for region in initial_layout(&[keys::DEFAULT], &[1], 1) {
             map.load(region);
         }
         let id = KeyspaceId(5);
         for number in 100.. {
-            let Some((region, at)) = map.missing_cuts(id).first().cloned() else {
+            let Some((region, split_key)) = map.missing_splits(id).first().cloned() else {
                 break;
             };
             let whole = map.get(region).unwrap().region.clone();
             assert_eq!(whole.keyspace(), None);
-            let (low, high) = whole.split(&at, number).unwrap();
-            map.take(entry(&low, 1));
-            map.take(entry(&high, 1));
+            let (low, high) = whole.split(&split_key, number).unwrap();
+            map.apply_report(entry(&low, 1));
+            map.apply_report(entry(&high, 1));
         }
         for mode in [Mode::Raw, Mode::Txn] {
             let (start, _) = keys::bounds(mode, id);
             assert_eq!(map.find(&start).unwrap().region.keyspace(), Some((mode, id)));
         }
-        assert_eq!(first_flaw(map.iter().map(|entry| &entry.region)), None);
+        assert_eq!(first_gap_or_overlap(map.iter().map(|entry| &entry.region)), None);
     }
 
     #[test]
-    fn an_old_leader_is_not_believed() {
-        let (mut map, region) = whole();
-        assert_eq!(map.take(entry(&region, 5)), Report::Known);
-        assert_eq!(map.take(entry(&region, 4)), Report::Stale);
+    fn report_with_older_term_or_epoch_is_stale() {
+        let (mut map, region) = single_region_map();
+        assert_eq!(map.apply_report(entry(&region, 5)), ReportOutcome::Unchanged);
+        assert_eq!(map.apply_report(entry(&region, 4)), ReportOutcome::Stale);
         let mut moved = region.clone();
         moved.set_replicas(vec![]);
-        assert!(matches!(map.take(entry(&moved, 5)), Report::Changed { .. }));
-        assert_eq!(map.take(entry(&region, 6)), Report::Stale);
+        assert!(matches!(map.apply_report(entry(&moved, 5)), ReportOutcome::Changed { .. }));
+        assert_eq!(map.apply_report(entry(&region, 6)), ReportOutcome::Stale);
     }
 }

@@ -7,12 +7,12 @@
 //! ```
 //! The commit point is a single entry in the target's Raft log, which absorbs the source. The entry is valid
 //! only in one epoch of the target, and each region records the IDs that it has absorbed. Any state of the
-//! target after that epoch therefore shows the final outcome ([`fate`]), and a source that was not absorbed
+//! target after that epoch therefore shows the final outcome ([`merge_status`]), and a source that was not absorbed
 //! is thawed. To abort a merge, the source's leader first advances the target's epoch, so that a delayed
 //! entry cannot absorb a thawed source.
 //!
 //! Before the merge commits, every store with a replica of the target must have the frozen source on disk
-//! ([`next`]). Absorbing then only changes boundaries and moves no data. A target replica that catches up by
+//! ([`next_action`]). Absorbing then only changes boundaries and moves no data. A target replica that catches up by
 //! snapshot receives the source's keys in that snapshot. The target must be on those disks too: a store that
 //! has yet to apply the split that created the target would mistake the frozen source for a leftover and
 //! remove it.
@@ -27,7 +27,7 @@ const MAX_ABSORBED: usize = 64;
 
 /// The pending merge of a frozen source region.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Merging {
+pub struct PendingMerge {
     /// The ID of the region that is to absorb the source.
     #[prost(uint64, tag = "1")]
     pub target: u64,
@@ -41,7 +41,7 @@ pub struct Merging {
 pub enum MergeError {
     /// The regions are not adjacent, or not in the same keyspace.
     #[error("the regions are not neighbours in one keyspace")]
-    Apart,
+    NotAdjacent,
     /// One of the regions is already frozen for a merge, or the source is its own target.
     #[error("a merge of the region is in progress")]
     Merging,
@@ -50,23 +50,23 @@ pub enum MergeError {
     Placement,
     /// The source was not frozen for this target in its current epoch.
     #[error("the target has changed")]
-    Changed,
+    TargetChanged,
 }
 
 /// The outcome of a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum MergeStatus {
     /// The observed state does not show an outcome yet.
-    Open,
+    Undecided,
     /// The target has absorbed the source. This is final.
     Merged,
     /// The target can no longer absorb the source, so the source may be thawed.
-    Off,
+    Aborted,
 }
 
 /// The next action for the leader of a frozen source region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum MergeAction {
     /// Check again later.
     Wait,
     /// Ask the target to absorb the source.
@@ -80,7 +80,7 @@ pub enum Next {
 impl Region {
     /// Returns this region frozen for a merge. The version is incremented, so requests made for the unfrozen
     /// region are rejected.
-    pub fn freeze(&self, merging: Merging) -> Result<Region, MergeError> {
+    pub fn freeze(&self, merging: PendingMerge) -> Result<Region, MergeError> {
         if self.merging.is_some() || merging.target == self.id {
             return Err(MergeError::Merging);
         }
@@ -109,17 +109,17 @@ impl Region {
         if self.merging.is_some() {
             return Err(MergeError::Merging);
         }
-        let wanted = Merging {
+        let expected = PendingMerge {
             target: self.id,
             epoch: self.epoch,
         };
-        if source.merging != Some(wanted) {
-            return Err(MergeError::Changed);
+        if source.merging != Some(expected) {
+            return Err(MergeError::TargetChanged);
         }
-        let (start, end) = self.joined(source).ok_or(MergeError::Apart)?;
+        let (start, end) = self.merged_range(source).ok_or(MergeError::NotAdjacent)?;
         let mut absorbed = self.absorbed.clone();
-        let more = source.absorbed.iter().chain([&source.id]);
-        more.for_each(|id| {
+        let source_ids = source.absorbed.iter().chain([&source.id]);
+        source_ids.for_each(|id| {
             if !absorbed.contains(id) {
                 absorbed.push(*id);
             }
@@ -141,7 +141,7 @@ impl Region {
     }
 
     /// Returns the combined range of both regions if they are adjacent and in the same keyspace.
-    pub(crate) fn joined(&self, other: &Region) -> Option<(bytes::Bytes, bytes::Bytes)> {
+    pub(crate) fn merged_range(&self, other: &Region) -> Option<(bytes::Bytes, bytes::Bytes)> {
         let keyspace = self.keyspace();
         if keyspace.is_none() || keyspace != other.keyspace() {
             return None;
@@ -156,14 +156,14 @@ impl Region {
     }
 
     /// Checks that `source` can be frozen for a merge into this region, given the current state of both.
-    pub fn takes(&self, source: &Region) -> Result<(), MergeError> {
+    pub fn check_can_absorb(&self, source: &Region) -> Result<(), MergeError> {
         let stores = |region: &Region| region.replicas.iter().map(|r| r.store).collect::<BTreeSet<_>>();
-        let learning = |region: &Region| region.replicas.iter().any(|r| r.learner);
+        let has_learner = |region: &Region| region.replicas.iter().any(|r| r.learner);
         if self.merging.is_some() || source.merging.is_some() {
             Err(MergeError::Merging)
-        } else if self.joined(source).is_none() {
-            Err(MergeError::Apart)
-        } else if learning(self) || learning(source) || stores(self) != stores(source) {
+        } else if self.merged_range(source).is_none() {
+            Err(MergeError::NotAdjacent)
+        } else if has_learner(self) || has_learner(source) || stores(self) != stores(source) {
             Err(MergeError::Placement)
         } else {
             Ok(())
@@ -172,18 +172,18 @@ impl Region {
 }
 
 /// Determines the outcome of a frozen region's merge from one committed state of another region.
-pub fn fate(source: &Region, seen: &Region) -> Fate {
+pub fn merge_status(source: &Region, observed: &Region) -> MergeStatus {
     let Some(merging) = source.merging else {
-        return Fate::Open;
+        return MergeStatus::Undecided;
     };
-    if seen.absorbed.contains(&source.id) {
-        return Fate::Merged;
+    if observed.absorbed.contains(&source.id) {
+        return MergeStatus::Merged;
     }
-    let beyond = seen.epoch.version > merging.epoch.version || seen.epoch.conf_ver > merging.epoch.conf_ver;
-    if seen.id == merging.target && beyond || seen.absorbed.contains(&merging.target) {
-        Fate::Off
+    let is_past_merge_epoch = observed.epoch.version > merging.epoch.version || observed.epoch.conf_ver > merging.epoch.conf_ver;
+    if observed.id == merging.target && is_past_merge_epoch || observed.absorbed.contains(&merging.target) {
+        MergeStatus::Aborted
     } else {
-        Fate::Open
+        MergeStatus::Undecided
     }
 }
 
@@ -192,20 +192,20 @@ pub fn fate(source: &Region, seen: &Region) -> Fate {
 /// - `target` is the newest observed state of the target, or of the region that has absorbed the target.
 /// - `ready_stores` have both the frozen source and the target on disk.
 /// - `overdue` means that the source has been frozen for too long.
-pub fn next(source: &Region, target: Option<&Region>, frozen: &BTreeSet<u64>, overdue: bool) -> Next {
+pub fn next_action(source: &Region, target: Option<&Region>, ready_stores: &BTreeSet<u64>, overdue: bool) -> MergeAction {
     let (Some(merging), Some(target)) = (source.merging, target) else {
-        return Next::Wait;
+        return MergeAction::Wait;
     };
-    match fate(source, target) {
+    match merge_status(source, target) {
         // Either this store's replica of the target will absorb the source, or the placement driver will
         // report the source as a leftover.
-        Fate::Merged => Next::Wait,
-        Fate::Off => Next::Thaw,
+        MergeStatus::Merged => MergeAction::Wait,
+        MergeStatus::Aborted => MergeAction::Thaw,
         // An outdated state of the target says nothing about the merge.
-        Fate::Open if (target.id, target.epoch) != (merging.target, merging.epoch) => Next::Wait,
-        Fate::Open if target.replicas.iter().all(|r| frozen.contains(&r.store)) => Next::Absorb,
-        Fate::Open if overdue => Next::Fence,
-        Fate::Open => Next::Wait,
+        MergeStatus::Undecided if (target.id, target.epoch) != (merging.target, merging.epoch) => MergeAction::Wait,
+        MergeStatus::Undecided if target.replicas.iter().all(|r| ready_stores.contains(&r.store)) => MergeAction::Absorb,
+        MergeStatus::Undecided if overdue => MergeAction::Fence,
+        MergeStatus::Undecided => MergeAction::Wait,
     }
 }
 
@@ -214,12 +214,12 @@ pub fn next(source: &Region, target: Option<&Region>, frozen: &BTreeSet<u64>, ov
 ///
 /// `known` is the placement driver's region with the same ID, and `covering` is the region that now contains
 /// the replica's start key.
-pub fn is_leftover(own: &Region, store: u64, known: Option<&Region>, there: Option<&Region>) -> bool {
+pub fn is_leftover(local: &Region, store: u64, known: Option<&Region>, covering: Option<&Region>) -> bool {
     match known {
         // An equal `conf_ver` means that this replica has already applied its own removal.
-        Some(known) => known.epoch.conf_ver >= own.epoch.conf_ver && known.replica(store).is_none(),
+        Some(known) => known.epoch.conf_ver >= local.epoch.conf_ver && known.replica(store).is_none(),
         // If the driver only has an older region for this range, it has not learned of this one yet.
-        None => there.is_some_and(|there| there.epoch.version > own.epoch.version),
+        None => covering.is_some_and(|covering| covering.epoch.version > local.epoch.version),
     }
 }
 
@@ -246,8 +246,8 @@ mod tests {
         }
     }
 
-    fn for_target(target: &Region) -> Merging {
-        Merging {
+    fn for_target(target: &Region) -> PendingMerge {
+        PendingMerge {
             target: target.id,
             epoch: target.epoch,
         }
@@ -258,7 +258,7 @@ mod tests {
         let low = region(1, "b", "m", 7);
         let high = region(2, "m", "y", 3);
         for (target, source) in [(&low, &high), (&high, &low)] {
-            assert_eq!(target.takes(source), Ok(()));
+            assert_eq!(target.check_can_absorb(source), Ok(()));
             let frozen = source.freeze(for_target(target)).unwrap();
             assert_eq!(frozen.epoch.version, source.epoch.version + 1);
             let whole = target.absorb(&frozen).unwrap();
@@ -270,25 +270,25 @@ mod tests {
             );
             assert_eq!(
                 whole.absorb(&frozen),
-                Err(MergeError::Changed),
+                Err(MergeError::TargetChanged),
                 "a source is absorbed only once"
             );
         }
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn incompatible_regions_do_not_merge() {
         let low = region(1, "b", "m", 1);
         let far = region(2, "n", "y", 1);
-        assert_eq!(low.takes(&far), Err(MergeError::Apart));
+        assert_eq!(low.check_can_absorb(&far), Err(MergeError::NotAdjacent));
         let frozen = far.freeze(for_target(&low)).unwrap();
-        assert_eq!(low.absorb(&frozen), Err(MergeError::Apart));
-        let next = region(3, "m", "n", 1);
-        assert_eq!(low.takes(&frozen), Err(MergeError::Merging));
+        assert_eq!(low.absorb(&frozen), Err(MergeError::NotAdjacent));
+        let adjacent = region(3, "m", "n", 1);
+        assert_eq!(low.check_can_absorb(&frozen), Err(MergeError::Merging));
         assert_eq!(frozen.freeze(for_target(&low)), Err(MergeError::Merging));
-        let mut moved = next.clone();
+        let mut moved = adjacent.clone();
         moved.replicas[2].store = 4;
-        assert_eq!(low.takes(&moved), Err(MergeError::Placement));
+        assert_eq!(low.check_can_absorb(&moved), Err(MergeError::Placement));
         moved.replicas[2].learner = true;
         assert_eq!(moved.freeze(for_target(&low)), Err(MergeError::Placement));
         // Another keyspace begins where this one ends.
@@ -300,21 +300,21 @@ mod tests {
             end,
             ..region(5, "", "", 1)
         };
-        assert_eq!(last.takes(&other), Err(MergeError::Apart));
+        assert_eq!(last.check_can_absorb(&other), Err(MergeError::NotAdjacent));
     }
 
     #[test]
-    fn whoever_sees_the_target_later_knows_how_it_ended() {
+    fn later_state_of_the_target_determines_the_outcome() {
         let target = region(1, "b", "m", 5);
         let source = region(2, "m", "y", 5);
         let frozen = source.freeze(for_target(&target)).unwrap();
         let old = region(1, "a", "m", 4);
-        assert_eq!([fate(&frozen, &old), fate(&frozen, &target)], [Fate::Open; 2]);
+        assert_eq!([merge_status(&frozen, &old), merge_status(&frozen, &target)], [MergeStatus::Undecided; 2]);
         // After a merge and a later split, both halves record the merge.
         let whole = target.absorb(&frozen).unwrap();
         let (low, high) = whole.split(&source.start, 9).unwrap();
-        for seen in [&whole, &low, &high] {
-            assert_eq!(fate(&frozen, seen), Fate::Merged);
+        for observed in [&whole, &low, &high] {
+            assert_eq!(merge_status(&frozen, observed), MergeStatus::Merged);
         }
         // The merge is aborted if the target was split, moved, fenced or absorbed by a third region.
         let (low, high) = target.split(b"r\0\0\0c", 9).unwrap();
@@ -322,12 +322,12 @@ mod tests {
         moved.set_replicas(Vec::new());
         let third = region(3, "a", "b", 1);
         let third = third.absorb(&target.freeze(for_target(&third)).unwrap()).unwrap();
-        for seen in [&low, &moved, &target.thaw(), &third] {
-            assert_eq!(fate(&frozen, seen), Fate::Off);
+        for observed in [&low, &moved, &target.thaw(), &third] {
+            assert_eq!(merge_status(&frozen, observed), MergeStatus::Aborted);
         }
         assert_eq!(
-            fate(&frozen, &high),
-            Fate::Open,
+            merge_status(&frozen, &high),
+            MergeStatus::Undecided,
             "the upper half is not the target"
         );
     }
@@ -337,59 +337,59 @@ mod tests {
         let target = region(1, "b", "m", 5);
         let source = region(2, "m", "y", 5);
         let frozen = source.freeze(for_target(&target)).unwrap();
-        let on = |stores: &[u64]| stores.iter().copied().collect::<BTreeSet<_>>();
-        let all = on(&[1, 2, 3, 4]);
-        let some = on(&[1, 2]);
+        let store_set = |stores: &[u64]| stores.iter().copied().collect::<BTreeSet<_>>();
+        let all = store_set(&[1, 2, 3, 4]);
+        let some = store_set(&[1, 2]);
         let old = region(1, "b", "m", 4);
-        for (seen, stores, overdue, wanted) in [
-            (Some(&target), &all, false, Next::Absorb),
-            (Some(&target), &all, true, Next::Absorb),
-            (Some(&target), &some, false, Next::Wait),
-            (Some(&target), &some, true, Next::Fence),
-            (Some(&old), &all, true, Next::Wait),
-            (None, &all, true, Next::Wait),
-            (Some(&target.thaw()), &all, false, Next::Thaw),
-            (Some(&target.absorb(&frozen).unwrap()), &some, true, Next::Wait),
+        for (observed, stores, overdue, expected) in [
+            (Some(&target), &all, false, MergeAction::Absorb),
+            (Some(&target), &all, true, MergeAction::Absorb),
+            (Some(&target), &some, false, MergeAction::Wait),
+            (Some(&target), &some, true, MergeAction::Fence),
+            (Some(&old), &all, true, MergeAction::Wait),
+            (None, &all, true, MergeAction::Wait),
+            (Some(&target.thaw()), &all, false, MergeAction::Thaw),
+            (Some(&target.absorb(&frozen).unwrap()), &some, true, MergeAction::Wait),
         ] {
             assert_eq!(
-                next(&frozen, seen, stores, overdue),
-                wanted,
-                "{seen:?} {stores:?} {overdue}"
+                next_action(&frozen, observed, stores, overdue),
+                expected,
+                "{observed:?} {stores:?} {overdue}"
             );
         }
         assert_eq!(
-            next(&source, Some(&target), &all, true),
-            Next::Wait,
+            next_action(&source, Some(&target), &all, true),
+            MergeAction::Wait,
             "the source is not frozen"
         );
     }
 
     #[test]
-    fn leftovers_are_told_from_news() {
-        let own = region(7, "b", "m", 5);
-        let mut with = own.clone();
-        with.epoch.conf_ver = 9;
-        let mut without = with.clone();
-        without.replicas.remove(0);
-        let told = without.clone();
+    fn leftover_replicas_are_distinguished_from_new_ones() {
+        let local = region(7, "b", "m", 5);
+        let mut with_store = local.clone();
+        with_store.epoch.conf_ver = 9;
+        let mut without_store = with_store.clone();
+        without_store.replicas.remove(0);
+        let after_removal = without_store.clone();
         assert!(
-            is_leftover(&told, 1, Some(&without), None),
+            is_leftover(&after_removal, 1, Some(&without_store), None),
             "the replica has applied its own removal"
         );
         let older = region(1, "a", "z", 4);
         let newer = region(1, "a", "z", 6);
-        for (known, there, leftover) in [
-            (Some(&own), None, false),
-            (Some(&with), None, false),
-            (Some(&without), None, true),
+        for (known, covering, leftover) in [
+            (Some(&local), None, false),
+            (Some(&with_store), None, false),
+            (Some(&without_store), None, true),
             (None, Some(&older), false),
             (None, Some(&newer), true),
             (None, None, false),
         ] {
             assert_eq!(
-                is_leftover(&own, 1, known, there),
+                is_leftover(&local, 1, known, covering),
                 leftover,
-                "{known:?} {there:?}"
+                "{known:?} {covering:?}"
             );
         }
     }

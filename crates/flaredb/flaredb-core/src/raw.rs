@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawValue {
     /// Expiry time in Unix seconds, or 0 if the value never expires.
-    pub ends_at_s: u64,
+    pub expires_at_s: u64,
     pub value: Bytes,
 }
 
@@ -14,33 +14,33 @@ impl RawValue {
     /// Returns the stored form.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(8 + self.value.len());
-        out.put_u64(self.ends_at_s);
+        out.put_u64(self.expires_at_s);
         out.put_slice(&self.value);
         out.freeze()
     }
 
     /// Parses the stored form. Returns `None` if it is corrupt.
     pub fn decode(mut stored: Bytes) -> Option<RawValue> {
-        let ends_at_s = stored.try_get_u64().ok()?;
+        let expires_at_s = stored.try_get_u64().ok()?;
         Some(RawValue {
-            ends_at_s,
+            expires_at_s,
             value: stored,
         })
     }
 
     /// Returns whether the value is still unexpired at `now_s`.
     pub fn is_alive(&self, now_s: u64) -> bool {
-        self.ends_at_s == 0 || now_s < self.ends_at_s
+        self.expires_at_s == 0 || now_s < self.expires_at_s
     }
 
     /// Returns the remaining lifetime in seconds, which is 0 for a value without expiry or an expired one.
     pub fn ttl_s(&self, now_s: u64) -> u64 {
-        self.ends_at_s.saturating_sub(now_s)
+        self.expires_at_s.saturating_sub(now_s)
     }
 }
 
 /// Returns the expiry time of a value written at `now_s`. A TTL of 0 gives 0, meaning no expiry.
-pub fn end_of(ttl_s: u64, now_s: u64) -> u64 {
+pub fn expiry_time(ttl_s: u64, now_s: u64) -> u64 {
     if ttl_s == 0 {
         0
     } else {
@@ -49,8 +49,8 @@ pub fn end_of(ttl_s: u64, now_s: u64) -> u64 {
 }
 
 /// Returns whether a compare-and-swap succeeds, given the key's current unexpired value.
-pub fn swaps(found: Option<&Bytes>, expected: Option<&Bytes>) -> bool {
-    found == expected
+pub fn cas_succeeds(current: Option<&Bytes>, expected: Option<&Bytes>) -> bool {
+    current == expected
 }
 
 #[cfg(test)]
@@ -58,35 +58,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_ends_at_its_second() {
+    fn value_expires_at_its_expiry_time() {
         let value = RawValue {
-            ends_at_s: end_of(10, 100),
+            expires_at_s: expiry_time(10, 100),
             value: "v".into(),
         };
         assert_eq!(RawValue::decode(value.encode()), Some(value.clone()));
         assert!(value.is_alive(109) && !value.is_alive(110));
         assert_eq!((value.ttl_s(100), value.ttl_s(109), value.ttl_s(200)), (10, 1, 0));
         let forever = RawValue {
-            ends_at_s: end_of(0, 100),
+            expires_at_s: expiry_time(0, 100),
             value: "v".into(),
         };
         assert!(forever.is_alive(u64::MAX));
-        assert_eq!(end_of(u64::MAX, 5), u64::MAX);
+        assert_eq!(expiry_time(u64::MAX, 5), u64::MAX);
         assert_eq!(RawValue::decode(Bytes::from_static(b"short")), None);
     }
 
     #[test]
-    fn a_swap_wants_exactly_what_is_there() {
+    fn cas_requires_the_expected_value() {
         let a = Bytes::from("a");
         let b = Bytes::from("b");
-        for (found, expected, goes) in [
+        for (current, expected, succeeds) in [
             (None, None, true),
             (Some(&a), None, false),
             (None, Some(&a), false),
             (Some(&a), Some(&a), true),
             (Some(&a), Some(&b), false),
         ] {
-            assert_eq!(swaps(found, expected), goes, "{found:?} {expected:?}");
+            assert_eq!(cas_succeeds(current, expected), succeeds, "{current:?} {expected:?}");
         }
     }
 }

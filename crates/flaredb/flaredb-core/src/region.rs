@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::keys::{self, KeyspaceId, Mode};
-use crate::merge::Merging;
+use crate::merge::PendingMerge;
 
 /// Identifies a state of a region, so that requests based on stale routing information can be rejected.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -63,7 +63,7 @@ pub struct Region {
     pub collected: u64,
     /// Set while the region is frozen as the source of a merge. A frozen region serves no requests.
     #[prost(message, optional, tag = "7")]
-    pub merging: Option<Merging>,
+    pub merging: Option<PendingMerge>,
     /// IDs of the regions merged into this one or into a region that it was split from, newest last
     /// ([`crate::merge`]).
     #[prost(uint64, repeated, tag = "8")]
@@ -91,8 +91,8 @@ impl Region {
 
     /// Returns whether the region contains the whole range `start..end`. An empty `end` means unbounded.
     pub fn covers(&self, start: &[u8], end: &[u8]) -> bool {
-        let to_end = self.end.is_empty() || (!end.is_empty() && end <= self.end.as_ref());
-        start >= self.start.as_ref() && to_end
+        let covers_end = self.end.is_empty() || (!end.is_empty() && end <= self.end.as_ref());
+        start >= self.start.as_ref() && covers_end
     }
 
     /// Returns whether the region overlaps the range `start..end`. An empty `end` means unbounded.
@@ -116,10 +116,10 @@ impl Region {
     pub fn keyspace(&self) -> Option<(Mode, KeyspaceId)> {
         let (mode, id) = keys::keyspace_of(&self.start).ok()?;
         let (_, end) = keys::bounds(mode, id);
-        self.covers_up_to(&end).then_some((mode, id))
+        self.ends_at_or_before(&end).then_some((mode, id))
     }
 
-    fn covers_up_to(&self, end: &[u8]) -> bool {
+    fn ends_at_or_before(&self, end: &[u8]) -> bool {
         !self.end.is_empty() && self.end.as_ref() <= end
     }
 
@@ -168,18 +168,18 @@ impl Region {
 
 /// Returns the initial regions of a new cluster: one for the raw and one for the transactional range of each
 /// keyspace, and one for each gap. IDs count up from `first_id`.
-pub fn layout(keyspaces: &[KeyspaceId], stores: &[u64], first_id: u64) -> Vec<Region> {
-    let mut borders: Vec<Bytes> = Vec::new();
+pub fn initial_layout(keyspaces: &[KeyspaceId], stores: &[u64], first_id: u64) -> Vec<Region> {
+    let mut boundaries: Vec<Bytes> = Vec::new();
     for id in keyspaces {
         for mode in [Mode::Raw, Mode::Txn] {
             let (start, end) = keys::bounds(mode, *id);
-            borders.extend([start, end]);
+            boundaries.extend([start, end]);
         }
     }
-    borders.sort();
-    borders.dedup();
-    let starts = std::iter::once(Bytes::new()).chain(borders.iter().cloned());
-    let ends = borders.iter().cloned().chain(std::iter::once(Bytes::new()));
+    boundaries.sort();
+    boundaries.dedup();
+    let starts = std::iter::once(Bytes::new()).chain(boundaries.iter().cloned());
+    let ends = boundaries.iter().cloned().chain(std::iter::once(Bytes::new()));
     let mut stores = stores.to_vec();
     stores.sort_unstable();
     starts
@@ -207,17 +207,17 @@ pub fn layout(keyspaces: &[KeyspaceId], stores: &[u64], first_id: u64) -> Vec<Re
 
 /// Returns the first key at which `regions`, sorted by start key, leave a gap or overlap. `None` means that
 /// they cover the key space exactly.
-pub fn first_flaw<'a>(regions: impl IntoIterator<Item = &'a Region>) -> Option<Bytes> {
-    let mut at = Some(Bytes::new());
+pub fn first_gap_or_overlap<'a>(regions: impl IntoIterator<Item = &'a Region>) -> Option<Bytes> {
+    let mut next_start = Some(Bytes::new());
     for region in regions {
-        match at {
+        match next_start {
             Some(expected) if expected == region.start => {}
             Some(expected) => return Some(expected.min(region.start.clone())),
             None => return Some(region.start.clone()),
         }
-        at = (!region.end.is_empty()).then(|| region.end.clone());
+        next_start = (!region.end.is_empty()).then(|| region.end.clone());
     }
-    at
+    next_start
 }
 
 #[cfg(test)]
@@ -238,10 +238,10 @@ mod tests {
     }
 
     #[test]
-    fn the_first_layout_covers_everything_once_and_cuts_at_keyspaces() {
+    fn initial_layout_covers_the_key_space_and_splits_at_keyspaces() {
         let ids = keys::BUILT_IN.map(|(_, id)| id);
-        let regions = layout(&ids, &[3, 1, 2], 10);
-        assert_eq!(first_flaw(&regions), None);
+        let regions = initial_layout(&ids, &[3, 1, 2], 10);
+        assert_eq!(first_gap_or_overlap(&regions), None);
         assert_eq!(regions.len(), 9);
         for region in &regions {
             assert_eq!(
@@ -252,34 +252,34 @@ mod tests {
         for id in ids {
             for mode in [Mode::Raw, Mode::Txn] {
                 let (start, end) = keys::bounds(mode, id);
-                let own = regions.iter().find(|r| r.start == start && r.end == end);
-                assert_eq!(own.unwrap().keyspace(), Some((mode, id)));
+                let keyspace_region = regions.iter().find(|r| r.start == start && r.end == end);
+                assert_eq!(keyspace_region.unwrap().keyspace(), Some((mode, id)));
             }
         }
     }
 
     #[test]
-    fn what_lies_between_keyspaces_belongs_to_none() {
-        for region in layout(&[keys::IAM], &[1], 1) {
+    fn gaps_between_keyspaces_have_no_keyspace() {
+        for region in initial_layout(&[keys::IAM], &[1], 1) {
             let start = &region.start[..];
             let end = &region.end[..];
-            let own = start == b"r\0\0\x01" || start == b"x\0\0\x01";
-            assert_eq!(region.keyspace().is_some(), own, "{start:?} {end:?}");
+            let is_in_keyspace = start == b"r\0\0\x01" || start == b"x\0\0\x01";
+            assert_eq!(region.keyspace().is_some(), is_in_keyspace, "{start:?} {end:?}");
         }
     }
 
     #[test]
-    fn flaws_are_found() {
+    fn gaps_and_overlaps_are_detected() {
         let whole = region("", "");
         let low = region("", "m");
         let high = region("m", "");
-        assert_eq!(first_flaw([&whole]), None);
-        assert_eq!(first_flaw([&low, &high]), None);
-        assert_eq!(first_flaw([&low]), Some("m".into()));
-        assert_eq!(first_flaw([&high]), Some("".into()));
-        assert_eq!(first_flaw([&low, &region("n", "")]), Some("m".into()));
-        assert_eq!(first_flaw([&low, &region("k", "")]), Some("k".into()));
-        assert_eq!(first_flaw([&whole, &high]), Some("m".into()));
+        assert_eq!(first_gap_or_overlap([&whole]), None);
+        assert_eq!(first_gap_or_overlap([&low, &high]), None);
+        assert_eq!(first_gap_or_overlap([&low]), Some("m".into()));
+        assert_eq!(first_gap_or_overlap([&high]), Some("".into()));
+        assert_eq!(first_gap_or_overlap([&low, &region("n", "")]), Some("m".into()));
+        assert_eq!(first_gap_or_overlap([&low, &region("k", "")]), Some("k".into()));
+        assert_eq!(first_gap_or_overlap([&whole, &high]), Some("m".into()));
     }
 
     #[test]
@@ -292,8 +292,8 @@ mod tests {
             (2, &b"m"[..], &b"y"[..])
         );
         assert_eq!((low.epoch.version, high.epoch.version), (2, 2));
-        for at in ["b", "a", "y", "z"] {
-            assert_eq!(whole.split(at.as_bytes(), 2), Err(SplitError::Outside), "{at}");
+        for split_key in ["b", "a", "y", "z"] {
+            assert_eq!(whole.split(split_key.as_bytes(), 2), Err(SplitError::Outside), "{split_key}");
         }
         assert_eq!(whole.split(b"m", 1), Err(SplitError::SameId));
     }

@@ -21,7 +21,7 @@ use crate::tso::{compose, physical_ms};
 
 /// The safe point advances in steps of the version lifetime divided by this. Each step costs a write to the
 /// placement driver's storage and a scan of every region.
-const STEPS: u64 = 10;
+const STEPS_PER_LIFETIME: u64 = 10;
 const MIN_STEP_MS: u64 = 500;
 
 /// Holds back the safe point for a service that reads old versions, such as a backup or a long report.
@@ -38,42 +38,42 @@ pub struct Barrier {
 impl Barrier {
     /// Returns whether the barrier holds back the safe point of `keyspace`. `None` stands for the
     /// cluster-wide safe point.
-    pub fn holds(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> bool {
-        let of = match (&self.keyspaces, keyspace) {
+    pub fn holds_back(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> bool {
+        let applies = match (&self.keyspaces, keyspace) {
             (None, _) | (_, None) => true,
-            (Some(own), Some(asked)) => own.contains(&asked),
+            (Some(held), Some(requested)) => held.contains(&requested),
         };
-        of && now_ms < self.ends_at_ms
+        applies && now_ms < self.ends_at_ms
     }
 }
 
 /// Returns the next safe point if it can advance by at least one step. `now` must be a timestamp issued by
 /// the oracle, so that all future timestamps are greater regardless of clock changes.
-pub fn next(now: u64, life_ms: u64, current: u64, barrier: Option<u64>) -> Option<u64> {
-    let wanted = compose(physical_ms(now).saturating_sub(life_ms), 0);
-    let wanted = wanted.min(barrier.unwrap_or(u64::MAX));
-    let step = compose((life_ms / STEPS).max(MIN_STEP_MS), 0);
-    (wanted >= current.saturating_add(step)).then_some(wanted)
+pub fn next_safe_point(now: u64, lifetime_ms: u64, current: u64, barrier: Option<u64>) -> Option<u64> {
+    let candidate = compose(physical_ms(now).saturating_sub(lifetime_ms), 0);
+    let candidate = candidate.min(barrier.unwrap_or(u64::MAX));
+    let step = compose((lifetime_ms / STEPS_PER_LIFETIME).max(MIN_STEP_MS), 0);
+    (candidate >= current.saturating_add(step)).then_some(candidate)
 }
 
 /// Returns the timestamp up to which `keyspace` may be collected: the lowest settled timestamp of its
 /// regions. Returns 0 while the map has a gap in the keyspace, because the missing region could hold older
 /// locks.
-pub fn collectable(map: &RegionMap, keyspace: KeyspaceId, settled: impl Fn(u64) -> u64) -> u64 {
+pub fn collectable_ts(map: &RegionMap, keyspace: KeyspaceId, settled_ts_of: impl Fn(u64) -> u64) -> u64 {
     let (start, end) = bounds(Mode::Txn, keyspace);
     let regions: Vec<&Region> = map.overlapping(&start, &end).map(|entry| &entry.region).collect();
     let (Some(first), Some(last)) = (regions.first(), regions.last()) else {
         return 0;
     };
-    let reaches = first.start <= start && (last.end.is_empty() || last.end >= end);
-    let whole = regions.windows(2).all(|pair| match pair {
+    let covers_both_ends = first.start <= start && (last.end.is_empty() || last.end >= end);
+    let is_contiguous = regions.windows(2).all(|pair| match pair {
         [low, high] => low.end == high.start,
         _ => true,
     });
-    if !reaches || !whole {
+    if !covers_both_ends || !is_contiguous {
         return 0;
     }
-    regions.iter().map(|region| settled(region.id)).min().unwrap_or(0)
+    regions.iter().map(|region| settled_ts_of(region.id)).min().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -81,58 +81,58 @@ mod tests {
     use super::*;
     use crate::keys::{DEFAULT, IAM};
     use crate::map::Entry;
-    use crate::region::layout;
+    use crate::region::initial_layout;
 
     #[test]
     fn the_safe_point_follows_the_clock_in_steps_up_to_a_barrier() {
-        let at = |ms| compose(ms, 0);
-        let life = 10_000;
-        assert_eq!(next(at(5_000), life, 0, None), None);
-        assert_eq!(next(at(10_900), life, 0, None), None);
-        assert_eq!(next(at(11_000), life, 0, None), Some(at(1_000)));
-        assert_eq!(next(at(30_000), life, at(19_500), None), None);
+        let ts = |ms| compose(ms, 0);
+        let lifetime_ms = 10_000;
+        assert_eq!(next_safe_point(ts(5_000), lifetime_ms, 0, None), None);
+        assert_eq!(next_safe_point(ts(10_900), lifetime_ms, 0, None), None);
+        assert_eq!(next_safe_point(ts(11_000), lifetime_ms, 0, None), Some(ts(1_000)));
+        assert_eq!(next_safe_point(ts(30_000), lifetime_ms, ts(19_500), None), None);
         assert_eq!(
-            next(at(30_000), life, at(5_000), Some(at(7_000))),
-            Some(at(7_000))
+            next_safe_point(ts(30_000), lifetime_ms, ts(5_000), Some(ts(7_000))),
+            Some(ts(7_000))
         );
-        assert_eq!(next(at(30_000), life, at(7_000), Some(at(7_000))), None);
+        assert_eq!(next_safe_point(ts(30_000), lifetime_ms, ts(7_000), Some(ts(7_000))), None);
         // A barrier older than the current safe point does not move the safe point backwards.
-        assert_eq!(next(at(30_000), life, at(7_000), Some(at(3_000))), None);
+        assert_eq!(next_safe_point(ts(30_000), lifetime_ms, ts(7_000), Some(ts(3_000))), None);
     }
 
     #[test]
-    fn barriers_are_of_keyspaces_and_end() {
+    fn barrier_applies_to_its_keyspaces_until_it_expires() {
         let barrier = Barrier {
             keyspaces: Some(BTreeSet::from([IAM])),
             ts: 1,
             ends_at_ms: 100,
         };
-        assert!(barrier.holds(Some(IAM), 99) && barrier.holds(None, 99));
-        assert!(!barrier.holds(Some(DEFAULT), 99) && !barrier.holds(Some(IAM), 100));
+        assert!(barrier.holds_back(Some(IAM), 99) && barrier.holds_back(None, 99));
+        assert!(!barrier.holds_back(Some(DEFAULT), 99) && !barrier.holds_back(Some(IAM), 100));
     }
 
     #[test]
-    fn a_keyspace_is_collected_as_far_as_all_of_it_is_settled() {
+    fn collection_is_limited_by_the_lowest_settled_timestamp() {
         let mut map = RegionMap::default();
-        for region in layout(&[DEFAULT, IAM], &[1], 1) {
+        for region in initial_layout(&[DEFAULT, IAM], &[1], 1) {
             map.load(region);
         }
         let (start, _) = bounds(Mode::Txn, DEFAULT);
         let whole = map.find(&start).unwrap().region.clone();
         let settled = |slow: u64| move |id| if id == slow { 5 } else { 9 };
-        assert_eq!(collectable(&map, DEFAULT, settled(0)), 9);
-        assert_eq!(collectable(&map, DEFAULT, settled(whole.id)), 5);
-        assert_eq!(collectable(&map, IAM, settled(whole.id)), 9);
+        assert_eq!(collectable_ts(&map, DEFAULT, settled(0)), 9);
+        assert_eq!(collectable_ts(&map, DEFAULT, settled(whole.id)), 5);
+        assert_eq!(collectable_ts(&map, IAM, settled(whole.id)), 9);
         // Only one half of a split has reported so far.
         let (low, high) = whole.split(b"x\0\0\0m", 100).unwrap();
         let entry = |region: &Region| Entry {
             region: region.clone(),
             ..Entry::default()
         };
-        map.take(entry(&low));
-        assert_eq!(collectable(&map, DEFAULT, settled(0)), 0);
-        map.take(entry(&high));
-        assert_eq!(collectable(&map, DEFAULT, settled(100)), 5);
-        assert_eq!(collectable(&RegionMap::default(), DEFAULT, |_| 9), 0);
+        map.apply_report(entry(&low));
+        assert_eq!(collectable_ts(&map, DEFAULT, settled(0)), 0);
+        map.apply_report(entry(&high));
+        assert_eq!(collectable_ts(&map, DEFAULT, settled(100)), 5);
+        assert_eq!(collectable_ts(&RegionMap::default(), DEFAULT, |_| 9), 0);
     }
 }

@@ -68,40 +68,40 @@ pub struct Operator {
 
 /// The conditions under which two neighbouring regions are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Small {
+pub struct MergeThresholds {
     /// Maximum combined size.
-    pub bytes: u64,
+    pub max_bytes: u64,
     /// Maximum combined number of keys.
-    pub keys: u64,
+    pub max_keys: u64,
     /// Minimum time since either region's boundaries changed.
-    pub after_ms: u64,
+    pub min_age_ms: u64,
 }
 
 /// The settings for one scheduling pass.
 #[derive(Clone, Debug, Default)]
-pub struct Wishes {
+pub struct ScheduleOptions {
     /// The desired number of replicas per region.
     pub replicas: usize,
     /// `None` disables merging.
-    pub merge: Option<Small>,
+    pub merge: Option<MergeThresholds>,
     /// Regions that must not be scheduled.
-    pub left_alone: BTreeSet<u64>,
-    /// The current time, on the clock of [`Entry::since_ms`].
+    pub excluded_regions: BTreeSet<u64>,
+    /// The current time, on the clock of [`Entry::boundaries_since_ms`].
     pub now_ms: u64,
     /// Maximum number of operators per pass.
-    pub limit: usize,
+    pub max_operators: usize,
 }
 
 /// The imbalance between two stores at which the scheduler moves something, in leaders or in multiples of the
 /// moved replica's weight.
-const SLACK: usize = 2;
+const IMBALANCE_THRESHOLD: usize = 2;
 /// Request rate from which a store's load is balanced. A region at or above this rate is not merged.
-const QUIET: u64 = 200;
+const BUSY_REQUESTS_PER_S: u64 = 200;
 /// A leader is transferred for load only if the busiest store's load is at least this much above the
 /// resulting peak.
-const LOAD_SLACK_PERCENT: u64 = 25;
+const MIN_LOAD_GAIN_PERCENT: u64 = 25;
 /// Time after a leader change until the region's load figures are meaningful.
-const SETTLE_MS: u64 = 15_000;
+const LOAD_WARMUP_MS: u64 = 15_000;
 /// Maximum number of merges per pass, because a merging region briefly serves no requests.
 const MAX_MERGES: usize = 4;
 
@@ -112,38 +112,38 @@ fn weight(entry: &Entry) -> usize {
 
 /// Per-store totals. Only stores that are alive and not draining have entries in the three counters.
 #[derive(Default)]
-struct Loads {
+struct StoreLoads {
     stores: BTreeMap<u64, StoreView>,
     /// Whether the stores span more than one zone.
     has_zones: bool,
     /// The total [`weight`] of each store's replicas.
-    held: BTreeMap<u64, usize>,
+    replica_weights: BTreeMap<u64, usize>,
     /// The number of regions that each store leads.
-    leads: BTreeMap<u64, usize>,
+    leader_counts: BTreeMap<u64, usize>,
     /// The requests per second to the regions that each store leads.
-    requests: BTreeMap<u64, u64>,
+    request_rates: BTreeMap<u64, u64>,
 }
 
-impl Loads {
-    fn of(stores: &[StoreView], regions: &[&Entry]) -> Loads {
+impl StoreLoads {
+    fn new(stores: &[StoreView], regions: &[&Entry]) -> StoreLoads {
         let alive = || stores.iter().filter(|s| s.alive && !s.draining).map(|s| s.id);
-        let mut loads = Loads {
+        let mut loads = StoreLoads {
             stores: stores.iter().map(|s| (s.id, *s)).collect(),
             has_zones: stores.windows(2).any(|pair| pair[0].zone != pair[1].zone),
-            held: alive().map(|id| (id, 0)).collect(),
-            leads: alive().map(|id| (id, 0)).collect(),
-            requests: alive().map(|id| (id, 0)).collect(),
+            replica_weights: alive().map(|id| (id, 0)).collect(),
+            leader_counts: alive().map(|id| (id, 0)).collect(),
+            request_rates: alive().map(|id| (id, 0)).collect(),
         };
         for entry in regions {
             for replica in &entry.region.replicas {
-                if let Some(held) = loads.held.get_mut(&replica.store) {
-                    *held += weight(entry);
+                if let Some(store_weight) = loads.replica_weights.get_mut(&replica.store) {
+                    *store_weight += weight(entry);
                 }
             }
-            if let Some(count) = loads.leads.get_mut(&entry.leader) {
+            if let Some(count) = loads.leader_counts.get_mut(&entry.leader) {
                 *count += 1;
             }
-            if let Some(requests) = loads.requests.get_mut(&entry.leader) {
+            if let Some(requests) = loads.request_rates.get_mut(&entry.leader) {
                 *requests += entry.load;
             }
         }
@@ -156,12 +156,12 @@ impl Loads {
     }
 
     /// Returns the stores of the region's voters, except for those that are leaving.
-    fn staying(&self, region: &Region) -> Vec<u64> {
-        let staying = region
+    fn remaining_voters(&self, region: &Region) -> Vec<u64> {
+        let voters = region
             .replicas
             .iter()
             .filter(|r| !r.learner && !self.is_leaving(r.store));
-        staying.map(|r| r.store).collect()
+        voters.map(|r| r.store).collect()
     }
 
     fn zone(&self, store: u64) -> Option<usize> {
@@ -169,7 +169,7 @@ impl Loads {
     }
 
     /// Counts the voters that are in the same zone as `store`.
-    fn crowd(&self, voters: &[u64], store: u64) -> usize {
+    fn voters_in_zone(&self, voters: &[u64], store: u64) -> usize {
         voters
             .iter()
             .filter(|voter| self.zone(**voter) == self.zone(store))
@@ -177,23 +177,23 @@ impl Loads {
     }
 
     /// Picks the store for an additional replica: fewest voters in its zone first, then lowest weight.
-    fn vacancy(&self, region: &Region, voters: &[u64]) -> Option<u64> {
-        let free = self.held.iter().filter(|(id, _)| region.replica(**id).is_none());
-        free.min_by_key(|(id, held)| (self.crowd(voters, **id), **held))
+    fn pick_store_to_add(&self, region: &Region, voters: &[u64]) -> Option<u64> {
+        let candidates = self.replica_weights.iter().filter(|(id, _)| region.replica(**id).is_none());
+        candidates.min_by_key(|(id, store_weight)| (self.voters_in_zone(voters, **id), **store_weight))
             .map(|(id, _)| *id)
     }
 
     /// Picks the voter to remove. Prefers, in this order: an unavailable store, the zone with most voters, a
     /// store that the merge target is not on, the heaviest store, and a follower.
-    fn spare(&self, voters: &[u64], leader: u64, wanted: Option<&Region>) -> Option<u64> {
+    fn pick_voter_to_remove(&self, voters: &[u64], leader: u64, merge_target: Option<&Region>) -> Option<u64> {
         voters.iter().copied().max_by_key(|store| {
-            let unwanted = wanted.is_some_and(|wanted| wanted.replica(*store).is_none());
-            let held = self.held.get(store);
+            let is_off_target = merge_target.is_some_and(|merge_target| merge_target.replica(*store).is_none());
+            let store_weight = self.replica_weights.get(store);
             (
-                held.is_none(),
-                self.crowd(voters, *store),
-                unwanted,
-                held,
+                store_weight.is_none(),
+                self.voters_in_zone(voters, *store),
+                is_off_target,
+                store_weight,
                 *store != leader,
                 *store,
             )
@@ -202,42 +202,42 @@ impl Loads {
 
     /// Returns the next step in removing the replica on `store`. A leader cannot remove itself, so it first
     /// transfers the leadership.
-    fn removal(&self, voters: &[u64], leader: u64, store: u64) -> Option<Step> {
+    fn removal_step(&self, voters: &[u64], leader: u64, store: u64) -> Option<Step> {
         if store != leader {
             return Some(Step::Remove(store));
         }
         let others = voters.iter().filter(|voter| **voter != leader);
         let (_, to) = others
-            .filter_map(|voter| Some((self.leads.get(voter)?, *voter)))
+            .filter_map(|voter| Some((self.leader_counts.get(voter)?, *voter)))
             .min()?;
         Some(Step::TransferLeader(to))
     }
 }
 
 /// Returns the operators to run now. `regions` must contain all regions, in key order.
-pub fn schedule(stores: &[StoreView], regions: &[&Entry], wishes: &Wishes) -> Vec<Operator> {
-    let mut loads = Loads::of(stores, regions);
-    let merges = merges(stores, regions, wishes);
+pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOptions) -> Vec<Operator> {
+    let mut loads = StoreLoads::new(stores, regions);
+    let merges = merge_candidates(stores, regions, options);
     let mut operators: Vec<Operator> = Vec::new();
     let mut add = |entry: &Entry, step: Step| {
         operators.push(operator(entry, step));
-        operators.len() >= wishes.limit
+        operators.len() >= options.max_operators
     };
     let mut repaired = BTreeSet::new();
-    let free = |entry: &&&Entry| {
+    let is_schedulable = |entry: &&&Entry| {
         let frozen = entry.region.merging.is_some();
-        entry.leader != 0 && !frozen && !wishes.left_alone.contains(&entry.region.id)
+        entry.leader != 0 && !frozen && !options.excluded_regions.contains(&entry.region.id)
     };
-    for entry in regions.iter().filter(free) {
-        let partner = merges
+    for entry in regions.iter().filter(is_schedulable) {
+        let merge_pair = merges
             .iter()
             .find(|(source, _)| source.region.id == entry.region.id);
-        let wanted = partner.map(|(_, target)| &target.region);
-        if let Some(step) = repair(entry, wanted, wishes.replicas, &loads) {
+        let merge_target = merge_pair.map(|(_, target)| &target.region);
+        if let Some(step) = repair_step(entry, merge_target, options.replicas, &loads) {
             if let Step::AddLearner(store) = step
-                && let Some(held) = loads.held.get_mut(&store)
+                && let Some(store_weight) = loads.replica_weights.get_mut(&store)
             {
-                *held += weight(entry);
+                *store_weight += weight(entry);
             }
             repaired.insert(entry.region.id);
             if add(entry, step) {
@@ -247,17 +247,17 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], wishes: &Wishes) -> Ve
     }
     for (source, target) in &merges {
         let busy = [source, target].iter().any(|e| repaired.contains(&e.region.id));
-        if !busy && add(source, approach(source, &target.region)) {
+        if !busy && add(source, merge_step(source, &target.region)) {
             return operators;
         }
     }
     if operators.is_empty() {
-        let movable: Vec<&Entry> = regions.iter().filter(free).copied().collect();
-        let found = by_load(&movable, &loads, wishes.now_ms)
-            .or_else(|| by_leaders(&movable, &loads))
+        let movable: Vec<&Entry> = regions.iter().filter(is_schedulable).copied().collect();
+        let balance_operator = balance_by_load(&movable, &loads, options.now_ms)
+            .or_else(|| balance_by_leader_count(&movable, &loads))
             // Do not spread unreplicated regions, because losing any one disk would then lose data.
-            .or_else(|| by_size(&movable, &loads).filter(|_| wishes.replicas > 1));
-        operators.extend(found);
+            .or_else(|| balance_by_size(&movable, &loads).filter(|_| options.replicas > 1));
+        operators.extend(balance_operator);
     }
     operators
 }
@@ -271,13 +271,13 @@ fn operator(entry: &Entry, step: Step) -> Operator {
 }
 
 /// Returns whether the region has a voter on `store`.
-fn votes(region: &Region, store: u64) -> bool {
+fn has_voter_on(region: &Region, store: u64) -> bool {
     region.replica(store).is_some_and(|r| !r.learner)
 }
 
 /// Returns the next step towards the desired replica count and zone spread. If the region is to be merged, a
 /// surplus replica is preferably removed from a store that the merge target is not on.
-fn repair(entry: &Entry, wanted: Option<&Region>, replicas: usize, loads: &Loads) -> Option<Step> {
+fn repair_step(entry: &Entry, merge_target: Option<&Region>, replicas: usize, loads: &StoreLoads) -> Option<Step> {
     let region = &entry.region;
     let leader = entry.leader;
     if let Some(learner) = region.replicas.iter().find(|r| r.learner) {
@@ -288,9 +288,9 @@ fn repair(entry: &Entry, wanted: Option<&Region>, replicas: usize, loads: &Loads
         };
         return Some(step(learner.store));
     }
-    let voters = loads.staying(region);
+    let voters = loads.remaining_voters(region);
     if voters.len() < replicas {
-        return loads.vacancy(region, &voters).map(Step::AddLearner);
+        return loads.pick_store_to_add(region, &voters).map(Step::AddLearner);
     }
     // Remove replicas from leaving stores only now that enough other voters exist. Dead ones go first,
     // because they raise the quorum without contributing to it.
@@ -300,49 +300,49 @@ fn repair(entry: &Entry, wanted: Option<&Region>, replicas: usize, loads: &Loads
         .map(|r| r.store)
         .filter(|store| loads.is_leaving(*store));
     if let Some(store) = leaving.min_by_key(|store| loads.stores.get(store).map(|s| s.alive)) {
-        return loads.removal(&voters, leader, store);
+        return loads.removal_step(&voters, leader, store);
     }
     if voters.len() > replicas {
-        return loads.removal(&voters, leader, loads.spare(&voters, leader, wanted)?);
+        return loads.removal_step(&voters, leader, loads.pick_voter_to_remove(&voters, leader, merge_target)?);
     }
     if !loads.has_zones {
         return None;
     }
-    let most = voters
+    let max_per_zone = voters
         .iter()
-        .map(|voter| loads.crowd(&voters, *voter))
+        .map(|voter| loads.voters_in_zone(&voters, *voter))
         .max()
-        .filter(|most| *most > 1)?;
-    let better = loads
-        .vacancy(region, &voters)
-        .filter(|store| loads.crowd(&voters, *store) + 1 < most);
-    better.map(Step::AddLearner)
+        .filter(|max_per_zone| *max_per_zone > 1)?;
+    let better_store = loads
+        .pick_store_to_add(region, &voters)
+        .filter(|store| loads.voters_in_zone(&voters, *store) + 1 < max_per_zone);
+    better_store.map(Step::AddLearner)
 }
 
 /// Returns the neighbours to merge, as pairs of source and target. The smaller region is the source, and no
 /// region is in two pairs.
-fn merges<'a>(stores: &[StoreView], regions: &[&'a Entry], wishes: &Wishes) -> Vec<(&'a Entry, &'a Entry)> {
-    let Some(small) = wishes.merge else {
+fn merge_candidates<'a>(stores: &[StoreView], regions: &[&'a Entry], options: &ScheduleOptions) -> Vec<(&'a Entry, &'a Entry)> {
+    let Some(thresholds) = options.merge else {
         return Vec::new();
     };
     let alive = |id: u64| stores.iter().any(|s| s.id == id && s.alive && !s.draining);
-    let ready = |entry: &Entry| {
-        let calm = wishes.now_ms.saturating_sub(entry.since_ms) >= small.after_ms;
+    let is_mergeable = |entry: &Entry| {
+        let is_old_enough = options.now_ms.saturating_sub(entry.boundaries_since_ms) >= thresholds.min_age_ms;
         // A new leader has not measured the request rate yet.
-        let settled = wishes.now_ms.saturating_sub(entry.led_since_ms) >= small.after_ms.min(SETTLE_MS);
-        let free = entry.region.merging.is_none() && !wishes.left_alone.contains(&entry.region.id);
-        let whole = entry.region.replicas.iter().all(|r| alive(r.store));
-        calm && settled && free && whole && entry.measured && entry.load < QUIET && entry.leader != 0
+        let has_load_data = options.now_ms.saturating_sub(entry.leader_since_ms) >= thresholds.min_age_ms.min(LOAD_WARMUP_MS);
+        let is_schedulable = entry.region.merging.is_none() && !options.excluded_regions.contains(&entry.region.id);
+        let is_healthy = entry.region.replicas.iter().all(|r| alive(r.store));
+        is_old_enough && has_load_data && is_schedulable && is_healthy && entry.measured && entry.load < BUSY_REQUESTS_PER_S && entry.leader != 0
     };
     let mut pairs: Vec<(&Entry, &Entry)> = Vec::new();
-    let mut last = 0;
+    let mut last_paired_id = 0;
     for (low, high) in regions.iter().zip(regions.iter().skip(1)) {
-        let neighbours = low.region.joined(&high.region).is_some();
-        let fits = low.bytes + high.bytes <= small.bytes && low.keys + high.keys <= small.keys;
-        if last == low.region.id || !neighbours || !fits || !ready(low) || !ready(high) {
+        let neighbours = low.region.merged_range(&high.region).is_some();
+        let fits = low.bytes + high.bytes <= thresholds.max_bytes && low.keys + high.keys <= thresholds.max_keys;
+        if last_paired_id == low.region.id || !neighbours || !fits || !is_mergeable(low) || !is_mergeable(high) {
             continue;
         }
-        last = high.region.id;
+        last_paired_id = high.region.id;
         pairs.push(if (low.bytes, low.keys) < (high.bytes, high.keys) {
             (low, high)
         } else {
@@ -356,15 +356,15 @@ fn merges<'a>(stores: &[StoreView], regions: &[&'a Entry], wishes: &Wishes) -> V
 }
 
 /// Returns the next step in moving `source` to the stores of `target` and merging it.
-fn approach(source: &Entry, target: &Region) -> Step {
+fn merge_step(source: &Entry, target: &Region) -> Step {
     let region = &source.region;
     let missing = target.replicas.iter().find(|r| region.replica(r.store).is_none());
-    let there = region.replicas.iter().find(|r| target.replica(r.store).is_some());
-    match (missing, there) {
+    let shared = region.replicas.iter().find(|r| target.replica(r.store).is_some());
+    match (missing, shared) {
         (None, _) => Step::MergeInto(target.id),
         // The leader's replica will be removed eventually, so move the leadership to a shared store first.
-        (Some(_), Some(there)) if target.replica(source.leader).is_none() => {
-            Step::TransferLeader(there.store)
+        (Some(_), Some(shared)) if target.replica(source.leader).is_none() => {
+            Step::TransferLeader(shared.store)
         }
         (Some(missing), _) => Step::AddLearner(missing.store),
     }
@@ -372,58 +372,58 @@ fn approach(source: &Entry, target: &Region) -> Step {
 
 /// Transfers a leader from the busiest store, choosing the move that minimizes the higher of the two stores'
 /// resulting loads.
-fn by_load(regions: &[&Entry], loads: &Loads, now_ms: u64) -> Option<Operator> {
-    let settling = |entry: &&Entry| now_ms.saturating_sub(entry.led_since_ms) < SETTLE_MS;
-    let (most, high) = loads.requests.iter().max_by_key(|(_, load)| **load)?;
-    if *high < QUIET || regions.iter().any(settling) {
+fn balance_by_load(regions: &[&Entry], loads: &StoreLoads, now_ms: u64) -> Option<Operator> {
+    let is_warming_up = |entry: &&Entry| now_ms.saturating_sub(entry.leader_since_ms) < LOAD_WARMUP_MS;
+    let (busiest_store, max_load) = loads.request_rates.iter().max_by_key(|(_, load)| **load)?;
+    if *max_load < BUSY_REQUESTS_PER_S || regions.iter().any(is_warming_up) {
         return None;
     }
-    let led = regions.iter().filter(|entry| entry.leader == *most);
-    let moves = led.flat_map(|entry| {
-        let others = loads.requests.iter();
-        let others = others.filter(|(store, _)| *store != most && votes(&entry.region, **store));
-        others.map(|(store, load)| ((high - entry.load).max(load + entry.load), *store, *entry))
+    let led_regions = regions.iter().filter(|entry| entry.leader == *busiest_store);
+    let moves = led_regions.flat_map(|entry| {
+        let others = loads.request_rates.iter();
+        let others = others.filter(|(store, _)| *store != busiest_store && has_voter_on(&entry.region, **store));
+        others.map(|(store, load)| ((max_load - entry.load).max(load + entry.load), *store, *entry))
     });
-    let (then, to, entry) = moves.min_by_key(|(then, store, entry)| (*then, *store, entry.region.id))?;
-    let better = then * (100 + LOAD_SLACK_PERCENT) <= high * 100;
-    better.then(|| operator(entry, Step::TransferLeader(to)))
+    let (new_peak, to, entry) = moves.min_by_key(|(new_peak, store, entry)| (*new_peak, *store, entry.region.id))?;
+    let is_worthwhile = new_peak * (100 + MIN_LOAD_GAIN_PERCENT) <= max_load * 100;
+    is_worthwhile.then(|| operator(entry, Step::TransferLeader(to)))
 }
 
 /// Transfers a leader from the store with most leaders to the one with fewest, preferring the least busy
 /// region.
-fn by_leaders(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
-    let (most, high) = loads.leads.iter().max_by_key(|(_, count)| **count)?;
-    let led = regions.iter().filter(|entry| entry.leader == *most);
-    let moves = led.flat_map(|entry| {
+fn balance_by_leader_count(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
+    let (fullest_store, max_count) = loads.leader_counts.iter().max_by_key(|(_, count)| **count)?;
+    let led_regions = regions.iter().filter(|entry| entry.leader == *fullest_store);
+    let moves = led_regions.flat_map(|entry| {
         let voters = entry.region.replicas.iter().filter(|r| !r.learner);
-        voters.filter_map(move |r| loads.leads.get(&r.store).map(|count| (*count, r.store, *entry)))
+        voters.filter_map(move |r| loads.leader_counts.get(&r.store).map(|count| (*count, r.store, *entry)))
     });
-    let (low, to, entry) =
+    let (min_count, to, entry) =
         moves.min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
-    (*high >= low + SLACK).then(|| operator(entry, Step::TransferLeader(to)))
+    (*max_count >= min_count + IMBALANCE_THRESHOLD).then(|| operator(entry, Step::TransferLeader(to)))
 }
 
-/// Adds a learner on the emptiest store of a zone. The region is chosen so that [`repair`] later removes its
+/// Adds a learner on the emptiest store of a zone. The region is chosen so that [`repair_step`] later removes its
 /// replica from the fullest possible store.
-fn by_size(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
-    let high = *loads.held.values().max()?;
-    let mut emptiest: Vec<(usize, u64)> = loads.held.iter().map(|(id, held)| (*held, *id)).collect();
+fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
+    let max_weight = *loads.replica_weights.values().max()?;
+    let mut emptiest: Vec<(usize, u64)> = loads.replica_weights.iter().map(|(id, store_weight)| (*store_weight, *id)).collect();
     emptiest.sort_unstable();
     let mut zones = BTreeSet::new();
-    emptiest.retain(|(low, store)| high >= low + SLACK && zones.insert(loads.zone(*store)));
-    emptiest.into_iter().find_map(|(low, store)| {
+    emptiest.retain(|(target_weight, store)| max_weight >= target_weight + IMBALANCE_THRESHOLD && zones.insert(loads.zone(*store)));
+    emptiest.into_iter().find_map(|(target_weight, store)| {
         let movable = regions
             .iter()
             .filter(|entry| entry.region.replica(store).is_none());
-        let relieved = movable.filter_map(|entry| {
-            let mut voters = loads.staying(&entry.region);
+        let candidates = movable.filter_map(|entry| {
+            let mut voters = loads.remaining_voters(&entry.region);
             voters.push(store);
-            let spare = loads.spare(&voters, entry.leader, None)?;
-            let held = *loads.held.get(&spare)?;
-            (held >= low + SLACK * weight(entry))
-                .then_some(((held, weight(entry), spare != entry.leader), *entry))
+            let source_store = loads.pick_voter_to_remove(&voters, entry.leader, None)?;
+            let store_weight = *loads.replica_weights.get(&source_store)?;
+            (store_weight >= target_weight + IMBALANCE_THRESHOLD * weight(entry))
+                .then_some(((store_weight, weight(entry), source_store != entry.leader), *entry))
         });
-        let (_, entry) = relieved.max_by_key(|(rank, _)| *rank)?;
+        let (_, entry) = candidates.max_by_key(|(rank, _)| *rank)?;
         Some(operator(entry, Step::AddLearner(store)))
     })
 }

@@ -16,7 +16,7 @@ pub const LOGICAL_BITS: u32 = 18;
 /// Length of the window that one durable write reserves.
 pub const WINDOW_MS: u64 = 3_000;
 /// The window is extended when no more than this remains of it.
-pub const RENEW_MS: u64 = 1_500;
+pub const RENEW_MARGIN_MS: u64 = 1_500;
 /// How far the oracle may run ahead of the clock when the logical counter overflows.
 const MAX_AHEAD_MS: u64 = WINDOW_MS;
 /// Maximum number of timestamps per request.
@@ -57,31 +57,31 @@ pub enum TsoError {
 pub struct Oracle {
     physical_ms: u64,
     /// The next unused logical value within `physical_ms`.
-    next: u64,
+    next_logical: u64,
     /// The exclusive end of the persisted window. No timestamp at or after it may be issued.
-    kept_until_ms: u64,
+    window_end_ms: u64,
 }
 
 impl Oracle {
     /// Creates an oracle that starts at the persisted window end, after every timestamp that earlier leaders
     /// could have issued.
-    pub fn new(kept_until_ms: u64) -> Oracle {
+    pub fn new(window_end_ms: u64) -> Oracle {
         Oracle {
-            physical_ms: kept_until_ms,
-            next: 0,
-            kept_until_ms,
+            physical_ms: window_end_ms,
+            next_logical: 0,
+            window_end_ms,
         }
     }
 
     /// Returns the window end to persist next, if the current window is about to run out.
-    pub fn wanted(&self, now_ms: u64) -> Option<u64> {
+    pub fn window_to_persist(&self, now_ms: u64) -> Option<u64> {
         let from = self.physical_ms.max(now_ms);
-        (from + RENEW_MS >= self.kept_until_ms).then_some(from + WINDOW_MS)
+        (from + RENEW_MARGIN_MS >= self.window_end_ms).then_some(from + WINDOW_MS)
     }
 
-    /// Extends the window. Call this only after `until_ms` is durable.
-    pub fn kept(&mut self, until_ms: u64) {
-        self.kept_until_ms = self.kept_until_ms.max(until_ms);
+    /// Extends the window. Call this only after `expires_at_ms` is durable.
+    pub fn on_window_persisted(&mut self, until_ms: u64) {
+        self.window_end_ms = self.window_end_ms.max(until_ms);
     }
 
     /// Issues `count` consecutive timestamps.
@@ -93,22 +93,22 @@ impl Oracle {
         }
         if now_ms > self.physical_ms {
             self.physical_ms = now_ms;
-            self.next = 0;
+            self.next_logical = 0;
         }
-        if self.next + count > per_ms {
+        if self.next_logical + count > per_ms {
             if self.physical_ms >= now_ms + MAX_AHEAD_MS {
                 return Err(TsoError::Window);
             }
             self.physical_ms = self.physical_ms + 1;
-            self.next = 0;
+            self.next_logical = 0;
         }
-        if self.physical_ms >= self.kept_until_ms {
+        if self.physical_ms >= self.window_end_ms {
             return Err(TsoError::Window);
         }
-        self.next += count;
+        self.next_logical += count;
         Ok(Grant {
             physical_ms: self.physical_ms,
-            logical: self.next - 1,
+            logical: self.next_logical - 1,
         })
     }
 }
@@ -120,11 +120,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_given_out_beyond_the_kept_window() {
+    fn no_timestamp_is_issued_beyond_the_persisted_window() {
         let mut oracle = Oracle::new(1_000);
         assert_eq!(oracle.grant(1, 500), Err(TsoError::Window));
-        let end = oracle.wanted(500).unwrap();
-        oracle.kept(end);
+        let end = oracle.window_to_persist(500).unwrap();
+        oracle.on_window_persisted(end);
         let first = oracle.grant(1, 500).unwrap();
         assert_eq!((first.physical_ms, first.logical), (1_000, 0));
         assert_eq!(oracle.grant(1, end), Err(TsoError::Window));
@@ -143,9 +143,9 @@ mod tests {
             for (kind, count, now) in steps {
                 match kind {
                     0 => oracle = Oracle::new(persisted_end),
-                    1 => if let Some(end) = oracle.wanted(now) {
+                    1 => if let Some(end) = oracle.window_to_persist(now) {
                         persisted_end = persisted_end.max(end);
-                        oracle.kept(end);
+                        oracle.on_window_persisted(end);
                     },
                     _ => if let Ok(grant) = oracle.grant(count, now) {
                         let first = compose(grant.physical_ms, grant.logical + 1 - u64::from(count));

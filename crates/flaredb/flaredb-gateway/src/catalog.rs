@@ -12,11 +12,11 @@ use iam_client::{Attributes, Denied, OpContext, ResourceRef};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 /// Maximum age of the cached list when it is used for a request on keys.
-const MAX_AGE: Duration = Duration::from_secs(1);
+const MAX_CACHE_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent requests per database. Requests to a database at its rate limit wait, and
 /// must not use up the gateway's capacity.
-const MAX_AT_ONCE: usize = 64;
-const SEE: &str = "db.database.get";
+const MAX_CONCURRENT_REQUESTS: usize = 64;
+const GET_PERMISSION: &str = "db.database.get";
 
 struct Entry {
     database: Database,
@@ -24,29 +24,29 @@ struct Entry {
 }
 
 #[derive(Default)]
-struct Listed {
+struct CatalogSnapshot {
     databases: BTreeMap<String, Entry>,
     v1_txn_port: u32,
     v1_raw_port: u32,
 }
 
-type Entries = Arc<Listed>;
+type Entries = Arc<CatalogSnapshot>;
 
 /// A cache of the placement driver's list of databases.
 pub(crate) struct Catalog {
     connections: Raw,
     /// The list, and the time at which it was requested. The lock is held during a refresh, so that waiting
     /// callers can share one request.
-    known: Mutex<(Option<Instant>, Entries)>,
+    cache: Mutex<(Option<Instant>, Entries)>,
 }
 
 /// Access to a database's keys for one authorized request. It holds one of the database's concurrency slots.
-pub(crate) struct Opened {
+pub(crate) struct DatabaseHandle {
     pub(crate) raw: Raw,
     _slot: OwnedSemaphorePermit,
 }
 
-fn check(ctx: &OpContext, action: &'static str, database: &Database) -> Result<(), Denied> {
+fn check_permission(ctx: &OpContext, action: &'static str, database: &Database) -> Result<(), Denied> {
     let resource = match &database.project {
         None => ResourceRef::Root,
         Some(project) => ResourceRef::Child {
@@ -64,27 +64,27 @@ fn check(ctx: &OpContext, action: &'static str, database: &Database) -> Result<(
 
 /// Returns the database if the caller has all of `actions` on it. A caller who may not even see the database
 /// gets "not found", which hides its existence.
-fn permitted<'a>(
+fn find_authorized<'a>(
     ctx: &OpContext,
     actions: &[&'static str],
     entries: &'a Entries,
     name: &str,
 ) -> Result<&'a Entry, ApiError> {
-    let missing = || {
+    let not_found = || {
         ApiError::new(
             ErrorKind::NotFound,
             format!("database `{name}` not found, or you have no access to it"),
         )
         .hint("list your databases with `hearth db list`")
     };
-    let entry = entries.databases.get(name).ok_or_else(missing)?;
+    let entry = entries.databases.get(name).ok_or_else(not_found)?;
     match actions
         .iter()
-        .try_for_each(|action| check(ctx, action, &entry.database))
+        .try_for_each(|action| check_permission(ctx, action, &entry.database))
     {
         Ok(()) => Ok(entry),
-        Err(denied) if check(ctx, SEE, &entry.database).is_ok() => Err(denied.into()),
-        Err(_) => Err(missing()),
+        Err(denied) if check_permission(ctx, GET_PERMISSION, &entry.database).is_ok() => Err(denied.into()),
+        Err(_) => Err(not_found()),
     }
 }
 
@@ -92,7 +92,7 @@ impl Catalog {
     pub(crate) fn new(connections: Raw) -> Catalog {
         Catalog {
             connections,
-            known: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
@@ -102,47 +102,47 @@ impl Catalog {
 
     /// The placement drivers' ports for transactional and for raw API V1 clients.
     pub(crate) async fn v1_ports(&self, ctx: &OpContext) -> Result<(u32, u32), ApiError> {
-        let entries = self.entries(ctx, MAX_AGE).await?;
+        let entries = self.entries(ctx, MAX_CACHE_AGE).await?;
         Ok((entries.v1_txn_port, entries.v1_raw_port))
     }
 
     /// Returns the list, refreshing it if it was requested more than `max_age` before this call.
     async fn entries(&self, ctx: &OpContext, max_age: Duration) -> Result<Entries, ApiError> {
-        let called = Instant::now();
-        let turn = tokio::time::timeout_at(ctx.deadline().into(), self.known.lock()).await;
-        let silent =
+        let called_at = Instant::now();
+        let guard = tokio::time::timeout_at(ctx.deadline().into(), self.cache.lock()).await;
+        let timeout_error =
             |_| flaredb_client::Error::Unavailable("the placement driver is not responding".to_owned());
-        let (asked, entries) = &mut *turn.map_err(silent)?;
-        if asked.is_none_or(|asked| asked + max_age < called) {
+        let (requested_at, entries) = &mut *guard.map_err(timeout_error)?;
+        if requested_at.is_none_or(|requested_at| requested_at + max_age < called_at) {
             let now = Instant::now();
             let list = self.connections.pd().database_list().await?;
-            let mut all = list.databases;
-            all.retain(|database| database.state() != DatabaseState::Deleting);
+            let mut databases = list.databases;
+            databases.retain(|database| database.state() != DatabaseState::Deleting);
             let entry = |database: Database| {
                 let database = crate::projects::with_current_name(ctx.authorizer(), database);
                 // Keep the semaphore across refreshes, so that requests in progress still count.
-                let before = entries
+                let existing_slots = entries
                     .databases
                     .get(&database.name)
                     .map(|entry| entry.slots.clone());
-                let slots = before.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_AT_ONCE)));
+                let slots = existing_slots.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)));
                 (database.name.clone(), Entry { database, slots })
             };
-            *entries = Arc::new(Listed {
-                databases: all.into_iter().map(entry).collect(),
+            *entries = Arc::new(CatalogSnapshot {
+                databases: databases.into_iter().map(entry).collect(),
                 v1_txn_port: list.v1_txn_port,
                 v1_raw_port: list.v1_raw_port,
             });
-            *asked = Some(now);
+            *requested_at = Some(now);
         }
         Ok(entries.clone())
     }
 
     pub(crate) async fn list(&self, ctx: &OpContext) -> Result<Vec<Database>, ApiError> {
         let entries = self.entries(ctx, Duration::ZERO).await?;
-        let all = entries.databases.values().map(|entry| &entry.database);
-        Ok(all
-            .filter(|database| check(ctx, SEE, database).is_ok())
+        let databases = entries.databases.values().map(|entry| &entry.database);
+        Ok(databases
+            .filter(|database| check_permission(ctx, GET_PERMISSION, database).is_ok())
             .cloned()
             .collect())
     }
@@ -155,7 +155,7 @@ impl Catalog {
         pd: &[String],
     ) -> Result<DatabaseDescription, ApiError> {
         let entries = self.entries(ctx, Duration::ZERO).await?;
-        let database = permitted(ctx, &[SEE], &entries, name)?.database.clone();
+        let database = find_authorized(ctx, &[GET_PERMISSION], &entries, name)?.database.clone();
         Ok(DatabaseDescription::new(
             database,
             pd.to_vec(),
@@ -170,20 +170,20 @@ impl Catalog {
         ctx: &OpContext,
         actions: &[&'static str],
         name: &str,
-    ) -> Result<Opened, ApiError> {
-        let mut entries = self.entries(ctx, MAX_AGE).await?;
-        if permitted(ctx, actions, &entries, name).is_err() {
+    ) -> Result<DatabaseHandle, ApiError> {
+        let mut entries = self.entries(ctx, MAX_CACHE_AGE).await?;
+        if find_authorized(ctx, actions, &entries, name).is_err() {
             // The cache may be stale: the database may have just been created or moved to the caller's
             // project.
             entries = self.entries(ctx, Duration::ZERO).await?;
         }
-        let entry = permitted(ctx, actions, &entries, name)?;
+        let entry = find_authorized(ctx, actions, &entries, name)?;
         let slot = entry.slots.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("the database `{name}` already has {MAX_AT_ONCE} requests in progress");
+            let message = format!("the database `{name}` already has {MAX_CONCURRENT_REQUESTS} requests in progress");
             ApiError::new(ErrorKind::ResourceExhausted, message)
                 .hint("reduce concurrency; the database may be at its request rate limit")
         })?;
-        Ok(Opened {
+        Ok(DatabaseHandle {
             raw: self.connections.in_keyspace(KeyspaceId(entry.database.keyspace)),
             _slot: slot,
         })

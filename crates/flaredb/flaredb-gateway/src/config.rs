@@ -38,12 +38,12 @@ impl Config {
     /// Returns the placement drivers' addresses as other hosts reach them: a loopback address is replaced by
     /// this node's address.
     pub(crate) fn public_pd(&self) -> Vec<String> {
-        let public = |pd: &String| match (pd.parse::<SocketAddr>(), self.service.address) {
-            (Ok(own), Some(outside)) if own.ip().is_loopback() => {
-                SocketAddr::new(outside, own.port()).to_string()
+        let to_public = |pd: &String| match (pd.parse::<SocketAddr>(), self.service.address) {
+            (Ok(configured), Some(node_ip)) if configured.ip().is_loopback() => {
+                SocketAddr::new(node_ip, configured.port()).to_string()
             }
             _ => pd.clone(),
         };
-        self.flaredb_gateway.pd.iter().map(public).collect()
+        self.flaredb_gateway.pd.iter().map(to_public).collect()
     }
 }

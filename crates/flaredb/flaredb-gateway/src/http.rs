@@ -19,7 +19,7 @@ use crate::app::App;
 use crate::{keys, manage};
 
 /// Idempotency records: the only prefix in Chainfire that the gateway may write.
-const REQUESTS: &str = "/flaredb/v1/requests/";
+const IDEMPOTENCY_PREFIX: &str = "/flaredb/v1/requests/";
 
 fn api() -> Api<App> {
     let routes = OpenApiRouter::new()
@@ -42,12 +42,12 @@ fn api() -> Api<App> {
 }
 
 /// Builds the router of the REST API, merged with `extra_routes`.
-pub(crate) fn router(app: App, chainfire: &Client, tasks: &Tasks, others: Router) -> Router {
+pub(crate) fn router(app: App, chainfire: &Client, tasks: &Tasks, extra_routes: Router) -> Router {
     let authorizer = app.authorizer.clone();
-    let requests = RequestStore::new(chainfire, REQUESTS, tasks, move |parts| {
+    let requests = RequestStore::new(chainfire, IDEMPOTENCY_PREFIX, tasks, move |parts| {
         authorizer.caller_scope(parts)
     });
-    api().into_router(app, requests, others)
+    api().into_router(app, requests, extra_routes)
 }
 
 /// A page of databases.
@@ -92,8 +92,8 @@ async fn get_database(
     State(app): State<App>,
     Path(name): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<DatabaseDescription>), ApiError> {
-    let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
-    let view = &found.database;
+    let detail = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    let view = &detail.database;
     // The ETag excludes the database's size, so that writing keys does not make an `If-Match` fail.
     let etag = hearth_api::etag_of(&(
         view.keyspace,
@@ -101,16 +101,16 @@ async fn get_database(
         view.quota_bytes,
         view.quota_rps,
         view.generation,
-        found.gc_life_time_s,
+        detail.gc_life_time_s,
     ));
-    Ok(([(header::ETAG, etag)], Json(found)))
+    Ok(([(header::ETAG, etag)], Json(detail)))
 }
 
 #[cfg(test)]
 mod tests {
     /// Run with `UPDATE_EXPECT=1` to regenerate the file.
     #[test]
-    fn the_committed_description_is_current() {
+    fn committed_openapi_document_is_up_to_date() {
         let text = super::api().into_document_text();
         expect_test::expect_file!["../../../../openapi/flaredb.json"].assert_eq(&text);
         assert_eq!(hearth_api::lint(&super::api().into_document()), [""; 0]);

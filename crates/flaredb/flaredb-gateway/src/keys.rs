@@ -21,16 +21,16 @@ use utoipa::ToSchema;
 use crate::app::App;
 
 pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
-const MAX_LISTED: usize = 1000;
+const MAX_PAGE_KEYS: usize = 1000;
 /// A page that includes values ends once they reach this total size.
-const MAX_LISTED_BYTES: usize = 4 << 20;
-const READ: &str = "db.key.read";
-const WRITE: &str = "db.key.write";
+const MAX_PAGE_VALUE_BYTES: usize = 4 << 20;
+const READ_PERMISSION: &str = "db.key.read";
+const WRITE_PERMISSION: &str = "db.key.write";
 
 const BINARY: &str = "application/octet-stream";
 
-fn invalid(why: impl std::fmt::Display) -> ApiError {
-    ApiError::new(ErrorKind::InvalidArgument, format!("invalid request: {why}"))
+fn invalid(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::new(ErrorKind::InvalidArgument, format!("invalid request: {reason}"))
 }
 
 /// A value: arbitrary bytes, at most 1 MiB.
@@ -116,7 +116,7 @@ enum Encoding {
 }
 
 impl Encoding {
-    fn read(self, key: &str) -> Result<Vec<u8>, ApiError> {
+    fn decode(self, key: &str) -> Result<Vec<u8>, ApiError> {
         match self {
             Encoding::Text => Ok(key.into()),
             Encoding::Hex => {
@@ -125,7 +125,7 @@ impl Encoding {
         }
     }
 
-    fn write(self, key: &[u8]) -> Result<String, ApiError> {
+    fn encode(self, key: &[u8]) -> Result<String, ApiError> {
         match self {
             Encoding::Hex => Ok(hex::encode(key)),
             Encoding::Text => String::from_utf8(key.into()).map_err(|_| {
@@ -189,16 +189,16 @@ impl FromRequestParts<App> for Target {
         let Query(options) = Query::<Options>::from_request_parts(parts, app).await?;
         Ok(Target {
             database,
-            key: options.encoding.read(&key)?,
+            key: options.encoding.decode(&key)?,
             mode: options.mode,
             ttl_s: options.ttl_s.into(),
         })
     }
 }
 
-type Tagged = [(HeaderName, String); 1];
+type EtagHeader = [(HeaderName, String); 1];
 
-fn tag(value: &[u8]) -> String {
+fn compute_etag(value: &[u8]) -> String {
     format!("\"{}\"", hex::encode(Sha256::digest(value)))
 }
 
@@ -208,29 +208,29 @@ fn is_conditional(headers: &HeaderMap) -> bool {
 
 /// Whether any entity tag in `header` matches `current`. `If-None-Match` uses weak comparison, so it ignores
 /// the `W/` prefix.
-fn matches(headers: &HeaderMap, header: HeaderName, current: &str) -> bool {
-    let weak_mark: &[u8] = if header == IF_NONE_MATCH { b"W/" } else { b"" };
+fn etag_matches(headers: &HeaderMap, header: HeaderName, current: &str) -> bool {
+    let weak_prefix: &[u8] = if header == IF_NONE_MATCH { b"W/" } else { b"" };
     let lists = headers.get_all(header).into_iter();
     lists
         .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
         .map(<[u8]>::trim_ascii)
-        .any(|named| named == b"*" || named.strip_prefix(weak_mark).unwrap_or(named) == current.as_bytes())
+        .any(|candidate| candidate == b"*" || candidate.strip_prefix(weak_prefix).unwrap_or(candidate) == current.as_bytes())
 }
 
 /// Whether the request's preconditions hold for the current value (RFC 9110, sections 13.1.1 and 13.1.2).
 fn conditions_hold(headers: &HeaderMap, current: Option<&[u8]>) -> bool {
-    let current = current.map(tag);
-    let names_it = |header| current.as_ref().is_some_and(|tag| matches(headers, header, tag));
-    (!headers.contains_key(IF_MATCH) || names_it(IF_MATCH)) && !names_it(IF_NONE_MATCH)
+    let current = current.map(compute_etag);
+    let header_matches = |header| current.as_ref().is_some_and(|tag| etag_matches(headers, header, tag));
+    (!headers.contains_key(IF_MATCH) || header_matches(IF_MATCH)) && !header_matches(IF_NONE_MATCH)
 }
 
 /// Returns the permissions that a write needs. A conditional write reveals something about the current value,
 /// so it also needs the read permission.
-fn needs(headers: &HeaderMap) -> &'static [&'static str] {
+fn write_permissions(headers: &HeaderMap) -> &'static [&'static str] {
     if is_conditional(headers) {
-        &[READ, WRITE]
+        &[READ_PERMISSION, WRITE_PERMISSION]
     } else {
-        &[WRITE]
+        &[WRITE_PERMISSION]
     }
 }
 
@@ -275,25 +275,25 @@ pub(crate) async fn list_keys(
     Path(name): Path<String>,
     Query(listing): Query<Listing>,
 ) -> Result<Json<KeyPage>, ApiError> {
-    let opened = app.catalog.open(&ctx, &[READ], &name).await?;
+    let database = app.catalog.open(&ctx, &[READ_PERMISSION], &name).await?;
     if listing.values || listing.mode == KeyMode::Txn {
-        let read = tokio::time::timeout_at(ctx.deadline().into(), listing.scan(&opened.raw)).await;
-        let late = |_| flaredb_client::Error::Unavailable("the keys could not be read in time".to_owned());
-        return read.map_err(late)?.map(Json);
+        let read = tokio::time::timeout_at(ctx.deadline().into(), listing.scan(&database.raw)).await;
+        let timeout_error = |_| flaredb_client::Error::Unavailable("the keys could not be read in time".to_owned());
+        return read.map_err(timeout_error)?.map(Json);
     }
-    let found = opened
+    let keys = database
         .raw
         .keys(&listing.start()?, b"", listing.limit()? + 1)
         .await?;
-    listing.page(found, listing.limit()?).map(Json)
+    listing.page(keys, listing.limit()?).map(Json)
 }
 
 impl Listing {
     fn limit(&self) -> Result<usize, ApiError> {
-        match self.limit.unwrap_or(MAX_LISTED) {
-            limit @ 1..=MAX_LISTED => Ok(limit),
+        match self.limit.unwrap_or(MAX_PAGE_KEYS) {
+            limit @ 1..=MAX_PAGE_KEYS => Ok(limit),
             limit => Err(invalid(format!(
-                "the limit {limit} is not between 1 and {MAX_LISTED}"
+                "the limit {limit} is not between 1 and {MAX_PAGE_KEYS}"
             ))),
         }
     }
@@ -302,24 +302,24 @@ impl Listing {
     fn start(&self) -> Result<Vec<u8>, ApiError> {
         let after = match (&self.page_token, &self.after) {
             (Some(token), _) => Some(hex::decode(token).map_err(|_| invalid(hearth_types::PageTokenError))?),
-            (None, Some(after)) => Some(self.encoding.read(after)?),
+            (None, Some(after)) => Some(self.encoding.decode(after)?),
             (None, None) => None,
         };
         let next = after.map_or_else(Vec::new, |after| [after, vec![0]].concat());
-        Ok(self.encoding.read(&self.prefix)?.max(next))
+        Ok(self.encoding.decode(&self.prefix)?.max(next))
     }
 
     /// Builds the page from a scan of keys and values.
     async fn scan(&self, raw: &Raw) -> Result<KeyPage, ApiError> {
         let mut limit = self.limit()?;
-        let end = prefix_end(&self.encoding.read(&self.prefix)?);
+        let end = prefix_end(&self.encoding.decode(&self.prefix)?);
         let mut content = self.mode.keys(raw).scan(&self.start()?, &end).await?;
         let mut pairs = Vec::new();
         let mut bytes = 0;
         while pairs.len() <= limit
             && let Some(item) = content.next().await?
         {
-            if bytes >= MAX_LISTED_BYTES {
+            if bytes >= MAX_PAGE_VALUE_BYTES {
                 limit = pairs.len();
             }
             let value = if self.values { item.value } else { Bytes::new() };
@@ -338,19 +338,19 @@ impl Listing {
 
     /// Builds the page from the keys at or after [`Self::start`]. The caller passes up to `limit + 1` keys;
     /// the extra one shows that more follow.
-    fn page(&self, mut found: Vec<Bytes>, limit: usize) -> Result<KeyPage, ApiError> {
-        let prefix = self.encoding.read(&self.prefix)?;
-        found.retain(|key| key.starts_with(&prefix));
-        let more = found.len() > limit;
-        found.truncate(limit);
+    fn page(&self, mut candidates: Vec<Bytes>, limit: usize) -> Result<KeyPage, ApiError> {
+        let prefix = self.encoding.decode(&self.prefix)?;
+        candidates.retain(|key| key.starts_with(&prefix));
+        let more = candidates.len() > limit;
+        candidates.truncate(limit);
         Ok(KeyPage {
-            keys: found
+            keys: candidates
                 .iter()
-                .map(|key| self.encoding.write(key))
+                .map(|key| self.encoding.encode(key))
                 .collect::<Result<_, _>>()?,
             values: None,
             more,
-            next_page_token: found.last().filter(|_| more).map(hex::encode),
+            next_page_token: candidates.last().filter(|_| more).map(hex::encode),
         })
     }
 }
@@ -370,16 +370,16 @@ pub(crate) async fn get_key(
     target: Target,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let opened = app.catalog.open(&ctx, &[READ], &target.database).await?;
-    let value = target.mode.keys(&opened.raw).get(&target.key).await?;
+    let database = app.catalog.open(&ctx, &[READ_PERMISSION], &target.database).await?;
+    let value = target.mode.keys(&database.raw).get(&target.key).await?;
     let value = value.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "there is no such key"))?;
-    let tag = tag(&value);
-    if matches(&headers, IF_NONE_MATCH, &tag) {
+    let tag = compute_etag(&value);
+    if etag_matches(&headers, IF_NONE_MATCH, &tag) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
     // A tenant's bytes must never be rendered as a page of the cluster's origin.
-    let kind = [(CONTENT_TYPE, BINARY), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    Ok((kind, [(ETAG, tag)], value).into_response())
+    let content_headers = [(CONTENT_TYPE, BINARY), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((content_headers, [(ETAG, tag)], value).into_response())
 }
 
 /// Set value
@@ -398,12 +398,12 @@ pub(crate) async fn put_key(
     target: Target,
     headers: HeaderMap,
     body: Body,
-) -> Result<(StatusCode, Tagged), ApiError> {
-    let opened = app.catalog.open(&ctx, needs(&headers), &target.database).await?;
+) -> Result<(StatusCode, EtagHeader), ApiError> {
+    let database = app.catalog.open(&ctx, write_permissions(&headers), &target.database).await?;
     let value = tokio::time::timeout_at(ctx.deadline().into(), read_value(body)).await;
     let value = value.map_err(invalid)??;
-    write(&opened.raw, &target, &headers, Some(&value)).await?;
-    Ok((StatusCode::NO_CONTENT, [(ETAG, tag(&value))]))
+    write(&database.raw, &target, &headers, Some(&value)).await?;
+    Ok((StatusCode::NO_CONTENT, [(ETAG, compute_etag(&value))]))
 }
 
 /// Delete key
@@ -419,8 +419,8 @@ pub(crate) async fn delete_key(
     target: Target,
     headers: HeaderMap,
 ) -> Result<StatusCode, ApiError> {
-    let opened = app.catalog.open(&ctx, needs(&headers), &target.database).await?;
-    write(&opened.raw, &target, &headers, None).await?;
+    let database = app.catalog.open(&ctx, write_permissions(&headers), &target.database).await?;
+    write(&database.raw, &target, &headers, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -440,8 +440,8 @@ mod tests {
         let mut pages = Vec::new();
         loop {
             let start = listing.start().unwrap();
-            let found = stored.into_iter().filter(|key| **key >= *start).take(3);
-            let page = listing.page(found.map(Bytes::from_static).collect(), 2).unwrap();
+            let candidates = stored.into_iter().filter(|key| **key >= *start).take(3);
+            let page = listing.page(candidates.map(Bytes::from_static).collect(), 2).unwrap();
             assert_eq!(page.more, page.next_page_token.is_some());
             pages.push(page.keys);
             listing.page_token = page.next_page_token;

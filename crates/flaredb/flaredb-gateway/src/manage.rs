@@ -88,7 +88,7 @@ fn find_project(app: &App, name: Option<&str>) -> Result<Option<Project>, ApiErr
 /// with its message.
 fn api_error(error: Error) -> ApiError {
     match error {
-        Error::Invalid(why) => ApiError::new(ErrorKind::InvalidArgument, why),
+        Error::Invalid(message) => ApiError::new(ErrorKind::InvalidArgument, message),
         Error::Unknown(_) => ApiError::new(
             ErrorKind::DeadlineExceeded,
             "the placement driver did not respond in time; the outcome is unknown",
@@ -120,13 +120,13 @@ pub(crate) async fn create_database(
     audit(&app, "db.database.create", &request.name, body.project.as_deref());
     // Fetch the ports first, so that this step cannot fail after the database has been created.
     let ports = app.catalog.v1_ports(&ctx).await?;
-    let _admitted = app.admit(request.project.as_ref(), &request.name).await?;
+    let _admission_guard = app.admit(request.project.as_ref(), &request.name).await?;
     let created = pd
         .try_create_database(&request)
         .await
         .map_err(|error| match error {
-            NamingError::Taken(why) => {
-                ApiError::new(ErrorKind::AlreadyExists, why).hint("choose another name")
+            NamingError::Taken(message) => {
+                ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name")
             }
             other => api_error(other.into()),
         })?;
@@ -152,12 +152,12 @@ pub(crate) async fn update_database(
     Json(body): Json<DatabaseUpdate>,
 ) -> Result<Json<DatabaseDescription>, ApiError> {
     let pd = authorize(&app, &ctx, "db.database.update")?;
-    let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    let current = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
     audit(
         &app,
         "db.database.update",
         &name,
-        found.database.project.as_deref(),
+        current.database.project.as_deref(),
     );
     let request = ChangeRequest {
         name,
@@ -168,7 +168,7 @@ pub(crate) async fn update_database(
         ..ChangeRequest::default()
     };
     let ports = app.catalog.v1_ports(&ctx).await?;
-    let _admitted = app.admit(request.project.as_ref(), &request.name).await?;
+    let _admission_guard = app.admit(request.project.as_ref(), &request.name).await?;
     let changed = pd.change_database(&request).await.map_err(api_error)?;
     let changed = crate::projects::with_current_name(&app.authorizer, changed);
     let description = DatabaseDescription::new(changed, app.public_pd.to_vec(), ports.0, ports.1);
@@ -187,12 +187,12 @@ pub(crate) async fn delete_database(
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let pd = authorize(&app, &ctx, "db.database.delete")?;
-    let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    let current = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
     audit(
         &app,
         "db.database.delete",
         &name,
-        found.database.project.as_deref(),
+        current.database.project.as_deref(),
     );
     pd.delete_database(&name).await.map_err(api_error)?;
     Ok(StatusCode::NO_CONTENT)

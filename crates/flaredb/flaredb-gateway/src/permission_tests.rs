@@ -12,7 +12,7 @@ use crate::catalog::Catalog;
 
 /// Starts a placement driver and one store, and returns the placement driver's address.
 async fn start_flaredb(chainfire: &Chainfire) -> String {
-    let [pd_port, txn_port, raw_port, store_port] = [(); 4].map(|()| test_env::keep_port().unwrap());
+    let [pd_port, txn_port, raw_port, store_port] = [(); 4].map(|()| test_env::reserve_port().unwrap());
     let pd = format!("127.0.0.1:{pd_port}");
     let config = format!(
         "{}chainfire_client = {{ endpoints = ['{}'] }}\n\
@@ -49,8 +49,8 @@ async fn every_request_needs_exactly_its_permissions() {
         catalog: Arc::new(Catalog::new(Raw::new(pd, Some(identity), DEFAULT))),
         public_pd: addresses.into(),
     };
-    let others = iam_client::projects::service::router(app.clone());
-    let router = crate::http::router(app, &client, &chainfire.tasks, others);
+    let project_routes = iam_client::projects::service::router(app.clone());
+    let router = crate::http::router(app, &client, &chainfire.tasks, project_routes);
     PermissionTest::new("flaredb", Transport::router(router), Caller::in_world(&world))
         .run()
         .await;

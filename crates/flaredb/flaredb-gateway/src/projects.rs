@@ -13,14 +13,14 @@ use tokio::sync::MutexGuard;
 
 use crate::app::App;
 
-fn id_of(project: Option<&Project>) -> Option<ProjectId> {
+fn parse_project_id(project: Option<&Project>) -> Option<ProjectId> {
     project?.id.parse().ok()
 }
 
 /// Replaces the stored project name with the current one. After a rename, the stored name may belong to
 /// another project.
 pub(crate) fn with_current_name(authorizer: &Authorizer, mut database: Database) -> Database {
-    if let Some((id, project)) = id_of(database.project.as_ref()).zip(database.project.as_mut()) {
+    if let Some((id, project)) = parse_project_id(database.project.as_ref()).zip(database.project.as_mut()) {
         project.name = current_name(authorizer, id).0.into();
     }
     database
@@ -28,11 +28,11 @@ pub(crate) fn with_current_name(authorizer: &Authorizer, mut database: Database)
 
 impl App {
     /// Returns the project ID and name of every database that belongs to a project and is not being deleted.
-    async fn owned(&self) -> Result<Vec<(ProjectId, String)>, ApiError> {
-        let all = self.catalog.pd().database_list().await?.databases.into_iter();
-        let live = all.filter(|database| database.state() != DatabaseState::Deleting);
+    async fn project_databases(&self) -> Result<Vec<(ProjectId, String)>, ApiError> {
+        let databases = self.catalog.pd().database_list().await?.databases.into_iter();
+        let live = databases.filter(|database| database.state() != DatabaseState::Deleting);
         Ok(live
-            .filter_map(|database| Some((id_of(database.project.as_ref())?, database.name)))
+            .filter_map(|database| Some((parse_project_id(database.project.as_ref())?, database.name)))
             .collect())
     }
 
@@ -43,23 +43,23 @@ impl App {
         project: Option<&Project>,
         name: &str,
     ) -> Result<Option<MutexGuard<'_, ()>>, ApiError> {
-        let Some(project) = id_of(project) else {
+        let Some(project) = parse_project_id(project) else {
             return Ok(None);
         };
         let lock = self.admission.lock().await;
-        let mut owned = self.owned().await?;
-        owned.retain(|(owner, _)| *owner == project);
-        if owned.iter().all(|(_, other)| other != name) {
+        let mut databases = self.project_databases().await?;
+        databases.retain(|(owner, _)| *owner == project);
+        if databases.iter().all(|(_, other)| other != name) {
             Limits::read(&self.chainfire, project)
                 .await?
-                .admit_one(ResourceKind::Databases, owned.len())?;
+                .admit_one(ResourceKind::Databases, databases.len())?;
         }
         Ok(Some(lock))
     }
 
     /// Whether the project is known to accept no new resources.
     pub(crate) async fn is_closed(&self, project: Option<&Project>) -> bool {
-        let Some(project) = id_of(project) else {
+        let Some(project) = parse_project_id(project) else {
             return false;
         };
         Limits::read(&self.chainfire, project)
@@ -70,7 +70,7 @@ impl App {
 
 impl ProjectResources for App {
     async fn owners(&self) -> Result<BTreeSet<ProjectId>, ApiError> {
-        Ok(self.owned().await?.into_iter().map(|(owner, _)| owner).collect())
+        Ok(self.project_databases().await?.into_iter().map(|(owner, _)| owner).collect())
     }
 
     async fn usage(
@@ -83,7 +83,7 @@ impl ProjectResources for App {
         }
         let limits = Limits::read(&self.chainfire, project).await?;
         let used = self
-            .owned()
+            .project_databases()
             .await?
             .iter()
             .filter(|(owner, _)| *owner == project)

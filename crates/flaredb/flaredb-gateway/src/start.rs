@@ -43,30 +43,30 @@ pub enum ServerError {
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
-        let own = &config.flaredb_gateway;
-        if identity.own().path != IDENTITY {
-            return Err(ServerError::Identity(identity.own().path));
+        let settings = &config.flaredb_gateway;
+        if identity.local_identity().path != IDENTITY {
+            return Err(ServerError::Identity(identity.local_identity().path));
         }
-        let port = Listener::bind_with(own.listen, config.service.address).await?;
-        let pd = Pd::connect(&own.pd, Some(identity.clone()))?;
+        let listener = Listener::bind_with(settings.listen, config.service.address).await?;
+        let pd = Pd::connect(&settings.pd, Some(identity.clone()))?;
         let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let rights = AuthorizerConfig::new(&own.aegis_url, &own.domain);
+        let authorizer_config = AuthorizerConfig::new(&settings.aegis_url, &settings.domain);
         let app = App {
-            authorizer: Authorizer::start(chainfire.clone(), rights, &tasks).await?,
+            authorizer: Authorizer::start(chainfire.clone(), authorizer_config, &tasks).await?,
             chainfire: chainfire.clone(),
             admission: Arc::default(),
             catalog: Arc::new(Catalog::new(Raw::new(pd, Some(identity.clone()), DEFAULT))),
             public_pd: config.public_pd().into(),
         };
         let health = Health::new(&config.service.name);
-        health.ready();
-        let others = health::router(health.clone()).merge(iam_client::projects::service::router(app.clone()));
-        let router = http::router(app, &chainfire, &tasks, others);
+        health.set_ready();
+        let extra_routes = health::router(health.clone()).merge(iam_client::projects::service::router(app.clone()));
+        let router = http::router(app, &chainfire, &tasks, extra_routes);
         let router = crate::metrics::count_requests(router, &health);
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
         let stop = tasks.clone();
         tasks.spawn("port", Kind::Critical, async move {
-            Ok(serve(port, router, options, stop).await?)
+            Ok(serve(listener, router, options, stop).await?)
         });
         Ok(())
     })

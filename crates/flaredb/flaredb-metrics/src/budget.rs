@@ -15,7 +15,7 @@ const OVERHEAD_BYTES: u64 = 32;
 pub(crate) struct Budget {
     block_bytes: u64,
     samples_per_block: u64,
-    left_bytes: u64,
+    remaining_bytes: u64,
     /// The names of the metrics and series admitted to the current block. A series is named `METRIC{LABELS`.
     admitted: HashSet<String>,
 }
@@ -27,13 +27,13 @@ impl Budget {
         Self {
             block_bytes,
             samples_per_block: BLOCK_MS / period_s.saturating_mul(1000) + 1,
-            left_bytes: block_bytes,
+            remaining_bytes: block_bytes,
             admitted: HashSet::new(),
         }
     }
 
     pub(crate) fn start_block(&mut self) {
-        self.left_bytes = self.block_bytes;
+        self.remaining_bytes = self.block_bytes;
         self.admitted.clear();
     }
 
@@ -45,15 +45,15 @@ impl Budget {
             return true;
         }
         let cost = |text: &str| text.len() as u64 + OVERHEAD_BYTES + self.samples_per_block * SAMPLE_BYTES;
-        let of_metric = if self.admitted.contains(metric) {
+        let metric_cost = if self.admitted.contains(metric) {
             0
         } else {
             cost(metric)
         };
-        let Some(left) = self.left_bytes.checked_sub(cost(labels) + of_metric) else {
+        let Some(remaining) = self.remaining_bytes.checked_sub(cost(labels) + metric_cost) else {
             return false;
         };
-        self.left_bytes = left;
+        self.remaining_bytes = remaining;
         self.admitted.extend([series, metric.to_owned()]);
         true
     }
@@ -91,9 +91,9 @@ mod tests {
         let block_bytes: usize = pairs.map(|pair| pair.key.len() + pair.value.len()).sum();
         let stored = block_bytes as u64 * (keep_s * 1000 / BLOCK_MS + 2);
         assert!((max_bytes / 2..=max_bytes).contains(&stored), "{stored}");
-        let refused = "process=\"p\",n=\"1999\"";
-        assert!(!budget.admit("metric_199", refused));
+        let rejected_labels = "process=\"p\",n=\"1999\"";
+        assert!(!budget.admit("metric_199", rejected_labels));
         budget.start_block();
-        assert!(budget.admit("metric_199", refused));
+        assert!(budget.admit("metric_199", rejected_labels));
     }
 }

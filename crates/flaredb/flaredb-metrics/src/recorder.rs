@@ -18,21 +18,21 @@ use tower::ServiceExt;
 
 use crate::budget::Budget;
 use crate::config::{Config, Scrape};
-use crate::text::{Line, lines};
+use crate::text::{Line, parse_lines};
 
-const LIMIT: Duration = Duration::from_secs(5);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a scrape response.
-const MAX_ANSWER_BYTES: usize = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// Below this much free disk space, no samples are stored. The remaining space is needed for signing in and
 /// deleting data.
 const MIN_FREE_BYTES: u64 = 128 << 20;
 /// Keep-alive pings can be rare: by default the connections are used twice a minute, which reveals a broken
 /// one.
-const KEEP_ALIVE: Duration = Duration::from_secs(3_600);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Holds the connections to the scrape targets, and the blocks that are being filled.
 pub(crate) struct Recorder {
-    machine: String,
+    node_name: String,
     processes: Vec<(String, Channel)>,
     pd: Vec<String>,
     identity: Identity,
@@ -41,7 +41,7 @@ pub(crate) struct Recorder {
     /// The current block of each metric, with the samples since `begin_ms`.
     blocks: BTreeMap<String, Block>,
     /// Type and help text of the metrics, where not yet written in this block period.
-    meanings: BTreeMap<String, Meaning>,
+    pending_metadata: BTreeMap<String, Meaning>,
     begin_ms: u64,
     budget: Budget,
     /// Whether the warning about the size limit has been logged.
@@ -52,11 +52,11 @@ pub(crate) struct Recorder {
 impl Recorder {
     pub(crate) fn new(config: &Config, identity: Identity) -> Result<Recorder, AddressError> {
         let options = ChannelOptions {
-            timeout: Some(LIMIT),
-            keep_alive: KEEP_ALIVE,
+            timeout: Some(SCRAPE_TIMEOUT),
+            keep_alive: KEEP_ALIVE_INTERVAL,
             ..ChannelOptions::default()
         };
-        let each = |scrape: &Scrape| -> Result<_, AddressError> {
+        let connect_target = |scrape: &Scrape| -> Result<_, AddressError> {
             let connection = channel(&scrape.address, Some(&identity), &options)?;
             Ok((scrape.process.clone(), connection))
         };
@@ -64,14 +64,14 @@ impl Recorder {
         let period_s = metrics.period_s.max(1);
         let ttl_s = metrics.keep_days.max(1).saturating_mul(24 * 3_600);
         Ok(Recorder {
-            machine: config.service.name.clone(),
-            processes: metrics.scrape.iter().map(each).collect::<Result<_, _>>()?,
+            node_name: config.service.name.clone(),
+            processes: metrics.scrape.iter().map(connect_target).collect::<Result<_, _>>()?,
             pd: metrics.pd.clone(),
             identity,
             period: Duration::from_secs(period_s),
             ttl_s,
             blocks: BTreeMap::new(),
-            meanings: BTreeMap::new(),
+            pending_metadata: BTreeMap::new(),
             begin_ms: 0,
             budget: Budget::new(metrics.max_size_mib.saturating_mul(1 << 20), ttl_s, period_s),
             over_budget: false,
@@ -83,7 +83,7 @@ impl Recorder {
         let mut ticks = interval(self.period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut database = None;
-        let mut told = String::new();
+        let mut last_error = String::new();
         loop {
             tokio::select! {
                 () = tasks.stopping() => return,
@@ -93,32 +93,32 @@ impl Recorder {
             if disk.is_ok_and(|disk| disk.blocks_available() * disk.fragment_size() < MIN_FREE_BYTES) {
                 continue;
             }
-            self.look().await;
-            let kept = tokio::select! {
+            self.scrape_all().await;
+            let result = tokio::select! {
                 () = tasks.stopping() => return,
-                kept = self.keep(&mut database) => kept,
+                result = self.flush(&mut database) => result,
             };
-            let error_text = kept.err().map_or_else(String::new, |error| error.to_string());
-            if !error_text.is_empty() && told != error_text {
+            let error_text = result.err().map_or_else(String::new, |error| error.to_string());
+            if !error_text.is_empty() && last_error != error_text {
                 tracing::warn!(why = error_text, "cannot store metrics");
             }
-            told = error_text;
+            last_error = error_text;
         }
     }
 
     /// Scrapes every process once and adds the samples to the current blocks.
-    async fn look(&mut self) {
+    async fn scrape_all(&mut self) {
         let texts = join_all(
             self.processes
                 .iter()
-                .map(|(_, connection)| ask(connection.clone())),
+                .map(|(_, connection)| fetch_metrics(connection.clone())),
         )
         .await;
         let now_ms = now_ms();
         if now_ms.abs_diff(self.begin_ms) >= BLOCK_MS {
             self.begin_ms = now_ms;
             self.blocks.clear();
-            self.meanings.clear();
+            self.pending_metadata.clear();
             self.budget.start_block();
         }
         let mut metrics: BTreeMap<&str, (Meaning, Vec<_>)> = BTreeMap::new();
@@ -127,16 +127,16 @@ impl Recorder {
                 tracing::debug!(process, "does not show its metrics");
                 continue;
             };
-            let mut meaning = Meaning::default();
-            for line in lines(text) {
+            let mut metadata = Meaning::default();
+            for line in parse_lines(text) {
                 match line {
-                    Line::Help(_, help) => meaning.help = help.to_owned(),
-                    Line::Kind(_, kind) => meaning.kind = kind.to_owned(),
+                    Line::Help(_, help) => metadata.help = help.to_owned(),
+                    Line::Kind(_, kind) => metadata.kind = kind.to_owned(),
                     // Most labelled counters, such as one per method and status, never count anything.
-                    Line::Sample(_, labels, 0.0) if !labels.is_empty() && meaning.kind == "counter" => {}
+                    Line::Sample(_, labels, 0.0) if !labels.is_empty() && metadata.kind == "counter" => {}
                     Line::Sample(metric, labels, value) => {
                         let comma = if labels.is_empty() { "" } else { "," };
-                        let (_, samples) = metrics.entry(metric).or_insert_with(|| (meaning.clone(), vec![]));
+                        let (_, samples) = metrics.entry(metric).or_insert_with(|| (metadata.clone(), vec![]));
                         samples.push((format!("process=\"{process}\"{comma}{labels}"), value));
                     }
                 }
@@ -145,14 +145,14 @@ impl Recorder {
         let mut metrics: Vec<_> = metrics.into_iter().collect();
         // Add the smallest metrics first, so that the size limit drops the series of the largest.
         metrics.sort_by_key(|(_, (_, samples))| samples.len());
-        for (metric, (meaning, samples)) in metrics {
+        for (metric, (metadata, samples)) in metrics {
             for (labels, value) in samples {
-                self.add(metric, &meaning, &labels, (now_ms, value));
+                self.add(metric, &metadata, &labels, (now_ms, value));
             }
         }
     }
 
-    fn add(&mut self, metric: &str, meaning: &Meaning, labels: &str, (at_ms, value): (u64, f64)) {
+    fn add(&mut self, metric: &str, metadata: &Meaning, labels: &str, (at_ms, value): (u64, f64)) {
         if !self.budget.admit(metric, labels) {
             if !std::mem::replace(&mut self.over_budget, true) {
                 tracing::warn!(
@@ -163,7 +163,7 @@ impl Recorder {
             return;
         }
         if !self.blocks.contains_key(metric) {
-            self.meanings.insert(metric.to_owned(), meaning.clone());
+            self.pending_metadata.insert(metric.to_owned(), metadata.clone());
         }
         self.blocks
             .entry(metric.to_owned())
@@ -172,32 +172,32 @@ impl Recorder {
     }
 
     /// Overwrites the stored copies of the current blocks, and writes the pending metadata.
-    async fn keep(&mut self, database: &mut Option<Raw>) -> Result<(), Error> {
+    async fn flush(&mut self, database: &mut Option<Raw>) -> Result<(), Error> {
         let raw = match database {
             Some(raw) => raw,
             None => database.insert(Raw::open(&self.pd, Some(self.identity.clone()), KEYSPACE).await?),
         };
-        let meanings = self.meanings.iter().map(|(metric, meaning)| meaning.pair(metric));
+        let metadata_pairs = self.pending_metadata.iter().map(|(metric, metadata)| metadata.pair(metric));
         let blocks = self.blocks.iter();
-        let blocks = blocks.map(|(metric, block)| block.pair(metric, self.begin_ms, &self.machine));
-        let pairs: Vec<_> = meanings.chain(blocks).collect();
+        let blocks = blocks.map(|(metric, block)| block.pair(metric, self.begin_ms, &self.node_name));
+        let pairs: Vec<_> = metadata_pairs.chain(blocks).collect();
         raw.put_all(&pairs, self.ttl_s).await?;
-        self.meanings.clear();
+        self.pending_metadata.clear();
         Ok(())
     }
 }
 
 /// Fetches a process's `/metrics`. Returns `None` if the request fails or times out.
-async fn ask(connection: Channel) -> Option<String> {
+async fn fetch_metrics(connection: Channel) -> Option<String> {
     let request = http::Request::get("/metrics")
         .body(tonic::body::Body::empty())
         .ok()?;
-    let answer = async {
-        let answer = connection.oneshot(request).await.ok()?;
-        let (head, body) = answer.into_parts();
-        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await.ok()?;
+    let response = async {
+        let response = connection.oneshot(request).await.ok()?;
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.ok()?;
         head.status.is_success().then(|| body.to_bytes())
     };
-    let bytes = timeout(LIMIT, answer).await.ok()??;
+    let bytes = timeout(SCRAPE_TIMEOUT, response).await.ok()??;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -36,11 +36,11 @@ pub enum ServerError {
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
-        let found = identity.own().path;
+        let found = identity.local_identity().path;
         if found != IDENTITY {
             return Err(ServerError::Identity { found });
         }
-        let port = Listener::bind(config.metrics.listen).await?;
+        let listener = Listener::bind(config.metrics.listen).await?;
         let recorder = Recorder::new(&config, identity.clone())?;
         let stop = tasks.clone();
         tasks.spawn("recorder", Kind::Critical, async move {
@@ -48,11 +48,11 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             Ok(())
         });
         let health = Health::new(&config.service.name);
-        health.ready();
+        health.set_ready();
         let options = ServeOptions::tls(identity, ClientAuth::Required);
         let stop = tasks.clone();
         tasks.spawn("port", Kind::Critical, async move {
-            Ok(serve(port, health::router(health), options, stop).await?)
+            Ok(serve(listener, health::router(health), options, stop).await?)
         });
         Ok(())
     })

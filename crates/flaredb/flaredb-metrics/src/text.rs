@@ -13,11 +13,11 @@ pub(crate) enum Line<'a> {
 }
 
 /// Parses `text`, skipping lines that are malformed or of another kind.
-pub(crate) fn lines(text: &str) -> impl Iterator<Item = Line<'_>> {
-    text.lines().filter_map(line)
+pub(crate) fn parse_lines(text: &str) -> impl Iterator<Item = Line<'_>> {
+    text.lines().filter_map(parse_line)
 }
 
-fn line(line: &str) -> Option<Line<'_>> {
+fn parse_line(line: &str) -> Option<Line<'_>> {
     if let Some(rest) = line.strip_prefix("# HELP ") {
         return rest
             .split_once(' ')
@@ -44,12 +44,12 @@ fn line(line: &str) -> Option<Line<'_>> {
 fn end_of_labels(text: &str) -> Option<usize> {
     let mut quoted = false;
     let mut escaped = false;
-    text.char_indices().find_map(|(at, letter)| {
-        match letter {
+    text.char_indices().find_map(|(offset, character)| {
+        match character {
             _ if escaped => escaped = false,
             '\\' => escaped = true,
             '"' => quoted = !quoted,
-            '}' if !quoted => return Some(at),
+            '}' if !quoted => return Some(offset),
             _ => {}
         }
         None
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_line() {
+    fn parses_every_kind_of_line() {
         let table = [
             ("# HELP a_b What it is.", Some(Line::Help("a_b", "What it is."))),
             ("# TYPE a_b counter", Some(Line::Kind("a_b", "counter"))),
@@ -81,7 +81,7 @@ mod tests {
             ("a nonsense", None),
         ];
         for (text, expected) in table {
-            assert_eq!(line(text), expected, "{text}");
+            assert_eq!(parse_line(text), expected, "{text}");
         }
     }
 }

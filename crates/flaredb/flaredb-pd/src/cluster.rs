@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::restore::RestoreRecord;
 
 /// A store that has sent no heartbeat for this long is not assigned new replicas or leaders.
-pub(crate) const SILENT: Duration = Duration::from_secs(5);
+pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The persistent record of a store. Only add fields, with new tags.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -86,15 +86,15 @@ pub(crate) struct DatabaseRecord {
     pub(crate) orphan: bool,
     /// ID of the Chainfire cluster in which the operator last changed the record, or 0 if unknown.
     #[prost(fixed64, tag = "21")]
-    pub(crate) changed_in: u64,
+    pub(crate) changed_in_cluster: u64,
     /// The first revision of the rules that includes that change, or 0 if unknown.
     #[prost(uint64, tag = "22")]
-    pub(crate) changed_at: u64,
+    pub(crate) changed_at_revision: u64,
 }
 
 impl DatabaseRecord {
     /// Returns the database's own GC life time, if it has one and is enabled.
-    pub(crate) fn own_gc_life_time_s(&self) -> Option<u64> {
+    pub(crate) fn custom_gc_life_time_s(&self) -> Option<u64> {
         (self.gc_life_time_s > 0 && self.stage() == Stage::Enabled).then_some(self.gc_life_time_s)
     }
 }
@@ -116,22 +116,22 @@ pub(crate) struct BarrierRecord {
     pub(crate) service: String,
     /// If set, the barrier applies to all keyspaces. Otherwise it applies to those in `keyspaces`.
     #[prost(bool, tag = "2")]
-    pub(crate) everywhere: bool,
+    pub(crate) all_keyspaces: bool,
     #[prost(uint32, repeated, tag = "3")]
     pub(crate) keyspaces: Vec<u32>,
     #[prost(uint64, tag = "4")]
     pub(crate) ts: u64,
     #[prost(uint64, tag = "5")]
-    pub(crate) ends_at_ms: u64,
+    pub(crate) expires_at_ms: u64,
 }
 
 impl BarrierRecord {
     fn barrier(&self) -> Barrier {
         let keyspaces = self.keyspaces.iter().copied().map(KeyspaceId).collect();
         Barrier {
-            keyspaces: (!self.everywhere).then_some(keyspaces),
+            keyspaces: (!self.all_keyspaces).then_some(keyspaces),
             ts: self.ts,
-            ends_at_ms: self.ends_at_ms,
+            ends_at_ms: self.expires_at_ms,
         }
     }
 }
@@ -140,16 +140,16 @@ impl BarrierRecord {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
     pub(crate) record: StoreRecord,
-    pub(crate) heard: Option<Instant>,
+    pub(crate) last_heartbeat: Option<Instant>,
     /// The store has announced that it is shutting down.
     pub(crate) stopping: bool,
     pub(crate) replicas: u32,
     pub(crate) used_bytes: u64,
     pub(crate) available_bytes: u64,
     /// The feature level of the store's release. 0 until its first heartbeat.
-    pub(crate) level: u32,
+    pub(crate) feature_level: u32,
     /// The revision of the rules that the store enforces.
-    pub(crate) rules: u64,
+    pub(crate) rules_revision: u64,
     /// The store splits a region that exceeds this size or `region_max_keys`.
     pub(crate) region_max_bytes: u64,
     pub(crate) region_max_keys: u64,
@@ -157,8 +157,8 @@ pub(crate) struct Store {
 
 impl Store {
     /// Whether the store has sent a heartbeat recently.
-    pub(crate) fn lives(&self) -> bool {
-        self.heard.is_some_and(|heard| heard.elapsed() < SILENT)
+    pub(crate) fn is_alive(&self) -> bool {
+        self.last_heartbeat.is_some_and(|received_at| received_at.elapsed() < HEARTBEAT_TIMEOUT)
     }
 }
 
@@ -179,11 +179,11 @@ pub(crate) struct Cluster {
     pub(crate) settled: BTreeMap<u64, (u64, u64)>,
     /// Regions whose scheduling is suspended, and until when. This is not persisted, so a new leader resumes
     /// scheduling them.
-    pub(crate) held: BTreeMap<u64, Instant>,
+    pub(crate) suspended_regions: BTreeMap<u64, Instant>,
     /// Tenant databases, including deleted ones.
     pub(crate) databases: BTreeMap<KeyspaceId, DatabaseRecord>,
     /// Index from a certificate identity to the databases that it may access.
-    pub(crate) readers: BTreeMap<String, BTreeSet<KeyspaceId>>,
+    pub(crate) access_index: BTreeMap<String, BTreeSet<KeyspaceId>>,
     /// Databases that have their own regions.
     pub(crate) ready: BTreeSet<KeyspaceId>,
     /// Databases that have reached their size quota.
@@ -205,41 +205,41 @@ impl Cluster {
 
     /// The safe point of a keyspace.
     pub(crate) fn safe_point(&self, keyspace: KeyspaceId) -> u64 {
-        let own = self.gc_safe_points.get(&keyspace).copied().unwrap_or(0);
-        own.max(self.gc_safe_point)
+        let keyspace_safe_point = self.gc_safe_points.get(&keyspace).copied().unwrap_or(0);
+        keyspace_safe_point.max(self.gc_safe_point)
     }
 
     /// Returns how long a keyspace's old versions stay readable. For `None` (all keyspaces), returns the
     /// longest such time.
     pub(crate) fn gc_life_ms(&self, keyspace: Option<KeyspaceId>, default_ms: u64) -> u64 {
-        let own = |record: &DatabaseRecord| record.own_gc_life_time_s().map(|s| s.saturating_mul(1_000));
+        let custom_life_ms = |record: &DatabaseRecord| record.custom_gc_life_time_s().map(|s| s.saturating_mul(1_000));
         match keyspace {
-            Some(id) => self.databases.get(&id).and_then(own).unwrap_or(default_ms),
-            None => self.databases.values().filter_map(own).fold(default_ms, u64::max),
+            Some(id) => self.databases.get(&id).and_then(custom_life_ms).unwrap_or(default_ms),
+            None => self.databases.values().filter_map(custom_life_ms).fold(default_ms, u64::max),
         }
     }
 
     /// Returns the earliest active barrier on a keyspace's safe point, or on the common safe point for
     /// `None`.
-    pub(crate) fn barrier(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> Option<&BarrierRecord> {
-        let holding = self
+    pub(crate) fn earliest_barrier(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> Option<&BarrierRecord> {
+        let active = self
             .barriers
             .values()
-            .filter(|record| record.barrier().holds(keyspace, now_ms));
-        holding.min_by_key(|record| record.ts)
+            .filter(|record| record.barrier().holds_back(keyspace, now_ms));
+        active.min_by_key(|record| record.ts)
     }
 
     /// Returns the timestamp up to which a keyspace's versions may be collected.
     pub(crate) fn collectable(&self, keyspace: KeyspaceId) -> u64 {
         let settled = |region: u64| {
-            let known = self.regions.get(region).map(|entry| entry.region.epoch.version);
-            let told = self
+            let current_version = self.regions.get(region).map(|entry| entry.region.epoch.version);
+            let report = self
                 .settled
                 .get(&region)
-                .filter(|(version, _)| Some(*version) == known);
-            told.map_or(0, |(_, until)| *until)
+                .filter(|(version, _)| Some(*version) == current_version);
+            report.map_or(0, |(_, until)| *until)
         };
-        safepoint::collectable(&self.regions, keyspace, settled)
+        safepoint::collectable_ts(&self.regions, keyspace, settled)
     }
 
     /// Records that a region is settled up to `until`.
@@ -247,11 +247,11 @@ impl Cluster {
     /// A report is valid only for the boundaries that the region had in `version`. A report for any other
     /// version is ignored, because a range that was split off or merged in may still hold older locks.
     pub(crate) fn settle(&mut self, region: u64, version: u64, until: u64) {
-        let known = self.regions.get(region).map(|entry| entry.region.epoch.version);
-        if known == Some(version) {
-            let told = self.settled.entry(region).or_default();
-            *told = match *told {
-                (same, before) if same == version => (version, until.max(before)),
+        let current_version = self.regions.get(region).map(|entry| entry.region.epoch.version);
+        if current_version == Some(version) {
+            let report = self.settled.entry(region).or_default();
+            *report = match *report {
+                (reported_version, previous_until) if reported_version == version => (version, until.max(previous_until)),
                 _ => (version, until),
             };
         }
@@ -259,22 +259,22 @@ impl Cluster {
 
     /// Looks up a keyspace by name. Returns `None` for a database that is not ready yet.
     pub(crate) fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
-        let all = self.keyspaces();
-        let found = all.into_iter().find(|(known, _)| known == name)?.1;
-        let made = self.databases.contains_key(&found);
-        (!made || self.ready.contains(&found)).then_some(found)
+        let keyspaces = self.keyspaces();
+        let id = keyspaces.into_iter().find(|(candidate, _)| candidate == name)?.1;
+        let is_tenant_database = self.databases.contains_key(&id);
+        (!is_tenant_database || self.ready.contains(&id)).then_some(id)
     }
 
     /// Returns the reported requests per second to the regions that a store leads.
     pub(crate) fn load(&self, store: u64) -> u64 {
-        let led = self.regions.iter().filter(|entry| entry.leader == store);
-        led.map(|entry| entry.load).sum()
+        let led_regions = self.regions.iter().filter(|entry| entry.leader == store);
+        led_regions.map(|entry| entry.load).sum()
     }
 
     /// How many regions a store leads, as reported.
     pub(crate) fn leaders(&self, store: u64) -> u32 {
-        let led = self.regions.iter().filter(|entry| entry.leader == store).count();
-        u32::try_from(led).unwrap_or(u32::MAX)
+        let count = self.regions.iter().filter(|entry| entry.leader == store).count();
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 }
 
@@ -282,7 +282,7 @@ impl Cluster {
 mod tests {
     use flaredb_core::keys::DEFAULT;
     use flaredb_core::map::Entry;
-    use flaredb_core::region::layout;
+    use flaredb_core::region::initial_layout;
 
     use super::*;
 
@@ -309,20 +309,20 @@ mod tests {
     }
 
     #[test]
-    fn a_split_that_is_not_known_yet_settles_nothing() {
+    fn report_from_an_unknown_split_is_ignored() {
         let mut cluster = Cluster::default();
-        for region in layout(&[DEFAULT], &[1], 1) {
+        for region in initial_layout(&[DEFAULT], &[1], 1) {
             cluster.regions.load(region);
         }
-        let whole = cluster.regions.find(b"x\0\0\0k").unwrap().region.clone();
-        let (low, high) = whole.split(b"x\0\0\0m", 99).unwrap();
-        cluster.settle(whole.id, whole.epoch.version, 5);
+        let parent = cluster.regions.find(b"x\0\0\0k").unwrap().region.clone();
+        let (low, high) = parent.split(b"x\0\0\0m", 99).unwrap();
+        cluster.settle(parent.id, parent.epoch.version, 5);
         assert_eq!(cluster.collectable(DEFAULT), 5);
         // The lower half has no old locks, but the upper half, which is not in the map yet, may have some.
         cluster.settle(low.id, low.epoch.version, 9);
         assert_eq!(cluster.collectable(DEFAULT), 5);
         for region in [&low, &high] {
-            cluster.regions.take(Entry {
+            cluster.regions.apply_report(Entry {
                 region: region.clone(),
                 ..Entry::default()
             });
@@ -334,9 +334,9 @@ mod tests {
     }
 
     #[test]
-    fn a_region_is_settled_anew_after_its_borders_change() {
+    fn region_must_be_settled_again_after_its_boundaries_change() {
         let mut cluster = Cluster::default();
-        for region in layout(&[DEFAULT], &[1], 1) {
+        for region in initial_layout(&[DEFAULT], &[1], 1) {
             cluster.regions.load(region);
         }
         let mut region = cluster.regions.find(b"x\0\0\0k").unwrap().region.clone();

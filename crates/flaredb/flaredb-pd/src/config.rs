@@ -96,8 +96,8 @@ const fn default_gc_life_time_s() -> u64 {
 impl Pd {
     /// Returns the address that clients use to reach this placement driver. `external_ip` is the address at
     /// which other hosts reach this process.
-    pub fn address(&self, outside: Option<IpAddr>) -> String {
-        let listen = SocketAddr::new(outside.unwrap_or(self.listen.ip()), self.listen.port());
+    pub fn address(&self, external_ip: Option<IpAddr>) -> String {
+        let listen = SocketAddr::new(external_ip.unwrap_or(self.listen.ip()), self.listen.port());
         self.advertise.clone().unwrap_or_else(|| listen.to_string())
     }
 }

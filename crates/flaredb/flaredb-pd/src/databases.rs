@@ -28,10 +28,10 @@ use hearth_types::{Name, ProjectId};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, SILENT, Stage};
-use crate::gc::{BarrierWish, Wish};
-use crate::keep::KeepError;
-use crate::leader::{Event, Owner, Shared, Term};
+use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, HEARTBEAT_TIMEOUT, Stage};
+use crate::gc::{BarrierRequest, SafePointRequest};
+use crate::keep::TermError;
+use crate::leader::{Event, StateOwner, Shared, Term};
 use crate::members::Member;
 use crate::pd::access;
 
@@ -42,8 +42,8 @@ const MAX_IDENTITIES: usize = 64;
 const MAX_IDENTITY_BYTES: usize = 256;
 const MAX_GC_LIFE_TIME_S: u64 = 365 * 24 * 3_600;
 /// Maximum time that a request waits for the stores to apply a change to a database.
-const MAKING_PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(200);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between checks for deleted databases whose keys must be erased.
 const ERASE_PERIOD: Duration = Duration::from_secs(1);
 /// Fallback interval while there is nothing to erase. A deletion normally wakes the task earlier.
@@ -54,7 +54,7 @@ const IDLE_ERASE_PERIOD: Duration = Duration::from_secs(60);
 pub(crate) struct DatabaseService {
     pub(crate) shared: Shared,
     pub(crate) grants: Arc<Grants>,
-    pub(crate) own: Member,
+    pub(crate) this_member: Member,
 }
 
 impl DatabaseService {
@@ -83,26 +83,26 @@ impl DatabaseService {
 
     /// Waits until the database satisfies `is_usable` and all live stores have the current rules, or until
     /// the timeout. Returns the database's state at that time, or `None` if it is gone.
-    pub(crate) async fn known_to_all(
+    pub(crate) async fn wait_for_stores(
         &self,
         id: KeyspaceId,
-        began: Instant,
-        usable: fn(&Database) -> bool,
+        started_at: Instant,
+        is_usable: fn(&Database) -> bool,
     ) -> Result<Option<Database>, Status> {
-        let end = began + MAKING_PATIENCE;
+        let deadline = started_at + PROPAGATION_TIMEOUT;
         loop {
             let term = self.shared.term()?;
-            let shown = term.cluster().shown_database(id);
-            let done = shown.as_ref().is_none_or(usable) && term.all_know();
-            if done || Instant::now() >= end {
-                return Ok(shown);
+            let view = term.cluster().database_view(id);
+            let is_done = view.as_ref().is_none_or(is_usable) && term.all_stores_have_current_rules();
+            if is_done || Instant::now() >= deadline {
+                return Ok(view);
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-pub(crate) fn deleted() -> Status {
+pub(crate) fn deleted_concurrently() -> Status {
     Status::aborted("the database was deleted meanwhile")
 }
 
@@ -111,20 +111,20 @@ impl Databases for DatabaseService {
     async fn create(&self, request: Request<CreateRequest>) -> Result<Response<Database>, Status> {
         self.check_operator_or_gateway(&request, &request.get_ref().identities)?;
         let request = request.into_inner();
-        let began = Instant::now();
-        check(&request)?;
+        let started_at = Instant::now();
+        validate_create_request(&request)?;
         // A new leader knows the next keyspace ID only after the stores have reported.
-        while self.shared.term()?.cluster().next_keyspace().is_err() && began.elapsed() < MAKING_PATIENCE {
-            sleep(PAUSE).await;
+        while self.shared.term()?.cluster().next_keyspace().is_err() && started_at.elapsed() < PROPAGATION_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
         }
         let id = self
             .shared
-            .ask(|reply| Event::CreateDatabase(request, reply))
+            .submit(|reply| Event::CreateDatabase(request, reply))
             .await?;
-        let shown = self
-            .known_to_all(id, began, |database| database.state() != DatabaseState::Making)
+        let view = self
+            .wait_for_stores(id, started_at, |database| database.state() != DatabaseState::Making)
             .await?;
-        shown.map(Response::new).ok_or_else(deleted)
+        view.map(Response::new).ok_or_else(deleted_concurrently)
     }
 
     async fn change(&self, request: Request<ChangeRequest>) -> Result<Response<Database>, Status> {
@@ -132,10 +132,10 @@ impl Databases for DatabaseService {
         let request = request.into_inner();
         let id = self
             .shared
-            .ask(|reply| Event::ChangeDatabase(request, reply))
+            .submit(|reply| Event::ChangeDatabase(request, reply))
             .await?;
-        let shown = self.known_to_all(id, Instant::now(), |_| true).await?;
-        shown.map(Response::new).ok_or_else(deleted)
+        let view = self.wait_for_stores(id, Instant::now(), |_| true).await?;
+        view.map(Response::new).ok_or_else(deleted_concurrently)
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListReply>, Status> {
@@ -145,11 +145,11 @@ impl Databases for DatabaseService {
         let databases = cluster
             .databases
             .keys()
-            .filter_map(|id| cluster.shown_database(*id));
+            .filter_map(|id| cluster.database_view(*id));
         Ok(Response::new(ListReply {
             databases: databases.collect(),
-            v1_txn_port: self.own.v1_txn_port.map_or(0, u32::from),
-            v1_raw_port: self.own.v1_raw_port.map_or(0, u32::from),
+            v1_txn_port: self.this_member.v1_txn_port.map_or(0, u32::from),
+            v1_raw_port: self.this_member.v1_raw_port.map_or(0, u32::from),
         }))
     }
 
@@ -158,37 +158,37 @@ impl Databases for DatabaseService {
         let name = request.into_inner().name;
         let id = self
             .shared
-            .ask(|reply| Event::DeleteDatabase(name, reply))
+            .submit(|reply| Event::DeleteDatabase(name, reply))
             .await?;
-        let shown = self.known_to_all(id, Instant::now(), |_| true).await?;
-        let gone = Database {
+        let view = self.wait_for_stores(id, Instant::now(), |_| true).await?;
+        let placeholder = Database {
             keyspace: id.0,
             state: DatabaseState::Deleting.into(),
             ..Database::default()
         };
-        Ok(Response::new(shown.unwrap_or(gone)))
+        Ok(Response::new(view.unwrap_or(placeholder)))
     }
 
     async fn hold(&self, request: Request<HoldRequest>) -> Result<Response<HoldReply>, Status> {
         let access = access(&self.shared, &self.grants, &request)?;
         let request = request.into_inner();
         let id = KeyspaceId(request.keyspace);
-        let known = self.shared.term()?.cluster().keyspaces();
-        if !access.reaches(Some(id)) || known.iter().all(|(_, known)| *known != id) {
+        let existing = self.shared.term()?.cluster().keyspaces();
+        if !access.allows(Some(id)) || existing.iter().all(|(_, existing)| *existing != id) {
             return Err(Status::not_found(format!("number {}", id.0)));
         }
-        let wish = Wish {
-            of: Some(vec![id]),
+        let safe_point = SafePointRequest {
+            keyspaces: Some(vec![id]),
             ts: request.ts,
             now: self.shared.timestamp().await?,
         };
-        let service = BarrierWish {
+        let service = BarrierRequest {
             service: request.service.into(),
             ttl_s: request.ttl_s.into(),
         };
         let readable_from = self
             .shared
-            .ask(|reply| Event::Barrier(wish, service, reply))
+            .submit(|reply| Event::Barrier(safe_point, service, reply))
             .await?;
         Ok(Response::new(HoldReply { readable_from }))
     }
@@ -198,24 +198,24 @@ impl Cluster {
     /// Returns the names and IDs of the built-in keyspaces and the enabled databases.
     pub(crate) fn keyspaces(&self) -> Vec<(String, KeyspaceId)> {
         let built_in = BUILT_IN.iter().map(|(name, id)| ((*name).to_owned(), *id));
-        let made = self.databases.iter();
-        let made = made.filter(|(_, record)| record.stage() == Stage::Enabled);
+        let tenant_databases = self.databases.iter();
+        let tenant_databases = tenant_databases.filter(|(_, record)| record.stage() == Stage::Enabled);
         built_in
-            .chain(made.map(|(id, record)| (record.name.clone(), *id)))
+            .chain(tenant_databases.map(|(id, record)| (record.name.clone(), *id)))
             .collect()
     }
 
     /// Fails when the name is taken or there are too many databases.
-    pub(crate) fn check_room_for(&self, name: &str) -> Result<(), Status> {
-        if self.keyspaces().iter().any(|(taken, _)| taken == name) {
+    pub(crate) fn check_can_add_database(&self, name: &str) -> Result<(), Status> {
+        if self.keyspaces().iter().any(|(existing_name, _)| existing_name == name) {
             return Err(Status::already_exists(format!(
                 "the database `{name}` already exists"
             )));
         }
-        let living = self.databases.values().filter(|r| r.stage() != Stage::Gone);
-        if living.count() >= MAX_DATABASES {
-            let why = format!("the limit of {MAX_DATABASES} databases is reached; delete some first");
-            return Err(Status::resource_exhausted(why));
+        let existing = self.databases.values().filter(|r| r.stage() != Stage::Gone);
+        if existing.count() >= MAX_DATABASES {
+            let message = format!("the limit of {MAX_DATABASES} databases is reached; delete some first");
+            return Err(Status::resource_exhausted(message));
         }
         Ok(())
     }
@@ -223,36 +223,36 @@ impl Cluster {
     /// Inserts or replaces a record, rebuilds the access index and increments the rules revision.
     pub(crate) fn set_database(&mut self, record: DatabaseRecord) {
         self.databases.insert(KeyspaceId(record.id), record);
-        self.index_readers();
+        self.rebuild_access_index();
         self.rules_revision += 1;
     }
 
     /// Rebuilds the index from identities to the databases that they may access.
-    pub(crate) fn index_readers(&mut self) {
-        let mut readers: BTreeMap<String, BTreeSet<KeyspaceId>> = BTreeMap::new();
+    pub(crate) fn rebuild_access_index(&mut self) {
+        let mut index: BTreeMap<String, BTreeSet<KeyspaceId>> = BTreeMap::new();
         for (id, record) in &self.databases {
             if record.stage() == Stage::Enabled {
-                for identity in record.readers() {
-                    readers.entry(identity).or_default().insert(*id);
+                for identity in record.allowed_identities() {
+                    index.entry(identity).or_default().insert(*id);
                 }
             }
         }
-        self.readers = readers;
+        self.access_index = index;
     }
 
     /// Marks the databases that now have their own regions as ready. This changes the rules, which include
     /// each database's region count.
-    pub(crate) fn note_ready(&mut self) {
-        let made = self.databases.iter();
-        let made = made.filter(|(id, record)| record.stage() == Stage::Enabled && !self.ready.contains(id));
-        let ready = made.filter(|(id, _)| self.regions.missing_cuts(**id).is_empty());
+    pub(crate) fn update_ready_databases(&mut self) {
+        let tenant_databases = self.databases.iter();
+        let tenant_databases = tenant_databases.filter(|(id, record)| record.stage() == Stage::Enabled && !self.ready.contains(id));
+        let ready = tenant_databases.filter(|(id, _)| self.regions.missing_splits(**id).is_empty());
         let ready: Vec<KeyspaceId> = ready.map(|(id, _)| *id).collect();
         self.rules_revision += ready.len() as u64;
         self.ready.extend(ready);
     }
 
     /// Returns a keyspace's size in bytes and its number of regions, as last reported.
-    pub(crate) fn used(&self, id: KeyspaceId) -> (u64, u32) {
+    pub(crate) fn usage(&self, id: KeyspaceId) -> (u64, u32) {
         let mut bytes = 0;
         let mut regions = 0;
         for mode in [Mode::Raw, Mode::Txn] {
@@ -265,9 +265,9 @@ impl Cluster {
         (bytes, regions)
     }
 
-    fn shown_database(&self, id: KeyspaceId) -> Option<Database> {
+    fn database_view(&self, id: KeyspaceId) -> Option<Database> {
         let record = self.databases.get(&id)?;
-        let (used_bytes, regions) = self.used(id);
+        let (used_bytes, regions) = self.usage(id);
         let state = match record.stage() {
             Stage::Gone => return None,
             Stage::Deleting => DatabaseState::Deleting,
@@ -296,11 +296,11 @@ impl Cluster {
 
     /// Recomputes which databases have reached their size quota, and increments the rules revision if the set
     /// changed.
-    pub(crate) fn weigh(&mut self) {
+    pub(crate) fn update_full_databases(&mut self) {
         let limited = self.databases.iter();
         let limited =
             limited.filter(|(_, record)| record.stage() == Stage::Enabled && record.quota_bytes > 0);
-        let full = limited.filter(|(id, record)| self.used(**id).0 >= record.quota_bytes);
+        let full = limited.filter(|(id, record)| self.usage(**id).0 >= record.quota_bytes);
         let full: BTreeSet<KeyspaceId> = full.map(|(id, _)| *id).collect();
         if full != self.full {
             self.full = full;
@@ -315,11 +315,11 @@ impl Cluster {
         let rules = enabled.map(|(id, record)| Rule {
             keyspace: id.0,
             name: record.name.clone(),
-            identities: record.readers(),
+            identities: record.allowed_identities(),
             quota_bytes: record.quota_bytes,
             quota_rps: record.quota_rps,
             full: self.full.contains(id),
-            regions: self.used(*id).1,
+            regions: self.usage(*id).1,
         });
         Rules {
             revision: self.rules_revision,
@@ -330,7 +330,7 @@ impl Cluster {
 
 impl DatabaseRecord {
     /// Returns all identities that may access the database. `restore::with_access_of` depends on their order.
-    fn readers(&self) -> Vec<String> {
+    fn allowed_identities(&self) -> Vec<String> {
         let project = self.project.as_ref().map(|project| project.id.as_str());
         let clients = gateway::client_identity(project, &self.name, self.generation);
         [&self.identities[..], &[clients, gateway::IDENTITY.to_owned()]].concat()
@@ -349,11 +349,11 @@ pub(crate) fn new_generation() -> u64 {
     rand::random_range(1..1 << 53)
 }
 
-pub(crate) fn check(request: &CreateRequest) -> Result<(), Status> {
+pub(crate) fn validate_create_request(request: &CreateRequest) -> Result<(), Status> {
     let name = request.name.parse::<Name>();
     name.map_err(|error| Status::invalid_argument(error.to_string()))?;
     check_gc_life_time(request.gc_life_time_s)?;
-    check_readers(&request.identities, request.project.as_ref())
+    validate_access(&request.identities, request.project.as_ref())
 }
 
 fn check_gc_life_time(seconds: u64) -> Result<(), Status> {
@@ -365,48 +365,48 @@ fn check_gc_life_time(seconds: u64) -> Result<(), Status> {
     Ok(())
 }
 
-fn check_readers(identities: &[String], project: Option<&Project>) -> Result<(), Status> {
-    let bad = |why: String| Status::invalid_argument(why);
+fn validate_access(identities: &[String], project: Option<&Project>) -> Result<(), Status> {
+    let invalid = |message: String| Status::invalid_argument(message);
     if let Some(Project { id, name }) = project
         && (id.parse::<ProjectId>().is_err() || name.parse::<Name>().is_err())
     {
-        return Err(bad(format!(
+        return Err(invalid(format!(
             "`{id}` and `{name}` are not the id and the name of a project"
         )));
     }
     if identities.len() > MAX_IDENTITIES {
-        return Err(bad(format!(
+        return Err(invalid(format!(
             "a database can have at most {MAX_IDENTITIES} identities"
         )));
     }
     for identity in identities {
         let parts: Vec<&str> = identity.split('/').collect();
-        let whole = parts.len() >= 2 && parts.iter().all(|part| !part.is_empty());
-        if !whole || identity.len() > MAX_IDENTITY_BYTES {
-            let why = format!("`{identity}` is not a certificate identity path such as `tenant/acme`");
-            return Err(bad(why));
+        let is_well_formed = parts.len() >= 2 && parts.iter().all(|part| !part.is_empty());
+        if !is_well_formed || identity.len() > MAX_IDENTITY_BYTES {
+            let message = format!("`{identity}` is not a certificate identity path such as `tenant/acme`");
+            return Err(invalid(message));
         }
     }
     Ok(())
 }
 
-impl Owner {
+impl StateOwner {
     pub(crate) async fn create_database(
         &mut self,
         request: CreateRequest,
-    ) -> Result<Result<KeyspaceId, Status>, KeepError> {
+    ) -> Result<Result<KeyspaceId, Status>, TermError> {
         let next = {
             let cluster = self.term.cluster();
-            let not_ready = |why| Status::unavailable(format!("{why}; `hearth db status` shows the stores"));
-            let room = cluster.check_room_for(&request.name);
-            match room.and_then(|()| cluster.next_keyspace().map_err(not_ready)) {
+            let not_ready = |message| Status::unavailable(format!("{message}; `hearth db status` shows the stores"));
+            let capacity_check = cluster.check_can_add_database(&request.name);
+            match capacity_check.and_then(|()| cluster.next_keyspace().map_err(not_ready)) {
                 Ok(next) => next,
                 Err(status) => return Ok(Err(status)),
             }
         };
         if next > MAX_KEYSPACE_ID {
-            let why = "all keyspace IDs are used up";
-            return Ok(Err(Status::resource_exhausted(why)));
+            let message = "all keyspace IDs are used up";
+            return Ok(Err(Status::resource_exhausted(message)));
         }
         let record = DatabaseRecord {
             id: next,
@@ -421,66 +421,66 @@ impl Owner {
             gc_life_time_s: request.gc_life_time_s,
             ..DatabaseRecord::default()
         };
-        self.note_database(record).await?;
+        self.write_operator_change(record).await?;
         Ok(Ok(KeyspaceId(next)))
     }
 
     /// Persists a change that the operator requested, stamped with the current Chainfire cluster and rules
     /// revision. The stamp prevents the rules that a store reports after a restore from overriding it.
-    pub(crate) async fn note_database(&self, mut record: DatabaseRecord) -> Result<(), KeepError> {
+    pub(crate) async fn write_operator_change(&self, mut record: DatabaseRecord) -> Result<(), TermError> {
         {
             let cluster = self.term.cluster();
-            record.changed_in = cluster.restore.chainfire;
-            record.changed_at = cluster.rules_revision + 1;
+            record.changed_in_cluster = cluster.restore.chainfire_cluster_id;
+            record.changed_at_revision = cluster.rules_revision + 1;
         }
         self.write_database(record).await
     }
 
-    pub(crate) async fn write_database(&self, record: DatabaseRecord) -> Result<(), KeepError> {
-        let version_2 = {
+    pub(crate) async fn write_database(&self, record: DatabaseRecord) -> Result<(), TermError> {
+        let needs_format_v2 = {
             let cluster = self.term.cluster();
             let others = cluster.databases.values().filter(|other| other.id != record.id);
             others
                 .chain([&record])
-                .any(|each| each.own_gc_life_time_s().is_some())
+                .any(|candidate| candidate.custom_gc_life_time_s().is_some())
         };
-        self.keep.database(&record, version_2).await?;
+        self.storage.save_database(&record, needs_format_v2).await?;
         tracing::info!(database = record.name, stage = ?record.stage(), record.orphan, "updating a database");
         self.term.cluster().set_database(record);
         Ok(())
     }
 
     /// Finds a tenant database by name, unless it is gone.
-    fn living(&self, name: &str) -> Result<DatabaseRecord, Status> {
+    fn find_database(&self, name: &str) -> Result<DatabaseRecord, Status> {
         if BUILT_IN.iter().any(|(built_in, _)| *built_in == name) {
-            let why = format!("`{name}` is a built-in database and cannot be changed");
-            return Err(Status::failed_precondition(why));
+            let message = format!("`{name}` is a built-in database and cannot be changed");
+            return Err(Status::failed_precondition(message));
         }
         let cluster = self.term.cluster();
-        let living = cluster.databases.values().filter(|r| r.stage() != Stage::Gone);
+        let existing = cluster.databases.values().filter(|r| r.stage() != Stage::Gone);
         // Prefer the enabled database. Others with the same name are still being deleted.
-        let named = living.filter(|record| record.name == name);
-        let found = named
+        let named = existing.filter(|record| record.name == name);
+        let best_match = named
             .max_by_key(|record| record.stage() == Stage::Enabled)
             .cloned();
-        found.ok_or_else(|| Status::not_found(format!("there is no database `{name}`")))
+        best_match.ok_or_else(|| Status::not_found(format!("there is no database `{name}`")))
     }
 
     pub(crate) async fn change_database(
         &mut self,
         request: ChangeRequest,
-    ) -> Result<Result<KeyspaceId, Status>, KeepError> {
-        let checked = check_gc_life_time(request.gc_life_time_s.unwrap_or(0));
+    ) -> Result<Result<KeyspaceId, Status>, TermError> {
+        let validation = check_gc_life_time(request.gc_life_time_s.unwrap_or(0));
         if let Err(status) =
-            checked.and_then(|()| check_readers(&request.identities, request.project.as_ref()))
+            validation.and_then(|()| validate_access(&request.identities, request.project.as_ref()))
         {
             return Ok(Err(status));
         }
-        let mut record = match self.living(&request.name) {
+        let mut record = match self.find_database(&request.name) {
             Ok(record) if record.stage() == Stage::Enabled => record,
             Ok(_) => {
-                let why = format!("the database `{}` is being deleted", request.name);
-                return Ok(Err(Status::failed_precondition(why)));
+                let message = format!("the database `{}` is being deleted", request.name);
+                return Ok(Err(Status::failed_precondition(message)));
             }
             Err(status) => return Ok(Err(status)),
         };
@@ -499,87 +499,87 @@ impl Owner {
             record.generation = new_generation();
         }
         let id = KeyspaceId(record.id);
-        self.note_database(record).await?;
-        self.term.cluster().weigh();
+        self.write_operator_change(record).await?;
+        self.term.cluster().update_full_databases();
         Ok(Ok(id))
     }
 
     pub(crate) async fn delete_database(
         &mut self,
         name: &str,
-    ) -> Result<Result<KeyspaceId, Status>, KeepError> {
-        let mut record = match self.living(name) {
+    ) -> Result<Result<KeyspaceId, Status>, TermError> {
+        let mut record = match self.find_database(name) {
             Ok(record) => record,
             Err(status) => return Ok(Err(status)),
         };
         let id = KeyspaceId(record.id);
         if record.stage() == Stage::Enabled {
             record.stage = Stage::Deleting.into();
-            self.note_database(record).await?;
+            self.write_operator_change(record).await?;
         }
         Ok(Ok(id))
     }
 
     /// Marks a deleted database as gone, after its keys were erased.
-    pub(crate) async fn erased(&mut self, id: KeyspaceId) -> Result<Result<(), Status>, KeepError> {
-        let found = self.term.cluster().databases.get(&id).cloned();
-        if let Some(mut record) = found.filter(|record| record.stage() == Stage::Deleting) {
+    pub(crate) async fn mark_erased(&mut self, id: KeyspaceId) -> Result<Result<(), Status>, TermError> {
+        let stored = self.term.cluster().databases.get(&id).cloned();
+        if let Some(mut record) = stored.filter(|record| record.stage() == Stage::Deleting) {
             record.stage = Stage::Gone.into();
-            self.note_database(record).await?;
+            self.write_operator_change(record).await?;
         }
         Ok(Ok(()))
     }
 
     /// Returns up to `limit` split operators for regions that `store` leads, to give new databases their own
     /// regions.
-    pub(crate) async fn cuts(&mut self, store: u64, most: usize) -> Result<Vec<Operator>, KeepError> {
-        let wanted = {
+    pub(crate) async fn split_operators(&mut self, store: u64, limit: usize) -> Result<Vec<Operator>, TermError> {
+        let splits = {
             let mut cluster = self.term.cluster();
-            cluster.note_ready();
-            let mut wanted = Vec::new();
+            cluster.update_ready_databases();
+            let mut splits = Vec::new();
             for (id, record) in &cluster.databases {
                 if record.stage() != Stage::Enabled || cluster.ready.contains(id) {
                     continue;
                 }
-                for (region, at) in cluster.regions.missing_cuts(*id) {
+                for (region, split_key) in cluster.regions.missing_splits(*id) {
                     if let Some(entry) = cluster.regions.get(region).filter(|entry| entry.leader == store) {
-                        wanted.push((entry.region.clone(), at));
+                        splits.push((entry.region.clone(), split_key));
                     }
                 }
             }
             // A split changes the region's epoch, which makes its other splits stale. They are sent with a
             // later heartbeat.
-            wanted.sort_by_key(|(region, _)| region.id);
-            wanted.dedup_by_key(|(region, _)| region.id);
-            wanted.truncate(most);
-            wanted
+            splits.sort_by_key(|(region, _)| region.id);
+            splits.dedup_by_key(|(region, _)| region.id);
+            splits.truncate(limit);
+            splits
         };
-        let mut orders = Vec::new();
-        for (region, at) in wanted {
+        let mut operators = Vec::new();
+        for (region, split_key) in splits {
             let Ok(id) = self.alloc(1).await? else { break };
-            orders.push(Operator {
+            operators.push(Operator {
                 region: region.id,
                 conf_ver: region.epoch.conf_ver,
                 version: region.epoch.version,
-                act: Some(Act::SplitAt(at)),
+                act: Some(Act::SplitAt(split_key)),
                 id,
                 ..Operator::default()
             });
         }
-        Ok(orders)
+        Ok(operators)
     }
 }
 
 impl Term {
     /// Whether every live store enforces the current rules.
-    pub(crate) fn all_know(&self) -> bool {
+    pub(crate) fn all_stores_have_current_rules(&self) -> bool {
         // A new leader may not have received a heartbeat from every live store yet.
-        if self.began.elapsed() < SILENT {
+        if self.started_at.elapsed() < HEARTBEAT_TIMEOUT {
             return false;
         }
         let cluster = self.cluster();
-        let mut living = cluster.stores.values().filter(|store| store.lives());
-        living.all(|store| store.rules == cluster.rules_revision)
+        let mut live_stores = cluster.stores.values().filter(|store| store.is_alive());
+        live_stores.all(|store| store.rules_revision == cluster.rules_revision)
     }
 }
 
@@ -587,7 +587,7 @@ impl Term {
 ///
 /// A database stays in the stage `Deleting` until it is empty, so after a crash the next leader erases it
 /// again.
-pub(crate) async fn erase(shared: &Shared, own_address: &str, identity: &Identity) {
+pub(crate) async fn erase_deleted_databases(shared: &Shared, own_address: &str, identity: &Identity) {
     let pd = match Pd::connect(&[own_address.to_owned()], Some(identity.clone())) {
         Ok(pd) => pd,
         Err(error) => {
@@ -610,12 +610,12 @@ pub(crate) async fn erase(shared: &Shared, own_address: &str, identity: &Identit
             continue;
         }
         // Wait until the stores deny access. Otherwise a client could write keys behind the eraser.
-        if !term.all_know() {
+        if !term.all_stores_have_current_rules() {
             continue;
         }
         for id in deleting {
             match eraser.erase(id).await {
-                Ok(()) => drop(shared.ask(|reply| Event::Erased(id, reply)).await),
+                Ok(()) => drop(shared.submit(|reply| Event::Erased(id, reply)).await),
                 Err(error) => tracing::info!(keyspace = id.0, %error, "a deleted database is not empty yet"),
             }
         }

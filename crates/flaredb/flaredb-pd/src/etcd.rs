@@ -19,13 +19,13 @@ use crate::pd::{PdService, scheme};
 use crate::{gc, keep};
 
 /// The key of the safe point. Its value is a decimal number.
-const SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
+const SAFE_POINT_KEY: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 
 /// Serves any authenticated client. Each client sees the safe point of the keyspaces that it may access.
 #[derive(Clone)]
 pub(crate) struct EtcdService(pub(crate) PdService);
 
-fn elsewhere() -> Status {
+fn unsupported() -> Status {
     Status::unimplemented("the placement driver does not store client data; use Chainfire for the etcd API")
 }
 
@@ -37,8 +37,8 @@ impl Kv for EtcdService {
         let PdService { shared, client, .. } = &self.0;
         let safe_point = match shared.term() {
             Ok(term) => {
-                let of = gc::reached(self.0.access(request.extensions())?);
-                gc::safe_point(&term.cluster(), of.as_deref())
+                let keyspaces = gc::accessible_keyspaces(self.0.access(request.extensions())?);
+                gc::safe_point(&term.cluster(), keyspaces.as_deref())
             }
             // etcd clients query every member in turn, so a follower must respond too. The common safe point
             // is a lower bound for every keyspace's.
@@ -47,12 +47,12 @@ impl Kv for EtcdService {
                 stored.map_err(|error| Status::unavailable(error.to_string()))?
             }
         };
-        let asked = request.into_inner();
-        if asked.key != SAFE_POINT || !asked.range_end.is_empty() {
+        let range_request = request.into_inner();
+        if range_request.key != SAFE_POINT_KEY || !range_request.range_end.is_empty() {
             return Ok(Response::new(RangeResponse::default()));
         }
         let pair = KeyValue {
-            key: asked.key,
+            key: range_request.key,
             value: safe_point.to_string().into(),
             create_revision: 1,
             mod_revision: 1,
@@ -70,13 +70,13 @@ impl Kv for EtcdService {
         &self,
         _request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        Err(elsewhere())
+        Err(unsupported())
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (_, caller, put) = request.into_parts();
-        if put.key != SAFE_POINT {
-            return Err(elsewhere());
+        if put.key != SAFE_POINT_KEY {
+            return Err(unsupported());
         }
         let target = str::from_utf8(&put.value).ok().and_then(|text| text.parse().ok());
         let target =
@@ -89,18 +89,18 @@ impl Kv for EtcdService {
         &self,
         _request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        Err(elsewhere())
+        Err(unsupported())
     }
 
     async fn txn(&self, _request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        Err(elsewhere())
+        Err(unsupported())
     }
 
     async fn compact(
         &self,
         _request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        Err(elsewhere())
+        Err(unsupported())
     }
 }
 
@@ -110,8 +110,8 @@ impl Cluster for EtcdService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        let all = self.0.members().await?;
-        let serving = all.serving(scheme(request.extensions()), self.0.api);
+        let membership = self.0.members().await?;
+        let serving = membership.serving(scheme(request.extensions()), self.0.api);
         let members = serving.into_iter().map(|(member, url)| pb::Member {
             id: member.id(),
             name: member.name.clone(),
@@ -128,27 +128,27 @@ impl Cluster for EtcdService {
         &self,
         _request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        Err(elsewhere())
+        Err(unsupported())
     }
 
     async fn member_remove(
         &self,
         _request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        Err(elsewhere())
+        Err(unsupported())
     }
 
     async fn member_update(
         &self,
         _request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        Err(elsewhere())
+        Err(unsupported())
     }
 
     async fn member_promote(
         &self,
         _request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        Err(elsewhere())
+        Err(unsupported())
     }
 }

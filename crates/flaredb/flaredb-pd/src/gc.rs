@@ -9,8 +9,8 @@ use hearth_service::clock::now_ms;
 use tonic::Status;
 
 use crate::cluster::{BarrierRecord, Cluster};
-use crate::keep::KeepError;
-use crate::leader::Owner;
+use crate::keep::TermError;
+use crate::leader::StateOwner;
 
 /// Maximum number of barriers for one set of keyspaces. Each is a record in Chainfire. A global limit would
 /// let the clients of one keyspace block the backups of the others.
@@ -18,13 +18,13 @@ const MAX_BARRIERS: usize = 1_024;
 /// Maximum length of a service name.
 const MAX_SERVICE_BYTES: usize = 128;
 /// The feature level that all stores must have before old versions are collected.
-const LEVEL: u32 = 1;
+const GC_FEATURE_LEVEL: u32 = 1;
 
 /// A request to move safe points to `ts`, or to hold them there.
 #[derive(Clone, Debug)]
-pub(crate) struct Wish {
+pub(crate) struct SafePointRequest {
     /// The keyspaces concerned. `None` means all.
-    pub(crate) of: Option<Vec<KeyspaceId>>,
+    pub(crate) keyspaces: Option<Vec<KeyspaceId>>,
     pub(crate) ts: u64,
     /// A current timestamp.
     pub(crate) now: u64,
@@ -32,7 +32,7 @@ pub(crate) struct Wish {
 
 /// The service that requests a barrier, and the barrier's lifetime.
 #[derive(Clone, Debug)]
-pub(crate) struct BarrierWish {
+pub(crate) struct BarrierRequest {
     pub(crate) service: Bytes,
     /// Zero or a negative value removes the barrier.
     pub(crate) ttl_s: i64,
@@ -40,7 +40,7 @@ pub(crate) struct BarrierWish {
 
 /// Returns the keyspaces that a caller may access, or `None` for all. A caller may move only these safe
 /// points, because other tenants may still read older versions.
-pub(crate) fn reached(access: Access) -> Option<Vec<KeyspaceId>> {
+pub(crate) fn accessible_keyspaces(access: Access) -> Option<Vec<KeyspaceId>> {
     match access {
         Access::All => None,
         Access::Some(keyspaces) => Some(keyspaces.into_iter().collect()),
@@ -48,9 +48,9 @@ pub(crate) fn reached(access: Access) -> Option<Vec<KeyspaceId>> {
 }
 
 /// Returns the earliest safe point of these keyspaces, or the common one for `None`.
-pub(crate) fn safe_point(cluster: &Cluster, of: Option<&[KeyspaceId]>) -> u64 {
-    let own = of.unwrap_or_default().iter().map(|id| cluster.safe_point(*id));
-    own.min().unwrap_or(cluster.gc_safe_point)
+pub(crate) fn safe_point(cluster: &Cluster, keyspaces: Option<&[KeyspaceId]>) -> u64 {
+    let safe_points = keyspaces.unwrap_or_default().iter().map(|id| cluster.safe_point(*id));
+    safe_points.min().unwrap_or(cluster.gc_safe_point)
 }
 
 /// Whether the barrier `name` (`SCOPE/SERVICE`) can be set or renewed beside the existing ones.
@@ -60,62 +60,62 @@ fn has_room<'a>(existing: impl Iterator<Item = &'a String>, name: &str) -> bool 
     others.count() < MAX_BARRIERS
 }
 
-impl Owner {
+impl StateOwner {
     /// Advances a keyspace's safe point, or the common one for `None`. A safe point never moves back, and is
     /// persisted before it becomes visible.
-    async fn advance(&self, keyspace: Option<KeyspaceId>, to: u64) -> Result<(), KeepError> {
-        let now = match keyspace {
+    async fn advance(&self, keyspace: Option<KeyspaceId>, target: u64) -> Result<(), TermError> {
+        let current = match keyspace {
             Some(id) => self.term.cluster().safe_point(id),
             None => self.term.cluster().gc_safe_point,
         };
-        if to <= now {
+        if target <= current {
             return Ok(());
         }
         match keyspace {
             Some(id) => {
-                self.keep.gc_of(id, to).await?;
-                self.term.cluster().gc_safe_points.insert(id, to);
+                self.storage.save_keyspace_safe_point(id, target).await?;
+                self.term.cluster().gc_safe_points.insert(id, target);
             }
             None => {
-                self.keep.gc(to).await?;
-                self.term.cluster().gc_safe_point = to;
+                self.storage.save_safe_point(target).await?;
+                self.term.cluster().gc_safe_point = target;
             }
         }
         Ok(())
     }
 
     /// Advances safe points at a client's request, but not past a barrier. Returns the resulting safe point.
-    pub(crate) async fn gc(&self, wish: Wish) -> Result<Result<u64, Status>, KeepError> {
-        if wish.ts > wish.now {
-            let why = "a safe point cannot be in the future; use a timestamp that has been issued";
-            return Ok(Err(Status::invalid_argument(why)));
+    pub(crate) async fn update_safe_point(&self, request: SafePointRequest) -> Result<Result<u64, Status>, TermError> {
+        if request.ts > request.now {
+            let message = "a safe point cannot be in the future; use a timestamp that has been issued";
+            return Ok(Err(Status::invalid_argument(message)));
         }
-        let each = match &wish.of {
+        let scopes = match &request.keyspaces {
             None => vec![None],
             Some(keyspaces) => keyspaces.iter().copied().map(Some).collect(),
         };
-        for keyspace in each {
-            let barrier = self.term.cluster().barrier(keyspace, now_ms()).map(|b| b.ts);
-            self.advance(keyspace, wish.ts.min(barrier.unwrap_or(u64::MAX)))
+        for keyspace in scopes {
+            let barrier = self.term.cluster().earliest_barrier(keyspace, now_ms()).map(|b| b.ts);
+            self.advance(keyspace, request.ts.min(barrier.unwrap_or(u64::MAX)))
                 .await?;
         }
-        Ok(Ok(safe_point(&self.term.cluster(), wish.of.as_deref())))
+        Ok(Ok(safe_point(&self.term.cluster(), request.keyspaces.as_deref())))
     }
 
     /// Sets, renews or removes the barrier with which a service keeps `request.ts` readable.
     ///
     /// Returns the earliest timestamp that is still readable. If that is later than the requested one, the
     /// request came too late and no barrier was set.
-    pub(crate) async fn barrier(
+    pub(crate) async fn update_barrier(
         &self,
-        wish: Wish,
-        service: BarrierWish,
-    ) -> Result<Result<u64, Status>, KeepError> {
+        request: SafePointRequest,
+        service: BarrierRequest,
+    ) -> Result<Result<u64, Status>, TermError> {
         if service.service.is_empty() || service.service.len() > MAX_SERVICE_BYTES {
-            let why = format!("a service name must be 1 to {MAX_SERVICE_BYTES} bytes long");
-            return Ok(Err(Status::invalid_argument(why)));
+            let message = format!("a service name must be 1 to {MAX_SERVICE_BYTES} bytes long");
+            return Ok(Err(Status::invalid_argument(message)));
         }
-        let scope = match &wish.of {
+        let scope = match &request.keyspaces {
             None => "all".to_owned(),
             Some(ids) => ids
                 .iter()
@@ -125,46 +125,46 @@ impl Owner {
         };
         let name = format!("{scope}/{}", hex::encode(&service.service));
         let now_ms = now_ms();
-        self.forget_ended(now_ms).await?;
-        let reached = safe_point(&self.term.cluster(), wish.of.as_deref());
+        self.delete_expired_barriers(now_ms).await?;
+        let current_safe_point = safe_point(&self.term.cluster(), request.keyspaces.as_deref());
         let ttl_ms = u64::try_from(service.ttl_s).unwrap_or(0).saturating_mul(1_000);
         if ttl_ms == 0 {
             if self.term.cluster().barriers.contains_key(&name) {
-                self.keep.barrier(&name, None).await?;
+                self.storage.save_barrier(&name, None).await?;
                 self.term.cluster().barriers.remove(&name);
             }
-            return Ok(Ok(reached));
+            return Ok(Ok(current_safe_point));
         }
-        if wish.ts < reached {
-            return Ok(Ok(reached));
+        if request.ts < current_safe_point {
+            return Ok(Ok(current_safe_point));
         }
         if !has_room(self.term.cluster().barriers.keys(), &name) {
-            let why = "too many service safe points; remove one, or wait until one expires";
-            return Ok(Err(Status::resource_exhausted(why)));
+            let message = "too many service safe points; remove one, or wait until one expires";
+            return Ok(Err(Status::resource_exhausted(message)));
         }
-        let ids = wish.of.as_deref().unwrap_or_default();
+        let ids = request.keyspaces.as_deref().unwrap_or_default();
         let record = BarrierRecord {
             service: String::from_utf8_lossy(&service.service).into_owned(),
-            everywhere: wish.of.is_none(),
+            all_keyspaces: request.keyspaces.is_none(),
             keyspaces: ids.iter().map(|id| id.0).collect(),
-            ts: wish.ts,
-            ends_at_ms: now_ms.saturating_add(ttl_ms),
+            ts: request.ts,
+            expires_at_ms: now_ms.saturating_add(ttl_ms),
         };
-        self.keep.barrier(&name, Some(&record)).await?;
+        self.storage.save_barrier(&name, Some(&record)).await?;
         let mut cluster = self.term.cluster();
         cluster.barriers.insert(name, record);
-        let of = ids.first().copied();
-        Ok(Ok(cluster.barrier(of, now_ms).map_or(reached, |held| held.ts)))
+        let first_keyspace = ids.first().copied();
+        Ok(Ok(cluster.earliest_barrier(first_keyspace, now_ms).map_or(current_safe_point, |earliest| earliest.ts)))
     }
 
-    async fn forget_ended(&self, now_ms: u64) -> Result<(), KeepError> {
-        let ended: Vec<String> = {
+    async fn delete_expired_barriers(&self, now_ms: u64) -> Result<(), TermError> {
+        let expired: Vec<String> = {
             let cluster = self.term.cluster();
-            let ended = cluster.barriers.iter().filter(|(_, b)| b.ends_at_ms <= now_ms);
-            ended.map(|(name, _)| name.clone()).collect()
+            let expired = cluster.barriers.iter().filter(|(_, b)| b.expires_at_ms <= now_ms);
+            expired.map(|(name, _)| name.clone()).collect()
         };
-        for name in ended {
-            self.keep.barrier(&name, None).await?;
+        for name in expired {
+            self.storage.save_barrier(&name, None).await?;
             self.term.cluster().barriers.remove(&name);
         }
         Ok(())
@@ -176,11 +176,11 @@ impl Owner {
         &self,
         request: SettleRequest,
         now: u64,
-    ) -> Result<Result<SettleReply, Status>, KeepError> {
+    ) -> Result<Result<SettleReply, Status>, TermError> {
         {
             let mut cluster = self.term.cluster();
-            for told in request.regions {
-                cluster.settle(told.region, told.version, told.until);
+            for report in request.regions {
+                cluster.settle(report.region, report.version, report.until);
             }
             let cluster = &mut *cluster;
             let regions = &cluster.regions;
@@ -198,8 +198,8 @@ impl Owner {
             let next = {
                 let cluster = self.term.cluster();
                 let current = keyspace.map_or(cluster.gc_safe_point, |id| cluster.safe_point(id));
-                let barrier = cluster.barrier(keyspace, now_ms()).map(|held| held.ts);
-                safepoint::next(
+                let barrier = cluster.earliest_barrier(keyspace, now_ms()).map(|earliest| earliest.ts);
+                safepoint::next_safe_point(
                     now,
                     cluster.gc_life_ms(keyspace, self.gc_life_ms),
                     current,
@@ -211,11 +211,11 @@ impl Owner {
             }
         }
         let cluster = self.term.cluster();
-        let understood = self.term.level(&cluster) >= LEVEL;
+        let all_stores_support_gc = self.term.min_feature_level(&cluster) >= GC_FEATURE_LEVEL;
         let points = keyspaces.into_iter().map(|id| SafePoint {
             keyspace: id.0,
             safe_point: cluster.safe_point(id),
-            settled: if understood { cluster.collectable(id) } else { 0 },
+            settled: if all_stores_support_gc { cluster.collectable(id) } else { 0 },
         });
         Ok(Ok(SettleReply {
             keyspaces: points.collect(),

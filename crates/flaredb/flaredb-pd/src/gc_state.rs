@@ -11,7 +11,7 @@ use http::Extensions;
 use tonic::Status;
 
 use crate::cluster::{BarrierRecord, Cluster};
-use crate::gc::{self, Wish};
+use crate::gc::{self, SafePointRequest};
 use crate::leader::Event;
 use crate::pd::PdService;
 
@@ -25,21 +25,21 @@ pub(crate) fn barriers<'a>(
 ) -> impl Iterator<Item = &'a BarrierRecord> {
     let now_ms = now_ms();
     cluster.barriers.values().filter(move |barrier| {
-        let own = |id: &u32| access.reaches(Some(KeyspaceId(*id)));
-        barrier.ends_at_ms > now_ms && (*access == Access::All || barrier.keyspaces.iter().any(own))
+        let is_accessible = |id: &u32| access.allows(Some(KeyspaceId(*id)));
+        barrier.expires_at_ms > now_ms && (*access == Access::All || barrier.keyspaces.iter().any(is_accessible))
     })
 }
 
 impl PdService {
     /// Narrows the caller's access to the keyspace that the request names, if it names one.
-    fn scoped(&self, caller: &Extensions, scope: Option<pb::KeyspaceScope>) -> Result<Access, Status> {
+    fn scoped_access(&self, caller: &Extensions, scope: Option<pb::KeyspaceScope>) -> Result<Access, Status> {
         let access = self.access(caller)?;
         let id = match scope.map(|scope| scope.keyspace_id) {
             None | Some(NULL_KEYSPACE) => return Ok(access),
             Some(id) => KeyspaceId(id),
         };
-        let known = self.shared.term()?.cluster().keyspaces();
-        if !access.reaches(Some(id)) || !known.iter().any(|(_, known)| *known == id) {
+        let existing = self.shared.term()?.cluster().keyspaces();
+        if !access.allows(Some(id)) || !existing.iter().any(|(_, existing)| *existing == id) {
             return Err(Status::not_found(format!("there is no keyspace {}", id.0)));
         }
         Ok(Access::Some([id].into()))
@@ -52,16 +52,16 @@ impl PdService {
         scope: Option<pb::KeyspaceScope>,
         target: u64,
     ) -> Result<(u64, u64), Status> {
-        let of = gc::reached(self.scoped(caller, scope)?);
-        let old = gc::safe_point(&self.shared.term()?.cluster(), of.as_deref());
-        let wish = Wish {
-            of,
+        let keyspaces = gc::accessible_keyspaces(self.scoped_access(caller, scope)?);
+        let old = gc::safe_point(&self.shared.term()?.cluster(), keyspaces.as_deref());
+        let request = SafePointRequest {
+            keyspaces,
             ts: target,
             now: self.shared.timestamp().await?,
         };
         Ok((
             old,
-            self.shared.ask(|reply| Event::GcSafePoint(wish, reply)).await?,
+            self.shared.submit(|reply| Event::GcSafePoint(request, reply)).await?,
         ))
     }
 
@@ -70,19 +70,19 @@ impl PdService {
         caller: &Extensions,
         request: &pb::GetGcStateRequest,
     ) -> Result<pb::GcState, Status> {
-        let access = self.scoped(caller, request.keyspace_scope)?;
+        let access = self.scoped_access(caller, request.keyspace_scope)?;
         let term = self.shared.term()?;
         let cluster = term.cluster();
-        let safe_point = gc::safe_point(&cluster, gc::reached(access.clone()).as_deref());
+        let safe_point = gc::safe_point(&cluster, gc::accessible_keyspaces(access.clone()).as_deref());
         let keyspace_id = request
             .keyspace_scope
             .map_or(NULL_KEYSPACE, |scope| scope.keyspace_id);
-        let shown = barriers(&cluster, &access).filter(|_| !request.exclude_gc_barriers);
-        let shown = shown.map(|barrier| pb::GcBarrierInfo {
+        let visible = barriers(&cluster, &access).filter(|_| !request.exclude_gc_barriers);
+        let visible = visible.map(|barrier| pb::GcBarrierInfo {
             barrier_id: barrier.service.clone(),
             barrier_ts: barrier.ts,
             ttl_seconds: barrier
-                .ends_at_ms
+                .expires_at_ms
                 .saturating_sub(now_ms())
                 .div_ceil(1_000)
                 .cast_signed(),
@@ -92,7 +92,7 @@ impl PdService {
             is_keyspace_level_gc: keyspace_id != NULL_KEYSPACE,
             txn_safe_point: safe_point,
             gc_safe_point: safe_point,
-            gc_barriers: shown.collect(),
+            gc_barriers: visible.collect(),
         })
     }
 }

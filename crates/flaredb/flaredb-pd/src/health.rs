@@ -41,7 +41,7 @@ fn under_replicated_regions(cluster: &Cluster, replicas: usize) -> usize {
 fn summary(shared: &Shared) -> Option<Summary> {
     let term = shared.term().ok()?;
     let cluster = term.cluster();
-    let lives = |store: u64| cluster.stores.get(&store).is_some_and(|store| store.lives());
+    let is_store_alive = |store: u64| cluster.stores.get(&store).is_some_and(|store| store.is_alive());
     let has_replicas = |store: u64| {
         let mut replicas = cluster.regions.iter().flat_map(|entry| &entry.region.replicas);
         replicas.any(|replica| replica.store == store)
@@ -49,7 +49,7 @@ fn summary(shared: &Shared) -> Option<Summary> {
     let down = cluster
         .stores
         .values()
-        .filter(|store| !store.lives() && has_replicas(store.record.id));
+        .filter(|store| !store.is_alive() && has_replicas(store.record.id));
     let orphans = cluster.databases.values().filter(|database| database.orphan);
     Some(Summary {
         stores: cluster.stores.len(),
@@ -57,7 +57,7 @@ fn summary(shared: &Shared) -> Option<Summary> {
         leaderless_regions: cluster
             .regions
             .iter()
-            .filter(|entry| !lives(entry.leader))
+            .filter(|entry| !is_store_alive(entry.leader))
             .count(),
         under_replicated_regions: under_replicated_regions(&cluster, term.replicas(&cluster)),
         down_stores: down.map(|store| store.record.name.clone()).collect(),
@@ -125,7 +125,7 @@ pub(crate) fn router(shared: Shared, health: &Health) -> Router {
 #[cfg(test)]
 mod tests {
     use flaredb_core::keys::DEFAULT;
-    use flaredb_core::region::layout;
+    use flaredb_core::region::initial_layout;
 
     use super::*;
     use crate::cluster::Store;
@@ -134,7 +134,7 @@ mod tests {
     fn learners_and_removed_stores_do_not_count_as_replicas() {
         let mut cluster = Cluster::default();
         cluster.stores.extend([1, 2, 3].map(|id| (id, Store::default())));
-        let mut regions = layout(&[DEFAULT], &[1, 2, 3], 1);
+        let mut regions = initial_layout(&[DEFAULT], &[1, 2, 3], 1);
         regions[0].replicas[2].learner = true;
         regions[1].replicas[2].store = 4;
         regions[2].replicas.truncate(1);

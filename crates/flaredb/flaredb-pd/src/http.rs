@@ -46,7 +46,7 @@ fn describe(codec: Codec, entry: &Entry) -> Option<Value> {
     }))
 }
 
-fn list(lookup: &Lookup<'_>, count: usize, entries: &[Entry]) -> Reply {
+fn region_list_reply(lookup: &Lookup<'_>, count: usize, entries: &[Entry]) -> Reply {
     let regions: Vec<Value> = entries
         .iter()
         .filter_map(|entry| describe(lookup.codec, entry))
@@ -54,7 +54,7 @@ fn list(lookup: &Lookup<'_>, count: usize, entries: &[Entry]) -> Reply {
     Ok(Json(json!({ "count": count, "regions": regions })))
 }
 
-fn one(lookup: &Lookup<'_>, entry: Option<Entry>) -> Reply {
+fn region_reply(lookup: &Lookup<'_>, entry: Option<Entry>) -> Reply {
     let region = entry.and_then(|entry| describe(lookup.codec, &entry));
     Ok(Json(
         region.ok_or_else(|| Status::not_found("there is no such region"))?,
@@ -66,24 +66,24 @@ fn one(lookup: &Lookup<'_>, entry: Option<Entry>) -> Reply {
 async fn regions(State(service): State<PdService>, caller: Extensions) -> Reply {
     let lookup = service.lookup(&caller, &[])?;
     let count = service.shared.term()?.cluster().regions.len();
-    list(&lookup, count, &lookup.all()?)
+    region_list_reply(&lookup, count, &lookup.all()?)
 }
 
 async fn count(State(service): State<PdService>, caller: Extensions) -> Reply {
     let lookup = service.lookup(&caller, &[])?;
-    list(&lookup, service.shared.term()?.cluster().regions.len(), &[])
+    region_list_reply(&lookup, service.shared.term()?.cluster().regions.len(), &[])
 }
 
 async fn on_store(State(service): State<PdService>, Path(store): Path<u64>, caller: Extensions) -> Reply {
     let lookup = service.lookup(&caller, &[])?;
     let mut entries = lookup.all()?;
     entries.retain(|entry| entry.region.replica(store).is_some());
-    list(&lookup, entries.len(), &entries)
+    region_list_reply(&lookup, entries.len(), &entries)
 }
 
 async fn by_id(State(service): State<PdService>, Path(id): Path<u64>, caller: Extensions) -> Reply {
     let lookup = service.lookup(&caller, &[])?;
-    one(&lookup, lookup.by_id(id)?)
+    region_reply(&lookup, lookup.by_id(id)?)
 }
 
 /// Decodes a key in a URL. axum's extractors accept only UTF-8, so binary keys are read from the raw URL.
@@ -112,7 +112,7 @@ async fn by_key(
     let key = uri.path().rsplit('/').next().unwrap_or_default();
     let key = unescape(key, options.format.as_deref())?;
     let lookup = service.lookup(&caller, &[])?;
-    one(&lookup, lookup.region(&key).await?)
+    region_reply(&lookup, lookup.region(&key).await?)
 }
 
 async fn in_range(
@@ -131,5 +131,5 @@ async fn in_range(
     let lookup = service.lookup(&caller, &[])?;
     let limit = lookup::limit(options.limit.unwrap_or(DEFAULT_LIMIT));
     let entries = lookup.scan(&start, &end, limit).await?;
-    list(&lookup, entries.len(), &entries)
+    region_list_reply(&lookup, entries.len(), &entries)
 }

@@ -75,8 +75,8 @@ async fn redirect_to_leader(State(service): State<PdService>, request: Request, 
         return next.run(request).await;
     }
     let leader = service.members().await.ok().map(|members| members.leader);
-    let other = leader.filter(|leader| leader.name != service.own.name);
-    match other.and_then(|leader| leader.url(scheme(request.extensions()), service.api)) {
+    let remote_leader = leader.filter(|leader| leader.name != service.this_member.name);
+    match remote_leader.and_then(|leader| leader.url(scheme(request.extensions()), service.api)) {
         Some(url) => {
             let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
             Redirect::temporary(&format!("{url}{path}")).into_response()
@@ -137,11 +137,11 @@ async fn health(State(service): State<PdService>, caller: Extensions) -> Reply {
 /// gets them.
 fn describe_store(term: &Term, cluster: &Cluster, store: &Store, access: &Access) -> Value {
     let record = &store.record;
-    let silent = store.heard.unwrap_or(term.began).elapsed();
-    let state = match (record.draining, store.lives()) {
+    let heartbeat_age = store.last_heartbeat.unwrap_or(term.started_at).elapsed();
+    let state = match (record.draining, store.is_alive()) {
         (true, _) => "Offline",
         (false, true) => "Up",
-        (false, false) if silent >= term.settings.dead_after => "Down",
+        (false, false) if heartbeat_age >= term.settings.dead_after => "Down",
         (false, false) => "Disconnected",
     };
     let zone = (!record.zone.is_empty()).then(|| json!({ "key": "zone", "value": record.zone }));
@@ -217,7 +217,7 @@ async fn replication(State(service): State<PdService>) -> Reply {
 async fn config(State(service): State<PdService>) -> Reply {
     let term = service.shared.term()?;
     Ok(Json(json!({
-        "name": service.own.name,
+        "name": service.this_member.name,
         "cluster-version": STORE_VERSION,
         "replication": describe_replication(&term),
         "schedule": {
@@ -230,10 +230,10 @@ async fn config(State(service): State<PdService>) -> Reply {
 async fn safe_point(State(service): State<PdService>, caller: Extensions) -> Reply {
     let access = service.access(&caller)?;
     let term = service.shared.term()?;
-    let keyspaces = gc::reached(access.clone());
+    let keyspaces = gc::accessible_keyspaces(access.clone());
     let cluster = term.cluster();
     let services = gc_state::barriers(&cluster, &access).map(|barrier| {
-        json!({ "service_id": barrier.service, "expired_at": barrier.ends_at_ms / 1_000, "safe_point": barrier.ts })
+        json!({ "service_id": barrier.service, "expired_at": barrier.expires_at_ms / 1_000, "safe_point": barrier.ts })
     });
     Ok(Json(json!({
         "service_gc_safe_points": services.collect::<Vec<_>>(),

@@ -18,10 +18,10 @@ use flaredb_client::wire::own::{
     SettleRequest, StoreAddress,
 };
 use flaredb_client::wire::own::{RecoverRegionsReply, RecoverRegionsRequest, RetireReply, RetireRequest};
-use flaredb_core::deadlock::Waits;
+use flaredb_core::deadlock::WaitForGraph;
 use flaredb_core::keys::{BUILT_IN, KeyspaceId};
-use flaredb_core::map::{Entry, Report};
-use flaredb_core::region::{Region, layout};
+use flaredb_core::map::{Entry, ReportOutcome};
+use flaredb_core::region::{Region, initial_layout};
 use flaredb_core::tso::{Grant, Oracle, TsoError, compose};
 use hearth_service::clock::now_ms;
 use hearth_service::tasks::Tasks;
@@ -33,27 +33,27 @@ use tonic::Status;
 
 use crate::cluster::{Cluster, StoreRecord};
 use crate::databases;
-use crate::gc::{BarrierWish, Wish};
-use crate::keep::{Keep, KeepError, LEADER};
+use crate::gc::{BarrierRequest, SafePointRequest};
+use crate::keep::{Storage, TermError, LEADER_KEY};
 use crate::members;
-use crate::plan::{MAX_ORDERS, Settings};
+use crate::plan::{MAX_OPERATORS_PER_HEARTBEAT, Settings};
 use crate::restore;
 
 /// TTL of the leader's lease. A failed leader is replaced after this time.
 const LEASE_TTL_S: i64 = 5;
 /// Delay before retrying after a Chainfire error.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the leader checks whether the timestamp window must be extended.
-const WINDOW_PERIOD: Duration = Duration::from_millis(200);
+const WINDOW_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of requests queued for the task that owns the state.
-pub(crate) const QUEUE: usize = 1024;
+pub(crate) const EVENT_QUEUE_CAPACITY: usize = 1024;
 /// Number of extra IDs that one write to Chainfire reserves.
-const ID_STEP: u64 = 1_000;
+const ID_RESERVATION_SIZE: u64 = 1_000;
 /// Maximum number of IDs per request.
 const MAX_IDS: u32 = 10_000;
 /// How long a timestamp request waits for the window to be extended.
-const TSO_PATIENCE: Duration = Duration::from_secs(2);
-const TSO_PAUSE: Duration = Duration::from_millis(5);
+const TSO_TIMEOUT: Duration = Duration::from_secs(2);
+const TSO_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A request to change the cluster state, with the channel for its reply.
 #[derive(Debug)]
@@ -65,9 +65,9 @@ pub(crate) enum Event {
     /// Allocates this many consecutive IDs. Replies with the last.
     Alloc(u32, Reply<u64>),
     /// Advances safe points. Replies with the resulting safe point, which never moves back.
-    GcSafePoint(Wish, Reply<u64>),
+    GcSafePoint(SafePointRequest, Reply<u64>),
     /// Sets or removes a barrier. Replies with the earliest timestamp that is still readable.
-    Barrier(Wish, BarrierWish, Reply<u64>),
+    Barrier(SafePointRequest, BarrierRequest, Reply<u64>),
     /// Reports how far regions are settled. The `u64` is a current timestamp.
     Settle(SettleRequest, u64, Reply<SettleReply>),
     CreateDatabase(CreateRequest, Reply<KeyspaceId>),
@@ -90,15 +90,15 @@ pub(crate) struct Term {
     oracle: Mutex<Oracle>,
     /// The wait-for graph for deadlock detection. It is not persisted; a new leader rebuilds it from the
     /// stores' reports.
-    waits: Mutex<Waits>,
-    pub(crate) began: Instant,
+    waits: Mutex<WaitForGraph>,
+    pub(crate) started_at: Instant,
     pub(crate) settings: Settings,
     lease: KeepAlive,
     /// Set by every timestamp request. The window is extended only while there are requests, so an idle
     /// leader does not write to Chainfire.
-    asked: AtomicBool,
+    tso_requested: AtomicBool,
     /// Wakes the task that extends the window.
-    demand: Notify,
+    tso_demand: Notify,
     /// Notified when a database may have been marked as deleted.
     pub(crate) deletions: Notify,
     /// Notified to end the term.
@@ -121,7 +121,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Term {
     /// Whether the lease is certainly held.
-    fn holds(&self) -> bool {
+    fn holds_lease(&self) -> bool {
         matches!(self.lease.state(), LeaseState::Held { .. })
     }
 
@@ -129,14 +129,14 @@ impl Term {
         lock(&self.cluster)
     }
 
-    pub(crate) fn waits(&self) -> MutexGuard<'_, Waits> {
+    pub(crate) fn waits(&self) -> MutexGuard<'_, WaitForGraph> {
         lock(&self.waits)
     }
 }
 
 impl Shared {
     pub(crate) fn new() -> (Shared, mpsc::Receiver<Event>) {
-        let (events, receiver) = mpsc::channel(QUEUE);
+        let (events, receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let term = RwLock::new(None);
         (Shared(Arc::new(Inner { term, events })), receiver)
     }
@@ -144,24 +144,24 @@ impl Shared {
     /// Returns the current term, or `Unavailable` if this process is not the leader.
     pub(crate) fn term(&self) -> Result<Arc<Term>, Status> {
         let term = self.0.term.read().unwrap_or_else(PoisonError::into_inner).clone();
-        term.filter(|term| term.holds()).ok_or_else(|| {
+        term.filter(|term| term.holds_lease()).ok_or_else(|| {
             Status::unavailable("this placement driver is not the leader; call GetMembers to find it")
         })
     }
 
-    fn set(&self, term: Option<Arc<Term>>) {
+    fn set_term(&self, term: Option<Arc<Term>>) {
         *self.0.term.write().unwrap_or_else(PoisonError::into_inner) = term;
     }
 
     /// Sends an event to the task that owns the state, and waits for its reply.
-    pub(crate) async fn ask<T>(&self, event: impl FnOnce(Reply<T>) -> Event) -> Result<T, Status> {
+    pub(crate) async fn submit<T>(&self, event: impl FnOnce(Reply<T>) -> Event) -> Result<T, Status> {
         self.term()?;
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.0
             .events
             .try_send(event(reply))
             .map_err(|_| Status::resource_exhausted("too many pending requests; retry later"))?;
-        answer
+        response
             .await
             .unwrap_or_else(|_| Err(Status::unavailable("the placement driver lost leadership")))
     }
@@ -174,24 +174,24 @@ impl Shared {
 
     /// Issues `count` timestamps, waiting for the window to be extended if necessary.
     pub(crate) async fn timestamps(&self, count: u32) -> Result<Grant, Status> {
-        let end = Instant::now() + TSO_PATIENCE;
+        let deadline = Instant::now() + TSO_TIMEOUT;
         loop {
             let term = self.term()?;
-            term.asked.store(true, Ordering::Relaxed);
-            term.demand.notify_one();
-            let granted = lock(&term.oracle).grant(count, now_ms());
-            match granted {
+            term.tso_requested.store(true, Ordering::Relaxed);
+            term.tso_demand.notify_one();
+            let result = lock(&term.oracle).grant(count, now_ms());
+            match result {
                 // Check the lease again: the process may have been paused between the first check and the
                 // grant, and a new leader may have issued later timestamps meanwhile.
-                Ok(grant) if term.holds() => return Ok(grant),
+                Ok(grant) if term.holds_lease() => return Ok(grant),
                 Ok(_) => {}
                 Err(error @ TsoError::Count) => return Err(Status::invalid_argument(error.to_string())),
-                Err(error @ TsoError::Window) if Instant::now() >= end => {
+                Err(error @ TsoError::Window) if Instant::now() >= deadline => {
                     return Err(Status::unavailable(error.to_string()));
                 }
                 Err(TsoError::Window) => {}
             }
-            sleep(TSO_PAUSE).await;
+            sleep(TSO_POLL_INTERVAL).await;
         }
     }
 }
@@ -213,18 +213,18 @@ pub(crate) struct Leader {
 
 impl Leader {
     pub(crate) async fn run(self, mut events: mpsc::Receiver<Event>) {
-        let mut told = String::new();
+        let mut last_reason = String::new();
         while !self.tasks.is_stopping() {
             let mut lease_id = None;
             tokio::select! {
                 () = self.tasks.stopping() => return,
-                ended = self.term(&mut events, &mut lease_id) => {
-                    self.shared.set(None);
+                ended = self.run_term(&mut events, &mut lease_id) => {
+                    self.shared.set_term(None);
                     let reason = ended.map_or_else(|e| e.to_string(), |()| "the lease is lost".to_owned());
-                    if told != reason {
+                    if last_reason != reason {
                         tracing::warn!(why = reason, "this placement driver is not the leader");
                     }
-                    told = reason;
+                    last_reason = reason;
                 }
             }
             // Discard the requests of the ended term. Dropping their reply channels fails them.
@@ -235,7 +235,7 @@ impl Leader {
                     () = self.revoke(id) => {}
                 }
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -248,79 +248,79 @@ impl Leader {
             self.client.lease_revoke(lease_id).await,
             Ok(()) | Err(chainfire_client::Error::LeaseNotFound)
         ) {
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Campaigns, loads the state, and serves as leader until the term ends. `Ok` means that the lease was
     /// lost.
-    async fn term(
+    async fn run_term(
         &self,
         events: &mut mpsc::Receiver<Event>,
         lease_id: &mut Option<i64>,
-    ) -> Result<(), KeepError> {
+    ) -> Result<(), TermError> {
         let lease = self.client.lease_grant(LEASE_TTL_S).await?;
         *lease_id = Some(lease.id());
-        let mut alive = lease.keep_alive_in(&self.tasks);
+        let mut lease_keepalive = lease.keep_alive_in(&self.tasks);
         members::register(&self.client, &lease, &self.address, &self.value).await?;
-        let election = self.client.election(LEADER);
+        let election = self.client.election(LEADER_KEY);
         let leadership = tokio::select! {
-            () = alive.lost() => return Ok(()),
+            () = lease_keepalive.lost() => return Ok(()),
             won = election.campaign(&lease, &self.value) => won?,
         };
-        let keep = Keep::new(self.client.clone(), &leadership);
-        let mut kept = keep.load().await?;
-        restore::begin_term(&self.client, &keep, &mut kept, now_ms()).await?;
-        let mut cluster = kept.cluster;
+        let storage = Storage::new(self.client.clone(), &leadership);
+        let mut stored = storage.load().await?;
+        restore::begin_term(&self.client, &storage, &mut stored, now_ms()).await?;
+        let mut cluster = stored.cluster;
         // The revision is not persisted. Starting from the wall clock makes it increase across terms.
         cluster.rules_revision = now_ms();
         cluster.first_rules_revision = cluster.rules_revision;
-        cluster.note_ready();
+        cluster.update_ready_databases();
         if cluster.record.id == 0 {
             // The ID is non-zero, and small enough for clients that store it in a signed integer.
             cluster.record.id = rand::random::<u64>() >> 2 | 1;
-            keep.cluster(&cluster.record, &[]).await?;
+            storage.save_cluster(&cluster.record, &[]).await?;
         }
         let term = Arc::new(Term {
             cluster: Mutex::new(cluster),
-            oracle: Mutex::new(Oracle::new(kept.tso_until_ms)),
+            oracle: Mutex::new(Oracle::new(stored.tso_until_ms)),
             waits: Mutex::default(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             settings: self.settings,
-            lease: alive.clone(),
-            asked: AtomicBool::new(false),
-            demand: Notify::new(),
+            lease: lease_keepalive.clone(),
+            tso_requested: AtomicBool::new(false),
+            tso_demand: Notify::new(),
             deletions: Notify::new(),
             resignation: Notify::new(),
         });
-        let mut owner = Owner {
-            keep: keep.clone(),
+        let mut owner = StateOwner {
+            storage: storage.clone(),
             term: term.clone(),
-            next_id: kept.next_id,
-            ids_until: kept.next_id,
+            next_id: stored.next_id,
+            id_limit: stored.next_id,
             gc_life_ms: u64::try_from(self.gc_life.as_millis()).unwrap_or(u64::MAX),
         };
-        renew_window(&keep, &term).await?;
-        self.shared.set(Some(term.clone()));
+        renew_window(&storage, &term).await?;
+        self.shared.set_term(Some(term.clone()));
         tracing::info!(token = leadership.token(), "this placement driver is the leader");
         tokio::select! {
-            () = alive.lost() => Ok(()),
-            ended = windows(&keep, &term) => ended,
+            () = lease_keepalive.lost() => Ok(()),
+            ended = maintain_tso_window(&storage, &term) => ended,
             ended = owner.serve(events) => ended,
-            () = databases::erase(&self.shared, &self.address, &self.identity) => Ok(()),
-            () = term.resignation.notified() => Err(KeepError::Resigned),
+            () = databases::erase_deleted_databases(&self.shared, &self.address, &self.identity) => Ok(()),
+            () = term.resignation.notified() => Err(TermError::Resigned),
         }
     }
 }
 
 /// Keeps extending the timestamp window for as long as timestamps are requested.
-async fn windows(keep: &Keep, term: &Term) -> Result<(), KeepError> {
+async fn maintain_tso_window(storage: &Storage, term: &Term) -> Result<(), TermError> {
     loop {
-        term.demand.notified().await;
+        term.tso_demand.notified().await;
         loop {
-            renew_window(keep, term).await?;
-            sleep(WINDOW_PERIOD).await;
-            if !term.asked.swap(false, Ordering::Relaxed) {
+            renew_window(storage, term).await?;
+            sleep(WINDOW_CHECK_INTERVAL).await;
+            if !term.tso_requested.swap(false, Ordering::Relaxed) {
                 break;
             }
         }
@@ -329,49 +329,49 @@ async fn windows(keep: &Keep, term: &Term) -> Result<(), KeepError> {
 
 /// Extends the timestamp window if needed. The new limit is persisted before the oracle may use it, so the
 /// next leader starts above every issued timestamp.
-async fn renew_window(keep: &Keep, term: &Term) -> Result<(), KeepError> {
-    let wanted = lock(&term.oracle).wanted(now_ms());
-    if let Some(until) = wanted {
-        keep.tso(until).await?;
-        lock(&term.oracle).kept(until);
+async fn renew_window(storage: &Storage, term: &Term) -> Result<(), TermError> {
+    let new_limit = lock(&term.oracle).window_to_persist(now_ms());
+    if let Some(until) = new_limit {
+        storage.save_tso_limit(until).await?;
+        lock(&term.oracle).on_window_persisted(until);
     }
     Ok(())
 }
 
 /// Processes events one at a time, which serializes the changes to the persistent state.
-pub(crate) struct Owner {
-    pub(crate) keep: Keep,
+pub(crate) struct StateOwner {
+    pub(crate) storage: Storage,
     pub(crate) term: Arc<Term>,
     next_id: u64,
     /// IDs below this limit are reserved in Chainfire and may be issued.
-    ids_until: u64,
+    id_limit: u64,
     pub(crate) gc_life_ms: u64,
 }
 
-impl Owner {
-    async fn serve(&mut self, events: &mut mpsc::Receiver<Event>) -> Result<(), KeepError> {
+impl StateOwner {
+    async fn serve(&mut self, events: &mut mpsc::Receiver<Event>) -> Result<(), TermError> {
         while let Some(event) = events.recv().await {
             let may_delete = matches!(
                 event,
                 Event::DeleteDatabase(..) | Event::DeleteOrphan(..) | Event::Reconcile(..)
             );
             match event {
-                Event::Join(request, reply) => answer(reply, self.join(request).await)?,
-                Event::Heartbeat(request, reply) => answer(reply, self.heartbeat(*request).await)?,
-                Event::ChangeStore(request, reply) => answer(reply, self.change_store(request).await)?,
-                Event::Retire(request, reply) => answer(reply, self.retire(request).await)?,
-                Event::Alloc(count, reply) => answer(reply, self.alloc(count).await)?,
-                Event::GcSafePoint(wish, reply) => answer(reply, self.gc(wish).await)?,
-                Event::Barrier(wish, service, reply) => answer(reply, self.barrier(wish, service).await)?,
-                Event::Settle(request, now, reply) => answer(reply, self.settle(request, now).await)?,
-                Event::CreateDatabase(request, reply) => answer(reply, self.create_database(request).await)?,
-                Event::ChangeDatabase(request, reply) => answer(reply, self.change_database(request).await)?,
-                Event::DeleteDatabase(name, reply) => answer(reply, self.delete_database(&name).await)?,
-                Event::Erased(id, reply) => answer(reply, self.erased(id).await)?,
-                Event::Reconcile(request, reply) => answer(reply, self.reconcile(*request).await)?,
-                Event::AdoptOrphan(request, reply) => answer(reply, self.adopt_orphan(request).await)?,
-                Event::DeleteOrphan(id, reply) => answer(reply, self.delete_orphan(id).await)?,
-                Event::RecoverRegions(request, reply) => answer(reply, self.recover_regions(request).await)?,
+                Event::Join(request, reply) => send_reply(reply, self.join(request).await)?,
+                Event::Heartbeat(request, reply) => send_reply(reply, self.heartbeat(*request).await)?,
+                Event::ChangeStore(request, reply) => send_reply(reply, self.change_store(request).await)?,
+                Event::Retire(request, reply) => send_reply(reply, self.retire(request).await)?,
+                Event::Alloc(count, reply) => send_reply(reply, self.alloc(count).await)?,
+                Event::GcSafePoint(safe_point, reply) => send_reply(reply, self.update_safe_point(safe_point).await)?,
+                Event::Barrier(safe_point, service, reply) => send_reply(reply, self.update_barrier(safe_point, service).await)?,
+                Event::Settle(request, now, reply) => send_reply(reply, self.settle(request, now).await)?,
+                Event::CreateDatabase(request, reply) => send_reply(reply, self.create_database(request).await)?,
+                Event::ChangeDatabase(request, reply) => send_reply(reply, self.change_database(request).await)?,
+                Event::DeleteDatabase(name, reply) => send_reply(reply, self.delete_database(&name).await)?,
+                Event::Erased(id, reply) => send_reply(reply, self.mark_erased(id).await)?,
+                Event::Reconcile(request, reply) => send_reply(reply, self.reconcile(*request).await)?,
+                Event::AdoptOrphan(request, reply) => send_reply(reply, self.adopt_orphan(request).await)?,
+                Event::DeleteOrphan(id, reply) => send_reply(reply, self.delete_orphan(id).await)?,
+                Event::RecoverRegions(request, reply) => send_reply(reply, self.recover_regions(request).await)?,
             }
             if may_delete {
                 self.term.deletions.notify_one();
@@ -382,16 +382,16 @@ impl Owner {
 
     /// Allocates `count` consecutive IDs and returns the last. The reservation is persisted first, so a crash
     /// can skip IDs but never reuse them.
-    pub(crate) async fn alloc(&mut self, count: u32) -> Result<Result<u64, Status>, KeepError> {
+    pub(crate) async fn alloc(&mut self, count: u32) -> Result<Result<u64, Status>, TermError> {
         if count == 0 || count > MAX_IDS {
-            let why = format!("request between 1 and {MAX_IDS} IDs at a time");
-            return Ok(Err(Status::invalid_argument(why)));
+            let message = format!("request between 1 and {MAX_IDS} IDs at a time");
+            return Ok(Err(Status::invalid_argument(message)));
         }
         let end = self.next_id + u64::from(count);
-        if end > self.ids_until {
-            let until = end + ID_STEP;
-            self.keep.ids(until).await?;
-            self.ids_until = until;
+        if end > self.id_limit {
+            let until = end + ID_RESERVATION_SIZE;
+            self.storage.save_id_limit(until).await?;
+            self.id_limit = until;
         }
         self.next_id = end;
         Ok(Ok(end - 1))
@@ -399,42 +399,42 @@ impl Owner {
 
     /// Registers a store, which is identified by its disk ID, and bootstraps the cluster once enough stores
     /// have joined.
-    async fn join(&mut self, request: JoinRequest) -> Result<Result<JoinReply, Status>, KeepError> {
+    async fn join(&mut self, request: JoinRequest) -> Result<Result<JoinReply, Status>, TermError> {
         if request.name.is_empty() || request.address.is_empty() {
             return Ok(Err(Status::invalid_argument(
                 "a store needs a name and an address",
             )));
         }
-        let known = self
+        let existing = self
             .term
             .cluster()
             .stores
             .values()
             .find(|s| s.record.disk == request.disk)
             .cloned();
-        let id = match &known {
+        let id = match &existing {
             Some(store) => store.record.id,
             None if request.store != 0 => {
-                let why = format!("store {} is not part of this cluster", request.store);
-                return Ok(Err(Status::invalid_argument(why)));
+                let message = format!("store {} is not part of this cluster", request.store);
+                return Ok(Err(Status::invalid_argument(message)));
             }
             None => match self.alloc(1).await? {
                 Ok(id) => id,
                 Err(status) => return Ok(Err(status)),
             },
         };
-        self.note_store(StoreRecord {
+        self.update_store(StoreRecord {
             id,
             name: request.name,
             disk: request.disk,
             address: request.address,
             zone: request.zone,
-            draining: known.is_some_and(|store| store.record.draining),
+            draining: existing.is_some_and(|store| store.record.draining),
         })
         .await?;
         self.bootstrap().await?;
         let cluster = self.term.cluster();
-        let own = cluster
+        let store_regions = cluster
             .regions
             .iter()
             .filter(|entry| entry.region.replica(id).is_some());
@@ -444,7 +444,7 @@ impl Owner {
             bootstrapped: cluster.record.bootstrapped,
             // Only initial and rebuilt regions, which a store must create itself. It receives all other
             // replicas as snapshots.
-            regions: own
+            regions: store_regions
                 .filter(|entry| {
                     let epoch = entry.region.epoch;
                     (epoch.version, epoch.conf_ver) == (1, 1) || epoch.conf_ver == REBUILT_CONF_VER
@@ -456,15 +456,15 @@ impl Owner {
     }
 
     /// Persists a store's record if it has changed, and then updates the in-memory state.
-    pub(crate) async fn note_store(&mut self, record: StoreRecord) -> Result<(), KeepError> {
-        let same = self
+    pub(crate) async fn update_store(&mut self, record: StoreRecord) -> Result<(), TermError> {
+        let is_unchanged = self
             .term
             .cluster()
             .stores
             .get(&record.id)
             .is_some_and(|s| s.record == record);
-        if !same {
-            self.keep.store(&record).await?;
+        if !is_unchanged {
+            self.storage.save_store(&record).await?;
             let id = record.id;
             self.term.cluster().stores.entry(id).or_default().record = record;
         }
@@ -472,7 +472,7 @@ impl Owner {
     }
 
     /// Creates the initial regions once enough stores have joined.
-    async fn bootstrap(&mut self) -> Result<(), KeepError> {
+    async fn bootstrap(&mut self) -> Result<(), TermError> {
         let (record, stores) = {
             let cluster = self.term.cluster();
             let stores = cluster.first_stores(self.term.settings.first_stores);
@@ -483,14 +483,14 @@ impl Owner {
         };
         let Some(stores) = stores else { return Ok(()) };
         let keyspaces = BUILT_IN.map(|(_, id)| id);
-        let count = u32::try_from(layout(&keyspaces, &stores, 1).len()).unwrap_or(MAX_IDS);
+        let count = u32::try_from(initial_layout(&keyspaces, &stores, 1).len()).unwrap_or(MAX_IDS);
         let Ok(last) = self.alloc(count).await? else {
             return Ok(());
         };
-        let regions = layout(&keyspaces, &stores, last + 1 - u64::from(count));
+        let regions = initial_layout(&keyspaces, &stores, last + 1 - u64::from(count));
         let mut record = record;
         record.bootstrapped = true;
-        self.keep.cluster(&record, &regions).await?;
+        self.storage.save_cluster(&record, &regions).await?;
         let mut cluster = self.term.cluster();
         cluster.record = record;
         regions
@@ -503,7 +503,7 @@ impl Owner {
     async fn heartbeat(
         &mut self,
         request: HeartbeatRequest,
-    ) -> Result<Result<HeartbeatReply, Status>, KeepError> {
+    ) -> Result<Result<HeartbeatReply, Status>, TermError> {
         {
             let mut cluster = self.term.cluster();
             let Some(store) = cluster.stores.get_mut(&request.store) else {
@@ -511,22 +511,22 @@ impl Owner {
                     "this store is not part of the cluster",
                 )));
             };
-            store.heard = Some(Instant::now());
+            store.last_heartbeat = Some(Instant::now());
             store.stopping = request.stopping;
             store.replicas = request.replicas;
             store.used_bytes = request.used_bytes;
             store.available_bytes = request.available_bytes;
-            store.level = request.level;
-            store.rules = request.rules;
+            store.feature_level = request.level;
+            store.rules_revision = request.rules;
             store.region_max_bytes = request.region_max_bytes;
             store.region_max_keys = request.region_max_keys;
         }
         for report in request.regions {
-            let Some(entry) = entry(request.store, report, self.term.now_ms()) else {
+            let Some(entry) = entry_from_report(request.store, report, self.term.now_ms()) else {
                 return Ok(Err(Status::invalid_argument("cannot decode a region report")));
             };
-            let judged = self.term.cluster().regions.judge(&entry);
-            if let Report::Changed { gone } = &judged {
+            let outcome = self.term.cluster().regions.classify_report(&entry);
+            if let ReportOutcome::Changed { replaced: gone } = &outcome {
                 if !gone.is_empty() {
                     tracing::info!(
                         region = entry.region.id,
@@ -534,29 +534,29 @@ impl Owner {
                         "a region absorbed the key ranges of others"
                     );
                 }
-                self.keep
-                    .regions(std::slice::from_ref(&entry.region), gone)
+                self.storage
+                    .save_regions(std::slice::from_ref(&entry.region), gone)
                     .await?;
             }
             if let Some((_, keyspace)) = entry.region.keyspace() {
-                self.note_keyspace(keyspace).await?;
+                self.record_if_orphan(keyspace).await?;
             }
-            self.term.cluster().regions.take(entry);
+            self.term.cluster().regions.apply_report(entry);
         }
-        let mut operators = self.cuts(request.store, MAX_ORDERS).await?;
+        let mut operators = self.split_operators(request.store, MAX_OPERATORS_PER_HEARTBEAT).await?;
         let mut cluster = self.term.cluster();
-        cluster.weigh();
-        operators.extend(self.term.orders(&cluster, request.store));
-        let news = request.rules != cluster.rules_revision;
+        cluster.update_full_databases();
+        operators.extend(self.term.operators_for_store(&cluster, request.store));
+        let rules_are_stale = request.rules != cluster.rules_revision;
         Ok(Ok(HeartbeatReply {
             stores: addresses(&cluster),
             operators,
-            rules: news.then(|| cluster.rules()),
+            rules: rules_are_stale.then(|| cluster.rules()),
         }))
     }
 }
 
-fn entry(store: u64, report: RegionReport, now_ms: u64) -> Option<Entry> {
+fn entry_from_report(store: u64, report: RegionReport, now_ms: u64) -> Option<Entry> {
     Some(Entry {
         region: Region::decode(report.region).ok()?,
         leader: store,
@@ -565,26 +565,26 @@ fn entry(store: u64, report: RegionReport, now_ms: u64) -> Option<Entry> {
         bytes: report.bytes,
         measured: report.measured,
         load: report.load,
-        since_ms: now_ms,
-        led_since_ms: now_ms,
+        boundaries_since_ms: now_ms,
+        leader_since_ms: now_ms,
     })
 }
 
 fn addresses(cluster: &Cluster) -> Vec<StoreAddress> {
-    let each = |store: &crate::cluster::Store| StoreAddress {
+    let to_address = |store: &crate::cluster::Store| StoreAddress {
         store: store.record.id,
         address: store.record.address.clone(),
     };
-    cluster.stores.values().map(each).collect()
+    cluster.stores.values().map(to_address).collect()
 }
 
 /// Sends a handler's result to the requester. A storage error is also returned, which ends the term; the
 /// requester gets `Unavailable` and may retry.
-fn answer<T>(reply: Reply<T>, done: Result<Result<T, Status>, KeepError>) -> Result<(), KeepError> {
-    match done {
-        Ok(answer) => {
+fn send_reply<T>(reply: Reply<T>, result: Result<Result<T, Status>, TermError>) -> Result<(), TermError> {
+    match result {
+        Ok(response) => {
             // The requester may have stopped waiting.
-            let _ = reply.send(answer);
+            let _ = reply.send(response);
             Ok(())
         }
         Err(error) => {

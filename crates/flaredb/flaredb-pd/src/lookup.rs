@@ -20,8 +20,8 @@ use crate::version1::{self, Api};
 const MAX_REGIONS: usize = 4096;
 /// How long a lookup waits for a newly split region to appear in the map. TiKV's clients give up after two
 /// seconds.
-const HOLE_PATIENCE: Duration = Duration::from_millis(1_500);
-const HOLE_PAUSE: Duration = Duration::from_millis(20);
+const GAP_TIMEOUT: Duration = Duration::from_millis(1_500);
+const GAP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The region map as one caller sees it.
 pub(crate) struct Lookup<'a> {
@@ -50,7 +50,7 @@ impl<'a> Lookup<'a> {
             Api::V1(mode) => Some(mode),
             Api::V2 { fallback: true } if !lookups.is_empty() => {
                 let last = term.cluster().databases.keys().next_back().copied();
-                version1::fallback(lookups, &access, last.unwrap_or(METRICS))
+                version1::guess_v1_mode(lookups, &access, last.unwrap_or(METRICS))
             }
             Api::V2 { .. } => None,
         };
@@ -90,13 +90,13 @@ impl<'a> Lookup<'a> {
         ))
     }
 
-    fn reaches(&self, entry: &Entry) -> bool {
-        self.access.reaches(entry.region.keyspace().map(|(_, id)| id))
+    fn can_access(&self, entry: &Entry) -> bool {
+        self.access.allows(entry.region.keyspace().map(|(_, id)| id))
     }
 
     /// Fails unless the caller has access to the region.
-    fn permitted(&self, entry: Option<Entry>) -> Result<Option<Entry>, Status> {
-        if entry.as_ref().is_some_and(|entry| !self.reaches(entry)) {
+    fn check_access(&self, entry: Option<Entry>) -> Result<Option<Entry>, Status> {
+        if entry.as_ref().is_some_and(|entry| !self.can_access(entry)) {
             return Err(Status::permission_denied(match self.codec {
                 Codec::V1(..) => "this certificate has no access to the keyspace of this key",
                 Codec::V2 => {
@@ -110,18 +110,18 @@ impl<'a> Lookup<'a> {
 
     /// Calls `read` until it reports its result as complete, or until the timeout. A newly split region
     /// appears in the map only once it has a leader, and clients treat a gap in the map as an error.
-    async fn settled<T>(&self, read: impl Fn(&RegionMap) -> (T, bool)) -> Result<T, Status> {
-        let deadline = Instant::now() + HOLE_PATIENCE;
+    async fn read_when_complete<T>(&self, read: impl Fn(&RegionMap) -> (T, bool)) -> Result<T, Status> {
+        let deadline = Instant::now() + GAP_TIMEOUT;
         loop {
             let term = self.shared.term()?;
             {
                 let cluster = term.cluster();
-                let (found, complete) = read(&cluster.regions);
-                if complete || !cluster.record.bootstrapped || Instant::now() >= deadline {
-                    return Ok(found);
+                let (result, is_complete) = read(&cluster.regions);
+                if is_complete || !cluster.record.bootstrapped || Instant::now() >= deadline {
+                    return Ok(result);
                 }
             }
-            sleep(HOLE_PAUSE).await;
+            sleep(GAP_POLL_INTERVAL).await;
         }
     }
 
@@ -129,11 +129,11 @@ impl<'a> Lookup<'a> {
     pub(crate) async fn region(&self, key: &[u8]) -> Result<Option<Entry>, Status> {
         let key = self.key(key)?;
         let read = |map: &RegionMap| {
-            let found = map.find(&key).cloned();
-            let complete = found.is_some();
-            (found, complete)
+            let region_entry = map.find(&key).cloned();
+            let is_complete = region_entry.is_some();
+            (region_entry, is_complete)
         };
-        self.permitted(self.settled(read).await?)
+        self.check_access(self.read_when_complete(read).await?)
     }
 
     /// Returns the region before the one that contains `key`.
@@ -147,16 +147,16 @@ impl<'a> Lookup<'a> {
             if map.find(&key).is_some_and(|entry| entry.region.start == first) {
                 return (None, true);
             }
-            let found = map.find_before(&key).cloned();
-            let complete = found.is_some();
-            (found, complete)
+            let region_entry = map.find_before(&key).cloned();
+            let is_complete = region_entry.is_some();
+            (region_entry, is_complete)
         };
-        self.permitted(self.settled(read).await?)
+        self.check_access(self.read_when_complete(read).await?)
     }
 
     pub(crate) fn by_id(&self, id: u64) -> Result<Option<Entry>, Status> {
         let entry = self.shared.term()?.cluster().regions.get(id).cloned();
-        let entry = self.permitted(entry)?;
+        let entry = self.check_access(entry)?;
         Ok(entry.filter(|entry| self.codec.boundaries(&entry.region).is_some()))
     }
 
@@ -164,8 +164,8 @@ impl<'a> Lookup<'a> {
     pub(crate) fn all(&self) -> Result<Vec<Entry>, Status> {
         let term = self.shared.term()?;
         let cluster = term.cluster();
-        let seen = |entry: &&Entry| self.reaches(entry) && self.codec.boundaries(&entry.region).is_some();
-        Ok(cluster.regions.iter().filter(seen).cloned().collect())
+        let is_visible = |entry: &&Entry| self.can_access(entry) && self.codec.boundaries(&entry.region).is_some();
+        Ok(cluster.regions.iter().filter(is_visible).cloned().collect())
     }
 
     /// The regions of a range that the caller has access to.
@@ -176,25 +176,25 @@ impl<'a> Lookup<'a> {
             .decode_end(end)
             .map_err(|error| self.wrong_port(&error))?;
         let read = |map: &RegionMap| {
-            let mut found = Vec::new();
-            let mut complete = true;
-            let mut covered = Some(&start);
+            let mut entries = Vec::new();
+            let mut is_complete = true;
+            let mut covered_until = Some(&start);
             for entry in map.overlapping(&start, &end) {
-                complete &= covered.is_some_and(|covered| entry.region.start <= *covered);
-                covered = Some(&entry.region.end).filter(|end| !end.is_empty());
-                if self.reaches(entry) {
-                    found.push(entry.clone());
+                is_complete &= covered_until.is_some_and(|covered_until| entry.region.start <= *covered_until);
+                covered_until = Some(&entry.region.end).filter(|end| !end.is_empty());
+                if self.can_access(entry) {
+                    entries.push(entry.clone());
                 }
-                if found.len() >= limit {
-                    return (found, complete);
+                if entries.len() >= limit {
+                    return (entries, is_complete);
                 }
             }
             (
-                found,
-                complete && covered.is_none_or(|covered| !end.is_empty() && end <= *covered),
+                entries,
+                is_complete && covered_until.is_none_or(|covered_until| !end.is_empty() && end <= *covered_until),
             )
         };
-        self.settled(read).await
+        self.read_when_complete(read).await
     }
 
     /// Converts a region to its kvproto form. Returns `None` if it is outside the caller's view.
@@ -203,9 +203,9 @@ impl<'a> Lookup<'a> {
         (region.start_key, region.end_key) = self.codec.boundaries(&entry.region)?;
         // Clients give up on a region without a leader, so name any voter. It redirects them once a leader is
         // elected.
-        let first = entry.region.replicas.iter().find(|replica| !replica.learner);
+        let first_voter = entry.region.replicas.iter().find(|replica| !replica.learner);
         let store = Some(entry.leader).filter(|leader| *leader != 0);
-        let leader = store.or(first.map(|replica| replica.store));
+        let leader = store.or(first_voter.map(|replica| replica.store));
         Some(pb::Region {
             region: Some(region),
             leader: leader.map(|store| metapb::Peer {

@@ -13,22 +13,22 @@ use flaredb_core::map::Entry;
 use flaredb_core::region::{Epoch, Region, Replica};
 use tonic::Status;
 
-use crate::cluster::{Cluster, SILENT, StoreRecord};
-use crate::keep::KeepError;
-use crate::leader::Owner;
+use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, StoreRecord};
+use crate::keep::TermError;
+use crate::leader::StateOwner;
 
 /// Resolves the named stores, which must be unresponsive. Without names, returns all unresponsive stores.
 fn lost_stores(cluster: &Cluster, named: &[String]) -> Result<BTreeSet<u64>, Status> {
-    let silent = || cluster.stores.values().filter(|store| !store.lives());
+    let unresponsive = || cluster.stores.values().filter(|store| !store.is_alive());
     if named.is_empty() {
-        return Ok(silent().map(|store| store.record.id).collect());
+        return Ok(unresponsive().map(|store| store.record.id).collect());
     }
-    let find = |wanted: &String| {
-        let mut records = silent().map(|store| &store.record);
-        let found = records.find(|record| record.name == *wanted || wanted.parse() == Ok(record.id));
-        found.map(|record| record.id).ok_or_else(|| {
+    let find = |name_or_id: &String| {
+        let mut records = unresponsive().map(|store| &store.record);
+        let matching = records.find(|record| record.name == *name_or_id || name_or_id.parse() == Ok(record.id));
+        matching.map(|record| record.id).ok_or_else(|| {
             Status::invalid_argument(format!(
-                "`{wanted}` is not an unresponsive store; `hearth db status` lists the stores"
+                "`{name_or_id}` is not an unresponsive store; `hearth db status` lists the stores"
             ))
         })
     };
@@ -60,37 +60,37 @@ fn plan(
     lost: &BTreeSet<u64>,
     dry_run: bool,
 ) -> Result<Vec<(Region, Option<u64>, u64)>, Status> {
-    let living = cluster.stores.values().filter(|store| store.lives());
-    let spare = living
+    let live_stores = cluster.stores.values().filter(|store| store.is_alive());
+    let fallback_store = live_stores
         .min_by_key(|store| store.record.draining)
         .map(|store| store.record.id)
         // A dry run creates no replicas, so it needs no running store.
         .or(dry_run.then_some(0));
-    let spare =
-        spare.ok_or_else(|| Status::invalid_argument("no store is running; start one with `hearth up`"))?;
-    let broken = cluster
+    let fallback_store =
+        fallback_store.ok_or_else(|| Status::invalid_argument("no store is running; start one with `hearth up`"))?;
+    let without_quorum = cluster
         .regions
         .iter()
         .filter(|entry| !has_quorum(&entry.region, lost));
-    broken
+    without_quorum
         .map(|entry| match survivor(entry, lost) {
-            Some(id) if !cluster.stores.get(&id).is_some_and(|store| store.lives()) => {
+            Some(id) if !cluster.stores.get(&id).is_some_and(|store| store.is_alive()) => {
                 Err(Status::invalid_argument(format!(
                     "store {id} has a replica of region {} and is not responding; start it, or name it as lost too",
                     entry.region.id
                 )))
             }
-            survivor => Ok((entry.region.clone(), survivor, survivor.unwrap_or(spare))),
+            survivor => Ok((entry.region.clone(), survivor, survivor.unwrap_or(fallback_store))),
         })
         .collect()
 }
 
-impl Owner {
+impl StateOwner {
     pub(crate) async fn recover_regions(
         &mut self,
         request: RecoverRegionsRequest,
-    ) -> Result<Result<RecoverRegionsReply, Status>, KeepError> {
-        if self.term.began.elapsed() < SILENT {
+    ) -> Result<Result<RecoverRegionsReply, Status>, TermError> {
+        if self.term.started_at.elapsed() < HEARTBEAT_TIMEOUT {
             return Ok(Err(Status::unavailable("the stores have not all reported yet")));
         }
         let planned = {
@@ -121,7 +121,7 @@ impl Owner {
         Ok(Ok(reply))
     }
 
-    async fn replace_region(&self, old: &Region, id: u64, store: u64) -> Result<(), KeepError> {
+    async fn replace_region(&self, old: &Region, id: u64, store: u64) -> Result<(), TermError> {
         let region = Region {
             id,
             start: old.start.clone(),
@@ -136,8 +136,8 @@ impl Owner {
             }],
             ..Region::default()
         };
-        self.keep
-            .regions(std::slice::from_ref(&region), &[old.id])
+        self.storage
+            .save_regions(std::slice::from_ref(&region), &[old.id])
             .await?;
         tracing::warn!(
             old = old.id,
@@ -145,7 +145,7 @@ impl Owner {
             store,
             "replaced a region that lost its quorum"
         );
-        self.term.cluster().regions.take(Entry {
+        self.term.cluster().regions.apply_report(Entry {
             region,
             ..Entry::default()
         });
@@ -153,8 +153,8 @@ impl Owner {
     }
 
     /// Removes a lost store, or drains it while regions that kept their quorum still list it.
-    async fn retire_store(&mut self, id: u64) -> Result<(), KeepError> {
-        let listed = {
+    async fn retire_store(&mut self, id: u64) -> Result<(), TermError> {
+        let referenced_record = {
             let cluster = self.term.cluster();
             let is_listed = cluster
                 .regions
@@ -166,9 +166,9 @@ impl Owner {
                 .filter(|_| is_listed)
                 .map(|store| store.record.clone())
         };
-        if let Some(record) = listed {
+        if let Some(record) = referenced_record {
             return self
-                .note_store(StoreRecord {
+                .update_store(StoreRecord {
                     draining: true,
                     ..record
                 })
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_leader_survives_before_a_voter_and_a_voter_before_a_learner() {
+    fn survivor_prefers_last_leader_then_voter_then_learner() {
         let lost = BTreeSet::from([1, 2, 3]);
         assert_eq!(survivor(&entry(&[1, 2, 3, 4, 5], &[6], 4), &lost), Some(4));
         assert_eq!(survivor(&entry(&[1, 2, 4], &[6], 1), &lost), Some(4));

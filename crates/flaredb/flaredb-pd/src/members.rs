@@ -8,12 +8,12 @@ use flaredb_core::keys::Mode;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use crate::keep::LEADER;
+use crate::keep::LEADER_KEY;
 use crate::version1::Api;
 
-const MEMBERS: &str = "/flaredb/v1/members/";
+const MEMBERS_PREFIX: &str = "/flaredb/v1/members/";
 
-/// A placement driver's name and addresses, stored as its election value and under [`MEMBERS`].
+/// A placement driver's name and addresses, stored as its election value and under [`MEMBERS_PREFIX`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) name: String,
@@ -58,7 +58,7 @@ pub(crate) async fn register(
     address: &str,
     value: &str,
 ) -> Result<(), Error> {
-    let key = format!("{MEMBERS}{address}");
+    let key = format!("{MEMBERS_PREFIX}{address}");
     client.put_with_lease(key, value, lease.id()).await.map(drop)
 }
 
@@ -71,16 +71,16 @@ pub(crate) struct Members {
 
 impl Members {
     /// Reads the member list from Chainfire. Fails if there is no leader.
-    pub(crate) async fn load(client: &Client, own: &Member) -> Result<Members, Status> {
+    pub(crate) async fn load(client: &Client, this_member: &Member) -> Result<Members, Status> {
         let unavailable = |error: Error| Status::unavailable(error.to_string());
         let parse = |kv: KeyValue| serde_json::from_slice::<Member>(&kv.value).ok();
-        let leader = client.get(LEADER).await.map_err(unavailable)?.and_then(parse);
+        let leader = client.get(LEADER_KEY).await.map_err(unavailable)?.and_then(parse);
         let leader =
             leader.ok_or_else(|| Status::unavailable("no placement driver is the leader at the moment"))?;
-        let registered = client.list(MEMBERS).await.map_err(unavailable)?.kvs;
+        let registered = client.list(MEMBERS_PREFIX).await.map_err(unavailable)?.kvs;
         let mut all = vec![leader.clone()];
-        for member in registered.into_iter().filter_map(parse).chain([own.clone()]) {
-            if all.iter().all(|known| known.name != member.name) {
+        for member in registered.into_iter().filter_map(parse).chain([this_member.clone()]) {
+            if all.iter().all(|listed| listed.name != member.name) {
                 all.push(member);
             }
         }

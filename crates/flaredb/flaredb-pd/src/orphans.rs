@@ -17,9 +17,9 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::cluster::{DatabaseRecord, ProjectRecord, Stage};
-use crate::databases::{DatabaseService, check, deleted, new_generation};
-use crate::keep::KeepError;
-use crate::leader::{Event, Owner};
+use crate::databases::{DatabaseService, validate_create_request, deleted_concurrently, new_generation};
+use crate::keep::TermError;
+use crate::leader::{Event, StateOwner};
 use crate::placement::check_store;
 
 #[tonic::async_trait]
@@ -27,7 +27,7 @@ impl Recovery for DatabaseService {
     async fn reconcile(&self, request: Request<ReconcileRequest>) -> Result<Response<Rules>, Status> {
         check_store(&request)?;
         let request = Box::new(request.into_inner());
-        let rules = self.shared.ask(|reply| Event::Reconcile(request, reply)).await?;
+        let rules = self.shared.submit(|reply| Event::Reconcile(request, reply)).await?;
         Ok(Response::new(rules))
     }
 
@@ -43,7 +43,7 @@ impl Recovery for DatabaseService {
             keyspace: id.0,
             name: record.name.clone(),
             project_id: record.project.clone().unwrap_or_default().id,
-            used_bytes: cluster.used(*id).0,
+            used_bytes: cluster.usage(*id).0,
         });
         Ok(Response::new(ListOrphansReply {
             orphans: orphans.collect(),
@@ -54,14 +54,14 @@ impl Recovery for DatabaseService {
     async fn adopt_orphan(&self, request: Request<AdoptOrphanRequest>) -> Result<Response<Database>, Status> {
         self.check_operator(&request)?;
         let request = request.into_inner();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let id = self
             .shared
-            .ask(|reply| Event::AdoptOrphan(request, reply))
+            .submit(|reply| Event::AdoptOrphan(request, reply))
             .await?;
-        let usable = |database: &Database| database.state() != DatabaseState::Making;
-        let shown = self.known_to_all(id, began, usable).await?;
-        shown.map(Response::new).ok_or_else(deleted)
+        let is_usable = |database: &Database| database.state() != DatabaseState::Making;
+        let view = self.wait_for_stores(id, started_at, is_usable).await?;
+        view.map(Response::new).ok_or_else(deleted_concurrently)
     }
 
     async fn delete_orphan(
@@ -70,7 +70,7 @@ impl Recovery for DatabaseService {
     ) -> Result<Response<DeleteOrphanReply>, Status> {
         self.check_operator(&request)?;
         let id = KeyspaceId(request.into_inner().keyspace);
-        self.shared.ask(|reply| Event::DeleteOrphan(id, reply)).await?;
+        self.shared.submit(|reply| Event::DeleteOrphan(id, reply)).await?;
         Ok(Response::new(DeleteOrphanReply {}))
     }
 
@@ -81,42 +81,42 @@ impl Recovery for DatabaseService {
         self.check_operator(&request)?;
         let request = request.into_inner();
         self.shared
-            .ask(|reply| Event::RecoverRegions(request, reply))
+            .submit(|reply| Event::RecoverRegions(request, reply))
             .await
             .map(Response::new)
     }
 }
 
-impl Owner {
-    fn orphan(&self, id: KeyspaceId) -> Result<DatabaseRecord, Status> {
+impl StateOwner {
+    fn find_orphan(&self, id: KeyspaceId) -> Result<DatabaseRecord, Status> {
         let record = self.term.cluster().databases.get(&id).cloned();
-        let missing = || Status::not_found(format!("there is no orphaned database with the number {}", id.0));
-        record.filter(|record| record.orphan).ok_or_else(missing)
+        let not_found = || Status::not_found(format!("there is no orphaned database with the number {}", id.0));
+        record.filter(|record| record.orphan).ok_or_else(not_found)
     }
 
     pub(crate) async fn adopt_orphan(
         &mut self,
         request: AdoptOrphanRequest,
-    ) -> Result<Result<KeyspaceId, Status>, KeepError> {
+    ) -> Result<Result<KeyspaceId, Status>, TermError> {
         let id = KeyspaceId(request.keyspace);
-        let wanted = CreateRequest {
+        let spec = CreateRequest {
             name: request.name,
             project: request.project,
             ..CreateRequest::default()
         };
-        let checked = check(&wanted).and_then(|()| self.term.cluster().check_room_for(&wanted.name));
-        let orphan = match checked.and_then(|()| self.orphan(id)) {
+        let validation = validate_create_request(&spec).and_then(|()| self.term.cluster().check_can_add_database(&spec.name));
+        let orphan = match validation.and_then(|()| self.find_orphan(id)) {
             Ok(orphan) => orphan,
             Err(status) => return Ok(Err(status)),
         };
         // The store that reported the orphan may have missed a revocation, so no earlier credential is
         // trusted.
-        self.note_database(DatabaseRecord {
-            name: wanted.name,
+        self.write_operator_change(DatabaseRecord {
+            name: spec.name,
             stage: Stage::Enabled.into(),
             orphan: false,
             identities: Vec::new(),
-            project: wanted.project.map(ProjectRecord::from),
+            project: spec.project.map(ProjectRecord::from),
             generation: new_generation(),
             created_at_ms: now_ms(),
             ..orphan
@@ -125,12 +125,12 @@ impl Owner {
         Ok(Ok(id))
     }
 
-    pub(crate) async fn delete_orphan(&mut self, id: KeyspaceId) -> Result<Result<(), Status>, KeepError> {
-        let orphan = match self.orphan(id) {
+    pub(crate) async fn delete_orphan(&mut self, id: KeyspaceId) -> Result<Result<(), Status>, TermError> {
+        let orphan = match self.find_orphan(id) {
             Ok(orphan) => orphan,
             Err(status) => return Ok(Err(status)),
         };
-        self.note_database(DatabaseRecord {
+        self.write_operator_change(DatabaseRecord {
             // The orphan's old name may now belong to a live database, which lookups by name must keep
             // finding.
             name: format!("orphan.{}", id.0),

@@ -22,7 +22,7 @@ use http::Extensions;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::Store;
-use crate::gc::{self, BarrierWish, Wish};
+use crate::gc::{self, BarrierRequest, SafePointRequest};
 use crate::leader::{Event, Shared};
 use crate::lookup::{self, Lookup};
 use crate::members::{Member, Members};
@@ -36,13 +36,13 @@ pub(crate) const STORE_VERSION: &str = "8.5.0";
 pub(crate) struct PdService {
     pub(crate) shared: Shared,
     pub(crate) client: Client,
-    pub(crate) own: Member,
+    pub(crate) this_member: Member,
     pub(crate) identity: Identity,
     pub(crate) grants: Arc<Grants>,
     pub(crate) api: Api,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Returns the keyspaces that the caller may access, by the configured grants and by the databases that list
 /// its identity.
@@ -52,21 +52,21 @@ pub(crate) fn access<T>(shared: &Shared, grants: &Grants, request: &Request<T>) 
 
 fn access_of(shared: &Shared, grants: &Grants, extensions: &Extensions) -> Result<Access, Status> {
     if let Some(identity) = extensions.get::<PeerIdentity>() {
-        return Ok(reach(shared, grants, &identity.path));
+        return Ok(identity_access(shared, grants, &identity.path));
     }
     if extensions.get::<Plaintext>().is_some() {
-        return Ok(Grants::of_plaintext());
+        return Ok(Grants::plaintext_access());
     }
     Err(Status::unauthenticated("a client certificate is required"))
 }
 
 /// Returns the keyspaces that the certificate identity `path` may access. A follower knows only the
 /// configured grants.
-fn reach(shared: &Shared, grants: &Grants, path: &str) -> Access {
-    match (grants.of_identity(path), shared.term()) {
-        (Access::Some(mut reached), Ok(term)) => {
-            reached.extend(term.cluster().readers.get(path).into_iter().flatten());
-            Access::Some(reached)
+fn identity_access(shared: &Shared, grants: &Grants, path: &str) -> Access {
+    match (grants.access_for(path), shared.term()) {
+        (Access::Some(mut keyspaces), Ok(term)) => {
+            keyspaces.extend(term.cluster().access_index.get(path).into_iter().flatten());
+            Access::Some(keyspaces)
         }
         (access, _) => access,
     }
@@ -81,7 +81,7 @@ impl PdService {
         })
     }
 
-    fn failed(&self, kind: pb::ErrorType, message: String) -> Option<pb::ResponseHeader> {
+    fn error_header(&self, kind: pb::ErrorType, message: String) -> Option<pb::ResponseHeader> {
         let error = Some(pb::Error {
             r#type: kind.into(),
             message,
@@ -89,7 +89,7 @@ impl PdService {
         self.header().map(|header| pb::ResponseHeader { error, ..header })
     }
 
-    fn check_unlimited<T>(&self, request: &Request<T>) -> Result<(), Status> {
+    fn check_full_access<T>(&self, request: &Request<T>) -> Result<(), Status> {
         match access(&self.shared, &self.grants, request)? {
             Access::All => Ok(()),
             Access::Some(_) => Err(Status::permission_denied(
@@ -118,15 +118,15 @@ impl PdService {
     }
 
     pub(crate) async fn members(&self) -> Result<Members, Status> {
-        Members::load(&self.client, &self.own).await
+        Members::load(&self.client, &self.this_member).await
     }
 
     fn region_response(&self, lookup: &Lookup<'_>, entry: Option<Entry>) -> Response<pb::GetRegionResponse> {
-        let found = entry.and_then(|entry| lookup.to_wire(&entry)).unwrap_or_default();
+        let wire_region = entry.and_then(|entry| lookup.to_wire(&entry)).unwrap_or_default();
         Response::new(pb::GetRegionResponse {
             header: self.header(),
-            region: found.region,
-            leader: found.leader,
+            region: wire_region.region,
+            leader: wire_region.leader,
             ..Default::default()
         })
     }
@@ -141,7 +141,7 @@ pub(crate) fn scheme(caller: &Extensions) -> &'static str {
     }
 }
 
-fn shown_keyspace(name: String, id: KeyspaceId) -> KeyspaceMeta {
+fn keyspace_to_wire(name: String, id: KeyspaceId) -> KeyspaceMeta {
     KeyspaceMeta {
         keyspace: Some(keyspacepb::keyspace_meta::Keyspace::Id(id.0)),
         name,
@@ -150,13 +150,13 @@ fn shown_keyspace(name: String, id: KeyspaceId) -> KeyspaceMeta {
     }
 }
 
-fn shown_store(service: &PdService, store: &Store) -> metapb::Store {
+fn store_to_wire(service: &PdService, store: &Store) -> metapb::Store {
     metapb::Store {
         id: store.record.id,
         address: store.record.address.clone(),
         // Tools read the API version from `/config` at this address, and the version depends on the port that
         // they use.
-        status_address: service.own.endpoint(service.api).unwrap_or_default(),
+        status_address: service.this_member.endpoint(service.api).unwrap_or_default(),
         state: metapb::StoreState::Up.into(),
         node_state: metapb::NodeState::Serving.into(),
         version: STORE_VERSION.to_owned(),
@@ -164,7 +164,7 @@ fn shown_store(service: &PdService, store: &Store) -> metapb::Store {
     }
 }
 
-fn shown_member((member, url): (&Member, String)) -> pb::Member {
+fn member_to_wire((member, url): (&Member, String)) -> pb::Member {
     pb::Member {
         name: member.name.clone(),
         member_id: member.id(),
@@ -181,7 +181,7 @@ impl PdApi for PdService {
     async fn get_cluster_info(
         &self,
         _request: Request<pb::GetClusterInfoRequest>,
-    ) -> Answer<pb::GetClusterInfoResponse> {
+    ) -> RpcResult<pb::GetClusterInfoResponse> {
         Ok(Response::new(pb::GetClusterInfoResponse {
             header: self.header(),
             service_modes: vec![pb::ServiceMode::PdSvcMode.into()],
@@ -189,7 +189,7 @@ impl PdApi for PdService {
         }))
     }
 
-    async fn get_members(&self, request: Request<pb::GetMembersRequest>) -> Answer<pb::GetMembersResponse> {
+    async fn get_members(&self, request: Request<pb::GetMembersRequest>) -> RpcResult<pb::GetMembersResponse> {
         access(&self.shared, &self.grants, &request)?;
         if self.shared.term().is_ok() {
             // Make a V1 client without a database fail when it connects, not after the retries of its first
@@ -197,19 +197,19 @@ impl PdApi for PdService {
             self.access(request.extensions())?;
         }
         let unavailable = |e: chainfire_client::Error| Status::unavailable(e.to_string());
-        let all = self.members().await?;
+        let membership = self.members().await?;
         // Clients choose TLS by their own settings, and Hearth's older releases expect this scheme.
-        let Some(url) = all.leader.url("http", self.api) else {
+        let Some(url) = membership.leader.url("http", self.api) else {
             return Err(Status::unavailable(format!(
                 "the leading placement driver `{}` does not serve this API V1 port; upgrade it, or see its log",
-                all.leader.name
+                membership.leader.name
             )));
         };
-        let leader = shown_member((&all.leader, url));
-        let members = all
+        let leader = member_to_wire((&membership.leader, url));
+        let members = membership
             .serving("http", self.api)
             .into_iter()
-            .map(shown_member)
+            .map(member_to_wire)
             .collect();
         let mut header = self.header();
         if let Some(header) = header.as_mut().filter(|header| header.cluster_id == 0) {
@@ -225,14 +225,14 @@ impl PdApi for PdService {
         }))
     }
 
-    async fn tso(&self, request: Request<Streaming<pb::TsoRequest>>) -> Answer<Self::TsoStream> {
+    async fn tso(&self, request: Request<Streaming<pb::TsoRequest>>) -> RpcResult<Self::TsoStream> {
         access(&self.shared, &self.grants, &request)?;
         self.shared.term()?;
         let service = self.clone();
-        let answers = request.into_inner().then(move |asked| {
+        let responses = request.into_inner().then(move |tso_request| {
             let service = service.clone();
             async move {
-                let count = asked?.count;
+                let count = tso_request?.count;
                 let grant = service.shared.timestamps(count).await?;
                 let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
                 Ok(pb::TsoResponse {
@@ -246,13 +246,13 @@ impl PdApi for PdService {
                 })
             }
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn is_bootstrapped(
         &self,
         _request: Request<pb::IsBootstrappedRequest>,
-    ) -> Answer<pb::IsBootstrappedResponse> {
+    ) -> RpcResult<pb::IsBootstrappedResponse> {
         let bootstrapped = self.shared.term()?.cluster().record.bootstrapped;
         Ok(Response::new(pb::IsBootstrappedResponse {
             header: self.header(),
@@ -260,10 +260,10 @@ impl PdApi for PdService {
         }))
     }
 
-    async fn alloc_id(&self, request: Request<pb::AllocIdRequest>) -> Answer<pb::AllocIdResponse> {
-        self.check_unlimited(&request)?;
+    async fn alloc_id(&self, request: Request<pb::AllocIdRequest>) -> RpcResult<pb::AllocIdResponse> {
+        self.check_full_access(&request)?;
         let count = request.into_inner().count.max(1);
-        let id = self.shared.ask(|reply| Event::Alloc(count, reply)).await?;
+        let id = self.shared.submit(|reply| Event::Alloc(count, reply)).await?;
         Ok(Response::new(pb::AllocIdResponse {
             header: self.header(),
             id,
@@ -271,7 +271,7 @@ impl PdApi for PdService {
         }))
     }
 
-    async fn get_store(&self, request: Request<pb::GetStoreRequest>) -> Answer<pb::GetStoreResponse> {
+    async fn get_store(&self, request: Request<pb::GetStoreRequest>) -> RpcResult<pb::GetStoreResponse> {
         access(&self.shared, &self.grants, &request)?;
         let id = request.into_inner().store_id;
         let store = self
@@ -280,10 +280,10 @@ impl PdApi for PdService {
             .cluster()
             .stores
             .get(&id)
-            .map(|store| shown_store(self, store));
+            .map(|store| store_to_wire(self, store));
         let header = match &store {
             Some(_) => self.header(),
-            None => self.failed(pb::ErrorType::Unknown, format!("there is no store {id}")),
+            None => self.error_header(pb::ErrorType::Unknown, format!("there is no store {id}")),
         };
         Ok(Response::new(pb::GetStoreResponse {
             header,
@@ -295,7 +295,7 @@ impl PdApi for PdService {
     async fn get_all_stores(
         &self,
         request: Request<pb::GetAllStoresRequest>,
-    ) -> Answer<pb::GetAllStoresResponse> {
+    ) -> RpcResult<pb::GetAllStoresResponse> {
         access(&self.shared, &self.grants, &request)?;
         let stores = self
             .shared
@@ -303,7 +303,7 @@ impl PdApi for PdService {
             .cluster()
             .stores
             .values()
-            .map(|store| shown_store(self, store))
+            .map(|store| store_to_wire(self, store))
             .collect();
         Ok(Response::new(pb::GetAllStoresResponse {
             header: self.header(),
@@ -311,14 +311,14 @@ impl PdApi for PdService {
         }))
     }
 
-    async fn get_region(&self, request: Request<pb::GetRegionRequest>) -> Answer<pb::GetRegionResponse> {
+    async fn get_region(&self, request: Request<pb::GetRegionRequest>) -> RpcResult<pb::GetRegionResponse> {
         let key = &request.get_ref().region_key;
         let lookup = self.lookup(request.extensions(), &[key])?;
         let entry = lookup.region(key).await?;
         Ok(self.region_response(&lookup, entry))
     }
 
-    async fn get_prev_region(&self, request: Request<pb::GetRegionRequest>) -> Answer<pb::GetRegionResponse> {
+    async fn get_prev_region(&self, request: Request<pb::GetRegionRequest>) -> RpcResult<pb::GetRegionResponse> {
         let key = &request.get_ref().region_key;
         let lookup = self.lookup(request.extensions(), &[key])?;
         let entry = lookup.previous(key).await?;
@@ -328,7 +328,7 @@ impl PdApi for PdService {
     async fn get_region_by_id(
         &self,
         request: Request<pb::GetRegionByIdRequest>,
-    ) -> Answer<pb::GetRegionResponse> {
+    ) -> RpcResult<pb::GetRegionResponse> {
         let lookup = self.lookup(request.extensions(), &[])?;
         let entry = lookup.by_id(request.get_ref().region_id)?;
         Ok(self.region_response(&lookup, entry))
@@ -337,7 +337,7 @@ impl PdApi for PdService {
     async fn scan_regions(
         &self,
         request: Request<pb::ScanRegionsRequest>,
-    ) -> Answer<pb::ScanRegionsResponse> {
+    ) -> RpcResult<pb::ScanRegionsResponse> {
         let start = &request.get_ref().start_key;
         let end = &request.get_ref().end_key;
         let lookup = self.lookup(request.extensions(), &[start, end])?;
@@ -356,7 +356,7 @@ impl PdApi for PdService {
     async fn batch_scan_regions(
         &self,
         request: Request<pb::BatchScanRegionsRequest>,
-    ) -> Answer<pb::BatchScanRegionsResponse> {
+    ) -> RpcResult<pb::BatchScanRegionsResponse> {
         let ranges = &request.get_ref().ranges;
         let limit = lookup::limit(request.get_ref().limit);
         let keys: Vec<&[u8]> = ranges
@@ -385,26 +385,26 @@ impl PdApi for PdService {
     async fn split_regions(
         &self,
         request: Request<pb::SplitRegionsRequest>,
-    ) -> Answer<pb::SplitRegionsResponse> {
-        let given: Vec<&[u8]> = request.get_ref().split_keys.iter().map(|key| &**key).collect();
+    ) -> RpcResult<pb::SplitRegionsResponse> {
+        let split_keys: Vec<&[u8]> = request.get_ref().split_keys.iter().map(|key| &**key).collect();
         let access = self.access(request.extensions())?;
-        let lookup = self.lookup(request.extensions(), &given)?;
-        let keys = given
+        let lookup = self.lookup(request.extensions(), &split_keys)?;
+        let keys = split_keys
             .iter()
             .map(|key| lookup.key(key))
             .collect::<Result<Vec<Bytes>, Status>>()?;
-        let reached = |key: &Bytes| access.reaches(keys::keyspace_of(key).ok().map(|(_, id)| id));
-        if !keys.iter().all(reached) {
+        let is_accessible = |key: &Bytes| access.allows(keys::keyspace_of(key).ok().map(|(_, id)| id));
+        if !keys.iter().all(is_accessible) {
             return Err(Status::permission_denied(
                 "this certificate has no access to the keyspace of this key",
             ));
         }
-        let failed = |error: flaredb_client::Error| {
+        let to_status = |error: flaredb_client::Error| {
             Status::new(hearth_service::error::grpc_code(error.kind()), error.to_string())
         };
         let identity = Some(self.identity.clone());
-        let pd = Pd::connect(std::slice::from_ref(&self.own.address), identity.clone()).map_err(failed)?;
-        let regions_id = Splitter::new(pd, identity).split(keys).await.map_err(failed)?;
+        let pd = Pd::connect(std::slice::from_ref(&self.this_member.address), identity.clone()).map_err(to_status)?;
+        let regions_id = Splitter::new(pd, identity).split(keys).await.map_err(to_status)?;
         Ok(Response::new(pb::SplitRegionsResponse {
             header: self.header(),
             finished_percentage: 100,
@@ -417,7 +417,7 @@ impl PdApi for PdService {
     async fn scatter_region(
         &self,
         request: Request<pb::ScatterRegionRequest>,
-    ) -> Answer<pb::ScatterRegionResponse> {
+    ) -> RpcResult<pb::ScatterRegionResponse> {
         let lookup = self.lookup(request.extensions(), &[])?;
         let mut ids = request.get_ref().regions_id.clone();
         if ids.is_empty() {
@@ -439,9 +439,9 @@ impl PdApi for PdService {
     async fn get_operator(
         &self,
         request: Request<pb::GetOperatorRequest>,
-    ) -> Answer<pb::GetOperatorResponse> {
+    ) -> RpcResult<pb::GetOperatorResponse> {
         let region_id = request.get_ref().region_id;
-        let known = self
+        let is_visible = self
             .lookup(request.extensions(), &[])?
             .by_id(region_id)?
             .is_some();
@@ -449,7 +449,7 @@ impl PdApi for PdService {
         let planned = term.planned(&term.cluster());
         let step = planned
             .into_iter()
-            .find(|step| known && step.region == region_id && step.held_s == 0);
+            .find(|step| is_visible && step.region == region_id && step.held_s == 0);
         Ok(Response::new(match step {
             Some(step) => pb::GetOperatorResponse {
                 header: self.header(),
@@ -459,7 +459,7 @@ impl PdApi for PdService {
                 ..Default::default()
             },
             None => pb::GetOperatorResponse {
-                header: self.failed(
+                header: self.error_header(
                     pb::ErrorType::RegionNotFound,
                     format!("region {region_id} has no operator"),
                 ),
@@ -471,9 +471,9 @@ impl PdApi for PdService {
     async fn get_gc_safe_point(
         &self,
         request: Request<pb::GetGcSafePointRequest>,
-    ) -> Answer<pb::GetGcSafePointResponse> {
-        let of = gc::reached(self.access(request.extensions())?);
-        let safe_point = gc::safe_point(&self.shared.term()?.cluster(), of.as_deref());
+    ) -> RpcResult<pb::GetGcSafePointResponse> {
+        let keyspaces = gc::accessible_keyspaces(self.access(request.extensions())?);
+        let safe_point = gc::safe_point(&self.shared.term()?.cluster(), keyspaces.as_deref());
         Ok(Response::new(pb::GetGcSafePointResponse {
             header: self.header(),
             safe_point,
@@ -483,7 +483,7 @@ impl PdApi for PdService {
     async fn update_gc_safe_point(
         &self,
         request: Request<pb::UpdateGcSafePointRequest>,
-    ) -> Answer<pb::UpdateGcSafePointResponse> {
+    ) -> RpcResult<pb::UpdateGcSafePointResponse> {
         let (_, new_safe_point) = self
             .advance(request.extensions(), None, request.get_ref().safe_point)
             .await?;
@@ -496,7 +496,7 @@ impl PdApi for PdService {
     async fn advance_txn_safe_point(
         &self,
         request: Request<pb::AdvanceTxnSafePointRequest>,
-    ) -> Answer<pb::AdvanceTxnSafePointResponse> {
+    ) -> RpcResult<pb::AdvanceTxnSafePointResponse> {
         let (_, caller, request) = request.into_parts();
         let (old, new) = self
             .advance(&caller, request.keyspace_scope, request.target)
@@ -517,7 +517,7 @@ impl PdApi for PdService {
     async fn advance_gc_safe_point(
         &self,
         request: Request<pb::AdvanceGcSafePointRequest>,
-    ) -> Answer<pb::AdvanceGcSafePointResponse> {
+    ) -> RpcResult<pb::AdvanceGcSafePointResponse> {
         let (_, caller, request) = request.into_parts();
         let (old, new) = self
             .advance(&caller, request.keyspace_scope, request.target)
@@ -529,7 +529,7 @@ impl PdApi for PdService {
         }))
     }
 
-    async fn get_gc_state(&self, request: Request<pb::GetGcStateRequest>) -> Answer<pb::GetGcStateResponse> {
+    async fn get_gc_state(&self, request: Request<pb::GetGcStateRequest>) -> RpcResult<pb::GetGcStateResponse> {
         let state = self.gc_state(request.extensions(), request.get_ref())?;
         Ok(Response::new(pb::GetGcStateResponse {
             header: self.header(),
@@ -540,21 +540,21 @@ impl PdApi for PdService {
     async fn update_service_gc_safe_point(
         &self,
         request: Request<pb::UpdateServiceGcSafePointRequest>,
-    ) -> Answer<pb::UpdateServiceGcSafePointResponse> {
-        let of = gc::reached(self.access(request.extensions())?);
+    ) -> RpcResult<pb::UpdateServiceGcSafePointResponse> {
+        let keyspaces = gc::accessible_keyspaces(self.access(request.extensions())?);
         let request = request.into_inner();
-        let wish = Wish {
-            of,
+        let safe_point_request = SafePointRequest {
+            keyspaces,
             ts: request.safe_point,
             now: self.shared.timestamp().await?,
         };
-        let service = BarrierWish {
+        let service = BarrierRequest {
             service: request.service_id.clone(),
             ttl_s: request.ttl,
         };
         let min_safe_point = self
             .shared
-            .ask(|reply| Event::Barrier(wish, service, reply))
+            .submit(|reply| Event::Barrier(safe_point_request, service, reply))
             .await?;
         Ok(Response::new(pb::UpdateServiceGcSafePointResponse {
             header: self.header(),
@@ -567,7 +567,7 @@ impl PdApi for PdService {
 
 #[tonic::async_trait]
 impl Keyspace for PdService {
-    async fn load_keyspace(&self, request: Request<LoadKeyspaceRequest>) -> Answer<LoadKeyspaceResponse> {
+    async fn load_keyspace(&self, request: Request<LoadKeyspaceRequest>) -> RpcResult<LoadKeyspaceResponse> {
         if matches!(self.api, Api::V1(_)) {
             return Err(Status::failed_precondition(
                 "this port serves API V1 clients; connect API V2 clients to the placement driver's main port, by default 2389",
@@ -575,11 +575,11 @@ impl Keyspace for PdService {
         }
         let access = self.access(request.extensions())?;
         let name = request.into_inner().name;
-        let found = self.shared.term()?.cluster().keyspace(&name);
+        let keyspace_id = self.shared.term()?.cluster().keyspace(&name);
         // A caller without access gets the same response as for a keyspace that does not exist.
-        let Some(id) = found.filter(|id| access.reaches(Some(*id))) else {
+        let Some(id) = keyspace_id.filter(|id| access.allows(Some(*id))) else {
             return Ok(Response::new(LoadKeyspaceResponse {
-                header: self.failed(
+                header: self.error_header(
                     pb::ErrorType::EntryNotFound,
                     format!("there is no keyspace `{name}`"),
                 ),
@@ -588,26 +588,26 @@ impl Keyspace for PdService {
         };
         Ok(Response::new(LoadKeyspaceResponse {
             header: self.header(),
-            keyspace: Some(shown_keyspace(name, id)),
+            keyspace: Some(keyspace_to_wire(name, id)),
         }))
     }
 
     async fn get_all_keyspaces(
         &self,
         request: Request<GetAllKeyspacesRequest>,
-    ) -> Answer<GetAllKeyspacesResponse> {
+    ) -> RpcResult<GetAllKeyspacesResponse> {
         let access = self.access(request.extensions())?;
         let GetAllKeyspacesRequest { start_id, limit, .. } = request.into_inner();
-        let all = self.shared.term()?.cluster().keyspaces();
-        let reached = all
+        let all_keyspaces = self.shared.term()?.cluster().keyspaces();
+        let accessible = all_keyspaces
             .into_iter()
-            .filter(|(_, id)| id.0 >= start_id && access.reaches(Some(*id)));
+            .filter(|(_, id)| id.0 >= start_id && access.allows(Some(*id)));
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
         Ok(Response::new(GetAllKeyspacesResponse {
             header: self.header(),
-            keyspaces: reached
+            keyspaces: accessible
                 .take(limit)
-                .map(|(name, id)| shown_keyspace(name, id))
+                .map(|(name, id)| keyspace_to_wire(name, id))
                 .collect(),
         }))
     }

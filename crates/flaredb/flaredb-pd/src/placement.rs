@@ -31,7 +31,7 @@ const KINDLING_IDENTITY: &str = "service/kindling";
 pub(crate) struct PlacementService {
     pub(crate) shared: Shared,
     pub(crate) client: Client,
-    pub(crate) own: Member,
+    pub(crate) this_member: Member,
     pub(crate) grants: Arc<Grants>,
 }
 
@@ -56,7 +56,7 @@ impl Placement for PlacementService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         check_store(&request)?;
         let request = request.into_inner();
-        let reply = self.shared.ask(|reply| Event::Join(request, reply)).await?;
+        let reply = self.shared.submit(|reply| Event::Join(request, reply)).await?;
         Ok(Response::new(reply))
     }
 
@@ -66,7 +66,7 @@ impl Placement for PlacementService {
     ) -> Result<Response<HeartbeatReply>, Status> {
         check_store(&request)?;
         let request = Box::new(request.into_inner());
-        let reply = self.shared.ask(|reply| Event::Heartbeat(request, reply)).await?;
+        let reply = self.shared.submit(|reply| Event::Heartbeat(request, reply)).await?;
         Ok(Response::new(reply))
     }
 
@@ -76,35 +76,35 @@ impl Placement for PlacementService {
         let now = self.shared.timestamp().await?;
         let reply = self
             .shared
-            .ask(|reply| Event::Settle(request, now, reply))
+            .submit(|reply| Event::Settle(request, now, reply))
             .await?;
         Ok(Response::new(reply))
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> Result<Response<WaitReply>, Status> {
         check_store(&request)?;
-        let told = request.into_inner().wait;
-        let told = told.ok_or_else(|| Status::invalid_argument("nobody waits"))?;
+        let report = request.into_inner().wait;
+        let report = report.ok_or_else(|| Status::invalid_argument("nobody waits"))?;
         let term = self.shared.term()?;
         let mut waits = term.waits();
         // A holder of 0 means that the transaction is no longer waiting.
-        if told.holder == 0 {
-            waits.over(told.waiter);
+        if report.holder == 0 {
+            waits.remove_waiter(report.waiter);
             return Ok(Response::new(WaitReply::default()));
         }
         let wait = Wait {
-            waiter: told.waiter,
-            holder: told.holder,
-            key: told.key,
+            waiter: report.waiter,
+            holder: report.holder,
+            key: report.key,
         };
-        let circle = waits.add(wait, now_ms()).unwrap_or_default();
-        let circle = circle.into_iter().map(|wait| Waiting {
+        let cycle = waits.add(wait, now_ms()).unwrap_or_default();
+        let cycle = cycle.into_iter().map(|wait| Waiting {
             waiter: wait.waiter,
             holder: wait.holder,
             key: wait.key,
         });
         Ok(Response::new(WaitReply {
-            circle: circle.collect(),
+            circle: cycle.collect(),
         }))
     }
 
@@ -116,7 +116,7 @@ impl Placement for PlacementService {
         let request = request.into_inner();
         let reply = self
             .shared
-            .ask(|reply| Event::ChangeStore(request, reply))
+            .submit(|reply| Event::ChangeStore(request, reply))
             .await?;
         Ok(Response::new(reply))
     }
@@ -129,7 +129,7 @@ impl Placement for PlacementService {
         let request = request.into_inner();
         self.hand_over_if_removed(&request).await?;
         Ok(Response::new(
-            self.shared.ask(|reply| Event::Retire(request, reply)).await?,
+            self.shared.submit(|reply| Event::Retire(request, reply)).await?,
         ))
     }
 
@@ -139,13 +139,13 @@ impl Placement for PlacementService {
         let term = self.shared.term()?;
         let mut cluster = term.cluster();
         if cluster.regions.get(request.region).is_none() {
-            let why = format!("there is no region {}", request.region);
-            return Err(Status::invalid_argument(why));
+            let message = format!("there is no region {}", request.region);
+            return Err(Status::invalid_argument(message));
         }
         let now = Instant::now();
-        cluster.held.retain(|_, until| *until > now);
+        cluster.suspended_regions.retain(|_, until| *until > now);
         let until = now + Duration::from_secs(request.hold_s.into());
-        cluster.held.insert(request.region, until);
+        cluster.suspended_regions.insert(request.region, until);
         Ok(Response::new(CancelReply {}))
     }
 
@@ -163,7 +163,7 @@ impl Placement for PlacementService {
             address: store.record.address.clone(),
             zone: store.record.zone.clone(),
             draining: store.record.draining,
-            silent_s: store.heard.map(|heard| heard.elapsed().as_secs()),
+            silent_s: store.last_heartbeat.map(|received_at| received_at.elapsed().as_secs()),
             leaders: cluster.leaders(store.record.id),
             replicas: store.replicas,
             used_bytes: store.used_bytes,
@@ -179,13 +179,13 @@ impl Placement for PlacementService {
         });
         let now_ms = now_ms();
         let keyspaces = cluster.keyspaces().into_iter().map(|(name, id)| {
-            let held = cluster.barrier(Some(id), now_ms);
+            let barrier = cluster.earliest_barrier(Some(id), now_ms);
             KeyspaceStatus {
                 id: id.0,
                 name,
                 safe_point: cluster.safe_point(id),
                 settled: cluster.collectable(id),
-                held_by: held.map(|record| record.service.clone()).unwrap_or_default(),
+                held_by: barrier.map(|record| record.service.clone()).unwrap_or_default(),
             }
         });
         Ok(Response::new(StatusReply {
@@ -194,7 +194,7 @@ impl Placement for PlacementService {
             stores: stores.collect(),
             regions: regions.collect(),
             keyspaces: keyspaces.collect(),
-            leader: self.own.name.clone(),
+            leader: self.this_member.name.clone(),
             planned: term.planned(&cluster),
         }))
     }

@@ -7,21 +7,21 @@ use std::time::Duration;
 use flaredb_client::wire::own::operator::Act;
 use flaredb_client::wire::own::{Operator, Planned};
 use flaredb_core::map::Entry;
-use flaredb_core::schedule::{self, Small, Step, StoreView, Wishes, schedule};
+use flaredb_core::schedule::{self, MergeThresholds, Step, StoreView, ScheduleOptions, schedule};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, SILENT, Store};
+use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, Store};
 use crate::leader::Term;
 
 /// Maximum number of steps that one scheduler run produces.
 const MAX_OPERATORS: usize = 64;
 /// Maximum number of scheduled operators in one heartbeat response. The same limit applies separately to
 /// splits.
-pub(crate) const MAX_ORDERS: usize = 4;
+pub(crate) const MAX_OPERATORS_PER_HEARTBEAT: usize = 4;
 /// The feature level from which stores can merge regions.
-const MERGE_LEVEL: u32 = 2;
+const MERGE_FEATURE_LEVEL: u32 = 2;
 /// Two regions are merged if together they hold less than the maximum region size divided by this.
-const SMALL: u64 = 4;
+const MERGE_THRESHOLD_DIVISOR: u64 = 4;
 
 /// Scheduling settings from the configuration file.
 #[derive(Clone, Copy, Debug)]
@@ -40,44 +40,44 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl Term {
-    /// The clock of `Entry::since_ms`: milliseconds since the term began.
+    /// The clock of `Entry::boundaries_since_ms`: milliseconds since the term began.
     pub(crate) fn now_ms(&self) -> u64 {
-        millis(self.began.elapsed())
+        millis(self.started_at.elapsed())
     }
 
     /// Returns the scheduler's view of a store. For a store that has sent no heartbeat in this term, the
     /// silence is counted from the start of the term.
-    pub(crate) fn seen(&self, store: &Store) -> StoreView {
-        let silent = store.heard.unwrap_or(self.began).elapsed();
+    pub(crate) fn store_view(&self, store: &Store) -> StoreView {
+        let heartbeat_age = store.last_heartbeat.unwrap_or(self.started_at).elapsed();
         StoreView {
             id: store.record.id,
-            alive: silent < SILENT && !store.stopping,
+            alive: heartbeat_age < HEARTBEAT_TIMEOUT && !store.stopping,
             draining: store.record.draining,
             zone: 0,
-            dead: silent >= self.settings.dead_after,
+            dead: heartbeat_age >= self.settings.dead_after,
         }
     }
 
     /// Returns the lowest feature level among the stores that are not dead.
-    pub(crate) fn level(&self, cluster: &Cluster) -> u32 {
-        let living = cluster.stores.values().filter(|store| !self.seen(store).dead);
-        living.map(|store| store.level).min().unwrap_or(0)
+    pub(crate) fn min_feature_level(&self, cluster: &Cluster) -> u32 {
+        let stores = cluster.stores.values().filter(|store| !self.store_view(store).dead);
+        stores.map(|store| store.feature_level).min().unwrap_or(0)
     }
 
     /// Returns the thresholds below which two regions are merged, or `None` if merging is disabled or not
     /// supported by every store.
-    fn small(&self, cluster: &Cluster) -> Option<Small> {
+    fn merge_thresholds(&self, cluster: &Cluster) -> Option<MergeThresholds> {
         let after_ms = millis(self.settings.merge_after);
-        let limits = cluster.stores.values().filter(|store| !self.seen(store).dead);
-        let (bytes, keys) = limits
+        let stores = cluster.stores.values().filter(|store| !self.store_view(store).dead);
+        let (bytes, keys) = stores
             .map(|store| (store.region_max_bytes, store.region_max_keys))
             .reduce(|a, b| (a.0.min(b.0), a.1.min(b.1)))?;
-        let small = Small {
-            bytes: bytes / SMALL,
-            keys: keys / SMALL,
-            after_ms,
+        let thresholds = MergeThresholds {
+            max_bytes: bytes / MERGE_THRESHOLD_DIVISOR,
+            max_keys: keys / MERGE_THRESHOLD_DIVISOR,
+            min_age_ms: after_ms,
         };
-        (after_ms > 0 && self.level(cluster) >= MERGE_LEVEL).then_some(small)
+        (after_ms > 0 && self.min_feature_level(cluster) >= MERGE_FEATURE_LEVEL).then_some(thresholds)
     }
 
     /// Returns the target number of replicas per region. Dead stores count until they are drained; otherwise
@@ -108,26 +108,26 @@ impl Term {
         let zones: BTreeMap<&str, usize> = stores().map(|s| s.record.zone.as_str()).zip(0..).collect();
         let view = |store: &Store| StoreView {
             zone: zones[store.record.zone.as_str()],
-            ..self.seen(store)
+            ..self.store_view(store)
         };
-        let seen: Vec<StoreView> = stores().map(view).collect();
+        let store_views: Vec<StoreView> = stores().map(view).collect();
         let entries: Vec<&Entry> = cluster.regions.iter().collect();
         let now = Instant::now();
-        let held = cluster.held.iter().filter(|(_, until)| **until > now);
-        let wishes = Wishes {
+        let suspended = cluster.suspended_regions.iter().filter(|(_, until)| **until > now);
+        let options = ScheduleOptions {
             replicas: self.replicas(cluster),
-            merge: self.small(cluster),
-            left_alone: held.map(|(region, _)| *region).collect::<BTreeSet<u64>>(),
+            merge: self.merge_thresholds(cluster),
+            excluded_regions: suspended.map(|(region, _)| *region).collect::<BTreeSet<u64>>(),
             now_ms: self.now_ms(),
-            limit: MAX_OPERATORS,
+            max_operators: MAX_OPERATORS,
         };
-        schedule(&seen, &entries, &wishes)
+        schedule(&store_views, &entries, &options)
     }
 
     /// Returns the planned steps for display, followed by the regions whose scheduling is suspended.
     pub(crate) fn planned(&self, cluster: &Cluster) -> Vec<Planned> {
         let now = Instant::now();
-        let held = cluster.held.iter().map(|(region, until)| Planned {
+        let suspended = cluster.suspended_regions.iter().map(|(region, until)| Planned {
             region: *region,
             what: String::new(),
             held_s: u32::try_from(until.saturating_duration_since(now).as_secs()).unwrap_or(u32::MAX),
@@ -137,23 +137,23 @@ impl Term {
             what: operator.step.to_string(),
             held_s: 0,
         });
-        steps.chain(held.filter(|planned| planned.held_s > 0)).collect()
+        steps.chain(suspended.filter(|planned| planned.held_s > 0)).collect()
     }
 
     /// Returns the operators for the regions that `store` leads. They are recomputed for every heartbeat, so
     /// a lost operator is sent again.
-    pub(crate) fn orders(&self, cluster: &Cluster, store: u64) -> Vec<Operator> {
-        let own = self.plan(cluster).into_iter().filter(|step| step.leader == store);
-        let order = |operator: schedule::Operator| {
+    pub(crate) fn operators_for_store(&self, cluster: &Cluster, store: u64) -> Vec<Operator> {
+        let store_steps = self.plan(cluster).into_iter().filter(|step| step.leader == store);
+        let to_wire_operator = |operator: schedule::Operator| {
             let region = &cluster.regions.get(operator.region)?.region;
-            let (act, on) = match operator.step {
+            let (act, target_store) = match operator.step {
                 Step::TransferLeader(to) => (Act::TransferLeaderTo(to), to),
-                Step::AddLearner(on) => (Act::AddLearnerOn(on), on),
-                Step::Promote(on) => (Act::PromoteOn(on), on),
+                Step::AddLearner(target_store) => (Act::AddLearnerOn(target_store), target_store),
+                Step::Promote(target_store) => (Act::PromoteOn(target_store), target_store),
                 Step::Remove(from) => (Act::RemoveFrom(from), from),
                 Step::MergeInto(target) => (Act::MergeInto(target), 0),
             };
-            let address = cluster.stores.get(&on).map(|s| s.record.address.clone());
+            let address = cluster.stores.get(&target_store).map(|s| s.record.address.clone());
             Some(Operator {
                 region: operator.region,
                 conf_ver: region.epoch.conf_ver,
@@ -163,6 +163,6 @@ impl Term {
                 id: 0,
             })
         };
-        own.filter_map(order).take(MAX_ORDERS).collect()
+        store_steps.filter_map(to_wire_operator).take(MAX_OPERATORS_PER_HEARTBEAT).collect()
     }
 }

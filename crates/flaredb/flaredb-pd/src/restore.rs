@@ -22,8 +22,8 @@ use tonic::Status;
 
 use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, Stage, StoreRecord};
 use crate::databases::new_generation;
-use crate::keep::{Keep, KeepError, Kept};
-use crate::leader::Owner;
+use crate::keep::{Storage, TermError, StoredState};
+use crate::leader::StateOwner;
 
 pub(crate) const RESTORE_KEY: &str = "/flaredb/v1/restore";
 /// The version of [`RestoreRecord`] that this build writes.
@@ -41,15 +41,15 @@ pub(crate) struct RestoreRecord {
     version: u32,
     /// ID of the Chainfire cluster.
     #[prost(fixed64, tag = "2")]
-    pub(crate) chainfire: u64,
+    pub(crate) chainfire_cluster_id: u64,
     #[prost(enumeration = "Origin", tag = "3")]
     origin: i32,
     /// Stores that have reported their rules, or were removed, in this Chainfire cluster.
     #[prost(uint64, repeated, tag = "4")]
-    settled_stores: Vec<u64>,
+    reconciled_stores: Vec<u64>,
     /// The highest revision of the rules that any store has reported from before the restore.
     #[prost(uint64, tag = "5")]
-    newest_rules: u64,
+    newest_rules_revision: u64,
 }
 
 /// Where the records came from.
@@ -69,62 +69,62 @@ enum Origin {
 /// The restore record is written last, so after a crash the next term repeats these steps.
 pub(crate) async fn begin_term(
     client: &Client,
-    keep: &Keep,
-    kept: &mut Kept,
+    storage: &Storage,
+    state: &mut StoredState,
     now_ms: u64,
-) -> Result<(), KeepError> {
+) -> Result<(), TermError> {
     let request = RangeRequest {
         key: RESTORE_KEY.into(),
         ..RangeRequest::default()
     };
     let reply = client.range(request).await?;
-    let chainfire = reply.header.map_or(0, |header| header.cluster_id);
+    let chainfire_cluster_id = reply.header.map_or(0, |header| header.cluster_id);
     let stored = reply.kvs.first().map(|kv| RestoreRecord::decode(&*kv.value));
     let stored = stored
         .transpose()
-        .map_err(|_| KeepError::Damaged("restore record"))?;
+        .map_err(|_| TermError::Corrupt("restore record"))?;
     let origin = match stored {
         Some(record) if record.version > VERSION => {
-            return Err(KeepError::Damaged("restore record (a newer release wrote it)"));
+            return Err(TermError::Corrupt("restore record (a newer release wrote it)"));
         }
-        Some(record) if record.chainfire == chainfire => {
-            kept.cluster.restore = record;
+        Some(record) if record.chainfire_cluster_id == chainfire_cluster_id => {
+            state.cluster.restore = record;
             return Ok(());
         }
         Some(_) => Origin::Restored,
-        None if kept.cluster.record.id == 0 => Origin::Fresh,
+        None if state.cluster.record.id == 0 => Origin::Fresh,
         None => Origin::Unknown,
     };
     if origin != Origin::Fresh {
         tracing::info!(?origin, "reconciling the records with the stores");
-        kept.next_id = next_id(kept.next_id, now_ms);
-        kept.tso_until_ms = next_window(kept.tso_until_ms, now_ms);
-        keep.ids(kept.next_id).await?;
-        keep.tso(kept.tso_until_ms).await?;
+        state.next_id = next_id(state.next_id, now_ms);
+        state.tso_until_ms = next_window(state.tso_until_ms, now_ms);
+        storage.save_id_limit(state.next_id).await?;
+        storage.save_tso_limit(state.tso_until_ms).await?;
     }
-    kept.cluster.restore = RestoreRecord {
+    state.cluster.restore = RestoreRecord {
         version: VERSION,
-        chainfire,
+        chainfire_cluster_id,
         origin: origin.into(),
         ..RestoreRecord::default()
     };
-    keep.restore(&kept.cluster.restore).await
+    storage.save_restore_record(&state.cluster.restore).await
 }
 
 /// Returns the first ID to issue after a restore.
 ///
 /// IDs are issued far more slowly than one per millisecond, so the clock is ahead of all of them, even if the
 /// same backup is restored twice. The fixed jump covers a clock that was set back.
-fn next_id(kept: u64, now_ms: u64) -> u64 {
+fn next_id(stored_next_id: u64, now_ms: u64) -> u64 {
     const JUMP: u64 = 1_000_000;
-    now_ms.max(kept + JUMP)
+    now_ms.max(stored_next_id + JUMP)
 }
 
-fn next_window(kept_until_ms: u64, now_ms: u64) -> u64 {
-    if kept_until_ms > now_ms + CLOCK_ERROR_MS {
-        kept_until_ms + CLOCK_ERROR_JUMP_MS
+fn next_window(stored_until_ms: u64, now_ms: u64) -> u64 {
+    if stored_until_ms > now_ms + CLOCK_ERROR_MS {
+        stored_until_ms + CLOCK_ERROR_JUMP_MS
     } else {
-        kept_until_ms.max(now_ms) + 2 * WINDOW_MS
+        stored_until_ms.max(now_ms) + 2 * WINDOW_MS
     }
 }
 
@@ -153,7 +153,7 @@ impl Cluster {
     fn is_reconciled(&self, store: u64) -> bool {
         let this_term = self.first_rules_revision..=self.rules_revision;
         let store = self.stores.get(&store);
-        store.is_some_and(|store| store.heard.is_some() && this_term.contains(&store.rules))
+        store.is_some_and(|store| store.last_heartbeat.is_some() && this_term.contains(&store.rules_revision))
     }
 
     /// Whether a store that has no record may be readmitted, because it may have joined after the backup was
@@ -165,22 +165,22 @@ impl Cluster {
             Origin::Unknown => request.replicas > 0,
             Origin::Restored => true,
         };
-        plausible && !self.restore.settled_stores.contains(&id)
+        plausible && !self.restore.reconciled_stores.contains(&id)
     }
 
     /// Returns the records that must change because a store reports rules that are newer than the backup.
     fn corrected_by(&self, rules: &Rules) -> Vec<DatabaseRecord> {
         let from_backup = self.databases.values().filter(|record| {
             record.stage() == Stage::Enabled
-                && record.changed_in != self.restore.chainfire
-                && record.changed_at <= rules.revision
+                && record.changed_in_cluster != self.restore.chainfire_cluster_id
+                && record.changed_at_revision <= rules.revision
         });
         let corrected = from_backup.filter_map(|record| {
             let corrected = match rules.databases.iter().find(|rule| rule.keyspace == record.id) {
                 Some(rule) if rule.name == record.name => with_access_of(record, rule),
                 // The database was deleted after the backup. It comes back empty, but its certificates stay
                 // invalid.
-                None if record.changed_at > 0 || record.created_at_ms < rules.revision => DatabaseRecord {
+                None if record.changed_at_revision > 0 || record.created_at_ms < rules.revision => DatabaseRecord {
                     generation: new_generation(),
                     identities: Vec::new(),
                     ..record.clone()
@@ -194,7 +194,7 @@ impl Cluster {
 }
 
 /// Returns the record with the owner, certificate generation and identities taken from `rule`. Inverse of
-/// `DatabaseRecord::readers`.
+/// `DatabaseRecord::allowed_identities`.
 fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
     let [identities @ .., clients, _gateway] = rule.identities.as_slice() else {
         return record.clone();
@@ -208,7 +208,7 @@ fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
     };
     let project = match &record.project {
         _ if *project == "root" => None,
-        Some(known) if known.id == *project => Some(known.clone()),
+        Some(current) if current.id == *project => Some(current.clone()),
         // Rules carry no project names; access is decided by the id.
         _ => Some(ProjectRecord {
             id: (*project).to_owned(),
@@ -225,7 +225,7 @@ fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
 
 /// Returns the record of an orphan. It is stored in the stage `Gone`, so that a release without orphan
 /// support does not serve it, erase it or reuse its ID.
-fn orphan(keyspace: u32) -> DatabaseRecord {
+fn orphan_record(keyspace: u32) -> DatabaseRecord {
     DatabaseRecord {
         id: keyspace,
         stage: Stage::Gone.into(),
@@ -234,21 +234,21 @@ fn orphan(keyspace: u32) -> DatabaseRecord {
     }
 }
 
-impl Owner {
+impl StateOwner {
     /// Updates the records with what a store knows and they lack. Returns the rules that the store must
     /// follow.
     pub(crate) async fn reconcile(
         &mut self,
         request: ReconcileRequest,
-    ) -> Result<Result<Rules, Status>, KeepError> {
+    ) -> Result<Result<Rules, Status>, TermError> {
         let store = request.store.clone().unwrap_or_default();
-        let (known, readmit) = {
+        let (existing, readmit) = {
             let cluster = self.term.cluster();
-            let known = cluster.stores.get(&store.store);
-            let ours = request.cluster == cluster.record.id && store.store != 0;
+            let existing = cluster.stores.get(&store.store);
+            let is_same_cluster = request.cluster == cluster.record.id && store.store != 0;
             (
-                known.is_some_and(|known| known.record.disk == store.disk),
-                ours && known.is_none() && cluster.may_readmit(&request, store.store),
+                existing.is_some_and(|existing| existing.record.disk == store.disk),
+                is_same_cluster && existing.is_none() && cluster.may_readmit(&request, store.store),
             )
         };
         if readmit {
@@ -256,7 +256,7 @@ impl Owner {
                 store = store.store,
                 "readmitting a store that joined after the backup"
             );
-            self.note_store(StoreRecord {
+            self.update_store(StoreRecord {
                 id: store.store,
                 name: store.name,
                 disk: store.disk,
@@ -265,48 +265,48 @@ impl Owner {
                 draining: false,
             })
             .await?;
-        } else if !known {
-            let why = format!("store {} is not part of this cluster", store.store);
-            return Ok(Err(Status::invalid_argument(why)));
+        } else if !existing {
+            let message = format!("store {} is not part of this cluster", store.store);
+            return Ok(Err(Status::invalid_argument(message)));
         }
         let rules = request.rules.unwrap_or_default();
         for rule in &rules.databases {
-            let known = self
+            let existing = self
                 .term
                 .cluster()
                 .databases
                 .get(&KeyspaceId(rule.keyspace))
                 .cloned();
-            if known.is_none_or(|known| known.orphan && known.name.is_empty()) {
+            if existing.is_none_or(|existing| existing.orphan && existing.name.is_empty()) {
                 let record = DatabaseRecord {
                     name: rule.name.clone(),
                     quota_bytes: rule.quota_bytes,
                     quota_rps: rule.quota_rps,
-                    ..with_access_of(&orphan(rule.keyspace), rule)
+                    ..with_access_of(&orphan_record(rule.keyspace), rule)
                 };
                 self.write_database(record).await?;
             }
         }
         let restore = self.term.cluster().restore.clone();
-        if restore.origin() != Origin::Fresh && !restore.settled_stores.contains(&store.store) {
-            if rules.revision > restore.newest_rules {
+        if restore.origin() != Origin::Fresh && !restore.reconciled_stores.contains(&store.store) {
+            if rules.revision > restore.newest_rules_revision {
                 let corrected = self.term.cluster().corrected_by(&rules);
                 for record in corrected {
                     self.write_database(record).await?;
                 }
             }
-            self.settle_store(store.store, rules.revision).await?;
+            self.mark_store_reconciled(store.store, rules.revision).await?;
         }
         Ok(Ok(self.term.cluster().rules()))
     }
 
     /// Marks a store as reconciled: its rules no longer correct the records, and it is never readmitted.
-    pub(crate) async fn settle_store(&self, store: u64, rules_revision: u64) -> Result<(), KeepError> {
+    pub(crate) async fn mark_store_reconciled(&self, store: u64, rules_revision: u64) -> Result<(), TermError> {
         let mut restore = self.term.cluster().restore.clone();
-        if !restore.settled_stores.contains(&store) {
-            restore.settled_stores.push(store);
-            restore.newest_rules = restore.newest_rules.max(rules_revision);
-            self.keep.restore(&restore).await?;
+        if !restore.reconciled_stores.contains(&store) {
+            restore.reconciled_stores.push(store);
+            restore.newest_rules_revision = restore.newest_rules_revision.max(rules_revision);
+            self.storage.save_restore_record(&restore).await?;
             self.term.cluster().restore = restore;
         }
         Ok(())
@@ -314,19 +314,19 @@ impl Owner {
 
     /// Records a keyspace that has its own regions but no database as an orphan. Its name is filled in later
     /// if a store's rules still have it.
-    pub(crate) async fn note_keyspace(&self, id: KeyspaceId) -> Result<(), KeepError> {
+    pub(crate) async fn record_if_orphan(&self, id: KeyspaceId) -> Result<(), TermError> {
         let built_in = BUILT_IN.iter().any(|(_, built_in)| *built_in == id);
         if built_in || self.term.cluster().databases.contains_key(&id) {
             return Ok(());
         }
-        self.write_database(orphan(id.0)).await
+        self.write_database(orphan_record(id.0)).await
     }
 }
 
 #[cfg(test)]
 mod tests {
     use flaredb_core::map::Entry;
-    use flaredb_core::region::layout;
+    use flaredb_core::region::initial_layout;
     use tokio::time::Instant;
 
     use super::*;
@@ -349,29 +349,29 @@ mod tests {
     }
 
     #[test]
-    fn no_keyspace_number_is_given_out_until_the_last_regions_have_leaders() {
+    fn no_keyspace_id_is_issued_until_the_last_regions_have_leaders() {
         let mut cluster = Cluster::default();
         cluster.record.bootstrapped = true;
         cluster.first_rules_revision = 10;
         cluster.rules_revision = 10;
-        for region in layout(&[0, 1, 2].map(KeyspaceId), &[1], 1) {
+        for region in initial_layout(&[0, 1, 2].map(KeyspaceId), &[1], 1) {
             cluster.regions.load(region);
         }
         assert!(
             cluster.next_keyspace().is_err(),
             "the backup's map is not trusted"
         );
-        for mut region in layout(&[0, 1, 2, 3, 4].map(KeyspaceId), &[1], 100) {
+        for mut region in initial_layout(&[0, 1, 2, 3, 4].map(KeyspaceId), &[1], 100) {
             region.epoch.version = 5;
-            cluster.regions.take(Entry {
+            cluster.regions.apply_report(Entry {
                 region,
                 leader: 1,
                 ..Entry::default()
             });
         }
         let store = |rules| Store {
-            heard: Some(Instant::now()),
-            rules,
+            last_heartbeat: Some(Instant::now()),
+            rules_revision: rules,
             ..Store::default()
         };
         cluster.stores.insert(1, store(7));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn only_records_from_the_backup_follow_the_stores() {
+    fn only_records_from_the_backup_are_corrected_by_store_rules() {
         let project = |id: &str| ProjectRecord {
             id: id.to_owned(),
             name: id.to_owned(),
@@ -395,8 +395,8 @@ mod tests {
             identities: vec!["tenant/old".to_owned()],
             project: Some(project("blue")),
             generation: 1,
-            changed_in: 7,
-            changed_at: 100,
+            changed_in_cluster: 7,
+            changed_at_revision: 100,
             ..DatabaseRecord::default()
         };
         let later = DatabaseRecord {
@@ -417,7 +417,7 @@ mod tests {
         };
         let mut cluster = Cluster::default();
         cluster.set_database(backup.clone());
-        cluster.restore.chainfire = 8;
+        cluster.restore.chainfire_cluster_id = 8;
         assert_eq!(
             cluster.corrected_by(&rules(Some(&later), 101)),
             std::slice::from_ref(&later)
@@ -430,7 +430,7 @@ mod tests {
         );
         let deleted = cluster.corrected_by(&rules(None, 101));
         assert!(deleted[0].generation != backup.generation && deleted[0].identities.is_empty());
-        cluster.restore.chainfire = 7;
+        cluster.restore.chainfire_cluster_id = 7;
         assert_eq!(
             cluster.corrected_by(&rules(Some(&later), 101)),
             [],
@@ -450,7 +450,7 @@ mod tests {
         ] {
             let mut cluster = Cluster::default();
             cluster.restore.origin = origin.into();
-            cluster.restore.settled_stores = vec![2];
+            cluster.restore.reconciled_stores = vec![2];
             let request = ReconcileRequest {
                 replicas,
                 ..ReconcileRequest::default()
@@ -464,32 +464,32 @@ mod tests {
     }
 
     #[test]
-    fn a_keyspace_number_needs_a_reconciled_leader_and_follows_deleted_databases() {
+    fn next_keyspace_id_needs_a_reconciled_leader_and_skips_deleted_databases() {
         let mut cluster = Cluster::default();
         cluster.record.bootstrapped = true;
-        cluster.set_database(orphan(9));
+        cluster.set_database(orphan_record(9));
         cluster.first_rules_revision = 10;
         cluster.rules_revision = 12;
-        for region in layout(&[KeyspaceId(0)], &[1], 1) {
-            cluster.regions.take(Entry {
+        for region in initial_layout(&[KeyspaceId(0)], &[1], 1) {
+            cluster.regions.apply_report(Entry {
                 region,
                 leader: 1,
                 ..Entry::default()
             });
         }
-        for (is_heard, rules, expected) in [
+        for (has_heartbeat, rules, expected) in [
             (true, 9, None),
             (true, 12, Some(10)),
             (true, 13, None),
             (false, 12, None),
         ] {
             let store = Store {
-                heard: is_heard.then(Instant::now),
-                rules,
+                last_heartbeat: has_heartbeat.then(Instant::now),
+                rules_revision: rules,
                 ..Store::default()
             };
             cluster.stores.insert(1, store);
-            assert_eq!(cluster.next_keyspace().ok(), expected, "{is_heard}, {rules}");
+            assert_eq!(cluster.next_keyspace().ok(), expected, "{has_heartbeat}, {rules}");
         }
     }
 
@@ -513,7 +513,7 @@ mod tests {
                 ..record.clone()
             });
             let mut cluster = Cluster::default();
-            cluster.restore.chainfire = 8;
+            cluster.restore.chainfire_cluster_id = 8;
             cluster.set_database(DatabaseRecord {
                 stage: stage.into(),
                 ..record.clone()

@@ -11,17 +11,17 @@ use flaredb_client::wire::own::{RecoverRegionsRequest, RetireReply, RetireReques
 use flaredb_core::region::Region;
 use tonic::Status;
 
-use crate::cluster::{Cluster, SILENT, Store, StoreRecord};
-use crate::keep::KeepError;
-use crate::leader::{Owner, Term};
+use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, Store, StoreRecord};
+use crate::keep::TermError;
+use crate::leader::{StateOwner, Term};
 use crate::lost_stores::has_quorum;
 use crate::members::{Member, Members};
 use crate::placement::PlacementService;
 
 /// Maximum number of retired store names in the cluster record. The oldest are dropped first.
-const MAX_RETIRED: usize = 64;
+const MAX_RETIRED_NAMES: usize = 64;
 /// How long a store must be silent before it counts as lost. Until then it may only be restarting.
-const GONE_AFTER: Duration = Duration::from_secs(20);
+const STORE_LOST_AFTER: Duration = Duration::from_secs(20);
 
 impl Cluster {
     /// Whether a store with this name was retired with its machine, and no current store has the name.
@@ -59,10 +59,10 @@ impl PlacementService {
         let term = self.shared.term()?;
         let is_leaving =
             |member: &Member| is_on_machine("flaredb-pd", &member.name, &member.address, machine);
-        if !machine.remove || !is_leaving(&self.own) {
+        if !machine.remove || !is_leaving(&self.this_member) {
             return Ok(());
         }
-        let members = Members::load(&self.client, &self.own).await?;
+        let members = Members::load(&self.client, &self.this_member).await?;
         if members.all.iter().all(is_leaving) {
             return Ok(());
         }
@@ -90,70 +90,70 @@ enum Action {
 ///
 /// Fails with a message for the operator if the stores cannot leave without losing writes or falling below
 /// the replica count.
-fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), String> {
+fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), String> {
     let cluster = term.cluster();
     let regions = cluster.regions.iter().map(|entry| &entry.region);
-    let held: Vec<&Region> = regions
+    let affected_regions: Vec<&Region> = regions
         .filter(|region| leaving.iter().any(|id| region.replica(*id).is_some()))
         .collect();
-    let count = held.len() + cluster.unreported_regions();
-    if held.is_empty() {
-        return Ok((Action::Drain, count));
+    let region_count = affected_regions.len() + cluster.unreported_regions();
+    if affected_regions.is_empty() {
+        return Ok((Action::Drain, region_count));
     }
-    let down: Vec<&Store> = cluster.stores.values().filter(|store| !store.lives()).collect();
+    let down_stores: Vec<&Store> = cluster.stores.values().filter(|store| !store.is_alive()).collect();
     // Early in a term, running stores may not have sent their first heartbeat yet.
-    if !down.is_empty() && term.began.elapsed() < SILENT {
-        return Ok((Action::Wait, count));
+    if !down_stores.is_empty() && term.started_at.elapsed() < HEARTBEAT_TIMEOUT {
+        return Ok((Action::Wait, region_count));
     }
     // Wait before refusing or recovering: a silent store may only be restarting.
-    let are_gone = down
+    let all_down_are_lost = down_stores
         .iter()
-        .all(|store| store.heard.unwrap_or(term.began).elapsed() >= GONE_AFTER);
-    let down_ids: BTreeSet<u64> = down.iter().map(|store| store.record.id).collect();
-    let down_names = Vec::from_iter(down.iter().map(|store| store.record.name.as_str())).join(", ");
+        .all(|store| store.last_heartbeat.unwrap_or(term.started_at).elapsed() >= STORE_LOST_AFTER);
+    let down_ids: BTreeSet<u64> = down_stores.iter().map(|store| store.record.id).collect();
+    let down_names = Vec::from_iter(down_stores.iter().map(|store| store.record.name.as_str())).join(", ");
     let has_full_copy = |region: &&Region| {
         let voters = || region.replicas.iter().filter(|replica| !replica.learner);
         voters().count() == 2 && voters().any(|voter| !down_ids.contains(&voter.store))
     };
-    let stuck: Vec<&Region> = held
+    let without_quorum: Vec<&Region> = affected_regions
         .into_iter()
         .filter(|region| !has_quorum(region, &down_ids))
         .collect();
-    let is_down = leaving.is_subset(&down_ids);
-    if !stuck.is_empty() {
-        if !are_gone {
-            return Ok((Action::Wait, count));
+    let leaving_are_down = leaving.is_subset(&down_ids);
+    if !without_quorum.is_empty() {
+        if !all_down_are_lost {
+            return Ok((Action::Wait, region_count));
         }
-        if !(is_down && stuck.iter().all(has_full_copy)) {
+        if !(leaving_are_down && without_quorum.iter().all(has_full_copy)) {
             return Err(format!(
                 "{} of its regions have no quorum, because these stores are down: {down_names}; start them, or run \
                  `hearth db recover` if their disks are lost",
-                stuck.len()
+                without_quorum.len()
             ));
         }
-        return Ok((Action::Recover, count));
+        return Ok((Action::Recover, region_count));
     }
-    let staying = || {
+    let remaining_stores = || {
         cluster
             .stores
             .values()
             .filter(|store| !store.record.draining && !leaving.contains(&store.record.id))
     };
-    let needed = term.replicas_on(staying().count());
-    let live = staying().filter(|store| store.lives()).count();
-    if live < needed {
-        if !are_gone {
-            return Ok((Action::Wait, count));
+    let stores_needed = term.replicas_on(remaining_stores().count());
+    let live_stores = remaining_stores().filter(|store| store.is_alive()).count();
+    if live_stores < stores_needed {
+        if !all_down_are_lost {
+            return Ok((Action::Wait, region_count));
         }
         return Err(format!(
-            "its regions need {needed} other stores, but {live} are available; start or undrain the others in \
+            "its regions need {stores_needed} other stores, but {live_stores} are available; start or undrain the others in \
              `hearth db status`, or drain those that are gone with `hearth db store drain`"
         ));
     }
-    Ok((Action::Drain, count))
+    Ok((Action::Drain, region_count))
 }
 
-impl Owner {
+impl StateOwner {
     /// Advances the retirement of a machine's stores by one step, and replies with the number of regions that
     /// may still depend on them.
     ///
@@ -161,7 +161,7 @@ impl Owner {
     pub(crate) async fn retire(
         &mut self,
         request: RetireRequest,
-    ) -> Result<Result<RetireReply, Status>, KeepError> {
+    ) -> Result<Result<RetireReply, Status>, TermError> {
         let mut stores = Vec::from_iter(
             self.term
                 .cluster()
@@ -173,21 +173,21 @@ impl Owner {
         if stores.is_empty() {
             return Ok(Ok(RetireReply::default()));
         }
-        let (action, regions) = match decide(&self.term, &stores.iter().map(|store| store.id).collect()) {
-            Ok(decided) => decided,
-            Err(why) => return Ok(Err(Status::invalid_argument(why))),
+        let (action, regions) = match decide_action(&self.term, &stores.iter().map(|store| store.id).collect()) {
+            Ok(decision) => decision,
+            Err(reason) => return Ok(Err(Status::invalid_argument(reason))),
         };
         match action {
             Action::Wait => {}
             Action::Drain if regions == 0 && request.remove => {
-                self.remember_retired(&stores).await?;
+                self.record_retired_names(&stores).await?;
                 for store in stores {
                     self.remove_store(store.id).await?;
                 }
             }
             Action::Drain => {
                 for store in stores {
-                    self.note_store(StoreRecord {
+                    self.update_store(StoreRecord {
                         draining: true,
                         ..store
                     })
@@ -195,7 +195,7 @@ impl Owner {
                 }
             }
             Action::Recover => {
-                self.remember_retired(&stores).await?;
+                self.record_retired_names(&stores).await?;
                 let stores = stores.iter().map(|store| store.id.to_string()).collect();
                 if let Err(status) = self
                     .recover_regions(RecoverRegionsRequest {
@@ -215,11 +215,11 @@ impl Owner {
 
     /// Adds the stores' names to the cluster record, so that a later request to drain or remove one of them
     /// succeeds as a no-op.
-    async fn remember_retired(&self, stores: &[StoreRecord]) -> Result<(), KeepError> {
+    async fn record_retired_names(&self, stores: &[StoreRecord]) -> Result<(), TermError> {
         let mut record = self.term.cluster().record.clone();
         let names = stores.iter().map(|store| store.name.clone());
-        record.retired = names.chain(record.retired).take(MAX_RETIRED).collect();
-        self.keep.cluster(&record, &[]).await?;
+        record.retired = names.chain(record.retired).take(MAX_RETIRED_NAMES).collect();
+        self.storage.save_cluster(&record, &[]).await?;
         self.term.cluster().record = record;
         Ok(())
     }

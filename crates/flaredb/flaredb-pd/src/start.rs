@@ -71,7 +71,7 @@ pub enum ServerError {
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
-        let found = identity.own().path;
+        let found = identity.local_identity().path;
         if found != PD_IDENTITY {
             return Err(ServerError::Identity { found });
         }
@@ -90,13 +90,13 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             }
         }
         let grants = Arc::new(grants);
-        let own = Member {
+        let own_member = Member {
             name: config.flaredb_pd.name.clone(),
             address: config.flaredb_pd.address(config.service.address),
             v1_txn_port: txn_port.as_ref().map(|port| port.local_addr().port()),
             v1_raw_port: raw_port.as_ref().map(|port| port.local_addr().port()),
         };
-        let value = serde_json::to_string(&own).map_err(|_| ServerError::Name(own.name.clone()))?;
+        let value = serde_json::to_string(&own_member).map_err(|_| ServerError::Name(own_member.name.clone()))?;
         let (shared, events) = Shared::new();
         let leader = Leader {
             client: client.clone(),
@@ -109,7 +109,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
                 merge_after: Duration::from_secs(config.flaredb_pd.merge_after_s),
             },
             gc_life: Duration::from_secs(config.flaredb_pd.gc_life_time_s.max(1)),
-            address: own.address.clone(),
+            address: own_member.address.clone(),
             identity: identity.clone(),
             tasks: tasks.clone(),
         };
@@ -120,18 +120,18 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let placement = PlacementService {
             shared: shared.clone(),
             client: client.clone(),
-            own: own.clone(),
+            this_member: own_member.clone(),
             grants: grants.clone(),
         };
         let databases = DatabaseService {
             shared: shared.clone(),
             grants: grants.clone(),
-            own: own.clone(),
+            this_member: own_member.clone(),
         };
         let service = PdService {
             shared: shared.clone(),
             client,
-            own,
+            this_member: own_member,
             identity: identity.clone(),
             grants,
             api: Api::V2 {
@@ -139,7 +139,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             },
         };
         let health = Health::new(&config.service.name);
-        health.ready();
+        health.set_ready();
         let routes = client_routes(&service, &tasks)
             .await
             .add_service(RecoveryServer::new(databases.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -191,8 +191,8 @@ async fn client_routes(service: &PdService, tasks: &Tasks) -> Routes {
 /// not take the database down on a host where one of them is already in use.
 async fn bind_v1(config: &Config, port: Option<u16>) -> Option<Listener> {
     let address = SocketAddr::new(config.flaredb_pd.listen.ip(), port?);
-    let bound = Listener::bind_with(address, config.service.address).await;
-    bound
+    let listener = Listener::bind_with(address, config.service.address).await;
+    listener
         .inspect_err(|error| tracing::error!(%error, cause = %error.source, "not serving this port for API V1 clients"))
         .ok()
 }

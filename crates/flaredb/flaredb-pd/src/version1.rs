@@ -21,13 +21,13 @@ pub(crate) enum Api {
 /// Guesses the mode of a V1 client from the keys that it looks up on the V2 port. Returns `None` if they are
 /// V2 keys.
 ///
-/// `last` is the highest keyspace ID in use.
-pub(crate) fn fallback(lookups: &[&[u8]], access: &Access, last: KeyspaceId) -> Option<Mode> {
-    let unlimited = *access == Access::All;
-    let given = lookups.iter().filter(|key| !key.is_empty());
+/// `last_keyspace` is the highest keyspace ID in use.
+pub(crate) fn guess_v1_mode(lookups: &[&[u8]], access: &Access, last_keyspace: KeyspaceId) -> Option<Mode> {
+    let has_full_access = *access == Access::All;
+    let non_empty_keys = lookups.iter().filter(|key| !key.is_empty());
     // Only V1 raw clients look up keys that are not encoded.
-    let Ok(decoded) = given
-        .map(|key| keys::decode_border(key))
+    let Ok(decoded) = non_empty_keys
+        .map(|key| keys::decode_boundary(key))
         .collect::<Result<Vec<_>, _>>()
     else {
         return Some(Mode::Raw);
@@ -35,12 +35,12 @@ pub(crate) fn fallback(lookups: &[&[u8]], access: &Access, last: KeyspaceId) -> 
     let Some(first) = decoded.first() else {
         // An empty key is the start of the whole key space. It counts as a V2 lookup only for a client that
         // may see the ranges between keyspaces.
-        return (!unlimited).then_some(Mode::Raw);
+        return (!has_full_access).then_some(Mode::Raw);
     };
-    let named = first
+    let keyspace = first
         .get(..keys::PREFIX_BYTES)
         .and_then(|prefix| keys::keyspace_of(prefix).ok());
-    let is_v2 = named.is_some_and(|(_, id)| id <= last || unlimited);
+    let is_v2 = keyspace.is_some_and(|(_, id)| id <= last_keyspace || has_full_access);
     (!is_v2).then_some(Mode::Txn)
 }
 
@@ -52,17 +52,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fallback_takes_only_existing_keyspaces_for_v2() {
-        let of = |lookups: &[&[u8]]| fallback(lookups, &Grants::of_plaintext(), KeyspaceId(7));
-        assert_eq!(of(&[b"k1"]), Some(Mode::Raw));
-        assert_eq!(of(&[b"r\0\0\0k"]), Some(Mode::Raw));
-        assert_eq!(of(&[b""]), Some(Mode::Raw));
-        assert_eq!(of(&[&encode(b"a"), b"b"]), Some(Mode::Raw));
+    fn only_keys_of_existing_keyspaces_count_as_v2() {
+        let mode_of = |lookups: &[&[u8]]| guess_v1_mode(lookups, &Grants::plaintext_access(), KeyspaceId(7));
+        assert_eq!(mode_of(&[b"k1"]), Some(Mode::Raw));
+        assert_eq!(mode_of(&[b"r\0\0\0k"]), Some(Mode::Raw));
+        assert_eq!(mode_of(&[b""]), Some(Mode::Raw));
+        assert_eq!(mode_of(&[&encode(b"a"), b"b"]), Some(Mode::Raw));
         for key in [&b""[..], b"xylophone", b"x\0\0\x08k", b"r\x01\x02\x03k"] {
-            assert_eq!(of(&[&encode(key), b""]), Some(Mode::Txn), "{key:?}");
+            assert_eq!(mode_of(&[&encode(key), b""]), Some(Mode::Txn), "{key:?}");
         }
-        assert_eq!(of(&[b"", &encode(b"k")]), Some(Mode::Txn));
-        assert_eq!(of(&[&encode(b"x\0\0\x07k")]), None);
-        assert_eq!(fallback(&[b""], &Access::All, KeyspaceId(7)), None);
+        assert_eq!(mode_of(&[b"", &encode(b"k")]), Some(Mode::Txn));
+        assert_eq!(mode_of(&[&encode(b"x\0\0\x07k")]), None);
+        assert_eq!(guess_v1_mode(&[b""], &Access::All, KeyspaceId(7)), None);
     }
 }

@@ -15,19 +15,19 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Code, Extensions, Request, Status, Streaming};
 
 use crate::refused::Refused;
-use crate::version1::Version1;
+use crate::version1::ApiV1Adapter;
 
 /// Maximum number of requests of one stream that are processed concurrently.
-const MAX_AT_ONCE: usize = 512;
+const MAX_CONCURRENT_REQUESTS: usize = 512;
 /// Maximum number of those requests that may wait for a lock. The remaining slots stay free because the
 /// request that releases the lock may be behind them on the stream.
-const MAX_WAITING: usize = 256;
+const MAX_LOCK_WAITERS: usize = 256;
 /// Maximum number of responses in one message.
-const MAX_ANSWERS: usize = 128;
+const MAX_RESPONSES_PER_MESSAGE: usize = 128;
 
 /// Serves one `BatchCommands` stream and returns its responses.
 pub(crate) fn serve(
-    service: Version1,
+    service: ApiV1Adapter,
     caller: Extensions,
     incoming: Streaming<BatchCommandsRequest>,
 ) -> impl Stream<Item = Result<BatchCommandsResponse, Status>> + Send {
@@ -43,7 +43,7 @@ pub(crate) fn serve(
         };
         stream::iter(batch)
     });
-    let lock_waiters = Arc::new(Semaphore::new(MAX_WAITING));
+    let lock_waiters = Arc::new(Semaphore::new(MAX_LOCK_WAITERS));
     let calls = requests.map(move |request| {
         let service = service.clone();
         let caller = caller.clone();
@@ -54,14 +54,14 @@ pub(crate) fn serve(
             let Some(mut command) = request.cmd else {
                 return Ok((id, Response { cmd: None }));
             };
-            let _permit = permit_wait(&lock_waiters, &mut command);
-            let cmd = answer(&service, caller, command).await?;
+            let _permit = acquire_wait_permit(&lock_waiters, &mut command);
+            let cmd = dispatch(&service, caller, command).await?;
             Ok((id, Response { cmd: Some(cmd) }))
         }
     });
     calls
-        .buffer_unordered(MAX_AT_ONCE)
-        .ready_chunks(MAX_ANSWERS)
+        .buffer_unordered(MAX_CONCURRENT_REQUESTS)
+        .ready_chunks(MAX_RESPONSES_PER_MESSAGE)
         .map(|ready| {
             let ready = ready.into_iter().collect::<Result<Vec<_>, Status>>()?;
             // client-go reads the health feedback from the batch, not from the individual response.
@@ -81,11 +81,11 @@ pub(crate) fn serve(
 
 /// Takes a lock-waiter permit for a pessimistic lock request. If none is free, cuts the request's wait to the
 /// shortest timeout that kvproto can express.
-fn permit_wait<'a>(waiting: &'a Semaphore, command: &mut RequestCmd) -> Option<SemaphorePermit<'a>> {
+fn acquire_wait_permit<'a>(lock_waiters: &'a Semaphore, command: &mut RequestCmd) -> Option<SemaphorePermit<'a>> {
     let RequestCmd::PessimisticLock(request) = command else {
         return None;
     };
-    let permit = waiting.try_acquire().ok();
+    let permit = lock_waiters.try_acquire().ok();
     if permit.is_none() && request.wait_timeout >= 0 {
         request.wait_timeout = 1;
     }
@@ -123,7 +123,7 @@ macro_rules! calls {
     };
 }
 
-async fn answer(service: &Version1, caller: Extensions, command: RequestCmd) -> Result<ResponseCmd, Status> {
+async fn dispatch(service: &ApiV1Adapter, caller: Extensions, command: RequestCmd) -> Result<ResponseCmd, Status> {
     Ok(calls!(service, caller, command;
         Get => kv_get,
         Scan => kv_scan,

@@ -25,14 +25,14 @@ pub(crate) async fn checksum(
     }
     raw::check_ranges(&request.ranges)?;
     let context = request.context.as_ref();
-    let hidden = if is_v1(context) { PREFIX_BYTES } else { 0 };
-    let reading = store.reading(context, access, Mode::Raw).await?;
-    response_size::scan(store, reading, move |store, reading| {
+    let prefix_len = if is_v1(context) { PREFIX_BYTES } else { 0 };
+    let view = store.read_view(context, access, Mode::Raw).await?;
+    response_size::scan(store, view, move |store, view| {
         let mut total = kv::RawChecksumResponse::default();
         for range in &request.ranges {
-            for pair in raw::live_pairs(store, reading, &range.start_key, &range.end_key, false)? {
+            for pair in raw::live_pairs(store, view, &range.start_key, &range.end_key, false)? {
                 let (key, value) = pair?;
-                let key = key.get(hidden..).unwrap_or_default();
+                let key = key.get(prefix_len..).unwrap_or_default();
                 let mut digest = CRC.digest();
                 digest.update(key);
                 digest.update(&value);

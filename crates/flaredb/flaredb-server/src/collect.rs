@@ -19,90 +19,90 @@ use flaredb_client::wire::own::{SafePoint, SettleRequest, Settled};
 use flaredb_core::keys::{self, KeyspaceId, Mode};
 use flaredb_core::region::Region;
 use flaredb_core::tso::{compose, physical_ms};
-use flaredb_core::txn::{Survey, Write};
+use flaredb_core::txn::{GarbageCounter, Write};
 use hearth_service::clock::now_s;
 use prost::Message;
 
 use crate::mvcc::{self, Mvcc};
 use crate::store::Store;
-use crate::tables::{StorageError, Tables, borrow};
-use crate::txn::put_through;
-use crate::txn_record::{self, Resolve, TxnAct};
+use crate::tables::{StorageError, Tables, as_slices};
+use crate::txn::propose_txn;
+use crate::txn_record::{self, Resolve, TxnAction};
 
 /// Maximum number of records that one command removes.
-const BATCH: usize = 1_024;
+const MAX_RECORDS_PER_COMMAND: usize = 1_024;
 /// Maximum number of removal commands per round.
-const MAX_COMMANDS: usize = 4_096;
+const MAX_COMMANDS_PER_ROUND: usize = 4_096;
 /// Number of records to scan before removing the garbage found among them.
-const STRIDE: usize = 262_144;
+const SCAN_CHUNK_RECORDS: usize = 262_144;
 /// Maximum number of locks that one command resolves.
-const MAX_LOCKS: usize = 1_024;
+const MAX_LOCKS_PER_COMMAND: usize = 1_024;
 /// Maximum number of lock scans per region and round.
-const MAX_PASSES: usize = 64;
+const MAX_LOCK_SCANS: usize = 64;
 /// After each piece of work, the collector sleeps this many times as long as the work took, to leave capacity
 /// for client requests.
-const REST: u32 = 2;
+const SLEEP_FACTOR: u32 = 2;
 
 /// The garbage collection state of one region.
 #[derive(Debug, Default)]
-struct Progress {
+struct RegionProgress {
     /// No transaction that started at or before this timestamp holds a lock in the region.
-    settled: u64,
+    settled_ts: u64,
     /// The region's epoch version, for which this state is valid.
     version: u64,
     /// The safe point of the last complete scan.
-    done: u64,
+    collected_ts: u64,
     /// When the last scan started, as a timestamp.
-    looked: u64,
+    scan_started_ts: u64,
     /// The region's write counter when the last scan started.
-    writes: u64,
+    writes_at_scan: u64,
     /// The earliest safe point at which the records of the last complete scan yield more garbage.
-    due: u64,
+    next_garbage_ts: u64,
     /// The key at which an unfinished scan resumes.
-    next: Option<Bytes>,
+    resume_key: Option<Bytes>,
     /// The safe point of the current scan.
-    point: u64,
-    /// The value of `due` that the current scan has found so far.
-    next_due: u64,
+    scan_safe_point: u64,
+    /// The value of `next_garbage_ts` that the current scan has found so far.
+    scan_next_garbage_ts: u64,
 }
 
-impl Progress {
+impl RegionProgress {
     /// Returns whether a scan up to the given safe point is worthwhile. `writes` is the region's current
     /// write counter.
-    fn wants_look(&self, point: u64, writes: u64) -> bool {
-        if self.next.is_some() {
+    fn should_scan(&self, safe_point: u64, writes: u64) -> bool {
+        if self.resume_key.is_some() {
             return true;
         }
         // Writes since the last scan can have produced garbage from the time of that scan on.
-        let due = if writes == self.writes {
-            self.due
+        let garbage_ts = if writes == self.writes_at_scan {
+            self.next_garbage_ts
         } else {
-            self.due.min(self.looked)
+            self.next_garbage_ts.min(self.scan_started_ts)
         };
         // The last scan ran about one version lifetime ahead of its safe point. Waiting for half of that
         // distance limits scans to two per lifetime.
-        let half = self.done + self.looked.saturating_sub(self.done) / 2;
-        point > self.done && point >= due && point >= half
+        let halfway_ts = self.collected_ts + self.scan_started_ts.saturating_sub(self.collected_ts) / 2;
+        safe_point > self.collected_ts && safe_point >= garbage_ts && safe_point >= halfway_ts
     }
 }
 
 /// The safe point and settled timestamp of each keyspace.
-type Points = BTreeMap<KeyspaceId, SafePoint>;
+type SafePoints = BTreeMap<KeyspaceId, SafePoint>;
 
 /// The garbage found in one chunk of a region.
-struct Found {
+struct ScannedChunk {
     /// The keys that have garbage, each with its number of removable records.
     keys: Vec<(Bytes, usize)>,
     /// The first key of the next chunk, or `None` at the end of the region.
-    next: Option<Bytes>,
+    next_key: Option<Bytes>,
     /// The earliest safe point at which this chunk yields more garbage.
-    due: u64,
+    next_garbage_ts: u64,
 }
 
 /// The locks of transactions that started at or before the safe point.
 #[derive(Default)]
 struct OldLocks {
-    /// Up to [`MAX_LOCKS`] locks of transactions that are not known to be running, as key, primary key and
+    /// Up to [`MAX_LOCKS_PER_COMMAND`] locks of transactions that are not known to be running, as key, primary key and
     /// start timestamp.
     locks: Vec<(Bytes, Bytes, u64)>,
     /// The lowest start timestamp of all old locks, including those of running transactions.
@@ -112,7 +112,7 @@ struct OldLocks {
 /// The garbage collector of one store.
 pub(crate) struct Collector {
     store: Store,
-    regions: BTreeMap<u64, Progress>,
+    regions: BTreeMap<u64, RegionProgress>,
 }
 
 impl Collector {
@@ -124,60 +124,60 @@ impl Collector {
     }
 
     /// Runs one round. Work that cannot be done now is left for the next round.
-    pub(crate) async fn round(&mut self) -> Result<(), StorageError> {
-        let all = self.store.shared.all().into_iter();
-        let led: Vec<(Region, KeyspaceId)> = all
+    pub(crate) async fn run_round(&mut self) -> Result<(), StorageError> {
+        let local_regions = self.store.registry.all().into_iter();
+        let led_regions: Vec<(Region, KeyspaceId)> = local_regions
             .filter_map(|region| match region.keyspace() {
-                Some((Mode::Txn, id)) if self.store.leads(region.id).is_ok() => Some((region, id)),
+                Some((Mode::Txn, id)) if self.store.leader_term(region.id).is_ok() => Some((region, id)),
                 _ => None,
             })
             .collect();
         self.regions
-            .retain(|id, _| led.iter().any(|(region, _)| region.id == *id));
-        if led.is_empty() {
+            .retain(|id, _| led_regions.iter().any(|(region, _)| region.id == *id));
+        if led_regions.is_empty() {
             return Ok(());
         }
-        let Some(mut points) = self.ask().await else {
+        let Some(mut points) = self.exchange_safe_points().await else {
             return Ok(());
         };
-        let mut moved = false;
-        for (region, keyspace) in &led {
+        let mut has_advanced = false;
+        for (region, keyspace) in &led_regions {
             // A new version can mean other keys, so the progress is no longer valid.
             let progress = self.regions.entry(region.id).or_default();
             if progress.version != region.epoch.version {
-                *progress = Progress {
+                *progress = RegionProgress {
                     version: region.epoch.version,
-                    ..Progress::default()
+                    ..RegionProgress::default()
                 };
             }
             let safe_point = points.get(keyspace).map_or(0, |point| point.safe_point);
-            let before = progress.settled;
-            if before < safe_point {
+            let previous_ts = progress.settled_ts;
+            if previous_ts < safe_point {
                 let settled = self.settle(region, safe_point).await?;
-                if settled > before {
-                    self.regions.entry(region.id).or_default().settled = settled;
-                    moved = true;
+                if settled > previous_ts {
+                    self.regions.entry(region.id).or_default().settled_ts = settled;
+                    has_advanced = true;
                 }
             }
         }
-        if moved && let Some(newer) = self.ask().await {
+        if has_advanced && let Some(newer) = self.exchange_safe_points().await {
             points = newer;
         }
-        self.show(&points, &led);
-        let mut commands = MAX_COMMANDS;
-        for (region, keyspace) in &led {
+        self.update_metrics(&points, &led_regions);
+        let mut command_budget = MAX_COMMANDS_PER_ROUND;
+        for (region, keyspace) in &led_regions {
             let settled = points.get(keyspace).map_or(0, |point| point.settled);
-            self.collect(region, settled, &mut commands).await?;
+            self.collect(region, settled, &mut command_budget).await?;
         }
         Ok(())
     }
 
     /// Reports each region's settled timestamp to the placement driver and returns the keyspaces' safe
     /// points.
-    async fn ask(&self) -> Option<Points> {
+    async fn exchange_safe_points(&self) -> Option<SafePoints> {
         let regions = self.regions.iter().map(|(id, progress)| Settled {
             region: *id,
-            until: progress.settled,
+            until: progress.settled_ts,
             version: progress.version,
         });
         let request = SettleRequest {
@@ -195,13 +195,13 @@ impl Collector {
         }
     }
 
-    fn show(&self, points: &Points, led: &[(Region, KeyspaceId)]) {
-        let least = |of: fn(&SafePoint) -> u64| {
-            let own = led.iter().filter_map(|(_, id)| points.get(id)).map(of).min();
-            i64::try_from(physical_ms(own.unwrap_or(0)) / 1_000).unwrap_or(i64::MAX)
+    fn update_metrics(&self, points: &SafePoints, led_regions: &[(Region, KeyspaceId)]) {
+        let min_seconds = |field: fn(&SafePoint) -> u64| {
+            let min_ts = led_regions.iter().filter_map(|(_, id)| points.get(id)).map(field).min();
+            i64::try_from(physical_ms(min_ts.unwrap_or(0)) / 1_000).unwrap_or(i64::MAX)
         };
-        self.store.metrics.safe_point.set(least(|point| point.safe_point));
-        self.store.metrics.settled.set(least(|point| point.settled));
+        self.store.metrics.safe_point.set(min_seconds(|point| point.safe_point));
+        self.store.metrics.settled.set(min_seconds(|point| point.settled));
     }
 
     /// Resolves the locks of finished transactions that started at or before `safe_point`. Returns a
@@ -209,26 +209,26 @@ impl Collector {
     /// now.
     async fn settle(&self, region: &Region, safe_point: u64) -> Result<u64, StorageError> {
         let mut running = BTreeSet::new();
-        for _ in 0..MAX_PASSES {
+        for _ in 0..MAX_LOCK_SCANS {
             // The read index guarantees that the scan sees every lock that was written before the safe point
             // was set, even if this store has lost the leadership.
             if self.store.raft.read_index(region.id).await.is_err() {
                 return Ok(0);
             }
-            let Some(found) = self.old_locks(region, safe_point, &running).await? else {
+            let Some(scan) = self.find_old_locks(region, safe_point, &running).await? else {
                 return Ok(0);
             };
-            if found.locks.is_empty() {
-                return Ok(found.oldest.map_or(safe_point, |oldest| oldest - 1));
+            if scan.locks.is_empty() {
+                return Ok(scan.oldest.map_or(safe_point, |oldest| oldest - 1));
             }
-            if !self.resolve(region, found.locks, &mut running).await {
+            if !self.resolve_locks(region, scan.locks, &mut running).await {
                 return Ok(0);
             }
         }
         Ok(0)
     }
 
-    async fn old_locks(
+    async fn find_old_locks(
         &self,
         region: &Region,
         safe_point: u64,
@@ -237,14 +237,14 @@ impl Collector {
         let tables = self.store.tables.clone();
         let region = region.clone();
         let running = running.clone();
-        let look = move || old_locks_in(&tables, &region, safe_point, &running);
-        let found = tokio::task::spawn_blocking(look).await;
-        found.map_err(|_| StorageError::Damaged("look for old locks"))?
+        let scan = move || scan_old_locks(&tables, &region, safe_point, &running);
+        let result = tokio::task::spawn_blocking(scan).await;
+        result.map_err(|_| StorageError::Corrupt("look for old locks"))?
     }
 
     /// Looks up the status of the locks' transactions and resolves the locks of those that have ended.
     /// Running transactions are added to `running`. Returns false if the work must be retried later.
-    async fn resolve(
+    async fn resolve_locks(
         &self,
         region: &Region,
         locks: Vec<(Bytes, Bytes, u64)>,
@@ -253,34 +253,34 @@ impl Collector {
         let Ok(now) = self.store.pd.timestamp().await else {
             return false;
         };
-        let mut fates: BTreeMap<u64, u64> = BTreeMap::new();
-        let mut ended = Vec::new();
+        let mut outcomes: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut resolved_keys = Vec::new();
         for (key, primary, start_ts) in locks {
-            if !fates.contains_key(&start_ts) && !running.contains(&start_ts) {
-                match self.fate(region, &primary, start_ts, now).await {
+            if !outcomes.contains_key(&start_ts) && !running.contains(&start_ts) {
+                match self.txn_status(region, &primary, start_ts, now).await {
                     Fate::Running => drop(running.insert(start_ts)),
-                    Fate::Committed(at) => drop(fates.insert(start_ts, at)),
-                    Fate::RolledBack => drop(fates.insert(start_ts, 0)),
+                    Fate::Committed(committed_ts) => drop(outcomes.insert(start_ts, committed_ts)),
+                    Fate::RolledBack => drop(outcomes.insert(start_ts, 0)),
                 }
             }
-            if fates.contains_key(&start_ts) {
-                ended.push(key);
+            if outcomes.contains_key(&start_ts) {
+                resolved_keys.push(key);
             }
         }
-        let count = ended.len() as u64;
+        let count = resolved_keys.len() as u64;
         if count == 0 {
             return true;
         }
-        let fates = fates
+        let outcomes = outcomes
             .into_iter()
-            .map(|(start_ts, commit_ts)| txn_record::Fate { start_ts, commit_ts });
-        let act = TxnAct::Resolve(Resolve {
-            keys: ended,
-            fates: fates.collect(),
+            .map(|(start_ts, commit_ts)| txn_record::TxnDecision { start_ts, commit_ts });
+        let action = TxnAction::Resolve(Resolve {
+            keys: resolved_keys,
+            decisions: outcomes.collect(),
         });
-        match put_through(&self.store, region, act).await {
+        match propose_txn(&self.store, region, action).await {
             Ok(_) => {
-                self.store.metrics.resolved.inc_by(count);
+                self.store.metrics.resolved_locks.inc_by(count);
                 true
             }
             Err(refusal) => {
@@ -296,7 +296,7 @@ impl Collector {
 
     /// Returns a transaction's status. If it cannot be determined, the transaction counts as running, so its
     /// locks stay and hold back collection.
-    async fn fate(&self, region: &Region, primary: &Bytes, start_ts: u64, now: u64) -> Fate {
+    async fn txn_status(&self, region: &Region, primary: &Bytes, start_ts: u64, now: u64) -> Fate {
         if keys::keyspace_of(primary).ok() != region.keyspace() {
             tracing::warn!(
                 region = region.id,
@@ -305,8 +305,8 @@ impl Collector {
             );
             return Fate::Running;
         }
-        match self.store.fates.of(primary, start_ts, now).await {
-            Ok(fate) => fate,
+        match self.store.txn_resolver.of(primary, start_ts, now).await {
+            Ok(status) => status,
             Err(error) => {
                 tracing::debug!(region = region.id, start_ts, %error, "the fate of a transaction is not known yet");
                 Fate::Running
@@ -319,52 +319,52 @@ impl Collector {
     async fn collect(
         &mut self,
         region: &Region,
-        point: u64,
-        commands: &mut usize,
+        safe_point: u64,
+        command_budget: &mut usize,
     ) -> Result<(), StorageError> {
-        let write_count = self.store.shared.lock().get(&region.id).map(|entry| entry.writes);
+        let write_count = self.store.registry.lock().get(&region.id).map(|entry| entry.writes);
         let (Some(writes), Some(progress)) = (write_count, self.regions.get_mut(&region.id)) else {
             return Ok(());
         };
-        if point == 0 || !progress.wants_look(point, writes) {
+        if safe_point == 0 || !progress.should_scan(safe_point, writes) {
             return Ok(());
         }
         // The rest of an unfinished scan may have been split off into another region.
-        let mut from = match progress.next.take().filter(|next| region.contains(next)) {
+        let mut from = match progress.resume_key.take().filter(|next| region.contains(next)) {
             Some(next) => next,
             None => {
-                progress.point = point;
-                progress.writes = writes;
-                progress.next_due = u64::MAX;
-                progress.looked = compose(now_s() * 1_000, 0);
+                progress.scan_safe_point = safe_point;
+                progress.writes_at_scan = writes;
+                progress.scan_next_garbage_ts = u64::MAX;
+                progress.scan_started_ts = compose(now_s() * 1_000, 0);
                 region.start.clone()
             }
         };
-        let point = progress.point;
+        let safe_point = progress.scan_safe_point;
         let mut removed = 0;
         loop {
-            let begun = Instant::now();
-            let found = survey(&self.store, region, from.clone(), point).await?;
-            tokio::time::sleep(begun.elapsed() * REST).await;
-            let (gone, all) = remove(&self.store, region, found.keys, point, commands).await;
-            removed += gone;
-            if !all {
+            let started_at = Instant::now();
+            let chunk = scan_chunk(&self.store, region, from.clone(), safe_point).await?;
+            tokio::time::sleep(started_at.elapsed() * SLEEP_FACTOR).await;
+            let (removed_in_chunk, is_complete) = remove_garbage(&self.store, region, chunk.keys, safe_point, command_budget).await;
+            removed += removed_in_chunk;
+            if !is_complete {
                 // Scan this chunk again in the next round.
-                progress.next = Some(from);
+                progress.resume_key = Some(from);
                 break;
             }
-            progress.next_due = progress.next_due.min(found.due);
-            match found.next {
+            progress.scan_next_garbage_ts = progress.scan_next_garbage_ts.min(chunk.next_garbage_ts);
+            match chunk.next_key {
                 Some(next) => from = next,
                 None => {
-                    progress.done = point;
-                    progress.due = progress.next_due;
+                    progress.collected_ts = safe_point;
+                    progress.next_garbage_ts = progress.scan_next_garbage_ts;
                     break;
                 }
             }
         }
         if removed > 0 {
-            self.store.shared.unmeasured(region.id);
+            self.store.registry.invalidate_size(region.id);
             tracing::debug!(region = region.id, removed, "old versions are collected");
         }
         Ok(())
@@ -373,110 +373,110 @@ impl Collector {
 
 /// Scans the region for locks that started at or before `safe_point`. Returns `None` if the region no longer
 /// exists or its version has changed.
-fn old_locks_in(
+fn scan_old_locks(
     tables: &Tables,
     region: &Region,
     safe_point: u64,
     running: &BTreeSet<u64>,
 ) -> Result<Option<OldLocks>, StorageError> {
-    let picture = tables.engine.snapshot()?;
-    let same = tables.region_in(&picture, region.id)?;
-    if same.is_none_or(|now| now.epoch.version != region.epoch.version) {
+    let snapshot = tables.engine.snapshot()?;
+    let stored_region = tables.region_in(&snapshot, region.id)?;
+    if stored_region.is_none_or(|current| current.epoch.version != region.epoch.version) {
         return Ok(None);
     }
-    let mut found = OldLocks::default();
-    Mvcc::new(tables, &picture).locks(&region.start, &region.end, |key, lock| {
+    let mut result = OldLocks::default();
+    Mvcc::new(tables, &snapshot).locks(&region.start, &region.end, |key, lock| {
         if lock.start_ts <= safe_point {
-            found.oldest = Some(found.oldest.unwrap_or(u64::MAX).min(lock.start_ts));
-            if found.locks.len() < MAX_LOCKS && !running.contains(&lock.start_ts) {
-                found.locks.push((key, lock.primary, lock.start_ts));
+            result.oldest = Some(result.oldest.unwrap_or(u64::MAX).min(lock.start_ts));
+            if result.locks.len() < MAX_LOCKS_PER_COMMAND && !running.contains(&lock.start_ts) {
+                result.locks.push((key, lock.primary, lock.start_ts));
             }
         }
         true
     })?;
-    Ok(Some(found))
+    Ok(Some(result))
 }
 
 /// Scans one chunk of the region for garbage, starting at `from`, on a blocking thread.
-async fn survey(store: &Store, region: &Region, from: Bytes, point: u64) -> Result<Found, StorageError> {
+async fn scan_chunk(store: &Store, region: &Region, from: Bytes, safe_point: u64) -> Result<ScannedChunk, StorageError> {
     let tables = store.tables.clone();
     let region = region.clone();
-    let look = move || survey_in(&tables, &region, &from, point, STRIDE);
-    let found = tokio::task::spawn_blocking(look).await;
-    found.map_err(|_| StorageError::Damaged("look for old versions"))?
+    let scan = move || scan_chunk_blocking(&tables, &region, &from, safe_point, SCAN_CHUNK_RECORDS);
+    let result = tokio::task::spawn_blocking(scan).await;
+    result.map_err(|_| StorageError::Corrupt("look for old versions"))?
 }
 
 /// Scans the write table from `from` until the first key boundary after `chunk_records` records.
-fn survey_in(
+fn scan_chunk_blocking(
     tables: &Tables,
     region: &Region,
     from: &[u8],
-    point: u64,
-    stride: usize,
-) -> Result<Found, StorageError> {
-    let picture = tables.engine.snapshot()?;
-    let range = Tables::range_in(from, &region.end, true);
-    let mut survey = Survey::new(point);
+    safe_point: u64,
+    chunk_records: usize,
+) -> Result<ScannedChunk, StorageError> {
+    let snapshot = tables.engine.snapshot()?;
+    let range = Tables::table_bounds(from, &region.end, true);
+    let mut counter = GarbageCounter::new(safe_point);
     let mut keys = Vec::new();
-    let mut end_key = |key: Bytes, survey: &mut Survey| {
-        let count = survey.end_key();
+    let mut finish_key = |key: Bytes, counter: &mut GarbageCounter| {
+        let count = counter.finish_key();
         if count > 0 {
             keys.push((key, count));
         }
     };
     let mut current: Option<Bytes> = None;
     let mut next = None;
-    for (place, pair) in picture.range(&tables.write, borrow(&range))?.enumerate() {
+    for (index, pair) in snapshot.range(&tables.write, as_slices(&range))?.enumerate() {
         let (stored_key, stored) = pair?;
-        let (key, commit_ts) = mvcc::split(&stored_key)?;
+        let (key, commit_ts) = mvcc::decode_versioned_key(&stored_key)?;
         if current.as_ref() != Some(&key) {
-            if let Some(ended) = current.take() {
-                end_key(ended, &mut survey);
+            if let Some(finished_key) = current.take() {
+                finish_key(finished_key, &mut counter);
             }
-            if place >= stride {
+            if index >= chunk_records {
                 next = Some(key);
                 break;
             }
             current = Some(key);
         }
-        let write = Write::decode(stored).map_err(|_| StorageError::Damaged("record"))?;
-        survey.see(commit_ts, write.kind());
+        let write = Write::decode(stored).map_err(|_| StorageError::Corrupt("record"))?;
+        counter.add_record(commit_ts, write.kind());
     }
-    if let Some(ended) = current {
-        end_key(ended, &mut survey);
+    if let Some(finished_key) = current {
+        finish_key(finished_key, &mut counter);
     }
-    Ok(Found {
+    Ok(ScannedChunk {
         keys,
-        next,
-        due: survey.due(),
+        next_key: next,
+        next_garbage_ts: counter.next_garbage_ts(),
     })
 }
 
 /// Removes the garbage through the region's Raft log. Returns the number of removed records and whether all
 /// commands were applied.
-async fn remove(
+async fn remove_garbage(
     store: &Store,
     region: &Region,
-    found: Vec<(Bytes, usize)>,
-    point: u64,
-    commands: &mut usize,
+    garbage: Vec<(Bytes, usize)>,
+    safe_point: u64,
+    command_budget: &mut usize,
 ) -> (u64, bool) {
     let mut removed = 0;
-    for batch in batches(found) {
-        let Some(left) = commands.checked_sub(1) else {
+    for batch in split_into_batches(garbage) {
+        let Some(remaining) = command_budget.checked_sub(1) else {
             return (removed, false);
         };
-        *commands = left;
-        let act = TxnAct::Collect(txn_record::Collect {
-            safe_point: point,
+        *command_budget = remaining;
+        let action = TxnAction::Collect(txn_record::Collect {
+            safe_point: safe_point,
             keys: batch,
-            limit: u32::try_from(BATCH).unwrap_or(u32::MAX),
+            limit: u32::try_from(MAX_RECORDS_PER_COMMAND).unwrap_or(u32::MAX),
         });
-        let begun = Instant::now();
-        match put_through(store, region, act).await {
+        let started_at = Instant::now();
+        match propose_txn(store, region, action).await {
             Ok(outcome) => {
                 removed += outcome.number;
-                store.metrics.collected.inc_by(outcome.number);
+                store.metrics.collected_versions.inc_by(outcome.number);
             }
             Err(refusal) => {
                 tracing::debug!(
@@ -487,25 +487,25 @@ async fn remove(
                 return (removed, false);
             }
         }
-        tokio::time::sleep(begun.elapsed() * REST).await;
+        tokio::time::sleep(started_at.elapsed() * SLEEP_FACTOR).await;
     }
     (removed, true)
 }
 
-/// Groups keys into commands of at most [`BATCH`] records. A key can appear in several consecutive commands.
-fn batches(found: Vec<(Bytes, usize)>) -> Vec<Vec<Bytes>> {
+/// Groups keys into commands of at most [`MAX_RECORDS_PER_COMMAND`] records. A key can appear in several consecutive commands.
+fn split_into_batches(garbage: Vec<(Bytes, usize)>) -> Vec<Vec<Bytes>> {
     let mut batches = Vec::new();
     let mut batch = Vec::new();
-    let mut room = BATCH;
-    for (key, mut count) in found {
+    let mut capacity = MAX_RECORDS_PER_COMMAND;
+    for (key, mut count) in garbage {
         while count > 0 {
-            let taken = count.min(room);
+            let taken = count.min(capacity);
             batch.push(key.clone());
             count -= taken;
-            room -= taken;
-            if room == 0 {
+            capacity -= taken;
+            if capacity == 0 {
                 batches.push(std::mem::take(&mut batch));
-                room = BATCH;
+                capacity = MAX_RECORDS_PER_COMMAND;
             }
         }
     }
@@ -521,19 +521,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_is_cut_into_commands() {
-        let cut = |found: &[(&'static str, usize)]| {
-            let found = found.iter().map(|(key, count)| (Bytes::from(*key), *count));
-            let batches = batches(found.collect()).into_iter();
+    fn garbage_is_split_into_commands() {
+        let batch_sizes = |garbage: &[(&'static str, usize)]| {
+            let garbage = garbage.iter().map(|(key, count)| (Bytes::from(*key), *count));
+            let batches = split_into_batches(garbage.collect()).into_iter();
             batches.map(|batch| batch.len()).collect::<Vec<_>>()
         };
-        assert_eq!(cut(&[]), Vec::<usize>::new());
-        assert_eq!(cut(&[("a", 1), ("b", BATCH - 1)]), [2]);
-        assert_eq!(cut(&[("a", 1), ("b", BATCH * 2), ("c", 1)]), [2, 1, 2]);
+        assert_eq!(batch_sizes(&[]), Vec::<usize>::new());
+        assert_eq!(batch_sizes(&[("a", 1), ("b", MAX_RECORDS_PER_COMMAND - 1)]), [2]);
+        assert_eq!(batch_sizes(&[("a", 1), ("b", MAX_RECORDS_PER_COMMAND * 2), ("c", 1)]), [2, 1, 2]);
     }
 
     #[test]
-    fn a_region_is_surveyed_in_strides() {
+    fn region_is_scanned_in_chunks() {
         let tables = Tables::open(Engine::memory(&MemoryDisk::new())).unwrap();
         let mut changes = Vec::new();
         for key in ["a", "b", "c", "d"] {
@@ -554,26 +554,26 @@ mod tests {
             start: "b".into(),
             ..Region::default()
         };
-        let first = survey_in(&tables, &region, b"b", 4, 6).unwrap();
+        let first = scan_chunk_blocking(&tables, &region, b"b", 4, 6).unwrap();
         assert_eq!(first.keys, [("b".into(), 3), ("c".into(), 3)]);
-        assert_eq!((first.next, first.due), (Some("d".into()), 5));
-        let rest = survey_in(&tables, &region, b"d", 5, 6).unwrap();
+        assert_eq!((first.next_key, first.next_garbage_ts), (Some("d".into()), 5));
+        let rest = scan_chunk_blocking(&tables, &region, b"d", 5, 6).unwrap();
         assert_eq!(rest.keys, [("d".into(), 4)]);
-        assert_eq!((rest.next, rest.due), (None, u64::MAX));
+        assert_eq!((rest.next_key, rest.next_garbage_ts), (None, u64::MAX));
     }
 
     #[test]
-    fn a_region_is_gone_over_when_it_is_worth_it() {
-        let mut progress = Progress::default();
-        assert!(progress.wants_look(100, 0));
-        progress.done = 100;
-        progress.looked = 200;
-        progress.due = u64::MAX;
-        assert!(!progress.wants_look(1_000, 0));
+    fn region_is_scanned_only_when_garbage_is_likely() {
+        let mut progress = RegionProgress::default();
+        assert!(progress.should_scan(100, 0));
+        progress.collected_ts = 100;
+        progress.scan_started_ts = 200;
+        progress.next_garbage_ts = u64::MAX;
+        assert!(!progress.should_scan(1_000, 0));
         // Writes since the last scan become garbage once the safe point reaches the time of that scan.
-        assert!(!progress.wants_look(199, 1) && progress.wants_look(200, 1));
-        progress.due = 101;
-        assert!(!progress.wants_look(149, 0) && progress.wants_look(150, 0));
+        assert!(!progress.should_scan(199, 1) && progress.should_scan(200, 1));
+        progress.next_garbage_ts = 101;
+        assert!(!progress.should_scan(149, 0) && progress.should_scan(150, 0));
     }
 
     #[test]
@@ -596,15 +596,15 @@ mod tests {
         tables.engine.write(batch).unwrap();
 
         let running = BTreeSet::from([5]);
-        let found = old_locks_in(&tables, &region, 10, &running).unwrap().unwrap();
-        assert_eq!(found.oldest, Some(5), "a running transaction counts");
-        assert_eq!(found.locks, [(Bytes::from("b"), Bytes::new(), 10)]);
+        let result = scan_old_locks(&tables, &region, 10, &running).unwrap().unwrap();
+        assert_eq!(result.oldest, Some(5), "a running transaction counts");
+        assert_eq!(result.locks, [(Bytes::from("b"), Bytes::new(), 10)]);
 
-        let mut other_borders = region.clone();
-        other_borders.epoch.version += 1;
+        let mut other_version = region.clone();
+        other_version.epoch.version += 1;
         let absent = Region { id: 2, ..region };
-        for unknown in [other_borders, absent] {
-            assert!(old_locks_in(&tables, &unknown, 10, &running).unwrap().is_none());
+        for unknown in [other_version, absent] {
+            assert!(scan_old_locks(&tables, &unknown, 10, &running).unwrap().is_none());
         }
     }
 }

@@ -111,8 +111,8 @@ const fn default_cache_bytes() -> u64 {
 impl FlareDb {
     /// Returns the address at which clients and other stores reach this store. `external_ip` is this host's
     /// address as seen from other hosts.
-    pub fn address(&self, outside: Option<IpAddr>) -> String {
-        let listen = SocketAddr::new(outside.unwrap_or(self.listen.ip()), self.listen.port());
+    pub fn address(&self, external_ip: Option<IpAddr>) -> String {
+        let listen = SocketAddr::new(external_ip.unwrap_or(self.listen.ip()), self.listen.port());
         self.advertise.clone().unwrap_or_else(|| listen.to_string())
     }
 }

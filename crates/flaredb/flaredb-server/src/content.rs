@@ -15,15 +15,15 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::mvcc::Mvcc;
-use crate::store::{Reading, Refusal, Store};
-use crate::tables::{StorageError, borders, borrow};
+use crate::store::{ReadView, Refusal, Store};
+use crate::tables::{StorageError, key_bounds, as_slices};
 
 /// A page is complete once its keys and values reach this size.
-const PAGE_BYTES: usize = 1 << 20;
+const MAX_PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of keys scanned for one page, including keys without a visible value.
-const PAGE_KEYS: usize = 8_192;
+const MAX_PAGE_KEYS: usize = 8_192;
 /// Maximum number of blocking locks reported in one response.
-const MAX_OBSTACLES: usize = 256;
+const MAX_BLOCKING_LOCKS: usize = 256;
 
 /// Serves any caller that has access to the keyspace being read.
 pub(crate) struct ContentService {
@@ -40,15 +40,15 @@ impl Content for ContentService {
                 region_error: error.encode_to_vec().into(),
                 ..ReadReply::default()
             })),
-            Err(Refusal::Full(why)) => Err(Status::resource_exhausted(why)),
+            Err(Refusal::LimitReached(message)) => Err(Status::resource_exhausted(message)),
             Err(Refusal::Status(status)) => Err(status),
         }
     }
 }
 
 async fn read(store: &Store, access: &Access, request: ReadRequest) -> Result<ReadReply, Refusal> {
-    let bad = |e: keys::KeyError| Status::invalid_argument(e.to_string());
-    let (mode, keyspace) = keys::keyspace_of(&request.start).map_err(bad)?;
+    let invalid_key = |e: keys::KeyError| Status::invalid_argument(e.to_string());
+    let (mode, keyspace) = keys::keyspace_of(&request.start).map_err(invalid_key)?;
     let context = kv::Context {
         region_id: request.region,
         region_epoch: Some(metapb::RegionEpoch {
@@ -57,25 +57,25 @@ async fn read(store: &Store, access: &Access, request: ReadRequest) -> Result<Re
         }),
         ..Default::default()
     };
-    let reading = store.reading(Some(&context), access, mode).await?;
-    store.check(&reading.region, [&request.start])?;
-    let (_, last) = keys::bounds(mode, keyspace);
-    let last = Some(request.end.clone())
-        .filter(|end| !end.is_empty() && *end < last)
-        .unwrap_or(last);
-    let (start, end) = reading.region.clip(&request.start, &last);
+    let view = store.read_view(Some(&context), access, mode).await?;
+    store.check_keys(&view.region, [&request.start])?;
+    let (_, range_end) = keys::bounds(mode, keyspace);
+    let range_end = Some(request.end.clone())
+        .filter(|end| !end.is_empty() && *end < range_end)
+        .unwrap_or(range_end);
+    let (start, end) = view.region.clip(&request.start, &range_end);
     if start >= end {
         return Ok(ReadReply::default());
     }
     let store = store.clone();
-    let page = move || match mode {
-        Mode::Raw => raw_page(&store, &reading, &start, &end),
+    let read_page = move || match mode {
+        Mode::Raw => raw_page(&store, &view, &start, &end),
         Mode::Txn => {
-            let mvcc = Mvcc::new(&store.tables, &reading.picture);
-            versions(&mvcc, &reading.region, &start, &end, &request)
+            let mvcc = Mvcc::new(&store.tables, &view.snapshot);
+            txn_page(&mvcc, &view.region, &start, &end, &request)
         }
     };
-    tokio::task::spawn_blocking(page)
+    tokio::task::spawn_blocking(read_page)
         .await
         .map_err(|_| Status::internal("the read ended early"))?
 }
@@ -85,18 +85,18 @@ async fn read(store: &Store, access: &Access, request: ReadRequest) -> Result<Re
 struct Page {
     reply: ReadReply,
     bytes: usize,
-    looked: usize,
+    scanned_keys: usize,
 }
 
 impl Page {
     /// Counts `key` as scanned and returns whether the page is already full. If so, the next page starts at
     /// `key`.
     fn ends_at(&mut self, key: &Bytes) -> bool {
-        let full = self.bytes >= PAGE_BYTES || self.looked >= PAGE_KEYS;
+        let full = self.bytes >= MAX_PAGE_BYTES || self.scanned_keys >= MAX_PAGE_KEYS;
         if full {
             self.reply.next = key.clone();
         }
-        self.looked += 1;
+        self.scanned_keys += 1;
         full
     }
 
@@ -110,18 +110,18 @@ impl Page {
     }
 }
 
-fn raw_page(store: &Store, reading: &Reading, start: &Bytes, end: &Bytes) -> Result<ReadReply, Refusal> {
+fn raw_page(store: &Store, view: &ReadView, start: &Bytes, end: &Bytes) -> Result<ReadReply, Refusal> {
     let mut page = Page::default();
     let now = now_s();
-    let range = borders(start, end);
-    for pair in reading.picture.range(&store.tables.raw, borrow(&range))? {
+    let range = key_bounds(start, end);
+    for pair in view.snapshot.range(&store.tables.raw, as_slices(&range))? {
         let (key, stored) = pair?;
         if page.ends_at(&key) {
             break;
         }
-        let found = RawValue::decode(stored).ok_or(StorageError::Damaged("raw value"))?;
-        if found.is_alive(now) {
-            page.add(key, found.value, found.ends_at_s);
+        let raw_value = RawValue::decode(stored).ok_or(StorageError::Corrupt("raw value"))?;
+        if raw_value.is_alive(now) {
+            page.add(key, raw_value.value, raw_value.expires_at_s);
         }
     }
     Ok(page.reply)
@@ -129,7 +129,7 @@ fn raw_page(store: &Store, reading: &Reading, start: &Bytes, end: &Bytes) -> Res
 
 /// Reads one page of transactional data as of `request.ts`. The page ends early at a lock that blocks the
 /// read; the response then lists the blocking locks, which the caller must resolve.
-fn versions(
+fn txn_page(
     mvcc: &Mvcc<'_>,
     region: &Region,
     start: &Bytes,
@@ -139,12 +139,12 @@ fn versions(
     let ts = request.ts;
     let collected = region.collected;
     if ts < collected {
-        let why = format!("the timestamp {ts} is too old: versions up to {collected} were garbage-collected");
-        return Err(Status::out_of_range(why).into());
+        let message = format!("the timestamp {ts} is too old: versions up to {collected} were garbage-collected");
+        return Err(Status::out_of_range(message).into());
     }
     let mut page = Page::default();
-    let mut found = mvcc.keys(start, end, false)?;
-    while let Some(key) = found.next()? {
+    let mut keys = mvcc.keys(start, end, false)?;
+    while let Some(key) = keys.next()? {
         if page.ends_at(&key) {
             break;
         }
@@ -152,7 +152,7 @@ fn versions(
             Ok(None) => {}
             Ok(Some(value)) => page.add(key, value, 0),
             Err(KeyError::Locked(..)) => {
-                page.reply.obstacles = obstacles(mvcc, &key, end, request)?;
+                page.reply.obstacles = blocking_locks(mvcc, &key, end, request)?;
                 page.reply.next = key;
                 break;
             }
@@ -163,25 +163,25 @@ fn versions(
 }
 
 /// Returns the locks in `from..end` that block the read.
-fn obstacles(
+fn blocking_locks(
     mvcc: &Mvcc<'_>,
     from: &Bytes,
     end: &Bytes,
     request: &ReadRequest,
 ) -> Result<Vec<Obstacle>, StorageError> {
-    let mut found = Vec::new();
+    let mut locks = Vec::new();
     mvcc.locks(from, end, |key, lock| {
-        if txn::blocks(&lock, &key, request.ts, &request.passed) {
-            found.push(Obstacle {
+        if txn::blocks_read(&lock, &key, request.ts, &request.passed) {
+            locks.push(Obstacle {
                 key,
                 primary: lock.primary,
                 start_ts: lock.start_ts,
                 ttl_ms: lock.ttl_ms,
             });
         }
-        found.len() < MAX_OBSTACLES
+        locks.len() < MAX_BLOCKING_LOCKS
     })?;
-    Ok(found)
+    Ok(locks)
 }
 
 #[cfg(test)]
@@ -196,7 +196,7 @@ mod tests {
     /// A page ends after a large value and at a blocking lock. A read below the garbage-collected timestamp
     /// is rejected.
     #[test]
-    fn pages_end_where_they_must() {
+    fn pages_end_at_size_limit_and_at_blocking_locks() {
         let tables = Tables::open(Engine::memory(&MemoryDisk::new())).unwrap();
         let put = |key: &str, ts, bytes| {
             let write = Write {
@@ -213,7 +213,7 @@ mod tests {
         };
         let mut batch = Batch::new();
         let changes = vec![
-            put("a", 3, PAGE_BYTES),
+            put("a", 3, MAX_PAGE_BYTES),
             put("b", 3, 1),
             put("c", 9, 1),
             put("d", 3, 1),
@@ -223,8 +223,8 @@ mod tests {
         ];
         stage(&tables, &mut batch, changes);
         tables.engine.write(batch).unwrap();
-        let picture = tables.engine.snapshot().unwrap();
-        let mvcc = Mvcc::new(&tables, &picture);
+        let snapshot = tables.engine.snapshot().unwrap();
+        let mvcc = Mvcc::new(&tables, &snapshot);
         let read = |from: &str, passed: &[u64]| {
             let request = ReadRequest {
                 ts: 7,
@@ -235,7 +235,7 @@ mod tests {
                 collected: 4,
                 ..Region::default()
             };
-            let page = versions(&mvcc, &region, &from.to_owned().into(), &Bytes::new(), &request).unwrap();
+            let page = txn_page(&mvcc, &region, &from.to_owned().into(), &Bytes::new(), &request).unwrap();
             let keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.key).collect();
             let locked: Vec<u64> = page.obstacles.into_iter().map(|lock| lock.start_ts).collect();
             (keys, page.next, locked)
@@ -252,7 +252,7 @@ mod tests {
             collected: 4,
             ..Region::default()
         };
-        let refused = versions(&mvcc, &region, &Bytes::new(), &Bytes::new(), &old);
-        assert!(matches!(refused, Err(Refusal::Status(why)) if why.message().contains("too old")));
+        let result = txn_page(&mvcc, &region, &Bytes::new(), &Bytes::new(), &old);
+        assert!(matches!(result, Err(Refusal::Status(why)) if why.message().contains("too old")));
     }
 }

@@ -51,12 +51,12 @@ pub(crate) fn stale_command() -> errorpb::Error {
     }
 }
 
-pub(crate) fn store_not_match(asked: u64, own: u64) -> errorpb::Error {
+pub(crate) fn store_not_match(requested: u64, actual: u64) -> errorpb::Error {
     errorpb::Error {
-        message: format!("this is store {own}"),
+        message: format!("this is store {actual}"),
         store_not_match: Some(errorpb::StoreNotMatch {
-            request_store_id: asked,
-            actual_store_id: own,
+            request_store_id: requested,
+            actual_store_id: actual,
         }),
         ..Default::default()
     }
@@ -89,7 +89,7 @@ pub(crate) fn busy(reason: &str) -> errorpb::Error {
 }
 
 /// The error for an exceeded rate limit. The client waits for `wait_ms` and retries.
-pub(crate) fn over_rate(reason: String, wait_ms: u64) -> errorpb::Error {
+pub(crate) fn rate_limited(reason: String, wait_ms: u64) -> errorpb::Error {
     errorpb::Error {
         message: reason.clone(),
         server_is_busy: Some(errorpb::ServerIsBusy {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::txn::{Op, Prewrite};
 
-use crate::txn_record::{Commit, Rollback, TxnAct, TxnOutcome};
+use crate::txn_record::{Commit, Rollback, TxnAction, TxnOutcome};
 
 /// The work that remains after a 1PC or async-commit prewrite has written its locks.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct EarlyCommit {
 
 impl EarlyCommit {
     /// Returns `None` for an ordinary two-phase commit.
-    pub(crate) fn of(prewrite: &Prewrite, one_phase: bool, max_commit_ts: u64) -> Option<EarlyCommit> {
+    pub(crate) fn for_prewrite(prewrite: &Prewrite, one_phase: bool, max_commit_ts: u64) -> Option<EarlyCommit> {
         let locked = prewrite.mutations.iter().filter(|m| m.op() != Op::CheckAbsent);
         (one_phase || prewrite.async_commit).then(|| EarlyCommit {
             keys: locked.map(|m| m.key.clone()).collect(),
@@ -45,7 +45,7 @@ impl EarlyCommit {
 
     /// Returns the command to propose for the fresh timestamp `now_ts`, or `None` if the client must fall
     /// back to two-phase commit.
-    pub(crate) fn act(&self, now_ts: u64) -> Option<TxnAct> {
+    pub(crate) fn action(&self, now_ts: u64) -> Option<TxnAction> {
         let keys = self.keys.clone();
         let start_ts = self.start_ts;
         if self.is_late(now_ts) {
@@ -54,7 +54,7 @@ impl EarlyCommit {
             // would rolls it back permanently, unless an earlier attempt has already sealed them.
             return self
                 .is_async
-                .then_some(TxnAct::Secondaries(Rollback { keys, start_ts }));
+                .then_some(TxnAction::Secondaries(Rollback { keys, start_ts }));
         }
         let commit = Commit {
             keys,
@@ -62,13 +62,13 @@ impl EarlyCommit {
             commit_ts: now_ts,
         };
         Some(if self.is_async {
-            TxnAct::Seal(commit)
+            TxnAction::Seal(commit)
         } else {
-            TxnAct::Commit(commit)
+            TxnAction::Commit(commit)
         })
     }
 
-    /// Derives the prewrite's outcome from `applied`, the outcome of the command from [`EarlyCommit::act`].
+    /// Derives the prewrite's outcome from `applied`, the outcome of the command from [`EarlyCommit::action`].
     pub(crate) fn outcome(&self, now_ts: u64, applied: TxnOutcome) -> TxnOutcome {
         if applied
             .errors
@@ -82,8 +82,8 @@ impl EarlyCommit {
         if !self.is_late(now_ts) {
             return applied;
         }
-        let seals = applied.locks.iter().filter(|lock| lock.use_async_commit);
-        let sealed_ts = seals.fold(applied.commit_ts, |latest, lock| latest.max(lock.min_commit_ts));
+        let sealed_locks = applied.locks.iter().filter(|lock| lock.use_async_commit);
+        let sealed_ts = sealed_locks.fold(applied.commit_ts, |latest, lock| latest.max(lock.min_commit_ts));
         let too_late = (sealed_ts == 0).then(|| kv::KeyError {
             // The transaction's locks are gone. JuiceFS restarts a transaction only if the message contains
             // TiKV's name for this error.

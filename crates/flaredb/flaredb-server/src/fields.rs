@@ -18,15 +18,15 @@ pub(crate) trait Fields {
     fn check(&self) -> Result<(), String>;
 }
 
-pub(crate) fn unsupported(what: &str) -> String {
-    format!("FlareDB does not support {what}; turn that off in the client")
+pub(crate) fn unsupported(feature: &str) -> String {
+    format!("FlareDB does not support {feature}; turn that off in the client")
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-fn known<T: TryFrom<i32>>(name: &str, value: i32) -> Result<(), String> {
+fn check_enum_value<T: TryFrom<i32>>(name: &str, value: i32) -> Result<(), String> {
     T::try_from(value)
         .map(drop)
         .map_err(|_| unsupported(&format!("`{name}` {value}")))
@@ -59,8 +59,8 @@ fields! {
         hints [sync_log applied_index keyspace keyspace_name priority not_fill_cache record_time_stat record_scan_stat
             max_execution_duration_ms task_id resource_group_tag disk_full_opt request_source txn_source busy_threshold_ms
             request_origin buckets_version trace_id trace_control_flags]
-        and served_version;
-    Mutation { key value } enums [op: Op assertion: Assertion] and exclusive;
+        and check_api_version;
+    Mutation { key value } enums [op: Op assertion: Assertion] and reject_shared_locks;
     TxnInfo { txn status } refused [is_txn_file];
 
     RawGetRequest { key cf } parts [context];
@@ -82,11 +82,11 @@ fields! {
     ScanRequest { start_key end_key limit version key_only reverse sample_step } parts [context];
     PrewriteRequest { primary_lock start_version lock_ttl skip_constraint_check pessimistic_actions txn_size for_update_ts
             min_commit_ts use_async_commit secondaries try_one_pc max_commit_ts for_update_ts_constraints }
-        parts [context mutations] enums [assertion_level: AssertionLevel] refused [txn_file_chunks] and per_mutation;
+        parts [context mutations] enums [assertion_level: AssertionLevel] refused [txn_file_chunks] and check_per_mutation_fields;
     PessimisticLockRequest { primary_lock start_version lock_ttl for_update_ts wait_timeout return_values min_commit_ts
             check_existence lock_only_if_exists }
         parts [context mutations] enums [wake_up_mode: PessimisticLockWakeUpMode] hints [is_first_lock] refused [force]
-        and one_forced_key;
+        and check_force_lock_has_one_key;
     PessimisticRollbackRequest { start_version for_update_ts keys } parts [context];
     CommitRequest { start_version keys commit_version } parts [context] hints [commit_role primary_key use_async_commit]
         refused [is_txn_file];
@@ -106,30 +106,30 @@ fields! {
     SplitRegionRequest { split_key split_keys } parts [context] hints [is_raw_kv];
 }
 
-fn served_version(context: &kv::Context) -> Result<(), String> {
+fn check_api_version(context: &kv::Context) -> Result<(), String> {
     match context.api_version() {
         kv::ApiVersion::V3 => Err(unsupported("API V3")),
         _ => Ok(()),
     }
 }
 
-fn exclusive(mutation: &kv::Mutation) -> Result<(), String> {
+fn reject_shared_locks(mutation: &kv::Mutation) -> Result<(), String> {
     match mutation.op() {
         kv::Op::SharedLock | kv::Op::SharedPessimisticLock => Err(unsupported("shared locks")),
         _ => Ok(()),
     }
 }
 
-fn per_mutation(request: &kv::PrewriteRequest) -> Result<(), String> {
+fn check_per_mutation_fields(request: &kv::PrewriteRequest) -> Result<(), String> {
     let mut constraints = request.for_update_ts_constraints.iter();
     if constraints.any(|constraint| constraint.index as usize >= request.mutations.len()) {
         return Err("`for_update_ts_constraints` has an index beyond the mutations".to_owned());
     }
     let mut actions = request.pessimistic_actions.iter();
-    actions.try_for_each(|action| known::<PessimisticAction>("pessimistic_actions", *action))
+    actions.try_for_each(|action| check_enum_value::<PessimisticAction>("pessimistic_actions", *action))
 }
 
-fn one_forced_key(request: &kv::PessimisticLockRequest) -> Result<(), String> {
+fn check_force_lock_has_one_key(request: &kv::PessimisticLockRequest) -> Result<(), String> {
     if request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock
         && request.mutations.len() != 1
     {

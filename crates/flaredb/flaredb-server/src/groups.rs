@@ -13,21 +13,21 @@ use raft_host::{GroupConfig, GroupId, LeaderInfo, NodeId, OpenError, Peer, Role}
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::machine::{Machine, Shared};
+use crate::machine::{RegionMachine, RegionRegistry};
 use crate::outbox::Addresses;
 use crate::store::Store;
 use crate::tables::{StorageError, Tables};
 
 /// Interval between checks for leftover replicas, which the cluster no longer counts as members of a region.
-const LEFTOVER_PERIOD: Duration = Duration::from_secs(10);
+const LEFTOVER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of leaderless regions to look up in the placement driver per check.
-const MAX_LOOKS: usize = 64;
+const MAX_LEADERLESS_CHECKS: usize = 64;
 /// Maximum number of additional regions to look up per check because they may be hibernating.
-const MAX_SLEEPER_LOOKS: usize = 16;
+const MAX_HIBERNATING_CHECKS: usize = 16;
 /// Interval between campaigns in a region that was just split off. The first vote requests arrive before the
 /// other stores have applied the split, and are lost. Waiting for the election timeout would leave the keys
 /// unavailable for seconds.
-const CAMPAIGN_PERIOD: Duration = Duration::from_millis(10);
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of repeated campaigns for one region.
 const MAX_CAMPAIGNS: u32 = 50;
 
@@ -39,23 +39,23 @@ const MAX_CAMPAIGNS: u32 = 50;
 ///   must be removed first.
 pub(crate) fn may_join(
     tables: &Tables,
-    shared: &Shared,
-    own: u64,
+    registry: &RegionRegistry,
+    store_id: u64,
     region: &Region,
 ) -> Result<bool, StorageError> {
-    let gone = tables.gone(region.id)?;
-    let since = gone.is_none_or(|epoch| region.epoch.conf_ver > epoch.conf_ver);
+    let tombstone = tables.tombstone(region.id)?;
+    let is_newer_than_removal = tombstone.is_none_or(|epoch| region.epoch.conf_ver > epoch.conf_ver);
     let overlaps = |other: &Region| other.overlaps(&region.start, &region.end);
-    Ok(since && region.replica(own).is_some() && shared.those(overlaps).is_empty())
+    Ok(is_newer_than_removal && region.replica(store_id).is_some() && registry.matching(overlaps).is_empty())
 }
 
-/// Returns whether the frozen region `own` will be absorbed by this store's replica of its merge target. It
-/// will not be if the region has been thawed since, perhaps without this store. `known` is the placement
+/// Returns whether the frozen region `local` will be absorbed by this store's replica of its merge target. It
+/// will not be if the region has been thawed since, perhaps without this store. `pd_region` is the placement
 /// driver's record of the region.
-fn awaits_target(shared: &Shared, own: &Region, known: Option<&Region>) -> bool {
-    let target = own.merging.map(|merging| merging.target);
-    let went_on = known.is_some_and(|known| known.epoch.version > own.epoch.version);
-    !went_on && target.is_some_and(|target| shared.get(target).is_some())
+fn awaits_merge_target(registry: &RegionRegistry, local: &Region, pd_region: Option<&Region>) -> bool {
+    let target = local.merging.map(|merging| merging.target);
+    let has_advanced = pd_region.is_some_and(|pd_region| pd_region.epoch.version > local.epoch.version);
+    !has_advanced && target.is_some_and(|target| registry.get(target).is_some())
 }
 
 /// Returns the configuration for opening a region's group. The initial members matter only for a new group;
@@ -63,7 +63,7 @@ fn awaits_target(shared: &Shared, own: &Region, known: Option<&Region>) -> bool 
 pub(crate) fn config(
     region: &Region,
     tables: &Tables,
-    shared: &std::sync::Arc<Shared>,
+    registry: &std::sync::Arc<RegionRegistry>,
     addresses: &Addresses,
 ) -> Result<GroupConfig, StorageError> {
     let initial = region.replicas.iter().map(|replica| Peer {
@@ -73,7 +73,7 @@ pub(crate) fn config(
     Ok(GroupConfig {
         id: region.id,
         initial: initial.collect(),
-        machine: Box::new(Machine::open(region.id, tables.clone(), shared.clone())?),
+        machine: Box::new(RegionMachine::open(region.id, tables.clone(), registry.clone())?),
     })
 }
 
@@ -86,67 +86,67 @@ pub(crate) enum GroupsError {
     Open(#[from] OpenError),
 }
 
-/// Returns up to `limit` groups that match `wanted`, in round-robin order after `last`, and advances `last`.
-fn in_turn(
+/// Returns up to `limit` groups that match `predicate`, in round-robin order after `cursor`, and advances `cursor`.
+fn next_round_robin(
     groups: &BTreeSet<GroupId>,
-    last: &mut GroupId,
+    cursor: &mut GroupId,
     limit: usize,
-    wanted: impl Fn(&GroupId) -> bool,
+    predicate: impl Fn(&GroupId) -> bool,
 ) -> Vec<GroupId> {
-    let all = groups.range(*last + 1..).chain(groups.range(..=*last));
-    let next: Vec<GroupId> = all.copied().filter(wanted).take(limit).collect();
-    *last = next.last().copied().unwrap_or(*last);
+    let rotated = groups.range(*cursor + 1..).chain(groups.range(..=*cursor));
+    let next: Vec<GroupId> = rotated.copied().filter(predicate).take(limit).collect();
+    *cursor = next.last().copied().unwrap_or(*cursor);
     next
 }
 
 /// The task that opens a group for each new region and removes obsolete groups.
-pub(crate) struct Groups {
+pub(crate) struct GroupManager {
     pub(crate) store: Store,
     pub(crate) addresses: Addresses,
     pub(crate) pd: Pd,
     /// The groups that are open.
     pub(crate) running: BTreeSet<GroupId>,
     /// Newly split regions that this store is campaigning to lead, with the number of retries so far.
-    pub(crate) standing: BTreeMap<GroupId, u32>,
+    pub(crate) campaigns: BTreeMap<GroupId, u32>,
     /// Round-robin position of the leftover check among leaderless regions.
-    pub(crate) looked: GroupId,
+    pub(crate) leaderless_cursor: GroupId,
     /// Round-robin position of the leftover check among regions that may be hibernating.
-    pub(crate) looked_asleep: GroupId,
+    pub(crate) hibernating_cursor: GroupId,
 }
 
-impl Groups {
+impl GroupManager {
     pub(crate) async fn run(
         mut self,
         tasks: Tasks,
-        mut unknown: mpsc::Receiver<(GroupId, NodeId)>,
+        mut unknown_groups: mpsc::Receiver<(GroupId, NodeId)>,
     ) -> Result<(), GroupsError> {
-        let shared = self.store.shared.clone();
+        let registry = self.store.registry.clone();
         // Finish removals that a crash interrupted: the region is gone from the engine, but its Raft log may
         // remain.
-        for id in self.store.tables.all_gone()? {
+        for id in self.store.tables.tombstoned_regions()? {
             if !self.running.contains(&id) {
                 self.store.raft.remove_group(id).await;
             }
         }
-        let mut next_look = Instant::now() + LEFTOVER_PERIOD;
+        let mut next_leftover_check = Instant::now() + LEFTOVER_CHECK_INTERVAL;
         let mut next_campaign = Instant::now();
         loop {
-            self.open_all().await?;
-            for id in shared.ended() {
+            self.open_new_groups().await?;
+            for id in registry.absorbed_regions() {
                 self.remove(id).await;
             }
             tokio::select! {
                 () = tasks.stopping() => return Ok(()),
-                () = sleep_until(next_look) => {
-                    self.look_for_leftovers().await;
-                    next_look = Instant::now() + LEFTOVER_PERIOD;
+                () = sleep_until(next_leftover_check) => {
+                    self.remove_leftovers().await;
+                    next_leftover_check = Instant::now() + LEFTOVER_CHECK_INTERVAL;
                 }
-                () = sleep_until(next_campaign), if !self.standing.is_empty() => {
+                () = sleep_until(next_campaign), if !self.campaigns.is_empty() => {
                     self.campaign();
-                    next_campaign = Instant::now() + CAMPAIGN_PERIOD;
+                    next_campaign = Instant::now() + CAMPAIGN_INTERVAL;
                 }
-                () = shared.changed.notified() => {}
-                message = unknown.recv() => match message {
+                () = registry.changed.notified() => {}
+                message = unknown_groups.recv() => match message {
                     Some((group, from)) => self.join(group, from).await?,
                     None => return Ok(()),
                 },
@@ -154,23 +154,23 @@ impl Groups {
         }
     }
 
-    async fn open_all(&mut self) -> Result<(), GroupsError> {
-        let mut new = self
+    async fn open_new_groups(&mut self) -> Result<(), GroupsError> {
+        let mut new_regions = self
             .store
-            .shared
-            .those(|region| !self.running.contains(&region.id));
-        new.sort_by(|a, b| a.start.cmp(&b.start));
-        for region in new {
+            .registry
+            .matching(|region| !self.running.contains(&region.id));
+        new_regions.sort_by(|a, b| a.start.cmp(&b.start));
+        for region in new_regions {
             let store = &self.store;
-            let group = config(&region, &store.tables, &store.shared, &self.addresses)?;
+            let group = config(&region, &store.tables, &store.registry, &self.addresses)?;
             store.raft.add_group(group).await?;
             self.running.insert(region.id);
             tracing::debug!(region = region.id, "a region runs");
             // The leader of the parent region campaigns at once. Otherwise the new region would have no
             // leader until the election timeout.
-            let mother = store.shared.those(|r| r.end == region.start).pop();
-            if mother.is_some_and(|r| store.leads(r.id).is_ok() || self.standing.contains_key(&r.id)) {
-                self.standing.insert(region.id, 0);
+            let parent = store.registry.matching(|r| r.end == region.start).pop();
+            if parent.is_some_and(|r| store.leader_term(r.id).is_ok() || self.campaigns.contains_key(&r.id)) {
+                self.campaigns.insert(region.id, 0);
                 store.raft.campaign(region.id);
             }
         }
@@ -181,12 +181,12 @@ impl Groups {
     /// another leader.
     fn campaign(&mut self) {
         let raft = &self.store.raft;
-        let is_open = |info: LeaderInfo| info.leader.is_none() && info.role != Role::Candidate;
-        self.standing.retain(|id, asked| {
-            *asked += 1;
-            *asked <= MAX_CAMPAIGNS && raft.leader(*id).is_some_and(|leader| is_open(*leader.borrow()))
+        let needs_campaign = |info: LeaderInfo| info.leader.is_none() && info.role != Role::Candidate;
+        self.campaigns.retain(|id, retries| {
+            *retries += 1;
+            *retries <= MAX_CAMPAIGNS && raft.leader(*id).is_some_and(|leader| needs_campaign(*leader.borrow()))
         });
-        self.standing.keys().for_each(|id| raft.campaign(*id));
+        self.campaigns.keys().for_each(|id| raft.campaign(*id));
     }
 
     async fn remove(&mut self, id: GroupId) -> bool {
@@ -203,15 +203,15 @@ impl Groups {
     /// A removed replica is not notified; its peers just stop sending to it. So this asks the placement
     /// driver about leaderless regions. A hibernating replica does not notice that its leader is gone, so
     /// while any hibernate, the other regions are checked in rotation too.
-    async fn look_for_leftovers(&mut self) {
-        let is_alone = |id: &GroupId| {
+    async fn remove_leftovers(&mut self) {
+        let is_leaderless = |id: &GroupId| {
             let leader = self.store.raft.leader(*id);
             leader.is_some_and(|leader| leader.borrow().leader.is_none())
         };
-        let alone = in_turn(&self.running, &mut self.looked, MAX_LOOKS, is_alone);
-        let sleepers = self.store.raft.sleeping().min(MAX_SLEEPER_LOOKS);
-        let others = in_turn(&self.running, &mut self.looked_asleep, sleepers, |_| true);
-        for id in alone.into_iter().chain(others) {
+        let leaderless = next_round_robin(&self.running, &mut self.leaderless_cursor, MAX_LEADERLESS_CHECKS, is_leaderless);
+        let hibernating_count = self.store.raft.sleeping_groups().min(MAX_HIBERNATING_CHECKS);
+        let others = next_round_robin(&self.running, &mut self.hibernating_cursor, hibernating_count, |_| true);
+        for id in leaderless.into_iter().chain(others) {
             match self.is_left_over(id).await {
                 Ok(true) => drop(self.remove(id).await),
                 Ok(false) => {}
@@ -222,21 +222,21 @@ impl Groups {
     }
 
     async fn is_left_over(&self, id: GroupId) -> flaredb_client::Result<bool> {
-        let known = self.pd.region_by_id(id).await?.map(|route| route.region);
-        let Some(own) = self.store.shared.get(id) else {
+        let pd_region = self.pd.region_by_id(id).await?.map(|route| route.region);
+        let Some(local) = self.store.registry.get(id) else {
             // The replica never received its first snapshot.
-            return Ok(known.is_none_or(|known| known.replica(self.store.id).is_none()));
+            return Ok(pd_region.is_none_or(|pd_region| pd_region.replica(self.store.id).is_none()));
         };
-        if awaits_target(&self.store.shared, &own, known.as_ref()) {
+        if awaits_merge_target(&self.store.registry, &local, pd_region.as_ref()) {
             return Ok(false);
         }
         // If the placement driver no longer knows the region, find the region that now covers its start key.
-        let there: Option<Route> = match known {
+        let successor: Option<Route> = match pd_region {
             Some(_) => None,
-            None => Some(self.pd.region(&own.start).await?),
+            None => Some(self.pd.region(&local.start).await?),
         };
-        let there = there.map(|route| route.region);
-        Ok(is_leftover(&own, self.store.id, known.as_ref(), there.as_ref()))
+        let successor = successor.map(|route| route.region);
+        Ok(is_leftover(&local, self.store.id, pd_region.as_ref(), successor.as_ref()))
     }
 
     /// Handles a Raft message for a region that has no replica here. If the placement driver confirms that
@@ -254,10 +254,10 @@ impl Groups {
             }
         };
         let store = &self.store;
-        if !may_join(&store.tables, &store.shared, store.id, &route.region)? {
+        if !may_join(&store.tables, &store.registry, store.id, &route.region)? {
             return Ok(());
         }
-        let machine = Machine::open(group, store.tables.clone(), store.shared.clone())?;
+        let machine = RegionMachine::open(group, store.tables.clone(), store.registry.clone())?;
         let joining = GroupConfig {
             id: group,
             initial: Vec::new(),
@@ -272,7 +272,7 @@ impl Groups {
 
 #[cfg(test)]
 mod tests {
-    use flaredb_core::merge::Merging;
+    use flaredb_core::merge::PendingMerge;
 
     use super::*;
 
@@ -284,20 +284,20 @@ mod tests {
         };
         let frozen = Region {
             id: 2,
-            merging: Some(Merging {
+            merging: Some(PendingMerge {
                 target: target.id,
                 epoch: target.epoch,
             }),
             ..Region::default()
         };
         let thawed = frozen.thaw();
-        let shared = Shared::default();
-        assert!(!awaits_target(&shared, &frozen, None));
+        let registry = RegionRegistry::default();
+        assert!(!awaits_merge_target(&registry, &frozen, None));
 
-        shared.set(&target);
-        assert!(awaits_target(&shared, &frozen, None));
-        assert!(awaits_target(&shared, &frozen, Some(&frozen)));
-        assert!(!awaits_target(&shared, &frozen, Some(&thawed)));
-        assert!(!awaits_target(&shared, &thawed, None));
+        registry.set(&target);
+        assert!(awaits_merge_target(&registry, &frozen, None));
+        assert!(awaits_merge_target(&registry, &frozen, Some(&frozen)));
+        assert!(!awaits_merge_target(&registry, &frozen, Some(&thawed)));
+        assert!(!awaits_merge_target(&registry, &thawed, None));
     }
 }

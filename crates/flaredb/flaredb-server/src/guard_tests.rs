@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flaredb_core::access::Access;
 use flaredb_core::keys::{DEFAULT, Mode};
-use flaredb_core::merge::Merging;
+use flaredb_core::merge::PendingMerge;
 use flaredb_core::raw::RawValue;
 use flaredb_core::region::{Epoch, Region};
 use flaredb_core::txn::{PessimisticLock, Prewrite};
@@ -15,10 +15,10 @@ use kv_engine::{Engine, MemoryDisk};
 use prost::Message;
 use raft_host::{Committed, MachineError, Payload, StateMachine};
 
-use crate::machine::Machine;
-use crate::record::{Act, Command, Expire, KeyRange, Outcome, Put, RawCas, RawWrite, Split};
+use crate::machine::RegionMachine;
+use crate::record::{Action, Command, Expire, KeyRange, Outcome, Put, RawCas, RawWrite, Split};
 use crate::tables::Tables;
-use crate::txn_record::{Collect, Commit, Rollback, TxnAct, TxnCommand};
+use crate::txn_record::{Collect, Commit, Rollback, TxnAction, TxnCommand};
 
 const VERSION: u64 = 5;
 const NOW_S: u64 = 100;
@@ -40,7 +40,7 @@ fn region(id: u64, start: &'static str, end: &'static str) -> Region {
 struct Replica {
     disk: MemoryDisk,
     tables: Tables,
-    machine: Machine,
+    machine: RegionMachine,
 }
 
 impl Replica {
@@ -48,7 +48,7 @@ impl Replica {
         let disk = MemoryDisk::new();
         let tables = Tables::open(Engine::memory(&disk)).unwrap();
         tables.bootstrap(regions).unwrap();
-        let machine = Machine::open(regions[0].id, tables.clone(), Arc::default()).unwrap();
+        let machine = RegionMachine::open(regions[0].id, tables.clone(), Arc::default()).unwrap();
         Self {
             disk,
             tables,
@@ -56,11 +56,11 @@ impl Replica {
         }
     }
 
-    fn apply_in(&mut self, version: u64, act: Option<Act>) -> Result<Outcome, MachineError> {
+    fn apply_at_version(&mut self, version: u64, action: Option<Action>) -> Result<Outcome, MachineError> {
         let command = Command {
             version,
             now_s: NOW_S,
-            act,
+            action,
         }
         .encode_to_vec();
         let entry = Committed {
@@ -71,11 +71,11 @@ impl Replica {
         Ok(Outcome::decode(self.machine.apply(&[entry])?.remove(0))?)
     }
 
-    fn apply(&mut self, act: Act) -> Outcome {
-        self.apply_in(VERSION, Some(act)).unwrap()
+    fn apply(&mut self, action: Action) -> Outcome {
+        self.apply_at_version(VERSION, Some(action)).unwrap()
     }
 
-    fn has(&self, key: &str) -> bool {
+    fn has_key(&self, key: &str) -> bool {
         self.tables
             .engine
             .get(&self.tables.raw, key.as_bytes())
@@ -109,13 +109,13 @@ impl Replica {
     }
 }
 
-fn put(key: &'static str, ends_at_s: u64) -> Act {
+fn put(key: &'static str, ends_at_s: u64) -> Action {
     let value = RawValue {
-        ends_at_s,
+        expires_at_s: ends_at_s,
         value: "value".into(),
     }
     .encode();
-    Act::Raw(RawWrite {
+    Action::Raw(RawWrite {
         puts: vec![Put {
             key: key.into(),
             value,
@@ -124,12 +124,12 @@ fn put(key: &'static str, ends_at_s: u64) -> Act {
     })
 }
 
-fn txn(act: TxnAct) -> Act {
-    Act::Txn(TxnCommand { act: Some(act) })
+fn txn(action: TxnAction) -> Action {
+    Action::Txn(TxnCommand { action: Some(action) })
 }
 
 /// Returns one command of each kind that writes to `key`. Range commands cover `c..key`.
-fn writes(key: &'static str) -> Vec<Act> {
+fn writes(key: &'static str) -> Vec<Action> {
     let keys = || vec![Bytes::from(key)];
     let range = || KeyRange {
         start: "c".into(),
@@ -148,34 +148,34 @@ fn writes(key: &'static str) -> Vec<Act> {
     };
     vec![
         put(key, 0),
-        Act::Raw(RawWrite {
+        Action::Raw(RawWrite {
             deletes: keys(),
             ..RawWrite::default()
         }),
-        Act::Raw(RawWrite {
+        Action::Raw(RawWrite {
             ranges: vec![range()],
             ..RawWrite::default()
         }),
-        Act::Cas(RawCas {
+        Action::Cas(RawCas {
             key: key.into(),
             expected: None,
             value: None,
         }),
-        txn(TxnAct::Prewrite(prewrite)),
-        txn(TxnAct::Claim(PessimisticLock {
+        txn(TxnAction::Prewrite(prewrite)),
+        txn(TxnAction::Claim(PessimisticLock {
             keys: keys(),
             start_ts: 10,
             for_update_ts: 10,
             ..PessimisticLock::default()
         })),
-        txn(TxnAct::Commit(commit())),
-        txn(TxnAct::Seal(commit())),
-        txn(TxnAct::Rollback(Rollback {
+        txn(TxnAction::Commit(commit())),
+        txn(TxnAction::Seal(commit())),
+        txn(TxnAction::Rollback(Rollback {
             keys: keys(),
             start_ts: 10,
         })),
-        txn(TxnAct::Destroy(range())),
-        txn(TxnAct::Collect(Collect {
+        txn(TxnAction::Destroy(range())),
+        txn(TxnAction::Collect(Collect {
             safe_point: 1,
             keys: keys(),
             limit: 10,
@@ -184,10 +184,10 @@ fn writes(key: &'static str) -> Vec<Act> {
 }
 
 #[test]
-fn a_write_needs_the_regions_version_its_range_and_no_pending_merge() {
+fn write_is_stale_unless_version_and_range_match_and_no_merge_is_pending() {
     let plain = region(1, "b", "m");
     let frozen = Region {
-        merging: Some(Merging::default()),
+        merging: Some(PendingMerge::default()),
         ..plain.clone()
     };
     for (region, version, key, is_stale) in [
@@ -197,45 +197,45 @@ fn a_write_needs_the_regions_version_its_range_and_no_pending_merge() {
         (&plain, VERSION, "x", true),
         (&frozen, VERSION, "d", true),
     ] {
-        for act in writes(key) {
+        for action in writes(key) {
             let outcome = Replica::new(std::slice::from_ref(region))
-                .apply_in(version, Some(act.clone()))
+                .apply_at_version(version, Some(action.clone()))
                 .unwrap();
             assert_eq!(
                 outcome.stale, is_stale,
-                "{act:?} in version {version} of {region:?}"
+                "{action:?} in version {version} of {region:?}"
             );
         }
     }
-    for unknown in [None, Some(Act::Txn(TxnCommand { act: None }))] {
+    for unknown in [None, Some(Action::Txn(TxnCommand { action: None }))] {
         Replica::new(&[region(1, "b", "m")])
-            .apply_in(VERSION, unknown)
+            .apply_at_version(VERSION, unknown)
             .unwrap_err();
     }
 }
 
 #[test]
-fn no_transaction_begins_at_or_before_what_was_collected() {
+fn transaction_at_or_before_safe_point_is_rejected() {
     for (safe_point, is_refused) in [(9, false), (10, true)] {
-        let begins = |act: &Act| {
+        let starts_transaction = |action: &Action| {
             matches!(
-                act,
-                Act::Txn(TxnCommand {
-                    act: Some(TxnAct::Prewrite(_) | TxnAct::Claim(_))
+                action,
+                Action::Txn(TxnCommand {
+                    action: Some(TxnAction::Prewrite(_) | TxnAction::Claim(_))
                 })
             )
         };
-        for act in writes("d").into_iter().filter(begins) {
+        for action in writes("d").into_iter().filter(starts_transaction) {
             let mut replica = Replica::new(&[region(1, "b", "m")]);
             for safe_point in [safe_point, 1] {
-                replica.apply(txn(TxnAct::Collect(Collect {
+                replica.apply(txn(TxnAction::Collect(Collect {
                     safe_point,
                     keys: Vec::new(),
                     limit: 1,
                 })));
             }
             assert_eq!(replica.tables.regions().unwrap()[0].collected, safe_point);
-            let errors = replica.apply(act).txn.unwrap().errors;
+            let errors = replica.apply(action).txn.unwrap().errors;
             assert_eq!(
                 errors.iter().any(|error| error.abort.contains("too old")),
                 is_refused,
@@ -246,61 +246,61 @@ fn no_transaction_begins_at_or_before_what_was_collected() {
 }
 
 #[test]
-fn an_expiry_spares_a_value_that_was_renewed_or_has_left_the_region() {
+fn expiry_skips_renewed_values_and_keys_outside_the_region() {
     let mut replica = Replica::new(&[region(1, "b", "m")]);
     let keys = [("c", NOW_S), ("d", NOW_S + 1), ("e", 0), ("k", NOW_S)];
     for (key, ends_at_s) in keys {
         replica.apply(put(key, ends_at_s));
     }
-    replica.apply(Act::Split(Split {
-        at: "h".into(),
-        id: 2,
+    replica.apply(Action::Split(Split {
+        split_key: "h".into(),
+        new_region_id: 2,
     }));
     let expire = Expire {
         keys: keys.iter().map(|(key, _)| Bytes::from(*key)).collect(),
     };
-    replica.apply_in(VERSION + 1, Some(Act::Expire(expire))).unwrap();
-    assert_eq!(keys.map(|(key, _)| replica.has(key)), [false, true, true, true]);
+    replica.apply_at_version(VERSION + 1, Some(Action::Expire(expire))).unwrap();
+    assert_eq!(keys.map(|(key, _)| replica.has_key(key)), [false, true, true, true]);
 
     replica.machine.remove().unwrap();
-    assert_eq!(keys.map(|(key, _)| replica.has(key)), [false, false, false, true]);
+    assert_eq!(keys.map(|(key, _)| replica.has_key(key)), [false, false, false, true]);
     assert_eq!(replica.durable_regions(), [2]);
 }
 
 #[test]
 fn a_split_is_durable_before_the_new_region_starts() {
     let mut replica = Replica::new(&[region(1, "b", "m")]);
-    replica.apply(Act::Split(Split {
-        at: "h".into(),
-        id: 2,
+    replica.apply(Action::Split(Split {
+        split_key: "h".into(),
+        new_region_id: 2,
     }));
     assert_eq!(replica.durable_regions(), [1, 2]);
 }
 
 #[test]
-fn only_a_whole_snapshot_of_its_own_region_and_range_replaces_a_replica() {
+fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
     let snapshot_of = |region| {
         let mut sender = Replica::new(&[region]);
         sender.apply(put("d", 0));
         sender.snapshot().to_vec()
     };
-    let whole = snapshot_of(region(1, "b", "m"));
-    let mut refused = vec![
+    let complete = snapshot_of(region(1, "b", "m"));
+    let mut invalid_snapshots = vec![
         snapshot_of(region(3, "b", "c")),
         snapshot_of(region(1, "b", "z")),
-        [&whole[..], &[0]].concat(),
-        [&whole[..], &whole[whole.len() - 9..]].concat(),
+        [&complete[..], &[0]].concat(),
+        [&complete[..], &complete[complete.len() - 9..]].concat(),
     ];
-    refused.extend((0..whole.len()).map(|length| whole[..length].to_vec()));
+    invalid_snapshots.extend((0..complete.len()).map(|length| complete[..length].to_vec()));
 
     let mut replica = Replica::new(&[region(1, "c", "m"), region(2, "m", "z")]);
     replica.apply(put("e", 0));
-    for snapshot in &refused {
+    for snapshot in &invalid_snapshots {
         replica.restore(snapshot).unwrap_err();
-        assert!(replica.has("e") && !replica.has("d"));
+        assert!(replica.has_key("e") && !replica.has_key("d"));
     }
-    replica.restore(&whole).unwrap();
-    assert!(replica.has("d") && !replica.has("e"));
+    replica.restore(&complete).unwrap();
+    assert!(replica.has_key("d") && !replica.has_key("e"));
     assert_eq!(replica.disk.unsynced(), 0);
 }
 
@@ -309,7 +309,7 @@ fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
     // Regions merge only within a keyspace.
     let target = region(1, "r\0\0\0b", "r\0\0\0m");
     let source = region(2, "r\0\0\0m", "r\0\0\0z");
-    let merging = Merging {
+    let merging = PendingMerge {
         target: 1,
         epoch: source.epoch,
     };
@@ -319,7 +319,7 @@ fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
     };
     for (local, is_absorbed) in [(&frozen, true), (&source, false)] {
         let mut replica = Replica::new(&[target.clone(), local.clone()]);
-        let outcome = replica.apply_in(VERSION, Some(Act::Absorb(frozen.clone())));
+        let outcome = replica.apply_at_version(VERSION, Some(Action::Absorb(frozen.clone())));
         assert_eq!(outcome.is_ok(), is_absorbed, "{outcome:?}");
         replica.machine.persist().unwrap();
         assert_eq!(replica.durable_regions() == [1], is_absorbed);
@@ -327,7 +327,7 @@ fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
 }
 
 #[test]
-fn a_store_joins_no_region_by_an_outdated_description() {
+fn store_does_not_join_a_region_from_an_outdated_description() {
     let store = flaredb_core::region::Replica {
         store: 7,
         learner: false,
@@ -338,8 +338,8 @@ fn a_store_joins_no_region_by_an_outdated_description() {
     };
     let mut replica = Replica::new(std::slice::from_ref(&removed));
     replica.machine.remove().unwrap();
-    let shared = crate::machine::Shared::default();
-    shared.set(&region(2, "m", "z"));
+    let registry = crate::machine::RegionRegistry::default();
+    registry.set(&region(2, "m", "z"));
     let added_again = Region {
         epoch: Epoch {
             conf_ver: 2,
@@ -366,7 +366,7 @@ fn a_store_joins_no_region_by_an_outdated_description() {
         ),
     ] {
         assert_eq!(
-            crate::groups::may_join(&replica.tables, &shared, 7, &region).unwrap(),
+            crate::groups::may_join(&replica.tables, &registry, 7, &region).unwrap(),
             may_join,
             "{region:?}"
         );
@@ -374,7 +374,7 @@ fn a_store_joins_no_region_by_an_outdated_description() {
 }
 
 #[test]
-fn one_foreign_key_refuses_a_whole_batch() {
+fn one_key_outside_the_region_rejects_the_whole_batch() {
     for (second, is_stale) in [("e", false), ("x", true)] {
         let keys = [Bytes::from("d"), Bytes::from(second)];
         let puts = keys.clone().map(|key| Put {
@@ -385,39 +385,39 @@ fn one_foreign_key_refuses_a_whole_batch() {
             start: "c".into(),
             end,
         });
-        for act in [
-            Act::Raw(RawWrite {
+        for action in [
+            Action::Raw(RawWrite {
                 puts: puts.to_vec(),
                 ..RawWrite::default()
             }),
-            Act::Raw(RawWrite {
+            Action::Raw(RawWrite {
                 deletes: keys.to_vec(),
                 ..RawWrite::default()
             }),
-            Act::Raw(RawWrite {
+            Action::Raw(RawWrite {
                 ranges: ranges.to_vec(),
                 ..RawWrite::default()
             }),
-            txn(TxnAct::Collect(Collect {
+            txn(TxnAction::Collect(Collect {
                 safe_point: 1,
                 keys: keys.to_vec(),
                 limit: 10,
             })),
         ] {
-            let outcome = Replica::new(&[region(1, "b", "m")]).apply(act.clone());
-            assert_eq!(outcome.stale, is_stale, "{act:?}");
+            let outcome = Replica::new(&[region(1, "b", "m")]).apply(action.clone());
+            assert_eq!(outcome.stale, is_stale, "{action:?}");
         }
     }
 }
 
 /// Returns two conditional deletions of the key `d`: one applies if the key has expired, the other if it is
 /// absent.
-fn conditional_removals() -> [Act; 2] {
+fn conditional_removals() -> [Action; 2] {
     [
-        Act::Expire(Expire {
+        Action::Expire(Expire {
             keys: vec!["d".into()],
         }),
-        Act::Cas(RawCas {
+        Action::Cas(RawCas {
             key: "d".into(),
             expected: None,
             value: None,
@@ -426,16 +426,16 @@ fn conditional_removals() -> [Act; 2] {
 }
 
 #[test]
-fn a_conditional_removal_sees_a_renewal_in_the_same_round() {
+fn conditional_removal_sees_a_renewal_in_the_same_apply_batch() {
     for removal in conditional_removals() {
         for (ends_at_s, is_kept) in [(NOW_S + 1, true), (NOW_S, false)] {
             let mut replica = Replica::new(&[region(1, "b", "m")]);
             replica.apply(put("d", NOW_S));
-            let commands = [put("d", ends_at_s), removal.clone()].map(|act| {
+            let commands = [put("d", ends_at_s), removal.clone()].map(|action| {
                 let command = Command {
                     version: VERSION,
                     now_s: NOW_S,
-                    act: Some(act),
+                    action: Some(action),
                 };
                 command.encode_to_vec()
             });
@@ -446,7 +446,7 @@ fn a_conditional_removal_sees_a_renewal_in_the_same_round() {
                 payload: Payload::Command(command),
             });
             replica.machine.apply(&Vec::from_iter(entries)).unwrap();
-            assert_eq!(replica.has("d"), is_kept, "{removal:?}");
+            assert_eq!(replica.has_key("d"), is_kept, "{removal:?}");
         }
     }
 }
@@ -455,15 +455,15 @@ fn a_conditional_removal_sees_a_renewal_in_the_same_round() {
 fn an_unreadable_value_is_neither_expired_nor_absent() {
     for removal in conditional_removals() {
         let mut replica = Replica::new(&[region(1, "b", "m")]);
-        replica.apply(Act::Raw(RawWrite {
+        replica.apply(Action::Raw(RawWrite {
             puts: vec![Put {
                 key: "d".into(),
                 value: "short".into(),
             }],
             ..RawWrite::default()
         }));
-        replica.apply_in(VERSION, Some(removal)).unwrap_err();
-        assert!(replica.has("d"));
+        replica.apply_at_version(VERSION, Some(removal)).unwrap_err();
+        assert!(replica.has_key("d"));
     }
 }
 
@@ -474,9 +474,9 @@ fn a_region_with_a_learner_does_not_split() {
             replicas: vec![flaredb_core::region::Replica { store: 7, learner }],
             ..region(1, "b", "m")
         }]);
-        let outcome = replica.apply(Act::Split(Split {
-            at: "h".into(),
-            id: 2,
+        let outcome = replica.apply(Action::Split(Split {
+            split_key: "h".into(),
+            new_region_id: 2,
         }));
         assert_eq!(outcome.refused.is_empty(), !learner);
     }
@@ -486,29 +486,29 @@ fn a_region_with_a_learner_does_not_split() {
 fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
     let target = region(1, "r\0\0\0b", "r\0\0\0m");
     let frozen = Region {
-        merging: Some(Merging {
+        merging: Some(PendingMerge {
             target: 1,
             epoch: target.epoch,
         }),
         ..region(2, "r\0\0\0m", "r\0\0\0z")
     };
-    let absorb = Some(Act::Absorb(frozen.clone()));
+    let absorb = Some(Action::Absorb(frozen.clone()));
     let mut without_source = Replica::new(std::slice::from_ref(&target));
-    without_source.apply_in(VERSION, absorb.clone()).unwrap_err();
+    without_source.apply_at_version(VERSION, absorb.clone()).unwrap_err();
 
     let mut replica = Replica::new(&[target, frozen]);
-    let shared = Arc::new(crate::machine::Shared::default());
-    replica.machine = Machine::open(1, replica.tables.clone(), shared.clone()).unwrap();
-    let mut source = Machine::open(2, replica.tables.clone(), shared).unwrap();
-    replica.apply_in(VERSION, absorb).unwrap();
-    replica.apply_in(VERSION + 1, Some(put("r\0\0\0n", 0))).unwrap();
+    let registry = Arc::new(crate::machine::RegionRegistry::default());
+    replica.machine = RegionMachine::open(1, replica.tables.clone(), registry.clone()).unwrap();
+    let mut source = RegionMachine::open(2, replica.tables.clone(), registry).unwrap();
+    replica.apply_at_version(VERSION, absorb).unwrap();
+    replica.apply_at_version(VERSION + 1, Some(put("r\0\0\0n", 0))).unwrap();
     assert!(source.has_ended());
     source.remove().unwrap();
-    assert!(replica.has("r\0\0\0n"));
+    assert!(replica.has_key("r\0\0\0n"));
 }
 
 #[test]
-fn a_tenant_touches_only_regions_that_lie_wholly_in_its_keyspace() {
+fn tenant_accesses_only_regions_entirely_within_its_keyspace() {
     let tenant = Access::Some([DEFAULT].into());
     for (start, end, mode, is_permitted) in [
         ("r\0\0\0", "r\0\0\x01", Mode::Raw, true),
@@ -518,7 +518,7 @@ fn a_tenant_touches_only_regions_that_lie_wholly_in_its_keyspace() {
         ("r\0\0\0", "", Mode::Raw, false),
     ] {
         let region = region(1, start, end);
-        let permitted = crate::store::permit(&region, &tenant, mode);
+        let permitted = crate::store::authorize(&region, &tenant, mode);
         assert_eq!(permitted.is_ok(), is_permitted, "{region:?}, {mode:?}");
     }
 }

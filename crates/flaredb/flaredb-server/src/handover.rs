@@ -12,14 +12,14 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::store::Store;
 
 /// Maximum number of leadership transfers in progress at once.
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT_TRANSFERS: usize = 256;
 /// Time limit for all transfers. Regions that remain elect a new leader after the store has stopped.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after the transfers, during which clients are redirected to the new leaders.
-const LINGER: Duration = Duration::from_millis(300);
+const REDIRECT_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// How long new writes are still accepted during a slow handover. The remaining time is for draining the
 /// writes in flight.
-const WRITES_ACCEPTED: Duration = Duration::from_secs(1);
+const ACCEPT_WRITES_PERIOD: Duration = Duration::from_secs(1);
 /// Number of semaphore permits, chosen to exceed any possible number of writes in flight.
 const MAX_WRITES: u32 = 1 << 28;
 
@@ -51,9 +51,9 @@ impl WriteGate {
 
 /// Transfers leadership of all regions and drains the writes in flight.
 pub(crate) async fn run(store: &Store) {
-    let deadline = Instant::now() + PATIENCE + LINGER;
+    let deadline = Instant::now() + TRANSFER_TIMEOUT + REDIRECT_GRACE_PERIOD;
     let mut handover = pin!(maybe_done(hand_over_all(store)));
-    let _ = timeout(WRITES_ACCEPTED, &mut handover).await;
+    let _ = timeout(ACCEPT_WRITES_PERIOD, &mut handover).await;
     // Writes must be drained even after the transfers: one proposed earlier may still await its outcome. This
     // store may also still lead a region, because a transfer can fail, or one that the placement driver
     // ordered earlier can still arrive.
@@ -61,13 +61,13 @@ pub(crate) async fn run(store: &Store) {
 }
 
 async fn hand_over_all(store: &Store) {
-    let all = stream::iter(store.shared.all()).map(|region| hand_over(store, region.id));
-    let handed = timeout(PATIENCE, all.buffer_unordered(AT_ONCE).collect::<Vec<_>>()).await;
-    match handed.map(|all| all.into_iter().flatten().count()) {
+    let transfers = stream::iter(store.registry.all()).map(|region| hand_over(store, region.id));
+    let results = timeout(TRANSFER_TIMEOUT, transfers.buffer_unordered(MAX_CONCURRENT_TRANSFERS).collect::<Vec<_>>()).await;
+    match results.map(|transfers| transfers.into_iter().flatten().count()) {
         Ok(0) => {}
         Ok(regions) => {
             tracing::info!(regions, "transferred leadership before shutdown");
-            sleep(LINGER).await;
+            sleep(REDIRECT_GRACE_PERIOD).await;
         }
         Err(_) => tracing::warn!("could not transfer leadership of all regions before shutdown"),
     }
@@ -76,21 +76,21 @@ async fn hand_over_all(store: &Store) {
 /// Transfers leadership to the voter with the most up-to-date log. Returns `None` if this store is not the
 /// leader or no transfer succeeded.
 async fn hand_over(store: &Store, region: u64) -> Option<()> {
-    store.leads(region).ok()?;
+    store.leader_term(region).ok()?;
     let status = store.raft.status(region).await?;
     let voters: Vec<u64> = status.membership.voters().collect();
-    let fit: Vec<_> = status
+    let candidates: Vec<_> = status
         .progress
         .iter()
         .filter(|peer| peer.active && voters.contains(&peer.id))
         .collect();
     // A transfer is pointless if the region has no quorum once this store stops.
-    if fit.len() * 2 <= voters.len() {
+    if candidates.len() * 2 <= voters.len() {
         return None;
     }
     // The XOR breaks ties differently for each region, which spreads the leaders over the stores.
-    let to = fit
+    let new_leader = candidates
         .into_iter()
         .max_by_key(|peer| (peer.matched, peer.id ^ region))?;
-    store.raft.transfer_leader(region, to.id).await.ok()
+    store.raft.transfer_leader(region, new_leader.id).await.ok()
 }

@@ -11,7 +11,7 @@ use flaredb_client::wire::own::{
     HeartbeatReply, HeartbeatRequest, JoinRequest, Operator, ReconcileRequest, RegionReport, Rules,
 };
 use flaredb_core::keys::KeyspaceId;
-use flaredb_core::merge::Merging;
+use flaredb_core::merge::PendingMerge;
 use flaredb_core::region::{Epoch, Region};
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::Tasks;
@@ -21,24 +21,24 @@ use raft_host::{ConfChange, Peer};
 use tokio::time::{sleep, timeout};
 
 use crate::handover;
-use crate::merge::Others;
+use crate::merge::PeerClients;
 use crate::outbox::Addresses;
 use crate::record::{self, Split};
 use crate::store::Store;
 use crate::tables::StorageError;
 
-const PERIOD: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Heartbeat interval just after region boundaries have changed. A new region needs a moment to elect a
 /// leader, and clients retry the route lookup for only about 1.5 seconds.
-const SOON: Duration = Duration::from_millis(100);
+const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of heartbeats sent at the fast interval.
-const SOON_BEATS: u32 = 3;
+const FAST_HEARTBEAT_COUNT: u32 = 3;
 /// Interval between requests for the initial regions.
-const BOOTSTRAP_PERIOD: Duration = Duration::from_millis(300);
+const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of log entries by which a replica may lag and still count as caught up.
-const CAUGHT_UP_ENTRIES: u64 = 100;
+const MAX_LAG_ENTRIES: u64 = 100;
 /// The protocol feature level of this release (see `proto/flaredb`).
-const LEVEL: u32 = 2;
+const FEATURE_LEVEL: u32 = 2;
 /// Maximum number of region reports in one heartbeat. The rest follow in later heartbeats.
 const MAX_REPORTS: usize = 4096;
 
@@ -46,21 +46,21 @@ const MAX_REPORTS: usize = 4096;
 /// ignored an earlier report.
 const REPEATED_REPORTS: usize = 128;
 /// Timeout for the final heartbeat, which announces the shutdown.
-const LAST_WORD: Duration = Duration::from_millis(500);
+const FINAL_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The values that determine whether a region's report has changed: epoch, term, key count, size in bytes,
 /// whether the size is measured, and load.
-type Gist = (Epoch, u64, u64, u64, bool, u64);
+type ReportFingerprint = (Epoch, u64, u64, u64, bool, u64);
 
 /// The reports already sent to the placement driver, so that unchanged regions can be skipped.
 #[derive(Default)]
-struct Heard {
-    regions: HashMap<u64, Gist>,
+struct SentReports {
+    regions: HashMap<u64, ReportFingerprint>,
     /// ID of the last region whose report was repeated. The next heartbeat continues after it.
-    repeated: u64,
+    last_repeated: u64,
 }
 
-pub(crate) struct Heart {
+pub(crate) struct HeartbeatTask {
     pub(crate) store: Store,
     pub(crate) pd: Pd,
     pub(crate) addresses: Addresses,
@@ -73,59 +73,59 @@ pub(crate) struct Heart {
     pub(crate) region_max_keys: u64,
 }
 
-impl Heart {
+impl HeartbeatTask {
     pub(crate) async fn run(self, tasks: Tasks) -> Result<(), StorageError> {
         tokio::select! {
             () = tasks.stopping() => {}
-            result = self.beat_on() => return result,
+            result = self.heartbeat_loop() => return result,
         }
-        let last = HeartbeatRequest {
+        let final_heartbeat = HeartbeatRequest {
             stopping: true,
             ..self.request(Vec::new())
         };
         // If this heartbeat is lost, the placement driver notices the missing heartbeats a little later.
-        let _ = timeout(LAST_WORD, self.pd.heartbeat(&last)).await;
+        let _ = timeout(FINAL_HEARTBEAT_TIMEOUT, self.pd.heartbeat(&final_heartbeat)).await;
         handover::run(&self.store).await;
         Ok(())
     }
 
-    async fn beat_on(&self) -> Result<(), StorageError> {
-        let mut told = String::new();
-        let mut soon = 0;
-        let mut introduced = false;
-        let mut heard = Heard::default();
+    async fn heartbeat_loop(&self) -> Result<(), StorageError> {
+        let mut last_error = String::new();
+        let mut fast_heartbeats_left = 0;
+        let mut is_registered = false;
+        let mut sent = SentReports::default();
         loop {
-            let sleeping = i64::try_from(self.store.raft.sleeping());
-            self.store.metrics.sleeping.set(sleeping.unwrap_or(i64::MAX));
-            let pause = if self.store.tables.is_bootstrapped()? {
-                if let Err(error) = self.beat(&mut introduced, &mut heard).await {
-                    heard.regions.clear();
+            let sleeping = i64::try_from(self.store.raft.sleeping_groups());
+            self.store.metrics.sleeping_regions.set(sleeping.unwrap_or(i64::MAX));
+            let interval = if self.store.tables.is_bootstrapped()? {
+                if let Err(error) = self.send_heartbeat(&mut is_registered, &mut sent).await {
+                    sent.regions.clear();
                     // Register again, because the placement driver may be restored from a backup that does
                     // not know this store.
-                    introduced = false;
+                    is_registered = false;
                     let error = error.to_string();
-                    if told != error {
+                    if last_error != error {
                         tracing::warn!(%error, "cannot send a heartbeat to the placement driver");
                     }
-                    told = error;
+                    last_error = error;
                 } else {
-                    told.clear();
+                    last_error.clear();
                 }
-                if soon > 0 { SOON } else { PERIOD }
+                if fast_heartbeats_left > 0 { FAST_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL }
             } else {
                 self.bootstrap().await?;
-                BOOTSTRAP_PERIOD
+                BOOTSTRAP_POLL_INTERVAL
             };
-            let due = if pause == PERIOD {
-                next_tick(PERIOD)
+            let due = if interval == HEARTBEAT_INTERVAL {
+                next_tick(HEARTBEAT_INTERVAL)
             } else {
-                sleep(pause)
+                sleep(interval)
             };
             tokio::select! {
-                () = due => soon = u32::saturating_sub(soon, 1),
-                () = self.store.shared.news.notified() => {
-                    soon = SOON_BEATS;
-                    sleep(SOON).await;
+                () = due => fast_heartbeats_left = u32::saturating_sub(fast_heartbeats_left, 1),
+                () = self.store.registry.boundaries_changed.notified() => {
+                    fast_heartbeats_left = FAST_HEARTBEAT_COUNT;
+                    sleep(FAST_HEARTBEAT_INTERVAL).await;
                 }
             }
         }
@@ -147,29 +147,29 @@ impl Heart {
         let regions = reply
             .regions
             .into_iter()
-            .map(|bytes| Region::decode(bytes).map_err(|_| StorageError::Damaged("first regions")))
+            .map(|bytes| Region::decode(bytes).map_err(|_| StorageError::Corrupt("first regions")))
             .collect::<Result<Vec<_>, _>>()?;
         self.store.tables.bootstrap(&regions)?;
         tracing::info!(regions = regions.len(), "created the initial regions");
         for region in &regions {
-            self.store.shared.set(region);
+            self.store.registry.set(region);
         }
         Ok(())
     }
 
-    async fn beat(&self, introduced: &mut bool, heard: &mut Heard) -> flaredb_client::Result<()> {
-        if !*introduced {
+    async fn send_heartbeat(&self, is_registered: &mut bool, sent: &mut SentReports) -> flaredb_client::Result<()> {
+        if !*is_registered {
             self.reconcile(None).await?;
             // The store's address may have changed across a restart, and heartbeats do not carry it.
             self.pd.join(&self.join).await?;
-            *introduced = true;
+            *is_registered = true;
         }
-        let request = self.request(self.reports(heard));
+        let request = self.request(self.reports(sent));
         let reply = self.pd.heartbeat(&request).await?;
         if reply.rules.is_some() {
             // A newly elected placement driver always sends new rules. It does not know the regions' leaders
             // yet, so report all regions again.
-            heard.regions.clear();
+            sent.regions.clear();
         }
         for store in &reply.stores {
             self.addresses.set(store.store, &store.address);
@@ -177,7 +177,7 @@ impl Heart {
         if reply.rules.is_some() {
             self.reconcile(reply.rules.clone()).await?;
         }
-        self.act(reply).await;
+        self.execute_operators(reply).await;
         Ok(())
     }
 
@@ -189,8 +189,8 @@ impl Heart {
         let request = ReconcileRequest {
             cluster: self.cluster,
             store: Some(self.join.clone()),
-            replicas: u32::try_from(self.store.shared.lock().len()).unwrap_or(u32::MAX),
-            rules: Some(self.store.rules.kept()),
+            replicas: u32::try_from(self.store.registry.lock().len()).unwrap_or(u32::MAX),
+            rules: Some(self.store.rules.to_wire()),
         };
         if let Some(rules) = self.pd.reconcile(&request).await?.or(offered)
             && let Err(error) = self.store.rules.set(rules)
@@ -202,38 +202,38 @@ impl Heart {
 
     /// Builds reports for the regions that this store leads: those that have changed, plus the next
     /// `REPEATED_REPORTS` in rotation. Also updates this store's share of each keyspace's rate limits.
-    fn reports(&self, heard: &mut Heard) -> Vec<RegionReport> {
+    fn reports(&self, sent: &mut SentReports) -> Vec<RegionReport> {
         let now = Instant::now();
-        let led = self.store.raft.led();
-        // `led` is sorted by region ID. Start after the last repeated region and wrap around.
-        let (before, behind) = led.split_at(led.partition_point(|(id, _)| *id <= heard.repeated));
+        let led = self.store.raft.led_groups();
+        // `led_groups` is sorted by region ID. Start after the last repeated region and wrap around.
+        let (before, after) = led.split_at(led.partition_point(|(id, _)| *id <= sent.last_repeated));
         let mut by_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
-        let is_limited = self.store.rules.limits_rates();
+        let is_limited = self.store.rules.has_rate_limits();
         let mut reports = Vec::new();
-        let mut regions = self.store.shared.lock();
-        for (place, (id, term)) in behind.iter().chain(before).enumerate() {
-            let Some(known) = regions.get_mut(id) else {
+        let mut regions = self.store.registry.lock();
+        for (position, (id, term)) in after.iter().chain(before).enumerate() {
+            let Some(entry) = regions.get_mut(id) else {
                 continue;
             };
-            known.load.tick(now);
-            if is_limited && let Some((_, keyspace)) = known.region.keyspace() {
+            entry.load.tick(now);
+            if is_limited && let Some((_, keyspace)) = entry.region.keyspace() {
                 *by_keyspace.entry(keyspace).or_default() += 1;
             }
-            let keys = known.keys;
-            let bytes = known.estimate();
-            let measured = known.is_measured();
-            let load = known.load.rate();
-            let gist = (known.region.epoch, *term, keys, bytes, measured, load);
-            if place < REPEATED_REPORTS {
-                heard.repeated = *id;
-            } else if reports.len() >= MAX_REPORTS || heard.regions.get(id) == Some(&gist) {
+            let keys = entry.keys;
+            let bytes = entry.estimated_bytes();
+            let measured = entry.is_measured();
+            let load = entry.load.rate();
+            let fingerprint = (entry.region.epoch, *term, keys, bytes, measured, load);
+            if position < REPEATED_REPORTS {
+                sent.last_repeated = *id;
+            } else if reports.len() >= MAX_REPORTS || sent.regions.get(id) == Some(&fingerprint) {
                 continue;
             }
-            heard.regions.insert(*id, gist);
+            sent.regions.insert(*id, fingerprint);
             let region = Region {
                 // This field changes often, and the placement driver does not need to store it.
                 collected: 0,
-                ..known.region.clone()
+                ..entry.region.clone()
             };
             reports.push(RegionReport {
                 region: Bytes::from(region.encode_to_vec()),
@@ -246,17 +246,17 @@ impl Heart {
             });
         }
         drop(regions);
-        if heard.regions.len() > led.len() {
-            heard
+        if sent.regions.len() > led.len() {
+            sent
                 .regions
                 .retain(|id, _| led.binary_search_by_key(id, |(id, _)| *id).is_ok());
         }
-        self.store.rules.share(&by_keyspace);
+        self.store.rules.update_rate_shares(&by_keyspace);
         reports
     }
 
     fn request(&self, regions: Vec<RegionReport>) -> HeartbeatRequest {
-        let replicas = u32::try_from(self.store.shared.lock().len()).unwrap_or(u32::MAX);
+        let replicas = u32::try_from(self.store.registry.lock().len()).unwrap_or(u32::MAX);
         let available = nix::sys::statvfs::statvfs(&self.data_dir)
             .map_or(0, |stat| stat.blocks_available() * stat.fragment_size());
         HeartbeatRequest {
@@ -265,7 +265,7 @@ impl Heart {
             available_bytes: available,
             replicas,
             regions,
-            level: LEVEL,
+            level: FEATURE_LEVEL,
             stopping: false,
             rules: self.store.rules.revision(),
             region_max_bytes: self.region_max_bytes,
@@ -273,9 +273,9 @@ impl Heart {
         }
     }
 
-    async fn act(&self, reply: HeartbeatReply) {
+    async fn execute_operators(&self, reply: HeartbeatReply) {
         for operator in reply.operators {
-            if let Err(reason) = self.carry_out(&operator).await {
+            if let Err(reason) = self.execute_operator(&operator).await {
                 tracing::info!(
                     region = operator.region,
                     why = reason,
@@ -309,29 +309,29 @@ impl Heart {
     /// source. Applying it would stop the store at every start. So the old replica must be removed first (see
     /// `groups.rs`).
     async fn check_no_replica(&self, region: u64, store: u64) -> Result<(), String> {
-        let mut others = Others::new(self.identity.clone(), self.addresses.clone());
-        check_absent(others.has(store, region).await, store)
+        let mut peers = PeerClients::new(self.identity.clone(), self.addresses.clone());
+        check_absent(peers.store_has_replica(store, region).await, store)
     }
 
     /// Starts a merge by freezing the source region. All replicas must be caught up first, so that the region
     /// is unavailable only briefly.
     async fn freeze(&self, region: &Region, target: u64) -> Result<(), String> {
-        let target = self.store.shared.get(target).ok_or("its neighbour is not here")?;
-        target.takes(region).map_err(|e| e.to_string())?;
+        let target = self.store.registry.get(target).ok_or("its neighbour is not here")?;
+        target.check_can_absorb(region).map_err(|e| e.to_string())?;
         for replica in region.replicas.iter().filter(|r| r.store != self.store.id) {
             self.check_caught_up(region.id, replica.store).await?;
         }
-        let merging = Merging {
+        let merging = PendingMerge {
             target: target.id,
             epoch: target.epoch,
         };
-        let done = self.store.write(region, record::Act::Freeze(merging)).await;
-        done.map(drop).map_err(|refusal| format!("{refusal:?}"))
+        let result = self.store.write(region, record::Action::Freeze(merging)).await;
+        result.map(drop).map_err(|refusal| format!("{refusal:?}"))
     }
 
-    async fn carry_out(&self, operator: &Operator) -> Result<(), String> {
+    async fn execute_operator(&self, operator: &Operator) -> Result<(), String> {
         let id = operator.region;
-        let region = self.store.shared.get(id).ok_or("the region is not here")?;
+        let region = self.store.registry.get(id).ok_or("the region is not here")?;
         check_current(&region, operator)?;
         let peer = |store: u64| Peer {
             id: store,
@@ -340,16 +340,16 @@ impl Heart {
         let change = match operator.act {
             Some(Act::SplitAt(ref at)) => {
                 let split = Split {
-                    at: at.clone(),
-                    id: operator.id,
+                    split_key: at.clone(),
+                    new_region_id: operator.id,
                 };
-                let done = self.store.write(&region, record::Act::Split(split)).await;
-                return done.map(drop).map_err(|refusal| format!("{refusal:?}"));
+                let result = self.store.write(&region, record::Action::Split(split)).await;
+                return result.map(drop).map_err(|refusal| format!("{refusal:?}"));
             }
             Some(Act::MergeInto(target)) => return self.freeze(&region, target).await,
             Some(Act::TransferLeaderTo(to)) => {
-                let done = self.store.raft.transfer_leader(id, to).await;
-                return done.map_err(|e| e.to_string());
+                let result = self.store.raft.transfer_leader(id, to).await;
+                return result.map_err(|e| e.to_string());
             }
             Some(Act::AddLearnerOn(store)) => {
                 self.check_no_replica(id, store).await?;
@@ -362,8 +362,8 @@ impl Heart {
             Some(Act::RemoveFrom(store)) => ConfChange::Remove(store),
             None => return Err("this release does not know it".to_owned()),
         };
-        let done = self.store.raft.conf_change(id, change).await;
-        done.map(drop).map_err(|e| e.to_string())
+        let result = self.store.raft.conf_change(id, change).await;
+        result.map(drop).map_err(|e| e.to_string())
     }
 }
 
@@ -380,7 +380,7 @@ fn check_current(region: &Region, operator: &Operator) -> Result<(), String> {
 
 /// Whether a replica whose log reaches `matched` is still catching up.
 fn is_behind(matched: u64, commit: u64) -> bool {
-    matched == 0 || matched + CAUGHT_UP_ENTRIES < commit
+    matched == 0 || matched + MAX_LAG_ENTRIES < commit
 }
 
 /// Fails unless the store has confirmed that it has no replica.
@@ -411,7 +411,7 @@ mod tests {
             (2, 5, None, false),
             (3, 6, None, false),
             (3, 4, None, false),
-            (3, 5, Some(Merging::default()), false),
+            (3, 5, Some(PendingMerge::default()), false),
         ] {
             let region = Region {
                 epoch: Epoch { conf_ver, version },
@@ -429,8 +429,8 @@ mod tests {
     #[test]
     fn a_replica_without_a_log_is_behind_even_in_a_new_region() {
         assert!(is_behind(0, 1));
-        assert!(!is_behind(1, 1 + CAUGHT_UP_ENTRIES));
-        assert!(is_behind(1, 2 + CAUGHT_UP_ENTRIES));
+        assert!(!is_behind(1, 1 + MAX_LAG_ENTRIES));
+        assert!(is_behind(1, 2 + MAX_LAG_ENTRIES));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
-const FILE: &str = "store";
+const FILE_NAME: &str = "store";
 
 /// The IDs of the store, its disk and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,16 +23,16 @@ pub(crate) struct StoreFile {
 }
 
 fn path(dir: &Path) -> PathBuf {
-    dir.join(FILE)
+    dir.join(FILE_NAME)
 }
 
-/// Reads the identity file, or creates it with the disk ID `fresh` if it does not exist.
-pub(crate) fn load(dir: &Path, fresh: u64) -> io::Result<StoreFile> {
+/// Reads the identity file, or creates it with the disk ID `new_disk_id` if it does not exist.
+pub(crate) fn load(dir: &Path, new_disk_id: u64) -> io::Result<StoreFile> {
     match fs::read(path(dir)) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let file = StoreFile {
-                disk: fresh,
+                disk: new_disk_id,
                 store: 0,
                 cluster: 0,
             };
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_stays_who_it_is() {
+    fn identity_persists_and_a_corrupt_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = load(dir.path(), 7).unwrap();
         assert_eq!((file.disk, file.store), (7, 0));

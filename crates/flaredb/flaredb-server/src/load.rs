@@ -7,27 +7,27 @@ use bytes::Bytes;
 use flaredb_core::region::Region;
 
 /// Period over which requests are counted before the rate is updated.
-const WINDOW: Duration = Duration::from_secs(5);
+const RATE_WINDOW: Duration = Duration::from_secs(5);
 /// Number of recently requested keys to keep. A median requires at least half as many.
-const SAMPLES: usize = 64;
+const MAX_SAMPLES: usize = 64;
 
 /// Request statistics of one region since the process started.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Load {
     requests: u64,
-    counted: u64,
-    since: Option<Instant>,
+    requests_before_window: u64,
+    window_start: Option<Instant>,
     rate: u64,
     samples: VecDeque<Bytes>,
 }
 
 impl Load {
-    pub(crate) fn count(&mut self) {
+    pub(crate) fn count_request(&mut self) {
         self.requests += 1;
     }
 
     pub(crate) fn sample(&mut self, key: &Bytes) {
-        if self.samples.len() >= SAMPLES {
+        if self.samples.len() >= MAX_SAMPLES {
             self.samples.pop_front();
         }
         // Copy the key, because it is a slice that would keep the whole request in memory.
@@ -42,16 +42,16 @@ impl Load {
 
     /// Updates the rate if the current window has ended.
     pub(crate) fn tick(&mut self, now: Instant) {
-        let since = *self.since.get_or_insert(now);
-        let lasted = now.saturating_duration_since(since);
-        if lasted < WINDOW {
+        let window_start = *self.window_start.get_or_insert(now);
+        let elapsed = now.saturating_duration_since(window_start);
+        if elapsed < RATE_WINDOW {
             return;
         }
-        let millis = u64::try_from(lasted.as_millis()).unwrap_or(u64::MAX);
-        let rate = (self.requests - self.counted).saturating_mul(1_000) / millis;
+        let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        let rate = (self.requests - self.requests_before_window).saturating_mul(1_000) / millis;
         self.rate = u64::midpoint(self.rate, rate);
-        self.counted = self.requests;
-        self.since = Some(now);
+        self.requests_before_window = self.requests;
+        self.window_start = Some(now);
         if rate == 0 {
             self.samples.clear();
         }
@@ -59,14 +59,14 @@ impl Load {
 
     /// Returns a split key that divides the sampled requests roughly in half. Returns `None` if there are too
     /// few samples, or if most requests are for the same key.
-    pub(crate) fn middle(&self, region: &Region) -> Option<Bytes> {
+    pub(crate) fn median_key(&self, region: &Region) -> Option<Bytes> {
         let inside = self.samples.iter().filter(|key| region.contains(key));
         let mut keys: Vec<&Bytes> = inside.collect();
         keys.sort();
-        let middle = *keys.get(keys.len() / 2).filter(|_| keys.len() >= SAMPLES / 2)?;
-        let below = keys.iter().filter(|key| **key < middle).count();
-        let parted = below * 4 >= keys.len() && middle > &region.start;
-        parted.then(|| middle.clone())
+        let median = *keys.get(keys.len() / 2).filter(|_| keys.len() >= MAX_SAMPLES / 2)?;
+        let below = keys.iter().filter(|key| **key < median).count();
+        let is_balanced = below * 4 >= keys.len() && median > &region.start;
+        is_balanced.then(|| median.clone())
     }
 }
 
@@ -74,30 +74,30 @@ impl Load {
 mod tests {
     use super::*;
 
-    fn sampled(keys: impl Iterator<Item = u8>) -> Load {
+    fn load_with_samples(keys: impl Iterator<Item = u8>) -> Load {
         let mut load = Load::default();
         keys.for_each(|key| load.sample(&Bytes::copy_from_slice(&[key])));
         load
     }
 
     #[test]
-    fn the_middle_parts_the_requests() {
+    fn median_key_divides_the_requests() {
         let region = Region {
             start: Bytes::from_static(&[10]),
             end: Bytes::from_static(&[200]),
             ..Region::default()
         };
-        let middle = |keys: Vec<u8>| sampled(keys.into_iter()).middle(&region).map(|key| key[0]);
-        assert_eq!(middle((10..74).collect()), Some(42));
+        let median = |keys: Vec<u8>| load_with_samples(keys.into_iter()).median_key(&region).map(|key| key[0]);
+        assert_eq!(median((10..74).collect()), Some(42));
         // Old samples are evicted, samples outside the region are ignored, and too few samples give no
         // result.
-        assert_eq!(middle((20..180).collect()), Some(148));
-        assert_eq!(middle((200..=255).collect()), None);
-        assert_eq!(middle((10..30).collect()), None);
+        assert_eq!(median((20..180).collect()), Some(148));
+        assert_eq!(median((200..=255).collect()), None);
+        assert_eq!(median((10..30).collect()), None);
         // A single hot key cannot be split.
-        assert_eq!(middle(vec![50; 64]), None);
+        assert_eq!(median(vec![50; 64]), None);
         assert_eq!(
-            middle((0..64).map(|n| if n % 8 == 0 { 20 } else { 50 }).collect()),
+            median((0..64).map(|n| if n % 8 == 0 { 20 } else { 50 }).collect()),
             None
         );
     }
@@ -108,9 +108,9 @@ mod tests {
         let begin = Instant::now();
         let mut rates = Vec::new();
         for window in 0..5 {
-            load.tick(begin + WINDOW * window);
+            load.tick(begin + RATE_WINDOW * window);
             rates.push(load.rate());
-            (0..if window < 2 { 5_000 } else { 0 }).for_each(|_| load.count());
+            (0..if window < 2 { 5_000 } else { 0 }).for_each(|_| load.count_request());
         }
         assert_eq!(rates, [0, 500, 750, 375, 187]);
     }

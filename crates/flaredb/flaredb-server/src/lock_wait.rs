@@ -13,25 +13,25 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::store::{Refusal, Store};
-use crate::txn_record::TxnAct;
+use crate::txn_record::TxnAction;
 
 /// Below `flaredb_core::deadlock::REMEMBERED_MS`, so that the deadlock detector does not forget a waiter.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Number of entries at which those without waiters are removed.
-const PRUNE_AT: usize = 1_024;
+const PRUNE_THRESHOLD: usize = 1_024;
 
 /// The transactions that requests wait for, by start timestamp. Dropping a sender wakes its waiters.
 #[derive(Debug, Default)]
-pub(crate) struct Releases(Mutex<BTreeMap<u64, watch::Sender<()>>>);
+pub(crate) struct LockReleases(Mutex<BTreeMap<u64, watch::Sender<()>>>);
 
-impl Releases {
+impl LockReleases {
     fn holders(&self) -> MutexGuard<'_, BTreeMap<u64, watch::Sender<()>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn subscribe(&self, holder: u64) -> watch::Receiver<()> {
         let mut holders = self.holders();
-        if holders.len() >= PRUNE_AT {
+        if holders.len() >= PRUNE_THRESHOLD {
             holders.retain(|_, sender| !sender.is_closed());
         }
         holders
@@ -49,20 +49,20 @@ impl Releases {
 }
 
 /// Returns the start timestamps of the transactions whose locks the command may release.
-pub(crate) fn may_release(act: &TxnAct) -> Vec<u64> {
-    match act {
-        TxnAct::Commit(request) => vec![request.start_ts],
-        TxnAct::Rollback(request) | TxnAct::Secondaries(request) => vec![request.start_ts],
-        TxnAct::Cleanup(request) => vec![request.start_ts],
-        TxnAct::Unclaim(request) => vec![request.start_ts],
-        TxnAct::Check(request) => vec![request.start_ts],
-        TxnAct::Resolve(request) => request.fates.iter().map(|fate| fate.start_ts).collect(),
-        TxnAct::Prewrite(_)
-        | TxnAct::Claim(_)
-        | TxnAct::HeartBeat(_)
-        | TxnAct::Seal(_)
-        | TxnAct::Destroy(_)
-        | TxnAct::Collect(_) => Vec::new(),
+pub(crate) fn may_release(action: &TxnAction) -> Vec<u64> {
+    match action {
+        TxnAction::Commit(request) => vec![request.start_ts],
+        TxnAction::Rollback(request) | TxnAction::Secondaries(request) => vec![request.start_ts],
+        TxnAction::Cleanup(request) => vec![request.start_ts],
+        TxnAction::Unclaim(request) => vec![request.start_ts],
+        TxnAction::Check(request) => vec![request.start_ts],
+        TxnAction::Resolve(request) => request.decisions.iter().map(|fate| fate.start_ts).collect(),
+        TxnAction::Prewrite(_)
+        | TxnAction::Claim(_)
+        | TxnAction::HeartBeat(_)
+        | TxnAction::Seal(_)
+        | TxnAction::Destroy(_)
+        | TxnAction::Collect(_) => Vec::new(),
     }
 }
 
@@ -99,6 +99,6 @@ pub(crate) async fn wait(store: &Store, errors: &[kv::KeyError], deadline: Insta
 }
 
 fn is_held(store: &Store, lock: &kv::LockInfo) -> Result<bool, Refusal> {
-    let current = store.applied(|mvcc| mvcc.lock(&lock.key))?;
+    let current = store.read_applied(|mvcc| mvcc.lock(&lock.key))?;
     Ok(current.is_some_and(|current| current.start_ts == lock.lock_version))
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use flaredb_core::raw::{RawValue, swaps};
+use flaredb_core::raw::{RawValue, cas_succeeds};
 use flaredb_core::region::{Region, Replica};
 use flaredb_core::txn;
 use kv_engine::Batch;
@@ -19,11 +19,11 @@ use tokio::sync::Notify;
 
 use crate::load::Load;
 use crate::mvcc::{self, Mvcc};
-use crate::record::{Act, Command, Expire, Outcome, RawCas, RawWrite, Split};
-use crate::snapshot::{Sink, Source};
-use crate::tables::{StorageError, Tables, borrow};
+use crate::record::{Action, Command, Expire, Outcome, RawCas, RawWrite, Split};
+use crate::snapshot::{RegionSnapshotSink, RegionSnapshotSource};
+use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;
-use crate::txn_record::{Collect, TxnAct, TxnCommand, TxnOutcome};
+use crate::txn_record::{Collect, TxnAction, TxnCommand, TxnOutcome};
 
 /// Sentinel for the write counters of a region whose size is unknown. It exceeds every threshold, so the
 /// region is measured soon.
@@ -32,22 +32,22 @@ const UNMEASURED: u64 = u64::MAX / 2;
 /// The applied state of this store's regions, shared by the state machines, request handlers and background
 /// tasks.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
-    regions: Mutex<BTreeMap<u64, Known>>,
+pub(crate) struct RegionRegistry {
+    regions: Mutex<BTreeMap<u64, RegionEntry>>,
     /// A flag for each state machine, set once its region has been merged into another.
-    ended: Mutex<BTreeMap<u64, Arc<AtomicBool>>>,
+    absorbed_flags: Mutex<BTreeMap<u64, Arc<AtomicBool>>>,
     /// Notified when a region is added (including by its first snapshot) or merged away.
     pub(crate) changed: Notify,
     /// Notified when a region is frozen for a merge.
     pub(crate) frozen: Notify,
     /// Notified when region boundaries change. The placement driver must learn of that quickly, because
     /// clients get their routes from it.
-    pub(crate) news: Notify,
+    pub(crate) boundaries_changed: Notify,
 }
 
 /// A region's description, with its size and write statistics.
 #[derive(Clone, Debug)]
-pub(crate) struct Known {
+pub(crate) struct RegionEntry {
     pub(crate) region: Region,
     /// Bytes written since the last measurement.
     pub(crate) written_bytes: u64,
@@ -57,7 +57,7 @@ pub(crate) struct Known {
     pub(crate) deleted_keys: u64,
     /// Whether `bytes` and `keys` come from a measurement. False while the region is being measured again.
     pub(crate) measured: bool,
-    /// The size at the last measurement. See [`Known::estimate`] for the current size.
+    /// The size at the last measurement. See [`RegionEntry::estimated_bytes`] for the current size.
     pub(crate) bytes: u64,
     pub(crate) keys: u64,
     /// Number of write batches since the process started.
@@ -65,14 +65,14 @@ pub(crate) struct Known {
     pub(crate) load: Load,
 }
 
-impl Known {
+impl RegionEntry {
     /// Returns whether the region has been measured since it was created or its size was last invalidated.
     pub(crate) fn is_measured(&self) -> bool {
         self.measured && self.written_bytes < UNMEASURED
     }
 
     /// Returns the last measured size plus the bytes written since.
-    pub(crate) fn estimate(&self) -> u64 {
+    pub(crate) fn estimated_bytes(&self) -> u64 {
         if !self.is_measured() {
             return self.bytes;
         }
@@ -80,33 +80,33 @@ impl Known {
     }
 }
 
-impl Shared {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Known>> {
+impl RegionRegistry {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, RegionEntry>> {
         self.regions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<Region> {
-        self.lock().get(&id).map(|known| known.region.clone())
+        self.lock().get(&id).map(|entry| entry.region.clone())
     }
 
     /// Returns the region and counts one request towards its load.
-    pub(crate) fn asked(&self, id: u64) -> Option<Region> {
+    pub(crate) fn get_for_request(&self, id: u64) -> Option<Region> {
         let mut regions = self.lock();
-        let known = regions.get_mut(&id)?;
-        known.load.count();
-        Some(known.region.clone())
+        let entry = regions.get_mut(&id)?;
+        entry.load.count_request();
+        Some(entry.region.clone())
     }
 
     pub(crate) fn all(&self) -> Vec<Region> {
-        self.those(|_| true)
+        self.matching(|_| true)
     }
 
-    pub(crate) fn those(&self, wanted: impl Fn(&Region) -> bool) -> Vec<Region> {
+    pub(crate) fn matching(&self, predicate: impl Fn(&Region) -> bool) -> Vec<Region> {
         let regions = self.lock();
         regions
             .values()
-            .map(|known| &known.region)
-            .filter(|region| wanted(region))
+            .map(|entry| &entry.region)
+            .filter(|region| predicate(region))
             .cloned()
             .collect()
     }
@@ -118,11 +118,11 @@ impl Shared {
             self.frozen.notify_one();
         }
         match regions.get_mut(&region.id) {
-            Some(known) => known.region = region.clone(),
+            Some(entry) => entry.region = region.clone(),
             None => {
-                self.news.notify_one();
+                self.boundaries_changed.notify_one();
                 // The size of a new region is unknown, so have it measured soon.
-                let known = Known {
+                let entry = RegionEntry {
                     region: region.clone(),
                     written_bytes: UNMEASURED,
                     written_keys: UNMEASURED,
@@ -133,104 +133,104 @@ impl Shared {
                     writes: 0,
                     load: Load::default(),
                 };
-                regions.insert(region.id, known);
+                regions.insert(region.id, entry);
                 drop(regions);
                 self.changed.notify_one();
             }
         }
     }
 
-    fn written(&self, id: u64, bytes: u64, keys: u64, deleted: u64) {
-        if let Some(known) = self.lock().get_mut(&id) {
-            known.written_bytes = known.written_bytes.saturating_add(bytes);
-            known.written_keys = known.written_keys.saturating_add(keys);
-            known.deleted_keys = known.deleted_keys.saturating_add(deleted);
-            known.writes += u64::from(keys > 0);
+    fn record_writes(&self, id: u64, bytes: u64, keys: u64, deleted: u64) {
+        if let Some(entry) = self.lock().get_mut(&id) {
+            entry.written_bytes = entry.written_bytes.saturating_add(bytes);
+            entry.written_keys = entry.written_keys.saturating_add(keys);
+            entry.deleted_keys = entry.deleted_keys.saturating_add(deleted);
+            entry.writes += u64::from(keys > 0);
         }
     }
 
-    fn flags(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<AtomicBool>>> {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_absorbed_flags(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<AtomicBool>>> {
+        self.absorbed_flags.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a region was merged into another, which stops its state machine.
-    fn end(&self, id: u64) {
+    fn mark_absorbed(&self, id: u64) {
         self.lock().remove(&id);
-        self.flags().entry(id).or_default().store(true, Ordering::Relaxed);
+        self.lock_absorbed_flags().entry(id).or_default().store(true, Ordering::Relaxed);
         self.changed.notify_one();
     }
 
     /// Returns the regions that were merged away but whose Raft groups have not been removed yet.
-    pub(crate) fn ended(&self) -> Vec<u64> {
-        let flags = self.flags();
-        let ended = flags.iter().filter(|(_, ended)| ended.load(Ordering::Relaxed));
-        ended.map(|(id, _)| *id).collect()
+    pub(crate) fn absorbed_regions(&self) -> Vec<u64> {
+        let flags = self.lock_absorbed_flags();
+        let absorbed = flags.iter().filter(|(_, absorbed)| absorbed.load(Ordering::Relaxed));
+        absorbed.map(|(id, _)| *id).collect()
     }
 
     /// Removes all state of a region whose Raft group is being removed.
-    fn forget(&self, id: u64) {
+    fn remove(&self, id: u64) {
         self.lock().remove(&id);
-        self.flags().remove(&id);
+        self.lock_absorbed_flags().remove(&id);
     }
 
     /// Returns the regions that are frozen for a merge.
     pub(crate) fn all_frozen(&self) -> Vec<Region> {
-        self.those(|region| region.merging.is_some())
+        self.matching(|region| region.merging.is_some())
     }
 
     /// Marks the region for a new measurement, for example after a split, a snapshot or a large deletion.
-    pub(crate) fn unmeasured(&self, id: u64) {
-        self.written(id, UNMEASURED, UNMEASURED, 0);
+    pub(crate) fn invalidate_size(&self, id: u64) {
+        self.record_writes(id, UNMEASURED, UNMEASURED, 0);
     }
 }
 
 /// The state machine of one region's replica.
-pub(crate) struct Machine {
+pub(crate) struct RegionMachine {
     id: u64,
     tables: Tables,
-    shared: Arc<Shared>,
+    registry: Arc<RegionRegistry>,
     /// `None` until a new replica has received its first snapshot.
     region: Option<Region>,
     applied: u64,
     /// Set once the region has been merged into another, which then owns its data.
-    ended: Arc<AtomicBool>,
+    is_absorbed: Arc<AtomicBool>,
     #[cfg(feature = "planted-bugs")]
-    planted: Option<crate::planted::Planted>,
+    planted: Option<crate::planted::PlantedBug>,
 }
 
 /// Changes that have not been written to the engine yet.
 #[derive(Default)]
-struct Pending {
+struct PendingChanges {
     batch: Batch,
     bytes: u64,
     keys: u64,
     deleted: u64,
-    news: Option<News>,
+    region_event: Option<RegionEvent>,
 }
 
 /// A change to the region that is published in the registry after it has been written to the engine.
-enum News {
+enum RegionEvent {
     /// The region's epoch or merge state changed.
     Changed,
     /// This new region was split off.
-    Born(Region),
+    SplitOff(Region),
     /// The region with this ID was merged into this one.
     Absorbed(u64),
 }
 
-impl Machine {
-    pub(crate) fn open(id: u64, tables: Tables, shared: Arc<Shared>) -> Result<Machine, StorageError> {
+impl RegionMachine {
+    pub(crate) fn open(id: u64, tables: Tables, registry: Arc<RegionRegistry>) -> Result<RegionMachine, StorageError> {
         let region = tables.region_in(&tables.engine.snapshot()?, id)?;
-        let applied = tables.applied(id)?;
+        let applied = tables.applied_index(id)?;
         if let Some(region) = &region {
-            shared.set(region);
+            registry.set(region);
         }
-        let ended = shared.flags().entry(id).or_default().clone();
-        Ok(Machine {
+        let is_absorbed = registry.lock_absorbed_flags().entry(id).or_default().clone();
+        Ok(RegionMachine {
             id,
             tables,
-            shared,
-            ended,
+            registry,
+            is_absorbed,
             region,
             applied,
             #[cfg(feature = "planted-bugs")]
@@ -239,37 +239,37 @@ impl Machine {
     }
 
     #[cfg(feature = "planted-bugs")]
-    pub(crate) fn plant(&mut self, planted: Option<crate::planted::Planted>) {
+    pub(crate) fn plant(&mut self, planted: Option<crate::planted::PlantedBug>) {
         self.planted = planted;
     }
 
     /// This method and the following ones report whether a test has planted a bug. They do nothing in
     /// production builds.
-    fn swaps_unseen(&self) -> bool {
+    fn bug_cas_skips_flush(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
-        return self.planted == Some(crate::planted::Planted::SwapUnseen);
+        return self.planted == Some(crate::planted::PlantedBug::SwapUnseen);
         #[cfg(not(feature = "planted-bugs"))]
         false
     }
 
-    fn writes_applied_first(&self) -> bool {
+    fn bug_writes_applied_index_first(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
-        return self.planted == Some(crate::planted::Planted::AppliedFirst);
+        return self.planted == Some(crate::planted::PlantedBug::AppliedFirst);
         #[cfg(not(feature = "planted-bugs"))]
         false
     }
 
-    fn sends_half(&self) -> bool {
+    fn bug_sends_incomplete_snapshot(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
-        return self.planted == Some(crate::planted::Planted::HalfSnapshot);
+        return self.planted == Some(crate::planted::PlantedBug::HalfSnapshot);
         #[cfg(not(feature = "planted-bugs"))]
         false
     }
 
     /// Returns `region` unchanged, unless a planted bug drops its list of absorbed regions.
-    fn remembered(&self, region: Region) -> Region {
+    fn apply_forgotten_merge_bug(&self, region: Region) -> Region {
         #[cfg(feature = "planted-bugs")]
-        if self.planted == Some(crate::planted::Planted::ForgottenMerge) {
+        if self.planted == Some(crate::planted::PlantedBug::ForgottenMerge) {
             return Region {
                 absorbed: Vec::new(),
                 ..region
@@ -278,69 +278,69 @@ impl Machine {
         region
     }
 
-    fn restores_unsynced(&self) -> bool {
+    fn bug_skips_restore_sync(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
-        return self.planted == Some(crate::planted::Planted::UnsyncedRestore);
+        return self.planted == Some(crate::planted::PlantedBug::UnsyncedRestore);
         #[cfg(not(feature = "planted-bugs"))]
         false
     }
 
     /// Writes the pending changes and the applied index in one atomic batch.
-    fn flush(&mut self, pending: &mut Pending, index: u64) -> Result<(), StorageError> {
-        let mut done = std::mem::take(pending);
-        if self.writes_applied_first() {
+    fn flush(&mut self, pending: &mut PendingChanges, index: u64) -> Result<(), StorageError> {
+        let mut changes = std::mem::take(pending);
+        if self.bug_writes_applied_index_first() {
             let mut first = Batch::new();
             self.tables.put_applied(&mut first, self.id, index);
             self.tables.engine.write(first)?;
         }
-        self.tables.put_applied(&mut done.batch, self.id, index);
-        self.tables.engine.write(done.batch)?;
+        self.tables.put_applied(&mut changes.batch, self.id, index);
+        self.tables.engine.write(changes.batch)?;
         self.applied = index;
-        if done.keys > 0 || done.deleted > 0 {
-            self.shared.written(self.id, done.bytes, done.keys, done.deleted);
+        if changes.keys > 0 || changes.deleted > 0 {
+            self.registry.record_writes(self.id, changes.bytes, changes.keys, changes.deleted);
         }
         Ok(())
     }
 
-    fn command(&mut self, data: &[u8], index: u64, pending: &mut Pending) -> Result<Outcome, StorageError> {
-        let command = Command::decode(data).map_err(|_| StorageError::Damaged("entry of the log"))?;
+    fn apply_command(&mut self, data: &[u8], index: u64, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+        let command = Command::decode(data).map_err(|_| StorageError::Corrupt("entry of the log"))?;
         let Some(region) = &self.region else {
-            return Err(StorageError::Damaged("description of a region"));
+            return Err(StorageError::Corrupt("description of a region"));
         };
         // A command proposed before a split or merge may name keys that the region no longer owns, so it
         // applies only at the version it was proposed for. A frozen region accepts nothing but a thaw.
-        let waits = region.merging.is_some() && !matches!(command.act, Some(Act::Thaw(_)));
-        if command.version != region.epoch.version || waits {
+        let is_frozen = region.merging.is_some() && !matches!(command.action, Some(Action::Thaw(_)));
+        if command.version != region.epoch.version || is_frozen {
             return Ok(Outcome::stale());
         }
-        let outcome = match command.act {
-            Some(Act::Raw(write)) => self.raw(write, pending),
-            Some(Act::Cas(cas)) => {
+        let outcome = match command.action {
+            Some(Action::Raw(write)) => self.apply_raw_write(write, pending),
+            Some(Action::Cas(cas)) => {
                 // This command reads from the engine, so earlier entries of the same batch must be written
                 // first. The same holds for the commands below.
-                if !self.swaps_unseen() {
+                if !self.bug_cas_skips_flush() {
                     self.flush(pending, index - 1)?;
                 }
-                self.cas(cas, command.now_s, pending)?
+                self.apply_cas(cas, command.now_s, pending)?
             }
-            Some(Act::Split(split)) => {
+            Some(Action::Split(split)) => {
                 self.flush(pending, index - 1)?;
-                self.split(&split, pending)
+                self.apply_split(&split, pending)
             }
-            Some(act @ (Act::Freeze(_) | Act::Absorb(_) | Act::Fence(_) | Act::Thaw(_))) => {
+            Some(action @ (Action::Freeze(_) | Action::Absorb(_) | Action::Fence(_) | Action::Thaw(_))) => {
                 self.flush(pending, index - 1)?;
-                self.merge(&act, pending)?
+                self.apply_merge_step(&action, pending)?
             }
-            Some(Act::Expire(expire)) => {
+            Some(Action::Expire(expire)) => {
                 self.flush(pending, index - 1)?;
-                self.expire(expire, command.now_s, pending)?
+                self.apply_expire(expire, command.now_s, pending)?
             }
-            Some(Act::Txn(command)) => {
+            Some(Action::Txn(command)) => {
                 self.flush(pending, index - 1)?;
-                self.txn(command, pending)?
+                self.apply_txn(command, pending)?
             }
             None => {
-                return Err(StorageError::Damaged(
+                return Err(StorageError::Corrupt(
                     "entry of the log (a later release wrote it)",
                 ));
             }
@@ -348,23 +348,23 @@ impl Machine {
         Ok(outcome)
     }
 
-    fn holds(&self, key: &[u8]) -> bool {
+    fn contains_key(&self, key: &[u8]) -> bool {
         self.region.as_ref().is_some_and(|region| region.contains(key))
     }
 
-    fn raw(&self, write: RawWrite, pending: &mut Pending) -> Outcome {
-        let inside = write.deletes.iter().all(|key| self.holds(key))
-            && write.puts.iter().all(|put| self.holds(&put.key))
+    fn apply_raw_write(&self, write: RawWrite, pending: &mut PendingChanges) -> Outcome {
+        let is_in_region = write.deletes.iter().all(|key| self.contains_key(key))
+            && write.puts.iter().all(|put| self.contains_key(&put.key))
             && write.ranges.iter().all(|range| {
                 let region = self.region.as_ref();
                 region.is_some_and(|region| region.covers(&range.start, &range.end))
             });
-        if !inside {
+        if !is_in_region {
             return Outcome::stale();
         }
         for range in write.ranges {
-            let range = Tables::range_in(&range.start, &range.end, false);
-            pending.batch.delete_range(&self.tables.raw, borrow(&range));
+            let range = Tables::table_bounds(&range.start, &range.end, false);
+            pending.batch.delete_range(&self.tables.raw, as_slices(&range));
             pending.keys += 1;
             // The number of deleted keys is unknown.
             pending.deleted = UNMEASURED;
@@ -385,19 +385,19 @@ impl Machine {
         Outcome::default()
     }
 
-    fn cas(&self, cas: RawCas, now_s: u64, pending: &mut Pending) -> Result<Outcome, StorageError> {
-        if !self.holds(&cas.key) {
+    fn apply_cas(&self, cas: RawCas, now_s: u64, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+        if !self.contains_key(&cas.key) {
             return Ok(Outcome::stale());
         }
         let stored = self.tables.engine.get(&self.tables.raw, &cas.key)?;
-        let found = match stored {
+        let current = match stored {
             None => None,
             Some(bytes) => {
-                let value = RawValue::decode(bytes).ok_or(StorageError::Damaged("raw value"))?;
+                let value = RawValue::decode(bytes).ok_or(StorageError::Corrupt("raw value"))?;
                 value.is_alive(now_s).then_some(value.value)
             }
         };
-        let swapped = swaps(found.as_ref(), cas.expected.as_ref());
+        let swapped = cas_succeeds(current.as_ref(), cas.expected.as_ref());
         if swapped {
             pending.keys += 1;
             match cas.value {
@@ -412,19 +412,19 @@ impl Machine {
         }
         Ok(Outcome {
             swapped,
-            previous: found,
+            previous: current,
             ..Outcome::default()
         })
     }
 
     /// Deletes the given keys if they have expired. A key that was rewritten after the leader's scan is kept.
-    fn expire(&self, expire: Expire, now_s: u64, pending: &mut Pending) -> Result<Outcome, StorageError> {
+    fn apply_expire(&self, expire: Expire, now_s: u64, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
         for key in expire.keys {
-            if !self.holds(&key) {
+            if !self.contains_key(&key) {
                 continue;
             }
             if let Some(stored) = self.tables.engine.get(&self.tables.raw, &key)? {
-                let value = RawValue::decode(stored).ok_or(StorageError::Damaged("raw value"))?;
+                let value = RawValue::decode(stored).ok_or(StorageError::Corrupt("raw value"))?;
                 if !value.is_alive(now_s) {
                     pending.keys += 1;
                     pending.deleted += 1;
@@ -435,17 +435,17 @@ impl Machine {
         Ok(Outcome::default())
     }
 
-    fn txn(&mut self, command: TxnCommand, pending: &mut Pending) -> Result<Outcome, StorageError> {
-        let act = command.act.ok_or(StorageError::Damaged(
+    fn apply_txn(&mut self, command: TxnCommand, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+        let action = command.action.ok_or(StorageError::Corrupt(
             "entry of the log (a later release wrote it)",
         ))?;
-        if let TxnAct::Collect(request) = &act {
-            return self.collect(request, pending);
+        if let TxnAction::Collect(request) = &action {
+            return self.apply_gc(request, pending);
         }
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
         };
-        if let TxnAct::Destroy(range) = &act {
+        if let TxnAction::Destroy(range) = &action {
             if !region.covers(&range.start, &range.end) {
                 return Ok(Outcome::stale());
             }
@@ -458,9 +458,9 @@ impl Machine {
                 ..Outcome::default()
             });
         }
-        let picture = self.tables.engine.snapshot()?;
-        let found = evaluate(&Mvcc::new(&self.tables, &picture), region, &act)?;
-        let Some((changes, outcome)) = found else {
+        let snapshot = self.tables.engine.snapshot()?;
+        let evaluation = evaluate(&Mvcc::new(&self.tables, &snapshot), region, &action)?;
+        let Some((changes, outcome)) = evaluation else {
             return Ok(Outcome::stale());
         };
         let (bytes, keys) = mvcc::stage(&self.tables, &mut pending.batch, changes);
@@ -474,26 +474,26 @@ impl Machine {
 
     /// Removes old versions and, in the same batch, raises the region's garbage-collected timestamp, so that
     /// requests which would need those versions are rejected.
-    fn collect(&mut self, request: &Collect, pending: &mut Pending) -> Result<Outcome, StorageError> {
-        if !request.keys.iter().all(|key| self.holds(key)) {
+    fn apply_gc(&mut self, request: &Collect, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+        if !request.keys.iter().all(|key| self.contains_key(key)) {
             return Ok(Outcome::stale());
         }
-        let picture = self.tables.engine.snapshot()?;
-        let mvcc = Mvcc::new(&self.tables, &picture);
-        let mut left = request.limit as usize;
+        let snapshot = self.tables.engine.snapshot()?;
+        let mvcc = Mvcc::new(&self.tables, &snapshot);
+        let mut remaining = request.limit as usize;
         for key in &request.keys {
-            let found = txn::collect(&mvcc, key, request.safe_point, left)?;
-            left -= found.records;
-            mvcc::stage(&self.tables, &mut pending.batch, found.changes);
+            let garbage = txn::collect(&mvcc, key, request.safe_point, remaining)?;
+            remaining -= garbage.records;
+            mvcc::stage(&self.tables, &mut pending.batch, garbage.changes);
         }
         if let Some(region) = &mut self.region
             && region.collected < request.safe_point
         {
             region.collected = request.safe_point;
             self.tables.put_region(&mut pending.batch, region);
-            self.shared.set(region);
+            self.registry.set(region);
         }
-        let removed = request.limit as usize - left;
+        let removed = request.limit as usize - remaining;
         pending.deleted = pending.deleted.saturating_add(removed as u64);
         Ok(Outcome {
             txn: Some(TxnOutcome {
@@ -506,59 +506,59 @@ impl Machine {
 
     /// Stages both halves of a split. They are written in the same batch as the split entry's applied index,
     /// so a crash leaves either both or the original region.
-    fn split(&mut self, split: &Split, pending: &mut Pending) -> Outcome {
+    fn apply_split(&mut self, split: &Split, pending: &mut PendingChanges) -> Outcome {
         let Some(region) = &self.region else {
             return Outcome::stale();
         };
         if region.replicas.iter().any(|r| r.learner) {
             return Outcome::refused("a region cannot be split while it has a learner");
         }
-        match region.split(&split.at, split.id) {
+        match region.split(&split.split_key, split.new_region_id) {
             Err(error) => Outcome::refused(error),
             Ok((lower, upper)) => {
                 self.tables.put_region(&mut pending.batch, &lower);
                 self.tables.put_region(&mut pending.batch, &upper);
                 self.region = Some(lower);
-                pending.news = Some(News::Born(upper));
+                pending.region_event = Some(RegionEvent::SplitOff(upper));
                 Outcome::default()
             }
         }
     }
 
-    /// Applies one step of a merge (see `flaredb_core::merge`). An absorbed region's description is deleted
+    /// Applies one step of a merge (see `flaredb_core::apply_merge_step`). An absorbed region's description is deleted
     /// in the same batch as the entry's applied index.
-    fn merge(&mut self, act: &Act, pending: &mut Pending) -> Result<Outcome, StorageError> {
+    fn apply_merge_step(&mut self, action: &Action, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
         };
-        let next = match act {
-            Act::Freeze(merging) => region.freeze(*merging),
-            Act::Absorb(source) => region.absorb(source),
+        let next = match action {
+            Action::Freeze(merging) => region.freeze(*merging),
+            Action::Absorb(source) => region.absorb(source),
             _ => Ok(region.thaw()),
         };
         let next = match next {
-            Ok(next) => self.remembered(next),
+            Ok(next) => self.apply_forgotten_merge_bug(next),
             Err(error) => return Ok(Outcome::refused(error)),
         };
-        pending.news = Some(News::Changed);
-        if let Act::Absorb(source) = act {
+        pending.region_event = Some(RegionEvent::Changed);
+        if let Action::Absorb(source) = action {
             // A merge moves no data, so the source's local replica must have applied its whole log up to the
             // freeze.
-            let here = self
+            let local_source = self
                 .tables
                 .region_in(&self.tables.engine.snapshot()?, source.id)?;
-            if here.is_none_or(|here| here.merging != source.merging) {
+            if local_source.is_none_or(|local_source| local_source.merging != source.merging) {
                 return Err(StorageError::Unfrozen(source.id));
             }
             self.tables.delete_region(&mut pending.batch, source);
-            pending.news = Some(News::Absorbed(source.id));
+            pending.region_event = Some(RegionEvent::Absorbed(source.id));
         }
         self.tables.put_region(&mut pending.batch, &next);
         self.region = Some(next);
         Ok(Outcome::default())
     }
 
-    fn membership(&mut self, membership: &Membership, pending: &mut Pending) {
+    fn apply_membership(&mut self, membership: &Membership, pending: &mut PendingChanges) {
         let Some(region) = &mut self.region else {
             return;
         };
@@ -571,63 +571,63 @@ impl Machine {
     }
 
     fn apply_all(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, StorageError> {
-        let mut pending = Pending::default();
+        let mut pending = PendingChanges::default();
         let mut responses = Vec::with_capacity(entries.len());
-        let mut last = self.applied;
+        let mut last_index = self.applied;
         for entry in entries {
             let mut response = Bytes::new();
             match entry.payload {
                 Payload::Command(data) => {
-                    let outcome = self.command(data, entry.index, &mut pending)?;
+                    let outcome = self.apply_command(data, entry.index, &mut pending)?;
                     response = outcome.encode_to_vec().into();
-                    if let Some(news) = pending.news.take() {
+                    if let Some(event) = pending.region_event.take() {
                         self.flush(&mut pending, entry.index)?;
-                        if matches!(news, News::Born(_)) {
+                        if matches!(event, RegionEvent::SplitOff(_)) {
                             // Sync before the new region starts, because its log assumes that its keys are
                             // here. If a power cut lost the split and a snapshot of the parent then skipped
                             // it, that log would be applied to missing data.
                             self.tables.engine.persist()?;
                         }
-                        self.announce(&news);
+                        self.publish(&event);
                     }
                 }
                 Payload::Membership(membership) => {
-                    self.membership(membership, &mut pending);
+                    self.apply_membership(membership, &mut pending);
                     self.flush(&mut pending, entry.index)?;
                     if let Some(region) = &self.region {
-                        self.shared.set(region);
+                        self.registry.set(region);
                     }
                 }
                 Payload::Noop => {}
             }
             responses.push(response);
-            last = entry.index;
+            last_index = entry.index;
         }
-        if last > self.applied {
-            self.flush(&mut pending, last)?;
+        if last_index > self.applied {
+            self.flush(&mut pending, last_index)?;
         }
         Ok(responses)
     }
 
     /// Publishes a region change in the registry. The updates are ordered so that no key is ever in two
     /// regions.
-    fn announce(&self, news: &News) {
+    fn publish(&self, event: &RegionEvent) {
         let Some(region) = &self.region else { return };
-        if let News::Absorbed(source) = news {
-            self.shared.end(*source);
+        if let RegionEvent::Absorbed(source) = event {
+            self.registry.mark_absorbed(*source);
         }
-        self.shared.set(region);
-        if let News::Born(upper) = news {
-            self.shared.set(upper);
+        self.registry.set(region);
+        if let RegionEvent::SplitOff(upper) = event {
+            self.registry.set(upper);
         }
-        if !matches!(news, News::Changed) {
-            self.shared.unmeasured(region.id);
+        if !matches!(event, RegionEvent::Changed) {
+            self.registry.invalidate_size(region.id);
         }
-        self.shared.news.notify_one();
+        self.registry.boundaries_changed.notify_one();
     }
 }
 
-impl StateMachine for Machine {
+impl StateMachine for RegionMachine {
     fn applied_index(&self) -> u64 {
         self.applied
     }
@@ -645,32 +645,32 @@ impl StateMachine for Machine {
         let region = self
             .region
             .clone()
-            .ok_or(StorageError::Damaged("description of a region"))?;
-        let picture = self.tables.engine.snapshot()?;
-        let every = self.sends_half().then_some(3);
-        Ok(Box::new(Source::new(self.tables.clone(), picture, region, every)))
+            .ok_or(StorageError::Corrupt("description of a region"))?;
+        let snapshot = self.tables.engine.snapshot()?;
+        let skip_every = self.bug_sends_incomplete_snapshot().then_some(3);
+        Ok(Box::new(RegionSnapshotSource::new(self.tables.clone(), snapshot, region, skip_every)))
     }
 
     fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {
-        Ok(Box::new(Sink::new(self.tables.clone(), self.id)?))
+        Ok(Box::new(RegionSnapshotSink::new(self.tables.clone(), self.id)?))
     }
 
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
         let sink: Box<dyn std::any::Any> = sink;
         let sink = sink
-            .downcast::<Sink>()
-            .map_err(|_| StorageError::Damaged("snapshot (another machine's)"))?;
-        let (region, merged) = sink.install(self.region.as_ref(), index, !self.restores_unsynced())?;
+            .downcast::<RegionSnapshotSink>()
+            .map_err(|_| StorageError::Corrupt("snapshot (another machine's)"))?;
+        let (region, merged) = sink.install(self.region.as_ref(), index, !self.bug_skips_restore_sync())?;
         self.applied = index;
-        merged.into_iter().for_each(|id| self.shared.end(id));
-        self.shared.set(&region);
-        self.shared.unmeasured(region.id);
+        merged.into_iter().for_each(|id| self.registry.mark_absorbed(id));
+        self.registry.set(&region);
+        self.registry.invalidate_size(region.id);
         self.region = Some(region);
         Ok(())
     }
 
     fn has_ended(&self) -> bool {
-        self.ended.load(Ordering::Relaxed)
+        self.is_absorbed.load(Ordering::Relaxed)
     }
 
     fn remove(&mut self) -> Result<(), MachineError> {
@@ -682,7 +682,7 @@ impl StateMachine for Machine {
             self.tables.engine.write(batch)?;
         }
         self.tables.engine.persist()?;
-        self.shared.forget(self.id);
+        self.registry.remove(self.id);
         Ok(())
     }
 }

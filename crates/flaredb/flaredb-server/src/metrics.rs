@@ -10,16 +10,16 @@ use prometheus_client::metrics::gauge::Gauge;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
     /// Number of old versions removed by garbage collection.
-    pub(crate) collected: Counter,
+    pub(crate) collected_versions: Counter,
     /// Number of locks resolved because their transactions started before the safe point.
-    pub(crate) resolved: Counter,
+    pub(crate) resolved_locks: Counter,
     /// The earliest time at which the keyspaces that this store leads can still be read, in Unix seconds.
     pub(crate) safe_point: Gauge<i64, AtomicI64>,
     /// The time up to which old versions may be collected, in Unix seconds. It trails the safe point while
     /// older transactions are running.
     pub(crate) settled: Gauge<i64, AtomicI64>,
     /// Number of hibernating regions with a replica on this store. They are idle and send no Raft messages.
-    pub(crate) sleeping: Gauge<i64, AtomicI64>,
+    pub(crate) sleeping_regions: Gauge<i64, AtomicI64>,
 }
 
 impl Metrics {
@@ -29,12 +29,12 @@ impl Metrics {
             registry.register(
                 "collected_versions",
                 "Old versions garbage-collected in the regions that this store leads",
-                self.collected.clone(),
+                self.collected_versions.clone(),
             );
             registry.register(
                 "resolved_locks",
                 "Locks resolved because their transactions started before the safe point",
-                self.resolved.clone(),
+                self.resolved_locks.clone(),
             );
             registry.register(
                 "safe_point_seconds",
@@ -49,7 +49,7 @@ impl Metrics {
             registry.register(
                 "sleeping_regions",
                 "Hibernating regions with a replica on this store, counted at each sweep",
-                self.sleeping.clone(),
+                self.sleeping_regions.clone(),
             );
         });
     }

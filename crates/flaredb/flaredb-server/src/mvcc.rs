@@ -9,13 +9,13 @@ use flaredb_core::txn::{Change, Lock, Reader, Write};
 use kv_engine::{Batch, Range, Snapshot};
 use prost::Message;
 
-use crate::tables::{StorageError, Tables, borders, borrow};
+use crate::tables::{StorageError, Tables, key_bounds, as_slices};
 
 /// Length of the timestamp that follows an encoded key.
 const TS_BYTES: usize = 8;
 
 /// Encodes a key with a timestamp. The timestamp is inverted so that newer versions sort first.
-fn versioned(key: &[u8], ts: u64) -> Bytes {
+fn encode_versioned_key(key: &[u8], ts: u64) -> Bytes {
     let encoded = keys::encode(key);
     let mut out = BytesMut::with_capacity(encoded.len() + TS_BYTES);
     out.put_slice(&encoded);
@@ -23,40 +23,40 @@ fn versioned(key: &[u8], ts: u64) -> Bytes {
     out.freeze()
 }
 
-/// The inverse of [`versioned`].
-pub(crate) fn split(stored: &[u8]) -> Result<(Bytes, u64), StorageError> {
-    let damaged = || StorageError::Damaged("key of a version");
+/// The inverse of [`encode_versioned_key`].
+pub(crate) fn decode_versioned_key(stored: &[u8]) -> Result<(Bytes, u64), StorageError> {
+    let damaged = || StorageError::Corrupt("key of a version");
     let (key, rest) = keys::decode(stored).map_err(|_| damaged())?;
     let ts: [u8; TS_BYTES] = rest.try_into().map_err(|_| damaged())?;
     Ok((key, !u64::from_be_bytes(ts)))
 }
 
-fn lock_of(stored: Bytes) -> Result<Lock, StorageError> {
-    Lock::decode(stored).map_err(|_| StorageError::Damaged("lock"))
+fn decode_lock(stored: Bytes) -> Result<Lock, StorageError> {
+    Lock::decode(stored).map_err(|_| StorageError::Corrupt("lock"))
 }
 
 /// A reader of the transaction tables in one engine snapshot.
 pub(crate) struct Mvcc<'a> {
     tables: &'a Tables,
-    picture: &'a Snapshot,
+    snapshot: &'a Snapshot,
 }
 
 impl<'a> Mvcc<'a> {
-    pub(crate) fn new(tables: &'a Tables, picture: &'a Snapshot) -> Mvcc<'a> {
-        Mvcc { tables, picture }
+    pub(crate) fn new(tables: &'a Tables, snapshot: &'a Snapshot) -> Mvcc<'a> {
+        Mvcc { tables, snapshot }
     }
 
-    /// Calls `take` for each lock in `start..end`, in key order, until it returns `false`.
+    /// Calls `visit` for each lock in `start..end`, in key order, until it returns `false`.
     pub(crate) fn locks(
         &self,
         start: &[u8],
         end: &[u8],
-        mut take: impl FnMut(Bytes, Lock) -> bool,
+        mut visit: impl FnMut(Bytes, Lock) -> bool,
     ) -> Result<(), StorageError> {
-        let range = borders(start, end);
-        for pair in self.picture.range(&self.tables.lock, borrow(&range))? {
+        let range = key_bounds(start, end);
+        for pair in self.snapshot.range(&self.tables.lock, as_slices(&range))? {
             let (key, stored) = pair?;
-            if !take(key, lock_of(stored)?) {
+            if !visit(key, decode_lock(stored)?) {
                 break;
             }
         }
@@ -65,19 +65,19 @@ impl<'a> Mvcc<'a> {
 
     /// Returns the distinct keys in `start..end` that have a lock or a write record, in ascending order or,
     /// with `reverse`, descending.
-    pub(crate) fn keys(&self, start: &[u8], end: &[u8], reverse: bool) -> Result<Keys, StorageError> {
+    pub(crate) fn keys(&self, start: &[u8], end: &[u8], reverse: bool) -> Result<MergedKeys, StorageError> {
         let locks = self
-            .picture
-            .range(&self.tables.lock, borrow(&borders(start, end)))?;
-        let range = Tables::range_in(start, end, true);
-        let writes = self.picture.range(&self.tables.write, borrow(&range))?;
-        Ok(Keys {
+            .snapshot
+            .range(&self.tables.lock, as_slices(&key_bounds(start, end)))?;
+        let range = Tables::table_bounds(start, end, true);
+        let writes = self.snapshot.range(&self.tables.write, as_slices(&range))?;
+        Ok(MergedKeys {
             locks,
             writes,
             reverse,
             next_lock: None,
             next_write: None,
-            last: None,
+            last_returned: None,
         })
     }
 }
@@ -86,42 +86,42 @@ impl Reader for Mvcc<'_> {
     type Error = StorageError;
 
     fn lock(&self, key: &[u8]) -> Result<Option<Lock>, StorageError> {
-        let stored = self.picture.get(&self.tables.lock, key)?;
-        stored.map(lock_of).transpose()
+        let stored = self.snapshot.get(&self.tables.lock, key)?;
+        stored.map(decode_lock).transpose()
     }
 
     fn write(&self, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, StorageError> {
-        let from = versioned(key, ts);
-        let to = versioned(key, 0);
+        let from = encode_versioned_key(key, ts);
+        let to = encode_versioned_key(key, 0);
         let range = (Bound::Included(from.as_ref()), Bound::Included(to.as_ref()));
-        let Some(pair) = self.picture.range(&self.tables.write, range)?.next() else {
+        let Some(pair) = self.snapshot.range(&self.tables.write, range)?.next() else {
             return Ok(None);
         };
         let (stored_key, stored) = pair?;
-        let (_, at) = split(&stored_key)?;
-        let write = Write::decode(stored).map_err(|_| StorageError::Damaged("record"))?;
-        Ok(Some((at, write)))
+        let (_, commit_ts) = decode_versioned_key(&stored_key)?;
+        let write = Write::decode(stored).map_err(|_| StorageError::Corrupt("record"))?;
+        Ok(Some((commit_ts, write)))
     }
 
     fn value(&self, key: &[u8], start_ts: u64) -> Result<Option<Bytes>, StorageError> {
         Ok(self
-            .picture
-            .get(&self.tables.default, &versioned(key, start_ts))?)
+            .snapshot
+            .get(&self.tables.default, &encode_versioned_key(key, start_ts))?)
     }
 }
 
 /// Merges the keys of the lock and write tables. Created by [`Mvcc::keys`].
-pub(crate) struct Keys {
+pub(crate) struct MergedKeys {
     locks: Range,
     writes: Range,
     reverse: bool,
     next_lock: Option<Bytes>,
     next_write: Option<Bytes>,
-    last: Option<Bytes>,
+    last_returned: Option<Bytes>,
 }
 
-impl Keys {
-    fn pull(range: &mut Range, reverse: bool) -> Result<Option<Bytes>, StorageError> {
+impl MergedKeys {
+    fn next_key(range: &mut Range, reverse: bool) -> Result<Option<Bytes>, StorageError> {
         let next = if reverse { range.next_back() } else { range.next() };
         Ok(next.transpose()?.map(|(key, _)| key))
     }
@@ -130,12 +130,12 @@ impl Keys {
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, StorageError> {
         loop {
             if self.next_lock.is_none() {
-                self.next_lock = Keys::pull(&mut self.locks, self.reverse)?;
+                self.next_lock = MergedKeys::next_key(&mut self.locks, self.reverse)?;
             }
             if self.next_write.is_none() {
-                let stored = Keys::pull(&mut self.writes, self.reverse)?;
+                let stored = MergedKeys::next_key(&mut self.writes, self.reverse)?;
                 self.next_write = stored
-                    .map(|stored| split(&stored).map(|(key, _)| key))
+                    .map(|stored| decode_versioned_key(&stored).map(|(key, _)| key))
                     .transpose()?;
             }
             let lock_first = match (&self.next_lock, &self.next_write) {
@@ -149,8 +149,8 @@ impl Keys {
             } else {
                 self.next_write.take()
             };
-            if key.is_some() && key != self.last {
-                self.last.clone_from(&key);
+            if key.is_some() && key != self.last_returned {
+                self.last_returned.clone_from(&key);
                 return Ok(key);
             }
         }
@@ -169,15 +169,15 @@ pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) ->
                 let record = write.encode_to_vec();
                 bytes += (key.len() + record.len()) as u64;
                 count += 1;
-                batch.put(&tables.write, versioned(&key, ts), record);
+                batch.put(&tables.write, encode_versioned_key(&key, ts), record);
             }
-            Change::DeleteWrite(key, ts) => batch.delete(&tables.write, versioned(&key, ts)),
+            Change::DeleteWrite(key, ts) => batch.delete(&tables.write, encode_versioned_key(&key, ts)),
             Change::PutValue(key, ts, value) => {
                 bytes += (key.len() + value.len()) as u64;
                 // Copy the value: the engine may retain it, and it is a slice of the whole request.
-                batch.put(&tables.default, versioned(&key, ts), value.to_vec());
+                batch.put(&tables.default, encode_versioned_key(&key, ts), value.to_vec());
             }
-            Change::DeleteValue(key, ts) => batch.delete(&tables.default, versioned(&key, ts)),
+            Change::DeleteValue(key, ts) => batch.delete(&tables.default, encode_versioned_key(&key, ts)),
         }
     }
     (bytes, count)
@@ -190,8 +190,8 @@ pub(crate) fn destroy(tables: &Tables, batch: &mut Batch, start: &[u8], end: &[u
         (&tables.write, true),
         (&tables.default, true),
     ] {
-        let range = Tables::range_in(start, end, encoded);
-        batch.delete_range(keyspace, borrow(&range));
+        let range = Tables::table_bounds(start, end, encoded);
+        batch.delete_range(keyspace, as_slices(&range));
     }
 }
 
@@ -228,20 +228,20 @@ mod tests {
         }
         stage(&tables, &mut batch, changes);
         tables.engine.write(batch).unwrap();
-        let picture = tables.engine.snapshot().unwrap();
-        let mvcc = Mvcc::new(&tables, &picture);
-        let all = |start: &str, end: &str, reverse| {
+        let snapshot = tables.engine.snapshot().unwrap();
+        let mvcc = Mvcc::new(&tables, &snapshot);
+        let collect_keys = |start: &str, end: &str, reverse| {
             let mut keys = mvcc.keys(start.as_bytes(), end.as_bytes(), reverse).unwrap();
-            let mut found = Vec::new();
+            let mut names = Vec::new();
             while let Some(key) = keys.next().unwrap() {
-                found.push(String::from_utf8(key.to_vec()).unwrap());
+                names.push(String::from_utf8(key.to_vec()).unwrap());
             }
-            found
+            names
         };
-        assert_eq!(all("", "", false), ["B", "a", "b", "bb", "c", "d"]);
-        assert_eq!(all("", "", true), ["d", "c", "bb", "b", "a", "B"]);
-        assert_eq!(all("b", "c", false), ["b", "bb"]);
-        assert_eq!(all("b", "c", true), ["bb", "b"]);
+        assert_eq!(collect_keys("", "", false), ["B", "a", "b", "bb", "c", "d"]);
+        assert_eq!(collect_keys("", "", true), ["d", "c", "bb", "b", "a", "B"]);
+        assert_eq!(collect_keys("b", "c", false), ["b", "bb"]);
+        assert_eq!(collect_keys("b", "c", true), ["bb", "b"]);
         let visible_ts = |ts| mvcc.write(b"b", ts).unwrap().map(|(commit_ts, _)| commit_ts);
         assert_eq!(
             [2, 3, 6, 7, u64::MAX].map(visible_ts),

@@ -25,14 +25,14 @@ use tonic::transport::Channel;
 /// The identity in every store's TLS certificate.
 pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
 /// Capacity of the queue to the router. Further messages are dropped, as on a lossy network.
-const OUT_QUEUE: usize = 16_384;
+const ROUTER_QUEUE_CAPACITY: usize = 16_384;
 /// Capacity of the message queue for each peer store.
-const STORE_QUEUE: usize = 8_192;
+const STORE_QUEUE_CAPACITY: usize = 8_192;
 /// Maximum size of an incoming frame. It must fit the largest log entry and the append message that carries
 /// it.
 pub(crate) const MAX_FRAME_BYTES: usize = 32 << 20;
 /// Capacity of the queue of notifications about messages for unknown regions.
-const UNKNOWN_QUEUE: usize = 256;
+const UNKNOWN_GROUP_QUEUE_CAPACITY: usize = 256;
 
 /// The addresses of stores, learned from the placement driver and from Raft configurations.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +48,7 @@ impl Addresses {
     }
 
     /// Returns the IDs of all stores with a known address.
-    pub(crate) fn all(&self) -> BTreeSet<u64> {
+    pub(crate) fn store_ids(&self) -> BTreeSet<u64> {
         self.lock().keys().copied().collect()
     }
 
@@ -59,7 +59,7 @@ impl Addresses {
         }
     }
 
-    fn learn(&self, store: u64, address: &str) {
+    fn set_if_unknown(&self, store: u64, address: &str) {
         if !address.is_empty() {
             self.lock().entry(store).or_insert_with(|| address.to_owned());
         }
@@ -69,26 +69,26 @@ impl Addresses {
 /// The Raft host's transport. It queues messages for the [`Router`].
 pub(crate) struct Outbox {
     queue: mpsc::Sender<PeerMessage>,
-    unknown: mpsc::Sender<(GroupId, NodeId)>,
+    unknown_groups: mpsc::Sender<(GroupId, NodeId)>,
     addresses: Addresses,
 }
 
 /// The receiving ends of an [`Outbox`].
-pub(crate) struct Ends {
+pub(crate) struct OutboxReceivers {
     pub(crate) messages: mpsc::Receiver<PeerMessage>,
-    pub(crate) unknown: mpsc::Receiver<(GroupId, NodeId)>,
+    pub(crate) unknown_groups: mpsc::Receiver<(GroupId, NodeId)>,
 }
 
 impl Outbox {
-    pub(crate) fn new(addresses: Addresses) -> (Outbox, Ends) {
-        let (queue, messages) = mpsc::channel(OUT_QUEUE);
-        let (say, unknown) = mpsc::channel(UNKNOWN_QUEUE);
+    pub(crate) fn new(addresses: Addresses) -> (Outbox, OutboxReceivers) {
+        let (queue, messages) = mpsc::channel(ROUTER_QUEUE_CAPACITY);
+        let (unknown_tx, unknown_groups) = mpsc::channel(UNKNOWN_GROUP_QUEUE_CAPACITY);
         let outbox = Outbox {
             queue,
-            unknown: say,
+            unknown_groups: unknown_tx,
             addresses,
         };
-        (outbox, Ends { messages, unknown })
+        (outbox, OutboxReceivers { messages, unknown_groups })
     }
 }
 
@@ -100,13 +100,13 @@ impl Transport for Outbox {
 
     fn peer_changed(&mut self, node: NodeId, address: Option<&str>) {
         if let Some(address) = address {
-            self.addresses.learn(node, address);
+            self.addresses.set_if_unknown(node, address);
         }
     }
 
     fn unknown_group(&mut self, group: GroupId, from: NodeId) {
         // Drop the notification if the queue is full. The peer's next message triggers another.
-        let _ = self.unknown.try_send((group, from));
+        let _ = self.unknown_groups.try_send((group, from));
     }
 }
 
@@ -117,7 +117,7 @@ struct Route {
 
 /// Dispatches outgoing messages to the queue of their destination store.
 pub(crate) struct Router {
-    pub(crate) own: Sender,
+    pub(crate) sender: Sender,
     pub(crate) identity: Identity,
     pub(crate) addresses: Addresses,
     pub(crate) raft: HostHandle,
@@ -140,7 +140,7 @@ impl Router {
                 continue;
             };
             if routes.get(&to).is_none_or(|route| route.address != address) {
-                let Some(route) = self.route(to, &address) else {
+                let Some(route) = self.open_route(to, &address) else {
                     continue;
                 };
                 routes.insert(to, route);
@@ -153,12 +153,12 @@ impl Router {
     }
 
     /// Creates a channel to the store and spawns the task that delivers its messages.
-    fn route(&self, store: u64, address: &str) -> Option<Route> {
+    fn open_route(&self, store: u64, address: &str) -> Option<Route> {
         let options = ChannelOptions {
             connect_timeout: Duration::from_secs(1),
             timeout: None,
             keep_alive: Duration::from_secs(5),
-            expect: Some(STORE_IDENTITY),
+            expected_identity: Some(STORE_IDENTITY),
         };
         let channel = match channel(address, Some(&self.identity), &options) {
             Ok(channel) => channel,
@@ -167,13 +167,13 @@ impl Router {
                 return None;
             }
         };
-        let (queue, waiting) = mpsc::channel(STORE_QUEUE);
+        let (queue, receiver) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let link = Link {
             store,
             client: PeerClient::new(channel),
-            own: self.own,
+            sender: self.sender,
         };
-        let delivery = deliver(link, waiting, self.raft.clone());
+        let delivery = deliver(link, receiver, self.raft.clone());
         let stop = self.tasks.clone();
         self.tasks.spawn("store delivery", Kind::Background, async move {
             tokio::select! {
@@ -193,7 +193,7 @@ impl Router {
 struct Link {
     store: u64,
     client: PeerClient<Channel>,
-    own: Sender,
+    sender: Sender,
 }
 
 impl PeerLink for Link {
@@ -201,7 +201,7 @@ impl PeerLink for Link {
     type Error = Status;
 
     fn frame(&self, messages: Vec<Bytes>, is_first: bool) -> Frame {
-        let sender = is_first.then_some(self.own);
+        let sender = is_first.then_some(self.sender);
         Frame { messages, sender }
     }
 
@@ -215,7 +215,7 @@ impl PeerLink for Link {
         error.unwrap_or_else(|| Status::unavailable("the stream was closed"))
     }
 
-    fn failed(&self, error: &Status, is_new: bool) {
+    fn report_failure(&self, error: &Status, is_new: bool) {
         if is_new {
             let error = error.to_string();
             tracing::info!(store = self.store, error, "lost the connection to a store");

@@ -13,12 +13,12 @@ use crate::tables::Tables;
 
 pub(crate) struct PeerService {
     /// The IDs of this store and its cluster.
-    pub(crate) own: Sender,
+    pub(crate) local: Sender,
     pub(crate) raft: HostHandle,
     pub(crate) tables: Tables,
 }
 
-fn check_store<T>(request: &Request<T>) -> Result<(), Status> {
+fn require_store_certificate<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == STORE_IDENTITY => Ok(()),
         _ => Err(Status::permission_denied("only stores may call this")),
@@ -26,11 +26,11 @@ fn check_store<T>(request: &Request<T>) -> Result<(), Status> {
 }
 
 impl PeerService {
-    fn check(&self, sender: Sender) -> Result<(), Status> {
-        if sender.cluster != self.own.cluster {
+    fn check_sender(&self, sender: Sender) -> Result<(), Status> {
+        if sender.cluster != self.local.cluster {
             return Err(Status::permission_denied("the sender belongs to another cluster"));
         }
-        if sender.store == 0 || sender.store == self.own.store {
+        if sender.store == 0 || sender.store == self.local.store {
             return Err(Status::permission_denied("the sender claims to be this store"));
         }
         Ok(())
@@ -40,13 +40,13 @@ impl PeerService {
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn deliver(&self, request: Request<Streaming<Frame>>) -> Result<Response<Delivered>, Status> {
-        check_store(&request)?;
+        require_store_certificate(&request)?;
         let mut frames = request.into_inner();
         let mut sender = None;
         while let Some(frame) = frames.message().await? {
-            if let Some(told) = frame.sender {
-                self.check(told)?;
-                sender = Some(told);
+            if let Some(claimed) = frame.sender {
+                self.check_sender(claimed)?;
+                sender = Some(claimed);
             }
             let sender =
                 sender.ok_or_else(|| Status::invalid_argument("the sender did not identify itself"))?;
@@ -64,13 +64,13 @@ impl Peer for PeerService {
     }
 
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookReply>, Status> {
-        check_store(&request)?;
+        require_store_certificate(&request)?;
         let tables = self.tables.clone();
         let region = request.into_inner().region;
-        let found = tokio::task::spawn_blocking(move || tables.look(region)).await;
-        let found = found.map_err(|_| Status::internal("the lookup ended early"))?;
-        let found = found.map_err(|error| Status::data_loss(error.to_string()))?;
-        let region = found.map_or_else(Vec::new, |region| region.encode_to_vec());
+        let lookup = tokio::task::spawn_blocking(move || tables.durable_region(region)).await;
+        let lookup = lookup.map_err(|_| Status::internal("the lookup ended early"))?;
+        let lookup = lookup.map_err(|error| Status::data_loss(error.to_string()))?;
+        let region = lookup.map_or_else(Vec::new, |region| region.encode_to_vec());
         Ok(Response::new(LookReply {
             region: region.into(),
         }))

@@ -2,7 +2,7 @@
 
 /// A bug that can be injected into the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Planted {
+pub enum PlantedBug {
     /// Compare-and-swap does not see earlier writes of the same apply batch.
     SwapUnseen,
     /// The applied index is written before the data instead of atomically with it.

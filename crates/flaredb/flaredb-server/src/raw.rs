@@ -4,27 +4,27 @@ use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::access::Access;
 use flaredb_core::keys::Mode;
-use flaredb_core::raw::{RawValue, end_of};
+use flaredb_core::raw::{RawValue, expiry_time};
 use hearth_service::clock::now_s;
 
-use crate::record::{Act, KeyRange, Put, RawCas, RawWrite};
+use crate::record::{Action, KeyRange, Put, RawCas, RawWrite};
 use crate::response_size::{self, ResponseSize};
-use crate::store::{Reading, Refusal, Store, check_write_size};
-use crate::tables::{StorageError, borders, borrow};
+use crate::store::{ReadView, Refusal, Store, check_write_size};
+use crate::tables::{StorageError, key_bounds, as_slices};
 
 /// Maximum number of ranges in one request.
 const MAX_RANGES: usize = 1_024;
 
-fn value(stored: Bytes) -> Result<RawValue, Refusal> {
-    RawValue::decode(stored).ok_or_else(|| StorageError::Damaged("raw value").into())
+fn decode_value(stored: Bytes) -> Result<RawValue, Refusal> {
+    RawValue::decode(stored).ok_or_else(|| StorageError::Corrupt("raw value").into())
 }
 
 /// Returns the value of `key` unless it is absent or has expired.
-fn live(reading: &Reading, store: &Store, key: &Bytes, now_s: u64) -> Result<Option<RawValue>, Refusal> {
-    let Some(stored) = reading.picture.get(&store.tables.raw, key)? else {
+fn live_value(view: &ReadView, store: &Store, key: &Bytes, now_s: u64) -> Result<Option<RawValue>, Refusal> {
+    let Some(stored) = view.snapshot.get(&store.tables.raw, key)? else {
         return Ok(None);
     };
-    Ok(Some(value(stored)?).filter(|value| value.is_alive(now_s)))
+    Ok(Some(decode_value(stored)?).filter(|value| value.is_alive(now_s)))
 }
 
 pub(crate) async fn get(
@@ -33,9 +33,9 @@ pub(crate) async fn get(
     context: Option<&kv::Context>,
     key: &Bytes,
 ) -> Result<Option<RawValue>, Refusal> {
-    let reading = store.reading(context, access, Mode::Raw).await?;
-    store.check(&reading.region, [key])?;
-    live(&reading, store, key, now_s())
+    let view = store.read_view(context, access, Mode::Raw).await?;
+    store.check_keys(&view.region, [key])?;
+    live_value(&view, store, key, now_s())
 }
 
 pub(crate) async fn batch_get(
@@ -43,17 +43,17 @@ pub(crate) async fn batch_get(
     access: &Access,
     request: &kv::RawBatchGetRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    let reading = store.reading(request.context.as_ref(), access, Mode::Raw).await?;
-    store.check(&reading.region, &request.keys)?;
+    let view = store.read_view(request.context.as_ref(), access, Mode::Raw).await?;
+    store.check_keys(&view.region, &request.keys)?;
     let now = now_s();
     let mut pairs = Vec::new();
     let mut size = ResponseSize::default();
     for key in &request.keys {
-        if let Some(found) = live(&reading, store, key, now)? {
-            if let Err(refusal) = size.add(key, &found.value) {
-                return Err(response_size::split_if_exceeded(store, &reading.region, refusal).await);
+        if let Some(raw_value) = live_value(&view, store, key, now)? {
+            if let Err(refusal) = size.add(key, &raw_value.value) {
+                return Err(response_size::split_if_exceeded(store, &view.region, refusal).await);
             }
-            pairs.push(pair(key.clone(), found.value));
+            pairs.push(pair(key.clone(), raw_value.value));
         }
     }
     Ok(pairs)
@@ -76,24 +76,24 @@ pub(crate) async fn write(
     puts: Vec<(Bytes, Bytes, u64)>,
 ) -> Result<(), Refusal> {
     let region = store.admit(context, access, Mode::Raw)?;
-    store.check(&region, &deletes)?;
-    store.check(&region, puts.iter().map(|(key, ..)| key))?;
+    store.check_keys(&region, &deletes)?;
+    store.check_keys(&region, puts.iter().map(|(key, ..)| key))?;
     check_write_size(&region, puts.iter().map(|(_, value, _)| value.len()).sum())?;
     if !puts.is_empty() {
-        store.rules.check_room(&region, access)?;
+        store.rules.check_size_quota(&region, access)?;
     }
     let now = now_s();
-    let stored = |(key, value, ttl_s): (Bytes, Bytes, u64)| {
-        let ends_at_s = end_of(ttl_s, now);
-        let value = RawValue { ends_at_s, value }.encode();
+    let to_put = |(key, value, ttl_s): (Bytes, Bytes, u64)| {
+        let ends_at_s = expiry_time(ttl_s, now);
+        let value = RawValue { expires_at_s: ends_at_s, value }.encode();
         Put { key, value }
     };
     let write = RawWrite {
         ranges: Vec::new(),
         deletes,
-        puts: puts.into_iter().map(stored).collect(),
+        puts: puts.into_iter().map(to_put).collect(),
     };
-    store.write(&region, Act::Raw(write)).await?;
+    store.write(&region, Action::Raw(write)).await?;
     Ok(())
 }
 
@@ -111,7 +111,7 @@ pub(crate) async fn delete_range(
         ranges: vec![KeyRange { start, end }],
         ..RawWrite::default()
     };
-    store.write(&region, Act::Raw(write)).await?;
+    store.write(&region, Action::Raw(write)).await?;
     Ok(())
 }
 
@@ -121,13 +121,13 @@ pub(crate) async fn compare_and_swap(
     request: kv::RawCasRequest,
 ) -> Result<(bool, Option<Bytes>), Refusal> {
     let region = store.admit(request.context.as_ref(), access, Mode::Raw)?;
-    store.check(&region, [&request.key])?;
+    store.check_keys(&region, [&request.key])?;
     check_write_size(&region, request.value.len() + request.previous_value.len())?;
     if !request.delete {
-        store.rules.check_room(&region, access)?;
+        store.rules.check_size_quota(&region, access)?;
     }
     let value = RawValue {
-        ends_at_s: end_of(request.ttl, now_s()),
+        expires_at_s: expiry_time(request.ttl, now_s()),
         value: request.value,
     };
     let cas = RawCas {
@@ -135,7 +135,7 @@ pub(crate) async fn compare_and_swap(
         expected: (!request.previous_not_exist).then_some(request.previous_value),
         value: (!request.delete).then(|| value.encode()),
     };
-    let outcome = store.write(&region, Act::Cas(cas)).await?;
+    let outcome = store.write(&region, Action::Cas(cas)).await?;
     Ok((outcome.swapped, outcome.previous))
 }
 
@@ -153,7 +153,7 @@ pub(crate) async fn scan(
     access: &Access,
     request: kv::RawScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    let reading = store.reading(request.context.as_ref(), access, Mode::Raw).await?;
+    let view = store.read_view(request.context.as_ref(), access, Mode::Raw).await?;
     let scan = Scan {
         start: request.start_key,
         end: request.end_key,
@@ -161,16 +161,16 @@ pub(crate) async fn scan(
         key_only: request.key_only,
         reverse: request.reverse,
     };
-    response_size::scan(store, reading, move |store, reading| {
-        scan_one(store, reading, &scan, &mut ResponseSize::default())
+    response_size::scan(store, view, move |store, view| {
+        scan_range(store, view, &scan, &mut ResponseSize::default())
     })
     .await
 }
 
 pub(crate) fn check_ranges(ranges: &[kv::KeyRange]) -> Result<(), Refusal> {
     if ranges.len() > MAX_RANGES {
-        let why = format!("more than {MAX_RANGES} ranges; scan fewer at once");
-        return Err(tonic::Status::invalid_argument(why).into());
+        let message = format!("more than {MAX_RANGES} ranges; scan fewer at once");
+        return Err(tonic::Status::invalid_argument(message).into());
     }
     Ok(())
 }
@@ -181,8 +181,8 @@ pub(crate) async fn batch_scan(
     request: kv::RawBatchScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
     check_ranges(&request.ranges)?;
-    let reading = store.reading(request.context.as_ref(), access, Mode::Raw).await?;
-    response_size::scan(store, reading, move |store, reading| {
+    let view = store.read_view(request.context.as_ref(), access, Mode::Raw).await?;
+    response_size::scan(store, view, move |store, view| {
         let mut pairs = Vec::new();
         let mut size = ResponseSize::default();
         for range in request.ranges {
@@ -193,7 +193,7 @@ pub(crate) async fn batch_scan(
                 key_only: request.key_only,
                 reverse: request.reverse,
             };
-            pairs.extend(scan_one(store, reading, &scan, &mut size)?);
+            pairs.extend(scan_range(store, view, &scan, &mut size)?);
         }
         Ok(pairs)
     })
@@ -201,9 +201,9 @@ pub(crate) async fn batch_scan(
 }
 
 /// Scans one range within the region. As in kvproto, a reverse scan covers `end..start`.
-fn scan_one(
+fn scan_range(
     store: &Store,
-    reading: &Reading,
+    view: &ReadView,
     scan: &Scan,
     size: &mut ResponseSize,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
@@ -213,8 +213,8 @@ fn scan_one(
         (&scan.start, &scan.end)
     };
     let mut pairs = Vec::new();
-    for found in live_pairs(store, reading, low, high, scan.reverse)?.take(scan.limit as usize) {
-        let (key, value) = found?;
+    for entry in live_pairs(store, view, low, high, scan.reverse)?.take(scan.limit as usize) {
+        let (key, value) = entry?;
         let value = if scan.key_only { Bytes::new() } else { value };
         size.add(&key, &value)?;
         pairs.push(pair(key, value));
@@ -227,23 +227,23 @@ type Pairs<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Refusal>> + 'a>;
 /// Returns the unexpired pairs of the region in `low..high`.
 pub(crate) fn live_pairs<'a>(
     store: &'a Store,
-    reading: &'a Reading,
+    view: &'a ReadView,
     low: &[u8],
     high: &[u8],
     reverse: bool,
 ) -> Result<Pairs<'a>, Refusal> {
-    let (low, high) = reading.region.clip(low, high);
+    let (low, high) = view.region.clip(low, high);
     if !high.is_empty() && low >= high {
         return Ok(Box::new(std::iter::empty()));
     }
-    let range = reading
-        .picture
-        .range(&store.tables.raw, borrow(&borders(&low, &high)))?;
+    let range = view
+        .snapshot
+        .range(&store.tables.raw, as_slices(&key_bounds(&low, &high)))?;
     let now = now_s();
     let live = range.filter_map(move |pair| {
         let decoded = pair.map_err(Refusal::from).and_then(|(key, stored)| {
-            let found = value(stored)?;
-            Ok(found.is_alive(now).then_some((key, found.value)))
+            let raw_value = decode_value(stored)?;
+            Ok(raw_value.is_alive(now).then_some((key, raw_value.value)))
         });
         decoded.transpose()
     });

@@ -30,7 +30,7 @@ use crate::tables::{StorageError, Tables};
 
 /// The file that holds the placement driver's reply across the restart.
 const FILE: &str = "rebuild";
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RebuildError {
@@ -50,24 +50,24 @@ fn overlap(a: &Region, b: &Region) -> bool {
 
 /// Returns the replacement regions in `reply` that do not exist here yet, and the old local replicas that
 /// overlap them.
-fn pending(tables: &Tables, reply: &JoinReply) -> Result<(Vec<Region>, Vec<Region>), StorageError> {
+fn pending_replacements(tables: &Tables, reply: &JoinReply) -> Result<(Vec<Region>, Vec<Region>), StorageError> {
     let mut local = tables.regions()?;
     let mut new = Vec::new();
     for bytes in &reply.regions {
-        let region = Region::decode(bytes.clone()).map_err(|_| StorageError::Damaged("recovered region"))?;
+        let region = Region::decode(bytes.clone()).map_err(|_| StorageError::Corrupt("recovered region"))?;
         // A region that was split off a replacement looks like a replacement too, and the placement driver
         // may know of it before this store does.
-        let is_here = |own: &Region| {
-            overlap(own, &region) && rebuild_count(own.epoch.version) >= rebuild_count(region.epoch.version)
+        let is_already_rebuilt = |replica: &Region| {
+            overlap(replica, &region) && rebuild_count(replica.epoch.version) >= rebuild_count(region.epoch.version)
         };
         if region.epoch.conf_ver == REBUILT_CONF_VER
-            && !local.iter().any(is_here)
-            && tables.gone(region.id)?.is_none()
+            && !local.iter().any(is_already_rebuilt)
+            && tables.tombstone(region.id)?.is_none()
         {
             new.push(region);
         }
     }
-    local.retain(|own| new.iter().any(|region| overlap(own, region)));
+    local.retain(|replica| new.iter().any(|region| overlap(replica, region)));
     Ok((new, local))
 }
 
@@ -80,8 +80,8 @@ fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), Storag
     for region in new {
         let collected = old
             .iter()
-            .filter(|own| overlap(own, region))
-            .map(|own| own.collected)
+            .filter(|replica| overlap(replica, region))
+            .map(|replica| replica.collected)
             .max();
         tables.put_region(
             &mut batch,
@@ -104,15 +104,15 @@ fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), Storag
 pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: PathBuf) {
     let stop = tasks.clone();
     tasks.spawn("rebuild", Kind::Critical, async move {
-        let mut seen = None;
+        let mut handled_revision = None;
         loop {
             // Rules arrive with heartbeats. Polling on the same ticks avoids extra wakeups.
             tokio::select! {
-                () = next_tick(POLL) => {}
+                () = next_tick(POLL_INTERVAL) => {}
                 () = stop.stopping() => break,
             }
             let revision = Some(store.rules.revision());
-            if revision == seen || !store.tables.is_bootstrapped()? {
+            if revision == handled_revision || !store.tables.is_bootstrapped()? {
                 continue;
             }
             let reply = tokio::select! {
@@ -121,7 +121,7 @@ pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: P
             };
             if let Ok(reply) = reply {
                 begin(&store, &reply, &directory)?;
-                seen = revision;
+                handled_revision = revision;
             }
         }
         Ok(())
@@ -134,14 +134,14 @@ fn begin(store: &Store, reply: &JoinReply, directory: &Path) -> Result<(), Rebui
     if reply.regions.is_empty() {
         return Ok(());
     }
-    let (new, old) = pending(&store.tables, reply)?;
+    let (new, old) = pending_replacements(&store.tables, reply)?;
     if !old.is_empty() {
         durable::write(&directory.join(FILE), &reply.encode_to_vec(), 0o600)?;
         return Err(RebuildError::Restart);
     }
     if !new.is_empty() {
         replace(&store.tables, &new, &[])?;
-        new.iter().for_each(|region| store.shared.set(region));
+        new.iter().for_each(|region| store.registry.set(region));
     }
     Ok(())
 }
@@ -159,9 +159,9 @@ pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<()
         max_proposal_bytes: MAX_ENTRY_BYTES,
         ..HostConfig::default()
     };
-    for region in pending(tables, &reply)?.1 {
+    for region in pending_replacements(tables, &reply)?.1 {
         let group = groups::config(&region, tables, &Arc::default(), &Addresses::default())?;
-        match offline::settle(&host, Arc::new(DefaultFileSystem), group) {
+        match offline::force_apply(&host, Arc::new(DefaultFileSystem), group) {
             Ok(_) | Err(OfflineError::NoGroup(_)) => {}
             Err(error @ OfflineError::Open(_)) => return Err(error.into()),
             // The entries applied so far are still the best available copy.
@@ -169,7 +169,7 @@ pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<()
         }
     }
     // Compute the replacements again, because the logs may have split or merged regions.
-    let (new, old) = pending(tables, &reply)?;
+    let (new, old) = pending_replacements(tables, &reply)?;
     replace(tables, &new, &old)?;
     Ok(durable::remove_file(&path)?)
 }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_replacement_takes_over_and_only_the_replicas_of_its_keys() {
+    fn only_new_replacements_apply_and_only_to_overlapping_replicas() {
         let first = Epoch {
             conf_ver: 1,
             version: 1,
@@ -240,7 +240,7 @@ mod tests {
                 regions: vec![offered.encode_to_vec().into()],
                 ..JoinReply::default()
             };
-            pending(&tables, &reply).unwrap()
+            pending_replacements(&tables, &reply).unwrap()
         };
 
         let ordinary = region(3, "a", "b", first);

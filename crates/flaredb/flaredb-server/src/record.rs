@@ -2,7 +2,7 @@
 //! may only be added, with new tags.
 
 use bytes::Bytes;
-use flaredb_core::merge::Merging;
+use flaredb_core::merge::PendingMerge;
 use flaredb_core::region::Region;
 
 use crate::txn_record::{TxnCommand, TxnOutcome};
@@ -17,11 +17,11 @@ pub(crate) struct Command {
     #[prost(uint64, tag = "2")]
     pub(crate) now_s: u64,
     #[prost(oneof = "Act", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
-    pub(crate) act: Option<Act>,
+    pub(crate) action: Option<Action>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     #[prost(message, tag = "3")]
     Raw(RawWrite),
     #[prost(message, tag = "4")]
@@ -35,7 +35,7 @@ pub(crate) enum Act {
     /// Freezes the region for a merge into another region. This variant and the following ones require
     /// feature level 2.
     #[prost(message, tag = "8")]
-    Freeze(Merging),
+    Freeze(PendingMerge),
     /// Merges a neighbour that was frozen for this region into it.
     #[prost(message, tag = "9")]
     Absorb(Region),
@@ -101,10 +101,10 @@ pub(crate) struct RawCas {
 pub(crate) struct Split {
     /// First key of the upper half.
     #[prost(bytes = "bytes", tag = "1")]
-    pub(crate) at: Bytes,
+    pub(crate) split_key: Bytes,
     /// Region ID of the upper half.
     #[prost(uint64, tag = "2")]
-    pub(crate) id: u64,
+    pub(crate) new_region_id: u64,
 }
 
 /// The result of applying one command.
@@ -136,9 +136,9 @@ impl Outcome {
         }
     }
 
-    pub(crate) fn refused(why: impl ToString) -> Outcome {
+    pub(crate) fn refused(reason: impl ToString) -> Outcome {
         Outcome {
-            refused: why.to_string(),
+            refused: reason.to_string(),
             ..Outcome::default()
         }
     }

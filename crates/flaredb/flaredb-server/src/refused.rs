@@ -8,18 +8,18 @@ pub(crate) trait Refused {
     fn refused(reason: String) -> Self;
 }
 
-fn aborted(why: String) -> kv::KeyError {
+fn aborted(reason: String) -> kv::KeyError {
     kv::KeyError {
-        abort: why,
+        abort: reason,
         ..Default::default()
     }
 }
 
 /// Builds the error for responses that only have a region error field. `RaftEntryTooLarge` is the only region
 /// error that clients report with its message instead of retrying.
-fn terminal(why: String) -> errorpb::Error {
+fn non_retryable_region_error(reason: String) -> errorpb::Error {
     errorpb::Error {
-        message: why,
+        message: reason,
         raft_entry_too_large: Some(errorpb::RaftEntryTooLarge::default()),
         ..Default::default()
     }
@@ -28,7 +28,7 @@ fn terminal(why: String) -> errorpb::Error {
 macro_rules! refused {
     ($field:ident = $make:expr; $($kind:ident)*) => {
         $(impl Refused for kv::$kind {
-            fn refused(reason: String) -> Self {
+            fn count_denied(reason: String) -> Self {
                 let make: fn(String) -> _ = $make;
                 Self { $field: make(reason), ..Default::default() }
             }
@@ -42,5 +42,5 @@ refused!(error = |reason| Some(aborted(reason)); GetResponse ScanResponse Commit
     BatchRollbackResponse ScanLockResponse ResolveLockResponse GcResponse CheckTxnStatusResponse TxnHeartBeatResponse
     CheckSecondaryLocksResponse BufferBatchGetResponse);
 refused!(errors = |reason| vec![aborted(reason)]; PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse FlushResponse);
-refused!(region_error = |reason| Some(terminal(reason)); RawBatchGetResponse RawScanResponse RawBatchScanResponse
+refused!(region_error = |reason| Some(non_retryable_region_error(reason)); RawBatchGetResponse RawScanResponse RawBatchScanResponse
     SplitRegionResponse GetHealthFeedbackResponse);

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use crate::convert;
 use crate::split;
-use crate::store::{Reading, Refusal, Store};
+use crate::store::{ReadView, Refusal, Store};
 
 const MAX_BYTES: u64 = 64 << 20;
 const MAX_PAIRS: u64 = 65_536;
@@ -27,10 +27,10 @@ impl ResponseSize {
         self.bytes += (key.len() + value.len()) as u64;
         self.pairs += 1;
         if self.bytes > MAX_BYTES || self.pairs > MAX_PAIRS {
-            let why = format!(
+            let message = format!(
                 "the response would exceed {MAX_BYTES} bytes or {MAX_PAIRS} pairs; request less at once"
             );
-            return Err(Status::resource_exhausted(why).into());
+            return Err(Status::resource_exhausted(message).into());
         }
         Ok(())
     }
@@ -39,14 +39,14 @@ impl ResponseSize {
 /// Runs a read that counts its pairs with [`ResponseSize`], on a thread that may block.
 pub(crate) async fn scan<T: Send + 'static>(
     store: &Store,
-    reading: Reading,
-    read: impl FnOnce(&Store, &Reading) -> Result<T, Refusal> + Send + 'static,
+    view: ReadView,
+    read: impl FnOnce(&Store, &ReadView) -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
-    let own = store.clone();
-    let region = reading.region.clone();
-    let result = tokio::task::spawn_blocking(move || read(&own, &reading)).await;
+    let task_store = store.clone();
+    let region = view.region.clone();
+    let result = tokio::task::spawn_blocking(move || read(&task_store, &view)).await;
     match result.map_err(|_| Status::internal("the read ended early"))? {
-        Ok(found) => Ok(found),
+        Ok(response) => Ok(response),
         Err(refusal) => Err(split_if_exceeded(store, &region, refusal).await),
     }
 }
@@ -54,19 +54,19 @@ pub(crate) async fn scan<T: Send + 'static>(
 /// Splits the region if `refusal` came from [`ResponseSize::add`], and returns the error for the client.
 /// Other refusals are returned unchanged.
 pub(crate) async fn split_if_exceeded(store: &Store, region: &Region, refusal: Refusal) -> Refusal {
-    let why = match refusal {
+    let message = match refusal {
         Refusal::Status(status) if status.code() == Code::ResourceExhausted => status.message().to_owned(),
         other => return other,
     };
-    match split::shrink(store, region, MAX_BYTES, MAX_PAIRS).await {
+    match split::split_if_larger(store, region, MAX_BYTES, MAX_PAIRS).await {
         Err(error) => error.into(),
         // The region is small enough, so the request must name the same keys many times.
-        Ok(false) => Refusal::Full(why),
-        Ok(true) => match store.shared.get(region.id) {
-            Some(now) if now.epoch.version == region.epoch.version => {
+        Ok(false) => Refusal::LimitReached(message),
+        Ok(true) => match store.registry.get(region.id) {
+            Some(current) if current.epoch.version == region.epoch.version => {
                 convert::busy("the region is being split").into()
             }
-            _ => store.stale(region),
+            _ => store.stale_epoch_error(region),
         },
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use flaredb_client::wire::own;
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::KeyspaceId;
-use flaredb_core::quota::{Bucket, FULL, share};
+use flaredb_core::quota::{TokenBucket, DATABASE_FULL_MESSAGE, rate_share};
 use flaredb_core::region::Region;
 use hearth_disk::durable;
 use hearth_service::clock::now_ms;
@@ -31,31 +31,31 @@ const FILE: &str = "rules";
 struct Database {
     rule: own::Rule,
     /// `None` if the database has no rate limit.
-    bucket: Option<Mutex<Bucket>>,
+    bucket: Option<Mutex<TokenBucket>>,
 }
 
 /// One revision of the placement driver's rules, indexed for lookups.
 #[derive(Debug, Default)]
-struct Current {
+struct RuleSet {
     revision: u64,
     databases: BTreeMap<KeyspaceId, Database>,
     /// The keyspaces that each certificate identity may access.
-    readers: BTreeMap<String, BTreeSet<KeyspaceId>>,
+    keyspaces_by_identity: BTreeMap<String, BTreeSet<KeyspaceId>>,
 }
 
-impl Current {
-    fn new(rules: own::Rules) -> Current {
-        let mut current = Current {
+impl RuleSet {
+    fn new(rules: own::Rules) -> RuleSet {
+        let mut current = RuleSet {
             revision: rules.revision,
-            ..Current::default()
+            ..RuleSet::default()
         };
         for rule in rules.databases {
             let id = KeyspaceId(rule.keyspace);
             for identity in &rule.identities {
-                current.readers.entry(identity.clone()).or_default().insert(id);
+                current.keyspaces_by_identity.entry(identity.clone()).or_default().insert(id);
             }
             let limited = rule.quota_rps > 0;
-            let bucket = limited.then(|| Mutex::new(Bucket::new(rule.quota_rps, now_ms())));
+            let bucket = limited.then(|| Mutex::new(TokenBucket::new(rule.quota_rps, now_ms())));
             current.databases.insert(id, Database { rule, bucket });
         }
         current
@@ -66,7 +66,7 @@ impl Current {
 #[derive(Debug)]
 pub(crate) struct Rules {
     configured: Grants,
-    current: RwLock<Arc<Current>>,
+    current: RwLock<Arc<RuleSet>>,
     dir: PathBuf,
 }
 
@@ -79,19 +79,19 @@ impl Rules {
                 grants.add(&grant.identity, KeyspaceId(*keyspace));
             }
         }
-        let kept = match fs::read(dir.join(FILE)) {
+        let stored = match fs::read(dir.join(FILE)) {
             Ok(bytes) => own::Rules::decode(bytes.as_slice()).map_err(io::Error::other)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => own::Rules::default(),
             Err(error) => return Err(error),
         };
         Ok(Rules {
             configured: grants,
-            current: RwLock::new(Arc::new(Current::new(kept))),
+            current: RwLock::new(Arc::new(RuleSet::new(stored))),
             dir: dir.to_owned(),
         })
     }
 
-    fn current(&self) -> Arc<Current> {
+    fn current(&self) -> Arc<RuleSet> {
         self.current
             .read()
             .unwrap_or_else(PoisonError::into_inner)
@@ -103,7 +103,7 @@ impl Rules {
     }
 
     /// Returns the rules as the placement driver last sent them.
-    pub(crate) fn kept(&self) -> own::Rules {
+    pub(crate) fn to_wire(&self) -> own::Rules {
         let current = self.current();
         own::Rules {
             revision: current.revision,
@@ -119,7 +119,7 @@ impl Rules {
     /// that was already revoked.
     pub(crate) fn set(&self, rules: own::Rules) -> io::Result<()> {
         durable::write(&self.dir.join(FILE), &rules.encode_to_vec(), 0o666)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(Current::new(rules));
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(RuleSet::new(rules));
         Ok(())
     }
 
@@ -127,21 +127,21 @@ impl Rules {
     /// into the request's extensions.
     pub(crate) fn access(&self, extensions: &Extensions) -> Result<Access, Status> {
         if let Some(identity) = extensions.get::<PeerIdentity>() {
-            let mut access = self.configured.of_identity(&identity.path);
-            if let Access::Some(reached) = &mut access {
+            let mut access = self.configured.access_for(&identity.path);
+            if let Access::Some(keyspaces) = &mut access {
                 let current = self.current();
-                reached.extend(current.readers.get(&identity.path).into_iter().flatten());
+                keyspaces.extend(current.keyspaces_by_identity.get(&identity.path).into_iter().flatten());
             }
             return Ok(access);
         }
         if extensions.get::<Plaintext>().is_some() {
-            return Ok(Grants::of_plaintext());
+            return Ok(Grants::plaintext_access());
         }
         Err(Status::unauthenticated("a client certificate is required"))
     }
 
     /// Returns whether any database has a rate limit.
-    pub(crate) fn limits_rates(&self) -> bool {
+    pub(crate) fn has_rate_limits(&self) -> bool {
         self.current()
             .databases
             .values()
@@ -150,19 +150,19 @@ impl Rules {
 
     /// Sets this store's share of each database's rate limit, in proportion to the number of its regions that
     /// the store leads.
-    pub(crate) fn share(&self, led: &BTreeMap<KeyspaceId, usize>) {
+    pub(crate) fn update_rate_shares(&self, led: &BTreeMap<KeyspaceId, usize>) {
         for (id, database) in &self.current().databases {
             if let Some(bucket) = &database.bucket {
-                let own = led.get(id).copied().unwrap_or(0);
-                let rate = share(database.rule.quota_rps, own, database.rule.regions as usize);
-                bucket.lock().unwrap_or_else(PoisonError::into_inner).set(rate);
+                let led_regions = led.get(id).copied().unwrap_or(0);
+                let rate = rate_share(database.rule.quota_rps, led_regions, database.rule.regions as usize);
+                bucket.lock().unwrap_or_else(PoisonError::into_inner).set_rate(rate);
             }
         }
     }
 
     /// Charges a request to the rate limit of the region's database. Platform requests, which have full
     /// access, are exempt.
-    pub(crate) fn count(&self, region: &Region, access: &Access) -> Result<(), Refusal> {
+    pub(crate) fn check_rate_limit(&self, region: &Region, access: &Access) -> Result<(), Refusal> {
         if *access == Access::All {
             return Ok(());
         }
@@ -171,31 +171,31 @@ impl Rules {
         let Some((database, bucket)) = database.and_then(|d| Some((d, d.bucket.as_ref()?))) else {
             return Ok(());
         };
-        let taken = bucket
+        let admission = bucket
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take(now_ms());
-        taken.map_err(|wait_ms| {
+        admission.map_err(|wait_ms| {
             let rule = &database.rule;
-            let why = format!(
+            let message = format!(
                 "the database `{}` is at its limit of {} requests a second",
                 rule.name, rule.quota_rps
             );
-            convert::over_rate(why, wait_ms).into()
+            convert::rate_limited(message, wait_ms).into()
         })
     }
 
     /// Fails if the region's database has reached its size quota. Callers with full access are exempt, so
     /// that a full database can be restored.
-    pub(crate) fn check_room(&self, region: &Region, access: &Access) -> Result<(), Refusal> {
+    pub(crate) fn check_size_quota(&self, region: &Region, access: &Access) -> Result<(), Refusal> {
         if *access == Access::All {
             return Ok(());
         }
         let current = self.current();
         let database = region.keyspace().and_then(|(_, id)| current.databases.get(&id));
         match database.map(|database| &database.rule) {
-            Some(rule) if rule.full => Err(Refusal::Full(format!(
-                "the database `{}` {FULL} {} bytes; delete data, or have the quota raised",
+            Some(rule) if rule.full => Err(Refusal::LimitReached(format!(
+                "the database `{}` {DATABASE_FULL_MESSAGE} {} bytes; delete data, or have the quota raised",
                 rule.name, rule.quota_bytes
             ))),
             _ => Ok(()),
@@ -204,7 +204,7 @@ impl Rules {
 
     /// Returns the size quota in bytes of the region's database, if it has one, and whether it has been
     /// reached.
-    pub(crate) fn limit(&self, region: &Region) -> Option<(u64, bool)> {
+    pub(crate) fn size_quota(&self, region: &Region) -> Option<(u64, bool)> {
         let (_, id) = region.keyspace()?;
         let current = self.current();
         let rule = &current.databases.get(&id)?.rule;
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_are_kept_and_bind_their_database_only() {
+    fn rules_persist_and_apply_only_to_their_database() {
         let dir = tempfile::tempdir().unwrap();
         let rules = Rules::load(dir.path(), &[]).unwrap();
         let rule = |keyspace, full| own::Rule {
@@ -231,11 +231,11 @@ mod tests {
             full,
             regions: 2,
         };
-        let told = own::Rules {
+        let new_rules = own::Rules {
             revision: 9,
             databases: vec![rule(3, true), rule(4, false)],
         };
-        rules.set(told).unwrap();
+        rules.set(new_rules).unwrap();
         let rules = Rules::load(dir.path(), &[]).unwrap();
         assert_eq!(rules.revision(), 9);
         let region = |id| {
@@ -247,12 +247,12 @@ mod tests {
             }
         };
         let tenant = Access::Some(BTreeSet::from([KeyspaceId(3)]));
-        let room = |id, access| rules.check_room(&region(id), access);
-        assert!(matches!(room(3, &tenant), Err(Refusal::Full(message)) if message.contains("`db3`")));
-        assert!(room(4, &tenant).is_ok() && room(0, &tenant).is_ok() && room(3, &Access::All).is_ok());
+        let check_quota = |id, access| rules.check_size_quota(&region(id), access);
+        assert!(matches!(check_quota(3, &tenant), Err(Refusal::LimitReached(message)) if message.contains("`db3`")));
+        assert!(check_quota(4, &tenant).is_ok() && check_quota(0, &tenant).is_ok() && check_quota(3, &Access::All).is_ok());
         let count = |id, access| {
             (0..10)
-                .filter(|_| rules.count(&region(id), access).is_ok())
+                .filter(|_| rules.check_rate_limit(&region(id), access).is_ok())
                 .count()
         };
         assert!(count(3, &tenant) < 10);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn new_rules_end_earlier_access_also_after_a_restart() {
+    fn new_rules_revoke_access_even_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let rules = Rules::load(dir.path(), &[]).unwrap();
         let mut caller = Extensions::new();
@@ -284,7 +284,7 @@ mod tests {
             trust_domain: "hearth.internal".to_owned(),
             path: "tenant/acme".to_owned(),
         });
-        for (identity, is_reached) in [("tenant/acme", true), ("tenant/other", false)] {
+        for (identity, has_access) in [("tenant/acme", true), ("tenant/other", false)] {
             let rule = own::Rule {
                 keyspace: 3,
                 identities: vec![identity.to_owned()],
@@ -298,14 +298,14 @@ mod tests {
             let restarted = Rules::load(dir.path(), &[]).unwrap();
             for current in [&rules, &restarted] {
                 let access = current.access(&caller).unwrap();
-                assert_eq!(access.reaches(Some(KeyspaceId(3))), is_reached);
-                assert!(!access.reaches(Some(KeyspaceId(4))));
+                assert_eq!(access.allows(Some(KeyspaceId(3))), has_access);
+                assert!(!access.allows(Some(KeyspaceId(4))));
             }
         }
     }
 
     #[test]
-    fn unreadable_rules_are_not_taken_for_none() {
+    fn unreadable_rules_file_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
         Rules::load(dir.path(), &[]).unwrap();

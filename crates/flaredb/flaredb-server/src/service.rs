@@ -13,7 +13,7 @@ use crate::store::{Refusal, Store};
 use crate::{checksum, split_request, txn, txn_service};
 
 /// Maximum number of keys in one batch request.
-const MAX_BATCH: usize = 65_536;
+const MAX_BATCH_KEYS: usize = 65_536;
 
 /// The client-facing service. Clones share the store.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub(crate) struct TikvService {
     pub(crate) store: Store,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl TikvService {
     pub(crate) fn access<T>(&self, request: &Request<T>) -> Result<Access, Status> {
@@ -39,16 +39,16 @@ macro_rules! answer {
                 region_error: Some(*error),
                 ..Default::default()
             })),
-            Err(Refusal::Full(reason)) => Ok(Response::new(kv::$kind::refused(reason))),
+            Err(Refusal::LimitReached(reason)) => Ok(Response::new(kv::$kind::refused(reason))),
             Err(Refusal::Status(status)) => Err(status),
         }
     };
 }
 
 fn check_batch(count: usize) -> Result<(), Status> {
-    if count > MAX_BATCH {
+    if count > MAX_BATCH_KEYS {
         return Err(Status::invalid_argument(format!(
-            "more than {MAX_BATCH} keys; send fewer at once"
+            "more than {MAX_BATCH_KEYS} keys; send fewer at once"
         )));
     }
     Ok(())
@@ -73,25 +73,25 @@ fn with_ttls(request: &kv::RawBatchPutRequest) -> Result<Vec<(Bytes, Bytes, u64)
             "send one TTL per pair, one for all pairs, or none",
         ));
     }
-    let common = ttls.first().copied().unwrap_or(request.ttl);
-    let each = |(place, pair): (usize, &kv::KvPair)| {
+    let common_ttl = ttls.first().copied().unwrap_or(request.ttl);
+    let with_ttl = |(index, pair): (usize, &kv::KvPair)| {
         let ttl = if ttls.len() > 1 {
-            ttls.get(place).copied().unwrap_or(common)
+            ttls.get(index).copied().unwrap_or(common_ttl)
         } else {
-            common
+            common_ttl
         };
         (pair.key.clone(), pair.value.clone(), ttl)
     };
-    Ok(pairs.iter().enumerate().map(each).collect())
+    Ok(pairs.iter().enumerate().map(with_ttl).collect())
 }
 
 impl TikvService {
-    pub(crate) async fn raw_get(&self, request: Request<kv::RawGetRequest>) -> Answer<kv::RawGetResponse> {
+    pub(crate) async fn raw_get(&self, request: Request<kv::RawGetRequest>) -> RpcResult<kv::RawGetResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
-        let found = raw::get(&self.store, &access, request.context.as_ref(), &request.key).await;
-        answer!(found, RawGetResponse, |value| kv::RawGetResponse {
+        let result = raw::get(&self.store, &access, request.context.as_ref(), &request.key).await;
+        answer!(result, RawGetResponse, |value| kv::RawGetResponse {
             not_found: value.is_none(),
             value: value.map(|v| v.value).unwrap_or_default(),
             ..Default::default()
@@ -101,73 +101,73 @@ impl TikvService {
     pub(crate) async fn raw_batch_get(
         &self,
         request: Request<kv::RawBatchGetRequest>,
-    ) -> Answer<kv::RawBatchGetResponse> {
+    ) -> RpcResult<kv::RawBatchGetResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
         check_batch(request.keys.len())?;
-        let found = raw::batch_get(&self.store, &access, &request).await;
-        answer!(found, RawBatchGetResponse, |pairs| kv::RawBatchGetResponse {
+        let result = raw::batch_get(&self.store, &access, &request).await;
+        answer!(result, RawBatchGetResponse, |pairs| kv::RawBatchGetResponse {
             pairs,
             ..Default::default()
         })
     }
 
-    pub(crate) async fn raw_put(&self, request: Request<kv::RawPutRequest>) -> Answer<kv::RawPutResponse> {
+    pub(crate) async fn raw_put(&self, request: Request<kv::RawPutRequest>) -> RpcResult<kv::RawPutResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
         let put = vec![(request.key, request.value, request.ttl)];
-        let done = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), put).await;
-        answer!(done, RawPutResponse, |()| kv::RawPutResponse::default())
+        let result = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), put).await;
+        answer!(result, RawPutResponse, |()| kv::RawPutResponse::default())
     }
 
     pub(crate) async fn raw_batch_put(
         &self,
         request: Request<kv::RawBatchPutRequest>,
-    ) -> Answer<kv::RawBatchPutResponse> {
+    ) -> RpcResult<kv::RawBatchPutResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
         check_batch(request.pairs.len())?;
         let puts = with_ttls(&request)?;
-        let done = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), puts).await;
-        answer!(done, RawBatchPutResponse, |()| kv::RawBatchPutResponse::default())
+        let result = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), puts).await;
+        answer!(result, RawBatchPutResponse, |()| kv::RawBatchPutResponse::default())
     }
 
     pub(crate) async fn raw_delete(
         &self,
         request: Request<kv::RawDeleteRequest>,
-    ) -> Answer<kv::RawDeleteResponse> {
+    ) -> RpcResult<kv::RawDeleteResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
         let keys = vec![request.key];
-        let done = raw::write(&self.store, &access, request.context.as_ref(), keys, Vec::new()).await;
-        answer!(done, RawDeleteResponse, |()| kv::RawDeleteResponse::default())
+        let result = raw::write(&self.store, &access, request.context.as_ref(), keys, Vec::new()).await;
+        answer!(result, RawDeleteResponse, |()| kv::RawDeleteResponse::default())
     }
 
     pub(crate) async fn raw_batch_delete(
         &self,
         request: Request<kv::RawBatchDeleteRequest>,
-    ) -> Answer<kv::RawBatchDeleteResponse> {
+    ) -> RpcResult<kv::RawBatchDeleteResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
         check_batch(request.keys.len())?;
         let context = request.context.as_ref();
-        let done = raw::write(&self.store, &access, context, request.keys, Vec::new()).await;
-        answer!(done, RawBatchDeleteResponse, |()| {
+        let result = raw::write(&self.store, &access, context, request.keys, Vec::new()).await;
+        answer!(result, RawBatchDeleteResponse, |()| {
             kv::RawBatchDeleteResponse::default()
         })
     }
 
-    pub(crate) async fn raw_scan(&self, request: Request<kv::RawScanRequest>) -> Answer<kv::RawScanResponse> {
+    pub(crate) async fn raw_scan(&self, request: Request<kv::RawScanRequest>) -> RpcResult<kv::RawScanResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
-        let found = raw::scan(&self.store, &access, request).await;
-        answer!(found, RawScanResponse, |kvs| kv::RawScanResponse {
+        let result = raw::scan(&self.store, &access, request).await;
+        answer!(result, RawScanResponse, |kvs| kv::RawScanResponse {
             kvs,
             ..Default::default()
         })
@@ -176,12 +176,12 @@ impl TikvService {
     pub(crate) async fn raw_batch_scan(
         &self,
         request: Request<kv::RawBatchScanRequest>,
-    ) -> Answer<kv::RawBatchScanResponse> {
+    ) -> RpcResult<kv::RawBatchScanResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
-        let found = raw::batch_scan(&self.store, &access, request).await;
-        answer!(found, RawBatchScanResponse, |kvs| kv::RawBatchScanResponse {
+        let result = raw::batch_scan(&self.store, &access, request).await;
+        answer!(result, RawBatchScanResponse, |kvs| kv::RawBatchScanResponse {
             kvs,
             ..Default::default()
         })
@@ -190,12 +190,12 @@ impl TikvService {
     pub(crate) async fn raw_delete_range(
         &self,
         request: Request<kv::RawDeleteRangeRequest>,
-    ) -> Answer<kv::RawDeleteRangeResponse> {
+    ) -> RpcResult<kv::RawDeleteRangeResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
-        let done = raw::delete_range(&self.store, &access, &request).await;
-        answer!(done, RawDeleteRangeResponse, |()| {
+        let result = raw::delete_range(&self.store, &access, &request).await;
+        answer!(result, RawDeleteRangeResponse, |()| {
             kv::RawDeleteRangeResponse::default()
         })
     }
@@ -203,15 +203,15 @@ impl TikvService {
     pub(crate) async fn raw_get_key_ttl(
         &self,
         request: Request<kv::RawGetKeyTtlRequest>,
-    ) -> Answer<kv::RawGetKeyTtlResponse> {
+    ) -> RpcResult<kv::RawGetKeyTtlResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
         // Read the clock before the value. With a later time, a live value could get a TTL of 0, which means
         // that it never expires.
         let now = now_s();
-        let found = raw::get(&self.store, &access, request.context.as_ref(), &request.key).await;
-        answer!(found, RawGetKeyTtlResponse, |value| kv::RawGetKeyTtlResponse {
+        let result = raw::get(&self.store, &access, request.context.as_ref(), &request.key).await;
+        answer!(result, RawGetKeyTtlResponse, |value| kv::RawGetKeyTtlResponse {
             not_found: value.is_none(),
             ttl: value.map_or(0, |value| value.ttl_s(now)),
             ..Default::default()
@@ -221,12 +221,12 @@ impl TikvService {
     pub(crate) async fn raw_compare_and_swap(
         &self,
         request: Request<kv::RawCasRequest>,
-    ) -> Answer<kv::RawCasResponse> {
+    ) -> RpcResult<kv::RawCasResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
-        let done = raw::compare_and_swap(&self.store, &access, request).await;
-        answer!(done, RawCasResponse, |(succeed, previous)| kv::RawCasResponse {
+        let result = raw::compare_and_swap(&self.store, &access, request).await;
+        answer!(result, RawCasResponse, |(succeed, previous)| kv::RawCasResponse {
             succeed,
             previous_not_exist: previous.is_none(),
             previous_value: previous.unwrap_or_default(),
@@ -237,112 +237,112 @@ impl TikvService {
     pub(crate) async fn raw_checksum(
         &self,
         request: Request<kv::RawChecksumRequest>,
-    ) -> Answer<kv::RawChecksumResponse> {
+    ) -> RpcResult<kv::RawChecksumResponse> {
         let access = self.access(&request)?;
-        let done = checksum::checksum(&self.store, &access, request.into_inner()).await;
-        answer!(done, RawChecksumResponse, |response| response)
+        let result = checksum::checksum(&self.store, &access, request.into_inner()).await;
+        answer!(result, RawChecksumResponse, |response| response)
     }
 
     pub(crate) async fn split_region(
         &self,
         request: Request<kv::SplitRegionRequest>,
-    ) -> Answer<kv::SplitRegionResponse> {
+    ) -> RpcResult<kv::SplitRegionResponse> {
         let access = self.access(&request)?;
-        let done = split_request::split(&self.store, &access, request.into_inner()).await;
-        answer!(done, SplitRegionResponse, |response| response)
+        let result = split_request::split(&self.store, &access, request.into_inner()).await;
+        answer!(result, SplitRegionResponse, |response| response)
     }
 
     pub(crate) async fn kv_prewrite(
         &self,
         request: Request<kv::PrewriteRequest>,
-    ) -> Answer<kv::PrewriteResponse> {
+    ) -> RpcResult<kv::PrewriteResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::prewrite(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::prewrite(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     pub(crate) async fn kv_pessimistic_lock(
         &self,
         request: Request<kv::PessimisticLockRequest>,
-    ) -> Answer<kv::PessimisticLockResponse> {
+    ) -> RpcResult<kv::PessimisticLockResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::claim(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::pessimistic_lock(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     pub(crate) async fn kv_pessimistic_rollback(
         &self,
         request: Request<kv::PessimisticRollbackRequest>,
-    ) -> Answer<kv::PessimisticRollbackResponse> {
+    ) -> RpcResult<kv::PessimisticRollbackResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::unclaim(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::pessimistic_rollback(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
-    pub(crate) async fn kv_commit(&self, request: Request<kv::CommitRequest>) -> Answer<kv::CommitResponse> {
+    pub(crate) async fn kv_commit(&self, request: Request<kv::CommitRequest>) -> RpcResult<kv::CommitResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::commit(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::commit(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     pub(crate) async fn kv_batch_rollback(
         &self,
         request: Request<kv::BatchRollbackRequest>,
-    ) -> Answer<kv::BatchRollbackResponse> {
+    ) -> RpcResult<kv::BatchRollbackResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::rollback(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::rollback(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     pub(crate) async fn kv_cleanup(
         &self,
         request: Request<kv::CleanupRequest>,
-    ) -> Answer<kv::CleanupResponse> {
+    ) -> RpcResult<kv::CleanupResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::cleanup(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::cleanup(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     pub(crate) async fn kv_txn_heart_beat(
         &self,
         request: Request<kv::TxnHeartBeatRequest>,
-    ) -> Answer<kv::TxnHeartBeatResponse> {
+    ) -> RpcResult<kv::TxnHeartBeatResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::heart_beat(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::heart_beat(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     pub(crate) async fn kv_check_txn_status(
         &self,
         request: Request<kv::CheckTxnStatusRequest>,
-    ) -> Answer<kv::CheckTxnStatusResponse> {
+    ) -> RpcResult<kv::CheckTxnStatusResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::check_status(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::check_status(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     pub(crate) async fn kv_check_secondary_locks(
         &self,
         request: Request<kv::CheckSecondaryLocksRequest>,
-    ) -> Answer<kv::CheckSecondaryLocksResponse> {
+    ) -> RpcResult<kv::CheckSecondaryLocksResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::check_secondaries(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::check_secondaries(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     pub(crate) async fn kv_resolve_lock(
         &self,
         request: Request<kv::ResolveLockRequest>,
-    ) -> Answer<kv::ResolveLockResponse> {
+    ) -> RpcResult<kv::ResolveLockResponse> {
         let access = self.access(&request)?;
-        let answer = txn_service::resolve(&self.store, &access, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = txn_service::resolve(&self.store, &access, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
-    pub(crate) async fn kv_get(&self, request: Request<kv::GetRequest>) -> Answer<kv::GetResponse> {
+    pub(crate) async fn kv_get(&self, request: Request<kv::GetRequest>) -> RpcResult<kv::GetResponse> {
         let access = self.access(&request)?;
-        let found = txn::get(&self.store, &access, &request.into_inner()).await;
-        answer!(found, GetResponse, |lookup| match lookup {
+        let result = txn::get(&self.store, &access, &request.into_inner()).await;
+        answer!(result, GetResponse, |lookup| match lookup {
             Ok(value) => kv::GetResponse {
                 not_found: value.is_none(),
                 commit_ts: value.as_ref().map_or(0, |(_, commit_ts)| *commit_ts),
@@ -359,21 +359,21 @@ impl TikvService {
     pub(crate) async fn kv_batch_get(
         &self,
         request: Request<kv::BatchGetRequest>,
-    ) -> Answer<kv::BatchGetResponse> {
+    ) -> RpcResult<kv::BatchGetResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_batch(request.keys.len())?;
-        let found = txn::batch_get(&self.store, &access, &request).await;
-        answer!(found, BatchGetResponse, |pairs| kv::BatchGetResponse {
+        let result = txn::batch_get(&self.store, &access, &request).await;
+        answer!(result, BatchGetResponse, |pairs| kv::BatchGetResponse {
             pairs,
             ..Default::default()
         })
     }
 
-    pub(crate) async fn kv_scan(&self, request: Request<kv::ScanRequest>) -> Answer<kv::ScanResponse> {
+    pub(crate) async fn kv_scan(&self, request: Request<kv::ScanRequest>) -> RpcResult<kv::ScanResponse> {
         let access = self.access(&request)?;
-        let found = txn::scan(&self.store, &access, request.into_inner()).await;
-        answer!(found, ScanResponse, |pairs| kv::ScanResponse {
+        let result = txn::scan(&self.store, &access, request.into_inner()).await;
+        answer!(result, ScanResponse, |pairs| kv::ScanResponse {
             pairs,
             ..Default::default()
         })
@@ -382,10 +382,10 @@ impl TikvService {
     pub(crate) async fn kv_scan_lock(
         &self,
         request: Request<kv::ScanLockRequest>,
-    ) -> Answer<kv::ScanLockResponse> {
+    ) -> RpcResult<kv::ScanLockResponse> {
         let access = self.access(&request)?;
-        let found = txn::scan_lock(&self.store, &access, request.into_inner()).await;
-        answer!(found, ScanLockResponse, |locks| kv::ScanLockResponse {
+        let result = txn::scan_lock(&self.store, &access, request.into_inner()).await;
+        answer!(result, ScanLockResponse, |locks| kv::ScanLockResponse {
             locks,
             ..Default::default()
         })
@@ -395,7 +395,7 @@ impl TikvService {
     pub(crate) fn get_health_feedback(
         &self,
         request: &Request<kv::GetHealthFeedbackRequest>,
-    ) -> Answer<kv::GetHealthFeedbackResponse> {
+    ) -> RpcResult<kv::GetHealthFeedbackResponse> {
         self.access(request)?;
         let score = self.store.raft.sync_latency().as_millis().saturating_sub(100) / 10;
         Ok(Response::new(kv::GetHealthFeedbackResponse {
@@ -408,7 +408,7 @@ impl TikvService {
         }))
     }
 
-    pub(crate) async fn kv_gc(&self, request: Request<kv::GcRequest>) -> Answer<kv::GcResponse> {
+    pub(crate) async fn kv_gc(&self, request: Request<kv::GcRequest>) -> RpcResult<kv::GcResponse> {
         // Only old clients call this. Ignoring it is safe, because stores garbage-collect up to the placement
         // driver's safe point.
         self.access(&request)?;
@@ -418,19 +418,19 @@ impl TikvService {
     pub(crate) async fn kv_delete_range(
         &self,
         request: Request<kv::DeleteRangeRequest>,
-    ) -> Answer<kv::DeleteRangeResponse> {
+    ) -> RpcResult<kv::DeleteRangeResponse> {
         let access = self.access(&request)?;
-        let done = txn::delete_range(&self.store, &access, &request.into_inner()).await;
-        answer!(done, DeleteRangeResponse, |()| kv::DeleteRangeResponse::default())
+        let result = txn::delete_range(&self.store, &access, &request.into_inner()).await;
+        answer!(result, DeleteRangeResponse, |()| kv::DeleteRangeResponse::default())
     }
 
     pub(crate) async fn unsafe_destroy_range(
         &self,
         request: Request<kv::UnsafeDestroyRangeRequest>,
-    ) -> Answer<kv::UnsafeDestroyRangeResponse> {
+    ) -> RpcResult<kv::UnsafeDestroyRangeResponse> {
         let access = self.access(&request)?;
-        let done = txn::destroy_range(&self.store, &access, &request.into_inner()).await;
-        answer!(done, UnsafeDestroyRangeResponse, |()| {
+        let result = txn::destroy_range(&self.store, &access, &request.into_inner()).await;
+        answer!(result, UnsafeDestroyRangeResponse, |()| {
             kv::UnsafeDestroyRangeResponse::default()
         })
     }

@@ -19,13 +19,13 @@ use kv_engine::{Batch, Range, Snapshot};
 use prost::Message;
 use raft_host::{MachineError, SnapshotSink, SnapshotSource};
 
-use crate::tables::{StorageError, Tables, borrow};
+use crate::tables::{StorageError, Tables, as_slices};
 
-const DESCRIPTION: u8 = 0;
-const END: u8 = 255;
-const HEAD: usize = 9;
+const KIND_DESCRIPTION: u8 = 0;
+const KIND_END: u8 = 255;
+const FRAME_HEADER_BYTES: usize = 9;
 
-fn frame(out: &mut BytesMut, kind: u8, key: &[u8], value: &[u8]) {
+fn write_frame(out: &mut BytesMut, kind: u8, key: &[u8], value: &[u8]) {
     out.put_u8(kind);
     out.put_u32(u32::try_from(key.len()).unwrap_or(u32::MAX));
     out.put_u32(u32::try_from(value.len()).unwrap_or(u32::MAX));
@@ -34,65 +34,65 @@ fn frame(out: &mut BytesMut, kind: u8, key: &[u8], value: &[u8]) {
 }
 
 /// Serializes a region from an engine snapshot.
-pub(crate) struct Source {
+pub(crate) struct RegionSnapshotSource {
     tables: Tables,
-    picture: Snapshot,
+    snapshot: Snapshot,
     region: Region,
     /// Index of the next table to read, or `None` until the description has been written.
-    next: Option<usize>,
+    next_table: Option<usize>,
     /// The frame kind and iterator of the table being read.
-    open: Option<(u8, Range)>,
-    ended: bool,
+    current_table: Option<(u8, Range)>,
+    finished: bool,
     /// For a planted bug: omits every n-th pair.
-    lose_every: Option<u64>,
+    skip_every: Option<u64>,
     pairs: u64,
 }
 
-impl Source {
-    pub(crate) fn new(tables: Tables, picture: Snapshot, region: Region, lose_every: Option<u64>) -> Source {
-        Source {
+impl RegionSnapshotSource {
+    pub(crate) fn new(tables: Tables, snapshot: Snapshot, region: Region, skip_every: Option<u64>) -> RegionSnapshotSource {
+        RegionSnapshotSource {
             tables,
-            picture,
+            snapshot,
             region,
-            next: None,
-            open: None,
-            ended: false,
-            lose_every,
+            next_table: None,
+            current_table: None,
+            finished: false,
+            skip_every,
             pairs: 0,
         }
     }
 
     fn fill(&mut self, out: &mut BytesMut, max: usize) -> Result<(), StorageError> {
-        if self.next.is_none() {
-            frame(out, DESCRIPTION, &[], &self.region.encode_to_vec());
-            self.next = Some(0);
+        if self.next_table.is_none() {
+            write_frame(out, KIND_DESCRIPTION, &[], &self.region.encode_to_vec());
+            self.next_table = Some(0);
         }
-        while out.len() < max && !self.ended {
-            if let Some((kind, range)) = &mut self.open {
+        while out.len() < max && !self.finished {
+            if let Some((kind, range)) = &mut self.current_table {
                 match range.next() {
                     Some(pair) => {
                         let (key, value) = pair?;
                         self.pairs += 1;
-                        if self.lose_every.is_some_and(|n| self.pairs.is_multiple_of(n)) {
+                        if self.skip_every.is_some_and(|n| self.pairs.is_multiple_of(n)) {
                             continue;
                         }
-                        frame(out, *kind, &key, &value);
+                        write_frame(out, *kind, &key, &value);
                         continue;
                     }
-                    None => self.open = None,
+                    None => self.current_table = None,
                 }
             }
-            let place = self.next.unwrap_or(0);
-            match self.tables.data().get(place) {
+            let table_index = self.next_table.unwrap_or(0);
+            match self.tables.data_tables().get(table_index) {
                 None => {
-                    frame(out, END, &[], &[]);
-                    self.ended = true;
+                    write_frame(out, KIND_END, &[], &[]);
+                    self.finished = true;
                 }
                 Some((keyspace, encoded)) => {
-                    let range = Tables::range_in(&self.region.start, &self.region.end, *encoded);
-                    let range = self.picture.range(keyspace, borrow(&range))?;
-                    self.open = Some((u8::try_from(place + 1).unwrap_or(END), range));
-                    self.next = Some(place + 1);
+                    let range = Tables::table_bounds(&self.region.start, &self.region.end, *encoded);
+                    let range = self.snapshot.range(keyspace, as_slices(&range))?;
+                    self.current_table = Some((u8::try_from(table_index + 1).unwrap_or(KIND_END), range));
+                    self.next_table = Some(table_index + 1);
                 }
             }
         }
@@ -100,9 +100,9 @@ impl Source {
     }
 }
 
-impl SnapshotSource for Source {
+impl SnapshotSource for RegionSnapshotSource {
     fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, MachineError> {
-        if self.ended {
+        if self.finished {
             return Ok(None);
         }
         let mut out = BytesMut::with_capacity(max + max / 4);
@@ -112,23 +112,23 @@ impl SnapshotSource for Source {
 }
 
 /// Receives a snapshot. Its chunks are staged in the `incoming` table, so the replica is unchanged until
-/// [`Sink::install`].
-pub(crate) struct Sink {
+/// [`RegionSnapshotSink::install`].
+pub(crate) struct RegionSnapshotSink {
     tables: Tables,
     region: u64,
-    pieces: u64,
+    chunk_count: u64,
 }
 
-fn piece_key(region: u64, number: u64) -> Vec<u8> {
+fn chunk_key(region: u64, number: u64) -> Vec<u8> {
     [region.to_be_bytes(), number.to_be_bytes()].concat()
 }
 
-impl Sink {
-    pub(crate) fn new(tables: Tables, region: u64) -> Result<Sink, StorageError> {
-        let sink = Sink {
+impl RegionSnapshotSink {
+    pub(crate) fn new(tables: Tables, region: u64) -> Result<RegionSnapshotSink, StorageError> {
+        let sink = RegionSnapshotSink {
             tables,
             region,
-            pieces: 0,
+            chunk_count: 0,
         };
         let mut batch = Batch::new();
         sink.clear(&mut batch);
@@ -137,8 +137,8 @@ impl Sink {
     }
 
     fn clear(&self, batch: &mut Batch) {
-        let from = piece_key(self.region, 0);
-        let to = piece_key(self.region, u64::MAX);
+        let from = chunk_key(self.region, 0);
+        let to = chunk_key(self.region, u64::MAX);
         batch.delete_range(
             &self.tables.incoming,
             (Bound::Included(from.as_slice()), Bound::Included(to.as_slice())),
@@ -146,30 +146,30 @@ impl Sink {
     }
 
     /// Returns the region description from the first frame of the staged snapshot.
-    fn told(&self) -> Result<Region, StorageError> {
-        let picture = self.tables.engine.snapshot()?;
-        let mut rest = BytesMut::new();
-        for piece in picture.prefix(&self.tables.incoming, &self.region.to_be_bytes())? {
-            rest.extend_from_slice(&piece?.1);
-            if let Some((kind, _, value)) = take(&mut rest) {
-                let told = Region::decode(value).ok();
-                let told = told.filter(|told| kind == DESCRIPTION && told.id == self.region);
-                return told.ok_or(StorageError::Damaged("snapshot"));
+    fn staged_region(&self) -> Result<Region, StorageError> {
+        let snapshot = self.tables.engine.snapshot()?;
+        let mut buffer = BytesMut::new();
+        for chunk in snapshot.prefix(&self.tables.incoming, &self.region.to_be_bytes())? {
+            buffer.extend_from_slice(&chunk?.1);
+            if let Some((kind, _, value)) = take_frame(&mut buffer) {
+                let description = Region::decode(value).ok();
+                let description = description.filter(|description| kind == KIND_DESCRIPTION && description.id == self.region);
+                return description.ok_or(StorageError::Corrupt("snapshot"));
             }
         }
-        Err(StorageError::Damaged("snapshot"))
+        Err(StorageError::Corrupt("snapshot"))
     }
 
-    /// Returns the local regions that `told` has absorbed. Returns `None` if any other local region overlaps
+    /// Returns the local regions that `description` has absorbed. Returns `None` if any other local region overlaps
     /// it; that region must be updated or removed before the snapshot can be installed.
-    fn merged(&self, told: &Region) -> Result<Option<Vec<Region>>, StorageError> {
+    fn absorbed_regions(&self, description: &Region) -> Result<Option<Vec<Region>>, StorageError> {
         let others = self.tables.regions()?.into_iter();
         let (merged, others): (Vec<Region>, Vec<Region>) =
-            others.filter(|other| other.id != told.id).partition(|other| {
-                let waits = other.merging.is_some_and(|merging| merging.target == told.id);
-                waits && told.absorbed.contains(&other.id)
+            others.filter(|other| other.id != description.id).partition(|other| {
+                let is_frozen_for_target = other.merging.is_some_and(|merging| merging.target == description.id);
+                is_frozen_for_target && description.absorbed.contains(&other.id)
             });
-        let blocked = others.iter().any(|other| other.overlaps(&told.start, &told.end));
+        let blocked = others.iter().any(|other| other.overlaps(&description.start, &description.end));
         Ok((!blocked).then_some(merged))
     }
 
@@ -178,42 +178,42 @@ impl Sink {
     /// regions that it has absorbed.
     pub(crate) fn install(
         &self,
-        before: Option<&Region>,
+        previous: Option<&Region>,
         index: u64,
         sync: bool,
     ) -> Result<(Region, Vec<u64>), StorageError> {
-        let damaged = || StorageError::Damaged("snapshot");
-        let picture = self.tables.engine.snapshot()?;
+        let damaged = || StorageError::Corrupt("snapshot");
+        let snapshot = self.tables.engine.snapshot()?;
         let prefix = self.region.to_be_bytes();
         let mut batch = Batch::new();
         let mut region: Option<Region> = None;
         let mut merged = Vec::new();
-        let mut ended = false;
-        let mut rest = BytesMut::new();
-        for piece in picture.prefix(&self.tables.incoming, &prefix)? {
-            rest.extend_from_slice(&piece?.1);
-            while let Some((kind, key, value)) = take(&mut rest) {
+        let mut saw_end = false;
+        let mut buffer = BytesMut::new();
+        for chunk in snapshot.prefix(&self.tables.incoming, &prefix)? {
+            buffer.extend_from_slice(&chunk?.1);
+            while let Some((kind, key, value)) = take_frame(&mut buffer) {
                 match (kind, &region) {
-                    _ if ended => return Err(damaged()),
-                    (DESCRIPTION, None) => {
-                        let told = Region::decode(value).map_err(|_| damaged())?;
-                        if told.id != self.region {
+                    _ if saw_end => return Err(damaged()),
+                    (KIND_DESCRIPTION, None) => {
+                        let description = Region::decode(value).map_err(|_| damaged())?;
+                        if description.id != self.region {
                             return Err(damaged());
                         }
-                        if let Some(before) = before {
-                            self.tables.delete_data(&mut batch, &before.start, &before.end);
+                        if let Some(previous) = previous {
+                            self.tables.delete_data(&mut batch, &previous.start, &previous.end);
                         }
-                        self.tables.delete_data(&mut batch, &told.start, &told.end);
-                        for gone in self.merged(&told)?.ok_or_else(damaged)? {
-                            self.tables.delete_data(&mut batch, &gone.start, &gone.end);
-                            self.tables.delete_region(&mut batch, &gone);
-                            merged.push(gone.id);
+                        self.tables.delete_data(&mut batch, &description.start, &description.end);
+                        for absorbed in self.absorbed_regions(&description)?.ok_or_else(damaged)? {
+                            self.tables.delete_data(&mut batch, &absorbed.start, &absorbed.end);
+                            self.tables.delete_region(&mut batch, &absorbed);
+                            merged.push(absorbed.id);
                         }
-                        region = Some(told);
+                        region = Some(description);
                     }
-                    (END, Some(_)) => ended = true,
+                    (KIND_END, Some(_)) => saw_end = true,
                     (table_number, Some(_)) => {
-                        let data = self.tables.data();
+                        let data = self.tables.data_tables();
                         let table = usize::from(table_number).checked_sub(1).and_then(|i| data.get(i));
                         let (keyspace, _) = table.ok_or_else(damaged)?;
                         batch.put(keyspace, key, value);
@@ -222,10 +222,10 @@ impl Sink {
                 }
             }
         }
-        let region = region.filter(|_| ended && rest.is_empty()).ok_or_else(damaged)?;
+        let region = region.filter(|_| saw_end && buffer.is_empty()).ok_or_else(damaged)?;
         self.tables.put_region(&mut batch, &region);
         self.tables.put_applied(&mut batch, region.id, index);
-        self.tables.welcome(&mut batch, region.id);
+        self.tables.clear_tombstone(&mut batch, region.id);
         self.clear(&mut batch);
         self.tables.engine.write(batch)?;
         if sync {
@@ -237,33 +237,33 @@ impl Sink {
 
 /// Removes the first frame from the buffer and returns its kind, key and value. Returns `None` if the frame
 /// is incomplete.
-fn take(rest: &mut BytesMut) -> Option<(u8, Bytes, Bytes)> {
-    let mut head = rest.get(..HEAD)?;
-    let kind = head.get_u8();
-    let key_len = head.get_u32() as usize;
-    let value_len = head.get_u32() as usize;
-    if rest.len() < HEAD + key_len + value_len {
+fn take_frame(buffer: &mut BytesMut) -> Option<(u8, Bytes, Bytes)> {
+    let mut header = buffer.get(..FRAME_HEADER_BYTES)?;
+    let kind = header.get_u8();
+    let key_len = header.get_u32() as usize;
+    let value_len = header.get_u32() as usize;
+    if buffer.len() < FRAME_HEADER_BYTES + key_len + value_len {
         return None;
     }
-    rest.advance(HEAD);
-    let key = rest.split_to(key_len).freeze();
-    let value = rest.split_to(value_len).freeze();
+    buffer.advance(FRAME_HEADER_BYTES);
+    let key = buffer.split_to(key_len).freeze();
+    let value = buffer.split_to(value_len).freeze();
     Some((kind, key, value))
 }
 
-impl SnapshotSink for Sink {
+impl SnapshotSink for RegionSnapshotSink {
     fn feed(&mut self, data: &[u8]) -> Result<(), MachineError> {
         let mut batch = Batch::new();
         batch.put(
             &self.tables.incoming,
-            piece_key(self.region, self.pieces),
+            chunk_key(self.region, self.chunk_count),
             Bytes::copy_from_slice(data),
         );
-        self.pieces += 1;
+        self.chunk_count += 1;
         Ok(self.tables.engine.write(batch)?)
     }
 
-    fn fits(&mut self) -> Result<bool, MachineError> {
-        Ok(self.merged(&self.told()?)?.is_some())
+    fn can_restore(&mut self) -> Result<bool, MachineError> {
+        Ok(self.absorbed_regions(&self.staged_region()?)?.is_some())
     }
 }

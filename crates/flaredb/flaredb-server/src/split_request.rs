@@ -8,7 +8,7 @@ use flaredb_core::region::Region;
 use tonic::Status;
 
 use crate::convert;
-use crate::record::{Act, Split};
+use crate::record::{Action, Split};
 use crate::store::{Refusal, Store};
 
 /// Maximum number of regions per store into which clients can split a database. Even an idle region costs CPU
@@ -18,8 +18,8 @@ const MAX_REGIONS: usize = 1_024;
 /// Returns the mode of the request's keys. It is taken from the region, because older clients do not set
 /// `is_raw_kv`.
 pub(crate) fn mode(store: &Store, request: &kv::SplitRegionRequest) -> Mode {
-    let half = store.keyspace_of(request.context.as_ref());
-    half.map_or(Mode::Txn, |(mode, _)| mode)
+    let keyspace = store.keyspace_of(request.context.as_ref());
+    keyspace.map_or(Mode::Txn, |(mode, _)| mode)
 }
 
 /// Splits at `split_keys`, and responds with the parts in key order. A key that is a boundary already is skipped.
@@ -30,7 +30,7 @@ pub(crate) async fn split(
 ) -> Result<kv::SplitRegionResponse, Refusal> {
     let mut lower = store.admit(request.context.as_ref(), access, mode(store, &request))?;
     let mut keys = request.split_keys;
-    store.check(&lower, &keys)?;
+    store.check_keys(&lower, &keys)?;
     keys.retain(|key| *key != lower.start);
     keys.sort();
     keys.dedup();
@@ -41,10 +41,10 @@ pub(crate) async fn split(
         let first_id =
             first_id.map_err(|error| convert::busy(&format!("cannot allocate region IDs: {error}")))?;
         // Split from the end: the lower part keeps the region's ID and contains the next split key.
-        for (at, id) in keys.into_iter().rev().zip(first_id..) {
-            let halves = lower.split(&at, id);
+        for (split_key, id) in keys.into_iter().rev().zip(first_id..) {
+            let halves = lower.split(&split_key, id);
             let (left, right) = halves.map_err(|error| Status::invalid_argument(error.to_string()))?;
-            store.write(&lower, Act::Split(Split { at, id })).await?;
+            store.write(&lower, Action::Split(Split { split_key, new_region_id: id })).await?;
             parts.push(to_wire(&right));
             lower = left;
         }
@@ -67,16 +67,16 @@ pub(crate) async fn split(
 fn check_limit(store: &Store, region: &Region, count: usize) -> Result<u32, Refusal> {
     let database = |region: &Region| region.keyspace().map(|(_, id)| id);
     let Some(id) = database(region) else {
-        return Err(Refusal::Full(
+        return Err(Refusal::LimitReached(
             "a region outside all databases cannot be split".to_owned(),
         ));
     };
-    let existing = store.shared.those(|other| database(other) == Some(id)).len();
+    let existing = store.registry.matching(|other| database(other) == Some(id)).len();
     let allowed = u32::try_from(count)
         .ok()
         .filter(|_| existing + count <= MAX_REGIONS);
     allowed.ok_or_else(|| {
-        Refusal::Full(format!(
+        Refusal::LimitReached(format!(
             "clients can split a database into at most {MAX_REGIONS} regions per store, and it has {existing}; use fewer \
              split keys: regions also split by size and load"
         ))

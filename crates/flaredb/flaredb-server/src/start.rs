@@ -22,22 +22,22 @@ use tonic::service::Routes;
 
 use crate::config::Config;
 use crate::content::ContentService;
-use crate::groups::{self, Groups};
+use crate::groups::{self, GroupManager};
 use crate::handover::WriteGate;
-use crate::heartbeat::Heart;
+use crate::heartbeat::HeartbeatTask;
 use crate::identity::{self, StoreFile};
-use crate::machine::Shared;
+use crate::machine::RegionRegistry;
 use crate::merge::Merger;
 use crate::metrics::Metrics;
-use crate::outbox::{Addresses, Ends, MAX_FRAME_BYTES, Outbox, Router, STORE_IDENTITY};
+use crate::outbox::{Addresses, OutboxReceivers, MAX_FRAME_BYTES, Outbox, Router, STORE_IDENTITY};
 use crate::peers::PeerService;
 use crate::rules::Rules;
 use crate::service::TikvService;
-use crate::split::{self, Limits};
-use crate::store::{Inner, MAX_ENTRY_BYTES, Store};
+use crate::split::{self, SplitLimits};
+use crate::store::{StoreInner, MAX_ENTRY_BYTES, Store};
 use crate::sweep;
 use crate::tables::{StorageError, Tables};
-use crate::version1::Version1;
+use crate::version1::ApiV1Adapter;
 use crate::waiters::Waiters;
 
 const MAX_CONNECTIONS: usize = 4096;
@@ -46,9 +46,9 @@ const MAX_CONNECTIONS: usize = 4096;
 const MAX_MESSAGE_BYTES: usize = 512 << 20;
 /// Time for requests to finish at shutdown. It always runs out, because the streams from other stores never
 /// end.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to get a store ID from the placement driver.
-const JOIN_PAUSE: Duration = Duration::from_millis(500);
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Length of a Raft tick. It is long because ten heartbeats per second for each region would be most of an
 /// idle store's work.
 const TICK: Duration = Duration::from_millis(200);
@@ -75,7 +75,7 @@ pub enum ServerError {
     Bind(#[from] BindError),
     /// A file in the data directory cannot be created or read.
     #[error("cannot create or read `{path}`; check its permissions and the disk")]
-    Folder { path: PathBuf, source: std::io::Error },
+    DataDir { path: PathBuf, source: std::io::Error },
     /// The placement driver rejected this store.
     #[error("the placement driver rejected this store: {0}")]
     Refused(String),
@@ -105,14 +105,14 @@ impl From<StorageError> for ServerError {
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
-        let found = identity.own().path;
+        let found = identity.local_identity().path;
         if found != STORE_IDENTITY {
             return Err(ServerError::Identity { found });
         }
-        let port = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
+        let listener = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
         let dir = config.service.data_dir.clone();
-        let folder = |path: PathBuf| move |source| ServerError::Folder { path, source };
-        let mut file = identity::load(&dir, rand::random()).map_err(folder(dir.join("store")))?;
+        let data_dir_error = |path: PathBuf| move |source| ServerError::DataDir { path, source };
+        let mut file = identity::load(&dir, rand::random()).map_err(data_dir_error(dir.join("store")))?;
         let pd = Pd::connect(&config.flaredb.pd, Some(identity.clone()))?;
         let mut join = JoinRequest {
             name: config.flaredb.store.clone(),
@@ -123,32 +123,32 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         };
         let addresses = Addresses::default();
         if file.store == 0 {
-            let Some(reply) = enlist(&pd, &join, &tasks).await? else {
+            let Some(reply) = register_store(&pd, &join, &tasks).await? else {
                 return Ok(());
             };
             file.store = reply.store;
             file.cluster = reply.cluster;
-            identity::save(&dir, &file).map_err(folder(dir.join("store")))?;
+            identity::save(&dir, &file).map_err(data_dir_error(dir.join("store")))?;
             join.store = file.store;
         }
-        let (outbox, ends) = Outbox::new(addresses.clone());
+        let (outbox, receivers) = Outbox::new(addresses.clone());
         let opened = open(&config, &file, outbox, &addresses).await?;
-        let rules = Rules::load(&dir, &config.flaredb.access).map_err(folder(dir.join("rules")))?;
-        let store = Store::new(Inner {
+        let rules = Rules::load(&dir, &config.flaredb.access).map_err(data_dir_error(dir.join("rules")))?;
+        let store = Store::new(StoreInner {
             id: file.store,
             cluster: file.cluster,
             tables: opened.tables,
-            shared: opened.shared,
+            registry: opened.registry,
             raft: opened.raft,
             rules,
             pd: pd.clone(),
-            fates: Fates::new(pd.clone(), Some(identity.clone())),
+            txn_resolver: Fates::new(pd.clone(), Some(identity.clone())),
             metrics: Metrics::default(),
             waiters: Waiters::default(),
             writes: WriteGate::new(),
-            checked: AtomicU64::new(0),
+            checked_keys: AtomicU64::new(0),
         });
-        let own = Sender {
+        let sender = Sender {
             cluster: file.cluster,
             store: file.store,
         };
@@ -156,27 +156,27 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         store.metrics.register(&health);
         // Raft, the router and the listener must keep running during shutdown until leadership has been
         // transferred.
-        let foundation = tasks.foundation();
-        supervise(&foundation, &store, &health);
+        let foundation = tasks.dependency_group();
+        supervise_raft(&foundation, &store, &health);
         let router = Router {
-            own,
+            sender,
             identity: identity.clone(),
             addresses: addresses.clone(),
             raft: store.raft.clone(),
             tasks: foundation.clone(),
         };
-        let groups = Groups {
+        let groups = GroupManager {
             store: store.clone(),
             addresses: addresses.clone(),
             pd: pd.clone(),
             running: opened.running,
-            standing: BTreeMap::new(),
-            looked: 0,
-            looked_asleep: 0,
+            campaigns: BTreeMap::new(),
+            leaderless_cursor: 0,
+            hibernating_cursor: 0,
         };
         let merger = Merger::new(store.clone(), identity.clone(), addresses.clone());
         crate::rebuild::spawn(&tasks, store.clone(), join.clone(), dir.clone());
-        let heart = Heart {
+        let heartbeat = HeartbeatTask {
             store: store.clone(),
             pd: pd.clone(),
             addresses,
@@ -193,34 +193,34 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             Kind::Critical,
             async move { Ok(merger.run(stop).await?) },
         );
-        work(&tasks, router, groups, heart, ends);
-        let limits = Limits {
+        spawn_cluster_tasks(&tasks, router, groups, heartbeat, receivers);
+        let limits = SplitLimits {
             bytes: config.flaredb.region_max_bytes,
             keys: config.flaredb.region_max_keys,
             requests: config.flaredb.region_max_rps,
             period: Duration::from_millis(config.flaredb.split_check_ms.max(100)),
         };
-        let splitter = store.clone();
+        let split_store = store.clone();
         let stop = tasks.clone();
         tasks.spawn("split", Kind::Critical, async move {
-            Ok(split::run(splitter, pd, limits, stop).await?)
+            Ok(split::run(split_store, pd, limits, stop).await?)
         });
-        let sweeper = store.clone();
+        let sweep_store = store.clone();
         let stop = tasks.clone();
         let period = Duration::from_millis(config.flaredb.sweep_ms.max(1_000));
         tasks.spawn("sweep", Kind::Critical, async move {
-            Ok(sweep::run(sweeper, period, stop).await?)
+            Ok(sweep::run(sweep_store, period, stop).await?)
         });
-        let owner = store.clone();
+        let reclaim_store = store.clone();
         let stop = tasks.clone();
         tasks.spawn("disk space", Kind::Critical, async move {
             tokio::select! {
                 () = stop.stopping() => {}
-                () = crate::disk_space::run(&owner, period) => {}
+                () = crate::disk_space::run(&reclaim_store, period) => {}
             }
             Ok(())
         });
-        serve_in(&foundation, port, &config, identity, store, own, health).await;
+        spawn_server(&foundation, listener, &config, identity, store, sender, health).await;
         tracing::info!(
             store = file.store,
             name = config.flaredb.store,
@@ -232,8 +232,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
 
 /// Asks the placement driver for a store ID until it assigns one. Returns `None` if the process shuts down
 /// first.
-async fn enlist(pd: &Pd, join: &JoinRequest, tasks: &Tasks) -> Result<Option<JoinReply>, ServerError> {
-    let mut told = false;
+async fn register_store(pd: &Pd, join: &JoinRequest, tasks: &Tasks) -> Result<Option<JoinReply>, ServerError> {
+    let mut logged_waiting = false;
     loop {
         let joined = tokio::select! {
             () = tasks.stopping() => return Ok(None),
@@ -242,16 +242,16 @@ async fn enlist(pd: &Pd, join: &JoinRequest, tasks: &Tasks) -> Result<Option<Joi
         match joined {
             Ok(reply) if reply.store != 0 => return Ok(Some(reply)),
             Ok(_) => {}
-            Err(flaredb_client::Error::Refused(why) | flaredb_client::Error::Invalid(why)) => {
-                return Err(ServerError::Refused(why));
+            Err(flaredb_client::Error::Refused(reason) | flaredb_client::Error::Invalid(reason)) => {
+                return Err(ServerError::Refused(reason));
             }
-            Err(error) if !told => {
+            Err(error) if !logged_waiting => {
                 tracing::info!(%error, "waiting for the placement driver");
-                told = true;
+                logged_waiting = true;
             }
             Err(_) => {}
         }
-        sleep(JOIN_PAUSE).await;
+        sleep(JOIN_RETRY_INTERVAL).await;
     }
 }
 
@@ -261,9 +261,9 @@ fn ticks(time: Duration) -> u64 {
     u64::try_from(ticks).unwrap_or(u64::MAX).max(1)
 }
 
-struct Opened {
+struct OpenedStorage {
     tables: Tables,
-    shared: std::sync::Arc<Shared>,
+    registry: std::sync::Arc<RegionRegistry>,
     raft: HostHandle,
     running: BTreeSet<u64>,
 }
@@ -274,7 +274,7 @@ async fn open(
     file: &StoreFile,
     outbox: Outbox,
     addresses: &Addresses,
-) -> Result<Opened, ServerError> {
+) -> Result<OpenedStorage, ServerError> {
     let dir = config.service.data_dir.clone();
     let addresses = addresses.clone();
     let node = file.store;
@@ -296,12 +296,12 @@ async fn open(
         let engine = Engine::open(&state, &engine).map_err(StorageError::from)?;
         let tables = Tables::open(engine)?;
         crate::rebuild::finish(&dir, node, &tables).map_err(|error| ServerError::State(error.to_string()))?;
-        let shared = std::sync::Arc::new(Shared::default());
+        let registry = std::sync::Arc::new(RegionRegistry::default());
         let regions = tables.regions()?;
         let running = regions.iter().map(|region| region.id).collect();
         let groups = regions
             .iter()
-            .map(|region| groups::config(region, &tables, &shared, &addresses))
+            .map(|region| groups::config(region, &tables, &registry, &addresses))
             .collect::<Result<Vec<_>, _>>()?;
         let host = HostConfig {
             node,
@@ -320,9 +320,9 @@ async fn open(
             ..HostConfig::default()
         };
         let raft = raft_host::start(host, std::sync::Arc::new(DefaultFileSystem), outbox, groups)?;
-        Ok(Opened {
+        Ok(OpenedStorage {
             tables,
-            shared,
+            registry,
             raft,
             running,
         })
@@ -334,78 +334,78 @@ async fn open(
 
 /// Spawns a critical task that fails when the Raft host stops unexpectedly, which ends the process. At
 /// shutdown it stops the host.
-fn supervise(tasks: &Tasks, store: &Store, health: &Health) {
+fn supervise_raft(tasks: &Tasks, store: &Store, health: &Health) {
     let stop = tasks.clone();
     let raft = store.raft.clone();
     let health = health.clone();
     tasks.spawn("raft", Kind::Critical, async move {
         let mut failed = raft.failed();
-        let ended = async {
+        let host_exit = async {
             // The channel closes when the host ends in any way.
             while failed.changed().await.is_ok() {
                 if let Some(fatal) = failed.borrow_and_update().clone() {
-                    return fatal.what;
+                    return fatal.reason;
                 }
             }
             "the raft host has ended".to_owned()
         };
-        tokio::pin!(ended);
+        tokio::pin!(host_exit);
         tokio::select! {
             () = stop.stopping() => {
                 raft.shutdown();
-                ended.await;
+                host_exit.await;
                 Ok(())
             }
-            reason = &mut ended => {
-            health.not_ready(reason.clone());
+            reason = &mut host_exit => {
+            health.set_not_ready(reason.clone());
             Err(reason.into())
             }
         }
     });
 }
 
-fn work(tasks: &Tasks, router: Router, groups: Groups, heart: Heart, ends: Ends) {
-    let Ends { messages, unknown } = ends;
-    tasks.foundation().spawn("router", Kind::Critical, async move {
+fn spawn_cluster_tasks(tasks: &Tasks, router: Router, groups: GroupManager, heartbeat: HeartbeatTask, receivers: OutboxReceivers) {
+    let OutboxReceivers { messages, unknown_groups } = receivers;
+    tasks.dependency_group().spawn("router", Kind::Critical, async move {
         router.run(messages).await;
         Ok(())
     });
     let stop = tasks.clone();
     tasks.spawn("groups", Kind::Critical, async move {
-        Ok(groups.run(stop, unknown).await?)
+        Ok(groups.run(stop, unknown_groups).await?)
     });
     let stop = tasks.clone();
     tasks.spawn(
         "heartbeat",
         Kind::Critical,
-        async move { Ok(heart.run(stop).await?) },
+        async move { Ok(heartbeat.run(stop).await?) },
     );
 }
 
-async fn serve_in(
+async fn spawn_server(
     tasks: &Tasks,
-    port: Listener,
+    listener: Listener,
     config: &Config,
     identity: Identity,
     store: Store,
-    own: Sender,
+    sender: Sender,
     health: Health,
 ) {
     let peers = PeerService {
-        own,
+        local: sender,
         raft: store.raft.clone(),
         tables: store.tables.clone(),
     };
     let raft = store.raft.clone();
     let content = ContentService { store: store.clone() };
     let clients =
-        TikvServer::new(Version1(TikvService { store })).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        TikvServer::new(ApiV1Adapter(TikvService { store })).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let routes = Routes::new(clients)
         .add_service(ContentServer::new(content))
         // After a failed request client-go does not use a store again until this says SERVING.
         .add_service(health::grpc("tikvpb.Tikv", tasks).await)
         .add_service(PeerServer::new(peers).max_decoding_message_size(MAX_FRAME_BYTES));
-    health.ready();
+    health.set_ready();
     let router = routes
         .into_axum_router()
         .merge(health::router(health))
@@ -413,12 +413,12 @@ async fn serve_in(
     let options = ServeOptions {
         plaintext_loopback: config.flaredb.plaintext_loopback,
         max_connections: MAX_CONNECTIONS,
-        drain: DRAIN,
+        drain: DRAIN_TIMEOUT,
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
-    let port = port.with_dispatch(Dispatch::Inline);
+    let listener = listener.with_dispatch(Dispatch::Inline);
     let stop = tasks.clone();
     tasks.spawn("port", Kind::Critical, async move {
-        Ok(serve(port, router, options, stop).await?)
+        Ok(serve(listener, router, options, stop).await?)
     });
 }

@@ -20,10 +20,10 @@ use tonic::Status;
 
 use crate::convert;
 use crate::handover::WriteGate;
-use crate::machine::Shared;
+use crate::machine::RegionRegistry;
 use crate::metrics::Metrics;
 use crate::mvcc::Mvcc;
-use crate::record::{Act, Command, Outcome};
+use crate::record::{Action, Command, Outcome};
 use crate::rules::Rules;
 use crate::tables::{StorageError, Tables};
 use crate::waiters::Waiters;
@@ -40,7 +40,7 @@ pub(crate) enum Refusal {
     /// The request had no effect. The client should refresh the region's route or back off, and retry.
     Region(Box<errorpb::Error>),
     /// A limit was reached, such as the keyspace's quota. Clients must not retry.
-    Full(String),
+    LimitReached(String),
     /// Any other error, returned as a gRPC status.
     Status(Status),
 }
@@ -72,47 +72,47 @@ impl From<kv_engine::EngineError> for Refusal {
 
 /// A cloneable handle to the store.
 #[derive(Clone, Debug)]
-pub(crate) struct Store(SyncArc<Inner>);
+pub(crate) struct Store(SyncArc<StoreInner>);
 
 #[derive(Debug)]
-pub(crate) struct Inner {
+pub(crate) struct StoreInner {
     pub(crate) id: u64,
     pub(crate) cluster: u64,
     pub(crate) tables: Tables,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) registry: Arc<RegionRegistry>,
     pub(crate) raft: HostHandle,
     pub(crate) rules: Rules,
     pub(crate) pd: Pd,
-    pub(crate) fates: Fates,
+    pub(crate) txn_resolver: Fates,
     pub(crate) metrics: Metrics,
     pub(crate) waiters: Waiters,
     pub(crate) writes: WriteGate,
     /// Number of keys seen in requests, which drives the sampling.
-    pub(crate) checked: AtomicU64,
+    pub(crate) checked_keys: AtomicU64,
 }
 
 impl std::ops::Deref for Store {
-    type Target = Inner;
+    type Target = StoreInner;
 
-    fn deref(&self) -> &Inner {
+    fn deref(&self) -> &StoreInner {
         &self.0
     }
 }
 
 /// An engine snapshot, and the region's description in that same snapshot.
-pub(crate) struct Reading {
-    pub(crate) picture: Snapshot,
+pub(crate) struct ReadView {
+    pub(crate) snapshot: Snapshot,
     pub(crate) region: Region,
 }
 
 impl Store {
-    pub(crate) fn new(inner: Inner) -> Store {
+    pub(crate) fn new(inner: StoreInner) -> Store {
         Store(SyncArc::new(inner))
     }
 
     /// Returns the current term if this store believes that it leads the region. Otherwise the error holds
     /// the leader, if known.
-    pub(crate) fn leads(&self, region: u64) -> Result<u64, Option<u64>> {
+    pub(crate) fn leader_term(&self, region: u64) -> Result<u64, Option<u64>> {
         let Some(watch) = self.raft.leader(region) else {
             return Err(None);
         };
@@ -126,7 +126,7 @@ impl Store {
 
     /// Returns the key mode and keyspace of the region that a request names, if it has a replica here.
     pub(crate) fn keyspace_of(&self, context: Option<&Context>) -> Option<(Mode, KeyspaceId)> {
-        self.shared.lock().get(&context?.region_id)?.region.keyspace()
+        self.registry.lock().get(&context?.region_id)?.region.keyspace()
     }
 
     /// Returns the region that a request targets, after checking the cluster and store IDs, authorization,
@@ -139,31 +139,31 @@ impl Store {
     ) -> Result<Region, Refusal> {
         let context = context.ok_or_else(|| Status::invalid_argument("the request has no context"))?;
         if ![0, self.cluster].contains(&context.cluster_id) {
-            let why = format!(
+            let message = format!(
                 "the request is for cluster {}, but this store belongs to {}; restart the client",
                 context.cluster_id, self.cluster
             );
-            return Err(Status::invalid_argument(why).into());
+            return Err(Status::invalid_argument(message).into());
         }
-        let asked = context.peer.as_ref().map_or(0, |peer| peer.store_id);
-        if asked != 0 && asked != self.id {
-            return Err(convert::store_not_match(asked, self.id).into());
+        let requested_store = context.peer.as_ref().map_or(0, |peer| peer.store_id);
+        if requested_store != 0 && requested_store != self.id {
+            return Err(convert::store_not_match(requested_store, self.id).into());
         }
         let id = context.region_id;
         let region = self
-            .shared
-            .asked(id)
+            .registry
+            .get_for_request(id)
             .ok_or_else(|| convert::region_not_found(id))?;
-        permit(&region, access, mode)?;
-        self.rules.count(&region, access)?;
+        authorize(&region, access, mode)?;
+        self.rules.check_rate_limit(&region, access)?;
         let version = context.region_epoch.map_or(0, |epoch| epoch.version);
         if version != region.epoch.version {
-            return Err(self.stale(&region));
+            return Err(self.stale_epoch_error(&region));
         }
         if region.merging.is_some() {
             return Err(convert::busy("the region is being merged").into());
         }
-        match self.leads(id) {
+        match self.leader_term(id) {
             // Followers may serve replica reads and stale reads. A stale read gets the current state, which
             // includes all older versions.
             Err(leader) if !context.replica_read && !context.stale_read => {
@@ -180,16 +180,16 @@ impl Store {
 
     /// Returns an `EpochNotMatch` error with the current region and its right neighbour, which may have been
     /// split off it.
-    pub(crate) fn stale(&self, region: &Region) -> Refusal {
-        let current = self.shared.get(region.id).unwrap_or_else(|| region.clone());
-        let mut all = vec![current.clone()];
-        let next = self.shared.those(|r| r.start == current.end).pop();
-        all.extend(next.filter(|_| !current.end.is_empty()));
-        convert::epoch_not_match(&all).into()
+    pub(crate) fn stale_epoch_error(&self, region: &Region) -> Refusal {
+        let current = self.registry.get(region.id).unwrap_or_else(|| region.clone());
+        let mut regions = vec![current.clone()];
+        let next = self.registry.matching(|r| r.start == current.end).pop();
+        regions.extend(next.filter(|_| !current.end.is_empty()));
+        convert::epoch_not_match(&regions).into()
     }
 
     /// Fails unless all keys are valid and within the region.
-    pub(crate) fn check<'a>(
+    pub(crate) fn check_keys<'a>(
         &self,
         region: &Region,
         keys: impl IntoIterator<Item = &'a Bytes>,
@@ -201,12 +201,12 @@ impl Store {
             flaredb_core::keys::keyspace_of(key).map_err(|e| Status::invalid_argument(e.to_string()))?;
             // Sample keys to find the median for load-based splitting.
             if self
-                .checked
+                .checked_keys
                 .fetch_add(1, Ordering::Relaxed)
                 .is_multiple_of(SAMPLE_EVERY)
-                && let Some(known) = self.shared.lock().get_mut(&region.id)
+                && let Some(entry) = self.registry.lock().get_mut(&region.id)
             {
-                known.load.sample(key);
+                entry.load.sample(key);
             }
         }
         Ok(())
@@ -214,12 +214,12 @@ impl Store {
 
     /// Returns a linearizable view of the region: it includes every write acknowledged before the call. Fails
     /// if the region's version changes in the meantime.
-    pub(crate) async fn reading(
+    pub(crate) async fn read_view(
         &self,
         context: Option<&Context>,
         access: &Access,
         mode: Mode,
-    ) -> Result<Reading, Refusal> {
+    ) -> Result<ReadView, Refusal> {
         let admitted = self.admit(context, access, mode)?;
         let id = admitted.id;
         match self.raft.read_barrier(id).await {
@@ -236,19 +236,19 @@ impl Store {
 
     /// Returns a view of the locally applied state, without a read barrier. The region's version is checked
     /// again inside the snapshot, because a split or merge may have been applied since admission.
-    pub(crate) fn snapshot_of(&self, admitted: &Region) -> Result<Reading, Refusal> {
+    pub(crate) fn snapshot_of(&self, admitted: &Region) -> Result<ReadView, Refusal> {
         let id = admitted.id;
-        let picture = self.tables.engine.snapshot()?;
-        let region = self.tables.region_in(&picture, id)?;
+        let snapshot = self.tables.engine.snapshot()?;
+        let region = self.tables.region_in(&snapshot, id)?;
         match region {
-            Some(region) if region.epoch.version == admitted.epoch.version => Ok(Reading { picture, region }),
-            Some(region) => Err(self.stale(&region)),
+            Some(region) if region.epoch.version == admitted.epoch.version => Ok(ReadView { snapshot, region }),
+            Some(region) => Err(self.stale_epoch_error(&region)),
             None => Err(convert::region_not_found(id).into()),
         }
     }
 
     /// Reads the locally applied state of the transaction tables, which may lag behind the log.
-    pub(crate) fn applied<T>(
+    pub(crate) fn read_applied<T>(
         &self,
         read: impl FnOnce(&Mvcc<'_>) -> Result<T, StorageError>,
     ) -> Result<T, Refusal> {
@@ -256,11 +256,11 @@ impl Store {
     }
 
     /// Proposes a command to the region's log and waits until it has been applied on this store.
-    pub(crate) async fn write(&self, region: &Region, act: Act) -> Result<Outcome, Refusal> {
+    pub(crate) async fn write(&self, region: &Region, action: Action) -> Result<Outcome, Refusal> {
         let command = Command {
             version: region.epoch.version,
             now_s: now_s(),
-            act: Some(act),
+            action: Some(action),
         };
         let data = Bytes::from(command.encode_to_vec());
         check_write_size(region, data.len())?;
@@ -287,7 +287,7 @@ impl Store {
         let outcome = Outcome::decode(applied.response)
             .map_err(|_| Status::internal("cannot decode the state machine's response"))?;
         if outcome.stale {
-            return Err(self.stale(region));
+            return Err(self.stale_epoch_error(region));
         }
         if !outcome.refused.is_empty() {
             return Err(Status::failed_precondition(outcome.refused).into());
@@ -306,15 +306,15 @@ pub(crate) fn check_write_size(region: &Region, bytes: usize) -> Result<(), Refu
 
 /// Fails unless the caller has access to the region's keyspace and the region has the requested key mode (raw
 /// or transactional).
-pub(crate) fn permit(region: &Region, access: &Access, mode: Mode) -> Result<(), Status> {
+pub(crate) fn authorize(region: &Region, access: &Access, mode: Mode) -> Result<(), Status> {
     let keyspace = region.keyspace();
-    if !access.reaches(keyspace.map(|(_, id)| id)) {
+    if !access.allows(keyspace.map(|(_, id)| id)) {
         return Err(Status::permission_denied(
             "this certificate has no access to the keyspace of this key",
         ));
     }
     match keyspace {
-        Some((found, _)) if found != mode => Err(Status::invalid_argument(
+        Some((region_mode, _)) if region_mode != mode => Err(Status::invalid_argument(
             "raw keys begin with `r` and transactional keys with `x`; use the matching client",
         )),
         _ => Ok(()),

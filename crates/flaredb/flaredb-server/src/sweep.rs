@@ -14,61 +14,61 @@ use hearth_service::tasks::Tasks;
 use tokio::time::sleep;
 
 use crate::collect::Collector;
-use crate::record::{Act, Expire};
+use crate::record::{Action, Expire};
 use crate::store::Store;
-use crate::tables::{StorageError, borders, borrow};
+use crate::tables::{StorageError, key_bounds, as_slices};
 
 /// Maximum number of keys in one expiry command.
-const BATCH: usize = 1_024;
+const MAX_BATCH_KEYS: usize = 1_024;
 /// Maximum number of commands for one region per sweep. The remaining keys wait for the next sweep.
 const MAX_BATCHES: usize = 256;
 
 /// Regions that had no value with a TTL, each with its term, version and write count at the time of the scan.
 /// A region is not scanned again until one of these changes.
-type Lasting = BTreeMap<u64, (u64, u64, u64)>;
+type RegionsWithoutTtl = BTreeMap<u64, (u64, u64, u64)>;
 
 /// Sweeps the regions that this store leads once every `period`, until shutdown.
 pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<(), StorageError> {
     let mut collector = Collector::new(store.clone());
-    let mut lasting = Lasting::new();
+    let mut without_ttl = RegionsWithoutTtl::new();
     loop {
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
             () = sleep(period) => {}
         }
-        let before = std::mem::take(&mut lasting);
-        for (id, term) in store.raft.led() {
+        let previous = std::mem::take(&mut without_ttl);
+        for (id, term) in store.raft.led_groups() {
             if tasks.is_stopping() {
                 return Ok(());
             }
-            let known = store
-                .shared
+            let entry = store
+                .registry
                 .lock()
                 .get(&id)
-                .map(|known| (known.region.clone(), known.writes));
-            let Some((region, writes)) = known else { continue };
+                .map(|entry| (entry.region.clone(), entry.writes));
+            let Some((region, writes)) = entry else { continue };
             let state = (term, region.epoch.version, writes);
-            let raw = region.keyspace().is_some_and(|(mode, _)| mode == Mode::Raw);
-            if raw && (before.get(&id) == Some(&state) || !expire(&store, &region).await?) {
-                lasting.insert(id, state);
+            let is_raw = region.keyspace().is_some_and(|(mode, _)| mode == Mode::Raw);
+            if is_raw && (previous.get(&id) == Some(&state) || !delete_expired(&store, &region).await?) {
+                without_ttl.insert(id, state);
             }
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            result = collector.round() => result?,
+            result = collector.run_round() => result?,
         }
     }
 }
 
 /// Deletes the region's expired values. Returns whether the region had any value with a TTL.
-async fn expire(store: &Store, region: &Region) -> Result<bool, StorageError> {
-    let reader = store.clone();
-    let of = region.clone();
-    let scan = tokio::task::spawn_blocking(move || expired(&reader, &of)).await;
-    let (found, any_ends) = scan.map_err(|_| StorageError::Damaged("look for ended values"))??;
-    for keys in found.chunks(BATCH) {
-        let act = Act::Expire(Expire { keys: keys.to_vec() });
-        if let Err(refusal) = store.write(region, act).await {
+async fn delete_expired(store: &Store, region: &Region) -> Result<bool, StorageError> {
+    let scan_store = store.clone();
+    let scan_region = region.clone();
+    let scan = tokio::task::spawn_blocking(move || find_expired(&scan_store, &scan_region)).await;
+    let (expired_keys, has_ttl) = scan.map_err(|_| StorageError::Corrupt("look for ended values"))??;
+    for keys in expired_keys.chunks(MAX_BATCH_KEYS) {
+        let action = Action::Expire(Expire { keys: keys.to_vec() });
+        if let Err(refusal) = store.write(region, action).await {
             tracing::debug!(
                 region = region.id,
                 ?refusal,
@@ -77,26 +77,26 @@ async fn expire(store: &Store, region: &Region) -> Result<bool, StorageError> {
             break;
         }
     }
-    Ok(any_ends)
+    Ok(has_ttl)
 }
 
 /// Returns the keys of the region's expired values, and whether any value has a TTL.
-fn expired(store: &Store, region: &Region) -> Result<(Vec<Bytes>, bool), StorageError> {
-    let picture = store.tables.engine.snapshot()?;
-    let range = borders(&region.start, &region.end);
+fn find_expired(store: &Store, region: &Region) -> Result<(Vec<Bytes>, bool), StorageError> {
+    let snapshot = store.tables.engine.snapshot()?;
+    let range = key_bounds(&region.start, &region.end);
     let now = now_s();
-    let mut found = Vec::new();
-    let mut any_ends = false;
-    for pair in picture.range(&store.tables.raw, borrow(&range))? {
+    let mut expired_keys = Vec::new();
+    let mut has_ttl = false;
+    for pair in snapshot.range(&store.tables.raw, as_slices(&range))? {
         let (key, stored) = pair?;
-        let value = RawValue::decode(stored).ok_or(StorageError::Damaged("raw value"))?;
-        any_ends |= value.ends_at_s != 0;
+        let value = RawValue::decode(stored).ok_or(StorageError::Corrupt("raw value"))?;
+        has_ttl |= value.expires_at_s != 0;
         if !value.is_alive(now) {
-            found.push(key);
+            expired_keys.push(key);
         }
-        if found.len() >= BATCH * MAX_BATCHES {
+        if expired_keys.len() >= MAX_BATCH_KEYS * MAX_BATCHES {
             break;
         }
     }
-    Ok((found, any_ends))
+    Ok((expired_keys, has_ttl))
 }

@@ -18,12 +18,12 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use flaredb_core::keys::encode_border;
+use flaredb_core::keys::encode_boundary;
 use flaredb_core::region::{Epoch, Region};
 use kv_engine::{Batch, Engine, EngineError, Keyspace, Snapshot};
 use prost::Message;
 
-const BOOTSTRAPPED: &[u8] = b"boot";
+const BOOTSTRAPPED_KEY: &[u8] = b"boot";
 
 /// The engine and its tables, which the engine calls keyspaces. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -43,29 +43,29 @@ pub(crate) enum StorageError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error("the stored {0} is corrupt")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     #[error("region {0} was to become a part of another one here, and is not frozen")]
     Unfrozen(u64),
 }
 
 /// An owned key range in one table.
-pub(crate) type Borders = (Bound<Bytes>, Bound<Bytes>);
+pub(crate) type KeyBounds = (Bound<Bytes>, Bound<Bytes>);
 
-fn numbered(kind: u8, region: u64) -> Vec<u8> {
+fn meta_key(kind: u8, region: u64) -> Vec<u8> {
     let mut key = vec![kind];
     key.extend_from_slice(&region.to_be_bytes());
     key
 }
 
-pub(crate) fn borrow(borders: &Borders) -> (Bound<&[u8]>, Bound<&[u8]>) {
+pub(crate) fn as_slices(bounds: &KeyBounds) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (
-        borders.0.as_ref().map(AsRef::as_ref),
-        borders.1.as_ref().map(AsRef::as_ref),
+        bounds.0.as_ref().map(AsRef::as_ref),
+        bounds.1.as_ref().map(AsRef::as_ref),
     )
 }
 
 /// Returns the bounds of `start..end`. An empty key means that the range is unbounded on that side.
-pub(crate) fn borders(start: &[u8], end: &[u8]) -> Borders {
+pub(crate) fn key_bounds(start: &[u8], end: &[u8]) -> KeyBounds {
     let start = if start.is_empty() {
         Bound::Unbounded
     } else {
@@ -98,7 +98,7 @@ impl Tables {
     }
 
     /// Returns the four tables that hold region data, each with whether its keys are encoded.
-    pub(crate) fn data(&self) -> [(&Keyspace, bool); 4] {
+    pub(crate) fn data_tables(&self) -> [(&Keyspace, bool); 4] {
         [
             (&self.raw, false),
             (&self.lock, false),
@@ -109,84 +109,84 @@ impl Tables {
 
     /// Returns the bounds of a range of user keys in a data table. `encoded` says whether the table's keys
     /// are encoded.
-    pub(crate) fn range_in(start: &[u8], end: &[u8], encoded: bool) -> Borders {
+    pub(crate) fn table_bounds(start: &[u8], end: &[u8], encoded: bool) -> KeyBounds {
         if encoded {
-            borders(&encode_border(start), &encode_border(end))
+            key_bounds(&encode_boundary(start), &encode_boundary(end))
         } else {
-            borders(start, end)
+            key_bounds(start, end)
         }
     }
 
     pub(crate) fn delete_data(&self, batch: &mut Batch, start: &[u8], end: &[u8]) {
-        for (keyspace, encoded) in self.data() {
-            let range = Tables::range_in(start, end, encoded);
-            batch.delete_range(keyspace, borrow(&range));
+        for (keyspace, encoded) in self.data_tables() {
+            let range = Tables::table_bounds(start, end, encoded);
+            batch.delete_range(keyspace, as_slices(&range));
         }
     }
 
     pub(crate) fn put_region(&self, batch: &mut Batch, region: &Region) {
-        batch.put(&self.meta, numbered(b'r', region.id), region.encode_to_vec());
+        batch.put(&self.meta, meta_key(b'r', region.id), region.encode_to_vec());
     }
 
     pub(crate) fn put_applied(&self, batch: &mut Batch, region: u64, index: u64) {
-        batch.put(&self.meta, numbered(b'a', region), index.to_be_bytes().to_vec());
+        batch.put(&self.meta, meta_key(b'a', region), index.to_be_bytes().to_vec());
     }
 
     /// Replaces a replica's metadata with a tombstone, which prevents an outdated description from recreating
     /// the replica. The data is untouched: it either belongs to another region now, or the caller removes it
     /// with [`Tables::delete_data`].
     pub(crate) fn delete_region(&self, batch: &mut Batch, region: &Region) {
-        batch.delete(&self.meta, numbered(b'r', region.id));
-        batch.delete(&self.meta, numbered(b'a', region.id));
+        batch.delete(&self.meta, meta_key(b'r', region.id));
+        batch.delete(&self.meta, meta_key(b'a', region.id));
         batch.put(
             &self.meta,
-            numbered(b'g', region.id),
+            meta_key(b'g', region.id),
             region.epoch.encode_to_vec(),
         );
     }
 
     /// Removes the tombstone of a region that has a replica here again.
-    pub(crate) fn welcome(&self, batch: &mut Batch, region: u64) {
-        batch.delete(&self.meta, numbered(b'g', region));
+    pub(crate) fn clear_tombstone(&self, batch: &mut Batch, region: u64) {
+        batch.delete(&self.meta, meta_key(b'g', region));
     }
 
     /// Returns the epoch at which the region's replica was removed from this store, if it was.
-    pub(crate) fn gone(&self, region: u64) -> Result<Option<Epoch>, StorageError> {
-        let stored = self.engine.get(&self.meta, &numbered(b'g', region))?;
+    pub(crate) fn tombstone(&self, region: u64) -> Result<Option<Epoch>, StorageError> {
+        let stored = self.engine.get(&self.meta, &meta_key(b'g', region))?;
         stored
-            .map(|bytes| Epoch::decode(bytes).map_err(|_| StorageError::Damaged("epoch of a region")))
+            .map(|bytes| Epoch::decode(bytes).map_err(|_| StorageError::Corrupt("epoch of a region")))
             .transpose()
     }
 
     /// Returns the IDs of the regions whose replicas were removed from this store.
-    pub(crate) fn all_gone(&self) -> Result<Vec<u64>, StorageError> {
+    pub(crate) fn tombstoned_regions(&self) -> Result<Vec<u64>, StorageError> {
         let snapshot = self.engine.snapshot()?;
-        let mut gone = Vec::new();
+        let mut ids = Vec::new();
         for pair in snapshot.prefix(&self.meta, b"g")? {
             let (key, _) = pair?;
             let id = key.get(1..).and_then(|id| id.try_into().ok());
-            gone.push(u64::from_be_bytes(
-                id.ok_or(StorageError::Damaged("number of a region"))?,
+            ids.push(u64::from_be_bytes(
+                id.ok_or(StorageError::Corrupt("number of a region"))?,
             ));
         }
-        Ok(gone)
+        Ok(ids)
     }
 
     /// Returns the region's description, or that of the region which absorbed it. The engine is synced after
     /// the read, because other stores decide merges on this result and a crash must not undo it.
-    pub(crate) fn look(&self, id: u64) -> Result<Option<Region>, StorageError> {
-        let found = match self.region_in(&self.engine.snapshot()?, id)? {
+    pub(crate) fn durable_region(&self, id: u64) -> Result<Option<Region>, StorageError> {
+        let description = match self.region_in(&self.engine.snapshot()?, id)? {
             Some(region) => Some(region),
             None => self.regions()?.into_iter().find(|r| r.absorbed.contains(&id)),
         };
         self.engine.persist()?;
-        Ok(found)
+        Ok(description)
     }
 
     pub(crate) fn region_in(&self, snapshot: &Snapshot, id: u64) -> Result<Option<Region>, StorageError> {
-        let stored = snapshot.get(&self.meta, &numbered(b'r', id))?;
+        let stored = snapshot.get(&self.meta, &meta_key(b'r', id))?;
         stored
-            .map(|bytes| Region::decode(bytes).map_err(|_| StorageError::Damaged("description of a region")))
+            .map(|bytes| Region::decode(bytes).map_err(|_| StorageError::Corrupt("description of a region")))
             .transpose()
     }
 
@@ -196,26 +196,26 @@ impl Tables {
         for pair in snapshot.prefix(&self.meta, b"r")? {
             let (_, bytes) = pair?;
             let region =
-                Region::decode(bytes).map_err(|_| StorageError::Damaged("description of a region"))?;
+                Region::decode(bytes).map_err(|_| StorageError::Corrupt("description of a region"))?;
             regions.push(region);
         }
         Ok(regions)
     }
 
-    pub(crate) fn applied(&self, region: u64) -> Result<u64, StorageError> {
-        match self.engine.get(&self.meta, &numbered(b'a', region))? {
+    pub(crate) fn applied_index(&self, region: u64) -> Result<u64, StorageError> {
+        match self.engine.get(&self.meta, &meta_key(b'a', region))? {
             None => Ok(0),
             Some(bytes) => {
                 let bytes = bytes.as_ref().try_into();
                 Ok(u64::from_be_bytes(
-                    bytes.map_err(|_| StorageError::Damaged("applied index"))?,
+                    bytes.map_err(|_| StorageError::Corrupt("applied index"))?,
                 ))
             }
         }
     }
 
     pub(crate) fn is_bootstrapped(&self) -> Result<bool, StorageError> {
-        Ok(self.engine.get(&self.meta, BOOTSTRAPPED)?.is_some())
+        Ok(self.engine.get(&self.meta, BOOTSTRAPPED_KEY)?.is_some())
     }
 
     /// Creates the initial regions and marks the store as bootstrapped, atomically and durably.
@@ -224,7 +224,7 @@ impl Tables {
         for region in regions {
             self.put_region(&mut batch, region);
         }
-        batch.put(&self.meta, BOOTSTRAPPED.to_vec(), Bytes::from_static(b"1"));
+        batch.put(&self.meta, BOOTSTRAPPED_KEY.to_vec(), Bytes::from_static(b"1"));
         self.engine.write(batch)?;
         Ok(self.engine.persist()?)
     }
@@ -256,7 +256,7 @@ mod tests {
         let mut batch = Batch::new();
         tables.put_region(&mut batch, &region);
         tables.engine.write(batch).unwrap();
-        assert!(tables.look(2).unwrap().is_some());
+        assert!(tables.durable_region(2).unwrap().is_some());
         scenario.acknowledge("report a region");
     }
 }

@@ -18,56 +18,56 @@ use futures::stream::{self, StreamExt};
 use tonic::Status;
 
 use crate::lock_wait;
-use crate::record::{Act, KeyRange};
+use crate::record::{Action, KeyRange};
 use crate::store::{Refusal, Store};
 use crate::txn_record::{
-    Cleanup, Commit, Fate, HeartBeat, Resolve, Rollback, TxnAct, TxnCommand, TxnOutcome,
+    Cleanup, Commit, TxnDecision, HeartBeat, Resolve, Rollback, TxnAction, TxnCommand, TxnOutcome,
 };
 
 mod pessimistic;
 mod prewrite;
 mod read;
 
-pub(crate) use pessimistic::{claim, unclaim};
+pub(crate) use pessimistic::{pessimistic_lock, pessimistic_rollback};
 pub(crate) use prewrite::prewrite;
 pub(crate) use read::{batch_get, get, scan, scan_lock};
 
 /// Maximum number of passes that [`destroy_range`] makes over the regions of a range.
-const MAX_PASSES: usize = 64;
+const MAX_DESTROY_PASSES: usize = 64;
 /// Delay after a pass in which a region had to be skipped.
-const PASS_PAUSE: Duration = Duration::from_millis(100);
+const DESTROY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of regions that are emptied concurrently.
-const DESTROYED_AT_ONCE: usize = 256;
+const MAX_CONCURRENT_DESTROYS: usize = 256;
 
 /// Proposes a transaction command and waits until it is applied. Then wakes the requests that wait for locks
 /// it may have released.
-pub(crate) async fn put_through(store: &Store, region: &Region, act: TxnAct) -> Result<TxnOutcome, Refusal> {
-    let holders = lock_wait::may_release(&act);
-    let command = TxnCommand { act: Some(act) };
-    let outcome = store.write(region, Act::Txn(command)).await?;
+pub(crate) async fn propose_txn(store: &Store, region: &Region, action: TxnAction) -> Result<TxnOutcome, Refusal> {
+    let holders = lock_wait::may_release(&action);
+    let command = TxnCommand { action: Some(action) };
+    let outcome = store.write(region, Action::Txn(command)).await?;
     store.waiters.releases.notify(&holders);
     outcome
         .txn
         .ok_or_else(|| Status::internal("the state machine did not answer").into())
 }
 
-fn admitted(
+fn admit_keys(
     store: &Store,
     access: &Access,
     context: Option<&kv::Context>,
-    all: &[Bytes],
+    keys: &[Bytes],
 ) -> Result<Region, Refusal> {
     let region = store.admit(context, access, Mode::Txn)?;
-    store.check(&region, all)?;
+    store.check_keys(&region, keys)?;
     Ok(region)
 }
 
 /// Fails unless the keys that decide a transaction's outcome are in the region's keyspace. A client that
 /// encounters a lock looks up those keys, and so does the store when it resolves old transactions.
-fn decided_at_home<'a>(region: &Region, deciding: impl IntoIterator<Item = &'a Bytes>) -> Result<(), Status> {
-    let home = region.keyspace();
-    for key in deciding {
-        if keys::keyspace_of(key).ok() != home {
+fn check_same_keyspace<'a>(region: &Region, deciding_keys: impl IntoIterator<Item = &'a Bytes>) -> Result<(), Status> {
+    let region_keyspace = region.keyspace();
+    for key in deciding_keys {
+        if keys::keyspace_of(key).ok() != region_keyspace {
             return Err(Status::invalid_argument(
                 "all keys of a transaction must be in the keyspace of its primary key",
             ));
@@ -81,13 +81,13 @@ pub(crate) async fn commit(
     access: &Access,
     request: kv::CommitRequest,
 ) -> Result<TxnOutcome, Refusal> {
-    let region = admitted(store, access, request.context.as_ref(), &request.keys)?;
-    let act = TxnAct::Commit(Commit {
+    let region = admit_keys(store, access, request.context.as_ref(), &request.keys)?;
+    let action = TxnAction::Commit(Commit {
         keys: request.keys,
         start_ts: request.start_version,
         commit_ts: request.commit_version,
     });
-    put_through(store, &region, act).await
+    propose_txn(store, &region, action).await
 }
 
 pub(crate) async fn rollback(
@@ -95,12 +95,12 @@ pub(crate) async fn rollback(
     access: &Access,
     request: kv::BatchRollbackRequest,
 ) -> Result<TxnOutcome, Refusal> {
-    let region = admitted(store, access, request.context.as_ref(), &request.keys)?;
-    let act = TxnAct::Rollback(Rollback {
+    let region = admit_keys(store, access, request.context.as_ref(), &request.keys)?;
+    let action = TxnAction::Rollback(Rollback {
         keys: request.keys,
         start_ts: request.start_version,
     });
-    put_through(store, &region, act).await
+    propose_txn(store, &region, action).await
 }
 
 pub(crate) async fn cleanup(
@@ -108,18 +108,18 @@ pub(crate) async fn cleanup(
     access: &Access,
     request: kv::CleanupRequest,
 ) -> Result<TxnOutcome, Refusal> {
-    let region = admitted(
+    let region = admit_keys(
         store,
         access,
         request.context.as_ref(),
         std::slice::from_ref(&request.key),
     )?;
-    let act = TxnAct::Cleanup(Cleanup {
+    let action = TxnAction::Cleanup(Cleanup {
         key: request.key,
         start_ts: request.start_version,
         now_ts: request.current_ts,
     });
-    put_through(store, &region, act).await
+    propose_txn(store, &region, action).await
 }
 
 pub(crate) async fn heart_beat(
@@ -128,8 +128,8 @@ pub(crate) async fn heart_beat(
     request: kv::TxnHeartBeatRequest,
 ) -> Result<TxnOutcome, Refusal> {
     let primary = std::slice::from_ref(&request.primary_lock);
-    let region = admitted(store, access, request.context.as_ref(), primary)?;
-    let lock = store.applied(|mvcc| mvcc.lock(&request.primary_lock))?;
+    let region = admit_keys(store, access, request.context.as_ref(), primary)?;
+    let lock = store.read_applied(|mvcc| mvcc.lock(&request.primary_lock))?;
     if lock.is_some_and(|lock| (1..request.min_commit_ts).contains(&lock.min_commit_ts)) {
         // Raise the lock's `min_commit_ts` by checking its status, as a reader just below the requested
         // timestamp would.
@@ -139,14 +139,14 @@ pub(crate) async fn heart_beat(
             caller_start_ts: request.min_commit_ts - 1,
             ..CheckStatus::default()
         };
-        put_through(store, &region, TxnAct::Check(push)).await?;
+        propose_txn(store, &region, TxnAction::Check(push)).await?;
     }
-    let act = TxnAct::HeartBeat(HeartBeat {
+    let action = TxnAction::HeartBeat(HeartBeat {
         primary: request.primary_lock,
         start_ts: request.start_version,
         ttl_ms: request.advise_lock_ttl,
     });
-    put_through(store, &region, act).await
+    propose_txn(store, &region, action).await
 }
 
 pub(crate) async fn check_status(
@@ -155,8 +155,8 @@ pub(crate) async fn check_status(
     request: kv::CheckTxnStatusRequest,
 ) -> Result<TxnOutcome, Refusal> {
     let primary = std::slice::from_ref(&request.primary_key);
-    let region = admitted(store, access, request.context.as_ref(), primary)?;
-    let act = TxnAct::Check(CheckStatus {
+    let region = admit_keys(store, access, request.context.as_ref(), primary)?;
+    let action = TxnAction::Check(CheckStatus {
         primary: request.primary_key.clone(),
         start_ts: request.lock_ts,
         caller_start_ts: request.caller_start_ts,
@@ -165,7 +165,7 @@ pub(crate) async fn check_status(
         for_pessimistic: request.resolving_pessimistic_lock,
         verify_primary: request.verify_is_primary,
     });
-    let status = put_through(store, &region, act.clone()).await?;
+    let status = propose_txn(store, &region, action.clone()).await?;
     let is_expired =
         physical_ms(request.lock_ts).saturating_add(status.number) < physical_ms(request.current_ts);
     if !(request.force_sync_commit && is_expired && status.locks.iter().any(|lock| lock.use_async_commit)) {
@@ -177,10 +177,10 @@ pub(crate) async fn check_status(
         keys: vec![request.primary_key],
         start_ts: request.lock_ts,
     };
-    let mut outcome = put_through(store, &region, TxnAct::Rollback(rollback)).await?;
+    let mut outcome = propose_txn(store, &region, TxnAction::Rollback(rollback)).await?;
     if !outcome.errors.is_empty() {
         // The transaction was committed in the meantime, so return its new status.
-        return put_through(store, &region, act).await;
+        return propose_txn(store, &region, action).await;
     }
     outcome.set_action(kv::Action::TtlExpireRollback);
     Ok(outcome)
@@ -191,12 +191,12 @@ pub(crate) async fn check_secondaries(
     access: &Access,
     request: kv::CheckSecondaryLocksRequest,
 ) -> Result<TxnOutcome, Refusal> {
-    let region = admitted(store, access, request.context.as_ref(), &request.keys)?;
-    let act = TxnAct::Secondaries(Rollback {
+    let region = admit_keys(store, access, request.context.as_ref(), &request.keys)?;
+    let action = TxnAction::Secondaries(Rollback {
         keys: request.keys,
         start_ts: request.start_version,
     });
-    put_through(store, &region, act).await
+    propose_txn(store, &region, action).await
 }
 
 pub(crate) async fn resolve(
@@ -204,20 +204,20 @@ pub(crate) async fn resolve(
     access: &Access,
     request: kv::ResolveLockRequest,
 ) -> Result<TxnOutcome, Refusal> {
-    let region = admitted(store, access, request.context.as_ref(), &request.keys)?;
-    let one = (request.start_version != 0).then_some(Fate {
+    let region = admit_keys(store, access, request.context.as_ref(), &request.keys)?;
+    let single = (request.start_version != 0).then_some(TxnDecision {
         start_ts: request.start_version,
         commit_ts: request.commit_version,
     });
-    let more = request.txn_infos.iter().map(|info| Fate {
+    let batched = request.txn_infos.iter().map(|info| TxnDecision {
         start_ts: info.txn,
         commit_ts: info.status,
     });
-    let act = TxnAct::Resolve(Resolve {
-        fates: one.into_iter().chain(more).collect(),
+    let action = TxnAction::Resolve(Resolve {
+        decisions: single.into_iter().chain(batched).collect(),
         keys: request.keys,
     });
-    put_through(store, &region, act).await
+    propose_txn(store, &region, action).await
 }
 
 pub(crate) async fn delete_range(
@@ -230,7 +230,7 @@ pub(crate) async fn delete_range(
     if !end.is_empty() && start >= end || request.notify_only {
         return Ok(());
     }
-    put_through(store, &region, TxnAct::Destroy(KeyRange { start, end })).await?;
+    propose_txn(store, &region, TxnAction::Destroy(KeyRange { start, end })).await?;
     Ok(())
 }
 
@@ -243,9 +243,9 @@ pub(crate) async fn destroy_range(
     access: &Access,
     request: &kv::UnsafeDestroyRangeRequest,
 ) -> Result<(), Refusal> {
-    let bad = |e: keys::KeyError| Status::invalid_argument(e.to_string());
-    let (mode, id) = keys::keyspace_of(&request.start_key).map_err(bad)?;
-    if !access.reaches(Some(id)) {
+    let invalid_key = |e: keys::KeyError| Status::invalid_argument(e.to_string());
+    let (mode, id) = keys::keyspace_of(&request.start_key).map_err(invalid_key)?;
+    if !access.allows(Some(id)) {
         return Err(
             Status::permission_denied("this certificate has no access to the keyspace of this key").into(),
         );
@@ -253,22 +253,22 @@ pub(crate) async fn destroy_range(
     if mode != Mode::Txn {
         return Err(Status::invalid_argument("for raw keys, use a raw delete range").into());
     }
-    let (_, last) = keys::bounds(mode, id);
+    let (_, keyspace_end) = keys::bounds(mode, id);
     let end = if request.end_key.is_empty() {
-        last.clone()
+        keyspace_end.clone()
     } else {
         request.end_key.clone()
     };
-    if end > last {
+    if end > keyspace_end {
         return Err(Status::invalid_argument("the range goes beyond the keyspace").into());
     }
-    let mut done = BTreeSet::new();
-    for _ in 0..MAX_PASSES {
-        let regions = store.shared.all().into_iter();
-        let rest: Vec<Region> = regions
-            .filter(|r| r.overlaps(&request.start_key, &end) && !done.contains(&(r.id, r.epoch.version)))
+    let mut completed = BTreeSet::new();
+    for _ in 0..MAX_DESTROY_PASSES {
+        let regions = store.registry.all().into_iter();
+        let remaining: Vec<Region> = regions
+            .filter(|r| r.overlaps(&request.start_key, &end) && !completed.contains(&(r.id, r.epoch.version)))
             .collect();
-        if rest.is_empty() {
+        if remaining.is_empty() {
             return Ok(());
         }
         // Concurrent proposals share log writes. That matters because clients wait only two seconds for the
@@ -276,24 +276,24 @@ pub(crate) async fn destroy_range(
         let destroy = |region: Region| {
             let (start, end) = region.clip(&request.start_key, &end);
             async move {
-                let destroyed = put_through(store, &region, TxnAct::Destroy(KeyRange { start, end })).await;
-                (region, destroyed)
+                let result = propose_txn(store, &region, TxnAction::Destroy(KeyRange { start, end })).await;
+                (region, result)
             }
         };
-        let mut all = stream::iter(rest)
+        let mut results = stream::iter(remaining)
             .map(destroy)
-            .buffer_unordered(DESTROYED_AT_ONCE);
-        let mut again = false;
-        while let Some((region, destroyed)) = all.next().await {
-            match destroyed {
-                Ok(_) => drop(done.insert((region.id, region.epoch.version))),
+            .buffer_unordered(MAX_CONCURRENT_DESTROYS);
+        let mut needs_retry = false;
+        while let Some((region, result)) = results.next().await {
+            match result {
+                Ok(_) => drop(completed.insert((region.id, region.epoch.version))),
                 // The region was split or has no leader at the moment. The next pass retries it.
-                Err(Refusal::Region(_)) => again = true,
+                Err(Refusal::Region(_)) => needs_retry = true,
                 Err(other) => return Err(other),
             }
         }
-        if again {
-            tokio::time::sleep(PASS_PAUSE).await;
+        if needs_retry {
+            tokio::time::sleep(DESTROY_RETRY_DELAY).await;
         }
     }
     Err(Status::unavailable("regions kept changing; retry").into())

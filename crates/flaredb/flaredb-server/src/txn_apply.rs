@@ -5,25 +5,25 @@
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::region::Region;
-use flaredb_core::txn::{self, Action, Change, KeyError, Lock, LockKind, LockView, Reader, Reason};
+use flaredb_core::txn::{self, StatusAction, Change, KeyError, Lock, LockKind, LockView, Reader, ConflictReason};
 
 use crate::mvcc::Mvcc;
 use crate::tables::StorageError;
-use crate::txn_record::{OptionalValue, Resolve, TxnAct, TxnOutcome};
+use crate::txn_record::{OptionalValue, Resolve, TxnAction, TxnOutcome};
 
 /// Maximum number of locks that one command resolves. Clients repeat the request until none are left.
-const MAX_RESOLVED: usize = 65_536;
+const MAX_RESOLVED_LOCKS: usize = 65_536;
 
 /// Returns the changes and the outcome of a command, or `None` if one of its keys is outside the region.
 pub(crate) fn evaluate(
     mvcc: &Mvcc<'_>,
     region: &Region,
-    act: &TxnAct,
+    action: &TxnAction,
 ) -> Result<Option<(Vec<Change>, TxnOutcome)>, StorageError> {
-    if !keys_of(act).into_iter().all(|key| region.contains(key)) {
+    if !keys_of(action).into_iter().all(|key| region.contains(key)) {
         return Ok(None);
     }
-    let done = |changes| (changes, TxnOutcome::default());
+    let succeeded = |changes| (changes, TxnOutcome::default());
     let failed = |error: KeyError| {
         let outcome = TxnOutcome {
             errors: vec![error_to_wire(&error)],
@@ -31,20 +31,20 @@ pub(crate) fn evaluate(
         };
         (Vec::new(), outcome)
     };
-    let plain = |result: Result<Vec<Change>, KeyError>| result.map_or_else(failed, done);
+    let from_result = |result: Result<Vec<Change>, KeyError>| result.map_or_else(failed, succeeded);
     // Records at or before the garbage-collected timestamp may be gone, so conflicts of a transaction that
     // old cannot be detected.
-    if let Some(start_ts) = begins(act)
+    if let Some(start_ts) = locking_start_ts(action)
         && start_ts <= region.collected
     {
         return Ok(Some(failed(too_old(region, start_ts))));
     }
-    Ok(Some(match act {
-        TxnAct::Prewrite(request) => match txn::prewrite(mvcc, request)? {
-            Ok(changes) => done(changes),
+    Ok(Some(match action {
+        TxnAction::Prewrite(request) => match txn::prewrite(mvcc, request)? {
+            Ok(changes) => succeeded(changes),
             Err(errors) => failed_all(&errors),
         },
-        TxnAct::Commit(request) => {
+        TxnAction::Commit(request) => {
             let result = txn::commit(mvcc, &request.keys, request.start_ts, request.commit_ts)?;
             // The transaction may have been committed and its record garbage-collected, so do not report it
             // as rolled back.
@@ -52,16 +52,16 @@ pub(crate) fn evaluate(
                 KeyError::NoLock(_, start_ts) if start_ts <= region.collected => too_old(region, start_ts),
                 other => other,
             });
-            let (changes, mut outcome) = plain(result);
+            let (changes, mut outcome) = from_result(result);
             // A repeated commit changes nothing and reports the original commit timestamp.
-            let before = match request.keys.first() {
+            let earlier_commit_ts = match request.keys.first() {
                 Some(key) if changes.is_empty() => txn::committed_at(mvcc, key, request.start_ts)?,
                 _ => None,
             };
-            outcome.commit_ts = before.unwrap_or(request.commit_ts);
+            outcome.commit_ts = earlier_commit_ts.unwrap_or(request.commit_ts);
             (changes, outcome)
         }
-        TxnAct::Seal(request) => match txn::seal(mvcc, &request.keys, request.start_ts, request.commit_ts)? {
+        TxnAction::Seal(request) => match txn::seal(mvcc, &request.keys, request.start_ts, request.commit_ts)? {
             Ok((latest, changes)) => {
                 let outcome = TxnOutcome {
                     number: latest,
@@ -71,47 +71,47 @@ pub(crate) fn evaluate(
             }
             Err(error) => failed(error),
         },
-        TxnAct::Rollback(request) => plain(txn::rollback(mvcc, &request.keys, request.start_ts)?),
-        TxnAct::Cleanup(request) => {
+        TxnAction::Rollback(request) => from_result(txn::rollback(mvcc, &request.keys, request.start_ts)?),
+        TxnAction::Cleanup(request) => {
             match txn::cleanup(mvcc, &request.key, request.start_ts, request.now_ts)? {
-                Err(KeyError::Committed(_, _, at)) => {
+                Err(KeyError::Committed(_, _, committed_ts)) => {
                     let outcome = TxnOutcome {
-                        commit_ts: at,
+                        commit_ts: committed_ts,
                         ..TxnOutcome::default()
                     };
                     (Vec::new(), outcome)
                 }
-                result => plain(result),
+                result => from_result(result),
             }
         }
-        TxnAct::Claim(request) => match txn::pessimistic_lock(mvcc, request)? {
-            Ok(claimed) => {
-                let values = claimed.values.into_iter().map(|value| OptionalValue { value });
+        TxnAction::Claim(request) => match txn::pessimistic_lock(mvcc, request)? {
+            Ok(acquired) => {
+                let values = acquired.values.into_iter().map(|value| OptionalValue { value });
                 let outcome = TxnOutcome {
                     values: values.collect(),
-                    number: match claimed.changes.first() {
+                    number: match acquired.changes.first() {
                         Some(Change::PutLock(_, lock)) => lock.for_update_ts,
                         _ => 0,
                     },
                     ..TxnOutcome::default()
                 };
-                (claimed.changes, outcome)
+                (acquired.changes, outcome)
             }
             Err(errors) => failed_all(&errors),
         },
-        TxnAct::Unclaim(request) => {
+        TxnAction::Unclaim(request) => {
             let start_ts = request.start_ts;
             let for_update_ts = request.for_update_ts;
-            done(txn::pessimistic_rollback(
+            succeeded(txn::pessimistic_rollback(
                 mvcc,
                 &request.keys,
                 start_ts,
                 for_update_ts,
             )?)
         }
-        TxnAct::Resolve(request) => done(resolve(mvcc, region, request)?),
-        TxnAct::HeartBeat(request) => {
-            match txn::heart_beat(mvcc, &request.primary, request.start_ts, request.ttl_ms)? {
+        TxnAction::Resolve(request) => succeeded(resolve(mvcc, region, request)?),
+        TxnAction::HeartBeat(request) => {
+            match txn::heartbeat(mvcc, &request.primary, request.start_ts, request.ttl_ms)? {
                 Ok((ttl_ms, changes)) => {
                     let outcome = TxnOutcome {
                         number: ttl_ms,
@@ -122,7 +122,7 @@ pub(crate) fn evaluate(
                 Err(error) => failed(error),
             }
         }
-        TxnAct::Check(request) => match txn::check_status(mvcc, request)? {
+        TxnAction::Check(request) => match txn::check_status(mvcc, request)? {
             Ok(status) => {
                 let locks = status
                     .lock
@@ -139,42 +139,42 @@ pub(crate) fn evaluate(
             }
             Err(error) => failed(error),
         },
-        TxnAct::Secondaries(request) => {
-            let found = txn::check_secondaries(mvcc, &request.keys, request.start_ts)?;
-            let locks = found.locks.iter().map(|(key, lock)| lock_to_wire(key, lock));
+        TxnAction::Secondaries(request) => {
+            let secondaries = txn::check_secondaries(mvcc, &request.keys, request.start_ts)?;
+            let locks = secondaries.locks.iter().map(|(key, lock)| lock_to_wire(key, lock));
             let outcome = TxnOutcome {
                 locks: locks.collect(),
-                commit_ts: found.commit_ts,
+                commit_ts: secondaries.commit_ts,
                 ..TxnOutcome::default()
             };
-            (found.changes, outcome)
+            (secondaries.changes, outcome)
         }
         // The state machine applies these itself, because they concern the whole region and not one
         // transaction's keys.
-        TxnAct::Destroy(_) | TxnAct::Collect(_) => done(Vec::new()),
+        TxnAction::Destroy(_) | TxnAction::Collect(_) => succeeded(Vec::new()),
     }))
 }
 
-fn keys_of(act: &TxnAct) -> Vec<&Bytes> {
-    match act {
-        TxnAct::Prewrite(request) => request.mutations.iter().map(|m| &m.key).collect(),
-        TxnAct::Commit(request) | TxnAct::Seal(request) => request.keys.iter().collect(),
-        TxnAct::Rollback(request) | TxnAct::Secondaries(request) => request.keys.iter().collect(),
-        TxnAct::Cleanup(request) => vec![&request.key],
-        TxnAct::Claim(request) => request.keys.iter().collect(),
-        TxnAct::Unclaim(request) => request.keys.iter().collect(),
-        TxnAct::Resolve(request) => request.keys.iter().collect(),
-        TxnAct::HeartBeat(request) => vec![&request.primary],
-        TxnAct::Check(request) => vec![&request.primary],
-        TxnAct::Destroy(_) | TxnAct::Collect(_) => Vec::new(),
+fn keys_of(action: &TxnAction) -> Vec<&Bytes> {
+    match action {
+        TxnAction::Prewrite(request) => request.mutations.iter().map(|m| &m.key).collect(),
+        TxnAction::Commit(request) | TxnAction::Seal(request) => request.keys.iter().collect(),
+        TxnAction::Rollback(request) | TxnAction::Secondaries(request) => request.keys.iter().collect(),
+        TxnAction::Cleanup(request) => vec![&request.key],
+        TxnAction::Claim(request) => request.keys.iter().collect(),
+        TxnAction::Unclaim(request) => request.keys.iter().collect(),
+        TxnAction::Resolve(request) => request.keys.iter().collect(),
+        TxnAction::HeartBeat(request) => vec![&request.primary],
+        TxnAction::Check(request) => vec![&request.primary],
+        TxnAction::Destroy(_) | TxnAction::Collect(_) => Vec::new(),
     }
 }
 
 /// Returns the transaction's start timestamp if the command can create its first locks.
-fn begins(act: &TxnAct) -> Option<u64> {
-    match act {
-        TxnAct::Prewrite(request) => Some(request.start_ts),
-        TxnAct::Claim(request) => Some(request.start_ts),
+fn locking_start_ts(action: &TxnAction) -> Option<u64> {
+    match action {
+        TxnAction::Prewrite(request) => Some(request.start_ts),
+        TxnAction::Claim(request) => Some(request.start_ts),
         _ => None,
     }
 }
@@ -199,7 +199,7 @@ fn failed_all(errors: &[KeyError]) -> (Vec<Change>, TxnOutcome) {
 /// are no keys.
 fn resolve(mvcc: &Mvcc<'_>, region: &Region, request: &Resolve) -> Result<Vec<Change>, StorageError> {
     let commit_ts_of = |start_ts: u64| {
-        let decision = request.fates.iter().find(|txn| txn.start_ts == start_ts);
+        let decision = request.decisions.iter().find(|txn| txn.start_ts == start_ts);
         decision.map(|txn| txn.commit_ts)
     };
     let mut locked: Vec<(Bytes, Lock)> = Vec::new();
@@ -208,7 +208,7 @@ fn resolve(mvcc: &Mvcc<'_>, region: &Region, request: &Resolve) -> Result<Vec<Ch
             if commit_ts_of(lock.start_ts).is_some() {
                 locked.push((key, lock));
             }
-            locked.len() < MAX_RESOLVED
+            locked.len() < MAX_RESOLVED_LOCKS
         })?;
     } else {
         for key in &request.keys {
@@ -220,14 +220,14 @@ fn resolve(mvcc: &Mvcc<'_>, region: &Region, request: &Resolve) -> Result<Vec<Ch
     txn::resolve(mvcc, &locked, commit_ts_of)
 }
 
-fn action_to_wire(action: Action) -> kv::Action {
+fn action_to_wire(action: StatusAction) -> kv::Action {
     match action {
-        Action::None => kv::Action::NoAction,
-        Action::ExpiredRolledBack => kv::Action::TtlExpireRollback,
-        Action::AbsentRolledBack => kv::Action::LockNotExistRollback,
-        Action::Pushed => kv::Action::MinCommitTsPushed,
-        Action::ExpiredClaimGone => kv::Action::TtlExpirePessimisticRollback,
-        Action::AbsentLeft => kv::Action::LockNotExistDoNothing,
+        StatusAction::None => kv::Action::NoAction,
+        StatusAction::ExpiredRolledBack => kv::Action::TtlExpireRollback,
+        StatusAction::AbsentRolledBack => kv::Action::LockNotExistRollback,
+        StatusAction::MinCommitTsPushed => kv::Action::MinCommitTsPushed,
+        StatusAction::ExpiredPessimisticLockRemoved => kv::Action::TtlExpirePessimisticRollback,
+        StatusAction::AbsentUnchanged => kv::Action::LockNotExistDoNothing,
     }
 }
 
@@ -266,10 +266,10 @@ pub(crate) fn error_to_wire(error: &KeyError) -> kv::KeyError {
             reason,
         } => {
             let reason = match reason {
-                Reason::Optimistic => kv::write_conflict::Reason::Optimistic,
-                Reason::PessimisticRetry => kv::write_conflict::Reason::PessimisticRetry,
-                Reason::NewerThanRead => kv::write_conflict::Reason::RcCheckTs,
-                Reason::SelfRolledBack => kv::write_conflict::Reason::SelfRolledBack,
+                ConflictReason::Optimistic => kv::write_conflict::Reason::Optimistic,
+                ConflictReason::PessimisticRetry => kv::write_conflict::Reason::PessimisticRetry,
+                ConflictReason::NewerThanRead => kv::write_conflict::Reason::RcCheckTs,
+                ConflictReason::SelfRolledBack => kv::write_conflict::Reason::SelfRolledBack,
             };
             wire.conflict = Some(kv::WriteConflict {
                 start_ts: *start_ts,

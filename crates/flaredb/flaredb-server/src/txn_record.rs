@@ -8,11 +8,11 @@ use flaredb_core::txn::{CheckStatus, PessimisticLock, Prewrite};
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TxnCommand {
     #[prost(oneof = "TxnAct", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
-    pub(crate) act: Option<TxnAct>,
+    pub(crate) action: Option<TxnAction>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub(crate) enum TxnAct {
+pub(crate) enum TxnAction {
     #[prost(message, tag = "1")]
     Prewrite(Prewrite),
     #[prost(message, tag = "2")]
@@ -26,7 +26,7 @@ pub(crate) enum TxnAct {
     Claim(PessimisticLock),
     /// Releases pessimistic locks.
     #[prost(message, tag = "6")]
-    Unclaim(Unclaim),
+    Unclaim(PessimisticRollback),
     #[prost(message, tag = "7")]
     Resolve(Resolve),
     #[prost(message, tag = "8")]
@@ -89,7 +89,7 @@ pub(crate) struct Cleanup {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Unclaim {
+pub(crate) struct PessimisticRollback {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub(crate) keys: Vec<Bytes>,
     #[prost(uint64, tag = "2")]
@@ -105,12 +105,12 @@ pub(crate) struct Resolve {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub(crate) keys: Vec<Bytes>,
     #[prost(message, repeated, tag = "2")]
-    pub(crate) fates: Vec<Fate>,
+    pub(crate) decisions: Vec<TxnDecision>,
 }
 
 /// Whether a transaction was committed or rolled back.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Fate {
+pub(crate) struct TxnDecision {
     #[prost(uint64, tag = "1")]
     pub(crate) start_ts: u64,
     /// The commit timestamp, or 0 if the transaction was rolled back.

@@ -11,20 +11,20 @@ use crate::txn_record::TxnOutcome;
 
 /// Converts a handler's result into a response of type `T`. A region error goes into the response's own field
 /// for it.
-fn answer<T: Refused>(
+fn to_response<T: Refused>(
     outcome: Result<TxnOutcome, Refusal>,
-    make: impl FnOnce(TxnOutcome) -> T,
-    refused: impl FnOnce(flaredb_client::wire::errorpb::Error) -> T,
+    on_success: impl FnOnce(TxnOutcome) -> T,
+    on_region_error: impl FnOnce(flaredb_client::wire::errorpb::Error) -> T,
 ) -> Result<T, Status> {
     match outcome {
-        Ok(outcome) => Ok(make(outcome)),
-        Err(Refusal::Region(error)) => Ok(refused(*error)),
-        Err(Refusal::Full(why)) => Ok(T::refused(why)),
+        Ok(outcome) => Ok(on_success(outcome)),
+        Err(Refusal::Region(error)) => Ok(on_region_error(*error)),
+        Err(Refusal::LimitReached(reason)) => Ok(T::refused(reason)),
         Err(Refusal::Status(status)) => Err(status),
     }
 }
 
-fn first(outcome: &mut TxnOutcome) -> Option<kv::KeyError> {
+fn take_first_error(outcome: &mut TxnOutcome) -> Option<kv::KeyError> {
     (!outcome.errors.is_empty()).then(|| outcome.errors.remove(0))
 }
 
@@ -38,15 +38,15 @@ macro_rules! refused {
     };
 }
 
-type Answered<T> = Result<T, Status>;
+type ResponseResult<T> = Result<T, Status>;
 
 pub(crate) async fn prewrite(
     store: &Store,
     access: &Access,
     request: kv::PrewriteRequest,
-) -> Answered<kv::PrewriteResponse> {
-    let done = txn::prewrite(store, access, request).await;
-    let make = |outcome: TxnOutcome| kv::PrewriteResponse {
+) -> ResponseResult<kv::PrewriteResponse> {
+    let handler_result = txn::prewrite(store, access, request).await;
+    let on_success = |outcome: TxnOutcome| kv::PrewriteResponse {
         one_pc_commit_ts: if outcome.errors.is_empty() {
             outcome.commit_ts
         } else {
@@ -56,31 +56,31 @@ pub(crate) async fn prewrite(
         min_commit_ts: outcome.number,
         ..Default::default()
     };
-    answer(done, make, refused!(PrewriteResponse))
+    to_response(handler_result, on_success, refused!(PrewriteResponse))
 }
 
-pub(crate) async fn claim(
+pub(crate) async fn pessimistic_lock(
     store: &Store,
     access: &Access,
     request: kv::PessimisticLockRequest,
-) -> Answered<kv::PessimisticLockResponse> {
-    let values = request.return_values;
-    let existence = request.check_existence;
-    let done = txn::claim(store, access, &request).await;
-    let make = |outcome: TxnOutcome| {
+) -> ResponseResult<kv::PessimisticLockResponse> {
+    let return_values = request.return_values;
+    let check_existence = request.check_existence;
+    let handler_result = txn::pessimistic_lock(store, access, &request).await;
+    let on_success = |outcome: TxnOutcome| {
         if request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock {
-            return forced_lock(&request, outcome);
+            return force_lock_response(&request, outcome);
         }
-        let told = outcome.errors.is_empty() && (values || existence);
-        let found = outcome.values.iter().map(|v| v.value.clone());
+        let reports_existence = outcome.errors.is_empty() && (return_values || check_existence);
+        let current_values = outcome.values.iter().map(|v| v.value.clone());
         kv::PessimisticLockResponse {
-            values: if told && values {
-                found.clone().map(Option::unwrap_or_default).collect()
+            values: if reports_existence && return_values {
+                current_values.clone().map(Option::unwrap_or_default).collect()
             } else {
                 Vec::new()
             },
-            not_founds: if told {
-                found.map(|v| v.is_none()).collect()
+            not_founds: if reports_existence {
+                current_values.map(|v| v.is_none()).collect()
             } else {
                 Vec::new()
             },
@@ -88,12 +88,12 @@ pub(crate) async fn claim(
             ..Default::default()
         }
     };
-    answer(done, make, refused!(PessimisticLockResponse))
+    to_response(handler_result, on_success, refused!(PessimisticLockResponse))
 }
 
 /// Builds the response for `WakeUpModeForceLock`, in which the key is locked even if it has a newer version.
-fn forced_lock(request: &kv::PessimisticLockRequest, outcome: TxnOutcome) -> kv::PessimisticLockResponse {
-    let value = outcome.values.into_iter().find_map(|found| found.value);
+fn force_lock_response(request: &kv::PessimisticLockRequest, outcome: TxnOutcome) -> kv::PessimisticLockResponse {
+    let value = outcome.values.into_iter().find_map(|entry| entry.value);
     let mut result = kv::PessimisticLockKeyResult {
         existence: value.is_some(),
         ..Default::default()
@@ -114,118 +114,118 @@ fn forced_lock(request: &kv::PessimisticLockRequest, outcome: TxnOutcome) -> kv:
     }
 }
 
-pub(crate) async fn unclaim(
+pub(crate) async fn pessimistic_rollback(
     store: &Store,
     access: &Access,
     request: kv::PessimisticRollbackRequest,
-) -> Answered<kv::PessimisticRollbackResponse> {
-    let done = txn::unclaim(store, access, request).await;
-    let make = |outcome: TxnOutcome| kv::PessimisticRollbackResponse {
+) -> ResponseResult<kv::PessimisticRollbackResponse> {
+    let handler_result = txn::pessimistic_rollback(store, access, request).await;
+    let on_success = |outcome: TxnOutcome| kv::PessimisticRollbackResponse {
         errors: outcome.errors,
         ..Default::default()
     };
-    answer(done, make, refused!(PessimisticRollbackResponse))
+    to_response(handler_result, on_success, refused!(PessimisticRollbackResponse))
 }
 
 pub(crate) async fn commit(
     store: &Store,
     access: &Access,
     request: kv::CommitRequest,
-) -> Answered<kv::CommitResponse> {
-    let done = txn::commit(store, access, request).await;
-    let make = |mut outcome: TxnOutcome| {
-        let error = first(&mut outcome);
+) -> ResponseResult<kv::CommitResponse> {
+    let handler_result = txn::commit(store, access, request).await;
+    let on_success = |mut outcome: TxnOutcome| {
+        let error = take_first_error(&mut outcome);
         kv::CommitResponse {
             commit_version: if error.is_none() { outcome.commit_ts } else { 0 },
             error,
             ..Default::default()
         }
     };
-    answer(done, make, refused!(CommitResponse))
+    to_response(handler_result, on_success, refused!(CommitResponse))
 }
 
 pub(crate) async fn rollback(
     store: &Store,
     access: &Access,
     request: kv::BatchRollbackRequest,
-) -> Answered<kv::BatchRollbackResponse> {
-    let done = txn::rollback(store, access, request).await;
-    let make = |mut outcome: TxnOutcome| kv::BatchRollbackResponse {
-        error: first(&mut outcome),
+) -> ResponseResult<kv::BatchRollbackResponse> {
+    let handler_result = txn::rollback(store, access, request).await;
+    let on_success = |mut outcome: TxnOutcome| kv::BatchRollbackResponse {
+        error: take_first_error(&mut outcome),
         ..Default::default()
     };
-    answer(done, make, refused!(BatchRollbackResponse))
+    to_response(handler_result, on_success, refused!(BatchRollbackResponse))
 }
 
 pub(crate) async fn cleanup(
     store: &Store,
     access: &Access,
     request: kv::CleanupRequest,
-) -> Answered<kv::CleanupResponse> {
-    let done = txn::cleanup(store, access, request).await;
-    let make = |mut outcome: TxnOutcome| kv::CleanupResponse {
-        error: first(&mut outcome),
+) -> ResponseResult<kv::CleanupResponse> {
+    let handler_result = txn::cleanup(store, access, request).await;
+    let on_success = |mut outcome: TxnOutcome| kv::CleanupResponse {
+        error: take_first_error(&mut outcome),
         commit_version: outcome.commit_ts,
         ..Default::default()
     };
-    answer(done, make, refused!(CleanupResponse))
+    to_response(handler_result, on_success, refused!(CleanupResponse))
 }
 
 pub(crate) async fn heart_beat(
     store: &Store,
     access: &Access,
     request: kv::TxnHeartBeatRequest,
-) -> Answered<kv::TxnHeartBeatResponse> {
-    let done = txn::heart_beat(store, access, request).await;
-    let make = |mut outcome: TxnOutcome| kv::TxnHeartBeatResponse {
-        error: first(&mut outcome),
+) -> ResponseResult<kv::TxnHeartBeatResponse> {
+    let handler_result = txn::heart_beat(store, access, request).await;
+    let on_success = |mut outcome: TxnOutcome| kv::TxnHeartBeatResponse {
+        error: take_first_error(&mut outcome),
         lock_ttl: outcome.number,
         ..Default::default()
     };
-    answer(done, make, refused!(TxnHeartBeatResponse))
+    to_response(handler_result, on_success, refused!(TxnHeartBeatResponse))
 }
 
 pub(crate) async fn check_status(
     store: &Store,
     access: &Access,
     request: kv::CheckTxnStatusRequest,
-) -> Answered<kv::CheckTxnStatusResponse> {
-    let done = txn::check_status(store, access, request).await;
-    let make = |mut outcome: TxnOutcome| kv::CheckTxnStatusResponse {
-        error: first(&mut outcome),
+) -> ResponseResult<kv::CheckTxnStatusResponse> {
+    let handler_result = txn::check_status(store, access, request).await;
+    let on_success = |mut outcome: TxnOutcome| kv::CheckTxnStatusResponse {
+        error: take_first_error(&mut outcome),
         lock_ttl: outcome.number,
         commit_version: outcome.commit_ts,
         action: outcome.action,
         lock_info: outcome.locks.into_iter().next(),
         ..Default::default()
     };
-    answer(done, make, refused!(CheckTxnStatusResponse))
+    to_response(handler_result, on_success, refused!(CheckTxnStatusResponse))
 }
 
 pub(crate) async fn check_secondaries(
     store: &Store,
     access: &Access,
     request: kv::CheckSecondaryLocksRequest,
-) -> Answered<kv::CheckSecondaryLocksResponse> {
-    let done = txn::check_secondaries(store, access, request).await;
-    let make = |mut outcome: TxnOutcome| kv::CheckSecondaryLocksResponse {
-        error: first(&mut outcome),
+) -> ResponseResult<kv::CheckSecondaryLocksResponse> {
+    let handler_result = txn::check_secondaries(store, access, request).await;
+    let on_success = |mut outcome: TxnOutcome| kv::CheckSecondaryLocksResponse {
+        error: take_first_error(&mut outcome),
         locks: outcome.locks,
         commit_ts: outcome.commit_ts,
         ..Default::default()
     };
-    answer(done, make, refused!(CheckSecondaryLocksResponse))
+    to_response(handler_result, on_success, refused!(CheckSecondaryLocksResponse))
 }
 
 pub(crate) async fn resolve(
     store: &Store,
     access: &Access,
     request: kv::ResolveLockRequest,
-) -> Answered<kv::ResolveLockResponse> {
-    let done = txn::resolve(store, access, request).await;
-    let make = |mut outcome: TxnOutcome| kv::ResolveLockResponse {
-        error: first(&mut outcome),
+) -> ResponseResult<kv::ResolveLockResponse> {
+    let handler_result = txn::resolve(store, access, request).await;
+    let on_success = |mut outcome: TxnOutcome| kv::ResolveLockResponse {
+        error: take_first_error(&mut outcome),
         ..Default::default()
     };
-    answer(done, make, refused!(ResolveLockResponse))
+    to_response(handler_result, on_success, refused!(ResolveLockResponse))
 }

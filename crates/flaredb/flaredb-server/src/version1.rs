@@ -26,11 +26,11 @@ use crate::{batch, split_request};
 
 /// Wraps [`TikvService`] to validate requests and translate the keys of V1 clients.
 #[derive(Clone)]
-pub(crate) struct Version1(pub(crate) TikvService);
+pub(crate) struct ApiV1Adapter(pub(crate) TikvService);
 
 /// The part of the key space that a V1 client sees.
 #[derive(Clone, Copy)]
-struct View {
+struct V1View {
     mode: Mode,
     keyspace: KeyspaceId,
 }
@@ -41,64 +41,64 @@ pub(crate) fn is_v1(context: Option<&kv::Context>) -> bool {
 }
 
 /// A callback that is applied to the keys of a message.
-type Act<'a> = &'a mut dyn FnMut(&mut Bytes);
+type KeyVisitor<'a> = &'a mut dyn FnMut(&mut Bytes);
 
 /// A message that contains keys.
 trait Keys {
-    fn each(&mut self, act: Act<'_>);
+    fn for_each_key(&mut self, visit: KeyVisitor<'_>);
 
     /// Visits only the upper bounds of ranges. An empty upper bound means that the range is unbounded.
-    fn ends(&mut self, act: Act<'_>) {
-        let _ = act;
+    fn for_each_range_end(&mut self, visit: KeyVisitor<'_>) {
+        let _ = visit;
     }
 }
 
 impl Keys for Bytes {
-    fn each(&mut self, act: Act<'_>) {
-        act(self);
+    fn for_each_key(&mut self, visit: KeyVisitor<'_>) {
+        visit(self);
     }
 
-    fn ends(&mut self, act: Act<'_>) {
-        act(self);
+    fn for_each_range_end(&mut self, visit: KeyVisitor<'_>) {
+        visit(self);
     }
 }
 
 impl<T: Keys> Keys for Vec<T> {
-    fn each(&mut self, act: Act<'_>) {
-        self.iter_mut().for_each(|item| item.each(act));
+    fn for_each_key(&mut self, visit: KeyVisitor<'_>) {
+        self.iter_mut().for_each(|item| item.for_each_key(visit));
     }
 }
 
 impl<T: Keys> Keys for Option<T> {
-    fn each(&mut self, act: Act<'_>) {
-        self.iter_mut().for_each(|item| item.each(act));
+    fn for_each_key(&mut self, visit: KeyVisitor<'_>) {
+        self.iter_mut().for_each(|item| item.for_each_key(visit));
     }
 }
 
 impl Keys for kv::RawBatchScanRequest {
-    fn each(&mut self, act: Act<'_>) {
-        self.ranges.each(act);
+    fn for_each_key(&mut self, visit: KeyVisitor<'_>) {
+        self.ranges.for_each_key(visit);
     }
 
-    fn ends(&mut self, act: Act<'_>) {
+    fn for_each_range_end(&mut self, visit: KeyVisitor<'_>) {
         for range in &mut self.ranges {
             let end = if self.reverse {
                 &mut range.start_key
             } else {
                 &mut range.end_key
             };
-            act(end);
+            visit(end);
         }
     }
 }
 
 impl Keys for kv::RawChecksumRequest {
-    fn each(&mut self, act: Act<'_>) {
-        self.ranges.each(act);
+    fn for_each_key(&mut self, visit: KeyVisitor<'_>) {
+        self.ranges.for_each_key(visit);
     }
 
-    fn ends(&mut self, act: Act<'_>) {
-        self.ranges.iter_mut().for_each(|range| act(&mut range.end_key));
+    fn for_each_range_end(&mut self, visit: KeyVisitor<'_>) {
+        self.ranges.iter_mut().for_each(|range| visit(&mut range.end_key));
     }
 }
 
@@ -107,18 +107,18 @@ impl Keys for kv::RawChecksumRequest {
 macro_rules! keys {
     ($($kind:ty { $($field:ident)* } $(to $end:ident $(or $start:ident)?)?;)*) => {
         $(impl Keys for $kind {
-            fn each(&mut self, visit: Act<'_>) {
+            fn each(&mut self, visit: KeyVisitor<'_>) {
                 // Some messages have no keys.
                 let _ = &visit;
-                $(self.$field.each(visit);)*
+                $(self.$field.for_each_key(visit);)*
             }
 
-            $(fn ends(&mut self, visit: Act<'_>) {
+            $(fn ends(&mut self, visit: KeyVisitor<'_>) {
                 // A reverse scan covers `end_key..start_key`.
                 $(if self.reverse {
-                    return self.$start.ends(visit);
+                    return self.$start.for_each_range_end(visit);
                 })?
-                self.$end.ends(visit);
+                self.$end.for_each_range_end(visit);
             })?
         })*
     };
@@ -201,23 +201,23 @@ keys! {
     kv::UnsafeDestroyRangeResponse {};
 }
 
-impl View {
+impl V1View {
     /// Adds the keyspace prefix to a request's keys. Unbounded ranges are limited to the end of the keyspace.
-    fn enter(self, request: &mut dyn Keys) {
-        let View { mode, keyspace } = self;
+    fn translate_request(self, request: &mut dyn Keys) {
+        let V1View { mode, keyspace } = self;
         let (first, end) = keys::bounds(mode, keyspace);
-        request.each(&mut |key| *key = keys::prefixed(mode, keyspace, key));
-        request.ends(&mut |open| {
-            if *open == first {
-                *open = end.clone();
+        request.for_each_key(&mut |key| *key = keys::prefixed(mode, keyspace, key));
+        request.for_each_range_end(&mut |range_end| {
+            if *range_end == first {
+                *range_end = end.clone();
             }
         });
     }
 
     /// Strips the keyspace prefix from a response's keys.
-    fn leave(self, response: &mut dyn Keys) {
+    fn translate_response(self, response: &mut dyn Keys) {
         let prefix = keys::prefix(self.mode, self.keyspace);
-        response.each(&mut |key| {
+        response.for_each_key(&mut |key| {
             if key.starts_with(&prefix) {
                 *key = key.slice(prefix.len()..);
             }
@@ -225,7 +225,7 @@ impl View {
     }
 
     /// Translates a region's boundaries for the client. Returns `false` if the region is outside the view.
-    fn leave_region(self, region: &mut metapb::Region) -> bool {
+    fn translate_region(self, region: &mut metapb::Region) -> bool {
         let codec = Codec::V1(self.mode, self.keyspace);
         let Some(boundaries) = from_wire(region)
             .ok()
@@ -238,21 +238,21 @@ impl View {
     }
 
     /// Translates the boundaries in a region error, because clients add those regions to their cache.
-    fn leave_error(self, error: &mut Option<errorpb::Error>) {
+    fn translate_region_error(self, error: &mut Option<errorpb::Error>) {
         let Some(error) = error else { return };
         if let Some(stale) = &mut error.epoch_not_match {
             stale
                 .current_regions
-                .retain_mut(|region| self.leave_region(region));
+                .retain_mut(|region| self.translate_region(region));
         }
         if let Some(outside) = &mut error.key_not_in_region {
-            self.leave(&mut outside.key);
+            self.translate_response(&mut outside.key);
             let mut region = metapb::Region {
                 start_key: std::mem::take(&mut outside.start_key),
                 end_key: std::mem::take(&mut outside.end_key),
                 ..Default::default()
             };
-            if self.leave_region(&mut region) {
+            if self.translate_region(&mut region) {
                 outside.start_key = region.start_key;
                 outside.end_key = region.end_key;
             }
@@ -260,14 +260,14 @@ impl View {
     }
 }
 
-impl Version1 {
+impl ApiV1Adapter {
     /// Returns the view of the request's sender, or `None` for an API V2 request.
     fn view(
         &self,
         mode: Mode,
         context: Option<&kv::Context>,
         caller: &Extensions,
-    ) -> Result<Option<View>, Status> {
+    ) -> Result<Option<V1View>, Status> {
         if !is_v1(context) {
             return Ok(None);
         }
@@ -276,9 +276,9 @@ impl Version1 {
         let keyspace = access.v1_keyspace();
         let keyspace = keyspace.map_err(|error| Status::permission_denied(error.to_string()))?;
         // Reject regions outside the view: a scan there would return nothing and appear complete.
-        if let Some(found) = store.keyspace_of(context)
-            && found != (mode, keyspace)
-            && access.reaches(Some(found.1))
+        if let Some(region_keyspace) = store.keyspace_of(context)
+            && region_keyspace != (mode, keyspace)
+            && access.allows(Some(region_keyspace.1))
         {
             return Err(Status::invalid_argument(match mode {
                 Mode::Raw => {
@@ -291,7 +291,7 @@ impl Version1 {
                 }
             }));
         }
-        Ok(Some(View { mode, keyspace }))
+        Ok(Some(V1View { mode, keyspace }))
     }
 
     async fn split(
@@ -308,23 +308,23 @@ impl Version1 {
         let Some(view) = view else {
             return self.0.split_region(request).await;
         };
-        view.enter(body);
+        view.translate_request(body);
         let mut response = self.0.split_region(request).await?;
         let body = response.get_mut();
-        view.leave_error(&mut body.region_error);
+        view.translate_region_error(&mut body.region_error);
         for region in body
             .regions
             .iter_mut()
             .chain(&mut body.left)
             .chain(&mut body.right)
         {
-            view.leave_region(region);
+            view.translate_region(region);
         }
         Ok(response)
     }
 }
 
-type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
+type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
 /// Generates the service's methods, with the signatures that `async_trait` expands to. Each method validates
 /// the request, translates V1 keys and delegates to [`TikvService`].
@@ -333,7 +333,7 @@ macro_rules! calls {
         $(fn $call<'life0, 'async_trait>(
             &'life0 self,
             mut request: Request<kv::$request_type>,
-        ) -> Pending<'async_trait, kv::$response_type>
+        ) -> ResponseFuture<'async_trait, kv::$response_type>
         where
             'life0: 'async_trait,
             Self: 'async_trait,
@@ -344,12 +344,12 @@ macro_rules! calls {
                 }
                 let view = self.view(Mode::$mode, request.get_ref().context.as_ref(), request.extensions())?;
                 if let Some(view) = view {
-                    view.enter(request.get_mut());
+                    view.translate_request(request.get_mut());
                 }
                 let mut response = self.0.$call(request).await?;
                 if let Some(view) = view {
-                    view.leave(response.get_mut());
-                    view.leave_error(&mut response.get_mut().region_error);
+                    view.translate_response(response.get_mut());
+                    view.translate_region_error(&mut response.get_mut().region_error);
                 }
                 Ok(response)
             })
@@ -358,7 +358,7 @@ macro_rules! calls {
 }
 
 #[tonic::async_trait]
-impl Tikv for Version1 {
+impl Tikv for ApiV1Adapter {
     type BatchCommandsStream = Pin<Box<dyn Stream<Item = Result<BatchCommandsResponse, Status>> + Send>>;
 
     async fn batch_commands(
@@ -377,7 +377,7 @@ impl Tikv for Version1 {
     ) -> Result<Response<kv::SplitRegionResponse>, Status> {
         match request.get_ref().check() {
             Ok(()) => self.split(request).await,
-            Err(why) => Ok(Response::new(Refused::refused(why))),
+            Err(reason) => Ok(Response::new(Refused::refused(reason))),
         }
     }
 
@@ -456,8 +456,8 @@ mod tests {
                 reverse,
                 ..Default::default()
             };
-            View { mode, keyspace }.enter(&mut scan);
-            View { mode, keyspace }.enter(&mut batch);
+            V1View { mode, keyspace }.translate_request(&mut scan);
+            V1View { mode, keyspace }.translate_request(&mut batch);
             assert_eq!((&scan.start_key, &scan.end_key), (start, end));
             let range = &batch.ranges[0];
             assert_eq!((&range.start_key, &range.end_key), (start, end));

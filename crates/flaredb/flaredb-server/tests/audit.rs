@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::common::{Cluster, Options, PATIENCE, Server, answered};
+use crate::common::{Cluster, Options, WAIT_TIMEOUT, Server, retry_transient};
 use flaredb_client::Raw;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::machines::PeerNames;
@@ -15,21 +15,21 @@ use iam_client::wire::AuditFilter;
 use iam_client::{Authorizer, AuthorizerConfig, OpContext, Snapshot};
 use iam_server::app::{Aegis, Secrets, Settings};
 use iam_server::seal::Sealer;
-use iam_server::store::records::TRAIL;
+use iam_server::store::records::AUDIT_RECORDS;
 use iam_server::store::{MemoryStore, Store};
 
 const DOMAIN: &str = "hearth.internal";
 const URL: &str = "https://aegis.test";
 
-struct Audited {
+struct AuditFixture {
     aegis: Aegis,
     store: Store,
     root: OpContext,
 }
 
-impl Audited {
-    async fn start(cluster: &Cluster, database: Raw) -> Audited {
-        let rights = Authorizer::from_snapshot(
+impl AuditFixture {
+    async fn start(cluster: &Cluster, database: Raw) -> AuditFixture {
+        let authorizer = Authorizer::from_snapshot(
             AuthorizerConfig::new(URL, DOMAIN),
             Snapshot::empty(),
             Duration::ZERO,
@@ -50,21 +50,21 @@ impl Audited {
             audit_keep_days: 400,
             audit_database: Some(database),
         };
-        let store = MemoryStore::new(rights.clone()).into_store();
-        let root = rights
-            .authenticate_peer(&cluster.identity("operator/root").own())
+        let store = MemoryStore::new(authorizer.clone()).into_store();
+        let root = authorizer
+            .authenticate_peer(&cluster.identity("operator/root").local_identity())
             .unwrap();
-        Audited {
-            aegis: Aegis::open(store.clone(), rights.clone(), settings, &secrets)
+        AuditFixture {
+            aegis: Aegis::open(store.clone(), authorizer.clone(), settings, &secrets)
                 .await
                 .unwrap(),
             store,
-            root: OpContext::new(root, "", Instant::now() + PATIENCE, rights),
+            root: OpContext::new(root, "", Instant::now() + WAIT_TIMEOUT, authorizer),
         }
     }
 
     /// Appends audit records by renewing a certificate `times` times.
-    async fn act(&self, times: usize) {
+    async fn write_records(&self, times: usize) {
         let (_, csr) = signing_request("any").unwrap();
         for _ in 0..times {
             self.aegis
@@ -76,22 +76,22 @@ impl Audited {
 
     /// Returns all records starting at index `from`, through the API that verifiers use.
     async fn records(&self, from: usize) -> Result<Vec<String>, ApiError> {
-        let mut all = Vec::new();
+        let mut records = Vec::new();
         loop {
             let next = self
                 .aegis
-                .audit_records(&self.root, (from + all.len()) as u64)
+                .audit_records(&self.root, (from + records.len()) as u64)
                 .await?;
             if next.records.is_empty() {
-                return Ok(all);
+                return Ok(records);
             }
-            all.extend(next.records);
+            records.extend(next.records);
         }
     }
 
     /// Returns the record IDs from up to `pages` pages of the API that users browse.
-    async fn paged(&self, limit: usize, pages: usize) -> Vec<u64> {
-        let mut numbers = Vec::new();
+    async fn paged_ids(&self, limit: usize, pages: usize) -> Vec<u64> {
+        let mut ids = Vec::new();
         let mut token = None;
         for _ in 0..pages {
             let page = self
@@ -99,52 +99,52 @@ impl Audited {
                 .audit(&self.root, &AuditFilter::default(), limit, token.as_ref())
                 .await
                 .unwrap();
-            numbers.extend(page.items.iter().map(|entry| entry.record.id));
+            ids.extend(page.items.iter().map(|entry| entry.record.id));
             let Some(next) = page.next_page else { break };
             token = Some(next.parse().unwrap());
         }
-        numbers
+        ids
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_records_move_and_nothing_waits_for_the_database() {
+async fn old_records_are_archived_and_writes_do_not_need_the_database() {
     let mut cluster = Cluster::start(&Options::one_store());
     let iam = cluster.raw("service/aegis", "iam").await;
-    let trail = Audited::start(&cluster, iam.clone()).await;
-    trail.act(799).await;
-    let written = trail.records(0).await.unwrap();
+    let audit = AuditFixture::start(&cluster, iam.clone()).await;
+    audit.write_records(799).await;
+    let written = audit.records(0).await.unwrap();
     assert_eq!(written.len(), 800);
 
     // Archive from two callers at once, while a third reads.
-    let (one, two, read) = tokio::join!(
-        trail.aegis.tend_trail(),
-        trail.aegis.tend_trail(),
-        trail.records(0)
+    let (first_moved, second_moved, read) = tokio::join!(
+        audit.aegis.maintain_audit_log(),
+        audit.aegis.maintain_audit_log(),
+        audit.records(0)
     );
-    assert_eq!(one.unwrap() + two.unwrap(), 512);
+    assert_eq!(first_moved.unwrap() + second_moved.unwrap(), 512);
     assert_eq!(read.unwrap(), written);
-    assert_eq!(trail.store.list(TRAIL).await.unwrap().len(), 288);
-    assert_eq!(trail.records(100).await.unwrap(), written[100..]);
+    assert_eq!(audit.store.list(AUDIT_RECORDS).await.unwrap().len(), 288);
+    assert_eq!(audit.records(100).await.unwrap(), written[100..]);
     for limit in [96, 100, 500] {
-        assert_eq!(trail.paged(limit, 10).await, Vec::from_iter((0..800).rev()));
+        assert_eq!(audit.paged_ids(limit, 10).await, Vec::from_iter((0..800).rev()));
     }
 
     cluster.stores.iter_mut().for_each(Server::kill);
-    trail.act(1).await;
-    assert_eq!(trail.paged(256, 1).await, Vec::from_iter((545..801).rev()));
+    audit.write_records(1).await;
+    assert_eq!(audit.paged_ids(256, 1).await, Vec::from_iter((545..801).rev()));
     cluster.stores.iter_mut().for_each(Server::start);
 
     // A record that is missing from the database is reported as data loss.
-    let lost = answered(|| iam.scan(b"trail/", b"", 1)).await.unwrap().remove(0);
-    answered(|| iam.delete(&lost.key)).await.unwrap();
-    assert_eq!(trail.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);
-    answered(|| iam.put(&lost.key, &lost.value, 0)).await.unwrap();
+    let lost = retry_transient(|| iam.scan(b"trail/", b"", 1)).await.unwrap().remove(0);
+    retry_transient(|| iam.delete(&lost.key)).await.unwrap();
+    assert_eq!(audit.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);
+    retry_transient(|| iam.put(&lost.key, &lost.value, 0)).await.unwrap();
 
-    assert_eq!(trail.aegis.forget_audit(u64::MAX).await.unwrap(), 768);
-    assert_eq!(trail.paged(100, 10).await, Vec::from_iter((768..804).rev()));
+    assert_eq!(audit.aegis.expire_audit_records(u64::MAX).await.unwrap(), 768);
+    assert_eq!(audit.paged_ids(100, 10).await, Vec::from_iter((768..804).rev()));
     assert_eq!(
-        trail.aegis.audit_state(&trail.root).await.unwrap().start.size(),
+        audit.aegis.audit_state(&audit.root).await.unwrap().start.size(),
         768
     );
 }

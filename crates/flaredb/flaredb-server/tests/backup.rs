@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::common::txn::{Txn, delete, put};
-use crate::common::{Cluster, Options, PATIENCE, answered};
+use crate::common::{Cluster, Options, WAIT_TIMEOUT, retry_transient};
 use flaredb_client::backup::{Backup, BackupError, Header, Subject, Totals, save};
 use flaredb_client::wire::own::{CreateRequest, Database, DatabaseState};
 use flaredb_client::{Content, Item, KeyspaceId, Mode, Raw};
@@ -25,7 +25,7 @@ fn account(client: usize, number: usize) -> String {
 }
 
 /// Transfers money between the client's accounts until `stop` is set.
-async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, done: &AtomicU64) {
+async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, transfer_count: &AtomicU64) {
     let mut balances = [BALANCE; ACCOUNTS];
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -37,20 +37,20 @@ async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, done: &AtomicU64) 
         }
         balances[from] -= 1 + client as i64;
         balances[to] += 1 + client as i64;
-        let both = [
+        let updates = [
             (account(client, from), balances[from]),
             (account(client, to), balances[to]),
         ];
         let start_ts = db.now().await;
-        for (name, balance) in &both {
+        for (name, balance) in &updates {
             let mutation = put(name, &balance.to_string());
-            assert_eq!(db.prewrite(&mutation, &both[0].0, start_ts, 120_000).await, []);
+            assert_eq!(db.prewrite(&mutation, &updates[0].0, start_ts, 120_000).await, []);
         }
         let commit_ts = db.now().await;
-        for (name, _) in &both {
+        for (name, _) in &updates {
             assert_eq!(db.commit(name, start_ts, commit_ts).await, None);
         }
-        done.fetch_add(1, Ordering::Relaxed);
+        transfer_count.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -62,7 +62,7 @@ fn subject(cluster: &Cluster, keyspace: KeyspaceId) -> Subject {
     }
 }
 
-fn named(name: &str) -> Database {
+fn database_named(name: &str) -> Database {
     Database {
         name: name.to_owned(),
         quota_bytes: 1,
@@ -70,41 +70,41 @@ fn named(name: &str) -> Database {
     }
 }
 
-async fn content(subject: &Subject) -> Vec<Item> {
-    let now = answered(|| subject.pd.timestamp()).await.unwrap();
+async fn read_all(subject: &Subject) -> Vec<Item> {
+    let now = retry_transient(|| subject.pd.timestamp()).await.unwrap();
     let mut content = Content::new(&subject.pd, subject.identity.clone(), subject.keyspace, now);
-    let mut all = Vec::new();
+    let mut items = Vec::new();
     while let Some(item) = content.next().await.unwrap() {
-        all.push(item);
+        items.push(item);
     }
-    all
+    items
 }
 
 fn by_key(items: &[Item], mode: Mode) -> BTreeMap<String, String> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    let own = items.iter().filter(|item| item.mode == mode);
-    own.map(|item| (text(&item.key), text(&item.value))).collect()
+    let matching = items.iter().filter(|item| item.mode == mode);
+    matching.map(|item| (text(&item.key), text(&item.value))).collect()
 }
 
-async fn database(cluster: &Cluster, name: &str, quota_bytes: u64) -> KeyspaceId {
+async fn create_database(cluster: &Cluster, name: &str, quota_bytes: u64) -> KeyspaceId {
     let pd = cluster.pd();
     let request = CreateRequest {
         name: name.to_owned(),
         quota_bytes,
         ..CreateRequest::default()
     };
-    wait::until_async(&format!("`{name}` is created"), PATIENCE, async || {
+    wait::until_async(&format!("`{name}` is created"), WAIT_TIMEOUT, async || {
         // The database may have been created even if the response is lost.
         let _ = pd.create_database(&request).await;
-        let all = answered(|| pd.databases()).await.unwrap();
-        let database = all.iter().find(|database| database.name == name)?;
+        let databases = retry_transient(|| pd.databases()).await.unwrap();
+        let database = databases.iter().find(|database| database.name == name)?;
         (database.state() != DatabaseState::Making).then_some(KeyspaceId(database.keyspace))
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bank_is_saved_at_one_moment_and_restored() {
+async fn backup_during_transfers_is_consistent_and_restorable() {
     let options = Options {
         // Use small regions, so that they split during the backup and the restore.
         region_max_keys: 60,
@@ -117,16 +117,16 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
         let key = format!("raw{number:03}");
         let value = number.to_string();
         let ttl_s = if number % 2 == 0 { 0 } else { 100_000 };
-        answered(|| raw.put(key.as_bytes(), value.as_bytes(), ttl_s))
+        retry_transient(|| raw.put(key.as_bytes(), value.as_bytes(), ttl_s))
             .await
             .unwrap();
     }
-    answered(|| raw.put(b"short", b"gone soon", 1)).await.unwrap();
+    retry_transient(|| raw.put(b"short", b"gone soon", 1)).await.unwrap();
     let start_ts = db.now().await;
     for client in 0..CLIENTS {
-        let all = (0..ACCOUNTS).map(|number| account(client, number));
-        for name in all {
-            db.at_once(&[put(&name, &BALANCE.to_string())], start_ts)
+        let names = (0..ACCOUNTS).map(|number| account(client, number));
+        for name in names {
+            db.commit_one_phase(&[put(&name, &BALANCE.to_string())], start_ts)
                 .await
                 .unwrap();
         }
@@ -134,60 +134,60 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
     db.write(put("deleted", "x")).await;
     db.write(delete("deleted")).await;
     db.write(put("large", &"v".repeat(300_000))).await;
-    died(&db).await;
+    abandon_transactions(&db).await;
 
-    let (header, totals, file) = saved(&mut cluster, &db).await;
+    let (header, totals, file) = back_up_under_load(&mut cluster, &db).await;
     let mut backup = Backup::open(Cursor::new(file.clone())).unwrap();
     assert_eq!((backup.header(), backup.totals()), (&header, totals));
     for length in [0, 40, file.len() / 2, file.len() - 1] {
-        let cut = Backup::open(Cursor::new(file[..length].to_vec()));
+        let truncated = Backup::open(Cursor::new(file[..length].to_vec()));
         assert!(
-            matches!(cut, Err(BackupError::Cut | BackupError::Foreign)),
-            "{cut:?}"
+            matches!(truncated, Err(BackupError::Cut | BackupError::Foreign)),
+            "{truncated:?}"
         );
     }
 
     // A restore refuses a database that holds other data, and leaves it unchanged.
-    let other = subject(&cluster, database(&cluster, "other", 0).await);
+    let other = subject(&cluster, create_database(&cluster, "other", 0).await);
     let endpoints = [cluster.pd_address.clone()];
     let identity = cluster.identity("operator/root");
-    let mine = answered(|| Raw::open(&endpoints, Some(identity.clone()), "other"))
+    let other_client = retry_transient(|| Raw::open(&endpoints, Some(identity.clone()), "other"))
         .await
         .unwrap();
     let mut empty_file = Vec::new();
-    save(&other, &named("other"), &mut empty_file, |_| {})
+    save(&other, &database_named("other"), &mut empty_file, |_| {})
         .await
         .unwrap();
-    answered(|| mine.put(b"raw000x", b"mine", 0)).await.unwrap();
-    let refused = backup.restore(&other, |_| {}).await;
+    retry_transient(|| other_client.put(b"raw000x", b"mine", 0)).await.unwrap();
+    let result = backup.restore(&other, |_| {}).await;
     assert!(
-        matches!(&refused, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
-        "{refused:?}"
+        matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
+        "{result:?}"
     );
-    assert_eq!(content(&other).await.len(), 1);
+    assert_eq!(read_all(&other).await.len(), 1);
 
     // It also refuses a database with a key after the backup's last key, or with a different value for one of
     // the backup's keys.
     let mut empty = Backup::open(Cursor::new(empty_file)).unwrap();
-    let refused = empty.restore(&other, |_| {}).await;
+    let result = empty.restore(&other, |_| {}).await;
     assert!(
-        matches!(&refused, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
-        "{refused:?}"
+        matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
+        "{result:?}"
     );
-    answered(|| mine.put(b"raw000", b"mine", 0)).await.unwrap();
-    let refused = backup.restore(&other, |_| {}).await;
+    retry_transient(|| other_client.put(b"raw000", b"mine", 0)).await.unwrap();
+    let result = backup.restore(&other, |_| {}).await;
     assert!(
-        matches!(&refused, Err(BackupError::NotEmpty(key)) if key == "raw000"),
-        "{refused:?}"
+        matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000"),
+        "{result:?}"
     );
 
-    restored(&cluster, &mut backup, totals).await;
+    restore_and_verify(&cluster, &mut backup, totals).await;
     cluster.assert_alive();
 }
 
 /// Leaves two transactions as crashed clients would: one with only its primary key committed, and one not
 /// committed at all.
-async fn died(db: &Txn) {
+async fn abandon_transactions(db: &Txn) {
     for (names, committed) in [(["half-1", "half-2"], true), (["none-1", "none-2"], false)] {
         let start_ts = db.now().await;
         for name in names {
@@ -201,64 +201,64 @@ async fn died(db: &Txn) {
 }
 
 /// Waits until `more` additional transfers have completed.
-async fn busy(done: &AtomicU64, more: u64) {
-    let least = done.load(Ordering::Relaxed) + more;
-    wait::until_async("the bank makes progress", PATIENCE, async || {
-        done.load(Ordering::Relaxed) >= least
+async fn wait_for_transfers(transfer_count: &AtomicU64, more: u64) {
+    let target = transfer_count.load(Ordering::Relaxed) + more;
+    wait::until_async("the bank makes progress", WAIT_TIMEOUT, async || {
+        transfer_count.load(Ordering::Relaxed) >= target
     })
     .await;
 }
 
 /// Takes a backup while clients write and one store is down.
-async fn saved(cluster: &mut Cluster, db: &Txn) -> (Header, Totals, Vec<u8>) {
+async fn back_up_under_load(cluster: &mut Cluster, db: &Txn) -> (Header, Totals, Vec<u8>) {
     let stop = AtomicBool::new(false);
-    let done = AtomicU64::new(0);
+    let transfer_count = AtomicU64::new(0);
     let bank = subject(cluster, DEFAULT);
-    let clients = futures::future::join_all((0..CLIENTS).map(|client| transfer(db, client, &stop, &done)));
+    let clients = futures::future::join_all((0..CLIENTS).map(|client| transfer(db, client, &stop, &transfer_count)));
     let work = async {
-        busy(&done, 20).await;
+        wait_for_transfers(&transfer_count, 20).await;
         cluster.stores[1].kill();
         let mut file = Vec::new();
-        let (header, totals) = save(&bank, &named("DEFAULT"), &mut file, |_| {}).await.unwrap();
+        let (header, totals) = save(&bank, &database_named("DEFAULT"), &mut file, |_| {}).await.unwrap();
         cluster.stores[1].start();
-        busy(&done, 20).await;
+        wait_for_transfers(&transfer_count, 20).await;
         stop.store(true, Ordering::Relaxed);
         (header, totals, file)
     };
     let (_, (header, totals, file)) = tokio::join!(clients, work);
     assert_eq!((header.name.as_str(), header.quota_bytes), ("DEFAULT", 1));
-    println!("{totals:?}, {} transfers", done.load(Ordering::Relaxed));
+    println!("{totals:?}, {} transfers", transfer_count.load(Ordering::Relaxed));
     (header, totals, file)
 }
 
 /// Restores into a new database, interrupts the restore and resumes it. Then checks that the content is a
 /// consistent snapshot of the bank.
-async fn restored(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8>>>, totals: Totals) {
+async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8>>>, totals: Totals) {
     // The restore exceeds this quota, which does not apply to the operator.
-    let copy = subject(cluster, database(cluster, "copy", 20_000).await);
-    let read = AtomicU64::new(0);
+    let copy = subject(cluster, create_database(cluster, "copy", 20_000).await);
+    let pairs_read = AtomicU64::new(0);
     {
-        let restoring = backup.restore(&copy, |totals| read.store(totals.pairs(), Ordering::Relaxed));
-        let enough = async {
-            while read.load(Ordering::Relaxed) < totals.raw + 10 {
+        let restoring = backup.restore(&copy, |totals| pairs_read.store(totals.pairs(), Ordering::Relaxed));
+        let interruption = async {
+            while pairs_read.load(Ordering::Relaxed) < totals.raw + 10 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
         tokio::select! {
             result = restoring => println!("restored before it was interrupted: {result:?}"),
-            () = enough => {}
+            () = interruption => {}
         }
     }
-    let there = backup.restore(&copy, |_| {}).await.unwrap();
-    assert!(there >= 150, "{there}");
+    let already_present = backup.restore(&copy, |_| {}).await.unwrap();
+    assert!(already_present >= 150, "{already_present}");
     // Repeating the restore changes nothing.
     assert!(backup.restore(&copy, |_| {}).await.unwrap() >= totals.pairs() - 1);
 
-    let all = content(&copy).await;
-    let raw = by_key(&all, Mode::Raw);
-    let accounts = by_key(&all, Mode::Txn);
+    let items = read_all(&copy).await;
+    let raw = by_key(&items, Mode::Raw);
+    let accounts = by_key(&items, Mode::Txn);
     assert_eq!(raw.len(), 150);
-    for item in all.iter().filter(|item| item.mode == Mode::Raw) {
+    for item in items.iter().filter(|item| item.mode == Mode::Raw) {
         let number: u32 = String::from_utf8(item.value.to_vec()).unwrap().parse().unwrap();
         assert_eq!(item.ends_at_s == 0, number.is_multiple_of(2), "{item:?}");
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use crate::common::{Cluster, Options, until};
-use crate::databases::{client_of, create, wanted};
+use crate::databases::{client_identity_of, create, create_request};
 
 /// A running instance of the Go program in `tests/compat/client-go`.
 struct GoClient {
@@ -26,12 +26,12 @@ impl GoClient {
         args: &[&str],
     ) -> GoClient {
         let mut command = Command::new(program);
-        if let Some(files) = identity.map(|identity| cluster.files(identity)) {
+        if let Some(files) = identity.map(|identity| cluster.tls_files(identity)) {
             for (flag, path) in [("-ca", files.ca), ("-cert", files.cert), ("-key", files.key)] {
                 command.arg(flag).arg(path);
             }
         }
-        let log = cluster.folder.path().join(format!("{name}.log"));
+        let log = cluster.dir.path().join(format!("{name}.log"));
         command
             .args(args)
             .stdin(Stdio::piped())
@@ -73,9 +73,9 @@ fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
         (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
     };
     if let Some(errors) = go(&["list", "-deps"]) {
-        let why = errors.lines().last().unwrap_or_default();
+        let reason = errors.lines().last().unwrap_or_default();
         test_env::skip(format_args!(
-            "client-go needs Go 1.25 and its module proxy ({why})"
+            "client-go needs Go 1.25 and its module proxy ({reason})"
         ));
         return None;
     }
@@ -83,7 +83,7 @@ fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
     Some(program)
 }
 
-fn http(address: &str, path: &str) -> String {
+fn pd_http_get(address: &str, path: &str) -> String {
     let url = format!("http://{address}/pd/api/v1/{path}");
     let output = Command::new("curl")
         .args(["-sL", "--noproxy", "*", &url])
@@ -91,14 +91,14 @@ fn http(address: &str, path: &str) -> String {
     String::from_utf8(output.unwrap().stdout).unwrap()
 }
 
-fn begin(clients: &mut [GoClient], step: &str) {
+fn begin_step(clients: &mut [GoClient], step: &str) {
     for client in clients {
-        // If the client has exited, `finish` reports the reason.
+        // If the client has exited, `finish_step` reports the reason.
         let _ = writeln!(client.child.stdin.as_mut().unwrap(), "{step}");
     }
 }
 
-fn finish(clients: &mut [GoClient], step: &str) {
+fn finish_step(clients: &mut [GoClient], step: &str) {
     for client in clients {
         let mut reply = String::new();
         client.replies.read_line(&mut reply).unwrap();
@@ -112,9 +112,9 @@ fn finish(clients: &mut [GoClient], step: &str) {
     println!("ok {step}");
 }
 
-fn run(clients: &mut [GoClient], step: &str) {
-    begin(clients, step);
-    finish(clients, step);
+fn run_step(clients: &mut [GoClient], step: &str) {
+    begin_step(clients, step);
+    finish_step(clients, step);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -134,11 +134,11 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let pd = cluster.pd();
-    let databases = ["current-v1", "current-v2", "old-v1"].map(|name| create(&pd, wanted(name, 0, 0)));
+    let databases = ["current-v1", "current-v2", "old-v1"].map(|name| create(&pd, create_request(name, 0, 0)));
     let identities: Vec<String> = futures::future::join_all(databases)
         .await
         .iter()
-        .map(client_of)
+        .map(client_identity_of)
         .collect();
     let main = cluster.pd_address.as_str();
     let v1 = ["-raw", &cluster.v1_raw_address, "-txn", &cluster.v1_txn_address];
@@ -157,48 +157,48 @@ async fn one_client_outlives_splits_kills_and_restarts() {
         ),
     ];
     for step in ["write", "split", "write", "verify", "limits", "locks", "juicefs"] {
-        run(clients, step);
+        run_step(clients, step);
     }
 
     for index in 0..cluster.stores.len() {
-        begin(clients, "write");
+        begin_step(clients, "write");
         cluster.stores[index].kill();
-        finish(clients, "write");
+        finish_step(clients, "write");
         cluster.stores[index].start();
     }
-    run(clients, "verify");
+    run_step(clients, "verify");
 
     // Stop all stores, so that every client gives up on its leader's store, whichever that is.
     cluster.stores.iter_mut().for_each(|store| store.kill());
-    run(clients, "fail");
+    run_step(clients, "fail");
     cluster.stores.iter_mut().for_each(|store| store.start());
-    run(clients, "write");
+    run_step(clients, "write");
 
-    begin(clients, "write");
+    begin_step(clients, "write");
     cluster.pd.kill();
     cluster.pd.start();
-    finish(clients, "write");
-    run(clients, "verify");
+    finish_step(clients, "write");
+    run_step(clients, "verify");
 
     // The first placement driver restarts as a follower, and must redirect each client to the matching port
     // of the leader.
     let (_second, second_address) = cluster.second_pd();
     until("both placement drivers are members", async || {
-        http(&cluster.v1_txn_address, "members").contains(&second_address)
+        pd_http_get(&cluster.v1_txn_address, "members").contains(&second_address)
     })
     .await;
     cluster.pd.kill();
     until("the second placement driver is the leader", async || {
-        http(&second_address, "leader").contains("pd-2")
+        pd_http_get(&second_address, "leader").contains("pd-2")
     })
     .await;
     cluster.pd.start();
     until("the first placement driver redirects", async || {
-        http(&cluster.v1_txn_address, "stores").contains("state_name")
+        pd_http_get(&cluster.v1_txn_address, "stores").contains("state_name")
     })
     .await;
     for step in ["write", "verify", "gc", "verify"] {
-        run(clients, step);
+        run_step(clients, step);
     }
     let databases = pd.databases().await.unwrap();
     assert!(

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::common::{Cluster, Options, answered, until};
+use crate::common::{Cluster, Options, retry_transient, until};
 
 #[tokio::test]
 async fn stores_shrink_after_a_deletion() {
@@ -14,7 +14,7 @@ async fn stores_shrink_after_a_deletion() {
         ..Options::default()
     });
     let db = cluster.raw("tenant/a", "DEFAULT").await;
-    let directory = cluster.folder.path().to_owned();
+    let directory = cluster.dir.path().to_owned();
     let largest_mib = || {
         let du = Command::new("du")
             .args(["-sm", "store-1", "store-2", "store-3"])
@@ -29,20 +29,20 @@ async fn stores_shrink_after_a_deletion() {
     let value: Vec<u8> = rand::random_iter().take(1 << 19).collect();
     let keys = Vec::from_iter((0..500u32).map(u32::to_be_bytes));
     for key in &keys {
-        answered(|| db.put(key, &value, 0)).await.unwrap();
+        retry_transient(|| db.put(key, &value, 0)).await.unwrap();
     }
-    let full = largest_mib();
-    assert!(full > 250);
+    let full_mib = largest_mib();
+    assert!(full_mib > 250);
     for key in &keys[1..] {
-        answered(|| db.delete(key)).await.unwrap();
+        retry_transient(|| db.delete(key)).await.unwrap();
     }
     until("the disk space is reclaimed", async || largest_mib() <= 129).await;
     println!(
-        "{full} MiB with the data, {} MiB after its deletion",
+        "{full_mib} MiB with the data, {} MiB after its deletion",
         largest_mib()
     );
     cluster.stores.iter_mut().for_each(|store| store.kill());
     cluster.stores.iter_mut().for_each(|store| store.start());
-    assert_eq!(answered(|| db.keys(b"", b"", 9)).await.unwrap().len(), 1);
-    assert!(answered(|| db.get(&keys[0])).await.unwrap().unwrap() == value);
+    assert_eq!(retry_transient(|| db.keys(b"", b"", 9)).await.unwrap().len(), 1);
+    assert!(retry_transient(|| db.get(&keys[0])).await.unwrap().unwrap() == value);
 }

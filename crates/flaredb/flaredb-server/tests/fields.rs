@@ -56,35 +56,35 @@ async fn locks(db: &Txn, start_ts: u64) -> Vec<kv::LockInfo> {
 #[tokio::test]
 async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_locks() {
     let (_cluster, db) = start().await;
-    let dead = db.now().await;
+    let abandoned = db.now().await;
     let other = db.now().await;
     // These keys are too large for one log entry together.
     for n in 0..12 {
-        assert_eq!(db.claim(&format!("{n:030000}"), "a", dead, -1).await, []);
+        assert_eq!(db.pessimistic_lock(&format!("{n:030000}"), "a", abandoned, -1).await, []);
     }
-    assert_eq!(db.prewrite(&put("written", "v"), "a", dead, 1).await, []);
-    assert_eq!(db.claim("other", "other", other, -1).await, []);
-    for (for_update_ts, left) in [(dead - 1, 13), (u64::MAX, 1)] {
+    assert_eq!(db.prewrite(&put("written", "v"), "a", abandoned, 1).await, []);
+    assert_eq!(db.pessimistic_lock("other", "other", other, -1).await, []);
+    for (for_update_ts, remaining_locks) in [(abandoned - 1, 13), (u64::MAX, 1)] {
         let rollback = kv::PessimisticRollbackRequest {
-            start_version: dead,
+            start_version: abandoned,
             for_update_ts,
             ..Default::default()
         };
         assert_eq!(call!(db.kv_pessimistic_rollback(rollback)).errors, []);
-        assert_eq!(locks(&db, dead).await.len(), left);
+        assert_eq!(locks(&db, abandoned).await.len(), remaining_locks);
     }
     assert_eq!(locks(&db, other).await.len(), 1);
 }
 
 #[tokio::test]
-async fn a_prewrite_checks_the_keys_that_the_client_asks_for() {
+async fn prewrite_checks_conflicts_only_on_the_requested_keys() {
     use kv::prewrite_request::PessimisticAction::{
         DoConstraintCheck, DoPessimisticCheck, SkipPessimisticCheck,
     };
     let (_cluster, db) = start().await;
     let start = db.now().await;
     db.write(put("index", "newer")).await;
-    assert_eq!(db.claim("row", "row", start, -1).await, []);
+    assert_eq!(db.pessimistic_lock("row", "row", start, -1).await, []);
     let mut request = prewrite(start, &[put("row", "v"), put("index", "v")]);
     request.for_update_ts = start;
     for (action, is_retry, conflicts) in [
@@ -149,7 +149,7 @@ async fn a_false_assertion_commits_nothing() {
 #[tokio::test]
 async fn a_forced_lock_reports_its_conflict() {
     let (_cluster, db) = start().await;
-    for (name, knows_conflict) in [("a", true), ("b", false)] {
+    for (name, expects_conflict_ts) in [("a", true), ("b", false)] {
         let start = db.now().await;
         let newer = db.write(put(name, "newer")).await;
         let mut lock = kv::PessimisticLockRequest {
@@ -173,9 +173,9 @@ async fn a_forced_lock_reports_its_conflict() {
         request.pessimistic_actions = vec![1];
         request.for_update_ts_constraints = vec![kv::prewrite_request::ForUpdateTsConstraint {
             index: 0,
-            expected_for_update_ts: if knows_conflict { newer } else { start },
+            expected_for_update_ts: if expects_conflict_ts { newer } else { start },
         }];
-        assert_eq!(call!(db.kv_prewrite(request)).errors.is_empty(), knows_conflict);
+        assert_eq!(call!(db.kv_prewrite(request)).errors.is_empty(), expects_conflict_ts);
     }
 }
 
@@ -226,8 +226,8 @@ async fn reads_follow_their_options() {
             .locked
             .is_some()
     );
-    let passed = get("a", kv::IsolationLevel::Rc, true).await;
-    assert_eq!((passed.value, passed.commit_ts), ("old".into(), written));
+    let read_committed = get("a", kv::IsolationLevel::Rc, true).await;
+    assert_eq!((read_committed.value, read_committed.commit_ts), ("old".into(), written));
     assert_eq!(get("c", kv::IsolationLevel::RcCheckTs, false).await.value, "old");
     db.write(put("c", "newer")).await;
     for name in ["a", "c"] {
@@ -249,20 +249,20 @@ async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
     let mut request = prewrite(start, &[put("a", "v")]);
     request.min_commit_ts = start + 1;
     assert_eq!(call!(db.kv_prewrite(request)).errors, []);
-    let beat = kv::TxnHeartBeatRequest {
+    let heartbeat = kv::TxnHeartBeatRequest {
         primary_lock: key("a"),
         start_version: start,
         min_commit_ts: start + 9,
         ..Default::default()
     };
-    assert_eq!(call!(db.kv_txn_heart_beat(beat)).error, None);
+    assert_eq!(call!(db.kv_txn_heart_beat(heartbeat)).error, None);
     assert_eq!(locks(&db, start).await[0].min_commit_ts, start + 9);
 
     let lock_ts = db.now().await;
     let mut request = prewrite(lock_ts, &[put("b", "v")]);
     request.use_async_commit = true;
     assert_eq!(call!(db.kv_prewrite(request)).errors, []);
-    for (force_sync_commit, current_ts, left) in
+    for (force_sync_commit, current_ts, remaining_locks) in
         [(false, u64::MAX, 1), (true, lock_ts, 1), (true, u64::MAX, 0)]
     {
         let check = kv::CheckTxnStatusRequest {
@@ -273,12 +273,12 @@ async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
             ..Default::default()
         };
         assert_eq!(call!(db.kv_check_txn_status(check)).error, None);
-        assert_eq!(locks(&db, lock_ts).await.len(), left);
+        assert_eq!(locks(&db, lock_ts).await.len(), remaining_locks);
     }
 }
 
 #[tokio::test]
-async fn what_is_not_served_is_refused_by_name() {
+async fn unsupported_fields_are_rejected_by_name() {
     type Edit = fn(&mut kv::PrewriteRequest);
     let (_cluster, db) = start().await;
     let start = db.now().await;
@@ -309,8 +309,8 @@ async fn what_is_not_served_is_refused_by_name() {
             .abort
             .contains("pipelined")
     );
-    a_misrouted_request_is_refused(&db).await;
-    let (mut stub, mut context) = db.way_to(&key("a")).await.unwrap();
+    check_misrouted_request_is_rejected(&db).await;
+    let (mut stub, mut context) = db.locate(&key("a")).await.unwrap();
     context.cluster_id = 1;
     let get = kv::GetRequest {
         context: Some(context),
@@ -326,8 +326,8 @@ async fn what_is_not_served_is_refused_by_name() {
     );
 }
 
-async fn a_misrouted_request_is_refused(db: &Txn) {
-    let (stub, route) = db.way_to(&key("a")).await.unwrap();
+async fn check_misrouted_request_is_rejected(db: &Txn) {
+    let (stub, route) = db.locate(&key("a")).await.unwrap();
     let version = db.now().await;
     let region_error = async |context: kv::Context| {
         let request = kv::GetRequest {
@@ -387,8 +387,8 @@ async fn a_client_advances_only_its_own_safe_point() {
         .advance_txn_safe_point(advance(flaredb_core::keys::IAM.0))
         .await;
     assert_eq!(foreign.unwrap_err().code(), tonic::Code::NotFound);
-    let own = pd.advance_txn_safe_point(advance(u32::MAX)).await.unwrap();
-    assert_eq!(own.get_ref().new_txn_safe_point, barrier);
+    let response = pd.advance_txn_safe_point(advance(u32::MAX)).await.unwrap();
+    assert_eq!(response.get_ref().new_txn_safe_point, barrier);
     let state = pd.get_gc_state(pdpb::GetGcStateRequest::default()).await.unwrap();
     let state = state.into_inner().gc_state.unwrap();
     assert_eq!(

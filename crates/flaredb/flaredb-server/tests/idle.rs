@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::common;
-use crate::common::{Cluster, Options, PATIENCE, answered};
+use crate::common::{Cluster, Options, WAIT_TIMEOUT, retry_transient};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode, bounds};
 use test_env::wait;
@@ -12,31 +12,31 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Returns the number of hibernating regions from a store's metrics.
-async fn sleeping(address: &str) -> Option<u64> {
+async fn sleeping_region_count(address: &str) -> Option<u64> {
     let mut stream = TcpStream::connect(address).await.ok()?;
     let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
     let mut text = String::new();
     stream.read_to_string(&mut text).await.ok()?;
-    let figure = text
+    let value = text
         .lines()
         .find_map(|line| line.strip_prefix("flaredb_sleeping_regions "));
-    figure?.trim().parse().ok()
+    value?.trim().parse().ok()
 }
 
 /// Waits until every region hibernates on every store.
-async fn all_asleep(cluster: &mut Cluster) {
-    let end = Instant::now() + PATIENCE;
+async fn wait_until_all_hibernate(cluster: &mut Cluster) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     for address in cluster.store_addresses.clone() {
-        let remaining = end.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         let pd = cluster.pd();
         wait::until_async(
             &format!("the regions of {address} hibernate"),
             remaining,
             async || {
                 cluster.assert_alive();
-                let regions = answered(|| pd.status()).await.unwrap().regions.len() as u64;
-                let hibernating = sleeping(&address).await;
+                let regions = retry_transient(|| pd.status()).await.unwrap().regions.len() as u64;
+                let hibernating = sleeping_region_count(&address).await;
                 wait::require(regions > 0 && hibernating == Some(regions), || {
                     format!("{hibernating:?} of {regions} regions hibernate")
                 })
@@ -47,75 +47,75 @@ async fn all_asleep(cluster: &mut Cluster) {
 }
 
 /// Prints the CPU time and memory that the idle stores use.
-async fn watch(cluster: &Cluster) {
+async fn report_idle_usage(cluster: &Cluster) {
     let seconds = test_env::size(2, 60);
-    let used = || cluster.stores.iter().map(common::Server::used).sum::<Duration>();
-    let before = used();
+    let cpu_time = || cluster.stores.iter().map(common::Server::cpu_time).sum::<Duration>();
+    let before = cpu_time();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
-    let used = used() - before;
+    let cpu_time = cpu_time() - before;
     let memory: Vec<u64> = cluster.stores.iter().map(common::Server::resident_mib).collect();
     println!(
         "three idle stores: {} ms of CPU in {seconds} s, {memory:?} MiB resident",
-        used.as_millis()
+        cpu_time.as_millis()
     );
 }
 
-/// Writes keys and waits until they are split into at least `wanted` regions of one key each.
-async fn grow(cluster: &mut Cluster, db: &Raw, wanted: usize) {
+/// Writes keys and waits until they are split into at least `target_count` regions of one key each.
+async fn create_regions(cluster: &mut Cluster, db: &Raw, target_count: usize) {
     let key = |number: usize| format!("k{number:08}").into_bytes();
-    for number in 0..wanted {
-        answered(|| async { db.put(&key(number), b"x", 0).await })
+    for number in 0..target_count {
+        retry_transient(|| async { db.put(&key(number), b"x", 0).await })
             .await
             .unwrap();
     }
     let pd = cluster.pd();
-    let found = wait::until_async("the regions split", PATIENCE * 5, async || {
+    let region_count = wait::until_async("the regions split", WAIT_TIMEOUT * 5, async || {
         cluster.assert_alive();
-        let found = answered(|| pd.status()).await.unwrap().regions.len();
-        wait::require(found >= wanted, || format!("only {found} regions")).map(|()| found)
+        let region_count = retry_transient(|| pd.status()).await.unwrap().regions.len();
+        wait::require(region_count >= target_count, || format!("only {region_count} regions")).map(|()| region_count)
     })
     .await;
-    println!("{found} regions");
+    println!("{region_count} regions");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_regions_sleep_until_they_are_wanted() {
-    let many = test_env::size(None, Some(10_000));
+async fn idle_regions_hibernate_and_wake_on_demand() {
+    let large_region_count = test_env::size(None, Some(10_000));
     let options = Options {
-        sweep_ms: if many.is_some() { 60_000 } else { 1_000 },
-        region_max_keys: if many.is_some() { 1 } else { 1_000_000 },
+        sweep_ms: if large_region_count.is_some() { 60_000 } else { 1_000 },
+        region_max_keys: if large_region_count.is_some() { 1 } else { 1_000_000 },
         sleep_after_ms: 1_000,
         ..Options::default()
     };
     let mut cluster = Cluster::start(&options);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
-    answered(|| db.put(b"k", b"1", 0)).await.unwrap();
-    if let Some(many) = many {
-        grow(&mut cluster, &db, many).await;
+    retry_transient(|| db.put(b"k", b"1", 0)).await.unwrap();
+    if let Some(large_region_count) = large_region_count {
+        create_regions(&mut cluster, &db, large_region_count).await;
     }
-    all_asleep(&mut cluster).await;
-    watch(&cluster).await;
+    wait_until_all_hibernate(&mut cluster).await;
+    report_idle_usage(&cluster).await;
     assert_eq!(
-        answered(|| db.get(b"k")).await.unwrap().as_deref(),
+        retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),
         Some(&b"1"[..])
     );
-    answered(|| db.put(b"k", b"2", 0)).await.unwrap();
-    all_asleep(&mut cluster).await;
+    retry_transient(|| db.put(b"k", b"2", 0)).await.unwrap();
+    wait_until_all_hibernate(&mut cluster).await;
     // The leader of a hibernating region sends no heartbeats, but its failure must still be detected.
     let pd = cluster.pd();
     let (start, _) = bounds(Mode::Raw, DEFAULT);
-    let leader = answered(|| pd.region(&start)).await.unwrap().leader.unwrap();
-    let stores = answered(|| pd.status()).await.unwrap().stores;
+    let leader = retry_transient(|| pd.region(&start)).await.unwrap().leader.unwrap();
+    let stores = retry_transient(|| pd.status()).await.unwrap().stores;
     let address = &stores.iter().find(|store| store.store == leader).unwrap().address;
-    let place = cluster.store_addresses.iter().position(|own| own == address);
-    cluster.stores[place.unwrap()].kill();
+    let index = cluster.store_addresses.iter().position(|candidate| candidate == address);
+    cluster.stores[index.unwrap()].kill();
     assert_eq!(
-        answered(|| db.get(b"k")).await.unwrap().as_deref(),
+        retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),
         Some(&b"2"[..])
     );
-    answered(|| db.put(b"k", b"3", 0)).await.unwrap();
+    retry_transient(|| db.put(b"k", b"3", 0)).await.unwrap();
     assert_eq!(
-        answered(|| db.get(b"k")).await.unwrap().as_deref(),
+        retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),
         Some(&b"3"[..])
     );
 }

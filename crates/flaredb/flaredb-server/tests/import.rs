@@ -5,15 +5,15 @@ use flaredb_client::import::{ApiVersion, Import, ImportError, OnConflict, Source
 use flaredb_client::{KeyspaceId, Mode, Pair, Raw};
 
 use crate::common::txn::{Txn, put};
-use crate::common::{Cluster, answered, pairs};
+use crate::common::{Cluster, retry_transient, pairs};
 
-async fn run(source: &Source, target: &Subject, on_conflict: OnConflict) -> Result<Summary, ImportError> {
+async fn run_import(source: &Source, target: &Subject, on_conflict: OnConflict) -> Result<Summary, ImportError> {
     Import::open(source).await?.run(target, on_conflict, |_| {}).await
 }
 
 /// Imports through API V1 and V2, in raw and transactional mode. Expects `default` and `keyspace` to have the
 /// same keys with different values, in several regions.
-pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: KeyspaceId) {
+pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw, keyspace: KeyspaceId) {
     let target = Subject {
         pd: cluster.pd(),
         identity: Some(cluster.identity("operator/root")),
@@ -25,9 +25,9 @@ pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: K
         key: format!("i{number:03}").into(),
         value: format!("{number}").into(),
     };
-    let many: Vec<Pair> = (0..300).map(pair).collect();
-    answered(|| default.put_all(&many, 0)).await.unwrap();
-    answered(|| default.put(b"j", b"brief", 3_600)).await.unwrap();
+    let raw_pairs: Vec<Pair> = (0..300).map(pair).collect();
+    retry_transient(|| default.put_all(&raw_pairs, 0)).await.unwrap();
+    retry_transient(|| default.put(b"j", b"brief", 3_600)).await.unwrap();
     // Simulate two crashed clients: one after committing its primary key, and one before.
     let db = Txn::new(cluster);
     let start = db.now().await;
@@ -40,7 +40,7 @@ pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: K
     assert_eq!(db.commit("i1", start, db.now().await).await, None);
     assert_eq!(db.prewrite(&put("i3", "lost"), "i3", db.now().await, 1).await, []);
 
-    for (mode, address, with_prefix) in [
+    for (mode, address, prefixed_count) in [
         (Mode::Raw, &cluster.v1_raw_address, 300),
         (Mode::Txn, &cluster.v1_txn_address, 2),
     ] {
@@ -48,32 +48,32 @@ pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: K
         let copy = copy.kv(mode);
         let mut source = Source::new(vec![address.clone()], mode);
         let before = pairs(&copy, b"", b"").await;
-        let refused = run(&source, &target, OnConflict::Fail).await;
-        assert!(matches!(refused, Err(ImportError::Conflict(_))), "{refused:?}");
+        let result = run_import(&source, &target, OnConflict::Fail).await;
+        assert!(matches!(result, Err(ImportError::Conflict(_))), "{result:?}");
         assert_eq!(pairs(&copy, b"", b"").await, before);
 
         source.prefix = "i".into();
         assert_eq!(
-            run(&source, &target, OnConflict::Fail).await.unwrap().written,
-            with_prefix
+            run_import(&source, &target, OnConflict::Fail).await.unwrap().written,
+            prefixed_count
         );
-        let again = run(&source, &target, OnConflict::Fail).await.unwrap();
-        assert_eq!((again.written, again.unchanged), (0, with_prefix));
+        let repeated = run_import(&source, &target, OnConflict::Fail).await.unwrap();
+        assert_eq!((repeated.written, repeated.unchanged), (0, prefixed_count));
 
-        answered(|| copy.set(b"extra", Some(b""), 0)).await.unwrap();
+        retry_transient(|| copy.set(b"extra", Some(b""), 0)).await.unwrap();
         let mut source = Source::new(vec![cluster.pd_address.clone()], mode);
-        let files = cluster.files("tenant/a");
+        let files = cluster.tls_files("tenant/a");
         source.api = ApiVersion::V2;
         source.tls = Some(SourceTls::load(&files.ca, Some((&files.cert, &files.key))).unwrap());
-        let synced = run(&source, &target, OnConflict::Sync).await.unwrap();
-        assert_eq!((synced.deleted, synced.unchanged), (1, with_prefix));
+        let synced = run_import(&source, &target, OnConflict::Sync).await.unwrap();
+        assert_eq!((synced.deleted, synced.unchanged), (1, prefixed_count));
         assert_eq!(pairs(&copy, b"", b"").await, pairs(&original, b"", b"").await);
 
         source.keyspace = "nothing".to_owned();
         let missing = Import::open(&source).await.unwrap_err().to_string();
         assert!(missing.contains("no keyspace `nothing`"), "{missing}");
     }
-    let brief = copy
+    let expiring = copy
         .kv(Mode::Raw)
         .scan(b"j", b"k")
         .await
@@ -82,8 +82,8 @@ pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: K
         .await
         .unwrap()
         .unwrap();
-    assert!(brief.ends_at_s > hearth_service::clock::now_s());
-    let status = answered(|| target.pd.status()).await.unwrap();
+    assert!(expiring.ends_at_s > hearth_service::clock::now_s());
+    let status = retry_transient(|| target.pd.status()).await.unwrap();
     assert!(
         status
             .keyspaces

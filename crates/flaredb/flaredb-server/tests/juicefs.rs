@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 
 use crate::common::{Cluster, Options, until};
-use crate::databases::{client_of, create, wanted};
+use crate::databases::{client_identity_of, create, create_request};
 
 struct Mount {
     child: Child,
@@ -49,7 +49,7 @@ fn write_files(mount: &Mount, directory: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn formats_mounts_survives_restarts_and_collects() {
+async fn file_system_survives_restarts_and_garbage_collection() {
     if test_env::requires_full("JuiceFS") {
         return;
     }
@@ -64,15 +64,15 @@ async fn formats_mounts_survives_restarts_and_collects() {
         ..Options::default()
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
-    let database = create(&cluster.pd(), wanted("files", 0, 0)).await;
-    let files = cluster.files(&client_of(&database));
+    let database = create(&cluster.pd(), create_request("files", 0, 0)).await;
+    let files = cluster.tls_files(&client_identity_of(&database));
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path.display());
     let url = format!(
         "tikv://{}/vol?ca={ca}&cert={cert}&key={key}",
         cluster.v1_txn_address
     );
-    let folder = cluster.folder.path().to_owned();
-    let bucket = format!("{}/blocks/", folder.display());
+    let dir = cluster.dir.path().to_owned();
+    let bucket = format!("{}/blocks/", dir.display());
     run(&[
         "format",
         "--storage",
@@ -85,10 +85,10 @@ async fn formats_mounts_survives_restarts_and_collects() {
         "vol",
     ]);
 
-    let path = folder.join("mnt");
-    let metrics = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
+    let path = dir.join("mnt");
+    let metrics = format!("127.0.0.1:{}", test_env::reserve_port().unwrap());
     fs::create_dir(&path).unwrap();
-    let log = File::create(folder.join("mount.log")).unwrap();
+    let log = File::create(dir.join("mount.log")).unwrap();
     let child = juicefs(&[
         "mount",
         "--no-usage-report",
@@ -105,13 +105,13 @@ async fn formats_mounts_survives_restarts_and_collects() {
     .unwrap();
     let mut mount = Mount { child, path };
     until("the file system is mounted", async || {
-        let ended = mount.child.try_wait().unwrap();
+        let exit_status = mount.child.try_wait().unwrap();
         assert!(
-            ended.is_none(),
+            exit_status.is_none(),
             "{}",
-            fs::read_to_string(folder.join("mount.log")).unwrap()
+            fs::read_to_string(dir.join("mount.log")).unwrap()
         );
-        fs::metadata(&mount.path).unwrap().dev() != fs::metadata(&folder).unwrap().dev()
+        fs::metadata(&mount.path).unwrap().dev() != fs::metadata(&dir).unwrap().dev()
     })
     .await;
 

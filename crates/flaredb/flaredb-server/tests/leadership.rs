@@ -9,7 +9,7 @@ use hearth_service::client::{ChannelOptions, channel};
 
 use crate::common::{Cluster, Options, until};
 
-const FIRST: &str = "flaredb-pd-node01";
+const FIRST_PD: &str = "flaredb-pd-node01";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_hands_over_before_its_machine_is_removed() {
@@ -20,7 +20,7 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
     cluster.pd.kill();
     let path = &cluster.pd.config;
     let mut config: flaredb_pd::Config = toml::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    config.flaredb_pd.name = FIRST.to_owned();
+    config.flaredb_pd.name = FIRST_PD.to_owned();
     std::fs::write(path, toml::to_string(&config).unwrap()).unwrap();
     cluster.pd.start();
     cluster.stores[0].start();
@@ -36,7 +36,7 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
         pd.retire(&request).await.unwrap();
         pd.status().await.unwrap().leader
     };
-    assert_eq!(leader_after("node01", true).await, FIRST, "there is no successor");
+    assert_eq!(leader_after("node01", true).await, FIRST_PD, "there is no successor");
 
     let _second = cluster.second_pd();
     let identity = cluster.identity("operator/root");
@@ -49,12 +49,12 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
     .await;
     assert_eq!(
         leader_after("node03", true).await,
-        FIRST,
+        FIRST_PD,
         "removing another node does not move leadership"
     );
     assert_eq!(
         leader_after("node01", false).await,
-        FIRST,
+        FIRST_PD,
         "draining does not move leadership"
     );
 

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::{Mode, Pair};
 
-use crate::common::v1::{Request, Response, V1, batch, retried, routed};
-use crate::common::{Cluster, Options, answered};
+use crate::common::v1::{Request, Response, V1Client, batch, retry_until_ok, check_region_error};
+use crate::common::{Cluster, Options, retry_transient};
 
 /// An oversized value or an unknown command does not affect other requests on its stream. A request for too
 /// many splits is rejected.
-pub(crate) async fn on_a_stream(cluster: &Cluster) {
-    let client = V1::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
-    let (huge, unknown) = retried(|| async {
+pub(crate) async fn check_request_limits(cluster: &Cluster) {
+    let client = V1Client::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
+    let (huge, unknown) = retry_until_ok(|| async {
         let (store, context) = client.locate(b"big").await?;
         let put = |bytes| {
             Some(Request::RawPut(kv::RawPutRequest {
@@ -30,7 +30,7 @@ pub(crate) async fn on_a_stream(cluster: &Cluster) {
         else {
             panic!("{responses:?}");
         };
-        routed(&small.region_error).map(|()| (huge.region_error.clone().unwrap(), unknown.clone()))
+        check_region_error(&small.region_error).map(|()| (huge.region_error.clone().unwrap(), unknown.clone()))
     })
     .await;
     assert!(
@@ -39,7 +39,7 @@ pub(crate) async fn on_a_stream(cluster: &Cluster) {
     );
     assert_eq!(unknown, None);
 
-    let refused = retried(|| async {
+    let split_error = retry_until_ok(|| async {
         let (mut store, context) = client.locate(b"b").await?;
         let request = kv::SplitRegionRequest {
             context,
@@ -49,10 +49,10 @@ pub(crate) async fn on_a_stream(cluster: &Cluster) {
         let error = store.split_region(request).await?.into_inner().region_error;
         match error {
             Some(error) if error.raft_entry_too_large.is_some() => Ok(error.message),
-            other => routed(&other).map(|()| String::new()),
+            other => check_region_error(&other).map(|()| String::new()),
         }
     });
-    assert!(refused.await.contains("at most 1024 regions"));
+    assert!(split_error.await.contains("at most 1024 regions"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,12 +67,12 @@ async fn a_scan_beyond_one_response_is_paged_by_region() {
         value: Bytes::new(),
     };
     let pairs: Vec<Pair> = (0..70_000).map(pair).collect();
-    answered(|| raw.put_all(&pairs, 0)).await.unwrap();
-    let client = V1::connect(&cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
+    retry_transient(|| raw.put_all(&pairs, 0)).await.unwrap();
+    let client = V1Client::connect(&cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
     assert_eq!(client.regions().await.len(), 1);
-    let found = client.all().await;
+    let scanned = client.all().await;
     assert!(
-        found
+        scanned
             .iter()
             .map(|(key, _)| key)
             .eq(pairs.iter().map(|pair| &pair.key))

@@ -3,26 +3,26 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::common::writers::{check_writers, covered, regions, write_paced_until};
-use crate::common::{Cluster, Options, PATIENCE, answered};
+use crate::common::writers::{check_writers, wait_for_full_coverage, regions, write_paced_until};
+use crate::common::{Cluster, Options, WAIT_TIMEOUT, retry_transient};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode};
 use test_env::wait;
 
 /// Returns the number of raw regions in the keyspace DEFAULT.
-async fn count(cluster: &Cluster) -> usize {
-    let all = regions(cluster).await;
-    let own = all
+async fn raw_region_count(cluster: &Cluster) -> usize {
+    let all_regions = regions(cluster).await;
+    let raw_regions = all_regions
         .iter()
         .filter(|region| region.keyspace() == Some((Mode::Raw, DEFAULT)));
-    own.count()
+    raw_regions.count()
 }
 
-async fn until(cluster: &mut Cluster, what: &str, done: impl Fn(usize) -> bool) {
-    wait::until_async(what, PATIENCE, async || {
-        let found = count(cluster).await;
+async fn wait_for_region_count(cluster: &mut Cluster, description: &str, predicate: impl Fn(usize) -> bool) {
+    wait::until_async(description, WAIT_TIMEOUT, async || {
+        let region_count = raw_region_count(cluster).await;
         cluster.assert_alive();
-        wait::require(done(found), || format!("there are {found} regions"))
+        wait::require(predicate(region_count), || format!("there are {region_count} regions"))
     })
     .await;
 }
@@ -35,7 +35,7 @@ fn key(number: u32) -> Vec<u8> {
 
 async fn fill(db: &Raw, keys: u32) {
     for number in 0..keys {
-        answered(|| async { db.put(&key(number), b"x", 0).await })
+        retry_transient(|| async { db.put(&key(number), b"x", 0).await })
             .await
             .unwrap();
     }
@@ -43,14 +43,14 @@ async fn fill(db: &Raw, keys: u32) {
 
 async fn clear(db: &Raw, keys: u32) {
     for number in 0..keys {
-        answered(|| async { db.delete(&key(number)).await })
+        retry_transient(|| async { db.delete(&key(number)).await })
             .await
             .unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_regions_become_one_while_clients_write() {
+async fn small_regions_merge_while_clients_write() {
     const KEYS: u32 = 500;
     let rounds = test_env::size(1, 10);
     let pause = Duration::from_millis(test_env::size(25, 0));
@@ -64,30 +64,30 @@ async fn small_regions_become_one_while_clients_write() {
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     for round in 0..rounds {
         let stop = AtomicBool::new(false);
-        let done = AtomicUsize::new(0);
-        let writer = write_paced_until(&db, &stop, &done, 0, 10, pause);
+        let write_count = AtomicUsize::new(0);
+        let writer = write_paced_until(&db, &stop, &write_count, 0, 10, pause);
         let work = async {
             fill(&db, KEYS).await;
-            until(&mut cluster, "the region splits", |found| found >= 6).await;
+            wait_for_region_count(&mut cluster, "the region splits", |region_count| region_count >= 6).await;
             clear(&db, KEYS).await;
             // One store misses some of the merges, and catches up from the logs or from snapshots.
-            until(&mut cluster, "some regions merge", |found| found <= 4).await;
+            wait_for_region_count(&mut cluster, "some regions merge", |region_count| region_count <= 4).await;
             cluster.stores[round % 3].kill();
             tokio::time::sleep(Duration::from_secs(1)).await;
             cluster.stores[round % 3].start();
-            until(&mut cluster, "all regions merge", |found| found == 1).await;
+            wait_for_region_count(&mut cluster, "all regions merge", |region_count| region_count == 1).await;
             stop.store(true, Ordering::Relaxed);
         };
         let (written, ()) = tokio::join!(writer, work);
         cluster.assert_alive();
         assert_eq!(check_writers(&db, [written]).await, 10);
-        covered(&cluster).await;
-        println!("round {round}: {} writes", done.load(Ordering::Relaxed));
+        wait_for_full_coverage(&cluster).await;
+        println!("round {round}: {} writes", write_count.load(Ordering::Relaxed));
     }
     // Every store has the fully merged region, so any two stores can serve it.
-    for away in 0..3 {
-        cluster.stores[away].kill();
-        assert_eq!(answered(|| db.scan(b"w", b"x", 100)).await.unwrap().len(), 10);
-        cluster.stores[away].start();
+    for victim in 0..3 {
+        cluster.stores[victim].kill();
+        assert_eq!(retry_transient(|| db.scan(b"w", b"x", 100)).await.unwrap().len(), 10);
+        cluster.stores[victim].start();
     }
 }

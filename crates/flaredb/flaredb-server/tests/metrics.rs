@@ -4,7 +4,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::common::{Cluster, Options, PATIENCE};
+use crate::common::{Cluster, Options, WAIT_TIMEOUT};
 use flaredb_client::{Error, Raw, metrics};
 use hearth_service::tasks::Tasks;
 use test_env::wait;
@@ -13,19 +13,19 @@ use test_env::wait;
 const METRIC: &str = "flaredb_sleeping_regions";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_are_kept_where_nobody_else_reaches_them() {
+async fn metrics_are_recorded_in_a_private_keyspace() {
     let mut cluster = Cluster::start(&Options::default());
     drop(cluster.raw("tenant/a", "DEFAULT").await);
-    let open = |cluster: &Cluster, who: &str| {
+    let open = |cluster: &Cluster, caller: &str| {
         let pd = cluster.pd_address.clone();
-        let identity = cluster.identity(who);
+        let identity = cluster.identity(caller);
         async move { Raw::open(&[pd], Some(identity), metrics::KEYSPACE).await }
     };
     for other in ["tenant/a", "service/aegis", "service/plasmavmc"] {
-        let refused = open(&cluster, other).await;
+        let result = open(&cluster, other).await;
         assert!(
-            matches!(refused, Err(Error::NoKeyspace(_))),
-            "{other}: {refused:?}"
+            matches!(result, Err(Error::NoKeyspace(_))),
+            "{other}: {result:?}"
         );
     }
 
@@ -34,7 +34,7 @@ async fn metrics_are_kept_where_nobody_else_reaches_them() {
         .await
         .unwrap();
     let raw = open(&cluster, "service/metrics").await.unwrap();
-    samples(&raw, 0).await;
+    wait_for_samples(&raw, 0).await;
     let names = metrics::names(&raw).await.unwrap();
     assert_eq!(names[METRIC].kind, "gauge");
     assert!(names[METRIC].help.starts_with("Hibernating regions"), "{names:?}");
@@ -46,18 +46,18 @@ async fn metrics_are_kept_where_nobody_else_reaches_them() {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap();
-    samples(&raw, u64::try_from(now.as_millis()).unwrap()).await;
+    wait_for_samples(&raw, u64::try_from(now.as_millis()).unwrap()).await;
     tasks.stop("the test is over");
     assert!(tasks.finished(Duration::from_secs(5)).await);
     cluster.assert_alive();
 }
 
 fn config(cluster: &Cluster) -> flaredb_metrics::Config {
-    let tls = cluster.files("service/metrics");
+    let tls = cluster.tls_files("service/metrics");
     let mut text = format!(
         "[service]\nname = \"metrics\"\ndata_dir = \"{}\"\n[tls]\nca = \"{}\"\ncert = \"{}\"\nkey = \"{}\"\n\
          [metrics]\nlisten = \"127.0.0.1:0\"\npd = [\"{}\"]\nperiod_s = 1\n",
-        cluster.folder.path().display(),
+        cluster.dir.path().display(),
         tls.ca.display(),
         tls.cert.display(),
         tls.key.display(),
@@ -74,17 +74,17 @@ fn config(cluster: &Cluster) -> flaredb_metrics::Config {
 }
 
 /// Waits until each store has two samples since `since_ms`.
-async fn samples(raw: &Raw, since_ms: u64) {
-    let found = wait::until_async(
+async fn wait_for_samples(raw: &Raw, since_ms: u64) {
+    let series = wait::until_async(
         "each store has samples",
-        PATIENCE,
+        WAIT_TIMEOUT,
         async || match metrics::course(raw, METRIC, since_ms).await {
-            Ok(found) if found.len() == 3 && found.values().all(|samples| samples.len() >= 2) => Ok(found),
+            Ok(series) if series.len() == 3 && series.values().all(|samples| samples.len() >= 2) => Ok(series),
             other => Err(format!("{other:?}")),
         },
     )
     .await;
-    let labels: Vec<_> = found.keys().collect();
+    let labels: Vec<_> = series.keys().collect();
     assert_eq!(
         labels,
         [

@@ -20,14 +20,14 @@ use tonic_health::pb::health_client::HealthClient;
 use crate::common::{Cluster, Options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_unknown_paths_and_plain_text_administration() {
+async fn ports_serve_health_and_deny_unauthorized_administration() {
     let mut cluster = Cluster::start(&Options::one_store());
     drop(cluster.raw("tenant/a", "DEFAULT").await);
-    no_administration_in_plain_text(&cluster).await;
-    the_gateway_grants_no_identity(&cluster).await;
+    check_plaintext_cannot_administer(&cluster).await;
+    check_gateway_cannot_grant_access(&cluster).await;
 
     let tenant = cluster.identity("database/project/shop/1");
-    administration_is_refused(&cluster, Some(&tenant)).await;
+    check_administration_is_denied(&cluster, Some(&tenant)).await;
     let servers = [
         (&mut cluster.stores[0], &cluster.store_addresses[0]),
         (&mut cluster.pd, &cluster.pd_address),
@@ -78,7 +78,7 @@ async fn health_unknown_paths_and_plain_text_administration() {
     }
 }
 
-async fn administration_is_refused(cluster: &Cluster, identity: Option<&Identity>) {
+async fn check_administration_is_denied(cluster: &Cluster, identity: Option<&Identity>) {
     let connect = |address: &str| channel(address, identity, &ChannelOptions::default()).unwrap();
     let mut placement = PlacementClient::new(connect(&cluster.pd_address));
     let mut databases = DatabasesClient::new(connect(&cluster.pd_address));
@@ -134,11 +134,11 @@ async fn administration_is_refused(cluster: &Cluster, identity: Option<&Identity
 }
 
 /// The gateway manages databases, but must not be able to grant access to a certificate of its choice.
-async fn the_gateway_grants_no_identity(cluster: &Cluster) {
+async fn check_gateway_cannot_grant_access(cluster: &Cluster) {
     let gateway = cluster.identity(flaredb_client::gateway::IDENTITY);
     let connection = channel(&cluster.pd_address, Some(&gateway), &ChannelOptions::default()).unwrap();
     let mut databases = DatabasesClient::new(connection);
-    let create = crate::databases::wanted("shop", 0, 0);
+    let create = crate::databases::create_request("shop", 0, 0);
     let change = own::ChangeRequest {
         identities: create.identities.clone(),
         ..own::ChangeRequest::default()
@@ -154,8 +154,8 @@ async fn the_gateway_grants_no_identity(cluster: &Cluster) {
 }
 
 /// Plaintext connections have the same permissions for every local user, so testing one user covers all.
-async fn no_administration_in_plain_text(cluster: &Cluster) {
-    administration_is_refused(cluster, None).await;
+async fn check_plaintext_cannot_administer(cluster: &Cluster) {
+    check_administration_is_denied(cluster, None).await;
     let plain = |address: &str| channel(address, None, &ChannelOptions::default()).unwrap();
     let mut databases = DatabasesClient::new(plain(&cluster.pd_address));
     let hold = HoldRequest {

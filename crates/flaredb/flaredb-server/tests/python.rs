@@ -10,7 +10,7 @@ use crate::common::{Cluster, Options};
 const STEPS: usize = 7;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raw_and_a_transactional_tour() {
+async fn python_client_runs_raw_and_transactional_operations() {
     let packages = tempfile::tempdir().unwrap();
     let pip = Command::new("timeout")
         .args([
@@ -54,14 +54,14 @@ async fn a_raw_and_a_transactional_tour() {
         .env("PYTHONPATH", packages.path())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&out.stdout);
+    let stdout_text = String::from_utf8_lossy(&out.stdout);
     let errors = String::from_utf8_lossy(&out.stderr);
     cluster.assert_alive();
-    assert!(out.status.success(), "{}: {said}{errors}", out.status);
+    assert!(out.status.success(), "{}: {stdout_text}{errors}", out.status);
     assert_eq!(
-        said.lines().filter(|line| line.starts_with("ok ")).count(),
+        stdout_text.lines().filter(|line| line.starts_with("ok ")).count(),
         STEPS,
-        "{said}"
+        "{stdout_text}"
     );
     // The Python client's writes are visible to V2 clients in the keyspace DEFAULT.
     assert_eq!(raw.get(b"k6").await.unwrap().as_deref(), Some(&b"v6"[..]));

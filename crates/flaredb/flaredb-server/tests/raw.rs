@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::common;
-use crate::common::writers::{check_writers, covered, regions, write_until};
-use crate::common::{Cluster, Options, PATIENCE};
+use crate::common::writers::{check_writers, wait_for_full_coverage, regions, write_until};
+use crate::common::{Cluster, Options, WAIT_TIMEOUT};
 use flaredb_client::{Error, Raw};
-use flaredb_core::region::first_flaw;
+use flaredb_core::region::first_gap_or_overlap;
 use test_env::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raw_keys_and_who_reaches_them() {
+async fn raw_operations_work_and_access_is_enforced() {
     let mut cluster = Cluster::start(&Options::default());
     let db = cluster.raw("tenant/a", "DEFAULT").await;
-    assert_eq!(first_flaw(&regions(&cluster).await), None);
+    assert_eq!(first_gap_or_overlap(&regions(&cluster).await), None);
 
     assert_eq!(db.get(b"k").await, Ok(None));
     for number in 0..20u8 {
@@ -44,7 +44,7 @@ async fn raw_keys_and_who_reaches_them() {
     // An expired value is absent, both for reads and for compare-and-swap.
     db.put(b"long", b"x", 3_600).await.unwrap();
     db.put(b"t", b"short", 2).await.unwrap();
-    wait::until_async("the value expires", PATIENCE, async || {
+    wait::until_async("the value expires", WAIT_TIMEOUT, async || {
         db.get(b"t").await.unwrap().is_none()
     })
     .await;
@@ -56,24 +56,24 @@ async fn raw_keys_and_who_reaches_them() {
             .swapped
     );
 
-    strangers(&mut cluster, &db).await;
-    timestamps(&mut cluster).await;
-    moved(&mut cluster).await;
+    check_access_control(&mut cluster, &db).await;
+    check_timestamps_increase(&mut cluster).await;
+    check_address_change(&mut cluster).await;
     cluster.assert_alive();
 }
 
 /// A client without access to a keyspace can neither open it nor touch its keys.
-async fn strangers(cluster: &mut Cluster, db: &Raw) {
+async fn check_access_control(cluster: &mut Cluster, db: &Raw) {
     let endpoints = [cluster.pd_address.clone()];
-    for (who, keyspace) in [
+    for (caller, keyspace) in [
         ("tenant/b", "DEFAULT"),
         ("tenant/a", "iam"),
         ("service/plasmavmc", "metrics"),
     ] {
-        let opened = Raw::open(&endpoints, Some(cluster.identity(who)), keyspace).await;
+        let opened = Raw::open(&endpoints, Some(cluster.identity(caller)), keyspace).await;
         assert!(
             matches!(opened, Err(Error::NoKeyspace(_))),
-            "{who} {keyspace}: {opened:?}"
+            "{caller} {keyspace}: {opened:?}"
         );
     }
     // Plaintext clients can access only DEFAULT.
@@ -86,13 +86,13 @@ async fn strangers(cluster: &mut Cluster, db: &Raw) {
     // A client that knows a region's route must still present the right certificate to the store.
     let iam = cluster.raw("service/aegis", "iam").await;
     iam.put(b"secret", b"x", 0).await.unwrap();
-    common::forged(cluster).await;
+    common::assert_forged_requests_denied(cluster).await;
     assert_eq!(iam.get(b"secret").await.unwrap().as_deref(), Some(&b"x"[..]));
     assert_eq!(db.get(b"secret").await, Ok(None));
 }
 
 /// Timestamps keep increasing across restarts of the placement driver.
-async fn timestamps(cluster: &mut Cluster) {
+async fn check_timestamps_increase(cluster: &mut Cluster) {
     let pd = cluster.pd();
     let mut last = 0;
     for round in 0..test_env::size(2, 4) {
@@ -107,17 +107,17 @@ async fn timestamps(cluster: &mut Cluster) {
 }
 
 /// The placement driver learns the new address of a store that restarts on another port.
-async fn moved(cluster: &mut Cluster) {
-    let file = cluster.folder.path().join("store-1.toml");
+async fn check_address_change(cluster: &mut Cluster) {
+    let file = cluster.dir.path().join("store-1.toml");
     let text = std::fs::read_to_string(&file).unwrap();
-    let address = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
+    let address = format!("127.0.0.1:{}", test_env::reserve_port().unwrap());
     cluster.stores[0].kill();
     std::fs::write(&file, text.replace(&cluster.store_addresses[0], &address)).unwrap();
     cluster.stores[0].start();
     let pd = cluster.pd();
     wait::until_async(
         &format!("the placement driver knows {address}"),
-        PATIENCE,
+        WAIT_TIMEOUT,
         async || {
             let status = pd.status().await;
             status.is_ok_and(|status| status.stores.iter().any(|store| store.address == address))
@@ -138,13 +138,13 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     let mut cluster = Cluster::start(&options);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     let stop = Arc::new(AtomicBool::new(false));
-    let done = Arc::new(AtomicUsize::new(0));
+    let write_count = Arc::new(AtomicUsize::new(0));
     let writers: Vec<_> = (0..4u8)
         .map(|writer| {
             let db = db.clone();
             let stop = stop.clone();
-            let done = done.clone();
-            async move { write_until(&db, &stop, &done, writer, 100).await }
+            let write_count = write_count.clone();
+            async move { write_until(&db, &stop, &write_count, writer, 100).await }
         })
         .collect();
     let written = futures::future::join_all(writers);
@@ -164,8 +164,8 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
         }
         // All stores are running again. Wait for a fixed number of writes, so that the test also works on
         // slow machines.
-        wait::until_async("400 writes are done", PATIENCE, async || {
-            done.load(Ordering::Relaxed) >= 400
+        wait::until_async("400 writes are done", WAIT_TIMEOUT, async || {
+            write_count.load(Ordering::Relaxed) >= 400
         })
         .await;
         stop.store(true, Ordering::Relaxed);
@@ -174,8 +174,8 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     cluster.assert_alive();
     let acknowledged = check_writers(&db, written).await;
     assert!(acknowledged > 100, "only {acknowledged} keys were acknowledged");
-    covered(&cluster).await;
-    wait::until_async("regions split", PATIENCE, async || {
+    wait_for_full_coverage(&cluster).await;
+    wait::until_async("regions split", WAIT_TIMEOUT, async || {
         regions(&cluster).await.len() > 9
     })
     .await;
@@ -184,14 +184,14 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
 
 /// The client sends the write on a `BatchCommands` stream, whose responses cannot express an unknown outcome.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_finds_no_majority_in_time_is_not_told_as_refused() {
+async fn write_without_quorum_reports_an_unknown_outcome() {
     let mut cluster = Cluster::start(&Options::default());
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     let pd = cluster.pd();
     // Retry until a write reaches a store that still considers itself the leader. On a busy machine it may
     // have stepped down already.
     common::until("a write has an unknown outcome", async || {
-        common::answered(|| db.put(b"k", b"1", 0)).await.unwrap();
+        common::retry_transient(|| db.put(b"k", b"1", 0)).await.unwrap();
         let leader = pd.region(b"r\0\0\0k").await.unwrap().leader;
         let mut others = pd.status().await.unwrap().stores;
         others.retain(|store| Some(store.store) != leader);
@@ -203,9 +203,9 @@ async fn a_write_that_finds_no_majority_in_time_is_not_told_as_refused() {
             }
         };
         signal(nix::sys::signal::SIGSTOP);
-        let told = db.put(b"k", b"2", 0).await;
+        let result = db.put(b"k", b"2", 0).await;
         signal(nix::sys::signal::SIGCONT);
-        matches!(told, Err(Error::Unknown(message)) if message.contains("ended before the response"))
+        matches!(result, Err(Error::Unknown(message)) if message.contains("ended before the response"))
     })
     .await;
 }

@@ -3,17 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::{Cluster, Options, PATIENCE};
+use crate::common::{Cluster, Options, WAIT_TIMEOUT};
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::Region;
 use prost::Message;
 use test_env::wait;
 
 /// Waits until every region has exactly three voters, and neither a voter nor the leader is on the store
-/// `without`.
-async fn repaired(cluster: &mut Cluster, without: u64) -> Vec<Region> {
+/// `dead_store`.
+async fn wait_until_repaired(cluster: &mut Cluster, dead_store: u64) -> Vec<Region> {
     let pd = cluster.pd();
-    wait::until_async("the regions are repaired", PATIENCE, async || {
+    wait::until_async("the regions are repaired", WAIT_TIMEOUT, async || {
         cluster.assert_alive();
         let status = pd.status().await.unwrap();
         let regions: Vec<(Region, u64)> = status
@@ -21,15 +21,15 @@ async fn repaired(cluster: &mut Cluster, without: u64) -> Vec<Region> {
             .iter()
             .map(|r| (Region::decode(r.region.clone()).unwrap(), r.leader))
             .collect();
-        let whole = |(region, leader): &(Region, u64)| {
+        let is_healthy = |(region, leader): &(Region, u64)| {
             let voters = region
                 .replicas
                 .iter()
-                .filter(|r| !r.learner && r.store != without)
+                .filter(|r| !r.learner && r.store != dead_store)
                 .count();
-            voters == 3 && region.replicas.len() == 3 && *leader != without
+            voters == 3 && region.replicas.len() == 3 && *leader != dead_store
         };
-        let is_repaired = !regions.is_empty() && regions.iter().all(whole);
+        let is_repaired = !regions.is_empty() && regions.iter().all(is_healthy);
         wait::require(is_repaired, || format!("{regions:?}"))
             .map(|()| regions.into_iter().map(|(region, _)| region).collect())
     })
@@ -38,20 +38,20 @@ async fn repaired(cluster: &mut Cluster, without: u64) -> Vec<Region> {
 
 /// Writes a range of keys. No other client writes them, so a write with an unknown outcome can safely be
 /// repeated.
-async fn write(db: &Raw, from: u32, to: u32) {
-    let end = Instant::now() + PATIENCE;
+async fn write_keys(db: &Raw, from: u32, to: u32) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     for number in from..to {
         let key = format!("key{number:06}");
         loop {
             match db.put(key.as_bytes(), &number.to_be_bytes(), 0).await {
-                Err(Error::Unknown(why)) => assert!(Instant::now() < end, "{why}"),
+                Err(Error::Unknown(message)) => assert!(Instant::now() < deadline, "{message}"),
                 put => break put.unwrap(),
             }
         }
     }
 }
 
-async fn check(db: &Raw, to: u32) {
+async fn check_keys(db: &Raw, to: u32) {
     let pairs = db.scan(b"key", b"kez", to as usize + 10).await.unwrap();
     assert_eq!(pairs.len(), to as usize);
     for (pair, number) in pairs.iter().zip(0u32..) {
@@ -60,7 +60,7 @@ async fn check(db: &Raw, to: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_of_a_dead_store_are_made_elsewhere() {
+async fn replicas_of_a_dead_store_are_recreated_elsewhere() {
     let options = Options {
         stores: 4,
         region_max_keys: 100,
@@ -69,31 +69,31 @@ async fn replicas_of_a_dead_store_are_made_elsewhere() {
     };
     let mut cluster = Cluster::start(&options);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
-    write(&db, 0, 150).await;
+    write_keys(&db, 0, 150).await;
     let status = cluster.pd().status().await.unwrap();
     let first = Region::decode(status.regions[0].region.clone()).unwrap();
     let victim = first.replicas[0].store;
     let name = &status.stores.iter().find(|s| s.store == victim).unwrap().name;
-    let place: usize = name.trim_start_matches("store-").parse::<usize>().unwrap() - 1;
-    cluster.stores[place].kill();
-    write(&db, 150, 300).await;
-    let regions = repaired(&mut cluster, victim).await;
+    let victim_index: usize = name.trim_start_matches("store-").parse::<usize>().unwrap() - 1;
+    cluster.stores[victim_index].kill();
+    write_keys(&db, 150, 300).await;
+    let regions = wait_until_repaired(&mut cluster, victim).await;
     println!("{} regions repaired", regions.len());
-    write(&db, 300, 400).await;
-    check(&db, 400).await;
+    write_keys(&db, 300, 400).await;
+    check_keys(&db, 400).await;
     // With a second store down, every quorum needs the new replicas.
-    let other = (place + 1) % 4;
+    let other = (victim_index + 1) % 4;
     cluster.stores[other].kill();
-    write(&db, 400, 430).await;
-    check(&db, 430).await;
+    write_keys(&db, 400, 430).await;
+    check_keys(&db, 430).await;
     // The second store is offline while the logs are truncated. It must catch up from snapshots, and then
     // form a quorum when a third store fails.
-    write(&db, 430, 600).await;
+    write_keys(&db, 430, 600).await;
     cluster.stores[other].start();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let third = (place + 2) % 4;
+    let third = (victim_index + 2) % 4;
     cluster.stores[third].kill();
-    write(&db, 600, 620).await;
-    check(&db, 620).await;
+    write_keys(&db, 600, 620).await;
+    check_keys(&db, 620).await;
     cluster.assert_alive();
 }

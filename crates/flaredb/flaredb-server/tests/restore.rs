@@ -4,16 +4,16 @@ use chainfire_client::{Client, ClientConfig, KeyValue};
 use flaredb_client::wire::own::{AdoptOrphanRequest, ChangeRequest, CreateRequest, Database, DatabaseState};
 use flaredb_client::{Error, Pd, Raw, gateway, summary};
 
-use crate::common::{Cluster, Options, answered, until};
+use crate::common::{Cluster, Options, retry_transient, until};
 
 async fn create(pd: &Pd, name: &str) -> Database {
     let request = CreateRequest {
         name: name.to_owned(),
         ..CreateRequest::default()
     };
-    let made = answered(|| pd.create_database(&request)).await.unwrap();
-    assert_eq!(made.state(), DatabaseState::Ready);
-    made
+    let database = retry_transient(|| pd.create_database(&request)).await.unwrap();
+    assert_eq!(database.state(), DatabaseState::Ready);
+    database
 }
 
 async fn open(cluster: &Cluster, database: &Database) -> Result<Raw, Error> {
@@ -23,28 +23,28 @@ async fn open(cluster: &Cluster, database: &Database) -> Result<Raw, Error> {
         database.generation,
     ));
     let endpoints = [cluster.pd_address.clone()];
-    answered(|| Raw::open(&endpoints, Some(identity.clone()), &database.name)).await
+    retry_transient(|| Raw::open(&endpoints, Some(identity.clone()), &database.name)).await
 }
 
 async fn put(cluster: &Cluster, database: &Database) {
     let raw = open(cluster, database).await.unwrap();
-    answered(|| raw.put(b"salary", b"secret", 0)).await.unwrap();
+    retry_transient(|| raw.put(b"salary", b"secret", 0)).await.unwrap();
 }
 
 async fn get(cluster: &Cluster, database: &Database) -> Option<bytes::Bytes> {
     let raw = open(cluster, database).await.unwrap();
-    answered(|| raw.get(b"salary")).await.unwrap()
+    retry_transient(|| raw.get(b"salary")).await.unwrap()
 }
 
 /// Returns the records as they would be in a backup made by a release without restore detection.
 async fn backup(chainfire: &Client) -> Vec<KeyValue> {
-    let mut all = chainfire.list("/flaredb/").await.unwrap().kvs;
-    all.retain(|kv| !kv.key_text().contains("/leader") && !kv.key_text().ends_with("/restore"));
-    for kv in all.iter_mut().filter(|kv| kv.key_text().contains("/databases/")) {
+    let mut records = chainfire.list("/flaredb/").await.unwrap().kvs;
+    records.retain(|kv| !kv.key_text().contains("/leader") && !kv.key_text().ends_with("/restore"));
+    for kv in records.iter_mut().filter(|kv| kv.key_text().contains("/databases/")) {
         kv.value =
             prost::Message::encode_to_vec(&<OldRecord as prost::Message>::decode(&*kv.value).unwrap()).into();
     }
-    all
+    records
 }
 
 /// The fields of a database's record that the first release wrote for the databases of this test.
@@ -61,7 +61,7 @@ struct OldRecord {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_reused_and_newer_databases_become_orphans() {
+async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     let mut cluster = Cluster::prepare(&Options {
         stores: 4,
         ..Options::default()
@@ -81,18 +81,18 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
         revoke_credentials: true,
         ..ChangeRequest::default()
     };
-    let renewed = answered(|| pd.change_database(&revoke)).await.unwrap();
+    let renewed = retry_transient(|| pd.change_database(&revoke)).await.unwrap();
     let payroll = create(&pd, "payroll").await;
     let junk = create(&pd, "junk").await;
     put(&cluster, &payroll).await;
     cluster.stores[3].start();
     until("the newer store has a replica", async || {
-        let stores = answered(|| pd.status()).await.unwrap().stores;
+        let stores = retry_transient(|| pd.status()).await.unwrap().stores;
         stores.len() == 4 && stores[3].replicas > 0
     })
     .await;
-    let last_id = answered(|| pd.alloc_ids(5_000)).await.unwrap() + 5_000;
-    let last_timestamp = answered(|| pd.timestamp()).await.unwrap();
+    let last_id = retry_transient(|| pd.alloc_ids(5_000)).await.unwrap() + 5_000;
+    let last_timestamp = retry_transient(|| pd.timestamp()).await.unwrap();
 
     cluster.pd.kill();
     cluster.stores[0].kill();
@@ -108,8 +108,8 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
     let shop = create(&pd, "payroll").await;
     assert!(shop.keyspace > junk.keyspace);
     assert_eq!(get(&cluster, &shop).await, None);
-    assert!(answered(|| pd.alloc_ids(1)).await.unwrap() > last_id);
-    assert!(answered(|| pd.timestamp()).await.unwrap() > last_timestamp);
+    assert!(retry_transient(|| pd.alloc_ids(1)).await.unwrap() > last_id);
+    assert!(retry_transient(|| pd.timestamp()).await.unwrap() > last_timestamp);
     assert!(
         open(&cluster, &old).await.is_err(),
         "a revoked certificate works again"
@@ -120,14 +120,14 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
     until(
         "all stores have sent heartbeats and all regions are known",
         async || {
-            let status = answered(|| pd.status()).await.unwrap();
-            let heard = status.stores.iter().filter(|store| store.silent_s.is_some());
-            heard.count() == 4 && summary::regions(&status).1
+            let status = retry_transient(|| pd.status()).await.unwrap();
+            let reporting = status.stores.iter().filter(|store| store.silent_s.is_some());
+            reporting.count() == 4 && summary::regions(&status).1
         },
     )
     .await;
 
-    let orphans = answered(|| pd.orphans()).await.unwrap().orphans;
+    let orphans = retry_transient(|| pd.orphans()).await.unwrap().orphans;
     let listed: Vec<_> = orphans.iter().map(|o| (o.keyspace, o.name.as_str())).collect();
     assert_eq!(listed, [(payroll.keyspace, "payroll"), (junk.keyspace, "junk")]);
     let tenant = Pd::connect(
@@ -141,10 +141,10 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
         name: name.to_owned(),
         project: None,
     };
-    let taken = pd.adopt_orphan(&adopt("payroll")).await;
+    let name_conflict = pd.adopt_orphan(&adopt("payroll")).await;
     assert!(
-        matches!(&taken, Err(Error::Invalid(message)) if message.ends_with("already exists")),
-        "{taken:?}"
+        matches!(&name_conflict, Err(Error::Invalid(message)) if message.ends_with("already exists")),
+        "{name_conflict:?}"
     );
     let adopted = pd.adopt_orphan(&adopt("payroll-old")).await.unwrap();
     assert_eq!(get(&cluster, &adopted).await.as_deref(), Some(&b"secret"[..]));
@@ -154,8 +154,8 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
     );
     pd.delete_orphan(junk.keyspace).await.unwrap();
     until("the deleted orphan is erased", async || {
-        answered(|| pd.databases()).await.unwrap().len() == 3
+        retry_transient(|| pd.databases()).await.unwrap().len() == 3
     })
     .await;
-    assert_eq!(answered(|| pd.orphans()).await.unwrap().orphans, []);
+    assert_eq!(retry_transient(|| pd.orphans()).await.unwrap().orphans, []);
 }

@@ -17,8 +17,8 @@ use raft_host::PeerMessage;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::common::{Cluster, Options, answered};
-use crate::databases::{create, wanted};
+use crate::common::{Cluster, Options, retry_transient};
+use crate::databases::{create, create_request};
 
 const SECRET: &str = "the neighbor's value";
 
@@ -33,14 +33,14 @@ struct Keyspace {
 impl Keyspace {
     async fn fill(cluster: &Cluster, database: &Raw, id: KeyspaceId, mode: Mode, value: &str) -> Self {
         let keys = database.kv(mode);
-        answered(|| keys.set(b"k", Some(value.as_bytes()), 0))
+        retry_transient(|| keys.set(b"k", Some(value.as_bytes()), 0))
             .await
             .unwrap();
         let (start, end) = bounds(mode, id);
         let pd = cluster.pd();
         Self {
             key: [start.as_ref(), b"k"].concat().into(),
-            route: answered(|| pd.region(&start)).await.unwrap(),
+            route: retry_transient(|| pd.region(&start)).await.unwrap(),
             start,
             end,
         }
@@ -268,15 +268,15 @@ fn assert_key_refused(responses: Responses, expected: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
+async fn tenant_cannot_reach_other_data_through_its_own_region() {
     let mut cluster = Cluster::start(&Options {
         stores: 1,
         ..Options::default()
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let pd = cluster.pd();
-    let own_id = KeyspaceId(create(&pd, wanted("own", 0, 0)).await.keyspace);
-    let other_id = KeyspaceId(create(&pd, wanted("other", 0, 0)).await.keyspace);
+    let own_id = KeyspaceId(create(&pd, create_request("own", 0, 0)).await.keyspace);
+    let other_id = KeyspaceId(create(&pd, create_request("other", 0, 0)).await.keyspace);
     let own_database = cluster.raw("tenant/own", "own").await;
     let other_database = cluster.raw("tenant/other", "other").await;
     let keyspaces = Keyspaces {
@@ -294,20 +294,20 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
         .unwrap()
     };
     let tenant = connect("tenant/own", &cluster.store_addresses[0]);
-    let ts = answered(|| pd.timestamp()).await.unwrap();
+    let ts = retry_transient(|| pd.timestamp()).await.unwrap();
 
-    ranges_end_with_the_region(&tenant, &keyspaces, ts).await;
-    keys_must_be_in_the_region(&tenant, &keyspaces, ts).await;
-    a_lock_refers_only_to_its_keyspace(&tenant, &keyspaces, ts).await;
-    metadata::a_lock_scan_ends_with_the_region(&cluster, &keyspaces, ts).await;
-    deletions_end_with_the_keyspace(&tenant, &keyspaces).await;
+    check_scans_stop_at_region_end(&tenant, &keyspaces, ts).await;
+    check_keys_outside_region_are_rejected(&tenant, &keyspaces, ts).await;
+    check_locks_cannot_reference_other_keyspace(&tenant, &keyspaces, ts).await;
+    metadata::lock_scan_stops_at_region_boundary(&cluster, &keyspaces, ts).await;
+    check_deletions_stop_at_keyspace_end(&tenant, &keyspaces).await;
     for mode in [Mode::Raw, Mode::Txn] {
         let keys = other_database.kv(mode);
-        assert_eq!(answered(|| keys.get(b"k")).await.unwrap().unwrap(), SECRET);
+        assert_eq!(retry_transient(|| keys.get(b"k")).await.unwrap().unwrap(), SECRET);
     }
 
     let driver = connect("tenant/own", &cluster.pd_address);
-    placement_driver_shows_only(
+    check_placement_driver_hides_other_tenant(
         driver,
         (own_id, &keyspaces.own_raw),
         (other_id, &keyspaces.other_raw),
@@ -324,12 +324,12 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
         cluster: stores.header.unwrap().cluster_id,
         store: stores.stores[0].id,
     };
-    metadata::safe_points_and_sizes_are_not_shown_to_neighbors(&cluster, store.store, ts).await;
-    a_store_speaks_only_for_itself(connect("service/flaredb", &cluster.store_addresses[0]), store).await;
+    metadata::safe_points_and_sizes_are_hidden_from_other_tenants(&cluster, store.store, ts).await;
+    check_store_cannot_impersonate(connect("service/flaredb", &cluster.store_addresses[0]), store).await;
 }
 
 /// A store's certificate is not enough to send messages on behalf of another cluster or another store.
-async fn a_store_speaks_only_for_itself(channel: Channel, receiver: own::Sender) {
+async fn check_store_cannot_impersonate(channel: Channel, receiver: own::Sender) {
     let mut peer = PeerClient::new(channel);
     let anonymous = tokio_stream::iter([own::Frame::default()]);
     let error = peer.deliver(anonymous).await.unwrap_err();
@@ -371,7 +371,7 @@ async fn a_store_speaks_only_for_itself(channel: Channel, receiver: own::Sender)
     }
 }
 
-async fn ranges_end_with_the_region(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
+async fn check_scans_stop_at_region_end(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
     let Keyspaces {
         own_raw,
         own_txn,
@@ -440,7 +440,7 @@ async fn ranges_end_with_the_region(tenant: &Channel, keyspaces: &Keyspaces, ts:
         RawChecksumRequest { ranges: ranges() }
     );
     assert!(checksum.contains("total_kvs: 1,"), "{checksum}");
-    for (start, value) in [(&own_raw.start, true), (&other_raw.start, false)] {
+    for (start, expects_own_value) in [(&own_raw.start, true), (&other_raw.start, false)] {
         let region = &own_raw.route.region;
         let request = own::ReadRequest {
             region: region.id,
@@ -450,13 +450,13 @@ async fn ranges_end_with_the_region(tenant: &Channel, keyspaces: &Keyspaces, ts:
         };
         let response = format!("{:?}", ContentClient::new(tenant.clone()).read(request).await);
         assert!(
-            response.contains("mine") == value && !response.contains("neighbor"),
+            response.contains("mine") == expects_own_value && !response.contains("neighbor"),
             "{response}"
         );
     }
 }
 
-async fn keys_must_be_in_the_region(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
+async fn check_keys_outside_region_are_rejected(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
     let Keyspaces {
         own_raw,
         own_txn,
@@ -480,7 +480,7 @@ async fn keys_must_be_in_the_region(tenant: &Channel, keyspaces: &Keyspaces, ts:
     assert_key_refused(vec![split], true);
 }
 
-async fn a_lock_refers_only_to_its_keyspace(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
+async fn check_locks_cannot_reference_other_keyspace(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
     let Keyspaces {
         own_txn, other_txn, ..
     } = keyspaces;
@@ -531,7 +531,7 @@ async fn a_lock_refers_only_to_its_keyspace(tenant: &Channel, keyspaces: &Keyspa
     }
 }
 
-async fn deletions_end_with_the_keyspace(tenant: &Channel, keyspaces: &Keyspaces) {
+async fn check_deletions_stop_at_keyspace_end(tenant: &Channel, keyspaces: &Keyspaces) {
     let Keyspaces {
         own_raw,
         own_txn,
@@ -582,7 +582,7 @@ async fn deletions_end_with_the_keyspace(tenant: &Channel, keyspaces: &Keyspaces
     }
 }
 
-async fn placement_driver_shows_only(
+async fn check_placement_driver_hides_other_tenant(
     driver: Channel,
     own: (KeyspaceId, &Keyspace),
     other: (KeyspaceId, &Keyspace),
@@ -596,7 +596,7 @@ async fn placement_driver_shows_only(
         .into_inner()
         .keyspaces
         .into_iter()
-        .map(|one| one.name)
+        .map(|meta| meta.name)
         .collect();
     assert_eq!(names, ["own"]);
     let regions = pd
@@ -630,7 +630,7 @@ async fn placement_driver_shows_only(
             ..Default::default()
         };
         assert_eq!(pd.advance_gc_safe_point(advance).await.is_ok(), is_own);
-        let split_keys = vec![flaredb_core::keys::encode_border(&keyspace.key)];
+        let split_keys = vec![flaredb_core::keys::encode_boundary(&keyspace.key)];
         let split = pdpb::SplitRegionsRequest {
             split_keys,
             ..Default::default()

@@ -9,34 +9,34 @@ use std::process::{Command, Stdio};
 use crate::common::{Cluster, Options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn its_own_integration_tests_pass() {
+async fn upstream_integration_tests_pass() {
     if test_env::requires_full("the tikv-client crate's own test suite") {
         return;
     }
     let program = build();
     // Ten keys per region, as in the TiKV configuration that the client's own tests use.
-    run(&program, 10, true, &["--skip", LARGE, "--skip", BACKWARDS], 25).await;
-    run(&program, 10_000, false, &[LARGE], 1).await;
-    run(&program, 10_000, false, &[BACKWARDS], 1).await;
+    run_tests(&program, 10, true, &["--skip", LARGE_BATCH_TEST, "--skip", REVERSE_SCAN_TEST], 25).await;
+    run_tests(&program, 10_000, false, &[LARGE_BATCH_TEST], 1).await;
+    run_tests(&program, 10_000, false, &[REVERSE_SCAN_TEST], 1).await;
 }
 
 /// This test writes 100 000 keys, so it needs larger regions to get about twenty of them instead of
 /// thousands.
-const LARGE: &str = "raw_large_batch_put";
+const LARGE_BATCH_TEST: &str = "raw_large_batch_put";
 /// This test's keys must stay in one region, because the client visits regions in ascending order even in a
 /// reverse raw scan.
-const BACKWARDS: &str = "raw_write_million";
+const REVERSE_SCAN_TEST: &str = "raw_write_million";
 
 /// Runs the selected upstream tests on a new cluster. With `split_first`, they create 40 regions before they
 /// start.
-async fn run(program: &Path, region_max_keys: u64, split_first: bool, chosen: &[&str], tests: usize) {
+async fn run_tests(program: &Path, region_max_keys: u64, split_first: bool, filter_args: &[&str], expected_passes: usize) {
     let mut cluster = Cluster::start(&Options {
         region_max_keys,
         ..Options::default()
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let output = Command::new(program)
-        .args(chosen)
+        .args(filter_args)
         .arg("--test-threads=1")
         .env("PD_ADDRS", &cluster.pd_address)
         .envs(split_first.then_some(("MULTI_REGION", "1")))
@@ -47,14 +47,14 @@ async fn run(program: &Path, region_max_keys: u64, split_first: bool, chosen: &[
     println!("{report}");
     cluster.assert_alive();
     assert!(output.status.success(), "{}", output.status);
-    assert!(report.contains(&format!("test result: ok. {tests} passed;")));
+    assert!(report.contains(&format!("test result: ok. {expected_passes} passed;")));
 }
 
 fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
 }
 
-fn checked(command: &mut Command) -> String {
+fn run_checked(command: &mut Command) -> String {
     let out = command.output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8_lossy(&out.stdout).into_owned()
@@ -64,11 +64,11 @@ fn checked(command: &mut Command) -> String {
 /// removed, and its manifest gets an empty `[workspace]` so that it builds outside this workspace.
 fn build() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
-    let own = std::env::current_exe().unwrap();
-    let target = own.ancestors().nth(3).unwrap().join("compat/tikv-client");
+    let current_exe = std::env::current_exe().unwrap();
+    let target = current_exe.ancestors().nth(3).unwrap().join("compat/tikv-client");
     let source = target.join("source");
     let manifest = root.join("tests/compat/tikv-client/Cargo.toml");
-    let metadata = checked(
+    let metadata = run_checked(
         cargo()
             .args(["metadata", "--locked", "--format-version=1", "--manifest-path"])
             .arg(manifest),
@@ -76,18 +76,18 @@ fn build() -> PathBuf {
     let metadata: serde_json::Value = serde_json::from_str(&metadata).unwrap();
     let packages = metadata["packages"].as_array().unwrap();
     let package = packages.iter().find(|p| p["name"] == "tikv-client").unwrap();
-    let folder = Path::new(package["manifest_path"].as_str().unwrap())
+    let package_dir = Path::new(package["manifest_path"].as_str().unwrap())
         .parent()
         .unwrap()
         .to_owned();
     if !source.join("Cargo.toml").exists() {
         std::fs::create_dir_all(&target).unwrap();
-        checked(Command::new("cp").arg("-r").arg(&folder).arg(&source));
+        run_checked(Command::new("cp").arg("-r").arg(&package_dir).arg(&source));
         std::fs::remove_file(source.join("rust-toolchain.toml")).unwrap();
         let manifest = std::fs::read_to_string(source.join("Cargo.toml")).unwrap();
         std::fs::write(source.join("Cargo.toml"), format!("{manifest}\n[workspace]\n")).unwrap();
     }
-    let built = checked(
+    let build_messages = run_checked(
         cargo()
             .args([
                 "test",
@@ -107,12 +107,12 @@ fn build() -> PathBuf {
                 u8::from(Path::new("/usr/include/openssl/ssl.h").exists()).to_string(),
             ),
     );
-    let mut programs = built.lines().filter_map(|line| {
+    let mut programs = build_messages.lines().filter_map(|line| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
-        let tests = message["target"]["name"] == "integration_tests";
+        let is_test_target = message["target"]["name"] == "integration_tests";
         message["executable"]
             .as_str()
-            .filter(|_| tests)
+            .filter(|_| is_test_target)
             .map(PathBuf::from)
     });
     programs.next_back().unwrap()

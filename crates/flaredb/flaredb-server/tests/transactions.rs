@@ -8,86 +8,86 @@ use flaredb_client::{DEFAULT, Mode, Raw};
 
 use crate::common;
 use crate::common::txn::{Txn, put};
-use crate::common::{Cluster, Options, PATIENCE};
+use crate::common::{Cluster, Options, WAIT_TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_phase_is_enough_and_circles_are_found() {
+async fn one_phase_commit_lock_waits_and_deadlock_detection_work() {
     let mut cluster = Cluster::start(&Options::default());
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let db = Txn::new(&cluster);
 
     let start = db.now().await;
-    let seen_before = db.now().await;
-    assert_eq!(db.get("a", seen_before).await, Ok(None));
-    let both = [put("a", "1"), put("b", "1")];
-    let at = db.at_once(&both, start).await.unwrap();
+    let earlier_read_ts = db.now().await;
+    assert_eq!(db.get("a", earlier_read_ts).await, Ok(None));
+    let mutations = [put("a", "1"), put("b", "1")];
+    let commit_ts = db.commit_one_phase(&mutations, start).await.unwrap();
     // The commit timestamp is later than every read that did not see the write, and no second phase is
     // needed.
-    assert!(at > seen_before);
-    assert_eq!(db.get("a", seen_before).await, Ok(None));
+    assert!(commit_ts > earlier_read_ts);
+    assert_eq!(db.get("a", earlier_read_ts).await, Ok(None));
     for key in ["a", "b"] {
-        assert_eq!(db.get(key, at).await.unwrap().as_deref(), Some(&b"1"[..]));
+        assert_eq!(db.get(key, commit_ts).await.unwrap().as_deref(), Some(&b"1"[..]));
     }
     // Repeating the request returns the same commit timestamp. A transaction that started before the commit
     // conflicts.
-    assert_eq!(db.at_once(&both, start).await, Ok(at));
-    let late = db.at_once(&both, seen_before).await.unwrap_err();
-    assert!(late[0].conflict.is_some(), "{late:?}");
+    assert_eq!(db.commit_one_phase(&mutations, start).await, Ok(commit_ts));
+    let errors = db.commit_one_phase(&mutations, earlier_read_ts).await.unwrap_err();
+    assert!(errors[0].conflict.is_some(), "{errors:?}");
 
-    circle(&db).await;
-    lock_waits(&db).await;
-    newest_read(&db).await;
-    single_keys(&cluster, &db).await;
+    check_deadlock_detection(&db).await;
+    check_lock_waits(&db).await;
+    check_read_at_max_timestamp(&db).await;
+    check_single_key_operations(&cluster, &db).await;
     cluster.assert_alive();
 }
 
 /// Five transactions each hold a lock and wait for the next one's. The one that closes the cycle gets a
 /// deadlock error.
-async fn circle(db: &Txn) {
+async fn check_deadlock_detection(db: &Txn) {
     const MEMBERS: usize = 5;
     let key = |member: usize| format!("ring{}", member % MEMBERS);
     let mut starts = Vec::new();
     for member in 0..MEMBERS {
         let start = db.now().await;
-        assert_eq!(db.claim(&key(member), &key(member), start, 1).await, []);
+        assert_eq!(db.pessimistic_lock(&key(member), &key(member), start, 1).await, []);
         starts.push(start);
     }
     // The detector expires waits unless they are repeated, as clients do. A slow machine may need several
     // rounds.
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let deadlock = 'found: loop {
-        assert!(Instant::now() < end, "no deadlock was reported");
+        assert!(Instant::now() < deadline, "no deadlock was reported");
         for (member, start) in starts.iter().enumerate() {
-            let errors = db.claim(&key(member + 1), &key(member), *start, 1).await;
+            let errors = db.pessimistic_lock(&key(member + 1), &key(member), *start, 1).await;
             if let Some(deadlock) = &errors[0].deadlock {
                 break 'found (member, deadlock.clone());
             }
             assert!(errors[0].locked.is_some(), "{errors:?}");
         }
     };
-    let (member, told) = deadlock;
-    assert_eq!(told.lock_ts, starts[(member + 1) % MEMBERS]);
-    assert_eq!(told.wait_chain.len(), MEMBERS);
-    assert_eq!(told.deadlock_key, common::txn::key(&key(member)));
+    let (member, report) = deadlock;
+    assert_eq!(report.lock_ts, starts[(member + 1) % MEMBERS]);
+    assert_eq!(report.wait_chain.len(), MEMBERS);
+    assert_eq!(report.deadlock_key, common::txn::key(&key(member)));
 }
 
 /// A request for a held lock waits in the store until it times out or the holder releases the lock.
-async fn lock_waits(db: &Txn) {
+async fn check_lock_waits(db: &Txn) {
     let holder = db.now().await;
-    assert_eq!(db.claim("w", "w", holder, -1).await, []);
+    assert_eq!(db.pessimistic_lock("w", "w", holder, -1).await, []);
     let waiter = db.now().await;
-    let began = Instant::now();
-    assert!(db.claim("w", "w", waiter, 300).await[0].locked.is_some());
-    assert!(began.elapsed() >= Duration::from_millis(300));
+    let started_at = Instant::now();
+    assert!(db.pessimistic_lock("w", "w", waiter, 300).await[0].locked.is_some());
+    assert!(started_at.elapsed() >= Duration::from_millis(300));
 
     // On a slow machine the wait can time out before the release, so retry.
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     for round in 0.. {
-        assert!(Instant::now() < end, "releasing a lock never woke the waiter");
+        assert!(Instant::now() < deadline, "releasing a lock never woke the waiter");
         let name = format!("w{round}");
         let holder = db.now().await;
         let waiter = db.now().await;
-        assert_eq!(db.claim(&name, &name, holder, -1).await, []);
+        assert_eq!(db.pessimistic_lock(&name, &name, holder, -1).await, []);
         let key = &common::txn::key(&name);
         let release = async {
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -108,7 +108,7 @@ async fn lock_waits(db: &Txn) {
             })
             .await;
         };
-        if tokio::join!(db.claim(&name, &name, waiter, 0), release)
+        if tokio::join!(db.pessimistic_lock(&name, &name, waiter, 0), release)
             .0
             .is_empty()
         {
@@ -118,7 +118,7 @@ async fn lock_waits(db: &Txn) {
 }
 
 /// JuiceFS reads at the maximum timestamp. Such a reader may bypass the locks of a running transaction.
-async fn newest_read(db: &Txn) {
+async fn check_read_at_max_timestamp(db: &Txn) {
     let start = db.now().await;
     for key in ["n1", "n2"] {
         assert_eq!(db.prewrite(&put(key, "new"), "n1", start, 600_000).await, []);
@@ -145,15 +145,15 @@ async fn newest_read(db: &Txn) {
 
 /// Checks the single-key operations that the CLI and the gateway use. `n2` still has the lock of a committed
 /// transaction.
-async fn single_keys(cluster: &Cluster, db: &Txn) {
+async fn check_single_key_operations(cluster: &Cluster, db: &Txn) {
     let keys = Raw::new(cluster.pd(), Some(cluster.identity("tenant/a")), DEFAULT).kv(Mode::Txn);
     assert_eq!(
-        common::answered(|| keys.get(b"n2")).await.unwrap().unwrap(),
+        common::retry_transient(|| keys.get(b"n2")).await.unwrap().unwrap(),
         "new"
     );
     // Leave a lock as a crashed client would.
     assert_eq!(db.prewrite(&put("n3", "lost"), "n3", db.now().await, 1).await, []);
-    common::answered(|| keys.set(b"n3", Some(b"1"), 0)).await.unwrap();
+    common::retry_transient(|| keys.set(b"n3", Some(b"1"), 0)).await.unwrap();
     assert_eq!(
         keys.compare_and_set(b"n3", Some(b"lost"), None, 0).await,
         Ok(false)
@@ -162,7 +162,7 @@ async fn single_keys(cluster: &Cluster, db: &Txn) {
         keys.compare_and_set(b"n3", Some(b"1"), Some(b"2"), 0).await,
         Ok(true)
     );
-    common::answered(|| keys.set(b"n1", None, 0)).await.unwrap();
+    common::retry_transient(|| keys.set(b"n1", None, 0)).await.unwrap();
     assert!(
         keys.set(b"n3", Some(b"3"), 60)
             .await
@@ -170,7 +170,7 @@ async fn single_keys(cluster: &Cluster, db: &Txn) {
             .to_string()
             .contains("TTL")
     );
-    let found = common::pairs(&keys, b"n", b"o").await;
-    assert_eq!(found, [("n2".into(), "new".into()), ("n3".into(), "2".into())]);
+    let scanned = common::pairs(&keys, b"n", b"o").await;
+    assert_eq!(scanned, [("n2".into(), "new".into()), ("n3".into(), "2".into())]);
     assert_eq!(common::pairs(&keys, b"n", b"n3").await.len(), 1);
 }

@@ -13,7 +13,7 @@ use crate::common::{Cluster, Options, until};
 
 const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
 const PREVIOUS_RELEASE: &str = "42771329";
-const KEPT_ENTRIES: usize = 50;
+const RETAINED_LOG_ENTRIES: usize = 50;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_write() {
@@ -26,7 +26,7 @@ async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_w
         return test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
     };
     let mut cluster = Cluster::prepare(&Options {
-        keep_log_entries: KEPT_ENTRIES as u64,
+        keep_log_entries: RETAINED_LOG_ENTRIES as u64,
         sweep_ms: 1_000,
         ..Options::default()
     });
@@ -37,8 +37,8 @@ async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_w
     let raw = cluster.raw("tenant/a", "DEFAULT").await;
     let txn = Txn::new(&cluster);
     let stop = AtomicBool::new(false);
-    let done = AtomicUsize::new(0);
-    let writers = join_all((0..4).map(|writer| write_until(&raw, &stop, &done, writer, 50)));
+    let write_count = AtomicUsize::new(0);
+    let writers = join_all((0..4).map(|writer| write_until(&raw, &stop, &write_count, writer, 50)));
     let steps = async {
         let mut versions = Vec::new();
         // Steps 0 to 2 upgrade the stores and steps 3 to 5 downgrade them. The last step makes the most
@@ -46,9 +46,9 @@ async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_w
         for step in 0..7 {
             let store = &mut cluster.stores[step % 3];
             store.kill();
-            let enough = done.load(Ordering::Relaxed) + 4 * KEPT_ENTRIES;
+            let target_count = write_count.load(Ordering::Relaxed) + 4 * RETAINED_LOG_ENTRIES;
             until("the other two stores accept writes", async || {
-                done.load(Ordering::Relaxed) > enough
+                write_count.load(Ordering::Relaxed) > target_count
             })
             .await;
             let value = step.to_string();

@@ -14,9 +14,9 @@ use hearth_service::client::{ChannelOptions, channel};
 use serde_json::Value;
 use tonic::Code;
 
-use crate::common::v1::{Request, Response, V1, batch, retried, routed};
-use crate::common::{Cluster, Options, answered, pairs, until};
-use crate::databases::{client_of, create, wanted};
+use crate::common::v1::{Request, Response, V1Client, batch, retry_until_ok, check_region_error};
+use crate::common::{Cluster, Options, retry_transient, pairs, until};
+use crate::databases::{client_identity_of, create, create_request};
 use crate::{import, limits};
 
 /// Keys that resemble V2 keys or encoded keys, together with the keys that they could be mistaken for.
@@ -40,29 +40,29 @@ fn address(cluster: &Cluster, mode: Mode) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn v1_clients_have_any_key_their_own_regions_and_databases() {
+async fn v1_clients_use_arbitrary_keys_in_their_own_database() {
     let mut cluster = Cluster::start(&Options::default());
     let raw = cluster.raw("operator/root", "DEFAULT").await;
     let request = CreateRequest {
         gc_life_time_s: 3_600,
-        ..wanted("shop", 0, 0)
+        ..create_request("shop", 0, 0)
     };
     let shop = create(&cluster.pd(), request).await;
-    let tenant = client_of(&shop);
+    let tenant = client_identity_of(&shop);
     for mode in [Mode::Raw, Mode::Txn] {
         for (identity, keyspace) in [
             (None, DEFAULT),
             (Some(tenant.as_str()), KeyspaceId(shop.keyspace)),
         ] {
-            let client = V1::connect(&cluster, address(&cluster, mode), mode, identity).await;
-            any_key(&client, &raw.in_keyspace(keyspace), mode).await;
-            regions(&client, mode).await;
+            let client = V1Client::connect(&cluster, address(&cluster, mode), mode, identity).await;
+            check_arbitrary_keys(&client, &raw.in_keyspace(keyspace), mode).await;
+            check_region_boundaries(&client, mode).await;
         }
         // Programs of release 0.1.0 use the main port.
-        let old = V1::connect(&cluster, &cluster.pd_address, mode, None).await;
+        let old = V1Client::connect(&cluster, &cluster.pd_address, mode, None).await;
         assert_eq!(old.put(b"old", b"1").await, "");
         assert_eq!(
-            answered(|| async { raw.kv(mode).get(b"old").await })
+            retry_transient(|| async { raw.kv(mode).get(b"old").await })
                 .await
                 .unwrap()
                 .unwrap(),
@@ -70,16 +70,16 @@ async fn v1_clients_have_any_key_their_own_regions_and_databases() {
         );
         assert_eq!(old.regions().await.len(), 3);
     }
-    wrong_port(&cluster).await;
-    checksum(&cluster).await;
-    members_and_http(&cluster).await;
-    limits::on_a_stream(&cluster).await;
-    import::from_every_api(&cluster, &raw, KeyspaceId(shop.keyspace)).await;
-    quota_and_revocation(&cluster, &shop).await;
+    check_wrong_port_is_reported(&cluster).await;
+    check_checksum(&cluster).await;
+    check_member_list_and_http_api(&cluster).await;
+    limits::check_request_limits(&cluster).await;
+    import::check_import_from_every_api(&cluster, &raw, KeyspaceId(shop.keyspace)).await;
+    check_quota_and_revocation(&cluster, &shop).await;
     cluster.assert_alive();
 }
 
-async fn any_key(client: &V1, stored: &Raw, mode: Mode) {
+async fn check_arbitrary_keys(client: &V1Client, stored: &Raw, mode: Mode) {
     let value = |key: &[u8]| Bytes::from(format!("{mode:?} {:?} {key:?}", stored.kv(mode).keyspace()));
     let expected: BTreeMap<Bytes, Bytes> = KEYS.iter().map(|key| (Bytes::from(*key), value(key))).collect();
     for (key, value) in &expected {
@@ -92,12 +92,12 @@ async fn any_key(client: &V1, stored: &Raw, mode: Mode) {
 
 /// Splits a region through the store and through the placement driver, then checks the boundaries from each
 /// RPC that returns regions.
-async fn regions(client: &V1, mode: Mode) {
+async fn check_region_boundaries(client: &V1Client, mode: Mode) {
     let before = client.all().await;
     let low = client.encode(KEYS[2]);
     let high = client.encode(KEYS[7]);
-    let none = Bytes::new();
-    let (store, stale) = retried(|| async {
+    let unbounded = Bytes::new();
+    let (store, stale_context) = retry_until_ok(|| async {
         let (mut store, context) = client.locate(KEYS[2]).await?;
         let request = kv::SplitRegionRequest {
             context: context.clone(),
@@ -106,7 +106,7 @@ async fn regions(client: &V1, mode: Mode) {
             ..Default::default()
         };
         let reply = store.split_region(request).await?.into_inner();
-        routed(&reply.region_error)?;
+        check_region_error(&reply.region_error)?;
         assert_eq!(reply.regions.last().unwrap().start_key, low);
         Ok((store, context))
     })
@@ -114,11 +114,11 @@ async fn regions(client: &V1, mode: Mode) {
 
     let request = match mode {
         Mode::Raw => Request::RawGet(kv::RawGetRequest {
-            context: stale,
+            context: stale_context,
             ..Default::default()
         }),
         Mode::Txn => Request::Get(kv::GetRequest {
-            context: stale,
+            context: stale_context,
             ..Default::default()
         }),
     };
@@ -133,17 +133,17 @@ async fn regions(client: &V1, mode: Mode) {
         other => panic!("{other:?}"),
     };
     let current = error.unwrap().epoch_not_match.unwrap().current_regions;
-    assert_eq!((&current[0].start_key, &current[0].end_key), (&none, &low));
+    assert_eq!((&current[0].start_key, &current[0].end_key), (&unbounded, &low));
 
     let request = pdpb::SplitRegionsRequest {
         split_keys: vec![high.clone(), low.clone()],
         ..Default::default()
     };
-    retried(|| async { client.pd.clone().split_regions(request.clone()).await }).await;
+    retry_until_ok(|| async { client.pd.clone().split_regions(request.clone()).await }).await;
     let expected = [
-        (none.clone(), low.clone()),
+        (unbounded.clone(), low.clone()),
         (low.clone(), high.clone()),
-        (high.clone(), none),
+        (high.clone(), unbounded),
     ];
     until("there are three regions", async || {
         client.regions().await == expected
@@ -199,8 +199,8 @@ async fn regions(client: &V1, mode: Mode) {
 
 /// A client that connects to the other mode's port gets an error that names the right port, never an empty
 /// result.
-async fn wrong_port(cluster: &Cluster) {
-    let raw = V1::connect(cluster, &cluster.v1_txn_address, Mode::Raw, None).await;
+async fn check_wrong_port_is_reported(cluster: &Cluster) {
+    let raw = V1Client::connect(cluster, &cluster.v1_txn_address, Mode::Raw, None).await;
     assert!(
         raw.locate(b"k")
             .await
@@ -210,14 +210,14 @@ async fn wrong_port(cluster: &Cluster) {
     );
     let (error, _) = raw.scan(KEYS[6]).await.unwrap();
     assert!(error.unwrap().message.contains("v1_raw_port"));
-    let txn = V1::connect(cluster, &cluster.v1_raw_address, Mode::Txn, None).await;
+    let txn = V1Client::connect(cluster, &cluster.v1_raw_address, Mode::Txn, None).await;
     assert!(txn.put(b"k", b"1").await.contains("v1_txn_port"));
 }
 
-async fn checksum(cluster: &Cluster) {
-    let client = V1::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
+async fn check_checksum(cluster: &Cluster) {
+    let client = V1Client::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
     assert_eq!(client.put(b"1234", b"56789").await, "");
-    let total = retried(|| async {
+    let total = retry_until_ok(|| async {
         let (mut store, context) = client.locate(b"1").await?;
         let request = kv::RawChecksumRequest {
             context,
@@ -228,7 +228,7 @@ async fn checksum(cluster: &Cluster) {
             ..Default::default()
         };
         let reply = store.raw_checksum(request).await?.into_inner();
-        routed(&reply.region_error).map(|()| reply)
+        check_region_error(&reply.region_error).map(|()| reply)
     })
     .await;
     // The published check value of CRC-64/XZ, which is that of "123456789".
@@ -238,7 +238,7 @@ async fn checksum(cluster: &Cluster) {
     );
 }
 
-async fn members_and_http(cluster: &Cluster) {
+async fn check_member_list_and_http_api(cluster: &Cluster) {
     let url = format!("http://{}", cluster.v1_txn_address);
     let mut etcd =
         ClusterClient::new(channel(&cluster.v1_txn_address, None, &ChannelOptions::default()).unwrap());
@@ -304,7 +304,7 @@ async fn members_and_http(cluster: &Cluster) {
     assert!(get("region/key/zz?format=hex").unwrap_err().contains("400"));
 }
 
-async fn quota_and_revocation(cluster: &Cluster, shop: &Database) {
+async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
     let identity = cluster.identity("service/flaredb-pd");
     let config = chainfire_client::ClientConfig::new(vec![cluster.chainfire_address.clone()]);
     let chainfire = chainfire_client::Client::connect(&config, Some(identity)).unwrap();
@@ -318,17 +318,17 @@ async fn quota_and_revocation(cluster: &Cluster, shop: &Database) {
     assert_eq!((shop.gc_life_time_s, format().await), (3_600, Some("2".into())));
 
     let pd = cluster.pd();
-    let tenant = client_of(shop);
+    let tenant = client_identity_of(shop);
     let mut change = ChangeRequest {
         name: shop.name.clone(),
         quota_bytes: Some(1),
         gc_life_time_s: Some(0),
         ..ChangeRequest::default()
     };
-    answered(|| pd.change_database(&change)).await.unwrap();
+    retry_transient(|| pd.change_database(&change)).await.unwrap();
     assert_eq!(format().await, None);
     for mode in [Mode::Raw, Mode::Txn] {
-        let client = V1::connect(cluster, address(cluster, mode), mode, Some(&tenant)).await;
+        let client = V1Client::connect(cluster, address(cluster, mode), mode, Some(&tenant)).await;
         until("the database is full", async || {
             client.put(b"more", b"1").await.contains("`shop` is full")
         })
@@ -340,7 +340,7 @@ async fn quota_and_revocation(cluster: &Cluster, shop: &Database) {
         KeyspaceId(shop.keyspace),
     );
     assert!(
-        answered(|| raw.put(b"more", b"1", 0))
+        retry_transient(|| raw.put(b"more", b"1", 0))
             .await
             .unwrap_err()
             .quota_exceeded()
@@ -348,14 +348,14 @@ async fn quota_and_revocation(cluster: &Cluster, shop: &Database) {
     );
 
     change.revoke_credentials = true;
-    answered(|| pd.change_database(&change)).await.unwrap();
+    retry_transient(|| pd.change_database(&change)).await.unwrap();
     let connection = channel(
         &cluster.v1_txn_address,
         Some(&cluster.identity(&tenant)),
         &ChannelOptions::default(),
     );
-    let refused = PdClient::new(connection.unwrap())
+    let result = PdClient::new(connection.unwrap())
         .get_members(pdpb::GetMembersRequest::default())
         .await;
-    assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(result.unwrap_err().code(), Code::PermissionDenied);
 }

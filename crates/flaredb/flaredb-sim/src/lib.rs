@@ -19,69 +19,69 @@ pub mod bank;
 pub mod stores;
 
 use bytes::Bytes;
-use flaredb_server::simulation::{self, Planted, View};
+use flaredb_server::simulation::{self, PlantedBug, RawDataView};
 use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
-use testkit::sim::registers::{self, Backend, Command, Opened, Peek};
-use testkit::sim::{Boot, Report, SharedJournal, Summary};
+use testkit::sim::registers::{self, Backend, Command, OpenedMachine, RegisterReader};
+use testkit::sim::{BootContext, Report, SharedJournal, Summary};
 
 /// Bugs that are planted to prove that the simulator finds bugs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// A bug in the store's state machine.
-    Machine(Planted),
+    Machine(PlantedBug),
     /// A bug in the layers below the state machine, or in the clients' reads.
-    Below(registers::Bug),
+    LowerLayer(registers::Bug),
 }
 
 impl Bug {
     /// Every bug, with the number of seeds within which it must be found.
     pub const ALL: [(Bug, u64); 10] = [
-        (Bug::Machine(Planted::SwapUnseen), 30),
-        (Bug::Machine(Planted::AppliedFirst), 60),
-        (Bug::Machine(Planted::HalfSnapshot), 40),
-        (Bug::Machine(Planted::UnsyncedRestore), 60),
-        (Bug::Below(registers::Bug::SkippedFsync), 40),
-        (Bug::Below(registers::Bug::StaleRead), 20),
-        (Bug::Below(registers::Bug::DoubleVote), 60),
-        (Bug::Below(registers::Bug::ReusedReadContext), 300),
-        (Bug::Below(registers::Bug::AckBeforeCommit), 40),
-        (Bug::Below(registers::Bug::EndlessLease), 300),
+        (Bug::Machine(PlantedBug::SwapUnseen), 30),
+        (Bug::Machine(PlantedBug::AppliedFirst), 60),
+        (Bug::Machine(PlantedBug::HalfSnapshot), 40),
+        (Bug::Machine(PlantedBug::UnsyncedRestore), 60),
+        (Bug::LowerLayer(registers::Bug::SkippedFsync), 40),
+        (Bug::LowerLayer(registers::Bug::StaleRead), 20),
+        (Bug::LowerLayer(registers::Bug::DoubleVote), 60),
+        (Bug::LowerLayer(registers::Bug::ReusedReadContext), 300),
+        (Bug::LowerLayer(registers::Bug::AckBeforeCommit), 40),
+        (Bug::LowerLayer(registers::Bug::EndlessLease), 300),
     ];
 
     /// The name on the command line.
     pub fn name(self) -> &'static str {
         match self {
-            Bug::Machine(Planted::SwapUnseen) => "swap-unseen",
-            Bug::Machine(Planted::AppliedFirst) => "applied-first",
-            Bug::Machine(Planted::HalfSnapshot) => "half-snapshot",
-            Bug::Machine(Planted::UnsyncedRestore) => "unsynced-restore",
-            Bug::Machine(Planted::ForgottenMerge) => "forgotten-merge",
-            Bug::Machine(Planted::ReadPastLocks) => stores::Bug::ReadPastLocks.name(),
-            Bug::Machine(Planted::CommitInThePast) => stores::Bug::CommitInThePast.name(),
-            Bug::Machine(Planted::LateSealFallsBack) => stores::Bug::LateSealFallsBack.name(),
-            Bug::Below(bug) => bug.name(),
+            Bug::Machine(PlantedBug::SwapUnseen) => "swap-unseen",
+            Bug::Machine(PlantedBug::AppliedFirst) => "applied-first",
+            Bug::Machine(PlantedBug::HalfSnapshot) => "half-snapshot",
+            Bug::Machine(PlantedBug::UnsyncedRestore) => "unsynced-restore",
+            Bug::Machine(PlantedBug::ForgottenMerge) => "forgotten-merge",
+            Bug::Machine(PlantedBug::ReadPastLocks) => stores::Bug::ReadPastLocks.name(),
+            Bug::Machine(PlantedBug::CommitInThePast) => stores::Bug::CommitInThePast.name(),
+            Bug::Machine(PlantedBug::LateSealFallsBack) => stores::Bug::LateSealFallsBack.name(),
+            Bug::LowerLayer(bug) => bug.name(),
         }
     }
 }
 
 /// Opens replicas of the region.
 #[derive(Debug)]
-struct Region {
-    planted: Option<Planted>,
+struct RegionBackend {
+    planted: Option<PlantedBug>,
 }
 
 /// Length of a leader's read lease. Simulated clocks run at different rates, so the lease is short enough to
 /// end on a slow leader before the election timeout of a fast follower.
 pub(crate) const LEASE_TICKS: u64 = 3;
 
-impl Backend for Region {
+impl Backend for RegionBackend {
     fn lease_ticks(&self) -> u64 {
         LEASE_TICKS
     }
 
-    fn open(&self, boot: &Boot<'_>) -> Result<Opened, String> {
+    fn open(&self, boot: &BootContext<'_>) -> Result<OpenedMachine, String> {
         let (machine, view) = simulation::open(boot.disk, self.planted)?;
-        let machine = Journaled {
+        let machine = JournaledMachine {
             inner: machine,
             node: boot.node,
             journal: boot.journal.clone(),
@@ -92,21 +92,21 @@ impl Backend for Region {
 
 /// Reads a replica's raw keys as the simulator's integer registers.
 #[derive(Debug)]
-struct Registers(View);
+struct Registers(RawDataView);
 
-impl Peek for Registers {
+impl RegisterReader for Registers {
     fn get(&self, key: u64) -> Result<Option<u64>, String> {
         let value = self.0.get(&key.to_be_bytes())?;
-        let number = |bytes: Bytes| bytes.as_ref().try_into().map(u64::from_be_bytes);
+        let decode_u64 = |bytes: Bytes| bytes.as_ref().try_into().map(u64::from_be_bytes);
         value
-            .map(number)
+            .map(decode_u64)
             .transpose()
             .map_err(|_| "a value of a wrong length".to_owned())
     }
 
     fn digest(&self) -> Result<u64, String> {
         let mut sum = 0;
-        self.0.each(|key, value| {
+        self.0.for_each_pair(|key, value| {
             sum = mix(sum, u64::from(crc32fast::hash(key)));
             sum = mix(sum, u64::from(crc32fast::hash(value)));
         })?;
@@ -121,13 +121,13 @@ fn mix(state: u64, number: u64) -> u64 {
 
 /// Wraps the store's state machine. Translates the simulator's commands into the store's, and records each
 /// applied entry in the journal.
-struct Journaled {
+struct JournaledMachine {
     inner: Box<dyn StateMachine>,
     node: u64,
     journal: SharedJournal,
 }
 
-fn own(command: Command) -> Vec<u8> {
+fn encode_store_command(command: Command) -> Vec<u8> {
     match command {
         Command::Put { key, value, .. } => simulation::put(&key.to_be_bytes(), &value.to_be_bytes()),
         Command::Cas { key, old, new, .. } => {
@@ -136,7 +136,7 @@ fn own(command: Command) -> Vec<u8> {
     }
 }
 
-impl StateMachine for Journaled {
+impl StateMachine for JournaledMachine {
     fn applied_index(&self) -> u64 {
         self.inner.applied_index()
     }
@@ -149,39 +149,39 @@ impl StateMachine for Journaled {
                 Payload::Noop | Payload::Membership(_) => None,
             });
         }
-        let texts: Vec<Vec<u8>> = commands
+        let encoded_commands: Vec<Vec<u8>> = commands
             .iter()
-            .map(|command| command.map(own).unwrap_or_default())
+            .map(|command| command.map(encode_store_command).unwrap_or_default())
             .collect();
-        let turned: Vec<Committed<'_>> = entries
+        let translated: Vec<Committed<'_>> = entries
             .iter()
-            .zip(&texts)
-            .map(|(entry, text)| Committed {
+            .zip(&encoded_commands)
+            .map(|(entry, encoded)| Committed {
                 payload: match entry.payload {
-                    Payload::Command(_) => Payload::Command(text),
+                    Payload::Command(_) => Payload::Command(encoded),
                     other => other,
                 },
                 ..*entry
             })
             .collect();
-        let answers = self.inner.apply(&turned)?;
-        let shared = self.journal.clone();
-        let mut journal = shared.lock();
+        let store_responses = self.inner.apply(&translated)?;
+        let shared_journal = self.journal.clone();
+        let mut journal = shared_journal.lock();
         let mut responses = Vec::new();
-        for ((entry, command), answer) in entries.iter().zip(commands).zip(answers) {
-            let content = match entry.payload {
+        for ((entry, command), store_response) in entries.iter().zip(commands).zip(store_responses) {
+            let content_hash = match entry.payload {
                 Payload::Command(bytes) => crc32fast::hash(bytes),
                 Payload::Noop => 1,
                 Payload::Membership(_) => 2,
             };
-            journal.entry(self.node, entry.index, entry.term, content);
-            let mut done = false;
+            journal.record_entry(self.node, entry.index, entry.term, content_hash);
+            let mut succeeded = false;
             if let Some(command) = command {
-                journal.op(self.node, command.op(), entry.index);
-                done = simulation::done(&answer, matches!(command, Command::Cas { .. }))?;
+                journal.record_op(self.node, command.op(), entry.index);
+                succeeded = simulation::took_effect(&store_response, matches!(command, Command::Cas { .. }))?;
             }
-            journal.state(self.node, entry.index, mix(entry.index, u64::from(done)));
-            responses.push(Bytes::copy_from_slice(&[u8::from(done)]));
+            journal.record_state(self.node, entry.index, mix(entry.index, u64::from(succeeded)));
+            responses.push(Bytes::copy_from_slice(&[u8::from(succeeded)]));
         }
         Ok(responses)
     }
@@ -205,12 +205,12 @@ impl StateMachine for Journaled {
 
 /// Runs one seed.
 pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report> {
-    let (planted, below) = match bug {
+    let (planted, lower_layer_bug) = match bug {
         None => (None, None),
         Some(Bug::Machine(planted)) => (Some(planted), None),
-        Some(Bug::Below(below)) => (None, Some(below)),
+        Some(Bug::LowerLayer(lower_layer_bug)) => (None, Some(lower_layer_bug)),
     };
-    registers::run_on(seed, members, below, Box::new(Region { planted }))
+    registers::run_on(seed, members, lower_layer_bug, Box::new(RegionBackend { planted }))
 }
 
 /// Runs `seeds` consecutive seeds, starting at `first`. See [`testkit::sim::run_many`].
@@ -222,11 +222,11 @@ pub fn run_many(
     progress: impl Fn(&Report) + Sync,
 ) -> Result<Summary, String> {
     let run = |seed| run(seed, members, None);
-    let repeat = |seed| format!("cargo xtask sim flaredb --seed {seed} --members {members}");
-    testkit::sim::run_many(first, seeds, jobs, &run, &repeat, progress)
+    let repro_command = |seed| format!("cargo xtask sim flaredb --seed {seed} --members {members}");
+    testkit::sim::run_many(first, seeds, jobs, &run, &repro_command, progress)
 }
 
 /// Looks for a planted bug in at most `seeds` seeds.
 pub fn find_bug(bug: Bug, first: u64, seeds: u64, members: u64) -> std::io::Result<Option<Report>> {
-    testkit::sim::find(first, seeds, |seed| run(seed, members, Some(bug)))
+    testkit::sim::find_violation(first, seeds, |seed| run(seed, members, Some(bug)))
 }

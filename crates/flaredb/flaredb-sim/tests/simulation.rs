@@ -5,7 +5,7 @@
 use flaredb_sim::Bug;
 
 #[test]
-fn replicas_survive() {
+fn region_replicas_survive_faults() {
     for members in [3, 5] {
         let summary = flaredb_sim::run_many(0, 4, members, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
         assert!(summary.operations > 500, "{summary:?}");
@@ -17,23 +17,23 @@ fn regions_survive_splits_merges_and_moves() {
     for stores in [3, 5] {
         let summary =
             flaredb_sim::stores::run_many(0, 2, stores, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-        assert!(summary.faults.noted("Absorbed") > 0, "{summary:?}");
+        assert!(summary.faults.service_event_count("Absorbed") > 0, "{summary:?}");
     }
 }
 
 #[test]
-fn bugs_of_the_machine_are_found() {
+fn planted_state_machine_bugs_are_found() {
     for (bug, budget) in Bug::ALL {
         if let Bug::Machine(_) = bug {
-            let found = flaredb_sim::find_bug(bug, 0, budget, 3).unwrap();
-            assert!(found.is_some(), "{} was not found in {budget} seeds", bug.name());
+            let report = flaredb_sim::find_bug(bug, 0, budget, 3).unwrap();
+            assert!(report.is_some(), "{} was not found in {budget} seeds", bug.name());
         }
     }
 }
 
 #[test]
-fn seeds_that_once_failed_pass() {
-    let found = [
+fn regression_seeds_pass() {
+    let regressions = [
         // A power loss undid a split, but the new region's log survived.
         (99, 3),
         // A delayed message for a store's earlier replica reached its new replica.
@@ -43,7 +43,7 @@ fn seeds_that_once_failed_pass() {
         // A sleeping replica missed its own removal.
         (1775, 5),
     ];
-    for (seed, stores) in found {
+    for (seed, stores) in regressions {
         flaredb_sim::stores::run_many(seed, 1, stores, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
     }
 }

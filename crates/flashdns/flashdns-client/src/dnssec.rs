@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use crate::{
     DnsClient,
     types::{KeyRole, SigningKey},
-    zones::path,
+    zones::zone_path,
 };
 
 /// The kind of records that prove that a name does not exist.
@@ -260,7 +260,7 @@ impl DnsClient {
     pub async fn set_algorithm(&self, zone: &str, algorithm: Algorithm) -> Result<DnssecStatus, RestError> {
         let request = self
             .rest
-            .request(Method::PUT, &format!("{}/dnssec/algorithm", path(zone)));
+            .request(Method::PUT, &format!("{}/dnssec/algorithm", zone_path(zone)));
         self.rest.json(request.json(&SetAlgorithm { algorithm })).await
     }
 
@@ -268,7 +268,7 @@ impl DnsClient {
     pub async fn export_keys(&self, zone: &str) -> Result<ExportedKeys, RestError> {
         let request = self
             .rest
-            .request(Method::POST, &format!("{}/dnssec/export", path(zone)));
+            .request(Method::POST, &format!("{}/dnssec/export", zone_path(zone)));
         self.rest.json(request).await
     }
 
@@ -276,13 +276,13 @@ impl DnsClient {
     pub async fn import_keys(&self, zone: &str, keys: &ImportKeys) -> Result<DnssecStatus, RestError> {
         let request = self
             .rest
-            .request(Method::POST, &format!("{}/dnssec/keys", path(zone)));
+            .request(Method::POST, &format!("{}/dnssec/keys", zone_path(zone)));
         self.rest.json(request.json(keys)).await
     }
 
     /// Returns the DNSSEC state of a signed zone.
     pub async fn dnssec_status(&self, zone: &str) -> Result<DnssecStatus, RestError> {
-        let request = self.rest.request(Method::GET, &format!("{}/dnssec", path(zone)));
+        let request = self.rest.request(Method::GET, &format!("{}/dnssec", zone_path(zone)));
         self.rest.json(request).await
     }
 
@@ -290,7 +290,7 @@ impl DnsClient {
     pub async fn set_denial(&self, zone: &str, denial: &Denial) -> Result<DnssecStatus, RestError> {
         let request = self
             .rest
-            .request(Method::PUT, &format!("{}/dnssec/denial", path(zone)));
+            .request(Method::PUT, &format!("{}/dnssec/denial", zone_path(zone)));
         self.rest.json(request.json(denial)).await
     }
 }

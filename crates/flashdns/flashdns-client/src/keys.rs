@@ -108,14 +108,14 @@ impl std::fmt::Debug for CreateKey {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Keys {
+struct KeyListResponse {
     keys: Vec<KeyDetails>,
 }
 
 impl DnsClient {
     /// Lists the TSIG keys that the caller may see, with their limits.
     pub async fn list_key_details(&self) -> Result<Vec<KeyDetails>, RestError> {
-        let list: Keys = self.rest.json(self.rest.request(Method::GET, "/v1/keys")).await?;
+        let list: KeyListResponse = self.rest.json(self.rest.request(Method::GET, "/v1/keys")).await?;
         Ok(list.keys)
     }
 

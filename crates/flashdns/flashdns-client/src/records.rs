@@ -6,12 +6,12 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{DnsClient, zones::path};
+use crate::{DnsClient, zones::zone_path};
 
 /// TTL of a new record set when the request gives none, in seconds.
 pub const DEFAULT_TTL_S: u32 = 300;
 /// Number of names per page that [`DnsClient::list_records`] requests.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// The origin of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,7 +135,7 @@ pub struct ChangeResult {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Page {
+struct RecordPage {
     records: Vec<Record>,
     #[serde(default)]
     next_page: Option<String>,
@@ -155,8 +155,8 @@ impl DnsClient {
         loop {
             let filters = [("name", name), ("type", rtype), ("page_token", token.as_deref())];
             let filters: Vec<_> = filters.into_iter().filter(|(_, value)| value.is_some()).collect();
-            let request = self.rest.request(Method::GET, &path).query(&[("limit", PAGE)]);
-            let page: Page = self.rest.json(request.query(&filters)).await?;
+            let request = self.rest.request(Method::GET, &path).query(&[("limit", PAGE_SIZE)]);
+            let page: RecordPage = self.rest.json(request.query(&filters)).await?;
             records.extend(page.records);
             token = page.next_page;
             if token.is_none() {
@@ -173,7 +173,7 @@ impl DnsClient {
     ) -> Result<ChangeResult, RestError> {
         let request = self
             .rest
-            .request(Method::POST, &format!("{}/changes", path(zone)));
+            .request(Method::POST, &format!("{}/changes", zone_path(zone)));
         self.rest.json(request.json(&RecordChanges { changes })).await
     }
 }

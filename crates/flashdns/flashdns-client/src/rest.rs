@@ -15,7 +15,7 @@ use crate::types::{
 /// Timeout of one request. It is long because a large import takes a few hundred transactions.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Media type of zone files (RFC 4027).
-const ZONE_FILE: &str = "text/dns";
+const ZONE_FILE_MEDIA_TYPE: &str = "text/dns";
 const FLASHDNS: Server = Server {
     name: "FlashDNS",
     hint: "`hearth status` shows what runs",
@@ -127,20 +127,20 @@ impl DnsClient {
     /// Returns the DNSSEC keys and state of a signed zone.
     pub async fn signed_zone(&self, zone: &str) -> Result<SignedZone, RestError> {
         self.rest
-            .json(self.rest.request(Method::GET, &signing(zone)))
+            .json(self.rest.request(Method::GET, &dnssec_path(zone)))
             .await
     }
 
     /// Enables DNSSEC signing for a zone.
     pub async fn sign_zone(&self, zone: &str) -> Result<SignedZone, RestError> {
         self.rest
-            .json(self.rest.request(Method::POST, &signing(zone)))
+            .json(self.rest.request(Method::POST, &dnssec_path(zone)))
             .await
     }
 
     /// Starts unsigning a zone. With `force`, the zone is unsigned immediately.
     pub async fn unsign_zone(&self, zone: &str, force: bool) -> Result<(), RestError> {
-        let request = self.rest.request(Method::DELETE, &signing(zone));
+        let request = self.rest.request(Method::DELETE, &dnssec_path(zone));
         self.rest
             .body(request.query(&[("force", force)]))
             .await
@@ -149,7 +149,7 @@ impl DnsClient {
 
     /// Starts a key rollover by creating a successor to the active key.
     pub async fn roll_key(&self, zone: &str, role: KeyRole) -> Result<SignedZone, RestError> {
-        let path = format!("{}/rolls", signing(zone));
+        let path = format!("{}/rolls", dnssec_path(zone));
         self.rest
             .json(self.rest.request(Method::POST, &path).json(&NewRoll { role }))
             .await
@@ -157,7 +157,7 @@ impl DnsClient {
 
     /// Reports the key tag of the DS record in the parent zone. `None` means that the DS has been removed.
     pub async fn ds_seen(&self, zone: &str, tag: Option<u16>) -> Result<SignedZone, RestError> {
-        let path = format!("{}/ds", signing(zone));
+        let path = format!("{}/ds", dnssec_path(zone));
         self.rest
             .json(self.rest.request(Method::PUT, &path).json(&DsSeen { tag }))
             .await
@@ -179,12 +179,12 @@ impl DnsClient {
             .rest
             .request(Method::PUT, &path)
             .query(&[("dry_run", dry_run)])
-            .header(CONTENT_TYPE, ZONE_FILE)
+            .header(CONTENT_TYPE, ZONE_FILE_MEDIA_TYPE)
             .body(file);
         self.rest.json(request).await
     }
 }
 
-fn signing(zone: &str) -> String {
+fn dnssec_path(zone: &str) -> String {
     format!("/v1/zones/{}/dnssec", crate::zone_segment(zone))
 }

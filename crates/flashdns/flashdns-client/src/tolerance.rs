@@ -6,7 +6,7 @@ use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 /// the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
-    stand_ins: &["public"],
+    fallback_values: &["public"],
     write_backs: &[
         WriteBack::body("/v1/zones/{zone}/dnssec/denial", "/denial").read_at("/v1/zones/{zone}/dnssec")
     ],

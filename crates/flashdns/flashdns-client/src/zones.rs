@@ -277,18 +277,18 @@ pub struct PromoteZone {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Zones {
+struct ZoneDetailsList {
     zones: Vec<ZoneDetails>,
 }
 
-pub(crate) fn path(zone: &str) -> String {
+pub(crate) fn zone_path(zone: &str) -> String {
     format!("/v1/zones/{}", crate::zone_segment(zone))
 }
 
 impl DnsClient {
     /// Lists the zones that the caller may see, with their options.
     pub async fn list_zone_details(&self) -> Result<Vec<ZoneDetails>, RestError> {
-        let list: Zones = self
+        let list: ZoneDetailsList = self
             .rest
             .json(self.rest.request(Method::GET, "/v1/zones"))
             .await?;
@@ -297,7 +297,7 @@ impl DnsClient {
 
     /// Returns the details of one zone.
     pub async fn get_zone(&self, zone: &str) -> Result<ZoneDetails, RestError> {
-        self.rest.json(self.rest.request(Method::GET, &path(zone))).await
+        self.rest.json(self.rest.request(Method::GET, &zone_path(zone))).await
     }
 
     /// Creates a primary or a secondary zone.
@@ -308,7 +308,7 @@ impl DnsClient {
 
     /// Changes a zone's options.
     pub async fn update_zone(&self, zone: &str, update: &ZoneUpdate) -> Result<ZoneDetails, RestError> {
-        let request = self.rest.request(Method::PATCH, &path(zone));
+        let request = self.rest.request(Method::PATCH, &zone_path(zone));
         self.rest.json(request.json(update)).await
     }
 
@@ -316,7 +316,7 @@ impl DnsClient {
     pub async fn promote_zone(&self, zone: &str, promote: &PromoteZone) -> Result<ZoneDetails, RestError> {
         let request = self
             .rest
-            .request(Method::POST, &format!("{}/promote", path(zone)));
+            .request(Method::POST, &format!("{}/promote", zone_path(zone)));
         self.rest.json(request.json(promote)).await
     }
 }

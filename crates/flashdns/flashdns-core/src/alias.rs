@@ -7,7 +7,7 @@
 use std::{cell::OnceCell, net::IpAddr};
 
 use crate::{
-    answer::{Failed, Found, Responder, Step},
+    answer::{AnswerError, StepOutcome, Responder, ChainStep},
     guest::Guest,
     limits::MAX_CNAME_CHAIN,
     message::{Section, rcode},
@@ -20,15 +20,15 @@ use crate::{
 
 /// The resolution state of an ALIAS target that is not served by this server.
 #[derive(Clone, Copy, Debug, Default)]
-pub enum Elsewhere<'c> {
+pub enum ExternalTarget<'c> {
     /// The caller does not resolve external targets. The response is SERVFAIL.
     #[default]
-    Unknown,
+    Unavailable,
     /// The target is not resolved yet. Its name is stored in the cell; the caller must discard the response,
     /// resolve the name and repeat the query.
-    Wanted(&'c OnceCell<DnsName>),
+    Pending(&'c OnceCell<DnsName>),
     /// The result of resolving the target.
-    Known(&'c Addresses),
+    Resolved(&'c Addresses),
 }
 
 /// The result of resolving an external ALIAS target: its addresses, or a failed lookup.
@@ -37,7 +37,7 @@ pub struct Addresses {
     /// The address records, encoded like a row of the name tree.
     row: Vec<u8>,
     /// False if the lookup failed.
-    is_known: bool,
+    is_resolved: bool,
 }
 
 impl Addresses {
@@ -48,38 +48,38 @@ impl Addresses {
             let v4 = <[u8; 4]>::try_from(data).map(IpAddr::from);
             v4.or_else(|_| <[u8; 16]>::try_from(data).map(IpAddr::from)).ok()
         };
-        let rdatas = Node::at(&self.row).sets().flat_map(Set::rdatas);
-        self.is_known.then(|| rdatas.filter_map(address).collect())
+        let rdatas = Node::from_row(&self.row).sets().flat_map(Set::rdatas);
+        self.is_resolved.then(|| rdatas.filter_map(address).collect())
     }
 
-    pub(crate) fn unknown() -> Self {
+    pub(crate) fn failed() -> Self {
         Self {
             row: Vec::new(),
-            is_known: false,
+            is_resolved: false,
         }
     }
 
     /// Creates the result of a successful lookup. `set` is `None` if the name has no records of the requested
     /// type.
-    pub(crate) fn known(set: Option<RrSet>) -> Self {
+    pub(crate) fn resolved(set: Option<RrSet>) -> Self {
         let mut row = Vec::new();
         node::write(&mut row, &[0], 0, set.as_slice());
-        Self { row, is_known: true }
+        Self { row, is_resolved: true }
     }
 }
 
 /// Returns the address types that an ALIAS at `node` adds to its type bitmap, except `denied`.
-pub(crate) fn types(node: Node<'_>, denied: Rtype) -> impl Iterator<Item = u16> {
-    let all = [Rtype::A, Rtype::AAAA];
-    let is_there = node.set(Rtype::ALIAS).is_some();
-    all.into_iter()
-        .filter(move |rtype| is_there && *rtype != denied)
+pub(crate) fn implied_types(node: Node<'_>, denied: Rtype) -> impl Iterator<Item = u16> {
+    let address_types = [Rtype::A, Rtype::AAAA];
+    let has_alias = node.set(Rtype::ALIAS).is_some();
+    address_types.into_iter()
+        .filter(move |rtype| has_alias && *rtype != denied)
         .map(|rtype| rtype.0)
 }
 
 impl<'a> Responder<'_, 'a> {
     /// Answers an A or AAAA query at a name that has an ALIAS. Returns `None` if no ALIAS applies.
-    pub(crate) fn aliased(&mut self, step: &Step<'a>, node: Node<'a>) -> Option<Found<'a>> {
+    pub(crate) fn answer_alias(&mut self, step: &ChainStep<'a>, node: Node<'a>) -> Option<StepOutcome<'a>> {
         if !matches!(self.question.rtype, Rtype::A | Rtype::AAAA) {
             return None;
         }
@@ -87,32 +87,32 @@ impl<'a> Responder<'_, 'a> {
         let alias = node
             .set(Rtype::ALIAS)
             .filter(|_| node.set(self.question.rtype).is_none())?;
-        let zone = self.signs(step);
+        let zone = self.signature_source(step);
         let guest = self.guest;
         let snapshot = self.snapshot;
         // The target of an ALIAS at a name that all tenants share was chosen by the owner of the shared zone,
         // so it is resolved without the guest's visibility restrictions.
         let is_common =
-            |guest: &Guest| guest.is_common(step.lower()) || snapshot.common.contains_key(step.lower());
-        let seen_by = self.viewer.guest.filter(|_| !guest.is_some_and(is_common));
-        let found = self.lead(alias, seen_by);
+            |guest: &Guest| guest.is_common(step.lower()) || snapshot.shared_names.contains_key(step.lower());
+        let target_guest = self.viewer.guest.filter(|_| !guest.is_some_and(is_common));
+        let resolved = self.resolve_alias(alias, target_guest);
         self.guest = guest;
         self.snapshot = snapshot;
-        let result = match found {
+        let result = match resolved {
             Ok(Some(set)) => self.put_set(Section::Answer, step.name, set, zone),
-            Ok(None) => self.negative(step, Some(node)),
-            Err(failed) => Err(failed),
+            Ok(None) => self.put_negative_answer(step, Some(node)),
+            Err(error) => Err(error),
         };
-        Some(Found::End(rcode::NOERROR, result))
+        Some(StepOutcome::End(rcode::NOERROR, result))
     }
 
     /// Switches to the tree that has the target of an ALIAS. Outside the zone `home`, the target is resolved as for a client
     /// that uses this server as its resolver, so that no tenant can capture it by creating a zone.
-    fn enter(&mut self, target: &[u8], home: &'a Snapshot, guest: Option<&'a Guest>) {
+    fn switch_to_target_tree(&mut self, target: &[u8], home: &'a Snapshot, guest: Option<&'a Guest>) {
         let mut viewer = self.viewer;
-        let seen = self.main.primary_for(target, false, viewer);
+        let visible_zone = self.main.primary_for(target, false, viewer);
         viewer.audience = viewer.audience.max(Audience::Recursive);
-        let primary = seen
+        let primary = visible_zone
             .filter(|zone| std::ptr::eq(&zone.tree, home))
             .or_else(|| self.main.primary_for(target, false, viewer));
         self.snapshot = primary.map_or(self.main, |zone| &zone.tree);
@@ -121,29 +121,29 @@ impl<'a> Responder<'_, 'a> {
 
     /// Follows an ALIAS chain and returns the target's addresses as `guest` sees them, or `None` if it has
     /// none. The TTL is the lowest along the chain.
-    fn lead(&mut self, alias: Set<'a>, guest: Option<&'a Guest>) -> Result<Option<Set<'a>>, Failed> {
+    fn resolve_alias(&mut self, alias: Set<'a>, guest: Option<&'a Guest>) -> Result<Option<Set<'a>>, AnswerError> {
         let home = self.snapshot;
-        let wanted = self.question.rtype;
-        let mut at = alias;
+        let qtype = self.question.rtype;
+        let mut current = alias;
         let mut ttl_s = alias.ttl_s;
         for _ in 0..MAX_CNAME_CHAIN {
-            let Some(name) = at.rdatas().next() else { break };
-            self.enter(name, home, guest);
-            let step = self.step(name).filter(|step| step.walk.cut.is_none());
+            let Some(name) = current.rdatas().next() else { break };
+            self.switch_to_target_tree(name, home, guest);
+            let step = self.lookup(name).filter(|step| step.walk.cut.is_none());
             let node = match &step {
-                Some(step) if step.walk.redirect.is_some() => None,
+                Some(step) if step.walk.dname.is_some() => None,
                 Some(step) => step.walk.exact.or_else(|| self.wildcard(step)),
-                None => self.elsewhere(name)?,
+                None => self.external_node(name)?,
             };
             let Some(node) = node else { break };
-            if let Some(mut set) = node.set(wanted) {
+            if let Some(mut set) = node.set(qtype) {
                 set.ttl_s = set.ttl_s.min(ttl_s);
                 return Ok(Some(set));
             }
             let Some(next) = node.set(Rtype::CNAME).or_else(|| node.set(Rtype::ALIAS)) else {
                 break;
             };
-            at = next;
+            current = next;
             ttl_s = ttl_s.min(next.ttl_s);
         }
         Ok(None)
@@ -151,17 +151,17 @@ impl<'a> Responder<'_, 'a> {
 
     /// Returns the records of an external target. If it is not resolved yet, records its name for the caller
     /// and fails.
-    fn elsewhere(&self, name: &[u8]) -> Result<Option<Node<'a>>, Failed> {
-        match self.elsewhere {
-            Elsewhere::Known(addresses) if addresses.is_known => Ok(Some(Node::at(&addresses.row))),
-            Elsewhere::Wanted(place) => {
+    fn external_node(&self, name: &[u8]) -> Result<Option<Node<'a>>, AnswerError> {
+        match self.external_target {
+            ExternalTarget::Resolved(addresses) if addresses.is_resolved => Ok(Some(Node::from_row(&addresses.row))),
+            ExternalTarget::Pending(cell) => {
                 if let Ok(name) = DnsName::from_wire(name) {
                     // A query has at most one external target, so the cell is set only once.
-                    let _ = place.set(name);
+                    let _ = cell.set(name);
                 }
-                Err(Failed::Unknown)
+                Err(AnswerError::UnresolvedAlias)
             }
-            Elsewhere::Known(_) | Elsewhere::Unknown => Err(Failed::Unknown),
+            ExternalTarget::Resolved(_) | ExternalTarget::Unavailable => Err(AnswerError::UnresolvedAlias),
         }
     }
 }

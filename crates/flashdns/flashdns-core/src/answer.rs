@@ -6,7 +6,7 @@
 use std::cell::OnceCell;
 
 use crate::{
-    alias::Elsewhere,
+    alias::ExternalTarget,
     cookie::Cookies,
     dnssec::{Denial, denial, denial::negative_ttl, presigned},
     guest::Guest,
@@ -17,9 +17,9 @@ use crate::{
     message::{self, Edns, Flags, Question, Section, Writer, rcode},
     node::{Node, Set},
     primary::Viewer,
-    render::Rendered,
+    render::RenderedZone,
     reverse,
-    rr::{Rtype, target},
+    rr::{Rtype, additional_target},
     tree::{Snapshot, Walk},
 };
 
@@ -37,7 +37,7 @@ pub enum Transport {
 pub enum Outcome {
     /// No response is sent, because the message is shorter than a header or is itself a response. Answering
     /// responses could make two servers loop forever.
-    Silence,
+    NoReply,
     /// The response is in the output buffer.
     Reply {
         /// The response code, including the extended bits.
@@ -49,10 +49,10 @@ pub enum Outcome {
 
 /// Everything besides the message and the snapshot that a response depends on.
 #[derive(Clone, Copy, Debug)]
-pub struct Ask<'c> {
+pub struct QueryContext<'c> {
     pub transport: Transport,
     /// Bytes of the client's size limit to keep free for a TSIG record.
-    pub room: usize,
+    pub reserved_bytes: usize,
     /// The inputs for DNS cookies. With `None`, cookies are ignored.
     pub cookies: Option<Cookies<'c>>,
     /// Current Unix time, used for DNSSEC signatures.
@@ -62,57 +62,57 @@ pub struct Ask<'c> {
     /// The client may use this server as its resolver. Its queries with RD set see only approved primary zones.
     pub may_recurse: bool,
     /// The resolution state of an external ALIAS target.
-    pub elsewhere: Elsewhere<'c>,
+    pub external_target: ExternalTarget<'c>,
 }
 
 /// Answers one query from unsigned zones, replacing the contents of `out`. Never panics or fails.
 ///
 /// This function has no clock to sign with, so it cannot answer a DNSSEC query for a signed zone. Use
-/// [`answer_to`] for that.
+/// [`answer_with_context`] for that.
 pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Outcome {
-    let ask = Ask {
+    let context = QueryContext {
         transport,
-        room: 0,
+        reserved_bytes: 0,
         cookies: None,
         now_s: 0,
         guest: None,
         may_recurse: false,
-        elsewhere: Elsewhere::Unknown,
+        external_target: ExternalTarget::Unavailable,
     };
-    answer_to(snapshot, query, &ask, out).0
+    answer_with_context(snapshot, query, &context, out).0
 }
 
 /// Like [`answer()`], with a full context. Also returns whether the client sent a valid server cookie, which
 /// proves that its source address is not spoofed.
-pub fn answer_to(snapshot: &Snapshot, query: &[u8], ask: &Ask<'_>, out: &mut Vec<u8>) -> (Outcome, bool) {
+pub fn answer_with_context(snapshot: &Snapshot, query: &[u8], context: &QueryContext<'_>, out: &mut Vec<u8>) -> (Outcome, bool) {
     out.clear();
     let Some((id, flags)) = message::header(query) else {
-        return (Outcome::Silence, false);
+        return (Outcome::NoReply, false);
     };
     if flags.is_response() {
-        return (Outcome::Silence, false);
+        return (Outcome::NoReply, false);
     }
     let reply = |rcode, rtype| Outcome::Reply { rcode, rtype };
     // A response without records fits every transport.
-    let plain = PLAIN_UDP_REPLY;
+    let plain_limit = PLAIN_UDP_REPLY;
     if flags.opcode() != 0 {
-        Writer::new(out, plain, id, flags, None, None).finish(rcode::NOTIMP);
+        Writer::new(out, plain_limit, id, flags, None, None).finish(rcode::NOTIMP);
         return (reply(rcode::NOTIMP, None), false);
     }
     let (question, edns) = match message::body(query) {
         Ok(parts) => parts,
         Err(question) => {
-            Writer::new(out, plain, id, flags, question, None).finish(rcode::FORMERR);
+            Writer::new(out, plain_limit, id, flags, question, None).finish(rcode::FORMERR);
             return (reply(rcode::FORMERR, question.map(|q| q.rtype)), false);
         }
     };
-    let cookie = edns.and_then(|edns| edns.cookie).zip(ask.cookies);
-    let is_proven = cookie.is_some_and(|(sent, cookies)| cookies.is_good(sent));
-    let limit = limit(ask.transport, edns).saturating_sub(ask.room).max(MIN_ROOM);
+    let cookie = edns.and_then(|edns| edns.cookie).zip(context.cookies);
+    let has_valid_cookie = cookie.is_some_and(|(option, cookies)| cookies.is_valid(option));
+    let limit = response_size_limit(context.transport, edns).saturating_sub(context.reserved_bytes).max(MIN_RESPONSE_LIMIT);
     let writer = Writer::new(out, limit, id, flags, Some(question), edns)
-        .with_cookie(cookie.map(|(sent, cookies)| cookies.make(sent)));
-    let made = Made::default();
-    let viewer = Viewer::new(ask.guest, ask.may_recurse && flags.has(Flags::RD));
+        .with_cookie(cookie.map(|(option, cookies)| cookies.response_cookie(option)));
+    let synthesized_names = SynthesizedNames::default();
+    let viewer = Viewer::new(context.guest, context.may_recurse && flags.has(Flags::RD));
     let primary = snapshot.primary_for(question.name, question.rtype == Rtype::DS, viewer);
     let tree = primary.map_or(snapshot, |zone| &zone.tree);
     let dnssec_ok = edns.is_some_and(|edns| edns.dnssec_ok);
@@ -130,28 +130,28 @@ pub fn answer_to(snapshot: &Snapshot, query: &[u8], ask: &Ask<'_>, out: &mut Vec
         proved: Vec::new(),
         question,
         writer,
-        made: &made,
+        synthesized_names: &synthesized_names,
         dnssec_ok,
-        now_s: ask.now_s,
+        now_s: context.now_s,
         // A primary zone is either fully visible or not at all, so its names are not filtered per guest.
-        guest: ask.guest.filter(|_| primary.is_none()),
-        elsewhere: ask.elsewhere,
+        guest: context.guest.filter(|_| primary.is_none()),
+        external_target: context.external_target,
     };
     let rcode = responder.respond(edns);
     responder.writer.finish(rcode);
-    (reply(rcode, Some(question.rtype)), is_proven)
+    (reply(rcode, Some(question.rtype)), has_valid_cookie)
 }
 
 /// Writes an empty response with the TC flag, which makes the client retry over TCP.
-pub fn truncated(query: &[u8], out: &mut Vec<u8>) {
-    message::truncated(query, out);
+pub fn write_truncated(query: &[u8], out: &mut Vec<u8>) {
+    message::write_truncated(query, out);
 }
 
 /// Lower bound of the response size limit: the header, the longest question, an OPT record and a cookie.
-const MIN_ROOM: usize = 12 + MAX_NAME + 4 + 11 + 28;
+const MIN_RESPONSE_LIMIT: usize = 12 + MAX_NAME + 4 + 11 + 28;
 
 /// Returns the maximum size of a response to this client, in bytes.
-pub(crate) fn limit(transport: Transport, edns: Option<Edns<'_>>) -> usize {
+pub(crate) fn response_size_limit(transport: Transport, edns: Option<Edns<'_>>) -> usize {
     match (transport, edns) {
         (Transport::Tcp, _) => MAX_TCP_REPLY,
         (Transport::Udp, None) => PLAIN_UDP_REPLY,
@@ -160,16 +160,16 @@ pub(crate) fn limit(transport: Transport, edns: Option<Edns<'_>>) -> usize {
 }
 
 /// Storage for the CNAME targets synthesized from DNAMEs, at most one per step of a chain.
-type Made = [OnceCell<Box<[u8]>>; MAX_CNAME_CHAIN];
+type SynthesizedNames = [OnceCell<Box<[u8]>>; MAX_CNAME_CHAIN];
 
 /// The reason why a response could not be completed.
-pub(crate) enum Failed {
+pub(crate) enum AnswerError {
     /// The records do not fit. The TC flag is set and nothing more is written.
     Truncated,
     /// The zone is signed, but no signature can be created now. The response is an empty SERVFAIL.
     Unsignable,
     /// An external ALIAS target is not resolved. The response is an empty SERVFAIL.
-    Unknown,
+    UnresolvedAlias,
 }
 
 /// The state of one response while it is being built.
@@ -180,23 +180,23 @@ pub(crate) struct Responder<'o, 'a> {
     /// The tree that answers the query: the main tree or a primary zone's.
     pub(crate) snapshot: &'a Snapshot,
     /// The precomputed signatures of that tree's zones.
-    pub(crate) rendered: &'a [Rendered],
+    pub(crate) rendered: &'a [RenderedZone],
     /// Names that were answered from a wildcard and still need a proof that they do not exist.
     pub(crate) expanded: Vec<&'a [u8]>,
     /// Owners of the stored NSEC and NSEC3 records that are already in the response.
     pub(crate) proved: Vec<Node<'a>>,
     pub(crate) question: Question<'a>,
     pub(crate) writer: Writer<'o, 'a>,
-    made: &'a Made,
+    synthesized_names: &'a SynthesizedNames,
     /// Whether the query has the DO bit.
     pub(crate) dnssec_ok: bool,
     pub(crate) now_s: u64,
     pub(crate) guest: Option<&'a Guest>,
-    pub(crate) elsewhere: Elsewhere<'a>,
+    pub(crate) external_target: ExternalTarget<'a>,
 }
 
 /// The lookup of one name: the query name, or a later name in its CNAME chain.
-pub(crate) struct Step<'a> {
+pub(crate) struct ChainStep<'a> {
     /// The name in its original case, as in the question or the CNAME.
     pub(crate) name: &'a [u8],
     /// The name in lower case, padded with zeros.
@@ -211,13 +211,13 @@ pub(crate) struct Step<'a> {
     pub(crate) parent_side: bool,
 }
 
-impl<'a> Step<'a> {
+impl<'a> ChainStep<'a> {
     pub(crate) fn lower(&self) -> &[u8] {
         self.lower.get(..self.name.len()).unwrap_or(&[])
     }
 
-    /// Returns the suffix of the name that starts at byte offset `at`.
-    pub(crate) fn tail(&self, at: usize) -> &'a [u8] {
+    /// Returns the suffix of the name that starts at byte offset `answer_step`.
+    pub(crate) fn suffix(&self, at: usize) -> &'a [u8] {
         self.name.get(at..).unwrap_or(&[0])
     }
 }
@@ -242,16 +242,16 @@ impl<'a> Responder<'_, 'a> {
             return rcode::REFUSED;
         }
         let start = self.writer.mark();
-        let (rcode, done) = self.follow(edns.is_some_and(|edns| edns.compact_ok));
-        match done.and_then(|()| self.prove_expansions()) {
+        let (rcode, result) = self.follow_chain(edns.is_some_and(|edns| edns.compact_ok));
+        match result.and_then(|()| self.prove_expansions()) {
             Ok(()) => rcode,
-            Err(Failed::Truncated) => {
+            Err(AnswerError::Truncated) => {
                 self.writer.truncate();
                 rcode
             }
-            Err(Failed::Unsignable | Failed::Unknown) => {
-                self.writer.back(start);
-                self.writer.clear(Flags::AA);
+            Err(AnswerError::Unsignable | AnswerError::UnresolvedAlias) => {
+                self.writer.rollback(start);
+                self.writer.clear_flag(Flags::AA);
                 rcode::SERVFAIL
             }
         }
@@ -259,12 +259,12 @@ impl<'a> Responder<'_, 'a> {
 
     /// Follows CNAMEs and DNAMEs from the query name to the end of the chain. It stays within one zone; the
     /// client must query a target in another zone itself.
-    fn follow(&mut self, compact_ok: bool) -> (u16, Result<(), Failed>) {
+    fn follow_chain(&mut self, compact_ok: bool) -> (u16, Result<(), AnswerError>) {
         let mut name = self.question.name;
         let mut zone: Option<Node<'a>> = None;
         let mut seen: [&[u8]; MAX_CNAME_CHAIN] = [&[]; MAX_CNAME_CHAIN];
-        for place in 0..MAX_CNAME_CHAIN {
-            let Some(step) = self.step(name) else {
+        for depth in 0..MAX_CNAME_CHAIN {
+            let Some(step) = self.lookup(name) else {
                 return (
                     if zone.is_none() {
                         rcode::REFUSED
@@ -274,22 +274,22 @@ impl<'a> Responder<'_, 'a> {
                     Ok(()),
                 );
             };
-            if zone.is_some_and(|zone| !zone.is(step.zone)) {
+            if zone.is_some_and(|zone| !zone.ptr_eq(step.zone)) {
                 break;
             }
-            if zone.is_none() && self.is_unable(&step) {
-                return (rcode::SERVFAIL, Err(Failed::Unsignable));
+            if zone.is_none() && self.is_signing_unavailable(&step) {
+                return (rcode::SERVFAIL, Err(AnswerError::Unsignable));
             }
             zone = Some(step.zone);
-            match self.at(&step) {
+            match self.answer_step(&step) {
                 // RFC 9824, 3.1: a compact denial has the form of a NODATA proof, so the response code must
                 // be NOERROR.
-                Found::End(rcode::NXDOMAIN, result) if !compact_ok && self.denies_compactly(&step) => {
+                StepOutcome::End(rcode::NXDOMAIN, result) if !compact_ok && self.denies_compactly(&step) => {
                     return (rcode::NOERROR, result);
                 }
-                Found::End(rcode, result) => return (rcode, result),
-                Found::Alias(target) => {
-                    if let Some(seen) = seen.get_mut(place) {
+                StepOutcome::End(rcode, result) => return (rcode, result),
+                StepOutcome::Follow(target) => {
+                    if let Some(seen) = seen.get_mut(depth) {
                         *seen = name;
                     }
                     name = target;
@@ -298,7 +298,7 @@ impl<'a> Responder<'_, 'a> {
                     }
                 }
             }
-            if seen.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+            if seen.iter().any(|earlier| earlier.eq_ignore_ascii_case(name)) {
                 break;
             }
         }
@@ -312,16 +312,16 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Looks up `name` in the current tree. Returns `None` if no zone contains it.
-    pub(crate) fn step(&self, name: &'a [u8]) -> Option<Step<'a>> {
+    pub(crate) fn lookup(&self, name: &'a [u8]) -> Option<ChainStep<'a>> {
         let mut lower = [0; MAX_NAME];
         let filled = lower.get_mut(..name.len())?;
         filled.copy_from_slice(name);
         filled.make_ascii_lowercase();
         let mut walk = self.snapshot.walk_as(self.guest, filled);
-        let inside = self
+        let private_node = self
             .guest
-            .and_then(|guest| self.snapshot.inside(guest.network, filled));
-        if let Some(node) = inside {
+            .and_then(|guest| self.snapshot.private_node(guest.network, filled));
+        if let Some(node) = private_node {
             // Records of the guest's private network take precedence. They may be outside every zone, as the
             // network's reverse names are.
             walk = Walk {
@@ -336,12 +336,12 @@ impl<'a> Responder<'_, 'a> {
             walk.exact = None;
             walk.encloser = apex;
         }
-        let above = walk
+        let parent_zone = walk
             .parent
             .filter(|_| self.question.rtype == Rtype::DS && apex == 0);
-        let parent_side = above.is_some();
-        let (zone, apex) = above.unwrap_or((zone, apex));
-        Some(Step {
+        let parent_side = parent_zone.is_some();
+        let (zone, apex) = parent_zone.unwrap_or((zone, apex));
+        Some(ChainStep {
             name,
             lower,
             walk,
@@ -352,93 +352,93 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Writes the records for one name of the chain.
-    fn at(&mut self, step: &Step<'a>) -> Found<'a> {
-        let asks_ds = self.question.rtype == Rtype::DS;
+    fn answer_step(&mut self, step: &ChainStep<'a>) -> StepOutcome<'a> {
+        let is_ds_query = self.question.rtype == Rtype::DS;
         if let Some((cut, start)) = step.walk.cut
-            && !(asks_ds && start == 0)
+            && !(is_ds_query && start == 0)
         {
-            return Found::End(rcode::NOERROR, self.referral(step, cut, start));
+            return StepOutcome::End(rcode::NOERROR, self.put_referral(step, cut, start));
         }
-        self.writer.set(Flags::AA);
-        if let Some((owner, start)) = step.walk.redirect.filter(|_| !step.parent_side) {
-            return self.redirect(step, owner, start);
+        self.writer.set_flag(Flags::AA);
+        if let Some((owner, start)) = step.walk.dname.filter(|_| !step.parent_side) {
+            return self.answer_dname(step, owner, start);
         }
         let node = step.walk.exact.or_else(|| self.wildcard(step));
         // For a guest, the reverse name of a network always exists. Otherwise NXDOMAIN versus NODATA would
         // reveal whether other tenants have addresses in it.
-        let is_network = self.guest.is_some() && reverse::is_part(step.lower());
-        let node = node.or_else(|| is_network.then(Node::vacant));
+        let is_network = self.guest.is_some() && reverse::is_network_name(step.lower());
+        let node = node.or_else(|| is_network.then(Node::empty));
         let Some(node) = node else {
-            return Found::End(rcode::NXDOMAIN, self.negative(step, None));
+            return StepOutcome::End(rcode::NXDOMAIN, self.put_negative_answer(step, None));
         };
-        let wanted = self.question.rtype;
+        let qtype = self.question.rtype;
         if let Some(alias) = node.set(Rtype::CNAME)
-            && !matches!(wanted, Rtype::CNAME | Rtype::ANY)
-            && !(matches!(wanted, Rtype::RRSIG | Rtype::NSEC) && self.has_beside_alias(step, node))
+            && !matches!(qtype, Rtype::CNAME | Rtype::ANY)
+            && !(matches!(qtype, Rtype::RRSIG | Rtype::NSEC) && self.has_dnssec_records_at_cname(step, node))
         {
-            let zone = self.signs(step);
+            let zone = self.signature_source(step);
             return match (
                 self.put_set(Section::Answer, step.name, alias, zone),
                 alias.rdatas().next(),
             ) {
-                (Ok(()), Some(target)) => Found::Alias(target),
-                (Err(failed), _) => Found::End(rcode::NOERROR, Err(failed)),
-                (Ok(()), None) => Found::End(rcode::NOERROR, Err(Failed::Truncated)),
+                (Ok(()), Some(target)) => StepOutcome::Follow(target),
+                (Err(error), _) => StepOutcome::End(rcode::NOERROR, Err(error)),
+                (Ok(()), None) => StepOutcome::End(rcode::NOERROR, Err(AnswerError::Truncated)),
             };
         }
-        if let Some(result) = self.made(step, node) {
-            return Found::End(rcode::NOERROR, result);
+        if let Some(result) = self.answer_dnssec_query(step, node) {
+            return StepOutcome::End(rcode::NOERROR, result);
         }
-        if let Some(found) = self.aliased(step, node) {
-            return found;
+        if let Some(outcome) = self.answer_alias(step, node) {
+            return outcome;
         }
-        let set = match wanted {
+        let set = match qtype {
             // RFC 8482, 4.1: return only the smallest record set, so that ANY cannot be used for
             // amplification attacks.
             Rtype::ANY => {
-                let is_signed = self.signing(step).is_some() || node.set(Rtype::RRSIG).is_some();
+                let is_signed = self.signed_zone(step).is_some() || node.set(Rtype::RRSIG).is_some();
                 let sets = node
                     .sets()
-                    .filter(|set| !is_signed || !denial::is_made(set.rtype));
-                sets.min_by_key(|set| set.weight())
+                    .filter(|set| !is_signed || !denial::is_signer_generated(set.rtype));
+                sets.min_by_key(|set| set.approx_wire_size())
             }
-            wanted => node.set(wanted),
+            qtype => node.set(qtype),
         };
         let result = match set {
-            Some(set) => self.positive(step, set),
-            None => self.negative(step, Some(node)),
+            Some(set) => self.put_positive_answer(step, set),
+            None => self.put_negative_answer(step, Some(node)),
         };
-        Found::End(rcode::NOERROR, result)
+        StepOutcome::End(rcode::NOERROR, result)
     }
 
     /// Whether a name with a CNAME also has the queried RRSIG or NSEC records.
-    fn has_beside_alias(&self, step: &Step<'a>, node: Node<'a>) -> bool {
-        let wanted = self.question.rtype;
-        match self.signing(step) {
-            Some(zone) => wanted == Rtype::RRSIG || !matches!(zone.denial(), Denial::Nsec3(_)),
-            None => node.set(wanted).is_some(),
+    fn has_dnssec_records_at_cname(&self, step: &ChainStep<'a>, node: Node<'a>) -> bool {
+        let qtype = self.question.rtype;
+        match self.signed_zone(step) {
+            Some(zone) => qtype == Rtype::RRSIG || !matches!(zone.denial(), Denial::Nsec3(_)),
+            None => node.set(qtype).is_some(),
         }
     }
 
     /// Answers for a name below a DNAME: writes the DNAME and the synthesized CNAME (RFC 6672, 3.2 and 3.3).
-    fn redirect(&mut self, step: &Step<'a>, owner: Node<'a>, start: usize) -> Found<'a> {
-        let truncated = Found::End(rcode::NOERROR, Err(Failed::Truncated));
+    fn answer_dname(&mut self, step: &ChainStep<'a>, owner: Node<'a>, start: usize) -> StepOutcome<'a> {
+        let truncated = StepOutcome::End(rcode::NOERROR, Err(AnswerError::Truncated));
         let Some(set) = owner.set(Rtype::DNAME) else {
             return truncated;
         };
         let (Some(target), Some(prefix)) = (set.rdatas().next(), step.name.get(..start)) else {
             return truncated;
         };
-        let zone = self.signs(step);
-        if let Err(failed) = self.put_set(Section::Answer, step.tail(start), set, zone) {
-            return Found::End(rcode::NOERROR, Err(failed));
+        let zone = self.signature_source(step);
+        if let Err(error) = self.put_set(Section::Answer, step.suffix(start), set, zone) {
+            return StepOutcome::End(rcode::NOERROR, Err(error));
         }
         if prefix.len() + target.len() > MAX_NAME {
-            return Found::End(rcode::YXDOMAIN, Ok(()));
+            return StepOutcome::End(rcode::YXDOMAIN, Ok(()));
         }
-        let free = self.made.iter().find(|cell| cell.get().is_none());
-        let Some(name) = free.map(|cell| cell.get_or_init(|| [prefix, target].concat().into())) else {
-            return Found::End(rcode::NOERROR, Ok(()));
+        let free_cell = self.synthesized_names.iter().find(|cell| cell.get().is_none());
+        let Some(name) = free_cell.map(|cell| cell.get_or_init(|| [prefix, target].concat().into())) else {
+            return StepOutcome::End(rcode::NOERROR, Ok(()));
         };
         if self
             .writer
@@ -449,7 +449,7 @@ impl<'a> Responder<'_, 'a> {
         }
         // Stop if the query was for the CNAME itself, or if the DNAME points into its own subtree, where
         // following it would only make the name longer.
-        let is_asked = self.question.rtype == Rtype::CNAME;
+        let is_cname_query = self.question.rtype == Rtype::CNAME;
         let is_loop = target
             .len()
             .checked_sub(step.name.len() - start)
@@ -457,17 +457,17 @@ impl<'a> Responder<'_, 'a> {
                 message::starts_label(target, at)
                     && target
                         .get(at..)
-                        .is_some_and(|tail| tail.eq_ignore_ascii_case(step.tail(start)))
+                        .is_some_and(|tail| tail.eq_ignore_ascii_case(step.suffix(start)))
             });
-        if is_asked || is_loop {
-            return Found::End(rcode::NOERROR, Ok(()));
+        if is_cname_query || is_loop {
+            return StepOutcome::End(rcode::NOERROR, Ok(()));
         }
-        Found::Alias(name)
+        StepOutcome::Follow(name)
     }
 
     /// Returns the wildcard that matches the name. Only the one directly below the closest encloser applies
     /// (RFC 4592, 3.3.1).
-    pub(crate) fn wildcard(&self, step: &Step<'a>) -> Option<Node<'a>> {
+    pub(crate) fn wildcard(&self, step: &ChainStep<'a>) -> Option<Node<'a>> {
         let mut wire = [0; MAX_NAME + 2];
         let encloser = step.lower().get(step.walk.encloser..)?;
         let wire = wire.get_mut(..encloser.len() + 2)?;
@@ -480,18 +480,18 @@ impl<'a> Responder<'_, 'a> {
         }
     }
 
-    fn positive(&mut self, step: &Step<'a>, set: Set<'a>) -> Result<(), Failed> {
+    fn put_positive_answer(&mut self, step: &ChainStep<'a>, set: Set<'a>) -> Result<(), AnswerError> {
         if set.rtype == Rtype::SOA {
             return self.put_soa(Section::Answer, step, set, set.ttl_s);
         }
-        let zone = self.signs(step);
+        let zone = self.signature_source(step);
         self.put_set(Section::Answer, step.name, set, zone)?;
-        self.addresses(step, set, None)
+        self.put_additional_addresses(step, set, None)
     }
 
     /// Writes a NODATA response, or an NXDOMAIN response if `node` is `None`. The SOA gives the negative
     /// caching TTL (RFC 2308, 3).
-    pub(crate) fn negative(&mut self, step: &Step<'a>, node: Option<Node<'a>>) -> Result<(), Failed> {
+    pub(crate) fn put_negative_answer(&mut self, step: &ChainStep<'a>, node: Option<Node<'a>>) -> Result<(), AnswerError> {
         let Some(soa) = step.zone.set(Rtype::SOA) else {
             return Ok(());
         };
@@ -499,18 +499,18 @@ impl<'a> Responder<'_, 'a> {
             return Ok(());
         };
         self.put_soa(Section::Authority, step, soa, negative_ttl(soa.ttl_s, rdata))?;
-        self.deny(step, node)
+        self.put_denial_proof(step, node)
     }
 
     /// Writes the referral for a name at or below a zone cut: the cut's NS records and their glue (RFC 1034,
     /// 4.3.2, step 3b).
-    fn referral(&mut self, step: &Step<'a>, cut: Node<'a>, start: usize) -> Result<(), Failed> {
+    fn put_referral(&mut self, step: &ChainStep<'a>, cut: Node<'a>, start: usize) -> Result<(), AnswerError> {
         let Some(servers) = cut.set(Rtype::NS) else {
             return Ok(());
         };
-        self.put_set(Section::Authority, step.tail(start), servers, None)?;
-        self.vouch(step, cut, start)?;
-        self.addresses(step, servers, Some(start))
+        self.put_set(Section::Authority, step.suffix(start), servers, None)?;
+        self.put_ds_or_denial(step, cut, start)?;
+        self.put_additional_addresses(step, servers, Some(start))
     }
 
     /// Adds the addresses of a set's targets to the additional section, if this zone has them.
@@ -518,44 +518,44 @@ impl<'a> Responder<'_, 'a> {
     /// For a referral, `cut` is the offset of the zone cut in the name. Glue that is required to follow the
     /// referral and does not fit truncates the response (RFC 9471, 3.1). Other addresses that do not fit are
     /// omitted.
-    fn addresses(&mut self, step: &Step<'a>, set: Set<'a>, cut: Option<usize>) -> Result<(), Failed> {
+    fn put_additional_addresses(&mut self, step: &ChainStep<'a>, set: Set<'a>, cut: Option<usize>) -> Result<(), AnswerError> {
         self.prove_expansions()?;
-        let mut signed = 0;
-        let targets = set.rdatas().filter_map(|rdata| target(set.rtype, rdata));
+        let mut signed_sets = 0;
+        let targets = set.rdatas().filter_map(|rdata| additional_target(set.rtype, rdata));
         for name in targets.take(MAX_ADDITIONAL_LOOKUPS) {
-            let found = self.step(name);
+            let target_step = self.lookup(name);
             // Names below a DNAME are occluded (RFC 6672, 2.4).
-            let is_here = |found: &Step<'_>| found.zone.is(step.zone) && found.walk.redirect.is_none();
-            let Some(found) = found.filter(is_here) else {
+            let is_in_zone = |target_step: &ChainStep<'_>| target_step.zone.ptr_eq(step.zone) && target_step.walk.dname.is_none();
+            let Some(target_step) = target_step.filter(is_in_zone) else {
                 continue;
             };
-            let needed = cut.is_some_and(|start| {
+            let is_required_glue = cut.is_some_and(|start| {
                 step.lower()
                     .get(start..)
-                    .is_some_and(|cut| found.lower().ends_with(cut))
+                    .is_some_and(|cut| target_step.lower().ends_with(cut))
             });
-            let below_cut = found.walk.cut.is_some();
+            let below_cut = target_step.walk.cut.is_some();
             // The walk does not filter names below a cut, so filter here: of another tenant's names, a guest
             // gets only the required glue.
-            if below_cut && !needed && self.guest.is_some_and(|guest| guest.is_foreign(found.lower())) {
+            if below_cut && !is_required_glue && self.guest.is_some_and(|guest| guest.is_foreign(target_step.lower())) {
                 continue;
             }
-            let node = found
+            let node = target_step
                 .walk
                 .exact
-                .or_else(|| if below_cut { None } else { self.wildcard(&found) });
+                .or_else(|| if below_cut { None } else { self.wildcard(&target_step) });
             let Some(node) = node else { continue };
-            let zone = if below_cut { None } else { self.signs(step) };
+            let zone = if below_cut { None } else { self.signature_source(step) };
             for rtype in [Rtype::A, Rtype::AAAA] {
                 let Some(set) = node.set(rtype) else { continue };
-                signed += usize::from(zone.is_some());
-                if signed > MAX_SIGNED_ADDITIONAL {
+                signed_sets += usize::from(zone.is_some());
+                if signed_sets > MAX_SIGNED_ADDITIONAL {
                     continue;
                 }
                 match self.put_set(Section::Additional, name, set, zone) {
                     Ok(()) => {}
-                    Err(Failed::Truncated) if !needed => return Ok(()),
-                    Err(failed) => return Err(failed),
+                    Err(AnswerError::Truncated) if !is_required_glue => return Ok(()),
+                    Err(error) => return Err(error),
                 }
             }
         }
@@ -564,9 +564,9 @@ impl<'a> Responder<'_, 'a> {
 }
 
 /// The result of answering one name of a CNAME chain.
-pub(crate) enum Found<'a> {
+pub(crate) enum StepOutcome<'a> {
     /// The chain ends here, with this response code and the result of writing the records.
-    End(u16, Result<(), Failed>),
+    End(u16, Result<(), AnswerError>),
     /// The chain continues at this CNAME target.
-    Alias(&'a [u8]),
+    Follow(&'a [u8]),
 }

@@ -17,10 +17,10 @@ use std::{
 use crate::{
     copy::NameRows,
     dnssec,
-    journal::Step,
+    journal::JournalStep,
     name::{DnsName, parent},
     node::{self, Node},
-    render::Inputs,
+    render::RenderInputs,
     reverse,
     rr::{RrSet, RrSetError, Rtype},
     serial,
@@ -104,11 +104,11 @@ impl Host {
 }
 
 /// The targets of generated PTR records: maps network ID and host name to the TTL.
-type Pointers = BTreeMap<(u16, DnsName), u32>;
+type PtrTargets = BTreeMap<(u16, DnsName), u32>;
 
 /// The sources from which one name's records are computed.
 #[derive(Clone, Default)]
-struct Owner {
+struct RecordSources {
     soa: Option<RrSet>,
     /// Apex records that are part of the zone definition (its NS set).
     fixed: Vec<RrSet>,
@@ -120,7 +120,7 @@ struct Owner {
     /// One entry per network that the VM is attached to.
     hosts: Vec<Host>,
     /// The hosts whose address has this name as its reverse name.
-    pointers: Pointers,
+    pointers: PtrTargets,
 }
 
 /// The mutable state of all zones: the name tree and the sources of each name's records. Clones share the
@@ -129,12 +129,12 @@ struct Owner {
 pub struct Catalog {
     /// Has an entry only for names that have generated records, or whose served records differ from the
     /// stored ones. For all other names, the tree holds exactly the stored records.
-    owners: HashMap<DnsName, Owner>,
+    owners: HashMap<DnsName, RecordSources>,
     tree: Snapshot,
     /// The previously served records of each changed name. `None` while change tracking is off.
-    before: Option<BTreeMap<DnsName, Vec<RrSet>>>,
+    previous_records: Option<BTreeMap<DnsName, Vec<RrSet>>>,
     /// The inputs from before the tracked changes, if they were replaced.
-    inputs_before: Option<Arc<Inputs>>,
+    previous_inputs: Option<Arc<RenderInputs>>,
 }
 
 impl std::fmt::Debug for Catalog {
@@ -158,8 +158,8 @@ impl Catalog {
         Self {
             owners: HashMap::new(),
             tree: Snapshot::small(),
-            before: None,
-            inputs_before: None,
+            previous_records: None,
+            previous_inputs: None,
         }
     }
 
@@ -179,13 +179,13 @@ impl Catalog {
     }
 
     /// Makes a name visible to all guests although it is below a label that could be a tenant's, or hides it
-    /// again. `top` is the parent of all tenant zones.
+    /// again. `tenant_parent` is the parent of all tenant zones.
     ///
     /// Visibility is reference-counted, so each call with `false` must match an earlier call with `true`.
-    pub fn set_common(&mut self, name: &DnsName, top: &DnsName, is_common: bool) {
-        let common = Arc::make_mut(&mut self.tree.common);
+    pub fn set_common(&mut self, name: &DnsName, tenant_parent: &DnsName, is_common: bool) {
+        let common = Arc::make_mut(&mut self.tree.shared_names);
         let ancestors = std::iter::successors(Some(name.wire()), |name| parent(name));
-        for ancestor in ancestors.take_while(|ancestor| ancestor.len() > top.wire().len()) {
+        for ancestor in ancestors.take_while(|ancestor| ancestor.len() > tenant_parent.wire().len()) {
             let count = common.entry(ancestor.into()).or_default();
             *count = if is_common {
                 *count + 1
@@ -234,21 +234,21 @@ impl Catalog {
     }
 
     /// Sets the data that zone transfers depend on besides the records.
-    pub fn set_inputs(&mut self, inputs: Inputs) {
+    pub fn set_inputs(&mut self, inputs: RenderInputs) {
         if self.tree.inputs.as_deref() != Some(&inputs) {
             let old = self.tree.inputs.replace(Arc::new(inputs));
-            self.inputs_before = self.inputs_before.take().or(old);
+            self.previous_inputs = self.previous_inputs.take().or(old);
         }
     }
 
     /// Replaces the stored records of a name. An empty list removes them.
     pub fn set_records(&mut self, name: &DnsName, sets: Vec<RrSet>) {
-        let served_otherwise = sets.iter().any(|set| match set.rtype() {
+        let may_be_filtered = sets.iter().any(|set| match set.rtype() {
             Rtype::SOA => true,
             Rtype::CNAME => sets.len() > 1,
             _ => false,
         });
-        if served_otherwise || self.owners.contains_key(name) {
+        if may_be_filtered || self.owners.contains_key(name) {
             self.edit(name, |owner| owner.stored = sets);
         } else {
             self.put(name, &sets);
@@ -258,32 +258,32 @@ impl Catalog {
     /// Writes a name's served records to the tree. If changes are tracked, saves the old records on the
     /// name's first change.
     fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
-        let is_first = |before: &BTreeMap<DnsName, _>| !before.contains_key(name);
-        if self.before.as_ref().is_some_and(is_first) {
+        let is_first_change = |previous: &BTreeMap<DnsName, _>| !previous.contains_key(name);
+        if self.previous_records.as_ref().is_some_and(is_first_change) {
             let served = self.served(name);
-            if let Some(before) = &mut self.before {
-                before.insert(name.clone(), served);
+            if let Some(previous) = &mut self.previous_records {
+                previous.insert(name.clone(), served);
             }
         }
         self.tree.put(name, sets);
     }
 
     /// Turns change tracking on or off, and discards the changes tracked so far.
-    pub fn note_changes(&mut self, on: bool) {
-        self.before = on.then(BTreeMap::new);
-        self.inputs_before = None;
+    pub fn track_changes(&mut self, enabled: bool) {
+        self.previous_records = enabled.then(BTreeMap::new);
+        self.previous_inputs = None;
     }
 
     /// Returns the changes since the previous call as a journal entry.
-    pub fn take_changes(&mut self, revision: i64) -> Step {
-        let mut step = Step {
+    pub fn take_changes(&mut self, revision: i64) -> JournalStep {
+        let mut step = JournalStep {
             revision,
-            inputs: self.inputs_before.take(),
-            ..Step::default()
+            inputs: self.previous_inputs.take(),
+            ..JournalStep::default()
         };
-        let noted = self.before.as_mut().map(std::mem::take).unwrap_or_default();
-        for (name, before) in noted {
-            step.change(&name, &before, &self.served(&name));
+        let changed_names = self.previous_records.as_mut().map(std::mem::take).unwrap_or_default();
+        for (name, before) in changed_names {
+            step.add_diff(&name, &before, &self.served(&name));
         }
         step
     }
@@ -320,39 +320,39 @@ impl Catalog {
         self.edit(name, |owner| owner.hosts = hosts);
     }
 
-    fn edit_pointer(&mut self, address: IpAddr, change: impl FnOnce(&mut Pointers)) {
+    fn edit_pointer(&mut self, address: IpAddr, change: impl FnOnce(&mut PtrTargets)) {
         if let Ok(name) = reverse::pointer_name(address) {
             self.edit(&name, |owner| change(&mut owner.pointers));
         }
     }
 
-    /// Applies `change` to a name's sources, then recomputes its records for each affected private network
+    /// Applies `add_diff` to a name's sources, then recomputes its records for each affected private network
     /// and for the main tree.
-    fn edit(&mut self, name: &DnsName, change: impl FnOnce(&mut Owner)) {
-        let mut owner = self.owners.remove(name).unwrap_or_else(|| Owner {
+    fn edit(&mut self, name: &DnsName, change: impl FnOnce(&mut RecordSources)) {
+        let mut owner = self.owners.remove(name).unwrap_or_else(|| RecordSources {
             stored: self.served(name),
-            ..Owner::default()
+            ..RecordSources::default()
         });
-        let before = owner.networks();
+        let old_networks = owner.private_networks();
         change(&mut owner);
-        for network in &before | &owner.networks() {
-            let made = owner.made(network, &owner.stored);
-            let sets = if made.is_empty() {
-                made
+        for network in &old_networks | &owner.private_networks() {
+            let generated = owner.generated_records(network, &owner.stored);
+            let sets = if generated.is_empty() {
+                generated
             } else {
-                combined(made, &owner.stored)
+                merge_records(generated, &owner.stored)
             };
-            self.tree.put_inside(network, name, &sets);
+            self.tree.put_private(network, name, &sets);
         }
         let sets = owner.records();
         if owner.defaults.iter().any(|set| set.rtype() == Rtype::SOA) {
-            let offsets = Arc::make_mut(&mut self.tree.offsets);
+            let offsets = Arc::make_mut(&mut self.tree.serial_offsets);
             match owner.stored.iter().find_map(serial::of_soa) {
                 None | Some(0) => offsets.remove(name.wire()),
                 Some(offset) => offsets.insert(name.wire().into(), offset),
             };
         }
-        if !owner.is_plain() || sets != owner.stored {
+        if !owner.has_only_stored() || sets != owner.stored {
             self.owners.insert(name.clone(), owner);
         }
         self.put(name, &sets);
@@ -369,16 +369,16 @@ impl Catalog {
 
     /// Returns all records stored by [`Catalog::set_records`], unordered, in non-empty batches.
     pub fn all_stored(&self) -> impl Iterator<Item = NameRows> {
-        const PIECE_NAMES: usize = 4096;
-        let shared = self.owners.iter().filter(|(_, owner)| !owner.stored.is_empty());
-        let shared = shared.map(|(name, owner)| NameRows::from_iter([(name.clone(), owner.stored.clone())]));
-        let mut plain = self
+        const NAMES_PER_BATCH: usize = 4096;
+        let with_sources = self.owners.iter().filter(|(_, owner)| !owner.stored.is_empty());
+        let with_sources = with_sources.map(|(name, owner)| NameRows::from_iter([(name.clone(), owner.stored.clone())]));
+        let mut stored_only = self
             .tree
             .nodes()
             .filter(|node| node.sets().next().is_some() && !self.owners.contains_key(node.name()));
-        shared.chain(std::iter::from_fn(move || {
-            let rows: Vec<&[u8]> = plain.by_ref().take(PIECE_NAMES).map(Node::row).collect();
-            (!rows.is_empty()).then(|| NameRows::read(rows.concat()))
+        with_sources.chain(std::iter::from_fn(move || {
+            let rows: Vec<&[u8]> = stored_only.by_ref().take(NAMES_PER_BATCH).map(Node::row).collect();
+            (!rows.is_empty()).then(|| NameRows::from_bytes(rows.concat()))
         }))
     }
 
@@ -391,8 +391,8 @@ impl Catalog {
     /// Equivalent to calling [`Catalog::set_records`] for each name, but several times faster.
     pub fn store_all(&mut self, names: &NameRows) {
         for row in node::rows(names.bytes()) {
-            let is_plain = row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
-            if is_plain && self.before.is_none() && !self.owners.contains_key(row.name()) {
+            let can_copy_row = row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
+            if can_copy_row && self.previous_records.is_none() && !self.owners.contains_key(row.name()) {
                 self.tree.put_row(row);
             } else if let Ok(name) = DnsName::from_wire(row.name()) {
                 self.set_records(&name, row.to_sets());
@@ -403,12 +403,12 @@ impl Catalog {
     /// Returns the records that would be served at a name if `stored` were its stored records.
     #[must_use]
     pub fn served_with(&self, name: &DnsName, stored: Vec<RrSet>) -> Vec<RrSet> {
-        let made = self
+        let generated = self
             .owners
             .get(name)
-            .map(|owner| owner.made(0, &stored))
+            .map(|owner| owner.generated_records(0, &stored))
             .unwrap_or_default();
-        combined(made, &stored)
+        merge_records(generated, &stored)
     }
 
     /// Returns the records that are served at a name.
@@ -426,9 +426,9 @@ impl Catalog {
     }
 }
 
-impl Owner {
+impl RecordSources {
     /// Whether stored records are the name's only source.
-    fn is_plain(&self) -> bool {
+    fn has_only_stored(&self) -> bool {
         self.soa.is_none()
             && self.fixed.is_empty()
             && self.defaults.is_empty()
@@ -439,12 +439,12 @@ impl Owner {
 
     /// Returns the records served outside private networks, by the precedence in the module documentation.
     fn records(&self) -> Vec<RrSet> {
-        combined(self.made(0, &self.stored), &self.stored)
+        merge_records(self.generated_records(0, &self.stored), &self.stored)
     }
 
     /// Returns the private networks in which a host has this name, or the address that it is the reverse name
     /// of.
-    fn networks(&self) -> BTreeSet<u16> {
+    fn private_networks(&self) -> BTreeSet<u16> {
         let hosts = self.hosts.iter().map(|host| host.network);
         let all = hosts.chain(self.pointers.keys().map(|(network, _)| *network));
         all.filter(|network| *network > 0).collect()
@@ -452,11 +452,11 @@ impl Owner {
 
     /// Returns the records generated from the zone's settings and from the hosts and PTR targets of
     /// `network`.
-    fn made(&self, network: u16, stored: &[RrSet]) -> Vec<RrSet> {
+    fn generated_records(&self, network: u16, stored: &[RrSet]) -> Vec<RrSet> {
         let zone = self.soa.iter().chain(&self.fixed).chain(&self.keys);
         let mut sets: Vec<RrSet> = zone.cloned().collect();
         for default in &self.defaults {
-            if !stored.iter().any(|set| replaces(set.rtype(), default.rtype())) {
+            if !stored.iter().any(|set| overrides_default(set.rtype(), default.rtype())) {
                 sets.push(default.clone());
             } else if default.rtype() == Rtype::SOA {
                 sets.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
@@ -464,7 +464,7 @@ impl Owner {
         }
         let host = self.hosts.iter().filter(|host| host.network == network);
         sets.extend(host.flat_map(Host::records));
-        let pointers = self.pointers.iter().filter(|((of, _), _)| *of == network);
+        let pointers = self.pointers.iter().filter(|((target_network, _), _)| *target_network == network);
         if let Some(ttl_s) = pointers.clone().map(|(_, ttl_s)| *ttl_s).min() {
             let targets = pointers.map(|((_, name), _)| name.wire().into()).collect();
             sets.extend(RrSet::new(Rtype::PTR, ttl_s, targets));
@@ -475,7 +475,7 @@ impl Owner {
 
 /// Whether stored records of type `stored` override a default of type `default`.
 #[must_use]
-pub fn replaces(stored: Rtype, default: Rtype) -> bool {
+pub fn overrides_default(stored: Rtype, default: Rtype) -> bool {
     stored == default
         || (matches!(default, Rtype::A | Rtype::AAAA)
             && matches!(stored, Rtype::A | Rtype::AAAA | Rtype::CNAME))
@@ -483,14 +483,14 @@ pub fn replaces(stored: Rtype, default: Rtype) -> bool {
 
 /// Merges the generated records `sets` with the stored records that do not conflict with them.
 #[must_use]
-pub fn combined(mut sets: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
+pub fn merge_records(mut sets: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
     // A CNAME cannot coexist with other records (RFC 1034, 3.6.2), and the SOA comes only from the zone
     // definition.
-    let crowded = !sets.is_empty();
+    let has_generated = !sets.is_empty();
     for stored in stored {
         let rtype = stored.rtype();
-        let taken = sets.iter().any(|set| set.rtype() == rtype);
-        if !taken && rtype != Rtype::SOA && !(crowded && rtype == Rtype::CNAME) {
+        let has_type = sets.iter().any(|set| set.rtype() == rtype);
+        if !has_type && rtype != Rtype::SOA && !(has_generated && rtype == Rtype::CNAME) {
             sets.push(stored.clone());
         }
     }
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_bring_and_take_their_reverse_names() {
+    fn ptr_records_are_added_and_removed_with_their_host() {
         let mut catalog = Catalog::new();
         catalog.set_host(&name("web.p.d"), host(&["10.0.0.1", "fd00::1"]));
         assert_eq!(types(&catalog, "web.p.d"), [1, 28]);
@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_in_two_networks_shows_everybody_only_its_shared_address() {
+    fn host_in_two_networks_exposes_only_its_shared_address() {
         let mut both = Catalog::new();
         let mut shared = Catalog::new();
         let private = host(&["10.9.0.5"]).map(|host| Host { network: 7, ..host });
@@ -549,7 +549,7 @@ mod tests {
         both.set_hosts(&web, private.into_iter().chain(host(&["10.0.0.1"])).collect());
         shared.set_host(&web, host(&["10.0.0.1"]));
         assert_eq!(both.owners[&web].records(), shared.owners[&web].records());
-        assert_eq!(both.owners[&web].networks(), BTreeSet::from([7]));
+        assert_eq!(both.owners[&web].private_networks(), BTreeSet::from([7]));
         both.set_host(&web, None);
         assert!(!both.owners.contains_key(&web));
     }

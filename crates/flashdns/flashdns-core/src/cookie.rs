@@ -13,15 +13,15 @@ use crate::serial;
 
 /// The SipHash key for server cookies.
 pub type Secret = [u8; 16];
-pub(crate) const CLIENT: usize = 8;
+pub(crate) const CLIENT_COOKIE_LEN: usize = 8;
 /// Length of the server cookies that this server creates.
-pub(crate) const SERVER: usize = 16;
+pub(crate) const SERVER_COOKIE_LEN: usize = 16;
 /// A cookie older than this is replaced with a new one (RFC 9018, 4.3).
-const RENEW_S: u32 = 1800;
+const RENEW_AFTER_S: u32 = 1800;
 /// A cookie older than this is invalid.
 const MAX_AGE_S: u32 = 3600;
 /// How far in the future a cookie's timestamp may be, to allow for clock skew between servers.
-const MAX_AHEAD_S: u32 = 300;
+const MAX_CLOCK_SKEW_S: u32 = 300;
 
 /// The inputs for creating and validating the server cookie of one query.
 #[derive(Clone, Copy, Debug)]
@@ -38,13 +38,13 @@ pub struct Cookies<'s> {
 
 /// The cookie option of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sent<'q> {
+pub(crate) struct CookieOption<'q> {
     pub(crate) client: &'q [u8; 8],
     /// The server cookie: 8 to 32 bytes, or empty.
     pub(crate) server: &'q [u8],
 }
 
-impl<'q> Sent<'q> {
+impl<'q> CookieOption<'q> {
     /// Parses the option's data. Returns `None` if it is malformed (RFC 7873, 5.2.2).
     pub(crate) fn read(data: &'q [u8]) -> Option<Self> {
         let (client, server) = data.split_first_chunk()?;
@@ -55,49 +55,49 @@ impl<'q> Sent<'q> {
 impl Cookies<'_> {
     /// Whether the option has a server cookie that is not expired and was created for this client with an
     /// accepted secret.
-    pub(crate) fn is_good(&self, sent: Sent<'_>) -> bool {
-        let Some((head, hash)) = sent.server.split_first_chunk::<8>() else {
+    pub(crate) fn is_valid(&self, option: CookieOption<'_>) -> bool {
+        let Some((head, hash)) = option.server.split_first_chunk::<8>() else {
             return false;
         };
         // The reserved bytes may have any value; the hash covers them (RFC 9018, 4.2).
         let [1, _, _, _, time @ ..] = *head else {
             return false;
         };
-        let made_s = u32::from_be_bytes(time);
-        let age = self.now_s.wrapping_sub(made_s);
-        let is_past = serial::compare(made_s, self.now_s).is_some_and(std::cmp::Ordering::is_le);
-        let is_timely = if is_past {
+        let created_s = u32::from_be_bytes(time);
+        let age = self.now_s.wrapping_sub(created_s);
+        let is_past = serial::compare(created_s, self.now_s).is_some_and(std::cmp::Ordering::is_le);
+        let is_fresh = if is_past {
             age <= MAX_AGE_S
         } else {
-            made_s.wrapping_sub(self.now_s) <= MAX_AHEAD_S
+            created_s.wrapping_sub(self.now_s) <= MAX_CLOCK_SKEW_S
         };
         let secrets = std::iter::once(self.current).chain(self.others);
-        let mut is_ours = false;
+        let mut hash_matches = false;
         for secret in secrets {
-            let expected = self.hash(secret, sent.client, *head);
+            let expected = self.hash(secret, option.client, *head);
             // Compare whole words, so that timing does not reveal how many bytes of the hash matched.
-            is_ours |= hash.len() == 8
+            hash_matches |= hash.len() == 8
                 && u64::from_ne_bytes(expected) == u64::from_ne_bytes(hash.try_into().unwrap_or([0; 8]));
         }
-        is_timely && is_ours
+        is_fresh && hash_matches
     }
 
     /// Returns the server cookie for the response: the one that the client sent if it is valid and recent,
     /// otherwise a new one.
-    pub(crate) fn make(&self, sent: Sent<'_>) -> [u8; 16] {
-        if let Ok(known) = <[u8; 16]>::try_from(sent.server)
-            && let [1, _, _, _, a, b, c, d, ..] = known
-            && self.now_s.wrapping_sub(u32::from_be_bytes([a, b, c, d])) < RENEW_S
-            && self.is_good(sent)
+    pub(crate) fn response_cookie(&self, option: CookieOption<'_>) -> [u8; 16] {
+        if let Ok(existing) = <[u8; 16]>::try_from(option.server)
+            && let [1, _, _, _, a, b, c, d, ..] = existing
+            && self.now_s.wrapping_sub(u32::from_be_bytes([a, b, c, d])) < RENEW_AFTER_S
+            && self.is_valid(option)
         {
-            return known;
+            return existing;
         }
-        let mut cookie = [0; SERVER];
+        let mut cookie = [0; SERVER_COOKIE_LEN];
         let (head, hash) = cookie.split_at_mut(8);
         let [a, b, c, d] = self.now_s.to_be_bytes();
         let fields = [1, 0, 0, 0, a, b, c, d];
         head.copy_from_slice(&fields);
-        hash.copy_from_slice(&self.hash(self.current, sent.client, fields));
+        hash.copy_from_slice(&self.hash(self.current, option.client, fields));
         cookie
     }
 
@@ -109,8 +109,8 @@ impl Cookies<'_> {
         second.copy_from_slice(&head);
         let length = match self.client {
             IpAddr::V4(v4) => {
-                if let Some(place) = address.get_mut(..4) {
-                    place.copy_from_slice(&v4.octets());
+                if let Some(slot) = address.get_mut(..4) {
+                    slot.copy_from_slice(&v4.octets());
                 }
                 20
             }
@@ -140,8 +140,8 @@ fn siphash_2_4(key: &Secret, data: &[u8]) -> u64 {
     }
     let word = |bytes: &[u8]| {
         let mut word = [0; 8];
-        for (place, byte) in word.iter_mut().zip(bytes) {
-            *place = *byte;
+        for (slot, byte) in word.iter_mut().zip(bytes) {
+            *slot = *byte;
         }
         u64::from_le_bytes(word)
     };
@@ -186,7 +186,7 @@ mod tests {
 
     /// Test vectors from the reference implementation: key 00..0f, data 00..0e.
     #[test]
-    fn siphash_is_siphash() {
+    fn siphash_matches_reference_vectors() {
         let key: [u8; 16] = std::array::from_fn(|at| u8::try_from(at).unwrap());
         let data: Vec<u8> = (0..15).collect();
         assert_eq!(siphash_2_4(&key, &data), 0xa129_ca61_49be_45e5);
@@ -195,7 +195,7 @@ mod tests {
 
     /// Test vectors from RFC 9018, appendix A.
     #[test]
-    fn the_examples_of_rfc_9018() {
+    fn cookies_match_rfc_9018_examples() {
         let secret = bytes("e5e973e5a6b2a43f48e7dc849e37bfcf");
         let client = bytes::<8>("2464c4abcf10c957");
         let cookies = Cookies {
@@ -204,12 +204,12 @@ mod tests {
             now_s: 1_559_731_985,
             client: "198.51.100.100".parse().unwrap(),
         };
-        let made = cookies.make(Sent {
+        let cookie = cookies.response_cookie(CookieOption {
             client: &client,
             server: &[],
         });
-        assert_eq!(made, bytes("010000005cf79f111f8130c3eee29480"));
-        let sent = |server| Sent {
+        assert_eq!(cookie, bytes("010000005cf79f111f8130c3eee29480"));
+        let option_with = |server| CookieOption {
             client: &client,
             server,
         };
@@ -218,55 +218,55 @@ mod tests {
             now_s: 1_559_731_985 + seconds,
             ..cookies
         };
-        assert!(later(1700).is_good(sent(&made)) && later(1700).make(sent(&made)) == made);
-        assert!(later(1900).is_good(sent(&made)) && later(1900).make(sent(&made)) != made);
-        assert!(!later(3601).is_good(sent(&made)));
+        assert!(later(1700).is_valid(option_with(&cookie)) && later(1700).response_cookie(option_with(&cookie)) == cookie);
+        assert!(later(1900).is_valid(option_with(&cookie)) && later(1900).response_cookie(option_with(&cookie)) != cookie);
+        assert!(!later(3601).is_valid(option_with(&cookie)));
         let early = Cookies {
             now_s: 1_559_731_985 - 301,
             ..cookies
         };
-        assert!(!early.is_good(sent(&made)));
+        assert!(!early.is_valid(option_with(&cookie)));
         // A cookie from another implementation, with non-zero reserved bytes.
         let other = Cookies {
             now_s: 1_559_728_085,
             client: "203.0.113.203".parse().unwrap(),
             ..cookies
         };
-        let filled = Sent {
+        let with_reserved_bytes = CookieOption {
             client: &bytes("fc93fc62807ddb86"),
             server: &bytes::<16>("01abcdef5cf78f71a314227b6679ebf5"),
         };
-        assert!(other.is_good(filled));
+        assert!(other.is_valid(with_reserved_bytes));
         let too_late = Cookies {
             now_s: 1_559_734_385,
             ..other
         };
-        assert!(!too_late.is_good(filled));
-        assert_ne!(too_late.make(filled)[..], *filled.server);
+        assert!(!too_late.is_valid(with_reserved_bytes));
+        assert_ne!(too_late.response_cookie(with_reserved_bytes)[..], *with_reserved_bytes.server);
         // After a secret rotation the old cookie is still valid, but not from another address.
-        let fresh = [9; 16];
+        let new_secret = [9; 16];
         let rolled = Cookies {
-            current: &fresh,
+            current: &new_secret,
             others: &[secret],
             ..cookies
         };
-        assert!(rolled.is_good(sent(&made)));
-        let elsewhere = Cookies {
+        assert!(rolled.is_valid(option_with(&cookie)));
+        let other_address = Cookies {
             client: "198.51.100.101".parse().unwrap(),
             ..cookies
         };
-        assert!(!elsewhere.is_good(sent(&made)));
-        let mut changed = made;
+        assert!(!other_address.is_valid(option_with(&cookie)));
+        let mut changed = cookie;
         changed[15] ^= 1;
-        assert!(!cookies.is_good(sent(&changed)));
+        assert!(!cookies.is_valid(option_with(&changed)));
     }
 
     #[test]
-    fn only_some_lengths_are_cookies() {
+    fn option_length_is_validated() {
         for length in 0..64 {
             let data = vec![1; length];
             let is_cookie = length == 8 || (16..=40).contains(&length);
-            assert_eq!(Sent::read(&data).is_some(), is_cookie, "{length}");
+            assert_eq!(CookieOption::read(&data).is_some(), is_cookie, "{length}");
         }
     }
 }

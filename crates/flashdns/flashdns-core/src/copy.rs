@@ -20,7 +20,7 @@ pub struct NameRows(Vec<u8>);
 impl NameRows {
     /// Wraps bytes that [`NameRows::bytes`] returned.
     #[must_use]
-    pub fn read(bytes: Vec<u8>) -> Self {
+    pub fn from_bytes(bytes: Vec<u8>) -> Self {
         Self(bytes)
     }
 
@@ -58,12 +58,12 @@ impl fmt::Debug for NameRows {
 
 /// All names and records of a secondary zone in packed form, with the apex first.
 #[derive(Clone, PartialEq, Eq)]
-pub struct CopyRows {
+pub struct ZoneRows {
     soa: RrSet,
     bytes: Vec<u8>,
 }
 
-impl fmt::Debug for CopyRows {
+impl fmt::Debug for ZoneRows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CopyRows")
             .field("bytes", &self.bytes.len())
@@ -71,11 +71,11 @@ impl fmt::Debug for CopyRows {
     }
 }
 
-impl CopyRows {
+impl ZoneRows {
     /// Extracts the zone at `apex` from a snapshot. Returns `None` if there is no such zone.
     #[must_use]
-    pub fn of(snapshot: &Snapshot, apex: &DnsName) -> Option<Self> {
-        let top = snapshot.node(apex.wire())?;
+    pub fn from_snapshot(snapshot: &Snapshot, apex: &DnsName) -> Option<Self> {
+        let apex_node = snapshot.node(apex.wire())?;
         let is_below = |node: &Node<'_>| {
             let name = node.name();
             let start = name.len().saturating_sub(apex.wire().len());
@@ -84,15 +84,15 @@ impl CopyRows {
                 && starts_label(name, start)
                 && node.sets().next().is_some()
         };
-        let rows = || std::iter::once(top).chain(snapshot.nodes().filter(is_below));
+        let rows = || std::iter::once(apex_node).chain(snapshot.nodes().filter(is_below));
         let mut bytes = Vec::with_capacity(rows().map(Node::len).sum());
         rows().for_each(|node| bytes.extend_from_slice(node.row()));
-        Self::read(bytes)
+        Self::from_bytes(bytes)
     }
 
-    /// Wraps bytes that [`CopyRows::bytes`] returned. Returns `None` if the first row has no SOA.
+    /// Wraps bytes that [`ZoneRows::bytes`] returned. Returns `None` if the first row has no SOA.
     #[must_use]
-    pub fn read(bytes: Vec<u8>) -> Option<Self> {
+    pub fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
         let soa = node::rows(&bytes).next()?.set(Rtype::SOA)?.to_owned()?;
         Some(Self { soa, bytes })
     }

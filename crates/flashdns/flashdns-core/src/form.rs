@@ -2,7 +2,7 @@
 //! directions.
 //!
 //! Types that are not in the table support only the generic format of RFC 3597. LOC, the parameters of SVCB
-//! and HTTPS, and the [`special`] fields of rarer types have their own modules.
+//! and HTTPS, and the [`answer_signed_or_transfer`] fields of rarer types have their own modules.
 
 mod special;
 
@@ -24,7 +24,7 @@ pub(crate) struct Token<'t> {
     /// The bytes with escape sequences decoded.
     pub(crate) bytes: Vec<u8>,
     /// Byte offset of the token in the input.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
     /// Whether the token is a key with a quoted value, which only SVCB allows: `alpn="h2,h3"`.
     pub(crate) is_pair: bool,
     pub(crate) is_quoted: bool,
@@ -32,22 +32,22 @@ pub(crate) struct Token<'t> {
 
 /// How domain names in RDATA are parsed.
 #[derive(Clone, Copy)]
-pub(crate) enum Names<'o> {
+pub(crate) enum NameSyntax<'o> {
     /// Names are absolute, with or without a trailing dot, and are converted to lower case.
     Absolute,
     /// Names without a trailing dot are relative to this origin. Case is preserved.
-    Below(&'o DnsName),
+    RelativeTo(&'o DnsName),
     /// The given function converts each name to wire format.
-    With(&'o dyn Fn(&Token<'_>) -> Result<Vec<u8>, String>),
+    Custom(&'o dyn Fn(&Token<'_>) -> Result<Vec<u8>, String>),
 }
 
-impl Names<'_> {
+impl NameSyntax<'_> {
     fn read(self, token: &Token<'_>) -> Result<Vec<u8>, String> {
         let wire = match self {
             Self::Absolute => token.raw.parse().map(|name: DnsName| name.wire().to_vec()),
-            Self::Below(origin) if token.raw == "@" => Ok(origin.wire().to_vec()),
-            Self::Below(origin) => name::read(token.raw, origin.wire()),
-            Self::With(read) => return read(token),
+            Self::RelativeTo(origin) if token.raw == "@" => Ok(origin.wire().to_vec()),
+            Self::RelativeTo(origin) => name::parse_to_wire(token.raw, origin.wire()),
+            Self::Custom(read) => return read(token),
         };
         wire.map_err(|error| error.to_string())
     }
@@ -55,7 +55,7 @@ impl Names<'_> {
 
 /// A syntax error in RDATA text.
 #[derive(Debug)]
-pub(crate) struct Wrong {
+pub(crate) struct RdataSyntaxError {
     /// Index of the offending token, or `None` if the input ends too early.
     pub(crate) token: Option<usize>,
     pub(crate) reason: String,
@@ -95,7 +95,7 @@ use Field::{Base64, Hex, Name, Other, Params, Period, Rest, Tag, Text, Texts, U8
 const ALGORITHM: Field = Other(Special::Algorithm);
 
 /// Returns the RDATA fields of a type, and a syntax hint for error messages.
-fn form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
+fn field_layout(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
     const KEY: &[Field] = &[U16, U8, ALGORITHM, Base64];
     const DIGEST: &[Field] = &[U16, ALGORITHM, Other(Special::DigestType), Hex];
     Some(match rtype.0 {
@@ -141,11 +141,11 @@ fn form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
             &[U8, Tag, Rest],
             "write flags, tag and value, such as `0 issue \"ca.example\"`",
         ),
-        _ => return rare_form(rtype),
+        _ => return rare_field_layout(rtype),
     })
 }
 
-fn rare_form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
+fn rare_field_layout(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
     use Special::{
         A6, AmtRelay, Atma, Bitmap, CertificateType, DoaData, Eui48, Eui64, Gateway, HashedName, Hip,
         Locator, Nsap, NxtBitmap, OptionalBase64, OptionalText, Prefixes, Salt, Scheme, Services, Time, Type,
@@ -227,15 +227,15 @@ fn rare_form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
 
 pub(crate) const LOC: Rtype = Rtype(29);
 pub(crate) const SPF: Rtype = Rtype(99);
-const GENERIC: &str = "write `\\#`, the number of bytes, and two hexadecimal digits for each";
+const GENERIC_SYNTAX_HINT: &str = "write `\\#`, the number of bytes, and two hexadecimal digits for each";
 
 /// Parses a record's RDATA into wire format.
-pub(crate) fn parse(rtype: Rtype, tokens: &[Token<'_>], names: Names<'_>) -> Result<Vec<u8>, Wrong> {
-    let whole = |reason: String| Wrong {
+pub(crate) fn parse(rtype: Rtype, tokens: &[Token<'_>], names: NameSyntax<'_>) -> Result<Vec<u8>, RdataSyntaxError> {
+    let error_at_start = |reason: String| RdataSyntaxError {
         token: Some(0),
         reason,
     };
-    let wire = match (tokens, form(rtype)) {
+    let wire = match (tokens, field_layout(rtype)) {
         (
             [
                 Token {
@@ -247,41 +247,41 @@ pub(crate) fn parse(rtype: Rtype, tokens: &[Token<'_>], names: Names<'_>) -> Res
                 hex @ ..,
             ],
             _,
-        ) => generic(length, hex).ok_or_else(|| whole(GENERIC.to_owned()))?,
-        (tokens, _) if rtype == LOC => loc::parse(tokens).map_err(|at| Wrong {
+        ) => parse_generic(length, hex).ok_or_else(|| error_at_start(GENERIC_SYNTAX_HINT.to_owned()))?,
+        (tokens, _) if rtype == LOC => loc::parse(tokens).map_err(|at| RdataSyntaxError {
             token: (at < tokens.len()).then_some(at),
             reason: match tokens.get(at) {
                 Some(token) => format!("unexpected `{:.40}`: {}", token.raw, loc::HINT),
                 None => loc::HINT.to_owned(),
             },
         })?,
-        (tokens, Some((fields, hint))) => typed(fields, hint, tokens, names)?,
-        (_, None) => return Err(whole(GENERIC.to_owned())),
+        (tokens, Some((fields, hint))) => parse_fields(fields, hint, tokens, names)?,
+        (_, None) => return Err(error_at_start(GENERIC_SYNTAX_HINT.to_owned())),
     };
     // This also validates RDATA that was given in the generic hexadecimal format.
-    RrSet::new(rtype, 0, vec![wire.clone().into()]).map_err(|error| whole(error.to_string()))?;
+    RrSet::new(rtype, 0, vec![wire.clone().into()]).map_err(|error| error_at_start(error.to_string()))?;
     Ok(wire)
 }
 
 /// Parses the generic format of RFC 3597: a length followed by hexadecimal digits.
-fn generic(length: &Token<'_>, hex: &[Token<'_>]) -> Option<Vec<u8>> {
-    let wire = digits(hex)?;
+fn parse_generic(length: &Token<'_>, hex: &[Token<'_>]) -> Option<Vec<u8>> {
+    let wire = parse_hex_tokens(hex)?;
     (length.raw.parse() == Ok(wire.len())).then_some(wire)
 }
 
-fn joined(tokens: &[Token<'_>]) -> Vec<u8> {
+fn concat_tokens(tokens: &[Token<'_>]) -> Vec<u8> {
     tokens.iter().flat_map(|token| token.raw.bytes()).collect()
 }
 
-fn digits(tokens: &[Token<'_>]) -> Option<Vec<u8>> {
-    unhex(&joined(tokens))
+fn parse_hex_tokens(tokens: &[Token<'_>]) -> Option<Vec<u8>> {
+    decode_hex(&concat_tokens(tokens))
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn unhex(digits: &[u8]) -> Option<Vec<u8>> {
+fn decode_hex(digits: &[u8]) -> Option<Vec<u8>> {
     let value = |digit: u8| {
         char::from(digit)
             .to_digit(16)
@@ -294,14 +294,14 @@ fn unhex(digits: &[u8]) -> Option<Vec<u8>> {
     digits.chunks(2).map(pair).collect()
 }
 
-/// Parses `tokens` as the given sequence of fields.
-fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_>) -> Result<Vec<u8>, Wrong> {
+/// Parses `tokenize` as the given sequence of fields.
+fn parse_fields(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: NameSyntax<'_>) -> Result<Vec<u8>, RdataSyntaxError> {
     let mut wire = Vec::new();
     let count = tokens.len();
     for field in fields {
         let token = Some(count - tokens.len());
         if *field == Params {
-            let params = svcb::parse(std::mem::take(&mut tokens)).map_err(|(at, reason)| Wrong {
+            let params = svcb::parse(std::mem::take(&mut tokens)).map_err(|(at, reason)| RdataSyntaxError {
                 token: token.map(|token| token + at),
                 reason,
             })?;
@@ -312,7 +312,7 @@ fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_
             let first = tokens.first();
             special
                 .parse(&mut tokens, names, &mut wire)
-                .ok_or_else(|| Wrong {
+                .ok_or_else(|| RdataSyntaxError {
                     token: first.and(token),
                     reason: match first {
                         Some(first) => format!("unexpected `{:.40}`: {hint}", first.raw),
@@ -321,20 +321,20 @@ fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_
                 })?;
             continue;
         }
-        let Some((first, behind)) = tokens.split_first() else {
-            return Err(Wrong {
+        let Some((first, remaining)) = tokens.split_first() else {
+            return Err(RdataSyntaxError {
                 token: None,
                 reason: hint.to_owned(),
             });
         };
-        let used: &[Token<'_>] = match field {
+        let field_tokens: &[Token<'_>] = match field {
             Texts | Hex | Base64 => std::mem::take(&mut tokens),
             _ => {
-                tokens = behind;
+                tokens = remaining;
                 std::slice::from_ref(first)
             }
         };
-        put(*field, first, used, names, &mut wire).map_err(|reason| Wrong {
+        put_field(*field, first, field_tokens, names, &mut wire).map_err(|reason| RdataSyntaxError {
             token,
             reason: reason.unwrap_or_else(|| format!("unexpected `{:.40}`: {hint}", first.raw)),
         })?;
@@ -342,36 +342,36 @@ fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_
     if tokens.is_empty() {
         return Ok(wire);
     }
-    Err(Wrong {
+    Err(RdataSyntaxError {
         token: Some(count - tokens.len()),
         reason: format!("too many fields for this type: {hint}"),
     })
 }
 
-fn decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
+fn parse_decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
     // `str::parse` accepts a leading `+`, but the presentation format does not.
-    let is_plain = text.bytes().all(|digit| digit.is_ascii_digit());
-    text.parse().ok().filter(|_| is_plain)
+    let is_digits = text.bytes().all(|digit| digit.is_ascii_digit());
+    text.parse().ok().filter(|_| is_digits)
 }
 
 /// Parses one field and appends it to `wire`. The error has a message if there is a more specific one than
 /// the type's hint.
-fn put(
+fn put_field(
     field: Field,
     first: &Token<'_>,
-    used: &[Token<'_>],
-    names: Names<'_>,
+    field_tokens: &[Token<'_>],
+    names: NameSyntax<'_>,
     wire: &mut Vec<u8>,
 ) -> Result<(), Option<String>> {
-    if used.iter().any(|token| token.is_pair) {
+    if field_tokens.iter().any(|token| token.is_pair) {
         return Err(Some("there is no space before an opening quote".to_owned()));
     }
     match field {
         Name => wire.extend(names.read(first)?),
-        U8 => wire.push(decimal(first.raw).ok_or(None)?),
-        U16 => wire.extend(decimal::<u16>(first.raw).ok_or(None)?.to_be_bytes()),
-        U32 => wire.extend(decimal::<u32>(first.raw).ok_or(None)?.to_be_bytes()),
-        Period => wire.extend(period(first.raw).ok_or(None)?.to_be_bytes()),
+        U8 => wire.push(parse_decimal(first.raw).ok_or(None)?),
+        U16 => wire.extend(parse_decimal::<u16>(first.raw).ok_or(None)?.to_be_bytes()),
+        U32 => wire.extend(parse_decimal::<u32>(first.raw).ok_or(None)?.to_be_bytes()),
+        Period => wire.extend(parse_duration(first.raw).ok_or(None)?.to_be_bytes()),
         V4 => wire.extend(first.raw.parse::<Ipv4Addr>().map_err(|_| None)?.octets()),
         V6 => wire.extend(first.raw.parse::<Ipv6Addr>().map_err(|_| None)?.octets()),
         Tag if first.raw.is_empty() || !first.raw.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
@@ -381,7 +381,7 @@ fn put(
             put_string(&first.bytes, wire).ok_or_else(|| "a string has at most 255 bytes".to_owned())?
         }
         Texts => {
-            for token in used {
+            for token in field_tokens {
                 if token.bytes.is_empty() {
                     wire.push(0);
                 }
@@ -391,10 +391,10 @@ fn put(
             }
         }
         Rest => wire.extend(&first.bytes),
-        Hex => wire.extend(digits(used).ok_or(None)?),
-        // These are handled by `typed`.
+        Hex => wire.extend(parse_hex_tokens(field_tokens).ok_or(None)?),
+        // These are handled by `parse_fields`.
         Params | Other(_) => {}
-        Base64 => wire.extend(unbase64(&joined(used)).ok_or(None)?),
+        Base64 => wire.extend(decode_base64(&concat_tokens(field_tokens)).ok_or(None)?),
     }
     Ok(())
 }
@@ -407,14 +407,14 @@ fn put_string(bytes: &[u8], wire: &mut Vec<u8>) -> Option<()> {
 }
 
 /// Parses a duration in seconds: a plain number, or numbers with the units `w d h m s`, as in `1h30m`.
-pub(crate) fn period(text: &str) -> Option<u32> {
+pub(crate) fn parse_duration(text: &str) -> Option<u32> {
     let mut total = 0_u32;
     let mut number = None;
     for byte in text.bytes() {
         let unit = match byte.to_ascii_lowercase() {
             digit @ b'0'..=b'9' => {
-                let before: u32 = number.unwrap_or(0);
-                number = Some(before.checked_mul(10)?.checked_add(u32::from(digit - b'0'))?);
+                let value: u32 = number.unwrap_or(0);
+                number = Some(value.checked_mul(10)?.checked_add(u32::from(digit - b'0'))?);
                 continue;
             }
             b's' => 1,
@@ -432,28 +432,28 @@ pub(crate) fn period(text: &str) -> Option<u32> {
     }
 }
 
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+const BASE64_ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
-pub(crate) fn unbase64(text: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() / 4 * 3);
     let groups = text.chunks(4).len();
-    for (at, group) in text.chunks(4).enumerate() {
+    for (index, group) in text.chunks(4).enumerate() {
         let padding = group.iter().rev().take_while(|byte| **byte == b'=').count();
-        if group.len() != 4 || padding > 2 || (padding > 0 && at + 1 < groups) {
+        if group.len() != 4 || padding > 2 || (padding > 0 && index + 1 < groups) {
             return None;
         }
         let mut value = 0_u32;
         for byte in group.iter().take(4 - padding) {
-            let digit = ALPHABET.iter().position(|letter| letter == byte)?;
+            let digit = BASE64_ALPHABET.iter().position(|letter| letter == byte)?;
             value = value << 6 | u32::try_from(digit).ok()?;
         }
-        let [_, whole @ ..] = (value << (6 * padding)).to_be_bytes();
-        bytes.extend(whole.iter().take(3 - padding));
+        let [_, decoded @ ..] = (value << (6 * padding)).to_be_bytes();
+        bytes.extend(decoded.iter().take(3 - padding));
     }
     Some(bytes)
 }
 
-pub(crate) fn base64(bytes: &[u8]) -> String {
+pub(crate) fn encode_base64(bytes: &[u8]) -> String {
     let mut text = String::new();
     for group in bytes.chunks(3) {
         let mut value = 0_u32;
@@ -462,7 +462,7 @@ pub(crate) fn base64(bytes: &[u8]) -> String {
         }
         for at in 0..4 {
             let digit = usize::try_from(value >> (18 - 6 * at) & 63).unwrap_or(0);
-            let letter = ALPHABET.get(digit).copied().unwrap_or(b'=');
+            let letter = BASE64_ALPHABET.get(digit).copied().unwrap_or(b'=');
             text.push(if at <= group.len() { letter.into() } else { '=' });
         }
     }
@@ -471,15 +471,15 @@ pub(crate) fn base64(bytes: &[u8]) -> String {
 
 /// Formats RDATA in presentation format. Returns `None` if the type has no field layout or the data does not
 /// match it.
-pub(crate) fn show(rtype: Rtype, rdata: &[u8]) -> Option<String> {
+pub(crate) fn format_rdata(rtype: Rtype, rdata: &[u8]) -> Option<String> {
     if rtype == LOC {
-        return loc::show(rdata);
+        return loc::format_rdata(rdata);
     }
-    let (fields, _) = form(rtype)?;
-    let mut shown = Vec::new();
+    let (fields, _) = field_layout(rtype)?;
+    let mut output = Vec::new();
     let mut rest = rdata;
     for field in fields {
-        let used = match field {
+        let field_len = match field {
             Name => name::wire_len(rest)?,
             U8 => 1,
             U16 => 2,
@@ -488,31 +488,31 @@ pub(crate) fn show(rtype: Rtype, rdata: &[u8]) -> Option<String> {
             Text | Tag => 1 + usize::from(*rest.first()?),
             Texts | Rest | Hex | Base64 | Params => rest.len(),
             Other(special) => {
-                special.show(&mut rest, &mut shown)?;
+                special.format(&mut rest, &mut output)?;
                 continue;
             }
         };
-        let (mine, behind) = rest.split_at_checked(used)?;
-        rest = behind;
+        let (field_bytes, remaining) = rest.split_at_checked(field_len)?;
+        rest = remaining;
         if *field == Params {
-            shown.extend(svcb::show(mine)?);
+            output.extend(svcb::format_params(field_bytes)?);
             continue;
         }
-        shown.push(show_field(*field, mine)?);
+        output.push(format_field(*field, field_bytes)?);
     }
-    let shown = rest.is_empty().then(|| shown.join(" "))?;
+    let output = rest.is_empty().then(|| output.join(" "))?;
     // Special fields can have several encodings with the same text, such as padded bitmaps. Use the text only
     // if it parses back to the same bytes.
-    let reads_back = || {
-        let wire = |tokens: Vec<Token<'_>>| parse(rtype, &tokens, Names::Below(&DnsName::root())).ok();
-        text::tokens(&shown).ok().and_then(wire).as_deref() == Some(rdata)
+    let round_trips = || {
+        let wire = |tokens: Vec<Token<'_>>| parse(rtype, &tokens, NameSyntax::RelativeTo(&DnsName::root())).ok();
+        text::tokenize(&output).ok().and_then(wire).as_deref() == Some(rdata)
     };
-    (!fields.iter().any(|field| matches!(field, Other(_))) || reads_back()).then_some(shown)
+    (!fields.iter().any(|field| matches!(field, Other(_))) || round_trips()).then_some(output)
 }
 
-fn show_field(field: Field, bytes: &[u8]) -> Option<String> {
+fn format_field(field: Field, bytes: &[u8]) -> Option<String> {
     Some(match field {
-        Name => name::show(bytes),
+        Name => name::to_text(bytes),
         U8 => bytes.first()?.to_string(),
         U16 => u16::from_be_bytes(bytes.try_into().ok()?).to_string(),
         U32 | Period => u32::from_be_bytes(bytes.try_into().ok()?).to_string(),
@@ -524,37 +524,37 @@ fn show_field(field: Field, bytes: &[u8]) -> Option<String> {
             is_tag.then(|| String::from_utf8_lossy(tag).into_owned())?
         }
         Text => quoted(bytes.get(1..)?),
-        Texts => show_strings(bytes)?,
+        Texts => format_strings(bytes)?,
         Rest => quoted(bytes),
         // An empty value has no token that could represent it.
         Hex | Base64 if bytes.is_empty() => return None,
         Params | Other(_) => return None,
-        Hex => hex(bytes),
-        Base64 => base64(bytes),
+        Hex => encode_hex(bytes),
+        Base64 => encode_base64(bytes),
     })
 }
 
-fn show_strings(mut rdata: &[u8]) -> Option<String> {
-    let mut shown = Vec::new();
+fn format_strings(mut rdata: &[u8]) -> Option<String> {
+    let mut strings = Vec::new();
     while let Some((&length, rest)) = rdata.split_first() {
-        let (string, behind) = rest.split_at_checked(length.into())?;
-        shown.push(quoted(string));
-        rdata = behind;
+        let (string, remaining) = rest.split_at_checked(length.into())?;
+        strings.push(quoted(string));
+        rdata = remaining;
     }
-    (!shown.is_empty()).then(|| shown.join(" "))
+    (!strings.is_empty()).then(|| strings.join(" "))
 }
 
 pub(crate) fn quoted(bytes: &[u8]) -> String {
-    let mut shown = String::from('"');
+    let mut output = String::from('"');
     for &byte in bytes {
         match byte {
-            b'"' | b'\\' => shown.extend(['\\', char::from(byte)]),
-            32..=126 => shown.push(char::from(byte)),
-            other => shown += &format!("\\{other:03}"),
+            b'"' | b'\\' => output.extend(['\\', char::from(byte)]),
+            32..=126 => output.push(char::from(byte)),
+            other => output += &format!("\\{other:03}"),
         }
     }
-    shown.push('"');
-    shown
+    output.push('"');
+    output
 }
 
 #[cfg(test)]
@@ -562,20 +562,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base64_of_all_lengths() {
+    fn base64_round_trips_at_every_length() {
         let bytes: Vec<u8> = (0..=255).collect();
         for length in 0..bytes.len() {
-            let text = base64(&bytes[..length]);
-            assert_eq!(unbase64(text.as_bytes()).unwrap(), bytes[..length]);
+            let text = encode_base64(&bytes[..length]);
+            assert_eq!(decode_base64(text.as_bytes()).unwrap(), bytes[..length]);
         }
-        assert_eq!(base64(b"\xfb\xff"), "+/8=");
+        assert_eq!(encode_base64(b"\xfb\xff"), "+/8=");
         for text in ["A", "AA", "A===", "AA==AAAA", "A=AA", "AA A", "===="] {
-            assert_eq!(unbase64(text.as_bytes()), None, "{text}");
+            assert_eq!(decode_base64(text.as_bytes()), None, "{text}");
         }
     }
 
     #[test]
-    fn periods() {
+    fn parses_durations_with_units() {
         for (text, seconds) in [
             ("0", Some(0)),
             ("3600", Some(3600)),
@@ -589,7 +589,7 @@ mod tests {
             ("4294967296", None),
             ("9999999999w", None),
         ] {
-            assert_eq!(period(text), seconds, "{text}");
+            assert_eq!(parse_duration(text), seconds, "{text}");
         }
     }
 }

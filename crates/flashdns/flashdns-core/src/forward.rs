@@ -11,11 +11,11 @@ use std::{collections::HashMap, sync::Arc};
 
 use crate::{
     alias::Addresses,
-    answer::{Outcome, Transport, limit},
+    answer::{Outcome, Transport, response_size_limit},
     cookie::Cookies,
     dnssec::denial::negative_ttl,
     journal::Rr,
-    limits::{MAX_KEPT_NEGATIVE_S, MAX_KEPT_S, MAX_UDP_REPLY},
+    limits::{MAX_NEGATIVE_CACHE_TTL_S, MAX_CACHE_TTL_S, MAX_UDP_REPLY},
     message::{self, Flags, Section, Writer, rcode},
     name::DnsName,
     rr::{RrSet, Rtype},
@@ -28,11 +28,11 @@ const RECURSION_AVAILABLE: u16 = 0x0080;
 const AUTHENTIC_DATA: u16 = 0x0020;
 const CHECKING_DISABLED: u16 = 0x0010;
 /// How long a failure is cached, so that upstreams are not queried again immediately (RFC 9520, 3.2).
-const FAILURE_S: u32 = 5;
+const FAILURE_TTL_S: u32 = 5;
 
 /// A query to forward. It is also the cache key: clients with equal values may share a response.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Asked {
+pub struct ForwardQuery {
     name: DnsName,
     rtype: Rtype,
     dnssec_ok: bool,
@@ -41,16 +41,16 @@ pub struct Asked {
     tenant: Option<DnsName>,
 }
 
-impl Asked {
+impl ForwardQuery {
     /// Parses a client's query. Returns `None` if it does not request recursion or cannot be forwarded.
     #[must_use]
     pub fn read(query: &[u8]) -> Option<Self> {
         let (_, flags) = message::header(query)?;
-        let is_question = !flags.is_response() && flags.opcode() == 0 && flags.has(RECURSION_DESIRED);
-        let (question, edns) = message::body(query).ok().filter(|_| is_question)?;
-        let is_plain =
+        let is_recursive_query = !flags.is_response() && flags.opcode() == 0 && flags.has(RECURSION_DESIRED);
+        let (question, edns) = message::body(query).ok().filter(|_| is_recursive_query)?;
+        let is_forwardable =
             question.class == CLASS_IN && (!question.rtype.is_meta() || question.rtype == Rtype::ANY);
-        if !is_plain || edns.is_some_and(|edns| edns.version != 0) {
+        if !is_forwardable || edns.is_some_and(|edns| edns.version != 0) {
             return None;
         }
         Some(Self {
@@ -77,7 +77,7 @@ impl Asked {
     /// Scopes the query to a tenant. Its response is cached for that tenant only, because the age of a shared
     /// entry would reveal which names other tenants look up.
     #[must_use]
-    pub fn by(self, tenant: Option<&DnsName>) -> Self {
+    pub fn for_tenant(self, tenant: Option<&DnsName>) -> Self {
         Self {
             tenant: tenant.cloned(),
             ..self
@@ -96,38 +96,38 @@ impl Asked {
 
     /// Returns the same query for another name.
     #[must_use]
-    pub fn about(&self, name: DnsName) -> Self {
+    pub fn with_name(&self, name: DnsName) -> Self {
         Self { name, ..self.clone() }
     }
 
     /// Encodes the query for an upstream.
     #[must_use]
-    pub fn query(&self, id: [u8; 2]) -> Vec<u8> {
-        let checking = if self.checking_disabled {
+    pub fn to_message(&self, id: [u8; 2]) -> Vec<u8> {
+        let cd_flag = if self.checking_disabled {
             CHECKING_DISABLED
         } else {
             0
         };
         let mut query = id.to_vec();
-        query.extend((RECURSION_DESIRED | checking).to_be_bytes());
+        query.extend((RECURSION_DESIRED | cd_flag).to_be_bytes());
         query.extend([0, 1, 0, 0, 0, 0, 0, 1]);
         query.extend_from_slice(self.name.wire());
         query.extend(self.rtype.0.to_be_bytes());
         query.extend(CLASS_IN.to_be_bytes());
         // The OPT record (RFC 6891): root owner, type, UDP payload size, version 0, DO bit, no options.
         let [.., high, low] = MAX_UDP_REPLY.to_be_bytes();
-        let wants = if self.dnssec_ok { 0x80 } else { 0 };
-        query.extend([0, 0, 41, high, low, 0, 0, wants, 0, 0, 0]);
+        let do_flag = if self.dnssec_ok { 0x80 } else { 0 };
+        query.extend([0, 0, 41, high, low, 0, 0, do_flag, 0, 0, 0]);
         query
     }
 }
 
 /// The reason why a message from an upstream cannot be used as the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoAnswer {
+pub enum UpstreamResponseError {
     /// The message is not a response with the query's ID and question. The caller should ignore it.
     #[error("the reply does not match the query")]
-    Foreign,
+    Mismatched,
     /// The TC flag is set. The caller should retry over TCP.
     #[error("the reply is truncated")]
     Truncated,
@@ -137,7 +137,7 @@ pub enum NoAnswer {
 
 /// Cheap check of whether a response may end in a CNAME whose target is outside its zone.
 #[must_use]
-pub fn may_lead_on(reply: &[u8]) -> bool {
+pub fn may_end_in_unresolved_cname(reply: &[u8]) -> bool {
     let reader = Reader::new(reply);
     // A negative response is complete. It is recognized by the SOA in its authority section.
     if reader.answer_count() == 0 || reader.authority_count() != 0 {
@@ -148,12 +148,12 @@ pub fn may_lead_on(reply: &[u8]) -> bool {
         Some((question.rtype, Rtype(wire::u16_at(reply, fixed)?)))
     });
     // A chain starts with a CNAME or DNAME, so checking the first record is enough.
-    first.is_some_and(|(asked, first)| matches!(first, Rtype::CNAME | Rtype::DNAME) && asked != first)
+    first.is_some_and(|(forward_query, first)| matches!(first, Rtype::CNAME | Rtype::DNAME) && forward_query != first)
 }
 
 /// A parsed response from an upstream. It may be partial while a CNAME chain is being followed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct UpstreamResponse {
     rcode: u16,
     is_authentic: bool,
     records: Vec<(Section, Rr)>,
@@ -161,7 +161,7 @@ pub struct Answer {
     lifetime_s: u32,
 }
 
-impl Answer {
+impl UpstreamResponse {
     /// The SERVFAIL response to use when no upstream responds.
     #[must_use]
     pub fn failure() -> Self {
@@ -169,40 +169,40 @@ impl Answer {
             rcode: rcode::SERVFAIL,
             is_authentic: false,
             records: Vec::new(),
-            lifetime_s: FAILURE_S,
+            lifetime_s: FAILURE_TTL_S,
         }
     }
 
     /// Parses `reply` and checks that it matches the query and its `id`.
-    pub fn read(asked: &Asked, id: [u8; 2], reply: &[u8]) -> Result<Self, NoAnswer> {
-        let (given, flags) = message::header(reply).ok_or(NoAnswer::Foreign)?;
+    pub fn read(forward_query: &ForwardQuery, id: [u8; 2], reply: &[u8]) -> Result<Self, UpstreamResponseError> {
+        let (reply_id, flags) = message::header(reply).ok_or(UpstreamResponseError::Mismatched)?;
         let mut reader = Reader::new(reply);
-        if given != id || !flags.is_response() || reader.question_count() != 1 {
-            return Err(NoAnswer::Foreign);
+        if reply_id != id || !flags.is_response() || reader.question_count() != 1 {
+            return Err(UpstreamResponseError::Mismatched);
         }
-        let question = reader.question().ok_or(NoAnswer::Foreign)?;
-        if question != (asked.name.clone(), asked.rtype, CLASS_IN) {
-            return Err(NoAnswer::Foreign);
+        let question = reader.question().ok_or(UpstreamResponseError::Mismatched)?;
+        if question != (forward_query.name.clone(), forward_query.rtype, CLASS_IN) {
+            return Err(UpstreamResponseError::Mismatched);
         }
         if flags.has(Flags::TC) {
-            return Err(NoAnswer::Truncated);
+            return Err(UpstreamResponseError::Truncated);
         }
         let mut records = Vec::new();
-        for (at, section) in [Section::Answer, Section::Authority, Section::Additional]
+        for (index, section) in [Section::Answer, Section::Authority, Section::Additional]
             .into_iter()
             .enumerate()
         {
-            for _ in 0..reader.count(at + 1) {
-                let record = reader.record().ok_or(NoAnswer::Malformed)?;
+            for _ in 0..reader.count(index + 1) {
+                let record = reader.record().ok_or(UpstreamResponseError::Malformed)?;
                 // OPT and TSIG records apply to one hop only and are not passed on.
                 if record.rtype.is_meta() || record.class != CLASS_IN {
                     continue;
                 }
-                let rdata = wire::data(reply, &record).ok_or(NoAnswer::Malformed)?;
+                let rdata = wire::decompress_rdata(reply, &record).ok_or(UpstreamResponseError::Malformed)?;
                 let rr = Rr {
                     owner: record.owner,
                     rtype: record.rtype,
-                    ttl_s: i32::try_from(record.ttl_s).map_or(0, |_| record.ttl_s.min(MAX_KEPT_S)),
+                    ttl_s: i32::try_from(record.ttl_s).map_or(0, |_| record.ttl_s.min(MAX_CACHE_TTL_S)),
                     rdata: rdata.into(),
                 };
                 records.push((section, rr));
@@ -227,19 +227,19 @@ impl Answer {
     /// Returns the addresses of type `rtype` at the end of the CNAME chain, with the TTL reduced by `age_s`.
     #[must_use]
     pub fn addresses(&self, rtype: Rtype, age_s: u32) -> Addresses {
-        let of = |wanted: Section| self.records.iter().filter(move |(section, _)| *section == wanted);
-        let answers = of(Section::Answer);
+        let records_in = |target_section: Section| self.records.iter().filter(move |(section, _)| *section == target_section);
+        let answers = records_in(Section::Answer);
         // Use the lowest TTL of the chain, because a CNAME may expire before the addresses do.
         let ttl_s = answers.clone().map(|(_, rr)| rr.ttl_s).min().unwrap_or(0);
-        let found = answers.filter(|(_, rr)| rr.rtype == rtype);
-        let found: Vec<_> = found.map(|(_, rr)| rr.rdata.clone()).collect();
-        let has = |record_type: Rtype| of(Section::Authority).any(|(_, rr)| rr.rtype == record_type);
+        let rdatas = answers.filter(|(_, rr)| rr.rtype == rtype);
+        let rdatas: Vec<_> = rdatas.map(|(_, rr)| rr.rdata.clone()).collect();
+        let authority_has = |record_type: Rtype| records_in(Section::Authority).any(|(_, rr)| rr.rtype == record_type);
         // A referral does not prove that the name has no addresses (RFC 2308, 2.2).
-        let is_referral = self.rcode == rcode::NOERROR && has(Rtype::NS) && !has(Rtype::SOA);
-        if self.is_failure() || (found.is_empty() && is_referral) {
-            return Addresses::unknown();
+        let is_referral = self.rcode == rcode::NOERROR && authority_has(Rtype::NS) && !authority_has(Rtype::SOA);
+        if self.is_failure() || (rdatas.is_empty() && is_referral) {
+            return Addresses::failed();
         }
-        Addresses::known(RrSet::new(rtype, ttl_s.saturating_sub(age_s), found).ok())
+        Addresses::resolved(RrSet::new(rtype, ttl_s.saturating_sub(age_s), rdatas).ok())
     }
 
     /// The addresses in the answer section.
@@ -254,13 +254,13 @@ impl Answer {
     /// Returns the target of a final CNAME that the response does not resolve, or `None` if the response is
     /// complete.
     #[must_use]
-    pub fn leads_to(&self, asked: &Asked) -> Option<DnsName> {
-        let is_whole =
+    pub fn unresolved_target(&self, forward_query: &ForwardQuery) -> Option<DnsName> {
+        let is_authority_soa =
             |(section, rr): &(Section, Rr)| *section == Section::Authority && rr.rtype == Rtype::SOA;
         if self.is_failure()
             || self.rcode != rcode::NOERROR
-            || matches!(asked.rtype, Rtype::CNAME | Rtype::ANY)
-            || self.records.iter().any(is_whole)
+            || matches!(forward_query.rtype, Rtype::CNAME | Rtype::ANY)
+            || self.records.iter().any(is_authority_soa)
         {
             return None;
         }
@@ -289,32 +289,32 @@ impl Answer {
     /// Computes how long the response may be cached, in seconds.
     fn lifetime(&self) -> u32 {
         if self.is_failure() {
-            return FAILURE_S;
+            return FAILURE_TTL_S;
         }
-        let of = |wanted: Section| self.records.iter().filter(move |(section, _)| *section == wanted);
-        let least = of(Section::Answer).map(|(_, rr)| rr.ttl_s).min();
-        let is_whole = self.rcode == rcode::NOERROR && least.is_some();
-        let mut soas = of(Section::Authority).filter(|(_, rr)| rr.rtype == Rtype::SOA);
+        let records_in = |target_section: Section| self.records.iter().filter(move |(section, _)| *section == target_section);
+        let answer_ttl_s = records_in(Section::Answer).map(|(_, rr)| rr.ttl_s).min();
+        let is_positive = self.rcode == rcode::NOERROR && answer_ttl_s.is_some();
+        let mut soas = records_in(Section::Authority).filter(|(_, rr)| rr.rtype == Rtype::SOA);
         // RFC 2308, 5: a negative response without an SOA is not cached. A CNAME chain can also end in a
         // negative response.
-        let nothing = soas
+        let negative_ttl_s = soas
             .next()
-            .map(|(_, soa)| negative_ttl(soa.ttl_s, &soa.rdata).min(MAX_KEPT_NEGATIVE_S));
-        match (least, nothing) {
-            (Some(least), Some(nothing)) => least.min(nothing),
-            (Some(least), None) if is_whole => least,
-            (_, nothing) => nothing.unwrap_or(0),
+            .map(|(_, soa)| negative_ttl(soa.ttl_s, &soa.rdata).min(MAX_NEGATIVE_CACHE_TTL_S));
+        match (answer_ttl_s, negative_ttl_s) {
+            (Some(answer_ttl_s), Some(negative_ttl_s)) => answer_ttl_s.min(negative_ttl_s),
+            (Some(answer_ttl_s), None) if is_positive => answer_ttl_s,
+            (_, negative_ttl_s) => negative_ttl_s.unwrap_or(0),
         }
     }
 
-    fn weight(&self) -> usize {
+    fn estimated_size(&self) -> usize {
         let records = self.records.iter();
         let records =
             records.map(|(_, rr)| size_of::<(Section, Rr)>() + rr.owner.wire().len() + rr.rdata.len());
         size_of::<Self>() + records.sum::<usize>()
     }
 
-    /// Writes the response to a client's `query`, with the TTLs reduced by `age_s`.
+    /// Writes the response to a client's `to_message`, with the TTLs reduced by `age_s`.
     pub fn write(
         &self,
         query: &[u8],
@@ -325,20 +325,20 @@ impl Answer {
     ) -> Outcome {
         let (Some((id, flags)), Ok((question, edns))) = (message::header(query), message::body(query)) else {
             out.clear();
-            return Outcome::Silence;
+            return Outcome::NoReply;
         };
         let cookie = edns.and_then(|edns| edns.cookie).zip(cookies);
-        let mut writer = Writer::new(out, limit(transport, edns), id, flags, Some(question), edns)
-            .with_cookie(cookie.map(|(sent, cookies)| cookies.make(sent)));
-        writer.set(RECURSION_AVAILABLE);
+        let mut writer = Writer::new(out, response_size_limit(transport, edns), id, flags, Some(question), edns)
+            .with_cookie(cookie.map(|(option, cookies)| cookies.response_cookie(option)));
+        writer.set_flag(RECURSION_AVAILABLE);
         // RFC 6840, 5.8: set AD only if the query had the AD or DO bit.
         if self.is_authentic && (flags.has(AUTHENTIC_DATA) || edns.is_some_and(|edns| edns.dnssec_ok)) {
-            writer.set(AUTHENTIC_DATA);
+            writer.set_flag(AUTHENTIC_DATA);
         }
         for (section, rr) in &self.records {
             let ttl_s = rr.ttl_s.saturating_sub(age_s);
-            let done = writer.put(*section, rr.owner.wire(), rr.rtype, ttl_s, &rr.rdata);
-            if done.is_err() {
+            let result = writer.put(*section, rr.owner.wire(), rr.rtype, ttl_s, &rr.rdata);
+            if result.is_err() {
                 if *section != Section::Additional {
                     writer.truncate();
                 }
@@ -354,7 +354,7 @@ impl Answer {
 }
 
 /// Cached responses with the Unix time at which each was stored.
-type Generation = HashMap<Asked, (Arc<Answer>, u64)>;
+type Generation = HashMap<ForwardQuery, (Arc<UpstreamResponse>, u64)>;
 
 /// A size-limited cache of upstream responses.
 ///
@@ -382,41 +382,41 @@ impl Cache {
     }
 
     /// Returns an unexpired response and its age in seconds.
-    pub fn find(&mut self, asked: &Asked, now_s: u64) -> Option<(Arc<Answer>, u32)> {
-        let is_new = self.newer.contains_key(asked);
-        let (answer, since_s) = if is_new {
-            self.newer.get(asked).cloned()?
+    pub fn find(&mut self, forward_query: &ForwardQuery, now_s: u64) -> Option<(Arc<UpstreamResponse>, u32)> {
+        let is_in_newer = self.newer.contains_key(forward_query);
+        let (answer, since_s) = if is_in_newer {
+            self.newer.get(forward_query).cloned()?
         } else {
-            self.older.remove(asked)?
+            self.older.remove(forward_query)?
         };
         // If the clock was set back, the age is 0.
         let age_s = u32::try_from(now_s.saturating_sub(since_s)).unwrap_or(u32::MAX);
         if age_s >= answer.lifetime_s {
             return None;
         }
-        if !is_new {
-            self.insert(asked.clone(), answer.clone(), since_s);
+        if !is_in_newer {
+            self.insert(forward_query.clone(), answer.clone(), since_s);
         }
         Some((answer, age_s))
     }
 
     /// Stores a response, unless its lifetime is 0.
-    pub fn keep(&mut self, asked: Asked, answer: Arc<Answer>, now_s: u64) {
+    pub fn store(&mut self, forward_query: ForwardQuery, answer: Arc<UpstreamResponse>, now_s: u64) {
         if answer.lifetime_s > 0 {
-            self.insert(asked, answer, now_s);
+            self.insert(forward_query, answer, now_s);
         }
     }
 
-    fn insert(&mut self, asked: Asked, answer: Arc<Answer>, since_s: u64) {
-        let weight = answer.weight() + size_of::<Asked>() + asked.name.wire().len();
-        if self.bytes + weight > self.limit / 2 {
+    fn insert(&mut self, forward_query: ForwardQuery, answer: Arc<UpstreamResponse>, since_s: u64) {
+        let entry_size = answer.estimated_size() + size_of::<ForwardQuery>() + forward_query.name.wire().len();
+        if self.bytes + entry_size > self.limit / 2 {
             self.older = std::mem::take(&mut self.newer);
             self.bytes = 0;
         }
         // A replaced entry is counted twice until the next rotation. That can only make the cache smaller
         // than its limit.
-        self.bytes += weight;
-        self.newer.insert(asked, (answer, since_s));
+        self.bytes += entry_size;
+        self.newer.insert(forward_query, (answer, since_s));
     }
 }
 

@@ -28,16 +28,16 @@ pub struct Guest {
 
 /// The visibility of a name in the tree to a guest.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sight {
-    Shown,
+pub(crate) enum NameVisibility {
+    Visible,
     /// An empty non-terminal in a reverse zone. The names below it may belong to other tenants.
-    Vacant,
+    EmptyReverseName,
     /// The name and its subtree are treated as nonexistent.
     Hidden,
 }
 
 /// Whether the first label of `name` is a valid tenant name: letters, digits and `-`, as in host names.
-fn is_tenants(name: &[u8]) -> bool {
+fn has_tenant_label(name: &[u8]) -> bool {
     let label = name
         .split_first()
         .and_then(|(length, rest)| rest.get(..usize::from(*length)));
@@ -54,54 +54,54 @@ fn is_tenants(name: &[u8]) -> bool {
 impl Guest {
     /// Returns the suffix of `name` that is a direct child of the shared domain, or `None` if `name` is not
     /// below that domain.
-    fn top<'n>(&self, name: &'n [u8]) -> Option<&'n [u8]> {
-        let common = parent(self.zone.wire())?;
-        let mut at = name;
+    fn domain_child<'n>(&self, name: &'n [u8]) -> Option<&'n [u8]> {
+        let shared_domain = parent(self.zone.wire())?;
+        let mut suffix = name;
         loop {
-            let above = parent(at)?;
-            if above.eq_ignore_ascii_case(common) {
-                return Some(at);
+            let parent_name = parent(suffix)?;
+            if parent_name.eq_ignore_ascii_case(shared_domain) {
+                return Some(suffix);
             }
-            at = above;
+            suffix = parent_name;
         }
     }
 
-    fn is_other(&self, top: &[u8]) -> bool {
-        is_tenants(top) && !top.eq_ignore_ascii_case(self.zone.wire())
+    fn is_other_tenant(&self, child: &[u8]) -> bool {
+        has_tenant_label(child) && !child.eq_ignore_ascii_case(self.zone.wire())
     }
 
     /// Whether a name is below the apex of another tenant's zone.
     pub(crate) fn is_foreign(&self, name: &[u8]) -> bool {
-        let top = self.top(name).filter(|top| top.len() < name.len());
-        top.is_some_and(|top| self.is_other(top))
+        let child = self.domain_child(name).filter(|child| child.len() < name.len());
+        child.is_some_and(|child| self.is_other_tenant(child))
     }
 
     /// Whether a name is the shared domain or one of its direct children.
     pub(crate) fn is_common(&self, name: &[u8]) -> bool {
-        self.top(name).is_some_and(|top| top.len() == name.len()) || Some(name) == parent(self.zone.wire())
+        self.domain_child(name).is_some_and(|child| child.len() == name.len()) || Some(name) == parent(self.zone.wire())
     }
 
     /// Returns the visibility of a name to this guest. `name` must be lower case.
-    pub(crate) fn sight(&self, name: &[u8], node: Node<'_>) -> Sight {
+    pub(crate) fn visibility(&self, name: &[u8], node: Node<'_>) -> NameVisibility {
         let has_records = node.sets().next().is_some();
-        if let Some(top) = self.top(name) {
+        if let Some(child) = self.domain_child(name) {
             // A direct child of the shared domain belongs to no tenant if it has records of its own.
-            let is_below = top.len() < name.len();
-            return if self.is_other(top) && (is_below || !has_records) {
-                Sight::Hidden
+            let is_below = child.len() < name.len();
+            return if self.is_other_tenant(child) && (is_below || !has_records) {
+                NameVisibility::Hidden
             } else {
-                Sight::Shown
+                NameVisibility::Visible
             };
         }
         if !name.ends_with(b"\x04arpa\0") {
-            return Sight::Shown;
+            return NameVisibility::Visible;
         }
         // A reverse name is hidden if one of its PTR records points into another tenant's zone.
         let mut targets = node.set(Rtype::PTR).into_iter().flat_map(|set| set.rdatas());
         match has_records {
-            false => Sight::Vacant,
-            true if targets.any(|target| self.is_foreign(target)) => Sight::Hidden,
-            true => Sight::Shown,
+            false => NameVisibility::EmptyReverseName,
+            true if targets.any(|target| self.is_foreign(target)) => NameVisibility::Hidden,
+            true => NameVisibility::Visible,
         }
     }
 }

@@ -4,14 +4,14 @@
 //! ```text
 //!   query ──> primary ── messages ──> InboundTransfer ── compared with snapshot ──> ZoneDelta ──> SecondaryTree::apply
 //! ```
-//! The caller verifies TSIG signatures first ([`crate::tsig::Replies`]) and decides when to refresh a zone.
+//! The caller verifies TSIG signatures first ([`crate::tsig::ReplyVerifier`]) and decides when to refresh a zone.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
 use crate::{
     copy::NameRows,
     journal::Rr,
-    limits::{MAX_COPY_BYTES, MAX_COPY_RECORDS},
+    limits::{MAX_INBOUND_TRANSFER_BYTES, MAX_INBOUND_TRANSFER_RECORDS},
     message::{self, Flags},
     name::DnsName,
     rr::{RrSet, RrSetError, Rtype, comparison_key},
@@ -28,19 +28,19 @@ pub enum Query {
     /// The zone's SOA, to check whether its serial has changed.
     Soa,
     /// A full transfer.
-    Whole,
+    Axfr,
     /// An incremental transfer from this serial. A primary that lacks the history responds with the whole
     /// zone.
-    Changes(u32),
+    Ixfr(u32),
 }
 
 /// Encodes a query for a zone.
 #[must_use]
-pub fn query(zone: &DnsName, id: [u8; 2], asked: Query) -> Vec<u8> {
-    let (rtype, serial) = match asked {
+pub fn encode_query(zone: &DnsName, id: [u8; 2], kind: Query) -> Vec<u8> {
+    let (rtype, serial) = match kind {
         Query::Soa => (Rtype::SOA, None),
-        Query::Whole => (Rtype::AXFR, None),
-        Query::Changes(serial) => (Rtype::IXFR, Some(serial)),
+        Query::Axfr => (Rtype::AXFR, None),
+        Query::Ixfr(serial) => (Rtype::IXFR, Some(serial)),
     };
     let mut message = id.to_vec();
     message.extend([0, 0, 0, 1, 0, 0, 0, u8::from(serial.is_some()), 0, 0]);
@@ -67,7 +67,7 @@ pub enum IncomingError {
     Malformed,
     /// The message has the wrong ID or question, or is not a response.
     #[error("the reply does not match the query")]
-    Foreign,
+    Mismatched,
     /// The response code is an error.
     #[error("the answer is {}", message::rcode::name(*.0))]
     Refused(u16),
@@ -81,8 +81,8 @@ pub enum IncomingError {
     #[error("the incremental transfer does not apply to the current data")]
     Diverged,
     /// The transfer exceeds the record or size limit.
-    #[error("the zone has more than {MAX_COPY_RECORDS} records or {MAX_COPY_BYTES} bytes")]
-    Large,
+    #[error("the zone has more than {MAX_INBOUND_TRANSFER_RECORDS} records or {MAX_INBOUND_TRANSFER_BYTES} bytes")]
+    TooLarge,
     /// The records of one name and type do not form a valid record set.
     #[error("cannot store the records of type {} at `{name}`", .rtype.0)]
     Records {
@@ -93,10 +93,10 @@ pub enum IncomingError {
 }
 
 /// Checks a reply's header and question, and returns a reader positioned at the answer section.
-fn open<'m>(message: &'m [u8], id: [u8; 2], zone: &DnsName) -> Result<(Reader<'m>, Flags), IncomingError> {
-    let (given, flags) = message::header(message).ok_or(IncomingError::Malformed)?;
-    if given != id || !flags.is_response() {
-        return Err(IncomingError::Foreign);
+fn check_reply<'m>(message: &'m [u8], id: [u8; 2], zone: &DnsName) -> Result<(Reader<'m>, Flags), IncomingError> {
+    let (reply_id, flags) = message::header(message).ok_or(IncomingError::Malformed)?;
+    if reply_id != id || !flags.is_response() {
+        return Err(IncomingError::Mismatched);
     }
     if flags.rcode() != message::rcode::NOERROR {
         return Err(IncomingError::Refused(flags.rcode()));
@@ -106,15 +106,15 @@ fn open<'m>(message: &'m [u8], id: [u8; 2], zone: &DnsName) -> Result<(Reader<'m
     for _ in 0..reader.question_count() {
         let (name, ..) = reader.question().ok_or(IncomingError::Malformed)?;
         if name != *zone {
-            return Err(IncomingError::Foreign);
+            return Err(IncomingError::Mismatched);
         }
     }
     Ok((reader, flags))
 }
 
-fn next(message: &[u8], reader: &mut Reader<'_>) -> Result<Rr, IncomingError> {
+fn read_record(message: &[u8], reader: &mut Reader<'_>) -> Result<Rr, IncomingError> {
     let record = reader.record().ok_or(IncomingError::Malformed)?;
-    let rdata = wire::data(message, &record).ok_or(IncomingError::Malformed)?;
+    let rdata = wire::decompress_rdata(message, &record).ok_or(IncomingError::Malformed)?;
     if record.class != CLASS_IN {
         return Err(IncomingError::Malformed);
     }
@@ -129,17 +129,17 @@ fn next(message: &[u8], reader: &mut Reader<'_>) -> Result<Rr, IncomingError> {
 
 /// Returns one of the five numbers at the end of SOA RDATA: 0 serial, 1 refresh, 2 retry, 3 expire, 4
 /// minimum.
-fn number(rdata: &[u8], place: usize) -> Option<u32> {
-    u32_at(rdata, rdata.len().checked_sub(20)? + 4 * place)
+fn soa_field(rdata: &[u8], index: usize) -> Option<u32> {
+    u32_at(rdata, rdata.len().checked_sub(20)? + 4 * index)
 }
 
 /// Returns the serial in the reply to [`Query::Soa`].
-pub fn serial_of(zone: &DnsName, id: [u8; 2], message: &[u8]) -> Result<u32, IncomingError> {
-    let (mut reader, flags) = open(message, id, zone)?;
+pub fn parse_soa_reply(zone: &DnsName, id: [u8; 2], message: &[u8]) -> Result<u32, IncomingError> {
+    let (mut reader, flags) = check_reply(message, id, zone)?;
     for _ in 0..reader.answer_count() {
-        let rr = next(message, &mut reader)?;
+        let rr = read_record(message, &mut reader)?;
         if rr.rtype == Rtype::SOA && rr.owner == *zone && flags.has(Flags::AA) {
-            return number(&rr.rdata, 0).ok_or(IncomingError::Malformed);
+            return soa_field(&rr.rdata, 0).ok_or(IncomingError::Malformed);
         }
     }
     Err(IncomingError::NoZone)
@@ -157,35 +157,35 @@ pub struct Timers {
 }
 
 impl Timers {
-    const LEAST_S: u32 = 2;
-    const MOST_S: u32 = 28 * 86_400;
+    const MIN_INTERVAL_S: u32 = 2;
+    const MAX_INTERVAL_S: u32 = 28 * 86_400;
 
     #[must_use]
-    pub fn of(soa: &RrSet) -> Self {
+    pub fn from_soa(soa: &RrSet) -> Self {
         let rdata = soa.rdatas().first();
-        let at = |place| {
-            let seconds = rdata.and_then(|rdata| number(rdata, place)).unwrap_or(0);
-            seconds.clamp(Self::LEAST_S, Self::MOST_S)
+        let timer = |index| {
+            let seconds = rdata.and_then(|rdata| soa_field(rdata, index)).unwrap_or(0);
+            seconds.clamp(Self::MIN_INTERVAL_S, Self::MAX_INTERVAL_S)
         };
-        let refresh_s = at(1);
-        let retry_s = at(2);
+        let refresh_s = timer(1);
+        let retry_s = timer(2);
         Self {
             refresh_s,
             retry_s,
             // Allow for one refresh and one retry, or the zone would expire and return over and over.
-            expire_s: at(3).max(refresh_s.saturating_add(retry_s)),
+            expire_s: timer(3).max(refresh_s.saturating_add(retry_s)),
         }
     }
 }
 
 /// The result of a transfer: the zone's new SOA and the names whose records changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ZoneCopy {
+pub struct ZoneDelta {
     pub soa: RrSet,
     /// Each changed name with all of its records except the SOA. A name without records is deleted.
     pub names: NameRows,
     /// Whether the primary sent the whole zone.
-    pub is_whole: bool,
+    pub is_full_transfer: bool,
 }
 
 /// The parser's position in a transfer.
@@ -196,8 +196,8 @@ pub struct ZoneCopy {
 enum Stage {
     Start,
     /// The opening SOA has been read. The next record shows whether the transfer is full or incremental.
-    Opened,
-    Whole,
+    AfterFirstSoa,
+    Full,
     Removing,
     /// Reading the added records of the version with this serial.
     Adding(u32),
@@ -205,62 +205,62 @@ enum Stage {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Edit {
+enum EditKind {
     Add,
     Remove,
 }
 
-/// A record to add or remove. Its owner and RDATA are stored consecutively in [`Incoming::bytes`], from
+/// A record to add or remove. Its owner and RDATA are stored consecutively in [`InboundTransfer::bytes`], from
 /// offset `start`.
 #[derive(Clone, Copy, Debug)]
-struct Edited {
-    edit: Edit,
+struct RecordEdit {
+    kind: EditKind,
     rtype: Rtype,
     ttl_s: u32,
     start: u32,
-    owner_bytes: u8,
-    rdata_bytes: u32,
+    owner_len: u8,
+    rdata_len: u32,
 }
 
-impl Edited {
+impl RecordEdit {
     fn owner<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
-        &bytes[self.start as usize..][..self.owner_bytes.into()]
+        &bytes[self.start as usize..][..self.owner_len.into()]
     }
 
     fn rdata<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
-        &bytes[self.start as usize + usize::from(self.owner_bytes)..][..self.rdata_bytes as usize]
+        &bytes[self.start as usize + usize::from(self.owner_len)..][..self.rdata_len as usize]
     }
 }
 
 /// An inbound transfer in progress, which is fed one message at a time.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct InboundTransfer {
     zone: DnsName,
     id: [u8; 2],
     /// The local serial, if an incremental transfer was requested.
-    have: Option<u32>,
+    local_serial: Option<u32>,
     soa: Option<Rr>,
     stage: Stage,
-    is_whole: bool,
-    edits: Vec<Edited>,
+    is_full_transfer: bool,
+    edits: Vec<RecordEdit>,
     /// The owners and RDATA of `edits`.
     bytes: Vec<u8>,
 }
 
-impl Incoming {
+impl InboundTransfer {
     /// Starts reading the response to the query with this `id`.
     #[must_use]
-    pub fn new(zone: DnsName, id: [u8; 2], asked: Query) -> Self {
+    pub fn new(zone: DnsName, id: [u8; 2], kind: Query) -> Self {
         Self {
             zone,
             id,
-            have: match asked {
-                Query::Changes(serial) => Some(serial),
-                Query::Soa | Query::Whole => None,
+            local_serial: match kind {
+                Query::Ixfr(serial) => Some(serial),
+                Query::Soa | Query::Axfr => None,
             },
             soa: None,
             stage: Stage::Start,
-            is_whole: false,
+            is_full_transfer: false,
             edits: Vec::new(),
             bytes: Vec::new(),
         }
@@ -268,56 +268,56 @@ impl Incoming {
 
     /// Parses the next message and returns whether it completed the transfer. After an error, the whole
     /// transfer must be discarded.
-    pub fn take(&mut self, message: &[u8]) -> Result<bool, IncomingError> {
-        let (mut reader, _) = open(message, self.id, &self.zone)?;
+    pub fn push_message(&mut self, message: &[u8]) -> Result<bool, IncomingError> {
+        let (mut reader, _) = check_reply(message, self.id, &self.zone)?;
         for _ in 0..reader.answer_count() {
-            let rr = next(message, &mut reader)?;
-            self.record(rr)?;
+            let rr = read_record(message, &mut reader)?;
+            self.push_record(rr)?;
         }
         // RFC 1995, 4: a client that is up to date receives only the SOA.
-        if self.stage == Stage::Opened && self.is_current() {
+        if self.stage == Stage::AfterFirstSoa && self.is_current() {
             self.stage = Stage::Done;
         }
         Ok(self.stage == Stage::Done)
     }
 
     fn serial(&self) -> Option<u32> {
-        self.soa.as_ref().and_then(|soa| number(&soa.rdata, 0))
+        self.soa.as_ref().and_then(|soa| soa_field(&soa.rdata, 0))
     }
 
     fn is_current(&self) -> bool {
-        let both = self.have.zip(self.serial());
-        both.is_some_and(|(have, serial)| serial::compare(have, serial) != Some(Ordering::Less))
+        let serials = self.local_serial.zip(self.serial());
+        serials.is_some_and(|(local, serial)| serial::compare(local, serial) != Some(Ordering::Less))
     }
 
-    fn record(&mut self, rr: Rr) -> Result<(), IncomingError> {
+    fn push_record(&mut self, rr: Rr) -> Result<(), IncomingError> {
         let is_soa = rr.rtype == Rtype::SOA && rr.owner == self.zone;
-        let serial = number(&rr.rdata, 0).filter(|_| is_soa);
-        let last = self.serial();
+        let serial = soa_field(&rr.rdata, 0).filter(|_| is_soa);
+        let final_serial = self.serial();
         self.stage = match (self.stage, serial) {
             (Stage::Start, Some(_)) => {
                 self.soa = Some(rr);
-                Stage::Opened
+                Stage::AfterFirstSoa
             }
-            (Stage::Opened, Some(_)) if serial == self.have => Stage::Removing,
-            (Stage::Opened | Stage::Whole, Some(_)) if serial == last => {
-                self.is_whole = true;
+            (Stage::AfterFirstSoa, Some(_)) if serial == self.local_serial => Stage::Removing,
+            (Stage::AfterFirstSoa | Stage::Full, Some(_)) if serial == final_serial => {
+                self.is_full_transfer = true;
                 Stage::Done
             }
-            (Stage::Opened | Stage::Whole, None) => {
-                self.is_whole = true;
-                self.edit(Edit::Add, rr)?;
-                Stage::Whole
+            (Stage::AfterFirstSoa | Stage::Full, None) => {
+                self.is_full_transfer = true;
+                self.kind(EditKind::Add, rr)?;
+                Stage::Full
             }
             (Stage::Removing, Some(to)) => Stage::Adding(to),
             (Stage::Removing, None) => {
-                self.edit(Edit::Remove, rr)?;
+                self.kind(EditKind::Remove, rr)?;
                 Stage::Removing
             }
-            (Stage::Adding(to), Some(_)) if serial == Some(to) && serial == last => Stage::Done,
+            (Stage::Adding(to), Some(_)) if serial == Some(to) && serial == final_serial => Stage::Done,
             (Stage::Adding(to), Some(_)) if serial == Some(to) => Stage::Removing,
             (Stage::Adding(to), None) => {
-                self.edit(Edit::Add, rr)?;
+                self.kind(EditKind::Add, rr)?;
                 Stage::Adding(to)
             }
             _ => return Err(IncomingError::Order),
@@ -325,20 +325,20 @@ impl Incoming {
         Ok(())
     }
 
-    fn edit(&mut self, edit: Edit, rr: Rr) -> Result<(), IncomingError> {
-        if self.edits.len() >= MAX_COPY_RECORDS || self.bytes.len() >= MAX_COPY_BYTES {
-            return Err(IncomingError::Large);
+    fn kind(&mut self, edit: EditKind, rr: Rr) -> Result<(), IncomingError> {
+        if self.edits.len() >= MAX_INBOUND_TRANSFER_RECORDS || self.bytes.len() >= MAX_INBOUND_TRANSFER_BYTES {
+            return Err(IncomingError::TooLarge);
         }
         // Ignore out-of-zone records: the primary has no authority over them.
         if rr.owner.is_within(&self.zone) {
-            let large = |_| IncomingError::Large;
-            self.edits.push(Edited {
-                edit,
+            let too_large = |_| IncomingError::TooLarge;
+            self.edits.push(RecordEdit {
+                kind: edit,
                 rtype: rr.rtype,
                 ttl_s: rr.ttl_s,
-                start: self.bytes.len().try_into().map_err(large)?,
-                owner_bytes: rr.owner.wire().len().try_into().map_err(large)?,
-                rdata_bytes: rr.rdata.len().try_into().map_err(large)?,
+                start: self.bytes.len().try_into().map_err(too_large)?,
+                owner_len: rr.owner.wire().len().try_into().map_err(too_large)?,
+                rdata_len: rr.rdata.len().try_into().map_err(too_large)?,
             });
             self.bytes.extend_from_slice(rr.owner.wire());
             self.bytes.extend_from_slice(&rr.rdata);
@@ -350,51 +350,51 @@ impl Incoming {
     ///
     /// # Errors
     /// After [`IncomingError::Diverged`], a full transfer may still succeed.
-    pub fn changes(self, snapshot: &Snapshot) -> Result<Option<ZoneCopy>, IncomingError> {
+    pub fn changes(self, snapshot: &Snapshot) -> Result<Option<ZoneDelta>, IncomingError> {
         if self.stage != Stage::Done {
             return Err(IncomingError::Order);
         }
-        if !self.is_whole && self.is_current() {
+        if !self.is_full_transfer && self.is_current() {
             return Ok(None);
         }
         let soa = self.soa.ok_or(IncomingError::Order)?;
         let mut edits = self.edits;
         let bytes = self.bytes;
         // The sort is stable, so the edits of each name stay in order.
-        edits.sort_by_key(|edit| edit.owner(&bytes));
+        edits.sort_by_key(|kind| kind.owner(&bytes));
         let mut changed = NameRows::default();
-        for of_name in edits.chunk_by(|a, b| a.owner(&bytes) == b.owner(&bytes)) {
-            let name = DnsName::from_wire(of_name[0].owner(&bytes)).map_err(|_| IncomingError::Malformed)?;
-            let before = held(snapshot, &name);
-            let kept = if self.is_whole { &[] } else { before.as_slice() };
-            let sets = edited(&name, kept, of_name, &bytes)?;
+        for name_edits in edits.chunk_by(|a, b| a.owner(&bytes) == b.owner(&bytes)) {
+            let name = DnsName::from_wire(name_edits[0].owner(&bytes)).map_err(|_| IncomingError::Malformed)?;
+            let before = current_sets(snapshot, &name);
+            let base = if self.is_full_transfer { &[] } else { before.as_slice() };
+            let sets = apply_edits(&name, base, name_edits, &bytes)?;
             if before != sets {
                 changed.push(&name, &sets);
             }
         }
         // A full transfer deletes the names that it does not contain.
-        if self.is_whole {
+        if self.is_full_transfer {
             for name in snapshot.names_within(&self.zone) {
-                let position = edits.binary_search_by_key(&name.wire(), |edit| edit.owner(&bytes));
-                if position.is_err() && !held(snapshot, &name).is_empty() {
+                let position = edits.binary_search_by_key(&name.wire(), |kind| kind.owner(&bytes));
+                if position.is_err() && !current_sets(snapshot, &name).is_empty() {
                     changed.push(&name, &[]);
                 }
             }
         }
         let set = RrSet::new(Rtype::SOA, soa.ttl_s, vec![soa.rdata]);
-        Ok(Some(ZoneCopy {
+        Ok(Some(ZoneDelta {
             soa: set.map_err(|_| IncomingError::Malformed)?,
             names: changed,
-            is_whole: self.is_whole,
+            is_full_transfer: self.is_full_transfer,
         }))
     }
 }
 
 /// The TTL and RDATA of each type. Records are keyed by their [`comparison_key`].
-type Sets = BTreeMap<Rtype, (u32, BTreeMap<Vec<u8>, Box<[u8]>>)>;
+type SetsByType = BTreeMap<Rtype, (u32, BTreeMap<Vec<u8>, Box<[u8]>>)>;
 
 /// Returns a name's current record sets without the SOA, sorted by type.
-fn held(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
+fn current_sets(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
     let mut sets = snapshot.sets(name);
     sets.retain(|set| set.rtype() != Rtype::SOA);
     sets.sort_by_key(RrSet::rtype);
@@ -402,24 +402,24 @@ fn held(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
 }
 
 /// Applies `edits` to a name's record sets and returns the result, sorted by type.
-fn edited(
+fn apply_edits(
     name: &DnsName,
     before: &[RrSet],
-    edits: &[Edited],
+    edits: &[RecordEdit],
     bytes: &[u8],
 ) -> Result<Vec<RrSet>, IncomingError> {
-    let open = |set: &RrSet| {
+    let to_entry = |set: &RrSet| {
         let rdatas = set.rdatas().iter();
         let keyed = rdatas.map(|rdata| (comparison_key(set.rtype(), rdata), rdata.clone()));
         (set.rtype(), (set.ttl_s(), keyed.collect()))
     };
-    let mut sets: Sets = before.iter().map(open).collect();
-    for edited in edits {
-        let (ttl_s, rdatas) = sets.entry(edited.rtype).or_default();
-        let key = comparison_key(edited.rtype, edited.rdata(bytes));
-        if edited.edit == Edit::Add {
-            *ttl_s = edited.ttl_s;
-            rdatas.insert(key, edited.rdata(bytes).into());
+    let mut sets: SetsByType = before.iter().map(to_entry).collect();
+    for edit in edits {
+        let (ttl_s, rdatas) = sets.entry(edit.rtype).or_default();
+        let key = comparison_key(edit.rtype, edit.rdata(bytes));
+        if edit.kind == EditKind::Add {
+            *ttl_s = edit.ttl_s;
+            rdatas.insert(key, edit.rdata(bytes).into());
         } else if rdatas.remove(&key).is_none() {
             return Err(IncomingError::Diverged);
         }
@@ -437,7 +437,7 @@ fn edited(
 
 /// Returns the zone that a NOTIFY message is for (RFC 1996), or `None` if the message is not a NOTIFY.
 #[must_use]
-pub fn notified(message: &[u8]) -> Option<DnsName> {
+pub fn parse_notify(message: &[u8]) -> Option<DnsName> {
     const NOTIFY: u16 = 4;
     let (_, flags) = message::header(message)?;
     let mut reader = Reader::new(message);
@@ -459,7 +459,7 @@ pub enum CatalogError {
     Node(DnsName),
     /// Two member nodes name the same zone.
     #[error("it lists `{0}` twice")]
-    Twice(DnsName),
+    DuplicateMember(DnsName),
 }
 
 /// Returns the member zones of a catalog zone (RFC 9432, 4.1), each with its member node. If a zone's member
@@ -467,31 +467,31 @@ pub enum CatalogError {
 ///
 /// # Errors
 /// Any [`CatalogError`] makes the whole catalog unusable.
-pub fn members(apex: &DnsName, catalog: &Snapshot) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
+pub fn catalog_members(apex: &DnsName, catalog: &Snapshot) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
     const VERSION: &[u8] = b"\x012";
-    let below = |label| apex.child(label).map_err(|_| CatalogError::Version);
-    let version = below("version")?;
-    let zones = below("zones")?;
-    let data = |sets: &[RrSet], rtype| {
+    let child_name = |label| apex.child(label).map_err(|_| CatalogError::Version);
+    let version = child_name("version")?;
+    let zones = child_name("zones")?;
+    let rdatas_of = |sets: &[RrSet], rtype| {
         let set = sets.iter().find(|set| set.rtype() == rtype);
         set.map(|set| set.rdatas().to_vec())
     };
-    let is_two = |texts: Vec<Box<[u8]>>| matches!(texts.as_slice(), [only] if **only == *VERSION);
-    if !data(&catalog.sets(&version), Rtype::TXT).is_some_and(is_two) {
+    let is_version_2 = |texts: Vec<Box<[u8]>>| matches!(texts.as_slice(), [only] if **only == *VERSION);
+    if !rdatas_of(&catalog.sets(&version), Rtype::TXT).is_some_and(is_version_2) {
         return Err(CatalogError::Version);
     }
     let mut members = BTreeMap::new();
     for node in catalog.names_within(&zones) {
         let sets = catalog.sets(&node);
-        let Some(named) = data(&sets, Rtype::PTR).filter(|_| node.parent().as_ref() == Some(&zones)) else {
+        let Some(targets) = rdatas_of(&sets, Rtype::PTR).filter(|_| node.parent().as_ref() == Some(&zones)) else {
             continue;
         };
-        let [zone] = named.as_slice() else {
+        let [zone] = targets.as_slice() else {
             return Err(CatalogError::Node(node.clone()));
         };
         let zone = DnsName::from_wire(zone).map_err(|_| CatalogError::Node(node.clone()))?;
         if members.insert(zone.clone(), node.clone()).is_some() {
-            return Err(CatalogError::Twice(zone));
+            return Err(CatalogError::DuplicateMember(zone));
         }
     }
     Ok(members)
@@ -520,18 +520,18 @@ mod tests {
             ]
         };
         let remove = |before: &[RrSet], rdata: &[u8]| {
-            let edit = Edited {
-                edit: Edit::Remove,
+            let edit = RecordEdit {
+                kind: EditKind::Remove,
                 rtype: Rtype::MX,
                 ttl_s: 60,
                 start: 0,
-                owner_bytes: 0,
-                rdata_bytes: rdata.len().try_into().unwrap(),
+                owner_len: 0,
+                rdata_len: rdata.len().try_into().unwrap(),
             };
-            edited(&name, before, &[edit], rdata)
+            apply_edits(&name, before, &[edit], rdata)
         };
-        let left = remove(&mx(&[b"\0F\x01M\0", b"\0f\x01M\0"]), b"\0F\x01m\0").unwrap();
-        assert_eq!(left, mx(&[b"\0f\x01M\0"]));
-        assert_eq!(remove(&left, b"\0F\x01M\0"), Err(IncomingError::Diverged));
+        let remaining = remove(&mx(&[b"\0F\x01M\0", b"\0f\x01M\0"]), b"\0F\x01m\0").unwrap();
+        assert_eq!(remaining, mx(&[b"\0f\x01M\0"]));
+        assert_eq!(remove(&remaining, b"\0F\x01M\0"), Err(IncomingError::Diverged));
     }
 }

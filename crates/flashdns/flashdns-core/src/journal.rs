@@ -8,7 +8,7 @@ use std::{collections::VecDeque, sync::Arc};
 use crate::{
     limits::{MAX_JOURNAL_BYTES, MAX_JOURNAL_RECORDS, MAX_JOURNAL_STEPS},
     name::DnsName,
-    render::Inputs,
+    render::RenderInputs,
     rr::{RrSet, Rtype},
     serial,
 };
@@ -26,20 +26,20 @@ pub struct Rr {
 
 /// The changes of one revision, across all zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Step {
+pub struct JournalStep {
     /// The revision that these changes produced.
     pub revision: i64,
     pub removed: Vec<Rr>,
     pub added: Vec<Rr>,
     /// The previous inputs, if this step replaced them.
-    pub inputs: Option<Arc<Inputs>>,
+    pub inputs: Option<Arc<RenderInputs>>,
 }
 
-impl Step {
+impl JournalStep {
     /// Adds the difference between a name's old and new record sets.
-    pub fn change(&mut self, name: &DnsName, before: &[RrSet], after: &[RrSet]) {
-        self.removed.extend(without(name, before, after));
-        self.added.extend(without(name, after, before));
+    pub fn add_diff(&mut self, name: &DnsName, before: &[RrSet], after: &[RrSet]) {
+        self.removed.extend(difference(name, before, after));
+        self.added.extend(difference(name, after, before));
     }
 
     /// Whether nothing changed.
@@ -48,7 +48,7 @@ impl Step {
         self.removed.is_empty() && self.added.is_empty() && self.inputs.is_none()
     }
 
-    fn weight(&self) -> usize {
+    fn record_count(&self) -> usize {
         self.removed.len() + self.added.len()
     }
 
@@ -65,21 +65,21 @@ impl Step {
 }
 
 /// Returns the records of `sets` that are not in `others` with the same TTL.
-fn without<'a>(name: &'a DnsName, sets: &'a [RrSet], others: &'a [RrSet]) -> impl Iterator<Item = Rr> + 'a {
+fn difference<'a>(name: &'a DnsName, sets: &'a [RrSet], others: &'a [RrSet]) -> impl Iterator<Item = Rr> + 'a {
     sets.iter().flat_map(move |set| {
-        let same = |other: &&RrSet| other.rtype() == set.rtype() && other.ttl_s() == set.ttl_s();
-        let other = others.iter().find(same);
-        let is_there = move |rdata: &[u8]| {
+        let has_same_type_and_ttl = |other: &&RrSet| other.rtype() == set.rtype() && other.ttl_s() == set.ttl_s();
+        let other = others.iter().find(has_same_type_and_ttl);
+        let is_in_other = move |rdata: &[u8]| {
             other.is_some_and(|other| {
                 other
                     .rdatas()
-                    .binary_search_by(|known| (**known).cmp(rdata))
+                    .binary_search_by(|other_rdata| (**other_rdata).cmp(rdata))
                     .is_ok()
             })
         };
         set.rdatas()
             .iter()
-            .filter(move |rdata| !is_there(rdata))
+            .filter(move |rdata| !is_in_other(rdata))
             .map(|rdata| Rr {
                 owner: name.clone(),
                 rtype: set.rtype(),
@@ -95,8 +95,8 @@ pub struct Journal {
     /// The journal has every change after this revision. `None` while it is not recording.
     start: Option<i64>,
     /// The latest revision that was pushed.
-    reached: i64,
-    steps: VecDeque<Arc<Step>>,
+    last_revision: i64,
+    steps: VecDeque<Arc<JournalStep>>,
     records: usize,
     bytes: usize,
 }
@@ -113,23 +113,23 @@ impl Journal {
     pub fn restart(&mut self, revision: Option<i64>) {
         *self = Self {
             start: revision,
-            reached: revision.unwrap_or(0),
+            last_revision: revision.unwrap_or(0),
             ..Self::default()
         };
     }
 
     /// Appends a step and evicts the oldest ones if a limit is exceeded. An empty step only advances the
     /// revision.
-    pub fn push(&mut self, step: Step) {
+    pub fn push(&mut self, step: JournalStep) {
         if self.start.is_none() {
             return;
         }
-        assert!(step.revision >= self.reached, "revisions rise");
-        self.reached = step.revision;
+        assert!(step.revision >= self.last_revision, "revisions rise");
+        self.last_revision = step.revision;
         if step.is_empty() {
             return;
         }
-        self.records += step.weight();
+        self.records += step.record_count();
         self.bytes += step.bytes();
         self.steps.push_back(Arc::new(step));
         while self.records > MAX_JOURNAL_RECORDS
@@ -139,7 +139,7 @@ impl Journal {
             let Some(oldest) = self.steps.pop_front() else {
                 return;
             };
-            self.records -= oldest.weight();
+            self.records -= oldest.record_count();
             self.bytes -= oldest.bytes();
             self.start = Some(oldest.revision);
         }
@@ -148,20 +148,20 @@ impl Journal {
     /// Returns the steps from serial `from` to serial `to`, or `None` if the journal does not have all of
     /// them.
     #[must_use]
-    pub fn between(&self, from: u32, to: u32) -> Option<Vec<Arc<Step>>> {
+    pub fn between(&self, from: u32, to: u32) -> Option<Vec<Arc<JournalStep>>> {
         let start = self.start?;
-        let reached = serial::from_revision(u64::try_from(self.reached).ok()?);
+        let last_serial = serial::from_revision(u64::try_from(self.last_revision).ok()?);
         // Convert the 32-bit serials back to revisions by counting backwards from the latest revision.
-        let to = self.reached - i64::from(reached.wrapping_sub(to));
+        let to = self.last_revision - i64::from(last_serial.wrapping_sub(to));
         let from = to - i64::from(serial::from_revision(u64::try_from(to).ok()?).wrapping_sub(from));
         if from < start {
             return None;
         }
-        let within = self
+        let steps_in_range = self
             .steps
             .iter()
             .filter(|step| step.revision > from && step.revision <= to);
-        Some(within.cloned().collect())
+        Some(steps_in_range.cloned().collect())
     }
 }
 
@@ -176,18 +176,18 @@ mod tests {
             .collect()
     }
 
-    fn step(revision: i64, before: &[RrSet], after: &[RrSet]) -> Step {
-        let mut step = Step {
+    fn step(revision: i64, before: &[RrSet], after: &[RrSet]) -> JournalStep {
+        let mut step = JournalStep {
             revision,
-            ..Step::default()
+            ..JournalStep::default()
         };
-        step.change(&"a.b".parse().unwrap(), before, after);
+        step.add_diff(&"a.b".parse().unwrap(), before, after);
         step
     }
 
     #[test]
-    fn only_what_differs_is_a_change() {
-        let counts = |step: &Step| (step.removed.len(), step.added.len());
+    fn diff_contains_only_changed_records() {
+        let counts = |step: &JournalStep| (step.removed.len(), step.added.len());
         assert_eq!(counts(&step(1, &sets(&[1, 2], 5), &sets(&[2, 3], 5))), (1, 1));
         assert_eq!(counts(&step(1, &sets(&[1, 2], 5), &sets(&[1, 2], 6))), (2, 2));
         assert_eq!(counts(&step(1, &[], &sets(&[1], 5))), (0, 1));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_between_two_serials() {
+    fn between_returns_steps_across_serial_wraparound() {
         let mut journal = Journal::default();
         assert!(journal.between(1, 1).is_none());
         let base = i64::from(u32::MAX) - 3;
@@ -205,18 +205,18 @@ mod tests {
         }
         journal.push(step(base + 8, &[], &[]));
         let serial = |offset: i64| serial::from_revision(u64::try_from(base + offset).unwrap());
-        let found = |from, to| {
+        let revisions_between = |from, to| {
             let steps = journal.between(serial(from), serial(to));
             steps.map(|steps| steps.iter().map(|step| step.revision - base).collect::<Vec<_>>())
         };
-        assert_eq!(found(0, 8), Some(vec![2, 3, 6]));
-        assert_eq!(found(2, 6), Some(vec![3, 6]));
-        assert_eq!(found(6, 8), Some(vec![]));
-        assert_eq!(found(-1, 8), None);
+        assert_eq!(revisions_between(0, 8), Some(vec![2, 3, 6]));
+        assert_eq!(revisions_between(2, 6), Some(vec![3, 6]));
+        assert_eq!(revisions_between(6, 8), Some(vec![]));
+        assert_eq!(revisions_between(-1, 8), None);
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn oldest_steps_are_evicted_at_the_limit() {
         let mut journal = Journal::default();
         journal.restart(Some(0));
         for revision in 1..=20_000 {

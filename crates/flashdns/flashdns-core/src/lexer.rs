@@ -1,10 +1,10 @@
 //! Splits a zone file into entries and tokens. Handles quotes, escapes, comments, and parentheses that span
 //! several lines.
 
-use crate::{form::Token, text::escape, zonefile::Fault};
+use crate::{form::Token, text::decode_escape, zonefile::OffsetError};
 
 /// Maximum number of tokens in one entry. No valid record has this many.
-const MAX_WORDS: usize = 1 << 17;
+const MAX_TOKENS_PER_ENTRY: usize = 1 << 17;
 
 /// One record or directive: a line, or several lines joined by parentheses.
 pub(crate) struct Entry<'t> {
@@ -13,7 +13,7 @@ pub(crate) struct Entry<'t> {
     /// Whether the entry starts with whitespace, which means that it has the previous entry's owner.
     pub(crate) is_indented: bool,
     /// Byte offset at which the entry starts.
-    pub(crate) at: usize,
+    pub(crate) start: usize,
     /// Byte offset at which the entry ends.
     pub(crate) end: usize,
     /// The 1-based number of the entry's first line.
@@ -22,7 +22,7 @@ pub(crate) struct Entry<'t> {
 
 pub(crate) struct Lexer<'t> {
     text: &'t str,
-    at: usize,
+    offset: usize,
     line: usize,
 }
 
@@ -35,83 +35,83 @@ pub(crate) const FOREIGN_COMMENT: &str = "#";
 
 impl<'t> Lexer<'t> {
     pub(crate) fn new(text: &'t str) -> Self {
-        Self { text, at: 0, line: 1 }
+        Self { text, offset: 0, line: 1 }
     }
 
     fn peek(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+        self.text.as_bytes().get(self.offset).copied()
     }
 
     fn rest(&self) -> &'t [u8] {
-        self.text.as_bytes().get(self.at..).unwrap_or(&[])
+        self.text.as_bytes().get(self.offset..).unwrap_or(&[])
     }
 
     /// Returns the next non-empty entry, or `None` at the end of the input.
-    pub(crate) fn entry(&mut self) -> Result<Option<Entry<'t>>, Fault> {
-        let mut start = self.at;
+    pub(crate) fn next_entry(&mut self) -> Result<Option<Entry<'t>>, OffsetError> {
+        let mut start = self.offset;
         let mut line = self.line;
-        let mut opened = 0;
+        let mut open_paren_offset = 0;
         let mut depth = 0_usize;
         let mut tokens = Vec::new();
         while let Some(byte) = self.peek() {
             match byte {
-                b' ' | b'\t' | b'\r' | b'\x0c' => self.at += 1,
+                b' ' | b'\t' | b'\r' | b'\x0c' => self.offset += 1,
                 b';' => self.skip_comment(),
                 b'\n' if depth == 0 && !tokens.is_empty() => break,
                 b'\n' => {
-                    self.at += 1;
+                    self.offset += 1;
                     self.line += 1;
                     if depth == 0 {
-                        start = self.at;
+                        start = self.offset;
                         line = self.line;
                     }
                 }
                 b'(' => {
                     if depth == 0 {
-                        opened = self.at;
+                        open_paren_offset = self.offset;
                     }
                     depth += 1;
-                    self.at += 1;
+                    self.offset += 1;
                 }
-                b')' if depth == 0 => return Err(Fault::new(self.at, "there is no `(` for this `)`")),
+                b')' if depth == 0 => return Err(OffsetError::new(self.offset, "there is no `(` for this `)`")),
                 b')' => {
                     depth -= 1;
-                    self.at += 1;
+                    self.offset += 1;
                 }
-                b'"' => tokens.push(self.quoted()?),
-                _ if self.rest().starts_with(NO_BREAK_SPACE) => self.at += NO_BREAK_SPACE.len(),
-                _ if self.at == start && self.rest().starts_with(BYTE_ORDER_MARK) => {
-                    self.at += BYTE_ORDER_MARK.len();
-                    start = self.at;
+                b'"' => tokens.push(self.read_quoted()?),
+                _ if self.rest().starts_with(NO_BREAK_SPACE) => self.offset += NO_BREAK_SPACE.len(),
+                _ if self.offset == start && self.rest().starts_with(BYTE_ORDER_MARK) => {
+                    self.offset += BYTE_ORDER_MARK.len();
+                    start = self.offset;
                 }
-                _ if self.at == start && (byte == b'#' || self.rest().starts_with(b"//")) => {
+                _ if self.offset == start && (byte == b'#' || self.rest().starts_with(b"//")) => {
                     tokens.push(Token {
                         raw: FOREIGN_COMMENT,
                         bytes: Vec::new(),
-                        at: start,
+                        offset: start,
                         is_pair: false,
                         is_quoted: false,
                     });
                     self.skip_comment();
                 }
-                _ => tokens.push(self.word()?),
+                _ => tokens.push(self.read_word()?),
             }
-            if tokens.len() > MAX_WORDS {
-                return Err(Fault::new(
+            if tokens.len() > MAX_TOKENS_PER_ENTRY {
+                return Err(OffsetError::new(
                     start,
-                    format!("a record has at most {MAX_WORDS} words"),
+                    format!("a record has at most {MAX_TOKENS_PER_ENTRY} words"),
                 ));
             }
         }
         if depth > 0 {
-            return Err(Fault::new(opened, "this `(` is never closed"));
+            return Err(OffsetError::new(open_paren_offset, "this `(` is never closed"));
         }
-        let first = self.text.as_bytes().get(start..).unwrap_or(&[]);
+        let entry_text = self.text.as_bytes().get(start..).unwrap_or(&[]);
         let entry = Entry {
-            at: start,
-            end: self.at,
+            start: start,
+            end: self.offset,
             line,
-            is_indented: matches!(first, [b' ' | b'\t', ..]) || first.starts_with(NO_BREAK_SPACE),
+            is_indented: matches!(entry_text, [b' ' | b'\t', ..]) || entry_text.starts_with(NO_BREAK_SPACE),
             tokens,
         };
         Ok((!entry.tokens.is_empty()).then_some(entry))
@@ -119,88 +119,88 @@ impl<'t> Lexer<'t> {
 
     fn skip_comment(&mut self) {
         while self.peek().is_some_and(|byte| byte != b'\n') {
-            self.at += 1;
+            self.offset += 1;
         }
     }
 
-    fn quoted(&mut self) -> Result<Token<'t>, Fault> {
-        let opened = self.at;
-        self.at += 1;
-        let start = self.at;
+    fn read_quoted(&mut self) -> Result<Token<'t>, OffsetError> {
+        let quote_offset = self.offset;
+        self.offset += 1;
+        let start = self.offset;
         let mut bytes = Vec::new();
         loop {
             match self.peek() {
-                None | Some(b'\n') => return Err(Fault::new(opened, "this quote is not closed on its line")),
+                None | Some(b'\n') => return Err(OffsetError::new(quote_offset, "this quote is not closed on its line")),
                 Some(b'"') => break,
-                Some(byte) => self.take(byte, &mut bytes)?,
+                Some(byte) => self.consume_byte(byte, &mut bytes)?,
             }
         }
-        let raw = self.text.get(start..self.at).unwrap_or("");
-        self.at += 1;
+        let raw = self.text.get(start..self.offset).unwrap_or("");
+        self.offset += 1;
         Ok(Token {
             raw,
             bytes,
-            at: opened,
+            offset: quote_offset,
             is_pair: false,
             is_quoted: true,
         })
     }
 
-    fn word(&mut self) -> Result<Token<'t>, Fault> {
-        let start = self.at;
+    fn read_word(&mut self) -> Result<Token<'t>, OffsetError> {
+        let start = self.offset;
         let mut bytes = Vec::new();
         let mut is_pair = false;
         if ["“", "”", "„"]
             .iter()
             .any(|quote| self.rest().starts_with(quote.as_bytes()))
         {
-            return Err(Fault::new(
+            return Err(OffsetError::new(
                 start,
                 "this is a typographic quotation mark; write `\"`",
             ));
         }
         while let Some(byte) = self.peek() {
-            let before = self.at.checked_sub(1).and_then(|at| self.text.as_bytes().get(at));
+            let previous_byte = self.offset.checked_sub(1).and_then(|at| self.text.as_bytes().get(at));
             match byte {
                 b' ' | b'\t' | b'\r' | b'\n' | b';' | b'(' | b')' => break,
-                b'"' if self.at > start && before == Some(&b'=') => {
-                    bytes.extend(self.quoted()?.bytes);
+                b'"' if self.offset > start && previous_byte == Some(&b'=') => {
+                    bytes.extend(self.read_quoted()?.bytes);
                     is_pair = true;
                     break;
                 }
                 b'"' => break,
                 _ if self.rest().starts_with(NO_BREAK_SPACE) => break,
-                byte => self.take(byte, &mut bytes)?,
+                byte => self.consume_byte(byte, &mut bytes)?,
             }
         }
         Ok(Token {
-            raw: self.text.get(start..self.at).unwrap_or(""),
+            raw: self.text.get(start..self.offset).unwrap_or(""),
             bytes,
-            at: start,
+            offset: start,
             is_pair,
             is_quoted: false,
         })
     }
 
     /// Consumes one byte or escape sequence and appends its value to `bytes`.
-    fn take(&mut self, byte: u8, bytes: &mut Vec<u8>) -> Result<(), Fault> {
+    fn consume_byte(&mut self, byte: u8, bytes: &mut Vec<u8>) -> Result<(), OffsetError> {
         match byte {
             b'\\' => {
-                let behind = self.text.as_bytes().get(self.at + 1..).unwrap_or(&[]);
+                let after_backslash = self.text.as_bytes().get(self.offset + 1..).unwrap_or(&[]);
                 let reason = "`\\` must be followed by a character or three digits up to 255";
-                let (value, used) = escape(behind).ok_or_else(|| Fault::new(self.at, reason))?;
+                let (value, escape_len) = decode_escape(after_backslash).ok_or_else(|| OffsetError::new(self.offset, reason))?;
                 bytes.push(value);
-                self.at += 1 + used;
+                self.offset += 1 + escape_len;
             }
             0..=8 | 11..=31 | 127 => {
-                return Err(Fault::new(
-                    self.at,
+                return Err(OffsetError::new(
+                    self.offset,
                     "a control character is written as `\\` and three digits",
                 ));
             }
             other => {
                 bytes.push(other);
-                self.at += 1;
+                self.offset += 1;
             }
         }
         Ok(())

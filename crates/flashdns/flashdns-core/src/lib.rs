@@ -68,10 +68,10 @@ pub mod update;
 mod wire;
 pub mod zonefile;
 
-pub use alias::{Addresses, Elsewhere};
-pub use answer::{Ask, Outcome, Transport, answer, answer_to, truncated};
+pub use alias::{Addresses, ExternalTarget};
+pub use answer::{QueryContext, Outcome, Transport, answer, answer_with_context, write_truncated};
 pub use catalog::{Catalog, Host, ZoneSettings};
-pub use copy::{CopyRows, NameRows};
+pub use copy::{ZoneRows, NameRows};
 pub use guest::Guest;
 pub use name::DnsName;
 pub use rotation::rotate_addresses;

@@ -41,16 +41,16 @@ pub const MAX_JOURNAL_STEPS: usize = 10_000;
 /// Maximum number of records in an incremental transfer. Above it, the whole zone is sent.
 pub const MAX_IXFR_RECORDS: usize = 20_000;
 /// Maximum number of records in an inbound zone transfer, full or incremental.
-pub const MAX_COPY_RECORDS: usize = 1_000_000;
+pub const MAX_INBOUND_TRANSFER_RECORDS: usize = 1_000_000;
 /// Maximum estimated memory use of an inbound transfer. It is limited separately because one record can have
 /// 64 KiB.
-pub const MAX_COPY_BYTES: usize = 256 << 20;
+pub const MAX_INBOUND_TRANSFER_BYTES: usize = 256 << 20;
 /// Maximum time for which an upstream's response is cached, in seconds.
-pub const MAX_KEPT_S: u32 = 86_400;
+pub const MAX_CACHE_TTL_S: u32 = 86_400;
 /// Maximum time for which an upstream's negative response is cached, in seconds. RFC 2308, 5, suggests one to
 /// three hours.
-pub const MAX_KEPT_NEGATIVE_S: u32 = 3_600;
+pub const MAX_NEGATIVE_CACHE_TTL_S: u32 = 3_600;
 /// Maximum number of records in one section of a dynamic update, about as many as fit into a message.
 pub const MAX_UPDATE_RECORDS: usize = 4096;
 /// Number of queries whose names are prefetched into the CPU cache in one batch.
-pub const PREFETCH: usize = 32;
+pub const PREFETCH_BATCH_SIZE: usize = 32;

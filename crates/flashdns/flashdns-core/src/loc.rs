@@ -3,37 +3,37 @@
 use crate::form::Token;
 
 /// The wire value of latitude or longitude 0. Angles are in thousandths of an arc second (RFC 1876, 2).
-const ZERO: u32 = 1 << 31;
+const ZERO_ANGLE: u32 = 1 << 31;
 /// The wire value of altitude 0, in centimetres above the lowest representable altitude.
 const SEA_LEVEL_CM: i64 = 10_000_000;
 const SECOND: u32 = 1000;
 const MINUTE: u32 = 60 * SECOND;
 const DEGREE: u32 = 60 * MINUTE;
 /// Default size, horizontal precision and vertical precision: 1 m, 10 km and 10 m.
-const DEFAULTS: [u8; 3] = [0x12, 0x16, 0x13];
+const DEFAULT_EXTENTS: [u8; 3] = [0x12, 0x16, 0x13];
 
 pub(crate) const HINT: &str = "write degrees, minutes, seconds and N or S, the same and E or W, and an altitude, \
     such as `52 22 23.000 N 4 53 32.000 E -2.00m`; size and precisions in metres may follow";
 
 /// Parses the tokens of a LOC record. The error is the index of the offending token.
 pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
-    let mut at = 0;
-    let latitude = angle(tokens, &mut at, 90, ["N", "S"])?;
-    let longitude = angle(tokens, &mut at, 180, ["E", "W"])?;
+    let mut index = 0;
+    let latitude = parse_angle(tokens, &mut index, 90, ["N", "S"])?;
+    let longitude = parse_angle(tokens, &mut index, 180, ["E", "W"])?;
     let altitude = tokens
-        .get(at)
-        .and_then(|token| centimetres(token.raw))
-        .ok_or(at)?;
-    let altitude = u32::try_from(altitude + SEA_LEVEL_CM).map_err(|_| at)?;
-    at += 1;
-    let mut extents = DEFAULTS;
+        .get(index)
+        .and_then(|token| parse_centimetres(token.raw))
+        .ok_or(index)?;
+    let altitude = u32::try_from(altitude + SEA_LEVEL_CM).map_err(|_| index)?;
+    index += 1;
+    let mut extents = DEFAULT_EXTENTS;
     for extent in &mut extents {
-        let Some(token) = tokens.get(at) else { break };
-        *extent = centimetres(token.raw).and_then(exponent).ok_or(at)?;
-        at += 1;
+        let Some(token) = tokens.get(index) else { break };
+        *extent = parse_centimetres(token.raw).and_then(encode_extent).ok_or(index)?;
+        index += 1;
     }
-    if at < tokens.len() {
-        return Err(at);
+    if index < tokens.len() {
+        return Err(index);
     }
     let [size, horizontal, vertical] = extents;
     let mut wire = vec![0, size, horizontal, vertical];
@@ -44,62 +44,62 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
 }
 
 /// Parses `degrees [minutes [seconds]] {N|S}` (or `{E|W}`) and advances the token index past it.
-fn angle(tokens: &[Token<'_>], at: &mut usize, most: u32, signs: [&str; 2]) -> Result<u32, usize> {
+fn parse_angle(tokens: &[Token<'_>], index: &mut usize, max_degrees: u32, signs: [&str; 2]) -> Result<u32, usize> {
     let mut total = 0;
-    for (place, unit) in [DEGREE, MINUTE, SECOND].into_iter().enumerate() {
-        let token = tokens.get(*at).ok_or(*at)?;
-        if place > 0 && token.raw.starts_with(|first: char| first.is_ascii_alphabetic()) {
+    for (position, unit) in [DEGREE, MINUTE, SECOND].into_iter().enumerate() {
+        let token = tokens.get(*index).ok_or(*index)?;
+        if position > 0 && token.raw.starts_with(|first: char| first.is_ascii_alphabetic()) {
             break;
         }
         let value = if unit == SECOND {
-            let thousandths = decimal(token.raw, 3).ok_or(*at)?;
+            let thousandths = parse_fixed_point(token.raw, 3).ok_or(*index)?;
             u32::try_from(thousandths)
                 .ok()
                 .filter(|value| *value < MINUTE)
-                .ok_or(*at)?
+                .ok_or(*index)?
         } else {
-            let limit = if place == 0 { most } else { 59 };
-            let whole = decimal(token.raw, 0).and_then(|value| u32::try_from(value).ok());
-            whole.filter(|value| *value <= limit).ok_or(*at)? * unit
+            let limit = if position == 0 { max_degrees } else { 59 };
+            let whole = parse_fixed_point(token.raw, 0).and_then(|value| u32::try_from(value).ok());
+            whole.filter(|value| *value <= limit).ok_or(*index)? * unit
         };
         total += value;
-        *at += 1;
+        *index += 1;
     }
-    if total > most * DEGREE {
-        return Err(*at - 1);
+    if total > max_degrees * DEGREE {
+        return Err(*index - 1);
     }
-    let sign = tokens.get(*at).ok_or(*at)?;
+    let sign = tokens.get(*index).ok_or(*index)?;
     let angle = match signs.map(|word| word.eq_ignore_ascii_case(sign.raw)) {
-        [true, _] => ZERO + total,
-        [_, true] => ZERO - total,
-        _ => return Err(*at),
+        [true, _] => ZERO_ANGLE + total,
+        [_, true] => ZERO_ANGLE - total,
+        _ => return Err(*index),
     };
-    *at += 1;
+    *index += 1;
     Ok(angle)
 }
 
 /// Parses a decimal with at most `places` fractional digits, and returns it multiplied by `10^places`.
-fn decimal(text: &str, places: usize) -> Option<u64> {
+fn parse_fixed_point(text: &str, places: usize) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let is_plain = !whole.is_empty() && (whole.bytes().chain(fraction.bytes())).all(|b| b.is_ascii_digit());
-    if !is_plain || fraction.len() > places || whole.len() > 10 || text.ends_with('.') {
+    let is_digits = !whole.is_empty() && (whole.bytes().chain(fraction.bytes())).all(|b| b.is_ascii_digit());
+    if !is_digits || fraction.len() > places || whole.len() > 10 || text.ends_with('.') {
         return None;
     }
     format!("{whole}{fraction:0<places$}").parse().ok()
 }
 
 /// Parses metres, with an optional `m` suffix, into centimetres.
-fn centimetres(text: &str) -> Option<i64> {
+fn parse_centimetres(text: &str) -> Option<i64> {
     let text = text.strip_suffix(['m', 'M']).unwrap_or(text);
     let (sign, text) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
         None => (1, text),
     };
-    Some(sign * i64::try_from(decimal(text, 2)?).ok()?)
+    Some(sign * i64::try_from(parse_fixed_point(text, 2)?).ok()?)
 }
 
 /// Encodes centimetres as a one-digit mantissa and a power of ten. Rounds down, as other servers do.
-fn exponent(centimetres: i64) -> Option<u8> {
+fn encode_extent(centimetres: i64) -> Option<u8> {
     let mut mantissa = u64::try_from(centimetres).ok()?;
     let mut power = 0_u8;
     while mantissa > 9 {
@@ -110,7 +110,7 @@ fn exponent(centimetres: i64) -> Option<u8> {
 }
 
 /// Formats LOC RDATA. Returns `None` if the version is not 0 or a value has no presentation format.
-pub(crate) fn show(rdata: &[u8]) -> Option<String> {
+pub(crate) fn format_rdata(rdata: &[u8]) -> Option<String> {
     let (&[0, size, horizontal, vertical], rest) = rdata.split_first_chunk::<4>()? else {
         return None;
     };
@@ -122,13 +122,13 @@ pub(crate) fn show(rdata: &[u8]) -> Option<String> {
         *number = u32::from_be_bytes(bytes.try_into().ok()?);
     }
     let [latitude, longitude, altitude] = numbers;
-    let mut shown = show_angle(latitude, 90, ["N", "S"])?;
-    shown += " ";
-    shown += &show_angle(longitude, 180, ["E", "W"])?;
+    let mut text = format_angle(latitude, 90, ["N", "S"])?;
+    text += " ";
+    text += &format_angle(longitude, 180, ["E", "W"])?;
     let altitude = i64::from(altitude) - SEA_LEVEL_CM;
     let sign = if altitude < 0 { "-" } else { "" };
     let altitude = altitude.unsigned_abs();
-    shown += &format!(" {sign}{}.{:02}m", altitude / 100, altitude % 100);
+    text += &format!(" {sign}{}.{:02}m", altitude / 100, altitude % 100);
     for extent in [size, horizontal, vertical] {
         let mantissa = u64::from(extent >> 4);
         let power = u32::from(extent & 0xf);
@@ -136,18 +136,18 @@ pub(crate) fn show(rdata: &[u8]) -> Option<String> {
             return None;
         }
         let value = mantissa * 10_u64.pow(power);
-        shown += &format!(" {}.{:02}m", value / 100, value % 100);
+        text += &format!(" {}.{:02}m", value / 100, value % 100);
     }
-    Some(shown)
+    Some(text)
 }
 
-fn show_angle(angle: u32, most: u32, [positive, negative]: [&str; 2]) -> Option<String> {
-    let (sign, total) = if angle >= ZERO {
-        (positive, angle - ZERO)
+fn format_angle(angle: u32, max_degrees: u32, [positive, negative]: [&str; 2]) -> Option<String> {
+    let (sign, total) = if angle >= ZERO_ANGLE {
+        (positive, angle - ZERO_ANGLE)
     } else {
-        (negative, ZERO - angle)
+        (negative, ZERO_ANGLE - angle)
     };
-    if total > most * DEGREE {
+    if total > max_degrees * DEGREE {
         return None;
     }
     let degrees = total / DEGREE;

@@ -1,18 +1,18 @@
 //! DNS messages: parses the header, question and EDNS of a query, and writes size-limited replies.
 
 use crate::{
-    cookie::{CLIENT, SERVER, Sent},
+    cookie::{CLIENT_COOKIE_LEN, SERVER_COOKIE_LEN, CookieOption},
     limits::{MAX_COMPRESSION_NAMES, MAX_QUERY_RECORDS, MAX_UDP_REPLY},
     name,
     node::Set,
     rr::{Rtype, compressible_names},
 };
 
-pub(crate) const HEADER: usize = 12;
+pub(crate) const HEADER_LEN: usize = 12;
 /// Length of an OPT record without options.
 const OPT_LENGTH: usize = 11;
 /// Length of a cookie option with a client and a server cookie.
-const COOKIE_OPTION: usize = 4 + CLIENT + SERVER;
+const COOKIE_OPTION_LEN: usize = 4 + CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN;
 const CLASS_IN: u16 = 1;
 
 /// The response codes that this server sends (RFC 6895, 2.3).
@@ -32,8 +32,8 @@ pub(crate) mod rcode {
             "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "YXDOMAIN", "YXRRSET",
             "NXRRSET", "NOTAUTH", "NOTZONE",
         ];
-        let known = names.get(usize::from(code));
-        known.map_or_else(|| format!("response code {code}"), |name| (*name).to_owned())
+        let mnemonic = names.get(usize::from(code));
+        mnemonic.map_or_else(|| format!("response code {code}"), |name| (*name).to_owned())
     }
 }
 
@@ -67,8 +67,8 @@ impl Flags {
     }
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    let pair = bytes.get(at..at.checked_add(2)?)?;
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    let pair = bytes.get(offset..offset.checked_add(2)?)?;
     Some(u16::from_be_bytes(pair.try_into().ok()?))
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Edns<'q> {
     pub(crate) dnssec_ok: bool,
     /// The CO bit: the client accepts NXDOMAIN with a compact denial (RFC 9824, 5.1).
     pub(crate) compact_ok: bool,
-    pub(crate) cookie: Option<Sent<'q>>,
+    pub(crate) cookie: Option<CookieOption<'q>>,
 }
 
 /// The question of a query, borrowed from the message.
@@ -96,7 +96,7 @@ pub(crate) struct Question<'q> {
 
 /// Parses the ID and flags. Returns `None` if the message is shorter than a header.
 pub(crate) fn header(query: &[u8]) -> Option<([u8; 2], Flags)> {
-    let header: &[u8; HEADER] = query.first_chunk()?;
+    let header: &[u8; HEADER_LEN] = query.first_chunk()?;
     Some((
         [header[0], header[1]],
         Flags(u16::from_be_bytes([header[2], header[3]])),
@@ -106,7 +106,7 @@ pub(crate) fn header(query: &[u8]) -> Option<([u8; 2], Flags)> {
 /// Parses the question and EDNS of a standard query. If the query is malformed, the error has the question if
 /// that could be parsed.
 pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Option<Question<'_>>> {
-    let count = |at| u16_at(query, at).unwrap_or(0);
+    let count = |offset| u16_at(query, offset).unwrap_or(0);
     let questions = count(4);
     let answers = count(6);
     let authorities = count(8);
@@ -115,21 +115,21 @@ pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Opt
         // RFC 9619: a query has exactly one question.
         return Err(None);
     }
-    let (question, mut at) = question(query).ok_or(None)?;
+    let (question, mut offset) = question(query).ok_or(None)?;
     if answers != 0 || authorities != 0 || additional > MAX_QUERY_RECORDS {
         return Err(Some(question));
     }
     let mut edns = None;
     for _ in 0..additional {
-        let (found, next) = additional_record(query, at).ok_or(Some(question))?;
-        if found.is_some() && edns.is_some() {
+        let (opt, next) = additional_record(query, offset).ok_or(Some(question))?;
+        if opt.is_some() && edns.is_some() {
             // RFC 6891, 6.1.1: more than one OPT is FORMERR.
             return Err(Some(question));
         }
-        edns = edns.or(found);
-        at = next;
+        edns = edns.or(opt);
+        offset = next;
     }
-    if at == query.len() {
+    if offset == query.len() {
         Ok((question, edns))
     } else {
         Err(Some(question))
@@ -139,7 +139,7 @@ pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Opt
 /// Parses the question and returns it with the offset after it. The name cannot be compressed, because no
 /// name precedes it.
 pub(crate) fn question(query: &[u8]) -> Option<(Question<'_>, usize)> {
-    let rest = query.get(HEADER..)?;
+    let rest = query.get(HEADER_LEN..)?;
     let length = name::wire_len(rest)?;
     let raw = rest.get(..length + 4)?;
     let question = Question {
@@ -148,19 +148,19 @@ pub(crate) fn question(query: &[u8]) -> Option<(Question<'_>, usize)> {
         class: u16_at(raw, length + 2)?,
         raw,
     };
-    Some((question, HEADER + raw.len()))
+    Some((question, HEADER_LEN + raw.len()))
 }
 
 /// Parses one additional record. Returns its EDNS parameters if it is an OPT, and the offset after it.
-fn additional_record(query: &[u8], at: usize) -> Option<(Option<Edns<'_>>, usize)> {
-    let is_root = *query.get(at)? == 0;
-    let fixed = skip_name(query, at)?;
-    let rtype = Rtype(u16_at(query, fixed)?);
-    let udp_size = u16_at(query, fixed + 2)?;
-    let &[_, version, flags, _] = query.get(fixed + 4..fixed + 8)?.first_chunk()?;
-    let data = fixed + 10;
-    let end = data + usize::from(u16_at(query, fixed + 8)?);
-    let rdata = query.get(data..end)?;
+fn additional_record(query: &[u8], offset: usize) -> Option<(Option<Edns<'_>>, usize)> {
+    let is_root = *query.get(offset)? == 0;
+    let fields_offset = skip_name(query, offset)?;
+    let rtype = Rtype(u16_at(query, fields_offset)?);
+    let udp_size = u16_at(query, fields_offset + 2)?;
+    let &[_, version, flags, _] = query.get(fields_offset + 4..fields_offset + 8)?.first_chunk()?;
+    let rdata_offset = fields_offset + 10;
+    let end = rdata_offset + usize::from(u16_at(query, fields_offset + 8)?);
+    let rdata = query.get(rdata_offset..end)?;
     if rtype != Rtype::OPT {
         return Some((None, end));
     }
@@ -184,27 +184,27 @@ fn additional_record(query: &[u8], at: usize) -> Option<(Option<Edns<'_>>, usize
 
 /// Returns the first cookie option, if any. The outer `None` means that the options or the cookie are
 /// malformed.
-fn cookie(mut rdata: &[u8]) -> Option<Option<Sent<'_>>> {
+fn cookie(mut rdata: &[u8]) -> Option<Option<CookieOption<'_>>> {
     const COOKIE: u16 = 10;
-    let mut found = None;
+    let mut first_cookie = None;
     while !rdata.is_empty() {
         let length = usize::from(u16_at(rdata, 2)?);
         let data = rdata.get(4..4 + length)?;
-        if u16_at(rdata, 0) == Some(COOKIE) && found.is_none() {
-            found = Some(Sent::read(data)?);
+        if u16_at(rdata, 0) == Some(COOKIE) && first_cookie.is_none() {
+            first_cookie = Some(CookieOption::read(data)?);
         }
         rdata = rdata.get(4 + length..)?;
     }
-    Some(found)
+    Some(first_cookie)
 }
 
 /// Returns the offset after a name. A compression pointer ends the name and is not followed.
-pub(crate) fn skip_name(query: &[u8], mut at: usize) -> Option<usize> {
+pub(crate) fn skip_name(query: &[u8], mut offset: usize) -> Option<usize> {
     loop {
-        match *query.get(at)? {
-            0 => return Some(at + 1),
-            length @ 1..=63 => at += 1 + usize::from(length),
-            0xc0.. => return query.get(at + 1).map(|_| at + 2),
+        match *query.get(offset)? {
+            0 => return Some(offset + 1),
+            length @ 1..=63 => offset += 1 + usize::from(length),
+            0xc0.. => return query.get(offset + 1).map(|_| offset + 2),
             _ => return None,
         }
     }
@@ -220,13 +220,13 @@ pub(crate) enum Section {
 
 /// Error: the records do not fit into the reply. None of them was written.
 #[derive(Debug)]
-pub(crate) struct Full;
+pub(crate) struct MessageFull;
 
 /// A position in a reply that the writer can roll back to.
 #[derive(Clone, Copy)]
 pub(crate) struct Mark {
     length: usize,
-    known: usize,
+    name_count: usize,
     counts: [u8; 6],
 }
 
@@ -242,7 +242,7 @@ pub(crate) struct Writer<'o, 'a> {
     /// The names written so far with their offsets, as targets for compression pointers.
     names: [(u16, &'a [u8]); MAX_COMPRESSION_NAMES],
     /// Number of used entries in `names`.
-    known: usize,
+    name_count: usize,
 }
 
 impl<'o, 'a> Writer<'o, 'a> {
@@ -266,12 +266,12 @@ impl<'o, 'a> Writer<'o, 'a> {
             edns,
             cookie: None,
             names: [(0, &[]); MAX_COMPRESSION_NAMES],
-            known: 0,
+            name_count: 0,
         };
         if let Some(question) = question {
             writer.remember(12, question.name);
             writer.out.extend_from_slice(question.raw);
-            writer.count(4, 1);
+            writer.add_to_count(4, 1);
         }
         writer
     }
@@ -279,7 +279,7 @@ impl<'o, 'a> Writer<'o, 'a> {
     /// Adds a server cookie to the reply and reserves space for it.
     pub(crate) fn with_cookie(mut self, cookie: Option<[u8; 16]>) -> Self {
         if cookie.is_some() {
-            self.limit = self.limit.saturating_sub(COOKIE_OPTION);
+            self.limit = self.limit.saturating_sub(COOKIE_OPTION_LEN);
         }
         self.cookie = cookie;
         self
@@ -290,7 +290,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         self.out.get(6..12).is_some_and(|counts| counts == [0; 6])
     }
 
-    pub(crate) fn set(&mut self, flag: u16) {
+    pub(crate) fn set_flag(&mut self, flag: u16) {
         self.patch(2, |word| word | flag);
     }
 
@@ -299,36 +299,36 @@ impl<'o, 'a> Writer<'o, 'a> {
         self.patch(2, |word| (word & !0xf) | (rcode & 0xf));
     }
 
-    fn patch(&mut self, at: usize, change: impl FnOnce(u16) -> u16) {
-        if let Some(word) = self.out.get_mut(at..at + 2) {
+    fn patch(&mut self, offset: usize, change: impl FnOnce(u16) -> u16) {
+        if let Some(word) = self.out.get_mut(offset..offset + 2) {
             let old = u16::from_be_bytes([word[0], word[1]]);
             word.copy_from_slice(&change(old).to_be_bytes());
         }
     }
 
-    fn count(&mut self, at: usize, records: u16) {
-        self.patch(at, |word| word.wrapping_add(records));
+    fn add_to_count(&mut self, offset: usize, records: u16) {
+        self.patch(offset, |word| word.wrapping_add(records));
     }
 
     /// Sets the TC flag.
     pub(crate) fn truncate(&mut self) {
-        self.set(Flags::TC);
+        self.set_flag(Flags::TC);
     }
 
-    /// Returns the current position, for a later [`Self::back`].
+    /// Returns the current position, for a later [`Self::rollback`].
     pub(crate) fn mark(&self) -> Mark {
         let counts = self.out.get(6..).and_then(|rest| rest.first_chunk());
         Mark {
             length: self.out.len(),
-            known: self.known,
+            name_count: self.name_count,
             counts: counts.copied().unwrap_or_default(),
         }
     }
 
     /// Discards everything that was written after `mark`.
-    pub(crate) fn back(&mut self, mark: Mark) {
+    pub(crate) fn rollback(&mut self, mark: Mark) {
         self.out.truncate(mark.length);
-        self.known = mark.known;
+        self.name_count = mark.name_count;
         if let Some(counts) = self.out.get_mut(6..12) {
             counts.copy_from_slice(&mark.counts);
         }
@@ -342,7 +342,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         rtype: Rtype,
         ttl_s: u32,
         rdata: &[u8],
-    ) -> Result<(), Full> {
+    ) -> Result<(), MessageFull> {
         assert!(
             compressible_names(rtype).is_none(),
             "data without compressed names"
@@ -353,11 +353,11 @@ impl<'o, 'a> Writer<'o, 'a> {
             u16::try_from(rdata.len()),
             self.out.len() + rdata.len() <= self.limit,
         ) else {
-            self.back(mark);
-            return Err(Full);
+            self.rollback(mark);
+            return Err(MessageFull);
         };
-        let at = self.out.len() - 2;
-        self.patch(at, |_| length);
+        let offset = self.out.len() - 2;
+        self.patch(offset, |_| length);
         self.out.extend_from_slice(rdata);
         Ok(())
     }
@@ -370,25 +370,25 @@ impl<'o, 'a> Writer<'o, 'a> {
         rtype: Rtype,
         ttl_s: u32,
         rdata: &[u8],
-    ) -> Result<(), Full> {
+    ) -> Result<(), MessageFull> {
         let mark = self.mark();
         self.out.extend_from_slice(labels);
         self.put_opaque(section, name, rtype, ttl_s, rdata)
-            .inspect_err(|_| self.back(mark))
+            .inspect_err(|_| self.rollback(mark))
     }
 
     /// Writes a record set, or nothing if it does not fit completely.
-    pub(crate) fn put_set(&mut self, section: Section, owner: &'a [u8], set: Set<'a>) -> Result<(), Full> {
-        let start = self.out.len();
-        let known = self.known;
+    pub(crate) fn put_set(&mut self, section: Section, owner: &'a [u8], set: Set<'a>) -> Result<(), MessageFull> {
+        let start_len = self.out.len();
+        let saved_name_count = self.name_count;
         for (written, rdata) in set.rdatas().enumerate() {
             if self.put(section, owner, set.rtype, set.ttl_s, rdata).is_err() {
-                self.out.truncate(start);
-                self.known = known;
+                self.out.truncate(start_len);
+                self.name_count = saved_name_count;
                 self.patch(section as usize, |word| {
                     word.wrapping_sub(u16::try_from(written).unwrap_or(u16::MAX))
                 });
-                return Err(Full);
+                return Err(MessageFull);
             }
         }
         Ok(())
@@ -402,9 +402,9 @@ impl<'o, 'a> Writer<'o, 'a> {
         rtype: Rtype,
         ttl_s: u32,
         rdata: &'a [u8],
-    ) -> Result<(), Full> {
+    ) -> Result<(), MessageFull> {
         let start = self.out.len();
-        let known = self.known;
+        let saved_name_count = self.name_count;
         self.put_name(owner);
         self.out.extend(rtype.0.to_be_bytes());
         self.out.extend(CLASS_IN.to_be_bytes());
@@ -415,27 +415,27 @@ impl<'o, 'a> Writer<'o, 'a> {
         let length = u16::try_from(self.out.len() - length_at - 2);
         let (Ok(length), true) = (length, self.out.len() <= self.limit) else {
             self.out.truncate(start);
-            self.known = known;
-            return Err(Full);
+            self.name_count = saved_name_count;
+            return Err(MessageFull);
         };
         self.patch(length_at, |_| length);
-        self.count(section as usize, 1);
+        self.add_to_count(section as usize, 1);
         Ok(())
     }
 
     fn put_rdata(&mut self, rtype: Rtype, rdata: &'a [u8]) {
         let mut rest = rdata;
-        if let Some((before, names)) = compressible_names(rtype)
-            && let Some((prefix, mut names_left)) = rdata.split_at_checked(before)
+        if let Some((prefix_len, name_count)) = compressible_names(rtype)
+            && let Some((prefix, mut names_left)) = rdata.split_at_checked(prefix_len)
         {
             self.out.extend_from_slice(prefix);
-            for _ in 0..names {
+            for _ in 0..name_count {
                 let Some(length) = name::wire_len(names_left) else {
                     break;
                 };
-                let (name, behind) = names_left.split_at(length);
+                let (name, remaining) = names_left.split_at(length);
                 self.put_name(name);
-                names_left = behind;
+                names_left = remaining;
             }
             rest = names_left;
         }
@@ -446,58 +446,58 @@ impl<'o, 'a> Writer<'o, 'a> {
     /// 4.1.4).
     fn put_name(&mut self, name: &'a [u8]) {
         let start = self.out.len();
-        let mut tail = name;
-        while tail.len() > 1 {
-            if let Some(at) = self.position(tail) {
-                self.out.extend((0xc000 | at).to_be_bytes());
+        let mut suffix = name;
+        while suffix.len() > 1 {
+            if let Some(offset) = self.find_suffix(suffix) {
+                self.out.extend((0xc000 | offset).to_be_bytes());
                 break;
             }
-            let label = 1 + usize::from(tail.first().copied().unwrap_or(0));
-            let Some((head, rest)) = tail.split_at_checked(label) else {
+            let label = 1 + usize::from(suffix.first().copied().unwrap_or(0));
+            let Some((head, rest)) = suffix.split_at_checked(label) else {
                 break;
             };
             self.out.extend_from_slice(head);
-            tail = rest;
+            suffix = rest;
         }
-        if tail.len() <= 1 {
+        if suffix.len() <= 1 {
             self.out.push(0);
         }
         // A pointer has 14 bits, and must be able to reach every label of the name.
         if let Ok(start) = u16::try_from(start)
             && start < 0x3f00
-            && tail.len() < name.len()
+            && suffix.len() < name.len()
         {
             self.remember(start, name);
         }
     }
 
     /// Records a name as a compression target, unless the table is full.
-    fn remember(&mut self, at: u16, name: &'a [u8]) {
-        if let Some(slot) = self.names.get_mut(self.known) {
-            *slot = (at, name);
-            self.known += 1;
+    fn remember(&mut self, offset: u16, name: &'a [u8]) {
+        if let Some(slot) = self.names.get_mut(self.name_count) {
+            *slot = (offset, name);
+            self.name_count += 1;
         }
     }
 
     /// Returns the offset at which a name suffix already occurs in the reply.
-    fn position(&self, tail: &[u8]) -> Option<u16> {
-        self.names.iter().take(self.known).find_map(|&(at, known)| {
-            let skip = known.len().checked_sub(tail.len())?;
-            let same = known.get(skip..)?.eq_ignore_ascii_case(tail) && starts_label(known, skip);
+    fn find_suffix(&self, suffix: &[u8]) -> Option<u16> {
+        self.names.iter().take(self.name_count).find_map(|&(offset, written_name)| {
+            let skip = written_name.len().checked_sub(suffix.len())?;
+            let is_match = written_name.get(skip..)?.eq_ignore_ascii_case(suffix) && starts_label(written_name, skip);
             let skip = u16::try_from(skip).ok()?;
-            same.then(|| at + skip)
+            is_match.then(|| offset + skip)
         })
     }
 
-    pub(crate) fn clear(&mut self, flag: u16) {
+    pub(crate) fn clear_flag(&mut self, flag: u16) {
         self.patch(2, |word| word & !flag);
     }
 
     /// Replaces the serial of the SOA record that was written last. SOA RDATA ends in five 32-bit numbers, of
     /// which the serial is the first.
     pub(crate) fn set_last_serial(&mut self, serial: u32) {
-        let at = self.out.len().saturating_sub(20);
-        if let Some(field) = self.out.get_mut(at..at + 4) {
+        let offset = self.out.len().saturating_sub(20);
+        if let Some(field) = self.out.get_mut(offset..offset + 4) {
             field.copy_from_slice(&serial.to_be_bytes());
         }
     }
@@ -510,38 +510,38 @@ impl<'o, 'a> Writer<'o, 'a> {
             let extended = (rcode >> 4).to_be_bytes()[1];
             let flags = if edns.dnssec_ok { 0x80 } else { 0 };
             let cookie = self.cookie.zip(edns.cookie);
-            let [length, option] = match cookie {
+            let [length, option_len] = match cookie {
                 // The RDATA length and the option length both fit into one byte.
                 Some(_) => [28, 24],
                 None => [0, 0],
             };
             self.out
                 .extend([0, 0, 41, size_high, size_low, extended, 0, flags, 0, 0, length]);
-            if let Some((server, sent)) = cookie {
-                self.out.extend([0, 10, 0, option]);
-                self.out.extend_from_slice(sent.client);
+            if let Some((server, cookie_option)) = cookie {
+                self.out.extend([0, 10, 0, option_len]);
+                self.out.extend_from_slice(cookie_option.client);
                 self.out.extend_from_slice(&server);
             }
-            self.count(Section::Additional as usize, 1);
+            self.add_to_count(Section::Additional as usize, 1);
         }
     }
 }
 
 /// Whether a label of `name` starts at the given offset. Bytes that match in the middle of a label are not a
 /// name suffix.
-pub(crate) fn starts_label(name: &[u8], at: usize) -> bool {
+pub(crate) fn starts_label(name: &[u8], offset: usize) -> bool {
     let mut start = 0;
-    while start < at {
+    while start < offset {
         match name.get(start) {
             Some(&length) => start += 1 + usize::from(length),
             None => return false,
         }
     }
-    start == at
+    start == offset
 }
 
 /// Writes a reply with a response code and no records. It echoes the question if that can be parsed.
-pub(crate) fn reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
+pub(crate) fn write_empty_reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
     out.clear();
     let Some((id, flags)) = header(query) else { return };
     let question = question(query).filter(|_| u16_at(query, 4) == Some(1));
@@ -557,8 +557,8 @@ pub(crate) fn reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
 }
 
 /// Writes an empty reply with the TC flag, which makes the client retry over TCP.
-pub(crate) fn truncated(query: &[u8], out: &mut Vec<u8>) {
-    reply(query, rcode::NOERROR, out);
+pub(crate) fn write_truncated(query: &[u8], out: &mut Vec<u8>) {
+    write_empty_reply(query, rcode::NOERROR, out);
     if let Some(flags) = out.get_mut(2) {
         let [tc, _] = Flags::TC.to_be_bytes();
         *flags |= tc;

@@ -128,17 +128,17 @@ impl DnsName {
 /// invalid.
 #[must_use]
 pub fn wire_len(wire: &[u8]) -> Option<usize> {
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        let length = usize::from(*wire.get(at)?);
-        at += 1;
+        let length = usize::from(*wire.get(offset)?);
+        offset += 1;
         if length == 0 {
-            return (at <= MAX_NAME).then_some(at);
+            return (offset <= MAX_NAME).then_some(offset);
         }
-        if length > MAX_LABEL || at + length >= MAX_NAME {
+        if length > MAX_LABEL || offset + length >= MAX_NAME {
             return None;
         }
-        at += length;
+        offset += length;
     }
 }
 
@@ -167,7 +167,7 @@ impl FromStr for DnsName {
 
     /// Parses presentation format (RFC 1035, 5.1: `\.` and `\032` are escapes). The trailing dot is optional.
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let mut wire = read(text, &[0])?;
+        let mut wire = parse_to_wire(text, &[0])?;
         wire.make_ascii_lowercase();
         Ok(Self(wire.into()))
     }
@@ -175,7 +175,7 @@ impl FromStr for DnsName {
 
 /// Parses presentation format into wire form, preserving case. A name without a trailing dot is relative to
 /// `origin`, which is in wire form.
-pub(crate) fn read(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameError> {
+pub(crate) fn parse_to_wire(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameError> {
     if text == "." {
         return Ok(vec![0]);
     }
@@ -184,7 +184,7 @@ pub(crate) fn read(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameError> {
     loop {
         let start = wire.len();
         wire.push(0);
-        let is_open = loop {
+        let is_relative = loop {
             match bytes.next() {
                 None => break true,
                 Some(b'.') => break false,
@@ -201,7 +201,7 @@ pub(crate) fn read(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameError> {
             return Err(NameError::LongName);
         }
         if bytes.len() == 0 {
-            wire.extend_from_slice(if is_open { origin } else { &[0] });
+            wire.extend_from_slice(if is_relative { origin } else { &[0] });
             break;
         }
     }
@@ -212,26 +212,26 @@ pub(crate) fn read(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameError> {
 }
 
 /// Formats a wire-form name in presentation format, preserving case.
-pub(crate) fn show(wire: &[u8]) -> String {
-    let mut shown = String::new();
+pub(crate) fn to_text(wire: &[u8]) -> String {
+    let mut text = String::new();
     let mut rest = wire;
-    while let Some((&length, behind)) = rest.split_first().filter(|(length, _)| **length > 0) {
-        let Some((label, next)) = behind.split_at_checked(length.into()) else {
+    while let Some((&length, after_length)) = rest.split_first().filter(|(length, _)| **length > 0) {
+        let Some((label, next)) = after_length.split_at_checked(length.into()) else {
             break;
         };
         for &byte in label {
             match byte {
-                b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'*' => shown.push(byte.into()),
-                other => shown += &format!("\\{other:03}"),
+                b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'*' => text.push(byte.into()),
+                other => text += &format!("\\{other:03}"),
             }
         }
-        shown.push('.');
+        text.push('.');
         rest = next;
     }
-    if shown.is_empty() {
-        shown.push('.');
+    if text.is_empty() {
+        text.push('.');
     }
-    shown
+    text
 }
 
 fn unescape(bytes: &mut std::str::Bytes<'_>) -> Result<u8, NameError> {
@@ -254,7 +254,7 @@ impl fmt::Display for DnsName {
     /// Formats the name with the trailing dot. Every byte except letters, digits, `-`, `_` and `*` is
     /// escaped, so the result is safe to use in a storage key or a log line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&show(&self.0))
+        f.write_str(&to_text(&self.0))
     }
 }
 
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn reads_and_writes_presentation_format() {
-        for (text, shown) in [
+        for (text, expected) in [
             (".", "."),
             ("Web.Default.hearth.INTERNAL", "web.default.hearth.internal."),
             ("*.a.", "*.a."),
@@ -279,14 +279,14 @@ mod tests {
             ("\\000.x", "\\000.x."),
         ] {
             let name: DnsName = text.parse().unwrap();
-            assert_eq!(name.to_string(), shown);
-            assert_eq!(shown.parse::<DnsName>().unwrap(), name);
+            assert_eq!(name.to_string(), expected);
+            assert_eq!(expected.parse::<DnsName>().unwrap(), name);
             assert_eq!(DnsName::from_wire(name.wire()).unwrap(), name);
         }
     }
 
     #[test]
-    fn refuses_what_is_no_name() {
+    fn rejects_invalid_names() {
         let long = "a".repeat(64);
         let longest = format!("{0}.{0}.{0}.{1}", "a".repeat(63), "a".repeat(61));
         assert_eq!(longest.parse::<DnsName>().unwrap().wire().len(), 255);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn ancestors() {
+    fn computes_ancestors_parents_and_children() {
         let name: DnsName = "a.b.c".parse().unwrap();
         assert!(name.is_within(&name));
         assert!(name.is_within(&"c".parse().unwrap()));

@@ -9,8 +9,8 @@
 
 use crate::rr::{RrSet, Rtype};
 
-const HEADER: usize = 8;
-const SET_HEADER: usize = 10;
+const ROW_HEADER_LEN: usize = 8;
+const SET_HEADER_LEN: usize = 10;
 const HAS_SOA: u8 = 1;
 const HAS_NS: u8 = 2;
 const HAS_DNAME: u8 = 4;
@@ -25,22 +25,22 @@ pub(crate) struct Node<'a>(&'a [u8]);
 pub(crate) struct Set<'a> {
     pub(crate) rtype: Rtype,
     pub(crate) ttl_s: u32,
-    pub(crate) records: u16,
+    pub(crate) record_count: u16,
     data: &'a [u8],
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     bytes
-        .get(at..)?
+        .get(offset..)?
         .first_chunk()
         .map(|pair| u16::from_be_bytes(*pair))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     bytes
-        .get(at..)?
+        .get(offset..)?
         .first_chunk()
-        .map(|four| u32::from_be_bytes(*four))
+        .map(|word| u32::from_be_bytes(*word))
 }
 
 /// Appends a row. Returns `false`, and writes nothing, if the name length or the number of sets overflows its
@@ -83,13 +83,13 @@ pub(crate) fn write(out: &mut Vec<u8>, name: &[u8], children: u32, sets: &[RrSet
 
 /// Returns an upper bound on the number of bytes that [`write`] appends.
 pub(crate) fn size(name: &[u8], sets: &[RrSet]) -> usize {
-    let set = |set: &RrSet| SET_HEADER + set.rdatas().iter().map(|rdata| rdata.len() + 2).sum::<usize>();
-    HEADER + name.len() + sets.iter().map(set).sum::<usize>()
+    let set_size = |set_size: &RrSet| SET_HEADER_LEN + set_size.rdatas().iter().map(|rdata| rdata.len() + 2).sum::<usize>();
+    ROW_HEADER_LEN + name.len() + sets.iter().map(set_size).sum::<usize>()
 }
 
 /// Sets the number of children of the node at the start of `row`.
 pub(crate) fn set_children(row: &mut [u8], children: u32) {
-    if let Some(field) = row.get_mut(4..HEADER) {
+    if let Some(field) = row.get_mut(4..ROW_HEADER_LEN) {
         field.copy_from_slice(&children.to_be_bytes());
     }
 }
@@ -97,26 +97,26 @@ pub(crate) fn set_children(row: &mut [u8], children: u32) {
 /// Iterates over concatenated rows.
 pub(crate) fn rows(mut bytes: &[u8]) -> impl Iterator<Item = Node<'_>> {
     std::iter::from_fn(move || {
-        let (row, rest) = bytes.split_at_checked(Node::at(bytes).len())?;
+        let (row, rest) = bytes.split_at_checked(Node::from_row(bytes).len())?;
         bytes = rest;
-        Some(Node::at(row))
+        Some(Node::from_row(row))
     })
 }
 
 impl<'a> Node<'a> {
     /// Creates a view of the row at the start of `row`.
-    pub(crate) fn at(row: &'a [u8]) -> Self {
+    pub(crate) fn from_row(row: &'a [u8]) -> Self {
         Self(row)
     }
 
     /// Returns a node without records, for a name that exists but is empty.
-    pub(crate) fn vacant() -> Self {
-        Self(&[0; HEADER])
+    pub(crate) fn empty() -> Self {
+        Self(&[0; ROW_HEADER_LEN])
     }
 
     pub(crate) fn name(self) -> &'a [u8] {
         let length = usize::from(self.0.first().copied().unwrap_or(0));
-        self.0.get(HEADER..HEADER + length).unwrap_or(&[])
+        self.0.get(ROW_HEADER_LEN..ROW_HEADER_LEN + length).unwrap_or(&[])
     }
 
     /// Returns the number of direct children of this name.
@@ -133,23 +133,23 @@ impl<'a> Node<'a> {
         self.has(HAS_SOA)
     }
 
-    pub(crate) fn has_servers(self) -> bool {
+    pub(crate) fn has_ns(self) -> bool {
         self.has(HAS_NS)
     }
 
-    pub(crate) fn redirects(self) -> bool {
+    pub(crate) fn has_dname(self) -> bool {
         self.has(HAS_DNAME)
     }
 
     /// Whether the node has neither records nor children.
-    pub(crate) fn is_vacant(self) -> bool {
+    pub(crate) fn is_unused(self) -> bool {
         self.children() == 0 && u16_at(self.0, 2).unwrap_or(0) == 0
     }
 
     pub(crate) fn sets(self) -> Sets<'a> {
-        let start = HEADER + self.name().len();
+        let start = ROW_HEADER_LEN + self.name().len();
         Sets {
-            left: u16_at(self.0, 2).unwrap_or(0),
+            remaining: u16_at(self.0, 2).unwrap_or(0),
             rest: self.0.get(start..).unwrap_or(&[]),
         }
     }
@@ -170,19 +170,19 @@ impl<'a> Node<'a> {
 
     /// Returns the length of the row in bytes.
     pub(crate) fn len(self) -> usize {
-        let sets = self.sets().map(|set| SET_HEADER + set.data.len()).sum::<usize>();
-        HEADER + self.name().len() + sets
+        let sets = self.sets().map(|set| SET_HEADER_LEN + set.data.len()).sum::<usize>();
+        ROW_HEADER_LEN + self.name().len() + sets
     }
 
     /// Whether both are views of the same row in the same snapshot.
-    pub(crate) fn is(self, other: Node<'_>) -> bool {
+    pub(crate) fn ptr_eq(self, other: Node<'_>) -> bool {
         std::ptr::eq(self.0.as_ptr(), other.0.as_ptr())
     }
 }
 
 /// Iterator over the record sets of a node.
 pub(crate) struct Sets<'a> {
-    left: u16,
+    remaining: u16,
     rest: &'a [u8],
 }
 
@@ -190,15 +190,15 @@ impl<'a> Iterator for Sets<'a> {
     type Item = Set<'a>;
 
     fn next(&mut self) -> Option<Set<'a>> {
-        self.left = self.left.checked_sub(1)?;
-        let (header, behind) = self.rest.split_at_checked(SET_HEADER)?;
+        self.remaining = self.remaining.checked_sub(1)?;
+        let (header, tail) = self.rest.split_at_checked(SET_HEADER_LEN)?;
         let bytes = usize::from(u16_at(header, 8)?);
-        let (data, rest) = behind.split_at_checked(bytes)?;
+        let (data, rest) = tail.split_at_checked(bytes)?;
         self.rest = rest;
         Some(Set {
             rtype: Rtype(u16_at(header, 0)?),
             ttl_s: u32_at(header, 2)?,
-            records: u16_at(header, 6)?,
+            record_count: u16_at(header, 6)?,
             data,
         })
     }
@@ -210,15 +210,15 @@ impl<'a> Set<'a> {
         let mut rest = self.data;
         std::iter::from_fn(move || {
             let length = usize::from(u16_at(rest, 0)?);
-            let (rdata, behind) = rest.get(2..)?.split_at_checked(length)?;
-            rest = behind;
+            let (rdata, tail) = rest.get(2..)?.split_at_checked(length)?;
+            rest = tail;
             Some(rdata)
         })
     }
 
     /// Returns the approximate size of the set in a reply, in bytes.
-    pub(crate) fn weight(self) -> usize {
-        self.data.len() + 10 * usize::from(self.records)
+    pub(crate) fn approx_wire_size(self) -> usize {
+        self.data.len() + 10 * usize::from(self.record_count)
     }
 
     /// Returns an owned copy of the set.
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_read_back() {
+    fn rows_round_trip() {
         let sets = [
             RrSet::new(Rtype::A, 60, vec![[192, 0, 2, 2].into(), [192, 0, 2, 1].into()]).unwrap(),
             RrSet::new(Rtype(65280), 5, vec![[].into()]).unwrap(),
@@ -243,22 +243,22 @@ mod tests {
         assert_eq!(row.len(), size(b"\x01x\0", &sets));
         row.extend(b"what stands behind");
         set_children(&mut row, 9);
-        let node = Node::at(&row);
+        let node = Node::from_row(&row);
         assert_eq!(
             (node.name(), node.children(), node.len()),
             (&b"\x01x\0"[..], 9, row.len() - 18)
         );
-        assert!(node.has_servers() && !node.is_apex() && !node.redirects() && !node.is_vacant());
-        let back: Vec<RrSet> = node.sets().filter_map(Set::to_owned).collect();
-        assert_eq!(back, sets);
+        assert!(node.has_ns() && !node.is_apex() && !node.has_dname() && !node.is_unused());
+        let decoded: Vec<RrSet> = node.sets().filter_map(Set::to_owned).collect();
+        assert_eq!(decoded, sets);
         assert!(node.set(Rtype::MX).is_none());
     }
 
     #[test]
-    fn any_bytes_can_be_read() {
+    fn reading_arbitrary_bytes_does_not_panic() {
         for length in 0..64 {
             let row: Vec<u8> = (0..length).map(|n: u8| n.wrapping_mul(37)).collect();
-            let node = Node::at(&row);
+            let node = Node::from_row(&row);
             let records: usize = node.sets().map(|set| set.rdatas().count()).sum();
             assert!(records <= row.len());
         }

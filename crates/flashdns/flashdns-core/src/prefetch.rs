@@ -6,7 +6,7 @@
 use std::hint::black_box;
 
 use crate::{
-    limits::{MAX_NAME, PREFETCH},
+    limits::{MAX_NAME, PREFETCH_BATCH_SIZE},
     message,
     primary::Viewer,
     tree::Snapshot,
@@ -16,16 +16,16 @@ use crate::{
 const MIN_NAMES: usize = 4096;
 
 impl Snapshot {
-    /// Loads the memory that the first [`PREFETCH`] queries will need into the CPU cache. It has no effect on
+    /// Loads the memory that the first [`PREFETCH_BATCH_SIZE`] queries will need into the CPU cache. It has no effect on
     /// the responses.
     pub fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
         let mut queries = queries.peekable();
         let Some(first) = queries.next().filter(|_| queries.peek().is_some()) else {
             return;
         };
-        let mut places = [None; PREFETCH];
+        let mut locations = [None; PREFETCH_BATCH_SIZE];
         let mut buffer = [0; MAX_NAME];
-        for (place, query) in places.iter_mut().zip(std::iter::once(first).chain(queries)) {
+        for (location, query) in locations.iter_mut().zip(std::iter::once(first).chain(queries)) {
             let Some((question, _)) = message::question(query) else {
                 continue;
             };
@@ -39,10 +39,10 @@ impl Snapshot {
                 .as_ref()
                 .and_then(|zones| zones.closest(name, Viewer::new(None, false)));
             let tree = zone.map_or(self, |zone| &zone.tree);
-            *place = (tree.names() >= MIN_NAMES).then(|| tree.shard_of(name));
+            *location = (tree.names() >= MIN_NAMES).then(|| tree.shard_of(name));
         }
-        let places = || places.iter().flatten();
-        black_box(places().fold(0, |sum, (shard, tag)| sum ^ shard.touch_slot(*tag)));
-        black_box(places().fold(0, |sum, (shard, tag)| sum ^ shard.touch_row(*tag)));
+        let locations = || locations.iter().flatten();
+        black_box(locations().fold(0, |sum, (shard, tag)| sum ^ shard.touch_slot(*tag)));
+        black_box(locations().fold(0, |sum, (shard, tag)| sum ^ shard.touch_row(*tag)));
     }
 }

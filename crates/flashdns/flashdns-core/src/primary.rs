@@ -9,7 +9,7 @@ use crate::{
     guest::Guest,
     limits::MAX_NAME,
     name::{DnsName, parent},
-    tree::{Lengths, Snapshot, keyed_hasher},
+    tree::{NameLengthSet, Snapshot, keyed_hasher},
 };
 
 /// Who gets answers from a zone besides its owner's guests. Each level includes those before it.
@@ -47,14 +47,14 @@ type ByApex = imbl::GenericHashMap<
 #[derive(Clone, Debug)]
 pub struct Primaries {
     by_apex: ByApex,
-    lengths: Lengths,
+    lengths: NameLengthSet,
 }
 
 impl Default for Primaries {
     fn default() -> Self {
         Self {
             by_apex: ByApex::with_hasher(keyed_hasher()),
-            lengths: Lengths::default(),
+            lengths: NameLengthSet::default(),
         }
     }
 }
@@ -77,7 +77,7 @@ impl<'a> Viewer<'a> {
         Self { guest, audience }
     }
 
-    fn sees(self, zone: &Primary) -> bool {
+    fn can_see(self, zone: &Primary) -> bool {
         zone.audience >= self.audience || self.guest.is_some_and(|guest| guest.zone == zone.owner)
     }
 }
@@ -101,7 +101,7 @@ impl Primaries {
     pub(crate) fn closest(&self, name: &[u8], viewer: Viewer<'_>) -> Option<&Primary> {
         suffixes(name)
             .filter(|apex| self.lengths.may_contain(apex))
-            .find_map(|apex| self.by_apex.get(apex)?.iter().find(|zone| viewer.sees(zone)))
+            .find_map(|apex| self.by_apex.get(apex)?.iter().find(|zone| viewer.can_see(zone)))
             .map(Arc::as_ref)
     }
 }
@@ -136,20 +136,20 @@ impl Snapshot {
         lower.copy_from_slice(name);
         lower.make_ascii_lowercase();
         let lower = &*lower;
-        let has_main_apex = |name: &[u8], least: usize| {
+        let has_main_apex = |name: &[u8], min_apex_len: usize| {
             suffixes(name)
-                .take_while(|apex| apex.len() >= least)
+                .take_while(|apex| apex.len() >= min_apex_len)
                 .any(|apex| self.has_apex(apex))
         };
-        let above = parent(lower)
-            .filter(|above| is_ds && (primaries.closest(above, viewer).is_some() || has_main_apex(above, 0)));
-        let name = above.unwrap_or(lower);
+        let ds_parent = parent(lower)
+            .filter(|ds_parent| is_ds && (primaries.closest(ds_parent, viewer).is_some() || has_main_apex(ds_parent, 0)));
+        let name = ds_parent.unwrap_or(lower);
         let primary = primaries.closest(name, viewer)?;
-        let is_in_own_network = |guest: &Guest| self.inside(guest.network, lower).is_some();
+        let is_in_private_network = |guest: &Guest| self.private_node(guest.network, lower).is_some();
         // If the main tree has a zone with the same apex, that zone wins over a private zone and loses to a
         // public one.
-        let least = primary.apex.wire().len() + usize::from(primary.audience == Audience::Owner);
-        let is_main_closer = has_main_apex(name, least) || viewer.guest.is_some_and(is_in_own_network);
+        let min_apex_len = primary.apex.wire().len() + usize::from(primary.audience == Audience::Owner);
+        let is_main_closer = has_main_apex(name, min_apex_len) || viewer.guest.is_some_and(is_in_private_network);
         (!is_main_closer).then_some(primary)
     }
 }

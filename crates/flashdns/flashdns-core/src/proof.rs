@@ -1,22 +1,22 @@
 //! The DNSSEC parts of a response: signatures and proofs of nonexistence.
 
-use super::answer::{Failed, Responder, Step};
+use super::answer::{AnswerError, Responder, ChainStep};
 use crate::{
     alias,
     dnssec::{Denial, Unsignable, Zone, denial, denial::negative_ttl, presigned::Chain},
-    message::{Full, Section},
+    message::{MessageFull, Section},
     node::{Node, Set},
     rr::Rtype,
 };
 
-impl From<Unsignable> for Failed {
+impl From<Unsignable> for AnswerError {
     fn from(_: Unsignable) -> Self {
         Self::Unsignable
     }
 }
 
-impl From<Full> for Failed {
-    fn from(_: Full) -> Self {
+impl From<MessageFull> for AnswerError {
+    fn from(_: MessageFull) -> Self {
         Self::Truncated
     }
 }
@@ -32,7 +32,7 @@ pub(crate) enum Signing<'a> {
 
 /// The position of a name in its zone.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum ZonePosition {
     Apex,
     Inside,
     Cut,
@@ -40,36 +40,36 @@ pub(crate) enum Side {
 
 /// Returns the NSEC types of a name as seen from the zone that answers. `denied` is excluded from the types
 /// that an ALIAS implies.
-fn types(step: &Step<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
-    let side = match (step.parent_side || step.walk.cut.is_some(), node.is(step.zone)) {
-        (true, _) => Side::Cut,
-        (false, true) => Side::Apex,
-        (false, false) => Side::Inside,
+fn nsec_types_for_step(step: &ChainStep<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
+    let position = match (step.parent_side || step.walk.cut.is_some(), node.ptr_eq(step.zone)) {
+        (true, _) => ZonePosition::Cut,
+        (false, true) => ZonePosition::Apex,
+        (false, false) => ZonePosition::Inside,
     };
-    types_at(node, side, denied)
+    nsec_types(node, position, denied)
 }
 
 /// Returns the types for a name's NSEC record. `denied` is excluded from the types that an ALIAS implies.
-pub(crate) fn types_at(node: Node<'_>, side: Side, denied: Rtype) -> Vec<u16> {
-    let is_cut = side == Side::Cut;
-    let is_apex = side == Side::Apex;
-    let is_here = |rtype: Rtype| match rtype {
+pub(crate) fn nsec_types(node: Node<'_>, position: ZonePosition, denied: Rtype) -> Vec<u16> {
+    let is_cut = position == ZonePosition::Cut;
+    let is_apex = position == ZonePosition::Apex;
+    let is_authoritative = |rtype: Rtype| match rtype {
         Rtype::NS => true,
         // A DS record at the apex belongs to the parent zone.
         Rtype::DS => !is_apex,
-        rtype => !is_cut && !denial::is_made(rtype),
+        rtype => !is_cut && !denial::is_signer_generated(rtype),
     };
-    let stored = node.sets().map(|set| set.rtype).filter(|rtype| is_here(*rtype));
+    let stored = node.sets().map(|set| set.rtype).filter(|rtype| is_authoritative(*rtype));
     stored
         .chain([Rtype::RRSIG, Rtype::NSEC])
         .map(|rtype| rtype.0)
-        .chain(alias::types(node, denied))
+        .chain(alias::implied_types(node, denied))
         .collect()
 }
 
 impl<'a> Responder<'_, 'a> {
     /// Returns the signing state of the step's zone, if this server signs it.
-    pub(crate) fn signing(&self, step: &Step<'a>) -> Option<&'a Zone> {
+    pub(crate) fn signed_zone(&self, step: &ChainStep<'a>) -> Option<&'a Zone> {
         if self.snapshot.signing.len() <= 1 {
             return self
                 .snapshot
@@ -81,29 +81,29 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Returns the source of signatures, if the zone is signed and the query has the DO bit.
-    pub(crate) fn signs(&self, step: &Step<'a>) -> Option<Signing<'a>> {
+    pub(crate) fn signature_source(&self, step: &ChainStep<'a>) -> Option<Signing<'a>> {
         if !self.dnssec_ok {
             return None;
         }
         let stored = || self.snapshot.presigned.get(step.zone.name());
-        let online = self.signing(step).map(Signing::Online);
+        let online = self.signed_zone(step).map(Signing::Online);
         online.or_else(|| stored().map(|chain| Signing::Stored(chain)))
     }
 
     /// Whether the zone uses compact denial, which proves a nonexistent name as a name without types.
-    pub(crate) fn denies_compactly(&self, step: &Step<'a>) -> bool {
-        matches!(self.signs(step), Some(Signing::Online(zone)) if *zone.denial() == Denial::Compact)
+    pub(crate) fn denies_compactly(&self, step: &ChainStep<'a>) -> bool {
+        matches!(self.signature_source(step), Some(Signing::Online(zone)) if *zone.denial() == Denial::Compact)
     }
 
     /// Whether the query needs DNSSEC records that the zone cannot produce now.
-    pub(crate) fn is_unable(&self, step: &Step<'a>) -> bool {
-        let needs = self.dnssec_ok
-            || denial::is_made(self.question.rtype)
+    pub(crate) fn is_signing_unavailable(&self, step: &ChainStep<'a>) -> bool {
+        let needs_signing = self.dnssec_ok
+            || denial::is_signer_generated(self.question.rtype)
             || matches!(
                 self.question.rtype,
                 Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY | Rtype::ANY
             );
-        needs && self.signing(step).is_some_and(|zone| !zone.is_able(self.now_s))
+        needs_signing && self.signed_zone(step).is_some_and(|zone| !zone.can_sign(self.now_s))
     }
 
     /// Writes a set, with its signatures if `zone` is given. Writes nothing if they do not all fit.
@@ -113,13 +113,13 @@ impl<'a> Responder<'_, 'a> {
         owner: &'a [u8],
         set: Set<'a>,
         zone: Option<Signing<'a>>,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), AnswerError> {
         let mark = self.writer.mark();
         self.writer.put_set(section, owner, set)?;
-        let done = match zone {
+        let result = match zone {
             None => return Ok(()),
             Some(Signing::Stored(_)) => self.put_stored_signatures(section, owner, set.rtype, set.ttl_s),
-            Some(Signing::Online(zone)) => match self.kept_set(zone, section, owner, set) {
+            Some(Signing::Online(zone)) => match self.precomputed_for_set(zone, section, owner, set) {
                 Some(node) => self.put_signatures_of(section, owner, node, set.rtype, set.ttl_s),
                 None => {
                     let signatures =
@@ -128,10 +128,10 @@ impl<'a> Responder<'_, 'a> {
                 }
             },
         };
-        if done.is_err() {
-            self.writer.back(mark);
+        if result.is_err() {
+            self.writer.rollback(mark);
         }
-        done
+        result
     }
 
     fn put_signatures(
@@ -140,7 +140,7 @@ impl<'a> Responder<'_, 'a> {
         owner: &'a [u8],
         ttl_s: u32,
         signatures: &[Vec<u8>],
-    ) -> Result<(), Failed> {
+    ) -> Result<(), AnswerError> {
         for signature in signatures {
             self.writer
                 .put_opaque(section, owner, Rtype::RRSIG, ttl_s, signature)?;
@@ -152,10 +152,10 @@ impl<'a> Responder<'_, 'a> {
     pub(crate) fn put_soa(
         &mut self,
         section: Section,
-        step: &Step<'a>,
+        step: &ChainStep<'a>,
         set: Set<'a>,
         ttl_s: u32,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), AnswerError> {
         let Some(rdata) = set.rdatas().next() else {
             return Ok(());
         };
@@ -164,21 +164,21 @@ impl<'a> Responder<'_, 'a> {
             Some(_) => 1,
             None => self.snapshot.serial_at(step.zone.name()),
         };
-        let owner = step.tail(step.apex);
+        let owner = step.suffix(step.apex);
         self.writer.put(section, owner, Rtype::SOA, ttl_s, rdata)?;
         self.writer.set_last_serial(serial);
-        let zone = match self.signs(step) {
+        let zone = match self.signature_source(step) {
             None => return Ok(()),
             Some(Signing::Stored(_)) => return self.put_stored_signatures(section, owner, Rtype::SOA, ttl_s),
             Some(Signing::Online(zone)) => zone,
         };
         let mut data = rdata.to_vec();
         // The serial is the first of the five 32-bit numbers at the end of the RDATA.
-        let at = data.len().saturating_sub(20);
-        if let Some(field) = data.get_mut(at..at + 4) {
+        let serial_offset = data.len().saturating_sub(20);
+        if let Some(field) = data.get_mut(serial_offset..serial_offset + 4) {
             field.copy_from_slice(&serial.to_be_bytes());
         }
-        if let Some(node) = self.kept_soa(zone, set.ttl_s, &data) {
+        if let Some(node) = self.precomputed_for_soa(zone, set.ttl_s, &data) {
             return self.put_signatures_of(section, owner, node, Rtype::SOA, ttl_s);
         }
         let data = std::iter::once(&data[..]);
@@ -190,17 +190,17 @@ impl<'a> Responder<'_, 'a> {
     fn put_nsec(
         &mut self,
         section: Section,
-        step: &Step<'a>,
+        step: &ChainStep<'a>,
         start: usize,
         mut types: Vec<u16>,
         zone: &Zone,
-    ) -> Result<(), Failed> {
-        let owner = step.tail(start);
+    ) -> Result<(), AnswerError> {
+        let owner = step.suffix(start);
         let lower = step.lower().get(start..).unwrap_or(&[0]);
         if let Denial::Nsec3(params) = zone.denial() {
-            return self.match_nsec3(step, lower, types, params, zone);
+            return self.put_matching_nsec3(step, lower, types, params, zone);
         }
-        let data = denial::nsec(&denial::next(lower, zone.apex().wire()), &mut types);
+        let data = denial::nsec_rdata(&denial::successor(lower, zone.apex().wire()), &mut types);
         let ttl_s = self.denial_ttl(step);
         let signatures =
             zone.signatures(owner, Rtype::NSEC, ttl_s, std::iter::once(&data[..]), self.now_s)?;
@@ -209,40 +209,40 @@ impl<'a> Responder<'_, 'a> {
         self.put_signatures(section, owner, ttl_s, &signatures)
     }
 
-    pub(crate) fn denial_ttl(&self, step: &Step<'a>) -> u32 {
+    pub(crate) fn denial_ttl(&self, step: &ChainStep<'a>) -> u32 {
         let soa = step.zone.set(Rtype::SOA);
         let data = soa.and_then(|soa| soa.rdatas().next()).unwrap_or(&[]);
         negative_ttl(soa.map_or(0, |soa| soa.ttl_s), data)
     }
 
     /// Proves that the name lacks the queried type, or that it does not exist if `node` is `None`.
-    pub(crate) fn deny(&mut self, step: &Step<'a>, node: Option<Node<'a>>) -> Result<(), Failed> {
-        let Some(signing) = self.signs(step) else {
+    pub(crate) fn put_denial_proof(&mut self, step: &ChainStep<'a>, node: Option<Node<'a>>) -> Result<(), AnswerError> {
+        let Some(signing) = self.signature_source(step) else {
             return Ok(());
         };
         // The precomputed chain is not used for an ALIAS, because it lists the types that the target had when
         // it was last resolved.
         let has_alias = node.is_some_and(|node| node.set(Rtype::ALIAS).is_some());
-        let zone = match (signing, self.links(signing).filter(|_| !has_alias)) {
-            (Signing::Stored(chain), _) => return self.deny_stored((chain, self.snapshot), step),
-            (Signing::Online(_), Some(links)) => return self.deny_stored(links, step),
+        let zone = match (signing, self.denial_chain(signing).filter(|_| !has_alias)) {
+            (Signing::Stored(chain), _) => return self.put_chain_denial((chain, self.snapshot), step),
+            (Signing::Online(_), Some(links)) => return self.put_chain_denial(links, step),
             (Signing::Online(zone), None) => zone,
         };
         let types = match node {
-            Some(node) => types(step, node, self.question.rtype),
-            None if *zone.denial() != Denial::Compact => return self.cover(step, zone),
+            Some(node) => nsec_types_for_step(step, node, self.question.rtype),
+            None if *zone.denial() != Denial::Compact => return self.put_covering_proof(step, zone),
             None => vec![Rtype::RRSIG.0, Rtype::NSEC.0, Rtype::NXNAME.0],
         };
         self.put_nsec(Section::Authority, step, 0, types, zone)
     }
 
     /// Writes the DS set of a zone cut, or the proof that there is none, which makes the delegation insecure.
-    pub(crate) fn vouch(&mut self, step: &Step<'a>, cut: Node<'a>, start: usize) -> Result<(), Failed> {
-        let Some(zone) = self.signs(step) else {
+    pub(crate) fn put_ds_or_denial(&mut self, step: &ChainStep<'a>, cut: Node<'a>, start: usize) -> Result<(), AnswerError> {
+        let Some(zone) = self.signature_source(step) else {
             return Ok(());
         };
-        match (cut.set(Rtype::DS), self.links(zone), zone) {
-            (Some(set), ..) => self.put_set(Section::Authority, step.tail(start), set, Some(zone)),
+        match (cut.set(Rtype::DS), self.denial_chain(zone), zone) {
+            (Some(set), ..) => self.put_set(Section::Authority, step.suffix(start), set, Some(zone)),
             (None, Some(links), _) => self.prove_name(links, step, cut.name()).map(|_| ()),
             (None, None, Signing::Stored(_)) => Ok(()),
             (None, None, Signing::Online(zone)) => {
@@ -254,18 +254,18 @@ impl<'a> Responder<'_, 'a> {
 
     /// Answers NSEC and RRSIG queries, whose records are generated by signing. Returns `None` for other
     /// queries.
-    pub(crate) fn made(&mut self, step: &Step<'a>, node: Node<'a>) -> Option<Result<(), Failed>> {
-        let zone = self.signing(step)?;
+    pub(crate) fn answer_dnssec_query(&mut self, step: &ChainStep<'a>, node: Node<'a>) -> Option<Result<(), AnswerError>> {
+        let zone = self.signed_zone(step)?;
         match self.question.rtype {
             Rtype::NSEC if !matches!(zone.denial(), Denial::Nsec3(_)) => {
-                let types = types(step, node, Rtype::NSEC);
+                let types = nsec_types_for_step(step, node, Rtype::NSEC);
                 Some(self.put_nsec(Section::Answer, step, 0, types, zone))
             }
             // As with ANY, return the signatures of only one set (RFC 8482, 4.1).
             Rtype::RRSIG => {
-                let sets = node.sets().filter(|set| !denial::is_made(set.rtype));
+                let sets = node.sets().filter(|set| !denial::is_signer_generated(set.rtype));
                 let set = sets.filter(|set| set.rtype != Rtype::SOA);
-                let set = set.min_by_key(|set| set.weight())?;
+                let set = set.min_by_key(|set| set.approx_wire_size())?;
                 let signatures = zone.signatures(step.name, set.rtype, set.ttl_s, set.rdatas(), self.now_s);
                 Some(match signatures {
                     Ok(signatures) => self.put_signatures(Section::Answer, step.name, set.ttl_s, &signatures),

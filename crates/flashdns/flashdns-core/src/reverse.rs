@@ -62,11 +62,11 @@ impl ReverseNetwork {
     /// Never fails in practice: a reverse name cannot exceed the limits of a name.
     pub fn zone(&self) -> Result<DnsName, NameError> {
         let mut name = pointer_name(self.0.addr())?;
-        let cut = match self.0.addr() {
+        let host_labels = match self.0.addr() {
             IpAddr::V4(_) => (32 - self.0.prefix_len()) / 8,
             IpAddr::V6(_) => (128 - self.0.prefix_len()) / 4,
         };
-        for _ in 0..cut {
+        for _ in 0..host_labels {
             name = name.parent().ok_or(NameError::BadWire)?;
         }
         Ok(name)
@@ -85,12 +85,12 @@ pub fn pointer_name(address: IpAddr) -> Result<DnsName, NameError> {
 }
 
 /// Whether a wire-form name is the reverse name of a network, not of a single address.
-pub(crate) fn is_part(name: &[u8]) -> bool {
+pub(crate) fn is_network_name(name: &[u8]) -> bool {
     let mut labels = 0;
-    let mut at = name;
-    while let Some(above) = parent(at) {
+    let mut suffix = name;
+    while let Some(parent_name) = parent(suffix) {
         labels += 1;
-        at = above;
+        suffix = parent_name;
     }
     (name.ends_with(b"\x07in-addr\x04arpa\0") && labels < 6)
         || (name.ends_with(b"\x03ip6\x04arpa\0") && labels < 34)
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zones_of_networks() {
+    fn network_maps_to_its_reverse_zone() {
         for (network, zone) in [
             ("10.0.0.0/8", "10.in-addr.arpa."),
             ("10.77.0.0/16", "77.10.in-addr.arpa."),
@@ -149,14 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn pointer_names() {
+    fn address_maps_to_its_ptr_name() {
         let v4 = pointer_name("10.77.0.5".parse().unwrap()).unwrap();
         assert_eq!(v4.to_string(), "5.0.77.10.in-addr.arpa.");
         let v6 = pointer_name("2001:db8::1".parse().unwrap()).unwrap();
         let zeros = "0.".repeat(23);
         assert_eq!(v6.to_string(), format!("1.{zeros}8.b.d.0.1.0.0.2.ip6.arpa."));
         for name in [v4, v6] {
-            assert!(!is_part(name.wire()) && is_part(name.parent().unwrap().wire()));
+            assert!(!is_network_name(name.wire()) && is_network_name(name.parent().unwrap().wire()));
         }
     }
 }

@@ -14,12 +14,12 @@ pub fn rotate_addresses(response: &mut [u8], offset: impl FnOnce() -> usize) {
 fn find_addresses(response: &[u8]) -> Option<(usize, usize, usize)> {
     let answers = usize::from(u16_at(response, 6).filter(|count| *count > 1)?);
     let (_, mut start) = message::question(response)?;
-    for left in (2..=answers).rev() {
-        let fixed = message::skip_name(response, start)?;
-        let header = response.get(start..fixed + 10)?;
-        let size = header.len() + usize::from(u16_at(response, fixed + 8)?);
-        if matches!(Rtype(u16_at(response, fixed)?), Rtype::A | Rtype::AAAA) {
-            let records = response[start..].chunks_exact(size).take(left);
+    for remaining in (2..=answers).rev() {
+        let fields_offset = message::skip_name(response, start)?;
+        let header = response.get(start..fields_offset + 10)?;
+        let size = header.len() + usize::from(u16_at(response, fields_offset + 8)?);
+        if matches!(Rtype(u16_at(response, fields_offset)?), Rtype::A | Rtype::AAAA) {
+            let records = response[start..].chunks_exact(size).take(remaining);
             let count = records.take_while(|record| record.starts_with(header)).count();
             return (count > 1).then_some((start, size, count));
         }

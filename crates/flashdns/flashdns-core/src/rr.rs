@@ -85,7 +85,7 @@ pub enum RrSetError {
     Empty,
     /// More than one record of type CNAME, DNAME, ALIAS or SOA.
     #[error("a name can have only one record of this type")]
-    Single,
+    SingletonType,
     /// A query type (ANY, AXFR) or a type that exists only in messages (OPT, TSIG).
     #[error("records of this type cannot be stored")]
     Type,
@@ -97,7 +97,7 @@ pub enum RrSetError {
     Data,
     /// The set does not fit into one reply.
     #[error("a record set must not exceed 60000 bytes")]
-    Large,
+    TooLarge,
 }
 
 impl RrSet {
@@ -119,14 +119,14 @@ impl RrSet {
             return Err(RrSetError::Empty);
         }
         if rdatas.len() > 1 && matches!(rtype, Rtype::CNAME | Rtype::DNAME | Rtype::ALIAS | Rtype::SOA) {
-            return Err(RrSetError::Single);
+            return Err(RrSetError::SingletonType);
         }
-        if !rdatas.iter().all(|rdata| well_formed(rtype, rdata)) {
+        if !rdatas.iter().all(|rdata| is_well_formed(rtype, rdata)) {
             return Err(RrSetError::Data);
         }
         // Each record takes 12 bytes besides its RDATA: name pointer, type, class, TTL and length.
         if rdatas.iter().map(|rdata| rdata.len() + 12).sum::<usize>() > MAX_RRSET_BYTES {
-            return Err(RrSetError::Large);
+            return Err(RrSetError::TooLarge);
         }
         Ok(Self { rtype, ttl_s, rdatas })
     }
@@ -199,7 +199,7 @@ pub(crate) fn compressible_names(rtype: Rtype) -> Option<(usize, usize)> {
 }
 
 /// Returns the name in a record's RDATA whose addresses belong in the additional section.
-pub(crate) fn target(rtype: Rtype, rdata: &[u8]) -> Option<&[u8]> {
+pub(crate) fn additional_target(rtype: Rtype, rdata: &[u8]) -> Option<&[u8]> {
     match rtype {
         Rtype::NS => Some(rdata),
         Rtype::MX => rdata.get(2..),
@@ -209,26 +209,26 @@ pub(crate) fn target(rtype: Rtype, rdata: &[u8]) -> Option<&[u8]> {
 }
 
 /// Validates the RDATA of the types that the serving path parses. Other types are only checked for length.
-fn well_formed(rtype: Rtype, rdata: &[u8]) -> bool {
-    let name_fills = |wire: &[u8]| name::wire_len(wire) == Some(wire.len());
+fn is_well_formed(rtype: Rtype, rdata: &[u8]) -> bool {
+    let is_exactly_one_name = |wire: &[u8]| name::wire_len(wire) == Some(wire.len());
     match rtype {
         Rtype::A => rdata.len() == 4,
         Rtype::AAAA => rdata.len() == 16,
-        Rtype::NS | Rtype::CNAME | Rtype::DNAME | Rtype::PTR | Rtype::ALIAS => name_fills(rdata),
-        Rtype::MX => rdata.get(2..).is_some_and(name_fills),
-        Rtype::SRV => rdata.get(6..).is_some_and(name_fills),
+        Rtype::NS | Rtype::CNAME | Rtype::DNAME | Rtype::PTR | Rtype::ALIAS => is_exactly_one_name(rdata),
+        Rtype::MX => rdata.get(2..).is_some_and(is_exactly_one_name),
+        Rtype::SRV => rdata.get(6..).is_some_and(is_exactly_one_name),
         Rtype::SOA => {
             let mname = name::wire_len(rdata).unwrap_or(rdata.len());
             let rname = rdata.get(mname..).and_then(name::wire_len);
             rname.is_some_and(|rname| mname + rname + 20 == rdata.len())
         }
-        Rtype::TXT => strings_fill(rdata),
+        Rtype::TXT => is_string_sequence(rdata),
         _ => rdata.len() <= usize::from(u16::MAX),
     }
 }
 
 /// Whether `rdata` is one or more length-prefixed strings.
-fn strings_fill(mut rdata: &[u8]) -> bool {
+fn is_string_sequence(mut rdata: &[u8]) -> bool {
     if rdata.is_empty() {
         return false;
     }
@@ -260,10 +260,10 @@ mod tests {
     }
 
     #[test]
-    fn keeps_equal_records_once_in_order() {
-        let kept = set(Rtype::A, &[&[2, 0, 0, 1], &[1, 0, 0, 1], &[2, 0, 0, 1]]).unwrap();
+    fn records_are_deduplicated_and_sorted() {
+        let deduplicated = set(Rtype::A, &[&[2, 0, 0, 1], &[1, 0, 0, 1], &[2, 0, 0, 1]]).unwrap();
         assert_eq!(
-            kept.rdatas(),
+            deduplicated.rdatas(),
             [Box::from([1u8, 0, 0, 1]), Box::from([2u8, 0, 0, 1])]
         );
     }
@@ -328,7 +328,7 @@ mod tests {
         assert_eq!(set(Rtype::AAAA, &[&[0; 15]]), Err(RrSetError::Data));
         assert_eq!(
             set(Rtype::CNAME, &[b"\x01a\0", b"\x01b\0"]),
-            Err(RrSetError::Single)
+            Err(RrSetError::SingletonType)
         );
         assert_eq!(set(Rtype::CNAME, &[b"\x01a\0x"]), Err(RrSetError::Data));
         assert_eq!(set(Rtype::MX, &[b"\0"]), Err(RrSetError::Data));
@@ -339,7 +339,7 @@ mod tests {
         assert_eq!(set(Rtype::ANY, &[b""]), Err(RrSetError::Type));
         assert_eq!(set(Rtype::OPT, &[b""]), Err(RrSetError::Type));
         assert_eq!(set(Rtype::DNAME, &[b"\x01a"]), Err(RrSetError::Data));
-        assert_eq!(set(Rtype(65280), &[&vec![0; 60_000]]), Err(RrSetError::Large));
+        assert_eq!(set(Rtype(65280), &[&vec![0; 60_000]]), Err(RrSetError::TooLarge));
         assert_eq!(
             RrSet::new(Rtype::A, 1 << 31, vec![[0; 4].into()]),
             Err(RrSetError::Ttl)

@@ -10,11 +10,11 @@
 use std::net::IpAddr;
 
 /// Number of token buckets in one table.
-const PLACES: usize = 1 << 16;
+const BUCKET_COUNT: usize = 1 << 16;
 /// A full bucket holds this many seconds' worth of replies.
 const BURST_S: u32 = 2;
 /// Tokens are thousandths of a reply, so a bucket gains `per_second` tokens each millisecond.
-const MILLI: u32 = 1000;
+const TOKENS_PER_REPLY: u32 = 1000;
 
 /// The rate limit configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,11 +28,11 @@ pub struct Limits {
 
 /// The class of a reply. Each class has its own budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ReplyClass {
     /// An answer. Answers are not counted per name, because a wildcard matches any name.
     Answer,
     /// The name does not exist.
-    Missing,
+    NxDomain,
     Error,
 }
 
@@ -48,19 +48,19 @@ pub enum Verdict {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct TokenBucket {
     /// The time of the last refill.
-    at_ms: u32,
+    refilled_at_ms: u32,
     /// Available tokens.
-    left: u32,
+    tokens: u32,
     /// Number of replies that exceeded the limit. It selects those that slip.
-    over: u32,
+    limited_count: u32,
 }
 
 /// A fixed-size table of token buckets.
 pub struct Limiter {
     limits: Limits,
-    places: Vec<Place>,
+    buckets: Vec<TokenBucket>,
     key: u64,
 }
 
@@ -77,23 +77,23 @@ impl Limiter {
     /// networks share a bucket.
     #[must_use]
     pub fn new(limits: Limits, key: u64) -> Self {
-        let full = Place {
-            left: Self::most(limits),
-            ..Place::default()
+        let full_bucket = TokenBucket {
+            tokens: Self::bucket_capacity(limits),
+            ..TokenBucket::default()
         };
         Self {
             limits,
-            places: vec![full; PLACES],
+            buckets: vec![full_bucket; BUCKET_COUNT],
             key,
         }
     }
 
-    const fn most(limits: Limits) -> u32 {
-        limits.per_second.saturating_mul(BURST_S).saturating_mul(MILLI)
+    const fn bucket_capacity(limits: Limits) -> u32 {
+        limits.per_second.saturating_mul(BURST_S).saturating_mul(TOKENS_PER_REPLY)
     }
 
     /// Counts a reply and decides whether to send it. `now_ms` may wrap around.
-    pub fn count(&mut self, client: IpAddr, kind: Kind, now_ms: u32) -> Verdict {
+    pub fn count(&mut self, client: IpAddr, kind: ReplyClass, now_ms: u32) -> Verdict {
         let network = match client {
             IpAddr::V4(v4) => u64::from(v4.to_bits() >> 8),
             IpAddr::V6(v6) => {
@@ -101,26 +101,26 @@ impl Limiter {
             }
         };
         let kind = match kind {
-            Kind::Answer => 3,
-            Kind::Missing => 1,
-            Kind::Error => 2,
+            ReplyClass::Answer => 3,
+            ReplyClass::NxDomain => 1,
+            ReplyClass::Error => 2,
         };
         let hash = mix(mix(network ^ self.key) ^ kind);
-        let most = Self::most(self.limits);
-        let at = usize::try_from(hash).unwrap_or(usize::MAX) % PLACES;
-        let Some(place) = self.places.get_mut(at) else {
+        let capacity = Self::bucket_capacity(self.limits);
+        let index = usize::try_from(hash).unwrap_or(usize::MAX) % BUCKET_COUNT;
+        let Some(bucket) = self.buckets.get_mut(index) else {
             return Verdict::Send;
         };
-        let passed = now_ms.wrapping_sub(place.at_ms);
-        place.at_ms = now_ms;
-        let filled = u64::from(place.left) + u64::from(passed) * u64::from(self.limits.per_second);
-        place.left = u32::try_from(filled).unwrap_or(u32::MAX).min(most);
-        if place.left >= MILLI {
-            place.left -= MILLI;
+        let elapsed_ms = now_ms.wrapping_sub(bucket.refilled_at_ms);
+        bucket.refilled_at_ms = now_ms;
+        let refilled = u64::from(bucket.tokens) + u64::from(elapsed_ms) * u64::from(self.limits.per_second);
+        bucket.tokens = u32::try_from(refilled).unwrap_or(u32::MAX).min(capacity);
+        if bucket.tokens >= TOKENS_PER_REPLY {
+            bucket.tokens -= TOKENS_PER_REPLY;
             return Verdict::Send;
         }
-        place.over = place.over.wrapping_add(1);
-        if self.limits.slip > 0 && place.over.is_multiple_of(self.limits.slip) {
+        bucket.limited_count = bucket.limited_count.wrapping_add(1);
+        if self.limits.slip > 0 && bucket.limited_count.is_multiple_of(self.limits.slip) {
             Verdict::Slip
         } else {
             Verdict::Drop
@@ -148,7 +148,7 @@ mod tests {
     }
 
     /// Submits `replies` replies and returns how many were sent, slipped and dropped.
-    fn sent(limiter: &mut Limiter, client: &str, kind: Kind, now_ms: u32, replies: usize) -> [usize; 3] {
+    fn count_verdicts(limiter: &mut Limiter, client: &str, kind: ReplyClass, now_ms: u32, replies: usize) -> [usize; 3] {
         let mut counts = [0; 3];
         for _ in 0..replies {
             match limiter.count(client.parse().unwrap(), kind, now_ms) {
@@ -161,30 +161,30 @@ mod tests {
     }
 
     #[test]
-    fn a_network_gets_its_rate_and_slips() {
+    fn replies_are_limited_per_network_and_class() {
         let mut limiter = limiter();
-        let counts = sent(&mut limiter, "192.0.2.1", Kind::Missing, u32::MAX, 100);
+        let counts = count_verdicts(&mut limiter, "192.0.2.1", ReplyClass::NxDomain, u32::MAX, 100);
         assert_eq!(counts, [20, 40, 40]);
         // Another address in the same network shares the budget. The clock has wrapped around.
         assert_eq!(
-            sent(&mut limiter, "192.0.2.200", Kind::Missing, 499, 100),
+            count_verdicts(&mut limiter, "192.0.2.200", ReplyClass::NxDomain, 499, 100),
             [5, 47, 48]
         );
         assert_eq!(
-            sent(&mut limiter, "192.0.2.200", Kind::Error, 499, 20),
+            count_verdicts(&mut limiter, "192.0.2.200", ReplyClass::Error, 499, 20),
             [20, 0, 0]
         );
         assert_eq!(
-            sent(&mut limiter, "192.0.3.1", Kind::Missing, 499, 20),
+            count_verdicts(&mut limiter, "192.0.3.1", ReplyClass::NxDomain, 499, 20),
             [20, 0, 0]
         );
-        assert_eq!(sent(&mut limiter, "2001:db8::1", Kind::Answer, 499, 30)[0], 20);
+        assert_eq!(count_verdicts(&mut limiter, "2001:db8::1", ReplyClass::Answer, 499, 30)[0], 20);
         assert_eq!(
-            sent(&mut limiter, "2001:db8::ffff:1", Kind::Answer, 499, 30)[0],
+            count_verdicts(&mut limiter, "2001:db8::ffff:1", ReplyClass::Answer, 499, 30)[0],
             0
         );
         assert_eq!(
-            sent(&mut limiter, "192.0.2.1", Kind::Missing, 1 << 30, 100)[0],
+            count_verdicts(&mut limiter, "192.0.2.1", ReplyClass::NxDomain, 1 << 30, 100)[0],
             20
         );
     }

@@ -3,11 +3,11 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
-    catalog::combined,
-    copy::CopyRows,
+    catalog::merge_records,
+    copy::ZoneRows,
     dnssec::presigned::Chain,
-    incoming::ZoneCopy,
-    journal::Step,
+    incoming::ZoneDelta,
+    journal::JournalStep,
     limits::MAX_IXFR_RECORDS,
     name::DnsName,
     node::{self, Node},
@@ -21,7 +21,7 @@ use crate::{
 /// Maximum number of transfers whose changes are retained.
 const MAX_DELTAS: usize = 256;
 /// The retained changes may use as much memory as the zone itself, plus this many bytes.
-const DELTA_BYTES: usize = 16 << 10;
+const DELTA_SLACK_BYTES: usize = 16 << 10;
 
 /// The changes of one transfer. The primary's intermediate serials are unknown here, so an IXFR can start
 /// only at `from`.
@@ -29,7 +29,7 @@ const DELTA_BYTES: usize = 16 << 10;
 struct Delta {
     from: u32,
     bytes: usize,
-    step: Arc<Step>,
+    step: Arc<JournalStep>,
 }
 
 /// One version of a secondary zone. Versions share what has not changed.
@@ -50,10 +50,10 @@ impl SecondaryTree {
 
     /// Restores a zone from its saved rows.
     #[must_use]
-    pub fn load(apex: &DnsName, saved: &CopyRows) -> Self {
+    pub fn load(apex: &DnsName, saved: &ZoneRows) -> Self {
         let mut tree = Snapshot::small();
         saved.rows().for_each(|row| tree.put_row(row));
-        let chain = Chain::of(&tree, apex.wire());
+        let chain = Chain::from_tree(&tree, apex.wire());
         Self::new(apex, tree, chain, Some(saved.soa().clone()), VecDeque::new())
     }
 
@@ -82,54 +82,54 @@ impl SecondaryTree {
 
     /// Returns the next version of the zone. `transfer` must have been computed against this version.
     #[must_use]
-    pub fn apply(&self, transfer: &ZoneCopy) -> Self {
+    pub fn apply(&self, transfer: &ZoneDelta) -> Self {
         let apex = &self.served.apex;
         let mut tree = self.tree().clone();
         for (name, sets) in transfer.names.iter() {
-            tree.put(&name, &combined(Vec::new(), &sets));
+            tree.put(&name, &merge_records(Vec::new(), &sets));
         }
-        tree.put(apex, &combined(vec![transfer.soa.clone()], &tree.sets(apex)));
+        tree.put(apex, &merge_records(vec![transfer.soa.clone()], &tree.sets(apex)));
         let mut deltas = VecDeque::new();
         if let Some(delta) = self.delta(transfer, &tree) {
-            let mut room = tree.bytes() + DELTA_BYTES;
+            let mut budget_bytes = tree.bytes() + DELTA_SLACK_BYTES;
             for delta in self.deltas.iter().chain([&delta]).rev().take(MAX_DELTAS) {
-                let Some(rest) = room.checked_sub(delta.bytes) else {
+                let Some(remaining) = budget_bytes.checked_sub(delta.bytes) else {
                     break;
                 };
-                room = rest;
+                budget_bytes = remaining;
                 deltas.push_front(delta.clone());
             }
         }
         let chain = match tree.presigned.get(apex.wire()) {
-            Some(chain) => chain.follow(
+            Some(chain) => chain.updated(
                 &tree,
                 apex.wire(),
                 node::rows(transfer.names.bytes()).map(Node::name),
             ),
-            None => Chain::of(&tree, apex.wire()),
+            None => Chain::from_tree(&tree, apex.wire()),
         };
         Self::new(apex, tree, chain, Some(transfer.soa.clone()), deltas)
     }
 
     /// Returns the changes of a transfer. Returns `None` if there are too many, if the serial has not
     /// increased, or if other SOA fields changed, which a journal step cannot express.
-    fn delta(&self, transfer: &ZoneCopy, after: &Snapshot) -> Option<Delta> {
+    fn delta(&self, transfer: &ZoneDelta, after: &Snapshot) -> Option<Delta> {
         let from = self.serial()?;
         let to = serial::of_soa(&transfer.soa)?;
         if !serial::is_newer(to, from) || serial::with_serial(self.soa()?, to) != transfer.soa {
             return None;
         }
-        let mut step = Step {
+        let mut step = JournalStep {
             revision: to.into(),
-            ..Step::default()
+            ..JournalStep::default()
         };
         for (name, _) in transfer.names.iter() {
-            step.change(&name, &comparable(self.tree(), &name), &comparable(after, &name));
+            step.add_diff(&name, &comparable_sets(self.tree(), &name), &comparable_sets(after, &name));
             if step.removed.len() + step.added.len() > MAX_IXFR_RECORDS {
                 return None;
             }
         }
-        let mut bytes = size_of::<Step>();
+        let mut bytes = size_of::<JournalStep>();
         for rr in step.removed.iter_mut().chain(&mut step.added) {
             // Restore the RRSIG's own TTL from the Original TTL field of its RDATA.
             if rr.rtype == Rtype::RRSIG {
@@ -169,7 +169,7 @@ impl SecondaryTree {
 
     /// Returns the changes since `serial`, if they are retained.
     #[must_use]
-    pub fn steps_since(&self, serial: u32) -> Option<Vec<Arc<Step>>> {
+    pub fn steps_since(&self, serial: u32) -> Option<Vec<Arc<JournalStep>>> {
         let first = self.deltas.iter().rposition(|delta| delta.from == serial)?;
         Some(
             self.deltas
@@ -182,7 +182,7 @@ impl SecondaryTree {
 
 /// Returns a name's sets for comparison, without the SOA. The TTL of the RRSIG set is zeroed: all of a name's
 /// signatures are stored as one set, and each has its own TTL in its RDATA.
-fn comparable(tree: &Snapshot, name: &DnsName) -> Vec<RrSet> {
+fn comparable_sets(tree: &Snapshot, name: &DnsName) -> Vec<RrSet> {
     let normalize = |set: RrSet| match set.rtype() {
         Rtype::SOA => None,
         Rtype::RRSIG => RrSet::new(Rtype::RRSIG, 0, set.rdatas().to_vec()).ok(),

@@ -31,11 +31,11 @@ pub fn is_newer(a: u32, b: u32) -> bool {
     compare(a, b) == Some(Ordering::Greater)
 }
 
-/// Whether a zone's serial may change from `current` to `wanted`. A new zone has serial 1 and accepts any
+/// Whether a zone's serial may change from `current` to `requested`. A new zone has serial 1 and accepts any
 /// higher one, even one that is too far ahead for RFC 1982.
 #[must_use]
-pub fn may_follow(wanted: u32, current: u32) -> bool {
-    is_newer(wanted, current) || (current == 1 && wanted > 1)
+pub fn may_follow(requested: u32, current: u32) -> bool {
+    is_newer(requested, current) || (current == 1 && requested > 1)
 }
 
 /// Returns the serial in SOA RDATA: the first of the five 32-bit numbers at its end.
@@ -53,7 +53,7 @@ pub fn of_soa(soa: &RrSet) -> Option<u32> {
 /// Returns the SOA with its serial replaced. A set of another type is returned unchanged.
 #[must_use]
 pub fn with_serial(soa: &RrSet, serial: u32) -> RrSet {
-    let changed = || {
+    let try_replace = || {
         let mut rdata = soa
             .rdatas()
             .first()
@@ -62,7 +62,7 @@ pub fn with_serial(soa: &RrSet, serial: u32) -> RrSet {
         rdata.last_chunk_mut::<20>()?[..4].copy_from_slice(&serial.to_be_bytes());
         RrSet::new(Rtype::SOA, soa.ttl_s(), vec![rdata]).ok()
     };
-    changed().unwrap_or_else(|| soa.clone())
+    try_replace().unwrap_or_else(|| soa.clone())
 }
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_examples_of_rfc_1982() {
+    fn comparison_follows_rfc_1982() {
         assert_eq!(compare(1, 1), Some(Ordering::Equal));
         assert_eq!(compare(1, 2), Some(Ordering::Less));
         assert_eq!(compare(u32::MAX, 0), Some(Ordering::Less));

@@ -10,16 +10,16 @@
 use crate::{node, node::Node, rr::RrSet};
 
 /// Initial size of the hash table.
-const FIRST_SLOTS: usize = 8;
+const MIN_SLOTS: usize = 8;
 /// The arena is not compacted until it has this many dead bytes.
-const DEAD_ALLOWED: usize = 4096;
+const MIN_COMPACTION_BYTES: usize = 4096;
 
 #[derive(Clone, Copy, Default)]
 struct Slot {
     /// The low 32 bits of the name's hash.
     tag: u32,
     /// The row's offset in the arena plus one. 0 marks an empty slot.
-    place: u32,
+    row_ref: u32,
 }
 
 #[derive(Default)]
@@ -28,7 +28,7 @@ pub(crate) struct Shard {
     slots: Vec<Slot>,
     names: usize,
     /// Total size of the replaced and removed rows that are still in the arena.
-    dead: usize,
+    dead_bytes: usize,
 }
 
 impl Clone for Shard {
@@ -40,12 +40,12 @@ impl Clone for Shard {
             arena,
             slots: self.slots.clone(),
             names: self.names,
-            dead: self.dead,
+            dead_bytes: self.dead_bytes,
         }
     }
 }
 
-fn index(number: u32) -> usize {
+fn to_usize(number: u32) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
@@ -56,21 +56,21 @@ impl Shard {
 
     /// Returns the slots from a tag's home slot to the end of the table.
     fn slots_from(&self, tag: u32) -> &[Slot] {
-        &self.slots[index(tag) & self.slots.len().saturating_sub(1)..]
+        &self.slots[to_usize(tag) & self.slots.len().saturating_sub(1)..]
     }
 
     /// Prefetches a tag's home slot into the CPU cache.
     pub(crate) fn touch_slot(&self, tag: u32) -> u32 {
-        self.slots_from(tag).first().map_or(0, |slot| slot.place)
+        self.slots_from(tag).first().map_or(0, |slot| slot.row_ref)
     }
 
     /// Prefetches the first two cache lines of a tag's row.
     pub(crate) fn touch_row(&self, tag: u32) -> u8 {
-        let mut taken = self.slots_from(tag).iter().take_while(|slot| slot.place != 0);
-        taken.find(|slot| slot.tag == tag).map_or(0, |slot| {
+        let mut occupied = self.slots_from(tag).iter().take_while(|slot| slot.row_ref != 0);
+        occupied.find(|slot| slot.tag == tag).map_or(0, |slot| {
             let byte = |offset| {
                 self.arena
-                    .get(index(slot.place - 1) + offset)
+                    .get(to_usize(slot.row_ref - 1) + offset)
                     .copied()
                     .unwrap_or(0)
             };
@@ -79,8 +79,8 @@ impl Shard {
     }
 
     fn node(&self, slot: Slot) -> Option<Node<'_>> {
-        let place = index(slot.place.checked_sub(1)?);
-        self.arena.get(place..).map(Node::at)
+        let offset = to_usize(slot.row_ref.checked_sub(1)?);
+        self.arena.get(offset..).map(Node::from_row)
     }
 
     /// Iterates over all nodes in the shard.
@@ -89,40 +89,40 @@ impl Shard {
     }
 
     /// Returns the node in a slot, if any. The outer `None` means that the index is out of range.
-    pub(crate) fn slot(&self, at: usize) -> Option<Option<Node<'_>>> {
-        self.slots.get(at).map(|slot| self.node(*slot))
+    pub(crate) fn slot(&self, slot_index: usize) -> Option<Option<Node<'_>>> {
+        self.slots.get(slot_index).map(|slot| self.node(*slot))
     }
 
     fn position(&self, tag: u32, name: &[u8]) -> Option<usize> {
         let mask = self.slots.len().checked_sub(1)?;
-        let mut at = index(tag) & mask;
+        let mut slot_index = to_usize(tag) & mask;
         // The loop ends at an empty slot; at least a quarter of the slots are empty.
         loop {
-            let slot = *self.slots.get(at)?;
+            let slot = *self.slots.get(slot_index)?;
             let node = self.node(slot)?;
             if slot.tag == tag && node.name() == name {
-                return Some(at);
+                return Some(slot_index);
             }
-            at = (at + 1) & mask;
+            slot_index = (slot_index + 1) & mask;
         }
     }
 
     /// Stores a name's row and returns whether the name is new, or `None` if the row does not fit.
     pub(crate) fn store(&mut self, tag: u32, name: &[u8], children: u32, sets: &[RrSet]) -> Option<bool> {
-        let place = self.next_place(node::size(name, sets))?;
+        let row_ref = self.reserve_row(node::size(name, sets))?;
         if !node::write(&mut self.arena, name, children, sets) {
             return None;
         }
-        self.enter(tag, name, place)
+        self.index_row(tag, name, row_ref)
     }
 
     /// Like [`Self::store`], for a row copied from another tree. Its child count is replaced.
     pub(crate) fn store_row(&mut self, tag: u32, row: Node<'_>, children: u32) -> Option<bool> {
-        let place = self.next_place(row.len())?;
-        let at = self.arena.len();
+        let row_ref = self.reserve_row(row.len())?;
+        let row_offset = self.arena.len();
         self.arena.extend_from_slice(row.row());
-        node::set_children(self.arena.get_mut(at..)?, children);
-        self.enter(tag, row.name(), place)
+        node::set_children(self.arena.get_mut(row_offset..)?, children);
+        self.index_row(tag, row.name(), row_ref)
     }
 
     pub(crate) fn reserve(&mut self, bytes: usize) {
@@ -130,7 +130,7 @@ impl Shard {
     }
 
     /// Reserves space for a row of `size` bytes and returns the slot value that will refer to it.
-    fn next_place(&mut self, size: usize) -> Option<u32> {
+    fn reserve_row(&mut self, size: usize) -> Option<u32> {
         if self.arena.capacity() - self.arena.len() < size {
             // Grow by a quarter, because doubling would leave a third of the memory unused on average.
             self.arena.reserve_exact(size.max(self.arena.len() / 4 + 64));
@@ -139,25 +139,25 @@ impl Shard {
     }
 
     /// Points a name's slot at a newly written row. Returns whether the name is new.
-    fn enter(&mut self, tag: u32, name: &[u8], place: u32) -> Option<bool> {
-        let slot = Slot { tag, place };
-        if let Some(at) = self.position(tag, name) {
-            self.bury(at);
-            *self.slots.get_mut(at)? = slot;
+    fn index_row(&mut self, tag: u32, name: &[u8], row_ref: u32) -> Option<bool> {
+        let slot = Slot { tag, row_ref };
+        if let Some(slot_index) = self.position(tag, name) {
+            self.mark_dead(slot_index);
+            *self.slots.get_mut(slot_index)? = slot;
             return Some(false);
         }
         if (self.names + 1) * 4 > self.slots.len() * 3 {
             self.grow();
         }
-        self.seat(slot);
+        self.insert_slot(slot);
         self.names += 1;
         Some(true)
     }
 
     pub(crate) fn set_children(&mut self, tag: u32, name: &[u8], children: u32) {
-        let slot = self.position(tag, name).and_then(|at| self.slots.get(at));
-        if let Some(offset) = slot.and_then(|slot| slot.place.checked_sub(1))
-            && let Some(row) = self.arena.get_mut(index(offset)..)
+        let slot = self.position(tag, name).and_then(|slot_index| self.slots.get(slot_index));
+        if let Some(offset) = slot.and_then(|slot| slot.row_ref.checked_sub(1))
+            && let Some(row) = self.arena.get_mut(to_usize(offset)..)
         {
             node::set_children(row, children);
         }
@@ -165,83 +165,83 @@ impl Shard {
 
     /// Removes a name and returns whether it existed.
     pub(crate) fn remove(&mut self, tag: u32, name: &[u8]) -> bool {
-        let Some(at) = self.position(tag, name) else {
+        let Some(slot_index) = self.position(tag, name) else {
             return false;
         };
-        self.free(at);
+        self.clear_slot(slot_index);
         self.names -= 1;
-        self.bury_done();
+        self.compact_if_needed();
         true
     }
 
     /// Counts the row of a slot as dead.
-    fn bury(&mut self, at: usize) {
-        let slot = self.slots.get(at).copied().unwrap_or_default();
-        self.dead += self.node(slot).map_or(0, Node::len);
+    fn mark_dead(&mut self, slot_index: usize) {
+        let slot = self.slots.get(slot_index).copied().unwrap_or_default();
+        self.dead_bytes += self.node(slot).map_or(0, Node::len);
     }
 
     /// Empties a slot with backward-shift deletion: later entries of the probe sequence move up to close the
     /// gap.
-    fn free(&mut self, mut hole: usize) {
-        self.bury(hole);
+    fn clear_slot(&mut self, mut hole: usize) {
+        self.mark_dead(hole);
         let mask = self.slots.len() - 1;
-        let mut at = hole;
+        let mut slot_index = hole;
         loop {
-            at = (at + 1) & mask;
-            let slot = self.slots.get(at).copied().unwrap_or_default();
-            if slot.place == 0 {
+            slot_index = (slot_index + 1) & mask;
+            let slot = self.slots.get(slot_index).copied().unwrap_or_default();
+            if slot.row_ref == 0 {
                 break;
             }
-            let home = index(slot.tag) & mask;
-            let pushed = at.wrapping_sub(home) & mask;
-            let gap = at.wrapping_sub(hole) & mask;
-            if pushed >= gap {
-                self.put(hole, slot);
-                hole = at;
+            let home = to_usize(slot.tag) & mask;
+            let probe_distance = slot_index.wrapping_sub(home) & mask;
+            let gap = slot_index.wrapping_sub(hole) & mask;
+            if probe_distance >= gap {
+                self.set_slot(hole, slot);
+                hole = slot_index;
             }
         }
-        self.put(hole, Slot::default());
+        self.set_slot(hole, Slot::default());
     }
 
-    fn put(&mut self, at: usize, slot: Slot) {
-        if let Some(place) = self.slots.get_mut(at) {
-            *place = slot;
+    fn set_slot(&mut self, slot_index: usize, slot: Slot) {
+        if let Some(entry) = self.slots.get_mut(slot_index) {
+            *entry = slot;
         }
     }
 
     /// Inserts `slot` at the first empty position of its probe sequence.
-    fn seat(&mut self, slot: Slot) {
+    fn insert_slot(&mut self, slot: Slot) {
         let mask = self.slots.len() - 1;
-        let mut at = index(slot.tag) & mask;
-        while self.slots.get(at).is_some_and(|taken| taken.place != 0) {
-            at = (at + 1) & mask;
+        let mut slot_index = to_usize(slot.tag) & mask;
+        while self.slots.get(slot_index).is_some_and(|entry| entry.row_ref != 0) {
+            slot_index = (slot_index + 1) & mask;
         }
-        self.put(at, slot);
+        self.set_slot(slot_index, slot);
     }
 
     fn grow(&mut self) {
-        let size = (self.slots.len() * 2).max(FIRST_SLOTS);
+        let size = (self.slots.len() * 2).max(MIN_SLOTS);
         let old = std::mem::replace(&mut self.slots, vec![Slot::default(); size]);
-        for slot in old.into_iter().filter(|slot| slot.place != 0) {
-            self.seat(slot);
+        for slot in old.into_iter().filter(|slot| slot.row_ref != 0) {
+            self.insert_slot(slot);
         }
     }
 
     /// Compacts the arena if at least a third of it is dead.
-    pub(crate) fn bury_done(&mut self) {
-        if self.dead < DEAD_ALLOWED || self.dead * 3 < self.arena.len() {
+    pub(crate) fn compact_if_needed(&mut self) {
+        if self.dead_bytes < MIN_COMPACTION_BYTES || self.dead_bytes * 3 < self.arena.len() {
             return;
         }
-        let mut arena = Vec::with_capacity(self.arena.len() - self.dead + DEAD_ALLOWED);
-        for slot in self.slots.iter_mut().filter(|slot| slot.place != 0) {
-            let row = self.arena.get(index(slot.place - 1)..).unwrap_or(&[]);
-            let row = row.get(..Node::at(row).len()).unwrap_or(&[]);
+        let mut arena = Vec::with_capacity(self.arena.len() - self.dead_bytes + MIN_COMPACTION_BYTES);
+        for slot in self.slots.iter_mut().filter(|slot| slot.row_ref != 0) {
+            let row = self.arena.get(to_usize(slot.row_ref - 1)..).unwrap_or(&[]);
+            let row = row.get(..Node::from_row(row).len()).unwrap_or(&[]);
             // Cannot overflow: the new arena is smaller than the old one, whose offsets fit.
-            slot.place = u32::try_from(arena.len() + 1).unwrap_or(u32::MAX);
+            slot.row_ref = u32::try_from(arena.len() + 1).unwrap_or(u32::MAX);
             arena.extend_from_slice(row);
         }
         self.arena = arena;
-        self.dead = 0;
+        self.dead_bytes = 0;
     }
 
     /// Returns the allocated memory in bytes.
@@ -258,7 +258,7 @@ mod tests {
 
     /// The tags collide and cluster at the end of the table, so that probing wraps around.
     #[test]
-    fn equal_to_a_map_through_random_edits() {
+    fn matches_btree_map_under_random_edits() {
         let mut shard = Shard::default();
         let mut model = BTreeMap::new();
         let mut random = 1_u32;
@@ -271,7 +271,7 @@ mod tests {
                 let size = usize::from(number);
                 let sets = [RrSet::new(Rtype(65280), random >> 8, vec![vec![number; size].into()]).unwrap()];
                 let is_new = shard.store(tag, &name, random, &sets).unwrap();
-                shard.bury_done();
+                shard.compact_if_needed();
                 assert_eq!(is_new, model.insert(number, (random, random >> 8)).is_none());
             } else {
                 assert_eq!(shard.remove(tag, &name), model.remove(&number).is_some());
@@ -279,9 +279,9 @@ mod tests {
             assert_eq!(shard.names, model.len());
         }
         for number in 0..120 {
-            let found = shard.find(u32::MAX - u32::from(number % 7), &[1, number, 0]);
-            let found = found.map(|node| (node.children(), node.sets().next().unwrap().ttl_s));
-            assert_eq!(found, model.get(&number).copied());
+            let actual = shard.find(u32::MAX - u32::from(number % 7), &[1, number, 0]);
+            let actual = actual.map(|node| (node.children(), node.sets().next().unwrap().ttl_s));
+            assert_eq!(actual, model.get(&number).copied());
         }
         let live: usize = shard
             .slots
@@ -289,7 +289,7 @@ mod tests {
             .filter_map(|slot| shard.node(*slot))
             .map(Node::len)
             .sum();
-        assert_eq!(live + shard.dead, shard.arena.len());
-        assert!(shard.dead < DEAD_ALLOWED.max(shard.arena.len()));
+        assert_eq!(live + shard.dead_bytes, shard.arena.len());
+        assert!(shard.dead_bytes < MIN_COMPACTION_BYTES.max(shard.arena.len()));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::form::{Token, base64, quoted, unbase64};
+use crate::form::{Token, encode_base64, quoted, decode_base64};
 
 /// Key names, indexed by key number (RFC 9460, 14.3.2; RFC 9461; RFC 9540).
 const KEYS: [&str; 9] = [
@@ -35,8 +35,8 @@ const INVALID_KEY: u16 = u16::MAX;
 /// Parses the parameters into wire format. The error has the index of the offending token and a message.
 pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
     let mut params: Vec<(u16, Vec<u8>, usize)> = Vec::with_capacity(tokens.len());
-    for (at, token) in tokens.iter().enumerate() {
-        let wrong = |reason: &str| (at, format!("`{:.40}`: {reason}", token.raw));
+    for (token_index, token) in tokens.iter().enumerate() {
+        let error = |reason: &str| (token_index, format!("`{:.40}`: {reason}", token.raw));
         let split = token.bytes.iter().position(|byte| *byte == b'=');
         let (name, text) = match split {
             Some(split) => (
@@ -47,32 +47,32 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
         };
         let key = std::str::from_utf8(name)
             .ok()
-            .and_then(key)
-            .ok_or_else(|| wrong("invalid key; write one such as `alpn` or `key667`"))?;
+            .and_then(parse_key)
+            .ok_or_else(|| error("invalid key; write one such as `alpn` or `key667`"))?;
         let value = if name == TLS_GROUPS.0.as_bytes() {
-            tls_groups(text)
+            parse_tls_groups(text)
         } else {
-            value(key, text)
+            parse_value(key, text)
         };
-        let value = value.ok_or_else(|| wrong(hint(key)))?;
+        let value = value.ok_or_else(|| error(hint(key)))?;
         if value.len() > usize::from(u16::MAX) {
-            return Err(wrong("a value has at most 65535 bytes"));
+            return Err(error("a value has at most 65535 bytes"));
         }
-        params.push((key, value, at));
+        params.push((key, value, token_index));
     }
     params.sort_by_key(|(key, ..)| *key);
-    if let Some([_, (key, _, at)]) = params.array_windows().find(|[a, b]| a.0 == b.0) {
-        return Err((*at, format!("`{}` appears twice", show_key(*key))));
+    if let Some([_, (key, _, token_index)]) = params.array_windows().find(|[a, b]| a.0 == b.0) {
+        return Err((*token_index, format!("`{}` appears twice", format_key(*key))));
     }
-    let has = |wanted| params.iter().any(|(key, ..)| *key == wanted);
-    for (key, value, at) in &params {
+    let has = |needle| params.iter().any(|(key, ..)| *key == needle);
+    for (key, value, token_index) in &params {
         let missing = |key: &u16| !has(*key);
-        if *key == MANDATORY && keys_of(value).any(|key| missing(&key)) {
-            return Err((*at, "a mandatory key is missing (RFC 9460, 8)".to_owned()));
+        if *key == MANDATORY && mandatory_keys(value).any(|key| missing(&key)) {
+            return Err((*token_index, "a mandatory key is missing (RFC 9460, 8)".to_owned()));
         }
         if *key == NO_DEFAULT_ALPN && !has(ALPN) {
             return Err((
-                *at,
+                *token_index,
                 "`no-default-alpn` needs `alpn` beside it (RFC 9460, 7.1.1)".to_owned(),
             ));
         }
@@ -86,31 +86,31 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
     Ok(wire)
 }
 
-fn key(name: &str) -> Option<u16> {
-    let named = KEYS.iter().position(|known| *known == name);
-    let named = named.and_then(|at| u16::try_from(at).ok());
+fn parse_key(name: &str) -> Option<u16> {
+    let named_key = KEYS.iter().position(|key_name| *key_name == name);
+    let named_key = named_key.and_then(|index| u16::try_from(index).ok());
     let number = || {
         let digits = name.strip_prefix("key")?;
-        let is_plain =
+        let is_canonical =
             digits.bytes().all(|digit| digit.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
-        digits.parse().ok().filter(|key| is_plain && *key != INVALID_KEY)
+        digits.parse().ok().filter(|key| is_canonical && *key != INVALID_KEY)
     };
-    named
+    named_key
         .or((name == TLS_GROUPS.0).then_some(TLS_GROUPS.1))
         .or_else(number)
 }
 
-fn tls_groups(text: Option<&[u8]>) -> Option<Vec<u8>> {
+fn parse_tls_groups(text: Option<&[u8]>) -> Option<Vec<u8>> {
     // Each group is a 16-bit number, so the port parser applies.
     let groups = text?
         .split(|byte| *byte == b',')
-        .map(|group| value(PORT, Some(group)));
+        .map(|group| parse_value(PORT, Some(group)));
     Some(groups.collect::<Option<Vec<_>>>()?.concat())
 }
 
 /// Replaces `ohttp` with `key8` in formatted RDATA, because BIND 9.18 does not know that name.
 pub(crate) fn portable(data: &str) -> String {
-    let words = crate::text::tokens(data).unwrap_or_default();
+    let words = crate::text::tokenize(data).unwrap_or_default();
     let word = |word: &Token<'_>| match word.raw {
         raw if raw == "ohttp" || raw.starts_with("mandatory=") => raw.replace("ohttp", "key8"),
         raw => raw.to_owned(),
@@ -118,7 +118,7 @@ pub(crate) fn portable(data: &str) -> String {
     Vec::from_iter(words.iter().map(word)).join(" ")
 }
 
-fn show_key(key: u16) -> String {
+fn format_key(key: u16) -> String {
     KEYS.get(usize::from(key))
         .map_or_else(|| format!("key{key}"), |name| (*name).to_owned())
 }
@@ -136,21 +136,21 @@ fn hint(key: u16) -> &'static str {
     }
 }
 
-/// Parses the value of `key` into wire format.
-fn value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
+/// Parses the value of `parse_key` into wire format.
+fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
     if matches!(key, NO_DEFAULT_ALPN | OHTTP) {
         return text.is_none_or(<[u8]>::is_empty).then(Vec::new);
     }
-    let named = usize::from(key) < KEYS.len();
+    let is_named_key = usize::from(key) < KEYS.len();
     let Some(text) = text else {
         // A key without a name may omit its value, which is then empty.
-        return (!named).then(Vec::new);
+        return (!is_named_key).then(Vec::new);
     };
-    let plain = || std::str::from_utf8(text).ok();
+    let as_str = || std::str::from_utf8(text).ok();
     let mut wire = Vec::new();
     match key {
         MANDATORY => {
-            let keys: Option<Vec<u16>> = plain()?.split(',').map(self::key).collect();
+            let keys: Option<Vec<u16>> = as_str()?.split(',').map(self::parse_key).collect();
             let mut keys = keys?;
             let count = keys.len();
             keys.sort_unstable();
@@ -161,34 +161,34 @@ fn value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
             wire.extend(keys.into_iter().flat_map(u16::to_be_bytes));
         }
         ALPN => {
-            for item in items(text)? {
+            for item in split_list(text)? {
                 wire.push(u8::try_from(item.len()).ok().filter(|length| *length > 0)?);
                 wire.extend(item);
             }
         }
         PORT => {
-            let digits = plain()?;
-            let is_plain = digits.bytes().all(|digit| digit.is_ascii_digit());
-            wire.extend(digits.parse::<u16>().ok().filter(|_| is_plain)?.to_be_bytes());
+            let digits = as_str()?;
+            let is_digits = digits.bytes().all(|digit| digit.is_ascii_digit());
+            wire.extend(digits.parse::<u16>().ok().filter(|_| is_digits)?.to_be_bytes());
         }
         V4_HINT => {
-            for item in plain()?.split(',') {
+            for item in as_str()?.split(',') {
                 wire.extend(item.parse::<Ipv4Addr>().ok()?.octets());
             }
         }
         V6_HINT => {
-            for item in plain()?.split(',') {
+            for item in as_str()?.split(',') {
                 wire.extend(item.parse::<Ipv6Addr>().ok()?.octets());
             }
         }
-        ECH => wire = unbase64(text).filter(|bytes| !bytes.is_empty())?,
+        ECH => wire = decode_base64(text).filter(|bytes| !bytes.is_empty())?,
         _ => wire = text.to_vec(),
     }
     Some(wire)
 }
 
 /// Splits a list at commas. `\` escapes the next character.
-fn items(text: &[u8]) -> Option<Vec<Vec<u8>>> {
+fn split_list(text: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut items = vec![Vec::new()];
     let mut bytes = text.iter();
     while let Some(&byte) = bytes.next() {
@@ -201,49 +201,49 @@ fn items(text: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(items)
 }
 
-fn keys_of(value: &[u8]) -> impl Iterator<Item = u16> {
+fn mandatory_keys(value: &[u8]) -> impl Iterator<Item = u16> {
     value
         .chunks_exact(2)
         .filter_map(|pair| Some(u16::from_be_bytes(pair.try_into().ok()?)))
 }
 
 /// Formats the parameters. Returns `None` if no text would parse back to the same bytes.
-pub(crate) fn show(mut wire: &[u8]) -> Option<Vec<String>> {
-    let mut shown = Vec::new();
+pub(crate) fn format_params(mut wire: &[u8]) -> Option<Vec<String>> {
+    let mut params = Vec::new();
     let mut last: Option<u16> = None;
     while !wire.is_empty() {
         let (head, rest) = wire.split_first_chunk::<4>()?;
         let key = u16::from_be_bytes([head[0], head[1]]);
         let length = usize::from(u16::from_be_bytes([head[2], head[3]]));
-        let (value, behind) = rest.split_at_checked(length)?;
+        let (value, tail) = rest.split_at_checked(length)?;
         if last.is_some_and(|last| last >= key) || key == INVALID_KEY {
             return None;
         }
         last = Some(key);
-        shown.push(show_param(key, value)?);
-        wire = behind;
+        params.push(format_param(key, value)?);
+        wire = tail;
     }
-    Some(shown)
+    Some(params)
 }
 
-fn show_param(key: u16, value: &[u8]) -> Option<String> {
-    let name = show_key(key);
+fn format_param(key: u16, value: &[u8]) -> Option<String> {
+    let name = format_key(key);
     let text = match key {
         NO_DEFAULT_ALPN | OHTTP => return value.is_empty().then_some(name),
         MANDATORY => {
-            let keys: Vec<u16> = keys_of(value).collect();
-            let ascends = keys.array_windows().all(|[a, b]| a < b);
-            let is_whole = !keys.is_empty() && keys.len() * 2 == value.len();
-            if !ascends || !is_whole || keys.first() == Some(&MANDATORY) {
+            let keys: Vec<u16> = mandatory_keys(value).collect();
+            let is_ascending = keys.array_windows().all(|[a, b]| a < b);
+            let has_valid_length = !keys.is_empty() && keys.len() * 2 == value.len();
+            if !is_ascending || !has_valid_length || keys.first() == Some(&MANDATORY) {
                 return None;
             }
-            keys.into_iter().map(show_key).collect::<Vec<_>>().join(",")
+            keys.into_iter().map(format_key).collect::<Vec<_>>().join(",")
         }
         ALPN => {
             let mut joined = Vec::new();
             let mut rest = value;
-            while let Some((&length, behind)) = rest.split_first() {
-                let (item, behind) = behind.split_at_checked(length.into())?;
+            while let Some((&length, tail)) = rest.split_first() {
+                let (item, tail) = tail.split_at_checked(length.into())?;
                 if item.is_empty() {
                     return None;
                 }
@@ -256,27 +256,27 @@ fn show_param(key: u16, value: &[u8]) -> Option<String> {
                     }
                     joined.push(byte);
                 }
-                rest = behind;
+                rest = tail;
             }
             (!joined.is_empty()).then(|| quoted(&joined))?
         }
         PORT => u16::from_be_bytes(value.try_into().ok()?).to_string(),
-        V4_HINT => addresses(value, |bytes: [u8; 4]| Ipv4Addr::from(bytes).to_string())?,
-        V6_HINT => addresses(value, |bytes: [u8; 16]| Ipv6Addr::from(bytes).to_string())?,
+        V4_HINT => format_addresses(value, |bytes: [u8; 4]| Ipv4Addr::from(bytes).to_string())?,
+        V6_HINT => format_addresses(value, |bytes: [u8; 16]| Ipv6Addr::from(bytes).to_string())?,
         ECH if value.is_empty() => return None,
-        ECH => base64(value),
+        ECH => encode_base64(value),
         _ => quoted(value),
     };
     Some(format!("{name}={text}"))
 }
 
-fn addresses<const N: usize>(value: &[u8], show: impl Fn([u8; N]) -> String) -> Option<String> {
+fn format_addresses<const N: usize>(value: &[u8], format_address: impl Fn([u8; N]) -> String) -> Option<String> {
     if value.is_empty() || !value.len().is_multiple_of(N) {
         return None;
     }
-    let shown: Option<Vec<String>> = value
+    let formatted: Option<Vec<String>> = value
         .chunks_exact(N)
-        .map(|bytes| Some(show(bytes.try_into().ok()?)))
+        .map(|bytes| Some(format_address(bytes.try_into().ok()?)))
         .collect();
-    Some(shown?.join(","))
+    Some(formatted?.join(","))
 }

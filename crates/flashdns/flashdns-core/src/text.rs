@@ -5,11 +5,11 @@
 //! used only in tests, because it indexes out of bounds on `TXT ( a`, which would let a client crash a
 //! process that aborts on panic.
 //!
-//! The fields of each type are defined in [`form`]. Other types use the generic `\# LENGTH HEX` format of RFC
+//! The fields of each type are defined in [`field_layout`]. Other types use the generic `\# LENGTH HEX` format of RFC
 //! 3597, which every type also accepts.
 
 use crate::{
-    form::{self, Names, Token},
+    form::{self, NameSyntax, Token},
     limits::MAX_RDATA_TEXT,
     name::DnsName,
     rr::Rtype,
@@ -117,7 +117,7 @@ pub enum TextError {
     Type(String),
     /// Longer than [`MAX_RDATA_TEXT`] bytes.
     #[error("the data is longer than {MAX_RDATA_TEXT} bytes")]
-    Long,
+    TooLong,
     /// The text is not valid RDATA for the type.
     #[error("`{data}` is not the data of a record of type `{rtype}`: {reason}")]
     Data {
@@ -132,12 +132,12 @@ pub enum TextError {
 /// Parses a type such as `A`, `aaaa` or `TYPE65280`.
 pub fn parse_type(text: &str) -> Result<Rtype, TextError> {
     let upper = text.to_ascii_uppercase();
-    let known = MNEMONICS
+    let by_mnemonic = MNEMONICS
         .iter()
         .find(|(_, name)| *name == upper)
         .map(|&(number, _)| number);
     let number = || upper.strip_prefix("TYPE")?.parse().ok();
-    known
+    by_mnemonic
         .or_else(number)
         .map(Rtype)
         .ok_or_else(|| TextError::Type(text.chars().take(32).collect()))
@@ -145,60 +145,60 @@ pub fn parse_type(text: &str) -> Result<Rtype, TextError> {
 
 /// Returns the type's mnemonic, or `TYPE` followed by its number.
 #[must_use]
-pub fn show_type(rtype: Rtype) -> String {
-    let known = MNEMONICS.iter().find(|(number, _)| *number == rtype.0);
-    known.map_or_else(|| format!("TYPE{}", rtype.0), |(_, name)| (*name).to_owned())
+pub fn format_type(rtype: Rtype) -> String {
+    let entry = MNEMONICS.iter().find(|(number, _)| *number == rtype.0);
+    entry.map_or_else(|| format!("TYPE{}", rtype.0), |(_, name)| (*name).to_owned())
 }
 
 /// Parses one record's RDATA into wire form. Names are absolute, with or without a trailing dot.
 pub fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
-    parse_with(rtype, data, Names::Absolute)
+    parse_with(rtype, data, NameSyntax::Absolute)
 }
 
 fn data_error(rtype: Rtype, data: &str, reason: String) -> TextError {
     TextError::Data {
-        rtype: show_type(rtype),
+        rtype: format_type(rtype),
         data: data.chars().take(80).collect(),
         reason,
     }
 }
 
-pub(crate) fn parse_with(rtype: Rtype, data: &str, names: Names<'_>) -> Result<Box<[u8]>, TextError> {
+pub(crate) fn parse_with(rtype: Rtype, data: &str, names: NameSyntax<'_>) -> Result<Box<[u8]>, TextError> {
     if data.len() > MAX_RDATA_TEXT {
-        return Err(TextError::Long);
+        return Err(TextError::TooLong);
     }
-    let tokens = tokens(data).map_err(|reason| data_error(rtype, data, reason.to_owned()))?;
-    let wire = form::parse(rtype, &tokens, names).map_err(|wrong| data_error(rtype, data, wrong.reason))?;
+    let tokens = tokenize(data).map_err(|reason| data_error(rtype, data, reason.to_owned()))?;
+    let wire = form::parse(rtype, &tokens, names).map_err(|error| data_error(rtype, data, error.reason))?;
     Ok(wire.into())
 }
 
-/// Parses RDATA that must be written as [`show_rdata`] formats it, apart from case and escapes: names end in
+/// Parses RDATA that must be written as [`format_rdata`] formats it, apart from case and escapes: names end in
 /// a dot, and strings are quoted. PowerDNS's API requires this, because `www` or `v=spf1 -all` would
 /// otherwise be misread. Names keep their case.
 pub fn parse_canonical_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
-    let wire = parse_with(rtype, data, Names::Below(&DnsName::root()))?;
-    let shown = show_rdata(rtype, &wire);
-    let given = tokens(data).unwrap_or_default();
-    let expected = tokens(&shown).unwrap_or_default();
+    let wire = parse_with(rtype, data, NameSyntax::RelativeTo(&DnsName::root()))?;
+    let formatted = format_rdata(rtype, &wire);
+    let actual = tokenize(data).unwrap_or_default();
+    let expected = tokenize(&formatted).unwrap_or_default();
     let same = |(a, b): (&Token<'_>, &Token<'_>)| {
         a.is_quoted == b.is_quoted && a.bytes.eq_ignore_ascii_case(&b.bytes)
     };
     let is_canonical = match rtype {
         Rtype::AAAA | form::LOC => true,
         // Long strings are split when they are parsed, so only the quoting is checked.
-        Rtype::TXT | form::SPF => given.iter().all(|token| token.is_quoted),
+        Rtype::TXT | form::SPF => actual.iter().all(|token| token.is_quoted),
         // Parameters have several common spellings, so only the priority and the target are compared.
-        Rtype::SVCB | Rtype::HTTPS => given.iter().zip(&expected).take(2).all(same),
-        _ => given.len() == expected.len() && given.iter().zip(&expected).all(same),
+        Rtype::SVCB | Rtype::HTTPS => actual.iter().zip(&expected).take(2).all(same),
+        _ => actual.len() == expected.len() && actual.iter().zip(&expected).all(same),
     };
     if is_canonical {
         return Ok(wire);
     }
-    let reason = format!("Not in expected format (parsed as '{shown:.200}')");
+    let reason = format!("Not in expected format (parsed as '{formatted:.200}')");
     Err(data_error(rtype, data, reason))
 }
 
-pub(crate) fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
+pub(crate) fn tokenize(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
     let mut tokens = Vec::new();
     let mut rest = data.trim_start_matches([' ', '\t']);
     while !rest.is_empty() {
@@ -206,21 +206,21 @@ pub(crate) fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
             Some(body) => (body, true),
             None => (rest, false),
         };
-        let (bytes, used, is_pair) = token(body, quoted)?;
-        let (raw, behind) = body
-            .split_at_checked(used)
+        let (bytes, consumed, is_pair) = read_token(body, quoted)?;
+        let (raw, tail) = body
+            .split_at_checked(consumed)
             .ok_or("it is cut inside a character")?;
         tokens.push(Token {
             raw,
             bytes,
-            at: 0,
+            offset: 0,
             is_pair,
             is_quoted: quoted,
         });
         rest = if quoted {
-            behind.strip_prefix('"').ok_or("a quote is not closed")?
+            tail.strip_prefix('"').ok_or("a quote is not closed")?
         } else {
-            behind
+            tail
         };
         if !rest.is_empty() && !rest.starts_with([' ', '\t', '"']) {
             return Err("there is no space after a closing quote");
@@ -232,45 +232,45 @@ pub(crate) fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
 
 /// Reads one token. Returns its decoded bytes, its length in the input, and whether it is a key with a quoted
 /// value (see [`Token`]).
-fn token(body: &str, quoted: bool) -> Result<(Vec<u8>, usize, bool), &'static str> {
+fn read_token(body: &str, quoted: bool) -> Result<(Vec<u8>, usize, bool), &'static str> {
     let text = body.as_bytes();
     let mut bytes = Vec::new();
-    let mut at = 0;
-    let before = |at: usize| at.checked_sub(1).and_then(|index| text.get(index)).copied();
-    while let Some(&byte) = text.get(at) {
+    let mut offset = 0;
+    let byte_before = |offset: usize| offset.checked_sub(1).and_then(|index| text.get(index)).copied();
+    while let Some(&byte) = text.get(offset) {
         match byte {
-            b'"' if quoted => return Ok((bytes, at, false)),
-            b' ' | b'\t' if !quoted => return Ok((bytes, at, false)),
-            b'"' if before(at) == Some(b'=') => {
-                let (value, used, _) = token(body.get(at + 1..).unwrap_or(""), true)?;
+            b'"' if quoted => return Ok((bytes, offset, false)),
+            b' ' | b'\t' if !quoted => return Ok((bytes, offset, false)),
+            b'"' if byte_before(offset) == Some(b'=') => {
+                let (value, consumed, _) = read_token(body.get(offset + 1..).unwrap_or(""), true)?;
                 bytes.extend(value);
-                return Ok((bytes, at + used + 2, true));
+                return Ok((bytes, offset + consumed + 2, true));
             }
             0..=31 | 127 if byte != b'\t' => return Err("it must be one line without control characters"),
             b'(' | b')' | b';' | b'"' if !quoted => {
                 return Err("`(`, `)`, `;` and `\"` must be quoted or escaped with `\\`");
             }
             b'\\' => {
-                let (value, used) = escape(text.get(at + 1..).unwrap_or(&[]))
+                let (value, consumed) = decode_escape(text.get(offset + 1..).unwrap_or(&[]))
                     .ok_or("`\\` must be followed by a character or three digits up to 255")?;
                 bytes.push(value);
-                at += 1 + used;
+                offset += 1 + consumed;
             }
             other => {
                 bytes.push(other);
-                at += 1;
+                offset += 1;
             }
         }
     }
     if quoted {
         Err("a quote is not closed")
     } else {
-        Ok((bytes, at, false))
+        Ok((bytes, offset, false))
     }
 }
 
 /// Decodes the escape sequence after a backslash. Returns the byte and the length of the sequence.
-pub(crate) fn escape(text: &[u8]) -> Option<(u8, usize)> {
+pub(crate) fn decode_escape(text: &[u8]) -> Option<(u8, usize)> {
     match text {
         [a, b, c, ..] if [a, b, c].iter().all(|digit| digit.is_ascii_digit()) => {
             let digit = |byte: &u8| u16::from(byte - b'0');
@@ -285,8 +285,8 @@ pub(crate) fn escape(text: &[u8]) -> Option<(u8, usize)> {
 /// Formats one record's RDATA in presentation format. Falls back to `\# LENGTH HEX` if there is no
 /// type-specific format.
 #[must_use]
-pub fn show_rdata(rtype: Rtype, rdata: &[u8]) -> String {
-    form::show(rtype, rdata).unwrap_or_else(|| {
+pub fn format_rdata(rtype: Rtype, rdata: &[u8]) -> String {
+    form::format_rdata(rtype, rdata).unwrap_or_else(|| {
         let hex: String = rdata.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("\\# {} {hex}", rdata.len()).trim_end().to_owned()
     })
@@ -299,18 +299,18 @@ mod tests {
     fn round_trip(rtype: &str, data: &str) -> String {
         let rtype = parse_type(rtype).unwrap();
         let wire = parse_rdata(rtype, data).unwrap();
-        let shown = show_rdata(rtype, &wire);
+        let formatted = format_rdata(rtype, &wire);
         assert_eq!(
-            parse_rdata(rtype, &shown).unwrap(),
+            parse_rdata(rtype, &formatted).unwrap(),
             wire,
-            "`{shown}` reads back as another value"
+            "`{formatted}` reads back as another value"
         );
-        shown
+        formatted
     }
 
     #[test]
     fn data_round_trips() {
-        for (rtype, data, shown) in [
+        for (rtype, data, expected) in [
             ("A", "192.0.2.1", "192.0.2.1"),
             ("aaaa", "2001:DB8::1", "2001:db8::1"),
             ("CNAME", "Web.example", "web.example."),
@@ -347,7 +347,7 @@ mod tests {
             ("RP", "l.example. .", "l.example. ."),
             ("URI", "10 1 \"ftp://f.example/\"", "10 1 \"ftp://f.example/\""),
         ] {
-            assert_eq!(round_trip(rtype, data), shown);
+            assert_eq!(round_trip(rtype, data), expected);
         }
     }
 
@@ -376,8 +376,8 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_not_data() {
-        assert_eq!(parse_rdata(Rtype::TXT, &"a".repeat(20_000)), Err(TextError::Long));
+    fn rejects_invalid_rdata_and_types() {
+        assert_eq!(parse_rdata(Rtype::TXT, &"a".repeat(20_000)), Err(TextError::TooLong));
         for (rtype, data) in [
             ("A", ""),
             ("A", "192.0.2.1 192.0.2.2"),

@@ -10,18 +10,18 @@ use std::{cmp::Ordering, sync::Arc};
 
 use crate::{
     dnssec::Unsignable,
-    journal::{Rr, Step},
+    journal::{Rr, JournalStep},
     limits::MAX_IXFR_RECORDS,
-    message::{self, Flags, HEADER, Section, Writer, rcode},
+    message::{self, Flags, HEADER_LEN, Section, Writer, rcode},
     name::DnsName,
     node::Node,
     render::{
-        Rendered,
-        stream::{self, Stream},
+        RenderedZone,
+        stream::{self, TransferStream},
     },
     rr::{RrSet, Rtype},
     serial,
-    tree::{Row, Snapshot},
+    tree::{SlotContents, Snapshot},
     wire::{Reader, u16_at, u32_at},
 };
 
@@ -31,17 +31,17 @@ const MAX_AUTHORITY: u16 = 8;
 
 /// A parsed AXFR or IXFR query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct TransferRequest {
     pub zone: DnsName,
     /// For IXFR, the client's current serial.
-    pub from: Option<u32>,
+    pub client_serial: Option<u32>,
 }
 
 /// Whether a message is an AXFR or IXFR query, judging by its header and type. This is a cheap check to run
-/// before [`asked`].
+/// before [`parse_request`].
 #[must_use]
-pub fn may_ask(query: &[u8]) -> bool {
-    let question = query.get(HEADER..).unwrap_or(&[]);
+pub fn is_transfer_query(query: &[u8]) -> bool {
+    let question = query.get(HEADER_LEN..).unwrap_or(&[]);
     let rtype = crate::name::wire_len(question).and_then(|length| u16_at(question, length));
     matches!(rtype.map(Rtype), Some(Rtype::AXFR | Rtype::IXFR))
         && message::header(query).is_some_and(|(_, flags)| !flags.is_response() && flags.opcode() == 0)
@@ -49,7 +49,7 @@ pub fn may_ask(query: &[u8]) -> bool {
 
 /// Parses a transfer query. Returns `None` for other messages. The error is the response code to send.
 #[must_use]
-pub fn asked(query: &[u8]) -> Option<Result<Asked, u16>> {
+pub fn parse_request(query: &[u8]) -> Option<Result<TransferRequest, u16>> {
     let (_, flags) = message::header(query)?;
     if flags.is_response() || flags.opcode() != 0 {
         return None;
@@ -60,11 +60,11 @@ pub fn asked(query: &[u8]) -> Option<Result<Asked, u16>> {
     }
     let (zone, rtype, class) = reader.question()?;
     match rtype {
-        Rtype::AXFR if class == CLASS_IN => Some(Ok(Asked { zone, from: None })),
+        Rtype::AXFR if class == CLASS_IN => Some(Ok(TransferRequest { zone, client_serial: None })),
         Rtype::IXFR if class == CLASS_IN => {
-            Some(from(&zone, &mut reader).map_or(Err(rcode::FORMERR), |from| {
-                Ok(Asked {
-                    from: Some(from),
+            Some(read_ixfr_serial(&zone, &mut reader).map_or(Err(rcode::FORMERR), |client_serial| {
+                Ok(TransferRequest {
+                    client_serial: Some(client_serial),
                     zone: zone.clone(),
                 })
             }))
@@ -75,30 +75,30 @@ pub fn asked(query: &[u8]) -> Option<Result<Asked, u16>> {
 }
 
 /// Returns the serial in the authority section of an IXFR query (RFC 1995, 3).
-fn from(zone: &DnsName, reader: &mut Reader<'_>) -> Option<u32> {
+fn read_ixfr_serial(zone: &DnsName, reader: &mut Reader<'_>) -> Option<u32> {
     if reader.answer_count() != 0 || reader.authority_count() > MAX_AUTHORITY {
         return None;
     }
-    let mut from = None;
+    let mut client_serial = None;
     for _ in 0..reader.authority_count() {
         let record = reader.record()?;
         if record.rtype == Rtype::SOA && record.owner == *zone {
-            let at = record.data.len().checked_sub(20)?;
-            from = from.or(Some(u32_at(record.data, at)?));
+            let serial_offset = record.data.len().checked_sub(20)?;
+            client_serial = client_serial.or(Some(u32_at(record.data, serial_offset)?));
         }
     }
-    from
+    client_serial
 }
 
 /// The kind of response to a transfer query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum TransferKind {
     /// The whole zone.
-    Whole,
+    Full,
     /// The changes since the client's serial.
-    Changes,
+    Incremental,
     /// Only the SOA, because the client is up to date.
-    Current,
+    UpToDate,
 }
 
 /// A transfer in progress, which writes one zone of a snapshot message by message.
@@ -107,15 +107,15 @@ pub struct Transfer {
     snapshot: Snapshot,
     zone: DnsName,
     query: Vec<u8>,
-    kind: Kind,
+    kind: TransferKind,
     /// The SOA with the snapshot's serial.
     soa: Rr,
-    place: Place,
-    is_first: bool,
+    cursor: Cursor,
+    is_first_message: bool,
     /// The source of the records, if the zone is rendered.
-    stream: Option<Stream>,
+    stream: Option<TransferStream>,
     /// Records taken from `stream` that have not been written yet.
-    waiting: Vec<Rr>,
+    pending: Vec<Rr>,
 }
 
 /// Error: the zone must be signed but cannot be now, so it is not transferred.
@@ -125,12 +125,12 @@ pub struct CannotSign;
 
 /// The next thing that a transfer writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
-    Open,
+enum Cursor {
+    OpeningSoa,
     /// A record in the tree: the shard, the slot, and the index among that name's records. Transfers that do
     /// not read from the tree ignore the values.
-    Tree(usize, usize, usize),
-    Close,
+    Records(usize, usize, usize),
+    ClosingSoa,
     Done,
 }
 
@@ -139,134 +139,134 @@ impl Transfer {
     /// the snapshot's, if they are available. Returns `None` if the snapshot has no such zone.
     pub fn start(
         snapshot: Snapshot,
-        asked: &Asked,
-        steps: Option<Vec<Arc<Step>>>,
+        request: &TransferRequest,
+        steps: Option<Vec<Arc<JournalStep>>>,
         query: &[u8],
         now_s: u64,
     ) -> Result<Option<(Self, Option<Changes>)>, CannotSign> {
-        let signing = snapshot.signing.get(asked.zone.wire());
-        if signing.is_some_and(|zone| !zone.is_able(now_s)) {
+        let signing = snapshot.signing.get(request.zone.wire());
+        if signing.is_some_and(|zone| !zone.can_sign(now_s)) {
             return Err(CannotSign);
         }
-        if !stream::is_needed(&snapshot, &asked.zone, steps.as_deref().unwrap_or(&[])) {
-            return Ok(Self::begin(snapshot, asked, steps, query));
+        if !stream::needs_rendering(&snapshot, &request.zone, steps.as_deref().unwrap_or(&[])) {
+            return Ok(Self::begin(snapshot, request, steps, query));
         }
-        let Some((mut transfer, _)) = Self::begin(snapshot, asked, None, query) else {
+        let Some((mut transfer, _)) = Self::begin(snapshot, request, None, query) else {
             return Ok(None);
         };
-        if transfer.kind == Kind::Whole {
-            let zone = Rendered::of(&transfer.snapshot, &transfer.zone);
+        if transfer.kind == TransferKind::Full {
+            let zone = RenderedZone::for_zone(&transfer.snapshot, &transfer.zone);
             if !zone.is_valid(now_s) {
                 return Err(CannotSign);
             }
-            let changes = asked
-                .from
+            let changes = request
+                .client_serial
                 .zip(steps)
                 .and_then(|(from, steps)| transfer.begin_changes(&zone, from, &steps));
-            transfer.stream = Some(changes.unwrap_or_else(|| Stream::whole(zone)));
+            transfer.stream = Some(changes.unwrap_or_else(|| TransferStream::axfr(zone)));
         }
         Ok(Some((transfer, None)))
     }
 
-    fn begin_changes(&mut self, zone: &Rendered, from: u32, steps: &[Arc<Step>]) -> Option<Stream> {
-        let stream = Stream::changes(zone, &self.soa, from, steps)?;
+    fn begin_changes(&mut self, zone: &RenderedZone, from: u32, steps: &[Arc<JournalStep>]) -> Option<TransferStream> {
+        let stream = TransferStream::ixfr(zone, &self.soa, from, steps)?;
         let soa = self
             .snapshot
             .node(self.zone.wire())?
             .set(Rtype::SOA)?
             .to_owned()?;
-        self.waiting.push(soa_with(&self.zone, &soa, from)?);
-        self.kind = Kind::Changes;
+        self.pending.push(soa_with_serial(&self.zone, &soa, from)?);
+        self.kind = TransferKind::Incremental;
         Some(stream)
     }
 
     fn begin(
         snapshot: Snapshot,
-        asked: &Asked,
-        steps: Option<Vec<Arc<Step>>>,
+        request: &TransferRequest,
+        steps: Option<Vec<Arc<JournalStep>>>,
         query: &[u8],
     ) -> Option<(Self, Option<Changes>)> {
-        let serial = snapshot.serial_at(asked.zone.wire());
-        let node = snapshot.node(asked.zone.wire()).filter(|node| node.is_apex())?;
+        let serial = snapshot.serial_at(request.zone.wire());
+        let node = snapshot.node(request.zone.wire()).filter(|node| node.is_apex())?;
         let set = node.set(Rtype::SOA)?.to_owned()?;
-        let soa = soa_with(&asked.zone, &set, serial)?;
-        let older = asked.from.map(|from| serial::compare(from, serial));
-        let changes = match (asked.from, older) {
+        let soa = soa_with_serial(&request.zone, &set, serial)?;
+        let serial_order = request.client_serial.map(|from| serial::compare(from, serial));
+        let changes = match (request.client_serial, serial_order) {
             (Some(from), Some(Some(Ordering::Less))) => {
-                steps.and_then(|steps| Changes::new(&snapshot, &asked.zone, &set, from, &steps))
+                steps.and_then(|steps| Changes::new(&snapshot, &request.zone, &set, from, &steps))
             }
             _ => None,
         };
-        let kind = match older {
-            Some(Some(Ordering::Equal | Ordering::Greater)) => Kind::Current,
-            _ if changes.is_some() => Kind::Changes,
-            _ => Kind::Whole,
+        let kind = match serial_order {
+            Some(Some(Ordering::Equal | Ordering::Greater)) => TransferKind::UpToDate,
+            _ if changes.is_some() => TransferKind::Incremental,
+            _ => TransferKind::Full,
         };
         let transfer = Self {
-            zone: asked.zone.clone(),
+            zone: request.zone.clone(),
             snapshot,
             query: query.to_vec(),
             kind,
             soa,
-            place: Place::Open,
-            is_first: true,
+            cursor: Cursor::OpeningSoa,
+            is_first_message: true,
             stream: None,
-            waiting: Vec::new(),
+            pending: Vec::new(),
         };
         Some((transfer, changes))
     }
 
     /// Whether writing the messages may require creating signatures.
     #[must_use]
-    pub fn signs(&self) -> bool {
+    pub fn may_sign(&self) -> bool {
         self.stream.is_some() && self.snapshot.has_signing_keys()
     }
 
     #[must_use]
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> TransferKind {
         self.kind
     }
 
     /// Writes the next message, of at most `limit` bytes, into `out`. Returns `false` if the transfer is
-    /// already complete. `changes` is the value that [`Transfer::start`] returned.
+    /// already complete. `ixfr` is the value that [`Transfer::start`] returned.
     pub fn next(&mut self, changes: &mut Option<Changes>, limit: usize, out: &mut Vec<u8>) -> bool {
         let Some((id, flags)) = message::header(&self.query) else {
             return false;
         };
-        if self.place == Place::Done {
+        if self.cursor == Cursor::Done {
             return false;
         }
         let question = message::question(&self.query).map(|(question, _)| question);
-        let question = question.filter(|_| self.is_first);
-        self.is_first = false;
-        let filled = self
+        let question = question.filter(|_| self.is_first_message);
+        self.is_first_message = false;
+        let fill_result = self
             .stream
             .as_mut()
-            .map(|stream| fill(&mut self.waiting, stream, limit));
-        let Ok(rest) = filled.transpose() else {
-            self.place = Place::Done;
+            .map(|stream| fill_pending(&mut self.pending, stream, limit));
+        let Ok(stream_ended) = fill_result.transpose() else {
+            self.cursor = Cursor::Done;
             Writer::new(out, limit, id, flags, question, None).finish(rcode::SERVFAIL);
             return true;
         };
         let mut writer = Writer::new(out, limit, id, flags, question, None);
-        writer.set(Flags::AA);
-        let mut place = self.place;
+        writer.set_flag(Flags::AA);
+        let mut cursor = self.cursor;
         let mut written = 0;
-        let end = match changes {
-            Some(changes) => changes.write(&mut writer, &self.soa, &mut place),
-            None => match rest {
-                Some(is_last) => self.write_rendered(&mut writer, &mut place, is_last, &mut written),
-                None => self.write(&mut writer, &mut place),
+        let result = match changes {
+            Some(changes) => changes.write(&mut writer, &self.soa, &mut cursor),
+            None => match stream_ended {
+                Some(is_last) => self.write_rendered(&mut writer, &mut cursor, is_last, &mut written),
+                None => self.write_from_tree(&mut writer, &mut cursor),
             },
         };
         // A record is at most 60000 bytes and so fits an empty message.
-        debug_assert!(end.is_ok() || !writer.is_empty(), "a record fits a message");
-        if end.is_err() && writer.is_empty() {
-            place = Place::Done;
+        debug_assert!(result.is_ok() || !writer.is_empty(), "a record fits a message");
+        if result.is_err() && writer.is_empty() {
+            cursor = Cursor::Done;
         }
         writer.finish(rcode::NOERROR);
-        self.place = place;
-        self.waiting.drain(..written.min(self.waiting.len()));
+        self.cursor = cursor;
+        self.pending.drain(..written.min(self.pending.len()));
         true
     }
 
@@ -275,77 +275,77 @@ impl Transfer {
     fn write_rendered<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
-        place: &mut Place,
+        cursor: &mut Cursor,
         is_last: bool,
         written: &mut usize,
-    ) -> Result<(), message::Full> {
-        if *place == Place::Open {
+    ) -> Result<(), message::MessageFull> {
+        if *cursor == Cursor::OpeningSoa {
             put(writer, &self.soa)?;
-            *place = Place::Tree(0, 0, 0);
+            *cursor = Cursor::Records(0, 0, 0);
         }
-        for rr in &self.waiting {
+        for rr in &self.pending {
             put(writer, rr)?;
             *written += 1;
         }
         if is_last {
-            *place = Place::Close;
+            *cursor = Cursor::ClosingSoa;
             put(writer, &self.soa)?;
-            *place = Place::Done;
+            *cursor = Cursor::Done;
         }
         Ok(())
     }
 
-    fn write<'a>(&'a self, writer: &mut Writer<'_, 'a>, place: &mut Place) -> Result<(), message::Full> {
+    fn write_from_tree<'a>(&'a self, writer: &mut Writer<'_, 'a>, cursor: &mut Cursor) -> Result<(), message::MessageFull> {
         loop {
-            match *place {
-                Place::Open => {
+            match *cursor {
+                Cursor::OpeningSoa => {
                     put(writer, &self.soa)?;
-                    *place = if self.kind == Kind::Current {
-                        Place::Done
+                    *cursor = if self.kind == TransferKind::UpToDate {
+                        Cursor::Done
                     } else {
-                        Place::Tree(0, 0, 0)
+                        Cursor::Records(0, 0, 0)
                     };
                 }
-                Place::Tree(shard, slot, record) => match self.snapshot.row(shard, slot) {
-                    Row::End => *place = Place::Close,
-                    Row::NextShard => *place = Place::Tree(shard + 1, 0, 0),
-                    Row::Free => *place = Place::Tree(shard, slot + 1, 0),
-                    Row::Node(node) => {
-                        self.node(writer, node, record).map_err(|(done, full)| {
-                            *place = Place::Tree(shard, slot, done);
+                Cursor::Records(shard, slot, record) => match self.snapshot.row_slot(shard, slot) {
+                    SlotContents::End => *cursor = Cursor::ClosingSoa,
+                    SlotContents::NextShard => *cursor = Cursor::Records(shard + 1, 0, 0),
+                    SlotContents::Free => *cursor = Cursor::Records(shard, slot + 1, 0),
+                    SlotContents::Node(node) => {
+                        self.write_node(writer, node, record).map_err(|(written, full)| {
+                            *cursor = Cursor::Records(shard, slot, written);
                             full
                         })?;
-                        *place = Place::Tree(shard, slot + 1, 0);
+                        *cursor = Cursor::Records(shard, slot + 1, 0);
                     }
                 },
-                Place::Close => {
+                Cursor::ClosingSoa => {
                     put(writer, &self.soa)?;
-                    *place = Place::Done;
+                    *cursor = Cursor::Done;
                 }
-                Place::Done => return Ok(()),
+                Cursor::Done => return Ok(()),
             }
         }
     }
 
     /// Writes a name's records, skipping the first `skip`. If the message fills up, the error has the number
     /// of records written so far, including the skipped ones.
-    fn node<'a>(
+    fn write_node<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
         node: Node<'a>,
         skip: usize,
-    ) -> Result<(), (usize, message::Full)> {
-        let Some(part) = self.part(node) else {
+    ) -> Result<(), (usize, message::MessageFull)> {
+        let Some(part) = self.part_in_zone(node) else {
             return Ok(());
         };
-        let mut at = 0;
+        let mut index = 0;
         for set in node.sets() {
-            let is_wanted = match part {
-                Part::All => set.rtype != Rtype::SOA,
-                Part::Cut => set.rtype == Rtype::NS,
+            let is_included = match part {
+                NodePart::All => set.rtype != Rtype::SOA,
+                NodePart::Delegation => set.rtype == Rtype::NS,
             };
-            for rdata in set.rdatas().filter(|_| is_wanted) {
-                if at >= skip {
+            for rdata in set.rdatas().filter(|_| is_included) {
+                if index >= skip {
                     // A secondary zone stores all of a name's signatures as one set. Send each with the TTL
                     // of the set that it signs.
                     let own_ttl_s = u32_at(rdata, 4).filter(|_| set.rtype == Rtype::RRSIG);
@@ -357,16 +357,16 @@ impl Transfer {
                             own_ttl_s.unwrap_or(set.ttl_s),
                             rdata,
                         )
-                        .map_err(|full| (at, full))?;
+                        .map_err(|full| (index, full))?;
                 }
-                at += 1;
+                index += 1;
             }
         }
         Ok(())
     }
 
     /// Returns which of a node's records belong to the zone, or `None` if none do.
-    fn part(&self, node: Node<'_>) -> Option<Part> {
+    fn part_in_zone(&self, node: Node<'_>) -> Option<NodePart> {
         let name = node.name();
         let apex = self.zone.wire();
         let start = name.len().checked_sub(apex.len())?;
@@ -374,44 +374,44 @@ impl Transfer {
             return None;
         }
         let walk = self.snapshot.walk(name);
-        let is_zone = |found: Option<(Node<'_>, usize)>| found.is_some_and(|(zone, _)| zone.name() == apex);
+        let is_zone = |candidate: Option<(Node<'_>, usize)>| candidate.is_some_and(|(zone, _)| zone.name() == apex);
         match (is_zone(walk.zone), is_zone(walk.parent)) {
-            (true, _) => Some(Part::All),
+            (true, _) => Some(NodePart::All),
             // This is the apex of a child zone that is also served here. Its NS records form the delegation.
-            (_, true) if node.is_apex() => Some(Part::Cut),
+            (_, true) if node.is_apex() => Some(NodePart::Delegation),
             _ => None,
         }
     }
 }
 
 /// Which of a node's records belong to the transferred zone.
-enum Part {
+enum NodePart {
     All,
-    Cut,
+    Delegation,
 }
 
-/// Moves records from `stream` to `waiting` until they fill a message of `limit` bytes. Returns whether the
+/// Moves records from `stream` to `pending` until they fill a message of `limit` bytes. Returns whether the
 /// stream has ended.
-fn fill(waiting: &mut Vec<Rr>, stream: &mut Stream, limit: usize) -> Result<bool, Unsignable> {
+fn fill_pending(pending: &mut Vec<Rr>, stream: &mut TransferStream, limit: usize) -> Result<bool, Unsignable> {
     // A record takes at least 12 bytes besides its RDATA: name pointer, type, class, TTL and length.
-    let weight = |records: &[Rr]| records.iter().map(|rr| rr.rdata.len() + 12).sum::<usize>();
-    let mut have = weight(waiting);
-    while have <= limit {
+    let min_size = |records: &[Rr]| records.iter().map(|rr| rr.rdata.len() + 12).sum::<usize>();
+    let mut pending_bytes = min_size(pending);
+    while pending_bytes <= limit {
         let Some(records) = stream.next().transpose()? else {
             return Ok(true);
         };
-        have += weight(&records);
-        waiting.extend(records);
+        pending_bytes += min_size(&records);
+        pending.extend(records);
     }
     Ok(false)
 }
 
-fn put<'a>(writer: &mut Writer<'_, 'a>, rr: &'a Rr) -> Result<(), message::Full> {
+fn put<'a>(writer: &mut Writer<'_, 'a>, rr: &'a Rr) -> Result<(), message::MessageFull> {
     writer.put(Section::Answer, rr.owner.wire(), rr.rtype, rr.ttl_s, &rr.rdata)
 }
 
 /// Returns a zone's SOA record with the given serial.
-fn soa_with(zone: &DnsName, set: &RrSet, serial: u32) -> Option<Rr> {
+fn soa_with_serial(zone: &DnsName, set: &RrSet, serial: u32) -> Option<Rr> {
     let rdata = serial::with_serial(set, serial).rdatas().first()?.clone();
     Some(Rr {
         owner: zone.clone(),
@@ -425,14 +425,14 @@ fn soa_with(zone: &DnsName, set: &RrSet, serial: u32) -> Option<Rr> {
 #[derive(Debug)]
 pub struct Changes {
     records: Vec<Rr>,
-    at: usize,
+    next_index: usize,
     apex: Vec<u8>,
 }
 
 impl Changes {
     /// Returns `None` if there are too many changes, in which case the whole zone is sent.
-    fn new(snapshot: &Snapshot, zone: &DnsName, soa: &RrSet, from: u32, steps: &[Arc<Step>]) -> Option<Self> {
-        let belongs = |rr: &&Rr| {
+    fn new(snapshot: &Snapshot, zone: &DnsName, soa: &RrSet, from: u32, steps: &[Arc<JournalStep>]) -> Option<Self> {
+        let is_in_zone = |rr: &&Rr| {
             let walk = snapshot.walk(rr.owner.wire());
             walk.zone.is_some_and(|(apex, _)| apex.name() == zone.wire())
         };
@@ -441,15 +441,15 @@ impl Changes {
         let mut records = Vec::new();
         let mut old = from;
         for step in steps {
-            let removed: Vec<Rr> = step.removed.iter().filter(belongs).cloned().collect();
-            let added: Vec<Rr> = step.added.iter().filter(belongs).cloned().collect();
+            let removed: Vec<Rr> = step.removed.iter().filter(is_in_zone).cloned().collect();
+            let added: Vec<Rr> = step.added.iter().filter(is_in_zone).cloned().collect();
             if removed.is_empty() && added.is_empty() {
                 continue;
             }
             let new = serial::from_revision(u64::try_from(step.revision).ok()?).wrapping_add(offset);
-            records.push(soa_with(zone, soa, old)?);
+            records.push(soa_with_serial(zone, soa, old)?);
             records.extend(removed);
-            records.push(soa_with(zone, soa, new)?);
+            records.push(soa_with_serial(zone, soa, new)?);
             records.extend(added);
             old = new;
             if records.len() > MAX_IXFR_RECORDS {
@@ -458,12 +458,12 @@ impl Changes {
         }
         if old != current {
             // The serial has advanced through changes to other zones, so add an empty difference.
-            records.push(soa_with(zone, soa, old)?);
-            records.push(soa_with(zone, soa, current)?);
+            records.push(soa_with_serial(zone, soa, old)?);
+            records.push(soa_with_serial(zone, soa, current)?);
         }
         Some(Self {
             records,
-            at: 0,
+            next_index: 0,
             apex: zone.wire().to_vec(),
         })
     }
@@ -472,27 +472,27 @@ impl Changes {
         &'a mut self,
         writer: &mut Writer<'_, 'a>,
         soa: &'a Rr,
-        place: &mut Place,
-    ) -> Result<(), message::Full> {
+        cursor: &mut Cursor,
+    ) -> Result<(), message::MessageFull> {
         debug_assert_eq!(self.apex, soa.owner.wire());
-        if *place == Place::Open {
+        if *cursor == Cursor::OpeningSoa {
             put(writer, soa)?;
-            *place = Place::Tree(0, 0, 0);
+            *cursor = Cursor::Records(0, 0, 0);
         }
-        while let Some(rr) = self.records.get(self.at) {
+        while let Some(rr) = self.records.get(self.next_index) {
             put(writer, rr)?;
-            self.at += 1;
+            self.next_index += 1;
         }
-        *place = Place::Close;
+        *cursor = Cursor::ClosingSoa;
         put(writer, soa)?;
-        *place = Place::Done;
+        *cursor = Cursor::Done;
         Ok(())
     }
 }
 
 /// Writes an empty reply with the given response code, for a query that is not served.
 pub fn refuse(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
-    message::reply(query, rcode, out);
+    message::write_empty_reply(query, rcode, out);
 }
 
 /// Writes a NOTIFY message (RFC 1996) for a zone. Returns `false` if the snapshot has no such zone.
@@ -501,7 +501,7 @@ pub fn notify(snapshot: &Snapshot, zone: &DnsName, id: [u8; 2], out: &mut Vec<u8
     let set = snapshot
         .node(zone.wire())
         .and_then(|node| node.set(Rtype::SOA)?.to_owned());
-    let Some(soa) = set.and_then(|set| soa_with(zone, &set, snapshot.serial_at(zone.wire()))) else {
+    let Some(soa) = set.and_then(|set| soa_with_serial(zone, &set, snapshot.serial_at(zone.wire()))) else {
         return false;
     };
     out.clear();

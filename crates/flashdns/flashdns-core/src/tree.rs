@@ -12,24 +12,24 @@ use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync:
 
 use crate::{
     dnssec::{self, presigned::Chain},
-    guest::{Guest, Sight},
+    guest::{Guest, NameVisibility},
     limits::MAX_LABELS,
     name::{DnsName, parent},
     node::{self, Node},
     primary::Primaries,
-    render::{Inputs, Slot},
+    render::{RenderInputs, RenderCache},
     rr::{RrSet, Rtype},
     shard::Shard,
 };
 
 /// Number of shards in a full-size tree. An edit copies one shard, so its cost is proportional to names
 /// divided by shards.
-const SHARDS: usize = 1024;
+const MAX_SHARDS: usize = 1024;
 /// A [small](Snapshot::small) tree gets more shards when it averages this many names per shard.
 const NAMES_PER_SHARD: usize = 1024;
 
 /// The rows (see `node`) that only the guests of one private network see, by name.
-type Inside = HashMap<Box<[u8]>, Arc<[u8]>>;
+type PrivateRows = HashMap<Box<[u8]>, Arc<[u8]>>;
 
 /// An immutable state of all zones. Cloning shares everything.
 #[derive(Clone)]
@@ -39,28 +39,28 @@ pub struct Snapshot {
     pub(crate) serial: u32,
     /// The data that zone transfers depend on besides the records. With `None`, ALIAS records are not
     /// expanded.
-    pub(crate) inputs: Option<Arc<Inputs>>,
+    pub(crate) inputs: Option<Arc<RenderInputs>>,
     /// The names that have an ALIAS.
     pub(crate) aliases: imbl::OrdSet<DnsName>,
     /// The precomputed signatures, if any zone is signed. All versions of the tree share them.
-    pub(crate) rendered: Option<Slot>,
+    pub(crate) rendered: Option<RenderCache>,
     /// The zones that this server signs.
     pub(crate) signing: Arc<dnssec::Zones>,
     /// Per-zone offsets that are added to `serial`, for zones whose owner has raised the serial.
-    pub(crate) offsets: Arc<HashMap<Box<[u8]>, u32>>,
+    pub(crate) serial_offsets: Arc<HashMap<Box<[u8]>, u32>>,
     /// The denial chains of secondary zones that were signed by their primary, by apex.
     pub(crate) presigned: Arc<HashMap<Box<[u8]>, Arc<Chain>>>,
     /// Names that all guests see although they look like a tenant's, and their ancestors. The value is the
     /// number of such names at or below the key.
-    pub(crate) common: Arc<HashMap<Box<[u8]>, u32>>,
+    pub(crate) shared_names: Arc<HashMap<Box<[u8]>, u32>>,
     /// The zones that have their own trees, if there are any.
     pub(crate) primaries: Option<Arc<Primaries>>,
     /// The rows of each private network, by network ID.
-    networks: Arc<HashMap<u16, Arc<Inside>>>,
+    networks: Arc<HashMap<u16, Arc<PrivateRows>>>,
     names: usize,
     /// The lengths of all apex names ever stored. A walk starts at the first suffix that has one of these
     /// lengths.
-    apex_lengths: Lengths,
+    apex_lengths: NameLengthSet,
 }
 
 /// Returns a hasher with a random key, so that an attacker cannot choose names that collide.
@@ -72,9 +72,9 @@ pub(crate) fn keyed_hasher() -> ahash::RandomState {
 
 /// A bit set of name lengths, used to rule out most names without hashing them.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Lengths([u64; 4]);
+pub(crate) struct NameLengthSet([u64; 4]);
 
-impl Lengths {
+impl NameLengthSet {
     pub(crate) fn insert(&mut self, name: &[u8]) {
         self.0[name.len() / 64 % 4] |= 1 << (name.len() % 64);
     }
@@ -95,7 +95,7 @@ impl fmt::Debug for Snapshot {
 
 impl Default for Snapshot {
     fn default() -> Self {
-        Self::with_shards(SHARDS)
+        Self::with_shards(MAX_SHARDS)
     }
 }
 
@@ -116,23 +116,23 @@ impl Snapshot {
             aliases: imbl::OrdSet::new(),
             rendered: None,
             signing: Arc::default(),
-            offsets: Arc::default(),
+            serial_offsets: Arc::default(),
             presigned: Arc::default(),
-            common: Arc::default(),
+            shared_names: Arc::default(),
             primaries: None,
             networks: Arc::default(),
             names: 0,
-            apex_lengths: Lengths::default(),
+            apex_lengths: NameLengthSet::default(),
         }
     }
 
     /// Redistributes the names over more shards if the current ones have become large.
     fn grow(&mut self) {
         let count = self.shards.len();
-        if count >= SHARDS || self.names < count * NAMES_PER_SHARD {
+        if count >= MAX_SHARDS || self.names < count * NAMES_PER_SHARD {
             return;
         }
-        let old = std::mem::replace(&mut self.shards, Self::with_shards(SHARDS.min(count * 32)).shards);
+        let old = std::mem::replace(&mut self.shards, Self::with_shards(MAX_SHARDS.min(count * 32)).shards);
         for row in old.iter().flat_map(|shard| shard.nodes()) {
             self.edit(row.name(), |shard, tag| shard.store_row(tag, row, row.children()));
         }
@@ -147,7 +147,7 @@ impl Snapshot {
     /// Returns the serial of a zone: the base serial plus the zone's offset.
     pub(crate) fn serial_at(&self, apex: &[u8]) -> u32 {
         self.serial
-            .wrapping_add(self.offsets.get(apex).copied().unwrap_or(0))
+            .wrapping_add(self.serial_offsets.get(apex).copied().unwrap_or(0))
     }
 
     /// Whether a lower-case name is a zone apex.
@@ -175,14 +175,14 @@ impl Snapshot {
         node.map_or_else(Vec::new, Node::to_sets)
     }
 
-    /// Returns the names that have records at or below `top`, unordered. Scans the whole tree.
+    /// Returns the names that have records at or below `ancestor`, unordered. Scans the whole tree.
     #[must_use]
-    pub fn names_within(&self, top: &DnsName) -> Vec<DnsName> {
+    pub fn names_within(&self, ancestor: &DnsName) -> Vec<DnsName> {
         let has_records = |node: &Node<'_>| node.sets().next().is_some();
-        let within = self.nodes().filter(|node| node.name().ends_with(top.wire()));
+        let within = self.nodes().filter(|node| node.name().ends_with(ancestor.wire()));
         let names = within.filter(has_records);
         let names = names.filter_map(|node| DnsName::from_wire(node.name()).ok());
-        names.filter(|name| name.is_within(top)).collect()
+        names.filter(|name| name.is_within(ancestor)).collect()
     }
 
     /// Iterates over all nodes in no particular order.
@@ -210,7 +210,7 @@ impl Snapshot {
     }
 
     /// Returns the index of a name's shard, and the name's hash tag within it.
-    fn place(&self, wire: &[u8]) -> (usize, u32) {
+    fn locate(&self, wire: &[u8]) -> (usize, u32) {
         let [a, b, _, _, tag @ ..] = self.hasher.hash_one(wire).to_be_bytes();
         (
             usize::from(u16::from_be_bytes([a, b])) & (self.shards.len() - 1),
@@ -219,22 +219,22 @@ impl Snapshot {
     }
 
     pub(crate) fn shard_of(&self, wire: &[u8]) -> (&Shard, u32) {
-        let (shard, tag) = self.place(wire);
+        let (shard, tag) = self.locate(wire);
         (&self.shards[shard], tag)
     }
 
     pub(crate) fn node(&self, wire: &[u8]) -> Option<Node<'_>> {
-        let (shard, tag) = self.place(wire);
+        let (shard, tag) = self.locate(wire);
         self.shards.get(shard)?.find(tag, wire)
     }
 
     /// Returns the node that overrides a name for the guests of a private network.
-    pub(crate) fn inside(&self, network: u16, wire: &[u8]) -> Option<Node<'_>> {
-        self.networks.get(&network)?.get(wire).map(|row| Node::at(row))
+    pub(crate) fn private_node(&self, network: u16, wire: &[u8]) -> Option<Node<'_>> {
+        self.networks.get(&network)?.get(wire).map(|row| Node::from_row(row))
     }
 
     /// Replaces a name's records for the guests of a private network. An empty list removes the override.
-    pub(crate) fn put_inside(&mut self, network: u16, name: &DnsName, sets: &[RrSet]) {
+    pub(crate) fn put_private(&mut self, network: u16, name: &DnsName, sets: &[RrSet]) {
         let networks = Arc::make_mut(&mut self.networks);
         let names = Arc::make_mut(networks.entry(network).or_default());
         let mut row = Vec::new();
@@ -250,14 +250,14 @@ impl Snapshot {
 
     /// Returns the contents of one hash table slot. Iterating over all shards and slots visits every name
     /// once.
-    pub(crate) fn row(&self, shard: usize, slot: usize) -> Row<'_> {
+    pub(crate) fn row_slot(&self, shard: usize, slot: usize) -> SlotContents<'_> {
         let Some(shard) = self.shards.get(shard) else {
-            return Row::End;
+            return SlotContents::End;
         };
         match shard.slot(slot) {
-            None => Row::NextShard,
-            Some(None) => Row::Free,
-            Some(Some(node)) => Row::Node(node),
+            None => SlotContents::NextShard,
+            Some(None) => SlotContents::Free,
+            Some(Some(node)) => SlotContents::Node(node),
         }
     }
 
@@ -291,10 +291,10 @@ impl Snapshot {
 
     /// Applies `change` to a name's shard, copying the shard first if it is shared.
     fn edit<T>(&mut self, wire: &[u8], change: impl FnOnce(&mut Shard, u32) -> T) -> Option<T> {
-        let (shard, tag) = self.place(wire);
+        let (shard, tag) = self.locate(wire);
         let shard = Arc::make_mut(Arc::make_mut(&mut self.shards).get_mut(shard)?);
         let result = change(shard, tag);
-        shard.bury_done();
+        shard.compact_if_needed();
         Some(result)
     }
 
@@ -304,8 +304,8 @@ impl Snapshot {
             let children = shard.find(tag, wire).map_or(0, Node::children);
             write(shard, tag, children)
         });
-        if self.count(is_new.flatten()) {
-            self.count_child_of(wire);
+        if self.count_if_new(is_new.flatten()) {
+            self.link_to_ancestors(wire);
             self.grow();
         }
     }
@@ -330,25 +330,25 @@ impl Snapshot {
     }
 
     /// Whether neither tree has been edited since one was cloned from the other.
-    pub(crate) fn has_rows_of(&self, other: &Self) -> bool {
+    pub(crate) fn shares_rows_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.shards, &other.shards)
     }
 
     /// Returns the nodes that `other` lacks or has with different records. Shards that both trees share are
     /// skipped.
     pub(crate) fn differing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Node<'a>> {
-        let is_shared = |at: usize, shard| {
+        let is_shared = |index: usize, shard| {
             other
                 .shards
-                .get(at)
+                .get(index)
                 .is_some_and(|other_shard| Arc::ptr_eq(shard, other_shard))
         };
-        let own = self
+        let unshared = self
             .shards
             .iter()
             .enumerate()
-            .filter(move |(at, shard)| !is_shared(*at, shard));
-        own.flat_map(|(_, shard)| shard.nodes()).filter(|node| {
+            .filter(move |(index, shard)| !is_shared(*index, shard));
+        unshared.flat_map(|(_, shard)| shard.nodes()).filter(|node| {
             other
                 .node(node.name())
                 .is_none_or(|other_node| !node.sets().eq(other_node.sets()))
@@ -357,7 +357,7 @@ impl Snapshot {
 
     /// Updates the name count after a store, and returns whether the name is new. Panics if the shard was
     /// full (`None`).
-    fn count(&mut self, is_new: Option<bool>) -> bool {
+    fn count_if_new(&mut self, is_new: Option<bool>) -> bool {
         // A shard holds up to 4 GiB, about 4000 times what it needs in a tree of a million names.
         assert!(is_new.is_some(), "the tree of names is full");
         self.names += usize::from(is_new == Some(true));
@@ -369,9 +369,9 @@ impl Snapshot {
     }
 
     /// Increments the child count of a new name's parent, creating missing ancestors.
-    fn count_child_of(&mut self, wire: &[u8]) {
-        let mut above = parent(wire);
-        while let Some(wire) = above {
+    fn link_to_ancestors(&mut self, wire: &[u8]) {
+        let mut ancestor = parent(wire);
+        while let Some(wire) = ancestor {
             let is_new = self.edit(wire, |shard, tag| {
                 match shard.find(tag, wire).map(Node::children) {
                     Some(children) => {
@@ -381,29 +381,29 @@ impl Snapshot {
                     None => shard.store(tag, wire, 1, &[]),
                 }
             });
-            if !self.count(is_new.flatten()) {
+            if !self.count_if_new(is_new.flatten()) {
                 return;
             }
-            above = parent(wire);
+            ancestor = parent(wire);
         }
     }
 
     /// Removes a name, and each ancestor that is left without records and children.
     fn remove(&mut self, wire: &[u8]) {
-        let mut gone = wire;
+        let mut current = wire;
         loop {
-            let removed = self.edit(gone, |shard, tag| shard.remove(tag, gone));
+            let removed = self.edit(current, |shard, tag| shard.remove(tag, current));
             self.names -= usize::from(removed == Some(true));
-            let Some(above) = parent(gone) else { return };
-            let Some(children) = self.node(above).map(Node::children) else {
+            let Some(parent_name) = parent(current) else { return };
+            let Some(children) = self.node(parent_name).map(Node::children) else {
                 return;
             };
             assert!(children > 0, "a name's parent counts it");
-            self.set_children(above, children - 1);
-            if self.node(above).is_some_and(|node| !node.is_vacant()) {
+            self.set_children(parent_name, children - 1);
+            if self.node(parent_name).is_some_and(|node| !node.is_unused()) {
                 return;
             }
-            gone = above;
+            current = parent_name;
         }
     }
 
@@ -427,30 +427,30 @@ impl Snapshot {
             };
             // Below a zone cut there is only glue, which is not filtered here.
             if let Some(guest) = guest.filter(|_| walk.cut.is_none()) {
-                match guest.sight(suffix, node) {
-                    Sight::Shown => {}
-                    Sight::Vacant => continue,
-                    Sight::Hidden if self.common.contains_key(suffix) => {}
-                    Sight::Hidden => break,
+                match guest.visibility(suffix, node) {
+                    NameVisibility::Visible => {}
+                    NameVisibility::EmptyReverseName => continue,
+                    NameVisibility::Hidden if self.shared_names.contains_key(suffix) => {}
+                    NameVisibility::Hidden => break,
                 }
             }
             if node.is_apex() {
                 walk.parent = walk
                     .zone
-                    .filter(|_| walk.cut.is_none() && walk.redirect.is_none());
+                    .filter(|_| walk.cut.is_none() && walk.dname.is_none());
                 walk.zone = Some((node, start));
                 walk.cut = None;
-                walk.redirect = None;
+                walk.dname = None;
             } else if walk.zone.is_some()
                 && walk.cut.is_none()
-                && walk.redirect.is_none()
-                && node.has_servers()
+                && walk.dname.is_none()
+                && node.has_ns()
             {
                 walk.cut = Some((node, start));
             }
             // RFC 6672, 2.3: a DNAME redirects the names below its owner, not the owner itself.
-            if node.redirects() && start > 0 && walk.cut.is_none() && walk.redirect.is_none() {
-                walk.redirect = walk.zone.map(|_| (node, start));
+            if node.has_dname() && start > 0 && walk.cut.is_none() && walk.dname.is_none() {
+                walk.dname = walk.zone.map(|_| (node, start));
             }
             walk.encloser = start;
             walk.exact = (start == 0).then_some(node);
@@ -459,8 +459,8 @@ impl Snapshot {
     }
 }
 
-/// The contents of a hash table slot. See [`Snapshot::row`].
-pub(crate) enum Row<'a> {
+/// The contents of a hash table slot. See [`Snapshot::row_slot`].
+pub(crate) enum SlotContents<'a> {
     /// There are no more shards.
     End,
     /// There are no more slots in this shard.
@@ -475,14 +475,14 @@ pub(crate) enum Row<'a> {
 fn label_starts(wire: &[u8]) -> ([u8; MAX_LABELS], usize) {
     let mut starts = [0; MAX_LABELS];
     let mut count = 0;
-    let mut at = 0usize;
+    let mut offset = 0usize;
     for slot in &mut starts {
-        let (Some(&length), Ok(start)) = (wire.get(at), u8::try_from(at)) else {
+        let (Some(&length), Ok(start)) = (wire.get(offset), u8::try_from(offset)) else {
             break;
         };
         *slot = start;
         count += 1;
-        at += 1 + usize::from(length);
+        offset += 1 + usize::from(length);
     }
     (starts, count)
 }
@@ -497,7 +497,7 @@ pub(crate) struct Walk<'a> {
     /// The topmost zone cut of `zone` at or above the name.
     pub(crate) cut: Option<(Node<'a>, usize)>,
     /// The topmost DNAME of `zone` strictly above the name, and not below a cut.
-    pub(crate) redirect: Option<(Node<'a>, usize)>,
+    pub(crate) dname: Option<(Node<'a>, usize)>,
     /// Where the longest existing suffix of the name starts.
     pub(crate) encloser: usize,
     /// The name's own node.
@@ -512,20 +512,20 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn a() -> Vec<RrSet> {
+    fn a_records() -> Vec<RrSet> {
         vec![RrSet::new(Rtype::A, 1, vec![[1, 2, 3, 4].into()]).unwrap()]
     }
 
     #[test]
-    fn ancestors_come_and_go_with_their_names() {
+    fn ancestors_are_added_and_removed_with_their_descendants() {
         let mut tree = Snapshot::default();
-        tree.put(&name("a.b.c"), &a());
-        tree.put(&name("x.b.c"), &a());
+        tree.put(&name("a.b.c"), &a_records());
+        tree.put(&name("x.b.c"), &a_records());
         assert_eq!(tree.names(), 5);
         tree.put(&name("a.b.c"), &[]);
         assert_eq!(tree.names(), 4);
         assert!(tree.node(name("b.c").wire()).is_some());
-        tree.put(&name("b.c"), &a());
+        tree.put(&name("b.c"), &a_records());
         tree.put(&name("x.b.c"), &[]);
         assert_eq!(tree.names(), 3);
         tree.put(&name("b.c"), &[]);
@@ -538,9 +538,9 @@ mod tests {
     fn a_small_tree_keeps_its_names_when_it_grows() {
         let mut tree = Snapshot::small();
         let names: Vec<DnsName> = (0..1500).map(|n| name(&format!("h{n}.g{}.z", n % 7))).collect();
-        names.iter().for_each(|name| tree.put(name, &a()));
+        names.iter().for_each(|name| tree.put(name, &a_records()));
         assert_eq!((tree.shards.len(), tree.names()), (32, 1509));
-        assert!(names.iter().all(|name| tree.sets(name) == a()));
+        assert!(names.iter().all(|name| tree.sets(name) == a_records()));
         names.iter().for_each(|name| tree.put(name, &[]));
         assert_eq!(tree.names(), 0);
     }
@@ -548,10 +548,10 @@ mod tests {
     #[test]
     fn a_clone_does_not_see_later_edits() {
         let mut tree = Snapshot::default();
-        tree.put(&name("a.b"), &a());
+        tree.put(&name("a.b"), &a_records());
         let before = tree.clone();
         tree.put(&name("a.b"), &[]);
-        tree.put(&name("c.b"), &a());
+        tree.put(&name("c.b"), &a_records());
         assert!(before.node(name("a.b").wire()).is_some());
         assert!(before.node(name("c.b").wire()).is_none());
         assert!(tree.node(name("a.b").wire()).is_none());

@@ -5,7 +5,7 @@
 //!                                           └── Refusal ── refuse ──> error reply
 //! ```
 //! Each reply's signature covers the previous signature, starting with that of the request, so the messages
-//! of a transfer cannot be dropped or reordered. [`Replies`] verifies the replies to this server's own
+//! of a transfer cannot be dropped or reordered. [`ReplyVerifier`] verifies the replies to this server's own
 //! requests.
 
 mod mac;
@@ -16,7 +16,7 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 
 use self::mac::Mac;
 use crate::{
-    message::{self, HEADER},
+    message::{self, HEADER_LEN},
     name::DnsName,
     rr::Rtype,
     wire::{Reader, u16_at},
@@ -77,7 +77,7 @@ impl Algorithm {
 
     /// Looks up an algorithm by name. Case and a trailing dot are ignored.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
         let algorithm = Self::ALL.into_iter().find(|algorithm| algorithm.name() == name);
         algorithm.or((name == MD5_NAME).then_some(Self::Md5))
@@ -98,7 +98,7 @@ impl Algorithm {
 
     fn wire(self) -> Vec<u8> {
         let name = if self == Self::Md5 { MD5_NAME } else { self.name() };
-        crate::name::read(name, &[0]).unwrap_or_default()
+        crate::name::parse_to_wire(name, &[0]).unwrap_or_default()
     }
 }
 
@@ -133,7 +133,7 @@ impl Key {
 
     /// Returns the maximum number of bytes that a TSIG record with this key adds to a message.
     #[must_use]
-    pub fn room(&self) -> usize {
+    pub fn max_signature_len(&self) -> usize {
         // 10 bytes for type, class, TTL and RDATA length; 16 for time, fudge, MAC size, ID, error and other
         // length; 6 for the time in the other data of a BADTIME error.
         self.name.wire().len() + 10 + self.algorithm.wire().len() + 16 + 6 + self.algorithm.length()
@@ -147,7 +147,7 @@ pub struct Malformed;
 
 /// The parsed TSIG record of a message, not yet verified.
 #[derive(Debug)]
-pub struct Request<'m> {
+pub struct TsigRecord<'m> {
     /// The message up to the signature.
     body: &'m [u8],
     key: DnsName,
@@ -188,12 +188,12 @@ impl Refusal {
 ///
 /// # Errors
 /// [`Malformed`] if the message cannot be parsed or has a TSIG record anywhere else.
-pub fn find(message: &[u8]) -> Result<Option<Request<'_>>, Malformed> {
-    find_in(message).ok_or(Malformed)
+pub fn find(message: &[u8]) -> Result<Option<TsigRecord<'_>>, Malformed> {
+    parse_tsig(message).ok_or(Malformed)
 }
 
 /// Implements [`find`]. The outer `None` means that the message is malformed.
-fn find_in(message: &[u8]) -> Option<Option<Request<'_>>> {
+fn parse_tsig(message: &[u8]) -> Option<Option<TsigRecord<'_>>> {
     let mut reader = Reader::new(message);
     let additional = reader.additional_count();
     if additional == 0 {
@@ -220,7 +220,7 @@ fn find_in(message: &[u8]) -> Option<Option<Request<'_>>> {
     if last.rtype != TSIG {
         return Some(None);
     }
-    if reader.at() != message.len() || last.class != CLASS_ANY || last.ttl_s != 0 {
+    if reader.offset() != message.len() || last.class != CLASS_ANY || last.ttl_s != 0 {
         return None;
     }
     let data = last.data;
@@ -237,8 +237,8 @@ fn find_in(message: &[u8]) -> Option<Option<Request<'_>>> {
     if other.len() != other_length {
         return None;
     }
-    Some(Some(Request {
-        body: message.get(..last.at)?,
+    Some(Some(TsigRecord {
+        body: message.get(..last.offset)?,
         key: last.owner,
         algorithm,
         time_s,
@@ -250,7 +250,7 @@ fn find_in(message: &[u8]) -> Option<Option<Request<'_>>> {
     }))
 }
 
-impl Request<'_> {
+impl TsigRecord<'_> {
     /// Returns the name of the key that the sender claims to have used.
     #[must_use]
     pub fn key(&self) -> &DnsName {
@@ -259,8 +259,8 @@ impl Request<'_> {
 
     /// Feeds `digest` with the message as it was before signing: with its original ID and without the TSIG
     /// record (RFC 8945, 4.3.2).
-    fn cover(&self, digest: &mut Mac) -> Result<(), Malformed> {
-        let (head, rest) = self.body.split_at_checked(HEADER).ok_or(Malformed)?;
+    fn digest_message(&self, digest: &mut Mac) -> Result<(), Malformed> {
+        let (head, rest) = self.body.split_at_checked(HEADER_LEN).ok_or(Malformed)?;
         let additional = u16_at(head, 10).unwrap_or(0).wrapping_sub(1);
         digest.update(&self.original_id);
         digest.update(head.get(2..10).unwrap_or(&[]));
@@ -277,13 +277,13 @@ impl Request<'_> {
         let Some(key) = key.filter(|key| *key.algorithm.wire() == *self.algorithm.wire()) else {
             return Ok(Err(Refusal::BadKey));
         };
-        let full = key.algorithm.length();
-        if self.mac.len() > full || self.mac.len() < (full / 2).max(10) {
+        let full_mac_len = key.algorithm.length();
+        if self.mac.len() > full_mac_len || self.mac.len() < (full_mac_len / 2).max(10) {
             return Err(Malformed);
         }
         let mut digest = key.secret.clone();
-        self.cover(&mut digest)?;
-        digest.update(&variables(key, self.time_s, self.fudge_s, self.error, self.other));
+        self.digest_message(&mut digest)?;
+        digest.update(&encode_variables(key, self.time_s, self.fudge_s, self.error, self.other));
         let tag = digest.sign();
         let expected = tag.get(..self.mac.len()).unwrap_or(&[]);
         if verify_slices_are_equal(expected, self.mac).is_err() {
@@ -292,7 +292,7 @@ impl Request<'_> {
         if now_s.abs_diff(self.time_s) > u64::from(self.fudge_s) {
             return Ok(Err(Refusal::BadTime));
         }
-        if self.mac.len() < full {
+        if self.mac.len() < full_mac_len {
             return Ok(Err(Refusal::BadTruncation));
         }
         Ok(Ok(Signer {
@@ -333,25 +333,25 @@ fn error_name(code: u16) -> String {
 
 /// Verifies the replies to a request that this server sent, in order (RFC 8945, 5.3.1 and 5.3.2).
 #[derive(Debug)]
-pub struct Replies {
+pub struct ReplyVerifier {
     key: Arc<Key>,
     /// The running digest of the previous MAC and the unsigned messages since, which the next signature
     /// covers.
     digest: Mac,
     is_first: bool,
     /// Number of replies since the last signature.
-    unsigned: u32,
+    unsigned_count: u32,
 }
 
-impl Replies {
+impl ReplyVerifier {
     /// Creates a verifier for the replies to the request that `signer` signed last.
     #[must_use]
-    pub fn to(signer: &Signer) -> Self {
+    pub fn new(signer: &Signer) -> Self {
         Self {
-            digest: follow(&signer.key, &signer.prior),
+            digest: chained_digest(&signer.key, &signer.prior),
             key: signer.key.clone(),
             is_first: true,
-            unsigned: 0,
+            unsigned_count: 0,
         }
     }
 
@@ -362,30 +362,30 @@ impl Replies {
     pub fn check(&mut self, message: &[u8], now_s: u64) -> Result<(), ReplyError> {
         let signature = find(message).map_err(|_| ReplyError::Malformed)?;
         let Some(signature) = signature else {
-            if self.is_first || self.unsigned >= MAX_UNSIGNED {
+            if self.is_first || self.unsigned_count >= MAX_UNSIGNED {
                 return Err(ReplyError::Unsigned);
             }
-            self.unsigned += 1;
+            self.unsigned_count += 1;
             self.digest.update(message);
             return Ok(());
         };
         if signature.error != 0 {
             return Err(ReplyError::Refused(signature.error));
         }
-        let is_ours = signature.key == self.key.name
+        let key_matches = signature.key == self.key.name
             && *signature.algorithm.wire() == *self.key.algorithm.wire()
             && signature.mac.len() == self.key.algorithm.length();
-        if !is_ours {
+        if !key_matches {
             return Err(ReplyError::Signature);
         }
-        let mut digest = std::mem::replace(&mut self.digest, follow(&self.key, signature.mac));
-        signature.cover(&mut digest).map_err(|_| ReplyError::Malformed)?;
+        let mut digest = std::mem::replace(&mut self.digest, chained_digest(&self.key, signature.mac));
+        signature.digest_message(&mut digest).map_err(|_| ReplyError::Malformed)?;
         let time_s = signature.time_s;
         let fudge_s = signature.fudge_s;
         if self.is_first {
-            digest.update(&variables(&self.key, time_s, fudge_s, 0, signature.other));
+            digest.update(&encode_variables(&self.key, time_s, fudge_s, 0, signature.other));
         } else {
-            digest.update(&timers(time_s, fudge_s));
+            digest.update(&encode_timers(time_s, fudge_s));
         }
         if verify_slices_are_equal(&digest.sign(), signature.mac).is_err() {
             return Err(ReplyError::Signature);
@@ -394,19 +394,19 @@ impl Replies {
             return Err(ReplyError::Time);
         }
         self.is_first = false;
-        self.unsigned = 0;
+        self.unsigned_count = 0;
         Ok(())
     }
 
     /// Whether a signature covers all replies so far. This must be true after the last reply.
     #[must_use]
     pub fn is_covered(&self) -> bool {
-        !self.is_first && self.unsigned == 0
+        !self.is_first && self.unsigned_count == 0
     }
 }
 
 /// Starts the digest for a signature that is chained to the MAC `prior`.
-fn follow(key: &Key, prior: &[u8]) -> Mac {
+fn chained_digest(key: &Key, prior: &[u8]) -> Mac {
     let mut digest = key.secret.clone();
     digest.update(&u16::try_from(prior.len()).unwrap_or(0).to_be_bytes());
     digest.update(prior);
@@ -414,19 +414,19 @@ fn follow(key: &Key, prior: &[u8]) -> Mac {
 }
 
 /// Encodes the TSIG variables, which the MAC covers in addition to the message (RFC 8945, 4.3.3).
-fn variables(key: &Key, time_s: u64, fudge_s: u16, error: u16, other: &[u8]) -> Vec<u8> {
+fn encode_variables(key: &Key, time_s: u64, fudge_s: u16, error: u16, other: &[u8]) -> Vec<u8> {
     let mut bytes = key.name.wire().to_vec();
     bytes.extend(CLASS_ANY.to_be_bytes());
     bytes.extend([0; 4]);
     bytes.extend(key.algorithm.wire());
-    bytes.extend(timers(time_s, fudge_s));
+    bytes.extend(encode_timers(time_s, fudge_s));
     bytes.extend(error.to_be_bytes());
     bytes.extend(u16::try_from(other.len()).unwrap_or(u16::MAX).to_be_bytes());
     bytes.extend_from_slice(other);
     bytes
 }
 
-fn timers(time_s: u64, fudge_s: u16) -> [u8; 8] {
+fn encode_timers(time_s: u64, fudge_s: u16) -> [u8; 8] {
     let [.., a, b, c, d, e, f] = time_s.to_be_bytes();
     let [high, low] = fudge_s.to_be_bytes();
     [a, b, c, d, e, f, high, low]
@@ -472,16 +472,16 @@ impl Signer {
         let mut digest = if self.prior.is_empty() {
             self.key.secret.clone()
         } else {
-            follow(&self.key, &self.prior)
+            chained_digest(&self.key, &self.prior)
         };
         digest.update(message);
         if self.is_first {
-            digest.update(&variables(&self.key, time_s, FUDGE_S, error, other));
+            digest.update(&encode_variables(&self.key, time_s, FUDGE_S, error, other));
         } else {
-            digest.update(&timers(time_s, FUDGE_S));
+            digest.update(&encode_timers(time_s, FUDGE_S));
         }
         let tag = digest.sign();
-        append(
+        append_tsig_record(
             message,
             &self.key.name,
             &self.key.algorithm.wire(),
@@ -496,7 +496,7 @@ impl Signer {
 }
 
 /// Appends a TSIG record and increments the additional count.
-fn append(
+fn append_tsig_record(
     message: &mut Vec<u8>,
     key: &DnsName,
     algorithm: &[u8],
@@ -511,7 +511,7 @@ fn append(
     ];
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX).to_be_bytes();
     let mut data = algorithm.to_vec();
-    data.extend(timers(time_s, fudge_s));
+    data.extend(encode_timers(time_s, fudge_s));
     data.extend(length(mac.len()));
     data.extend_from_slice(mac);
     data.extend(id);
@@ -534,13 +534,13 @@ fn append(
 /// only if the request's MAC was valid.
 pub fn refuse(
     query: &[u8],
-    request: &Request<'_>,
+    request: &TsigRecord<'_>,
     key: Option<&Arc<Key>>,
     refusal: Refusal,
     now_s: u64,
     out: &mut Vec<u8>,
 ) {
-    message::reply(query, NOTAUTH, out);
+    message::write_empty_reply(query, NOTAUTH, out);
     let code = refusal.code();
     match (refusal, key) {
         (Refusal::BadTime | Refusal::BadTruncation, Some(key)) => {
@@ -549,7 +549,7 @@ pub fn refuse(
                 prior: request.mac.to_vec(),
                 is_first: true,
             };
-            let now = timers(now_s, 0);
+            let now = encode_timers(now_s, 0);
             let other = if refusal == Refusal::BadTime {
                 now.get(..6).unwrap_or(&[])
             } else {
@@ -559,7 +559,7 @@ pub fn refuse(
             // (RFC 8945, 5.2.3).
             signer.sign_with(out, request.time_s, code, other);
         }
-        _ => append(
+        _ => append_tsig_record(
             out,
             &request.key,
             request.algorithm.wire(),
@@ -578,10 +578,10 @@ pub fn may_be_signed(message: &[u8]) -> bool {
     match u16_at(message, 10) {
         None | Some(0) => false,
         Some(1) => {
-            let question = message.get(HEADER..).and_then(crate::name::wire_len);
-            let at = question.map(|length| HEADER + length + 4);
+            let question = message.get(HEADER_LEN..).and_then(crate::name::wire_len);
+            let offset = question.map(|length| HEADER_LEN + length + 4);
             // The root name followed by type OPT.
-            at.and_then(|at| message.get(at..at + 3)) != Some(&[0, 0, 41])
+            offset.and_then(|offset| message.get(offset..offset + 3)) != Some(&[0, 0, 41])
         }
         Some(_) => true,
     }

@@ -7,14 +7,14 @@ use std::net::IpAddr;
 
 use crate::{
     DnsName, Rtype,
-    form::{self, Names, Token},
+    form::{self, NameSyntax, Token},
     reverse::{ReverseNetwork, pointer_name},
     text::{self, TextError},
 };
 
 const IN_ADDR: &str = ".in-addr.arpa";
 
-pub(crate) fn address(text: &str) -> Option<IpAddr> {
+pub(crate) fn parse_address(text: &str) -> Option<IpAddr> {
     text.trim_end_matches('.').trim_matches(['[', ']']).parse().ok()
 }
 
@@ -53,18 +53,18 @@ fn stray_character(text: &str) -> Option<char> {
 ///
 /// # Errors
 /// A message that says what is wrong and what to write instead.
-pub fn name(text: &str) -> Result<DnsName, String> {
+pub fn parse_name(text: &str) -> Result<DnsName, String> {
     if text.contains("://") {
         return Err("it is a URL; write only the host name".to_owned());
     }
-    if address(text).is_some() {
+    if parse_address(text).is_some() {
         return Err("it is an IP address; write a name, and give that name an A or AAAA record".to_owned());
     }
-    let free = text
+    let instance_len = text
         .find('.')
         .filter(|_| is_service(text))
         .map_or(0, |dot| dot + 1);
-    let (instance, rest) = text.split_at(free);
+    let (instance, rest) = text.split_at(instance_len);
     if rest.contains(['“', '”', '‘', '’', '„', '–', '—']) {
         return Err("it has a typographic quote or dash; type the name again".to_owned());
     }
@@ -92,8 +92,8 @@ pub fn name(text: &str) -> Result<DnsName, String> {
 /// segment of a URL path.
 ///
 /// # Errors
-/// As for [`name`], and for a network that has no reverse zone of its own.
-pub fn zone(text: &str) -> Result<DnsName, String> {
+/// As for [`parse_name`], and for a network that has no reverse zone of its own.
+pub fn parse_zone(text: &str) -> Result<DnsName, String> {
     if text == "=2E" {
         return Ok(DnsName::root());
     }
@@ -103,8 +103,8 @@ pub fn zone(text: &str) -> Result<DnsName, String> {
     let (head, prefix) = text.trim_end_matches('.').split_once('/').unwrap_or((text, ""));
     let is_numeric =
         |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    if address(head).is_none() && !(is_numeric(head) && is_numeric(prefix)) {
-        return name(text);
+    if parse_address(head).is_none() && !(is_numeric(head) && is_numeric(prefix)) {
+        return parse_name(text);
     }
     let network = text
         .trim_end_matches('.')
@@ -117,10 +117,10 @@ pub fn zone(text: &str) -> Result<DnsName, String> {
 /// record.
 ///
 /// # Errors
-/// As for [`name`].
-pub fn owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
-    let Some(address) = address(text).filter(|_| apex.is_reverse()) else {
-        return name(text);
+/// As for [`parse_name`].
+pub fn parse_owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
+    let Some(address) = parse_address(text).filter(|_| apex.is_reverse()) else {
+        return parse_name(text);
     };
     let pointer = pointer_name(address).map_err(|error| error.to_string())?;
     match address {
@@ -142,46 +142,46 @@ pub fn owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
 /// Validates the owner of a new record, to which a client may have appended the zone's name.
 ///
 /// # Errors
-/// As for [`owner`], and for an IP address followed by the name of a reverse zone.
+/// As for [`parse_owner`], and for an IP address followed by the name of a reverse zone.
 pub fn check_owner(text: &str, apex: &DnsName) -> Result<(), String> {
-    let full = owner(text, apex)?.to_string();
-    let relative = full.strip_suffix(&apex.to_string()).and_then(address);
+    let full = parse_owner(text, apex)?.to_string();
+    let relative = full.strip_suffix(&apex.to_string()).and_then(parse_address);
     match relative.filter(|_| apex.to_string().contains(IN_ADDR) && !text.contains('\\')) {
         Some(address) => Err(format!(
             "the record of the address {address} is named `{}`",
-            owner(&address.to_string(), apex)?
+            parse_owner(&address.to_string(), apex)?
         )),
         None => Ok(()),
     }
 }
 
-/// Parses one record's RDATA, applying the rules of [`name`] to the names in it.
-pub fn rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
-    let read = |token: &Token<'_>| Ok(name(token.raw)?.wire().to_vec());
-    text::parse_with(rtype, data, Names::With(&read))
+/// Parses one record's RDATA, applying the rules of [`parse_name`] to the names in it.
+pub fn parse_record_data(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
+    let read = |token: &Token<'_>| Ok(parse_name(token.raw)?.wire().to_vec());
+    text::parse_with(rtype, data, NameSyntax::Custom(&read))
 }
 
 /// Parses a TTL in seconds, or with units as in a zone file. The error is a syntax hint.
-pub fn ttl(text: &str) -> Result<u32, &'static str> {
-    form::period(text.trim_start_matches('+')).ok_or("use seconds, or a duration such as 5m, 1h30m or 2d")
+pub fn parse_ttl(text: &str) -> Result<u32, &'static str> {
+    form::parse_duration(text.trim_start_matches('+')).ok_or("use seconds, or a duration such as 5m, 1h30m or 2d")
 }
 
 /// Unescapes the slash of a classless reverse zone in a formatted name, or in RDATA that ends with such a
 /// name.
 #[must_use]
-pub fn readable(shown: &str) -> String {
-    if shown.trim_end_matches('.').ends_with(IN_ADDR) && !shown.contains('"') {
-        return shown.replace("\\047", "/");
+pub fn unescape_classless(formatted: &str) -> String {
+    if formatted.trim_end_matches('.').ends_with(IN_ADDR) && !formatted.contains('"') {
+        return formatted.replace("\\047", "/");
     }
-    shown.to_owned()
+    formatted.to_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn shown(read: Result<DnsName, String>) -> String {
-        read.map_or_else(|error| error, |name| readable(&name.to_string()))
+    fn name_or_error(result: Result<DnsName, String>) -> String {
+        result.map_or_else(|error| error, |name| unescape_classless(&name.to_string()))
     }
 
     #[test]
@@ -203,9 +203,9 @@ mod tests {
             ("*.example.com", "a zone cannot be a wildcard"),
         ] {
             assert!(
-                shown(zone(text)).starts_with(expected),
+                name_or_error(parse_zone(text)).starts_with(expected),
                 "{text}: {:?}",
-                zone(text)
+                parse_zone(text)
             );
         }
     }
@@ -216,13 +216,13 @@ mod tests {
             ("192.0.0.0/16", "5.2.0.192.in-addr.arpa."),
             ("0/26.2.0.192.in-addr.arpa", "5.0/26.2.0.192.in-addr.arpa."),
         ] {
-            let apex = zone(apex).unwrap();
-            assert_eq!(shown(owner("192.0.2.5", &apex)), expected);
-            assert!(check_owner(&readable(&format!("192.0.2.5.{apex}")), &apex).is_err());
+            let apex = parse_zone(apex).unwrap();
+            assert_eq!(name_or_error(parse_owner("192.0.2.5", &apex)), expected);
+            assert!(check_owner(&unescape_classless(&format!("192.0.2.5.{apex}")), &apex).is_err());
         }
         // Blocklists use names that look like addresses, and so do four nibbles of an IPv6 reverse name.
         for apex in ["list.example", "8.b.d.0.1.0.0.2.ip6.arpa"] {
-            check_owner(&format!("2.0.0.1.{apex}"), &zone(apex).unwrap()).unwrap();
+            check_owner(&format!("2.0.0.1.{apex}"), &parse_zone(apex).unwrap()).unwrap();
         }
     }
 
@@ -249,8 +249,8 @@ mod tests {
             ("SOA", "ns.example root@example.com 1 2 3 4 5", "it contains `@`"),
         ] {
             let rtype = text::parse_type(rtype).unwrap();
-            match rdata(rtype, data) {
-                Ok(wire) => assert_eq!(text::show_rdata(rtype, &wire), expected),
+            match parse_record_data(rtype, data) {
+                Ok(wire) => assert_eq!(text::format_rdata(rtype, &wire), expected),
                 Err(error) => assert!(
                     expected.starts_with("it ") && error.to_string().contains(expected),
                     "{error}"

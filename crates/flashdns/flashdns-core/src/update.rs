@@ -16,7 +16,7 @@ use crate::{
     wire::{self, Reader, Record},
 };
 
-const OPCODE: u16 = 5;
+const UPDATE_OPCODE: u16 = 5;
 const CLASS_IN: u16 = 1;
 const CLASS_NONE: u16 = 254;
 const CLASS_ANY: u16 = 255;
@@ -58,7 +58,7 @@ enum Prerequisite {
     SetExists(DnsName, Rtype),
     SetDoesNotExist(DnsName, Rtype),
     /// The set exists and has exactly these records.
-    SetIs(DnsName, Rtype, Vec<Box<[u8]>>),
+    SetEquals(DnsName, Rtype, Vec<Box<[u8]>>),
 }
 
 /// One operation of an update (RFC 2136, 2.5).
@@ -103,7 +103,7 @@ impl Change {
     }
 
     #[must_use]
-    pub const fn adds(&self) -> bool {
+    pub const fn is_add(&self) -> bool {
         matches!(self, Self::Add { .. })
     }
 }
@@ -119,7 +119,7 @@ pub struct Update {
 /// Whether a message is an update.
 #[must_use]
 pub fn is_update(message: &[u8]) -> bool {
-    message::header(message).is_some_and(|(_, flags)| !flags.is_response() && flags.opcode() == OPCODE)
+    message::header(message).is_some_and(|(_, flags)| !flags.is_response() && flags.opcode() == UPDATE_OPCODE)
 }
 
 impl Update {
@@ -151,37 +151,37 @@ impl Update {
         };
         for _ in 0..reader.count(PREREQUISITE_SECTION) {
             let record = reader.record().ok_or(rcode::FORMERR)?;
-            update.prerequisite(message, &record)?;
+            update.add_prerequisite(message, &record)?;
         }
         for _ in 0..reader.count(UPDATE_SECTION) {
             let record = reader.record().ok_or(rcode::FORMERR)?;
-            update.change(message, &record)?;
+            update.add_change(message, &record)?;
         }
         for _ in 0..reader.additional_count() {
             reader.record().ok_or(rcode::FORMERR)?;
         }
-        if reader.at() != message.len() {
+        if reader.offset() != message.len() {
             return Err(rcode::FORMERR);
         }
         Ok(update)
     }
 
     /// Parses one record of the prerequisite section (RFC 2136, 3.2).
-    fn prerequisite(&mut self, message: &[u8], record: &Record<'_>) -> Result<(), u16> {
+    fn add_prerequisite(&mut self, message: &[u8], record: &Record<'_>) -> Result<(), u16> {
         if record.ttl_s != 0 {
             return Err(rcode::FORMERR);
         }
-        let name = self.inside(record)?;
+        let name = self.owner_in_zone(record)?;
         let is_empty = record.data.is_empty();
         let prerequisite = match (record.class, record.rtype) {
             (CLASS_ANY, Rtype::ANY) if is_empty => Prerequisite::NameInUse(name),
             (CLASS_NONE, Rtype::ANY) if is_empty => Prerequisite::NameNotInUse(name),
-            (CLASS_ANY, rtype) if is_empty && is_data(rtype) => Prerequisite::SetExists(name, rtype),
-            (CLASS_NONE, rtype) if is_empty && is_data(rtype) => Prerequisite::SetDoesNotExist(name, rtype),
-            (CLASS_IN, rtype) if is_data(rtype) => {
-                let rdata = data(message, record)?;
+            (CLASS_ANY, rtype) if is_empty && is_storable(rtype) => Prerequisite::SetExists(name, rtype),
+            (CLASS_NONE, rtype) if is_empty && is_storable(rtype) => Prerequisite::SetDoesNotExist(name, rtype),
+            (CLASS_IN, rtype) if is_storable(rtype) => {
+                let rdata = read_rdata(message, record)?;
                 let existing_rdatas = self.prerequisites.iter_mut().find_map(|existing| match existing {
-                    Prerequisite::SetIs(owner, set_type, rdatas) if *owner == name && *set_type == rtype => {
+                    Prerequisite::SetEquals(owner, set_type, rdatas) if *owner == name && *set_type == rtype => {
                         Some(rdatas)
                     }
                     _ => None,
@@ -190,7 +190,7 @@ impl Update {
                     rdatas.push(rdata);
                     return Ok(());
                 }
-                Prerequisite::SetIs(name, rtype, vec![rdata])
+                Prerequisite::SetEquals(name, rtype, vec![rdata])
             }
             _ => return Err(rcode::FORMERR),
         };
@@ -199,20 +199,20 @@ impl Update {
     }
 
     /// Parses one record of the update section (RFC 2136, 3.4.1).
-    fn change(&mut self, message: &[u8], record: &Record<'_>) -> Result<(), u16> {
-        let name = self.inside(record)?;
-        let is_bare = record.data.is_empty() && record.ttl_s == 0;
+    fn add_change(&mut self, message: &[u8], record: &Record<'_>) -> Result<(), u16> {
+        let name = self.owner_in_zone(record)?;
+        let has_no_ttl_or_data = record.data.is_empty() && record.ttl_s == 0;
         let change = match (record.class, record.rtype) {
-            (CLASS_IN, rtype) if is_data(rtype) => Change::Add {
+            (CLASS_IN, rtype) if is_storable(rtype) => Change::Add {
                 name,
                 rtype,
                 ttl_s: record.ttl_s,
-                rdata: data(message, record)?,
+                rdata: read_rdata(message, record)?,
             },
-            (CLASS_ANY, Rtype::ANY) if is_bare => Change::DeleteName(name),
-            (CLASS_ANY, rtype) if is_bare && is_data(rtype) => Change::DeleteSet(name, rtype),
-            (CLASS_NONE, rtype) if record.ttl_s == 0 && is_data(rtype) => {
-                Change::DeleteRecord(name, rtype, data(message, record)?)
+            (CLASS_ANY, Rtype::ANY) if has_no_ttl_or_data => Change::DeleteName(name),
+            (CLASS_ANY, rtype) if has_no_ttl_or_data && is_storable(rtype) => Change::DeleteSet(name, rtype),
+            (CLASS_NONE, rtype) if record.ttl_s == 0 && is_storable(rtype) => {
+                Change::DeleteRecord(name, rtype, read_rdata(message, record)?)
             }
             _ => return Err(rcode::FORMERR),
         };
@@ -220,7 +220,7 @@ impl Update {
         Ok(())
     }
 
-    fn inside(&self, record: &Record<'_>) -> Result<DnsName, u16> {
+    fn owner_in_zone(&self, record: &Record<'_>) -> Result<DnsName, u16> {
         if record.owner.is_within(&self.zone) {
             Ok(record.owner.clone())
         } else {
@@ -242,14 +242,14 @@ impl Update {
     /// Returns the names in the prerequisites and changes, sorted and without duplicates.
     #[must_use]
     pub fn names(&self) -> Vec<&DnsName> {
-        let looked_at = self.prerequisites.iter().map(|prerequisite| match prerequisite {
+        let prerequisite_names = self.prerequisites.iter().map(|prerequisite| match prerequisite {
             Prerequisite::NameInUse(name)
             | Prerequisite::NameNotInUse(name)
             | Prerequisite::SetExists(name, _)
             | Prerequisite::SetDoesNotExist(name, _)
-            | Prerequisite::SetIs(name, ..) => name,
+            | Prerequisite::SetEquals(name, ..) => name,
         });
-        let mut names: Vec<&DnsName> = looked_at.chain(self.changes.iter().map(Change::name)).collect();
+        let mut names: Vec<&DnsName> = prerequisite_names.chain(self.changes.iter().map(Change::name)).collect();
         names.sort_unstable();
         names.dedup();
         names
@@ -267,7 +267,7 @@ impl Update {
                 Prerequisite::NameNotInUse(name) => (served(name).is_empty(), rcode::YXDOMAIN),
                 Prerequisite::SetExists(name, rtype) => (set(name, *rtype).is_some(), rcode::NXRRSET),
                 Prerequisite::SetDoesNotExist(name, rtype) => (set(name, *rtype).is_none(), rcode::YXRRSET),
-                Prerequisite::SetIs(name, rtype, rdatas) => (
+                Prerequisite::SetEquals(name, rtype, rdatas) => (
                     set(name, *rtype).is_some_and(|set| set.has_same_records(rdatas)),
                     rcode::NXRRSET,
                 ),
@@ -279,28 +279,28 @@ impl Update {
         Ok(())
     }
 
-    /// Applies the changes to `held`, the current records by name (RFC 2136, 3.4.2). A name that is absent
+    /// Applies the changes to `records`, the current records by name (RFC 2136, 3.4.2). A name that is absent
     /// from the map has no records.
     ///
     /// # Errors
     /// REFUSED if the resulting records do not form a valid record set. The map may then be partly updated.
-    pub fn apply(&self, held: &mut BTreeMap<DnsName, Vec<RrSet>>) -> Result<(), u16> {
+    pub fn apply(&self, records: &mut BTreeMap<DnsName, Vec<RrSet>>) -> Result<(), u16> {
         for change in &self.changes {
-            let sets = held.entry(change.name().clone()).or_default();
+            let sets = records.entry(change.name().clone()).or_default();
             let is_apex = *change.name() == self.zone;
             let count = |sets: &[RrSet], rtype| {
                 let set = sets.iter().find(|set| set.rtype() == rtype);
                 set.map_or(0, |set| set.rdatas().len())
             };
             // RFC 2136, 3.4.2.3 and 3.4.2.4: a zone keeps its SOA and its last NS.
-            let is_vital = |rtype| is_apex && matches!(rtype, Rtype::SOA | Rtype::NS);
+            let is_protected = |rtype| is_apex && matches!(rtype, Rtype::SOA | Rtype::NS);
             match change {
                 Change::Add {
                     rtype, ttl_s, rdata, ..
                 } => add(sets, *rtype, *ttl_s, rdata)?,
-                Change::DeleteName(_) if is_apex => sets.retain(|set| is_vital(set.rtype())),
-                Change::DeleteSet(_, rtype) if is_vital(*rtype) => {}
-                Change::DeleteRecord(_, rtype, _) if is_vital(*rtype) && count(sets, *rtype) <= 1 => {}
+                Change::DeleteName(_) if is_apex => sets.retain(|set| is_protected(set.rtype())),
+                Change::DeleteSet(_, rtype) if is_protected(*rtype) => {}
+                Change::DeleteRecord(_, rtype, _) if is_protected(*rtype) && count(sets, *rtype) <= 1 => {}
                 Change::DeleteName(_) => sets.clear(),
                 Change::DeleteSet(_, rtype) => sets.retain(|set| set.rtype() != *rtype),
                 Change::DeleteRecord(_, rtype, rdata) => remove(sets, *rtype, rdata)?,
@@ -311,12 +311,12 @@ impl Update {
 }
 
 /// Whether records of a type can be stored.
-fn is_data(rtype: Rtype) -> bool {
+fn is_storable(rtype: Rtype) -> bool {
     !rtype.is_meta() && rtype.0 != 0
 }
 
-fn data(message: &[u8], record: &Record<'_>) -> Result<Box<[u8]>, u16> {
-    let data = wire::data(message, record).ok_or(rcode::FORMERR)?;
+fn read_rdata(message: &[u8], record: &Record<'_>) -> Result<Box<[u8]>, u16> {
+    let data = wire::decompress_rdata(message, record).ok_or(rcode::FORMERR)?;
     let data: Box<[u8]> = data.into();
     // Validate the RDATA for its type.
     RrSet::new(record.rtype, 0, vec![data.clone()]).map_err(|_| rcode::FORMERR)?;
@@ -324,33 +324,33 @@ fn data(message: &[u8], record: &Record<'_>) -> Result<Box<[u8]>, u16> {
 }
 
 fn add(sets: &mut Vec<RrSet>, rtype: Rtype, ttl_s: u32, rdata: &[u8]) -> Result<(), u16> {
-    let has_alias = sets.iter().any(|set| set.rtype() == Rtype::CNAME);
+    let has_cname = sets.iter().any(|set| set.rtype() == Rtype::CNAME);
     let has_others = sets.iter().any(|set| set.rtype() != Rtype::CNAME);
     // RFC 2136, 3.4.2.2: a record that conflicts with a CNAME is silently ignored, and so is an SOA whose
     // serial is not newer.
-    let passed_over = match rtype {
+    let is_ignored = match rtype {
         Rtype::SOA => {
             let old = sets.iter().find(|set| set.rtype() == Rtype::SOA);
-            let both = old.and_then(serial::of_soa).zip(serial::in_rdata(rdata));
-            !both.is_some_and(|(old, new)| serial::is_newer(new, old))
+            let serials = old.and_then(serial::of_soa).zip(serial::in_rdata(rdata));
+            !serials.is_some_and(|(old, new)| serial::is_newer(new, old))
         }
         Rtype::CNAME => has_others,
-        _ => has_alias,
+        _ => has_cname,
     };
-    if passed_over {
+    if is_ignored {
         return Ok(());
     }
     let old = sets.iter().position(|set| set.rtype() == rtype);
     let mut rdatas: Vec<Box<[u8]>> = match old {
         // These types allow only one record, so the new one replaces the old.
         Some(_) if matches!(rtype, Rtype::CNAME | Rtype::DNAME | Rtype::SOA) => Vec::new(),
-        Some(at) => sets.get(at).map_or_else(Vec::new, |set| set.rdatas().to_vec()),
+        Some(index) => sets.get(index).map_or_else(Vec::new, |set| set.rdatas().to_vec()),
         None => Vec::new(),
     };
-    rdatas.retain(|known| !same_record(rtype, known, rdata));
+    rdatas.retain(|existing| !same_record(rtype, existing, rdata));
     rdatas.push(rdata.into());
     let set = RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::REFUSED)?;
-    match old.and_then(|at| sets.get_mut(at)) {
+    match old.and_then(|index| sets.get_mut(index)) {
         Some(old) => *old = set,
         None => sets.push(set),
     }
@@ -358,16 +358,16 @@ fn add(sets: &mut Vec<RrSet>, rtype: Rtype, ttl_s: u32, rdata: &[u8]) -> Result<
 }
 
 fn remove(sets: &mut Vec<RrSet>, rtype: Rtype, rdata: &[u8]) -> Result<(), u16> {
-    let Some(at) = sets.iter().position(|set| set.rtype() == rtype) else {
+    let Some(index) = sets.iter().position(|set| set.rtype() == rtype) else {
         return Ok(());
     };
-    let Some(old) = sets.get(at) else { return Ok(()) };
+    let Some(old) = sets.get(index) else { return Ok(()) };
     let ttl_s = old.ttl_s();
     let mut rdatas = old.rdatas().to_vec();
-    rdatas.retain(|known| !same_record(rtype, known, rdata));
-    sets.remove(at);
+    rdatas.retain(|existing| !same_record(rtype, existing, rdata));
+    sets.remove(index);
     if !rdatas.is_empty() {
-        sets.insert(at, RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::SERVFAIL)?);
+        sets.insert(index, RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::SERVFAIL)?);
     }
     Ok(())
 }

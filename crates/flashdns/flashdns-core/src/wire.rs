@@ -3,7 +3,7 @@
 
 use crate::{
     limits::{MAX_NAME, MAX_POINTERS},
-    message::HEADER,
+    message::HEADER_LEN,
     name::DnsName,
     rr::Rtype,
 };
@@ -18,36 +18,36 @@ pub(crate) struct Record<'m> {
     /// The RDATA as it is in the message. Names in it may be compressed.
     pub(crate) data: &'m [u8],
     /// Offset of the RDATA in the message.
-    pub(crate) data_at: usize,
+    pub(crate) data_offset: usize,
     /// Offset of the record in the message.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
 }
 
 /// Reads a message sequentially. A method returns `None` if the message is malformed.
 pub(crate) struct Reader<'m> {
     message: &'m [u8],
-    at: usize,
+    offset: usize,
 }
 
-pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    let pair = bytes.get(at..)?.first_chunk()?;
+pub(crate) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    let pair = bytes.get(offset..)?.first_chunk()?;
     Some(u16::from_be_bytes(*pair))
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    let four = bytes.get(at..)?.first_chunk()?;
-    Some(u32::from_be_bytes(*four))
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    let word = bytes.get(offset..)?.first_chunk()?;
+    Some(u32::from_be_bytes(*word))
 }
 
 impl<'m> Reader<'m> {
     /// Creates a reader positioned after the header.
     pub(crate) fn new(message: &'m [u8]) -> Self {
-        Self { message, at: HEADER }
+        Self { message, offset: HEADER_LEN }
     }
 
     /// Returns the current offset in the message.
-    pub(crate) fn at(&self) -> usize {
-        self.at
+    pub(crate) fn offset(&self) -> usize {
+        self.offset
     }
 
     /// Returns a section's record count from the header: 0 question, 1 answer, 2 authority, 3 additional.
@@ -73,67 +73,67 @@ impl<'m> Reader<'m> {
 
     /// Reads a question and returns its name, type and class.
     pub(crate) fn question(&mut self) -> Option<(DnsName, Rtype, u16)> {
-        let (name, at) = name(self.message, self.at)?;
-        let rtype = u16_at(self.message, at)?;
-        let class = u16_at(self.message, at + 2)?;
-        self.at = at + 4;
+        let (name, offset) = read_name(self.message, self.offset)?;
+        let rtype = u16_at(self.message, offset)?;
+        let class = u16_at(self.message, offset + 2)?;
+        self.offset = offset + 4;
         Some((name, Rtype(rtype), class))
     }
 
     pub(crate) fn record(&mut self) -> Option<Record<'m>> {
-        let at = self.at;
-        let (owner, fixed) = name(self.message, at)?;
-        let data_at = fixed + 10;
-        let length = usize::from(u16_at(self.message, fixed + 8)?);
+        let offset = self.offset;
+        let (owner, fields_offset) = read_name(self.message, offset)?;
+        let data_offset = fields_offset + 10;
+        let length = usize::from(u16_at(self.message, fields_offset + 8)?);
         let record = Record {
             owner,
-            rtype: Rtype(u16_at(self.message, fixed)?),
-            class: u16_at(self.message, fixed + 2)?,
-            ttl_s: u32_at(self.message, fixed + 4)?,
-            data: self.message.get(data_at..data_at + length)?,
-            data_at,
-            at,
+            rtype: Rtype(u16_at(self.message, fields_offset)?),
+            class: u16_at(self.message, fields_offset + 2)?,
+            ttl_s: u32_at(self.message, fields_offset + 4)?,
+            data: self.message.get(data_offset..data_offset + length)?,
+            data_offset,
+            offset,
         };
-        self.at = data_at + length;
+        self.offset = data_offset + length;
         Some(record)
     }
 }
 
 /// Reads the name at offset `start`. Returns it in lower case, with the offset after it.
-pub(crate) fn name(message: &[u8], start: usize) -> Option<(DnsName, usize)> {
-    let (wire, end) = written_name(message, start)?;
+pub(crate) fn read_name(message: &[u8], start: usize) -> Option<(DnsName, usize)> {
+    let (wire, end) = decompress_name(message, start)?;
     Some((DnsName::from_wire(&wire).ok()?, end))
 }
 
-/// Like [`name()`], but preserves case. Pointers must point backwards and at most [`MAX_POINTERS`] are
+/// Like [`read_name()`], but preserves case. Pointers must point backwards and at most [`MAX_POINTERS`] are
 /// followed, so the work is bounded for any input.
-fn written_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
+fn decompress_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
     let mut wire = Vec::with_capacity(64);
-    let mut at = start;
+    let mut offset = start;
     let mut end = None;
     let mut jumps = 0;
     loop {
-        match *message.get(at)? {
+        match *message.get(offset)? {
             0 => {
                 wire.push(0);
-                return Some((wire, end.unwrap_or(at + 1)));
+                return Some((wire, end.unwrap_or(offset + 1)));
             }
             length @ 1..=63 => {
-                let label = message.get(at..=at + usize::from(length))?;
+                let label = message.get(offset..=offset + usize::from(length))?;
                 wire.extend_from_slice(label);
                 if wire.len() >= MAX_NAME {
                     return None;
                 }
-                at += label.len();
+                offset += label.len();
             }
             0xc0.. => {
-                let target = usize::from(u16_at(message, at)? & 0x3fff);
+                let target = usize::from(u16_at(message, offset)? & 0x3fff);
                 jumps += 1;
-                if target >= at || jumps > MAX_POINTERS {
+                if target >= offset || jumps > MAX_POINTERS {
                     return None;
                 }
-                end = end.or(Some(at + 2));
-                at = target;
+                end = end.or(Some(offset + 2));
+                offset = target;
             }
             _ => return None,
         }
@@ -145,7 +145,7 @@ fn written_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
 #[must_use]
 pub fn freshness(reply: &[u8]) -> u32 {
     let mut reader = Reader::new(reply);
-    let mut read = || {
+    let mut read_min_ttl = || {
         for _ in 0..reader.question_count() {
             reader.question()?;
         }
@@ -155,19 +155,19 @@ pub fn freshness(reply: &[u8]) -> u32 {
         } else {
             reader.authority_count()
         };
-        let mut least = None;
+        let mut min_ttl_s = None;
         for _ in 0..record_count {
             let ttl_s = reader.record()?.ttl_s;
-            least = Some(least.map_or(ttl_s, |least: u32| least.min(ttl_s)));
+            min_ttl_s = Some(min_ttl_s.map_or(ttl_s, |min_ttl_s: u32| min_ttl_s.min(ttl_s)));
         }
-        least
+        min_ttl_s
     };
-    read().unwrap_or(0)
+    read_min_ttl().unwrap_or(0)
 }
 
 /// For types whose RDATA names a sender may compress (RFC 3597, 4), returns the offset of the first name and
 /// the number of names.
-const fn names_in(rtype: Rtype) -> Option<(usize, usize)> {
+const fn compressed_name_layout(rtype: Rtype) -> Option<(usize, usize)> {
     match rtype.0 {
         // NS, CNAME, PTR, DNAME and the mail types of RFC 1035.
         2 | 3 | 4 | 5 | 7 | 8 | 9 | 12 | 39 => Some((0, 1)),
@@ -181,21 +181,21 @@ const fn names_in(rtype: Rtype) -> Option<(usize, usize)> {
 }
 
 /// Returns a record's RDATA with its names decompressed and their case preserved.
-pub(crate) fn data(message: &[u8], record: &Record<'_>) -> Option<Vec<u8>> {
-    let Some((before, names)) = names_in(record.rtype) else {
+pub(crate) fn decompress_rdata(message: &[u8], record: &Record<'_>) -> Option<Vec<u8>> {
+    let Some((prefix_len, name_count)) = compressed_name_layout(record.rtype) else {
         return Some(record.data.to_vec());
     };
-    let end = record.data_at + record.data.len();
-    let mut data = record.data.get(..before)?.to_vec();
-    let mut at = record.data_at + before;
-    for _ in 0..names {
-        let (name, behind) = written_name(message, at)?;
+    let end = record.data_offset + record.data.len();
+    let mut data = record.data.get(..prefix_len)?.to_vec();
+    let mut offset = record.data_offset + prefix_len;
+    for _ in 0..name_count {
+        let (name, name_end) = decompress_name(message, offset)?;
         data.extend_from_slice(&name);
-        at = behind;
+        offset = name_end;
     }
-    if at > end {
+    if offset > end {
         return None;
     }
-    data.extend_from_slice(message.get(at..end)?);
+    data.extend_from_slice(message.get(offset..end)?);
     Some(data)
 }

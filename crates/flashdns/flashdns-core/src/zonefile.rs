@@ -20,7 +20,7 @@ use crate::{
     name::DnsName,
     rr::{RrSet, RrSetError, Rtype},
     svcb, text,
-    typed::readable,
+    typed::unescape_classless,
 };
 pub use encoding::decode;
 pub use notes::{Note, NoteKind};
@@ -41,24 +41,24 @@ pub struct ZoneFileError {
 
 /// A parse error at a byte offset, before it is converted to a line and column.
 #[derive(Debug)]
-pub(crate) struct Fault {
-    pub(crate) at: usize,
+pub(crate) struct OffsetError {
+    pub(crate) offset: usize,
     pub(crate) reason: String,
 }
 
-impl Fault {
-    pub(crate) fn new(at: usize, reason: impl Into<String>) -> Self {
+impl OffsetError {
+    pub(crate) fn new(offset: usize, reason: impl Into<String>) -> Self {
         let reason = reason.into();
-        Self { at, reason }
+        Self { offset, reason }
     }
 
     fn locate(self, file: Option<&str>, text: &str) -> ZoneFileError {
-        let before = text.as_bytes().get(..self.at.min(text.len())).unwrap_or(&[]);
+        let before = text.as_bytes().get(..self.offset.min(text.len())).unwrap_or(&[]);
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
         let start = before
             .iter()
             .rposition(|byte| *byte == b'\n')
-            .map_or(0, |at| at + 1);
+            .map_or(0, |offset| offset + 1);
         // Count characters by skipping UTF-8 continuation bytes.
         let characters = before.iter().skip(start).filter(|byte| **byte & 0xc0 != 0x80);
         ZoneFileError {
@@ -87,7 +87,7 @@ impl ZoneFile {
     /// Returns the first error, including a missing SOA and records that cannot coexist at one name.
     pub fn read(text: &str, origin: &DnsName) -> Result<Self, ZoneFileError> {
         let contents = ZoneContents::read(text, origin, &BTreeMap::new(), &mut |_, _| Admission::Keep)?;
-        let missing = || Fault::new(0, format!("`{origin}` has no SOA record")).locate(None, text);
+        let missing = || OffsetError::new(0, format!("`{origin}` has no SOA record")).locate(None, text);
         Ok(Self::new(
             origin.clone(),
             contents.soa.ok_or_else(missing)?,
@@ -124,8 +124,8 @@ impl ZoneFile {
     /// Fails only if the SOA set has another type, which cannot happen for a parsed zone.
     pub fn add_to(self, catalog: &mut Catalog) -> Result<(), RrSetError> {
         let Self { apex, soa, mut names } = self;
-        let fixed = names.remove(&apex).unwrap_or_default();
-        catalog.add_zone_records(&apex, &soa, fixed)?;
+        let apex_records = names.remove(&apex).unwrap_or_default();
+        catalog.add_zone_records(&apex, &soa, apex_records)?;
         for (name, sets) in names {
             catalog.set_records(&name, sets);
         }
@@ -136,7 +136,7 @@ impl ZoneFile {
     /// absolute names.
     #[must_use]
     pub fn write(&self) -> String {
-        let mut text = format!("$ORIGIN {}\n", readable(&self.apex.to_string()));
+        let mut text = format!("$ORIGIN {}\n", unescape_classless(&self.apex.to_string()));
         let apex = self.names.get_key_value(&self.apex);
         let others = self.names.iter().filter(|(name, _)| **name != self.apex);
         write_set(&mut text, &self.apex, &self.soa);
@@ -150,13 +150,13 @@ impl ZoneFile {
 }
 
 fn write_set(text: &mut String, name: &DnsName, set: &RrSet) {
-    let name = readable(&name.to_string());
-    let rtype = text::show_type(set.rtype());
+    let name = unescape_classless(&name.to_string());
+    let rtype = text::format_type(set.rtype());
     for rdata in set.rdatas() {
-        let data = text::show_rdata(set.rtype(), rdata);
+        let data = text::format_rdata(set.rtype(), rdata);
         let data = match set.rtype() {
             Rtype::SVCB | Rtype::HTTPS => svcb::portable(&data),
-            _ => readable(&data),
+            _ => unescape_classless(&data),
         };
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{name} {} IN {rtype} {data}", set.ttl_s());
@@ -221,7 +221,7 @@ impl ZoneContents {
 pub fn included_files(text: &str) -> Vec<(usize, String)> {
     let mut lexer = Lexer::new(text);
     let mut files = Vec::new();
-    while let Ok(Some(entry)) = lexer.entry() {
+    while let Ok(Some(entry)) = lexer.next_entry() {
         if let [directive, file, ..] = entry.tokens.as_slice()
             && directive.raw.eq_ignore_ascii_case("$INCLUDE")
         {

@@ -3,11 +3,11 @@
 
 use std::cell::OnceCell;
 
-use crate::common::{Edns, ask, load, query, show, zone};
+use crate::common::{Edns, query_text, load, query, format_reply, zone};
 use expect_test::{Expect, expect};
 use flashdns_core::{
-    Addresses, Ask, Catalog, Elsewhere, Outcome, Rtype, Snapshot, Transport, answer, answer_to,
-    forward::{Answer, Asked},
+    Addresses, QueryContext, Catalog, ExternalTarget, Outcome, Rtype, Snapshot, Transport, answer, answer_with_context,
+    forward::{UpstreamResponse, ForwardQuery},
     zonefile::ZoneFile,
 };
 
@@ -41,14 +41,14 @@ unknown TYPE65280 \\# 3 010203
 ";
 
 fn check(snapshot: &Snapshot, name: &str, rtype: Rtype, expected: Expect) {
-    expected.assert_eq(&ask(snapshot, name, rtype));
+    expected.assert_eq(&query_text(snapshot, name, rtype));
 }
 
 #[test]
 fn positive_answers() {
-    let z = zone("example.", ZONE);
+    let snapshot = zone("example.", ZONE);
     check(
-        &z,
+        &snapshot,
         "WWW.example",
         Rtype::A,
         expect![[r#"
@@ -59,7 +59,7 @@ fn positive_answers() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "mail.example",
         Rtype::MX,
         expect![[r#"
@@ -72,7 +72,7 @@ fn positive_answers() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "example",
         Rtype::SOA,
         expect![[r#"
@@ -82,7 +82,7 @@ fn positive_answers() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "example",
         Rtype::NS,
         expect![[r#"
@@ -93,7 +93,7 @@ fn positive_answers() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "unknown.example",
         Rtype(65280),
         expect![[r#"
@@ -106,10 +106,10 @@ fn positive_answers() {
 
 #[test]
 fn negative_answers() {
-    let z = zone("example.", ZONE);
+    let snapshot = zone("example.", ZONE);
     // The negative TTL is the lower of the SOA's TTL (3600) and its MINIMUM (60), per RFC 2308.
     check(
-        &z,
+        &snapshot,
         "no.such.example",
         Rtype::A,
         expect![[r#"
@@ -119,7 +119,7 @@ fn negative_answers() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "www.example",
         Rtype::TXT,
         expect![[r#"
@@ -130,7 +130,7 @@ fn negative_answers() {
     );
     // An empty non-terminal exists, so the response is NODATA rather than NXDOMAIN.
     check(
-        &z,
+        &snapshot,
         "ent.example",
         Rtype::A,
         expect![[r#"
@@ -140,7 +140,7 @@ fn negative_answers() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "elsewhere.test",
         Rtype::A,
         expect![[r#"
@@ -151,10 +151,10 @@ fn negative_answers() {
 }
 
 #[test]
-fn aliases() {
-    let z = zone("example.", ZONE);
+fn cname_chains() {
+    let snapshot = zone("example.", ZONE);
     check(
-        &z,
+        &snapshot,
         "chain1.example",
         Rtype::AAAA,
         expect![[r#"
@@ -167,7 +167,7 @@ fn aliases() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "alias.example",
         Rtype::CNAME,
         expect![[r#"
@@ -178,7 +178,7 @@ fn aliases() {
     );
     // RFC 6604: the response code describes the last name in the chain.
     check(
-        &z,
+        &snapshot,
         "gone.example",
         Rtype::A,
         expect![[r#"
@@ -189,7 +189,7 @@ fn aliases() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "out.example",
         Rtype::A,
         expect![[r#"
@@ -199,7 +199,7 @@ fn aliases() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "loop1.example",
         Rtype::A,
         expect![[r#"
@@ -213,9 +213,9 @@ fn aliases() {
 
 #[test]
 fn wildcards() {
-    let z = zone("example.", ZONE);
+    let snapshot = zone("example.", ZONE);
     check(
-        &z,
+        &snapshot,
         "x.y.wild.example",
         Rtype::TXT,
         expect![[r#"
@@ -226,7 +226,7 @@ fn wildcards() {
     );
     // RFC 4592, 2.2.1: a name that exists hides the wildcard, for all types and for names below.
     check(
-        &z,
+        &snapshot,
         "host.wild.example",
         Rtype::TXT,
         expect![[r#"
@@ -236,7 +236,7 @@ fn wildcards() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "x.host.wild.example",
         Rtype::TXT,
         expect![[r#"
@@ -246,7 +246,7 @@ fn wildcards() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "x.walias.example",
         Rtype::A,
         expect![[r#"
@@ -261,9 +261,9 @@ fn wildcards() {
 
 #[test]
 fn delegations() {
-    let z = zone("example.", ZONE);
+    let snapshot = zone("example.", ZONE);
     check(
-        &z,
+        &snapshot,
         "a.sub.example",
         Rtype::A,
         expect![[r#"
@@ -276,7 +276,7 @@ fn delegations() {
     );
     // DS belongs to the parent's side of the cut (RFC 4035, 3.1.4.1).
     check(
-        &z,
+        &snapshot,
         "sub.example",
         Rtype(43),
         expect![[r#"
@@ -296,9 +296,9 @@ fn the_closest_zone_answers() {
         "deep.sub.example.",
         "@ 60 SOA ns.a. h.a. 9 1 1 1 5\n@ 60 NS ns.a.\nx 60 A 192.0.2.7\n",
     );
-    let z = catalog.snapshot(serial);
+    let snapshot = catalog.snapshot(serial);
     check(
-        &z,
+        &snapshot,
         "x.deep.sub.example",
         Rtype::A,
         expect![[r#"
@@ -308,7 +308,7 @@ fn the_closest_zone_answers() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "y.deep.sub.example",
         Rtype::A,
         expect![[r#"
@@ -321,9 +321,9 @@ fn the_closest_zone_answers() {
 
 #[test]
 fn any_is_answered_with_the_smallest_set() {
-    let z = zone("example.", ZONE);
+    let snapshot = zone("example.", ZONE);
     check(
-        &z,
+        &snapshot,
         "www.example",
         Rtype::ANY,
         expect![[r#"
@@ -335,10 +335,10 @@ fn any_is_answered_with_the_smallest_set() {
 }
 
 #[test]
-fn transfers_and_other_kinds_are_refused() {
-    let z = zone("example.", ZONE);
+fn axfr_and_meta_types_are_rejected() {
+    let snapshot = zone("example.", ZONE);
     check(
-        &z,
+        &snapshot,
         "example",
         Rtype::AXFR,
         expect![[r#"
@@ -347,7 +347,7 @@ fn transfers_and_other_kinds_are_refused() {
     "#]],
     );
     check(
-        &z,
+        &snapshot,
         "example",
         Rtype(250),
         expect![[r#"
@@ -361,26 +361,26 @@ fn reply(snapshot: &Snapshot, query: &[u8], transport: Transport) -> Option<Vec<
     let mut out = vec![1, 2, 3];
     match answer(snapshot, query, transport, &mut out) {
         Outcome::Reply { .. } => Some(out),
-        Outcome::Silence => None,
+        Outcome::NoReply => None,
     }
 }
 
 #[test]
-fn large_answers_are_cut_over_udp_only() {
+fn large_answers_are_truncated_over_udp_only() {
     let records: String = (0..60).map(|n| format!("big 60 TXT \"{n:0100}\"\n")).collect();
-    let z = zone("example.", &format!("{ZONE}{records}"));
-    for (edns, most) in [
+    let snapshot = zone("example.", &format!("{ZONE}{records}"));
+    for (edns, max_len) in [
         (None, 512),
         (Some(4096), 1232),
         (Some(100), 512),
         (Some(1000), 1000),
     ] {
         let query = query("big.example", 16, edns.map(|size| Edns { size, version: 0 }));
-        let udp = reply(&z, &query, Transport::Udp).unwrap();
-        assert!(udp.len() <= most, "{} bytes", udp.len());
-        assert!(show(&udp).starts_with("NOERROR aa tc rd"), "{}", show(&udp));
-        let tcp = reply(&z, &query, Transport::Tcp).unwrap();
-        assert_eq!(show(&tcp).matches("TXT \"0").count(), 60);
+        let udp = reply(&snapshot, &query, Transport::Udp).unwrap();
+        assert!(udp.len() <= max_len, "{} bytes", udp.len());
+        assert!(format_reply(&udp).starts_with("NOERROR aa tc rd"), "{}", format_reply(&udp));
+        let tcp = reply(&snapshot, &query, Transport::Tcp).unwrap();
+        assert_eq!(format_reply(&tcp).matches("TXT \"0").count(), 60);
     }
 }
 
@@ -389,9 +389,9 @@ fn glue_that_does_not_fit_sets_tc() {
     let servers: String = (0..20)
         .map(|n| format!("cut 60 NS ns{n:040}.cut\nns{n:040}.cut 60 A 192.0.2.1\n"))
         .collect();
-    let z = zone("example.", &format!("{ZONE}{servers}"));
+    let snapshot = zone("example.", &format!("{ZONE}{servers}"));
     let udp = reply(
-        &z,
+        &snapshot,
         &query(
             "x.cut.example",
             1,
@@ -403,14 +403,14 @@ fn glue_that_does_not_fit_sets_tc() {
         Transport::Udp,
     )
     .unwrap();
-    assert!(show(&udp).starts_with("NOERROR tc rd"), "{}", show(&udp));
+    assert!(format_reply(&udp).starts_with("NOERROR tc rd"), "{}", format_reply(&udp));
 }
 
 #[test]
-fn edns() {
-    let z = zone("example.", ZONE);
-    let bad = reply(
-        &z,
+fn edns_version_and_unknown_options() {
+    let snapshot = zone("example.", ZONE);
+    let bad_version_reply = reply(
+        &snapshot,
         &query(
             "www.example",
             1,
@@ -422,10 +422,10 @@ fn edns() {
         Transport::Udp,
     )
     .unwrap();
-    assert!(show(&bad).starts_with("BADVERS rd"), "{}", show(&bad));
-    let plain = reply(&z, &query("www.example", 1, None), Transport::Udp).unwrap();
+    assert!(format_reply(&bad_version_reply).starts_with("BADVERS rd"), "{}", format_reply(&bad_version_reply));
+    let plain = reply(&snapshot, &query("www.example", 1, None), Transport::Udp).unwrap();
     assert_eq!(plain[11], 0, "a query without OPT gets no OPT");
-    let mut options = query(
+    let mut query_with_option = query(
         "www.example",
         1,
         Some(Edns {
@@ -433,13 +433,13 @@ fn edns() {
             version: 0,
         }),
     );
-    let end = options.len();
-    options[end - 2..].copy_from_slice(&6_u16.to_be_bytes());
-    options.extend([0xfd, 0xe9, 0, 2, 7, 7]);
-    let ignored = reply(&z, &options, Transport::Udp).unwrap();
-    assert!(show(&ignored).starts_with("NOERROR aa rd"), "{}", show(&ignored));
+    let end = query_with_option.len();
+    query_with_option[end - 2..].copy_from_slice(&6_u16.to_be_bytes());
+    query_with_option.extend([0xfd, 0xe9, 0, 2, 7, 7]);
+    let option_reply = reply(&snapshot, &query_with_option, Transport::Udp).unwrap();
+    assert!(format_reply(&option_reply).starts_with("NOERROR aa rd"), "{}", format_reply(&option_reply));
     assert_eq!(
-        ignored[ignored.len() - 11..],
+        option_reply[option_reply.len() - 11..],
         [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0]
     );
 }
@@ -447,7 +447,7 @@ fn edns() {
 /// Checks the response code for each malformed or unsupported packet. `None` means that no reply is sent.
 #[test]
 fn hostile_packets() {
-    let z = zone("example.", ZONE);
+    let snapshot = zone("example.", ZONE);
     let good = query(
         "www.example",
         1,
@@ -457,9 +457,9 @@ fn hostile_packets() {
         }),
     );
     let plain = query("www.example", 1, None);
-    let with = |base: &[u8], at: usize, bytes: &[u8]| {
+    let patch = |base: &[u8], offset: usize, bytes: &[u8]| {
         let mut packet = base.to_vec();
-        packet[at..at + bytes.len()].copy_from_slice(bytes);
+        packet[offset..offset + bytes.len()].copy_from_slice(bytes);
         packet
     };
     let name = |labels: &[usize]| {
@@ -471,82 +471,82 @@ fn hostile_packets() {
         packet.extend([0, 0, 1, 0, 1]);
         packet
     };
-    let twice = [&with(&good, 10, &[0, 2])[..], &good[good.len() - 11..]].concat();
+    let duplicate_opt = [&patch(&good, 10, &[0, 2])[..], &good[good.len() - 11..]].concat();
     let cases: Vec<(&str, Vec<u8>, Option<u8>)> = vec![
         ("empty", vec![], None),
         ("half a header", good[..11].to_vec(), None),
-        ("a response", with(&good, 2, &[0x81]), None),
-        ("no question", with(&good, 4, &[0, 0]), Some(1)),
-        ("two questions", with(&good, 4, &[0, 2]), Some(1)),
-        ("65535 questions", with(&good, 4, &[0xff, 0xff]), Some(1)),
-        ("65535 answers", with(&good, 6, &[0xff, 0xff]), Some(1)),
-        ("65535 authorities", with(&good, 8, &[0xff, 0xff]), Some(1)),
-        ("65535 additional", with(&good, 10, &[0xff, 0xff]), Some(1)),
+        ("a response", patch(&good, 2, &[0x81]), None),
+        ("no question", patch(&good, 4, &[0, 0]), Some(1)),
+        ("two questions", patch(&good, 4, &[0, 2]), Some(1)),
+        ("65535 questions", patch(&good, 4, &[0xff, 0xff]), Some(1)),
+        ("65535 answers", patch(&good, 6, &[0xff, 0xff]), Some(1)),
+        ("65535 authorities", patch(&good, 8, &[0xff, 0xff]), Some(1)),
+        ("65535 additional", patch(&good, 10, &[0xff, 0xff]), Some(1)),
         (
             "a name that points at itself",
-            with(&plain, 12, &[0xc0, 12]),
+            patch(&plain, 12, &[0xc0, 12]),
             Some(1),
         ),
         (
             "a name that points forward",
-            with(&plain, 12, &[0xc0, 40]),
+            patch(&plain, 12, &[0xc0, 40]),
             Some(1),
         ),
-        ("a label of 64", with(&plain, 12, &[64]), Some(1)),
+        ("a label of 64", patch(&plain, 12, &[64]), Some(1)),
         ("a name of 255", name(&[63, 63, 63, 61]), Some(5)),
         ("a name of 256", name(&[63, 63, 63, 62]), Some(1)),
-        ("two OPT", twice, Some(1)),
+        ("two OPT", duplicate_opt, Some(1)),
         (
             "OPT that is not at the root",
-            with(&good, good.len() - 11, &[0xc0, 12, 0, 41, 4, 0xd0, 0, 0, 0, 0, 0]),
+            patch(&good, good.len() - 11, &[0xc0, 12, 0, 41, 4, 0xd0, 0, 0, 0, 0, 0]),
             Some(1),
         ),
         (
             "OPT with a wrong length",
-            with(&good, good.len() - 1, &[9]),
+            patch(&good, good.len() - 1, &[9]),
             Some(1),
         ),
         ("trailing garbage", [&good[..], b"x"].concat(), Some(1)),
-        ("NOTIFY", with(&good, 2, &[0x24]), Some(4)),
-        ("UPDATE", with(&good, 2, &[0x28]), Some(4)),
-        ("class CH", with(&plain, plain.len() - 1, &[3]), Some(5)),
+        ("NOTIFY", patch(&good, 2, &[0x24]), Some(4)),
+        ("UPDATE", patch(&good, 2, &[0x28]), Some(4)),
+        ("class CH", patch(&plain, plain.len() - 1, &[3]), Some(5)),
     ];
-    for (what, packet, expected) in cases {
+    for (case, packet, expected) in cases {
         for transport in [Transport::Udp, Transport::Tcp] {
-            let rcode = reply(&z, &packet, transport).map(|reply| reply[3] & 0xf);
-            assert_eq!(rcode, expected, "{what}");
+            let rcode = reply(&snapshot, &packet, transport).map(|reply| reply[3] & 0xf);
+            assert_eq!(rcode, expected, "{case}");
         }
     }
     for end in 12..good.len() {
         assert_eq!(
-            reply(&z, &good[..end], Transport::Udp).unwrap()[3] & 0xf,
+            reply(&snapshot, &good[..end], Transport::Udp).unwrap()[3] & 0xf,
             1,
             "truncated at {end}"
         );
     }
 }
 
-/// Sends an address query, with `known` as the resolved addresses of the external ALIAS target. Returns the
+/// Sends an address query, with `resolved` as the resolved addresses of the external ALIAS target. Returns the
 /// formatted reply, and the target that the caller would have to resolve, if any.
-fn ask_alias(
+fn query_alias(
     snapshot: &Snapshot,
     name: &str,
     rtype: Rtype,
-    known: Option<&Addresses>,
+    resolved: Option<&Addresses>,
 ) -> (String, Option<String>) {
-    let place = OnceCell::new();
-    let ask = Ask {
+    let unresolved_target = OnceCell::new();
+    let context = QueryContext {
         may_recurse: false,
         transport: Transport::Udp,
-        room: 0,
+        reserved_bytes: 0,
         cookies: None,
         now_s: 0,
         guest: None,
-        elsewhere: known.map_or(Elsewhere::Wanted(&place), Elsewhere::Known),
+        external_target: resolved.map_or(ExternalTarget::Pending(&unresolved_target), ExternalTarget::Resolved),
     };
     let mut reply = Vec::new();
-    answer_to(snapshot, &query(name, rtype.0, None), &ask, &mut reply);
-    (show(&reply), place.get().map(ToString::to_string))
+    answer_with_context(snapshot, &query(name, rtype.0, None), &context, &mut reply);
+    (format_reply(&reply), unresolved_target.get().map(ToString::to_string))
 }
 
 #[test]
@@ -570,7 +570,7 @@ fn an_alias_has_the_addresses_of_another_name() {
     }
     let snapshot = catalog.snapshot(7);
     let negative = "@ example 60 SOA ns.example. h.example. 7 1 2 3 60\n";
-    for (name, rtype, shown) in [
+    for (name, rtype, expected) in [
         (
             "example",
             Rtype::A,
@@ -587,61 +587,61 @@ fn an_alias_has_the_addresses_of_another_name() {
         ("none.example", Rtype::A, negative),
         ("loop.example", Rtype::A, negative),
     ] {
-        let (reply, wanted) = ask_alias(&snapshot, name, rtype, None);
+        let (reply, unresolved_target) = query_alias(&snapshot, name, rtype, None);
         let head = format!(
             "NOERROR aa rd\n? {name} {}\n",
-            flashdns_core::text::show_type(rtype)
+            flashdns_core::text::format_type(rtype)
         );
-        assert_eq!((reply, wanted), (format!("{head}{shown}"), None), "{name}");
+        assert_eq!((reply, unresolved_target), (format!("{head}{expected}"), None), "{name}");
     }
 
     // An external target must be resolved first. The query fails until its addresses are supplied.
-    let (reply, wanted) = ask_alias(&snapshot, "to.example", Rtype::A, None);
+    let (reply, unresolved_target) = query_alias(&snapshot, "to.example", Rtype::A, None);
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
-    assert_eq!(wanted.as_deref(), Some("lb.test."));
-    let there = zone(
+    assert_eq!(unresolved_target.as_deref(), Some("lb.test."));
+    let external_zone = zone(
         "test.",
         "$TTL 40\n@ SOA ns h 1 2 3 4 5\nlb CNAME pool\npool A 198.51.100.7\n",
     );
-    let asked = Asked::new("lb.test".parse().unwrap(), Rtype::A);
+    let upstream_query = ForwardQuery::new("lb.test".parse().unwrap(), Rtype::A);
     let mut reply = Vec::new();
-    answer(&there, &asked.query([1, 2]), Transport::Udp, &mut reply);
-    let said = Answer::read(&asked, [1, 2], &reply).unwrap();
-    let (reply, _) = ask_alias(
+    answer(&external_zone, &upstream_query.to_message([1, 2]), Transport::Udp, &mut reply);
+    let upstream_answer = UpstreamResponse::read(&upstream_query, [1, 2], &reply).unwrap();
+    let (reply, _) = query_alias(
         &snapshot,
         "to.example",
         Rtype::A,
-        Some(&said.addresses(Rtype::A, 10)),
+        Some(&upstream_answer.addresses(Rtype::A, 10)),
     );
-    let shown = "NOERROR aa rd\n? to.example A\n= out.example 30 A 198.51.100.7\n= to.example 300 CNAME out.example.\n";
-    assert_eq!(reply, shown);
-    let (reply, _) = ask_alias(
+    let expected = "NOERROR aa rd\n? to.example A\n= out.example 30 A 198.51.100.7\n= to.example 300 CNAME out.example.\n";
+    assert_eq!(reply, expected);
+    let (reply, _) = query_alias(
         &snapshot,
         "out.example",
         Rtype::AAAA,
-        Some(&said.addresses(Rtype::AAAA, 10)),
+        Some(&upstream_answer.addresses(Rtype::AAAA, 10)),
     );
     assert!(
         reply.starts_with("NOERROR aa rd") && reply.contains("SOA"),
         "{reply}"
     );
-    let (reply, _) = ask_alias(
+    let (reply, _) = query_alias(
         &snapshot,
         "out.example",
         Rtype::A,
-        Some(&Answer::failure().addresses(Rtype::A, 0)),
+        Some(&UpstreamResponse::failure().addresses(Rtype::A, 0)),
     );
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
     // A referral does not prove that the target has no addresses, so the result is SERVFAIL rather than
     // NODATA.
-    let above = zone(
+    let delegating_zone = zone(
         "test.",
         "$TTL 40\n@ SOA ns h 1 2 3 4 5\nlb NS ns.lb\nns.lb A 198.51.100.8\n",
     );
     let mut reply = Vec::new();
-    answer(&above, &asked.query([1, 2]), Transport::Udp, &mut reply);
-    let said = Answer::read(&asked, [1, 2], &reply).unwrap();
-    let addresses = said.addresses(Rtype::A, 0);
-    let (reply, _) = ask_alias(&snapshot, "out.example", Rtype::A, Some(&addresses));
+    answer(&delegating_zone, &upstream_query.to_message([1, 2]), Transport::Udp, &mut reply);
+    let upstream_answer = UpstreamResponse::read(&upstream_query, [1, 2], &reply).unwrap();
+    let addresses = upstream_answer.addresses(Rtype::A, 0);
+    let (reply, _) = query_alias(&snapshot, "out.example", Rtype::A, Some(&addresses));
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
 }

@@ -51,19 +51,19 @@ fn read(path: &Path) -> ZoneContents {
     read_with(&bytes, &includes.collect()).unwrap_or_else(|error| panic!("{path:?}: {error}"))
 }
 
-fn written(contents: &ZoneContents) -> String {
+fn to_zone_text(contents: &ZoneContents) -> String {
     ZoneFile::new(apex(), contents.soa.clone().unwrap(), contents.names.clone()).write()
 }
 
 /// Writes every record in the generic form of RFC 3597, so that BIND rather than our own formatter interprets
 /// the bytes.
-fn generic(contents: &ZoneContents) -> String {
+fn to_generic_text(contents: &ZoneContents) -> String {
     let mut text = String::new();
     let soa = (apex(), vec![contents.soa.clone().unwrap()]);
     for (name, sets) in [(&soa.0, &soa.1)].into_iter().chain(&contents.names) {
         for set in sets {
             for rdata in set.rdatas() {
-                let data = text::show_rdata(Rtype(65_280), rdata);
+                let data = text::format_rdata(Rtype(65_280), rdata);
                 writeln!(text, "{name} {} TYPE{} {data}", set.ttl_s(), set.rtype().0).unwrap();
             }
         }
@@ -72,7 +72,7 @@ fn generic(contents: &ZoneContents) -> String {
 }
 
 /// Returns the records of `file` as `named-compilezone` prints them.
-fn compiled(file: &Path) -> BTreeSet<String> {
+fn compile_with_bind(file: &Path) -> BTreeSet<String> {
     let output = Command::new("named-compilezone")
         .args(["-i", "none", "-k", "ignore", "-o", "-", "example.com"])
         .arg(file)
@@ -103,19 +103,19 @@ fn files_that_bind_loads_give_the_same_records() {
         return test_env::skip("named-compilezone is not installed (apt install bind9-utils)");
     }
     let scratch = tempfile::tempdir().unwrap();
-    let ours = scratch.path().join("zone");
+    let our_file = scratch.path().join("zone");
     for file in files("bind") {
         let contents = read(&file);
-        let expected = compiled(&file);
+        let expected = compile_with_bind(&file);
         assert!(expected.len() >= 3, "{file:?}");
-        for text in [generic(&contents), written(&contents)] {
-            std::fs::write(&ours, &text).unwrap();
-            let found = compiled(&ours);
-            let different: Vec<_> = found.symmetric_difference(&expected).collect();
-            assert!(different.is_empty(), "{file:?}: {different:#?}");
+        for text in [to_generic_text(&contents), to_zone_text(&contents)] {
+            std::fs::write(&our_file, &text).unwrap();
+            let actual = compile_with_bind(&our_file);
+            let differences: Vec<_> = actual.symmetric_difference(&expected).collect();
+            assert!(differences.is_empty(), "{file:?}: {differences:#?}");
         }
     }
-    let all_types = written(&read(&directory("bind").join("all-types.zone")));
+    let all_types = to_zone_text(&read(&directory("bind").join("all-types.zone")));
     assert_eq!(
         all_types.matches("\\#").count(),
         2,
@@ -124,17 +124,17 @@ fn files_that_bind_loads_give_the_same_records() {
 }
 
 #[test]
-fn other_files_give_what_their_authors_meant() {
-    let mut all = String::new();
+fn files_that_bind_misreads_parse_as_intended() {
+    let mut output = String::new();
     for file in files("other") {
         let contents = read(&file);
-        writeln!(all, "== {}", file.file_name().unwrap().display()).unwrap();
-        all += &written(&contents);
+        writeln!(output, "== {}", file.file_name().unwrap().display()).unwrap();
+        output += &to_zone_text(&contents);
         for note in contents.notes {
-            writeln!(all, "; {:?} {:?}: {}", note.kind, note.lines, note.reason).unwrap();
+            writeln!(output, "; {:?} {:?}: {}", note.kind, note.lines, note.reason).unwrap();
         }
     }
-    expect_file![directory("other.expected")].assert_eq(&all);
+    expect_file![directory("other.expected")].assert_eq(&output);
 }
 
 #[test]
@@ -214,7 +214,7 @@ proptest! {
         rdata in vec(prop_oneof![4 => 0..4u8, 1 => any::<u8>()], 0..24),
     ) {
         if let Ok(set) = flashdns_core::RrSet::new(Rtype(rtype), 1, vec![rdata.clone().into()]) {
-            let line = format!("t 1 TYPE{rtype} {}", text::show_rdata(Rtype(rtype), &rdata));
+            let line = format!("t 1 TYPE{rtype} {}", text::format_rdata(Rtype(rtype), &rdata));
             let contents = read_with(line.as_bytes(), &BTreeMap::new());
             prop_assert_eq!(contents.map(|contents| contents.names.into_values().next()), Ok(Some(vec![set])), "{}", line);
         }

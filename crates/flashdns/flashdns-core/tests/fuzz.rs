@@ -22,36 +22,36 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Edns, query, show};
-use crate::differential::zones::{Random, question, zone_text};
+use crate::common::{Edns, query, format_reply};
+use crate::differential::zones::{Random, random_query, zone_text};
 use domain::base::Message;
 use flashdns_core::{
-    Ask, DnsName, Elsewhere, Outcome, Snapshot, Transport, answer_to,
+    QueryContext, DnsName, ExternalTarget, Outcome, Snapshot, Transport, answer_with_context,
     cookie::Cookies,
-    forward::{Answer, Asked},
+    forward::{UpstreamResponse, ForwardQuery},
     freshness,
-    incoming::{self, Incoming, Query},
+    incoming::{self, InboundTransfer, Query},
     transfer::{self, Transfer},
-    tsig::{self, Algorithm, Key, Replies, Signer},
+    tsig::{self, Algorithm, Key, ReplyVerifier, Signer},
     update::Update,
     zonefile::ZoneFile,
 };
 
 /// Total run time of all fuzz targets.
-const SECONDS: u64 = 4;
+const RUN_TIME_S: u64 = 4;
 /// Maximum number of inputs in a target's corpus.
-const MAX_KEPT: usize = 4096;
-const MAX_INPUT: usize = 16_384;
+const MAX_CORPUS_SIZE: usize = 4096;
+const MAX_INPUT_BYTES: usize = 16_384;
 /// Maximum growth of resident memory per target. It allows for the corpus and for memory that the allocator
 /// retains.
-const MAX_GROWTH: usize = 128 << 20;
+const MAX_GROWTH_BYTES: usize = 128 << 20;
 const ZONE: &str = "o.";
 const NOW_S: u64 = 1_800_000_000;
 
 /// Guard that prints the target's name and the current input if the test panics.
-struct Told<'i>(&'static str, &'i [u8]);
+struct PrintInputOnPanic<'i>(&'static str, &'i [u8]);
 
-impl Drop for Told<'_> {
+impl Drop for PrintInputOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let hex: String = self.1.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -60,95 +60,95 @@ impl Drop for Told<'_> {
     }
 }
 
-fn resident() -> usize {
+fn resident_bytes() -> usize {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
     text.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
 
 /// Applies up to eight random mutations to `input`. Some of them splice in bytes from `other`.
-fn bend(random: &mut Random, input: &mut Vec<u8>, other: &[u8]) {
-    const TELLING: [u8; 10] = [0, 1, 12, 0x29, 0x3f, 0x40, 0x7f, 0x80, 0xc0, 0xff];
+fn mutate(random: &mut Random, input: &mut Vec<u8>, other: &[u8]) {
+    const INTERESTING_BYTES: [u8; 10] = [0, 1, 12, 0x29, 0x3f, 0x40, 0x7f, 0x80, 0xc0, 0xff];
     for _ in 0..=random.below(8) {
         let at = random.below(input.len() + 1);
         let end = at + random.below(input.len() - at + 1).min(64);
         match random.below(8) {
             0 if at < input.len() => input[at] ^= 1 << random.below(8),
-            1 if at < input.len() => input[at] = TELLING[random.below(TELLING.len())],
+            1 if at < input.len() => input[at] = INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())],
             2 if at < input.len() => input[at] = input[at].wrapping_add(1),
             3 => drop(input.drain(at..end)),
             4 => input.truncate(at),
             5 => {
-                let again = input[at..end].to_vec();
-                input.splice(at..at, again);
+                let duplicate = input[at..end].to_vec();
+                input.splice(at..at, duplicate);
             }
             6 => {
                 let from = random.below(other.len() + 1);
                 let to = from + random.below(other.len() - from + 1).min(64);
                 input.splice(at..end, other[from..to].iter().copied());
             }
-            _ => input.insert(at, TELLING[random.below(TELLING.len())]),
+            _ => input.insert(at, INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())]),
         }
     }
-    input.truncate(MAX_INPUT);
+    input.truncate(MAX_INPUT_BYTES);
 }
 
 /// Fuzzes one target until its share of the run time is used up. `run` returns a coarse hash of the outcome,
 /// which takes the place of coverage feedback.
-fn search(name: &'static str, random: &mut Random, mut kept: Vec<Vec<u8>>, run: impl Fn(&[u8]) -> u64) {
-    let seconds = test_env::size(SECONDS, 600);
+fn fuzz_target(name: &'static str, random: &mut Random, mut corpus: Vec<Vec<u8>>, run: impl Fn(&[u8]) -> u64) {
+    let seconds = test_env::size(RUN_TIME_S, 600);
     let end = Instant::now() + Duration::from_secs(seconds) / 6;
-    let mut known: HashSet<u64> = kept.iter().map(|input| run(input)).collect();
-    let before = resident();
+    let mut seen_outcomes: HashSet<u64> = corpus.iter().map(|input| run(input)).collect();
+    let before = resident_bytes();
     let mut runs = 0;
     while Instant::now() < end {
         for _ in 0..64 {
-            let mut input = kept[random.below(kept.len())].clone();
-            let other = random.below(kept.len());
-            bend(random, &mut input, &kept[other]);
-            let told = Told(name, &input);
-            let is_new = known.insert(run(&input));
-            drop(told);
-            if is_new && kept.len() < MAX_KEPT {
-                kept.push(input);
+            let mut input = corpus[random.below(corpus.len())].clone();
+            let other = random.below(corpus.len());
+            mutate(random, &mut input, &corpus[other]);
+            let guard = PrintInputOnPanic(name, &input);
+            let is_new = seen_outcomes.insert(run(&input));
+            drop(guard);
+            if is_new && corpus.len() < MAX_CORPUS_SIZE {
+                corpus.push(input);
             }
             runs += 1;
         }
     }
-    let grown = resident().saturating_sub(before);
+    let growth = resident_bytes().saturating_sub(before);
     println!(
         "{name}: {runs} inputs, {} outcomes, {} KiB more memory",
-        known.len(),
-        grown >> 10
+        seen_outcomes.len(),
+        growth >> 10
     );
     assert!(runs > 100, "{name}: {runs} inputs only");
-    assert!(grown < MAX_GROWTH, "{name}: {grown} bytes more");
+    assert!(growth < MAX_GROWTH_BYTES, "{name}: {growth} bytes more");
 }
 
-fn outcome(of: impl Hash) -> u64 {
+fn hash_outcome(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    of.hash(&mut hasher);
+    value.hash(&mut hasher);
     hasher.finish()
 }
 
 /// Classifies a reply by its flags, section counts and approximate length.
-fn kind_of(reply: &[u8]) -> (Option<&[u8]>, usize) {
+fn reply_shape(reply: &[u8]) -> (Option<&[u8]>, usize) {
     (reply.get(2..12), reply.len() / 64)
 }
 
 fn key() -> Arc<Key> {
-    let algorithm = Algorithm::named("hmac-sha256").unwrap();
+    let algorithm = Algorithm::from_name("hmac-sha256").unwrap();
     Arc::new(Key::new("k.".parse().unwrap(), algorithm, &[7; 32]))
 }
 
-struct World {
+struct Fixture {
     snapshot: Snapshot,
     queries: Vec<Vec<u8>>,
     text: String,
 }
 
-fn world(random: &mut Random) -> World {
+fn fixture(random: &mut Random) -> Fixture {
     let text = zone_text(random, ZONE);
-    let mut queries: Vec<Vec<u8>> = (0..64).map(|id| question(random, ZONE, id).2).collect();
+    let mut queries: Vec<Vec<u8>> = (0..64).map(|id| random_query(random, ZONE, id).2).collect();
     // Add a query with an 8-byte cookie option, by extending its empty OPT record.
     let mut with_cookie = query(
         "a.o",
@@ -165,10 +165,10 @@ fn world(random: &mut Random) -> World {
     Signer::request(key()).sign(&mut signed, NOW_S);
     let zone: DnsName = ZONE.parse().unwrap();
     let transfers =
-        [Query::Soa, Query::Whole, Query::Changes(7)].map(|asked| incoming::query(&zone, [1, 2], asked));
+        [Query::Soa, Query::Axfr, Query::Ixfr(7)].map(|kind| incoming::encode_query(&zone, [1, 2], kind));
     queries.extend([with_cookie, signed]);
     queries.extend(transfers);
-    World {
+    Fixture {
         snapshot: common::zone(ZONE, &text),
         queries,
         text,
@@ -178,11 +178,11 @@ fn world(random: &mut Random) -> World {
 fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
     let mut out = Vec::new();
     let mut seen = Vec::new();
-    for (transport, most) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
-        let ask = Ask {
+    for (transport, max_len) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
+        let context = QueryContext {
             may_recurse: false,
             transport,
-            room: 0,
+            reserved_bytes: 0,
             cookies: Some(Cookies {
                 current: &[1; 16],
                 others: &[],
@@ -191,23 +191,23 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
             }),
             now_s: NOW_S,
             guest: None,
-            elsewhere: Elsewhere::Unknown,
+            external_target: ExternalTarget::Unavailable,
         };
-        let (done, is_proven) = answer_to(snapshot, packet, &ask, &mut out);
-        assert!(!is_proven, "a cookie was guessed");
-        match done {
-            Outcome::Silence => assert!(packet.len() < 12 || packet[2] & 0x80 != 0),
+        let (result, has_valid_cookie) = answer_with_context(snapshot, packet, &context, &mut out);
+        assert!(!has_valid_cookie, "a cookie was guessed");
+        match result {
+            Outcome::NoReply => assert!(packet.len() < 12 || packet[2] & 0x80 != 0),
             Outcome::Reply { .. } => {
-                assert!(out.len() >= 12 && out.len() <= most);
+                assert!(out.len() >= 12 && out.len() <= max_len);
                 assert_eq!((&out[..2], out[2] & 0x80), (&packet[..2], 0x80));
-                show(&out);
-                seen.push(outcome(kind_of(&out)));
+                format_reply(&out);
+                seen.push(hash_outcome(reply_shape(&out)));
                 // Our own replies must not make `freshness` panic either.
                 let _ = freshness(&out);
             }
         }
     }
-    outcome(seen)
+    hash_outcome(seen)
 }
 
 fn check_update(snapshot: &Snapshot, message: &[u8]) -> u64 {
@@ -215,14 +215,14 @@ fn check_update(snapshot: &Snapshot, message: &[u8]) -> u64 {
         Err(rcode) => rcode.into(),
         Ok(update) => {
             let names = update.names();
-            let mut held: BTreeMap<DnsName, _> = names
+            let mut records: BTreeMap<DnsName, _> = names
                 .into_iter()
                 .map(|name| (name.clone(), snapshot.sets(name)))
                 .collect();
             let checked = update.check(|name| snapshot.sets(name));
-            let applied = update.apply(&mut held);
-            let sets: usize = held.values().map(Vec::len).sum();
-            outcome((checked, applied, held.len(), sets, update.changes().len()))
+            let applied = update.apply(&mut records);
+            let sets: usize = records.values().map(Vec::len).sum();
+            hash_outcome((checked, applied, records.len(), sets, update.changes().len()))
         }
     }
 }
@@ -238,7 +238,7 @@ fn updates() -> Vec<Vec<u8>> {
         record.extend(data);
         record
     };
-    let requisites = [
+    let prerequisites = [
         record("a.o", 255, 255, 0, &[]),
         record("b.o", 255, 254, 0, &[]),
         record("a.o", 1, 255, 0, &[]),
@@ -253,13 +253,13 @@ fn updates() -> Vec<Vec<u8>> {
         record("m.o", 15, 1, 60, b"\0\x05\x01a\x01o\0"),
     ];
     let zone = query(ZONE, 6, None).split_off(12);
-    let both = requisites.iter().zip(&changes).map(|(requisite, change)| {
+    let pairs = prerequisites.iter().zip(&changes).map(|(prerequisite, change)| {
         let header = [1, 2, 0x28, 0, 0, 1, 0, 1, 0, 1, 0, 0];
-        [&header[..], &zone, requisite, change].concat()
+        [&header[..], &zone, prerequisite, change].concat()
     });
     let all = [1, 2, 0x28, 0, 0, 1, 0, 5, 0, 5, 0, 0];
-    let all = [&all[..], &zone, &requisites.concat(), &changes.concat()].concat();
-    both.chain([all]).collect()
+    let all = [&all[..], &zone, &prerequisites.concat(), &changes.concat()].concat();
+    pairs.chain([all]).collect()
 }
 
 fn check_signature(message: &[u8]) -> u64 {
@@ -268,14 +268,14 @@ fn check_signature(message: &[u8]) -> u64 {
         Err(_) => 1,
         Ok(None) => 2,
         Ok(Some(request)) => {
-            let known = (request.key() == key.name()).then_some(&key);
-            match request.verify(known, NOW_S) {
+            let server_key = (request.key() == key.name()).then_some(&key);
+            match request.verify(server_key, NOW_S) {
                 Err(_) => 3,
                 Ok(Ok(_)) => 4,
                 Ok(Err(refusal)) => {
                     let mut out = Vec::new();
-                    tsig::refuse(message, &request, known, refusal, NOW_S, &mut out);
-                    outcome(kind_of(&out))
+                    tsig::refuse(message, &request, server_key, refusal, NOW_S, &mut out);
+                    hash_outcome(reply_shape(&out))
                 }
             }
         }
@@ -284,36 +284,36 @@ fn check_signature(message: &[u8]) -> u64 {
 
 /// Parses `message` as a reply from another server: as a zone transfer from a primary, and as an upstream's
 /// answer to a forwarded query.
-fn check_reply(zone: &DnsName, asked: &Asked, snapshot: &Snapshot, message: &[u8]) -> u64 {
-    let mut seen = vec![outcome(incoming::serial_of(zone, [1, 2], message).is_ok())];
-    for wanted in [Query::Whole, Query::Changes(7)] {
-        let mut incoming = Incoming::new(zone.clone(), [1, 2], wanted);
-        let taken = incoming.take(message);
+fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapshot, message: &[u8]) -> u64 {
+    let mut seen = vec![hash_outcome(incoming::parse_soa_reply(zone, [1, 2], message).is_ok())];
+    for kind in [Query::Axfr, Query::Ixfr(7)] {
+        let mut incoming = InboundTransfer::new(zone.clone(), [1, 2], kind);
+        let result = incoming.push_message(message);
         let copy = incoming.changes(snapshot);
         let names = copy
             .as_ref()
             .map(|copy| copy.as_ref().map(|copy| copy.names.iter().count()));
-        seen.push(outcome((taken.is_ok(), names.ok())));
+        seen.push(hash_outcome((result.is_ok(), names.ok())));
     }
-    let answer = Answer::read(asked, [1, 2], message);
+    let answer = UpstreamResponse::read(forwarded_query, [1, 2], message);
     if let Ok(answer) = &answer {
         let mut out = Vec::new();
         answer.write(&query("a.o", 1, None), 5, Transport::Udp, None, &mut out);
         assert!(out.len() <= 512);
         // Record data from an upstream is passed through even if it is invalid. Only the message framing must
         // be valid.
-        let whole = Message::from_octets(&out[..]).unwrap();
-        let (_, answers, authority, additional) = whole.sections().unwrap();
+        let parsed = Message::from_octets(&out[..]).unwrap();
+        let (_, answers, authority, additional) = parsed.sections().unwrap();
         for mut section in [answers, authority, additional] {
             assert!(section.all(|record| record.is_ok()));
         }
-        seen.push(outcome((kind_of(&out), answer.leads_to(asked).is_some())));
+        seen.push(hash_outcome((reply_shape(&out), answer.unresolved_target(forwarded_query).is_some())));
     }
-    let mut request = incoming::query(zone, [1, 2], Query::Whole);
+    let mut request = incoming::encode_query(zone, [1, 2], Query::Axfr);
     let mut signer = Signer::request(key());
     signer.sign(&mut request, NOW_S);
-    assert!(Replies::to(&signer).check(message, NOW_S).is_err());
-    outcome((seen, incoming::notified(message).is_some()))
+    assert!(ReplyVerifier::new(&signer).check(message, NOW_S).is_err());
+    hash_outcome((seen, incoming::parse_notify(message).is_some()))
 }
 
 /// Checks that any zone file that parses also round-trips.
@@ -322,7 +322,7 @@ fn check_text(text: &[u8]) -> u64 {
     let origin: DnsName = ZONE.parse().unwrap();
     match ZoneFile::read(&text, &origin) {
         // Hash the reason without the position, which differs for almost every input.
-        Err(error) => outcome(
+        Err(error) => hash_outcome(
             error
                 .to_string()
                 .trim_start_matches(|c: char| !c.is_alphabetic())
@@ -331,30 +331,30 @@ fn check_text(text: &[u8]) -> u64 {
         Ok(zone) => {
             let written = zone.write();
             assert_eq!(ZoneFile::read(&written, &origin).unwrap(), zone, "{written}");
-            outcome((zone.names().len(), written.len() / 64))
+            hash_outcome((zone.names().len(), written.len() / 64))
         }
     }
 }
 
 #[test]
-fn nothing_that_strangers_send_ends_or_fills_the_server() {
+fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
     let mut random = Random(test_env::seed(1));
-    let World {
+    let Fixture {
         snapshot,
         queries,
         text,
-    } = world(&mut random);
+    } = fixture(&mut random);
     let apex: DnsName = ZONE.parse().unwrap();
 
-    search("packet", &mut random, queries.clone(), |packet| {
+    fuzz_target("packet", &mut random, queries.clone(), |packet| {
         check_answer(&snapshot, packet)
     });
-    search(
+    fuzz_target(
         "transfer query",
         &mut random,
         queries.clone(),
-        |packet| match transfer::asked(packet) {
-            Some(Ok(asked)) => match Transfer::start(snapshot.clone(), &asked, None, packet, NOW_S) {
+        |packet| match transfer::parse_request(packet) {
+            Some(Ok(request)) => match Transfer::start(snapshot.clone(), &request, None, packet, NOW_S) {
                 Ok(Some((mut transfer, mut changes))) => {
                     let mut out = Vec::new();
                     let mut messages = 0;
@@ -362,24 +362,24 @@ fn nothing_that_strangers_send_ends_or_fills_the_server() {
                         messages += 1;
                         assert!(out.len() <= 65_535 && messages < 10_000);
                     }
-                    outcome((transfer.kind() as u8, messages))
+                    hash_outcome((transfer.kind() as u8, messages))
                 }
-                other => outcome(other.is_ok()),
+                other => hash_outcome(other.is_ok()),
             },
-            other => outcome(other.is_some()),
+            other => hash_outcome(other.is_some()),
         },
     );
     let signed = queries.iter().cloned().chain(updates()).map(|mut message| {
         Signer::request(key()).sign(&mut message, NOW_S);
         message
     });
-    search("signature", &mut random, signed.collect(), check_signature);
-    search("update", &mut random, updates(), |message| {
+    fuzz_target("signature", &mut random, signed.collect(), check_signature);
+    fuzz_target("update", &mut random, updates(), |message| {
         check_update(&snapshot, message)
     });
 
     let mut replies = Vec::new();
-    let asked = Asked::read(&query("a.o", 1, None)).unwrap();
+    let request = ForwardQuery::read(&query("a.o", 1, None)).unwrap();
     for query in &queries {
         let mut query = query.clone();
         query[..2].copy_from_slice(&[1, 2]);
@@ -387,26 +387,26 @@ fn nothing_that_strangers_send_ends_or_fills_the_server() {
         flashdns_core::answer(&snapshot, &query, Transport::Tcp, &mut out);
         replies.push(out);
     }
-    let whole = incoming::query(&apex, [1, 2], Query::Whole);
-    let wanted = transfer::asked(&whole).unwrap().unwrap();
-    let (mut transfer, mut changes) = Transfer::start(snapshot.clone(), &wanted, None, &whole, NOW_S)
+    let axfr_query = incoming::encode_query(&apex, [1, 2], Query::Axfr);
+    let axfr_request = transfer::parse_request(&axfr_query).unwrap().unwrap();
+    let (mut transfer, mut changes) = Transfer::start(snapshot.clone(), &axfr_request, None, &axfr_query, NOW_S)
         .unwrap()
         .unwrap();
     let mut out = Vec::new();
-    while transfer.next(&mut changes, MAX_INPUT, &mut out) {
+    while transfer.next(&mut changes, MAX_INPUT_BYTES, &mut out) {
         replies.push(out.clone());
     }
     replies.retain(|reply| reply.len() >= 12);
     let empty = Snapshot::default();
-    search("reply", &mut random, replies, |message| {
-        check_reply(&apex, &asked, &empty, message)
+    fuzz_target("reply", &mut random, replies, |message| {
+        check_reply(&apex, &request, &empty, message)
     });
 
-    let more = "$ORIGIN o.\n$TTL 1h\n@ IN SOA ns h ( 1 2 ; x\n 3 4 5 )\n a 5 TXT \"q\\\"\\065\" b\n\
+    let extra_zone_text = "$ORIGIN o.\n$TTL 1h\n@ IN SOA ns h ( 1 2 ; x\n 3 4 5 )\n a 5 TXT \"q\\\"\\065\" b\n\
                 b SVCB 1 . alpn=h2 port=53 ipv4hint=192.0.2.1\nc LOC 51 30 12.7 N 0 7 39 W 10m\n\
                 d CAA 0 issue \"x\"\ne TYPE65280 \\# 2 0a0b\n*.f DS 1 8 2 0A\n";
-    let texts = [text, more.to_owned(), zone_text(&mut random, ZONE)];
-    search(
+    let texts = [text, extra_zone_text.to_owned(), zone_text(&mut random, ZONE)];
+    fuzz_target(
         "zone file",
         &mut random,
         texts.map(String::into_bytes).to_vec(),

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::common;
-use crate::common::{load, show};
+use crate::common::{load, format_reply};
 use flashdns_core::{
-    Ask, Catalog, DnsName, Elsewhere, Guest, Host, Snapshot, Transport, answer_to,
+    QueryContext, Catalog, DnsName, ExternalTarget, Guest, Host, Snapshot, Transport, answer_with_context,
     dnssec::{self, ZoneKey, keys},
 };
 
@@ -34,7 +34,7 @@ x.y.a TXT \"deep\"
 ";
 const REVERSE: &str = "$TTL 60\n@ SOA ns.h.i. h.h.i. 1 2 3 4 5\n@ NS ns.h.i.\n* PTR nobody.h.i.\n";
 /// Records that belong to other tenants.
-const OTHERS: &str = "\
+const OTHER_TENANT_RECORDS: &str = "\
 s.b TXT \"secret\"
 d.e.b TXT \"secret\"
 *.w.b A 198.51.100.1
@@ -61,14 +61,14 @@ fn host(address: &str, network: u16) -> Option<Host> {
 
 /// A fake signer that returns a checksum. These tests do not validate signatures.
 #[derive(Debug)]
-struct Sum;
+struct ChecksumSigner;
 
-impl dnssec::Signer for Sum {
+impl dnssec::Signer for ChecksumSigner {
     fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
         let sum = data
             .iter()
             .fold(7_u8, |sum, byte| sum.wrapping_mul(31).wrapping_add(*byte));
-        Some(vec![sum; dnssec::SIGNATURE])
+        Some(vec![sum; dnssec::SIGNATURE_LEN])
     }
 
     fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
@@ -78,19 +78,19 @@ impl dnssec::Signer for Sum {
 
 fn sign(catalog: &mut Catalog, zone: &str) {
     let key = ZoneKey {
-        dnskey: keys::dnskey(true, &[7; keys::PUBLIC]),
+        dnskey: keys::dnskey(true, &[7; keys::PUBLIC_KEY_LEN]),
         signs_keys: true,
         signs_data: true,
-        signer: Arc::new(Sum),
+        signer: Arc::new(ChecksumSigner),
     };
-    let signed = dnssec::Zone::new(name(zone), vec![key], 0, &keys::Wanted::Silence);
+    let signed = dnssec::Zone::new(name(zone), vec![key], 0, &keys::DsRequest::Unpublished);
     catalog.set_signing(&name(zone), Some(signed.unwrap()));
 }
 
 /// Builds the zones of tenant `a`, with the records and hosts of the other tenants if `has_others` is set.
-fn world(has_others: bool, is_signed: bool) -> Snapshot {
+fn build_snapshot(has_others: bool, is_signed: bool) -> Snapshot {
     let mut catalog = Catalog::new();
-    let others = if has_others { OTHERS } else { "" };
+    let others = if has_others { OTHER_TENANT_RECORDS } else { "" };
     load(&mut catalog, "h.i.", &format!("{DOMAIN}{others}"));
     load(&mut catalog, "10.in-addr.arpa.", REVERSE);
     catalog.set_host(&name("web.a.h.i"), host("10.0.1.5", 0));
@@ -117,31 +117,31 @@ fn guest(network: u16) -> Guest {
     }
 }
 
-fn ask(snapshot: &Snapshot, query: &[u8], guest: Option<&Guest>, transport: Transport) -> Vec<u8> {
-    let ask = Ask {
+fn send_query(snapshot: &Snapshot, query: &[u8], guest: Option<&Guest>, transport: Transport) -> Vec<u8> {
+    let context = QueryContext {
         may_recurse: false,
         transport,
-        room: 0,
+        reserved_bytes: 0,
         cookies: None,
         now_s: 1_800_000_000,
         guest,
-        elsewhere: Elsewhere::Unknown,
+        external_target: ExternalTarget::Unavailable,
     };
     let mut out = Vec::new();
-    answer_to(snapshot, query, &ask, &mut out);
+    answer_with_context(snapshot, query, &context, &mut out);
     out
 }
 
 /// Returns the answers that three clients get: a non-guest, a guest in the shared network, and a guest in
 /// private network 7.
-fn three(snapshot: &Snapshot, text: &str, rtype: u16) -> [String; 3] {
-    let query = common::query(text, rtype, None);
+fn answers_per_client(snapshot: &Snapshot, qname: &str, rtype: u16) -> [String; 3] {
+    let query = common::query(qname, rtype, None);
     [None, Some(guest(0)), Some(guest(7))].map(|guest| {
-        let shown = show(&ask(snapshot, &query, guest.as_ref(), Transport::Udp));
-        let lines = shown.lines().filter(|line| line.starts_with('='));
+        let reply = format_reply(&send_query(snapshot, &query, guest.as_ref(), Transport::Udp));
+        let lines = reply.lines().filter(|line| line.starts_with('='));
         let data: Vec<&str> = lines.map(|line| line.rsplit(' ').next().unwrap()).collect();
         if data.is_empty() {
-            shown.split(' ').next().unwrap().to_owned()
+            reply.split(' ').next().unwrap().to_owned()
         } else {
             data.join(" ")
         }
@@ -149,9 +149,9 @@ fn three(snapshot: &Snapshot, text: &str, rtype: u16) -> [String; 3] {
 }
 
 #[test]
-fn each_sees_what_is_for_him() {
-    let world = world(true, false);
-    for (text, rtype, seen) in [
+fn answers_depend_on_the_clients_tenant_and_network() {
+    let tenants = build_snapshot(true, false);
+    for (qname, rtype, expected) in [
         ("www.h.i", 1, ["192.0.2.1"; 3]),
         ("web.a.h.i", 1, ["10.0.1.5"; 3]),
         ("web.b.h.i", 1, ["10.0.1.6", "NOERROR", "NOERROR"]),
@@ -187,18 +187,18 @@ fn each_sees_what_is_for_him() {
             ["web.b.h.i. 10.0.1.6", "web.b.h.i.", "web.b.h.i."],
         ),
     ] {
-        assert_eq!(three(&world, text, rtype), seen, "{text} {rtype}");
+        assert_eq!(answers_per_client(&tenants, qname, rtype), expected, "{qname} {rtype}");
     }
 }
 
 /// Replies to a guest are byte for byte the same as if no other tenant existed.
 #[test]
-fn nothing_of_other_tenants_shows() {
+fn replies_to_guests_reveal_nothing_about_other_tenants() {
     const LABELS: [&str; 24] = [
         "web", "db", "api", "s", "d", "e", "w", "cn", "sub", "dn", "ns", "x", "y", "a", "b", "c", "*",
         "_tcp", "0", "1", "2", "5", "6", "9",
     ];
-    const ENDS: [&str; 12] = [
+    const SUFFIXES: [&str; 12] = [
         "h.i",
         "a.h.i",
         "b.h.i",
@@ -212,7 +212,7 @@ fn nothing_of_other_tenants_shows() {
         "0.9.10.in-addr.arpa",
         "i",
     ];
-    const SPIES: [&str; 7] = [
+    const CROSS_TENANT_NAMES: [&str; 7] = [
         "spy1.a.h.i",
         "spy2.a.h.i",
         "spy3.a.h.i",
@@ -225,47 +225,47 @@ fn nothing_of_other_tenants_shows() {
         1, 2, 5, 6, 12, 15, 16, 28, 33, 39, 43, 46, 47, 48, 252, 255, 65_280, 65_401,
     ];
     let count = test_env::size(30_000, 1_000_000);
-    let worlds = [false, true].map(|is_signed| (world(true, is_signed), world(false, is_signed)));
+    let snapshot_pairs = [false, true].map(|is_signed| (build_snapshot(true, is_signed), build_snapshot(false, is_signed)));
     let guests = [guest(0), guest(7)];
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut random = |below: usize| {
+    let mut random = |bound: usize| {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        usize::try_from(state >> 33).unwrap() % below
+        usize::try_from(state >> 33).unwrap() % bound
     };
     let mut answered = 0;
-    let mut hidden = 0;
+    let mut non_guest_differences = 0;
     for number in 0..count {
-        let mut text = String::new();
+        let mut qname = String::new();
         for _ in 0..random(4) {
-            text = format!("{text}{}.", LABELS[random(LABELS.len())]);
+            qname = format!("{qname}{}.", LABELS[random(LABELS.len())]);
         }
-        text += ENDS[random(ENDS.len())];
+        qname += SUFFIXES[random(SUFFIXES.len())];
         if random(16) == 0 {
-            text = SPIES[random(SPIES.len())].to_owned();
+            qname = CROSS_TENANT_NAMES[random(CROSS_TENANT_NAMES.len())].to_owned();
         }
         let edns = common::Edns {
             size: 1232,
             version: 0,
         };
-        let mut query = common::query(&text, TYPES[random(TYPES.len())], Some(edns));
-        let at = query.len() - 4;
-        query[at] = [0, 0x80, 0xc0][random(3)];
+        let mut query = common::query(&qname, TYPES[random(TYPES.len())], Some(edns));
+        let flags_offset = query.len() - 4;
+        query[flags_offset] = [0, 0x80, 0xc0][random(3)];
         let transport = [Transport::Udp, Transport::Tcp][random(2)];
-        let (with, without) = &worlds[random(2)];
+        let (with_others, without_others) = &snapshot_pairs[random(2)];
         let guest = &guests[random(2)];
-        let [with, without] = [with, without].map(|world| ask(world, &query, Some(guest), transport));
-        assert_eq!(show(&with), show(&without), "question {number}");
-        assert_eq!(with, without, "question {number}");
-        answered += usize::from(with[7] > 0);
+        let [with_others, without_others] = [with_others, without_others].map(|snapshot| send_query(snapshot, &query, Some(guest), transport));
+        assert_eq!(format_reply(&with_others), format_reply(&without_others), "question {number}");
+        assert_eq!(with_others, without_others, "question {number}");
+        answered += usize::from(with_others[7] > 0);
         if number % 64 == 0 {
-            let [with, without] =
-                [&worlds[0].0, &worlds[0].1].map(|world| ask(world, &query, None, transport));
-            hidden += usize::from(show(&with) != show(&without));
+            let [with_others, without_others] =
+                [&snapshot_pairs[0].0, &snapshot_pairs[0].1].map(|snapshot| send_query(snapshot, &query, None, transport));
+            non_guest_differences += usize::from(format_reply(&with_others) != format_reply(&without_others));
         }
     }
     println!("{count} questions, {answered} with answers");
     // Sanity check: enough queries had answers, and a non-guest client does see the other tenants.
-    assert!(answered * 20 > count && hidden > 0, "{answered} {hidden}");
+    assert!(answered * 20 > count && non_guest_differences > 0, "{answered} {non_guest_differences}");
 }

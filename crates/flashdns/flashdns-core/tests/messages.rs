@@ -4,16 +4,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::common;
-use crate::common::{load, query, show};
+use crate::common::{load, query, format_reply};
 use flashdns_core::{
-    Catalog, CopyRows, DnsName, Host, RrSet, Rtype, Snapshot, Transport, answer,
-    forward::{Answer, Asked as ForwardedQuery, Cache, NoAnswer},
-    incoming::{self, Incoming, IncomingError, Query, ZoneCopy},
-    journal::{Journal, Step},
+    Catalog, ZoneRows, DnsName, Host, RrSet, Rtype, Snapshot, Transport, answer,
+    forward::{UpstreamResponse, ForwardQuery as ForwardedQuery, Cache, UpstreamResponseError},
+    incoming::{self, InboundTransfer, IncomingError, Query, ZoneDelta},
+    journal::{Journal, JournalStep},
     primary::Primaries,
     secondary::SecondaryTree,
-    transfer::{self, Asked, Kind, Transfer},
-    tsig::{self, Algorithm, Key, Refusal, Replies, ReplyError, Signer},
+    transfer::{self, TransferRequest, TransferKind, Transfer},
+    tsig::{self, Algorithm, Key, Refusal, ReplyVerifier, ReplyError, Signer},
     update::{Update, is_update, rcode},
 };
 use proptest::{collection::vec, prelude::*};
@@ -46,14 +46,14 @@ fn records(transfer: &mut Transfer, changes: &mut Option<transfer::Changes>, lim
     let mut message = Vec::new();
     while transfer.next(changes, limit, &mut message) {
         assert!(message.len() <= limit);
-        let shown = show_in_order(&message);
-        assert!(!shown.is_empty());
-        lines.extend(shown);
+        let message_lines = format_answer_section(&message);
+        assert!(!message_lines.is_empty());
+        lines.extend(message_lines);
     }
     lines
 }
 
-fn show_in_order(message: &[u8]) -> Vec<String> {
+fn format_answer_section(message: &[u8]) -> Vec<String> {
     use domain::{
         base::Message,
         base::zonefile_fmt::{DisplayKind, ZonefileFmt},
@@ -79,7 +79,7 @@ fn is_soa(line: &&String) -> bool {
 }
 
 #[test]
-fn a_whole_zone_is_between_two_soas_and_leaves_out_no_record() {
+fn axfr_has_every_record_between_two_soas() {
     let mut catalog = Catalog::new();
     load(&mut catalog, ZONE, TEXT);
     load(
@@ -90,13 +90,13 @@ fn a_whole_zone_is_between_two_soas_and_leaves_out_no_record() {
     load(&mut catalog, "xample.", "@ 60 SOA ns h 5 1 2 3 4\n@ 60 NS ns\n");
     let snapshot = catalog.snapshot(77);
     let question = query(ZONE, 252, None);
-    let asked = transfer::asked(&question).unwrap().unwrap();
-    assert_eq!((&asked.zone, asked.from), (&name(ZONE), None));
+    let request = transfer::parse_request(&question).unwrap().unwrap();
+    assert_eq!((&request.zone, request.client_serial), (&name(ZONE), None));
     for limit in [200, 65_535] {
-        let (mut transfer, mut changes) = Transfer::start(snapshot.clone(), &asked, None, &question, 0)
+        let (mut transfer, mut changes) = Transfer::start(snapshot.clone(), &request, None, &question, 0)
             .unwrap()
             .unwrap();
-        assert_eq!(transfer.kind(), Kind::Whole);
+        assert_eq!(transfer.kind(), TransferKind::Full);
         let mut lines = records(&mut transfer, &mut changes, limit);
         assert!(lines[0].contains("SOA ns.example. h.example. 77 ") && lines.last() == lines.first());
         lines.pop();
@@ -118,12 +118,12 @@ fn a_whole_zone_is_between_two_soas_and_leaves_out_no_record() {
         );
     }
     for zone in ["w.example.", "example.com.", "."] {
-        let asked = Asked {
+        let request = TransferRequest {
             zone: name(zone),
-            from: None,
+            client_serial: None,
         };
         assert!(
-            Transfer::start(snapshot.clone(), &asked, None, &question, 0)
+            Transfer::start(snapshot.clone(), &request, None, &question, 0)
                 .unwrap()
                 .is_none(),
             "{zone}"
@@ -131,7 +131,7 @@ fn a_whole_zone_is_between_two_soas_and_leaves_out_no_record() {
     }
 }
 
-fn sets_of(choice: u8) -> Vec<RrSet> {
+fn sample_sets(choice: u8) -> Vec<RrSet> {
     let set = |rtype, ttl_s, rdata: &[u8]| RrSet::new(rtype, ttl_s, vec![rdata.into()]).unwrap();
     match choice % 5 {
         0 => vec![],
@@ -157,43 +157,43 @@ proptest! {
     ) {
         let mut catalog = Catalog::new();
         load(&mut catalog, ZONE, TEXT);
-        catalog.note_changes(true);
+        catalog.track_changes(true);
         let mut journal = Journal::default();
         journal.restart(Some(100));
         let question = query(ZONE, 252, None);
-        let asked = Asked { zone: name(ZONE), from: None };
-        let whole = |catalog: &Catalog, serial| {
+        let request = TransferRequest { zone: name(ZONE), client_serial: None };
+        let axfr_lines = |catalog: &Catalog, serial| {
             let (mut transfer, mut changes) =
-                Transfer::start(catalog.snapshot(serial), &asked, None, &question, 0).unwrap().unwrap();
+                Transfer::start(catalog.snapshot(serial), &request, None, &question, 0).unwrap().unwrap();
             let mut lines = records(&mut transfer, &mut changes, 65_535);
             lines.remove(0);
             lines.sort();
             lines
         };
-        let mut states = vec![whole(&catalog, 100)];
+        let mut states = vec![axfr_lines(&catalog, 100)];
         let mut serial = 100;
-        for (who, what) in edits {
+        for (name_index, choice) in edits {
             serial += 1;
-            catalog.set_records(&name(&format!("n{who}.example")), sets_of(what));
+            catalog.set_records(&name(&format!("n{name_index}.example")), sample_sets(choice));
             journal.push(catalog.take_changes(serial.into()));
-            states.push(whole(&catalog, serial));
+            states.push(axfr_lines(&catalog, serial));
         }
         let from = from % states.len();
         let old = 100 + u32::try_from(from).unwrap();
         let message = ixfr(old);
-        let asked = transfer::asked(&message).unwrap().unwrap();
-        prop_assert_eq!(asked.from, Some(old));
+        let request = transfer::parse_request(&message).unwrap().unwrap();
+        prop_assert_eq!(request.client_serial, Some(old));
         let steps = journal.between(old, serial);
         prop_assert!(steps.is_some());
         let (mut transfer, mut changes) =
-            Transfer::start(catalog.snapshot(serial), &asked, steps, &message, 0).unwrap().unwrap();
+            Transfer::start(catalog.snapshot(serial), &request, steps, &message, 0).unwrap().unwrap();
         let lines = records(&mut transfer, &mut changes, limit);
         if old == serial {
-            prop_assert_eq!(transfer.kind(), Kind::Current);
+            prop_assert_eq!(transfer.kind(), TransferKind::UpToDate);
             prop_assert_eq!(lines.len(), 1);
             return Ok(());
         }
-        prop_assert_eq!(transfer.kind(), Kind::Changes);
+        prop_assert_eq!(transfer.kind(), TransferKind::Incremental);
         let new_soa = lines[0].clone();
         prop_assert_eq!(lines.last(), Some(&new_soa));
         let mut state = states[from].clone();
@@ -203,7 +203,7 @@ proptest! {
                 deleting = !deleting;
             }
             if deleting {
-                let at = state.iter().position(|known| known == line);
+                let at = state.iter().position(|existing| existing == line);
                 prop_assert!(at.is_some(), "deleted record {} does not exist", line);
                 state.remove(at.unwrap());
             } else {
@@ -217,7 +217,7 @@ proptest! {
 }
 
 #[test]
-fn signatures_are_good_once_whole_and_in_time() {
+fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
     for algorithm in Algorithm::ALL {
         let key = key(algorithm);
         let plain = query(
@@ -230,7 +230,7 @@ fn signatures_are_good_once_whole_and_in_time() {
         );
         let mut signed = plain.clone();
         Signer::request(key.clone()).sign(&mut signed, 1_000_000);
-        assert!(signed.len() - plain.len() <= key.room());
+        assert!(signed.len() - plain.len() <= key.max_signature_len());
         assert!(tsig::may_be_signed(&signed) && !tsig::may_be_signed(&plain));
         let request = tsig::find(&signed).unwrap().unwrap();
         assert_eq!(request.key(), key.name());
@@ -256,11 +256,11 @@ fn signatures_are_good_once_whole_and_in_time() {
             changed[bit / 8] ^= 1 << (bit % 8);
             // If the key name changed, the server would look up a different key.
             if let Ok(Some(request)) = tsig::find(&changed) {
-                let good =
+                let verifies =
                     request.key() == key.name() && matches!(request.verify(Some(&key), 1_000_000), Ok(Ok(_)));
                 // Names are compared case-insensitively.
-                let is_case = changed.eq_ignore_ascii_case(&signed);
-                assert!(!good || is_case, "bit {bit} of {algorithm:?}");
+                let is_case_change = changed.eq_ignore_ascii_case(&signed);
+                assert!(!verifies || is_case_change, "bit {bit} of {algorithm:?}");
             }
         }
         // Identical replies get different signatures, because each MAC covers the previous one.
@@ -273,7 +273,7 @@ fn signatures_are_good_once_whole_and_in_time() {
         let mut second = reply.clone();
         signer.sign(&mut second, 1_000_000);
         assert_ne!(first, second);
-        assert!(show(&first).starts_with("NOERROR"));
+        assert!(format_reply(&first).starts_with("NOERROR"));
         let mut refused = Vec::new();
         tsig::refuse(
             &signed,
@@ -319,8 +319,8 @@ fn record(label: &str, rtype: u16, class: u16, ttl_s: u32, data: &[u8]) -> Vec<u
 }
 
 #[test]
-fn updates_are_read_as_rfc_2136_has_them() {
-    let a = [192, 0, 2, 1];
+fn updates_are_parsed_according_to_rfc_2136() {
+    let address = [192, 0, 2, 1];
     let read = |prerequisite: Option<Vec<u8>>, change: Option<Vec<u8>>| {
         let prerequisites: Vec<&[u8]> = prerequisite.iter().map(Vec::as_slice).collect();
         let changes: Vec<&[u8]> = change.iter().map(Vec::as_slice).collect();
@@ -330,15 +330,15 @@ fn updates_are_read_as_rfc_2136_has_them() {
     };
     // Class 255 is ANY, 254 NONE, 1 IN; type 255 is ANY.
     for (rtype, class, ttl_s, data, code) in [
-        (255, 255, 0, &a[..0], rcode::NOERROR),
-        (255, 254, 0, &a[..0], rcode::NOERROR),
-        (1, 255, 0, &a[..0], rcode::NOERROR),
-        (1, 1, 0, &a[..], rcode::NOERROR),
-        (1, 1, 5, &a[..], rcode::FORMERR),
-        (1, 255, 0, &a[..], rcode::FORMERR),
-        (1, 3, 0, &a[..0], rcode::FORMERR),
-        (1, 1, 0, &a[..3], rcode::FORMERR),
-        (255, 1, 0, &a[..], rcode::FORMERR),
+        (255, 255, 0, &address[..0], rcode::NOERROR),
+        (255, 254, 0, &address[..0], rcode::NOERROR),
+        (1, 255, 0, &address[..0], rcode::NOERROR),
+        (1, 1, 0, &address[..], rcode::NOERROR),
+        (1, 1, 5, &address[..], rcode::FORMERR),
+        (1, 255, 0, &address[..], rcode::FORMERR),
+        (1, 3, 0, &address[..0], rcode::FORMERR),
+        (1, 1, 0, &address[..3], rcode::FORMERR),
+        (255, 1, 0, &address[..], rcode::FORMERR),
     ] {
         let prerequisite = record("x", rtype, class, ttl_s, data);
         assert_eq!(
@@ -348,18 +348,18 @@ fn updates_are_read_as_rfc_2136_has_them() {
         );
     }
     for (rtype, class, ttl_s, data, code) in [
-        (1, 1, 60, &a[..], rcode::NOERROR),
-        (1, 255, 0, &a[..0], rcode::NOERROR),
-        (255, 255, 0, &a[..0], rcode::NOERROR),
-        (1, 254, 0, &a[..], rcode::NOERROR),
-        (255, 1, 60, &a[..], rcode::FORMERR),
-        (252, 1, 60, &a[..], rcode::FORMERR),
-        (1, 255, 1, &a[..0], rcode::FORMERR),
-        (1, 255, 0, &a[..], rcode::FORMERR),
-        (255, 254, 0, &a[..0], rcode::FORMERR),
-        (1, 254, 1, &a[..], rcode::FORMERR),
-        (1, 4, 0, &a[..], rcode::FORMERR),
-        (1, 1, 60, &a[..2], rcode::FORMERR),
+        (1, 1, 60, &address[..], rcode::NOERROR),
+        (1, 255, 0, &address[..0], rcode::NOERROR),
+        (255, 255, 0, &address[..0], rcode::NOERROR),
+        (1, 254, 0, &address[..], rcode::NOERROR),
+        (255, 1, 60, &address[..], rcode::FORMERR),
+        (252, 1, 60, &address[..], rcode::FORMERR),
+        (1, 255, 1, &address[..0], rcode::FORMERR),
+        (1, 255, 0, &address[..], rcode::FORMERR),
+        (255, 254, 0, &address[..0], rcode::FORMERR),
+        (1, 254, 1, &address[..], rcode::FORMERR),
+        (1, 4, 0, &address[..], rcode::FORMERR),
+        (1, 1, 60, &address[..2], rcode::FORMERR),
     ] {
         let change = record("x", rtype, class, ttl_s, data);
         assert_eq!(read(None, Some(change)), code, "{rtype} {class} {ttl_s} {data:?}");
@@ -367,31 +367,31 @@ fn updates_are_read_as_rfc_2136_has_them() {
     let outside = b"\x01x\x03com\0\0\x01\0\x01\0\0\0\x3c\0\x04\xc0\0\x02\x01".to_vec();
     assert_eq!(read(None, Some(outside)), rcode::NOTZONE);
     let mut message = update(&[], &[]);
-    let question = message.len() - 4;
-    message[question + 1] = 1;
+    let qtype_offset = message.len() - 4;
+    message[qtype_offset + 1] = 1;
     assert_eq!(Update::read(&message), Err(rcode::FORMERR));
-    message[question + 1] = 6;
-    message[question + 3] = 3;
+    message[qtype_offset + 1] = 6;
+    message[qtype_offset + 3] = 3;
     assert_eq!(Update::read(&message), Err(rcode::NOTAUTH));
 }
 
 #[test]
-fn changes_apply_as_rfc_2136_has_them() {
-    let mut held: BTreeMap<DnsName, Vec<RrSet>> = BTreeMap::new();
+fn updates_are_applied_according_to_rfc_2136() {
+    let mut zone_records: BTreeMap<DnsName, Vec<RrSet>> = BTreeMap::new();
     let mut apply = |changes: &[Vec<u8>]| {
         let changes: Vec<&[u8]> = changes.iter().map(Vec::as_slice).collect();
         let update = Update::read(&update(&[], &changes)).unwrap();
-        update.apply(&mut held).unwrap();
-        let sets = held.get(&name("x.example")).cloned().unwrap_or_default();
+        update.apply(&mut zone_records).unwrap();
+        let sets = zone_records.get(&name("x.example")).cloned().unwrap_or_default();
         sets.iter()
             .map(|set| (set.rtype().0, set.ttl_s(), set.rdatas().len()))
             .collect::<Vec<_>>()
     };
-    let a = |last: u8, ttl_s| record("x", 1, 1, ttl_s, &[192, 0, 2, last]);
-    let alias = |ttl_s, target: &[u8]| record("x", 5, 1, ttl_s, target);
-    assert_eq!(apply(&[a(1, 60), a(2, 61), a(1, 62)]), [(1, 62, 2)]);
+    let a_record = |last: u8, ttl_s| record("x", 1, 1, ttl_s, &[192, 0, 2, last]);
+    let cname = |ttl_s, target: &[u8]| record("x", 5, 1, ttl_s, target);
+    assert_eq!(apply(&[a_record(1, 60), a_record(2, 61), a_record(1, 62)]), [(1, 62, 2)]);
     assert_eq!(
-        apply(&[alias(5, b"\x01a\0")]),
+        apply(&[cname(5, b"\x01a\0")]),
         [(1, 62, 2)],
         "a CNAME is not added next to other records"
     );
@@ -412,16 +412,16 @@ fn changes_apply_as_rfc_2136_has_them() {
         [(1, 62, 1)]
     );
     assert_eq!(
-        apply(&[record("x", 255, 255, 0, &[]), alias(5, b"\x01a\0")]),
+        apply(&[record("x", 255, 255, 0, &[]), cname(5, b"\x01a\0")]),
         [(5, 5, 1)]
     );
     assert_eq!(
-        apply(&[a(1, 60)]),
+        apply(&[a_record(1, 60)]),
         [(5, 5, 1)],
         "no record is added next to a CNAME"
     );
     assert_eq!(
-        apply(&[alias(7, b"\x01b\0")]),
+        apply(&[cname(7, b"\x01b\0")]),
         [(5, 7, 1)],
         "a CNAME replaces the existing CNAME"
     );
@@ -429,7 +429,7 @@ fn changes_apply_as_rfc_2136_has_them() {
 }
 
 /// Returns well-formed messages for the tests to mutate. The one at index 3 is signed.
-fn sound() -> Vec<Vec<u8>> {
+fn valid_messages() -> Vec<Vec<u8>> {
     let mut signed = update(
         &[&record("x", 255, 254, 0, &[])],
         &[
@@ -437,9 +437,9 @@ fn sound() -> Vec<Vec<u8>> {
             &record("", 255, 255, 0, &[]),
         ],
     );
-    let mut all = vec![ixfr(3), query(ZONE, 252, None), signed.clone()];
+    let mut messages = vec![ixfr(3), query(ZONE, 252, None), signed.clone()];
     Signer::request(key(Algorithm::Sha256)).sign(&mut signed, 1000);
-    all.push(signed);
+    messages.push(signed);
     let mut cookie = query(
         "ns.example",
         1,
@@ -448,36 +448,36 @@ fn sound() -> Vec<Vec<u8>> {
             version: 0,
         }),
     );
-    let at = cookie.len() - 1;
-    cookie[at] = 28;
+    let rdlength_offset = cookie.len() - 1;
+    cookie[rdlength_offset] = 28;
     cookie.extend(b"\0\x0a\0\x18");
     cookie.extend([1; 24]);
-    all.push(cookie);
-    all
+    messages.push(cookie);
+    messages
 }
 
 /// The header's ID, which a forwarder may change: TSIG signs the original ID in its own record (RFC 8945, section 4.3.2).
 const HEADER_ID: std::ops::Range<usize> = 0..2;
 
 /// Whether the byte is a letter of the key's or the algorithm's name. TSIG signs these in lowercase (RFC 8945, section 4.3.3).
-fn is_letter_of_tsig_name(signed: &[u8], at: usize) -> bool {
+fn is_letter_of_tsig_name(signed: &[u8], offset: usize) -> bool {
     let names: [&[u8]; 2] = [b"\x01k\x07example\0", b"\x0bhmac-sha256\0"];
     let contains = |name: &[u8]| {
         let start = signed
             .windows(name.len())
             .rposition(|bytes| bytes == name)
             .unwrap();
-        (start..start + name.len()).contains(&at)
+        (start..start + name.len()).contains(&offset)
     };
-    signed[at].is_ascii_alphabetic() && names.into_iter().any(contains)
+    signed[offset].is_ascii_alphabetic() && names.into_iter().any(contains)
 }
 
 /// Whether this is the signed message, apart from its ID and the case of its TSIG record's names.
 fn is_authentic(message: &[u8]) -> bool {
-    let signed = &sound()[3];
-    let matches = |at: usize| {
-        message[at] == signed[at]
-            || is_letter_of_tsig_name(signed, at) && message[at].eq_ignore_ascii_case(&signed[at])
+    let signed = &valid_messages()[3];
+    let matches = |offset: usize| {
+        message[offset] == signed[offset]
+            || is_letter_of_tsig_name(signed, offset) && message[offset].eq_ignore_ascii_case(&signed[offset])
     };
     message.len() == signed.len() && (HEADER_ID.end..signed.len()).all(matches)
 }
@@ -485,18 +485,18 @@ fn is_authentic(message: &[u8]) -> bool {
 #[test]
 fn a_signature_covers_every_bit_but_the_id_and_the_case_of_its_own_names() {
     let key = key(Algorithm::Sha256);
-    let signed = &sound()[3];
-    for (at, bit) in (0..signed.len()).flat_map(|at| (0..8).map(move |bit| (at, 1 << bit))) {
+    let signed = &valid_messages()[3];
+    for (offset, bit) in (0..signed.len()).flat_map(|offset| (0..8).map(move |bit| (offset, 1 << bit))) {
         let mut message = signed.clone();
-        message[at] ^= bit;
+        message[offset] ^= bit;
         let verifies = tsig::find(&message).ok().flatten().is_some_and(|request| {
             matches!(request.verify(Some(&key), 1000), Ok(Ok(_))) && request.key() == key.name()
         });
-        let is_case_change = bit == 0x20 && is_letter_of_tsig_name(signed, at);
+        let is_case_change = bit == 0x20 && is_letter_of_tsig_name(signed, offset);
         assert_eq!(
             verifies,
-            is_case_change || HEADER_ID.contains(&at),
-            "byte {at} of {}, bit {bit:#x}",
+            is_case_change || HEADER_ID.contains(&offset),
+            "byte {offset} of {}, bit {bit:#x}",
             signed.len()
         );
     }
@@ -504,24 +504,24 @@ fn a_signature_covers_every_bit_but_the_id_and_the_case_of_its_own_names() {
 
 /// Passes `message` through every parser that handles incoming requests, and checks that no forged signature
 /// verifies.
-fn swallow(message: &[u8], snapshot: &Snapshot) {
+fn process_untrusted(message: &[u8], snapshot: &Snapshot) {
     let key = key(Algorithm::Sha256);
     let mut out = Vec::new();
     if let Ok(Some(request)) = tsig::find(message) {
         let verdict = request.verify(Some(&key), 1000);
-        let is_good = matches!(verdict, Ok(Ok(_))) && request.key() == key.name();
-        assert!(!is_good || is_authentic(message), "a forged message verified");
+        let verifies = matches!(verdict, Ok(Ok(_))) && request.key() == key.name();
+        assert!(!verifies || is_authentic(message), "a forged message verified");
         tsig::refuse(message, &request, Some(&key), Refusal::BadTime, 9, &mut out);
     }
     let _ = tsig::may_be_signed(message);
-    if let Some(Ok(asked)) = transfer::asked(message) {
+    if let Some(Ok(transfer_request)) = transfer::parse_request(message) {
         assert!(
-            transfer::may_ask(message)
+            transfer::is_transfer_query(message)
                 || message.len() > 300
                 || message.get(12).is_some_and(|byte| *byte > 63)
         );
         if let Ok(Some((mut transfer, mut changes))) =
-            Transfer::start(snapshot.clone(), &asked, None, message, 0)
+            Transfer::start(snapshot.clone(), &transfer_request, None, message, 0)
         {
             while transfer.next(&mut changes, 65_535, &mut out) {}
         }
@@ -539,70 +539,70 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(
         message in vec(any::<u8>(), 0..200),
-        which in 0..5_usize,
+        message_index in 0..5_usize,
         flips in vec((any::<u16>(), any::<u8>()), 0..6),
         cut in any::<u16>(),
     ) {
         let mut catalog = Catalog::new();
         load(&mut catalog, ZONE, TEXT);
         let snapshot = catalog.snapshot(9);
-        swallow(&message, &snapshot);
-        let mut bent = sound()[which].clone();
+        process_untrusted(&message, &snapshot);
+        let mut mutated = valid_messages()[message_index].clone();
         for (at, bits) in flips {
-            let at = usize::from(at) % bent.len();
-            bent[at] ^= bits;
+            let at = usize::from(at) % mutated.len();
+            mutated[at] ^= bits;
         }
-        bent.truncate(bent.len() - usize::from(cut) % 8);
-        swallow(&bent, &snapshot);
+        mutated.truncate(mutated.len() - usize::from(cut) % 8);
+        process_untrusted(&mutated, &snapshot);
     }
 }
 
 #[test]
-fn sound_messages_cut_anywhere_and_names_that_point_in_circles() {
+fn truncated_messages_and_compression_pointer_loops_are_handled() {
     let mut catalog = Catalog::new();
     load(&mut catalog, ZONE, TEXT);
     let snapshot = catalog.snapshot(9);
-    for message in sound() {
+    for message in valid_messages() {
         for end in 0..message.len() {
-            swallow(&message[..end], &snapshot);
+            process_untrusted(&message[..end], &snapshot);
         }
     }
-    let mut circles = update(&[], &[]);
-    circles[8..10].copy_from_slice(&2000_u16.to_be_bytes());
-    let start = circles.len();
+    let mut pointer_loops = update(&[], &[]);
+    pointer_loops[8..10].copy_from_slice(&2000_u16.to_be_bytes());
+    let start = pointer_loops.len();
     for _ in 0..2000 {
-        let at = u16::try_from(circles.len().min(0x3fff)).unwrap();
-        circles.extend((0xc000 | at).to_be_bytes());
-        circles.extend([0, 1, 0, 1, 0, 0, 0, 0, 0, 0]);
+        let at = u16::try_from(pointer_loops.len().min(0x3fff)).unwrap();
+        pointer_loops.extend((0xc000 | at).to_be_bytes());
+        pointer_loops.extend([0, 1, 0, 1, 0, 0, 0, 0, 0, 0]);
     }
-    assert_eq!(Update::read(&circles), Err(rcode::FORMERR));
+    assert_eq!(Update::read(&pointer_loops), Err(rcode::FORMERR));
     // The parser follows only a bounded number of chained compression pointers.
-    circles.truncate(start);
-    circles[8..10].copy_from_slice(&[0, 1]);
+    pointer_loops.truncate(start);
+    pointer_loops[8..10].copy_from_slice(&[0, 1]);
     for step in 0..200_u16 {
         let target = if step == 0 {
             12
         } else {
             u16::try_from(start).unwrap() + 2 * (step - 1)
         };
-        circles.extend((0xc000 | target).to_be_bytes());
+        pointer_loops.extend((0xc000 | target).to_be_bytes());
     }
-    swallow(&circles, &snapshot);
+    process_untrusted(&pointer_loops, &snapshot);
 }
 
 /// Returns a signed AXFR query and its signer.
 fn signed_query(key: &Arc<Key>) -> (Vec<u8>, Signer) {
-    let mut message = incoming::query(&name(ZONE), [7, 7], Query::Whole);
+    let mut message = incoming::encode_query(&name(ZONE), [7, 7], Query::Axfr);
     let mut signer = Signer::request(key.clone());
     signer.sign(&mut message, 1_000);
     (message, signer)
 }
 
 #[test]
-fn replies_are_good_in_their_order_and_covered_at_the_end() {
+fn signed_replies_verify_only_in_order() {
     let key = key(Algorithm::Sha256);
-    let (query, asked) = signed_query(&key);
-    let mut replier = tsig::find(&query)
+    let (query, request_signer) = signed_query(&key);
+    let mut reply_signer = tsig::find(&query)
         .unwrap()
         .unwrap()
         .verify(Some(&key), 1_000)
@@ -610,14 +610,14 @@ fn replies_are_good_in_their_order_and_covered_at_the_end() {
         .unwrap();
     let mut plain = Vec::new();
     transfer::refuse(&query, 0, &mut plain);
-    let mut sign = |bare: &[u8]| {
-        let mut message = bare.to_vec();
-        replier.sign(&mut message, 1_000);
+    let mut sign = |unsigned: &[u8]| {
+        let mut message = unsigned.to_vec();
+        reply_signer.sign(&mut message, 1_000);
         message
     };
     let first = sign(&plain);
     let second = sign(&plain);
-    let mut replies = Replies::to(&asked);
+    let mut replies = ReplyVerifier::new(&request_signer);
     assert!(!replies.is_covered());
     assert_eq!(replies.check(&plain, 1_000), Err(ReplyError::Unsigned));
     assert_eq!(replies.check(&first, 1_000), Ok(()));
@@ -627,13 +627,13 @@ fn replies_are_good_in_their_order_and_covered_at_the_end() {
         ([&second, &first], Err(ReplyError::Signature)),
         ([&first, &first], Err(ReplyError::Signature)),
     ] {
-        let mut replies = Replies::to(&asked);
-        let told = messages.map(|message| replies.check(message, 1_000));
-        assert!(told.contains(&outcome), "{told:?}");
+        let mut replies = ReplyVerifier::new(&request_signer);
+        let results = messages.map(|message| replies.check(message, 1_000));
+        assert!(results.contains(&outcome), "{results:?}");
     }
-    assert_eq!(Replies::to(&asked).check(&first, 2_000), Err(ReplyError::Time));
+    assert_eq!(ReplyVerifier::new(&request_signer).check(&first, 2_000), Err(ReplyError::Time));
     // Intermediate messages may be unsigned, but the next signature must cover them. `second` does not.
-    let mut replies = Replies::to(&asked);
+    let mut replies = ReplyVerifier::new(&request_signer);
     replies.check(&first, 1_000).unwrap();
     replies.check(&plain, 1_000).unwrap();
     assert!(!replies.is_covered());
@@ -642,29 +642,29 @@ fn replies_are_good_in_their_order_and_covered_at_the_end() {
     let request = tsig::find(&query).unwrap().unwrap();
     tsig::refuse(&query, &request, None, Refusal::BadKey, 1_000, &mut refused);
     assert_eq!(
-        Replies::to(&asked).check(&refused, 1_000),
+        ReplyVerifier::new(&request_signer).check(&refused, 1_000),
         Err(ReplyError::Refused(17))
     );
 }
 
-/// Runs an outgoing transfer of `from` and feeds its messages to a receiver, which is returned.
-fn read_back(
-    from: &Snapshot,
-    asked: Query,
-    steps: Option<Vec<Arc<Step>>>,
+/// Runs an outgoing transfer of `source` and feeds its messages to a receiver, which is returned.
+fn run_transfer(
+    source: &Snapshot,
+    kind: Query,
+    steps: Option<Vec<Arc<JournalStep>>>,
     limit: usize,
-) -> Result<Incoming, IncomingError> {
-    let query = incoming::query(&name(ZONE), [7, 7], asked);
-    let parsed = transfer::asked(&query).unwrap().unwrap();
-    let (mut transfer, mut changes) = Transfer::start(from.clone(), &parsed, steps, &query, 0)
+) -> Result<InboundTransfer, IncomingError> {
+    let query = incoming::encode_query(&name(ZONE), [7, 7], kind);
+    let parsed = transfer::parse_request(&query).unwrap().unwrap();
+    let (mut transfer, mut changes) = Transfer::start(source.clone(), &parsed, steps, &query, 0)
         .unwrap()
         .unwrap();
-    let mut incoming = Incoming::new(name(ZONE), [7, 7], asked);
+    let mut incoming = InboundTransfer::new(name(ZONE), [7, 7], kind);
     let mut message = Vec::new();
     let mut is_done = false;
     while transfer.next(&mut changes, limit, &mut message) {
         assert!(!is_done);
-        is_done = incoming.take(&message)?;
+        is_done = incoming.push_message(&message)?;
     }
     assert!(is_done);
     Ok(incoming)
@@ -693,64 +693,64 @@ proptest! {
     ) {
         let mut catalog = Catalog::new();
         load(&mut catalog, ZONE, TEXT);
-        catalog.note_changes(true);
+        catalog.track_changes(true);
         let mut journal = Journal::default();
         let mut serial = 100;
         journal.restart(Some(100));
         let mut copy = SecondaryTree::empty(&name(ZONE));
-        let mut have = 0;
+        let mut copy_serial = 0;
         let from = from % edits.len();
-        for (at, (who, what)) in edits.into_iter().enumerate() {
+        for (index, (name_index, choice)) in edits.into_iter().enumerate() {
             serial += 1;
-            catalog.set_records(&name(&format!("n{who}.example")), sets_of(what));
+            catalog.set_records(&name(&format!("n{name_index}.example")), sample_sets(choice));
             journal.push(catalog.take_changes(serial.into()));
-            if at == from {
-                let whole = read_back(&catalog.snapshot(serial), Query::Whole, None, limit).unwrap();
-                copy = copy.apply(&whole.changes(copy.tree()).unwrap().unwrap());
-                have = serial;
+            if index == from {
+                let axfr = run_transfer(&catalog.snapshot(serial), Query::Axfr, None, limit).unwrap();
+                copy = copy.apply(&axfr.changes(copy.tree()).unwrap().unwrap());
+                copy_serial = serial;
             }
         }
-        let now = catalog.snapshot(serial);
-        let steps = journal.between(have, serial);
-        let changes = read_back(&now, Query::Changes(have), steps.clone(), limit).unwrap();
+        let current = catalog.snapshot(serial);
+        let steps = journal.between(copy_serial, serial);
+        let changes = run_transfer(&current, Query::Ixfr(copy_serial), steps.clone(), limit).unwrap();
         let changes = changes.changes(copy.tree()).unwrap();
-        prop_assert_eq!(changes.is_none(), have == serial);
+        prop_assert_eq!(changes.is_none(), copy_serial == serial);
         if let Some(changes) = changes {
-            prop_assert!(!changes.is_whole);
+            prop_assert!(!changes.is_full_transfer);
             let downstream = copy.clone();
             copy = copy.apply(&changes);
             // The secondary can serve the changes downstream, but only from a serial that it has had itself.
-            prop_assert!(copy.steps_since(have + 1).is_none());
-            let onward = read_back(copy.tree(), Query::Changes(have), copy.steps_since(have), limit).unwrap();
-            let onward = onward.changes(downstream.tree()).unwrap().unwrap();
-            prop_assert!(!onward.is_whole);
-            prop_assert_eq!(whole_zone(downstream.apply(&onward).tree()), whole_zone(&now));
+            prop_assert!(copy.steps_since(copy_serial + 1).is_none());
+            let relayed = run_transfer(copy.tree(), Query::Ixfr(copy_serial), copy.steps_since(copy_serial), limit).unwrap();
+            let relayed = relayed.changes(downstream.tree()).unwrap().unwrap();
+            prop_assert!(!relayed.is_full_transfer);
+            prop_assert_eq!(whole_zone(downstream.apply(&relayed).tree()), whole_zone(&current));
             // Applying the same changes twice fails, unless they change only the serial.
-            let again = read_back(&now, Query::Changes(have), steps, limit).unwrap();
-            let again = again.changes(copy.tree());
-            prop_assert!(matches!(again, Err(IncomingError::Diverged) | Ok(Some(_))));
+            let repeated = run_transfer(&current, Query::Ixfr(copy_serial), steps, limit).unwrap();
+            let repeated = repeated.changes(copy.tree());
+            prop_assert!(matches!(repeated, Err(IncomingError::Diverged) | Ok(Some(_))));
         }
         let snapshot = copy.tree().clone();
-        prop_assert_eq!(whole_zone(&snapshot), whole_zone(&now));
+        prop_assert_eq!(whole_zone(&snapshot), whole_zone(&current));
         prop_assert_eq!(copy.serial(), Some(serial));
-        let kept = CopyRows::of(&snapshot, &name(ZONE)).unwrap().bytes().to_vec();
-        copy = SecondaryTree::load(&name(ZONE), &CopyRows::read(kept).unwrap());
+        let stored = ZoneRows::from_snapshot(&snapshot, &name(ZONE)).unwrap().bytes().to_vec();
+        copy = SecondaryTree::load(&name(ZONE), &ZoneRows::from_bytes(stored).unwrap());
         prop_assert_eq!(copy.tree().names(), snapshot.names());
         prop_assert_eq!(copy.serial(), Some(serial));
-        prop_assert_eq!(whole_zone(copy.tree()), whole_zone(&now));
+        prop_assert_eq!(whole_zone(copy.tree()), whole_zone(&current));
     }
 
     #[test]
-    fn malformed_incoming_transfers_never_panic(messages in vec(vec(any::<u8>(), 0..80), 1..4), whole: bool) {
-        let asked = if whole { Query::Whole } else { Query::Changes(5) };
-        let mut incoming = Incoming::new(name(ZONE), [7, 7], asked);
+    fn malformed_incoming_transfers_never_panic(messages in vec(vec(any::<u8>(), 0..80), 1..4), axfr: bool) {
+        let kind = if axfr { Query::Axfr } else { Query::Ixfr(5) };
+        let mut incoming = InboundTransfer::new(name(ZONE), [7, 7], kind);
         for rest in messages {
             // Use a valid header and question, so that the parser reaches the records.
-            let mut message = incoming::query(&name(ZONE), [7, 7], Query::Whole);
+            let mut message = incoming::encode_query(&name(ZONE), [7, 7], Query::Axfr);
             message[2] = 0x84;
             message[7] = 2;
             message.extend(rest);
-            if incoming.take(&message).is_err() {
+            if incoming.push_message(&message).is_err() {
                 return Ok(());
             }
         }
@@ -759,7 +759,7 @@ proptest! {
 }
 
 #[test]
-fn a_copy_is_answered_from_with_its_own_serial_and_without_vms() {
+fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
     let mut primary = Catalog::new();
     let text = "@ 60 SOA ns h 5 1 2 3 4\n@ 60 NS ns\n5 60 PTR five\n";
     let zone = "10.in-addr.arpa.";
@@ -780,15 +780,15 @@ fn a_copy_is_answered_from_with_its_own_serial_and_without_vms() {
         sets.retain(|set| set.rtype() != Rtype::SOA);
         (name(text), sets)
     });
-    let copy = ZoneCopy {
+    let copy = ZoneDelta {
         soa,
         names: names.into_iter().collect(),
-        is_whole: true,
+        is_full_transfer: true,
     };
     let empty = SecondaryTree::empty(&name(zone));
     let copy = empty.apply(&copy);
     catalog.set_host(&name("db.d"), host("10.0.0.8"));
-    let ask = |copy: &SecondaryTree, text: &str, rtype| {
+    let lookup = |copy: &SecondaryTree, text: &str, rtype| {
         let mut zones = Primaries::default();
         zones.set(&name(zone), vec![copy.served().clone()]);
         let mut reply = Vec::new();
@@ -798,32 +798,32 @@ fn a_copy_is_answered_from_with_its_own_serial_and_without_vms() {
             Transport::Udp,
             &mut reply,
         );
-        show(&reply)
+        format_reply(&reply)
     };
-    assert!(ask(&copy, zone, 6).contains(" 5 1 2 3 4"));
-    assert!(ask(&copy, "5.10.in-addr.arpa", 12).contains("five"));
+    assert!(lookup(&copy, zone, 6).contains(" 5 1 2 3 4"));
+    assert!(lookup(&copy, "5.10.in-addr.arpa", 12).contains("five"));
     for vm in ["9.0.0.10.in-addr.arpa", "8.0.0.10.in-addr.arpa"] {
-        let told = ask(&copy, vm, 12);
+        let response = lookup(&copy, vm, 12);
         assert!(
-            told.starts_with("NXDOMAIN") && told.contains(" 5 1 2 3 4"),
-            "{told}"
+            response.starts_with("NXDOMAIN") && response.contains(" 5 1 2 3 4"),
+            "{response}"
         );
     }
-    assert!(ask(&empty, zone, 6).starts_with("REFUSED"));
+    assert!(lookup(&empty, zone, 6).starts_with("REFUSED"));
 }
 
 /// Forwards `query` to an authoritative server and parses the reply. Also checks that the reply is rejected
 /// for another ID or name.
-fn forwarded(snapshot: &Snapshot, query: &[u8]) -> (ForwardedQuery, Result<Answer, NoAnswer>) {
-    let asked = ForwardedQuery::read(query).unwrap();
+fn forward_query(snapshot: &Snapshot, query: &[u8]) -> (ForwardedQuery, Result<UpstreamResponse, UpstreamResponseError>) {
+    let upstream_query = ForwardedQuery::read(query).unwrap();
     let mut reply = Vec::new();
-    answer(snapshot, &asked.query([3, 4]), Transport::Udp, &mut reply);
-    let read = Answer::read(&asked, [3, 4], &reply);
+    answer(snapshot, &upstream_query.to_message([3, 4]), Transport::Udp, &mut reply);
+    let result = UpstreamResponse::read(&upstream_query, [3, 4], &reply);
     for (id, other) in [([3, 5], "ns.example"), ([3, 4], "ns2.example")] {
-        let asked = ForwardedQuery::read(&query_for(other, 1)).unwrap();
-        assert_eq!(Answer::read(&asked, id, &reply), Err(NoAnswer::Foreign));
+        let upstream_query = ForwardedQuery::read(&query_for(other, 1)).unwrap();
+        assert_eq!(UpstreamResponse::read(&upstream_query, id, &reply), Err(UpstreamResponseError::Mismatched));
     }
-    (asked, read)
+    (upstream_query, result)
 }
 
 fn query_for(name: &str, rtype: u16) -> Vec<u8> {
@@ -838,59 +838,59 @@ fn query_for(name: &str, rtype: u16) -> Vec<u8> {
 }
 
 #[test]
-fn answers_of_others_age_and_are_written_for_each_client() {
+fn forwarded_answers_age_and_are_rewritten_for_each_client() {
     let snapshot = common::zone(ZONE, TEXT);
-    let written = |answer: &Answer, query: &[u8], age_s| {
+    let reply_text = |answer: &UpstreamResponse, query: &[u8], age_s| {
         let mut out = Vec::new();
         answer.write(query, age_s, Transport::Udp, None, &mut out);
-        show(&out)
+        format_reply(&out)
     };
     let plain = query("C.example", 1, None);
-    let (asked, answer) = forwarded(&snapshot, &plain);
+    let (cache_key, answer) = forward_query(&snapshot, &plain);
     let answer = answer.unwrap();
     assert!(!answer.is_failure());
     assert_eq!(
-        written(&answer, &plain, 20),
+        reply_text(&answer, &plain, 20),
         "NOERROR rd ra\n? C.example A\n= C.example 40 CNAME ns.example.\n= ns.example 40 A 192.0.2.1\n"
     );
     // The answer is cached for its lowest TTL, and only for the same question.
     let mut cache = Cache::new(1 << 16);
     let answer = Arc::new(answer);
-    cache.keep(asked.clone(), answer.clone(), 1_000);
-    assert_eq!(cache.find(&asked, 1_059), Some((answer, 59)));
-    assert_eq!(cache.find(&asked, 1_060), None);
+    cache.store(cache_key.clone(), answer.clone(), 1_000);
+    assert_eq!(cache.find(&cache_key, 1_059), Some((answer, 59)));
+    assert_eq!(cache.find(&cache_key, 1_060), None);
     assert_eq!(
         cache.find(&ForwardedQuery::read(&query_for("c.example", 28)).unwrap(), 1_000),
         None
     );
 
     // A negative answer is cached for the SOA's MINIMUM.
-    let (asked, none) = forwarded(&snapshot, &query_for("none.example", 1));
-    let none = Arc::new(none.unwrap());
-    assert!(written(&none, &query_for("none.example", 1), 1).starts_with("NXDOMAIN rd ra"));
-    cache.keep(asked.clone(), none, 1_000);
-    assert!(cache.find(&asked, 1_003).is_some() && cache.find(&asked, 1_004).is_none());
+    let (cache_key, nxdomain) = forward_query(&snapshot, &query_for("none.example", 1));
+    let nxdomain = Arc::new(nxdomain.unwrap());
+    assert!(reply_text(&nxdomain, &query_for("none.example", 1), 1).starts_with("NXDOMAIN rd ra"));
+    cache.store(cache_key.clone(), nxdomain, 1_000);
+    assert!(cache.find(&cache_key, 1_003).is_some() && cache.find(&cache_key, 1_004).is_none());
 
     // Queries without the RD flag, transfers and messages without a question are not forwarded.
-    let mut alone = plain.clone();
-    alone[2] = 0;
-    for query in [alone, query(ZONE, 252, None), ixfr(3), vec![0; 12]] {
+    let mut without_rd = plain.clone();
+    without_rd[2] = 0;
+    for query in [without_rd, query(ZONE, 252, None), ixfr(3), vec![0; 12]] {
         assert_eq!(ForwardedQuery::read(&query), None);
     }
 }
 
 #[test]
-fn a_cache_keeps_what_is_asked_for_and_its_size() {
+fn cache_retains_hot_entries_and_stays_within_its_size() {
     let snapshot = common::zone(ZONE, TEXT);
-    let (_, answer) = forwarded(&snapshot, &query_for("ns.example", 1));
+    let (_, answer) = forward_query(&snapshot, &query_for("ns.example", 1));
     let answer = Arc::new(answer.unwrap());
-    let asked = |number: u32| ForwardedQuery::read(&query_for(&format!("n{number}.example"), 1)).unwrap();
+    let cache_key = |number: u32| ForwardedQuery::read(&query_for(&format!("n{number}.example"), 1)).unwrap();
     let mut cache = Cache::new(1 << 16);
     for number in 0..5_000 {
-        cache.keep(asked(number), answer.clone(), 0);
-        assert!(cache.find(&asked(0), 0).is_some(), "{number}");
+        cache.store(cache_key(number), answer.clone(), 0);
+        assert!(cache.find(&cache_key(0), 0).is_some(), "{number}");
     }
-    let kept = (0..5_000).filter(|number| cache.find(&asked(*number), 0).is_some());
-    let kept = kept.count();
-    assert!((20..500).contains(&kept), "{kept}");
+    let cached = (0..5_000).filter(|number| cache.find(&cache_key(*number), 0).is_some());
+    let cached = cached.count();
+    assert!((20..500).contains(&cached), "{cached}");
 }

@@ -4,13 +4,13 @@
 
 use std::time::Instant;
 
-use crate::common::{ask, load};
+use crate::common::{query_text, load};
 use flashdns_core::{Catalog, DnsName, RrSet, Rtype};
 
 /// The memory budget: 250 MiB for a million names.
 const BYTES_PER_NAME: usize = 262;
 
-fn resident() -> usize {
+fn resident_bytes() -> usize {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
     let pages: usize = text.split(' ').nth(1).unwrap().parse().unwrap();
     pages * 4096
@@ -25,7 +25,7 @@ fn memory_of_a_large_zone_and_of_its_edits() {
         "example.",
         "@ 60 SOA ns h 1 2 3 4 5\n@ 60 NS ns\nns 60 A 192.0.2.1\n",
     );
-    let before = resident();
+    let before = resident_bytes();
     let start = Instant::now();
     for n in 0..names {
         // Build the wire format directly, so that text parsing is not part of the measurement.
@@ -33,14 +33,14 @@ fn memory_of_a_large_zone_and_of_its_edits() {
         let set = RrSet::new(Rtype::A, 300, vec![n.to_be_bytes().into()]).unwrap();
         catalog.set_records(&DnsName::from_wire(&wire).unwrap(), vec![set]);
     }
-    let loaded = start.elapsed();
-    let grown = resident().saturating_sub(before);
+    let load_time = start.elapsed();
+    let resident_growth = resident_bytes().saturating_sub(before);
     let published = catalog.snapshot(serial);
-    let counted = published.bytes();
-    println!("{names} names: {loaded:?}, {grown} bytes resident, {counted} bytes counted");
+    let reported_bytes = published.bytes();
+    println!("{names} names: {load_time:?}, {resident_growth} bytes resident, {reported_bytes} bytes counted");
     let limit = BYTES_PER_NAME * usize::try_from(names).unwrap() / 2;
-    assert!(counted < limit, "half of the budget is {limit}");
-    assert!(grown < limit * 2, "the budget is {}", limit * 2);
+    assert!(reported_bytes < limit, "half of the budget is {limit}");
+    assert!(resident_growth < limit * 2, "the budget is {}", limit * 2);
 
     // Each edit after a snapshot copies one of the 1024 shards and leaves the published snapshot unchanged.
     let start = Instant::now();
@@ -52,11 +52,11 @@ fn memory_of_a_large_zone_and_of_its_edits() {
         drop(catalog.snapshot(serial));
     }
     println!("{EDITS} edits: {:?}", start.elapsed());
-    assert!(ask(&published, "host00000007.example", Rtype::A).contains("A 0.0.0.7"));
+    assert!(query_text(&published, "host00000007.example", Rtype::A).contains("A 0.0.0.7"));
     let edited = catalog.snapshot(serial);
-    assert!(ask(&edited, "host00000007.example", Rtype::A).contains("A 10.0.0.1"));
+    assert!(query_text(&edited, "host00000007.example", Rtype::A).contains("A 10.0.0.1"));
     assert!(
-        edited.bytes() < counted + counted / 2,
+        edited.bytes() < reported_bytes + reported_bytes / 2,
         "edits leave {} bytes",
         edited.bytes()
     );
@@ -64,11 +64,11 @@ fn memory_of_a_large_zone_and_of_its_edits() {
         let wire = [&b"\x0chost"[..], format!("{n:08}").as_bytes(), b"\x07example\0"].concat();
         catalog.set_records(&DnsName::from_wire(&wire).unwrap(), vec![]);
     }
-    let rest = catalog.snapshot(serial);
-    assert_eq!(rest.names(), 3);
+    let emptied = catalog.snapshot(serial);
+    assert_eq!(emptied.names(), 3);
     assert!(
-        rest.bytes() < counted,
-        "{} bytes are left of {counted}",
-        rest.bytes()
+        emptied.bytes() < reported_bytes,
+        "{} bytes are left of {reported_bytes}",
+        emptied.bytes()
     );
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::common;
-use crate::common::{Edns, query, show, zone};
+use crate::common::{Edns, query, format_reply, zone};
 use flashdns_core::{Catalog, DnsName, Host, Outcome, RrSet, Rtype, Snapshot, Transport, answer, text};
 use proptest::{collection::vec, prelude::*};
 
@@ -26,14 +26,14 @@ static SNAPSHOT: std::sync::LazyLock<Snapshot> = std::sync::LazyLock::new(|| zon
 /// echoes the ID.
 fn check(snapshot: &Snapshot, packet: &[u8]) {
     let mut out = Vec::new();
-    for (transport, most) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
+    for (transport, max_len) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
         match answer(snapshot, packet, transport, &mut out) {
-            Outcome::Silence => assert!(packet.len() < 12 || packet[2] & 0x80 != 0),
+            Outcome::NoReply => assert!(packet.len() < 12 || packet[2] & 0x80 != 0),
             Outcome::Reply { .. } => {
-                assert!(out.len() >= 12 && out.len() <= most);
+                assert!(out.len() >= 12 && out.len() <= max_len);
                 assert_eq!(out[..2], packet[..2]);
                 assert_eq!(out[2] & 0x80, 0x80);
-                show(&out);
+                format_reply(&out);
             }
         }
     }
@@ -79,17 +79,17 @@ proptest! {
     fn rdata_text_round_trips_without_panicking(rtype in prop::sample::select(vec![1u16, 2, 5, 12, 15, 16, 28, 33, 257, 65280]), data in "\\PC{0,60}|[ -~\\t\\\\\"();#0-9a-f.]{0,60}") {
         let rtype = Rtype(rtype);
         if let Ok(wire) = text::parse_rdata(rtype, &data) {
-            let shown = text::show_rdata(rtype, &wire);
-            prop_assert_eq!(text::parse_rdata(rtype, &shown).unwrap(), wire);
+            let formatted = text::format_rdata(rtype, &wire);
+            prop_assert_eq!(text::parse_rdata(rtype, &formatted).unwrap(), wire);
         }
     }
 
     #[test]
     fn any_rdata_can_be_formatted(rtype in prop::sample::select(vec![1u16, 2, 6, 15, 16, 28, 33, 257, 65280]), data in vec(any::<u8>(), 0..64)) {
         let rtype = Rtype(rtype);
-        let shown = text::show_rdata(rtype, &data);
+        let formatted = text::format_rdata(rtype, &data);
         if RrSet::new(rtype, 0, vec![data.clone().into()]).is_ok() && rtype != Rtype::SOA {
-            prop_assert_eq!(&*text::parse_rdata(rtype, &shown).unwrap(), &data[..]);
+            prop_assert_eq!(&*text::parse_rdata(rtype, &formatted).unwrap(), &data[..]);
         }
     }
 
@@ -124,31 +124,31 @@ proptest! {
     /// taken before an edit never changes.
     #[test]
     fn edits_equal_a_fresh_build(edits in vec(edit(), 0..40)) {
-        let mut catalog = base();
+        let mut catalog = base_catalog();
         let mut last: BTreeMap<(usize, bool), Edit> = BTreeMap::new();
         let mut before = catalog.snapshot(1);
-        let mut shown = picture(&before);
+        let mut expected = all_answers(&before);
         for edit in edits {
-            prop_assert_eq!(&picture(&before), &shown);
+            prop_assert_eq!(&all_answers(&before), &expected);
             apply(&mut catalog, &edit);
             before = catalog.snapshot(1);
-            shown = picture(&before);
+            expected = all_answers(&before);
             let key = match &edit {
                 Edit::Records(name, _) => (*name, false),
                 Edit::Host(name, _) => (*name, true),
             };
             last.insert(key, edit);
         }
-        let mut fresh = base();
+        let mut fresh = base_catalog();
         for edit in last.values() {
             apply(&mut fresh, edit);
         }
         prop_assert_eq!(fresh.snapshot(1).names(), before.names());
-        prop_assert_eq!(picture(&fresh.snapshot(1)), shown);
+        prop_assert_eq!(all_answers(&fresh.snapshot(1)), expected);
     }
 }
 
-fn base() -> Catalog {
+fn base_catalog() -> Catalog {
     let mut catalog = Catalog::new();
     common::load(&mut catalog, "o.", "@ 60 SOA ns h 1 2 3 4 5\n");
     common::load(&mut catalog, "10.in-addr.arpa.", "@ 60 SOA ns h 1 2 3 4 5\n");
@@ -173,23 +173,23 @@ fn apply(catalog: &mut Catalog, edit: &Edit) {
 }
 
 /// Returns the formatted replies to a fixed set of queries, for comparing snapshots.
-fn picture(snapshot: &Snapshot) -> String {
-    let mut shown = String::new();
+fn all_answers(snapshot: &Snapshot) -> String {
+    let mut answers = String::new();
     for name in NAMES
         .iter()
         .copied()
         .chain(["z.o", "q.o", "0.0.0.10.in-addr.arpa", "1.0.0.10.in-addr.arpa"])
     {
         for rtype in [Rtype::A, Rtype::TXT, Rtype::PTR] {
-            shown += &common::ask(snapshot, name, rtype);
+            answers += &common::query_text(snapshot, name, rtype);
         }
     }
-    shown
+    answers
 }
 
 /// An NXDOMAIN response takes as long in a large zone as in a small one: no code path may scan all names.
 #[test]
-fn names_that_do_not_exist_cost_the_same_in_large_zones() {
+fn nxdomain_time_is_independent_of_zone_size() {
     let cost = |names: u32| {
         let mut catalog = Catalog::new();
         common::load(&mut catalog, "o.", "@ 60 SOA ns h 1 2 3 4 5\n");

@@ -1,6 +1,6 @@
 //! Tests of zone file parsing, error positions, and round trips through the writer.
 
-use crate::common::ask;
+use crate::common::query_text;
 use expect_test::{Expect, expect};
 use flashdns_core::{Catalog, DnsName, Rtype, zonefile::ZoneFile};
 use proptest::{collection::vec, prelude::*};
@@ -8,9 +8,9 @@ use proptest::{collection::vec, prelude::*};
 fn read(text: &str) -> Result<ZoneFile, String> {
     let origin: DnsName = "example.".parse().unwrap();
     let zone = ZoneFile::read(text, &origin).map_err(|error| error.to_string())?;
-    let again = ZoneFile::read(&zone.write(), &origin).map_err(|error| error.to_string())?;
+    let reparsed = ZoneFile::read(&zone.write(), &origin).map_err(|error| error.to_string())?;
     assert_eq!(
-        again,
+        reparsed,
         zone,
         "the written zone does not round-trip:\n{}",
         zone.write()
@@ -24,13 +24,13 @@ fn check(text: &str, expected: Expect) {
 
 const SOA: &str = "@ 60 SOA ns h 1 2 3 4 5\n";
 
-fn wrong(text: &str, expected: &str) {
+fn assert_error(text: &str, expected: &str) {
     let error = read(&format!("{SOA}{text}")).expect_err(text);
     assert_eq!(error, expected, "{text}");
 }
 
 #[test]
-fn a_file_with_everything() {
+fn parses_a_file_with_varied_syntax() {
     check(
         "$TTL 1h\r\n\
          ; a comment\n\
@@ -72,7 +72,7 @@ fn a_file_with_everything() {
 }
 
 #[test]
-fn defaults_of_the_time_to_live() {
+fn missing_ttls_get_defaults() {
     check(
         "@ SOA ns h 1 2 3 4 5\n\
          a A 192.0.2.1\n\
@@ -96,7 +96,7 @@ fn defaults_of_the_time_to_live() {
 }
 
 #[test]
-fn errors_say_where_and_what() {
+fn errors_report_position_and_reason() {
     for (text, expected) in [
         (
             "a 60 A 1.2.3",
@@ -175,7 +175,7 @@ fn errors_say_where_and_what() {
             "line 2, column 2: a control character is written as `\\` and three digits",
         ),
     ] {
-        wrong(text, expected);
+        assert_error(text, expected);
     }
     assert_eq!(
         read("a 60 A 192.0.2.1\n").unwrap_err(),
@@ -202,12 +202,12 @@ fn a_file_is_served() {
         = W.old.example 60 CNAME W.new.example.
         = old.example 60 DNAME new.example.
     "#]]
-    .assert_eq(&ask(&catalog.snapshot(1), "W.old.example", Rtype::TXT));
+    .assert_eq(&query_text(&catalog.snapshot(1), "W.old.example", Rtype::TXT));
 }
 
 /// Generates a token of zone text, usually a valid one.
 fn word() -> impl Strategy<Value = String> {
-    let known = vec![
+    let known_tokens = vec![
         "@",
         "a",
         "*.b",
@@ -250,7 +250,7 @@ fn word() -> impl Strategy<Value = String> {
         "issue",
     ];
     prop_oneof![
-        9 => prop::sample::select(known).prop_map(str::to_owned),
+        9 => prop::sample::select(known_tokens).prop_map(str::to_owned),
         1 => "\\PC{0,6}",
         1 => "[ -~\\n\\t]{0,12}",
     ]
@@ -305,7 +305,7 @@ fn service_parameters_and_locations() {
             m.example. 60 IN LOC 90 0 0.000 S 180 0 0.000 E 0.00m 0.00m 90000000.00m 0.00m
         "#]],
     );
-    for (data, place) in [
+    for (data, column) in [
         ("a 1 SVCB 1 . alpn", 14),
         ("a 1 SVCB 1 . alpn=", 14),
         ("a 1 SVCB 1 . alpn=h2,,h3", 14),
@@ -341,7 +341,7 @@ fn service_parameters_and_locations() {
     ] {
         let error = read(&format!("{SOA}{data}")).expect_err(data);
         assert!(
-            error.starts_with(&format!("line 2, column {place}: ")),
+            error.starts_with(&format!("line 2, column {column}: ")),
             "{data}: {error}"
         );
     }

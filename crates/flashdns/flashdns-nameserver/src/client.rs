@@ -14,7 +14,7 @@ use crate::network::Network;
 
 /// Project label for guests whose project is unknown. It is not a valid project name, so it matches no
 /// tenant's records.
-const NOBODY: &str = "-";
+const UNKNOWN_PROJECT_LABEL: &str = "-";
 
 /// The protocol over which a query arrived. The discriminants are dnstap's `SocketProtocol` values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Client {
     ///
     /// Only an agent on this host (a loopback peer) may name a guest, and only `proxies` may name other
     /// clients. Otherwise any client could pose as a guest and read another tenant's records.
-    pub(crate) fn behind_header(
+    pub(crate) fn parse_proxy_header(
         &self,
         bytes: &[u8],
         domain: &DnsName,
@@ -76,7 +76,7 @@ impl Client {
         match Origin::read(bytes) {
             Ok(None) => Ok(None),
             Ok(Some((origin, length))) if is_local => {
-                Ok(Some((self.clone().relayed(domain, &origin), length)))
+                Ok(Some((self.clone().into_guest(domain, &origin), length)))
             }
             Err(error) if !is_proxy => Err(error),
             _ => read_proxied(bytes).map(|(address, length)| {
@@ -92,12 +92,12 @@ impl Client {
     }
 
     /// Converts the client into the guest whose query an agent has relayed.
-    fn relayed(self, domain: &DnsName, origin: &Origin) -> Self {
+    fn into_guest(self, domain: &DnsName, origin: &Origin) -> Self {
         let [a, b, c, d] = origin.guest.ip().octets();
         let [high, low] = [[a, b], [c, d]].map(u16::from_be_bytes);
-        let project = origin.project.as_ref().map_or(NOBODY, |name| name.as_str());
+        let project = origin.project.as_ref().map_or(UNKNOWN_PROJECT_LABEL, |name| name.as_str());
         // A project has no zone if the zone's name would be too long for DNS.
-        let zone = domain.child(project).or_else(|_| domain.child(NOBODY));
+        let zone = domain.child(project).or_else(|_| domain.child(UNKNOWN_PROJECT_LABEL));
         Self {
             // A synthetic address in the discard-only prefix `100::/64` (RFC 6666).
             address: Ipv6Addr::new(0x100, 0, 0, 0, 0, origin.network, high, low).into(),
@@ -111,7 +111,7 @@ impl Client {
 
     /// Returns the sender of a datagram and the DNS message in it, or `None` if its PROXY header is
     /// malformed.
-    pub(crate) fn of_datagram<'q>(
+    pub(crate) fn from_datagram<'q>(
         peer: SocketAddr,
         datagram: &'q [u8],
         domain: &DnsName,
@@ -122,7 +122,7 @@ impl Client {
         if datagram.first() != Some(&b'\r') {
             return Some((client, datagram));
         }
-        match client.behind_header(datagram, domain, proxies) {
+        match client.parse_proxy_header(datagram, domain, proxies) {
             Ok(Some((client, length))) => Some((client, datagram.get(length..)?)),
             Ok(None) => Some((client, datagram)),
             Err(_) => None,
@@ -132,59 +132,59 @@ impl Client {
 
 /// Limits the number of concurrent connections or queries per client address.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct ClientLimiter {
     limit: usize,
-    taken: Mutex<HashMap<IpAddr, usize>>,
+    counts: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// A permit from a [`Places`]. Dropping it releases the permit.
+/// A permit from a [`ClientLimiter`]. Dropping it releases the permit.
 #[derive(Debug)]
-pub(crate) struct Place {
-    places: Arc<Places>,
+pub(crate) struct ClientPermit {
+    limiter: Arc<ClientLimiter>,
     address: IpAddr,
 }
 
-impl Places {
+impl ClientLimiter {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self {
             limit,
-            taken: Mutex::default(),
+            counts: Mutex::default(),
         })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Acquires a permit. Returns `None` if the address has reached the limit.
-    pub(crate) fn take(self: &Arc<Self>, address: IpAddr) -> Option<Place> {
-        let mut taken = self.lock();
-        let count = taken.entry(address).or_insert(0);
+    pub(crate) fn try_acquire(self: &Arc<Self>, address: IpAddr) -> Option<ClientPermit> {
+        let mut counts = self.lock();
+        let count = counts.entry(address).or_insert(0);
         if *count >= self.limit {
             return None;
         }
         *count += 1;
-        Some(Place {
-            places: self.clone(),
+        Some(ClientPermit {
+            limiter: self.clone(),
             address,
         })
     }
 }
 
-impl Place {
+impl ClientPermit {
     /// Exchanges this permit for one of `address`. The old permit is released even if that fails.
-    pub(crate) fn passed_to(self, address: IpAddr) -> Option<Self> {
-        self.places.take(address)
+    pub(crate) fn transfer_to(self, address: IpAddr) -> Option<Self> {
+        self.limiter.try_acquire(address)
     }
 }
 
-impl Drop for Place {
+impl Drop for ClientPermit {
     fn drop(&mut self) {
-        let mut taken = self.places.lock();
-        if let Some(count) = taken.get_mut(&self.address) {
+        let mut counts = self.limiter.lock();
+        if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
-                taken.remove(&self.address);
+                counts.remove(&self.address);
             }
         }
     }
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_nodes_of_this_machine_ask_for_guests() {
+    fn only_local_agents_may_relay_guest_queries() {
         let domain: DnsName = "h.i".parse().unwrap();
         let origin = Origin {
             project: Some("shop".parse().unwrap()),
@@ -206,7 +206,7 @@ mod tests {
         let mut datagram = origin.header(false);
         let length = datagram.len();
         datagram.extend(b"question");
-        let read = |peer: &str, datagram| Client::of_datagram(peer.parse().unwrap(), datagram, &domain, &[]);
+        let read = |peer: &str, datagram| Client::from_datagram(peer.parse().unwrap(), datagram, &domain, &[]);
         let (client, question) = read("127.0.0.1:9", &datagram).unwrap();
         let guest = client.guest.unwrap();
         assert_eq!((guest.zone.to_string().as_str(), guest.network), ("shop.h.i.", 7));
@@ -221,33 +221,33 @@ mod tests {
         // A trusted proxy may name other clients, but not guests.
         let peer = "10.77.0.5:9".parse().unwrap();
         let proxies = ["10.77.0.0/24".parse().unwrap()];
-        let (client, _) = Client::of_datagram(peer, &datagram, &domain, &proxies).unwrap();
+        let (client, _) = Client::from_datagram(peer, &datagram, &domain, &proxies).unwrap();
         assert!(client.guest.is_none());
 
         // A peer outside the proxies' networks keeps its own address.
-        let stranger: SocketAddr = "10.77.1.5:9".parse().unwrap();
-        let (client, _) = Client::of_datagram(stranger, &datagram, &domain, &proxies).unwrap();
-        assert_eq!(client.address, stranger.ip());
-        for (protocol, is_believed) in [
+        let untrusted_peer: SocketAddr = "10.77.1.5:9".parse().unwrap();
+        let (client, _) = Client::from_datagram(untrusted_peer, &datagram, &domain, &proxies).unwrap();
+        assert_eq!(client.address, untrusted_peer.ip());
+        for (protocol, is_trusted) in [
             (Protocol::Tcp, true),
             (Protocol::Dot, false),
             (Protocol::Doh, false),
         ] {
             let local = Client::new("127.0.0.1:9".parse().unwrap(), protocol);
-            let named = local.behind_header(&datagram, &domain, &[]);
-            assert_eq!(matches!(named, Ok(Some(_))), is_believed, "{protocol:?}");
+            let result = local.parse_proxy_header(&datagram, &domain, &[]);
+            assert_eq!(matches!(result, Ok(Some(_))), is_trusted, "{protocol:?}");
         }
     }
 
     #[test]
-    fn one_address_has_some_of_the_places() {
-        let places = Places::new(2);
+    fn permits_are_limited_per_address() {
+        let limiter = ClientLimiter::new(2);
         let [a, b] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        let held = [places.take(a), places.take(a)];
-        assert!(held.iter().all(Option::is_some) && places.take(a).is_none());
-        let other = places.take(b).unwrap();
-        assert!(other.passed_to(a).is_none());
-        drop(held);
-        assert!(places.take(a).is_some() && places.lock().is_empty());
+        let permits = [limiter.try_acquire(a), limiter.try_acquire(a)];
+        assert!(permits.iter().all(Option::is_some) && limiter.try_acquire(a).is_none());
+        let other = limiter.try_acquire(b).unwrap();
+        assert!(other.transfer_to(a).is_none());
+        drop(permits);
+        assert!(limiter.try_acquire(a).is_some() && limiter.lock().is_empty());
     }
 }

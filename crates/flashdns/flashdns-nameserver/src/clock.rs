@@ -15,10 +15,10 @@ pub struct Clock(Arc<(AtomicI64, watch::Sender<()>)>);
 impl Clock {
     /// Sets the offset from the system clock, which may be negative, and wakes the tasks that wait for a
     /// deadline.
-    pub fn set_ahead(&self, seconds: i64) {
-        let (ahead, moved) = &*self.0;
-        ahead.store(seconds, Relaxed);
-        moved.send_replace(());
+    pub fn set_offset(&self, seconds: i64) {
+        let (offset, changed) = &*self.0;
+        offset.store(seconds, Relaxed);
+        changed.send_replace(());
     }
 
     /// Returns the current Unix time in seconds.
@@ -33,7 +33,7 @@ impl Clock {
     }
 
     /// Returns a receiver that is notified whenever the offset is set.
-    pub fn moves(&self) -> watch::Receiver<()> {
+    pub fn subscribe(&self) -> watch::Receiver<()> {
         self.0.1.subscribe()
     }
 }

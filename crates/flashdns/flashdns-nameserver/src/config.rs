@@ -308,9 +308,9 @@ impl FlashDnsConfig {
             encrypted(&self.listen_dot, 853),
             encrypted(&self.listen_doh, 443),
         ]
-        .map(|all| {
-            let is_covered = |address: &SocketAddr| all.iter().any(|wildcard| covers(*wildcard, *address));
-            all.iter()
+        .map(|addresses| {
+            let is_covered = |address: &SocketAddr| addresses.iter().any(|wildcard| covers(*wildcard, *address));
+            addresses.iter()
                 .copied()
                 .filter(|address| !is_covered(address))
                 .collect()
@@ -323,7 +323,7 @@ impl FlashDnsConfig {
         match self.udp_threads {
             0 if self.public_addresses.is_empty() && !self.forward.networks.is_empty() => cores.min(2),
             0 => cores,
-            given => given,
+            configured => configured,
         }
     }
 
@@ -377,8 +377,8 @@ impl FlashDnsConfig {
         };
         if let Some(text) = &self.transfers.catalog_zone {
             let name: Option<DnsName> = text.parse().ok();
-            let apart = name.filter(|name| zones.overlap(name).is_none());
-            zones.catalog = Some(apart.ok_or_else(|| SettingsError::Catalog(text.clone()))?);
+            let non_overlapping = name.filter(|name| zones.overlap(name).is_none());
+            zones.catalog = Some(non_overlapping.ok_or_else(|| SettingsError::Catalog(text.clone()))?);
         }
         Ok(zones)
     }
@@ -388,10 +388,10 @@ impl FlashDnsConfig {
 mod tests {
     use super::*;
 
-    fn table(text: &str) -> FlashDnsConfig {
-        let rest = "listen_api = \"127.0.0.1:0\"\naegis_url = \"https://127.0.0.1:8443\"\n";
+    fn parse_config(text: &str) -> FlashDnsConfig {
+        let required_keys = "listen_api = \"127.0.0.1:0\"\naegis_url = \"https://127.0.0.1:8443\"\n";
         serde_json::from_value(
-            toml::from_str::<toml::Value>(&format!("{rest}{text}"))
+            toml::from_str::<toml::Value>(&format!("{required_keys}{text}"))
                 .map(|value| serde_json::to_value(value).unwrap())
                 .unwrap(),
         )
@@ -399,8 +399,8 @@ mod tests {
     }
 
     #[test]
-    fn zones_of_a_configuration() {
-        let zones = table(
+    fn builtin_zones_are_derived_from_the_configuration() {
+        let zones = parse_config(
             "listen_dns = [\"127.0.0.1:5300\", \"0.0.0.0:53\"]\ndomain = \"Hearth.internal\"\n\
              reverse_networks = [\"10.77.0.0/16\", \"127.77.0.0/16\", \"10.77.0.0/16\"]",
         )
@@ -416,10 +416,10 @@ mod tests {
     fn public_addresses_get_the_standard_ports_and_are_the_name_servers() {
         let base = "listen_dns = [\"127.0.0.1:5300\", \"10.0.0.1:5300\"]\ndomain = \"a\"\n";
         let servers = |config: &FlashDnsConfig| format!("{:?}", config.zones().unwrap().servers);
-        assert_eq!(servers(&table(base)), "[10.0.0.1]");
+        assert_eq!(servers(&parse_config(base)), "[10.0.0.1]");
         let public = format!("{base}public_addresses = [\"192.0.2.1\"]\n");
-        assert_eq!(servers(&table(&public)), "[192.0.2.1]");
-        let listeners = |text: &str| format!("{:?}", table(text).listeners());
+        assert_eq!(servers(&parse_config(&public)), "[192.0.2.1]");
+        let listeners = |text: &str| format!("{:?}", parse_config(text).listeners());
         assert_eq!(
             listeners(&public),
             "[[127.0.0.1:5300, 10.0.0.1:5300, 192.0.2.1:53], [], []]"
@@ -434,7 +434,7 @@ mod tests {
     #[test]
     fn an_authoritative_server_uses_all_cores() {
         let threads =
-            |more: &str| table(&format!("listen_dns = []\ndomain = 'a'\n{more}")).udp_threads_on(16);
+            |extra: &str| parse_config(&format!("listen_dns = []\ndomain = 'a'\n{extra}")).udp_threads_on(16);
         let forward = "forward.networks = ['127.0.0.0/8']";
         assert_eq!(
             [threads(""), threads(forward), threads("udp_threads = 3")],
@@ -447,8 +447,8 @@ mod tests {
     }
 
     #[test]
-    fn values_that_cannot_be_used_are_named() {
-        let error = |text: &str| table(text).zones().unwrap_err();
+    fn invalid_values_get_specific_errors() {
+        let error = |text: &str| parse_config(text).zones().unwrap_err();
         assert!(matches!(
             error("listen_dns = []\ndomain = \"a\""),
             SettingsError::NoListener

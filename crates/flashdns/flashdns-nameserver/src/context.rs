@@ -59,7 +59,7 @@ pub struct ServerContext {
     /// Projects' primary zones.
     pub primaries: Arc<ArcSwap<PrimaryZones>>,
     /// Secondary zones.
-    pub copies: Arc<ArcSwap<SecondaryZones>>,
+    pub secondaries: Arc<ArcSwap<SecondaryZones>>,
     pub forwarder: Arc<Forwarder>,
     /// Queue of dynamic updates.
     pub updates: mpsc::Sender<UpdateJob>,
@@ -78,9 +78,9 @@ pub struct ServerContext {
 
 impl ServerContext {
     /// Logs a query or a response to dnstap.
-    pub fn note(&self, client: &Client, message: &[u8]) {
+    pub fn log_to_dnstap(&self, client: &Client, message: &[u8]) {
         if let Some(tap) = &self.tap {
-            tap.note(client, message, self.forwarder.serves(client));
+            tap.log(client, message, self.forwarder.allows_client(client));
         }
     }
 }
@@ -90,7 +90,7 @@ impl ServerContext {
 pub struct UpdateJob {
     pub message: Vec<u8>,
     pub client: IpAddr,
-    pub known: KnownKey,
+    pub key: KnownKey,
     pub signer: Signer,
     pub reply_to: ReplyTo,
 }

@@ -27,14 +27,14 @@ use tokio::{
 use crate::client::{Client, Protocol};
 
 /// Maximum number of queued messages.
-const QUEUE: usize = 8192;
+const QUEUE_CAPACITY: usize = 8192;
 /// Maximum total size of the queued messages. A count alone is not enough, because a TCP reply can be 64 KiB.
-const MAX_HELD: usize = 16 << 20;
+const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// Maximum number of messages per write.
-const BATCH: usize = 256;
+const MAX_BATCH_MESSAGES: usize = 256;
 /// Timeout for the handshake and for writing one batch.
-const PATIENCE: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_secs(1);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 // Frame Streams control frame types.
 const READY: u32 = 4;
@@ -42,9 +42,9 @@ const ACCEPT: u32 = 1;
 const START: u32 = 2;
 const STOP: u32 = 3;
 /// The type of the only control frame field, and its value for dnstap.
-const CONTENT_TYPE: u32 = 1;
-const CONTENT: &[u8] = b"protobuf:dnstap.Dnstap";
-const MAX_CONTROL: u32 = 512;
+const FIELD_CONTENT_TYPE: u32 = 1;
+const DNSTAP_CONTENT_TYPE: &[u8] = b"protobuf:dnstap.Dnstap";
+const MAX_CONTROL_FRAME_BYTES: u32 = 512;
 
 /// `dnstap.Dnstap` of dnstap.proto.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -55,7 +55,7 @@ struct Dnstap {
     version: Option<Vec<u8>>,
     #[prost(message, optional, tag = "14")]
     message: Option<Message>,
-    /// Always 1 (`MESSAGE`).
+    /// Always 1 (`DNS_MESSAGE_MEDIA_TYPE`).
     #[prost(int32, optional, tag = "15")]
     kind: Option<i32>,
 }
@@ -89,19 +89,19 @@ struct Message {
 
 /// A DNS message waiting to be logged, with the client that it came from or went to.
 #[derive(Debug)]
-struct Seen {
-    at: Duration,
+struct LogEntry {
+    timestamp: Duration,
     address: IpAddr,
     port: u16,
     protocol: Protocol,
     /// The client uses this server as a resolver rather than as an authoritative server.
-    is_resolved: bool,
+    is_resolver_client: bool,
     message: Vec<u8>,
-    /// Counts the message against [`MAX_HELD`] until the entry is dropped.
-    _room: OwnedSemaphorePermit,
+    /// Counts the message against [`MAX_QUEUED_BYTES`] until the entry is dropped.
+    _byte_permit: OwnedSemaphorePermit,
 }
 
-impl Seen {
+impl LogEntry {
     fn into_frame(self, identity: &str) -> Vec<u8> {
         let is_reply = self.message.get(2).is_some_and(|flags| flags & 0x80 != 0);
         let (family, address) = match self.address {
@@ -110,22 +110,22 @@ impl Seen {
         };
         let mut message = Message {
             // AUTH_QUERY = 1, AUTH_RESPONSE = 2, CLIENT_QUERY = 5, CLIENT_RESPONSE = 6.
-            kind: Some(1 + i32::from(is_reply) + if self.is_resolved { 4 } else { 0 }),
+            kind: Some(1 + i32::from(is_reply) + if self.is_resolver_client { 4 } else { 0 }),
             family: Some(family),
             protocol: Some(self.protocol as i32),
             query_address: Some(address),
             query_port: Some(self.port.into()),
             ..Message::default()
         };
-        let seconds = Some(self.at.as_secs());
-        let rest = Some(self.at.subsec_nanos());
+        let seconds = Some(self.timestamp.as_secs());
+        let nanos = Some(self.timestamp.subsec_nanos());
         if is_reply {
             message.reply_time_sec = seconds;
-            message.reply_time_nsec = rest;
+            message.reply_time_nsec = nanos;
             message.reply = Some(self.message);
         } else {
             message.query_time_sec = seconds;
-            message.query_time_nsec = rest;
+            message.query_time_nsec = nanos;
             message.query = Some(self.message);
         }
         let tap = Dnstap {
@@ -145,145 +145,145 @@ impl Seen {
 /// The sending side of the dnstap queue, shared by all listeners.
 #[derive(Debug)]
 pub struct Tap {
-    seen: mpsc::Sender<Seen>,
-    room: Arc<Semaphore>,
+    queue: mpsc::Sender<LogEntry>,
+    byte_budget: Arc<Semaphore>,
     dropped: Counter,
 }
 
 /// The receiving side of a [`Tap`], which writes the queued messages to the socket.
 #[derive(Debug)]
-pub struct Told {
+pub struct TapWriter {
     socket: PathBuf,
     identity: String,
-    seen: mpsc::Receiver<Seen>,
+    queue: mpsc::Receiver<LogEntry>,
 }
 
 impl Tap {
     /// `identity` is the server name that is included in every dnstap message.
-    pub fn new(socket: PathBuf, identity: String, dropped: Counter) -> (Self, Told) {
-        let (sender, seen) = mpsc::channel(QUEUE);
-        let told = Told {
+    pub fn new(socket: PathBuf, identity: String, dropped: Counter) -> (Self, TapWriter) {
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let writer = TapWriter {
             socket,
             identity,
-            seen,
+            queue: receiver,
         };
         (
             Self {
-                seen: sender,
-                room: Arc::new(Semaphore::new(MAX_HELD)),
+                queue: sender,
+                byte_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
                 dropped,
             },
-            told,
+            writer,
         )
     }
 
     /// Queues a message for logging, or drops it if the queue is full.
-    pub fn note(&self, client: &Client, message: &[u8], is_resolved: bool) {
+    pub fn log(&self, client: &Client, message: &[u8], is_resolver_client: bool) {
         let bytes = u32::try_from(message.len()).unwrap_or(u32::MAX);
-        let room = self.room.clone().try_acquire_many_owned(bytes);
-        let (Ok(room), Ok(place)) = (room, self.seen.try_reserve()) else {
+        let byte_permit = self.byte_budget.clone().try_acquire_many_owned(bytes);
+        let (Ok(byte_permit), Ok(slot)) = (byte_permit, self.queue.try_reserve()) else {
             self.dropped.inc();
             return;
         };
-        place.send(Seen {
-            at: hearth_service::clock::since_epoch(),
+        slot.send(LogEntry {
+            timestamp: hearth_service::clock::since_epoch(),
             address: client.address,
             port: client.peer.port(),
             protocol: client.protocol,
-            is_resolved,
+            is_resolver_client,
             message: message.to_vec(),
-            _room: room,
+            _byte_permit: byte_permit,
         });
     }
 }
 
 /// Writes queued messages to the receiver until shutdown, reconnecting after errors.
 #[hearth_service::boxed]
-pub async fn run(mut told: Told, tasks: Tasks) -> Result<(), TaskError> {
-    let mut is_told = false;
+pub async fn run(mut writer: TapWriter, tasks: Tasks) -> Result<(), TaskError> {
+    let mut has_warned = false;
     loop {
-        match told.tell(&tasks).await {
+        match writer.write_until_shutdown(&tasks).await {
             Ok(()) => return Ok(()),
-            Err(error) if !is_told => {
-                is_told = true;
-                let socket = told.socket.display();
+            Err(error) if !has_warned => {
+                has_warned = true;
+                let socket = writer.socket.display();
                 tracing::warn!(%socket, error = %chain(&error), "no dnstap receiver; retrying every second");
             }
             Err(_) => {}
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            () = sleep(PAUSE) => {}
+            () = sleep(RECONNECT_INTERVAL) => {}
         }
     }
 }
 
-fn control(kind: u32, has_content: bool) -> Vec<u8> {
+fn control_frame(kind: u32, has_content: bool) -> Vec<u8> {
     let mut body = kind.to_be_bytes().to_vec();
     if has_content {
-        body.extend(CONTENT_TYPE.to_be_bytes());
-        body.extend(length(CONTENT));
-        body.extend(CONTENT);
+        body.extend(FIELD_CONTENT_TYPE.to_be_bytes());
+        body.extend(length_prefix(DNSTAP_CONTENT_TYPE));
+        body.extend(DNSTAP_CONTENT_TYPE);
     }
     // Four zero bytes distinguish a control frame from a data frame.
-    [&[0; 4][..], &length(&body), &body].concat()
+    [&[0; 4][..], &length_prefix(&body), &body].concat()
 }
 
-fn length(bytes: &[u8]) -> [u8; 4] {
+fn length_prefix(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 
 /// Connects to the receiver and performs the Frame Streams handshake.
-async fn begin(socket: &Path) -> io::Result<UnixStream> {
+async fn connect(socket: &Path) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(&control(READY, true)).await?;
+    stream.write_all(&control_frame(READY, true)).await?;
     let escape = stream.read_u32().await?;
     let length = stream.read_u32().await?;
-    if escape != 0 || !(4..=MAX_CONTROL).contains(&length) {
+    if escape != 0 || !(4..=MAX_CONTROL_FRAME_BYTES).contains(&length) {
         return Err(io::Error::other("the receiver does not support Frame Streams"));
     }
     let kind = stream.read_u32().await?;
     let mut fields = vec![0; usize::try_from(length - 4).unwrap_or(0)];
     stream.read_exact(&mut fields).await?;
-    if kind != ACCEPT || !fields.windows(CONTENT.len()).any(|part| part == CONTENT) {
+    if kind != ACCEPT || !fields.windows(DNSTAP_CONTENT_TYPE.len()).any(|part| part == DNSTAP_CONTENT_TYPE) {
         return Err(io::Error::other("the receiver does not accept dnstap"));
     }
-    stream.write_all(&control(START, true)).await?;
+    stream.write_all(&control_frame(START, true)).await?;
     Ok(stream)
 }
 
-impl Told {
+impl TapWriter {
     /// Connects and writes messages until an I/O error occurs. At shutdown, flushes the queue and returns
     /// `Ok`.
-    async fn tell(&mut self, tasks: &Tasks) -> io::Result<()> {
-        let begun = tokio::select! {
+    async fn write_until_shutdown(&mut self, tasks: &Tasks) -> io::Result<()> {
+        let handshake = tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            begun = timeout(PATIENCE, begin(&self.socket)) => begun,
+            handshake = timeout(IO_TIMEOUT, connect(&self.socket)) => handshake,
         };
-        let mut stream = begun.map_err(|_| io::ErrorKind::TimedOut)??;
+        let mut stream = handshake.map_err(|_| io::ErrorKind::TimedOut)??;
         tracing::info!(socket = %self.socket.display(), "connected to the dnstap receiver");
-        let mut batch = Vec::with_capacity(BATCH);
+        let mut batch = Vec::with_capacity(MAX_BATCH_MESSAGES);
         let mut out = Vec::new();
         loop {
-            let is_over = tokio::select! {
+            let is_stopping = tokio::select! {
                 () = tasks.stopping() => true,
-                count = self.seen.recv_many(&mut batch, BATCH) => count == 0,
+                count = self.queue.recv_many(&mut batch, MAX_BATCH_MESSAGES) => count == 0,
             };
-            while is_over && let Ok(seen) = self.seen.try_recv() {
-                batch.push(seen);
+            while is_stopping && let Ok(entry) = self.queue.try_recv() {
+                batch.push(entry);
             }
             out.clear();
-            for seen in batch.drain(..) {
-                let frame = seen.into_frame(&self.identity);
-                out.extend(length(&frame));
+            for entry in batch.drain(..) {
+                let frame = entry.into_frame(&self.identity);
+                out.extend(length_prefix(&frame));
                 out.extend(frame);
             }
-            if is_over {
-                out.extend(control(STOP, false));
+            if is_stopping {
+                out.extend(control_frame(STOP, false));
             }
-            let written = timeout(PATIENCE, stream.write_all(&out)).await;
+            let written = timeout(IO_TIMEOUT, stream.write_all(&out)).await;
             written.map_err(|_| io::ErrorKind::TimedOut)??;
-            if is_over {
+            if is_stopping {
                 return Ok(());
             }
         }
@@ -295,17 +295,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_messages_that_nobody_takes_fill_no_memory() {
-        let (tap, mut told) = Tap::new(PathBuf::new(), String::new(), Counter::default());
+    fn queue_is_bounded_by_bytes() {
+        let (tap, mut writer) = Tap::new(PathBuf::new(), String::new(), Counter::default());
         let client = Client::new("192.0.2.1:53".parse().unwrap(), Protocol::Tcp);
         let message = vec![0; 60_000];
-        let note = |count: usize| (0..count).for_each(|_| tap.note(&client, &message, false));
-        note(1000);
-        let held = std::iter::from_fn(|| told.seen.try_recv().ok()).count();
-        assert_eq!(held, MAX_HELD / 60_000);
-        assert_eq!(tap.dropped.get(), 1000 - u64::try_from(held).unwrap());
+        let log_messages = |count: usize| (0..count).for_each(|_| tap.log(&client, &message, false));
+        log_messages(1000);
+        let queued = std::iter::from_fn(|| writer.queue.try_recv().ok()).count();
+        assert_eq!(queued, MAX_QUEUED_BYTES / 60_000);
+        assert_eq!(tap.dropped.get(), 1000 - u64::try_from(queued).unwrap());
         // Draining the queue releases the byte budget.
-        note(1);
-        assert!(told.seen.try_recv().is_ok());
+        log_messages(1);
+        assert!(writer.queue.try_recv().is_ok());
     }
 }

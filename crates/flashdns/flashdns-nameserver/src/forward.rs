@@ -25,8 +25,8 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flashdns_core::{
-    Addresses, Ask, DnsName, Elsewhere, Guest, Outcome, Rtype, Snapshot, Transport, answer_to,
-    forward::{Answer, Asked, Cache, NoAnswer, may_lead_on},
+    Addresses, QueryContext, DnsName, ExternalTarget, Guest, Outcome, Rtype, Snapshot, Transport, answer_with_context,
+    forward::{UpstreamResponse, ForwardQuery, Cache, UpstreamResponseError, may_end_in_unresolved_cname},
     limits::MAX_UDP_REPLY,
 };
 use hearth_service::clock::now_s;
@@ -38,7 +38,7 @@ use tokio::{
 };
 
 use crate::{
-    client::{Client, Place, Places},
+    client::{Client, ClientPermit, ClientLimiter},
     config::{FlashDnsConfig, SettingsError},
     listener::{datagram::ReplySocket, queries::rotate},
     metrics::{ForwardLabels, Metrics},
@@ -51,30 +51,30 @@ use crate::{
 };
 
 /// Maximum number of jobs waiting to start.
-const QUEUE: usize = 512;
+const JOB_QUEUE_CAPACITY: usize = 512;
 /// Queries in progress per client, so that one client cannot starve the others.
 const MAX_PER_CLIENT: usize = 64;
 /// Maximum concurrent upstream queries per route. The limit is per route so that one zone's unresponsive
 /// upstreams do not block the others.
-const MAX_ASKED: usize = 256;
+const MAX_QUERIES_PER_ROUTE: usize = 256;
 /// Approximate size limit of the answer cache.
-const CACHE: usize = 16 << 20;
+const CACHE_BYTES: usize = 16 << 20;
 /// How long to wait for an upstream's reply before trying the next upstream.
-const UDP_WAIT: Duration = Duration::from_millis(1500);
-const TCP_WAIT: Duration = Duration::from_secs(5);
+const UDP_TIMEOUT: Duration = Duration::from_millis(1500);
+const TCP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of sequential upstream attempts for one query.
 const MAX_ATTEMPTS: usize = 4;
 /// Maximum number of lookups while following a CNAME chain from zone to zone.
-const MAX_ALIASES: usize = 8;
+const MAX_CHAIN_LOOKUPS: usize = 8;
 /// The host's resolver configuration (resolv.conf(5)).
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Minimum time between two reads of [`RESOLV_CONF`].
-const LOOK: Duration = Duration::from_secs(10);
+const RESOLV_CONF_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The servers to which a zone's queries are forwarded.
 #[derive(Debug)]
 enum Upstreams {
-    Given(Vec<SocketAddr>),
+    Configured(Vec<SocketAddr>),
     /// The time at which [`RESOLV_CONF`] was last read, and the servers that it listed.
     System(Mutex<(Option<Instant>, Vec<SocketAddr>)>),
 }
@@ -85,9 +85,9 @@ struct Route {
     zone: DnsName,
     upstreams: Upstreams,
     /// Index of the upstream that last answered successfully.
-    good: AtomicUsize,
+    preferred_index: AtomicUsize,
     /// Limits concurrent queries to these upstreams.
-    places: Semaphore,
+    permits: Semaphore,
 }
 
 impl Route {
@@ -95,25 +95,25 @@ impl Route {
         Self {
             zone,
             upstreams,
-            good: AtomicUsize::new(0),
-            places: Semaphore::new(MAX_ASKED),
+            preferred_index: AtomicUsize::new(0),
+            permits: Semaphore::new(MAX_QUERIES_PER_ROUTE),
         }
     }
 }
 
 /// The part of a client's query that still has to be resolved.
 #[derive(Debug)]
-pub struct Question {
-    asked: Asked,
+pub struct PendingQuery {
+    upstream_query: ForwardQuery,
     /// The CNAME chain that has been resolved so far.
-    known: Answer,
+    partial_answer: UpstreamResponse,
 }
 
 /// The lookup that must complete before a query can be answered.
 #[derive(Debug)]
-pub enum What {
+pub enum PendingLookup {
     /// The query is forwarded upstream.
-    Answer(Question),
+    Forward(PendingQuery),
     /// The addresses of an external ALIAS target are needed.
     Alias(DnsName, Rtype),
 }
@@ -121,11 +121,11 @@ pub enum What {
 /// A query that cannot be answered yet.
 #[derive(Debug)]
 pub struct Job {
-    pub what: What,
+    pub lookup: PendingLookup,
     pub query: Vec<u8>,
     pub socket: ReplySocket,
     pub client: Client,
-    pub(crate) place: Place,
+    pub(crate) permit: ClientPermit,
 }
 
 /// A caching forwarder for external names.
@@ -136,30 +136,30 @@ pub struct Forwarder {
     routes: Vec<Route>,
     /// Zones that are served locally. Names in these zones, or in secondary zones, are never forwarded, even
     /// while they cannot be answered.
-    kept: Vec<DnsName>,
-    copies: Arc<ArcSwap<SecondaryZones>>,
+    local_zones: Vec<DnsName>,
+    secondaries: Arc<ArcSwap<SecondaryZones>>,
     published: Arc<ArcSwap<Snapshot>>,
     /// This server's listen addresses. They are skipped as upstreams, to prevent forwarding loops.
-    own: Vec<SocketAddr>,
+    own_addresses: Vec<SocketAddr>,
     rotates_addresses: bool,
     cache: Mutex<Cache>,
     /// Upstream queries in progress, each with the channel on which identical queries wait for the answer.
-    running: Mutex<HashMap<Asked, broadcast::Sender<Arc<Answer>>>>,
+    in_flight: Mutex<HashMap<ForwardQuery, broadcast::Sender<Arc<UpstreamResponse>>>>,
     jobs: mpsc::Sender<Job>,
     /// Enforces [`MAX_PER_CLIENT`].
-    clients: Arc<Places>,
+    client_limiter: Arc<ClientLimiter>,
     cookies: Arc<ArcSwap<Secrets>>,
     metrics: Metrics,
 }
 
 /// A forwarder and its job queue, which [`crate::listener::deferred`] consumes.
-type Made = (Arc<Forwarder>, mpsc::Receiver<Job>);
+type ForwarderAndJobs = (Arc<Forwarder>, mpsc::Receiver<Job>);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn addresses(texts: &[String]) -> Result<Vec<SocketAddr>, SettingsError> {
+fn parse_upstreams(texts: &[String]) -> Result<Vec<SocketAddr>, SettingsError> {
     let address = |text: &String| parse_address(text).ok_or_else(|| SettingsError::Upstream(text.clone()));
     texts.iter().map(address).collect()
 }
@@ -169,11 +169,11 @@ impl Forwarder {
     /// ALIAS targets are still resolved.
     pub fn new(
         config: &FlashDnsConfig,
-        own: &[SocketAddr],
-        (kept, copies, published): (Vec<DnsName>, Arc<ArcSwap<SecondaryZones>>, Arc<ArcSwap<Snapshot>>),
+        own_addresses: &[SocketAddr],
+        (local_zones, secondaries, published): (Vec<DnsName>, Arc<ArcSwap<SecondaryZones>>, Arc<ArcSwap<Snapshot>>),
         cookies: Arc<ArcSwap<Secrets>>,
         metrics: Metrics,
-    ) -> Result<Made, SettingsError> {
+    ) -> Result<ForwarderAndJobs, SettingsError> {
         let rotates_addresses = config.rotate_addresses;
         let config = &config.forward;
         let networks = config.networks.iter().map(|text| text.parse());
@@ -182,28 +182,28 @@ impl Forwarder {
         for zone in &config.zones {
             let name: Option<DnsName> = zone.name.parse().ok();
             let name = name.ok_or_else(|| SettingsError::Upstream(zone.name.clone()))?;
-            routes.push(Route::new(name, Upstreams::Given(addresses(&zone.upstreams)?)));
+            routes.push(Route::new(name, Upstreams::Configured(parse_upstreams(&zone.upstreams)?)));
         }
-        let rest = if config.upstreams.is_empty() {
+        let default_upstreams = if config.upstreams.is_empty() {
             Upstreams::System(Mutex::new((None, Vec::new())))
         } else {
-            Upstreams::Given(addresses(&config.upstreams)?)
+            Upstreams::Configured(parse_upstreams(&config.upstreams)?)
         };
-        routes.push(Route::new(DnsName::root(), rest));
+        routes.push(Route::new(DnsName::root(), default_upstreams));
         routes.sort_by_key(|route| std::cmp::Reverse(route.zone.wire().len()));
-        let (jobs, queue) = mpsc::channel(QUEUE);
+        let (jobs, queue) = mpsc::channel(JOB_QUEUE_CAPACITY);
         let forwarder = Self {
             networks,
             routes,
-            kept,
-            copies,
+            local_zones,
+            secondaries,
             published,
-            own: own.to_vec(),
+            own_addresses: own_addresses.to_vec(),
             rotates_addresses,
-            cache: Mutex::new(Cache::new(CACHE)),
-            running: Mutex::default(),
+            cache: Mutex::new(Cache::new(CACHE_BYTES)),
+            in_flight: Mutex::default(),
             jobs,
-            clients: Places::new(MAX_PER_CLIENT),
+            client_limiter: ClientLimiter::new(MAX_PER_CLIENT),
             cookies,
             metrics,
         };
@@ -213,13 +213,13 @@ impl Forwarder {
     /// Decides whether a locally answered query needs forwarding and the client is allowed to use it. Returns
     /// what remains to be resolved: the whole query if no local zone covers it, or the end of its CNAME
     /// chain.
-    pub(crate) fn admits(
+    pub(crate) fn query_to_forward(
         &self,
         outcome: Outcome,
         query: &[u8],
         reply: &[u8],
         client: &Client,
-    ) -> Option<Question> {
+    ) -> Option<PendingQuery> {
         const NOERROR: u16 = 0;
         const REFUSED: u16 = 5;
         let Outcome::Reply { rcode, .. } = outcome else {
@@ -228,25 +228,25 @@ impl Forwarder {
         if self.networks.is_empty() {
             return None;
         }
-        let is_open = rcode == REFUSED || (rcode == NOERROR && may_lead_on(reply));
-        if !is_open || !self.serves(client) {
+        let is_incomplete = rcode == REFUSED || (rcode == NOERROR && may_end_in_unresolved_cname(reply));
+        if !is_incomplete || !self.allows_client(client) {
             return None;
         }
-        let asked = Asked::read(query)?.by(client.guest.as_ref().map(|guest| &guest.zone));
+        let upstream_query = ForwardQuery::read(query)?.for_tenant(client.guest.as_ref().map(|guest| &guest.zone));
         if rcode == REFUSED {
-            let known = Answer::default();
-            return (!self.is_kept(asked.name())).then_some(Question { asked, known });
+            let partial_answer = UpstreamResponse::default();
+            return (!self.is_in_local_zone(upstream_query.name())).then_some(PendingQuery { upstream_query, partial_answer });
         }
-        let known = Answer::read(&asked, *query.first_chunk()?, reply).ok()?;
-        let name = known.leads_to(&asked)?;
-        Some(Question {
-            asked: asked.about(name),
-            known,
+        let partial_answer = UpstreamResponse::read(&upstream_query, *query.first_chunk()?, reply).ok()?;
+        let name = partial_answer.unresolved_target(&upstream_query)?;
+        Some(PendingQuery {
+            upstream_query: upstream_query.with_name(name),
+            partial_answer,
         })
     }
 
     /// Returns whether queries from `client` may be forwarded.
-    pub(crate) fn serves(&self, client: &Client) -> bool {
+    pub(crate) fn allows_client(&self, client: &Client) -> bool {
         // A guest is authorized by the address of its node.
         let address = if client.guest.is_some() {
             client.peer.ip()
@@ -256,17 +256,17 @@ impl Forwarder {
         self.networks.iter().any(|network| network.contains(address))
     }
 
-    fn is_kept(&self, name: &DnsName) -> bool {
-        self.kept.iter().any(|zone| name.is_within(zone)) || self.copies.load().enclosing(name).is_some()
+    fn is_in_local_zone(&self, name: &DnsName) -> bool {
+        self.local_zones.iter().any(|zone| name.is_within(zone)) || self.secondaries.load().enclosing(name).is_some()
     }
 
     /// Resolves a host name as the cluster's nodes would.
     pub(crate) async fn resolve_host(&self, host: &DnsName) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         for rtype in [Rtype::A, Rtype::AAAA] {
-            let question = Question {
-                asked: Asked::new(host.clone(), rtype),
-                known: Answer::default(),
+            let question = PendingQuery {
+                upstream_query: ForwardQuery::new(host.clone(), rtype),
+                partial_answer: UpstreamResponse::default(),
             };
             addresses.extend(self.answer(question, None).await.ip_addresses());
         }
@@ -274,41 +274,41 @@ impl Forwarder {
     }
 
     /// Returns whether `name` is resolved locally for this client rather than upstream.
-    fn is_served(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
-        self.is_kept(name) || self.published.load().resolves_in_primary(name, guest)
+    fn resolves_locally(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
+        self.is_in_local_zone(name) || self.published.load().resolves_in_primary(name, guest)
     }
 
     /// Answers a UDP query from the cache and returns `true`. If the cache has no complete answer, queues the
     /// query for [`crate::listener::deferred`] and returns `false`.
-    pub(crate) fn datagram(
+    pub(crate) fn answer_or_queue(
         &self,
-        question: Question,
+        question: PendingQuery,
         query: &[u8],
         socket: &ReplySocket,
         client: Client,
         out: &mut Vec<u8>,
     ) -> bool {
-        let Question { asked, known } = &question;
-        let found = lock(&self.cache).find(asked, now_s());
-        let whole = found.filter(|(answer, _)| answer.leads_to(asked).is_none());
-        if let Some((answer, age_s)) = whole.filter(|_| *known == Answer::default()) {
+        let PendingQuery { upstream_query, partial_answer } = &question;
+        let cached = lock(&self.cache).find(upstream_query, now_s());
+        let complete = cached.filter(|(answer, _)| answer.unresolved_target(upstream_query).is_none());
+        if let Some((answer, age_s)) = complete.filter(|_| *partial_answer == UpstreamResponse::default()) {
             self.write(&answer, age_s, query, &client, out);
             self.count("cached");
             return true;
         }
-        self.queue(What::Answer(question), query, socket, client);
+        self.queue(PendingLookup::Forward(question), query, socket, client);
         false
     }
 
     /// Queues a UDP query for [`crate::listener::deferred`]. Drops it if the client is at its limit or the
     /// queue is full.
-    pub(crate) fn queue(&self, what: What, query: &[u8], socket: &ReplySocket, client: Client) {
-        let job = self.clients.take(client.address).map(|place| Job {
-            what,
+    pub(crate) fn queue(&self, lookup: PendingLookup, query: &[u8], socket: &ReplySocket, client: Client) {
+        let job = self.client_limiter.try_acquire(client.address).map(|permit| Job {
+            lookup,
             query: query.to_vec(),
             socket: socket.clone(),
             client,
-            place,
+            permit,
         });
         if job.is_none_or(|job| self.jobs.try_send(job).is_err()) {
             self.count("dropped");
@@ -316,31 +316,31 @@ impl Forwarder {
     }
 
     /// Resolves a query, waiting for upstreams if necessary, and writes the reply to `out`.
-    pub(crate) async fn reply(&self, question: Question, query: &[u8], client: &Client, out: &mut Vec<u8>) {
+    pub(crate) async fn reply(&self, question: PendingQuery, query: &[u8], client: &Client, out: &mut Vec<u8>) {
         let answer = self.answer(question, client.guest.as_ref()).await;
         self.write(&answer, 0, query, client, out);
     }
 
-    fn for_addresses(name: &DnsName, rtype: Rtype, client: &Client) -> Asked {
-        Asked::new(name.clone(), rtype).by(client.guest.as_ref().map(|guest| &guest.zone))
+    fn address_query(name: &DnsName, rtype: Rtype, client: &Client) -> ForwardQuery {
+        ForwardQuery::new(name.clone(), rtype).for_tenant(client.guest.as_ref().map(|guest| &guest.zone))
     }
 
     /// Returns the addresses of an external name if they are cached.
-    pub(crate) fn known_addresses(&self, name: &DnsName, rtype: Rtype, client: &Client) -> Option<Addresses> {
-        let asked = Self::for_addresses(name, rtype, client);
-        let (answer, age_s) = lock(&self.cache).find(&asked, now_s())?;
+    pub(crate) fn cached_addresses(&self, name: &DnsName, rtype: Rtype, client: &Client) -> Option<Addresses> {
+        let upstream_query = Self::address_query(name, rtype, client);
+        let (answer, age_s) = lock(&self.cache).find(&upstream_query, now_s())?;
         answer
-            .leads_to(&asked)
+            .unresolved_target(&upstream_query)
             .is_none()
             .then(|| answer.addresses(rtype, age_s))
     }
 
     /// Resolves the addresses of an external name.
     #[hearth_service::boxed]
-    pub async fn addresses(&self, name: DnsName, rtype: Rtype, client: &Client) -> Addresses {
-        let question = Question {
-            asked: Self::for_addresses(&name, rtype, client),
-            known: Answer::default(),
+    pub async fn resolve_addresses(&self, name: DnsName, rtype: Rtype, client: &Client) -> Addresses {
+        let question = PendingQuery {
+            upstream_query: Self::address_query(&name, rtype, client),
+            partial_answer: UpstreamResponse::default(),
         };
         let answer = self.answer(question, client.guest.as_ref()).await;
         answer.addresses(rtype, 0)
@@ -354,62 +354,62 @@ impl Forwarder {
         rtype: Rtype,
         guest: Option<&Guest>,
     ) -> Option<Vec<IpAddr>> {
-        let question = Question {
-            asked: Asked::new(name, rtype).by(guest.map(|guest| &guest.zone)),
-            known: Answer::default(),
+        let question = PendingQuery {
+            upstream_query: ForwardQuery::new(name, rtype).for_tenant(guest.map(|guest| &guest.zone)),
+            partial_answer: UpstreamResponse::default(),
         };
         self.answer(question, guest).await.addresses(rtype, 0).to_vec()
     }
 
     /// Resolves a query completely, following CNAMEs across local and external zones.
-    async fn answer(&self, question: Question, guest: Option<&Guest>) -> Answer {
-        let Question { mut asked, mut known } = question;
-        for _ in 0..MAX_ALIASES {
-            let (found, age_s) = if self.is_served(asked.name(), guest) {
-                (Arc::new(self.own_answer(&asked, guest).await), 0)
+    async fn answer(&self, question: PendingQuery, guest: Option<&Guest>) -> UpstreamResponse {
+        let PendingQuery { mut upstream_query, mut partial_answer } = question;
+        for _ in 0..MAX_CHAIN_LOOKUPS {
+            let (step_answer, age_s) = if self.resolves_locally(upstream_query.name(), guest) {
+                (Arc::new(self.resolve_locally(&upstream_query, guest).await), 0)
             } else {
-                self.resolve(&asked).await
+                self.resolve_upstream(&upstream_query).await
             };
-            known = known.followed_by(&found, age_s);
-            let Some(name) = found.leads_to(&asked) else { break };
-            asked = asked.about(name);
+            partial_answer = partial_answer.followed_by(&step_answer, age_s);
+            let Some(name) = step_answer.unresolved_target(&upstream_query) else { break };
+            upstream_query = upstream_query.with_name(name);
         }
-        known
+        partial_answer
     }
 
     /// Answers from the local zones. If that requires the addresses of an external ALIAS target, resolves
     /// them and answers again.
-    async fn own_answer(&self, asked: &Asked, guest: Option<&Guest>) -> Answer {
-        let (answer, wanted) = {
-            let place = OnceCell::new();
-            let answer = self.answer_here(asked, guest, Elsewhere::Wanted(&place));
-            (answer, place.into_inner())
+    async fn resolve_locally(&self, upstream_query: &ForwardQuery, guest: Option<&Guest>) -> UpstreamResponse {
+        let (answer, alias_target) = {
+            let target_cell = OnceCell::new();
+            let answer = self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Pending(&target_cell));
+            (answer, target_cell.into_inner())
         };
-        let Some(name) = wanted.filter(|name| !self.is_served(name, guest)) else {
+        let Some(name) = alias_target.filter(|name| !self.resolves_locally(name, guest)) else {
             return answer;
         };
-        let (found, age_s) = self.resolve(&asked.about(name)).await;
-        let addresses = found.addresses(asked.rtype(), age_s);
-        self.answer_here(asked, guest, Elsewhere::Known(&addresses))
+        let (target_answer, age_s) = self.resolve_upstream(&upstream_query.with_name(name)).await;
+        let addresses = target_answer.addresses(upstream_query.rtype(), age_s);
+        self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Resolved(&addresses))
     }
 
-    fn answer_here(&self, asked: &Asked, guest: Option<&Guest>, elsewhere: Elsewhere<'_>) -> Answer {
-        let ask = Ask {
+    fn answer_from_snapshot(&self, upstream_query: &ForwardQuery, guest: Option<&Guest>, external: ExternalTarget<'_>) -> UpstreamResponse {
+        let context = QueryContext {
             transport: Transport::Tcp,
-            room: 0,
+            reserved_bytes: 0,
             cookies: None,
             now_s: now_s(),
             guest,
             may_recurse: true,
-            elsewhere,
+            external_target: external,
         };
         let id = [0; 2];
         let mut reply = Vec::new();
-        answer_to(&self.published.load(), &asked.query(id), &ask, &mut reply);
-        Answer::read(asked, id, &reply).unwrap_or_else(|_| Answer::failure())
+        answer_with_context(&self.published.load(), &upstream_query.to_message(id), &context, &mut reply);
+        UpstreamResponse::read(upstream_query, id, &reply).unwrap_or_else(|_| UpstreamResponse::failure())
     }
 
-    fn write(&self, answer: &Answer, age_s: u32, query: &[u8], client: &Client, out: &mut Vec<u8>) {
+    fn write(&self, answer: &UpstreamResponse, age_s: u32, query: &[u8], client: &Client, out: &mut Vec<u8>) {
         let secrets = self.cookies.load().at(now_s());
         let cookies = cookies::for_client(&secrets, client.address);
         let transport = client.protocol.transport();
@@ -428,128 +428,128 @@ impl Forwarder {
     }
 
     /// Returns the upstream answer to a query and its age in seconds, from the cache if possible.
-    async fn resolve(&self, asked: &Asked) -> (Arc<Answer>, u32) {
-        if let Some(found) = lock(&self.cache).find(asked, now_s()) {
+    async fn resolve_upstream(&self, upstream_query: &ForwardQuery) -> (Arc<UpstreamResponse>, u32) {
+        if let Some(cached) = lock(&self.cache).find(upstream_query, now_s()) {
             self.count("cached");
-            return found;
+            return cached;
         }
         // Either subscribe to an identical query in flight, or register this one. Both happen under one lock,
         // so only one task sends the query.
-        let first = {
-            let mut running = lock(&self.running);
-            let first = running.get(asked).map(broadcast::Sender::subscribe);
-            if first.is_none() {
-                running.insert(asked.clone(), broadcast::Sender::new(1));
+        let subscription = {
+            let mut in_flight = lock(&self.in_flight);
+            let subscription = in_flight.get(upstream_query).map(broadcast::Sender::subscribe);
+            if subscription.is_none() {
+                in_flight.insert(upstream_query.clone(), broadcast::Sender::new(1));
             }
-            first
+            subscription
         };
-        if let Some(mut first) = first {
-            let answer = first.recv().await;
-            return (answer.unwrap_or_else(|_| Arc::new(Answer::failure())), 0);
+        if let Some(mut subscription) = subscription {
+            let answer = subscription.recv().await;
+            return (answer.unwrap_or_else(|_| Arc::new(UpstreamResponse::failure())), 0);
         }
-        let mut place = Running {
+        let mut guard = InFlightGuard {
             forwarder: self,
-            asked,
-            is_left: false,
+            upstream_query,
+            is_finished: false,
         };
-        let answer = Arc::new(self.ask(asked).await);
+        let answer = Arc::new(self.query_upstreams(upstream_query).await);
         self.count(if answer.is_failure() { "failed" } else { "answered" });
-        lock(&self.cache).keep(asked.clone(), answer.clone(), now_s());
-        place.leave(Some(&answer));
+        lock(&self.cache).store(upstream_query.clone(), answer.clone(), now_s());
+        guard.finish(Some(&answer));
         (answer, 0)
     }
 
     /// Queries the upstreams of the name's route in turn, starting with the one that last succeeded.
-    async fn ask(&self, asked: &Asked) -> Answer {
-        let mut last = Answer::failure();
+    async fn query_upstreams(&self, upstream_query: &ForwardQuery) -> UpstreamResponse {
+        let mut last_failure = UpstreamResponse::failure();
         let route = self
             .routes
             .iter()
-            .find(|route| asked.name().is_within(&route.zone));
-        let Some(route) = route else { return last };
-        let Ok(Ok(_place)) = timeout(UDP_WAIT, route.places.acquire()).await else {
-            return last;
+            .find(|route| upstream_query.name().is_within(&route.zone));
+        let Some(route) = route else { return last_failure };
+        let Ok(Ok(_permit)) = timeout(UDP_TIMEOUT, route.permits.acquire()).await else {
+            return last_failure;
         };
         let upstreams = self.upstreams(route);
-        let first = route.good.load(Relaxed);
+        let start_index = route.preferred_index.load(Relaxed);
         for attempt in 0..MAX_ATTEMPTS {
-            let Some(place) = (first + attempt).checked_rem(upstreams.len()) else {
+            let Some(index) = (start_index + attempt).checked_rem(upstreams.len()) else {
                 break;
             };
-            let Some(upstream) = upstreams.get(place) else {
+            let Some(upstream) = upstreams.get(index) else {
                 break;
             };
-            match over_udp(*upstream, asked).await {
+            match query_over_udp(*upstream, upstream_query).await {
                 Ok(answer) => {
                     if !answer.is_failure() {
-                        route.good.store(place, Relaxed);
+                        route.preferred_index.store(index, Relaxed);
                         return answer;
                     }
-                    last = answer;
+                    last_failure = answer;
                     // Every upstream has been tried and this one reported a failure, so do not start another
                     // round.
                     if attempt + 1 >= upstreams.len() {
                         break;
                     }
                 }
-                Err(error) => tracing::debug!(%upstream, name = %asked.name(), %error, "no answer"),
+                Err(error) => tracing::debug!(%upstream, name = %upstream_query.name(), %error, "no answer"),
             }
         }
-        last
+        last_failure
     }
 
     fn upstreams(&self, route: &Route) -> Vec<SocketAddr> {
-        let all = match &route.upstreams {
-            Upstreams::Given(given) => given.clone(),
-            Upstreams::System(read) => {
-                let mut read = lock(read);
-                if read.0.is_none_or(|at| at.elapsed() > LOOK) {
+        let candidates = match &route.upstreams {
+            Upstreams::Configured(configured) => configured.clone(),
+            Upstreams::System(cached) => {
+                let mut cached = lock(cached);
+                if cached.0.is_none_or(|read_at| read_at.elapsed() > RESOLV_CONF_RELOAD_INTERVAL) {
                     let text = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-                    *read = (Some(Instant::now()), name_servers(&text));
+                    *cached = (Some(Instant::now()), parse_resolv_conf(&text));
                 }
-                read.1.clone()
+                cached.1.clone()
             }
         };
         let is_own = |address: &SocketAddr| {
-            self.own
+            self.own_addresses
                 .iter()
                 .any(|own| own == address || (covers(*own, *address) && is_local(address.ip())))
         };
-        let others = all.into_iter().filter(|address| !is_own(address));
+        let others = candidates.into_iter().filter(|address| !is_own(address));
         others.collect()
     }
 }
 
-/// Guards an entry in [`Forwarder::running`]. The entry is removed on drop, so waiters do not hang if the
+/// Guards an entry in [`Forwarder::in_flight`]. The entry is removed on drop, so waiters do not hang if the
 /// querying task is cancelled.
-struct Running<'a> {
+struct InFlightGuard<'a> {
     forwarder: &'a Forwarder,
-    asked: &'a Asked,
-    is_left: bool,
+    upstream_query: &'a ForwardQuery,
+    is_finished: bool,
 }
 
-impl Running<'_> {
+impl InFlightGuard<'_> {
     /// Removes the entry and sends `answer` to the waiters. Without an answer, they see the channel close.
-    fn leave(&mut self, answer: Option<&Arc<Answer>>) {
-        if std::mem::replace(&mut self.is_left, true) {
+    fn finish(&mut self, answer: Option<&Arc<UpstreamResponse>>) {
+        if std::mem::replace(&mut self.is_finished, true) {
             return;
         }
-        let waiting = lock(&self.forwarder.running).remove(self.asked);
-        if let (Some(waiting), Some(answer)) = (waiting, answer) {
+        let sender = lock(&self.forwarder.in_flight).remove(self.upstream_query);
+        if let (Some(sender), Some(answer)) = (sender, answer) {
             // Sending fails only if there are no waiters.
-            let _ = waiting.send(answer.clone());
+            let _ = sender.send(answer.clone());
         }
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        self.leave(None);
+        self.finish(None);
     }
 }
 
 /// Returns the `nameserver` addresses in the text of a resolv.conf file.
-fn name_servers(text: &str) -> Vec<SocketAddr> {
+fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
     let lines = text.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         let is_server = words.next() == Some("nameserver");
@@ -559,8 +559,8 @@ fn name_servers(text: &str) -> Vec<SocketAddr> {
 }
 
 /// Queries one upstream over UDP, and retries over TCP if the reply is truncated.
-async fn over_udp(upstream: SocketAddr, asked: &Asked) -> io::Result<Answer> {
-    let deadline = Instant::now() + UDP_WAIT;
+async fn query_over_udp(upstream: SocketAddr, upstream_query: &ForwardQuery) -> io::Result<UpstreamResponse> {
+    let deadline = Instant::now() + UDP_TIMEOUT;
     let local: SocketAddr = match upstream {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -569,27 +569,27 @@ async fn over_udp(upstream: SocketAddr, asked: &Asked) -> io::Result<Answer> {
     let socket = tokio::net::UdpSocket::bind(local).await?;
     socket.connect(upstream).await?;
     let id = random_id()?;
-    socket.send(&asked.query(id)).await?;
+    socket.send(&upstream_query.to_message(id)).await?;
     let mut reply = vec![0; 2 * MAX_UDP_REPLY];
     loop {
         let received = timeout_at(deadline, socket.recv(&mut reply)).await;
         let length = received.map_err(|_| io::ErrorKind::TimedOut)??;
-        match Answer::read(asked, id, reply.get(..length).unwrap_or(&[])) {
+        match UpstreamResponse::read(upstream_query, id, reply.get(..length).unwrap_or(&[])) {
             Ok(answer) => return Ok(answer),
-            Err(NoAnswer::Foreign) => {}
-            Err(NoAnswer::Truncated) => {
-                let answer = timeout(TCP_WAIT, over_tcp(upstream, asked)).await;
+            Err(UpstreamResponseError::Mismatched) => {}
+            Err(UpstreamResponseError::Truncated) => {
+                let answer = timeout(TCP_TIMEOUT, query_over_tcp(upstream, upstream_query)).await;
                 return answer.map_err(|_| io::ErrorKind::TimedOut)?;
             }
-            Err(error @ NoAnswer::Malformed) => return Err(io::Error::other(error)),
+            Err(error @ UpstreamResponseError::Malformed) => return Err(io::Error::other(error)),
         }
     }
 }
 
-async fn over_tcp(upstream: SocketAddr, asked: &Asked) -> io::Result<Answer> {
+async fn query_over_tcp(upstream: SocketAddr, upstream_query: &ForwardQuery) -> io::Result<UpstreamResponse> {
     let mut stream = TcpStream::connect(upstream).await?;
     let id = random_id()?;
-    let query = asked.query(id);
+    let query = upstream_query.to_message(id);
     let length = u16::try_from(query.len()).map_err(io::Error::other)?;
     stream
         .write_all(&[&length.to_be_bytes()[..], &query].concat())
@@ -597,7 +597,7 @@ async fn over_tcp(upstream: SocketAddr, asked: &Asked) -> io::Result<Answer> {
     let length = stream.read_u16().await?;
     let mut reply = vec![0; length.into()];
     stream.read_exact(&mut reply).await?;
-    Answer::read(asked, id, &reply).map_err(io::Error::other)
+    UpstreamResponse::read(upstream_query, id, &reply).map_err(io::Error::other)
 }
 
 fn random_id() -> io::Result<[u8; 2]> {
@@ -611,10 +611,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_says_whom_it_asks() {
+    fn nameservers_are_parsed_from_resolv_conf() {
         let text = "# made by somebody\nsearch example\nnameserver 192.0.2.1\nnameserver\t2001:db8::1 # two\n\
             nameserver fe80::1%eth0\noptions edns0\n";
-        let found: Vec<String> = name_servers(text).iter().map(ToString::to_string).collect();
-        assert_eq!(found, ["192.0.2.1:53", "[2001:db8::1]:53"]);
+        let servers: Vec<String> = parse_resolv_conf(text).iter().map(ToString::to_string).collect();
+        assert_eq!(servers, ["192.0.2.1:53", "[2001:db8::1]:53"]);
     }
 }

@@ -39,11 +39,11 @@ const RCODES: [(u16, &str); 8] = [
 ];
 const TRANSPORTS: [&str; 2] = ["udp", "tcp"];
 /// The named types, plus `other` and `none` (the query had no readable type).
-const CLASSES: usize = TYPES.len() + 2;
+const TYPE_LABEL_COUNT: usize = TYPES.len() + 2;
 /// The named response codes, plus `other`.
-const CODES: usize = RCODES.len() + 1;
+const RCODE_LABEL_COUNT: usize = RCODES.len() + 1;
 
-type Cells = [[[AtomicU64; CLASSES]; CODES]; TRANSPORTS.len()];
+type CounterTable = [[[AtomicU64; TYPE_LABEL_COUNT]; RCODE_LABEL_COUNT]; TRANSPORTS.len()];
 
 /// Number of copies of the counters. Threads are assigned to them round-robin, so that cores do not contend
 /// for a cache line.
@@ -52,23 +52,23 @@ const STRIPES: usize = 64;
 /// Query counts by transport, response code and type. These are plain atomics because every packet updates
 /// one.
 #[derive(Debug)]
-pub(crate) struct Queries(Box<[Cells]>);
+pub(crate) struct QueryCounters(Box<[CounterTable]>);
 
-impl Default for Queries {
+impl Default for QueryCounters {
     fn default() -> Self {
-        Self((0..STRIPES).map(|_| Cells::default()).collect())
+        Self((0..STRIPES).map(|_| CounterTable::default()).collect())
     }
 }
 
-impl Queries {
-    fn stripe(&self) -> &Cells {
+impl QueryCounters {
+    fn stripe(&self) -> &CounterTable {
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static STRIPE: usize = NEXT.fetch_add(1, Relaxed) % STRIPES);
         &self.0[STRIPE.with(|stripe| *stripe)]
     }
 
-    fn totals(&self) -> Cells {
-        let totals = Cells::default();
+    fn totals(&self) -> CounterTable {
+        let totals = CounterTable::default();
         for stripe in &self.0 {
             for (total, cell) in totals
                 .iter()
@@ -84,25 +84,25 @@ impl Queries {
 
     pub(crate) fn count(&self, transport: Transport, outcome: Outcome) {
         let (code, rtype) = match outcome {
-            Outcome::Silence => (u16::MAX, None),
+            Outcome::NoReply => (u16::MAX, None),
             Outcome::Reply { rcode, rtype } => (rcode, rtype),
         };
         let code = RCODES
             .iter()
-            .position(|(known, _)| *known == code)
+            .position(|(candidate, _)| *candidate == code)
             .unwrap_or(RCODES.len());
-        let class = match rtype {
+        let type_index = match rtype {
             None => TYPES.len() + 1,
             Some(rtype) => TYPES
                 .iter()
-                .position(|(known, _)| *known == rtype)
+                .position(|(candidate, _)| *candidate == rtype)
                 .unwrap_or(TYPES.len()),
         };
         let transport = usize::from(transport == Transport::Tcp);
         let cell = self
             .stripe()
             .get(transport)
-            .and_then(|codes| codes.get(code)?.get(class));
+            .and_then(|codes| codes.get(code)?.get(type_index));
         if let Some(cell) = cell {
             cell.fetch_add(1, Relaxed);
         }
@@ -110,22 +110,22 @@ impl Queries {
 }
 
 #[derive(Debug)]
-struct QueriesCollector(Arc<Queries>);
+struct QueriesCollector(Arc<QueryCounters>);
 
 impl Collector for QueriesCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let help = "Packets received, by transport, response code and query type";
         let mut family = encoder.encode_descriptor("flashdns_queries", help, None, MetricType::Counter)?;
         for (transport, codes) in TRANSPORTS.iter().zip(&self.0.totals()) {
-            for (code, classes) in codes.iter().enumerate() {
+            for (code, type_counters) in codes.iter().enumerate() {
                 let rcode = RCODES.get(code).map_or("other", |(_, name)| name);
-                for (class, cell) in classes
+                for (type_index, cell) in type_counters
                     .iter()
                     .enumerate()
                     .filter(|(_, cell)| cell.load(Relaxed) > 0)
                 {
-                    let unread = if class == TYPES.len() { "other" } else { "none" };
-                    let rtype = TYPES.get(class).map_or(unread, |(_, name)| name);
+                    let fallback = if type_index == TYPES.len() { "other" } else { "none" };
+                    let rtype = TYPES.get(type_index).map_or(fallback, |(_, name)| name);
                     let labels = [("transport", *transport), ("rcode", rcode), ("type", rtype)];
                     let counter = Counter::<u64>::default();
                     counter.inc_by(cell.load(Relaxed));
@@ -140,7 +140,7 @@ impl Collector for QueriesCollector {
 /// All metrics of the process.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
-    pub(crate) queries: Arc<Queries>,
+    pub(crate) queries: Arc<QueryCounters>,
     /// The zone serial currently served.
     pub serial: Gauge<i64, AtomicI64>,
     /// Names that are served, empty non-terminals included.
@@ -339,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_counted_is_shown() {
+    fn query_counts_are_exported() {
         let metrics = Metrics::default();
         let reply = |rcode, rtype| Outcome::Reply { rcode, rtype };
         metrics.queries.count(Transport::Udp, reply(0, Some(Rtype::A)));
@@ -348,7 +348,7 @@ mod tests {
             .queries
             .count(Transport::Tcp, reply(3, Some(Rtype(65280))));
         metrics.queries.count(Transport::Udp, reply(1, None));
-        metrics.queries.count(Transport::Udp, Outcome::Silence);
+        metrics.queries.count(Transport::Udp, Outcome::NoReply);
         let mut registry = Registry::default();
         metrics.register(&mut registry);
         let mut text = String::new();
@@ -359,7 +359,7 @@ mod tests {
             "flashdns_queries_total{transport=\"udp\",rcode=\"FORMERR\",type=\"none\"} 1",
             "flashdns_queries_total{transport=\"udp\",rcode=\"silence\",type=\"none\"} 1",
         ] {
-            assert!(text.lines().any(|found| found == line), "no `{line}` in\n{text}");
+            assert!(text.lines().any(|exported| exported == line), "no `{line}` in\n{text}");
         }
     }
 }

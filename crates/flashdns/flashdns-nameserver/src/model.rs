@@ -78,7 +78,7 @@ impl NameData {
     }
 
     pub fn annotation(&self, rtype: Rtype) -> Option<&Annotation> {
-        self.annotations.iter().find(|note| note.rtype == rtype)
+        self.annotations.iter().find(|annotation| annotation.rtype == rtype)
     }
 
     /// Adds a set, or replaces the one of its type.
@@ -99,36 +99,36 @@ impl NameData {
     /// Returns the approximate stored size in bytes.
     pub fn size(&self) -> usize {
         let rdatas = |rdatas: &[Box<[u8]>]| 16 + rdatas.iter().map(|rdata| rdata.len() + 2).sum::<usize>();
-        let note = |note: &Annotation| {
-            let comments = note
+        let annotation = |annotation: &Annotation| {
+            let comments = annotation
                 .comments
                 .iter()
                 .map(|comment| comment.content.len() + comment.account.len() + 64);
-            rdatas(&note.disabled)
+            rdatas(&annotation.disabled)
                 + comments
-                    .chain(note.spellings.iter().map(|text| text.len() + 4))
+                    .chain(annotation.spellings.iter().map(|text| text.len() + 4))
                     .sum::<usize>()
         };
         let sets = self.sets.iter().map(|set| rdatas(set.rdatas()));
-        sets.chain(self.annotations.iter().map(note)).sum()
+        sets.chain(self.annotations.iter().map(annotation)).sum()
     }
 
     /// Sorts by type and drops empty annotations, so that equal data compares equal.
     pub fn normalize(&mut self) {
         self.sets.sort_by_key(RrSet::rtype);
-        self.annotations.retain(|note| {
-            let is_spelled =
-                !note.spellings.is_empty() && self.sets.iter().any(|set| set.rtype() == note.rtype);
-            is_spelled || !note.disabled.is_empty() || !note.comments.is_empty()
+        self.annotations.retain(|annotation| {
+            let has_spellings =
+                !annotation.spellings.is_empty() && self.sets.iter().any(|set| set.rtype() == annotation.rtype);
+            has_spellings || !annotation.disabled.is_empty() || !annotation.comments.is_empty()
         });
-        self.annotations.sort_by_key(|note| note.rtype);
+        self.annotations.sort_by_key(|annotation| annotation.rtype);
     }
 
     /// The types whose records or annotations differ from `other`'s. A followed VM counts as A and AAAA.
     pub fn differing_types(&self, other: &Self) -> Vec<Rtype> {
         let sets = self.sets.iter().chain(&other.sets).map(RrSet::rtype);
-        let notes = self.annotations.iter().chain(&other.annotations);
-        let mut types: Vec<Rtype> = sets.chain(notes.map(|note| note.rtype)).collect();
+        let all_annotations = self.annotations.iter().chain(&other.annotations);
+        let mut types: Vec<Rtype> = sets.chain(all_annotations.map(|annotation| annotation.rtype)).collect();
         types.retain(|&rtype| {
             self.set(rtype) != other.set(rtype) || self.annotation(rtype) != other.annotation(rtype)
         });
@@ -232,7 +232,7 @@ impl ZoneOptions {
         self.setting(NOTIFY_NAMESERVERS).is_some()
     }
 
-    pub fn set_notify_nameservers(&mut self, on: bool) {
-        self.set_setting(NOTIFY_NAMESERVERS, on.then(|| "true".to_owned()));
+    pub fn set_notify_nameservers(&mut self, enabled: bool) {
+        self.set_setting(NOTIFY_NAMESERVERS, enabled.then(|| "true".to_owned()));
     }
 }

@@ -75,8 +75,8 @@ impl Network {
 
 /// Reads `192.0.2.1`, `192.0.2.1:53`, `2001:db8::1` or `[2001:db8::1]:53`.
 pub fn parse_address(text: &str) -> Option<SocketAddr> {
-    let bare = text.parse::<IpAddr>().map(|address| (address, DNS_PORT).into());
-    bare.or_else(|_| text.parse()).ok()
+    let with_default_port = text.parse::<IpAddr>().map(|address| (address, DNS_PORT).into());
+    with_default_port.or_else(|_| text.parse()).ok()
 }
 
 /// Whether a listener on `wildcard` also receives what is sent to `specific`.
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_hold_their_addresses() {
+    fn networks_parse_and_match_addresses() {
         for (network, inside, outside) in [
             ("192.0.2.0/24", "192.0.2.255", "192.0.3.0"),
             ("192.0.2.1", "192.0.2.1", "192.0.2.2"),

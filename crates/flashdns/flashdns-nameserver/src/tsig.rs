@@ -9,7 +9,7 @@ use crate::{context::ServerContext, store::keys::KnownKey};
 pub(crate) enum TsigCheck {
     Unsigned,
     /// The signature is valid. Holds the key, and the signer for the replies.
-    Good(KnownKey, Signer),
+    Valid(KnownKey, Signer),
     /// The signature is invalid or malformed, and the error reply has been written.
     Refused,
 }
@@ -26,11 +26,11 @@ pub(crate) fn check(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -
         Ok(None) => return TsigCheck::Unsigned,
         Err(_) => return malformed(out),
     };
-    let ring = shared.keys.load();
-    let known = ring.get(request.key());
-    let key = known.map(|known| &known.key);
-    match (request.verify(key, now_s()), known) {
-        (Ok(Ok(signer)), Some(known)) => TsigCheck::Good(known.clone(), signer),
+    let keyring = shared.keys.load();
+    let known_key = keyring.get(request.key());
+    let key = known_key.map(|known_key| &known_key.key);
+    match (request.verify(key, now_s()), known_key) {
+        (Ok(Ok(signer)), Some(known_key)) => TsigCheck::Valid(known_key.clone(), signer),
         (Ok(Err(refusal)), _) => {
             shared.metrics.signatures_refused.inc();
             tracing::debug!(key = %request.key(), ?refusal, "a signature is refused");

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Capacity of the queue between the listeners and the per-key limits.
-pub const QUEUE: usize = 1024;
+pub const QUEUE_CAPACITY: usize = 1024;
 
 /// How a listener handled an update that arrived over UDP.
 pub(crate) enum UpdateOutcome {
@@ -29,20 +29,20 @@ pub(crate) enum UpdateOutcome {
 }
 
 /// Verifies and queues an update that arrived over UDP.
-pub(crate) fn datagram(
+pub(crate) fn handle_datagram(
     shared: &ServerContext,
     message: &[u8],
     socket: &ReplySocket,
     client: &Client,
     out: &mut Vec<u8>,
 ) -> UpdateOutcome {
-    let Some((known, signer)) = admit(shared, message, out) else {
+    let Some((key, signer)) = authenticate(shared, message, out) else {
         return UpdateOutcome::Replied;
     };
     let job = UpdateJob {
         message: message.to_vec(),
         client: client.address,
-        known,
+        key,
         signer,
         reply_to: ReplyTo::Datagram(socket.clone(), client.peer),
     };
@@ -54,15 +54,15 @@ pub(crate) fn datagram(
 
 /// Verifies and queues an update that arrived over TCP or TLS, waits for the result, and writes the reply to
 /// `out`.
-pub(crate) async fn on_stream(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
-    let Some((known, signer)) = admit(shared, message, out) else {
+pub(crate) async fn handle_stream_message(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
+    let Some((key, signer)) = authenticate(shared, message, out) else {
         return;
     };
     let (reply_to, reply) = oneshot::channel();
     let job = UpdateJob {
         message: message.to_vec(),
         client,
-        known,
+        key,
         signer,
         reply_to: ReplyTo::Stream(reply_to),
     };
@@ -74,9 +74,9 @@ pub(crate) async fn on_stream(shared: &ServerContext, message: &[u8], client: Ip
 
 /// Returns the sender's key and the reply signer if the update has a valid signature. Otherwise writes the
 /// error reply to `out`. Unsigned updates are always refused.
-fn admit(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -> Option<(KnownKey, Signer)> {
+fn authenticate(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -> Option<(KnownKey, Signer)> {
     match tsig::check(shared, message, out) {
-        TsigCheck::Good(known, signer) => Some((known, signer)),
+        TsigCheck::Valid(key, signer) => Some((key, signer)),
         TsigCheck::Refused => {
             count(shared, rcode::NOTAUTH);
             None

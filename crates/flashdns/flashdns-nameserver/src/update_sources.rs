@@ -26,7 +26,7 @@ pub fn parse(value: &str) -> Result<(Network, bool), NetworkTextError> {
 
 /// Returns whether the zone accepts updates from `client`. The longest matching prefix decides, and a denial
 /// wins a tie. Invalid values, which older releases stored unchecked, match nothing.
-pub fn admits(options: &ZoneOptions, client: IpAddr) -> bool {
+pub fn allows_source(options: &ZoneOptions, client: IpAddr) -> bool {
     options.metadata.get(UPDATE_SOURCES).is_none_or(|values| {
         let matches = values
             .iter()
@@ -45,7 +45,7 @@ mod guard_tests {
     #[test]
     fn only_a_zone_without_a_list_admits_every_address() {
         let client: IpAddr = "192.0.2.1".parse().unwrap();
-        assert!(admits(&ZoneOptions::default(), client));
+        assert!(allows_source(&ZoneOptions::default(), client));
         for (values, expected) in [
             (vec![], false),
             (vec!["the office"], false),
@@ -63,7 +63,7 @@ mod guard_tests {
             let mut options = ZoneOptions::default();
             let stored = values.iter().map(|value| (*value).to_owned()).collect();
             options.metadata.insert(UPDATE_SOURCES.to_owned(), stored);
-            assert_eq!(admits(&options, client), expected, "{values:?}");
+            assert_eq!(allows_source(&options, client), expected, "{values:?}");
         }
     }
 }

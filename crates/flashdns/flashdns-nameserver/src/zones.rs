@@ -10,7 +10,7 @@ use hearth_types::Name;
 use crate::{catalog_zone, config::Zones};
 
 /// The name server's label below the domain.
-const SERVER: &str = "ns";
+const NAMESERVER_LABEL: &str = "ns";
 /// Time to live of SOA, NS and the name server's addresses, in seconds.
 const ZONE_TTL_S: u32 = 3600;
 /// TTL of negative responses. It is short because a VM can be created at any moment.
@@ -32,19 +32,19 @@ pub enum ZoneError {
 
 impl Zones {
     /// Name of the zones' name server.
-    pub fn server(&self) -> Result<DnsName, NameError> {
-        self.domain.child(SERVER)
+    pub fn nameserver(&self) -> Result<DnsName, NameError> {
+        self.domain.child(NAMESERVER_LABEL)
     }
 
     /// Whether a name is that of the zones' name server.
-    pub fn is_server(&self, name: &DnsName) -> bool {
+    pub fn is_nameserver(&self, name: &DnsName) -> bool {
         name.labels()
-            .eq(std::iter::once(SERVER.as_bytes()).chain(self.domain.labels()))
+            .eq(std::iter::once(NAMESERVER_LABEL.as_bytes()).chain(self.domain.labels()))
     }
 
     /// Returns the settings from which the SOA and NS records at `apex` are generated.
     pub fn settings(&self, apex: &DnsName) -> Result<ZoneSettings, NameError> {
-        let server = self.server()?;
+        let server = self.nameserver()?;
         Ok(ZoneSettings {
             apex: apex.clone(),
             primary: server.clone(),
@@ -66,10 +66,10 @@ impl Zones {
 
     /// Returns a built-in zone that contains `other` or is contained in it.
     pub fn overlap(&self, other: &DnsName) -> Option<&DnsName> {
-        let mut ours = std::iter::once(&self.domain)
+        let mut builtin = std::iter::once(&self.domain)
             .chain(&self.reverse)
             .chain(&self.catalog);
-        ours.find(|zone| zone.is_within(other) || other.is_within(zone))
+        builtin.find(|zone| zone.is_within(other) || other.is_within(zone))
     }
 
     /// Returns whether a secondary zone is forbidden from having this name. The root is reserved because it
@@ -90,9 +90,9 @@ impl Zones {
             catalog.add_zone(&self.settings(apex)?)?;
         }
         catalog.set_inputs(Default::default());
-        catalog.set_defaults(&self.server()?, self.server_addresses()?);
+        catalog.set_defaults(&self.nameserver()?, self.server_addresses()?);
         match &self.catalog {
-            Some(apex) => self.add_list(apex, catalog),
+            Some(apex) => self.add_catalog_zone(apex, catalog),
             None => Ok(()),
         }
     }
@@ -105,13 +105,13 @@ impl Zones {
 
     /// Adds the catalog zone (RFC 9432, 4) that lists the other zones. Its records are meant for secondaries,
     /// not for ordinary queries.
-    fn add_list(&self, apex: &DnsName, catalog: &mut Catalog) -> Result<(), ZoneError> {
-        let nobody = DnsName::root().child(catalog_zone::NAMESERVER)?;
+    fn add_catalog_zone(&self, apex: &DnsName, catalog: &mut Catalog) -> Result<(), ZoneError> {
+        let placeholder = DnsName::root().child(catalog_zone::NAMESERVER)?;
         catalog.add_zone(&ZoneSettings {
             apex: apex.clone(),
-            primary: nobody.clone(),
-            mailbox: nobody.clone(),
-            servers: vec![nobody],
+            primary: placeholder.clone(),
+            mailbox: placeholder.clone(),
+            servers: vec![placeholder],
             ..self.settings(apex)?
         })?;
         let members = std::iter::once(&self.domain).chain(&self.reverse);
@@ -157,12 +157,12 @@ impl Zones {
     /// The zone `PROJECT.domain` that a name is at or below, whether or not that project exists.
     pub fn project_zone_of(&self, name: &DnsName) -> Option<DnsName> {
         let mut ancestors = std::iter::successors(Some(name.clone()), DnsName::parent);
-        let top = ancestors.find(|ancestor| self.project_of_zone(ancestor).is_some());
-        top.filter(|_| !self.is_server(name))
+        let project_zone = ancestors.find(|ancestor| self.project_of_zone(ancestor).is_some());
+        project_zone.filter(|_| !self.is_nameserver(name))
     }
 
     /// Returns the zones under which `name` may be stored.
-    pub fn holders(&self, name: &DnsName) -> Vec<DnsName> {
+    pub fn candidate_zones(&self, name: &DnsName) -> Vec<DnsName> {
         match self.project_zone_of(name) {
             Some(project) => vec![project, self.domain.clone()],
             None => self.zone_of(name).into_iter().collect(),
@@ -173,13 +173,13 @@ impl Zones {
     /// zones.
     pub fn zone_of(&self, name: &DnsName) -> Option<DnsName> {
         if !name.is_within(&self.domain) {
-            let around = self.reverse.iter().filter(|zone| name.is_within(zone));
-            return around.max_by_key(|zone| zone.wire().len()).cloned();
+            let enclosing = self.reverse.iter().filter(|zone| name.is_within(zone));
+            return enclosing.max_by_key(|zone| zone.wire().len()).cloned();
         }
         // A name belongs to a project's zone only if it is strictly below `PROJECT.DOMAIN`.
         let depth = name.labels().count() - self.domain.labels().count();
-        let mut above = std::iter::successors(name.parent(), DnsName::parent);
-        let project = depth.checked_sub(2).and_then(|steps| above.nth(steps));
+        let mut ancestors = std::iter::successors(name.parent(), DnsName::parent);
+        let project = depth.checked_sub(2).and_then(|steps| ancestors.nth(steps));
         let project = project.filter(|zone| first_label(zone).is_some());
         project.or_else(|| Some(self.domain.clone()))
     }

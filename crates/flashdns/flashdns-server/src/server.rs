@@ -9,7 +9,7 @@ use flashdns_nameserver::{
     clock::Clock,
     config::{Config, SettingsError, TransfersConfig, Zones},
     context::{ServerContext, UpdateJob},
-    dnstap::{self, Tap, Told},
+    dnstap::{self, Tap, TapWriter},
     forward::{self, Forwarder},
     listener::{
         bind,
@@ -26,12 +26,12 @@ use flashdns_nameserver::{
         parse_cache, persist,
         secondary::SecondaryZones,
         state::State,
-        state_task::{Event, QUEUE, StateTask},
+        state_task::{Event, EVENT_QUEUE_CAPACITY, StateTask},
     },
     transfer::{
         local_address::LocalAddresses,
         notify::{self, ZoneId},
-        outbound::{MAX_SIGNING, MAX_TRANSFERS},
+        outbound::{MAX_SIGNING_TRANSFERS, MAX_TRANSFERS},
         secondary,
     },
     update_queue,
@@ -82,7 +82,7 @@ pub enum StartError {
     #[error("cannot generate secrets")]
     Randomness(#[source] io::Error),
     #[error("cannot create the data directory")]
-    Folder(#[source] io::Error),
+    DataDir(#[source] io::Error),
 }
 
 fn bind_hint(error: &io::Error) -> &'static str {
@@ -102,19 +102,19 @@ pub struct Server {
     udp: Vec<std::net::UdpSocket>,
     tcp: Vec<TcpListener>,
     dot: Vec<TcpListener>,
-    doh: Vec<doh::Port>,
+    doh: Vec<doh::DohListener>,
     dns_tls: ServerTls,
     addresses: Vec<SocketAddr>,
     state: State,
     zones: Arc<Zones>,
     policy: AuthorizerConfig,
-    folder: std::path::PathBuf,
+    data_dir: std::path::PathBuf,
     shared: SyncArc<ServerContext>,
     health: Health,
     sealer: Option<Arc<Sealer>>,
-    jobs: mpsc::Receiver<UpdateJob>,
-    questions: mpsc::Receiver<forward::Job>,
-    told: Option<Told>,
+    update_jobs: mpsc::Receiver<UpdateJob>,
+    forward_jobs: mpsc::Receiver<forward::Job>,
+    dnstap_receiver: Option<TapWriter>,
     transfers: TransfersConfig,
     timing: Timing,
     keys_need_credentials_token: bool,
@@ -131,8 +131,8 @@ impl Server {
         let metrics = Metrics::default();
         let health = Health::new(&config.service.name);
         health.register(|registry| metrics.register(registry));
-        let folder = config.service.data_dir.clone();
-        durable::create_dir_all(&folder, durable::DEFAULT_DIR).map_err(StartError::Folder)?;
+        let data_dir = config.service.data_dir.clone();
+        durable::create_dir_all(&data_dir, durable::DEFAULT_DIR_MODE).map_err(StartError::DataDir)?;
         let sealer = match &config.flashdns.seal_key_file {
             Some(path) => Some(Arc::new(Sealer::load(path)?)),
             None => None,
@@ -142,16 +142,16 @@ impl Server {
         let transfer_networks = networks.map_err(SettingsError::from)?;
         let mut state = State::new(zones.clone(), metrics.clone(), sealer.clone())?;
         let policy = AuthorizerConfig::new(&config.flashdns.aegis_url, &config.flashdns.domain);
-        match persist::load(&folder) {
+        match persist::load(&data_dir) {
             Ok(Some(saved)) => {
                 tracing::info!(revision = saved.serial_revision, "answering from the saved state");
-                let parsed = parse_cache::load(&folder, &zones, &saved.entries);
+                let parsed = parse_cache::load(&data_dir, &zones, &saved.entries);
                 state.restore(saved, parsed);
             }
             Ok(None) => {}
             Err(error) => {
-                let folder = folder.display();
-                tracing::error!(%folder, error = %chain(&error), "starting without the saved state");
+                let data_dir = data_dir.display();
+                tracing::error!(folder = %data_dir, error = %chain(&error), "starting without the saved state");
             }
         }
         let mut udp = Vec::new();
@@ -181,18 +181,18 @@ impl Server {
             let bound = bind::tcp(address, &listen_dot);
             dot.push(bound.map_err(|source| StartError::Dns { address, source })?);
         }
-        let doh = doh::Port::bind_all(listen_doh).await?;
+        let doh = doh::DohListener::bind_all(listen_doh).await?;
         let api = Listener::bind_with(config.flashdns.listen_api, config.service.address).await?;
         let published = Arc::new(ArcSwap::from_pointee(Snapshot::default()));
-        let (updates, jobs) = mpsc::channel(update_queue::QUEUE);
-        let own = Secrets::own().map_err(StartError::Randomness)?;
-        let cookies = Arc::new(ArcSwap::from_pointee(own));
-        let copies: Arc<ArcSwap<SecondaryZones>> = Arc::default();
-        let kept = (zones.all(), copies.clone(), published.clone());
-        let (forwarder, questions) = Forwarder::new(
+        let (updates, update_jobs) = mpsc::channel(update_queue::QUEUE_CAPACITY);
+        let process_secrets = Secrets::process_local().map_err(StartError::Randomness)?;
+        let cookies = Arc::new(ArcSwap::from_pointee(process_secrets));
+        let secondaries: Arc<ArcSwap<SecondaryZones>> = Arc::default();
+        let local_zones = (zones.all(), secondaries.clone(), published.clone());
+        let (forwarder, forward_jobs) = Forwarder::new(
             &config.flashdns,
             &addresses,
-            kept,
+            local_zones,
             cookies.clone(),
             metrics.clone(),
         )?;
@@ -200,7 +200,7 @@ impl Server {
             let identity = config.service.name.clone();
             Tap::new(socket, identity, metrics.dnstap_dropped.clone())
         });
-        let (tap, told) = tap.unzip();
+        let (tap, dnstap_receiver) = tap.unzip();
         let shared = SyncArc::new(ServerContext {
             notifies: Default::default(),
             remotes: Default::default(),
@@ -212,7 +212,7 @@ impl Server {
             primaries: Arc::default(),
             updates,
             published,
-            copies,
+            secondaries,
             metrics,
             keys: Arc::default(),
             authorizer: std::sync::OnceLock::new(),
@@ -222,7 +222,7 @@ impl Server {
             journal: state.journal(),
             transfer_networks,
             transfers: Semaphore::new(MAX_TRANSFERS),
-            signing_transfers: Semaphore::new(MAX_SIGNING),
+            signing_transfers: Semaphore::new(MAX_SIGNING_TRANSFERS),
             primary_transfers: Semaphore::new(MAX_TRANSFERS),
             clock: Clock::default(),
         });
@@ -239,13 +239,13 @@ impl Server {
             state,
             zones,
             policy,
-            folder,
+            data_dir,
             shared,
             health,
             sealer,
-            jobs,
-            questions,
-            told,
+            update_jobs,
+            forward_jobs,
+            dnstap_receiver,
             transfers: config.flashdns.transfers.clone(),
             timing: config.flashdns.dnssec.timing(),
             keys_need_credentials_token: config.flashdns.keys_need_credentials_token,
@@ -287,17 +287,17 @@ impl Server {
     /// `authorizer`, or else with a new one that watches Aegis's policy. DNS queries are answered without an
     /// authorizer.
     pub fn start(self, tasks: &Tasks, authorizer: Option<Authorizer>) {
-        let (events, queue) = mpsc::channel::<Event>(QUEUE);
-        let (mark, due) = watch::channel(0);
-        let (settle, unsettled) = watch::channel(0);
-        let (serial, told) = watch::channel(0);
-        let (snapshots, new_snapshots) = watch::channel(());
+        let (events, events_rx) = mpsc::channel::<Event>(EVENT_QUEUE_CAPACITY);
+        let (serial_marker, serial_marker_rx) = watch::channel(0);
+        let (settle, settle_rx) = watch::channel(0);
+        let (serial, serial_rx) = watch::channel(0);
+        let (snapshots, snapshots_rx) = watch::channel(());
         let context =
-            secondary::RefreshContext::new(self.shared.clone(), events.clone(), &self.folder, tasks.clone());
+            secondary::RefreshContext::new(self.shared.clone(), events.clone(), &self.data_dir, tasks.clone());
         tasks.spawn(
             "secondaries",
             Kind::Critical,
-            secondary::run(context, new_snapshots.clone()),
+            secondary::run(context, snapshots_rx.clone()),
         );
         let state_task = StateTask {
             state: self.state,
@@ -305,59 +305,59 @@ impl Server {
             published: self.shared.published.clone(),
             metrics: self.shared.metrics.clone(),
             health: self.health.clone(),
-            folder: self.folder,
-            mark,
+            dir: self.data_dir,
+            serial_marker,
             settle,
             serial,
             keys: self.shared.keys.clone(),
             primaries: self.shared.primaries.clone(),
             cookies: self.shared.cookies.clone(),
-            secondaries: self.shared.copies.clone(),
+            secondaries: self.shared.secondaries.clone(),
             snapshots,
             live: [false; 2],
             waiters: Vec::new(),
         };
-        tasks.spawn("state", Kind::Critical, state_task.run(queue, tasks.clone()));
+        tasks.spawn("state", Kind::Critical, state_task.run(events_rx, tasks.clone()));
         let feed = feed::run(self.client.clone(), events.clone(), tasks.clone());
         tasks.spawn("feed", Kind::Critical, feed);
         tasks.spawn(
             "mark",
             Kind::Critical,
-            feed::keep_mark(self.client.clone(), due, tasks.clone()),
+            feed::run_serial_marker(self.client.clone(), serial_marker_rx, tasks.clone()),
         );
         tasks.spawn(
             "settle",
             Kind::Critical,
-            feed::settle(self.client.clone(), unsettled, tasks.clone()),
+            feed::settle(self.client.clone(), settle_rx, tasks.clone()),
         );
         if let Some(sealer) = self.sealer.clone() {
-            let keep = cookies::keep(self.client.clone(), sealer, tasks.clone());
-            tasks.spawn("cookies", Kind::Critical, keep);
+            let task = cookies::run_rotation(self.client.clone(), sealer, tasks.clone());
+            tasks.spawn("cookies", Kind::Critical, task);
         }
-        let run = deferred::run(self.shared.clone(), self.questions, tasks.clone());
+        let run = deferred::run(self.shared.clone(), self.forward_jobs, tasks.clone());
         tasks.spawn("forward", Kind::Critical, run);
-        if let Some(receiver) = self.told {
+        if let Some(receiver) = self.dnstap_receiver {
             tasks.spawn("dnstap", Kind::Critical, dnstap::run(receiver, tasks.clone()));
         }
-        let keep = history::keep(self.client.clone(), tasks.clone());
-        tasks.spawn("history", Kind::Critical, keep);
+        let task = history::run_trimming(self.client.clone(), tasks.clone());
+        tasks.spawn("history", Kind::Critical, task);
         if let Some(sealer) = self.sealer.clone() {
             let clock = self.shared.clock.clone();
             let timing = self.timing;
-            let keep = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
-            tasks.spawn("dnssec", Kind::Critical, keep);
-            let run = dnssec::ahead::run(self.shared.clone(), told.clone(), tasks.clone());
+            let task = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
+            tasks.spawn("dnssec", Kind::Critical, task);
+            let run = dnssec::ahead::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
             tasks.spawn("signer", Kind::Critical, run);
         }
-        let note = feed::note_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
-        tasks.spawn("zones", Kind::Background, note);
-        let (notify_requests, requests) = mpsc::channel(notify::QUEUE);
+        let note_zones = feed::record_configured_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
+        tasks.spawn("zones", Kind::Background, note_zones);
+        let (notify_requests, requests) = mpsc::channel(notify::REQUEST_QUEUE_CAPACITY);
         // In a restore drill, the zones' secondaries belong to the original cluster and must not be notified.
         if !self.identity.is_drill() {
             let run = notify::run(
                 self.shared.clone(),
                 self.transfers,
-                new_snapshots,
+                snapshots_rx,
                 requests,
                 tasks.clone(),
             );
@@ -396,7 +396,7 @@ impl Server {
             );
             tasks.spawn("dns-https", Kind::Critical, run);
         }
-        let api = Api {
+        let api = ApiTask {
             zones: self.zones,
             client: self.client,
             state_task: events,
@@ -404,7 +404,7 @@ impl Server {
             keys: self.shared.keys.clone(),
             sealer: self.sealer,
             shared: self.shared,
-            jobs: self.jobs,
+            update_jobs: self.update_jobs,
             authorizer,
             policy: self.policy,
             listener: self.api,
@@ -412,7 +412,7 @@ impl Server {
             health: self.health,
             timing: self.timing,
             notify_requests,
-            changes: told,
+            changes: serial_rx,
             keys_need_credentials_token: self.keys_need_credentials_token,
         };
         tasks.spawn("api", Kind::Critical, api.run(tasks.clone()));
@@ -420,7 +420,7 @@ impl Server {
 }
 
 /// The inputs of the task that serves the REST API.
-struct Api {
+struct ApiTask {
     zones: Arc<Zones>,
     client: Client,
     state_task: mpsc::Sender<Event>,
@@ -428,7 +428,7 @@ struct Api {
     keys: Arc<ArcSwap<Keyring>>,
     sealer: Option<Arc<Sealer>>,
     shared: SyncArc<ServerContext>,
-    jobs: mpsc::Receiver<UpdateJob>,
+    update_jobs: mpsc::Receiver<UpdateJob>,
     authorizer: Option<Authorizer>,
     policy: AuthorizerConfig,
     listener: Listener,
@@ -440,10 +440,10 @@ struct Api {
     changes: watch::Receiver<u32>,
 }
 
-impl Api {
+impl ApiTask {
     async fn run(self, tasks: Tasks) -> Result<(), TaskError> {
         let authorizer = match self.authorizer {
-            Some(given) => given,
+            Some(injected) => injected,
             None => Authorizer::start(self.client.clone(), self.policy, &tasks).await?,
         };
         self.shared.authorizer.get_or_init(|| authorizer.clone());
@@ -457,7 +457,7 @@ impl Api {
             keys_need_credentials_token: self.keys_need_credentials_token,
             readers: App::readers(),
             keys: self.keys,
-            copies: self.shared.copies.clone(),
+            secondaries: self.shared.secondaries.clone(),
             sealer: self.sealer,
             clock: self.shared.clock.clone(),
             timing: self.timing,
@@ -480,11 +480,11 @@ impl Api {
             Kind::Background,
             api::quota::track_store_quota(app.clone(), tasks.clone()),
         );
-        let report = api::health::router(app.clone(), self.shared.clone());
-        let run = updates::run(app.clone(), self.shared, self.jobs, tasks.clone());
+        let monitor_routes = api::health::router(app.clone(), self.shared.clone());
+        let run = updates::run(app.clone(), self.shared, self.update_jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
-        let others = health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
-        let router = api::router(app, &tasks, others.merge(report));
+        let extra_routes = health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
+        let router = api::router(app, &tasks, extra_routes.merge(monitor_routes));
         let options = ServeOptions::tls(self.identity, ClientAuth::Optional);
         Ok(serve(self.listener, router, options, tasks).await?)
     }

@@ -19,7 +19,7 @@ use std::{
 use axum::http::StatusCode;
 use flashdns_core::{
     DnsName, RrSet, Rtype,
-    catalog::combined,
+    catalog::merge_records,
     transfer,
     update::{Update, is_update, rcode},
 };
@@ -30,11 +30,11 @@ use flashdns_nameserver::{
         key_scope::{KeyScope, UPDATE_KEYS},
         keys::{CALL_DEADLINE, KnownKey},
     },
-    update_limits::{KeyShare, KeyShares, Memory},
+    update_limits::{KeyLimits, KeyLimitsTable, ReplayStatus},
     update_queue::count,
     update_sources::{self, UPDATE_SOURCES},
 };
-use hearth_api::audit::{self, AuditedCall, Origin, Outbox};
+use hearth_api::audit::{self, AuditedCall, RequestMetadata, Outbox};
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -43,7 +43,7 @@ use iam_client::OpContext;
 use iam_client::access::{self, RequestAccess};
 use tokio::sync::mpsc;
 
-use crate::api::{App, CREATE, DELETE, Editor, LIST, REQUESTS, ZoneRef};
+use crate::api::{App, CREATE, DELETE, Editor, LIST, REQUESTS_PREFIX, ZoneRef};
 
 /// Maximum number of names in an update's audit record.
 const MAX_AUDITED_NAMES: usize = 8;
@@ -56,36 +56,36 @@ pub(crate) async fn run(
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let app = Arc::new(app);
-    let mut shares = KeyShares::default();
-    let outbox = Outbox::new(&app.store, REQUESTS, &tasks);
+    let mut shares = KeyLimitsTable::default();
+    let outbox = Outbox::new(&app.store, REQUESTS_PREFIX, &tasks);
     loop {
         let job = tokio::select! {
             () = tasks.stopping() => return Ok(()),
             job = jobs.recv() => job,
         };
         let Some(job) = job else { return Ok(()) };
-        let share = shares.of(job.known.key.name(), now_s());
+        let share = shares.get_or_insert(job.key.key.name(), now_s());
         // If the key has too many pending updates, drop this one. The sender will retry.
-        let Ok(place) = share.pending.clone().try_acquire_owned() else {
+        let Ok(permit) = share.pending.clone().try_acquire_owned() else {
             continue;
         };
         let app = app.clone();
         let shared = shared.clone();
         let outbox = outbox.clone();
         tasks.spawn("dns-update", Kind::Background, async move {
-            finish(&app, &outbox, &shared, &share, job).await;
-            drop(place);
+            process_job(&app, &outbox, &shared, &share, job).await;
+            drop(permit);
             Ok(())
         });
     }
 }
 
 /// Applies an update, records it in the audit log, and returns its response code.
-async fn audited_update(app: &App, outbox: &Outbox, share: &KeyShare, job: &UpdateJob) -> u16 {
-    let origin = Origin {
+async fn audited_update(app: &App, outbox: &Outbox, share: &KeyLimits, job: &UpdateJob) -> u16 {
+    let origin = RequestMetadata {
         operation: "dynamic_update".to_owned(),
         address: Some(job.client),
-        ..Origin::default()
+        ..RequestMetadata::default()
     };
     let call = AuditedCall::new(outbox, RequestAccess::default(), origin);
     let code = call
@@ -107,29 +107,29 @@ async fn audited_update(app: &App, outbox: &Outbox, share: &KeyShare, job: &Upda
 }
 
 /// Sets the action, target and detail of the update's audit record.
-fn describe(job: &UpdateJob, update: &Update, project: Option<hearth_types::ProjectId>) {
+fn describe_for_audit(job: &UpdateJob, update: &Update, project: Option<hearth_types::ProjectId>) {
     let names: Vec<String> = update
         .names()
         .into_iter()
         .take(MAX_AUDITED_NAMES)
         .map(ToString::to_string)
         .collect();
-    let detail = format!("key {}: {}", job.known.key.name(), names.join(" "));
+    let detail = format!("key {}: {}", job.key.key.name(), names.join(" "));
     let target = format!("zone/{}", update.zone().to_string().trim_end_matches('.'));
     access::describe("dns.record.update", target, project, detail);
 }
 
 /// Applies an update unless it is a duplicate, and sends the signed reply.
-async fn finish(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyShare, mut job: UpdateJob) {
+async fn process_job(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyLimits, mut job: UpdateJob) {
     let started_s = now_s();
-    let code = match share.recall(job.signer.last_mac(), started_s) {
+    let code = match share.check_replay(job.signer.last_mac(), started_s) {
         // The message is a retransmission or a replay. Send the same reply without applying it again.
-        Memory::Answered(code) => code,
-        Memory::Full => rcode::SERVFAIL,
-        Memory::New => {
+        ReplayStatus::Answered(code) => code,
+        ReplayStatus::Full => rcode::SERVFAIL,
+        ReplayStatus::New => {
             let code = audited_update(app, outbox, share, &job).await;
             if code != rcode::SERVFAIL {
-                share.remember(job.signer.last_mac(), started_s, code);
+                share.record_response(job.signer.last_mac(), started_s, code);
             }
             code
         }
@@ -150,10 +150,10 @@ async fn finish(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyS
 }
 
 /// Logs why an update failed, and returns its response code.
-fn failure(job: &UpdateJob, error: &ApiError) -> u16 {
-    let key = job.known.key.name();
-    let actor = &job.known.owner_name;
-    let why = &error.message;
+fn failure_rcode(job: &UpdateJob, error: &ApiError) -> u16 {
+    let key = job.key.key.name();
+    let actor = &job.key.owner_name;
+    let reason = &error.message;
     match error.kind {
         ErrorKind::InvalidArgument
         | ErrorKind::FailedPrecondition
@@ -161,11 +161,11 @@ fn failure(job: &UpdateJob, error: &ApiError) -> u16 {
         | ErrorKind::PermissionDenied
         | ErrorKind::Unauthenticated
         | ErrorKind::NotFound => {
-            tracing::info!(%key, actor, client = %job.client, why, "update refused");
+            tracing::info!(%key, actor, client = %job.client, why = reason, "update refused");
             rcode::REFUSED
         }
         _ => {
-            tracing::warn!(%key, actor, client = %job.client, why, "an update failed");
+            tracing::warn!(%key, actor, client = %job.client, why = reason, "an update failed");
             rcode::SERVFAIL
         }
     }
@@ -176,7 +176,7 @@ fn failure(job: &UpdateJob, error: &ApiError) -> u16 {
 fn required_permissions(update: &Update) -> BTreeMap<DnsName, BTreeSet<&'static str>> {
     let mut required: BTreeMap<DnsName, BTreeSet<_>> = BTreeMap::new();
     for change in update.changes() {
-        let action = if change.adds() { CREATE } else { DELETE };
+        let action = if change.is_add() { CREATE } else { DELETE };
         required.entry(change.name().clone()).or_default().insert(action);
     }
     // A prerequisite reveals a name's records, so it requires the permission to list them.
@@ -186,7 +186,7 @@ fn required_permissions(update: &Update) -> BTreeMap<DnsName, BTreeSet<&'static 
     required
 }
 
-/// Checks the prerequisites against the served records, which include the `generated` records of running VMs,
+/// Checks the prerequisites against the served records, which include the `generated_records` records of running VMs,
 /// and then applies the changes.
 fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut Names) -> Result<(), u16> {
     let mut sets: BTreeMap<DnsName, Vec<RrSet>> = names
@@ -195,10 +195,10 @@ fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut
         .collect();
     update.check(|name| {
         let stored = sets.get(name).map_or(&[][..], Vec::as_slice);
-        let mut made = generated.get(name).cloned().unwrap_or_default();
-        made.retain(|set| !matches!(set.rtype(), Rtype::SOA | Rtype::NS));
-        made.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
-        combined(made, stored)
+        let mut synthesized = generated.get(name).cloned().unwrap_or_default();
+        synthesized.retain(|set| !matches!(set.rtype(), Rtype::SOA | Rtype::NS));
+        synthesized.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
+        merge_records(synthesized, stored)
     })?;
     update.apply(&mut sets)?;
     for (name, data) in names {
@@ -209,16 +209,16 @@ fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut
 
 /// Returns the key with its effective scope in a zone. A key from the PowerDNS API has access only to the
 /// zones whose metadata lists it.
-fn key_in(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
-    let listed = zone
+fn key_scoped_to(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
+    let listed_keys = zone
         .primary()
         .and_then(|zone| zone.options().metadata.get(UPDATE_KEYS));
-    let is_listed = listed
+    let is_listed = listed_keys
         .into_iter()
         .flatten()
         .any(|name| name.parse().as_ref() == Ok(key.key.name()));
     let mut key = key.clone();
-    if is_listed && *key.scope == KeyScope::of_listing_zones() {
+    if is_listed && *key.scope == KeyScope::only_zones_listing_key() {
         Arc::make_mut(&mut key.scope).zones = vec![zone.id()];
     }
     key
@@ -226,71 +226,71 @@ fn key_in(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
 
 impl App {
     /// Applies an update. The error is the response code.
-    async fn update(&self, share: &KeyShare, job: &UpdateJob) -> Result<(), u16> {
+    async fn update(&self, share: &KeyLimits, job: &UpdateJob) -> Result<(), u16> {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
-        let refused = |why: String| failure(job, &ApiError::new(ErrorKind::PermissionDenied, why));
+        let refused = |reason: String| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
         let actor = job
-            .known
+            .key
             .actor(&self.authorizer)
-            .map_err(|why| refused(why.to_string()))?;
-        let request = format!("key {}", job.known.key.name());
+            .map_err(|reason| refused(reason.to_string()))?;
+        let request = format!("key {}", job.key.key.name());
         let ctx = OpContext::new(
             actor,
             &request,
             Instant::now() + CALL_DEADLINE,
             self.authorizer.clone(),
         );
-        audit::admit().await.map_err(|error| failure(job, &error))?;
+        audit::admit().await.map_err(|error| failure_rcode(job, &error))?;
         let zone = self.zone_of_update(&ctx, job, update.zone());
-        describe(job, &update, zone.as_ref().ok().and_then(|zone| self.owner(zone)));
+        describe_for_audit(job, &update, zone.as_ref().ok().and_then(|zone| self.owner(zone)));
         let zone = zone?;
         if zone
             .primary()
-            .is_some_and(|zone| !update_sources::admits(zone.options(), job.client))
+            .is_some_and(|zone| !update_sources::allows_source(zone.options(), job.client))
         {
             return Err(refused(format!(
                 "the client's address is not in the zone's {UPDATE_SOURCES}"
             )));
         }
         let mut types = update.changes().iter().filter_map(|change| change.rtype());
-        if !types.all(|rtype| job.known.scope.allows_type(rtype)) {
+        if !types.all(|rtype| job.key.scope.allows_type(rtype)) {
             return Err(refused("the key may not change records of this type".to_owned()));
         }
-        let mut editor = Editor::new(&ctx, "updated by message").with_key(&key_in(&zone, &job.known));
-        editor.required = required_permissions(&update);
+        let mut editor = Editor::new(&ctx, "updated by message").with_key(&key_scoped_to(&zone, &job.key));
+        editor.required_permissions = required_permissions(&update);
         editor.audit = audit::current();
         let names = update.names().into_iter();
         // The name server's addresses are defaults, which the edit sees like stored records.
-        let of_vms = names.clone().filter(|name| !self.zones.is_server(name));
-        let (_turn, generated) = match zone.primary() {
+        let vm_names = names.clone().filter(|name| !self.zones.is_nameserver(name));
+        let (_permit, generated) = match zone.primary() {
             Some(_) => (None, Ok(BTreeMap::new())),
             None => (
                 Some(share.running.acquire().await),
-                self.generated(of_vms.cloned().collect()).await,
+                self.generated_records(vm_names.cloned().collect()).await,
             ),
         };
-        let generated = generated.map_err(|error| failure(job, &error))?;
+        let generated = generated.map_err(|error| failure_rcode(job, &error))?;
         // The edit can return only an `ApiError`, so it passes the RCODE of a failure through this variable.
         let code = AtomicU16::new(rcode::NOERROR);
         let edit = |names: &mut Names| {
             code.store(rcode::NOERROR, Relaxed);
-            apply(&update, &generated, names).map_err(|failed| {
-                code.store(failed, Relaxed);
+            apply(&update, &generated, names).map_err(|failed_code| {
+                code.store(failed_code, Relaxed);
                 ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
             })
         };
         let names = names.cloned().collect();
-        let only_deletes = !update.changes().iter().any(|change| change.adds());
-        let done =
+        let only_deletes = !update.changes().iter().any(|change| change.is_add());
+        let result =
             chainfire_client::with_reserve(only_deletes, self.change_names(&editor, &zone, &names, &edit))
                 .await;
-        match (done, code.load(Relaxed)) {
+        match (result, code.load(Relaxed)) {
             (Ok(_), _) => Ok(()),
             (Err(error), code) if code != rcode::NOERROR && error.kind == ErrorKind::FailedPrecondition => {
                 Err(code)
             }
-            (Err(error), _) => Err(failure(job, &error)),
+            (Err(error), _) => Err(failure_rcode(job, &error)),
         }
     }
 
@@ -310,18 +310,18 @@ impl App {
                 .into_iter()
                 .any(|action| ctx.check(action, &resource).is_ok())
         };
-        zones.retain(|zone| self.key_reaches(&key_in(zone, &job.known), zone) && may_use(zone));
+        zones.retain(|zone| self.key_allows_zone(&key_scoped_to(zone, &job.key), zone) && may_use(zone));
         zones.sort_by_key(is_private);
         let project = self
             .zones
             .project_of_zone(name)
             .map(|_| ZoneRef::Project(name.clone()));
-        let refused = |why: &str| failure(job, &ApiError::new(ErrorKind::PermissionDenied, why));
+        let refused = |reason: &str| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
         match (zones.as_slice(), project) {
             ([public, ..], _) if !is_private(public) => Ok(public.clone()),
             (_, Some(project))
                 if self.owner(&project).is_some()
-                    && (zones.is_empty() || self.key_reaches(&job.known, &project)) =>
+                    && (zones.is_empty() || self.key_allows_zone(&job.key, &project)) =>
             {
                 Ok(project)
             }

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use crate::common::{Bed, Dice, Running, dig_until};
+use crate::common::{TestCluster, TestRng, RunningServer, dig_until};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
 #[test]
-fn the_committed_openapi_file_is_fresh() {
+fn committed_openapi_file_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../openapi/flashdns.json");
     let actual = flashdns_server::openapi_json().unwrap();
     if std::env::var_os("UPDATE_EXPECT").is_some() {
@@ -23,21 +23,21 @@ fn the_committed_openapi_file_is_fresh() {
 }
 
 /// Bearer tokens, keyed by user name.
-struct Callers(BTreeMap<&'static str, String>);
+struct UserTokens(BTreeMap<&'static str, String>);
 
-impl Callers {
-    fn new(world: &TestWorld) -> Self {
-        let p = Node::Project(world.project("p").unwrap());
-        world.project("q").unwrap();
+impl UserTokens {
+    fn new(iam: &TestWorld) -> Self {
+        let project_node = Node::Project(iam.project("p").unwrap());
+        iam.project("q").unwrap();
         let users = [
-            ("operator", Role::Operator, p),
-            ("admin", Role::Admin, p),
+            ("operator", Role::Operator, project_node),
+            ("admin", Role::Admin, project_node),
             ("root-admin", Role::Admin, Node::Root),
         ];
         let tokens = users.map(|(name, role, node)| {
-            let user = world.user(name).unwrap();
-            world.bind(user, role, node);
-            (name, world.token(user).unwrap())
+            let user = iam.user(name).unwrap();
+            iam.bind(user, role, node);
+            (name, iam.token(user).unwrap())
         });
         Self(tokens.into())
     }
@@ -47,34 +47,34 @@ impl Callers {
     }
 }
 
-async fn api_bed() -> Option<(Bed, Running, Callers)> {
-    let bed = Bed::new()?;
-    bed.ready().await;
-    let world = TestWorld::new().unwrap();
-    let callers = Callers::new(&world);
-    let server = bed
-        .serve_with(bed.data.path().to_owned(), Some(world.authorizer()))
+async fn start_api_server() -> Option<(TestCluster, RunningServer, UserTokens)> {
+    let cluster = TestCluster::new()?;
+    cluster.wait_until_ready().await;
+    let iam = TestWorld::new().unwrap();
+    let user_tokens = UserTokens::new(&iam);
+    let server = cluster
+        .serve_with(cluster.data.path().to_owned(), Some(iam.authorizer()))
         .await;
     dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
         answer.status == "NOERROR"
     })
     .await;
-    Some((bed, server, callers))
+    Some((cluster, server, user_tokens))
 }
 
-fn name_in(zone: &str) -> String {
+fn sample_name_in(zone: &str) -> String {
     let label = if zone == "hearth.internal." { "www" } else { "x" };
     format!("{label}.{zone}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_are_served_when_the_call_returns() {
-    let Some((bed, server, callers)) = api_bed().await else {
+    let Some((cluster, server, user_tokens)) = start_api_server().await else {
         return;
     };
-    let operator = callers.token("operator");
+    let operator = user_tokens.token("operator");
     let zone = "/v1/zones/p.hearth.internal/records";
-    let create = |record: Value| server.call(&bed.pki, "POST", zone, operator, Some(record));
+    let create = |record: Value| server.call(&cluster.pki, "POST", zone, operator, Some(record));
     for (rtype, data) in [
         ("A", "192.0.2.1"),
         ("A", "192.0.2.2"),
@@ -108,31 +108,31 @@ async fn records_are_served_when_the_call_returns() {
     assert_eq!(answer.answer.len(), 3, "{}", answer.text);
 
     let (_, text) = server
-        .call(&bed.pki, "GET", &format!("{zone}?limit=1"), operator, None)
+        .call(&cluster.pki, "GET", &format!("{zone}?limit=1"), operator, None)
         .await;
     let page: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(page["records"].as_array().unwrap().len(), 1);
     assert_eq!(page["records"][0]["name"], "*.apps.p.hearth.internal.");
     let next = page["next_page"].as_str().unwrap();
     let path = format!("{zone}?limit=1&page={next}");
-    let (_, text) = server.call(&bed.pki, "GET", &path, operator, None).await;
+    let (_, text) = server.call(&cluster.pki, "GET", &path, operator, None).await;
     let page: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(
         (page["records"].as_array().unwrap().len(), &page["next_page"]),
         (6, &Value::Null)
     );
 
-    let one = format!("{zone}/www.p.hearth.internal/A?data=192.0.2.1");
-    assert_eq!(server.call(&bed.pki, "DELETE", &one, operator, None).await.0, 204);
-    assert_eq!(server.call(&bed.pki, "DELETE", &one, operator, None).await.0, 404);
+    let record_path = format!("{zone}/www.p.hearth.internal/A?data=192.0.2.1");
+    assert_eq!(server.call(&cluster.pki, "DELETE", &record_path, operator, None).await.0, 204);
+    assert_eq!(server.call(&cluster.pki, "DELETE", &record_path, operator, None).await.0, 404);
     assert_eq!(server.dig(&["www.p.hearth.internal", "A"]).answer.len(), 1);
     server.stop().await;
 }
 
 /// Sends `request` (`METHOD PATH`) with one extra header. Returns the status, the ETag and the body.
-async fn send_with(
-    bed: &Bed,
-    server: &Running,
+async fn send_with_header(
+    cluster: &TestCluster,
+    server: &RunningServer,
     token: &str,
     request: &str,
     header: (&str, &str),
@@ -140,7 +140,7 @@ async fn send_with(
 ) -> (u16, String, String) {
     let (method, path) = request.split_once(' ').unwrap();
     let url = format!("https://127.0.0.1:{}{path}", server.api.port());
-    let request = bed
+    let request = cluster
         .pki
         .browser()
         .request(method.parse().unwrap(), url)
@@ -163,16 +163,16 @@ async fn send_with(
 #[tokio::test(flavor = "multi_thread")]
 async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     const ZONE: &str = "/v1/zones/p.hearth.internal";
-    const PLAIN: (&str, &str) = ("accept", "*/*");
-    let Some((bed, server, callers)) = api_bed().await else {
+    const DEFAULT_HEADER: (&str, &str) = ("accept", "*/*");
+    let Some((cluster, server, user_tokens)) = start_api_server().await else {
         return;
     };
-    let token = callers.token("root-admin").unwrap();
+    let token = user_tokens.token("root-admin").unwrap();
     let send = async |request: &str, header: (&str, &str), body: &str| {
-        send_with(&bed, &server, token, request, header, body).await
+        send_with_header(&cluster, &server, token, request, header, body).await
     };
     let get = async |path: &str| {
-        serde_json::from_str::<Value>(&send(&format!("GET {path}"), PLAIN, "").await.2).unwrap()
+        serde_json::from_str::<Value>(&send(&format!("GET {path}"), DEFAULT_HEADER, "").await.2).unwrap()
     };
     let record = |name: &str, data: &str| json!({"name": name, "type": "A", "data": data}).to_string();
 
@@ -182,30 +182,30 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     let first = send(&create, ("idempotency-key", "one"), &www).await;
     assert_eq!(first.0, 201, "{first:?}");
     assert_eq!(send(&create, ("idempotency-key", "one"), &www).await, first);
-    assert_eq!(send(&create, PLAIN, &www).await.0, 409);
+    assert_eq!(send(&create, DEFAULT_HEADER, &www).await.0, 409);
 
     // `If-Match` prevents deleting a record set that has changed since it was read.
     let set = format!("{ZONE}/records/www.p.hearth.internal/A");
     let read = format!("GET {set}");
     let delete = format!("DELETE {set}");
-    let stale = send(&read, PLAIN, "").await.1;
+    let stale_etag = send(&read, DEFAULT_HEADER, "").await.1;
     assert_eq!(
-        send(&create, PLAIN, &record("www.p.hearth.internal", "192.0.2.2"))
+        send(&create, DEFAULT_HEADER, &record("www.p.hearth.internal", "192.0.2.2"))
             .await
             .0,
         201
     );
-    assert_eq!(send(&delete, ("if-match", &stale), "").await.0, 412);
+    assert_eq!(send(&delete, ("if-match", &stale_etag), "").await.0, 412);
     assert_eq!(get(&set).await["records"].as_array().unwrap().len(), 2);
 
     // A zone file's ETag changes with its own zone, but not with other zones. The padding makes the file
     // larger than the limit for JSON bodies.
-    let (_, etag, mut file) = send(&format!("GET {ZONE}/file"), PLAIN, "").await;
+    let (_, etag, mut file) = send(&format!("GET {ZONE}/file"), DEFAULT_HEADER, "").await;
     file += &"; padding\n".repeat(10_000);
     file += "new.p.hearth.internal. 60 IN A 192.0.2.3\n";
-    let elsewhere = record("www.hearth.internal", "192.0.2.9");
+    let other_zone_record = record("www.hearth.internal", "192.0.2.9");
     assert_eq!(
-        send("POST /v1/zones/hearth.internal/records", PLAIN, &elsewhere)
+        send("POST /v1/zones/hearth.internal/records", DEFAULT_HEADER, &other_zone_record)
             .await
             .0,
         201
@@ -215,15 +215,15 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     assert_eq!(send(&import, ("if-match", &etag), &file).await.0, 412);
     assert_eq!(send(&import, ("idempotency-key", "two"), &file).await.0, 200);
     assert_eq!(
-        send(&create, PLAIN, &(www.clone() + &" ".repeat(100_000)))
+        send(&create, DEFAULT_HEADER, &(www.clone() + &" ".repeat(100_000)))
             .await
             .0,
         413
     );
-    let current = send(&read, PLAIN, "").await.1;
-    assert_eq!(send(&delete, ("if-match", &current), "").await.0, 204);
+    let current_etag = send(&read, DEFAULT_HEADER, "").await.1;
+    assert_eq!(send(&delete, ("if-match", &current_etag), "").await.0, 204);
 
-    assert_eq!(send(&create, PLAIN, &www).await.0, 201);
+    assert_eq!(send(&create, DEFAULT_HEADER, &www).await.0, 201);
     for (path, field) in [
         ("/v1/zones".to_owned(), "zones"),
         (format!("{ZONE}/records"), "records"),
@@ -243,12 +243,12 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
         assert_eq!(get(&path).await[field], json!(items));
     }
     let change = &get(&format!("{ZONE}/history")).await["changes"][0];
-    let when = hearth_service::clock::rfc3339(Duration::from_secs(change["when_s"].as_u64().unwrap()));
-    assert_eq!(change["created_at"], json!(when));
+    let created_at = hearth_service::clock::rfc3339(Duration::from_secs(change["when_s"].as_u64().unwrap()));
+    assert_eq!(change["created_at"], json!(created_at));
 
     // Idempotency records must be stored outside `/flashdns/v1/`, because FlashDNS treats every key under
     // that watched prefix as DNS data.
-    let stored = bed.store.list("/flashdns/").await.unwrap().kvs;
+    let stored = cluster.store.list("/flashdns/").await.unwrap().kvs;
     let keys = stored
         .iter()
         .map(|kv| kv.key_text())
@@ -261,9 +261,9 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
 
     // The proxy derives its routes from the served OpenAPI document, so the document must list the PowerDNS
     // API. That API has its own error format.
-    let (_, served) = server.call(&bed.pki, "GET", "/openapi.json", None, None).await;
-    let served: Value = serde_json::from_str(&served).unwrap();
-    let paths = served["paths"].as_object().unwrap();
+    let (_, document) = server.call(&cluster.pki, "GET", "/openapi.json", None, None).await;
+    let document: Value = serde_json::from_str(&document).unwrap();
+    let paths = document["paths"].as_object().unwrap();
     let powerdns: Vec<_> = paths
         .iter()
         .filter(|(path, _)| path.starts_with("/api"))
@@ -274,7 +274,7 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
             let path = path
                 .replace("{server}", "localhost")
                 .replace("{zone}", "hearth.internal");
-            let (status, _, body) = send(&format!("{} {path}", method.to_uppercase()), PLAIN, "").await;
+            let (status, _, body) = send(&format!("{} {path}", method.to_uppercase()), DEFAULT_HEADER, "").await;
             assert!(
                 status == 401 && body.starts_with(r#"{"error":"invalid API key"#),
                 "{path}: {status} {body}"
@@ -285,28 +285,28 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn impossible_requests_say_why() {
-    let Some((bed, server, callers)) = api_bed().await else {
+async fn invalid_requests_are_rejected_with_a_reason() {
+    let Some((cluster, server, user_tokens)) = start_api_server().await else {
         return;
     };
-    let root = callers.token("root-admin");
+    let root = user_tokens.token("root-admin");
     let call = |zone: &'static str, record: Value| {
         let path = format!("/v1/zones/{zone}/records");
         let server = &server;
-        let pki = &bed.pki;
+        let pki = &cluster.pki;
         async move { server.call(pki, "POST", &path, root, Some(record)).await }
     };
-    let p = "p.hearth.internal";
+    let project_zone = "p.hearth.internal";
     let txt = |name: &str| json!({"name": name, "type": "TXT", "data": "x"});
-    assert_eq!(call(p, txt("a.p.hearth.internal")).await.0, 201);
-    assert_eq!(call(p, txt("a.p.hearth.internal")).await.0, 409);
-    for (zone, record, status, why) in [
-        (p, txt("a.q.hearth.internal"), 400, "is not in the zone"),
-        (p, txt("p.hearth.internal"), 201, ""),
-        (p, txt("a..p.hearth.internal"), 400, "empty label"),
-        (p, txt("www"), 400, "is not in the zone"),
-        (p, txt("\u{0}.p.hearth.internal"), 400, "invalid record name"),
-        (p, txt("\\000.p.hearth.internal"), 201, ""),
+    assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.0, 201);
+    assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.0, 409);
+    for (zone, record, status, expected_message) in [
+        (project_zone, txt("a.q.hearth.internal"), 400, "is not in the zone"),
+        (project_zone, txt("p.hearth.internal"), 201, ""),
+        (project_zone, txt("a..p.hearth.internal"), 400, "empty label"),
+        (project_zone, txt("www"), 400, "is not in the zone"),
+        (project_zone, txt("\u{0}.p.hearth.internal"), 400, "invalid record name"),
+        (project_zone, txt("\\000.p.hearth.internal"), 201, ""),
         ("hearth.internal", txt("a.p.hearth.internal"), 409, "already has"),
         ("hearth.internal", txt("ns.hearth.internal"), 201, ""),
         (
@@ -316,7 +316,7 @@ async fn impossible_requests_say_why() {
             "apex of the zone",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "SOA", "data": "x."}),
             400,
             "belongs at the zone apex",
@@ -328,100 +328,100 @@ async fn impossible_requests_say_why() {
             "apex of the zone",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "DNAME", "data": "x..y"}),
             400,
             "empty label",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "ANY", "data": "\\# 1 00"}),
             400,
             "cannot be stored",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "BOGUS", "data": "x"}),
             400,
             "not a record type",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "A", "data": "1.2.3"}),
             400,
             "IPv4",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "A", "data": "1.2.3.4\n$INCLUDE /x"}),
             400,
             "A",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "TXT", "data": "( a"}),
             400,
             "must be quoted",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "A", "ttl_s": 2147483648_u32, "data": "1.2.3.4"}),
             400,
             "2147483647",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "a.p.hearth.internal", "type": "CNAME", "data": "x."}),
             412,
             "cannot coexist",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "*.p.hearth.internal", "type": "NS", "data": "x."}),
             400,
             "wildcard",
         ),
         (
-            p,
+            project_zone,
             json!({"name": "b.p.hearth.internal", "type": "A", "colour": 1, "data": "1.2.3.4"}),
             400,
             "colour",
         ),
     ] {
-        let shown = record.to_string();
-        let (got, text) = call(zone, record).await;
-        assert_eq!(got, status, "{shown}: {text}");
-        assert!(text.contains(why), "{shown}: {text}");
+        let request_body = record.to_string();
+        let (actual_status, text) = call(zone, record).await;
+        assert_eq!(actual_status, status, "{request_body}: {text}");
+        assert!(text.contains(expected_message), "{request_body}: {text}");
     }
     let large = json!({"name": "b.p.hearth.internal", "type": "TXT", "data": "x".repeat(100_000)});
-    assert_eq!(call(p, large).await.0, 413);
+    assert_eq!(call(project_zone, large).await.0, 413);
     for path in [
         "/v1/zones/%2e%2e/records",
         "/v1/zones/a%2Fb/records",
         "/v1/zones/%00/records",
         "/v1/nothing",
     ] {
-        let (status, text) = server.call(&bed.pki, "GET", path, root, None).await;
+        let (status, text) = server.call(&cluster.pki, "GET", path, root, None).await;
         assert!(status == 404 || status == 400, "{path}: {status} {text}");
     }
-    assert_eq!(server.call(&bed.pki, "PUT", "/v1/zones", root, None).await.0, 405);
+    assert_eq!(server.call(&cluster.pki, "PUT", "/v1/zones", root, None).await.0, 405);
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_the_store_changes_are_refused_and_names_answered() {
-    let Some((mut bed, server, callers)) = api_bed().await else {
+async fn chainfire_outage_fails_changes_but_not_reads_or_queries() {
+    let Some((mut cluster, server, user_tokens)) = start_api_server().await else {
         return;
     };
-    bed.chainfire.kill_all();
+    cluster.chainfire.kill_all();
     let record = json!({"name": "a.p.hearth.internal", "type": "A", "data": "192.0.2.1"});
     let path = "/v1/zones/p.hearth.internal/records";
     let (status, text) = server
-        .call(&bed.pki, "POST", path, callers.token("admin"), Some(record))
+        .call(&cluster.pki, "POST", path, user_tokens.token("admin"), Some(record))
         .await;
     assert!(status == 503 || status == 504, "{status}: {text}");
     let (status, _) = server
-        .call(&bed.pki, "GET", path, callers.token("admin"), None)
+        .call(&cluster.pki, "GET", path, user_tokens.token("admin"), None)
         .await;
     assert_eq!(status, 200);
     assert_eq!(server.dig(&["hearth.internal", "SOA"]).status, "NOERROR");
@@ -429,31 +429,31 @@ async fn without_the_store_changes_are_refused_and_names_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_are_kept_and_taken_back() {
-    let Some((bed, server, callers)) = api_bed().await else {
+async fn changes_are_recorded_in_history_and_can_be_undone() {
+    let Some((cluster, server, user_tokens)) = start_api_server().await else {
         return;
     };
-    let admin = callers.token("admin");
+    let admin = user_tokens.token("admin");
     let zone = "/v1/zones/p.hearth.internal.";
     let www = "www.p.hearth.internal";
     let post = async |data: &str| {
         let record = json!({"name": www, "type": "A", "data": data});
         let path = format!("{zone}/records");
         assert_eq!(
-            server.call(&bed.pki, "POST", &path, admin, Some(record)).await.0,
+            server.call(&cluster.pki, "POST", &path, admin, Some(record)).await.0,
             201
         );
     };
     let history = async |query: &str| {
         let path = format!("{zone}/history{query}");
-        let (status, text) = server.call(&bed.pki, "GET", &path, admin, None).await;
+        let (status, text) = server.call(&cluster.pki, "GET", &path, admin, None).await;
         assert_eq!(status, 200, "{text}");
         let list: Value = serde_json::from_str(&text).unwrap();
         list["changes"].as_array().unwrap().clone()
     };
     let undo = async |change: &Value| {
         let path = format!("{zone}/history/{}/undo", change["id"].as_str().unwrap());
-        server.call(&bed.pki, "POST", &path, admin, None).await
+        server.call(&cluster.pki, "POST", &path, admin, None).await
     };
     let addresses = || server.dig(&[www, "A", "+short"]).text;
     post("192.0.2.1").await;
@@ -477,14 +477,14 @@ async fn changes_are_kept_and_taken_back() {
     assert_eq!(undo(&changes[0]).await.0, 200);
     assert_eq!(addresses(), "192.0.2.1\n");
     // An undo is itself a change, and can be undone.
-    let undone = history("").await.remove(0);
-    assert_eq!(undone["undoes"], changes[0]["id"]);
-    assert_eq!(undo(&undone).await.0, 200);
+    let undo_entry = history("").await.remove(0);
+    assert_eq!(undo_entry["undoes"], changes[0]["id"]);
+    assert_eq!(undo(&undo_entry).await.0, 200);
     assert_eq!(addresses().lines().count(), 2);
     // A zone file import is a single change.
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\na A 192.0.2.3\nb A 192.0.2.4\n";
     assert_eq!(
-        server.import(&bed.pki, "p.hearth.internal.", admin, file).await.0,
+        server.import(&cluster.pki, "p.hearth.internal.", admin, file).await.0,
         200
     );
     assert_eq!(addresses(), "");
@@ -501,19 +501,19 @@ async fn changes_are_kept_and_taken_back() {
     for query in ["?limit=0", "?limit=101", "?before=x"] {
         let path = format!("{zone}/history{query}");
         assert_eq!(
-            server.call(&bed.pki, "GET", &path, admin, None).await.0,
+            server.call(&cluster.pki, "GET", &path, admin, None).await.0,
             400,
             "{query}"
         );
     }
     // History is stored outside the watched prefix, so writing it does not raise the serial.
-    let kept = bed.store.list("/flashdns/history/v1/").await.unwrap().kvs;
-    assert_eq!(kept.len(), 6);
+    let history_entries = cluster.store.list("/flashdns/history/v1/").await.unwrap().kvs;
+    assert_eq!(history_entries.len(), 6);
     server.stop().await;
 }
 
 /// Fragments that have a special meaning in a URL, or that a server might mishandle.
-const PIECES: [&str; 12] = [
+const URL_FRAGMENTS: [&str; 12] = [
     "%00",
     "%2e%2e",
     "%2F",
@@ -529,12 +529,12 @@ const PIECES: [&str; 12] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bent_requests_are_answered_and_end_nothing() {
-    let Some((bed, server, callers)) = api_bed().await else {
+async fn fuzzed_requests_cause_no_internal_error_or_crash() {
+    let Some((cluster, server, user_tokens)) = start_api_server().await else {
         return;
     };
-    let token = callers.token("root-admin").unwrap();
-    let browser = bed.pki.browser();
+    let token = user_tokens.token("root-admin").unwrap();
+    let browser = cluster.pki.browser();
     let record = json!({"name": "x.p.hearth.internal.", "type": "TXT", "ttl_s": 60, "data": "\"x\" y"});
     // The primary is `::1` so that corrupting the body does not turn it into the address of a real host.
     let zone = json!({"name": "a.example", "primaries": ["::1"], "key": null});
@@ -563,37 +563,37 @@ async fn bent_requests_are_answered_and_end_nothing() {
         "own.example.",
         "example.",
     ];
-    let mut dice = Dice::new();
-    let end = std::time::Instant::now() + Duration::from_secs(test_env::size(3, 120));
+    let mut rng = TestRng::new();
+    let deadline = std::time::Instant::now() + Duration::from_secs(test_env::size(3, 120));
     let mut statuses = BTreeMap::<u16, usize>::new();
-    while std::time::Instant::now() < end {
-        let (method, path) = dice.pick(&endpoints);
+    while std::time::Instant::now() < deadline {
+        let (method, path) = rng.pick(&endpoints);
         let method = method.to_uppercase();
-        let zone = dice.pick(&zones);
+        let zone = rng.pick(&zones);
         let mut path = path
             .replace("{server}", "localhost")
             .replace("{zone}", zone)
             .replace("{id}", "00000000000000000000")
-            .replace("{name}", &name_in(zone))
+            .replace("{name}", &sample_name_in(zone))
             .replace("{type}", "TXT");
-        if dice.roll(2) == 0 {
-            path.insert_str(1 + dice.roll(path.len() as u64) as usize, dice.pick(&PIECES));
+        if rng.below(2) == 0 {
+            path.insert_str(1 + rng.below(path.len() as u64) as usize, rng.pick(&URL_FRAGMENTS));
         }
-        let mut body = bodies[dice.roll(bodies.len() as u64) as usize]
+        let mut body = bodies[rng.below(bodies.len() as u64) as usize]
             .clone()
             .into_bytes();
-        for _ in 0..dice.roll(4) {
-            let at = dice.roll(body.len() as u64) as usize;
-            match dice.roll(3) {
-                0 => body[at] ^= 1 << dice.roll(8),
-                1 => body.truncate(at + 1),
+        for _ in 0..rng.below(4) {
+            let offset = rng.below(body.len() as u64) as usize;
+            match rng.below(3) {
+                0 => body[offset] ^= 1 << rng.below(8),
+                1 => body.truncate(offset + 1),
                 _ => {
-                    let again = body[..at].to_vec();
-                    body.splice(at..at, again);
+                    let prefix = body[..offset].to_vec();
+                    body.splice(offset..offset, prefix);
                 }
             }
         }
-        let kind = dice.pick(&["application/json", "text/dns", "", "application/json; charset=x"]);
+        let content_type = rng.pick(&["application/json", "text/dns", "", "application/json; charset=x"]);
         let request = browser
             .request(
                 method.parse().unwrap(),
@@ -601,17 +601,17 @@ async fn bent_requests_are_answered_and_end_nothing() {
             )
             .bearer_auth(token)
             .header("X-API-Key", "k:AAAA")
-            .header("content-type", kind)
+            .header("content-type", content_type)
             .body(body.clone());
-        let shown = || format!("{method} {path} {kind}: {:?}", String::from_utf8_lossy(&body));
+        let describe_request = || format!("{method} {path} {content_type}: {:?}", String::from_utf8_lossy(&body));
         match request.send().await {
             Ok(reply) => {
                 let status = reply.status().as_u16();
-                assert_ne!(status, 500, "{}", shown());
+                assert_ne!(status, 500, "{}", describe_request());
                 *statuses.entry(status).or_default() += 1;
             }
             // The HTTP client itself rejected the URL.
-            Err(error) => assert!(error.is_builder(), "{}: {error:?}", shown()),
+            Err(error) => assert!(error.is_builder(), "{}: {error:?}", describe_request()),
         }
     }
     println!("requests by status: {statuses:?}");

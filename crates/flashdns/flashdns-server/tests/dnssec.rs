@@ -7,7 +7,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use crate::common::{Answer, Bed, PATIENCE, Running, dig, dig_until, installed};
+use crate::common::{DigOutput, TestCluster, WAIT_TIMEOUT, RunningServer, dig, dig_until, installed};
 use crate::signed;
 use flashdns_server::{Clock, Config, Server};
 use hearth_types::PrincipalId;
@@ -18,49 +18,49 @@ use test_env::wait;
 const ZONE: &str = "hearth.internal.";
 const REVERSE: &str = "77.10.in-addr.arpa.";
 
-struct World {
-    bed: Bed,
-    server: Running,
+struct DnssecFixture {
+    cluster: TestCluster,
+    server: RunningServer,
     clock: Clock,
     iam: TestWorld,
     root: PrincipalId,
-    operator: String,
+    operator_token: String,
 }
 
-fn system_s() -> u64 {
+fn system_time_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-async fn serve(bed: &Bed, config: &Config, authorizer: Option<Authorizer>) -> (Running, Clock) {
+async fn serve(cluster: &TestCluster, config: &Config, authorizer: Option<Authorizer>) -> (RunningServer, Clock) {
     let server = Server::bind(config).await.unwrap();
     let clock = server.clock();
-    let running = bed.start(server, authorizer);
+    let running = cluster.start(server, authorizer);
     dig_until(running.dns, &[ZONE, "SOA"], |answer| answer.status == "NOERROR").await;
     (running, clock)
 }
 
-impl World {
+impl DnssecFixture {
     async fn new() -> Option<Self> {
-        let bed = Bed::new()?;
-        bed.ready().await;
+        let cluster = TestCluster::new()?;
+        cluster.wait_until_ready().await;
         let iam = TestWorld::new().unwrap();
-        let p = Node::Project(iam.project("p").unwrap());
+        let project_node = Node::Project(iam.project("p").unwrap());
         let user = |name: &str, role, node| {
             let user = iam.user(name).unwrap();
             iam.bind(user, role, node);
             user
         };
         let root = user("root", Role::Admin, Node::Root);
-        let operator = iam.token(user("operator", Role::Operator, p)).unwrap();
-        let config = config(&bed, [7; 32]);
-        let (server, clock) = serve(&bed, &config, Some(iam.authorizer())).await;
+        let operator_token = iam.token(user("operator", Role::Operator, project_node)).unwrap();
+        let config = config(&cluster, [7; 32]);
+        let (server, clock) = serve(&cluster, &config, Some(iam.authorizer())).await;
         Some(Self {
-            bed,
+            cluster,
             server,
             clock,
             iam,
             root,
-            operator,
+            operator_token,
         })
     }
 
@@ -77,55 +77,55 @@ impl World {
     async fn call_as(&self, token: &str, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
         let (status, text) = self
             .server
-            .call(&self.bed.pki, method, path, Some(token), body)
+            .call(&self.cluster.pki, method, path, Some(token), body)
             .await;
         (status, serde_json::from_str(&text).unwrap_or(Value::Null))
     }
 
     async fn import(&self, zone: &str, file: &str) {
-        let done = self
+        let response = self
             .server
-            .import(&self.bed.pki, zone, Some(&self.root_token()), file)
+            .import(&self.cluster.pki, zone, Some(&self.root_token()), file)
             .await;
-        assert_eq!(done.0, 200, "{}", done.1);
+        assert_eq!(response.0, 200, "{}", response.1);
     }
 
     async fn sign(&self, zone: &str) -> Value {
-        let (status, signed) = self.call("POST", &format!("/v1/zones/{zone}/dnssec"), None).await;
-        assert_eq!(status, 201, "{signed}");
-        signed
+        let (status, signed_status) = self.call("POST", &format!("/v1/zones/{zone}/dnssec"), None).await;
+        assert_eq!(status, 201, "{signed_status}");
+        signed_status
     }
 
-    fn dig(&self, words: &[&str]) -> Answer {
-        dig(self.server.dns, words)
+    fn dig(&self, args: &[&str]) -> DigOutput {
+        dig(self.server.dns, args)
     }
 }
 
-fn config(bed: &Bed, seal_key: [u8; 32]) -> Config {
-    let mut config = bed.config(bed.data.path().to_owned());
-    let seal = bed.pki.folder.path().join("seal.key");
-    std::fs::write(&seal, seal_key).unwrap();
-    config.flashdns.seal_key_file = Some(seal);
+fn config(cluster: &TestCluster, seal_key: [u8; 32]) -> Config {
+    let mut config = cluster.config(cluster.data.path().to_owned());
+    let seal_key_path = cluster.pki.dir.path().join("seal.key");
+    std::fs::write(&seal_key_path, seal_key).unwrap();
+    config.flashdns.seal_key_file = Some(seal_key_path);
     config.flashdns.transfers.allow_networks = vec!["127.0.0.0/8".to_owned()];
     config
 }
 
 /// Returns the DS of the zone's only key-signing key.
-fn ds(signed: &Value) -> String {
-    let keys = signed["keys"].as_array().unwrap();
+fn ksk_ds(signed_status: &Value) -> String {
+    let keys = signed_status["keys"].as_array().unwrap();
     let ksk = keys.iter().find(|key| key["role"] == "ksk").unwrap();
     ksk["ds"].as_str().unwrap().to_lowercase()
 }
 
-fn dnskeys(zone: &str, signed: &Value) -> Vec<String> {
-    let keys = signed["keys"].as_array().unwrap();
+fn dnskeys(zone: &str, signed_status: &Value) -> Vec<String> {
+    let keys = signed_status["keys"].as_array().unwrap();
     keys.iter()
         .map(|key| format!("{zone} 3600 IN DNSKEY {}", key["dnskey"].as_str().unwrap()))
         .collect()
 }
 
 /// Returns a zone file with one example of every case that needs a different DNSSEC proof.
-fn example() -> String {
+fn example_zone_file() -> String {
     let long = "x".repeat(63);
     let longest = format!("{0}.{0}.{0}.{1}", long, "_".repeat(252 - 3 * 64 - ZONE.len()));
     format!(
@@ -148,13 +148,13 @@ async fn every_kind_of_answer_validates() {
     if !signed::can_verify() {
         return;
     }
-    let Some(world) = World::new().await else { return };
-    world.import(ZONE, &example()).await;
-    world.bed.publish("vm", &["10.77.0.9"]).await;
-    let before = world.dig(&["mail.hearth.internal", "A", "+dnssec"]);
+    let Some(fixture) = DnssecFixture::new().await else { return };
+    fixture.import(ZONE, &example_zone_file()).await;
+    fixture.cluster.publish("vm", &["10.77.0.9"]).await;
+    let before = fixture.dig(&["mail.hearth.internal", "A", "+dnssec"]);
     assert!(!before.text.contains("RRSIG"), "{}", before.text);
-    let made = world.sign(ZONE).await;
-    let ds = ds(&made);
+    let dnssec_status = fixture.sign(ZONE).await;
+    let ds = ksk_ds(&dnssec_status);
     let long = "x".repeat(63);
     let longest = format!(
         "{0}.{0}.{0}.{1}.{ZONE}",
@@ -227,33 +227,33 @@ async fn every_kind_of_answer_validates() {
         (&longest, "AAAA", "no type"),
         (&too_long, "A", "no name"),
     ];
-    let full = |name: &str| match name {
+    let fully_qualified = |name: &str| match name {
         "@" => ZONE.to_owned(),
         name if name.ends_with('.') => name.to_owned(),
         name => format!("{name}.{ZONE}"),
     };
     let queries: Vec<(String, String)> = cases
         .iter()
-        .map(|(name, rtype, _)| (full(name), (*rtype).to_owned()))
+        .map(|(name, rtype, _)| (fully_qualified(name), (*rtype).to_owned()))
         .collect();
     let verdicts = signed::verdicts(
-        world.server.dns,
+        fixture.server.dns,
         ZONE,
         std::slice::from_ref(&ds),
-        system_s(),
+        system_time_s(),
         &queries,
     );
-    let wrong: Vec<String> = cases
+    let mismatches: Vec<String> = cases
         .iter()
         .zip(&verdicts)
-        .filter(|((_, _, wanted), verdict)| verdict != wanted)
-        .map(|((name, rtype, wanted), verdict)| format!("{name} {rtype}: {verdict}, not {wanted}"))
+        .filter(|((_, _, expected), verdict)| verdict != expected)
+        .map(|((name, rtype, expected), verdict)| format!("{name} {rtype}: {verdict}, not {expected}"))
         .collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 
     // Cross-check with delv, then check the replies to clients that do not request signatures.
-    let folder = tempfile::tempdir().unwrap();
-    for (question, wanted) in [
+    let dir = tempfile::tempdir().unwrap();
+    for (question, expected) in [
         (["mail.hearth.internal", "A"], "; fully validated"),
         (["a._wild.hearth.internal", "TXT"], "; fully validated"),
         (["alias.hearth.internal", "AAAA"], "; fully validated"),
@@ -275,59 +275,59 @@ async fn every_kind_of_answer_validates() {
             "; negative response, fully validated",
         ),
     ] {
-        let said = signed::delv(world.server.dns, folder.path(), ZONE, &ds, &question);
-        assert!(said.contains(wanted), "{question:?}: {said}");
+        let output = signed::delv(fixture.server.dns, dir.path(), ZONE, &ds, &question);
+        assert!(output.contains(expected), "{question:?}: {output}");
     }
-    let plain = world.dig(&["nothing.hearth.internal", "A", "+noedns"]);
+    let plain = fixture.dig(&["nothing.hearth.internal", "A", "+noedns"]);
     assert_eq!((plain.status.as_str(), plain.authority.len()), ("NXDOMAIN", 1));
-    let plain = world.dig(&["mail.hearth.internal", "A", "+nodnssec"]);
+    let plain = fixture.dig(&["mail.hearth.internal", "A", "+nodnssec"]);
     assert_eq!(plain.answer.len(), 1);
-    let asked = world.dig(&["mail.hearth.internal", "TYPE128"]);
-    assert_eq!(asked.status, "FORMERR");
-    let asked = world.dig(&["mail.hearth.internal", "RRSIG"]);
+    let response = fixture.dig(&["mail.hearth.internal", "TYPE128"]);
+    assert_eq!(response.status, "FORMERR");
+    let response = fixture.dig(&["mail.hearth.internal", "RRSIG"]);
     assert!(
-        asked.answer.len() == 1 && asked.answer[0].contains("RRSIG"),
+        response.answer.len() == 1 && response.answer[0].contains("RRSIG"),
         "{}",
-        asked.text
+        response.text
     );
-    let asked = world.dig(&["mail.hearth.internal", "A", "+dnssec", "+cdflag", "+adflag"]);
+    let response = fixture.dig(&["mail.hearth.internal", "A", "+dnssec", "+cdflag", "+adflag"]);
     assert!(
-        asked.flags.contains("cd") && !asked.flags.contains("ad"),
+        response.flags.contains("cd") && !response.flags.contains("ad"),
         "{}",
-        asked.flags
+        response.flags
     );
-    whole_zone(&world, &made, folder.path());
-    rights(&world).await;
-    world.server.stop().await;
+    check_zone_transfer(&fixture, &dnssec_status, dir.path());
+    check_rejected_requests(&fixture).await;
+    fixture.server.stop().await;
 }
 
 /// Verifies the signed zone as secondaries receive it, by AXFR and IXFR.
-fn whole_zone(world: &World, made: &Value, folder: &Path) {
-    let text = world.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
-    let judged = signed::verify_zone(&text, folder, &dnskeys(ZONE, made), system_s());
-    assert_eq!(judged, Ok(()), "{text}");
-    let cut = text
+fn check_zone_transfer(fixture: &DnssecFixture, dnssec_status: &Value, dir: &Path) {
+    let text = fixture.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
+    let verification = signed::verify_zone(&text, dir, &dnskeys(ZONE, dnssec_status), system_time_s());
+    assert_eq!(verification, Ok(()), "{text}");
+    let without_dnskeys = text
         .lines()
         .filter(|line| !line.contains("DNSKEY"))
         .collect::<Vec<_>>();
-    let judged = signed::verify_zone(&cut.join("\n"), folder, &dnskeys(ZONE, made), system_s());
+    let verification = signed::verify_zone(&without_dnskeys.join("\n"), dir, &dnskeys(ZONE, dnssec_status), system_time_s());
     assert!(
-        judged.is_err() || !installed("ldns-verify-zone"),
+        verification.is_err() || !installed("ldns-verify-zone"),
         "ldns-verify-zone accepted a zone without DNSKEY records"
     );
     // A secondary with the current serial gets only the SOA. One with an older serial gets the full zone.
-    let serial = world.dig(&[ZONE, "SOA", "+short"]).text;
+    let serial = fixture.dig(&[ZONE, "SOA", "+short"]).text;
     let serial = serial.split(' ').nth(2).unwrap().to_owned();
     let transfer = |from: &str| {
-        world
+        fixture
             .dig(&[ZONE, &format!("IXFR={from}"), "+noall", "+answer"])
             .text
     };
-    let soas = |text: &str| text.lines().filter(|line| line.contains("\tSOA\t")).count();
-    assert_eq!(soas(&transfer(&serial)), 1);
+    let count_soas = |text: &str| text.lines().filter(|line| line.contains("\tSOA\t")).count();
+    assert_eq!(count_soas(&transfer(&serial)), 1);
     let older = (serial.parse::<u32>().unwrap() - 1).to_string();
-    let whole = transfer(&older);
-    assert!(soas(&whole) == 2 && whole.contains("NSEC"), "{whole}");
+    let full_transfer = transfer(&older);
+    assert!(count_soas(&full_transfer) == 2 && full_transfer.contains("NSEC"), "{full_transfer}");
 }
 
 /// A seeded linear congruential generator.
@@ -384,15 +384,15 @@ async fn random_zones_validate() {
     if !signed::can_verify() {
         return;
     }
-    let Some(world) = World::new().await else { return };
-    let made = world.sign(ZONE).await;
-    let folder = tempfile::tempdir().unwrap();
+    let Some(fixture) = DnssecFixture::new().await else { return };
+    let dnssec_status = fixture.sign(ZONE).await;
+    let dir = tempfile::tempdir().unwrap();
     let zones = test_env::size(4_u64, 200);
     let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
     for number in 0..zones {
         let mut random = Random(number + 1);
         let file = random.zone();
-        world.import(ZONE, &file).await;
+        fixture.import(ZONE, &file).await;
         let queries: Vec<(String, String)> = (0..150)
             .map(|_| {
                 let name = random.name(["a", "B", "d", "*"]);
@@ -400,7 +400,7 @@ async fn random_zones_validate() {
                 (format!("{name}.{ZONE}"), rtype.to_owned())
             })
             .collect();
-        let verdicts = signed::verdicts(world.server.dns, ZONE, &[ds(&made)], system_s(), &queries);
+        let verdicts = signed::verdicts(fixture.server.dns, ZONE, &[ksk_ds(&dnssec_status)], system_time_s(), &queries);
         for (query, verdict) in queries.iter().zip(verdicts) {
             assert!(
                 !verdict.starts_with("BAD"),
@@ -408,13 +408,13 @@ async fn random_zones_validate() {
             );
             *kinds.entry(verdict).or_default() += 1;
         }
-        let zone = world.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
-        let judged = signed::verify_zone(&zone, folder.path(), &dnskeys(ZONE, &made), system_s());
-        assert_eq!(judged, Ok(()), "zone {number}:\n{zone}");
+        let zone = fixture.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
+        let verification = signed::verify_zone(&zone, dir.path(), &dnskeys(ZONE, &dnssec_status), system_time_s());
+        assert_eq!(verification, Ok(()), "zone {number}:\n{zone}");
     }
     println!("{zones} zones: {kinds:?}");
     assert!(kinds.len() >= 7, "{kinds:?}");
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -422,99 +422,99 @@ async fn a_chain_that_goes_through_one_dname_twice_validates() {
     if !signed::can_verify() {
         return;
     }
-    let Some(world) = World::new().await else { return };
-    let ds = [ds(&world.sign(ZONE).await)];
+    let Some(fixture) = DnssecFixture::new().await else { return };
+    let ds = [ksk_ds(&fixture.sign(ZONE).await)];
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\nold DNAME new\na.new CNAME b.old\nb.new A 192.0.2.1\n";
-    world.import(ZONE, file).await;
+    fixture.import(ZONE, file).await;
     let query = [("a.old.hearth.internal.".to_owned(), "A".to_owned())];
-    let verdicts = signed::verdicts(world.server.dns, ZONE, &ds, system_s(), &query);
+    let verdicts = signed::verdicts(fixture.server.dns, ZONE, &ds, system_time_s(), &query);
     assert_eq!(verdicts, ["alias answer"]);
-    let folder = tempfile::tempdir().unwrap();
-    let said = signed::delv(world.server.dns, folder.path(), ZONE, &ds[0], &[&query[0].0, "A"]);
+    let dir = tempfile::tempdir().unwrap();
+    let output = signed::delv(fixture.server.dns, dir.path(), ZONE, &ds[0], &[&query[0].0, "A"]);
     assert!(
-        said.contains("; fully validated") && said.contains("192.0.2.1"),
-        "{said}"
+        output.contains("; fully validated") && output.contains("192.0.2.1"),
+        "{output}"
     );
-    assert!(!said.contains("unsigned answer"), "{said}");
-    world.server.stop().await;
+    assert!(!output.contains("unsigned answer"), "{output}");
+    fixture.server.stop().await;
 }
 
-async fn rights(world: &World) {
+async fn check_rejected_requests(fixture: &DnssecFixture) {
     for (method, path) in [
         ("POST", "/v1/zones/hearth.internal/dnssec"),
         ("DELETE", "/v1/zones/hearth.internal/dnssec?force=true"),
         ("POST", "/v1/zones/p.hearth.internal/dnssec"),
     ] {
-        let (status, error) = world.call_as(&world.operator, method, path, None).await;
+        let (status, error) = fixture.call_as(&fixture.operator_token, method, path, None).await;
         assert!(status == 403 || status == 404, "{status} {error}");
     }
     let path = "/v1/zones/hearth.internal/dnssec";
-    let again = world.call("POST", path, None).await;
-    assert_eq!(again.0, 409, "{}", again.1);
-    let part = world
+    let signed_again = fixture.call("POST", path, None).await;
+    assert_eq!(signed_again.0, 409, "{}", signed_again.1);
+    let project_zone = fixture
         .call("POST", "/v1/zones/p.hearth.internal/dnssec", None)
         .await;
-    assert_eq!(part.0, 400, "{}", part.1);
-    let none = world
+    assert_eq!(project_zone.0, 400, "{}", project_zone.1);
+    let unsigned_zone = fixture
         .call("GET", &format!("/v1/zones/{REVERSE}/dnssec"), None)
         .await;
-    assert_eq!(none.0, 404, "{}", none.1);
-    let ds = world
+    assert_eq!(unsigned_zone.0, 404, "{}", unsigned_zone.1);
+    let ds = fixture
         .call("PUT", &format!("{path}/ds"), Some(json!({"tag": 1})))
         .await;
     assert_eq!(ds.0, 412, "{}", ds.1);
     let record = json!({"name": "x.hearth.internal", "type": "NSEC", "data": "y. A"});
-    let refused = world
+    let nsec_record = fixture
         .call("POST", "/v1/zones/hearth.internal/records", Some(record))
         .await;
-    assert_eq!(refused.0, 400, "{}", refused.1);
+    assert_eq!(nsec_record.0, 400, "{}", nsec_record.1);
 }
 
-impl World {
-    async fn signing(&self) -> Value {
-        let (status, signed) = self.call("GET", "/v1/zones/hearth.internal/dnssec", None).await;
-        assert_eq!(status, 200, "{signed}");
-        signed
+impl DnssecFixture {
+    async fn dnssec_status(&self) -> Value {
+        let (status, signed_status) = self.call("GET", "/v1/zones/hearth.internal/dnssec", None).await;
+        assert_eq!(status, 200, "{signed_status}");
+        signed_status
     }
 
-    /// Shifts the clock by `ahead_s`, and waits until the keys match `wanted`: one `ROLE PHASE` per key,
+    /// Shifts the clock by `ahead_s`, and waits until the keys match `expected`: one `ROLE PHASE` per key,
     /// oldest first.
-    async fn at(&self, ahead_s: i64, wanted: &[&str]) -> Value {
-        self.clock.set_ahead(ahead_s);
-        wait::until_async(&format!("the keys are {wanted:?}"), PATIENCE, async || {
-            let signed = self.signing().await;
-            let keys = signed["keys"].as_array().unwrap();
-            let text = |key: &Value, what: &str| key[what].as_str().unwrap().to_owned();
+    async fn wait_for_keys_at(&self, ahead_s: i64, expected: &[&str]) -> Value {
+        self.clock.set_offset(ahead_s);
+        wait::until_async(&format!("the keys are {expected:?}"), WAIT_TIMEOUT, async || {
+            let signed_status = self.dnssec_status().await;
+            let keys = signed_status["keys"].as_array().unwrap();
+            let text = |key: &Value, field: &str| key[field].as_str().unwrap().to_owned();
             let phases = keys
                 .iter()
                 .map(|key| text(key, "role") + " " + &text(key, "phase"));
             let phases: Vec<String> = phases.collect();
-            wait::require(phases == wanted, || format!("{phases:?}")).map(|()| signed)
+            wait::require(phases == expected, || format!("{phases:?}")).map(|()| signed_status)
         })
         .await
     }
 
-    async fn note_ds(&self, tag: Option<u64>) {
+    async fn confirm_ds(&self, tag: Option<u64>) {
         let path = "/v1/zones/hearth.internal/dnssec/ds";
-        let (status, signed) = self.call("PUT", path, Some(json!({"tag": tag}))).await;
-        assert_eq!(status, 200, "{signed}");
+        let (status, signed_status) = self.call("PUT", path, Some(json!({"tag": tag}))).await;
+        assert_eq!(status, 200, "{signed_status}");
     }
 
-    /// Validates the zone with every validator at the server's shifted time, with `ds` as the parent zone's
+    /// Validates the zone with every validator at the server's shifted time, with `ksk_ds` as the parent zone's
     /// DS.
-    fn judge(&self, folder: &Path, ahead_s: i64, ds: &str) {
+    fn assert_validates(&self, dir: &Path, ahead_s: i64, ds: &str) {
         let queries = [
             (ZONE, "SOA", "answer"),
             ("www.hearth.internal.", "A", "answer"),
             ("no.hearth.internal.", "A", "no name"),
             ("www.hearth.internal.", "MX", "no type"),
         ];
-        let asked = queries.map(|(name, rtype, _)| (name.to_owned(), rtype.to_owned()));
-        let now_s = system_s().saturating_add_signed(ahead_s);
-        let verdicts = signed::verdicts(self.server.dns, ZONE, &[ds.to_owned()], now_s, &asked);
+        let questions = queries.map(|(name, rtype, _)| (name.to_owned(), rtype.to_owned()));
+        let now_s = system_time_s().saturating_add_signed(ahead_s);
+        let verdicts = signed::verdicts(self.server.dns, ZONE, &[ds.to_owned()], now_s, &questions);
         assert_eq!(
             verdicts,
-            queries.map(|(_, _, wanted)| wanted),
+            queries.map(|(_, _, expected)| expected),
             "{ahead_s} s ahead"
         );
         // delv always uses the system clock, so it runs only without a shift. The other validators take the
@@ -523,9 +523,9 @@ impl World {
             ("www.hearth.internal", "; fully validated"),
             ("no.hearth.internal", "; negative response, fully validated"),
         ];
-        for (question, wanted) in delv.into_iter().filter(|_| ahead_s == 0) {
-            let said = signed::delv(self.server.dns, folder, ZONE, ds, &[question, "A"]);
-            assert!(said.contains(wanted), "{said}");
+        for (question, expected) in delv.into_iter().filter(|_| ahead_s == 0) {
+            let output = signed::delv(self.server.dns, dir, ZONE, ds, &[question, "A"]);
+            assert!(output.contains(expected), "{output}");
         }
         let zone = self.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
         let keys: Vec<String> = zone
@@ -533,7 +533,7 @@ impl World {
             .filter(|line| line.contains("DNSKEY\t257"))
             .map(str::to_owned)
             .collect();
-        assert_eq!(signed::verify_zone(&zone, folder, &keys, now_s), Ok(()), "{zone}");
+        assert_eq!(signed::verify_zone(&zone, dir, &keys, now_s), Ok(()), "{zone}");
     }
 
     /// Returns the data of the CDS records.
@@ -543,16 +543,16 @@ impl World {
     }
 }
 
-fn tags(signed: &Value, role: &str) -> Vec<u64> {
-    let keys = signed["keys"].as_array().unwrap();
+fn tags(signed_status: &Value, role: &str) -> Vec<u64> {
+    let keys = signed_status["keys"].as_array().unwrap();
     keys.iter()
         .filter(|key| key["role"] == role)
         .map(|key| key["tag"].as_u64().unwrap())
         .collect()
 }
 
-fn ds_of(signed: &Value, tag: u64) -> String {
-    let keys = signed["keys"].as_array().unwrap();
+fn ds_of(signed_status: &Value, tag: u64) -> String {
+    let keys = signed_status["keys"].as_array().unwrap();
     let key = keys.iter().find(|key| key["tag"] == tag).unwrap();
     key["ds"].as_str().unwrap().to_lowercase()
 }
@@ -564,195 +564,195 @@ async fn keys_roll_and_every_step_validates() {
     if !signed::can_verify() {
         return;
     }
-    let Some(world) = World::new().await else { return };
-    let folder = tempfile::tempdir().unwrap();
-    world
+    let Some(fixture) = DnssecFixture::new().await else { return };
+    let dir = tempfile::tempdir().unwrap();
+    fixture
         .import(ZONE, "$TTL 300\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n")
         .await;
-    let made = world.sign(ZONE).await;
-    let first = tags(&made, "ksk")[0];
-    let mut now = 0;
-    let old = ds_of(&made, first);
-    assert!(made["ds"].as_array().unwrap().is_empty() && world.cds().is_empty());
-    let early = json!({"tag": first});
-    let early = world
+    let dnssec_status = fixture.sign(ZONE).await;
+    let first_tag = tags(&dnssec_status, "ksk")[0];
+    let mut ahead_s = 0;
+    let old_ds = ds_of(&dnssec_status, first_tag);
+    assert!(dnssec_status["ds"].as_array().unwrap().is_empty() && fixture.cds().is_empty());
+    let early = json!({"tag": first_tag});
+    let early = fixture
         .call("PUT", "/v1/zones/hearth.internal/dnssec/ds", Some(early))
         .await;
     assert!(early.0 == 400 || early.0 == 409 || early.0 == 412, "{early:?}");
-    world.judge(folder.path(), now, &old);
+    fixture.assert_validates(dir.path(), ahead_s, &old_ds);
 
-    now += DAY + 2 * HOUR;
-    let ready = world.at(now, &["ksk ready", "zsk active"]).await;
+    ahead_s += DAY + 2 * HOUR;
+    let ready = fixture.wait_for_keys_at(ahead_s, &["ksk ready", "zsk active"]).await;
     assert_eq!(ready["ds"].as_array().unwrap().len(), 1);
-    assert_eq!(world.cds().len(), 1);
-    world.note_ds(Some(first)).await;
-    world.judge(folder.path(), now, &old);
+    assert_eq!(fixture.cds().len(), 1);
+    fixture.confirm_ds(Some(first_tag)).await;
+    fixture.assert_validates(dir.path(), ahead_s, &old_ds);
 
     // KSK rollover: both KSKs sign the DNSKEY set until the old DS has expired from all caches.
     let path = "/v1/zones/hearth.internal/dnssec/rolls";
-    let (status, rolling) = world.call("POST", path, Some(json!({"role": "ksk"}))).await;
+    let (status, rolling) = fixture.call("POST", path, Some(json!({"role": "ksk"}))).await;
     assert_eq!(status, 201, "{rolling}");
-    let (status, again) = world.call("POST", path, Some(json!({"role": "ksk"}))).await;
+    let (status, again) = fixture.call("POST", path, Some(json!({"role": "ksk"}))).await;
     assert!(
         status == 400 || status == 409 || status == 412,
         "{status} {again}"
     );
-    let second = *tags(&rolling, "ksk").last().unwrap();
-    let new = ds_of(&rolling, second);
-    world.judge(folder.path(), now, &old);
-    now += 3 * HOUR;
-    let ready = world.at(now, &["ksk active", "zsk active", "ksk ready"]).await;
-    assert!(ready["ds"][0].as_str().unwrap().to_lowercase().ends_with(&new));
-    world.judge(folder.path(), now, &old);
-    world.judge(folder.path(), now, &new);
-    now += 5 * DAY;
-    world.at(now, &["ksk active", "zsk active", "ksk ready"]).await;
-    world.note_ds(Some(second)).await;
-    world.at(now, &["ksk retired", "zsk active", "ksk active"]).await;
-    world.judge(folder.path(), now, &old);
-    world.judge(folder.path(), now, &new);
-    now += 2 * DAY + 2 * HOUR;
-    world.at(now, &["zsk active", "ksk active"]).await;
-    world.judge(folder.path(), now, &new);
+    let second_tag = *tags(&rolling, "ksk").last().unwrap();
+    let new_ds = ds_of(&rolling, second_tag);
+    fixture.assert_validates(dir.path(), ahead_s, &old_ds);
+    ahead_s += 3 * HOUR;
+    let ready = fixture.wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"]).await;
+    assert!(ready["ds"][0].as_str().unwrap().to_lowercase().ends_with(&new_ds));
+    fixture.assert_validates(dir.path(), ahead_s, &old_ds);
+    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    ahead_s += 5 * DAY;
+    fixture.wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"]).await;
+    fixture.confirm_ds(Some(second_tag)).await;
+    fixture.wait_for_keys_at(ahead_s, &["ksk retired", "zsk active", "ksk active"]).await;
+    fixture.assert_validates(dir.path(), ahead_s, &old_ds);
+    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    ahead_s += 2 * DAY + 2 * HOUR;
+    fixture.wait_for_keys_at(ahead_s, &["zsk active", "ksk active"]).await;
+    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
 
     // The ZSK rolls over automatically.
-    now = 90 * DAY + HOUR;
-    world
-        .at(now, &["zsk active", "ksk active", "zsk published"])
+    ahead_s = 90 * DAY + HOUR;
+    fixture
+        .wait_for_keys_at(ahead_s, &["zsk active", "ksk active", "zsk published"])
         .await;
-    world.judge(folder.path(), now, &new);
-    now += 3 * HOUR;
-    world.at(now, &["zsk retired", "ksk active", "zsk active"]).await;
-    world.judge(folder.path(), now, &new);
-    now += 8 * DAY + 2 * HOUR;
-    world.at(now, &["ksk active", "zsk active"]).await;
-    world.judge(folder.path(), now, &new);
+    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    ahead_s += 3 * HOUR;
+    fixture.wait_for_keys_at(ahead_s, &["zsk retired", "ksk active", "zsk active"]).await;
+    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    ahead_s += 8 * DAY + 2 * HOUR;
+    fixture.wait_for_keys_at(ahead_s, &["ksk active", "zsk active"]).await;
+    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
 
     // Unsign the zone.
-    let (status, _) = world
+    let (status, _) = fixture
         .call("DELETE", "/v1/zones/hearth.internal/dnssec", None)
         .await;
     assert_eq!(status, 204);
-    let leaving = world.at(now, &["ksk active", "zsk active"]).await;
+    let leaving = fixture.wait_for_keys_at(ahead_s, &["ksk active", "zsk active"]).await;
     assert_eq!(leaving["leaving"], true);
-    assert_eq!(world.cds(), ["0 0 0 00"]);
-    world.judge(folder.path(), now, &new);
-    world.note_ds(None).await;
-    let serial = world.dig(&[ZONE, "SOA", "+short"]).text;
-    let asked = format!("IXFR={}", serial.split(' ').nth(2).unwrap());
-    now += 2 * DAY + 2 * HOUR;
-    world.clock.set_ahead(now);
+    assert_eq!(fixture.cds(), ["0 0 0 00"]);
+    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    fixture.confirm_ds(None).await;
+    let serial = fixture.dig(&[ZONE, "SOA", "+short"]).text;
+    let ixfr_query = format!("IXFR={}", serial.split(' ').nth(2).unwrap());
+    ahead_s += 2 * DAY + 2 * HOUR;
+    fixture.clock.set_offset(ahead_s);
     let unsigned = dig_until(
-        world.server.dns,
+        fixture.server.dns,
         &["www.hearth.internal", "A", "+dnssec"],
         |answer| !answer.text.contains("RRSIG"),
     );
     assert_eq!(unsigned.await.answer.len(), 1);
     // A secondary gets a full transfer, because it has to drop all signatures.
-    let whole = world.dig(&[ZONE, &asked, "+noall", "+answer"]).text;
-    assert_eq!(whole.matches("\tSOA\t").count(), 2, "{whole}");
-    assert!(whole.contains("www") && !whole.contains("RRSIG"), "{whole}");
+    let full_transfer = fixture.dig(&[ZONE, &ixfr_query, "+noall", "+answer"]).text;
+    assert_eq!(full_transfer.matches("\tSOA\t").count(), 2, "{full_transfer}");
+    assert!(full_transfer.contains("www") && !full_transfer.contains("RRSIG"), "{full_transfer}");
     assert_eq!(
-        world
+        fixture
             .call("GET", "/v1/zones/hearth.internal/dnssec", None)
             .await
             .0,
         404
     );
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_signed_is_not_answered_unsigned() {
-    let Some(mut world) = World::new().await else {
+async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
+    let Some(mut fixture) = DnssecFixture::new().await else {
         return;
     };
-    world
+    fixture
         .import(
             ZONE,
             "$TTL 300\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\nsub NS ns.example.\n",
         )
         .await;
-    world.sign(ZONE).await;
-    let wanted = ["www", "no", "a.sub"].map(|name| format!("{name}.hearth.internal"));
-    let check = |world: &World, can: bool| {
-        for name in &wanted {
-            let answer = world.dig(&[name, "A", "+dnssec"]);
+    fixture.sign(ZONE).await;
+    let query_names = ["www", "no", "a.sub"].map(|name| format!("{name}.hearth.internal"));
+    let check = |fixture: &DnssecFixture, can_sign: bool| {
+        for name in &query_names {
+            let answer = fixture.dig(&[name, "A", "+dnssec"]);
             let is_signed = answer.text.contains("RRSIG");
             assert_eq!(
                 (answer.status == "SERVFAIL", is_signed),
-                (!can, can),
+                (!can_sign, can_sign),
                 "{}",
                 answer.text
             );
             assert!(
-                can || answer.answer.len() + answer.authority.len() == 0,
+                can_sign || answer.answer.len() + answer.authority.len() == 0,
                 "{}",
                 answer.text
             );
         }
         for rtype in ["DNSKEY", "RRSIG", "NSEC"] {
-            let answer = world.dig(&[ZONE, rtype]);
-            assert_eq!(answer.status == "SERVFAIL", !can, "{}", answer.text);
+            let answer = fixture.dig(&[ZONE, rtype]);
+            assert_eq!(answer.status == "SERVFAIL", !can_sign, "{}", answer.text);
         }
-        assert_eq!(world.dig(&["www.hearth.internal", "A"]).answer.len(), 1);
-        let transfer = world.dig(&[ZONE, "AXFR"]).text;
-        assert_eq!(transfer.contains("Transfer failed"), !can, "{transfer}");
+        assert_eq!(fixture.dig(&["www.hearth.internal", "A"]).answer.len(), 1);
+        let transfer = fixture.dig(&[ZONE, "AXFR"]).text;
+        assert_eq!(transfer.contains("Transfer failed"), !can_sign, "{transfer}");
         // Other zones are not affected.
-        let other = world.dig(&[REVERSE, "SOA", "+dnssec"]);
+        let other = fixture.dig(&[REVERSE, "SOA", "+dnssec"]);
         assert_eq!((other.status.as_str(), other.answer.len()), ("NOERROR", 1));
     };
-    check(&world, true);
+    check(&fixture, true);
     // Set the clock to before the keys were created.
-    world.clock.set_ahead(-10 * 365 * 86_400);
-    check(&world, false);
-    world.clock.set_ahead(0);
-    check(&world, true);
+    fixture.clock.set_offset(-10 * 365 * 86_400);
+    check(&fixture, false);
+    fixture.clock.set_offset(0);
+    check(&fixture, true);
     // Start servers with a wrong seal key and with none. They load the keys from Chainfire and from their
     // saved state.
-    let mut other = config(&world.bed, [8; 32]);
-    for seal in [other.flashdns.seal_key_file.clone(), None] {
-        other.flashdns.seal_key_file = seal;
-        let (server, clock) = serve(&world.bed, &other, None).await;
-        std::mem::replace(&mut world.server, server).stop().await;
-        world.clock = clock;
+    let mut other = config(&fixture.cluster, [8; 32]);
+    for seal_key_file in [other.flashdns.seal_key_file.clone(), None] {
+        other.flashdns.seal_key_file = seal_key_file;
+        let (server, clock) = serve(&fixture.cluster, &other, None).await;
+        std::mem::replace(&mut fixture.server, server).stop().await;
+        fixture.clock = clock;
         dig_until(
-            world.server.dns,
+            fixture.server.dns,
             &["www.hearth.internal", "A", "+dnssec"],
             |answer| answer.status == "SERVFAIL",
         )
         .await;
-        check(&world, false);
-        let unsignable = world
+        check(&fixture, false);
+        let unsignable = fixture
             .server
-            .metric(&world.bed.pki, "flashdns_unsignable_zones")
+            .metric(&fixture.cluster.pki, "flashdns_unsignable_zones")
             .await;
         assert_eq!(unsignable, 1);
     }
     // Corrupt the zone's DNSSEC entry.
     let key = "/flashdns/v1/dnssec/hearth.internal.";
     for value in ["{", r#"{"version":3}"#, r#"{"version":1,"made_s":1,"keys":[]}"#] {
-        world.bed.store.put(key, value).await.unwrap();
-        check(&world, false);
+        fixture.cluster.store.put(key, value).await.unwrap();
+        check(&fixture, false);
     }
-    let good = config(&world.bed, [7; 32]);
-    let (server, _) = serve(&world.bed, &good, None).await;
-    std::mem::replace(&mut world.server, server).stop().await;
+    let good = config(&fixture.cluster, [7; 32]);
+    let (server, _) = serve(&fixture.cluster, &good, None).await;
+    std::mem::replace(&mut fixture.server, server).stop().await;
     // The server may start from saved state that predates the corruption.
     dig_until(
-        world.server.dns,
+        fixture.server.dns,
         &["www.hearth.internal", "A", "+dnssec"],
         |answer| answer.status == "SERVFAIL",
     )
     .await;
-    check(&world, false);
+    check(&fixture, false);
     // A missing entry means that it was deleted on purpose, so the zone is served unsigned.
-    world.bed.store.delete(key).await.unwrap();
+    fixture.cluster.store.delete(key).await.unwrap();
     dig_until(
-        world.server.dns,
+        fixture.server.dns,
         &["www.hearth.internal", "A", "+dnssec"],
         |answer| answer.status == "NOERROR",
     )
     .await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

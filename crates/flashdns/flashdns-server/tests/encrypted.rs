@@ -8,44 +8,44 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Bed, Running, dig_until, installed, skip};
+use crate::common::{TestCluster, RunningServer, dig_until, installed, skip};
 use flashdns_server::{Server, config::FlashDnsConfig};
 use test_env::wait;
 
-struct World {
-    bed: Bed,
-    server: Running,
+struct EncryptedFixture {
+    cluster: TestCluster,
+    server: RunningServer,
     dot: SocketAddr,
     doh: SocketAddr,
 }
 
-impl World {
+impl EncryptedFixture {
     async fn new() -> Option<Self> {
-        Self::with(|_, _| {}).await
+        Self::with_config(|_, _| {}).await
     }
 
-    async fn with(configure: impl FnOnce(&Bed, &mut FlashDnsConfig)) -> Option<Self> {
+    async fn with_config(configure: impl FnOnce(&TestCluster, &mut FlashDnsConfig)) -> Option<Self> {
         if !installed("kdig") {
             skip("kdig is not installed (apt install knot-dnsutils)");
             return None;
         }
-        let bed = Bed::new()?;
-        bed.ready().await;
-        let mut config = bed.config(bed.data.path().to_owned());
+        let cluster = TestCluster::new()?;
+        cluster.wait_until_ready().await;
+        let mut config = cluster.config(cluster.data.path().to_owned());
         config.flashdns.listen_dot = vec!["127.0.0.1:0".parse().unwrap()];
         config.flashdns.listen_doh = vec!["127.0.0.1:0".parse().unwrap()];
         config.flashdns.transfers.allow_networks = vec!["127.0.0.0/8".to_owned()];
-        configure(&bed, &mut config.flashdns);
+        configure(&cluster, &mut config.flashdns);
         let server = Server::bind(&config).await.unwrap();
         let dot = server.dot_addresses()[0];
         let doh = server.doh_addresses()[0];
-        let server = bed.start(server, None);
+        let server = cluster.start(server, None);
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
             answer.status == "NOERROR"
         })
         .await;
         Some(Self {
-            bed,
+            cluster,
             server,
             dot,
             doh,
@@ -53,8 +53,8 @@ impl World {
     }
 
     /// Runs `kdig`, trusting only the cluster's CA, and returns its output.
-    fn kdig(&self, address: SocketAddr, words: &[&str]) -> String {
-        let ca = self.bed.pki.folder.path().join("ca.crt");
+    fn kdig(&self, address: SocketAddr, args: &[&str]) -> String {
+        let ca = self.cluster.pki.dir.path().join("ca.crt");
         let output = Command::new("kdig")
             .args([
                 format!("@{}", address.ip()),
@@ -63,7 +63,7 @@ impl World {
             ])
             .arg(format!("+tls-ca={}", ca.display()))
             .args(["+tls-hostname=localhost", "+timeout=5", "+retry=0"])
-            .args(words)
+            .args(args)
             .output()
             .unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
@@ -72,28 +72,28 @@ impl World {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn over_tls_and_https_answers_are_the_same() {
-    let Some(world) = World::new().await else { return };
-    let soa = world.server.dig(&["hearth.internal", "SOA"]).answer[0].clone();
+    let Some(fixture) = EncryptedFixture::new().await else { return };
+    let soa = fixture.server.dig(&["hearth.internal", "SOA"]).answer[0].clone();
     let serial = soa.split(' ').nth(6).unwrap().to_owned();
-    for (address, more) in [
-        (world.dot, &["+tls"][..]),
-        (world.doh, &["+https"][..]),
-        (world.doh, &["+https", "+https-get"][..]),
+    for (address, transport_args) in [
+        (fixture.dot, &["+tls"][..]),
+        (fixture.doh, &["+https"][..]),
+        (fixture.doh, &["+https", "+https-get"][..]),
     ] {
-        let ask = |words: &[&str]| world.kdig(address, &[more, words].concat());
-        let said = ask(&["hearth.internal", "SOA"]);
+        let query = |args: &[&str]| fixture.kdig(address, &[transport_args, args].concat());
+        let output = query(&["hearth.internal", "SOA"]);
         assert!(
-            said.contains("status: NOERROR") && said.contains(&serial),
-            "{more:?}: {said}"
+            output.contains("status: NOERROR") && output.contains(&serial),
+            "{transport_args:?}: {output}"
         );
-        let said = ask(&["no.hearth.internal", "A"]);
-        assert!(said.contains("status: NXDOMAIN"), "{more:?}: {said}");
-        let said = ask(&["example.", "A"]);
-        assert!(said.contains("status: REFUSED"), "{more:?}: {said}");
+        let output = query(&["no.hearth.internal", "A"]);
+        assert!(output.contains("status: NXDOMAIN"), "{transport_args:?}: {output}");
+        let output = query(&["example.", "A"]);
+        assert!(output.contains("status: REFUSED"), "{transport_args:?}: {output}");
     }
     // Several queries on one connection, then zone transfers.
-    let said = world.kdig(
-        world.dot,
+    let output = fixture.kdig(
+        fixture.dot,
         &[
             "+tls",
             "+keepopen",
@@ -103,51 +103,51 @@ async fn over_tls_and_https_answers_are_the_same() {
             "A",
         ],
     );
-    assert_eq!(said.matches("status: NOERROR").count(), 2, "{said}");
-    let said = world.kdig(world.dot, &["+tls", "hearth.internal", "AXFR"]);
-    assert_eq!(said.matches("\tSOA\t").count(), 2, "{said}");
-    let said = world.kdig(world.doh, &["+https", "hearth.internal", "IXFR=1"]);
-    assert!(said.contains("REFUSED"), "{said}");
-    let sessions = world
+    assert_eq!(output.matches("status: NOERROR").count(), 2, "{output}");
+    let output = fixture.kdig(fixture.dot, &["+tls", "hearth.internal", "AXFR"]);
+    assert_eq!(output.matches("\tSOA\t").count(), 2, "{output}");
+    let output = fixture.kdig(fixture.doh, &["+https", "hearth.internal", "IXFR=1"]);
+    assert!(output.contains("REFUSED"), "{output}");
+    let sessions = fixture
         .server
-        .metric(&world.bed.pki, "flashdns_tls_sessions_total")
+        .metric(&fixture.cluster.pki, "flashdns_tls_sessions_total")
         .await;
     assert_eq!(sessions, 5);
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_session_and_no_query_ends_by_itself() {
-    let Some(world) = World::new().await else { return };
+async fn invalid_tls_sessions_and_doh_requests_are_rejected() {
+    let Some(fixture) = EncryptedFixture::new().await else { return };
     // Send plain DNS to the TLS port, then connect without sending anything.
     let started = Instant::now();
-    for hello in [
+    for first_bytes in [
         &b"\0\x1d\xbe\xef\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01"[..],
         b"",
     ] {
-        let mut stream = TcpStream::connect(world.dot).unwrap();
-        stream.set_read_timeout(Some(common::PATIENCE)).unwrap();
-        stream.write_all(hello).unwrap();
-        let mut rest = Vec::new();
+        let mut stream = TcpStream::connect(fixture.dot).unwrap();
+        stream.set_read_timeout(Some(common::WAIT_TIMEOUT)).unwrap();
+        stream.write_all(first_bytes).unwrap();
+        let mut received = Vec::new();
         // The server may send a TLS alert, reset the connection or close it, but must not send a DNS reply.
-        let _ = stream.read_to_end(&mut rest);
-        assert!(rest.len() < 16, "{rest:?}");
+        let _ = stream.read_to_end(&mut received);
+        assert!(received.len() < 16, "{received:?}");
     }
-    assert!(started.elapsed() < common::PATIENCE + Duration::from_secs(5));
+    assert!(started.elapsed() < common::WAIT_TIMEOUT + Duration::from_secs(5));
     let tls =
-        hearth_service::tls::anonymous_client_config(&world.bed.pki.folder.path().join("ca.crt")).unwrap();
+        hearth_service::tls::anonymous_client_config(&fixture.cluster.pki.dir.path().join("ca.crt")).unwrap();
     let client = reqwest::Client::builder()
         .tls_backend_preconfigured(tls)
         .build()
         .unwrap();
-    let url = format!("https://127.0.0.1:{}/dns-query", world.doh.port());
-    let kind = ("content-type", "application/dns-message");
-    let post = |body: Vec<u8>| client.post(&url).header(kind.0, kind.1).body(body).send();
+    let url = format!("https://127.0.0.1:{}/dns-query", fixture.doh.port());
+    let content_type = ("content-type", "application/dns-message");
+    let post = |body: Vec<u8>| client.post(&url).header(content_type.0, content_type.1).body(body).send();
     let query = b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01".to_vec();
     let good = post(query.clone()).await.unwrap();
     assert_eq!(
         (good.status().as_u16(), &good.headers()["content-type"]),
-        (200, &kind.1.parse().unwrap())
+        (200, &content_type.1.parse().unwrap())
     );
     assert_eq!(good.headers()["cache-control"], "max-age=3600");
     let missing = post(b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x02no\x06hearth\x08internal\0\0\x01\0\x01".to_vec());
@@ -158,48 +158,48 @@ async fn what_is_no_session_and_no_query_ends_by_itself() {
     assert_eq!(post(vec![0; 5000]).await.unwrap().status(), 413);
     let plain = client.post(&url).body(query.clone()).send().await.unwrap();
     assert_eq!(plain.status(), 415);
-    for (words, status) in [("?dns=*", 400), ("", 400), ("?dns=", 400)] {
-        let reply = client.get(format!("{url}{words}")).send().await.unwrap();
-        assert_eq!(reply.status(), status, "{words}");
+    for (query_string, status) in [("?dns=*", 400), ("", 400), ("?dns=", 400)] {
+        let reply = client.get(format!("{url}{query_string}")).send().await.unwrap();
+        assert_eq!(reply.status(), status, "{query_string}");
     }
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_own_certificate_is_served_and_read_again_when_it_is_renewed() {
+async fn custom_certificate_is_served_and_reloaded_after_renewal() {
     // Write the chain and the key into one file, with Windows line endings.
-    let install = |bed: &Bed, from: &common::Pki| {
-        let files = from.issue("dns");
+    let install = |cluster: &TestCluster, issuer: &common::Pki| {
+        let files = issuer.issue("dns");
         let pem = [files.cert, files.key]
             .map(|path| std::fs::read_to_string(path).unwrap())
             .concat();
-        let path = bed.data.path().join("own.pem");
+        let path = cluster.data.path().join("own.pem");
         std::fs::write(&path, pem.replace('\n', "\r\n")).unwrap();
         path
     };
-    let foreign = common::Pki::new("hearth.internal");
-    let Some(world) = World::with(|bed, config| config.tls_certificate = Some(install(bed, &foreign))).await
+    let untrusted_pki = common::Pki::new("hearth.internal");
+    let Some(fixture) = EncryptedFixture::with_config(|cluster, config| config.tls_certificate = Some(install(cluster, &untrusted_pki))).await
     else {
         return;
     };
     let verified = || {
-        [(world.dot, "+tls"), (world.doh, "+https")].map(|(address, flag)| {
-            world
+        [(fixture.dot, "+tls"), (fixture.doh, "+https")].map(|(address, flag)| {
+            fixture
                 .kdig(address, &[flag, "hearth.internal", "SOA"])
                 .contains("status: NOERROR")
         })
     };
     assert_eq!(verified(), [false; 2], "kdig trusts only the cluster's CA");
-    install(&world.bed, &world.bed.pki);
+    install(&fixture.cluster, &fixture.cluster.pki);
     wait::until_async(
         "the renewed certificate is served",
-        common::PATIENCE,
+        common::WAIT_TIMEOUT,
         async || verified() == [true; 2],
     )
     .await;
-    let mut config = world.bed.config(world.bed.data.path().join("other"));
+    let mut config = fixture.cluster.config(fixture.cluster.data.path().join("other"));
     config.flashdns.tls_certificate = Some(config.tls.cert.clone());
     let error = hearth_service::tasks::chain(&Server::bind(&config).await.unwrap_err()).to_string();
     assert!(error.contains("cannot read a private key"), "{error}");
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

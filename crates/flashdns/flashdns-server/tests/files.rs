@@ -3,12 +3,12 @@
 
 use std::{fmt::Write, process::Command};
 
-use crate::common::{Bed, Running, dig_until, installed, skip};
+use crate::common::{TestCluster, RunningServer, dig_until, installed, skip};
 use flashdns_core::zonefile::{self, ZoneFile};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
-const P: &str = "p.hearth.internal.";
+const PROJECT_ZONE: &str = "p.hearth.internal.";
 
 /// A project's zone with every record type that has a presentation format.
 const ALL_TYPES: &str = r#"$ORIGIN p.hearth.internal.
@@ -38,49 +38,49 @@ sub DS 60485 5 1 2bb183af5f22588179a53b0a98631fad1a292118
 u TYPE65280 \# 3 010203
 "#;
 
-struct World {
-    bed: Bed,
-    server: Running,
-    operator: String,
-    root: String,
+struct ZoneFileFixture {
+    cluster: TestCluster,
+    server: RunningServer,
+    operator_token: String,
+    root_token: String,
 }
 
-impl World {
+impl ZoneFileFixture {
     async fn new() -> Option<Self> {
-        let bed = Bed::new()?;
-        bed.ready().await;
-        let world = TestWorld::new().unwrap();
-        let p = Node::Project(world.project("p").unwrap());
+        let cluster = TestCluster::new()?;
+        cluster.wait_until_ready().await;
+        let iam = TestWorld::new().unwrap();
+        let project_node = Node::Project(iam.project("p").unwrap());
         let token = |name: &str, role, node| {
-            let user = world.user(name).unwrap();
-            world.bind(user, role, node);
-            world.token(user).unwrap()
+            let user = iam.user(name).unwrap();
+            iam.bind(user, role, node);
+            iam.token(user).unwrap()
         };
-        let operator = token("operator", Role::Operator, p);
-        let root = token("root", Role::Admin, Node::Root);
-        let server = bed
-            .serve_with(bed.data.path().to_owned(), Some(world.authorizer()))
+        let operator_token = token("operator", Role::Operator, project_node);
+        let root_token = token("root", Role::Admin, Node::Root);
+        let server = cluster
+            .serve_with(cluster.data.path().to_owned(), Some(iam.authorizer()))
             .await;
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
             answer.status == "NOERROR"
         })
         .await;
         Some(Self {
-            bed,
+            cluster,
             server,
-            operator,
-            root,
+            operator_token,
+            root_token,
         })
     }
 
     async fn import(&self, zone: &str, file: impl Into<Vec<u8>>) -> (u16, String) {
         self.server
-            .import(&self.bed.pki, zone, Some(&self.root), file)
+            .import(&self.cluster.pki, zone, Some(&self.root_token), file)
             .await
     }
 
     /// Imports `file`, asserts success, and returns the report.
-    async fn imported(&self, zone: &str, file: &str) -> Value {
+    async fn import_ok(&self, zone: &str, file: &str) -> Value {
         let (status, text) = self.import(zone, file).await;
         assert_eq!(status, 200, "{text}");
         serde_json::from_str(&text).unwrap()
@@ -90,14 +90,14 @@ impl World {
         let path = format!("/v1/zones/{zone}/file");
         let (status, text) = self
             .server
-            .call(&self.bed.pki, "GET", &path, Some(&self.root), None)
+            .call(&self.cluster.pki, "GET", &path, Some(&self.root_token), None)
             .await;
         assert_eq!(status, 200, "{text}");
         text
     }
 }
 
-fn counts(done: &Value) -> [u64; 6] {
+fn counts(report: &Value) -> [u64; 6] {
     [
         "added",
         "changed",
@@ -106,7 +106,7 @@ fn counts(done: &Value) -> [u64; 6] {
         "passed_over",
         "transactions",
     ]
-    .map(|name| done[name].as_u64().unwrap())
+    .map(|name| report[name].as_u64().unwrap())
 }
 
 /// Masks the SOA serial, which depends on Chainfire's revision.
@@ -127,9 +127,9 @@ fn without_serial(file: &str) -> String {
 }
 
 /// Checks the file with the zone checkers of BIND, Knot and ldns, if they are installed.
-fn check_with_others(zone: &str, file: &str) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("zone");
+fn check_with_external_tools(zone: &str, file: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("zone");
     std::fs::write(&path, file).unwrap();
     let path = path.to_str().unwrap();
     let checks: [(&str, &str, Vec<&str>); 3] = [
@@ -157,130 +157,130 @@ fn check_with_others(zone: &str, file: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_goes_in_comes_out_and_others_can_read_it() {
-    let Some(world) = World::new().await else { return };
-    world.bed.publish("runs", &["10.77.0.5"]).await;
-    let (status, text) = world
+async fn exported_zone_matches_import_and_passes_external_checkers() {
+    let Some(fixture) = ZoneFileFixture::new().await else { return };
+    fixture.cluster.publish("runs", &["10.77.0.5"]).await;
+    let (status, text) = fixture
         .server
-        .import(&world.bed.pki, P, Some(&world.operator), ALL_TYPES)
+        .import(&fixture.cluster.pki, PROJECT_ZONE, Some(&fixture.operator_token), ALL_TYPES)
         .await;
     assert_eq!(status, 200, "{text}");
-    let done: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(counts(&done), [12, 0, 0, 0, 2, 1]);
-    let answer = world.server.dig(&["www.p.hearth.internal", "HTTPS", "+short"]);
+    let report: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!(counts(&report), [12, 0, 0, 0, 2, 1]);
+    let answer = fixture.server.dig(&["www.p.hearth.internal", "HTTPS", "+short"]);
     assert!(answer.text.contains("alpn=\"h2,h3\""), "{}", answer.text);
 
-    let first = world.export(P).await;
-    check_with_others(P, &first);
-    assert_eq!(counts(&world.imported(P, &first).await), [0, 0, 0, 12, 2, 0]);
-    assert_eq!(world.export(P).await, first);
-    dig_until(world.server.dns, &["_dns.p.hearth.internal", "SVCB"], |answer| {
+    let first = fixture.export(PROJECT_ZONE).await;
+    check_with_external_tools(PROJECT_ZONE, &first);
+    assert_eq!(counts(&fixture.import_ok(PROJECT_ZONE, &first).await), [0, 0, 0, 12, 2, 0]);
+    assert_eq!(fixture.export(PROJECT_ZONE).await, first);
+    dig_until(fixture.server.dns, &["_dns.p.hearth.internal", "SVCB"], |answer| {
         answer.answer.len() == 1
     })
     .await;
 
     // Emptying the zone and importing the export restores it, except for the serial.
     let soa = "@ 60 SOA ns h 1 2 3 4 5\n";
-    assert_eq!(counts(&world.imported(P, soa).await), [0, 0, 12, 0, 1, 1]);
-    assert!(!world.export(P).await.contains("www"));
-    world.imported(P, &first).await;
-    assert_eq!(without_serial(&world.export(P).await), without_serial(&first));
+    assert_eq!(counts(&fixture.import_ok(PROJECT_ZONE, soa).await), [0, 0, 12, 0, 1, 1]);
+    assert!(!fixture.export(PROJECT_ZONE).await.contains("www"));
+    fixture.import_ok(PROJECT_ZONE, &first).await;
+    assert_eq!(without_serial(&fixture.export(PROJECT_ZONE).await), without_serial(&first));
     let changed = first.replace("192.0.2.3", "192.0.2.33").replace("mail.", "post.");
-    world.imported(P, &changed).await;
-    assert_eq!(without_serial(&world.export(P).await), without_serial(&changed));
+    fixture.import_ok(PROJECT_ZONE, &changed).await;
+    assert_eq!(without_serial(&fixture.export(PROJECT_ZONE).await), without_serial(&changed));
 
     // In the cluster's own zones, an import can replace the SOA, the NS and the name server's address.
     let domain =
         "$TTL 60\n@ SOA x y 1 2 3 4 5\n@ NS elsewhere.test.\n@ TXT top\nns A 203.0.113.1\nwww A 192.0.2.9\n";
     assert_eq!(
-        counts(&world.imported("hearth.internal.", domain).await),
+        counts(&fixture.import_ok("hearth.internal.", domain).await),
         [1, 2, 0, 0, 0, 1]
     );
-    let shown = world.export("hearth.internal.").await;
+    let exported = fixture.export("hearth.internal.").await;
     assert!(
-        shown.contains("\nns.hearth.internal. 60 IN A 203.0.113.1\n"),
-        "{shown}"
+        exported.contains("\nns.hearth.internal. 60 IN A 203.0.113.1\n"),
+        "{exported}"
     );
-    check_with_others("hearth.internal.", &shown);
-    assert_eq!(world.server.dig(&["www.p.hearth.internal", "A"]).answer.len(), 2);
+    check_with_external_tools("hearth.internal.", &exported);
+    assert_eq!(fixture.server.dig(&["www.p.hearth.internal", "A"]).answer.len(), 2);
     let reverse = "$TTL 60\n@ SOA x y 1 2 3 4 5\n9.9 PTR www.hearth.internal.\n";
-    world.imported("77.10.in-addr.arpa.", reverse).await;
-    check_with_others("77.10.in-addr.arpa.", &world.export("77.10.in-addr.arpa.").await);
-    world.server.stop().await;
+    fixture.import_ok("77.10.in-addr.arpa.", reverse).await;
+    check_with_external_tools("77.10.in-addr.arpa.", &fixture.export("77.10.in-addr.arpa.").await);
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_input_changes_nothing_and_says_where() {
-    let Some(world) = World::new().await else { return };
-    world.imported(P, ALL_TYPES).await;
-    let before = world.export(P).await;
+async fn bad_input_changes_nothing_and_reports_its_position() {
+    let Some(fixture) = ZoneFileFixture::new().await else { return };
+    fixture.import_ok(PROJECT_ZONE, ALL_TYPES).await;
+    let before = fixture.export(PROJECT_ZONE).await;
     let soa = "@ 60 SOA ns h 1 2 3 4 5\n";
-    for (zone, text, why) in [
-        (P, format!("{soa}a 60 A 192.0.2"), "line 2, column 8: "),
-        (P, format!("{soa}a 60 TXT \"open"), "line 2, column 10: "),
+    for (zone, text, expected_message) in [
+        (PROJECT_ZONE, format!("{soa}a 60 A 192.0.2"), "line 2, column 8: "),
+        (PROJECT_ZONE, format!("{soa}a 60 TXT \"open"), "line 2, column 10: "),
         (
-            P,
+            PROJECT_ZONE,
             format!("{soa}$INCLUDE /etc/shadow"),
             "line 2, column 1: `$INCLUDE` is not supported",
         ),
         (
-            P,
+            PROJECT_ZONE,
             format!("{soa}$GENERATE 0-4294967295 a$ A 192.0.2.1"),
             "line 2, column 1: ",
         ),
         (
-            P,
+            PROJECT_ZONE,
             format!("{soa}\n*.a 60 NS x."),
             "line 3, column 8: a wildcard cannot be delegated",
         ),
         (
-            P,
+            PROJECT_ZONE,
             format!("{soa}a 60 CNAME b\na 60 TXT x"),
             "a CNAME cannot coexist with other records",
         ),
         (
-            P,
+            PROJECT_ZONE,
             format!("{soa}a 60 HTTPS 1 . port=99999"),
             "line 2, column 16: ",
         ),
-        (P, format!("{soa}a 60 LOC 91 N 0 E 0m"), "line 2, column 10: "),
-        (P, "a 60 A 192.0.2.1".to_owned(), "has no SOA record"),
+        (PROJECT_ZONE, format!("{soa}a 60 LOC 91 N 0 E 0m"), "line 2, column 10: "),
+        (PROJECT_ZONE, "a 60 A 192.0.2.1".to_owned(), "has no SOA record"),
         (
             "hearth.internal.",
             format!("{soa}@ 60 DNAME x."),
             "line 2, column 6: cannot add a DNAME at the apex of the zone",
         ),
     ] {
-        let (status, reply) = world.import(zone, text.clone()).await;
+        let (status, reply) = fixture.import(zone, text.clone()).await;
         assert_eq!(status, 400, "{text}: {reply}");
         let reply: Value = serde_json::from_str(&reply).unwrap();
         let message = reply["error"]["message"].as_str().unwrap();
-        assert!(message.contains(why), "{text}: {message}");
+        assert!(message.contains(expected_message), "{text}: {message}");
     }
-    let (status, text) = world.import(P, *b"\xff\xfea\0\n\0\0\xd8").await;
+    let (status, text) = fixture.import(PROJECT_ZONE, *b"\xff\xfea\0\n\0\0\xd8").await;
     assert!(status == 400 && text.contains("line 2"), "{status} {text}");
-    let mut many = soa.to_owned();
+    let mut oversized = soa.to_owned();
     for name in 0..10_003 {
-        writeln!(many, "n{name} 1 A 192.0.2.1").unwrap();
+        writeln!(oversized, "n{name} 1 A 192.0.2.1").unwrap();
     }
-    let (status, text) = world.import(P, many).await;
+    let (status, text) = fixture.import(PROJECT_ZONE, oversized).await;
     assert!(text.contains("10000 names"), "{status} {text}");
-    assert_eq!(world.export(P).await, before);
-    world.server.stop().await;
+    assert_eq!(fixture.export(PROJECT_ZONE).await, before);
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_file_takes_a_stated_number_of_transactions() {
-    let Some(world) = World::new().await else { return };
+async fn large_import_reports_its_transaction_count() {
+    let Some(fixture) = ZoneFileFixture::new().await else { return };
     let mut file = "$TTL 60\n@ SOA ns h 1 2 3 4 5\n".to_owned();
     for name in 0..1000 {
         writeln!(file, "n{name} A 192.0.2.{}", name % 250).unwrap();
     }
-    let path = format!("/v1/zones/{P}/file?dry_run=true");
+    let path = format!("/v1/zones/{PROJECT_ZONE}/file?dry_run=true");
     let body = Some(("text/dns", file.clone().into_bytes()));
-    let (status, text) = world
+    let (status, text) = fixture
         .server
-        .send(&world.bed.pki, "PUT", &path, Some(&world.root), body)
+        .send(&fixture.cluster.pki, "PUT", &path, Some(&fixture.root_token), body)
         .await;
     assert_eq!(status, 200, "{text}");
     let dry: Value = serde_json::from_str(&text).unwrap();
@@ -288,101 +288,101 @@ async fn a_large_file_takes_a_stated_number_of_transactions() {
         (counts(&dry), &dry["dry_run"]),
         ([1000, 0, 0, 0, 1, 1], &Value::Bool(true))
     );
-    assert_eq!(world.export(P).await.lines().count(), 3);
-    assert_eq!(counts(&world.imported(P, &file).await), [1000, 0, 0, 0, 1, 1]);
-    assert_eq!(world.export(P).await.lines().count(), 1003);
-    assert_eq!(counts(&world.imported(P, &file).await), [0, 0, 0, 1000, 1, 0]);
+    assert_eq!(fixture.export(PROJECT_ZONE).await.lines().count(), 3);
+    assert_eq!(counts(&fixture.import_ok(PROJECT_ZONE, &file).await), [1000, 0, 0, 0, 1, 1]);
+    assert_eq!(fixture.export(PROJECT_ZONE).await.lines().count(), 1003);
+    assert_eq!(counts(&fixture.import_ok(PROJECT_ZONE, &file).await), [0, 0, 0, 1000, 1, 0]);
 
     // Two concurrent imports either run one after the other, or one fails with 409 and succeeds when it is
     // repeated. They are never mixed.
     let nets = ["198.51.100.", "203.0.113."];
     let files = nets.map(|net| file.replace("192.0.2.", net));
     let (a, b) = tokio::join!(
-        world.import(P, files[0].clone()),
-        world.import(P, files[1].clone())
+        fixture.import(PROJECT_ZONE, files[0].clone()),
+        fixture.import(PROJECT_ZONE, files[1].clone())
     );
     for ((status, text), file) in [&a, &b].into_iter().zip(&files) {
         assert!(*status == 200 || *status == 409, "{status} {text}");
         if *status == 409 {
-            world.imported(P, file).await;
+            fixture.import_ok(PROJECT_ZONE, file).await;
         }
     }
-    let after = world.export(P).await;
-    let whole = nets.iter().any(|net| after.matches(net).count() == 1000);
-    assert!(whole, "{after}");
-    world.server.stop().await;
+    let after = fixture.export(PROJECT_ZONE).await;
+    let is_unmixed = nets.iter().any(|net| after.matches(net).count() == 1000);
+    assert!(is_unmixed, "{after}");
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_creates_the_zone_and_reports_what_it_did() {
-    let Some(world) = World::new().await else { return };
+    let Some(fixture) = ZoneFileFixture::new().await else { return };
     let import = async |token: &str, request: Value| {
         let path = "/v1/zones/example.com/import";
-        let (status, text) = world
+        let (status, text) = fixture
             .server
-            .call(&world.bed.pki, "POST", path, Some(token), Some(request))
+            .call(&fixture.cluster.pki, "POST", path, Some(token), Some(request))
             .await;
         (status, serde_json::from_str::<Value>(&text).unwrap())
     };
     let file = "$TTL 60\n@ SOA ns h 2026122501 2 3 4 5\n@ NS ns\n$INCLUDE hosts lab\nglue.test. A 192.0.2.9\n@ NSEC ns A\n";
     let mut request = json!({"file": file, "includes": {"hosts": "$GENERATE 1-2 h$ A 192.0.2.$\n@ WINS x"}});
-    assert_eq!(import(&world.root, request.clone()).await.0, 404);
+    assert_eq!(import(&fixture.root_token, request.clone()).await.0, 404);
     request["create"] = json!(true);
     request["dry_run"] = json!(true);
-    assert_eq!(import(&world.operator, request.clone()).await.0, 404);
-    let (_, planned) = import(&world.root, request.clone()).await;
+    assert_eq!(import(&fixture.operator_token, request.clone()).await.0, 404);
+    let (_, planned) = import(&fixture.root_token, request.clone()).await;
     assert_eq!(planned["diff"].as_array().unwrap().len(), 4, "{planned}");
-    assert_eq!(world.server.dig(&["example.com", "SOA"]).status, "REFUSED");
+    assert_eq!(fixture.server.dig(&["example.com", "SOA"]).status, "REFUSED");
 
     request["dry_run"] = json!(false);
-    let (_, done) = import(&world.root, request.clone()).await;
+    let (_, report) = import(&fixture.root_token, request.clone()).await;
     assert_eq!(
-        (counts(&done), &done["created"]),
+        (counts(&report), &report["created"]),
         ([3, 0, 0, 0, 0, 1], &json!(true))
     );
-    let skipped = done["skipped"].as_array().unwrap().iter();
+    let skipped = report["skipped"].as_array().unwrap().iter();
     let skipped = Vec::from_iter(skipped.map(|note| json!([note["file"], note["lines"]])));
     assert_eq!(json!(skipped), json!([[null, [6]], [null, [5]], ["hosts", [2]]]));
     assert_eq!(
-        world.server.dig(&["h2.lab.example.com", "+short"]).text,
+        fixture.server.dig(&["h2.lab.example.com", "+short"]).text,
         "192.0.2.2\n"
     );
     assert!(
-        world
+        fixture
             .server
             .dig(&["example.com", "SOA"])
             .text
             .contains(" 2026122501 ")
     );
     assert_eq!(
-        counts(&import(&world.operator, request).await.1),
+        counts(&import(&fixture.operator_token, request).await.1),
         [0, 0, 0, 3, 0, 0]
     );
 
     // Without an SOA, a file may change and add records but not delete RRsets.
     let fragment = "h1.lab 60 A 192.0.2.7\n";
-    assert_eq!(import(&world.root, json!({"file": fragment})).await.0, 400);
-    let whole = json!({"file": format!("{fragment}h2.lab A 192.0.2.2\n"), "dry_run": true});
+    assert_eq!(import(&fixture.root_token, json!({"file": fragment})).await.0, 400);
+    let all_rrsets = json!({"file": format!("{fragment}h2.lab A 192.0.2.2\n"), "dry_run": true});
     let diff = [
         "-h1.lab.example.com. 60 IN A 192.0.2.1",
         "+h1.lab.example.com. 60 IN A 192.0.2.7",
     ];
-    assert_eq!(import(&world.root, whole).await.1["diff"], json!(diff));
+    assert_eq!(import(&fixture.root_token, all_rrsets).await.1["diff"], json!(diff));
     for empty in ["", "; nothing\n", "www.example.org. 60 A 192.0.2.1\n"] {
-        assert_eq!(import(&world.root, json!({"file": empty})).await.0, 400);
+        assert_eq!(import(&fixture.root_token, json!({"file": empty})).await.0, 400);
     }
-    world.imported("example.com", "@ 60 SOA ns h 1 2 3 4 5\n").await;
+    fixture.import_ok("example.com", "@ 60 SOA ns h 1 2 3 4 5\n").await;
     assert_eq!(
-        world.server.dig(&["example.com", "NS", "+short"]).text,
+        fixture.server.dig(&["example.com", "NS", "+short"]).text,
         "ns.example.com.\n"
     );
-    every_sample_is_stored_as_it_is_read(&world).await;
-    world.server.stop().await;
+    check_samples_round_trip(&fixture).await;
+    fixture.server.stop().await;
 }
 
 /// Imports each sample file, and checks that the export equals the parsed file. The tests of flashdns-core
 /// compare the parser with named-compilezone.
-async fn every_sample_is_stored_as_it_is_read(world: &World) {
+async fn check_samples_round_trip(fixture: &ZoneFileFixture) {
     let apex = "example.com".parse().unwrap();
     let samples = concat!(env!("CARGO_MANIFEST_DIR"), "/../flashdns-core/tests/zonefiles");
     let files = ["bind", "other"].map(|kind| std::fs::read_dir(format!("{samples}/{kind}")).unwrap());
@@ -392,16 +392,16 @@ async fn every_sample_is_stored_as_it_is_read(world: &World) {
         if path.extension().unwrap() != "zone" || text.contains("$INCLUDE") {
             continue;
         }
-        let (status, reply) = world.import("example.com", bytes).await;
+        let (status, reply) = fixture.import("example.com", bytes).await;
         assert_eq!(status, 200, "{path:?}: {reply}");
-        let read = ZoneFile::read(&text, &apex).unwrap();
-        let mut names = read.names().clone();
+        let parsed = ZoneFile::read(&text, &apex).unwrap();
+        let mut names = parsed.names().clone();
         for (name, sets) in &mut names {
             sets.retain(|set| !zonefile::is_generated_by_signer(&apex, name, set.rtype()));
         }
-        let expected = ZoneFile::new(apex.clone(), read.soa().clone(), names).write();
+        let expected = ZoneFile::new(apex.clone(), parsed.soa().clone(), names).write();
         assert_eq!(
-            without_serial(&world.export("example.com").await),
+            without_serial(&fixture.export("example.com").await),
             without_serial(&expected),
             "{path:?}"
         );

@@ -1,24 +1,24 @@
 //! Tests of forwarding and caching guests' queries for external names.
 
-use crate::common::{Bed, dig_until};
+use crate::common::{TestCluster, dig_until};
 use crate::primaries::{Primary, zones};
 use crate::secondaries;
-use crate::secondaries::Kind;
+use crate::secondaries::ServerKind;
 use flashdns_server::config::{ForwardConfig, ForwardZoneConfig};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_others_are_asked_for_and_kept() {
-    let Some(kind) = Kind::ALL.into_iter().find(|kind| kind.is_installed()) else {
+async fn external_names_are_forwarded_and_cached() {
+    let Some(kind) = ServerKind::ALL.into_iter().find(|kind| kind.is_installed()) else {
         return;
     };
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let folder = tempfile::tempdir().unwrap();
-    let address = secondaries::address();
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    let dir = tempfile::tempdir().unwrap();
+    let address = secondaries::free_address();
     let secret = "c29tZSBzZWNyZXQgdGhhdCB0d28gcGFydGllcyBrbm93";
-    let upstream = Primary::start(kind, folder.path(), address, "k.example.", secret);
+    let upstream = Primary::start(kind, dir.path(), address, "k.example.", secret);
     let [zone, _] = zones(kind);
-    let mut config = bed.config(bed.data.path().to_owned());
+    let mut config = cluster.config(cluster.data.path().to_owned());
     config.flashdns.listen_dns = vec![address];
     config.flashdns.forward = ForwardConfig {
         networks: vec!["127.0.0.1/32".to_owned()],
@@ -29,42 +29,42 @@ async fn names_of_others_are_asked_for_and_kept() {
             upstreams: vec!["127.0.0.1:1".to_owned(), upstream.server.address.to_string()],
         }],
     };
-    let server = bed.serve_config(&config, None).await;
+    let server = cluster.serve_config(&config, None).await;
     dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
         answer.status == "NOERROR"
     })
     .await;
     let www = format!("www.{zone}");
-    let found = dig_until(server.dns, &[&www, "A"], |answer| answer.status == "NOERROR").await;
+    let response = dig_until(server.dns, &[&www, "A"], |answer| answer.status == "NOERROR").await;
     assert_eq!(
-        (found.flags.as_str(), found.answer.len()),
+        (response.flags.as_str(), response.answer.len()),
         ("qr rd ra", 1),
         "{}",
-        found.text
+        response.text
     );
     // An answer that is too long for a datagram uses TCP, both from the upstream and to the client.
     let long = format!("long.{zone}");
-    let cut = server.dig(&[&long, "TXT", "+ignore"]);
-    assert!(cut.flags.contains("tc") && cut.answer.is_empty(), "{}", cut.text);
-    let whole = server.dig(&[&long, "TXT"]);
-    assert!(whole.answer[0].len() > 1400, "{}", whole.text);
-    let none = server.dig(&[&format!("none.{zone}"), "A"]);
+    let truncated = server.dig(&[&long, "TXT", "+ignore"]);
+    assert!(truncated.flags.contains("tc") && truncated.answer.is_empty(), "{}", truncated.text);
+    let complete = server.dig(&[&long, "TXT"]);
+    assert!(complete.answer[0].len() > 1400, "{}", complete.text);
+    let negative = server.dig(&[&format!("none.{zone}"), "A"]);
     assert_eq!(
-        (none.status.as_str(), none.authority.len()),
+        (negative.status.as_str(), negative.authority.len()),
         ("NXDOMAIN", 1),
         "{}",
-        none.text
+        negative.text
     );
 
     // Queries are not forwarded for clients outside `networks`, without the RD flag, or for names in local
     // zones.
-    for (words, status, flags) in [
+    for (args, status, flags) in [
         (vec![&*www, "A", "-b", "127.0.0.2"], "REFUSED", "qr rd"),
         (vec![&*www, "A", "+norecurse"], "REFUSED", "qr"),
         (vec!["none.hearth.internal", "A"], "NXDOMAIN", "qr aa rd"),
         (vec!["elsewhere.example.org", "A"], "SERVFAIL", "qr rd ra"),
     ] {
-        let answer = server.dig(&words);
+        let answer = server.dig(&args);
         assert_eq!(
             (answer.status.as_str(), answer.flags.as_str()),
             (status, flags),
@@ -78,7 +78,7 @@ async fn names_of_others_are_asked_for_and_kept() {
     let target: String = target.wire().iter().map(|byte| format!("{byte:02x}")).collect();
     let alias = format!("{{\"version\":1,\"sets\":[{{\"type\":5,\"ttl_s\":60,\"data\":[\"{target}\"]}}]}}");
     let key = "/flashdns/v1/zones/hearth.internal./names/alias.hearth.internal.";
-    bed.store.put(key, alias).await.unwrap();
+    cluster.store.put(key, alias).await.unwrap();
     for transport in ["+notcp", "+tcp"] {
         dig_until(server.dns, &["alias.hearth.internal", "A", transport], |answer| {
             answer.answer.len() == 2 && answer.flags == "qr rd ra"
@@ -90,9 +90,9 @@ async fn names_of_others_are_asked_for_and_kept() {
     let value =
         format!("{{\"version\":1,\"sets\":[{{\"type\":65401,\"ttl_s\":60,\"data\":[\"{target}\"]}}]}}");
     let key = "/flashdns/v1/zones/hearth.internal./names/hearth.internal.";
-    bed.store.put(key, value).await.unwrap();
+    cluster.store.put(key, value).await.unwrap();
     // Until the target's addresses are cached, a client outside `networks` must retry over TCP.
-    let words = [
+    let args = [
         "hearth.internal",
         "AAAA",
         "+norecurse",
@@ -100,35 +100,35 @@ async fn names_of_others_are_asked_for_and_kept() {
         "-b",
         "127.0.0.2",
     ];
-    dig_until(server.dns, &words, |answer| answer.flags.contains("tc")).await;
-    for words in [
+    dig_until(server.dns, &args, |answer| answer.flags.contains("tc")).await;
+    for args in [
         ["+notcp", "127.0.0.1"],
         ["+tcp", "127.0.0.1"],
         ["+notcp", "127.0.0.2"],
         ["+tcp", "127.0.0.2"],
     ] {
-        let words = ["hearth.internal", "A", "+norecurse", words[0], "-b", words[1]];
-        let found = dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
+        let args = ["hearth.internal", "A", "+norecurse", args[0], "-b", args[1]];
+        let response = dig_until(server.dns, &args, |answer| answer.answer.len() == 1).await;
         assert!(
-            found.flags == "qr aa" && found.answer[0].ends_with("A 192.0.2.1"),
+            response.flags == "qr aa" && response.answer[0].ends_with("A 192.0.2.1"),
             "{}",
-            found.text
+            response.text
         );
     }
-    let none = server.dig(&["hearth.internal", "AAAA"]);
+    let negative = server.dig(&["hearth.internal", "AAAA"]);
     assert_eq!(
-        (none.status.as_str(), none.authority.len()),
+        (negative.status.as_str(), negative.authority.len()),
         ("NOERROR", 1),
         "{}",
-        none.text
+        negative.text
     );
 
     // Cached answers are still served after the upstream has stopped.
     drop(upstream);
-    for words in [[&*www, "A", "+notcp"], [&*www, "A", "+tcp"]] {
-        assert_eq!(server.dig(&words).answer.len(), 1);
+    for args in [[&*www, "A", "+notcp"], [&*www, "A", "+tcp"]] {
+        assert_eq!(server.dig(&args).answer.len(), 1);
     }
     let cached = "flashdns_forwarded_total{outcome=\"cached\"}";
-    assert!(server.metric(&bed.pki, cached).await >= 2);
+    assert!(server.metric(&cluster.pki, cached).await >= 2);
     server.stop().await;
 }

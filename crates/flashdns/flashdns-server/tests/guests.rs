@@ -11,8 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{Bed, PATIENCE, Running, dig_until, installed, skip};
-use flashdns_core::{Rtype, forward::Asked};
+use crate::common::{TestCluster, WAIT_TIMEOUT, RunningServer, dig_until, installed, skip};
+use flashdns_core::{Rtype, forward::ForwardQuery};
 use flashdns_server::config::{ForwardConfig, ForwardZoneConfig};
 use plasmavmc_dns::{names::PublishedName, relay::Origin};
 
@@ -29,22 +29,22 @@ pub(crate) fn guest(project: &str, network: u16, address: [u8; 4]) -> Origin {
     }
 }
 
-const ID: [u8; 2] = [7, 9];
+const QUERY_ID: [u8; 2] = [7, 9];
 
-fn question(name: &str, rtype: Rtype, id: [u8; 2]) -> Vec<u8> {
-    Asked::new(name.parse().unwrap(), rtype).query(id)
+fn build_query(name: &str, rtype: Rtype, id: [u8; 2]) -> Vec<u8> {
+    ForwardQuery::new(name.parse().unwrap(), rtype).to_message(id)
 }
 
 /// Simulates a node on this host that relays its guests' queries.
-pub(crate) struct Node {
+pub(crate) struct RelayNode {
     udp: UdpSocket,
     server: SocketAddr,
 }
 
-impl Node {
-    pub(crate) fn new(server: &Running) -> Self {
+impl RelayNode {
+    pub(crate) fn new(server: &RunningServer) -> Self {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-        udp.set_read_timeout(Some(PATIENCE)).unwrap();
+        udp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         udp.connect(server.dns).unwrap();
         Self {
             udp,
@@ -52,21 +52,21 @@ impl Node {
         }
     }
 
-    fn send(&self, origin: &Origin, question: &[u8]) {
+    fn send(&self, origin: &Origin, guest_query: &[u8]) {
         self.udp
-            .send(&[&origin.header(false), question].concat())
+            .send(&[&origin.header(false), guest_query].concat())
             .unwrap();
     }
 
     /// Sends the query over UDP and TCP, and asserts that the replies are equal. Returns the response code
     /// and the reply.
-    pub(crate) fn ask(&self, origin: &Origin, name: &str, rtype: Rtype) -> (u8, Vec<u8>) {
-        let question = question(name, rtype, ID);
-        self.send(origin, &question);
+    pub(crate) fn query(&self, origin: &Origin, name: &str, rtype: Rtype) -> (u8, Vec<u8>) {
+        let guest_query = build_query(name, rtype, QUERY_ID);
+        self.send(origin, &guest_query);
         let mut reply = vec![0; 4096];
         let length = loop {
             let length = self.udp.recv(&mut reply).unwrap();
-            if reply[..2] == ID {
+            if reply[..2] == QUERY_ID {
                 break length;
             }
         };
@@ -74,8 +74,8 @@ impl Node {
         let mut stream = TcpStream::connect(self.server).unwrap();
         let framed = [
             &origin.header(true),
-            &u16::try_from(question.len()).unwrap().to_be_bytes()[..],
-            &question,
+            &u16::try_from(guest_query.len()).unwrap().to_be_bytes()[..],
+            &guest_query,
         ];
         // Write in small chunks, because a network may split the stream anywhere.
         for part in framed.concat().chunks(9) {
@@ -83,26 +83,26 @@ impl Node {
         }
         let mut length = [0; 2];
         stream.read_exact(&mut length).unwrap();
-        let mut same = vec![0; u16::from_be_bytes(length).into()];
-        stream.read_exact(&mut same).unwrap();
-        assert_eq!(reply, same, "{name}");
+        let mut tcp_reply = vec![0; u16::from_be_bytes(length).into()];
+        stream.read_exact(&mut tcp_reply).unwrap();
+        assert_eq!(reply, tcp_reply, "{name}");
         (reply[3] & 0xf, reply)
     }
 }
 
-fn holds(reply: &[u8], bytes: &[u8]) -> bool {
+fn contains_bytes(reply: &[u8], bytes: &[u8]) -> bool {
     reply.windows(bytes.len()).any(|part| part == bytes)
 }
 
 /// Starts a dnstap listener, and returns its socket path and thread. When the server disconnects, the thread
-/// returns the captured messages as `dnstap-read` prints them.
-fn listen(folder: &Path) -> (PathBuf, JoinHandle<String>) {
-    let socket = folder.join("tap.sock");
-    let file = folder.join("tap");
+/// returns the captured messages as `dnstap-output` prints them.
+fn start_dnstap_listener(dir: &Path) -> (PathBuf, JoinHandle<String>) {
+    let socket = dir.join("tap.sock");
+    let file = dir.join("tap");
     let listener = UnixListener::bind(&socket).unwrap();
     let body = move || {
         let (mut stream, _) = listener.accept().unwrap();
-        let mut control = || {
+        let mut read_control_frame = || {
             let mut head = [0; 8];
             stream.read_exact(&mut head).unwrap();
             let mut body = vec![0; usize::from(head[7])];
@@ -110,27 +110,27 @@ fn listen(folder: &Path) -> (PathBuf, JoinHandle<String>) {
             [&head[..], &body].concat()
         };
         // Answer the READY frame with ACCEPT, which differs only in its type.
-        let mut accept = control();
+        let mut accept = read_control_frame();
         assert_eq!(accept[8..12], [0, 0, 0, 4]);
         accept[11] = 1;
         stream.write_all(&accept).unwrap();
-        let mut taken = Vec::new();
-        stream.read_to_end(&mut taken).unwrap();
-        std::fs::write(&file, taken).unwrap();
-        let read = Command::new("dnstap-read").arg(&file).output().unwrap();
-        assert!(read.status.success(), "{}", String::from_utf8_lossy(&read.stderr));
-        String::from_utf8(read.stdout).unwrap()
+        let mut captured = Vec::new();
+        stream.read_to_end(&mut captured).unwrap();
+        std::fs::write(&file, captured).unwrap();
+        let output = Command::new("dnstap-read").arg(&file).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
     };
     (socket, std::thread::spawn(body))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn guests_see_their_own_and_leave_each_other_room() {
+async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
     if !installed("dnstap-read") {
         return skip("dnstap-read is not installed (apt install bind9-dnsutils)");
     }
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
     for (project, name, address, network) in [
         ("default", "web", "10.77.0.5", 0),
         ("shop", "web", "10.77.0.6", 0),
@@ -144,104 +144,104 @@ async fn guests_see_their_own_and_leave_each_other_room() {
             ttl_s: 30,
             network,
         };
-        bed.store
+        cluster.store
             .put(published.key(), published.value().unwrap())
             .await
             .unwrap();
     }
-    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let refusing = "127.0.0.1:1";
-    let folder = tempfile::tempdir().unwrap();
-    let (socket, tapped) = listen(folder.path());
-    let mut config = bed.config(bed.data.path().to_owned());
+    let silent_upstream = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let refusing_upstream = "127.0.0.1:1";
+    let dir = tempfile::tempdir().unwrap();
+    let (socket, dnstap_thread) = start_dnstap_listener(dir.path());
+    let mut config = cluster.config(cluster.data.path().to_owned());
     config.flashdns.dnstap_socket = Some(socket);
     config.flashdns.forward = ForwardConfig {
         networks: vec!["127.0.0.0/8".to_owned()],
-        upstreams: vec![refusing.to_owned()],
+        upstreams: vec![refusing_upstream.to_owned()],
         zones: vec![ForwardZoneConfig {
             name: "silent.example".to_owned(),
-            upstreams: vec![silent.local_addr().unwrap().to_string()],
+            upstreams: vec![silent_upstream.local_addr().unwrap().to_string()],
         }],
     };
-    let server = bed.serve_config(&config, None).await;
+    let server = cluster.serve_config(&config, None).await;
     dig_until(server.dns, &["web.shop.hearth.internal", "A"], |answer| {
         answer.answer.len() == 1
     })
     .await;
 
-    let node = Node::new(&server);
-    let mine = guest("default", 0, [10, 77, 0, 5]);
-    let theirs = guest("shop", 0, [10, 77, 0, 6]);
-    let inside = guest("shop", 7, [10, 20, 0, 6]);
+    let node = RelayNode::new(&server);
+    let default_guest = guest("default", 0, [10, 77, 0, 5]);
+    let shop_guest = guest("shop", 0, [10, 77, 0, 6]);
+    let private_guest = guest("shop", 7, [10, 20, 0, 6]);
     for (origin, name, rtype, code, data) in [
         (
-            &mine,
+            &default_guest,
             "web.default.hearth.internal",
             Rtype::A,
             NOERROR,
             Some(&[10, 77, 0, 5][..]),
         ),
-        (&mine, "web.shop.hearth.internal", Rtype::A, NXDOMAIN, None),
-        (&mine, "6.0.77.10.in-addr.arpa", Rtype::PTR, NXDOMAIN, None),
+        (&default_guest, "web.shop.hearth.internal", Rtype::A, NXDOMAIN, None),
+        (&default_guest, "6.0.77.10.in-addr.arpa", Rtype::PTR, NXDOMAIN, None),
         (
-            &mine,
+            &default_guest,
             "5.0.77.10.in-addr.arpa",
             Rtype::PTR,
             NOERROR,
             Some(b"\x03web\x07default"),
         ),
         (
-            &theirs,
+            &shop_guest,
             "web.shop.hearth.internal",
             Rtype::A,
             NOERROR,
             Some(&[10, 77, 0, 6]),
         ),
-        (&theirs, "db.shop.hearth.internal", Rtype::A, NXDOMAIN, None),
+        (&shop_guest, "db.shop.hearth.internal", Rtype::A, NXDOMAIN, None),
         (
-            &inside,
+            &private_guest,
             "db.shop.hearth.internal",
             Rtype::A,
             NOERROR,
             Some(&[10, 20, 0, 6]),
         ),
         (
-            &inside,
+            &private_guest,
             "6.0.20.10.in-addr.arpa",
             Rtype::PTR,
             NOERROR,
             Some(b"\x02db\x04shop"),
         ),
         // Guests' queries for external names are forwarded. The upstream refuses them.
-        (&mine, "elsewhere.example", Rtype::A, SERVFAIL, None),
+        (&default_guest, "elsewhere.example", Rtype::A, SERVFAIL, None),
     ] {
-        let (got, reply) = node.ask(origin, name, rtype);
-        assert_eq!(got, code, "{name}");
-        assert!(data.is_none_or(|data| holds(&reply, data)), "{name}: {reply:?}");
+        let (actual_code, reply) = node.query(origin, name, rtype);
+        assert_eq!(actual_code, code, "{name}");
+        assert!(data.is_none_or(|data| contains_bytes(&reply, data)), "{name}: {reply:?}");
     }
     assert_eq!(server.dig(&["db.shop.hearth.internal", "A"]).status, "NXDOMAIN");
 
     // One guest floods an upstream that never answers. The other guest's query after each batch confirms that
     // the server has read the batch.
-    for hundred in 0..30 {
+    for batch in 0..30 {
         for number in 0..100 {
-            let name = format!("n{hundred}x{number}.silent.example");
-            node.send(&mine, &question(&name, Rtype::A, [0; 2]));
+            let name = format!("n{batch}x{number}.silent.example");
+            node.send(&default_guest, &build_query(&name, Rtype::A, [0; 2]));
         }
-        assert_eq!(node.ask(&theirs, "web.shop.hearth.internal", Rtype::A).0, NOERROR);
+        assert_eq!(node.query(&shop_guest, "web.shop.hearth.internal", Rtype::A).0, NOERROR);
     }
     let started = Instant::now();
-    assert_eq!(node.ask(&theirs, "other.example", Rtype::A).0, SERVFAIL);
+    assert_eq!(node.query(&shop_guest, "other.example", Rtype::A).0, SERVFAIL);
     assert!(
         started.elapsed() < Duration::from_secs(5),
         "{:?}",
         started.elapsed()
     );
     let dropped = "flashdns_forwarded_total{outcome=\"dropped\"}";
-    assert!(server.metric(&bed.pki, dropped).await >= 2500);
+    assert!(server.metric(&cluster.pki, dropped).await >= 2500);
 
     server.stop().await;
-    let told = tapped.join().unwrap();
+    let dnstap_log = dnstap_thread.join().unwrap();
     for (kind, name) in [
         (" CQ ", "web.default.hearth.internal/IN/A"),
         (" CR ", "web.default.hearth.internal/IN/A"),
@@ -249,10 +249,10 @@ async fn guests_see_their_own_and_leave_each_other_room() {
         (" CQ ", "n0x0.silent.example/IN/A"),
     ] {
         assert!(
-            told.lines()
+            dnstap_log.lines()
                 .any(|line| line.contains(kind) && line.contains(name)),
             "{kind} {name}"
         );
     }
-    assert!(told.contains("TCP") && told.contains("UDP"));
+    assert!(dnstap_log.contains("TCP") && dnstap_log.contains("UDP"));
 }

@@ -9,21 +9,21 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{Bed, dig_until};
+use crate::common::{TestCluster, dig_until};
 use flashdns_server::{Config, Server};
 use hearth_service::tasks::Tasks;
 
 /// Limit for the idle process's private memory.
 const MAX_MEMORY_KIB: u64 = 30 * 1024;
-const WINDOW: Duration = Duration::from_secs(10);
-const CONFIG: &str = "FLASHDNS_IDLE_CONFIG";
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(10);
+const CONFIG_ENV_VAR: &str = "FLASHDNS_IDLE_CONFIG";
 
 /// Not a test: the entry point of the server process that the test below measures. That test runs this binary
 /// again, with the configuration's path in the environment.
 #[tokio::test]
 #[ignore = "entry point of a child process"]
 async fn child() {
-    let Ok(path) = std::env::var(CONFIG) else { return };
+    let Ok(path) = std::env::var(CONFIG_ENV_VAR) else { return };
     let config: Config = hearth_service::config::load(path.as_ref()).unwrap();
     let server = Server::bind(&config).await.unwrap();
     println!("\nlistening {}", server.dns_addresses()[0]);
@@ -32,16 +32,16 @@ async fn child() {
     tasks.stopping().await;
 }
 
-struct Idle(Child);
+struct ServerProcess(Child);
 
-impl Drop for Idle {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-impl Idle {
+impl ServerProcess {
     fn memory_kib(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
         let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
@@ -50,7 +50,7 @@ impl Idle {
 
     /// Returns each thread's name and number of voluntary context switches. The key is the thread ID, because
     /// threads of the blocking pool start and exit during the test.
-    fn sleeps(&self) -> BTreeMap<OsString, (String, u64)> {
+    fn context_switches(&self) -> BTreeMap<OsString, (String, u64)> {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.0.id())).unwrap();
         let read = |task: fs::DirEntry| {
             let name = fs::read_to_string(task.path().join("comm"))
@@ -73,11 +73,11 @@ impl Idle {
 
 #[tokio::test]
 async fn an_idle_server_is_small_and_sleeps() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    bed.publish("web", &["10.77.0.5"]).await;
-    let config = bed.config(bed.data.path().join("flashdns"));
-    let file = bed.data.path().join("flashdns.toml");
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    cluster.publish("web", &["10.77.0.5"]).await;
+    let config = cluster.config(cluster.data.path().join("flashdns"));
+    let file = cluster.data.path().join("flashdns.toml");
     fs::write(&file, toml::to_string(&config).unwrap()).unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
@@ -88,12 +88,12 @@ async fn an_idle_server_is_small_and_sleeps() {
             "--test-threads",
             "1",
         ])
-        .env(CONFIG, &file)
+        .env(CONFIG_ENV_VAR, &file)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let output = BufReader::new(child.stdout.take().unwrap());
-    let idle = Idle(child);
+    let server = ServerProcess(child);
     let mut lines = output.lines().map(Result::unwrap);
     let line = lines.find(|line| line.starts_with("listening ")).unwrap();
     let dns = line.split_once(' ').unwrap().1.parse().unwrap();
@@ -102,29 +102,29 @@ async fn an_idle_server_is_small_and_sleeps() {
     })
     .await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let before = idle.sleeps();
-    tokio::time::sleep(WINDOW).await;
-    let after = idle.sleeps();
-    let memory = idle.memory_kib();
-    let woken: Vec<(String, u64)> = after
+    let before = server.context_switches();
+    tokio::time::sleep(MEASUREMENT_WINDOW).await;
+    let after = server.context_switches();
+    let memory = server.memory_kib();
+    let wakeups: Vec<(String, u64)> = after
         .iter()
         .map(|(id, (name, after))| {
             (
                 name.clone(),
-                after - before.get(id).map_or(0, |(_, times)| *times),
+                after - before.get(id).map_or(0, |(_, count)| *count),
             )
         })
         .collect();
-    println!("idle: {memory} KiB private; wake-ups in {WINDOW:?}: {woken:?}");
+    println!("idle: {memory} KiB private; wake-ups in {MEASUREMENT_WINDOW:?}: {wakeups:?}");
     assert!(memory < MAX_MEMORY_KIB, "{memory} KiB");
-    let all: u64 = woken.iter().map(|(_, times)| times).sum();
+    let total_wakeups: u64 = wakeups.iter().map(|(_, count)| count).sum();
     // The policy watch checks its freshness once a second. The timer, the request and the reply each cause a
     // wake-up.
-    assert!(all <= 8 * WINDOW.as_secs(), "{woken:?}");
-    for (name, times) in &woken {
+    assert!(total_wakeups <= 8 * MEASUREMENT_WINDOW.as_secs(), "{wakeups:?}");
+    for (name, count) in &wakeups {
         assert!(
-            name != "dns-udp" || *times == 0,
-            "a UDP thread woke without a query: {woken:?}"
+            name != "dns-udp" || *count == 0,
+            "a UDP thread woke without a query: {wakeups:?}"
         );
     }
 }

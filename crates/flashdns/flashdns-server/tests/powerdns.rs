@@ -11,14 +11,14 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use crate::common::{Bed, PATIENCE, Running, dig_until, installed, skip};
+use crate::common::{TestCluster, WAIT_TIMEOUT, RunningServer, dig_until, installed, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use plasmavmc_dns::names::PublishedName;
 use serde_json::{Value, json};
 use test_env::wait;
 
 const ZONE: &str = "p.hearth.internal.";
-const LOCALHOST: &str = "/api/v1/servers/localhost";
+const SERVER_PATH: &str = "/api/v1/servers/localhost";
 
 fn has_programs(programs: &[&str]) -> bool {
     let missing = programs.iter().find(|program| !installed(program));
@@ -40,7 +40,7 @@ impl Daemon {
                 .spawn()
                 .unwrap(),
         );
-        wait::until_async(&format!("{command:?} listens"), PATIENCE, async || {
+        wait::until_async(&format!("{command:?} listens"), WAIT_TIMEOUT, async || {
             let connected = tokio::net::TcpStream::connect(("127.0.0.1", port)).await;
             assert!(
                 connected.is_ok() || daemon.0.try_wait().unwrap().is_none(),
@@ -60,73 +60,73 @@ impl Drop for Daemon {
     }
 }
 
-struct World {
-    bed: Bed,
-    server: Running,
+struct PowerDnsFixture {
+    cluster: TestCluster,
+    server: RunningServer,
     /// API key of the project's operator.
-    operator: String,
-    viewer: String,
+    operator_key: String,
+    viewer_key: String,
     /// API key of the project's administrator.
-    owner: String,
+    owner_key: String,
     /// API key of the cluster's administrator.
-    admin: String,
+    admin_key: String,
     owner_token: String,
 }
 
-async fn create_key(bed: &Bed, server: &Running, token: &str, request: Value) -> String {
+async fn create_key(cluster: &TestCluster, server: &RunningServer, token: &str, request: Value) -> String {
     let name = request["name"].as_str().unwrap().to_owned();
     let (status, text) = server
-        .call(&bed.pki, "POST", "/v1/keys", Some(token), Some(request))
+        .call(&cluster.pki, "POST", "/v1/keys", Some(token), Some(request))
         .await;
     assert_eq!(status, 201, "{text}");
-    let made: Value = serde_json::from_str(&text).unwrap();
-    format!("{name}:{}", made["secret"].as_str().unwrap())
+    let created: Value = serde_json::from_str(&text).unwrap();
+    format!("{name}:{}", created["secret"].as_str().unwrap())
 }
 
-impl World {
+impl PowerDnsFixture {
     async fn new() -> Option<Self> {
-        let bed = Bed::new()?;
-        bed.ready().await;
-        let world = TestWorld::new().unwrap();
-        let p = Node::Project(world.project("p").unwrap());
+        let cluster = TestCluster::new()?;
+        cluster.wait_until_ready().await;
+        let iam = TestWorld::new().unwrap();
+        let project_node = Node::Project(iam.project("p").unwrap());
         let token = |name: &str, role, node| {
-            let user = world.user(name).unwrap();
-            world.bind(user, role, node);
-            world.dns_keys_token(user).unwrap()
+            let user = iam.user(name).unwrap();
+            iam.bind(user, role, node);
+            iam.dns_keys_token(user).unwrap()
         };
-        let operator = token("operator", Role::Operator, p);
-        let viewer = token("viewer", Role::Viewer, p);
-        let owner_token = token("owner", Role::Admin, p);
-        let admin = token("root", Role::Admin, Node::Root);
-        let mut config = bed.config(bed.data.path().to_owned());
-        let seal = bed.pki.folder.path().join("seal.key");
-        std::fs::write(&seal, [7; 32]).unwrap();
-        config.flashdns.seal_key_file = Some(seal);
-        let server = bed.serve_config(&config, Some(world.authorizer())).await;
+        let operator_token = token("operator", Role::Operator, project_node);
+        let viewer_token = token("viewer", Role::Viewer, project_node);
+        let owner_token = token("owner", Role::Admin, project_node);
+        let admin_token = token("root", Role::Admin, Node::Root);
+        let mut config = cluster.config(cluster.data.path().to_owned());
+        let seal_key_path = cluster.pki.dir.path().join("seal.key");
+        std::fs::write(&seal_key_path, [7; 32]).unwrap();
+        config.flashdns.seal_key_file = Some(seal_key_path);
+        let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
             answer.status == "NOERROR"
         })
         .await;
         let key =
-            async |token: &str, name: &str| create_key(&bed, &server, token, json!({"name": name})).await;
+            async |token: &str, name: &str| create_key(&cluster, &server, token, json!({"name": name})).await;
         Some(Self {
-            operator: key(&operator, "tools").await,
-            viewer: key(&viewer, "looks").await,
-            owner: key(&owner_token, "owner").await,
-            admin: key(&admin, "admin").await,
+            operator_key: key(&operator_token, "tools").await,
+            viewer_key: key(&viewer_token, "looks").await,
+            owner_key: key(&owner_token, "owner").await,
+            admin_key: key(&admin_token, "admin").await,
             owner_token,
-            bed,
+            cluster,
             server,
         })
     }
 
     /// Creates another API key for the project's administrator.
-    async fn key(&self, request: Value) -> String {
-        create_key(&self.bed, &self.server, &self.owner_token, request).await
+    async fn create_owner_key(&self, request: Value) -> String {
+        create_key(&self.cluster, &self.server, &self.owner_token, request).await
     }
 
     async fn call(&self, key: &str, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
-        let ca = self.bed.pki.folder.path().join("ca.crt");
+        let ca = self.cluster.pki.dir.path().join("ca.crt");
         let tls = hearth_service::tls::anonymous_client_config(&ca).unwrap();
         let client = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
@@ -146,19 +146,19 @@ impl World {
     }
 
     async fn patch(&self, rrsets: Value) -> (u16, Value) {
-        let path = format!("{LOCALHOST}/zones/{ZONE}");
-        self.call(&self.operator, "PATCH", &path, Some(json!({ "rrsets": rrsets })))
+        let path = format!("{SERVER_PATH}/zones/{ZONE}");
+        self.call(&self.operator_key, "PATCH", &path, Some(json!({ "rrsets": rrsets })))
             .await
     }
 
-    fn short(&self, name: &str, rtype: &str) -> String {
+    fn dig_short(&self, name: &str, rtype: &str) -> String {
         let name = format!("{name}.{ZONE}");
         self.server.dig(&[&name, rtype, "+short"]).text
     }
 }
 
 /// Builds an RRset change that sets `contents`, or deletes the RRset if `contents` is empty.
-fn set(name: &str, rtype: &str, contents: &[&str]) -> Value {
+fn rrset_change(name: &str, rtype: &str, contents: &[&str]) -> Value {
     let records: Vec<Value> = contents
         .iter()
         .map(|content| json!({"content": content, "disabled": false}))
@@ -168,64 +168,64 @@ fn set(name: &str, rtype: &str, contents: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_patch_is_made_wholly_or_not_at_all() {
-    let Some(world) = World::new().await else { return };
-    let (status, server) = world.call(&world.operator, "GET", LOCALHOST, None).await;
+async fn patch_is_atomic() {
+    let Some(fixture) = PowerDnsFixture::new().await else { return };
+    let (status, server) = fixture.call(&fixture.operator_key, "GET", SERVER_PATH, None).await;
     assert_eq!((status, &server["daemon_type"]), (200, &json!("authoritative")));
     for key in ["", "tools", "tools:x", "tools:AAAA", "other:AAAA"] {
-        let (status, error) = world.call(key, "GET", LOCALHOST, None).await;
+        let (status, error) = fixture.call(key, "GET", SERVER_PATH, None).await;
         assert!(
             status == 401 && error["error"].is_string(),
             "{key}: {status} {error}"
         );
     }
-    let many = [
-        set("www", "A", &["192.0.2.1", "192.0.2.2"]),
-        set("www", "TXT", &["\"a b\""]),
-        set("mail", "MX", &["10 www.p.hearth.internal."]),
+    let rrsets = [
+        rrset_change("www", "A", &["192.0.2.1", "192.0.2.2"]),
+        rrset_change("www", "TXT", &["\"a b\""]),
+        rrset_change("mail", "MX", &["10 www.p.hearth.internal."]),
     ];
-    assert_eq!(world.patch(json!(many)).await.0, 204);
-    assert_eq!(world.short("www", "A").lines().count(), 2);
-    assert_eq!(world.short("mail", "MX"), "10 www.p.hearth.internal.\n");
-    let alias = set("site", "ALIAS", &["www.p.hearth.internal."]);
-    assert_eq!(world.patch(json!([alias])).await.0, 204);
-    assert_eq!(world.short("site", "A").lines().count(), 2);
-    assert_eq!(world.patch(json!([set("site", "ALIAS", &[])])).await.0, 204);
-    assert_eq!(world.short("site", "A"), "");
+    assert_eq!(fixture.patch(json!(rrsets)).await.0, 204);
+    assert_eq!(fixture.dig_short("www", "A").lines().count(), 2);
+    assert_eq!(fixture.dig_short("mail", "MX"), "10 www.p.hearth.internal.\n");
+    let alias = rrset_change("site", "ALIAS", &["www.p.hearth.internal."]);
+    assert_eq!(fixture.patch(json!([alias])).await.0, 204);
+    assert_eq!(fixture.dig_short("site", "A").lines().count(), 2);
+    assert_eq!(fixture.patch(json!([rrset_change("site", "ALIAS", &[])])).await.0, 204);
+    assert_eq!(fixture.dig_short("site", "A"), "");
 
     // One invalid RRset rejects the whole request.
-    for (wrong, why) in [
-        (set("x", "A", &["192.0.2"]), "192.0.2"),
-        (set("x.other", "A", &["bad"]), "bad"),
-        (set("www", "CNAME", &["x.example."]), "CNAME"),
-        (set("x", "NOTYPE", &["1"]), "NOTYPE"),
+    for (invalid_rrset, expected_message) in [
+        (rrset_change("x", "A", &["192.0.2"]), "192.0.2"),
+        (rrset_change("x.other", "A", &["bad"]), "bad"),
+        (rrset_change("www", "CNAME", &["x.example."]), "CNAME"),
+        (rrset_change("x", "NOTYPE", &["1"]), "NOTYPE"),
         (
             json!({"name": "www.example.", "type": "A", "changetype": "DELETE"}),
             "not in the zone",
         ),
-        (set("x", "CNAME", &["www"]), "parsed as 'www.'"),
-        (set("x", "TXT", &["v=spf1 -all"]), "Not in expected format"),
+        (rrset_change("x", "CNAME", &["www"]), "parsed as 'www.'"),
+        (rrset_change("x", "TXT", &["v=spf1 -all"]), "Not in expected format"),
     ] {
-        let (status, error) = world
-            .patch(json!([set("good", "A", &["192.0.2.9"]), wrong]))
+        let (status, error) = fixture
+            .patch(json!([rrset_change("good", "A", &["192.0.2.9"]), invalid_rrset]))
             .await;
         let text = error["error"].as_str().unwrap_or_default();
-        assert!(status == 422 && text.contains(why), "{why}: {status} {error}");
-        assert_eq!(world.short("good", "A"), "");
+        assert!(status == 422 && text.contains(expected_message), "{expected_message}: {status} {error}");
+        assert_eq!(fixture.dig_short("good", "A"), "");
     }
-    absent_records_are_not_empty_records(&world).await;
+    check_absent_records_differ_from_empty(&fixture).await;
     // One request can replace other types with a CNAME, even if the CNAME comes before the deletions.
     let swap = [
-        set("www", "CNAME", &["x.example."]),
-        set("www", "A", &[]),
-        set("www", "TXT", &[]),
+        rrset_change("www", "CNAME", &["x.example."]),
+        rrset_change("www", "A", &[]),
+        rrset_change("www", "TXT", &[]),
     ];
-    assert_eq!(world.patch(json!(swap)).await.0, 204);
-    assert_eq!(world.short("www", "CNAME"), "x.example.\n");
+    assert_eq!(fixture.patch(json!(swap)).await.0, 204);
+    assert_eq!(fixture.dig_short("www", "CNAME"), "x.example.\n");
 
-    let zone = format!("{LOCALHOST}/zones/{ZONE}");
-    let (_, shown) = world.call(&world.operator, "GET", &zone, None).await;
-    let mut kinds: Vec<&str> = shown["rrsets"]
+    let zone = format!("{SERVER_PATH}/zones/{ZONE}");
+    let (_, zone_body) = fixture.call(&fixture.operator_key, "GET", &zone, None).await;
+    let mut kinds: Vec<&str> = zone_body["rrsets"]
         .as_array()
         .unwrap()
         .iter()
@@ -234,7 +234,7 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
     kinds.sort_unstable();
     assert_eq!(kinds, ["CNAME", "MX", "NS", "SOA"]);
     // Sending the RRsets back unchanged is a no-op, even for those that the server generates.
-    let same: Vec<Value> = shown["rrsets"]
+    let unchanged: Vec<Value> = zone_body["rrsets"]
         .as_array()
         .unwrap()
         .iter()
@@ -244,27 +244,27 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
             set
         })
         .collect();
-    let before = world.server.dig(&["hearth.internal", "SOA", "+short"]).text;
-    assert_eq!(world.patch(json!(same)).await.0, 204);
+    let before = fixture.server.dig(&["hearth.internal", "SOA", "+short"]).text;
+    assert_eq!(fixture.patch(json!(unchanged)).await.0, 204);
     assert_eq!(
-        world.server.dig(&["hearth.internal", "SOA", "+short"]).text,
+        fixture.server.dig(&["hearth.internal", "SOA", "+short"]).text,
         before
     );
-    let other = json!([{"name": ZONE, "type": "NS", "ttl": 5, "changetype": "REPLACE",
+    let new_ns = json!([{"name": ZONE, "type": "NS", "ttl": 5, "changetype": "REPLACE",
         "records": [{"content": "ns.example.", "disabled": false}]}]);
-    assert_eq!(world.patch(other).await.0, 422);
-    rest(&world, &zone).await;
-    world.server.stop().await;
+    assert_eq!(fixture.patch(new_ns).await.0, 422);
+    check_endpoint_statuses(&fixture, &zone).await;
+    fixture.server.stop().await;
 }
 
-async fn absent_records_are_not_empty_records(world: &World) {
+async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
     let comments = json!([{"content": "ticket 7", "account": "ops"}]);
-    let other = json!([{"content": "192.0.2.9"}]);
+    let other_records = json!([{"content": "192.0.2.9"}]);
     let unchanged = "192.0.2.7\n";
     let no_change = "No change for RRset kept.p.hearth.internal. IN A";
     // Each case has the change type and the other fields of the RRset, then the expected status, error and
     // addresses.
-    for (changetype, mut rrset, status, error, left) in [
+    for (changetype, mut rrset, status, error, expected_addresses) in [
         ("REPLACE", json!({"comments": comments}), 204, "", unchanged),
         ("REPLACE", json!({"comments": []}), 204, "", unchanged),
         (
@@ -278,7 +278,7 @@ async fn absent_records_are_not_empty_records(world: &World) {
         ("REPLACE", json!({"ttl": 5}), 422, no_change, unchanged),
         (
             "REPLACE",
-            json!({"ttl": 5, "record": other}),
+            json!({"ttl": 5, "record": other_records}),
             422,
             no_change,
             unchanged,
@@ -315,107 +315,107 @@ async fn absent_records_are_not_empty_records(world: &World) {
         ),
     ] {
         assert_eq!(
-            world.patch(json!([set("kept", "A", &["192.0.2.7"])])).await.0,
+            fixture.patch(json!([rrset_change("kept", "A", &["192.0.2.7"])])).await.0,
             204
         );
         rrset["name"] = json!(format!("kept.{ZONE}"));
         rrset["type"] = json!("A");
         rrset["changetype"] = json!(changetype);
-        let (found, body) = world.patch(json!([rrset])).await;
-        assert_eq!(found, status, "{rrset}: {body}");
+        let (actual_status, body) = fixture.patch(json!([rrset])).await;
+        assert_eq!(actual_status, status, "{rrset}: {body}");
         assert!(
             body["error"].as_str().unwrap_or_default().contains(error),
             "{rrset}: {body}"
         );
-        assert_eq!(world.short("kept", "A"), left, "{rrset}");
+        assert_eq!(fixture.dig_short("kept", "A"), expected_addresses, "{rrset}");
     }
 }
 
-async fn rest(world: &World, zone: &str) {
-    for (key, method, path, body, wanted) in [
-        (&world.operator, "GET", format!("{LOCALHOST}/zones"), None, 200),
-        (&world.operator, "GET", format!("{LOCALHOST}/config"), None, 200),
+async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
+    for (key, method, path, body, expected_status) in [
+        (&fixture.operator_key, "GET", format!("{SERVER_PATH}/zones"), None, 200),
+        (&fixture.operator_key, "GET", format!("{SERVER_PATH}/config"), None, 200),
         (
-            &world.operator,
+            &fixture.operator_key,
             "GET",
             "/api/v1/servers/other/zones".to_owned(),
             None,
             404,
         ),
         (
-            &world.operator,
+            &fixture.operator_key,
             "GET",
-            format!("{LOCALHOST}/zones/example."),
+            format!("{SERVER_PATH}/zones/example."),
             None,
             404,
         ),
         (
-            &world.operator,
+            &fixture.operator_key,
             "GET",
-            format!("{LOCALHOST}/zones/hearth.internal."),
+            format!("{SERVER_PATH}/zones/hearth.internal."),
             None,
             403,
         ),
         (
-            &world.operator,
+            &fixture.operator_key,
             "POST",
-            format!("{LOCALHOST}/zones"),
+            format!("{SERVER_PATH}/zones"),
             Some(json!({"name": ZONE})),
             409,
         ),
         (
-            &world.operator,
+            &fixture.operator_key,
             "POST",
-            format!("{LOCALHOST}/zones"),
+            format!("{SERVER_PATH}/zones"),
             Some(json!({"name": "example."})),
             422,
         ),
-        (&world.operator, "DELETE", zone.to_owned(), None, 422),
-        (&world.operator, "GET", format!("{zone}/export"), None, 200),
-        (&world.operator, "PUT", format!("{zone}/notify"), None, 200),
-        (&world.viewer, "PUT", format!("{zone}/notify"), None, 403),
-        (&world.operator, "GET", format!("{zone}/metadata"), None, 200),
-        (&world.operator, "GET", format!("{zone}/cryptokeys"), None, 200),
-        (&world.viewer, "GET", zone.to_owned(), None, 200),
+        (&fixture.operator_key, "DELETE", zone.to_owned(), None, 422),
+        (&fixture.operator_key, "GET", format!("{zone}/export"), None, 200),
+        (&fixture.operator_key, "PUT", format!("{zone}/notify"), None, 200),
+        (&fixture.viewer_key, "PUT", format!("{zone}/notify"), None, 403),
+        (&fixture.operator_key, "GET", format!("{zone}/metadata"), None, 200),
+        (&fixture.operator_key, "GET", format!("{zone}/cryptokeys"), None, 200),
+        (&fixture.viewer_key, "GET", zone.to_owned(), None, 200),
         (
-            &world.viewer,
+            &fixture.viewer_key,
             "PATCH",
             zone.to_owned(),
             Some(json!({"rrsets": []})),
             403,
         ),
         (
-            &world.operator,
+            &fixture.operator_key,
             "PATCH",
             zone.to_owned(),
             Some(json!({"rrsets": []})),
             204,
         ),
-        (&world.operator, "PATCH", zone.to_owned(), Some(json!({})), 422),
+        (&fixture.operator_key, "PATCH", zone.to_owned(), Some(json!({})), 422),
     ] {
-        let (status, reply) = world.call(key, method, &path, body).await;
-        assert_eq!(status, wanted, "{method} {path}: {reply}");
+        let (status, reply) = fixture.call(key, method, &path, body).await;
+        assert_eq!(status, expected_status, "{method} {path}: {reply}");
     }
 }
 
 /// Returns a Python environment with octoDNS and its PowerDNS provider, creating it if necessary. Skips the
 /// test if that fails.
 fn octodns() -> Option<PathBuf> {
-    if let Some(folder) = std::env::var_os("HEARTH_OCTODNS") {
-        return Some(folder.into());
+    if let Some(dir) = std::env::var_os("HEARTH_OCTODNS") {
+        return Some(dir.into());
     }
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("octodns");
-    let program = folder.join("bin/octodns-sync");
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("octodns");
+    let program = dir.join("bin/octodns-sync");
     if program.is_file() {
-        return Some(folder);
+        return Some(dir);
     }
-    let made = |command: &mut Command| {
+    let succeeds = |command: &mut Command| {
         command
             .output()
             .is_ok_and(|output: Output| output.status.success())
     };
-    let is_made = made(Command::new("python3").args(["-m", "venv"]).arg(&folder))
-        && made(Command::new(folder.join("bin/pip")).args([
+    let is_installed = succeeds(Command::new("python3").args(["-m", "venv"]).arg(&dir))
+        && succeeds(Command::new(dir.join("bin/pip")).args([
             "install",
             "--quiet",
             "--timeout",
@@ -423,30 +423,30 @@ fn octodns() -> Option<PathBuf> {
             "octodns==1.22.0",
             "octodns-powerdns==1.2.0",
         ]));
-    if is_made {
-        return Some(folder);
+    if is_installed {
+        return Some(dir);
     }
     skip("octodns and octodns-powerdns cannot be installed from PyPI (python3 -m venv, pip)");
     None
 }
 
 /// Runs octodns-sync for one zone, and returns its log.
-fn sync(world: &World, octodns: &Path, zone: &str, records: &str) -> String {
-    let folder = tempfile::tempdir().unwrap();
+fn sync(fixture: &PowerDnsFixture, octodns: &Path, zone: &str, records: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
     let config = json!({
         "providers": {
-            "files": {"class": "octodns.provider.yaml.YamlProvider", "directory": folder.path(), "enforce_order": false},
+            "files": {"class": "octodns.provider.yaml.YamlProvider", "directory": dir.path(), "enforce_order": false},
             "hearth": {
                 "class": "octodns_powerdns.PowerDnsProvider", "scheme": "https", "host": "localhost",
-                "port": world.server.api.port(), "ssl_verify": world.bed.pki.folder.path().join("ca.crt"),
-                "api_key": if zone == ZONE { &world.operator } else { &world.owner },
+                "port": fixture.server.api.port(), "ssl_verify": fixture.cluster.pki.dir.path().join("ca.crt"),
+                "api_key": if zone == ZONE { &fixture.operator_key } else { &fixture.owner_key },
             },
         },
         "zones": {zone: {"sources": ["files"], "targets": ["hearth"]}},
     });
-    let file = folder.path().join("config.json");
+    let file = dir.path().join("config.json");
     std::fs::write(&file, config.to_string()).unwrap();
-    std::fs::write(folder.path().join(format!("{zone}yaml")), records).unwrap();
+    std::fs::write(dir.path().join(format!("{zone}yaml")), records).unwrap();
     let output = Command::new(octodns.join("bin/octodns-sync"))
         .args(["--doit", "--force", "--config-file"])
         .arg(&file)
@@ -467,7 +467,7 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
         return;
     }
     let Some(octodns) = octodns() else { return };
-    let Some(world) = World::new().await else { return };
+    let Some(fixture) = PowerDnsFixture::new().await else { return };
     let key = "A".repeat(400);
     for (network, server) in [("10.1", "ns2"), ("10.2", "ns3")] {
         let mut records = format!(
@@ -485,8 +485,8 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
             )
             .unwrap();
         }
-        let answer = |name, rtype| world.server.dig(&[name, rtype, "+short"]).text;
-        let first = sync(&world, &octodns, "example.org.", &records);
+        let answer = |name, rtype| fixture.server.dig(&[name, rtype, "+short"]).text;
+        let first = sync(&fixture, &octodns, "example.org.", &records);
         assert!(
             first.contains("Creates=2003") || first.contains("Updates=2001"),
             "{first}"
@@ -499,27 +499,27 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
             format!("\"v=DKIM1; k=rsa; p={key}\"\n")
         );
         let soa = answer("example.org", "SOA");
-        let second = sync(&world, &octodns, "example.org.", &records);
+        let second = sync(&fixture, &octodns, "example.org.", &records);
         assert!(second.contains("No changes were planned"), "{second}");
         assert_eq!(answer("example.org", "SOA"), soa);
     }
     // The cluster's domain has records that no tool can delete.
-    let (_, domain) = world
+    let (_, domain) = fixture
         .call(
-            &world.admin,
+            &fixture.admin_key,
             "GET",
-            &format!("{LOCALHOST}/zones/hearth.internal."),
+            &format!("{SERVER_PATH}/zones/hearth.internal."),
             None,
         )
         .await;
     assert_eq!(domain["rrsets"].as_array().unwrap().len(), 2, "{domain}");
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn octodns_brings_a_zone_to_what_its_files_say() {
+async fn octodns_syncs_a_zone_with_its_files() {
     let Some(octodns) = octodns() else { return };
-    let Some(world) = World::new().await else { return };
+    let Some(fixture) = PowerDnsFixture::new().await else { return };
     let vm = PublishedName {
         project: "p".parse().unwrap(),
         name: "vm".parse().unwrap(),
@@ -528,8 +528,8 @@ async fn octodns_brings_a_zone_to_what_its_files_say() {
         ttl_s: 30,
         network: 0,
     };
-    world.bed.store.put(vm.key(), vm.value().unwrap()).await.unwrap();
-    let sync = |records: &str| sync(&world, &octodns, ZONE, records);
+    fixture.cluster.store.put(vm.key(), vm.value().unwrap()).await.unwrap();
+    let sync = |records: &str| sync(&fixture, &octodns, ZONE, records);
     let records = "---\nwww:\n  - type: A\n    values: [192.0.2.1, 192.0.2.2]\n  - type: TXT\n    value: v=spf1 -all\n\
                    mail:\n  type: MX\n  value: {exchange: www.p.hearth.internal., preference: 10}\n\
                    alias:\n  type: CNAME\n  value: www.p.hearth.internal.\n\
@@ -543,18 +543,18 @@ async fn octodns_brings_a_zone_to_what_its_files_say() {
     (0..150).for_each(|n| writeln!(records, "h{n}: {{type: A, value: 192.0.2.{n}}}").unwrap());
     let first = sync(&records);
     assert!(first.contains("Create"), "{first}");
-    assert_eq!(world.short("www", "A").lines().count(), 2, "{first}");
-    assert_eq!(world.short("x.wild", "AAAA"), "2001:db8::1\n");
+    assert_eq!(fixture.dig_short("www", "A").lines().count(), 2, "{first}");
+    assert_eq!(fixture.dig_short("x.wild", "AAAA"), "2001:db8::1\n");
     let second = sync(&records);
     assert!(second.contains("No changes were planned"), "{second}");
     // Replace types at existing names, and delete the other names.
     let third =
         sync("---\nwww:\n  type: CNAME\n  value: mail.example.\nalias:\n  type: A\n  value: 192.0.2.9\n");
     assert!(third.contains("Delete") && third.contains("Create"), "{third}");
-    assert_eq!(world.short("www", "A"), "mail.example.\n");
-    assert_eq!(world.short("alias", "A"), "192.0.2.9\n");
-    assert_eq!(world.short("mail", "MX"), "");
+    assert_eq!(fixture.dig_short("www", "A"), "mail.example.\n");
+    assert_eq!(fixture.dig_short("alias", "A"), "192.0.2.9\n");
+    assert_eq!(fixture.dig_short("mail", "MX"), "");
     // The record of a running VM is hidden from octoDNS, so it is not deleted.
-    assert_eq!(world.short("vm", "A"), "10.77.0.9\n");
-    world.server.stop().await;
+    assert_eq!(fixture.dig_short("vm", "A"), "10.77.0.9\n");
+    fixture.server.stop().await;
 }

@@ -9,10 +9,10 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Bed, PATIENCE, Running, dig, dig_until, installed, skip};
+use crate::common::{TestCluster, WAIT_TIMEOUT, RunningServer, dig, dig_until, installed, skip};
 use crate::primaries::{KNOT_CATALOG, Primary, zones};
 use crate::secondaries;
-use crate::secondaries::{Kind, records};
+use crate::secondaries::{ServerKind, records};
 use flashdns_core::{
     Catalog, DnsName, Snapshot, Transport, answer,
     transfer::{self, Transfer},
@@ -26,65 +26,65 @@ use test_env::wait;
 const KEY: &str = "shared.example.";
 const SECRET: &str = "c29tZSBzZWNyZXQgdGhhdCB0d28gcGFydGllcyBrbm93";
 
-struct World {
-    bed: Bed,
+struct SecondaryFixture {
+    cluster: TestCluster,
     config: Config,
-    world: TestWorld,
-    server: Running,
-    root: String,
+    iam: TestWorld,
+    server: RunningServer,
+    root_token: String,
 }
 
-impl World {
+impl SecondaryFixture {
     async fn new() -> Option<Self> {
         if !installed("nsupdate") {
             skip("nsupdate is not installed (apt install bind9-dnsutils)");
             return None;
         }
-        let bed = Bed::new()?;
-        bed.ready().await;
-        let world = TestWorld::new().unwrap();
-        let user = world.user("root").unwrap();
-        world.bind(user, Role::Admin, Node::Root);
-        let root = world.dns_keys_token(user).unwrap();
-        let mut config = bed.config(bed.data.path().to_owned());
-        let seal = bed.pki.folder.path().join("seal.key");
-        std::fs::write(&seal, [7; 32]).unwrap();
-        config.flashdns.seal_key_file = Some(seal);
+        let cluster = TestCluster::new()?;
+        cluster.wait_until_ready().await;
+        let iam = TestWorld::new().unwrap();
+        let user = iam.user("root").unwrap();
+        iam.bind(user, Role::Admin, Node::Root);
+        let root_token = iam.dns_keys_token(user).unwrap();
+        let mut config = cluster.config(cluster.data.path().to_owned());
+        let seal_key_path = cluster.pki.dir.path().join("seal.key");
+        std::fs::write(&seal_key_path, [7; 32]).unwrap();
+        config.flashdns.seal_key_file = Some(seal_key_path);
         config.flashdns.transfers.allow_networks = vec!["127.0.0.0/8".to_owned()];
-        config.flashdns.listen_dns = vec![secondaries::address()];
-        let server = bed.serve_config(&config, Some(world.authorizer())).await;
+        config.flashdns.listen_dns = vec![secondaries::free_address()];
+        let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
             answer.status == "NOERROR"
         })
         .await;
         Some(Self {
-            bed,
+            cluster,
             config,
-            world,
+            iam,
             server,
-            root,
+            root_token,
         })
     }
 
     async fn call(&self, method: &str, path: &str, body: Option<Value>) -> (u16, String) {
         self.server
-            .call(&self.bed.pki, method, path, Some(&self.root), body)
+            .call(&self.cluster.pki, method, path, Some(&self.root_token), body)
             .await
     }
 
     /// Returns the number of zone refreshes that had this outcome.
-    async fn refreshes(&self, outcome: &str) -> u64 {
+    async fn refresh_count(&self, outcome: &str) -> u64 {
         let name = format!("flashdns_refreshes_total{{outcome=\"{outcome}\"}}");
-        self.server.metric(&self.bed.pki, &name).await
+        self.server.metric(&self.cluster.pki, &name).await
     }
 
     /// Waits until this server's copy of `zone` equals the primary's.
-    async fn same(&self, zone: &str, primary: &Primary) {
-        wait::until_async(&format!("{zone} matches the primary"), PATIENCE, async || {
-            let theirs = records(primary.server.address, zone, &["-y", primary.key()]);
-            let ours = records(self.server.dns, zone, &[]);
-            wait::require(theirs == ours && ours.len() > 2, || {
-                format!("{ours:?}, not {theirs:?}\n{}", primary.server.log())
+    async fn wait_until_in_sync(&self, zone: &str, primary: &Primary) {
+        wait::until_async(&format!("{zone} matches the primary"), WAIT_TIMEOUT, async || {
+            let primary_records = records(primary.server.address, zone, &["-y", primary.key()]);
+            let local_records = records(self.server.dns, zone, &[]);
+            wait::require(primary_records == local_records && local_records.len() > 2, || {
+                format!("{local_records:?}, not {primary_records:?}\n{}", primary.server.log())
             })
         })
         .await;
@@ -92,31 +92,31 @@ impl World {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old() {
-    let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|kind| kind.is_installed()).collect();
-    let Some(world) = World::new().await else {
+async fn secondary_zones_follow_their_primaries_and_expire() {
+    let kinds: Vec<ServerKind> = ServerKind::ALL.into_iter().filter(|kind| kind.is_installed()).collect();
+    let Some(fixture) = SecondaryFixture::new().await else {
         return;
     };
     let key = json!({"name": KEY, "secret": SECRET});
-    assert_eq!(world.call("POST", "/v1/keys", Some(key)).await.0, 201);
-    let folder = tempfile::tempdir().unwrap();
+    assert_eq!(fixture.call("POST", "/v1/keys", Some(key)).await.0, 201);
+    let dir = tempfile::tempdir().unwrap();
     let mut primaries = Vec::new();
     for kind in &kinds {
-        let primary = Primary::start(*kind, folder.path(), world.server.dns, KEY, SECRET);
+        let primary = Primary::start(*kind, dir.path(), fixture.server.dns, KEY, SECRET);
         for name in zones(*kind) {
             // The first primary is unreachable.
             let addresses = ["127.0.0.1:1".to_owned(), primary.server.address.to_string()];
             let zone = json!({"name": name, "primaries": addresses, "key": KEY});
-            let (status, text) = world.call("POST", "/v1/zones", Some(zone.clone())).await;
+            let (status, text) = fixture.call("POST", "/v1/zones", Some(zone.clone())).await;
             assert_eq!(status, 201, "{text}");
-            assert_eq!(world.call("POST", "/v1/zones", Some(zone)).await.0, 409);
+            assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.0, 409);
         }
         primaries.push(primary);
     }
     for primary in &primaries {
         for zone in zones(primary.server.kind) {
-            world.same(&zone, primary).await;
-            let www = world.server.dig(&[&format!("www.{zone}"), "A"]);
+            fixture.wait_until_in_sync(&zone, primary).await;
+            let www = fixture.server.dig(&[&format!("www.{zone}"), "A"]);
             assert_eq!(
                 (www.answer.len(), www.flags.as_str()),
                 (1, "qr aa rd"),
@@ -126,82 +126,82 @@ async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old
         }
     }
     // The changes must arrive through NOTIFY, because the SOA's refresh interval is an hour.
-    let before = world.refreshes("changes").await;
+    let before = fixture.refresh_count("changes").await;
     for address in ["192.0.2.2", "192.0.2.3"] {
         for primary in &mut primaries {
-            primary.change(address);
+            primary.set_www_address(address);
             let [zone, _] = zones(primary.server.kind);
-            dig_until(world.server.dns, &[&format!("www.{zone}"), "A"], |answer| {
+            dig_until(fixture.server.dns, &[&format!("www.{zone}"), "A"], |answer| {
                 answer.answer.iter().any(|line| line.ends_with(address))
             })
             .await;
-            world.same(&zone, primary).await;
+            fixture.wait_until_in_sync(&zone, primary).await;
         }
     }
-    let able = kinds.iter().filter(|kind| **kind != Kind::Nsd).count();
+    let ixfr_primaries = kinds.iter().filter(|kind| **kind != ServerKind::Nsd).count();
     // A transfer is counted when it is done, which is after its records are served.
     let mut changes = 0;
     // The assertions below report a timeout.
-    let _ = wait::try_until_async("the changes arrive", PATIENCE, async || {
-        changes = world.refreshes("changes").await - before;
-        changes >= 2 * able as u64
+    let _ = wait::try_until_async("the changes arrive", WAIT_TIMEOUT, async || {
+        changes = fixture.refresh_count("changes").await - before;
+        changes >= 2 * ixfr_primaries as u64
     })
     .await;
     println!("{changes} incremental transfers");
-    assert!(changes >= 2 * able as u64, "{changes}");
+    assert!(changes >= 2 * ixfr_primaries as u64, "{changes}");
 
     let Some(primary) = primaries.first() else { return };
-    let [lasting, _] = zones(primary.server.kind);
-    let record = json!({"name": format!("x.{lasting}"), "type": "A", "data": "192.0.2.9"});
-    let path = format!("/v1/zones/{lasting}/records");
-    let (status, text) = world.call("POST", &path, Some(record)).await;
+    let [long_lived, _] = zones(primary.server.kind);
+    let record = json!({"name": format!("x.{long_lived}"), "type": "A", "data": "192.0.2.9"});
+    let path = format!("/v1/zones/{long_lived}/records");
+    let (status, text) = fixture.call("POST", &path, Some(record)).await;
     assert!(
         status == 412 && text.contains("is a secondary zone"),
         "{status} {text}"
     );
-    let (_, text) = world.call("GET", "/v1/zones", None).await;
+    let (_, text) = fixture.call("GET", "/v1/zones", None).await;
     let listed: Value = serde_json::from_str(&text).unwrap();
-    let of_copies = listed["zones"].as_array().unwrap().iter();
-    let of_copies =
-        of_copies.filter(|zone| zone["kind"] == "secondary" && zone["copy"]["refreshed_s"].is_u64());
-    assert_eq!(of_copies.count(), 2 * kinds.len(), "{text}");
+    let refreshed_zones = listed["zones"].as_array().unwrap().iter();
+    let refreshed_zones =
+        refreshed_zones.filter(|zone| zone["kind"] == "secondary" && zone["copy"]["refreshed_s"].is_u64());
+    assert_eq!(refreshed_zones.count(), 2 * kinds.len(), "{text}");
 
     // Stop all primaries. Zones that have not expired are still served, even after a restart; expired zones
     // are refused.
     drop(primaries);
-    let World {
-        bed,
+    let SecondaryFixture {
+        cluster,
         config,
-        world: people,
+        iam: iam,
         server,
-        root,
-    } = world;
+        root_token,
+    } = fixture;
     server.stop().await;
-    let server = bed.serve_config(&config, Some(people.authorizer())).await;
+    let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
     for kind in &kinds {
-        let [lasting, brief] = zones(*kind);
-        dig_until(server.dns, &[&format!("www.{lasting}"), "A"], |answer| {
+        let [long_lived, short_lived] = zones(*kind);
+        dig_until(server.dns, &[&format!("www.{long_lived}"), "A"], |answer| {
             answer.answer.iter().any(|line| line.ends_with("192.0.2.3"))
         })
         .await;
-        dig_until(server.dns, &[&brief, "SOA"], |answer| answer.status == "REFUSED").await;
+        dig_until(server.dns, &[&short_lived, "SOA"], |answer| answer.status == "REFUSED").await;
     }
     for zone in kinds.iter().flat_map(|kind| zones(*kind)) {
         let path = format!("/v1/zones/{zone}");
-        let gone = server.call(&bed.pki, "DELETE", &path, Some(&root), None).await;
-        assert_eq!(gone.0, 204, "{}", gone.1);
+        let deletion = server.call(&cluster.pki, "DELETE", &path, Some(&root_token), None).await;
+        assert_eq!(deletion.0, 204, "{}", deletion.1);
         assert_eq!(dig(server.dns, &[&zone, "SOA"]).status, "REFUSED");
     }
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_copied_is_said() {
-    let Some(world) = World::new().await else {
+async fn invalid_secondary_zones_and_failed_transfers_are_reported() {
+    let Some(fixture) = SecondaryFixture::new().await else {
         return;
     };
-    world.world.project("p").unwrap();
-    for (zone, why) in [
+    fixture.iam.project("p").unwrap();
+    for (zone, expected_message) in [
         (
             json!({"name": "a..b", "primaries": ["192.0.2.1"]}),
             "invalid zone name",
@@ -224,39 +224,39 @@ async fn what_cannot_be_copied_is_said() {
             "no key",
         ),
     ] {
-        let (status, text) = world.call("POST", "/v1/zones", Some(zone)).await;
-        assert!(status == 400 && text.contains(why), "{status} {text}");
+        let (status, text) = fixture.call("POST", "/v1/zones", Some(zone)).await;
+        assert!(status == 400 && text.contains(expected_message), "{status} {text}");
     }
     // The zone list reports an unreachable primary.
     let zone = json!({"name": "a.example", "primaries": ["127.0.0.1:1"]});
-    assert_eq!(world.call("POST", "/v1/zones", Some(zone)).await.0, 201);
-    wait::until_async("the failure is shown", PATIENCE, async || {
-        let (_, text) = world.call("GET", "/v1/zones", None).await;
+    assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.0, 201);
+    wait::until_async("the failure is shown", WAIT_TIMEOUT, async || {
+        let (_, text) = fixture.call("GET", "/v1/zones", None).await;
         wait::require(text.contains("cannot connect to 127.0.0.1:1"), || text)
     })
     .await;
-    assert!(world.refreshes("failed").await > 0);
+    assert!(fixture.refresh_count("failed").await > 0);
     // A NOTIFY from a host that is not a primary gets REFUSED (5), and one for an unknown zone gets NOTAUTH
     // (9).
     let notify = b"\xbe\xef\x20\0\0\x01\0\0\0\0\0\0\x01a\x07example\0\0\x06\0\x01";
     let socket = std::net::UdpSocket::bind("127.0.0.2:0").unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let ask = |message: &[u8]| {
-        socket.send_to(message, world.server.dns).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let send_notify = |message: &[u8]| {
+        socket.send_to(message, fixture.server.dns).unwrap();
         let mut reply = [0; 512];
         let length = socket.recv(&mut reply).unwrap();
         assert!(length >= 12 && reply[2] & 0xf8 == 0xa0);
         reply[3] & 0xf
     };
-    assert_eq!(ask(notify), 5);
-    let mut other = notify.to_vec();
-    other[13] = b'b';
-    assert_eq!(ask(&other), 9);
-    world.server.stop().await;
+    assert_eq!(send_notify(notify), 5);
+    let mut unknown_zone = notify.to_vec();
+    unknown_zone[13] = b'b';
+    assert_eq!(send_notify(&unknown_zone), 9);
+    fixture.server.stop().await;
 }
 
 /// Starts a primary with one zone whose SOA has a refresh interval of one second.
-fn small(zone: &str, serial: u32, address: &str) -> SocketAddr {
+fn serve_one_zone(zone: &str, serial: u32, address: &str) -> SocketAddr {
     serve_zones(serial, 1, &[(zone, &format!("www A {address}"))])
 }
 
@@ -278,13 +278,13 @@ pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let trees = trees.clone();
-            std::thread::spawn(move || while converse(&mut stream, &trees).is_ok() {});
+            std::thread::spawn(move || while answer_one_query(&mut stream, &trees).is_ok() {});
         }
     });
     address
 }
 
-fn converse(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) -> std::io::Result<()> {
+fn answer_one_query(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) -> std::io::Result<()> {
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
     let mut query = vec![0; u16::from_be_bytes(length).into()];
@@ -295,12 +295,12 @@ fn converse(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) -> std::
         stream.write_all(&u16::try_from(reply.len()).unwrap().to_be_bytes())?;
         stream.write_all(reply)
     };
-    let Some(asked) = transfer::asked(&query) else {
+    let Some(request) = transfer::parse_request(&query) else {
         answer(snapshot, &query, Transport::Tcp, &mut reply);
         return send(&reply);
     };
-    let begun = Transfer::start(snapshot.clone(), &asked.unwrap(), None, &query, 0).unwrap();
-    let (mut transfer, mut changes) = begun.unwrap();
+    let started = Transfer::start(snapshot.clone(), &request.unwrap(), None, &query, 0).unwrap();
+    let (mut transfer, mut changes) = started.unwrap();
     while transfer.next(&mut changes, 65_535, &mut reply) {
         send(&reply)?;
     }
@@ -308,98 +308,98 @@ fn converse(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) -> std::
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_zone_that_was_made_again_is_another_one_and_all_primaries_count() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let has = |address: &'static str| {
-        move |answer: &common::Answer| answer.answer.iter().any(|line| line.ends_with(address))
+async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    let has_address = |address: &'static str| {
+        move |answer: &common::DigOutput| answer.answer.iter().any(|line| line.ends_with(address))
     };
     let define = async |zone: &str, primaries: &[SocketAddr]| {
         let value = json!({"version": 1, "primaries": primaries, "key": null}).to_string();
-        bed.store
+        cluster.store
             .put(format!("/flashdns/v1/secondary/{zone}."), value)
             .await
             .unwrap();
     };
-    define("again.example", &[small("again.example", 7, "192.0.2.1")]).await;
+    define("again.example", &[serve_one_zone("again.example", 7, "192.0.2.1")]).await;
     // The first primary has an old serial, and keeps reporting that nothing has changed.
-    let both = [
-        small("both.example", 7, "192.0.2.1"),
-        small("both.example", 8, "192.0.2.3"),
+    let two_primaries = [
+        serve_one_zone("both.example", 7, "192.0.2.1"),
+        serve_one_zone("both.example", 8, "192.0.2.3"),
     ];
-    define("both.example", &both).await;
-    let server = bed.serve().await;
-    dig_until(server.dns, &["www.again.example", "A"], has("192.0.2.1")).await;
-    dig_until(server.dns, &["www.both.example", "A"], has("192.0.2.3")).await;
+    define("both.example", &two_primaries).await;
+    let server = cluster.serve().await;
+    dig_until(server.dns, &["www.again.example", "A"], has_address("192.0.2.1")).await;
+    dig_until(server.dns, &["www.both.example", "A"], has_address("192.0.2.3")).await;
     server.stop().await;
     // While the server is down, delete the zone and create it again with a primary that has different data
     // under the same serial.
-    bed.store
+    cluster.store
         .delete("/flashdns/v1/secondary/again.example.")
         .await
         .unwrap();
-    define("again.example", &[small("again.example", 7, "192.0.2.2")]).await;
-    let server = bed.serve().await;
-    dig_until(server.dns, &["www.again.example", "A"], has("192.0.2.2")).await;
+    define("again.example", &[serve_one_zone("again.example", 7, "192.0.2.2")]).await;
+    let server = cluster.serve().await;
+    dig_until(server.dns, &["www.again.example", "A"], has_address("192.0.2.2")).await;
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_catalog_brings_its_zones() {
-    if !Kind::Knot.is_installed() {
+async fn catalog_members_are_transferred() {
+    if !ServerKind::Knot.is_installed() {
         return;
     }
-    let Some(world) = World::new().await else {
+    let Some(fixture) = SecondaryFixture::new().await else {
         return;
     };
     let key = json!({"name": KEY, "secret": SECRET});
-    assert_eq!(world.call("POST", "/v1/keys", Some(key)).await.0, 201);
-    let folder = tempfile::tempdir().unwrap();
-    let primary = Primary::start(Kind::Knot, folder.path(), world.server.dns, KEY, SECRET);
+    assert_eq!(fixture.call("POST", "/v1/keys", Some(key)).await.0, 201);
+    let dir = tempfile::tempdir().unwrap();
+    let primary = Primary::start(ServerKind::Knot, dir.path(), fixture.server.dns, KEY, SECRET);
     let address = primary.server.address.to_string();
     let catalog = json!({"name": KNOT_CATALOG, "primaries": [address], "key": KEY, "catalog": true});
-    let (status, text) = world.call("POST", "/v1/zones", Some(catalog)).await;
+    let (status, text) = fixture.call("POST", "/v1/zones", Some(catalog)).await;
     assert_eq!(status, 201, "{text}");
-    let [zone, _] = zones(Kind::Knot);
-    world.same(&zone, &primary).await;
-    let (status, text) = world.call("DELETE", &format!("/v1/zones/{zone}"), None).await;
+    let [zone, _] = zones(ServerKind::Knot);
+    fixture.wait_until_in_sync(&zone, &primary).await;
+    let (status, text) = fixture.call("DELETE", &format!("/v1/zones/{zone}"), None).await;
     assert!(
         status == 412 && text.contains("member of a catalog"),
         "{status} {text}"
     );
     // The member is still served after a restart without the primary.
     drop(primary);
-    let World {
-        bed,
+    let SecondaryFixture {
+        cluster,
         config,
-        world: people,
+        iam: iam,
         server,
-        root,
-    } = world;
+        root_token,
+    } = fixture;
     server.stop().await;
-    let server = bed.serve_config(&config, Some(people.authorizer())).await;
+    let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
     let www = format!("www.{zone}");
     dig_until(server.dns, &[&www, "A"], |answer| answer.answer.len() == 1).await;
     let path = format!("/v1/zones/{KNOT_CATALOG}");
-    let gone = server.call(&bed.pki, "DELETE", &path, Some(&root), None).await;
-    assert_eq!(gone.0, 204, "{}", gone.1);
+    let deletion = server.call(&cluster.pki, "DELETE", &path, Some(&root_token), None).await;
+    assert_eq!(deletion.0, 204, "{}", deletion.1);
     dig_until(server.dns, &[&www, "A"], |answer| answer.status == "REFUSED").await;
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
-    let Some(mut world) = World::new().await else {
+async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted() {
+    let Some(mut fixture) = SecondaryFixture::new().await else {
         return;
     };
-    world.world.project("default").unwrap();
+    fixture.iam.project("default").unwrap();
     let zones = ["plain.example", "a.example", "b.example", "c.example"];
     let catalog = "version TXT \"2\"\na.zones PTR a.example.\nb.zones PTR b.example.\nc.zones PTR c.example.";
     let mut served = zones.map(|zone| (zone, "www A 192.0.2.1")).to_vec();
     served.push(("catalog.test", catalog));
     let primary = serve_zones(7, 1, &served);
-    let gone = secondaries::address();
-    let dns = world.server.dns;
+    let unreachable = secondaries::free_address();
+    let dns = fixture.server.dns;
     let all_are_served = async || {
         for zone in zones {
             dig_until(dns, &[&format!("www.{zone}"), "A"], |answer| {
@@ -408,14 +408,14 @@ async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
             .await;
         }
     };
-    let call = async |world: &World, method, path: &str, body| {
-        let (status, text) = world.call(method, &format!("/v1/zones{path}"), body).await;
+    let call = async |fixture: &SecondaryFixture, method, path: &str, body| {
+        let (status, text) = fixture.call(method, &format!("/v1/zones{path}"), body).await;
         assert!(status < 300, "{path}: {text}");
         text
     };
     for (name, catalog) in [("plain.example", false), ("catalog.test", true)] {
         call(
-            &world,
+            &fixture,
             "POST",
             "",
             Some(json!({"name": name, "primaries": [primary], "catalog": catalog})),
@@ -425,33 +425,33 @@ async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
     all_are_served().await;
 
     for path in ["/plain.example", "/catalog.test"] {
-        call(&world, "PATCH", path, Some(json!({"primaries": [gone]}))).await;
+        call(&fixture, "PATCH", path, Some(json!({"primaries": [unreachable]}))).await;
     }
     call(
-        &world,
+        &fixture,
         "POST",
         "",
-        Some(json!({"name": "c.example", "primaries": [gone]})),
+        Some(json!({"name": "c.example", "primaries": [unreachable]})),
     )
     .await;
     all_are_served().await;
-    world.server.stop().await;
-    world.server = world
-        .bed
-        .serve_config(&world.config, Some(world.world.authorizer()))
+    fixture.server.stop().await;
+    fixture.server = fixture
+        .cluster
+        .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
     all_are_served().await;
     assert!(
-        call(&world, "GET", "/a.example", None)
+        call(&fixture, "GET", "/a.example", None)
             .await
-            .contains(&gone.to_string())
+            .contains(&unreachable.to_string())
     );
 
     // The promotion refreshes from this primary once more, and must not accept its older serial.
-    let stale = json!({"primaries": [small("plain.example", 3, "192.0.2.9")]});
-    call(&world, "PATCH", "/plain.example", Some(stale)).await;
+    let stale = json!({"primaries": [serve_one_zone("plain.example", 3, "192.0.2.9")]});
+    call(&fixture, "PATCH", "/plain.example", Some(stale)).await;
     for zone in ["plain.example", "a.example", "c.example", "catalog.test"] {
-        call(&world, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
+        call(&fixture, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
     }
     for zone in zones {
         assert!(
@@ -459,14 +459,14 @@ async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
             "{zone} is not served as a primary zone"
         );
     }
-    call(&world, "DELETE", "/catalog.test", None).await;
+    call(&fixture, "DELETE", "/catalog.test", None).await;
     all_are_served().await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_catalog_loads_beside_a_silent_primary_and_reports_what_it_leaves_out() {
-    let Some(mut world) = World::new().await else {
+async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_members() {
+    let Some(mut fixture) = SecondaryFixture::new().await else {
         return;
     };
     let mut members: Vec<String> = (0..test_env::size(1200, 10_000))
@@ -489,44 +489,44 @@ async fn a_large_catalog_loads_beside_a_silent_primary_and_reports_what_it_leave
     let primary = serve_zones(7, 3600, &Vec::from_iter(zones));
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let zone = json!({"name": "catalog.test", "primaries": [silent.local_addr().unwrap(), primary], "catalog": true});
-    assert_eq!(world.call("POST", "/v1/zones", Some(zone)).await.0, 201);
-    common::wait_for_zones("by transfer", world.server.dns, &members);
+    assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.0, 201);
+    common::wait_for_zones("by transfer", fixture.server.dns, &members);
 
     for (zone, warning) in [
         ("catalog.test", "the member `web.hearth.internal.` is left out"),
         ("10.in-addr.arpa", "the zone `77.10.in-addr.arpa.` hides"),
     ] {
-        let (_, text) = world.call("GET", &format!("/v1/zones/{zone}"), None).await;
+        let (_, text) = fixture.call("GET", &format!("/v1/zones/{zone}"), None).await;
         assert!(text.contains(warning), "{text}");
     }
     assert_eq!(
-        records(world.server.dns, "corp.test", &[]).len(),
+        records(fixture.server.dns, "corp.test", &[]).len(),
         3,
         "the transfer must not include child zones"
     );
 
     let only_silent = json!({"primaries": [silent.local_addr().unwrap()]});
     assert_eq!(
-        world
+        fixture
             .call("PATCH", "/v1/zones/catalog.test", Some(only_silent))
             .await
             .0,
         200
     );
-    world.server.stop().await;
-    world.server = world
-        .bed
-        .serve_config(&world.config, Some(world.world.authorizer()))
+    fixture.server.stop().await;
+    fixture.server = fixture
+        .cluster
+        .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
-    common::wait_for_zones("from disk", world.server.dns, &members);
-    assert_eq!(world.call("DELETE", "/v1/zones/catalog.test", None).await.0, 204);
-    dig_until(world.server.dns, &["corp.test", "SOA"], |answer| {
+    common::wait_for_zones("from disk", fixture.server.dns, &members);
+    assert_eq!(fixture.call("DELETE", "/v1/zones/catalog.test", None).await.0, 204);
+    dig_until(fixture.server.dns, &["corp.test", "SOA"], |answer| {
         answer.status == "REFUSED"
     })
     .await;
-    world.server.stop().await;
+    fixture.server.stop().await;
     assert_eq!(
-        std::fs::read_dir(world.bed.data.path().join("copies"))
+        std::fs::read_dir(fixture.cluster.data.path().join("copies"))
             .unwrap()
             .count(),
         0

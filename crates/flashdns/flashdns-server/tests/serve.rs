@@ -10,16 +10,16 @@ use std::{
 use test_env::wait;
 
 use crate::common;
-use crate::common::{Bed, Proxy, Running, dig_until, installed, skip};
+use crate::common::{TestCluster, Proxy, RunningServer, dig_until, installed, skip};
 
 /// The time within which a change must be visible, according to docs/benchmarks.md.
-const VISIBLE: Duration = Duration::from_millis(100);
+const MAX_PROPAGATION_DELAY: Duration = Duration::from_millis(100);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_vms_appear_and_vanish() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let server = bed.serve().await;
+async fn vm_names_are_served_until_they_are_unpublished() {
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    let server = cluster.serve().await;
     let dns = server.dns;
     dig_until(dns, &["hearth.internal", "SOA"], |answer| {
         answer.status == "NOERROR"
@@ -33,12 +33,12 @@ async fn names_of_vms_appear_and_vanish() {
     );
     assert!(missing.authority[0].starts_with("hearth.internal. 5 IN SOA ns.hearth.internal. hostmaster."));
 
-    let published = bed.publish("web", &["10.77.0.5", "fd00:77::5"]).await;
-    let a = dig_until(dns, &["Web.Default.hearth.internal", "A"], |a| {
-        a.status == "NOERROR"
+    let published = cluster.publish("web", &["10.77.0.5", "fd00:77::5"]).await;
+    let a_answer = dig_until(dns, &["Web.Default.hearth.internal", "A"], |a_answer| {
+        a_answer.status == "NOERROR"
     })
     .await;
-    assert_eq!(a.answer, ["Web.Default.hearth.internal. 30 IN A 10.77.0.5"]);
+    assert_eq!(a_answer.answer, ["Web.Default.hearth.internal. 30 IN A 10.77.0.5"]);
     let aaaa = server.dig(&["web.default.hearth.internal", "AAAA", "+tcp"]);
     assert_eq!(
         aaaa.answer,
@@ -53,7 +53,7 @@ async fn names_of_vms_appear_and_vanish() {
         );
     }
     if installed("drill") {
-        for (words, wanted) in [
+        for (args, expected) in [
             (vec!["-D", "Web.default.hearth.internal", "A"], "A\t10.77.0.5"),
             (
                 vec!["-t", "web.default.hearth.internal", "AAAA"],
@@ -64,13 +64,13 @@ async fn names_of_vms_appear_and_vanish() {
             let port = dns.port().to_string();
             let output = Command::new("drill")
                 .args(["-p", &port, "@127.0.0.1"])
-                .args(&words)
+                .args(&args)
                 .output()
                 .unwrap();
-            let said = String::from_utf8(output.stdout).unwrap();
+            let stdout = String::from_utf8(output.stdout).unwrap();
             assert!(
-                output.status.success() && said.contains(wanted),
-                "{words:?}: {said}"
+                output.status.success() && stdout.contains(expected),
+                "{args:?}: {stdout}"
             );
         }
     } else {
@@ -89,7 +89,7 @@ async fn names_of_vms_appear_and_vanish() {
         ["ns.hearth.internal. 3600 IN A 127.0.0.1"]
     );
 
-    bed.store.delete(published.key()).await.unwrap();
+    cluster.store.delete(published.key()).await.unwrap();
     dig_until(dns, &["web.default.hearth.internal", "A"], |answer| {
         answer.status == "NXDOMAIN"
     })
@@ -101,13 +101,13 @@ async fn names_of_vms_appear_and_vanish() {
 /// `./test --full` makes enough writes for a meaningful p99.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_is_visible_on_every_server_within_100_ms() {
-    let Some(bed) = Bed::with_members(3) else { return };
-    bed.ready().await;
-    let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let Some(cluster) = TestCluster::with_members(3) else { return };
+    cluster.wait_until_ready().await;
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let mut servers = Vec::new();
     let mut sockets = Vec::new();
-    for folder in &folders {
-        let server = bed.serve_from(folder.path().to_owned()).await;
+    for dir in &dirs {
+        let server = cluster.serve_from(dir.path().to_owned()).await;
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
             answer.status == "NOERROR"
         })
@@ -121,33 +121,33 @@ async fn a_change_is_visible_on_every_server_within_100_ms() {
     let mut delays = Vec::new();
     for round in 0..test_env::size(20_usize, 1000) {
         let name = format!("vm{round}");
-        bed.publish(&name, &["10.77.1.1"]).await;
+        cluster.publish(&name, &["10.77.1.1"]).await;
         let written = Instant::now();
         for socket in &sockets {
-            while ask(socket, &name) != 0 {
-                assert!(written.elapsed() < common::PATIENCE, "never visible");
+            while query_rcode(socket, &name) != 0 {
+                assert!(written.elapsed() < common::WAIT_TIMEOUT, "never visible");
             }
         }
         delays.push(written.elapsed());
     }
     delays.sort();
-    let at = |percent: usize| delays[(delays.len() - 1) * percent / 100];
+    let percentile = |percent: usize| delays[(delays.len() - 1) * percent / 100];
     println!(
         "visible on {} servers after: median {:?}, p99 {:?}, longest {:?} of {}",
         servers.len(),
-        at(50),
-        at(99),
-        at(100),
+        percentile(50),
+        percentile(99),
+        percentile(100),
         delays.len()
     );
     // Only the median is asserted, because other tests may be loading the host.
-    assert!(at(50) < VISIBLE, "median {:?}", at(50));
+    assert!(percentile(50) < MAX_PROPAGATION_DELAY, "median {:?}", percentile(50));
     for server in servers {
         server.stop().await;
     }
 }
 
-fn query(name: &str) -> Vec<u8> {
+fn a_query(name: &str) -> Vec<u8> {
     let mut query = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in [name, "default", "hearth", "internal"] {
         query.push(u8::try_from(label.len()).unwrap());
@@ -158,8 +158,8 @@ fn query(name: &str) -> Vec<u8> {
 }
 
 /// Sends an A query for a VM, and returns the response code.
-fn ask(socket: &UdpSocket, name: &str) -> u8 {
-    socket.send(&query(name)).unwrap();
+fn query_rcode(socket: &UdpSocket, name: &str) -> u8 {
+    socket.send(&a_query(name)).unwrap();
     let mut reply = [0; 512];
     let length = socket.recv(&mut reply).unwrap();
     assert!(length >= 12);
@@ -167,64 +167,64 @@ fn ask(socket: &UdpSocket, name: &str) -> u8 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_without_the_store_answers_from_the_last_state() {
-    let Some(mut bed) = Bed::new() else { return };
-    bed.ready().await;
-    bed.publish("web", &["10.77.0.5"]).await;
-    let server = bed.serve().await;
-    let words = ["web.default.hearth.internal", "A"];
-    dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
+async fn restart_without_chainfire_serves_the_saved_state() {
+    let Some(mut cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    cluster.publish("web", &["10.77.0.5"]).await;
+    let server = cluster.serve().await;
+    let args = ["web.default.hearth.internal", "A"];
+    dig_until(server.dns, &args, |answer| answer.answer.len() == 1).await;
     let serial = server.dig(&["hearth.internal", "SOA", "+short"]).text;
-    bed.chainfire.kill_all();
+    cluster.chainfire.kill_all();
     assert_eq!(
-        server.dig(&words).answer.len(),
+        server.dig(&args).answer.len(),
         1,
         "a Chainfire outage must not affect answers"
     );
     server.stop().await;
 
-    let server = bed.serve().await;
-    dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
+    let server = cluster.serve().await;
+    dig_until(server.dns, &args, |answer| answer.answer.len() == 1).await;
     assert_eq!(server.dig(&["hearth.internal", "SOA", "+short"]).text, serial);
     server.stop().await;
 
-    let file = bed.data.path().join("state");
+    let file = cluster.data.path().join("state");
     let mut damaged = std::fs::read(&file).unwrap();
     let middle = damaged.len() / 2;
     damaged[middle] ^= 0x20;
     std::fs::write(&file, damaged).unwrap();
-    let server = bed.serve().await;
+    let server = cluster.serve().await;
     assert_eq!(
-        server.dig(&words).status,
+        server.dig(&args).status,
         "REFUSED",
         "a damaged state must not be served"
     );
-    bed.chainfire.start_all();
-    dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
+    cluster.chainfire.start_all();
+    dig_until(server.dns, &args, |answer| answer.answer.len() == 1).await;
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_crash_the_saved_state_is_only_the_fallback() {
-    let Some(mut bed) = Bed::new() else { return };
-    bed.ready().await;
-    bed.publish("web", &["10.77.0.5"]).await;
-    let words = ["web.default.hearth.internal", "A"];
-    let file = bed.data.path().join("state");
+async fn after_a_crash_saved_state_is_served_only_if_chainfire_is_unreachable() {
+    let Some(mut cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    cluster.publish("web", &["10.77.0.5"]).await;
+    let args = ["web.default.hearth.internal", "A"];
+    let file = cluster.data.path().join("state");
     // A directory at the file's path makes the first save fail. The save must be retried without a further
     // change.
     std::fs::create_dir(&file).unwrap();
-    let server = bed.serve().await;
-    dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
+    let server = cluster.serve().await;
+    dig_until(server.dns, &args, |answer| answer.answer.len() == 1).await;
     std::fs::remove_dir(&file).unwrap();
     server.stop().await;
 
     // Simulate a crash by removing the marker of a clean shutdown.
-    std::fs::remove_file(bed.data.path().join("stopped")).unwrap();
-    bed.chainfire.kill_all();
+    std::fs::remove_file(cluster.data.path().join("stopped")).unwrap();
+    cluster.chainfire.kill_all();
     let started = Instant::now();
-    let server = bed.serve().await;
-    dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
+    let server = cluster.serve().await;
+    dig_until(server.dns, &args, |answer| answer.answer.len() == 1).await;
     assert!(
         started.elapsed().as_secs() >= 3,
         "the server did not wait for Chainfire"
@@ -233,28 +233,28 @@ async fn after_a_crash_the_saved_state_is_only_the_fallback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_servers_come_to_the_same_serial() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let first = bed.serve().await;
-    let published = bed.publish("a", &["10.77.0.1"]).await;
-    bed.publish("b", &["10.77.0.2"]).await;
+async fn all_servers_converge_on_the_same_serial() {
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    let first = cluster.serve().await;
+    let published = cluster.publish("a", &["10.77.0.1"]).await;
+    cluster.publish("b", &["10.77.0.2"]).await;
     dig_until(first.dns, &["b.default.hearth.internal", "A"], |answer| {
         answer.answer.len() == 1
     })
     .await;
-    let deleted = bed.store.delete(published.key()).await.unwrap();
+    let deleted = cluster.store.delete(published.key()).await.unwrap();
     dig_until(first.dns, &["a.default.hearth.internal", "A"], |answer| {
         answer.status == "NXDOMAIN"
     })
     .await;
-    let other = tempfile::tempdir().unwrap();
-    let second = bed.serve_from(other.path().to_owned()).await;
-    let wanted = format!(" {} ", deleted.revision);
+    let other_dir = tempfile::tempdir().unwrap();
+    let second = cluster.serve_from(other_dir.path().to_owned()).await;
+    let expected = format!(" {} ", deleted.revision);
     for server in [&first, &second] {
         let soa = ["hearth.internal", "SOA"];
         dig_until(server.dns, &soa, |answer| {
-            answer.answer.iter().any(|line| line.contains(&wanted))
+            answer.answer.iter().any(|line| line.contains(&expected))
         })
         .await;
     }
@@ -263,60 +263,60 @@ async fn all_servers_come_to_the_same_serial() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_an_outage_with_compaction_the_state_is_right_again() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let stays = bed.publish("stays", &["10.77.0.1"]).await;
-    let goes = bed.publish("goes", &["10.77.0.2"]).await;
-    let proxy = Proxy::start(bed.chainfire.all[0].client_port()).await;
-    let server = bed
-        .serve_config(&bed.config_via(bed.data.path().to_owned(), proxy.port), None)
+async fn state_is_resynced_after_an_outage_with_compaction() {
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    let retained = cluster.publish("stays", &["10.77.0.1"]).await;
+    let removed = cluster.publish("goes", &["10.77.0.2"]).await;
+    let proxy = Proxy::start(cluster.chainfire.all[0].client_port()).await;
+    let server = cluster
+        .serve_config(&cluster.config_via(cluster.data.path().to_owned(), proxy.port), None)
         .await;
-    let a = |name: &str| format!("{name}.default.hearth.internal");
-    dig_until(server.dns, &[&a("goes"), "A"], |answer| answer.answer.len() == 1).await;
+    let fqdn = |name: &str| format!("{name}.default.hearth.internal");
+    dig_until(server.dns, &[&fqdn("goes"), "A"], |answer| answer.answer.len() == 1).await;
 
-    proxy.set(false);
-    bed.store.delete(goes.key()).await.unwrap();
-    bed.publish("comes", &["10.77.0.3"]).await;
-    let moved = bed.publish("stays", &["10.77.0.4"]).await;
-    assert_eq!(moved.key(), stays.key());
-    let last = bed.store.put("unrelated", "x").await.unwrap().revision;
-    bed.store.compact(last).await.unwrap();
+    proxy.set_connected(false);
+    cluster.store.delete(removed.key()).await.unwrap();
+    cluster.publish("comes", &["10.77.0.3"]).await;
+    let moved = cluster.publish("stays", &["10.77.0.4"]).await;
+    assert_eq!(moved.key(), retained.key());
+    let last_revision = cluster.store.put("unrelated", "x").await.unwrap().revision;
+    cluster.store.compact(last_revision).await.unwrap();
     assert_eq!(
-        server.dig(&[&a("goes"), "A"]).answer.len(),
+        server.dig(&[&fqdn("goes"), "A"]).answer.len(),
         1,
         "the last known state is served"
     );
 
-    proxy.set(true);
-    dig_until(server.dns, &[&a("comes"), "A"], |answer| answer.answer.len() == 1).await;
-    assert_eq!(server.dig(&[&a("goes"), "A"]).status, "NXDOMAIN");
+    proxy.set_connected(true);
+    dig_until(server.dns, &[&fqdn("comes"), "A"], |answer| answer.answer.len() == 1).await;
+    assert_eq!(server.dig(&[&fqdn("goes"), "A"]).status, "NXDOMAIN");
     assert_eq!(server.dig(&["-x", "10.77.0.2"]).status, "NXDOMAIN");
     assert_eq!(server.dig(&["-x", "10.77.0.1"]).status, "NXDOMAIN");
-    assert_eq!(server.dig(&[&a("stays"), "A", "+short"]).text.trim(), "10.77.0.4");
-    feeds(&server, &bed, 2).await;
+    assert_eq!(server.dig(&[&fqdn("stays"), "A", "+short"]).text.trim(), "10.77.0.4");
+    wait_for_feeds(&server, &cluster, 2).await;
     // A period without changes must not be mistaken for a lost connection to Chainfire.
     tokio::time::sleep(Duration::from_secs(12)).await;
-    feeds(&server, &bed, 2).await;
+    wait_for_feeds(&server, &cluster, 2).await;
     server.stop().await;
 }
 
 /// Waits until the `flashdns_feeds` metric reports this number of live feeds.
-async fn feeds(server: &Running, bed: &Bed, wanted: u64) {
+async fn wait_for_feeds(server: &RunningServer, cluster: &TestCluster, expected: u64) {
     wait::until_async(
-        &format!("there are {wanted} feeds"),
-        common::PATIENCE,
-        async || server.metric(&bed.pki, "flashdns_feeds").await == wanted,
+        &format!("there are {expected} feeds"),
+        common::WAIT_TIMEOUT,
+        async || server.metric(&cluster.pki, "flashdns_feeds").await == expected,
     )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn counters_equal_what_was_sent() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    bed.publish("web", &["10.77.0.5"]).await;
-    let server = bed.serve().await;
+async fn query_counters_match_the_queries_sent() {
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    cluster.publish("web", &["10.77.0.5"]).await;
+    let server = cluster.serve().await;
     dig_until(server.dns, &["web.default.hearth.internal", "TXT"], |answer| {
         answer.status == "NOERROR"
     })
@@ -325,12 +325,12 @@ async fn counters_equal_what_was_sent() {
     socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     socket.connect(server.dns).unwrap();
     for _ in 0..500 {
-        assert_eq!(ask(&socket, "web"), 0);
-        assert_eq!(ask(&socket, "none"), 3);
+        assert_eq!(query_rcode(&socket, "web"), 0);
+        assert_eq!(query_rcode(&socket, "none"), 3);
     }
     let mut stream = TcpStream::connect(server.dns).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-    let query = query("web");
+    let query = a_query("web");
     let frame = [&u16::try_from(query.len()).unwrap().to_be_bytes()[..], &query].concat();
     stream.write_all(&frame.repeat(300)).unwrap();
     for _ in 0..300 {
@@ -346,8 +346,8 @@ async fn counters_equal_what_was_sent() {
         ("transport=\"udp\",rcode=\"NXDOMAIN\",type=\"A\"", 500),
         ("transport=\"tcp\",rcode=\"NOERROR\",type=\"A\"", 300),
     ] {
-        assert_eq!(server.metric(&bed.pki, &metric(labels)).await, sent, "{labels}");
+        assert_eq!(server.metric(&cluster.pki, &metric(labels)).await, sent, "{labels}");
     }
-    assert_eq!(server.get(&bed.pki, "/readyz").await, "ok\n");
+    assert_eq!(server.get(&cluster.pki, "/readyz").await, "ok\n");
     server.stop().await;
 }

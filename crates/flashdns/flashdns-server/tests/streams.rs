@@ -9,10 +9,10 @@ use std::{
 use test_env::wait;
 
 use crate::common;
-use crate::common::{Bed, dig_until};
+use crate::common::{TestCluster, dig_until};
 
 /// Builds an SOA query for the internal zone.
-fn query() -> Vec<u8> {
+fn soa_query() -> Vec<u8> {
     let mut query = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     query.extend(b"\x06hearth\x08internal\x00\x00\x06\x00\x01");
     query
@@ -29,7 +29,7 @@ fn connect(server: SocketAddr) -> TcpStream {
 }
 
 /// Reads one reply. Returns `None` if the server has closed the connection.
-fn reply(stream: &mut TcpStream) -> Option<Vec<u8>> {
+fn read_reply(stream: &mut TcpStream) -> Option<Vec<u8>> {
     let mut length = [0; 2];
     stream.read_exact(&mut length).ok()?;
     let mut reply = vec![0; u16::from_be_bytes(length).into()];
@@ -38,27 +38,27 @@ fn reply(stream: &mut TcpStream) -> Option<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_are_cut_into_queries_and_closed_when_hopeless() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let server = bed.serve().await;
+async fn tcp_queries_are_reassembled_and_invalid_streams_are_closed() {
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    let server = cluster.serve().await;
     dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
         answer.status == "NOERROR"
     })
     .await;
 
-    let mut trickle = connect(server.dns);
-    trickle.set_nodelay(true).unwrap();
-    for byte in framed(&query()) {
-        trickle.write_all(&[byte]).unwrap();
+    let mut slow_client = connect(server.dns);
+    slow_client.set_nodelay(true).unwrap();
+    for byte in framed(&soa_query()) {
+        slow_client.write_all(&[byte]).unwrap();
         std::thread::sleep(Duration::from_millis(2));
     }
-    let first = reply(&mut trickle).unwrap();
+    let first = read_reply(&mut slow_client).unwrap();
     assert_eq!((first[3] & 0xf, &first[..2]), (0, &[0x12, 0x34][..]));
-    trickle.write_all(&framed(&query())).unwrap();
-    assert_eq!(reply(&mut trickle).unwrap(), first, "the connection stays open");
+    slow_client.write_all(&framed(&soa_query())).unwrap();
+    assert_eq!(read_reply(&mut slow_client).unwrap(), first, "the connection stays open");
 
-    for hopeless in [
+    for invalid_input in [
         &[0, 0][..],
         // A length of 65535 is allowed for an update, but this header starts a query.
         &[0xff, 0xff, 0xbe, 0xef, 0x01],
@@ -66,41 +66,41 @@ async fn streams_are_cut_into_queries_and_closed_when_hopeless() {
         &framed(&[0x80; 40]),
     ] {
         let mut stream = connect(server.dns);
-        stream.write_all(hopeless).unwrap();
-        let asked = Instant::now();
-        assert_eq!(reply(&mut stream), None, "{hopeless:?}");
+        stream.write_all(invalid_input).unwrap();
+        let sent_at = Instant::now();
+        assert_eq!(read_reply(&mut stream), None, "{invalid_input:?}");
         assert!(
-            asked.elapsed() < Duration::from_secs(5),
-            "{hopeless:?} was not closed at once"
+            sent_at.elapsed() < Duration::from_secs(5),
+            "{invalid_input:?} was not closed at once"
         );
     }
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn greedy_clients_do_not_keep_others_out() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let server = bed.serve().await;
+async fn greedy_clients_do_not_starve_others() {
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    let server = cluster.serve().await;
     dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
         answer.status == "NOERROR"
     })
     .await;
 
     // A client that sends queries and never reads the replies.
-    let mut deaf = connect(server.dns);
-    deaf.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
-    let many = framed(&query()).repeat(2000);
-    while deaf.write_all(&many).is_ok() {}
+    let mut non_reader = connect(server.dns);
+    non_reader.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
+    let queries = framed(&soa_query()).repeat(2000);
+    while non_reader.write_all(&queries).is_ok() {}
 
     // Open more idle connections than one address may have. The server closes the excess.
     let mut idle: Vec<TcpStream> = (0..200).map(|_| connect(server.dns)).collect();
-    let refused = idle.iter_mut().rev().take(60).all(|stream| {
-        let _ = stream.write_all(&framed(&query()));
-        reply(stream).is_none()
+    let are_refused = idle.iter_mut().rev().take(60).all(|stream| {
+        let _ = stream.write_all(&framed(&soa_query()));
+        read_reply(stream).is_none()
     });
-    assert!(refused, "one address has more connections than allowed");
-    assert_eq!(server.metric(&bed.pki, "flashdns_tcp_connections").await, 128);
+    assert!(are_refused, "one address has more connections than allowed");
+    assert_eq!(server.metric(&cluster.pki, "flashdns_tcp_connections").await, 128);
 
     // Other clients are still served.
     assert_eq!(server.dig(&["hearth.internal", "SOA"]).status, "NOERROR");
@@ -111,9 +111,9 @@ async fn greedy_clients_do_not_keep_others_out() {
         "NOERROR"
     );
     drop(idle);
-    drop(deaf);
-    wait::until_async("all connections are closed", common::PATIENCE, async || {
-        server.metric(&bed.pki, "flashdns_tcp_connections").await == 0
+    drop(non_reader);
+    wait::until_async("all connections are closed", common::WAIT_TIMEOUT, async || {
+        server.metric(&cluster.pki, "flashdns_tcp_connections").await == 0
     })
     .await;
     server.stop().await;
@@ -121,24 +121,24 @@ async fn greedy_clients_do_not_keep_others_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_and_noise_get_no_reply() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let server = bed.serve().await;
+    let Some(cluster) = TestCluster::new() else { return };
+    cluster.wait_until_ready().await;
+    let server = cluster.serve().await;
     dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
         answer.status == "NOERROR"
     })
     .await;
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-    let mut response = query();
+    let mut response = soa_query();
     response[2] = 0x81;
     let mut buffer = [0; 512];
-    for silent in [&response[..], b"x", b""] {
-        socket.send_to(silent, server.dns).unwrap();
-        assert!(socket.recv(&mut buffer).is_err(), "{silent:?} was answered");
+    for datagram in [&response[..], b"x", b""] {
+        socket.send_to(datagram, server.dns).unwrap();
+        assert!(socket.recv(&mut buffer).is_err(), "{datagram:?} was answered");
     }
-    socket.set_read_timeout(Some(common::PATIENCE)).unwrap();
-    let long = [&query()[..], &[0; 4000]].concat();
+    socket.set_read_timeout(Some(common::WAIT_TIMEOUT)).unwrap();
+    let long = [&soa_query()[..], &[0; 4000]].concat();
     socket.send_to(&long, server.dns).unwrap();
     assert!(socket.recv(&mut buffer).is_ok());
     assert_eq!(

@@ -7,62 +7,62 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{Bed, Running, dig_until, installed, nsupdate, skip};
+use crate::common::{TestCluster, RunningServer, dig_until, installed, nsupdate, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
-struct World {
-    bed: Bed,
-    server: Running,
-    root: String,
-    operator: String,
-    viewer: String,
+struct UpdateFixture {
+    cluster: TestCluster,
+    server: RunningServer,
+    root_token: String,
+    operator_token: String,
+    viewer_token: String,
 }
 
 /// A key in the format of nsupdate's `-y` option: `ALGORITHM:NAME:SECRET`.
-type Signed = String;
+type KeyArgument = String;
 
-impl World {
+impl UpdateFixture {
     async fn new() -> Option<Self> {
         if !installed("nsupdate") {
             skip("nsupdate is not installed (apt install bind9-dnsutils)");
             return None;
         }
-        let bed = Bed::new()?;
-        bed.ready().await;
-        let world = TestWorld::new().unwrap();
-        let p = Node::Project(world.project("p").unwrap());
+        let cluster = TestCluster::new()?;
+        cluster.wait_until_ready().await;
+        let iam = TestWorld::new().unwrap();
+        let project_node = Node::Project(iam.project("p").unwrap());
         let token = |name: &str, role, node| {
-            let user = world.user(name).unwrap();
-            world.bind(user, role, node);
-            world.dns_keys_token(user).unwrap()
+            let user = iam.user(name).unwrap();
+            iam.bind(user, role, node);
+            iam.dns_keys_token(user).unwrap()
         };
-        let root = token("root", Role::Admin, Node::Root);
-        let operator = token("operator", Role::Operator, p);
-        let viewer = token("viewer", Role::Viewer, p);
-        let mut config = bed.config(bed.data.path().to_owned());
-        let seal = bed.pki.folder.path().join("seal.key");
-        std::fs::write(&seal, [7; 32]).unwrap();
-        config.flashdns.seal_key_file = Some(seal);
-        let server = bed.serve_config(&config, Some(world.authorizer())).await;
+        let root_token = token("root", Role::Admin, Node::Root);
+        let operator_token = token("operator", Role::Operator, project_node);
+        let viewer_token = token("viewer", Role::Viewer, project_node);
+        let mut config = cluster.config(cluster.data.path().to_owned());
+        let seal_key_path = cluster.pki.dir.path().join("seal.key");
+        std::fs::write(&seal_key_path, [7; 32]).unwrap();
+        config.flashdns.seal_key_file = Some(seal_key_path);
+        let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
             answer.status == "NOERROR"
         })
         .await;
         Some(Self {
-            bed,
+            cluster,
             server,
-            root,
-            operator,
-            viewer,
+            root_token,
+            operator_token,
+            viewer_token,
         })
     }
 
-    async fn key(&self, token: &str, name: &str) -> Signed {
+    async fn create_key(&self, token: &str, name: &str) -> KeyArgument {
         let (status, text) = self
             .server
             .call(
-                &self.bed.pki,
+                &self.cluster.pki,
                 "POST",
                 "/v1/keys",
                 Some(token),
@@ -70,256 +70,256 @@ impl World {
             )
             .await;
         assert_eq!(status, 201, "{text}");
-        let made: Value = serde_json::from_str(&text).unwrap();
-        format!("hmac-sha256:{name}:{}", made["secret"].as_str().unwrap())
+        let created: Value = serde_json::from_str(&text).unwrap();
+        format!("hmac-sha256:{name}:{}", created["secret"].as_str().unwrap())
     }
 
     fn update(&self, key: Option<&str>, over_tcp: bool, lines: &str) -> String {
         nsupdate(self.server.dns, key, over_tcp, lines)
     }
 
-    fn answers(&self, words: &[&str]) -> Vec<String> {
-        self.server.dig(words).answer
+    fn answers(&self, args: &[&str]) -> Vec<String> {
+        self.server.dig(args).answer
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nsupdate_changes_what_its_principal_may() {
-    let Some(world) = World::new().await else { return };
-    let operator = world.key(&world.operator, "operator.").await;
-    let root = world.key(&world.root, "root.").await;
-    let viewer = world.key(&world.viewer, "viewer.").await;
-    let p = |name: &str| format!("{name}.p.hearth.internal.");
-    world.bed.publish("vm", &["10.77.0.9"]).await;
-    dig_until(world.server.dns, &["vm.default.hearth.internal", "A"], |answer| {
+async fn nsupdate_is_limited_to_the_principals_permissions() {
+    let Some(fixture) = UpdateFixture::new().await else { return };
+    let operator_key = fixture.create_key(&fixture.operator_token, "operator.").await;
+    let root_key = fixture.create_key(&fixture.root_token, "root.").await;
+    let viewer_key = fixture.create_key(&fixture.viewer_token, "viewer.").await;
+    let fqdn = |name: &str| format!("{name}.p.hearth.internal.");
+    fixture.cluster.publish("vm", &["10.77.0.9"]).await;
+    dig_until(fixture.server.dns, &["vm.default.hearth.internal", "A"], |answer| {
         answer.answer.len() == 1
     })
     .await;
     // The cases run in order. Each has a key, whether to use TCP, a script, and the expected error (empty for
     // success).
     let zone = "zone p.hearth.internal";
-    let add = format!("{zone}\nupdate add {} 60 A 192.0.2.1", p("www"));
-    let no_alias = format!("{zone}\nupdate add {} 60 CNAME x.", p("www"));
-    for (key, over_tcp, script, said) in [
-        (Some(&operator), false, add.clone(), ""),
+    let add = format!("{zone}\nupdate add {} 60 A 192.0.2.1", fqdn("www"));
+    let conflicting_cname = format!("{zone}\nupdate add {} 60 CNAME x.", fqdn("www"));
+    for (key, over_tcp, script, expected) in [
+        (Some(&operator_key), false, add.clone(), ""),
         (
-            Some(&operator),
+            Some(&operator_key),
             true,
-            format!("{zone}\nupdate add {} 60 A 192.0.2.2", p("www")),
+            format!("{zone}\nupdate add {} 60 A 192.0.2.2", fqdn("www")),
             "",
         ),
         // Without a `zone` line, nsupdate looks up the SOA, and sends the update to the cluster's domain.
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
-            format!("update add {} 60 TXT \"a b\"", p("txt")),
+            format!("update add {} 60 TXT \"a b\"", fqdn("txt")),
             "",
         ),
-        (Some(&operator), false, no_alias, ""),
+        (Some(&operator_key), false, conflicting_cname, ""),
         (None, false, add.clone(), "REFUSED"),
-        (Some(&viewer), false, add.clone(), "REFUSED"),
+        (Some(&viewer_key), false, add.clone(), "REFUSED"),
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             "update add x.q.hearth.internal. 60 A 192.0.2.1".to_owned(),
             "REFUSED",
         ),
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             "update add x.hearth.internal. 60 A 192.0.2.1".to_owned(),
             "REFUSED",
         ),
         (
-            Some(&root),
+            Some(&root_key),
             false,
             "update add x.hearth.internal. 60 A 192.0.2.1".to_owned(),
             "",
         ),
         (
-            Some(&root),
+            Some(&root_key),
             false,
             "update add 8.0.77.10.in-addr.arpa. 60 PTR x.hearth.internal.".to_owned(),
             "",
         ),
         (
-            Some(&root),
+            Some(&root_key),
             false,
             "update add hearth.internal. 60 DNAME x.example.".to_owned(),
             "REFUSED",
         ),
         (
-            Some(&root),
+            Some(&root_key),
             false,
             "update add *.hearth.internal. 60 DNAME x.example.".to_owned(),
             "REFUSED",
         ),
         (
-            Some(&root),
+            Some(&root_key),
             false,
             "zone example.\nupdate add a.example. 60 A 192.0.2.1".to_owned(),
             "NOTAUTH",
         ),
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             format!("{zone}\nupdate add x.hearth.internal. 60 A 192.0.2.1"),
             "NOTZONE",
         ),
         // Each kind of prerequisite fails once, and then they all pass.
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             format!(
                 "{zone}\nprereq nxdomain {}\nupdate add {} 60 A 192.0.2.3",
-                p("www"),
-                p("www")
+                fqdn("www"),
+                fqdn("www")
             ),
             "YXDOMAIN",
         ),
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             format!(
                 "{zone}\nprereq yxdomain {}\nupdate add {} 60 A 192.0.2.3",
-                p("none"),
-                p("www")
+                fqdn("none"),
+                fqdn("www")
             ),
             "NXDOMAIN",
         ),
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             format!(
                 "{zone}\nprereq nxrrset {} A\nupdate add {} 60 A 192.0.2.3",
-                p("www"),
-                p("www")
+                fqdn("www"),
+                fqdn("www")
             ),
             "YXRRSET",
         ),
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             format!(
                 "{zone}\nprereq yxrrset {} MX\nupdate add {} 60 A 192.0.2.3",
-                p("www"),
-                p("www")
+                fqdn("www"),
+                fqdn("www")
             ),
             "NXRRSET",
         ),
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             format!(
                 "{zone}\nprereq yxrrset {} A 192.0.2.1\nupdate add {} 60 A 192.0.2.3",
-                p("www"),
-                p("www")
+                fqdn("www"),
+                fqdn("www")
             ),
             "NXRRSET",
         ),
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             format!(
                 "{zone}\nprereq yxrrset {www} A 192.0.2.2\nprereq yxrrset {www} A 192.0.2.1\nprereq yxdomain {www}\n\
                  prereq nxdomain {new}\nprereq nxrrset {www} MX\nprereq yxrrset {www} A\nupdate add {new} 60 A 192.0.2.9",
-                www = p("www"),
-                new = p("new")
+                www = fqdn("www"),
+                new = fqdn("new")
             ),
             "",
         ),
         // A prerequisite cannot probe another project's names.
         (
-            Some(&operator),
+            Some(&operator_key),
             false,
             format!(
                 "prereq yxdomain vm.default.hearth.internal.\nupdate add {} 60 A 192.0.2.3",
-                p("www")
+                fqdn("www")
             ),
             "REFUSED",
         ),
         // A running VM's name counts as in use, although it has no stored records.
         (
-            Some(&root),
+            Some(&root_key),
             false,
             "prereq nxdomain vm.default.hearth.internal.\nupdate add y.hearth.internal. 60 A 192.0.2.3"
                 .to_owned(),
             "YXDOMAIN",
         ),
     ] {
-        let got = world.update(key.map(String::as_str), over_tcp, &script);
-        let fits = if said.is_empty() {
-            got.is_empty()
+        let output = fixture.update(key.map(String::as_str), over_tcp, &script);
+        let is_expected = if expected.is_empty() {
+            output.is_empty()
         } else {
-            got.contains(said)
+            output.contains(expected)
         };
-        assert!(fits, "{script}\nexpected `{said}`, got `{got}`");
+        assert!(is_expected, "{script}\nexpected `{expected}`, got `{output}`");
     }
     assert_eq!(
-        world.answers(&["www.p.hearth.internal", "A"]),
+        fixture.answers(&["www.p.hearth.internal", "A"]),
         [
             "www.p.hearth.internal. 60 IN A 192.0.2.1",
             "www.p.hearth.internal. 60 IN A 192.0.2.2"
         ]
     );
-    assert_eq!(world.answers(&["new.p.hearth.internal", "A"]).len(), 1);
-    assert_eq!(world.answers(&["8.0.77.10.in-addr.arpa", "PTR"]).len(), 1);
-    assert_eq!(world.answers(&["y.hearth.internal", "A"]).len(), 0);
+    assert_eq!(fixture.answers(&["new.p.hearth.internal", "A"]).len(), 1);
+    assert_eq!(fixture.answers(&["8.0.77.10.in-addr.arpa", "PTR"]).len(), 1);
+    assert_eq!(fixture.answers(&["y.hearth.internal", "A"]).len(), 0);
 
     // Deletions, and a replacement in one message.
-    let www = p("www");
+    let www = fqdn("www");
     for script in [
         format!("{zone}\nupdate delete {www} A 192.0.2.1"),
-        format!("{zone}\nupdate delete {} TXT", p("txt")),
-        format!("{zone}\nupdate delete {}", p("new")),
-        format!("{zone}\nupdate delete {} A", p("never")),
+        format!("{zone}\nupdate delete {} TXT", fqdn("txt")),
+        format!("{zone}\nupdate delete {}", fqdn("new")),
+        format!("{zone}\nupdate delete {} A", fqdn("never")),
         format!(
             "{zone}\nupdate delete {www} A\nupdate add {www} 7 A 192.0.2.77\nupdate add {www} 7 AAAA ::1"
         ),
     ] {
-        assert_eq!(world.update(Some(&operator), false, &script), "", "{script}");
+        assert_eq!(fixture.update(Some(&operator_key), false, &script), "", "{script}");
     }
     assert_eq!(
-        world.answers(&["www.p.hearth.internal", "A"]),
+        fixture.answers(&["www.p.hearth.internal", "A"]),
         ["www.p.hearth.internal. 7 IN A 192.0.2.77"]
     );
     for name in ["txt", "new"] {
-        assert_eq!(world.server.dig(&[&p(name), "TXT"]).status, "NXDOMAIN", "{name}");
+        assert_eq!(fixture.server.dig(&[&fqdn(name), "TXT"]).status, "NXDOMAIN", "{name}");
     }
-    let many: String = (0..120)
-        .map(|n| format!("\nupdate add n{n}.{} 60 A 192.0.2.1", p("m")))
+    let many_adds: String = (0..120)
+        .map(|n| format!("\nupdate add n{n}.{} 60 A 192.0.2.1", fqdn("m")))
         .collect();
-    assert_eq!(world.update(Some(&operator), true, &format!("{zone}{many}")), "");
-    assert_eq!(world.answers(&["n119.m.p.hearth.internal", "A"]).len(), 1);
-    let more = format!("{zone}{many}\nupdate add last.{} 60 A 192.0.2.1", p("m"));
-    assert_eq!(world.update(Some(&operator), true, &more), "");
+    assert_eq!(fixture.update(Some(&operator_key), true, &format!("{zone}{many_adds}")), "");
+    assert_eq!(fixture.answers(&["n119.m.p.hearth.internal", "A"]).len(), 1);
+    let larger_script = format!("{zone}{many_adds}\nupdate add last.{} 60 A 192.0.2.1", fqdn("m"));
+    assert_eq!(fixture.update(Some(&operator_key), true, &larger_script), "");
     // A deleted key can no longer make changes.
-    let gone = world
+    let deletion = fixture
         .server
         .call(
-            &world.bed.pki,
+            &fixture.cluster.pki,
             "DELETE",
             "/v1/keys/operator.",
-            Some(&world.operator),
+            Some(&fixture.operator_token),
             None,
         )
         .await;
-    assert_eq!(gone.0, 204);
-    assert!(!world.update(Some(&operator), false, &add).is_empty());
-    let refused = world
+    assert_eq!(deletion.0, 204);
+    assert!(!fixture.update(Some(&operator_key), false, &add).is_empty());
+    let refused = fixture
         .server
-        .metric(&world.bed.pki, "flashdns_updates_total{rcode=\"REFUSED\"}")
+        .metric(&fixture.cluster.pki, "flashdns_updates_total{rcode=\"REFUSED\"}")
         .await;
     assert!(refused >= 6, "{refused}");
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_messages_change_nothing_and_end_nothing() {
-    let Some(world) = World::new().await else { return };
-    let key = world.key(&world.root, "root.").await;
+async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
+    let Some(fixture) = UpdateFixture::new().await else { return };
+    let key = fixture.create_key(&fixture.root_token, "root.").await;
     assert_eq!(
-        world.update(Some(&key), false, "update add a.hearth.internal. 60 A 192.0.2.1"),
+        fixture.update(Some(&key), false, "update add a.hearth.internal. 60 A 192.0.2.1"),
         ""
     );
     // Every unsigned update is rejected, whatever its shape.
@@ -330,7 +330,7 @@ async fn hostile_messages_change_nothing_and_end_nothing() {
         message
     };
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.connect(world.server.dns).unwrap();
+    socket.connect(fixture.server.dns).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let mut reply = [0; 512];
     for counts in [
@@ -350,7 +350,7 @@ async fn hostile_messages_change_nothing_and_end_nothing() {
         }
     }
     // 64 kB over TCP.
-    let mut stream = TcpStream::connect(world.server.dns).unwrap();
+    let mut stream = TcpStream::connect(fixture.server.dns).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let mut large = [header([1, 5000, 0, 0]), zone.to_vec()].concat();
     while large.len() < 65_000 {
@@ -362,23 +362,23 @@ async fn hostile_messages_change_nothing_and_end_nothing() {
     stream.write_all(&large).unwrap();
     stream.read_exact(&mut reply[..14]).unwrap();
     assert_eq!((reply[4] & 0xf8, reply[5] & 0xf), (0xa8, 5));
-    assert_eq!(world.answers(&["a.hearth.internal", "A"]).len(), 1);
-    world.server.stop().await;
+    assert_eq!(fixture.answers(&["a.hearth.internal", "A"]).len(), 1);
+    fixture.server.stop().await;
 }
 
 /// On the wire, 8001 and 8033, and 70 and 102, differ only in the bit that separates upper-case from
 /// lower-case letters.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
-    let Some(world) = World::new().await else { return };
-    let key = world.key(&world.operator, "operator.").await;
+    let Some(fixture) = UpdateFixture::new().await else { return };
+    let key = fixture.create_key(&fixture.operator_token, "operator.").await;
     let name = "app.p.hearth.internal.";
     let update = |lines: &str| {
         let script = format!("zone p.hearth.internal\n{}", lines.replace('@', name));
-        world.update(Some(&key), true, &script)
+        fixture.update(Some(&key), true, &script)
     };
     let records = |rtype: &str| {
-        let text = world.server.dig(&[name, rtype, "+short", "+tcp"]).text;
+        let text = fixture.server.dig(&[name, rtype, "+short", "+tcp"]).text;
         let mut lines: Vec<String> = text.lines().map(str::to_lowercase).collect();
         lines.sort();
         lines
@@ -421,14 +421,14 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     // The REST API finds a record regardless of the letter case that an update used.
     let path = "/v1/zones/p.hearth.internal/records";
     let call = async |method: &str, path: &str, body: Option<Value>| {
-        world
+        fixture
             .server
-            .call(&world.bed.pki, method, path, Some(&world.operator), body)
+            .call(&fixture.cluster.pki, method, path, Some(&fixture.operator_token), body)
             .await
             .0
     };
-    let again = json!({"name": name, "type": "MX", "data": "70 mail.example."});
-    assert_eq!(call("POST", path, Some(again)).await, 409);
+    let duplicate = json!({"name": name, "type": "MX", "data": "70 mail.example."});
+    assert_eq!(call("POST", path, Some(duplicate)).await, 409);
     assert_eq!(
         call(
             "DELETE",
@@ -448,5 +448,5 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
         204
     );
     assert_eq!(records("MX"), [""; 0]);
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

@@ -29,9 +29,9 @@ pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> 
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
         .with_no_client_auth();
-    let pem = KindlingClient::with(url, tls, None)?.authority().await?;
+    let pem = KindlingClient::with_tls(url, tls, None)?.authority().await?;
     if pinned(&pem).is_none_or(|der| Sha256::digest(der).as_slice() != hash) {
-        return Err(foreign());
+        return Err(wrong_cluster_error());
     }
     Ok(pem)
 }
@@ -40,11 +40,11 @@ pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> 
 /// included because all will be trusted. Returns `None` if the PEM is malformed.
 #[must_use]
 pub fn pinned(pem: &str) -> Option<Vec<u8>> {
-    let all = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| Some(der.ok()?.to_vec()));
-    Some(all.collect::<Option<Vec<_>>>()?.concat())
+    let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| Some(der.ok()?.to_vec()));
+    Some(certificates.collect::<Option<Vec<_>>>()?.concat())
 }
 
-fn foreign() -> RestError {
+fn wrong_cluster_error() -> RestError {
     RestError::Refused(ErrorDetail {
         kind: ErrorKind::Unauthenticated,
         reason: None,
@@ -100,13 +100,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_that_somebody_appends_changes_the_hash() {
-        let [ours, theirs] =
+    fn an_appended_ca_certificate_changes_the_hash() {
+        let [cluster_ca, other_ca] =
             [(); 2].map(|()| Authority::create("hearth.test", std::time::SystemTime::now()).unwrap());
-        let der = CertificateDer::from_pem_slice(ours.cert_pem().as_bytes()).unwrap();
-        assert_eq!(pinned(ours.cert_pem()).unwrap(), *der);
+        let der = CertificateDer::from_pem_slice(cluster_ca.cert_pem().as_bytes()).unwrap();
+        assert_eq!(pinned(cluster_ca.cert_pem()).unwrap(), *der);
         assert_ne!(
-            pinned(&[ours.cert_pem(), theirs.cert_pem()].concat()).unwrap(),
+            pinned(&[cluster_ca.cert_pem(), other_ca.cert_pem()].concat()).unwrap(),
             *der
         );
     }

@@ -20,7 +20,7 @@ pub const SYSTEM: &str = "system.tar.gz";
 /// The files that an installation needs.
 pub const ARTIFACTS: [&str; 3] = [KERNEL, INITRD, SYSTEM];
 /// The manifest format that this build writes and reads.
-const VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// The names, sizes and hashes of an image's files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub enum ManifestError {
     Signature,
     /// The signature is valid, but the manifest is malformed or has another format version.
     #[error(
-        "the manifest is not in format version {VERSION}, the only one that this build reads; \
+        "the manifest is not in format version {FORMAT_VERSION}, the only one that this build reads; \
          publish an installer from the build that wrote it (`hearth metal publish`)"
     )]
     Form,
@@ -87,7 +87,7 @@ impl Manifest {
     #[must_use]
     pub const fn new(artifacts: Vec<Artifact>) -> Self {
         Self {
-            v: VERSION,
+            v: FORMAT_VERSION,
             artifacts,
         }
     }
@@ -102,7 +102,7 @@ impl Manifest {
             .verify(text, &signature)
             .map_err(|_| ManifestError::Signature)?;
         let manifest: Self = serde_json::from_slice(text).map_err(|_| ManifestError::Form)?;
-        if manifest.v == VERSION {
+        if manifest.v == FORMAT_VERSION {
             Ok(manifest)
         } else {
             Err(ManifestError::Form)
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_signed_is_believed() {
+    fn a_modified_manifest_or_another_key_fails_verification() {
         let key = ManifestKey::from_seed(&[7; 32]).unwrap();
         let manifest = Manifest::new(vec![Artifact {
             name: KERNEL.into(),
@@ -126,13 +126,13 @@ mod tests {
         let signature = key.sign(&text);
         assert_eq!(Manifest::verified(&text, &signature, &key.public()), Ok(manifest));
         let mut changed = text.clone();
-        for at in 0..changed.len() {
-            changed[at] ^= 1;
+        for index in 0..changed.len() {
+            changed[index] ^= 1;
             assert_eq!(
                 Manifest::verified(&changed, &signature, &key.public()),
                 Err(ManifestError::Signature)
             );
-            changed[at] ^= 1;
+            changed[index] ^= 1;
         }
         let other = ManifestKey::from_seed(&[8; 32]).unwrap();
         for (signature, key) in [

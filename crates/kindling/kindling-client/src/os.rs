@@ -93,8 +93,8 @@ impl SignedImage {
     pub fn files(&self) -> Result<Option<[ImageFile; 3]>, ManifestError> {
         let manifest = Manifest::verified(self.manifest.as_bytes(), &self.signature, self.key.trim())?;
         let files = ARTIFACTS.into_iter().filter_map(|name| {
-            let listed = manifest.artifacts.iter().find(|file| file.name == name)?;
-            let digest: [u8; 32] = hex::decode(&listed.sha256).ok()?.try_into().ok()?;
+            let artifact = manifest.artifacts.iter().find(|file| file.name == name)?;
+            let digest: [u8; 32] = hex::decode(&artifact.sha256).ok()?.try_into().ok()?;
             Some(ImageFile {
                 name,
                 release: Release::of(digest),

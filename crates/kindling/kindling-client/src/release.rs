@@ -22,10 +22,10 @@ pub const FOLDER: &str = "releases";
 /// File name of the supervisor's socket in [`FOLDER`].
 pub const SOCKET: &str = "supervisor.sock";
 /// Number of hexadecimal digits in a release name.
-const DIGITS: usize = 16;
+const NAME_DIGITS: usize = 16;
 const INSTALLED: &str = "installed";
 /// Timeout for uploading a binary.
-const SEND_TIMEOUT: Duration = Duration::from_secs(1800);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A build of `hearthd`: the first 16 hexadecimal digits of its SHA-256, or `installed` for the installed binary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -42,7 +42,7 @@ impl Release {
     /// Returns the release of the binary with this SHA-256.
     #[must_use]
     pub fn of(sha256: [u8; 32]) -> Self {
-        Self(Some(hex::encode(&sha256[..DIGITS / 2])))
+        Self(Some(hex::encode(&sha256[..NAME_DIGITS / 2])))
     }
 
     /// Returns the release's file name in [`FOLDER`], or `None` for the installed binary.
@@ -58,7 +58,7 @@ impl FromStr for Release {
     fn from_str(text: &str) -> Result<Self, ReleaseError> {
         match text {
             INSTALLED => Ok(Self(None)),
-            _ if text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+            _ if text.len() == NAME_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
                 Ok(Self(Some(text.to_ascii_lowercase())))
             }
             _ => Err(ReleaseError),
@@ -181,18 +181,18 @@ impl KindlingClient {
     ///
     /// # Errors
     /// The server refuses a binary whose hash does not match `release`.
-    pub async fn send_release(&self, release: &Release, program: Vec<u8>) -> Result<(), RestError> {
-        self.stream_release(release, program.into()).await
+    pub async fn send_release(&self, release: &Release, binary: Vec<u8>) -> Result<(), RestError> {
+        self.stream_release(release, binary.into()).await
     }
 
     /// Like [`Self::send_release`], but streams the binary.
-    pub async fn stream_release(&self, release: &Release, program: reqwest::Body) -> Result<(), RestError> {
+    pub async fn stream_release(&self, release: &Release, binary: reqwest::Body) -> Result<(), RestError> {
         let request = self
             .rest
             .request(Method::PUT, &format!("{}/{release}", self.releases));
         let request = request.header(reqwest::header::CONTENT_TYPE, "application/octet-stream");
         self.rest
-            .body(request.timeout(SEND_TIMEOUT).body(program))
+            .body(request.timeout(UPLOAD_TIMEOUT).body(binary))
             .await
             .map(drop)
     }

@@ -73,9 +73,9 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
             let authenticated = send(KindlingClient::with_identity(urls, identity)?, &request).await;
             // The server closes a removed machine's connection without a response. In that case the first
             // error is more informative.
-            authenticated.map_err(|second| {
-                if matches!(second, RestError::Refused(_)) {
-                    second
+            authenticated.map_err(|retry_error| {
+                if matches!(retry_error, RestError::Refused(_)) {
+                    retry_error
                 } else {
                     error
                 }

@@ -31,21 +31,21 @@ impl KindlingClient {
     /// Creates a client of the server at `url` (such as `https://10.0.0.1:8445`) that trusts the CA in the
     /// file `ca`. With a `token`, requests are authenticated by it.
     pub fn new(url: &str, ca: &Path, token: Option<&str>) -> Result<Self, RestError> {
-        Self::with(url, anonymous_client_config(ca)?, token)
+        Self::with_tls(url, anonymous_client_config(ca)?, token)
     }
 
     /// Creates a client that authenticates with the certificate of `identity`.
     pub fn with_identity(url: &str, identity: &Identity) -> Result<Self, RestError> {
-        Self::with(url, rustls::ClientConfig::clone(&identity.client_config()), None)
+        Self::with_tls(url, rustls::ClientConfig::clone(&identity.client_config()), None)
     }
 
     /// Creates a client with which a service acts on behalf of the holder of `token`.
     pub fn on_behalf_of(url: &str, identity: &Identity, token: &str) -> Result<Self, RestError> {
         let tls = rustls::ClientConfig::clone(&identity.client_config());
-        Self::with(url, tls, Some(token))
+        Self::with_tls(url, tls, Some(token))
     }
 
-    pub(crate) fn with(url: &str, tls: rustls::ClientConfig, token: Option<&str>) -> Result<Self, RestError> {
+    pub(crate) fn with_tls(url: &str, tls: rustls::ClientConfig, token: Option<&str>) -> Result<Self, RestError> {
         let rest = RestClient::new(KINDLING, url, tls, token, CALL_TIMEOUT)?.with_tolerance(crate::TOLERANCE);
         Ok(Self {
             rest,
@@ -69,9 +69,9 @@ impl KindlingClient {
     }
 
     /// Creates a join token for one machine with all roles.
-    pub async fn create_token(&self, new: &NewToken) -> Result<MadeToken, RestError> {
+    pub async fn create_token(&self, request: &NewToken) -> Result<MadeToken, RestError> {
         self.rest
-            .json(self.rest.request(Method::POST, "/v1/tokens").json(new))
+            .json(self.rest.request(Method::POST, "/v1/tokens").json(request))
             .await
     }
 

@@ -62,14 +62,14 @@ impl FromStr for Token {
         let [node, secret, authority] = parts.as_slice() else {
             return Err(TokenError);
         };
-        let decoded = |text: &str| URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError);
-        if decoded(secret)?.len() != SECRET_BYTES {
+        let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError);
+        if decode(secret)?.len() != SECRET_BYTES {
             return Err(TokenError);
         }
         Ok(Self {
             node: node.parse().map_err(|_| TokenError)?,
             secret: (*secret).to_owned(),
-            authority: decoded(authority)?.try_into().map_err(|_| TokenError)?,
+            authority: decode(authority)?.try_into().map_err(|_| TokenError)?,
         })
     }
 }
@@ -79,19 +79,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_one_short_line_and_comes_back_as_it_was() {
+    fn a_token_is_one_short_line_and_round_trips() {
         let token = Token::new("node02".parse().unwrap(), [7; 16], b"authority");
         let line = token.to_string();
         assert_eq!(line.parse(), Ok(token.clone()));
         assert_eq!(format!(" {line}\n").parse(), Ok(token.clone()));
         assert!(line.len() < 80 && !line.contains(char::is_whitespace), "{line}");
         assert!(!format!("{token:?}").contains(&token.secret));
-        let cut = line.get(..line.len() - 1).unwrap();
+        let truncated = line.get(..line.len() - 1).unwrap();
         for bad in [
             "",
             "node02",
             "node02.x.y",
-            cut,
+            truncated,
             &format!("{line}.x"),
             &line.replace("node02", "../a"),
         ] {

@@ -6,7 +6,7 @@ use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 /// Public only for the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
-    stand_ins: &["unknown", "verifying"],
+    fallback_values: &["unknown", "verifying"],
     write_backs: &[
         WriteBack::field("/v1/metal/{machine}/approval", "/layout").read_at("/v1/metal/{machine}/setup")
     ],

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The processes of the first release and their identities; `NODE` stands for the node's name. This list is frozen.
-const PROCESSES: [(&str, &str); 11] = [
+const FIRST_RELEASE_PROCESSES: [(&str, &str); 11] = [
     ("chainfire", "service/chainfire"),
     ("aegis", "service/aegis"),
     ("flashdns", "service/flashdns"),
@@ -23,7 +23,7 @@ const PROCESSES: [(&str, &str); 11] = [
 
 /// The processes and identities of a node that joins a cluster of the first release. Later releases return them as a [`JoinPlan`].
 pub fn identities(node: &Name) -> impl Iterator<Item = (&'static str, String)> {
-    PROCESSES
+    FIRST_RELEASE_PROCESSES
         .iter()
         .map(|(process, identity)| (*process, identity.replace("NODE", node.as_str())))
 }

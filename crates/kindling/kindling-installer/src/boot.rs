@@ -9,23 +9,23 @@ use anyhow::{Context, Result, ensure};
 use hearth_disk::durable;
 use kindling_client::manifest::{INITRD, KERNEL};
 
-use crate::host::Found;
-use crate::program::{run, text};
+use crate::host::LocalDisk;
+use crate::program::{run, path_arg};
 use crate::storage::partition_device;
 
 /// Mount point of the boot partition that is being written.
-pub(crate) const MOUNT: &str = "/run/hearth/boot";
+pub(crate) const MOUNT_POINT: &str = "/run/hearth/boot";
 /// The BIOS boot code and the UEFI boot manager in the installer's image.
 const BOOT_CODE: &str = "/usr/share/hearth/gptmbr.bin";
 const BOOT_MANAGER: &str = "/usr/share/hearth/systemd-bootx64.efi";
 /// Space for boot code in the first sector, before the partition table.
-const MAX_BOOT_CODE: usize = 440;
+const MAX_BOOT_CODE_BYTES: usize = 440;
 
 /// Formats and populates a disk's boot partition. For UEFI, it installs systemd-boot at the fallback path
 /// that every firmware tries. For BIOS, it installs extlinux and writes boot code to the disk's first sector.
-pub(crate) fn install(found: &Found, files: &Path, image: &str, arguments: &str) -> Result<String> {
-    let boot = Path::new(MOUNT);
-    let partition = text(&partition_device(&found.device, 1));
+pub(crate) fn install(local_disk: &LocalDisk, files: &Path, image: &str, arguments: &str) -> Result<String> {
+    let boot = Path::new(MOUNT_POINT);
+    let partition = path_arg(&partition_device(&local_disk.device, 1));
     // With larger clusters, a disk with 4 KiB sectors would have too few for FAT32, and firmware would not read it.
     let mut log = run(
         "mkfs.fat",
@@ -33,33 +33,33 @@ pub(crate) fn install(found: &Found, files: &Path, image: &str, arguments: &str)
         "",
     )?;
     fs::create_dir_all(boot)?;
-    run("mount", &["-t", "vfat", &partition, MOUNT], "")?;
+    run("mount", &["-t", "vfat", &partition, MOUNT_POINT], "")?;
     fs::create_dir_all(boot.join("EFI/BOOT"))?;
     fs::create_dir_all(boot.join("loader/entries"))?;
     fs::copy(BOOT_MANAGER, boot.join("EFI/BOOT/BOOTX64.EFI"))
         .with_context(|| format!("cannot copy `{BOOT_MANAGER}`"))?;
     fs::write(boot.join("loader/loader.conf"), "timeout 0\n")?;
-    let [kernel, initrd] = [KERNEL, INITRD].map(|name| text(&files.join(name)));
+    let [kernel, initrd] = [KERNEL, INITRD].map(|name| path_arg(&files.join(name)));
     run(
         "hearth-os",
-        &["make-bootable", MOUNT, image, &kernel, &initrd, arguments],
+        &["make-bootable", MOUNT_POINT, image, &kernel, &initrd, arguments],
         "",
     )?;
-    if found.is_bios_bootable {
-        log = format!("{log}\n{}", run("extlinux", &["--install", MOUNT], "")?);
+    if local_disk.is_bios_bootable {
+        log = format!("{log}\n{}", run("extlinux", &["--install", MOUNT_POINT], "")?);
         let code = fs::read(BOOT_CODE).with_context(|| format!("cannot read `{BOOT_CODE}`"))?;
-        ensure!(code.len() <= MAX_BOOT_CODE, "the boot code is too long");
-        let mut disk = OpenOptions::new().write(true).open(&found.device)?;
+        ensure!(code.len() <= MAX_BOOT_CODE_BYTES, "the boot code is too long");
+        let mut disk = OpenOptions::new().write(true).open(&local_disk.device)?;
         disk.write_all(&code)?;
         durable::sync_file(&disk)?;
     }
-    run("umount", &[MOUNT], "")?;
+    run("umount", &[MOUNT_POINT], "")?;
     Ok(log)
 }
 
 /// Adds UEFI boot entries. Most firmware boots a disk without one, and some cannot store one, so a failure is a warning.
-pub(crate) fn add_entries(disks: &[Found]) -> String {
-    let devices: Vec<String> = disks.iter().map(|found| text(&found.device)).collect();
+pub(crate) fn add_entries(disks: &[LocalDisk]) -> String {
+    let devices: Vec<String> = disks.iter().map(|local_disk| path_arg(&local_disk.device)).collect();
     let devices: Vec<&str> = devices.iter().map(String::as_str).collect();
     run("add-boot-entry", &devices, "").unwrap_or_else(|error| format!("warning: {error:#}"))
 }

@@ -11,22 +11,22 @@ use hearth_disk::durable;
 use nix::fcntl::{FallocateFlags, fallocate};
 
 /// Size of the region at each end of a disk that is checked and erased.
-const END: u64 = 1 << 20;
+const END_REGION_BYTES: u64 = 1 << 20;
 /// Offset of the saved secret: after the partition table (34 sectors) and before the first partition (at 1
 /// MiB).
-const NOTE_AT: u64 = 32 << 10;
-const NOTE: &str = "hearth installs here: ";
-const MAX_NOTE: usize = 200;
+const SECRET_OFFSET: u64 = 32 << 10;
+const SECRET_PREFIX: &str = "hearth installs here: ";
+const MAX_SECRET_RECORD_BYTES: usize = 200;
 
 /// Returns whether both ends of the disk contain only zeros.
 pub(crate) fn is_blank(device: &Path) -> io::Result<bool> {
     let mut file = File::open(device)?;
     let size = file.seek(SeekFrom::End(0))?;
-    for at in [0, size.saturating_sub(END)] {
-        let mut piece = vec![];
-        file.seek(SeekFrom::Start(at))?;
-        (&file).take(END).read_to_end(&mut piece)?;
-        if piece.iter().any(|byte| *byte != 0) {
+    for offset in [0, size.saturating_sub(END_REGION_BYTES)] {
+        let mut region = vec![];
+        file.seek(SeekFrom::Start(offset))?;
+        (&file).take(END_REGION_BYTES).read_to_end(&mut region)?;
+        if region.iter().any(|byte| *byte != 0) {
             return Ok(false);
         }
     }
@@ -37,9 +37,9 @@ pub(crate) fn is_blank(device: &Path) -> io::Result<bool> {
 pub(crate) fn erase(device: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
     let size = file.seek(SeekFrom::End(0))?;
-    for at in [0, size.saturating_sub(END)] {
-        file.seek(SeekFrom::Start(at))?;
-        io::copy(&mut io::repeat(0).take(END.min(size)), &mut file)?;
+    for offset in [0, size.saturating_sub(END_REGION_BYTES)] {
+        file.seek(SeekFrom::Start(offset))?;
+        io::copy(&mut io::repeat(0).take(END_REGION_BYTES.min(size)), &mut file)?;
     }
     durable::sync_file(&file)
 }
@@ -56,30 +56,30 @@ pub(crate) fn zero(device: &Path) -> io::Result<()> {
 
 /// Saves the installer's secret on a target disk, so that the machine can still authenticate to Kindling
 /// after a power failure.
-pub(crate) fn remember(device: &Path, secret: &str) -> io::Result<()> {
+pub(crate) fn save_secret(device: &Path, secret: &str) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
-    file.seek(SeekFrom::Start(NOTE_AT))?;
-    file.write_all(format!("{NOTE}{secret}\n").as_bytes())?;
+    file.seek(SeekFrom::Start(SECRET_OFFSET))?;
+    file.write_all(format!("{SECRET_PREFIX}{secret}\n").as_bytes())?;
     durable::sync_file(&file)
 }
 
 /// Removes the saved secret, because users of the installed system may be able to read the disk.
-pub(crate) fn forget(device: &Path) -> io::Result<()> {
+pub(crate) fn remove_secret(device: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
-    file.seek(SeekFrom::Start(NOTE_AT))?;
-    file.write_all(&[0; MAX_NOTE])?;
+    file.seek(SeekFrom::Start(SECRET_OFFSET))?;
+    file.write_all(&[0; MAX_SECRET_RECORD_BYTES])?;
     durable::sync_file(&file)
 }
 
 /// Returns the secret that an earlier boot of the installer saved, if there is one.
-pub(crate) fn recall(device: &Path) -> Option<String> {
+pub(crate) fn read_secret(device: &Path) -> Option<String> {
     let mut file = File::open(device).ok()?;
-    file.seek(SeekFrom::Start(NOTE_AT)).ok()?;
-    let mut bytes = [0; MAX_NOTE];
+    file.seek(SeekFrom::Start(SECRET_OFFSET)).ok()?;
+    let mut bytes = [0; MAX_SECRET_RECORD_BYTES];
     file.read_exact(&mut bytes).ok()?;
     let line = bytes.split(|byte| *byte == b'\n').next()?;
     let line = std::str::from_utf8(line).ok()?;
-    Some(line.strip_prefix(NOTE)?.to_owned())
+    Some(line.strip_prefix(SECRET_PREFIX)?.to_owned())
 }
 
 #[cfg(test)]
@@ -95,20 +95,20 @@ mod tests {
         assert!(is_blank(&device).unwrap());
         // The offsets of a boot sector signature, an ext4 superblock, a btrfs superblock and the backup GPT
         // header.
-        for at in [510, 1080, 0x10040, size - 512] {
+        for offset in [510, 1080, 0x10040, size - 512] {
             let mut file = OpenOptions::new().write(true).open(&device).unwrap();
-            file.seek(SeekFrom::Start(at)).unwrap();
+            file.seek(SeekFrom::Start(offset)).unwrap();
             file.write_all(b"x").unwrap();
-            assert!(!is_blank(&device).unwrap(), "{at}");
+            assert!(!is_blank(&device).unwrap(), "{offset}");
             erase(&device).unwrap();
             assert!(is_blank(&device).unwrap());
         }
         assert_eq!(std::fs::metadata(&device).unwrap().len(), size);
-        assert_eq!(recall(&device), None);
-        remember(&device, "abc").unwrap();
-        assert_eq!(recall(&device).as_deref(), Some("abc"));
-        forget(&device).unwrap();
-        assert_eq!(recall(&device), None);
+        assert_eq!(read_secret(&device), None);
+        save_secret(&device, "abc").unwrap();
+        assert_eq!(read_secret(&device).as_deref(), Some("abc"));
+        remove_secret(&device).unwrap();
+        assert_eq!(read_secret(&device), None);
         assert!(is_blank(&device).unwrap());
         std::fs::write(&device, vec![1; 3 << 20]).unwrap();
         zero(&device).unwrap();
@@ -121,11 +121,11 @@ mod tests {
             return;
         };
         let device = scenario.dir().join("disk");
-        File::create(&device).unwrap().set_len(4 * END).unwrap();
+        File::create(&device).unwrap().set_len(4 * END_REGION_BYTES).unwrap();
         scenario.assume_durable();
-        remember(&device, "secret").unwrap();
+        save_secret(&device, "secret").unwrap();
         scenario.acknowledge("remember");
-        forget(&device).unwrap();
+        remove_secret(&device).unwrap();
         scenario.acknowledge("forget");
         erase(&device).unwrap();
         scenario.acknowledge("erase");

@@ -13,24 +13,24 @@ use kindling_client::metal::Order;
 use sha2::{Digest, Sha256};
 
 /// Size limit of the manifest and of its signature.
-const MAX_TEXT: usize = 64 << 10;
+const MAX_MANIFEST_BYTES: usize = 64 << 10;
 /// If a connection delivers no data for this long, the download resumes on a new connection.
-const SILENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A download fails after this many consecutive attempts without progress.
-const MAX_VAIN: u32 = 30;
-const PAUSE: Duration = Duration::from_secs(1);
+const MAX_STALLED_ATTEMPTS: u32 = 30;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Downloads all installation files into `dir`, and returns a log of their sizes and hashes. On success,
 /// every file matches the signed manifest.
-pub(crate) async fn everything(kindling: &KindlingClient, order: &Order, folder: &Path) -> Result<String> {
-    let text = short(kindling, order, MANIFEST).await?;
-    let signature = String::from_utf8(short(kindling, order, SIGNATURE).await?)?;
+pub(crate) async fn download_all(kindling: &KindlingClient, order: &Order, dir: &Path) -> Result<String> {
+    let text = download_small_file(kindling, order, MANIFEST).await?;
+    let signature = String::from_utf8(download_small_file(kindling, order, SIGNATURE).await?)?;
     let manifest = Manifest::verified(&text, &signature, &order.key)?;
     let mut log = String::new();
     for name in ARTIFACTS {
         let artifact = manifest.artifacts.iter().find(|artifact| artifact.name == name);
         let artifact = artifact.with_context(|| format!("the manifest does not list `{name}`"))?;
-        one(kindling, order, artifact, &folder.join(name)).await?;
+        download_artifact(kindling, order, artifact, &dir.join(name)).await?;
         log.push_str(&format!(
             "{name}: {} bytes, sha256 {}\n",
             artifact.size_bytes, artifact.sha256
@@ -40,77 +40,77 @@ pub(crate) async fn everything(kindling: &KindlingClient, order: &Order, folder:
 }
 
 /// Downloads the manifest or its signature in a single attempt.
-async fn short(kindling: &KindlingClient, order: &Order, name: &str) -> Result<Vec<u8>> {
+async fn download_small_file(kindling: &KindlingClient, order: &Order, name: &str) -> Result<Vec<u8>> {
     let url = format!("{}/{name}", order.artifacts);
-    let whole = async {
+    let read_body = async {
         let mut download = kindling.download(&url, 0).await?;
         let mut text = vec![];
-        while let Some(piece) = download.piece().await? {
-            text.extend_from_slice(piece.as_ref());
-            ensure!(text.len() <= MAX_TEXT, "`{name}` is too long");
+        while let Some(chunk) = download.piece().await? {
+            text.extend_from_slice(chunk.as_ref());
+            ensure!(text.len() <= MAX_MANIFEST_BYTES, "`{name}` is too long");
         }
         anyhow::Ok(text)
     };
-    let arrived = tokio::time::timeout(SILENCE, whole).await;
-    arrived.with_context(|| format!("timed out downloading `{name}`"))?
+    let result = tokio::time::timeout(IDLE_TIMEOUT, read_body).await;
+    result.with_context(|| format!("timed out downloading `{name}`"))?
 }
 
 /// A partly downloaded file, with the hash and size of the data so far.
-struct Arriving {
+struct PartialDownload {
     file: File,
     digest: Sha256,
     size_bytes: u64,
 }
 
 /// Downloads one file to `path`, resuming after broken connections, and checks its hash.
-async fn one(kindling: &KindlingClient, order: &Order, artifact: &Artifact, path: &Path) -> Result<()> {
+async fn download_artifact(kindling: &KindlingClient, order: &Order, artifact: &Artifact, path: &Path) -> Result<()> {
     let name = &artifact.name;
     let file = File::create(path).with_context(|| format!("cannot make `{}`", path.display()))?;
-    let mut arriving = Arriving {
+    let mut partial = PartialDownload {
         file,
         digest: Sha256::new(),
         size_bytes: 0,
     };
-    let mut vain = 0;
-    while arriving.size_bytes < artifact.size_bytes {
-        let before = arriving.size_bytes;
+    let mut stalled_attempts = 0;
+    while partial.size_bytes < artifact.size_bytes {
+        let previous_size = partial.size_bytes;
         let url = format!("{}/{name}", order.artifacts);
-        let outcome = arriving.go_on(kindling, &url, artifact.size_bytes).await;
-        if arriving.size_bytes > before {
-            vain = 0;
+        let outcome = partial.resume(kindling, &url, artifact.size_bytes).await;
+        if partial.size_bytes > previous_size {
+            stalled_attempts = 0;
             continue;
         }
-        vain += 1;
-        if vain >= MAX_VAIN {
+        stalled_attempts += 1;
+        if stalled_attempts >= MAX_STALLED_ATTEMPTS {
             outcome.with_context(|| format!("cannot fetch `{name}`"))?;
             bail!("`{name}` is shorter than the signed manifest says");
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     ensure!(
-        hex::encode(arriving.digest.finalize()) == artifact.sha256,
+        hex::encode(partial.digest.finalize()) == artifact.sha256,
         "`{name}` does not match the signed manifest; nothing was written"
     );
     Ok(())
 }
 
-impl Arriving {
+impl PartialDownload {
     /// Resumes the download on a new connection. Reads until the connection ends or the file has `limit`
     /// bytes.
-    async fn go_on(&mut self, kindling: &KindlingClient, url: &str, limit: u64) -> Result<()> {
-        let download = tokio::time::timeout(SILENCE, kindling.download(url, self.size_bytes)).await;
+    async fn resume(&mut self, kindling: &KindlingClient, url: &str, limit: u64) -> Result<()> {
+        let download = tokio::time::timeout(IDLE_TIMEOUT, kindling.download(url, self.size_bytes)).await;
         let mut download = download.context("timed out waiting for a response")??;
         while self.size_bytes < limit {
-            let piece = tokio::time::timeout(SILENCE, download.piece()).await;
-            let Some(piece) = piece.context("the download stalled")?? else {
+            let chunk = tokio::time::timeout(IDLE_TIMEOUT, download.piece()).await;
+            let Some(chunk) = chunk.context("the download stalled")?? else {
                 break;
             };
-            let piece = piece.as_ref();
+            let chunk = chunk.as_ref();
             self.file
-                .write_all(piece)
+                .write_all(chunk)
                 .context("not enough memory to hold the system image")?;
-            self.digest.update(piece);
-            self.size_bytes += piece.len() as u64;
+            self.digest.update(chunk);
+            self.size_bytes += chunk.len() as u64;
         }
         Ok(())
     }
@@ -128,47 +128,47 @@ mod tests {
 
     use super::*;
 
-    /// Serves `files` over HTTP and returns the base URL. Each connection is closed after `max_bytes` bytes
+    /// Serves `signed_files` over HTTP and returns the base URL. Each connection is closed after `max_bytes` bytes
     /// of the body.
-    fn serve(files: BTreeMap<String, Vec<u8>>, most: usize) -> String {
+    fn serve(files: BTreeMap<String, Vec<u8>>, max_bytes: usize) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/artifacts", listener.local_addr().unwrap());
         // The thread runs until the test process exits.
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let mut path = String::new();
-                let mut from = 0;
+                let mut offset = 0;
                 for line in BufReader::new(&stream).lines().map_while(Result::ok) {
                     if let Some(rest) = line.strip_prefix("GET /artifacts/") {
                         path = rest.split(' ').next().unwrap().to_owned();
                     } else if let Some(rest) = line.strip_prefix("range: bytes=") {
-                        from = rest.trim_end_matches('-').parse().unwrap();
+                        offset = rest.trim_end_matches('-').parse().unwrap();
                     } else if line.is_empty() {
                         break;
                     }
                 }
-                let rest = &files[&path][from..];
-                let status = if from > 0 { "206 Partial Content" } else { "200 OK" };
+                let rest = &files[&path][offset..];
+                let status = if offset > 0 { "206 Partial Content" } else { "200 OK" };
                 let head = format!(
                     "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
                     rest.len()
                 );
                 let _ = stream.write_all(head.as_bytes());
-                let _ = stream.write_all(&rest[..rest.len().min(most)]);
+                let _ = stream.write_all(&rest[..rest.len().min(max_bytes)]);
             }
         });
         url
     }
 
-    fn client(folder: &Path) -> KindlingClient {
+    fn client(dir: &Path) -> KindlingClient {
         let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
-        let ca = folder.join("ca.crt");
+        let ca = dir.join("ca.crt");
         std::fs::write(&ca, authority.cert_pem()).unwrap();
         KindlingClient::new("https://127.0.0.1:1", &ca, None).unwrap()
     }
 
     /// Returns test files with their signed manifest, and the public key.
-    fn files() -> (BTreeMap<String, Vec<u8>>, String) {
+    fn signed_files() -> (BTreeMap<String, Vec<u8>>, String) {
         let mut files: BTreeMap<String, Vec<u8>> = ARTIFACTS
             .iter()
             .map(|name| ((*name).to_owned(), name.repeat(1000).into_bytes()))
@@ -197,11 +197,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn broken_connections_are_gone_on_with() {
+    async fn downloads_resume_after_broken_connections() {
         let dir = tempfile::tempdir().unwrap();
-        let (files, key) = files();
+        let (files, key) = signed_files();
         let order = order(serve(files.clone(), 2500), key);
-        let log = everything(&client(dir.path()), &order, dir.path()).await.unwrap();
+        let log = download_all(&client(dir.path()), &order, dir.path()).await.unwrap();
         assert!(log.contains("kernel: 6000 bytes"), "{log}");
         for name in ARTIFACTS {
             assert_eq!(std::fs::read(dir.path().join(name)).unwrap(), files[name]);
@@ -209,15 +209,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_other_byte_anywhere_is_refused() {
+    async fn a_changed_byte_in_any_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let client = client(dir.path());
-        let (files, key) = files();
+        let (files, key) = signed_files();
         for name in files.keys() {
             let mut changed = files.clone();
             changed.get_mut(name).unwrap()[40] ^= 1;
             let order = order(serve(changed, usize::MAX), key.clone());
-            let error = everything(&client, &order, dir.path()).await.unwrap_err();
+            let error = download_all(&client, &order, dir.path()).await.unwrap_err();
             assert!(error.to_string().contains("signed"), "{name}: {error:#}");
         }
     }

@@ -8,12 +8,12 @@ use kindling_client::metal::{Devices, Disk, DiskIds, Facts, Interface};
 use crate::disk;
 
 /// The unit in which sysfs reports disk sizes, regardless of the disk's sector size.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 /// Header size of the VPD page that holds a SCSI or SATA disk's serial number (SPC-4 section 7.8.14).
-const PAGE_HEADER: usize = 4;
+const VPD_HEADER_BYTES: usize = 4;
 /// Kindling stores only this many trailing characters of an identifier, so serial numbers are truncated in
 /// the same way here.
-const MAX_ID: usize = 100;
+const MAX_ID_CHARS: usize = 100;
 
 /// The paths of the kernel's file systems. Tests point them at a temporary directory.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(crate) struct Host {
 
 /// A disk of this machine: its inventory entry and its device file.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct LocalDisk {
     pub(crate) disk: Disk,
     pub(crate) device: PathBuf,
     /// False for disks with 4 KiB sectors, because a BIOS reads only 512-byte sectors.
@@ -33,7 +33,7 @@ pub(crate) struct Found {
 }
 
 /// Reads a sysfs attribute without its padding. Returns an empty string if the file is unreadable.
-fn word(path: &Path) -> String {
+fn read_attribute(path: &Path) -> String {
     fs::read_to_string(path)
         .unwrap_or_default()
         .trim()
@@ -43,29 +43,29 @@ fn word(path: &Path) -> String {
 
 /// Reads the serial number of the disk whose sysfs directory is `dir`. Its location depends on the type of
 /// disk.
-fn serial(folder: &Path) -> String {
+fn read_serial(dir: &Path) -> String {
     let page = || {
-        let page = fs::read(folder.join("device/vpd_pg80")).unwrap_or_default();
-        let text = page.get(PAGE_HEADER..).unwrap_or_default();
+        let page = fs::read(dir.join("device/vpd_pg80")).unwrap_or_default();
+        let text = page.get(VPD_HEADER_BYTES..).unwrap_or_default();
         String::from_utf8_lossy(text).trim_matches(['\0', ' ']).to_owned()
     };
     // In order: virtio; NVMe and MMC; SCSI and SATA; and the WWID for disks without a serial number.
-    let all = [
-        word(&folder.join("serial")),
-        word(&folder.join("device/serial")),
+    let candidates = [
+        read_attribute(&dir.join("serial")),
+        read_attribute(&dir.join("device/serial")),
         page(),
-        word(&folder.join("wwid")),
-        word(&folder.join("device/wwid")),
+        read_attribute(&dir.join("wwid")),
+        read_attribute(&dir.join("device/wwid")),
     ];
-    all.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
+    candidates.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
 }
 
 impl Host {
     pub(crate) fn real() -> Self {
-        Self::below(Path::new("/"))
+        Self::with_root(Path::new("/"))
     }
 
-    pub(crate) fn below(root: &Path) -> Self {
+    pub(crate) fn with_root(root: &Path) -> Self {
         Self {
             sys: root.join("sys"),
             proc: root.join("proc"),
@@ -75,7 +75,7 @@ impl Host {
 
     /// Lists the machine's fixed physical disks, without removable media and virtual devices such as RAID
     /// arrays.
-    pub(crate) fn disks(&self) -> Vec<Found> {
+    pub(crate) fn disks(&self) -> Vec<LocalDisk> {
         let Ok(entries) = fs::read_dir(self.sys.join("block")) else {
             return vec![];
         };
@@ -83,12 +83,12 @@ impl Host {
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
             .collect();
         names.sort();
-        let mut disks: Vec<Found> = names.iter().filter_map(|name| self.disk(name)).collect();
+        let mut disks: Vec<LocalDisk> = names.iter().filter_map(|name| self.disk(name)).collect();
         // The namespaces of an NVMe drive share its serial number, and some disks have none. Identify such
         // disks by their WWID, or failing that, by their bus path.
         for fallback in [Self::wwid, Self::bus_path] {
-            let serials: Vec<String> = disks.iter().map(|found| found.disk.serial.clone()).collect();
-            for Found { disk, .. } in &mut disks {
+            let serials: Vec<String> = disks.iter().map(|local_disk| local_disk.disk.serial.clone()).collect();
+            for LocalDisk { disk, .. } in &mut disks {
                 if disk.serial.is_empty()
                     || serials.iter().filter(|serial| **serial == disk.serial).count() > 1
                 {
@@ -96,8 +96,8 @@ impl Host {
                 }
             }
         }
-        for Found { disk, .. } in &mut disks {
-            let excess = disk.serial.chars().count().saturating_sub(MAX_ID);
+        for LocalDisk { disk, .. } in &mut disks {
+            let excess = disk.serial.chars().count().saturating_sub(MAX_ID_CHARS);
             disk.serial = disk
                 .serial
                 .chars()
@@ -128,7 +128,7 @@ impl Host {
             .filter_map(|entry| {
                 Some(Interface {
                     name: entry.file_name().into_string().ok()?,
-                    mac: word(&entry.path().join("address")).parse().ok()?,
+                    mac: read_attribute(&entry.path().join("address")).parse().ok()?,
                 })
             })
             .collect();
@@ -140,7 +140,7 @@ impl Host {
     }
 
     fn wwid(&self, name: &str) -> Option<String> {
-        let files = ["wwid", "device/wwid"].map(|file| word(&self.sys.join("block").join(name).join(file)));
+        let files = ["wwid", "device/wwid"].map(|file| read_attribute(&self.sys.join("block").join(name).join(file)));
         files.into_iter().find(|wwid| !wwid.is_empty())
     }
 
@@ -148,14 +148,14 @@ impl Host {
     /// NVMe namespace. The kernel's host and device numbers are omitted, because they can change between
     /// boots.
     fn bus_path(&self, name: &str) -> Option<String> {
-        let folder = self.sys.join("block").join(name);
-        let device = folder.join("device").canonicalize().ok()?;
+        let dir = self.sys.join("block").join(name);
+        let device = dir.join("device").canonicalize().ok()?;
         let part = |path: &Path| path.file_name()?.to_str().map(str::to_owned);
         let is_pci = |part: &String| part.matches(':').count() == 2 && part.contains('.');
         let pci = device.ancestors().filter_map(part).find(is_pci)?;
         let port = device.ancestors().find_map(|path| {
             let port = part(path).filter(|part| part.starts_with("ata"))?;
-            Some(word(&path.join("ata_port").join(port).join("port_no")))
+            Some(read_attribute(&path.join("ata_port").join(port).join("port_no")))
         });
         let scsi = part(&device).filter(|part| part.matches(':').count() == 3);
         let scsi = scsi.and_then(|address| Some(address.split_once(':')?.1.to_owned()));
@@ -163,7 +163,7 @@ impl Host {
             Some(format!("pci-{pci}")),
             port,
             scsi,
-            Some(word(&folder.join("nsid"))),
+            Some(read_attribute(&dir.join("nsid"))),
         ];
         Some(
             parts
@@ -179,13 +179,13 @@ impl Host {
         self.sys.join("firmware/efi").exists()
     }
 
-    fn disk(&self, name: &str) -> Option<Found> {
-        let folder = self.sys.join("block").join(name);
-        let sectors: u64 = word(&folder.join("size")).parse().ok()?;
-        let part = folder.join("device").exists() && word(&folder.join("removable")) != "1";
+    fn disk(&self, name: &str) -> Option<LocalDisk> {
+        let dir = self.sys.join("block").join(name);
+        let sectors: u64 = read_attribute(&dir.join("size")).parse().ok()?;
+        let is_fixed_disk = dir.join("device").exists() && read_attribute(&dir.join("removable")) != "1";
         // The kernel also lists the boot areas of flash cards and the individual paths of dual-port NVMe
         // drives as disks.
-        if !part || sectors == 0 || name.contains("boot") || word(&folder.join("hidden")) == "1" {
+        if !is_fixed_disk || sectors == 0 || name.contains("boot") || read_attribute(&dir.join("hidden")) == "1" {
             return None;
         }
         let device = self.dev.join(name);
@@ -195,13 +195,13 @@ impl Host {
         if mounts.lines().any(is_medium) {
             return None;
         }
-        Some(Found {
-            is_bios_bootable: word(&folder.join("queue/logical_block_size")) != "4096",
+        Some(LocalDisk {
+            is_bios_bootable: read_attribute(&dir.join("queue/logical_block_size")) != "4096",
             disk: Disk {
                 name: name.to_owned(),
-                serial: serial(&folder),
-                model: word(&folder.join("device/model")),
-                size_bytes: sectors.saturating_mul(SECTOR),
+                serial: read_serial(&dir),
+                model: read_attribute(&dir.join("device/model")),
+                size_bytes: sectors.saturating_mul(SECTOR_BYTES),
                 // An unreadable disk may hold data, so it counts as in use.
                 in_use: !disk::is_blank(&device).unwrap_or(false),
             },
@@ -211,7 +211,7 @@ impl Host {
 
     /// Collects the hardware inventory that an administrator sees before approving the machine.
     pub(crate) fn facts(&self) -> Facts {
-        let about = |name: &str| word(&self.sys.join("class/dmi/id").join(name));
+        let read_dmi = |name: &str| read_attribute(&self.sys.join("class/dmi/id").join(name));
         let memory = fs::read_to_string(self.proc.join("meminfo")).unwrap_or_default();
         let kib = memory
             .lines()
@@ -220,14 +220,14 @@ impl Host {
         let cpus = fs::read_to_string(self.proc.join("cpuinfo")).unwrap_or_default();
         let cpus = cpus.lines().filter(|line| line.starts_with("processor")).count();
         Facts {
-            model: format!("{} {}", about("sys_vendor"), about("product_name"))
+            model: format!("{} {}", read_dmi("sys_vendor"), read_dmi("product_name"))
                 .trim()
                 .to_owned(),
-            serial: about("product_serial"),
+            serial: read_dmi("product_serial"),
             firmware: if self.is_uefi() { "uefi" } else { "bios" }.to_owned(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
             memory_bytes: kib.unwrap_or(0) << 10,
-            disks: self.disks().into_iter().map(|found| found.disk).collect(),
+            disks: self.disks().into_iter().map(|local_disk| local_disk.disk).collect(),
         }
     }
 }
@@ -237,20 +237,20 @@ pub(crate) mod tests {
     use super::*;
 
     /// Writes `files` under `root`, and returns a `Host` that reads them.
-    pub(crate) fn machine(root: &Path, files: &[(&str, &[u8])]) -> Host {
+    pub(crate) fn fake_host(root: &Path, files: &[(&str, &[u8])]) -> Host {
         for (path, contents) in files {
             let path = root.join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, contents).unwrap();
         }
-        Host::below(root)
+        Host::with_root(root)
     }
 
     #[test]
-    fn a_shared_or_missing_serial_number_gives_way_to_the_wwid_or_the_path() {
+    fn a_shared_or_missing_serial_number_falls_back_to_the_wwid_or_the_path() {
         let dir = tempfile::tempdir().unwrap();
         let sata = "sys/devices/pci0000:00/0000:00:1f.2/ata7";
-        let host = machine(
+        let host = fake_host(
             dir.path(),
             &[
                 ("sys/block/nvme0n1/size", b"8"),
@@ -266,7 +266,7 @@ pub(crate) mod tests {
         );
         let device = dir.path().join(sata).join("host6/target6:0:0/6:0:0:0");
         std::os::unix::fs::symlink(device, dir.path().join("sys/block/sda/device")).unwrap();
-        let serials: Vec<String> = host.disks().into_iter().map(|found| found.disk.serial).collect();
+        let serials: Vec<String> = host.disks().into_iter().map(|local_disk| local_disk.disk.serial).collect();
         assert_eq!(serials, ["eui.01", "eui.02", "pci-0000:00:1f.2-2-0:0:0"]);
         let devices = host.devices(&host.facts().disks);
         assert_eq!(devices.ids_of("nvme0n2"), ["eui.02"]);
@@ -274,9 +274,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn disks_are_known_by_their_serial_numbers() {
+    fn disks_are_identified_by_their_serial_numbers() {
         let dir = tempfile::tempdir().unwrap();
-        let host = machine(
+        let host = fake_host(
             dir.path(),
             &[
                 ("sys/block/vda/size", b"8\n"),
@@ -329,7 +329,7 @@ pub(crate) mod tests {
     #[test]
     fn a_second_path_or_a_boot_area_is_not_a_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let host = machine(
+        let host = fake_host(
             dir.path(),
             &[
                 ("sys/block/mmcblk0/size", b"8"),
@@ -341,7 +341,7 @@ pub(crate) mod tests {
                 ("sys/block/nvme0c0n1/hidden", b"1"),
             ],
         );
-        let names = Vec::from_iter(host.disks().into_iter().map(|found| found.disk.name));
+        let names = Vec::from_iter(host.disks().into_iter().map(|local_disk| local_disk.disk.name));
         assert_eq!(names, ["mmcblk0"]);
     }
 }

@@ -12,37 +12,37 @@ use kindling_client::metal::layout::Layout;
 use kindling_client::metal::{Claim, Order, Outcome, Report, Step};
 
 use crate::host::Host;
-use crate::storage::{Storage, with_serial};
+use crate::storage::{Storage, find_by_serial};
 use crate::system::{self, System};
-use crate::talk::patiently;
+use crate::talk::with_retries;
 use crate::{disk, fetch};
 
 /// The lease that the image's DHCP client obtained. Its address becomes the node's address, unless the layout
 /// sets a static one.
-const LEASE: &str = "/run/network";
+const DHCP_LEASE_FILE: &str = "/run/network";
 
 /// Installs or erases this machine, and reports the progress to Kindling.
 pub(crate) struct Installer<'a> {
     pub(crate) host: &'a Host,
     pub(crate) kindling: &'a KindlingClient,
     /// `ADDRESS:PORT` of the Kindling server through which the installed system will join.
-    pub(crate) at: &'a str,
+    pub(crate) kindling_address: &'a str,
     pub(crate) claim: Claim,
     /// In-memory directory for the downloaded files.
-    pub(crate) memory: &'a Path,
+    pub(crate) download_dir: &'a Path,
 }
 
 impl Installer<'_> {
     /// Runs all installation steps, from verifying the manifest to making the disks bootable.
     pub(crate) async fn install(&self, order: &Order, layout: &Layout) -> Result<()> {
-        self.step(Step::Verify, async {
-            Ok(((), fetch::everything(self.kindling, order, self.memory).await?))
+        self.run_step(Step::Verify, async {
+            Ok(((), fetch::download_all(self.kindling, order, self.download_dir).await?))
         })
         .await?;
         let storage = self
-            .step(Step::Disk, async {
+            .run_step(Step::Disk, async {
                 layout.validate()?;
-                system::release()?;
+                system::unmount_all()?;
                 let storage = Storage::select(self.host, &order.disk, layout, order.wipe)?;
                 let log = storage.describe();
                 Ok((storage, log))
@@ -53,54 +53,54 @@ impl Installer<'_> {
             machine: &self.claim.machine,
             layout,
             storage: &storage,
-            files: self.memory,
-            image: system::image_id(self.memory)?,
+            files: self.download_dir,
+            image: system::image_id(self.download_dir)?,
         };
-        self.step(Step::Partition, async {
+        self.run_step(Step::Partition, async {
             Ok(((), storage.partition(Some(&self.claim.secret))?))
         })
         .await?;
-        self.step(Step::Format, async { Ok(((), storage.format()?)) })
+        self.run_step(Step::Format, async { Ok(((), storage.format()?)) })
             .await?;
-        self.step(Step::Copy, async { Ok(((), system.unpack()?)) })
+        self.run_step(Step::Copy, async { Ok(((), system.unpack()?)) })
             .await?;
-        self.step(Step::Configure, async {
-            let lease = fs::read_to_string(LEASE).with_context(|| format!("cannot read `{LEASE}`"))?;
-            let folder = system.configure(&lease, &format!("KINDLING={}\n", self.at))?;
-            fs::write(folder.join(kindling_client::os::KEY_FILE), &order.key)?;
+        self.run_step(Step::Configure, async {
+            let lease = fs::read_to_string(DHCP_LEASE_FILE).with_context(|| format!("cannot read `{DHCP_LEASE_FILE}`"))?;
+            let config_dir = system.configure(&lease, &format!("KINDLING={}\n", self.kindling_address))?;
+            fs::write(config_dir.join(kindling_client::os::KEY_FILE), &order.key)?;
             // The join token is written last, to a file that only root can read.
-            let made = patiently(async || self.kindling.claim_token(&self.claim).await).await?;
-            write_private(&folder.join("token"), made.token.as_bytes())?;
+            let join_token = with_retries(async || self.kindling.claim_token(&self.claim).await).await?;
+            write_private(&config_dir.join("token"), join_token.token.as_bytes())?;
             Ok(((), String::new()))
         })
         .await?;
-        self.step(Step::Boot, async {
+        self.run_step(Step::Boot, async {
             Ok(((), system.make_bootable(&order.kernel_args, self.host.is_uefi())?))
         })
         .await?;
-        self.step(Step::Finish, async { Ok((system::release()?, String::new())) })
+        self.run_step(Step::Finish, async { Ok((system::unmount_all()?, String::new())) })
             .await?;
         // Remove the secret only after Kindling has recorded the last step. If power fails before that, the
         // machine needs the secret to authenticate again.
-        storage.forget()
+        storage.remove_secret()
     }
 
     /// Zeroes the disks that an earlier installation has written to. If one disk fails, the others are still
     /// erased.
     pub(crate) async fn erase(&self, serials: &[String]) -> Result<()> {
-        self.step(Step::Erase, async {
-            system::release()?;
+        self.run_step(Step::Erase, async {
+            system::unmount_all()?;
             let mut log = vec![];
             let mut failed = false;
             for serial in serials {
-                let zeroed = with_serial(self.host.disks(), serial).and_then(|found| {
-                    disk::zero(&found.device).context("cannot zero the disk")?;
-                    Ok(format!("zeroed all {} bytes", found.disk.size_bytes))
+                let result = find_by_serial(self.host.disks(), serial).and_then(|local_disk| {
+                    disk::zero(&local_disk.device).context("cannot zero the disk")?;
+                    Ok(format!("zeroed all {} bytes", local_disk.disk.size_bytes))
                 });
-                failed |= zeroed.is_err();
+                failed |= result.is_err();
                 log.push(format!(
                     "{serial}: {}",
-                    zeroed.unwrap_or_else(|error| format!("{error:#}"))
+                    result.unwrap_or_else(|error| format!("{error:#}"))
                 ));
             }
             ensure!(!failed, "{}", log.join("\n"));
@@ -111,7 +111,7 @@ impl Installer<'_> {
 
     /// Reports the start of a step, runs it, and reports its outcome. `work` returns a value and the step's
     /// log text.
-    async fn step<T>(&self, step: Step, work: impl Future<Output = Result<(T, String)>>) -> Result<T> {
+    async fn run_step<T>(&self, step: Step, work: impl Future<Output = Result<(T, String)>>) -> Result<T> {
         self.report(step, Outcome::Begun, String::new()).await?;
         match work.await {
             Ok((value, log)) => {
@@ -133,6 +133,6 @@ impl Installer<'_> {
             outcome,
             log,
         };
-        Ok(patiently(async || self.kindling.report(&report).await).await?)
+        Ok(with_retries(async || self.kindling.report(&report).await).await?)
     }
 }

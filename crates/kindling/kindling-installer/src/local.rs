@@ -16,9 +16,9 @@ use crate::storage::Storage;
 use crate::system::{self, System};
 
 /// Mount point of the ISO image, set up by the image's `/init`.
-const MEDIUM: &str = "/run/iso";
+const ISO_MOUNT_POINT: &str = "/run/iso";
 /// Directory in which the new node keeps the image's files for `hearth metal publish`.
-const PUBLISHABLE: &str = "usr/share/hearth/metal";
+const PUBLISH_DIR: &str = "usr/share/hearth/metal";
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -102,20 +102,20 @@ impl Install {
 
 pub(crate) fn run(command: Command, command_line: &Path) -> Result<()> {
     let host = Host::real();
-    let Command::Install(wanted) = command else {
-        list(&host);
+    let Command::Install(args) = command else {
+        list_devices(&host);
         return Ok(());
     };
-    install(&host, &wanted, &fs::read_to_string(command_line)?)?;
+    install(&host, &args, &fs::read_to_string(command_line)?)?;
     println!(
         "hearth: {} is installed; remove the medium and press Enter to reboot",
-        wanted.name
+        args.name
     );
     std::io::stdin().read_line(&mut String::new())?;
     restart()
 }
 
-fn list(host: &Host) {
+fn list_devices(host: &Host) {
     let facts = host.facts();
     let devices = host.devices(&facts.disks);
     println!("Disks:");
@@ -126,73 +126,73 @@ fn list(host: &Host) {
         println!("  {}: {gib} GiB, {contents}, {ids} {}", disk.serial, disk.model);
     }
     println!("Interfaces:");
-    for found in &devices.interfaces {
-        println!("  {}: {}", found.name, found.mac);
+    for nic in &devices.interfaces {
+        println!("  {}: {}", nic.name, nic.mac);
     }
 }
 
-fn install(host: &Host, wanted: &Install, command_line: &str) -> Result<()> {
+fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
     let facts = host.facts();
     let devices = host.devices(&facts.disks);
-    let machine = match (&wanted.interface, devices.interfaces.as_slice()) {
+    let machine = match (&args.interface, devices.interfaces.as_slice()) {
         (Some(id), _) => interface(id, &devices)?,
         (None, [only]) => &only.mac,
-        (None, all) => bail!(
+        (None, interfaces) => bail!(
             "this machine has {} network interfaces; choose one with --interface",
-            all.len()
+            interfaces.len()
         ),
     };
     ensure!(
-        wanted.domain.contains('.')
-            && wanted
+        args.domain.contains('.')
+            && args
                 .domain
                 .split('.')
                 .all(|label| label.parse::<Name>().is_ok()),
         "`{}` is not a domain name such as `hearth.internal`",
-        wanted.domain
+        args.domain
     );
-    let boot = &usable_disk(&wanted.disk, &facts, &devices)?.serial;
-    let layout = wanted.layout().resolve(boot, machine, &facts, &devices)?;
-    let storage = Storage::select(host, boot, &layout, wanted.wipe)?;
+    let boot = &usable_disk(&args.disk, &facts, &devices)?.serial;
+    let layout = args.layout().resolve(boot, machine, &facts, &devices)?;
+    let storage = Storage::select(host, boot, &layout, args.wipe)?;
     println!("{}\nhearth: verifying the medium", storage.describe());
     program::run(
         "sh",
-        &["-c", &format!("cd {MEDIUM} && sha256sum -c SHA256SUMS")],
+        &["-c", &format!("cd {ISO_MOUNT_POINT} && sha256sum -c SHA256SUMS")],
         "",
     )
     .context("the medium is missing or damaged; nothing was written")?;
 
     let system = System {
-        node: &wanted.name,
+        node: &args.name,
         machine,
         layout: &layout,
         storage: &storage,
-        files: Path::new(MEDIUM),
-        image: system::image_id(Path::new(MEDIUM))?,
+        files: Path::new(ISO_MOUNT_POINT),
+        image: system::image_id(Path::new(ISO_MOUNT_POINT))?,
     };
     println!("hearth: partitioning");
-    system::release()?;
+    system::unmount_all()?;
     storage.partition(None)?;
     storage.format()?;
     println!("hearth: copying");
     system.unpack()?;
-    system.configure("", &format!("BEGIN=yes\nDOMAIN={}\n", wanted.domain))?;
-    let copies = Path::new(system::SLOTS).join(&system.image).join(PUBLISHABLE);
-    fs::create_dir_all(&copies)?;
+    system.configure("", &format!("BEGIN=yes\nDOMAIN={}\n", args.domain))?;
+    let publish_dir = Path::new(system::SLOTS_DIR).join(&system.image).join(PUBLISH_DIR);
+    fs::create_dir_all(&publish_dir)?;
     for name in ARTIFACTS {
-        fs::copy(system.files.join(name), copies.join(name))
+        fs::copy(system.files.join(name), publish_dir.join(name))
             .with_context(|| format!("cannot copy `{name}`"))?;
     }
     // The installed system inherits the kernel arguments, except those that are specific to booting the ISO.
-    let is_own = |word: &str| {
+    let is_iso_argument = |word: &str| {
         ["hearth.iso=", "initrd=", "BOOT_IMAGE="]
             .iter()
-            .any(|own| word.starts_with(own))
+            .any(|prefix| word.starts_with(prefix))
     };
     let arguments: Vec<&str> = command_line
         .split_whitespace()
-        .filter(|word| !is_own(word))
+        .filter(|word| !is_iso_argument(word))
         .collect();
     println!("{}", system.make_bootable(&arguments.join(" "), host.is_uefi())?);
-    system::release()
+    system::unmount_all()
 }

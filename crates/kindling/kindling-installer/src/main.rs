@@ -54,11 +54,11 @@ use program::restart;
 use settings::Settings;
 
 /// Interval between polls while Kindling is unreachable or the machine awaits approval.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a failed attempt.
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// In-memory directory for downloaded files. Its contents are lost at reboot.
-const MEMORY: &str = "/run/hearth";
+const RAM_DIR: &str = "/run/hearth";
 
 #[derive(Parser)]
 #[command(
@@ -99,7 +99,7 @@ fn new_secret() -> String {
 }
 
 /// Prints the machine's MAC address and fingerprint on the console, so that an administrator can identify it.
-fn introduce(claim: &Claim) {
+fn print_identity(claim: &Claim) {
     println!(
         "hearth: machine {}, fingerprint {}",
         claim.machine,
@@ -115,45 +115,45 @@ async fn run(command_line: &Path) -> Result<()> {
     let host = Host::real();
     // An interrupted installation leaves its secret on the disks. Reusing the secret keeps the approval
     // valid.
-    let mut recalled = host.disks().iter().find_map(|found| disk::recall(&found.device));
+    let mut saved_secret = host.disks().iter().find_map(|local_disk| disk::read_secret(&local_disk.device));
     let claim = Claim {
         machine: settings.machine.clone(),
-        secret: recalled.clone().unwrap_or_else(new_secret),
+        secret: saved_secret.clone().unwrap_or_else(new_secret),
     };
-    introduce(&claim);
+    print_identity(&claim);
     let mut installer = Installer {
         host: &host,
         kindling: &kindling,
-        at: &settings.kindling,
+        kindling_address: &settings.kindling,
         claim,
-        memory: Path::new(MEMORY),
+        download_dir: Path::new(RAM_DIR),
     };
-    let mut said = String::new();
+    let mut last_status = String::new();
     loop {
-        let (words, pause) = match next(&installer).await {
-            Ok(Some(words)) => {
+        let (status, delay) = match run_next_action(&installer).await {
+            Ok(Some(status)) => {
                 // There is no installation to resume. Replace a secret that came from a disk, because a
                 // previous user of the machine may know it.
-                if recalled.take().is_some() {
+                if saved_secret.take().is_some() {
                     installer.claim.secret = new_secret();
-                    introduce(&installer.claim);
+                    print_identity(&installer.claim);
                 }
-                (words, LOOK)
+                (status, POLL_INTERVAL)
             }
             Ok(None) => return restart(),
-            Err(error) => (format!("{error:#}; retrying"), RETRY),
+            Err(error) => (format!("{error:#}; retrying"), RETRY_DELAY),
         };
-        if words != said {
-            println!("hearth: {words}");
-            said = words;
+        if status != last_status {
+            println!("hearth: {status}");
+            last_status = status;
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
 /// Registers with Kindling and performs the action that it returns. Returns a status line for the console, or
 /// `None` if the machine must reboot.
-async fn next(installer: &Installer<'_>) -> Result<Option<String>> {
+async fn run_next_action(installer: &Installer<'_>) -> Result<Option<String>> {
     match register(installer).await? {
         Action::Wait => Ok(Some(format!(
             "waiting for `hearth metal approve {} --as NODE`",
@@ -209,19 +209,19 @@ async fn register(installer: &Installer<'_>) -> Result<Action> {
 /// downloaded that CA's certificate.
 async fn connect(settings: &Settings) -> Result<KindlingClient> {
     let url = format!("https://{}", settings.kindling);
-    let mut said = false;
+    let mut has_printed_error = false;
     let authority = loop {
         match kindling_client::authority(&url, &settings.authority).await {
             Ok(authority) => break authority,
-            Err(error) if !said => println!("hearth: {:#}; retrying", anyhow::Error::from(error)),
+            Err(error) if !has_printed_error => println!("hearth: {:#}; retrying", anyhow::Error::from(error)),
             Err(_) => {}
         }
-        said = true;
-        tokio::time::sleep(LOOK).await;
+        has_printed_error = true;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let folder = Path::new(MEMORY);
-    std::fs::create_dir_all(folder).with_context(|| format!("cannot create `{MEMORY}`"))?;
-    let ca = folder.join("ca.crt");
+    let dir = Path::new(RAM_DIR);
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create `{RAM_DIR}`"))?;
+    let ca = dir.join("ca.crt");
     write_private(&ca, authority.as_bytes())?;
     Ok(KindlingClient::new(&url, &ca, None)?)
 }

@@ -7,35 +7,35 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 
 /// Converts a path to a command-line argument.
-pub(crate) fn text(path: &Path) -> String {
+pub(crate) fn path_arg(path: &Path) -> String {
     path.display().to_string()
 }
 
 /// Runs a program with `input` on its standard input, and returns its standard output followed by its
 /// standard error.
 pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> Result<String> {
-    let shown = || format!("`{program} {}`", arguments.join(" "));
+    let command_line = || format!("`{program} {}`", arguments.join(" "));
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("cannot run {}", shown()))?;
+        .with_context(|| format!("cannot run {}", command_line()))?;
     if let Some(mut stdin) = child.stdin.take() {
         // Ignore write errors: a program that reads no input may already have exited.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output()?;
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said).trim().to_owned();
+    let combined_output = [output.stdout, output.stderr].concat();
+    let combined_output = String::from_utf8_lossy(&combined_output).trim().to_owned();
     ensure!(
         output.status.success(),
-        "{} failed ({}): {said}",
-        shown(),
+        "{} failed ({}): {combined_output}",
+        command_line(),
         output.status
     );
-    Ok(said)
+    Ok(combined_output)
 }
 
 /// Flushes the file systems and reboots the machine.
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_fails_is_quoted() {
+    fn the_error_includes_the_output_and_exit_status() {
         assert_eq!(run("cat", &[], "text\n").unwrap(), "text");
         let error = run("sh", &["-c", "echo why >&2; exit 3"], "")
             .unwrap_err()

@@ -17,10 +17,10 @@ pub(crate) struct Settings {
 impl Settings {
     pub(crate) fn parse(command_line: &str) -> Result<Self> {
         let value = |name: &str| {
-            let found = command_line
+            let argument = command_line
                 .split_whitespace()
                 .find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
-            found.with_context(|| {
+            argument.with_context(|| {
                 format!("`{name}=` is missing from the kernel command line; boot with Kindling's iPXE script")
             })
         };
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_boot_script_says_is_read() {
+    fn parses_the_kernel_command_line() {
         let hash = "ab".repeat(32);
         let text = format!(
             "initrd=initrd hearth.kindling=10.0.0.1:8445 hearth.authority={hash} hearth.machine=52-54-00-00-00-07 quiet\n"

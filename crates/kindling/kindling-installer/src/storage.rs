@@ -8,12 +8,12 @@ use anyhow::{Context, Result, bail, ensure};
 use kindling_client::metal::layout::{Layout, RaidLevel};
 
 use crate::disk;
-use crate::host::{Found, Host};
-use crate::program::{run, text};
+use crate::host::{LocalDisk, Host};
+use crate::program::{run, path_arg};
 
 /// How long to wait for the device files of new partitions.
-const DEVICE_LIMIT: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(100);
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first partition of a boot disk, for BIOS and UEFI. `hearth-replace-disk` creates the same partitions.
 const BOOT_PARTITION: &str =
     "name=hearth-boot, size=512MiB, type=C12A7328-F81F-11D2-BA4B-00A0C93EC93B, attrs=LegacyBIOSBootable\n";
@@ -21,9 +21,9 @@ const ROOT_TYPE: &str = "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709";
 const DATA_TYPE: &str = "0FC63DAF-8483-4772-8E79-3D69D8477DE4";
 const RAID_TYPE: &str = "A19D880F-05FC-4D3B-A006-743F0F84911E";
 
-/// Size of the partition for the system slots. Only disks of at least `LEAST_DISK_FOR_SLOTS_MIB` get one.
+/// Size of the partition for the system slots. Only disks of at least `MIN_DISK_FOR_SLOTS_MIB` get one.
 const SLOTS_MIB: u64 = 6 << 10;
-const LEAST_DISK_FOR_SLOTS_MIB: u64 = 16 << 10;
+const MIN_DISK_FOR_SLOTS_MIB: u64 = 16 << 10;
 
 /// The partition for the system slots, which is the last one on an unmirrored boot disk. Without it, the
 /// slots are in the root file system.
@@ -36,10 +36,10 @@ pub(crate) struct SlotPartition {
 }
 
 impl SlotPartition {
-    fn on(disks: &[Found]) -> Option<Self> {
+    fn for_disks(disks: &[LocalDisk]) -> Option<Self> {
         let [only] = disks else { return None };
         let disk_mib = only.disk.size_bytes >> 20;
-        (disk_mib >= LEAST_DISK_FOR_SLOTS_MIB).then(|| Self {
+        (disk_mib >= MIN_DISK_FOR_SLOTS_MIB).then(|| Self {
             device: partition_device(&only.device, 3),
             uuid: new_uuid(),
             // The boot partition and the two copies of the partition table take 514 MiB.
@@ -52,7 +52,7 @@ impl SlotPartition {
 #[derive(Debug)]
 pub(crate) struct Volume {
     is_root: bool,
-    pub(crate) disks: Vec<Found>,
+    pub(crate) disks: Vec<LocalDisk>,
     level: Option<RaidLevel>,
     /// The file system is mounted by UUID, because the disks of an older installation have the same labels.
     pub(crate) uuid: String,
@@ -70,24 +70,24 @@ pub(crate) struct Storage {
 impl Storage {
     /// Finds the approved disks and checks that they may be overwritten. Writes nothing.
     pub(crate) fn select(host: &Host, boot: &str, layout: &Layout, wipe: bool) -> Result<Self> {
-        let present = host.disks();
+        let local_disks = host.disks();
         let mut disks = vec![];
         for serial in layout.disks(boot) {
-            let found = with_serial(present.clone(), &serial)?;
+            let local_disk = find_by_serial(local_disks.clone(), &serial)?;
             ensure!(
-                wipe || !found.disk.in_use,
+                wipe || !local_disk.disk.in_use,
                 "disk `{serial}` is not empty, and --wipe was not given; nothing was written"
             );
-            disks.push(found);
+            disks.push(local_disk);
         }
         let data = disks.split_off(disks.len() - layout.data_disks.len());
-        if let Some(found) = disks
+        if let Some(local_disk) = disks
             .iter()
-            .find(|found| !found.is_bios_bootable && !host.is_uefi())
+            .find(|local_disk| !local_disk.is_bios_bootable && !host.is_uefi())
         {
             bail!(
                 "a BIOS cannot boot from disk `{}`, which has 4 KiB sectors; nothing was written; switch the machine to UEFI",
-                found.disk.serial
+                local_disk.disk.serial
             );
         }
         let mirror = layout.mirror.as_ref().map(|_| RaidLevel::Raid1);
@@ -104,7 +104,7 @@ impl Storage {
     /// Describes the selected disks, one on each line.
     pub(crate) fn describe(&self) -> String {
         let lines = self.volumes().flat_map(|volume| {
-            volume.disks.iter().map(|Found { disk, .. }| {
+            volume.disks.iter().map(|LocalDisk { disk, .. }| {
                 let label = volume.label();
                 format!(
                     "{} ({}, {} bytes): {label}",
@@ -116,14 +116,14 @@ impl Storage {
     }
 
     /// Replaces the partition tables. Saves the installer's `secret` on each disk, where it stays until
-    /// [`Storage::forget`].
+    /// [`Storage::remove_secret`].
     pub(crate) fn partition(&self, secret: Option<&str>) -> Result<String> {
         let mut log = vec![];
         for volume in self.volumes() {
-            for Found { device, .. } in &volume.disks {
+            for LocalDisk { device, .. } in &volume.disks {
                 disk::erase(device)?;
                 if let Some(secret) = secret {
-                    disk::remember(device, secret)?;
+                    disk::save_secret(device, secret)?;
                 }
                 log.push(volume.partition(device)?);
             }
@@ -137,18 +137,18 @@ impl Storage {
         Ok(logs?.join("\n"))
     }
 
-    pub(crate) fn forget(&self) -> Result<()> {
-        for found in self.volumes().flat_map(|volume| &volume.disks) {
-            disk::forget(&found.device).context("cannot remove the installer's secret from the disk")?;
+    pub(crate) fn remove_secret(&self) -> Result<()> {
+        for local_disk in self.volumes().flat_map(|volume| &volume.disks) {
+            disk::remove_secret(&local_disk.device).context("cannot remove the installer's secret from the disk")?;
         }
         Ok(())
     }
 }
 
 impl Volume {
-    fn new(is_root: bool, disks: Vec<Found>, level: Option<RaidLevel>) -> Self {
+    fn new(is_root: bool, disks: Vec<LocalDisk>, level: Option<RaidLevel>) -> Self {
         Self {
-            slots: SlotPartition::on(&disks).filter(|_| is_root),
+            slots: SlotPartition::for_disks(&disks).filter(|_| is_root),
             is_root,
             disks,
             level,
@@ -162,7 +162,7 @@ impl Volume {
     }
 
     /// Returns the UUID of the volume's RAID array, if it has one.
-    pub(crate) fn array(&self) -> Option<&str> {
+    pub(crate) fn array_uuid(&self) -> Option<&str> {
         self.level.map(|_| self.raid_uuid.as_str())
     }
 
@@ -172,7 +172,7 @@ impl Volume {
     }
 
     fn members(&self) -> Vec<String> {
-        let members = self.disks.iter().map(|found| text(&self.member(&found.device)));
+        let members = self.disks.iter().map(|local_disk| path_arg(&self.member(&local_disk.device)));
         members.collect()
     }
 
@@ -186,12 +186,12 @@ impl Volume {
     }
 
     fn partition(&self, device: &Path) -> Result<String> {
-        let (first, plain) = if self.is_root {
+        let (boot_partition, non_raid_type) = if self.is_root {
             (BOOT_PARTITION, ROOT_TYPE)
         } else {
             ("", DATA_TYPE)
         };
-        let kind = self.level.map_or(plain, |_| RAID_TYPE);
+        let partition_type = self.level.map_or(non_raid_type, |_| RAID_TYPE);
         let slots = self.slots.as_ref().map(|slots| {
             format!(
                 ", size={}MiB\nname=hearth-system, type={DATA_TYPE}",
@@ -199,23 +199,23 @@ impl Volume {
             )
         });
         let table = format!(
-            "label: gpt\n{first}name={}, type={kind}{}\n",
+            "label: gpt\n{boot_partition}name={}, type={partition_type}{}\n",
             self.label(),
             slots.unwrap_or_default()
         );
         let log = run(
             "sfdisk",
-            &["--wipe", "always", "--wipe-partitions", "always", &text(device)],
+            &["--wipe", "always", "--wipe-partitions", "always", &path_arg(device)],
             &table,
         )?;
         let member = self.member(device);
-        let begin = Instant::now();
+        let start = Instant::now();
         while !member.exists() {
             ensure!(
-                begin.elapsed() < DEVICE_LIMIT,
+                start.elapsed() < DEVICE_TIMEOUT,
                 "timed out waiting for the new partition devices"
             );
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         // The new partition may start at an old LVM or RAID signature that no partition table listed.
         disk::erase(&member)?;
@@ -244,7 +244,7 @@ impl Volume {
         }
         if let Some(slots) = &self.slots {
             disk::erase(&slots.device)?;
-            log += &make_ext4(&text(&slots.device), "hearth-system", &slots.uuid)?;
+            log += &make_ext4(&path_arg(&slots.device), "hearth-system", &slots.uuid)?;
         }
         Ok(log + &make_ext4(&device, self.label(), &self.uuid)?)
     }
@@ -275,42 +275,42 @@ pub(crate) fn stop_arrays() -> Result<()> {
 
 /// Returns the only disk with this serial number. Fails if there are none or several, so that no disk is
 /// overwritten by mistake.
-pub(crate) fn with_serial(disks: Vec<Found>, serial: &str) -> Result<Found> {
-    let there: Vec<String> = disks
+pub(crate) fn find_by_serial(disks: Vec<LocalDisk>, serial: &str) -> Result<LocalDisk> {
+    let available: Vec<String> = disks
         .iter()
-        .map(|found| format!("`{}` ({})", found.disk.serial, found.disk.name))
+        .map(|local_disk| format!("`{}` ({})", local_disk.disk.serial, local_disk.disk.name))
         .collect();
-    let mut same = disks.into_iter().filter(|found| found.disk.serial == serial);
-    match (same.next(), same.next()) {
-        (Some(found), None) if !serial.is_empty() => Ok(found),
+    let mut matching = disks.into_iter().filter(|local_disk| local_disk.disk.serial == serial);
+    match (matching.next(), matching.next()) {
+        (Some(local_disk), None) if !serial.is_empty() => Ok(local_disk),
         (Some(_), Some(_)) => bail!("several disks have the serial number `{serial}`; nothing was written"),
         _ => bail!(
             "there is no disk with the serial number `{serial}`; nothing was written; available disks: {}",
-            there.join(", ")
+            available.join(", ")
         ),
     }
 }
 
 /// Returns the device file of a partition, such as `sda1` or `nvme0n1p1`.
 pub(crate) fn partition_device(device: &Path, number: u32) -> PathBuf {
-    let name = text(device);
-    let between = if name.ends_with(|c: char| c.is_ascii_digit()) {
+    let name = path_arg(device);
+    let separator = if name.ends_with(|c: char| c.is_ascii_digit()) {
         "p"
     } else {
         ""
     };
-    PathBuf::from(format!("{name}{between}{number}"))
+    PathBuf::from(format!("{name}{separator}{number}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::tests::machine;
+    use crate::host::tests::fake_host;
 
     #[test]
-    fn only_the_disk_that_was_approved_is_taken() {
+    fn only_the_approved_disk_is_selected() {
         let dir = tempfile::tempdir().unwrap();
-        let host = machine(
+        let host = fake_host(
             dir.path(),
             &[
                 ("sys/block/sda/size", b"8"),
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_have_names_by_the_kind_of_disk() {
+    fn partition_names_depend_on_the_disk_name() {
         for (device, expected) in [
             ("/dev/sda", "/dev/sda2"),
             ("/dev/nvme0n1", "/dev/nvme0n1p2"),

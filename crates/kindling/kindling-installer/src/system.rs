@@ -12,13 +12,13 @@ use kindling_client::release::Release;
 use sha2::{Digest, Sha256};
 
 use crate::boot;
-use crate::program::{run, text};
+use crate::program::{run, path_arg};
 use crate::storage::{self, Storage};
 
 /// Mount point of the new root file system.
-const ROOT: &str = "/run/hearth/root";
+const ROOT_MOUNT_POINT: &str = "/run/hearth/root";
 /// Directory of the system slots in the new root file system.
-pub(crate) const SLOTS: &str = "/run/hearth/root/system";
+pub(crate) const SLOTS_DIR: &str = "/run/hearth/root/system";
 
 /// A system to install on formatted disks.
 pub(crate) struct System<'a> {
@@ -45,14 +45,14 @@ pub(crate) fn image_id(files: &Path) -> Result<String> {
 impl System<'_> {
     /// Mounts the file systems and unpacks the image into the first slot.
     pub(crate) fn unpack(&self) -> Result<String> {
-        fs::create_dir_all(ROOT)?;
-        run("mount", &["-t", "ext4", &self.storage.root.device(), ROOT], "")?;
+        fs::create_dir_all(ROOT_MOUNT_POINT)?;
+        run("mount", &["-t", "ext4", &self.storage.root.device(), ROOT_MOUNT_POINT], "")?;
         if let Some(slots) = &self.storage.root.slots {
-            fs::create_dir_all(SLOTS)?;
-            run("mount", &["-t", "ext4", &text(&slots.device), SLOTS], "")?;
+            fs::create_dir_all(SLOTS_DIR)?;
+            run("mount", &["-t", "ext4", &path_arg(&slots.device), SLOTS_DIR], "")?;
         }
-        let root = format!("HEARTH_OS_ROOT={ROOT}");
-        let archive = text(&self.files.join(SYSTEM));
+        let root = format!("HEARTH_OS_ROOT={ROOT_MOUNT_POINT}");
+        let archive = path_arg(&self.files.join(SYSTEM));
         run("env", &[&root, "hearth-os", "unpack", &self.image, &archive], "")
     }
 
@@ -60,34 +60,34 @@ impl System<'_> {
     /// lease, and `cluster` those that say how to join or create the cluster.
     pub(crate) fn configure(&self, lease: &str, cluster: &str) -> Result<PathBuf> {
         // This directory holds the node's own layer of `/etc`.
-        let root = Path::new(ROOT).join("var/lib/hearth-os");
-        let folder = root.join("etc/hearth");
-        fs::create_dir_all(&folder)?;
+        let root = Path::new(ROOT_MOUNT_POINT).join("var/lib/hearth-os");
+        let config_dir = root.join("etc/hearth");
+        fs::create_dir_all(&config_dir)?;
         fs::write(root.join("etc/hostname"), format!("{}\n", self.node))?;
         let data = self.storage.data.as_ref();
-        let machine = variables([
+        let machine = shell_variables([
             ("NODE", Some(self.node.to_string())),
             ("MAC", Some(self.machine.with_colons())),
             ("DATA_UUID", data.map(|data| data.uuid.clone())),
-            ("DATA_RAID", data.and_then(|data| data.array()).map(str::to_owned)),
+            ("DATA_RAID", data.and_then(|data| data.array_uuid()).map(str::to_owned)),
         ]);
-        fs::write(folder.join("machine"), machine + cluster)?;
-        fs::write(folder.join("network"), lease.to_owned() + &network(self.layout))?;
-        Ok(folder)
+        fs::write(config_dir.join("machine"), machine + cluster)?;
+        fs::write(config_dir.join("network"), lease.to_owned() + &network_overrides(self.layout))?;
+        Ok(config_dir)
     }
 
     /// Installs the boot loaders. The kernel arguments are `base_args`, adjusted for the storage and the
     /// layout.
-    pub(crate) fn make_bootable(&self, given: &str, is_uefi: bool) -> Result<String> {
+    pub(crate) fn make_bootable(&self, base_args: &str, is_uefi: bool) -> Result<String> {
         let root = &self.storage.root;
         let mut arguments = vec![format!("hearth.root=UUID={}", root.uuid)];
-        arguments.extend(root.array().map(|uuid| format!("hearth.raid={uuid}")));
+        arguments.extend(root.array_uuid().map(|uuid| format!("hearth.raid={uuid}")));
         arguments.extend(
             root.slots
                 .as_ref()
                 .map(|slots| format!("hearth.system=UUID={}", slots.uuid)),
         );
-        arguments.extend(kernel_arguments(given, self.layout));
+        arguments.extend(kernel_arguments(base_args, self.layout));
         let mut log = vec![];
         for disk in &root.disks {
             log.push(boot::install(
@@ -103,9 +103,9 @@ impl System<'_> {
 }
 
 /// Unmounts what an installation has mounted, whether it finished or failed, and stops its arrays.
-pub(crate) fn release() -> Result<()> {
+pub(crate) fn unmount_all() -> Result<()> {
     let mounts = fs::read_to_string("/proc/mounts")?;
-    for path in [boot::MOUNT, SLOTS, ROOT] {
+    for path in [boot::MOUNT_POINT, SLOTS_DIR, ROOT_MOUNT_POINT] {
         if mounts.split(' ').any(|word| word == path) {
             run("umount", &[path], "")?;
         }
@@ -115,20 +115,20 @@ pub(crate) fn release() -> Result<()> {
 }
 
 /// Formats shell variable assignments, omitting variables without a value.
-fn variables<const N: usize>(all: [(&str, Option<String>); N]) -> String {
-    let set = all
+fn shell_variables<const N: usize>(entries: [(&str, Option<String>); N]) -> String {
+    let assignments = entries
         .into_iter()
         .filter_map(|(name, value)| Some(format!("{name}='{}'\n", value?)));
-    set.collect()
+    assignments.collect()
 }
 
 /// Returns the shell variables with which the layout overrides the DHCP lease.
-fn network(layout: &Layout) -> String {
+fn network_overrides(layout: &Layout) -> String {
     let list = |items: &[String]| (!items.is_empty()).then(|| items.join(" "));
     let dns: Vec<String> = layout.dns.iter().map(ToString::to_string).collect();
     let gateway = layout.gateway.map(|gateway| gateway.to_string());
     let mode = layout.bond_mode.unwrap_or_default();
-    variables([
+    shell_variables([
         ("ADDRESS", layout.address.clone()),
         // The lease's gateway is not on the VLAN, so clear it unless the layout sets one.
         ("GATEWAY", gateway.or(layout.vlan.map(|_| String::new()))),
@@ -140,13 +140,13 @@ fn network(layout: &Layout) -> String {
 }
 
 /// Returns `base_args` with its console and NTP servers replaced by those of the layout, where it sets them.
-fn kernel_arguments(given: &str, layout: &Layout) -> Vec<String> {
+fn kernel_arguments(base_args: &str, layout: &Layout) -> Vec<String> {
     let is_replaced = |word: &str| {
         (layout.console.is_some() && word.starts_with("console="))
             || (!layout.ntp.is_empty() && word.starts_with("hearth.ntp="))
     };
-    let kept = given.split_whitespace().filter(|word| !is_replaced(word));
-    let mut words: Vec<String> = kept.map(str::to_owned).collect();
+    let retained = base_args.split_whitespace().filter(|word| !is_replaced(word));
+    let mut words: Vec<String> = retained.map(str::to_owned).collect();
     if let Some(console) = &layout.console {
         // The last `console=` argument becomes `/dev/console`.
         words.push("console=tty0".to_owned());
@@ -164,19 +164,19 @@ mod tests {
 
     #[test]
     fn a_layout_overrides_only_what_it_sets() {
-        let given = "console=tty0 console=ttyS0,115200 quiet hearth.ntp=old";
-        assert_eq!(kernel_arguments(given, &Layout::default()).join(" "), given);
-        assert_eq!(network(&Layout::default()), "");
+        let base_args = "console=tty0 console=ttyS0,115200 quiet hearth.ntp=old";
+        assert_eq!(kernel_arguments(base_args, &Layout::default()).join(" "), base_args);
+        assert_eq!(network_overrides(&Layout::default()), "");
         let layout = json!({
             "console": "ttyS1,115200", "ntp": ["a", "b"], "vlan": 7, "address": "10.0.0.7/24", "bond": ["02:00:00:00:00:01"],
         });
         let layout = from_value(layout).unwrap();
         assert_eq!(
-            kernel_arguments(given, &layout).join(" "),
+            kernel_arguments(base_args, &layout).join(" "),
             "quiet console=tty0 console=ttyS1,115200 hearth.ntp=a hearth.ntp=b"
         );
         assert_eq!(
-            network(&layout),
+            network_overrides(&layout),
             "ADDRESS='10.0.0.7/24'\nGATEWAY=''\nBOND='02:00:00:00:00:01'\nBOND_MODE='802.3ad'\nVLAN='7'\n"
         );
     }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use hearth_service::rest::RestError;
 use hearth_types::ErrorKind;
 
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns whether Kindling has rejected the request, so that a retry would fail too.
-const fn is_refusal(error: &RestError) -> bool {
+const fn is_permanent(error: &RestError) -> bool {
     matches!(
         error.kind(),
         Some(
@@ -23,18 +23,18 @@ const fn is_refusal(error: &RestError) -> bool {
 }
 
 /// Repeats `call` until it succeeds or fails permanently. There is no time limit.
-pub(crate) async fn patiently<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T, RestError> {
-    let mut said = false;
+pub(crate) async fn with_retries<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T, RestError> {
+    let mut has_printed_error = false;
     loop {
         match call().await {
-            Err(error) if !is_refusal(&error) => {
-                if !said {
+            Err(error) if !is_permanent(&error) => {
+                if !has_printed_error {
                     println!("hearth: {:#}; retrying", anyhow::Error::from(error));
                 }
-                said = true;
-                tokio::time::sleep(PAUSE).await;
+                has_printed_error = true;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }

@@ -25,19 +25,19 @@ use serde_json::json;
 use crate::app::{App, Inner};
 use crate::bmc::Bmcs;
 use crate::config::Kindling;
-use crate::metal::Pace;
+use crate::metal::RegistrationLimiter;
 use crate::record::{MachineRecord, Stage, VERSION};
 use crate::reissue::reissue_certificate;
 use crate::roles::Roles;
-use crate::store::{REQUESTS, Store};
+use crate::store::{REQUESTS_PREFIX, Store};
 
 const IDENTITY: &str = "service/kindling";
 const AEGIS_KEY: [u8; 32] = [7; 32];
 const DNS_KEY: [u8; 32] = [8; 32];
 
-pub(crate) fn app(chainfire: &Chainfire, world: &TestWorld) -> App {
+pub(crate) fn app(chainfire: &Chainfire, iam: &TestWorld) -> App {
     // Nothing listens on this port, so calls to Aegis fail.
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, test_env::keep_port().unwrap()));
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, test_env::reserve_port().unwrap()));
     let config = Kindling {
         node: "node01".parse().unwrap(),
         listen: address,
@@ -54,15 +54,15 @@ pub(crate) fn app(chainfire: &Chainfire, world: &TestWorld) -> App {
     let client = chainfire.client(IDENTITY);
     App::new(Inner {
         store: Store::new(&client),
-        authorizer: world.authorizer(),
+        authorizer: iam.authorizer(),
         identity: chainfire.identity(IDENTITY),
         config,
-        releases: chainfire
+        releases_dir: chainfire
             .directory()
             .join("kindling")
             .join(kindling_client::release::FOLDER),
         address,
-        hellos: Pace::default(),
+        registration_limiter: RegistrationLimiter::default(),
         bmcs: Bmcs::new(&client, Sealer::new(AEGIS_KEY), &chainfire.tasks, false),
     })
 }
@@ -70,32 +70,32 @@ pub(crate) fn app(chainfire: &Chainfire, world: &TestWorld) -> App {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_request_needs_exactly_its_permissions() {
     let chainfire = Chainfire::start().await;
-    let world = TestWorld::new().unwrap();
-    let authorizer = world.authorizer();
+    let iam = TestWorld::new().unwrap();
+    let authorizer = iam.authorizer();
     let requests = RequestStore::new(
         &chainfire.client(IDENTITY),
-        REQUESTS,
+        REQUESTS_PREFIX,
         &chainfire.tasks,
         move |parts| authorizer.caller_scope(parts),
     );
-    let router = crate::http::router(app(&chainfire, &world), requests, Router::new());
-    let mut test = PermissionTest::new("kindling", Transport::router(router), Caller::in_world(&world));
+    let router = crate::http::router(app(&chainfire, &iam), requests, Router::new());
+    let mut test = PermissionTest::new("kindling", Transport::router(router), Caller::in_world(&iam));
     test.set_variable("aegis_key", STANDARD.encode(AEGIS_KEY));
     test.set_variable("dns_key", STANDARD.encode(DNS_KEY));
     test.run().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_token_ends_with_its_time_and_with_its_creators_permission() {
+async fn a_join_token_is_invalid_after_expiry_or_without_its_creators_permission() {
     let chainfire = Chainfire::start().await;
-    let world = TestWorld::new().unwrap();
-    let app = app(&chainfire, &world);
-    let creator = world.user("ada").unwrap();
-    let binding = world.bind(creator, Role::Admin, Node::Root);
+    let iam = TestWorld::new().unwrap();
+    let app = app(&chainfire, &iam);
+    let creator = iam.user("ada").unwrap();
+    let binding = iam.bind(creator, Role::Admin, Node::Root);
     let actor = app
         .authorizer
-        .authenticate(&world.token(creator).unwrap(), SystemTime::now());
-    let context = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
+        .authenticate(&iam.token(creator).unwrap(), SystemTime::now());
+    let context = OpContext::new(actor.unwrap(), "test", Instant::now(), iam.authorizer());
     let request = serde_json::from_value(json!({})).unwrap();
     let token: Token = app
         .create_token(&context, &request)
@@ -104,35 +104,35 @@ async fn a_join_token_ends_with_its_time_and_with_its_creators_permission() {
         .token
         .parse()
         .unwrap();
-    let refusal = async |secret: &str| {
+    let error_kind = async |secret: &str| {
         let request = serde_json::from_value(json!({"node": token.node, "secret": secret})).unwrap();
         app.join_plan(&request).await.err().map(|error| error.kind)
     };
-    assert_eq!(refusal(&token.secret).await, None);
-    assert_eq!(refusal("another secret").await, Some(ErrorKind::PermissionDenied));
+    assert_eq!(error_kind(&token.secret).await, None);
+    assert_eq!(error_kind("another secret").await, Some(ErrorKind::PermissionDenied));
 
-    world.unbind(binding);
-    assert_eq!(refusal(&token.secret).await, Some(ErrorKind::PermissionDenied));
-    world.bind(creator, Role::Admin, Node::Root);
-    assert_eq!(refusal(&token.secret).await, None);
+    iam.unbind(binding);
+    assert_eq!(error_kind(&token.secret).await, Some(ErrorKind::PermissionDenied));
+    iam.bind(creator, Role::Admin, Node::Root);
+    assert_eq!(error_kind(&token.secret).await, None);
 
     let stored = app.store.machine(&token.node).await.unwrap().unwrap();
-    let expired = stored.value.at(Stage::Invited { expires_s: 1 });
+    let expired = stored.value.with_stage(Stage::Invited { expires_s: 1 });
     assert!(
         app.store
             .put(&token.node, stored.revision, &expired)
             .await
             .unwrap()
     );
-    assert_eq!(refusal(&token.secret).await, Some(ErrorKind::PermissionDenied));
+    assert_eq!(error_kind(&token.secret).await, Some(ErrorKind::PermissionDenied));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_is_reissued_only_to_its_machine() {
     const MACHINE: &str = "node02-1";
     const HOUR_S: u64 = 3600;
-    let home = SocketAddr::from(([127, 0, 0, 2], 1));
-    let elsewhere = SocketAddr::from(([127, 0, 0, 3], 1));
+    let recorded_address = SocketAddr::from(([127, 0, 0, 2], 1));
+    let other_address = SocketAddr::from(([127, 0, 0, 3], 1));
     let chainfire = Chainfire::start().await;
     let app = app(&chainfire, &TestWorld::new().unwrap());
     let record = MachineRecord {
@@ -143,7 +143,7 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
         roles: Roles::parse(&["compute".to_owned()]).unwrap(),
         stage: Stage::Joined {
             keys: String::new(),
-            address: home.ip(),
+            address: recorded_address.ip(),
             certificates: Vec::new(),
         },
     };
@@ -166,32 +166,32 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
         let minute_ago = SystemTime::now() - Duration::from_secs(60);
         authority.sign_csr(&csr, &request, minute_ago).unwrap()
     };
-    let own = &chainfire.pki.authority;
-    let foreign = Authority::create(DOMAIN, SystemTime::now()).unwrap();
-    let valid = sign(own, "node/node02", MACHINE, HOUR_S);
-    let expired = sign(own, "node/node02", MACHINE, 30);
+    let cluster_ca = &chainfire.pki.authority;
+    let foreign_ca = Authority::create(DOMAIN, SystemTime::now()).unwrap();
+    let valid = sign(cluster_ca, "node/node02", MACHINE, HOUR_S);
+    let expired = sign(cluster_ca, "node/node02", MACHINE, 30);
     for (certificate, csr, source, reason) in [
         (
-            sign(&foreign, "node/node02", MACHINE, HOUR_S),
+            sign(&foreign_ca, "node/node02", MACHINE, HOUR_S),
             &csr,
-            home,
+            recorded_address,
             "not signed by",
         ),
-        (valid.clone(), &other_csr, home, "another key"),
+        (valid.clone(), &other_csr, recorded_address, "another key"),
         (
-            sign(own, "node/node02", "node02-2", HOUR_S),
+            sign(cluster_ca, "node/node02", "node02-2", HOUR_S),
             &csr,
-            home,
+            recorded_address,
             "was removed",
         ),
         (
-            sign(own, "service/aegis", MACHINE, HOUR_S),
+            sign(cluster_ca, "service/aegis", MACHINE, HOUR_S),
             &csr,
-            home,
+            recorded_address,
             "not this machine's",
         ),
-        (expired, &csr, elsewhere, "the machine's address"),
-        (valid, &csr, elsewhere, "client certificate"),
+        (expired, &csr, other_address, "the machine's address"),
+        (valid, &csr, other_address, "client certificate"),
     ] {
         let request = json!({"certificate": certificate, "valid_at": now_s() - 60, "csr": csr});
         let request = Json(serde_json::from_value(request).unwrap());

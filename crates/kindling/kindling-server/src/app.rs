@@ -15,7 +15,7 @@ use kindling_client::cluster::Membership;
 use kindling_client::types::{MachineDetails, Neighbour, SealKey};
 
 use crate::config::Kindling;
-use crate::metal::Pace;
+use crate::metal::RegistrationLimiter;
 use crate::record::{MachineRecord, Stage};
 use crate::store::Store;
 
@@ -29,11 +29,11 @@ pub(crate) struct Inner {
     pub(crate) identity: Identity,
     pub(crate) config: Kindling,
     /// Directory of the uploaded releases.
-    pub(crate) releases: PathBuf,
+    pub(crate) releases_dir: PathBuf,
     /// The address at which other machines reach this server.
     pub(crate) address: SocketAddr,
     /// Rate limit on record changes by installer registrations, which are unauthenticated.
-    pub(crate) hellos: Pace,
+    pub(crate) registration_limiter: RegistrationLimiter,
     pub(crate) bmcs: crate::bmc::Bmcs,
 }
 
@@ -76,12 +76,12 @@ impl App {
     }
 
     /// Returns the currently trusted CA certificates: as PEM, and as the bytes whose hash join tokens pin.
-    pub(crate) fn authorities(&self) -> Result<(String, Vec<u8>), ApiError> {
-        let read = std::fs::read_to_string(&self.identity.files().ca).and_then(|pem| {
+    pub(crate) fn ca_certificates(&self) -> Result<(String, Vec<u8>), ApiError> {
+        let result = std::fs::read_to_string(&self.identity.files().ca).and_then(|pem| {
             let pinned = kindling_client::pinned(&pem).ok_or(std::io::ErrorKind::InvalidData)?;
             Ok((pem, pinned))
         });
-        read.map_err(|error| ApiError::internal("reading the CA certificate", error))
+        result.map_err(|error| ApiError::internal("reading the CA certificate", error))
     }
 
     /// The nodes that have joined and run the control plane.
@@ -131,7 +131,7 @@ impl App {
         })
     }
 
-    pub(crate) async fn list(&self, ctx: &OpContext) -> Result<Vec<MachineDetails>, ApiError> {
+    pub(crate) async fn list_machines(&self, ctx: &OpContext) -> Result<Vec<MachineDetails>, ApiError> {
         if !ctx.actor().is_service("monitor") {
             ctx.check("vmc.node.list", &ResourceRef::Root)?;
         }
@@ -141,7 +141,7 @@ impl App {
             .collect())
     }
 
-    pub(crate) async fn show(&self, ctx: &OpContext, node: Name) -> Result<MachineDetails, ApiError> {
+    pub(crate) async fn get_machine(&self, ctx: &OpContext, node: Name) -> Result<MachineDetails, ApiError> {
         ctx.check("vmc.node.list", &ResourceRef::Root)?;
         let stored = self
             .store

@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::app::App;
 
 /// How long one request waits for the data to move. It must be less than the clients' timeout of one minute.
-const WAIT: Duration = Duration::from_secs(40);
-const POLL: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Long enough for the placement drivers to elect a leader.
 const PD_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,17 +71,17 @@ impl Evacuation {
         })
     }
 
-    /// Waits until the other machines hold all of the machine's data. After `WAIT` it fails, usually with a
+    /// Waits until the other machines hold all of the machine's data. After `DRAIN_TIMEOUT` it fails, usually with a
     /// conflict; the data keeps moving, and the caller can repeat the request.
     pub(crate) async fn drain(&self, has_images: bool) -> Result<(), ApiError> {
-        let deadline = Instant::now() + WAIT;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         self.retire_store(false, deadline).await?;
         if !has_images {
             return Ok(());
         }
         loop {
             match self.check_images().await {
-                Err(_) if Instant::now() < deadline => sleep(POLL).await,
+                Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 outcome => return outcome,
             }
         }
@@ -92,8 +92,8 @@ impl Evacuation {
         self.retire_store(true, Instant::now() + PD_TIMEOUT).await
     }
 
-    fn unfinished(&self, what: &str) -> ApiError {
-        ApiError::new(ErrorKind::Conflict, format!("`{}` still has {what}", self.node))
+    fn still_draining_error(&self, remaining_data: &str) -> ApiError {
+        ApiError::new(ErrorKind::Conflict, format!("`{}` still has {remaining_data}", self.node))
             .hint("its data is moving to the other nodes; keep it running, and repeat the request")
     }
 
@@ -107,11 +107,11 @@ impl Evacuation {
             match self.pd.retire(&request).await {
                 Ok(0) => return Ok(()),
                 Ok(regions) if Instant::now() >= deadline => {
-                    return Err(self.unfinished(&format!("replicas of {regions} FlareDB regions")));
+                    return Err(self.still_draining_error(&format!("replicas of {regions} FlareDB regions")));
                 }
-                Ok(_) => sleep(POLL).await,
-                Err(flaredb_client::Error::Invalid(why)) => {
-                    let message = format!("cannot drain the FlareDB store of `{}`: {why}", self.node);
+                Ok(_) => sleep(POLL_INTERVAL).await,
+                Err(flaredb_client::Error::Invalid(reason)) => {
+                    let message = format!("cannot drain the FlareDB store of `{}`: {reason}", self.node);
                     return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
                 }
                 Err(error) => return Err(error.into()),
@@ -133,7 +133,7 @@ impl Evacuation {
             return Ok(());
         }
         // Images that the departing machine lacks too are already lost, and must not block the removal.
-        let Some((missing, lost_already)) = missing.zip(self.missing_images(self.address).await) else {
+        let Some((missing, already_lost)) = missing.zip(self.missing_images(self.address).await) else {
             let message = format!(
                 "cannot check that other nodes have the images of `{}`: PlasmaVMC does not respond",
                 self.node
@@ -141,8 +141,8 @@ impl Evacuation {
             return Err(ApiError::new(ErrorKind::Unavailable, message)
                 .hint("`hearth status` shows why; then try again"));
         };
-        match missing.difference(&lost_already).next() {
-            Some(image) => Err(self.unfinished(&format!("the only copy of the image {image}"))),
+        match missing.difference(&already_lost).next() {
+            Some(image) => Err(self.still_draining_error(&format!("the only copy of the image {image}"))),
             None => Ok(()),
         }
     }
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_silent_plasmavmc_delays_a_removal_with_an_error_that_clients_retry() {
+    async fn an_unresponsive_plasmavmc_fails_a_removal_with_a_retryable_error() {
         let directory = tempfile::tempdir().unwrap();
         let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
         let request = LeafRequest {
@@ -190,8 +190,8 @@ mod tests {
         std::fs::write(&cert, &leaf.cert_pem).unwrap();
         std::fs::write(&key, &leaf.key_pem).unwrap();
         // Connections succeed, so the machine is up, but nothing responds.
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = silent.local_addr().unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
         let evacuation = Evacuation {
             node: "node01".parse().unwrap(),
             address: address.ip(),

@@ -9,17 +9,17 @@ use crate::release::store_release;
 use crate::restored::remove_lost_machines;
 use crate::store::Store;
 
-fn admitted(machine: &str) -> MachineRecord {
+fn admitted_record(machine: &str) -> MachineRecord {
     let stage = json!({"admitted": {"keys": "", "address": "192.0.2.1"}});
     serde_json::from_value(json!({"v": VERSION, "machine": machine, "stage": stage})).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machines_record_changes_only_from_what_was_read_and_never_comes_back() {
+async fn stale_writes_fail_and_a_removed_machine_cannot_be_stored_again() {
     let chainfire = access_test::Chainfire::start().await;
     let store = Store::new(&chainfire.client("service/kindling"));
     let node = "node02".parse().unwrap();
-    let record = admitted("node02-1");
+    let record = admitted_record("node02-1");
     assert!(store.put(&node, 0, &record).await.unwrap());
     assert!(!store.put(&node, 0, &record).await.unwrap());
     let stale = store.machine(&node).await.unwrap().unwrap();
@@ -35,7 +35,7 @@ async fn a_machines_record_changes_only_from_what_was_read_and_never_comes_back(
         !store.put(&node, 0, &record).await.unwrap(),
         "the machine was removed"
     );
-    assert!(store.put(&node, 0, &admitted("node02-2")).await.unwrap());
+    assert!(store.put(&node, 0, &admitted_record("node02-2")).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,7 +51,7 @@ async fn a_restore_removes_the_other_machines_once() {
     for node in ["own", "lost"] {
         assert!(
             store
-                .put(&node.parse().unwrap(), 0, &admitted(node))
+                .put(&node.parse().unwrap(), 0, &admitted_record(node))
                 .await
                 .unwrap()
         );
@@ -61,7 +61,7 @@ async fn a_restore_removes_the_other_machines_once() {
 
     assert!(
         store
-            .put(&"new".parse().unwrap(), 0, &admitted("new"))
+            .put(&"new".parse().unwrap(), 0, &admitted_record("new"))
             .await
             .unwrap()
     );
@@ -74,7 +74,7 @@ async fn a_restore_removes_the_other_machines_once() {
 }
 
 #[tokio::test]
-async fn a_release_is_stored_only_with_its_checksum() {
+async fn a_release_is_stored_only_if_its_checksum_matches() {
     let directory = tempfile::tempdir().unwrap();
     let release = Release::of(Sha256::digest("program").into());
     for (upload, is_stored) in [("progra", false), ("program", true)] {

@@ -51,7 +51,7 @@ fn api() -> Api<App> {
         .essential(&["/"])
         .body_limit_of(
             &["put_release", "put_node_release"],
-            crate::release::MAX_PROGRAM as u64,
+            crate::release::MAX_BINARY_BYTES as u64,
         )
         .unaudited(&["get_join_plan"], "changes nothing")
         .unaudited(
@@ -67,8 +67,8 @@ fn api() -> Api<App> {
 }
 
 /// Builds the router of the API, merged with `extra_routes`.
-pub(crate) fn router(app: App, requests: RequestStore, others: Router) -> Router {
-    api().into_router(app, requests, others)
+pub(crate) fn router(app: App, requests: RequestStore, extra_routes: Router) -> Router {
+    api().into_router(app, requests, extra_routes)
 }
 
 /// Returns the OpenAPI document that is committed as `openapi/kindling.json`. It never fails.
@@ -81,7 +81,7 @@ pub fn openapi_json() -> Result<String, serde_json::Error> {
 /// Returns the cluster's CA certificates in PEM format. A joining machine compares their hash with the one in its token.
 #[utoipa::path(get, path = "/v1/authority", tag = "joining", responses((status = 200, body = String)))]
 async fn get_authority(State(app): State<App>) -> Result<String, ApiError> {
-    Ok(app.authorities()?.0)
+    Ok(app.ca_certificates()?.0)
 }
 
 /// Create join token
@@ -152,7 +152,7 @@ async fn list_machines(
 ) -> Result<Json<MachinePage>, ApiError> {
     let (machines, next) = query
         .page
-        .select(app.list(&ctx).await?, |machine| machine.node.to_string());
+        .select(app.list_machines(&ctx).await?, |machine| machine.node.to_string());
     Ok(Json(MachinePage {
         machines,
         next_page_token: next.map(|token| token.to_string()),
@@ -169,7 +169,7 @@ async fn get_machine(
     State(app): State<App>,
     Path(path): Path<NodePath>,
 ) -> Result<Json<MachineDetails>, ApiError> {
-    app.show(&ctx, path.node).await.map(Json)
+    app.get_machine(&ctx, path.node).await.map(Json)
 }
 
 /// Remove machine

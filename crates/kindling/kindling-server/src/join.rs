@@ -17,20 +17,20 @@ use kindling_client::types::{
 };
 
 use crate::app::{App, invalid};
-use crate::record::{MachineRecord, Refusal, Shown, Stage, Step, VERSION, token_digest};
+use crate::record::{MachineRecord, TokenRejection, JoinAttempt, Stage, JoinStep, VERSION, token_digest};
 use crate::roles::Roles;
-use crate::signing::{self, Requested};
+use crate::signing::{self, GrantedRequests};
 
 /// Allowed token lifetimes.
-const TTL_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
+const TTL_RANGE_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
 const DEFAULT_TTL_S: u64 = 3600;
 /// A machine name is the node name, cut to this length, plus a random suffix. The result must fit into a DNS
 /// label of 63 characters.
-const MACHINE_PREFIX: usize = 54;
+const MAX_MACHINE_PREFIX_CHARS: usize = 54;
 /// Highest number in a generated node name (`nodeNN`).
-const MAX_NUMBERED: u32 = 999;
+const MAX_NODE_NUMBER: u32 = 999;
 
-fn refused(refusal: Refusal) -> ApiError {
+fn token_error(refusal: TokenRejection) -> ApiError {
     ApiError::new(ErrorKind::PermissionDenied, refusal.to_string())
         .hint("create a new one with `hearth node token create`")
 }
@@ -46,7 +46,7 @@ pub(crate) fn already_joined(node: &Name) -> ApiError {
 }
 
 fn machine_name(node: &Name) -> String {
-    format!("{:.MACHINE_PREFIX$}-{:08x}", node.as_str(), rand::random::<u32>())
+    format!("{:.MAX_MACHINE_PREFIX_CHARS$}-{:08x}", node.as_str(), rand::random::<u32>())
 }
 
 fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
@@ -83,7 +83,7 @@ impl App {
     ) -> Result<MadeToken, ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
         let ttl_s = request.ttl_s.unwrap_or(DEFAULT_TTL_S);
-        if !TTL_S.contains(&ttl_s) {
+        if !TTL_RANGE_S.contains(&ttl_s) {
             return Err(invalid(format!(
                 "a token lifetime of {ttl_s} seconds is out of range; use one minute to seven days"
             )));
@@ -105,7 +105,7 @@ impl App {
         name: Option<&Name>,
         roles: &Roles,
         ttl_s: u64,
-        by: &str,
+        actor_name: &str,
         creator: Option<Creator>,
     ) -> Result<MadeToken, ApiError> {
         let mut retry = Retry::new();
@@ -124,16 +124,16 @@ impl App {
             };
             let node = match name {
                 Some(node) => node.clone(),
-                None => (1..=MAX_NUMBERED)
+                None => (1..=MAX_NODE_NUMBER)
                     .filter_map(|number| format!("node{number:02}").parse().ok())
                     .find(|name| !machines.contains_key(name) && !was_used(name))
                     .ok_or_else(|| invalid("all numbered node names are taken; choose one with --name"))?,
             };
-            let before = machines.get(&node);
-            if before.is_some_and(|stored| !matches!(stored.value.stage, Stage::Invited { .. })) {
+            let existing = machines.get(&node);
+            if existing.is_some_and(|stored| !matches!(stored.value.stage, Stage::Invited { .. })) {
                 return Err(already_joined(&node));
             }
-            let token = Token::new(node.clone(), rand::random(), &self.authorities()?.1);
+            let token = Token::new(node.clone(), rand::random(), &self.ca_certificates()?.1);
             let expires_s = now_s().saturating_add(ttl_s);
             let record = MachineRecord {
                 v: VERSION,
@@ -145,10 +145,10 @@ impl App {
             };
             if self
                 .store
-                .put(&node, before.map_or(0, |stored| stored.revision), &record)
+                .put(&node, existing.map_or(0, |stored| stored.revision), &record)
                 .await?
             {
-                tracing::info!(%node, roles = roles.names().join(","), by, expires_s, "join token created");
+                tracing::info!(%node, roles = roles.names().join(","), by = actor_name, expires_s, "join token created");
                 return Ok(MadeToken {
                     token: token.to_string(),
                     node,
@@ -161,10 +161,10 @@ impl App {
     /// Checks a token's secret and expiry, and that the creator of an unused token still has permission to
     /// add nodes.
     fn check_token(&self, record: &MachineRecord, secret: &str) -> Result<(), ApiError> {
-        record.authenticate(secret, now_s()).map_err(refused)?;
+        record.authenticate(secret, now_s()).map_err(token_error)?;
         match &record.creator {
             Some(creator) if !self.authorizer.creator_may(creator, "vmc.node.update")? => {
-                Err(refused(Refusal::Revoked))
+                Err(token_error(TokenRejection::Revoked))
             }
             _ => Ok(()),
         }
@@ -173,7 +173,7 @@ impl App {
     /// Returns the roles and certificates that a token grants, without consuming the token.
     pub(crate) async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, ApiError> {
         let stored = self.store.machine(&request.node).await?;
-        let record = stored.ok_or_else(|| refused(Refusal::Unknown))?.value;
+        let record = stored.ok_or_else(|| token_error(TokenRejection::Unknown))?.value;
         self.check_token(&record, &request.secret)?;
         let processes = record
             .roles
@@ -218,22 +218,22 @@ impl App {
                 .store
                 .machine(node)
                 .await?
-                .ok_or_else(|| refused(Refusal::Unknown))?;
+                .ok_or_else(|| token_error(TokenRejection::Unknown))?;
             let record = stored.value;
             self.check_token(&record, &request.secret)?;
             let requested = signing::check(node, &record.roles, &request.requests)?;
-            let shown = Shown {
+            let attempt = JoinAttempt {
                 secret: &request.secret,
                 keys: &requested.keys,
                 address: source,
             };
-            let next = match record.present(shown, now_s()).map_err(refused)? {
-                Step::Give(certificates) => return self.welcome(node, record.machine, certificates).await,
-                Step::Admit(admitted) => {
+            let next = match record.next_step(attempt, now_s()).map_err(token_error)? {
+                JoinStep::Respond(certificates) => return self.join_response(node, record.machine, certificates).await,
+                JoinStep::Admit(admitted) => {
                     self.check_address_is_free(node, source).await?;
                     admitted
                 }
-                Step::Sign => record.at(Stage::Joined {
+                JoinStep::Sign => record.with_stage(Stage::Joined {
                     certificates: self
                         .issue_certificates(&record.machine, source, &requested)
                         .await?,
@@ -270,9 +270,9 @@ impl App {
         &self,
         machine: &str,
         address: IpAddr,
-        requested: &Requested<'_>,
+        requested: &GrantedRequests<'_>,
     ) -> Result<Vec<Certificate>, ApiError> {
-        let failed = |error: ClientError| {
+        let aegis_error = |error: ClientError| {
             ApiError::new(
                 ErrorKind::Unavailable,
                 "Aegis cannot issue certificates at the moment",
@@ -280,7 +280,7 @@ impl App {
             .hint("run the same command again; the token stays valid for this machine")
             .source(error)
         };
-        let aegis = AegisClient::with_identity(&self.config.sign_at, &self.identity).map_err(failed)?;
+        let aegis = AegisClient::with_identity(&self.config.sign_at, &self.identity).map_err(aegis_error)?;
         let mut certificates = Vec::new();
         for (request, identity) in &requested.certificates {
             let issue = IssueRequest {
@@ -291,13 +291,13 @@ impl App {
             };
             certificates.push(Certificate {
                 process: request.process.clone(),
-                certificate: aegis.issue_certificate(&issue).await.map_err(failed)?.certificate,
+                certificate: aegis.issue_certificate(&issue).await.map_err(aegis_error)?.certificate,
             });
         }
         Ok(certificates)
     }
 
-    async fn welcome(
+    async fn join_response(
         &self,
         node: &Name,
         machine: String,

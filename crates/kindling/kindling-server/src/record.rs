@@ -56,7 +56,7 @@ pub(crate) enum Stage {
 
 /// The credentials and source address of a join request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shown<'a> {
+pub(crate) struct JoinAttempt<'a> {
     pub(crate) secret: &'a str,
     /// Digest of the public keys in the signing requests.
     pub(crate) keys: &'a str,
@@ -65,18 +65,18 @@ pub(crate) struct Shown<'a> {
 
 /// The server's next step for a join request.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum JoinStep {
     /// Store this record unless the current one has changed, then evaluate the request again.
     Admit(MachineRecord),
     /// Have Aegis sign the certificates.
     Sign,
     /// Return these certificates to the machine.
-    Give(Vec<Certificate>),
+    Respond(Vec<Certificate>),
 }
 
 /// The reason why a join token is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum TokenRejection {
     #[error("unknown join token: it may have been replaced by a newer one, or its node was removed")]
     Unknown,
     #[error("the join token has expired")]
@@ -86,7 +86,7 @@ pub(crate) enum Refusal {
     #[error("the join token was used by another machine, or by this one with different keys")]
     Used,
     #[error("this machine joined with a different address")]
-    Moved,
+    AddressChanged,
 }
 
 /// Returns the hexadecimal SHA-256 of a secret. Only this digest is stored.
@@ -105,41 +105,41 @@ pub(crate) fn token_digest(secret: &str, roles: &Roles) -> String {
 
 impl MachineRecord {
     /// Checks a token's secret and, while it is unused, its expiry.
-    pub(crate) fn authenticate(&self, secret: &str, now_s: u64) -> Result<(), Refusal> {
+    pub(crate) fn authenticate(&self, secret: &str, now_s: u64) -> Result<(), TokenRejection> {
         // The comparison need not take constant time: it compares digests, so its timing reveals nothing
         // about the secret.
         if self.secret != Some(token_digest(secret, &self.roles)) {
-            return Err(Refusal::Unknown);
+            return Err(TokenRejection::Unknown);
         }
         match self.stage {
-            Stage::Invited { expires_s } if now_s >= expires_s => Err(Refusal::Expired),
+            Stage::Invited { expires_s } if now_s >= expires_s => Err(TokenRejection::Expired),
             _ => Ok(()),
         }
     }
 
     /// Decides the next step for a join request at time `now_s`.
-    pub(crate) fn present(&self, shown: Shown<'_>, now_s: u64) -> Result<Step, Refusal> {
-        self.authenticate(shown.secret, now_s)?;
+    pub(crate) fn next_step(&self, attempt: JoinAttempt<'_>, now_s: u64) -> Result<JoinStep, TokenRejection> {
+        self.authenticate(attempt.secret, now_s)?;
         match &self.stage {
-            Stage::Invited { .. } => Ok(Step::Admit(self.at(Stage::Admitted {
-                keys: shown.keys.to_owned(),
-                address: shown.address,
+            Stage::Invited { .. } => Ok(JoinStep::Admit(self.with_stage(Stage::Admitted {
+                keys: attempt.keys.to_owned(),
+                address: attempt.address,
             }))),
             // A machine with the same keys may repeat its request even after the token's expiry, because it
             // gains nothing new. Other keys are refused.
-            Stage::Admitted { keys, .. } | Stage::Joined { keys, .. } if keys != shown.keys => {
-                Err(Refusal::Used)
+            Stage::Admitted { keys, .. } | Stage::Joined { keys, .. } if keys != attempt.keys => {
+                Err(TokenRejection::Used)
             }
-            Stage::Admitted { address, .. } | Stage::Joined { address, .. } if *address != shown.address => {
-                Err(Refusal::Moved)
+            Stage::Admitted { address, .. } | Stage::Joined { address, .. } if *address != attempt.address => {
+                Err(TokenRejection::AddressChanged)
             }
-            Stage::Admitted { .. } => Ok(Step::Sign),
-            Stage::Joined { certificates, .. } => Ok(Step::Give(certificates.clone())),
+            Stage::Admitted { .. } => Ok(JoinStep::Sign),
+            Stage::Joined { certificates, .. } => Ok(JoinStep::Respond(certificates.clone())),
         }
     }
 
     /// Returns a copy of the record at `stage`. Clears the creator, which matters only for an unused token.
-    pub(crate) fn at(&self, stage: Stage) -> Self {
+    pub(crate) fn with_stage(&self, stage: Stage) -> Self {
         Self {
             stage,
             creator: None,
@@ -171,8 +171,8 @@ mod tests {
 
     const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 
-    fn shown(secret: &'static str, keys: &'static str) -> Shown<'static> {
-        Shown {
+    fn attempt(secret: &'static str, keys: &'static str) -> JoinAttempt<'static> {
+        JoinAttempt {
             secret,
             keys,
             address: ADDRESS,
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_for_one_set_of_keys_and_in_time() {
+    fn a_token_admits_one_set_of_keys_before_it_expires() {
         let invited = MachineRecord {
             v: VERSION,
             creator: None,
@@ -189,38 +189,38 @@ mod tests {
             secret: Some(digest("right")),
             stage: Stage::Invited { expires_s: 100 },
         };
-        assert_eq!(invited.present(shown("wrong", "k"), 1), Err(Refusal::Unknown));
-        assert_eq!(invited.present(shown("right", "k"), 100), Err(Refusal::Expired));
-        let Ok(Step::Admit(admitted)) = invited.present(shown("right", "k"), 99) else {
+        assert_eq!(invited.next_step(attempt("wrong", "k"), 1), Err(TokenRejection::Unknown));
+        assert_eq!(invited.next_step(attempt("right", "k"), 100), Err(TokenRejection::Expired));
+        let Ok(JoinStep::Admit(admitted)) = invited.next_step(attempt("right", "k"), 99) else {
             panic!("the machine was not admitted");
         };
-        assert_eq!(admitted.present(shown("right", "k"), 1000), Ok(Step::Sign));
+        assert_eq!(admitted.next_step(attempt("right", "k"), 1000), Ok(JoinStep::Sign));
         let certificates = vec![Certificate {
             process: "agent".into(),
             certificate: "pem".into(),
         }];
-        let joined = admitted.at(Stage::Joined {
+        let joined = admitted.with_stage(Stage::Joined {
             keys: "k".into(),
             address: ADDRESS,
             certificates: certificates.clone(),
         });
         assert_eq!(
-            joined.present(shown("right", "k"), 1000),
-            Ok(Step::Give(certificates))
+            joined.next_step(attempt("right", "k"), 1000),
+            Ok(JoinStep::Respond(certificates))
         );
         for record in [&admitted, &joined] {
-            assert_eq!(record.present(shown("right", "other"), 1), Err(Refusal::Used));
-            assert_eq!(record.present(shown("wrong", "k"), 1), Err(Refusal::Unknown));
-            let moved = Shown {
+            assert_eq!(record.next_step(attempt("right", "other"), 1), Err(TokenRejection::Used));
+            assert_eq!(record.next_step(attempt("wrong", "k"), 1), Err(TokenRejection::Unknown));
+            let from_other_address = JoinAttempt {
                 address: IpAddr::V4(Ipv4Addr::LOCALHOST),
-                ..shown("right", "k")
+                ..attempt("right", "k")
             };
-            assert_eq!(record.present(moved, 1), Err(Refusal::Moved));
+            assert_eq!(record.next_step(from_other_address, 1), Err(TokenRejection::AddressChanged));
         }
     }
 
     #[test]
-    fn the_first_machine_has_no_token_that_fits() {
+    fn no_token_matches_the_first_machine() {
         let first = MachineRecord {
             v: VERSION,
             creator: None,
@@ -233,11 +233,11 @@ mod tests {
                 certificates: vec![],
             },
         };
-        assert_eq!(first.present(shown("", ""), 0), Err(Refusal::Unknown));
+        assert_eq!(first.next_step(attempt("", ""), 0), Err(TokenRejection::Unknown));
     }
 
     #[test]
-    fn a_limited_token_is_void_once_its_roles_are_ignored() {
+    fn a_limited_token_is_invalid_if_its_roles_are_ignored() {
         let roles = Roles::parse(&["compute".to_owned()]).unwrap();
         let mut record = MachineRecord {
             v: VERSION,
@@ -248,10 +248,10 @@ mod tests {
             roles,
         };
         assert_eq!(record.authenticate("right", 1), Ok(()));
-        assert_eq!(record.authenticate("wrong", 1), Err(Refusal::Unknown));
+        assert_eq!(record.authenticate("wrong", 1), Err(TokenRejection::Unknown));
         record.roles = Roles::default();
         for secret in ["right", "compute:right"] {
-            assert_eq!(record.authenticate(secret, 1), Err(Refusal::Unknown));
+            assert_eq!(record.authenticate(secret, 1), Err(TokenRejection::Unknown));
         }
     }
 

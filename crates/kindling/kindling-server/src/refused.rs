@@ -17,9 +17,9 @@ use hearth_service::health::Health;
 use hearth_service::tasks::chain;
 
 use crate::roster;
-use crate::store::{MACHINES, REFUSED, Store};
+use crate::store::{MACHINES_PREFIX, REVOKED_PREFIX, Store};
 
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 enum SyncError {
@@ -34,39 +34,39 @@ enum SyncError {
 /// Keeps the files in sync until the task is cancelled. Marks the server as ready once the list is on disk.
 pub(crate) async fn run(store: Store, file: PathBuf, roster: PathBuf, health: Health) {
     loop {
-        let Err(error) = follow(&store, &file, &roster, &health).await;
+        let Err(error) = watch_and_sync(&store, &file, &roster, &health).await;
         tracing::warn!(error = %chain(&error), "cannot update the revoked machines; retrying");
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Reconciles the files and Chainfire after every change. The watches start before the first read, so no
 /// change is missed.
-async fn follow(store: &Store, file: &Path, roster: &Path, health: &Health) -> Result<Infallible, SyncError> {
-    let mut refusals = store.client().list_watch(REFUSED);
-    let mut machines = store.client().list_watch(MACHINES);
-    tokio::try_join!(changed(&mut refusals), changed(&mut machines))?;
+async fn watch_and_sync(store: &Store, file: &Path, roster: &Path, health: &Health) -> Result<Infallible, SyncError> {
+    let mut revocations = store.client().list_watch(REVOKED_PREFIX);
+    let mut machines = store.client().list_watch(MACHINES_PREFIX);
+    tokio::try_join!(wait_for_change(&mut revocations), wait_for_change(&mut machines))?;
     loop {
         let stored: BTreeSet<String> = store.revoked().await?.into_iter().collect();
-        let refused = extend(file, stored.iter().cloned())?;
-        for machine in refused.difference(&stored) {
+        let on_disk = extend(file, stored.iter().cloned())?;
+        for machine in on_disk.difference(&stored) {
             tracing::warn!(
                 machine,
                 "restoring the revocation of a machine that was removed after the backup"
             );
-            store.refuse(machine).await?;
+            store.revoke(machine).await?;
         }
-        if roster::sync(store, roster, &refused).await? {
-            health.ready();
+        if roster::sync(store, roster, &on_disk).await? {
+            health.set_ready();
             tokio::select! {
-                outcome = changed(&mut refusals) => outcome?,
-                outcome = changed(&mut machines) => outcome?,
+                outcome = wait_for_change(&mut revocations) => outcome?,
+                outcome = wait_for_change(&mut machines) => outcome?,
             }
         }
     }
 }
 
-async fn changed(watch: &mut ListWatch) -> Result<(), chainfire_client::Error> {
+async fn wait_for_change(watch: &mut ListWatch) -> Result<(), chainfire_client::Error> {
     while matches!(watch.next().await?, ListWatchUpdate::Events { events, .. } if events.is_empty()) {}
     Ok(())
 }
@@ -76,15 +76,15 @@ pub(crate) fn extend(
     file: &Path,
     machines: impl IntoIterator<Item = String>,
 ) -> io::Result<BTreeSet<String>> {
-    let mut all = read_lines(file)?;
-    let before = all.len();
-    all.extend(machines);
+    let mut revoked = read_lines(file)?;
+    let previous_len = revoked.len();
+    revoked.extend(machines);
     // Write only if the list has changed, because every process watches the file's modification time.
-    if all.len() > before {
-        write_lines(file, &all)?;
-        tracing::info!(machines = all.len(), "the list of revoked machines has changed");
+    if revoked.len() > previous_len {
+        write_lines(file, &revoked)?;
+        tracing::info!(machines = revoked.len(), "the list of revoked machines has changed");
     }
-    Ok(all)
+    Ok(revoked)
 }
 
 /// Reads the machine names in `file`. A missing file counts as empty.
@@ -105,20 +105,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_the_store_has_forgotten_stays_refused() {
+    fn a_machine_missing_from_chainfire_stays_revoked() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("refused-machines");
         std::fs::write(&file, "node03-b\r\n\n").unwrap();
-        let all: Vec<String> = extend(&file, ["node02-a".to_owned()])
+        let revoked: Vec<String> = extend(&file, ["node02-a".to_owned()])
             .unwrap()
             .into_iter()
             .collect();
-        assert_eq!(all, ["node02-a", "node03-b"]);
+        assert_eq!(revoked, ["node02-a", "node03-b"]);
         assert_eq!(std::fs::read_to_string(file).unwrap(), "node02-a\nnode03-b\n");
     }
 
     #[test]
-    fn the_list_of_refused_machines_survives_a_power_cut() {
+    fn the_list_of_revoked_machines_survives_a_power_cut() {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };

@@ -27,12 +27,12 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 
 use crate::app::App;
 use crate::record::Stage;
-use crate::signing::Requested;
+use crate::signing::GrantedRequests;
 
-fn refused(why: &str) -> ApiError {
+fn reissue_denied(reason: &str) -> ApiError {
     ApiError::new(
         ErrorKind::PermissionDenied,
-        format!("cannot reissue the certificate: {why}"),
+        format!("cannot reissue the certificate: {reason}"),
     )
     .hint("remove the node with `hearth node remove`, delete its data directory and join it again")
 }
@@ -77,12 +77,12 @@ impl App {
         let valid_at = UnixTime::since_unix_epoch(Duration::from_secs(request.valid_at));
         let old = CertificateDer::from_pem_slice(request.certificate.as_bytes()).ok();
         let old = old.filter(|old| self.is_valid_at(old, valid_at));
-        let old = old.ok_or_else(|| refused("it was not signed by this cluster's CA"))?;
+        let old = old.ok_or_else(|| reissue_denied("it was not signed by this cluster's CA"))?;
         let keys = ParsedCertificate::try_from(&old)
             .ok()
             .zip(requested_key(&request.csr).ok());
         if !keys.is_some_and(|(old, key)| old.subject_public_key_info().ends_with(&key)) {
-            return Err(refused("the signing request is for another key"));
+            return Err(reissue_denied("the signing request is for another key"));
         }
         let names = PeerNames::of(&old);
         let path = peer_identity(&old).map(|identity| identity.path);
@@ -90,12 +90,12 @@ impl App {
         let member = machines
             .iter()
             .find(|(_, stored)| names.machine() == Some(stored.value.machine.as_str()));
-        let (node, stored) = member.ok_or_else(|| refused("its machine was removed from the cluster"))?;
+        let (node, stored) = member.ok_or_else(|| reissue_denied("its machine was removed from the cluster"))?;
         let mut record = stored.value.clone();
         let path =
             path.filter(|path| *path == format!("node/{node}"))
                 .ok_or_else(|| {
-                    refused("it is not this machine's node certificate")
+                    reissue_denied("it is not this machine's node certificate")
                 .hint("a control-plane node signs its own; copy pki/ca.key from another one if it is missing")
                 })?;
         // Only a compute-only machine with a currently valid certificate may change its address.
@@ -103,10 +103,10 @@ impl App {
             let may_move = !record.roles.has_control_plane() && self.is_valid_at(&old, UnixTime::now());
             match &mut record.stage {
                 Stage::Joined { address, .. } if may_move => *address = source,
-                _ => return Err(refused("the request does not come from the machine's address")),
+                _ => return Err(reissue_denied("the request does not come from the machine's address")),
             }
             if client.machine() != Some(record.machine.as_str()) {
-                return Err(refused("a change of address requires the node's client certificate")
+                return Err(reissue_denied("a change of address requires the node's client certificate")
                     .hint("install the cluster's version of Hearth on the node; see docs/runbooks/address-change.md"));
             }
             self.check_address_is_free(node, source).await?;
@@ -120,7 +120,7 @@ impl App {
             process: String::new(),
             csr: request.csr,
         };
-        let requested = Requested {
+        let requested = GrantedRequests {
             certificates: vec![(&signing, path)],
             keys: String::new(),
         };

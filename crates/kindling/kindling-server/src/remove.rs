@@ -13,11 +13,11 @@ use crate::app::{App, unknown_node};
 use crate::evacuate::Evacuation;
 
 /// Returns whether the host of any of `urls` is `address`.
-fn leads_to(urls: &[String], address: IpAddr) -> bool {
+fn any_url_has_address(urls: &[String], address: IpAddr) -> bool {
     urls.iter()
         .filter_map(|url| url.split_once("://"))
         .filter_map(|(_, rest)| rest.parse::<SocketAddr>().ok())
-        .any(|at| at.ip() == address)
+        .any(|socket_address| socket_address.ip() == address)
 }
 
 fn member_error(node: &Name, kind: ErrorKind, cause: &dyn Display) -> ApiError {
@@ -51,7 +51,7 @@ impl App {
                 .machine(node)
                 .await?
                 .ok_or_else(|| unknown_node(node))?;
-            if stored.value.roles.has_control_plane() && !self.has_servers_besides(node).await? {
+            if stored.value.roles.has_control_plane() && !self.has_other_control_plane_node(node).await? {
                 return Err(ApiError::new(
                     ErrorKind::FailedPrecondition,
                     format!("`{node}` is the last control-plane node, and a witness cannot replace it"),
@@ -65,7 +65,7 @@ impl App {
             {
                 let evacuation = Evacuation::new(self, node, address).await?;
                 evacuation.drain(!stored.value.roles.is_witness()).await?;
-                self.leave_store(node, address).await?;
+                self.remove_chainfire_member(node, address).await?;
                 evacuation.finish().await?;
             }
             if self.store.remove(node, &stored).await? {
@@ -76,7 +76,7 @@ impl App {
     }
 
     /// Returns whether a control-plane machine other than `node` exists that is not just a witness.
-    async fn has_servers_besides(&self, node: &Name) -> Result<bool, ApiError> {
+    async fn has_other_control_plane_node(&self, node: &Name) -> Result<bool, ApiError> {
         let machines = self.store.machines().await?;
         let mut others = machines
             .iter()
@@ -87,13 +87,13 @@ impl App {
         }))
     }
 
-    async fn leave_store(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {
-        let failed = |error: chainfire_client::Error| member_error(node, error.kind(), &error);
+    async fn remove_chainfire_member(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {
+        let to_api_error = |error: chainfire_client::Error| member_error(node, error.kind(), &error);
         let client = self.store.client();
-        let members = client.member_list().await.map_err(failed)?;
+        let members = client.member_list().await.map_err(to_api_error)?;
         for member in members {
-            if leads_to(&member.peer_urls, address) {
-                client.member_remove(member.id).await.map_err(failed)?;
+            if any_url_has_address(&member.peer_urls, address) {
+                client.member_remove(member.id).await.map_err(to_api_error)?;
             }
         }
         Ok(())
@@ -116,12 +116,12 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_known_by_its_address() {
+    fn a_member_is_matched_by_its_address() {
         let urls = |url: &str| [url.to_owned()];
         let address = "10.0.0.2".parse().unwrap();
-        assert!(leads_to(&urls("https://10.0.0.2:2380"), address));
-        assert!(!leads_to(&urls("https://10.0.0.20:2380"), address));
-        assert!(leads_to(
+        assert!(any_url_has_address(&urls("https://10.0.0.2:2380"), address));
+        assert!(!any_url_has_address(&urls("https://10.0.0.20:2380"), address));
+        assert!(any_url_has_address(
             &urls("https://[fd00::2]:2380"),
             "fd00::2".parse().unwrap()
         ));

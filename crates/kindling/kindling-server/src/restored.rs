@@ -11,35 +11,35 @@ use hearth_service::incarnation::Incarnation;
 
 use crate::store::Store;
 
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the path of the marker file with which a restore requests the cleanup, or `None` on a node that
 /// has joined a cluster.
 ///
 /// The file is named after the restore's incarnation. A marker left over from an earlier use of the data
 /// directory must not remove the machines of the cluster that the node belongs to now.
-pub(crate) fn marker(data_dir: &Path, incarnation: Option<Incarnation>, has_joined: bool) -> Option<PathBuf> {
+pub(crate) fn marker_path(data_dir: &Path, incarnation: Option<Incarnation>, has_joined: bool) -> Option<PathBuf> {
     // Older builds restored without an incarnation.
-    let name = incarnation.map_or_else(|| RESTORED_FILE.to_owned(), |own| own.to_string());
+    let name = incarnation.map_or_else(|| RESTORED_FILE.to_owned(), |own_machine| own_machine.to_string());
     (!has_joined).then(|| data_dir.join(name))
 }
 
-/// If the [`marker`] file exists, removes every machine except `own_machine`. Retries until it succeeds.
-pub(crate) async fn remove_lost_machines(store: &Store, marker: Option<PathBuf>, own: &str) {
+/// If the [`marker_path`] file exists, removes every machine except `own_machine`. Retries until it succeeds.
+pub(crate) async fn remove_lost_machines(store: &Store, marker: Option<PathBuf>, own_machine: &str) {
     let Some(marker) = marker else { return };
     while marker.exists() {
-        if let Err(error) = remove_all(store, &marker, own).await {
+        if let Err(error) = remove_all(store, &marker, own_machine).await {
             tracing::warn!(%error, "cannot remove the machines of the lost cluster; retrying");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Removes the other machines, and then the marker. If a record changes concurrently, returns early and
 /// leaves the marker, so that the caller tries again.
-async fn remove_all(store: &Store, marker: &Path, own: &str) -> Result<(), ApiError> {
+async fn remove_all(store: &Store, marker: &Path, own_machine: &str) -> Result<(), ApiError> {
     for (node, stored) in store.machines().await? {
-        if stored.value.machine != own && !store.remove(&node, &stored).await? {
+        if stored.value.machine != own_machine && !store.remove(&node, &stored).await? {
             return Ok(());
         }
     }
@@ -57,12 +57,12 @@ mod tests {
     fn a_marker_counts_only_for_its_own_restore_and_never_on_a_joined_node() {
         let data = Path::new("/data");
         let restore = |id| Some(Incarnation::new(id, false));
-        assert_eq!(marker(data, None, false), Some(data.join(RESTORED_FILE)));
+        assert_eq!(marker_path(data, None, false), Some(data.join(RESTORED_FILE)));
         assert_eq!(
-            marker(data, restore(1), false),
+            marker_path(data, restore(1), false),
             Some(data.join("restore-0000000000000001"))
         );
-        assert_eq!(marker(data, None, true), None);
-        assert_eq!(marker(data, restore(1), true), None);
+        assert_eq!(marker_path(data, None, true), None);
+        assert_eq!(marker_path(data, restore(1), true), None);
     }
 }

@@ -9,7 +9,7 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
 /// The roles that "all roles" stands for. A witness is not among them.
-const ALL: [RoleSet; 2] = [RoleSet::ControlPlane, RoleSet::Compute];
+const ALL_ROLES: [RoleSet; 2] = [RoleSet::ControlPlane, RoleSet::Compute];
 
 /// The roles of a node. An empty list means all roles, which is compatible with the records of release 0.1.0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ impl Roles {
     /// Parses role names. An empty list means all roles.
     pub(crate) fn parse(names: &[String]) -> Result<Self, ApiError> {
         let parse = |name: &String| {
-            ALL.into_iter()
+            ALL_ROLES.into_iter()
                 .chain([RoleSet::Witness])
                 .find(|set| set.as_str() == name)
                 .ok_or_else(|| {
@@ -32,23 +32,23 @@ impl Roles {
                 })
         };
         let sets = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-        if sets.contains(&RoleSet::Witness) && sets.iter().any(|set| ALL.contains(set)) {
+        if sets.contains(&RoleSet::Witness) && sets.iter().any(|set| ALL_ROLES.contains(set)) {
             return Err(
                 ApiError::new(ErrorKind::InvalidArgument, "a witness has no other role")
                     .hint("use `witness` alone; a `control-plane` node has a vote already"),
             );
         }
-        Ok(Self::of(&sets))
+        Ok(Self::from_sets(&sets))
     }
 
     /// Normalizes `sets`: orders and deduplicates them, and represents all roles as the empty list.
-    pub(crate) fn of(sets: &[RoleSet]) -> Self {
-        let chosen: Vec<_> = ALL
+    pub(crate) fn from_sets(sets: &[RoleSet]) -> Self {
+        let chosen: Vec<_> = ALL_ROLES
             .into_iter()
             .chain([RoleSet::Witness])
             .filter(|set| sets.contains(set))
             .collect();
-        if chosen == ALL {
+        if chosen == ALL_ROLES {
             Self::default()
         } else {
             Self(chosen)
@@ -60,7 +60,7 @@ impl Roles {
     }
 
     fn sets(&self) -> &[RoleSet] {
-        if self.is_all() { &ALL } else { &self.0 }
+        if self.is_all() { &ALL_ROLES } else { &self.0 }
     }
 
     /// Returns whether the node runs the control plane. This includes a witness, which runs a part of it.
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_have_one_form() {
+    fn roles_are_normalized() {
         assert!(parse(&[]).unwrap().is_all());
         assert!(parse(&["compute", "control-plane"]).unwrap().is_all());
         assert_eq!(parse(&["compute", "compute"]).unwrap().names(), ["compute"]);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compute_only_node_has_no_identity_but_its_own() {
+    fn a_compute_only_node_has_only_its_node_identity() {
         let processes = parse(&["compute"]).unwrap().processes(&"gpu-7".parse().unwrap());
         assert!(processes.iter().any(|role| role.name == "agent"));
         for role in processes {

@@ -42,13 +42,13 @@ enum Repair {
 
 /// Compares Chainfire's records with the roster. Revoked machines are removed. A machine in the roster is
 /// readmitted if it is not revoked and its node name is free or has only an unused token.
-fn repairs(stored: &Machines, remembered: &Machines, refused: &BTreeSet<String>) -> Vec<Repair> {
+fn plan_repairs(stored: &Machines, on_disk: &Machines, revoked: &BTreeSet<String>) -> Vec<Repair> {
     let removed = stored
         .iter()
-        .filter(|(_, record)| refused.contains(&record.machine));
-    let lost = remembered.iter().filter(|(node, record)| {
-        let vacant = stored.get(*node).is_none_or(|stored| stored.address().is_none());
-        vacant && !refused.contains(&record.machine)
+        .filter(|(_, record)| revoked.contains(&record.machine));
+    let lost = on_disk.iter().filter(|(node, record)| {
+        let is_vacant = stored.get(*node).is_none_or(|stored| stored.address().is_none());
+        is_vacant && !revoked.contains(&record.machine)
     });
     removed
         .map(|(node, _)| Repair::Remove(node.clone()))
@@ -57,34 +57,34 @@ fn repairs(stored: &Machines, remembered: &Machines, refused: &BTreeSet<String>)
 }
 
 fn read(file: &Path) -> Result<Machines, ApiError> {
-    let doing = "reading the list of admitted machines";
+    let context = "reading the list of admitted machines";
     let bytes = match std::fs::read(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Machines::new()),
-        read => read.map_err(|error| ApiError::internal(doing, error))?,
+        read => read.map_err(|error| ApiError::internal(context, error))?,
     };
     let version = FORMAT.check_json(file.display(), "v", &bytes);
-    version.map_err(|error| ApiError::internal(doing, error))?;
-    let roster: Roster = serde_json::from_slice(&bytes).map_err(|error| ApiError::internal(doing, error))?;
+    version.map_err(|error| ApiError::internal(context, error))?;
+    let roster: Roster = serde_json::from_slice(&bytes).map_err(|error| ApiError::internal(context, error))?;
     Ok(roster.machines)
 }
 
 /// Repairs Chainfire's records from the file, or, if they need no repair, updates the file. Returns `false`
 /// after repairs; the caller must then call it again.
-pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>) -> Result<bool, ApiError> {
-    let kept = store.machines().await?;
-    let records = kept.iter().map(|(node, kept)| (node.clone(), kept.value.clone()));
+pub(crate) async fn sync(store: &Store, file: &Path, revoked: &BTreeSet<String>) -> Result<bool, ApiError> {
+    let stored = store.machines().await?;
+    let records = stored.iter().map(|(node, stored)| (node.clone(), stored.value.clone()));
     let mut machines: Machines = records.collect();
-    let remembered = read(file)?;
-    let repairs = repairs(&machines, &remembered, refused);
+    let on_disk = read(file)?;
+    let repairs = plan_repairs(&machines, &on_disk, revoked);
     for repair in &repairs {
         match repair {
             Repair::Remove(node) => {
-                if let Some(kept) = kept.get(node) {
-                    store.remove(node, kept).await?;
+                if let Some(stored) = stored.get(node) {
+                    store.remove(node, stored).await?;
                 }
             }
             Repair::Readmit(node, record) => {
-                let revision = kept.get(node).map_or(0, |kept| kept.revision);
+                let revision = stored.get(node).map_or(0, |stored| stored.revision);
                 if store.put(node, revision, record).await? {
                     tracing::warn!(%node, "restored the record of a machine that joined after the backup");
                 }
@@ -94,14 +94,14 @@ pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>)
     machines.retain(|_, record| record.address().is_some());
     // Update the file only when no repair is pending, so that it never loses a machine that is still missing
     // from Chainfire.
-    if repairs.is_empty() && machines != remembered {
-        let doing = "writing the list of admitted machines";
-        let bytes = crate::store::json(&Roster { v: VERSION, machines })?;
+    if repairs.is_empty() && machines != on_disk {
+        let context = "writing the list of admitted machines";
+        let bytes = crate::store::encode_json(&Roster { v: VERSION, machines })?;
         if let Some(directory) = file.parent() {
-            durable::create_dir_all(directory, durable::DEFAULT_DIR)
-                .map_err(|error| ApiError::internal(doing, error))?;
+            durable::create_dir_all(directory, durable::DEFAULT_DIR_MODE)
+                .map_err(|error| ApiError::internal(context, error))?;
         }
-        write_private(file, &bytes).map_err(|error| ApiError::internal(doing, error))?;
+        write_private(file, &bytes).map_err(|error| ApiError::internal(context, error))?;
     }
     Ok(repairs.is_empty())
 }
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_frees_no_name_and_revives_no_machine_or_token() {
+    fn repairs_restore_the_removals_and_joins_after_a_backup() {
         let backup = [
             machine("same-1", true),
             machine("removed-1", true),
@@ -144,13 +144,13 @@ mod tests {
             machine("younger-1", true),
             machine("missed-1", true),
         ];
-        let refused = ["removed-1", "missed-1"].map(str::to_owned).into();
+        let revoked = ["removed-1", "missed-1"].map(str::to_owned).into();
         let readmit = |name| {
             let (node, record) = machine(name, true);
             Repair::Readmit(node, record)
         };
         assert_eq!(
-            repairs(&backup.into(), &on_disk.into(), &refused),
+            plan_repairs(&backup.into(), &on_disk.into(), &revoked),
             [
                 Repair::Remove("removed".parse().unwrap()),
                 readmit("invited-1"),
@@ -162,9 +162,9 @@ mod tests {
     #[test]
     fn an_earlier_machine_of_a_name_neither_replaces_nor_removes_its_successor() {
         let stored = Machines::from([machine("node-2", true)]);
-        let remembered = Machines::from([machine("node-1", true)]);
-        for refused in [BTreeSet::new(), BTreeSet::from(["node-1".to_owned()])] {
-            assert!(repairs(&stored, &remembered, &refused).is_empty());
+        let on_disk = Machines::from([machine("node-1", true)]);
+        for revoked in [BTreeSet::new(), BTreeSet::from(["node-1".to_owned()])] {
+            assert!(plan_repairs(&stored, &on_disk, &revoked).is_empty());
         }
     }
 

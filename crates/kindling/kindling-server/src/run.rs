@@ -19,15 +19,15 @@ use iam_client::{Authorizer, AuthorizerConfig, StartError};
 use crate::Config;
 use crate::app::{App, Inner};
 use crate::http;
-use crate::metal::Pace;
-use crate::metal::netboot::Entrance;
+use crate::metal::RegistrationLimiter;
+use crate::metal::netboot::NetbootListener;
 use crate::record::{MachineRecord, Stage, VERSION};
 use crate::refused;
 use crate::roles::Roles;
-use crate::store::{REQUESTS, Store};
+use crate::store::{REQUESTS_PREFIX, Store};
 
 /// Delay between attempts to write this machine's own record.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why the server could not start.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +55,7 @@ pub enum RunError {
         "this node has no cluster address; Kindling runs only in multi-machine clusters, created with \
          `hearth up --address`"
     )]
-    Alone,
+    NoClusterAddress,
 }
 
 /// Starts the server, which runs until `tasks` are stopped.
@@ -64,22 +64,22 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let listener = Listener::bind_with(config.kindling.listen, config.service.address).await?;
         let identity = Identity::load(&config.tls)?;
         let machine = identity.names().machine().map(str::to_owned);
-        let (machine, address) = machine.zip(config.service.address).ok_or(RunError::Alone)?;
+        let (machine, address) = machine.zip(config.service.address).ok_or(RunError::NoClusterAddress)?;
 
         let netboot = match &config.kindling.netboot {
-            Some(netboot) if !identity.is_drill() => Some(Entrance::bind(netboot.listen).await?),
+            Some(netboot) if !identity.is_drill() => Some(NetbootListener::bind(netboot.listen).await?),
             _ => None,
         };
 
         let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let rights = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
-        let authorizer = Authorizer::start(client.clone(), rights, &tasks).await?;
+        let authorizer_config = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
+        let authorizer = Authorizer::start(client.clone(), authorizer_config, &tasks).await?;
         let store = Store::new(&client);
         // Stored idempotency records are encrypted with this key, because responses contain join tokens.
         let sealer = Sealer::load(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
-        let callers = authorizer.clone();
-        let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
-            callers.caller_scope(parts)
+        let scope_authorizer = authorizer.clone();
+        let requests = RequestStore::new(&client, REQUESTS_PREFIX, &tasks, move |parts| {
+            scope_authorizer.caller_scope(parts)
         })
         .sealed(sealer.keyring().first());
         let layout = config
@@ -89,16 +89,16 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             .map(Layout::load)
             .transpose()?;
         let has_joined = layout.as_ref().is_some_and(|layout| layout.spec.joined);
-        let marker = crate::restored::marker(&config.service.data_dir, identity.incarnation(), has_joined);
-        let roles = layout.map(|layout| Roles::of(&layout.spec.roles));
+        let marker = crate::restored::marker_path(&config.service.data_dir, identity.incarnation(), has_joined);
+        let roles = layout.map(|layout| Roles::from_sets(&layout.spec.roles));
         let health = Health::new(&config.service.name);
 
         let stop = tasks.clone();
         let node = config.kindling.node.clone();
-        let own = store.clone();
-        let file = refused_file(&config.tls.ca);
-        let ready = health.clone();
-        let roster = config.service.data_dir.join(crate::roster::FILE);
+        let task_store = store.clone();
+        let revoked_file = refused_file(&config.tls.ca);
+        let task_health = health.clone();
+        let roster_file = config.service.data_dir.join(crate::roster::FILE);
         // Remove the machines of a lost cluster before serving, so that no client can list them and connect
         // to their addresses.
         tokio::select! {
@@ -107,8 +107,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         }
         tasks.spawn("machines", Kind::Background, async move {
             let work = async {
-                register(&own, &node, machine, address, roles).await;
-                refused::run(own.clone(), file, roster, ready).await;
+                register(&task_store, &node, machine, address, roles).await;
+                refused::run(task_store.clone(), revoked_file, roster_file, task_health).await;
             };
             tokio::select! {
                 () = work => {}
@@ -123,15 +123,15 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             identity: identity.clone(),
             address: SocketAddr::new(address, config.kindling.listen.port()),
             config: config.kindling,
-            releases: config.service.data_dir.join(kindling_client::release::FOLDER),
-            hellos: Pace::default(),
+            releases_dir: config.service.data_dir.join(kindling_client::release::FOLDER),
+            registration_limiter: RegistrationLimiter::default(),
             bmcs: crate::bmc::Bmcs::new(&client, sealer, &tasks, identity.is_drill()),
         });
-        if let Some(entrance) = netboot {
+        if let Some(netboot_listener) = netboot {
             let app = app.clone();
             let stop = tasks.clone();
             tasks.spawn("netboot", Kind::Critical, async move {
-                entrance.serve(app, stop).await;
+                netboot_listener.serve(app, stop).await;
                 Ok(())
             });
         }
@@ -150,7 +150,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
 /// Otherwise updates the record's roles and address, unless it belongs to another machine. Retries until it
 /// succeeds.
 async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, roles: Option<Roles>) {
-    let first = MachineRecord {
+    let initial_record = MachineRecord {
         v: VERSION,
         creator: None,
         machine,
@@ -163,9 +163,9 @@ async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, 
         },
     };
     loop {
-        let entered: Result<bool, ApiError> = async {
+        let result: Result<bool, ApiError> = async {
             let Some(stored) = store.machine(node).await? else {
-                return store.put(node, 0, &first).await;
+                return store.put(node, 0, &initial_record).await;
             };
             let mut current = stored.value.clone();
             current.roles = roles.clone().unwrap_or(current.roles);
@@ -175,17 +175,17 @@ async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, 
             {
                 *recorded = address;
             }
-            if current.machine != first.machine || current == stored.value {
+            if current.machine != initial_record.machine || current == stored.value {
                 return Ok(true);
             }
             store.put(node, stored.revision, &current).await
         }
         .await;
-        match entered {
+        match result {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot register this machine; retrying"),
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -11,7 +11,7 @@ use crate::roles::Roles;
 
 /// A machine's signing requests, checked against its roles.
 #[derive(Debug)]
-pub(crate) struct Requested<'a> {
+pub(crate) struct GrantedRequests<'a> {
     /// Each request with the identity that it gets, in the order of the role table.
     pub(crate) certificates: Vec<(&'a SigningRequest, String)>,
     /// Digest of their public keys.
@@ -25,7 +25,7 @@ pub(crate) fn check<'a>(
     node: &Name,
     roles: &Roles,
     requests: &'a [SigningRequest],
-) -> Result<Requested<'a>, ApiError> {
+) -> Result<GrantedRequests<'a>, ApiError> {
     let invalid = |message: String| ApiError::new(ErrorKind::InvalidArgument, message);
     let granted = roles.processes(node);
     let is_granted =
@@ -62,7 +62,7 @@ pub(crate) fn check<'a>(
     if certificates.len() < requests.len() {
         return Err(invalid("a process has more than one signing request".to_owned()));
     }
-    Ok(Requested {
+    Ok(GrantedRequests {
         certificates,
         keys: hex::encode(keys.finalize()),
     })
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_of_the_first_release_has_the_digest_that_it_stored() {
+    fn the_key_digest_matches_that_of_the_first_release() {
         let node = "node02".parse().unwrap();
         let mut old = requests(kindling_client::types::identities(&node).map(|(process, _)| process));
         let digests: Vec<_> = old
@@ -104,18 +104,18 @@ mod tests {
     fn a_compute_only_token_gets_no_service_certificate() {
         let node = "gpu".parse().unwrap();
         let roles = Roles::parse(&["compute".to_owned()]).unwrap();
-        let own = requests(["guard", "agent", "relay"]);
-        let granted = check(&node, &roles, &own).unwrap().certificates;
+        let node_requests = requests(["guard", "agent", "relay"]);
+        let granted = check(&node, &roles, &node_requests).unwrap().certificates;
         assert_eq!(
             granted.iter().map(|(_, identity)| identity).collect::<Vec<_>>(),
             ["node/gpu"; 3]
         );
-        for (extra, why) in [
+        for (extra, expected) in [
             ("aegis", "do not include the process `aegis`"),
             ("agent", "more than one"),
         ] {
             let error = check(&node, &roles, &requests(["guard", "agent", extra])).unwrap_err();
-            assert!(error.to_string().contains(why), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
         }
     }
 }

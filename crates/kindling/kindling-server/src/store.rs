@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 use crate::record::{MachineRecord, VERSION};
 
 pub(crate) const FORMAT: Format = Format::new("the Kindling record", VERSION);
-pub(crate) const MACHINES: &str = "/kindling/v1/machines/";
+pub(crate) const MACHINES_PREFIX: &str = "/kindling/v1/machines/";
 /// Revocations of removed machines, keyed by the machine name in their certificates.
-pub(crate) const REFUSED: &str = "/kindling/v1/refused/";
+pub(crate) const REVOKED_PREFIX: &str = "/kindling/v1/refused/";
 /// Idempotency records and locks of the REST API.
-pub(crate) const REQUESTS: &str = "/kindling/v1/requests/";
+pub(crate) const REQUESTS_PREFIX: &str = "/kindling/v1/requests/";
 
 /// The revocation of one machine's certificates.
 #[derive(Serialize, Deserialize)]
-struct RefusedRecord {
+struct RevocationRecord {
     v: u32,
     node: Name,
 }
@@ -28,18 +28,18 @@ struct RefusedRecord {
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
     machines: Table<MachineRecord>,
-    refused: Table<RefusedRecord>,
+    revocations: Table<RevocationRecord>,
 }
 
-pub(crate) fn json(value: &impl Serialize) -> Result<Vec<u8>, ApiError> {
+pub(crate) fn encode_json(value: &impl Serialize) -> Result<Vec<u8>, ApiError> {
     serde_json::to_vec(value).map_err(|error| ApiError::internal("encoding JSON", error))
 }
 
 impl Store {
     pub(crate) fn new(client: &Client) -> Self {
         Self {
-            machines: Table::new(client, MACHINES).versioned(FORMAT, "v"),
-            refused: Table::new(client, REFUSED),
+            machines: Table::new(client, MACHINES_PREFIX).versioned(FORMAT, "v"),
+            revocations: Table::new(client, REVOKED_PREFIX),
         }
     }
 
@@ -52,23 +52,23 @@ impl Store {
     }
 
     pub(crate) async fn machines(&self) -> Result<BTreeMap<Name, Stored<MachineRecord>>, ApiError> {
-        let named = |stored: Stored<MachineRecord>| {
+        let with_name = |stored: Stored<MachineRecord>| {
             let name = stored.name.parse();
             Ok((
                 name.map_err(|error| ApiError::internal("reading the name of a machine", error))?,
                 stored,
             ))
         };
-        self.machines.list().await?.into_iter().map(named).collect()
+        self.machines.list().await?.into_iter().map(with_name).collect()
     }
 
     /// Returns the names of the revoked machines. Only the keys are read, so a record in an unknown format
     /// cannot hide a revocation.
     pub(crate) async fn revoked(&self) -> Result<Vec<String>, ApiError> {
-        let listing = self.client().list(REFUSED).await.map_err(TableError::from)?;
+        let listing = self.client().list(REVOKED_PREFIX).await.map_err(TableError::from)?;
         let keys = listing.kvs.iter().map(|kv| kv.key_text());
         Ok(keys
-            .filter_map(|key| key.strip_prefix(REFUSED).map(str::to_owned))
+            .filter_map(|key| key.strip_prefix(REVOKED_PREFIX).map(str::to_owned))
             .collect())
     }
 
@@ -83,9 +83,9 @@ impl Store {
         revision: i64,
         record: &MachineRecord,
     ) -> Result<bool, ApiError> {
-        let never_refused = Compare::absent(self.refused.key(&record.machine));
+        let not_revoked = Compare::absent(self.revocations.key(&record.machine));
         let txn = Txn::new()
-            .when([self.machines.unchanged(node.as_str(), revision), never_refused])
+            .when([self.machines.unchanged(node.as_str(), revision), not_revoked])
             .then([self.machines.put_op(node.as_str(), record, 0)?]);
         self.commit(txn).await
     }
@@ -95,24 +95,24 @@ impl Store {
     pub(crate) async fn remove(&self, node: &Name, stored: &Stored<MachineRecord>) -> Result<bool, ApiError> {
         let mut changes = vec![Op::delete(self.machines.key(node.as_str()))];
         if stored.value.address().is_some() {
-            changes.push(self.refuse_op(&stored.value.machine, node.clone())?);
+            changes.push(self.revoke_op(&stored.value.machine, node.clone())?);
         }
         let unchanged = self.machines.unchanged(node.as_str(), stored.revision);
         self.commit(Txn::new().when([unchanged]).then(changes)).await
     }
 
     /// Revokes the certificates of a machine, whether or not it still has a record.
-    pub(crate) async fn refuse(&self, machine: &str) -> Result<(), ApiError> {
+    pub(crate) async fn revoke(&self, machine: &str) -> Result<(), ApiError> {
         let node = machine.rsplit_once('-').map_or(machine, |(node, _)| node);
         let Ok(node) = node.parse() else { return Ok(()) };
-        self.commit(Txn::new().then([self.refuse_op(machine, node)?]))
+        self.commit(Txn::new().then([self.revoke_op(machine, node)?]))
             .await
             .map(drop)
     }
 
-    fn refuse_op(&self, machine: &str, node: Name) -> Result<Op, TableError> {
-        self.refused
-            .put_op(machine, &RefusedRecord { v: VERSION, node }, 0)
+    fn revoke_op(&self, machine: &str, node: Name) -> Result<Op, TableError> {
+        self.revocations
+            .put_op(machine, &RevocationRecord { v: VERSION, node }, 0)
     }
 
     /// Commits `txn` and returns whether its conditions held. An unknown outcome also returns `false`, so the

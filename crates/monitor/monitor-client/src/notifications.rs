@@ -219,9 +219,9 @@ impl MonitorClient {
     /// Creates a target.
     pub async fn create_target(
         &self,
-        new: &NotificationTargetCreate,
+        request: &NotificationTargetCreate,
     ) -> Result<NotificationTarget, RestError> {
-        self.0.json(self.0.request(Method::POST, TARGETS).json(new)).await
+        self.0.json(self.0.request(Method::POST, TARGETS).json(request)).await
     }
 
     /// Updates a target.
@@ -271,9 +271,9 @@ impl MonitorClient {
     }
 
     /// Creates a silence.
-    pub async fn create_silence(&self, new: &SilenceCreate) -> Result<Silence, RestError> {
+    pub async fn create_silence(&self, request: &SilenceCreate) -> Result<Silence, RestError> {
         self.0
-            .json(self.0.request(Method::POST, SILENCES).json(new))
+            .json(self.0.request(Method::POST, SILENCES).json(request))
             .await
     }
 

@@ -5,6 +5,6 @@ use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 /// Public only for the test that compares this value with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
-    stand_ins: &["unknown"],
+    fallback_values: &["unknown"],
     write_backs: &[WriteBack::field("/v1/notification-targets/{target}", "/smtp")],
 };

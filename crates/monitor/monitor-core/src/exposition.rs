@@ -26,7 +26,7 @@ impl Exposition {
         help: &str,
         samples: impl IntoIterator<Item = Sample<'a, V>>,
     ) {
-        if !self.describe(name, "gauge", help) {
+        if !self.begin_family(name, "gauge", help) {
             return;
         }
         for (labels, value) in samples {
@@ -54,16 +54,16 @@ impl Exposition {
 
     /// Adds the counter `NAME_total`, unless the text already has a metric family with this name.
     pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        if self.describe(name, "counter", help) {
+        if self.begin_family(name, "counter", help) {
             let _ = writeln!(self.0, "{name}_total {value}");
         }
     }
 
     /// Writes the `HELP` and `TYPE` lines of a metric family. Returns false, and writes nothing, if the
     /// family already exists.
-    fn describe(&mut self, name: &str, kind: &str, help: &str) -> bool {
-        let has = |suffix| self.0.contains(&format!("# TYPE {name}{suffix} "));
-        let is_new = !has("") && !has("_total");
+    fn begin_family(&mut self, name: &str, kind: &str, help: &str) -> bool {
+        let has_family = |suffix| self.0.contains(&format!("# TYPE {name}{suffix} "));
+        let is_new = !has_family("") && !has_family("_total");
         if is_new {
             let _ = writeln!(self.0, "# HELP {name} {help}.\n# TYPE {name} {kind}");
         }
@@ -79,18 +79,18 @@ impl Exposition {
 
 /// Renders the cluster's findings, and the measurements that they are based on, as metrics.
 #[must_use]
-pub fn of_cluster(facts: &ClusterFacts, report: &HealthReport) -> String {
+pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
     let mut text = Exposition::default();
     let mut findings = vec![];
     for check in CHECKS {
-        let of_check = || {
+        let check_findings = || {
             report
                 .findings
                 .iter()
                 .filter(|finding| finding.check == check.name)
         };
         // Every check has a sample with an empty node label, so that its series exists even without findings.
-        let mut nodes: Vec<&str> = of_check()
+        let mut nodes: Vec<&str> = check_findings()
             .map(|finding| finding.node.as_str())
             .chain([""])
             .collect();
@@ -102,7 +102,7 @@ pub fn of_cluster(facts: &ClusterFacts, report: &HealthReport) -> String {
                 ("severity", check.severity.as_str()),
                 ("node", node),
             ];
-            (labels, of_check().filter(|finding| finding.node == node).count())
+            (labels, check_findings().filter(|finding| finding.node == node).count())
         }));
     }
     text.gauge(
@@ -130,8 +130,8 @@ pub fn of_cluster(facts: &ClusterFacts, report: &HealthReport) -> String {
         "How far the machine's clock is ahead of the monitor's",
         offsets,
     );
-    let certificates = facts.reported().flat_map(|(machine, own)| {
-        let readable = own
+    let certificates = facts.reported().flat_map(|(machine, node_facts)| {
+        let readable = node_facts
             .certificates
             .iter()
             .filter(|certificate| certificate.error.is_none());
@@ -150,8 +150,8 @@ pub fn of_cluster(facts: &ClusterFacts, report: &HealthReport) -> String {
         "When the certificate expires",
         certificates,
     );
-    let disks = facts.reported().flat_map(|(machine, own)| {
-        let disks = own.disks.iter();
+    let disks = facts.reported().flat_map(|(machine, node_facts)| {
+        let disks = node_facts.disks.iter();
         disks.map(|disk| {
             (
                 vec![("node", machine.name.as_str()), ("path", disk.path.as_str())],

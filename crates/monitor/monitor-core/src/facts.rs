@@ -414,7 +414,8 @@ pub struct BackupFacts {
     /// When the oldest unfinished run was due, in milliseconds since 1970.
     pub due_ms: Option<u64>,
     /// When the next run is due. Used only while a run is in progress.
-    pub following_ms: Option<u64>,
+    #[serde(rename = "following_ms")]
+pub next_due_ms: Option<u64>,
     /// How late a run may be. `None` selects the default.
     pub grace_ms: Option<u64>,
     /// Whether a run is in progress.
@@ -456,9 +457,11 @@ pub struct NetworkProbe {
     /// The MAC address with which the node replies.
     pub mac: String,
     /// The MAC addresses of the other nodes that replied.
-    pub heard: Vec<String>,
+    #[serde(rename = "heard")]
+pub replies: Vec<String>,
     /// The replies to the previous probe, if the node was in the network at that time.
-    pub heard_before: Option<Vec<String>>,
+    #[serde(rename = "heard_before")]
+pub previous_replies: Option<Vec<String>>,
 }
 
 /// A problem with the host's network.
@@ -507,14 +510,14 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    /// Whether the proxy is waiting for `what`, which is a service name or `quorum`.
+    /// Whether the proxy is waiting for `dependency`, which is a service name or `quorum`.
     #[must_use]
-    pub fn waits_for(&self, what: &str) -> bool {
+    pub fn waits_for(&self, dependency: &str) -> bool {
         match &self.waiting_for {
-            Some(list) => list.split(',').any(|name| name == what),
+            Some(list) => list.split(',').any(|name| name == dependency),
             // Proxies up to release 42771329 name their dependencies only in the body, and that release's
             // monitors forward only the body.
-            None => self.text.contains(what),
+            None => self.text.contains(dependency),
         }
     }
 }
@@ -539,8 +542,8 @@ impl ClusterFacts {
 
     /// Whether a local problem prevents the observer from reaching the other machines.
     pub(crate) fn observer_is_isolated(&self) -> bool {
-        let own = self.reported().find(|(machine, _)| machine.name == self.observer);
-        own.is_some_and(|(_, facts)| facts.is_isolated())
+        let observer = self.reported().find(|(machine, _)| machine.name == self.observer);
+        observer.is_some_and(|(_, facts)| facts.is_isolated())
     }
 }
 
@@ -583,7 +586,7 @@ impl CertificateFacts {
 #[must_use]
 pub fn clock_offset_ms(local: (u64, u64), remote: (u64, u64)) -> i64 {
     let difference = |remote: u64, local: u64| remote.cast_signed().saturating_sub(local.cast_signed());
-    let most = difference(remote.0, local.0);
-    let least = difference(remote.1, local.1);
-    least.max(most.min(0))
+    let upper_bound = difference(remote.0, local.0);
+    let lower_bound = difference(remote.1, local.1);
+    lower_bound.max(upper_bound.min(0))
 }

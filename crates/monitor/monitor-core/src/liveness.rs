@@ -22,9 +22,9 @@ pub struct Unresponsive {
 }
 
 impl FromIterator<Unresponsive> for LivenessReport {
-    fn from_iter<I: IntoIterator<Item = Unresponsive>>(found: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = Unresponsive>>(items: I) -> Self {
         Self {
-            unresponsive: found.into_iter().collect(),
+            unresponsive: items.into_iter().collect(),
         }
     }
 }

@@ -12,7 +12,7 @@ pub const MAX_SINCE_MS: u64 = 253_402_300_799_999;
 /// Longer lines are truncated.
 const MAX_LINE_BYTES: usize = 4096;
 /// The format of the timestamp at the start of a line. `0` stands for any digit.
-const TIME: &[u8] = b"0000-00-00T00:00:00.000000Z";
+const TIMESTAMP_PATTERN: &[u8] = b"0000-00-00T00:00:00.000000Z";
 
 /// Which lines to return.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
@@ -84,15 +84,15 @@ impl LogPage {
 /// Splits a line into its leading timestamp, if it has one, and the rest.
 #[must_use]
 pub fn split_time(line: &str) -> (Option<&str>, &str) {
-    let fits = |(byte, shape): (u8, &u8)| {
-        if *shape == b'0' {
+    let matches_pattern = |(byte, pattern): (u8, &u8)| {
+        if *pattern == b'0' {
             byte.is_ascii_digit()
         } else {
-            byte == *shape
+            byte == *pattern
         }
     };
-    match line.split_at_checked(TIME.len()) {
-        Some((time, rest)) if time.bytes().zip(TIME).all(fits) => (Some(time), rest.trim_start()),
+    match line.split_at_checked(TIMESTAMP_PATTERN.len()) {
+        Some((time, rest)) if time.bytes().zip(TIMESTAMP_PATTERN).all(matches_pattern) => (Some(time), rest.trim_start()),
         _ => (None, line),
     }
 }
@@ -108,25 +108,25 @@ pub fn select(
     limit: usize,
 ) -> (Vec<LogEntry>, bool) {
     let mut time = "";
-    let mut chosen = vec![];
-    let mut passed_since = false;
+    let mut matching = vec![];
+    let mut reached_older_lines = false;
     for line in text.lines() {
-        let (own, message) = split_time(line);
-        time = own.unwrap_or(time);
-        passed_since |= own.is_some_and(|own| own < since);
+        let (line_time, message) = split_time(line);
+        time = line_time.unwrap_or(time);
+        reached_older_lines |= line_time.is_some_and(|line_time| line_time < since);
         if time >= since && !message.is_empty() && message.contains(contains) {
-            chosen.push((time, message));
+            matching.push((time, message));
         }
     }
-    let wants_older = !passed_since && chosen.len() < limit;
-    let newest = chosen.drain(chosen.len().saturating_sub(limit)..);
+    let needs_older_lines = !reached_older_lines && matching.len() < limit;
+    let newest = matching.drain(matching.len().saturating_sub(limit)..);
     let entries = newest.map(|(time, message)| LogEntry {
         time: time.to_owned(),
         node: node.to_owned(),
         process: process.to_owned(),
         message: message[..message.floor_char_boundary(MAX_LINE_BYTES)].to_owned(),
     });
-    (entries.collect(), wants_older)
+    (entries.collect(), needs_older_lines)
 }
 
 #[cfg(test)]
@@ -138,11 +138,11 @@ mod tests {
         let text =
             "2026-01-01T00:00:01.000000Z  INFO one\n2026-01-01T00:00:02.000000Z ERROR two\nerror: three\n";
         let check = |since, contains, limit| {
-            let (entries, wants_older) = select(text, ("n", "p"), since, contains, limit);
+            let (entries, needs_older_lines) = select(text, ("n", "p"), since, contains, limit);
             let lines = entries
                 .iter()
                 .map(|entry| format!("{} {}", &entry.time[17..19], entry.message));
-            (lines.collect::<Vec<_>>().join("|"), wants_older)
+            (lines.collect::<Vec<_>>().join("|"), needs_older_lines)
         };
         assert_eq!(
             check("", "", 2),

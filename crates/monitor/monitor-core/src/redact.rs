@@ -39,7 +39,7 @@ pub fn redact(text: &str, known: &[String]) -> String {
         } else {
             let known = known.iter().filter(|secret| !secret.is_empty());
             let line = known.fold(line.to_owned(), |line, secret| line.replace(secret, MASK));
-            result.push_str(&words(&url_passwords(&fields(&line))));
+            result.push_str(&mask_tokens(&mask_url_credentials(&mask_fields(&line))));
         }
         result.push('\n');
     }
@@ -48,14 +48,14 @@ pub fn redact(text: &str, known: &[String]) -> String {
 
 /// Masks the values of fields with secret names, in the forms `name=value`, `name="a value"` and `"name":
 /// "value"`.
-fn fields(line: &str) -> String {
+fn mask_fields(line: &str) -> String {
     let mut result = String::new();
     let mut rest = line;
-    while let Some(at) = rest.find(['=', ':']) {
-        let (head, tail) = rest.split_at(at + 1);
+    while let Some(index) = rest.find(['=', ':']) {
+        let (head, tail) = rest.split_at(index + 1);
         result.push_str(head);
         rest = tail;
-        let before = head[..at].trim_end_matches(['"', '\\', ' ']);
+        let before = head[..index].trim_end_matches(['"', '\\', ' ']);
         let name = before
             .rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '_')
             .next();
@@ -83,15 +83,15 @@ fn skip_value(text: &str) -> &str {
     end.map_or("", |end| &quoted[end + 1..])
 }
 
-fn url_passwords(line: &str) -> String {
+fn mask_url_credentials(line: &str) -> String {
     let mut parts = line.split("://");
     let mut result = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let authority = part.split(['/', ' ', '"']).next().unwrap_or_default();
         result.push_str("://");
-        if let Some(at) = authority.rfind('@') {
+        if let Some(index) = authority.rfind('@') {
             result.push_str(MASK);
-            result.push_str(&part[at..]);
+            result.push_str(&part[index..]);
         } else {
             result.push_str(part);
         }
@@ -100,7 +100,7 @@ fn url_passwords(line: &str) -> String {
 }
 
 /// Masks words that look like tokens, and the word after `Bearer`.
-fn words(line: &str) -> String {
+fn mask_tokens(line: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c);
     let mut result = String::new();
     let mut after_bearer = false;
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_go_and_the_rest_stays() {
+    fn masks_secrets_and_keeps_other_text() {
         let long = "A1b2".repeat(12);
         let join_token = format!("node02.{}.{}", &long[..22], &long[..43]);
         for (line, expected) in [
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_secret_is_known_by_its_name() {
+    fn recognizes_secret_field_names() {
         for name in [
             "PASSWORD",
             "passphrase",

@@ -129,7 +129,7 @@ pub struct ProcessHealth {
 impl HealthReport {
     /// Diagnoses the facts and builds the report.
     #[must_use]
-    pub fn of(facts: &ClusterFacts) -> Self {
+    pub fn from_facts(facts: &ClusterFacts) -> Self {
         let nodes = facts.machines.iter().map(|machine| NodeHealth {
             name: machine.name.clone(),
             address: machine.address.clone(),

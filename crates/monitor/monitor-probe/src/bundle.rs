@@ -14,7 +14,7 @@ use monitor_core::logs::LogQuery;
 use monitor_core::redact::{MASK, is_secret_name, redact};
 use toml::Value;
 
-use crate::host::summary;
+use crate::host::error_summary;
 use crate::http::{NO_QUERY, parse};
 use crate::{Probe, logs, paths};
 
@@ -49,17 +49,17 @@ impl Probe {
             append(&mut archive, name, &format!("{document:#}\n"))?;
         }
         // Machines are fetched one at a time, so that only compressed data accumulates in memory.
-        for member in self.known_members() {
+        for member in self.cached_members() {
             let files = if self.is_self(&member) {
                 Ok(self.bundle_files().await)
             } else {
-                let body = self.ask_peer(&member, paths::FILES, NO_QUERY).await;
+                let body = self.query_peer(&member, paths::FILES, NO_QUERY).await;
                 body.and_then(|body| parse(&body))
             };
-            let files = files.unwrap_or_else(|why| Files::from([("unreachable.txt".to_owned(), why + "\n")]));
+            let files = files.unwrap_or_else(|reason| Files::from([("unreachable.txt".to_owned(), reason + "\n")]));
             // A peer chooses the file names, which must not escape its directory in the archive.
-            let is_plain = |name: &str| !name.contains("..") && !name.starts_with('/');
-            for (name, text) in files.iter().filter(|(name, _)| is_plain(name)) {
+            let is_safe_path = |name: &str| !name.contains("..") && !name.starts_with('/');
+            for (name, text) in files.iter().filter(|(name, _)| is_safe_path(name)) {
                 append(&mut archive, &format!("nodes/{}/{name}", member.name), text)?;
             }
         }
@@ -78,9 +78,9 @@ impl Probe {
         let layout = self.layout.clone();
         let files = tokio::task::spawn_blocking(move || {
             let secrets = known_secrets(&layout);
-            let texts = texts(&layout).into_iter().chain(scrapes.into_iter().flatten());
+            let texts = host_and_log_files(&layout).into_iter().chain(scrapes.into_iter().flatten());
             let texts = texts.map(|(name, text)| (name, redact(&text, &secrets)));
-            texts.chain(configuration(&layout, &secrets)).collect()
+            texts.chain(config_files(&layout, &secrets)).collect()
         });
         files.await.unwrap_or_default()
     }
@@ -107,23 +107,23 @@ fn known_secrets(layout: &Layout) -> Vec<String> {
         .into()
 }
 
-fn configuration(layout: &Layout, secrets: &[String]) -> Files {
+fn config_files(layout: &Layout, secrets: &[String]) -> Files {
     let spec = Value::try_from(&layout.spec).map_err(|error| error.to_string());
-    let mut files = Files::from([("conf/node.toml".to_owned(), settings(spec, secrets))]);
+    let mut files = Files::from([("conf/node.toml".to_owned(), render_redacted_toml(spec, secrets))]);
     for process in layout.processes() {
         let config = layout
             .config(&process)
             .map(Value::Table)
-            .map_err(|error| summary(&error));
-        files.insert(format!("conf/{}.toml", process.name), settings(config, secrets));
+            .map_err(|error| error_summary(&error));
+        files.insert(format!("conf/{}.toml", process.name), render_redacted_toml(config, secrets));
     }
     files
 }
 
 /// Returns the host description and the logs, not yet redacted.
-fn texts(layout: &Layout) -> Files {
-    let mut files = Files::from([("host.txt".to_owned(), host())]);
-    for name in logs::names(layout, &LogQuery::default()) {
+fn host_and_log_files(layout: &Layout) -> Files {
+    let mut files = Files::from([("host.txt".to_owned(), describe_host())]);
+    for name in logs::selected_logs(layout, &LogQuery::default()) {
         let mut query = LogQuery::default();
         query.process = Some(name.clone());
         query.lines = Some(LOG_LINES);
@@ -140,12 +140,12 @@ fn texts(layout: &Layout) -> Files {
     files
 }
 
-fn settings(value: Result<Value, String>, secrets: &[String]) -> String {
+fn render_redacted_toml(value: Result<Value, String>, secrets: &[String]) -> String {
     let text = value.and_then(|mut value| {
         redact_toml("", &mut value, secrets);
         toml::to_string(&value).map_err(|error| error.to_string())
     });
-    text.unwrap_or_else(|why| format!("# Cannot be read: {why}\n"))
+    text.unwrap_or_else(|reason| format!("# Cannot be read: {reason}\n"))
 }
 
 fn redact_toml(name: &str, value: &mut Value, secrets: &[String]) {
@@ -182,7 +182,7 @@ fn redact_json(value: &mut serde_json::Value, secrets: &[String]) {
     }
 }
 
-fn host() -> String {
+fn describe_host() -> String {
     let mut text = format!("Hearth {}\n", hearth_service::version());
     for path in HOST_FILES {
         let contents = fs::read_to_string(path).unwrap_or_else(|error| error.to_string());
@@ -204,9 +204,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_keep_file_names_and_lose_secrets() {
+    fn redaction_keeps_file_paths_and_masks_secrets() {
         let table = "key = '/pki/a.key'\nname = 'x'\nurl = 'https://a:abc@b'\nsecret = '/abc='\n[[tsig_keys]]\nvalue = 'abc'\n";
-        let text = settings(Ok(Value::Table(table.parse().unwrap())), &[]);
+        let text = render_redacted_toml(Ok(Value::Table(table.parse().unwrap())), &[]);
         assert!(
             !text.contains("abc") && text.contains("/pki/a.key") && text.contains("\"x\""),
             "{text}"
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_plain_secrets_are_removed_from_nested_documents() {
+    fn plaintext_secrets_are_removed_from_nested_documents() {
         let data = tempfile::tempdir().unwrap();
         let spec = hearth_node::NodeSpec::new("node01".parse().unwrap());
         let layout = Layout::new(data.path(), spec).unwrap();
@@ -233,7 +233,7 @@ mod tests {
             document["errors"][0]["cause"],
             format!("admin typed {MASK}, then {MASK}")
         );
-        let text = settings(Ok(Value::Table("note = 'second'".parse().unwrap())), &secrets);
+        let text = render_redacted_toml(Ok(Value::Table("note = 'second'".parse().unwrap())), &secrets);
         assert!(text.contains(MASK), "{text}");
     }
 }

@@ -18,10 +18,10 @@ pub(crate) async fn facts(layout: &Layout, identity: &Identity) -> Option<Chainf
         |endpoints: Vec<String>| Client::connect(&ClientConfig::new(endpoints), Some(identity.clone())).ok();
     let client = connect(layout.chainfire_endpoints())?.with_deadline(QUORUM_TIMEOUT);
     // Listing the members is a linearizable read, so success proves a quorum.
-    let listed = Box::pin(client.member_list()).await;
-    let quorum = listed.is_ok();
-    let members: Vec<(MemberFacts, Option<String>)> = match listed {
-        Ok(listed) => {
+    let listing = Box::pin(client.member_list()).await;
+    let quorum = listing.is_ok();
+    let members: Vec<(MemberFacts, Option<String>)> = match listing {
+        Ok(listing) => {
             let member = |member: chainfire_client::Member| {
                 let address = member.client_address().map(str::to_owned);
                 let name = if member.name.is_empty() {
@@ -38,7 +38,7 @@ pub(crate) async fn facts(layout: &Layout, identity: &Identity) -> Option<Chainf
                     address,
                 )
             };
-            listed.into_iter().map(member).collect()
+            listing.into_iter().map(member).collect()
         }
         // A member that runs an older release does not authorize the monitor.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,

@@ -8,7 +8,7 @@ use monitor_core::HealthReport;
 use monitor_core::facts::{ClusterFacts, Contact, Machine, NodeFacts, clock_offset_ms};
 use serde::Serialize;
 
-use crate::http::{NO_QUERY, listens, parse};
+use crate::http::{NO_QUERY, is_listening, parse};
 use crate::{Member, Probe, paths};
 
 /// Timeout for a request to another monitor.
@@ -17,13 +17,13 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const CONCURRENT_MACHINES: usize = 64;
 /// Delay before rechecking a missing volume. It lets a creation or deletion reach both the record and the
 /// disk.
-const SETTLE: Duration = Duration::from_secs(1);
+const VOLUME_RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 impl Probe {
     /// Checks every machine that this node may query.
     pub async fn health(&self) -> (ClusterFacts, HealthReport) {
-        let facts = self.cluster().await;
-        let report = HealthReport::of(&facts);
+        let facts = self.cluster_facts().await;
+        let report = HealthReport::from_facts(&facts);
         // Records and files are not read atomically, so a missing file is reported only if a second check
         // confirms it.
         if report
@@ -33,15 +33,15 @@ impl Probe {
         {
             return (facts, report);
         }
-        tokio::time::sleep(SETTLE).await;
-        let facts = self.cluster().await;
-        let report = HealthReport::of(&facts);
+        tokio::time::sleep(VOLUME_RECHECK_DELAY).await;
+        let facts = self.cluster_facts().await;
+        let report = HealthReport::from_facts(&facts);
         (facts, report)
     }
 
-    async fn cluster(&self) -> ClusterFacts {
+    async fn cluster_facts(&self) -> ClusterFacts {
         let members = self.members().await;
-        let machines: Vec<_> = members.iter().map(|member| self.machine(member)).collect();
+        let machines: Vec<_> = members.iter().map(|member| self.machine_facts(member)).collect();
         ClusterFacts {
             machines: futures::stream::iter(machines)
                 .buffered(CONCURRENT_MACHINES)
@@ -53,7 +53,7 @@ impl Probe {
         }
     }
 
-    async fn machine(&self, member: &Member) -> Machine {
+    async fn machine_facts(&self, member: &Member) -> Machine {
         Machine {
             name: member.name.clone(),
             address: member
@@ -68,29 +68,29 @@ impl Probe {
     async fn contact(&self, member: &Member) -> Contact {
         if self.is_self(member) {
             return Contact::Reported {
-                facts: Box::new(Box::pin(self.node()).await),
+                facts: Box::new(Box::pin(self.node_facts()).await),
                 clock_offset_ms: 0,
             };
         }
         let sent_ms = now_ms();
-        let body = self.ask_peer(member, paths::FACTS, NO_QUERY).await;
-        match (body.and_then(|body| parse::<NodeFacts>(&body)), member.ports()) {
+        let body = self.query_peer(member, paths::FACTS, NO_QUERY).await;
+        match (body.and_then(|body| parse::<NodeFacts>(&body)), member.probe_addresses()) {
             (Ok(facts), _) => Contact::Reported {
                 clock_offset_ms: clock_offset_ms((sent_ms, now_ms()), (facts.started_ms, facts.finished_ms)),
                 facts: Box::new(facts),
             },
-            (Err(why), Some((_, other))) if listens(other).await => Contact::Unmonitored(why),
-            (Err(why), _) => Contact::Unreachable(why),
+            (Err(reason), Some((_, service_address))) if is_listening(service_address).await => Contact::Unmonitored(reason),
+            (Err(reason), _) => Contact::Unreachable(reason),
         }
     }
 
     /// Requests `path` from the other control-plane monitors. Returns the node name and response body of each
     /// that responds within `timeout`.
-    pub async fn ask_monitors(&self, path: &str, timeout: Duration) -> Vec<(String, String)> {
-        let mut members = self.known_members();
+    pub async fn query_monitors(&self, path: &str, timeout: Duration) -> Vec<(String, String)> {
+        let mut members = self.cached_members();
         members.retain(|member| member.has_control_plane() && !self.is_self(member));
         let requests = members.into_iter().map(|member| async move {
-            let body = self.http.text(member.ports()?.0, path, NO_QUERY, timeout).await;
+            let body = self.http.text(member.probe_addresses()?.0, path, NO_QUERY, timeout).await;
             Some((member.name, body.ok()?))
         });
         futures::future::join_all(requests)
@@ -100,13 +100,13 @@ impl Probe {
             .collect()
     }
 
-    pub(crate) async fn ask_peer(
+    pub(crate) async fn query_peer(
         &self,
         member: &Member,
         path: &str,
         query: &(impl Serialize + Sync + ?Sized),
     ) -> Result<String, String> {
-        let (monitor, _) = member.ports().ok_or("it has no address")?;
+        let (monitor, _) = member.probe_addresses().ok_or("it has no address")?;
         self.http.text(monitor, path, query, PEER_TIMEOUT).await
     }
 }

@@ -37,7 +37,7 @@ pub async fn is_registered(socket: &Path, timeout: Duration) -> io::Result<Optio
 /// Whether the guard responds within `timeout` and holds its lease.
 pub async fn holds_lease(socket: &Path, timeout: Duration) -> bool {
     let body = get(socket, "/status", timeout).await.unwrap_or_default();
-    serde_json::from_str::<GuardStatus>(&body).is_ok_and(|status| status.standing.lease_held)
+    serde_json::from_str::<GuardStatus>(&body).is_ok_and(|status| status.state.lease_held)
 }
 
 /// Sends one request and returns the body of a successful response.

@@ -22,8 +22,8 @@ const END: &str = "-----END CERTIFICATE-----";
 const MAX_CERTIFICATE_BYTES: u64 = 1 << 20;
 
 pub(crate) fn missing_data(layout: &Layout) -> Vec<MissingData> {
-    let all = layout.missing_keys().into_iter().chain(layout.missing_stores());
-    all.map(|missing| MissingData {
+    let items = layout.missing_keys().into_iter().chain(layout.missing_stores());
+    items.map(|missing| MissingData {
         process: missing.process,
         cause: missing.cause,
         fix: missing.fix,
@@ -41,30 +41,30 @@ pub(crate) fn address_is_missing(layout: &Layout) -> bool {
         let v4 = socket.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         v4.or_else(|| socket.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
     });
-    !assigned.any(|own| own == address)
+    !assigned.any(|ip| ip == address)
 }
 
 pub(crate) fn config_errors(layout: &Layout, processes: &[Process]) -> Vec<String> {
     let errors = processes
         .iter()
         .filter_map(|process| layout.config(process).err());
-    errors.map(|error| summary(&error)).collect()
+    errors.map(|error| error_summary(&error)).collect()
 }
 
 /// Formats an error on one line. The source excerpt of a parse error is dropped, because it may contain a
 /// secret.
-pub(crate) fn summary(error: &NodeError) -> String {
+pub(crate) fn error_summary(error: &NodeError) -> String {
     let text = chain(error);
     let lines = text.lines().filter(|line| !line.contains(" |"));
     lines.collect::<Vec<_>>().join(": ")
 }
 
 pub(crate) fn certificates(layout: &Layout, processes: &[Process]) -> Vec<CertificateFacts> {
-    let ca = certificate("ca", CertificateKind::Ca, &layout.pki("ca.crt"));
+    let ca = inspect_certificate("ca", CertificateKind::Ca, &layout.pki("ca.crt"));
     let has_ca = ca.error.is_none();
-    let of_processes = processes.iter().map(|process| {
+    let process_certificates = processes.iter().map(|process| {
         let files = layout.tls(&process.name);
-        let mut facts = certificate(&process.name, CertificateKind::Process, &files.cert);
+        let mut facts = inspect_certificate(&process.name, CertificateKind::Process, &files.cert);
         // Loading the identity also detects a key that is missing or that belongs to another certificate.
         if has_ca && facts.error.is_none() {
             facts.error = Identity::load(&files).err().map(|error| chain(&error));
@@ -77,24 +77,24 @@ pub(crate) fn certificates(layout: &Layout, processes: &[Process]) -> Vec<Certif
         .certificate
         .iter()
         .filter(|_| layout.spec.runs("api"));
-    let public = public.map(|path| certificate("public", CertificateKind::Public, path));
-    [ca].into_iter().chain(of_processes).chain(public).collect()
+    let public = public.map(|path| inspect_certificate("public", CertificateKind::Public, path));
+    [ca].into_iter().chain(process_certificates).chain(public).collect()
 }
 
-fn certificate(name: &str, kind: CertificateKind, path: &Path) -> CertificateFacts {
-    let validity = read_small(path)
-        .and_then(|text| validity(&text, kind).ok_or_else(|| "it holds no PEM certificate".to_owned()));
+fn inspect_certificate(name: &str, kind: CertificateKind, path: &Path) -> CertificateFacts {
+    let validity = read_certificate_file(path)
+        .and_then(|text| validity_period(&text, kind).ok_or_else(|| "it holds no PEM certificate".to_owned()));
     let (not_before_s, not_after_s) = validity.clone().unwrap_or_default();
     CertificateFacts {
         name: name.to_owned(),
         kind,
         not_before_s,
         not_after_s,
-        error: validity.err().map(|why| format!("{}: {why}", path.display())),
+        error: validity.err().map(|reason| format!("{}: {reason}", path.display())),
     }
 }
 
-fn read_small(path: &Path) -> Result<String, String> {
+fn read_certificate_file(path: &Path) -> Result<String, String> {
     let metadata = fs::metadata(path).map_err(|error| error.to_string())?;
     if !metadata.is_file() || metadata.len() > MAX_CERTIFICATE_BYTES {
         return Err("it is not a regular file of at most 1 MiB".to_owned());
@@ -105,8 +105,8 @@ fn read_small(path: &Path) -> Result<String, String> {
 
 /// Returns the validity period of the certificate in a PEM file, in seconds since 1970. Like the API proxy,
 /// this accepts any whitespace and any order of the chain.
-fn validity(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
-    let all = text.split(BEGIN).skip(1).filter_map(|block| {
+fn validity_period(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
+    let candidates = text.split(BEGIN).skip(1).filter_map(|block| {
         let base64: String = block.split_once(END)?.0.split_whitespace().collect();
         let block = format!("{BEGIN}\n{base64}\n{END}\n");
         let (_, pem) = parse_x509_pem(block.as_bytes()).ok()?;
@@ -119,23 +119,23 @@ fn validity(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
             (seconds(from.timestamp()), seconds(until.timestamp())),
         ))
     });
-    let chosen = match kind {
+    let selected = match kind {
         // The CA file also holds the CAs that are being retired, so take the one that expires last.
-        CertificateKind::Ca => all.max_by_key(|(_, (_, until))| *until),
-        _ => all.min_by_key(|(is_ca, _)| *is_ca),
+        CertificateKind::Ca => candidates.max_by_key(|(_, (_, until))| *until),
+        _ => candidates.min_by_key(|(is_ca, _)| *is_ca),
     };
-    chosen.map(|(_, validity)| validity)
+    selected.map(|(_, validity)| validity)
 }
 
 /// Returns the usage of each file system that holds the node's data. The shared directory is skipped, because
 /// a network file system may hang.
 #[cfg(target_os = "linux")]
 pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
-    let own = processes.iter().map(|process| layout.state(&process.name));
+    let state_dirs = processes.iter().map(|process| layout.state_dir(&process.name));
     let mut devices = BTreeSet::new();
     let directories = [layout.data.clone(), layout.data.join("log")]
         .into_iter()
-        .chain(own);
+        .chain(state_dirs);
     let disks = directories.filter_map(|path| {
         devices.insert(fs::metadata(&path).ok()?.dev()).then_some(())?;
         let stat = statvfs(&path).ok().filter(|stat| stat.blocks() > 0)?;
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_leaf_is_found_however_its_chain_was_saved() {
+    fn the_leaf_is_found_regardless_of_whitespace_and_chain_order() {
         let authority = Authority::create("hearth.test", SystemTime::now()).unwrap();
         let request = LeafRequest {
             trust_domain: "hearth.test".to_owned(),
@@ -179,9 +179,9 @@ mod tests {
             lifetime: LEAF_LIFETIME,
         };
         let leaf = authority.issue(&request, SystemTime::now()).unwrap().cert_pem;
-        let expected = validity(&leaf, CertificateKind::Public).unwrap();
+        let expected = validity_period(&leaf, CertificateKind::Public).unwrap();
         assert_ne!(
-            validity(authority.cert_pem(), CertificateKind::Ca),
+            validity_period(authority.cert_pem(), CertificateKind::Ca),
             Some(expected)
         );
         for text in [
@@ -189,8 +189,8 @@ mod tests {
             leaf.replace('\n', "\r"),
             format!("{}{leaf}", authority.cert_pem().trim_end()),
         ] {
-            assert_eq!(validity(&text, CertificateKind::Public), Some(expected), "{text}");
+            assert_eq!(validity_period(&text, CertificateKind::Public), Some(expected), "{text}");
         }
-        assert_eq!(validity(&leaf[..100], CertificateKind::Public), None);
+        assert_eq!(validity_period(&leaf[..100], CertificateKind::Public), None);
     }
 }

@@ -17,7 +17,7 @@ const MAX_RESPONSE_BYTES: usize = 128 << 20;
 pub(crate) const NO_QUERY: &[(&str, &str)] = &[];
 
 /// A client, with the TLS configuration that it was built from.
-type Built = (Arc<ClientConfig>, reqwest::Client);
+type CachedClient = (Arc<ClientConfig>, reqwest::Client);
 
 pub(crate) struct Response {
     pub(crate) status: StatusCode,
@@ -57,7 +57,7 @@ impl From<reqwest::Error> for Failure {
 #[derive(Clone, Debug, Default)]
 pub struct Http {
     pub(crate) identity: Option<Identity>,
-    built: Arc<Mutex<Option<Built>>>,
+    cached_client: Arc<Mutex<Option<CachedClient>>>,
 }
 
 impl Http {
@@ -66,7 +66,7 @@ impl Http {
     pub fn new(identity: Identity) -> Self {
         Self {
             identity: Some(identity),
-            built: Arc::default(),
+            cached_client: Arc::default(),
         }
     }
 
@@ -77,8 +77,8 @@ impl Http {
             .as_ref()
             .ok_or("no usable certificate")?
             .client_config();
-        let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, client)) = built.as_ref().filter(|(config, _)| Arc::ptr_eq(config, &current)) {
+        let mut cache = self.cached_client.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, client)) = cache.as_ref().filter(|(config, _)| Arc::ptr_eq(config, &current)) {
             return Ok(client.clone());
         }
         let mut config = ClientConfig::clone(&current);
@@ -88,7 +88,7 @@ impl Http {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         let client = builder.no_proxy().build().map_err(|error| describe(&error))?;
-        *built = Some((current, client.clone()));
+        *cache = Some((current, client.clone()));
         Ok(client)
     }
 
@@ -155,7 +155,7 @@ fn describe(error: &reqwest::Error) -> String {
 }
 
 /// Whether `address` accepts TCP connections.
-pub(crate) async fn listens(address: SocketAddr) -> bool {
+pub(crate) async fn is_listening(address: SocketAddr) -> bool {
     let connect = tokio::net::TcpStream::connect(address);
     matches!(
         tokio::time::timeout(Duration::from_secs(2), connect).await,

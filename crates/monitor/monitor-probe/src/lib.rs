@@ -4,7 +4,7 @@
 //! This crate does not know what the facts mean (`monitor-core`), and knows nothing of users and their
 //! permissions.
 //!
-//! Entry points: [`Probe`]; [`Known`] for pid files; [`control`] for the sockets of agents and guards.
+//! Entry points: [`Probe`]; [`ProcessHandle`] for pid files; [`control`] for the sockets of agents and guards.
 //!
 //! Invariants:
 //! - every call has a timeout and a size limit, and a failure is recorded as a fact instead of returned as an
@@ -34,7 +34,7 @@ use hearth_service::tls::{Identity, TlsError};
 
 pub use self::http::Http;
 pub use self::machines::Member;
-pub use self::pid::Known;
+pub use self::pid::ProcessHandle;
 
 /// The routes that a monitor serves to other monitors.
 pub mod paths {
@@ -82,7 +82,7 @@ impl Probe {
     /// # Errors
     /// Fails if the directory does not hold a node.
     pub fn open(data: &Path) -> Result<Self, NodeError> {
-        let mut probe = Self::with(data, Http::default())?;
+        let mut probe = Self::with_http(data, Http::default())?;
         let layout = &probe.layout;
         let load = |name: &str| Identity::load(&layout.tls(name));
         let monitor = machines::monitor_of(layout).and_then(|monitor| load(&monitor.name).ok());
@@ -93,11 +93,11 @@ impl Probe {
     }
 
     /// Like [`Self::open`], but uses an existing HTTP client.
-    pub fn with(data: &Path, http: Http) -> Result<Self, NodeError> {
+    pub fn with_http(data: &Path, http: Http) -> Result<Self, NodeError> {
         let (layout, spec_error) = match Layout::load(data) {
             Ok(layout) => (layout, None),
             Err(error @ NodeError::Version(_)) => return Err(error),
-            Err(error) => (Layout::as_created(data)?, Some(host::summary(&error))),
+            Err(error) => (Layout::as_created(data)?, Some(host::error_summary(&error))),
         };
         Ok(Self {
             layout,
@@ -111,7 +111,7 @@ impl Probe {
     ///
     /// # Errors
     /// Fails if that certificate cannot be loaded.
-    pub fn of(layout: &Layout) -> Result<Self, TlsError> {
+    pub fn from_layout(layout: &Layout) -> Result<Self, TlsError> {
         Ok(Self {
             http: Http::new(Identity::load(&layout.tls(&layout.operator()))?),
             layout: layout.clone(),

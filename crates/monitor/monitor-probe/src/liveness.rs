@@ -20,20 +20,20 @@ impl Probe {
     /// Checks all machines. It uses the cached list of machines, because Kindling may be the process that
     /// hangs.
     pub async fn liveness(&self) -> LivenessReport {
-        let members = self.known_members();
+        let members = self.cached_members();
         let checks: Vec<_> = members.iter().map(|member| self.liveness_of(member)).collect();
         let checks = futures::stream::iter(checks).buffer_unordered(CONCURRENT_MACHINES);
         let reports: Vec<LivenessReport> = checks.collect().await;
-        let mut found: Vec<_> = reports.into_iter().flat_map(|one| one.unresponsive).collect();
-        found.sort_by(|a, b| a.node.cmp(&b.node));
-        found.into_iter().collect()
+        let mut unresponsive: Vec<_> = reports.into_iter().flat_map(|report| report.unresponsive).collect();
+        unresponsive.sort_by(|a, b| a.node.cmp(&b.node));
+        unresponsive.into_iter().collect()
     }
 
     async fn liveness_of(&self, member: &Member) -> LivenessReport {
         if self.is_self(member) {
-            return self.own_liveness().await;
+            return self.local_liveness().await;
         }
-        let Some((monitor, _)) = member.ports() else {
+        let Some((monitor, _)) = member.probe_addresses() else {
             return LivenessReport::default();
         };
         let response = self.http.get(monitor, paths::LIVENESS, NO_QUERY, MACHINE_TIMEOUT);
@@ -45,7 +45,7 @@ impl Probe {
     }
 
     /// Checks this machine's processes.
-    pub async fn own_liveness(&self) -> LivenessReport {
+    pub async fn local_liveness(&self) -> LivenessReport {
         let processes = self.layout.processes();
         let responses = join_all(processes.iter().map(|process| self.responds(process))).await;
         processes

@@ -12,13 +12,13 @@ use monitor_core::logs::{LogEntry, LogPage, LogQuery, MAX_SINCE_MS, select};
 
 use crate::cluster::CONCURRENT_MACHINES;
 use crate::http::parse;
-use crate::{Known, Member, Probe, ProbeError, paths};
+use crate::{ProcessHandle, Member, Probe, ProbeError, paths};
 
 const SUPERVISOR: &str = "supervisor";
-/// Initial size of the window that is read from the end of a file. It is multiplied by `GROWTH` until enough
+/// Initial size of the window that is read from the end of a file. It is multiplied by `WINDOW_GROWTH_FACTOR` until enough
 /// lines match.
 const FIRST_WINDOW_BYTES: u64 = 64 << 10;
-const GROWTH: u64 = 16;
+const WINDOW_GROWTH_FACTOR: u64 = 16;
 /// Maximum number of bytes searched in one file.
 const MAX_WINDOW_BYTES: u64 = 64 << 20;
 /// Maximum number of lines searched in the journal.
@@ -44,7 +44,7 @@ fn is_selected(query: &LogQuery, process: &Process) -> bool {
     query
         .process
         .as_deref()
-        .is_none_or(|wanted| names.contains(&wanted))
+        .is_none_or(|requested| names.contains(&requested))
 }
 
 impl Probe {
@@ -73,28 +73,28 @@ impl Probe {
         }
         let pages: Vec<_> = members.iter().map(|member| self.logs_of(member, query)).collect();
         let mut pages = futures::stream::iter(pages).buffered(CONCURRENT_MACHINES);
-        let mut all = LogPage::default();
+        let mut merged = LogPage::default();
         while let Some(page) = pages.next().await {
-            all.merge(page, query.limit());
+            merged.merge(page, query.limit());
         }
-        Ok(all)
+        Ok(merged)
     }
 
     async fn logs_of(&self, member: &Member, query: &LogQuery) -> LogPage {
         if self.is_self(member) {
-            return self.own_logs(query).await;
+            return self.local_logs(query).await;
         }
-        let body = self.ask_peer(member, paths::LOGS, query).await;
-        body.and_then(|body| parse(&body)).unwrap_or_else(|why| {
+        let body = self.query_peer(member, paths::LOGS, query).await;
+        body.and_then(|body| parse(&body)).unwrap_or_else(|reason| {
             let mut page = LogPage::default();
             page.errors
-                .push(format!("{} does not respond: {why}", member.name));
+                .push(format!("{} does not respond: {reason}", member.name));
             page
         })
     }
 
     /// Returns the newest matching lines from this machine.
-    pub async fn own_logs(&self, query: &LogQuery) -> LogPage {
+    pub async fn local_logs(&self, query: &LogQuery) -> LogPage {
         let layout = self.layout.clone();
         let query = query.clone();
         let page = tokio::task::spawn_blocking(move || read(&layout, &query));
@@ -103,20 +103,20 @@ impl Probe {
 }
 
 /// The names of the logs that a query selects.
-pub(crate) fn names(layout: &Layout, query: &LogQuery) -> Vec<String> {
+pub(crate) fn selected_logs(layout: &Layout, query: &LogQuery) -> Vec<String> {
     let processes = layout
         .processes()
         .into_iter()
         .filter(|process| is_selected(query, process));
-    let supervisor = query.process.as_deref().is_none_or(|wanted| wanted == SUPERVISOR);
+    let supervisor = query.process.as_deref().is_none_or(|requested| requested == SUPERVISOR);
     let names = processes.map(|process| process.name);
     names.chain(supervisor.then(|| SUPERVISOR.to_owned())).collect()
 }
 
 pub(crate) fn read(layout: &Layout, query: &LogQuery) -> LogPage {
-    let since = query.since_ms.map(time_text).unwrap_or_default();
-    let mut all = LogPage::default();
-    for name in names(layout, query) {
+    let since = query.since_ms.map(format_timestamp).unwrap_or_default();
+    let mut merged = LogPage::default();
+    for name in selected_logs(layout, query) {
         let selection = Selection {
             source: (layout.spec.name.as_str(), &name),
             since: &since,
@@ -130,13 +130,13 @@ pub(crate) fn read(layout: &Layout, query: &LogQuery) -> LogPage {
                 .errors
                 .push(format!("{name} on {}: {error}", layout.spec.name)),
         }
-        all.merge(page, query.limit());
+        merged.merge(page, query.limit());
     }
-    all
+    merged
 }
 
 /// Formats a time like the timestamps in log lines, so that the two can be compared as strings.
-fn time_text(ms: u64) -> String {
+fn format_timestamp(ms: u64) -> String {
     let ms = ms.min(MAX_SINCE_MS);
     let seconds = hearth_service::clock::rfc3339(Duration::from_secs(ms / 1000)).unwrap_or_default();
     format!("{}.{:03}000Z", seconds.trim_end_matches('Z'), ms % 1000)
@@ -165,8 +165,8 @@ fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEnt
     let current = layout.log(selection.source.1);
     // A log file may be left over from when the supervisor ran the process. If the process's stderr is not a
     // file (the link then reads like `socket:[N]`), its log is in the journal.
-    let stderr = Known::from_file(&layout.pid_file(selection.source.1))
-        .and_then(|known| std::fs::read_link(format!("/proc/{}/fd/2", known.pid)).ok());
+    let stderr = ProcessHandle::from_file(&layout.pid_file(selection.source.1))
+        .and_then(|handle| std::fs::read_link(format!("/proc/{}/fd/2", handle.pid)).ok());
     if !current.exists() || stderr.is_some_and(|target| target.is_relative()) {
         return Ok(read_journal(layout, selection));
     }
@@ -177,9 +177,9 @@ fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEnt
         .chain(rotated)
         .take_while(|path| path.exists())
     {
-        let (older, wants_older) = read_file(&path, selection, selection.limit - entries.len())?;
+        let (older, needs_older_lines) = read_file(&path, selection, selection.limit - entries.len())?;
         entries.splice(..0, older);
-        if !wants_older {
+        if !needs_older_lines {
             break;
         }
     }
@@ -203,12 +203,12 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
         } else {
             &text
         };
-        let (entries, wants_older) =
+        let (entries, needs_older_lines) =
             select(text, selection.source, selection.since, selection.contains, limit);
-        if !wants_older || start == 0 || window >= MAX_WINDOW_BYTES {
-            return Ok((entries, wants_older));
+        if !needs_older_lines || start == 0 || window >= MAX_WINDOW_BYTES {
+            return Ok((entries, needs_older_lines));
         }
-        window = MAX_WINDOW_BYTES.min(window * GROWTH);
+        window = MAX_WINDOW_BYTES.min(window * WINDOW_GROWTH_FACTOR);
     }
 }
 
@@ -259,7 +259,7 @@ mod tests {
         fs::create_dir(data.path().join("log")).unwrap();
         let lines = |from: u64, to: u64| -> String {
             (from..to)
-                .map(|ms| format!("{}  INFO line {ms}.\n", time_text(ms)))
+                .map(|ms| format!("{}  INFO line {ms}.\n", format_timestamp(ms)))
                 .collect()
         };
         fs::write(data.path().join("log/aegis.log.1"), lines(0, 10)).unwrap();

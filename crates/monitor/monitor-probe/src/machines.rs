@@ -34,15 +34,15 @@ impl Member {
     /// Returns the address of the machine's monitor, and that of a service that every release runs on such a
     /// machine. The second distinguishes a machine without a monitor from one that is down. Returns `None` if
     /// the machine has no address.
-    pub(crate) fn ports(&self) -> Option<(SocketAddr, SocketAddr)> {
-        let (monitor, other) = if self.has_control_plane() {
+    pub(crate) fn probe_addresses(&self) -> Option<(SocketAddr, SocketAddr)> {
+        let (monitor, service) = if self.has_control_plane() {
             (roles::MONITOR, roles::CHAINFIRE_CLIENT)
         } else {
             (roles::NODE_MONITOR, roles::RELAY)
         };
         Some((
             (self.address?, monitor.standard).into(),
-            (self.address?, other.standard).into(),
+            (self.address?, service.standard).into(),
         ))
     }
 }
@@ -58,7 +58,7 @@ impl Probe {
         member.name == self.layout.spec.name.as_str()
     }
 
-    pub(crate) fn own_member(&self) -> Member {
+    pub(crate) fn local_member(&self) -> Member {
         let spec = &self.layout.spec;
         Member {
             name: spec.name.to_string(),
@@ -70,8 +70,8 @@ impl Probe {
     /// Returns the cached list of machines that this node may query, sorted by name. It always includes this
     /// machine.
     #[must_use]
-    pub fn known_members(&self) -> Vec<Member> {
-        let cached = std::fs::read_to_string(self.cache()).ok();
+    pub fn cached_members(&self) -> Vec<Member> {
+        let cached = std::fs::read_to_string(self.cache_path()).ok();
         let mut members = cached.and_then(|text| parse(&text).ok()).unwrap_or_else(|| {
             let peer = |peer: &hearth_node::Peer| Member {
                 name: peer.name.to_string(),
@@ -82,7 +82,7 @@ impl Probe {
         });
         let has_peers = self.layout.spec.runs("kindling");
         members.retain(|member| has_peers && !self.is_self(member));
-        members.push(self.own_member());
+        members.push(self.local_member());
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
     }
@@ -90,22 +90,22 @@ impl Probe {
     /// Fetches the list of machines from Kindling and updates the cache. Falls back to the cache if that
     /// fails.
     pub async fn members(&self) -> Vec<Member> {
-        let Some(mut listed) = self.listed_members().await else {
-            return self.known_members();
+        let Some(mut listed) = self.fetch_members().await else {
+            return self.cached_members();
         };
         listed.retain(|member| !self.is_self(member));
-        listed.push(self.own_member());
+        listed.push(self.local_member());
         listed.sort_by(|a, b| a.name.cmp(&b.name));
-        if listed != self.known_members()
+        if listed != self.cached_members()
             && let Ok(bytes) = serde_json::to_vec(&listed)
         {
             // A write error, such as a full disk, is ignored because the file is only a cache.
-            let _ = write_private(&self.cache(), &bytes);
+            let _ = write_private(&self.cache_path(), &bytes);
         }
         listed
     }
 
-    async fn listed_members(&self) -> Option<Vec<Member>> {
+    async fn fetch_members(&self) -> Option<Vec<Member>> {
         let kindling = self.layout.process("kindling")?.listen(0)?;
         let mut members = vec![];
         let mut query = vec![];
@@ -137,8 +137,8 @@ impl Probe {
         }
     }
 
-    fn cache(&self) -> PathBuf {
-        self.layout.state("monitor").join("machines.json")
+    fn cache_path(&self) -> PathBuf {
+        self.layout.state_dir("monitor").join("machines.json")
     }
 
     /// Returns the processes that a machine should run. They are derived from its roles, so this also works

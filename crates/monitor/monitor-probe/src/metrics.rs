@@ -3,9 +3,9 @@
 use hearth_node::Process;
 use monitor_core::exposition::Exposition;
 
-use crate::http::{NO_QUERY, listens, parse};
+use crate::http::{NO_QUERY, is_listening, parse};
 use crate::node::GuardStatus;
-use crate::{Known, Member, Probe, ProbeError, paths};
+use crate::{ProcessHandle, Member, Probe, ProbeError, paths};
 
 impl Probe {
     /// Returns the OpenMetrics text of a process on any machine.
@@ -14,28 +14,28 @@ impl Probe {
     /// Fails if the node or process does not exist, or does not respond.
     pub async fn metrics(&self, node: &str, process: &str) -> Result<String, ProbeError> {
         let member = self
-            .known_members()
+            .cached_members()
             .into_iter()
             .find(|member| member.name == node);
         let member = member.ok_or_else(|| ProbeError::UnknownNode(node.to_owned()))?;
-        let found = self
+        let target = self
             .processes_on(&member)
             .into_iter()
-            .find(|known| known.name == process);
-        let found = found.ok_or_else(|| ProbeError::UnknownProcess(process.to_owned()))?;
+            .find(|candidate| candidate.name == process);
+        let target = target.ok_or_else(|| ProbeError::UnknownProcess(process.to_owned()))?;
         let text = if self.is_self(&member) {
-            self.own_metrics(&found).await
+            self.local_metrics(&target).await
         } else {
-            self.ask_peer(&member, &format!("{}{}", paths::METRICS, found.name), NO_QUERY)
+            self.query_peer(&member, &format!("{}{}", paths::METRICS, target.name), NO_QUERY)
                 .await
         };
-        text.map_err(|why| ProbeError::Unavailable(format!("{process} on {node}"), why))
+        text.map_err(|reason| ProbeError::Unavailable(format!("{process} on {node}"), reason))
     }
 
-    async fn own_metrics(&self, process: &Process) -> Result<String, String> {
+    async fn local_metrics(&self, process: &Process) -> Result<String, String> {
         let mut text = match process.role.name {
-            "guard" => guard_metrics(&parse(&self.ask(process, "/status").await?)?),
-            _ => Exposition::new(&self.ask(process, "/metrics").await?),
+            "guard" => guard_metrics(&parse(&self.query_process(process, "/status").await?)?),
+            _ => Exposition::new(&self.query_process(process, "/metrics").await?),
         };
         let ready = u8::from(self.readiness(process).await.is_ok());
         text.value(
@@ -43,25 +43,25 @@ impl Probe {
             "Whether the process can do its work",
             ready,
         );
-        if let Some(known) = Known::from_file(&self.layout.pid_file(&process.name)) {
-            if let Some(time) = known.cpu_time() {
+        if let Some(handle) = ProcessHandle::from_file(&self.layout.pid_file(&process.name)) {
+            if let Some(time) = handle.cpu_time() {
                 text.counter(
                     "process_cpu_seconds",
                     "User and system CPU time",
                     time.as_secs_f64(),
                 );
             }
-            let open_files = known.open_files().map(|count| count as u64);
+            let open_files = handle.open_files().map(|count| count as u64);
             for (name, help, value) in [
                 (
                     "process_resident_memory_bytes",
                     "Resident memory",
-                    known.resident_bytes(),
+                    handle.resident_bytes(),
                 ),
                 (
                     "process_start_time_seconds",
                     "When the process started",
-                    known.start_time_s(),
+                    handle.start_time_s(),
                 ),
                 ("process_open_fds", "Open file descriptors", open_files),
             ] {
@@ -73,20 +73,20 @@ impl Probe {
 
     /// Returns the first control-plane machine that is up. All monitors thus choose the same one to relay the
     /// metrics of compute-only nodes.
-    pub async fn relay(&self, members: &[Member]) -> Member {
+    pub async fn metrics_relay(&self, members: &[Member]) -> Member {
         for member in members.iter().filter(|member| member.has_control_plane()) {
-            match member.ports() {
-                Some((monitor, _)) if !self.is_self(member) && !listens(monitor).await => {}
+            match member.probe_addresses() {
+                Some((monitor, _)) if !self.is_self(member) && !is_listening(monitor).await => {}
                 _ => return member.clone(),
             }
         }
-        self.own_member()
+        self.local_member()
     }
 }
 
 fn guard_metrics(status: &GuardStatus) -> Exposition {
     let mut text = Exposition::default();
-    let state = &status.standing;
+    let state = &status.state;
     text.value(
         "hearth_guard_lease_held",
         "Whether the fencing agent holds its lease",

@@ -10,8 +10,8 @@ use monitor_core::ProcessHealth;
 use monitor_core::facts::{GuardFacts, NodeFacts, ProcessFacts};
 use serde::Deserialize;
 
-use crate::http::{Failure, NO_QUERY, listens, parse};
-use crate::{Known, Probe, chainfire, control, host, logs, raid};
+use crate::http::{Failure, NO_QUERY, is_listening, parse};
+use crate::{ProcessHandle, Probe, chainfire, control, host, logs, raid};
 
 /// Timeout for a readiness check.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -19,15 +19,16 @@ pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of processes queried concurrently. On a slow machine, running all TLS handshakes at once
 /// makes all of them time out.
-const AT_ONCE: usize = 3;
+const CONCURRENT_PROCESSES: usize = 3;
 /// The route on which a service reports its facts to the monitor.
-const SERVICE_FACTS: &str = "/internal/health";
+const SERVICE_FACTS_PATH: &str = "/internal/health";
 
 /// The response of a guard's `/status`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct GuardStatus {
-    pub(crate) standing: GuardState,
+    #[serde(rename = "standing")]
+pub(crate) state: GuardState,
 }
 
 #[derive(Default, Deserialize)]
@@ -37,7 +38,8 @@ pub(crate) struct GuardState {
     pub(crate) fenced: bool,
     pub(crate) movable_guests: u64,
     pub(crate) guests_killed: u64,
-    trouble: String,
+    #[serde(rename = "trouble")]
+failure_reason: String,
 }
 
 impl Probe {
@@ -45,23 +47,23 @@ impl Probe {
     pub async fn processes(&self, processes: &[Process]) -> Vec<ProcessFacts> {
         let mut processes = processes.to_vec();
         processes.sort_by_key(|process| process.role.stage);
-        let probes: Vec<_> = processes.iter().map(|process| self.process(process)).collect();
-        futures::stream::iter(probes).buffered(AT_ONCE).collect().await
+        let probes: Vec<_> = processes.iter().map(|process| self.process_facts(process)).collect();
+        futures::stream::iter(probes).buffered(CONCURRENT_PROCESSES).collect().await
     }
 
-    async fn process(&self, process: &Process) -> ProcessFacts {
+    async fn process_facts(&self, process: &Process) -> ProcessFacts {
         let pid_file = self.layout.pid_file(&process.name);
         let readiness = self.readiness(process).await;
-        let known = Known::from_file(&pid_file);
+        let handle = ProcessHandle::from_file(&pid_file);
         let mut health = ProcessHealth::default();
         if readiness.as_ref().err().is_none_or(|failure| !failure.timed_out) {
             health.version = self.version(process).await;
         }
         health.name.clone_from(&process.name);
-        health.ready = readiness.is_ok() && known.is_some();
-        health.pid = known.map(|known| known.pid);
-        health.uptime_s = known.and_then(Known::age_s);
-        health.memory_bytes = known.and_then(Known::resident_bytes);
+        health.ready = readiness.is_ok() && handle.is_some();
+        health.pid = handle.map(|handle| handle.pid);
+        health.uptime_s = handle.and_then(ProcessHandle::age_s);
+        health.memory_bytes = handle.and_then(ProcessHandle::resident_bytes);
         health.ports.clone_from(&process.ports);
         let failure = readiness.err().unwrap_or_default();
         health.detail = failure.message;
@@ -100,7 +102,7 @@ impl Probe {
     }
 
     /// Requests a path from a process's port or control socket.
-    pub(crate) async fn ask(&self, process: &Process, path: &str) -> Result<String, String> {
+    pub(crate) async fn query_process(&self, process: &Process, path: &str) -> Result<String, String> {
         match process.listen(0) {
             Some(address) => self.http.text(address, path, NO_QUERY, REPORT_TIMEOUT).await,
             None => control::get(&self.layout.control_socket(&process.name), path, REPORT_TIMEOUT).await,
@@ -108,18 +110,18 @@ impl Probe {
     }
 
     /// Gathers all of this node's facts.
-    pub async fn node(&self) -> NodeFacts {
+    pub async fn node_facts(&self) -> NodeFacts {
         let started_ms = now_ms();
         let processes = self.layout.processes();
         let layout = self.layout.clone();
-        let own = processes.clone();
+        let local_processes = processes.clone();
         let on_disk = tokio::task::spawn_blocking(move || NodeFacts {
             address_missing: host::address_is_missing(&layout),
             drill: hearth_node::pki::is_drill(&layout),
-            config_errors: host::config_errors(&layout, &own),
+            config_errors: host::config_errors(&layout, &local_processes),
             missing_data: host::missing_data(&layout),
-            certificates: host::certificates(&layout, &own),
-            disks: host::disks(&layout, &own),
+            certificates: host::certificates(&layout, &local_processes),
+            disks: host::disks(&layout, &local_processes),
             degraded_arrays: raid::degraded_arrays(raid::BLOCK_DEVICES.as_ref()),
             ..NodeFacts::default()
         });
@@ -145,7 +147,7 @@ impl Probe {
             reports,
             self.optional_report(&ready, "aegis", "/internal/stranded"),
             self.optional_report(&ready, "aegis", "/internal/directories"),
-            self.optional_report(&ready, "flashdns", SERVICE_FACTS),
+            self.optional_report(&ready, "flashdns", SERVICE_FACTS_PATH),
             self.optional_report(&ready, "monitor", crate::paths::FAILING_TARGETS),
             self.optional_report(&ready, "aegis", "/v1/feature-level"),
             self.sync_latencies(&processes),
@@ -158,8 +160,8 @@ impl Probe {
         facts.chainfire = chainfire;
         facts.feature_level = level;
         for (process, report) in ready.into_iter().zip(reports) {
-            if let Some(Err(why)) = report.map(|body| add_report(&mut facts, process, &body?)) {
-                facts.failed_probes.push((process.role.name.to_owned(), why));
+            if let Some(Err(reason)) = report.map(|body| add_report(&mut facts, process, &body?)) {
+                facts.failed_probes.push((process.role.name.to_owned(), reason));
             }
         }
         facts.started_ms = started_ms;
@@ -176,7 +178,7 @@ impl Probe {
         path: &str,
     ) -> Option<T> {
         let process = ready.iter().find(|process| process.role.name == role)?;
-        parse(&Box::pin(self.ask(process, path)).await.ok()?).ok()
+        parse(&Box::pin(self.query_process(process, path)).await.ok()?).ok()
     }
 
     /// For each stopped process, records the last error in its log, and any of its ports that another program
@@ -194,7 +196,7 @@ impl Probe {
                 .into_iter()
                 .flat_map(|process| (0..).map_while(|index| process.listen(index)))
             {
-                if listens(address).await && Known::from_file(&self.layout.pid_file(name)).is_none() {
+                if is_listening(address).await && ProcessHandle::from_file(&self.layout.pid_file(name)).is_none() {
                     state.taken_port = Some(address.port());
                 }
             }
@@ -204,14 +206,14 @@ impl Probe {
     /// Fetches the main report of a process, or returns `None` if it has none.
     async fn report(&self, process: &Process) -> Option<Result<String, String>> {
         let path = match process.role.name {
-            "plasmavmc" | "flaredb-pd" | "agent" => SERVICE_FACTS,
+            "plasmavmc" | "flaredb-pd" | "agent" => SERVICE_FACTS_PATH,
             "guard" => "/status",
             // Errors are ignored: an older Aegis lacks the route, and one that cannot read Chainfire is
             // already reported as not ready.
-            "aegis" => return self.ask(process, "/v1/key-rotation").await.ok().map(Ok),
+            "aegis" => return self.query_process(process, "/v1/key-rotation").await.ok().map(Ok),
             _ => return None,
         };
-        Some(self.ask(process, path).await)
+        Some(self.query_process(process, path).await)
     }
 }
 
@@ -222,12 +224,12 @@ fn add_report(facts: &mut NodeFacts, process: &Process, body: &str) -> Result<()
         "aegis" => facts.keys = Some(parse(body)?),
         "agent" => facts.agents.push(parse(body)?),
         _ => {
-            let state = parse::<GuardStatus>(body)?.standing;
+            let state = parse::<GuardStatus>(body)?.state;
             facts.guards.push(GuardFacts {
                 node: process.node.clone(),
                 lease_held: state.lease_held,
                 fenced: state.fenced,
-                reason: state.trouble,
+                reason: state.failure_reason,
             });
         }
     }

@@ -6,20 +6,20 @@ use std::time::Duration;
 
 /// Identifies a process by its pid and start time. The start time guards against pid reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Known {
+pub struct ProcessHandle {
     pub pid: u32,
-    start: u64,
+    start_ticks: u64,
 }
 
 /// Converts clock ticks to a duration. `/proc` reports hundredths of a second, regardless of the kernel's own
 /// tick rate.
-const fn ticks(count: u64) -> Duration {
+const fn ticks_to_duration(count: u64) -> Duration {
     Duration::from_millis(count.saturating_mul(10))
 }
 
 /// Reads a numeric field of `/proc/PID/stat`, numbered as in proc(5). Returns `None` if the process has
 /// exited.
-fn stat(pid: u32, field: usize) -> Option<u64> {
+fn stat_field(pid: u32, field: usize) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     if matches!(fields.next()?, "Z" | "X") {
@@ -28,32 +28,32 @@ fn stat(pid: u32, field: usize) -> Option<u64> {
     fields.nth(field - 4)?.parse().ok()
 }
 
-impl Known {
+impl ProcessHandle {
     /// Returns the process that currently has this pid.
     #[must_use]
-    pub fn now(pid: u32) -> Option<Known> {
-        Some(Known {
+    pub fn from_pid(pid: u32) -> Option<ProcessHandle> {
+        Some(ProcessHandle {
             pid,
-            start: stat(pid, 22)?,
+            start_ticks: stat_field(pid, 22)?,
         })
     }
 
     /// Returns the process in one of the supervisor's pid files, if it is still running.
     #[must_use]
-    pub fn from_file(path: &Path) -> Option<Known> {
+    pub fn from_file(path: &Path) -> Option<ProcessHandle> {
         let text = fs::read_to_string(path).ok()?;
         let (pid, start) = text.trim().split_once(' ')?;
-        let known = Known {
+        let handle = ProcessHandle {
             pid: pid.parse().ok()?,
-            start: start.parse().ok()?,
+            start_ticks: start.parse().ok()?,
         };
-        known.is_alive().then_some(known)
+        handle.is_alive().then_some(handle)
     }
 
     /// Whether the process is still running.
     #[must_use]
     pub fn is_alive(self) -> bool {
-        Known::now(self.pid) == Some(self)
+        ProcessHandle::from_pid(self.pid) == Some(self)
     }
 
     /// Seconds since the process started.
@@ -61,7 +61,7 @@ impl Known {
     pub fn age_s(self) -> Option<u64> {
         let uptime = fs::read_to_string("/proc/uptime").ok()?;
         let up = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
-        Some(up.saturating_sub(ticks(self.start)).as_secs())
+        Some(up.saturating_sub(ticks_to_duration(self.start_ticks)).as_secs())
     }
 
     /// When the process started, in seconds since 1970.
@@ -72,7 +72,7 @@ impl Known {
             .find_map(|line| line.strip_prefix("btime "))?
             .parse()
             .ok()?;
-        Some(boot + ticks(self.start).as_secs())
+        Some(boot + ticks_to_duration(self.start_ticks).as_secs())
     }
 
     #[must_use]
@@ -84,7 +84,7 @@ impl Known {
 
     /// The sum of user and system CPU time.
     pub(crate) fn cpu_time(self) -> Option<Duration> {
-        Some(ticks(stat(self.pid, 14)? + stat(self.pid, 15)?))
+        Some(ticks_to_duration(stat_field(self.pid, 14)? + stat_field(self.pid, 15)?))
     }
 
     pub(crate) fn open_files(self) -> Option<usize> {
@@ -107,17 +107,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knows_itself() {
-        let own = Known::now(std::process::id()).unwrap();
-        assert!(own.is_alive());
-        assert!(own.age_s().unwrap() < 3600);
+    fn inspects_the_current_process() {
+        let current = ProcessHandle::from_pid(std::process::id()).unwrap();
+        assert!(current.is_alive());
+        assert!(current.age_s().unwrap() < 3600);
         assert!(
-            own.start_time_s()
+            current.start_time_s()
                 .unwrap()
                 .abs_diff(hearth_service::clock::now_s())
                 < 3600
         );
-        assert!(own.resident_bytes().unwrap() > 1 << 20);
-        assert!(own.cpu_time().is_some() && own.open_files().unwrap() >= 3);
+        assert!(current.resident_bytes().unwrap() > 1 << 20);
+        assert!(current.cpu_time().is_some() && current.open_files().unwrap() >= 3);
     }
 }

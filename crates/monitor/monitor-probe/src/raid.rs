@@ -42,11 +42,11 @@ mod tests {
             fs::write(md.join("degraded"), format!("{degraded}\n")).unwrap();
             fs::write(md.join("sync_action"), format!("{action}\n")).unwrap();
         }
-        let found = degraded_arrays(block.path());
-        let found: Vec<_> = found
+        let arrays = degraded_arrays(block.path());
+        let arrays: Vec<_> = arrays
             .iter()
             .map(|array| (array.device.as_str(), array.missing_disks, array.rebuilding))
             .collect();
-        assert_eq!(found, [("/dev/md1", 1, true), ("/dev/md2", 2, false)]);
+        assert_eq!(arrays, [("/dev/md1", 1, true), ("/dev/md2", 2, false)]);
     }
 }

@@ -27,7 +27,7 @@ impl Probe {
             .text(process.listen(0)?, SYNC_LATENCY_PATH, NO_QUERY, READY_TIMEOUT)
             .await
             .ok()?;
-        let directory = self.layout.state(&process.name);
+        let directory = self.layout.state_dir(&process.name);
         let device = device(&directory)
             .map(|name| format!(" (/dev/{name})"))
             .unwrap_or_default();

@@ -28,33 +28,33 @@ type Credential = ([u8; 32], Option<IpAddr>);
 
 /// The credentials that passed their last check, each with its actor and the end of its grace period.
 #[derive(Debug, Default)]
-pub(crate) struct Accepted(Mutex<HashMap<Credential, (Actor, u64)>>);
+pub(crate) struct CredentialCache(Mutex<HashMap<Credential, (Actor, u64)>>);
 
-impl Accepted {
+impl CredentialCache {
     /// Decides a request from `check`, the result of the regular authorization.
     ///
     /// A success caches the credential, though never beyond its expiry. If the check was unavailable, a
     /// cached credential is checked against the last known revocations and policy. Any other error evicts the
     /// credential, so that one that was rejected cannot be used in a later outage.
-    fn decide(
+    fn authorize(
         &self,
         authorizer: &Authorizer,
         credential: Credential,
         check: Result<Actor, ApiError>,
         now_s: u64,
     ) -> Result<(), ApiError> {
-        let mut accepted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        accepted.retain(|_, (_, until_s)| *until_s > now_s);
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.retain(|_, (_, until_s)| *until_s > now_s);
         match check {
             Ok(actor) => {
-                if accepted.len() < MAX_CREDENTIALS || accepted.contains_key(&credential) {
+                if entries.len() < MAX_CREDENTIALS || entries.contains_key(&credential) {
                     let until_s = actor.expires_s().unwrap_or(u64::MAX).min(now_s + GRACE_S);
-                    accepted.insert(credential, (actor, until_s));
+                    entries.insert(credential, (actor, until_s));
                 }
                 Ok(())
             }
             Err(error) if error.kind == ErrorKind::Unavailable => {
-                let (actor, _) = accepted.get(&credential).ok_or(error)?;
+                let (actor, _) = entries.get(&credential).ok_or(error)?;
                 authorizer.revalidate(actor)?;
                 let last_known =
                     authorizer.explain(actor.subject(), ACTION, &ResourceRef::Root, actor.context());
@@ -68,7 +68,7 @@ impl Accepted {
                 }
             }
             Err(error) => {
-                accepted.remove(&credential);
+                entries.remove(&credential);
                 Err(error)
             }
         }
@@ -94,8 +94,8 @@ impl FromRequestParts<App> for HealthReader {
             Sha256::digest(token.as_bytes()).into(),
             source.map(|peer| peer.0.ip()),
         );
-        app.accepted
-            .decide(&Authorizer::from_ref(app), credential, check, now_s())
+        app.credential_cache
+            .authorize(&Authorizer::from_ref(app), credential, check, now_s())
             .map(|()| Self)
     }
 }
@@ -110,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_recently_accepted_credential_outlives_the_policy() {
-        let accepted = Accepted::default();
+    fn only_recently_accepted_credentials_work_during_an_outage() {
+        let cache = CredentialCache::default();
         let world = TestWorld::new().unwrap();
         let start_s = now_s();
         let authorizer = world.authorizer();
@@ -119,8 +119,8 @@ mod tests {
         let binding = world.bind(user, Role::Viewer, Node::Root);
         let decide = |token: u8, check: Result<Actor, ErrorKind>, after_s: u64| {
             let check = check.map_err(|kind| ApiError::new(kind, ""));
-            accepted
-                .decide(&authorizer, ([token; 32], None), check, start_s + after_s)
+            cache
+                .authorize(&authorizer, ([token; 32], None), check, start_s + after_s)
                 .is_ok()
         };
         let accept = |token, lifetime_s: u64| {
@@ -165,12 +165,12 @@ mod tests {
     }
 
     #[test]
-    fn a_remembered_token_ends_with_a_revocation_that_leaves_its_role() {
+    fn a_cached_token_is_rejected_after_revocation_even_if_its_role_remains() {
         let world = TestWorld::new().unwrap();
         let user = world.user("ada").unwrap();
         let actor = viewer(&world, user);
-        let accepted = Accepted::default();
-        let decide = |check| accepted.decide(&world.authorizer(), ([1; 32], None), check, now_s());
+        let cache = CredentialCache::default();
+        let decide = |check| cache.authorize(&world.authorizer(), ([1; 32], None), check, now_s());
         decide(Ok(actor)).unwrap();
         decide(outage()).unwrap();
         world.revoke_credentials(user, "ada").unwrap();
@@ -178,14 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_remembered_for_one_address_until_any_refusal() {
+    fn a_token_is_cached_per_address_and_evicted_by_any_rejection() {
         let world = TestWorld::new().unwrap();
         let actor = viewer(&world, world.user("ada").unwrap());
-        let accepted = Accepted::default();
+        let cache = CredentialCache::default();
         let allows = |host: u8, check: Result<Actor, ApiError>| {
             let credential = ([1; 32], Some(IpAddr::from([192, 0, 2, host])));
-            accepted
-                .decide(&world.authorizer(), credential, check, now_s())
+            cache
+                .authorize(&world.authorizer(), credential, check, now_s())
                 .is_ok()
         };
         for kind in [

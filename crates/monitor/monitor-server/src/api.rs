@@ -75,7 +75,7 @@ async fn list_scrape_targets(
     _: HealthReader,
     State(app): State<App>,
 ) -> Result<Json<Vec<ScrapeTargetGroup>>, ApiError> {
-    Ok(Json(targets::all(&app.node.probe()?).await))
+    Ok(Json(targets::scrape_targets(&app.node.probe()?).await))
 }
 
 /// Scrape health metrics
@@ -89,7 +89,7 @@ async fn scrape_health_metrics(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (facts, report) = &*app.health().await?;
-    Ok(open_metrics(&headers, exposition::of_cluster(facts, report)))
+    Ok(metrics_response(&headers, exposition::cluster_metrics(facts, report)))
 }
 
 /// Scrape process metrics
@@ -111,7 +111,7 @@ async fn scrape_process_metrics(
         .metrics(&node, &process)
         .await
         .map_err(api_error)?;
-    Ok(open_metrics(&headers, text))
+    Ok(metrics_response(&headers, text))
 }
 
 /// List log entries
@@ -142,7 +142,7 @@ async fn list_log_entries(
     responses((status = 200, description = "A gzip-compressed tar archive", content_type = "application/octet-stream", body = inline(Archive))))]
 async fn get_support_bundle(ctx: OpContext, State(app): State<App>) -> Result<Response, ApiError> {
     ctx.check("cluster.log.read", &ResourceRef::Root)?;
-    let _one_at_a_time = app.bundling.lock().await;
+    let _bundle_guard = app.bundle_lock.lock().await;
     let bytes = Box::pin(app.node.probe()?.support_bundle()).await;
     let archive = Archive(bytes.map_err(|error| ApiError::internal("building the support bundle", error))?);
     let headers = [
@@ -161,8 +161,8 @@ struct Archive(Vec<u8>);
 
 /// Builds a metrics response. Prometheus requests the OpenMetrics content type explicitly. Browsers and
 /// generated clients do not know that type, so they get plain text.
-fn open_metrics(request: &HeaderMap, text: String) -> Response {
-    let accept = request
+fn metrics_response(request_headers: &HeaderMap, text: String) -> Response {
+    let accept = request_headers
         .get(header::ACCEPT)
         .and_then(|accept| accept.to_str().ok());
     let content_type = if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {

@@ -9,24 +9,24 @@ use monitor_core::facts::ClusterFacts;
 use monitor_core::{HealthReport, LivenessReport};
 use tokio::sync::Mutex;
 
-use crate::access::Accepted;
+use crate::access::CredentialCache;
 use crate::notifications::Notifier;
 use crate::peers::Node;
 use crate::shared_check::SharedCheck;
 
-type Checked = (ClusterFacts, HealthReport);
+type Diagnosis = (ClusterFacts, HealthReport);
 
 /// Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct App {
     pub(crate) node: Node,
     pub(crate) authorizer: Authorizer,
-    pub(crate) accepted: Arc<Accepted>,
+    pub(crate) credential_cache: Arc<CredentialCache>,
     pub(crate) notifier: Arc<Notifier>,
-    health: Arc<SharedCheck<Checked>>,
+    health: Arc<SharedCheck<Diagnosis>>,
     liveness: Arc<SharedCheck<LivenessReport>>,
     /// Held while a support bundle is built in memory.
-    pub(crate) bundling: Arc<Mutex<()>>,
+    pub(crate) bundle_lock: Arc<Mutex<()>>,
 }
 
 impl FromRef<App> for Authorizer {
@@ -41,15 +41,15 @@ impl App {
             node,
             authorizer,
             notifier,
-            accepted: Arc::default(),
+            credential_cache: Arc::default(),
             health: Arc::default(),
             liveness: Arc::default(),
-            bundling: Arc::default(),
+            bundle_lock: Arc::default(),
         }
     }
 
     /// Diagnoses the cluster.
-    pub(crate) async fn health(&self) -> Result<Arc<Checked>, ApiError> {
+    pub(crate) async fn health(&self) -> Result<Arc<Diagnosis>, ApiError> {
         let probe = self.node.probe()?;
         Ok(self.health.run(Box::pin(probe.health())).await)
     }

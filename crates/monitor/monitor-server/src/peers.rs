@@ -21,21 +21,21 @@ const MONITOR_IDENTITY: &str = "service/monitor";
 /// The node that this process monitors. Clones share the connection pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
-    data: PathBuf,
+    data_dir: PathBuf,
     http: Http,
 }
 
 impl Node {
-    pub(crate) fn new(data: PathBuf, identity: &Identity) -> Self {
+    pub(crate) fn new(data_dir: PathBuf, identity: &Identity) -> Self {
         Self {
-            data,
+            data_dir,
             http: Http::new(identity.clone()),
         }
     }
 
     /// Creates a probe. The node spec is read on each call, so that changes take effect without a restart.
     pub(crate) fn probe(&self) -> Result<Probe, ApiError> {
-        Probe::with(&self.data, self.http.clone())
+        Probe::with_http(&self.data_dir, self.http.clone())
             .map_err(|error| ApiError::internal("reading the node spec", error))
     }
 }
@@ -49,9 +49,9 @@ pub(crate) fn api_error(error: ProbeError) -> ApiError {
 }
 
 /// Extractor that requires a monitor's client certificate and provides a probe.
-pub(crate) struct ForMonitor(Probe);
+pub(crate) struct MonitorRequest(Probe);
 
-impl FromRequestParts<Node> for ForMonitor {
+impl FromRequestParts<Node> for MonitorRequest {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, node: &Node) -> Result<Self, ApiError> {
@@ -68,7 +68,7 @@ impl FromRequestParts<Node> for ForMonitor {
 /// Builds the router for the internal routes and the standard health endpoints.
 pub(crate) fn router(node: Node, name: &str) -> Router {
     let health = Health::new(name);
-    health.ready();
+    health.set_ready();
     Router::new()
         .route(paths::FACTS, get(facts))
         .route(paths::LIVENESS, get(liveness))
@@ -79,23 +79,23 @@ pub(crate) fn router(node: Node, name: &str) -> Router {
         .merge(health::router(health))
 }
 
-async fn facts(ForMonitor(probe): ForMonitor) -> Json<NodeFacts> {
-    Json(probe.node().await)
+async fn facts(MonitorRequest(probe): MonitorRequest) -> Json<NodeFacts> {
+    Json(probe.node_facts().await)
 }
 
-async fn liveness(ForMonitor(probe): ForMonitor) -> Json<LivenessReport> {
-    Json(probe.own_liveness().await)
+async fn liveness(MonitorRequest(probe): MonitorRequest) -> Json<LivenessReport> {
+    Json(probe.local_liveness().await)
 }
 
-async fn logs(ForMonitor(probe): ForMonitor, Query(query): Query<LogQuery>) -> Json<LogPage> {
-    Json(probe.own_logs(&query).await)
+async fn logs(MonitorRequest(probe): MonitorRequest, Query(query): Query<LogQuery>) -> Json<LogPage> {
+    Json(probe.local_logs(&query).await)
 }
 
-async fn files(ForMonitor(probe): ForMonitor) -> Json<BTreeMap<String, String>> {
+async fn files(MonitorRequest(probe): MonitorRequest) -> Json<BTreeMap<String, String>> {
     Json(probe.bundle_files().await)
 }
 
-async fn metrics(ForMonitor(probe): ForMonitor, Path(process): Path<String>) -> Result<String, ApiError> {
+async fn metrics(MonitorRequest(probe): MonitorRequest, Path(process): Path<String>) -> Result<String, ApiError> {
     let node = probe.layout().spec.name.as_str();
     probe.metrics(node, &process).await.map_err(api_error)
 }

@@ -27,9 +27,9 @@ async fn every_request_needs_exactly_its_permissions() {
         &chainfire.tasks,
         move |parts| authorizer.caller_scope(parts),
     );
-    let others = peers::router(node.clone(), "monitor").merge(notifier.peer_router(node.clone()));
+    let internal_routes = peers::router(node.clone(), "monitor").merge(notifier.peer_router(node.clone()));
     let router =
-        crate::api::api().into_router(App::new(node, world.authorizer(), notifier), requests, others);
+        crate::api::api().into_router(App::new(node, world.authorizer(), notifier), requests, internal_routes);
     PermissionTest::new("monitor", Transport::router(router), Caller::in_world(&world))
         .run()
         .await;

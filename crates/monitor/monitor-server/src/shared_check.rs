@@ -20,9 +20,9 @@ impl<T: Send + Sync> SharedCheck<T> {
     /// Returns the result of a check that finished after this call began. Runs `check` only if there is no
     /// such result.
     pub(crate) async fn run(&self, check: impl Future<Output = T> + Send) -> Arc<T> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut last = self.0.lock().await;
-        if let Some((_, result)) = last.as_ref().filter(|(ended, _)| *ended >= asked) {
+        if let Some((_, result)) = last.as_ref().filter(|(finished_at, _)| *finished_at >= requested_at) {
             return result.clone();
         }
         let result = Arc::new(check.await);

@@ -39,37 +39,37 @@ pub enum ServerError {
 /// Starts the monitor in the task group, and returns once it is listening.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
-        let own = config.monitor;
-        let listener = Listener::bind_with(own.listen, config.service.address).await?;
+        let settings = config.monitor;
+        let listener = Listener::bind_with(settings.listen, config.service.address).await?;
         let identity = Identity::load(&config.tls)?;
         let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let policy = AuthorizerConfig::new(&own.aegis_url, &own.domain);
+        let policy = AuthorizerConfig::new(&settings.aegis_url, &settings.domain);
         let authorizer = Authorizer::start(chainfire.clone(), policy, &tasks).await?;
-        let seal_key = own.node_dir.join("pki/seal.key");
+        let seal_key = settings.node_dir.join("pki/seal.key");
         let notifier = Notifier::open(
             &chainfire,
             seal_key,
             &config.service.data_dir,
             identity.is_drill(),
         );
-        let node = Node::new(own.node_dir, &identity);
+        let node = Node::new(settings.node_dir, &identity);
         if config.service.address.is_some() {
             spawn_until_stop(&tasks, "member cache", cache_members(node.clone()));
         }
-        let callers = authorizer.clone();
+        let scope_authorizer = authorizer.clone();
         let mut requests =
             RequestStore::new(&chainfire, "/aegis/monitor/v1/requests/", &tasks, move |parts| {
-                callers.caller_scope(parts)
+                scope_authorizer.caller_scope(parts)
             });
         // The monitor must start even without the seal key, so that it can report the key as missing.
         if let Ok(sealer) = notifier.store.sealer() {
             requests = requests.sealed(&sealer.derive_key("monitor requests"));
         }
-        let others =
+        let internal_routes =
             peers::router(node.clone(), &config.service.name).merge(notifier.peer_router(node.clone()));
         let app = App::new(node, authorizer, notifier);
         notifications::spawn(&app, &tasks);
-        let router = api::api().into_router(app, requests, others);
+        let router = api::api().into_router(app, requests, internal_routes);
         spawn_server(listener, router, identity, &tasks);
         Ok(())
     })

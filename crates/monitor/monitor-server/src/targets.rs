@@ -18,9 +18,9 @@ pub(crate) struct ScrapeTargetGroup {
 }
 
 /// Returns one scrape target for each process, and one for the cluster's health on each control-plane node.
-pub(crate) async fn all(probe: &Probe) -> Vec<ScrapeTargetGroup> {
+pub(crate) async fn scrape_targets(probe: &Probe) -> Vec<ScrapeTargetGroup> {
     let members = probe.members().await;
-    let relay = probe.relay(&members).await;
+    let relay = probe.metrics_relay(&members).await;
     let group = |monitor: &Member, path: &str, labels: &[(&str, &str)]| {
         let host = monitor.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
         let fixed = [("__scheme__", "https"), ("__metrics_path__", path)];

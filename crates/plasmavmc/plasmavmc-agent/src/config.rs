@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use chainfire_client::ClientConfig;
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use hearth_types::Name;
-use plasmavmc_hypervisor::Preference;
+use plasmavmc_hypervisor::AcceleratorPreference;
 use plasmavmc_hypervisor::rbd::CephConfig;
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +52,7 @@ pub struct AgentConfig {
     pub network: NetworkPreference,
     /// QEMU's accelerator.
     #[serde(default)]
-    pub accelerator: Preference,
+    pub accelerator: AcceleratorPreference,
     /// Hypervisors in addition to QEMU, by name, each with its backend-specific settings.
     #[serde(default)]
     pub hypervisors: BTreeMap<String, serde_json::Value>,
@@ -103,7 +103,7 @@ pub struct AgentConfig {
     #[serde(
         default,
         skip_serializing_if = "BTreeMap::is_empty",
-        deserialize_with = "pools"
+        deserialize_with = "deserialize_pools"
     )]
     pub pools: BTreeMap<Name, PathBuf>,
     /// The Ceph pool of the storage class `rbd`, the same on every node.
@@ -157,11 +157,11 @@ pub struct LanConfig {
 /// Memory that is reserved for the host when `memory_mib = 0`.
 pub const MEMORY_RESERVE_MIB: u64 = 1024;
 
-fn pools<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<Name, PathBuf>, D::Error> {
+fn deserialize_pools<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<Name, PathBuf>, D::Error> {
     const MAX_POOLS: usize = 32;
-    let pools = BTreeMap::<Name, PathBuf>::deserialize(from)?;
+    let pools = BTreeMap::<Name, PathBuf>::deserialize(deserializer)?;
     for (name, path) in &pools {
-        let why = if name.as_str() == plasmavmc_client::storage::DEFAULT_POOL {
+        let reason = if name.as_str() == plasmavmc_client::storage::DEFAULT_POOL {
             "that is the name of the data directory's pool".to_owned()
         } else if !path.is_absolute() {
             "its path must be absolute".to_owned()
@@ -171,7 +171,7 @@ fn pools<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<Name, Pat
             continue;
         };
         return Err(serde::de::Error::custom(format!(
-            "invalid storage pool `{name}`: {why}"
+            "invalid storage pool `{name}`: {reason}"
         )));
     }
     Ok(pools)
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_documented_file_is_read_and_an_unknown_key_is_not() {
+    fn documented_config_parses_and_unknown_key_is_rejected() {
         let text = r#"
             {"service": {"name": "agent-node01", "data_dir": "/d"},
              "tls": {"ca": "/a", "cert": "/b", "key": "/c"},
@@ -201,15 +201,15 @@ mod tests {
         assert_eq!(config.agent.forward_ports, [22, 7]);
         assert_eq!(config.agent.network, NetworkPreference::Auto);
         assert_eq!(config.agent.all_resolvers(), ["127.0.0.1:5300".parse().unwrap()]);
-        let both = text.replace(
+        let with_resolvers = text.replace(
             "\"vcpus\"",
             r#""resolvers": ["127.0.0.2:53", "127.0.0.1:5300"], "vcpus""#,
         );
-        let both = serde_json::from_str::<Config>(&both)
+        let with_resolvers = serde_json::from_str::<Config>(&with_resolvers)
             .unwrap()
             .agent
             .all_resolvers();
-        assert_eq!(format!("{both:?}"), "[127.0.0.1:5300, 127.0.0.2:53]");
+        assert_eq!(format!("{with_resolvers:?}"), "[127.0.0.1:5300, 127.0.0.2:53]");
         assert!(serde_json::from_str::<Config>(&text.replace("\"vcpus\"", "\"vcpu\"")).is_err());
     }
 }

@@ -12,9 +12,9 @@ use tokio::sync::{broadcast, mpsc};
 /// Amount of past output that a new viewer receives.
 pub(crate) const HISTORY_BYTES: usize = 64 << 10;
 /// Number of chunks by which a viewer may lag. Beyond that it loses output, and is notified of the gap.
-const MAX_BEHIND: usize = 256;
+const MAX_LAG_CHUNKS: usize = 256;
 /// Number of input chunks queued for the guest. When the queue is full, viewers wait.
-const MAX_INPUT: usize = 64;
+const MAX_INPUT_CHUNKS: usize = 64;
 const READ_BYTES: usize = 4096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -34,48 +34,48 @@ pub(crate) struct Viewer {
 
 /// An open connection to a guest's serial port.
 #[derive(Debug)]
-struct Live {
+struct Connection {
     history: VecDeque<u8>,
     output: broadcast::Sender<Bytes>,
     input: mpsc::Sender<Bytes>,
 }
 
-impl Live {
-    fn show(&mut self, piece: Bytes) {
-        self.history.extend(piece.iter());
+impl Connection {
+    fn publish(&mut self, chunk: Bytes) {
+        self.history.extend(chunk.iter());
         let excess = self.history.len().saturating_sub(HISTORY_BYTES);
         self.history.drain(..excess);
         // Sending fails only if no viewer is attached.
-        let _ = self.output.send(piece);
+        let _ = self.output.send(chunk);
     }
 }
 
 /// The console of one VM. It has no connection while the VM is not running.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Console(Arc<Mutex<Option<Live>>>);
+pub(crate) struct Console(Arc<Mutex<Option<Connection>>>);
 
 impl Console {
     /// Serves a new connection to the guest's serial port, replacing any previous one. The task ends when the
     /// guest closes the connection.
     pub(crate) fn connect(&self, stream: Box<dyn ConsoleStream>, history: Vec<u8>, tasks: &Tasks) {
-        let (input, keys) = mpsc::channel(MAX_INPUT);
-        let live = Live {
+        let (input, input_receiver) = mpsc::channel(MAX_INPUT_CHUNKS);
+        let connection = Connection {
             history: history.into(),
-            output: broadcast::channel(MAX_BEHIND).0,
+            output: broadcast::channel(MAX_LAG_CHUNKS).0,
             input,
         };
-        let own = live.output.clone();
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(live);
+        let output_sender = connection.output.clone();
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
         let console = self.clone();
-        let stopping = tasks.clone();
+        let task_group = tasks.clone();
         tasks.spawn("console", Kind::Background, async move {
             tokio::select! {
-                () = console.serve(stream, keys, &own) => {}
-                () = stopping.stopping() => {}
+                () = console.serve(stream, input_receiver, &output_sender) => {}
+                () = task_group.stopping() => {}
             }
             let mut slot = console.0.lock().unwrap_or_else(PoisonError::into_inner);
             // Clear the slot unless a newer connection has replaced this one.
-            if slot.as_ref().is_some_and(|live| live.output.same_channel(&own)) {
+            if slot.as_ref().is_some_and(|connection| connection.output.same_channel(&output_sender)) {
                 *slot = None;
             }
             Ok(())
@@ -85,36 +85,36 @@ impl Console {
     /// Attaches a new viewer.
     pub(crate) fn attach(&self) -> Result<Viewer, NoConsole> {
         let slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let live = slot.as_ref().ok_or(NoConsole)?;
+        let connection = slot.as_ref().ok_or(NoConsole)?;
         Ok(Viewer {
-            history: live.history.iter().copied().collect(),
-            output: live.output.subscribe(),
-            input: live.input.clone(),
+            history: connection.history.iter().copied().collect(),
+            output: connection.output.subscribe(),
+            input: connection.input.clone(),
         })
     }
 
     async fn serve(
         &self,
         stream: Box<dyn ConsoleStream>,
-        mut keys: mpsc::Receiver<Bytes>,
-        own: &broadcast::Sender<Bytes>,
+        mut input_receiver: mpsc::Receiver<Bytes>,
+        output_sender: &broadcast::Sender<Bytes>,
     ) {
         let (mut reader, mut writer) = tokio::io::split(stream);
         let mut buffer = vec![0; READ_BYTES];
         let output = async {
             // Read even without viewers, because a guest blocks when its console output is not consumed.
             while let Ok(n @ 1..) = reader.read(&mut buffer).await {
-                let piece = Bytes::copy_from_slice(buffer.get(..n).unwrap_or_default());
+                let chunk = Bytes::copy_from_slice(buffer.get(..n).unwrap_or_default());
                 let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
                 match slot.as_mut() {
-                    Some(live) if live.output.same_channel(own) => live.show(piece),
+                    Some(connection) if connection.output.same_channel(output_sender) => connection.publish(chunk),
                     _ => break,
                 }
             }
         };
         let input = async {
-            while let Some(piece) = keys.recv().await {
-                if writer.write_all(&piece).await.is_err() {
+            while let Some(chunk) = input_receiver.recv().await {
+                if writer.write_all(&chunk).await.is_err() {
                     break;
                 }
             }
@@ -140,12 +140,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn viewers_see_history_then_everything_and_all_may_type() {
+    async fn viewers_receive_history_and_live_output_and_can_send_input() {
         let tasks = Tasks::new();
         let console = Console::default();
         assert_eq!(console.attach().unwrap_err(), NoConsole);
-        let (ours, mut guest) = UnixStream::pair().unwrap();
-        console.connect(Box::new(ours), b"earlier ".to_vec(), &tasks);
+        let (agent_end, mut guest) = UnixStream::pair().unwrap();
+        console.connect(Box::new(agent_end), b"earlier ".to_vec(), &tasks);
         let mut first = console.attach().unwrap();
         guest.write_all(b"boot").await.unwrap();
         assert_eq!(read(&mut first).await, "boot");
@@ -168,11 +168,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_looking_does_not_stop_the_guest_and_history_is_bounded() {
+    async fn guest_does_not_block_without_viewers_and_history_is_bounded() {
         let tasks = Tasks::new();
         let console = Console::default();
-        let (ours, mut guest) = UnixStream::pair().unwrap();
-        console.connect(Box::new(ours), Vec::new(), &tasks);
+        let (agent_end, mut guest) = UnixStream::pair().unwrap();
+        console.connect(Box::new(agent_end), Vec::new(), &tasks);
         let lines = vec![b'a'; 4 * HISTORY_BYTES];
         tokio::time::timeout(Duration::from_secs(10), guest.write_all(&lines))
             .await

@@ -26,7 +26,7 @@ use plasmavmc_hypervisor::MachineId;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
-use crate::lifetime::{ANNOUNCE_LIMIT, announce_shutdown};
+use crate::lifetime::{ANNOUNCE_TIMEOUT, announce_shutdown};
 use crate::node::Node;
 use crate::shutdown::{self, ShutdownLimits};
 
@@ -34,7 +34,7 @@ const SOCKET: &str = "control.sock";
 const DEFAULT_DEADLINE_S: u64 = 30;
 const MAX_DEADLINE_S: u64 = 3600;
 const MAX_TOTAL_S: u64 = 86_400;
-const EXIT_ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);
+const EXIT_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One row of `GET /guests`.
 #[derive(Debug, Serialize)]
@@ -69,8 +69,8 @@ pub(crate) fn bind(data_dir: &Path) -> io::Result<UnixListener> {
     }
     // A socket path is limited to 107 bytes. Binding through the directory's file descriptor works for any
     // path length.
-    let folder = File::open(data_dir)?;
-    let listener = UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()))?;
+    let dir = File::open(data_dir)?;
+    let listener = UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()))?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }
@@ -88,27 +88,27 @@ pub(crate) async fn serve(listener: UnixListener, node: Arc<Node>, health: Healt
     axum::serve(listener, router)
         .with_graceful_shutdown(async move {
             tasks.stopping().await;
-            announce_shutdown(&node, node.vms.is_going_down(), EXIT_ANNOUNCE_LIMIT).await;
+            announce_shutdown(&node, node.vms.is_shutting_down(), EXIT_ANNOUNCE_TIMEOUT).await;
         })
         .await
 }
 
 async fn guests(State(node): State<Arc<Node>>) -> Json<Vec<GuestRow>> {
-    let rows = node.observations.all().into_values().map(|o| GuestRow {
-        name: node.vms.name_of(&o.vm_id),
-        dropped: MachineId::try_from(o.vm_id.clone())
-            .map(|id| node.drops(&id))
+    let rows = node.observations.all().into_values().map(|observed| GuestRow {
+        name: node.vms.name_of(&observed.vm_id),
+        dropped: MachineId::try_from(observed.vm_id.clone())
+            .map(|id| node.dropped_packets(&id))
             .unwrap_or_default(),
-        state: o
+        state: observed
             .state()
             .as_str_name()
             .trim_start_matches("VM_STATE_")
             .to_ascii_lowercase(),
-        vm_id: o.vm_id,
-        epoch: o.epoch,
-        reason: o.reason,
-        pid: o.pid,
-        accelerator: o.accelerator,
+        vm_id: observed.vm_id,
+        epoch: observed.epoch,
+        reason: observed.reason,
+        pid: observed.pid,
+        accelerator: observed.accelerator,
     });
     Json(rows.collect())
 }
@@ -131,7 +131,7 @@ async fn stop_guests(
             node.session
                 .published
                 .send_modify(|session| session.is_stopping = true);
-            let is_announced = announce_shutdown(&node, true, ANNOUNCE_LIMIT).await;
+            let is_announced = announce_shutdown(&node, true, ANNOUNCE_TIMEOUT).await;
             let outcomes = node.vms.stop_guests(limits).await;
             drop(done.send(shutdown::report(outcomes, &vms, is_announced)));
             Ok(())

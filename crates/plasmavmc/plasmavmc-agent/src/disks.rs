@@ -12,49 +12,49 @@ use crate::command::Command;
 use crate::error::VmError;
 use crate::node::Node;
 use crate::trash;
-use crate::volumes::Ready;
+use crate::volumes::ReadyVolume;
 
 /// Timeout for copying a volume that a guest is using.
-const COPY_LIMIT: Duration = Duration::from_secs(6 * 3600);
+const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// Creates a volume as a copy of another. If a guest has the source open, its hypervisor makes the copy.
 async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
-    let copying = node.volumes.copying(volume).await?;
-    if node.volumes.copy_rbd(volume, &copying).await? {
+    let copy_plan = node.volumes.claim_for_copy(volume).await?;
+    if node.volumes.copy_rbd(volume, &copy_plan).await? {
         return Ok(());
     }
     // Freeing space is best effort: the copy itself fails if the source is unreadable or the disk is full.
-    if let (Ok(bytes), Some(directory)) = (layers::largest_layer_bytes(&copying.from), copying.part.parent())
+    if let (Ok(bytes), Some(directory)) = (layers::largest_layer_bytes(&copy_plan.source_path), copy_plan.partial_path.parent())
     {
-        trash::make_room(node, directory, bytes + RESERVE_BYTES).await;
+        trash::ensure_free_space(node, directory, bytes + RESERVE_BYTES).await;
     }
-    let live = match node.vms.commands_for_volume(&volume.source_id) {
+    let copied_by_hypervisor = match node.vms.commands_for_volume(&volume.source_id) {
         None => false,
         Some(commands) => {
-            let (done, answer) = oneshot::channel();
-            let source = copying.source.clone();
-            let to = copying.part.clone();
-            let gone = |_| VmError::Spec("the guest stopped during the copy".to_owned());
-            let asked = commands.send(Command::Copy { source, to, done }).await;
-            asked.map_err(|_| {
+            let (done, reply) = oneshot::channel();
+            let source = copy_plan.source.clone();
+            let to = copy_plan.partial_path.clone();
+            let guest_stopped = |_| VmError::Spec("the guest stopped during the copy".to_owned());
+            let send_result = commands.send(Command::Copy { source, to, done }).await;
+            send_result.map_err(|_| {
                 VmError::Spec("the VM that uses the source volume is being deleted".to_owned())
             })?;
-            let answer = tokio::time::timeout(COPY_LIMIT, answer).await;
-            let late = |_| VmError::Spec("the copy timed out".to_owned());
-            answer.map_err(late)?.map_err(gone)?.map_err(VmError::Spec)?
+            let reply = tokio::time::timeout(COPY_TIMEOUT, reply).await;
+            let timed_out = |_| VmError::Spec("the copy timed out".to_owned());
+            reply.map_err(timed_out)?.map_err(guest_stopped)?.map_err(VmError::Spec)?
         }
     };
-    if !live {
-        volume_file::copy(&copying.from, &copying.part).await?;
+    if !copied_by_hypervisor {
+        volume_file::copy(&copy_plan.source_path, &copy_plan.partial_path).await?;
     }
     node.fail_points.reach("agent.volume.copied").await;
-    Ok(node.volumes.finish_copy(volume, &copying).await?)
+    Ok(node.volumes.finish_copy(volume, &copy_plan).await?)
 }
 
 /// Prepares the root disk: an overlay over the image, an empty disk, or the claimed boot volume.
-pub(crate) async fn root_disk(node: &Node, spec: &VmSpec) -> Result<(DiskSpec, Option<Ready>), VmError> {
+pub(crate) async fn root_disk(node: &Node, spec: &VmSpec) -> Result<(DiskSpec, Option<ReadyVolume>), VmError> {
     if let Some(volume) = &spec.boot_volume {
-        let ready = volume_ready(node, volume).await?;
+        let ready = prepare_volume(node, volume).await?;
         let disk = DiskSpec {
             image: ready.disk.path.clone(),
             format: ImageFormat::Qcow2,
@@ -80,10 +80,10 @@ pub(crate) async fn rescue_disk(node: &Node, spec: &VmSpec) -> Result<Option<Dis
 /// Returns the path of an image in the cache, downloading it if necessary.
 pub(crate) async fn cached_image(node: &Node, image: &ImageRef) -> Result<std::path::PathBuf, VmError> {
     let mut in_use = node.vms.images_in_use();
-    if !node.images.has(image) {
+    if !node.images.contains(image) {
         let reserve =
             hearth_disk::Space::of(node.images.directory()).map_or(0, hearth_disk::Space::reserve_bytes);
-        trash::make_room(
+        trash::ensure_free_space(
             node,
             node.images.directory(),
             image.size_bytes.saturating_add(reserve),
@@ -103,7 +103,7 @@ async fn overlay(node: &Node, image: &ImageRef, size_bytes: u64) -> Result<DiskS
 }
 
 /// Claims a volume in its epoch, creating it from its image or source if it has never existed.
-pub(crate) async fn volume_ready(node: &Node, volume: &Volume) -> Result<Ready, VmError> {
+pub(crate) async fn prepare_volume(node: &Node, volume: &Volume) -> Result<ReadyVolume, VmError> {
     if Box::pin(node.volumes.restore(volume, None)).await? {
         node.trash.request_sync();
     }
@@ -118,7 +118,7 @@ pub(crate) async fn volume_ready(node: &Node, volume: &Volume) -> Result<Ready, 
         _ => None,
     };
     let image = image.as_ref().map(|(path, format)| (path.as_path(), *format));
-    Ok(node.volumes.ready(volume, image).await?)
+    Ok(node.volumes.prepare(volume, image).await?)
 }
 
 /// Parses an image format as the agent protocol names it.

@@ -30,13 +30,13 @@ pub(crate) enum VmError {
     #[error("{0}")]
     Spec(String),
     #[error("the guest has not released NIC {0}, which is disconnected; a reboot removes it")]
-    NicKept(u8),
+    NicNotReleased(u8),
     #[error("the hypervisor process exited unexpectedly")]
-    Vanished,
+    ProcessExited,
     #[error("{0}")]
     Crashed(&'static str),
     #[error("the guest shut down; its restart policy is `always`")]
-    SwitchedOff,
+    GuestPoweredOff,
 }
 
 /// Why a migration, a move or a replication failed.

@@ -33,17 +33,17 @@ pub(crate) fn boot_ms() -> u64 {
 /// Checks the guard's state file. `assigned_ms` is when the control plane last assigned the guest.
 pub(crate) fn check_start(guard_dir: Option<&Path>, assigned_ms: Option<u64>) -> Result<(), FencingError> {
     let state = read_state(guard_dir.ok_or(FencingError::NoGuard)?).ok_or(FencingError::NoLease)?;
-    judge(&state, &host_boot_id(), boot_ms(), assigned_ms)
+    check_guard_state(&state, &host_boot_id(), boot_ms(), assigned_ms)
 }
 
-fn judge(
+fn check_guard_state(
     state: &GuardState,
     boot_id: &str,
     now_ms: u64,
     assigned_ms: Option<u64>,
 ) -> Result<(), FencingError> {
-    let held = state.boot_id == boot_id && state.start_until_ms.is_some_and(|until| now_ms < until);
-    if !held {
+    let holds_lease = state.boot_id == boot_id && state.start_until_ms.is_some_and(|until| now_ms < until);
+    if !holds_lease {
         return Err(FencingError::NoLease);
     }
     match (state.held_since_ms, assigned_ms) {
@@ -57,22 +57,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_open_while_the_lease_is_held_and_the_assignment_is_newer() {
+    fn start_requires_held_lease_and_newer_assignment() {
         let state = GuardState {
             boot_id: "b".to_owned(),
             start_until_ms: Some(5000),
             held_since_ms: Some(1000),
             ..GuardState::default()
         };
-        assert_eq!(judge(&state, "b", 4999, Some(1000)), Ok(()));
-        assert_eq!(judge(&state, "b", 5000, Some(1000)), Err(FencingError::NoLease));
-        assert_eq!(judge(&state, "a", 4999, Some(1000)), Err(FencingError::NoLease));
+        assert_eq!(check_guard_state(&state, "b", 4999, Some(1000)), Ok(()));
+        assert_eq!(check_guard_state(&state, "b", 5000, Some(1000)), Err(FencingError::NoLease));
+        assert_eq!(check_guard_state(&state, "a", 4999, Some(1000)), Err(FencingError::NoLease));
         assert_eq!(
-            judge(&state, "b", 4999, Some(999)),
+            check_guard_state(&state, "b", 4999, Some(999)),
             Err(FencingError::NotAssignedSince)
         );
         assert_eq!(
-            judge(&state, "b", 4999, None),
+            check_guard_state(&state, "b", 4999, None),
             Err(FencingError::NotAssignedSince)
         );
         assert_eq!(check_start(None, Some(1)), Err(FencingError::NoGuard));

@@ -9,7 +9,7 @@ use crate::error::VmError;
 use crate::node::Node;
 
 /// Returns the hardware that a guest starts with. `media` is the result of [`fetch_media`].
-pub(crate) fn of(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, VmError> {
+pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, VmError> {
     // A rescue image boots on default hardware: it is independent of the VM's settings, and must not see the
     // VM's TPM.
     if spec.rescue.is_some() {
@@ -31,8 +31,8 @@ pub(crate) fn of(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, Vm
     let has_ignition =
         matches!(spec.hypervisor.as_str(), "" | "kvm") && plasmavmc_core::is_ignition(&spec.user_data);
     Ok(Hardware {
-        root_bus: settings.disk_bus.map(bus).unwrap_or_default(),
-        volume_buses: settings.volume_buses.iter().copied().map(bus).collect(),
+        root_bus: settings.disk_bus.map(hypervisor_bus).unwrap_or_default(),
+        volume_buses: settings.volume_buses.iter().copied().map(hypervisor_bus).collect(),
         pcie_nic: match settings.nic_model {
             Some(NicModel::E1000e) => Some(PcieNic::E1000e),
             Some(NicModel::Vmxnet3) => Some(PcieNic::Vmxnet3),
@@ -67,19 +67,19 @@ pub(crate) fn of(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, Vm
 pub(crate) async fn fetch_media(node: &Node, spec: &VmSpec) -> Result<Vec<Option<Medium>>, VmError> {
     let mut media = Vec::new();
     for drive in 0..MAX_CDROMS {
-        let image = wanted_image(spec, drive).filter(|_| spec.rescue.is_none());
-        media.push(medium(node, image).await?);
+        let image = desired_image(spec, drive).filter(|_| spec.rescue.is_none());
+        media.push(fetch_medium(node, image).await?);
     }
     Ok(media)
 }
 
 /// Returns the image that the spec assigns to a drive. `drive` is zero-based, while the spec counts from 1.
-pub(crate) fn wanted_image(spec: &VmSpec, drive: usize) -> Option<&ImageRef> {
+pub(crate) fn desired_image(spec: &VmSpec, drive: usize) -> Option<&ImageRef> {
     spec.cdroms.get(&(u32::try_from(drive).ok()? + 1))
 }
 
 /// Returns the medium for an image, downloading it into the node's cache if necessary.
-pub(crate) async fn medium(node: &Node, image: Option<&ImageRef>) -> Result<Option<Medium>, VmError> {
+pub(crate) async fn fetch_medium(node: &Node, image: Option<&ImageRef>) -> Result<Option<Medium>, VmError> {
     let Some(image) = image else { return Ok(None) };
     Ok(Some(Medium {
         path: crate::disks::cached_image(node, image).await?,
@@ -87,7 +87,7 @@ pub(crate) async fn medium(node: &Node, image: Option<&ImageRef>) -> Result<Opti
     }))
 }
 
-const fn bus(bus: DiskBus) -> Bus {
+const fn hypervisor_bus(bus: DiskBus) -> Bus {
     match bus {
         DiskBus::Sata => Bus::Sata,
         DiskBus::Scsi => Bus::Scsi,

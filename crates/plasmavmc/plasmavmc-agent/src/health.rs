@@ -8,34 +8,34 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::holdings::volumes_in;
+use crate::holdings::scan_volumes;
 use crate::node::Node;
-use crate::volumes::{DISK, check_layers};
+use crate::volumes::{DISK_FILE, check_layers};
 
-const CEPH_LIMIT: std::time::Duration = std::time::Duration::from_secs(1);
+const CEPH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>, StatusCode> {
-    let of_node = node.clone();
+    let scan_node = node.clone();
     // Scan on a blocking thread, because a shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
-        let roots = of_node.volumes.roots();
+        let roots = scan_node.volumes.roots();
         let intact_volumes = roots.iter().flat_map(|(class, _, root)| {
-            let volumes = volumes_in(class, root).into_iter();
-            volumes.filter(|volume| check_layers(&root.join(&volume.volume_id).join(DISK)).is_ok())
+            let volumes = scan_volumes(class, root).into_iter();
+            volumes.filter(|volume| check_layers(&root.join(&volume.volume_id).join(DISK_FILE)).is_ok())
         });
         let volumes: Vec<String> = intact_volumes.map(|volume| volume.volume_id).collect();
-        let volatility = of_node.volumes.shared_volatility().map(|why| why.to_string());
+        let volatility = scan_node.volumes.shared_volatility().map(|reason| reason.to_string());
         (
             volumes,
             roots.iter().any(|(class, ..)| class == "shared"),
             volatility,
-            of_node.volumes.pool_usage(),
+            scan_node.volumes.pool_usage(),
         )
     });
     let (findings, probes) = tokio::join!(node.network.host_findings(), node.network.probe_networks());
     let findings = findings.into_iter();
     let network =
-        findings.map(|finding| json!({ "check": finding.check, "cause": finding.cause, "fix": finding.cure, "project": finding.project.unwrap_or_default() }));
+        findings.map(|finding| json!({ "check": finding.check, "cause": finding.cause, "fix": finding.remedy, "project": finding.project.unwrap_or_default() }));
     let network: Vec<Value> = network.collect();
     let (volumes, shared_mounted, shared_volatility, pools) =
         scan.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
@@ -55,7 +55,7 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
 
 /// Lists the RBD volumes. Returns `None` if Ceph is not configured or does not respond.
 async fn rbd_volumes(node: &Node) -> Option<Vec<plasmavmc_hypervisor::DiskId>> {
-    tokio::time::timeout(CEPH_LIMIT, node.volumes.ceph.as_ref()?.pool.volume_ids())
+    tokio::time::timeout(CEPH_TIMEOUT, node.volumes.ceph.as_ref()?.pool.volume_ids())
         .await
         .ok()?
         .ok()

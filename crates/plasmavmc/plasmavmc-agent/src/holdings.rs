@@ -19,10 +19,10 @@ use tonic::{Code, Status};
 
 use crate::ceph::Ceph;
 use crate::node::Node;
-use crate::volumes::{DISK, read_note};
+use crate::volumes::{DISK_FILE, read_owner_record};
 
 /// Timeout for the response to one report, and the delay before a failed RBD report is retried.
-const REPORT_LIMIT: Duration = Duration::from_secs(30);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first report reveals the orphans and the second confirms them. The third covers changes in between.
 const MAX_REPORTS: usize = 3;
 
@@ -32,13 +32,13 @@ const MAX_REPORTS: usize = 3;
 /// Fails if the control plane is unavailable. An older control plane that does not accept reports is not an
 /// error.
 pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Status> {
-    exchange(node, channel.clone(), None).await?;
+    send_reports(node, channel.clone(), None).await?;
     if node.volumes.ceph.is_some() {
-        let shared = node.clone();
+        let task_node = node.clone();
         node.tasks.spawn("ceph inventory", Kind::Background, async move {
             tokio::select! {
-                () = report_with_ceph(&shared, channel) => {}
-                () = shared.tasks.stopping() => {}
+                () = report_with_ceph(&task_node, channel) => {}
+                () = task_node.tasks.stopping() => {}
             }
             Ok(())
         });
@@ -54,32 +54,32 @@ async fn report_with_ceph(node: &Arc<Node>, channel: Channel) {
     let session = ceph.inventories.fetch_add(1, Ordering::Relaxed) + 1;
     // Stop retrying once a newer session has started its own report.
     while ceph.inventories.load(Ordering::Relaxed) == session {
-        let reported = match node.volumes.prune_rbd(ceph).await {
-            Ok(()) => exchange(node, channel.clone(), Some(ceph))
+        let result = match node.volumes.prune_rbd(ceph).await {
+            Ok(()) => send_reports(node, channel.clone(), Some(ceph))
                 .await
                 .map_err(|status| status.message().to_owned()),
             Err(error) => Err(chain(&error)),
         };
-        let Err(error) = reported else { return };
+        let Err(error) = result else { return };
         tracing::warn!(error, "cannot report the RBD volumes; retrying");
-        tokio::time::sleep(REPORT_LIMIT).await;
+        tokio::time::sleep(REPORT_TIMEOUT).await;
     }
 }
 
-async fn exchange(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -> Result<(), Status> {
+async fn send_reports(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -> Result<(), Status> {
     let mut client = NodeHoldingsClient::new(channel);
     let mut confirmed = Vec::new();
     for _ in 0..MAX_REPORTS {
-        let in_ceph = match ceph {
+        let rbd_volumes = match ceph {
             Some(ceph) => ceph
                 .inventory()
                 .await
                 .map_err(|error| Status::unavailable(chain(&error)))?,
             None => Vec::new(),
         };
-        let mut holdings = holdings(node, &confirmed).await?;
-        holdings.volumes.extend(in_ceph);
-        let reply = match tokio::time::timeout(REPORT_LIMIT, client.report(holdings)).await {
+        let mut holdings = collect_holdings(node, &confirmed).await?;
+        holdings.volumes.extend(rbd_volumes);
+        let reply = match tokio::time::timeout(REPORT_TIMEOUT, client.report(holdings)).await {
             Ok(Ok(reply)) => reply.into_inner(),
             Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::Internal) => {
                 tracing::info!(%status, "the control plane does not accept inventory reports");
@@ -88,7 +88,7 @@ async fn exchange(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -> Re
             Ok(Err(status)) => return Err(status),
             Err(_) => return Err(Status::deadline_exceeded("no response to the inventory report")),
         };
-        stop(node, &reply.stop);
+        stop_orphans(node, &reply.stop);
         if reply.unconfirmed.is_empty() {
             break;
         }
@@ -98,7 +98,7 @@ async fn exchange(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -> Re
 }
 
 /// Builds a report. SSH keys and user data are included only for the VMs in `confirmed`.
-async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status> {
+async fn collect_holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status> {
     let mut vms = node.vms.assignments();
     for vm in vms.iter_mut().filter(|vm| !confirmed.contains(&vm.vm_id)) {
         if let Some(spec) = &mut vm.spec {
@@ -109,16 +109,16 @@ async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status>
     let roots = node.volumes.roots();
     // Scan on a blocking thread, because a shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
-        let found = roots.iter().flat_map(|(class, pool, root)| {
-            let volumes = volumes_in(class, root)
+        let all_volumes = roots.iter().flat_map(|(class, pool, root)| {
+            let volumes = scan_volumes(class, root)
                 .into_iter()
-                .filter(|held| !root.join(&held.volume_id).join(crate::volumes::INCOMING).exists());
-            volumes.map(|held| HeldVolume {
+                .filter(|volume| !root.join(&volume.volume_id).join(crate::volumes::INCOMING_MARKER_FILE).exists());
+            volumes.map(|volume| HeldVolume {
                 pool: pool.clone(),
-                ..held
+                ..volume
             })
         });
-        found.collect::<Vec<_>>()
+        all_volumes.collect::<Vec<_>>()
     });
     Ok(Holdings {
         vms,
@@ -128,7 +128,7 @@ async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status>
 }
 
 /// Powers off guests that must not stay on the network. Their disks are kept.
-fn stop(node: &Arc<Node>, ids: &[String]) {
+fn stop_orphans(node: &Arc<Node>, ids: &[String]) {
     for mut vm in node.vms.assignments() {
         if ids.contains(&vm.vm_id) && vm.power() == Power::On {
             tracing::warn!(
@@ -136,30 +136,30 @@ fn stop(node: &Arc<Node>, ids: &[String]) {
                 "stopping an orphan whose address or network is in use"
             );
             vm.set_power(Power::OffForced);
-            if let Err(refused) = crate::supervisor::assign(node, vm) {
-                tracing::error!(reason = %chain(&refused), "cannot stop the orphan");
+            if let Err(error) = crate::supervisor::assign(node, vm) {
+                tracing::error!(reason = %chain(&error), "cannot stop the orphan");
             }
         }
     }
 }
 
 /// Lists the volumes in the directory `root`, with their sizes and epochs.
-pub(crate) fn volumes_in(class: &str, root: &Path) -> Vec<HeldVolume> {
+pub(crate) fn scan_volumes(class: &str, root: &Path) -> Vec<HeldVolume> {
     let directories = fs::read_dir(root).into_iter().flatten().flatten();
-    let held = directories.filter_map(|directory| {
+    let volumes = directories.filter_map(|directory| {
         let path = directory.path();
-        let size_bytes = virtual_size(&path.join(DISK))?;
-        let note = read_note(&path).ok().flatten();
+        let size_bytes = virtual_size(&path.join(DISK_FILE))?;
+        let owner = read_owner_record(&path).ok().flatten();
         Some(HeldVolume {
             volume_id: directory.file_name().into_string().ok()?,
             class: class.to_owned(),
             pool: String::new(),
             size_bytes,
-            epoch: note.as_ref().map_or(0, |note| note.epoch),
-            opened_by: note.map(|note| note.node).unwrap_or_default(),
+            epoch: owner.as_ref().map_or(0, |owner| owner.epoch),
+            opened_by: owner.map(|owner| owner.node).unwrap_or_default(),
         })
     });
-    held.collect()
+    volumes.collect()
 }
 
 /// Reads the virtual size from a qcow2 header. `qemu-img` cannot be used, because a running guest locks the
@@ -179,13 +179,13 @@ mod tests {
     use super::*;
     use crate::volumes::Volumes;
 
-    const MADE: &str = "00000000-0000-7000-8000-000000000001";
-    const NO_FILE_YET: &str = "00000000-0000-7000-8000-000000000002";
+    const CREATED_VOLUME_ID: &str = "00000000-0000-7000-8000-000000000001";
+    const CLAIMED_VOLUME_ID: &str = "00000000-0000-7000-8000-000000000002";
 
     #[tokio::test]
     async fn volumes_are_found_with_their_size_and_epoch() {
         let dir = tempfile::tempdir().unwrap();
-        let volumes = Volumes::new("a".to_owned(), dir.path(), None, FailPoints::here());
+        let volumes = Volumes::new("a".to_owned(), dir.path(), None, FailPoints::in_process());
         let volume = |id: &str| Volume {
             volume_id: id.to_owned(),
             epoch: 4,
@@ -193,51 +193,51 @@ mod tests {
             size_bytes: 3 << 20,
             ..Volume::default()
         };
-        volumes.ready(&volume(MADE), None).await.unwrap();
-        volumes.claim(&volume(NO_FILE_YET)).await.unwrap();
+        volumes.prepare(&volume(CREATED_VOLUME_ID), None).await.unwrap();
+        volumes.claim(&volume(CLAIMED_VOLUME_ID)).await.unwrap();
         let roots = volumes.roots();
-        let found: Vec<_> = roots
+        let all_volumes: Vec<_> = roots
             .iter()
-            .flat_map(|(class, _, root)| volumes_in(class, root))
+            .flat_map(|(class, _, root)| scan_volumes(class, root))
             .collect();
         let expected = HeldVolume {
-            volume_id: MADE.to_owned(),
+            volume_id: CREATED_VOLUME_ID.to_owned(),
             class: "local".to_owned(),
             size_bytes: 3 << 20,
             epoch: 4,
             opened_by: "a".to_owned(),
             pool: String::new(),
         };
-        assert_eq!(found, [expected]);
+        assert_eq!(all_volumes, [expected]);
     }
 
     #[tokio::test]
-    async fn a_copy_is_reported_only_once_it_is_the_volume() {
+    async fn incoming_copy_is_not_reported() {
         let dir = tempfile::tempdir().unwrap();
         let node = crate::vm_tests::node_with_disks(dir.path()).await;
         let volume = Volume {
-            volume_id: MADE.to_owned(),
+            volume_id: CREATED_VOLUME_ID.to_owned(),
             class: "local".to_owned(),
             size_bytes: 1 << 20,
             ..Volume::default()
         };
-        let file = node.volumes.ready(&volume, None).await.unwrap().disk.path;
-        assert_eq!(holdings(&node, &[]).await.unwrap().volumes.len(), 1);
-        fs::write(file.with_file_name(crate::volumes::INCOMING), "").unwrap();
-        assert!(holdings(&node, &[]).await.unwrap().volumes.is_empty());
+        let file = node.volumes.prepare(&volume, None).await.unwrap().disk.path;
+        assert_eq!(collect_holdings(&node, &[]).await.unwrap().volumes.len(), 1);
+        fs::write(file.with_file_name(crate::volumes::INCOMING_MARKER_FILE), "").unwrap();
+        assert!(collect_holdings(&node, &[]).await.unwrap().volumes.is_empty());
     }
 
     #[tokio::test]
     async fn keys_and_user_data_are_sent_only_for_a_vm_that_is_being_confirmed() {
         let dir = tempfile::tempdir().unwrap();
         let node = crate::vm_tests::node_with_disks(dir.path()).await;
-        let mut assignment = crate::vm_tests::wanted(Power::Off);
+        let mut assignment = crate::vm_tests::vm_assignment(Power::Off);
         let spec = assignment.spec.as_mut().unwrap();
         spec.ssh_keys = vec!["key".to_owned()];
         spec.user_data = "secret".to_owned();
         node.vms.assign(assignment, &node.observations).unwrap();
         for (confirmed, is_withheld) in [("vm-1", false), ("vm-2", true)] {
-            let report = holdings(&node, &[confirmed.to_owned()]).await.unwrap();
+            let report = collect_holdings(&node, &[confirmed.to_owned()]).await.unwrap();
             let sent = report.vms[0].spec.as_ref().unwrap();
             assert_eq!(sent.ssh_keys.is_empty(), is_withheld);
             assert_eq!(sent.user_data.is_empty(), is_withheld);

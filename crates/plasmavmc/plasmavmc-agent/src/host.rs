@@ -13,7 +13,7 @@ use crate::node::Node;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Refreshes the capabilities of each hypervisor until the agent stops.
-pub(crate) async fn keep_current(node: Arc<Node>) {
+pub(crate) async fn refresh_periodically(node: Arc<Node>) {
     let refresh = async {
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
@@ -55,7 +55,7 @@ pub(crate) fn info(hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
     })
 }
 
-pub(crate) fn running(machine: &dyn Machine) -> Option<RunningPlatform> {
+pub(crate) fn running_platform(machine: &dyn Machine) -> Option<RunningPlatform> {
     let guest = machine.platform()?.clone();
     Some(RunningPlatform {
         cpu_model: guest.cpu_model,

@@ -21,16 +21,16 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::hub_client::{CurrentHub, HUB_LIMIT, HubAddressError, dial};
+use crate::hub_client::{CurrentHub, HUB_TIMEOUT, HubAddressError, dial};
 use crate::net::Edge;
 use crate::node::Node;
 use crate::supervisor;
 use crate::volume_reconciler::VolumeReconciler;
 
 /// The version of the agent protocol that this agent implements.
-const PROTOCOL: u32 = 1;
+const PROTOCOL_VERSION: u32 = 1;
 /// Features that this agent supports only on a routed network.
-const WHERE_ROUTED: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_groups", "networks"];
+const ROUTED_FEATURES: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_groups", "networks"];
 /// Features that this agent supports on every host. None may be removed: servers of release 42771329 check
 /// each of them, and VM records refer to some.
 const FEATURES: &[&str] = &[
@@ -61,21 +61,21 @@ const FEATURES: &[&str] = &[
     "padded_memory",
 ];
 /// How often the node's status is sent.
-const STATUS_EVERY: Duration = Duration::from_secs(10);
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 /// Capacity of the outgoing queue. If it stays full because the hub does not read, the session ends.
-const MAX_QUEUED: usize = 64;
+const MAX_QUEUED_MESSAGES: usize = 64;
 /// Maximum number of connections to try for a console or transfer. The relay of a compute-only node sends
 /// each connection to the next server in turn, and only the server that holds the session expects the call.
 const MAX_ATTACH_ATTEMPTS: usize = 32;
 /// How long the inventory waits for every VM's first observation.
-const OWNERS_LIMIT: Duration = Duration::from_secs(10);
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+const FIRST_OBSERVATION_TIMEOUT: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// A session that lasts this long resets the reconnection back-off.
-const GOOD_STREAM: Duration = Duration::from_secs(30);
+const STABLE_SESSION_DURATION: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent actions, consoles and disk transfers.
-const MAX_SIDE_TASKS: usize = 64;
-const CONSOLE_QUEUE: usize = 16;
+const MAX_REQUEST_TASKS: usize = 64;
+const CONSOLE_QUEUE_CAPACITY: usize = 16;
 
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
@@ -83,10 +83,10 @@ enum SessionError {
     #[error(transparent)]
     Address(#[from] HubAddressError),
     #[error("the control plane did not respond in time")]
-    Silent,
+    Timeout,
     #[error("the control plane closed the stream")]
     Ended,
-    #[error("the control plane speaks protocol {0}, this agent {PROTOCOL}")]
+    #[error("the control plane speaks protocol {0}, this agent {PROTOCOL_VERSION}")]
     Protocol(u32),
     #[error(transparent)]
     Status(#[from] Status),
@@ -96,12 +96,12 @@ enum SessionError {
 pub(crate) async fn keep_connected(
     node: Arc<Node>,
     identity: Option<Identity>,
-    current: CurrentHub,
+    current_hub: CurrentHub,
     incarnation: String,
 ) {
     let tasks = node.tasks.clone();
     let volumes = Arc::new(VolumeReconciler::new(node.clone()));
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     for attempt in 0_usize.. {
         let hubs = &node.config.hubs;
         let Some(hub) = hubs.get(attempt % hubs.len().max(1)) else {
@@ -111,34 +111,34 @@ pub(crate) async fn keep_connected(
         let session = Session {
             node: &node,
             volumes: &volumes,
-            current: &current,
+            current_hub: &current_hub,
             incarnation: &incarnation,
             hub,
         };
-        let ended = tokio::select! {
-            ended = session.run(identity.as_ref()) => ended,
+        let result = tokio::select! {
+            result = session.run(identity.as_ref()) => result,
             () = tasks.stopping() => return,
         };
-        current.set(None);
+        current_hub.set(None);
         node.session
             .has_synced
             .store(false, std::sync::atomic::Ordering::Relaxed);
-        let lasted = started.elapsed();
-        let reason = ended.err().map_or_else(String::new, |e| chain(&e));
+        let duration = started.elapsed();
+        let reason = result.err().map_or_else(String::new, |e| chain(&e));
         tracing::warn!(
             hub,
             reason,
-            lasted_s = lasted.as_secs(),
+            lasted_s = duration.as_secs(),
             "not connected to the control plane; reconnecting"
         );
-        if lasted > GOOD_STREAM {
-            pause = FIRST_PAUSE;
+        if duration > STABLE_SESSION_DURATION {
+            backoff = INITIAL_BACKOFF;
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(backoff) => {}
             () = tasks.stopping() => return,
         }
-        pause = (pause * 2).min(MAX_PAUSE);
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -146,18 +146,18 @@ pub(crate) async fn keep_connected(
 struct Session<'a> {
     node: &'a Arc<Node>,
     volumes: &'a Arc<VolumeReconciler>,
-    current: &'a CurrentHub,
+    current_hub: &'a CurrentHub,
     incarnation: &'a str,
     hub: &'a str,
 }
 
 /// The state shared by the tasks that serve the hub's requests for actions, consoles and disk transfers.
 #[derive(Clone)]
-struct Side {
+struct RequestContext {
     node: Arc<Node>,
     hub: String,
     identity: Option<Identity>,
-    out: mpsc::Sender<AgentMessage>,
+    outbound: mpsc::Sender<AgentMessage>,
     slots: Arc<Semaphore>,
 }
 
@@ -170,58 +170,58 @@ impl Session<'_> {
         let channel = dial(self.hub, identity)?;
         crate::holdings::report(self.node, channel.clone()).await?;
         let mut client = AgentHubClient::new(channel.clone());
-        let (out, queue) = mpsc::channel(MAX_QUEUED);
-        let mut changed = self.node.observations.subscribe();
-        changed.mark_unchanged();
+        let (outbound, queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let mut observation_changes = self.node.observations.subscribe();
+        observation_changes.mark_unchanged();
         let mut host_network = self.node.network.host_status();
         host_network.mark_unchanged();
         let mut storage = self.node.storage.subscribe();
         let mut sent_reports = BTreeMap::new();
-        let mut worked = self.volumes.subscribe();
+        let mut volume_results = self.volumes.subscribe();
         let edge = self.node.network.edge().map(Edge::status);
         let mut edge = futures::stream::iter(edge).flat_map(WatchStream::new);
-        let mut sent = BTreeMap::new();
+        let mut sent_observations = BTreeMap::new();
         let mut sent_results = BTreeMap::new();
-        self.greet(&out, &mut sent).await?;
-        let mut inbound = timeout(HUB_LIMIT, client.session(ReceiverStream::new(queue)))
+        self.send_hello_and_inventory(&outbound, &mut sent_observations).await?;
+        let mut inbound = timeout(HUB_TIMEOUT, client.session(ReceiverStream::new(queue)))
             .await
-            .map_err(|_| SessionError::Silent)??
+            .map_err(|_| SessionError::Timeout)??
             .into_inner();
-        let slots = Arc::new(Semaphore::new(MAX_SIDE_TASKS));
-        let side = Side {
+        let slots = Arc::new(Semaphore::new(MAX_REQUEST_TASKS));
+        let context = RequestContext {
             node: self.node.clone(),
             hub: self.hub.to_owned(),
             identity: identity.cloned(),
-            out: out.clone(),
+            outbound: outbound.clone(),
             slots,
         };
-        self.current.set(Some(channel));
+        self.current_hub.set(Some(channel));
         self.node.trash.request_sync();
         tracing::info!(hub = self.hub, "connected to the control plane");
-        let mut status = tokio::time::interval_at(Instant::now() + STATUS_EVERY, STATUS_EVERY);
+        let mut status = tokio::time::interval_at(Instant::now() + STATUS_INTERVAL, STATUS_INTERVAL);
         loop {
             tokio::select! {
                 received = inbound.message() => match received? {
-                    Some(HubMessage { kind: Some(kind) }) => self.handle(kind, &side).await?,
+                    Some(HubMessage { kind: Some(kind) }) => self.handle(kind, &context).await?,
                     Some(HubMessage { kind: None }) => tracing::debug!("a message of a kind that is not known here"),
                     None => return Err(SessionError::Ended),
                 },
-                _ = changed.changed() => self.send_observations(&out, &mut sent).await?,
-                Some(report) = edge.next() => send(&out, agent_message::Kind::EdgeStatus(report)).await?,
+                _ = observation_changes.changed() => self.send_observations(&outbound, &mut sent_observations).await?,
+                Some(report) = edge.next() => send(&outbound, agent_message::Kind::EdgeStatus(report)).await?,
                 _ = storage.changed() => for report in self.node.storage.unsent(&mut sent_reports) {
-                    send(&out, agent_message::Kind::StorageReport(report)).await?;
+                    send(&outbound, agent_message::Kind::StorageReport(report)).await?;
                 },
-                _ = worked.changed() => self.send_results(&out, &mut sent_results).await?,
-                Ok(()) = host_network.changed() => send(&out, agent_message::Kind::Status(self.node.status())).await?,
-                _ = status.tick() => send(&out, agent_message::Kind::Status(self.node.status())).await?,
+                _ = volume_results.changed() => self.send_results(&outbound, &mut sent_results).await?,
+                Ok(()) = host_network.changed() => send(&outbound, agent_message::Kind::Status(self.node.status())).await?,
+                _ = status.tick() => send(&outbound, agent_message::Kind::Status(self.node.status())).await?,
             }
         }
     }
 
     /// Queues the `Hello` message, followed by the inventory of this node's VMs.
-    async fn greet(
+    async fn send_hello_and_inventory(
         &self,
-        out: &mpsc::Sender<AgentMessage>,
+        outbound: &mpsc::Sender<AgentMessage>,
         sent: &mut BTreeMap<MachineId, (u64, u64)>,
     ) -> Result<(), SessionError> {
         let hello = Hello {
@@ -229,14 +229,14 @@ impl Session<'_> {
             boot_id: host_boot_id(),
             incarnation: self.incarnation.to_owned(),
             agent_version: hearth_service::version().to_owned(),
-            protocol_min: PROTOCOL,
-            protocol_max: PROTOCOL,
+            protocol_min: PROTOCOL_VERSION,
+            protocol_max: PROTOCOL_VERSION,
             status: Some(self.node.status()),
             features: FEATURES
                 .iter()
                 .copied()
                 .chain(
-                    WHERE_ROUTED
+                    ROUTED_FEATURES
                         .into_iter()
                         .filter(|_| self.node.network.has_firewall()),
                 )
@@ -259,32 +259,32 @@ impl Session<'_> {
                 .map(str::to_owned)
                 .collect(),
         };
-        send(out, agent_message::Kind::Hello(hello)).await?;
-        self.wait_for_owners().await;
+        send(outbound, agent_message::Kind::Hello(hello)).await?;
+        self.wait_for_first_observations().await;
         let observed = self.node.observations.all();
         sent.extend(observed.iter().map(|(id, o)| (id.clone(), (o.epoch, o.seq))));
         let inventory = Inventory {
             vms: observed.into_values().collect(),
             orphans: self.node.orphans(),
         };
-        send(out, agent_message::Kind::Inventory(inventory)).await
+        send(outbound, agent_message::Kind::Inventory(inventory)).await
     }
 
     /// Waits until every VM's task has published an observation. Right after the agent starts, the inventory
     /// would otherwise be incomplete.
-    async fn wait_for_owners(&self) {
+    async fn wait_for_first_observations(&self) {
         let mut changed = self.node.observations.subscribe();
-        let all_seen = async {
+        let all_observed = async {
             loop {
-                let seen = self.node.observations.all();
-                if self.node.vms.ids().iter().all(|id| seen.contains_key(id))
+                let observations = self.node.observations.all();
+                if self.node.vms.ids().iter().all(|id| observations.contains_key(id))
                     || changed.changed().await.is_err()
                 {
                     break;
                 }
             }
         };
-        if timeout(OWNERS_LIMIT, all_seen).await.is_err() {
+        if timeout(FIRST_OBSERVATION_TIMEOUT, all_observed).await.is_err() {
             tracing::warn!("sending the inventory before all VMs were inspected");
         }
     }
@@ -293,15 +293,15 @@ impl Session<'_> {
     /// each VM.
     async fn send_observations(
         &self,
-        out: &mpsc::Sender<AgentMessage>,
+        outbound: &mpsc::Sender<AgentMessage>,
         sent: &mut BTreeMap<MachineId, (u64, u64)>,
     ) -> Result<(), SessionError> {
         let latest = self.node.observations.all();
         sent.retain(|id, _| latest.contains_key(id));
         for (id, observed) in latest {
-            let number = (observed.epoch, observed.seq);
-            if sent.insert(id, number) != Some(number) {
-                send(out, agent_message::Kind::Observed(observed)).await?;
+            let version = (observed.epoch, observed.seq);
+            if sent.insert(id, version) != Some(version) {
+                send(outbound, agent_message::Kind::Observed(observed)).await?;
             }
         }
         Ok(())
@@ -309,7 +309,7 @@ impl Session<'_> {
 
     async fn send_results(
         &self,
-        out: &mpsc::Sender<AgentMessage>,
+        outbound: &mpsc::Sender<AgentMessage>,
         sent: &mut BTreeMap<String, VolumeWorkResult>,
     ) -> Result<(), SessionError> {
         let latest = self.volumes.results();
@@ -317,46 +317,46 @@ impl Session<'_> {
         for (id, result) in latest {
             if sent.get(&id) != Some(&result) {
                 sent.insert(id, result.clone());
-                send(out, agent_message::Kind::VolumeResult(result)).await?;
+                send(outbound, agent_message::Kind::VolumeResult(result)).await?;
             }
         }
         Ok(())
     }
 
-    async fn handle(&self, kind: hub_message::Kind, side: &Side) -> Result<(), SessionError> {
+    async fn handle(&self, kind: hub_message::Kind, context: &RequestContext) -> Result<(), SessionError> {
         match kind {
-            hub_message::Kind::Welcome(welcome) if welcome.protocol != PROTOCOL => {
+            hub_message::Kind::Welcome(welcome) if welcome.protocol != PROTOCOL_VERSION => {
                 return Err(SessionError::Protocol(welcome.protocol));
             }
             hub_message::Kind::Welcome(welcome) => tracing::debug!(server = welcome.server, "welcomed"),
             hub_message::Kind::FullSync(sync) => {
                 let assigned: BTreeSet<&str> = sync.assignments.iter().map(|a| a.vm_id.as_str()).collect();
-                let strangers: Vec<MachineId> = self
+                let unassigned_ids: Vec<MachineId> = self
                     .node
                     .observations
                     .all()
                     .into_keys()
                     .filter(|id| !assigned.contains(id.as_str()))
                     .collect();
-                strangers.iter().for_each(|id| self.node.unassigned(id));
+                unassigned_ids.iter().for_each(|id| self.node.handle_unassigned(id));
                 self.assign(sync.assignments);
                 self.node
                     .session
                     .has_synced
                     .store(true, std::sync::atomic::Ordering::Relaxed);
-                send(&side.out, agent_message::Kind::AckRevision(sync.revision)).await?;
+                send(&context.outbound, agent_message::Kind::AckRevision(sync.revision)).await?;
             }
             hub_message::Kind::Delta(delta) => {
                 self.assign(delta.upserts);
                 for id in delta.removed_vm_ids {
                     if let Ok(id) = MachineId::try_from(id) {
-                        self.node.unassigned(&id);
+                        self.node.handle_unassigned(&id);
                     }
                 }
-                send(&side.out, agent_message::Kind::AckRevision(delta.revision)).await?;
+                send(&context.outbound, agent_message::Kind::AckRevision(delta.revision)).await?;
             }
-            hub_message::Kind::Action(action) => self.spawn_side(side, "action", |side| act(side, action)),
-            hub_message::Kind::GuestCall(call) => crate::guest::serve(self.node, self.current, call),
+            hub_message::Kind::Action(action) => self.spawn_request_task(context, "action", |context| run_action(context, action)),
+            hub_message::Kind::GuestCall(call) => crate::guest::serve(self.node, self.current_hub, call),
             hub_message::Kind::EdgePlan(plan) => {
                 if let Some(edge) = self.node.network.edge() {
                     edge.set_plan(plan).await;
@@ -365,21 +365,21 @@ impl Session<'_> {
             hub_message::Kind::SyncTrash(_) => self.node.trash.request_sync(),
             hub_message::Kind::StoragePlan(plan) => crate::storage::apply(self.node, plan),
             hub_message::Kind::VolumeWork(work) => self.volumes.apply(work),
-            hub_message::Kind::Firewall(told) => {
-                if let Err(error) = self.node.network.firewall(told).await {
+            hub_message::Kind::Firewall(security_groups) => {
+                if let Err(error) = self.node.network.update_firewall(security_groups).await {
                     tracing::warn!(error = %chain(&error), "cannot apply all security groups; retrying");
                 }
             }
-            hub_message::Kind::HostNetworks(wanted) => {
-                if let Err(error) = self.node.network.set_host_networks(wanted).await {
+            hub_message::Kind::HostNetworks(networks) => {
+                if let Err(error) = self.node.network.set_host_networks(networks).await {
                     tracing::warn!(error = %chain(&error), "cannot apply the bridged networks or the overlay; retrying");
                 }
             }
             hub_message::Kind::OpenTransfer(id) => {
-                self.spawn_side(side, "disk transfer", |side| transfer(side, id))
+                self.spawn_request_task(context, "disk transfer", |context| serve_transfer(context, id))
             }
             hub_message::Kind::OpenConsole(open) => {
-                self.spawn_side(side, "console viewer", |side| view(side, open));
+                self.spawn_request_task(context, "console viewer", |context| serve_console(context, open));
             }
         }
         Ok(())
@@ -388,46 +388,46 @@ impl Session<'_> {
     fn assign(&self, assignments: Vec<Assignment>) {
         for assignment in assignments {
             let vm = assignment.vm_id.clone();
-            if let Err(refused) = supervisor::assign(self.node, assignment) {
-                tracing::warn!(vm, reason = %chain(&refused), "assignment rejected");
+            if let Err(error) = supervisor::assign(self.node, assignment) {
+                tracing::warn!(vm, reason = %chain(&error), "assignment rejected");
             }
         }
     }
 
     /// Spawns a task for one of the hub's requests, or drops the request if too many are in progress.
-    fn spawn_side<F>(&self, side: &Side, name: &'static str, work: impl FnOnce(Side) -> F)
+    fn spawn_request_task<F>(&self, context: &RequestContext, name: &'static str, work: impl FnOnce(RequestContext) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let Ok(slot) = side.slots.clone().try_acquire_owned() else {
+        let Ok(slot) = context.slots.clone().try_acquire_owned() else {
             tracing::warn!(name, "too many concurrent requests; the control plane will retry");
             return;
         };
-        let work = work(side.clone());
-        let stopping = self.node.tasks.clone();
+        let work = work(context.clone());
+        let task_group = self.node.tasks.clone();
         self.node.tasks.spawn(name, Kind::Background, async move {
             let _slot = slot;
             tokio::select! {
                 () = work => {}
-                () = stopping.stopping() => {}
+                () = task_group.stopping() => {}
             }
             Ok(())
         });
     }
 }
 
-async fn send(out: &mpsc::Sender<AgentMessage>, kind: agent_message::Kind) -> Result<(), SessionError> {
-    match timeout(HUB_LIMIT, out.send(message(kind))).await {
+async fn send(outbound: &mpsc::Sender<AgentMessage>, kind: agent_message::Kind) -> Result<(), SessionError> {
+    match timeout(HUB_TIMEOUT, outbound.send(message(kind))).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(SessionError::Ended),
-        Err(_) => Err(SessionError::Silent),
+        Err(_) => Err(SessionError::Timeout),
     }
 }
 
-async fn act(side: Side, action: Action) {
+async fn run_action(context: RequestContext, action: Action) {
     let outcome = match action.kind {
         Some(action::Kind::Reset(_)) => {
-            side.node
+            context.node
                 .vms
                 .reset_once(&action.action_id, &action.vm_id, action.epoch)
                 .await
@@ -440,20 +440,20 @@ async fn act(side: Side, action: Action) {
         ok,
         error: outcome.err().unwrap_or_default(),
     };
-    if let Err(error) = send(&side.out, agent_message::Kind::ActionResult(result)).await {
+    if let Err(error) = send(&context.outbound, agent_message::Kind::ActionResult(result)).await {
         tracing::debug!(%error, "the result of an action was not delivered; the hub will ask again");
     }
 }
 
 /// Makes a call on a separate connection, so that its traffic cannot congest the session. Retries until the
 /// call reaches the server that expects it.
-async fn attach<T, F>(side: &Side, call: impl Fn(Channel) -> F) -> Result<T, Status>
+async fn call_on_new_connection<T, F>(context: &RequestContext, call: impl Fn(Channel) -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<T, Status>>,
 {
     let mut attempts = 1;
     loop {
-        let channel = dial(&side.hub, side.identity.as_ref())
+        let channel = dial(&context.hub, context.identity.as_ref())
             .map_err(|error| Status::unavailable(error.to_string()))?;
         match call(channel).await {
             Err(status) if status.code() == tonic::Code::NotFound && attempts < MAX_ATTACH_ATTEMPTS => {
@@ -464,9 +464,9 @@ where
     }
 }
 
-async fn transfer(side: Side, id: String) {
-    if let Err(status) = attach(&side, |channel| {
-        Box::pin(crate::transfer::serve(&side.node, channel, id.clone()))
+async fn serve_transfer(context: RequestContext, id: String) {
+    if let Err(status) = call_on_new_connection(&context, |channel| {
+        Box::pin(crate::transfer::serve(&context.node, channel, id.clone()))
     })
     .await
     {
@@ -475,36 +475,36 @@ async fn transfer(side: Side, id: String) {
 }
 
 /// Relays a serial console or a tunnel between the hub and the guest, until either side closes it.
-async fn view(side: Side, open: OpenConsole) {
+async fn serve_console(context: RequestContext, open: OpenConsole) {
     let chunk = |data: Bytes, error: String| ConsoleChunk {
         console_id: open.console_id.clone(),
         data: data.into(),
         error,
     };
-    let viewer = open.tunnel.is_none().then(|| side.node.vms.console(&open.vm_id));
-    let first = match &viewer {
+    let viewer = open.tunnel.is_none().then(|| context.node.vms.console(&open.vm_id));
+    let first_chunk = match &viewer {
         Some(Ok(viewer)) => chunk(viewer.history.clone(), String::new()),
         Some(Err(error)) => chunk(Bytes::new(), error.to_string()),
         None => chunk(Bytes::new(), String::new()),
     };
-    let attached = attach(&side, |channel| async {
+    let attached = call_on_new_connection(&context, |channel| async {
         let mut client = AgentHubClient::new(channel);
-        let (out, queue) = mpsc::channel(CONSOLE_QUEUE);
+        let (outbound, queue) = mpsc::channel(CONSOLE_QUEUE_CAPACITY);
         // The queue is still empty, so this does not block.
-        let _ = out.send(first.clone()).await;
-        let response = timeout(HUB_LIMIT, client.console_attach(ReceiverStream::new(queue))).await;
+        let _ = outbound.send(first_chunk.clone()).await;
+        let response = timeout(HUB_TIMEOUT, client.console_attach(ReceiverStream::new(queue))).await;
         let inbound = response
             .map_err(|_| Status::deadline_exceeded("no response"))??
             .into_inner();
-        Ok((client, out, inbound))
+        Ok((client, outbound, inbound))
     });
-    let (_client, out, mut inbound) = match attached.await {
+    let (_client, outbound, mut inbound) = match attached.await {
         Ok(stream) => stream,
         Err(status) => return tracing::warn!(%status, "the control plane refused a console"),
     };
     if let Some(tunnel) = &open.tunnel {
-        if let Err(why) = crate::tunnel::serve(&side.node, out, inbound, &open, tunnel).await {
-            tracing::info!(vm = open.vm_id, why, "VNC or backup stream interrupted");
+        if let Err(reason) = crate::tunnel::serve(&context.node, outbound, inbound, &open, tunnel).await {
+            tracing::info!(vm = open.vm_id, why = reason, "VNC or backup stream interrupted");
         }
         return;
     }
@@ -517,13 +517,13 @@ async fn view(side: Side, open: OpenConsole) {
                     Bytes::from_static(b"\r\n[output skipped: this client is too slow]\r\n")
                 }
                 Err(broadcast::error::RecvError::Closed) => {
-                    let _ = out
+                    let _ = outbound
                         .send(chunk(Bytes::new(), "the VM has stopped".to_owned()))
                         .await;
                     break;
                 }
             };
-            if out.send(chunk(data, String::new())).await.is_err() {
+            if outbound.send(chunk(data, String::new())).await.is_err() {
                 break;
             }
         }

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use crate::images::{ImageSource, ImageStream};
 
 /// Timeout for a hub's first response, and for space in the queue of outgoing messages.
-pub(crate) const HUB_LIMIT: Duration = Duration::from_secs(15);
+pub(crate) const HUB_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A hub address that cannot be parsed.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub(crate) struct HubAddressError(String);
 /// Opens a new channel to a hub. It connects on first use.
 pub(crate) fn dial(hub: &str, identity: Option<&Identity>) -> Result<Channel, HubAddressError> {
     let options = ChannelOptions {
-        expect: Some("service/plasmavmc"),
+        expected_identity: Some("service/plasmavmc"),
         ..ChannelOptions::default()
     };
     channel(hub, identity, &options).map_err(|e| HubAddressError(e.to_string()))
@@ -54,11 +54,11 @@ impl CurrentHub {
 
     /// Requests a token that proves a VM's identity.
     pub(crate) async fn vm_token(&self, request: VmTokenRequest) -> Result<String, tonic::Status> {
-        let silent = || tonic::Status::unavailable("the control plane is unreachable");
-        let mut hub = AgentHubClient::new(self.get().ok_or_else(silent)?);
-        Ok(timeout(HUB_LIMIT, hub.vm_token(request))
+        let unreachable_error = || tonic::Status::unavailable("the control plane is unreachable");
+        let mut hub = AgentHubClient::new(self.get().ok_or_else(unreachable_error)?);
+        Ok(timeout(HUB_TIMEOUT, hub.vm_token(request))
             .await
-            .map_err(|_| silent())??
+            .map_err(|_| unreachable_error())??
             .into_inner()
             .token)
     }
@@ -83,20 +83,20 @@ impl ImageSource for CurrentHub {
         };
         async move {
             let channel = self.get().ok_or("no control plane is connected")?;
-            let mut answer = AgentHubClient::new(channel).fetch_image(request.clone()).await;
-            let others = if self.hubs.len() > 1 { &*self.hubs } else { &[] };
-            for hub in others {
-                if answer.is_ok() {
+            let mut response = AgentHubClient::new(channel).fetch_image(request.clone()).await;
+            let fallback_hubs = if self.hubs.len() > 1 { &*self.hubs } else { &[] };
+            for hub in fallback_hubs {
+                if response.is_ok() {
                     break;
                 }
                 let Ok(channel) = dial(hub, Some(&self.identity)) else {
                     continue;
                 };
-                let other = AgentHubClient::new(channel).fetch_image(request.clone()).await;
+                let fallback_response = AgentHubClient::new(channel).fetch_image(request.clone()).await;
                 // If no replica has the image, report the first error.
-                answer = other.or(answer);
+                response = fallback_response.or(response);
             }
-            let stream = answer.map_err(|s| s.message().to_owned())?.into_inner();
+            let stream = response.map_err(|s| s.message().to_owned())?.into_inner();
             Ok(Box::new(stream) as Box<dyn ImageStream>)
         }
         .boxed()

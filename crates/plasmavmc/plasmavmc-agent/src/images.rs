@@ -19,10 +19,10 @@ use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 /// Timeout for opening a download, and for each of its chunks.
-const CHUNK_LIMIT: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of attempts to download an image. Each resumes where the previous one stopped.
-const ATTEMPTS: u32 = 3;
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const MAX_ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An image that was requested within this time is not evicted to free disk space, because a volume may be
 /// about to copy it.
 const MIN_IDLE: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ pub(crate) enum ImageError {
     Reference(String),
     /// The downloaded data does not match the reference's digest or size.
     #[error("image {sha256} was refused: {reason}")]
-    Wrong { sha256: String, reason: String },
+    Mismatch { sha256: String, reason: String },
     #[error("the disk of this node is full: image {sha256} needs {size_bytes} bytes")]
     DiskFull { sha256: String, size_bytes: u64 },
     /// A file system operation failed.
@@ -53,7 +53,7 @@ pub(crate) enum ImageError {
 }
 
 /// Maximum number of cached images that are reported to the control plane.
-const MAX_TOLD: usize = 256;
+const MAX_REPORTED_IMAGES: usize = 256;
 
 fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit())
@@ -71,55 +71,55 @@ pub(crate) trait ImageStream: Send {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>>;
 }
 
-type Fetch = Shared<BoxFuture<'static, Result<PathBuf, ImageError>>>;
+type SharedDownload = Shared<BoxFuture<'static, Result<PathBuf, ImageError>>>;
 
 /// A directory of verified images, each named by its SHA-256 digest.
 #[derive(Debug)]
 pub(crate) struct ImageCache {
-    folder: PathBuf,
+    dir: PathBuf,
     limit_bytes: u64,
     source: Arc<dyn ImageSource>,
     /// The downloads in progress, by digest.
-    running: Mutex<BTreeMap<String, Fetch>>,
+    downloads: Mutex<BTreeMap<String, SharedDownload>>,
 }
 
 impl ImageCache {
     /// Opens the cache directory, and removes partial downloads left by an earlier run.
-    pub(crate) fn open(folder: &Path, limit_mib: u64, source: Arc<dyn ImageSource>) -> io::Result<Self> {
-        durable::create_dir_all(folder, durable::DEFAULT_DIR)?;
-        let folder = folder.canonicalize()?;
-        for entry in fs::read_dir(&folder)? {
+    pub(crate) fn open(dir: &Path, limit_mib: u64, source: Arc<dyn ImageSource>) -> io::Result<Self> {
+        durable::create_dir_all(dir, durable::DEFAULT_DIR_MODE)?;
+        let dir = dir.canonicalize()?;
+        for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             if path.extension().is_some_and(|e| e == "part") {
                 fs::remove_file(path)?;
             }
         }
         Ok(Self {
-            folder,
+            dir,
             limit_bytes: limit_mib << 20,
             source,
-            running: Mutex::default(),
+            downloads: Mutex::default(),
         })
     }
 
     pub(crate) fn directory(&self) -> &Path {
-        &self.folder
+        &self.dir
     }
 
-    pub(crate) fn has(&self, image: &ImageRef) -> bool {
-        self.folder.join(image.sha256.to_ascii_lowercase()).is_file()
+    pub(crate) fn contains(&self, image: &ImageRef) -> bool {
+        self.dir.join(image.sha256.to_ascii_lowercase()).is_file()
     }
 
-    /// Returns the digests of the cached images, at most [`MAX_TOLD`].
-    pub(crate) fn held(&self) -> Vec<String> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+    /// Returns the digests of the cached images, at most [`MAX_REPORTED_IMAGES`].
+    pub(crate) fn cached_digests(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        let mut held: Vec<String> = names.filter(|name| is_sha256(name)).collect();
+        let mut digests: Vec<String> = names.filter(|name| is_sha256(name)).collect();
         // Sort before truncating. If the subset varied between reports, the control plane would write its
         // record each time.
-        held.sort();
-        held.truncate(MAX_TOLD);
-        held
+        digests.sort();
+        digests.truncate(MAX_REPORTED_IMAGES);
+        digests
     }
 
     /// Returns the path of a verified image, downloading it if necessary. Concurrent callers share one
@@ -142,31 +142,31 @@ impl ImageCache {
                 image.size_bytes
             )));
         }
-        let target = self.folder.join(&sha256);
+        let target = self.dir.join(&sha256);
         if target.is_file() {
             touch(&target);
             return Ok(target);
         }
         let fetch = {
-            let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-            running
+            let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
+            downloads
                 .entry(sha256.clone())
                 .or_insert_with(|| {
-                    let job = Job {
+                    let download = Download {
                         source: self.source.clone(),
-                        folder: self.folder.clone(),
+                        dir: self.dir.clone(),
                         sha256: sha256.clone(),
                         size: image.size_bytes,
                     };
-                    job.run().boxed().shared()
+                    download.run().boxed().shared()
                 })
                 .clone()
         };
         let result = fetch.clone().await;
         {
-            let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-            if running.get(&sha256).is_some_and(|f| f.ptr_eq(&fetch)) {
-                running.remove(&sha256);
+            let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
+            if downloads.get(&sha256).is_some_and(|f| f.ptr_eq(&fetch)) {
+                downloads.remove(&sha256);
             }
         }
         if result.is_ok() {
@@ -180,10 +180,10 @@ impl ImageCache {
     }
 
     /// Removes the images that are not in `keep`, least recently used first, until the cache fits its limit
-    /// and `lacking` bytes have been freed.
-    pub(crate) fn evict(&self, keep: &BTreeSet<String>, lacking: u64) -> io::Result<()> {
+    /// and `bytes_to_free` bytes have been freed.
+    pub(crate) fn evict(&self, keep: &BTreeSet<String>, bytes_to_free: u64) -> io::Result<()> {
         let mut files: Vec<(SystemTime, u64, PathBuf)> = Vec::new();
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
             let meta = entry.metadata()?;
             if entry.path().extension().is_none() {
@@ -192,17 +192,17 @@ impl ImageCache {
         }
         let mut total: u64 = files.iter().map(|f| f.1).sum();
         files.sort();
-        let wanted = total.saturating_sub(lacking);
+        let target_bytes = total.saturating_sub(bytes_to_free);
         for (used_at, size, path) in files {
             let is_idle = used_at.elapsed().is_ok_and(|idle| idle > MIN_IDLE);
-            if total <= self.limit_bytes && (total <= wanted || !is_idle) {
+            if total <= self.limit_bytes && (total <= target_bytes || !is_idle) {
                 break;
             }
-            let used = path
+            let is_in_use = path
                 .file_name()
                 .and_then(|n| n.to_str())
                 .is_some_and(|n| keep.contains(n));
-            if !used {
+            if !is_in_use {
                 fs::remove_file(&path)?;
                 tracing::info!(image = %path.display(), "removed an unused image");
                 total = total.saturating_sub(size);
@@ -214,23 +214,23 @@ impl ImageCache {
 
 /// Records the use of an image in its file's modification time. A failure only makes eviction less accurate.
 fn touch(path: &Path) {
-    let touched = File::open(path).and_then(|f| f.set_modified(SystemTime::now()));
-    if let Err(error) = touched {
+    let result = File::open(path).and_then(|f| f.set_modified(SystemTime::now()));
+    if let Err(error) = result {
         tracing::debug!(%error, "cannot note the use of an image");
     }
 }
 
 /// The download of one image.
-struct Job {
+struct Download {
     source: Arc<dyn ImageSource>,
-    folder: PathBuf,
+    dir: PathBuf,
     sha256: String,
     size: u64,
 }
 
-impl Job {
+impl Download {
     async fn run(self) -> Result<PathBuf, ImageError> {
-        let part = self.folder.join(format!("{}.part", self.sha256));
+        let part = self.dir.join(format!("{}.part", self.sha256));
         let result = self.fetch(&part).await;
         if result.is_err() {
             // A partial image is useless, and may be filling the disk.
@@ -240,79 +240,79 @@ impl Job {
     }
 
     async fn fetch(&self, part: &Path) -> Result<PathBuf, ImageError> {
-        let mut file = File::create(part).map_err(self.io("make"))?;
+        let mut file = File::create(part).map_err(self.io_error("make"))?;
         let mut digest = Sha256::new();
         let mut received = 0;
-        let mut last = String::new();
-        for attempt in 0..ATTEMPTS {
+        let mut last_error = String::new();
+        for attempt in 0..MAX_ATTEMPTS {
             if attempt > 0 {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            match self.stream(&mut file, &mut digest, &mut received).await? {
+            match self.receive_stream(&mut file, &mut digest, &mut received).await? {
                 Ok(()) if received == self.size => return self.finish(&file, part, digest),
-                Ok(()) => last = format!("it ended after {received} of {} bytes", self.size),
-                Err(reason) => last = reason,
+                Ok(()) => last_error = format!("it ended after {received} of {} bytes", self.size),
+                Err(reason) => last_error = reason,
             }
         }
         Err(ImageError::Fetch {
             sha256: self.sha256.clone(),
-            reason: last,
+            reason: last_error,
         })
     }
 
     /// Appends the data of one stream to `file`. The inner error is retryable; the outer one is not.
-    async fn stream(
+    async fn receive_stream(
         &self,
         file: &mut File,
         digest: &mut Sha256,
         received: &mut u64,
     ) -> Result<Result<(), String>, ImageError> {
-        let opened = timeout(CHUNK_LIMIT, self.source.open(&self.sha256, *received)).await;
-        let mut stream = match opened {
+        let open_result = timeout(CHUNK_TIMEOUT, self.source.open(&self.sha256, *received)).await;
+        let mut stream = match open_result {
             Ok(Ok(stream)) => stream,
             Ok(Err(reason)) => return Ok(Err(reason)),
             Err(_) => return Ok(Err("no response in time".to_owned())),
         };
         loop {
-            let piece = match timeout(CHUNK_LIMIT, stream.next()).await {
-                Ok(Ok(Some(piece))) => piece,
+            let chunk = match timeout(CHUNK_TIMEOUT, stream.next()).await {
+                Ok(Ok(Some(chunk))) => chunk,
                 Ok(Ok(None)) => return Ok(Ok(())),
                 Ok(Err(reason)) => return Ok(Err(reason)),
                 Err(_) => return Ok(Err("the download stalled".to_owned())),
             };
-            *received += piece.len() as u64;
+            *received += chunk.len() as u64;
             if *received > self.size {
                 let reason = format!("it is longer than {} bytes", self.size);
-                return Err(ImageError::Wrong {
+                return Err(ImageError::Mismatch {
                     sha256: self.sha256.clone(),
                     reason,
                 });
             }
-            digest.update(&piece);
-            file.write_all(&piece)
-                .and_then(|()| hearth_disk::check_room(&self.folder))
-                .map_err(self.io("write"))?;
+            digest.update(&chunk);
+            file.write_all(&chunk)
+                .and_then(|()| hearth_disk::check_free_space(&self.dir))
+                .map_err(self.io_error("write"))?;
         }
     }
 
     fn finish(&self, file: &File, part: &Path, digest: Sha256) -> Result<PathBuf, ImageError> {
-        let found = hex::encode(digest.finalize());
-        if found != self.sha256 {
-            let reason = format!("its sha256 is {found}");
-            return Err(ImageError::Wrong {
+        let actual = hex::encode(digest.finalize());
+        if actual != self.sha256 {
+            let reason = format!("its sha256 is {actual}");
+            return Err(ImageError::Mismatch {
                 sha256: self.sha256.clone(),
                 reason,
             });
         }
-        let mut permissions = file.metadata().map_err(self.io("inspect"))?.permissions();
+        let mut permissions = file.metadata().map_err(self.io_error("inspect"))?.permissions();
         permissions.set_readonly(true);
-        file.set_permissions(permissions).map_err(self.io("protect"))?;
-        let target = self.folder.join(&self.sha256);
-        durable::commit(file, part, &target).map_err(self.io("store"))?;
+        file.set_permissions(permissions).map_err(self.io_error("protect"))?;
+        let target = self.dir.join(&self.sha256);
+        durable::commit(file, part, &target).map_err(self.io_error("store"))?;
         Ok(target)
     }
 
-    fn io(&self, action: &'static str) -> impl FnOnce(io::Error) -> ImageError {
+    fn io_error(&self, action: &'static str) -> impl FnOnce(io::Error) -> ImageError {
         let sha256 = self.sha256.clone();
         let size_bytes = self.size;
         move |source| {
@@ -336,22 +336,22 @@ mod tests {
 
     /// Serves `data` in chunks of 10 bytes. The first `breaks` streams fail after two chunks.
     #[derive(Debug)]
-    struct Shop {
+    struct FakeSource {
         data: Vec<u8>,
-        opened: AtomicU32,
-        breaks: u32,
+        open_count: AtomicU32,
+        failing_streams: u32,
     }
 
-    struct Delivery {
-        rest: Vec<Bytes>,
-        breaks: bool,
+    struct FakeStream {
+        remaining_chunks: Vec<Bytes>,
+        fails_at_end: bool,
     }
 
-    impl ImageStream for Delivery {
+    impl ImageStream for FakeStream {
         fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
-            let next = match self.rest.pop() {
-                Some(piece) => Ok(Some(piece)),
-                None if self.breaks => Err("broken".to_owned()),
+            let next = match self.remaining_chunks.pop() {
+                Some(chunk) => Ok(Some(chunk)),
+                None if self.fails_at_end => Err("broken".to_owned()),
                 None => Ok(None),
             };
             async move {
@@ -362,25 +362,25 @@ mod tests {
         }
     }
 
-    impl ImageSource for Shop {
+    impl ImageSource for FakeSource {
         fn open(&self, _: &str, offset: u64) -> BoxFuture<'_, Result<Box<dyn ImageStream>, String>> {
-            let n = self.opened.fetch_add(1, Ordering::SeqCst);
+            let n = self.open_count.fetch_add(1, Ordering::SeqCst);
             let from = usize::try_from(offset).unwrap();
-            let mut rest: Vec<Bytes> = self.data[from..].chunks(10).map(Bytes::copy_from_slice).collect();
-            let breaks = n < self.breaks;
-            if breaks {
-                rest.truncate(2);
+            let mut remaining_chunks: Vec<Bytes> = self.data[from..].chunks(10).map(Bytes::copy_from_slice).collect();
+            let fails_at_end = n < self.failing_streams;
+            if fails_at_end {
+                remaining_chunks.truncate(2);
             }
-            rest.reverse();
-            async move { Ok(Box::new(Delivery { rest, breaks }) as Box<dyn ImageStream>) }.boxed()
+            remaining_chunks.reverse();
+            async move { Ok(Box::new(FakeStream { remaining_chunks, fails_at_end }) as Box<dyn ImageStream>) }.boxed()
         }
     }
 
-    fn shop(data: &[u8], breaks: u32) -> (Arc<Shop>, ImageRef) {
-        let shop = Shop {
+    fn fake_source(data: &[u8], failing_streams: u32) -> (Arc<FakeSource>, ImageRef) {
+        let source = FakeSource {
             data: data.to_vec(),
-            opened: AtomicU32::new(0),
-            breaks,
+            open_count: AtomicU32::new(0),
+            failing_streams,
         };
         let sha256 = hex::encode(Sha256::digest(data));
         let image = ImageRef {
@@ -388,10 +388,10 @@ mod tests {
             size_bytes: data.len() as u64,
             ..Default::default()
         };
-        (Arc::new(shop), image)
+        (Arc::new(source), image)
     }
 
-    fn names(dir: &Path) -> Vec<String> {
+    fn file_names(dir: &Path) -> Vec<String> {
         let mut names: Vec<String> = fs::read_dir(dir)
             .unwrap()
             .flatten()
@@ -402,30 +402,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_ask_and_it_is_fetched_once_across_broken_streams() {
+    async fn concurrent_requests_share_one_download_that_resumes_after_errors() {
         let dir = tempfile::tempdir().unwrap();
-        let (shop, image) = shop(&[5; 95], 2);
-        let cache = ImageCache::open(dir.path(), 1, shop.clone()).unwrap();
-        let none = BTreeSet::new();
-        let all = futures::future::join_all((0..20).map(|_| cache.ensure(&image, &none))).await;
-        for path in all {
+        let (source, image) = fake_source(&[5; 95], 2);
+        let cache = ImageCache::open(dir.path(), 1, source.clone()).unwrap();
+        let in_use = BTreeSet::new();
+        let results = futures::future::join_all((0..20).map(|_| cache.ensure(&image, &in_use))).await;
+        for path in results {
             assert_eq!(fs::read(path.unwrap()).unwrap(), [5; 95]);
         }
         assert_eq!(
-            shop.opened.load(Ordering::SeqCst),
+            source.open_count.load(Ordering::SeqCst),
             3,
             "one download opens two failing streams and one complete stream"
         );
-        assert_eq!(names(dir.path()), std::slice::from_ref(&image.sha256));
-        cache.ensure(&image, &none).await.unwrap();
-        assert_eq!(shop.opened.load(Ordering::SeqCst), 3);
+        assert_eq!(file_names(dir.path()), std::slice::from_ref(&image.sha256));
+        cache.ensure(&image, &in_use).await.unwrap();
+        assert_eq!(source.open_count.load(Ordering::SeqCst), 3);
     }
 
     #[tokio::test]
-    async fn a_wrong_image_is_refused_and_leaves_no_file() {
+    async fn mismatching_image_is_rejected_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (shop, mut image) = shop(b"a good image", 0);
-        let cache = ImageCache::open(dir.path(), 1, shop).unwrap();
+        let (source, mut image) = fake_source(b"a good image", 0);
+        let cache = ImageCache::open(dir.path(), 1, source).unwrap();
         image.sha256 = "0".repeat(64);
         let error = cache.ensure(&image, &BTreeSet::new()).await.unwrap_err();
         assert!(error.to_string().contains("its sha256 is"), "{error}");
@@ -437,12 +437,12 @@ mod tests {
             cache.ensure(&image, &BTreeSet::new()).await,
             Err(ImageError::Reference(_))
         ));
-        assert!(names(dir.path()).is_empty());
+        assert!(file_names(dir.path()).is_empty());
     }
 
     /// Runs the test below on a 64 KiB file system in a private mount namespace.
     #[test]
-    fn a_full_disk_is_said_and_leaves_no_file() {
+    fn full_disk_is_reported_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let script = "mount -t tmpfs -o size=64k none \"$1\" && cd \"$1\" && \
                       exec \"$0\" --exact images::tests::full_disk_in_mount_namespace --ignored";
@@ -466,52 +466,52 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "run by `full_disk_is_reported_and_leaves_no_file` on a tiny file system"]
-    async fn a_full_disk_inside() {
-        let here = std::env::current_dir().unwrap();
+    async fn full_disk_in_mount_namespace() {
+        let dir = std::env::current_dir().unwrap();
         // The image would fit only by using the disk's reserve.
-        let (shop, image) = shop(&[9; 56_000], 0);
-        let cache = ImageCache::open(&here.join("images"), 1, shop).unwrap();
+        let (source, image) = fake_source(&[9; 56_000], 0);
+        let cache = ImageCache::open(&dir.join("images"), 1, source).unwrap();
         let error = cache.ensure(&image, &BTreeSet::new()).await.unwrap_err();
         assert!(
             error.to_string().starts_with("the disk of this node is full"),
             "{error}"
         );
-        assert!(names(&here.join("images")).is_empty());
+        assert!(file_names(&dir.join("images")).is_empty());
     }
 
     #[tokio::test]
     async fn only_unused_images_are_evicted() {
         let dir = tempfile::tempdir().unwrap();
-        let (shop, image) = shop(b"newest", 0);
+        let (source, image) = fake_source(b"newest", 0);
         for (name, age_s) in [("old-used", 300), ("old-unused", 200)] {
             let path = dir.path().join(name);
             fs::write(&path, vec![0; 1 << 20]).unwrap();
-            let then = SystemTime::now() - Duration::from_secs(age_s);
+            let modified_at = SystemTime::now() - Duration::from_secs(age_s);
             File::options()
                 .write(true)
                 .open(&path)
                 .unwrap()
-                .set_modified(then)
+                .set_modified(modified_at)
                 .unwrap();
         }
         fs::write(dir.path().join("half.part"), b"x").unwrap();
-        let cache = ImageCache::open(dir.path(), 1, shop).unwrap();
+        let cache = ImageCache::open(dir.path(), 1, source).unwrap();
         let used = BTreeSet::from(["old-used".to_owned()]);
         cache.ensure(&image, &used).await.unwrap();
-        assert_eq!(names(dir.path()), [image.sha256.clone(), "old-used".to_owned()]);
+        assert_eq!(file_names(dir.path()), [image.sha256.clone(), "old-used".to_owned()]);
         let cache = ImageCache {
             limit_bytes: u64::MAX,
             ..cache
         };
-        for (keep, lacking, left) in [
+        for (keep, bytes_to_free, remaining) in [
             (BTreeSet::new(), 0, 2),
             (used, u64::MAX, 2),
             (BTreeSet::new(), u64::MAX, 1),
         ] {
-            cache.evict(&keep, lacking).unwrap();
-            assert_eq!(names(dir.path()).len(), left);
+            cache.evict(&keep, bytes_to_free).unwrap();
+            assert_eq!(file_names(dir.path()).len(), remaining);
         }
-        assert!(cache.has(&image), "a recently requested image is not evicted");
+        assert!(cache.contains(&image), "a recently requested image is not evicted");
     }
 
     #[tokio::test]
@@ -519,8 +519,8 @@ mod tests {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
-        let (shop, image) = shop(&[5; 95], 0);
-        let cache = ImageCache::open(&scenario.dir().join("images"), 1, shop).unwrap();
+        let (source, image) = fake_source(&[5; 95], 0);
+        let cache = ImageCache::open(&scenario.dir().join("images"), 1, source).unwrap();
         cache.ensure(&image, &BTreeSet::new()).await.unwrap();
         scenario.acknowledge("fetch");
     }

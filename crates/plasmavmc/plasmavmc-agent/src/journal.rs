@@ -23,16 +23,16 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use progress::{HeldMove, Incoming, Progress, TransferStats};
-pub(crate) use running::Running;
+pub(crate) use running::LiveConfig;
 
 /// Version of the file format. Files with a newer version are rejected.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// Number of action results that are retained. A hub repeats an action within minutes, long before this many
 /// others have run.
 const MAX_ACTIONS: usize = 1024;
 /// How long the record of a removed VM, and thus its highest epoch, is retained.
-const GONE_KEPT: Duration = Duration::from_secs(30 * 24 * 3600);
-const ACTIONS: &str = "actions.json";
+const REMOVED_VM_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
+const ACTIONS_FILE: &str = "actions.json";
 
 /// An I/O or format error in a journal file.
 #[derive(Debug, thiserror::Error)]
@@ -87,22 +87,22 @@ pub(crate) struct ActionRecord {
 /// The directory of journal files.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    folder: PathBuf,
+    dir: PathBuf,
     actions: Mutex<VecDeque<ActionRecord>>,
 }
 
 impl Journal {
     /// Opens or creates the journal, and returns every VM's record. A damaged record is an error: treating it
     /// as absent would forget the VM's epoch.
-    pub(crate) fn open(folder: &Path) -> Result<(Self, Vec<(MachineId, Entry)>), JournalError> {
-        let failed = |source| JournalError {
-            path: folder.to_owned(),
+    pub(crate) fn open(dir: &Path) -> Result<(Self, Vec<(MachineId, Entry)>), JournalError> {
+        let dir_error = |source| JournalError {
+            path: dir.to_owned(),
             source,
         };
-        durable::create_dir_all(folder, durable::DEFAULT_DIR).map_err(failed)?;
+        durable::create_dir_all(dir, durable::DEFAULT_DIR_MODE).map_err(dir_error)?;
         let mut entries = Vec::new();
-        for file in fs::read_dir(folder).map_err(failed)? {
-            let path = file.map_err(failed)?.path();
+        for file in fs::read_dir(dir).map_err(dir_error)? {
+            let path = file.map_err(dir_error)?.path();
             let id = path
                 .file_name()
                 .and_then(|n| n.to_str())
@@ -114,21 +114,21 @@ impl Journal {
                 path: path.clone(),
                 source,
             })?;
-            if entry.gone && is_old(&path) {
+            if entry.gone && is_past_retention(&path) {
                 // No stale assignment can arrive after this long.
                 let _ = fs::remove_file(&path);
                 continue;
             }
             entries.push((id, entry));
         }
-        let actions = match fs::read(folder.join(ACTIONS)) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| failed(invalid(e)))?,
+        let actions = match fs::read(dir.join(ACTIONS_FILE)) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| dir_error(invalid_data(e)))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => VecDeque::new(),
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(dir_error(error)),
         };
         Ok((
             Self {
-                folder: folder.to_owned(),
+                dir: dir.to_owned(),
                 actions: Mutex::new(actions),
             },
             entries,
@@ -138,7 +138,7 @@ impl Journal {
     /// Stores the record of a VM. It is durable when this returns.
     pub(crate) fn put(&self, id: &MachineId, entry: &Entry) -> Result<(), JournalError> {
         let stored = StoredEntry {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             highest_epoch: entry.highest_epoch,
             assignment: entry.assignment.as_ref().map(|a| hex::encode(a.encode_to_vec())),
             guest_off: entry.guest_off,
@@ -164,11 +164,11 @@ impl Journal {
         actions.push_back(record);
         // Write while holding the lock, so that an older list cannot overwrite a newer one. The write is
         // small.
-        self.write(ACTIONS, &*actions)
+        self.write(ACTIONS_FILE, &*actions)
     }
 
     fn write<T: Serialize>(&self, name: &str, value: &T) -> Result<(), JournalError> {
-        let path = self.folder.join(name);
+        let path = self.dir.join(name);
         let bytes = serde_json::to_vec(value).map_err(|e| JournalError {
             path: path.clone(),
             source: io::Error::other(e),
@@ -177,26 +177,26 @@ impl Journal {
     }
 }
 
-fn is_old(path: &Path) -> bool {
+fn is_past_retention(path: &Path) -> bool {
     let age = fs::metadata(path)
         .and_then(|m| m.modified())
         .ok()
         .and_then(|t| t.elapsed().ok());
-    age.is_some_and(|age| age > GONE_KEPT)
+    age.is_some_and(|age| age > REMOVED_VM_RETENTION)
 }
 
-fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+fn invalid_data(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 fn read_entry(path: &Path) -> io::Result<Entry> {
     let bytes = fs::read(path)?;
-    Format::new("the journal entry", FORMAT).check_json("", "format", &bytes)?;
-    let stored: StoredEntry = serde_json::from_slice(&bytes).map_err(invalid)?;
+    Format::new("the journal entry", FORMAT_VERSION).check_json("", "format", &bytes)?;
+    let stored: StoredEntry = serde_json::from_slice(&bytes).map_err(invalid_data)?;
     let assignment = match stored.assignment {
         Some(text) => {
-            let bytes = hex::decode(text).map_err(invalid)?;
-            Some(Assignment::decode(bytes.as_slice()).map_err(invalid)?)
+            let bytes = hex::decode(text).map_err(invalid_data)?;
+            Some(Assignment::decode(bytes.as_slice()).map_err(invalid_data)?)
         }
         None => None,
     };
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_come_back_whole() {
+    fn records_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let id = MachineId::try_from("vm-1".to_owned()).unwrap();
         let assignment = Assignment {
@@ -239,13 +239,13 @@ mod tests {
                     5,
                     TransferStats {
                         sent_bytes: 1 << 20,
-                        stood_ms: 90,
+                        paused_ms: 90,
                     },
                 )),
                 incoming: Some(Incoming {
                     epoch: 4,
                     at_ms: Some(1000),
-                    stood_ms: Some(30),
+                    paused_ms: Some(30),
                 }),
             },
         };
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_long_gone_is_forgotten() {
+    fn only_old_records_of_removed_vms_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let ids = ["new-gone", "old-gone", "old-kept"].map(|n| MachineId::try_from(n.to_owned()).unwrap());
         let (journal, _) = Journal::open(dir.path()).unwrap();
@@ -299,7 +299,7 @@ mod tests {
                     .write(true)
                     .open(dir.path().join(format!("{id}.vm")))
                     .unwrap();
-                file.set_modified(std::time::SystemTime::now() - 2 * GONE_KEPT)
+                file.set_modified(std::time::SystemTime::now() - 2 * REMOVED_VM_RETENTION)
                     .unwrap();
             }
         }
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_not_guessed_at() {
+    fn newer_format_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let text = br#"{"format":2,"highest_epoch":1,"assignment":null,"guest_off":null,"gone":false}"#;
         fs::write(dir.path().join("vm-1.vm"), text).unwrap();
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_record_is_not_taken_for_an_absent_one() {
+    fn damaged_record_is_an_error() {
         let entry = |assignment: &str| {
             format!(
                 r#"{{"format":1,"highest_epoch":1,"assignment":"{assignment}","guest_off":null,"gone":false}}"#
@@ -349,8 +349,8 @@ mod tests {
             ("vm-1.vm", entry("not hexadecimal"), false),
             ("vm-1.vm", entry("10"), false),
             ("vm-1.vm", "{".to_owned(), false),
-            (ACTIONS, "[]".to_owned(), true),
-            (ACTIONS, "[".to_owned(), false),
+            (ACTIONS_FILE, "[]".to_owned(), true),
+            (ACTIONS_FILE, "[".to_owned(), false),
         ] {
             let dir = tempfile::tempdir().unwrap();
             fs::write(dir.path().join(name), &text).unwrap();

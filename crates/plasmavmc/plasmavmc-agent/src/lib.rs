@@ -12,7 +12,7 @@
 //!        └───────────── Observations <──observed─────────┘
 //! ```
 //!
-//! Layers, each importing only from those after it: `hub`, `control` (inputs); `supervisor`, `volume_reconciler`; `vm`;
+//! Layers, each importing only from those after it: `hub`, `control_request` (inputs); `supervisor`, `volume_reconciler`; `vm`;
 //! `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`, `images`, `volumes`, `journal`.
 //!
 //! Invariants:
@@ -79,10 +79,10 @@ use std::sync::Arc;
 use hearth_disk::durable;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::health::Health;
-use hearth_service::server::{BindError, DRAIN, Listener, ServeOptions, serve};
+use hearth_service::server::{BindError, DRAIN_TIMEOUT, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{Identity, TlsError};
-use plasmavmc_hypervisor::{Host, HypervisorError, HypervisorRegistry};
+use plasmavmc_hypervisor::{HostSettings, HypervisorError, HypervisorRegistry};
 
 pub use config::{AgentConfig, Config, MEMORY_RESERVE_MIB, NetworkPreference};
 pub use offline::stop_guests;
@@ -92,7 +92,7 @@ use hub_client::CurrentHub;
 use images::ImageCache;
 use journal::Journal;
 use net::Network;
-use node::{Node, Parts};
+use node::{Node, NodeComponents};
 
 /// Maximum number of concurrent connections to the metrics port.
 const MAX_METRICS_CONNECTIONS: usize = 16;
@@ -105,10 +105,10 @@ pub enum AgentError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The certificate belongs to another identity than this node.
-    #[error("the certificate is `{found}`; this is node `{node}` and needs `node/{node}`")]
+    #[error("the certificate is `{actual}`; this is node `{node}` and needs `node/{node}`")]
     WrongIdentity {
         /// The identity in the certificate.
-        found: String,
+        actual: String,
         /// The node name in the configuration.
         node: String,
     },
@@ -136,9 +136,9 @@ pub enum AgentError {
 }
 
 fn start_error<E: std::error::Error + Send + Sync + 'static>(
-    what: &'static str,
+    action: &'static str,
 ) -> impl FnOnce(E) -> AgentError {
-    move |error| AgentError::Start(what, Box::new(error))
+    move |error| AgentError::Start(action, Box::new(error))
 }
 
 /// Spawns the agent's tasks in `tasks`, and returns when `tasks` is stopped. Guests keep running.
@@ -157,30 +157,30 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         if identity.is_drill() {
             config.agent.confine_to_drill();
         }
-        let found = identity.own().path;
+        let actual = identity.local_identity().path;
         let node_name = config.agent.node.to_string();
-        if found != format!("node/{node_name}") {
+        if actual != format!("node/{node_name}") {
             return Err(AgentError::WrongIdentity {
-                found,
+                actual,
                 node: node_name,
             });
         }
         let data_dir = config.service.data_dir.clone();
-        let in_data_dir = |source| AgentError::DataDir {
+        let data_dir_error = |source| AgentError::DataDir {
             path: data_dir.clone(),
             source,
         };
-        durable::create_dir_all(&data_dir, durable::DEFAULT_DIR).map_err(in_data_dir)?;
-        let data_dir = data_dir.canonicalize().map_err(in_data_dir)?;
-        let _lock = lock(&data_dir)?;
-        let control = control::bind(&data_dir).map_err(in_data_dir)?;
+        durable::create_dir_all(&data_dir, durable::DEFAULT_DIR_MODE).map_err(data_dir_error)?;
+        let data_dir = data_dir.canonicalize().map_err(data_dir_error)?;
+        let _lock = lock_data_dir(&data_dir)?;
+        let control = control::bind(&data_dir).map_err(data_dir_error)?;
 
-        let watching = lifetime::watch_lock(data_dir.join(LOCK_FILE), tasks.clone());
-        tasks.spawn("data directory", Kind::Critical, watching);
-        let current = CurrentHub::new(&config.agent.hubs, &identity);
-        let (node, health) = open_node(&config, &data_dir, &identity, &current, &tasks).await?;
+        let lock_watcher = lifetime::watch_lock(data_dir.join(LOCK_FILE), tasks.clone());
+        tasks.spawn("data directory", Kind::Critical, lock_watcher);
+        let current_hub = CurrentHub::new(&config.agent.hubs, &identity);
+        let (node, health) = open_node(&config, &data_dir, &identity, &current_hub, &tasks).await?;
         let incarnation = node.incarnation.clone();
-        trash::start(&node, &current);
+        trash::start(&node, &current_hub);
         if let Some(address) = config.agent.metrics_listen {
             let listener = Listener::bind(address).await?;
             let options = ServeOptions {
@@ -188,7 +188,7 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
                 plaintext_loopback: true,
                 common_names: false,
                 max_connections: MAX_METRICS_CONNECTIONS,
-                drain: DRAIN,
+                drain: DRAIN_TIMEOUT,
             };
             let router = hearth_service::health::router(health.clone());
             let group = tasks.clone();
@@ -206,46 +206,46 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             edge,
             tasks.clone(),
         );
-        let observed = node.clone();
+        let lease_node = node.clone();
         tasks.spawn("node lease", Kind::Critical, async move {
             tokio::select! {
                 () = session => {}
-                () = observed.session.follow(&observed.observations) => {}
+                () = lease_node.session.track_ha_guests(&lease_node.observations) => {}
             }
             Ok(())
         });
-        let probed = node.clone();
+        let ceph_node = node.clone();
         tasks.spawn("ceph probe", Kind::Background, async move {
-            if let Some(ceph) = &probed.volumes.ceph {
+            if let Some(ceph) = &ceph_node.volumes.ceph {
                 tokio::select! {
                     () = ceph.monitor() => {}
-                    () = probed.tasks.stopping() => {}
+                    () = ceph_node.tasks.stopping() => {}
                 }
             }
             Ok(())
         });
-        let probing = host::keep_current(node.clone());
+        let host_probe = host::refresh_periodically(node.clone());
         tasks.spawn("host probe", Kind::Background, async move {
-            probing.await;
+            host_probe.await;
             Ok(())
         });
-        let serving = control::serve(control, node.clone(), health.clone());
+        let control_server = control::serve(control, node.clone(), health.clone());
         tasks.spawn(
             "control socket",
             Kind::Critical,
-            async move { Ok(serving.await?) },
+            async move { Ok(control_server.await?) },
         );
-        let recording = usage::record(node.clone());
+        let usage_recorder = usage::record(node.clone());
         tasks.spawn("usage history", Kind::Background, async move {
-            recording.await;
+            usage_recorder.await;
             Ok(())
         });
-        let stream = hub::keep_connected(node, Some(identity), current, incarnation);
+        let stream = hub::keep_connected(node, Some(identity), current_hub, incarnation);
         tasks.spawn("hub stream", Kind::Critical, async move {
             stream.await;
             Ok(())
         });
-        health.ready();
+        health.set_ready();
         tasks.stopping().await;
         Ok(())
     })
@@ -256,13 +256,13 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
 /// # Errors
 /// [`AgentError::Locked`] while the agent runs; [`AgentError::Start`] when a change cannot be undone.
 pub async fn restore_host(data_dir: &Path) -> Result<(), AgentError> {
-    let _lock = lock(data_dir)?;
-    let restored = net::restore_host(data_dir).await;
-    restored.map_err(start_error("restore the host's network"))
+    let _lock = lock_data_dir(data_dir)?;
+    let result = net::restore_host(data_dir).await;
+    result.map_err(start_error("restore the host's network"))
 }
 
 /// Locks the data directory. Two agents on one directory would both try to manage the same guests.
-fn lock(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, AgentError> {
+fn lock_data_dir(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, AgentError> {
     let path = data_dir.join(LOCK_FILE);
     let file = fs::File::options()
         .create(true)
@@ -281,16 +281,16 @@ async fn open_node(
     config: &Config,
     data_dir: &Path,
     identity: &Identity,
-    current: &CurrentHub,
+    current_hub: &CurrentHub,
     tasks: &Tasks,
 ) -> Result<(Arc<Node>, Health), AgentError> {
     let agent = config.agent.clone();
-    let verdicts = agent.verdict_dir.clone().unwrap_or_else(|| data_dir.to_owned());
-    let host = Host {
+    let verdict_dir = agent.verdict_dir.clone().unwrap_or_else(|| data_dir.to_owned());
+    let host = HostSettings {
         data_dir: data_dir.to_owned(),
         accelerator: agent.accelerator,
         probe_image: agent.probe_image.clone(),
-        verdict_dir: verdicts,
+        probe_cache_dir: verdict_dir,
     };
     let registry = HypervisorRegistry::open(&host, &agent.hypervisors).await?;
     for hypervisor in registry.iter() {
@@ -305,17 +305,17 @@ async fn open_node(
     let images = ImageCache::open(
         &data_dir.join("images"),
         agent.image_cache_mib,
-        Arc::new(current.clone()),
+        Arc::new(current_hub.clone()),
     )
     .map_err(start_error("open the image cache"))?;
     let network = Network::open(&agent, data_dir, Some(identity), tasks)
         .await
         .map_err(start_error("set up the guests' network"))?
-        .with_hub(current.clone());
+        .with_hub(current_hub.clone());
     tracing::info!(mode = network.mode(), "guest network ready");
     let (journal, entries) =
         Journal::open(&data_dir.join("journal")).map_err(start_error("open the journal"))?;
-    let parts = Parts {
+    let parts = NodeComponents {
         config: agent,
         data_dir: data_dir.to_owned(),
         registry,
@@ -323,7 +323,7 @@ async fn open_node(
         network,
         journal,
         tasks: tasks.clone(),
-        fail_points: FailPoints::below(data_dir),
+        fail_points: FailPoints::from_data_dir(data_dir),
         identity: Some(identity.clone()),
     };
     let node = supervisor::start(parts, entries);

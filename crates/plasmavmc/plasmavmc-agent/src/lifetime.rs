@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use crate::hub_client::dial;
 use crate::node::Node;
 
-pub(crate) const ANNOUNCE_LIMIT: Duration = Duration::from_secs(5);
-const LOCK_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Notifies the control plane of a planned shutdown. Returns whether any replica recorded it within `limit`.
 pub(crate) async fn announce_shutdown(node: &Node, whole_node: bool, limit: Duration) -> bool {
@@ -51,11 +51,11 @@ pub(crate) async fn announce(
 /// data directory. The agent must then restart, because its journal, lock and control socket are in the
 /// hidden directory.
 pub(crate) async fn watch_lock(path: PathBuf, tasks: Tasks) -> Result<(), TaskError> {
-    let identity = || path.metadata().map(|file| (file.dev(), file.ino()));
-    let held = identity()?;
-    while !identity().is_ok_and(|found| found != held) {
+    let file_id = || path.metadata().map(|file| (file.dev(), file.ino()));
+    let locked_id = file_id()?;
+    while !file_id().is_ok_and(|current_id| current_id != locked_id) {
         tokio::select! {
-            () = next_tick(LOCK_INTERVAL) => {}
+            () = next_tick(LOCK_CHECK_INTERVAL) => {}
             () = tasks.stopping() => return Ok(()),
         }
     }

@@ -16,9 +16,9 @@ use crate::node::Node;
 
 /// Collects the metrics of the node and its guests.
 #[derive(Debug)]
-struct Guests(Weak<Node>);
+struct NodeCollector(Weak<Node>);
 
-impl Collector for Guests {
+impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let Some(node) = self.0.upgrade() else {
             return Ok(());
@@ -72,7 +72,7 @@ impl Collector for Guests {
         )?)?;
         let dropped = Family::<Vec<(String, String)>, Counter>::default();
         for vm in node.vms.ids() {
-            for (reason, packets) in node.drops(&vm) {
+            for (reason, packets) in node.dropped_packets(&vm) {
                 let labels = vec![
                     ("vm".to_owned(), vm.to_string()),
                     ("reason".to_owned(), reason.to_owned()),
@@ -95,6 +95,6 @@ impl Collector for Guests {
 
 /// Registers the agent's metrics.
 pub(crate) fn register(health: &Health, node: &Arc<Node>) {
-    let guests = Guests(Arc::downgrade(node));
-    health.register(|registry| registry.register_collector(Box::new(guests)));
+    let collector = NodeCollector(Arc::downgrade(node));
+    health.register(|registry| registry.register_collector(Box::new(collector)));
 }

@@ -38,7 +38,7 @@ pub(crate) struct Node {
     pub(crate) port: Arc<crate::copy::listener::Port>,
     pub(crate) vms: VmTable,
     pub(crate) start_queue: StartQueue,
-    pub(crate) session: Arc<crate::session::State>,
+    pub(crate) session: Arc<crate::session::SessionState>,
     pub(crate) blocked_merges: crate::blocked_merges::BlockedMerges,
     pub(crate) trash: crate::trash::Trash,
     /// Identifies this run of the agent.
@@ -51,7 +51,7 @@ pub(crate) struct Node {
 
 /// The components that are opened at startup.
 #[derive(Debug)]
-pub(crate) struct Parts {
+pub(crate) struct NodeComponents {
     pub(crate) config: AgentConfig,
     pub(crate) data_dir: PathBuf,
     pub(crate) registry: HypervisorRegistry,
@@ -64,8 +64,8 @@ pub(crate) struct Parts {
 }
 
 impl Node {
-    pub(crate) fn new(parts: Parts, entries: Vec<(MachineId, Entry)>) -> Arc<Self> {
-        let Parts {
+    pub(crate) fn new(components: NodeComponents, entries: Vec<(MachineId, Entry)>) -> Arc<Self> {
+        let NodeComponents {
             config,
             data_dir,
             registry,
@@ -75,7 +75,7 @@ impl Node {
             tasks,
             fail_points,
             identity,
-        } = parts;
+        } = components;
         let mut volumes = Volumes::new(
             config.node.to_string(),
             &data_dir,
@@ -117,20 +117,20 @@ impl Node {
     }
 
     /// Fails if fencing forbids a highly available guest to start now.
-    pub(crate) fn may_start_movable(&self, id: &MachineId) -> Result<(), FencingError> {
+    pub(crate) fn check_fencing_allows_start(&self, id: &MachineId) -> Result<(), FencingError> {
         fencing::check_start(self.config.guard_dir.as_deref(), self.vms.assigned_ms(id))
     }
 
     /// Handles a VM that is no longer assigned. If it has been removed, its observation is dropped. Otherwise
     /// it is left untouched, because only an explicit deletion may destroy data.
-    pub(crate) fn unassigned(&self, id: &MachineId) {
-        if !self.observations.forget_gone(id) {
+    pub(crate) fn handle_unassigned(&self, id: &MachineId) {
+        if !self.observations.remove_if_gone(id) {
             tracing::warn!(vm = %id, "the VM is no longer assigned to this node; leaving it untouched");
         }
     }
 
     /// Dropped packets of a guest, by reason.
-    pub(crate) fn drops(&self, id: &MachineId) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn dropped_packets(&self, id: &MachineId) -> BTreeMap<&'static str, u64> {
         self.network.drops(&self.vms.port(id))
     }
 
@@ -141,8 +141,8 @@ impl Node {
         for hypervisor in self.registry.iter() {
             match hypervisor.inventory() {
                 Ok(inventory) => {
-                    let strangers = inventory.machines.into_iter().filter(|id| !known.contains(id));
-                    orphans.extend(strangers.map(|id| format!("machine {id} has no assignment")));
+                    let unassigned = inventory.machines.into_iter().filter(|id| !known.contains(id));
+                    orphans.extend(unassigned.map(|id| format!("machine {id} has no assignment")));
                     orphans.extend(inventory.orphans);
                 }
                 Err(error) => tracing::warn!(error = %chain(&error), "cannot list the hypervisor's machines"),
@@ -152,7 +152,7 @@ impl Node {
     }
 
     /// Opens a VNC connection to a guest.
-    pub(crate) async fn screen(&self, vm_id: &str) -> Result<Box<dyn ConsoleStream>, String> {
+    pub(crate) async fn open_vnc(&self, vm_id: &str) -> Result<Box<dyn ConsoleStream>, String> {
         let id = MachineId::try_from(vm_id.to_owned()).map_err(|e| e.to_string())?;
         let spec = self.vms.spec(&id);
         let hypervisor = self
@@ -167,18 +167,18 @@ impl Node {
 
     /// The node's capacity and capabilities.
     pub(crate) fn status(&self) -> NodeStatus {
-        let machine_cpus = std::thread::available_parallelism().map_or(1, |n| n.get());
+        let host_cpus = std::thread::available_parallelism().map_or(1, |n| n.get());
         let vcpus = match self.config.vcpus {
-            0 => u32::try_from(machine_cpus).unwrap_or(u32::MAX),
-            given => given,
+            0 => u32::try_from(host_cpus).unwrap_or(u32::MAX),
+            configured => configured,
         };
         let memory_mib = match self.config.memory_mib {
             0 => capacity::memory_mib().saturating_sub(MEMORY_RESERVE_MIB),
-            given => given,
+            configured => configured,
         };
         // NUMA cells describe the whole host, so they are omitted if only part of it is available to guests.
         let cells = if self.config.vcpus == 0 && self.config.memory_mib == 0 {
-            capacity::cells(Path::new("/sys/devices/system/node"))
+            capacity::numa_cells(Path::new("/sys/devices/system/node"))
         } else {
             Vec::new()
         };
@@ -194,7 +194,7 @@ impl Node {
             architecture: std::env::consts::ARCH.to_owned(),
             hypervisors: self.registry.iter().map(|h| h.name().to_owned()).collect(),
             cells,
-            images: self.images.held(),
+            images: self.images.cached_digests(),
             host: self
                 .registry
                 .get("")

@@ -42,7 +42,7 @@ impl Observations {
     }
 
     /// Drops the observation of a VM that has been removed. Returns `false` if the VM still exists.
-    pub(crate) fn forget_gone(&self, id: &MachineId) -> bool {
+    pub(crate) fn remove_if_gone(&self, id: &MachineId) -> bool {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let gone = latest.get(id).is_none_or(|o| o.state() == VmState::Gone);
         if gone {
@@ -60,7 +60,7 @@ impl Observations {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         latest
             .values()
-            .flat_map(|seen| &seen.running)
+            .flat_map(|observed| &observed.running)
             .any(|guest| guest.movable)
     }
 
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_rise_and_repetitions_are_silent() {
+    fn sequence_increases_and_duplicates_do_not_notify() {
         let observations = Observations::new();
         let id = MachineId::try_from("a".to_owned()).unwrap();
         let mut changed = observations.subscribe();
@@ -89,7 +89,7 @@ mod tests {
         changed.mark_unchanged();
         observations.put(&id, running);
         assert!(!changed.has_changed().unwrap());
-        assert!(!observations.forget_gone(&id));
+        assert!(!observations.remove_if_gone(&id));
         observations.put(
             &id,
             Observed {
@@ -99,7 +99,7 @@ mod tests {
             },
         );
         assert_eq!(observations.all()[&id].seq, 2);
-        assert!(observations.forget_gone(&id));
+        assert!(observations.remove_if_gone(&id));
         assert!(observations.all().is_empty());
     }
 }

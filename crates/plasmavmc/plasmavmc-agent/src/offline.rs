@@ -8,15 +8,15 @@ use hearth_service::tls::Identity;
 use plasmavmc_client::agent::{Assignment, Shutdown};
 use plasmavmc_client::startup::StopReport;
 use plasmavmc_hypervisor::{
-    Adopted, Ended, Host, HypervisorError, HypervisorRegistry, MachineId, Preference, RunState,
+    AdoptOutcome, ExitReason, HostSettings, HypervisorError, HypervisorRegistry, MachineId, AcceleratorPreference, RunState,
 };
 use tokio::time::{Instant, timeout_at};
 
 use crate::command::StopOutcome;
 use crate::journal::{Entry, Journal};
-use crate::lifetime::{ANNOUNCE_LIMIT, announce};
+use crate::lifetime::{ANNOUNCE_TIMEOUT, announce};
 use crate::shutdown::{self, POWER_BUTTON_INTERVAL, ShutdownLimits};
-use crate::{AgentError, Config, lock, session, start_error};
+use crate::{AgentError, Config, lock_data_dir, session, start_error};
 
 /// Stops the guests while the agent is not running. The agent starts them again on its next run.
 ///
@@ -29,13 +29,13 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
     let data_dir = path
         .canonicalize()
         .map_err(|source| AgentError::DataDir { path, source })?;
-    let _lock = lock(&data_dir)?;
+    let _lock = lock_data_dir(&data_dir)?;
     let (_, entries) = Journal::open(&data_dir.join("journal")).map_err(start_error("open the journal"))?;
     // The accelerator matters only to new guests, so KVM is not probed.
-    let host = Host {
-        verdict_dir: data_dir.clone(),
+    let host = HostSettings {
+        probe_cache_dir: data_dir.clone(),
         data_dir,
-        accelerator: Preference::Tcg,
+        accelerator: AcceleratorPreference::Tcg,
         probe_image: None,
     };
     let registry = &HypervisorRegistry::open(&host, &config.agent.hypervisors).await?;
@@ -56,17 +56,17 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
         incarnation: incarnation.clone(),
         whole_node: true,
     };
-    let announcing = async {
-        identity.is_none() || announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_LIMIT).await
+    let announcement = async {
+        identity.is_none() || announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_TIMEOUT).await
     };
-    let stopping = shutdown::in_order(&vms, limits, |id, grace| async move {
-        let stopped = stop(registry, &id, entries.get(&id)?, grace).await;
-        stopped
+    let stop_all = shutdown::stop_in_order(&vms, limits, |id, grace| async move {
+        let result = stop_guest(registry, &id, entries.get(&id)?, grace).await;
+        result
             .inspect_err(|error| tracing::error!(vm = %id, error = %chain(error), "cannot stop the guest"))
             .ok()
     });
     let (is_announced, outcomes) = tokio::select! {
-        both = futures::future::join(announcing, stopping) => both,
+        both = futures::future::join(announcement, stop_all) => both,
         never = hold_session(&config, identity.clone(), incarnation) => match never {},
     };
     Ok(shutdown::report(outcomes, &assignments, is_announced))
@@ -82,7 +82,7 @@ async fn hold_session(
     if identity.is_some()
         && let Ok(client) = chainfire_client::Client::connect(&config.chainfire_client, identity)
     {
-        let state = session::State::default();
+        let state = session::SessionState::default();
         state.published.send_modify(|session| {
             session.has_ha_guests = true;
             session.is_stopping = true;
@@ -101,7 +101,7 @@ async fn hold_session(
 }
 
 /// Presses the guest's power button until it shuts down, and kills it once `grace` has passed.
-async fn stop(
+async fn stop_guest(
     registry: &HypervisorRegistry,
     id: &MachineId,
     entry: &Entry,
@@ -112,7 +112,7 @@ async fn stop(
     let hypervisor = vm
         .and_then(|vm| vm.spec.as_ref())
         .map_or("", |spec| &spec.hypervisor);
-    let Adopted::Running(mut machine) = registry.get(hypervisor)?.adopt(id).await? else {
+    let AdoptOutcome::Running(mut machine) = registry.get(hypervisor)?.adopt(id).await? else {
         return Ok(StopOutcome::WasOff);
     };
     // Never resume a migrating guest, because it may already be running on the other node.
@@ -135,7 +135,7 @@ async fn stop(
         {}
     }
     Ok(match machine.end().await? {
-        Ended::PoweredOff => StopOutcome::SwitchedOff,
+        ExitReason::PoweredOff => StopOutcome::PoweredOff,
         _ => StopOutcome::Forced,
     })
 }

@@ -15,12 +15,12 @@ use tokio::sync::watch;
 use crate::net::Edge;
 
 /// Time to live of the lease, which is renewed three times per period.
-const TTL_S: i64 = 15;
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const LEASE_TTL_S: i64 = 15;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of the node's registration with the cluster.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct SessionState {
     /// The flags that are published in the node's session key.
     pub(crate) published: watch::Sender<Session>,
     /// Whether the control plane has sent the assignments on the current connection.
@@ -28,15 +28,15 @@ pub(crate) struct State {
     has_lease: AtomicBool,
 }
 
-impl State {
+impl SessionState {
     /// Keeps `has_ha_guests` up to date. Never returns while `observations` exists.
-    pub(crate) async fn follow(&self, observations: &crate::observations::Observations) {
+    pub(crate) async fn track_ha_guests(&self, observations: &crate::observations::Observations) {
         let mut changed = observations.subscribe();
         changed.mark_changed();
         while changed.changed().await.is_ok() {
-            let now = observations.has_ha_guests();
+            let has_ha_guests = observations.has_ha_guests();
             self.published
-                .send_if_modified(|session| std::mem::replace(&mut session.has_ha_guests, now) != now);
+                .send_if_modified(|session| std::mem::replace(&mut session.has_ha_guests, has_ha_guests) != has_ha_guests);
         }
     }
 
@@ -64,7 +64,7 @@ pub(crate) async fn hold(
     client: Client,
     node: String,
     incarnation: String,
-    state: Arc<State>,
+    state: Arc<SessionState>,
     edge: Option<Edge>,
     tasks: Tasks,
 ) {
@@ -78,47 +78,47 @@ pub(crate) async fn hold(
         incarnation: &incarnation,
         agent_version: hearth_service::version(),
     };
-    let value = |published| serde_json::to_vec(&record(published)).unwrap_or_default();
+    let encode = |published| serde_json::to_vec(&record(published)).unwrap_or_default();
     while !tasks.is_stopping() {
-        let held = tokio::select! {
-            held = hold_once(&client, &key, &value, &state, edge.as_ref(), &tasks) => held,
+        let result = tokio::select! {
+            result = hold_until_lost(&client, &key, &encode, &state, edge.as_ref(), &tasks) => result,
             () = tasks.stopping() => return,
         };
-        match held {
+        match result {
             Ok(()) => tracing::warn!(key, "the node's lease was lost; acquiring a new one"),
             Err(error) => {
                 tracing::warn!(key, error = %chain(&error), "cannot acquire the node's lease; retrying")
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(RETRY_PAUSE) => {}
+            () = tokio::time::sleep(RETRY_DELAY) => {}
             () = tasks.stopping() => {}
         }
     }
 }
 
 /// Acquires a lease and keeps the key up to date. Returns when the lease is lost.
-async fn hold_once(
+async fn hold_until_lost(
     client: &Client,
     key: &str,
-    value: &(impl Fn(Session) -> Vec<u8> + Sync),
-    state: &State,
+    encode: &(impl Fn(Session) -> Vec<u8> + Sync),
+    state: &SessionState,
     edge: Option<&Edge>,
     tasks: &Tasks,
 ) -> chainfire_client::Result<()> {
-    let lease = client.lease_grant(TTL_S).await?;
+    let lease = client.lease_grant(LEASE_TTL_S).await?;
     let mut published = state.published.subscribe();
-    let first = value(*published.borrow_and_update());
+    let first = encode(*published.borrow_and_update());
     client.put_with_lease(key, first, lease.id()).await?;
     tracing::info!(key, lease = lease.id(), "node lease acquired");
     edge.inspect(|edge| edge.set_lease(true));
     state.has_lease.store(true, Ordering::Relaxed);
     let publish = async {
         while published.changed().await.is_ok() {
-            let next = value(*published.borrow_and_update());
+            let next = encode(*published.borrow_and_update());
             if client.put_with_lease(key, next, lease.id()).await.is_err() {
                 published.mark_changed();
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     };

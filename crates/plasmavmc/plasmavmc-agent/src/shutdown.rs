@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::command::StopOutcome;
-use crate::start_order::Position;
+use crate::start_order::StartPosition;
 
 /// How often the power button is pressed again: a guest that is still booting ignores it.
 pub(crate) const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(3);
@@ -29,7 +29,7 @@ pub(crate) type Outcomes = BTreeMap<MachineId, Option<StopOutcome>>;
 
 /// Calls `stop` for each VM, passing its grace period, once the VMs of its project that start later have
 /// stopped. A VM stops waiting for them when the total timeout draws near.
-pub(crate) async fn in_order<F: Future<Output = Option<StopOutcome>>>(
+pub(crate) async fn stop_in_order<F: Future<Output = Option<StopOutcome>>>(
     vms: &[(MachineId, Assignment)],
     limits: ShutdownLimits,
     stop: impl Fn(MachineId, Duration) -> F,
@@ -37,19 +37,19 @@ pub(crate) async fn in_order<F: Future<Output = Option<StopOutcome>>>(
     let deadline = Instant::now() + limits.total;
     let positions: BTreeMap<_, _> = vms
         .iter()
-        .map(|(id, vm)| (id.clone(), Position::of(vm)))
+        .map(|(id, vm)| (id.clone(), StartPosition::from_assignment(vm)))
         .collect();
-    let left = &watch::Sender::new(positions.clone());
+    let remaining = &watch::Sender::new(positions.clone());
     let stop = &stop;
-    let stops = positions.into_iter().map(|(id, own)| async move {
-        let timeout = own.shutdown_timeout.unwrap_or(limits.guest);
+    let stops = positions.into_iter().map(|(id, position)| async move {
+        let timeout = position.shutdown_timeout.unwrap_or(limits.guest);
         // Slow guests must not use up the time of those that stop after them, which are often the databases.
-        let latest = deadline - timeout.min(limits.total / 2);
-        let mut others = left.subscribe();
+        let wait_until = deadline - timeout.min(limits.total / 2);
+        let mut others = remaining.subscribe();
         drop(
             timeout_at(
-                latest,
-                others.wait_for(|others| !others.values().any(|other| own.is_before(other))),
+                wait_until,
+                others.wait_for(|others| !others.values().any(|other| position.is_before(other))),
             )
             .await,
         );
@@ -58,7 +58,7 @@ pub(crate) async fn in_order<F: Future<Output = Option<StopOutcome>>>(
             timeout.min(deadline.saturating_duration_since(Instant::now())),
         )
         .await;
-        left.send_modify(|left| drop(left.remove(&id)));
+        remaining.send_modify(|remaining| drop(remaining.remove(&id)));
         (id, outcome)
     });
     futures::future::join_all(stops).await.into_iter().collect()
@@ -70,7 +70,7 @@ pub(crate) fn report(outcomes: Outcomes, vms: &[Assignment], is_announced: bool)
     let mut report = StopReport::default();
     for (id, outcome) in outcomes {
         let list = match outcome {
-            Some(StopOutcome::SwitchedOff) => &mut report.stopped,
+            Some(StopOutcome::PoweredOff) => &mut report.stopped,
             Some(StopOutcome::Forced) => &mut report.forced,
             Some(StopOutcome::WasOff) => &mut report.were_off,
             None => &mut report.failed,
@@ -78,12 +78,12 @@ pub(crate) fn report(outcomes: Outcomes, vms: &[Assignment], is_announced: bool)
         list.push(id.to_string());
     }
     if !is_announced {
-        let local = vms.iter().filter(|vm| {
+        let local_ha_vms = vms.iter().filter(|vm| {
             vm.spec
                 .as_ref()
                 .is_some_and(|spec| spec.movable && spec.boot_volume.is_none())
         });
-        report.unannounced = local.map(|vm| vm.vm_id.clone()).collect();
+        report.unannounced = local_ha_vms.map(|vm| vm.vm_id.clone()).collect();
     }
     report
 }
@@ -97,7 +97,7 @@ mod tests {
 
     /// Returns the guests and their grace periods, in the order in which they stop. `app` hangs until
     /// `awaited` has stopped.
-    async fn finished(awaited: &str, total: Duration) -> Vec<(String, u64)> {
+    async fn stop_order(awaited: &str, total: Duration) -> Vec<(String, u64)> {
         let vms = [
             vm("a/db", r#""start_order":1,"shutdown_timeout_s":100"#),
             vm("a/app", r#""start_order":2,"shutdown_timeout_s":900"#),
@@ -105,7 +105,7 @@ mod tests {
             vm("b/other", r#""start_order":1"#),
         ];
         let log = &RefCell::new(Vec::<(String, u64)>::new());
-        let all = in_order(
+        let shutdown = stop_in_order(
             &vms,
             ShutdownLimits {
                 guest: Duration::from_secs(30),
@@ -116,16 +116,16 @@ mod tests {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
                 log.borrow_mut().push((id.to_string(), grace.as_secs()));
-                Some(StopOutcome::SwitchedOff)
+                Some(StopOutcome::PoweredOff)
             },
         );
-        tokio::time::timeout(Duration::from_secs(60), all).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), shutdown).await.unwrap();
         log.take()
     }
 
     #[tokio::test]
     async fn each_project_stops_in_reverse() {
-        let finished = finished("other", Duration::from_secs(3600)).await;
+        let finished = stop_order("other", Duration::from_secs(3600)).await;
         assert_eq!(
             format!("{finished:?}"),
             r#"[("other", 30), ("plain", 30), ("app", 900), ("db", 100)]"#
@@ -133,9 +133,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guest_is_asked_out_of_turn_when_time_runs_out() {
+    async fn guest_is_stopped_out_of_order_when_time_runs_out() {
         assert_eq!(
-            finished("db", Duration::from_millis(200)).await.last().unwrap().0,
+            stop_order("db", Duration::from_millis(200)).await.last().unwrap().0,
             "app"
         );
     }

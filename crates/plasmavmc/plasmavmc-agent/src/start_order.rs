@@ -18,11 +18,11 @@ use tokio::time::Instant;
 
 /// How long a VM that is ready waits for an earlier VM that cannot start. It exceeds the back-off between
 /// failed starts.
-const BLOCKED_LIMIT: Duration = Duration::from_secs(300);
+const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(300);
 
 /// A VM's place in the order of starts and shutdowns.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Position {
+pub(crate) struct StartPosition {
     pub(crate) project: String,
     pub(crate) order: u32,
     pub(crate) shutdown_timeout: Option<Duration>,
@@ -30,8 +30,8 @@ pub(crate) struct Position {
     delay: Duration,
 }
 
-impl Position {
-    pub(crate) fn of(vm: &Assignment) -> Self {
+impl StartPosition {
+    pub(crate) fn from_assignment(vm: &Assignment) -> Self {
         let spec = vm.spec.as_ref();
         let settings = spec.and_then(|spec| spec.settings().ok()).unwrap_or_default();
         let seconds = |seconds: u32| Duration::from_secs(seconds.into());
@@ -50,71 +50,71 @@ impl Position {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum State {
+enum StartState {
     Starting { since: Instant },
     Waiting { since: Instant },
     Started { at: Instant },
 }
 
 #[derive(Debug)]
-struct Slot {
-    position: Position,
+struct QueueEntry {
+    position: StartPosition,
     /// The power generation at boot. A different one means a user's request, which bypasses the queue.
     power_generation: u64,
-    state: State,
+    state: StartState,
     /// Whether the VM has been allowed to start. If so, its retries do not wait again.
     had_turn: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct StartQueue(Mutex<BTreeMap<MachineId, Slot>>);
+pub(crate) struct StartQueue(Mutex<BTreeMap<MachineId, QueueEntry>>);
 
 impl StartQueue {
     pub(crate) fn new<'a>(vms: impl Iterator<Item = (&'a MachineId, &'a Assignment)>, now: Instant) -> Self {
-        let slot = |vm| Slot {
-            position: Position::of(vm),
+        let slot = |vm| QueueEntry {
+            position: StartPosition::from_assignment(vm),
             power_generation: power_generation(vm),
-            state: State::Starting { since: now },
+            state: StartState::Starting { since: now },
             had_turn: false,
         };
         Self(Mutex::new(vms.map(|(id, vm)| (id.clone(), slot(vm))).collect()))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MachineId, Slot>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MachineId, QueueEntry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Applies a changed assignment.
     pub(crate) fn update(&self, id: &MachineId, vm: &Assignment) {
         if let Some(slot) = self.lock().get_mut(id) {
-            slot.position = Position::of(vm);
+            slot.position = StartPosition::from_assignment(vm);
             slot.had_turn |= slot.power_generation != power_generation(vm);
         }
     }
 
-    pub(crate) fn leave(&self, id: &MachineId) {
+    pub(crate) fn remove(&self, id: &MachineId) {
         self.lock().remove(id);
     }
 
-    pub(crate) fn started(&self, id: &MachineId, at: Instant) {
+    pub(crate) fn mark_started(&self, id: &MachineId, at: Instant) {
         if let Some(slot) = self
             .lock()
             .get_mut(id)
-            .filter(|slot| !matches!(slot.state, State::Started { .. }))
+            .filter(|slot| !matches!(slot.state, StartState::Started { .. }))
         {
-            slot.state = State::Started { at };
+            slot.state = StartState::Started { at };
             slot.had_turn = true;
         }
     }
 
     /// Records that something other than the start order prevents the VM from starting.
-    pub(crate) fn cannot_start(&self, id: &MachineId, now: Instant) {
+    pub(crate) fn mark_unable_to_start(&self, id: &MachineId, now: Instant) {
         if let Some(slot) = self
             .lock()
             .get_mut(id)
-            .filter(|slot| matches!(slot.state, State::Waiting { .. }))
+            .filter(|slot| matches!(slot.state, StartState::Waiting { .. }))
         {
-            slot.state = State::Starting { since: now };
+            slot.state = StartState::Starting { since: now };
         }
     }
 
@@ -122,40 +122,40 @@ impl StartQueue {
     /// it may start, and updates its state accordingly.
     pub(crate) fn blocker(&self, id: &MachineId, now: Instant) -> Option<String> {
         let mut slots = self.lock();
-        let own = slots.get(id).filter(|own| !own.had_turn)?;
-        let ready_since = match own.state {
-            State::Waiting { since } => since,
+        let entry = slots.get(id).filter(|entry| !entry.had_turn)?;
+        let ready_since = match entry.state {
+            StartState::Waiting { since } => since,
             _ => now,
         };
         let earlier = slots
             .values()
-            .filter(|other| other.position.is_before(&own.position));
+            .filter(|other| other.position.is_before(&entry.position));
         // An earlier VM blocks while it is trying to start (for a limited time), while it waits itself, and
         // during its start delay.
         let blocking = earlier.filter(|other| match other.state {
-            State::Starting { since } => now < since.max(ready_since) + BLOCKED_LIMIT,
-            State::Waiting { .. } => true,
-            State::Started { at } => now < at + other.position.delay,
+            StartState::Starting { since } => now < since.max(ready_since) + MAX_BLOCKED_WAIT,
+            StartState::Waiting { .. } => true,
+            StartState::Started { at } => now < at + other.position.delay,
         });
         let blocker = blocking
             .max_by_key(|other| other.position.order)
             .map(|other| other.position.name.clone());
-        let own = slots.get_mut(id)?;
-        own.had_turn = blocker.is_none();
-        own.state = if own.had_turn {
-            State::Starting { since: now }
+        let entry = slots.get_mut(id)?;
+        entry.had_turn = blocker.is_none();
+        entry.state = if entry.had_turn {
+            StartState::Starting { since: now }
         } else {
-            State::Waiting { since: ready_since }
+            StartState::Waiting { since: ready_since }
         };
         blocker
     }
 }
 
 /// The generation of the last power request. Only a newer one starts a guest that has shut itself down.
-pub(crate) fn power_generation(wanted: &Assignment) -> u64 {
-    match wanted.power_generation {
-        0 => wanted.generation,
-        given => given,
+pub(crate) fn power_generation(assignment: &Assignment) -> u64 {
+    match assignment.power_generation {
+        0 => assignment.generation,
+        generation => generation,
     }
 }
 
@@ -185,7 +185,7 @@ pub(crate) mod tests {
 
     /// Returns the second at which each of `db`, `app`, `plain` and `other` starts, given the second at which
     /// it becomes ready.
-    fn starts(able_from: [u64; 4]) -> [u64; 4] {
+    fn start_times(ready_at: [u64; 4]) -> [u64; 4] {
         let vms = [
             vm("a/db", r#""start_order":1,"start_delay_s":600"#),
             vm("a/app", r#""start_order":2,"start_delay_s":10"#),
@@ -198,9 +198,9 @@ pub(crate) mod tests {
         for second in 0..9000 {
             let now = boot + Duration::from_secs(second);
             for (index, (id, _)) in vms.iter().enumerate() {
-                if started[index].is_none() && second >= able_from[index] && queue.blocker(id, now).is_none()
+                if started[index].is_none() && second >= ready_at[index] && queue.blocker(id, now).is_none()
                 {
-                    queue.started(id, now);
+                    queue.mark_started(id, now);
                     started[index] = Some(second);
                 }
             }
@@ -209,17 +209,17 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn delays_hold_up_only_the_same_project() {
-        assert_eq!(starts([0; 4]), [0, 600, 610, 0]);
+    fn start_delay_affects_only_the_same_project() {
+        assert_eq!(start_times([0; 4]), [0, 600, 610, 0]);
     }
 
     #[test]
     fn ha_vms_keep_their_order_when_the_quorum_comes_late() {
-        assert_eq!(starts([7260, 7230, 7200, 0]), [7260, 7860, 7870, 0]);
+        assert_eq!(start_times([7260, 7230, 7200, 0]), [7260, 7860, 7870, 0]);
     }
 
     #[test]
-    fn a_vm_that_cannot_start_holds_up_the_others_for_a_limited_time() {
-        assert_eq!(starts([8000, 0, 0, 0]), [8000, 300, 310, 0]);
+    fn vm_that_cannot_start_blocks_others_for_a_limited_time() {
+        assert_eq!(start_times([8000, 0, 0, 0]), [8000, 300, 310, 0]);
     }
 }

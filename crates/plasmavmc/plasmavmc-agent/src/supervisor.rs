@@ -7,13 +7,13 @@ use plasmavmc_client::agent::Assignment;
 use plasmavmc_hypervisor::MachineId;
 
 use crate::journal::Entry;
-use crate::node::{Node, Parts};
+use crate::node::{Node, NodeComponents};
 use crate::vm::VmTask;
-use crate::vm_table::{Mailbox, Refused};
+use crate::vm_table::{Mailbox, AssignError};
 
 /// Starts the tasks of the journaled VMs, which adopt running guests and start those that should run.
-pub(crate) fn start(parts: Parts, entries: Vec<(MachineId, Entry)>) -> Arc<Node> {
-    let node = Node::new(parts, entries);
+pub(crate) fn start(components: NodeComponents, entries: Vec<(MachineId, Entry)>) -> Arc<Node> {
+    let node = Node::new(components, entries);
     crate::transfer::discard_volume_imports(&node);
     for mailbox in node.vms.recover() {
         spawn(&node, mailbox);
@@ -22,7 +22,7 @@ pub(crate) fn start(parts: Parts, entries: Vec<(MachineId, Entry)>) -> Arc<Node>
 }
 
 /// Accepts an assignment. It is in the journal when this returns.
-pub(crate) fn assign(node: &Arc<Node>, assignment: Assignment) -> Result<(), Refused> {
+pub(crate) fn assign(node: &Arc<Node>, assignment: Assignment) -> Result<(), AssignError> {
     if let Some(mailbox) = node.vms.assign(assignment, &node.observations)? {
         spawn(node, mailbox);
     }

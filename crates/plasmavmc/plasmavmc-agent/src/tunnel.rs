@@ -14,14 +14,14 @@ use crate::node::Node;
 use crate::transfer::export_to_file;
 
 /// Maximum size of a chunk that is sent to the hub.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// How long to wait for the peer to accept a chunk or to close the stream.
-const SILENCE: Duration = Duration::from_secs(120);
+const PEER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Sends chunks to the hub. The second field is the console id.
-struct Out<'a>(mpsc::Sender<ConsoleChunk>, &'a str);
+struct ChunkSender<'a>(mpsc::Sender<ConsoleChunk>, &'a str);
 
-impl Out<'_> {
+impl ChunkSender<'_> {
     async fn send(&self, data: Vec<u8>, error: String) -> Result<(), String> {
         let chunk = ConsoleChunk {
             console_id: self.1.to_owned(),
@@ -29,19 +29,19 @@ impl Out<'_> {
             error,
         };
         self.0
-            .send_timeout(chunk, SILENCE)
+            .send_timeout(chunk, PEER_TIMEOUT)
             .await
             .map_err(|_| "the client is not reading".to_owned())
     }
 
-    /// Sends everything that `from` yields.
-    async fn pour(&self, mut from: impl AsyncRead + Unpin) -> Result<(), String> {
+    /// Sends everything that `reader` yields.
+    async fn send_all(&self, mut reader: impl AsyncRead + Unpin) -> Result<(), String> {
         loop {
-            let mut piece = Vec::with_capacity(PIECE);
-            if from.read_buf(&mut piece).await.map_err(|e| e.to_string())? == 0 {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            if reader.read_buf(&mut chunk).await.map_err(|e| e.to_string())? == 0 {
                 return Ok(());
             }
-            self.send(piece, String::new()).await?;
+            self.send(chunk, String::new()).await?;
         }
     }
 }
@@ -49,59 +49,59 @@ impl Out<'_> {
 /// Serves a tunnel until either side closes it.
 pub(crate) async fn serve(
     node: &Node,
-    out: mpsc::Sender<ConsoleChunk>,
+    outbound: mpsc::Sender<ConsoleChunk>,
     mut inbound: Streaming<ConsoleChunk>,
     open: &OpenConsole,
     tunnel: &Tunnel,
 ) -> Result<(), String> {
-    let out = Out(out, &open.console_id);
+    let outbound = ChunkSender(outbound, &open.console_id);
     let outcome = match tunnel {
-        Tunnel::Screen(_) => screen(node, &open.vm_id, &out, &mut inbound).await,
-        Tunnel::Backup(wanted) => back_up(node, open, wanted, &out, &mut inbound).await,
+        Tunnel::Screen(_) => serve_vnc(node, &open.vm_id, &outbound, &mut inbound).await,
+        Tunnel::Backup(request) => serve_backup(node, open, request, &outbound, &mut inbound).await,
     };
-    if let Err(why) = outcome {
-        out.send(Vec::new(), why).await?;
+    if let Err(reason) = outcome {
+        outbound.send(Vec::new(), reason).await?;
     }
-    drop(out);
+    drop(outbound);
     // Wait for the hub to close the stream, because closing it first would discard the data still in flight.
-    let _ = timeout(SILENCE, drain(&mut inbound, tokio::io::sink())).await;
+    let _ = timeout(PEER_TIMEOUT, copy_inbound(&mut inbound, tokio::io::sink())).await;
     Ok(())
 }
 
-async fn drain(inbound: &mut Streaming<ConsoleChunk>, mut to: impl AsyncWrite + Unpin) {
+async fn copy_inbound(inbound: &mut Streaming<ConsoleChunk>, mut writer: impl AsyncWrite + Unpin) {
     while let Ok(Some(chunk)) = inbound.message().await {
-        if to.write_all(&chunk.data).await.is_err() {
+        if writer.write_all(&chunk.data).await.is_err() {
             return;
         }
     }
 }
 
-async fn screen(
+async fn serve_vnc(
     node: &Node,
     vm_id: &str,
-    out: &Out<'_>,
+    outbound: &ChunkSender<'_>,
     inbound: &mut Streaming<ConsoleChunk>,
 ) -> Result<(), String> {
-    let (from, to) = tokio::io::split(node.screen(vm_id).await?);
+    let (reader, writer) = tokio::io::split(node.open_vnc(vm_id).await?);
     tokio::select! {
-        poured = out.pour(from) => poured,
-        () = drain(inbound, to) => Ok(()),
+        result = outbound.send_all(reader) => result,
+        () = copy_inbound(inbound, writer) => Ok(()),
     }
 }
 
 /// Exports a disk to a file, and sends the file's length as a big-endian `u64`, followed by its contents.
-async fn back_up(
+async fn serve_backup(
     node: &Node,
     open: &OpenConsole,
-    wanted: &Backup,
-    out: &Out<'_>,
+    request: &Backup,
+    outbound: &ChunkSender<'_>,
     inbound: &mut Streaming<ConsoleChunk>,
 ) -> Result<(), String> {
     let file = tokio::select! {
-        file = Box::pin(export_to_file(node, open, wanted)) => file.map_err(|error| chain(&error))?,
-        () = drain(inbound, tokio::io::sink()) => return Ok(()),
+        file = Box::pin(export_to_file(node, open, request)) => file.map_err(|error| chain(&error))?,
+        () = copy_inbound(inbound, tokio::io::sink()) => return Ok(()),
     };
     let length = file.metadata().map_err(|e| e.to_string())?.len();
-    out.send(length.to_be_bytes().into(), String::new()).await?;
-    out.pour(tokio::fs::File::from_std(file)).await
+    outbound.send(length.to_be_bytes().into(), String::new()).await?;
+    outbound.send_all(tokio::fs::File::from_std(file)).await
 }

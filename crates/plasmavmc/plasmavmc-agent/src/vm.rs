@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Submodules implement the details: `power` pauses and resets, `hotplug` attaches volumes, `update` applies
-//! other live changes, and `migration` and `transfer` migrate the VM.
+//! other live changes, and `migration` and `serve_transfer` migrate the VM.
 //!
 //! The task is level-triggered: each step compares the desired state with the actual state and takes the next
 //! action. The agent may crash at any point; [`Hypervisor::adopt`] recovers the actual state.
@@ -48,7 +48,7 @@ use plasmavmc_client::agent::{
     Assignment, Meter, Observed, Power, Restart, StateCause, VmSpec, VmState, Volume,
 };
 use plasmavmc_hypervisor::{
-    Adopted, DiskSpec, Ended, Hardware, Hypervisor, HypervisorError, Machine, MachineId, MachineInfo,
+    AdoptOutcome, DiskSpec, ExitReason, Hardware, Hypervisor, HypervisorError, Machine, MachineId, MachineInfo,
     MachineSpec, RunState, VolumeDisk, cpu_time_ms,
 };
 use tokio::sync::{mpsc, oneshot, watch};
@@ -57,13 +57,13 @@ use tokio::time::Instant;
 use crate::command::{Command, StopOutcome};
 use crate::console::{Console, HISTORY_BYTES};
 use crate::error::VmError;
-use crate::journal::{Progress, Running};
+use crate::journal::{Progress, LiveConfig};
 use crate::net::Attachment;
 use crate::node::Node;
 use crate::shutdown::POWER_BUTTON_INTERVAL;
 use crate::start_order::power_generation;
 use crate::vm_table::Mailbox;
-use crate::volumes::Ready;
+use crate::volumes::ReadyVolume;
 use crate::{disks, hardware};
 use hotplug::Hotplug;
 use power::{CpuAction, GuestStatus};
@@ -73,14 +73,14 @@ pub(crate) use snapshots::CloneRequest;
 /// How often an idle VM is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Shutdown timeout if the assignment sets none.
-const DEFAULT_GRACE: Duration = Duration::from_secs(30);
-const MAX_GRACE: Duration = Duration::from_secs(3600);
+const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_BACK_OFF: Duration = Duration::from_secs(60);
 
 /// How often the usage counters of a running guest are reported.
 const METER_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-const PROCESS_FAILED: &str = "the hypervisor process or its node failed";
+const PROCESS_FAILED_REASON: &str = "the hypervisor process or its node failed";
 
 /// What to do after a step.
 enum Next {
@@ -96,7 +96,7 @@ enum Next {
 
 /// A graceful shutdown in progress.
 #[derive(Debug)]
-struct Stopping {
+struct GracefulShutdown {
     deadline: Instant,
     /// When to press the power button next.
     press_at: Instant,
@@ -113,33 +113,33 @@ pub(crate) struct VmTask {
     /// The epoch and power generation in which the guest stopped by itself, and must stay off.
     guest_off: Option<(u64, u64)>,
     /// Why the last guest crashed, if it did.
-    crashed: Option<&'static str>,
+    crash_reason: Option<&'static str>,
     progress: Progress,
     hotplug: Hotplug,
     snapshots: snapshots::Snapshots,
-    lending: disk_loan::Lending,
+    disk_lease: disk_loan::DiskLeaseState,
     /// Reports the progress of the most recently attempted disk move.
     disk_move: Option<crate::storage::Reporter>,
     /// Whether the VM's replication task has been started.
     is_replicating: bool,
-    presence: presence::Presence,
+    presence: presence::DiskPresence,
     /// The epoch and generation for which disks have been restored from the trash.
-    restored: (u64, u64),
+    trash_restored_for: (u64, u64),
     /// A pending change of CD-ROM media. While it is set, the assignment's generation is not acknowledged, so
     /// that operations wait for the change.
-    cdrom_delay: Option<cdrom::Delay>,
+    cdrom_delay: Option<cdrom::MediaDelay>,
     live_changes: update::LiveChanges,
     guest_link: guest::GuestLink,
     machine: Option<Box<dyn Machine>>,
     /// Whether the hypervisor has been checked for a guest that an earlier task left running.
-    adopted: bool,
-    stopping: Option<Stopping>,
+    is_adopted: bool,
+    stopping: Option<GracefulShutdown>,
     /// Whether the agent has pressed the power button since the guest started, in which case a power-off is
     /// expected.
-    pressed: bool,
+    power_button_pressed: bool,
     /// Set while the node is shutting down: the guest's grace period, and the requesters who wait for it to
     /// stop.
-    hold: Option<(Duration, Vec<oneshot::Sender<StopOutcome>>)>,
+    shutdown_hold: Option<(Duration, Vec<oneshot::Sender<StopOutcome>>)>,
     /// The epoch and error of the last failed migration.
     failed_migration: Option<(u64, String)>,
     stop_outcome: StopOutcome,
@@ -157,7 +157,7 @@ impl VmTask {
             desired,
             commands,
             console,
-            going_down,
+            shutting_down: going_down,
         } = mailbox;
         Self {
             node,
@@ -166,23 +166,23 @@ impl VmTask {
             commands,
             console,
             guest_off: entry.guest_off,
-            crashed: None,
+            crash_reason: None,
             progress: entry.progress,
             hotplug: Hotplug::default(),
             snapshots: snapshots::Snapshots::default(),
-            lending: disk_loan::Lending::default(),
-            presence: presence::Presence::default(),
-            restored: (0, 0),
+            disk_lease: disk_loan::DiskLeaseState::default(),
+            presence: presence::DiskPresence::default(),
+            trash_restored_for: (0, 0),
             disk_move: None,
             is_replicating: false,
             cdrom_delay: None,
             live_changes: Default::default(),
             guest_link: guest::GuestLink::default(),
             machine: None,
-            adopted: false,
+            is_adopted: false,
             stopping: None,
-            pressed: false,
-            hold: going_down.then(|| (Duration::ZERO, Vec::new())),
+            power_button_pressed: false,
+            shutdown_hold: going_down.then(|| (Duration::ZERO, Vec::new())),
             failed_migration: None,
             stop_outcome: StopOutcome::WasOff,
             meter: None,
@@ -195,27 +195,27 @@ impl VmTask {
     pub(crate) async fn run(mut self) {
         let tasks = self.node.tasks.clone();
         loop {
-            let wanted = self.desired.borrow_and_update().clone();
-            self.node.start_queue.update(&self.id, &wanted);
-            let next = self.advance(&wanted).await;
-            self.update_start_queue(&wanted, matches!(next, Ok(Next::Queued)));
-            let wait = match next {
+            let assignment = self.desired.borrow_and_update().clone();
+            self.node.start_queue.update(&self.id, &assignment);
+            let next = self.advance(&assignment).await;
+            self.update_start_queue(&assignment, matches!(next, Ok(Next::Queued)));
+            let wake_at = match next {
                 Ok(Next::Queued) => Instant::now() + start_turn::POLL_INTERVAL,
                 Ok(Next::Again) => continue,
                 Ok(Next::Wait(until)) => self.snapshots.wake_at(until),
                 Ok(Next::Gone) => {
-                    self.forget_guest();
+                    self.remove_guest_records();
                     self.node.blocked_merges.retain(&self.id, &[]);
-                    self.report(&wanted, VmState::Gone, String::new());
+                    self.report(&assignment, VmState::Gone, String::new());
                     if self.node.vms.retire(&self.id, &mut self.desired) {
                         return;
                     }
-                    self.adopted = false;
+                    self.is_adopted = false;
                     continue;
                 }
-                Err(error) => self.record_failure(&wanted, &error),
+                Err(error) => self.record_failure(&assignment, &error),
             };
-            let wait = self.watch_guest(wait).await;
+            let wake_at = self.watch_guest(wake_at).await;
             tokio::select! {
                 changed = self.desired.changed() => {
                     if changed.is_err() {
@@ -225,99 +225,99 @@ impl VmTask {
                     self.failures = 0;
                 }
                 Some(command) = self.commands.recv() => self.handle_command(command).await,
-                () = self.lending.returned() => {}
+                () = self.disk_lease.wait_for_release() => {}
                 () = machine_changed(&mut self.machine) => {}
-                () = tokio::time::sleep_until(wait) => {}
+                () = tokio::time::sleep_until(wake_at) => {}
                 () = tasks.stopping() => return,
             }
         }
     }
 
     /// Compares the assignment with the actual state and takes one step.
-    async fn advance(&mut self, wanted: &Assignment) -> Result<Next, VmError> {
+    async fn advance(&mut self, assignment: &Assignment) -> Result<Next, VmError> {
         if let Some(at) = self.retry_at.filter(|at| *at > Instant::now()) {
             return Ok(Next::Wait(at));
         }
-        let hypervisor = self.hypervisor(wanted)?;
-        if !self.adopted {
-            match self.adopt(wanted, &*hypervisor).await {
-                Err(VmError::Hypervisor(error)) if wanted.delete && error.is_disk_full() => {}
-                adopted => adopted?,
+        let hypervisor = self.hypervisor(assignment)?;
+        if !self.is_adopted {
+            match self.adopt(assignment, &*hypervisor).await {
+                Err(VmError::Hypervisor(error)) if assignment.delete && error.is_disk_full() => {}
+                result => result?,
             }
         }
-        if let Some(next) = Box::pin(self.settle_move(wanted, &*hypervisor)).await? {
+        if let Some(next) = Box::pin(self.resolve_disk_move(assignment, &*hypervisor)).await? {
             return Ok(next);
         }
-        self.settle_layers(wanted).await?;
-        self.settle_loan(wanted).await?;
-        match Box::pin(self.settle_replication(wanted, &*hypervisor)).await {
+        self.cancel_stale_merges(assignment).await?;
+        self.reconcile_disk_lease(assignment).await?;
+        match Box::pin(self.reconcile_replication(assignment, &*hypervisor)).await {
             // A damaged replica must not make the VM undeletable.
-            Err(_) if wanted.delete => {}
-            settled => settled?,
+            Err(_) if assignment.delete => {}
+            replication_result => replication_result?,
         }
-        Box::pin(self.settle_trash(wanted, &*hypervisor)).await?;
-        if wanted.delete {
-            return self.remove(wanted, &*hypervisor).await;
+        Box::pin(self.reconcile_trash(assignment, &*hypervisor)).await?;
+        if assignment.delete {
+            return self.remove(assignment, &*hypervisor).await;
         }
-        if let Some(next) = self.advance_migration(wanted, &*hypervisor).await? {
+        if let Some(next) = self.advance_migration(assignment, &*hypervisor).await? {
             return Ok(next);
         }
-        if wanted.power() == Power::OffForced && self.ceph_outage(wanted).is_some() {
+        if assignment.power() == Power::OffForced && self.ceph_outage(assignment).is_some() {
             // Stop without querying the guest, because QEMU's monitor may be blocked on a disk.
-            return self.stop(wanted).await;
+            return self.stop(assignment).await;
         }
-        self.reap_machine(wanted).await?;
-        self.inspect_disks(wanted, &*hypervisor);
-        if let Some((out, missing)) = wanted.migrate_out.as_ref().zip(self.presence.missing()) {
-            self.failed_migration = Some((out.epoch, missing.clone()));
+        self.reap_machine(assignment).await?;
+        self.inspect_disks(assignment, &*hypervisor);
+        if let Some((migration, missing)) = assignment.migrate_out.as_ref().zip(self.presence.missing()) {
+            self.failed_migration = Some((migration.epoch, missing.clone()));
         }
-        if let Some(next) = Box::pin(self.advance_snapshots(wanted)).await? {
+        if let Some(next) = Box::pin(self.advance_snapshots(assignment)).await? {
             return Ok(next);
         }
         if self.machine.is_none() {
             self.cdrom_delay = None;
             // Acknowledge pending resets before starting, so that a guest that has just booted is not reset.
-            self.save_progress(self.progress.without_guest(wanted))?;
-            if wanted.power() != Power::On || self.hold.is_some() {
-                self.hotplug.clear(wanted);
+            self.save_progress(self.progress.without_guest(assignment))?;
+            if assignment.power() != Power::On || self.shutdown_hold.is_some() {
+                self.hotplug.clear(assignment);
             }
         }
-        if let Some(next) = Box::pin(self.advance_move(wanted, &*hypervisor)).await {
+        if let Some(next) = Box::pin(self.advance_move(assignment, &*hypervisor)).await {
             return Ok(next);
         }
-        let on = wanted.power() == Power::On && self.hold.is_none();
-        if let Some(out) = self.pending_migration(wanted).filter(|out| out.offline) {
-            return self.migrate_out(wanted, out, &*hypervisor).await;
+        let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
+        if let Some(migration) = self.pending_migration(assignment).filter(|migration| migration.offline) {
+            return self.migrate_out(assignment, migration, &*hypervisor).await;
         }
-        match (on, self.machine.is_some()) {
-            (true, true) if self.is_outdated(wanted) => self.stop(wanted).await,
+        match (should_run, self.machine.is_some()) {
+            (true, true) if self.is_outdated(assignment) => self.stop(assignment).await,
             (true, true) => {
-                if let Some(out) = self.pending_migration(wanted) {
-                    return self.migrate_out(wanted, out, &*hypervisor).await;
+                if let Some(migration) = self.pending_migration(assignment) {
+                    return self.migrate_out(assignment, migration, &*hypervisor).await;
                 }
-                self.keep_running(wanted, hypervisor.capabilities().reset_in_place)
+                self.keep_running(assignment, hypervisor.capabilities().reset_in_place)
                     .await
             }
-            (true, false) if self.guest_off == Some((wanted.epoch, power_generation(wanted))) => {
-                self.hotplug.clear(wanted);
-                let reason = match self.crashed {
-                    Some(why) => format!("{why}; the restart policy is `never`"),
+            (true, false) if self.guest_off == Some((assignment.epoch, power_generation(assignment))) => {
+                self.hotplug.clear(assignment);
+                let reason = match self.crash_reason {
+                    Some(crash_reason) => format!("{crash_reason}; the restart policy is `never`"),
                     None => "the guest shut down".to_owned(),
                 };
-                let cause = self.crashed.map_or(StateCause::Other, |_| StateCause::Crashed);
-                Ok(self.stay_stopped(wanted, cause, reason).await)
+                let cause = self.crash_reason.map_or(StateCause::Other, |_| StateCause::Crashed);
+                Ok(self.stay_stopped(assignment, cause, reason).await)
             }
-            (true, false) => self.start(wanted, &*hypervisor).await,
-            (false, true) => self.stop(wanted).await,
+            (true, false) => self.start(assignment, &*hypervisor).await,
+            (false, true) => self.stop(assignment).await,
             (false, false) => {
                 self.node.network.detach(&self.port()).await?;
-                let reason = if self.hold.is_some() {
+                let reason = if self.shutdown_hold.is_some() {
                     "this node is shutting down"
                 } else {
                     ""
                 };
                 let next = self
-                    .stay_stopped(wanted, StateCause::Other, reason.to_owned())
+                    .stay_stopped(assignment, StateCause::Other, reason.to_owned())
                     .await;
                 self.notify_stopped();
                 Ok(next)
@@ -325,31 +325,31 @@ impl VmTask {
         }
     }
 
-    async fn stay_stopped(&mut self, wanted: &Assignment, cause: StateCause, reason: String) -> Next {
+    async fn stay_stopped(&mut self, assignment: &Assignment, cause: StateCause, reason: String) -> Next {
         let reason = self.presence.missing().cloned().unwrap_or(reason);
         // Slow storage must not delay the report of a stop.
-        self.report_cause(wanted, VmState::Stopped, cause, reason.clone());
-        if Box::pin(self.grow_stopped_volumes(wanted)).await {
-            self.report_cause(wanted, VmState::Stopped, cause, reason);
+        self.report_cause(assignment, VmState::Stopped, cause, reason.clone());
+        if Box::pin(self.grow_stopped_volumes(assignment)).await {
+            self.report_cause(assignment, VmState::Stopped, cause, reason);
         }
         self.idle()
     }
 
-    fn hypervisor(&self, wanted: &Assignment) -> Result<Arc<dyn Hypervisor>, VmError> {
-        let name = wanted.spec.as_ref().map_or("", |s| s.hypervisor.as_str());
+    fn hypervisor(&self, assignment: &Assignment) -> Result<Arc<dyn Hypervisor>, VmError> {
+        let name = assignment.spec.as_ref().map_or("", |s| s.hypervisor.as_str());
         Ok(self.node.registry.get(name)?.clone())
     }
 
     /// Whether the running guest booted from an outdated disk configuration.
-    fn is_outdated(&self, wanted: &Assignment) -> bool {
+    fn is_outdated(&self, assignment: &Assignment) -> bool {
         self.machine
             .as_ref()
-            .is_some_and(|machine| machine.info().generation < wanted.boot_generation)
+            .is_some_and(|machine| machine.info().generation < assignment.boot_generation)
     }
 
     /// Keeps the guest off until it is started again explicitly.
-    fn leave_off(&mut self, wanted: &Assignment) -> Result<(), VmError> {
-        self.guest_off = Some((wanted.epoch, power_generation(wanted)));
+    fn leave_off(&mut self, assignment: &Assignment) -> Result<(), VmError> {
+        self.guest_off = Some((assignment.epoch, power_generation(assignment)));
         Ok(self.node.vms.save_guest_off(&self.id, self.guest_off)?)
     }
 
@@ -358,61 +358,61 @@ impl VmTask {
         Next::Wait(Instant::now() + POLL_INTERVAL)
     }
 
-    async fn adopt(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<(), VmError> {
+    async fn adopt(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) -> Result<(), VmError> {
         match hypervisor.adopt(&self.id).await? {
-            Adopted::Running(mut machine) => {
+            AdoptOutcome::Running(mut machine) => {
                 // Cancel any outgoing migration that the previous agent process left behind.
-                if wanted.migrate_in.is_none()
+                if assignment.migrate_in.is_none()
                     && self.progress.handed_over.is_none()
                     && self
                         .progress
                         .incoming
-                        .is_none_or(|incoming| incoming.stood_ms.is_some())
-                    && let Err(error) = machine.stay().await
+                        .is_none_or(|incoming| incoming.paused_ms.is_some())
+                    && let Err(error) = machine.cancel_migration().await
                 {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel an interrupted migration");
                 }
                 tracing::info!(vm = %self.id, pid = machine.info().pid, "adopted a running guest");
-                if let Some(spec) = wanted.spec.as_ref().filter(|_| !wanted.delete) {
+                if let Some(spec) = assignment.spec.as_ref().filter(|_| !assignment.delete) {
                     if self.progress.running.is_none() {
-                        self.save_running(Running::inherited(spec))?;
+                        self.save_running(LiveConfig::inherited(spec))?;
                     }
-                    let ports = self.ports(wanted)?;
+                    let ports = self.ports(assignment)?;
                     self.node.network.attach_all(&ports, true).await?;
                 }
                 self.open_console(&*machine).await;
                 self.machine = Some(machine);
             }
-            Adopted::Ended {
-                ended,
+            AdoptOutcome::Ended {
+                reason: ended,
                 epoch,
                 generation,
             } => {
-                self.crashed =
-                    matches!(ended, Ended::Crashed | Ended::HostRebooted).then_some(PROCESS_FAILED);
-                let asked_again = epoch != wanted.epoch || generation < power_generation(wanted);
-                if self.crashed.is_some() && !asked_again && restart(wanted) == Restart::Never {
-                    self.leave_off(wanted)?;
+                self.crash_reason =
+                    matches!(ended, ExitReason::Crashed | ExitReason::HostRebooted).then_some(PROCESS_FAILED_REASON);
+                let has_newer_request = epoch != assignment.epoch || generation < power_generation(assignment);
+                if self.crash_reason.is_some() && !has_newer_request && restart_policy(assignment) == Restart::Never {
+                    self.leave_off(assignment)?;
                 }
                 tracing::info!(vm = %self.id, ?ended, "found an exited guest");
                 // Otherwise the next guest would inherit this one's traffic counters and be billed twice.
                 self.node.network.detach(&self.port()).await?;
             }
-            Adopted::Absent => {}
+            AdoptOutcome::Absent => {}
         }
-        self.adopted = true;
+        self.is_adopted = true;
         Ok(())
     }
 
     /// Cleans up after a guest that has exited or belongs to an older epoch.
-    async fn reap_machine(&mut self, wanted: &Assignment) -> Result<(), VmError> {
+    async fn reap_machine(&mut self, assignment: &Assignment) -> Result<(), VmError> {
         let port = self.port();
-        let outdated = self.is_outdated(wanted);
+        let outdated = self.is_outdated(assignment);
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
         let state = machine.status().await?;
-        let stale = machine.info().epoch != wanted.epoch;
+        let stale = machine.info().epoch != assignment.epoch;
         let crash = state.crash_reason();
         if !stale && crash.is_none() && matches!(state, RunState::Running | RunState::Paused(_)) {
             if let Err(error) = machine.trim_logs() {
@@ -423,70 +423,70 @@ impl VmTask {
         self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
         let ended = machine.end().await?;
         self.machine = None;
-        let pressed = std::mem::take(&mut self.pressed);
+        let was_button_pressed = std::mem::take(&mut self.power_button_pressed);
         self.stopping = None;
-        self.stop_outcome = if ended == Ended::Forced {
+        self.stop_outcome = if ended == ExitReason::Forced {
             StopOutcome::Forced
         } else {
-            StopOutcome::SwitchedOff
+            StopOutcome::PoweredOff
         };
         tracing::info!(vm = %self.id, ?ended, stale, crash, "the guest exited");
         self.node.network.detach(&self.port()).await?;
-        self.crashed = (ended == Ended::Crashed).then(|| crash.unwrap_or(PROCESS_FAILED));
-        let should_run = wanted.power() == Power::On && self.hold.is_none();
-        match (ended, restart(wanted)) {
+        self.crash_reason = (ended == ExitReason::Crashed).then(|| crash.unwrap_or(PROCESS_FAILED_REASON));
+        let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
+        match (ended, restart_policy(assignment)) {
             _ if stale || outdated => Ok(()),
-            (Ended::PoweredOff, _) if pressed => Ok(()),
-            (Ended::PoweredOff, Restart::OnFailure | Restart::Never) | (Ended::Crashed, Restart::Never) => {
-                self.leave_off(wanted)
+            (ExitReason::PoweredOff, _) if was_button_pressed => Ok(()),
+            (ExitReason::PoweredOff, Restart::OnFailure | Restart::Never) | (ExitReason::Crashed, Restart::Never) => {
+                self.leave_off(assignment)
             }
-            (Ended::PoweredOff, Restart::Always) if should_run => Err(VmError::SwitchedOff),
-            (Ended::Crashed, _) if should_run => Err(crash.map_or(VmError::Vanished, VmError::Crashed)),
+            (ExitReason::PoweredOff, Restart::Always) if should_run => Err(VmError::GuestPoweredOff),
+            (ExitReason::Crashed, _) if should_run => Err(crash.map_or(VmError::ProcessExited, VmError::Crashed)),
             _ => Ok(()),
         }
     }
 
-    async fn keep_running(&mut self, wanted: &Assignment, in_place: bool) -> Result<Next, VmError> {
+    async fn keep_running(&mut self, assignment: &Assignment, reset_in_place: bool) -> Result<Next, VmError> {
         self.stopping = None;
         if self.meter.is_none_or(|(_, at)| at.elapsed() >= METER_INTERVAL) {
-            self.note_meter();
+            self.update_meter();
         }
-        if let Some(spec) = &wanted.spec {
+        if let Some(spec) = &assignment.spec {
             self.node
                 .network
-                .regroup(&self.port(), &spec.security_groups)
+                .set_security_groups(&self.port(), &spec.security_groups)
                 .await?;
         }
-        self.confirm_rbd_volumes(wanted).await?;
-        self.reset_when_due(wanted, in_place).await?;
-        self.apply_live_changes(wanted).await?;
+        self.confirm_rbd_volumes(assignment).await?;
+        self.reset_when_due(assignment, reset_in_place).await?;
+        self.apply_live_changes(assignment).await?;
         let Some(machine) = self.machine.as_mut() else {
             return Ok(Next::Again);
         };
-        let soon = match machine.status().await? {
+        let recheck_after = match machine.status().await? {
             RunState::PoweredOff | RunState::Gone => None,
-            _ if self.cdrom_delay.is_none() && self.hotplug.is_settled_on_rbd(wanted) => None,
+            _ if self.cdrom_delay.is_none() && self.hotplug.is_settled_on_rbd(assignment) => None,
             RunState::Running | RunState::Paused(_) => {
-                if let Some(spec) = &wanted.spec {
+                if let Some(spec) = &assignment.spec {
                     self.cdrom_delay = cdrom::reconcile(&self.node, &mut **machine, spec).await;
                 }
-                self.hotplug.reconcile(&self.node, &mut **machine, wanted).await?
+                self.hotplug.reconcile(&self.node, &mut **machine, assignment).await?
             }
         };
         let state = machine.status().await?;
-        match power::cpu_action(wanted.paused, state, self.progress.paused_by_agent) {
+        match power::cpu_action(assignment.paused, state, self.progress.paused_by_agent) {
             CpuAction::Report(GuestStatus::Ended) => return Ok(Next::Again),
-            CpuAction::Report(GuestStatus::Here { paused, reason }) => {
+            CpuAction::Report(GuestStatus::Alive { paused, reason }) => {
                 // Keep the crash reason while the guest is paused. Otherwise nothing would show that it was
                 // restarted and lost its memory.
-                self.crashed = self.crashed.filter(|_| paused);
-                let restarted = self.crashed.map(|why| format!("{why}; the guest was restarted"));
-                let reason = self.ceph_outage(wanted).or(restarted).unwrap_or(reason);
-                self.report_guest(wanted, VmState::Running, paused, reason);
+                self.crash_reason = self.crash_reason.filter(|_| paused);
+                let restart_reason = self.crash_reason.map(|crash_reason| format!("{crash_reason}; the guest was restarted"));
+                let reason = self.ceph_outage(assignment).or(restart_reason).unwrap_or(reason);
+                self.report_guest(assignment, VmState::Running, paused, reason);
             }
             CpuAction::Retry => {
                 machine.resume().await?;
-                self.report(wanted, VmState::Running, power::disk_error());
+                self.report(assignment, VmState::Running, power::disk_error());
             }
             CpuAction::Pause => {
                 self.save_paused(true)?;
@@ -505,27 +505,27 @@ impl VmTask {
                 return Ok(Next::Again);
             }
         }
-        if matches!(self.cdrom_delay, Some(cdrom::Delay::Downloading)) {
+        if matches!(self.cdrom_delay, Some(cdrom::MediaDelay::Downloading)) {
             return Ok(Next::Wait(Instant::now()));
         }
         let idle = self.idle();
-        Ok(soon.map_or(idle, |soon| Next::Wait(Instant::now() + soon)))
+        Ok(recheck_after.map_or(idle, |recheck_after| Next::Wait(Instant::now() + recheck_after)))
     }
 
     /// Resets the guest if a reset is pending.
-    async fn reset_when_due(&mut self, wanted: &Assignment, in_place: bool) -> Result<(), VmError> {
+    async fn reset_when_due(&mut self, assignment: &Assignment, reset_in_place: bool) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
-        let Some(begun) = self.progress.begin_reset(wanted, machine.info().pid, in_place) else {
+        let Some(progress) = self.progress.begin_reset(assignment, machine.info().pid, reset_in_place) else {
             return Ok(());
         };
-        self.save_progress(begun)?;
+        self.save_progress(progress)?;
         if let Some(machine) = self.machine.as_mut() {
-            power::reset(&self.progress, &mut **machine, in_place).await?;
+            power::reset(&self.progress, &mut **machine, reset_in_place).await?;
         }
-        tracing::info!(vm = %self.id, resets = wanted.resets, "the guest was reset");
-        self.save_progress(self.progress.reset_done(wanted))
+        tracing::info!(vm = %self.id, resets = assignment.resets, "the guest was reset");
+        self.save_progress(self.progress.reset_done(assignment))
     }
 
     fn save_paused(&mut self, paused_by_agent: bool) -> Result<(), VmError> {
@@ -544,35 +544,35 @@ impl VmTask {
         Ok(())
     }
 
-    async fn start(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, VmError> {
-        let spec = wanted
+    async fn start(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, VmError> {
+        let spec = assignment
             .spec
             .as_ref()
             .ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         self.stop_reclaiming(Duration::ZERO).await?;
         self.node.fail_points.reach("agent.start.journaled").await;
-        if let Some(next) = self.wait_for_disks(wanted) {
+        if let Some(next) = self.wait_for_disks(assignment) {
             return Ok(next);
         }
         if spec.movable {
-            self.node.may_start_movable(&self.id)?;
+            self.node.check_fencing_allows_start(&self.id)?;
         }
-        if self.must_wait(wanted) {
+        if self.must_wait(assignment) {
             return Ok(Next::Queued);
         }
-        self.report(wanted, VmState::Preparing, String::new());
-        let ports = self.ports(wanted)?;
+        self.report(assignment, VmState::Preparing, String::new());
+        let ports = self.ports(assignment)?;
         let node = self.node.clone();
-        let fetched = async {
+        let prepare_disks = async {
             Ok((
                 hardware::fetch_media(&node, spec).await?,
                 disks::rescue_disk(&node, spec).await?,
                 disks::root_disk(&node, spec).await?,
             ))
         };
-        let (media, rescue, (disk, boot)) = tokio::select! {
-            root = fetched => match root {
-                Ok(root) => root,
+        let (media, rescue, (disk, boot_volume)) = tokio::select! {
+            prepared = prepare_disks => match prepared {
+                Ok(prepared) => prepared,
                 Err(error) => {
                     if let Some(volume) = &spec.boot_volume {
                         self.hotplug.record_failure(volume, &error);
@@ -590,40 +590,40 @@ impl VmTask {
         self.node.fail_points.reach("agent.start.image").await;
         if spec.movable {
             // Check again: the download may have taken minutes.
-            self.node.may_start_movable(&self.id)?;
+            self.node.check_fencing_allows_start(&self.id)?;
         }
-        self.inspect_disks(wanted, hypervisor);
-        if let Some(next) = self.wait_for_disks(wanted) {
+        self.inspect_disks(assignment, hypervisor);
+        if let Some(next) = self.wait_for_disks(assignment) {
             return Ok(next);
         }
-        let volumes = self.ready_volumes(&spec.volumes).await?;
+        let volumes = self.prepare_volumes(&spec.volumes).await?;
         let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
         self.node.fail_points.reach("agent.start.network").await;
-        self.report(wanted, VmState::Starting, String::new());
+        self.report(assignment, VmState::Starting, String::new());
         let all_disks = (
             disk,
-            boot.as_ref().map(|ready| ready.disk.clone()),
+            boot_volume.as_ref().map(|ready| ready.disk.clone()),
             volumes.iter().map(|ready| ready.disk.clone()).collect(),
         );
         let machine_spec = MachineSpec {
             rescue,
             hardware: Hardware {
                 nics,
-                ..hardware::of(spec, &media)?
+                ..hardware::from_spec(spec, &media)?
             },
             ..machine_spec(
-                (&self.id, wanted, spec),
+                (&self.id, assignment, spec),
                 all_disks,
                 attachment,
                 hypervisor.accelerator().kind,
             )
         };
         self.hotplug.invalidate();
-        self.save_running(Running::started(spec))?;
-        let started = hypervisor.start(&machine_spec).await;
+        self.save_running(LiveConfig::started(spec))?;
+        let start_result = hypervisor.start(&machine_spec).await;
         // Release the volume locks, which the guest holds by now.
-        drop((boot, volumes));
-        match started {
+        drop((boot_volume, volumes));
+        match start_result {
             Ok(machine) => {
                 self.node.fail_points.reach("agent.start.started").await;
                 self.open_console(&*machine).await;
@@ -632,7 +632,7 @@ impl VmTask {
             }
             Err(error) => {
                 // The start may have found a guest left by an earlier task.
-                self.adopted = false;
+                self.is_adopted = false;
                 if !matches!(error, HypervisorError::AlreadyRunning(_))
                     && let Err(error) = self.node.network.detach(&self.port()).await
                 {
@@ -644,11 +644,11 @@ impl VmTask {
     }
 
     /// Claims the volumes of a guest that is about to start.
-    async fn ready_volumes(&mut self, wanted: &[Volume]) -> Result<Vec<Ready>, VmError> {
-        let mut ready = Vec::with_capacity(wanted.len());
-        for volume in wanted {
-            match disks::volume_ready(&self.node, volume).await {
-                Ok(one) => ready.push(one),
+    async fn prepare_volumes(&mut self, volumes: &[Volume]) -> Result<Vec<ReadyVolume>, VmError> {
+        let mut ready = Vec::with_capacity(volumes.len());
+        for volume in volumes {
+            match disks::prepare_volume(&self.node, volume).await {
+                Ok(prepared) => ready.push(prepared),
                 Err(error) => {
                     self.hotplug.record_failure(volume, &error);
                     return Err(error);
@@ -659,43 +659,43 @@ impl VmTask {
     }
 
     /// Presses the power button repeatedly until the deadline, then kills the guest.
-    async fn stop(&mut self, wanted: &Assignment) -> Result<Next, VmError> {
+    async fn stop(&mut self, assignment: &Assignment) -> Result<Next, VmError> {
         let port = self.port();
         let Some(machine) = self.machine.as_mut() else {
             return Ok(Next::Again);
         };
         let now = Instant::now();
-        let grace = match (&self.hold, wanted.power(), wanted.graceful_stop_timeout_s) {
+        let grace = match (&self.shutdown_hold, assignment.power(), assignment.graceful_stop_timeout_s) {
             (Some((grace, _)), _, _) => *grace,
             (None, Power::OffForced, _) => Duration::ZERO,
-            (None, _, 0) => DEFAULT_GRACE,
-            (None, _, s) => Duration::from_secs(s.into()),
+            (None, _, 0) => DEFAULT_SHUTDOWN_TIMEOUT,
+            (None, _, seconds) => Duration::from_secs(seconds.into()),
         };
-        let latest = now + grace.min(MAX_GRACE);
-        let stopping = self.stopping.get_or_insert(Stopping {
-            deadline: latest,
+        let deadline = now + grace.min(MAX_SHUTDOWN_TIMEOUT);
+        let stopping = self.stopping.get_or_insert(GracefulShutdown {
+            deadline: deadline,
             press_at: now,
         });
         // A later request can only shorten the timeout.
-        stopping.deadline = stopping.deadline.min(latest);
+        stopping.deadline = stopping.deadline.min(deadline);
         if now >= stopping.deadline {
             self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
             let ended = machine.end().await?;
             tracing::info!(vm = %self.id, ?ended, "killed a guest at its shutdown deadline");
-            self.stop_outcome = if ended == Ended::Forced {
+            self.stop_outcome = if ended == ExitReason::Forced {
                 StopOutcome::Forced
             } else {
-                StopOutcome::SwitchedOff
+                StopOutcome::PoweredOff
             };
             self.machine = None;
             self.stopping = None;
-            self.pressed = false;
+            self.power_button_pressed = false;
             self.node.network.detach(&port).await?;
             return Ok(Next::Again);
         }
         if now >= stopping.press_at {
             stopping.press_at = now + POWER_BUTTON_INTERVAL;
-            self.pressed = true;
+            self.power_button_pressed = true;
             // A paused guest cannot react to the button.
             if self.progress.paused_by_agent && matches!(machine.status().await?, RunState::Paused(_)) {
                 machine.resume().await?;
@@ -703,20 +703,20 @@ impl VmTask {
             machine.press_power_button().await?;
         }
         let wait = stopping.deadline.min(stopping.press_at);
-        self.report(wanted, VmState::Stopping, String::new());
+        self.report(assignment, VmState::Stopping, String::new());
         Ok(Next::Wait(wait))
     }
 
-    async fn remove(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, VmError> {
-        self.note_meter();
-        self.report(wanted, VmState::Stopping, "being deleted".to_owned());
+    async fn remove(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, VmError> {
+        self.update_meter();
+        self.report(assignment, VmState::Stopping, "being deleted".to_owned());
         if let Some(mut machine) = self.machine.take() {
             machine.end().await?;
         }
         self.node.fail_points.reach("agent.delete.ended").await;
-        let disposal = retire::disposal(wanted, &self.progress);
+        let disposal = retire::disposal(assignment, &self.progress);
         if disposal == crate::trash::Disposal::Destroy {
-            Box::pin(self.release_snapshots(wanted)).await;
+            Box::pin(self.release_snapshots(assignment)).await;
         }
         self.retire_directory(hypervisor, disposal).await?;
         self.node.fail_points.reach("agent.delete.files").await;
@@ -732,34 +732,34 @@ impl VmTask {
 
     async fn handle_command(&mut self, command: Command) {
         if matches!(command, Command::Clone { .. } | Command::Copy { .. }) {
-            Box::pin(self.end_background_loan()).await;
+            Box::pin(self.revoke_background_lease()).await;
         }
         match command {
             // Dropping the reply channel makes the requester retry.
             Command::Clone { .. } | Command::Copy { .. } if self.progress.held_move.is_some() => {}
             Command::Lease(command) if self.progress.held_move.is_some() => command.defer(),
-            Command::Hold { grace, done } => match &mut self.hold {
-                Some((shorter, waiting)) => {
-                    *shorter = grace.min(*shorter);
-                    waiting.push(done);
+            Command::Hold { grace, done } => match &mut self.shutdown_hold {
+                Some((current_grace, waiters)) => {
+                    *current_grace = grace.min(*current_grace);
+                    waiters.push(done);
                 }
                 None => {
                     self.stop_outcome = StopOutcome::WasOff;
                     self.retry_at = None;
-                    self.hold = Some((grace, vec![done]));
+                    self.shutdown_hold = Some((grace, vec![done]));
                 }
             },
-            Command::Clone { request, done } => Box::pin(self.give_clone(&request, done)).await,
+            Command::Clone { request, done } => Box::pin(self.handle_clone_request(&request, done)).await,
             Command::Copy { source, to, done } => {
                 self.yield_disks().await;
                 let result = match self.machine.as_mut() {
-                    None if self.adopted => Ok(false),
+                    None if self.is_adopted => Ok(false),
                     None => Err("the agent is still inspecting the VM; try again".to_owned()),
                     Some(machine) => self.hotplug.begin_copy(&mut **machine, &source, &to).await,
                 };
                 match result {
                     // The reply is sent when the copy completes.
-                    Ok(true) => self.hotplug.note_copy(source, done),
+                    Ok(true) => self.hotplug.register_copy(source, done),
                     // The requester may have gone away.
                     other => drop(done.send(other)),
                 }
@@ -783,8 +783,8 @@ impl VmTask {
     }
 
     fn notify_stopped(&mut self) {
-        if let Some((_, waiting)) = &mut self.hold {
-            for done in waiting.drain(..) {
+        if let Some((_, waiters)) = &mut self.shutdown_hold {
+            for done in waiters.drain(..) {
                 let _ = done.send(self.stop_outcome);
             }
         }
@@ -799,52 +799,52 @@ impl VmTask {
     }
 
     /// Reports a failed step, and returns the time of the next attempt, with exponential back-off.
-    fn record_failure(&mut self, wanted: &Assignment, error: &VmError) -> Instant {
+    fn record_failure(&mut self, assignment: &Assignment, error: &VmError) -> Instant {
         let reason = match error {
             VmError::Hypervisor(error) if error.is_disk_full() => {
                 format!("the disk of this node is full ({})", chain(error))
             }
             VmError::Hypervisor(HypervisorError::Timeout { .. }) => {
-                self.ceph_outage(wanted).unwrap_or_else(|| chain(error))
+                self.ceph_outage(assignment).unwrap_or_else(|| chain(error))
             }
             other => chain(other),
         };
         tracing::warn!(vm = %self.id, reason, "reconciliation failed; retrying");
-        self.report(wanted, VmState::Failed, reason);
+        self.report(assignment, VmState::Failed, reason);
         let back_off = Duration::from_secs(1 << self.failures.min(6)).min(MAX_BACK_OFF);
         self.failures += 1;
-        let at = Instant::now() + back_off;
-        self.retry_at = Some(at);
-        at
+        let retry_at = Instant::now() + back_off;
+        self.retry_at = Some(retry_at);
+        retry_at
     }
 
-    fn report(&self, wanted: &Assignment, state: VmState, reason: String) {
-        self.report_guest(wanted, state, false, reason);
+    fn report(&self, assignment: &Assignment, state: VmState, reason: String) {
+        self.report_guest(assignment, state, false, reason);
     }
 
-    fn report_cause(&self, wanted: &Assignment, state: VmState, cause: StateCause, reason: String) {
-        let mut seen = self.observed(wanted, state, false, reason);
-        seen.set_cause(cause);
-        self.node.observations.put(&self.id, seen);
+    fn report_cause(&self, assignment: &Assignment, state: VmState, cause: StateCause, reason: String) {
+        let mut observation = self.build_observation(assignment, state, false, reason);
+        observation.set_cause(cause);
+        self.node.observations.put(&self.id, observation);
     }
 
-    fn report_guest(&self, wanted: &Assignment, state: VmState, paused: bool, reason: String) {
-        let seen = self.observed(wanted, state, paused, reason);
-        self.node.observations.put(&self.id, seen);
+    fn report_guest(&self, assignment: &Assignment, state: VmState, paused: bool, reason: String) {
+        let observation = self.build_observation(assignment, state, paused, reason);
+        self.node.observations.put(&self.id, observation);
     }
 
-    fn observed(&self, wanted: &Assignment, state: VmState, paused: bool, reason: String) -> Observed {
+    fn build_observation(&self, assignment: &Assignment, state: VmState, paused: bool, reason: String) -> Observed {
         let info = self.machine.as_ref().map(|m| m.info());
         let delay = self
             .cdrom_delay
             .as_ref()
             .filter(|_| state == VmState::Running && reason.is_empty());
-        let reason = delay.map_or(reason, cdrom::Delay::reason);
-        let (volumes, volumes_known) = self.hotplug.report(wanted);
+        let reason = delay.map_or(reason, cdrom::MediaDelay::reason);
+        let (volumes, volumes_known) = self.hotplug.report(assignment);
         Observed {
             vm_id: self.id.to_string(),
-            epoch: wanted.epoch,
-            observed_generation: wanted.generation.saturating_sub(delay.is_some().into()),
+            epoch: assignment.epoch,
+            observed_generation: assignment.generation.saturating_sub(delay.is_some().into()),
             seq: 0,
             state: state.into(),
             reason: self.guest_link.reason(state, reason),
@@ -856,16 +856,16 @@ impl VmTask {
             resets: self.progress.resets,
             volumes,
             volumes_known,
-            passage: self.passage(wanted),
-            platform: self.machine.as_deref().and_then(crate::host::running),
-            snapshots: self.snapshots.report(wanted),
-            disks: self.presence.report(wanted),
+            passage: self.migration_progress(assignment),
+            platform: self.machine.as_deref().and_then(crate::host::running_platform),
+            snapshots: self.snapshots.report(assignment),
+            disks: self.presence.report(assignment),
             running: self.running_config(),
             meter: self.meter.map(|(meter, _)| meter),
         }
     }
 
-    fn note_meter(&mut self) {
+    fn update_meter(&mut self) {
         if let Some(machine) = &self.machine {
             self.meter = read_meter(&self.node, &self.port(), machine.info()).or(self.meter);
         }
@@ -887,15 +887,15 @@ fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Mete
 /// Builds the hypervisor's specification from the root disk, the boot volume that backs it (if any) and the
 /// other volumes.
 fn machine_spec(
-    (id, wanted, spec): (&MachineId, &Assignment, &VmSpec),
+    (id, assignment, spec): (&MachineId, &Assignment, &VmSpec),
     (disk, boot_volume, volumes): (DiskSpec, Option<VolumeDisk>, Vec<VolumeDisk>),
     attachment: Attachment,
     accelerator: plasmavmc_hypervisor::AcceleratorKind,
 ) -> MachineSpec {
     MachineSpec {
         id: id.clone(),
-        epoch: wanted.epoch,
-        generation: wanted.generation,
+        epoch: assignment.epoch,
+        generation: assignment.generation,
         name: spec.name.clone(),
         vcpus: spec.vcpus,
         memory_mib: spec.memory_bytes >> 20,
@@ -915,8 +915,8 @@ fn machine_spec(
     }
 }
 
-fn restart(wanted: &Assignment) -> Restart {
-    wanted.spec.as_ref().map(VmSpec::restart).unwrap_or_default()
+fn restart_policy(assignment: &Assignment) -> Restart {
+    assignment.spec.as_ref().map(VmSpec::restart).unwrap_or_default()
 }
 
 async fn machine_changed(machine: &mut Option<Box<dyn Machine>>) {

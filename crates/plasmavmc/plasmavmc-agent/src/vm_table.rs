@@ -23,13 +23,13 @@ use crate::shutdown::{self, Outcomes, ShutdownLimits};
 /// Maximum number of VMs on one node.
 const MAX_VMS: usize = 4096;
 /// Capacity of a VM task's command queue.
-const MAX_COMMANDS: usize = 8;
+const COMMAND_QUEUE_CAPACITY: usize = 8;
 /// Timeout for a VM's task to accept a command and reply to it.
-const COMMAND_LIMIT: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why an assignment was rejected.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refused {
+pub(crate) enum AssignError {
     #[error("invalid VM id `{0}`")]
     Id(String),
     #[error("epoch {offered} is lower than {highest}, the highest that this node has seen")]
@@ -44,7 +44,7 @@ pub(crate) enum Refused {
 
 /// The sending ends of a VM task's channels.
 #[derive(Debug)]
-struct Handle {
+struct VmHandle {
     desired: watch::Sender<Assignment>,
     commands: mpsc::Sender<Command>,
     console: Console,
@@ -53,11 +53,11 @@ struct Handle {
 #[derive(Debug, Default)]
 struct State {
     entries: BTreeMap<MachineId, Entry>,
-    handles: BTreeMap<MachineId, Handle>,
+    handles: BTreeMap<MachineId, VmHandle>,
     /// When the control plane last assigned each VM, on the guard's clock. Not journaled.
     assigned_ms: BTreeMap<MachineId, u64>,
     /// Set while the node shuts down. No guest may start then, because it would outlive the agent.
-    going_down: bool,
+    shutting_down: bool,
 }
 
 /// The receiving ends of a VM's channels. The caller must start a task with them.
@@ -69,17 +69,17 @@ pub(crate) struct Mailbox {
     pub(crate) commands: mpsc::Receiver<Command>,
     pub(crate) console: Console,
     /// The node is shutting down: the task must not start a guest.
-    pub(crate) going_down: bool,
+    pub(crate) shutting_down: bool,
 }
 
 impl State {
     fn open_mailbox(&mut self, id: MachineId, assignment: Assignment, entry: Entry) -> Mailbox {
-        let (assign, desired) = watch::channel(assignment);
-        let (send, commands) = mpsc::channel(MAX_COMMANDS);
+        let (desired_tx, desired) = watch::channel(assignment);
+        let (commands_tx, commands) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let console = Console::default();
-        let handle = Handle {
-            desired: assign,
-            commands: send,
+        let handle = VmHandle {
+            desired: desired_tx,
+            commands: commands_tx,
             console: console.clone(),
         };
         self.handles.insert(id.clone(), handle);
@@ -89,7 +89,7 @@ impl State {
             desired,
             commands,
             console,
-            going_down: self.going_down,
+            shutting_down: self.shutting_down,
         }
     }
 }
@@ -98,31 +98,31 @@ impl State {
 #[derive(Debug)]
 pub(crate) struct VmTable {
     journal: Journal,
-    owned: Mutex<State>,
+    state: Mutex<State>,
 }
 
 impl VmTable {
     pub(crate) fn new(journal: Journal, entries: Vec<(MachineId, Entry)>) -> Self {
-        let owned = State {
+        let state = State {
             entries: entries.into_iter().collect(),
             ..State::default()
         };
         Self {
             journal,
-            owned: Mutex::new(owned),
+            state: Mutex::new(state),
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.owned.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens a mailbox for every journaled VM. Called once, at startup.
     pub(crate) fn recover(&self) -> Vec<Mailbox> {
-        let mut owned = self.lock();
-        let present = owned.entries.clone().into_iter().filter(|(_, entry)| !entry.gone);
-        present
-            .filter_map(|(id, entry)| Some(owned.open_mailbox(id, entry.assignment.clone()?, entry)))
+        let mut state = self.lock();
+        let live_entries = state.entries.clone().into_iter().filter(|(_, entry)| !entry.gone);
+        live_entries
+            .filter_map(|(id, entry)| Some(state.open_mailbox(id, entry.assignment.clone()?, entry)))
             .collect()
     }
 
@@ -133,20 +133,20 @@ impl VmTable {
         &self,
         assignment: Assignment,
         observations: &Observations,
-    ) -> Result<Option<Mailbox>, Refused> {
+    ) -> Result<Option<Mailbox>, AssignError> {
         let id = MachineId::try_from(assignment.vm_id.clone())
-            .map_err(|_| Refused::Id(assignment.vm_id.clone()))?;
-        let mut owned = self.lock();
-        let known = owned.entries.get(&id).cloned();
-        let removed = !assignment.delete
-            && known
+            .map_err(|_| AssignError::Id(assignment.vm_id.clone()))?;
+        let mut state = self.lock();
+        let existing = state.entries.get(&id).cloned();
+        let already_removed = !assignment.delete
+            && existing
                 .as_ref()
                 .is_some_and(|e| e.gone && assignment.epoch <= e.highest_epoch);
-        if removed {
+        if already_removed {
             // The control plane was restored from a backup that predates the VM's removal. Recreating the VM
             // with an empty disk would hide the data loss, or would run alongside the real VM on the node
             // that it migrated to.
-            let gone = Observed {
+            let gone_report = Observed {
                 vm_id: assignment.vm_id.clone(),
                 epoch: assignment.epoch,
                 observed_generation: assignment.generation,
@@ -154,43 +154,43 @@ impl VmTable {
                 reason: "it was deleted or migrated after the restored backup was taken".to_owned(),
                 ..Observed::default()
             };
-            observations.put(&id, gone);
+            observations.put(&id, gone_report);
         }
-        if let Some(highest) = known
+        if let Some(highest) = existing
             .as_ref()
             .map(|e| e.highest_epoch)
             .filter(|h| *h > assignment.epoch)
         {
-            return Err(Refused::Epoch {
+            return Err(AssignError::Epoch {
                 offered: assignment.epoch,
                 highest,
             });
         }
-        if removed {
-            return Err(Refused::Removed);
+        if already_removed {
+            return Err(AssignError::Removed);
         }
-        if known.is_none() && owned.entries.values().filter(|e| !e.gone).count() >= MAX_VMS {
-            return Err(Refused::Full);
+        if existing.is_none() && state.entries.values().filter(|e| !e.gone).count() >= MAX_VMS {
+            return Err(AssignError::Full);
         }
         let entry = Entry {
             highest_epoch: assignment.epoch,
             assignment: Some(assignment.clone()),
-            guest_off: known.as_ref().and_then(|e| e.guest_off),
+            guest_off: existing.as_ref().and_then(|e| e.guest_off),
             gone: false,
-            progress: known.as_ref().map(|e| e.progress.clone()).unwrap_or_default(),
+            progress: existing.as_ref().map(|e| e.progress.clone()).unwrap_or_default(),
         };
-        if known.as_ref() != Some(&entry) {
+        if existing.as_ref() != Some(&entry) {
             match self.journal.put(&id, &entry) {
                 // A deletion must work on a full disk, because it frees space. If the agent crashes before
                 // the deletion is done, the control plane sends it again.
                 Err(error) if assignment.delete && error.is_disk_full() => {}
-                journaled => journaled?,
+                result => result?,
             }
         }
-        owned.entries.insert(id.clone(), entry.clone());
-        owned.assigned_ms.insert(id.clone(), fencing::boot_ms());
-        let Some(handle) = owned.handles.get(&id) else {
-            return Ok(Some(owned.open_mailbox(id, assignment, entry)));
+        state.entries.insert(id.clone(), entry.clone());
+        state.assigned_ms.insert(id.clone(), fencing::boot_ms());
+        let Some(handle) = state.handles.get(&id) else {
+            return Ok(Some(state.open_mailbox(id, assignment, entry)));
         };
         handle.desired.send_if_modified(|current| {
             let differs = *current != assignment;
@@ -205,8 +205,8 @@ impl VmTable {
         self.lock().assigned_ms.get(id).copied()
     }
 
-    pub(crate) fn is_going_down(&self) -> bool {
-        self.lock().going_down
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.lock().shutting_down
     }
 
     /// The name of the VM's network port.
@@ -224,14 +224,14 @@ impl VmTable {
 
     /// The command queue and the assignment of a VM that has a task.
     pub(crate) fn task(&self, id: &MachineId) -> Option<(mpsc::Sender<Command>, Assignment)> {
-        let owned = self.lock();
-        let handle = owned.handles.get(id)?;
+        let state = self.lock();
+        let handle = state.handles.get(id)?;
         Some((handle.commands.clone(), handle.desired.borrow().clone()))
     }
 
     /// The command queue of the VM that a volume is attached to.
     pub(crate) fn commands_for_volume(&self, volume_id: &str) -> Option<mpsc::Sender<Command>> {
-        let owned = self.lock();
+        let state = self.lock();
         let has_volume = |entry: &Entry| {
             let spec = entry.assignment.as_ref().and_then(|a| a.spec.as_ref());
             let mut volumes = spec
@@ -239,11 +239,11 @@ impl VmTable {
                 .flat_map(|s| s.volumes.iter().chain(&s.boot_volume));
             volumes.any(|v| v.volume_id == volume_id)
         };
-        let (id, _) = owned
+        let (id, _) = state
             .entries
             .iter()
             .find(|(_, entry)| !entry.gone && has_volume(entry))?;
-        Some(owned.handles.get(id)?.commands.clone())
+        Some(state.handles.get(id)?.commands.clone())
     }
 
     /// The ids of all VMs that have not been removed.
@@ -258,8 +258,8 @@ impl VmTable {
 
     /// The last assignment of every VM that has not been removed.
     pub(crate) fn assignments(&self) -> Vec<Assignment> {
-        let owned = self.lock();
-        let entries = owned.entries.values().filter(|e| !e.gone);
+        let state = self.lock();
+        let entries = state.entries.values().filter(|e| !e.gone);
         entries.filter_map(|e| e.assignment.clone()).collect()
     }
 
@@ -268,8 +268,8 @@ impl VmTable {
         let Ok(id) = MachineId::try_from(vm_id.to_owned()) else {
             return String::new();
         };
-        let owned = self.lock();
-        let spec = owned
+        let state = self.lock();
+        let spec = state
             .entries
             .get(&id)
             .and_then(|e| e.assignment.as_ref()?.spec.as_ref());
@@ -278,28 +278,28 @@ impl VmTable {
 
     /// Unregisters the task of a removed VM. Returns `false` if the VM was assigned again meanwhile.
     pub(crate) fn retire(&self, id: &MachineId, desired: &mut watch::Receiver<Assignment>) -> bool {
-        let mut owned = self.lock();
+        let mut state = self.lock();
         if desired.has_changed().unwrap_or(false) {
             return false;
         }
-        owned.handles.remove(id);
-        owned.assigned_ms.remove(id);
+        state.handles.remove(id);
+        state.assigned_ms.remove(id);
         true
     }
 
     /// Journals that the guest has shut down and must stay off. `None` clears that record.
     pub(crate) fn save_guest_off(&self, id: &MachineId, at: Option<(u64, u64)>) -> Result<(), JournalError> {
-        self.change_entry(id, |entry| entry.guest_off = at)
+        self.update_entry(id, |entry| entry.guest_off = at)
     }
 
     /// Journals the progress of pauses, resets and migrations.
     pub(crate) fn save_progress(&self, id: &MachineId, progress: &Progress) -> Result<(), JournalError> {
-        self.change_entry(id, |entry| entry.progress = progress.clone())
+        self.update_entry(id, |entry| entry.progress = progress.clone())
     }
 
     /// Journals the removal of a VM. Only its highest epoch is kept; SSH keys and user data are erased.
     pub(crate) fn save_gone(&self, id: &MachineId) -> Result<(), JournalError> {
-        self.change_entry(id, |entry| {
+        self.update_entry(id, |entry| {
             entry.gone = true;
             entry.guest_off = None;
             entry.assignment = None;
@@ -307,19 +307,19 @@ impl VmTable {
         })
     }
 
-    fn change_entry(&self, id: &MachineId, change: impl FnOnce(&mut Entry)) -> Result<(), JournalError> {
-        let mut owned = self.lock();
-        let mut entry = owned.entries.get(id).cloned().unwrap_or_default();
+    fn update_entry(&self, id: &MachineId, change: impl FnOnce(&mut Entry)) -> Result<(), JournalError> {
+        let mut state = self.lock();
+        let mut entry = state.entries.get(id).cloned().unwrap_or_default();
         change(&mut entry);
         self.journal.put(id, &entry)?;
-        owned.entries.insert(id.clone(), entry);
+        state.entries.insert(id.clone(), entry);
         Ok(())
     }
 
     /// The digests of the images that back this node's disks.
     pub(crate) fn images_in_use(&self) -> BTreeSet<String> {
-        let owned = self.lock();
-        let assignments = owned
+        let state = self.lock();
+        let assignments = state
             .entries
             .values()
             .filter(|e| !e.gone)
@@ -355,22 +355,22 @@ impl VmTable {
             }
             None => {}
         }
-        let begun = ActionRecord {
+        let started_record = ActionRecord {
             id: action_id.to_owned(),
             outcome: None,
         };
-        self.journal.put_action(begun).map_err(|e| chain(&e))?;
-        let outcome = self.ask(vm_id, |done| Command::Reset { epoch, done }).await;
-        let ended = ActionRecord {
+        self.journal.put_action(started_record).map_err(|e| chain(&e))?;
+        let outcome = self.send_command(vm_id, |done| Command::Reset { epoch, done }).await;
+        let finished_record = ActionRecord {
             id: action_id.to_owned(),
             outcome: Some(outcome.clone()),
         };
-        self.journal.put_action(ended).map_err(|e| chain(&e))?;
+        self.journal.put_action(finished_record).map_err(|e| chain(&e))?;
         outcome
     }
 
     /// Sends a command to a VM's task and waits for the reply.
-    pub(crate) async fn ask<T>(
+    pub(crate) async fn send_command<T>(
         &self,
         vm_id: &str,
         command: impl FnOnce(oneshot::Sender<Result<T, String>>) -> Command,
@@ -378,15 +378,15 @@ impl VmTable {
         let id = MachineId::try_from(vm_id.to_owned()).map_err(|e| e.to_string())?;
         let commands = self.lock().handles.get(&id).map(|h| h.commands.clone());
         let commands = commands.ok_or("this VM is not on this node")?;
-        let (done, answer) = oneshot::channel();
-        let asked = async {
+        let (done, reply) = oneshot::channel();
+        let request = async {
             commands
                 .send(command(done))
                 .await
                 .map_err(|_| "the VM no longer exists".to_owned())?;
-            answer.await.map_err(|_| "the agent is stopping".to_owned())?
+            reply.await.map_err(|_| "the agent is stopping".to_owned())?
         };
-        tokio::time::timeout(COMMAND_LIMIT, asked)
+        tokio::time::timeout(COMMAND_TIMEOUT, request)
             .await
             .map_err(|_| "the VM is busy with another request".to_owned())?
     }
@@ -394,24 +394,24 @@ impl VmTable {
     /// Stops every guest and starts none until the agent exits. Guests that ignore the power button are killed.
     pub(crate) async fn stop_guests(&self, limits: ShutdownLimits) -> Outcomes {
         let vms: Vec<_> = {
-            let mut owned = self.lock();
-            owned.going_down = true;
-            owned
+            let mut state = self.lock();
+            state.shutting_down = true;
+            state
                 .handles
                 .iter()
                 .map(|(id, handle)| (id.clone(), handle.desired.borrow().clone()))
                 .collect()
         };
-        shutdown::in_order(&vms, limits, |id, grace| async move {
+        shutdown::stop_in_order(&vms, limits, |id, grace| async move {
             let Some((commands, _)) = self.task(&id) else {
                 return Some(StopOutcome::WasOff);
             };
-            let (done, answer) = oneshot::channel();
-            let asked = async {
+            let (done, reply) = oneshot::channel();
+            let request = async {
                 commands.send(Command::Hold { grace, done }).await.ok()?;
-                answer.await.ok()
+                reply.await.ok()
             };
-            tokio::time::timeout(grace + COMMAND_LIMIT, asked).await.ok()?
+            tokio::time::timeout(grace + COMMAND_TIMEOUT, request).await.ok()?
         })
         .await
     }

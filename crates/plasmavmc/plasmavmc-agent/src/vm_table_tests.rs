@@ -8,22 +8,22 @@ use plasmavmc_client::agent::{Assignment, ImageRef, Power, Volume};
 
 use crate::journal::{ActionRecord, Journal, Progress};
 use crate::observations::Observations;
-use crate::vm_table::{Mailbox, Refused, VmTable};
-use crate::vm_tests::{id, wanted};
+use crate::vm_table::{Mailbox, AssignError, VmTable};
+use crate::vm_tests::{id, vm_assignment};
 
 fn open(directory: &Path) -> VmTable {
     let (journal, entries) = Journal::open(directory).unwrap();
     VmTable::new(journal, entries)
 }
 
-fn assign(table: &VmTable, assignment: Assignment) -> Result<Option<Mailbox>, Refused> {
+fn assign(table: &VmTable, assignment: Assignment) -> Result<Option<Mailbox>, AssignError> {
     table.assign(assignment, &Observations::new())
 }
 
-fn in_epoch(epoch: u64) -> Assignment {
+fn assignment_at_epoch(epoch: u64) -> Assignment {
     Assignment {
         epoch,
-        ..wanted(Power::On)
+        ..vm_assignment(Power::On)
     }
 }
 
@@ -35,7 +35,7 @@ fn root_rescue_and_cd_images_are_in_use_until_the_vm_is_gone() {
         sha256: sha256.to_owned(),
         ..ImageRef::default()
     };
-    let mut assignment = wanted(Power::Off);
+    let mut assignment = vm_assignment(Power::Off);
     let spec = assignment.spec.as_mut().unwrap();
     spec.image = Some(image("AA"));
     spec.rescue = Some(image("bb"));
@@ -54,7 +54,7 @@ fn both_boot_and_data_volumes_count_as_attached() {
         volume_id: volume_id.to_owned(),
         ..Volume::default()
     };
-    let mut assignment = wanted(Power::On);
+    let mut assignment = vm_assignment(Power::On);
     let spec = assignment.spec.as_mut().unwrap();
     spec.boot_volume = Some(volume("boot"));
     spec.volumes = vec![volume("data")];
@@ -66,13 +66,13 @@ fn both_boot_and_data_volumes_count_as_attached() {
 #[test]
 fn an_assignment_from_the_journal_is_unconfirmed_until_it_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
-    assign(&open(dir.path()), in_epoch(5)).unwrap();
+    assign(&open(dir.path()), assignment_at_epoch(5)).unwrap();
     let table = open(dir.path());
     assert_eq!(table.recover().len(), 1);
     assert_eq!(table.assigned_ms(&id()), None);
-    assign(&table, in_epoch(4)).unwrap_err();
+    assign(&table, assignment_at_epoch(4)).unwrap_err();
     assert_eq!(table.assigned_ms(&id()), None);
-    assign(&table, in_epoch(5)).unwrap();
+    assign(&table, assignment_at_epoch(5)).unwrap();
     assert!(table.assigned_ms(&id()).is_some());
 }
 
@@ -81,54 +81,54 @@ fn an_assignment_that_cannot_be_journaled_has_no_effect() {
     let dir = tempfile::tempdir().unwrap();
     let directory = dir.path().join("journal");
     let table = open(&directory);
-    let mailbox = assign(&table, in_epoch(5)).unwrap().unwrap();
+    let mailbox = assign(&table, assignment_at_epoch(5)).unwrap().unwrap();
     fs::remove_dir_all(&directory).unwrap();
     fs::write(&directory, "not a directory").unwrap();
     for delete in [false, true] {
-        let refused = assign(
+        let result = assign(
             &table,
             Assignment {
                 delete,
-                ..in_epoch(6)
+                ..assignment_at_epoch(6)
             },
         );
-        assert!(matches!(refused, Err(Refused::Journal(_))), "{refused:?}");
+        assert!(matches!(result, Err(AssignError::Journal(_))), "{result:?}");
         assert_eq!(mailbox.desired.borrow().epoch, 5);
-        assert_eq!(table.assignments(), [in_epoch(5)]);
+        assert_eq!(table.assignments(), [assignment_at_epoch(5)]);
     }
 }
 
 #[test]
-fn progress_outlasts_a_new_assignment_but_not_a_removal() {
+fn progress_survives_a_new_assignment_but_not_a_removal() {
     let dir = tempfile::tempdir().unwrap();
-    let stored = || Journal::open(dir.path()).unwrap().1.remove(0).1;
+    let stored_entry = || Journal::open(dir.path()).unwrap().1.remove(0).1;
     let table = open(dir.path());
     let progress = Progress {
         resets: 2,
         ..Progress::default()
     };
-    assign(&table, in_epoch(5)).unwrap();
+    assign(&table, assignment_at_epoch(5)).unwrap();
     table.save_progress(&id(), &progress).unwrap();
-    assign(&table, in_epoch(6)).unwrap();
-    assert_eq!(stored().progress, progress);
+    assign(&table, assignment_at_epoch(6)).unwrap();
+    assert_eq!(stored_entry().progress, progress);
 
     table.save_gone(&id()).unwrap();
     assert_eq!(
-        stored().assignment,
+        stored_entry().assignment,
         None,
         "the assignment holds SSH keys and user data, so it must be erased"
     );
-    assert!(matches!(assign(&table, in_epoch(6)), Err(Refused::Removed)));
-    assign(&table, in_epoch(7)).unwrap();
-    assert_eq!(stored().progress, Progress::default());
+    assert!(matches!(assign(&table, assignment_at_epoch(6)), Err(AssignError::Removed)));
+    assign(&table, assignment_at_epoch(7)).unwrap();
+    assert_eq!(stored_entry().progress, Progress::default());
 }
 
 #[test]
 fn a_task_ends_only_if_its_vm_was_not_assigned_again() {
     let dir = tempfile::tempdir().unwrap();
     let table = open(dir.path());
-    let mut mailbox = assign(&table, in_epoch(5)).unwrap().unwrap();
-    assign(&table, in_epoch(6)).unwrap();
+    let mut mailbox = assign(&table, assignment_at_epoch(5)).unwrap().unwrap();
+    assign(&table, assignment_at_epoch(6)).unwrap();
     assert!(!table.retire(&id(), &mut mailbox.desired));
     mailbox.desired.mark_unchanged();
     assert!(table.retire(&id(), &mut mailbox.desired));
@@ -139,11 +139,11 @@ fn a_task_ends_only_if_its_vm_was_not_assigned_again() {
 async fn an_interrupted_reset_is_not_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, entries) = Journal::open(dir.path()).unwrap();
-    let begun = ActionRecord {
+    let unfinished_record = ActionRecord {
         id: "begun".to_owned(),
         outcome: None,
     };
-    journal.put_action(begun).unwrap();
+    journal.put_action(unfinished_record).unwrap();
     let table = VmTable::new(journal, entries);
     for (action, expected) in [("begun", "was interrupted"), ("new", "not on this node")] {
         let error = table.reset_once(action, "vm-1", 5).await.unwrap_err();

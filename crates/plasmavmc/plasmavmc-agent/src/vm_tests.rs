@@ -21,40 +21,40 @@ use crate::config::{AgentConfig, NetworkPreference};
 use crate::images::{ImageCache, ImageSource, ImageStream};
 use crate::journal::Journal;
 use crate::net::Network;
-use crate::node::{Node, Parts};
+use crate::node::{Node, NodeComponents};
 use crate::supervisor;
-use crate::vm_table::Refused;
+use crate::vm_table::AssignError;
 
 const IMAGE: &[u8] = b"an image";
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
-struct OneImage;
+struct StaticImageSource;
 
-struct OnePiece(Option<Bytes>);
+struct SingleChunkStream(Option<Bytes>);
 
-impl ImageSource for OneImage {
+impl ImageSource for StaticImageSource {
     fn open(&self, _: &str, _: u64) -> BoxFuture<'_, Result<Box<dyn ImageStream>, String>> {
-        async { Ok(Box::new(OnePiece(Some(Bytes::from_static(IMAGE)))) as Box<dyn ImageStream>) }.boxed()
+        async { Ok(Box::new(SingleChunkStream(Some(Bytes::from_static(IMAGE)))) as Box<dyn ImageStream>) }.boxed()
     }
 }
 
-impl ImageStream for OnePiece {
+impl ImageStream for SingleChunkStream {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
-        let piece = self.0.take();
-        async move { Ok(piece) }.boxed()
+        let chunk = self.0.take();
+        async move { Ok(chunk) }.boxed()
     }
 }
 
 /// A node whose agent can be stopped and restarted with the same fake host and data directory.
-pub(crate) struct World {
+pub(crate) struct AgentFixture {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) host: FakeHost,
     pub(crate) node: Arc<Node>,
     pub(crate) tasks: Tasks,
 }
 
-fn within(limit: Duration) -> crate::ShutdownLimits {
+fn shutdown_limits(limit: Duration) -> crate::ShutdownLimits {
     crate::ShutdownLimits {
         guest: limit,
         total: limit,
@@ -90,7 +90,7 @@ async fn start_node_with(dir: &std::path::Path, hypervisor: Arc<dyn Hypervisor>)
         node: "node01".parse().unwrap(),
         hubs: vec!["127.0.0.1:9".to_owned()],
         network: NetworkPreference::User,
-        accelerator: plasmavmc_hypervisor::Preference::Tcg,
+        accelerator: plasmavmc_hypervisor::AcceleratorPreference::Tcg,
         resolver: None,
         resolvers: vec!["127.0.0.1:9".parse().unwrap()],
         lan: None,
@@ -106,12 +106,12 @@ async fn start_node_with(dir: &std::path::Path, hypervisor: Arc<dyn Hypervisor>)
         labels: BTreeMap::new(),
     };
     let network = Network::open(&config, dir, None, &tasks).await.unwrap();
-    let images = ImageCache::open(&dir.join("images"), 1, Arc::new(OneImage)).unwrap();
+    let images = ImageCache::open(&dir.join("images"), 1, Arc::new(StaticImageSource)).unwrap();
     let (journal, entries) = Journal::open(&dir.join("journal")).unwrap();
     let mut registry = HypervisorRegistry::new();
     registry.register(hypervisor);
     let data_dir = dir.to_owned();
-    let parts = Parts {
+    let parts = NodeComponents {
         config,
         data_dir,
         registry,
@@ -120,12 +120,12 @@ async fn start_node_with(dir: &std::path::Path, hypervisor: Arc<dyn Hypervisor>)
         journal,
         tasks: tasks.clone(),
         identity: None,
-        fail_points: FailPoints::here(),
+        fail_points: FailPoints::in_process(),
     };
     (supervisor::start(parts, entries), tasks)
 }
 
-impl World {
+impl AgentFixture {
     /// Returns `None` if `genisoimage`, which builds the seed drives, is not installed.
     pub(crate) async fn new() -> Option<Self> {
         if std::process::Command::new("genisoimage")
@@ -147,7 +147,7 @@ impl World {
         })
     }
 
-    pub(crate) fn assign(&self, assignment: Assignment) -> Result<(), Refused> {
+    pub(crate) fn assign(&self, assignment: Assignment) -> Result<(), AssignError> {
         supervisor::assign(&self.node, assignment)
     }
 
@@ -158,30 +158,30 @@ impl World {
 
     pub(crate) async fn stop_agent(&self) {
         self.tasks.stop("test");
-        assert!(self.tasks.finished(LIMIT).await);
+        assert!(self.tasks.finished(TIMEOUT).await);
     }
 
-    pub(crate) async fn observed(&self, wanted: VmState) -> Observed {
-        self.observed_with(wanted, |_| true).await
+    pub(crate) async fn wait_for_state(&self, state: VmState) -> Observed {
+        self.wait_for_state_with(state, |_| true).await
     }
 
-    pub(crate) async fn observed_with(&self, wanted: VmState, fits: impl Fn(&Observed) -> bool) -> Observed {
+    pub(crate) async fn wait_for_state_with(&self, state: VmState, predicate: impl Fn(&Observed) -> bool) -> Observed {
         let mut changed = self.node.observations.subscribe();
         let waiting = async {
             loop {
-                let seen = self.node.observations.all();
-                if let Some(o) = seen.get(&id()).filter(|o| o.state() == wanted && fits(o)) {
+                let observations = self.node.observations.all();
+                if let Some(o) = observations.get(&id()).filter(|o| o.state() == state && predicate(o)) {
                     return o.clone();
                 }
                 changed.changed().await.unwrap();
             }
         };
-        let result = tokio::time::timeout(LIMIT, waiting).await;
-        result.unwrap_or_else(|_| panic!("no {wanted:?}: {:?}", self.node.observations.all()))
+        let result = tokio::time::timeout(TIMEOUT, waiting).await;
+        result.unwrap_or_else(|_| panic!("no {state:?}: {:?}", self.node.observations.all()))
     }
 }
 
-pub(crate) fn wanted(power: Power) -> Assignment {
+pub(crate) fn vm_assignment(power: Power) -> Assignment {
     let nic = Nic {
         mac: "02:00:00:00:00:01".to_owned(),
         address: Ipv4Addr::new(127, 77, 0, 1).to_string(),
@@ -216,356 +216,356 @@ pub(crate) fn wanted(power: Power) -> Assignment {
 }
 
 #[tokio::test]
-async fn lower_epochs_are_refused_also_after_a_restart_and_after_deletion() {
-    let Some(mut world) = World::new().await else {
+async fn lower_epochs_are_rejected_even_after_restart_and_deletion() {
+    let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    world.assign(wanted(Power::On)).unwrap();
-    world.observed(VmState::Running).await;
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Running).await;
     let stale = Assignment {
         epoch: 4,
         delete: true,
-        ..wanted(Power::Off)
+        ..vm_assignment(Power::Off)
     };
-    let refuses = |node: &Arc<Node>| {
-        let refused = supervisor::assign(node, stale.clone()).unwrap_err();
+    let assert_rejects_stale = |node: &Arc<Node>| {
+        let error = supervisor::assign(node, stale.clone()).unwrap_err();
         assert!(
             matches!(
-                refused,
-                Refused::Epoch {
+                error,
+                AssignError::Epoch {
                     offered: 4,
                     highest: 5
                 }
             ),
-            "{refused}"
+            "{error}"
         );
     };
-    refuses(&world.node);
-    world.restart().await;
-    refuses(&world.node);
-    world
+    assert_rejects_stale(&fixture.node);
+    fixture.restart().await;
+    assert_rejects_stale(&fixture.node);
+    fixture
         .assign(Assignment {
             delete: true,
-            ..wanted(Power::On)
+            ..vm_assignment(Power::On)
         })
         .unwrap();
-    world.observed(VmState::Gone).await;
-    assert_eq!(world.node.vms.ids(), []);
-    world.restart().await;
-    refuses(&world.node);
+    fixture.wait_for_state(VmState::Gone).await;
+    assert_eq!(fixture.node.vms.ids(), []);
+    fixture.restart().await;
+    assert_rejects_stale(&fixture.node);
     // A control plane that was restored from a backup assigns the VM again, in the epoch in which it was
     // removed.
-    let again = world.assign(wanted(Power::On));
-    assert!(matches!(again, Err(Refused::Removed)), "{again:?}");
-    world.observed(VmState::Gone).await;
-    assert_eq!(world.host.starts(), 1);
-    world.stop_agent().await;
+    let result = fixture.assign(vm_assignment(Power::On));
+    assert!(matches!(result, Err(AssignError::Removed)), "{result:?}");
+    fixture.wait_for_state(VmState::Gone).await;
+    assert_eq!(fixture.host.starts(), 1);
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn metrics_count_what_is_observed() {
-    let Some(world) = World::new().await else { return };
+async fn metrics_count_vms_by_observed_state() {
+    let Some(fixture) = AgentFixture::new().await else { return };
     let health = hearth_service::health::Health::new("agent");
-    crate::metrics::register(&health, &world.node);
-    world.assign(wanted(Power::On)).unwrap();
-    world.observed(VmState::Running).await;
+    crate::metrics::register(&health, &fixture.node);
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Running).await;
     let text = health.metrics();
     assert!(text.contains("hearth_agent_vms{state=\"running\"} 1\n"), "{text}");
     assert!(text.contains("hearth_agent_vms{state=\"failed\"} 0\n"), "{text}");
     assert!(text.contains("hearth_agent_memory_bytes 536870912\n"), "{text}");
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_higher_epoch_ends_the_older_incarnation_first() {
-    let Some(world) = World::new().await else { return };
-    world.assign(wanted(Power::On)).unwrap();
-    let old = world.observed(VmState::Running).await;
-    world
+async fn a_higher_epoch_stops_the_old_guest_before_starting_a_new_one() {
+    let Some(fixture) = AgentFixture::new().await else { return };
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    let old = fixture.wait_for_state(VmState::Running).await;
+    fixture
         .assign(Assignment {
             epoch: 6,
-            ..wanted(Power::On)
+            ..vm_assignment(Power::On)
         })
         .unwrap();
-    let new = world
-        .observed_with(VmState::Running, |o| o.epoch == 6 && o.pid != old.pid)
+    let new = fixture
+        .wait_for_state_with(VmState::Running, |o| o.epoch == 6 && o.pid != old.pid)
         .await;
     assert_eq!(
-        (world.host.starts(), world.host.running(&id()).unwrap().epoch),
+        (fixture.host.starts(), fixture.host.running(&id()).unwrap().epoch),
         (2, 6)
     );
     assert!(new.pid != 0);
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_guest_that_switched_itself_off_stays_off_until_something_else_is_wanted() {
-    let Some(mut world) = World::new().await else {
+async fn a_guest_that_powers_itself_off_stays_off_until_the_next_generation() {
+    let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    world.assign(wanted(Power::On)).unwrap();
-    world.observed(VmState::Running).await;
-    world.host.power_off(&id());
-    let off = world.observed(VmState::Stopped).await;
-    assert_eq!(off.reason, "the guest shut down");
-    world.restart().await;
-    world.observed(VmState::Stopped).await;
-    assert_eq!(world.host.starts(), 1);
-    world
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Running).await;
+    fixture.host.power_off(&id());
+    let stopped = fixture.wait_for_state(VmState::Stopped).await;
+    assert_eq!(stopped.reason, "the guest shut down");
+    fixture.restart().await;
+    fixture.wait_for_state(VmState::Stopped).await;
+    assert_eq!(fixture.host.starts(), 1);
+    fixture
         .assign(Assignment {
             generation: 2,
-            ..wanted(Power::On)
+            ..vm_assignment(Power::On)
         })
         .unwrap();
-    world
-        .observed_with(VmState::Running, |o| o.observed_generation == 2)
+    fixture
+        .wait_for_state_with(VmState::Running, |o| o.observed_generation == 2)
         .await;
-    assert_eq!(world.host.starts(), 2);
-    world.stop_agent().await;
+    assert_eq!(fixture.host.starts(), 2);
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_vanished_process_and_failed_starts_are_said_and_tried_again() {
-    let Some(world) = World::new().await else { return };
-    world.host.fail_starts(1);
-    world.assign(wanted(Power::On)).unwrap();
-    let failed = world.observed(VmState::Failed).await;
+async fn failed_starts_and_crashes_are_reported_and_retried() {
+    let Some(fixture) = AgentFixture::new().await else { return };
+    fixture.host.fail_starts(1);
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    let failed = fixture.wait_for_state(VmState::Failed).await;
     assert_eq!(failed.reason, "imitation failed: told to fail");
-    let first = world.observed(VmState::Running).await;
-    world.host.crash(&id());
-    let failed = world.observed(VmState::Failed).await;
+    let first = fixture.wait_for_state(VmState::Running).await;
+    fixture.host.crash(&id());
+    let failed = fixture.wait_for_state(VmState::Failed).await;
     assert_eq!(failed.reason, "the hypervisor process exited unexpectedly");
-    world
-        .observed_with(VmState::Running, |o| o.pid != first.pid)
+    fixture
+        .wait_for_state_with(VmState::Running, |o| o.pid != first.pid)
         .await;
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_deaf_guest_is_ended_at_its_deadline_and_a_stop_can_be_taken_back() {
-    let Some(world) = World::new().await else { return };
-    world.assign(wanted(Power::On)).unwrap();
-    let running = world.observed(VmState::Running).await;
-    world.host.deaf_guests(true);
-    let patient = Assignment {
+async fn a_stop_can_be_cancelled_and_an_unresponsive_guest_is_killed_at_the_deadline() {
+    let Some(fixture) = AgentFixture::new().await else { return };
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    let running = fixture.wait_for_state(VmState::Running).await;
+    fixture.host.set_ignore_power_button(true);
+    let slow_stop = Assignment {
         graceful_stop_timeout_s: 3600,
         generation: 2,
-        ..wanted(Power::Off)
+        ..vm_assignment(Power::Off)
     };
-    world.assign(patient).unwrap();
-    world.observed(VmState::Stopping).await;
-    world
+    fixture.assign(slow_stop).unwrap();
+    fixture.wait_for_state(VmState::Stopping).await;
+    fixture
         .assign(Assignment {
             generation: 3,
-            ..wanted(Power::On)
+            ..vm_assignment(Power::On)
         })
         .unwrap();
-    let still = world
-        .observed_with(VmState::Running, |o| o.observed_generation == 3)
+    let still_running = fixture
+        .wait_for_state_with(VmState::Running, |o| o.observed_generation == 3)
         .await;
-    assert_eq!(still.pid, running.pid);
+    assert_eq!(still_running.pid, running.pid);
     // The guest reacts late to the power button. The agent caused this shutdown, so it starts the guest
     // again.
-    world.host.power_off(&id());
-    world
-        .observed_with(VmState::Running, |o| o.pid != running.pid)
+    fixture.host.power_off(&id());
+    fixture
+        .wait_for_state_with(VmState::Running, |o| o.pid != running.pid)
         .await;
-    let asked = tokio::time::Instant::now();
-    world
+    let stop_requested_at = tokio::time::Instant::now();
+    fixture
         .assign(Assignment {
             generation: 4,
-            ..wanted(Power::Off)
+            ..vm_assignment(Power::Off)
         })
         .unwrap();
-    world.observed(VmState::Stopped).await;
+    fixture.wait_for_state(VmState::Stopped).await;
     assert!(
-        asked.elapsed() >= Duration::from_secs(1),
+        stop_requested_at.elapsed() >= Duration::from_secs(1),
         "the guest was killed before its deadline"
     );
-    assert!(world.host.running(&id()).is_none());
-    world.stop_agent().await;
+    assert!(fixture.host.running(&id()).is_none());
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn guests_are_adopted_and_held_guests_come_back_with_the_next_agent() {
-    let Some(mut world) = World::new().await else {
+async fn a_restarted_agent_adopts_running_guests_and_starts_those_stopped_for_shutdown() {
+    let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    world.assign(wanted(Power::On)).unwrap();
-    let running = world.observed(VmState::Running).await;
-    world.restart().await;
-    assert_eq!(world.observed(VmState::Running).await.pid, running.pid);
-    assert_eq!(world.host.starts(), 1);
-    let held = world.node.vms.stop_guests(within(Duration::from_secs(5))).await;
-    assert_eq!(held, BTreeMap::from([(id(), Some(StopOutcome::SwitchedOff))]));
-    assert!(world.host.running(&id()).is_none());
-    world.host.deaf_guests(true);
-    world.restart().await;
-    world.observed(VmState::Running).await;
-    let held = world.node.vms.stop_guests(within(Duration::ZERO)).await;
-    assert_eq!(held, BTreeMap::from([(id(), Some(StopOutcome::Forced))]));
-    world.stop_agent().await;
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    let running = fixture.wait_for_state(VmState::Running).await;
+    fixture.restart().await;
+    assert_eq!(fixture.wait_for_state(VmState::Running).await.pid, running.pid);
+    assert_eq!(fixture.host.starts(), 1);
+    let outcomes = fixture.node.vms.stop_guests(shutdown_limits(Duration::from_secs(5))).await;
+    assert_eq!(outcomes, BTreeMap::from([(id(), Some(StopOutcome::PoweredOff))]));
+    assert!(fixture.host.running(&id()).is_none());
+    fixture.host.set_ignore_power_button(true);
+    fixture.restart().await;
+    fixture.wait_for_state(VmState::Running).await;
+    let outcomes = fixture.node.vms.stop_guests(shutdown_limits(Duration::ZERO)).await;
+    assert_eq!(outcomes, BTreeMap::from([(id(), Some(StopOutcome::Forced))]));
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_vm_that_is_assigned_while_the_node_goes_down_waits_for_the_next_agent() {
-    let Some(mut world) = World::new().await else {
+async fn a_vm_assigned_during_node_shutdown_starts_only_after_the_agent_restarts() {
+    let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    world.node.vms.stop_guests(within(Duration::ZERO)).await;
-    world.assign(wanted(Power::On)).unwrap();
-    world.observed(VmState::Stopped).await;
-    assert_eq!(world.host.starts(), 0);
-    world.restart().await;
-    world.observed(VmState::Running).await;
-    world.stop_agent().await;
+    fixture.node.vms.stop_guests(shutdown_limits(Duration::ZERO)).await;
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Stopped).await;
+    assert_eq!(fixture.host.starts(), 0);
+    fixture.restart().await;
+    fixture.wait_for_state(VmState::Running).await;
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn an_action_has_one_effect_however_often_it_comes() {
-    let Some(mut world) = World::new().await else {
+async fn a_redelivered_action_takes_effect_once() {
+    let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    world.assign(wanted(Power::On)).unwrap();
-    world.observed(VmState::Running).await;
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Running).await;
     for _ in 0..3 {
-        world.node.vms.reset_once("a1", "vm-1", 5).await.unwrap();
+        fixture.node.vms.reset_once("a1", "vm-1", 5).await.unwrap();
     }
-    world.restart().await;
-    world.node.vms.reset_once("a1", "vm-1", 5).await.unwrap();
-    assert_eq!(world.host.resets(&id()), 1);
-    world.observed(VmState::Running).await;
+    fixture.restart().await;
+    fixture.node.vms.reset_once("a1", "vm-1", 5).await.unwrap();
+    assert_eq!(fixture.host.resets(&id()), 1);
+    fixture.wait_for_state(VmState::Running).await;
     assert!(
-        world.node.vms.reset_once("a2", "vm-1", 4).await.is_err(),
+        fixture.node.vms.reset_once("a2", "vm-1", 4).await.is_err(),
         "a reset in a stale epoch must fail"
     );
     assert!(
-        world.node.vms.reset_once("a3", "vm-2", 5).await.is_err(),
+        fixture.node.vms.reset_once("a3", "vm-2", 5).await.is_err(),
         "a reset of an unknown VM must fail"
     );
-    assert_eq!(world.host.resets(&id()), 1);
-    world.stop_agent().await;
+    assert_eq!(fixture.host.resets(&id()), 1);
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn what_is_not_assigned_any_more_is_left_alone_and_strangers_are_reported() {
-    let Some(world) = World::new().await else { return };
-    world.assign(wanted(Power::On)).unwrap();
-    world.observed(VmState::Running).await;
-    world.node.unassigned(&id());
-    assert!(world.host.running(&id()).is_some());
-    assert_eq!(world.node.vms.ids(), [id()]);
-    world.stop_agent().await;
+async fn unassigned_guests_keep_running_and_orphans_are_reported() {
+    let Some(fixture) = AgentFixture::new().await else { return };
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Running).await;
+    fixture.node.handle_unassigned(&id());
+    assert!(fixture.host.running(&id()).is_some());
+    assert_eq!(fixture.node.vms.ids(), [id()]);
+    fixture.stop_agent().await;
     // Without the journal, the guest has no assignment. The agent reports it as an orphan and leaves it
     // running.
-    std::fs::remove_dir_all(world.dir.path().join("journal")).unwrap();
-    let (node, tasks) = start_node(world.dir.path(), &world.host).await;
+    std::fs::remove_dir_all(fixture.dir.path().join("journal")).unwrap();
+    let (node, tasks) = start_node(fixture.dir.path(), &fixture.host).await;
     assert_eq!(node.orphans(), ["machine vm-1 has no assignment"]);
-    assert!(world.host.running(&id()).is_some());
+    assert!(fixture.host.running(&id()).is_some());
     tasks.stop("test");
-    assert!(tasks.finished(LIMIT).await);
+    assert!(tasks.finished(TIMEOUT).await);
 }
 
 fn with_policy(restart: Restart, generation: u64) -> Assignment {
     let mut assignment = Assignment {
         generation,
-        ..wanted(Power::On)
+        ..vm_assignment(Power::On)
     };
     assignment.spec.as_mut().unwrap().set_restart(restart);
     assignment
 }
 
 #[tokio::test]
-async fn a_guest_that_is_always_restarted_comes_back_unless_it_was_stopped() {
-    let Some(world) = World::new().await else { return };
-    world.assign(with_policy(Restart::Always, 1)).unwrap();
-    let first = world.observed(VmState::Running).await;
-    world.host.power_off(&id());
-    world
-        .observed_with(VmState::Running, |o| o.pid != first.pid)
+async fn restart_policy_always_restarts_a_guest_unless_a_stop_was_requested() {
+    let Some(fixture) = AgentFixture::new().await else { return };
+    fixture.assign(with_policy(Restart::Always, 1)).unwrap();
+    let first = fixture.wait_for_state(VmState::Running).await;
+    fixture.host.power_off(&id());
+    fixture
+        .wait_for_state_with(VmState::Running, |o| o.pid != first.pid)
         .await;
-    let mut off = with_policy(Restart::Always, 2);
-    off.set_power(Power::Off);
-    world.assign(off).unwrap();
-    world.observed(VmState::Stopped).await;
-    assert_eq!(world.host.starts(), 2);
-    world.stop_agent().await;
+    let mut power_off = with_policy(Restart::Always, 2);
+    power_off.set_power(Power::Off);
+    fixture.assign(power_off).unwrap();
+    fixture.wait_for_state(VmState::Stopped).await;
+    assert_eq!(fixture.host.starts(), 2);
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_guest_that_is_never_restarted_stays_off_whether_an_agent_saw_its_crash_or_not() {
-    let Some(mut world) = World::new().await else {
+async fn restart_policy_never_applies_even_if_the_agent_was_down_during_the_crash() {
+    let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    for (generation, seen) in [(1, true), (2, false)] {
-        world.assign(with_policy(Restart::Never, generation)).unwrap();
-        world.observed(VmState::Running).await;
-        if seen {
-            world.host.crash(&id());
-            world.observed(VmState::Stopped).await;
+    for (generation, agent_sees_crash) in [(1, true), (2, false)] {
+        fixture.assign(with_policy(Restart::Never, generation)).unwrap();
+        fixture.wait_for_state(VmState::Running).await;
+        if agent_sees_crash {
+            fixture.host.crash(&id());
+            fixture.wait_for_state(VmState::Stopped).await;
         } else {
-            world.stop_agent().await;
-            world.host.crash(&id());
+            fixture.stop_agent().await;
+            fixture.host.crash(&id());
         }
-        world.restart().await;
-        let off = world.observed(VmState::Stopped).await;
-        assert!(off.reason.contains("restart policy is `never`"), "{off:?}");
-        assert_eq!(u64::from(world.host.starts()), generation);
+        fixture.restart().await;
+        let stopped = fixture.wait_for_state(VmState::Stopped).await;
+        assert!(stopped.reason.contains("restart policy is `never`"), "{stopped:?}");
+        assert_eq!(u64::from(fixture.host.starts()), generation);
     }
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
 async fn a_panicked_guest_follows_its_restart_policy() {
-    let Some(world) = World::new().await else { return };
-    world.assign(with_policy(Restart::OnFailure, 1)).unwrap();
-    let first = world.observed(VmState::Running).await;
-    world.host.panic(&id());
-    let failed = world.observed(VmState::Failed).await;
+    let Some(fixture) = AgentFixture::new().await else { return };
+    fixture.assign(with_policy(Restart::OnFailure, 1)).unwrap();
+    let first = fixture.wait_for_state(VmState::Running).await;
+    fixture.host.panic(&id());
+    let failed = fixture.wait_for_state(VmState::Failed).await;
     assert_eq!(failed.reason, "the guest's kernel panicked");
-    world
-        .observed_with(VmState::Running, |o| o.pid != first.pid)
+    fixture
+        .wait_for_state_with(VmState::Running, |o| o.pid != first.pid)
         .await;
 
-    world.assign(with_policy(Restart::Never, 2)).unwrap();
-    world
-        .observed_with(VmState::Running, |o| o.observed_generation == 2)
+    fixture.assign(with_policy(Restart::Never, 2)).unwrap();
+    fixture
+        .wait_for_state_with(VmState::Running, |o| o.observed_generation == 2)
         .await;
-    world.host.panic(&id());
-    let off = world.observed(VmState::Stopped).await;
+    fixture.host.panic(&id());
+    let stopped = fixture.wait_for_state(VmState::Stopped).await;
     assert_eq!(
-        off.reason,
+        stopped.reason,
         "the guest's kernel panicked; the restart policy is `never`"
     );
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_rescue_takes_one_new_start_also_when_the_agent_ends_in_the_middle() {
-    let Some(mut world) = World::new().await else {
+async fn rescue_restarts_the_guest_once_even_if_the_agent_is_interrupted() {
+    let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    world.assign(wanted(Power::On)).unwrap();
-    world.observed(VmState::Running).await;
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Running).await;
     let mut rescue = Assignment {
         generation: 2,
         boot_generation: 2,
         graceful_stop_timeout_s: 60,
-        ..wanted(Power::On)
+        ..vm_assignment(Power::On)
     };
     let spec = rescue.spec.as_mut().unwrap();
     spec.rescue = spec.image.clone();
-    world.host.deaf_guests(true);
-    world.assign(rescue).unwrap();
-    world.observed(VmState::Stopping).await;
-    world.stop_agent().await;
+    fixture.host.set_ignore_power_button(true);
+    fixture.assign(rescue).unwrap();
+    fixture.wait_for_state(VmState::Stopping).await;
+    fixture.stop_agent().await;
     // The restarted agent does not know that its predecessor pressed the power button.
-    world.host.power_off(&id());
+    fixture.host.power_off(&id());
     for _ in 0..2 {
-        world.restart().await;
-        world.observed(VmState::Running).await;
-        assert!(world.host.running(&id()).unwrap().rescue.is_some());
-        assert_eq!(world.host.starts(), 2);
+        fixture.restart().await;
+        fixture.wait_for_state(VmState::Running).await;
+        assert!(fixture.host.running(&id()).unwrap().rescue.is_some());
+        assert_eq!(fixture.host.starts(), 2);
     }
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 }

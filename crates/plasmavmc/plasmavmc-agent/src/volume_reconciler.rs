@@ -54,34 +54,34 @@ impl VolumeReconciler {
     /// Applies an update from the control plane. A full update cancels every task that it does not name.
     pub(crate) fn apply(self: &Arc<Self>, work: VolumeWork) {
         let mut tasks = lock(&self.tasks);
-        let named: Vec<&str> = work.tasks.iter().filter_map(id_of).collect();
+        let listed_ids: Vec<&str> = work.tasks.iter().filter_map(id_of).collect();
         if work.full {
-            tasks.retain(|id, _| named.contains(&id.as_str()));
+            tasks.retain(|id, _| listed_ids.contains(&id.as_str()));
         }
         for id in &work.removed_volume_ids {
             tasks.remove(id);
         }
-        lock(&self.results).retain(|id, _| tasks.contains_key(id) || named.contains(&id.as_str()));
+        lock(&self.results).retain(|id, _| tasks.contains_key(id) || listed_ids.contains(&id.as_str()));
         for task in work.tasks {
             let Some(id) = id_of(&task).map(str::to_owned) else {
                 continue;
             };
-            if let Some(known) = tasks.get(&id) {
+            if let Some(sender) = tasks.get(&id) {
                 // An identical request is executed and reported again.
-                known.send_replace(task);
+                sender.send_replace(task);
             } else if tasks.len() < MAX_TASKS {
-                let (wanted, changes) = watch::channel(task);
-                tasks.insert(id, wanted);
+                let (new_sender, receiver) = watch::channel(task);
+                tasks.insert(id, new_sender);
                 let reconciler = self.clone();
                 self.node.tasks.spawn("volume", Kind::Background, async move {
-                    reconcile(&reconciler, changes).await;
+                    reconcile(&reconciler, receiver).await;
                     Ok(())
                 });
             }
         }
     }
 
-    fn put(&self, result: VolumeWorkResult) {
+    fn store_result(&self, result: VolumeWorkResult) {
         lock(&self.results).insert(result.volume_id.clone(), result);
         self.version.send_modify(|version| *version += 1);
     }
@@ -102,12 +102,12 @@ fn id_of(task: &VolumeTask) -> Option<&str> {
 }
 
 /// Reconciles one volume until its request is withdrawn or the agent stops.
-async fn reconcile(reconciler: &VolumeReconciler, mut wanted: watch::Receiver<VolumeTask>) {
+async fn reconcile(reconciler: &VolumeReconciler, mut desired: watch::Receiver<VolumeTask>) {
     let node = &reconciler.node;
     let mut failures = 0_u32;
     loop {
-        let task = wanted.borrow_and_update().clone();
-        let done = async {
+        let task = desired.borrow_and_update().clone();
+        let run_attempt = async {
             let in_ceph = |volume: &Volume| volume.class == ceph::CLASS || volume.source_class == ceph::CLASS;
             let _slot = if task.volume.as_ref().is_some_and(in_ceph) {
                 reconciler.ceph_slots.acquire().await
@@ -117,24 +117,24 @@ async fn reconcile(reconciler: &VolumeReconciler, mut wanted: watch::Receiver<Vo
             attempt(node, &task).await
         };
         let result = tokio::select! {
-            result = done => result,
+            result = run_attempt => result,
             // A newer request cancels this attempt. The next attempt continues from whatever state it left.
-            changed = wanted.changed() => {
+            changed = desired.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                wanted.mark_changed();
+                desired.mark_changed();
                 continue;
             }
             () = node.tasks.stopping() => return,
         };
         let failed = result.as_ref().is_ok_and(|result| !result.trouble.is_empty());
         if let Ok(result) = result {
-            reconciler.put(result);
+            reconciler.store_result(result);
         }
         failures = if failed { failures + 1 } else { 0 };
         let back_off = Duration::from_secs(1 << failures.saturating_sub(1).min(5)).min(MAX_BACK_OFF);
-        let again = async {
+        let retry_delay = async {
             if failed {
                 tokio::time::sleep(back_off).await;
             } else {
@@ -142,8 +142,8 @@ async fn reconcile(reconciler: &VolumeReconciler, mut wanted: watch::Receiver<Vo
             }
         };
         tokio::select! {
-            () = again => {}
-            changed = wanted.changed() => {
+            () = retry_delay => {}
+            changed = desired.changed() => {
                 if changed.is_err() {
                     return;
                 }
@@ -164,15 +164,15 @@ async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()>
         generation: task.generation,
         ..Default::default()
     };
-    let done = async {
+    let work = async {
         if task.delete {
             Box::pin(node.volumes.remove(volume)).await?;
             return Ok((true, 0));
         }
-        let ready = disks::volume_ready(node, volume).await?;
+        let ready = disks::prepare_volume(node, volume).await?;
         Ok::<_, VmError>((false, ready.size_bytes))
     };
-    match done.await {
+    match work.await {
         Ok((gone, size_bytes)) => {
             tracing::info!(
                 volume = volume.volume_id,

@@ -8,7 +8,7 @@ use plasmavmc_hypervisor::DiskId;
 use plasmavmc_hypervisor::kvm::volume_file;
 use tokio::runtime::Runtime;
 
-use crate::vm_tests::{World, id, start_node, wanted};
+use crate::vm_tests::{AgentFixture, id, start_node, vm_assignment};
 use crate::volume_reconciler::VolumeReconciler;
 
 const MIB: u64 = 1 << 20;
@@ -27,29 +27,29 @@ fn disk() -> DiskId {
     DiskId::try_from(volume(1, 1).volume_id).unwrap()
 }
 
-fn having(generation: u64, power: Power, volumes: Vec<Volume>) -> Assignment {
-    let plain = wanted(power);
+fn assignment_with_volumes(generation: u64, power: Power, volumes: Vec<Volume>) -> Assignment {
+    let base = vm_assignment(power);
     Assignment {
         generation,
         power_generation: 1,
         spec: Some(VmSpec {
             volumes,
-            ..plain.spec.clone().unwrap()
+            ..base.spec.clone().unwrap()
         }),
-        ..plain
+        ..base
     }
 }
 
-/// Waits until the VM is reported as running at `generation`, with a volume list that satisfies `fits`.
-async fn told(world: &World, generation: u64, fits: impl Fn(&Observed) -> bool) -> Observed {
-    world
-        .observed_with(VmState::Running, |seen| {
-            seen.observed_generation == generation && seen.volumes_known && fits(seen)
+/// Waits until the VM is reported as running at `generation`, with a volume list that satisfies `predicate`.
+async fn wait_for_report(fixture: &AgentFixture, generation: u64, predicate: impl Fn(&Observed) -> bool) -> Observed {
+    fixture
+        .wait_for_state_with(VmState::Running, |report| {
+            report.observed_generation == generation && report.volumes_known && predicate(report)
         })
         .await
 }
 
-fn no_qemu_img() -> bool {
+fn qemu_img_missing() -> bool {
     let missing = std::process::Command::new("qemu-img")
         .arg("--version")
         .output()
@@ -61,178 +61,178 @@ fn no_qemu_img() -> bool {
 }
 
 #[tokio::test]
-async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
-    let Some(mut world) = World::new().await.filter(|_| !no_qemu_img()) else {
+async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
+    let Some(mut fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
         return;
     };
-    world.assign(having(1, Power::On, Vec::new())).unwrap();
-    told(&world, 1, |seen| seen.volumes.is_empty()).await;
-    world.assign(having(2, Power::On, vec![volume(2, 1)])).unwrap();
-    let seen = told(&world, 2, |seen| {
-        seen.volumes.iter().any(|v| v.plugged && v.size_bytes == MIB)
+    fixture.assign(assignment_with_volumes(1, Power::On, Vec::new())).unwrap();
+    wait_for_report(&fixture, 1, |report| report.volumes.is_empty()).await;
+    fixture.assign(assignment_with_volumes(2, Power::On, vec![volume(2, 1)])).unwrap();
+    let report = wait_for_report(&fixture, 2, |report| {
+        report.volumes.iter().any(|v| v.plugged && v.size_bytes == MIB)
     })
     .await;
-    assert_eq!((seen.volumes.len(), seen.volumes[0].epoch), (1, 2));
-    world.assign(having(3, Power::On, vec![volume(2, 3)])).unwrap();
-    told(&world, 3, |seen| {
-        seen.volumes.iter().any(|v| v.size_bytes == 3 * MIB)
+    assert_eq!((report.volumes.len(), report.volumes[0].epoch), (1, 2));
+    fixture.assign(assignment_with_volumes(3, Power::On, vec![volume(2, 3)])).unwrap();
+    wait_for_report(&fixture, 3, |report| {
+        report.volumes.iter().any(|v| v.size_bytes == 3 * MIB)
     })
     .await;
 
     // A restarted agent finds the volume still plugged in. It also reports a guest that refuses to release
     // the volume.
-    world.restart().await;
-    told(&world, 3, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
-    world.host.clinging_guests(true);
-    world.assign(having(4, Power::On, Vec::new())).unwrap();
-    let seen = told(&world, 4, |seen| seen.volumes.iter().any(|v| v.kept)).await;
+    fixture.restart().await;
+    wait_for_report(&fixture, 3, |report| report.volumes.iter().any(|v| v.plugged)).await;
+    fixture.host.set_ignore_unplug(true);
+    fixture.assign(assignment_with_volumes(4, Power::On, Vec::new())).unwrap();
+    let report = wait_for_report(&fixture, 4, |report| report.volumes.iter().any(|v| v.kept)).await;
     assert!(
-        seen.volumes[0].trouble.contains("did not release the volume"),
-        "{seen:?}"
+        report.volumes[0].trouble.contains("did not release the volume"),
+        "{report:?}"
     );
     assert_eq!(
-        seen.volumes[0].epoch, 2,
+        report.volumes[0].epoch, 2,
         "the epoch comes from the volume's owner record"
     );
-    world.assign(having(5, Power::On, vec![volume(2, 3)])).unwrap();
-    told(&world, 5, |seen| {
-        seen.volumes.iter().all(|v| v.plugged && !v.kept)
+    fixture.assign(assignment_with_volumes(5, Power::On, vec![volume(2, 3)])).unwrap();
+    wait_for_report(&fixture, 5, |report| {
+        report.volumes.iter().all(|v| v.plugged && !v.kept)
     })
     .await;
-    world.host.clinging_guests(false);
-    world.assign(having(6, Power::On, Vec::new())).unwrap();
-    told(&world, 6, |seen| seen.volumes.is_empty()).await;
-    assert_eq!(world.host.disks(&id()), []);
-    assert_eq!(world.host.starts(), 1);
+    fixture.host.set_ignore_unplug(false);
+    fixture.assign(assignment_with_volumes(6, Power::On, Vec::new())).unwrap();
+    wait_for_report(&fixture, 6, |report| report.volumes.is_empty()).await;
+    assert_eq!(fixture.host.disks(&id()), []);
+    assert_eq!(fixture.host.starts(), 1);
 
     // A volume that is attached to a stopped VM is plugged in at the next start.
-    world
-        .assign(having(7, Power::OffForced, vec![volume(4, 3)]))
+    fixture
+        .assign(assignment_with_volumes(7, Power::OffForced, vec![volume(4, 3)]))
         .unwrap();
-    world
-        .observed_with(VmState::Stopped, |seen| {
-            seen.observed_generation == 7 && seen.volumes_known && seen.volumes.iter().all(|v| v.plugged)
+    fixture
+        .wait_for_state_with(VmState::Stopped, |report| {
+            report.observed_generation == 7 && report.volumes_known && report.volumes.iter().all(|v| v.plugged)
         })
         .await;
-    let on = Assignment {
+    let power_on = Assignment {
         power_generation: 8,
-        ..having(8, Power::On, vec![volume(4, 3)])
+        ..assignment_with_volumes(8, Power::On, vec![volume(4, 3)])
     };
-    world.assign(on).unwrap();
-    told(&world, 8, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
-    assert_eq!(world.host.disks(&id()), [disk()]);
-    world.stop_agent().await;
+    fixture.assign(power_on).unwrap();
+    wait_for_report(&fixture, 8, |report| report.volumes.iter().any(|v| v.plugged)).await;
+    assert_eq!(fixture.host.disks(&id()), [disk()]);
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
 async fn a_paused_guest_is_not_asked_to_release_a_volume() {
-    let Some(world) = World::new().await.filter(|_| !no_qemu_img()) else {
+    let Some(fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
         return;
     };
     let paused = |generation, volumes| Assignment {
         paused: true,
-        ..having(generation, Power::On, volumes)
+        ..assignment_with_volumes(generation, Power::On, volumes)
     };
-    world.assign(paused(1, vec![volume(2, 1)])).unwrap();
-    told(&world, 1, |seen| seen.paused).await;
-    world.assign(paused(2, Vec::new())).unwrap();
-    told(&world, 2, |seen| seen.volumes.iter().all(|v| v.kept)).await;
-    assert_eq!(world.host.disks(&id()), [disk()]);
-    world.stop_agent().await;
+    fixture.assign(paused(1, vec![volume(2, 1)])).unwrap();
+    wait_for_report(&fixture, 1, |report| report.paused).await;
+    fixture.assign(paused(2, Vec::new())).unwrap();
+    wait_for_report(&fixture, 2, |report| report.volumes.iter().all(|v| v.kept)).await;
+    assert_eq!(fixture.host.disks(&id()), [disk()]);
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
 async fn the_volume_of_a_stopped_vm_grows() {
-    let Some(mut world) = World::new().await.filter(|_| !no_qemu_img()) else {
+    let Some(mut fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
         return;
     };
-    let path = world
+    let path = fixture
         .node
         .volumes
-        .ready(&volume(1, 1), None)
+        .prepare(&volume(1, 1), None)
         .await
         .unwrap()
         .disk
         .path;
-    let reported = async |world: &World, generation: u64, mib: u64| {
-        let is_it = |seen: &Observed| {
-            seen.observed_generation == generation && seen.volumes.iter().any(|v| v.size_bytes == mib * MIB)
+    let wait_for_volume = async |fixture: &AgentFixture, generation: u64, mib: u64| {
+        let has_expected_size = |report: &Observed| {
+            report.observed_generation == generation && report.volumes.iter().any(|v| v.size_bytes == mib * MIB)
         };
-        world
-            .observed_with(VmState::Stopped, is_it)
+        fixture
+            .wait_for_state_with(VmState::Stopped, has_expected_size)
             .await
             .volumes
             .remove(0)
     };
     for (generation, mib) in [(1, 1), (2, 3)] {
-        world
-            .assign(having(generation, Power::OffForced, vec![volume(2, mib)]))
+        fixture
+            .assign(assignment_with_volumes(generation, Power::OffForced, vec![volume(2, mib)]))
             .unwrap();
-        let seen = reported(&world, generation, mib).await;
+        let report = wait_for_volume(&fixture, generation, mib).await;
         assert!(
-            seen.plugged && seen.epoch == 2 && seen.trouble.is_empty(),
-            "{seen:?}"
+            report.plugged && report.epoch == 2 && report.trouble.is_empty(),
+            "{report:?}"
         );
     }
     // If the agent dies after growing the volume, its successor still reports the new size.
-    world.restart().await;
-    reported(&world, 2, 3).await;
+    fixture.restart().await;
+    wait_for_volume(&fixture, 2, 3).await;
 
-    drop(world.node.volumes.claim(&volume(9, 3)).await.unwrap());
-    world
-        .assign(having(3, Power::OffForced, vec![volume(2, 5)]))
+    drop(fixture.node.volumes.claim(&volume(9, 3)).await.unwrap());
+    fixture
+        .assign(assignment_with_volumes(3, Power::OffForced, vec![volume(2, 5)]))
         .unwrap();
-    let refused = reported(&world, 3, 0).await;
+    let stale_report = wait_for_volume(&fixture, 3, 0).await;
     assert!(
-        refused.trouble.contains("epoch 9, which is later than 2"),
-        "{refused:?}"
+        stale_report.trouble.contains("epoch 9, which is later than 2"),
+        "{stale_report:?}"
     );
     assert_eq!(volume_file::size(&path).await.unwrap(), Some(3 * MIB));
 
     // A detached volume disappears from the report, which tells the control plane that it is released.
-    world.assign(having(4, Power::OffForced, Vec::new())).unwrap();
-    let released =
-        |seen: &Observed| seen.observed_generation == 4 && seen.volumes_known && seen.volumes.is_empty();
-    world.observed_with(VmState::Stopped, released).await;
-    assert_eq!(world.host.starts(), 0);
-    world.stop_agent().await;
+    fixture.assign(assignment_with_volumes(4, Power::OffForced, Vec::new())).unwrap();
+    let is_released =
+        |report: &Observed| report.observed_generation == 4 && report.volumes_known && report.volumes.is_empty();
+    fixture.wait_for_state_with(VmState::Stopped, is_released).await;
+    assert_eq!(fixture.host.starts(), 0);
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn what_another_has_opened_later_is_not_opened_and_the_guest_goes_on_without() {
-    let Some(world) = World::new().await.filter(|_| !no_qemu_img()) else {
+async fn a_volume_claimed_in_a_later_epoch_is_not_plugged_and_the_guest_keeps_running() {
+    let Some(fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
         return;
     };
-    drop(world.node.volumes.claim(&volume(9, 1)).await.unwrap());
-    world.assign(having(1, Power::On, Vec::new())).unwrap();
-    told(&world, 1, |_| true).await;
-    world.assign(having(2, Power::On, vec![volume(8, 1)])).unwrap();
-    let seen = told(&world, 2, |seen| !seen.volumes.is_empty()).await;
-    assert!(!seen.volumes[0].plugged);
+    drop(fixture.node.volumes.claim(&volume(9, 1)).await.unwrap());
+    fixture.assign(assignment_with_volumes(1, Power::On, Vec::new())).unwrap();
+    wait_for_report(&fixture, 1, |_| true).await;
+    fixture.assign(assignment_with_volumes(2, Power::On, vec![volume(8, 1)])).unwrap();
+    let report = wait_for_report(&fixture, 2, |report| !report.volumes.is_empty()).await;
+    assert!(!report.volumes[0].plugged);
     assert!(
-        seen.volumes[0].trouble.contains("epoch 9, which is later than 8"),
-        "{seen:?}"
+        report.volumes[0].trouble.contains("epoch 9, which is later than 8"),
+        "{report:?}"
     );
-    assert_eq!(world.host.disks(&id()), []);
-    world.stop_agent().await;
+    assert_eq!(fixture.host.disks(&id()), []);
+    fixture.stop_agent().await;
 }
 
 /// Starts an agent on its own runtime, so that the test can kill it at any await point.
-async fn agent_of_its_own(world: &mut World) -> Runtime {
+async fn start_agent_on_own_runtime(fixture: &mut AgentFixture) -> Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
-    let dir = world.dir.path().to_owned();
-    let host = world.host.clone();
+    let dir = fixture.dir.path().to_owned();
+    let host = fixture.host.clone();
     let starting = runtime.spawn(async move { start_node(&dir, &host).await });
-    (world.node, world.tasks) = starting.await.unwrap();
+    (fixture.node, fixture.tasks) = starting.await.unwrap();
     runtime
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_cut_off_anywhere_leaves_one_volume_plugged_or_none() {
+async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_once() {
     for point in [
         "agent.volume.claimed",
         "agent.volume.made",
@@ -240,54 +240,54 @@ async fn an_agent_cut_off_anywhere_leaves_one_volume_plugged_or_none() {
         "agent.volume.grown.live",
         "agent.volume.unplugging",
     ] {
-        let Some(mut world) = World::new().await.filter(|_| !no_qemu_img()) else {
+        let Some(mut fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
             return;
         };
-        world.stop_agent().await;
-        let first = agent_of_its_own(&mut world).await;
+        fixture.stop_agent().await;
+        let first_runtime = start_agent_on_own_runtime(&mut fixture).await;
         {
             // Enter the agent's runtime, so that the VM's task is spawned on it too.
-            let _inside = first.enter();
-            world.assign(having(1, Power::On, Vec::new())).unwrap();
+            let _runtime_guard = first_runtime.enter();
+            fixture.assign(assignment_with_volumes(1, Power::On, Vec::new())).unwrap();
         }
-        told(&world, 1, |_| true).await;
+        wait_for_report(&fixture, 1, |_| true).await;
         if point.ends_with("unplugging") {
-            world.assign(having(2, Power::On, vec![volume(2, 1)])).unwrap();
-            told(&world, 2, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
+            fixture.assign(assignment_with_volumes(2, Power::On, vec![volume(2, 1)])).unwrap();
+            wait_for_report(&fixture, 2, |report| report.volumes.iter().any(|v| v.plugged)).await;
         }
-        let reached = world.node.fail_points.arm(point);
-        let next = if point.ends_with("unplugging") {
+        let reached = fixture.node.fail_points.arm(point);
+        let next_volumes = if point.ends_with("unplugging") {
             Vec::new()
         } else {
             vec![volume(2, 1)]
         };
-        world.assign(having(3, Power::On, next)).unwrap();
+        fixture.assign(assignment_with_volumes(3, Power::On, next_volumes)).unwrap();
         let reached = tokio::time::timeout(std::time::Duration::from_secs(20), reached).await;
         assert!(matches!(reached, Ok(Ok(()))), "`{point}` was not reached");
-        first.shutdown_background();
-        let second = agent_of_its_own(&mut world).await;
-        world.assign(having(4, Power::On, vec![volume(2, 1)])).unwrap();
-        told(&world, 4, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
-        assert_eq!(world.host.disks(&id()), [disk()], "{point}");
-        world.assign(having(5, Power::On, Vec::new())).unwrap();
-        told(&world, 5, |seen| seen.volumes.is_empty()).await;
+        first_runtime.shutdown_background();
+        let second_runtime = start_agent_on_own_runtime(&mut fixture).await;
+        fixture.assign(assignment_with_volumes(4, Power::On, vec![volume(2, 1)])).unwrap();
+        wait_for_report(&fixture, 4, |report| report.volumes.iter().any(|v| v.plugged)).await;
+        assert_eq!(fixture.host.disks(&id()), [disk()], "{point}");
+        fixture.assign(assignment_with_volumes(5, Power::On, Vec::new())).unwrap();
+        wait_for_report(&fixture, 5, |report| report.volumes.is_empty()).await;
         assert_eq!(
-            (world.host.disks(&id()), world.host.starts()),
+            (fixture.host.disks(&id()), fixture.host.starts()),
             (Vec::new(), 1),
             "{point}"
         );
-        world.stop_agent().await;
-        second.shutdown_background();
+        fixture.stop_agent().await;
+        second_runtime.shutdown_background();
     }
 }
 
 #[tokio::test]
-async fn work_on_a_volume_that_no_vm_has_is_done_and_done_again() {
-    let Some(world) = World::new().await.filter(|_| !no_qemu_img()) else {
+async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
+    let Some(fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
         return;
     };
-    let reconciler = Arc::new(VolumeReconciler::new(world.node.clone()));
-    let give = |epoch, generation, mib, delete| {
+    let reconciler = Arc::new(VolumeReconciler::new(fixture.node.clone()));
+    let submit = |epoch, generation, mib, delete| {
         let task = VolumeTask {
             volume: Some(volume(epoch, mib)),
             generation,
@@ -299,13 +299,13 @@ async fn work_on_a_volume_that_no_vm_has_is_done_and_done_again() {
         };
         reconciler.apply(work);
     };
-    let result = async |generation: u64| {
+    let wait_for_result = async |generation: u64| {
         let mut changed = reconciler.subscribe();
         let waiting = async {
             loop {
                 let results = reconciler.results();
-                if let Some(result) = results.values().find(|result| result.generation == generation) {
-                    return result.clone();
+                if let Some(wait_for_result) = results.values().find(|wait_for_result| wait_for_result.generation == generation) {
+                    return wait_for_result.clone();
                 }
                 changed.changed().await.unwrap();
             }
@@ -314,25 +314,25 @@ async fn work_on_a_volume_that_no_vm_has_is_done_and_done_again() {
             .await
             .unwrap()
     };
-    give(1, 1, 2, false);
-    assert_eq!(result(1).await.size_bytes, 2 * MIB);
-    give(2, 2, 4, false);
-    assert_eq!(result(2).await.size_bytes, 4 * MIB);
-    give(1, 3, 4, true);
-    assert!(result(3).await.trouble.contains("which is later than 1"));
-    give(3, 4, 4, true);
-    let gone = result(4).await;
-    assert!(gone.gone && gone.trouble.is_empty(), "{gone:?}");
+    submit(1, 1, 2, false);
+    assert_eq!(wait_for_result(1).await.size_bytes, 2 * MIB);
+    submit(2, 2, 4, false);
+    assert_eq!(wait_for_result(2).await.size_bytes, 4 * MIB);
+    submit(1, 3, 4, true);
+    assert!(wait_for_result(3).await.trouble.contains("which is later than 1"));
+    submit(3, 4, 4, true);
+    let deletion = wait_for_result(4).await;
+    assert!(deletion.gone && deletion.trouble.is_empty(), "{deletion:?}");
     reconciler.apply(VolumeWork {
         full: true,
         ..VolumeWork::default()
     });
     assert!(reconciler.results().is_empty());
     assert_eq!(
-        std::fs::read_dir(world.dir.path().join("volumes"))
+        std::fs::read_dir(fixture.dir.path().join("volumes"))
             .unwrap()
             .count(),
         0
     );
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 }

@@ -33,16 +33,16 @@ use tokio::time::Instant;
 use crate::ceph::{self, Ceph, CephError};
 
 /// Marker file that identifies the directory shared by all nodes.
-pub(crate) const MARK: &str = ".hearth-shared";
-pub(crate) const DISK: &str = "disk.qcow2";
-const LOCK: &str = "lock";
-pub(crate) const NOTE: &str = "owner.json";
+pub(crate) const SHARED_MARKER_FILE: &str = ".hearth-shared";
+pub(crate) const DISK_FILE: &str = "disk.qcow2";
+const LOCK_FILE: &str = "lock";
+pub(crate) const OWNER_FILE: &str = "owner.json";
 /// Marker file of a copy that is not yet known to have become the volume. A claim in a later epoch removes
 /// the marker.
-pub(crate) const INCOMING: &str = "incoming";
+pub(crate) const INCOMING_MARKER_FILE: &str = "incoming";
 /// How long a claim waits for another holder to release the volume's lock.
-const LOCK_LIMIT: Duration = Duration::from_secs(2);
-const LOCK_POLL: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a volume cannot be claimed or used.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub(crate) enum VolumeError {
     Class(String),
     #[error("the shared directory `{0}` has no marker file `{MARK}`; check that it is mounted")]
     NotMounted(PathBuf),
-    #[error("the storage pool `{0}` has no marker file `{mark}`; mount it, or create that file if the pool is new", mark = pools::MARK)]
+    #[error("the storage pool `{0}` has no marker file `{mark}`; mount it, or create that file if the pool is new", mark = pools::POOL_MARKER)]
     PoolNotMounted(PathBuf),
     #[error("this node has no storage pool `{0}`; set `agent.pools.{0}` in its configuration")]
     NoPool(String),
@@ -107,30 +107,30 @@ pub(crate) struct Volumes {
 
 /// An exclusive claim on a volume. It holds the volume's lock file until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Claimed {
-    folder: PathBuf,
+pub(crate) struct VolumeClaim {
+    dir: PathBuf,
     _lock: Flock<File>,
 }
 
 /// The paths for cloning a volume, with the claim on the new volume.
 #[derive(Debug)]
-pub(crate) struct Copying {
+pub(crate) struct VolumeCopyPaths {
     pub(crate) source: DiskId,
     /// The source volume's disk file.
-    pub(crate) from: PathBuf,
+    pub(crate) source_path: PathBuf,
     /// The temporary file that the copy is written to.
-    pub(crate) part: PathBuf,
+    pub(crate) partial_path: PathBuf,
     /// The new volume's disk file.
-    pub(crate) file: PathBuf,
-    _claimed: Claimed,
+    pub(crate) target_path: PathBuf,
+    _claim: VolumeClaim,
 }
 
 /// A claimed volume that is ready to be opened.
 #[derive(Debug)]
-pub(crate) struct Ready {
+pub(crate) struct ReadyVolume {
     pub(crate) disk: VolumeDisk,
     pub(crate) size_bytes: u64,
-    _claimed: Claimed,
+    _claim: VolumeClaim,
 }
 
 impl Volumes {
@@ -152,7 +152,7 @@ impl Volumes {
 
     /// The storage classes that this node has now.
     pub(crate) fn classes(&self) -> Vec<String> {
-        let shared = self.shared.iter().filter(|dir| dir.join(MARK).is_file());
+        let shared = self.shared.iter().filter(|dir| dir.join(SHARED_MARKER_FILE).is_file());
         let shared = shared.map(|_| "shared".to_owned());
         let rbd = self.ceph.iter().map(|_| ceph::CLASS.to_owned());
         std::iter::once("local".to_owned())
@@ -186,7 +186,7 @@ impl Volumes {
     fn root(&self, class: &str) -> Result<PathBuf, VolumeError> {
         match (class, &self.shared) {
             ("local", _) => Ok(self.local.clone()),
-            ("shared", Some(dir)) if dir.join(MARK).is_file() => Ok(dir.join("volumes")),
+            ("shared", Some(dir)) if dir.join(SHARED_MARKER_FILE).is_file() => Ok(dir.join("volumes")),
             ("shared", Some(dir)) => Err(VolumeError::NotMounted(dir.clone())),
             (ceph::CLASS, _) if self.ceph.is_some() => Ok(self.local.with_file_name(ceph::CLASS)),
             (other, _) => Err(VolumeError::Class(other.to_owned())),
@@ -199,7 +199,7 @@ impl Volumes {
         let path = self
             .pool_root(&volume.class, &volume.pool)?
             .join(id.as_str())
-            .join(DISK);
+            .join(DISK_FILE);
         let rbd = self
             .ceph_for(&volume.class)?
             .map(|ceph| ceph.image(id.as_str()))
@@ -221,17 +221,17 @@ impl Volumes {
     }
 
     /// Claims a volume in its epoch. Fails if the volume's files are missing.
-    pub(crate) async fn claim(&self, volume: &Volume) -> Result<Claimed, VolumeError> {
+    pub(crate) async fn claim(&self, volume: &Volume) -> Result<VolumeClaim, VolumeError> {
         self.check_present(volume)?;
         self.claim_directory(volume).await
     }
 
-    /// Claims a copy that has become the volume. This removes its `INCOMING` marker, so that a control plane
+    /// Claims a copy that has become the volume. This removes its `INCOMING_MARKER_FILE` marker, so that a control plane
     /// restored from a backup cannot discard the copy by repeating an old request.
     pub(crate) async fn confirm_copy(&self, volume: &Volume) -> Result<(), VolumeError> {
         if self
             .disk(volume)
-            .is_ok_and(|disk| disk.path.with_file_name(INCOMING).exists())
+            .is_ok_and(|disk| disk.path.with_file_name(INCOMING_MARKER_FILE).exists())
         {
             self.claim(volume).await?;
         }
@@ -239,12 +239,12 @@ impl Volumes {
     }
 
     /// Claims a volume whose contents are about to be replaced, without checking that its files exist.
-    pub(crate) async fn claim_for_import(&self, volume: &Volume) -> Result<Ready, VolumeError> {
-        let claimed = self.claim_directory(volume).await?;
-        Ok(Ready {
+    pub(crate) async fn claim_for_import(&self, volume: &Volume) -> Result<ReadyVolume, VolumeError> {
+        let claim = self.claim_directory(volume).await?;
+        Ok(ReadyVolume {
             disk: self.disk(volume)?,
             size_bytes: volume.size_bytes,
-            _claimed: claimed,
+            _claim: claim,
         })
     }
 
@@ -252,21 +252,21 @@ impl Volumes {
     ///
     /// The owner record is checked and written under the lock, and is durable before the claim is returned. A
     /// request from an earlier epoch is therefore rejected afterwards, even after a crash.
-    async fn claim_directory(&self, volume: &Volume) -> Result<Claimed, VolumeError> {
+    async fn claim_directory(&self, volume: &Volume) -> Result<VolumeClaim, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
-        let folder = self.pool_root(&volume.class, &volume.pool)?.join(id.as_str());
+        let dir = self.pool_root(&volume.class, &volume.pool)?.join(id.as_str());
         if volume.class == "shared"
-            && !folder.exists()
-            && let Some(why) = self.shared_volatility()
+            && !dir.exists()
+            && let Some(volatility) = self.shared_volatility()
         {
-            return Err(VolumeError::Volatile(why));
+            return Err(VolumeError::Volatile(volatility));
         }
         // The directory is private regardless of the mode of the shared directory.
-        let made = durable::create_dir_all(&folder, durable::PRIVATE_DIR);
-        made.map_err(VolumeError::io("make", &folder))?;
-        let path = folder.join(LOCK);
-        let begin = Instant::now();
-        let us = Owner {
+        let create_result = durable::create_dir_all(&dir, durable::PRIVATE_DIR_MODE);
+        create_result.map_err(VolumeError::io("make", &dir))?;
+        let path = dir.join(LOCK_FILE);
+        let started_at = Instant::now();
+        let claimant = Owner {
             epoch: volume.epoch,
             node: self.node.clone(),
         };
@@ -278,67 +278,67 @@ impl Volumes {
                 .open(&path);
             let file = file.map_err(VolumeError::io("open", &path))?;
             let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).ok();
-            let last = read_note(&folder)?;
-            match (may_open(last.as_ref(), &us, lock.is_some()), lock) {
+            let last_owner = read_owner_record(&dir)?;
+            match (may_open(last_owner.as_ref(), &claimant, lock.is_some()), lock) {
                 (Ok(()), Some(lock)) => {
-                    if last.as_ref() != Some(&us) {
-                        durable::remove_file(&folder.join(INCOMING))
-                            .map_err(VolumeError::io("remove", &folder))?;
-                        let bytes = serde_json::to_vec(&us)
+                    if last_owner.as_ref() != Some(&claimant) {
+                        durable::remove_file(&dir.join(INCOMING_MARKER_FILE))
+                            .map_err(VolumeError::io("remove", &dir))?;
+                        let bytes = serde_json::to_vec(&claimant)
                             .map_err(|error| VolumeError::io("write", &path)(io::Error::other(error)))?;
                         // Other nodes read the record, so only the umask restricts its mode.
-                        durable::write(&folder.join(NOTE), &bytes, 0o666)
-                            .map_err(VolumeError::io("write", &folder))?;
+                        durable::write(&dir.join(OWNER_FILE), &bytes, 0o666)
+                            .map_err(VolumeError::io("write", &dir))?;
                     }
                     if let Some(ceph) = self.ceph_for(&volume.class)? {
                         ceph.claim(volume).await?;
                     }
                     self.fail_points.reach("agent.volume.claimed").await;
-                    return Ok(Claimed { folder, _lock: lock });
+                    return Ok(VolumeClaim { dir, _lock: lock });
                 }
-                (Err(OpenRefused::Open(_) | OpenRefused::OpenByStranger), _)
-                    if begin.elapsed() < LOCK_LIMIT =>
+                (Err(OpenRefused::Locked(_) | OpenRefused::LockedByUnknown), _)
+                    if started_at.elapsed() < LOCK_TIMEOUT =>
                 {
-                    tokio::time::sleep(LOCK_POLL).await;
+                    tokio::time::sleep(LOCK_POLL_INTERVAL).await;
                 }
-                (Err(refused), _) => return Err(refused.into()),
-                (Ok(()), None) => return Err(OpenRefused::OpenByStranger.into()),
+                (Err(refusal), _) => return Err(refusal.into()),
+                (Ok(()), None) => return Err(OpenRefused::LockedByUnknown.into()),
             }
         }
     }
 
     /// Claims a volume that is to be cloned from another one, and returns the paths for the copy.
-    pub(crate) async fn copying(&self, volume: &Volume) -> Result<Copying, VolumeError> {
+    pub(crate) async fn claim_for_copy(&self, volume: &Volume) -> Result<VolumeCopyPaths, VolumeError> {
         let source = DiskId::try_from(volume.source_id.clone())?;
-        let from = self
+        let source_path = self
             .pool_root(&volume.source_class, &volume.source_pool)?
             .join(source.as_str())
-            .join(DISK);
-        let claimed = self.claim(volume).await?;
-        Ok(Copying {
+            .join(DISK_FILE);
+        let claim = self.claim(volume).await?;
+        Ok(VolumeCopyPaths {
             source,
-            from,
-            part: claimed.folder.join("disk.part"),
-            file: claimed.folder.join(DISK),
-            _claimed: claimed,
+            source_path,
+            partial_path: claim.dir.join("disk.part"),
+            target_path: claim.dir.join(DISK_FILE),
+            _claim: claim,
         })
     }
 
     /// Claims a volume, creates it if it is new, and grows it to the requested size. No other process may
     /// have it open.
-    pub(crate) async fn ready(
+    pub(crate) async fn prepare(
         &self,
         volume: &Volume,
         image: Option<(&Path, ImageFormat)>,
-    ) -> Result<Ready, VolumeError> {
+    ) -> Result<ReadyVolume, VolumeError> {
         if let Some(ceph) = self.ceph_for(&volume.class)? {
             return self.ready_rbd(ceph, volume, image).await;
         }
         let id = DiskId::try_from(volume.volume_id.clone())?;
-        let claimed = self.claim(volume).await?;
-        let path = claimed.folder.join(DISK);
+        let claim = self.claim(volume).await?;
+        let path = claim.dir.join(DISK_FILE);
         if !volume.exists {
-            volume_file::make(&path, volume.size_bytes, image).await?;
+            volume_file::create(&path, volume.size_bytes, image).await?;
         }
         self.fail_points.reach("agent.volume.made").await;
         let mut size_bytes = volume_file::size(&path).await?.unwrap_or(0);
@@ -347,7 +347,7 @@ impl Volumes {
             self.fail_points.reach("agent.volume.grown").await;
             size_bytes = volume.size_bytes;
         }
-        Ok(Ready {
+        Ok(ReadyVolume {
             disk: VolumeDisk {
                 id,
                 path,
@@ -355,7 +355,7 @@ impl Volumes {
                 serial: volume.serial.clone(),
             },
             size_bytes,
-            _claimed: claimed,
+            _claim: claim,
         })
     }
 
@@ -368,30 +368,30 @@ impl Volumes {
         Ok(!self
             .pool_root(&volume.class, &volume.pool)?
             .join(id.as_str())
-            .join(DISK)
+            .join(DISK_FILE)
             .exists())
     }
 
     /// Returns the highest epoch in the volume's owner records on this node's storage, or 0 if there is no
     /// readable record.
-    pub(crate) fn noted_epoch(&self, id: &DiskId) -> u64 {
+    pub(crate) fn recorded_epoch(&self, id: &DiskId) -> u64 {
         let roots = [
             Some(self.local.clone()),
             self.root(ceph::CLASS).ok(),
             self.shared.as_ref().map(|dir| dir.join("volumes")),
         ];
-        let notes = roots
+        let records = roots
             .into_iter()
             .flatten()
             .chain(self.pool_directories())
-            .filter_map(|root| read_note(&root.join(id.as_str())).ok()?);
-        notes.map(|note| note.epoch).max().unwrap_or(0)
+            .filter_map(|root| read_owner_record(&root.join(id.as_str())).ok()?);
+        records.map(|record| record.epoch).max().unwrap_or(0)
     }
 }
 
 /// Fails if a disk's file, or a layer below it, is missing or has lost its header.
 pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
-    let missing = || match plasmavmc_hypervisor::kvm::layers::Chain::read(top) {
+    let find_problem = || match plasmavmc_hypervisor::kvm::layers::Chain::read(top) {
         Err(HypervisorError::Io { path, .. }) if !path.exists() => Some(VolumeError::Missing(path)),
         Err(HypervisorError::BadImage { path, .. })
             if path.extension().is_some_and(|format| format == "qcow2") =>
@@ -401,11 +401,11 @@ pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
         _ => None,
     };
     // Check twice, because a concurrent merge may remove a layer between the reads of two headers.
-    missing().and_then(|_| missing()).map_or(Ok(()), Err)
+    find_problem().and_then(|_| find_problem()).map_or(Ok(()), Err)
 }
 
-pub(crate) fn read_note(folder: &Path) -> Result<Option<Owner>, VolumeError> {
-    let path = folder.join(NOTE);
+pub(crate) fn read_owner_record(dir: &Path) -> Result<Option<Owner>, VolumeError> {
+    let path = dir.join(OWNER_FILE);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -435,11 +435,11 @@ mod tests {
 
     fn node(name: &str, dir: &Path) -> Volumes {
         let shared = Some(dir.join("shared"));
-        Volumes::new(name.to_owned(), &dir.join(name), shared, FailPoints::here())
+        Volumes::new(name.to_owned(), &dir.join(name), shared, FailPoints::in_process())
     }
 
     #[tokio::test]
-    async fn only_the_holder_of_the_newest_epoch_opens_and_only_one_at_a_time() {
+    async fn claims_are_exclusive_and_require_the_newest_epoch() {
         let dir = tempfile::tempdir().unwrap();
         let a = node("a", dir.path());
         let b = node("b", dir.path());
@@ -447,32 +447,32 @@ mod tests {
         let error = a.claim(&volume(1, "shared", 0)).await.unwrap_err().to_string();
         assert!(error.contains("check that it is mounted"), "{error}");
         fs::create_dir_all(dir.path().join("shared")).unwrap();
-        fs::write(dir.path().join("shared").join(MARK), "").unwrap();
+        fs::write(dir.path().join("shared").join(SHARED_MARKER_FILE), "").unwrap();
         assert_eq!(a.classes(), ["local", "shared"]);
 
         let first = a.claim(&volume(1, "shared", 0)).await.unwrap();
-        let refused = b.claim(&volume(2, "shared", 0)).await.unwrap_err().to_string();
+        let refusal = b.claim(&volume(2, "shared", 0)).await.unwrap_err().to_string();
         assert!(
-            refused.contains("is locked; last opened by node `a` in epoch 1"),
-            "{refused}"
+            refusal.contains("is locked; last opened by node `a` in epoch 1"),
+            "{refusal}"
         );
         drop(first);
         drop(b.claim(&volume(2, "shared", 0)).await.unwrap());
-        for (who, epoch, why) in [(&a, 1, "which is later than 1"), (&a, 2, "in the same epoch 2")] {
-            let refused = who
+        for (volumes, epoch, expected) in [(&a, 1, "which is later than 1"), (&a, 2, "in the same epoch 2")] {
+            let refusal = volumes
                 .claim(&volume(epoch, "shared", 0))
                 .await
                 .unwrap_err()
                 .to_string();
-            assert!(refused.contains(why), "{refused}");
+            assert!(refusal.contains(expected), "{refusal}");
         }
         drop(b.claim(&volume(2, "shared", 0)).await.unwrap());
         let id = DiskId::try_from(volume(1, "shared", 0).volume_id).unwrap();
-        assert_eq!((a.noted_epoch(&id), b.noted_epoch(&id)), (2, 2));
+        assert_eq!((a.recorded_epoch(&id), b.recorded_epoch(&id)), (2, 2));
     }
 
     #[tokio::test]
-    async fn a_volume_is_made_once_grows_and_goes_without_a_trace() {
+    async fn a_volume_is_created_once_only_grows_and_is_removed_completely() {
         if std::process::Command::new("qemu-img")
             .arg("--version")
             .output()
@@ -485,17 +485,17 @@ mod tests {
         let a = node("a", dir.path());
         assert!(a.is_new(&volume(1, "local", 1 << 20)).unwrap());
         assert_eq!(
-            a.ready(&volume(1, "local", 1 << 20), None)
+            a.prepare(&volume(1, "local", 1 << 20), None)
                 .await
                 .unwrap()
                 .size_bytes,
             1 << 20
         );
-        let grown = a.ready(&volume(1, "local", 3 << 20), None).await.unwrap();
+        let grown = a.prepare(&volume(1, "local", 3 << 20), None).await.unwrap();
         assert_eq!(grown.size_bytes, 3 << 20);
         drop(grown);
         assert_eq!(
-            a.ready(&volume(2, "local", 1 << 20), None)
+            a.prepare(&volume(2, "local", 1 << 20), None)
                 .await
                 .unwrap()
                 .size_bytes,
@@ -526,8 +526,8 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(NOTE), r#"{"version":2,"epoch":1,"node":"a"}"#).unwrap();
-        let error = hearth_service::tasks::chain(&read_note(dir.path()).unwrap_err());
+        fs::write(dir.path().join(OWNER_FILE), r#"{"version":2,"epoch":1,"node":"a"}"#).unwrap();
+        let error = hearth_service::tasks::chain(&read_owner_record(dir.path()).unwrap_err());
         assert!(error.contains("has format version 2"), "{error}");
     }
 
@@ -536,11 +536,11 @@ mod tests {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
-        scenario.ignore(LOCK);
+        scenario.ignore(LOCK_FILE);
         let volumes = node("a", scenario.dir());
-        let ready = volumes.ready(&volume(1, "local", 1 << 20), None).await.unwrap();
+        let ready = volumes.prepare(&volume(1, "local", 1 << 20), None).await.unwrap();
         scenario.acknowledge("create");
-        fs::write(ready.disk.path.with_file_name(INCOMING), "").unwrap();
+        fs::write(ready.disk.path.with_file_name(INCOMING_MARKER_FILE), "").unwrap();
         drop(ready);
         scenario.assume_durable();
         let later = volume(2, "local", 1 << 20);
@@ -556,7 +556,7 @@ mod tests {
     #[test]
     fn nodes_and_pools_that_share_a_path_have_separate_directories() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(pools::MARK), "").unwrap();
+        fs::write(dir.path().join(pools::POOL_MARKER), "").unwrap();
         let mut roots = std::collections::BTreeSet::new();
         for name in ["a", "b"] {
             let mut volumes = node(name, dir.path());

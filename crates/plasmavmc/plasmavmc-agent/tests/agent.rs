@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use hearth_service::config::TlsConfig;
 use hearth_service::pki::Authority;
 use hearth_service::tasks::{Kind, Tasks};
-use hub::{Consoles, TestHub, certificate};
+use hub::{Consoles, TestHub, issue_certificate};
 use plasmavmc_agent::{Config, run};
 use plasmavmc_client::agent::{
     Action, Assignment, ConsoleChunk, ImageRef, Nic, OpenConsole, Power, Reset, VmSpec, VmState, action,
@@ -27,10 +27,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket, UnixStream};
 use tokio::time::timeout;
 
-const BOOT_LIMIT: Duration = Duration::from_secs(100);
-const VM: &str = "0190a1b2-0000-7000-8000-00000000000a";
+const BOOT_TIMEOUT: Duration = Duration::from_secs(100);
+const VM_ID: &str = "0190a1b2-0000-7000-8000-00000000000a";
 
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
     hub: TestHub,
     hub_address: String,
@@ -41,12 +41,12 @@ struct World {
     hub_tasks: Tasks,
 }
 
-impl World {
+impl Fixture {
     async fn new(image: &Path, network: &'static str, resolver: String) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
-        let hub_tls = certificate(&authority, dir.path(), "service/plasmavmc");
-        let agent_tls = certificate(&authority, dir.path(), "node/node01");
+        let hub_tls = issue_certificate(&authority, dir.path(), "service/plasmavmc");
+        let agent_tls = issue_certificate(&authority, dir.path(), "node/node01");
         let hub_tasks = Tasks::new();
         let (hub, address, consoles) = TestHub::start(&hub_tls, image, &hub_tasks).await;
         Self {
@@ -67,7 +67,7 @@ impl World {
     }
 
     fn config(&self) -> Config {
-        let text = serde_json::json!({
+        let json = serde_json::json!({
             "service": {"name": "agent-node01", "data_dir": self.data_dir()},
             "tls": {"ca": self.agent_tls.ca, "cert": self.agent_tls.cert, "key": self.agent_tls.key},
             // Nothing listens on this port. Guests must work without Chainfire.
@@ -75,7 +75,7 @@ impl World {
             "agent": {"node": "node01", "hubs": ["127.0.0.1:9", self.hub_address], "network": self.network,
                       "accelerator": "tcg", "resolver": self.resolver, "forward_ports": [22, 7]},
         });
-        serde_json::from_value(text).unwrap()
+        serde_json::from_value(json).unwrap()
     }
 
     fn start_agent(&self) -> Tasks {
@@ -84,31 +84,31 @@ impl World {
         let config = self.config();
         let group = tasks.clone();
         tasks.spawn("agent", Kind::Critical, async move {
-            let ended = run(config, group).await;
-            if let Err(error) = &ended {
+            let result = run(config, group).await;
+            if let Err(error) = &result {
                 eprintln!("the agent did not start: {}", hearth_service::tasks::chain(error));
             }
-            Ok(ended?)
+            Ok(result?)
         });
         tasks
     }
 }
 
 /// Kills the remaining guests, which would otherwise outlive a failed test.
-impl Drop for World {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        for folder in std::fs::read_dir(self.data_dir().join("vms"))
+        for dir in std::fs::read_dir(self.data_dir().join("vms"))
             .into_iter()
             .flatten()
             .flatten()
         {
-            let file = folder.path().join("qemu.pid");
-            let pid = std::fs::read_to_string(&file).unwrap_or_default();
+            let pid_file = dir.path().join("qemu.pid");
+            let pid = std::fs::read_to_string(&pid_file).unwrap_or_default();
             // A killed QEMU leaves its pid file behind, and the pid may have been reused.
             let command =
                 std::fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default();
-            let is_same = command.split('\0').any(|word| file == Path::new(word));
-            if let (true, Ok(pid)) = (is_same, pid.trim().parse()) {
+            let is_our_qemu = command.split('\0').any(|word| pid_file == Path::new(word));
+            if let (true, Ok(pid)) = (is_our_qemu, pid.trim().parse()) {
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
             }
         }
@@ -128,7 +128,7 @@ fn assignment(image: &Path, nic: Nic) -> Assignment {
     let sum = Command::new("sha256sum").arg(image).output().unwrap();
     let sha256 = String::from_utf8(sum.stdout).unwrap()[..64].to_owned();
     Assignment {
-        vm_id: VM.to_owned(),
+        vm_id: VM_ID.to_owned(),
         epoch: 2,
         generation: 1,
         power: Power::On.into(),
@@ -157,90 +157,90 @@ fn assignment(image: &Path, nic: Nic) -> Assignment {
 
 /// A client of the guest's serial console.
 struct Viewer {
-    from: tonic::Streaming<ConsoleChunk>,
-    to: tokio::sync::mpsc::Sender<Result<ConsoleChunk, tonic::Status>>,
+    output: tonic::Streaming<ConsoleChunk>,
+    input: tokio::sync::mpsc::Sender<Result<ConsoleChunk, tonic::Status>>,
     /// Output that has been received but not yet consumed.
-    seen: String,
+    buffer: String,
 }
 
 impl Viewer {
-    async fn open(world: &mut World, id: &str) -> Self {
+    async fn open(fixture: &mut Fixture, id: &str) -> Self {
         let open = OpenConsole {
             tunnel: None,
             console_id: id.to_owned(),
-            vm_id: VM.to_owned(),
+            vm_id: VM_ID.to_owned(),
         };
-        world.hub.send(hub_message::Kind::OpenConsole(open));
-        let (mut from, to) = timeout(Duration::from_secs(20), world.consoles.recv())
+        fixture.hub.send(hub_message::Kind::OpenConsole(open));
+        let (mut output, input) = timeout(Duration::from_secs(20), fixture.consoles.recv())
             .await
             .unwrap()
             .unwrap();
-        let first = timeout(Duration::from_secs(20), from.message())
+        let first = timeout(Duration::from_secs(20), output.message())
             .await
             .unwrap()
             .unwrap()
             .unwrap();
         assert_eq!((first.console_id.as_str(), first.error.as_str()), (id, ""));
         Self {
-            from,
-            to,
-            seen: String::from_utf8_lossy(&first.data).into_owned(),
+            output,
+            input,
+            buffer: String::from_utf8_lossy(&first.data).into_owned(),
         }
     }
 
     /// Reads until `marker` appears. Consumes and returns the output up to and including it.
-    async fn until(&mut self, marker: &str) -> String {
+    async fn read_until(&mut self, marker: &str) -> String {
         let started = Instant::now();
         loop {
-            if let Some(at) = self.seen.find(marker) {
-                let rest = self.seen.split_off(at + marker.len());
-                return std::mem::replace(&mut self.seen, rest);
+            if let Some(position) = self.buffer.find(marker) {
+                let rest = self.buffer.split_off(position + marker.len());
+                return std::mem::replace(&mut self.buffer, rest);
             }
-            let left = BOOT_LIMIT.saturating_sub(started.elapsed());
-            let chunk = timeout(left, self.from.message()).await;
-            let chunk = chunk.unwrap_or_else(|_| panic!("no `{marker}`: {}", self.seen));
+            let remaining = BOOT_TIMEOUT.saturating_sub(started.elapsed());
+            let chunk = timeout(remaining, self.output.message()).await;
+            let chunk = chunk.unwrap_or_else(|_| panic!("no `{marker}`: {}", self.buffer));
             let chunk = chunk
                 .unwrap()
-                .unwrap_or_else(|| panic!("closed before `{marker}`: {}", self.seen));
-            self.seen.push_str(&String::from_utf8_lossy(&chunk.data));
+                .unwrap_or_else(|| panic!("closed before `{marker}`: {}", self.buffer));
+            self.buffer.push_str(&String::from_utf8_lossy(&chunk.data));
         }
     }
 
-    async fn say(&self, text: &str) {
+    async fn type_text(&self, text: &str) {
         let chunk = ConsoleChunk {
             data: text.as_bytes().to_vec(),
             ..Default::default()
         };
-        self.to.send(Ok(chunk)).await.unwrap();
+        self.input.send(Ok(chunk)).await.unwrap();
     }
 }
 
-async fn echo_until_answered(address: Ipv4Addr, port: u16) {
+async fn wait_for_echo(address: Ipv4Addr, port: u16) {
     let echo = async || -> std::io::Result<[u8; 6]> {
         let mut stream = TcpStream::connect((address, port)).await?;
         stream.write_all(b"hello\n").await?;
-        let mut answer = [0; 6];
-        stream.read_exact(&mut answer).await?;
-        Ok(answer)
+        let mut response = [0; 6];
+        stream.read_exact(&mut response).await?;
+        Ok(response)
     };
-    let answer = wait::until_async(
+    let response = wait::until_async(
         "the guest echoes",
         Duration::from_secs(40),
         async || match timeout(Duration::from_secs(3), echo()).await {
-            Ok(Ok(answer)) => Ok(answer),
+            Ok(Ok(response)) => Ok(response),
             other => Err(format!("{other:?}")),
         },
     )
     .await;
-    assert_eq!(&answer, b"hello\n");
+    assert_eq!(&response, b"hello\n");
 }
 
 /// Sends an HTTP request to the agent's control socket. The path goes through `/proc/self/fd` because the
 /// real one is too long.
-async fn control(data_dir: &Path, request: &str) -> String {
+async fn control_request(data_dir: &Path, request: &str) -> String {
     use std::os::fd::AsRawFd;
-    let folder = std::fs::File::open(data_dir).unwrap();
-    let path = format!("/proc/self/fd/{}/control.sock", folder.as_raw_fd());
+    let dir = std::fs::File::open(data_dir).unwrap();
+    let path = format!("/proc/self/fd/{}/control.sock", dir.as_raw_fd());
     let mut stream = UnixStream::connect(path).await.unwrap();
     stream
         .write_all(
@@ -249,50 +249,50 @@ async fn control(data_dir: &Path, request: &str) -> String {
         )
         .await
         .unwrap();
-    let mut answer = String::new();
-    timeout(Duration::from_secs(60), stream.read_to_string(&mut answer))
+    let mut response = String::new();
+    timeout(Duration::from_secs(60), stream.read_to_string(&mut response))
         .await
         .unwrap()
         .unwrap();
-    answer
+    response
 }
 
-fn alive(pid: u32) -> bool {
+fn is_alive(pid: u32) -> bool {
     Path::new(&format!("/proc/{pid}/fd/0")).exists()
 }
 
-fn left_behind(world: &World) -> Vec<String> {
-    let mut left = Vec::new();
-    for folder in ["vms", "seeds"] {
-        let entries = std::fs::read_dir(world.data_dir().join(folder))
+fn leftover_files(fixture: &Fixture) -> Vec<String> {
+    let mut paths = Vec::new();
+    for dir in ["vms", "seeds"] {
+        let entries = std::fs::read_dir(fixture.data_dir().join(dir))
             .into_iter()
             .flatten()
             .flatten();
-        left.extend(entries.map(|e| e.path().display().to_string()));
+        paths.extend(entries.map(|entry| entry.path().display().to_string()));
     }
-    left
+    paths
 }
 
 /// Takes a VM through its lifecycle: boot, consoles, an agent restart, stop, start, reset and deletion.
-async fn life(
-    world: &mut World,
-    mut wanted: Assignment,
+async fn run_lifecycle(
+    fixture: &mut Fixture,
+    mut desired: Assignment,
     echo: (Ipv4Addr, u16),
     settings: &str,
     resolver: Option<UdpSocket>,
 ) {
-    let agent = world.start_agent();
-    world.hub.inventory(0).await;
-    let status = world.hub.status().await;
+    let agent = fixture.start_agent();
+    fixture.hub.inventory(0).await;
+    let status = fixture.hub.status().await;
     assert_eq!(
         (status.network_mode.as_str(), status.accelerator.as_str()),
-        (world.network, "tcg")
+        (fixture.network, "tcg")
     );
     assert!(status.memory_bytes > 0 && status.disk_bytes > 0 && status.vcpus > 0);
 
     let started = Instant::now();
-    world.hub.assign(&wanted);
-    let running = world.hub.observed(VM, VmState::Running).await;
+    fixture.hub.assign(&desired);
+    let running = fixture.hub.observed(VM_ID, VmState::Running).await;
     println!("running after {:.2} s", started.elapsed().as_secs_f64());
     assert_eq!(
         (
@@ -303,134 +303,134 @@ async fn life(
         (2, 1, "tcg")
     );
     assert_eq!(
-        world.hub.states(VM),
+        fixture.hub.states(VM_ID),
         [VmState::Preparing, VmState::Starting, VmState::Running]
     );
-    world.hub.acked().await;
-    let mut first = Viewer::open(world, "c1").await;
-    let boot = first.until("web login: ").await;
+    fixture.hub.acked().await;
+    let mut first = Viewer::open(fixture, "c1").await;
+    let boot = first.read_until("web login: ").await;
     println!("login after {:.2} s", started.elapsed().as_secs_f64());
     assert!(boot.contains(&format!("settings from {settings}")), "{boot}");
-    echo_until_answered(echo.0, echo.1).await;
+    wait_for_echo(echo.0, echo.1).await;
     println!("echo after {:.2} s", started.elapsed().as_secs_f64());
     // With two viewers, both see what either types, and the later one also gets the earlier output.
-    let mut second = Viewer::open(world, "c2").await;
-    first.say("root\n").await;
-    first.until("# ").await;
-    second.log_in_seen().await;
+    let mut second = Viewer::open(fixture, "c2").await;
+    first.type_text("root\n").await;
+    first.read_until("# ").await;
+    second.wait_for_login().await;
     second
-        .say("while [ ! -s /run/ud ]; do sleep 0.2; done; cat /root/.ssh/authorized_keys /run/ud; hostname\n")
+        .type_text("while [ ! -s /run/ud ]; do sleep 0.2; done; cat /root/.ssh/authorized_keys /run/ud; hostname\n")
         .await;
     for viewer in [&mut first, &mut second] {
-        let shown = viewer.until("from-user-data\r\nweb\r\n").await;
-        assert!(shown.contains("AAAATESTKEY"), "{shown}");
+        let output = viewer.read_until("from-user-data\r\nweb\r\n").await;
+        assert!(output.contains("AAAATESTKEY"), "{output}");
     }
 
     if let Some(resolver) = resolver {
-        guest_is_kept_in_its_place(&mut first, resolver).await;
+        check_guest_isolation(&mut first, resolver).await;
     }
 
     // Restart the agent. The guest keeps its process, and the new inventory reports it.
     stop_agent(agent).await;
-    assert!(alive(running.pid), "the guest died with the agent");
-    let agent = world.start_agent();
-    let inventory = world.hub.inventory(1).await;
+    assert!(is_alive(running.pid), "the guest died with the agent");
+    let agent = fixture.start_agent();
+    let inventory = fixture.hub.inventory(1).await;
     assert_eq!(
         inventory
             .vms
             .iter()
-            .map(|o| (o.pid, o.state()))
+            .map(|observed| (observed.pid, observed.state()))
             .collect::<Vec<_>>(),
         [(running.pid, VmState::Running)]
     );
     assert_eq!(inventory.orphans, Vec::<String>::new());
-    echo_until_answered(echo.0, echo.1).await;
+    wait_for_echo(echo.0, echo.1).await;
 
     // Stop the VM gracefully, then start it again from the cached image.
-    wanted.generation = 2;
-    wanted.power = Power::Off.into();
-    let asked = Instant::now();
-    world.hub.assign(&wanted);
-    let stopped = world.hub.observed(VM, VmState::Stopped).await;
-    println!("stopped after {:.2} s", asked.elapsed().as_secs_f64());
+    desired.generation = 2;
+    desired.power = Power::Off.into();
+    let stop_requested_at = Instant::now();
+    fixture.hub.assign(&desired);
+    let stopped = fixture.hub.observed(VM_ID, VmState::Stopped).await;
+    println!("stopped after {:.2} s", stop_requested_at.elapsed().as_secs_f64());
     assert_eq!((stopped.observed_generation, stopped.reason.as_str()), (2, ""));
-    assert!(!alive(running.pid));
-    let mut on = wanted.clone();
-    on.generation = 3;
-    on.power = Power::On.into();
-    world.hub.assign(&on);
-    let again = world.hub.observed(VM, VmState::Running).await;
-    assert_eq!((world.hub.fetches(), again.pid == running.pid), (1, false));
-    let mut third = Viewer::open(world, "c3").await;
+    assert!(!is_alive(running.pid));
+    let mut powered_on = desired.clone();
+    powered_on.generation = 3;
+    powered_on.power = Power::On.into();
+    fixture.hub.assign(&powered_on);
+    let restarted = fixture.hub.observed(VM_ID, VmState::Running).await;
+    assert_eq!((fixture.hub.fetches(), restarted.pid == running.pid), (1, false));
+    let mut third = Viewer::open(fixture, "c3").await;
     assert!(
-        third.seen.contains("powering off"),
+        third.buffer.contains("powering off"),
         "the history must include output from before the stop: {}",
-        third.seen
+        third.buffer
     );
     // A reset takes a full boot and does not involve the network, so the standard test level checks it in
     // only one network mode.
-    if test_env::size(world.network == "user", true) {
-        reset_twice(world, &mut third).await;
+    if test_env::size(fixture.network == "user", true) {
+        reset_twice(fixture, &mut third).await;
     }
-    held_and_back(world, again.pid, agent).await;
+    stop_guests_restart_and_delete(fixture, restarted.pid, agent).await;
 }
 
 /// Stops the guests as `hearth down` does, checks that the next agent starts them again, and deletes the VM.
-async fn held_and_back(world: &World, pid: u32, agent: Tasks) {
+async fn stop_guests_restart_and_delete(fixture: &Fixture, pid: u32, agent: Tasks) {
     // The guest is still booting and would ignore the power button, so it is killed immediately.
-    let answer = control(&world.data_dir(), "POST /stop-guests?deadline_s=0").await;
-    assert!(answer.contains(&format!("\"forced\":[\"{VM}\"]")), "{answer}");
-    assert!(!alive(pid));
-    let guests = control(&world.data_dir(), "GET /guests").await;
+    let response = control_request(&fixture.data_dir(), "POST /stop-guests?deadline_s=0").await;
+    assert!(response.contains(&format!("\"forced\":[\"{VM_ID}\"]")), "{response}");
+    assert!(!is_alive(pid));
+    let guests = control_request(&fixture.data_dir(), "GET /guests").await;
     assert!(
         guests.contains("\"state\":\"stopped\"") && guests.contains("shutting down"),
         "{guests}"
     );
     stop_agent(agent).await;
-    world.hub.forget(VM);
-    let agent = world.start_agent();
-    let last = world.hub.observed(VM, VmState::Running).await;
-    world.hub.assign_deletion(VM);
-    world.hub.observed(VM, VmState::Gone).await;
-    assert!(!alive(last.pid));
-    assert_eq!(left_behind(world), Vec::<String>::new());
-    let peers = world.hub.peers();
-    assert!(peers.iter().all(|p| p == "node/node01"), "{peers:?}");
+    fixture.hub.clear_observations(VM_ID);
+    let agent = fixture.start_agent();
+    let last = fixture.hub.observed(VM_ID, VmState::Running).await;
+    fixture.hub.assign_deletion(VM_ID);
+    fixture.hub.observed(VM_ID, VmState::Gone).await;
+    assert!(!is_alive(last.pid));
+    assert_eq!(leftover_files(fixture), Vec::<String>::new());
+    let peers = fixture.hub.peers();
+    assert!(peers.iter().all(|peer| peer == "node/node01"), "{peers:?}");
     stop_agent(agent).await;
 }
 
-async fn reset_twice(world: &mut World, viewer: &mut Viewer) {
+async fn reset_twice(fixture: &mut Fixture, viewer: &mut Viewer) {
     let reset = Action {
         action_id: "act-1".to_owned(),
-        vm_id: VM.to_owned(),
+        vm_id: VM_ID.to_owned(),
         epoch: 2,
         kind: Some(action::Kind::Reset(Reset {})),
     };
-    viewer.seen.clear();
-    world.hub.send(hub_message::Kind::Action(reset.clone()));
-    let result = world.hub.result("act-1", 0).await;
+    viewer.buffer.clear();
+    fixture.hub.send(hub_message::Kind::Action(reset.clone()));
+    let result = fixture.hub.result("act-1", 0).await;
     assert!(result.ok, "{}", result.error);
-    world.hub.send(hub_message::Kind::Action(reset));
-    assert!(world.hub.result("act-1", 1).await.ok);
-    viewer.until("hearth-tiny: kernel is up").await;
+    fixture.hub.send(hub_message::Kind::Action(reset));
+    assert!(fixture.hub.result("act-1", 1).await.ok);
+    viewer.read_until("hearth-tiny: kernel is up").await;
     let stale = Action {
         action_id: "act-2".to_owned(),
-        vm_id: VM.to_owned(),
+        vm_id: VM_ID.to_owned(),
         epoch: 1,
         kind: Some(action::Kind::Reset(Reset {})),
     };
-    world.hub.send(hub_message::Kind::Action(stale));
+    fixture.hub.send(hub_message::Kind::Action(stale));
     assert!(
-        !world.hub.result("act-2", 0).await.ok,
+        !fixture.hub.result("act-2", 0).await.ok,
         "an action with a stale epoch was executed"
     );
 }
 
 impl Viewer {
     /// Waits until this viewer has seen another viewer's login.
-    async fn log_in_seen(&mut self) {
-        self.until("web login: ").await;
-        self.until("# ").await;
+    async fn wait_for_login(&mut self) {
+        self.read_until("web login: ").await;
+        self.read_until("# ").await;
     }
 }
 
@@ -443,22 +443,22 @@ async fn user_mode() {
     if Command::new("genisoimage").arg("--version").output().is_err() {
         return println!("SKIPPED: `genisoimage` is not installed (package genisoimage)");
     }
-    let low = std::process::id().to_be_bytes();
-    let address = Ipv4Addr::new(127, 77, low[2], low[3] | 1);
+    let pid_bytes = std::process::id().to_be_bytes();
+    let address = Ipv4Addr::new(127, 77, pid_bytes[2], pid_bytes[3] | 1);
     if std::net::TcpListener::bind((address, 7)).is_err() {
         return test_env::unsupported(format_args!(
             "port 7 of {address} cannot be bound (not root, or taken)"
         ));
     }
-    let mut world = World::new(&image, "user", "127.0.0.1:9".to_owned()).await;
+    let mut fixture = Fixture::new(&image, "user", "127.0.0.1:9".to_owned()).await;
     let nic = Nic {
         mac: "02:00:00:00:00:0a".to_owned(),
         address: address.to_string(),
         prefix_length: 16,
         ..Default::default()
     };
-    life(&mut world, assignment(&image, nic), (address, 7), "seed", None).await;
-    world.hub_tasks.stop("test");
+    run_lifecycle(&mut fixture, assignment(&image, nic), (address, 7), "seed", None).await;
+    fixture.hub_tasks.stop("test");
 }
 
 /// Runs the test `routed_mode_inside` in a new network namespace.
@@ -467,10 +467,10 @@ fn routed_mode() {
     if let Err(reason) = tiny::image() {
         return println!("SKIPPED: {reason}");
     }
-    let possible = Command::new("unshare")
+    let probe = Command::new("unshare")
         .args(["--net", "nft", "list", "tables"])
         .output();
-    if !possible.is_ok_and(|result| result.status.success()) || !Path::new("/dev/net/tun").exists() {
+    if !probe.is_ok_and(|result| result.status.success()) || !Path::new("/dev/net/tun").exists() {
         return test_env::unsupported("no privilege for network namespaces, no nft, or no /dev/net/tun");
     }
     let script = "ip link set lo up && exec \"$0\" --exact routed_mode_inside --ignored --nocapture";
@@ -494,7 +494,7 @@ fn routed_mode() {
 async fn routed_mode_inside() {
     let image = tiny::image().unwrap();
     let resolver = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let mut world = World::new(&image, "routed", resolver.local_addr().unwrap().to_string()).await;
+    let mut fixture = Fixture::new(&image, "routed", resolver.local_addr().unwrap().to_string()).await;
     let address = Ipv4Addr::new(10, 77, 0, 10);
     let nic = Nic {
         mac: "02:00:00:00:00:0a".to_owned(),
@@ -504,8 +504,8 @@ async fn routed_mode_inside() {
         search_domain: "default.hearth.internal".to_owned(),
         ..Default::default()
     };
-    life(
-        &mut world,
+    run_lifecycle(
+        &mut fixture,
         assignment(&image, nic),
         (address, 7),
         "metadata",
@@ -519,37 +519,37 @@ async fn routed_mode_inside() {
     assert_eq!(String::from_utf8_lossy(&routes.stdout), "");
     let rules = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&rules.stdout), "");
-    world.hub_tasks.stop("test");
+    fixture.hub_tasks.stop("test");
 }
 
 /// Checks which traffic the guest may and may not send on its tap device.
-async fn guest_is_kept_in_its_place(viewer: &mut Viewer, resolver: UdpSocket) {
-    let secret = tokio::net::TcpListener::bind("0.0.0.0:0").await.unwrap();
-    let port = secret.local_addr().unwrap().port();
-    viewer.seen.clear();
+async fn check_guest_isolation(viewer: &mut Viewer, resolver: UdpSocket) {
+    let host_service = tokio::net::TcpListener::bind("0.0.0.0:0").await.unwrap();
+    let port = host_service.local_addr().unwrap().port();
+    viewer.buffer.clear();
     // The guest's DNS queries reach the node's resolver.
-    viewer.say("nslookup web.default.hearth.internal\n").await;
-    let mut question = [0; 512];
-    let n = timeout(Duration::from_secs(30), resolver.recv(&mut question))
+    viewer.type_text("nslookup web.default.hearth.internal\n").await;
+    let mut query = [0; 512];
+    let length = timeout(Duration::from_secs(30), resolver.recv(&mut query))
         .await
         .unwrap()
         .unwrap();
-    let asked = String::from_utf8_lossy(&question[..n]).into_owned();
+    let query_text = String::from_utf8_lossy(&query[..length]).into_owned();
     assert!(
-        asked.contains("hearth") && asked.contains("internal"),
-        "{asked:?}"
+        query_text.contains("hearth") && query_text.contains("internal"),
+        "{query_text:?}"
     );
-    viewer.say("\x03").await;
-    viewer.until("# ").await;
+    viewer.type_text("\x03").await;
+    viewer.read_until("# ").await;
     // The guest cannot reach other services on the host.
     viewer
-        .say(&format!("nc -w 2 10.77.0.1 {port} </dev/null; echo code $?\n"))
+        .type_text(&format!("nc -w 2 10.77.0.1 {port} </dev/null; echo code $?\n"))
         .await;
-    let shown = viewer.until("code 1\r\n").await;
-    assert!(!shown.contains("code 0"), "{shown}");
+    let output = viewer.read_until("code 1\r\n").await;
+    assert!(!output.contains("code 0"), "{output}");
     // The guest cannot spoof its source address.
     viewer
-        .say("ip addr add 10.77.0.99/32 dev eth0; ping -c 2 -W 1 -I 10.77.0.99 10.77.0.1\n")
+        .type_text("ip addr add 10.77.0.99/32 dev eth0; ping -c 2 -W 1 -I 10.77.0.99 10.77.0.1\n")
         .await;
     wait::until_async(
         "a packet with a foreign address is dropped",

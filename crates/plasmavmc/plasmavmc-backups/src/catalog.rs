@@ -21,8 +21,8 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use uuid::Uuid;
 
 use crate::metadata::{Metadata, ROOT_FILE};
-use crate::repositories::{api_error, in_request};
-use crate::{Backups, cluster, describe, precondition, targets};
+use crate::repositories::{api_error, with_target_timeout};
+use crate::{Backups, cluster, describe_error, precondition, targets};
 
 /// The backups that a caller can access from a project.
 pub(super) struct Catalog<'a> {
@@ -33,7 +33,7 @@ pub(super) struct Catalog<'a> {
 }
 
 /// A backup's location, and its manifest or the error from reading a damaged one.
-pub(super) struct Found {
+pub(super) struct LocatedBackup {
     pub(super) target: Stored<TargetRecord>,
     pub(super) repository: Repository,
     pub(super) from_vm: Option<String>,
@@ -41,19 +41,19 @@ pub(super) struct Found {
     manifest: Result<Manifest, BackupError>,
 }
 
-impl Found {
-    pub(super) fn read(&self) -> Result<(&Manifest, Metadata), ApiError> {
+impl LocatedBackup {
+    pub(super) fn manifest_and_metadata(&self) -> Result<(&Manifest, Metadata), ApiError> {
         let manifest = self
             .manifest
             .as_ref()
             .map_err(|error| precondition(error.to_string()))?;
-        Ok((manifest, Metadata::of(manifest)?))
+        Ok((manifest, Metadata::from_manifest(manifest)?))
     }
 }
 
 impl<'a> Catalog<'a> {
     pub(super) fn new(app: &'a Backups, ctx: &'a OpContext, scope: &'a Scope<'a>) -> Self {
-        let is_admin = ctx.check(targets::MANAGE, &ResourceRef::Root).is_ok();
+        let is_admin = ctx.check(targets::MANAGE_PERMISSION, &ResourceRef::Root).is_ok();
         Self {
             app,
             scope,
@@ -69,7 +69,7 @@ impl<'a> Catalog<'a> {
                 && name.is_none_or(|name| target.name.as_str() == name)
         });
         match name {
-            Some(name) if targets.is_empty() => Err(targets::missing(name)),
+            Some(name) if targets.is_empty() => Err(targets::target_not_found(name)),
             _ => Ok(targets),
         }
     }
@@ -77,16 +77,16 @@ impl<'a> Catalog<'a> {
     /// Returns the namespaces that the caller may search, starting with the project's own. Those of cluster
     /// backups are excluded.
     async fn namespaces(&self, repository: &Repository) -> Result<Vec<String>, ApiError> {
-        let own = self.scope.project.id.to_string();
-        let all = if self.is_admin {
+        let own_namespace = self.scope.project.id.to_string();
+        let all_namespaces = if self.is_admin {
             repository.namespaces().await.map_err(api_error)?
         } else {
             Vec::new()
         };
-        Ok(std::iter::once(own.clone())
+        Ok(std::iter::once(own_namespace.clone())
             .chain(
-                all.into_iter()
-                    .filter(|other| *other != own && !other.starts_with(NAMESPACE_PREFIX)),
+                all_namespaces.into_iter()
+                    .filter(|other| *other != own_namespace && !other.starts_with(NAMESPACE_PREFIX)),
             )
             .collect())
     }
@@ -102,28 +102,28 @@ impl<'a> Catalog<'a> {
 
     /// Searches all accessible targets concurrently for a backup. A target's error is reported only if no
     /// other target has the backup.
-    pub(super) async fn find(&self, id: &str, at: &BackupLocator) -> Result<Found, ApiError> {
-        let missing = || {
+    pub(super) async fn find(&self, id: &str, locator: &BackupLocator) -> Result<LocatedBackup, ApiError> {
+        let not_found = || {
             ApiError::new(
                 ErrorKind::NotFound,
                 format!("backup `{id}` not found in project `{}`", self.scope.project.name),
             )
             .hint("list backups with `hearth backup list`; a cluster backup needs --from-vm")
         };
-        if at.from_vm.is_some() {
-            self.app.in_cluster(self.ctx, targets::MANAGE)?;
-            self.app.in_cluster(self.ctx, cluster::api::CREATE)?;
+        if locator.from_vm.is_some() {
+            self.app.in_cluster(self.ctx, targets::MANAGE_PERMISSION)?;
+            self.app.in_cluster(self.ctx, cluster::api::CREATE_PERMISSION)?;
         }
-        let id = id.parse::<Uuid>().map_err(|_| missing())?.to_string();
-        let targets = self.targets(at.target.as_deref()).await?;
+        let id = id.parse::<Uuid>().map_err(|_| not_found())?.to_string();
+        let targets = self.targets(locator.target.as_deref()).await?;
         let searches = targets
             .iter()
-            .map(|target| in_request(&target.value.name, self.search(target, &id, at)));
+            .map(|target| with_target_timeout(&target.value.name, self.search(target, &id, locator)));
         let mut searches: futures::stream::FuturesUnordered<_> = searches.collect();
         let mut failure = None;
         while let Some(result) = futures::StreamExt::next(&mut searches).await {
             match result {
-                Ok(Some(found)) => return Ok(found),
+                Ok(Some(backup)) => return Ok(backup),
                 Ok(None) => {}
                 Err(error) => failure = Some(error),
             }
@@ -139,34 +139,34 @@ impl<'a> Catalog<'a> {
                 )),
             );
         }
-        Err(failure.unwrap_or_else(missing))
+        Err(failure.unwrap_or_else(not_found))
     }
 
     async fn search(
         &self,
         target: &Stored<TargetRecord>,
         id: &str,
-        at: &BackupLocator,
-    ) -> Result<Option<Found>, ApiError> {
+        locator: &BackupLocator,
+    ) -> Result<Option<LocatedBackup>, ApiError> {
         let repository = self.app.repositories.open(&target.value).await?;
-        let namespaces = if at.from_vm.is_some() {
-            let all = repository.namespaces().await.map_err(api_error)?.into_iter();
-            all.filter(|namespace| namespace.starts_with(NAMESPACE_PREFIX))
+        let namespaces = if locator.from_vm.is_some() {
+            let all_namespaces = repository.namespaces().await.map_err(api_error)?.into_iter();
+            all_namespaces.filter(|namespace| namespace.starts_with(NAMESPACE_PREFIX))
                 .collect()
         } else {
             self.namespaces(&repository).await?
         };
         for namespace in namespaces {
-            let manifest = match (repository.manifest(&namespace, id).await, &at.from_vm) {
-                (Ok(whole), Some(vm)) => Ok(cluster::single_vm::select(&repository, whole, vm).await?),
+            let manifest = match (repository.manifest(&namespace, id).await, &locator.from_vm) {
+                (Ok(cluster_manifest), Some(vm)) => Ok(cluster::single_vm::select_vm(&repository, cluster_manifest, vm).await?),
                 (other, _) => other,
             };
             match manifest {
                 Err(BackupError::NotFound(_)) => {}
                 manifest @ (Ok(_) | Err(BackupError::Damaged { .. })) => {
-                    return Ok(Some(Found {
+                    return Ok(Some(LocatedBackup {
                         target: target.clone(),
-                        from_vm: at.from_vm.clone(),
+                        from_vm: locator.from_vm.clone(),
                         repository,
                         namespace,
                         manifest,
@@ -190,16 +190,16 @@ impl<'a> Catalog<'a> {
             list.warnings
                 .extend(unreadable.map(|(id, error)| format!("cannot read backup {id}: {error}")));
             for manifest in &listing.backups {
-                match Metadata::of(manifest) {
-                    Ok(metadata) => list.items.push(self.show(target, manifest, metadata)),
-                    Err(error) => list.warnings.push(describe(&error)),
+                match Metadata::from_manifest(manifest) {
+                    Ok(metadata) => list.items.push(self.backup_response(target, manifest, metadata)),
+                    Err(error) => list.warnings.push(describe_error(&error)),
                 }
             }
         }
         Ok(list)
     }
 
-    fn show(&self, target: &TargetRecord, manifest: &Manifest, metadata: Metadata) -> Backup {
+    fn backup_response(&self, target: &TargetRecord, manifest: &Manifest, metadata: Metadata) -> Backup {
         let mut backup = Backup::default();
         backup.id = manifest.id.clone();
         backup.target = target.name.to_string();
@@ -236,12 +236,12 @@ impl<'a> Catalog<'a> {
             disk
         }));
         backup.verification = metadata.verification.map(|last| {
-            let mut shown = BackupVerification::default();
-            shown.intact = last.intact;
-            shown.booted = last.booted;
-            shown.detail = last.detail;
-            shown.verified_at = rfc3339(last.at_ms);
-            shown
+            let mut verification = BackupVerification::default();
+            verification.intact = last.intact;
+            verification.booted = last.booted;
+            verification.detail = last.detail;
+            verification.verified_at = rfc3339(last.at_ms);
+            verification
         });
         backup
     }
@@ -257,34 +257,34 @@ pub async fn list(
 ) -> Result<BackupList, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.list", project)?;
     if filter.all_projects {
-        app.in_cluster(ctx, targets::MANAGE)?;
+        app.in_cluster(ctx, targets::MANAGE_PERMISSION)?;
     }
     let catalog = Catalog::new(app, ctx, &scope);
     let targets = catalog.targets(filter.target.as_deref()).await?;
     let lists = targets.iter().map(|target| {
-        in_request(
+        with_target_timeout(
             &target.value.name,
             catalog.list(&target.value, filter.all_projects),
         )
     });
-    let mut all = BackupList::default();
+    let mut merged = BackupList::default();
     for list in join_all(lists).await {
         match list {
             Ok(list) => {
-                all.items.extend(list.items);
-                all.warnings.extend(list.warnings);
+                merged.items.extend(list.items);
+                merged.warnings.extend(list.warnings);
             }
             Err(error) if targets.len() == 1 => return Err(error),
-            Err(error) => all.warnings.push(describe(&error)),
+            Err(error) => merged.warnings.push(describe_error(&error)),
         }
     }
-    all.items
+    merged.items
         .retain(|backup| filter.vm.as_ref().is_none_or(|vm| backup.vm == *vm));
     let (items, next_page_token) =
-        page.select(all.items, |backup| format!("{}-{}", backup.id, backup.target));
-    all.items = items;
-    all.next_page_token = next_page_token;
-    Ok(all)
+        page.select(merged.items, |backup| format!("{}-{}", backup.id, backup.target));
+    merged.items = items;
+    merged.next_page_token = next_page_token;
+    Ok(merged)
 }
 
 #[hearth_service::boxed]
@@ -293,34 +293,34 @@ pub async fn get(
     ctx: &OpContext,
     project: &str,
     id: &str,
-    at: &BackupLocator,
+    locator: &BackupLocator,
 ) -> Result<Backup, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.list", project)?;
     let catalog = Catalog::new(app, ctx, &scope);
-    let found = catalog.find(id, at).await?;
-    let (manifest, metadata) = found.read()?;
-    Ok(catalog.show(&found.target.value, manifest, metadata))
+    let located = catalog.find(id, locator).await?;
+    let (manifest, metadata) = located.manifest_and_metadata()?;
+    Ok(catalog.backup_response(&located.target.value, manifest, metadata))
 }
 
 pub async fn delete(
     app: &Backups,
     ctx: &OpContext,
     (project, id): (&str, &str),
-    at: &BackupLocator,
+    locator: &BackupLocator,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.delete", project)?;
-    cluster::single_vm::refuse(at, "delete")?;
-    let once = scope.once(key, "delete_backup", &(id, at))?;
-    if let Some(()) = once.earlier().await? {
+    cluster::single_vm::reject_single_vm(locator, "delete")?;
+    let idempotent = scope.idempotent_request(key, "delete_backup", &(id, locator))?;
+    if let Some(()) = idempotent.stored_response().await? {
         return Ok(());
     }
-    let Found {
+    let LocatedBackup {
         target,
         repository,
         namespace,
         ..
-    } = Catalog::new(app, ctx, &scope).find(id, at).await?;
+    } = Catalog::new(app, ctx, &scope).find(id, locator).await?;
     let id = id
         .parse::<Uuid>()
         .map_err(|error| ApiError::internal("deleting a backup", error))?
@@ -335,11 +335,11 @@ pub async fn delete(
     let target = &target.value.name;
     // Mark the namespace for garbage collection twice: before the deletion in case this server crashes, and
     // after it in case a collection ran in between and cleared the mark.
-    scope.store.note_garbage(target, &namespace).await?;
-    in_request(target, async {
+    scope.store.request_garbage_collection(target, &namespace).await?;
+    with_target_timeout(target, async {
         repository.delete(&namespace, &id).await.map_err(api_error)
     })
     .await?;
-    scope.store.note_garbage(target, &namespace).await?;
-    once.keep(&(), Vec::new()).await.map(drop)
+    scope.store.request_garbage_collection(target, &namespace).await?;
+    idempotent.store_response(&(), Vec::new()).await.map(drop)
 }

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::catalog::Catalog;
 use crate::metadata::{DATABASE_PREFIX, ROOT_FILE, VOLUME_PREFIX};
-use crate::repositories::{api_error, in_request};
+use crate::repositories::{api_error, with_target_timeout};
 use crate::{Backups, database};
 
 /// Maximum number of concurrent downloads per project on one server. Each download holds a few chunks in
@@ -23,17 +23,17 @@ const MAX_DOWNLOADS: usize = 8;
 
 /// Limits the concurrent downloads of each project to [`MAX_DOWNLOADS`].
 #[derive(Debug, Default)]
-pub(crate) struct Downloads(Mutex<BTreeMap<ProjectId, Arc<Semaphore>>>);
+pub(crate) struct DownloadLimiter(Mutex<BTreeMap<ProjectId, Arc<Semaphore>>>);
 
-impl Downloads {
-    fn admit(&self, project: ProjectId) -> Result<OwnedSemaphorePermit, ApiError> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+impl DownloadLimiter {
+    fn try_acquire(&self, project: ProjectId) -> Result<OwnedSemaphorePermit, ApiError> {
+        let mut semaphores = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop the semaphores of projects that have no download in progress.
-        all.retain(|_, slots| slots.available_permits() < MAX_DOWNLOADS);
-        let slots = all
+        semaphores.retain(|_, semaphore| semaphore.available_permits() < MAX_DOWNLOADS);
+        let semaphore = semaphores
             .entry(project)
             .or_insert_with(|| Arc::new(Semaphore::new(MAX_DOWNLOADS)));
-        slots.clone().try_acquire_owned().map_err(|_| {
+        semaphore.clone().try_acquire_owned().map_err(|_| {
             ApiError::new(
                 ErrorKind::ResourceExhausted,
                 format!("the project already has {MAX_DOWNLOADS} downloads from backups"),
@@ -54,15 +54,15 @@ pub async fn download(
     query: BackupDownload,
 ) -> Result<(u64, Body), ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.restore", project)?;
-    let mut at = BackupLocator::default();
-    at.target = query.target;
-    at.from_vm = query.from_vm;
-    let found = Catalog::new(app, ctx, &scope).find(id, &at).await?;
-    let (backup, metadata) = found.read()?;
+    let mut locator = BackupLocator::default();
+    locator.target = query.target;
+    locator.from_vm = query.from_vm;
+    let entry = Catalog::new(app, ctx, &scope).find(id, &locator).await?;
+    let (backup, metadata) = entry.manifest_and_metadata()?;
     let name = match (&query.volume, &metadata.database) {
-        (None, Some(saved)) => {
-            database::authorize(ctx, scope.project.id, saved)?;
-            format!("{DATABASE_PREFIX}{}", saved.name)
+        (None, Some(saved_database)) => {
+            database::authorize(ctx, scope.project.id, saved_database)?;
+            format!("{DATABASE_PREFIX}{}", saved_database.name)
         }
         (volume, _) => {
             ctx.check("vmc.volume.download", &ResourceRef::Project(scope.project.id))?;
@@ -81,19 +81,19 @@ pub async fn download(
     })?;
     let start = query.offset.unwrap_or(0).min(file.size_bytes);
     let length = query.length.unwrap_or(u64::MAX).min(file.size_bytes - start);
-    let slot = app.repositories.downloads.admit(scope.project.id)?;
-    let opening = async {
-        found
+    let permit = app.repositories.downloads.try_acquire(scope.project.id)?;
+    let open_stream = async {
+        entry
             .repository
             .read_range(backup, &name, start..start + length)
             .await
             .map_err(api_error)
     };
-    let chunks = in_request(&found.target.value.name, opening)
+    let chunks = with_target_timeout(&entry.target.value.name, open_stream)
         .await?
         .inspect(move |chunk| {
             // The stream owns the permit, so the download counts against the limit until the body is dropped.
-            let _permit = &slot;
+            let _permit = &permit;
             if let Err(error) = chunk {
                 tracing::warn!(%error, "a download from a backup failed");
             }

@@ -18,7 +18,7 @@ use plasmavmc_client::backups::{BackupCreate, BackupJob};
 use plasmavmc_store::backups::{BackupTask, SavedDatabase, TargetRecord};
 use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::Once;
+use plasmavmc_vms::idempotency::IdempotentRequest;
 use plasmavmc_vms::vm::invalid;
 
 use crate::jobs::attempt::Job;
@@ -31,7 +31,7 @@ pub(crate) struct Databases {
     layout: Layout,
     identity: Identity,
     pd: Pd,
-    all: Vec<Database>,
+    databases: Vec<Database>,
 }
 
 fn unavailable(error: &flaredb_client::Error) -> ApiError {
@@ -45,14 +45,14 @@ fn unavailable(error: &flaredb_client::Error) -> ApiError {
 impl Databases {
     /// Connects to FlareDB and lists the project's databases, except those that are being deleted.
     #[hearth_service::boxed]
-    pub(crate) async fn of(app: &Backups, project: ProjectId) -> Result<Self, ApiError> {
+    pub(crate) async fn load(app: &Backups, project: ProjectId) -> Result<Self, ApiError> {
         let layout = cluster::node::layout(app)?;
-        let identity = cluster::take::identity(&layout, layout.database_operator())?;
+        let identity = cluster::take::load_identity(&layout, layout.database_operator())?;
         let pd = Pd::connect(&layout.placement_drivers(), Some(identity.clone()))
             .map_err(|error| unavailable(&error))?;
-        let mut all = pd.databases().await.map_err(|error| unavailable(&error))?;
+        let mut databases = pd.databases().await.map_err(|error| unavailable(&error))?;
         let project = project.to_string();
-        all.retain(|database| {
+        databases.retain(|database| {
             database.state() != DatabaseState::Deleting
                 && database.project.as_ref().is_some_and(|owner| owner.id == project)
         });
@@ -60,13 +60,13 @@ impl Databases {
             layout,
             identity,
             pd,
-            all,
+            databases,
         })
     }
 
     pub(crate) fn find(&self, name: &str) -> Result<SavedDatabase, ApiError> {
-        let found = self
-            .all
+        let matching_database = self
+            .databases
             .iter()
             .find(|database| database.name == name)
             .ok_or_else(|| {
@@ -77,8 +77,8 @@ impl Databases {
                 .hint("list databases with `hearth db list`")
             })?;
         Ok(SavedDatabase {
-            name: found.name.clone(),
-            keyspace: found.keyspace,
+            name: matching_database.name.clone(),
+            keyspace: matching_database.keyspace,
         })
     }
 }
@@ -108,7 +108,7 @@ pub(crate) fn authorize(
 
 /// Returns the name under which operations list a database backup. Falls back to the project's name, because
 /// a database name need not be a valid resource name.
-pub(crate) fn subject(database: &str, project: &Name) -> Name {
+pub(crate) fn operation_subject(database: &str, project: &Name) -> Name {
     database.parse().unwrap_or_else(|_| project.clone())
 }
 
@@ -118,11 +118,11 @@ pub(crate) fn new_job(scope: &Scope<'_>, target: &TargetRecord, task: BackupTask
 
 /// Queues a backup of the database `name`. Returns `None` if the transaction lost a race and must be retried.
 #[hearth_service::boxed]
-pub(crate) async fn request(
+pub(crate) async fn queue_backup(
     app: &Backups,
     ctx: &OpContext,
     scope: &Scope<'_>,
-    once: &Once<'_>,
+    idempotent: &IdempotentRequest<'_>,
     name: &str,
     request: &BackupCreate,
 ) -> Result<Option<BackupJob>, ApiError> {
@@ -131,10 +131,10 @@ pub(crate) async fn request(
             "a backup of a database takes neither a VM nor volumes to exclude",
         ));
     }
-    let database = Databases::of(app, scope.project.id).await?.find(name)?;
+    let database = Databases::load(app, scope.project.id).await?.find(name)?;
     authorize(ctx, scope.project.id, &database)?;
     let target = targets::choose(scope, request.target.as_deref()).await?.value;
-    jobs::check_queue(scope).await?;
+    jobs::check_queue_capacity(scope).await?;
     crate::quota::precheck(app, &target, scope.project.id).await?;
     let task = BackupTask {
         description: request.description.clone(),
@@ -142,42 +142,42 @@ pub(crate) async fn request(
         ..BackupTask::default()
     };
     let job = new_job(scope, &target, task);
-    let subject = subject(name, &scope.project.name);
-    let mut answer = jobs::accepted(&job, &subject);
-    answer.vm.clear();
-    let change = once
-        .write_set(&answer)?
+    let subject = operation_subject(name, &scope.project.name);
+    let mut response = jobs::accepted_response(&job, &subject);
+    response.vm.clear();
+    let change = idempotent
+        .write_set(&response)?
         .and(jobs::queue(&job, ctx.actor().name(), &subject)?);
     Ok(scope
         .store
         .commit("queueing a backup", change)
         .await?
-        .then_some(answer))
+        .then_some(response))
 }
 
 /// Dumps a database and adds the dump to the backup. The name and the keyspace must both match: a database
 /// that was recreated under the same name is not the one that the request was authorized for.
 #[hearth_service::boxed]
-pub(crate) async fn write(
+pub(crate) async fn write_backup(
     job: &Job,
     task: &BackupTask,
-    wanted: &SavedDatabase,
+    requested: &SavedDatabase,
     writer: &mut BackupWriter,
 ) -> Result<Metadata, ApiError> {
     let Databases {
         layout,
         identity,
         pd,
-        all,
-    } = Databases::of(&job.app, job.record.project_id).await?;
+        databases: all,
+    } = Databases::load(&job.app, job.record.project_id).await?;
     let database = all
         .iter()
-        .find(|database| database.keyspace == wanted.keyspace && database.name == wanted.name);
+        .find(|database| database.keyspace == requested.keyspace && database.name == requested.name);
     let database =
         database.ok_or_else(|| precondition("the database was deleted, or moved to another project"))?;
     let mut metadata = Metadata::new(
         &job.record.project,
-        &subject(&wanted.name, &job.record.project),
+        &operation_subject(&requested.name, &job.record.project),
         task,
     );
     job.step("copying", None).await?;
@@ -185,7 +185,7 @@ pub(crate) async fn write(
     metadata.read_bytes = file.metadata().map_or(0, |file| file.len());
     metadata.consistency = "transaction".to_owned();
     writer
-        .add_file(&format!("{DATABASE_PREFIX}{}", wanted.name), file)
+        .add_file(&format!("{DATABASE_PREFIX}{}", requested.name), file)
         .await
         .map_err(api_error)?;
     Ok(metadata)
@@ -204,11 +204,11 @@ pub(crate) async fn dump(
         identity: Some(identity.clone()),
         keyspace: KeyspaceId(database.keyspace),
     };
-    let directory = layout.state("plasmavmc");
+    let directory = layout.state_dir("plasmavmc");
     let file = scratch_file(&directory).map_err(api_error)?;
-    let out = BufWriter::with_capacity(CHUNK_BYTES, WithinReserve(&file, &directory));
-    let saved = save(&subject, database, out, |_| {}).await;
-    match saved {
+    let writer = BufWriter::with_capacity(CHUNK_BYTES, SpaceCheckedWriter(&file, &directory));
+    let result = save(&subject, database, writer, |_| {}).await;
+    match result {
         Ok(_) => Ok(file),
         Err(BackupError::Database(error)) => Err(unavailable(&error)),
         Err(error) => Err(precondition(chain(&error))
@@ -217,14 +217,14 @@ pub(crate) async fn dump(
 }
 
 /// Writes to a file, and fails once the file system of the given directory is down to its free-space reserve.
-struct WithinReserve<'a>(&'a File, &'a Path);
+struct SpaceCheckedWriter<'a>(&'a File, &'a Path);
 
-impl Write for WithinReserve<'_> {
+impl Write for SpaceCheckedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // The first write is not checked, so that small databases are still backed up when the disk is nearly
         // full.
         if self.0.metadata()?.len() > 0 {
-            hearth_disk::check_room(self.1)?;
+            hearth_disk::check_free_space(self.1)?;
         }
         self.0.write(bytes)
     }

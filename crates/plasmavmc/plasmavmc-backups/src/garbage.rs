@@ -21,10 +21,10 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{Store, Stored, encode, unchanged, while_doing};
 
 use crate::repositories::api_error;
-use crate::{Backups, describe, targets};
+use crate::{Backups, describe_error, targets};
 
 /// Maximum delay before a retry, after a namespace was locked or the target was unreachable.
-const RETRY: Duration = Duration::from_secs(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Marked namespaces, with the revisions of their marks.
 type Marks = Vec<(String, i64)>;
@@ -34,7 +34,7 @@ pub fn task(app: &Backups) -> BackgroundTask {
         Box::pin(collect_all(app))
     })
     .on_keys(&[GARBAGE, BACKUP_JOBS, JOBS, SCHEDULES, OTHER_SCHEDULES])
-    .max_backoff(RETRY)
+    .max_backoff(MAX_RETRY_DELAY)
 }
 
 /// Collects garbage on all targets concurrently.
@@ -44,7 +44,7 @@ pub fn task(app: &Backups) -> BackgroundTask {
 async fn collect_all(app: &Backups) -> PassResult {
     let store = app.store();
     let mut collections = Vec::new();
-    for (target, mut marks) in marked(store).await? {
+    for (target, mut marks) in load_marks(store).await? {
         for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
             if schedule.is_running()
                 && schedule.target.as_ref() == Some(&target)
@@ -68,7 +68,7 @@ async fn collect_all(app: &Backups) -> PassResult {
 }
 
 /// Reads the garbage marks, grouped by target.
-async fn marked(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
+async fn load_marks(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
     let listing = store
         .client()
         .list(GARBAGE)
@@ -95,14 +95,14 @@ async fn marked(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
 /// because the namespace may then hold new garbage.
 async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiError> {
     let store = app.store();
-    let mut result = CollectionRecord {
+    let mut record = CollectionRecord {
         version: VERSION,
         ended_at_ms: 0,
         freed_bytes: 0,
         error: None,
     };
-    let mut done = Vec::new();
-    let total = marks.len();
+    let mut marks_to_clear = Vec::new();
+    let mark_count = marks.len();
     for (namespace, revision) in marks {
         let collected = async {
             let repository = app
@@ -112,21 +112,21 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
             repository.collect_garbage(&namespace).await.map_err(api_error)
         };
         match collected.await {
-            Ok(collected) => result.freed_bytes += collected.bytes,
+            Ok(collected) => record.freed_bytes += collected.bytes,
             Err(error) if error.kind == ErrorKind::Conflict => continue,
             Err(error) => {
                 tracing::warn!(target = %name, %namespace, error = %error.message, "garbage collection failed");
-                result.error = Some(describe(&error));
+                record.error = Some(describe_error(&error));
                 if error.kind == ErrorKind::Unavailable {
                     continue;
                 }
             }
         }
-        done.push((garbage_key(name, &namespace), revision));
+        marks_to_clear.push((garbage_key(name, &namespace), revision));
     }
-    if !done.is_empty() || result.error.is_some() {
-        result.ended_at_ms = now_ms();
-        let writes = vec![encode(&collection_key(name), &result)?];
+    if !marks_to_clear.is_empty() || record.error.is_some() {
+        record.ended_at_ms = now_ms();
+        let writes = vec![encode(&collection_key(name), &record)?];
         store
             .commit(
                 "recording a garbage collection",
@@ -137,14 +137,14 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
             )
             .await?;
     }
-    for (key, revision) in &done {
+    for (key, revision) in &marks_to_clear {
         let change = WriteSet {
             guards: vec![unchanged(key, *revision)],
             writes: vec![Op::delete(key)],
         };
         store.commit("clearing a garbage mark", change).await?;
     }
-    if done.len() < total {
+    if marks_to_clear.len() < mark_count {
         return Err(ApiError::new(
             ErrorKind::Unavailable,
             format!("target `{name}` is locked or unreachable"),

@@ -14,13 +14,13 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::Backups;
-use crate::repositories::{api_error, location};
+use crate::repositories::{api_error, repository_location};
 
 /// How long a report waits for the check of a target. The monitor waits 8 seconds for the whole report.
-const LIMIT: Duration = Duration::from_secs(4);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The checks in progress, by target. Reports share them, so that a hung file system blocks only one thread.
-pub(super) type Checks = Mutex<BTreeMap<Name, watch::Receiver<Value>>>;
+pub(super) type RunningChecks = Mutex<BTreeMap<Name, watch::Receiver<Value>>>;
 
 /// Returns the health of each target, as JSON for the monitor.
 #[hearth_service::boxed]
@@ -32,12 +32,12 @@ pub async fn targets(app: &Backups) -> Result<Vec<Value>, ApiError> {
     let targets = app.store().backup_targets().await?;
     let results = targets
         .into_iter()
-        .map(|target| result(start_check(app, target.value)));
+        .map(|target| wait_for_result(start_check(app, target.value)));
     Ok(join_all(results).await)
 }
 
-async fn result(mut check: watch::Receiver<Value>) -> Value {
-    let _ = tokio::time::timeout(LIMIT, check.changed()).await;
+async fn wait_for_result(mut check: watch::Receiver<Value>) -> Value {
+    let _ = tokio::time::timeout(CHECK_TIMEOUT, check.changed()).await;
     check.borrow().clone()
 }
 
@@ -53,15 +53,15 @@ fn start_check(app: &Backups, target: TargetRecord) -> watch::Receiver<Value> {
     let running = checks.entry(target.name.clone()).or_insert_with(|| {
         let (sender, receiver) =
             watch::channel(json!({ "name": target.name, "unreachable": "it does not respond" }));
-        let server = app.clone();
+        let backups = app.clone();
         app.tasks()
             .spawn("backup target check", Kind::Background, async move {
-                let facts = tokio::select! {
-                    facts = check(&server, &target) => facts,
-                    () = server.tasks().stopping() => return Ok(()),
+                let result = tokio::select! {
+                    result = check(&backups, &target) => result,
+                    () = backups.tasks().stopping() => return Ok(()),
                 };
                 sender
-                    .send_replace(facts.unwrap_or_else(
+                    .send_replace(result.unwrap_or_else(
                         |error| json!({ "name": target.name, "unreachable": error.message }),
                     ));
                 Ok(())
@@ -73,16 +73,16 @@ fn start_check(app: &Backups, target: TargetRecord) -> watch::Receiver<Value> {
 
 async fn check(app: &Backups, target: &TargetRecord) -> Result<Value, ApiError> {
     let repositories = &app.repositories;
-    let location = location(&target.location, &repositories.unseal(target).await?);
-    let missing = match location.repository_id().await {
+    let location = repository_location(&target.location, &repositories.unseal(target).await?);
+    let missing_reason = match location.repository_id().await {
         Ok(Some(id)) if id == target.repository => {
             let volatility = repositories.volatility(&target.location).await?;
-            return Ok(json!({ "name": target.name, "volatility": volatility.map(|why| why.to_string()) }));
+            return Ok(json!({ "name": target.name, "volatility": volatility.map(|reason| reason.to_string()) }));
         }
         Ok(Some(_)) => format!("{location} holds another repository"),
         Ok(None) => format!("{location} is empty or not mounted"),
         Err(error @ BackupError::Damaged { .. }) => error.to_string(),
         Err(error) => return Err(api_error(error)),
     };
-    Ok(json!({ "name": target.name, "missing": missing }))
+    Ok(json!({ "name": target.name, "missing": missing_reason }))
 }

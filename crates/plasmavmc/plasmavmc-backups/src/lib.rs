@@ -55,7 +55,7 @@ use hearth_types::Name;
 use iam_client::Authorizer;
 use plasmavmc_store::background::{BackgroundTask, Term};
 use plasmavmc_vms::App;
-use plasmavmc_vms::jobs::{contended, describe, precondition, size_text};
+use plasmavmc_vms::jobs::{contended, describe_error, precondition, size_text};
 use plasmavmc_vms::vm::invalid;
 
 pub use self::repositories::Repositories;
@@ -86,7 +86,7 @@ impl DryRunState for Backups {
         })
     }
 
-    fn settle(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn simulate_background_work(&self) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async {
             self.store().simulate_nodes().await?;
             self.nodes().refresh(self.store()).await?;

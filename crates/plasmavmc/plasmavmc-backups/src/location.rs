@@ -3,16 +3,16 @@
 use chainfire_client::Op;
 use hearth_service::error::ApiError;
 use hearth_service::volatile::{Volatility, resolve};
-use plasmavmc_store::backups::{ALL, TargetLocation, TargetRecord};
+use plasmavmc_store::backups::{BACKUPS_PREFIX, TargetLocation, TargetRecord};
 use plasmavmc_store::{Stored, while_doing};
 use plasmavmc_vms::vm::invalid;
 use sha2::{Digest, Sha256};
 
-use crate::repositories::{Secrets, api_error, blocking, location};
+use crate::repositories::{Secrets, api_error, run_blocking, repository_location};
 use crate::{Backups, precondition, rescue};
 
-pub(super) fn text(at: &TargetLocation) -> String {
-    match at {
+pub(super) fn display_location(target_location: &TargetLocation) -> String {
+    match target_location {
         TargetLocation::Directory(path) => path.display().to_string(),
         TargetLocation::S3(s3) => format!(
             "{}/{}/{}",
@@ -24,32 +24,32 @@ pub(super) fn text(at: &TargetLocation) -> String {
 }
 
 /// Returns the Chainfire key that records the name of the deleted target that last used a location.
-fn former_key(at: &TargetLocation) -> String {
+fn former_target_key(target_location: &TargetLocation) -> String {
     format!(
-        "{ALL}former/{}",
-        hex::encode(Sha256::digest(text(at).trim_end_matches('/')))
+        "{BACKUPS_PREFIX}former/{}",
+        hex::encode(Sha256::digest(display_location(target_location).trim_end_matches('/')))
     )
 }
 
 /// Returns the write that records where a deleted target had its repository.
-pub(super) fn remember(target: &TargetRecord) -> Op {
-    Op::put(former_key(&target.location), target.name.as_str())
+pub(super) fn record_former_target(target: &TargetRecord) -> Op {
+    Op::put(former_target_key(&target.location), target.name.as_str())
 }
 
 /// Returns a string that is equal for all spellings of a location. If resolving a directory times out, as on
 /// a hung file system, its path is used as written.
-async fn canonical(at: &TargetLocation) -> String {
-    const LIMIT: std::time::Duration = std::time::Duration::from_secs(3);
-    if let TargetLocation::Directory(path) = at.clone()
-        && let Ok(Ok(resolved)) = tokio::time::timeout(LIMIT, blocking(move || resolve(&path))).await
+async fn canonical_location(target_location: &TargetLocation) -> String {
+    const RESOLVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+    if let TargetLocation::Directory(path) = target_location.clone()
+        && let Ok(Ok(resolved)) = tokio::time::timeout(RESOLVE_TIMEOUT, run_blocking(move || resolve(&path))).await
     {
         return resolved.display().to_string();
     }
-    text(at).trim_end_matches('/').to_owned()
+    display_location(target_location).trim_end_matches('/').to_owned()
 }
 
-pub(super) fn volatile(at: &TargetLocation, why: Volatility) -> ApiError {
-    invalid(format!("backups in `{}` would be lost: it is {why}", text(at)))
+pub(super) fn volatile_location_error(target_location: &TargetLocation, volatility: Volatility) -> ApiError {
+    invalid(format!("backups in `{}` would be lost: it is {volatility}", display_location(target_location)))
         .hint("use a permanent directory, such as /var/backups/hearth")
 }
 
@@ -57,57 +57,57 @@ pub(super) fn volatile(at: &TargetLocation, why: Volatility) -> ApiError {
 ///
 /// A temporary directory is refused unless it already holds a repository or is below `/var/tmp`. An empty
 /// location is refused if another target uses it, because that target's file system is probably not mounted.
-pub(super) async fn admit(
+pub(super) async fn validate_new_location(
     app: &Backups,
     requested: &TargetLocation,
     secrets: &Secrets,
-    others: &[Stored<TargetRecord>],
+    existing_targets: &[Stored<TargetRecord>],
 ) -> Result<(TargetLocation, Vec<String>), ApiError> {
     let repositories = &app.repositories;
-    let mut at = requested.clone();
+    let mut target_location = requested.clone();
     let mut warnings = Vec::new();
-    let exists = has_repository(&at, secrets).await?;
-    let rescued = rescue::directory(repositories);
-    if let Some(why) = repositories.volatility(&at).await? {
-        let path = canonical(&at).await;
+    let repository_exists = has_repository(&target_location, secrets).await?;
+    let rescue_dir = rescue::rescue_directory(repositories);
+    if let Some(volatility) = repositories.volatility(&target_location).await? {
+        let path = canonical_location(&target_location).await;
         // `/var/tmp` is persistent on other machines and scripts rely on that, so such a path is redirected
         // instead of refused.
         match path.strip_prefix("/var/tmp/") {
-            _ if exists => {}
-            Some(rest) => at = TargetLocation::Directory(rescued.join("var-tmp").join(rest)),
-            None => return Err(volatile(&at, why)),
+            _ if repository_exists => {}
+            Some(rest) => target_location = TargetLocation::Directory(rescue_dir.join("var-tmp").join(rest)),
+            None => return Err(volatile_location_error(&target_location, volatility)),
         }
         warnings.push(format!(
-            "`{path}` is {why}, so the backups are kept below `{}` instead",
-            rescued.display()
+            "`{path}` is {volatility}, so the backups are kept below `{}` instead",
+            rescue_dir.display()
         ));
     }
-    if exists || has_repository(&at, secrets).await? {
-        return Ok((at, warnings));
+    if repository_exists || has_repository(&target_location, secrets).await? {
+        return Ok((target_location, warnings));
     }
-    let wanted = canonical(&at).await;
-    for Stored { value: other, .. } in others {
-        if canonical(&other.location).await == wanted {
+    let canonical_path = canonical_location(&target_location).await;
+    for Stored { value: other, .. } in existing_targets {
+        if canonical_location(&other.location).await == canonical_path {
             let message = format!(
-                "`{wanted}` belongs to backup target `{}`, whose repository is missing",
+                "`{canonical_path}` belongs to backup target `{}`, whose repository is missing",
                 other.name
             );
             return Err(precondition(message)
                 .hint("mount its file system; if the repository is lost, delete that target first"));
         }
     }
-    let former = app.store().client().get(former_key(&at)).await;
-    if let Some(former) = former.map_err(while_doing("reading former backup targets"))? {
+    let former_target = app.store().client().get(former_target_key(&target_location)).await;
+    if let Some(former_target) = former_target.map_err(while_doing("reading former backup targets"))? {
         warnings.push(format!(
-            "`{wanted}` once held the repository of target `{}`, and now has a new, empty one; if its file system is not mounted, delete this target, mount it, and create the target again",
-            String::from_utf8_lossy(&former.value)
+            "`{canonical_path}` once held the repository of target `{}`, and now has a new, empty one; if its file system is not mounted, delete this target, mount it, and create the target again",
+            String::from_utf8_lossy(&former_target.value)
         ));
     }
-    Ok((at, warnings))
+    Ok((target_location, warnings))
 }
 
-async fn has_repository(at: &TargetLocation, secrets: &Secrets) -> Result<bool, ApiError> {
-    Ok(location(at, secrets)
+async fn has_repository(target_location: &TargetLocation, secrets: &Secrets) -> Result<bool, ApiError> {
+    Ok(repository_location(target_location, secrets)
         .repository_id()
         .await
         .map_err(api_error)?

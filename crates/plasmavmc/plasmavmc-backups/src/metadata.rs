@@ -80,7 +80,8 @@ pub(super) struct SavedVolume {
     pub(super) pool: Option<String>,
     /// Whether the volume is deleted with its VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) own: bool,
+    #[serde(rename = "own")]
+pub(super) delete_with_vm: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) protected: bool,
 }
@@ -123,7 +124,7 @@ impl Metadata {
         }
     }
 
-    pub(super) async fn of_vm(store: &Store, vm: &VmRecord, task: &BackupTask) -> Result<Self, ApiError> {
+    pub(super) async fn from_vm(store: &Store, vm: &VmRecord, task: &BackupTask) -> Result<Self, ApiError> {
         let mut groups = store.security_groups(vm.project_id).await?;
         groups.retain(|group| {
             vm.security_groups.contains(&group.name)
@@ -138,7 +139,7 @@ impl Metadata {
             class: volume.class.as_str().to_owned(),
             boot: volume.boot,
             pool: volume.pool.clone(),
-            own: volume.own,
+            delete_with_vm: volume.is_root_disk,
         });
         let (volumes, excluded): (Vec<_>, Vec<_>) =
             volumes.partition(|volume| volume.boot || !task.excluded_volumes.contains(&volume.name));
@@ -173,7 +174,7 @@ impl Metadata {
     }
 
     /// Records whether the export was incremental, and how consistent its disks are.
-    pub(super) fn describe(&mut self, export: &Export) {
+    pub(super) fn record_export(&mut self, export: &Export) {
         self.incremental = export.items.iter().any(|item| item.incremental);
         self.consistency = match (export.running, export.frozen) {
             (false, _) => "stopped",
@@ -183,7 +184,7 @@ impl Metadata {
         .to_owned();
     }
 
-    pub(super) fn of(backup: &Manifest) -> Result<Self, ApiError> {
+    pub(super) fn from_manifest(backup: &Manifest) -> Result<Self, ApiError> {
         let version = backup.metadata["version"].as_u64().unwrap_or(1);
         FORMAT
             .check(&backup.id, version)

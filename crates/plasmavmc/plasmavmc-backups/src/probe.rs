@@ -20,9 +20,9 @@ use uuid::Uuid;
 use crate::precondition;
 
 /// Lifetime of the lease on a probe's keys, which removes them if the probing server dies.
-const LEASE_S: i64 = 30;
-const ANSWER_LIMIT: Duration = Duration::from_secs(8);
-const POLL: Duration = Duration::from_millis(50);
+const LEASE_TTL_S: i64 = 30;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Fails if a server sees a different directory at this path. Returns the servers that did not respond.
 pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<SocketAddr>, ApiError> {
@@ -32,13 +32,13 @@ pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<
     }
     let name = Uuid::now_v7();
     let file = directory.join(format!(".probe-{name}"));
-    let written = tokio::fs::write(&file, "").await;
-    written.map_err(|error| precondition(format!("cannot write to `{}`: {error}", directory.display())))?;
-    let answers = ask(store, &format!("{PROBES}{name}"), &file, &servers).await;
+    let write_result = tokio::fs::write(&file, "").await;
+    write_result.map_err(|error| precondition(format!("cannot write to `{}`: {error}", directory.display())))?;
+    let responses = collect_responses(store, &format!("{PROBES}{name}"), &file, &servers).await;
     // Failure is harmless: it only leaves an empty file behind.
     let _ = tokio::fs::remove_file(&file).await;
-    let answers = answers?;
-    if let Some((server, error)) = answers.iter().find(|(_, error)| !error.is_empty()) {
+    let responses = responses?;
+    if let Some((server, error)) = responses.iter().find(|(_, error)| !error.is_empty()) {
         let message = format!(
             "`{}` is not the same directory on all control-plane machines: the server at {server} cannot see a file that was just written there ({error})",
             directory.display()
@@ -49,13 +49,13 @@ pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<
     }
     Ok(servers
         .into_iter()
-        .filter(|server| !answers.contains_key(server))
+        .filter(|server| !responses.contains_key(server))
         .collect())
 }
 
 /// Announces `file` at `key`, and waits until all `servers` have responded or the timeout passes. Each
 /// response is an error message, or empty if the server could open the file.
-async fn ask(
+async fn collect_responses(
     store: &Store,
     key: &str,
     file: &Path,
@@ -63,31 +63,31 @@ async fn ask(
 ) -> Result<BTreeMap<SocketAddr, String>, StoreError> {
     let client = store.client();
     let lease = client
-        .lease_grant(LEASE_S)
+        .lease_grant(LEASE_TTL_S)
         .await
         .map_err(while_doing("taking a lease"))?;
-    let question = Op::put_with_lease(key, file.as_os_str().as_encoded_bytes(), lease.id());
+    let announcement = Op::put_with_lease(key, file.as_os_str().as_encoded_bytes(), lease.id());
     store
-        .txn("probing a directory", Txn::new().then([question]))
+        .txn("probing a directory", Txn::new().then([announcement]))
         .await?;
-    let deadline = Instant::now() + ANSWER_LIMIT;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
     loop {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         let listing = client
             .list(format!("{key}/"))
             .await
             .map_err(while_doing("reading a probe's answers"))?;
-        let answers = listing.kvs.iter().filter_map(|kv| {
+        let responses = listing.kvs.iter().filter_map(|kv| {
             Some((
-                keys::last(&kv.key)?,
+                keys::parse_last_segment(&kv.key)?,
                 String::from_utf8_lossy(&kv.value).into_owned(),
             ))
         });
-        let answers: BTreeMap<_, _> = answers.collect();
-        if servers.iter().all(|server| answers.contains_key(server)) || Instant::now() >= deadline {
+        let responses: BTreeMap<_, _> = responses.collect();
+        if servers.iter().all(|server| responses.contains_key(server)) || Instant::now() >= deadline {
             // If revoking fails, the lease expires by itself.
             let _ = lease.revoke().await;
-            return Ok(answers);
+            return Ok(responses);
         }
     }
 }
@@ -97,12 +97,12 @@ pub fn task(store: &Store, address: SocketAddr) -> BackgroundTask {
     BackgroundTask::new(
         "directory probes",
         (store.clone(), address),
-        |(store, address)| Box::pin(answer(store, *address)),
+        |(store, address)| Box::pin(respond_to_probes(store, *address)),
     )
     .on_keys(&[PROBES])
 }
 
-async fn answer(store: &Store, address: SocketAddr) -> PassResult {
+async fn respond_to_probes(store: &Store, address: SocketAddr) -> PassResult {
     let listing = store
         .client()
         .list(PROBES)
@@ -110,9 +110,9 @@ async fn answer(store: &Store, address: SocketAddr) -> PassResult {
         .map_err(while_doing("listing probes"))?;
     for kv in listing.kvs {
         // Announcements end in a UUID; responses end in an address.
-        if keys::last::<Uuid>(&kv.key).is_some() {
-            let seen = tokio::fs::File::open(&*String::from_utf8_lossy(&kv.value)).await;
-            let error = seen.err().map(|error| error.to_string()).unwrap_or_default();
+        if keys::parse_last_segment::<Uuid>(&kv.key).is_some() {
+            let open_result = tokio::fs::File::open(&*String::from_utf8_lossy(&kv.value)).await;
+            let error = open_result.err().map(|error| error.to_string()).unwrap_or_default();
             let key = format!("{}/{address}", kv.key_text());
             let txn = Txn::new().when([Compare::exists(&kv.key), Compare::absent(&key)]);
             store

@@ -21,11 +21,11 @@ impl ProjectResources for Backups {
         project: ProjectId,
         kinds: &[ResourceKind],
     ) -> Result<Vec<ResourceQuota>, ApiError> {
-        let (mut limits, stored) = self.store().inventory(project).await?;
+        let (mut limits, inventory) = self.store().inventory(project).await?;
         limits.set_fallback(ResourceKind::ImageBytes, self.config().max_project_image_bytes);
         let mut resources = Vec::new();
         for &kind in kinds {
-            let used = match (kind, stored.get(&kind)) {
+            let used = match (kind, inventory.get(&kind)) {
                 (ResourceKind::Backups | ResourceKind::BackupBytes, _) => {
                     quota::usage(self, project, kind).await?
                 }
@@ -66,13 +66,13 @@ impl ProjectResources for Backups {
                 // An unreachable target that is not offered to the project does not block the purge. Any
                 // backups there remain visible to cluster administrators.
                 Err(_) if !target.value.is_offered_to(project) => continue,
-                opened => opened?,
+                result => result?,
             };
             for id in repository.ids(&namespace).await.map_err(api_error)? {
                 repository.delete(&namespace, &id).await.map_err(api_error)?;
             }
             if repository.stored_bytes(&namespace).await.map_err(api_error)? > 0 {
-                store.note_garbage(&target.value.name, &namespace).await?;
+                store.request_garbage_collection(&target.value.name, &namespace).await?;
             }
         }
         Ok(store.purge_project(project).await?)

@@ -16,9 +16,9 @@ use crate::repositories::api_error;
 
 /// Limits at or above this value are not enforced. Measuring the size lists every chunk, which is too
 /// expensive for a limit as high as the built-in default.
-const UNMEASURED_BYTES: u64 = 1 << 50;
-const PRECHECK_LIMIT: Duration = Duration::from_secs(1);
-const MEASURE_LIMIT: Duration = Duration::from_secs(4);
+const UNENFORCED_LIMIT_BYTES: u64 = 1 << 50;
+const PRECHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(4);
 
 async fn measure(repository: &Repository, project: ProjectId, kind: ResourceKind) -> Result<u64, ApiError> {
     let namespace = project.to_string();
@@ -49,7 +49,7 @@ pub(crate) async fn admit(
 ) -> Result<(), ApiError> {
     let limits = store.limits(project).await?;
     for kind in [ResourceKind::Backups, ResourceKind::BackupBytes] {
-        if limits.get(kind).is_some_and(|limit| limit < UNMEASURED_BYTES) {
+        if limits.get(kind).is_some_and(|limit| limit < UNENFORCED_LIMIT_BYTES) {
             limits.admit(kind, measure(repository, project, kind).await?, 1)?;
         }
     }
@@ -64,7 +64,7 @@ pub(crate) async fn precheck(
     project: ProjectId,
 ) -> Result<(), ApiError> {
     match timeout(
-        PRECHECK_LIMIT,
+        PRECHECK_TIMEOUT,
         try_measure(app, target, project, ResourceKind::Backups),
     )
     .await
@@ -87,10 +87,10 @@ pub(crate) async fn usage(
 ) -> Result<Option<u64>, ApiError> {
     let mut targets = app.store().backup_targets().await?;
     targets.retain(|target| target.value.is_offered_to(project));
-    let each: Vec<_> = targets
+    let measurements: Vec<_> = targets
         .iter()
         .map(|target| try_measure(app, &target.value, project, kind))
         .collect();
-    let each = timeout(MEASURE_LIMIT, futures::future::join_all(each)).await.ok();
-    Ok(each.and_then(|each| each.into_iter().try_fold(0, |most, used| Some(used?.max(most)))))
+    let measurements = timeout(MEASURE_TIMEOUT, futures::future::join_all(measurements)).await.ok();
+    Ok(measurements.and_then(|measurements| measurements.into_iter().try_fold(0, |highest, used| Some(used?.max(highest)))))
 }

@@ -19,10 +19,10 @@ use sha2::{Digest, Sha256};
 
 use crate::precondition;
 
-const DRILL: &str =
+const DRILL_READ_ONLY_MESSAGE: &str =
     "this cluster is a restore drill, which writes to no backup repository; use the original cluster";
 /// How long a request waits for a repository; clients give up after 30 seconds.
-const REQUEST_LIMIT: Duration = Duration::from_secs(25);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The secrets of a target. They are stored sealed in its record.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,12 +37,12 @@ pub struct Repositories {
     seal_key_file: Option<PathBuf>,
     pub(super) data_dir: PathBuf,
     incarnation: Option<Incarnation>,
-    pub(super) checks: crate::health::Checks,
-    pub(super) downloads: crate::contents::Downloads,
+    pub(super) checks: crate::health::RunningChecks,
+    pub(super) downloads: crate::contents::DownloadLimiter,
     address: OnceLock<SocketAddr>,
     /// Cache of open repositories, because opening one runs the key derivation. An entry is replaced when its
     /// target's repository id, location or secrets change.
-    opened: Mutex<BTreeMap<Name, (TargetRecord, Repository)>>,
+    cache: Mutex<BTreeMap<Name, (TargetRecord, Repository)>>,
 }
 
 impl Repositories {
@@ -54,7 +54,7 @@ impl Repositories {
             checks: Default::default(),
             downloads: Default::default(),
             address: OnceLock::new(),
-            opened: Mutex::new(BTreeMap::new()),
+            cache: Mutex::new(BTreeMap::new()),
         }
     }
 
@@ -64,9 +64,9 @@ impl Repositories {
 
     /// Fails if this cluster is a restore drill. A drill opens repositories read-only, so a write would fail
     /// later anyway.
-    pub(super) fn check_no_drill(&self) -> Result<(), ApiError> {
+    pub(super) fn check_not_drill(&self) -> Result<(), ApiError> {
         if self.is_drill() {
-            Err(precondition(DRILL))
+            Err(precondition(DRILL_READ_ONLY_MESSAGE))
         } else {
             Ok(())
         }
@@ -74,12 +74,12 @@ impl Repositories {
 
     /// Returns the reason why backups at a location would be lost, if any. The host's `/var/tmp` is accepted,
     /// because repositories there are exempted from its cleanup.
-    pub(super) async fn volatility(&self, at: &TargetLocation) -> Result<Option<Volatility>, ApiError> {
-        let (TargetLocation::Directory(directory), data_dir) = (at.clone(), self.data_dir.clone()) else {
+    pub(super) async fn volatility(&self, target_location: &TargetLocation) -> Result<Option<Volatility>, ApiError> {
+        let (TargetLocation::Directory(directory), data_dir) = (target_location.clone(), self.data_dir.clone()) else {
             return Ok(None);
         };
-        let found = blocking(move || Volatility::relative_to(&directory, &data_dir)).await?;
-        Ok(found.filter(|found| *found != Volatility::VarTmp))
+        let volatility = run_blocking(move || Volatility::relative_to(&directory, &data_dir)).await?;
+        Ok(volatility.filter(|volatility| *volatility != Volatility::VarTmp))
     }
 
     pub(super) fn set_address(&self, address: SocketAddr) {
@@ -93,22 +93,22 @@ impl Repositories {
                 precondition("this server has no seal key for the secrets of backup targets").hint(hint),
             );
         };
-        let why = match tokio::fs::read(path).await {
+        let reason = match tokio::fs::read(path).await {
             Ok(bytes) => match Keyring::parse(&bytes) {
                 Some(keyring) => return Ok(keyring),
                 None => format!("it has {} bytes", bytes.len()),
             },
             Err(error) => error.to_string(),
         };
-        Err(precondition(format!("cannot use the seal key `{}`: {why}", path.display())).hint(hint))
+        Err(precondition(format!("cannot use the seal key `{}`: {reason}", path.display())).hint(hint))
     }
 
     /// Returns the name of this server in repository locks, which is stable across restarts. It includes a
     /// hash that identifies the cluster, because servers of different clusters can have the same address.
-    async fn holder(&self) -> Result<String, ApiError> {
-        let cluster =
+    async fn lock_holder(&self) -> Result<String, ApiError> {
+        let hasher =
             Sha256::new_with_prefix("backup lock holder").chain_update(self.seal_key().await?.first());
-        let cluster = cluster.chain_update(
+        let hasher = hasher.chain_update(
             self.incarnation
                 .as_ref()
                 .map(ToString::to_string)
@@ -117,17 +117,17 @@ impl Repositories {
         let address = self.address.get().map(ToString::to_string).unwrap_or_default();
         Ok(format!(
             "{address} of cluster {:.8}",
-            hex::encode(cluster.finalize())
+            hex::encode(hasher.finalize())
         ))
     }
 
     /// Returns the namespace of this cluster's cluster backups. It is derived from the first seal key, which
     /// survives restores and key rotations and differs between clusters.
     pub(super) async fn cluster_namespace(&self) -> Result<String, ApiError> {
-        let cluster = Sha256::new_with_prefix("cluster backups").chain_update(self.seal_key().await?.first());
+        let hasher = Sha256::new_with_prefix("cluster backups").chain_update(self.seal_key().await?.first());
         Ok(format!(
             "{NAMESPACE_PREFIX}{:.16}",
-            hex::encode(cluster.finalize())
+            hex::encode(hasher.finalize())
         ))
     }
 
@@ -154,12 +154,12 @@ impl Repositories {
     /// Opens the repository at a location, or creates one.
     pub(super) async fn open_or_create(
         &self,
-        at: &TargetLocation,
+        target_location: &TargetLocation,
         secrets: &Secrets,
     ) -> Result<Repository, ApiError> {
-        let location = location(at, secrets);
-        let holder = self.holder().await?;
-        self.check_no_drill()?;
+        let location = repository_location(target_location, secrets);
+        let holder = self.lock_holder().await?;
+        self.check_not_drill()?;
         let repository = Repository::open_or_create(&location, secrets.passphrase.expose(), &holder)
             .await
             .map_err(api_error)?;
@@ -170,19 +170,19 @@ impl Repositories {
     /// Opens a target's repository with the given secrets, bypassing the cache. The repository is read-only
     /// in a restore drill, and if its directory is temporary. Fails if the location now holds a different
     /// repository.
-    pub(super) async fn open_with(
+    pub(super) async fn open_with_secrets(
         &self,
         target: &TargetRecord,
         secrets: &Secrets,
     ) -> Result<Repository, ApiError> {
-        let location = location(&target.location, secrets);
-        let holder = self.holder().await?;
-        let volatile = self.volatility(&target.location).await?.map(|why| {
-            format!("no backup is written to {location}, because it is {why}; see `hearth status`")
+        let location = repository_location(&target.location, secrets);
+        let holder = self.lock_holder().await?;
+        let volatile_message = self.volatility(&target.location).await?.map(|reason| {
+            format!("no backup is written to {location}, because it is {reason}; see `hearth status`")
         });
         let passphrase = secrets.passphrase.expose();
-        let repository = match self.is_drill().then(|| DRILL.to_owned()).or(volatile) {
-            Some(why) => Repository::open_read_only(&location, passphrase, why).await,
+        let repository = match self.is_drill().then(|| DRILL_READ_ONLY_MESSAGE.to_owned()).or(volatile_message) {
+            Some(reason) => Repository::open_read_only(&location, passphrase, reason).await,
             None => Repository::open(&location, passphrase, &holder).await,
         };
         let repository = repository.map_err(api_error)?;
@@ -200,7 +200,7 @@ impl Repositories {
     /// Applies a target's bandwidth limits to its cached repository, and thereby to running jobs.
     pub(super) fn apply_limits(&self, target: &TargetRecord) {
         if let Some((_, repository)) = self
-            .opened
+            .cache
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .get(&target.name)
@@ -211,21 +211,21 @@ impl Repositories {
 
     /// Returns the target's repository from the cache, opening it if necessary.
     pub(super) async fn open(&self, target: &TargetRecord) -> Result<Repository, ApiError> {
-        let opened = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
-        let cached = opened().get(&target.name).cloned();
-        let is_current = |known: &TargetRecord| {
-            (&known.repository, &known.location, &known.secrets)
+        let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache().get(&target.name).cloned();
+        let is_current = |cached_target: &TargetRecord| {
+            (&cached_target.repository, &cached_target.location, &cached_target.secrets)
                 == (&target.repository, &target.location, &target.secrets)
         };
-        let repository = match cached.filter(|(known, _)| is_current(known)) {
+        let repository = match cached.filter(|(cached_target, _)| is_current(cached_target)) {
             Some((_, repository)) => repository,
             None => {
-                let repository = self.open_with(target, &self.unseal(target).await?).await?;
+                let repository = self.open_with_secrets(target, &self.unseal(target).await?).await?;
                 // If another job opened the repository concurrently, use its instance, so that both jobs
                 // share one bandwidth limit.
-                let mut opened = opened();
-                opened.retain(|name, (known, _)| *name != target.name || is_current(known));
-                opened
+                let mut cache = cache();
+                cache.retain(|name, (cached_target, _)| *name != target.name || is_current(cached_target));
+                cache
                     .entry(target.name.clone())
                     .or_insert_with(|| (target.clone(), repository))
                     .1
@@ -238,7 +238,7 @@ impl Repositories {
 }
 
 /// Runs file system calls on a blocking thread, because they can hang on a network file system.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     tokio::task::spawn_blocking(work)
@@ -246,8 +246,8 @@ pub(super) async fn blocking<T: Send + 'static>(
         .map_err(|error| ApiError::internal("examining a backup directory", error))
 }
 
-pub(super) fn location(at: &TargetLocation, secrets: &Secrets) -> Location {
-    match at {
+pub(super) fn repository_location(target_location: &TargetLocation, secrets: &Secrets) -> Location {
+    match target_location {
         TargetLocation::Directory(path) => Location::Directory(path.clone()),
         TargetLocation::S3(bucket) => {
             let credentials = secrets.s3.clone().unwrap_or_default();
@@ -286,12 +286,12 @@ pub(super) fn api_error(error: BackupError) -> ApiError {
 
 /// Limits the time that an API request spends on a target. Failures are reported as a problem of the target,
 /// not as a server error.
-pub(super) async fn in_request<T>(
+pub(super) async fn with_target_timeout<T>(
     target: &Name,
     work: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ApiError> {
     let hint = format!("a cluster administrator can test it with `hearth backup target check {target}`");
-    match tokio::time::timeout(REQUEST_LIMIT, work).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, work).await {
         Ok(Err(error))
             if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DataLoss) && error.hint.is_none() =>
         {

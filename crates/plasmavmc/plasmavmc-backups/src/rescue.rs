@@ -15,14 +15,14 @@ use plasmavmc_store::backups::{TARGETS, TargetLocation, TargetRecord, target_key
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::{Stored, encode, unchanged};
 
-use crate::repositories::{api_error, blocking};
+use crate::repositories::{api_error, run_blocking};
 use crate::{Backups, Repositories, contended, precondition, size_text};
 
-const RETRY: Duration = Duration::from_secs(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Disk space that a copy must leave free for Chainfire and the guests.
 const RESERVE_BYTES: u64 = 1 << 30;
 
-pub(super) fn directory(repositories: &Repositories) -> PathBuf {
+pub(super) fn rescue_directory(repositories: &Repositories) -> PathBuf {
     repositories.data_dir.with_file_name("rescued")
 }
 
@@ -31,7 +31,7 @@ pub fn task(app: &Backups) -> BackgroundTask {
         Box::pin(rescue_all(app))
     })
     .on_keys(&[TARGETS])
-    .max_backoff(RETRY)
+    .max_backoff(MAX_RETRY_DELAY)
 }
 
 async fn rescue_all(app: &Backups) -> PassResult {
@@ -48,28 +48,28 @@ async fn rescue_all(app: &Backups) -> PassResult {
 async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiError> {
     let repositories = &app.repositories;
     let mut target = stored.value;
-    let TargetLocation::Directory(recorded) = target.location.clone() else {
+    let TargetLocation::Directory(recorded_path) = target.location.clone() else {
         return Ok(());
     };
-    let Some(mut found) = find(repositories, &recorded, &target.repository).await? else {
+    let Some(mut current_path) = find_repository(repositories, &recorded_path, &target.repository).await? else {
         return Ok(());
     };
     if repositories
-        .volatility(&TargetLocation::Directory(found.clone()))
+        .volatility(&TargetLocation::Directory(current_path.clone()))
         .await?
         .is_some()
     {
-        found = copy(repositories, found, &target).await?;
+        current_path = copy_repository(repositories, current_path, &target).await?;
     }
-    Location::Directory(found.clone())
+    Location::Directory(current_path.clone())
         .exempt_from_cleaning()
         .await
         .map_err(api_error)?;
-    if found == recorded {
+    if current_path == recorded_path {
         return Ok(());
     }
-    tracing::warn!(name = %target.name, from = %recorded.display(), to = %found.display(), "moving a backup target out of a temporary directory");
-    target.location = TargetLocation::Directory(found);
+    tracing::warn!(name = %target.name, from = %recorded_path.display(), to = %current_path.display(), "moving a backup target out of a temporary directory");
+    target.location = TargetLocation::Directory(current_path);
     let key = target_key(&target.name);
     let change = WriteSet {
         guards: vec![unchanged(&key, stored.revision)],
@@ -84,42 +84,42 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
 
 /// Returns the directory that now holds the repository `id`: the recorded path, or its counterpart in a tree
 /// below `rescued/`.
-async fn find(repositories: &Repositories, recorded: &Path, id: &str) -> Result<Option<PathBuf>, ApiError> {
-    let recorded = recorded.to_owned();
-    let rescued = directory(repositories);
-    for candidate in blocking(move || candidates(&recorded, &rescued)).await? {
-        let found = Location::Directory(candidate.clone()).repository_id().await;
-        if found.is_ok_and(|found| found.as_deref() == Some(id)) {
+async fn find_repository(repositories: &Repositories, recorded_path: &Path, id: &str) -> Result<Option<PathBuf>, ApiError> {
+    let recorded_path = recorded_path.to_owned();
+    let rescue_dir = rescue_directory(repositories);
+    for candidate in run_blocking(move || candidate_paths(&recorded_path, &rescue_dir)).await? {
+        let repository_id = Location::Directory(candidate.clone()).repository_id().await;
+        if repository_id.is_ok_and(|repository_id| repository_id.as_deref() == Some(id)) {
             return Ok(Some(candidate));
         }
     }
     Ok(None)
 }
 
-fn candidates(recorded: &Path, rescued: &Path) -> Vec<PathBuf> {
-    let resolved = resolve(recorded);
+fn candidate_paths(recorded_path: &Path, rescue_dir: &Path) -> Vec<PathBuf> {
+    let resolved = resolve(recorded_path);
     let relative = resolved.strip_prefix("/").unwrap_or(&resolved);
-    let trees = std::fs::read_dir(rescued).into_iter().flatten().flatten();
-    let mut moved: Vec<PathBuf> = trees.map(|tree| tree.path().join(relative)).collect();
-    moved.sort();
+    let trees = std::fs::read_dir(rescue_dir).into_iter().flatten().flatten();
+    let mut moved_paths: Vec<PathBuf> = trees.map(|tree| tree.path().join(relative)).collect();
+    moved_paths.sort();
     // A symbolic link in a temporary directory is temporary too, so use the path that it points to.
-    let is_temporary = recorded.starts_with("/tmp") || recorded.starts_with("/var/tmp");
-    let own = if is_temporary {
+    let is_temporary = recorded_path.starts_with("/tmp") || recorded_path.starts_with("/var/tmp");
+    let original_path = if is_temporary {
         resolved
     } else {
-        recorded.to_owned()
+        recorded_path.to_owned()
     };
-    std::iter::once(own).chain(moved).collect()
+    std::iter::once(original_path).chain(moved_paths).collect()
 }
 
 /// Copies a repository to `rescued/` and returns its new path. Data from an earlier, interrupted copy counts
 /// towards the required space.
-async fn copy(
+async fn copy_repository(
     repositories: &Repositories,
     source: PathBuf,
     target: &TargetRecord,
 ) -> Result<PathBuf, ApiError> {
-    let destination = directory(repositories).join(format!("{}-{}", target.name, target.created_at_ms));
+    let destination = rescue_directory(repositories).join(format!("{}-{}", target.name, target.created_at_ms));
     let from = Location::Directory(source);
     let to = Location::Directory(destination.clone());
     let copied_bytes = to.size_bytes().await.map_err(api_error)?;

@@ -33,12 +33,12 @@ impl RestoreHold {
         Ok(Self::new(store.restored_at_ms().await?, confirmed_restore_ms))
     }
 
-    pub(super) fn keeps(self, created_at_ms: i64) -> bool {
+    pub(super) fn protects(self, created_at_ms: i64) -> bool {
         self.before_ms.is_some_and(|before_ms| created_at_ms < before_ms)
     }
 
     /// Returns the time before which all backups are kept, in RFC 3339 format.
-    pub(super) fn show(self) -> Option<String> {
+    pub(super) fn cutoff(self) -> Option<String> {
         self.before_ms.map(rfc3339)
     }
 }
@@ -47,14 +47,14 @@ impl RestoreHold {
 pub(super) struct Candidate<'a> {
     created_at_ms: i64,
     /// The items of which this is a good backup: file names, or one of the markers below.
-    holds: Vec<&'a str>,
+    items: Vec<&'a str>,
     /// Name prefixes for which this backup is complete. An item that has such a prefix and is missing from
     /// the backup no longer existed, so its older backups need not be kept.
-    covers: &'static [&'static str],
+    covered_prefixes: &'static [&'static str],
 }
 
-const CONTROL_PLANE: &[&str] = &["chainfire", "node/", "database/", "image/"];
-const EVERYTHING: &[&str] = &[""];
+const CONTROL_PLANE_PREFIXES: &[&str] = &["chainfire", "node/", "database/", "image/"];
+const ALL_PREFIXES: &[&str] = &[""];
 /// This marker and the following ones describe a backup as a whole. They are treated like file names, so the
 /// last backup with each marker is kept.
 const COMPLETE: &str = "complete";
@@ -67,19 +67,19 @@ pub(super) fn file_names(backup: &Manifest) -> Vec<&str> {
 }
 
 impl<'a> Candidate<'a> {
-    pub(super) fn of_cluster(files: Vec<&'a str>, metadata: &ClusterMetadata) -> Self {
+    pub(super) fn from_cluster_backup(files: Vec<&'a str>, metadata: &ClusterMetadata) -> Self {
         // An unverified or corrupt backup counts for nothing, and a partial one only for the files that it
         // contains.
-        let (holds, covers) = match (metadata.verification, metadata.omitted.is_empty(), metadata.disks) {
+        let (items, covered_prefixes) = match (metadata.verification, metadata.omitted.is_empty(), metadata.disks) {
             (None | Some((_, false)), ..) => (Vec::new(), &[][..]),
             (_, false, _) => (files, &[][..]),
-            (_, true, false) => (vec![COMPLETE], CONTROL_PLANE),
-            (_, true, true) => (vec![COMPLETE_WITH_DISKS], EVERYTHING),
+            (_, true, false) => (vec![COMPLETE], CONTROL_PLANE_PREFIXES),
+            (_, true, true) => (vec![COMPLETE_WITH_DISKS], ALL_PREFIXES),
         };
         Self {
             created_at_ms: metadata.created_at_ms,
-            holds,
-            covers,
+            items,
+            covered_prefixes,
         }
     }
 
@@ -87,23 +87,23 @@ impl<'a> Candidate<'a> {
     ///
     /// Volumes and UEFI or TPM state are tracked individually, because the VM may have lost them since. If
     /// any boot test has failed, the last backup that booted is tracked too.
-    pub(super) fn of_vm(backups: &'a [(Manifest, Metadata)]) -> Vec<Self> {
+    pub(super) fn from_vm_backups(backups: &'a [(Manifest, Metadata)]) -> Vec<Self> {
         let booted = |metadata: &Metadata| metadata.verification.as_ref().and_then(|last| last.booted);
-        let has_failed = backups
+        let any_boot_test_failed = backups
             .iter()
             .any(|(_, metadata)| booted(metadata) == Some(false));
         let candidates = backups.iter().map(|(backup, metadata)| {
-            let mut holds = file_names(backup);
-            holds.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
-            if has_failed && let Some(boots) = booted(metadata) {
+            let mut items = file_names(backup);
+            items.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
+            if any_boot_test_failed && let Some(boots) = booted(metadata) {
                 // Also keep the last tested backup, as evidence of the result.
-                holds.push(BOOT_TESTED);
-                holds.extend(boots.then_some(BOOTS));
+                items.push(BOOT_TESTED);
+                items.extend(boots.then_some(BOOTS));
             }
             Self {
                 created_at_ms: metadata.created_at_ms,
-                holds,
-                covers: &[],
+                items,
+                covered_prefixes: &[],
             }
         });
         candidates.collect()
@@ -113,26 +113,26 @@ impl<'a> Candidate<'a> {
 /// Returns the indexes of the backups to delete. Backups that a wrong clock has dated in the future are kept,
 /// and do not count towards the retention.
 pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i64) -> Vec<usize> {
-    let mut past: Vec<_> = backups
+    let mut past_backups: Vec<_> = backups
         .iter()
         .enumerate()
         .filter(|(_, backup)| backup.created_at_ms <= now_ms)
         .collect();
-    past.sort_by_key(|(_, backup)| Reverse(backup.created_at_ms));
-    let times: Vec<i64> = past.iter().map(|(_, backup)| backup.created_at_ms).collect();
-    let given_up = BTreeSet::from_iter(retention.expired(&times));
-    let mut held = BTreeSet::<&str>::new();
-    let mut covered = BTreeSet::<&str>::new();
+    past_backups.sort_by_key(|(_, backup)| Reverse(backup.created_at_ms));
+    let times: Vec<i64> = past_backups.iter().map(|(_, backup)| backup.created_at_ms).collect();
+    let expired_by_policy = BTreeSet::from_iter(retention.expired(&times));
+    let mut newer_items = BTreeSet::<&str>::new();
+    let mut newer_prefixes = BTreeSet::<&str>::new();
     let mut expired = Vec::new();
     // Go from newest to oldest, so that each backup is compared with the contents of all newer ones.
-    for (position, (index, backup)) in past.into_iter().enumerate() {
+    for (position, (index, backup)) in past_backups.into_iter().enumerate() {
         let is_last_copy =
-            |name: &&str| !held.contains(*name) && !covered.iter().any(|prefix| name.starts_with(prefix));
-        if given_up.contains(&position) && !backup.holds.iter().any(is_last_copy) {
+            |name: &&str| !newer_items.contains(*name) && !newer_prefixes.iter().any(|prefix| name.starts_with(prefix));
+        if expired_by_policy.contains(&position) && !backup.items.iter().any(is_last_copy) {
             expired.push(index);
         }
-        held.extend(backup.holds.iter().copied());
-        covered.extend(backup.covers);
+        newer_items.extend(backup.items.iter().copied());
+        newer_prefixes.extend(backup.covered_prefixes);
     }
     expired
 }
@@ -143,7 +143,7 @@ mod tests {
 
     /// Applies `--keep-last 1` to cluster backups and returns the indexes of the deleted ones. The backups
     /// are given oldest first, each as a list of keywords and file names.
-    fn deleted(backups: &[&str]) -> Vec<usize> {
+    fn deleted_indexes(backups: &[&str]) -> Vec<usize> {
         let candidates = backups.iter().zip(0..).map(|(words, at_ms)| {
             let mut metadata = ClusterMetadata::default();
             metadata.created_at_ms = if words.contains("future") { 99 } else { at_ms };
@@ -153,7 +153,7 @@ mod tests {
                 .extend(words.contains("partial").then(String::new));
             metadata.verification =
                 (!words.contains("unverified")).then_some((0, !words.contains("corrupt")));
-            Candidate::of_cluster(
+            Candidate::from_cluster_backup(
                 words.split(' ').filter(|word| word.contains('/')).collect(),
                 &metadata,
             )
@@ -169,20 +169,20 @@ mod tests {
     }
 
     #[test]
-    fn the_last_good_cluster_backup_of_everything_is_kept() {
-        assert_eq!(deleted(&["", "", "partial", "partial", "future"]), [2, 0]);
-        assert_eq!(deleted(&["disks", "disks", "", ""]), [2, 0]);
-        assert_eq!(deleted(&["disks", "disks unverified", "disks partial"]), [1]);
+    fn last_good_cluster_backup_of_each_item_is_kept() {
+        assert_eq!(deleted_indexes(&["", "", "partial", "partial", "future"]), [2, 0]);
+        assert_eq!(deleted_indexes(&["disks", "disks", "", ""]), [2, 0]);
+        assert_eq!(deleted_indexes(&["disks", "disks unverified", "disks partial"]), [1]);
         assert_eq!(
-            deleted(&["disks partial vm/a", "disks partial vm/a", "disks partial vm/b"]),
+            deleted_indexes(&["disks partial vm/a", "disks partial vm/a", "disks partial vm/b"]),
             [0]
         );
-        assert_eq!(deleted(&["", "disks partial vm/deleted", "disks"]), [1, 0]);
-        assert_eq!(deleted(&["partial image/deleted", ""]), [0]);
+        assert_eq!(deleted_indexes(&["", "disks partial vm/deleted", "disks"]), [1, 0]);
+        assert_eq!(deleted_indexes(&["partial image/deleted", ""]), [0]);
     }
 
     #[test]
-    fn a_cluster_backup_displaces_only_what_it_holds_intact() {
+    fn cluster_backup_supersedes_only_items_that_it_contains_intact() {
         for oldest_first in [
             ["disks", "disks corrupt"],
             ["disks", "disks unverified"],
@@ -191,9 +191,9 @@ mod tests {
             ["disks partial vm/a", "disks partial corrupt vm/a"],
             ["partial image/a", "partial image/b"],
         ] {
-            assert!(deleted(&oldest_first).is_empty(), "{oldest_first:?}");
+            assert!(deleted_indexes(&oldest_first).is_empty(), "{oldest_first:?}");
         }
-        assert_eq!(deleted(&["disks corrupt", "disks"]), [0]);
+        assert_eq!(deleted_indexes(&["disks corrupt", "disks"]), [0]);
     }
 }
 

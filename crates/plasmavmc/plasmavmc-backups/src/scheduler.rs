@@ -24,18 +24,18 @@ use plasmavmc_store::{Stored, encode, keys, unchanged};
 use plasmavmc_vms::Scope;
 
 use crate::database::{self, Databases};
-use crate::{Backups, describe, jobs, snapshots, targets};
+use crate::{Backups, describe_error, jobs, snapshots, targets};
 
 /// Finds a VM that a schedule selects by name. The id is tried first, which follows a rename. Otherwise the
 /// VM that now has the name is used, as after a restore.
-pub(super) fn named_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option<&'a VmRecord> {
+pub(super) fn resolve_selected_vm<'a>(vms: &'a [VmRecord], id: VmId, name: &Name) -> Option<&'a VmRecord> {
     vms.iter()
         .find(|vm| vm.id == id)
         .or_else(|| vms.iter().find(|vm| vm.name == *name))
 }
 
 /// Interval between checks for due schedules, which have a resolution of one minute.
-pub(crate) const PERIOD: Duration = Duration::from_secs(60);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long after the start of a run an unreachable FlareDB is retried, before the run fails.
 const FLAREDB_GRACE_MS: i64 = 60_000;
@@ -44,13 +44,13 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
     BackgroundTask::new(
         "backup schedules",
         (app.clone(), term.guard.clone()),
-        |(app, leader)| Box::pin(advance_all(app, leader)),
+        |(app, leader_guard)| Box::pin(advance_all(app, leader_guard)),
     )
     .on_keys(&[SCHEDULES, OTHER_SCHEDULES, TARGETS])
-    .every(PERIOD)
+    .every(CHECK_INTERVAL)
 }
 
-async fn advance_all(app: &Backups, leader: &Compare) -> PassResult {
+async fn advance_all(app: &Backups, leader_guard: &Compare) -> PassResult {
     for target in app.store().backup_targets().await? {
         app.repositories.apply_limits(&target.value);
     }
@@ -68,17 +68,17 @@ async fn advance_all(app: &Backups, leader: &Compare) -> PassResult {
         ));
     }
     for schedule in schedules {
-        result = advance(app, leader, &schedule).await.and(result);
+        result = advance(app, leader_guard, &schedule).await.and(result);
     }
     result
 }
 
 /// Takes the schedule's next step, if one is due.
-async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord>) -> Result<(), ApiError> {
+async fn advance(app: &Backups, leader_guard: &Compare, stored: &Stored<ScheduleRecord>) -> Result<(), ApiError> {
     let store = app.store();
     let mut schedule = stored.value.clone();
     let mut change = WriteSet {
-        guards: vec![leader.clone(), unchanged(&schedule.key(), stored.revision)],
+        guards: vec![leader_guard.clone(), unchanged(&schedule.key(), stored.revision)],
         writes: Vec::new(),
     };
     let Some(project) = app.authorizer().project_by_id(schedule.project_id) else {
@@ -91,14 +91,14 @@ async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord
         Some(mut run) => {
             let scope = Scope { store, project };
             let step = match run.job {
-                Some(operation) => snapshots::settle(&scope, &schedule, &mut run, operation).await?,
+                Some(operation) => snapshots::finish_snapshot(&scope, &schedule, &mut run, operation).await?,
                 None => Some(queue_next(app, &scope, &schedule, &mut run).await?),
             };
             let Some(step) = step else { return Ok(()) };
             change = change.and(step);
             schedule.run = Some(run);
         }
-        None if crate::schedules::is_from_the_future(schedule.handled_at_ms, now_ms()) => {
+        None if crate::schedules::is_far_in_future(schedule.handled_at_ms, now_ms()) => {
             schedule.handled_at_ms = now_ms()
         }
         None => {
@@ -130,26 +130,26 @@ async fn queue_next(
 ) -> Result<WriteSet, ApiError> {
     let (_, mut vms) = scope.store.vms_of(scope.project.id).await?;
     let jobs = scope.store.backup_jobs(Some(scope.project.id)).await?;
-    vms.retain(|vm| vm.desired != Desired::Deleted && !jobs.iter().any(|job| creates(job, vm.id)));
+    vms.retain(|vm| vm.desired != Desired::Deleted && !jobs.iter().any(|job| is_creating_vm(job, vm.id)));
     let mut selected: Vec<&VmRecord> = match &schedule.selection {
         Selection::Databases(names) => return queue_database(app, scope, schedule, run, names).await,
         Selection::All => vms.iter().collect(),
         Selection::Labels(labels) => vms.iter().filter(|vm| vm.labels.matches(labels)).collect(),
-        Selection::Vms(named) => {
-            let found = named.iter().filter_map(|(id, name)| {
-                let vm = named_vm(&vms, *id, name);
+        Selection::Vms(selected_vms) => {
+            let existing_vms = selected_vms.iter().filter_map(|(id, name)| {
+                let vm = resolve_selected_vm(&vms, *id, name);
                 if vm.is_none() && run.cursor.is_none() {
-                    run.fail(&format!(
+                    run.record_failure(&format!(
                         "{name}: the VM no longer exists; remove it from the schedule"
                     ));
                 }
                 vm
             });
-            found.collect()
+            existing_vms.collect()
         }
     };
     if schedule.target.is_none() && !matches!(schedule.selection, Selection::Vms(_)) {
-        selected.retain(|vm| snapshots::is_suitable(vm));
+        selected.retain(|vm| snapshots::is_eligible(vm));
     }
     selected.retain(|vm| Some(vm.id) > run.cursor);
     run.pending = u32::try_from(selected.len()).unwrap_or(u32::MAX);
@@ -158,7 +158,7 @@ async fn queue_next(
         return Ok(WriteSet::default());
     };
     let job = if schedule.target.is_none() {
-        snapshots::creation(scope, schedule, vm).await?
+        snapshots::new_snapshot_job(scope, schedule, vm).await?
     } else if let Some(target) = find_target(scope, schedule, run).await? {
         jobs::new_job(
             scope,
@@ -192,7 +192,7 @@ async fn find_target(
 ) -> Result<Option<TargetRecord>, ApiError> {
     match targets::choose(scope, schedule.target.as_ref().map(Name::as_str)).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
-            run.fail(&describe(&error));
+            run.record_failure(&describe_error(&error));
             run.finished = true;
             Ok(None)
         }
@@ -207,33 +207,33 @@ async fn queue_database(
     run: &mut ScheduleRun,
     names: &BTreeSet<String>,
 ) -> Result<WriteSet, ApiError> {
-    let left: Vec<&String> = names
+    let remaining: Vec<&String> = names
         .iter()
         .filter(|name| Some(*name) > run.database_cursor.as_ref())
         .collect();
-    run.pending = u32::try_from(left.len()).unwrap_or(u32::MAX);
-    run.finished = left.is_empty();
-    if let Some(&name) = left.first()
+    run.pending = u32::try_from(remaining.len()).unwrap_or(u32::MAX);
+    run.finished = remaining.is_empty();
+    if let Some(&name) = remaining.first()
         && let Some(target) = find_target(scope, schedule, run).await?
     {
         run.database_cursor = Some(name.clone());
-        let databases = match Databases::of(app, scope.project.id).await {
+        let databases = match Databases::load(app, scope.project.id).await {
             Ok(databases) => databases,
             // FlareDB may be starting, as when a run was missed during a reboot.
             Err(error) if now_ms() - run.started_at_ms < FLAREDB_GRACE_MS => return Err(error),
             Err(error) => {
-                run.fail(&describe(&error));
+                run.record_failure(&describe_error(&error));
                 run.finished = true;
                 return Ok(WriteSet::default());
             }
         };
         match databases.find(name) {
-            Ok(found) => {
+            Ok(saved_database) => {
                 let job = database::new_job(
                     scope,
                     &target,
                     BackupTask {
-                        database: Some(found),
+                        database: Some(saved_database),
                         ..backup_task(schedule)
                     },
                 );
@@ -241,10 +241,10 @@ async fn queue_database(
                 return jobs::queue(
                     &job,
                     &schedule.actor(),
-                    &database::subject(name, &scope.project.name),
+                    &database::operation_subject(name, &scope.project.name),
                 );
             }
-            Err(_) => run.fail(&format!(
+            Err(_) => run.record_failure(&format!(
                 "{name}: the project no longer has this database; remove it from the schedule"
             )),
         }
@@ -253,7 +253,7 @@ async fn queue_database(
 }
 
 /// Whether `job` is creating the VM, by restoring a backup as a new VM or for a boot test.
-fn creates(job: &JobRecord, vm: VmId) -> bool {
+fn is_creating_vm(job: &JobRecord, vm: VmId) -> bool {
     job.vm == Some(vm)
         && matches!(&job.task, Task::Restore(task) if !matches!(task.purpose, Purpose::InPlace { .. }))
 }

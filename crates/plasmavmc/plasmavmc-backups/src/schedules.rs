@@ -18,7 +18,7 @@ use plasmavmc_store::records::{VERSION, VmRecord};
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Stored, encode, unchanged};
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
 use plasmavmc_vms::vm::{self, invalid};
 
 use crate::database::{self, Databases};
@@ -27,10 +27,10 @@ use crate::{Backups, parse_name, precondition, scheduler, snapshots, targets};
 
 /// Maximum number of VMs, databases or excluded volumes that a schedule can name.
 const MAX_NAMES: usize = 500;
-const WRITE: &str = "vmc.backupschedule.set";
+const WRITE_PERMISSION: &str = "vmc.backupschedule.set";
 
 async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, ApiError> {
-    let missing = || {
+    let not_found = || {
         ApiError::new(
             ErrorKind::NotFound,
             format!(
@@ -40,51 +40,51 @@ async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, A
         )
         .hint("list schedules with `hearth backup schedule list`")
     };
-    let name = name.parse().map_err(|_| missing())?;
+    let name = name.parse().map_err(|_| not_found())?;
     scope
         .store
         .backup_schedule(scope.project.id, &name)
         .await?
-        .ok_or_else(missing)
+        .ok_or_else(not_found)
 }
 
 /// Whether a recorded time is more than an hour ahead, which means that the clock was wrong. Without this
 /// check, a schedule would not run again until that time.
-pub(super) const fn is_from_the_future(recorded_ms: i64, now_ms: i64) -> bool {
+pub(super) const fn is_far_in_future(recorded_ms: i64, now_ms: i64) -> bool {
     recorded_ms > now_ms + 3_600_000
 }
 
 /// Validates a cron expression and normalizes its whitespace.
-pub(super) fn cron(text: &str) -> Result<String, ApiError> {
+pub(super) fn normalize_cron(text: &str) -> Result<String, ApiError> {
     text.parse::<Cron>()
         .map_err(|error: CronError| invalid(error.to_string()))?;
     Ok(Vec::from_iter(text.split_whitespace()).join(" "))
 }
 
-async fn selection(
+async fn resolve_selection(
     app: &Backups,
     ctx: &OpContext,
     scope: &Scope<'_>,
-    asked: &BackupSelection,
+    requested: &BackupSelection,
 ) -> Result<Selection, ApiError> {
     match (
-        asked.all,
-        asked.labels.is_empty(),
-        asked.vms.len(),
-        asked.databases.len(),
+        requested.all,
+        requested.labels.is_empty(),
+        requested.vms.len(),
+        requested.databases.len(),
     ) {
         (false, true, 0, 1..=MAX_NAMES) => {
-            let databases = Databases::of(app, scope.project.id).await?;
-            for name in &asked.databases {
+            let databases = Databases::load(app, scope.project.id).await?;
+            for name in &requested.databases {
                 database::authorize(ctx, scope.project.id, &databases.find(name)?)?;
             }
-            Ok(Selection::Databases(asked.databases.iter().cloned().collect()))
+            Ok(Selection::Databases(requested.databases.iter().cloned().collect()))
         }
         (true, true, 0, 0) => Ok(Selection::All),
-        (false, false, 0, 0) => Ok(Selection::Labels(asked.labels.clone())),
+        (false, false, 0, 0) => Ok(Selection::Labels(requested.labels.clone())),
         (false, true, 1..=MAX_NAMES, 0) => {
             let mut vms = Vec::new();
-            for name in BTreeSet::from_iter(&asked.vms) {
+            for name in BTreeSet::from_iter(&requested.vms) {
                 let vm = vm::find(scope, name).await?.record.value;
                 vms.push((vm.id, vm.name));
             }
@@ -98,10 +98,10 @@ async fn selection(
 
 /// Validates the names of volumes to exclude. Each must exist and must not be a root disk, unless it is
 /// already excluded.
-async fn excluded_volumes(
+async fn validate_excluded_volumes(
     scope: &Scope<'_>,
     names: &[String],
-    present: &BTreeSet<Name>,
+    already_excluded: &BTreeSet<Name>,
 ) -> Result<BTreeSet<Name>, ApiError> {
     if names.len() > MAX_NAMES {
         return Err(invalid(format!(
@@ -112,7 +112,7 @@ async fn excluded_volumes(
         .iter()
         .map(|name| parse_name(name))
         .collect::<Result<BTreeSet<_>, _>>()?;
-    for name in names.difference(present) {
+    for name in names.difference(already_excluded) {
         let volume = plasmavmc_vms::volume::find(scope, name.as_str()).await?.value;
         if let Some(vm) = volume.volume.vm()
             && let Some(view) = scope.store.vm(scope.project.id, vm).await?
@@ -131,21 +131,21 @@ async fn excluded_volumes(
     Ok(names)
 }
 
-/// Applies the requested `--keep-*` options to a retention policy. Omitted options keep their value.
-pub(super) fn retention(asked: BackupRetention, before: Retention) -> Result<Retention, ApiError> {
-    let keep = |asked: Option<u32>, before| match asked {
+/// Applies the requested `--merge-*` options to a retention policy. Omitted options keep their value.
+pub(super) fn merge_retention(requested: BackupRetention, current: Retention) -> Result<Retention, ApiError> {
+    let merge = |requested: Option<u32>, current| match requested {
         Some(count) if count > MAX_KEEP => Err(invalid(format!(
             "a retention option can be at most {MAX_KEEP}, not {count}"
         ))),
-        asked => Ok(asked.unwrap_or(before)),
+        requested => Ok(requested.unwrap_or(current)),
     };
     Ok(Retention {
-        last: keep(asked.keep_last, before.last)?,
-        hourly: keep(asked.keep_hourly, before.hourly)?,
-        daily: keep(asked.keep_daily, before.daily)?,
-        weekly: keep(asked.keep_weekly, before.weekly)?,
-        monthly: keep(asked.keep_monthly, before.monthly)?,
-        yearly: keep(asked.keep_yearly, before.yearly)?,
+        last: merge(requested.keep_last, current.last)?,
+        hourly: merge(requested.keep_hourly, current.hourly)?,
+        daily: merge(requested.keep_daily, current.daily)?,
+        weekly: merge(requested.keep_weekly, current.weekly)?,
+        monthly: merge(requested.keep_monthly, current.monthly)?,
+        yearly: merge(requested.keep_yearly, current.yearly)?,
     })
 }
 
@@ -166,9 +166,9 @@ fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError>
     Ok(())
 }
 
-pub(super) fn show_retention(retention: Retention) -> BackupRetention {
-    let mut keep = BackupRetention::default();
-    let set = |count| Some(count).filter(|count| *count > 0);
+pub(super) fn retention_view(retention: Retention) -> BackupRetention {
+    let mut view = BackupRetention::default();
+    let nonzero = |count| Some(count).filter(|count| *count > 0);
     let Retention {
         last,
         hourly,
@@ -177,66 +177,66 @@ pub(super) fn show_retention(retention: Retention) -> BackupRetention {
         monthly,
         yearly,
     } = retention;
-    keep.keep_last = set(last);
-    keep.keep_hourly = set(hourly);
-    keep.keep_daily = set(daily);
-    keep.keep_weekly = set(weekly);
-    keep.keep_monthly = set(monthly);
-    keep.keep_yearly = set(yearly);
-    keep
+    view.keep_last = nonzero(last);
+    view.keep_hourly = nonzero(hourly);
+    view.keep_daily = nonzero(daily);
+    view.keep_weekly = nonzero(weekly);
+    view.keep_monthly = nonzero(monthly);
+    view.keep_yearly = nonzero(yearly);
+    view
 }
 
-fn show(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Option<i64>) -> BackupSchedule {
-    let mut shown = BackupSchedule::default();
-    shown.name = schedule.name.to_string();
-    shown.target = schedule.target.iter().map(Name::to_string).collect();
-    shown.snapshot = schedule.target.is_none();
-    shown.exclude_volumes = schedule.excluded_volumes.iter().map(Name::to_string).collect();
-    shown.schedule = schedule.cron.clone();
-    shown.verify = schedule.verify;
-    shown.enabled = schedule.enabled;
+fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Option<i64>) -> BackupSchedule {
+    let mut view = BackupSchedule::default();
+    view.name = schedule.name.to_string();
+    view.target = schedule.target.iter().map(Name::to_string).collect();
+    view.snapshot = schedule.target.is_none();
+    view.exclude_volumes = schedule.excluded_volumes.iter().map(Name::to_string).collect();
+    view.schedule = schedule.cron.clone();
+    view.verify = schedule.verify;
+    view.enabled = schedule.enabled;
     match &schedule.selection {
-        Selection::All => shown.selection.all = true,
-        Selection::Labels(labels) => shown.selection.labels = labels.clone(),
-        Selection::Databases(names) => shown.selection.databases = names.iter().cloned().collect(),
-        Selection::Vms(named) => {
-            let current = |id, name| {
-                scheduler::named_vm(vms, id, name).map_or_else(|| name.to_string(), |vm| vm.name.to_string())
+        Selection::All => view.selection.all = true,
+        Selection::Labels(labels) => view.selection.labels = labels.clone(),
+        Selection::Databases(names) => view.selection.databases = names.iter().cloned().collect(),
+        Selection::Vms(selected_vms) => {
+            let current_name = |id, name| {
+                scheduler::resolve_selected_vm(vms, id, name).map_or_else(|| name.to_string(), |vm| vm.name.to_string())
             };
-            shown.selection.vms = named.iter().map(|(id, name)| current(*id, name)).collect();
+            view.selection.vms = selected_vms.iter().map(|(id, name)| current_name(*id, name)).collect();
         }
     }
-    shown.retention = show_retention(schedule.retention);
-    shown.keep_all_before = RestoreHold::new(restored_at_ms, schedule.confirmed_restore_ms).show();
+    view.retention = retention_view(schedule.retention);
+    view.keep_all_before = RestoreHold::new(restored_at_ms, schedule.confirmed_restore_ms).cutoff();
     let cron = schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled);
-    shown.next_run_at = cron
+    view.next_run_at = cron
         .and_then(|cron| cron.next_after(schedule.handled_at_ms))
         .map(rfc3339);
-    shown.last_run = schedule.run.as_ref().map(show_run);
-    shown.created_at = rfc3339(schedule.created_at_ms);
-    shown
+    view.last_run = schedule.run.as_ref().map(run_view);
+    view.created_at = rfc3339(schedule.created_at_ms);
+    view
 }
 
-async fn show_one(scope: &Scope<'_>, schedule: &ScheduleRecord) -> Result<BackupSchedule, ApiError> {
+async fn load_schedule_view(scope: &Scope<'_>, schedule: &ScheduleRecord) -> Result<BackupSchedule, ApiError> {
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
-    Ok(show(schedule, &vms, scope.store.restored_at_ms().await?))
+    Ok(schedule_view(schedule, &vms, scope.store.restored_at_ms().await?))
 }
 
-fn show_run(run: &ScheduleRun) -> BackupScheduleRun {
-    let mut shown = BackupScheduleRun::default();
-    shown.state = match (run.finished, run.failed) {
+fn run_view(run: &ScheduleRun) -> BackupScheduleRun {
+    let mut view = BackupScheduleRun::default();
+    view.state = match (run.finished, run.failed) {
         (false, _) => "running",
         (true, 0) => "succeeded",
         (true, _) => "failed",
     }
     .to_owned();
-    shown.succeeded = run.succeeded;
-    shown.failed = run.failed;
-    shown.pending = run.pending;
-    shown.missed_runs = run.missed;
-    shown.errors = run.errors.clone();
-    shown.started_at = rfc3339(run.started_at_ms);
-    shown
+    view.succeeded = run.succeeded;
+    view.failed = run.failed;
+    view.pending = run.pending;
+    view.missed_runs = run.missed;
+    view.errors = run.errors.clone();
+    view.started_at = rfc3339(run.started_at_ms);
+    view
 }
 
 /// Authorizes, validates and writes a schedule. Returns `None` if the schedule is no longer at `revision` (0
@@ -244,7 +244,7 @@ fn show_run(run: &ScheduleRun) -> BackupScheduleRun {
 async fn write(
     ctx: &OpContext,
     scope: &Scope<'_>,
-    once: &Once<'_>,
+    idempotent: &IdempotentRequest<'_>,
     schedule: &ScheduleRecord,
     revision: i64,
 ) -> Result<Option<BackupSchedule>, ApiError> {
@@ -254,8 +254,8 @@ async fn write(
     } else if matches!(schedule.selection, Selection::Databases(_)) && !schedule.excluded_volumes.is_empty() {
         return Err(invalid("a schedule of databases has no volumes to exclude"));
     }
-    let answer = show_one(scope, schedule).await?;
-    let mut change = once.write_set(&answer)?;
+    let response = load_schedule_view(scope, schedule).await?;
+    let mut change = idempotent.write_set(&response)?;
     change.guards.push(unchanged(&schedule.key(), revision));
     change
         .guards
@@ -268,7 +268,7 @@ async fn write(
         .store
         .commit("writing a backup schedule", change)
         .await?
-        .then_some(answer))
+        .then_some(response))
 }
 
 #[hearth_service::boxed]
@@ -279,14 +279,14 @@ pub async fn create(
     request: &BackupScheduleCreate,
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
-    let scope = app.in_project(ctx, WRITE, project)?;
-    let once = scope.once(key, "create_backup_schedule", request)?;
+    let scope = app.in_project(ctx, WRITE_PERMISSION, project)?;
+    let idempotent = scope.idempotent_request(key, "create_backup_schedule", request)?;
     let name = parse_name(&request.name)?;
-    let cron = cron(&request.schedule)?;
-    once.run(|| async {
+    let cron = normalize_cron(&request.schedule)?;
+    idempotent.run(|| async {
         let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
-        let others = scope.store.backup_schedules(Some(scope.project.id)).await?;
-        if others.iter().any(|other| other.value.name == name) {
+        let existing = scope.store.backup_schedules(Some(scope.project.id)).await?;
+        if existing.iter().any(|other| other.value.name == name) {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("backup schedule `{name}` already exists"),
@@ -297,20 +297,20 @@ pub async fn create(
             .store
             .limits(scope.project.id)
             .await?
-            .admit_one(ResourceKind::BackupSchedules, others.len())?;
+            .admit_one(ResourceKind::BackupSchedules, existing.len())?;
         let schedule = ScheduleRecord {
             version: VERSION,
             project_id: scope.project.id,
             name: name.clone(),
             target: match (request.snapshot, request.target.as_deref()) {
                 (true, None) => None,
-                (true, Some(_)) => return Err(snapshots::has_no_target()),
+                (true, Some(_)) => return Err(snapshots::target_not_allowed_error()),
                 (false, target) => Some(targets::choose(&scope, target).await?.value.name),
             },
-            excluded_volumes: excluded_volumes(&scope, &request.exclude_volumes, &BTreeSet::new()).await?,
+            excluded_volumes: validate_excluded_volumes(&scope, &request.exclude_volumes, &BTreeSet::new()).await?,
             cron: cron.clone(),
-            selection: selection(app, ctx, &scope, &request.selection).await?,
-            retention: retention(request.retention, Retention::default())?,
+            selection: resolve_selection(app, ctx, &scope, &request.selection).await?,
+            retention: merge_retention(request.retention, Retention::default())?,
             confirmed_restore_ms: scope.store.restored_at_ms().await?,
             verify: request.verify,
             enabled: true,
@@ -318,7 +318,7 @@ pub async fn create(
             run: None,
             created_at_ms: now_ms(),
         };
-        write(ctx, &scope, &once, &schedule, 0).await
+        write(ctx, &scope, &idempotent, &schedule, 0).await
     })
     .await
 }
@@ -331,7 +331,7 @@ pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<B
     let restored_at_ms = scope.store.restored_at_ms().await?;
     Ok(schedules
         .iter()
-        .map(|schedule| show(&schedule.value, &vms, restored_at_ms))
+        .map(|schedule| schedule_view(&schedule.value, &vms, restored_at_ms))
         .collect())
 }
 
@@ -344,7 +344,7 @@ pub async fn get(
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.in_project(ctx, "vmc.backupschedule.list", project)?;
     let schedule = find(&scope, name).await?.value;
-    show_one(&scope, &schedule).await
+    load_schedule_view(&scope, &schedule).await
 }
 
 pub async fn update(
@@ -354,42 +354,42 @@ pub async fn update(
     update: &BackupScheduleUpdate,
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
-    let scope = app.in_project(ctx, WRITE, project)?;
-    let once = scope.once(key, "update_backup_schedule", &(name, update))?;
-    once.run(|| async {
+    let scope = app.in_project(ctx, WRITE_PERMISSION, project)?;
+    let idempotent = scope.idempotent_request(key, "update_backup_schedule", &(name, update))?;
+    idempotent.run(|| async {
         let Stored {
             value: mut schedule,
             revision,
         } = find(&scope, name).await?;
-        let timing = (schedule.cron.clone(), schedule.enabled);
+        let old_timing = (schedule.cron.clone(), schedule.enabled);
         if let Some(target) = &update.target {
-            let present = schedule.target.as_mut().ok_or_else(snapshots::has_no_target)?;
-            *present = targets::choose(&scope, Some(target)).await?.value.name;
+            let current_target = schedule.target.as_mut().ok_or_else(snapshots::target_not_allowed_error)?;
+            *current_target = targets::choose(&scope, Some(target)).await?.value.name;
         }
         if let Some(names) = &update.exclude_volumes {
-            schedule.excluded_volumes = excluded_volumes(&scope, names, &schedule.excluded_volumes).await?;
+            schedule.excluded_volumes = validate_excluded_volumes(&scope, names, &schedule.excluded_volumes).await?;
         }
         if let Some(text) = &update.schedule {
-            schedule.cron = cron(text)?;
+            schedule.cron = normalize_cron(text)?;
         }
-        if let Some(asked) = &update.selection {
-            if matches!(schedule.selection, Selection::Databases(_)) == asked.databases.is_empty() {
+        if let Some(requested) = &update.selection {
+            if matches!(schedule.selection, Selection::Databases(_)) == requested.databases.is_empty() {
                 return Err(invalid("a schedule cannot change between VMs and databases")
                     .hint("create another schedule"));
             }
-            schedule.selection = selection(app, ctx, &scope, asked).await?;
+            schedule.selection = resolve_selection(app, ctx, &scope, requested).await?;
         }
         if update.retention != BackupRetention::default() {
-            schedule.retention = retention(update.retention, schedule.retention)?;
+            schedule.retention = merge_retention(update.retention, schedule.retention)?;
             schedule.confirmed_restore_ms = scope.store.restored_at_ms().await?;
         }
         schedule.verify = update.verify.unwrap_or(schedule.verify);
         schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
-        if timing != (schedule.cron.clone(), schedule.enabled) {
+        if old_timing != (schedule.cron.clone(), schedule.enabled) {
             // Start counting from now, so that earlier times of the new timing do not count as missed runs.
             schedule.handled_at_ms = now_ms();
         }
-        write(ctx, &scope, &once, &schedule, revision).await
+        write(ctx, &scope, &idempotent, &schedule, revision).await
     })
     .await
 }
@@ -402,10 +402,10 @@ pub async fn run_now(
     name: &str,
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
-    let scope = app.in_project(ctx, WRITE, project)?;
-    app.repositories.check_no_drill()?;
-    let once = scope.once(key, "run_backup_schedule", &name)?;
-    once.run(|| async {
+    let scope = app.in_project(ctx, WRITE_PERMISSION, project)?;
+    app.repositories.check_not_drill()?;
+    let idempotent = scope.idempotent_request(key, "run_backup_schedule", &name)?;
+    idempotent.run(|| async {
         let Stored {
             value: mut schedule,
             revision,
@@ -420,7 +420,7 @@ pub async fn run_now(
             started_at_ms: now_ms(),
             ..ScheduleRun::default()
         });
-        write(ctx, &scope, &once, &schedule, revision).await
+        write(ctx, &scope, &idempotent, &schedule, revision).await
     })
     .await
 }
@@ -434,10 +434,10 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.backupschedule.delete", project)?;
-    let once = scope.once(key, "delete_backup_schedule", &name)?;
-    once.run(|| async {
+    let idempotent = scope.idempotent_request(key, "delete_backup_schedule", &name)?;
+    idempotent.run(|| async {
         let schedule = find(&scope, name).await?;
-        let mut change = once.write_set(&())?;
+        let mut change = idempotent.write_set(&())?;
         change
             .guards
             .push(unchanged(&schedule.value.key(), schedule.revision));

@@ -5,7 +5,7 @@ use plasmavmc_client::snapshots::{VmSnapshotCreate, VmSnapshotState};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Hypervisor, OperationState};
 use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection};
-use plasmavmc_store::jobs::{JobRecord, stopping};
+use plasmavmc_store::jobs::{JobRecord, stop_job_writes};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::recovery::spec::created_at_ms;
 use plasmavmc_store::requests::WriteSet;
@@ -20,18 +20,18 @@ use uuid::Uuid;
 use crate::retention::RestoreHold;
 
 /// How long a run waits for the snapshot of one VM.
-const WAIT_LIMIT_MS: i64 = 600_000;
-const HOLD_NOTE: &str =
+const SNAPSHOT_TIMEOUT_MS: i64 = 600_000;
+const RESTORE_HOLD_NOTE: &str =
     "; the schedule keeps all snapshots from before the cluster's restore until its retention is set again";
 
 /// Whether a schedule that selects all VMs or VMs by label includes this VM. It must run on KVM. An HA VM
 /// with a disposable root disk is skipped, because a snapshot would prevent its failover.
-pub(crate) fn is_suitable(vm: &VmRecord) -> bool {
+pub(crate) fn is_eligible(vm: &VmRecord) -> bool {
     vm.hypervisor == Hypervisor::KVM
         && !(vm.ha && vm.boot_volume().is_none() && vm.disks.replication.is_none())
 }
 
-pub(crate) fn has_no_target() -> ApiError {
+pub(crate) fn target_not_allowed_error() -> ApiError {
     invalid("a snapshot schedule has no target, because snapshots stay with the VM's disks")
         .hint("create another schedule for backups")
 }
@@ -46,9 +46,9 @@ pub(crate) fn validate(schedule: &ScheduleRecord) -> Result<(), ApiError> {
                 .hint("use a backup schedule for these"),
         );
     }
-    let keep = schedule.retention;
-    let kept = keep.last + keep.hourly + keep.daily + keep.weekly + keep.monthly + keep.yearly;
-    if (1..MAX_SNAPSHOTS).contains(&(kept as usize)) {
+    let retention = schedule.retention;
+    let retained_count = retention.last + retention.hourly + retention.daily + retention.weekly + retention.monthly + retention.yearly;
+    if (1..MAX_SNAPSHOTS).contains(&(retained_count as usize)) {
         return Ok(());
     }
     Err(invalid(format!(
@@ -59,7 +59,7 @@ pub(crate) fn validate(schedule: &ScheduleRecord) -> Result<(), ApiError> {
 }
 
 /// Returns the job that takes a snapshot of `vm`, named after the schedule and the current time.
-pub(crate) async fn creation(
+pub(crate) async fn new_snapshot_job(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
     vm: &VmRecord,
@@ -67,12 +67,12 @@ pub(crate) async fn creation(
     let time = rfc3339(now_ms()).replace(['-', ':'], "").replace('T', "-");
     let mut request = VmSnapshotCreate::default();
     request.name = format!("{:.42}-{time:.15}", schedule.name.as_str());
-    let same_second = vm
+    let is_name_taken = vm
         .snapshots
         .entries
         .iter()
         .any(|entry| entry.name.as_str() == request.name);
-    if same_second {
+    if is_name_taken {
         request.name += &format!("-{:03}", now_ms() % 1000);
     }
     request.description = format!("Schedule {}", schedule.name);
@@ -88,7 +88,7 @@ pub(crate) async fn creation(
 
 /// Records the result of a snapshot in its run, and returns the writes that queue the deletion of expired
 /// snapshots. Returns `None` while the snapshot is still being taken.
-pub(crate) async fn settle(
+pub(crate) async fn finish_snapshot(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
     run: &mut ScheduleRun,
@@ -97,34 +97,34 @@ pub(crate) async fn settle(
     let operation = scope.store.operation(scope.project.id, operation).await?;
     let hold = RestoreHold::load(scope.store, schedule.confirmed_restore_ms).await?;
     match operation.map(|stored| stored.value) {
-        Some(operation) if operation.is_open() && now_ms() - operation.created_at_ms < WAIT_LIMIT_MS => {
+        Some(operation) if operation.is_open() && now_ms() - operation.created_at_ms < SNAPSHOT_TIMEOUT_MS => {
             return Ok(None);
         }
         Some(operation) if operation.is_open() => {
-            let why = format!(
+            let reason = format!(
                 "no snapshot after 10 minutes, {}",
                 operation.detail.as_deref().unwrap_or("waiting for the node")
             );
-            run.fail(&format!("{}: {why}", operation.vm_name));
+            run.record_failure(&format!("{}: {reason}", operation.vm_name));
             run.job = None;
-            let queued = scope.store.job_of(&operation).await?;
+            let queued_job = scope.store.job_of(&operation).await?;
             return Ok(Some(
-                queued
-                    .map(|job| stopping(&job, Err(why)))
+                queued_job
+                    .map(|job| stop_job_writes(&job, Err(reason)))
                     .transpose()?
                     .unwrap_or_default(),
             ));
         }
         Some(operation) if operation.state == OperationState::Done => run.succeeded += 1,
         Some(operation) => {
-            let note = hold.show().map_or("", |_| HOLD_NOTE);
-            run.fail(&format!(
+            let note = hold.cutoff().map_or("", |_| RESTORE_HOLD_NOTE);
+            run.record_failure(&format!(
                 "{}: {}{note}",
                 operation.vm_name,
                 operation.error.unwrap_or_default()
             ));
         }
-        None => run.fail("the result of a snapshot has expired"),
+        None => run.record_failure("the result of a snapshot has expired"),
     }
     run.job = None;
     run.pending = run.pending.saturating_sub(1);
@@ -147,7 +147,7 @@ async fn prune(
     vm: &VmRecord,
 ) -> Result<WriteSet, ApiError> {
     let actor = schedule.actor();
-    let mut own = Vec::new();
+    let mut scheduled_snapshots = Vec::new();
     for entry in vm.snapshots.entries.iter().rev() {
         if entry.state == VmSnapshotState::Ready
             && created_at_ms(&entry.id) <= now_ms()
@@ -157,15 +157,15 @@ async fn prune(
                 .await?
                 .is_some_and(|record| record.created_by == actor)
         {
-            own.push(entry);
+            scheduled_snapshots.push(entry);
         }
     }
-    let times: Vec<i64> = own.iter().map(|entry| created_at_ms(&entry.id)).collect();
+    let times: Vec<i64> = scheduled_snapshots.iter().map(|entry| created_at_ms(&entry.id)).collect();
     let mut change = WriteSet::default();
     for index in schedule.retention.expired(&times) {
-        let Some(entry) = own
+        let Some(entry) = scheduled_snapshots
             .get(index)
-            .filter(|entry| !hold.keeps(created_at_ms(&entry.id)))
+            .filter(|entry| !hold.protects(created_at_ms(&entry.id)))
         else {
             continue;
         };

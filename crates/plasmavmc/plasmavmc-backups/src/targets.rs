@@ -19,11 +19,11 @@ use plasmavmc_store::records::VERSION;
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Store, Stored, encode, unchanged, while_doing};
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
 use plasmavmc_vms::vm::invalid;
 use uuid::Uuid;
 
-use crate::repositories::{Secrets, api_error, in_request};
+use crate::repositories::{Secrets, api_error, with_target_timeout};
 use crate::{Backups, location, parse_name, precondition, probe};
 
 const MAX_TARGETS: usize = 32;
@@ -35,19 +35,19 @@ const MIN_BYTES_PER_S: u64 = 1 << 20;
 /// Maximum size of a serialized location, most of which is a CA certificate.
 const MAX_LOCATION_BYTES: usize = 64 << 10;
 /// The permission to manage targets. For backups, a caller who has it counts as a cluster administrator.
-pub(super) const MANAGE: &str = "vmc.backuptarget.set";
+pub(super) const MANAGE_PERMISSION: &str = "vmc.backuptarget.set";
 
-pub(super) fn missing(name: &str) -> ApiError {
+pub(super) fn target_not_found(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("backup target `{name}` not found"))
         .hint("list targets with `hearth backup target list`")
 }
 
 pub(super) async fn find(store: &Store, name: &str) -> Result<Stored<TargetRecord>, ApiError> {
-    let parsed: Name = name.parse().map_err(|_| missing(name))?;
+    let parsed: Name = name.parse().map_err(|_| target_not_found(name))?;
     store
         .get(&target_key(&parsed))
         .await?
-        .ok_or_else(|| missing(name))
+        .ok_or_else(|| target_not_found(name))
 }
 
 /// Returns the target for a project's new backups: the named target, or the only one that is offered to the
@@ -74,47 +74,47 @@ pub(super) async fn choose(scope: &Scope<'_>, name: Option<&str>) -> Result<Stor
 }
 
 /// Returns the fields of a target that a project may see.
-fn summary(target: &TargetRecord) -> BackupTarget {
-    let mut shown = BackupTarget::default();
-    shown.name = target.name.to_string();
-    shown.kind = match target.location {
+fn project_view(target: &TargetRecord) -> BackupTarget {
+    let mut view = BackupTarget::default();
+    view.name = target.name.to_string();
+    view.kind = match target.location {
         TargetLocation::Directory(_) => "directory",
         TargetLocation::S3(_) => "s3",
     }
     .to_owned();
-    shown.all_projects = target.projects.is_none();
-    shown.created_at = rfc3339(target.created_at_ms);
-    shown
+    view.all_projects = target.projects.is_none();
+    view.created_at = rfc3339(target.created_at_ms);
+    view
 }
 
 /// Returns all details of a target, for cluster administrators.
-async fn details(app: &Backups, store: &Store, target: &TargetRecord) -> Result<BackupTarget, ApiError> {
-    let mut shown = summary(target);
-    shown.location = Some(location::text(&target.location));
-    shown.upload_limit = Some(target.upload_limit).filter(|limit| *limit > 0);
-    shown.download_limit = Some(target.download_limit).filter(|limit| *limit > 0);
+async fn admin_view(app: &Backups, store: &Store, target: &TargetRecord) -> Result<BackupTarget, ApiError> {
+    let mut view = project_view(target);
+    view.location = Some(location::display_location(&target.location));
+    view.upload_limit = Some(target.upload_limit).filter(|limit| *limit > 0);
+    view.download_limit = Some(target.download_limit).filter(|limit| *limit > 0);
     let projects = target
         .projects
         .iter()
         .flatten()
         .filter_map(|id| app.authorizer().project_by_id(*id));
-    shown.projects = projects.map(|project| project.name.to_string()).collect();
+    view.projects = projects.map(|project| project.name.to_string()).collect();
     let garbage = store.client().list(garbage_key(&target.name, "")).await;
-    shown.gc_pending = !garbage
+    view.gc_pending = !garbage
         .map_err(while_doing("reading a backup target"))?
         .kvs
         .is_empty();
-    let last = store
+    let last_collection = store
         .get::<CollectionRecord>(&collection_key(&target.name))
         .await?;
-    shown.last_gc = last.map(|Stored { value, .. }| {
+    view.last_gc = last_collection.map(|Stored { value, .. }| {
         let mut gc = BackupGarbageCollection::default();
         gc.ended_at = rfc3339(value.ended_at_ms);
         gc.freed_bytes = value.freed_bytes;
         gc.error = value.error;
         gc
     });
-    Ok(shown)
+    Ok(view)
 }
 
 fn project_ids(app: &Backups, names: &[String]) -> Result<BTreeSet<ProjectId>, ApiError> {
@@ -124,18 +124,18 @@ fn project_ids(app: &Backups, names: &[String]) -> Result<BTreeSet<ProjectId>, A
         ))
         .hint("offer it to all projects"));
     }
-    let id = |name: &String| {
+    let resolve_id = |name: &String| {
         let project = name.parse().ok().and_then(|name| app.authorizer().project(&name));
-        let missing = || {
+        let not_found = || {
             invalid(format!("project `{name}` not found")).hint("list projects with `hearth project list`")
         };
-        project.map(|project| project.id).ok_or_else(missing)
+        project.map(|project| project.id).ok_or_else(not_found)
     };
-    names.iter().map(id).collect()
+    names.iter().map(resolve_id).collect()
 }
 
-fn bandwidth(requested: Option<u64>, present: u64) -> Result<u64, ApiError> {
-    match requested.unwrap_or(present) {
+fn validate_bandwidth_limit(requested: Option<u64>, current: u64) -> Result<u64, ApiError> {
+    match requested.unwrap_or(current) {
         limit @ 1..MIN_BYTES_PER_S => Err(invalid(format!(
             "a bandwidth limit of {limit} bytes per second is too low"
         ))
@@ -150,19 +150,19 @@ fn check_secrets(location: &TargetLocation, secrets: &Secrets) -> Result<(), Api
             "an S3 target needs credentials, and a directory target takes none",
         ));
     }
-    let mut texts = vec![("passphrase", secrets.passphrase.expose())];
+    let mut fields = vec![("passphrase", secrets.passphrase.expose())];
     if let Some(s3) = &secrets.s3 {
-        texts.extend([
+        fields.extend([
             ("S3 access key", s3.access_key.as_str()),
             ("S3 secret key", s3.secret_key.expose()),
         ]);
     }
-    match texts
+    match fields
         .iter()
         .find(|(_, text)| !(1..=MAX_SECRET_BYTES).contains(&text.len()))
     {
-        Some((what, _)) => Err(invalid(format!(
-            "the {what} must have 1 to {MAX_SECRET_BYTES} bytes"
+        Some((field, _)) => Err(invalid(format!(
+            "the {field} must have 1 to {MAX_SECRET_BYTES} bytes"
         ))),
         None => Ok(()),
     }
@@ -188,7 +188,7 @@ fn requested_location(request: &BackupTargetCreate) -> Result<TargetLocation, Ap
 
 /// Checks that the repository is writable and, for a directory, that all servers share it. Returns the
 /// servers that did not respond.
-async fn exercise(
+async fn test_repository(
     store: &Store,
     repository: &Repository,
     location: &TargetLocation,
@@ -213,7 +213,7 @@ pub async fn create(
     request: &BackupTargetCreate,
     key: &IdempotencyKey,
 ) -> Result<BackupTarget, ApiError> {
-    let store = app.in_cluster(ctx, MANAGE)?;
+    let store = app.in_cluster(ctx, MANAGE_PERMISSION)?;
     let name = parse_name(&request.name)?;
     let location = requested_location(request)?;
     let secrets = Secrets {
@@ -222,37 +222,37 @@ pub async fn create(
     };
     check_secrets(&location, &secrets)?;
     let projects = Some(project_ids(app, &request.projects)?).filter(|projects| !projects.is_empty());
-    let upload_limit = bandwidth(request.upload_limit, 0)?;
-    let download_limit = bandwidth(request.download_limit, 0)?;
+    let upload_limit = validate_bandwidth_limit(request.upload_limit, 0)?;
+    let download_limit = validate_bandwidth_limit(request.download_limit, 0)?;
     // The secrets are left out, because the request's digest is stored and would allow guessing them.
-    let once = Once::new(
+    let idempotent = IdempotentRequest::new(
         store,
         None,
         key,
         "create_backup_target",
         &(&name, &location, &projects),
     )?;
-    once.run(|| async {
-        let others = store.backup_targets().await?;
-        if others.iter().any(|other| other.value.name == name) {
+    idempotent.run(|| async {
+        let existing_targets = store.backup_targets().await?;
+        if existing_targets.iter().any(|other| other.value.name == name) {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("backup target `{name}` already exists"),
             )
             .hint("choose another name, or change it with `hearth backup target update`"));
         }
-        if others.len() >= MAX_TARGETS {
+        if existing_targets.len() >= MAX_TARGETS {
             let message = format!("the cluster has reached its limit of {MAX_TARGETS} backup targets");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused targets"));
         }
-        let (repository, location, warnings) = in_request(&name, async {
-            let (location, warnings) = location::admit(app, &location, &secrets, &others).await?;
+        let (repository, location, warnings) = with_target_timeout(&name, async {
+            let (location, warnings) = location::validate_new_location(app, &location, &secrets, &existing_targets).await?;
             let repository = app.repositories.open_or_create(&location, &secrets).await?;
-            exercise(store, &repository, &location).await?;
+            test_repository(store, &repository, &location).await?;
             Ok((repository, location, warnings))
         })
         .await?;
-        if let Some(other) = others
+        if let Some(other) = existing_targets
             .iter()
             .find(|other| other.value.repository == repository.id())
         {
@@ -275,15 +275,15 @@ pub async fn create(
             download_limit,
             created_at_ms: now_ms(),
         };
-        let mut answer = details(app, store, &target).await?;
-        answer.warnings = warnings;
-        let mut change = once.write_set(&answer)?;
+        let mut response = admin_view(app, store, &target).await?;
+        response.warnings = warnings;
+        let mut change = idempotent.write_set(&response)?;
         change.guards.push(Compare::absent(target_key(&name)));
         change.writes.push(encode(&target_key(&name), &target)?);
         Ok(store
             .commit("adding a backup target", change)
             .await?
-            .then_some(answer))
+            .then_some(response))
     })
     .await
 }
@@ -296,8 +296,8 @@ pub(super) async fn relocate(
     context: &str,
     sealed: &str,
 ) -> Result<Name, ApiError> {
-    let opened = Sealer::new(repositories.seal_key().await?).open(context, sealed);
-    let request: BackupTargetCreate = opened
+    let plaintext = Sealer::new(repositories.seal_key().await?).open(context, sealed);
+    let request: BackupTargetCreate = plaintext
         .and_then(|json| serde_json::from_slice(&json).ok())
         .ok_or_else(|| precondition("the restore was sealed with another seal key"))?;
     let mut target = find(store, &request.name).await?.value;
@@ -315,11 +315,11 @@ pub(super) async fn relocate(
 #[hearth_service::boxed]
 pub async fn list(app: &Backups, ctx: &OpContext) -> Result<Vec<BackupTarget>, ApiError> {
     let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
-    let mut shown = Vec::new();
+    let mut views = Vec::new();
     for target in store.backup_targets().await? {
-        shown.push(details(app, store, &target.value).await?);
+        views.push(admin_view(app, store, &target.value).await?);
     }
-    Ok(shown)
+    Ok(views)
 }
 
 #[hearth_service::boxed]
@@ -333,20 +333,20 @@ pub async fn list_in_project(
     let offered = targets
         .iter()
         .filter(|target| target.value.is_offered_to(scope.project.id));
-    let shown = offered.map(|target| {
-        let mut shown = summary(&target.value);
-        shown
+    let view = offered.map(|target| {
+        let mut view = project_view(&target.value);
+        view
             .projects
-            .extend((!shown.all_projects).then(|| scope.project.name.to_string()));
-        shown
+            .extend((!view.all_projects).then(|| scope.project.name.to_string()));
+        view
     });
-    Ok(shown.collect())
+    Ok(view.collect())
 }
 
 #[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
     let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
-    details(app, store, &find(store, name).await?.value).await
+    admin_view(app, store, &find(store, name).await?.value).await
 }
 
 #[hearth_service::boxed]
@@ -357,9 +357,9 @@ pub async fn update(
     update: &BackupTargetUpdate,
     key: &IdempotencyKey,
 ) -> Result<BackupTarget, ApiError> {
-    let store = app.in_cluster(ctx, MANAGE)?;
+    let store = app.in_cluster(ctx, MANAGE_PERMISSION)?;
     let access_key = update.s3_credentials.as_ref().map(|s3| &s3.access_key);
-    let public = (
+    let non_secret_fields = (
         name,
         update.all_projects,
         &update.projects,
@@ -368,8 +368,8 @@ pub async fn update(
         &update.directory,
         (update.upload_limit, update.download_limit),
     );
-    let once = Once::new(store, None, key, "update_backup_target", &public)?;
-    once.run(|| async {
+    let idempotent = IdempotentRequest::new(store, None, key, "update_backup_target", &non_secret_fields)?;
+    idempotent.run(|| async {
         let Stored {
             value: mut target,
             revision,
@@ -381,8 +381,8 @@ pub async fn update(
             (Some(false), None) => Some(target.projects.unwrap_or_default()),
             (None, None) => target.projects,
         };
-        target.upload_limit = bandwidth(update.upload_limit, target.upload_limit)?;
-        target.download_limit = bandwidth(update.download_limit, target.download_limit)?;
+        target.upload_limit = validate_bandwidth_limit(update.upload_limit, target.upload_limit)?;
+        target.download_limit = validate_bandwidth_limit(update.download_limit, target.download_limit)?;
         if let Some(directory) = &update.directory {
             if matches!(target.location, TargetLocation::S3(_)) {
                 return Err(
@@ -390,70 +390,70 @@ pub async fn update(
                 );
             }
             target.location = TargetLocation::Directory(directory.into());
-            if let Some(why) = in_request(&target.name, app.repositories.volatility(&target.location)).await?
+            if let Some(volatility) = with_target_timeout(&target.name, app.repositories.volatility(&target.location)).await?
             {
-                return Err(location::volatile(&target.location, why));
+                return Err(location::volatile_location_error(&target.location, volatility));
             }
-            check_idle(store, &target.name).await?;
+            check_no_running_jobs(store, &target.name).await?;
         }
         if update.directory.is_some() || update.s3_credentials.is_some() || update.passphrase.is_some() {
-            target.secrets = in_request(&target.name, new_secrets(app, store, &target, update)).await?;
+            target.secrets = with_target_timeout(&target.name, update_secrets(app, store, &target, update)).await?;
         }
-        let answer = details(app, store, &target).await?;
-        let mut change = once.write_set(&answer)?;
+        let response = admin_view(app, store, &target).await?;
+        let mut change = idempotent.write_set(&response)?;
         change.guards.push(unchanged(&target_key(&target.name), revision));
         change.writes.push(encode(&target_key(&target.name), &target)?);
         Ok(store
             .commit("changing a backup target", change)
             .await?
-            .then_some(answer))
+            .then_some(response))
     })
     .await
 }
 
 /// Tests the updated secrets and returns them sealed. Changes the repository's passphrase if the new one does
 /// not open it.
-async fn new_secrets(
+async fn update_secrets(
     app: &Backups,
     store: &Store,
     target: &TargetRecord,
     update: &BackupTargetUpdate,
 ) -> Result<String, ApiError> {
     let repositories = &app.repositories;
-    let old = repositories.unseal(target).await?;
-    let with = |passphrase: &BackupSecret| Secrets {
+    let old_secrets = repositories.unseal(target).await?;
+    let secrets_with = |passphrase: &BackupSecret| Secrets {
         passphrase: passphrase.clone(),
-        s3: update.s3_credentials.clone().or_else(|| old.s3.clone()),
+        s3: update.s3_credentials.clone().or_else(|| old_secrets.s3.clone()),
     };
-    let secrets = with(update.passphrase.as_ref().unwrap_or(&old.passphrase));
+    let secrets = secrets_with(update.passphrase.as_ref().unwrap_or(&old_secrets.passphrase));
     check_secrets(&target.location, &secrets)?;
     // The repository may already have the new passphrase, if another cluster changed it or an earlier attempt
     // was interrupted.
-    match repositories.open_with(target, &secrets).await {
+    match repositories.open_with_secrets(target, &secrets).await {
         Err(error) if error.kind == ErrorKind::InvalidArgument && update.passphrase.is_some() => {
-            let repository = repositories.open_with(target, &with(&old.passphrase)).await?;
+            let repository = repositories.open_with_secrets(target, &secrets_with(&old_secrets.passphrase)).await?;
             repository
                 .change_passphrase(secrets.passphrase.expose())
                 .await
                 .map_err(api_error)?;
         }
-        opened => drop(exercise(store, &opened?, &target.location).await?),
+        result => drop(test_repository(store, &result?, &target.location).await?),
     }
     repositories.seal(&target.name, &secrets).await
 }
 
 #[hearth_service::boxed]
 pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTargetCheck, ApiError> {
-    let store = app.in_cluster(ctx, MANAGE)?;
+    let store = app.in_cluster(ctx, MANAGE_PERMISSION)?;
     let target = find(store, name).await?.value;
-    in_request(&target.name, async {
+    with_target_timeout(&target.name, async {
         let repositories = &app.repositories;
         let repository = repositories
-            .open_with(&target, &repositories.unseal(&target).await?)
+            .open_with_secrets(&target, &repositories.unseal(&target).await?)
             .await?;
         let mut check = BackupTargetCheck::default();
-        let unchecked = exercise(store, &repository, &target.location).await?;
-        check.unchecked_servers = unchecked.iter().map(ToString::to_string).collect();
+        let unchecked_servers = test_repository(store, &repository, &target.location).await?;
+        check.unchecked_servers = unchecked_servers.iter().map(ToString::to_string).collect();
         for namespace in repository.namespaces().await.map_err(api_error)? {
             check.backups += repository.ids(&namespace).await.map_err(api_error)?.len() as u64;
         }
@@ -464,9 +464,9 @@ pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupT
 
 #[hearth_service::boxed]
 pub async fn collect_garbage(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
-    let store = app.in_cluster(ctx, MANAGE)?;
+    let store = app.in_cluster(ctx, MANAGE_PERMISSION)?;
     let target = find(store, name).await?.value;
-    app.repositories.check_no_drill()?;
+    app.repositories.check_not_drill()?;
     let namespaces = async {
         app.repositories
             .open(&target)
@@ -475,10 +475,10 @@ pub async fn collect_garbage(app: &Backups, ctx: &OpContext, name: &str) -> Resu
             .await
             .map_err(api_error)
     };
-    for namespace in in_request(&target.name, namespaces).await? {
-        store.note_garbage(&target.name, &namespace).await?;
+    for namespace in with_target_timeout(&target.name, namespaces).await? {
+        store.request_garbage_collection(&target.name, &namespace).await?;
     }
-    details(app, store, &target).await
+    admin_view(app, store, &target).await
 }
 
 #[hearth_service::boxed]
@@ -489,20 +489,20 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.backuptarget.delete")?;
-    let once = Once::new(store, None, key, "delete_backup_target", &name)?;
-    once.run(|| async {
+    let idempotent = IdempotentRequest::new(store, None, key, "delete_backup_target", &name)?;
+    idempotent.run(|| async {
         let listing = store.client().list(backups::TARGETS).await;
         let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
         let record = find(store, name).await?.value;
         let target = record.name.clone();
         check_unused(app, store, &target).await?;
         crate::cluster::api::check_unused(store, &target).await?;
-        let mut change = once.write_set(&())?;
+        let mut change = idempotent.write_set(&())?;
         // The checks above are valid only if no target or schedule was written, and no job was created, since
         // `revision`.
         change
             .guards
-            .push(Compare::mod_revision(backups::ALL).of_prefix().less(revision + 1));
+            .push(Compare::mod_revision(backups::BACKUPS_PREFIX).of_prefix().less(revision + 1));
         change.guards.push(
             Compare::create_revision(plasmavmc_store::jobs::JOBS)
                 .of_prefix()
@@ -510,7 +510,7 @@ pub async fn delete(
         );
         change.writes.extend([
             Op::delete(target_key(&target)),
-            location::remember(&record),
+            location::record_former_target(&record),
             Op::delete(collection_key(&target)),
             Op::delete_prefix(garbage_key(&target, "")),
         ]);
@@ -535,10 +535,10 @@ async fn check_unused(app: &Backups, store: &Store, target: &Name) -> Result<(),
             return Err(precondition(message).hint("delete that schedule, or give it another target"));
         }
     }
-    check_idle(store, target).await
+    check_no_running_jobs(store, target).await
 }
 
-async fn check_idle(store: &Store, target: &Name) -> Result<(), ApiError> {
+async fn check_no_running_jobs(store: &Store, target: &Name) -> Result<(), ApiError> {
     match store
         .backup_jobs(None)
         .await?

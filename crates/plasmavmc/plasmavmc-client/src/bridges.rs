@@ -146,7 +146,7 @@ impl PlasmaClient {
         network: &BridgedNetworkCreate,
     ) -> Result<BridgedNetwork, ClientError> {
         let request = self.rest.request(Method::POST, "/v1/bridged-networks");
-        self.change("creating a bridged network", request.json(network))
+        self.mutate("creating a bridged network", request.json(network))
             .await
     }
 
@@ -179,12 +179,12 @@ impl PlasmaClient {
         let request = self
             .rest
             .request(Method::PUT, &format!("/v1/bridged-networks/{name}"));
-        self.change("updating a bridged network", request.json(config))
+        self.mutate("updating a bridged network", request.json(config))
             .await
     }
 
     /// Deletes a bridged network that has no VMs.
     pub async fn delete_bridged_network(&self, name: &Name) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/bridged-networks/{name}")).await
+        self.send_delete(&format!("/v1/bridged-networks/{name}")).await
     }
 }

@@ -144,7 +144,7 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
 ///
 /// Fails if the text has no usable checksum. The error is a predicate, such as "contains no digest", for the
 /// caller to append to a description of the text.
-pub fn select(text: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Checksum, String> {
+pub fn select(text: &str, required: Option<Algorithm>, file_name: &str) -> Result<Checksum, String> {
     let mut lines: Vec<_> = text.split(['\n', '\r']).filter_map(parse_line).collect();
     // If the text lists only one file, ignore its name, because the local file may have been renamed.
     if lines.iter().any(|line| line.file != lines[0].file) {
@@ -159,15 +159,15 @@ pub fn select(text: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<
     }
     let mut usable = Vec::new();
     for line in lines {
-        match (line.checksum(), wanted) {
-            (Ok(found), Some(wanted)) if found.algorithm != wanted => {
+        match (line.checksum(), required) {
+            (Ok(candidate), Some(required)) if candidate.algorithm != required => {
                 problem = format!(
-                    "is a {}, not a {wanted}; --checksum takes either",
-                    found.algorithm
+                    "is a {}, not a {required}; --checksum takes either",
+                    candidate.algorithm
                 );
             }
-            (Ok(found), _) => usable.push(found),
-            (Err(why), _) => problem = why,
+            (Ok(candidate), _) => usable.push(candidate),
+            (Err(reason), _) => problem = reason,
         }
     }
     let best = usable
@@ -190,7 +190,7 @@ mod tests {
     const ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
     #[test]
-    fn every_published_form_gives_the_digest() {
+    fn every_published_format_is_parsed() {
         let upper = ABC.to_uppercase();
         let other = "1".repeat(64);
         let md5 = "2".repeat(32);
@@ -213,7 +213,7 @@ mod tests {
                  SHA256 (b.img) = {other}\n-----BEGIN PGP SIGNATURE-----\n\niQIzBAEBCAAdFiEE\n=AbCd\n-----END PGP SIGNATURE-----\n"
             ),
         ] {
-            let checksum = select(&text, None, "a.img").unwrap_or_else(|why| panic!("{text}: {why}"));
+            let checksum = select(&text, None, "a.img").unwrap_or_else(|reason| panic!("{text}: {reason}"));
             assert_eq!(
                 (checksum.algorithm, checksum.digest.as_str()),
                 (Algorithm::Sha256, ABC),
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_explained() {
+    fn unusable_checksums_are_rejected_with_a_reason() {
         let other = "1".repeat(64);
         for (text, expected) in [
             (String::new(), "no digest"),
@@ -247,8 +247,8 @@ mod tests {
             ),
             (format!("{ABC}  a.img\n{other}  a.img"), "different digests"),
         ] {
-            let why = select(&text, Some(Algorithm::Sha256), "a.img").unwrap_err();
-            assert!(why.contains(expected), "{text}: {why}");
+            let reason = select(&text, Some(Algorithm::Sha256), "a.img").unwrap_err();
+            assert!(reason.contains(expected), "{text}: {reason}");
         }
     }
 }

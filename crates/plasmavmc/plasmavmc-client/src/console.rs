@@ -16,7 +16,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Error as WsError, Message};
 
-use crate::rest::{ClientError, PlasmaClient, error_from};
+use crate::rest::{ClientError, PlasmaClient, error_from_response};
 
 /// Timeout for opening a console. It includes the time that the server waits for the node.
 const OPEN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
@@ -31,13 +31,13 @@ pub struct Console {
 impl PlasmaClient {
     /// Opens a VM's serial console.
     pub async fn console(&self, project: &Name, vm: &Name) -> Result<Console, ClientError> {
-        self.socket(&format!("/v1/projects/{project}/vms/{vm}/console"))
+        self.open_websocket(&format!("/v1/projects/{project}/vms/{vm}/console"))
             .await
     }
 
     /// Opens a VM's screen as an RFB (RFC 6143) stream.
     pub async fn vnc(&self, project: &Name, vm: &Name) -> Result<Console, ClientError> {
-        self.socket(&format!("/v1/projects/{project}/vms/{vm}/vnc")).await
+        self.open_websocket(&format!("/v1/projects/{project}/vms/{vm}/vnc")).await
     }
 
     /// Streams a backup of a VM's boot disk or of one of its volumes.
@@ -58,31 +58,31 @@ impl PlasmaClient {
             .unwrap_or_default();
         let name = segment(name);
         let since = segment(since);
-        self.socket(&format!(
+        self.open_websocket(&format!(
             "/v1/projects/{project}/vms/{vm}/backup?name={name}&since={since}{volume}"
         ))
         .await
     }
 
-    async fn socket(&self, path: &str) -> Result<Console, ClientError> {
+    async fn open_websocket(&self, path: &str) -> Result<Console, ClientError> {
         let base = self
             .rest
             .reachable_url()
             .await
-            .map_err(|error| self.unreachable(error))?;
+            .map_err(|error| self.map_rest_error(error))?;
         let open = self.open_console(format!("{base}{path}"), true);
         tokio::time::timeout(OPEN_TIMEOUT, open)
             .await
-            .map_err(|_| self.transport("the console did not open within 20 seconds"))?
+            .map_err(|_| self.transport_error("the console did not open within 20 seconds"))?
     }
 
-    /// Connects to `url`. If `follow` is set, follows one redirect to the server that the VM's node is
+    /// Connects to `url`. If `follow_redirect` is set, follows one redirect to the server that the VM's node is
     /// connected to.
-    async fn open_console(&self, url: String, follow: bool) -> Result<Console, ClientError> {
+    async fn open_console(&self, url: String, follow_redirect: bool) -> Result<Console, ClientError> {
         let ws_url = format!("wss{}", url.strip_prefix("https").unwrap_or(&url));
         let mut request = ws_url
             .into_client_request()
-            .map_err(|e| ClientError::Setup(format!("the address `{url}` cannot be used: {e}")))?;
+            .map_err(|source| ClientError::Setup(format!("the address `{url}` cannot be used: {source}")))?;
         let (host, port) = {
             let host = request
                 .uri()
@@ -100,29 +100,29 @@ impl PlasmaClient {
 
         let stream = TcpStream::connect((host.as_str(), port))
             .await
-            .map_err(|e| self.transport(e))?;
+            .map_err(|source| self.transport_error(source))?;
         // Disable Nagle's algorithm, which would delay single keystrokes.
-        stream.set_nodelay(true).map_err(|e| self.transport(e))?;
+        stream.set_nodelay(true).map_err(|source| self.transport_error(source))?;
         let server = ServerName::try_from(host.clone())
             .map_err(|_| ClientError::Setup(format!("`{host}` is neither a host name nor an address")))?;
         let stream = TlsConnector::from(self.tls.clone())
             .connect(server, stream)
             .await
-            .map_err(|e| self.transport(e))?;
+            .map_err(|source| self.transport_error(source))?;
         match tokio_tungstenite::client_async(request, stream).await {
             Ok((socket, _)) => Ok(Console { socket, url }),
-            Err(WsError::Http(response)) if follow && response.status().is_redirection() => {
-                let there = response
+            Err(WsError::Http(response)) if follow_redirect && response.status().is_redirection() => {
+                let location = response
                     .headers()
                     .get(http::header::LOCATION)
-                    .and_then(|to| to.to_str().ok());
-                Box::pin(self.open_console(there.unwrap_or_default().to_owned(), false)).await
+                    .and_then(|value| value.to_str().ok());
+                Box::pin(self.open_console(location.unwrap_or_default().to_owned(), false)).await
             }
-            Err(WsError::Http(response)) => Err(error_from(
+            Err(WsError::Http(response)) => Err(error_from_response(
                 response.status(),
                 response.body().as_deref().unwrap_or_default(),
             )),
-            Err(error) => Err(self.transport(error)),
+            Err(error) => Err(self.transport_error(error)),
         }
     }
 }
@@ -138,12 +138,12 @@ impl Console {
                 Some(Ok(Message::Binary(bytes))) => return Ok(Some(bytes)),
                 Some(Ok(Message::Text(text))) => return Ok(Some(Bytes::from(text))),
                 Some(Ok(Message::Close(Some(frame)))) if frame.code != CloseCode::Normal => {
-                    return Err(self.broken(frame.reason.to_string()));
+                    return Err(self.transport_error(frame.reason.to_string()));
                 }
                 Some(Ok(Message::Close(_))) | None => return Ok(None),
                 Some(Ok(_)) => {}
                 Some(Err(WsError::ConnectionClosed | WsError::AlreadyClosed)) => return Ok(None),
-                Some(Err(error)) => return Err(self.broken(error)),
+                Some(Err(error)) => return Err(self.transport_error(error)),
             }
         }
     }
@@ -153,8 +153,8 @@ impl Console {
     /// # Errors
     /// [`ClientError::Transport`] if the connection failed.
     pub async fn send(&mut self, bytes: impl Into<Bytes>) -> Result<(), ClientError> {
-        let sent = self.socket.send(Message::Binary(bytes.into())).await;
-        sent.map_err(|error| self.broken(error))
+        let result = self.socket.send(Message::Binary(bytes.into())).await;
+        result.map_err(|error| self.transport_error(error))
     }
 
     /// Closes the connection, ignoring errors.
@@ -162,7 +162,7 @@ impl Console {
         let _ = self.socket.close(None).await;
     }
 
-    fn broken(&self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ClientError {
+    fn transport_error(&self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ClientError {
         ClientError::Transport {
             url: self.url.clone(),
             source: source.into(),

@@ -18,9 +18,9 @@ use crate::types::Volume;
 use crate::{ClientError, PlasmaClient};
 
 /// Number of bytes read from a file at a time.
-const READ_BYTES: u64 = 1 << 20;
+const READ_CHUNK_BYTES: u64 = 1 << 20;
 /// While a file yields only zeros, a keep-alive is sent at each multiple of this offset.
-const KEEP_ALIVE_BYTES: u64 = 64 << 20;
+const KEEP_ALIVE_INTERVAL_BYTES: u64 = 64 << 20;
 
 /// The parameters of an upload into a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
@@ -97,14 +97,14 @@ impl FileEncoder {
 
     fn next(&mut self) -> io::Result<Option<Bytes>> {
         self.offset = self.next_data();
-        let length = READ_BYTES.min(self.size_bytes - self.offset);
+        let length = READ_CHUNK_BYTES.min(self.size_bytes - self.offset);
         let Some(encoder) = self.encoder.as_mut().filter(|_| length > 0) else {
             return Ok(self.encoder.take().map(Encoder::finish));
         };
         let mut data = vec![0; usize::try_from(length).map_err(io::Error::other)?];
         self.file.read_exact_at(&mut data, self.offset)?;
         let mut encoded = encoder.extent(self.offset, &data);
-        if encoded.is_empty() && self.offset.is_multiple_of(KEEP_ALIVE_BYTES) {
+        if encoded.is_empty() && self.offset.is_multiple_of(KEEP_ALIVE_INTERVAL_BYTES) {
             encoded = encoder.keep_alive(self.offset);
         }
         self.offset += length;
@@ -120,9 +120,9 @@ impl FileEncoder {
     #[cfg(target_os = "linux")]
     fn next_data(&self) -> u64 {
         use nix::unistd::{Whence, lseek};
-        let found = i64::try_from(self.offset).map(|offset| lseek(&self.file, offset, Whence::SeekData));
-        match found {
-            Ok(Ok(at)) => (at.unsigned_abs() / READ_BYTES * READ_BYTES).clamp(self.offset, self.size_bytes),
+        let seek_result = i64::try_from(self.offset).map(|offset| lseek(&self.file, offset, Whence::SeekData));
+        match seek_result {
+            Ok(Ok(data_offset)) => (data_offset.unsigned_abs() / READ_CHUNK_BYTES * READ_CHUNK_BYTES).clamp(self.offset, self.size_bytes),
             Ok(Err(nix::Error::ENXIO)) => self.size_bytes,
             // The file system cannot report holes, so read everything.
             _ => self.offset,
@@ -166,7 +166,7 @@ impl PlasmaClient {
         let request = request
             .query(&query)
             .header("content-type", "application/octet-stream");
-        self.change(
+        self.mutate(
             "uploading into a volume",
             request.body(reqwest::Body::wrap_stream(body)),
         )
@@ -183,9 +183,9 @@ impl PlasmaClient {
         (file, path): (&File, &Path),
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<u64, ClientError> {
-        let unwritable = |error| ClientError::Setup(format!("cannot write `{}`: {error}", path.display()));
-        let invalid = |error| {
-            self.transport(format!(
+        let write_error = |error| ClientError::Setup(format!("cannot write `{}`: {error}", path.display()));
+        let decode_error = |error| {
+            self.transport_error(format!(
                 "the download failed on the node or on the way ({error}); try again"
             ))
         };
@@ -199,13 +199,13 @@ impl PlasmaClient {
         // If the body ends early, `finish` below reports the truncated stream.
         while let Ok(Some(bytes)) = response.chunk().await {
             decoder.push(&bytes);
-            while let Some((offset, data)) = decoder.extent().map_err(invalid)? {
-                file.write_all_at(&data, offset).map_err(unwritable)?;
+            while let Some((offset, data)) = decoder.extent().map_err(decode_error)? {
+                file.write_all_at(&data, offset).map_err(write_error)?;
                 progress(offset, decoder.size_bytes().unwrap_or(0));
             }
         }
-        let size_bytes = decoder.finish().map_err(invalid)?;
-        file.set_len(size_bytes).map_err(unwritable)?;
+        let size_bytes = decoder.finish().map_err(decode_error)?;
+        file.set_len(size_bytes).map_err(write_error)?;
         Ok(size_bytes)
     }
 
@@ -223,6 +223,6 @@ impl PlasmaClient {
             name: name.to_string(),
             vm: vm.to_owned(),
         };
-        self.change("creating an image", request.json(&body)).await
+        self.mutate("creating an image", request.json(&body)).await
     }
 }

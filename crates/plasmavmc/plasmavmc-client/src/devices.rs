@@ -131,7 +131,7 @@ impl PlasmaClient {
             config,
         };
         let request = self.rest.request(Method::POST, "/v1/device-mappings").json(&body);
-        self.change("creating a device mapping", request).await
+        self.mutate("creating a device mapping", request).await
     }
 
     /// Replaces the settings of a device mapping.
@@ -143,12 +143,12 @@ impl PlasmaClient {
         let request = self
             .rest
             .request(Method::PUT, &format!("/v1/device-mappings/{name}"));
-        self.change("changing a device mapping", request.json(config))
+        self.mutate("changing a device mapping", request.json(config))
             .await
     }
 
     /// Deletes a device mapping that no VM uses.
     pub async fn delete_device_mapping(&self, name: &Name) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/device-mappings/{name}")).await
+        self.send_delete(&format!("/v1/device-mappings/{name}")).await
     }
 }

@@ -18,9 +18,9 @@ use crate::types::{Operation, Vm};
 /// The request header with the id of the event after which the stream resumes.
 pub const LAST_EVENT: &str = "last-event-id";
 /// The connection is considered dead after this long without data. The server sends keep-alives more often.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before reconnecting a stream that has ended.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Maximum length of a line. Longer lines are truncated.
 const MAX_LINE_BYTES: usize = 4 << 20;
 
@@ -53,11 +53,11 @@ pub struct Events {
     client: PlasmaClient,
     path: String,
     body: Option<BoxStream<'static, Result<Bytes, reqwest::Error>>>,
-    lines: Lines,
+    parser: EventParser,
     /// The stream position of the last event that was returned to the caller.
-    told: Option<String>,
+    delivered_position: Option<String>,
     /// Whether a connection has been attempted, so that the next one must be delayed.
-    begun: bool,
+    has_connected: bool,
 }
 
 impl fmt::Debug for Events {
@@ -77,12 +77,12 @@ impl PlasmaClient {
             client: self.clone(),
             path: format!("/v1/projects/{project}/events"),
             body: None,
-            lines: Lines {
+            parser: EventParser {
                 position: after.clone(),
-                ..Lines::default()
+                ..EventParser::default()
             },
-            told: after,
-            begun: false,
+            delivered_position: after,
+            has_connected: false,
         }
     }
 }
@@ -92,7 +92,7 @@ impl Events {
     /// it may repeat some events.
     #[must_use]
     pub fn position(&self) -> Option<&str> {
-        self.told.as_deref()
+        self.delivered_position.as_deref()
     }
 
     /// Waits for the next event. It can be called again after an error.
@@ -101,34 +101,34 @@ impl Events {
     /// [`ClientError`] if the server rejects the request or stays unreachable.
     pub async fn next(&mut self) -> Result<Event, ClientError> {
         loop {
-            if let Some((event, position)) = self.lines.events.pop_front() {
-                self.told = position;
+            if let Some((event, position)) = self.parser.events.pop_front() {
+                self.delivered_position = position;
                 return Ok(event);
             }
             let Some(body) = &mut self.body else {
                 self.open().await?;
                 continue;
             };
-            let part = tokio::time::timeout(SILENCE, body.next()).await;
-            match part {
-                Ok(Some(Ok(bytes))) => self.lines.feed(&bytes),
+            let chunk = tokio::time::timeout(IDLE_TIMEOUT, body.next()).await;
+            match chunk {
+                Ok(Some(Ok(bytes))) => self.parser.feed(&bytes),
                 _ => self.body = None,
             }
         }
     }
 
     async fn open(&mut self) -> Result<(), ClientError> {
-        if std::mem::replace(&mut self.begun, true) {
-            tokio::time::sleep(PAUSE).await;
+        if std::mem::replace(&mut self.has_connected, true) {
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
-        self.lines.forget_half();
+        self.parser.discard_partial_event();
         let mut request = self.client.rest.streaming_request(Method::GET, &self.path);
-        if let Some(position) = &self.lines.position {
+        if let Some(position) = &self.parser.position {
             request = request.header(LAST_EVENT, position);
         }
         // The streaming request has no overall timeout, but the response headers must arrive in time.
-        let sent = tokio::time::timeout(SILENCE, self.client.send(request)).await;
-        let response = sent.map_err(|silent| self.client.transport(silent))??;
+        let result = tokio::time::timeout(IDLE_TIMEOUT, self.client.send(request)).await;
+        let response = result.map_err(|elapsed| self.client.transport_error(elapsed))??;
         self.body = Some(response.bytes_stream().boxed());
         Ok(())
     }
@@ -136,9 +136,9 @@ impl Events {
 
 /// Incremental parser for server-sent events.
 #[derive(Debug, Default)]
-struct Lines {
+struct EventParser {
     /// The bytes of the current, unterminated line.
-    rest: Vec<u8>,
+    partial_line: Vec<u8>,
     data: String,
     id: Option<String>,
     /// The last event id that was parsed.
@@ -147,10 +147,10 @@ struct Lines {
     events: VecDeque<(Event, Option<String>)>,
 }
 
-impl Lines {
+impl EventParser {
     /// Discards a partly received event. The server sends it again after reconnecting.
-    fn forget_half(&mut self) {
-        self.rest.clear();
+    fn discard_partial_event(&mut self) {
+        self.partial_line.clear();
         self.data.clear();
         self.id = None;
     }
@@ -158,17 +158,17 @@ impl Lines {
     fn feed(&mut self, bytes: &[u8]) {
         for &byte in bytes {
             if byte != b'\n' {
-                if self.rest.len() < MAX_LINE_BYTES {
-                    self.rest.push(byte);
+                if self.partial_line.len() < MAX_LINE_BYTES {
+                    self.partial_line.push(byte);
                 }
                 continue;
             }
-            let line = std::mem::take(&mut self.rest);
-            self.line(String::from_utf8_lossy(&line).trim_end_matches('\r'));
+            let line = std::mem::take(&mut self.partial_line);
+            self.parse_line(String::from_utf8_lossy(&line).trim_end_matches('\r'));
         }
     }
 
-    fn line(&mut self, line: &str) {
+    fn parse_line(&mut self, line: &str) {
         if line.is_empty() {
             if let Some(id) = self.id.take() {
                 self.position = Some(id);
@@ -194,21 +194,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_read_however_they_are_cut() {
+    fn events_are_parsed_regardless_of_chunk_boundaries() {
         let text = ": hello\n\nid: 7\n\ndata: \"reset\"\r\n\r\ndata: {\"unheard_of\":1}\n\n\
                     data: {\"gone\":\"0190d0c0-0000-7000-8000-000000000001\"}\nid: 9\n\ndata: \"res";
         for size in [1, 5, 1000] {
-            let mut lines = Lines::default();
-            text.as_bytes().chunks(size).for_each(|part| lines.feed(part));
+            let mut parser = EventParser::default();
+            text.as_bytes().chunks(size).for_each(|chunk| parser.feed(chunk));
             let gone = "0190d0c0-0000-7000-8000-000000000001".parse().unwrap();
-            let at = |position: &str| Some(position.to_owned());
+            let id = |position: &str| Some(position.to_owned());
             assert_eq!(
-                lines.events,
-                [(Event::Reset, at("7")), (Event::Gone(gone), at("9"))]
+                parser.events,
+                [(Event::Reset, id("7")), (Event::Gone(gone), id("9"))]
             );
-            lines.forget_half();
-            lines.feed(b"data: \"reset\"\n\n");
-            assert_eq!(lines.events.len(), 3);
+            parser.discard_partial_event();
+            parser.feed(b"data: \"reset\"\n\n");
+            assert_eq!(parser.events.len(), 3);
         }
     }
 }

@@ -180,7 +180,7 @@ impl PlasmaClient {
         exec: &ExecCreate,
     ) -> Result<Exec, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/exec");
-        self.change(
+        self.mutate(
             "starting a command",
             self.rest.request(Method::POST, &path).json(exec),
         )
@@ -207,7 +207,7 @@ impl PlasmaClient {
 
     /// Kills a command and its children.
     pub async fn kill_exec(&self, project: &Name, vm: &Name, pid: u32) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/projects/{project}/vms/{vm}/exec/{pid}"))
+        self.send_delete(&format!("/v1/projects/{project}/vms/{vm}/exec/{pid}"))
             .await
     }
 
@@ -223,7 +223,7 @@ impl PlasmaClient {
         let response = self.send(request.query(&[("path", path)])).await?;
         Ok(response
             .bytes_stream()
-            .map_err(|error| self.transport(error))
+            .map_err(|error| self.transport_error(error))
             .boxed())
     }
 

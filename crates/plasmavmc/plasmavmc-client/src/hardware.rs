@@ -245,13 +245,13 @@ impl PlasmaClient {
         let path = format!("/v1/projects/{project}/vms/{vm}/cdroms/{drive}");
         let image = image.to_owned();
         let request = self.rest.request(Method::PUT, &path).json(&CdromInsert { image });
-        self.change("inserting a CD", request).await
+        self.mutate("inserting a CD", request).await
     }
 
     /// Ejects the medium from a CD-ROM drive. Drives are numbered from 1.
     pub async fn eject_cdrom(&self, project: &Name, vm: &Name, drive: u8) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/cdroms/{drive}");
-        self.change("ejecting a CD", self.rest.request(Method::DELETE, &path))
+        self.mutate("ejecting a CD", self.rest.request(Method::DELETE, &path))
             .await
     }
 }

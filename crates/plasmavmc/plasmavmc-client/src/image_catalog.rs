@@ -122,10 +122,10 @@ pub fn images(mirror: Option<&str>) -> Vec<CatalogImage> {
 /// Finds a catalog image by name. The comparison ignores case and treats dots and hyphens as equal.
 #[must_use]
 pub fn find(name: &str, mirror: Option<&str>) -> Option<CatalogImage> {
-    let label = |name: &str| name.to_ascii_lowercase().replace('.', "-");
+    let normalize = |name: &str| name.to_ascii_lowercase().replace('.', "-");
     images(mirror)
         .into_iter()
-        .find(|image| label(&image.name) == label(name))
+        .find(|image| normalize(&image.name) == normalize(name))
 }
 
 #[cfg(test)]

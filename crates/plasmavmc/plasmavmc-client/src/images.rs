@@ -224,13 +224,13 @@ impl PlasmaClient {
 
     /// Deletes one of the project's own images. Public images are never deleted by this call.
     pub async fn delete_project_image(&self, project: &Name, name: &ImageName) -> Result<(), ClientError> {
-        self.remove(&image_path(project, name, "")).await
+        self.send_delete(&image_path(project, name, "")).await
     }
 
     /// Makes one of the project's images public.
     pub async fn publish_image(&self, project: &Name, name: &ImageName) -> Result<ProjectImage, ClientError> {
         let path = image_path(project, name, "/publish");
-        self.change("publishing an image", self.rest.request(Method::POST, &path))
+        self.mutate("publishing an image", self.rest.request(Method::POST, &path))
             .await
     }
 
@@ -241,13 +241,13 @@ impl PlasmaClient {
         name: &ImageName,
     ) -> Result<ProjectImage, ClientError> {
         let path = image_path(project, name, "/unpublish");
-        self.change("unpublishing an image", self.rest.request(Method::POST, &path))
+        self.mutate("unpublishing an image", self.rest.request(Method::POST, &path))
             .await
     }
 }
 
-fn image_path(project: &Name, name: &ImageName, rest: &str) -> String {
-    format!("/v1/projects/{project}/images/{name}{rest}")
+fn image_path(project: &Name, name: &ImageName, suffix: &str) -> String {
+    format!("/v1/projects/{project}/images/{name}{suffix}")
 }
 
 #[cfg(test)]

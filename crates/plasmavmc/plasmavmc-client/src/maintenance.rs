@@ -63,7 +63,7 @@ impl PlasmaClient {
         let request = self
             .rest
             .request(Method::PUT, &format!("/v1/nodes/{node}/maintenance"));
-        self.change(
+        self.mutate(
             "changing a node's maintenance mode",
             request.json(&MaintenanceUpdate { enabled }),
         )

@@ -90,17 +90,17 @@ impl Exposition {
     /// Adds the counters that a node has reported.
     pub fn add(&mut self, node: &str, counters: Vec<UsageCounters>) {
         self.0
-            .extend(counters.into_iter().map(|one| (node.to_owned(), one)));
+            .extend(counters.into_iter().map(|usage| (node.to_owned(), usage)));
     }
 }
 
 impl Collector for Exposition {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        for (prefix, of_node) in [("hearth_node", true), ("hearth_vm", false)] {
+        for (prefix, is_node) in [("hearth_node", true), ("hearth_vm", false)] {
             for (index, metric) in METRICS.iter().enumerate() {
-                let subjects = self.0.iter().filter(|(_, one)| one.vm_id.is_empty() == of_node);
+                let subjects = self.0.iter().filter(|(_, usage)| usage.vm_id.is_empty() == is_node);
                 let mut samples = subjects
-                    .filter_map(|(node, one)| Some((node, one, values(one)[index]?)))
+                    .filter_map(|(node, usage)| Some((node, usage, values(usage)[index]?)))
                     .peekable();
                 if samples.peek().is_none() {
                     continue;
@@ -112,11 +112,11 @@ impl Collector for Exposition {
                 };
                 let name = format!("{prefix}_{}", metric.name);
                 let mut family = encoder.encode_descriptor(&name, metric.help, None, kind)?;
-                for (node, one, value) in samples {
-                    let mut labels = vec![("node", label(node))];
-                    if !of_node {
-                        let of_vm = [("project", &one.project), ("name", &one.name), ("vm", &one.vm_id)];
-                        labels.extend(of_vm.map(|(key, value)| (key, label(value))));
+                for (node, usage, value) in samples {
+                    let mut labels = vec![("node", sanitize_label(node))];
+                    if !is_node {
+                        let vm_labels = [("project", &usage.project), ("name", &usage.name), ("vm", &usage.vm_id)];
+                        labels.extend(vm_labels.map(|(key, value)| (key, sanitize_label(value))));
                     }
                     let sample = family.encode_family(&labels)?;
                     if metric.is_counter {
@@ -133,7 +133,7 @@ impl Collector for Exposition {
 
 /// Sanitizes a label value. Valid values are names and ids, so any other character that a node sends is
 /// replaced.
-fn label(value: &str) -> String {
+fn sanitize_label(value: &str) -> String {
     value.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
 }
 

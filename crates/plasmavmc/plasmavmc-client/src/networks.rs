@@ -112,7 +112,7 @@ impl PlasmaClient {
         config: &NetworkConfig,
     ) -> Result<NetworkDetails, ClientError> {
         let path = format!("/v1/projects/{project}/networks");
-        self.change(
+        self.mutate(
             "creating a network",
             self.rest.request(Method::POST, &path).json(config),
         )
@@ -138,7 +138,7 @@ impl PlasmaClient {
         update: &NetworkUpdate,
     ) -> Result<NetworkDetails, ClientError> {
         let path = format!("/v1/projects/{project}/networks/{network}");
-        self.change(
+        self.mutate(
             "changing a network",
             self.rest.request(Method::PATCH, &path).json(update),
         )

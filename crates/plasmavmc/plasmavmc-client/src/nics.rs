@@ -187,7 +187,7 @@ impl PlasmaClient {
         nic: &NicCreate,
     ) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/nics");
-        self.change("adding a NIC", self.rest.request(Method::POST, &path).json(nic))
+        self.mutate("adding a NIC", self.rest.request(Method::POST, &path).json(nic))
             .await
     }
 
@@ -200,7 +200,7 @@ impl PlasmaClient {
         update: &NicUpdate,
     ) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/nics/{index}");
-        self.change(
+        self.mutate(
             "changing a NIC",
             self.rest.request(Method::PATCH, &path).json(update),
         )
@@ -210,7 +210,7 @@ impl PlasmaClient {
     /// Removes a secondary NIC from a running or stopped VM.
     pub async fn remove_nic(&self, project: &Name, vm: &Name, index: u8) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/nics/{index}");
-        self.change("removing a NIC", self.rest.request(Method::DELETE, &path))
+        self.mutate("removing a NIC", self.rest.request(Method::DELETE, &path))
             .await
     }
 }

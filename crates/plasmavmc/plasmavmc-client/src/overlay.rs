@@ -65,6 +65,6 @@ impl PlasmaClient {
     /// Updates the overlay's settings.
     pub async fn update_overlay(&self, update: &OverlayUpdate) -> Result<Overlay, ClientError> {
         let request = self.rest.request(Method::PATCH, "/v1/overlay");
-        self.change("updating the overlay", request.json(update)).await
+        self.mutate("updating the overlay", request.json(update)).await
     }
 }

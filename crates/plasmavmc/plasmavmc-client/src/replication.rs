@@ -82,7 +82,7 @@ impl PlasmaClient {
         settings: &ReplicationSettings,
     ) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/replication");
-        self.change(
+        self.mutate(
             "setting up replication",
             self.rest.request(Method::PUT, &path).json(settings),
         )
@@ -99,21 +99,21 @@ impl PlasmaClient {
     /// Stops replicating a VM and deletes its replica.
     pub async fn delete_replication(&self, project: &Name, vm: &Name) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/replication");
-        self.change("deleting a replication", self.rest.request(Method::DELETE, &path))
+        self.mutate("deleting a replication", self.rest.request(Method::DELETE, &path))
             .await
     }
 
     /// Requests an immediate replication run.
     pub async fn run_replication(&self, project: &Name, vm: &Name) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/replication/run");
-        self.change("starting a replication", self.rest.request(Method::POST, &path))
+        self.mutate("starting a replication", self.rest.request(Method::POST, &path))
             .await
     }
 
     /// Moves a VM whose node is down to the node that holds its replica.
     pub async fn fail_over(&self, project: &Name, vm: &Name) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/replication/failover");
-        self.change("failing over", self.rest.request(Method::POST, &path))
+        self.mutate("failing over", self.rest.request(Method::POST, &path))
             .await
     }
 }

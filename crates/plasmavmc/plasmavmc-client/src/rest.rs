@@ -27,7 +27,7 @@ use crate::types::{
 /// Timeout for every call except uploads.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of passes over the endpoint list for a call that is safe to retry.
-const ROUNDS: u32 = 4;
+const MAX_RETRY_ROUNDS: u32 = 4;
 /// Buffer size for reading files.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Error bodies are truncated to this size before parsing.
@@ -137,22 +137,22 @@ impl ClientError {
 /// # Errors
 /// Returns [`ClientError::Setup`] if `ca_pem` contains no certificate or an invalid one.
 pub fn tls_from_ca(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>, ClientError> {
-    let setup = |error: &dyn fmt::Display| {
+    let setup_error = |error: &dyn fmt::Display| {
         ClientError::Setup(format!("the cluster's CA certificate cannot be used: {error}"))
     };
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca_pem) {
         roots
-            .add(certificate.map_err(|e| setup(&e))?)
-            .map_err(|e| setup(&e))?;
+            .add(certificate.map_err(|e| setup_error(&e))?)
+            .map_err(|e| setup_error(&e))?;
     }
     if roots.is_empty() {
-        return Err(setup(&"there is none in the file"));
+        return Err(setup_error(&"there is none in the file"));
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|e| setup(&e))?
+        .map_err(|e| setup_error(&e))?
         .with_root_certificates(roots)
         .with_no_client_auth();
     Ok(Arc::new(config))
@@ -176,7 +176,7 @@ pub struct PlasmaClient {
     pub(crate) tls: Arc<rustls::ClientConfig>,
     pub(crate) token: Arc<dyn TokenProvider>,
     /// Fixed idempotency key for all mutations. If `None`, each mutation gets a new key.
-    key: Option<Arc<str>>,
+    idempotency_key: Option<Arc<str>>,
 }
 
 impl fmt::Debug for PlasmaClient {
@@ -215,45 +215,45 @@ impl PlasmaClient {
         let rest = RestClient::new(server, base_url, config.clone(), None, CALL_TIMEOUT)
             .map_err(|error| ClientError::Setup(format!("cannot set up the HTTP client: {error}")))?;
         Ok(Self {
-            rest: rest.with_rounds(ROUNDS).with_tolerance(crate::TOLERANCE),
+            rest: rest.with_rounds(MAX_RETRY_ROUNDS).with_tolerance(crate::TOLERANCE),
             tls: Arc::new(config),
             token,
-            key: None,
+            idempotency_key: None,
         })
     }
 
-    /// Returns a client that sends `key` as the idempotency key of every mutation, so that even another
+    /// Returns a client that sends `idempotency_key` as the idempotency key of every mutation, so that even another
     /// process can retry a mutation without repeating its effect. By default, each call generates a key that
     /// covers only its own retries.
     #[must_use]
     pub fn with_idempotency_key(&self, key: &str) -> Self {
         Self {
-            key: Some(key.into()),
+            idempotency_key: Some(key.into()),
             ..self.clone()
         }
     }
 
     /// Returns the idempotency key for a mutation: the fixed key if one is set, otherwise a new UUID.
-    pub(crate) fn change_key(&self) -> Arc<str> {
-        self.key
+    pub(crate) fn mutation_key(&self) -> Arc<str> {
+        self.idempotency_key
             .clone()
             .unwrap_or_else(|| uuid::Uuid::now_v7().to_string().into())
     }
 
     /// Sends a mutation with an idempotency key, so that it takes effect once however often it is retried.
-    pub(crate) async fn change<T: DeserializeOwned + Serialize>(
+    pub(crate) async fn mutate<T: DeserializeOwned + Serialize>(
         &self,
-        what: &'static str,
+        action: &'static str,
         request: RequestBuilder,
     ) -> Result<T, ClientError> {
-        self.call(what, request.header(KEY_HEADER, &*self.change_key()))
+        self.call(action, request.header(KEY_HEADER, &*self.mutation_key()))
             .await
     }
 
     /// Sends a DELETE request with an idempotency key and ignores the response body.
-    pub(crate) async fn remove(&self, path: &str) -> Result<(), ClientError> {
+    pub(crate) async fn send_delete(&self, path: &str) -> Result<(), ClientError> {
         let request = self.rest.request(Method::DELETE, path);
-        self.send(request.header(KEY_HEADER, &*self.change_key()))
+        self.send(request.header(KEY_HEADER, &*self.mutation_key()))
             .await
             .map(drop)
     }
@@ -273,7 +273,7 @@ impl PlasmaClient {
         idempotency_key: Option<&str>,
     ) -> Result<Vm, ClientError> {
         let path = format!("/v1/projects/{project}/vms");
-        let key = idempotency_key.map_or_else(|| self.change_key(), Arc::from);
+        let key = idempotency_key.map_or_else(|| self.mutation_key(), Arc::from);
         self.call(
             "creating a VM",
             self.rest
@@ -293,7 +293,7 @@ impl PlasmaClient {
 
     /// Lists up to `limit` of a project's VMs, following pagination.
     pub async fn all_vms(&self, project: &Name, limit: usize) -> Result<Vec<Vm>, ClientError> {
-        let mut all = Vec::new();
+        let mut vms = Vec::new();
         let mut page_token: Option<PageToken> = None;
         loop {
             let page = self
@@ -305,11 +305,11 @@ impl PlasmaClient {
                     },
                 )
                 .await?;
-            all.extend(page.items);
+            vms.extend(page.items);
             page_token = page.next_page_token;
-            if page_token.is_none() || all.len() >= limit {
-                all.truncate(limit);
-                return Ok(all);
+            if page_token.is_none() || vms.len() >= limit {
+                vms.truncate(limit);
+                return Ok(vms);
             }
         }
     }
@@ -317,18 +317,18 @@ impl PlasmaClient {
     /// Lists the resource usage of a project's VMs, including deleted VMs.
     pub async fn vm_usage(&self, project: &Name) -> Result<Vec<VmUsage>, ClientError> {
         let path = format!("/v1/projects/{project}/usage");
-        let mut all = Vec::new();
+        let mut usage = Vec::new();
         let mut page = PageQuery {
             page_size: Some(500),
             page_token: None,
         };
         loop {
             let request = self.rest.request(Method::GET, &path).query(&page);
-            let next: VmUsageList = self.call("listing usage", request).await?;
-            all.extend(next.items);
-            page.page_token = next.next_page_token;
+            let response: VmUsageList = self.call("listing usage", request).await?;
+            usage.extend(response.items);
+            page.page_token = response.next_page_token;
             if page.page_token.is_none() {
-                return Ok(all);
+                return Ok(usage);
             }
         }
     }
@@ -344,63 +344,63 @@ impl PlasmaClient {
     /// [`Self::get_vm`] reports that the VM is not found.
     pub async fn delete_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "");
-        self.change("deleting a VM", self.rest.request(Method::DELETE, &path))
+        self.mutate("deleting a VM", self.rest.request(Method::DELETE, &path))
             .await
     }
 
     /// Requests that a VM be started.
     pub async fn start_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/start");
-        self.change("starting a VM", self.rest.request(Method::POST, &path))
+        self.mutate("starting a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
     /// Requests that a VM be stopped.
-    pub async fn stop_vm(&self, project: &Name, vm: &Name, how: &VmStop) -> Result<Vm, ClientError> {
+    pub async fn stop_vm(&self, project: &Name, vm: &Name, options: &VmStop) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/stop");
-        self.change("stopping a VM", self.rest.request(Method::POST, &path).json(how))
+        self.mutate("stopping a VM", self.rest.request(Method::POST, &path).json(options))
             .await
     }
 
     /// Requests a hard reset of a running VM.
     pub async fn reset_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/reset");
-        self.change("resetting a VM", self.rest.request(Method::POST, &path))
+        self.mutate("resetting a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
     /// Requests live migration of a running VM to another node.
-    pub async fn migrate_vm(&self, project: &Name, vm: &Name, how: &VmMigrate) -> Result<Vm, ClientError> {
+    pub async fn migrate_vm(&self, project: &Name, vm: &Name, options: &VmMigrate) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/migrate");
-        self.change("migrating a VM", self.rest.request(Method::POST, &path).json(how))
+        self.mutate("migrating a VM", self.rest.request(Method::POST, &path).json(options))
             .await
     }
 
     /// Requests that a running VM be paused.
     pub async fn pause_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/pause");
-        self.change("pausing a VM", self.rest.request(Method::POST, &path))
+        self.mutate("pausing a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
     /// Requests that a paused VM be resumed.
     pub async fn resume_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/resume");
-        self.change("resuming a VM", self.rest.request(Method::POST, &path))
+        self.mutate("resuming a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
     /// Requests that a VM boot from a rescue image, with its root disk attached as a secondary disk.
-    pub async fn rescue_vm(&self, project: &Name, vm: &Name, how: &VmRescue) -> Result<Vm, ClientError> {
+    pub async fn rescue_vm(&self, project: &Name, vm: &Name, options: &VmRescue) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/rescue");
-        self.change("rescuing a VM", self.rest.request(Method::POST, &path).json(how))
+        self.mutate("rescuing a VM", self.rest.request(Method::POST, &path).json(options))
             .await
     }
 
     /// Requests that a VM in rescue mode boot from its root disk again.
     pub async fn unrescue_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/unrescue");
-        self.change("ending a rescue", self.rest.request(Method::POST, &path))
+        self.mutate("ending a rescue", self.rest.request(Method::POST, &path))
             .await
     }
 
@@ -420,7 +420,7 @@ impl PlasmaClient {
     /// Deletes a public image. Fails if a VM uses it.
     pub async fn delete_image(&self, name: &Name) -> Result<(), ClientError> {
         let path = format!("/v1/images/{name}");
-        self.remove(&path).await
+        self.send_delete(&path).await
     }
 
     /// Uploads a file as a public image. `progress` is called with the number of bytes sent and the total
@@ -451,7 +451,7 @@ impl PlasmaClient {
             source,
         };
         let sha256 = match &upload.sha256 {
-            Some(given) => given.to_ascii_lowercase(),
+            Some(digest) => digest.to_ascii_lowercase(),
             None => digest_of::<Sha256>(&upload.path).await.map_err(file_error)?,
         };
         let file = tokio::fs::File::open(&upload.path).await.map_err(file_error)?;
@@ -465,14 +465,14 @@ impl PlasmaClient {
             format: upload.format,
             sha256,
         };
-        let call = self
+        let request = self
             .rest
             .streaming_request(Method::PUT, path)
             .query(&query)
             .header(reqwest::header::CONTENT_LENGTH, total)
             .header(reqwest::header::CONTENT_TYPE, "application/octet-stream")
             .body(reqwest::Body::wrap_stream(body));
-        self.change("importing an image", call).await
+        self.mutate("importing an image", request).await
     }
 
     /// Lists all nodes.
@@ -481,24 +481,24 @@ impl PlasmaClient {
             .await
     }
 
-    /// Sends a request and decodes its JSON response. `what` describes the call in error messages.
+    /// Sends a request and decodes its JSON response. `action` describes the call in error messages.
     pub(crate) async fn call<T: DeserializeOwned + Serialize>(
         &self,
-        what: &'static str,
+        action: &'static str,
         request: RequestBuilder,
     ) -> Result<T, ClientError> {
         let response = self.send(request).await?;
-        self.decode(what, response).await
+        self.decode(action, response).await
     }
 
     pub(crate) async fn decode<T: DeserializeOwned + Serialize>(
         &self,
-        what: &'static str,
+        action: &'static str,
         response: Response,
     ) -> Result<T, ClientError> {
-        let payload = Payload::read(response).await.map_err(|e| self.transport(e))?;
+        let payload = Payload::read(response).await.map_err(|e| self.transport_error(e))?;
         self.rest.decode(&payload).map_err(|e| ClientError::Answer {
-            what,
+            what: action,
             source: e.into(),
         })
     }
@@ -507,26 +507,26 @@ impl PlasmaClient {
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
         let token = self.token.token().await.map_err(ClientError::Token)?;
         let response = self.rest.send(request.bearer_auth(token)).await;
-        let response = response.map_err(|error| self.unreachable(error))?;
+        let response = response.map_err(|error| self.map_rest_error(error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        let bytes = response.bytes().await.map_err(|e| self.transport(e))?;
-        Err(error_from(status, &bytes))
+        let bytes = response.bytes().await.map_err(|e| self.transport_error(e))?;
+        Err(error_from_response(status, &bytes))
     }
 
-    pub(crate) fn unreachable(&self, error: RestError) -> ClientError {
+    pub(crate) fn map_rest_error(&self, error: RestError) -> ClientError {
         match error {
             RestError::Unreachable { url, source, .. } => ClientError::Transport {
                 url,
                 source: source.into(),
             },
-            other => self.transport(other),
+            other => self.transport_error(other),
         }
     }
 
-    pub(crate) fn transport(
+    pub(crate) fn transport_error(
         &self,
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> ClientError {
@@ -537,13 +537,13 @@ impl PlasmaClient {
     }
 }
 
-fn vm_path(project: &Name, vm: &Name, rest: &str) -> String {
-    format!("/v1/projects/{project}/vms/{vm}{rest}")
+fn vm_path(project: &Name, vm: &Name, suffix: &str) -> String {
+    format!("/v1/projects/{project}/vms/{vm}{suffix}")
 }
 
 /// Converts an error response into a [`ClientError`]. If the body is not in Hearth's error format, for
 /// example because a proxy produced it, the error kind is derived from the status code.
-pub(crate) fn error_from(status: StatusCode, body: &[u8]) -> ClientError {
+pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> ClientError {
     let body = body.get(..MAX_ERROR_BYTES).unwrap_or(body);
     let detail = match refusal::parse(status, body) {
         Some(detail) => crate::types::ErrorDetail {
@@ -572,10 +572,10 @@ pub async fn digest_of<D: Digest>(path: &std::path::Path) -> std::io::Result<Str
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let count = file.read(&mut buffer).await?;
-        let Some(read) = buffer.get(..count).filter(|read| !read.is_empty()) else {
+        let Some(chunk) = buffer.get(..count).filter(|chunk| !chunk.is_empty()) else {
             return Ok(hex::encode(hash.finalize()));
         };
-        hash.update(read);
+        hash.update(chunk);
     }
 }
 
@@ -584,18 +584,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_read_from_our_body_and_from_foreign_ones() {
-        let ours = br#"{"error":{"kind":"not_found","message":"no VM `web`","hint":"list them","reason":"gone","request_id":"1"}}"#;
-        let error = error_from(StatusCode::NOT_FOUND, ours);
+    fn parses_api_and_proxy_error_bodies() {
+        let api_body = br#"{"error":{"kind":"not_found","message":"no VM `web`","hint":"list them","reason":"gone","request_id":"1"}}"#;
+        let error = error_from_response(StatusCode::NOT_FOUND, api_body);
         assert!(error.is_not_found());
         assert_eq!(error.reason().as_deref(), Some("gone"));
         assert_eq!(error.to_string(), "no VM `web`; list them");
-        let foreign = error_from(StatusCode::BAD_GATEWAY, b"<html>");
-        assert_eq!(foreign.kind(), Some(ErrorKind::Unavailable));
+        let proxy_error = error_from_response(StatusCode::BAD_GATEWAY, b"<html>");
+        assert_eq!(proxy_error.kind(), Some(ErrorKind::Unavailable));
     }
 
     #[test]
-    fn a_client_refuses_what_is_not_https_and_an_empty_ca() {
+    fn rejects_non_https_url_and_empty_ca() {
         assert!(matches!(tls_from_ca(b"nothing"), Err(ClientError::Setup(_))));
         let roots = rustls::RootCertStore::empty();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -606,8 +606,8 @@ mod tests {
             .with_no_client_auth();
         let token = Arc::new(StaticToken("secret".to_owned()));
         assert!(!format!("{token:?}").contains("secret"));
-        let refused = PlasmaClient::new("http://127.0.0.1:8444", Arc::new(tls), token);
-        assert!(matches!(refused, Err(ClientError::Setup(_))));
+        let result = PlasmaClient::new("http://127.0.0.1:8444", Arc::new(tls), token);
+        assert!(matches!(result, Err(ClientError::Setup(_))));
     }
 
     #[tokio::test]

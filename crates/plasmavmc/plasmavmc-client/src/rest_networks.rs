@@ -14,7 +14,7 @@ impl PlasmaClient {
         network: &NetworkCreate,
     ) -> Result<Network, ClientError> {
         let path = format!("/v1/projects/{project}/networks");
-        self.change(
+        self.mutate(
             "creating a network",
             self.rest.request(Method::POST, &path).json(network),
         )
@@ -38,6 +38,6 @@ impl PlasmaClient {
     /// Deletes a network. Fails if it still has VMs.
     pub async fn delete_network(&self, project: &Name, network: &Name) -> Result<(), ClientError> {
         let path = format!("/v1/projects/{project}/networks/{network}");
-        self.remove(&path).await
+        self.send_delete(&path).await
     }
 }

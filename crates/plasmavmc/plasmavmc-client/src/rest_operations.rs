@@ -6,9 +6,9 @@ use reqwest::Method;
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{Operation, OperationList, PageQuery};
 
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
-fn path(project: Option<&Name>, id: &str) -> String {
+fn operation_path(project: Option<&Name>, id: &str) -> String {
     // The id becomes a URL path segment, so replace any character that could change the path.
     let id = id.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
     let project = project
@@ -21,27 +21,27 @@ impl PlasmaClient {
     /// Cancels an operation of `project`, or a cluster operation if `project` is `None`. The operation is
     /// marked as failed once its work has stopped.
     pub async fn cancel_operation(&self, project: Option<&Name>, id: &str) -> Result<Operation, ClientError> {
-        let request = self.rest.request(Method::POST, &(path(project, id) + "/cancel"));
-        self.change("cancelling an operation", request).await
+        let request = self.rest.request(Method::POST, &(operation_path(project, id) + "/cancel"));
+        self.mutate("cancelling an operation", request).await
     }
 
     /// Gets a cluster operation by id.
     pub async fn get_cluster_operation(&self, id: &str) -> Result<Operation, ClientError> {
         self.call(
             "reading an operation",
-            self.rest.request(Method::GET, &path(None, id)),
+            self.rest.request(Method::GET, &operation_path(None, id)),
         )
         .await
     }
 
     /// Lists up to `limit` recent cluster operations, oldest first.
     pub async fn cluster_operations(&self, limit: usize) -> Result<Vec<Operation>, ClientError> {
-        self.operations_at("/v1/operations", limit).await
+        self.collect_operation_pages("/v1/operations", limit).await
     }
 
     /// Gets an operation of a project by id.
     pub async fn get_operation(&self, project: &Name, id: &str) -> Result<Operation, ClientError> {
-        let path = path(Some(project), id);
+        let path = operation_path(Some(project), id);
         self.call("reading an operation", self.rest.request(Method::GET, &path))
             .await
     }
@@ -62,25 +62,25 @@ impl PlasmaClient {
 
     /// Lists up to `limit` of the operations that the server retains for a project.
     pub async fn all_operations(&self, project: &Name, limit: usize) -> Result<Vec<Operation>, ClientError> {
-        self.operations_at(&format!("/v1/projects/{project}/operations"), limit)
+        self.collect_operation_pages(&format!("/v1/projects/{project}/operations"), limit)
             .await
     }
 
-    async fn operations_at(&self, path: &str, limit: usize) -> Result<Vec<Operation>, ClientError> {
-        let mut all = Vec::new();
+    async fn collect_operation_pages(&self, path: &str, limit: usize) -> Result<Vec<Operation>, ClientError> {
+        let mut operations = Vec::new();
         let mut page_token: Option<PageToken> = None;
         loop {
             let page = PageQuery {
-                page_size: Some(PAGE),
+                page_size: Some(PAGE_SIZE),
                 page_token,
             };
             let request = self.rest.request(Method::GET, path).query(&page);
             let page: OperationList = self.call("listing operations", request).await?;
-            all.extend(page.items);
+            operations.extend(page.items);
             page_token = page.next_page_token;
-            if page_token.is_none() || all.len() >= limit {
-                all.truncate(limit);
-                return Ok(all);
+            if page_token.is_none() || operations.len() >= limit {
+                operations.truncate(limit);
+                return Ok(operations);
             }
         }
     }

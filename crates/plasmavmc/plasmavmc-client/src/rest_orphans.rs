@@ -16,7 +16,7 @@ impl PlasmaClient {
     /// Adopts an orphan into a project.
     pub async fn adopt_orphan(&self, id: &str, request: &OrphanAdopt) -> Result<Adoption, ClientError> {
         let path = format!("/v1/orphans/{}/adopt", segment(id));
-        self.change(
+        self.mutate(
             "adopting an orphan",
             self.rest.request(Method::POST, &path).json(request),
         )
@@ -25,6 +25,6 @@ impl PlasmaClient {
 
     /// Deletes an orphan and its data. The node performs the deletion in the background.
     pub async fn delete_orphan(&self, id: &str) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/orphans/{}", segment(id))).await
+        self.send_delete(&format!("/v1/orphans/{}", segment(id))).await
     }
 }

@@ -26,7 +26,7 @@ impl PlasmaClient {
     /// Cordons, drains or uncordons a node, or sets its labels.
     pub async fn update_node(&self, node: &Name, change: &NodeUpdate) -> Result<Node, ClientError> {
         let path = format!("/v1/nodes/{node}");
-        self.change(
+        self.mutate(
             "changing a node",
             self.rest.request(Method::PATCH, &path).json(change),
         )
@@ -35,7 +35,7 @@ impl PlasmaClient {
 
     /// Deletes the record of a node. The node must be down and have no VMs or volumes.
     pub async fn delete_node(&self, node: &Name) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/nodes/{node}")).await
+        self.send_delete(&format!("/v1/nodes/{node}")).await
     }
 
     /// Gets a project's quota limits and current usage.
@@ -48,7 +48,7 @@ impl PlasmaClient {
     /// Sets a project's quota limits.
     pub async fn set_quota(&self, project: &Name, limits: &QuotaLimits) -> Result<Quota, ClientError> {
         let path = format!("/v1/projects/{project}/quota");
-        self.change(
+        self.mutate(
             "setting a quota",
             self.rest.request(Method::PUT, &path).json(limits),
         )
@@ -58,7 +58,7 @@ impl PlasmaClient {
     /// Creates a placement group.
     pub async fn create_group(&self, project: &Name, group: &GroupCreate) -> Result<Group, ClientError> {
         let path = format!("/v1/projects/{project}/groups");
-        self.change(
+        self.mutate(
             "creating a group",
             self.rest.request(Method::POST, &path).json(group),
         )
@@ -82,7 +82,7 @@ impl PlasmaClient {
     /// Deletes a placement group. Fails if it still has members.
     pub async fn delete_group(&self, project: &Name, group: &Name) -> Result<(), ClientError> {
         let path = format!("/v1/projects/{project}/groups/{group}");
-        self.remove(&path).await
+        self.send_delete(&path).await
     }
 
     /// Explains where the scheduler would place a new VM, without creating it.

@@ -16,7 +16,7 @@ impl PlasmaClient {
         group: &SecurityGroupCreate,
     ) -> Result<SecurityGroup, ClientError> {
         let path = format!("/v1/projects/{project}/security-groups");
-        self.change(
+        self.mutate(
             "creating a security group",
             self.rest.request(Method::POST, &path).json(group),
         )
@@ -49,7 +49,7 @@ impl PlasmaClient {
         change: &SecurityRulesChange,
     ) -> Result<SecurityGroup, ClientError> {
         let path = format!("/v1/projects/{project}/security-groups/{group}/rules");
-        self.change(
+        self.mutate(
             "changing a security group",
             self.rest.request(Method::POST, &path).json(change),
         )
@@ -59,7 +59,7 @@ impl PlasmaClient {
     /// Deletes a security group. Fails if a VM still uses it.
     pub async fn delete_security_group(&self, project: &Name, group: &Name) -> Result<(), ClientError> {
         let path = format!("/v1/projects/{project}/security-groups/{group}");
-        self.remove(&path).await
+        self.send_delete(&path).await
     }
 
     /// Replaces the security groups of a VM.
@@ -70,7 +70,7 @@ impl PlasmaClient {
         groups: &VmSecurityGroups,
     ) -> Result<Vm, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/security-groups");
-        self.change(
+        self.mutate(
             "changing a VM's security groups",
             self.rest.request(Method::PUT, &path).json(groups),
         )

@@ -14,7 +14,7 @@ impl PlasmaClient {
     /// Creates a volume.
     pub async fn create_volume(&self, project: &Name, volume: &VolumeCreate) -> Result<Volume, ClientError> {
         let path = format!("/v1/projects/{project}/volumes");
-        self.change(
+        self.mutate(
             "creating a volume",
             self.rest.request(Method::POST, &path).json(volume),
         )
@@ -33,8 +33,8 @@ impl PlasmaClient {
 
     /// Lists up to `limit` of a project's volumes, following pagination.
     pub async fn all_volumes(&self, project: &Name, limit: usize) -> Result<Vec<Volume>, ClientError> {
-        let all = self.all_volume_details(project, limit).await?;
-        Ok(all.into_iter().map(|details| details.volume).collect())
+        let volumes = self.all_volume_details(project, limit).await?;
+        Ok(volumes.into_iter().map(|details| details.volume).collect())
     }
 
     /// Gets a volume by name.
@@ -53,7 +53,7 @@ impl PlasmaClient {
     ) -> Result<Volume, ClientError> {
         let path = volume_path(project, volume, "/attach");
         let request = VolumeAttach { vm: vm.to_owned() };
-        self.change(
+        self.mutate(
             "attaching a volume",
             self.rest.request(Method::POST, &path).json(&request),
         )
@@ -63,7 +63,7 @@ impl PlasmaClient {
     /// Detaches a volume from its VM.
     pub async fn detach_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
         let path = volume_path(project, volume, "/detach");
-        self.change("detaching a volume", self.rest.request(Method::POST, &path))
+        self.mutate("detaching a volume", self.rest.request(Method::POST, &path))
             .await
     }
 
@@ -76,7 +76,7 @@ impl PlasmaClient {
     ) -> Result<Volume, ClientError> {
         let path = volume_path(project, volume, "/resize");
         let request = VolumeResize { size_bytes };
-        self.change(
+        self.mutate(
             "resizing a volume",
             self.rest.request(Method::POST, &path).json(&request),
         )
@@ -86,7 +86,7 @@ impl PlasmaClient {
     /// Deletes a volume. Fails if it is attached to a VM.
     pub async fn delete_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
         let path = volume_path(project, volume, "");
-        self.change("deleting a volume", self.rest.request(Method::DELETE, &path))
+        self.mutate("deleting a volume", self.rest.request(Method::DELETE, &path))
             .await
     }
 }

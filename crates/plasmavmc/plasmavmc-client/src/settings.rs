@@ -392,7 +392,7 @@ impl PendingChange {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Page {
+struct VmDetailsPage {
     items: Vec<VmDetails>,
     #[serde(default)]
     next_page_token: Option<PageToken>,
@@ -402,7 +402,7 @@ impl PlasmaClient {
     /// Creates a VM like [`Self::create_vm`], but accepts the extended configuration.
     pub async fn create_vm_from(&self, project: &Name, config: &VmConfig) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms");
-        self.change(
+        self.mutate(
             "creating a VM",
             self.rest.request(Method::POST, &path).json(&config.body()),
         )
@@ -430,19 +430,19 @@ impl PlasmaClient {
     /// Lists VMs like [`Self::all_vms`], including their settings and pending changes.
     pub async fn all_vm_details(&self, project: &Name, limit: usize) -> Result<Vec<VmDetails>, ClientError> {
         let path = format!("/v1/projects/{project}/vms");
-        let mut all = Vec::new();
+        let mut vms = Vec::new();
         let mut query = PageQuery {
             page_size: Some(500),
             page_token: None,
         };
         loop {
             let request = self.rest.request(Method::GET, &path).query(&query);
-            let page: Page = self.call("listing VMs", request).await?;
-            all.extend(page.items);
+            let page: VmDetailsPage = self.call("listing VMs", request).await?;
+            vms.extend(page.items);
             query.page_token = page.next_page_token;
-            if query.page_token.is_none() || all.len() >= limit {
-                all.truncate(limit);
-                return Ok(all);
+            if query.page_token.is_none() || vms.len() >= limit {
+                vms.truncate(limit);
+                return Ok(vms);
             }
         }
     }

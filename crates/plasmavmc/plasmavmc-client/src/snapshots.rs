@@ -157,7 +157,7 @@ impl PlasmaClient {
         snapshot: &VmSnapshotCreate,
     ) -> Result<VmSnapshot, ClientError> {
         let request = self.rest.request(Method::POST, &snapshots_path(project, vm));
-        self.change("creating a snapshot", request.json(snapshot)).await
+        self.mutate("creating a snapshot", request.json(snapshot)).await
     }
 
     /// Lists the snapshots of a VM, oldest first.
@@ -187,7 +187,7 @@ impl PlasmaClient {
         snapshot: &Name,
     ) -> Result<VmSnapshot, ClientError> {
         let path = format!("{}/{snapshot}", snapshots_path(project, vm));
-        self.change("deleting a snapshot", self.rest.request(Method::DELETE, &path))
+        self.mutate("deleting a snapshot", self.rest.request(Method::DELETE, &path))
             .await
     }
 
@@ -199,7 +199,7 @@ impl PlasmaClient {
         snapshot: &Name,
     ) -> Result<VmDetails, ClientError> {
         let path = format!("{}/{snapshot}/rollback", snapshots_path(project, vm));
-        self.change("rolling back a VM", self.rest.request(Method::POST, &path))
+        self.mutate("rolling back a VM", self.rest.request(Method::POST, &path))
             .await
     }
 
@@ -211,7 +211,7 @@ impl PlasmaClient {
         clone: &VmClone,
     ) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/clone");
-        self.change("cloning a VM", self.rest.request(Method::POST, &path).json(clone))
+        self.mutate("cloning a VM", self.rest.request(Method::POST, &path).json(clone))
             .await
     }
 }

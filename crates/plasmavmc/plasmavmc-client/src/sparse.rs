@@ -95,7 +95,7 @@ pub struct Decoder {
     size_bytes: Option<u64>,
     /// End offset of the last decoded extent.
     position: u64,
-    ended: bool,
+    checksum_verified: bool,
     hash: Sha256,
 }
 
@@ -124,7 +124,7 @@ impl Decoder {
             }
             self.size_bytes = Some(header.get_u64());
         }
-        if self.ended && !self.input.is_empty() {
+        if self.checksum_verified && !self.input.is_empty() {
             return Err(InvalidStream("continues after its checksum"));
         }
         let (Some(size_bytes), Some(mut header)) = (self.size_bytes, self.input.get(..EXTENT_HEADER_BYTES))
@@ -157,7 +157,7 @@ impl Decoder {
                 "does not match its SHA-256: it was modified in transit",
             ));
         }
-        self.ended = true;
+        self.checksum_verified = true;
         // Recurse once to reject trailing bytes.
         self.extent()
     }
@@ -168,7 +168,7 @@ impl Decoder {
     /// Fails if the stream is truncated.
     pub fn finish(&self) -> Result<u64, InvalidStream> {
         self.size_bytes
-            .filter(|_| self.ended)
+            .filter(|_| self.checksum_verified)
             .ok_or(InvalidStream("is truncated"))
     }
 
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_left_out_and_every_damage_is_noticed() {
+    fn omits_zero_blocks_and_detects_corruption_and_truncation() {
         let mut encoder = Encoder::new(1 << 40);
         let padded = [&[0; BLOCK_BYTES][..], b"two"].concat();
         let parts = [encoder.extent(0, b"one"), encoder.extent(1 << 30, &padded)];
@@ -205,11 +205,11 @@ mod tests {
         assert_eq!(stream.len(), 90);
         let extents = vec![(0, Bytes::from("one")), ((1 << 30) + 65536, Bytes::from("two"))];
         assert_eq!(decode(&stream), Ok((1 << 40, extents)));
-        for at in 0..stream.len() {
+        for index in 0..stream.len() {
             let mut damaged = stream.clone();
-            damaged[at] ^= 1;
-            assert!(decode(&damaged).is_err(), "flipped byte {at}");
-            assert!(decode(&stream[..at]).is_err(), "cut at {at}");
+            damaged[index] ^= 1;
+            assert!(decode(&damaged).is_err(), "flipped byte {index}");
+            assert!(decode(&stream[..index]).is_err(), "cut at {index}");
         }
         assert!(decode(&[&stream[..], b"x"].concat()).is_err());
     }

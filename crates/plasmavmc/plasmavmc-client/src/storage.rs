@@ -179,7 +179,7 @@ impl PlasmaClient {
         config: &VolumeConfig,
     ) -> Result<VolumeDetails, ClientError> {
         let path = format!("/v1/projects/{project}/volumes");
-        self.change(
+        self.mutate(
             "creating a volume",
             self.rest.request(Method::POST, &path).json(config),
         )
@@ -205,7 +205,7 @@ impl PlasmaClient {
         update: &VolumeUpdate,
     ) -> Result<VolumeDetails, ClientError> {
         let path = format!("/v1/projects/{project}/volumes/{volume}");
-        self.change(
+        self.mutate(
             "changing a volume",
             self.rest.request(Method::PATCH, &path).json(update),
         )
@@ -217,10 +217,10 @@ impl PlasmaClient {
         &self,
         project: &Name,
         volume: &Name,
-        to: &DiskMove,
+        destination: &DiskMove,
     ) -> Result<VolumeDetails, ClientError> {
         let path = format!("/v1/projects/{project}/volumes/{volume}/move");
-        self.change("moving a volume", self.rest.request(Method::POST, &path).json(to))
+        self.mutate("moving a volume", self.rest.request(Method::POST, &path).json(destination))
             .await
     }
 
@@ -229,12 +229,12 @@ impl PlasmaClient {
         &self,
         project: &Name,
         vm: &Name,
-        to: &DiskMove,
+        destination: &DiskMove,
     ) -> Result<crate::settings::VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/move-disk");
-        self.change(
+        self.mutate(
             "moving a root disk",
-            self.rest.request(Method::POST, &path).json(to),
+            self.rest.request(Method::POST, &path).json(destination),
         )
         .await
     }
@@ -253,7 +253,7 @@ impl PlasmaClient {
         limit: usize,
     ) -> Result<Vec<VolumeDetails>, ClientError> {
         let path = format!("/v1/projects/{project}/volumes");
-        let mut all = Vec::new();
+        let mut volumes = Vec::new();
         let mut query = PageQuery {
             page_size: Some(500),
             page_token: None,
@@ -265,11 +265,11 @@ impl PlasmaClient {
                     self.rest.request(Method::GET, &path).query(&query),
                 )
                 .await?;
-            all.extend(page.items);
+            volumes.extend(page.items);
             query.page_token = page.next_page_token;
-            if query.page_token.is_none() || all.len() >= limit {
-                all.truncate(limit);
-                return Ok(all);
+            if query.page_token.is_none() || volumes.len() >= limit {
+                volumes.truncate(limit);
+                return Ok(volumes);
             }
         }
     }

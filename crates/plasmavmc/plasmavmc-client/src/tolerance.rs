@@ -24,7 +24,7 @@ const fn security_rules(request_part: &'static str) -> WriteBack {
 pub const TOLERANCE: Tolerance = Tolerance {
     // A trash item with an unknown reason is read as `superseded`, so that `trash purge --all` does not
     // delete it.
-    stand_ins: &["unknown", "down", "other", "on", "superseded"],
+    fallback_values: &["unknown", "down", "other", "on", "superseded"],
     write_backs: &[
         WriteBack::body(BRIDGED_NETWORK, "/config"),
         WriteBack::field(BRIDGED_NETWORK, "/grants"),

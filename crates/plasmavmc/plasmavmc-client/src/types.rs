@@ -336,12 +336,12 @@ impl Vm {
     /// pause state. This does not cover deletion, which is complete when the VM is no longer found.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let reached = match self.desired_power {
+        let desired_state = match self.desired_power {
             Power::On => VmState::Running,
             Power::Off => VmState::Stopped,
         };
-        let as_paused = self.paused == (self.desired_paused && reached == VmState::Running);
-        self.observed_generation >= self.generation && self.state == reached && as_paused
+        let pause_matches = self.paused == (self.desired_paused && desired_state == VmState::Running);
+        self.observed_generation >= self.generation && self.state == desired_state && pause_matches
     }
 }
 
@@ -853,7 +853,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_create_request_gets_the_defaults() {
+    fn minimal_create_request_uses_defaults() {
         let create: VmCreate = serde_json::from_str(r#"{"name":"web","image":"tiny"}"#).unwrap();
         assert_eq!(create, VmCreate::new("web", "tiny"));
         assert!(serde_json::from_str::<VmCreate>(r#"{"name":"web","image":"tiny","cpus":2}"#).is_err());

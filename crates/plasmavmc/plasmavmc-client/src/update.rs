@@ -77,8 +77,8 @@ impl VmSettings {
         merge(&mut fields, patch);
         // Merging drops keys whose value is `null`, so check those separately to catch misspelled names.
         for name in patch.keys().filter(|name| !fields.contains_key(*name)) {
-            let alone = Value::Object(Map::from_iter([(name.clone(), Value::Null)]));
-            if let Err(error) = serde_json::from_value::<Self>(alone)
+            let single_field = Value::Object(Map::from_iter([(name.clone(), Value::Null)]));
+            if let Err(error) = serde_json::from_value::<Self>(single_field)
                 && error.to_string().starts_with("unknown field")
             {
                 return Err(error);
@@ -122,7 +122,7 @@ impl PlasmaClient {
         if let Some(etag) = if_match {
             request = request.header(IF_MATCH, etag);
         }
-        self.change("changing a VM", request).await
+        self.mutate("changing a VM", request).await
     }
 
     /// Gets a VM and its ETag.
@@ -131,7 +131,7 @@ impl PlasmaClient {
         project: &Name,
         vm: &Name,
     ) -> Result<(VmDetails, String), ClientError> {
-        let unreadable = |source| ClientError::Answer {
+        let parse_error = |source| ClientError::Answer {
             what: "reading a VM",
             source,
         };
@@ -139,7 +139,7 @@ impl PlasmaClient {
         let response = self.send(self.rest.request(Method::GET, &path)).await?;
         let etag = response.headers().get(ETAG).and_then(|etag| etag.to_str().ok());
         let etag = etag
-            .ok_or_else(|| unreadable("it has no ETag".into()))?
+            .ok_or_else(|| parse_error("it has no ETag".into()))?
             .to_owned();
         let details = self.decode("reading a VM", response).await?;
         Ok((details, etag))
@@ -150,10 +150,10 @@ impl PlasmaClient {
         &self,
         project: &Name,
         vm: &Name,
-        how: &VmReboot,
+        options: &VmReboot,
     ) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/reboot");
-        self.change("rebooting a VM", self.rest.request(Method::POST, &path).json(how))
+        self.mutate("rebooting a VM", self.rest.request(Method::POST, &path).json(options))
             .await
     }
 }
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_patch_descends_into_objects_and_replaces_the_rest() {
+    fn merge_patch_recurses_into_objects_and_replaces_other_values() {
         let mut fields = object(&json!({"a": 1, "b": {"c": 2, "d": 3, "e": 4}, "f": [1], "g": 0}));
         merge(
             &mut fields,

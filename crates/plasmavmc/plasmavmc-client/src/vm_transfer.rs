@@ -133,18 +133,18 @@ impl VmExport<'_> {
     /// Returns the offset and data of the next extent. The checksum is at the end of the stream, so extents
     /// are unverified until this method returns `Ok(None)`.
     pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ClientError> {
-        let invalid = |error| {
-            self.client.transport(format!(
+        let stream_error = |error| {
+            self.client.transport_error(format!(
                 "the export failed on the node or on the way ({error}); see `hearth op list`"
             ))
         };
         loop {
-            if let Some(extent) = self.decoder.extent().map_err(invalid)? {
+            if let Some(extent) = self.decoder.extent().map_err(stream_error)? {
                 return Ok(Some(extent));
             }
             match self.response.chunk().await {
                 Ok(Some(bytes)) => self.decoder.push(&bytes),
-                _ => return self.decoder.finish().map(|_| None).map_err(invalid),
+                _ => return self.decoder.finish().map(|_| None).map_err(stream_error),
             }
         }
     }
@@ -164,7 +164,7 @@ impl PlasmaClient {
             .query(query)
             .header("content-type", "application/octet-stream")
             .body(reqwest::Body::wrap_stream(body));
-        self.change("importing a VM", request).await
+        self.mutate("importing a VM", request).await
     }
 
     /// Starts a point-in-time export of a VM's description and disks. The call has no timeout.

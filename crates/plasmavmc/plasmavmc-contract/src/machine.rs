@@ -12,12 +12,12 @@ use crate::wire::{
 
 const MAX_VCPUS: u8 = 32;
 /// Maximum length of the kernel command line on x86-64.
-const MAX_ARGS: usize = 2048;
-const TICK: Duration = Duration::from_millis(50);
+const MAX_BOOT_ARGS_BYTES: usize = 2048;
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of ticks that the guest takes to shut down after Ctrl+Alt+Del.
-const END_TICKS: u32 = 2;
+const SHUTDOWN_TICKS: u32 = 2;
 /// Kernel command line argument that makes the guest ignore Ctrl+Alt+Del.
-const DEAF: &str = "imitation.deaf";
+const IGNORE_SHUTDOWN_ARG: &str = "imitation.deaf";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
@@ -27,7 +27,7 @@ pub(crate) enum State {
 }
 
 impl State {
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::NotStarted => "Not started",
             Self::Running => "Running",
@@ -48,9 +48,9 @@ pub(crate) struct Machine {
     /// The guest MAC address of each NIC, by interface id.
     nics: BTreeMap<String, Option<String>>,
     log: Option<File>,
-    metrics: Option<String>,
+    metrics_path: Option<String>,
     /// Ticks left until the guest exits; set by Ctrl+Alt+Del.
-    ending: Option<u32>,
+    shutdown_ticks_left: Option<u32>,
 }
 
 impl Machine {
@@ -64,8 +64,8 @@ impl Machine {
             drives: BTreeMap::new(),
             nics: BTreeMap::new(),
             log: None,
-            metrics: None,
-            ending: None,
+            metrics_path: None,
+            shutdown_ticks_left: None,
         }
     }
 
@@ -102,7 +102,7 @@ impl Machine {
     }
 
     pub(crate) fn set_metrics(&mut self, metrics: Metrics) -> Result<(), String> {
-        if self.metrics.is_some() {
+        if self.metrics_path.is_some() {
             return Err(
                 "Metrics error: Cannot initialize the metrics system: already initialized.".to_owned(),
             );
@@ -114,35 +114,35 @@ impl Machine {
             .map_err(|e| {
                 format!("Metrics error: Cannot initialize the metrics system due to bad user input: {e}")
             })?;
-        self.metrics = Some(metrics.metrics_path);
+        self.metrics_path = Some(metrics.metrics_path);
         Ok(())
     }
 
     pub(crate) fn flush_metrics(&mut self) -> Result<(), String> {
         let path = self
-            .metrics
+            .metrics_path
             .as_ref()
             .ok_or("Internal VMM error: metrics are not initialized")?;
-        let written = File::options()
+        let result = File::options()
             .append(true)
             .open(path)
             .and_then(|mut f| f.write_all(b"{}\n"));
-        written.map_err(|e| format!("Internal VMM error: {e}"))
+        result.map_err(|e| format!("Internal VMM error: {e}"))
     }
 
-    pub(crate) fn set_size(&mut self, config: MachineConfig) -> Result<(), String> {
-        let odd = config.smt && config.vcpu_count > 1 && config.vcpu_count % 2 == 1;
-        if config.vcpu_count == 0 || config.vcpu_count > MAX_VCPUS || odd {
+    pub(crate) fn set_machine_config(&mut self, config: MachineConfig) -> Result<(), String> {
+        let is_odd_with_smt = config.smt && config.vcpu_count > 1 && config.vcpu_count % 2 == 1;
+        if config.vcpu_count == 0 || config.vcpu_count > MAX_VCPUS || is_odd_with_smt {
             return Err(format!(
                 "Machine config error: The number of vCPUs must be greater than 0, less than {MAX_VCPUS} and must \
                  be 1 or an even number if SMT is enabled."
             ));
         }
-        let pages = match config.huge_pages {
+        let granularity_mib = match config.huge_pages {
             Some(HugePages::TwoMib | HugePages::Transparent) => 2,
             Some(HugePages::None) | None => 1,
         };
-        if config.mem_size_mib == 0 || !config.mem_size_mib.is_multiple_of(pages) {
+        if config.mem_size_mib == 0 || !config.mem_size_mib.is_multiple_of(granularity_mib) {
             return Err(
                 "Machine config error: The memory size (MiB) is either 0, or not a multiple of the configured page size."
                     .to_owned(),
@@ -167,7 +167,7 @@ impl Machine {
         if source
             .boot_args
             .as_ref()
-            .is_some_and(|a| a.len() >= MAX_ARGS || !a.is_ascii())
+            .is_some_and(|a| a.len() >= MAX_BOOT_ARGS_BYTES || !a.is_ascii())
         {
             return Err(
                 "Boot source error: The kernel command line is invalid: too large or not ASCII".to_owned(),
@@ -178,25 +178,25 @@ impl Machine {
     }
 
     pub(crate) fn set_drive(&mut self, drive: Drive) -> Result<(), String> {
-        let refuse = |why: &str| {
+        let reject = |reason: &str| {
             Err(format!(
-                "Drive config error: Unable to create the virtio block device: {why}"
+                "Drive config error: Unable to create the virtio block device: {reason}"
             ))
         };
         let (Some(path), None) = (&drive.path_on_host, &drive.socket) else {
-            return refuse("invalid combination of fields");
+            return reject("invalid combination of fields");
         };
         let Some(read_only) = drive.is_read_only else {
-            return refuse("invalid combination of fields");
+            return reject("invalid combination of fields");
         };
         if let Err(error) = File::options().read(true).write(!read_only).open(path) {
-            return refuse(&format!("Error manipulating the backing file: {error} {path}"));
+            return reject(&format!("Error manipulating the backing file: {error} {path}"));
         }
-        let other_root = self
+        let has_other_root = self
             .drives
             .iter()
             .any(|(id, root)| *root && *id != drive.drive_id);
-        if drive.is_root_device && other_root {
+        if drive.is_root_device && has_other_root {
             return Err("Drive config error: A root block device already exists!".to_owned());
         }
         self.drives.insert(drive.drive_id, drive.is_root_device);
@@ -204,24 +204,24 @@ impl Machine {
     }
 
     pub(crate) fn set_nic(&mut self, nic: NetworkInterface) -> Result<(), String> {
-        let refuse = |why: String| Err(format!("Network config error: {why}"));
+        let reject = |reason: String| Err(format!("Network config error: {reason}"));
         if nic.host_dev_name.is_empty() || nic.host_dev_name.len() > 15 {
-            return refuse("Could not create the network device: Invalid interface name".to_owned());
+            return reject("Could not create the network device: Invalid interface name".to_owned());
         }
         if nic.mtu.is_some_and(|mtu| mtu < 68) {
-            return refuse("Could not create the network device: invalid MTU".to_owned());
+            return reject("Could not create the network device: invalid MTU".to_owned());
         }
         if let Some(mac) = &nic.guest_mac {
             let pairs: Vec<&str> = mac.split(':').collect();
-            let hex = |p: &&str| p.len() == 2 && p.bytes().all(|b| b.is_ascii_hexdigit());
-            if pairs.len() != 6 || !pairs.iter().all(hex) {
+            let is_hex_pair = |p: &&str| p.len() == 2 && p.bytes().all(|b| b.is_ascii_hexdigit());
+            if pairs.len() != 6 || !pairs.iter().all(is_hex_pair) {
                 return Err(format!(
                     "An error occurred when deserializing the json body of a request: invalid MAC `{mac}`."
                 ));
             }
-            let taken = |(id, m): (&String, &Option<String>)| *id != nic.iface_id && m.as_ref() == Some(mac);
-            if self.nics.iter().any(taken) {
-                return refuse(format!("The MAC address is already in use: {mac}"));
+            let uses_same_mac = |(id, m): (&String, &Option<String>)| *id != nic.iface_id && m.as_ref() == Some(mac);
+            if self.nics.iter().any(uses_same_mac) {
+                return reject(format!("The MAC address is already in use: {mac}"));
             }
         }
         self.nics.insert(nic.iface_id, nic.guest_mac);
@@ -254,12 +254,12 @@ impl Machine {
             return Err("Start microvm error: Cannot start microvm without kernel configuration.".to_owned());
         }
         self.state = State::Running;
-        say("imitation: kernel is up\r\n");
+        write_console("imitation: kernel is up\r\n");
         Ok(())
     }
 
-    pub(crate) fn set_running(&mut self, wanted: VmState) {
-        self.state = match wanted {
+    pub(crate) fn set_vm_state(&mut self, requested: VmState) {
+        self.state = match requested {
             VmState::Paused => State::Paused,
             VmState::Resumed => State::Running,
         };
@@ -271,8 +271,8 @@ impl Machine {
             .as_ref()
             .and_then(|b| b.boot_args.as_deref())
             .unwrap_or_default();
-        if !args.split(' ').any(|word| word == DEAF) {
-            self.ending.get_or_insert(END_TICKS);
+        if !args.split(' ').any(|arg| arg == IGNORE_SHUTDOWN_ARG) {
+            self.shutdown_ticks_left.get_or_insert(SHUTDOWN_TICKS);
         }
     }
 
@@ -281,11 +281,11 @@ impl Machine {
         if self.state != State::Running {
             return false;
         }
-        say(&format!("tick {number}\r\n"));
-        match &mut self.ending {
+        write_console(&format!("tick {number}\r\n"));
+        match &mut self.shutdown_ticks_left {
             Some(0) => true,
-            Some(left) => {
-                *left -= 1;
+            Some(ticks_left) => {
+                *ticks_left -= 1;
                 false
             }
             None => false,
@@ -293,7 +293,7 @@ impl Machine {
     }
 }
 
-fn say(text: &str) {
+fn write_console(text: &str) {
     // Ignore errors: the guest keeps running if the console is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
@@ -301,26 +301,26 @@ fn say(text: &str) {
 
 /// Runs the simulated guest, which prints ticks while it is running and echoes console input. Exits the
 /// process when the guest shuts down.
-pub(crate) async fn guest(machine: Arc<Mutex<Machine>>) {
-    std::thread::spawn(echo);
-    let mut number = 0;
+pub(crate) async fn run_guest(machine: Arc<Mutex<Machine>>) {
+    std::thread::spawn(echo_stdin);
+    let mut tick_count = 0;
     loop {
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep(TICK_INTERVAL).await;
         let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
         if machine.state == State::Running {
-            number += 1;
+            tick_count += 1;
         }
-        if machine.tick(number) {
+        if machine.tick(tick_count) {
             machine.log("Firecracker exiting successfully. exit_code=0");
             std::process::exit(0);
         }
     }
 }
 
-fn echo() {
+fn echo_stdin() {
     let mut buffer = [0; 256];
     while let Ok(count @ 1..) = std::io::stdin().read(&mut buffer) {
-        let typed = String::from_utf8_lossy(buffer.get(..count).unwrap_or_default()).into_owned();
-        say(&format!("heard: {typed}"));
+        let input = String::from_utf8_lossy(buffer.get(..count).unwrap_or_default()).into_owned();
+        write_console(&format!("heard: {input}"));
     }
 }

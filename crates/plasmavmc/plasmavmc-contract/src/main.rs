@@ -36,33 +36,33 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
 use machine::Machine;
-use wire::Answer;
+use wire::ApiResponse;
 
 /// Firecracker's limit on the size of a request body.
-const MAX_BODY: usize = 51_200;
+const MAX_BODY_BYTES: usize = 51_200;
 const MAX_CONNECTIONS: usize = 32;
 /// Firecracker's limit on the length of an instance id.
-const MAX_ID: usize = 64;
+const MAX_ID_LEN: usize = 64;
 
 struct Options {
     id: String,
     socket: String,
 }
 
-fn options() -> Result<Options, String> {
+fn parse_options() -> Result<Options, String> {
     let mut id = "anonymous-instance".to_owned();
     let mut socket = None;
     let mut args = std::env::args().skip(1);
     while let Some(name) = args.next() {
-        let mut value = || args.next().ok_or(format!("argument `{name}` needs a value"));
+        let mut next_value = || args.next().ok_or(format!("argument `{name}` needs a value"));
         match name.as_str() {
-            "--id" => id = value()?,
-            "--api-sock" => socket = Some(value()?),
+            "--id" => id = next_value()?,
+            "--api-sock" => socket = Some(next_value()?),
             other => return Err(format!("found argument `{other}` which wasn't expected")),
         }
     }
-    let good = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    if id.is_empty() || id.len() > MAX_ID || !id.chars().all(good) {
+    let is_valid_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    if id.is_empty() || id.len() > MAX_ID_LEN || !id.chars().all(is_valid_char) {
         return Err(format!("invalid instance ID: {id}"));
     }
     let socket = socket.ok_or("the argument `--api-sock` is missing")?;
@@ -71,7 +71,7 @@ fn options() -> Result<Options, String> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let options = match options() {
+    let options = match parse_options() {
         Ok(options) => options,
         Err(message) => {
             eprintln!("Arguments parsing error: {message}");
@@ -87,7 +87,7 @@ async fn main() -> ExitCode {
     };
     let machine = Arc::new(Mutex::new(Machine::new(options.id)));
     let mut connections = JoinSet::new();
-    connections.spawn(machine::guest(machine.clone()));
+    connections.spawn(machine::run_guest(machine.clone()));
     loop {
         tokio::select! {
             accepted = listener.accept() => {
@@ -106,12 +106,12 @@ async fn serve(stream: UnixStream, machine: Arc<Mutex<Machine>>) {
         let machine = machine.clone();
         async move {
             let (head, body) = request.into_parts();
-            let answer = match Limited::new(body, MAX_BODY).collect().await {
-                Ok(body) => requests::answer(&machine, &head.method, head.uri.path(), &body.to_bytes()),
-                Err(_) => Answer::fault("Request payload with size too large."),
+            let api_response = match Limited::new(body, MAX_BODY_BYTES).collect().await {
+                Ok(body) => requests::handle_request(&machine, &head.method, head.uri.path(), &body.to_bytes()),
+                Err(_) => ApiResponse::fault("Request payload with size too large."),
             };
-            let mut response = hyper::Response::new(Full::new(Bytes::from(answer.body)));
-            *response.status_mut() = answer.status;
+            let mut response = hyper::Response::new(Full::new(Bytes::from(api_response.body)));
+            *response.status_mut() = api_response.status;
             Ok::<_, std::convert::Infallible>(response)
         }
     });

@@ -9,20 +9,20 @@ use serde_json::{Value, json};
 
 /// An HTTP response. The body is empty for status 204.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ApiResponse {
     pub(crate) status: StatusCode,
     pub(crate) body: String,
 }
 
-impl Answer {
-    pub(crate) fn done() -> Self {
+impl ApiResponse {
+    pub(crate) fn no_content() -> Self {
         Self {
             status: StatusCode::NO_CONTENT,
             body: String::new(),
         }
     }
 
-    pub(crate) fn data(value: &Value) -> Self {
+    pub(crate) fn json_body(value: &Value) -> Self {
         Self {
             status: StatusCode::OK,
             body: value.to_string(),

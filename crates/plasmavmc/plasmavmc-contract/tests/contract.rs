@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use crate::boot_sector;
 use crate::suite;
-use crate::suite::{Subject, kill_process};
+use crate::suite::{BackendFixture, kill_process};
 use crate::tiny;
 use crate::toy;
 use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
 use plasmavmc_hypervisor::firecracker::Settings;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, Boot, Capabilities, DiskSpec, FirecrackerBackend, Host, Hypervisor,
-    HypervisorRegistry, ImageFormat, KvmBackend, MachineId, MachineSpec, NetBackend, NicSpec, Preference,
+    Accelerator, AcceleratorKind, DirectBoot, Capabilities, DiskSpec, FirecrackerBackend, HostSettings, Hypervisor,
+    HypervisorRegistry, ImageFormat, KvmBackend, MachineId, MachineSpec, NetBackend, NicSpec, AcceleratorPreference,
 };
 use serde_json::json;
 
@@ -62,17 +62,17 @@ fn raw_image(dir: &Path) -> PathBuf {
 }
 
 #[tokio::test]
-async fn qemu_keeps_the_contract() {
+async fn qemu_satisfies_contract() {
     // The suite boots the guest several times but never logs in, so a boot sector suffices outside full test
     // runs.
     if test_env::is_full() {
-        qemu("contract-qemu", |_, _| None).await;
+        run_qemu_suite("contract-qemu", |_, _| None).await;
     } else {
-        qemu_with_a_boot_sector().await;
+        run_qemu_suite_with_boot_sector().await;
     }
 }
 
-async fn qemu_with_a_boot_sector() {
+async fn run_qemu_suite_with_boot_sector() {
     if Command::new("qemu-system-x86_64")
         .arg("--version")
         .output()
@@ -82,26 +82,26 @@ async fn qemu_with_a_boot_sector() {
     }
     let dir = tempfile::tempdir().unwrap();
     let image = dir.path().join("image.raw");
-    boot_sector::write_obedient(&image);
+    boot_sector::write_responsive_guest(&image);
     let root = long_root(dir.path());
-    let at = root.clone();
-    let subject = Subject {
-        open: Box::new(move || Arc::new(KvmBackend::new(&at, emulation()).unwrap())),
+    let backend_root = root.clone();
+    let subject = BackendFixture {
+        open: Box::new(move || Arc::new(KvmBackend::new(&backend_root, tcg_accelerator()).unwrap())),
         spec: spec("contract-qemu", &image, ImageFormat::Raw),
         root: Some(root),
-        up: boot_sector::UP,
-        ready: boot_sector::UP,
-        typed: None,
-        tick: None,
+        boot_marker: boot_sector::BOOT_MARKER,
+        ready_marker: boot_sector::BOOT_MARKER,
+        console_exchange: None,
+        tick_marker: None,
         // The guest never writes to its overlay, so its next start reads the new boot sector from the base
         // image.
-        deafen: Box::new(move || boot_sector::write_deaf(&image)),
-        vanish: Box::new(kill_process),
+        disable_power_button: Box::new(move || boot_sector::write_unresponsive_guest(&image)),
+        crash: Box::new(kill_process),
     };
     suite::run(&subject).await;
 }
 
-fn emulation() -> Accelerator {
+fn tcg_accelerator() -> Accelerator {
     Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
@@ -109,16 +109,16 @@ fn emulation() -> Accelerator {
 }
 
 #[tokio::test]
-async fn a_microvm_keeps_the_contract() {
-    qemu("contract-microvm", |image, dir| {
+async fn microvm_satisfies_contract() {
+    run_qemu_suite("contract-microvm", |image, dir| {
         let unpack = "qemu-img convert \"$0\" raw && mcopy -i raw@@1M ::kernel ::initrd .";
-        let unpacked = Command::new("sh")
+        let unpack_status = Command::new("sh")
             .args(["-c", unpack])
             .arg(image)
             .current_dir(dir)
             .status();
-        assert!(unpacked.unwrap().success());
-        Some(Boot {
+        assert!(unpack_status.unwrap().success());
+        Some(DirectBoot {
             kernel: dir.join("kernel"),
             initrd: Some(dir.join("initrd")),
             args: "console=ttyS0 quiet mitigations=off no_timer_check".to_owned(),
@@ -127,76 +127,76 @@ async fn a_microvm_keeps_the_contract() {
     .await;
 }
 
-async fn qemu(name: &str, boot: fn(&Path, &Path) -> Option<Boot>) {
+async fn run_qemu_suite(name: &str, boot: fn(&Path, &Path) -> Option<DirectBoot>) {
     let image = match tiny::image() {
         Ok(image) => image,
         Err(reason) => return println!("SKIPPED: {reason}"),
     };
     let dir = tempfile::tempdir().unwrap();
     let root = long_root(dir.path());
-    let at = root.clone();
+    let backend_root = root.clone();
     let boot = boot(&image, dir.path());
-    let subject = Subject {
+    let subject = BackendFixture {
         open: Box::new(move || {
             Arc::new(match &boot {
-                Some(boot) => KvmBackend::microvm(&at, emulation(), boot.clone()).unwrap(),
-                None => KvmBackend::new(&at, emulation()).unwrap(),
+                Some(boot) => KvmBackend::microvm(&backend_root, tcg_accelerator(), boot.clone()).unwrap(),
+                None => KvmBackend::new(&backend_root, tcg_accelerator()).unwrap(),
             })
         }),
         spec: spec(name, &image, ImageFormat::Qcow2),
         root: Some(root),
-        up: "hearth-tiny: kernel is up",
-        ready: "tiny login: ",
-        typed: None, // console input is covered by tests/qemu.rs in the hypervisor crate
-        tick: None,
-        deafen: Box::new(|| {}), // a guest that is still booting ignores the power button
-        vanish: Box::new(kill_process),
+        boot_marker: "hearth-tiny: kernel is up",
+        ready_marker: "tiny login: ",
+        console_exchange: None, // console input is covered by tests/qemu.rs in the hypervisor crate
+        tick_marker: None,
+        disable_power_button: Box::new(|| {}), // a guest that is still booting ignores the power button
+        crash: Box::new(kill_process),
     };
     suite::run(&subject).await;
 }
 
 #[tokio::test]
-async fn a_backend_in_memory_keeps_the_contract() {
+async fn in_memory_backend_satisfies_contract() {
     let dir = tempfile::tempdir().unwrap();
     let image = raw_image(dir.path());
     let host = FakeHost::new();
     let spec = spec("contract-memory", &image, ImageFormat::Raw);
-    let at = host.clone();
-    let deaf = host.clone();
-    let gone = host;
+    let backend_host = host.clone();
+    let shutdown_host = host.clone();
+    let crash_host = host;
     let id = spec.id.clone();
-    let subject = Subject {
-        open: Box::new(move || Arc::new(FakeHypervisor::named("imitation", at.clone()))),
+    let subject = BackendFixture {
+        open: Box::new(move || Arc::new(FakeHypervisor::named("imitation", backend_host.clone()))),
         spec,
         root: None,
-        up: "imitated console",
-        ready: "imitated console",
-        typed: None,
-        tick: None,
-        deafen: Box::new(move || deaf.deaf_guests(true)),
-        vanish: Box::new(move |_| gone.crash(&id)),
+        boot_marker: "imitated console",
+        ready_marker: "imitated console",
+        console_exchange: None,
+        tick_marker: None,
+        disable_power_button: Box::new(move || shutdown_host.set_ignore_power_button(true)),
+        crash: Box::new(move |_| crash_host.crash(&id)),
     };
     suite::run(&subject).await;
 }
 
 #[tokio::test]
-async fn firecracker_keeps_the_contract_against_a_strict_imitation() {
-    imitation("contract-firecracker", None).await;
+async fn firecracker_satisfies_contract_against_mock() {
+    run_mock_firecracker_suite("contract-firecracker", None).await;
 }
 
 #[tokio::test]
-async fn firecracker_keeps_the_contract_as_a_user_of_its_own() {
+async fn jailed_firecracker_satisfies_contract() {
     if !nix::unistd::geteuid().is_root() {
         return test_env::unsupported("a jailer needs root");
     }
-    imitation(
+    run_mock_firecracker_suite(
         "contract-jail",
         Some(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/jailer")),
     )
     .await;
 }
 
-async fn imitation(name: &str, jailer: Option<PathBuf>) {
+async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
     let jailed = jailer.is_some();
     if Command::new("qemu-img").arg("--version").output().is_err() {
         return println!("SKIPPED: `qemu-img` is not installed (package qemu-utils)");
@@ -226,19 +226,19 @@ async fn imitation(name: &str, jailer: Option<PathBuf>) {
         boot_args: "console=ttyS0 reboot=k panic=1".to_owned(),
     };
     let root = long_root(dir.path());
-    let at = root.clone();
-    let subject = Subject {
-        open: Box::new(move || Arc::new(FirecrackerBackend::new(&at, settings.clone()).unwrap())),
+    let backend_root = root.clone();
+    let subject = BackendFixture {
+        open: Box::new(move || Arc::new(FirecrackerBackend::new(&backend_root, settings.clone()).unwrap())),
         spec,
         root: Some(root),
-        up: "imitation: kernel is up",
-        ready: "imitation: kernel is up",
-        typed: Some(("hello\n", "heard: hello")),
-        tick: Some("tick "),
-        deafen: Box::new(|| {}), // the mock's shutdown takes longer than the grace period
-        vanish: Box::new(move |pid| {
-            let user = std::fs::metadata(format!("/proc/{pid}")).unwrap().uid();
-            assert_eq!(user != nix::unistd::geteuid().as_raw(), jailed);
+        boot_marker: "imitation: kernel is up",
+        ready_marker: "imitation: kernel is up",
+        console_exchange: Some(("hello\n", "heard: hello")),
+        tick_marker: Some("tick "),
+        disable_power_button: Box::new(|| {}), // the mock's shutdown takes longer than the grace period
+        crash: Box::new(move |pid| {
+            let uid = std::fs::metadata(format!("/proc/{pid}")).unwrap().uid();
+            assert_eq!(uid != nix::unistd::geteuid().as_raw(), jailed);
             kill_process(pid);
         }),
     };
@@ -249,7 +249,7 @@ async fn imitation(name: &str, jailer: Option<PathBuf>) {
 /// kernels hang under nested KVM on many test machines. The backend uses the jailer if it is in the same
 /// directory as the `firecracker` binary.
 #[tokio::test]
-async fn the_real_firecracker_keeps_the_contract() {
+async fn real_firecracker_satisfies_contract() {
     let Some(program) = std::env::var_os("HEARTH_FIRECRACKER").map(PathBuf::from) else {
         return test_env::unsupported("HEARTH_FIRECRACKER names no firecracker binary");
     };
@@ -269,17 +269,17 @@ async fn the_real_firecracker_keeps_the_contract() {
     let mut spec = spec("contract-real", &raw_image(dir.path()), ImageFormat::Raw);
     spec.seed = Some(raw_image(dir.path()));
     let root = long_root(dir.path());
-    let at = root.clone();
-    let subject = Subject {
-        open: Box::new(move || Arc::new(FirecrackerBackend::new(&at, settings.clone()).unwrap())),
+    let backend_root = root.clone();
+    let subject = BackendFixture {
+        open: Box::new(move || Arc::new(FirecrackerBackend::new(&backend_root, settings.clone()).unwrap())),
         spec,
         root: Some(root),
-        up: toy::UP,
-        ready: toy::UP,
-        typed: None,
-        tick: Some(toy::TICK),
-        deafen: Box::new(|| {}),
-        vanish: Box::new(kill_process),
+        boot_marker: toy::BOOT_MARKER,
+        ready_marker: toy::BOOT_MARKER,
+        console_exchange: None,
+        tick_marker: Some(toy::TICK_MARKER),
+        disable_power_button: Box::new(|| {}),
+        crash: Box::new(kill_process),
     };
     suite::run(&subject).await;
 }
@@ -287,31 +287,31 @@ async fn the_real_firecracker_keeps_the_contract() {
 /// Only the registry knows the set of backends. An additional backend that no code outside the hypervisor
 /// crate refers to can be selected by name in the configuration and used like the others.
 #[tokio::test]
-async fn a_third_backend_is_chosen_by_its_name_from_the_configuration() {
+async fn registry_selects_additional_backend_by_name() {
     let dir = tempfile::tempdir().unwrap();
-    let host = Host {
+    let host = HostSettings {
         data_dir: dir.path().to_owned(),
-        accelerator: Preference::Tcg,
+        accelerator: AcceleratorPreference::Tcg,
         probe_image: None,
-        verdict_dir: dir.path().to_owned(),
+        probe_cache_dir: dir.path().to_owned(),
     };
     let settings = BTreeMap::from([("imitation".to_owned(), json!({}))]);
     let registry = HypervisorRegistry::open(&host, &settings).await.unwrap();
     let names: Vec<_> = registry.iter().map(|h| h.name()).collect();
     assert_eq!(names, ["imitation", "kvm"]);
-    let third = registry.get("imitation").unwrap().clone();
+    let backend = registry.get("imitation").unwrap().clone();
     let mut spec = spec("third", &raw_image(dir.path()), ImageFormat::Raw);
     spec.seed = None;
-    let at: Arc<dyn Hypervisor> = third.clone();
-    let mut machine = at.start(&spec).await.unwrap();
+    let hypervisor: Arc<dyn Hypervisor> = backend.clone();
+    let mut machine = hypervisor.start(&spec).await.unwrap();
     machine.pause().await.unwrap();
     machine.resume().await.unwrap();
     machine.end().await.unwrap();
-    third.delete(&spec.id).await.unwrap();
+    backend.delete(&spec.id).await.unwrap();
 }
 
 #[tokio::test]
-async fn capabilities_are_what_they_say() {
+async fn firecracker_reports_and_enforces_its_capabilities() {
     let dir = tempfile::tempdir().unwrap();
     let kernel = dir.path().join("kernel");
     std::fs::write(&kernel, "kernel").unwrap();

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use plasmavmc_hypervisor::Boot;
+use plasmavmc_hypervisor::DirectBoot;
 use plasmavmc_hypervisor::firecracker::Request;
 use plasmavmc_hypervisor::firecracker::plan::requests;
 use plasmavmc_hypervisor::{DiskSpec, ImageFormat, MachineId, MachineSpec, NetBackend, NicSpec};
@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 use test_env::wait;
 
 /// A mock Firecracker process, killed on drop.
-struct Imitation {
+struct MockFirecracker {
     child: Child,
     dir: tempfile::TempDir,
 }
 
-impl Imitation {
+impl MockFirecracker {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         for name in ["kernel", "disk.raw", "seed.iso"] {
@@ -33,13 +33,13 @@ impl Imitation {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        let this = Self { child, dir };
+        let mock = Self { child, dir };
         wait::until(
             "the API socket accepts connections",
             Duration::from_secs(30),
-            || UnixStream::connect(this.socket()),
+            || UnixStream::connect(mock.socket()),
         );
-        this
+        mock
     }
 
     fn socket(&self) -> std::path::PathBuf {
@@ -55,21 +55,21 @@ impl Imitation {
             "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
         )
         .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let status = answer.split(' ').nth(1).unwrap().parse().unwrap();
-        let (_, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+        let (_, body) = response.split_once("\r\n\r\n").unwrap();
         (status, serde_json::from_str(body).unwrap_or(Value::Null))
     }
 
     /// Sends the requests in order. Stops at the first rejection and returns its fault message.
-    fn play(&self, all: &[Request]) -> Result<(), String> {
-        for request in all {
+    fn send_all(&self, sequence: &[Request]) -> Result<(), String> {
+        for request in sequence {
             let body = request.body.as_ref().map_or_else(String::new, Value::to_string);
-            let (status, answer) = self.send(request.method, request.path, &body);
+            let (status, response) = self.send(request.method, request.path, &body);
             match status {
                 200 | 204 => {}
-                400 => return Err(answer["fault_message"].as_str().unwrap().to_owned()),
+                400 => return Err(response["fault_message"].as_str().unwrap().to_owned()),
                 other => panic!("status {other}"),
             }
         }
@@ -77,7 +77,7 @@ impl Imitation {
     }
 }
 
-impl Drop for Imitation {
+impl Drop for MockFirecracker {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -85,7 +85,7 @@ impl Drop for Imitation {
 }
 
 /// Returns the requests that the backend sends to boot a machine with a root disk, a seed drive and a NIC.
-fn backend_s_requests(dir: &Path) -> Vec<Request> {
+fn backend_requests(dir: &Path) -> Vec<Request> {
     let spec = MachineSpec {
         id: MachineId::try_from("api-test".to_owned()).unwrap(),
         epoch: 1,
@@ -116,7 +116,7 @@ fn backend_s_requests(dir: &Path) -> Vec<Request> {
         uuid: None,
         root_serial: None,
     };
-    let boot = Boot {
+    let boot = DirectBoot {
         kernel: dir.join("kernel"),
         initrd: None,
         args: "console=ttyS0 reboot=k".to_owned(),
@@ -125,26 +125,26 @@ fn backend_s_requests(dir: &Path) -> Vec<Request> {
 }
 
 #[test]
-fn the_backend_s_own_requests_are_accepted_and_the_states_follow() {
-    let imitation = Imitation::start();
-    let all = backend_s_requests(imitation.dir.path());
-    assert_eq!(imitation.send("GET", "/", "").1["state"], "Not started");
-    imitation.play(&all).unwrap();
-    assert_eq!(imitation.send("GET", "/", "").1["state"], "Running");
-    for (wanted, state) in [("Paused", "Paused"), ("Paused", "Paused"), ("Resumed", "Running")] {
+fn accepts_backend_requests_and_tracks_vm_state() {
+    let mock = MockFirecracker::start();
+    let sequence = backend_requests(mock.dir.path());
+    assert_eq!(mock.send("GET", "/", "").1["state"], "Not started");
+    mock.send_all(&sequence).unwrap();
+    assert_eq!(mock.send("GET", "/", "").1["state"], "Running");
+    for (requested, state) in [("Paused", "Paused"), ("Paused", "Paused"), ("Resumed", "Running")] {
         assert_eq!(
-            imitation
-                .send("PATCH", "/vm", &json!({"state": wanted}).to_string())
+            mock
+                .send("PATCH", "/vm", &json!({"state": requested}).to_string())
                 .0,
             204
         );
-        assert_eq!(imitation.send("GET", "/", "").1["state"], state);
+        assert_eq!(mock.send("GET", "/", "").1["state"], state);
     }
     // Every pre-boot request is rejected once the machine has started.
-    for request in &all {
-        let refused = imitation.play(std::slice::from_ref(request)).unwrap_err();
+    for request in &sequence {
+        let fault_message = mock.send_all(std::slice::from_ref(request)).unwrap_err();
         assert_eq!(
-            refused,
+            fault_message,
             "The requested operation is not supported after starting the microVM."
         );
     }
@@ -152,19 +152,19 @@ fn the_backend_s_own_requests_are_accepted_and_the_states_follow() {
 
 /// A test case: its description, a mutation that makes the backend's requests invalid, and text that the
 /// fault message must contain.
-type Deviation = (&'static str, fn(&mut Vec<Request>), &'static str);
+type InvalidRequestCase = (&'static str, fn(&mut Vec<Request>), &'static str);
 
-fn member(all: &mut [Request], path: &str, name: &str, value: Value) {
-    let request = all.iter_mut().find(|r| r.path == path).unwrap();
+fn set_field(sequence: &mut [Request], path: &str, name: &str, value: Value) {
+    let request = sequence.iter_mut().find(|r| r.path == path).unwrap();
     request.body.as_mut().unwrap()[name] = value;
 }
 
-fn without(all: &mut Vec<Request>, path: &str) {
-    all.retain(|r| r.path != path);
+fn remove_request(sequence: &mut Vec<Request>, path: &str) {
+    sequence.retain(|r| r.path != path);
 }
 
-fn drop_member(all: &mut [Request], path: &str, name: &str) {
-    let request = all.iter_mut().find(|r| r.path == path).unwrap();
+fn remove_field(sequence: &mut [Request], path: &str, name: &str) {
+    let request = sequence.iter_mut().find(|r| r.path == path).unwrap();
     request
         .body
         .as_mut()
@@ -175,10 +175,10 @@ fn drop_member(all: &mut [Request], path: &str, name: &str) {
         .unwrap();
 }
 
-const DEVIATIONS: &[Deviation] = &[
+const INVALID_REQUEST_CASES: &[InvalidRequestCase] = &[
     (
         "no boot source",
-        |a| without(a, "/boot-source"),
+        |a| remove_request(a, "/boot-source"),
         "without kernel configuration",
     ),
     (
@@ -217,146 +217,146 @@ const DEVIATIONS: &[Deviation] = &[
     ),
     (
         "unknown machine config field",
-        |a| member(a, "/machine-config", "cpus", json!(1)),
+        |a| set_field(a, "/machine-config", "cpus", json!(1)),
         "unknown field `cpus`",
     ),
     (
         "unknown drive field",
-        |a| member(a, "/drives/root", "format", json!("raw")),
+        |a| set_field(a, "/drives/root", "format", json!("raw")),
         "unknown field `format`",
     ),
     (
         "unknown boot source field",
-        |a| member(a, "/boot-source", "cmdline", json!("")),
+        |a| set_field(a, "/boot-source", "cmdline", json!("")),
         "unknown field `cmdline`",
     ),
     (
         "unknown NIC field",
-        |a| member(a, "/network-interfaces/net0", "mac", json!("")),
+        |a| set_field(a, "/network-interfaces/net0", "mac", json!("")),
         "unknown field `mac`",
     ),
     (
         "unknown logger field",
-        |a| member(a, "/logger", "path", json!("")),
+        |a| set_field(a, "/logger", "path", json!("")),
         "unknown field `path`",
     ),
     (
         "unknown entropy field",
-        |a| member(a, "/entropy", "source", json!("")),
+        |a| set_field(a, "/entropy", "source", json!("")),
         "unknown field `source`",
     ),
     (
         "unknown action field",
-        |a| member(a, "/actions", "force", json!(true)),
+        |a| set_field(a, "/actions", "force", json!(true)),
         "unknown field `force`",
     ),
     (
         "unknown action",
-        |a| member(a, "/actions", "action_type", json!("Reset")),
+        |a| set_field(a, "/actions", "action_type", json!("Reset")),
         "unknown variant `Reset`",
     ),
     (
         "unknown log level",
-        |a| member(a, "/logger", "level", json!("Loud")),
+        |a| set_field(a, "/logger", "level", json!("Loud")),
         "Invalid LevelFilter",
     ),
     (
         "CPUs as text",
-        |a| member(a, "/machine-config", "vcpu_count", json!("2")),
+        |a| set_field(a, "/machine-config", "vcpu_count", json!("2")),
         "invalid type",
     ),
     (
         "no CPU",
-        |a| member(a, "/machine-config", "vcpu_count", json!(0)),
+        |a| set_field(a, "/machine-config", "vcpu_count", json!(0)),
         "number of vCPUs",
     ),
     (
         "33 CPUs",
-        |a| member(a, "/machine-config", "vcpu_count", json!(33)),
+        |a| set_field(a, "/machine-config", "vcpu_count", json!(33)),
         "number of vCPUs",
     ),
     (
         "no memory",
-        |a| member(a, "/machine-config", "mem_size_mib", json!(0)),
+        |a| set_field(a, "/machine-config", "mem_size_mib", json!(0)),
         "memory size",
     ),
     (
         "negative memory",
-        |a| member(a, "/machine-config", "mem_size_mib", json!(-1)),
+        |a| set_field(a, "/machine-config", "mem_size_mib", json!(-1)),
         "invalid value",
     ),
     (
         "memory missing",
-        |a| drop_member(a, "/machine-config", "mem_size_mib"),
+        |a| remove_field(a, "/machine-config", "mem_size_mib"),
         "missing field `mem_size_mib`",
     ),
     (
         "kernel missing",
-        |a| drop_member(a, "/boot-source", "kernel_image_path"),
+        |a| remove_field(a, "/boot-source", "kernel_image_path"),
         "missing field",
     ),
     (
         "no such kernel",
-        |a| member(a, "/boot-source", "kernel_image_path", json!("/no")),
+        |a| set_field(a, "/boot-source", "kernel_image_path", json!("/no")),
         "kernel file cannot be opened",
     ),
     (
         "no such initrd",
-        |a| member(a, "/boot-source", "initrd_path", json!("/no")),
+        |a| set_field(a, "/boot-source", "initrd_path", json!("/no")),
         "initrd file cannot be opened",
     ),
     (
         "boot arguments too long",
-        |a| member(a, "/boot-source", "boot_args", "x".repeat(4096).into()),
+        |a| set_field(a, "/boot-source", "boot_args", "x".repeat(4096).into()),
         "command line is invalid",
     ),
     (
         "no such disk",
-        |a| member(a, "/drives/root", "path_on_host", json!("/no")),
+        |a| set_field(a, "/drives/root", "path_on_host", json!("/no")),
         "backing file",
     ),
     (
         "no disk",
-        |a| drop_member(a, "/drives/root", "path_on_host"),
+        |a| remove_field(a, "/drives/root", "path_on_host"),
         "invalid combination",
     ),
     (
         "drive without is_read_only",
-        |a| drop_member(a, "/drives/root", "is_read_only"),
+        |a| remove_field(a, "/drives/root", "is_read_only"),
         "invalid combination",
     ),
     (
         "unknown cache",
-        |a| member(a, "/drives/root", "cache_type", json!("None")),
+        |a| set_field(a, "/drives/root", "cache_type", json!("None")),
         "unknown variant `None`",
     ),
     (
         "wrong id",
-        |a| member(a, "/drives/root", "drive_id", json!("other")),
+        |a| set_field(a, "/drives/root", "drive_id", json!("other")),
         "does not match the id from the body",
     ),
     (
         "NIC with a wrong id",
-        |a| member(a, "/network-interfaces/net0", "iface_id", json!("x")),
+        |a| set_field(a, "/network-interfaces/net0", "iface_id", json!("x")),
         "does not match",
     ),
     (
         "two root drives",
         |a| {
-            member(a, "/drives/root", "is_root_device", json!(true));
-            member(a, "/drives/seed", "is_root_device", json!(true))
+            set_field(a, "/drives/root", "is_root_device", json!(true));
+            set_field(a, "/drives/seed", "is_root_device", json!(true))
         },
         "already exists",
     ),
     (
         "bad MAC",
-        |a| member(a, "/network-interfaces/net0", "guest_mac", json!("02:00")),
+        |a| set_field(a, "/network-interfaces/net0", "guest_mac", json!("02:00")),
         "MAC",
     ),
     (
         "host device name too long",
         |a| {
-            member(
+            set_field(
                 a,
                 "/network-interfaces/net0",
                 "host_dev_name",
@@ -367,7 +367,7 @@ const DEVIATIONS: &[Deviation] = &[
     ),
     (
         "MTU of 1",
-        |a| member(a, "/network-interfaces/net0", "mtu", json!(1)),
+        |a| set_field(a, "/network-interfaces/net0", "mtu", json!(1)),
         "MTU",
     ),
     (
@@ -421,20 +421,20 @@ fn patch_vm() -> Request {
 }
 
 #[test]
-fn every_planted_deviation_is_refused_with_the_reason() {
-    for (what, plant, expected) in DEVIATIONS {
-        let imitation = Imitation::start();
-        let mut all = backend_s_requests(imitation.dir.path());
-        plant(&mut all);
-        match imitation.play(&all) {
-            Ok(()) => panic!("{what}: the requests were accepted"),
-            Err(message) => assert!(message.contains(expected), "{what}: {message}"),
+fn rejects_each_invalid_request_with_expected_message() {
+    for (description, mutate, expected) in INVALID_REQUEST_CASES {
+        let mock = MockFirecracker::start();
+        let mut sequence = backend_requests(mock.dir.path());
+        mutate(&mut sequence);
+        match mock.send_all(&sequence) {
+            Ok(()) => panic!("{description}: the requests were accepted"),
+            Err(message) => assert!(message.contains(expected), "{description}: {message}"),
         }
     }
 }
 
 #[test]
-fn wrong_arguments_end_it_at_once() {
+fn exits_with_failure_on_invalid_arguments() {
     for args in [
         &["--id", "a b", "--api-sock", "s"][..],
         &["--apisock", "s"],

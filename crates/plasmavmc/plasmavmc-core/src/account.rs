@@ -13,11 +13,13 @@ const MAX_MONTHS: usize = 14;
 
 /// A VM's usage in one month.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Taken {
+pub struct MonthlyUsage {
     /// How long the VM existed and occupied its disk, whether or not it ran.
-    pub here_ms: u64,
+    #[serde(rename = "here_ms")]
+pub existed_ms: u64,
     /// How long the VM ran and occupied its memory.
-    pub on_ms: u64,
+    #[serde(rename = "on_ms")]
+pub running_ms: u64,
     /// CPU time used by the VM's process, including device emulation.
     pub cpu_ms: u64,
     /// Network bytes received by the guest.
@@ -28,7 +30,7 @@ pub struct Taken {
 
 /// A sample of the cumulative counters of a guest's process. The counters restart at zero with each process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reading {
+pub struct CounterReading {
     /// The start time of the process in Unix milliseconds, which identifies it.
     pub run: i64,
     pub cpu_ms: u64,
@@ -39,13 +41,16 @@ pub struct Reading {
 /// The usage history of one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
-    on: bool,
+    #[serde(rename = "on")]
+running: bool,
     /// The Unix time in milliseconds up to which usage has been recorded.
-    since_ms: i64,
+    #[serde(rename = "since_ms")]
+recorded_until_ms: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    last: Option<Reading>,
+    #[serde(rename = "last")]
+last_reading: Option<CounterReading>,
     /// Usage by UTC calendar month, with keys such as `2026-12`.
-    pub months: BTreeMap<String, Taken>,
+    pub months: BTreeMap<String, MonthlyUsage>,
 }
 
 /// Returns the key of the month that contains `ms`, and the time at which the next month begins.
@@ -64,80 +69,80 @@ impl Account {
     #[must_use]
     pub const fn new(created_ms: i64) -> Self {
         Self {
-            on: false,
-            since_ms: created_ms,
-            last: None,
+            running: false,
+            recorded_until_ms: created_ms,
+            last_reading: None,
             months: BTreeMap::new(),
         }
     }
 
-    /// Records the time up to `now_ms` in the previous power state, then sets the new power state. No time is
+    /// Records the time up to `received_at_ms` in the previous power state, then sets the new power state. No time is
     /// added if the clock has gone backwards.
-    pub fn advance(&mut self, now_ms: i64, on: bool) {
-        while self.since_ms < now_ms {
-            let Some((month, next_ms)) = month_of(self.since_ms) else {
+    pub fn advance(&mut self, now_ms: i64, running: bool) {
+        while self.recorded_until_ms < now_ms {
+            let Some((month, next_ms)) = month_of(self.recorded_until_ms) else {
                 break;
             };
             let until_ms = now_ms.min(next_ms);
-            let length_ms = self.since_ms.abs_diff(until_ms);
-            let taken = self.months.entry(month).or_default();
-            taken.here_ms += length_ms;
-            taken.on_ms += if self.on { length_ms } else { 0 };
-            self.since_ms = until_ms;
+            let length_ms = self.recorded_until_ms.abs_diff(until_ms);
+            let usage = self.months.entry(month).or_default();
+            usage.existed_ms += length_ms;
+            usage.running_ms += if self.running { length_ms } else { 0 };
+            self.recorded_until_ms = until_ms;
             if self.months.len() > MAX_MONTHS {
                 self.months.pop_first();
             }
         }
-        self.on = on;
+        self.running = running;
     }
 
     /// Returns whether the VM has ever been running.
     #[must_use]
     pub fn has_run(&self) -> bool {
-        self.on || self.last.is_some() || self.months.values().any(|taken| taken.on_ms > 0)
+        self.running || self.last_reading.is_some() || self.months.values().any(|usage| usage.running_ms > 0)
     }
 
-    /// Resumes the account at `now_ms` without charging for the time since the last update, during which the
+    /// Resumes the account at `received_at_ms` without charging for the time since the last update, during which the
     /// VM did not exist.
     pub fn reopen(&mut self, now_ms: i64) {
-        self.since_ms = self.since_ms.max(now_ms);
+        self.recorded_until_ms = self.recorded_until_ms.max(now_ms);
     }
 
     /// Updates the account, then removes and returns its months. Used, for example, when the VM is resized.
-    pub fn close(&mut self, now_ms: i64) -> BTreeMap<String, Taken> {
-        self.advance(now_ms, self.on);
+    pub fn close(&mut self, now_ms: i64) -> BTreeMap<String, MonthlyUsage> {
+        self.advance(now_ms, self.running);
         std::mem::take(&mut self.months)
     }
 
     /// Adds the counters' increase since the last reading to the account's current month. The values come
     /// from a node and are not trusted, so the sums saturate.
-    pub fn read(&mut self, reading: Reading) {
+    pub fn record_counters(&mut self, reading: CounterReading) {
         let before = self
-            .last
+            .last_reading
             .filter(|last| last.run == reading.run)
             .unwrap_or_default();
-        if let Some((month, _)) = month_of(self.since_ms) {
-            let taken = self.months.entry(month).or_default();
+        if let Some((month, _)) = month_of(self.recorded_until_ms) {
+            let usage = self.months.entry(month).or_default();
             let add = |sum: &mut u64, now: u64, before: u64| {
                 *sum = sum.saturating_add(now.saturating_sub(before));
             };
-            add(&mut taken.cpu_ms, reading.cpu_ms, before.cpu_ms);
+            add(&mut usage.cpu_ms, reading.cpu_ms, before.cpu_ms);
             add(
-                &mut taken.received_bytes,
+                &mut usage.received_bytes,
                 reading.received_bytes,
                 before.received_bytes,
             );
-            add(&mut taken.sent_bytes, reading.sent_bytes, before.sent_bytes);
+            add(&mut usage.sent_bytes, reading.sent_bytes, before.sent_bytes);
         }
-        self.last = Some(reading);
+        self.last_reading = Some(reading);
     }
 
-    /// Returns the monthly usage as of `now_ms`, without changing the account.
+    /// Returns the monthly usage as of `received_at_ms`, without changing the account.
     #[must_use]
-    pub fn months_at(&self, now_ms: i64) -> BTreeMap<String, Taken> {
-        let mut now = self.clone();
-        now.advance(now_ms, self.on);
-        now.months
+    pub fn months_at(&self, now_ms: i64) -> BTreeMap<String, MonthlyUsage> {
+        let mut account = self.clone();
+        account.advance(now_ms, self.running);
+        account.months
     }
 }
 
@@ -149,46 +154,46 @@ mod tests {
 
     const HOUR: i64 = 3_600_000;
     /// 2026-12-31T22:00:00Z.
-    const LATE: i64 = 1_798_754_400_000;
+    const NEW_YEARS_EVE: i64 = 1_798_754_400_000;
 
     #[test]
-    fn a_night_over_new_year_is_split() {
-        let mut account = Account::new(LATE);
-        account.advance(LATE + HOUR, true);
-        let months = account.months_at(LATE + 5 * HOUR);
-        let taken = |here: i64, on: i64| Taken {
-            here_ms: (here * HOUR).unsigned_abs(),
-            on_ms: (on * HOUR).unsigned_abs(),
-            ..Taken::default()
+    fn usage_is_split_at_the_month_boundary() {
+        let mut account = Account::new(NEW_YEARS_EVE);
+        account.advance(NEW_YEARS_EVE + HOUR, true);
+        let months = account.months_at(NEW_YEARS_EVE + 5 * HOUR);
+        let usage = |existed_hours: i64, running_hours: i64| MonthlyUsage {
+            existed_ms: (existed_hours * HOUR).unsigned_abs(),
+            running_ms: (running_hours * HOUR).unsigned_abs(),
+            ..MonthlyUsage::default()
         };
         let expected = [
-            ("2026-12".to_owned(), taken(2, 1)),
-            ("2027-01".to_owned(), taken(3, 3)),
+            ("2026-12".to_owned(), usage(2, 1)),
+            ("2027-01".to_owned(), usage(3, 3)),
         ];
         assert_eq!(months, expected.into());
         assert_eq!(account.months.len(), 1, "reading must not change the account");
     }
 
     #[test]
-    fn counters_count_once_whoever_tells_them_again() {
-        let mut account = Account::new(LATE);
-        let reading = |run, cpu_ms| Reading {
+    fn repeated_counter_readings_are_counted_once() {
+        let mut account = Account::new(NEW_YEARS_EVE);
+        let reading = |run, cpu_ms| CounterReading {
             run,
             cpu_ms,
             received_bytes: 2 * cpu_ms,
             sent_bytes: 3 * cpu_ms,
         };
         for (run, cpu_ms) in [(1, 10), (1, 10), (1, 25), (2, 5), (2, 4)] {
-            account.read(reading(run, cpu_ms));
+            account.record_counters(reading(run, cpu_ms));
         }
-        let taken = account.months["2026-12"];
+        let usage = account.months["2026-12"];
         assert_eq!(
-            (taken.cpu_ms, taken.received_bytes, taken.sent_bytes),
+            (usage.cpu_ms, usage.received_bytes, usage.sent_bytes),
             (30, 60, 90)
         );
         for run in [3, 4] {
             let sent_bytes = u64::MAX;
-            account.read(Reading {
+            account.record_counters(CounterReading {
                 sent_bytes,
                 ..reading(run, 0)
             });
@@ -199,8 +204,8 @@ mod tests {
     proptest! {
         #[test]
         fn no_moment_is_lost_or_counted_twice(steps in prop::collection::vec((0..40 * 24 * HOUR, any::<bool>()), 0..10)) {
-            let mut account = Account::new(LATE);
-            let mut now = LATE;
+            let mut account = Account::new(NEW_YEARS_EVE);
+            let mut now = NEW_YEARS_EVE;
             let mut on_ms = 0;
             let mut on = false;
             for (length, next) in steps {
@@ -209,9 +214,9 @@ mod tests {
                 on = next;
                 account.advance(now, next);
             }
-            let sum = |part: fn(&Taken) -> u64| account.months.values().map(part).sum::<u64>();
-            prop_assert_eq!(sum(|taken| taken.here_ms), now.abs_diff(LATE));
-            prop_assert_eq!(sum(|taken| taken.on_ms), i64::unsigned_abs(on_ms));
+            let sum = |part: fn(&MonthlyUsage) -> u64| account.months.values().map(part).sum::<u64>();
+            prop_assert_eq!(sum(|taken| taken.existed_ms), now.abs_diff(NEW_YEARS_EVE));
+            prop_assert_eq!(sum(|taken| taken.running_ms), i64::unsigned_abs(on_ms));
         }
     }
 }

@@ -32,12 +32,12 @@ impl FromStr for Network {
     type Err = NetworkError;
 
     fn from_str(text: &str) -> Result<Self, NetworkError> {
-        let wrong = || NetworkError(text.to_owned());
-        let network = parse_cidr(text).ok_or_else(wrong)?;
+        let invalid = || NetworkError(text.to_owned());
+        let network = parse_cidr(text).ok_or_else(invalid)?;
         let base = network.addr().to_bits();
         let prefix = network.prefix_len();
         if !(8..=30).contains(&prefix) {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(Self { base, prefix })
     }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_networks_and_refuses_others() {
+    fn parses_valid_networks_and_rejects_invalid_ones() {
         let network: Network = "10.77.0.0/16".parse().unwrap();
         assert_eq!(network.to_string(), "10.77.0.0/16");
         assert_eq!(network.gateway(), Ipv4Addr::new(10, 77, 0, 1));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_overlap_when_one_holds_the_other() {
+    fn networks_overlap_when_one_contains_the_other() {
         let overlap = |a: &str, b: &str| {
             let a: Network = a.parse().unwrap();
             let b: Network = b.parse().unwrap();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_network_gives_none() {
+    fn a_full_network_has_no_free_address() {
         let network: Network = "10.77.1.8/29".parse().unwrap();
         let mut taken = BTreeSet::new();
         while let Some(address) = network.choose(&taken, 7) {

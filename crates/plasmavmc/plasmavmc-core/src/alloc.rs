@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hearth_types::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use crate::schedule::in_cell;
+use crate::schedule::cell_resources;
 
 /// An amount of CPU, memory and disk: a node's capacity or a VM's demand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,10 +46,10 @@ impl Resources {
 
     /// Returns whether every resource is within `limit`.
     #[must_use]
-    pub const fn fits_in(self, room: Self) -> bool {
-        self.vcpus <= room.vcpus
-            && self.memory_bytes <= room.memory_bytes
-            && self.disk_bytes <= room.disk_bytes
+    pub const fn fits_in(self, limit: Self) -> bool {
+        self.vcpus <= limit.vcpus
+            && self.memory_bytes <= limit.memory_bytes
+            && self.disk_bytes <= limit.disk_bytes
     }
 }
 
@@ -79,19 +79,19 @@ impl Claim {
 
 /// The limit on claims in one NUMA cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CellRoom {
+pub struct CellLimit {
     pub number: u16,
     /// The total that VMs bound to the cell may claim. Disk space does not belong to a cell.
-    pub room: Resources,
+    pub limit: Resources,
 }
 
 /// The limits that a new claim on a node must stay within.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct ClaimLimits {
     /// The limit on all claims on the node.
     pub node: Resources,
     /// The NUMA cell that the VM is bound to, if any, and its limit.
-    pub cell: Option<CellRoom>,
+    pub cell: Option<CellLimit>,
 }
 
 /// All claims on one node.
@@ -141,7 +141,7 @@ impl Alloc {
         for claim in self.claims.values() {
             if let Some(cell) = claim.cell {
                 let sum = cells.entry(cell).or_default();
-                *sum = sum.saturating_add(in_cell(claim.amount()));
+                *sum = sum.saturating_add(cell_resources(claim.amount()));
             }
         }
         cells
@@ -149,7 +149,7 @@ impl Alloc {
 
     /// Returns the resources that `vm` currently claims.
     #[must_use]
-    pub fn of(&self, vm: VmId) -> Option<Resources> {
+    pub fn claim_of(&self, vm: VmId) -> Option<Resources> {
         self.claims.get(&vm).map(Claim::amount)
     }
 
@@ -201,10 +201,10 @@ impl Alloc {
 
     /// Sets a volume's claim on the node's disk to `bytes`, provided that all claims then fit within `limit`.
     /// Returns `false` and changes nothing if they do not.
-    pub fn claim_volume(&mut self, volume: VolumeId, bytes: u64, room: Resources) -> bool {
+    pub fn claim_volume(&mut self, volume: VolumeId, bytes: u64, limit: Resources) -> bool {
         let before = self.volumes.insert(volume, bytes);
         // A claim that does not grow is accepted even if the disk is already overcommitted.
-        let fits = self.total().disk_bytes <= room.disk_bytes || before.is_some_and(|before| before >= bytes);
+        let fits = self.total().disk_bytes <= limit.disk_bytes || before.is_some_and(|before| before >= bytes);
         if !fits {
             match before {
                 Some(before) => self.volumes.insert(volume, before),
@@ -216,12 +216,12 @@ impl Alloc {
 
     /// Releases a volume's claims on all pools. Returns whether it had any.
     pub fn release_volume(&mut self, volume: VolumeId) -> bool {
-        let mut found = self.volumes.remove(&volume).is_some();
+        let mut was_claimed = self.volumes.remove(&volume).is_some();
         self.pools.retain(|_, volumes| {
-            found |= volumes.remove(&volume).is_some();
+            was_claimed |= volumes.remove(&volume).is_some();
             !volumes.is_empty()
         });
-        found
+        was_claimed
     }
 
     /// Returns the VMs that have a claim.
@@ -230,19 +230,19 @@ impl Alloc {
     }
 
     /// Adds a VM's claim, provided that all claims then fit within `limits`. On error, nothing is changed.
-    pub fn claim(&mut self, vm: VmId, amount: Resources, room: Room) -> Result<(), AllocError> {
+    pub fn claim(&mut self, vm: VmId, amount: Resources, limits: ClaimLimits) -> Result<(), AllocError> {
         if self.claims.contains_key(&vm) {
             return Err(AllocError::Claimed(vm));
         }
         let full = AllocError::Full(vm);
         let after = self.total().checked_add(amount).ok_or(full)?;
-        if !after.fits_in(room.node) {
+        if !after.fits_in(limits.node) {
             return Err(full);
         }
-        if let Some(cell) = room.cell {
-            let there = self.in_cells().get(&cell.number).copied().unwrap_or_default();
-            let after = there.checked_add(in_cell(amount)).ok_or(full)?;
-            if !after.fits_in(cell.room) {
+        if let Some(cell) = limits.cell {
+            let claimed_in_cell = self.in_cells().get(&cell.number).copied().unwrap_or_default();
+            let after = claimed_in_cell.checked_add(cell_resources(amount)).ok_or(full)?;
+            if !after.fits_in(cell.limit) {
                 return Err(full);
             }
         }
@@ -250,12 +250,12 @@ impl Alloc {
             vcpus: amount.vcpus,
             memory_bytes: amount.memory_bytes,
             disk_bytes: amount.disk_bytes,
-            cell: room.cell.map(|cell| cell.number),
+            cell: limits.cell.map(|cell| cell.number),
             idle: false,
         };
         self.claims.insert(vm, claim);
         assert!(
-            self.total().fits_in(room.node),
+            self.total().fits_in(limits.node),
             "a claim was let in that does not fit"
         );
         Ok(())
@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claims_written_before_there_were_cells_are_read() {
+    fn claims_without_a_cell_field_round_trip() {
         let old = r#"{"claims":{"0190d0c0-0000-7000-8000-000000000001":{"vcpus":2,"memory_bytes":7,"disk_bytes":9}}}"#;
         let alloc: Alloc = serde_json::from_str(old).unwrap();
         assert_eq!((alloc.total().vcpus, alloc.in_cells().len()), (2, 0));
@@ -309,25 +309,25 @@ mod tests {
     }
 
     #[test]
-    fn volumes_take_room_of_the_node_and_give_it_back() {
+    fn volumes_claim_and_release_disk_space() {
         let id = |number: u8| {
             format!("0190d0c0-0000-7000-8000-00000000000{number}")
                 .parse::<VolumeId>()
                 .unwrap()
         };
-        let room = Resources {
+        let limit = Resources {
             vcpus: 1,
             memory_bytes: 1,
             disk_bytes: 10,
         };
         let mut alloc = Alloc::default();
-        assert!(alloc.claim_volume(id(1), 6, room));
-        assert!(!alloc.claim_volume(id(2), 5, room), "6 of 10 are taken");
+        assert!(alloc.claim_volume(id(1), 6, limit));
+        assert!(!alloc.claim_volume(id(2), 5, limit), "6 of 10 are taken");
         assert!(
-            alloc.claim_volume(id(1), 10, room),
+            alloc.claim_volume(id(1), 10, limit),
             "the new claim replaces the old one"
         );
-        assert!(!alloc.claim_volume(id(1), 11, room));
+        assert!(!alloc.claim_volume(id(1), 11, limit));
         assert_eq!(alloc.total().disk_bytes, 10);
         assert!(alloc.release_volume(id(1)) && alloc.is_empty());
     }

@@ -17,7 +17,7 @@ pub const VLAN_RANGE: RangeInclusive<u16> = 1..=4094;
 /// Maximum number of DNS servers of a network. glibc ignores any more.
 pub const MAX_DNS_SERVERS: usize = 3;
 /// Maximum number of addresses in a range.
-const MAX_RANGE: u32 = 1 << 16;
+const MAX_RANGE_SIZE: u32 = 1 << 16;
 
 /// An invalid setting of a bridged network.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -123,7 +123,7 @@ pub struct LanAddresses {
     pub dns_servers: Vec<Ipv4Addr>,
 }
 
-fn unicast(text: &str) -> Result<Ipv4Addr, BridgeValueError> {
+fn parse_unicast(text: &str) -> Result<Ipv4Addr, BridgeValueError> {
     let address = text.parse::<Ipv4Addr>().ok();
     let address = address.filter(|address| matches!(address.octets(), [1..=126 | 128..=223, ..]));
     address.ok_or_else(|| BridgeValueError::Address(text.to_owned()))
@@ -140,8 +140,8 @@ impl LanAddresses {
         let subnet: Network = subnet
             .parse()
             .map_err(|_| BridgeValueError::Subnet(subnet.to_owned()))?;
-        let host = |text: &str| {
-            let address = unicast(text)?;
+        let parse_host = |text: &str| {
+            let address = parse_unicast(text)?;
             let is_inside = |bits: u32| subnet.contains(Ipv4Addr::from_bits(bits));
             // Both neighbours are in the subnet unless this is the network or broadcast address.
             let is_host = is_inside(address.to_bits() - 1) && is_inside(address.to_bits() + 1);
@@ -151,12 +151,12 @@ impl LanAddresses {
         };
         let invalid_range = || BridgeValueError::Range(range.to_owned());
         let (first, last) = range.split_once('-').ok_or_else(invalid_range)?;
-        let first = host(first)?;
-        let last = host(last)?;
-        if first > last || last.to_bits() - first.to_bits() >= MAX_RANGE {
+        let first = parse_host(first)?;
+        let last = parse_host(last)?;
+        if first > last || last.to_bits() - first.to_bits() >= MAX_RANGE_SIZE {
             return Err(invalid_range());
         }
-        let gateway = gateway.map(host).transpose()?;
+        let gateway = gateway.map(parse_host).transpose()?;
         if let Some(gateway) = gateway.filter(|gateway| (first..=last).contains(gateway)) {
             return Err(BridgeValueError::Gateway(gateway));
         }
@@ -170,7 +170,7 @@ impl LanAddresses {
             gateway,
             dns_servers: dns_servers
                 .iter()
-                .map(|server| unicast(server))
+                .map(|server| parse_unicast(server))
                 .collect::<Result<_, _>>()?,
         })
     }
@@ -193,8 +193,8 @@ impl LanAddresses {
         let first = self.first.to_bits();
         let size = self.last.to_bits().checked_sub(first)? + 1;
         let start = u32::try_from(random % u64::from(size)).ok()?;
-        let mut all = (0..size).map(|step| Ipv4Addr::from_bits(first + (start + step) % size));
-        all.find(|address| !taken.contains(address))
+        let mut candidates = (0..size).map(|step| Ipv4Addr::from_bits(first + (start + step) % size));
+        candidates.find(|address| !taken.contains(address))
     }
 }
 
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interface_names_are_plain_words() {
+    fn interface_names_reject_unsafe_characters() {
         for valid in ["vmbr0", "enp3s0f1.100", "br-lan_2"] {
             assert_eq!(valid.parse::<InterfaceName>().unwrap().to_string(), valid);
         }
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_holds_only_hosts_of_its_subnet() {
+    fn a_range_contains_only_host_addresses_of_its_subnet() {
         for (range, gateway, error) in [
             ("192.0.2.9", None, "is not a range"),
             ("192.0.2.9-192.0.2.8", None, "is not a range"),
@@ -236,8 +236,8 @@ mod tests {
             ("192.0.2.8-192.0.2.9", Some("192.0.2.9"), "contains the gateway"),
             ("0.0.0.0-255.255.255.255", None, "is not a unicast"),
         ] {
-            let refused = LanAddresses::parse("192.0.2.0/24", range, gateway, &[]).unwrap_err();
-            assert!(refused.to_string().contains(error), "{range}: {refused}");
+            let actual = LanAddresses::parse("192.0.2.0/24", range, gateway, &[]).unwrap_err();
+            assert!(actual.to_string().contains(error), "{range}: {actual}");
         }
     }
 

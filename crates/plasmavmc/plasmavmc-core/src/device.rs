@@ -49,8 +49,8 @@ pub fn select(host: &[HostDevice], addresses: &[String]) -> Result<Functions, St
     for address in addresses {
         let device = host.iter().find(|device| device.address == *address);
         let device = device.ok_or_else(|| format!("there is no device at `{address:.40}`"))?;
-        if let Some(why) = &device.unavailable {
-            return Err(format!("{address} cannot be passed through: {why}"));
+        if let Some(reason) = &device.unavailable {
+            return Err(format!("{address} cannot be passed through: {reason}"));
         }
         if device.is_usb() && addresses.len() > 1 {
             return Err(format!(
@@ -62,7 +62,7 @@ pub fn select(host: &[HostDevice], addresses: &[String]) -> Result<Functions, St
             .filter(|other| other.iommu_group.is_some() && other.iommu_group == device.iommu_group);
         if let Some(other) = group.find(|other| !addresses.contains(&other.address)) {
             let problem = match &other.unavailable {
-                Some(why) => format!("cannot be passed through: {why}"),
+                Some(reason) => format!("cannot be passed through: {reason}"),
                 None => "must be listed with it".to_owned(),
             };
             return Err(format!(
@@ -80,8 +80,8 @@ pub fn select(host: &[HostDevice], addresses: &[String]) -> Result<Functions, St
 /// Checks that previously selected functions are still available and have the same ids. The error says what
 /// has changed.
 pub fn verify(host: &[HostDevice], functions: &Functions) -> Result<(), String> {
-    let now = select(host, &Vec::from_iter(functions.keys().cloned()))?;
-    match now
+    let current = select(host, &Vec::from_iter(functions.keys().cloned()))?;
+    match current
         .iter()
         .zip(functions.values())
         .find(|((_, id), expected)| id != expected)

@@ -49,8 +49,8 @@ fn bits(address: IpAddr) -> u128 {
 }
 
 /// Converts `bits` to an address of the same IP version as `template`.
-fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
-    match (like, u32::try_from(bits)) {
+fn with_bits(template: IpAddr, bits: u128) -> IpAddr {
+    match (template, u32::try_from(bits)) {
         (IpAddr::V4(_), Ok(bits)) => Ipv4Addr::from_bits(bits).into(),
         _ => Ipv6Addr::from_bits(bits).into(),
     }
@@ -59,14 +59,14 @@ fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
 impl PoolRange {
     /// Returns the host addresses of a CIDR block. This excludes the network and broadcast addresses in IPv4,
     /// and the subnet-router address in IPv6.
-    fn of_block(block: IpNet) -> Self {
+    fn from_block(block: IpNet) -> Self {
         let first = block.network();
         let last = block.broadcast();
         // 1 if the block has reserved addresses to skip, and 0 if it has only one or two addresses.
-        let has_ends = u128::from(block.max_prefix_len() - block.prefix_len() >= 2);
+        let skip = u128::from(block.max_prefix_len() - block.prefix_len() >= 2);
         Self {
-            first: with_bits(first, bits(first) + has_ends),
-            last: with_bits(last, bits(last) - has_ends * u128::from(last.is_ipv4())),
+            first: with_bits(first, bits(first) + skip),
+            last: with_bits(last, bits(last) - skip * u128::from(last.is_ipv4())),
         }
     }
 
@@ -118,7 +118,7 @@ impl FromStr for PoolRange {
             if block != block.trunc() {
                 return Err(PoolRangeError::HostBits(text.to_owned(), block.trunc()));
             }
-            return Ok(Self::of_block(block));
+            return Ok(Self::from_block(block));
         }
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| syntax());

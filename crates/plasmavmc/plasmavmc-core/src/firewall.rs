@@ -154,7 +154,7 @@ impl Traffic {
     }
 
     /// Returns the value that matches all traffic of one protocol.
-    const fn of_protocol(number: u8) -> Self {
+    const fn from_protocol(number: u8) -> Self {
         match number {
             protocol::ICMP => Self::Icmp,
             protocol::TCP => Self::Tcp(1, u16::MAX),
@@ -178,9 +178,9 @@ impl Traffic {
             && (protocols.len() == 1
                 || !protocols
                     .iter()
-                    .any(|number| Self::of_protocol(*number).ports().is_some()))
+                    .any(|number| Self::from_protocol(*number).ports().is_some()))
         {
-            let mut list: Vec<Self> = protocols.into_iter().map(Self::of_protocol).collect();
+            let mut list: Vec<Self> = protocols.into_iter().map(Self::from_protocol).collect();
             list.sort_unstable();
             return Ok(list);
         }
@@ -204,8 +204,8 @@ impl Traffic {
     fn from_parts(name: &str, ports: Option<&str>) -> Option<Self> {
         let ports = match (name.to_ascii_lowercase().as_str(), ports) {
             ("any" | "all", None) => return Some(Self::Any),
-            ("proto", Some(number)) => return protocol::by_number(number).map(Self::of_protocol),
-            (_, None) => return protocol::by_name(name).map(Self::of_protocol),
+            ("proto", Some(number)) => return protocol::by_number(number).map(Self::from_protocol),
+            (_, None) => return protocol::by_name(name).map(Self::from_protocol),
             (_, Some(ports)) => ports,
         };
         let (first, last) = ports.split_once(['-', ':']).unwrap_or((ports, ports));
@@ -244,7 +244,7 @@ impl FromStr for Traffic {
     fn from_str(text: &str) -> Result<Self, InvalidRule> {
         let (name, ports) = split_traffic(text);
         name.and_then(|name| Self::from_parts(name, ports))
-            .or_else(|| protocol::by_bare_number(text).map(Self::of_protocol))
+            .or_else(|| protocol::by_bare_number(text).map(Self::from_protocol))
             .ok_or_else(|| InvalidRule::Traffic(text.to_owned()))
     }
 }
@@ -276,7 +276,7 @@ impl FromStr for Peer {
     type Err = InvalidRule;
 
     fn from_str(text: &str) -> Result<Self, InvalidRule> {
-        let wrong = || InvalidRule::Peer(text.to_owned());
+        let invalid = || InvalidRule::Peer(text.to_owned());
         match text {
             ANYONE => return Ok(Self::Anyone),
             OUTSIDE => return Ok(Self::Outside),
@@ -295,12 +295,12 @@ impl FromStr for Peer {
                 .filter(|network| *network == network.trunc());
             return network
                 .map(|network| Self::Network6(network.addr(), network.prefix_len()))
-                .ok_or_else(wrong);
+                .ok_or_else(invalid);
         }
         if !text.contains('/') {
-            return text.parse().map(Self::Group).map_err(|_| wrong());
+            return text.parse().map(Self::Group).map_err(|_| invalid());
         }
-        let network = crate::address::parse_cidr(text).ok_or_else(wrong)?;
+        let network = crate::address::parse_cidr(text).ok_or_else(invalid)?;
         Ok(Self::Network(network.addr(), network.prefix_len()))
     }
 }
@@ -325,7 +325,7 @@ pub fn is_reserved(name: &Name) -> bool {
 
 /// Returns the default egress rule, which allows all outgoing traffic.
 #[must_use]
-pub const fn free_egress() -> SecurityRule {
+pub const fn allow_all_egress() -> SecurityRule {
     SecurityRule {
         direction: Direction::Egress,
         traffic: Traffic::Any,
@@ -345,7 +345,7 @@ pub fn default_rules(default: &Name) -> Vec<SecurityRule> {
     vec![
         ingress(Peer::Outside),
         ingress(Peer::Group(default.clone())),
-        free_egress(),
+        allow_all_egress(),
     ]
 }
 
@@ -354,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_people_write_is_read_and_shown_alike() {
+    fn traffic_and_peers_round_trip_through_text() {
         for text in [
             "any",
             "icmp",
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_rule_is_refused() {
+    fn invalid_traffic_and_peers_are_rejected() {
         for bad in [
             "",
             "quic",

@@ -9,12 +9,12 @@
 //! * [`Cluster`] chooses a node for a VM, or explains why none fits.
 //! * [`Quota`] limits a project's resources, and [`Alloc`] tracks the claims on a node.
 //! * [`accept`] applies a node's report about a VM, and [`next_step`] says what remains to be done.
-//! * [`progress`] derives the state of an operation, and [`shown_state`] the VM state that users see.
+//! * [`progress`] derives the state of an operation, and [`display_state`] the VM state that users see.
 //! * [`Volume`] tracks who may open a disk that outlives its VM.
 //! * [`Network::choose`] allocates an address, and [`SecurityRule`] describes permitted traffic.
 //! * [`Account`] meters a VM's usage for billing.
 //! * [`fence`] ensures that no disk is open on two nodes.
-//! * [`judge_passage`] advances a live migration.
+//! * [`evaluate_migration_report`] advances a live migration.
 //!
 //! Invariants:
 //! * [`Cluster::decide`] never chooses a node whose claims would then exceed its capacity times the
@@ -51,33 +51,33 @@ pub mod trace;
 mod user_data;
 mod volume;
 
-pub use account::{Account, Reading, Taken};
+pub use account::{Account, CounterReading, MonthlyUsage};
 pub use address::{Network, NetworkError};
-pub use alloc::{Alloc, AllocError, CellRoom, Resources, Room};
+pub use alloc::{Alloc, AllocError, CellLimit, Resources, ClaimLimits};
 pub use explain::{Explain, Explanation};
 pub use firewall::{
     DEFAULT_GROUP, Direction, InvalidRule, MAX_RULES, MAX_SECURITY_GROUPS, Peer, SecurityRule, Traffic,
-    default_rules, free_egress, is_reserved,
+    default_rules, allow_all_egress, is_reserved,
 };
 pub use hearth_text::{EncodingError, decode_text};
 pub use lifecycle::{
-    Desired, Effects, IllegalTransition, Phase, Publication, Refused, Report, Shown, Step, Tracked, accept,
-    next_step, shown_state,
+    Desired, Effects, IllegalTransition, Phase, Publication, ReportError, Report, DisplayState, Step, TrackedVm, accept,
+    next_step, display_state,
 };
-pub use migration::{Migration, PassageReport, Side, Verdict as PassageVerdict, judge_passage, next_epoch};
-pub use operation::{Goal, OperationKind, OperationState, Progress, Sight, progress};
+pub use migration::{Migration, MigrationReport, Side, Verdict as PassageVerdict, evaluate_migration_report, next_epoch};
+pub use operation::{Goal, OperationKind, OperationState, Progress, VmObservation, progress};
 pub use quota::{OverQuota, Quota, Usage};
 pub use request::{Hypervisor, InvalidRequest, Limits, NetworkMode, RawRequest, VmRequest, validate};
 pub use schedule::{
-    BEST, Cell, Cluster, Decision, Group, GroupRule, NoPlace, NodeVerdict, NodeView, Pick, Placement, Policy,
-    Verdict, Weigher, Weight, WhyNot,
+    MAX_CANDIDATES, Cell, Cluster, Decision, Group, GroupRule, PlacementError, NodeVerdict, NodeView, Pick, Placement, Policy,
+    Verdict, Weigher, NodeScore, RejectionReason,
 };
 pub use ssh_keys::{AuthorizedKey, KeyProblem, SshKeyError, parse_ssh_keys};
 pub use subnet6::{Subnet6, Subnet6Error};
 pub use user_data::{MAX_USER_DATA_LIMIT, is_ignition};
 pub use user_data::{UserData, UserDataError, for_guest as user_data_for_guest};
 pub use volume::{
-    Holder, KeeperOutcome, KeeperReport, Listed, MAX_VOLUME_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES,
-    Outcome, StorageClass, TrashSource, VmSight, Volume, VolumeGoal, VolumeRefused, check_volume_size,
+    Holder, ReconcilerOutcome, ReconcilerReport, ReportedAttachment, MAX_VOLUME_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES,
+    VolumeTransition, StorageClass, TrashSource, AttachmentObservation, Volume, VolumeGoal, VolumeRequestError, check_volume_size,
     volume_progress,
 };

@@ -60,7 +60,7 @@ pub enum Phase {
 
 /// The control plane's record of a VM, against which a report is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tracked {
+pub struct TrackedVm {
     pub desired: Desired,
     /// The VM's current incarnation. Each placement increments it.
     pub epoch: u64,
@@ -100,7 +100,7 @@ pub struct IllegalTransition {
 
 /// Why a report was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum ReportError {
     /// The report refers to another incarnation of the VM.
     #[error("the report is of epoch {reported}, the VM is in epoch {current}")]
     Epoch { current: u64, reported: u64 },
@@ -110,7 +110,7 @@ pub enum Refused {
     /// This report, or a later one from the same agent process, has already been accepted. The fields are
     /// sequence numbers.
     #[error("the report {reported} is older than {accepted}, which was accepted")]
-    Old { accepted: u64, reported: u64 },
+    Stale { accepted: u64, reported: u64 },
     #[error(transparent)]
     Illegal(#[from] IllegalTransition),
 }
@@ -138,7 +138,7 @@ pub enum Step {
     /// The VM is in its desired state.
     Settled,
     /// The node has to bring the VM to its desired state.
-    NodeActs,
+    AwaitNode,
     /// The control plane has to release the VM's resources.
     Release,
     /// The VM disappeared from its node without being deleted. A user has to decide what to do.
@@ -147,7 +147,7 @@ pub enum Step {
 
 /// The state of a VM as users see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum DisplayState {
     /// The phase that the node reported.
     Phase(Phase),
     /// Deletion was requested.
@@ -160,7 +160,7 @@ pub enum Shown {
 
 impl Phase {
     /// Returns `next` if it may follow this phase. Leaving `Gone` and entering `Scheduled` are illegal.
-    pub const fn follow(self, next: Self) -> Result<Self, IllegalTransition> {
+    pub const fn transition_to(self, next: Self) -> Result<Self, IllegalTransition> {
         match (self, next) {
             (Self::Gone, Self::Gone) => Ok(next),
             (Self::Gone, _) | (_, Self::Scheduled) => Err(IllegalTransition { from: self, to: next }),
@@ -176,30 +176,30 @@ impl Phase {
 ///
 /// # Errors
 /// If the report is rejected, the caller must not change anything.
-pub fn accept(vm: &Tracked, report: &Report) -> Result<Effects, Refused> {
+pub fn accept(vm: &TrackedVm, report: &Report) -> Result<Effects, ReportError> {
     if report.epoch != vm.epoch {
-        return Err(Refused::Epoch {
+        return Err(ReportError::Epoch {
             current: vm.epoch,
             reported: report.epoch,
         });
     }
     if report.generation > vm.generation {
-        return Err(Refused::Generation {
+        return Err(ReportError::Generation {
             current: vm.generation,
             reported: report.generation,
         });
     }
     if report.reporter == vm.reporter && report.seq <= vm.seq {
-        return Err(Refused::Old {
+        return Err(ReportError::Stale {
             accepted: vm.seq,
             reported: report.seq,
         });
     }
-    let phase = vm.phase.follow(report.phase)?;
+    let phase = vm.phase.transition_to(report.phase)?;
     // A VM that is being deleted must no longer resolve by name, even if it is still running.
-    let answers = phase == Phase::Running && vm.desired != Desired::Deleted;
+    let is_published = phase == Phase::Running && vm.desired != Desired::Deleted;
     let effects = Effects {
-        publication: if answers {
+        publication: if is_published {
             Publication::Put
         } else {
             Publication::Delete
@@ -220,19 +220,19 @@ pub const fn next_step(desired: Desired, phase: Phase) -> Step {
         (Desired::Deleted, Phase::Gone) => Step::Release,
         (_, Phase::Gone) => Step::Lost,
         (Desired::Running, Phase::Running) | (Desired::Stopped, Phase::Stopped) => Step::Settled,
-        _ => Step::NodeActs,
+        _ => Step::AwaitNode,
     }
 }
 
 /// Returns the state that users see. If the node is unreachable, the state is `Unknown`, unless the VM is
 /// being deleted or is already known to be gone.
 #[must_use]
-pub const fn shown_state(desired: Desired, phase: Phase, node_alive: bool) -> Shown {
+pub const fn display_state(desired: Desired, phase: Phase, node_alive: bool) -> DisplayState {
     match (desired, phase) {
-        (Desired::Deleted, _) => Shown::Deleting,
-        (_, Phase::Gone) => Shown::Lost,
-        _ if !node_alive => Shown::Unknown,
-        (_, phase) => Shown::Phase(phase),
+        (Desired::Deleted, _) => DisplayState::Deleting,
+        (_, Phase::Gone) => DisplayState::Lost,
+        _ if !node_alive => DisplayState::Unknown,
+        (_, phase) => DisplayState::Phase(phase),
     }
 }
 
@@ -253,8 +253,8 @@ mod tests {
         Phase::Gone,
     ];
 
-    fn tracked(desired: Desired, phase: Phase) -> Tracked {
-        Tracked {
+    fn tracked(desired: Desired, phase: Phase) -> TrackedVm {
+        TrackedVm {
             desired,
             epoch: 2,
             generation: 3,
@@ -276,7 +276,7 @@ mod tests {
 
     /// Renders one row per current phase and one column per reported phase. `+`: the name is published, `-`:
     /// it is withdrawn, `R`: the VM is released, `x`: the report is rejected.
-    fn table(desired: Desired) -> String {
+    fn transition_table(desired: Desired) -> String {
         PHASES
             .iter()
             .map(|from| {
@@ -309,7 +309,7 @@ mod tests {
             x--+---- Failed
             xxxxxxx- Gone
         "#]]
-        .assert_eq(&table(Desired::Running));
+        .assert_eq(&transition_table(Desired::Running));
         expect_test::expect![[r#"
             x------R Scheduled
             x------R Preparing
@@ -320,11 +320,11 @@ mod tests {
             x------R Failed
             xxxxxxxR Gone
         "#]]
-        .assert_eq(&table(Desired::Deleted));
+        .assert_eq(&transition_table(Desired::Deleted));
     }
 
     #[test]
-    fn reports_of_other_epochs_and_old_ones_are_refused() {
+    fn stale_and_mismatched_reports_are_rejected() {
         let vm = tracked(Desired::Deleted, Phase::Running);
         let gone = report(Phase::Gone);
         assert!(accept(&vm, &gone).unwrap().release);
@@ -335,7 +335,7 @@ mod tests {
             };
             assert_eq!(
                 accept(&vm, &other),
-                Err(Refused::Epoch {
+                Err(ReportError::Epoch {
                     current: 2,
                     reported: epoch
                 })
@@ -345,7 +345,7 @@ mod tests {
             seq: 5,
             ..gone.clone()
         };
-        assert!(matches!(accept(&vm, &old), Err(Refused::Old { .. })));
+        assert!(matches!(accept(&vm, &old), Err(ReportError::Stale { .. })));
         let restarted = Report {
             seq: 1,
             reporter: "b".to_owned(),
@@ -356,7 +356,7 @@ mod tests {
             generation: 4,
             ..gone
         };
-        assert!(matches!(accept(&vm, &future), Err(Refused::Generation { .. })));
+        assert!(matches!(accept(&vm, &future), Err(ReportError::Generation { .. })));
     }
 
     proptest! {
@@ -377,7 +377,7 @@ mod tests {
                 }
             }
             if desired != Desired::Deleted && from != Phase::Gone {
-                prop_assert_eq!(shown_state(desired, from, false), Shown::Unknown);
+                prop_assert_eq!(display_state(desired, from, false), DisplayState::Unknown);
             }
         }
     }

@@ -40,7 +40,7 @@ pub enum Side {
 
 /// A node's report about a migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PassageReport {
+pub struct MigrationReport {
     /// The epoch that identifies the migration.
     pub epoch: u64,
     /// The address at which the target listens.
@@ -48,50 +48,50 @@ pub struct PassageReport {
     /// The source has sent everything, and keeps the guest paused until it learns the outcome.
     pub handed_over: bool,
     /// How long the guest has been paused so far.
-    pub stood_ms: u64,
+    pub downtime_ms: u64,
     pub sent_bytes: u64,
-    pub left_bytes: u64,
+    pub remaining_bytes: u64,
     /// How many local volumes the source has copied.
     pub copied_volumes: usize,
     /// Why the migration failed. Empty if it has not.
-    pub trouble: String,
+    pub error: String,
 }
 
 /// The effect of a report on a migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    Same,
+    Unchanged,
     /// The target listens at this address, so the source can start sending.
     Reachable(String),
     /// The target now owns the VM.
     Moved,
     /// The migration failed for the given reason, and the guest stays on the source.
-    GivenUp(String),
+    Aborted(String),
 }
 
 /// Returns the effect of a node's report on `migration`. Reports about other migrations are ignored.
 #[must_use]
-pub fn judge_passage(migration: &Migration, side: Side, report: &PassageReport) -> Verdict {
+pub fn evaluate_migration_report(migration: &Migration, side: Side, report: &MigrationReport) -> Verdict {
     if report.epoch != migration.epoch {
-        return Verdict::Same;
+        return Verdict::Unchanged;
     }
-    if !report.trouble.is_empty() {
-        return Verdict::GivenUp(report.trouble.clone());
+    if !report.error.is_empty() {
+        return Verdict::Aborted(report.error.clone());
     }
     match side {
         Side::Source if report.handed_over && migration.address.is_some() => Verdict::Moved,
         Side::Target if !report.address.is_empty() && migration.address.as_ref() != Some(&report.address) => {
             Verdict::Reachable(report.address.clone())
         }
-        Side::Source | Side::Target => Verdict::Same,
+        Side::Source | Side::Target => Verdict::Unchanged,
     }
 }
 
 /// Returns the epoch for a VM's next placement. `aborted` is the epoch of its last aborted migration.
 #[must_use]
-pub fn next_epoch(current: u64, spent: u64) -> u64 {
-    let next = current.max(spent) + 1;
-    assert!(next > current && next > spent, "an epoch was given twice");
+pub fn next_epoch(current: u64, aborted: u64) -> u64 {
+    let next = current.max(aborted) + 1;
+    assert!(next > current && next > aborted, "an epoch was given twice");
     next
 }
 
@@ -111,38 +111,38 @@ mod tests {
     }
 
     #[test]
-    fn only_the_source_ends_it_and_either_side_gives_it_up() {
-        let quiet = PassageReport {
+    fn only_the_source_completes_a_migration_and_either_side_aborts_it() {
+        let empty = MigrationReport {
             epoch: 4,
-            ..PassageReport::default()
+            ..MigrationReport::default()
         };
-        let listens = PassageReport {
+        let listening = MigrationReport {
             address: "10.0.0.2:4000".to_owned(),
-            ..quiet.clone()
+            ..empty.clone()
         };
-        let handed = PassageReport {
+        let handover = MigrationReport {
             handed_over: true,
-            ..quiet.clone()
+            ..empty.clone()
         };
-        let broken = PassageReport {
-            trouble: "no room".to_owned(),
-            ..handed.clone()
+        let failure = MigrationReport {
+            error: "no room".to_owned(),
+            ..handover.clone()
         };
         let reachable = Verdict::Reachable("10.0.0.2:4000".to_owned());
-        let given_up = Verdict::GivenUp("no room".to_owned());
-        for (known, side, report, verdict) in [
-            (None, Side::Target, &quiet, Verdict::Same),
-            (None, Side::Target, &listens, reachable.clone()),
-            (Some("10.0.0.2:4000"), Side::Target, &listens, Verdict::Same),
-            (Some("10.0.0.2:3999"), Side::Target, &listens, reachable),
-            (Some("10.0.0.2:4000"), Side::Source, &handed, Verdict::Moved),
-            (None, Side::Source, &handed, Verdict::Same),
-            (Some("10.0.0.2:4000"), Side::Target, &handed, Verdict::Same),
-            (None, Side::Source, &broken, given_up.clone()),
-            (None, Side::Target, &broken, given_up),
+        let aborted = Verdict::Aborted("no room".to_owned());
+        for (known_address, side, report, verdict) in [
+            (None, Side::Target, &empty, Verdict::Unchanged),
+            (None, Side::Target, &listening, reachable.clone()),
+            (Some("10.0.0.2:4000"), Side::Target, &listening, Verdict::Unchanged),
+            (Some("10.0.0.2:3999"), Side::Target, &listening, reachable),
+            (Some("10.0.0.2:4000"), Side::Source, &handover, Verdict::Moved),
+            (None, Side::Source, &handover, Verdict::Unchanged),
+            (Some("10.0.0.2:4000"), Side::Target, &handover, Verdict::Unchanged),
+            (None, Side::Source, &failure, aborted.clone()),
+            (None, Side::Target, &failure, aborted),
         ] {
             assert_eq!(
-                judge_passage(&migration(known), side, report),
+                evaluate_migration_report(&migration(known_address), side, report),
                 verdict,
                 "{report:?}"
             );
@@ -153,9 +153,9 @@ mod tests {
         #[test]
         fn a_report_of_another_migration_changes_nothing(epoch in 0_u64..9, handed_over: bool, trouble in "[a-z]{0,3}") {
             prop_assume!(epoch != 4);
-            let report = PassageReport { epoch, handed_over, trouble, ..PassageReport::default() };
+            let report = MigrationReport { epoch, handed_over, error: trouble, ..MigrationReport::default() };
             for side in [Side::Source, Side::Target] {
-                prop_assert_eq!(judge_passage(&migration(Some("x")), side, &report), Verdict::Same);
+                prop_assert_eq!(evaluate_migration_report(&migration(Some("x")), side, &report), Verdict::Unchanged);
             }
         }
 

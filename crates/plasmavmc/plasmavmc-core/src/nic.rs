@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_have_no_host_bits_and_lie_wholly_in_a_network() {
+    fn ranges_reject_host_bits_and_detect_containment_and_overlap() {
         let range = |text: &str| text.parse::<AddressRange>().unwrap();
         assert_eq!(range("10.0.0.7/32").to_string(), "10.0.0.7");
         for bad in ["10.0.0.1/24", "010.0.0.1", "10.0.0.0/33", "fd00::1", "any"] {

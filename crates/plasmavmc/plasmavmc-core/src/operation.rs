@@ -91,7 +91,7 @@ pub enum OperationState {
 
 impl OperationState {
     #[must_use]
-    pub const fn is_over(self) -> bool {
+    pub const fn is_finished(self) -> bool {
         matches!(self, Self::Done | Self::Failed)
     }
 }
@@ -110,7 +110,7 @@ pub struct Goal {
 
 /// The last observed state of a VM in its current epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sight<'a> {
+pub struct VmObservation<'a> {
     /// The version of the spec that the node is acting on.
     pub generation: u64,
     pub phase: Phase,
@@ -138,29 +138,29 @@ pub enum Progress {
 
 /// Compares a goal with the observed state of the VM.
 #[must_use]
-pub fn progress(goal: &Goal, sight: &Sight<'_>) -> Progress {
-    if sight.generation < goal.generation {
+pub fn progress(goal: &Goal, observation: &VmObservation<'_>) -> Progress {
+    if observation.generation < goal.generation {
         return Progress::Pending;
     }
-    let why = |what: &str| match sight.reason {
-        "" => what.to_owned(),
-        reason => format!("{what}: {reason}"),
+    let with_reason = |message: &str| match observation.reason {
+        "" => message.to_owned(),
+        reason => format!("{message}: {reason}"),
     };
-    match (goal.desired, sight.phase) {
+    match (goal.desired, observation.phase) {
         (_, Phase::Scheduled) => Progress::Pending,
-        (Desired::Deleted, phase) => Progress::Running(phase, trouble(sight)),
-        (_, Phase::Gone) => Progress::Failed(why("the VM no longer exists on its node")),
-        (Desired::Running, Phase::Running) if sight.paused == goal.paused && sight.resets >= goal.resets => {
+        (Desired::Deleted, phase) => Progress::Running(phase, failure_reason(observation)),
+        (_, Phase::Gone) => Progress::Failed(with_reason("the VM no longer exists on its node")),
+        (Desired::Running, Phase::Running) if observation.paused == goal.paused && observation.resets >= goal.resets => {
             Progress::Done
         }
-        (Desired::Running, Phase::Stopped) => Progress::Failed(why("the VM stopped again")),
+        (Desired::Running, Phase::Stopped) => Progress::Failed(with_reason("the VM stopped again")),
         (Desired::Stopped, Phase::Stopped) => Progress::Done,
-        (Desired::Running | Desired::Stopped, phase) => Progress::Running(phase, trouble(sight)),
+        (Desired::Running | Desired::Stopped, phase) => Progress::Running(phase, failure_reason(observation)),
     }
 }
 
-fn trouble(sight: &Sight<'_>) -> Option<String> {
-    (sight.phase == Phase::Failed).then(|| sight.reason.to_owned())
+fn failure_reason(observation: &VmObservation<'_>) -> Option<String> {
+    (observation.phase == Phase::Failed).then(|| observation.reason.to_owned())
 }
 
 #[cfg(test)]
@@ -180,16 +180,16 @@ mod tests {
 
     /// Renders one character per phase. `.`: pending, `r`: running, `!`: running with an error, `D`: done,
     /// `x`: failed.
-    fn line(goal: Goal, paused: bool, resets: u64) -> String {
-        let verdict = |phase| {
-            let sight = Sight {
+    fn progress_row(goal: Goal, paused: bool, resets: u64) -> String {
+        let symbol = |phase| {
+            let observation = VmObservation {
                 generation: 3,
                 phase,
                 paused,
                 resets,
                 reason: "so",
             };
-            match progress(&goal, &sight) {
+            match progress(&goal, &observation) {
                 Progress::Pending => '.',
                 Progress::Running(_, None) => 'r',
                 Progress::Running(_, Some(_)) => '!',
@@ -197,11 +197,11 @@ mod tests {
                 Progress::Failed(_) => 'x',
             }
         };
-        PHASES.into_iter().map(verdict).collect()
+        PHASES.into_iter().map(symbol).collect()
     }
 
     #[test]
-    fn every_phase_says_how_an_operation_stands() {
+    fn progress_matches_the_table_for_every_phase() {
         let goal = |desired, paused, resets, generation| Goal {
             desired,
             paused,
@@ -209,7 +209,7 @@ mod tests {
             generation,
         };
         let mut table = String::new();
-        for (what, goal) in [
+        for (label, goal) in [
             ("run", goal(Desired::Running, false, 0, 3)),
             ("pause", goal(Desired::Running, true, 0, 3)),
             ("reset", goal(Desired::Running, false, 1, 3)),
@@ -218,8 +218,8 @@ mod tests {
             ("later", goal(Desired::Running, false, 0, 4)),
         ] {
             for (paused, resets) in [(false, 0), (true, 1)] {
-                let line = line(goal, paused, resets);
-                table += &format!("{line} {what}, paused: {paused}, resets: {resets}\n");
+                let line = progress_row(goal, paused, resets);
+                table += &format!("{line} {label}, paused: {paused}, resets: {resets}\n");
             }
         }
         expect_test::expect![[r#"

@@ -17,7 +17,7 @@ const LEVELS: [&str; 5] = [
 /// The feature that a node reports if its KVM supports Hyper-V enlightenments.
 const HYPER_V: &str = "hyper-v";
 /// Maximum number of missing CPU flags that an error lists by name.
-const NAMED_FLAGS: usize = 6;
+const MAX_LISTED_FLAGS: usize = 6;
 
 /// The capabilities of a node's QEMU and CPU.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub struct Host {
 
 /// The platform that a running guest was started with.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Running {
+pub struct GuestPlatform {
     pub cpu_model: String,
     pub machine_type: String,
     /// The version of the guest's QEMU process.
@@ -86,8 +86,8 @@ pub enum Mismatch {
     Unknown,
     #[error("it cannot run the CPU model {0}")]
     CpuModel(String),
-    #[error("its QEMU {version} does not have the machine type {wanted}")]
-    MachineType { version: String, wanted: String },
+    #[error("its QEMU {version} does not have the machine type {required}")]
+    MachineType { version: String, required: String },
     #[error("its QEMU {version} is older than the guest's QEMU {running}")]
     OlderQemu { version: String, running: String },
     #[error("its CPU vendor is not {0}, which the running guest has (stop the VM to move it)")]
@@ -116,7 +116,7 @@ impl Requirement {
 
     /// Returns the requirements for live migration of a guest that runs on `source`.
     #[must_use]
-    pub fn to_migrate(guest: &Running, source: Option<&Host>) -> Self {
+    pub fn to_migrate(guest: &GuestPlatform, source: Option<&Host>) -> Self {
         let reported = Self {
             min_qemu_version: Some(guest.qemu_version.clone()),
             cpu_vendor: guest.cpu_vendor.clone(),
@@ -151,30 +151,30 @@ impl Requirement {
         let Some(host) = host else {
             return Vec::from_iter((*self != Self::default()).then_some(Mismatch::Unknown));
         };
-        let mut found = Vec::new();
+        let mut mismatches = Vec::new();
         if let Some(model) = self
             .cpu_model
             .as_ref()
             .filter(|model| !host.cpu_models.contains(*model))
         {
-            found.push(Mismatch::CpuModel(model.clone()));
+            mismatches.push(Mismatch::CpuModel(model.clone()));
         }
-        if let Some(wanted) = self
+        if let Some(required) = self
             .machine_type
             .as_ref()
             .filter(|name| !host.machine_types.contains(name))
         {
-            found.push(Mismatch::MachineType {
+            mismatches.push(Mismatch::MachineType {
                 version: host.qemu_version.clone(),
-                wanted: wanted.clone(),
+                required: required.clone(),
             });
         }
         if let Some(running) = self
             .min_qemu_version
             .as_ref()
-            .filter(|min| release(&host.qemu_version) < release(min))
+            .filter(|min| major_minor(&host.qemu_version) < major_minor(min))
         {
-            found.push(Mismatch::OlderQemu {
+            mismatches.push(Mismatch::OlderQemu {
                 version: host.qemu_version.clone(),
                 running: running.clone(),
             });
@@ -185,34 +185,34 @@ impl Requirement {
             .map(String::as_str)
             .collect();
         match &self.cpu_vendor {
-            Some(vendor) if *vendor != host.cpu_vendor => found.push(Mismatch::Vendor(vendor.clone())),
-            _ if !missing.is_empty() => found.push(Mismatch::Flags(abridged(&missing))),
+            Some(vendor) if *vendor != host.cpu_vendor => mismatches.push(Mismatch::Vendor(vendor.clone())),
+            _ if !missing.is_empty() => mismatches.push(Mismatch::Flags(summarize_flags(&missing))),
             _ => {}
         }
         // Older agents report neither of these. Refusing them would block the drains of a rolling upgrade.
         if let (Some(bits), Some(needed)) = (host.address_bits, self.address_bits)
             && bits < needed
         {
-            found.push(Mismatch::AddressBits { bits, needed });
+            mismatches.push(Mismatch::AddressBits { bits, needed });
         }
         if self.hyper_v && host.features.get(HYPER_V).is_some_and(Option::is_some) {
-            found.push(Mismatch::HyperV);
+            mismatches.push(Mismatch::HyperV);
         }
-        found
+        mismatches
     }
 }
 
 /// Returns the major and minor version. Guests can migrate in both directions between patch versions of one
 /// release.
-fn release(version: &str) -> [u32; 2] {
+fn major_minor(version: &str) -> [u32; 2] {
     let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
     [numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)]
 }
 
-fn abridged(flags: &[&str]) -> String {
-    match flags.split_at_checked(NAMED_FLAGS) {
-        Some((named, more)) if !more.is_empty() => {
-            format!("{} and {} more flags", named.join(" "), more.len())
+fn summarize_flags(flags: &[&str]) -> String {
+    match flags.split_at_checked(MAX_LISTED_FLAGS) {
+        Some((listed, rest)) if !rest.is_empty() => {
+            format!("{} and {} more flags", listed.join(" "), rest.len())
         }
         _ => flags.join(" "),
     }
@@ -264,13 +264,13 @@ mod tests {
             address_bits,
             ..host("7.2.0", "q7", "x86-64-v2", vendor, "")
         };
-        let guest = |address_bits| Running {
+        let guest = |address_bits| GuestPlatform {
             cpu_model: "x86-64-v2".to_owned(),
             machine_type: "q7".to_owned(),
             address_bits,
-            ..Running::default()
+            ..GuestPlatform::default()
         };
-        for (has, source, target, lacking) in [
+        for (guest_bits, source, target, required_bits) in [
             (Some(39), Some(46), Some(39), None),
             (Some(40), Some(39), Some(39), None),
             (Some(40), Some(46), Some(39), Some(40)),
@@ -278,12 +278,12 @@ mod tests {
             (None, None, Some(39), None),
             (Some(46), Some(46), None, None),
         ] {
-            let needs = Requirement::to_migrate(&guest(has), Some(&node("Intel", source)));
-            let expected = Vec::from_iter(lacking.map(|needed| Mismatch::AddressBits { bits: 39, needed }));
+            let requirement = Requirement::to_migrate(&guest(guest_bits), Some(&node("Intel", source)));
+            let expected = Vec::from_iter(required_bits.map(|needed| Mismatch::AddressBits { bits: 39, needed }));
             assert_eq!(
-                needs.mismatches(Some(&node("Intel", target))),
+                requirement.mismatches(Some(&node("Intel", target))),
                 expected,
-                "{has:?} {source:?}"
+                "{guest_bits:?} {source:?}"
             );
         }
 
@@ -292,15 +292,15 @@ mod tests {
         let vendor = || Mismatch::Vendor("Intel".to_owned());
         let unreported = Requirement::default().running_on(Some(&intel));
         assert_eq!(unreported.mismatches(Some(&amd)), [vendor()]);
-        let windows = Running {
+        let windows = GuestPlatform {
             cpu_vendor: Some("Intel".to_owned()),
             hyper_v: true,
             ..guest(None)
         };
-        let needs = Requirement::to_migrate(&windows, None);
-        assert_eq!(needs.mismatches(Some(&intel)), []);
+        let requirement = Requirement::to_migrate(&windows, None);
+        assert_eq!(requirement.mismatches(Some(&intel)), []);
         amd.features.insert(HYPER_V.to_owned(), Some("no".to_owned()));
-        assert_eq!(needs.mismatches(Some(&amd)), [vendor(), Mismatch::HyperV]);
+        assert_eq!(requirement.mismatches(Some(&amd)), [vendor(), Mismatch::HyperV]);
     }
 
     #[test]
@@ -325,16 +325,16 @@ mod tests {
             (&new, "host", "q7", Some(&old)),
             (&new, "x86-64-v3", "q10", Some(&old)),
         ] {
-            let guest = Running {
+            let guest = GuestPlatform {
                 cpu_model: model.to_owned(),
                 machine_type: machine_type.to_owned(),
                 qemu_version: source.qemu_version.clone(),
-                ..Running::default()
+                ..GuestPlatform::default()
             };
-            let found = Requirement::to_migrate(&guest, Some(source)).mismatches(target);
+            let mismatches = Requirement::to_migrate(&guest, Some(source)).mismatches(target);
             table += &format!(
                 "{:?}\n",
-                found.iter().map(ToString::to_string).collect::<Vec<_>>()
+                mismatches.iter().map(ToString::to_string).collect::<Vec<_>>()
             );
         }
         expect_test::expect![[r#"

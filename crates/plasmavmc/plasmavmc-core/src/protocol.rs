@@ -42,13 +42,13 @@ const COMMON_PORTS: [u8; 19] = [
 ];
 
 pub(crate) fn by_name(name: &str) -> Option<u8> {
-    let found = NAMES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
-    found.map(|(_, number)| *number)
+    let entry = NAMES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
+    entry.map(|(_, number)| *number)
 }
 
 pub(crate) fn name_of(number: u8) -> Option<&'static str> {
-    let found = NAMES.iter().find(|(_, known)| *known == number);
-    found.map(|(name, _)| *name)
+    let entry = NAMES.iter().find(|(_, known)| *known == number);
+    entry.map(|(name, _)| *name)
 }
 
 /// Parses the number in `proto:NUMBER`.

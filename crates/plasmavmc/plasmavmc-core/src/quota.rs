@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::Resources;
-use crate::request::size_text;
+use crate::request::format_size;
 
 /// The limits of a project. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,28 +41,28 @@ pub struct Usage {
 pub enum OverQuota {
     #[error("the project has {used} VMs, and its quota is {limit}")]
     Vms { used: u32, limit: u32 },
-    #[error("the project uses {used} virtual CPUs, its quota is {limit}, and {asked} more were requested")]
-    Vcpus { used: u32, asked: u32, limit: u32 },
-    #[error("the project uses {} of memory, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
-    Memory { used: u64, asked: u64, limit: u64 },
-    #[error("the project uses {} of disk, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
-    Disk { used: u64, asked: u64, limit: u64 },
+    #[error("the project uses {used} virtual CPUs, its quota is {limit}, and {requested} more were requested")]
+    Vcpus { used: u32, requested: u32, limit: u32 },
+    #[error("the project uses {} of memory, its quota is {}, and {} more were requested", format_size(*.used), format_size(*.limit), format_size(*.requested))]
+    Memory { used: u64, requested: u64, limit: u64 },
+    #[error("the project uses {} of disk, its quota is {}, and {} more were requested", format_size(*.used), format_size(*.limit), format_size(*.requested))]
+    Disk { used: u64, requested: u64, limit: u64 },
     #[error("the project has {used} volumes, and its quota is {limit}")]
     Volumes { used: u32, limit: u32 },
-    #[error("the project's volumes use {}, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
-    VolumeBytes { used: u64, asked: u64, limit: u64 },
+    #[error("the project's volumes use {}, its quota is {}, and {} more were requested", format_size(*.used), format_size(*.limit), format_size(*.requested))]
+    VolumeBytes { used: u64, requested: u64, limit: u64 },
 }
 
 impl Quota {
     /// Returns the usage after adding `count` volumes and `bytes` of volume space, or the first limit that
     /// this would exceed.
-    pub fn admit_volume(&self, used: Usage, more: u32, bytes: u64) -> Result<Usage, OverQuota> {
+    pub fn admit_volume(&self, used: Usage, count: u32, bytes: u64) -> Result<Usage, OverQuota> {
         let after = Usage {
-            volumes: used.volumes.saturating_add(more),
+            volumes: used.volumes.saturating_add(count),
             volume_bytes: used.volume_bytes.saturating_add(bytes),
             ..used
         };
-        if let Some(limit) = self.volumes.filter(|limit| more > 0 && after.volumes > *limit) {
+        if let Some(limit) = self.volumes.filter(|limit| count > 0 && after.volumes > *limit) {
             return Err(OverQuota::Volumes {
                 used: used.volumes,
                 limit,
@@ -71,7 +71,7 @@ impl Quota {
         if let Some(limit) = self.volume_bytes.filter(|limit| after.volume_bytes > *limit) {
             return Err(OverQuota::VolumeBytes {
                 used: used.volume_bytes,
-                asked: bytes,
+                requested: bytes,
                 limit,
             });
         }
@@ -100,21 +100,21 @@ impl Quota {
         if let Some(limit) = self.vcpus.filter(|limit| after.vcpus > *limit) {
             return Err(OverQuota::Vcpus {
                 used: used.vcpus,
-                asked: vm.vcpus,
+                requested: vm.vcpus,
                 limit,
             });
         }
         if let Some(limit) = self.memory_bytes.filter(|limit| after.memory_bytes > *limit) {
             return Err(OverQuota::Memory {
                 used: used.memory_bytes,
-                asked: vm.memory_bytes,
+                requested: vm.memory_bytes,
                 limit,
             });
         }
         if let Some(limit) = self.disk_bytes.filter(|limit| after.disk_bytes > *limit) {
             return Err(OverQuota::Disk {
                 used: used.disk_bytes,
-                asked: vm.disk_bytes,
+                requested: vm.disk_bytes,
                 limit,
             });
         }
@@ -184,40 +184,40 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_refuses_and_says_what_is_used() {
+    fn each_limit_is_enforced_and_reports_the_usage() {
         let used = Usage::default().with(vm(2, 4, 10)).with(vm(2, 4, 10));
         let check = |quota: Quota, expected: &expect_test::Expect| {
             let text = match quota.admit(used, vm(1, 1, 1)) {
                 Ok(after) => format!("ok: {} VMs", after.vms),
-                Err(over) => over.to_string(),
+                Err(error) => error.to_string(),
             };
             expected.assert_eq(&text);
         };
         use expect_test::expect;
         check(Quota::default(), &expect!["ok: 3 VMs"]);
-        let none = Quota::default();
+        let unlimited = Quota::default();
         check(
-            Quota { vms: Some(2), ..none },
+            Quota { vms: Some(2), ..unlimited },
             &expect!["the project has 2 VMs, and its quota is 2"],
         );
         check(
             Quota {
                 vcpus: Some(4),
-                ..none
+                ..unlimited
             },
             &expect!["the project uses 4 virtual CPUs, its quota is 4, and 1 more were requested"],
         );
         check(
             Quota {
                 memory_bytes: Some(8 << 30),
-                ..none
+                ..unlimited
             },
             &expect!["the project uses 8 GiB of memory, its quota is 8 GiB, and 1 GiB more were requested"],
         );
         check(
             Quota {
                 disk_bytes: Some(20 << 30),
-                ..none
+                ..unlimited
             },
             &expect!["the project uses 20 GiB of disk, its quota is 20 GiB, and 1 GiB more were requested"],
         );
@@ -227,7 +227,7 @@ mod tests {
                 vcpus: Some(5),
                 memory_bytes: Some(9 << 30),
                 disk_bytes: Some(21 << 30),
-                ..none
+                ..unlimited
             },
             &expect!["ok: 3 VMs"],
         );

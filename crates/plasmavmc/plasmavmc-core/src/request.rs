@@ -166,14 +166,14 @@ pub enum InvalidRequest {
     /// The name is not a valid DNS label.
     Name(#[from] NameError),
     /// The number of vCPUs is zero or above the limit.
-    Vcpus { asked: u32, max: u32 },
+    Vcpus { requested: u32, max: u32 },
     /// The memory size is out of range. The fields are in bytes.
-    Memory { asked: u64, min: u64, max: u64 },
+    Memory { requested: u64, min: u64, max: u64 },
     /// The memory size is not a whole number of MiB.
     MemoryGranularity(u64),
     /// The disk is smaller than the image or above the limit. The fields are in bytes.
     Disk {
-        asked: u64,
+        requested: u64,
         /// The size of the image's disk.
         image: u64,
         max: u64,
@@ -182,7 +182,7 @@ pub enum InvalidRequest {
     SshKey {
         /// The position of the entry, starting at 1.
         number: usize,
-        why: Explanation,
+        reason: Explanation,
     },
     /// There are too many SSH keys.
     SshKeys { count: usize, max: usize },
@@ -193,7 +193,7 @@ pub enum InvalidRequest {
     /// The hypervisor name is malformed.
     Hypervisor(String),
     /// An architecture or feature name is malformed.
-    Word(String),
+    ArchitectureOrFeature(String),
     /// There are too many features or groups.
     TooMany {
         count: usize,
@@ -207,27 +207,27 @@ impl Explain for InvalidRequest {
     fn explain(&self) -> Explanation {
         match self {
             Self::Name(error) => error.explain(),
-            Self::Vcpus { asked, max } => {
+            Self::Vcpus { requested: asked, max } => {
                 Explanation::new(format!("invalid number of virtual CPUs: {asked}"))
                     .hint(format!("use 1 to {max}"))
             }
-            Self::Memory { asked, min, max } => Explanation::new(format!(
+            Self::Memory { requested: asked, min, max } => Explanation::new(format!(
                 "invalid memory size {}",
-                size_text(*asked)
+                format_size(*asked)
             ))
-            .hint(format!("use {} to {}", size_text(*min), size_text(*max))),
+            .hint(format!("use {} to {}", format_size(*min), format_size(*max))),
             Self::MemoryGranularity(value) => {
                 Explanation::new(format!("{value} bytes of memory is not a whole number of MiB"))
                     .hint("round to a multiple of 1048576")
             }
-            Self::Disk { asked, image, max } => {
-                Explanation::new(format!("invalid disk size {}", size_text(*asked))).hint(format!(
+            Self::Disk { requested: asked, image, max } => {
+                Explanation::new(format!("invalid disk size {}", format_size(*asked))).hint(format!(
                     "the image needs {} and the maximum is {}",
-                    size_text(*image),
-                    size_text(*max)
+                    format_size(*image),
+                    format_size(*max)
                 ))
             }
-            Self::SshKey { number, why } => why
+            Self::SshKey { number, reason: why } => why
                 .clone()
                 .prefixed(&format!("SSH key number {number} is invalid:")),
             Self::SshKeys { count, max } => {
@@ -238,7 +238,7 @@ impl Explain for InvalidRequest {
                 .hint("use `routed` or `user`, or omit it"),
             Self::Hypervisor(value) => Explanation::new(format!("invalid hypervisor name `{value}`"))
                 .hint("use one that `hearth node show` lists, or omit it"),
-            Self::Word(value) => Explanation::new(format!("invalid architecture or feature `{value}`"))
+            Self::ArchitectureOrFeature(value) => Explanation::new(format!("invalid architecture or feature `{value}`"))
                 .hint("use 1 to 63 characters from a-z, 0-9, -, _ and ."),
             Self::TooMany { count, what, max } => {
                 Explanation::new(format!("{count} {what} exceed the limit of {max}"))
@@ -248,7 +248,7 @@ impl Explain for InvalidRequest {
 }
 
 /// Formats a size in the largest unit in which it is a whole number.
-pub(crate) fn size_text(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     let units = [("TiB", 1024 * GIB), ("GiB", GIB), ("MiB", MIB), ("KiB", 1024)];
     units
         .iter()
@@ -264,13 +264,13 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
     let name: Name = raw.name.parse()?;
     if !(1..=limits.max_vcpus).contains(&raw.vcpus) {
         return Err(InvalidRequest::Vcpus {
-            asked: raw.vcpus,
+            requested: raw.vcpus,
             max: limits.max_vcpus,
         });
     }
     if !(limits.min_memory_bytes..=limits.max_memory_bytes).contains(&raw.memory_bytes) {
         return Err(InvalidRequest::Memory {
-            asked: raw.memory_bytes,
+            requested: raw.memory_bytes,
             min: limits.min_memory_bytes,
             max: limits.max_memory_bytes,
         });
@@ -285,7 +285,7 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
     };
     if disk_bytes < raw.image_disk_bytes || disk_bytes > limits.max_disk_bytes {
         return Err(InvalidRequest::Disk {
-            asked: disk_bytes,
+            requested: disk_bytes,
             image: raw.image_disk_bytes,
             max: limits.max_disk_bytes,
         });
@@ -295,9 +295,9 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
     let network_mode = raw.network_mode.as_deref().map(str::parse).transpose()?;
     let hypervisor = match raw.hypervisor.as_str() {
         "" => Hypervisor::KVM,
-        given => given.parse()?,
+        hypervisor_name => hypervisor_name.parse()?,
     };
-    let groups = check_groups(raw, limits)?;
+    let groups = check_placement_constraints(raw, limits)?;
     let resources = Resources {
         vcpus: raw.vcpus,
         memory_bytes: raw.memory_bytes,
@@ -323,7 +323,7 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
 }
 
 /// Validates the architecture, features and groups, and returns the parsed group names.
-fn check_groups(raw: &RawRequest, limits: &Limits) -> Result<BTreeSet<Name>, InvalidRequest> {
+fn check_placement_constraints(raw: &RawRequest, limits: &Limits) -> Result<BTreeSet<Name>, InvalidRequest> {
     let too_many = |count, what, max| InvalidRequest::TooMany { count, what, max };
     if raw.features.len() > limits.max_features {
         return Err(too_many(raw.features.len(), "features", limits.max_features));
@@ -332,12 +332,12 @@ fn check_groups(raw: &RawRequest, limits: &Limits) -> Result<BTreeSet<Name>, Inv
         return Err(too_many(raw.groups.len(), "groups", limits.max_groups));
     }
     for word in raw.architecture.iter().chain(&raw.features) {
-        let fits = (1..=63).contains(&word.len())
+        let is_valid = (1..=63).contains(&word.len())
             && word
                 .bytes()
                 .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.'));
-        if !fits {
-            return Err(InvalidRequest::Word(word.clone()));
+        if !is_valid {
+            return Err(InvalidRequest::ArchitectureOrFeature(word.clone()));
         }
     }
     Ok(raw
@@ -352,26 +352,26 @@ fn check_groups(raw: &RawRequest, limits: &Limits) -> Result<BTreeSet<Name>, Inv
 /// An entry may have several lines. It may also be only a comment, because older CLIs send each line of a
 /// file as a separate entry.
 fn check_ssh_keys(entries: &[String], limits: &Limits) -> Result<Vec<String>, InvalidRequest> {
-    let bad = |number, why: &str| InvalidRequest::SshKey {
+    let invalid_key = |number, message: &str| InvalidRequest::SshKey {
         number,
-        why: Explanation::new(why).hint("give the content of a .pub file"),
+        reason: Explanation::new(message).hint("give the content of a .pub file"),
     };
     let mut lines = Vec::new();
     for (number, entry) in (1..).zip(entries) {
         if entry.len() > limits.max_ssh_key_bytes {
-            return Err(bad(number, "it is too long"));
+            return Err(invalid_key(number, "it is too long"));
         }
         if entry.trim().is_empty() {
-            return Err(bad(number, "it is empty"));
+            return Err(invalid_key(number, "it is empty"));
         }
         let keys = parse_ssh_keys(entry).map_err(|error| InvalidRequest::SshKey {
             number,
-            why: error.explain(),
+            reason: error.explain(),
         })?;
         lines.extend(keys.into_iter().map(|key| key.line));
     }
     if lines.is_empty() && !entries.is_empty() {
-        return Err(bad(1, "it has comments and no key"));
+        return Err(invalid_key(1, "it has comments and no key"));
     }
     if lines.len() > limits.max_ssh_keys {
         return Err(InvalidRequest::SshKeys {
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_says_what_and_what_to_do() {
+    fn each_error_states_the_problem_and_a_remedy() {
         use expect_test::expect;
         check(
             |_| {},

@@ -14,14 +14,14 @@ impl Resources {
 impl Quota {
     /// Returns the usage after a VM is resized, or the first limit that the growth would exceed.
     pub fn admit_resize(&self, used: Usage, from: Resources, to: Resources) -> Result<Usage, OverQuota> {
-        let more = to.saturating_sub(from);
-        let relevant = Self {
-            vcpus: self.vcpus.filter(|_| more.vcpus > 0),
-            memory_bytes: self.memory_bytes.filter(|_| more.memory_bytes > 0),
-            disk_bytes: self.disk_bytes.filter(|_| more.disk_bytes > 0),
+        let growth = to.saturating_sub(from);
+        let growth_quota = Self {
+            vcpus: self.vcpus.filter(|_| growth.vcpus > 0),
+            memory_bytes: self.memory_bytes.filter(|_| growth.memory_bytes > 0),
+            disk_bytes: self.disk_bytes.filter(|_| growth.disk_bytes > 0),
             ..Self::default()
         };
-        relevant.admit(used, more)?;
+        growth_quota.admit(used, growth)?;
         Ok(used.resized(from, to))
     }
 }
@@ -45,31 +45,31 @@ impl Policy {
         after: &Alloc,
     ) -> Option<&'static str> {
         let cells_before = before.in_cells();
-        let in_cells = after.in_cells().into_iter().filter_map(|(number, claimed)| {
-            let room = self.cell_room(*cells.get(usize::from(number))?);
-            lacking(
+        let cell_shortages = after.in_cells().into_iter().filter_map(|(number, claimed)| {
+            let limit = self.cell_allocatable(*cells.get(usize::from(number))?);
+            exceeded_resource(
                 cells_before.get(&number).copied().unwrap_or_default(),
                 claimed,
-                room,
+                limit,
             )
         });
-        lacking(before.total(), after.total(), self.room(capacity))
+        exceeded_resource(before.total(), after.total(), self.allocatable(capacity))
             .into_iter()
-            .chain(in_cells)
+            .chain(cell_shortages)
             .next()
     }
 }
 
 /// Returns the name of the first resource that both grows and ends up above `limit`.
-fn lacking(before: Resources, after: Resources, room: Resources) -> Option<&'static str> {
-    let over = after.saturating_sub(room.each_max(before));
+fn exceeded_resource(before: Resources, after: Resources, limit: Resources) -> Option<&'static str> {
+    let excess = after.saturating_sub(limit.each_max(before));
     [
-        (over.vcpus > 0, "CPUs"),
-        (over.memory_bytes > 0, "memory"),
-        (over.disk_bytes > 0, "disk space"),
+        (excess.vcpus > 0, "CPUs"),
+        (excess.memory_bytes > 0, "memory"),
+        (excess.disk_bytes > 0, "disk space"),
     ]
     .into_iter()
-    .find_map(|(lacks, what)| lacks.then_some(what))
+    .find_map(|(is_exceeded, name)| is_exceeded.then_some(name))
 }
 
 #[cfg(test)]
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn only_growth_is_held_to_the_quota() {
+    fn only_growth_is_checked_against_the_quota() {
         let quota = Quota {
             vms: Some(1),
             vcpus: Some(2),
@@ -97,16 +97,16 @@ mod tests {
         assert_eq!(after, Ok(Usage::default().with(size(6, 100))));
         let over = quota.admit_resize(used, size(8, 50), size(6, 101));
         assert!(
-            matches!(over, Err(OverQuota::Memory { asked: 51, .. })),
+            matches!(over, Err(OverQuota::Memory { requested: 51, .. })),
             "{over:?}"
         );
     }
 
     #[test]
-    fn an_overfull_node_lacks_only_what_grows() {
-        let room = size(4, 100);
-        assert_eq!(lacking(size(8, 50), size(8, 100), room), None);
-        assert_eq!(lacking(size(8, 50), size(9, 50), room), Some("CPUs"));
-        assert_eq!(lacking(size(8, 50), size(2, 101), room), Some("memory"));
+    fn an_overcommitted_node_rejects_only_growing_resources() {
+        let limit = size(4, 100);
+        assert_eq!(exceeded_resource(size(8, 50), size(8, 100), limit), None);
+        assert_eq!(exceeded_resource(size(8, 50), size(9, 50), limit), Some("CPUs"));
+        assert_eq!(exceeded_resource(size(8, 50), size(2, 101), limit), Some("memory"));
     }
 }

@@ -120,9 +120,9 @@ pub fn parse_ssh_keys(text: &str) -> Result<Vec<AuthorizedKey>, SshKeyError> {
         }
         let mut following = lines.by_ref().map(|(_, line)| line);
         let key = if line == RFC4716_BEGIN {
-            rfc4716(&mut following)
+            parse_rfc4716_block(&mut following)
         } else {
-            openssh(line).map_err(|problem| match problem {
+            parse_openssh_line(line).map_err(|problem| match problem {
                 KeyProblem::Damaged if is_wrapped(line, &mut following) => KeyProblem::Wrapped,
                 other => other,
             })
@@ -136,25 +136,25 @@ pub fn parse_ssh_keys(text: &str) -> Result<Vec<AuthorizedKey>, SshKeyError> {
 }
 
 /// Parses a line of the form `[options] type key [comment]`.
-fn openssh(line: &str) -> Result<AuthorizedKey, KeyProblem> {
+fn parse_openssh_line(line: &str) -> Result<AuthorizedKey, KeyProblem> {
     if line.starts_with("PuTTY-User-Key-File") {
         return Err(KeyProblem::Private);
     }
     let (options, rest) = match line.split_whitespace().next() {
         Some(first) if is_key_type(first) => ("", line),
-        _ => line.split_at(unquoted(line, char::is_whitespace).next().unwrap_or(line.len())),
+        _ => line.split_at(unquoted_separators(line, char::is_whitespace).next().unwrap_or(line.len())),
     };
     let mut words = rest.split_whitespace();
-    let Some(named) = words.next().filter(|word| is_key_type(word)) else {
+    let Some(declared_type) = words.next().filter(|word| is_key_type(word)) else {
         return Err(diagnose(line));
     };
     let encoded = words.next().ok_or(KeyProblem::Damaged)?;
     let (kind, warning) = decode(encoded)?;
     // RSA keys may be named by their signature algorithms.
-    if named != kind && !(named.starts_with("rsa-sha2-") && kind.starts_with("ssh-rsa")) {
+    if declared_type != kind && !(declared_type.starts_with("rsa-sha2-") && kind.starts_with("ssh-rsa")) {
         return Err(KeyProblem::WrongType(kind));
     }
-    if !options.is_empty() && !are_options(options) {
+    if !options.is_empty() && !are_valid_options(options) {
         return Err(KeyProblem::Options);
     }
     // OpenSSH would treat a second key as part of the comment.
@@ -177,7 +177,7 @@ fn assemble<'a>(
 }
 
 /// Parses the lines that follow the BEGIN marker (RFC 4716 section 3).
-fn rfc4716<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Result<AuthorizedKey, KeyProblem> {
+fn parse_rfc4716_block<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Result<AuthorizedKey, KeyProblem> {
     let mut encoded = String::new();
     let mut comment = String::new();
     loop {
@@ -254,20 +254,20 @@ fn rsa_bits(key: &RsaPublicKey) -> u32 {
 }
 
 /// Returns the positions of the separators that are outside double quotes.
-fn unquoted(text: &str, is_separator: fn(char) -> bool) -> impl Iterator<Item = usize> {
+fn unquoted_separators(text: &str, is_separator: fn(char) -> bool) -> impl Iterator<Item = usize> {
     let mut quoted = false;
     let mut previous = ' ';
-    text.char_indices().filter_map(move |(at, c)| {
+    text.char_indices().filter_map(move |(index, c)| {
         quoted ^= c == '"' && previous != '\\';
         previous = c;
-        (!quoted && is_separator(c)).then_some(at)
+        (!quoted && is_separator(c)).then_some(index)
     })
 }
 
 /// Returns whether `list` contains only options that sshd knows. sshd skips a key that has an unknown option.
-fn are_options(list: &str) -> bool {
+fn are_valid_options(list: &str) -> bool {
     let mut start = 0;
-    unquoted(list, |c| c == ',').chain([list.len()]).all(|end| {
+    unquoted_separators(list, |c| c == ',').chain([list.len()]).all(|end| {
         let option = list.get(start..end).unwrap_or_default().to_ascii_lowercase();
         start = end + 1;
         match option.split_once('=') {

@@ -111,8 +111,8 @@ impl Volume {
             copy_epoch: None,
             moving: None,
             holder,
-            made: true,
-            trouble: None,
+            provisioned: true,
+            last_error: None,
             ..self.clone()
         };
         (after, discard_epoch)
@@ -141,9 +141,9 @@ pub struct Convergence {
 }
 
 impl Convergence {
-    /// Records a sample taken `now_ms` after the start of the copy. Returns an error if the copy should be
+    /// Records a sample taken `received_at_ms` after the start of the copy. Returns an error if the copy should be
     /// aborted.
-    pub fn observe(&mut self, now_ms: u64, sent_bytes: u64, left_bytes: u64) -> Result<(), NoProgress> {
+    pub fn observe(&mut self, now_ms: u64, sent_bytes: u64, remaining_bytes: u64) -> Result<(), NoProgress> {
         if sent_bytes != self.sent.0 {
             self.sent = (sent_bytes, now_ms);
         } else if now_ms - self.sent.1 > STALL_MS {
@@ -151,12 +151,12 @@ impl Convergence {
         }
         // QEMU does not know the total size at the very start, so the first period has no baseline and cannot
         // fail.
-        let (before, since_ms) = self.period.unwrap_or((u64::MAX, 0));
+        let (baseline_bytes, since_ms) = self.period.unwrap_or((u64::MAX, 0));
         if now_ms - since_ms >= DIVERGENCE_MS {
-            if left_bytes >= before {
+            if remaining_bytes >= baseline_bytes {
                 return Err(NoProgress::Diverging);
             }
-            self.period = Some((left_bytes, now_ms));
+            self.period = Some((remaining_bytes, now_ms));
         }
         Ok(())
     }
@@ -169,10 +169,10 @@ mod tests {
     #[test]
     fn a_copy_may_take_days_while_it_makes_progress() {
         let run = |sample: fn(u64) -> (u64, u64)| {
-            let mut watch = Convergence::default();
+            let mut convergence = Convergence::default();
             (0..5000).find_map(|minute| {
                 let (sent, left) = sample(minute);
-                Some((minute, watch.observe(minute * 60_000, sent, left).err()?))
+                Some((minute, convergence.observe(minute * 60_000, sent, left).err()?))
             })
         };
         assert_eq!(
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn no_discard_order_reaches_a_later_copy() {
+    fn every_later_copy_has_a_higher_epoch_than_a_discard() {
         let mut volume = Volume::new(StorageClass::Local, "a", 1 << 20);
         let aborted = volume.reserve_copy();
         let retried = volume.reserve_copy();

@@ -222,14 +222,14 @@ fn has_key(yaml: &str, key: &str) -> bool {
 /// Converts stored user data to the bytes that the guest receives.
 #[must_use]
 pub fn for_guest(stored: &str) -> Vec<u8> {
-    let unwrap = || {
+    let extract_gzip = || {
         let body = stored.strip_prefix(ENVELOPE)?;
         let packed = STANDARD.decode(body.replace('\n', "")).ok()?;
         // Accept only the exact layout that `from_bytes` writes, so that the limit also bounds the stored
         // size.
         (body.matches('\n').count() == packed.len().div_ceil(BYTES_PER_LINE)).then_some(packed)
     };
-    unwrap().unwrap_or_else(|| stored.into())
+    extract_gzip().unwrap_or_else(|| stored.into())
 }
 
 fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
@@ -328,7 +328,7 @@ mod tests {
     const MAX: usize = 32 << 10;
     const CONFIG: &str = "#cloud-config\nwrite_files:\n- path: /etc/mark\n  content: \"grüß\"\n";
 
-    fn delivered(bytes: &[u8]) -> Vec<u8> {
+    fn guest_bytes(bytes: &[u8]) -> Vec<u8> {
         let stored = UserData::from_bytes(bytes, MAX).unwrap().into_stored();
         // The command line sends the stored form, and the server reads it again.
         assert_eq!(UserData::from_text(&stored, MAX).unwrap().into_stored(), stored);
@@ -340,17 +340,17 @@ mod tests {
     }
 
     #[test]
-    fn every_saved_form_reaches_the_guest_as_the_clean_one() {
+    fn all_encodings_reach_the_guest_normalised() {
         for clean in [CONFIG, "#!/bin/sh\necho ran\n"] {
             let windows = format!("{BOM}{}", clean.replace('\n', "\r\n"));
             let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
             for form in [clean.as_bytes(), windows.as_bytes(), &utf16] {
-                assert_eq!(delivered(form), clean.as_bytes());
-                assert_eq!(delivered(&gzip(form).unwrap()), clean.as_bytes());
+                assert_eq!(guest_bytes(form), clean.as_bytes());
+                assert_eq!(guest_bytes(&gzip(form).unwrap()), clean.as_bytes());
             }
         }
         let powershell = b"#ps1\r\nWrite-Host hi\r\n";
-        assert_eq!(delivered(powershell), powershell);
+        assert_eq!(guest_bytes(powershell), powershell);
     }
 
     #[test]
@@ -364,9 +364,9 @@ mod tests {
             })
         );
         let packed = gzip(long.as_bytes()).unwrap();
-        assert_eq!(delivered(&packed), packed);
-        let marked = gzip(format!("{BOM}{long}").as_bytes()).unwrap();
-        assert_eq!(delivered(&marked), packed);
+        assert_eq!(guest_bytes(&packed), packed);
+        let packed_with_bom = gzip(format!("{BOM}{long}").as_bytes()).unwrap();
+        assert_eq!(guest_bytes(&packed_with_bom), packed);
         assert_eq!(
             UserData::from_bytes(&packed, 100),
             Err(UserDataError::TooLongCompressed {
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cloud_init_reads_gets_no_warning() {
+    fn valid_user_data_gets_no_warning() {
         for text in [
             CONFIG,
             "#cloud-config",
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cloud_init_would_ignore_gets_a_warning() {
+    fn unusable_user_data_gets_a_warning() {
         for (text, expected) in [
             ("", "empty"),
             ("write_files: []\n", "first line"),
@@ -467,7 +467,7 @@ mod tests {
         }
         let packed = UserData::from_bytes(&gzip(talos.as_bytes()).unwrap(), 1000);
         assert!(matches!(packed, Err(UserDataError::TooLongPlain { .. })));
-        for (text, why) in [
+        for (text, expected) in [
             (r#"{"ignition": {,}}"#, "invalid JSON"),
             ("variant: fcos\nversion: 1.5.0\n", "Butane"),
         ] {
@@ -476,7 +476,7 @@ mod tests {
                     .unwrap()
                     .warning()
                     .unwrap()
-                    .contains(why)
+                    .contains(expected)
             );
         }
     }

@@ -19,7 +19,7 @@ use hearth_types::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::explain::{Explain, Explanation};
-use crate::request::size_text;
+use crate::request::format_size;
 
 /// Maximum number of volumes attached to one VM.
 pub const MAX_VOLUMES_OF_VM: usize = 8;
@@ -27,7 +27,7 @@ pub const MIN_VOLUME_BYTES: u64 = 1 << 20;
 /// The maximum size of a volume, 2 TiB.
 pub const MAX_VOLUME_BYTES: u64 = 2 << 40;
 /// Volume sizes are multiples of this.
-const GRAIN_BYTES: u64 = 1 << 20;
+const SIZE_GRANULARITY_BYTES: u64 = 1 << 20;
 
 /// Where a volume is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -60,14 +60,14 @@ impl StorageClass {
 }
 
 impl FromStr for StorageClass {
-    type Err = VolumeRefused;
+    type Err = VolumeRequestError;
 
-    fn from_str(text: &str) -> Result<Self, VolumeRefused> {
+    fn from_str(text: &str) -> Result<Self, VolumeRequestError> {
         match text {
             "local" => Ok(Self::Local),
             "shared" => Ok(Self::Shared),
             "rbd" => Ok(Self::Rbd),
-            other => Err(VolumeRefused::Class(other.to_owned())),
+            other => Err(VolumeRequestError::Class(other.to_owned())),
         }
     }
 }
@@ -117,11 +117,14 @@ pub struct Volume {
     /// Deletion was requested.
     pub deleting: bool,
     /// The file has been created.
-    pub made: bool,
+    #[serde(rename = "made")]
+pub provisioned: bool,
     /// The size of the file as last reported by a node.
-    pub seen_bytes: u64,
+    #[serde(rename = "seen_bytes")]
+pub observed_bytes: u64,
     /// The last error reported by the node.
-    pub trouble: Option<String>,
+    #[serde(rename = "trouble")]
+pub last_error: Option<String>,
     /// The volume is a snapshot and is read-only.
     #[serde(default)]
     pub frozen: bool,
@@ -150,7 +153,7 @@ pub struct TrashSource {
 /// Why a request on a volume is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
-pub enum VolumeRefused {
+pub enum VolumeRequestError {
     /// The storage class is unknown.
     Class(String),
     /// The size is out of range or not a whole number of MiB.
@@ -164,18 +167,18 @@ pub enum VolumeRefused {
     /// The volume is already attached to the requested VM.
     Attached,
     /// The volume is being detached.
-    Leaving,
+    Detaching,
     /// The volume is not attached to a VM.
     NotAttached,
     /// The volume is local to a node other than the VM's.
-    Elsewhere {
+    WrongNode {
         /// The volume's node.
         volume: String,
         /// The VM's node.
         vm: String,
     },
     /// A local volume would pin a highly available VM to one node.
-    HoldsTheVm,
+    PinsHaVm,
     /// The volume is a read-only snapshot.
     Frozen,
     /// The volume is the VM's boot volume.
@@ -184,7 +187,7 @@ pub enum VolumeRefused {
     TooMany,
 }
 
-impl Explain for VolumeRefused {
+impl Explain for VolumeRequestError {
     fn explain(&self) -> Explanation {
         match self {
             Self::Class(value) => Explanation::new(format!("invalid storage class `{value}`"))
@@ -192,22 +195,22 @@ impl Explain for VolumeRefused {
             Self::Size(value) => Explanation::new(format!("invalid volume size of {value} bytes"))
                 .hint("use whole MiB from 1 MiB to 2 TiB"),
             Self::Shrinks(value) => {
-                Explanation::new(format!("the volume has {} and cannot shrink", size_text(*value)))
+                Explanation::new(format!("the volume has {} and cannot shrink", format_size(*value)))
                     .hint("create a smaller one and copy the data")
             }
             Self::Deleting => Explanation::new("the volume is being deleted").hint("create another one"),
             Self::InUse(value) => Explanation::new(format!("the volume is already attached to VM {value}"))
                 .hint("detach it first"),
             Self::Attached => Explanation::new("the volume is already attached to this VM"),
-            Self::Leaving => {
+            Self::Detaching => {
                 Explanation::new("the volume is being detached").hint("try again when that has finished")
             }
             Self::NotAttached => Explanation::new("the volume is not attached to a VM"),
-            Self::Elsewhere { volume, vm } => Explanation::new(format!(
+            Self::WrongNode { volume, vm } => Explanation::new(format!(
                 "the volume is local to node `{volume}` but the VM is on `{vm}`"
             ))
             .hint("move it with `hearth volume move`, or use a volume of class `shared`"),
-            Self::HoldsTheVm => {
+            Self::PinsHaVm => {
                 Explanation::new("a highly available VM cannot use a local volume unless it is replicated")
                     .hint("run `hearth vm replication set` first, or use a volume of class `shared`")
             }
@@ -224,69 +227,69 @@ impl Explain for VolumeRefused {
 }
 
 /// Checks that `bytes` is a whole number of MiB within the size limits.
-pub const fn check_volume_size(bytes: u64) -> Result<(), VolumeRefused> {
-    if bytes < MIN_VOLUME_BYTES || bytes > MAX_VOLUME_BYTES || !bytes.is_multiple_of(GRAIN_BYTES) {
-        return Err(VolumeRefused::Size(bytes));
+pub const fn check_volume_size(bytes: u64) -> Result<(), VolumeRequestError> {
+    if bytes < MIN_VOLUME_BYTES || bytes > MAX_VOLUME_BYTES || !bytes.is_multiple_of(SIZE_GRANULARITY_BYTES) {
+        return Err(VolumeRequestError::Size(bytes));
     }
     Ok(())
 }
 
 /// A report from the node that is reconciling a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeeperReport {
+pub struct ReconcilerReport {
     /// The epoch in which the node became the holder.
     pub epoch: u64,
     /// The version of the desired state that the report refers to.
     pub generation: u64,
-    pub outcome: KeeperOutcome,
+    pub outcome: ReconcilerOutcome,
 }
 
 /// The result of a node's attempt to reconcile a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KeeperOutcome {
+pub enum ReconcilerOutcome {
     /// The file exists and has this size in bytes.
     Ready(u64),
     /// The attempt failed with this error. The node will retry.
-    Trouble(String),
+    Failed(String),
     /// The file does not exist.
     Gone,
 }
 
 /// What a node's report about a VM says about one of the VM's volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VmSight {
+pub struct AttachmentObservation {
     /// The VM, in its current epoch.
     pub vm: VmId,
     /// The report reflects the change that attached or detached the volume, or a later change.
     pub up_to_date: bool,
     /// The report lists every volume that the VM has open, so a missing volume is known to be closed.
-    pub known: bool,
+    pub is_complete: bool,
     /// The VM is not running.
-    pub at_rest: bool,
+    pub vm_stopped: bool,
     /// The report's entry for this volume, if it has one.
-    pub listed: Option<Listed>,
+    pub entry: Option<ReportedAttachment>,
 }
 
 /// A volume's entry in a node's report about a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ReportedAttachment {
     /// The volume's epoch.
     pub epoch: u64,
     /// The volume is plugged into the guest.
     pub plugged: bool,
     /// The guest did not release the volume, and the node has stopped asking it to.
-    pub kept: bool,
+    pub detach_refused: bool,
     /// The size of the volume, or 0 if it is unknown.
     pub size_bytes: u64,
     /// The node's error for this volume.
-    pub trouble: Option<String>,
+    pub error: Option<String>,
 }
 
 /// The effect of a report on a volume's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "a return value that is never stored")]
-pub enum Outcome {
-    Same,
+pub enum VolumeTransition {
+    Unchanged,
     /// The record must be replaced with this value.
     Changed(Volume),
     /// The file has been deleted, so the record must be deleted too.
@@ -296,10 +299,10 @@ pub enum Outcome {
 impl Volume {
     /// Returns a new volume whose file the node `reconciler` has to create.
     #[must_use]
-    pub fn new(class: StorageClass, keeper: &str, size_bytes: u64) -> Self {
+    pub fn new(class: StorageClass, reconciler: &str, size_bytes: u64) -> Self {
         Self {
             class,
-            node: (class == StorageClass::Local).then(|| keeper.to_owned()),
+            node: (class == StorageClass::Local).then(|| reconciler.to_owned()),
             size_bytes,
             pool: None,
             copy_epoch: None,
@@ -307,12 +310,12 @@ impl Volume {
             epoch: 1,
             generation: 1,
             holder: Holder::Keeper {
-                node: keeper.to_owned(),
+                node: reconciler.to_owned(),
             },
             deleting: false,
-            made: false,
-            seen_bytes: 0,
-            trouble: None,
+            provisioned: false,
+            observed_bytes: 0,
+            last_error: None,
             frozen: false,
             protected: false,
             serial: None,
@@ -332,7 +335,7 @@ impl Volume {
 
     /// Returns a new shared volume that is attached to a VM from the start. The VM's node creates the file.
     #[must_use]
-    pub fn born_with(vm: VmId, node: &str, size_bytes: u64) -> Self {
+    pub fn new_attached(vm: VmId, node: &str, size_bytes: u64) -> Self {
         let holder = Holder::Vm {
             vm,
             node: node.to_owned(),
@@ -356,7 +359,7 @@ impl Volume {
 
     /// Returns the node that is reconciling the volume.
     #[must_use]
-    pub fn keeper(&self) -> Option<&str> {
+    pub fn reconciler(&self) -> Option<&str> {
         match &self.holder {
             Holder::Keeper { node } => Some(node),
             Holder::Nobody | Holder::Vm { .. } => None,
@@ -365,13 +368,13 @@ impl Volume {
 
     /// Returns whether the file has to be created, resized or deleted, and the volume has no holder to do it.
     #[must_use]
-    pub fn needs_keeper(&self) -> bool {
-        let done = self.made && self.seen_bytes >= self.size_bytes && !self.deleting;
+    pub fn needs_reconciler(&self) -> bool {
+        let done = self.provisioned && self.observed_bytes >= self.size_bytes && !self.deleting;
         self.holder == Holder::Nobody && !done && self.moving.is_none()
     }
 
     /// Returns the volume with a new holder in a higher epoch, which fences the previous holder.
-    fn held(&self, holder: Holder) -> Self {
+    fn with_new_holder(&self, holder: Holder) -> Self {
         let next = Self {
             holder,
             epoch: self.epoch + 1,
@@ -382,10 +385,10 @@ impl Volume {
     }
 
     /// Marks a change to the desired state by raising the generation and clearing the last error.
-    fn wanted(self) -> Self {
+    fn next_generation(self) -> Self {
         Self {
             generation: self.generation + 1,
-            trouble: None,
+            last_error: None,
             ..self
         }
     }
@@ -395,9 +398,9 @@ impl Volume {
     /// # Panics
     /// Panics if the volume is attached to a VM.
     #[must_use]
-    pub fn keep(&self, node: &str) -> Self {
+    pub fn assign_reconciler(&self, node: &str) -> Self {
         assert!(self.vm().is_none(), "a volume is taken from a VM that has it");
-        self.held(Holder::Keeper {
+        self.with_new_holder(Holder::Keeper {
             node: node.to_owned(),
         })
     }
@@ -405,30 +408,30 @@ impl Volume {
     /// Records that an upload has replaced the contents. A pending restore from the trash is dropped, because
     /// it would overwrite the upload.
     #[must_use]
-    pub fn refilled(self) -> Self {
+    pub fn after_upload(self) -> Self {
         Self {
             restore: None,
-            ..self.wanted()
+            ..self.next_generation()
         }
     }
 
     /// Attaches the volume to `vm`, which is placed on `node`.
-    pub fn attach(&self, vm: VmId, node: &str) -> Result<Self, VolumeRefused> {
+    pub fn attach(&self, vm: VmId, node: &str) -> Result<Self, VolumeRequestError> {
         if self.deleting {
-            return Err(VolumeRefused::Deleting);
+            return Err(VolumeRequestError::Deleting);
         }
         if self.frozen {
-            return Err(VolumeRefused::Frozen);
+            return Err(VolumeRequestError::Frozen);
         }
         match &self.holder {
-            Holder::Vm { vm: holder, .. } if *holder != vm => return Err(VolumeRefused::InUse(*holder)),
-            Holder::Vm { leaving: true, .. } => return Err(VolumeRefused::Leaving),
-            Holder::Vm { .. } => return Err(VolumeRefused::Attached),
+            Holder::Vm { vm: holder, .. } if *holder != vm => return Err(VolumeRequestError::InUse(*holder)),
+            Holder::Vm { leaving: true, .. } => return Err(VolumeRequestError::Detaching),
+            Holder::Vm { .. } => return Err(VolumeRequestError::Attached),
             Holder::Nobody | Holder::Keeper { .. } => {}
         }
-        if let Some(own) = self.node.as_deref().filter(|own| *own != node) {
-            return Err(VolumeRefused::Elsewhere {
-                volume: own.to_owned(),
+        if let Some(volume_node) = self.node.as_deref().filter(|volume_node| *volume_node != node) {
+            return Err(VolumeRequestError::WrongNode {
+                volume: volume_node.to_owned(),
                 vm: node.to_owned(),
             });
         }
@@ -438,25 +441,25 @@ impl Volume {
             leaving: false,
             plugged: false,
         };
-        Ok(self.held(holder).wanted())
+        Ok(self.with_new_holder(holder).next_generation())
     }
 
     /// Requests that the volume be detached. This is idempotent. The VM remains the holder until its node
     /// confirms the detach.
-    pub fn detach(&self) -> Result<Self, VolumeRefused> {
+    pub fn detach(&self) -> Result<Self, VolumeRequestError> {
         match &self.holder {
             Holder::Vm { leaving: true, .. } => Ok(self.clone()),
-            Holder::Vm { vm, node, .. } => Ok(self.with_vm(*vm, node, true, true).wanted()),
-            Holder::Nobody | Holder::Keeper { .. } => Err(VolumeRefused::NotAttached),
+            Holder::Vm { vm, node, .. } => Ok(self.with_vm(*vm, node, true, true).next_generation()),
+            Holder::Nobody | Holder::Keeper { .. } => Err(VolumeRequestError::NotAttached),
         }
     }
 
-    fn with_vm(&self, vm: VmId, node: &str, leaving: bool, plugged: bool) -> Self {
+    fn with_vm(&self, vm: VmId, node: &str, detaching: bool, plugged: bool) -> Self {
         Self {
             holder: Holder::Vm {
                 vm,
                 node: node.to_owned(),
-                leaving,
+                leaving: detaching,
                 plugged,
             },
             ..self.clone()
@@ -468,7 +471,7 @@ impl Volume {
     pub fn freed(&self) -> Self {
         Self {
             holder: Holder::Nobody,
-            trouble: None,
+            last_error: None,
             ..self.clone()
         }
     }
@@ -478,14 +481,14 @@ impl Volume {
     #[must_use]
     pub fn moved(&self, to: &str) -> Option<Self> {
         match &self.holder {
-            Holder::Vm { vm, leaving, .. } if self.class.is_shared() => {
+            Holder::Vm { vm, leaving: detaching, .. } if self.class.is_shared() => {
                 let holder = Holder::Vm {
                     vm: *vm,
                     node: to.to_owned(),
-                    leaving: *leaving,
+                    leaving: *detaching,
                     plugged: false,
                 };
-                Some(self.held(holder))
+                Some(self.with_new_holder(holder))
             }
             Holder::Vm { .. } | Holder::Nobody | Holder::Keeper { .. } => None,
         }
@@ -493,16 +496,16 @@ impl Volume {
 
     /// Requests a larger size. The holder resizes the file; a volume without a holder then needs a
     /// reconciler.
-    pub fn resize(&self, bytes: u64) -> Result<Self, VolumeRefused> {
+    pub fn resize(&self, bytes: u64) -> Result<Self, VolumeRequestError> {
         check_volume_size(bytes)?;
         if self.deleting {
-            return Err(VolumeRefused::Deleting);
+            return Err(VolumeRequestError::Deleting);
         }
         if self.frozen {
-            return Err(VolumeRefused::Frozen);
+            return Err(VolumeRequestError::Frozen);
         }
         if bytes < self.size_bytes {
-            return Err(VolumeRefused::Shrinks(self.size_bytes));
+            return Err(VolumeRequestError::Shrinks(self.size_bytes));
         }
         if bytes == self.size_bytes {
             return Ok(self.clone());
@@ -511,22 +514,22 @@ impl Volume {
             size_bytes: bytes,
             ..self.clone()
         };
-        Ok(larger.wanted())
+        Ok(larger.next_generation())
     }
 
     /// Requests deletion. This is idempotent, and fails while the volume is attached.
-    pub fn delete(&self) -> Result<Self, VolumeRefused> {
+    pub fn delete(&self) -> Result<Self, VolumeRequestError> {
         if let Some(vm) = self.vm() {
-            return Err(VolumeRefused::InUse(vm));
+            return Err(VolumeRequestError::InUse(vm));
         }
         if self.deleting {
             return Ok(self.clone());
         }
-        let dying = Self {
+        let marked_for_deletion = Self {
             deleting: true,
             ..self.clone()
         };
-        Ok(dying.wanted())
+        Ok(marked_for_deletion.next_generation())
     }
 
     /// Returns the effect of a report from the reconciler on `node`.
@@ -534,25 +537,25 @@ impl Volume {
     /// Reports from another node or epoch are ignored. Only a report on the current generation frees the
     /// volume or releases its record, so a late report cannot complete a newer request.
     #[must_use]
-    pub fn heard_from_keeper(&self, node: &str, report: &KeeperReport) -> Outcome {
-        if self.keeper() != Some(node) || report.epoch != self.epoch {
-            return Outcome::Same;
+    pub fn apply_reconciler_report(&self, node: &str, report: &ReconcilerReport) -> VolumeTransition {
+        if self.reconciler() != Some(node) || report.epoch != self.epoch {
+            return VolumeTransition::Unchanged;
         }
-        let current = report.generation >= self.generation;
+        let is_current = report.generation >= self.generation;
         let mut next = self.clone();
         match &report.outcome {
-            KeeperOutcome::Trouble(why) => next.trouble = Some(why.clone()),
-            KeeperOutcome::Gone if self.deleting && current => return Outcome::Released,
-            KeeperOutcome::Gone => next.trouble = Some("its file is missing".to_owned()),
-            KeeperOutcome::Ready(bytes) => {
-                next.made = true;
-                next.seen_bytes = *bytes;
-                if current && !self.deleting && *bytes >= self.size_bytes {
+            ReconcilerOutcome::Failed(error) => next.last_error = Some(error.clone()),
+            ReconcilerOutcome::Gone if self.deleting && is_current => return VolumeTransition::Released,
+            ReconcilerOutcome::Gone => next.last_error = Some("its file is missing".to_owned()),
+            ReconcilerOutcome::Ready(bytes) => {
+                next.provisioned = true;
+                next.observed_bytes = *bytes;
+                if is_current && !self.deleting && *bytes >= self.size_bytes {
                     next = next.freed();
                 }
             }
         }
-        Outcome::of(self, next)
+        VolumeTransition::between(self, next)
     }
 
     /// Returns the effect of a report from the node of the attached VM.
@@ -560,52 +563,52 @@ impl Volume {
     /// A detach completes only when a complete, up-to-date report omits the volume. Until then, the VM may
     /// still have the file open.
     #[must_use]
-    pub fn heard_from_vm(&self, sight: &VmSight) -> Outcome {
+    pub fn apply_vm_report(&self, observation: &AttachmentObservation) -> VolumeTransition {
         let Holder::Vm {
             vm,
             node,
-            leaving,
+            leaving: detaching,
             plugged,
         } = &self.holder
         else {
-            return Outcome::Same;
+            return VolumeTransition::Unchanged;
         };
-        if *vm != sight.vm {
-            return Outcome::Same;
+        if *vm != observation.vm {
+            return VolumeTransition::Unchanged;
         }
         let mut next = self.clone();
         // An entry for another epoch of the volume says nothing about the current attachment, so it is
         // ignored.
-        match sight.listed.as_ref() {
-            Some(listed) if listed.epoch == self.epoch => {
-                next.made |= listed.size_bytes > 0;
-                next.seen_bytes = next.seen_bytes.max(listed.size_bytes);
-                next.trouble.clone_from(&listed.trouble);
-                if sight.up_to_date && *leaving && listed.kept {
+        match observation.entry.as_ref() {
+            Some(entry) if entry.epoch == self.epoch => {
+                next.provisioned |= entry.size_bytes > 0;
+                next.observed_bytes = next.observed_bytes.max(entry.size_bytes);
+                next.last_error.clone_from(&entry.error);
+                if observation.up_to_date && *detaching && entry.detach_refused {
                     // The guest did not release the volume: cancel the detach and keep the error.
-                    let why = listed.trouble.clone();
-                    next = next.with_vm(*vm, node, false, true).wanted();
-                    next.trouble = why;
-                } else if !leaving {
-                    next = next.with_vm(*vm, node, false, listed.plugged);
+                    let error = entry.error.clone();
+                    next = next.with_vm(*vm, node, false, true).next_generation();
+                    next.last_error = error;
+                } else if !detaching {
+                    next = next.with_vm(*vm, node, false, entry.plugged);
                 }
             }
             Some(_) => {}
-            None if !(sight.known && sight.up_to_date) => {}
-            None if *leaving => next = next.freed(),
+            None if !(observation.is_complete && observation.up_to_date) => {}
+            None if *detaching => next = next.freed(),
             None => {
-                next = next.with_vm(*vm, node, false, *plugged || sight.at_rest);
-                next.trouble = None;
+                next = next.with_vm(*vm, node, false, *plugged || observation.vm_stopped);
+                next.last_error = None;
             }
         }
-        Outcome::of(self, next)
+        VolumeTransition::between(self, next)
     }
 }
 
-impl Outcome {
-    fn of(before: &Volume, after: Volume) -> Self {
+impl VolumeTransition {
+    fn between(before: &Volume, after: Volume) -> Self {
         if *before == after {
-            Self::Same
+            Self::Unchanged
         } else {
             Self::Changed(after)
         }
@@ -617,7 +620,8 @@ impl Outcome {
 #[serde(rename_all = "snake_case")]
 pub enum VolumeGoal {
     /// The file has been created.
-    Made,
+    #[serde(rename = "made")]
+Provisioned,
     /// The file has at least this size in bytes.
     Size(u64),
     /// The volume is attached to this VM.
@@ -634,15 +638,15 @@ pub enum VolumeGoal {
 /// # Errors
 /// Returns the reason if the goal can no longer be reached.
 pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<String>, String> {
-    let waits = || Ok(Some(volume.trouble.clone().unwrap_or_default()));
-    let failed = |what: &str| match &volume.trouble {
-        Some(why) => Err(format!("{what}: {why}")),
-        None => Err(what.to_owned()),
+    let in_progress = || Ok(Some(volume.last_error.clone().unwrap_or_default()));
+    let failed = |message: &str| match &volume.last_error {
+        Some(error) => Err(format!("{message}: {error}")),
+        None => Err(message.to_owned()),
     };
     match (goal, &volume.holder) {
-        (VolumeGoal::Made, _) if volume.made => Ok(None),
-        (VolumeGoal::Size(bytes), _) if volume.seen_bytes >= bytes => Ok(None),
-        (VolumeGoal::Made | VolumeGoal::Size(_), _) if volume.deleting => failed("it is being deleted"),
+        (VolumeGoal::Provisioned, _) if volume.provisioned => Ok(None),
+        (VolumeGoal::Size(bytes), _) if volume.observed_bytes >= bytes => Ok(None),
+        (VolumeGoal::Provisioned | VolumeGoal::Size(_), _) if volume.deleting => failed("it is being deleted"),
         (
             VolumeGoal::Attached(vm),
             Holder::Vm {
@@ -655,24 +659,24 @@ pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<Strin
             if *plugged {
                 Ok(None)
             } else {
-                waits()
+                in_progress()
             }
         }
         (VolumeGoal::Attached(_), _) => failed("it was detached again"),
         (
             VolumeGoal::Detached(vm),
             Holder::Vm {
-                vm: holder, leaving, ..
+                vm: holder, leaving: detaching, ..
             },
         ) if *holder == vm => {
-            if *leaving {
-                waits()
+            if *detaching {
+                in_progress()
             } else {
                 failed("it is still attached")
             }
         }
         (VolumeGoal::Detached(_), _) => Ok(None),
-        (VolumeGoal::Made | VolumeGoal::Size(_) | VolumeGoal::Gone, _) => waits(),
+        (VolumeGoal::Provisioned | VolumeGoal::Size(_) | VolumeGoal::Gone, _) => in_progress(),
     }
 }
 

@@ -60,15 +60,15 @@ impl OpenSsh {
     /// Returns the size and fingerprint of each key that OpenSSH finds in `text`.
     fn fingerprints(&self, text: &str) -> Vec<String> {
         fs::write(self.0.path().join("input"), text).unwrap();
-        let listed = self.run(&["-l", "-f", "input"]);
-        listed
+        let listing = self.run(&["-l", "-f", "input"]);
+        listing
             .lines()
             .map(|line| line.split(' ').take(2).collect())
             .collect()
     }
 }
 
-fn lines(text: &str) -> Vec<String> {
+fn parsed_lines(text: &str) -> Vec<String> {
     let keys = parse_ssh_keys(text).unwrap_or_else(|error| panic!("{text}: {error}"));
     keys.into_iter().map(|key| key.line).collect()
 }
@@ -78,7 +78,7 @@ fn blob(key: &str) -> &str {
 }
 
 /// Builds a key from its SSH wire format, for keys that `ssh-keygen` cannot generate or needs hardware for.
-fn wire(kind: &str, fields: &[&[u8]]) -> String {
+fn key_from_wire_fields(kind: &str, fields: &[&[u8]]) -> String {
     let mut bytes = Vec::new();
     for field in [kind.as_bytes()].iter().chain(fields) {
         bytes.extend(u32::try_from(field.len()).unwrap().to_be_bytes());
@@ -104,16 +104,16 @@ fn every_key_type_is_read_in_every_layout() {
         ("rsa", "1024"),
     ];
     let mut keys = kinds.map(|(kind, bits)| ssh.generate(kind, bits)).to_vec();
-    keys.push(wire(
+    keys.push(key_from_wire_fields(
         "sk-ssh-ed25519@openssh.com",
         &[&tail(&keys[0], 32), b"ssh:"],
     ));
-    keys.push(wire(
+    keys.push(key_from_wire_fields(
         "sk-ecdsa-sha2-nistp256@openssh.com",
         &[b"nistp256", &tail(&keys[1], 65), b"ssh:"],
     ));
-    let plain = keys.len();
-    for index in 0..plain {
+    let plain_key_count = keys.len();
+    for index in 0..plain_key_count {
         let name = format!("user{index}.pub");
         fs::write(ssh.0.path().join(&name), &keys[index]).unwrap();
         ssh.run(&["-q", "-s", "ed25519-256", "-I", "ada", "-n", "ada", &name]);
@@ -121,7 +121,7 @@ fn every_key_type_is_read_in_every_layout() {
     }
     for (index, key) in keys.iter().enumerate() {
         let warning = parse_ssh_keys(key).unwrap()[0].warning;
-        assert_eq!(warning.is_some(), index >= plain, "{key}");
+        assert_eq!(warning.is_some(), index >= plain_key_count, "{key}");
     }
 
     let options = r#"restrict,no-X11-forwarding,command="echo \"a, b\"",from="10.0.0.0/8" "#;
@@ -139,10 +139,10 @@ fn every_key_type_is_read_in_every_layout() {
             tabs.collect(),
         ] {
             assert_eq!(ssh.fingerprints(&text), expected);
-            assert_eq!(lines(&text), clean);
+            assert_eq!(parsed_lines(&text), clean);
         }
         // Unlike OpenSSH, the parser also accepts concatenated files with byte order marks.
-        assert_eq!(lines(&format!("\u{feff}{}", clean.join("\r\n\u{feff}"))), clean);
+        assert_eq!(parsed_lines(&format!("\u{feff}{}", clean.join("\r\n\u{feff}"))), clean);
     }
 }
 
@@ -151,28 +151,28 @@ fn rfc_4716_keys_are_converted() {
     let Some(ssh) = OpenSsh::new() else { return };
     let key = ssh.generate("rsa", "1024");
     let exported = ssh.run(&["-e", "-f", "rsa-1024.pub"]);
-    let read = lines(&format!("{exported}{key}\n{}", exported.replace('\n', "\r\n")));
+    let parsed = parsed_lines(&format!("{exported}{key}\n{}", exported.replace('\n', "\r\n")));
     assert_eq!(
-        read.iter().map(|line| blob(line)).collect::<Vec<_>>(),
+        parsed.iter().map(|line| blob(line)).collect::<Vec<_>>(),
         [blob(&key); 3]
     );
-    assert_eq!(ssh.fingerprints(&read[0]), ssh.fingerprints(&key));
+    assert_eq!(ssh.fingerprints(&parsed[0]), ssh.fingerprints(&key));
     let continued = format!(
         "---- BEGIN SSH2 PUBLIC KEY ----\nSubject: ada\nComment: \"ada@\\\nlaptop\"\n{}\n---- END SSH2 PUBLIC KEY ----",
         blob(&key)
     );
-    assert_eq!(lines(&continued), [key]);
+    assert_eq!(parsed_lines(&continued), [key]);
 }
 
 #[test]
-fn everything_else_is_refused_with_its_cause_and_line() {
+fn invalid_input_is_rejected_with_its_cause_and_line() {
     let Some(ssh) = OpenSsh::new() else { return };
     let key = ssh.generate("ed25519", "256");
     let rsa = ssh.generate("rsa", "1024");
     let kind = || "ssh-ed25519".to_owned();
     let check = |text: &str, problem| {
-        let refused = parse_ssh_keys(&format!("# keys\r\n{key}\r\n{text}\r\n"));
-        assert_eq!(refused, Err(SshKeyError { line: 3, problem }), "{text}");
+        let result = parse_ssh_keys(&format!("# keys\r\n{key}\r\n{text}\r\n"));
+        assert_eq!(result, Err(SshKeyError { line: 3, problem }), "{text}");
     };
     for (text, problem) in [
         ("404: Not Found".to_owned(), KeyProblem::NotAKey),
@@ -197,7 +197,7 @@ fn everything_else_is_refused_with_its_cause_and_line() {
         ),
         (rsa.replacen(' ', "\n", 1), KeyProblem::Wrapped),
         (
-            wire("ssh-rsa", &[&[1, 0, 1], &[0x7f; 128]]),
+            key_from_wire_fields("ssh-rsa", &[&[1, 0, 1], &[0x7f; 128]]),
             KeyProblem::RsaSize(1023),
         ),
         (

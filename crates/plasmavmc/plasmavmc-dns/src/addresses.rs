@@ -39,7 +39,7 @@ pub struct AddressName {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Value {
+struct AddressValue {
     version: u32,
     address: IpAddr,
 }
@@ -77,7 +77,7 @@ impl AddressName {
 /// Encodes `address` as a published value.
 #[must_use]
 pub fn published_value(address: IpAddr) -> Vec<u8> {
-    let value = Value {
+    let value = AddressValue {
         version: VERSION,
         address,
     };
@@ -90,7 +90,7 @@ pub fn published_value(address: IpAddr) -> Vec<u8> {
 /// Fails if the value is malformed or has a newer format version.
 pub fn published_address(value: &[u8]) -> serde_json::Result<IpAddr> {
     crate::names::check_version(value)?;
-    Ok(serde_json::from_slice::<Value>(value)?.address)
+    Ok(serde_json::from_slice::<AddressValue>(value)?.address)
 }
 
 #[cfg(test)]

@@ -151,8 +151,8 @@ pub(crate) fn check_version(value: &[u8]) -> serde_json::Result<()> {
         version: Option<u64>,
     }
     match serde_json::from_slice::<Versioned>(value)?.version {
-        Some(found @ 2..) => Err(serde::de::Error::custom(format!(
-            "it has format version {found}, but this build of Hearth reads only up to version 1; upgrade this machine"
+        Some(version @ 2..) => Err(serde::de::Error::custom(format!(
+            "it has format version {version}, but this build of Hearth reads only up to version 1; upgrade this machine"
         ))),
         _ => Ok(()),
     }
@@ -164,13 +164,13 @@ pub(crate) fn check_version(value: &[u8]) -> serde_json::Result<()> {
 /// Fails if the key or value is malformed, or if they name different VMs.
 pub fn parse(key: &[u8], value: &[u8]) -> Result<PublishedName, NameError> {
     let (project, name) = parse_key(key)?;
-    let text = || String::from_utf8_lossy(key).into_owned();
+    let key_text = || String::from_utf8_lossy(key).into_owned();
     let published: PublishedName = check_version(value)
         .and_then(|()| serde_json::from_slice(value))
-        .map_err(|source| NameError::Value { key: text(), source })?;
+        .map_err(|source| NameError::Value { key: key_text(), source })?;
     if published.project != project || published.name != name {
         return Err(NameError::Mismatch {
-            key: text(),
+            key: key_text(),
             name: published.name,
             project: published.project,
         });
@@ -182,7 +182,7 @@ pub fn parse(key: &[u8], value: &[u8]) -> Result<PublishedName, NameError> {
 mod tests {
     use super::*;
 
-    fn web() -> PublishedName {
+    fn published_web_vm() -> PublishedName {
         PublishedName {
             project: "default".parse().unwrap(),
             name: "web".parse().unwrap(),
@@ -195,15 +195,15 @@ mod tests {
 
     #[test]
     fn round_trips_through_key_and_value() {
-        let published = web();
+        let published = published_web_vm();
         assert_eq!(published.key(), "/plasmavmc/v1/names/default/web");
-        let back = parse(published.key().as_bytes(), &published.value().unwrap()).unwrap();
-        assert_eq!(back, published);
+        let parsed = parse(published.key().as_bytes(), &published.value().unwrap()).unwrap();
+        assert_eq!(parsed, published);
     }
 
     #[test]
-    fn refuses_what_is_not_a_published_name() {
-        let value = web().value().unwrap();
+    fn rejects_malformed_or_mismatched_key_and_value() {
+        let value = published_web_vm().value().unwrap();
         assert!(matches!(
             parse(b"/plasmavmc/v1/names/default", &value),
             Err(NameError::Key { .. })

@@ -16,19 +16,19 @@ use tokio::net::{TcpStream, UdpSocket};
 
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Version 2, command PROXY: the connection is relayed on behalf of a client.
-const PROXY: u8 = 0x21;
+const COMMAND_PROXY: u8 = 0x21;
 /// Version 2, command LOCAL: the proxy's own message, such as a health check.
-const LOCAL: u8 = 0x20;
+const COMMAND_LOCAL: u8 = 0x20;
 const TCP_OVER_IPV6: u8 = 0x21;
 const UDP_OVER_IPV6: u8 = 0x22;
 const TCP_OVER_IPV4: u8 = 0x11;
 const UDP_OVER_IPV4: u8 = 0x12;
 /// Type of the TLV that carries the guest's network and project. It is in the range reserved for custom use.
-const GUEST: u8 = 0xe0;
+const GUEST_TLV_TYPE: u8 = 0xe0;
 /// Size of the signature, version and command, family and length fields.
-const FIXED: usize = 16;
+const FIXED_HEADER_BYTES: usize = 16;
 /// Maximum size of the variable part of a header: addresses, ports and TLVs.
-const MAX_REST: usize = 512;
+const MAX_PAYLOAD_BYTES: usize = 512;
 
 /// The guest that sent a relayed query, as identified by its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,27 +59,27 @@ impl Origin {
     #[must_use]
     pub fn header(&self, is_connection: bool) -> Vec<u8> {
         let name = self.project.as_ref().map_or("", Name::as_str);
-        let mut rest = Vec::with_capacity(17 + name.len());
-        rest.extend(self.guest.ip().octets());
-        rest.extend(self.gateway.octets());
-        rest.extend(self.guest.port().to_be_bytes());
-        rest.extend(53_u16.to_be_bytes());
-        rest.push(GUEST);
+        let mut payload = Vec::with_capacity(17 + name.len());
+        payload.extend(self.guest.ip().octets());
+        payload.extend(self.gateway.octets());
+        payload.extend(self.guest.port().to_be_bytes());
+        payload.extend(53_u16.to_be_bytes());
+        payload.push(GUEST_TLV_TYPE);
         // A name is at most 63 bytes long, so the length always fits.
-        rest.extend(u16::try_from(2 + name.len()).unwrap_or(u16::MAX).to_be_bytes());
-        rest.extend(self.network.to_be_bytes());
-        rest.extend(name.as_bytes());
+        payload.extend(u16::try_from(2 + name.len()).unwrap_or(u16::MAX).to_be_bytes());
+        payload.extend(self.network.to_be_bytes());
+        payload.extend(name.as_bytes());
         let mut header = SIGNATURE.to_vec();
         header.extend([
-            PROXY,
+            COMMAND_PROXY,
             if is_connection {
                 TCP_OVER_IPV4
             } else {
                 UDP_OVER_IPV4
             },
         ]);
-        header.extend(u16::try_from(rest.len()).unwrap_or(u16::MAX).to_be_bytes());
-        header.extend(rest);
+        header.extend(u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes());
+        header.extend(payload);
         header
     }
 
@@ -89,22 +89,22 @@ impl Origin {
     /// # Errors
     /// Fails if the header is incomplete or is not a node's guest header.
     pub fn read(bytes: &[u8]) -> Result<Option<(Self, usize)>, HeaderError> {
-        let Some((command, family, rest)) = split_header(bytes)? else {
+        let Some((command, family, payload)) = split_header(bytes)? else {
             return Ok(None);
         };
-        if command != PROXY || !matches!(family, TCP_OVER_IPV4 | UDP_OVER_IPV4) {
+        if command != COMMAND_PROXY || !matches!(family, TCP_OVER_IPV4 | UDP_OVER_IPV4) {
             return Err(HeaderError::Foreign);
         }
-        let origin = Self::read_rest(rest).ok_or(HeaderError::Foreign)?;
-        Ok(Some((origin, FIXED + rest.len())))
+        let origin = Self::parse_payload(payload).ok_or(HeaderError::Foreign)?;
+        Ok(Some((origin, FIXED_HEADER_BYTES + payload.len())))
     }
 
     /// Parses the IPv4 address block and the guest TLV, which must be the only TLV.
-    fn read_rest(rest: &[u8]) -> Option<Self> {
+    fn parse_payload(rest: &[u8]) -> Option<Self> {
         let (address, rest) = rest.split_first_chunk::<4>()?;
         let (gateway, rest) = rest.split_first_chunk::<4>()?;
         let (&[port_high, port_low, _, _], rest) = rest.split_first_chunk()?;
-        let (&[GUEST, _, length, network_high, network_low], name) = rest.split_first_chunk()? else {
+        let (&[GUEST_TLV_TYPE, _, length, network_high, network_low], name) = rest.split_first_chunk()? else {
             return None;
         };
         if usize::from(length) != 2 + name.len() {
@@ -125,22 +125,22 @@ impl Origin {
 }
 
 /// A header's command, address family and payload.
-type Parts<'a> = (u8, u8, &'a [u8]);
+type HeaderParts<'a> = (u8, u8, &'a [u8]);
 
-fn split_header(bytes: &[u8]) -> Result<Option<Parts<'_>>, HeaderError> {
-    if !bytes.iter().zip(&SIGNATURE).all(|(byte, known)| byte == known) {
+fn split_header(bytes: &[u8]) -> Result<Option<HeaderParts<'_>>, HeaderError> {
+    if !bytes.iter().zip(&SIGNATURE).all(|(byte, expected)| byte == expected) {
         return Ok(None);
     }
-    let (fixed, behind) = bytes.split_first_chunk::<FIXED>().ok_or(HeaderError::Short)?;
+    let (fixed, remainder) = bytes.split_first_chunk::<FIXED_HEADER_BYTES>().ok_or(HeaderError::Short)?;
     let [.., command, family, high, low] = *fixed;
     let length = usize::from(u16::from_be_bytes([high, low]));
-    if length > MAX_REST {
+    if length > MAX_PAYLOAD_BYTES {
         return Err(HeaderError::Foreign);
     }
     Ok(Some((
         command,
         family,
-        behind.get(..length).ok_or(HeaderError::Short)?,
+        remainder.get(..length).ok_or(HeaderError::Short)?,
     )))
 }
 
@@ -150,20 +150,20 @@ fn split_header(bytes: &[u8]) -> Result<Option<Parts<'_>>, HeaderError> {
 /// # Errors
 /// Fails if the header is missing, incomplete or malformed.
 pub fn read_proxied(bytes: &[u8]) -> Result<(IpAddr, usize), HeaderError> {
-    let (command, family, rest) = split_header(bytes)?.ok_or(HeaderError::Foreign)?;
-    let client = match (command, family, rest.len()) {
-        (LOCAL, ..) => Some(Ipv4Addr::UNSPECIFIED.into()),
-        (PROXY, TCP_OVER_IPV4 | UDP_OVER_IPV4, 12..) => {
-            rest.first_chunk::<4>().map(|octets| IpAddr::from(*octets))
+    let (command, family, payload) = split_header(bytes)?.ok_or(HeaderError::Foreign)?;
+    let client = match (command, family, payload.len()) {
+        (COMMAND_LOCAL, ..) => Some(Ipv4Addr::UNSPECIFIED.into()),
+        (COMMAND_PROXY, TCP_OVER_IPV4 | UDP_OVER_IPV4, 12..) => {
+            payload.first_chunk::<4>().map(|octets| IpAddr::from(*octets))
         }
-        (PROXY, TCP_OVER_IPV6 | UDP_OVER_IPV6, 36..) => {
-            rest.first_chunk::<16>().map(|octets| IpAddr::from(*octets))
+        (COMMAND_PROXY, TCP_OVER_IPV6 | UDP_OVER_IPV6, 36..) => {
+            payload.first_chunk::<16>().map(|octets| IpAddr::from(*octets))
         }
         _ => None,
     };
     Ok((
         client.ok_or(HeaderError::Foreign)?.to_canonical(),
-        FIXED + rest.len(),
+        FIXED_HEADER_BYTES + payload.len(),
     ))
 }
 
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_are_read_as_they_were_written() {
+    fn headers_round_trip() {
         for project in [None, Some("default"), Some(&*"a".repeat(63))] {
             for is_connection in [false, true] {
                 let origin = Origin {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_with_one_wrong_field_names_no_guest() {
+    fn rejects_guest_header_with_any_invalid_field() {
         let origin = Origin {
             project: Some("shop".parse().unwrap()),
             network: 1,
@@ -238,36 +238,36 @@ mod tests {
         };
         let header = origin.header(false);
         assert_eq!(Origin::read(&header), Ok(Some((origin, header.len()))));
-        for (field, at, value) in [
-            ("command", 12, LOCAL),
+        for (field, offset, value) in [
+            ("command", 12, COMMAND_LOCAL),
             ("length above the limit", 14, 2),
-            ("type of the value", FIXED + 12, GUEST + 1),
-            ("shorter value", FIXED + 14, 5),
-            ("longer value", FIXED + 14, 7),
-            ("invalid name", FIXED + 17, b'.'),
-            ("name that is not UTF-8", FIXED + 17, 0xff),
+            ("type of the value", FIXED_HEADER_BYTES + 12, GUEST_TLV_TYPE + 1),
+            ("shorter value", FIXED_HEADER_BYTES + 14, 5),
+            ("longer value", FIXED_HEADER_BYTES + 14, 7),
+            ("invalid name", FIXED_HEADER_BYTES + 17, b'.'),
+            ("name that is not UTF-8", FIXED_HEADER_BYTES + 17, 0xff),
         ] {
             let mut changed = header.clone();
-            changed[at] = value;
+            changed[offset] = value;
             assert_eq!(Origin::read(&changed), Err(HeaderError::Foreign), "{field}");
         }
     }
 
     #[test]
-    fn only_a_whole_proxy_header_names_a_client() {
+    fn read_proxied_requires_complete_valid_header() {
         let client = |command: u8, family: u8, length: u8| {
             let mut header = SIGNATURE.to_vec();
             header.extend([command, family, 0, length]);
-            header.resize(FIXED + usize::from(length), 7);
+            header.resize(FIXED_HEADER_BYTES + usize::from(length), 7);
             read_proxied(&header).ok().map(|(client, _)| client)
         };
-        assert_eq!(client(PROXY, UDP_OVER_IPV4, 12), Some(IpAddr::from([7_u8; 4])));
-        assert_eq!(client(PROXY, TCP_OVER_IPV6, 36), Some(IpAddr::from([7_u8; 16])));
-        assert_eq!(client(LOCAL, UDP_OVER_IPV4, 12), Some(IpAddr::from([0_u8; 4])));
-        assert_eq!(client(PROXY, UDP_OVER_IPV4, 11), None);
-        assert_eq!(client(PROXY, TCP_OVER_IPV6, 35), None);
-        assert_eq!(client(PROXY, 0, 36), None);
-        assert_eq!(client(PROXY + 1, UDP_OVER_IPV4, 12), None);
+        assert_eq!(client(COMMAND_PROXY, UDP_OVER_IPV4, 12), Some(IpAddr::from([7_u8; 4])));
+        assert_eq!(client(COMMAND_PROXY, TCP_OVER_IPV6, 36), Some(IpAddr::from([7_u8; 16])));
+        assert_eq!(client(COMMAND_LOCAL, UDP_OVER_IPV4, 12), Some(IpAddr::from([0_u8; 4])));
+        assert_eq!(client(COMMAND_PROXY, UDP_OVER_IPV4, 11), None);
+        assert_eq!(client(COMMAND_PROXY, TCP_OVER_IPV6, 35), None);
+        assert_eq!(client(COMMAND_PROXY, 0, 36), None);
+        assert_eq!(client(COMMAND_PROXY + 1, UDP_OVER_IPV4, 12), None);
         assert_eq!(read_proxied(b"a question"), Err(HeaderError::Foreign));
     }
 }

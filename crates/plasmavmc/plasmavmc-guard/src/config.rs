@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use chainfire_client::ClientConfig;
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use hearth_types::Name;
-use plasmavmc_core::fence::{FENCE_TIMEOUTS_S, Times};
+use plasmavmc_core::fence::{FENCE_TIMEOUTS_S, FenceTimings};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::GuardError;
@@ -46,11 +46,11 @@ const fn default_fence_timeout_s() -> u64 {
     *FENCE_TIMEOUTS_S.start()
 }
 
-pub(crate) fn times(timeout_s: u64) -> Result<Times, GuardError> {
-    Times::with_timeout(timeout_s).ok_or(GuardError::FenceTimeout(timeout_s))
+pub(crate) fn fence_times(timeout_s: u64) -> Result<FenceTimings, GuardError> {
+    FenceTimings::with_timeout(timeout_s).ok_or(GuardError::FenceTimeout(timeout_s))
 }
 
 fn fence_timeout_s<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let seconds = u64::deserialize(deserializer)?;
-    times(seconds).map(|_| seconds).map_err(serde::de::Error::custom)
+    fence_times(seconds).map(|_| seconds).map_err(serde::de::Error::custom)
 }

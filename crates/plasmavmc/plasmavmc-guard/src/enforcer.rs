@@ -10,14 +10,14 @@ use tokio::sync::oneshot;
 
 use crate::shared::Shared;
 
-const TICK: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between scans of the agent's VM records while the level is `Run`. At other levels, every tick
 /// scans.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the enforcer thread. The returned channel closes when the thread exits.
 pub(crate) fn start(shared: Arc<Shared>, agent_data_dir: PathBuf) -> std::io::Result<oneshot::Receiver<()>> {
-    let (alive, ended) = oneshot::channel();
+    let (exit_sender, exit_receiver) = oneshot::channel();
     std::thread::Builder::new()
         .name("enforcer".to_owned())
         .spawn(move || {
@@ -25,42 +25,42 @@ pub(crate) fn start(shared: Arc<Shared>, agent_data_dir: PathBuf) -> std::io::Re
                 shared,
                 agent_data_dir,
                 machines: Vec::new(),
-                looked_at: None,
+                last_scan: None,
             };
             // The receiver is dropped only when the guard shuts down.
-            while !alive.is_closed() {
+            while !exit_sender.is_closed() {
                 enforcer.tick();
                 // Without guests, there is nothing to do between two scans.
                 let is_idle = enforcer.machines.is_empty() && enforcer.shared.level().0 == Level::Run;
-                std::thread::sleep(if is_idle { LOOK_EVERY } else { TICK });
+                std::thread::sleep(if is_idle { SCAN_INTERVAL } else { TICK_INTERVAL });
             }
         })?;
-    Ok(ended)
+    Ok(exit_receiver)
 }
 
 struct Enforcer {
     shared: Arc<Shared>,
     agent_data_dir: PathBuf,
     machines: Vec<MovableMachine>,
-    looked_at: Option<Instant>,
+    last_scan: Option<Instant>,
 }
 
 impl Enforcer {
     fn tick(&mut self) {
-        let (level, mut still) = self.shared.level();
+        let (level, mut paused) = self.shared.level();
         // Signal the known guests first, because scanning the records can block on a slow disk.
-        let mut killed = act(level, &self.machines, &mut still);
-        if level != Level::Run || self.looked_at.is_none_or(|at| at.elapsed() >= LOOK_EVERY) {
-            self.looked_at = Some(Instant::now());
+        let mut killed = enforce_level(level, &self.machines, &mut paused);
+        if level != Level::Run || self.last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL) {
+            self.last_scan = Some(Instant::now());
             match movable_machines(&self.agent_data_dir) {
                 Ok(machines) => self.machines = machines,
                 Err(error) => tracing::error!(%error, "cannot list the guests"),
             }
-            killed += act(level, &self.machines, &mut still);
+            killed += enforce_level(level, &self.machines, &mut paused);
         }
         self.machines.retain(|machine| machine.process.is_alive());
-        still.retain(ProcessIdentity::is_alive);
-        self.shared.note(level, still, self.machines.len(), killed);
+        paused.retain(ProcessIdentity::is_alive);
+        self.shared.record_enforcement(level, paused, self.machines.len(), killed);
         self.shared.watchdog.tick(!self.machines.is_empty());
     }
 }
@@ -68,12 +68,12 @@ impl Enforcer {
 /// Signals `machines` as `level` requires, and returns how many were killed.
 ///
 /// `paused` tracks the processes that the guard has paused. Only those are resumed.
-fn act(level: Level, machines: &[MovableMachine], still: &mut Vec<ProcessIdentity>) -> u64 {
+fn enforce_level(level: Level, machines: &[MovableMachine], paused: &mut Vec<ProcessIdentity>) -> u64 {
     let mut killed = 0;
     if level == Level::Run {
-        for process in still.drain(..) {
+        for process in paused.drain(..) {
             tracing::info!(pid = process.pid, "lease renewed; resuming the guest");
-            if let Err(error) = process.go_on() {
+            if let Err(error) = process.resume() {
                 tracing::error!(pid = process.pid, %error, "cannot resume a guest");
             }
         }
@@ -82,10 +82,10 @@ fn act(level: Level, machines: &[MovableMachine], still: &mut Vec<ProcessIdentit
     for machine in machines {
         let process = &machine.process;
         let outcome = match level {
-            Level::Pause if !still.contains(process) => {
+            Level::Pause if !paused.contains(process) => {
                 tracing::warn!(vm = %machine.id, pid = process.pid, "no lease; pausing the guest");
-                still.push(process.clone());
-                process.stand_still()
+                paused.push(process.clone());
+                process.pause()
             }
             Level::Kill if process.is_alive() => {
                 tracing::warn!(vm = %machine.id, pid = process.pid, epoch = machine.epoch, "no lease; killing the guest");
@@ -103,7 +103,7 @@ fn act(level: Level, machines: &[MovableMachine], still: &mut Vec<ProcessIdentit
 
 /// Returns the number of live movable guests. If they cannot be listed, returns 1, so that a fence is never
 /// cleared while a guest may still be running.
-pub(crate) fn movable_alive(agent_data_dir: &Path) -> usize {
+pub(crate) fn count_live_movable_guests(agent_data_dir: &Path) -> usize {
     movable_machines(agent_data_dir).map_or(1, |machines| machines.len())
 }
 
@@ -115,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    fn sleeper() -> (Child, MovableMachine) {
+    fn spawn_fake_guest() -> (Child, MovableMachine) {
         let child = Command::new("sleep").arg("60").spawn().unwrap();
         let machine = MovableMachine {
             id: MachineId::try_from("a".to_owned()).unwrap(),
@@ -125,35 +125,35 @@ mod tests {
         (child, machine)
     }
 
-    fn state(child: &Child) -> char {
+    fn process_state(child: &Child) -> char {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).unwrap();
         stat[stat.rfind(')').unwrap() + 2..].chars().next().unwrap()
     }
 
-    fn wait_for(child: &Child, wanted: char) {
+    fn wait_for_state(child: &Child, expected: char) {
         test_env::wait::until(
-            &format!("the process state is {wanted}"),
+            &format!("the process state is {expected}"),
             Duration::from_secs(20),
-            || state(child) == wanted,
+            || process_state(child) == expected,
         );
     }
 
     #[test]
-    fn a_guest_stands_still_goes_on_and_is_killed() {
-        let (mut child, machine) = sleeper();
+    fn a_guest_is_paused_resumed_and_killed() {
+        let (mut child, machine) = spawn_fake_guest();
         let machines = [machine];
-        let mut still = vec![];
-        assert_eq!(act(Level::Run, &machines, &mut still), 0);
-        assert_eq!(act(Level::Pause, &machines, &mut still), 0);
-        wait_for(&child, 'T');
-        assert_eq!((act(Level::Pause, &machines, &mut still), still.len()), (0, 1));
-        assert_eq!((act(Level::Run, &machines, &mut still), still.len()), (0, 0));
-        wait_for(&child, 'S');
-        act(Level::Pause, &machines, &mut still);
-        assert_eq!(act(Level::Kill, &machines, &mut still), 1);
-        wait_for(&child, 'Z');
+        let mut paused = vec![];
+        assert_eq!(enforce_level(Level::Run, &machines, &mut paused), 0);
+        assert_eq!(enforce_level(Level::Pause, &machines, &mut paused), 0);
+        wait_for_state(&child, 'T');
+        assert_eq!((enforce_level(Level::Pause, &machines, &mut paused), paused.len()), (0, 1));
+        assert_eq!((enforce_level(Level::Run, &machines, &mut paused), paused.len()), (0, 0));
+        wait_for_state(&child, 'S');
+        enforce_level(Level::Pause, &machines, &mut paused);
+        assert_eq!(enforce_level(Level::Kill, &machines, &mut paused), 1);
+        wait_for_state(&child, 'Z');
         assert_eq!(
-            act(Level::Kill, &machines, &mut still),
+            enforce_level(Level::Kill, &machines, &mut paused),
             0,
             "the guest is already dead"
         );
@@ -161,12 +161,12 @@ mod tests {
     }
 
     #[test]
-    fn a_namesake_of_its_pid_is_not_touched() {
-        let (mut child, mut machine) = sleeper();
+    fn a_process_that_reuses_the_pid_is_not_signalled() {
+        let (mut child, mut machine) = spawn_fake_guest();
         machine.process.start_ticks += 1;
-        assert_eq!(act(Level::Kill, &[machine], &mut vec![]), 0);
+        assert_eq!(enforce_level(Level::Kill, &[machine], &mut vec![]), 0);
         std::thread::sleep(Duration::from_millis(50));
-        assert_eq!(state(&child), 'S');
+        assert_eq!(process_state(&child), 'S');
         child.kill().unwrap();
         child.wait().unwrap();
     }
@@ -174,8 +174,8 @@ mod tests {
     #[test]
     fn guests_that_cannot_be_listed_count_as_alive() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(movable_alive(dir.path()), 0);
+        assert_eq!(count_live_movable_guests(dir.path()), 0);
         std::fs::write(dir.path().join("vms"), "not a directory").unwrap();
-        assert_eq!(movable_alive(dir.path()), 1);
+        assert_eq!(count_live_movable_guests(dir.path()), 1);
     }
 }

@@ -13,18 +13,18 @@ use hearth_service::clock::{since_epoch, until_tick};
 use hearth_service::tasks::chain;
 use hearth_types::ErrorKind;
 use plasmavmc_client::guard::{self, GuardRecord};
-use plasmavmc_core::fence::{GuardInput, TIMES};
+use plasmavmc_core::fence::{GuardInput, DEFAULT_TIMINGS};
 use plasmavmc_hypervisor::host_boot_id;
 
 use crate::clock::now_ms;
 use crate::config::GuardConfig;
-use crate::enforcer::movable_alive;
+use crate::enforcer::count_live_movable_guests;
 use crate::shared::Shared;
 
 /// Timeout of one renewal attempt. The client then tries another member.
-const RENEW_LIMIT: Duration = Duration::from_millis(2_500);
-const ACQUIRE_LIMIT: Duration = Duration::from_secs(5);
-const RETRY: Duration = Duration::from_millis(300);
+const RENEW_TIMEOUT: Duration = Duration::from_millis(2_500);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The lease that the guard believes it holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ fn is_fence(record: &[u8]) -> bool {
 
 /// The task that acquires the node's lease and keeps it alive.
 #[derive(Debug)]
-pub(crate) struct Holder {
+pub(crate) struct LeaseHolder {
     chainfire: Client,
     shared: Arc<Shared>,
     node: String,
@@ -55,12 +55,12 @@ pub(crate) struct Holder {
     record: GuardRecord,
     lease: Option<Lease>,
     /// The last known revision of this node's record, or 0 if there is no record.
-    known: i64,
+    record_revision: i64,
     /// Whether the record contained a fence when it was last read.
     fenced: bool,
 }
 
-impl Holder {
+impl LeaseHolder {
     pub(crate) fn new(chainfire: Client, shared: Arc<Shared>, config: &GuardConfig) -> Self {
         let node = config.node.to_string();
         let record = GuardRecord {
@@ -77,19 +77,19 @@ impl Holder {
             agent_data_dir: config.agent_data_dir.clone(),
             record,
             lease: None,
-            known: 0,
+            record_revision: 0,
             fenced: false,
         }
     }
 
     /// Acquires and renews the lease in a loop. Never returns.
-    pub(crate) async fn hold(mut self) {
+    pub(crate) async fn run(mut self) {
         loop {
-            let pause = match self.lease {
+            let delay = match self.lease {
                 Some(Lease::Recorded(lease)) => self.renew(lease).await,
                 Some(Lease::Unrecorded) | None => self.acquire().await,
             };
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -97,44 +97,44 @@ impl Holder {
     ///
     /// A longer fence timeout allows slower responses. One attempt gets only a third of the remaining grace,
     /// which leaves time to try the other members.
-    fn client(&self, limit: Duration) -> Client {
-        let used_ms = if self.shared.has_guests() {
+    fn client_with_timeout(&self, limit: Duration) -> Client {
+        let grace_used_ms = if self.shared.has_guests() {
             self.shared.without_renewal_ms().unwrap_or(u64::MAX)
         } else {
             0
         };
-        let extra = Duration::from_millis(self.shared.times.grace_ms.saturating_sub(used_ms) / 3);
+        let extra = Duration::from_millis(self.shared.times.grace_ms.saturating_sub(grace_used_ms) / 3);
         // The client turns to the next member only if an attempt ends before the deadline.
         self.chainfire
-            .with_deadline(limit + extra + RETRY)
-            .with_attempt_timeout(RENEW_LIMIT + extra)
+            .with_deadline(limit + extra + RETRY_INTERVAL)
+            .with_attempt_timeout(RENEW_TIMEOUT + extra)
     }
 
     /// Renews the lease once, and returns the delay until the next request.
     async fn renew(&mut self, lease: i64) -> Duration {
         let sent_ms = now_ms();
-        let client = self.client(RENEW_LIMIT);
+        let client = self.client_with_timeout(RENEW_TIMEOUT);
         match client.lease_keep_alive_once(lease).await {
             Ok(_) => {
-                self.shared.hear(GuardInput::Held { sent_ms });
-                let next = sent_ms + TIMES.renew_ms;
+                self.shared.handle_input(GuardInput::Held { sent_ms });
+                let next_renewal_ms = sent_ms + DEFAULT_TIMINGS.renew_ms;
                 // Renew early if that lets the task wake together with the member list refresh, but never
                 // renew late.
-                let tick = until_tick(since_epoch(), Duration::from_millis(TIMES.renew_ms));
-                Duration::from_millis(next.saturating_sub(now_ms())).min(tick)
+                let tick = until_tick(since_epoch(), Duration::from_millis(DEFAULT_TIMINGS.renew_ms));
+                Duration::from_millis(next_renewal_ms.saturating_sub(now_ms())).min(tick)
             }
             Err(Error::LeaseNotFound) => {
                 self.lose_lease();
                 Duration::ZERO
             }
-            Err(error) => self.trouble("the lease was not renewed", &error),
+            Err(error) => self.report_failure("the lease was not renewed", &error),
         }
     }
 
     fn lose_lease(&mut self) {
         if self.lease.take().is_some() {
             tracing::warn!(node = self.node, "the lease expired; requesting a new one");
-            self.shared.hear(GuardInput::Gone);
+            self.shared.handle_input(GuardInput::Gone);
         }
     }
 
@@ -143,12 +143,12 @@ impl Holder {
     /// The write succeeds only if the record is unchanged since it was last read, so the guard cannot
     /// overwrite a fence that it has not seen. It clears a known fence only when no movable guest is alive.
     async fn acquire(&mut self) -> Duration {
-        let folder = self.agent_data_dir.clone();
-        let alive = tokio::task::spawn_blocking(move || movable_alive(&folder))
+        let agent_data_dir = self.agent_data_dir.clone();
+        let live_guests = tokio::task::spawn_blocking(move || count_live_movable_guests(&agent_data_dir))
             .await
             .unwrap_or(1);
-        if !self.shared.may_acquire(self.fenced, alive) {
-            return RETRY;
+        if !self.shared.may_acquire(self.fenced, live_guests) {
+            return RETRY_INTERVAL;
         }
         let sent_ms = now_ms();
         match self.try_acquire().await {
@@ -162,8 +162,8 @@ impl Holder {
                 if self.lease.replace(lease) != Some(lease) {
                     tracing::info!(node = self.node, ?lease, "the guard holds its lease");
                 }
-                self.shared.hear(GuardInput::Held { sent_ms });
-                Duration::from_millis(TIMES.renew_ms)
+                self.shared.handle_input(GuardInput::Held { sent_ms });
+                Duration::from_millis(DEFAULT_TIMINGS.renew_ms)
             }
             Ok(None) => {
                 if self.fenced {
@@ -171,25 +171,25 @@ impl Holder {
                         node = self.node,
                         "this node was fenced; its highly available guests may be running elsewhere"
                     );
-                    self.shared.hear(GuardInput::Fenced);
+                    self.shared.handle_input(GuardInput::Fenced);
                 }
-                RETRY
+                RETRY_INTERVAL
             }
-            Err(error) => self.trouble("cannot acquire the guard's lease", &error),
+            Err(error) => self.report_failure("cannot acquire the guard's lease", &error),
         }
     }
 
     /// Renews the lease that is attached to this node's lease key, and returns its id if it has the
     /// configured TTL. Otherwise the guard's current lease, if any, counts as lost.
     async fn resume(&mut self, client: &Client, ttl_s: i64) -> Result<Option<i64>, Error> {
-        let held = client.get(guard::lease_key(&self.node)).await?;
-        if let Some(held) = held.filter(|held| !is_fence(&held.value)) {
-            match client.lease_keep_alive_once(held.lease).await {
-                Ok(renewed_s) if renewed_s == ttl_s => {
+        let lease_entry = client.get(guard::lease_key(&self.node)).await?;
+        if let Some(lease_entry) = lease_entry.filter(|lease_entry| !is_fence(&lease_entry.value)) {
+            match client.lease_keep_alive_once(lease_entry.lease).await {
+                Ok(renewed_ttl_s) if renewed_ttl_s == ttl_s => {
                     // The record and the lease key are written in one transaction, so they share this
                     // revision.
-                    self.known = self.known.max(held.mod_revision);
-                    return Ok(Some(held.lease));
+                    self.record_revision = self.record_revision.max(lease_entry.mod_revision);
+                    return Ok(Some(lease_entry.lease));
                 }
                 Ok(_) | Err(Error::LeaseNotFound) => {}
                 Err(error) => return Err(error),
@@ -201,10 +201,10 @@ impl Holder {
 
     /// Resumes or requests a lease, then writes the record and the lease key in one transaction.
     ///
-    /// Returns `None` if the record has changed since it was last read. `known` and `fenced` are then updated
+    /// Returns `None` if the record has changed since it was last read. `record_revision` and `fenced` are then updated
     /// from the current record.
     async fn try_acquire(&mut self) -> Result<Option<Lease>, Error> {
-        let client = self.client(ACQUIRE_LIMIT);
+        let client = self.client_with_timeout(ACQUIRE_TIMEOUT);
         let ttl_s = i64::try_from(self.shared.times.lease_ms / 1000).unwrap_or(i64::MAX);
         let resumed = self.resume(&client, ttl_s).await?;
         let lease = match resumed {
@@ -213,10 +213,10 @@ impl Holder {
         };
         let value = serde_json::to_vec(&self.record).unwrap_or_default();
         let record = guard::record_key(&self.node);
-        let held = guard::lease_key(&self.node);
+        let lease_key_name = guard::lease_key(&self.node);
         let txn = Txn::new()
-            .when([Compare::mod_revision(&record).equal(self.known)])
-            .then([Op::put(&record, &value), Op::put_with_lease(&held, &value, lease)])
+            .when([Compare::mod_revision(&record).equal(self.record_revision)])
+            .then([Op::put(&record, &value), Op::put_with_lease(&lease_key_name, &value, lease)])
             .otherwise([Op::get(&record)]);
         let outcome = match client.txn(txn).await {
             Err(error) if resumed.is_some() && error.kind() == ErrorKind::ResourceExhausted => {
@@ -225,12 +225,12 @@ impl Holder {
             outcome => outcome?,
         };
         if outcome.succeeded {
-            self.known = outcome.revision;
+            self.record_revision = outcome.revision;
             return Ok(Some(Lease::Recorded(lease)));
         }
-        let found = outcome.get(0);
-        self.known = found.map_or(0, |kv| kv.mod_revision);
-        self.fenced = found.is_some_and(|kv| is_fence(&kv.value));
+        let current_record = outcome.get(0);
+        self.record_revision = current_record.map_or(0, |kv| kv.mod_revision);
+        self.fenced = current_record.is_some_and(|kv| is_fence(&kv.value));
         if resumed.is_none() {
             // No key is attached to the new lease. If the revocation fails, the lease simply expires.
             let _ = client.lease_revoke(lease).await;
@@ -239,11 +239,11 @@ impl Holder {
     }
 
     /// Logs a failed request, stores the error for `GET /status`, and returns the retry delay.
-    fn trouble(&self, what: &str, error: &Error) -> Duration {
-        let why = chain(error);
-        tracing::warn!(node = self.node, error = why, "{what}; retrying");
-        self.shared.note_trouble(format!("{what}: {why}"));
-        RETRY
+    fn report_failure(&self, context: &str, error: &Error) -> Duration {
+        let cause = chain(error);
+        tracing::warn!(node = self.node, error = cause, "{context}; retrying");
+        self.shared.set_lease_error(format!("{context}: {cause}"));
+        RETRY_INTERVAL
     }
 }
 

@@ -73,63 +73,63 @@ pub enum GuardError {
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
-        let found = identity.own().path;
+        let found = identity.local_identity().path;
         let node = config.guard.node.to_string();
         if found != format!("node/{node}") {
             return Err(GuardError::WrongIdentity { found, node });
         }
         let data_dir = config.service.data_dir.clone();
-        let in_data_dir = |source| GuardError::DataDir {
+        let data_dir_error = |source| GuardError::DataDir {
             path: data_dir.clone(),
             source,
         };
-        fs::create_dir_all(&data_dir).map_err(in_data_dir)?;
-        let _lock = lock(&data_dir)?;
+        fs::create_dir_all(&data_dir).map_err(data_dir_error)?;
+        let _lock = lock_data_dir(&data_dir)?;
         let memory = memory::lock();
         tracing::info!(memory, "guard of node {node}");
-        let socket = status::bind(&data_dir).map_err(in_data_dir)?;
+        let socket = status::bind(&data_dir).map_err(data_dir_error)?;
         let shared = Arc::new(Shared::open(
             &data_dir,
-            config::times(config.guard.fence_timeout_s)?,
+            config::fence_times(config.guard.fence_timeout_s)?,
             watchdog::Watchdog::open(&config.guard.watchdog),
         ));
 
         let enforcer = enforcer::start(shared.clone(), config.guard.agent_data_dir.clone());
-        let ended = enforcer.map_err(GuardError::Thread)?;
-        let stopping = tasks.clone();
+        let enforcer_exit = enforcer.map_err(GuardError::Thread)?;
+        let shutdown = tasks.clone();
         tasks.spawn("enforcer", Kind::Critical, async move {
             tokio::select! {
-                _ = ended => Err(GuardError::EnforcerEnded.into()),
-                () = stopping.stopping() => Ok(()),
+                _ = enforcer_exit => Err(GuardError::EnforcerEnded.into()),
+                () = shutdown.stopping() => Ok(()),
             }
         });
         let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let holder = lease::Holder::new(chainfire.clone(), shared.clone(), &config.guard);
-        let stopping = tasks.clone();
+        let holder = lease::LeaseHolder::new(chainfire.clone(), shared.clone(), &config.guard);
+        let shutdown = tasks.clone();
         tasks.spawn("lease", Kind::Critical, async move {
-            tokio::select! { () = holder.hold() => {}, () = stopping.stopping() => {} }
+            tokio::select! { () = holder.run() => {}, () = shutdown.stopping() => {} }
             Ok(())
         });
-        let stopping = tasks.clone();
-        let following = rounds::follow_members(chainfire, shared.clone());
+        let shutdown = tasks.clone();
+        let member_watch = rounds::refresh_members(chainfire, shared.clone());
         tasks.spawn("members", Kind::Critical, async move {
-            tokio::select! { () = following => {}, () = stopping.stopping() => {} }
+            tokio::select! { () = member_watch => {}, () = shutdown.stopping() => {} }
             Ok(())
         });
-        let stopping = tasks.clone();
-        let asking = rounds::ask(identity, shared.clone());
+        let shutdown = tasks.clone();
+        let leader_polling = rounds::poll_leaders(identity, shared.clone());
         tasks.spawn("rounds", Kind::Critical, async move {
-            tokio::select! { () = asking => {}, () = stopping.stopping() => {} }
+            tokio::select! { () = leader_polling => {}, () = shutdown.stopping() => {} }
             Ok(())
         });
-        let stopping = tasks.clone();
-        let writing = shared::keep_file(shared.clone(), data_dir.clone());
+        let shutdown = tasks.clone();
+        let state_writer = shared::persist_state(shared.clone(), data_dir.clone());
         tasks.spawn("state file", Kind::Critical, async move {
-            tokio::select! { () = writing => {}, () = stopping.stopping() => {} }
+            tokio::select! { () = state_writer => {}, () = shutdown.stopping() => {} }
             Ok(())
         });
-        let serving = status::serve(socket, shared.clone(), node, memory, tasks.clone());
-        tasks.spawn("status", Kind::Critical, async move { Ok(serving.await?) });
+        let status_server = status::serve(socket, shared.clone(), node, memory, tasks.clone());
+        tasks.spawn("status", Kind::Critical, async move { Ok(status_server.await?) });
         tasks.stopping().await;
         shared.watchdog.close();
         Ok(())
@@ -137,7 +137,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
 }
 
 /// Takes an exclusive lock on the data directory. Two guards on one node would keep each other's lease alive.
-fn lock(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, GuardError> {
+fn lock_data_dir(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, GuardError> {
     let path = data_dir.join("guard.lock");
     let file = fs::File::options()
         .create(true)

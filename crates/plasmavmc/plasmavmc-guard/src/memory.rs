@@ -15,7 +15,7 @@ pub(crate) fn lock() -> &'static str {
     // worse than a page being swapped out.
     let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
     let unlimited = getrlimit(Resource::RLIMIT_MEMLOCK).is_ok_and(|(soft, _)| soft == RLIM_INFINITY);
-    if unlimited && lock_what_is_used() {
+    if unlimited && lock_resident_pages() {
         "locked"
     } else {
         "not locked (needs CAP_IPC_LOCK or no limit of locked memory)"
@@ -27,7 +27,7 @@ pub(crate) fn lock() -> &'static str {
     unsafe_code,
     reason = "the system call has no safe form without another feature of nix"
 )]
-fn lock_what_is_used() -> bool {
+fn lock_resident_pages() -> bool {
     // SAFETY: `mlockall` takes no pointers and does not modify memory; it only prevents swapping.
     unsafe { mlockall(MCL_CURRENT | MCL_FUTURE | MCL_ONFAULT) == 0 }
 }

@@ -15,22 +15,22 @@ use hearth_service::clock::next_tick;
 use hearth_service::tasks::chain;
 use hearth_service::tls::Identity;
 use plasmavmc_client::guard::Members;
-use plasmavmc_core::fence::{Said, TIMES};
+use plasmavmc_core::fence::{MemberResponse, DEFAULT_TIMINGS};
 
 use crate::clock::now_ms;
 use crate::shared::Shared;
 
 /// Time without a lease renewal after which polling starts.
-const ASK_AFTER_MS: u64 = 2_500;
-const ROUND: Duration = Duration::from_millis(400);
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_AFTER_MS: u64 = 2_500;
+const ROUND_TIMEOUT: Duration = Duration::from_millis(400);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Refreshes the member list as often as the lease is renewed. Never returns.
-pub(crate) async fn follow_members(chainfire: Client, shared: Arc<Shared>) {
-    let period = Duration::from_millis(TIMES.renew_ms);
+pub(crate) async fn refresh_members(chainfire: Client, shared: Arc<Shared>) {
+    let period = Duration::from_millis(DEFAULT_TIMINGS.renew_ms);
     loop {
         match chainfire.with_deadline(period).member_list().await {
-            Ok(listed) => shared.note_members(members(&listed)),
+            Ok(member_list) => shared.set_members(members_to_poll(&member_list)),
             // Debug level is enough, because the lease task warns when Chainfire is unreachable.
             Err(error) => tracing::debug!(error = chain(&error), "no list of members"),
         }
@@ -42,41 +42,41 @@ pub(crate) async fn follow_members(chainfire: Client, shared: Arc<Shared>) {
 ///
 /// A learner counts towards the size, because it may have been promoted by the time of a round. It is not
 /// polled, because its response proves nothing about the quorum.
-fn members(listed: &[Member]) -> Members {
-    let voters = listed.iter().filter(|member| !member.is_learner);
+fn members_to_poll(member_list: &[Member]) -> Members {
+    let voters = member_list.iter().filter(|member| !member.is_learner);
     let addresses: BTreeSet<&str> = voters.filter_map(Member::client_address).collect();
     Members {
-        count: listed.len(),
+        count: member_list.len(),
         asked: addresses.into_iter().map(str::to_owned).collect(),
     }
 }
 
 /// Runs rounds while renewals are overdue. Never returns. No round can run until the member list is known.
-pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
-    let mut known = Members::default();
+pub(crate) async fn poll_leaders(identity: Identity, shared: Arc<Shared>) {
+    let mut connected_members = Members::default();
     let mut chainfire = None;
     loop {
         let without_renewal_ms = shared.without_renewal_ms();
         if is_round_due(without_renewal_ms, shared.has_guests()) {
             let members = shared.members();
-            if members != known {
+            if members != connected_members {
                 chainfire = Client::connect(&ClientConfig::new(&members.asked), Some(identity.clone())).ok();
-                known = members;
+                connected_members = members;
             }
             if let Some(chainfire) = &chainfire {
                 let began_ms = now_ms();
-                let answers = chainfire.ask_leaders(ROUND).await;
-                let mut said: Vec<Said> = answers.into_iter().map(said).collect();
-                said.resize(known.count, Said::Nothing);
-                tracing::debug!(said = ?said, "asked the members for their leaders");
-                shared.hear_round(began_ms, &said);
+                let answers = chainfire.ask_leaders(ROUND_TIMEOUT).await;
+                let mut responses: Vec<MemberResponse> = answers.into_iter().map(to_member_response).collect();
+                responses.resize(connected_members.count, MemberResponse::Nothing);
+                tracing::debug!(said = ?responses, "asked the members for their leaders");
+                shared.record_round(began_ms, &responses);
             }
         }
-        let until_due_ms = without_renewal_ms.map_or(0, |ms| ASK_AFTER_MS.saturating_sub(ms));
+        let until_due_ms = without_renewal_ms.map_or(0, |ms| POLL_AFTER_MS.saturating_sub(ms));
         // Each renewal ends this wait and moves the deadline, so the timeout never fires while the lease is
         // healthy.
-        let pause = PAUSE.max(Duration::from_millis(until_due_ms));
-        let _elapsed = tokio::time::timeout(pause, shared.renewed.notified()).await;
+        let delay = MIN_ROUND_INTERVAL.max(Duration::from_millis(until_due_ms));
+        let _elapsed = tokio::time::timeout(delay, shared.renewed.notified()).await;
     }
 }
 
@@ -87,17 +87,17 @@ pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
 /// that was started under the last renewal.
 fn is_round_due(without_renewal_ms: Option<u64>, has_guests: bool) -> bool {
     match without_renewal_ms {
-        Some(ms) => ms > ASK_AFTER_MS && (has_guests || ms <= TIMES.pause_ms),
+        Some(ms) => ms > POLL_AFTER_MS && (has_guests || ms <= DEFAULT_TIMINGS.pause_ms),
         None => has_guests,
     }
 }
 
-const fn said(answer: LeaderAnswer) -> Said {
+const fn to_member_response(answer: LeaderAnswer) -> MemberResponse {
     match answer {
-        LeaderAnswer::Nothing => Said::Nothing,
-        LeaderAnswer::Refused => Said::Refused,
-        LeaderAnswer::Leader => Said::Leader,
-        LeaderAnswer::NoLeader { for_ms } => Said::NoLeader { for_ms },
+        LeaderAnswer::Nothing => MemberResponse::Nothing,
+        LeaderAnswer::Refused => MemberResponse::Refused,
+        LeaderAnswer::Leader => MemberResponse::Leader,
+        LeaderAnswer::NoLeader { for_ms } => MemberResponse::NoLeader { for_ms },
     }
 }
 
@@ -106,12 +106,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_guests_stops_asking_when_none_can_start_any_more() {
+    fn a_node_without_guests_stops_polling_once_none_can_start() {
         for (without_renewal_ms, with_guests, without_guests) in [
-            (Some(TIMES.renew_ms), false, false),
-            (Some(ASK_AFTER_MS + 1), true, true),
-            (Some(TIMES.start_ms + 1_000), true, true),
-            (Some(TIMES.pause_ms + 1), true, false),
+            (Some(DEFAULT_TIMINGS.renew_ms), false, false),
+            (Some(POLL_AFTER_MS + 1), true, true),
+            (Some(DEFAULT_TIMINGS.start_ms + 1_000), true, true),
+            (Some(DEFAULT_TIMINGS.pause_ms + 1), true, false),
             (None, true, false),
         ] {
             let due = [true, false].map(|has_guests| is_round_due(without_renewal_ms, has_guests));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn all_members_are_counted_and_each_voter_is_asked_once() {
+    fn all_members_are_counted_and_each_voter_is_polled_once() {
         let member = |url: &str, is_learner| Member {
             id: 1,
             name: String::new(),
@@ -128,12 +128,12 @@ mod tests {
             client_urls: url.split_whitespace().map(str::to_owned).collect(),
             is_learner,
         };
-        let found = members(&[
+        let selection = members_to_poll(&[
             member("https://10.0.0.1:2379", false),
             member("https://10.0.0.1:2379", false),
             member("", false),
             member("https://10.0.0.4:2379", true),
         ]);
-        assert_eq!((found.count, found.asked), (4, vec!["10.0.0.1:2379".to_owned()]));
+        assert_eq!((selection.count, selection.asked), (4, vec!["10.0.0.1:2379".to_owned()]));
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hearth_disk::durable;
 use plasmavmc_client::guard::{self, GuardState, Members, StoppedProcess};
-use plasmavmc_core::fence::{Guard, GuardInput, Level, Said, Times};
+use plasmavmc_core::fence::{Guard, GuardInput, Level, MemberResponse, FenceTimings};
 use plasmavmc_hypervisor::{ProcessIdentity, host_boot_id};
 use tokio::sync::Notify;
 
@@ -17,18 +17,18 @@ use crate::clock::now_ms;
 use crate::watchdog::Watchdog;
 
 /// Delay before a failed write of the state file is retried.
-const WRITE_RETRY: Duration = Duration::from_millis(100);
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct Inner {
     guard: Guard,
     /// Guests that the guard has paused.
-    still: Vec<ProcessIdentity>,
-    movable: usize,
+    paused: Vec<ProcessIdentity>,
+    movable_guests: usize,
     /// The level that the enforcer applied last.
     level: Level,
-    killed: u64,
-    trouble: String,
+    guests_killed: u64,
+    lease_error: String,
     members: Members,
 }
 
@@ -42,45 +42,47 @@ pub(crate) struct Shared {
     /// Notified when the lease is granted or renewed.
     pub(crate) renewed: Notify,
     boot_id: String,
-    pub(crate) times: Times,
+    pub(crate) times: FenceTimings,
     pub(crate) watchdog: Watchdog,
 }
 
 /// The fencing status that `GET /status` reports.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub(crate) struct Standing {
+pub(crate) struct FencingStatus {
     pub(crate) level: &'static str,
     pub(crate) lease_held: bool,
     pub(crate) fenced: bool,
     pub(crate) without_proof_ms: Option<u64>,
     pub(crate) movable_guests: usize,
-    pub(crate) guests_still: usize,
+    #[serde(rename = "guests_still")]
+pub(crate) guests_paused: usize,
     pub(crate) guests_killed: u64,
     /// Why the lease is not held. Empty while it is.
-    pub(crate) trouble: String,
+    #[serde(rename = "trouble")]
+pub(crate) lease_error: String,
     pub(crate) watchdog: String,
 }
 
 impl Shared {
     /// Resumes from the state file if a previous guard wrote it during this boot, and starts afresh
     /// otherwise.
-    pub(crate) fn open(data_dir: &Path, times: Times, watchdog: Watchdog) -> Self {
+    pub(crate) fn open(data_dir: &Path, times: FenceTimings, watchdog: Watchdog) -> Self {
         let boot_id = host_boot_id();
-        let earlier = guard::read_state(data_dir).filter(|state| state.boot_id == boot_id);
-        let earlier = earlier.unwrap_or_default();
-        let still = earlier.stopped.iter().map(|process| ProcessIdentity {
+        let previous = guard::read_state(data_dir).filter(|state| state.boot_id == boot_id);
+        let previous = previous.unwrap_or_default();
+        let paused = previous.stopped.iter().map(|process| ProcessIdentity {
             pid: process.pid,
             start_ticks: process.start_ticks,
             boot_id: boot_id.clone(),
         });
         let inner = Inner {
-            guard: Guard::new(times, earlier.basis_ms, earlier.held_since_ms),
-            still: still.collect(),
-            movable: 0,
+            guard: Guard::new(times, previous.basis_ms, previous.held_since_ms),
+            paused: paused.collect(),
+            movable_guests: 0,
             level: Level::Kill,
-            killed: 0,
-            trouble: "Chainfire has not been queried yet".to_owned(),
-            members: earlier.members,
+            guests_killed: 0,
+            lease_error: "Chainfire has not been queried yet".to_owned(),
+            members: previous.members,
         };
         Self {
             inner: Mutex::new(inner),
@@ -96,22 +98,22 @@ impl Shared {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn hear(&self, input: GuardInput) {
+    pub(crate) fn handle_input(&self, input: GuardInput) {
         let mut inner = self.lock();
         if matches!(input, GuardInput::Held { .. }) {
-            inner.trouble.clear();
+            inner.lease_error.clear();
             self.renewed.notify_one();
         }
-        inner.guard.hear(input, now_ms());
+        inner.guard.handle_input(input, now_ms());
         self.changed.notify_one();
     }
 
-    pub(crate) fn hear_round(&self, began_ms: u64, said: &[Said]) {
-        self.lock().guard.hear_round(began_ms, now_ms(), said);
+    pub(crate) fn record_round(&self, began_ms: u64, responses: &[MemberResponse]) {
+        self.lock().guard.record_round(began_ms, now_ms(), responses);
         self.changed.notify_one();
     }
 
-    pub(crate) fn note_members(&self, members: Members) {
+    pub(crate) fn set_members(&self, members: Members) {
         self.lock().members = members;
         self.changed.notify_one();
     }
@@ -120,8 +122,8 @@ impl Shared {
         self.lock().members.clone()
     }
 
-    pub(crate) fn note_trouble(&self, trouble: String) {
-        self.lock().trouble = trouble;
+    pub(crate) fn set_lease_error(&self, error: String) {
+        self.lock().lease_error = error;
     }
 
     pub(crate) fn may_acquire(&self, fenced: bool, movable_alive: usize) -> bool {
@@ -137,28 +139,28 @@ impl Shared {
 
     /// Returns whether the enforcer found any HA guests.
     pub(crate) fn has_guests(&self) -> bool {
-        self.lock().movable > 0
+        self.lock().movable_guests > 0
     }
 
     /// Returns the current fencing level and the guests that the guard has paused.
     pub(crate) fn level(&self) -> (Level, Vec<ProcessIdentity>) {
         let inner = self.lock();
-        (inner.guard.level(now_ms()), inner.still.clone())
+        (inner.guard.level(now_ms()), inner.paused.clone())
     }
 
     /// Stores the results of one enforcer tick.
-    pub(crate) fn note(&self, level: Level, still: Vec<ProcessIdentity>, movable: usize, killed: u64) {
+    pub(crate) fn record_enforcement(&self, level: Level, paused: Vec<ProcessIdentity>, movable_guests: usize, killed: u64) {
         let mut inner = self.lock();
-        if inner.still != still {
+        if inner.paused != paused {
             self.changed.notify_one();
         }
         inner.level = level;
-        inner.still = still;
-        inner.movable = movable;
-        inner.killed += killed;
+        inner.paused = paused;
+        inner.movable_guests = movable_guests;
+        inner.guests_killed += killed;
     }
 
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn status(&self) -> FencingStatus {
         let watchdog = self.watchdog.status();
         let inner = self.lock();
         let now = now_ms();
@@ -168,19 +170,19 @@ impl Shared {
             Level::Kill => "kill",
         };
         let lease_held = inner.guard.may_start_until_ms().is_some_and(|until| now < until);
-        let trouble = match inner.trouble.as_str() {
+        let lease_error = match inner.lease_error.as_str() {
             "" if !lease_held => "Chainfire is slow to confirm the renewal",
-            known => known,
+            error => error,
         };
-        Standing {
+        FencingStatus {
             level,
             lease_held,
             fenced: inner.guard.is_fenced(),
             without_proof_ms: inner.guard.without_proof_ms(now),
-            movable_guests: inner.movable,
-            guests_still: inner.still.len(),
-            guests_killed: inner.killed,
-            trouble: trouble.to_owned(),
+            movable_guests: inner.movable_guests,
+            guests_paused: inner.paused.len(),
+            guests_killed: inner.guests_killed,
+            lease_error: lease_error.to_owned(),
             watchdog,
         }
     }
@@ -190,12 +192,12 @@ impl Shared {
         GuardState {
             format: guard::FORMAT,
             boot_id: self.boot_id.clone(),
-            basis_ms: inner.guard.basis_ms(),
+            basis_ms: inner.guard.last_proof_ms(),
             start_until_ms: inner.guard.may_start_until_ms(),
             held_since_ms: inner.guard.held_since_ms(),
             members: inner.members.clone(),
             stopped: inner
-                .still
+                .paused
                 .iter()
                 .map(|process| StoppedProcess {
                     pid: process.pid,
@@ -210,18 +212,18 @@ impl Shared {
 ///
 /// A failed write is logged once and retried. Until it succeeds, the agent sees no fresh renewal and starts
 /// no movable guest.
-pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
-    let mut written = GuardState::default();
+pub(crate) async fn persist_state(shared: Arc<Shared>, data_dir: PathBuf) {
+    let mut last_written = GuardState::default();
     let mut failing = false;
     loop {
         let state = shared.state();
-        if state != written {
-            let folder = data_dir.clone();
-            let wanted = state.clone();
-            let outcome = tokio::task::spawn_blocking(move || replace(&folder, &wanted)).await;
-            match outcome.map_err(io::Error::other).and_then(|done| done) {
+        if state != last_written {
+            let dir = data_dir.clone();
+            let snapshot = state.clone();
+            let outcome = tokio::task::spawn_blocking(move || write_state_file(&dir, &snapshot)).await;
+            match outcome.map_err(io::Error::other).and_then(|result| result) {
                 Ok(()) => {
-                    written = state;
+                    last_written = state;
                     failing = false;
                 }
                 Err(error) if !failing => {
@@ -232,7 +234,7 @@ pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
             }
         }
         if failing {
-            tokio::time::sleep(WRITE_RETRY).await;
+            tokio::time::sleep(WRITE_RETRY_INTERVAL).await;
         } else {
             shared.changed.notified().await;
         }
@@ -241,11 +243,11 @@ pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
 
 /// Replaces the state file, atomically unless the disk is full. The file is not synced, because its contents
 /// are invalid after a reboot.
-fn replace(folder: &Path, state: &GuardState) -> io::Result<()> {
-    let part = folder.join(format!("{}.part", guard::STATE_FILE));
-    let path = folder.join(guard::STATE_FILE);
+fn write_state_file(dir: &Path, state: &GuardState) -> io::Result<()> {
+    let temp_path = dir.join(format!("{}.part", guard::STATE_FILE));
+    let path = dir.join(guard::STATE_FILE);
     let bytes = serde_json::to_vec(state).map_err(io::Error::other)?;
-    match std::fs::write(&part, &bytes).and_then(|()| durable::rename_volatile(&part, &path)) {
+    match std::fs::write(&temp_path, &bytes).and_then(|()| durable::rename_volatile(&temp_path, &path)) {
         // Fall back to an in-place write: a restarted guard that read an outdated file would kill the HA
         // guests at once.
         Err(error)
@@ -276,11 +278,11 @@ mod tests {
     fn the_state_is_updated_on_a_full_disk() {
         let directory = tempfile::tempdir().unwrap();
         let mut state = GuardState::default();
-        replace(directory.path(), &state).unwrap();
+        write_state_file(directory.path(), &state).unwrap();
         std::os::unix::fs::symlink("/dev/full", directory.path().join("guard.json.part")).unwrap();
         for basis_ms in [Some(123_456_789), None] {
             state.basis_ms = basis_ms;
-            replace(directory.path(), &state).unwrap();
+            write_state_file(directory.path(), &state).unwrap();
             assert_eq!(guard::read_state(directory.path()).as_ref(), Some(&state));
         }
     }
@@ -293,7 +295,7 @@ mod tests {
             ("an earlier boot".to_owned(), guard::FORMAT, false),
             (host_boot_id(), guard::FORMAT + 1, false),
         ] {
-            let earlier = GuardState {
+            let previous = GuardState {
                 format,
                 boot_id,
                 basis_ms: Some(1),
@@ -303,11 +305,11 @@ mod tests {
                 }],
                 ..GuardState::default()
             };
-            replace(directory.path(), &earlier).unwrap();
+            write_state_file(directory.path(), &previous).unwrap();
             let no_watchdog = Watchdog::open(Path::new(""));
-            let state = Shared::open(directory.path(), plasmavmc_core::fence::TIMES, no_watchdog).state();
-            assert_eq!(state.basis_ms.is_some(), is_resumed, "{earlier:?}");
-            assert_eq!(state.stopped == earlier.stopped, is_resumed, "{earlier:?}");
+            let state = Shared::open(directory.path(), plasmavmc_core::fence::DEFAULT_TIMINGS, no_watchdog).state();
+            assert_eq!(state.basis_ms.is_some(), is_resumed, "{previous:?}");
+            assert_eq!(state.stopped == previous.stopped, is_resumed, "{previous:?}");
             assert_eq!(state.start_until_ms, None, "only a renewal allows a start");
         }
     }

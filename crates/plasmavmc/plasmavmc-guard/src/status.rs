@@ -14,22 +14,23 @@ use hearth_service::tasks::Tasks;
 use serde::Serialize;
 use tokio::net::UnixListener;
 
-use crate::shared::{Shared, Standing};
+use crate::shared::{Shared, FencingStatus};
 
 const SOCKET: &str = "control.sock";
 
 #[derive(Debug, Clone)]
-struct Source {
+struct StatusState {
     shared: Arc<Shared>,
     node: String,
     memory: &'static str,
 }
 
 #[derive(Debug, Serialize)]
-struct Answer {
+struct StatusResponse {
     node: String,
     memory: &'static str,
-    standing: Standing,
+    #[serde(rename = "standing")]
+fencing: FencingStatus,
 }
 
 /// Binds the control socket, replacing one that a previous run left behind.
@@ -41,8 +42,8 @@ pub(crate) fn bind(data_dir: &Path) -> io::Result<UnixListener> {
     }
     // A socket path is limited to 107 bytes. Binding through the directory's descriptor works for a path of
     // any length.
-    let folder = File::open(data_dir)?;
-    let listener = UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()))?;
+    let dir = File::open(data_dir)?;
+    let listener = UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()))?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }
@@ -55,17 +56,17 @@ pub(crate) async fn serve(
     memory: &'static str,
     tasks: Tasks,
 ) -> io::Result<()> {
-    let source = Source { shared, node, memory };
-    let router = Router::new().route("/status", get(status)).with_state(source);
+    let state = StatusState { shared, node, memory };
+    let router = Router::new().route("/status", get(status)).with_state(state);
     axum::serve(listener, router)
         .with_graceful_shutdown(async move { tasks.stopping().await })
         .await
 }
 
-async fn status(State(source): State<Source>) -> Json<Answer> {
-    Json(Answer {
-        node: source.node,
-        memory: source.memory,
-        standing: source.shared.standing(),
+async fn status(State(state): State<StatusState>) -> Json<StatusResponse> {
+    Json(StatusResponse {
+        node: state.node,
+        memory: state.memory,
+        fencing: state.shared.status(),
     })
 }

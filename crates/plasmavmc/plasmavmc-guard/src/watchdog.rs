@@ -19,7 +19,7 @@ enum State {
     Idle(PathBuf),
     Armed(PathBuf, File),
     /// The watchdog is disabled, for the given reason.
-    Unused(String),
+    Disabled(String),
 }
 
 /// Calls `WDIOC_SETTIMEOUT` from `linux/watchdog.h`, and returns the timeout that the device actually set.
@@ -71,18 +71,18 @@ fn probe(path: &Path) -> io::Result<()> {
     arm(path).map(disarm)
 }
 
-fn unusable(path: &Path, error: &io::Error) -> State {
+fn disabled_state(path: &Path, error: &io::Error) -> State {
     tracing::warn!(device = %path.display(), %error, "fencing works without a watchdog");
-    State::Unused(format!("cannot use {}: {error}", path.display()))
+    State::Disabled(format!("cannot use {}: {error}", path.display()))
 }
 
 impl Watchdog {
     /// Probes the device at `path`. An empty path disables the watchdog.
     pub(crate) fn open(path: &Path) -> Self {
         Self(Mutex::new(if path.as_os_str().is_empty() {
-            State::Unused("not configured".to_owned())
+            State::Disabled("not configured".to_owned())
         } else {
-            probe(path).map_or_else(|error| unusable(path, &error), |()| State::Idle(path.to_owned()))
+            probe(path).map_or_else(|error| disabled_state(path, &error), |()| State::Idle(path.to_owned()))
         }))
     }
 
@@ -93,10 +93,10 @@ impl Watchdog {
     /// Arms and feeds the device while it is `needed`, and disarms it otherwise.
     pub(crate) fn tick(&self, needed: bool) {
         let mut state = self.lock();
-        *state = match std::mem::replace(&mut *state, State::Unused(String::new())) {
+        *state = match std::mem::replace(&mut *state, State::Disabled(String::new())) {
             State::Idle(path) if needed => match arm(&path) {
                 Ok(device) => State::Armed(path, device),
-                Err(error) => unusable(&path, &error),
+                Err(error) => disabled_state(&path, &error),
             },
             State::Armed(path, mut device) if needed => {
                 if let Err(error) = device.write_all(b".") {
@@ -114,7 +114,7 @@ impl Watchdog {
 
     /// Disarms the device permanently: an orderly stop of the guard must not reset the machine.
     pub(crate) fn close(&self) {
-        let closed = State::Unused("the guard is stopping".to_owned());
+        let closed = State::Disabled("the guard is stopping".to_owned());
         if let State::Armed(_, device) = std::mem::replace(&mut *self.lock(), closed) {
             disarm(device);
         }
@@ -125,7 +125,7 @@ impl Watchdog {
         match &*self.lock() {
             State::Idle(_) => "idle".to_owned(),
             State::Armed(..) => "armed".to_owned(),
-            State::Unused(why) => format!("off ({why})"),
+            State::Disabled(reason) => format!("off ({reason})"),
         }
     }
 }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_that_is_no_watchdog_is_reported_and_not_used() {
+    fn a_non_watchdog_device_is_reported_and_not_used() {
         let watchdog = Watchdog::open(Path::new("/dev/null"));
         watchdog.tick(true);
         assert_eq!(
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn only_a_hung_guard_with_guests_resets_the_machine() {
         if test_env::is_in_guest() {
-            return fed_disarmed_closed_and_hung();
+            return run_watchdog_scenario();
         }
         let Some(console) =
             test_env::run_in_guest("watchdog::tests::only_a_hung_guard_with_guests_resets_the_machine")
@@ -165,7 +165,7 @@ mod tests {
     }
 
     /// Runs inside the test VM. Only the last step, which stops feeding an armed watchdog, may cause a reset.
-    fn fed_disarmed_closed_and_hung() {
+    fn run_watchdog_scenario() {
         let device = Path::new("/dev/watchdog");
         let past_timeout = Duration::from_secs(12);
         let watchdog = Watchdog::open(device);

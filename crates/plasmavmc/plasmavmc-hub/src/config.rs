@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_of_the_architecture_document_is_read_and_unknown_keys_are_not() {
+    fn parses_minimal_table_and_rejects_unknown_keys_and_invalid_values() {
         let text = r#"{"listen":"127.0.0.1:8444","domain":"hearth.internal","routed_network":"10.77.0.0/16",
             "user_network":"127.77.0.0/16","aegis_url":"https://127.0.0.1:8443"}"#;
         let config: PlasmaConfig = serde_json::from_str(text).unwrap();

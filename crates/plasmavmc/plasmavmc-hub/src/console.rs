@@ -21,16 +21,16 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use crate::metrics::Metrics;
-use crate::{ANSWER_TIMEOUT, Forget, Hub, lock};
+use crate::{RESPONSE_TIMEOUT, PendingEntryGuard, Hub, lock};
 
 /// Maximum number of console chunks queued for an agent.
-pub(super) const QUEUE: usize = 32;
+pub(super) const CONSOLE_QUEUE_CAPACITY: usize = 32;
 /// How long to wait when sending the close frame to a client that is not reading.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 const REVOKED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A console request that is waiting for the agent to open its stream.
-pub(super) struct Waiting {
+pub(super) struct PendingConsole {
     node: Name,
     peer: oneshot::Sender<ConsolePeer>,
 }
@@ -39,17 +39,17 @@ pub(super) struct Waiting {
 pub struct ConsolePeer {
     id: String,
     /// Data from the first chunk, which also carried the console id.
-    first: Bytes,
+    initial_data: Bytes,
     /// The agent's error, if it could not open the console.
-    refused: Option<String>,
+    open_error: Option<String>,
     from_agent: Streaming<ConsoleChunk>,
     to_agent: mpsc::Sender<Result<ConsoleChunk, Status>>,
 }
 
 impl Hub {
     /// Returns the address of the server that the node's agent is connected to, if that is not this server.
-    pub async fn elsewhere(&self, node: &Name) -> Result<Option<std::net::SocketAddr>, ApiError> {
-        if self.connected(node).is_ok() {
+    pub async fn remote_hub_address(&self, node: &Name) -> Result<Option<std::net::SocketAddr>, ApiError> {
+        if self.agent_connection(node).is_ok() {
             return Ok(None);
         }
         Ok(self
@@ -57,22 +57,22 @@ impl Hub {
             .store
             .hub_of(node)
             .await?
-            .filter(|there| Some(*there) != self.0.reach.address))
+            .filter(|address| Some(*address) != self.0.endpoints.address))
     }
 
     /// Asks a VM's agent to open its serial console, or the given `tunnel` instead.
     pub async fn open_console(&self, vm: &VmRecord, tunnel: Option<Tunnel>) -> Result<ConsolePeer, ApiError> {
-        let node = &vm.placed.node;
+        let node = &vm.placement.node;
         let id = uuid::Uuid::now_v7().to_string();
         let (peer, attached) = oneshot::channel();
         lock(&self.0.consoles).insert(
             id.clone(),
-            Waiting {
+            PendingConsole {
                 node: node.clone(),
                 peer,
             },
         );
-        let _forget = Forget {
+        let _guard = PendingEntryGuard {
             table: &self.0.consoles,
             id: id.clone(),
         };
@@ -81,8 +81,8 @@ impl Hub {
             vm_id: vm.id.to_string(),
             tunnel,
         };
-        self.tell(node, hub_message::Kind::OpenConsole(open)).await?;
-        let late = || {
+        self.send_to_agent(node, hub_message::Kind::OpenConsole(open)).await?;
+        let timeout_error = || {
             ApiError::new(
                 ErrorKind::DeadlineExceeded,
                 format!(
@@ -92,13 +92,13 @@ impl Hub {
             )
             .hint("try again; `hearth vm show` tells whether it is running")
         };
-        let peer = tokio::time::timeout(ANSWER_TIMEOUT, attached).await;
-        let peer = peer.map_err(|_| late())?.map_err(|_| late())?;
-        match peer.refused {
+        let peer = tokio::time::timeout(RESPONSE_TIMEOUT, attached).await;
+        let peer = peer.map_err(|_| timeout_error())?.map_err(|_| timeout_error())?;
+        match peer.open_error {
             None => Ok(peer),
-            Some(why) => {
+            Some(reason) => {
                 let message = format!(
-                    "node {node} could not open the console of VM `{}`: {why}",
+                    "node {node} could not open the console of VM `{}`: {reason}",
                     vm.name
                 );
                 Err(ApiError::new(ErrorKind::FailedPrecondition, message)
@@ -115,78 +115,78 @@ pub(super) async fn attach(
     mut from_agent: Streaming<ConsoleChunk>,
     to_agent: mpsc::Sender<Result<ConsoleChunk, Status>>,
 ) {
-    let refuse = |status: Status| {
+    let reject = |status: Status| {
         // The queue cannot be full, because nothing has been sent yet.
         let _ = to_agent.try_send(Err(status));
     };
     let first = tokio::select! {
-        first = tokio::time::timeout(ANSWER_TIMEOUT, from_agent.message()) => first,
+        first = tokio::time::timeout(RESPONSE_TIMEOUT, from_agent.message()) => first,
         () = hub.0.tasks.stopping() => return,
     };
     let Ok(Ok(Some(chunk))) = first else {
-        refuse(Status::deadline_exceeded(
+        reject(Status::deadline_exceeded(
             "the first chunk with the console id was not received",
         ));
         return;
     };
-    let waiting = {
+    let pending = {
         let mut consoles = lock(&hub.0.consoles);
         // Only the node that was asked to open this console may attach to it.
-        let meant = consoles
+        let is_expected_node = consoles
             .get(&chunk.console_id)
-            .is_some_and(|waiting| waiting.node == *node);
-        if meant {
+            .is_some_and(|pending| pending.node == *node);
+        if is_expected_node {
             consoles.remove(&chunk.console_id)
         } else {
             None
         }
     };
-    let Some(waiting) = waiting else {
-        refuse(Status::not_found("no client is waiting for this console"));
+    let Some(pending) = pending else {
+        reject(Status::not_found("no client is waiting for this console"));
         return;
     };
     let peer = ConsolePeer {
         id: chunk.console_id,
-        first: chunk.data.into(),
-        refused: Some(chunk.error).filter(|error| !error.is_empty()),
+        initial_data: chunk.data.into(),
+        open_error: Some(chunk.error).filter(|error| !error.is_empty()),
         from_agent,
         to_agent: to_agent.clone(),
     };
-    if let Err(peer) = waiting.peer.send(peer) {
+    if let Err(peer) = pending.peer.send(peer) {
         drop(peer);
-        refuse(Status::cancelled("the console client disconnected"));
+        reject(Status::cancelled("the console client disconnected"));
     }
 }
 
 /// Why a console session ended. It determines the WebSocket close code.
-enum End {
+enum CloseReason {
     Normal,
-    Broken(String),
+    Failed(String),
     Revoked(String),
 }
 
 /// Proxies bytes in both directions until either side closes or `revoked` completes with the reason why the
-/// user lost access. `sent` is called with all data sent to the client. Returns the error message if the
+/// user lost access. `on_output` is called with all data sent to the client. Returns the error message if the
 /// session did not end normally.
-pub async fn carry(
+pub async fn proxy_console(
     socket: WebSocket,
     peer: ConsolePeer,
     revoked: impl Future<Output = String> + Send,
     metrics: Metrics,
     tasks: Tasks,
-    sent: &mut (dyn FnMut(&[u8]) + Send),
+    on_output: &mut (dyn FnMut(&[u8]) + Send),
 ) -> Option<String> {
     metrics.consoles_open.inc();
     let ConsolePeer {
         id,
-        first,
+        initial_data: first,
         mut from_agent,
         to_agent,
         ..
     } = peer;
-    let (mut to_person, mut from_person) = socket.split();
-    let up = async {
-        while let Some(Ok(message)) = from_person.next().await {
+    let (mut to_client, mut from_client) = socket.split();
+    let forward_input = async {
+        while let Some(Ok(message)) = from_client.next().await {
             let data = match message {
                 Message::Binary(data) => data,
                 Message::Text(text) => Bytes::from(text),
@@ -199,60 +199,60 @@ pub async fn carry(
                 error: String::new(),
             };
             if to_agent.send(Ok(chunk)).await.is_err() {
-                return End::Broken("the agent closed the console".to_owned());
+                return CloseReason::Failed("the agent closed the console".to_owned());
             }
         }
-        End::Normal
+        CloseReason::Normal
     };
-    let down = async {
-        sent(&first);
-        if !first.is_empty() && to_person.send(Message::Binary(first)).await.is_err() {
-            return End::Normal;
+    let forward_output = async {
+        on_output(&first);
+        if !first.is_empty() && to_client.send(Message::Binary(first)).await.is_err() {
+            return CloseReason::Normal;
         }
         loop {
             let chunk = match from_agent.message().await {
                 Ok(Some(chunk)) => chunk,
-                Ok(None) => return End::Normal,
-                Err(status) => return End::Broken(status.message().to_owned()),
+                Ok(None) => return CloseReason::Normal,
+                Err(status) => return CloseReason::Failed(status.message().to_owned()),
             };
             if !chunk.error.is_empty() {
-                return End::Broken(chunk.error);
+                return CloseReason::Failed(chunk.error);
             }
-            sent(&chunk.data);
-            if !chunk.data.is_empty() && to_person.send(Message::Binary(chunk.data.into())).await.is_err() {
-                return End::Normal;
+            on_output(&chunk.data);
+            if !chunk.data.is_empty() && to_client.send(Message::Binary(chunk.data.into())).await.is_err() {
+                return CloseReason::Normal;
             }
         }
     };
     let end = tokio::select! {
-        end = up => end,
-        end = down => end,
-        why = revoked => End::Revoked(why),
-        () = tasks.stopping() => End::Broken("the server is shutting down; reconnect".to_owned()),
+        end = forward_input => end,
+        end = forward_output => end,
+        cause = revoked => CloseReason::Revoked(cause),
+        () = tasks.stopping() => CloseReason::Failed("the server is shutting down; reconnect".to_owned()),
     };
     metrics.consoles_open.dec();
     drop((from_agent, to_agent));
-    let limit = if matches!(end, End::Revoked(_)) {
+    let close_timeout = if matches!(end, CloseReason::Revoked(_)) {
         REVOKED_CLOSE_TIMEOUT
     } else {
         CLOSE_TIMEOUT
     };
     let (code, reason) = match end {
-        End::Normal => (close_code::NORMAL, None),
-        End::Broken(why) => (close_code::ERROR, Some(why)),
-        End::Revoked(why) => (close_code::POLICY, Some(why)),
+        CloseReason::Normal => (close_code::NORMAL, None),
+        CloseReason::Failed(cause) => (close_code::ERROR, Some(cause)),
+        CloseReason::Revoked(cause) => (close_code::POLICY, Some(cause)),
     };
-    let close = to_person.send(Message::Close(Some(CloseFrame {
+    let close = to_client.send(Message::Close(Some(CloseFrame {
         code,
-        reason: shorten(reason.clone().unwrap_or_default()).into(),
+        reason: truncate_close_reason(reason.clone().unwrap_or_default()).into(),
     })));
     // Ignore the result, because the client may already have disconnected.
-    let _ = tokio::time::timeout(limit, close).await;
+    let _ = tokio::time::timeout(close_timeout, close).await;
     reason
 }
 
 /// Truncates a close reason, because a close frame can carry at most 123 bytes of it (RFC 6455, section 5.5).
-fn shorten(mut text: String) -> String {
+fn truncate_close_reason(mut text: String) -> String {
     let mut end = text.len().min(120);
     while !text.is_char_boundary(end) {
         end -= 1;

@@ -6,14 +6,14 @@ use hearth_types::{LabelError, Labels, Name, VmId};
 use plasmavmc_client::agent::{self, Assignment, ImageRef, MigrateIn, MigrateOut, NodeStatus, VmSpec};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
-    Cell, Desired, InvalidRequest, KeeperOutcome, KeeperReport, Listed, PassageReport, Phase, Reading,
+    Cell, Desired, InvalidRequest, ReconcilerOutcome, ReconcilerReport, ReportedAttachment, MigrationReport, Phase, CounterReading,
     Resources,
 };
 use plasmavmc_store::records::{
-    EvictedRecord, ImageUse, NodeRecord, ObservedRecord, VERSION, VmRecord, VmVolume, VolumeRecord,
+    EvictedRecord, ImageReference, NodeRecord, ObservedRecord, VERSION, VmRecord, VmVolume, VolumeRecord,
 };
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::volume::VolumesSeen;
+use plasmavmc_store::volume::ReportedVolumes;
 
 use crate::config::PlasmaConfig;
 use crate::firewall::groups_of;
@@ -27,11 +27,11 @@ const MAX_FEATURES: usize = 64;
 const MAX_IMAGES: usize = 256;
 
 /// Maximum number of volumes accepted in one VM report.
-const MAX_VOLUMES_SEEN: usize = 64;
+const MAX_REPORTED_VOLUMES: usize = 64;
 
 /// Errors from converting an agent's report.
 #[derive(Debug, thiserror::Error)]
-pub enum Unusable {
+pub enum InvalidReport {
     #[error("unknown network mode")]
     NetworkMode(#[from] InvalidRequest),
     #[error("invalid node labels")]
@@ -45,7 +45,7 @@ pub(crate) fn node_record(
     agent_version: &str,
     boot_id: &str,
     features: &[String],
-) -> Result<NodeRecord, Unusable> {
+) -> Result<NodeRecord, InvalidReport> {
     let labels: BTreeMap<String, String> = status.labels.clone().into_iter().collect();
     Ok(NodeRecord {
         version: VERSION,
@@ -63,7 +63,7 @@ pub(crate) fn node_record(
         features: features.iter().take(MAX_FEATURES).cloned().collect(),
         schedulable: true,
         draining: false,
-        own_labels: Labels::default(),
+        admin_labels: Labels::default(),
         architecture: status.architecture.clone(),
         hypervisors: status
             .hypervisors
@@ -81,7 +81,7 @@ pub(crate) fn node_record(
             })
             .collect(),
         network: status.network.as_ref().map(crate::host_network::node_network),
-        host: status.host.as_ref().map(crate::platform::host),
+        host: status.host.as_ref().map(crate::platform::host_record),
         images: status.images.iter().take(MAX_IMAGES).cloned().collect(),
         pools: status.pools.clone().into_iter().take(MAX_FEATURES).collect(),
         storage_classes: status
@@ -92,9 +92,9 @@ pub(crate) fn node_record(
     })
 }
 
-pub(crate) fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<ObservedRecord, Unusable> {
+pub(crate) fn observed_record(observed: &agent::Observed, reporter: &str) -> Result<ObservedRecord, InvalidReport> {
     use agent::VmState;
-    let phase = match VmState::try_from(seen.state) {
+    let phase = match VmState::try_from(observed.state) {
         Ok(VmState::Preparing) => Phase::Preparing,
         Ok(VmState::Starting) => Phase::Starting,
         Ok(VmState::Running) => Phase::Running,
@@ -102,40 +102,40 @@ pub(crate) fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<
         Ok(VmState::Stopped) => Phase::Stopped,
         Ok(VmState::Failed) => Phase::Failed,
         Ok(VmState::Gone) => Phase::Gone,
-        Ok(VmState::Unspecified) | Err(_) => return Err(Unusable::State(seen.state)),
+        Ok(VmState::Unspecified) | Err(_) => return Err(InvalidReport::State(observed.state)),
     };
     Ok(ObservedRecord {
         version: VERSION,
-        epoch: seen.epoch,
-        generation: seen.observed_generation,
+        epoch: observed.epoch,
+        generation: observed.observed_generation,
         phase,
-        reason: seen.reason.clone(),
-        cause: plasmavmc_store::state_cause::StateCause::of_report(seen),
+        reason: observed.reason.clone(),
+        cause: plasmavmc_store::state_cause::StateCause::from_report(observed),
         reporter: reporter.to_owned(),
-        seq: seen.seq,
-        pid: seen.pid,
-        started_at_ms: seen.started_at_unix_ms,
-        accelerator: seen.accelerator.clone(),
-        paused: seen.paused && phase == Phase::Running,
-        resets: seen.resets,
-        stood_ms: seen.passage.as_ref().map_or(0, |passage| passage.stood_ms),
-        meter: seen.meter.map(|meter| Reading {
+        seq: observed.seq,
+        pid: observed.pid,
+        started_at_ms: observed.started_at_unix_ms,
+        accelerator: observed.accelerator.clone(),
+        paused: observed.paused && phase == Phase::Running,
+        resets: observed.resets,
+        downtime_ms: observed.passage.as_ref().map_or(0, |passage| passage.stood_ms),
+        meter: observed.meter.map(|meter| CounterReading {
             run: meter.run,
             cpu_ms: meter.cpu_ms,
             received_bytes: meter.received_bytes,
             sent_bytes: meter.sent_bytes,
         }),
-        running: seen.running.as_ref().map(Into::into),
-        disks: seen.disks.as_ref().map(Into::into),
-        platform: seen.platform.as_ref().map(crate::platform::running),
+        running: observed.running.as_ref().map(Into::into),
+        disks: observed.disks.as_ref().map(Into::into),
+        platform: observed.platform.as_ref().map(crate::platform::running_record),
         accepted_at_ms: now_ms(),
     })
 }
 
 /// Builds the assignment for a VM that is placed on `node` or is migrating to it.
 pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> Assignment {
-    let moving = vm.migration.as_ref();
-    let arriving = moving.filter(|moving| moving.to == *node);
+    let migration = vm.migration.as_ref();
+    let incoming = migration.filter(|migration| migration.to == *node);
     let power = match (vm.desired, vm.forced) {
         (Desired::Running, _) => agent::Power::On,
         (Desired::Stopped, false) => agent::Power::Off,
@@ -143,7 +143,7 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
     };
     Assignment {
         vm_id: vm.id.to_string(),
-        epoch: arriving.map_or(vm.placed.epoch, |moving| moving.way.epoch),
+        epoch: incoming.map_or(vm.placement.epoch, |migration| migration.state.epoch),
         generation: vm.generation,
         power: power.into(),
         delete: vm.desired == Desired::Deleted,
@@ -153,19 +153,19 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
         resets: vm.resets,
         power_generation: vm.power_generation,
         boot_generation: vm.boot_generation,
-        migrate_out: moving.filter(|_| arriving.is_none()).map(|moving| MigrateOut {
-            epoch: moving.way.epoch,
-            node: moving.to.to_string(),
-            address: moving.way.address.clone().unwrap_or_default(),
-            offline: moving.offline,
-            volumes: moving.volumes.iter().map(crate::storage::copy).collect(),
+        migrate_out: migration.filter(|_| incoming.is_none()).map(|migration| MigrateOut {
+            epoch: migration.state.epoch,
+            node: migration.to.to_string(),
+            address: migration.state.address.clone().unwrap_or_default(),
+            offline: migration.offline,
+            volumes: migration.volumes.iter().map(crate::storage::volume_copy).collect(),
         }),
-        migrate_in: arriving.map(|moving| MigrateIn {
-            offline: moving.offline,
-            volumes: moving.volumes.iter().map(crate::storage::copy).collect(),
-            node: vm.placed.node.to_string(),
+        migrate_in: incoming.map(|migration| MigrateIn {
+            offline: migration.offline,
+            volumes: migration.volumes.iter().map(crate::storage::volume_copy).collect(),
+            node: vm.placement.node.to_string(),
         }),
-        spent_epoch: vm.spent_epoch,
+        spent_epoch: vm.aborted_epoch,
         snapshots: vm.snapshots.plan(),
         disks: Some(agent::DiskPlan {
             files: vm.disks.files.iter().flatten().cloned().collect(),
@@ -181,7 +181,7 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
 }
 
 /// Builds the assignment that makes a node delete its stale incarnation of a VM that it no longer owns.
-pub(crate) fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
+pub(crate) fn removal_assignment(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
     Assignment {
         vm_id: vm.to_string(),
         epoch,
@@ -204,49 +204,49 @@ pub(crate) fn removal(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignme
 }
 
 /// Converts an agent's migration progress message.
-pub(crate) fn migration_report(passage: &agent::Passage) -> PassageReport {
-    PassageReport {
-        epoch: passage.epoch,
-        address: passage.address.clone(),
-        handed_over: passage.handed_over,
-        stood_ms: passage.stood_ms,
-        sent_bytes: passage.sent_bytes,
-        left_bytes: passage.left_bytes,
-        copied_volumes: passage.copied_volumes as usize,
-        trouble: passage.trouble.clone(),
+pub(crate) fn migration_report(progress: &agent::Passage) -> MigrationReport {
+    MigrationReport {
+        epoch: progress.epoch,
+        address: progress.address.clone(),
+        handed_over: progress.handed_over,
+        downtime_ms: progress.stood_ms,
+        sent_bytes: progress.sent_bytes,
+        remaining_bytes: progress.left_bytes,
+        copied_volumes: progress.copied_volumes as usize,
+        error: progress.trouble.clone(),
     }
 }
 
 /// Splits assignments so that no part is much larger than `max_bytes`.
-pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
+pub(crate) fn split_assignments(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
     /// Upper bound on the encoded size of all fields except SSH keys, user data, snapshots and secondary
     /// NICs. Names are at most 63 bytes long.
-    const SMALL_FIELDS: usize = 4096;
-    const SNAPSHOT: usize = 512;
-    const NIC: usize = 2048;
+    const BASE_BYTES: usize = 4096;
+    const BYTES_PER_SNAPSHOT: usize = 512;
+    const BYTES_PER_NIC: usize = 2048;
     let mut parts: Vec<Vec<Assignment>> = Vec::new();
     // Start above the limit, so that the first assignment opens a new part.
-    let mut bytes: usize = usize::MAX;
+    let mut part_bytes: usize = usize::MAX;
     for assignment in assignments {
-        let variable = assignment.spec.as_ref().map_or(0, |spec| {
+        let variable_bytes = assignment.spec.as_ref().map_or(0, |spec| {
             spec.user_data.len() + spec.ssh_keys.iter().map(String::len).sum::<usize>()
         });
-        let variable = variable
+        let variable_bytes = variable_bytes
             + assignment
                 .snapshots
                 .as_ref()
-                .map_or(0, |plan| plan.snapshots.len() * SNAPSHOT);
-        let nics = assignment
+                .map_or(0, |plan| plan.snapshots.len() * BYTES_PER_SNAPSHOT);
+        let nic_count = assignment
             .spec
             .as_ref()
             .map_or(0, |spec| spec.secondary_nics.len());
-        let variable = variable + nics * NIC;
-        bytes = bytes.saturating_add(variable + SMALL_FIELDS);
+        let variable_bytes = variable_bytes + nic_count * BYTES_PER_NIC;
+        part_bytes = part_bytes.saturating_add(variable_bytes + BASE_BYTES);
         match parts.last_mut() {
-            Some(part) if bytes <= max_bytes => part.push(assignment),
+            Some(part) if part_bytes <= max_bytes => part.push(assignment),
             _ => {
                 parts.push(vec![assignment]);
-                bytes = variable + SMALL_FIELDS;
+                part_bytes = variable_bytes + BASE_BYTES;
             }
         }
     }
@@ -255,18 +255,18 @@ pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Ve
 
 /// Splits a firewall update so that no part is much larger than `max_bytes`. Every part except the last has
 /// `more` set.
-pub(crate) fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agent::Firewall> {
+pub(crate) fn split_firewall_update(update: agent::Firewall, max_bytes: usize) -> Vec<agent::Firewall> {
     /// Upper bounds on the encoded sizes, including ids.
-    const GROUP: usize = 128;
-    const MEMBER: usize = 41;
-    const RULE: usize = 160;
+    const BYTES_PER_GROUP: usize = 128;
+    const BYTES_PER_MEMBER: usize = 41;
+    const BYTES_PER_RULE: usize = 160;
     let mut parts = vec![agent::Firewall {
         groups: Vec::new(),
-        ..all
+        ..update
     }];
     let mut bytes = 0;
-    for group in all.groups {
-        bytes += GROUP + group.members.len() * MEMBER + (group.ingress.len() + group.egress.len()) * RULE;
+    for group in update.groups {
+        bytes += BYTES_PER_GROUP + group.members.len() * BYTES_PER_MEMBER + (group.ingress.len() + group.egress.len()) * BYTES_PER_RULE;
         if let Some(last) = parts.last_mut() {
             last.groups.push(group);
             last.more = bytes > max_bytes;
@@ -291,7 +291,7 @@ fn spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
         hostname: vm.name.to_string(),
         vcpus: vm.resources.vcpus,
         memory_bytes: vm.resources.memory_bytes,
-        image: vm.image.as_ref().map(image),
+        image: vm.image.as_ref().map(image_ref),
         disk_bytes: vm.resources.disk_bytes,
         nic: Some(ports::nic(vm, &vm.primary_port(), config)),
         secondary_nics: (vm.nics.secondary.iter())
@@ -303,11 +303,11 @@ fn spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
         movable: vm.ha,
         pinned_machine_type: vm.pinned_machine_type.clone(),
         restart: restart.into(),
-        rescue: vm.rescue.as_ref().map(image),
+        rescue: vm.rescue.as_ref().map(image_ref),
         cdroms: vm
             .cdroms
             .iter()
-            .map(|(drive, cd)| ((*drive).into(), image(cd)))
+            .map(|(drive, cd)| ((*drive).into(), image_ref(cd)))
             .collect(),
         security_groups: groups_of(vm),
         guest_data_revision: vm.updates.guest_data_revision,
@@ -319,13 +319,13 @@ fn spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
         volumes: vm
             .volumes
             .iter()
-            .filter(|volume| !volume.leaving && !volume.boot)
+            .filter(|volume| !volume.detaching && !volume.boot)
             .map(volume_of_vm)
             .collect(),
     }
 }
 
-fn image(image: &ImageUse) -> ImageRef {
+fn image_ref(image: &ImageReference) -> ImageRef {
     ImageRef {
         id: image.id.to_string(),
         sha256: image.sha256.clone(),
@@ -357,7 +357,7 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
         restore: volume.restore.as_deref().map(trash_source),
         trash_item: String::new(),
         size_bytes: volume.size_bytes,
-        image: volume.image.as_ref().map(image),
+        image: volume.image.as_ref().map(image_ref),
         source_id: volume
             .source
             .as_ref()
@@ -376,7 +376,7 @@ pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
     agent::VolumeTask {
         volume: Some(agent::Volume {
             trash_item: record.volume.trash_item.clone().unwrap_or_default(),
-            ..volume_of_vm(&record.of_vm(0, false))
+            ..volume_of_vm(&record.to_vm_volume(0, false))
         }),
         generation: record.volume.generation,
         delete: record.volume.deleting,
@@ -384,34 +384,34 @@ pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
 }
 
 /// Converts a node's result for a volume task.
-pub(crate) fn keeper_report(result: &agent::VolumeWorkResult) -> KeeperReport {
-    KeeperReport {
+pub(crate) fn keeper_report(result: &agent::VolumeWorkResult) -> ReconcilerReport {
+    ReconcilerReport {
         epoch: result.epoch,
         generation: result.generation,
         outcome: if !result.trouble.is_empty() {
-            KeeperOutcome::Trouble(result.trouble.clone())
+            ReconcilerOutcome::Failed(result.trouble.clone())
         } else if result.gone {
-            KeeperOutcome::Gone
+            ReconcilerOutcome::Gone
         } else {
-            KeeperOutcome::Ready(result.size_bytes)
+            ReconcilerOutcome::Ready(result.size_bytes)
         },
     }
 }
 
-/// Extracts the volume states from a VM report. A truncated list is marked as not `known`.
-pub(crate) fn volumes_seen(seen: &agent::Observed) -> VolumesSeen {
-    let listed = seen.volumes.iter().take(MAX_VOLUMES_SEEN).filter_map(|volume| {
-        let listed = Listed {
+/// Extracts the volume states from a VM report. A truncated list is marked as not `is_complete`.
+pub(crate) fn reported_volumes(observed: &agent::Observed) -> ReportedVolumes {
+    let listed = observed.volumes.iter().take(MAX_REPORTED_VOLUMES).filter_map(|volume| {
+        let listed = ReportedAttachment {
             epoch: volume.epoch,
             plugged: volume.plugged,
-            kept: volume.kept,
+            detach_refused: volume.kept,
             size_bytes: volume.size_bytes,
-            trouble: Some(volume.trouble.clone()).filter(|why| !why.is_empty()),
+            error: Some(volume.trouble.clone()).filter(|error| !error.is_empty()),
         };
         Some((volume.volume_id.parse().ok()?, listed))
     });
-    VolumesSeen {
-        known: seen.volumes_known && seen.volumes.len() <= MAX_VOLUMES_SEEN,
+    ReportedVolumes {
+        is_complete: observed.volumes_known && observed.volumes.len() <= MAX_REPORTED_VOLUMES,
         listed: listed.collect(),
     }
 }

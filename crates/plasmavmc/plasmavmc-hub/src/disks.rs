@@ -6,12 +6,12 @@ use plasmavmc_client::agent::{Shutdown, ShutdownRecorded, TrashOrders, TrashRepo
 use plasmavmc_store::time::now_ms;
 use tonic::{Request, Response, Status};
 
-use crate::service::{Service, node_of};
+use crate::service::{Service, authenticate_node};
 
 #[tonic::async_trait]
 impl NodeDisks for Service {
     async fn sync_trash(&self, request: Request<TrashReport>) -> Result<Response<TrashOrders>, Status> {
-        let node = node_of(&self.0, &request)?;
+        let node = authenticate_node(&self.0, &request)?;
         let hub = &self.0.0;
         let report = request.get_ref();
         let class = report
@@ -31,14 +31,14 @@ impl NodeDisks for Service {
         &self,
         request: Request<Shutdown>,
     ) -> Result<Response<ShutdownRecorded>, Status> {
-        let node = node_of(&self.0, &request)?;
+        let node = authenticate_node(&self.0, &request)?;
         let shutdown = request.get_ref();
-        let recorded =
+        let announcement =
             self.0
                 .0
                 .store
                 .announce_shutdown(&node, &shutdown.incarnation, shutdown.whole_node, now_ms());
-        recorded.await.map_err(ApiError::from)?;
+        announcement.await.map_err(ApiError::from)?;
         Ok(Response::new(ShutdownRecorded {}))
     }
 }

@@ -7,14 +7,14 @@ use plasmavmc_client::agent::{DnsQuery, DnsResponse};
 use plasmavmc_client::relay::{Origin, exchange};
 use tonic::{Request, Response, Status};
 
-use crate::service::{Service, node_of};
+use crate::service::{Service, authenticate_node};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tonic::async_trait]
 impl DnsRelay for Service {
     async fn resolve(&self, request: Request<DnsQuery>) -> Result<Response<DnsResponse>, Status> {
-        node_of(&self.0, &request)?;
+        authenticate_node(&self.0, &request)?;
         let DnsQuery { message, tcp } = request.into_inner();
         // Without the header FlashDNS would grant the query the privileges of a local client.
         if !matches!(Origin::read(&message), Ok(Some(_))) {

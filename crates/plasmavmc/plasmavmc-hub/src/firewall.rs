@@ -16,7 +16,7 @@ use plasmavmc_client::agent;
 use plasmavmc_core::{DEFAULT_GROUP, Direction, Network, Peer, SecurityRule, Subnet6, Traffic};
 use plasmavmc_store::background::{BackgroundTask, Cache, Next, PassResult};
 use plasmavmc_store::records::{ClaimRecord, Record, SecurityGroupRecord, VmRecord};
-use plasmavmc_store::security::untouched_default;
+use plasmavmc_store::security::initial_default_group;
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::{Notify, watch};
 
@@ -29,7 +29,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 pub type GroupId = String;
 
 /// The groups that were sent to a node, each with the version that was sent.
-pub type Told = BTreeMap<GroupId, u64>;
+pub type GroupVersions = BTreeMap<GroupId, u64>;
 
 /// Cache of all security groups and their members. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub struct FirewallCache {
     /// The last announced version; 0 until the cache has been loaded.
     changes: watch::Sender<u64>,
     /// Wakes the announcer task when there are changes that it has not announced yet.
-    unannounced: Arc<Notify>,
+    pending_changes: Arc<Notify>,
     routed: Network,
     routed6: Option<Subnet6>,
     user: Network,
@@ -49,9 +49,9 @@ struct Inner {
     /// Keyed by the claim's Chainfire key rather than by address, because projects may use the same
     /// addresses.
     claims: BTreeMap<Vec<u8>, Membership>,
-    groups: BTreeMap<GroupId, Entry>,
+    groups: BTreeMap<GroupId, CachedGroup>,
     /// Incremented by every reload and every batch of watch events.
-    change: u64,
+    version: u64,
 }
 
 /// The addresses of an address claim, and the groups that they belong to.
@@ -62,32 +62,32 @@ struct Membership {
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct CachedGroup {
     /// `None` if the group has no record.
     rules: Option<BTreeSet<SecurityRule>>,
     members: BTreeSet<IpAddr>,
     /// The cache version at which this group last changed.
-    change: u64,
+    version: u64,
 }
 
-fn id(project: ProjectId, name: &str) -> GroupId {
+fn group_id(project: ProjectId, name: &str) -> GroupId {
     format!("{project}/{name}")
 }
 
 /// Returns the ids of `groups`. An empty set means the project's default group.
-pub fn ids(project: ProjectId, groups: &BTreeSet<Name>) -> Vec<GroupId> {
+pub fn group_ids(project: ProjectId, groups: &BTreeSet<Name>) -> Vec<GroupId> {
     if groups.is_empty() {
-        return vec![id(project, DEFAULT_GROUP)];
+        return vec![group_id(project, DEFAULT_GROUP)];
     }
-    groups.iter().map(|name| id(project, name.as_str())).collect()
+    groups.iter().map(|name| group_id(project, name.as_str())).collect()
 }
 
 /// Returns the ids of a VM's security groups.
 pub(crate) fn groups_of(vm: &VmRecord) -> Vec<GroupId> {
-    ids(vm.project_id, &vm.security_groups)
+    group_ids(vm.project_id, &vm.security_groups)
 }
 
-fn readable<T: Record>(kv: &KeyValue) -> Option<T> {
+fn decode_or_log<T: Record>(kv: &KeyValue) -> Option<T> {
     decode(kv)
         .inspect_err(|error| tracing::error!(error = %chain(error), "invalid security group record"))
         .ok()
@@ -95,58 +95,58 @@ fn readable<T: Record>(kv: &KeyValue) -> Option<T> {
 }
 
 /// Returns the group id if `key` is the key of a security group record.
-fn group_of(key: &[u8]) -> Option<GroupId> {
+fn group_id_from_key(key: &[u8]) -> Option<GroupId> {
     let rest = key.strip_prefix(keys::SECURITY_GROUPS.as_bytes())?;
     String::from_utf8(rest.to_vec()).ok()
 }
 
 impl Inner {
     /// Returns a group's entry, creating it if needed, and marks it as changed in the current version.
-    fn entry(&mut self, group: &GroupId) -> &mut Entry {
+    fn touch_group(&mut self, group: &GroupId) -> &mut CachedGroup {
         let entry = self.groups.entry(group.clone()).or_default();
-        entry.change = self.change;
+        entry.version = self.version;
         entry
     }
 
     fn put(&mut self, kv: &KeyValue) {
-        if let Some(group) = group_of(&kv.key) {
+        if let Some(group) = group_id_from_key(&kv.key) {
             // Fail closed: a group whose record cannot be decoded allows nothing.
-            let rules = readable::<SecurityGroupRecord>(kv).map(|record| record.rules);
-            self.entry(&group).rules = Some(rules.unwrap_or_default());
-        } else if let Some(address) = keys::last::<Ipv4Addr>(&kv.key) {
-            let claim = readable::<ClaimRecord>(kv);
+            let rules = decode_or_log::<SecurityGroupRecord>(kv).map(|record| record.rules);
+            self.touch_group(&group).rules = Some(rules.unwrap_or_default());
+        } else if let Some(address) = keys::parse_last_segment::<Ipv4Addr>(&kv.key) {
+            let claim = decode_or_log::<ClaimRecord>(kv);
             let membership = claim.map(|claim| Membership {
                 addresses: [IpAddr::V4(address)]
                     .into_iter()
                     .chain(claim.ipv6.map(IpAddr::V6))
                     .collect(),
-                groups: ids(claim.project_id, &claim.security_groups),
+                groups: group_ids(claim.project_id, &claim.security_groups),
             });
-            self.claim(&kv.key, membership.unwrap_or_default());
+            self.set_membership(&kv.key, membership.unwrap_or_default());
         }
     }
 
-    fn deleted(&mut self, key: &[u8]) {
-        if let Some(group) = group_of(key) {
-            self.entry(&group).rules = None;
+    fn delete(&mut self, key: &[u8]) {
+        if let Some(group) = group_id_from_key(key) {
+            self.touch_group(&group).rules = None;
             self.drop_if_empty(&group);
         } else {
-            self.claim(key, Membership::default());
+            self.set_membership(key, Membership::default());
         }
     }
 
     /// Replaces the membership of a claim.
-    fn claim(&mut self, key: &[u8], after: Membership) {
+    fn set_membership(&mut self, key: &[u8], after: Membership) {
         let before = self.claims.remove(key).unwrap_or_default();
         if before != after {
             for group in &before.groups {
                 for address in &before.addresses {
-                    self.entry(group).members.remove(address);
+                    self.touch_group(group).members.remove(address);
                 }
                 self.drop_if_empty(group);
             }
             for group in &after.groups {
-                self.entry(group).members.extend(&after.addresses);
+                self.touch_group(group).members.extend(&after.addresses);
             }
         }
         if !after.groups.is_empty() {
@@ -165,18 +165,18 @@ impl Inner {
 
     /// Returns a group's rules. The default group has built-in rules as long as it has no record.
     fn rules(&self, group: &GroupId) -> BTreeSet<SecurityRule> {
-        let known = self.groups.get(group).and_then(|entry| entry.rules.clone());
+        let stored = self.groups.get(group).and_then(|entry| entry.rules.clone());
         let default = || {
             let is_default = group.rsplit('/').next() == Some(DEFAULT_GROUP);
-            untouched_default()
+            initial_default_group()
                 .filter(|_| is_default)
                 .map(|record| record.rules)
         };
-        known.or_else(default).unwrap_or_default()
+        stored.or_else(default).unwrap_or_default()
     }
 
-    fn change_of(&self, group: &GroupId) -> u64 {
-        self.groups.get(group).map_or(0, |entry| entry.change)
+    fn version_of(&self, group: &GroupId) -> u64 {
+        self.groups.get(group).map_or(0, |entry| entry.version)
     }
 }
 
@@ -185,7 +185,7 @@ impl FirewallCache {
         Self {
             inner: Arc::default(),
             changes: watch::Sender::new(0),
-            unannounced: Arc::default(),
+            pending_changes: Arc::default(),
             routed,
             routed6,
             user,
@@ -210,9 +210,9 @@ impl FirewallCache {
     }
 
     async fn announce(&self) -> PassResult {
-        self.unannounced.notified().await;
-        let change = self.lock().change;
-        self.changes.send_replace(change);
+        self.pending_changes.notified().await;
+        let version = self.lock().version;
+        self.changes.send_replace(version);
         let sessions = u32::try_from(self.changes.receiver_count()).unwrap_or(u32::MAX);
         tokio::time::sleep(PAUSE_PER_SESSION.saturating_mul(sessions).min(MAX_PAUSE)).await;
         Ok(Next::Again)
@@ -220,31 +220,31 @@ impl FirewallCache {
 
     /// Returns the update for a node whose VMs are in the groups `used`, or `None` if the node is up to date.
     ///
-    /// The node needs those groups and every group that their rules refer to. `told` holds the versions that
+    /// The node needs those groups and every group that their rules refer to. `sent` holds the versions that
     /// the node already has, and is updated to match.
-    pub fn news(&self, used: &BTreeSet<GroupId>, told: &mut Told) -> Option<agent::Firewall> {
+    pub fn update_for_node(&self, used: &BTreeSet<GroupId>, sent: &mut GroupVersions) -> Option<agent::Firewall> {
         let inner = self.lock();
-        let mut wanted = Told::new();
+        let mut required = GroupVersions::new();
         for group in used {
-            wanted.insert(group.clone(), inner.change_of(group));
-            for peer in inner.rules(group).iter().filter_map(|rule| peer_of(group, rule)) {
-                let change = inner.change_of(&peer);
-                wanted.insert(peer, change);
+            required.insert(group.clone(), inner.version_of(group));
+            for peer in inner.rules(group).iter().filter_map(|rule| peer_group(group, rule)) {
+                let version = inner.version_of(&peer);
+                required.insert(peer, version);
             }
         }
-        if wanted == *told {
+        if required == *sent {
             return None;
         }
-        let changed = wanted
+        let changed = required
             .iter()
-            .filter(|(group, change)| told.get(*group) != Some(change));
-        let groups = changed.map(|(group, _)| self.shown(&inner, group)).collect();
-        let removed_groups = told
+            .filter(|(group, version)| sent.get(*group) != Some(version));
+        let groups = changed.map(|(group, _)| self.group_message(&inner, group)).collect();
+        let removed_groups = sent
             .keys()
-            .filter(|group| !wanted.contains_key(*group))
+            .filter(|group| !required.contains_key(*group))
             .cloned()
             .collect();
-        *told = wanted;
+        *sent = required;
         Some(agent::Firewall {
             groups,
             removed_groups,
@@ -257,17 +257,17 @@ impl FirewallCache {
     }
 
     /// Converts a cached group to its agent protocol message.
-    fn shown(&self, inner: &Inner, group: &GroupId) -> agent::SecurityGroup {
+    fn group_message(&self, inner: &Inner, group: &GroupId) -> agent::SecurityGroup {
         let rules = inner.rules(group);
-        let side = |direction| {
+        let rules_for = |direction| {
             let rules = rules.iter().filter(|rule| rule.direction == direction);
-            rules.map(|rule| self.rule(group, rule)).collect()
+            rules.map(|rule| self.rule_message(group, rule)).collect()
         };
         let members = inner.groups.get(group).map(|entry| &entry.members);
         agent::SecurityGroup {
             id: group.clone(),
-            ingress: side(Direction::Ingress),
-            egress: side(Direction::Egress),
+            ingress: rules_for(Direction::Ingress),
+            egress: rules_for(Direction::Egress),
             // Omit user-mode network addresses, which are reachable only from their own node.
             members: members
                 .into_iter()
@@ -278,7 +278,7 @@ impl FirewallCache {
         }
     }
 
-    fn rule(&self, group: &GroupId, rule: &SecurityRule) -> agent::FirewallRule {
+    fn rule_message(&self, group: &GroupId, rule: &SecurityRule) -> agent::FirewallRule {
         // Older agents know three protocols by name. They skip rules with numbers or IPv6 peers, which then allow nothing.
         let protocol = match rule.traffic {
             Traffic::Icmp => "icmp".to_owned(),
@@ -301,14 +301,14 @@ impl FirewallCache {
                 Peer::Network(..) | Peer::Network6(..) => rule.peer.to_string(),
             },
             outside: rule.peer == Peer::Outside,
-            group: peer_of(group, rule).unwrap_or_default(),
+            group: peer_group(group, rule).unwrap_or_default(),
         }
     }
 }
 
-/// Returns the id of the group that `rule` has as its peer, if any. The peer is always in the same project as
+/// Returns the id of the group that `rule_message` has as its peer, if any. The peer is always in the same project as
 /// `group`.
-fn peer_of(group: &GroupId, rule: &SecurityRule) -> Option<GroupId> {
+fn peer_group(group: &GroupId, rule: &SecurityRule) -> Option<GroupId> {
     match &rule.peer {
         Peer::Group(name) => {
             let project = group.split('/').next()?;
@@ -325,33 +325,33 @@ impl Cache for FirewallCache {
 
     fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError> {
         // After a reload, every group counts as changed, including groups that no longer exist.
-        let change = {
+        let version = {
             let mut inner = self.lock();
-            let change = inner.change + 1;
+            let version = inner.version + 1;
             *inner = Inner {
-                change,
+                version,
                 ..Inner::default()
             };
             listings
                 .iter()
                 .flat_map(|listing| &listing.kvs)
                 .for_each(|kv| inner.put(kv));
-            change
+            version
         };
-        self.changes.send_replace(change);
+        self.changes.send_replace(version);
         Ok(())
     }
 
     fn apply(&mut self, events: &[WatchEvent]) -> Result<(), StoreError> {
         let mut inner = self.lock();
-        inner.change += 1;
+        inner.version += 1;
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => inner.put(kv),
-                WatchEvent::Delete { key, .. } => inner.deleted(key),
+                WatchEvent::Delete { key, .. } => inner.delete(key),
             }
         }
-        self.unannounced.notify_one();
+        self.pending_changes.notify_one();
         Ok(())
     }
 }

@@ -26,8 +26,8 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::service::{Service, actor_of, node_of};
-use crate::{Forget, Hub, lock};
+use crate::service::{Service, authenticate_caller, authenticate_node};
+use crate::{PendingEntryGuard, Hub, lock};
 
 /// Large enough for both output streams of a command, plus a margin.
 const MAX_REPLY_BYTES: usize = 2 * MAX_OUTPUT_BYTES + (1 << 20);
@@ -37,7 +37,7 @@ const HOP_MARGIN: Duration = Duration::from_secs(2);
 const INFO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A pending call: the node that must reply, and the channel for its reply.
-pub(super) type Waiting = (Name, oneshot::Sender<GuestReply>);
+pub(super) type PendingCall = (Name, oneshot::Sender<GuestReply>);
 
 pub(super) fn service(hub: &Hub) -> GuestCallsServer<Service> {
     GuestCallsServer::new(Service(hub.clone())).max_decoding_message_size(MAX_REPLY_BYTES)
@@ -53,17 +53,17 @@ pub struct NodeCalls {
 
 impl Hub {
     /// Returns a handle for calls to a node's agent. Fails if the node is down.
-    pub async fn calls_to(&self, node: &Name) -> Result<NodeCalls, ApiError> {
-        let found = self.0.store.node(node).await?.filter(|found| found.alive);
-        if found.is_none() {
-            return Err(unreachable(node, "it is down"));
+    pub async fn node_calls(&self, node: &Name) -> Result<NodeCalls, ApiError> {
+        let live_node = self.0.store.node(node).await?.filter(|live_node| live_node.alive);
+        if live_node.is_none() {
+            return Err(unreachable_error(node, "it is down"));
         }
         let options = ChannelOptions {
-            expect: Some("service/plasmavmc"),
+            expected_identity: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
-        let dial = |server: SocketAddr| channel(&server.to_string(), Some(&self.0.reach.identity), &options);
-        let relay = self.elsewhere(node).await?.map(dial).transpose();
+        let dial = |server: SocketAddr| channel(&server.to_string(), Some(&self.0.endpoints.identity), &options);
+        let relay = self.remote_hub_address(node).await?.map(dial).transpose();
         Ok(NodeCalls {
             hub: self.clone(),
             node: node.clone(),
@@ -73,7 +73,7 @@ impl Hub {
 
     /// Queries the state of a running VM's guest.
     pub async fn guest_info(&self, vm: &VmRecord) -> Result<GuestInfo, ApiError> {
-        let node = self.calls_to(&vm.placed.node).await?;
+        let node = self.node_calls(&vm.placement.node).await?;
         let reply = node.call(Some(vm), Call::Info(GuestInfoRequest {}), INFO_TIMEOUT);
         Ok(guest_info(reply.await?.info.unwrap_or_default()))
     }
@@ -81,21 +81,21 @@ impl Hub {
     /// Sends a call to an agent that is connected to this server, and waits for the reply.
     async fn call_connected(&self, node: &Name, mut call: GuestCall) -> Result<GuestReply, ApiError> {
         call.call_id = uuid::Uuid::now_v7().to_string();
-        let (done, reply) = oneshot::channel();
-        lock(&self.0.guest_calls).insert(call.call_id.clone(), (node.clone(), done));
-        let _forget = Forget {
+        let (reply_sender, reply) = oneshot::channel();
+        lock(&self.0.guest_calls).insert(call.call_id.clone(), (node.clone(), reply_sender));
+        let _guard = PendingEntryGuard {
             table: &self.0.guest_calls,
             id: call.call_id.clone(),
         };
-        let session = self.connected(node)?;
-        let limit = Duration::from_millis(call.timeout_ms.into());
-        self.tell(node, hub_message::Kind::GuestCall(call)).await?;
+        let session = self.agent_connection(node)?;
+        let call_timeout = Duration::from_millis(call.timeout_ms.into());
+        self.send_to_agent(node, hub_message::Kind::GuestCall(call)).await?;
         tokio::select! {
-            reply = timeout(limit + HOP_MARGIN, reply) => {
-                reply.ok().and_then(Result::ok).ok_or_else(|| unreachable(node, "it did not respond in time"))
+            reply = timeout(call_timeout + HOP_MARGIN, reply) => {
+                reply.ok().and_then(Result::ok).ok_or_else(|| unreachable_error(node, "it did not respond in time"))
             }
-            () = session.to_agent.closed() => Err(unreachable(node, "its connection was closed")),
-            () = self.0.tasks.stopping() => Err(unreachable(node, "this server is shutting down")),
+            () = session.to_agent.closed() => Err(unreachable_error(node, "its connection was closed")),
+            () = self.0.tasks.stopping() => Err(unreachable_error(node, "this server is shutting down")),
         }
     }
 }
@@ -106,12 +106,12 @@ impl NodeCalls {
         &self,
         vm: Option<&VmRecord>,
         request: Call,
-        limit: Duration,
+        call_timeout: Duration,
     ) -> Result<GuestReply, ApiError> {
         let call = GuestCall {
             call_id: String::new(),
             vm_id: vm.map(|vm| vm.id.to_string()).unwrap_or_default(),
-            timeout_ms: u32::try_from(limit.as_millis()).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(call_timeout.as_millis()).unwrap_or(u32::MAX),
             request: Some(request),
         };
         let mut reply = match &self.relay {
@@ -123,13 +123,13 @@ impl NodeCalls {
                     node: self.node.to_string(),
                     call: Some(call),
                 });
-                let reply = timeout(limit + 2 * HOP_MARGIN, forwarded).await;
+                let reply = timeout(call_timeout + 2 * HOP_MARGIN, forwarded).await;
                 let reply =
-                    reply.map_err(|_| unreachable(&self.node, "its server did not respond in time"))?;
-                let failed = |status: Status| {
+                    reply.map_err(|_| unreachable_error(&self.node, "its server did not respond in time"))?;
+                let relay_error = |status: Status| {
                     ApiError::new(ErrorKind::Unavailable, status.message()).hint("try again")
                 };
-                reply.map_err(failed)?.into_inner()
+                reply.map_err(relay_error)?.into_inner()
             }
         };
         match reply.failure.take() {
@@ -146,21 +146,21 @@ impl NodeCalls {
 #[tonic::async_trait]
 impl GuestCalls for Service {
     async fn reply(&self, request: Request<GuestReply>) -> Result<Response<GuestReplyAck>, Status> {
-        let node = node_of(&self.0, &request)?;
+        let node = authenticate_node(&self.0, &request)?;
         let reply = request.into_inner();
         let mut calls = lock(&self.0.0.guest_calls);
         // Only the node that the call was sent to may reply to it.
-        if calls.get(&reply.call_id).is_some_and(|(asked, _)| *asked == node)
-            && let Some((_, done)) = calls.remove(&reply.call_id)
+        if calls.get(&reply.call_id).is_some_and(|(expected_node, _)| *expected_node == node)
+            && let Some((_, reply_sender)) = calls.remove(&reply.call_id)
         {
             // The caller may have timed out or been cancelled.
-            let _ = done.send(reply);
+            let _ = reply_sender.send(reply);
         }
         Ok(Response::new(GuestReplyAck {}))
     }
 
     async fn forward(&self, request: Request<ForwardedGuestCall>) -> Result<Response<GuestReply>, Status> {
-        if !actor_of(&self.0, &request)?.is_service("plasmavmc") {
+        if !authenticate_caller(&self.0, &request)?.is_service("plasmavmc") {
             return Err(Status::permission_denied(
                 "only PlasmaVMC servers may forward calls",
             ));
@@ -173,10 +173,10 @@ impl GuestCalls for Service {
     }
 }
 
-fn unreachable(node: &Name, why: &str) -> ApiError {
+fn unreachable_error(node: &Name, reason: &str) -> ApiError {
     ApiError::new(
         ErrorKind::Unavailable,
-        format!("the agent of node {node} is not reachable: {why}"),
+        format!("the agent of node {node} is not reachable: {reason}"),
     )
     .hint("check `hearth node list` and try again")
 }
@@ -200,7 +200,7 @@ fn api_error(name: &Name, is_vm: bool, failure: &GuestFailure) -> ApiError {
 }
 
 fn guest_info(report: GuestReport) -> GuestInfo {
-    let given = |text: String| Some(text).filter(|text| !text.is_empty());
+    let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
     let mut info = GuestInfo::default();
     info.agent = match report.agent() {
         Agent::NoChannel => GuestAgentState::NoChannel,
@@ -214,12 +214,12 @@ fn guest_info(report: GuestReport) -> GuestInfo {
         Boot::Started => BootState::Started,
         Boot::Failed => BootState::Failed,
     };
-    info.boot_failure = given(report.boot_failure);
+    info.boot_failure = non_empty(report.boot_failure);
     info.network_active = report.network_active;
-    info.hostname = given(report.hostname);
-    info.os_id = given(report.os_id);
-    info.os_name = given(report.os_name);
-    info.kernel = given(report.kernel);
+    info.hostname = non_empty(report.hostname);
+    info.os_id = non_empty(report.os_id);
+    info.os_name = non_empty(report.os_name);
+    info.kernel = non_empty(report.kernel);
     for reported in report.interfaces {
         let mut interface = GuestInterface::default();
         interface.name = reported.name;

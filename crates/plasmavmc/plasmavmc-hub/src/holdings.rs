@@ -7,13 +7,13 @@ use plasmavmc_client::agent::{Holdings, HoldingsReply};
 use plasmavmc_store::StoreError;
 use tonic::{Request, Response, Status};
 
-use crate::service::{Service, node_of};
+use crate::service::{Service, authenticate_node};
 
 #[tonic::async_trait]
 impl NodeHoldings for Service {
     async fn report(&self, request: Request<Holdings>) -> Result<Response<HoldingsReply>, Status> {
-        let node = node_of(&self.0, &request)?;
-        match self.0.0.store.take_holdings(&node, request.get_ref()).await {
+        let node = authenticate_node(&self.0, &request)?;
+        match self.0.0.store.reconcile_holdings(&node, request.get_ref()).await {
             Ok(reply) => Ok(Response::new(reply)),
             // Report a corrupt record as an internal error. Retrying would not help, and one corrupt record
             // must not prevent every node from connecting.

@@ -11,38 +11,38 @@ use plasmavmc_store::overlay::{NodeBridge, NodeNetwork};
 use plasmavmc_store::{Store, StoreError};
 
 /// Strings from an agent are truncated to this many characters before they are stored.
-const MAX_TEXT: usize = 400;
+const MAX_TEXT_CHARS: usize = 400;
 
 /// A DHCP lease: the network number, the port's MAC address and the leased address.
 type Lease = (u16, MacAddress, Ipv4Addr);
 
 /// The leases that a session has already stored in Chainfire.
 #[derive(Debug, Default)]
-pub(super) struct Leases(BTreeSet<Lease>);
+pub(super) struct StoredLeases(BTreeSet<Lease>);
 
-fn text(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.chars().take(MAX_TEXT).collect())
+fn truncate_non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.chars().take(MAX_TEXT_CHARS).collect())
 }
 
 pub(super) fn node_network(status: &HostNetworkStatus) -> NodeNetwork {
     let address = status.address.split_once('/');
     let bridges = status.bridges.iter().take(MAX_NETWORKS).map(|bridge| NodeBridge {
-        name: text(&bridge.name).unwrap_or_default(),
+        name: truncate_non_empty(&bridge.name).unwrap_or_default(),
         generation: bridge.generation,
-        error: text(&bridge.error),
+        error: truncate_non_empty(&bridge.error),
     });
     NodeNetwork {
         address: address.and_then(|(address, prefix)| Some((address.parse().ok()?, prefix.parse().ok()?))),
-        public_key: text(&status.public_key),
-        wireguard_missing: text(&status.wireguard_missing),
+        public_key: truncate_non_empty(&status.public_key),
+        wireguard_missing: truncate_non_empty(&status.wireguard_missing),
         encrypted: status.encrypted,
-        overlay_error: text(&status.overlay_error),
+        overlay_error: truncate_non_empty(&status.overlay_error),
         bridges: bridges.collect(),
         has_drifted: !status.differences.is_empty(),
     }
 }
 
-fn lease(lease: &BridgedLease) -> Option<Lease> {
+fn parse_lease(lease: &BridgedLease) -> Option<Lease> {
     Some((
         lease.network.try_into().ok()?,
         lease.mac.parse().ok()?,
@@ -50,7 +50,7 @@ fn lease(lease: &BridgedLease) -> Option<Lease> {
     ))
 }
 
-impl Leases {
+impl StoredLeases {
     /// Stores the leases that are not stored yet. The agent repeats all leases in every status, so a lease
     /// that cannot be stored now is retried with the next status.
     pub(super) async fn record(
@@ -59,10 +59,10 @@ impl Leases {
         node: &Name,
         status: &HostNetworkStatus,
     ) -> Result<(), StoreError> {
-        let reported: BTreeSet<Lease> = status.leases.iter().filter_map(lease).collect();
+        let reported: BTreeSet<Lease> = status.leases.iter().filter_map(parse_lease).collect();
         self.0.retain(|lease| reported.contains(lease));
         for lease @ (number, mac, address) in reported {
-            if !self.0.contains(&lease) && store.learn_address(node, (number, mac), address).await? {
+            if !self.0.contains(&lease) && store.record_dhcp_lease(node, (number, mac), address).await? {
                 self.0.insert(lease);
             }
         }

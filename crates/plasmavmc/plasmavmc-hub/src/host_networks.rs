@@ -10,19 +10,19 @@ use plasmavmc_client::agent::{BridgedDhcp, BridgedNetwork, HostNetworks, Overlay
 use plasmavmc_core::Network;
 use plasmavmc_store::background::Cache;
 use plasmavmc_store::bridge::{BRIDGES, BridgeRecord, BridgesRecord, HOST_NETWORKS};
-use plasmavmc_store::node::name_of;
+use plasmavmc_store::node::node_name_from_key;
 use plasmavmc_store::overlay::{NodeNetwork, OVERLAY, OverlayRecord};
 use plasmavmc_store::records::{ClaimRecord, NodeRecord};
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::watch;
 
 /// The current message for agents; `None` until the cache has been loaded.
-pub type Current = Option<Arc<HostNetworks>>;
+pub type CurrentHostNetworks = Option<Arc<HostNetworks>>;
 
 /// Publishes the current [`HostNetworks`] message to sessions. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct HostNetworkCache {
-    current: watch::Sender<Current>,
+    current: watch::Sender<CurrentHostNetworks>,
     shared_subnet: Network,
 }
 
@@ -36,7 +36,7 @@ struct State {
     macs: BTreeMap<u16, BTreeMap<String, Option<ProjectId>>>,
 }
 
-fn mac_of(key: &[u8]) -> Option<(u16, String)> {
+fn parse_mac_key(key: &[u8]) -> Option<(u16, String)> {
     let (number, mac) = std::str::from_utf8(key)
         .ok()?
         .strip_prefix(keys::MACS)?
@@ -54,7 +54,7 @@ impl State {
         } else if key == OVERLAY.as_bytes() {
             let record = kv.map(decode::<OverlayRecord>).transpose()?;
             self.overlay = record.map(|record| record.value).unwrap_or_default();
-        } else if let Some((number, mac)) = mac_of(key) {
+        } else if let Some((number, mac)) = parse_mac_key(key) {
             let macs = self.macs.entry(number).or_default();
             return Ok(if let Some(kv) = kv {
                 let project = decode::<ClaimRecord>(kv).ok().map(|claim| claim.value.project_id);
@@ -62,7 +62,7 @@ impl State {
             } else {
                 macs.remove(&mac).is_some()
             });
-        } else if let Some(name) = name_of(key, "/info") {
+        } else if let Some(name) = node_name_from_key(key, "/info") {
             // Drop a node whose record cannot be decoded from the peers instead of failing, so that other
             // nodes still get updates.
             let node = kv.and_then(|kv| decode::<NodeRecord>(kv).ok());
@@ -151,7 +151,7 @@ impl HostNetworkCache {
         }
     }
 
-    pub fn subscribe(&self) -> watch::Receiver<Current> {
+    pub fn subscribe(&self) -> watch::Receiver<CurrentHostNetworks> {
         self.current.subscribe()
     }
 

@@ -12,28 +12,28 @@ use crate::Hub;
 impl Hub {
     /// Requests a token for a VM from Aegis. The VM must be placed on `node`, so a node cannot obtain tokens
     /// for the VMs of other nodes.
-    pub(super) async fn vm_token(&self, node: &Name, asked: VmTokenRequest) -> Result<String, ApiError> {
-        let foreign = || ApiError::new(ErrorKind::NotFound, format!("node {node} has no such VM"));
-        let project = asked
+    pub(super) async fn vm_token(&self, node: &Name, request: VmTokenRequest) -> Result<String, ApiError> {
+        let not_found = || ApiError::new(ErrorKind::NotFound, format!("node {node} has no such VM"));
+        let project = request
             .project
             .parse()
             .ok()
             .and_then(|name| self.0.authorizer.project(&name));
-        let (project, id) = project.zip(asked.vm_id.parse().ok()).ok_or_else(foreign)?;
+        let (project, id) = project.zip(request.vm_id.parse().ok()).ok_or_else(not_found)?;
         let vm = self
             .0
             .store
             .vm(project.id, id)
             .await?
             .map(|view| view.record.value);
-        let vm = vm.filter(|vm| vm.placed.node == *node).ok_or_else(foreign)?;
-        let new = NewVmToken {
+        let vm = vm.filter(|vm| vm.placement.node == *node).ok_or_else(not_found)?;
+        let token_request = NewVmToken {
             vm: vm.id.to_string(),
             name: vm.name.to_string(),
             project: project.name.to_string(),
-            audience: Some(asked.audience).filter(|audience| !audience.is_empty()),
+            audience: Some(request.audience).filter(|audience| !audience.is_empty()),
         };
-        let failed = |error: ClientError| match error {
+        let aegis_error = |error: ClientError| match error {
             ClientError::Api {
                 kind: ErrorKind::InvalidArgument,
                 ..
@@ -41,7 +41,7 @@ impl Hub {
             _ => ApiError::new(ErrorKind::Unavailable, "Aegis cannot issue a token now").source(error),
         };
         let aegis =
-            AegisClient::with_identity(&self.0.reach.aegis_url, &self.0.reach.identity).map_err(failed)?;
-        Ok(aegis.create_vm_token(&new).await.map_err(failed)?.token)
+            AegisClient::with_identity(&self.0.endpoints.aegis_url, &self.0.endpoints.identity).map_err(aegis_error)?;
+        Ok(aegis.create_vm_token(&token_request).await.map_err(aegis_error)?.token)
     }
 }

@@ -25,15 +25,15 @@ use crate::images::{ImageError, ImageFiles};
 
 /// TTL of a server's registration lease, in seconds. After it expires, other servers stop fetching from that
 /// server.
-const LEASE_S: i64 = 60;
+const REGISTRATION_TTL_S: i64 = 60;
 /// How long to wait for another server to start responding.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const FETCH_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 enum CopyError {
     #[error("no reachable server has it")]
-    Nowhere,
+    NoSource,
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -52,7 +52,7 @@ pub struct ImageReplicator {
 
 impl ImageReplicator {
     /// Streams an image from the first other server that has it.
-    pub async fn elsewhere(
+    pub async fn fetch_from_peers(
         &self,
         request: &FetchImageRequest,
     ) -> Result<Option<Streaming<ImageChunk>>, StoreError> {
@@ -72,12 +72,12 @@ impl ImageReplicator {
 
     async fn fetch(&self, server: SocketAddr, request: &FetchImageRequest) -> Option<Streaming<ImageChunk>> {
         let options = ChannelOptions {
-            expect: Some("service/plasmavmc"),
+            expected_identity: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
         let channel = channel(&server.to_string(), Some(&self.identity), &options).ok()?;
         match timeout(
-            ANSWER_LIMIT,
+            FETCH_RESPONSE_TIMEOUT,
             AgentHubClient::new(channel).fetch_image(request.clone()),
         )
         .await
@@ -94,12 +94,12 @@ impl ImageReplicator {
             BackgroundTask::new(
                 "server registration",
                 (self.clone(), tasks.clone()),
-                |(this, tasks)| Box::pin(this.announce(tasks)),
+                |(replicator, tasks)| Box::pin(replicator.register(tasks)),
             ),
             BackgroundTask::new(
                 "image replication",
                 (self.clone(), BTreeSet::new()),
-                |(this, known)| Box::pin(this.settle(known)),
+                |(replicator, known)| Box::pin(replicator.reconcile(known)),
             )
             .on_keys(&[keys::ALL_IMAGES])
             .max_backoff(MAX_BACKOFF),
@@ -107,10 +107,10 @@ impl ImageReplicator {
     }
 
     /// Registers this server's address under a lease, and returns when the lease is lost.
-    async fn announce(&self, tasks: &Tasks) -> PassResult {
-        let lease = self.store.client().lease_grant(LEASE_S).await;
+    async fn register(&self, tasks: &Tasks) -> PassResult {
+        let lease = self.store.client().lease_grant(REGISTRATION_TTL_S).await;
         let lease = lease.map_err(while_doing("taking a lease"))?;
-        self.store.note_server(self.address, lease.id()).await?;
+        self.store.register_server(self.address, lease.id()).await?;
         lease.keep_alive_in(tasks).lost().await;
         Ok(Next::Again)
     }
@@ -119,14 +119,14 @@ impl ImageReplicator {
     ///
     /// `known` holds the hashes that had a record in the previous pass, and only those files can be deleted.
     /// A server that starts against a mistakenly empty Chainfire therefore loses no images.
-    async fn settle(&self, known: &mut BTreeSet<String>) -> PassResult {
+    async fn reconcile(&self, known: &mut BTreeSet<String>) -> PassResult {
         let images = self.store.images().await?;
-        let wanted: BTreeSet<String> = images.iter().map(|image| image.value.sha256.clone()).collect();
-        for gone in known.difference(&wanted) {
-            let _changing = self.files.changing.lock().await;
-            drop_bytes(&self.files, &self.store, gone).await?;
+        let desired: BTreeSet<String> = images.iter().map(|image| image.value.sha256.clone()).collect();
+        for sha256 in known.difference(&desired) {
+            let _guard = self.files.change_lock.lock().await;
+            delete_unreferenced_image_file(&self.files, &self.store, sha256).await?;
         }
-        *known = wanted;
+        *known = desired;
         let mut result = Ok(Next::Idle);
         for image in images.iter().map(|image| &image.value) {
             if self.files.path(&image.sha256).exists() {
@@ -148,14 +148,14 @@ impl ImageReplicator {
             sha256: image.sha256.clone(),
             offset: 0,
         };
-        let mut last_error = CopyError::Nowhere;
+        let mut last_error = CopyError::NoSource;
         for server in self.peers().await? {
             let Some(chunks) = self.fetch(server, &request).await else {
                 continue;
             };
             let bytes = chunks.map_ok(|chunk| chunk.data.into());
             match self.files.receive(bytes, &image.sha256).await {
-                Ok(received) => return Ok(self.files.keep(received).await.map_err(ImageError::from)?),
+                Ok(received) => return Ok(self.files.commit(received).await.map_err(ImageError::from)?),
                 // A local disk error would recur with any other source.
                 Err(error @ ImageError::Disk(_)) => return Err(error.into()),
                 Err(error) => {
@@ -170,9 +170,9 @@ impl ImageReplicator {
 
 /// Deletes the image file with this hash, unless an image record still refers to it.
 ///
-/// The caller must hold [`ImageFiles::changing`]. Otherwise an import could store the same file and create
+/// The caller must hold [`ImageFiles::change_lock`]. Otherwise an import could store the same file and create
 /// its record between the check and the deletion.
-pub async fn drop_bytes(files: &ImageFiles, store: &Store, sha256: &str) -> Result<(), ApiError> {
+pub async fn delete_unreferenced_image_file(files: &ImageFiles, store: &Store, sha256: &str) -> Result<(), ApiError> {
     if store
         .images()
         .await?

@@ -22,23 +22,23 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use hearth_disk::durable;
 use plasmavmc_client::types::ImageFormat;
-use plasmavmc_image::{DataDisk, ImportError, Kind, Limits, Options, Prepared, Requirements, StoredFormat};
+use plasmavmc_image::{DataDisk, ImportError, Kind, Limits, Options, PreparedImage, Requirements, StoredFormat};
 use sha2::{Digest, Sha256};
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::{Mutex, Semaphore};
 
-pub use scratch::blocking;
+pub use scratch::run_blocking;
 
 /// Maximum number of uploads that are validated or converted concurrently; others wait.
 const MAX_CONVERSIONS: usize = 2;
 /// Time limit for unpacking and converting one upload.
 const CONVERSION_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Size of the chunks sent to an agent (the protocol allows 1 MiB).
-pub(crate) const FETCH_CHUNK: usize = 256 << 10;
+pub(crate) const FETCH_CHUNK_BYTES: usize = 256 << 10;
 
 /// An upload fails if no data arrives for this long.
-pub const MAX_SILENCE: Duration = Duration::from_secs(60);
+pub const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limits on an image's file size and virtual disk size.
 #[derive(Clone, Copy, Debug)]
@@ -54,8 +54,8 @@ pub enum ImageError {
     TooLarge { max: u64 },
     #[error("the image's SHA-256 is {actual}, not {expected}: it was modified or truncated in transit")]
     Checksum { expected: String, actual: String },
-    #[error("the upload was interrupted after {bytes} bytes: {why}")]
-    Broken { bytes: u64, why: String },
+    #[error("the upload was interrupted after {bytes} bytes: {reason}")]
+    Interrupted { bytes: u64, reason: String },
     #[error(transparent)]
     Content(#[from] ImportError),
     #[error("cannot write the image to disk")]
@@ -64,9 +64,9 @@ pub enum ImageError {
 
 /// A validated upload and the properties detected in it.
 #[derive(Debug)]
-pub struct Inspected {
+pub struct InspectedImage {
     /// The file to store: the upload itself, or the result of converting it.
-    pub file: Incoming,
+    pub file: StagedUpload,
     pub format: ImageFormat,
     pub virtual_size_bytes: u64,
     /// The upload's formats, outermost first.
@@ -85,7 +85,7 @@ pub struct InspectedDisk {
     pub size_bytes: u64,
 }
 
-/// A synced file in the directory of an [`Incoming`].
+/// A synced file in the directory of an [`StagedUpload`].
 #[derive(Debug)]
 pub struct DiskFile {
     path: PathBuf,
@@ -96,7 +96,7 @@ pub struct DiskFile {
 
 impl DiskFile {
     /// Hashes and syncs a prepared file.
-    fn of(prepared: &Prepared) -> std::io::Result<Self> {
+    fn from_prepared(prepared: &PreparedImage) -> std::io::Result<Self> {
         let mut file = std::fs::File::open(&prepared.path)?;
         let mut hash = Sha256::new();
         let size_bytes = std::io::copy(&mut file, &mut hash)?;
@@ -120,27 +120,27 @@ const fn image_format(format: StoredFormat) -> ImageFormat {
 /// The directory of image files. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct ImageFiles {
-    folder: PathBuf,
+    dir: PathBuf,
     limits: ImageLimits,
     /// Exclusive file lock on the directory, held for the lifetime of this server.
     _lock: Arc<std::fs::File>,
     /// Held while an image file and its record are added or removed together, so that a deletion cannot
     /// remove a file that an import is about to reference.
-    pub changing: Arc<Mutex<()>>,
+    pub change_lock: Arc<Mutex<()>>,
     conversions: Arc<Semaphore>,
 }
 
 /// An uploaded file that has not been stored as an image yet. It has its own directory, which is removed on
 /// drop.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct StagedUpload {
     directory: PathBuf,
     path: PathBuf,
     pub sha256: String,
     pub size_bytes: u64,
 }
 
-impl Drop for Incoming {
+impl Drop for StagedUpload {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.directory) {
             tracing::warn!(path = %self.directory.display(), %error, "cannot delete an unfinished upload; it is removed at the next start");
@@ -160,9 +160,9 @@ impl Drop for CancelOnDrop {
 impl ImageFiles {
     /// Opens and locks the image directory, and removes the remains of interrupted uploads.
     pub async fn open(data_dir: &Path, limits: ImageLimits) -> std::io::Result<Self> {
-        let folder = data_dir.join("images");
-        durable::create_dir_all(&folder, durable::DEFAULT_DIR)?;
-        let lock = std::fs::File::create(folder.join(".lock"))?;
+        let dir = data_dir.join("images");
+        durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE)?;
+        let lock = std::fs::File::create(dir.join(".lock"))?;
         lock.try_lock().map_err(|error| match error {
             std::fs::TryLockError::WouldBlock => std::io::Error::new(
                 std::io::ErrorKind::ResourceBusy,
@@ -170,34 +170,34 @@ impl ImageFiles {
             ),
             std::fs::TryLockError::Error(error) => error,
         })?;
-        let incoming = folder.join("incoming");
+        let incoming = dir.join("incoming");
         match fs::remove_dir_all(&incoming).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         fs::create_dir_all(&incoming).await?;
         Ok(Self {
-            folder,
+            dir,
             limits,
             _lock: Arc::new(lock),
-            changing: Arc::new(Mutex::new(())),
+            change_lock: Arc::new(Mutex::new(())),
             conversions: Arc::new(Semaphore::new(MAX_CONVERSIONS)),
         })
     }
 
     pub fn path(&self, sha256: &str) -> PathBuf {
-        self.folder.join(sha256)
+        self.dir.join(sha256)
     }
 
     /// Creates an empty upload file in a new directory. This is synchronous, so that a cancelled request
     /// cannot leave the directory behind before its drop guard exists.
-    pub fn begin(&self) -> std::io::Result<(Incoming, std::fs::File)> {
+    pub fn begin_upload(&self) -> std::io::Result<(StagedUpload, std::fs::File)> {
         let directory = self
-            .folder
+            .dir
             .join("incoming")
             .join(uuid::Uuid::now_v7().to_string());
         std::fs::DirBuilder::new().mode(0o700).create(&directory)?;
-        let incoming = Incoming {
+        let incoming = StagedUpload {
             path: directory.join("upload"),
             directory,
             sha256: String::new(),
@@ -213,12 +213,12 @@ impl ImageFiles {
         Ok((incoming, file))
     }
 
-    /// Writes an upload to disk and verifies its hash. It becomes an image file only after [`Self::keep`].
+    /// Writes an upload to disk and verifies its hash. It becomes an image file only after [`Self::commit`].
     pub async fn receive<E: std::fmt::Display>(
         &self,
         body: impl Stream<Item = Result<Bytes, E>>,
         expected_sha256: &str,
-    ) -> Result<Incoming, ImageError> {
+    ) -> Result<StagedUpload, ImageError> {
         let incoming = self.receive_unverified(body).await?;
         if incoming.sha256 != expected_sha256 {
             return Err(ImageError::Checksum {
@@ -233,16 +233,16 @@ impl ImageFiles {
     pub async fn receive_unverified<E: std::fmt::Display>(
         &self,
         body: impl Stream<Item = Result<Bytes, E>>,
-    ) -> Result<Incoming, ImageError> {
-        let (mut incoming, file) = self.begin()?;
+    ) -> Result<StagedUpload, ImageError> {
+        let (mut incoming, file) = self.begin_upload()?;
         let mut file = File::from_std(file);
         let mut hash = Sha256::new();
         let mut bytes = 0_u64;
         let mut body = std::pin::pin!(body);
         while let Some(chunk) = next_chunk(&mut body, bytes).await? {
-            let chunk = chunk.map_err(|error| ImageError::Broken {
+            let chunk = chunk.map_err(|error| ImageError::Interrupted {
                 bytes,
-                why: error.to_string(),
+                reason: error.to_string(),
             })?;
             bytes += chunk.len() as u64;
             self.check_size(bytes)?;
@@ -258,9 +258,9 @@ impl ImageFiles {
     /// Validates an upload, and unpacks and converts it if it is not plain qcow2 or raw.
     pub async fn inspect(
         &self,
-        upload: Incoming,
+        upload: StagedUpload,
         declared: Option<ImageFormat>,
-    ) -> Result<Inspected, ImageError> {
+    ) -> Result<InspectedImage, ImageError> {
         let slot = self.conversions.clone().acquire_owned().await;
         let cancel = CancelOnDrop(Arc::default());
         let cancelled = cancel.0.clone();
@@ -276,22 +276,22 @@ impl ImageFiles {
     }
 
     /// Durably stores a received upload as an image file.
-    pub async fn keep(&self, incoming: Incoming) -> std::io::Result<()> {
-        self.put_in_place(&incoming.path, &incoming.sha256).await
+    pub async fn commit(&self, incoming: StagedUpload) -> std::io::Result<()> {
+        self.rename_into_place(&incoming.path, &incoming.sha256).await
     }
 
-    async fn put_in_place(&self, file: &Path, sha256: &str) -> std::io::Result<()> {
+    async fn rename_into_place(&self, file: &Path, sha256: &str) -> std::io::Result<()> {
         let from = file.to_owned();
         let to = self.path(sha256);
         tokio::task::spawn_blocking(move || durable::rename(&from, &to)).await?
     }
 
     /// Durably stores an inspected upload together with its data disks.
-    pub async fn keep_all(&self, inspected: Inspected) -> std::io::Result<()> {
+    pub async fn commit_with_data_disks(&self, inspected: InspectedImage) -> std::io::Result<()> {
         for file in inspected.data_disks.iter().flat_map(|disk| &disk.file) {
-            self.put_in_place(&file.path, &file.sha256).await?;
+            self.rename_into_place(&file.path, &file.sha256).await?;
         }
-        self.keep(inspected.file).await
+        self.commit(inspected.file).await
     }
 
     /// Deletes an image file. Succeeds if the file does not exist.
@@ -314,12 +314,12 @@ impl ImageFiles {
         }
         let mut file = match File::open(self.path(sha256)).await {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            opened => opened?,
+            result => result?,
         };
         file.seek(std::io::SeekFrom::Start(offset)).await?;
         Ok(Some(futures::stream::try_unfold(file, |mut file| async move {
-            let mut chunk = bytes::BytesMut::with_capacity(FETCH_CHUNK);
-            while chunk.len() < FETCH_CHUNK && file.read_buf(&mut chunk).await? > 0 {}
+            let mut chunk = bytes::BytesMut::with_capacity(FETCH_CHUNK_BYTES);
+            while chunk.len() < FETCH_CHUNK_BYTES && file.read_buf(&mut chunk).await? > 0 {}
             Ok((!chunk.is_empty()).then(|| (chunk.freeze(), file)))
         })))
     }
@@ -327,11 +327,11 @@ impl ImageFiles {
 
 /// The blocking part of [`ImageFiles::inspect`].
 fn prepare(
-    mut file: Incoming,
+    mut file: StagedUpload,
     declared: Option<ImageFormat>,
     limits: ImageLimits,
     cancelled: &AtomicBool,
-) -> Result<Inspected, ImportError> {
+) -> Result<InspectedImage, ImportError> {
     let options = Options {
         declared: declared.map(|format| match format {
             ImageFormat::Qcow2 => StoredFormat::Qcow2,
@@ -347,7 +347,7 @@ fn prepare(
     };
     let prepared = plasmavmc_image::prepare(&file.path, &options)?;
     if prepared.path != file.path {
-        let converted = DiskFile::of(&prepared)?;
+        let converted = DiskFile::from_prepared(&prepared)?;
         file.path = converted.path;
         file.sha256 = converted.sha256;
         file.size_bytes = converted.size_bytes;
@@ -355,14 +355,14 @@ fn prepare(
     let mut data_disks = Vec::new();
     for disk in &prepared.data_disks {
         let (file, size_bytes) = match disk {
-            DataDisk::Image(disk) => (Some(DiskFile::of(disk)?), disk.virtual_size_bytes),
+            DataDisk::Image(disk) => (Some(DiskFile::from_prepared(disk)?), disk.virtual_size_bytes),
             DataDisk::Empty(size_bytes) => (None, *size_bytes),
         };
         data_disks.push(InspectedDisk { file, size_bytes });
     }
-    // Do the slow sync here, so that it does not happen in `keep` while the change lock is held.
+    // Do the slow sync here, so that it does not happen in `commit` while the change lock is held.
     durable::sync_path(&file.path)?;
-    Ok(Inspected {
+    Ok(InspectedImage {
         file,
         format: image_format(prepared.format),
         virtual_size_bytes: prepared.virtual_size_bytes,
@@ -374,18 +374,18 @@ fn prepare(
     })
 }
 
-/// Returns the next chunk of an upload, or an error after [`MAX_SILENCE`] without data.
+/// Returns the next chunk of an upload, or an error after [`UPLOAD_IDLE_TIMEOUT`] without data.
 async fn next_chunk<T>(
     body: &mut (impl Stream<Item = T> + Unpin),
     bytes: u64,
 ) -> Result<Option<T>, ImageError> {
-    let silent = |_| ImageError::Broken {
+    let idle_error = |_| ImageError::Interrupted {
         bytes,
-        why: format!("no data received for {} seconds", MAX_SILENCE.as_secs()),
+        reason: format!("no data received for {} seconds", UPLOAD_IDLE_TIMEOUT.as_secs()),
     };
-    tokio::time::timeout(MAX_SILENCE, body.next())
+    tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, body.next())
         .await
-        .map_err(silent)
+        .map_err(idle_error)
 }
 
 /// Returns whether `text` is 64 lowercase hexadecimal digits. A hash must pass this check before it is used

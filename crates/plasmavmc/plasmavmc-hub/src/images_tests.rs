@@ -2,14 +2,14 @@
 
 use super::*;
 
-async fn files() -> (tempfile::TempDir, ImageFiles) {
-    let folder = tempfile::tempdir().unwrap();
+async fn open_image_files() -> (tempfile::TempDir, ImageFiles) {
+    let dir = tempfile::tempdir().unwrap();
     let limits = ImageLimits {
         max_bytes: 1 << 20,
         max_virtual_bytes: 1 << 30,
     };
-    let files = ImageFiles::open(folder.path(), limits).await.unwrap();
-    (folder, files)
+    let files = ImageFiles::open(dir.path(), limits).await.unwrap();
+    (dir, files)
 }
 
 fn body(parts: &[&'static [u8]]) -> impl Stream<Item = Result<Bytes, std::io::Error>> + use<> {
@@ -21,73 +21,73 @@ fn body(parts: &[&'static [u8]]) -> impl Stream<Item = Result<Bytes, std::io::Er
     )
 }
 
-fn leftovers(folder: &tempfile::TempDir) -> usize {
-    let images = folder.path().join("images");
+fn count_leftover_files(dir: &tempfile::TempDir) -> usize {
+    let images = dir.path().join("images");
     // The lock file and the `incoming` directory always exist, so they are subtracted.
     let incoming = std::fs::read_dir(images.join("incoming")).unwrap().count();
     incoming + std::fs::read_dir(images).unwrap().count() - 2
 }
 
-const ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+const ABC_SHA256: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
 #[tokio::test]
-async fn an_upload_is_kept_and_read_back_from_any_offset() {
-    let (_folder, files) = files().await;
-    let upload = files.receive(body(&[b"a", b"bc"]), ABC).await.unwrap();
-    let checked = files.inspect(upload, Some(ImageFormat::Raw)).await.unwrap();
-    assert_eq!((checked.file.size_bytes, checked.virtual_size_bytes), (3, 512));
-    assert!(!files.path(ABC).exists());
-    files.keep(checked.file).await.unwrap();
-    assert!(files.path(ABC).exists());
-    let read = files.read(ABC, 1).await.unwrap().unwrap();
-    let chunks: Vec<_> = read.map(|chunk| chunk.unwrap()).collect().await;
+async fn stores_upload_and_reads_it_from_an_offset() {
+    let (_dir, files) = open_image_files().await;
+    let upload = files.receive(body(&[b"a", b"bc"]), ABC_SHA256).await.unwrap();
+    let inspected = files.inspect(upload, Some(ImageFormat::Raw)).await.unwrap();
+    assert_eq!((inspected.file.size_bytes, inspected.virtual_size_bytes), (3, 512));
+    assert!(!files.path(ABC_SHA256).exists());
+    files.commit(inspected.file).await.unwrap();
+    assert!(files.path(ABC_SHA256).exists());
+    let stream = files.read(ABC_SHA256, 1).await.unwrap().unwrap();
+    let chunks: Vec<_> = stream.map(|chunk| chunk.unwrap()).collect().await;
     assert_eq!(chunks.concat(), b"bc");
-    files.remove(ABC).await.unwrap();
-    files.remove(ABC).await.unwrap();
-    assert!(files.read(ABC, 0).await.unwrap().is_none());
+    files.remove(ABC_SHA256).await.unwrap();
+    files.remove(ABC_SHA256).await.unwrap();
+    assert!(files.read(ABC_SHA256, 0).await.unwrap().is_none());
     assert!(files.read("../../etc/passwd", 0).await.unwrap().is_none());
     // These files exist, so only the name validation prevents them from being read.
-    let as_long_as_a_digest = format!("incoming/{}", &ABC[9..]);
-    for name in [&ABC[1..], as_long_as_a_digest.as_str()] {
+    let digest_length_path = format!("incoming/{}", &ABC_SHA256[9..]);
+    for name in [&ABC_SHA256[1..], digest_length_path.as_str()] {
         std::fs::write(files.path(name), b"x").unwrap();
         assert!(files.read(name, 0).await.unwrap().is_none(), "{name}");
     }
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_what_is_refused_or_breaks_off() {
-    let (folder, files) = files().await;
-    let wrong = files.receive(body(&[b"abd"]), ABC).await.unwrap_err();
-    assert!(matches!(wrong, ImageError::Checksum { .. }));
-    let upload = files.receive(body(&[b"abc"]), ABC).await.unwrap();
-    let hostile = files.inspect(upload, Some(ImageFormat::Qcow2)).await.unwrap_err();
+async fn rejected_or_interrupted_uploads_leave_no_files() {
+    let (dir, files) = open_image_files().await;
+    let checksum_error = files.receive(body(&[b"abd"]), ABC_SHA256).await.unwrap_err();
+    assert!(matches!(checksum_error, ImageError::Checksum { .. }));
+    let upload = files.receive(body(&[b"abc"]), ABC_SHA256).await.unwrap();
+    let format_error = files.inspect(upload, Some(ImageFormat::Qcow2)).await.unwrap_err();
     assert!(matches!(
-        hostile,
+        format_error,
         ImageError::Content(ImportError::FormatMismatch { .. })
     ));
     let endless = futures::stream::repeat_with(|| Ok::<_, std::io::Error>(Bytes::from(vec![0; 65536])));
-    let large = files.receive(endless, ABC).await.unwrap_err();
-    assert!(matches!(large, ImageError::TooLarge { .. }));
-    let broken = body(&[b"ab"]).chain(futures::stream::iter([Err(std::io::Error::other("reset"))]));
-    let broken = files.receive(broken, ABC).await.unwrap_err();
-    assert!(matches!(broken, ImageError::Broken { bytes: 2, .. }));
-    let cut = files.receive(futures::stream::pending::<Result<Bytes, std::io::Error>>(), ABC);
-    tokio::time::timeout(Duration::from_millis(20), cut)
+    let size_error = files.receive(endless, ABC_SHA256).await.unwrap_err();
+    assert!(matches!(size_error, ImageError::TooLarge { .. }));
+    let interrupted = body(&[b"ab"]).chain(futures::stream::iter([Err(std::io::Error::other("reset"))]));
+    let interrupted = files.receive(interrupted, ABC_SHA256).await.unwrap_err();
+    assert!(matches!(interrupted, ImageError::Interrupted { bytes: 2, .. }));
+    let stalled_upload = files.receive(futures::stream::pending::<Result<Bytes, std::io::Error>>(), ABC_SHA256);
+    tokio::time::timeout(Duration::from_millis(20), stalled_upload)
         .await
         .unwrap_err();
-    drop(files.receive(body(&[b"abc"]), ABC).await.unwrap());
-    assert_eq!(leftovers(&folder), 0);
-    std::fs::write(folder.path().join("images/incoming/old"), b"x").unwrap();
-    let second = ImageFiles::open(folder.path(), files.limits).await.unwrap_err();
-    assert_eq!(second.kind(), std::io::ErrorKind::ResourceBusy);
+    drop(files.receive(body(&[b"abc"]), ABC_SHA256).await.unwrap());
+    assert_eq!(count_leftover_files(&dir), 0);
+    std::fs::write(dir.path().join("images/incoming/old"), b"x").unwrap();
+    let lock_error = ImageFiles::open(dir.path(), files.limits).await.unwrap_err();
+    assert_eq!(lock_error.kind(), std::io::ErrorKind::ResourceBusy);
     let limits = files.limits;
     drop(files);
-    ImageFiles::open(folder.path(), limits).await.unwrap();
-    assert_eq!(leftovers(&folder), 0);
+    ImageFiles::open(dir.path(), limits).await.unwrap();
+    assert_eq!(count_leftover_files(&dir), 0);
 }
 
 #[tokio::test]
-async fn a_kept_image_survives_a_power_cut() {
+async fn stored_image_survives_power_cut() {
     let Some(scenario) = test_env::power_cut::begin() else {
         return;
     };
@@ -100,7 +100,7 @@ async fn a_kept_image_survives_a_power_cut() {
         max_virtual_bytes: 1 << 30,
     };
     let files = ImageFiles::open(scenario.dir(), limits).await.unwrap();
-    let upload = files.receive(body(&[b"abc"]), ABC).await.unwrap();
-    files.keep(upload).await.unwrap();
+    let upload = files.receive(body(&[b"abc"]), ABC_SHA256).await.unwrap();
+    files.commit(upload).await.unwrap();
     scenario.acknowledge("keep");
 }

@@ -38,10 +38,10 @@ mod storage;
 pub mod transfer;
 pub mod transfer_streams;
 
-pub use console::carry;
+pub use console::proxy_console;
 pub use convert::volume_task;
 pub use guest::NodeCalls;
-pub use transfer_streams::Pipe;
+pub use transfer_streams::TransferPipe;
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -71,11 +71,11 @@ use crate::image_replication::ImageReplicator;
 use crate::metrics::Metrics;
 
 /// Capacity of the outgoing message queue of each agent.
-const TO_AGENT_QUEUE: usize = 64;
+const AGENT_QUEUE_CAPACITY: usize = 64;
 /// How long to wait for space in an agent's queue before its session is ended.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long an agent may take to open a requested console or transfer stream.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an agent message; large enough for an inventory of thousands of VMs.
 const MAX_MESSAGE_BYTES: usize = 8 << 20;
 /// Maximum size of a node's holdings report; large enough for a thousand orphans with their user data.
@@ -83,7 +83,7 @@ const MAX_HOLDINGS_BYTES: usize = 64 << 20;
 /// Maximum size of a relayed DNS query: a full TCP message and its PROXY header.
 const MAX_DNS_BYTES: usize = 65 << 10;
 
-type ToAgent = mpsc::Sender<Result<HubMessage, Status>>;
+type AgentSender = mpsc::Sender<Result<HubMessage, Status>>;
 
 /// The control-plane endpoint for agents. Clones share the same state.
 #[derive(Clone)]
@@ -95,16 +95,16 @@ struct Inner {
     images: ImageReplicator,
     config: PlasmaConfig,
     server: String,
-    reach: Endpoints,
+    endpoints: Endpoints,
     metrics: Metrics,
     firewall: FirewallCache,
     host_networks: HostNetworkCache,
     edge: EdgeCache,
     tasks: Tasks,
-    sessions: Mutex<HashMap<Name, Connected>>,
-    consoles: Mutex<HashMap<String, console::Waiting>>,
-    transfers: Mutex<HashMap<String, transfer_streams::Waiting>>,
-    guest_calls: Mutex<HashMap<String, guest::Waiting>>,
+    sessions: Mutex<HashMap<Name, AgentConnection>>,
+    consoles: Mutex<HashMap<String, console::PendingConsole>>,
+    transfers: Mutex<HashMap<String, transfer_streams::PendingTransfer>>,
+    guest_calls: Mutex<HashMap<String, guest::PendingCall>>,
 }
 
 /// How this server connects to Aegis, and the address at which other servers reach it.
@@ -116,9 +116,9 @@ pub struct Endpoints {
 
 /// The handle of an agent's current session on this server.
 #[derive(Clone)]
-struct Connected {
+struct AgentConnection {
     session: u64,
-    to_agent: ToAgent,
+    to_agent: AgentSender,
     /// Cancelled when a newer session of the same node arrives.
     replaced: CancellationToken,
 }
@@ -129,12 +129,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Removes an entry from a table of pending requests on drop, so that a timeout or cancellation does not leak
 /// it.
-struct Forget<'a, V> {
+struct PendingEntryGuard<'a, V> {
     table: &'a Mutex<HashMap<String, V>>,
     id: String,
 }
 
-impl<V> Drop for Forget<'_, V> {
+impl<V> Drop for PendingEntryGuard<'_, V> {
     fn drop(&mut self) {
         lock(self.table).remove(&self.id);
     }
@@ -142,7 +142,7 @@ impl<V> Drop for Forget<'_, V> {
 
 impl Hub {
     pub fn identity(&self) -> &hearth_service::tls::Identity {
-        &self.0.reach.identity
+        &self.0.endpoints.identity
     }
 
     pub fn new(
@@ -151,7 +151,7 @@ impl Hub {
         images: ImageReplicator,
         config: PlasmaConfig,
         server: String,
-        reach: Endpoints,
+        endpoints: Endpoints,
         tasks: Tasks,
     ) -> Self {
         Self(SyncArc::new(Inner {
@@ -162,7 +162,7 @@ impl Hub {
             firewall: FirewallCache::new(config.routed_network, config.routed_network6, config.user_network),
             config,
             server,
-            reach,
+            endpoints,
             edge: EdgeCache::new(),
             metrics: Metrics::default(),
             tasks,
@@ -213,7 +213,7 @@ impl Hub {
         &self.0.host_networks
     }
 
-    fn connected(&self, node: &Name) -> Result<Connected, ApiError> {
+    fn agent_connection(&self, node: &Name) -> Result<AgentConnection, ApiError> {
         lock(&self.0.sessions).get(node).cloned().ok_or_else(|| {
             let message = format!("the agent of node {node} is not connected to this server");
             ApiError::new(ErrorKind::Unavailable, message)
@@ -221,13 +221,13 @@ impl Hub {
         })
     }
 
-    async fn tell(&self, node: &Name, kind: hub_message::Kind) -> Result<(), ApiError> {
-        let agent = self.connected(node)?;
-        let sent = send(&agent.to_agent, kind).await;
-        sent.map_err(|why| {
+    async fn send_to_agent(&self, node: &Name, kind: hub_message::Kind) -> Result<(), ApiError> {
+        let agent = self.agent_connection(node)?;
+        let result = send(&agent.to_agent, kind).await;
+        result.map_err(|reason| {
             ApiError::new(
                 ErrorKind::Unavailable,
-                format!("the agent of node {node} is not reachable: {why}"),
+                format!("the agent of node {node} is not reachable: {reason}"),
             )
             .hint("try again")
         })
@@ -235,7 +235,7 @@ impl Hub {
 }
 
 /// Queues a message for an agent, waiting at most [`SEND_TIMEOUT`]. The error is a human-readable reason.
-async fn send(to_agent: &ToAgent, kind: hub_message::Kind) -> Result<(), &'static str> {
+async fn send(to_agent: &AgentSender, kind: hub_message::Kind) -> Result<(), &'static str> {
     let message = Ok(HubMessage { kind: Some(kind) });
     match tokio::time::timeout(SEND_TIMEOUT, to_agent.send(message)).await {
         Ok(Ok(())) => Ok(()),

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use chainfire_client::{KeyValue, Listing, WatchEvent};
 use hearth_service::tasks::chain;
 use hearth_types::{Name, VmId};
-use plasmavmc_core::{Cluster, Decision, NoPlace, NodeVerdict, Pick, Placement, Policy, Resources};
+use plasmavmc_core::{Cluster, Decision, PlacementError, NodeVerdict, Pick, Placement, Policy, Resources};
 use plasmavmc_store::background::Cache;
-use plasmavmc_store::node::{NodeSnapshot, name_of, no_claims};
+use plasmavmc_store::node::{NodeSnapshot, node_name_from_key, empty_alloc_record};
 use plasmavmc_store::records::{AllocRecord, NodeRecord, Record};
 use plasmavmc_store::{Store, StoreError, Stored, decode, keys};
 use tokio::sync::watch;
@@ -26,53 +26,53 @@ pub struct NodeCache(Arc<Mutex<Inner>>);
 
 #[derive(Debug)]
 struct Inner {
-    entries: BTreeMap<Name, Entry>,
+    entries: BTreeMap<Name, CachedNode>,
     cluster: Cluster,
     changed: watch::Sender<()>,
 }
 
 /// The values of one node's keys, each with the revision at which it was last seen.
 #[derive(Debug, Default)]
-struct Entry {
+struct CachedNode {
     info: Option<Stored<NodeRecord>>,
-    info_seen: i64,
+    info_revision: i64,
     alloc: Option<Stored<AllocRecord>>,
-    alloc_seen: i64,
+    alloc_revision: i64,
     alive: bool,
-    session_seen: i64,
+    session_revision: i64,
     /// Set if the allocation record cannot be decoded. The node's free capacity is then unknown, so nothing
     /// may be placed on it.
-    damaged: bool,
+    is_alloc_corrupt: bool,
 }
 
-enum Part {
+enum NodeKeyKind {
     Info,
     Alloc,
     Session,
 }
 
 /// Returns the node that `key` belongs to, and which of the node's keys it is.
-fn part_of(key: &[u8]) -> Option<(Name, Part)> {
+fn parse_node_key(key: &[u8]) -> Option<(Name, NodeKeyKind)> {
     if key.starts_with(keys::SESSIONS.as_bytes()) {
-        return Some((keys::last(key)?, Part::Session));
+        return Some((keys::parse_last_segment(key)?, NodeKeyKind::Session));
     }
-    if let Some(name) = name_of(key, "/info") {
-        return Some((name, Part::Info));
+    if let Some(name) = node_name_from_key(key, "/info") {
+        return Some((name, NodeKeyKind::Info));
     }
-    Some((name_of(key, "/alloc")?, Part::Alloc))
+    Some((node_name_from_key(key, "/alloc")?, NodeKeyKind::Alloc))
 }
 
-impl Entry {
-    fn seen(&mut self, part: &Part) -> &mut i64 {
-        match part {
-            Part::Info => &mut self.info_seen,
-            Part::Alloc => &mut self.alloc_seen,
-            Part::Session => &mut self.session_seen,
+impl CachedNode {
+    fn revision_mut(&mut self, kind: &NodeKeyKind) -> &mut i64 {
+        match kind {
+            NodeKeyKind::Info => &mut self.info_revision,
+            NodeKeyKind::Alloc => &mut self.alloc_revision,
+            NodeKeyKind::Session => &mut self.session_revision,
         }
     }
 
     fn snapshot(&self, name: &Name) -> Option<NodeSnapshot> {
-        if self.damaged {
+        if self.is_alloc_corrupt {
             return None;
         }
         Some(NodeSnapshot {
@@ -80,7 +80,7 @@ impl Entry {
             alive: self.alive,
             info: self.info.clone()?,
             alloc: self.alloc.clone().unwrap_or(Stored {
-                value: no_claims(),
+                value: empty_alloc_record(),
                 revision: 0,
             }),
         })
@@ -88,7 +88,7 @@ impl Entry {
 }
 
 /// Decodes a node's record, or logs the error and returns `None`.
-fn readable<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
+fn decode_or_log<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
     decode(kv)
         .inspect_err(|error| tracing::error!(error = %chain(error), "invalid node record"))
         .ok()
@@ -98,50 +98,50 @@ impl Inner {
     /// Applies a key's value, unless the same or a newer revision was already seen. A record that cannot be
     /// decoded removes only its own node from scheduling.
     fn put(&mut self, kv: &KeyValue) {
-        let Some((name, part)) = part_of(&kv.key) else {
+        let Some((name, kind)) = parse_node_key(&kv.key) else {
             return;
         };
         let entry = self.entries.entry(name.clone()).or_default();
-        if *entry.seen(&part) >= kv.mod_revision {
+        if *entry.revision_mut(&kind) >= kv.mod_revision {
             return;
         }
-        *entry.seen(&part) = kv.mod_revision;
-        match part {
-            Part::Info => entry.info = readable(kv),
-            Part::Alloc => {
-                entry.alloc = readable(kv);
-                entry.damaged = entry.alloc.is_none();
+        *entry.revision_mut(&kind) = kv.mod_revision;
+        match kind {
+            NodeKeyKind::Info => entry.info = decode_or_log(kv),
+            NodeKeyKind::Alloc => {
+                entry.alloc = decode_or_log(kv);
+                entry.is_alloc_corrupt = entry.alloc.is_none();
             }
-            Part::Session => entry.alive = true,
+            NodeKeyKind::Session => entry.alive = true,
         }
-        self.show(&name);
+        self.update_cluster(&name);
     }
 
     /// Records that a key was absent at `revision`, unless the same or a newer revision was already seen.
-    fn deleted(&mut self, key: &[u8], revision: i64) {
-        let Some((name, part)) = part_of(key) else {
+    fn mark_absent(&mut self, key: &[u8], revision: i64) {
+        let Some((name, kind)) = parse_node_key(key) else {
             return;
         };
         let Some(entry) = self.entries.get_mut(&name) else {
             return;
         };
-        if *entry.seen(&part) >= revision {
+        if *entry.revision_mut(&kind) >= revision {
             return;
         }
-        match part {
-            Part::Info => entry.info = None,
-            Part::Alloc => {
+        match kind {
+            NodeKeyKind::Info => entry.info = None,
+            NodeKeyKind::Alloc => {
                 entry.alloc = None;
-                entry.damaged = false;
+                entry.is_alloc_corrupt = false;
             }
-            Part::Session => entry.alive = false,
+            NodeKeyKind::Session => entry.alive = false,
         }
-        *entry.seen(&part) = revision;
-        self.show(&name);
+        *entry.revision_mut(&kind) = revision;
+        self.update_cluster(&name);
     }
 
     /// Notifies subscribers, and updates the scheduler's view of a node from the node's cache entry.
-    fn show(&mut self, name: &Name) {
+    fn update_cluster(&mut self, name: &Name) {
         self.changed.send_replace(());
         match self.entries.get(name).and_then(|entry| entry.snapshot(name)) {
             Some(node) => self.cluster.upsert(node.view()),
@@ -151,25 +151,25 @@ impl Inner {
 }
 
 /// A batch of tentative placements, each of which sees the claims of the earlier ones.
-pub struct Plan<'a> {
+pub struct PlacementBatch<'a> {
     inner: &'a mut Inner,
     nodes: BTreeMap<Name, NodeSnapshot>,
 }
 
-impl Plan<'_> {
+impl PlacementBatch<'_> {
     /// Chooses a node for a VM and claims its resources there.
-    pub fn claim(&mut self, vm: VmId, resources: Resources, wanted: &Placement) -> Option<Name> {
+    pub fn claim(&mut self, vm: VmId, resources: Resources, placement: &Placement) -> Option<Name> {
         let decision = self
             .inner
             .cluster
-            .decide(wanted, Pick::Near, rand::random())
+            .decide(placement, Pick::NearBest, rand::random())
             .ok()?;
         let name: Name = decision.node.parse().ok()?;
         let mut node = match self.nodes.get(&name) {
             Some(node) => node.clone(),
             None => self.inner.entries.get(&name)?.snapshot(&name)?,
         };
-        node.alloc.value.alloc.claim(vm, resources, decision.room).ok()?;
+        node.alloc.value.alloc.claim(vm, resources, decision.limits).ok()?;
         self.inner.cluster.upsert(node.view());
         self.nodes.insert(name.clone(), node);
         Some(name)
@@ -204,53 +204,53 @@ impl NodeCache {
     }
 
     /// Applies the key values that a transaction returned.
-    pub fn learn(&self, kvs: &[KeyValue]) {
+    pub fn observe(&self, kvs: &[KeyValue]) {
         let mut inner = self.lock();
         kvs.iter().for_each(|kv| inner.put(kv));
     }
 
     /// Records that a key was absent at `revision`.
-    pub fn learn_absent(&self, key: &str, revision: i64) {
-        self.lock().deleted(key.as_bytes(), revision);
+    pub fn observe_absent(&self, key: &str, revision: i64) {
+        self.lock().mark_absent(key.as_bytes(), revision);
     }
 
     /// Applies the allocation record that one of this server's transactions has written.
-    pub fn learn_claims(&self, node: &Name, alloc: Stored<AllocRecord>) {
+    pub fn observe_claims(&self, node: &Name, alloc: Stored<AllocRecord>) {
         let mut inner = self.lock();
         let entry = inner.entries.entry(node.clone()).or_default();
-        if entry.alloc_seen < alloc.revision {
-            entry.alloc_seen = alloc.revision;
+        if entry.alloc_revision < alloc.revision {
+            entry.alloc_revision = alloc.revision;
             entry.alloc = Some(alloc);
-            entry.damaged = false;
-            inner.show(node);
+            entry.is_alloc_corrupt = false;
+            inner.update_cluster(node);
         }
     }
 
     /// Compares the revisions of all node keys with Chainfire and reads the keys that differ. Afterwards, the
     /// cache is at least as recent as the start of the call. Returns the revision of the comparison.
     pub async fn refresh(&self, store: &Store) -> Result<i64, StoreError> {
-        let (revision, there) = store.node_revisions().await?;
+        let (revision, current_revisions) = store.node_revisions().await?;
         let missed: Vec<Vec<u8>> = {
             let mut inner = self.lock();
             let mut missed = Vec::new();
-            for (key, mod_revision) in &there {
-                let Some((name, part)) = part_of(key) else {
+            for (key, mod_revision) in &current_revisions {
+                let Some((name, kind)) = parse_node_key(key) else {
                     continue;
                 };
-                let seen = inner.entries.get_mut(&name).map_or(0, |entry| *entry.seen(&part));
-                if seen < *mod_revision {
+                let cached_revision = inner.entries.get_mut(&name).map_or(0, |entry| *entry.revision_mut(&kind));
+                if cached_revision < *mod_revision {
                     missed.push(key.clone());
                 }
             }
-            let known: Vec<Name> = inner.entries.keys().cloned().collect();
-            for name in known {
+            let cached_nodes: Vec<Name> = inner.entries.keys().cloned().collect();
+            for name in cached_nodes {
                 for key in [
                     keys::node_info(&name),
                     keys::node_alloc(&name),
                     keys::session(&name),
                 ] {
-                    if !there.contains_key(key.as_bytes()) {
-                        inner.deleted(key.as_bytes(), revision);
+                    if !current_revisions.contains_key(key.as_bytes()) {
+                        inner.mark_absent(key.as_bytes(), revision);
                     }
                 }
             }
@@ -265,43 +265,43 @@ impl NodeCache {
     /// Chooses a node, and returns the decision with the node snapshot that it was based on.
     pub fn decide(
         &self,
-        wanted: &Placement,
+        placement: &Placement,
         pick: Pick,
         random: u64,
-    ) -> Result<(Decision, NodeSnapshot), NoPlace> {
+    ) -> Result<(Decision, NodeSnapshot), PlacementError> {
         let inner = self.lock();
-        let decision = inner.cluster.decide(wanted, pick, random)?;
+        let decision = inner.cluster.decide(placement, pick, random)?;
         let name = decision.node.parse::<Name>().ok();
         let node = name.and_then(|name| inner.entries.get(&name)?.snapshot(&name));
         match node {
             Some(node) => Ok((decision, node)),
             // Unreachable, because `cluster` is built from `entries`. Report that no node fits instead of
             // panicking.
-            None => Err(NoPlace { rejected: Vec::new() }),
+            None => Err(PlacementError { rejected: Vec::new() }),
         }
     }
 
     /// Plans the placement of several VMs. Returns the chosen nodes with their new claims and the revisions
     /// that those claims replace. The tentative claims are not kept in the cache.
-    pub fn plan(&self, place: impl FnOnce(&mut Plan<'_>)) -> BTreeMap<Name, NodeSnapshot> {
+    pub fn plan(&self, place: impl FnOnce(&mut PlacementBatch<'_>)) -> BTreeMap<Name, NodeSnapshot> {
         let mut inner = self.lock();
-        let mut plan = Plan {
+        let mut plan = PlacementBatch {
             inner: &mut inner,
             nodes: BTreeMap::new(),
         };
         place(&mut plan);
         let nodes = plan.nodes;
         // Undo the tentative claims by rebuilding each chosen node from its cache entry.
-        nodes.keys().for_each(|name| inner.show(name));
+        nodes.keys().for_each(|name| inner.update_cluster(name));
         nodes
     }
 
     /// Returns the nodes whose agent has `feature`, and whether each is being drained.
     pub(crate) fn with_feature(&self, feature: &str) -> BTreeMap<Name, bool> {
         let inner = self.lock();
-        let all = inner.entries.iter();
-        let all = all.filter_map(|(name, entry)| Some((name, &entry.info.as_ref()?.value)));
-        all.filter(|(_, info)| info.features.contains(feature))
+        let nodes = inner.entries.iter();
+        let nodes = nodes.filter_map(|(name, entry)| Some((name, &entry.info.as_ref()?.value)));
+        nodes.filter(|(_, info)| info.features.contains(feature))
             .map(|(name, info)| (name.clone(), info.draining))
             .collect()
     }
@@ -309,20 +309,20 @@ impl NodeCache {
     /// Returns the nodes that are being drained.
     pub fn draining(&self) -> Vec<NodeSnapshot> {
         let inner = self.lock();
-        let all = inner.entries.iter();
-        all.filter(|(_, entry)| entry.info.as_ref().is_some_and(|info| info.value.draining))
+        let nodes = inner.entries.iter();
+        nodes.filter(|(_, entry)| entry.info.as_ref().is_some_and(|info| info.value.draining))
             .filter_map(|(name, entry)| entry.snapshot(name))
             .collect()
     }
 
     /// Chooses a node other than `from`. If `to` is set, only that node is considered.
-    pub fn decide_elsewhere(
+    pub fn decide_other_node(
         &self,
-        wanted: &Placement,
+        placement: &Placement,
         from: &Name,
         to: Option<&Name>,
         random: u64,
-    ) -> Result<(Decision, NodeSnapshot), NoPlace> {
+    ) -> Result<(Decision, NodeSnapshot), PlacementError> {
         let inner = self.lock();
         let mut cluster = inner.cluster.clone();
         for name in inner.entries.keys() {
@@ -330,29 +330,29 @@ impl NodeCache {
                 cluster.remove(name.as_str());
             }
         }
-        let decision = cluster.decide(wanted, Pick::Near, random)?;
+        let decision = cluster.decide(placement, Pick::NearBest, random)?;
         let name = decision.node.parse::<Name>().ok();
         let node = name.and_then(|name| inner.entries.get(&name)?.snapshot(&name));
         node.map(|node| (decision, node))
-            .ok_or(NoPlace { rejected: Vec::new() })
+            .ok_or(PlacementError { rejected: Vec::new() })
     }
 
     /// Returns the scheduler's verdict on every node. To explain an existing VM, pass its node and id as
-    /// `without`, so that its own claim is not counted.
-    pub fn explain(&self, wanted: &Placement, without: Option<(&Name, VmId)>) -> Vec<NodeVerdict> {
-        let (mut cluster, freed) = {
+    /// `excluded_claim`, so that its own claim is not counted.
+    pub fn explain(&self, placement: &Placement, excluded_claim: Option<(&Name, VmId)>) -> Vec<NodeVerdict> {
+        let (mut cluster, node_without_claim) = {
             let inner = self.lock();
-            let freed = without.and_then(|(name, vm)| {
+            let node_without_claim = excluded_claim.and_then(|(name, vm)| {
                 let mut node = inner.entries.get(name)?.snapshot(name)?;
                 node.alloc.value.alloc.release(vm);
                 Some(node.view())
             });
-            (inner.cluster.clone(), freed)
+            (inner.cluster.clone(), node_without_claim)
         };
-        if let Some(node) = freed {
+        if let Some(node) = node_without_claim {
             cluster.upsert(node);
         }
-        cluster.explain(wanted)
+        cluster.explain(placement)
     }
 }
 
@@ -363,20 +363,20 @@ impl Cache for NodeCache {
 
     fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError> {
         let mut inner = self.lock();
-        let known: Vec<String> = inner
+        let cached_keys: Vec<String> = inner
             .entries
             .keys()
             .flat_map(|name| [keys::node_info(name), keys::node_alloc(name), keys::session(name)])
             .collect();
         for (prefix, listing) in self.prefixes().iter().zip(listings) {
             listing.kvs.iter().for_each(|kv| inner.put(kv));
-            for key in known.iter().filter(|key| key.starts_with(prefix)) {
+            for key in cached_keys.iter().filter(|key| key.starts_with(prefix)) {
                 if listing
                     .kvs
                     .binary_search_by(|kv| kv.key[..].cmp(key.as_bytes()))
                     .is_err()
                 {
-                    inner.deleted(key.as_bytes(), listing.revision);
+                    inner.mark_absent(key.as_bytes(), listing.revision);
                 }
             }
         }
@@ -390,7 +390,7 @@ impl Cache for NodeCache {
                 WatchEvent::Put { kv, .. } => inner.put(kv),
                 WatchEvent::Delete {
                     key, mod_revision, ..
-                } => inner.deleted(key, *mod_revision),
+                } => inner.mark_absent(key, *mod_revision),
             }
         }
         Ok(())

@@ -2,17 +2,17 @@
 
 use plasmavmc_client::agent::{HostInfo, RunningPlatform};
 use plasmavmc_core::device::HostDevice;
-use plasmavmc_core::platform::{Host, Running};
+use plasmavmc_core::platform::{Host, GuestPlatform};
 
 /// Maximum number of entries stored per list. QEMU 10 has about 200 CPU models and 400 flags.
-const MAX_NAMES: usize = 1024;
+const MAX_LIST_ENTRIES: usize = 1024;
 
-pub(super) fn host(info: &HostInfo) -> Host {
-    let features = info.features.iter().take(MAX_NAMES);
+pub(super) fn host_record(info: &HostInfo) -> Host {
+    let features = info.features.iter().take(MAX_LIST_ENTRIES);
     let devices = info
         .devices
         .iter()
-        .take(MAX_NAMES)
+        .take(MAX_LIST_ENTRIES)
         .cloned()
         .map(|device| HostDevice {
             address: device.address,
@@ -26,10 +26,10 @@ pub(super) fn host(info: &HostInfo) -> Host {
     Host {
         devices: devices.collect(),
         qemu_version: info.qemu_version.clone(),
-        machine_types: info.machine_types.iter().take(MAX_NAMES).cloned().collect(),
-        cpu_models: info.cpu_models.iter().take(MAX_NAMES).cloned().collect(),
+        machine_types: info.machine_types.iter().take(MAX_LIST_ENTRIES).cloned().collect(),
+        cpu_models: info.cpu_models.iter().take(MAX_LIST_ENTRIES).cloned().collect(),
         cpu_vendor: info.cpu_vendor.clone(),
-        cpu_flags: info.cpu_flags.iter().take(MAX_NAMES).cloned().collect(),
+        cpu_flags: info.cpu_flags.iter().take(MAX_LIST_ENTRIES).cloned().collect(),
         address_bits: info.address_bits,
         features: features
             .map(|feature| (feature.name.clone(), feature.missing.clone()))
@@ -37,8 +37,8 @@ pub(super) fn host(info: &HostInfo) -> Host {
     }
 }
 
-pub(super) fn running(guest: &RunningPlatform) -> Running {
-    Running {
+pub(super) fn running_record(guest: &RunningPlatform) -> GuestPlatform {
+    GuestPlatform {
         cpu_model: guest.cpu_model.clone(),
         machine_type: guest.machine_type.clone(),
         qemu_version: guest.qemu_version.clone(),

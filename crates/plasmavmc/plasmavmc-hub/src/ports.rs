@@ -6,16 +6,16 @@ use plasmavmc_store::port::Port;
 use plasmavmc_store::records::VmRecord;
 
 use crate::config::PlasmaConfig;
-use crate::firewall::ids;
+use crate::firewall::group_ids;
 
 /// Builds the agent's description of one port.
 ///
 /// On routed networks the gateway is also the resolver (the agent relays queries to FlashDNS). In QEMU's
 /// user-mode network the hypervisor assigns the guest's addresses, so the gateway and resolvers stay empty.
 pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
-    let routed = vm.placed.network_mode == NetworkMode::Routed;
-    let private = port.network.as_ref();
-    let subnet = private.map(|network| network.subnet).unwrap_or(if routed {
+    let is_routed = vm.placement.network_mode == NetworkMode::Routed;
+    let private_network = port.network.as_ref();
+    let subnet = private_network.map(|network| network.subnet).unwrap_or(if is_routed {
         config.routed_network
     } else {
         config.user_network
@@ -26,18 +26,18 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
         range: allowed.range.to_string(),
         mac: allowed.mac.map(String::from).unwrap_or_default(),
     });
-    let ranges = private
+    let ranges = private_network
         .iter()
         .flat_map(|network| &network.options.secondary_ranges);
     Nic {
         mac: port.mac().to_string(),
         address: port.address.to_string(),
         prefix_length: subnet.prefix_length().into(),
-        resolvers: if routed { vec![gateway.clone()] } else { Vec::new() },
-        gateway: if routed { gateway } else { String::new() },
+        resolvers: if is_routed { vec![gateway.clone()] } else { Vec::new() },
+        gateway: if is_routed { gateway } else { String::new() },
         search_domain: format!("{}.{}", vm.project, config.domain),
         network: port.network_number().unwrap_or(0).into(),
-        bridged_network: (private.filter(|_| port.bridge().is_some()))
+        bridged_network: (private_network.filter(|_| port.bridge().is_some()))
             .map(|network| network.name.to_string())
             .unwrap_or_default(),
         index: port.index.into(),
@@ -59,11 +59,11 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
         // The primary NIC's security groups are sent in the VM's spec instead.
         security_groups: match port.index {
             0 => Vec::new(),
-            _ => ids(vm.project_id, &port.security_groups),
+            _ => group_ids(vm.project_id, &port.security_groups),
         },
         allowed_addresses: allowed.collect(),
         mtu: options.mtu.unwrap_or(0).into(),
-        network_mtu: private
+        network_mtu: private_network
             .and_then(|network| network.options.mtu)
             .unwrap_or(0)
             .into(),

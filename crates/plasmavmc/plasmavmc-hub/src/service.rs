@@ -16,26 +16,26 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{Hub, TO_AGENT_QUEUE, console, session};
+use crate::{Hub, AGENT_QUEUE_CAPACITY, console, session};
 
 /// Wraps the hub to implement the gRPC service traits.
 pub(super) struct Service(pub(super) Hub);
 
-pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Authenticates the caller by its TLS client certificate.
-pub(super) fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
-    let missing = || {
+pub(super) fn authenticate_caller<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
+    let missing_certificate = || {
         ApiError::new(ErrorKind::Unauthenticated, "a node certificate is required")
             .hint("connect with the certificate of an agent (`node/NAME`)")
     };
-    let peer = request.extensions().get::<PeerIdentity>().ok_or_else(missing)?;
+    let peer = request.extensions().get::<PeerIdentity>().ok_or_else(missing_certificate)?;
     Ok(hub.0.authorizer.authenticate_peer(peer).map_err(ApiError::from)?)
 }
 
 /// Authenticates the caller as a node agent and returns the node's name.
-pub(super) fn node_of<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
-    let actor = actor_of(hub, request)?;
+pub(super) fn authenticate_node<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
+    let actor = authenticate_caller(hub, request)?;
     actor.node().cloned().ok_or_else(|| {
         let message = format!("`{}` is not a node agent", actor.name());
         Status::from(ApiError::new(ErrorKind::PermissionDenied, message))
@@ -50,18 +50,18 @@ impl AgentHub for Service {
         &self,
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let node = node_of(&self.0, &request)?;
+        let node = authenticate_node(&self.0, &request)?;
         // Record which server holds this node's session, so that other servers can relay requests to the
         // agent.
-        if let Some(address) = self.0.0.reach.address {
+        if let Some(address) = self.0.0.endpoints.address {
             self.0
                 .0
                 .store
-                .note_hub(&node, address)
+                .set_node_hub(&node, address)
                 .await
                 .map_err(ApiError::from)?;
         }
-        let (to_agent, messages) = mpsc::channel(TO_AGENT_QUEUE);
+        let (to_agent, messages) = mpsc::channel(AGENT_QUEUE_CAPACITY);
         let hub = self.0.clone();
         let inbound = request.into_inner();
         // Return the response stream immediately: the agent may wait for it before it sends `Hello`.
@@ -81,8 +81,8 @@ impl AgentHub for Service {
         &self,
         request: Request<Streaming<ConsoleChunk>>,
     ) -> Result<Response<Self::ConsoleAttachStream>, Status> {
-        let node = node_of(&self.0, &request)?;
-        let (to_agent, chunks) = mpsc::channel(console::QUEUE);
+        let node = authenticate_node(&self.0, &request)?;
+        let (to_agent, chunks) = mpsc::channel(console::CONSOLE_QUEUE_CAPACITY);
         let hub = self.0.clone();
         let inbound = request.into_inner();
         self.0
@@ -96,29 +96,29 @@ impl AgentHub for Service {
     }
 
     async fn vm_token(&self, request: Request<VmTokenRequest>) -> Result<Response<VmTokenResponse>, Status> {
-        let node = node_of(&self.0, &request)?;
+        let node = authenticate_node(&self.0, &request)?;
         let token = self.0.vm_token(&node, request.into_inner()).await?;
         Ok(Response::new(VmTokenResponse { token }))
     }
 
-    type FetchImageStream = Answers<ImageChunk>;
+    type FetchImageStream = ResponseStream<ImageChunk>;
 
     async fn fetch_image(
         &self,
         request: Request<FetchImageRequest>,
     ) -> Result<Response<Self::FetchImageStream>, Status> {
-        let is_server = actor_of(&self.0, &request)?.is_service("plasmavmc");
+        let is_server = authenticate_caller(&self.0, &request)?.is_service("plasmavmc");
         if !is_server {
-            node_of(&self.0, &request)?;
+            authenticate_node(&self.0, &request)?;
         }
         let images = &self.0.0.images;
         let request = request.into_inner();
-        let failed = |error: std::io::Error| Status::from(ApiError::internal("reading the image", error));
-        let own = images.files.read(&request.sha256, request.offset).await;
-        let Some(bytes) = own.map_err(failed)? else {
+        let read_error = |error: std::io::Error| Status::from(ApiError::internal("reading the image", error));
+        let local_image = images.files.read(&request.sha256, request.offset).await;
+        let Some(bytes) = local_image.map_err(read_error)? else {
             // Only an agent's request is forwarded to other servers. Forwarding a server's request could
             // loop.
-            if !is_server && let Some(chunks) = images.elsewhere(&request).await.map_err(ApiError::from)? {
+            if !is_server && let Some(chunks) = images.fetch_from_peers(&request).await.map_err(ApiError::from)? {
                 return Ok(Response::new(Box::pin(chunks)));
             }
             let message = format!("no reachable server has image {}", request.sha256);
@@ -127,7 +127,7 @@ impl AgentHub for Service {
         };
         let chunks = bytes.map(move |chunk| match chunk {
             Ok(data) => Ok(ImageChunk { data: data.into() }),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(read_error(error)),
         });
         Ok(Response::new(Box::pin(chunks)))
     }

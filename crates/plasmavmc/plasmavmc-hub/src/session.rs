@@ -26,7 +26,7 @@ use plasmavmc_client::agent::{
 };
 use plasmavmc_client::edge;
 use plasmavmc_store::node::{is_supported_agent, unsupported_agent_message};
-use plasmavmc_store::observe::Observed;
+use plasmavmc_store::observe::ObservationOutcome;
 use plasmavmc_store::records::{AssignRecord, VolumeRecord};
 use plasmavmc_store::security::SECURITY_GROUPS;
 use plasmavmc_store::storage::tasks_of;
@@ -36,14 +36,14 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use crate::convert::{self, Unusable};
-use crate::firewall::{GroupId, Told};
-use crate::host_network::Leases;
-use crate::host_networks::Current;
-use crate::{Connected, Hub, ToAgent, lock, send};
+use crate::convert::{self, InvalidReport};
+use crate::firewall::{GroupId, GroupVersions};
+use crate::host_network::StoredLeases;
+use crate::host_networks::CurrentHostNetworks;
+use crate::{AgentConnection, Hub, AgentSender, lock, send};
 
 /// The version of the agent protocol that this server speaks.
-const PROTOCOL: u32 = 1;
+const PROTOCOL_VERSION: u32 = 1;
 /// How long to wait for the agent's `Hello`.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -51,26 +51,26 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_SYNC_BYTES: usize = 2 << 20;
 
 /// Maximum number of volume tasks in one message of the initial sync.
-const MAX_WORK: usize = 1000;
+const MAX_VOLUME_TASKS_PER_MESSAGE: usize = 1000;
 /// Maximum number of storage tasks sent to a node at a time. The rest are sent as these finish.
 const MAX_STORAGE_TASKS: usize = 4096;
 
 /// Converts a Chainfire revision to the protocol's unsigned form.
-fn told(revision: i64) -> u64 {
+fn wire_revision(revision: i64) -> u64 {
     u64::try_from(revision).unwrap_or(0)
 }
 
 /// Why a session ended.
 #[derive(Debug, thiserror::Error)]
-enum Ended {
+enum SessionEnd {
     #[error("the agent closed the stream")]
     Closed,
     #[error("the stream failed: {}", .0.message())]
-    Broken(Status),
+    StreamFailed(Status),
     #[error("{0}")]
     Refused(String),
     #[error(transparent)]
-    Unusable(#[from] Unusable),
+    InvalidReport(#[from] InvalidReport),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("the assignment watch ended")]
@@ -80,17 +80,17 @@ enum Ended {
     #[error("replaced by a newer session of the node")]
     Replaced,
     #[error("this server is shutting down")]
-    Stopping,
+    ShuttingDown,
     #[error("cannot send to the agent: {0}")]
     Unreachable(&'static str),
 }
 
-impl Ended {
+impl SessionEnd {
     /// Returns the gRPC status that the agent receives when the stream ends.
     fn status(&self) -> Status {
         let text = chain(self);
         match self {
-            Self::Refused(_) | Self::Unusable(_) => Status::invalid_argument(text),
+            Self::Refused(_) | Self::InvalidReport(_) => Status::invalid_argument(text),
             Self::Replaced => Status::already_exists(text),
             _ => Status::unavailable(text),
         }
@@ -100,38 +100,38 @@ impl Ended {
 struct Session {
     hub: Hub,
     node: Name,
-    to_agent: ToAgent,
+    to_agent: AgentSender,
     /// The agent's incarnation ID, which is stored with each of its reports.
-    reporter: String,
+    incarnation: String,
     hello: Hello,
     /// The highest assignment revision sent to the agent.
     revision: i64,
     /// The revision of the initial list of volume tasks. The watch on these tasks starts after it.
-    work_revision: i64,
+    volume_work_revision: i64,
     /// The security groups of each VM sent to the agent, by VM ID.
-    groups: BTreeMap<String, Vec<GroupId>>,
+    groups_by_vm: BTreeMap<String, Vec<GroupId>>,
     /// The version of each security group that the agent has received.
-    told_groups: Told,
-    host_networks: watch::Receiver<Current>,
-    leases: Leases,
+    sent_groups: GroupVersions,
+    host_networks: watch::Receiver<CurrentHostNetworks>,
+    leases: StoredLeases,
     /// The plan of external addresses that was sent last.
     edge_plan: Option<agent::EdgePlan>,
 }
 
 /// Runs a session until it ends, then unregisters it and sends the reason to the agent.
-pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessage>, to_agent: ToAgent) {
-    static NEXT: AtomicU64 = AtomicU64::new(1);
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessage>, to_agent: AgentSender) {
+    static NEXT_SESSION_ID: AtomicU64 = AtomicU64::new(1);
+    let session_id = NEXT_SESSION_ID.fetch_add(1, Ordering::Relaxed);
     let replaced = CancellationToken::new();
-    let ended = tokio::select! {
-        ended = talk(&hub, &node, &mut inbound, &to_agent, number, &replaced) => ended,
-        () = replaced.cancelled() => Ended::Replaced,
-        () = hub.0.tasks.stopping() => Ended::Stopping,
+    let end_reason = tokio::select! {
+        end_reason = handshake_and_serve(&hub, &node, &mut inbound, &to_agent, session_id, &replaced) => end_reason,
+        () = replaced.cancelled() => SessionEnd::Replaced,
+        () = hub.0.tasks.stopping() => SessionEnd::ShuttingDown,
     };
     {
         let mut sessions = lock(&hub.0.sessions);
         // A newer session of this node may have replaced the entry, and must stay registered.
-        if sessions.get(&node).is_some_and(|now| now.session == number) {
+        if sessions.get(&node).is_some_and(|current| current.session == session_id) {
             sessions.remove(&node);
         }
         hub.0
@@ -139,79 +139,79 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
             .agent_sessions
             .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
     }
-    match &ended {
-        Ended::Closed | Ended::Stopping => tracing::info!(%node, why = %ended, "agent session ended"),
-        _ => tracing::warn!(%node, why = %chain(&ended), "agent session ended"),
+    match &end_reason {
+        SessionEnd::Closed | SessionEnd::ShuttingDown => tracing::info!(%node, why = %end_reason, "agent session ended"),
+        _ => tracing::warn!(%node, why = %chain(&end_reason), "agent session ended"),
     }
     // If the queue is full, the agent is not reading. It will see the end of the stream instead of this
     // status.
-    let _ = to_agent.try_send(Err(ended.status()));
+    let _ = to_agent.try_send(Err(end_reason.status()));
 }
 
-async fn talk(
+async fn handshake_and_serve(
     hub: &Hub,
     node: &Name,
     inbound: &mut Streaming<AgentMessage>,
-    to_agent: &ToAgent,
-    number: u64,
+    to_agent: &AgentSender,
+    session_id: u64,
     replaced: &CancellationToken,
-) -> Ended {
-    let begun = async {
-        let hello = hello(inbound, node).await?;
+) -> SessionEnd {
+    let handshake = async {
+        let hello = receive_hello(inbound, node).await?;
         let mut session = Session {
             hub: hub.clone(),
             node: node.clone(),
             to_agent: to_agent.clone(),
-            reporter: hello.incarnation.clone(),
+            incarnation: hello.incarnation.clone(),
             hello,
             revision: 0,
-            work_revision: 0,
-            groups: BTreeMap::new(),
-            told_groups: Told::new(),
+            volume_work_revision: 0,
+            groups_by_vm: BTreeMap::new(),
+            sent_groups: GroupVersions::new(),
             host_networks: hub.0.host_networks.subscribe(),
-            leases: Leases::default(),
+            leases: StoredLeases::default(),
             edge_plan: None,
         };
-        session.welcome(number, replaced).await?;
+        session.initialize(session_id, replaced).await?;
         Ok(session)
     };
-    match begun.await {
+    match handshake.await {
         Ok(session) => match session.serve(inbound).await {
             Ok(never) => match never {},
-            Err(ended) => ended,
+            Err(end_reason) => end_reason,
         },
-        Err(ended) => ended,
+        Err(end_reason) => end_reason,
     }
 }
 
 /// Waits for the agent's `Hello` and checks that it matches the certificate and that the agent is compatible.
-async fn hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Result<Hello, Ended> {
+async fn receive_hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Result<Hello, SessionEnd> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
         .await
-        .map_err(|_| Ended::Refused("no hello within 10 seconds".to_owned()))?;
-    let Some(agent_message::Kind::Hello(hello)) = first.map_err(Ended::Broken)?.ok_or(Ended::Closed)?.kind
+        .map_err(|_| SessionEnd::Refused("no hello within 10 seconds".to_owned()))?;
+    let Some(agent_message::Kind::Hello(hello)) = first.map_err(SessionEnd::StreamFailed)?.ok_or(SessionEnd::Closed)?.kind
     else {
-        return Err(Ended::Refused("the first message is not a hello".to_owned()));
+        return Err(SessionEnd::Refused("the first message is not a hello".to_owned()));
     };
     if hello.node != node.as_str() {
         let text = format!(
             "the certificate is for node `{node}`, but the hello names `{}`",
             hello.node
         );
-        return Err(Ended::Refused(text));
+        return Err(SessionEnd::Refused(text));
     }
     if hello.incarnation.is_empty() {
-        return Err(Ended::Refused("the hello has no incarnation".to_owned()));
+        return Err(SessionEnd::Refused("the hello has no incarnation".to_owned()));
     }
-    if !(hello.protocol_min..=hello.protocol_max).contains(&PROTOCOL) {
+    if !(hello.protocol_min..=hello.protocol_max).contains(&PROTOCOL_VERSION) {
         let text = format!(
-            "the agent speaks protocol {} to {}, this server {PROTOCOL}; upgrade the older one",
+            "the agent speaks protocol {} to {}, this server {PROTOCOL_VERSION}; upgrade the older one",
             hello.protocol_min, hello.protocol_max
         );
-        return Err(Ended::Refused(text));
+        return Err(SessionEnd::Refused(text));
     }
     if !is_supported_agent(&hello.features) {
-        return Err(Ended::Refused(unsupported_agent_message(node)));
+        return Err(SessionEnd::Refused(unsupported_agent_message(node)));
     }
     Ok(hello)
 }
@@ -222,12 +222,12 @@ enum Never {}
 impl Session {
     /// Registers the node, replaces any older session of the node, and sends the agent its full desired
     /// state.
-    async fn welcome(&mut self, number: u64, replaced: &CancellationToken) -> Result<(), Ended> {
+    async fn initialize(&mut self, session_id: u64, replaced: &CancellationToken) -> Result<(), SessionEnd> {
         let status = self.hello.status.clone().unwrap_or_default();
         if self.hub.identity().is_drill()
             && (status.network_mode != "user" || status.storage_classes.iter().any(|class| class != "local"))
         {
-            return Err(Ended::Refused(
+            return Err(SessionEnd::Refused(
                 "this cluster is a restore drill, and this agent cannot isolate its guests; upgrade it"
                     .to_owned(),
             ));
@@ -237,7 +237,7 @@ impl Session {
             && status.network_mode == "routed"
             && self.hub.0.store.overlay().await?.value.encrypted
         {
-            return Err(Ended::Refused(
+            return Err(SessionEnd::Refused(
                 "the overlay is encrypted, and this agent cannot encrypt; upgrade it".to_owned(),
             ));
         }
@@ -245,35 +245,35 @@ impl Session {
         // holdings before opening this session.
         self.hub.0.store.cluster(Some(&self.node)).await?;
         self.register(&status).await?;
-        let connected = Connected {
-            session: number,
+        let connected = AgentConnection {
+            session: session_id,
             to_agent: self.to_agent.clone(),
             replaced: replaced.clone(),
         };
-        let older = {
+        let previous = {
             let mut sessions = lock(&self.hub.0.sessions);
-            let older = sessions.insert(self.node.clone(), connected);
+            let previous = sessions.insert(self.node.clone(), connected);
             self.hub
                 .0
                 .metrics
                 .agent_sessions
                 .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
-            older
+            previous
         };
-        if let Some(older) = older {
-            older.replaced.cancel();
+        if let Some(previous) = previous {
+            previous.replaced.cancel();
         }
-        tracing::info!(node = %self.node, incarnation = %self.reporter, "agent connected");
+        tracing::info!(node = %self.node, incarnation = %self.incarnation, "agent connected");
         let welcome = Welcome {
-            protocol: PROTOCOL,
+            protocol: PROTOCOL_VERSION,
             server: self.hub.0.server.clone(),
         };
-        self.tell(hub_message::Kind::Welcome(welcome)).await?;
+        self.send_message(hub_message::Kind::Welcome(welcome)).await?;
         self.send_host_networks().await?;
         let assignments = self.hub.0.store.assignments(&self.node).await?;
         self.revision = assignments.revision;
         self.send_storage_plan().await?;
-        let mut all: Vec<_> = assignments
+        let mut all_assignments: Vec<_> = assignments
             .vms
             .iter()
             .map(|vm| convert::assignment(vm, &self.node, &self.hub.0.config))
@@ -281,14 +281,14 @@ impl Session {
         // Send a removal for every evicted VM, even if the node has already deleted it: the report of that
         // deletion may never have reached a server.
         let evicted = self.hub.0.store.all_evicted(&self.node).await?;
-        all.extend(
+        all_assignments.extend(
             evicted
                 .iter()
-                .map(|(vm, one)| convert::removal(*vm, one.epoch, one)),
+                .map(|(vm, eviction)| convert::removal_assignment(*vm, eviction.epoch, eviction)),
         );
-        if self.keeps_security_groups() {
+        if self.supports_security_groups() {
             // Wait for the firewall cache to load. Groups from an empty cache would block the VMs' traffic.
-            let known = self
+            let is_loaded = self
                 .hub
                 .0
                 .firewall
@@ -296,33 +296,33 @@ impl Session {
                 .wait_for(|change| *change > 0)
                 .await
                 .is_ok();
-            assert!(known, "the picture of security groups lives as long as the hub");
+            assert!(is_loaded, "the picture of security groups lives as long as the hub");
         }
-        self.note_groups(&all, &[]);
-        self.tell_groups(true).await?;
-        let mut parts = convert::in_parts(all, MAX_SYNC_BYTES).into_iter();
+        self.track_groups(&all_assignments, &[]);
+        self.send_groups(true).await?;
+        let mut parts = convert::split_assignments(all_assignments, MAX_SYNC_BYTES).into_iter();
         let sync = FullSync {
-            revision: told(self.revision),
+            revision: wire_revision(self.revision),
             assignments: parts.next().unwrap_or_default(),
         };
-        self.tell(hub_message::Kind::FullSync(sync)).await?;
+        self.send_message(hub_message::Kind::FullSync(sync)).await?;
         for upserts in parts {
-            self.tell_delta(upserts, Vec::new()).await?;
+            self.send_delta(upserts, Vec::new()).await?;
         }
         let (revision, work) = self.hub.0.store.volume_work(&self.node).await?;
-        self.work_revision = revision;
-        let mut parts = work.chunks(MAX_WORK);
+        self.volume_work_revision = revision;
+        let mut parts = work.chunks(MAX_VOLUME_TASKS_PER_MESSAGE);
         let first = parts.next().unwrap_or_default();
-        self.tell_work(first, Vec::new(), true).await?;
+        self.send_volume_work(first, Vec::new(), true).await?;
         for part in parts {
-            self.tell_work(part, Vec::new(), false).await?;
+            self.send_volume_work(part, Vec::new(), false).await?;
         }
         Ok(())
     }
 
     /// Waits until the bridged networks and the overlay are loaded, then sends them if the agent supports
     /// host networks.
-    async fn send_host_networks(&mut self) -> Result<(), Ended> {
+    async fn send_host_networks(&mut self) -> Result<(), SessionEnd> {
         let current =
             (self.host_networks.wait_for(Option::is_some).await.ok()).and_then(|current| current.clone());
         let is_supported = self
@@ -332,25 +332,25 @@ impl Session {
             .is_some_and(|status| status.network.is_some());
         match current.filter(|_| is_supported) {
             Some(current) => {
-                self.tell(hub_message::Kind::HostNetworks((*current).clone()))
+                self.send_message(hub_message::Kind::HostNetworks((*current).clone()))
                     .await
             }
             None => Ok(()),
         }
     }
 
-    async fn send_storage_plan(&self) -> Result<(), Ended> {
+    async fn send_storage_plan(&self) -> Result<(), SessionEnd> {
         let records = self.hub.0.store.list_all(&tasks_of(self.node.as_str())).await?;
         let tasks = records
             .into_iter()
             .take(MAX_STORAGE_TASKS)
             .map(|record| crate::storage::task(record.value))
             .collect();
-        self.tell(hub_message::Kind::StoragePlan(agent::StoragePlan { tasks }))
+        self.send_message(hub_message::Kind::StoragePlan(agent::StoragePlan { tasks }))
             .await
     }
 
-    fn keeps_security_groups(&self) -> bool {
+    fn supports_security_groups(&self) -> bool {
         self.hello
             .features
             .iter()
@@ -358,92 +358,92 @@ impl Session {
     }
 
     /// Updates the record of which security groups this node's VMs use.
-    fn note_groups(&mut self, upserts: &[agent::Assignment], removed_vm_ids: &[String]) {
+    fn track_groups(&mut self, upserts: &[agent::Assignment], removed_vm_ids: &[String]) {
         for vm in removed_vm_ids {
-            self.groups.remove(vm);
+            self.groups_by_vm.remove(vm);
         }
         for vm in upserts {
             let groups = vm.spec.iter().flat_map(|spec| {
                 let secondary = spec.secondary_nics.iter().flat_map(|nic| &nic.security_groups);
                 spec.security_groups.iter().chain(secondary)
             });
-            self.groups.insert(vm.vm_id.clone(), groups.cloned().collect());
+            self.groups_by_vm.insert(vm.vm_id.clone(), groups.cloned().collect());
         }
     }
 
     /// Sends the changes to the security groups that this node needs. With `full`, the message is marked as
     /// complete and is sent even if it is empty.
-    async fn tell_groups(&mut self, full: bool) -> Result<(), Ended> {
-        if !self.keeps_security_groups() {
+    async fn send_groups(&mut self, full: bool) -> Result<(), SessionEnd> {
+        if !self.supports_security_groups() {
             return Ok(());
         }
-        let used: BTreeSet<GroupId> = self.groups.values().flatten().cloned().collect();
-        let news = self.hub.0.firewall.news(&used, &mut self.told_groups);
-        if news.is_none() && !full {
+        let groups_in_use: BTreeSet<GroupId> = self.groups_by_vm.values().flatten().cloned().collect();
+        let update = self.hub.0.firewall.update_for_node(&groups_in_use, &mut self.sent_groups);
+        if update.is_none() && !full {
             return Ok(());
         }
-        let news = agent::Firewall {
+        let update = agent::Firewall {
             full,
-            ..news.unwrap_or_default()
+            ..update.unwrap_or_default()
         };
-        for part in convert::firewall_parts(news, MAX_SYNC_BYTES) {
-            self.tell(hub_message::Kind::Firewall(part)).await?;
+        for part in convert::split_firewall_update(update, MAX_SYNC_BYTES) {
+            self.send_message(hub_message::Kind::Firewall(part)).await?;
         }
         Ok(())
     }
 
     /// Sends the node's plan of external addresses if it has changed.
-    async fn send_edge_plan(&mut self) -> Result<(), Ended> {
+    async fn send_edge_plan(&mut self) -> Result<(), SessionEnd> {
         let is_supported = self.hello.features.iter().any(|feature| feature == edge::FEATURE);
         match self.hub.0.edge.plan(&self.node) {
             Some(plan) if is_supported && self.edge_plan.as_ref() != Some(&plan) => {
                 self.edge_plan = Some(plan.clone());
-                self.tell(hub_message::Kind::EdgePlan(plan)).await
+                self.send_message(hub_message::Kind::EdgePlan(plan)).await
             }
             _ => Ok(()),
         }
     }
 
-    async fn tell_work(
+    async fn send_volume_work(
         &self,
         work: &[VolumeRecord],
         removed_volume_ids: Vec<String>,
         full: bool,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), SessionEnd> {
         let work = VolumeWork {
             tasks: work.iter().map(convert::volume_task).collect(),
             removed_volume_ids,
             full,
         };
-        self.tell(hub_message::Kind::VolumeWork(work)).await
+        self.send_message(hub_message::Kind::VolumeWork(work)).await
     }
 
     /// Sends the volume tasks that were assigned to this node, changed or withdrawn.
-    async fn work_changed(&self, events: &[WatchEvent]) -> Result<(), Ended> {
+    async fn handle_volume_work_events(&self, events: &[WatchEvent]) -> Result<(), SessionEnd> {
         let (mut work, mut removed): (Vec<VolumeRecord>, Vec<String>) = Default::default();
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => {
-                    if let Some(record) = self.hub.0.store.worked_volume(kv, &self.node).await? {
-                        work.retain(|known| known.id != record.id);
+                    if let Some(record) = self.hub.0.store.volume_of_work_entry(kv, &self.node).await? {
+                        work.retain(|queued| queued.id != record.id);
                         work.push(record);
                     }
                 }
                 WatchEvent::Delete { key, .. } => {
-                    if let Some(id) = keys::last::<VolumeId>(key) {
-                        work.retain(|known| known.id != id);
+                    if let Some(id) = keys::parse_last_segment::<VolumeId>(key) {
+                        work.retain(|queued| queued.id != id);
                         removed.push(id.to_string());
                     }
                 }
             }
         }
         self.hub.0.store.fail_points().reach("volume.telling").await;
-        self.tell_work(&work, removed, false).await
+        self.send_volume_work(&work, removed, false).await
     }
 
-    async fn volume_worked(&self, result: &VolumeWorkResult) -> Result<(), Ended> {
+    async fn handle_volume_result(&self, result: &VolumeWorkResult) -> Result<(), SessionEnd> {
         let Ok(volume) = result.volume_id.parse::<VolumeId>() else {
-            return Err(Ended::Refused(format!(
+            return Err(SessionEnd::Refused(format!(
                 "invalid volume id `{}`",
                 result.volume_id
             )));
@@ -451,34 +451,34 @@ impl Session {
         let report = convert::keeper_report(result);
         let store = &self.hub.0.store;
         store.fail_points().reach("volume.heard").await;
-        let known = store.volume_worked(&self.node, volume, &report, now_ms()).await?;
-        if !known {
-            self.tell_work(&[], vec![volume.to_string()], false).await?;
+        let is_assigned = store.apply_volume_report(&self.node, volume, &report, now_ms()).await?;
+        if !is_assigned {
+            self.send_volume_work(&[], vec![volume.to_string()], false).await?;
         }
         Ok(())
     }
 
     /// Sends the assignment changes up to `self.revision`.
-    async fn tell_delta(
+    async fn send_delta(
         &self,
         upserts: Vec<agent::Assignment>,
         removed_vm_ids: Vec<String>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), SessionEnd> {
         let delta = Delta {
-            revision: told(self.revision),
+            revision: wire_revision(self.revision),
             upserts,
             removed_vm_ids,
         };
-        self.tell(hub_message::Kind::Delta(delta)).await
+        self.send_message(hub_message::Kind::Delta(delta)).await
     }
 
     /// Handles the agent's messages and forwards changes to it until an error ends the session. The watches
     /// start just after the revisions of the initial sync, so no change is missed.
-    async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Never, Ended> {
+    async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Never, SessionEnd> {
         let prefix = keys::assigned_to(&self.node);
-        let mut watcher = self.hub.0.store.client().watch(prefix, self.revision + 1);
+        let mut assignments = self.hub.0.store.client().watch(prefix, self.revision + 1);
         let work = keys::volume_work_of(&self.node);
-        let mut work = self.hub.0.store.client().watch(work, self.work_revision + 1);
+        let mut work = self.hub.0.store.client().watch(work, self.volume_work_revision + 1);
         let mut purges = self
             .hub
             .0
@@ -499,67 +499,67 @@ impl Session {
         loop {
             tokio::select! {
                 message = inbound.message() => {
-                    let message = message.map_err(Ended::Broken)?.ok_or(Ended::Closed)?;
-                    self.heard(message).await?;
+                    let message = message.map_err(SessionEnd::StreamFailed)?.ok_or(SessionEnd::Closed)?;
+                    self.handle_message(message).await?;
                 }
-                update = watcher.next() => match update.map_err(Ended::Watch)? {
-                    WatchUpdate::Events { revision, events } => self.changed(revision, &events).await?,
+                update = assignments.next() => match update.map_err(SessionEnd::Watch)? {
+                    WatchUpdate::Events { revision, events } => self.handle_assignment_events(revision, &events).await?,
                     WatchUpdate::Progress { .. } => {}
-                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                    WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
                 },
-                update = work.next() => match update.map_err(Ended::Watch)? {
-                    WatchUpdate::Events { events, .. } => self.work_changed(&events).await?,
+                update = work.next() => match update.map_err(SessionEnd::Watch)? {
+                    WatchUpdate::Events { events, .. } => self.handle_volume_work_events(&events).await?,
                     WatchUpdate::Progress { .. } => {}
-                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                    WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
                 },
-                update = purges.next() => match update.map_err(Ended::Watch)? {
-                    WatchUpdate::Events { .. } => self.tell(hub_message::Kind::SyncTrash(true)).await?,
+                update = purges.next() => match update.map_err(SessionEnd::Watch)? {
+                    WatchUpdate::Events { .. } => self.send_message(hub_message::Kind::SyncTrash(true)).await?,
                     WatchUpdate::Progress { .. } => {}
-                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                    WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
                 },
-                update = storage.next() => match update.map_err(Ended::Watch)? {
+                update = storage.next() => match update.map_err(SessionEnd::Watch)? {
                     WatchUpdate::Events { .. } => self.send_storage_plan().await?,
                     WatchUpdate::Progress { .. } => {}
-                    WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
+                    WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
                 },
                 Ok(()) = edge.changed() => self.send_edge_plan().await?,
                 Ok(()) = self.host_networks.changed() => self.send_host_networks().await?,
                 // The sender lives as long as the hub, so this channel never closes.
-                Ok(()) = firewall.changed() => self.tell_groups(false).await?,
+                Ok(()) = firewall.changed() => self.send_groups(false).await?,
             }
         }
     }
 
-    async fn tell(&self, kind: hub_message::Kind) -> Result<(), Ended> {
-        send(&self.to_agent, kind).await.map_err(Ended::Unreachable)
+    async fn send_message(&self, kind: hub_message::Kind) -> Result<(), SessionEnd> {
+        send(&self.to_agent, kind).await.map_err(SessionEnd::Unreachable)
     }
 
-    async fn register(&self, status: &agent::NodeStatus) -> Result<(), Ended> {
+    async fn register(&self, status: &agent::NodeStatus) -> Result<(), SessionEnd> {
         let hello = &self.hello;
         let record = convert::node_record(status, &hello.agent_version, &hello.boot_id, &hello.features)?;
         self.hub
             .0
             .store
-            .node_is_up(&self.node, &self.reporter, now_ms())
+            .clear_shutdown_mark(&self.node, &self.incarnation, now_ms())
             .await?;
         Ok(self.hub.0.store.register_node(&self.node, &record).await?)
     }
 
-    async fn heard(&mut self, message: AgentMessage) -> Result<(), Ended> {
+    async fn handle_message(&mut self, message: AgentMessage) -> Result<(), SessionEnd> {
         match message.kind {
             Some(agent_message::Kind::Inventory(inventory)) => {
                 for orphan in &inventory.orphans {
                     tracing::warn!(node = %self.node, orphan, "the agent reported an unowned resource");
                 }
-                for seen in &inventory.vms {
-                    self.observed(seen).await?;
+                for observation in &inventory.vms {
+                    self.handle_observation(observation).await?;
                 }
                 Ok(())
             }
-            Some(agent_message::Kind::Observed(seen)) => self.observed(&seen).await,
-            Some(agent_message::Kind::VolumeResult(result)) => self.volume_worked(&result).await,
+            Some(agent_message::Kind::Observed(observation)) => self.handle_observation(&observation).await,
+            Some(agent_message::Kind::VolumeResult(result)) => self.handle_volume_result(&result).await,
             Some(agent_message::Kind::StorageReport(report)) => {
-                Ok(self.hub.0.store.storage_reported(&self.node, &report).await?)
+                Ok(self.hub.0.store.apply_storage_report(&self.node, &report).await?)
             }
             Some(agent_message::Kind::EdgeStatus(status)) => {
                 let record = crate::edge::status_record(&status);
@@ -582,61 +582,61 @@ impl Session {
                 tracing::trace!(node = %self.node, revision, "assignments taken over");
                 Ok(())
             }
-            Some(agent_message::Kind::Hello(_)) => Err(Ended::Refused("duplicate hello".to_owned())),
+            Some(agent_message::Kind::Hello(_)) => Err(SessionEnd::Refused("duplicate hello".to_owned())),
             // This server sends no actions, so it ignores their results. `None` is a message kind that only a
             // newer agent knows; such an agent also reports everything essential in the older kinds.
             Some(agent_message::Kind::ActionResult(_)) | None => Ok(()),
         }
     }
 
-    async fn observed(&self, seen: &agent::Observed) -> Result<(), Ended> {
-        let Ok(vm) = seen.vm_id.parse::<VmId>() else {
-            return Err(Ended::Refused(format!("invalid VM id `{}`", seen.vm_id)));
+    async fn handle_observation(&self, observation: &agent::Observed) -> Result<(), SessionEnd> {
+        let Ok(vm) = observation.vm_id.parse::<VmId>() else {
+            return Err(SessionEnd::Refused(format!("invalid VM id `{}`", observation.vm_id)));
         };
-        if let Some(passage) = &seen.passage {
-            let report = convert::migration_report(passage);
+        if let Some(migration) = &observation.passage {
+            let report = convert::migration_report(migration);
             let store = &self.hub.0.store;
-            let concerned = store
-                .migration_reported(&self.node, vm, &report, now_ms())
+            let is_involved = store
+                .apply_migration_report(&self.node, vm, &report, now_ms())
                 .await?;
-            if passage.arriving {
+            if migration.arriving {
                 // The report comes from the migration's target. The VM still runs on the source, so its
                 // observed state is not updated.
-                return if concerned {
+                return if is_involved {
                     Ok(())
                 } else {
-                    self.not_assigned(vm, seen).await
+                    self.handle_unassigned_vm(vm, observation).await
                 };
             }
         }
         // Store the snapshot report first, so that a client that sees a rollback or clone finish also finds
         // the VM free for its next request.
-        if let Some(report) = &seen.snapshots {
+        if let Some(report) = &observation.snapshots {
             let store = &self.hub.0.store;
             store
-                .snapshots_heard(&self.node, (vm, seen.epoch), report, now_ms())
+                .apply_snapshot_report(&self.node, (vm, observation.epoch), report, now_ms())
                 .await?;
         }
-        let record = convert::observed_record(seen, &self.reporter)?;
+        let record = convert::observed_record(observation, &self.incarnation)?;
         let metrics = &self.hub.0.metrics;
         match self
             .hub
             .0
             .store
-            .observe(&self.node, vm, &record, &convert::volumes_seen(seen))
+            .observe(&self.node, vm, &record, &convert::reported_volumes(observation))
             .await?
         {
-            Observed::Accepted => drop(metrics.observations_accepted.inc()),
-            Observed::Released => {
+            ObservationOutcome::Accepted => drop(metrics.observations_accepted.inc()),
+            ObservationOutcome::Released => {
                 metrics.observations_accepted.inc();
                 metrics.vms_released.inc();
                 tracing::info!(%vm, node = %self.node, "VM deleted and its resources released");
             }
-            Observed::Refused(why) => {
+            ObservationOutcome::Refused(why) => {
                 metrics.observations_refused.inc();
                 tracing::debug!(%vm, node = %self.node, %why, "report refused");
             }
-            Observed::NotAssigned => self.not_assigned(vm, seen).await?,
+            ObservationOutcome::NotAssigned => self.handle_unassigned_vm(vm, observation).await?,
         }
         Ok(())
     }
@@ -646,46 +646,46 @@ impl Session {
     /// If the VM was evicted from the node, the agent is told to delete its leftovers. The epoch check keeps
     /// that removal from hitting a newer instance. Any other VM is only unassigned, and its data is left for
     /// an operator.
-    async fn not_assigned(&self, vm: VmId, seen: &agent::Observed) -> Result<(), Ended> {
+    async fn handle_unassigned_vm(&self, vm: VmId, observation: &agent::Observed) -> Result<(), SessionEnd> {
         let store = &self.hub.0.store;
         let evicted = store.evicted(&self.node, vm).await?;
-        let gone = seen.state() == agent::VmState::Gone;
+        let is_gone = observation.state() == agent::VmState::Gone;
         match evicted {
-            Some(evicted) if !gone && seen.epoch <= evicted.epoch => {
-                tracing::warn!(%vm, node = %self.node, epoch = seen.epoch, "the VM runs on another node; removing its leftovers");
-                let removal = convert::removal(vm, seen.epoch, &evicted);
-                self.tell_delta(vec![removal], Vec::new()).await
+            Some(evicted) if !is_gone && observation.epoch <= evicted.epoch => {
+                tracing::warn!(%vm, node = %self.node, epoch = observation.epoch, "the VM runs on another node; removing its leftovers");
+                let removal = convert::removal_assignment(vm, observation.epoch, &evicted);
+                self.send_delta(vec![removal], Vec::new()).await
             }
             evicted => {
                 if evicted.is_some() {
-                    store.forget_evicted(&self.node, vm).await?;
+                    store.delete_eviction_record(&self.node, vm).await?;
                 }
-                self.tell_delta(Vec::new(), vec![vm.to_string()]).await
+                self.send_delta(Vec::new(), vec![vm.to_string()]).await
             }
         }
     }
 
-    async fn changed(&mut self, revision: i64, events: &[WatchEvent]) -> Result<(), Ended> {
+    async fn handle_assignment_events(&mut self, revision: i64, events: &[WatchEvent]) -> Result<(), SessionEnd> {
         let (mut upserts, mut removed): (Vec<agent::Assignment>, Vec<String>) = Default::default();
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => {
-                    if let Some(vm) = self.assignment(kv).await? {
+                    if let Some(vm) = self.load_assignment(kv).await? {
                         // A batch may hold several versions of one assignment. The record that was just read
                         // is the newest.
-                        upserts.retain(|known| known.vm_id != vm.vm_id);
+                        upserts.retain(|queued| queued.vm_id != vm.vm_id);
                         upserts.push(vm);
                     }
                 }
                 WatchEvent::Delete { key, .. } => {
-                    if let Some(id) = keys::last::<VmId>(key) {
+                    if let Some(id) = keys::parse_last_segment::<VmId>(key) {
                         let vm = id.to_string();
-                        upserts.retain(|known| known.vm_id != vm);
+                        upserts.retain(|queued| queued.vm_id != vm);
                         // A VM that moved to another node is removed from this one immediately, because its
                         // disks are now on the other node.
                         let evicted = self.hub.0.store.evicted(&self.node, id).await?;
                         match evicted {
-                            Some(evicted) => upserts.push(convert::removal(id, evicted.epoch, &evicted)),
+                            Some(evicted) => upserts.push(convert::removal_assignment(id, evicted.epoch, &evicted)),
                             None => removed.push(vm),
                         }
                     }
@@ -695,19 +695,19 @@ impl Session {
         self.revision = revision;
         self.hub.0.store.fail_points().reach("assign.telling").await;
         // Send the security groups before the assignments that refer to them.
-        self.note_groups(&upserts, &removed);
-        self.tell_groups(false).await?;
-        let mut parts = convert::in_parts(upserts, MAX_SYNC_BYTES).into_iter();
-        self.tell_delta(parts.next().unwrap_or_default(), removed).await?;
+        self.track_groups(&upserts, &removed);
+        self.send_groups(false).await?;
+        let mut parts = convert::split_assignments(upserts, MAX_SYNC_BYTES).into_iter();
+        self.send_delta(parts.next().unwrap_or_default(), removed).await?;
         for upserts in parts {
-            self.tell_delta(upserts, Vec::new()).await?;
+            self.send_delta(upserts, Vec::new()).await?;
         }
         Ok(())
     }
 
-    async fn assignment(&self, kv: &KeyValue) -> Result<Option<agent::Assignment>, Ended> {
+    async fn load_assignment(&self, kv: &KeyValue) -> Result<Option<agent::Assignment>, SessionEnd> {
         let assign: AssignRecord = decode(kv)?.value;
-        let Some(vm) = keys::last::<VmId>(&kv.key) else {
+        let Some(vm) = keys::parse_last_segment::<VmId>(&kv.key) else {
             return Ok(None);
         };
         let record = self

@@ -2,13 +2,13 @@
 
 use plasmavmc_client::agent::{self, storage_task::Kind};
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::storage::{Task, TaskRecord, VolumeCopy};
+use plasmavmc_store::storage::{StorageTask, TaskRecord, VolumeCopy};
 
-pub(crate) fn copy(copy: &VolumeCopy) -> agent::VolumeCopy {
+pub(crate) fn volume_copy(copy: &VolumeCopy) -> agent::VolumeCopy {
     agent::VolumeCopy {
         volume_id: copy.volume.to_string(),
-        class: copy.at.class.as_str().to_owned(),
-        pool: copy.at.pool.clone().unwrap_or_default(),
+        class: copy.location.class.as_str().to_owned(),
+        pool: copy.location.pool.clone().unwrap_or_default(),
         epoch: copy.epoch,
         size_bytes: copy.size_bytes,
     }
@@ -16,29 +16,29 @@ pub(crate) fn copy(copy: &VolumeCopy) -> agent::VolumeCopy {
 
 pub(crate) fn task(record: TaskRecord) -> agent::StorageTask {
     let kind = match record.task {
-        Task::Discard {
+        StorageTask::Discard {
             copy: old,
             trash_item,
         } => Kind::Discard(agent::DiscardCopy {
-            copy: Some(copy(&old)),
+            copy: Some(volume_copy(&old)),
             trash_item: trash_item.map(|item| item.to_string()).unwrap_or_default(),
         }),
-        Task::Move {
+        StorageTask::Move {
             from,
             to,
             peer,
             address,
             ..
         } => Kind::MoveVolume(agent::MoveVolume {
-            from: from.as_ref().map(copy),
-            to: to.as_ref().map(copy),
+            from: from.as_ref().map(volume_copy),
+            to: to.as_ref().map(volume_copy),
             peer,
             address,
         }),
-        Task::KeepReplica { source, .. } => Kind::KeepReplica(agent::KeepReplica {
+        StorageTask::KeepReplica { source, .. } => Kind::KeepReplica(agent::KeepReplica {
             source: source.into(),
         }),
-        Task::DeleteReplica => Kind::DeleteReplica(true),
+        StorageTask::DeleteReplica => Kind::DeleteReplica(true),
     };
     agent::StorageTask {
         id: record.id,
@@ -56,12 +56,12 @@ pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
         .as_ref()
         .filter(|replication| has_data && !replication.address.is_empty());
     agent::DiskPlan {
-        moving: disks.moving.as_ref().map(|moving| agent::MoveDisk {
+        moving: disks.current_move.as_ref().map(|moving| agent::MoveDisk {
             id: moving.id.clone(),
-            to: Some(copy(&moving.to)),
+            to: Some(volume_copy(&moving.to)),
             request: moving.request,
         }),
-        moved: disks.moved.clone().unwrap_or_default(),
+        moved: disks.last_move_id.clone().unwrap_or_default(),
         replication: replication.map(|replication| agent::ReplicationPlan {
             id: replication.id.clone(),
             node: replication.node.to_string(),
@@ -70,13 +70,13 @@ pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
             request: replication.request,
         }),
         promoted_volumes: disks
-            .promoted
+            .promotion
             .iter()
             .flat_map(|promoted| &promoted.volumes)
-            .map(copy)
+            .map(volume_copy)
             .collect(),
         promote: disks
-            .promoted
+            .promotion
             .as_ref()
             .map(|promoted| promoted.replica.clone())
             .unwrap_or_default(),

@@ -21,74 +21,74 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::service::{Answers, Service, actor_of, node_of};
-use crate::{ANSWER_TIMEOUT, Forget, Hub, MAX_MESSAGE_BYTES, lock};
+use crate::service::{ResponseStream, Service, authenticate_caller, authenticate_node};
+use crate::{RESPONSE_TIMEOUT, PendingEntryGuard, Hub, MAX_MESSAGE_BYTES, lock};
 
 /// Number of frames that can wait to be sent. Each frame is up to 4 MiB.
-const QUEUE: usize = 2;
+const FRAME_QUEUE_CAPACITY: usize = 2;
 
 /// Both directions of a transfer. Dropping it cancels the transfer.
-pub struct Pipe {
+pub struct TransferPipe {
     pub to_agent: mpsc::Sender<TransferFrame>,
     pub from_agent: Streaming<TransferFrame>,
 }
 
 /// A transfer that is waiting for the node's agent to attach.
-pub(super) struct Waiting {
+pub(super) struct PendingTransfer {
     node: Name,
-    pipe: oneshot::Sender<Pipe>,
+    pipe: oneshot::Sender<TransferPipe>,
 }
 
-fn unreachable(node: &Name, why: &str) -> ApiError {
-    let message = format!("cannot reach the agent of node {node} for a disk transfer: {why}");
+fn unreachable_error(node: &Name, reason: &str) -> ApiError {
+    let message = format!("cannot reach the agent of node {node} for a disk transfer: {reason}");
     ApiError::new(ErrorKind::Unavailable, message).hint("check `hearth node list` and try again")
 }
 
 impl Hub {
     /// Opens a transfer to a node's agent, wherever it is connected.
-    pub(crate) async fn open_transfer(&self, node: &Name) -> Result<Pipe, ApiError> {
-        match self.elsewhere(node).await? {
+    pub(crate) async fn open_transfer(&self, node: &Name) -> Result<TransferPipe, ApiError> {
+        match self.remote_hub_address(node).await? {
             Some(server) => self.open_relay(node, server).await,
             None => self.open_direct(node).await,
         }
     }
 
-    async fn open_direct(&self, node: &Name) -> Result<Pipe, ApiError> {
+    async fn open_direct(&self, node: &Name) -> Result<TransferPipe, ApiError> {
         let id = uuid::Uuid::now_v7().to_string();
         let (pipe, attached) = oneshot::channel();
         let node_name = node.clone();
         lock(&self.0.transfers).insert(
             id.clone(),
-            Waiting {
+            PendingTransfer {
                 node: node_name,
                 pipe,
             },
         );
-        let _forget = Forget {
+        let _remove_on_drop = PendingEntryGuard {
             table: &self.0.transfers,
             id: id.clone(),
         };
-        self.tell(node, hub_message::Kind::OpenTransfer(id)).await?;
-        let attached = timeout(ANSWER_TIMEOUT, attached).await.ok().and_then(Result::ok);
-        attached.ok_or_else(|| unreachable(node, "it did not respond in time"))
+        self.send_to_agent(node, hub_message::Kind::OpenTransfer(id)).await?;
+        let attached = timeout(RESPONSE_TIMEOUT, attached).await.ok().and_then(Result::ok);
+        attached.ok_or_else(|| unreachable_error(node, "it did not respond in time"))
     }
 
-    async fn open_relay(&self, node: &Name, server: SocketAddr) -> Result<Pipe, ApiError> {
+    async fn open_relay(&self, node: &Name, server: SocketAddr) -> Result<TransferPipe, ApiError> {
         let options = ChannelOptions {
-            expect: Some("service/plasmavmc"),
+            expected_identity: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
-        let channel = channel(&server.to_string(), Some(&self.0.reach.identity), &options)
-            .map_err(|error| unreachable(node, &error.to_string()))?;
+        let channel = channel(&server.to_string(), Some(&self.0.endpoints.identity), &options)
+            .map_err(|error| unreachable_error(node, &error.to_string()))?;
         let mut client = DiskTransferClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let (to_agent, queue) = mpsc::channel(QUEUE);
+        let (to_agent, queue) = mpsc::channel(FRAME_QUEUE_CAPACITY);
         let kind = Some(Frame::Relay(node.to_string()));
         // Cannot fail: the queue is empty and its receiver is still held here.
         let _ = to_agent.try_send(TransferFrame { kind });
-        let response = timeout(ANSWER_TIMEOUT, client.relay(ReceiverStream::new(queue))).await;
-        let response = response.map_err(|_| unreachable(node, "its server did not respond in time"))?;
-        let response = response.map_err(|status| unreachable(node, status.message()))?;
-        Ok(Pipe {
+        let response = timeout(RESPONSE_TIMEOUT, client.relay(ReceiverStream::new(queue))).await;
+        let response = response.map_err(|_| unreachable_error(node, "its server did not respond in time"))?;
+        let response = response.map_err(|status| unreachable_error(node, status.message()))?;
+        Ok(TransferPipe {
             to_agent,
             from_agent: response.into_inner(),
         })
@@ -96,7 +96,7 @@ impl Hub {
 }
 
 async fn first_frame(inbound: &mut Streaming<TransferFrame>) -> Result<Option<Frame>, Status> {
-    let frame = timeout(ANSWER_TIMEOUT, inbound.message()).await;
+    let frame = timeout(RESPONSE_TIMEOUT, inbound.message()).await;
     let frame = frame.map_err(|_| Status::deadline_exceeded("the first frame was not received"))??;
     Ok(frame.and_then(|frame| frame.kind))
 }
@@ -127,45 +127,45 @@ async fn relay(hub: &Hub, node: &Name, inbound: Streaming<TransferFrame>, out: m
     }
 }
 
-fn responses() -> (mpsc::Sender<TransferFrame>, Response<Answers<TransferFrame>>) {
-    let (out, queue) = mpsc::channel(QUEUE);
+fn response_channel() -> (mpsc::Sender<TransferFrame>, Response<ResponseStream<TransferFrame>>) {
+    let (out, queue) = mpsc::channel(FRAME_QUEUE_CAPACITY);
     (out, Response::new(Box::pin(ReceiverStream::new(queue).map(Ok))))
 }
 
 #[tonic::async_trait]
 impl DiskTransfer for Service {
-    type AttachStream = Answers<TransferFrame>;
+    type AttachStream = ResponseStream<TransferFrame>;
 
     async fn attach(
         &self,
         request: Request<Streaming<TransferFrame>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        let node = node_of(&self.0, &request)?;
+        let node = authenticate_node(&self.0, &request)?;
         let mut from_agent = request.into_inner();
         let Some(Frame::Attach(id)) = first_frame(&mut from_agent).await? else {
             return Err(Status::invalid_argument("the first frame must name the transfer"));
         };
-        let unknown = || Status::not_found("no such transfer is waiting for this node");
+        let not_found = || Status::not_found("no such transfer is waiting for this node");
         let mut transfers = lock(&self.0.0.transfers);
         // An agent may only attach to a transfer that was opened for its own node.
-        let ours = transfers.get(&id).is_some_and(|waiting| waiting.node == node);
-        let waiting = ours
+        let is_for_node = transfers.get(&id).is_some_and(|pending| pending.node == node);
+        let pending = is_for_node
             .then(|| transfers.remove(&id))
             .flatten()
-            .ok_or_else(unknown)?;
-        let (to_agent, response) = responses();
-        let pipe = Pipe { to_agent, from_agent };
-        waiting.pipe.send(pipe).map_err(|_| unknown())?;
+            .ok_or_else(not_found)?;
+        let (to_agent, response) = response_channel();
+        let pipe = TransferPipe { to_agent, from_agent };
+        pending.pipe.send(pipe).map_err(|_| not_found())?;
         Ok(response)
     }
 
-    type RelayStream = Answers<TransferFrame>;
+    type RelayStream = ResponseStream<TransferFrame>;
 
     async fn relay(
         &self,
         request: Request<Streaming<TransferFrame>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
-        if !actor_of(&self.0, &request)?.is_service("plasmavmc") {
+        if !authenticate_caller(&self.0, &request)?.is_service("plasmavmc") {
             return Err(Status::permission_denied(
                 "only a PlasmaVMC server may relay a transfer",
             ));
@@ -176,7 +176,7 @@ impl DiskTransfer for Service {
             _ => None,
         };
         let node = node.ok_or_else(|| Status::invalid_argument("the first frame must name the node"))?;
-        let (out, response) = responses();
+        let (out, response) = response_channel();
         let hub = self.0.clone();
         self.0
             .0

@@ -10,7 +10,7 @@ use crate::{HypervisorError, MachineSpec};
 /// The kernel that all guests of a backend boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Boot {
+pub struct DirectBoot {
     /// The kernel image: an ELF `vmlinux`, or a bzImage if the hypervisor supports it.
     pub kernel: PathBuf,
     /// The initial RAM disk, if the kernel needs one.
@@ -25,7 +25,7 @@ fn default_args() -> String {
     "console=ttyS0 panic=1 root=/dev/vda rw".to_owned()
 }
 
-impl Boot {
+impl DirectBoot {
     pub(crate) fn check(&self, hypervisor: &str) -> Result<(), HypervisorError> {
         let mut files = std::iter::once(&self.kernel).chain(&self.initrd);
         files.try_for_each(|file| check_file(file, hypervisor))

@@ -10,32 +10,32 @@ pub enum HypervisorError {
     #[error("invalid machine specification: {0}")]
     Invalid(String),
     /// No backend of that name is registered.
-    #[error("no hypervisor `{name}` on this node; it has {known}")]
+    #[error("no hypervisor `{name}` on this node; it has {available}")]
     Unknown {
         name: String,
         /// The registered names, separated by commas.
-        known: String,
+        available: String,
     },
     /// A start was requested while the machine's process is running.
     #[error("machine `{0}` is already running")]
     AlreadyRunning(String),
     /// The machine's state does not allow the requested action.
-    #[error("machine `{machine}` is {state}: it cannot {act}")]
+    #[error("machine `{machine}` is {state}: it cannot {action}")]
     WrongState {
         machine: String,
         state: &'static str,
         /// The requested action, as a verb phrase.
-        act: &'static str,
+        action: &'static str,
     },
     /// Another operation is using the disks. The same request may succeed later.
     #[error("{0}")]
     Busy(&'static str),
     /// The hypervisor does not support the operation.
-    #[error("{hypervisor} cannot {what}")]
+    #[error("{hypervisor} cannot {operation}")]
     Unsupported {
         hypervisor: &'static str,
         /// The requested operation, and what to do instead.
-        what: String,
+        operation: String,
     },
     /// The hypervisor's API rejected a request.
     #[error("{program} refused `{request}`: {message}")]
@@ -60,8 +60,8 @@ pub enum HypervisorError {
     #[error("monitor of the machine: {0}")]
     Monitor(String),
     /// An operation timed out.
-    #[error("{what} took longer than {limit_ms} ms")]
-    Timeout { what: &'static str, limit_ms: u64 },
+    #[error("{operation} took longer than {limit_ms} ms")]
+    Timeout { operation: &'static str, limit_ms: u64 },
     /// A merge or copy would use the space reserved for guests and the cluster's stores.
     #[error(
         "not enough space for `{path}`: {} MiB are free, and it needs at least {} MiB including the reserve; free space on that file system",

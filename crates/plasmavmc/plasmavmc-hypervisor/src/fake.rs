@@ -16,42 +16,42 @@ use tokio::io::AsyncWriteExt;
 
 use crate::serial::ConsoleStream;
 use crate::{
-    Accelerator, AcceleratorKind, Adopted, Capabilities, DiskId, Ended, Hypervisor, HypervisorError,
+    Accelerator, AcceleratorKind, AdoptOutcome, Capabilities, DiskId, ExitReason, Hypervisor, HypervisorError,
     Inventory, Machine, MachineId, MachineInfo, MachineSpec, PluggedDisk, RunState, VolumeDisk,
 };
 
 /// How often `changed` polls the machine's state.
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The console output of a guest on each boot.
-const GREETING: &[u8] = b"imitated console\r\n";
-const CONSOLE_BYTES: usize = 4096;
+const BOOT_BANNER: &[u8] = b"imitated console\r\n";
+const CONSOLE_BUFFER_BYTES: usize = 4096;
 
 #[derive(Debug, Clone)]
 struct FakeMachine {
     spec: MachineSpec,
     pid: u32,
     state: RunState,
-    ended: Option<Ended>,
+    exit_reason: Option<ExitReason>,
     resets: u32,
     /// The machine was reset while paused. Any number of such resets count as one when it resumes.
-    fresh: bool,
+    reset_pending: bool,
     /// The size of each open volume.
     disks: BTreeMap<DiskId, u64>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct HostState {
     machines: BTreeMap<MachineId, FakeMachine>,
     starts: u32,
-    fail_starts: u32,
-    deaf_guests: bool,
-    replaces: bool,
-    clinging_guests: bool,
+    starts_to_fail: u32,
+    ignore_power_button: bool,
+    reset_replaces_process: bool,
+    ignore_unplug: bool,
 }
 
 /// The machines of one simulated host. They outlive any backend that uses the host.
 #[derive(Debug, Clone, Default)]
-pub struct FakeHost(Arc<Mutex<State>>);
+pub struct FakeHost(Arc<Mutex<HostState>>);
 
 impl FakeHost {
     #[must_use]
@@ -59,7 +59,7 @@ impl FakeHost {
         Self::default()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, HostState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -81,40 +81,40 @@ impl FakeHost {
         self.state()
             .machines
             .get(id)
-            .filter(|m| m.ended.is_none())
+            .filter(|m| m.exit_reason.is_none())
             .map(|m| m.spec.clone())
     }
 
     /// Makes the next `count` starts fail.
     pub fn fail_starts(&self, count: u32) {
-        self.state().fail_starts = count;
+        self.state().starts_to_fail = count;
     }
 
     /// Sets whether guests ignore the power button.
-    pub fn deaf_guests(&self, deaf: bool) {
-        self.state().deaf_guests = deaf;
+    pub fn set_ignore_power_button(&self, ignore: bool) {
+        self.state().ignore_power_button = ignore;
     }
 
     /// Sets whether guests ignore requests to release a disk.
-    pub fn clinging_guests(&self, clinging: bool) {
-        self.state().clinging_guests = clinging;
+    pub fn set_ignore_unplug(&self, ignore: bool) {
+        self.state().ignore_unplug = ignore;
     }
 
     /// Returns the volumes that the machine has open.
     #[must_use]
     pub fn disks(&self, id: &MachineId) -> Vec<DiskId> {
         let state = self.state();
-        let machine = state.machines.get(id).filter(|m| m.ended.is_none());
+        let machine = state.machines.get(id).filter(|m| m.exit_reason.is_none());
         machine.map_or_else(Vec::new, |m| m.disks.keys().cloned().collect())
     }
 
     /// Sets whether a reset replaces the process with a new one, as it does with Firecracker.
     pub fn replace_on_reset(&self, replaces: bool) {
-        self.state().replaces = replaces;
+        self.state().reset_replaces_process = replaces;
     }
 
     /// Simulates a reset that replaced the guest's process before the owner could record it.
-    pub fn replace(&self, id: &MachineId) {
+    pub fn replace_process(&self, id: &MachineId) {
         let mut state = self.state();
         state.starts += 1;
         let pid = 1_000_000 + state.starts;
@@ -133,16 +133,16 @@ impl FakeHost {
     }
 
     /// Pauses the guest's vCPUs without its owner's knowledge.
-    pub fn freeze(&self, id: &MachineId) {
+    pub fn pause_externally(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
             machine.state = RunState::Paused("paused".to_owned());
         }
     }
 
     /// Simulates a reset of a paused guest that the owner has not recorded.
-    pub fn reset_frozen(&self, id: &MachineId) {
+    pub fn reset_while_paused(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
-            machine.fresh = true;
+            machine.reset_pending = true;
         }
     }
 
@@ -157,7 +157,7 @@ impl FakeHost {
     pub fn crash(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
             machine.state = RunState::Gone;
-            machine.ended = Some(Ended::Crashed);
+            machine.exit_reason = Some(ExitReason::Crashed);
         }
     }
 }
@@ -171,7 +171,7 @@ pub struct FakeHypervisor {
 }
 
 impl FakeHypervisor {
-    /// Creates a backend named `kvm`.
+    /// Creates a backend named `check_kvm`.
     #[must_use]
     pub fn new(host: FakeHost) -> Self {
         Self::named("kvm", host)
@@ -192,7 +192,7 @@ impl FakeHypervisor {
         }
     }
 
-    fn machine(&self, machine: &FakeMachine) -> Box<dyn Machine> {
+    fn machine_handle(&self, machine: &FakeMachine) -> Box<dyn Machine> {
         let info = MachineInfo {
             id: machine.spec.id.clone(),
             epoch: machine.spec.epoch,
@@ -201,24 +201,24 @@ impl FakeHypervisor {
             started_at_unix_ms: 1,
             accelerator: "tcg".to_owned(),
         };
-        Box::new(FakeRunning {
+        Box::new(FakeMachineHandle {
             host: self.host.clone(),
             info,
-            seen: None,
+            last_status: None,
         })
     }
 }
 
 #[derive(Debug)]
-struct FakeRunning {
+struct FakeMachineHandle {
     host: FakeHost,
     info: MachineInfo,
     /// The state that `status` last returned. `changed` waits until the state differs from it.
-    seen: Option<RunState>,
+    last_status: Option<RunState>,
 }
 
-impl FakeRunning {
-    fn now(&self) -> RunState {
+impl FakeMachineHandle {
+    fn current_state(&self) -> RunState {
         match self.host.state().machines.get(&self.info.id) {
             Some(machine) if machine.pid == self.info.pid => machine.state.clone(),
             _ => RunState::Gone,
@@ -227,11 +227,11 @@ impl FakeRunning {
 
     /// Applies a change to the machine, or fails if it has no guest. `name` describes the action for the
     /// error.
-    fn act(&self, name: &'static str, act: impl FnOnce(&mut FakeMachine)) -> Result<(), HypervisorError> {
-        self.now().expect_guest(&self.info.id, name)?;
+    fn with_guest(&self, name: &'static str, change: impl FnOnce(&mut FakeMachine)) -> Result<(), HypervisorError> {
+        self.current_state().require_guest(&self.info.id, name)?;
         match self.host.state().machines.get_mut(&self.info.id) {
-            Some(machine) if machine.pid == self.info.pid && machine.ended.is_none() => {
-                act(machine);
+            Some(machine) if machine.pid == self.info.pid && machine.exit_reason.is_none() => {
+                change(machine);
                 Ok(())
             }
             _ => Err(HypervisorError::Monitor("the machine hung up".to_owned())),
@@ -239,29 +239,29 @@ impl FakeRunning {
     }
 }
 
-impl Machine for FakeRunning {
+impl Machine for FakeMachineHandle {
     fn info(&self) -> &MachineInfo {
         &self.info
     }
 
     fn status(&mut self) -> BoxFuture<'_, Result<RunState, HypervisorError>> {
-        let now = self.now();
-        self.seen = Some(now.clone());
-        Box::pin(async move { Ok(now) })
+        let state = self.current_state();
+        self.last_status = Some(state.clone());
+        Box::pin(async move { Ok(state) })
     }
 
     fn changed(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            while self.seen.as_ref() == Some(&self.now()) {
-                tokio::time::sleep(POLL).await;
+            while self.last_status.as_ref() == Some(&self.current_state()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         })
     }
 
     fn press_power_button(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        let deaf = self.host.state().deaf_guests;
-        let result = self.act("be asked to switch off", |m| {
-            if !deaf {
+        let ignores_button = self.host.state().ignore_power_button;
+        let result = self.with_guest("be asked to switch off", |m| {
+            if !ignores_button {
                 m.state = RunState::PoweredOff;
             }
         });
@@ -269,54 +269,54 @@ impl Machine for FakeRunning {
     }
 
     fn pause(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        let result = self.act("be paused", |m| m.state = RunState::Paused("paused".to_owned()));
+        let result = self.with_guest("be paused", |m| m.state = RunState::Paused("paused".to_owned()));
         Box::pin(async move { result })
     }
 
     fn resume(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        let result = self.act("go on", |m| {
+        let result = self.with_guest("go on", |m| {
             m.state = RunState::Running;
-            m.resets += u32::from(std::mem::take(&mut m.fresh));
+            m.resets += u32::from(std::mem::take(&mut m.reset_pending));
         });
         Box::pin(async move { result })
     }
 
     fn reset(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        let replaces = self.host.state().replaces;
-        if replaces && self.now().expect_guest(&self.info.id, "be reset").is_ok() {
-            self.host.replace(&self.info.id);
+        let replaces = self.host.state().reset_replaces_process;
+        if replaces && self.current_state().require_guest(&self.info.id, "be reset").is_ok() {
+            self.host.replace_process(&self.info.id);
             let pid = self.host.state().machines.get(&self.info.id).map(|m| m.pid);
             self.info.pid = pid.unwrap_or(self.info.pid);
             return Box::pin(async { Ok(()) });
         }
-        let result = self.act("be reset", |m| match m.state {
-            RunState::Paused(_) => m.fresh = true,
+        let result = self.with_guest("be reset", |m| match m.state {
+            RunState::Paused(_) => m.reset_pending = true,
             _ => m.resets += 1,
         });
         Box::pin(async move { result })
     }
 
-    fn end(&mut self) -> BoxFuture<'_, Result<Ended, HypervisorError>> {
+    fn end(&mut self) -> BoxFuture<'_, Result<ExitReason, HypervisorError>> {
         let mut state = self.host.state();
         let ended = match state.machines.get_mut(&self.info.id) {
             Some(machine) if machine.pid == self.info.pid => {
-                let how = match machine.state {
-                    RunState::PoweredOff => Ended::PoweredOff,
-                    RunState::Gone => Ended::Crashed,
-                    _ if machine.state.crash_reason().is_some() => Ended::Crashed,
-                    RunState::Running | RunState::Paused(_) => Ended::Forced,
+                let reason = match machine.state {
+                    RunState::PoweredOff => ExitReason::PoweredOff,
+                    RunState::Gone => ExitReason::Crashed,
+                    _ if machine.state.crash_reason().is_some() => ExitReason::Crashed,
+                    RunState::Running | RunState::Paused(_) => ExitReason::Forced,
                 };
                 machine.state = RunState::Gone;
-                machine.ended.get_or_insert(how).clone()
+                machine.exit_reason.get_or_insert(reason).clone()
             }
-            _ => Ended::Crashed,
+            _ => ExitReason::Crashed,
         };
         Box::pin(async move { Ok(ended) })
     }
 
     fn disks(&mut self) -> BoxFuture<'_, Result<Vec<PluggedDisk>, HypervisorError>> {
         let mut disks = Vec::new();
-        let result = self.act("tell its disks", |m| {
+        let result = self.with_guest("tell its disks", |m| {
             disks.extend(m.disks.iter().map(|(id, size)| PluggedDisk {
                 id: id.clone(),
                 in_guest: true,
@@ -327,20 +327,20 @@ impl Machine for FakeRunning {
     }
 
     fn plug<'a>(&'a mut self, disk: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        let elsewhere = {
+        let is_open_elsewhere = {
             let state = self.host.state();
             let others = state
                 .machines
                 .values()
-                .filter(|m| m.ended.is_none() && m.spec.id != self.info.id);
+                .filter(|m| m.exit_reason.is_none() && m.spec.id != self.info.id);
             others.into_iter().any(|m| m.disks.contains_key(&disk.id))
         };
-        let result = if elsewhere {
+        let result = if is_open_elsewhere {
             Err(HypervisorError::Monitor(
                 "Failed to get \"write\" lock".to_owned(),
             ))
         } else {
-            self.act("be given a disk", |m| {
+            self.with_guest("be given a disk", |m| {
                 m.disks.entry(disk.id.clone()).or_insert(0);
             })
         };
@@ -348,9 +348,9 @@ impl Machine for FakeRunning {
     }
 
     fn unplug<'a>(&'a mut self, id: &'a DiskId) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        let clinging = self.host.state().clinging_guests;
-        let result = self.act("be asked for a disk", |m| {
-            if !clinging {
+        let ignores_unplug = self.host.state().ignore_unplug;
+        let result = self.with_guest("be asked for a disk", |m| {
+            if !ignores_unplug {
                 m.disks.remove(id);
             }
         });
@@ -358,7 +358,7 @@ impl Machine for FakeRunning {
     }
 
     fn grow<'a>(&'a mut self, id: &'a DiskId, size_bytes: u64) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        let result = self.act("have a larger disk", |m| {
+        let result = self.with_guest("have a larger disk", |m| {
             if let Some(size) = m.disks.get_mut(id) {
                 *size = size_bytes;
             }
@@ -366,36 +366,36 @@ impl Machine for FakeRunning {
         Box::pin(async move { result })
     }
 
-    fn copy<'a>(&'a mut self, id: &'a DiskId, to: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        let mut there = false;
-        let result = self.act("have a volume copied", |m| there = m.disks.contains_key(id));
+    fn start_copy<'a>(&'a mut self, id: &'a DiskId, to: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        let mut is_open = false;
+        let result = self.with_guest("have a volume copied", |m| is_open = m.disks.contains_key(id));
         Box::pin(async move {
             result?;
-            if !there {
+            if !is_open {
                 return Err(HypervisorError::Monitor(format!("volume {id} is not open")));
             }
-            crate::kvm::volume_file::empty(to, 1 << 20).await
+            crate::kvm::volume_file::create_empty(to, 1 << 20).await
         })
     }
 
-    fn copied<'a>(&'a mut self, _: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
+    fn poll_copy<'a>(&'a mut self, _: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
         Box::pin(async { Ok(true) })
     }
 
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>> {
         Box::pin(async {
             // The console prints one line and discards all input, like a guest with no user logged in.
-            let (ours, mut theirs) = tokio::io::duplex(CONSOLE_BYTES);
-            theirs.write_all(GREETING).await?;
-            Ok(Box::new(tokio::io::join(ours, tokio::io::sink())) as Box<dyn ConsoleStream>)
+            let (host_end, mut guest_end) = tokio::io::duplex(CONSOLE_BUFFER_BYTES);
+            guest_end.write_all(BOOT_BANNER).await?;
+            Ok(Box::new(tokio::io::join(host_end, tokio::io::sink())) as Box<dyn ConsoleStream>)
         })
     }
 
     fn console_history(&self, max: usize) -> io::Result<Vec<u8>> {
         let boots = self.host.resets(&self.info.id) as usize + 1;
-        let all = GREETING.repeat(boots);
-        Ok(all
-            .get(all.len().saturating_sub(max)..)
+        let history = BOOT_BANNER.repeat(boots);
+        Ok(history
+            .get(history.len().saturating_sub(max)..)
             .unwrap_or_default()
             .to_vec())
     }
@@ -419,7 +419,7 @@ impl Hypervisor for FakeHypervisor {
             max_vcpus: crate::spec::MAX_VCPUS,
             user_network: true,
             reboot_by_guest: true,
-            reset_in_place: !self.host.state().replaces,
+            reset_in_place: !self.host.state().reset_replaces_process,
             vnc: false,
             hot_plug_disks: true,
             live_migration: false,
@@ -437,11 +437,11 @@ impl Hypervisor for FakeHypervisor {
                 return Err(HypervisorError::io("open", &spec.disk.image)(error));
             }
             let mut state = self.host.state();
-            if state.machines.get(&spec.id).is_some_and(|m| m.ended.is_none()) {
+            if state.machines.get(&spec.id).is_some_and(|m| m.exit_reason.is_none()) {
                 return Err(HypervisorError::AlreadyRunning(spec.id.to_string()));
             }
-            if state.fail_starts > 0 {
-                state.fail_starts -= 1;
+            if state.starts_to_fail > 0 {
+                state.starts_to_fail -= 1;
                 let message = "told to fail".to_owned();
                 return Err(HypervisorError::Program {
                     program: "imitation",
@@ -454,9 +454,9 @@ impl Hypervisor for FakeHypervisor {
                 spec: spec.clone(),
                 pid,
                 state: RunState::Running,
-                ended: None,
+                exit_reason: None,
                 resets: 0,
-                fresh: false,
+                reset_pending: false,
                 disks: spec
                     .volumes
                     .iter()
@@ -465,23 +465,23 @@ impl Hypervisor for FakeHypervisor {
                     .collect(),
             };
             state.machines.insert(spec.id.clone(), machine.clone());
-            Ok(self.machine(&machine))
+            Ok(self.machine_handle(&machine))
         })
     }
 
-    fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<Adopted, HypervisorError>> {
+    fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<AdoptOutcome, HypervisorError>> {
         let adopted = match self.host.state().machines.get(id) {
-            None => Adopted::Absent,
+            None => AdoptOutcome::Absent,
             Some(FakeMachine {
                 spec,
-                ended: Some(ended),
+                exit_reason: Some(ended),
                 ..
-            }) => Adopted::Ended {
+            }) => AdoptOutcome::Ended {
                 epoch: spec.epoch,
                 generation: spec.generation,
-                ended: ended.clone(),
+                reason: ended.clone(),
             },
-            Some(machine) => Adopted::Running(self.machine(machine)),
+            Some(machine) => AdoptOutcome::Running(self.machine_handle(machine)),
         };
         Box::pin(async move { Ok(adopted) })
     }

@@ -1,7 +1,7 @@
 //! Per-machine directories and the processes that belong to them, shared by all backends that spawn
 //! processes.
 //!
-//! Each backend provides a [`Claim`] that reads from a process's command line which directory the process
+//! Each backend provides a [`ClaimedDirFn`] that reads from a process's command line which directory the process
 //! claims. Everything else is the same for all backends: which processes are alive, how a machine exited, and
 //! what may be killed.
 
@@ -15,164 +15,164 @@ use hearth_disk::durable;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::intent::{self, Ended, Intent, Run};
+use crate::intent::{self, ExitReason, Intent, RunRecord};
 use crate::process::{self, ProcessIdentity};
 use crate::{HypervisorError, Inventory, MachineId, host_boot_id};
 
 /// How long to wait for a killed process to exit.
-const KILL_LIMIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a new process to create its socket.
-const SPAWN_LIMIT: Duration = Duration::from_secs(30);
-const SPAWN_POLL: Duration = Duration::from_millis(10);
+const SPAWN_TIMEOUT: Duration = Duration::from_secs(30);
+const SPAWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for a process to exit after connecting to it has failed, so that its error output can be
 /// reported.
-const LAST_WORDS_LIMIT: Duration = Duration::from_secs(2);
+const FAILED_START_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first user ID for machines. Neither accounts nor containers use IDs from here on (see systemd's
 /// `UIDS-GIDS.md`).
-pub(crate) const FIRST_USER: u32 = 0x7000_0000;
+pub(crate) const FIRST_MACHINE_UID: u32 = 0x7000_0000;
 
 /// Returns the machine directory named on the command line of process `pid`, if the process is one of this
 /// backend's.
-pub(crate) type Claim = fn(u32) -> Option<PathBuf>;
+pub(crate) type ClaimedDirFn = fn(u32) -> Option<PathBuf>;
 
 /// The state of a machine according to its directory.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum MachineLookup {
     /// The machine's process is alive, and the intent record identifies it.
     Running(PathBuf, Intent),
     /// The machine has no process any more.
-    Ended(Intent, Ended),
+    Ended(Intent, ExitReason),
     /// There is no intent record for the machine.
     Absent,
 }
 
 /// The machine directories of one backend.
 #[derive(Debug, Clone)]
-pub(crate) struct Folders {
+pub(crate) struct MachineDirs {
     root: PathBuf,
-    claim: Claim,
+    claimed_dir: ClaimedDirFn,
 }
 
-impl Folders {
+impl MachineDirs {
     /// Opens `root`, creating it with owner-only permissions if it is missing.
-    pub(crate) fn open(root: &Path, claim: Claim) -> Result<Self, HypervisorError> {
-        make_private(root)?;
+    pub(crate) fn open(root: &Path, claimed_dir: ClaimedDirFn) -> Result<Self, HypervisorError> {
+        create_private_dir(root)?;
         let root = root
             .canonicalize()
             .map_err(HypervisorError::io("resolve", root))?;
-        Ok(Self { root, claim })
+        Ok(Self { root, claimed_dir })
     }
 
-    pub(crate) fn of(&self, id: &MachineId) -> PathBuf {
+    pub(crate) fn dir_of(&self, id: &MachineId) -> PathBuf {
         self.root.join(id.as_str())
     }
 
     /// Creates the directory of a machine that is about to start. Fails if the machine is already running.
-    pub(crate) fn make_for_start(&self, id: &MachineId) -> Result<PathBuf, HypervisorError> {
-        let folder = self.of(id);
-        make_private(&folder)?;
-        if let Some(earlier) = Intent::read(&folder)?
-            && self.process_of(&folder, &earlier).is_some()
+    pub(crate) fn create_for_start(&self, id: &MachineId) -> Result<PathBuf, HypervisorError> {
+        let dir = self.dir_of(id);
+        create_private_dir(&dir)?;
+        if let Some(previous_intent) = Intent::read(&dir)?
+            && self.process_of(&dir, &previous_intent).is_some()
         {
             return Err(HypervisorError::AlreadyRunning(id.to_string()));
         }
-        Ok(folder)
+        Ok(dir)
     }
 
     /// Returns the live process of an intent record. If the record names no process yet, this is the process
     /// that claims the directory.
-    pub(crate) fn process_of(&self, folder: &Path, intent: &Intent) -> Option<ProcessIdentity> {
+    pub(crate) fn process_of(&self, dir: &Path, intent: &Intent) -> Option<ProcessIdentity> {
         match &intent.run {
             Some(run) => run.process.is_alive().then(|| run.process.clone()),
-            None => self.claimant(folder),
+            None => self.claiming_process(dir),
         }
     }
 
     /// Returns the process whose command line claims the directory. Any user can forge a command line, so the
     /// process must run as our user or as the machine's user.
-    pub(crate) fn claimant(&self, folder: &Path) -> Option<ProcessIdentity> {
-        let ours = [nix::unistd::geteuid().as_raw(), own_user(folder)];
-        let pid = process::all().into_iter().find(|pid| {
-            (self.claim)(*pid).as_deref() == Some(folder)
-                && fs::metadata(format!("/proc/{pid}")).is_ok_and(|m| ours.contains(&m.uid()))
+    pub(crate) fn claiming_process(&self, dir: &Path) -> Option<ProcessIdentity> {
+        let trusted_uids = [nix::unistd::geteuid().as_raw(), machine_user_id(dir)];
+        let pid = process::all_pids().into_iter().find(|pid| {
+            (self.claimed_dir)(*pid).as_deref() == Some(dir)
+                && fs::metadata(format!("/proc/{pid}")).is_ok_and(|m| trusted_uids.contains(&m.uid()))
         })?;
         ProcessIdentity::of(pid).filter(ProcessIdentity::is_alive)
     }
 
     /// Looks up a machine that an earlier owner may have started, and adds its process to the record if that
     /// is missing.
-    pub(crate) fn find(&self, id: &MachineId) -> Result<Found, HypervisorError> {
-        let folder = self.of(id);
-        let Some(mut intent) = Intent::read(&folder)? else {
-            return Ok(Found::Absent);
+    pub(crate) fn find(&self, id: &MachineId) -> Result<MachineLookup, HypervisorError> {
+        let dir = self.dir_of(id);
+        let Some(mut intent) = Intent::read(&dir)? else {
+            return Ok(MachineLookup::Absent);
         };
-        if let Some(process) = self.process_of(&folder, &intent) {
+        if let Some(process) = self.process_of(&dir, &intent) {
             if intent.run.as_ref().map(|r| &r.process) != Some(&process) {
                 // The owner died after spawning the process but before recording it. The record was written
                 // just before the spawn, so its modification time approximates the start time.
-                let started_at_unix_ms = modified_unix_ms(&folder.join(intent::FILE));
-                intent.run = Some(Run {
+                let started_at_unix_ms = modified_unix_ms(&dir.join(intent::INTENT_FILE));
+                intent.run = Some(RunRecord {
                     process,
                     started_at_unix_ms,
                 });
                 intent.ended = None;
-                intent.write(&folder)?;
+                intent.write(&dir)?;
             }
-            return Ok(Found::Running(folder, intent));
+            return Ok(MachineLookup::Running(dir, intent));
         }
         let ended = match (&intent.ended, &intent.run) {
             (Some(ended), _) => ended.clone(),
-            _ if intent.boot_id != host_boot_id() => Ended::HostRebooted,
-            (None, Some(_)) => Ended::Crashed,
-            (None, None) => Ended::NeverRan,
+            _ if intent.boot_id != host_boot_id() => ExitReason::HostRebooted,
+            (None, Some(_)) => ExitReason::Crashed,
+            (None, None) => ExitReason::NeverRan,
         };
-        Ok(Found::Ended(intent, ended))
+        Ok(MachineLookup::Ended(intent, ended))
     }
 
     /// Records how a machine without a process exited, unless that is already recorded.
-    pub(crate) fn note_end(&self, mut intent: Intent, ended: &Ended) -> Result<(), HypervisorError> {
+    pub(crate) fn record_exit(&self, mut intent: Intent, reason: &ExitReason) -> Result<(), HypervisorError> {
         if intent.ended.is_some() {
             return Ok(());
         }
-        intent.ended = Some(ended.clone());
+        intent.ended = Some(reason.clone());
         intent.run = None;
-        intent.write(&self.of(&intent.spec.id))
+        intent.write(&self.dir_of(&intent.spec.id))
     }
 
     /// Cleans up after a failed start: kills any remaining process and records that the machine never ran. If
     /// the kill fails, the record is left unchanged, so that the process can still be found.
-    pub(crate) async fn clear_failed_start(&self, folder: &Path, mut intent: Intent) {
-        if let Some(process) = self.process_of(folder, &intent)
-            && let Err(error) = kill(&process, folder).await
+    pub(crate) async fn clear_failed_start(&self, dir: &Path, mut intent: Intent) {
+        if let Some(process) = self.process_of(dir, &intent)
+            && let Err(error) = kill(&process, dir).await
         {
             tracing::error!(pid = process.pid, %error, "cannot kill a machine that failed to start");
             return;
         }
         intent.run = None;
-        intent.ended = Some(Ended::NeverRan);
-        if let Err(error) = intent.write(folder) {
+        intent.ended = Some(ExitReason::NeverRan);
+        if let Err(error) = intent.write(dir) {
             tracing::warn!(%error, "cannot record a failed start");
         }
     }
 
     /// Kills the process that claims the machine's directory. It is identified by its command line alone, so
     /// this works even if the record is unreadable or the monitor does not respond.
-    pub(crate) async fn kill_claimant(&self, id: &MachineId) -> Result<(), HypervisorError> {
-        let folder = self.of(id);
-        match self.claimant(&folder) {
-            Some(process) => kill(&process, &folder).await,
+    pub(crate) async fn kill_claiming_process(&self, id: &MachineId) -> Result<(), HypervisorError> {
+        let dir = self.dir_of(id);
+        match self.claiming_process(&dir) {
+            Some(process) => kill(&process, &dir).await,
             None => Ok(()),
         }
     }
 
     /// Removes all files of a machine. Fails if the machine still has a process.
     pub(crate) fn remove(&self, id: &MachineId) -> Result<(), HypervisorError> {
-        let folder = self.of(id);
-        if let Some(process) = self.claimant(&folder) {
+        let dir = self.dir_of(id);
+        if let Some(process) = self.claiming_process(&dir) {
             let error = io::Error::other(format!("process {} is still alive", process.pid));
-            return Err(HypervisorError::io("remove", folder)(error));
+            return Err(HypervisorError::io("remove", dir)(error));
         }
-        remove_folder(&folder)
+        remove_dir_tree(&dir)
     }
 
     /// Lists the machines that have a directory, and the processes that claim one but do not match its
@@ -192,18 +192,18 @@ impl Folders {
         }
         machines.sort();
         let mut orphans = Vec::new();
-        for pid in process::all() {
-            let Some(folder) = (self.claim)(pid).filter(|f| f.starts_with(&self.root)) else {
+        for pid in process::all_pids() {
+            let Some(dir) = (self.claimed_dir)(pid).filter(|f| f.starts_with(&self.root)) else {
                 continue;
             };
-            let known = Intent::read(&folder)
+            let recorded = Intent::read(&dir)
                 .ok()
                 .flatten()
-                .and_then(|i| self.process_of(&folder, &i));
-            if known.is_none_or(|p| p.pid != pid) {
+                .and_then(|i| self.process_of(&dir, &i));
+            if recorded.is_none_or(|p| p.pid != pid) {
                 orphans.push(format!(
                     "process {pid} of `{}` belongs to no record",
-                    folder.display()
+                    dir.display()
                 ));
             }
         }
@@ -212,14 +212,14 @@ impl Folders {
 }
 
 /// Kills a machine's verified process and waits for it to exit.
-pub(crate) async fn kill(process: &ProcessIdentity, folder: &Path) -> Result<(), HypervisorError> {
+pub(crate) async fn kill(process: &ProcessIdentity, dir: &Path) -> Result<(), HypervisorError> {
     process
         .kill()
-        .map_err(|e| HypervisorError::io("kill the process of", folder)(e.into()))?;
-    if process.wait_end(KILL_LIMIT).await {
+        .map_err(|e| HypervisorError::io("kill the process of", dir)(e.into()))?;
+    if process.wait_for_exit(KILL_TIMEOUT).await {
         return Ok(());
     }
-    Err(timed_out("the exit of a killed process", KILL_LIMIT))
+    Err(timed_out("the exit of a killed process", KILL_TIMEOUT))
 }
 
 /// Spawns a machine's process, writes its identity to the intent record, and waits until `connect` succeeds.
@@ -228,31 +228,31 @@ pub(crate) async fn kill(process: &ProcessIdentity, folder: &Path) -> Result<(),
 pub(crate) async fn launch<T, F>(
     mut command: Command,
     program: &'static str,
-    (folder, errors): (&Path, &Path),
+    (dir, stderr_log): (&Path, &Path),
     intent: &mut Intent,
     connect: impl FnOnce(Intent) -> F,
 ) -> Result<T, HypervisorError>
 where
     F: Future<Output = Result<T, HypervisorError>>,
 {
-    let failed = |message: String| HypervisorError::Program { program, message };
-    process::keep_inherited_files();
+    let program_error = |message: String| HypervisorError::Program { program, message };
+    process::set_cloexec_on_inherited_fds();
     let mut child: Child = command
         .spawn()
-        .map_err(|e| failed(format!("cannot start it: {e}")))?;
+        .map_err(|e| program_error(format!("cannot start it: {e}")))?;
     // The command holds descriptors that only the child may keep open.
     drop(command);
     let process = child.id().and_then(ProcessIdentity::of);
-    let process = process.ok_or_else(|| failed("it exited during startup".to_owned()))?;
+    let process = process.ok_or_else(|| program_error("it exited during startup".to_owned()))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    intent.run = Some(Run {
+    intent.run = Some(RunRecord {
         process,
         started_at_unix_ms: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
     });
-    intent.write(folder)?;
+    intent.write(dir)?;
     let connected = tokio::select! {
         status = child.wait() => {
-            return Err(failed(last_words(errors, status.map_err(|e| failed(e.to_string()))?)));
+            return Err(program_error(exit_message(stderr_log, status.map_err(|e| program_error(e.to_string()))?)));
         }
         connected = connect(intent.clone()) => connected,
     };
@@ -261,8 +261,8 @@ where
     match connected {
         Ok(machine) => Ok(machine),
         Err(error @ HypervisorError::Refused { .. }) => Err(error),
-        Err(error) => match timeout(LAST_WORDS_LIMIT, child.wait()).await {
-            Ok(Ok(status)) => Err(failed(last_words(errors, status))),
+        Err(error) => match timeout(FAILED_START_EXIT_TIMEOUT, child.wait()).await {
+            Ok(Ok(status)) => Err(program_error(exit_message(stderr_log, status))),
             _ => Err(error),
         },
     }
@@ -270,19 +270,19 @@ where
 
 /// Waits until a newly spawned process has created its socket.
 pub(crate) async fn wait_for_socket(socket: &Path) -> Result<(), HypervisorError> {
-    let there = async {
+    let socket_created = async {
         while !socket.exists() {
-            tokio::time::sleep(SPAWN_POLL).await;
+            tokio::time::sleep(SPAWN_POLL_INTERVAL).await;
         }
     };
-    timeout(SPAWN_LIMIT, there)
+    timeout(SPAWN_TIMEOUT, socket_created)
         .await
-        .map_err(|_| timed_out("the start of the hypervisor", SPAWN_LIMIT))
+        .map_err(|_| timed_out("the start of the hypervisor", SPAWN_TIMEOUT))
 }
 
-pub(crate) fn timed_out(what: &'static str, limit: Duration) -> HypervisorError {
+pub(crate) fn timed_out(operation: &'static str, limit: Duration) -> HypervisorError {
     HypervisorError::Timeout {
-        what,
+        operation,
         limit_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
     }
 }
@@ -296,7 +296,7 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), HypervisorError> {
     }
 }
 
-pub(crate) fn remove_folder(path: &Path) -> Result<(), HypervisorError> {
+pub(crate) fn remove_dir_tree(path: &Path) -> Result<(), HypervisorError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(HypervisorError::io("remove", path)(error))
@@ -308,8 +308,8 @@ pub(crate) fn remove_folder(path: &Path) -> Result<(), HypervisorError> {
 /// Returns the user and group ID for a machine that does not run as its owner. The ID is a hash of the
 /// machine's name, so every owner computes the same one. Two machines collide with a probability of 1 in
 /// 2^27.
-pub(crate) fn own_user(folder: &Path) -> u32 {
-    FIRST_USER + stable_hash(folder.file_name().unwrap_or_default()) % (1 << 27)
+pub(crate) fn machine_user_id(dir: &Path) -> u32 {
+    FIRST_MACHINE_UID + stable_hash(dir.file_name().unwrap_or_default()) % (1 << 27)
 }
 
 /// Computes the FNV-1a hash, which unlike the standard hasher is the same in every build.
@@ -321,13 +321,13 @@ pub(crate) fn stable_hash(text: &std::ffi::OsStr) -> u32 {
         })
 }
 
-fn make_private(folder: &Path) -> Result<(), HypervisorError> {
-    durable::create_dir_all(folder, durable::PRIVATE_DIR).map_err(HypervisorError::io("make", folder))
+fn create_private_dir(dir: &Path) -> Result<(), HypervisorError> {
+    durable::create_dir_all(dir, durable::PRIVATE_DIR_MODE).map_err(HypervisorError::io("make", dir))
 }
 
 /// Formats the last non-empty line of a process's error log together with its exit status.
-pub(crate) fn last_words(errors: &Path, status: std::process::ExitStatus) -> String {
-    let text = fs::read_to_string(errors).unwrap_or_default();
+pub(crate) fn exit_message(stderr_log: &Path, status: std::process::ExitStatus) -> String {
+    let text = fs::read_to_string(stderr_log).unwrap_or_default();
     let last = text
         .lines()
         .rfind(|l| !l.trim().is_empty())
@@ -336,9 +336,9 @@ pub(crate) fn last_words(errors: &Path, status: std::process::ExitStatus) -> Str
 }
 
 fn modified_unix_ms(path: &Path) -> i64 {
-    let since = fs::metadata(path).and_then(|m| m.modified()).ok();
-    let since = since
+    let since_epoch = fs::metadata(path).and_then(|m| m.modified()).ok();
+    let since_epoch = since_epoch
         .and_then(|t| t.duration_since(UNIX_EPOCH).ok())
         .unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+    i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)
 }

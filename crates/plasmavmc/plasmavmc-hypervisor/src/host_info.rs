@@ -64,14 +64,14 @@ pub struct HostFeature {
 impl HostInfo {
     /// Whether new guests get the feature.
     #[must_use]
-    pub fn has(&self, name: &str) -> bool {
+    pub fn has_feature(&self, name: &str) -> bool {
         let mut features = self.features.iter();
         features.any(|feature| feature.name == name && feature.missing.is_none())
     }
 
     /// Returns the reason why new guests do not get the feature.
     #[must_use]
-    pub fn missing(&self, name: &str) -> Option<&str> {
+    pub fn missing_reason(&self, name: &str) -> Option<&str> {
         self.features
             .iter()
             .find(|feature| feature.name == name)?

@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use crate::intent::Ended;
+use crate::intent::ExitReason;
 use crate::serial::ConsoleStream;
 use crate::{Accelerator, DiskId, HypervisorError, MachineId, MachineSpec, Medium, PluggedDisk, VolumeDisk};
 
@@ -43,8 +43,8 @@ impl RunState {
     /// be ended.
     #[must_use]
     pub fn crash_reason(&self) -> Option<&'static str> {
-        let Self::Paused(why) = self else { return None };
-        match why.as_str() {
+        let Self::Paused(reason) = self else { return None };
+        match reason.as_str() {
             "guest-panicked" => Some("the guest's kernel panicked"),
             "watchdog" => Some("the guest's watchdog expired"),
             "internal-error" => Some("KVM reported an internal error"),
@@ -59,7 +59,7 @@ impl RunState {
     }
 
     /// Fails unless the guest is running or paused.
-    pub(crate) fn expect_guest(&self, id: &MachineId, act: &'static str) -> Result<(), HypervisorError> {
+    pub(crate) fn require_guest(&self, id: &MachineId, action: &'static str) -> Result<(), HypervisorError> {
         let state = match self {
             Self::Running | Self::Paused(_) => return Ok(()),
             Self::PoweredOff => "powered off",
@@ -68,7 +68,7 @@ impl RunState {
         Err(HypervisorError::WrongState {
             machine: id.to_string(),
             state,
-            act,
+            action,
         })
     }
 }
@@ -97,18 +97,18 @@ pub struct Capabilities {
 /// created it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Portrait(pub(crate) serde_json::Value);
+pub struct MigrationSpec(pub(crate) serde_json::Value);
 
 /// The state of a live migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Passage {
+pub enum MigrationProgress {
     /// No migration has been started.
     Absent,
     /// Memory is being copied while the guest keeps running on the source.
-    Underway {
+    InProgress {
         sent_bytes: u64,
         /// An estimate of the bytes still to be sent.
-        left_bytes: u64,
+        remaining_bytes: u64,
     },
     /// All state has been sent or received. The guest is paused on both hosts, and neither has its disks open
     /// for writing. The side that is resumed first takes the disks, and the other side can then no longer be
@@ -116,7 +116,7 @@ pub enum Passage {
     Complete {
         sent_bytes: u64,
         /// How long the guest was paused before the migration completed.
-        stood_ms: u64,
+        downtime_ms: u64,
     },
     /// The migration failed or was cancelled, for the given reason. The guest is still on the source.
     Failed(String),
@@ -124,7 +124,7 @@ pub enum Passage {
 
 /// A machine that is waiting for an incoming migration, and the stream to which the source's data must be
 /// written.
-pub type Awaiting = (Box<dyn Machine>, Box<dyn ConsoleStream>);
+pub type IncomingMigration = (Box<dyn Machine>, Box<dyn ConsoleStream>);
 
 /// The identity of a running machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -137,13 +137,13 @@ pub struct MachineInfo {
     pub pid: u32,
     /// The wall-clock time of the start.
     pub started_at_unix_ms: i64,
-    /// `kvm` or `tcg`.
+    /// `check_kvm` or `tcg`.
     pub accelerator: String,
 }
 
 /// The result of looking for a machine that an earlier owner process started.
 #[derive(Debug)]
-pub enum Adopted {
+pub enum AdoptOutcome {
     /// The machine's process is alive.
     Running(Box<dyn Machine>),
     /// The machine's files exist, but its process has exited.
@@ -153,7 +153,7 @@ pub enum Adopted {
         /// The generation of the specification at the last start.
         generation: u64,
         /// Why the process exited, as far as that can be determined.
-        ended: Ended,
+        reason: ExitReason,
     },
     /// This host has no record of the machine.
     Absent,
@@ -219,7 +219,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// Fails if the process cannot be terminated or the record cannot be written.
-    fn end(&mut self) -> BoxFuture<'_, Result<Ended, HypervisorError>>;
+    fn end(&mut self) -> BoxFuture<'_, Result<ExitReason, HypervisorError>>;
     /// Connects to the serial console. Only one connection at a time gets the guest's output.
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>>;
     /// Returns the last `max` bytes that the guest wrote to its serial console.
@@ -247,7 +247,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
         _drive: usize,
         _: Option<&'a Medium>,
     ) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        Box::pin(async { Err(no_hot_plug()) })
+        Box::pin(async { Err(hot_plug_unsupported()) })
     }
 
     /// Returns the volumes that the process has open.
@@ -259,7 +259,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// # Errors
     /// Same as [`Machine::plug`].
     fn open_volume<'a>(&'a mut self, _: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        Box::pin(async { Err(no_hot_plug()) })
+        Box::pin(async { Err(hot_plug_unsupported()) })
     }
     /// Attaches a volume to the guest, unless it is already attached.
     ///
@@ -267,7 +267,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// Returns [`HypervisorError::Unsupported`] without [`Capabilities::hot_plug_disks`]. Also fails if no
     /// port is free, the file cannot be opened, or another process has it open.
     fn plug<'a>(&'a mut self, _: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        Box::pin(async { Err(no_hot_plug()) })
+        Box::pin(async { Err(hot_plug_unsupported()) })
     }
     /// Performs the next step of detaching a volume: asks the guest to release it, or closes the file once
     /// the guest has done so. Call it again after [`Machine::changed`] until [`Machine::disks`] no longer
@@ -276,14 +276,14 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// # Errors
     /// Same as [`Machine::plug`].
     fn unplug<'a>(&'a mut self, _: &'a DiskId) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        Box::pin(async { Err(no_hot_plug()) })
+        Box::pin(async { Err(hot_plug_unsupported()) })
     }
     /// Enlarges an open volume and notifies the guest.
     ///
     /// # Errors
     /// Same as [`Machine::plug`].
     fn grow<'a>(&'a mut self, _: &'a DiskId, _size_bytes: u64) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        Box::pin(async { Err(no_hot_plug()) })
+        Box::pin(async { Err(hot_plug_unsupported()) })
     }
 
     /// Starts a point-in-time copy of an open volume into a new file. Later guest writes are not included. A
@@ -292,16 +292,16 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// # Errors
     /// Same as [`Machine::plug`]. Also fails if a copy is already in progress, and cancels that copy so that
     /// the next attempt starts afresh.
-    fn copy<'a>(&'a mut self, _: &'a DiskId, _: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        Box::pin(async { Err(no_hot_plug()) })
+    fn start_copy<'a>(&'a mut self, _: &'a DiskId, _: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        Box::pin(async { Err(hot_plug_unsupported()) })
     }
     /// Returns whether the copy is complete. Once it has completed or failed, the process no longer has the
     /// copy open.
     ///
     /// # Errors
     /// Returns the reason if the copy has failed.
-    fn copied<'a>(&'a mut self, _: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
-        Box::pin(async { Err(no_hot_plug()) })
+    fn poll_copy<'a>(&'a mut self, _: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
+        Box::pin(async { Err(hot_plug_unsupported()) })
     }
 
     /// Returns the interface for exporting the guest's disks, if the backend supports it.
@@ -326,7 +326,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async {
             Err(HypervisorError::Unsupported {
                 hypervisor: "this hypervisor",
-                what: "hot-plug a NIC; use `kvm`".to_owned(),
+                operation: "hot-plug a NIC; use `kvm`".to_owned(),
             })
         })
     }
@@ -358,27 +358,27 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// # Errors
     /// Returns [`HypervisorError::Unsupported`] without [`Capabilities::live_migration`]. Also fails while a
     /// disk is being attached or detached.
-    fn portrait(&mut self) -> BoxFuture<'_, Result<Portrait, HypervisorError>> {
-        Box::pin(async { Err(no_migration()) })
+    fn migration_spec(&mut self) -> BoxFuture<'_, Result<MigrationSpec, HypervisorError>> {
+        Box::pin(async { Err(migration_unsupported()) })
     }
     /// Starts an outgoing migration. The caller must copy the returned stream, up to its end, to the target's
-    /// stream. The guest keeps running meanwhile, and [`Machine::passage`] reports the progress.
+    /// stream. The guest keeps running meanwhile, and [`Machine::migration_progress`] reports the progress.
     ///
     /// # Errors
-    /// Same as [`Machine::portrait`].
-    fn send(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
-        Box::pin(async { Err(no_migration()) })
+    /// Same as [`Machine::migration_spec`].
+    fn start_migration(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
+        Box::pin(async { Err(migration_unsupported()) })
     }
     /// Returns the state of the outgoing or incoming migration.
-    fn passage(&mut self) -> BoxFuture<'_, Result<Passage, HypervisorError>> {
-        Box::pin(async { Ok(Passage::Absent) })
+    fn migration_progress(&mut self) -> BoxFuture<'_, Result<MigrationProgress, HypervisorError>> {
+        Box::pin(async { Ok(MigrationProgress::Absent) })
     }
     /// Cancels the outgoing migration, if there is one. A guest that was already sent completely stays paused
     /// until it is resumed.
     ///
     /// # Errors
     /// Fails if the monitor does not respond or the migration does not stop.
-    fn stay(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
+    fn cancel_migration(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -396,7 +396,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// Same as [`Machine::end`].
-    fn stop(&mut self, grace: Duration) -> BoxFuture<'_, Result<Ended, HypervisorError>> {
+    fn stop(&mut self, grace: Duration) -> BoxFuture<'_, Result<ExitReason, HypervisorError>> {
         Box::pin(async move {
             if matches!(self.status().await, Ok(RunState::Paused(_)))
                 && let Err(error) = self.resume().await
@@ -404,13 +404,13 @@ pub trait Machine: Send + Sync + fmt::Debug {
                 tracing::warn!(%error, "cannot resume a paused guest; it will be killed");
             }
             if self.press_power_button().await.is_ok() {
-                let switched_off = async {
+                let powered_off = async {
                     while !matches!(self.status().await, Ok(RunState::PoweredOff | RunState::Gone)) {
                         self.changed().await;
                     }
                 };
                 // `end` handles both outcomes, and records whether the guest powered off in time.
-                let _in_time = tokio::time::timeout(grace, switched_off).await;
+                let _in_time = tokio::time::timeout(grace, powered_off).await;
             }
             self.end().await
         })
@@ -422,23 +422,23 @@ pub trait Machine: Send + Sync + fmt::Debug {
     }
 }
 
-fn no_hot_plug() -> HypervisorError {
+fn hot_plug_unsupported() -> HypervisorError {
     HypervisorError::Unsupported {
         hypervisor: "this hypervisor",
-        what: "attach or detach a disk while the guest runs; stop the VM first".to_owned(),
+        operation: "attach or detach a disk while the guest runs; stop the VM first".to_owned(),
     }
 }
 
-fn no_migration() -> HypervisorError {
+fn migration_unsupported() -> HypervisorError {
     HypervisorError::Unsupported {
         hypervisor: "this hypervisor",
-        what: "live-migrate a guest".to_owned(),
+        operation: "live-migrate a guest".to_owned(),
     }
 }
 
 /// A backend that runs machines.
 pub trait Hypervisor: Send + Sync + fmt::Debug {
-    /// Returns the name that selects this backend in specifications, such as `kvm`.
+    /// Returns the name that selects this backend in specifications, such as `check_kvm`.
     fn name(&self) -> &'static str;
     /// Returns the accelerator that guests run on, and the reason why it was chosen.
     fn accelerator(&self) -> &Accelerator;
@@ -463,23 +463,23 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn start<'a>(&'a self, spec: &'a MachineSpec)
     -> BoxFuture<'a, Result<Box<dyn Machine>, HypervisorError>>;
     /// Starts a detached machine as the target of a migration. The guest never runs by itself: once
-    /// [`Machine::passage`] reports completion, [`Machine::resume`] opens its disks and resumes it.
+    /// [`Machine::migration_progress`] reports completion, [`Machine::resume`] opens its disks and resumes it.
     ///
     /// # Errors
     /// Same as [`Hypervisor::start`], and [`HypervisorError::Unsupported`] without
     /// [`Capabilities::live_migration`].
-    fn receive<'a>(
+    fn receive_migration<'a>(
         &'a self,
         _: &'a MachineSpec,
-        _: &'a Portrait,
-    ) -> BoxFuture<'a, Result<Awaiting, HypervisorError>> {
-        Box::pin(async { Err(no_migration()) })
+        _: &'a MigrationSpec,
+    ) -> BoxFuture<'a, Result<IncomingMigration, HypervisorError>> {
+        Box::pin(async { Err(migration_unsupported()) })
     }
     /// Finds a machine that was started earlier, possibly by an owner that has since exited.
     ///
     /// # Errors
     /// Fails if the record is unreadable or a live process does not respond.
-    fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<Adopted, HypervisorError>>;
+    fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<AdoptOutcome, HypervisorError>>;
     /// Lists this backend's machines and orphaned processes on the host.
     fn inventory(&self) -> Result<Inventory, HypervisorError>;
     /// Returns a machine's root disk, whether or not it exists yet, if the backend supports disk snapshots.

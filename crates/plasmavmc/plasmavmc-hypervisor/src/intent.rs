@@ -12,14 +12,14 @@ use crate::kvm::Profile;
 use crate::{HypervisorError, MachineSpec, ProcessIdentity};
 
 /// The newest format version of the record. Readers reject a higher one.
-const FORMAT: u32 = 2;
+const FORMAT_VERSION: u32 = 2;
 /// The record's file name in the machine's directory.
-pub(crate) const FILE: &str = "intent.json";
+pub(crate) const INTENT_FILE: &str = "intent.json";
 
 /// Why a machine's process exited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ended {
+pub enum ExitReason {
     /// The guest powered off, on its own or in response to the power button.
     PoweredOff,
     /// The owner terminated the process while the guest was running.
@@ -34,7 +34,7 @@ pub enum Ended {
 
 /// The process of a started machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Run {
+pub(crate) struct RunRecord {
     pub(crate) process: ProcessIdentity,
     pub(crate) started_at_unix_ms: i64,
 }
@@ -49,9 +49,9 @@ pub(crate) struct Intent {
     pub(crate) boot_id: String,
     /// Set once the process is known. If this and `ended` are `None`, a process may or may not have been
     /// spawned.
-    pub(crate) run: Option<Run>,
+    pub(crate) run: Option<RunRecord>,
     /// Set once the process is known to be gone.
-    pub(crate) ended: Option<Ended>,
+    pub(crate) ended: Option<ExitReason>,
     /// The options that QEMU was started with.
     #[serde(default)]
     pub(crate) profile: Profile,
@@ -59,7 +59,7 @@ pub(crate) struct Intent {
 
 /// The record's version field, which is parsed first so that a newer format gives a clear error.
 #[derive(Deserialize)]
-struct Versioned {
+struct VersionHeader {
     format: u32,
 }
 
@@ -68,7 +68,7 @@ impl Intent {
         Self {
             // Non-default hardware needs the newer format, so that an older agent rejects the record instead
             // of restarting the guest with a BIOS and virtio devices.
-            format: if spec.hardware.is_default() { 1 } else { FORMAT },
+            format: if spec.hardware.is_default() { 1 } else { FORMAT_VERSION },
             spec,
             accelerator: accelerator.to_owned(),
             boot_id,
@@ -79,41 +79,41 @@ impl Intent {
     }
 
     /// Reads the record in a machine's directory. Returns `None` if there is none.
-    pub(crate) fn read(folder: &Path) -> Result<Option<Self>, HypervisorError> {
-        let path = folder.join(FILE);
+    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, HypervisorError> {
+        let path = dir.join(INTENT_FILE);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(HypervisorError::io("read", path)(error)),
         };
-        let bad =
-            |why: String| HypervisorError::io("read", &path)(io::Error::new(io::ErrorKind::InvalidData, why));
-        let Versioned { format } = serde_json::from_slice(&bytes).map_err(|e| bad(e.to_string()))?;
-        if format > FORMAT {
-            return Err(bad(format!(
-                "it has format version {format}, but this build of Hearth reads only up to version {FORMAT}; \
+        let invalid_data =
+            |reason: String| HypervisorError::io("read", &path)(io::Error::new(io::ErrorKind::InvalidData, reason));
+        let VersionHeader { format } = serde_json::from_slice(&bytes).map_err(|e| invalid_data(e.to_string()))?;
+        if format > FORMAT_VERSION {
+            return Err(invalid_data(format!(
+                "it has format version {format}, but this build of Hearth reads only up to version {FORMAT_VERSION}; \
                  run the newer build that wrote it"
             )));
         }
         serde_json::from_slice(&bytes)
             .map(Some)
-            .map_err(|e| bad(e.to_string()))
+            .map_err(|e| invalid_data(e.to_string()))
     }
 
     /// Writes the record atomically and durably.
-    pub(crate) fn write(&self, folder: &Path) -> Result<(), HypervisorError> {
-        let path = folder.join(FILE);
+    pub(crate) fn write(&self, dir: &Path) -> Result<(), HypervisorError> {
+        let path = dir.join(INTENT_FILE);
         let bytes = serde_json::to_vec_pretty(self)
             .map_err(|e| HypervisorError::io("encode", &path)(io::Error::other(e)))?;
-        write_durably(folder, FILE, &bytes).map_err(HypervisorError::io("write", path))
+        write_durably(dir, INTENT_FILE, &bytes).map_err(HypervisorError::io("write", path))
     }
 }
 
 /// Atomically replaces the file `name` in a machine's directory. The temporary file is `NAME.part`, which
 /// listings of a VM's files skip.
-pub(crate) fn write_durably(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let part = folder.join(format!("{name}.part"));
-    durable::write_via(&part, &folder.join(name), 0o666, |file| file.write_all(bytes))
+pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = dir.join(format!("{name}.part"));
+    durable::write_via(&temp_path, &dir.join(name), 0o666, |file| file.write_all(bytes))
 }
 
 #[cfg(test)]
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), r#"{"format":3}"#).unwrap();
+        fs::write(dir.path().join(INTENT_FILE), r#"{"format":3}"#).unwrap();
         let error = format!("{:?}", Intent::read(dir.path()).unwrap_err());
         assert!(error.contains("has format version 3"), "{error}");
     }

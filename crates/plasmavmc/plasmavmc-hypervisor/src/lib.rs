@@ -48,7 +48,7 @@ mod spec;
 #[expect(unsafe_code, reason = "ioctls of the tun driver")]
 pub mod tap;
 
-pub use boot::Boot;
+pub use boot::DirectBoot;
 pub use error::HypervisorError;
 pub use firecracker::FirecrackerBackend;
 pub use guest_agent::{ExecOutput, ExecSpec, GuestAgent, GuestAgentError, GuestInterface, GuestOs};
@@ -56,14 +56,14 @@ pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
 pub use hardware::{BootDevice, DiskBus, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic};
 pub use host_info::{HostFeature, HostInfo, Platform, RunningPlatform};
 pub use hypervisor::{
-    Adopted, Awaiting, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, Passage, Portrait, RunState,
+    AdoptOutcome, IncomingMigration, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, MigrationProgress, MigrationSpec, RunState,
 };
-pub use intent::Ended;
+pub use intent::ExitReason;
 pub use kvm::KvmBackend;
-pub use kvm::probe::{Accelerator, AcceleratorKind, Preference};
+pub use kvm::probe::{Accelerator, AcceleratorKind, AcceleratorPreference};
 pub use movable::{MovableMachine, movable_machines};
 pub use process::{ProcessIdentity, cpu_time_ms, host_boot_id};
-pub use registry::{Host, HypervisorRegistry};
+pub use registry::{HostSettings, HypervisorRegistry};
 pub use serial::ConsoleStream;
 pub use size::{HotplugLimits, MachineSize};
 pub use spec::{

@@ -9,15 +9,15 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::folders::Claim;
+use crate::folders::ClaimedDirFn;
 use crate::intent::Intent;
 use crate::{HypervisorError, MachineId, ProcessIdentity, firecracker, host_boot_id, kvm, process, registry};
 
 /// The backends that spawn processes, each with the function that reads a process's machine directory.
-const BACKENDS: [(&str, Claim); 3] = [
-    ("microvm", kvm::claimed_folder),
-    ("kvm", kvm::claimed_folder),
-    ("firecracker", firecracker::claimed_folder),
+const BACKENDS: [(&str, ClaimedDirFn); 3] = [
+    ("microvm", kvm::claimed_dir),
+    ("kvm", kvm::claimed_dir),
+    ("firecracker", firecracker::claimed_dir),
 ];
 
 /// A running machine that could be restarted on another host.
@@ -35,20 +35,20 @@ pub struct MovableMachine {
 /// # Errors
 /// Fails if a directory cannot be listed.
 pub fn movable_machines(data_dir: &Path) -> Result<Vec<MovableMachine>, HypervisorError> {
-    let boot = host_boot_id();
-    let mut found = Vec::new();
-    for (name, claim) in BACKENDS {
-        let root = registry::folder_of(data_dir, name);
+    let boot_id = host_boot_id();
+    let mut machines = Vec::new();
+    for (name, claimed_dir) in BACKENDS {
+        let root = registry::backend_dir(data_dir, name);
         let entries = match fs::read_dir(&root) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(HypervisorError::io("list", &root)(error)),
         };
         for entry in entries {
-            let folder = entry.map_err(HypervisorError::io("list", &root))?.path();
-            match Intent::read(&folder) {
-                Ok(Some(intent)) if intent.spec.movable && intent.boot_id == boot => {
-                    found.extend(process_of(&folder, &intent, claim).map(|process| MovableMachine {
+            let dir = entry.map_err(HypervisorError::io("list", &root))?.path();
+            match Intent::read(&dir) {
+                Ok(Some(intent)) if intent.spec.movable && intent.boot_id == boot_id => {
+                    machines.extend(process_of(&dir, &intent, claimed_dir).map(|process| MovableMachine {
                         id: intent.spec.id.clone(),
                         epoch: intent.spec.epoch,
                         process,
@@ -59,32 +59,32 @@ pub fn movable_machines(data_dir: &Path) -> Result<Vec<MovableMachine>, Hypervis
             }
         }
     }
-    Ok(found)
+    Ok(machines)
 }
 
-fn process_of(folder: &Path, intent: &Intent, claim: Claim) -> Option<ProcessIdentity> {
+fn process_of(dir: &Path, intent: &Intent, claimed_dir: ClaimedDirFn) -> Option<ProcessIdentity> {
     if let Some(run) = &intent.run {
         return run.process.is_alive().then(|| run.process.clone());
     }
     if intent.ended.is_some() {
         return None;
     }
-    let folder: PathBuf = folder.canonicalize().ok()?;
-    let pid = process::all()
+    let dir: PathBuf = dir.canonicalize().ok()?;
+    let pid = process::all_pids()
         .into_iter()
-        .find(|pid| claim(*pid).as_deref() == Some(&*folder))?;
+        .find(|pid| claimed_dir(*pid).as_deref() == Some(&*dir))?;
     ProcessIdentity::of(pid).filter(ProcessIdentity::is_alive)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::intent::Run;
+    use crate::intent::RunRecord;
     use crate::{DiskSpec, ImageFormat, MachineSpec};
 
-    fn write(dir: &Path, name: &str, movable: bool, process: &ProcessIdentity) {
-        let folder = dir.join("vms").join(name);
-        fs::create_dir_all(&folder).unwrap();
+    fn write_intent(dir: &Path, name: &str, movable: bool, process: &ProcessIdentity) {
+        let machine_dir = dir.join("vms").join(name);
+        fs::create_dir_all(&machine_dir).unwrap();
         let spec = MachineSpec {
             id: MachineId::try_from(name.to_owned()).unwrap(),
             epoch: 3,
@@ -111,15 +111,15 @@ mod tests {
             root_serial: None,
         };
         let mut intent = Intent::new(spec, "tcg", host_boot_id());
-        intent.run = Some(Run {
+        intent.run = Some(RunRecord {
             process: process.clone(),
             started_at_unix_ms: 0,
         });
-        intent.write(&folder).unwrap();
+        intent.write(&machine_dir).unwrap();
     }
 
     #[test]
-    fn only_movable_machines_whose_very_process_lives_are_found() {
+    fn finds_only_movable_machines_whose_recorded_process_is_alive() {
         let dir = tempfile::tempdir().unwrap();
         assert!(movable_machines(dir.path()).unwrap().is_empty());
         let alive = ProcessIdentity::of(std::process::id()).unwrap();
@@ -127,14 +127,14 @@ mod tests {
             start_ticks: alive.start_ticks + 1,
             ..alive.clone()
         };
-        write(dir.path(), "movable", true, &alive);
-        write(dir.path(), "local", false, &alive);
-        write(dir.path(), "ended", true, &dead);
+        write_intent(dir.path(), "movable", true, &alive);
+        write_intent(dir.path(), "local", false, &alive);
+        write_intent(dir.path(), "ended", true, &dead);
         let broken = dir.path().join("vms/broken");
         fs::create_dir_all(&broken).unwrap();
         fs::write(broken.join("intent.json"), "{").unwrap();
-        let found = movable_machines(dir.path()).unwrap();
-        let found: Vec<_> = found.iter().map(|m| (m.id.as_str(), m.epoch)).collect();
-        assert_eq!(found, [("movable", 3)]);
+        let machines = movable_machines(dir.path()).unwrap();
+        let machines: Vec<_> = machines.iter().map(|m| (m.id.as_str(), m.epoch)).collect();
+        assert_eq!(machines, [("movable", 3)]);
     }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::json;
 use test_env::power_cut::{self, Scenario};
 
-use crate::folders::Folders;
+use crate::folders::MachineDirs;
 use crate::intent::Intent;
 use crate::kvm::layers::{LayeredDisk, Pin, Step};
 use crate::kvm::{state_files, volume_file};
@@ -15,11 +15,11 @@ use crate::{DiskId, DiskSpec, ImageFormat, MachineId};
 
 const MIB: u64 = 1 << 20;
 
-fn vm() -> MachineId {
+fn vm_id() -> MachineId {
     MachineId::try_from("vm-1".to_owned()).unwrap()
 }
 
-fn layered(scenario: &Scenario, name: &str) -> LayeredDisk {
+fn layered_disk(scenario: &Scenario, name: &str) -> LayeredDisk {
     // The `inode-*` aliases need not be durable, because they are repaired before QEMU starts.
     scenario.ignore("inode-*");
     LayeredDisk {
@@ -51,16 +51,16 @@ async fn snapshots_rollbacks_and_clones_are_durable() {
     let Some(scenario) = power_cut::begin() else {
         return;
     };
-    let disk = layered(&scenario, "original");
+    let disk = layered_disk(&scenario, "original");
     disk.create_root(&DiskSpec::empty(2 * MIB)).await.unwrap();
     scenario.acknowledge("create");
     write_unsynced(&disk.active);
     let layer = disk.freeze().await.unwrap();
     scenario.acknowledge("freeze");
     let snapshot = DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap();
-    disk.pin(&snapshot, &Pin::new(layer.clone(), vm())).unwrap();
+    disk.pin(&snapshot, &Pin::new(layer.clone(), vm_id())).unwrap();
     scenario.acknowledge("pin");
-    layered(&scenario, "clone")
+    layered_disk(&scenario, "clone")
         .clone_from(&disk, &layer)
         .await
         .unwrap();
@@ -73,8 +73,8 @@ async fn snapshots_rollbacks_and_clones_are_durable() {
     disk.apply(&Step::Remove(discarded)).await.unwrap();
     scenario.acknowledge("remove a layer");
 
-    let kept = DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e".to_owned()).unwrap();
-    disk.pin(&kept, &Pin::new(layer, vm())).unwrap();
+    let remaining_snapshot = DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e".to_owned()).unwrap();
+    disk.pin(&remaining_snapshot, &Pin::new(layer, vm_id())).unwrap();
     disk.unpin(&snapshot).unwrap();
     scenario.acknowledge("unpin");
 }
@@ -85,7 +85,7 @@ async fn merges_and_rebases_are_durable() {
         return;
     };
     let other_image = image(&scenario, "other-image");
-    let disk = layered(&scenario, "vm");
+    let disk = layered_disk(&scenario, "vm");
     disk.create_root(&image(&scenario, "image")).await.unwrap();
     scenario.acknowledge("create on an image");
     disk.adopt_copied(&other_image.image, ImageFormat::Raw)
@@ -115,9 +115,9 @@ async fn volume_files_are_durable() {
     scenario.ignore("inode-*");
     let path = |name| scenario.dir().join(name);
     let image = image(&scenario, "image");
-    volume_file::make(&path("empty.qcow2"), MIB, None).await.unwrap();
+    volume_file::create(&path("empty.qcow2"), MIB, None).await.unwrap();
     scenario.acknowledge("create");
-    volume_file::make(&path("filled.qcow2"), MIB, Some((&image.image, image.format)))
+    volume_file::create(&path("filled.qcow2"), MIB, Some((&image.image, image.format)))
         .await
         .unwrap();
     scenario.acknowledge("create from an image");
@@ -126,7 +126,7 @@ async fn volume_files_are_durable() {
     volume_file::copy(&path("filled.qcow2"), &path("copy.part"))
         .await
         .unwrap();
-    volume_file::put(&path("copy.part"), &path("copy.qcow2")).unwrap();
+    volume_file::rename_into_place(&path("copy.part"), &path("copy.qcow2")).unwrap();
     scenario.acknowledge("copy");
 }
 
@@ -135,8 +135,8 @@ fn the_intent_and_firmware_state_are_durable() {
     let Some(scenario) = power_cut::begin() else {
         return;
     };
-    let folders = Folders::open(&scenario.dir().join("vms"), |_| None).unwrap();
-    let dir = folders.make_for_start(&vm()).unwrap();
+    let machine_dirs = MachineDirs::open(&scenario.dir().join("vms"), |_| None).unwrap();
+    let dir = machine_dirs.create_for_start(&vm_id()).unwrap();
     let spec = json!({
         "id": "vm-1", "epoch": 1, "generation": 1, "name": "a", "vcpus": 1, "memory_mib": 64,
         "disk": { "image": "/image", "format": "raw", "size_bytes": 0 },

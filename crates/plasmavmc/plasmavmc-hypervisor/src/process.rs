@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 /// How often to check whether a process has exited.
-const POLL: Duration = Duration::from_millis(20);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Identifies one process. A pid alone can be reused, but the combination of pid, start time and boot ID
 /// cannot.
@@ -38,7 +38,7 @@ pub fn host_boot_id() -> String {
 const TICK_MS: u64 = 10;
 
 /// Returns the fields of `/proc/PID/stat` that follow the command name, starting with field 3.
-fn stat(pid: u32) -> Option<String> {
+fn read_stat_fields(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the command name in parentheses, and may itself contain spaces and parentheses.
     Some(stat.get(stat.rfind(')')? + 2..)?.to_owned())
@@ -47,7 +47,7 @@ fn stat(pid: u32) -> Option<String> {
 /// Returns the CPU time that a process has used, or `None` if the process does not exist.
 #[must_use]
 pub fn cpu_time_ms(pid: u32) -> Option<u64> {
-    let stat = stat(pid)?;
+    let stat = read_stat_fields(pid)?;
     // Fields 14 and 15 are the user and system times.
     let times = stat
         .split(' ')
@@ -58,8 +58,8 @@ pub fn cpu_time_ms(pid: u32) -> Option<u64> {
 }
 
 /// Returns the start time and the state letter of a process, or `None` if it does not exist.
-fn start_ticks(pid: u32) -> Option<(u64, char)> {
-    let stat = stat(pid)?;
+fn start_ticks_and_state(pid: u32) -> Option<(u64, char)> {
+    let stat = read_stat_fields(pid)?;
     let mut fields = stat.split(' ');
     let state = fields.next()?.chars().next()?;
     let ticks = fields.nth(18)?.parse().ok()?;
@@ -70,7 +70,7 @@ impl ProcessIdentity {
     /// Returns the identity of the process that currently has this pid.
     #[must_use]
     pub fn of(pid: u32) -> Option<Self> {
-        let (start_ticks, _) = start_ticks(pid)?;
+        let (start_ticks, _) = start_ticks_and_state(pid)?;
         Some(Self {
             pid,
             start_ticks,
@@ -84,7 +84,7 @@ impl ProcessIdentity {
     pub fn is_alive(&self) -> bool {
         !self.boot_id.is_empty()
             && self.boot_id == host_boot_id()
-            && start_ticks(self.pid).is_some_and(|(ticks, state)| ticks == self.start_ticks && state != 'Z')
+            && start_ticks_and_state(self.pid).is_some_and(|(ticks, state)| ticks == self.start_ticks && state != 'Z')
     }
 
     /// Sends `SIGKILL`, unless the process has already exited.
@@ -93,12 +93,12 @@ impl ProcessIdentity {
     }
 
     /// Sends `SIGSTOP`, unless the process has already exited.
-    pub fn stand_still(&self) -> Result<(), Errno> {
+    pub fn pause(&self) -> Result<(), Errno> {
         self.signal(Signal::SIGSTOP)
     }
 
     /// Sends `SIGCONT`, unless the process has already exited.
-    pub fn go_on(&self) -> Result<(), Errno> {
+    pub fn resume(&self) -> Result<(), Errno> {
         self.signal(Signal::SIGCONT)
     }
 
@@ -117,13 +117,13 @@ impl ProcessIdentity {
     }
 
     /// Waits for the process to exit. Returns `false` if it is still alive after `limit`.
-    pub(crate) async fn wait_end(&self, limit: Duration) -> bool {
-        let ended = async {
+    pub(crate) async fn wait_for_exit(&self, limit: Duration) -> bool {
+        let exited = async {
             while self.is_alive() {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(limit, ended).await.is_ok()
+        tokio::time::timeout(limit, exited).await.is_ok()
     }
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn arguments(pid: u32) -> Vec<String> {
 }
 
 /// Returns the IDs of all current processes.
-pub(crate) fn all() -> Vec<u32> {
+pub(crate) fn all_pids() -> Vec<u32> {
     fs::read_dir("/proc")
         .map(|dir| {
             dir.flatten()
@@ -154,14 +154,14 @@ pub(crate) fn all() -> Vec<u32> {
 /// left open (a lock, a log) and hold them for as long as they run. Files that this program opens itself are
 /// already close-on-exec.
 #[expect(unsafe_code, reason = "a file that is only known by its number is borrowed")]
-pub(crate) fn keep_inherited_files() {
-    let open = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    let numbers = open.filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
-    for number in numbers.filter(|n| *n > nix::libc::STDERR_FILENO) {
+pub(crate) fn set_cloexec_on_inherited_fds() {
+    let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let fds = entries.filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
+    for fd in fds.filter(|n| *n > nix::libc::STDERR_FILENO) {
         // SAFETY: the descriptor is borrowed only for this one call, which reads and writes no memory. If it
         // has been closed in the meantime, the call fails. If it has been reused for another file, that file
         // must not be inherited either.
-        let file = unsafe { BorrowedFd::borrow_raw(number) };
+        let file = unsafe { BorrowedFd::borrow_raw(fd) };
         let _ = fcntl(file, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
     }
 }
@@ -171,30 +171,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inherited_files_are_not_passed_on() {
+    fn children_do_not_inherit_files_left_open_by_the_parent() {
         let file = fs::File::open("/dev/zero").unwrap();
         fcntl(&file, FcntlArg::F_SETFD(FdFlag::empty())).unwrap();
         let link = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file));
-        let passed_on = || {
+        let child_inherits_file = || {
             let output = std::process::Command::new("readlink")
                 .arg(&link)
                 .output()
                 .unwrap();
             String::from_utf8_lossy(&output.stdout).contains("/dev/zero")
         };
-        assert!(passed_on());
-        keep_inherited_files();
-        assert!(!passed_on());
+        assert!(child_inherits_file());
+        set_cloexec_on_inherited_fds();
+        assert!(!child_inherits_file());
     }
 
     #[test]
-    fn knows_itself_and_no_namesake() {
-        let me = ProcessIdentity::of(std::process::id()).unwrap();
-        assert!(me.is_alive());
+    fn identity_does_not_match_a_reused_pid_or_an_earlier_boot() {
+        let current = ProcessIdentity::of(std::process::id()).unwrap();
+        assert!(current.is_alive());
         assert!(
             !ProcessIdentity {
-                start_ticks: me.start_ticks + 1,
-                ..me.clone()
+                start_ticks: current.start_ticks + 1,
+                ..current.clone()
             }
             .is_alive(),
             "reused pid"
@@ -202,13 +202,13 @@ mod tests {
         assert!(
             !ProcessIdentity {
                 boot_id: "another".to_owned(),
-                ..me.clone()
+                ..current.clone()
             }
             .is_alive(),
             "earlier boot"
         );
-        assert!(all().contains(&me.pid));
-        assert!(!arguments(me.pid).is_empty());
+        assert!(all_pids().contains(&current.pid));
+        assert!(!arguments(current.pid).is_empty());
     }
 
     #[test]

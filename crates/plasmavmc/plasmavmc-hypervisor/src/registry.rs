@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::kvm::probe;
-use crate::{FirecrackerBackend, Hypervisor, HypervisorError, KvmBackend, Preference};
+use crate::{FirecrackerBackend, Hypervisor, HypervisorError, KvmBackend, AcceleratorPreference};
 
 /// The backend that is used when none is named.
-const DEFAULT: &str = "kvm";
+const DEFAULT_BACKEND: &str = "kvm";
 /// The names that [`open_backend`] accepts.
 #[cfg(not(feature = "fake"))]
 const KNOWN: &[&str] = &["firecracker", "kvm", "microvm"];
@@ -23,15 +23,15 @@ const KNOWN: &[&str] = &["firecracker", "imitation", "kvm", "microvm"];
 
 /// The host settings that all backends share.
 #[derive(Debug, Clone)]
-pub struct Host {
+pub struct HostSettings {
     /// The parent of each backend's directory.
     pub data_dir: PathBuf,
     /// The preferred accelerator for QEMU guests.
-    pub accelerator: Preference,
+    pub accelerator: AcceleratorPreference,
     /// The minimal guest image whose kernel is booted to test KVM.
     pub probe_image: Option<PathBuf>,
     /// The directory in which the result of the KVM probe is cached.
-    pub verdict_dir: PathBuf,
+    pub probe_cache_dir: PathBuf,
 }
 
 /// The hypervisors of this host. Only backends that can actually run are registered.
@@ -46,20 +46,20 @@ impl HypervisorRegistry {
         Self::default()
     }
 
-    /// Opens the `kvm` backend and every backend that `settings` names, each with its own settings.
+    /// Opens the `check_kvm` backend and every backend that `settings` names, each with its own settings.
     ///
     /// # Errors
     /// Fails on an unknown backend name, on unknown settings, and if a backend cannot run on this host. No
     /// backend is skipped silently.
-    pub async fn open(host: &Host, settings: &BTreeMap<String, Value>) -> Result<Self, HypervisorError> {
+    pub async fn open(host: &HostSettings, settings: &BTreeMap<String, Value>) -> Result<Self, HypervisorError> {
         let mut registry = Self::new();
-        let without = Value::Object(serde_json::Map::new());
-        let qemu = settings.get(DEFAULT).unwrap_or(&without);
-        if !settings.contains_key(DEFAULT) {
-            registry.register(open_backend(DEFAULT, host, qemu, qemu).await?);
+        let empty_settings = Value::Object(serde_json::Map::new());
+        let qemu_settings = settings.get(DEFAULT_BACKEND).unwrap_or(&empty_settings);
+        if !settings.contains_key(DEFAULT_BACKEND) {
+            registry.register(open_backend(DEFAULT_BACKEND, host, qemu_settings, qemu_settings).await?);
         }
-        for (name, own) in settings {
-            registry.register(open_backend(name, host, own, qemu).await?);
+        for (name, backend_settings) in settings {
+            registry.register(open_backend(name, host, backend_settings, qemu_settings).await?);
         }
         Ok(registry)
     }
@@ -69,15 +69,15 @@ impl HypervisorRegistry {
         self.backends.insert(backend.name(), backend);
     }
 
-    /// Returns the backend with this name. An empty name means `kvm`.
+    /// Returns the backend with this name. An empty name means `check_kvm`.
     ///
     /// # Errors
     /// Returns [`HypervisorError::Unknown`], which lists the registered names.
     pub fn get(&self, name: &str) -> Result<&Arc<dyn Hypervisor>, HypervisorError> {
-        let wanted = if name.is_empty() { DEFAULT } else { name };
-        self.backends.get(wanted).ok_or_else(|| HypervisorError::Unknown {
-            name: wanted.to_owned(),
-            known: if self.backends.is_empty() {
+        let backend_name = if name.is_empty() { DEFAULT_BACKEND } else { name };
+        self.backends.get(backend_name).ok_or_else(|| HypervisorError::Unknown {
+            name: backend_name.to_owned(),
+            available: if self.backends.is_empty() {
                 "none".to_owned()
             } else {
                 self.backends.keys().copied().collect::<Vec<_>>().join(", ")
@@ -90,36 +90,36 @@ impl HypervisorRegistry {
     }
 }
 
-/// Opens one backend in its own directory. `microvm` also uses the QEMU settings of the `kvm` backend.
+/// Opens one backend in its own directory. `microvm` also uses the QEMU settings of the `check_kvm` backend.
 async fn open_backend(
     name: &str,
-    host: &Host,
+    host: &HostSettings,
     settings: &Value,
-    qemu: &Value,
+    qemu_settings: &Value,
 ) -> Result<Arc<dyn Hypervisor>, HypervisorError> {
-    let root = folder_of(&host.data_dir, name);
-    let accelerator = probe::decide(host.accelerator, host.probe_image.as_deref(), &host.verdict_dir);
+    let root = backend_dir(&host.data_dir, name);
+    let accelerator = probe::decide(host.accelerator, host.probe_image.as_deref(), &host.probe_cache_dir);
     match name {
         "kvm" => {
-            let settings = read(name, settings)?;
+            let settings = parse_settings(name, settings)?;
             let backend = KvmBackend::with_settings(&root, accelerator.await?, settings)?;
-            Ok(Arc::new(backend.probed(host).await))
+            Ok(Arc::new(backend.with_host_probed(host).await))
         }
         "microvm" => {
-            let boot = read(name, settings)?;
-            let backend = KvmBackend::with_settings(&root, accelerator.await?, read(DEFAULT, qemu)?)?;
-            Ok(Arc::new(backend.into_microvm(boot)?.probed(host).await))
+            let boot = parse_settings(name, settings)?;
+            let backend = KvmBackend::with_settings(&root, accelerator.await?, parse_settings(DEFAULT_BACKEND, qemu_settings)?)?;
+            Ok(Arc::new(backend.into_microvm(boot)?.with_host_probed(host).await))
         }
-        "firecracker" => Ok(Arc::new(FirecrackerBackend::new(&root, read(name, settings)?)?)),
+        "firecracker" => Ok(Arc::new(FirecrackerBackend::new(&root, parse_settings(name, settings)?)?)),
         #[cfg(feature = "fake")]
         "imitation" => {
-            let NoSettings {} = read(name, settings)?;
+            let NoSettings {} = parse_settings(name, settings)?;
             let host = crate::fake::FakeHost::new();
             Ok(Arc::new(crate::fake::FakeHypervisor::named("imitation", host)))
         }
         other => Err(HypervisorError::Unknown {
             name: other.to_owned(),
-            known: KNOWN.join(", "),
+            available: KNOWN.join(", "),
         }),
     }
 }
@@ -129,14 +129,14 @@ async fn open_backend(
 #[serde(deny_unknown_fields)]
 struct NoSettings {}
 
-fn read<T: DeserializeOwned>(name: &str, settings: &Value) -> Result<T, HypervisorError> {
+fn parse_settings<T: DeserializeOwned>(name: &str, settings: &Value) -> Result<T, HypervisorError> {
     T::deserialize(settings)
         .map_err(|e| HypervisorError::Invalid(format!("settings of hypervisor `{name}`: {e}")))
 }
 
-/// Returns a backend's directory. That of `kvm` has no suffix because it predates the other backends.
-pub(crate) fn folder_of(data_dir: &Path, name: &str) -> PathBuf {
-    if name == DEFAULT {
+/// Returns a backend's directory. That of `check_kvm` has no suffix because it predates the other backends.
+pub(crate) fn backend_dir(data_dir: &Path, name: &str) -> PathBuf {
+    if name == DEFAULT_BACKEND {
         data_dir.join("vms")
     } else {
         data_dir.join(format!("vms-{name}"))
@@ -148,12 +148,12 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn host(dir: &Path) -> Host {
-        Host {
+    fn host(dir: &Path) -> HostSettings {
+        HostSettings {
             data_dir: dir.to_owned(),
-            accelerator: Preference::Tcg,
+            accelerator: AcceleratorPreference::Tcg,
             probe_image: None,
-            verdict_dir: dir.to_owned(),
+            probe_cache_dir: dir.to_owned(),
         }
     }
 
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_known_name_opens_and_kvm_is_always_there() {
+    async fn every_known_backend_opens_and_kvm_is_always_registered() {
         let dir = tempfile::tempdir().unwrap();
         let registry = HypervisorRegistry::open(&host(dir.path()), &BTreeMap::new())
             .await
@@ -203,12 +203,12 @@ mod tests {
         let kernel = dir.path().join("kernel");
         std::fs::write(&kernel, "k").unwrap();
         for name in KNOWN {
-            let own = match *name {
+            let backend_settings = match *name {
                 "firecracker" => json!({"program": "/bin/true", "kernel": kernel}),
                 "microvm" => json!({"kernel": kernel}),
                 _ => json!({}),
             };
-            let settings = BTreeMap::from([((*name).to_owned(), own)]);
+            let settings = BTreeMap::from([((*name).to_owned(), backend_settings)]);
             let registry = HypervisorRegistry::open(&host(dir.path()), &settings)
                 .await
                 .unwrap();

@@ -12,14 +12,14 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::intent::write_durably;
 
 /// The size above which the console log is rotated.
-const MAX_LOG: u64 = 1 << 20;
+const MAX_LOG_BYTES: u64 = 1 << 20;
 /// How much of the log's tail is kept when it is rotated.
-const KEPT_LOG: usize = 256 << 10;
+const RETAINED_LOG_BYTES: usize = 256 << 10;
 /// The console log's file name in a machine's directory.
 pub(crate) const CONSOLE_LOG: &str = "console.log";
 /// The subdirectory that holds the sockets of a confined QEMU, and is its working directory.
-pub(crate) const SOCKETS: &str = "sockets";
-const OLD_LOG: &str = "console.log.old";
+pub(crate) const SOCKETS_DIR: &str = "sockets";
+const ROTATED_LOG: &str = "console.log.old";
 
 /// Both directions of a serial console.
 pub trait ConsoleStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -28,35 +28,35 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ConsoleStream for T {}
 
 /// Returns the directory that holds a VM's sockets. A confined QEMU owns that directory, so nothing in it is
 /// trusted.
-fn socket_directory(folder: &Path) -> PathBuf {
+fn socket_directory(machine_dir: &Path) -> PathBuf {
     // Test the monitor's symlink, not the subdirectory: the subdirectory may be left over from an earlier run
     // if an older build started the guest.
-    if folder.join(crate::kvm::MONITOR).is_symlink() {
-        folder.join(SOCKETS)
+    if machine_dir.join(crate::kvm::MONITOR).is_symlink() {
+        machine_dir.join(SOCKETS_DIR)
     } else {
-        folder.to_owned()
+        machine_dir.to_owned()
     }
 }
 
-pub(crate) fn socket_path(folder: &Path, name: &str) -> PathBuf {
-    socket_directory(folder).join(name)
+pub(crate) fn socket_path(machine_dir: &Path, name: &str) -> PathBuf {
+    socket_directory(machine_dir).join(name)
 }
 
 /// Connects to a VM's socket without following a symbolic link. Going through `/proc/self/fd` avoids the
 /// length limit on socket paths.
-pub(crate) async fn connect(folder: &Path, name: &str) -> io::Result<UnixStream> {
+pub(crate) async fn connect(machine_dir: &Path, name: &str) -> io::Result<UnixStream> {
     let flags = nix::libc::O_PATH | nix::libc::O_NOFOLLOW;
     let socket = File::options()
         .read(true)
         .custom_flags(flags)
-        .open(socket_path(folder, name))?;
+        .open(socket_path(machine_dir, name))?;
     UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }
 
 /// Creates a listening socket for a VM, replacing any file of that name. Going through `/proc/self/fd` avoids
 /// the length limit on socket paths.
-pub(crate) fn listen(folder: &Path, name: &str) -> io::Result<UnixListener> {
-    let directory = File::open(socket_directory(folder))?;
+pub(crate) fn listen(machine_dir: &Path, name: &str) -> io::Result<UnixListener> {
+    let directory = File::open(socket_directory(machine_dir))?;
     let path = format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -82,26 +82,26 @@ pub(crate) fn tail(path: &Path, max: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the last `max` bytes of a machine's console output, including the rotated log.
-pub(crate) fn history(folder: &Path, max: usize) -> io::Result<Vec<u8>> {
-    let recent = tail(&folder.join(CONSOLE_LOG), max)?;
+pub(crate) fn history(machine_dir: &Path, max: usize) -> io::Result<Vec<u8>> {
+    let recent = tail(&machine_dir.join(CONSOLE_LOG), max)?;
     if recent.len() >= max {
         return Ok(recent);
     }
-    let mut bytes = tail(&folder.join(OLD_LOG), max - recent.len())?;
+    let mut bytes = tail(&machine_dir.join(ROTATED_LOG), max - recent.len())?;
     bytes.extend_from_slice(&recent);
     Ok(bytes)
 }
 
 /// Rotates the console log if it has grown too large.
-pub(crate) fn trim(folder: &Path) -> io::Result<()> {
-    let path = folder.join(CONSOLE_LOG);
+pub(crate) fn trim(machine_dir: &Path) -> io::Result<()> {
+    let path = machine_dir.join(CONSOLE_LOG);
     let size = match fs::metadata(&path) {
-        Ok(found) => found.len(),
+        Ok(metadata) => metadata.len(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    if size > MAX_LOG {
-        write_durably(folder, OLD_LOG, &tail(&path, KEPT_LOG)?)?;
+    if size > MAX_LOG_BYTES {
+        write_durably(machine_dir, ROTATED_LOG, &tail(&path, RETAINED_LOG_BYTES)?)?;
         OpenOptions::new().write(true).open(&path)?.set_len(0)?;
     }
     Ok(())

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Without an explicit limit, a guest can grow to this multiple of its initial size.
-const DEFAULT_FACTOR: u32 = 4;
+const DEFAULT_GROWTH_FACTOR: u32 = 4;
 const DEFAULT_MAX_VCPUS: u32 = 64;
 /// Smaller guests get no memory hot-plug by default. Linux reserves 64 MiB for bounce buffers once memory can
 /// appear above 4 GiB, which they cannot spare.
@@ -35,10 +35,10 @@ impl HotplugLimits {
         let default_memory = if memory_mib < MIN_MEMORY_FOR_HOTPLUG_MIB {
             0
         } else {
-            memory_mib.saturating_mul(DEFAULT_FACTOR.into())
+            memory_mib.saturating_mul(DEFAULT_GROWTH_FACTOR.into())
         };
         Self {
-            max_vcpus: max_vcpus.unwrap_or(vcpus.saturating_mul(DEFAULT_FACTOR).min(DEFAULT_MAX_VCPUS)),
+            max_vcpus: max_vcpus.unwrap_or(vcpus.saturating_mul(DEFAULT_GROWTH_FACTOR).min(DEFAULT_MAX_VCPUS)),
             max_memory_mib: max_memory_mib.unwrap_or(default_memory.min(DEFAULT_MAX_MEMORY_MIB)),
         }
     }

@@ -10,7 +10,7 @@ use crate::HypervisorError;
 /// How much one job may write even if that cuts into the reserve, so that deleting a snapshot can still free
 /// space on a full disk.
 const SMALL_JOB_BYTES: u64 = 32 << 20;
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the free space on the file system where `path` is or would be created, or `None` if it reports no
 /// size.
@@ -62,12 +62,12 @@ impl Reserve {
 
     /// Waits until the free space has fallen below the reserve, and returns the error with which the job must
     /// stop.
-    pub async fn reached(&self) -> HypervisorError {
+    pub async fn wait_until_exhausted(&self) -> HypervisorError {
         loop {
             if let Err(error) = self.check(0) {
                 return error;
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

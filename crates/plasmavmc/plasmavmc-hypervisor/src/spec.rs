@@ -32,12 +32,12 @@ impl TryFrom<String> for MachineId {
     type Error = HypervisorError;
 
     fn try_from(text: String) -> Result<Self, HypervisorError> {
-        let fits = (1..=64).contains(&text.len())
+        let is_valid = (1..=64).contains(&text.len())
             && !text.starts_with('-')
             && text
                 .bytes()
                 .all(|b| b.is_ascii_digit() || b.is_ascii_lowercase() || b == b'-');
-        if fits {
+        if is_valid {
             Ok(Self(text))
         } else {
             Err(HypervisorError::Invalid(format!("machine id `{text}`")))
@@ -129,12 +129,12 @@ impl DiskId {
             .unwrap_or(&self.0)
     }
 
-    pub(crate) fn number(&self) -> u128 {
+    pub(crate) fn to_u128(&self) -> u128 {
         let hex: String = self.0.chars().filter(|c| *c != '-').collect();
         u128::from_str_radix(&hex, 16).unwrap_or_default()
     }
 
-    pub(crate) fn of_number(number: u128) -> Self {
+    pub(crate) fn from_u128(number: u128) -> Self {
         let hex = format!("{number:032x}");
         let part = |from: usize, to: usize| hex.get(from..to).unwrap_or_default();
         Self(format!(
@@ -152,12 +152,12 @@ impl TryFrom<String> for DiskId {
     type Error = HypervisorError;
 
     fn try_from(text: String) -> Result<Self, HypervisorError> {
-        let fits = text.len() == 36
-            && text.bytes().enumerate().all(|(at, byte)| match at {
+        let is_valid = text.len() == 36
+            && text.bytes().enumerate().all(|(position, byte)| match position {
                 8 | 13 | 18 | 23 => byte == b'-',
                 _ => byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte),
             });
-        if fits {
+        if is_valid {
             Ok(Self(text))
         } else {
             Err(HypervisorError::Invalid(format!("volume id `{text}`")))
@@ -264,13 +264,13 @@ impl SecondaryNic {
 
 fn validate_nic(mac: &str, tap: Option<&str>) -> Result<(), HypervisorError> {
     let pairs: Vec<&str> = mac.split(':').collect();
-    let hex = |p: &&str| p.len() == 2 && p.bytes().all(|b| b.is_ascii_hexdigit());
-    if pairs.len() != 6 || !pairs.iter().all(hex) {
+    let is_hex_pair = |p: &&str| p.len() == 2 && p.bytes().all(|b| b.is_ascii_hexdigit());
+    if pairs.len() != 6 || !pairs.iter().all(is_hex_pair) {
         return Err(HypervisorError::Invalid(format!("MAC address `{mac}`")));
     }
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
+    let is_name_char = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     match tap {
-        Some(tap) if tap.is_empty() || tap.len() > 15 || !tap.bytes().all(plain) => {
+        Some(tap) if tap.is_empty() || tap.len() > 15 || !tap.bytes().all(is_name_char) => {
             Err(HypervisorError::Invalid(format!("tap device `{tap}`")))
         }
         _ => Ok(()),
@@ -352,11 +352,11 @@ impl MachineSpec {
     }
 
     /// Rejects non-default hardware, volumes and rescue images, for backends that support only a root disk.
-    pub(crate) fn expect_one_disk(&self, hypervisor: &'static str) -> Result<(), HypervisorError> {
+    pub(crate) fn require_root_disk_only(&self, hypervisor: &'static str) -> Result<(), HypervisorError> {
         if !self.hardware.is_default() {
             return Err(HypervisorError::Unsupported {
                 hypervisor,
-                what: "emulate firmware, CD-ROM drives, several NICs or devices other than virtio; use `kvm`"
+                operation: "emulate firmware, CD-ROM drives, several NICs or devices other than virtio; use `kvm`"
                     .to_owned(),
             });
         }
@@ -365,7 +365,7 @@ impl MachineSpec {
         }
         Err(HypervisorError::Unsupported {
             hypervisor,
-            what: "use volumes or a rescue image; use `kvm`".to_owned(),
+            operation: "use volumes or a rescue image; use `kvm`".to_owned(),
         })
     }
 
@@ -374,7 +374,7 @@ impl MachineSpec {
     /// # Errors
     /// Returns [`HypervisorError::Invalid`] for the first invalid value.
     pub fn validate(&self) -> Result<(), HypervisorError> {
-        let invalid = |what: String| Err(HypervisorError::Invalid(what));
+        let invalid = |message: String| Err(HypervisorError::Invalid(message));
         if self.vcpus == 0 || self.vcpus > MAX_VCPUS {
             return invalid(format!("vcpus {} is not within 1 to {MAX_VCPUS}", self.vcpus));
         }
@@ -414,11 +414,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_ids_are_uuids_and_their_numbers() {
+    fn disk_ids_must_be_uuids_and_round_trip_through_u128() {
         let text = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned();
         let id = DiskId::try_from(text.clone()).unwrap();
         assert_eq!(id.serial(), "53-9b7e-2f6f0a4b1c2d");
-        assert_eq!(DiskId::of_number(id.number()), id);
+        assert_eq!(DiskId::from_u128(id.to_u128()), id);
         for bad in [
             "",
             "../../../../../../../../../../../x",
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_ids_cannot_leave_their_folder() {
+    fn machine_ids_are_safe_path_components() {
         for bad in ["", "..", "a/b", "-x", "A", "a.b", &"a".repeat(65)] {
             assert!(MachineId::try_from(bad.to_owned()).is_err(), "{bad}");
         }

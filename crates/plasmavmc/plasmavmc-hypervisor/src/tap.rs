@@ -20,7 +20,7 @@ mod ioctl {
     pub struct InterfaceRequest {
         pub(super) name: [u8; super::NAME_BYTES],
         pub(super) flags: c_short,
-        pub(super) rest: [u8; 22],
+        pub(super) padding: [u8; 22],
     }
 
     nix::ioctl_readwrite_bad!(
@@ -45,7 +45,7 @@ fn open_queue(name: &str, flags: c_int) -> io::Result<File> {
     let mut request = InterfaceRequest {
         name: [0; NAME_BYTES],
         flags: c_short::try_from(IFF_TAP | IFF_NO_PI | flags).map_err(io::Error::other)?,
-        rest: [0; 22],
+        padding: [0; 22],
     };
     request
         .name
@@ -82,6 +82,6 @@ pub(crate) fn open_queues(name: &str, queues: u32) -> io::Result<Vec<File>> {
         Err::<_, io::Error>(error) if error.raw_os_error() == Some(EINVAL) => {
             Ok(vec![open_queue(name, IFF_VNET_HDR)?])
         }
-        opened => opened,
+        result => result,
     }
 }

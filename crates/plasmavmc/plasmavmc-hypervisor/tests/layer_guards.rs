@@ -12,7 +12,7 @@ use plasmavmc_hypervisor::{DiskId, DiskSpec, MachineId};
 
 const MIB: u64 = 1 << 20;
 
-fn layered(dir: &Path, name: &str) -> LayeredDisk {
+fn layered_disk(dir: &Path, name: &str) -> LayeredDisk {
     LayeredDisk {
         volume: None,
         active: dir.join(name).join("disk.qcow2"),
@@ -22,7 +22,7 @@ fn layered(dir: &Path, name: &str) -> LayeredDisk {
 #[tokio::test]
 async fn a_layer_is_merged_only_when_no_snapshot_or_clone_can_need_it() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = layered(dir.path(), "vm");
+    let disk = layered_disk(dir.path(), "vm");
     disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
     let layer = disk.freeze().await.unwrap();
     let next_step = || disk.tree().map(|tree| tree.next_step());
@@ -44,7 +44,7 @@ async fn a_layer_is_merged_only_when_no_snapshot_or_clone_can_need_it() {
     }
     disk.unpin(&snapshot).unwrap();
 
-    let clone = layered(dir.path(), "clone");
+    let clone = layered_disk(dir.path(), "clone");
     clone.clone_from(&disk, &layer).await.unwrap();
     assert_eq!(next_step().unwrap(), None);
     fs::remove_dir_all(clone.dir()).unwrap();
@@ -57,35 +57,35 @@ async fn a_layer_is_merged_only_when_no_snapshot_or_clone_can_need_it() {
 #[tokio::test]
 async fn a_disk_is_not_replaced_while_it_is_open_or_by_a_second_creation() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = layered(dir.path(), "vm");
+    let disk = layered_disk(dir.path(), "vm");
     disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
     let layer = disk.freeze().await.unwrap();
     let before = fs::read(&disk.active).unwrap();
-    volume_file::make(&disk.active, MIB, None).await.unwrap();
+    volume_file::create(&disk.active, MIB, None).await.unwrap();
     disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
     assert!(fs::read(&disk.active).unwrap() == before);
 
-    let mut user = Command::new("qemu-io")
+    let mut qemu_io = Command::new("qemu-io")
         .arg(&disk.active)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut input = user.stdin.take().unwrap();
-    let mut output = BufReader::new(user.stdout.take().unwrap());
+    let mut input = qemu_io.stdin.take().unwrap();
+    let mut output = BufReader::new(qemu_io.stdout.take().unwrap());
     writeln!(input, "length").unwrap();
     output.read_line(&mut String::new()).unwrap();
     disk.freeze().await.unwrap_err();
     disk.roll_back(&layer).await.unwrap_err();
     drop(input);
-    user.wait().unwrap();
+    qemu_io.wait().unwrap();
     disk.roll_back(&layer).await.unwrap();
 }
 
 #[tokio::test]
 async fn nothing_is_freed_or_rolled_back_while_a_layer_or_the_list_of_snapshots_is_unreadable() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = layered(dir.path(), "vm");
+    let disk = layered_disk(dir.path(), "vm");
     disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
     let lower = disk.freeze().await.unwrap();
     let upper = disk.freeze().await.unwrap();

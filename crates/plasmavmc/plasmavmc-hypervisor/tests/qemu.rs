@@ -8,9 +8,9 @@ use crate::sweep;
 use crate::tiny;
 use plasmavmc_hypervisor::kvm::probe::decide;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, Adopted, ConsoleStream, DiskSpec, Ended, Forward, Hypervisor,
+    Accelerator, AcceleratorKind, AdoptOutcome, ConsoleStream, DiskSpec, ExitReason, Forward, Hypervisor,
     HypervisorError, ImageFormat, KvmBackend, Machine, MachineId, MachineSpec, NetBackend, NicSpec,
-    Preference, RunState,
+    AcceleratorPreference, RunState,
 };
 use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Long enough for a guest under TCG on a host that is also running builds.
-const BOOT_LIMIT: Duration = Duration::from_secs(90);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn backend(root: &Path) -> KvmBackend {
     let accelerator = Accelerator {
@@ -67,21 +67,21 @@ fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
 }
 
 async fn read_until(console: &mut Box<dyn ConsoleStream>, marker: &str) -> String {
-    let mut seen = Vec::new();
+    let mut output = Vec::new();
     let reading = async {
         let mut buffer = [0; 4096];
-        while !String::from_utf8_lossy(&seen).contains(marker) {
+        while !String::from_utf8_lossy(&output).contains(marker) {
             let n = console.read(&mut buffer).await.unwrap();
             assert!(
                 n > 0,
                 "the console closed before `{marker}`: {}",
-                String::from_utf8_lossy(&seen)
+                String::from_utf8_lossy(&output)
             );
-            seen.extend_from_slice(&buffer[..n]);
+            output.extend_from_slice(&buffer[..n]);
         }
     };
-    let in_time = timeout(BOOT_LIMIT, reading).await.is_ok();
-    let text = String::from_utf8_lossy(&seen).into_owned();
+    let in_time = timeout(BOOT_TIMEOUT, reading).await.is_ok();
+    let text = String::from_utf8_lossy(&output).into_owned();
     assert!(in_time, "no `{marker}` in time: {text}");
     text
 }
@@ -89,26 +89,26 @@ async fn read_until(console: &mut Box<dyn ConsoleStream>, marker: &str) -> Strin
 async fn echo(address: Ipv4Addr) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect((address, 10_007)).await?;
     stream.write_all(b"hello guest\n").await?;
-    let mut answer = vec![0; 12];
-    stream.read_exact(&mut answer).await?;
-    Ok(answer)
+    let mut reply = vec![0; 12];
+    stream.read_exact(&mut reply).await?;
+    Ok(reply)
 }
 
 /// Retries until the guest echoes, because QEMU accepts connections before the guest is listening.
 async fn echo_until_answered(address: Ipv4Addr) {
-    let answer = wait::until_async(
+    let reply = wait::until_async(
         "the guest echoes",
         Duration::from_secs(30),
         async || match timeout(Duration::from_secs(5), echo(address)).await {
-            Ok(Ok(answer)) => Ok(answer),
+            Ok(Ok(reply)) => Ok(reply),
             other => Err(format!("{other:?}")),
         },
     )
     .await;
-    assert_eq!(answer, b"hello guest\n");
+    assert_eq!(reply, b"hello guest\n");
 }
 
-fn sum(path: &Path) -> String {
+fn sha256_of(path: &Path) -> String {
     let output = std::process::Command::new("sha256sum")
         .arg(path)
         .output()
@@ -131,7 +131,7 @@ fn open_files(pid: u32) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_guest_lives_is_adopted_and_leaves_nothing() {
+async fn a_guest_is_started_adopted_stopped_and_deleted() {
     let image = match tiny::image() {
         Ok(image) => image,
         Err(reason) => return println!("SKIPPED: {reason}"),
@@ -139,10 +139,10 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     // The backend must work in a directory whose path exceeds the limit for Unix sockets.
     let root = dir.path().join("a".repeat(60)).join("b".repeat(60));
-    let _sweep = sweep::Sweep(root.clone());
-    let low = std::process::id().to_be_bytes();
-    let address = Ipv4Addr::new(127, 78, low[2], low[3] | 1);
-    let before = sum(&image);
+    let _sweep = sweep::ProcessCleanup(root.clone());
+    let pid_bytes = std::process::id().to_be_bytes();
+    let address = Ipv4Addr::new(127, 78, pid_bytes[2], pid_bytes[3] | 1);
+    let image_hash = sha256_of(&image);
     let spec = spec(&image, address);
 
     let first = backend(&root);
@@ -165,7 +165,7 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
     read_until(&mut console, "# ").await;
     console.write_all(b"echo 6 times 7 is $((6*7))\n").await.unwrap();
     read_until(&mut console, "6 times 7 is 42").await;
-    let strange: Vec<String> = open_files(pid)
+    let unexpected_files: Vec<String> = open_files(pid)
         .into_iter()
         .filter(|f| {
             f.starts_with('/')
@@ -174,12 +174,12 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
                 && *f != image.to_string_lossy()
         })
         .collect();
-    assert!(strange.is_empty(), "inherited files: {strange:?}");
+    assert!(unexpected_files.is_empty(), "inherited files: {unexpected_files:?}");
 
     // Simulate an agent restart: a new backend adopts the same process, with its whole console history.
     drop((console, machine, first));
     let second = backend(&root);
-    let Adopted::Running(mut machine) = second.adopt(&spec.id).await.unwrap() else {
+    let AdoptOutcome::Running(mut machine) = second.adopt(&spec.id).await.unwrap() else {
         panic!("not adopted")
     };
     let info = machine.info().clone();
@@ -195,17 +195,17 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
     );
     pause_and_resume(&mut machine, address).await;
 
-    let asked = Instant::now();
+    let stop_started = Instant::now();
     assert_eq!(
         machine.stop(Duration::from_secs(20)).await.unwrap(),
-        Ended::PoweredOff
+        ExitReason::PoweredOff
     );
-    println!("stopped after {:.2} s", asked.elapsed().as_secs_f64());
+    println!("stopped after {:.2} s", stop_started.elapsed().as_secs_f64());
     assert!(!Path::new(&format!("/proc/{pid}/fd/0")).exists());
-    let Adopted::Ended {
+    let AdoptOutcome::Ended {
         epoch: 3,
         generation: 7,
-        ended: Ended::PoweredOff,
+        reason: ExitReason::PoweredOff,
     } = second.adopt(&spec.id).await.unwrap()
     else {
         panic!("the shutdown was not recorded")
@@ -229,8 +229,8 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
     drop(machine);
     assert!(matches!(
         second.adopt(&spec.id).await.unwrap(),
-        Adopted::Ended {
-            ended: Ended::Crashed,
+        AdoptOutcome::Ended {
+            reason: ExitReason::Crashed,
             ..
         }
     ));
@@ -242,9 +242,9 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
     second.delete(&spec.id).await.unwrap();
     assert!(!Path::new(&format!("/proc/{pid}/fd/0")).exists());
     assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
-    assert!(matches!(second.adopt(&spec.id).await.unwrap(), Adopted::Absent));
+    assert!(matches!(second.adopt(&spec.id).await.unwrap(), AdoptOutcome::Absent));
     second.delete(&spec.id).await.unwrap();
-    assert_eq!(before, sum(&image), "the base image was written to");
+    assert_eq!(image_hash, sha256_of(&image), "the base image was written to");
 }
 
 async fn pause_and_resume(machine: &mut Box<dyn Machine>, address: Ipv4Addr) {
@@ -290,19 +290,19 @@ async fn a_failed_start_leaves_neither_process_nor_disk() {
     );
     assert!(matches!(
         backend.adopt(&spec.id).await.unwrap(),
-        Adopted::Ended {
-            ended: Ended::NeverRan,
+        AdoptOutcome::Ended {
+            reason: ExitReason::NeverRan,
             ..
         }
     ));
     spec.disk.image = dir.path().join("missing.qcow2");
     backend.delete(&spec.id).await.unwrap();
     assert!(backend.start(&spec).await.is_err());
-    assert!(!backend.folder(&spec.id).join("disk.qcow2").exists());
+    assert!(!backend.machine_dir(&spec.id).join("disk.qcow2").exists());
 }
 
 #[tokio::test]
-async fn kvm_is_tried_once_with_a_real_kernel() {
+async fn kvm_probe_boots_a_real_kernel_and_is_cached() {
     let image = match tiny::image() {
         Ok(image) => image,
         Err(reason) => return println!("SKIPPED: {reason}"),
@@ -311,24 +311,24 @@ async fn kvm_is_tried_once_with_a_real_kernel() {
         return test_env::unsupported("this machine has no /dev/kvm");
     }
     let dir = tempfile::tempdir().unwrap();
-    let before = sum(&image);
-    let first = decide(Preference::Auto, Some(&image), dir.path()).await.unwrap();
+    let image_hash = sha256_of(&image);
+    let first = decide(AcceleratorPreference::Auto, Some(&image), dir.path()).await.unwrap();
     println!("{first:?}");
-    let asked_again = Instant::now();
-    let second = decide(Preference::Auto, Some(&image), dir.path()).await.unwrap();
+    let second_probe_started = Instant::now();
+    let second = decide(AcceleratorPreference::Auto, Some(&image), dir.path()).await.unwrap();
     assert_eq!(first, second);
     assert!(
-        asked_again.elapsed() < Duration::from_secs(1),
+        second_probe_started.elapsed() < Duration::from_secs(1),
         "the probe result was not cached"
     );
-    assert_eq!(before, sum(&image));
-    let left: Vec<_> = std::fs::read_dir(dir.path())
+    assert_eq!(image_hash, sha256_of(&image));
+    let leftovers: Vec<_> = std::fs::read_dir(dir.path())
         .unwrap()
         .flatten()
         .map(|e| e.file_name())
         .collect();
     assert!(
-        !left.iter().any(|n| n.to_string_lossy().starts_with("kvm-try")),
-        "{left:?}"
+        !leftovers.iter().any(|n| n.to_string_lossy().starts_with("kvm-try")),
+        "{leftovers:?}"
     );
 }

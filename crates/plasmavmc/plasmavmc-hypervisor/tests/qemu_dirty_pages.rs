@@ -4,19 +4,19 @@
 use std::time::Duration;
 
 use plasmavmc_hypervisor::kvm::volume_file;
-use plasmavmc_hypervisor::{Hypervisor, ImageFormat, Machine, Passage};
+use plasmavmc_hypervisor::{Hypervisor, ImageFormat, Machine, MigrationProgress};
 use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use crate::qemu_migration::{Host, spec};
-use crate::shell::LIMIT;
+use crate::shell::GUEST_TIMEOUT;
 use crate::sweep;
 
 /// A boot sector. On every timer tick it increments a counter in each of 128 pages. It prints `+` if all
 /// counters match the one in `bx`, and `!` otherwise. It never flushes its TLB, like an idle kernel that only
 /// answers packets.
-const COUNTER: &[&[u8]] = &[
+const COUNTER_BOOT_SECTOR: &[&[u8]] = &[
     &[0x31, 0xdb],             // xor bx, bx
     &[0xb0, 0x2b],             // round: mov al, '+'
     &[0xb9, 0x00, 0x10],       // mov cx, 0x1000
@@ -40,13 +40,13 @@ const COUNTER: &[&[u8]] = &[
 ];
 
 /// The first part of the migration stream is throttled, so that QEMU sends the counter pages several times.
-const SLOW_BYTES: usize = 2 << 20;
+const THROTTLED_BYTES: usize = 2 << 20;
 
 /// Returns the next check result that the guest prints, `+` or `!`.
-async fn verdict(machine: &dyn Machine) -> char {
+async fn next_check_result(machine: &dyn Machine) -> char {
     let mut console = machine.console().await.unwrap();
     loop {
-        let byte = timeout(LIMIT, console.read_u8()).await.unwrap().unwrap();
+        let byte = timeout(GUEST_TIMEOUT, console.read_u8()).await.unwrap().unwrap();
         if b"+!".contains(&byte) {
             return byte.into();
         }
@@ -63,46 +63,46 @@ async fn no_write_is_lost_while_memory_is_copied() {
         return test_env::skip("needs `qemu-system-x86_64`");
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
     let mut spec = spec(dir.path(), 1, &[]);
     let image = dir.path().join("counter.raw");
     spec.memory_mib = 64;
     spec.seed = None;
     spec.seed_url = None;
-    let mut sector = COUNTER.concat();
+    let mut sector = COUNTER_BOOT_SECTOR.concat();
     sector.resize(510, 0);
     sector.extend([0x55, 0xaa]);
     std::fs::write(&image, sector).unwrap();
     let contents = Some((image.as_path(), ImageFormat::Raw));
-    volume_file::make(&spec.disk.image, 16 << 20, contents)
+    volume_file::create(&spec.disk.image, 16 << 20, contents)
         .await
         .unwrap();
     let [first, second] = ["a", "b"].map(|name| Host::new(dir.path(), name));
     let mut source = first.backend.start(&spec).await.unwrap();
-    assert_eq!(verdict(&*source).await, '+');
+    assert_eq!(next_check_result(&*source).await, '+');
 
-    let portrait = source.portrait().await.unwrap();
-    let (mut target, mut into) = second.backend.receive(&spec, &portrait).await.unwrap();
-    let mut stream = source.send().await.unwrap();
+    let migration_spec = source.migration_spec().await.unwrap();
+    let (mut target, mut incoming) = second.backend.receive_migration(&spec, &migration_spec).await.unwrap();
+    let mut stream = source.start_migration().await.unwrap();
     let mut chunk = vec![0; 8 << 10];
     let mut copied = 0;
     while let length @ 1.. = stream.read(&mut chunk).await.unwrap() {
-        into.write_all(&chunk[..length]).await.unwrap();
+        incoming.write_all(&chunk[..length]).await.unwrap();
         copied += length;
-        if copied < SLOW_BYTES {
+        if copied < THROTTLED_BYTES {
             sleep(Duration::from_millis(10)).await;
         }
     }
-    drop(into);
-    wait::until_async("the migration completes", LIMIT, async || {
-        matches!(target.passage().await.unwrap(), Passage::Complete { .. })
+    drop(incoming);
+    wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
+        matches!(target.migration_progress().await.unwrap(), MigrationProgress::Complete { .. })
     })
     .await;
     source.end().await.unwrap();
     target.resume().await.unwrap();
     // The first result may come from a round that began before the guest was paused.
     for _ in 0..2 {
-        assert_eq!(verdict(&*target).await, '+', "the guest has stale pages");
+        assert_eq!(next_check_result(&*target).await, '+', "the guest has stale pages");
     }
     target.end().await.unwrap();
 }

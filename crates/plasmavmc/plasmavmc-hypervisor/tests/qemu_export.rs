@@ -10,7 +10,7 @@ use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, Adopted, DiskId, DiskSpec, Hypervisor, KvmBackend, Machine, MachineId,
+    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, DiskSpec, Hypervisor, KvmBackend, Machine, MachineId,
     VolumeDisk,
 };
 
@@ -36,7 +36,7 @@ async fn chunks(reader: &mut DiskReader) -> String {
 }
 
 async fn adopt(backend: &KvmBackend, id: &MachineId) -> Box<dyn Machine> {
-    let Adopted::Running(machine) = backend.adopt(id).await.unwrap() else {
+    let AdoptOutcome::Running(machine) = backend.adopt(id).await.unwrap() else {
         panic!("the guest is gone");
     };
     machine
@@ -50,7 +50,7 @@ async fn write(backend: &KvmBackend, machine: Box<dyn Machine>, letters: &[(u64,
     let writes = letters
         .iter()
         .map(|(chunk, letter)| format!("write -q -P {letter} {} 4096", chunk * CHUNK));
-    monitor::volume_io(&backend.folder(&id), writes.chain(["flush".to_owned()]));
+    monitor::volume_io(&backend.machine_dir(&id), writes.chain(["flush".to_owned()]));
     adopt(backend, &id).await
 }
 
@@ -73,7 +73,7 @@ async fn finish(machine: &mut dyn Machine, complete: bool) {
 }
 
 #[tokio::test]
-async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe() {
+async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     if Command::new("qemu-system-x86_64")
         .arg("--version")
         .output()
@@ -82,7 +82,7 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
         return test_env::skip("needs `qemu-system-x86_64`");
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
@@ -96,7 +96,7 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
         rbd: None,
         serial: None,
     };
-    volume_file::make(&disk.path, 6 * CHUNK + (1 << 20), None)
+    volume_file::create(&disk.path, 6 * CHUNK + (1 << 20), None)
         .await
         .unwrap();
     let mut spec = spec("export", Path::new(""), vec![disk.clone()]);
@@ -144,8 +144,8 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
     finish(&mut *machine, true).await;
 
     let open = || DiskReader::open(layers::blockdev("disk", &disk.path, None).unwrap(), dir.path());
-    let refused = open().await.unwrap_err().to_string();
-    assert!(refused.contains("lock"), "{refused}");
+    let error = open().await.unwrap_err().to_string();
+    assert!(error.contains("lock"), "{error}");
     machine.end().await.unwrap();
     let mut reader = open().await.unwrap();
     assert_eq!(chunks(&mut reader).await, "0c0be0d");

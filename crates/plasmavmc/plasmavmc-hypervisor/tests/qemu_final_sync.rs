@@ -7,15 +7,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use plasmavmc_hypervisor::{Adopted, DiskSpec, Hypervisor, Machine, Passage};
+use plasmavmc_hypervisor::{AdoptOutcome, DiskSpec, Hypervisor, Machine, MigrationProgress};
 use serde_json::json;
 use tokio::io::{copy, copy_bidirectional};
 use tokio::time::{sleep, timeout};
 
 use crate::monitor::{disk_io, qmp};
 use crate::qemu_migration::{Host, spec};
-use crate::shell::LIMIT;
-use crate::sweep::Sweep;
+use crate::shell::GUEST_TIMEOUT;
+use crate::sweep::ProcessCleanup;
 
 /// Far more than the 16 requests that a mirror has in flight.
 const WRITES: u64 = 48;
@@ -31,17 +31,17 @@ fn requests(verb: &str) -> impl Iterator<Item = String> {
 
 /// Runs `work` while polling `network`, which forwards the data between the two machines.
 async fn with_network(network: impl Future, work: impl Future) {
-    let endless = async {
+    let forwarding = async {
         network.await;
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = endless => {}
-        done = timeout(LIMIT, work) => assert!(done.is_ok(), "the migration hangs"),
+        () = forwarding => {}
+        result = timeout(GUEST_TIMEOUT, work) => assert!(result.is_ok(), "the migration hangs"),
     }
 }
 
-async fn reach_switch_over(dir: &Path) {
+async fn wait_for_switch_over(dir: &Path) {
     loop {
         // The monitor blocks while QEMU flushes the mirror, and the flush needs this thread to forward data.
         // Query from another thread.
@@ -54,11 +54,11 @@ async fn reach_switch_over(dir: &Path) {
     }
 }
 
-async fn complete(machine: &mut dyn Machine) {
+async fn wait_for_completion(machine: &mut dyn Machine) {
     loop {
-        match machine.passage().await.unwrap() {
-            Passage::Complete { .. } => return,
-            Passage::Failed(why) => panic!("{why}"),
+        match machine.migration_progress().await.unwrap() {
+            MigrationProgress::Complete { .. } => return,
+            MigrationProgress::Failed(reason) => panic!("{reason}"),
             _ => sleep(POLL).await,
         }
     }
@@ -74,31 +74,31 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         return test_env::skip("needs `qemu-system-x86_64`");
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = Sweep(dir.path().to_owned());
+    let _sweep = ProcessCleanup(dir.path().to_owned());
     let mut spec = spec(dir.path(), 1, &[]);
     spec.memory_mib = 64;
     spec.seed = None;
     spec.seed_url = None;
     spec.boot_volume = None;
     spec.disk = DiskSpec::empty(WRITES * STRIDE);
-    let [from, to] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
-    let [source_disk, target_disk] = [&from, &to].map(|host| host.root_disk(&spec.id).unwrap());
+    let [source_host, target_host] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
+    let [source_disk, target_disk] = [&source_host, &target_host].map(|host| host.root_disk(&spec.id).unwrap());
 
-    let mut source = from.start(&spec).await.unwrap();
-    let portrait = source.portrait().await.unwrap();
-    let (mut target, mut memory_in) = to.receive(&spec, &portrait).await.unwrap();
-    let disk_out = source.mirrors().unwrap().outlet().unwrap();
-    let mut disk_in = target.mirrors().unwrap().inlets(&[None]).await.unwrap().remove(0);
-    let (started, memory_out) = tokio::sync::oneshot::channel();
+    let mut source = source_host.start(&spec).await.unwrap();
+    let migration_spec = source.migration_spec().await.unwrap();
+    let (mut target, mut memory_in) = target_host.receive_migration(&spec, &migration_spec).await.unwrap();
+    let disk_out = source.mirrors().unwrap().listen_for_outgoing().unwrap();
+    let mut disk_in = target.mirrors().unwrap().open_incoming(&[None]).await.unwrap().remove(0);
+    let (memory_out_tx, memory_out) = tokio::sync::oneshot::channel();
     let send = async {
         let mirrors = source.mirrors().unwrap();
         mirrors.start(&[None]).await.unwrap();
         while !mirrors.progress().await.unwrap().is_ready {
             tokio::task::yield_now().await;
         }
-        assert!(started.send(source.send().await.unwrap()).is_ok());
+        assert!(memory_out_tx.send(source.start_migration().await.unwrap()).is_ok());
         drop(source);
-        reach_switch_over(source_disk.dir()).await;
+        wait_for_switch_over(source_disk.dir()).await;
     };
     let mut network = Box::pin(async {
         tokio::join!(
@@ -111,7 +111,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     disk_io(source_disk.dir(), requests("write"));
     let job = &qmp(source_disk.dir(), "query-block-jobs", json!({}))[0];
     assert_eq!(job["offset"], 0, "the mirror was not stalled: {job}");
-    let Adopted::Running(mut source) = from.adopt(&spec.id).await.unwrap() else {
+    let AdoptOutcome::Running(mut source) = source_host.adopt(&spec.id).await.unwrap() else {
         panic!("the source has exited");
     };
     let stalled = async {
@@ -119,8 +119,8 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         network.await
     };
     with_network(stalled, async {
-        complete(&mut *source).await;
-        complete(&mut *target).await;
+        wait_for_completion(&mut *source).await;
+        wait_for_completion(&mut *target).await;
     })
     .await;
 

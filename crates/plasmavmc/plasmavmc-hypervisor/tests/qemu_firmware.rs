@@ -13,21 +13,21 @@ use plasmavmc_hypervisor::{
 use serde_json::json;
 use test_env::wait;
 
-use crate::sweep::Sweep;
+use crate::sweep::ProcessCleanup;
 
 /// An unsigned UEFI program from the ipxe package.
-const UNSIGNED: &str = "/boot/ipxe.efi";
+const UNSIGNED_LOADER: &str = "/boot/ipxe.efi";
 
 /// On an overloaded machine, emulated OVMF takes minutes to reach a loader.
-const BOOT_LIMIT: Duration = Duration::from_secs(600);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-async fn shown_until(machine: &dyn Machine, marker: &str) -> String {
-    wait::until_async(&format!("the console shows `{marker}`"), BOOT_LIMIT, async || {
-        let shown = String::from_utf8_lossy(&machine.console_history(64 << 10).unwrap()).into_owned();
-        if shown.contains(marker) {
-            Ok(shown)
+async fn wait_for_console(machine: &dyn Machine, marker: &str) -> String {
+    wait::until_async(&format!("the console shows `{marker}`"), BOOT_TIMEOUT, async || {
+        let output = String::from_utf8_lossy(&machine.console_history(64 << 10).unwrap()).into_owned();
+        if output.contains(marker) {
+            Ok(output)
         } else {
-            Err(shown)
+            Err(output)
         }
     })
     .await
@@ -36,14 +36,14 @@ async fn shown_until(machine: &dyn Machine, marker: &str) -> String {
 fn unsigned_cd(directory: &Path) -> Medium {
     let script = format!(
         "mkdir cd; mformat -C -f 2880 -i cd/efi.img ::; mmd -i cd/efi.img ::/EFI ::/EFI/BOOT
-         mcopy -i cd/efi.img {UNSIGNED} ::/EFI/BOOT/BOOTX64.EFI
+         mcopy -i cd/efi.img {UNSIGNED_LOADER} ::/EFI/BOOT/BOOTX64.EFI
          genisoimage -quiet -e efi.img -no-emul-boot -o unsigned cd"
     );
-    let made = Command::new("sh")
+    let output = Command::new("sh")
         .args(["-ec", &script])
         .current_dir(directory)
         .output();
-    assert!(made.as_ref().unwrap().status.success(), "{made:?}");
+    assert!(output.as_ref().unwrap().status.success(), "{output:?}");
     Medium {
         path: directory.join("unsigned"),
         format: ImageFormat::Raw,
@@ -59,12 +59,12 @@ fn tpm_processes(directory: &Path) -> usize {
 
 #[tokio::test]
 async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
-    if firmware::host_features() != ["uefi", "secure_boot", "tpm"] || !Path::new(UNSIGNED).exists() {
+    if firmware::host_features() != ["uefi", "secure_boot", "tpm"] || !Path::new(UNSIGNED_LOADER).exists() {
         println!("SKIPPED: the packages ovmf, swtpm and ipxe are needed");
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let _sweep = Sweep(directory.path().to_owned());
+    let _sweep = ProcessCleanup(directory.path().to_owned());
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
@@ -87,11 +87,11 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
         cdroms: vec![Some(cd.clone()), None],
         ..Hardware::default()
     };
-    let vm_directory = backend.folder(&spec.id);
+    let vm_directory = backend.machine_dir(&spec.id);
 
     let mut machine = backend.start(&spec).await.unwrap();
-    let shown = shown_until(&*machine, "Access Denied").await;
-    assert!(!shown.contains("iPXE"), "{shown}");
+    let output = wait_for_console(&*machine, "Access Denied").await;
+    assert!(!output.contains("iPXE"), "{output}");
     assert_eq!(tpm_processes(&vm_directory), 1);
 
     let name = Some("unsigned".to_owned());
@@ -110,7 +110,7 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
 
     spec.hardware.firmware = Firmware::Uefi;
     let machine = backend.start(&spec).await.unwrap();
-    shown_until(&*machine, "iPXE").await;
+    wait_for_console(&*machine, "iPXE").await;
     drop(machine);
     backend.delete(&spec.id).await.unwrap();
     assert_eq!(tpm_processes(&vm_directory), 0);

@@ -9,22 +9,22 @@ use std::time::{Duration, Instant};
 
 use plasmavmc_hypervisor::kvm::{Confinement, Settings, volume_file};
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, Adopted, DiskId, Ended, Hypervisor, KvmBackend, Machine, MachineSpec,
-    Passage, VolumeDisk, tap,
+    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, ExitReason, Hypervisor, KvmBackend, Machine, MachineSpec,
+    MigrationProgress, VolumeDisk, tap,
 };
 use serde_json::json;
 use test_env::wait;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
-use crate::shell::{LIMIT, Shell};
+use crate::shell::{GUEST_TIMEOUT, Shell};
 use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
 
 /// A test node. Unlike on a real node, its data directory is world-readable, so only the sandbox protects it.
 struct Node {
-    _sweep: sweep::Sweep,
+    _sweep: sweep::ProcessCleanup,
     dir: tempfile::TempDir,
     image: PathBuf,
 }
@@ -35,13 +35,13 @@ impl Node {
         let image = tiny::image().map_err(test_env::skip).ok()?;
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
-        let _sweep = sweep::Sweep(dir.path().to_owned());
+        let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
         let node = Self { _sweep, dir, image };
-        let trial = node.backend("trial", Settings::default());
-        trial.refresh().await;
-        match trial.host_info().unwrap().missing("confinement") {
-            Some(why) if why.starts_with("the agent") || why.contains("not permitted") => {
-                test_env::unsupported(format!("guests cannot be confined: {why}"));
+        let probe_backend = node.backend("trial", Settings::default());
+        probe_backend.refresh().await;
+        match probe_backend.host_info().unwrap().missing_reason("confinement") {
+            Some(reason) if reason.starts_with("the agent") || reason.contains("not permitted") => {
+                test_env::unsupported(format!("guests cannot be confined: {reason}"));
                 None
             }
             missing => {
@@ -75,7 +75,7 @@ impl Node {
             .join(id.as_str())
             .join("disk.qcow2");
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        volume_file::make(&path, 8 * MIB, None).await.unwrap();
+        volume_file::create(&path, 8 * MIB, None).await.unwrap();
         serde_json::from_value(json!({ "id": id, "path": path })).unwrap()
     }
 }
@@ -84,7 +84,7 @@ fn status_field(pid: u32, name: &str) -> String {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let value = status
         .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        .find_map(|cmdline| cmdline.strip_prefix(name)?.strip_prefix(':'));
     value.unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -152,8 +152,8 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     assert_eq!(status_field(pid, "CapPrm"), "0000000000000000");
     assert_eq!(status_field(pid, "NoNewPrivs"), "1");
 
-    let own_dir = backend.folder(&own_spec.id);
-    let other_dir = backend.folder(&other_spec.id);
+    let own_dir = backend.machine_dir(&own_spec.id);
+    let other_dir = backend.machine_dir(&other_spec.id);
     let own_disk = own_dir.join("disk.qcow2");
     let other_disk = other_dir.join("disk.qcow2");
     assert!(can_read(pid, &own_disk) && can_read(pid, &node.image));
@@ -192,7 +192,7 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     let pid = started.info().pid;
     drop(started);
     assert!(fs::read(format!("/proc/{pid}/root{}", key.display())).is_ok());
-    let Adopted::Running(mut adopted) = backend.adopt(&own_spec.id).await.unwrap() else {
+    let AdoptOutcome::Running(mut adopted) = backend.adopt(&own_spec.id).await.unwrap() else {
         panic!("the guest was not adopted")
     };
     assert!(!adopted.platform().unwrap().confined);
@@ -205,8 +205,8 @@ async fn the_machine_type_is_pinned_and_unknown_models_are_refused() {
     let Some(node) = Node::new().await else { return };
     let backend = node.backend("vms", Settings::default());
     let mut spec = node.spec("pinned");
-    for asked in [Some("pc-q35-6.2"), None] {
-        spec.platform.machine_type = asked.map(str::to_owned);
+    for requested in [Some("pc-q35-6.2"), None] {
+        spec.platform.machine_type = requested.map(str::to_owned);
         let mut machine = backend.start(&spec).await.unwrap();
         assert_eq!(machine.platform().unwrap().machine_type, "pc-q35-6.2");
         machine.end().await.unwrap();
@@ -234,31 +234,31 @@ async fn user_mode_networking_keeps_only_the_capability_for_its_low_ports() {
     machine.end().await.unwrap();
 }
 
-async fn crash(machine: &mut dyn Machine) -> &'static str {
-    let reason = wait::until_async("a crash is reported", LIMIT, async || {
+async fn wait_for_crash(machine: &mut dyn Machine) -> &'static str {
+    let reason = wait::until_async("a crash is reported", GUEST_TIMEOUT, async || {
         machine.status().await.unwrap().crash_reason()
     })
     .await;
-    assert_eq!(machine.end().await.unwrap(), Ended::Crashed);
+    assert_eq!(machine.end().await.unwrap(), ExitReason::Crashed);
     reason
 }
 
 /// Live-migrates a guest that boots from a volume.
 async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
     let mut source = shell.machine;
-    let (mut target, mut into) = to.receive(spec, &source.portrait().await.unwrap()).await.unwrap();
-    tokio::io::copy(&mut source.send().await.unwrap(), &mut into)
+    let (mut target, mut incoming) = to.receive_migration(spec, &source.migration_spec().await.unwrap()).await.unwrap();
+    tokio::io::copy(&mut source.start_migration().await.unwrap(), &mut incoming)
         .await
         .unwrap();
-    drop(into);
-    wait::until_async("the migration completes", LIMIT, async || {
-        matches!(target.passage().await.unwrap(), Passage::Complete { .. })
+    drop(incoming);
+    wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
+        matches!(target.migration_progress().await.unwrap(), MigrationProgress::Complete { .. })
     })
     .await;
     target.resume().await.unwrap();
     source.end().await.unwrap();
     let console = target.console().await.unwrap();
-    Shell::of(target, console, 100)
+    Shell::attach(target, console, 100)
 }
 
 async fn with_boot_volume(node: &Node, id: &str) -> MachineSpec {
@@ -293,16 +293,16 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     use_tap(&mut spec, "first0");
     let machine = first.start(&spec).await.unwrap();
     let machine_type = machine.platform().unwrap().machine_type.clone();
-    let line = command_line(&*machine);
+    let cmdline = command_line(&*machine);
     assert_eq!(
-        line.contains(r#""iothread":"io0""#),
-        first.host_info().unwrap().has("iothread"),
-        "{line}"
+        cmdline.contains(r#""iothread":"io0""#),
+        first.host_info().unwrap().has_feature("iothread"),
+        "{cmdline}"
     );
     assert_eq!(
-        line.contains(r#""direct":true"#),
-        first.host_info().unwrap().has("direct-io"),
-        "{line}"
+        cmdline.contains(r#""direct":true"#),
+        first.host_info().unwrap().has_feature("direct-io"),
+        "{cmdline}"
     );
     let mut shell = Shell::open(machine).await;
     shell.run("modprobe -a virtio_balloon pvpanic-mmio").await;
@@ -328,7 +328,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     shell.machine.plug(&extra).await.unwrap();
     shell.run("until [ -b /dev/vdb ]; do sleep 0.1; done").await;
     let pid = shell.machine.info().pid;
-    let begin = Instant::now();
+    let started = Instant::now();
     assert!(can_read(pid, &extra.path));
     while shell
         .machine
@@ -338,7 +338,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         .iter()
         .any(|disk| disk.id == extra.id)
     {
-        assert!(begin.elapsed() < LIMIT, "the volume is not detached");
+        assert!(started.elapsed() < GUEST_TIMEOUT, "the volume is not detached");
         shell.machine.unplug(&extra.id).await.unwrap();
         sleep(Duration::from_millis(200)).await;
     }
@@ -352,7 +352,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     let mut output = tokio::io::sink();
     let (_, reported) = tokio::join!(
         tokio::io::copy(&mut shell.console, &mut output),
-        crash(&mut *shell.machine)
+        wait_for_crash(&mut *shell.machine)
     );
     assert_eq!(reported, reason);
     first.delete(&spec.id).await.unwrap();
@@ -373,7 +373,7 @@ async fn a_guest_has_every_feature_keeps_it_across_a_migration_and_reports_its_p
 }
 
 #[tokio::test]
-async fn qemu_10_takes_every_option_and_a_guest_of_the_installed_qemu() {
+async fn qemu_10_accepts_every_option_and_migration_from_the_installed_qemu() {
     if test_env::requires_full("it downloads Debian 13's QEMU") {
         return;
     }
@@ -411,7 +411,7 @@ async fn a_guest_without_the_optional_devices_migrates_without_them() {
         return;
     }
     let Some(node) = Node::new().await else { return };
-    let bare = Settings {
+    let minimal_settings = Settings {
         confinement: Confinement::Off,
         disable: [
             "balloon",
@@ -426,15 +426,15 @@ async fn a_guest_without_the_optional_devices_migrates_without_them() {
         ..Settings::default()
     };
     let spec = with_boot_volume(&node, "bare").await;
-    let shell = Shell::open(node.backend("a", bare).start(&spec).await.unwrap()).await;
+    let shell = Shell::open(node.backend("a", minimal_settings).start(&spec).await.unwrap()).await;
     let target = node.backend("b", Settings::default());
     let mut shell = migrate(shell, &target, &spec).await;
-    let line = command_line(&*shell.machine);
+    let cmdline = command_line(&*shell.machine);
     assert_eq!(
-        line.contains("iothread"),
-        target.host_info().unwrap().has("iothread")
+        cmdline.contains("iothread"),
+        target.host_info().unwrap().has_feature("iothread")
     );
-    assert!(!line.contains("balloon") && !line.contains("i6300esb"), "{line}");
+    assert!(!cmdline.contains("balloon") && !cmdline.contains("i6300esb"), "{cmdline}");
     assert!(shell.machine.platform().unwrap().confined);
     assert_eq!(
         shell.run("echo kept >/data/f && sync && cat /data/f").await,

@@ -13,7 +13,7 @@ use plasmavmc_hypervisor::{
 use crate::qemu_migration::spec;
 use crate::{sweep, tiny};
 
-async fn host(dir: &Path) -> (KvmBackend, MachineSpec) {
+async fn limited_host(dir: &Path) -> (KvmBackend, MachineSpec) {
     let program = dir.join("qemu");
     let wrapper = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited-kvm.sh");
     // Copy with `cp`. If this process wrote the file, a child forked by another test could inherit the open
@@ -36,7 +36,7 @@ async fn host(dir: &Path) -> (KvmBackend, MachineSpec) {
         reason: "test".to_owned(),
     };
     let spec = spec(dir, 1, &[]);
-    volume_file::make(&spec.disk.image, 1 << 20, None).await.unwrap();
+    volume_file::create(&spec.disk.image, 1 << 20, None).await.unwrap();
     (
         KvmBackend::with_settings(&dir.join("vms"), accelerator, settings).unwrap(),
         spec,
@@ -49,8 +49,8 @@ async fn a_guest_is_fitted_to_36_address_bits() {
         return test_env::skip(reason);
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::Sweep(dir.path().to_owned());
-    let (backend, mut spec) = host(dir.path()).await;
+    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
+    let (backend, mut spec) = limited_host(dir.path()).await;
     for (memory_mib, max_mib) in [(4096, None), (2815, Some(1 << 19)), (2816, Some(1 << 19))] {
         spec.memory_mib = memory_mib;
         spec.hotplug = HotplugLimits::new(1, memory_mib, None, max_mib);
@@ -80,8 +80,8 @@ async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeat
         ),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let _sweep = sweep::Sweep(dir.path().to_owned());
-        let (backend, mut spec) = host(dir.path()).await;
+        let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
+        let (backend, mut spec) = limited_host(dir.path()).await;
         spec.hardware.windows = true;
         let starts_with_hyper_v = async || {
             let mut machine = backend.start(&spec).await.unwrap();
@@ -95,7 +95,7 @@ async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeat
         fs::write(&refusal, message).unwrap();
         assert!(!starts_with_hyper_v().await);
         let info = backend.host_info().unwrap();
-        assert!(info.missing("hyper-v").unwrap().ends_with(message), "{info:?}");
+        assert!(info.missing_reason("hyper-v").unwrap().ends_with(message), "{info:?}");
         fs::remove_file(refusal).unwrap();
         assert_eq!(starts_with_hyper_v().await, is_repeated, "{message}");
     }

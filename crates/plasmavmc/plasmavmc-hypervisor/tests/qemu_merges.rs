@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk, Pin, Step};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, Adopted, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine,
+    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine,
     MachineSpec,
 };
 use serde_json::{Value, json};
@@ -22,8 +22,8 @@ use test_env::wait;
 use tokio::time::sleep;
 
 use crate::monitor;
-use crate::shell::LIMIT;
-use crate::sweep::Sweep;
+use crate::shell::GUEST_TIMEOUT;
+use crate::sweep::ProcessCleanup;
 
 const BLOCK: usize = 64 << 10;
 const BLOCKS: usize = 64;
@@ -43,7 +43,7 @@ struct Fixture {
     disk: LayeredDisk,
     expected: Contents,
     snapshots: Vec<(DiskId, LayerName, Contents)>,
-    _sweep: Sweep,
+    _sweep: ProcessCleanup,
     dir: tempfile::TempDir,
 }
 
@@ -64,7 +64,7 @@ impl Fixture {
             disk: backend.root_disk(&spec.id).unwrap(),
             expected: [0; BLOCKS],
             snapshots: Vec::new(),
-            _sweep: Sweep(vms),
+            _sweep: ProcessCleanup(vms),
             backend,
             spec,
             dir,
@@ -102,7 +102,7 @@ impl Fixture {
     /// Adopts the running machine, as a restarted agent would.
     async fn adopt(&self) -> Box<dyn Machine> {
         match self.backend.adopt(&self.spec.id).await.unwrap() {
-            Adopted::Running(machine) => machine,
+            AdoptOutcome::Running(machine) => machine,
             _ => panic!(
                 "QEMU died: {:?}",
                 fs::read_to_string(self.disk.dir().join("qemu.log"))
@@ -116,12 +116,12 @@ impl Fixture {
 
     /// Writes `byte` to `count` blocks and flushes them. A `byte` of 0 trims the blocks instead.
     fn write(&mut self, first: usize, count: usize, byte: u8) {
-        let how = if byte == 0 {
+        let flags = if byte == 0 {
             "-z -u".to_owned()
         } else {
             format!("-P {byte}")
         };
-        let write = format!("write -q {how} {} {}", first * BLOCK, count * BLOCK);
+        let write = format!("write -q {flags} {} {}", first * BLOCK, count * BLOCK);
         monitor::disk_io(self.disk.dir(), [write, "flush".to_owned()]);
         self.expected[first..first + count].fill(byte);
     }
@@ -144,7 +144,7 @@ impl Fixture {
     async fn begin_merge(&self) {
         let mut machine = self.adopt().await;
         let layers = machine.layers().unwrap();
-        layers.settle().await.unwrap();
+        layers.reconcile_layers().await.unwrap();
         match self.disk.tree().unwrap().next_step() {
             None | Some(Step::Remove(_)) => {}
             Some(step) => assert!(layers.begin_merge(&self.disk, &step).await.unwrap()),
@@ -153,12 +153,12 @@ impl Fixture {
 
     async fn merge(&self) {
         let mut machine = self.adopt().await;
-        machine.layers().unwrap().settle().await.unwrap();
+        machine.layers().unwrap().reconcile_layers().await.unwrap();
         merge_all(&mut *machine, &self.disk).await;
     }
 
-    async fn job_is(&self, status: &str) {
-        wait::until_async(&format!("the job is {status}"), LIMIT, async || {
+    async fn wait_for_job_status(&self, status: &str) {
+        wait::until_async(&format!("the job is {status}"), GUEST_TIMEOUT, async || {
             self.qmp("query-jobs", json!({}))[0]["status"] == status
         })
         .await;
@@ -179,12 +179,12 @@ impl Fixture {
         for (layer, contents) in frozen.chain([(self.disk.active.clone(), &self.expected)]) {
             let model = self.dir.path().join("model");
             fs::write(&model, contents.map(|byte| vec![byte; BLOCK]).concat()).unwrap();
-            let compared = Command::new("qemu-img")
+            let output = Command::new("qemu-img")
                 .args(["compare", "-U", "-F", "raw"])
                 .args([&layer, &model])
                 .output()
                 .unwrap();
-            assert!(compared.status.success(), "{layer:?}: {compared:?}");
+            assert!(output.status.success(), "{layer:?}: {output:?}");
         }
     }
 }
@@ -192,15 +192,15 @@ impl Fixture {
 /// Applies removal and merge steps to a running guest's disk until none is left.
 pub(crate) async fn merge_all(machine: &mut dyn Machine, disk: &LayeredDisk) {
     let layers = machine.layers().unwrap();
-    let begin = Instant::now();
+    let started = Instant::now();
     while let Some(step) = disk.tree().unwrap().next_step() {
-        assert!(begin.elapsed() < LIMIT, "the steps do not terminate");
+        assert!(started.elapsed() < GUEST_TIMEOUT, "the steps do not terminate");
         if matches!(step, Step::Remove(_)) {
             disk.apply(&step).await.unwrap();
             continue;
         }
         assert!(layers.begin_merge(disk, &step).await.unwrap());
-        let remaining = LIMIT.saturating_sub(begin.elapsed());
+        let remaining = GUEST_TIMEOUT.saturating_sub(started.elapsed());
         wait::until_async("the merge completes", remaining, async || {
             layers.merge_is_done().await.unwrap()
         })
@@ -266,11 +266,11 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
             vm.write(1, 1, byte);
             vm.unpin(0);
             vm.begin_merge().await;
-            vm.job_is("ready").await;
+            vm.wait_for_job_status("ready").await;
             vm.write(40 + usize::from(byte), 1, byte);
             if stage.0 >= 1 {
                 vm.qmp("job-complete", json!({ "id": "merge" }));
-                vm.job_is("pending").await;
+                vm.wait_for_job_status("pending").await;
             }
             if stage.0 >= 2 {
                 fs::rename(parent, &vm.disk.active).unwrap();
@@ -284,7 +284,7 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
                 vm.boot().await;
                 assert!(vm.disk.dir().join("qemu-crash.log").exists());
             }
-            vm.adopt().await.layers().unwrap().settle().await.unwrap();
+            vm.adopt().await.layers().unwrap().reconcile_layers().await.unwrap();
             vm.write(2, 1, byte);
             vm.check();
             vm.merge().await;
@@ -326,9 +326,9 @@ async fn a_guest_can_be_paused_while_a_commit_ends() {
 async fn random_merges_keep_every_byte() {
     for seed in 1..=test_env::size(2_u64, 40) {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let mut random = |below: usize| {
+        let mut random = |bound: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            usize::try_from(state >> 33).unwrap() % below
+            usize::try_from(state >> 33).unwrap() % bound
         };
         let mut vm = Fixture::start(seed % 2 == 0).await;
         // By step 36, each of the first two seeds has taken every kind of action.
@@ -374,14 +374,14 @@ async fn random_merges_keep_every_byte() {
 }
 
 #[tokio::test]
-async fn a_cancelled_offline_merge_has_exited() {
+async fn cancelling_an_offline_merge_waits_for_qemu_img_to_exit() {
     let dir = tempfile::tempdir().unwrap();
     let disk = LayeredDisk {
         volume: None,
         active: dir.path().join("disk.qcow2"),
     };
     // Flattening reads all holes of this large disk, so the merge is still running when it is cancelled.
-    volume_file::make(&disk.active, 1 << 40, None).await.unwrap();
+    volume_file::create(&disk.active, 1 << 40, None).await.unwrap();
     disk.freeze().await.unwrap();
     let children = || fs::read_to_string("/proc/thread-self/children").unwrap();
     let started = async {

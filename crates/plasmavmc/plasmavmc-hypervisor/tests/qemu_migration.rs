@@ -6,13 +6,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::shell::{LIMIT, Shell};
+use crate::shell::{GUEST_TIMEOUT, Shell};
 use crate::sweep;
 use crate::tiny;
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine, MachineId,
-    MachineSpec, Passage, RunState, VolumeDisk,
+    MachineSpec, MigrationProgress, RunState, VolumeDisk,
 };
 use test_env::wait;
 
@@ -72,14 +72,14 @@ pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpe
 }
 
 /// Counts the processes that have `file` open for writing, according to `/proc`.
-fn writers(file: &Path) -> usize {
+fn writer_count(file: &Path) -> usize {
     // Compare by inode, because a confined QEMU may have opened the file under another name.
     let inode = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
     let file = inode(file).unwrap();
-    let mut found = 0;
+    let mut count = 0;
     for process in fs::read_dir("/proc").unwrap().flatten() {
         let handles = fs::read_dir(process.path().join("fd")).into_iter().flatten();
-        found += usize::from(handles.flatten().any(|handle| {
+        count += usize::from(handles.flatten().any(|handle| {
             inode(&handle.path()).is_ok_and(|target| target == file) && {
                 let info = process.path().join("fdinfo").join(handle.file_name());
                 let info = fs::read_to_string(info).unwrap_or_default();
@@ -89,39 +89,39 @@ fn writers(file: &Path) -> usize {
             }
         }));
     }
-    found
+    count
 }
 
 /// Migrates the guest to `to` and returns when it is paused on both sides. Returns the target machine and the
 /// source's final progress.
-async fn over(from: &mut dyn Machine, to: &Host, spec: &MachineSpec) -> (Box<dyn Machine>, Passage) {
-    let portrait = from.portrait().await.unwrap();
-    let (mut machine, mut into) = to.backend.receive(spec, &portrait).await.unwrap();
-    assert_eq!(writers(&spec.disk.image), 1);
-    let mut out = from.send().await.unwrap();
-    tokio::io::copy(&mut out, &mut into).await.unwrap();
-    drop(into);
-    wait::until_async("the migration completes", LIMIT, async || {
-        matches!(machine.passage().await.unwrap(), Passage::Complete { .. })
+async fn migrate_until_paused(from: &mut dyn Machine, to: &Host, spec: &MachineSpec) -> (Box<dyn Machine>, MigrationProgress) {
+    let migration_spec = from.migration_spec().await.unwrap();
+    let (mut machine, mut incoming) = to.backend.receive_migration(spec, &migration_spec).await.unwrap();
+    assert_eq!(writer_count(&spec.disk.image), 1);
+    let mut outgoing = from.start_migration().await.unwrap();
+    tokio::io::copy(&mut outgoing, &mut incoming).await.unwrap();
+    drop(incoming);
+    wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
+        matches!(machine.migration_progress().await.unwrap(), MigrationProgress::Complete { .. })
     })
     .await;
-    let sent = from.passage().await.unwrap();
-    assert!(matches!(sent, Passage::Complete { .. }), "{sent:?}");
+    let progress = from.migration_progress().await.unwrap();
+    assert!(matches!(progress, MigrationProgress::Complete { .. }), "{progress:?}");
     for machine in [from, &mut *machine] {
         assert!(matches!(machine.status().await.unwrap(), RunState::Paused(_)));
     }
-    assert_eq!(writers(&spec.disk.image), 0);
-    (machine, sent)
+    assert_eq!(writer_count(&spec.disk.image), 0);
+    (machine, progress)
 }
 
-async fn count(shell: &mut Shell) -> u64 {
+async fn read_counter(shell: &mut Shell) -> u64 {
     shell.run("cat /tmp/count").await.parse().unwrap()
 }
 
 /// Asserts that the counter rises above `before`, both in memory and on disk.
-async fn goes_on(shell: &mut Shell, before: u64) {
-    wait::until_async("the counter advances", LIMIT, async || {
-        count(shell).await > before
+async fn assert_counter_advances(shell: &mut Shell, before: u64) {
+    wait::until_async("the counter advances", GUEST_TIMEOUT, async || {
+        read_counter(shell).await > before
     })
     .await;
     let on_disk = shell
@@ -130,7 +130,7 @@ async fn goes_on(shell: &mut Shell, before: u64) {
     assert!(on_disk.parse::<u64>().unwrap() > before, "{on_disk}, {before}");
 }
 
-fn made(dir: &Path) -> Option<PathBuf> {
+fn tiny_image_or_skip(dir: &Path) -> Option<PathBuf> {
     match tiny::image() {
         Ok(image) => Some(image),
         Err(reason) => {
@@ -141,13 +141,13 @@ fn made(dir: &Path) -> Option<PathBuf> {
 }
 
 #[tokio::test]
-async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
+async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     if test_env::requires_full("migration without an agent") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let Some(image) = made(dir.path()) else { return };
-    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let Some(image) = tiny_image_or_skip(dir.path()) else { return };
+    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
     let extra = VolumeDisk {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
         path: dir.path().join("extra.qcow2"),
@@ -156,10 +156,10 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     };
     let first = spec(dir.path(), 1, &[]);
     let boot = Some((image.as_path(), ImageFormat::Qcow2));
-    volume_file::make(&first.disk.image, 512 * MIB, boot)
+    volume_file::create(&first.disk.image, 512 * MIB, boot)
         .await
         .unwrap();
-    volume_file::make(&extra.path, 16 * MIB, None).await.unwrap();
+    volume_file::create(&extra.path, 16 * MIB, None).await.unwrap();
     let hosts = ["a", "b"].map(|name| Host::new(dir.path(), name));
     let [a, b] = &hosts;
 
@@ -169,85 +169,85 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     shell.run(WRITER).await;
     shell.run("until [ -e /tmp/count ]; do sleep 0.1; done").await;
     shell.run("x=carried").await;
-    goes_on(&mut shell, 0).await;
-    assert_eq!(writers(&first.disk.image), 1);
+    assert_counter_advances(&mut shell, 0).await;
+    assert_eq!(writer_count(&first.disk.image), 1);
 
     let second = spec(dir.path(), 2, std::slice::from_ref(&extra));
-    let mut before = count(&mut shell).await;
-    let (mut machine, sent) = over(&mut *shell.machine, b, &second).await;
-    println!("to host b: {sent:?}");
+    let mut before = read_counter(&mut shell).await;
+    let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, b, &second).await;
+    println!("to host b: {progress:?}");
     machine.resume().await.unwrap();
-    assert_eq!(writers(&first.disk.image), 1);
+    assert_eq!(writer_count(&first.disk.image), 1);
     // The source cannot resume, because the target now holds the image lock.
-    let refused = shell.machine.resume().await.unwrap_err().to_string();
-    assert!(refused.contains("lock"), "{refused}");
+    let error = shell.machine.resume().await.unwrap_err().to_string();
+    assert!(error.contains("lock"), "{error}");
     shell.machine.end().await.unwrap();
     a.backend.delete(&first.id).await.unwrap();
 
     let console = machine.console().await.unwrap();
-    let mut shell = Shell::of(machine, console, 100);
+    let mut shell = Shell::attach(machine, console, 100);
     assert_eq!(shell.run("echo $x").await, "carried");
     // The NoCloud drive has migrated too, and it does not shift the volume's device name.
     assert_eq!(shell.run("head -c 4 /dev/sr0").await, "seed");
     assert_eq!(shell.run("echo /dev/vd?").await, "/dev/vda /dev/vdb");
-    goes_on(&mut shell, before).await;
-    let there = shell.machine.disks().await.unwrap();
+    assert_counter_advances(&mut shell, before).await;
+    let disks = shell.machine.disks().await.unwrap();
     assert!(
-        there.iter().any(|disk| disk.id == extra.id && disk.in_guest),
-        "{there:?}"
+        disks.iter().any(|disk| disk.id == extra.id && disk.in_guest),
+        "{disks:?}"
     );
 
     // Cancel a migration after everything has been sent. The source resumes, and the target must not be able
     // to.
-    before = count(&mut shell).await;
+    before = read_counter(&mut shell).await;
     let third = spec(dir.path(), 3, std::slice::from_ref(&extra));
-    let (mut machine, sent) = over(&mut *shell.machine, a, &third).await;
-    println!("to host a: {sent:?}");
-    shell.machine.stay().await.unwrap();
+    let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, a, &third).await;
+    println!("to host a: {progress:?}");
+    shell.machine.cancel_migration().await.unwrap();
     shell.machine.resume().await.unwrap();
-    let refused = machine.resume().await.unwrap_err().to_string();
-    assert!(refused.contains("lock"), "{refused}");
+    let error = machine.resume().await.unwrap_err().to_string();
+    assert!(error.contains("lock"), "{error}");
     a.backend.delete(&third.id).await.unwrap();
-    goes_on(&mut shell, before).await;
+    assert_counter_advances(&mut shell, before).await;
 
     // A guest that an older build started has no guest agent channel, and must not get one on the target.
-    let mut older = serde_json::to_value(shell.machine.portrait().await.unwrap()).unwrap();
+    let mut older_spec = serde_json::to_value(shell.machine.migration_spec().await.unwrap()).unwrap();
     assert_eq!(
-        older.as_object_mut().unwrap().remove("guest_agent"),
+        older_spec.as_object_mut().unwrap().remove("guest_agent"),
         Some(true.into())
     );
-    let older = serde_json::from_value(older).unwrap();
-    let (mut machine, _open) = a.backend.receive(&third, &older).await.unwrap();
+    let older_spec = serde_json::from_value(older_spec).unwrap();
+    let (mut machine, _incoming) = a.backend.receive_migration(&third, &older_spec).await.unwrap();
     let channel = machine.probe_guest().await.unwrap().channel;
     assert_eq!(channel, plasmavmc_hypervisor::AgentChannel::Absent);
     drop(machine);
     a.backend.delete(&third.id).await.unwrap();
 
     // The connection to the target breaks during the migration. The guest keeps running on the source.
-    let portrait = shell.machine.portrait().await.unwrap();
-    let (machine, into) = a.backend.receive(&third, &portrait).await.unwrap();
-    let out = shell.machine.send().await.unwrap();
-    drop((into, out, machine));
-    wait::until_async("the migration fails", LIMIT, async || {
-        matches!(shell.machine.passage().await.unwrap(), Passage::Failed(_))
+    let migration_spec = shell.machine.migration_spec().await.unwrap();
+    let (machine, incoming) = a.backend.receive_migration(&third, &migration_spec).await.unwrap();
+    let outgoing = shell.machine.start_migration().await.unwrap();
+    drop((incoming, outgoing, machine));
+    wait::until_async("the migration fails", GUEST_TIMEOUT, async || {
+        matches!(shell.machine.migration_progress().await.unwrap(), MigrationProgress::Failed(_))
     })
     .await;
-    shell.machine.stay().await.unwrap();
-    before = count(&mut shell).await;
-    goes_on(&mut shell, before).await;
+    shell.machine.cancel_migration().await.unwrap();
+    before = read_counter(&mut shell).await;
+    assert_counter_advances(&mut shell, before).await;
     a.backend.delete(&third.id).await.unwrap();
     b.backend.delete(&third.id).await.unwrap();
-    assert_eq!(writers(&first.disk.image), 0);
+    assert_eq!(writer_count(&first.disk.image), 0);
     // A process disappears shortly before its last thread releases the image lock.
-    let checked = wait::until_async("the image is unlocked", LIMIT, async || {
-        let checked = Command::new("qemu-img")
+    let output = wait::until_async("the image is unlocked", GUEST_TIMEOUT, async || {
+        let output = Command::new("qemu-img")
             .arg("check")
             .arg(&first.disk.image)
             .output()
             .unwrap();
-        let is_locked = String::from_utf8_lossy(&checked.stderr).contains("lock");
-        (!is_locked).then_some(checked)
+        let is_locked = String::from_utf8_lossy(&output.stderr).contains("lock");
+        (!is_locked).then_some(output)
     })
     .await;
-    assert!(checked.status.success(), "{checked:?}");
+    assert!(output.status.success(), "{output:?}");
 }

@@ -2,11 +2,11 @@
 //! result from inside a guest.
 
 use plasmavmc_hypervisor::kvm::volume_file;
-use plasmavmc_hypervisor::{Adopted, HotplugLimits, Hypervisor, MachineSize, MachineSpec, Passage};
+use plasmavmc_hypervisor::{AdoptOutcome, HotplugLimits, Hypervisor, MachineSize, MachineSpec, MigrationProgress};
 use test_env::wait;
 
 use crate::qemu_migration::{Host, spec};
-use crate::shell::LIMIT;
+use crate::shell::GUEST_TIMEOUT;
 use crate::{sweep, tiny};
 
 const fn size(vcpus: u32, memory_mib: u64) -> MachineSize {
@@ -18,37 +18,37 @@ const fn size(vcpus: u32, memory_mib: u64) -> MachineSize {
 }
 
 #[tokio::test]
-async fn what_was_hot_plugged_survives_adoption_and_migration() {
+async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
     if let Err(reason) = tiny::image() {
         return println!("SKIPPED: {reason}");
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
     let first = MachineSpec {
         id: format!("qemu-resize-{}", std::process::id()).try_into().unwrap(),
         hotplug: HotplugLimits::new(1, 128, None, Some(1024)),
         ..spec(dir.path(), 1, &[])
     };
-    volume_file::make(&first.disk.image, 1 << 20, None).await.unwrap();
+    volume_file::create(&first.disk.image, 1 << 20, None).await.unwrap();
     let [source, target] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
     let mut machine = source.start(&first).await.unwrap();
     // QEMU lists the disk behind a root port only once the firmware has configured the port.
-    wait::until_async("the machine can be described", LIMIT, async || {
-        machine.portrait().await
+    wait::until_async("the machine can be described", GUEST_TIMEOUT, async || {
+        machine.migration_spec().await
     })
     .await;
     machine.pause().await.unwrap();
-    for (wanted, reached) in [
+    for (requested, expected) in [
         (size(2, 256), size(2, 256)),
         (size(5, 2048), size(2, 256)),
         (size(1, 300), size(2, 256)),
         (size(3, 512), size(3, 512)),
     ] {
-        machine.resize(wanted).await.unwrap();
-        assert_eq!(machine.size().await.unwrap(), Some(reached), "{wanted:?}");
+        machine.resize(requested).await.unwrap();
+        assert_eq!(machine.size().await.unwrap(), Some(expected), "{requested:?}");
     }
     drop(machine);
-    let Adopted::Running(mut machine) = source.adopt(&first.id).await.unwrap() else {
+    let AdoptOutcome::Running(mut machine) = source.adopt(&first.id).await.unwrap() else {
         panic!("the guest is not running");
     };
     assert_eq!(machine.size().await.unwrap(), Some(size(3, 512)));
@@ -61,19 +61,19 @@ async fn what_was_hot_plugged_survives_adoption_and_migration() {
         hotplug: HotplugLimits::default(),
         ..first
     };
-    let portrait = machine.portrait().await.unwrap();
-    let (mut arrived, mut into) = target.receive(&second, &portrait).await.unwrap();
-    tokio::io::copy(&mut machine.send().await.unwrap(), &mut into)
+    let migration_spec = machine.migration_spec().await.unwrap();
+    let (mut migrated, mut incoming) = target.receive_migration(&second, &migration_spec).await.unwrap();
+    tokio::io::copy(&mut machine.start_migration().await.unwrap(), &mut incoming)
         .await
         .unwrap();
-    drop(into);
-    wait::until_async("the migration completes", LIMIT, async || {
-        matches!(arrived.passage().await.unwrap(), Passage::Complete { .. })
+    drop(incoming);
+    wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
+        matches!(migrated.migration_progress().await.unwrap(), MigrationProgress::Complete { .. })
     })
     .await;
     machine.end().await.unwrap();
-    assert_eq!(arrived.size().await.unwrap(), Some(size(3, 512)));
-    arrived.resize(size(4, 640)).await.unwrap();
-    assert_eq!(arrived.size().await.unwrap(), Some(size(4, 640)));
-    arrived.end().await.unwrap();
+    assert_eq!(migrated.size().await.unwrap(), Some(size(3, 512)));
+    migrated.resize(size(4, 640)).await.unwrap();
+    assert_eq!(migrated.size().await.unwrap(), Some(size(4, 640)));
+    migrated.end().await.unwrap();
 }

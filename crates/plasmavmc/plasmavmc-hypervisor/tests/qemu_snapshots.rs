@@ -21,49 +21,49 @@ use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
 /// The offset of the marker byte. It is in the free space of the guest's file system.
-const MARK: u64 = 520;
+const MARKER_OFFSET_MIB: u64 = 520;
 
 fn id(number: usize) -> DiskId {
     DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
 }
 
 /// Reads the marker with `qemu-io`, which follows the backing files named in the headers.
-fn mark(layer: &Path) -> u8 {
-    let read = Command::new("qemu-io")
-        .args(["-r", "-U", "-f", "qcow2", "-c", &format!("read -v {MARK}M 1")])
+fn read_marker(layer: &Path) -> u8 {
+    let output = Command::new("qemu-io")
+        .args(["-r", "-U", "-f", "qcow2", "-c", &format!("read -v {MARKER_OFFSET_MIB}M 1")])
         .arg(layer)
         .output()
         .unwrap();
-    let text = String::from_utf8_lossy(&read.stdout);
+    let text = String::from_utf8_lossy(&output.stdout);
     let byte = text
         .split_whitespace()
         .nth(1)
-        .unwrap_or_else(|| panic!("{read:?}"));
+        .unwrap_or_else(|| panic!("{output:?}"));
     u8::from_str_radix(byte, 16).unwrap()
 }
 
-fn pinned(disk: &LayeredDisk, snapshot: usize) -> LayerName {
-    disk.pinned(&id(snapshot)).unwrap().unwrap().layer
+fn pinned_layer(disk: &LayeredDisk, snapshot: usize) -> LayerName {
+    disk.read_pin(&id(snapshot)).unwrap().unwrap().layer
 }
 
-fn snapshot_mark(disk: &LayeredDisk, snapshot: usize) -> u8 {
-    mark(&disk.dir().join(pinned(disk, snapshot).as_str()))
+fn snapshot_marker(disk: &LayeredDisk, snapshot: usize) -> u8 {
+    read_marker(&disk.dir().join(pinned_layer(disk, snapshot).as_str()))
 }
 
-fn allocated(disk: &LayeredDisk) -> u64 {
+fn allocated_bytes(disk: &LayeredDisk) -> u64 {
     let files = fs::read_dir(disk.dir()).unwrap().map(|entry| entry.unwrap());
-    let layers = files.filter(|entry| entry.path().extension().is_some_and(|end| end == "qcow2"));
+    let layers = files.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "qcow2"));
     layers.map(|entry| entry.metadata().unwrap().blocks() * 512).sum()
 }
 
 impl Shell {
-    async fn write_marks(&mut self, mark: char) {
-        let write = format!("echo {mark} | dd of=/dev/$d bs=1M seek={MARK} conv=fsync 2>/dev/null");
+    async fn write_markers(&mut self, marker: char) {
+        let write = format!("echo {marker} | dd of=/dev/$d bs=1M seek={MARKER_OFFSET_MIB} conv=fsync 2>/dev/null");
         self.run(&format!("for d in vda vdb; do {write}; done")).await;
     }
 
-    async fn read_marks(&mut self) -> String {
-        let read = format!("dd if=/dev/$d bs=1M skip={MARK} count=1 iflag=direct 2>/dev/null | head -c 1");
+    async fn read_markers(&mut self) -> String {
+        let read = format!("dd if=/dev/$d bs=1M skip={MARKER_OFFSET_MIB} count=1 iflag=direct 2>/dev/null | head -c 1");
         self.run(&format!("for d in vda vdb; do {read}; done; echo"))
             .await
     }
@@ -76,7 +76,7 @@ impl Shell {
         }
     }
 
-    async fn delete(&mut self, disks: &[LayeredDisk], snapshot: usize) {
+    async fn delete_snapshot(&mut self, disks: &[LayeredDisk], snapshot: usize) {
         for disk in disks {
             disk.unpin(&id(snapshot)).unwrap();
             merge_all(&mut *self.machine, disk).await;
@@ -86,9 +86,9 @@ impl Shell {
 
 /// Freezes layers and hard-links them, as clones do, until the depth limit is reached. Then checks that the
 /// disk is flattened.
-async fn deepen(guest: &mut Shell, disks: &[LayeredDisk], links: &Path) {
+async fn flatten_at_depth_limit(guest: &mut Shell, disks: &[LayeredDisk], links: &Path) {
     fs::create_dir(links).unwrap();
-    let refusal = loop {
+    let message = loop {
         match guest.machine.layers().unwrap().freeze(disks).await {
             Ok(layers) => fs::hard_link(
                 disks[0].dir().join(layers[0].as_str()),
@@ -98,7 +98,7 @@ async fn deepen(guest: &mut Shell, disks: &[LayeredDisk], links: &Path) {
             Err(error) => break error.to_string(),
         }
     };
-    assert!(refusal.contains("48 layers"), "{refusal}");
+    assert!(message.contains("48 layers"), "{message}");
     assert_eq!(disks[0].tree().unwrap().next_step(), Some(Step::Flatten));
     merge_all(&mut *guest.machine, &disks[0]).await;
     assert_eq!(Chain::read(&disks[0].active).unwrap().frozen, []);
@@ -111,7 +111,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         Err(reason) => return println!("SKIPPED: {reason}"),
     };
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::Sweep(dir.path().join("vms"));
+    let _sweep = sweep::ProcessCleanup(dir.path().join("vms"));
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
@@ -122,7 +122,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         active: dir.path().join("volume/disk.qcow2"),
     };
     volume.create_dir().unwrap();
-    volume_file::make(&volume.active, 576 * MIB, None).await.unwrap();
+    volume_file::create(&volume.active, 576 * MIB, None).await.unwrap();
     let attached: VolumeDisk =
         serde_json::from_value(serde_json::json!({ "id": id(0), "path": volume.active })).unwrap();
     let mut spec = spec("snapshots", &image, vec![attached]);
@@ -132,11 +132,11 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     let mut guest = Shell::open(backend.start(&spec).await.unwrap()).await;
     guest.run("until [ -e /data/boots ]; do sleep 1; done").await;
 
-    for (snapshot, mark) in [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')] {
-        guest.write_marks(mark).await;
+    for (snapshot, marker) in [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')] {
+        guest.write_markers(marker).await;
         guest.snapshot(&disks, snapshot).await;
     }
-    guest.write_marks('e').await;
+    guest.write_markers('e').await;
     assert!(root.freeze().await.is_err(), "the guest has the disk open");
 
     // Make the snapshot fail on the second disk, after the first disk's layer has been renamed. The rename
@@ -151,22 +151,22 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     }
 
     let copy = dir.path().join("volume/copy");
-    guest.machine.copy(&id(0), &copy).await.unwrap();
-    while !guest.machine.copied(&id(0)).await.unwrap() {
+    guest.machine.start_copy(&id(0), &copy).await.unwrap();
+    while !guest.machine.poll_copy(&id(0)).await.unwrap() {
         sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(mark(&copy), b'e');
+    assert_eq!(read_marker(&copy), b'e');
 
     // Delete snapshots from the middle, the bottom and the top of the chain.
     for (deleted, remaining) in [(2, &[1, 3, 4][..]), (1, &[3, 4]), (4, &[3])] {
-        guest.delete(&disks, deleted).await;
+        guest.delete_snapshot(&disks, deleted).await;
         for disk in &disks {
             assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
             for snapshot in remaining {
-                assert_eq!(usize::from(snapshot_mark(disk, *snapshot) - b'a') + 1, *snapshot);
+                assert_eq!(usize::from(snapshot_marker(disk, *snapshot) - b'a') + 1, *snapshot);
             }
         }
-        assert_eq!(guest.read_marks().await, "ee");
+        assert_eq!(guest.read_markers().await, "ee");
     }
 
     // The guest writes numbered blocks throughout commits of its active layer.
@@ -179,47 +179,47 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         .await;
     for _ in 0..test_env::size(4, 10) {
         guest.snapshot(&disks[1..], 9).await;
-        guest.delete(&disks[1..], 9).await;
+        guest.delete_snapshot(&disks[1..], 9).await;
     }
     guest
         .run("touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done")
         .await;
     let numbers = "dd if=/dev/vdb bs=4k count=$(cat /tmp/count) iflag=direct 2>/dev/null";
     // Prints 1 if any block was read, followed by the number of wrong blocks.
-    let wrong = guest
+    let summary = guest
         .run(&format!(
             "{numbers} | awk '$1 != NR - 1 {{ n++ }} END {{ print (NR > 0), n + 0 }}'"
         ))
         .await;
-    assert_eq!(wrong, "1 0");
+    assert_eq!(summary, "1 0");
 
     // TRIM frees the active layer at once, and a frozen one when it is merged.
     let fill = "dd if=/dev/urandom of=/data/bulk bs=1M count=8 conv=fsync 2>/dev/null";
     let trim = "rm /data/bulk; sync; fstrim /data";
-    let empty = allocated(root);
+    let empty = allocated_bytes(root);
     guest.run(fill).await;
-    assert!(allocated(root) >= empty + 6 * MIB);
+    assert!(allocated_bytes(root) >= empty + 6 * MIB);
     assert_eq!(guest.run(trim).await, "");
     guest.snapshot(&disks, 5).await;
-    assert!(allocated(root) < empty + 4 * MIB);
+    assert!(allocated_bytes(root) < empty + 4 * MIB);
     guest.run(fill).await;
     guest.snapshot(&disks, 6).await;
     guest.run(trim).await;
     // The marker was trimmed too, so write it again.
-    guest.write_marks('e').await;
+    guest.write_markers('e').await;
     guest.snapshot(&disks, 7).await;
-    assert!(allocated(root) >= empty + 6 * MIB);
-    guest.delete(&disks, 6).await;
-    assert!(allocated(root) < empty + 4 * MIB);
+    assert!(allocated_bytes(root) >= empty + 6 * MIB);
+    guest.delete_snapshot(&disks, 6).await;
+    assert!(allocated_bytes(root) < empty + 4 * MIB);
 
     if !test_env::requires_full("a chain at its depth limit") {
-        deepen(&mut guest, &disks[..1], &dir.path().join("links")).await;
-        assert_eq!(guest.read_marks().await, "ee");
+        flatten_at_depth_limit(&mut guest, &disks[..1], &dir.path().join("links")).await;
+        assert_eq!(guest.read_markers().await, "ee");
     }
 
-    guest.write_marks('f').await;
+    guest.write_markers('f').await;
     guest.machine.grow(&id(0), 580 * MIB).await.unwrap();
-    guest.unplugged(&id(0)).await;
+    guest.unplug_and_wait(&id(0)).await;
     assert_eq!(
         volume_file::size(&disks[1].active).await.unwrap(),
         Some(580 * MIB)
@@ -227,7 +227,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     // Merge the layer that holds the marker with the active layer, then kill QEMU before it or the guest
     // flushes again.
     guest.snapshot(&disks[..1], 8).await;
-    guest.delete(&disks[..1], 8).await;
+    guest.delete_snapshot(&disks[..1], 8).await;
     let pid = guest.machine.info().pid.to_string();
     assert!(
         Command::new("sh")
@@ -237,14 +237,14 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
             .success()
     );
     guest.machine.end().await.unwrap();
-    assert_eq!((mark(&root.active), mark(&disks[1].active)), (b'f', b'f'));
+    assert_eq!((read_marker(&root.active), read_marker(&disks[1].active)), (b'f', b'f'));
 
     // A rollback keeps later snapshots, and a clone outlives its source.
-    root.roll_back(&pinned(root, 3)).await.unwrap();
-    assert_eq!((mark(&root.active), snapshot_mark(root, 7)), (b'c', b'e'));
+    root.roll_back(&pinned_layer(root, 3)).await.unwrap();
+    assert_eq!((read_marker(&root.active), snapshot_marker(root, 7)), (b'c', b'e'));
     let clone_id = MachineId::try_from(format!("{}-clone", spec.id)).unwrap();
     let clone = backend.root_disk(&clone_id).unwrap();
-    clone.clone_from(root, &pinned(root, 7)).await.unwrap();
+    clone.clone_from(root, &pinned_layer(root, 7)).await.unwrap();
     assert_eq!(
         clone.tree().unwrap().next_step(),
         None,
@@ -255,7 +255,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         clone.apply(&step).await.unwrap();
     }
     assert_eq!(fs::read_dir(clone.dir()).unwrap().count(), 1);
-    assert_eq!(mark(&clone.active), b'e');
+    assert_eq!(read_marker(&clone.active), b'e');
     let check = Command::new("qemu-img")
         .arg("check")
         .arg(&clone.active)

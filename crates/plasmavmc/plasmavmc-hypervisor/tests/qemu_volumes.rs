@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::shell::{LIMIT, Shell};
+use crate::shell::{GUEST_TIMEOUT, Shell};
 use crate::sweep;
 use crate::tiny;
 use plasmavmc_hypervisor::kvm::{Confinement, Settings, volume_file};
@@ -48,40 +48,40 @@ pub(crate) fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> Machin
 
 impl Shell {
     /// Waits until the guest sees the volume, identified by its serial number, and returns its device name.
-    async fn disk(&mut self, id: &DiskId) -> String {
-        let look = format!(
+    async fn wait_for_disk(&mut self, id: &DiskId) -> String {
+        let script = format!(
             "for d in /sys/block/vd*; do [ \"$(cat $d/serial)\" = {} ] && echo ${{d##*/}}; done",
             id.serial()
         );
-        wait::until_async("the guest sees the disk", LIMIT, async || {
-            let found = self.run(&look).await;
-            (!found.is_empty()).then_some(found)
+        wait::until_async("the guest sees the disk", GUEST_TIMEOUT, async || {
+            let name = self.run(&script).await;
+            (!name.is_empty()).then_some(name)
         })
         .await
     }
 
     /// Unplugs the volume, repeating the request until QEMU has closed it.
-    pub(crate) async fn unplugged(&mut self, id: &DiskId) {
-        let begin = Instant::now();
-        let mut asked = Instant::now() - LIMIT;
+    pub(crate) async fn unplug_and_wait(&mut self, id: &DiskId) {
+        let started = Instant::now();
+        let mut last_request = Instant::now() - GUEST_TIMEOUT;
         loop {
             let disks = self.machine.disks().await.unwrap();
             let Some(disk) = disks.iter().find(|disk| disk.id == *id) else {
                 break;
             };
-            if asked.elapsed() > Duration::from_secs(3) || !disk.in_guest {
+            if last_request.elapsed() > Duration::from_secs(3) || !disk.in_guest {
                 self.machine.unplug(id).await.unwrap();
-                asked = Instant::now();
+                last_request = Instant::now();
             }
-            assert!(begin.elapsed() < LIMIT, "the guest does not release the disk");
+            assert!(started.elapsed() < GUEST_TIMEOUT, "the guest does not release the disk");
             sleep(Duration::from_millis(100)).await;
         }
-        println!("released after {:.2} s", begin.elapsed().as_secs_f64());
+        println!("released after {:.2} s", started.elapsed().as_secs_f64());
     }
 }
 
 #[tokio::test]
-async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
+async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
     if test_env::requires_full("volumes without an agent") {
         return;
     }
@@ -91,7 +91,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     };
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("vms");
-    let _sweep = sweep::Sweep(root.clone());
+    let _sweep = sweep::ProcessCleanup(root.clone());
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
@@ -104,14 +104,14 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
         rbd: None,
         serial: None,
     };
-    volume_file::make(&disk.path, 16 * MIB, None).await.unwrap();
+    volume_file::create(&disk.path, 16 * MIB, None).await.unwrap();
 
     let first = spec("a", &image, Vec::new());
     let mut a = Shell::open(backend.start(&first).await.unwrap()).await;
     assert_eq!(a.machine.disks().await.unwrap(), []);
     a.machine.plug(&disk).await.unwrap();
     a.machine.plug(&disk).await.unwrap();
-    let name = a.disk(&id).await;
+    let name = a.wait_for_disk(&id).await;
     assert_eq!(
         a.run(&format!("cat /sys/block/{name}/size")).await,
         (16 * MIB / 512).to_string()
@@ -121,7 +121,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     ))
     .await;
     a.machine.grow(&id, 24 * MIB).await.unwrap();
-    wait::until_async("the guest sees the new size", LIMIT, async || {
+    wait::until_async("the guest sees the new size", GUEST_TIMEOUT, async || {
         a.run(&format!("cat /sys/block/{name}/size")).await == (24 * MIB / 512).to_string()
     })
     .await;
@@ -142,61 +142,61 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
         rbd: None,
         serial: None,
     };
-    a.machine.copy(&id, &copy.path).await.unwrap();
+    a.machine.start_copy(&id, &copy.path).await.unwrap();
     a.run(&format!(
         "echo written after | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
     ))
     .await;
-    let begin = Instant::now();
-    wait::until_async("the copy completes", LIMIT, async || {
-        a.machine.copied(&id).await.unwrap()
+    let started = Instant::now();
+    wait::until_async("the copy completes", GUEST_TIMEOUT, async || {
+        a.machine.poll_copy(&id).await.unwrap()
     })
     .await;
-    println!("copied after {:.2} s", begin.elapsed().as_secs_f64());
+    println!("copied after {:.2} s", started.elapsed().as_secs_f64());
     a.machine.plug(&copy).await.unwrap();
-    let copied = a.disk(&copy.id).await;
-    let line = format!("dd if=/dev/{copied} bs=512 skip=7 count=1 2>/dev/null | head -n 1");
-    assert_eq!(a.run(&line).await, "written by a");
+    let copy_device = a.wait_for_disk(&copy.id).await;
+    let command = format!("dd if=/dev/{copy_device} bs=512 skip=7 count=1 2>/dev/null | head -n 1");
+    assert_eq!(a.run(&command).await, "written by a");
     a.run(&format!(
         "echo written by a | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
     ))
     .await;
-    a.unplugged(&copy.id).await;
+    a.unplug_and_wait(&copy.id).await;
 
     // Simulate an agent restart: the adopted machine still reports the attached volume.
     let Shell { machine, console, .. } = a;
     drop((machine, console));
-    let plasmavmc_hypervisor::Adopted::Running(machine) = backend.adopt(&first.id).await.unwrap() else {
+    let plasmavmc_hypervisor::AdoptOutcome::Running(machine) = backend.adopt(&first.id).await.unwrap() else {
         panic!("not adopted")
     };
     let console = machine.console().await.unwrap();
-    let mut a = Shell::of(machine, console, 100);
+    let mut a = Shell::attach(machine, console, 100);
     let plugged = a.machine.disks().await.unwrap();
     assert_eq!(
         (plugged.len(), plugged[0].in_guest, plugged[0].size_bytes),
         (1, true, 24 * MIB)
     );
-    a.unplugged(&id).await;
+    a.unplug_and_wait(&id).await;
     assert_eq!(a.run("ls /sys/block | grep -c vd").await, "1");
 
     let mut b = Shell::open(backend.start(&second).await.unwrap()).await;
-    let name = b.disk(&id).await;
+    let name = b.wait_for_disk(&id).await;
     let read = b
         .run(&format!(
             "dd if=/dev/{name} bs=512 skip=7 count=1 2>/dev/null | head -n 1"
         ))
         .await;
     assert_eq!(read, "written by a");
-    let refused = a.machine.plug(&disk).await.unwrap_err().to_string();
-    assert!(refused.contains("lock"), "{refused}");
+    let plug_error = a.machine.plug(&disk).await.unwrap_err().to_string();
+    assert!(plug_error.contains("lock"), "{plug_error}");
     assert_eq!(
         a.machine.disks().await.unwrap(),
         [],
         "a failed plug must not leave a block node open"
     );
-    b.unplugged(&id).await;
+    b.unplug_and_wait(&id).await;
     a.machine.plug(&disk).await.unwrap();
-    a.disk(&id).await;
+    a.wait_for_disk(&id).await;
     for machine in [&first, &second] {
         backend.delete(&machine.id).await.unwrap();
     }
@@ -209,7 +209,7 @@ async fn volumes_get_free_ports_before_the_firmware_has_run() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
     let program = dir.path().join("paused-qemu");
     std::fs::write(&program, "#!/bin/sh\nexec qemu-system-x86_64 -S \"$@\"\n").unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -230,7 +230,7 @@ async fn volumes_get_free_ports_before_the_firmware_has_run() {
         serial: None,
     });
     for disk in &disks {
-        volume_file::make(&disk.path, MIB, None).await.unwrap();
+        volume_file::create(&disk.path, MIB, None).await.unwrap();
     }
     let mut machine = backend
         .start(&spec("early", &image, disks[..1].to_vec()))
@@ -240,8 +240,8 @@ async fn volumes_get_free_ports_before_the_firmware_has_run() {
         machine.plug(disk).await.unwrap();
     }
     // The target of a migration learns the ports from this. `rp0` has the root disk, and `rp3` the random number generator.
-    let described = serde_json::to_value(machine.portrait().await.unwrap()).unwrap();
-    let mut ports: Vec<(DiskId, String)> = serde_json::from_value(described["disks"].clone()).unwrap();
+    let migration_spec = serde_json::to_value(machine.migration_spec().await.unwrap()).unwrap();
+    let mut ports: Vec<(DiskId, String)> = serde_json::from_value(migration_spec["disks"].clone()).unwrap();
     ports.sort();
     let ports: Vec<&str> = ports.iter().map(|(_, port)| port.as_str()).collect();
     assert_eq!(ports, ["rp4", "rp1", "rp2", "rp5"]);

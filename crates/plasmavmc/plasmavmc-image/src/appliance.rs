@@ -2,7 +2,7 @@
 
 use crate::bytes::printable;
 use crate::detect::{Content, DiskFormat};
-use crate::unpack::Unpacked;
+use crate::unpack::UnpackedFile;
 use crate::vm::{Definition, ovf, text};
 use crate::{ImportError, Requirements};
 
@@ -13,25 +13,25 @@ const MAX_DISKS: usize = 9;
 #[derive(Default)]
 pub(crate) struct Appliance {
     pub(crate) requirements: Requirements,
-    pub(crate) data_disks: Vec<Member>,
+    pub(crate) data_disks: Vec<ApplianceDisk>,
 }
 
-pub(crate) enum Member {
-    File(Unpacked),
+pub(crate) enum ApplianceDisk {
+    File(UnpackedFile),
     /// An empty disk with this size in bytes.
     Empty(u64),
 }
 
 /// Finds and parses the first OVF descriptor among `files`. The inner error is the reason that it could not
 /// be parsed.
-pub(crate) fn descriptor(
-    files: &[(String, Unpacked)],
+pub(crate) fn find_descriptor(
+    files: &[(String, UnpackedFile)],
 ) -> Result<Option<Result<Definition, String>>, ImportError> {
     for (_, file) in files {
         if matches!(file.content, Content::Data(_) | Content::Other(_))
             && let Some(text) = text::read(&file.path)?.filter(|text| ovf::is_descriptor(text))
         {
-            return Ok(Some(ovf::parse(&text).map_err(|why| printable(&why))));
+            return Ok(Some(ovf::parse(&text).map_err(|reason| printable(&reason))));
         }
     }
     Ok(None)
@@ -43,7 +43,7 @@ pub(crate) fn base_name(name: &str) -> &str {
 
 /// Returns whether the archive member is the file that `reference` names. A reference is a URL, but most
 /// exporters write the name without percent-encoding, so both forms are tried.
-pub(crate) fn is_named(member: &str, reference: &str) -> bool {
+pub(crate) fn matches_reference(member: &str, reference: &str) -> bool {
     let decoded = percent_encoding::percent_decode_str(reference).decode_utf8_lossy();
     [reference, &decoded]
         .iter()
@@ -57,15 +57,15 @@ pub(crate) fn is_named(member: &str, reference: &str) -> bool {
 /// used, because ...".
 pub(crate) fn assemble(
     definition: Definition,
-    files: &mut Vec<(String, Unpacked)>,
-) -> Result<Unpacked, String> {
-    let position = |files: &[(String, Unpacked)], reference: &str| {
+    files: &mut Vec<(String, UnpackedFile)>,
+) -> Result<UnpackedFile, String> {
+    let position = |files: &[(String, UnpackedFile)], reference: &str| {
         files
             .iter()
-            .position(|(name, file)| is_named(name, reference) && !matches!(file.content, Content::Other(_)))
+            .position(|(name, file)| matches_reference(name, reference) && !matches!(file.content, Content::Other(_)))
     };
     let vm = &definition.vm;
-    let mut used = Vec::new();
+    let mut used_indices = Vec::new();
     if vm.disks.len() > MAX_DISKS {
         return Err(format!("it has more than {MAX_DISKS} disks"));
     }
@@ -74,9 +74,9 @@ pub(crate) fn assemble(
         .iter()
         .filter_map(|disk| definition.files.get(&disk.name))
     {
-        let found = position(files, &file.location).filter(|found| !used.contains(found));
-        used.push(
-            found.ok_or_else(|| format!("its disk `{}` is not in the archive", printable(&file.location)))?,
+        let member_index = position(files, &file.location).filter(|member_index| !used_indices.contains(member_index));
+        used_indices.push(
+            member_index.ok_or_else(|| format!("its disk `{}` is not in the archive", printable(&file.location)))?,
         );
     }
     let mut root = None;
@@ -87,7 +87,7 @@ pub(crate) fn assemble(
             .get(&disk.name)
             .and_then(|file| position(files, &file.location))
         else {
-            data_disks.push(Member::Empty(disk.size_bytes));
+            data_disks.push(ApplianceDisk::Empty(disk.size_bytes));
             continue;
         };
         let (_, mut file) = files.remove(index);
@@ -97,7 +97,7 @@ pub(crate) fn assemble(
         }
         match root {
             None => root = Some(file),
-            Some(_) => data_disks.push(Member::File(file)),
+            Some(_) => data_disks.push(ApplianceDisk::File(file)),
         }
     }
     let requirements = Requirements {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use crate::ImportError;
 use crate::bytes::{SECTOR, printable};
-use crate::job::{Job, Output};
+use crate::job::{Job, SparseOutput};
 
 /// Maximum amount of metadata that the archive libraries may read. They keep the directory, long names and
 /// sparse maps in memory.
@@ -21,22 +21,22 @@ pub(crate) struct Member {
 }
 
 /// A reader that fails once it has read more than `allowance` bytes.
-struct Metered<'a> {
+struct LimitedReader<'a> {
     source: BufReader<File>,
     allowance: &'a Cell<u64>,
 }
 
-impl Read for Metered<'_> {
+impl Read for LimitedReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buffer)?;
-        let left = self.allowance.get().checked_sub(count as u64);
-        let left = left.ok_or_else(|| io::Error::other("its index is missing or larger than 16 MiB"))?;
-        self.allowance.set(left);
+        let remaining = self.allowance.get().checked_sub(count as u64);
+        let remaining = remaining.ok_or_else(|| io::Error::other("its index is missing or larger than 16 MiB"))?;
+        self.allowance.set(remaining);
         Ok(count)
     }
 }
 
-impl Seek for Metered<'_> {
+impl Seek for LimitedReader<'_> {
     fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
         self.source.seek(position)
     }
@@ -45,7 +45,7 @@ impl Seek for Metered<'_> {
 pub(crate) fn zip(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Result<Vec<Member>, ImportError> {
     let damaged = |error| ImportError::damaged("zip", error);
     let allowance = &Cell::new(MAX_METADATA_BYTES);
-    let mut archive = zip::ZipArchive::new(Metered { source, allowance }).map_err(damaged)?;
+    let mut archive = zip::ZipArchive::new(LimitedReader { source, allowance }).map_err(damaged)?;
     allowance.set(u64::MAX);
     let mut members = Vec::new();
     for index in 0..archive.len() {
@@ -83,7 +83,7 @@ fn bad_tar(detail: impl ToString) -> ImportError {
 
 pub(crate) fn tar(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Result<Vec<Member>, ImportError> {
     let allowance = &Cell::new(MAX_METADATA_BYTES);
-    let mut archive = tar::Archive::new(Metered { source, allowance });
+    let mut archive = tar::Archive::new(LimitedReader { source, allowance });
     let mut members = Vec::new();
     for entry in archive.entries().map_err(bad_tar)? {
         let mut entry = entry.map_err(bad_tar)?;
@@ -92,7 +92,7 @@ pub(crate) fn tar(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
         if !(kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse()) {
             continue;
         }
-        let sparse = PaxSparse::of(&mut entry)?;
+        let sparse = PaxSparse::from_entry(&mut entry)?;
         let name = printable(&String::from_utf8_lossy(&entry.path_bytes()));
         let size = entry.size();
         let mut output = job.output("tar", depth)?;
@@ -119,7 +119,7 @@ struct PaxSparse {
 }
 
 impl PaxSparse {
-    fn of(entry: &mut tar::Entry<'_, Metered<'_>>) -> Result<Option<Self>, ImportError> {
+    fn from_entry(entry: &mut tar::Entry<'_, LimitedReader<'_>>) -> Result<Option<Self>, ImportError> {
         let Some(extensions) = entry.pax_extensions().map_err(bad_tar)? else {
             return Ok(None);
         };
@@ -131,11 +131,11 @@ impl PaxSparse {
         for extension in extensions.flatten() {
             let value = extension.value_bytes();
             match extension.key_bytes() {
-                b"GNU.sparse.size" | b"GNU.sparse.realsize" => size = Some(decimal(value)?),
-                b"GNU.sparse.major" => map_in_data = decimal(value)? >= 1,
+                b"GNU.sparse.size" | b"GNU.sparse.realsize" => size = Some(parse_decimal(value)?),
+                b"GNU.sparse.major" => map_in_data = parse_decimal(value)? >= 1,
                 b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
                     for number in value.split(|byte| *byte == b',') {
-                        map.push(decimal(number)?);
+                        map.push(parse_decimal(number)?);
                     }
                 }
                 _ => {}
@@ -145,7 +145,7 @@ impl PaxSparse {
         Ok(size.map(|size| Self { size, map }))
     }
 
-    fn extract(self, data: &mut dyn Read, output: &mut Output<'_>) -> Result<(), ImportError> {
+    fn extract(self, data: &mut dyn Read, output: &mut SparseOutput<'_>) -> Result<(), ImportError> {
         let map = self.map.map_or_else(|| read_sparse_map(data), Ok)?;
         for [offset, length] in map.as_chunks().0 {
             output.skip_to(*offset)?;
@@ -171,7 +171,7 @@ fn read_sparse_map(data: &mut dyn Read) -> Result<Vec<u64>, ImportError> {
                 digits.push(byte);
                 continue;
             }
-            numbers.push(decimal(&std::mem::take(&mut digits))?);
+            numbers.push(parse_decimal(&std::mem::take(&mut digits))?);
             if let Some((count, map)) = numbers.split_first()
                 && count.checked_mul(2) == Some(map.len() as u64)
             {
@@ -182,7 +182,7 @@ fn read_sparse_map(data: &mut dyn Read) -> Result<Vec<u64>, ImportError> {
     Err(bad_tar("the map of a sparse member is larger than 16 MiB"))
 }
 
-fn decimal(digits: &[u8]) -> Result<u64, ImportError> {
+fn parse_decimal(digits: &[u8]) -> Result<u64, ImportError> {
     let number = str::from_utf8(digits).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| bad_tar("the map of a sparse member is not readable"))
 }

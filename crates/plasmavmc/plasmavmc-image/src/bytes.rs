@@ -15,28 +15,28 @@ pub(crate) fn read_at(mut file: &File, offset: u64, length: u64) -> io::Result<V
     Ok(bytes)
 }
 
-pub(crate) fn has(bytes: &[u8], at: usize, magic: &[u8]) -> bool {
-    bytes.get(at..).is_some_and(|rest| rest.starts_with(magic))
+pub(crate) fn has_magic(bytes: &[u8], offset: usize, magic: &[u8]) -> bool {
+    bytes.get(offset..).is_some_and(|rest| rest.starts_with(magic))
 }
 
-pub(crate) fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..)?.first_chunk().copied()
+pub(crate) fn array<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
 }
 
-pub(crate) fn le32(bytes: &[u8], at: usize) -> Option<u64> {
-    array(bytes, at).map(u32::from_le_bytes).map(u64::from)
+pub(crate) fn le32(bytes: &[u8], offset: usize) -> Option<u64> {
+    array(bytes, offset).map(u32::from_le_bytes).map(u64::from)
 }
 
-pub(crate) fn le64(bytes: &[u8], at: usize) -> Option<u64> {
-    array(bytes, at).map(u64::from_le_bytes)
+pub(crate) fn le64(bytes: &[u8], offset: usize) -> Option<u64> {
+    array(bytes, offset).map(u64::from_le_bytes)
 }
 
-pub(crate) fn be32(bytes: &[u8], at: usize) -> Option<u64> {
-    array(bytes, at).map(u32::from_be_bytes).map(u64::from)
+pub(crate) fn be32(bytes: &[u8], offset: usize) -> Option<u64> {
+    array(bytes, offset).map(u32::from_be_bytes).map(u64::from)
 }
 
-pub(crate) fn be64(bytes: &[u8], at: usize) -> Option<u64> {
-    array(bytes, at).map(u64::from_be_bytes)
+pub(crate) fn be64(bytes: &[u8], offset: usize) -> Option<u64> {
+    array(bytes, offset).map(u64::from_be_bytes)
 }
 
 /// Returns whether all bytes are zero. Compares whole blocks, which is fast even in unoptimised builds.
@@ -48,6 +48,6 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 /// Sanitizes text from an upload for use in a message: replaces control characters and truncates it.
 pub(crate) fn printable(text: &str) -> String {
     const MAX_CHARS: usize = 200;
-    let visible = |c: char| if c.is_control() { ' ' } else { c };
-    text.trim().chars().take(MAX_CHARS).map(visible).collect()
+    let replace_control = |c: char| if c.is_control() { ' ' } else { c };
+    text.trim().chars().take(MAX_CHARS).map(replace_control).collect()
 }

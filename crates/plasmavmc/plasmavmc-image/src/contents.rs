@@ -1,7 +1,7 @@
 //! Inspects the first sectors of a disk to find its partitions, its file system and the firmware that can
 //! boot it.
 
-use crate::bytes::{SECTOR, array, be32, be64, has, is_zero, le32, le64};
+use crate::bytes::{SECTOR, array, be32, be64, has_magic, is_zero, le32, le64};
 use crate::{ImportError, Kind};
 
 /// Enough for a GPT with 128 entries and for the superblock of Btrfs.
@@ -9,13 +9,13 @@ pub(crate) const HEAD_BYTES: u64 = 128 << 10;
 
 /// The part of the MBR that holds boot code (UEFI specification, section 5.2.1).
 const BOOT_CODE_BYTES: usize = 440;
-const MBR_ENTRIES_AT: usize = 446;
+const MBR_ENTRIES_OFFSET: usize = 446;
 const MBR_PROTECTIVE: u8 = 0xee;
 const MBR_EFI_SYSTEM: u8 = 0xef;
 /// The GUID C12A7328-F81F-11D2-BA4B-00A0C93EC93B in on-disk byte order.
 const GPT_EFI_SYSTEM: &[u8] = b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b";
-const ISO_DESCRIPTOR_AT: usize = 0x8000;
-const EXT_SUPERBLOCK_AT: usize = 1024;
+const ISO_DESCRIPTOR_OFFSET: usize = 0x8000;
+const EXT_SUPERBLOCK_OFFSET: usize = 1024;
 
 struct Partition {
     end_bytes: u64,
@@ -23,12 +23,12 @@ struct Partition {
 }
 
 pub(crate) fn has_boot_signature(head: &[u8]) -> bool {
-    has(head, 510, b"\x55\xaa")
+    has_magic(head, 510, b"\x55\xaa")
 }
 
 /// Returns whether the image has an ISO 9660 or a pure UDF file system (ECMA-167, part 2).
 pub(crate) fn is_optical(head: &[u8]) -> bool {
-    is_iso(head) || has(head, ISO_DESCRIPTOR_AT + 1, b"BEA01")
+    is_iso(head) || has_magic(head, ISO_DESCRIPTOR_OFFSET + 1, b"BEA01")
 }
 
 pub(crate) fn kind(head: &[u8]) -> Kind {
@@ -40,19 +40,19 @@ pub(crate) fn kind(head: &[u8]) -> Kind {
 }
 
 fn is_iso(head: &[u8]) -> bool {
-    has(head, ISO_DESCRIPTOR_AT + 1, b"CD001")
+    has_magic(head, ISO_DESCRIPTOR_OFFSET + 1, b"CD001")
 }
 
 /// Detects a file system or volume that occupies the whole disk. Returns its description, and its size if
 /// that is easy to read.
 pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
-    if has(head, EXT_SUPERBLOCK_AT + 0x38, b"\x53\xef") {
+    if has_magic(head, EXT_SUPERBLOCK_OFFSET + 0x38, b"\x53\xef") {
         return Some(("ext2/3/4 file system", ext_size(head)));
     }
-    if has(head, 0, b"XFSB") {
+    if has_magic(head, 0, b"XFSB") {
         return Some(("XFS file system", be32(head, 4)?.checked_mul(be64(head, 8)?)));
     }
-    if has(head, 0, b"hsqs") {
+    if has_magic(head, 0, b"hsqs") {
         return Some(("SquashFS file system", le64(head, 40)));
     }
     let others: [(usize, &[u8], &str); 5] = [
@@ -62,25 +62,25 @@ pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
         (0, b"LUKS\xba\xbe", "LUKS volume"),
         (512, b"LABELONE", "LVM physical volume"),
     ];
-    let found = others.into_iter().find(|(at, magic, _)| has(head, *at, magic));
-    found.map(|(.., name)| (name, None))
+    let matched = others.into_iter().find(|(offset, magic, _)| has_magic(head, *offset, magic));
+    matched.map(|(.., name)| (name, None))
 }
 
 fn ext_size(head: &[u8]) -> Option<u64> {
-    let blocks = le32(head, EXT_SUPERBLOCK_AT + 4)?;
-    let shift = le32(head, EXT_SUPERBLOCK_AT + 0x18).filter(|shift| *shift <= 6)?;
+    let blocks = le32(head, EXT_SUPERBLOCK_OFFSET + 4)?;
+    let shift = le32(head, EXT_SUPERBLOCK_OFFSET + 0x18).filter(|shift| *shift <= 6)?;
     Some(blocks * (1024 << shift))
 }
 
 fn iso_size(head: &[u8]) -> Option<u64> {
-    let block_bytes = array(head, ISO_DESCRIPTOR_AT + 128).map(u16::from_le_bytes)?;
-    Some(le32(head, ISO_DESCRIPTOR_AT + 80)? * u64::from(block_bytes))
+    let block_bytes = array(head, ISO_DESCRIPTOR_OFFSET + 128).map(u16::from_le_bytes)?;
+    Some(le32(head, ISO_DESCRIPTOR_OFFSET + 80)? * u64::from(block_bytes))
 }
 
 fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     let mut partitions = Vec::new();
     for index in 0..4 {
-        let entry: [u8; 16] = array(head, MBR_ENTRIES_AT + 16 * index)?;
+        let entry: [u8; 16] = array(head, MBR_ENTRIES_OFFSET + 16 * index)?;
         let [status, _, _, _, kind, ..] = entry;
         // This is not a partition table. The boot sector of a file system has code or text at this offset.
         if !matches!(status, 0 | 0x80) {
@@ -99,14 +99,14 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
 /// Parses a GPT (UEFI specification, section 5.3).
 fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     let header = head.get(512..).filter(|header| header.starts_with(b"EFI PART"))?;
-    let table_at = le64(header, 72)?.checked_mul(SECTOR)?;
+    let table_offset = le64(header, 72)?.checked_mul(SECTOR)?;
     let count = le32(header, 80)?;
     let entry_bytes = le32(header, 84).filter(|size| *size >= 128)?;
-    let table = head.get(usize::try_from(table_at).ok()?..).unwrap_or_default();
+    let table = head.get(usize::try_from(table_offset).ok()?..).unwrap_or_default();
     let entries = table.chunks_exact(usize::try_from(entry_bytes).ok()?);
     let used = entries
         .take(usize::try_from(count).ok()?)
-        .filter(|entry| !has(entry, 0, &[0; 16]));
+        .filter(|entry| !has_magic(entry, 0, &[0; 16]));
     let mut partitions: Vec<_> = used
         .filter_map(|entry| {
             Some(Partition {
@@ -117,7 +117,7 @@ fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
         .collect();
     // Count the table itself as a partition, to detect a file that is truncated inside it.
     partitions.push(Partition {
-        end_bytes: table_at.saturating_add(count * entry_bytes),
+        end_bytes: table_offset.saturating_add(count * entry_bytes),
         is_efi_system: false,
     });
     Some(partitions)
@@ -133,8 +133,8 @@ fn partitions(head: &[u8]) -> Vec<Partition> {
 }
 
 fn check_length(head: &[u8], size: u64) -> Result<(), ImportError> {
-    let table = partitions(head).iter().map(|partition| partition.end_bytes).max();
-    let (structure, needed) = match (table, file_system(head)) {
+    let partitions_end = partitions(head).iter().map(|partition| partition.end_bytes).max();
+    let (structure, needed) = match (partitions_end, file_system(head)) {
         // Hybrid images round their partitions up past the end of the file.
         _ if is_iso(head) => ("ISO 9660 file system", iso_size(head)),
         (Some(end), _) => ("partition table", Some(end)),
@@ -152,15 +152,15 @@ fn check_length(head: &[u8], size: u64) -> Result<(), ImportError> {
 }
 
 /// Rejects a raw disk that is shorter than its partition table or file system requires, which is the only
-/// sign of truncation in a raw file. Otherwise returns the result of [`warning`].
+/// sign of truncation in a raw file. Otherwise returns the result of [`boot_warning`].
 pub(crate) fn check_raw(head: &[u8], size: u64) -> Result<Option<String>, ImportError> {
     check_length(head, size)?;
-    Ok(warning(head, size))
+    Ok(boot_warning(head, size))
 }
 
 /// Returns a warning if a VM may not boot from this disk. This is not an error, because the disk is still
 /// usable as a volume.
-pub(crate) fn warning(head: &[u8], size: u64) -> Option<String> {
+pub(crate) fn boot_warning(head: &[u8], size: u64) -> Option<String> {
     if let Err(ImportError::ShortDisk {
         structure, needed, ..
     }) = check_length(head, size)

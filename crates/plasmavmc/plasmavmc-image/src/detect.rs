@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 
-use crate::bytes::{SECTOR, has, is_zero, read_at};
+use crate::bytes::{SECTOR, has_magic, is_zero, read_at};
 use crate::contents;
 
 /// A format of disk images that can be imported.
@@ -32,7 +32,7 @@ impl DiskFormat {
     }
 
     /// Looks up a format by its name or by the name of its QEMU driver.
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         let all = [
             Self::Qcow2,
             Self::Raw,
@@ -97,7 +97,7 @@ pub(crate) enum Content {
 /// The description of a file type and the advice that go into an error message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Description {
-    what: &'static str,
+    text: &'static str,
     hint: &'static str,
 }
 
@@ -107,34 +107,34 @@ impl Content {
             Self::Disk(format) => format.name(),
             Self::Iso => "an ISO 9660 CD image",
             Self::Packed(packing) => packing.name(),
-            Self::Data(description) | Self::Other(description) => description.what,
+            Self::Data(description) | Self::Other(description) => description.text,
         }
     }
 
     pub(crate) const fn hint(self) -> &'static str {
         match self {
             Self::Data(description) | Self::Other(description) => description.hint,
-            _ => WRONG_FILE,
+            _ => WRONG_FILE_HINT,
         }
     }
 }
 
-const WRONG_FILE: &str = "import a qcow2, raw, vmdk, vhd, vhdx, vdi, qed, ova or iso file, packed or not";
-const DOWNLOAD: &str =
+const WRONG_FILE_HINT: &str = "import a qcow2, raw, vmdk, vhd, vhdx, vdi, qed, ova or iso file, packed or not";
+const DOWNLOAD_HINT: &str =
     "a download probably failed, or saved a web page in place of the image; check the address";
-const UNPACK: &str = "unpack it yourself and import the disk in it";
-const CONVERT: &str = "convert it with `qemu-img convert -O qcow2 OLD NEW` and import the result";
-const DECLARE_RAW: &str = "if it really is the content of a disk, import it with `--format raw`";
+const UNPACK_HINT: &str = "unpack it yourself and import the disk in it";
+const CONVERT_HINT: &str = "convert it with `qemu-img convert -O qcow2 OLD NEW` and import the result";
+const DECLARE_RAW_HINT: &str = "if it really is the content of a disk, import it with `--format raw`";
 
-const fn other(what: &'static str, hint: &'static str) -> Content {
-    Content::Other(Description { what, hint })
+const fn other(text: &'static str, hint: &'static str) -> Content {
+    Content::Other(Description { text, hint })
 }
 
-const fn data(what: &'static str, hint: &'static str) -> Content {
-    Content::Data(Description { what, hint })
+const fn data(text: &'static str, hint: &'static str) -> Content {
+    Content::Data(Description { text, hint })
 }
 
-pub(crate) const VMDK_DESCRIPTOR: Content = other("a vmdk descriptor, whose data is in other files", CONVERT);
+pub(crate) const VMDK_DESCRIPTOR: Content = other("a vmdk descriptor, whose data is in other files", CONVERT_HINT);
 pub(crate) const VHD_COOKIE: &[u8] = b"conectix";
 
 /// Known signatures as (offset, magic number, file type). The first match wins.
@@ -160,41 +160,41 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
     (0, b"BZh", Content::Packed(Packing::Bzip2)),
     (0, b"PK\x03\x04", Content::Packed(Packing::Zip)),
     (0, b"PK\x05\x06", Content::Packed(Packing::Zip)),
-    (0, b"PK\x07\x08", other("a part of a split zip archive", UNPACK)),
-    (0, b"7z\xbc\xaf\x27\x1c", other("a 7z archive", UNPACK)),
-    (0, b"Rar!\x1a\x07", other("a RAR archive", UNPACK)),
-    (0, b"\x04\x22\x4d\x18", other("LZ4-compressed data", UNPACK)),
-    (0, b"LZIP", other("lzip-compressed data", UNPACK)),
+    (0, b"PK\x07\x08", other("a part of a split zip archive", UNPACK_HINT)),
+    (0, b"7z\xbc\xaf\x27\x1c", other("a 7z archive", UNPACK_HINT)),
+    (0, b"Rar!\x1a\x07", other("a RAR archive", UNPACK_HINT)),
+    (0, b"\x04\x22\x4d\x18", other("LZ4-compressed data", UNPACK_HINT)),
+    (0, b"LZIP", other("lzip-compressed data", UNPACK_HINT)),
     (0, b"\x89LZO\0", Content::Packed(Packing::Lzop)),
-    (0, b"\x5d\0\0", data("LZMA-compressed data", UNPACK)),
+    (0, b"\x5d\0\0", data("LZMA-compressed data", UNPACK_HINT)),
     (
         0,
         b"VMA\0",
         other("a Proxmox backup (VMA)", "import the VM with `hearth vm import`"),
     ),
-    (0, b"WithoutFreeSpace", other("a Parallels image", CONVERT)),
-    (0, b"WithouFreSpacExt", other("a Parallels image", CONVERT)),
+    (0, b"WithoutFreeSpace", other("a Parallels image", CONVERT_HINT)),
+    (0, b"WithouFreSpacExt", other("a Parallels image", CONVERT_HINT)),
     (
         0,
         b"MSWIM\0",
-        other("a Windows installation archive (WIM)", WRONG_FILE),
+        other("a Windows installation archive (WIM)", WRONG_FILE_HINT),
     ),
     (
         0,
         b"!<arch>\n",
-        other("a Debian package or ar archive", WRONG_FILE),
+        other("a Debian package or ar archive", WRONG_FILE_HINT),
     ),
-    (0, b"\xed\xab\xee\xdb", other("an RPM package", WRONG_FILE)),
+    (0, b"\xed\xab\xee\xdb", other("an RPM package", WRONG_FILE_HINT)),
     (
         0,
         b"07070",
-        other("a cpio archive, such as an initramfs", WRONG_FILE),
+        other("a cpio archive, such as an initramfs", WRONG_FILE_HINT),
     ),
-    (0x202, b"HdrS", other("a Linux kernel", WRONG_FILE)),
-    (0, b"\x7fELF", other("an ELF program", WRONG_FILE)),
-    (0, b"%PDF-", other("a PDF document", WRONG_FILE)),
-    (0, b"\x89PNG", other("a PNG picture", WRONG_FILE)),
-    (0, b"\xff\xd8\xff", other("a JPEG picture", WRONG_FILE)),
+    (0x202, b"HdrS", other("a Linux kernel", WRONG_FILE_HINT)),
+    (0, b"\x7fELF", other("an ELF program", WRONG_FILE_HINT)),
+    (0, b"%PDF-", other("a PDF document", WRONG_FILE_HINT)),
+    (0, b"\x89PNG", other("a PNG picture", WRONG_FILE_HINT)),
+    (0, b"\xff\xd8\xff", other("a JPEG picture", WRONG_FILE_HINT)),
     (
         0,
         b"d8:announce",
@@ -206,8 +206,8 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
 /// instead of 512.
 pub(crate) fn vhd_footer(file: &File) -> io::Result<Option<Vec<u8>>> {
     let tail = read_at(file, file.metadata()?.len().saturating_sub(SECTOR), SECTOR)?;
-    let start = [0, 1].into_iter().find(|at| has(&tail, *at, VHD_COOKIE));
-    Ok(start.and_then(|at| tail.get(at..)).map(<[u8]>::to_vec))
+    let start = [0, 1].into_iter().find(|offset| has_magic(&tail, *offset, VHD_COOKIE));
+    Ok(start.and_then(|offset| tail.get(offset..)).map(<[u8]>::to_vec))
 }
 
 pub(crate) fn detect(file: &File) -> io::Result<Content> {
@@ -218,7 +218,7 @@ pub(crate) fn detect(file: &File) -> io::Result<Content> {
             "a download or copy probably failed; fetch the file again",
         ));
     }
-    if let Some((.., content)) = MAGICS.iter().find(|(at, magic, _)| has(&head, *at, magic)) {
+    if let Some((.., content)) = MAGICS.iter().find(|(offset, magic, _)| has_magic(&head, *offset, magic)) {
         return Ok(*content);
     }
     // A fixed VHD is a raw disk followed by a footer.
@@ -229,32 +229,32 @@ pub(crate) fn detect(file: &File) -> io::Result<Content> {
         match (contents::is_optical(&head), contents::has_boot_signature(&head)) {
             (true, _) => Content::Iso,
             (false, true) => Content::Disk(DiskFormat::Raw),
-            (false, false) => text(&head).unwrap_or_else(|| binary(&head)),
+            (false, false) => classify_text(&head).unwrap_or_else(|| classify_binary(&head)),
         },
     )
 }
 
-fn binary(head: &[u8]) -> Content {
+fn classify_binary(head: &[u8]) -> Content {
     if contents::file_system(head).is_some() {
         Content::Disk(DiskFormat::Raw)
-    } else if has(head, 0, b"MZ") {
-        other("a Windows or UEFI program", WRONG_FILE)
+    } else if has_magic(head, 0, b"MZ") {
+        other("a Windows or UEFI program", WRONG_FILE_HINT)
     } else if is_zero(head) {
         data(
             "blank at its start, without a partition table or file system",
-            DECLARE_RAW,
+            DECLARE_RAW_HINT,
         )
     } else {
         data(
             "data of no known format, without a partition table or file system",
-            DECLARE_RAW,
+            DECLARE_RAW_HINT,
         )
     }
 }
 
-fn text(head: &[u8]) -> Option<Content> {
-    if has(head, 0, b"\xff\xfe") || has(head, 0, b"\xfe\xff") {
-        return Some(data("UTF-16 text", WRONG_FILE));
+fn classify_text(head: &[u8]) -> Option<Content> {
+    if has_magic(head, 0, b"\xff\xfe") || has_magic(head, 0, b"\xfe\xff") {
+        return Some(data("UTF-16 text", WRONG_FILE_HINT));
     }
     // VMware pads descriptors with zeros.
     let end = head.iter().position(|byte| *byte == 0).unwrap_or(head.len());
@@ -275,20 +275,20 @@ fn text(head: &[u8]) -> Option<Content> {
         if text.starts_with('<')
             && (text.contains("<html") || text.contains("<!doctype html") || text.contains("<body"))
         {
-            other("an HTML page", DOWNLOAD)
+            other("an HTML page", DOWNLOAD_HINT)
         } else if text.starts_with('<') && text.contains("schemas.dmtf.org/ovf") {
             other(
                 "an OVF descriptor",
                 "import the VM with `hearth vm import`, or the vmdk file beside it",
             )
         } else if text.starts_with('<') {
-            other("an XML or HTML document", DOWNLOAD)
+            other("an XML or HTML document", DOWNLOAD_HINT)
         } else if text.starts_with("version https://git-lfs") {
             other("a Git LFS pointer", "fetch the file itself with `git lfs pull`")
         } else if text.starts_with('{') {
-            data("JSON text", DOWNLOAD)
+            data("JSON text", DOWNLOAD_HINT)
         } else {
-            data("plain text", WRONG_FILE)
+            data("plain text", WRONG_FILE_HINT)
         },
     )
 }

@@ -6,19 +6,19 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// The file is not a disk image.
-    #[error("{subject} is {found}, not a disk image that can be imported")]
+    #[error("{subject} is {detected}, not a disk image that can be imported")]
     NotADisk {
         /// Names the file, or the part of it that was examined.
         subject: String,
         /// The detected file type, such as "an HTML page".
-        found: &'static str,
+        detected: &'static str,
         hint: &'static str,
     },
     /// The detected format differs from the one that the uploader declared.
-    #[error("the image is declared as {declared} but is {found}")]
+    #[error("the image is declared as {declared} but is {detected}")]
     FormatMismatch {
         declared: &'static str,
-        found: &'static str,
+        detected: &'static str,
     },
     /// The file's structures are inconsistent or point past its end.
     #[error("the {format} file is truncated or damaged: {detail}")]

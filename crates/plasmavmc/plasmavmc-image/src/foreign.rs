@@ -6,7 +6,7 @@
 use std::fs::File;
 
 use crate::ImportError;
-use crate::bytes::{SECTOR, be32, has, le32, le64, read_at};
+use crate::bytes::{SECTOR, be32, has_magic, le32, le64, read_at};
 use crate::detect::{DiskFormat, VHD_COOKIE, vhd_footer};
 
 const HAS_PARENT: &str = "is a snapshot or differencing disk that needs its parent disk";
@@ -16,12 +16,12 @@ const IS_EXTENT: &str = "is only one part of a disk that is split over several f
 const MAX_DESCRIPTOR_BYTES: u64 = 1 << 20;
 /// Offset and length of the range in which QEMU looks for the parent's name, regardless of what the header
 /// says.
-const VMDK_USUAL_DESCRIPTOR: (u64, u64) = (SECTOR, 20 * SECTOR);
+const VMDK_DEFAULT_DESCRIPTOR_RANGE: (u64, u64) = (SECTOR, 20 * SECTOR);
 const VHD_DIFFERENCING: u64 = 4;
 const VDI_DYNAMIC: u64 = 1;
 const VDI_STATIC: u64 = 2;
 const QED_BACKING_FILE: u64 = 1;
-const VHDX_REGION_TABLE_AT: u64 = 192 << 10;
+const VHDX_REGION_TABLE_OFFSET: u64 = 192 << 10;
 const VHDX_TABLE_BYTES: u64 = 64 << 10;
 /// 8B7CA206-4790-4B9A-B8FE-575F050F886E ([MS-VHDX] section 2.2.3.2).
 const VHDX_METADATA_REGION: &[u8] = b"\x06\xa2\x7c\x8b\x90\x47\x9a\x4b\xb8\xfe\x57\x5f\x05\x0f\x88\x6e";
@@ -58,10 +58,10 @@ pub(crate) fn check(file: &File, format: DiskFormat) -> Result<(), ImportError> 
 /// Returns how a vmdk refers to other files, or `None` if it is self-contained. See VMware's "Virtual Disk
 /// Format 5.0", section "Hosted Sparse Extent Header".
 fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, ImportError> {
-    if !has(head, 0, b"KDMV") {
+    if !has_magic(head, 0, b"KDMV") {
         return Ok(Some(HAS_PARENT));
     }
-    let field = |at| le64(head, at).unwrap_or(0);
+    let field = |offset| le64(head, offset).unwrap_or(0);
     // With a capacity of zero QEMU follows the extents that the embedded descriptor lists.
     if field(12) == 0 {
         return Ok(Some("is a descriptor whose data is in other files"));
@@ -73,9 +73,9 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
         return Err(ImportError::damaged("vmdk", "it ends inside its descriptor"));
     }
     let descriptor = String::from_utf8_lossy(&descriptor);
-    let usual = read_at(file, VMDK_USUAL_DESCRIPTOR.0, VMDK_USUAL_DESCRIPTOR.1)?;
+    let default_descriptor = read_at(file, VMDK_DEFAULT_DESCRIPTOR_RANGE.0, VMDK_DEFAULT_DESCRIPTOR_RANGE.1)?;
     let names_parent = |text: &str| text.contains("parentFileNameHint");
-    if names_parent(&descriptor) || names_parent(&String::from_utf8_lossy(&usual)) {
+    if names_parent(&descriptor) || names_parent(&String::from_utf8_lossy(&default_descriptor)) {
         return Ok(Some(HAS_PARENT));
     }
     let value = |key: &str| {
@@ -86,18 +86,18 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
     if value("parentCID").is_some_and(|parent| parent != "ffffffff") {
         return Ok(Some(HAS_PARENT));
     }
-    let is_whole = matches!(
+    let is_single_file = matches!(
         value("createType").as_deref(),
         Some("monolithicsparse" | "streamoptimized")
     );
-    Ok((!is_whole).then_some(IS_EXTENT))
+    Ok((!is_single_file).then_some(IS_EXTENT))
 }
 
 /// Checks both copies of the footer. A dynamic VHD begins with a copy, and QEMU reads only that one.
 fn vhd_has_parent(file: &File, head: &[u8]) -> Result<bool, ImportError> {
     let footer = vhd_footer(file)?.ok_or_else(|| ImportError::damaged("vhd", "its footer is missing"))?;
     let is_differencing =
-        |footer: &[u8]| has(footer, 0, VHD_COOKIE) && be32(footer, 60) == Some(VHD_DIFFERENCING);
+        |footer: &[u8]| has_magic(footer, 0, VHD_COOKIE) && be32(footer, 60) == Some(VHD_DIFFERENCING);
     Ok(is_differencing(&footer) || is_differencing(head))
 }
 
@@ -106,19 +106,19 @@ fn vhd_has_parent(file: &File, head: &[u8]) -> Result<bool, ImportError> {
 fn vhdx_has_parent(file: &File) -> Result<bool, ImportError> {
     // The region table and the metadata table each consist of a header and 32-byte entries that begin with a
     // GUID.
-    let entry = |table_at, header_bytes, guid| -> std::io::Result<Option<Vec<u8>>> {
-        let table = read_at(file, table_at, VHDX_TABLE_BYTES)?;
+    let entry = |table_offset, header_bytes, guid| -> std::io::Result<Option<Vec<u8>>> {
+        let table = read_at(file, table_offset, VHDX_TABLE_BYTES)?;
         let mut entries = table.get(header_bytes..).unwrap_or_default().chunks(32);
         Ok(entries.find(|entry| entry.starts_with(guid)).map(<[u8]>::to_vec))
     };
-    let region = entry(VHDX_REGION_TABLE_AT, 16, VHDX_METADATA_REGION)?;
-    let Some(metadata_at) = region.and_then(|region| le64(&region, 16)) else {
+    let region = entry(VHDX_REGION_TABLE_OFFSET, 16, VHDX_METADATA_REGION)?;
+    let Some(metadata_offset) = region.and_then(|region| le64(&region, 16)) else {
         return Ok(false);
     };
-    let item = entry(metadata_at, 32, VHDX_FILE_PARAMETERS)?;
+    let item = entry(metadata_offset, 32, VHDX_FILE_PARAMETERS)?;
     let Some(offset) = item.and_then(|item| le32(&item, 16)) else {
         return Ok(false);
     };
-    let parameters = read_at(file, metadata_at.saturating_add(offset), 8)?;
+    let parameters = read_at(file, metadata_offset.saturating_add(offset), 8)?;
     Ok(le32(&parameters, 4).is_some_and(|flags| flags & VHDX_HAS_PARENT != 0))
 }

@@ -4,15 +4,15 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use crate::bytes::{has, le32, read_at};
+use crate::bytes::{has_magic, le32, read_at};
 use crate::contents;
 
 const SECTOR: u64 = 2048;
-const BOOT_RECORD_AT: u64 = 17 * SECTOR;
+const BOOT_RECORD_OFFSET: u64 = 17 * SECTOR;
 const ENTRY_BYTES: usize = 32;
 /// The first byte of the validation entry (0x01) and of section headers (0x90, 0x91). In each, the second
 /// byte is the platform id.
-const HEADERS: [u8; 3] = [0x01, 0x90, 0x91];
+const HEADER_IDS: [u8; 3] = [0x01, 0x90, 0x91];
 const PLATFORM_EFI: u8 = 0xef;
 
 /// Whether a raw file is a CD or DVD image.
@@ -24,8 +24,8 @@ pub fn is_iso_file(path: &Path) -> bool {
 
 /// Whether the image has boot entries for UEFI and none for a BIOS.
 pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
-    let record = read_at(file, BOOT_RECORD_AT, SECTOR)?;
-    let Some(sector) = le32(&record, 0x47).filter(|_| has(&record, 0, b"\0CD001\x01EL TORITO")) else {
+    let record = read_at(file, BOOT_RECORD_OFFSET, SECTOR)?;
+    let Some(sector) = le32(&record, 0x47).filter(|_| has_magic(&record, 0, b"\0CD001\x01EL TORITO")) else {
         return Ok(false);
     };
     let catalog = read_at(file, sector * SECTOR, SECTOR)?;
@@ -33,20 +33,20 @@ pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
     // Some ISO tools leave the platform id at its default, so also inspect the boot image: for UEFI it is a
     // FAT file system, and for a BIOS it is code.
     let mut platform = 0;
-    let mut found = false;
+    let mut has_uefi_entry = false;
     for entry in entries {
         match *entry {
-            [header, id, ..] if HEADERS.contains(&header) => platform = id,
+            [header, id, ..] if HEADER_IDS.contains(&header) => platform = id,
             [0x88, emulation, ..] => {
                 let image = read_at(file, le32(entry, 8).unwrap_or(0) * SECTOR, 512)?;
-                let is_fat = emulation == 0 && (has(&image, 54, b"FAT") || has(&image, 82, b"FAT32"));
+                let is_fat = emulation == 0 && (has_magic(&image, 54, b"FAT") || has_magic(&image, 82, b"FAT32"));
                 if platform != PLATFORM_EFI && !is_fat {
                     return Ok(false);
                 }
-                found = true;
+                has_uefi_entry = true;
             }
             _ => {}
         }
     }
-    Ok(found)
+    Ok(has_uefi_entry)
 }

@@ -20,10 +20,10 @@ const BLOCK_BYTES: u64 = 64 << 10;
 pub(crate) struct Job<'a> {
     pub(crate) options: &'a Options<'a>,
     started: Instant,
-    files: Cell<u64>,
-    entries: Cell<u64>,
+    scratch_file_count: Cell<u64>,
+    entry_count: Cell<u64>,
     /// Bytes unpacked at each depth, so that many members or nested archives share one limit.
-    unpacked: [Cell<u64>; MAX_DEPTH],
+    unpacked_bytes: [Cell<u64>; MAX_DEPTH],
 }
 
 impl<'a> Job<'a> {
@@ -31,9 +31,9 @@ impl<'a> Job<'a> {
         Self {
             options,
             started: Instant::now(),
-            files: Cell::new(0),
-            entries: Cell::new(0),
-            unpacked: Default::default(),
+            scratch_file_count: Cell::new(0),
+            entry_count: Cell::new(0),
+            unpacked_bytes: Default::default(),
         }
     }
 
@@ -43,7 +43,7 @@ impl<'a> Job<'a> {
             return Err(ImportError::Cancelled);
         }
         #[cfg(target_os = "linux")]
-        hearth_disk::check_room(self.options.work_dir)?;
+        hearth_disk::check_free_space(self.options.work_dir)?;
         let timeout = self.options.limits.timeout;
         if self.started.elapsed() >= timeout {
             return Err(ImportError::TimedOut {
@@ -71,8 +71,8 @@ impl<'a> Job<'a> {
     }
 
     pub(crate) fn count_entry(&self) -> Result<(), ImportError> {
-        self.entries.set(self.entries.get() + 1);
-        if self.entries.get() > MAX_ENTRIES {
+        self.entry_count.set(self.entry_count.get() + 1);
+        if self.entry_count.get() > MAX_ENTRIES {
             return Err(ImportError::Archive(format!(
                 "the archive has more than {MAX_ENTRIES} entries; a root file system or container image is not a disk image"
             )));
@@ -81,11 +81,11 @@ impl<'a> Job<'a> {
     }
 
     pub(crate) fn scratch_file(&self) -> io::Result<(PathBuf, File)> {
-        self.files.set(self.files.get() + 1);
+        self.scratch_file_count.set(self.scratch_file_count.get() + 1);
         let path = self
             .options
             .work_dir
-            .join(format!("scratch-{}", self.files.get()));
+            .join(format!("scratch-{}", self.scratch_file_count.get()));
         let mut options = OpenOptions::new();
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
@@ -94,14 +94,14 @@ impl<'a> Job<'a> {
     }
 
     /// Creates the output file for data that is unpacked from a `format` file at nesting level `depth`.
-    pub(crate) fn output(&self, format: &'static str, depth: usize) -> Result<Output<'_>, ImportError> {
-        let budget = self.unpacked.get(depth).ok_or_else(|| {
+    pub(crate) fn output(&self, format: &'static str, depth: usize) -> Result<SparseOutput<'_>, ImportError> {
+        let unpacked_bytes = self.unpacked_bytes.get(depth).ok_or_else(|| {
             ImportError::Archive(format!("the file is packed more than {MAX_DEPTH} layers deep"))
         })?;
         let (path, file) = self.scratch_file()?;
-        Ok(Output {
+        Ok(SparseOutput {
             job: self,
-            budget,
+            unpacked_bytes,
             format,
             path,
             file,
@@ -111,17 +111,17 @@ impl<'a> Job<'a> {
 }
 
 /// A sparse file that is written from front to back.
-pub(crate) struct Output<'a> {
+pub(crate) struct SparseOutput<'a> {
     job: &'a Job<'a>,
     /// The bytes unpacked so far at this depth, shared with the other outputs of that depth.
-    budget: &'a Cell<u64>,
+    unpacked_bytes: &'a Cell<u64>,
     format: &'static str,
     path: PathBuf,
     file: File,
     length: u64,
 }
 
-impl Output<'_> {
+impl SparseOutput<'_> {
     /// Appends all of `source` and returns the number of bytes. A read error is reported as damage to the
     /// packed file.
     pub(crate) fn append(&mut self, source: &mut dyn Read) -> Result<u64, ImportError> {
@@ -143,9 +143,9 @@ impl Output<'_> {
     /// Writes `data` into a hole. All-zero data is skipped and does not count against the size limit.
     pub(crate) fn write_at(&mut self, offset: u64, data: &[u8]) -> Result<(), ImportError> {
         if !is_zero(data) {
-            self.budget
-                .set(self.budget.get().saturating_add(data.len() as u64));
-            self.job.check_file_size(self.budget.get())?;
+            self.unpacked_bytes
+                .set(self.unpacked_bytes.get().saturating_add(data.len() as u64));
+            self.job.check_file_size(self.unpacked_bytes.get())?;
             self.file.seek(SeekFrom::Start(offset))?;
             self.file.write_all(data)?;
         }

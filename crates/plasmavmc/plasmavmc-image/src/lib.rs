@@ -5,7 +5,7 @@
 //! block, so async callers must run them on a separate thread.
 //!
 //! Entry points:
-//! - [`prepare`] imports an image. It takes [`Options`] and returns [`Prepared`] or an [`ImportError`].
+//! - [`prepare`] imports an image. It takes [`Options`] and returns [`PreparedImage`] or an [`ImportError`].
 //! - [`map_disk`] handles an upload into a volume.
 //! - [`Qcow2Writer`] writes a disk that arrives as extents.
 //! - [`vm`] imports whole VMs.
@@ -58,7 +58,7 @@ use job::Job;
 pub use local::{flatten, needs_flattening};
 #[cfg(unix)]
 pub use qcow2_writer::Qcow2Writer;
-use unpack::Unpacked;
+use unpack::UnpackedFile;
 pub use volume::{MappedDisk, MappedExtent, ends_with_vhd_footer, map_disk, needs_conversion};
 
 /// Resource limits for one import.
@@ -120,14 +120,14 @@ pub struct Requirements {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataDisk {
     /// A disk with contents.
-    Image(Prepared),
+    Image(PreparedImage),
     /// An empty disk with this size in bytes.
     Empty(u64),
 }
 
 /// A checked and usable disk image. Its file has not been synced yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Prepared {
+pub struct PreparedImage {
     /// The upload itself, or a new file in the work directory.
     pub path: PathBuf,
     pub format: StoredFormat,
@@ -148,7 +148,7 @@ pub struct Prepared {
 ///
 /// # Errors
 /// The [`ImportError`] says why the file is not a usable disk or which limit it exceeds.
-pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<Prepared, ImportError> {
+pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<PreparedImage, ImportError> {
     let job = Job::new(options);
     let mut root = unpack::unpack(&job, upload.to_owned(), 0)?;
     let appliance = root.appliance.take().unwrap_or_default();
@@ -159,8 +159,8 @@ pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<Prepared, ImportE
     };
     for disk in appliance.data_disks {
         prepared.data_disks.push(match disk {
-            appliance::Member::File(file) => DataDisk::Image(prepare_disk(&job, file, None)?),
-            appliance::Member::Empty(size) => job.check_disk_size(size).map(|()| DataDisk::Empty(size))?,
+            appliance::ApplianceDisk::File(file) => DataDisk::Image(prepare_disk(&job, file, None)?),
+            appliance::ApplianceDisk::Empty(size) => job.check_disk_size(size).map(|()| DataDisk::Empty(size))?,
         });
     }
     Ok(prepared)
@@ -168,10 +168,10 @@ pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<Prepared, ImportE
 
 fn prepare_disk(
     job: &Job<'_>,
-    disk: Unpacked,
+    disk: UnpackedFile,
     declared: Option<StoredFormat>,
-) -> Result<Prepared, ImportError> {
-    let Unpacked {
+) -> Result<PreparedImage, ImportError> {
+    let UnpackedFile {
         path,
         content,
         mut layers,
@@ -200,7 +200,7 @@ fn prepare_disk(
             Kind::Iso | Kind::HybridIso => iso::needs_uefi(&file)?,
         };
     }
-    let (path, stored) = match format {
+    let (path, stored_format) = match format {
         // An unpacked qcow2 file above the size limit is converted instead. A preallocated file is longer
         // than its data, and images are copied with their holes.
         DiskFormat::Qcow2
@@ -215,7 +215,7 @@ fn prepare_disk(
     if format != DiskFormat::Raw {
         match convert::qcow2_head(job, &path) {
             Ok(head) => {
-                warnings.extend(contents::warning(&head, virtual_size_bytes));
+                warnings.extend(contents::boot_warning(&head, virtual_size_bytes));
                 uefi = contents::needs_uefi(&head);
                 kind = contents::kind(&head);
             }
@@ -227,9 +227,9 @@ fn prepare_disk(
         }
     }
     layers.push(format.name());
-    Ok(Prepared {
+    Ok(PreparedImage {
         path,
-        format: stored,
+        format: stored_format,
         virtual_size_bytes,
         layers,
         warnings,
@@ -252,7 +252,7 @@ fn disk_format(
         || "the file".to_owned(),
         |layer| format!("the content of the {layer} file"),
     );
-    let mismatch = |declared, found| ImportError::FormatMismatch { declared, found };
+    let mismatch = |declared, actual| ImportError::FormatMismatch { declared, detected: actual };
     match (content, declared) {
         (Content::Disk(DiskFormat::Qcow2), Some(StoredFormat::Raw)) if layers.is_empty() => {
             Err(mismatch("raw", "qcow2"))
@@ -265,7 +265,7 @@ fn disk_format(
         (Content::Data(_), Some(StoredFormat::Raw)) => Ok(DiskFormat::Raw),
         (other, _) => Err(ImportError::NotADisk {
             subject,
-            found: other.description(),
+            detected: other.description(),
             hint: other.hint(),
         }),
     }

@@ -27,7 +27,7 @@ const LARGE_FILE_BYTES: u64 = 64 << 30;
 
 /// The directories that must contain a disk's files, or `None` for no restriction. Without it, a downloaded
 /// disk could refer to any of the user's files.
-pub(crate) type Roots<'a> = Option<&'a [PathBuf]>;
+pub(crate) type AllowedDirs<'a> = Option<&'a [PathBuf]>;
 
 /// A disk whose files have been checked.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(crate) struct LocalDisk {
     /// The disk's own file, then its backing files, each with its length.
     pub(crate) layers: Vec<(Arc<Path>, u64)>,
     /// The extents, if they are known without running `qemu-img`.
-    flat: Option<Vec<Extent>>,
+    flat_extents: Option<Vec<Extent>>,
     /// Whether `qemu-img map` can be trusted for this disk. It does not say which extent file has the data,
     /// and does not notice a changed vmdk parent.
     is_mappable: bool,
@@ -66,7 +66,7 @@ pub fn needs_flattening(path: &Path, compact: bool) -> bool {
                     && (format == DiskFormat::Raw || qcow2::check(&file).is_ok()) =>
             {
                 let sizes: Value =
-                    report(&["measure", "-O", "qcow2"], format, &path.canonicalize().ok()?).ok()?;
+                    qemu_img_json(&["measure", "-O", "qcow2"], format, &path.canonicalize().ok()?).ok()?;
                 Some(sizes["required"].as_u64()? < LARGE_FILE_BYTES.max(length / 2))
             }
             content => Some(content == VMDK_DESCRIPTOR),
@@ -81,27 +81,27 @@ pub fn needs_flattening(path: &Path, compact: bool) -> bool {
 /// Fails if a part is missing or damaged.
 pub fn flatten(path: &Path, target: &Path) -> Result<(), ImportError> {
     let path = path.canonicalize()?;
-    let roots = Vec::from_iter(path.parent().map(Path::to_owned));
-    LocalDisk::open(&path, None, Some(&roots))?.convert("qcow2", target)
+    let allowed_dirs = Vec::from_iter(path.parent().map(Path::to_owned));
+    LocalDisk::open(&path, None, Some(&allowed_dirs))?.convert("qcow2", target)
 }
 
 impl LocalDisk {
     pub(crate) fn open(
         path: &Path,
         format: Option<DiskFormat>,
-        roots: Roots<'_>,
+        allowed_dirs: AllowedDirs<'_>,
     ) -> Result<Self, ImportError> {
         let mut disk = Self {
             format: DiskFormat::Raw,
             size_bytes: 0,
             layers: Vec::new(),
-            flat: None,
+            flat_extents: None,
             is_mappable: true,
         };
         let mut next = Some((std::path::absolute(path)?, format));
         while let Some((path, format)) = next {
             next = disk
-                .add_layer(&path, format, roots)
+                .add_layer(&path, format, allowed_dirs)
                 .map_err(|error| error.in_file(&path.display()))?;
         }
         Ok(disk)
@@ -112,9 +112,9 @@ impl LocalDisk {
         &mut self,
         path: &Path,
         declared: Option<DiskFormat>,
-        roots: Roots<'_>,
+        allowed_dirs: AllowedDirs<'_>,
     ) -> Result<Option<(PathBuf, Option<DiskFormat>)>, ImportError> {
-        let (file, length) = open_file(path, roots)?;
+        let (file, length) = open_file(path, allowed_dirs)?;
         let content = if path.is_file() {
             detect(&file)?
         } else {
@@ -124,16 +124,16 @@ impl LocalDisk {
             (Some(format), _) | (None, Content::Disk(format)) => format,
             (None, VMDK_DESCRIPTOR) => DiskFormat::Vmdk,
             // Trust the file extension, so that a disk with a damaged header is not mistaken for raw data.
-            (None, Content::Data(_) | Content::Iso) => format_by_ending(path).unwrap_or(DiskFormat::Raw),
+            (None, Content::Data(_) | Content::Iso) => format_from_extension(path).unwrap_or(DiskFormat::Raw),
             (None, other) => {
                 return Err(ImportError::NotADisk {
                     subject: "the file".to_owned(),
-                    found: other.description(),
+                    detected: other.description(),
                     hint: other.hint(),
                 });
             }
         };
-        let damaged = |why| ImportError::damaged(format.name(), why);
+        let damaged = |reason| ImportError::damaged(format.name(), reason);
         if self.layers.len() == MAX_LAYERS {
             return Err(damaged("its backing files form a loop"));
         }
@@ -150,7 +150,7 @@ impl LocalDisk {
                 flat = Some(vec![Extent::whole(path, length)]);
             }
             DiskFormat::Vmdk if content == VMDK_DESCRIPTOR => {
-                let (total_bytes, extents) = vmdk_extents(path, roots)?;
+                let (total_bytes, extents) = vmdk_extents(path, allowed_dirs)?;
                 size = Some(total_bytes);
                 flat = extents;
                 self.is_mappable = false;
@@ -162,7 +162,7 @@ impl LocalDisk {
         let info: Value = if flat.is_some() {
             Value::Null
         } else {
-            report(&["info"], format, path)?
+            qemu_img_json(&["info"], format, path)?
         };
         let backing = info["full-backing-filename"]
             .as_str()
@@ -174,7 +174,7 @@ impl LocalDisk {
             }
             extents
                 .iter()
-                .try_for_each(|extent| check_vmdk_extent(extent, roots))?;
+                .try_for_each(|extent| check_vmdk_extent(extent, allowed_dirs))?;
             self.is_mappable &= backing.is_none()
                 && extents
                     .iter()
@@ -185,7 +185,7 @@ impl LocalDisk {
             let size = size.or(info["virtual-size"].as_u64()).filter(|size| *size > 0);
             self.size_bytes = size.ok_or_else(|| damaged("it is empty"))?;
             self.format = format;
-            self.flat = flat;
+            self.flat_extents = flat;
         }
         self.layers.push((path.into(), length));
         match backing.map(PathBuf::from) {
@@ -198,7 +198,7 @@ impl LocalDisk {
                     path,
                     info["backing-filename-format"]
                         .as_str()
-                        .and_then(DiskFormat::named),
+                        .and_then(DiskFormat::from_name),
                 )
             })),
         }
@@ -210,7 +210,7 @@ impl LocalDisk {
 
     pub(crate) fn extents(&self, job: &Job<'_>) -> Result<Vec<Extent>, ImportError> {
         if let Some(extents) = self
-            .flat
+            .flat_extents
             .clone()
             .map_or_else(|| self.map(), |flat| Ok(Some(flat)))?
         {
@@ -227,7 +227,7 @@ impl LocalDisk {
         if !self.is_mappable {
             return Ok(None);
         }
-        let entries: Vec<MapEntry> = report(&["map"], self.format, self.path())
+        let entries: Vec<MapEntry> = qemu_img_json(&["map"], self.format, self.path())
             .map_err(|error| error.in_file(&self.path().display()))?;
         let mut extents = Vec::new();
         // QEMU reports the missing part of a truncated file as zeros, so zero ranges that have an offset must
@@ -254,15 +254,15 @@ impl LocalDisk {
         Ok(Some(extents))
     }
 
-    fn convert(&self, to: &str, target: &Path) -> Result<(), ImportError> {
+    fn convert(&self, output_format: &str, target: &Path) -> Result<(), ImportError> {
         let target = std::path::absolute(target)?;
         let files = [self.path().as_os_str(), target.as_os_str()];
-        let converted = qemu_img(
-            &["convert", "-O", to, "-f", self.format.driver()],
+        let result = qemu_img(
+            &["convert", "-O", output_format, "-f", self.format.driver()],
             self.format,
             &files,
         );
-        converted
+        result
             .map(drop)
             .map_err(|error| error.in_file(&self.path().display()))
     }
@@ -278,48 +278,48 @@ pub(crate) fn check_raw(path: &Path) -> Result<(), ImportError> {
     Ok(())
 }
 
-pub(crate) fn format_by_ending(path: &Path) -> Option<DiskFormat> {
-    DiskFormat::named(path.extension()?.to_str()?)
+pub(crate) fn format_from_extension(path: &Path) -> Option<DiskFormat> {
+    DiskFormat::from_name(path.extension()?.to_str()?)
 }
 
 /// Opens a file or block device, and returns its length.
-pub(crate) fn open_file(path: &Path, roots: Roots<'_>) -> Result<(File, u64), ImportError> {
-    let refuse = |why: &dyn std::fmt::Display, hint| {
-        ImportError::unusable(format!("cannot read `{}`: {why}", path.display()), hint)
+pub(crate) fn open_file(path: &Path, allowed_dirs: AllowedDirs<'_>) -> Result<(File, u64), ImportError> {
+    let read_error = |reason: &dyn std::fmt::Display, hint| {
+        ImportError::unusable(format!("cannot read `{}`: {reason}", path.display()), hint)
     };
     let unreadable = |error: std::io::Error| {
-        refuse(
+        read_error(
             &error,
             "check that all of the VM's files are there, and that you may read them",
         )
     };
-    let real = path.canonicalize().map_err(unreadable)?;
-    if roots.is_some_and(|roots| {
-        !roots
+    let canonical = path.canonicalize().map_err(unreadable)?;
+    if allowed_dirs.is_some_and(|allowed_dirs| {
+        !allowed_dirs
             .iter()
             .filter_map(|root| root.canonicalize().ok())
-            .any(|root| real.starts_with(root))
+            .any(|root| canonical.starts_with(root))
     }) {
-        return Err(refuse(
+        return Err(read_error(
             &"it is outside the source's directory",
             "if it belongs to the VM, move it there, or give `vm import` its directory with --search-dir",
         ));
     }
-    let kind = real.metadata().map_err(unreadable)?.file_type();
+    let kind = canonical.metadata().map_err(unreadable)?.file_type();
     #[cfg(unix)]
     let is_device = std::os::unix::fs::FileTypeExt::is_block_device(&kind);
     #[cfg(not(unix))]
     let is_device = false;
     if !kind.is_file() && !is_device {
-        return Err(refuse(
+        return Err(read_error(
             &"it is neither a regular file nor a block device",
             "name a file",
         ));
     }
-    let mut file = File::open(real).map_err(unreadable)?;
+    let mut file = File::open(canonical).map_err(unreadable)?;
     #[cfg(target_os = "linux")]
     if is_being_written(&file) {
-        return Err(refuse(
+        return Err(read_error(
             &"a running VM is writing to it",
             "shut that VM down, or import a backup of it",
         ));
@@ -345,7 +345,7 @@ fn is_being_written(file: &File) -> bool {
 
 /// Parses a vmdk descriptor. Returns the size of the disk, and its extents if all of them are flat. Extent
 /// lines have the form `ACCESS SECTORS TYPE "FILE" OFFSET` (see "Virtual Disk Format 5.0").
-fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<Extent>>), ImportError> {
+fn vmdk_extents(descriptor: &Path, allowed_dirs: AllowedDirs<'_>) -> Result<(u64, Option<Vec<Extent>>), ImportError> {
     let mut text = text::read(descriptor)?.unwrap_or_default();
     // QEMU rewrites the text in place. If its random CID gets shorter, a few old bytes remain after the terminating NUL.
     if let Some(end) = text
@@ -359,7 +359,7 @@ fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<
     let mut is_flat = true;
     for (number, line) in text::lines(&text) {
         let invalid = || ImportError::damaged("vmdk", format!("line {number} is not a valid extent"));
-        let bytes = |sectors: &str| {
+        let sectors_to_bytes = |sectors: &str| {
             sectors
                 .parse::<u64>()
                 .ok()
@@ -373,7 +373,7 @@ fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<
             return Err(ImportError::Encrypted("vmdk"));
         }
         let (length, kind) = match Vec::from_iter(head.split_whitespace())[..] {
-            ["RW" | "RDONLY", sectors, kind] => (bytes(sectors)?, kind),
+            ["RW" | "RDONLY", sectors, kind] => (sectors_to_bytes(sectors)?, kind),
             _ if head.contains('=') => continue,
             _ => return Err(invalid()),
         };
@@ -383,8 +383,8 @@ fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<
                 .next()
                 .map(str::trim)
                 .filter(|offset| !offset.is_empty())
-                .map_or(Ok(0), bytes)?;
-            let (_, available) = open_file(&path, roots)?;
+                .map_or(Ok(0), sectors_to_bytes)?;
+            let (_, available) = open_file(&path, allowed_dirs)?;
             match kind {
                 "FLAT" | "VMFS" if available < offset + length => {
                     return Err(ImportError::damaged(
@@ -409,11 +409,11 @@ fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<
 
 /// Rejects a sparse extent file that ends inside a grain. QEMU would read zeros past the end, and its own
 /// check only looks at where a grain begins.
-fn check_vmdk_extent(extent: &Value, roots: Roots<'_>) -> Result<(), ImportError> {
+fn check_vmdk_extent(extent: &Value, allowed_dirs: AllowedDirs<'_>) -> Result<(), ImportError> {
     let path = Path::new(extent["filename"].as_str().unwrap_or_default());
-    let (file, length) = open_file(path, roots)?;
+    let (file, length) = open_file(path, allowed_dirs)?;
     let head = read_at(&file, 0, SECTOR)?;
-    let field = |at| crate::bytes::le64(&head, at).unwrap_or(0).saturating_mul(SECTOR);
+    let field = |offset| crate::bytes::le64(&head, offset).unwrap_or(0).saturating_mul(SECTOR);
     let capacity = field(12);
     let grain = field(20);
     let overhead = field(64);
@@ -436,7 +436,7 @@ fn check_vmdk_tables(path: &Path) -> Result<(), ImportError> {
     qemu_img(&["check", &format!("json:{image}")], DiskFormat::Vmdk, &[]).map(drop)
 }
 
-fn report<T: DeserializeOwned>(command: &[&str], format: DiskFormat, path: &Path) -> Result<T, ImportError> {
+fn qemu_img_json<T: DeserializeOwned>(command: &[&str], format: DiskFormat, path: &Path) -> Result<T, ImportError> {
     let output = qemu_img(
         &[command, &["--output=json", "-f", format.driver()]].concat(),
         format,

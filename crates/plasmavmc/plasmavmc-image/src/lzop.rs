@@ -9,25 +9,25 @@ use crate::unpack::Sink;
 
 const MAGIC: &[u8] = b"\x89LZO\0\r\n\x1a\n";
 const MAX_BLOCK_BYTES: usize = 64 << 20;
-const ADLER32: usize = 1;
-const CRC32: usize = 0x100;
-const CHECKSUMS_OF_COMPRESSED: usize = 0x202;
-const HEADER_CRC32: usize = 0x1000;
+const FLAG_ADLER32: usize = 1;
+const FLAG_CRC32: usize = 0x100;
+const COMPRESSED_CHECKSUM_FLAGS: usize = 0x202;
+const FLAG_HEADER_CRC32: usize = 0x1000;
 /// Flags of unsupported features: an extra header field, multiple parts, or a filter.
-const UNSUPPORTED: usize = 0x40 | 0x400 | 0x800;
+const UNSUPPORTED_FLAGS: usize = 0x40 | 0x400 | 0x800;
 
 pub(crate) fn decompress(source: &mut dyn BufRead, sink: &mut Sink<'_>) -> Result<(), ImportError> {
     let damaged = |error| ImportError::damaged("lzop", error);
     while !source.fill_buf()?.is_empty() {
-        let flags = header(source).map_err(damaged)?;
-        while let Some(data) = block(source, flags).map_err(damaged)? {
+        let flags = read_header(source).map_err(damaged)?;
+        while let Some(data) = read_block(source, flags).map_err(damaged)? {
             sink(&mut data.as_slice())?;
         }
     }
     Ok(())
 }
 
-fn bytes(source: &mut dyn BufRead, length: usize) -> io::Result<Vec<u8>> {
+fn read_bytes(source: &mut dyn BufRead, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if Read::take(source, length as u64).read_to_end(&mut bytes)? < length {
         return Err(io::Error::other("it ends early"));
@@ -41,8 +41,8 @@ fn big_endian(bytes: &[u8]) -> usize {
         .fold(0, |number, byte| number << 8 | usize::from(*byte))
 }
 
-fn number(source: &mut dyn BufRead) -> io::Result<usize> {
-    Ok(big_endian(&bytes(source, 4)?))
+fn read_be32(source: &mut dyn BufRead) -> io::Result<usize> {
+    Ok(big_endian(&read_bytes(source, 4)?))
 }
 
 fn checksum(is_crc: bool, data: &[u8]) -> usize {
@@ -55,102 +55,102 @@ fn checksum(is_crc: bool, data: &[u8]) -> usize {
 
 /// Reads the file header and returns its flags. Since lzop 0.94 the header has three version numbers, then
 /// the method, level, flags, mode, time and name.
-fn header(source: &mut dyn BufRead) -> io::Result<usize> {
-    let magic = bytes(source, MAGIC.len())?;
-    let mut header = bytes(source, 25)?;
+fn read_header(source: &mut dyn BufRead) -> io::Result<usize> {
+    let magic = read_bytes(source, MAGIC.len())?;
+    let mut header = read_bytes(source, 25)?;
     let method = header[6];
     let flags = big_endian(&header[8..12]);
-    if magic != MAGIC || !(1..=3).contains(&method) || flags & UNSUPPORTED != 0 {
+    if magic != MAGIC || !(1..=3).contains(&method) || flags & UNSUPPORTED_FLAGS != 0 {
         return Err(io::Error::other("its header has an unknown method or option"));
     }
-    header.extend(bytes(source, header[24].into())?);
-    if number(source)? != checksum(flags & HEADER_CRC32 != 0, &header) {
+    header.extend(read_bytes(source, header[24].into())?);
+    if read_be32(source)? != checksum(flags & FLAG_HEADER_CRC32 != 0, &header) {
         return Err(io::Error::other("the checksum of its header does not match"));
     }
     Ok(flags)
 }
 
 /// Reads, decompresses and verifies one block. Returns `None` at the end marker.
-fn block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u8>>> {
-    let size = number(source)?;
+fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u8>>> {
+    let size = read_be32(source)?;
     if size == 0 {
         return Ok(None);
     }
-    let stored = number(source)?;
-    if size > MAX_BLOCK_BYTES || stored > size {
+    let stored_size = read_be32(source)?;
+    if size > MAX_BLOCK_BYTES || stored_size > size {
         return Err(io::Error::other("a block has an impossible size"));
     }
-    let mut sums = Vec::new();
-    for kind in [ADLER32, CRC32].into_iter().filter(|kind| flags & kind != 0) {
-        sums.push((kind == CRC32, number(source)?));
+    let mut checksums = Vec::new();
+    for kind in [FLAG_ADLER32, FLAG_CRC32].into_iter().filter(|kind| flags & kind != 0) {
+        checksums.push((kind == FLAG_CRC32, read_be32(source)?));
     }
-    let data = if stored < size {
+    let data = if stored_size < size {
         // Skip the checksums of the compressed data. Those of the decompressed data are verified below.
-        bytes(
+        read_bytes(
             source,
-            4 * (flags & CHECKSUMS_OF_COMPRESSED).count_ones() as usize,
+            4 * (flags & COMPRESSED_CHECKSUM_FLAGS).count_ones() as usize,
         )?;
-        lzo1x(&bytes(source, stored)?, size)
+        decompress_lzo1x(&read_bytes(source, stored_size)?, size)
     } else {
-        Some(bytes(source, size)?)
+        Some(read_bytes(source, size)?)
     };
-    let data = data.filter(|data| sums.iter().all(|(is_crc, sum)| checksum(*is_crc, data) == *sum));
+    let data = data.filter(|data| checksums.iter().all(|(is_crc, sum)| checksum(*is_crc, data) == *sum));
     data.map(Some)
         .ok_or_else(|| io::Error::other("the checksum of a block does not match"))
 }
 
-fn byte(input: &mut &[u8]) -> Option<usize> {
+fn next_byte(input: &mut &[u8]) -> Option<usize> {
     input.split_off_first().map(|byte| usize::from(*byte))
 }
 
 /// Decodes the length in the `mask` bits of an instruction. If those bits are zero, the length is encoded in
 /// the following bytes.
-fn length(input: &mut &[u8], instruction: usize, mask: usize) -> Option<usize> {
+fn decode_length(input: &mut &[u8], instruction: usize, mask: usize) -> Option<usize> {
     if instruction & mask != 0 {
         return Some(instruction & mask);
     }
     let zeros = input.iter().position(|byte| *byte != 0)?;
     input.split_off(..zeros)?;
-    zeros.checked_mul(255)?.checked_add(mask + byte(input)?)
+    zeros.checked_mul(255)?.checked_add(mask + next_byte(input)?)
 }
 
 /// Decompresses one LZO1X block of `size` bytes. Returns `None` if the input is malformed.
-fn lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
-    const FAR: usize = 16 << 10;
+fn decompress_lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
+    const FAR_MATCH_BASE: usize = 16 << 10;
     let input = &mut input;
     let mut output = Vec::with_capacity(size);
     let mut literals = if *input.first()? > 17 {
-        byte(input)? - 17
+        next_byte(input)? - 17
     } else {
         0
     };
     loop {
         output.extend_from_slice(input.split_off(..literals)?);
-        let code = byte(input)?;
+        let code = next_byte(input)?;
         // Decode a match: its length, its distance, and the value whose low two bits give the number of
         // literals that follow. The meaning of codes below 16 depends on how many literals were just copied.
         let (mut count, distance, low_bits) = match (code, literals) {
             (0..16, 0) => {
-                literals = 3 + length(input, code, 15)?;
+                literals = 3 + decode_length(input, code, 15)?;
                 continue;
             }
-            (0..16, 1..4) => (2, (byte(input)? << 2) + (code >> 2) + 1, code),
-            (0..16, _) => (3, (byte(input)? << 2) + (code >> 2) + 2049, code),
+            (0..16, 1..4) => (2, (next_byte(input)? << 2) + (code >> 2) + 1, code),
+            (0..16, _) => (3, (next_byte(input)? << 2) + (code >> 2) + 2049, code),
             (16..64, _) => {
                 let (mask, base) = if code < 32 {
-                    (7, FAR + ((code & 8) << 11))
+                    (7, FAR_MATCH_BASE + ((code & 8) << 11))
                 } else {
                     (31, 1)
                 };
-                let count = 2 + length(input, code, mask)?;
-                let word = byte(input)? | byte(input)? << 8;
+                let count = 2 + decode_length(input, code, mask)?;
+                let word = next_byte(input)? | next_byte(input)? << 8;
                 // A distance of exactly 16 KiB marks the end of the stream.
-                if base == FAR && word >> 2 == 0 {
+                if base == FAR_MATCH_BASE && word >> 2 == 0 {
                     return (output.len() == size && input.is_empty()).then_some(output);
                 }
                 (count, base + (word >> 2), word)
             }
-            _ => ((code >> 5) + 1, (byte(input)? << 3) + (code >> 2 & 7) + 1, code),
+            _ => ((code >> 5) + 1, (next_byte(input)? << 3) + (code >> 2 & 7) + 1, code),
         };
         let start = output
             .len()

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use sha2::digest::DynDigest;
 
-use crate::appliance::{base_name, is_named};
+use crate::appliance::{base_name, matches_reference};
 use crate::archive::Member;
 use crate::job::Job;
 use crate::vm::{ovf, text};
@@ -16,7 +16,7 @@ use crate::{ImportError, unpack};
 const CHUNK_DIGITS: usize = 9;
 
 /// Splits a chunk name such as `NAME.000000001` into the file name and the chunk number.
-pub(crate) fn chunk_of(name: &str) -> Option<(&str, usize)> {
+pub(crate) fn parse_chunk_name(name: &str) -> Option<(&str, usize)> {
     let (file, number) = name
         .rsplit_once('.')
         .filter(|(_, number)| number.len() == CHUNK_DIGITS)?;
@@ -26,31 +26,31 @@ pub(crate) fn chunk_of(name: &str) -> Option<(&str, usize)> {
 /// Verifies the members against the manifest and joins chunked files. An archive that is not an OVF package
 /// is returned unchanged.
 pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec<Member>, ImportError> {
-    let text_of = |ending| {
+    let read_member_text = |extension| {
         // Ignore the `._NAME` companion that macOS adds for each file.
-        let is_it =
-            |name: &str| name.to_ascii_lowercase().ends_with(ending) && !base_name(name).starts_with("._");
+        let has_extension =
+            |name: &str| name.to_ascii_lowercase().ends_with(extension) && !base_name(name).starts_with("._");
         members
             .iter()
-            .find(|member| is_it(&member.name))
+            .find(|member| has_extension(&member.name))
             .map_or(Ok(None), |member| text::read(&member.path))
     };
-    let Some(descriptor) = text_of(".ovf")? else {
+    let Some(descriptor) = read_member_text(".ovf")? else {
         return Ok(members);
     };
-    let manifest = text_of(".mf")?.unwrap_or_default();
-    let mut whole = Vec::new();
+    let manifest = read_member_text(".mf")?.unwrap_or_default();
+    let mut files = Vec::new();
     let mut chunked = BTreeMap::<_, BTreeMap<_, _>>::new();
     for member in members {
         verify(job, &manifest, &member)?;
-        match chunk_of(&member.name) {
+        match parse_chunk_name(&member.name) {
             Some((file, number)) => drop(
                 chunked
                     .entry(file.to_owned())
                     .or_default()
                     .insert(number, member.path),
             ),
-            None => whole.push(member),
+            None => files.push(member),
         }
     }
     let references = ovf::references(&descriptor);
@@ -67,19 +67,19 @@ pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec
             job.check_running()?;
             let chunk = chunks.get(&number).ok_or_else(|| missing(number))?;
             job.check_file_size(size + fs::metadata(chunk)?.len())?;
-            size += io::copy(&mut unpack::take(job, chunk)?, &mut file)?;
+            size += io::copy(&mut unpack::open_and_consume(job, chunk)?, &mut file)?;
         }
         let is_short = references
             .iter()
-            .any(|(href, declared)| is_named(&name, href) && *declared > size);
+            .any(|(href, declared)| matches_reference(&name, href) && *declared > size);
         if is_short || manifest.contains(&format!("{}.{:09})", base_name(&name), chunks.len())) {
             return Err(missing(chunks.len()));
         }
         let joined = Member { name, path };
         verify(job, &manifest, &joined)?;
-        whole.push(joined);
+        files.push(joined);
     }
-    Ok(whole)
+    Ok(files)
 }
 
 /// Checks a member against its digest in the manifest. Lines have the form `SHA256(disk.vmdk)= HEX`, and the
@@ -104,7 +104,7 @@ fn verify(job: &Job<'_>, manifest: &str, member: &Member) -> Result<(), ImportEr
                 ));
             }
         };
-        if is_named(&member.name, name)
+        if matches_reference(&member.name, name)
             && !digest(job, &member.path, &mut *hash)?
                 .eq_ignore_ascii_case(expected.trim_start_matches(['=', ' ', '\t']))
         {

@@ -54,7 +54,7 @@ fn damaged(detail: impl ToString) -> ImportError {
     ImportError::damaged("qcow2", detail)
 }
 
-fn refers(reference: &'static str) -> ImportError {
+fn not_self_contained(reference: &'static str) -> ImportError {
     ImportError::NotSelfContained {
         format: "qcow2",
         reference,
@@ -79,15 +79,15 @@ pub(crate) fn check_layer(file: &File) -> Result<(), ImportError> {
 }
 
 fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
-    let short = || damaged("it ends before the header does");
-    let u32_at = |at| be32(head, at).ok_or_else(short);
-    let u64_at = |at| be64(head, at).ok_or_else(short);
+    let truncated = || damaged("it ends before the header does");
+    let u32_at = |offset| be32(head, offset).ok_or_else(truncated);
+    let u64_at = |offset| be64(head, offset).ok_or_else(truncated);
     let version = u32_at(VERSION_AT)?;
     if !(2..=3).contains(&version) {
         return Err(damaged("its version is neither 2 nor 3"));
     }
     if u64_at(BACKING_FILE_OFFSET_AT)? != 0 {
-        return Err(refers("names a backing file"));
+        return Err(not_self_contained("names a backing file"));
     }
     let cluster_bits = u32_at(CLUSTER_BITS_AT)?;
     if !(9..=21).contains(&cluster_bits) {
@@ -104,7 +104,7 @@ fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
     if features & EXTERNAL_DATA_FILE != 0
         || (version == 3 && names_data_file(head, u32_at(HEADER_LENGTH_AT)?))
     {
-        return Err(refers("keeps its data in another file"));
+        return Err(not_self_contained("keeps its data in another file"));
     }
     if features & CORRUPT != 0 {
         return Err(damaged(
@@ -136,13 +136,13 @@ fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
 /// Returns whether a header extension names an external data file. Each extension is a type, a length and
 /// data padded to 8 bytes. Type 0 ends the list.
 fn names_data_file(head: &[u8], header_length: u64) -> bool {
-    let mut at = header_length as usize;
+    let mut offset = header_length as usize;
     // QEMU writes no extension beyond the first 4 KiB, and ignores this one unless the feature bit is set.
-    while let (Some(kind), Some(length)) = (be32(head, at), be32(head, at + 4)) {
+    while let (Some(kind), Some(length)) = (be32(head, offset), be32(head, offset + 4)) {
         match kind {
             0 => break,
             DATA_FILE_NAME_EXTENSION => return true,
-            _ => at += 8 + length.next_multiple_of(8) as usize,
+            _ => offset += 8 + length.next_multiple_of(8) as usize,
         }
     }
     false
@@ -151,7 +151,7 @@ fn names_data_file(head: &[u8], header_length: u64) -> bool {
 /// Checks that every table and every cluster of the disk is within the file.
 fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
     let file_bytes = file.metadata()?.len();
-    let require = |offset: u64, length: u64| {
+    let require_in_file = |offset: u64, length: u64| {
         if length > 0 && offset.saturating_add(length) > file_bytes {
             return Err(damaged(format!(
                 "it refers to data past its end at byte {file_bytes}"
@@ -159,8 +159,8 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
         }
         Ok(())
     };
-    let table = |(offset, length)| -> Result<Vec<u64>, ImportError> {
-        require(offset, length)?;
+    let read_table = |(offset, length)| -> Result<Vec<u64>, ImportError> {
+        require_in_file(offset, length)?;
         let bytes = read_at(file, offset, length)?;
         Ok(bytes
             .as_chunks()
@@ -171,26 +171,26 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
             .collect())
     };
     let cluster = 1 << header.cluster_bits;
-    for block in table(header.refcount_table)? {
-        require(block & OFFSET_MASK, 1)?;
+    for block in read_table(header.refcount_table)? {
+        require_in_file(block & OFFSET_MASK, 1)?;
     }
-    let words = if header.extended_l2 { 2 } else { 1 };
-    let entries_per_table = cluster / 8 / words;
-    let mut tables = 0;
-    for (l1_index, l1_entry) in (0..).zip(table(header.l1_table)?) {
+    let words_per_entry = if header.extended_l2 { 2 } else { 1 };
+    let entries_per_table = cluster / 8 / words_per_entry;
+    let mut table_count = 0;
+    for (l1_index, l1_entry) in (0..).zip(read_table(header.l1_table)?) {
         if l1_entry & OFFSET_MASK == 0 {
             continue;
         }
-        let l2_table = table((l1_entry & OFFSET_MASK, cluster))?;
+        let l2_table = read_table((l1_entry & OFFSET_MASK, cluster))?;
         // Bound the work: otherwise a small file could refer to the same table millions of times.
-        tables += 1;
-        if tables > file_bytes / cluster {
+        table_count += 1;
+        if table_count > file_bytes / cluster {
             return Err(damaged("its tables overlap"));
         }
-        for (l2_index, entry) in (0..).zip(l2_table.chunks(words as usize)) {
+        for (l2_index, entry) in (0..).zip(l2_table.chunks(words_per_entry as usize)) {
             let guest_offset = (l1_index * entries_per_table + l2_index) * cluster;
             let (offset, length) = stored_range(entry, header.cluster_bits);
-            require(offset, length.min(header.size.saturating_sub(guest_offset)))?;
+            require_in_file(offset, length.min(header.size.saturating_sub(guest_offset)))?;
         }
     }
     Ok(())
@@ -203,9 +203,9 @@ fn stored_range(entry: &[u64], cluster_bits: u64) -> (u64, u64) {
         [descriptor, ..] if descriptor & COMPRESSED != 0 => {
             let offset_bits = 62 - (cluster_bits - 8);
             let offset = descriptor & ((1 << offset_bits) - 1);
-            let further_sectors = (descriptor & (COMPRESSED - 1)) >> offset_bits;
+            let extra_sectors = (descriptor & (COMPRESSED - 1)) >> offset_bits;
             // The data ends somewhere in the last sector.
-            (offset / SECTOR * SECTOR, further_sectors * SECTOR + 1)
+            (offset / SECTOR * SECTOR, extra_sectors * SECTOR + 1)
         }
         [descriptor] if descriptor & OFFSET_MASK != 0 && descriptor & READS_AS_ZEROS == 0 => {
             (descriptor & OFFSET_MASK, cluster)
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn rejected(change: impl FnOnce(&mut Vec<u8>), expected: &str) {
+    fn assert_rejected(change: impl FnOnce(&mut Vec<u8>), expected: &str) {
         let mut head = header();
         change(&mut head);
         let message = check_bytes(&head).unwrap_err().to_string();
@@ -254,33 +254,33 @@ mod tests {
     #[test]
     fn plain_images_pass_and_hostile_ones_do_not() {
         assert_eq!(check_bytes(&header()).unwrap(), GIB);
-        rejected(
+        assert_rejected(
             |head| head[BACKING_FILE_OFFSET_AT + 6] = 1,
             "names a backing file",
         );
-        rejected(
+        assert_rejected(
             |head| head[INCOMPATIBLE_FEATURES_AT + 7] = 4,
             "data in another file",
         );
-        rejected(
+        assert_rejected(
             |head| head[104..108].copy_from_slice(b"DATA"),
             "data in another file",
         );
-        rejected(|head| head[INCOMPATIBLE_FEATURES_AT + 7] = 2, "marked as corrupt");
-        rejected(|head| head[CRYPT_METHOD_AT + 3] = 2, "encrypted");
-        rejected(|head| head.truncate(60), "it ends before the header does");
-        rejected(|head| head[VERSION_AT + 3] = 4, "its version is neither 2 nor 3");
-        rejected(|head| head[SIZE_AT..SIZE_AT + 8].fill(0), "a size of zero");
-        rejected(|head| head[L1_SIZE_AT] = 1, "larger than QEMU allows");
-        rejected(|head| head[L1_SIZE_AT + 2] = 1, "past its end");
-        rejected(|head| head[INCOMPATIBLE_FEATURES_AT + 7] = 32, "does not know");
-        rejected(|head| head[CLUSTER_BITS_AT + 3] = 8, "its cluster size");
-        rejected(|head| head[CLUSTER_BITS_AT + 3] = 22, "its cluster size");
-        rejected(
+        assert_rejected(|head| head[INCOMPATIBLE_FEATURES_AT + 7] = 2, "marked as corrupt");
+        assert_rejected(|head| head[CRYPT_METHOD_AT + 3] = 2, "encrypted");
+        assert_rejected(|head| head.truncate(60), "it ends before the header does");
+        assert_rejected(|head| head[VERSION_AT + 3] = 4, "its version is neither 2 nor 3");
+        assert_rejected(|head| head[SIZE_AT..SIZE_AT + 8].fill(0), "a size of zero");
+        assert_rejected(|head| head[L1_SIZE_AT] = 1, "larger than QEMU allows");
+        assert_rejected(|head| head[L1_SIZE_AT + 2] = 1, "past its end");
+        assert_rejected(|head| head[INCOMPATIBLE_FEATURES_AT + 7] = 32, "does not know");
+        assert_rejected(|head| head[CLUSTER_BITS_AT + 3] = 8, "its cluster size");
+        assert_rejected(|head| head[CLUSTER_BITS_AT + 3] = 22, "its cluster size");
+        assert_rejected(
             |head| head[REFCOUNT_TABLE_CLUSTERS_AT + 2] = 1,
             "larger than QEMU allows",
         );
-        rejected(
+        assert_rejected(
             |head| head[104..124].copy_from_slice(b"NAME\0\0\0\x01x\0\0\0\0\0\0\0DATA"),
             "data in another file",
         );
@@ -301,13 +301,13 @@ mod tests {
     }
 
     #[test]
-    fn every_table_and_cluster_must_lie_inside_the_file() {
-        let whole = small_image();
-        check_bytes(&whole).unwrap();
-        check_bytes(&whole[..whole.len() - 1]).unwrap_err();
-        for (case, entry_at) in [("an L2 table", 512), ("data", 1024), ("a refcount block", 1536)] {
+    fn every_table_and_cluster_must_be_within_the_file() {
+        let image = small_image();
+        check_bytes(&image).unwrap();
+        check_bytes(&image[..image.len() - 1]).unwrap_err();
+        for (case, entry_offset) in [("an L2 table", 512), ("data", 1024), ("a refcount block", 1536)] {
             let mut bytes = small_image();
-            bytes[entry_at + 6] = 10;
+            bytes[entry_offset + 6] = 10;
             let message = check_bytes(&bytes).unwrap_err().to_string();
             assert!(message.contains("past its end"), "{case}: {message}");
         }
@@ -341,8 +341,8 @@ mod tests {
             bytes[L1_SIZE_AT + 3] = 1;
             bytes[L1_OFFSET_AT + 6] = 2;
             bytes[512 + 6] = 4;
-            for (at, byte) in changes {
-                bytes[at] = byte;
+            for (offset, byte) in changes {
+                bytes[offset] = byte;
             }
             for bytes in [&bytes[..], &bytes[..length]] {
                 if let Ok(size) = check_bytes(bytes) {

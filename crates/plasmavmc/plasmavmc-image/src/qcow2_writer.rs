@@ -17,19 +17,19 @@ use crate::bytes::{SECTOR, is_zero};
 
 const CLUSTER_BITS: u32 = 16;
 const CLUSTER_LEN: usize = 1 << CLUSTER_BITS;
-const CLUSTER: u64 = 1 << CLUSTER_BITS;
+const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
 /// Number of 8-byte table entries in one cluster.
-const ENTRIES: u64 = CLUSTER / 8;
+const ENTRIES_PER_CLUSTER: u64 = CLUSTER_BYTES / 8;
 /// Number of 16-bit refcounts in one cluster.
-const REFCOUNTS: u64 = CLUSTER / 2;
+const REFCOUNTS_PER_CLUSTER: u64 = CLUSTER_BYTES / 2;
 /// Marks a cluster whose refcount is exactly one.
 const COPIED: u64 = 1 << 63;
 /// Marks a cluster that reads as zeros, whatever the backing file has.
 const ZERO: u64 = 1;
 /// Offset of the backing file's name, after the header and its extensions.
-const BACKING_AT: u64 = 128;
+const BACKING_NAME_OFFSET: u64 = 128;
 /// Maximum disk size. It bounds the L1 table, which is kept in memory.
-const MAX_SIZE: u64 = 64 << 40;
+const MAX_SIZE_BYTES: u64 = 64 << 40;
 
 /// A qcow2 file that is being written.
 #[derive(Debug)]
@@ -61,13 +61,13 @@ impl Qcow2Writer {
     /// # Errors
     /// Fails if the size is zero or above 64 TiB.
     pub fn new(file: File, size_bytes: u64) -> io::Result<Self> {
-        if !(1..=MAX_SIZE).contains(&size_bytes) {
+        if !(1..=MAX_SIZE_BYTES).contains(&size_bytes) {
             return Err(invalid(format!("invalid disk size of {size_bytes} bytes")));
         }
         Ok(Self {
             file,
             size_bytes: size_bytes.next_multiple_of(SECTOR),
-            end: CLUSTER,
+            end: CLUSTER_BYTES,
             next_offset: 0,
             l1: Vec::new(),
             l2: Vec::new(),
@@ -95,8 +95,8 @@ impl Qcow2Writer {
     /// Fails if the range is misaligned, out of order or outside the disk, or if the file cannot be written.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.advance(offset, data.len() as u64)?;
-        for (index, cluster) in (offset / CLUSTER..).zip(data.chunks(CLUSTER_LEN)) {
-            self.put(index, Some(cluster).filter(|cluster| !is_zero(cluster)))?;
+        for (index, cluster) in (offset / CLUSTER_BYTES..).zip(data.chunks(CLUSTER_LEN)) {
+            self.write_cluster(index, Some(cluster).filter(|cluster| !is_zero(cluster)))?;
         }
         Ok(())
     }
@@ -107,12 +107,12 @@ impl Qcow2Writer {
     /// Fails in the same cases as [`Self::write`].
     pub fn write_zeros(&mut self, offset: u64, length: u64) -> io::Result<()> {
         self.advance(offset, length)?;
-        (offset / CLUSTER..self.next_offset.div_ceil(CLUSTER)).try_for_each(|index| self.put(index, None))
+        (offset / CLUSTER_BYTES..self.next_offset.div_ceil(CLUSTER_BYTES)).try_for_each(|index| self.write_cluster(index, None))
     }
 
     fn advance(&mut self, offset: u64, length: u64) -> io::Result<()> {
         let end = offset.saturating_add(length);
-        if !offset.is_multiple_of(CLUSTER) || offset < self.next_offset || end > self.size_bytes {
+        if !offset.is_multiple_of(CLUSTER_BYTES) || offset < self.next_offset || end > self.size_bytes {
             return Err(invalid(format!(
                 "bytes {offset} to {end} are misaligned, out of order or outside the disk of {} bytes",
                 self.size_bytes
@@ -123,16 +123,16 @@ impl Qcow2Writer {
     }
 
     /// Stores and maps the guest cluster `index`. `None` stands for a cluster of zeros.
-    fn put(&mut self, index: u64, cluster: Option<&[u8]>) -> io::Result<()> {
+    fn write_cluster(&mut self, index: u64, cluster: Option<&[u8]>) -> io::Result<()> {
         if cluster.is_none() && self.backing.is_empty() {
             return Ok(());
         }
-        self.close_tables_before(index / ENTRIES)?;
+        self.close_tables_before(index / ENTRIES_PER_CLUSTER)?;
         let entry = match cluster {
             Some(cluster) => self.append(cluster)? | COPIED,
             None => ZERO,
         };
-        let missing = index % ENTRIES - self.l2.len() as u64;
+        let missing = index % ENTRIES_PER_CLUSTER - self.l2.len() as u64;
         self.l2.extend((0..missing).map(|_| 0));
         self.l2.push(entry);
         Ok(())
@@ -140,33 +140,33 @@ impl Qcow2Writer {
 
     /// Writes the tables and the header, and syncs the file.
     pub fn finish(mut self) -> io::Result<()> {
-        let l1_entries = self.size_bytes.div_ceil(CLUSTER * ENTRIES);
+        let l1_entries = self.size_bytes.div_ceil(CLUSTER_BYTES * ENTRIES_PER_CLUSTER);
         self.close_tables_before(l1_entries)?;
-        let l1_at = self.append(&big_endian(&self.l1))?;
-        let (blocks, table_clusters) = refcount_clusters(self.end / CLUSTER);
-        let total = self.end / CLUSTER + blocks + table_clusters;
+        let l1_offset = self.append(&big_endian(&self.l1))?;
+        let (blocks, table_clusters) = refcount_clusters(self.end / CLUSTER_BYTES);
+        let total = self.end / CLUSTER_BYTES + blocks + table_clusters;
         let mut table = Vec::new();
         for block in 0..blocks {
-            let used = REFCOUNTS.min(total - block * REFCOUNTS);
+            let used = REFCOUNTS_PER_CLUSTER.min(total - block * REFCOUNTS_PER_CLUSTER);
             let ones: Vec<u8> = (0..used).flat_map(|_| 1_u16.to_be_bytes()).collect();
             table.push(self.append(&ones)?);
         }
-        let table_at = self.append(&big_endian(&table))?;
+        let table_offset = self.append(&big_endian(&table))?;
         let backing_len = self.backing.len() as u64;
         if backing_len > 0 {
             // The header extension with the backing file's format.
             self.file.write_all_at(b"\xe2\x79\x2a\xca\0\0\0\x05qcow2", 104)?;
-            self.file.write_all_at(self.backing.as_bytes(), BACKING_AT)?;
+            self.file.write_all_at(self.backing.as_bytes(), BACKING_NAME_OFFSET)?;
         }
         // The header is written as 64-bit words, so adjacent 32-bit fields share a word.
         let header = [
             u64::from_be_bytes(*b"QFI\xfb\0\0\0\x03"),
-            if backing_len > 0 { BACKING_AT } else { 0 },
+            if backing_len > 0 { BACKING_NAME_OFFSET } else { 0 },
             backing_len << 32 | u64::from(CLUSTER_BITS), // backing_file_size, cluster_bits
             self.size_bytes,
             l1_entries, // crypt_method, l1_size
-            l1_at,
-            table_at,
+            l1_offset,
+            table_offset,
             table_clusters << 32, // refcount_table_clusters, nb_snapshots
             0,                    // snapshots_offset
             0,                    // incompatible_features
@@ -192,12 +192,12 @@ impl Qcow2Writer {
 
     /// Appends whole clusters and returns their offset. The rest of the last one stays a hole.
     fn append(&mut self, bytes: &[u8]) -> io::Result<u64> {
-        let at = self.end;
-        self.file.write_all_at(bytes, at)?;
-        self.end += (bytes.len() as u64).next_multiple_of(CLUSTER);
+        let offset = self.end;
+        self.file.write_all_at(bytes, offset)?;
+        self.end += (bytes.len() as u64).next_multiple_of(CLUSTER_BYTES);
         #[cfg(target_os = "linux")]
-        write_behind(&self.file, at, self.end);
-        Ok(at)
+        write_behind(&self.file, offset, self.end);
+        Ok(offset)
     }
 }
 
@@ -206,12 +206,12 @@ impl Qcow2Writer {
 #[cfg(target_os = "linux")]
 fn write_behind(file: &File, old_end: u64, end: u64) {
     use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-    const STEP: u64 = 8 << 20;
-    if old_end / STEP != end / STEP {
+    const STEP_BYTES: u64 = 8 << 20;
+    if old_end / STEP_BYTES != end / STEP_BYTES {
         // This call is only advisory. The final sync reports write errors.
         let _ = posix_fadvise(
             file,
-            end.saturating_sub(8 * STEP).cast_signed(),
+            end.saturating_sub(8 * STEP_BYTES).cast_signed(),
             0,
             PosixFadviseAdvice::POSIX_FADV_DONTNEED,
         );
@@ -223,8 +223,8 @@ fn write_behind(file: &File, old_end: u64, end: u64) {
 fn refcount_clusters(used: u64) -> (u64, u64) {
     let mut blocks = 1_u64;
     loop {
-        let table = blocks.div_ceil(ENTRIES);
-        let needed = (used + blocks + table).div_ceil(REFCOUNTS);
+        let table = blocks.div_ceil(ENTRIES_PER_CLUSTER);
+        let needed = (used + blocks + table).div_ceil(REFCOUNTS_PER_CLUSTER);
         if needed <= blocks {
             return (blocks, table);
         }
@@ -239,18 +239,18 @@ mod tests {
     #[test]
     fn refcount_blocks_count_themselves() {
         assert_eq!(refcount_clusters(2), (1, 1));
-        assert_eq!(refcount_clusters(REFCOUNTS - 2), (1, 1));
-        assert_eq!(refcount_clusters(REFCOUNTS - 1), (2, 1));
-        assert_eq!(refcount_clusters(REFCOUNTS * ENTRIES), (ENTRIES + 1, 2));
+        assert_eq!(refcount_clusters(REFCOUNTS_PER_CLUSTER - 2), (1, 1));
+        assert_eq!(refcount_clusters(REFCOUNTS_PER_CLUSTER - 1), (2, 1));
+        assert_eq!(refcount_clusters(REFCOUNTS_PER_CLUSTER * ENTRIES_PER_CLUSTER), (ENTRIES_PER_CLUSTER + 1, 2));
     }
 
     #[test]
     fn misplaced_writes_are_refused() {
-        let mut writer = Qcow2Writer::new(tempfile::tempfile().unwrap(), 4 * CLUSTER).unwrap();
-        writer.write(CLUSTER, b"x").unwrap();
-        for offset in [0, CLUSTER, CLUSTER + 1, 4 * CLUSTER, u64::MAX] {
+        let mut writer = Qcow2Writer::new(tempfile::tempfile().unwrap(), 4 * CLUSTER_BYTES).unwrap();
+        writer.write(CLUSTER_BYTES, b"x").unwrap();
+        for offset in [0, CLUSTER_BYTES, CLUSTER_BYTES + 1, 4 * CLUSTER_BYTES, u64::MAX] {
             assert!(writer.write(offset, b"x").is_err(), "{offset}");
         }
-        writer.write(2 * CLUSTER, b"x").unwrap();
+        writer.write(2 * CLUSTER_BYTES, b"x").unwrap();
     }
 }

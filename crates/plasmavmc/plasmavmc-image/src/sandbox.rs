@@ -33,7 +33,7 @@ const NOBODY: u32 = 65534;
 const MAX_ADDRESS_SPACE_BYTES: u64 = 2 << 30;
 const MAX_OPEN_FILES: u32 = 64;
 const MAX_STDERR_BYTES: u64 = 4096;
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SYSTEM_PATHS: [&str; 6] = ["/usr", "/lib", "/lib64", "/bin", "/nix/store", "/etc/ld.so.cache"];
 
 /// Runs `qemu-img` with `image` at [`INPUT`]. Returns a new file with what it printed or wrote to [`OUTPUT`].
@@ -57,10 +57,10 @@ pub(crate) fn qemu_img(
     }
     // A failure of the launcher, the dynamic linker or the sandbox must not be reported as a damaged image.
     let message = stderr.lines().find_map(|line| line.strip_prefix("qemu-img: "));
-    let is_environment = |message: &str| {
+    let is_environment_error = |message: &str| {
         message.ends_with("Permission denied") || message.ends_with("No such file or directory")
     };
-    let Some(message) = message.filter(|message| !is_environment(message)) else {
+    let Some(message) = message.filter(|message| !is_environment_error(message)) else {
         return Err(io::Error::other(format!("qemu-img ended with {status}: {stderr}")).into());
     };
     let reason = message.rsplit_once("': ").map_or(message, |(_, reason)| reason);
@@ -72,10 +72,10 @@ pub(crate) fn qemu_img(
 
 fn find_program(program: &'static str) -> Result<PathBuf, ImportError> {
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    let found = std::env::split_paths(&path)
+    let executable = std::env::split_paths(&path)
         .filter_map(|directory| fs::canonicalize(directory.join(program)).ok())
         .find(|file| file.is_file());
-    found.ok_or(ImportError::MissingProgram { program })
+    executable.ok_or(ImportError::MissingProgram { program })
 }
 
 fn run(
@@ -116,7 +116,7 @@ fn run(
     input.set_permissions(Permissions::from_mode(0o644))?;
     output.set_permissions(Permissions::from_mode(0o666))?;
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    let (finished, stderr) = thread::scope(|scope| {
+    let (status, stderr) = thread::scope(|scope| {
         // Landlock restricts a thread and its children irreversibly, so the child is spawned from a dedicated
         // thread. That thread must outlive the child, because the parent-death signal is sent when the thread
         // exits.
@@ -136,14 +136,14 @@ fn run(
             }
             Ok(String::from_utf8_lossy(&stderr).into_owned())
         });
-        let finished = receiver.recv().ok().map(|child| wait(job, child));
-        (finished, launcher.join())
+        let status = receiver.recv().ok().map(|child| wait(job, child));
+        (status, launcher.join())
     });
     input.set_permissions(Permissions::from_mode(0o600))?;
     output.set_permissions(Permissions::from_mode(0o600))?;
-    let lost = || io::Error::other("the thread that starts qemu-img failed");
-    let stderr = stderr.map_err(|_| lost())??;
-    Ok((finished.ok_or_else(lost)??, stderr))
+    let launcher_failed = || io::Error::other("the thread that starts qemu-img failed");
+    let stderr = stderr.map_err(|_| launcher_failed())??;
+    Ok((status.ok_or_else(launcher_failed)??, stderr))
 }
 
 /// Waits for the child, and kills it when the import is cancelled or out of time.
@@ -151,7 +151,7 @@ fn wait(job: &Job<'_>, mut child: Child) -> Result<ExitStatus, ImportError> {
     loop {
         match job.check_running().and_then(|()| Ok(child.try_wait()?)) {
             Ok(Some(status)) => return Ok(status),
-            Ok(None) => thread::sleep(POLL),
+            Ok(None) => thread::sleep(POLL_INTERVAL),
             Err(error) => {
                 child.kill()?;
                 child.wait()?;
@@ -192,7 +192,7 @@ mod tests {
     use crate::{Limits, Options};
 
     /// Runs a shell script in the sandbox, with a file `secret` beside its input.
-    fn script(text: &str, timeout: Duration) -> Result<String, ImportError> {
+    fn run_script(text: &str, timeout: Duration) -> Result<String, ImportError> {
         let directory = tempfile::tempdir().unwrap();
         let secret = directory.path().join("secret");
         fs::write(&secret, "secret").unwrap();
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn the_child_has_limits_and_is_not_root() {
         let text = "echo $(ulimit -v) $(ulimit -f) $(ulimit -n) $(ulimit -c) ${HOME-none} $((UID != 0))";
-        assert_eq!(script(text, Duration::MAX).unwrap(), "2097152 1024 64 0 none 1\n");
+        assert_eq!(run_script(text, Duration::MAX).unwrap(), "2097152 1024 64 0 none 1\n");
     }
 
     #[test]
@@ -236,12 +236,12 @@ mod tests {
             return test_env::unsupported("the kernel has no Landlock");
         }
         let text = "if read -r -n 6 line < $1; then echo $line; else echo denied; fi";
-        assert_eq!(script(text, Duration::MAX).unwrap(), "denied\n");
+        assert_eq!(run_script(text, Duration::MAX).unwrap(), "denied\n");
     }
 
     #[test]
     fn a_child_that_runs_too_long_is_killed() {
-        let error = script("while :; do :; done", Duration::from_millis(50)).unwrap_err();
+        let error = run_script("while :; do :; done", Duration::from_millis(50)).unwrap_err();
         assert!(matches!(error, ImportError::TimedOut { .. }), "{error}");
     }
 }

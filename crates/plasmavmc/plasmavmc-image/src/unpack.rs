@@ -20,10 +20,10 @@ const MAX_WINDOW_KIB: u32 = 256 << 10;
 /// to import.
 const NOTABLE_MEMBER_BYTES: u64 = 1 << 20;
 /// Maximum number of members listed in a message.
-const MAX_NAMED: usize = 5;
+const MAX_LISTED_MEMBERS: usize = 5;
 
 /// A file with all compression and archive layers removed.
-pub(crate) struct Unpacked {
+pub(crate) struct UnpackedFile {
     pub(crate) path: PathBuf,
     pub(crate) content: Content,
     /// The formats that were removed, outermost first.
@@ -34,10 +34,10 @@ pub(crate) struct Unpacked {
 }
 
 /// Unpacks the file at `path`, and removes it if it was packed and is in the work directory.
-pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpacked, ImportError> {
+pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<UnpackedFile, ImportError> {
     let content = detect(&File::open(&path)?)?;
     let Content::Packed(packing) = content else {
-        return Ok(Unpacked {
+        return Ok(UnpackedFile {
             path,
             content,
             layers: Vec::new(),
@@ -45,10 +45,10 @@ pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpac
             appliance: None,
         });
     };
-    let source = take(job, &path)?;
+    let source = open_and_consume(job, &path)?;
     let mut inner = match packing {
-        Packing::Tar | Packing::Zip => root_disk(job, members(job, packing, source, depth)?),
-        _ => unpack(job, decompressed(job, packing, source, depth)?, depth + 1),
+        Packing::Tar | Packing::Zip => root_disk(job, extract_members(job, packing, source, depth)?),
+        _ => unpack(job, decompress_to_file(job, packing, source, depth)?, depth + 1),
     }?;
     inner.layers.insert(0, packing.name());
     Ok(inner)
@@ -56,7 +56,7 @@ pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpac
 
 /// Opens a file and, if it is in the work directory, unlinks it, so that its space is freed when it is
 /// closed.
-pub(crate) fn take(job: &Job<'_>, path: &Path) -> io::Result<BufReader<File>> {
+pub(crate) fn open_and_consume(job: &Job<'_>, path: &Path) -> io::Result<BufReader<File>> {
     let file = File::open(path)?;
     if path.starts_with(job.options.work_dir) {
         fs::remove_file(path)?;
@@ -82,7 +82,7 @@ pub(crate) fn decompress(
     }
 }
 
-pub(crate) fn decompressed(
+pub(crate) fn decompress_to_file(
     job: &Job<'_>,
     packing: Packing,
     source: BufReader<File>,
@@ -94,33 +94,33 @@ pub(crate) fn decompressed(
 }
 
 /// Extracts and unpacks the files of a tar or zip archive.
-pub(crate) fn members(
+pub(crate) fn extract_members(
     job: &Job<'_>,
     packing: Packing,
     source: BufReader<File>,
     depth: usize,
-) -> Result<Vec<(String, Unpacked)>, ImportError> {
+) -> Result<Vec<(String, UnpackedFile)>, ImportError> {
     let extract = if packing == Packing::Zip {
         archive::zip
     } else {
         archive::tar
     };
-    package(job, extract(job, source, depth)?, depth)
+    unpack_package(job, extract(job, source, depth)?, depth)
 }
 
 /// Verifies, joins and unpacks files that may be an OVF package.
-pub(crate) fn package(
+pub(crate) fn unpack_package(
     job: &Job<'_>,
     members: Vec<Member>,
     depth: usize,
-) -> Result<Vec<(String, Unpacked)>, ImportError> {
-    let one = |member: Member| {
+) -> Result<Vec<(String, UnpackedFile)>, ImportError> {
+    let unpack_member = |member: Member| {
         let file = unpack(job, member.path, depth + 1).map_err(|error| error.in_file(&member.name))?;
         Ok((member.name, file))
     };
     manifest::verify_and_join(job, members)?
         .into_iter()
-        .map(one)
+        .map(unpack_member)
         .collect()
 }
 
@@ -189,14 +189,14 @@ fn zstd(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportEr
 
 /// Returns the root disk of an appliance or, without a usable OVF descriptor, the only disk among an
 /// archive's members.
-fn root_disk(job: &Job<'_>, mut files: Vec<(String, Unpacked)>) -> Result<Unpacked, ImportError> {
-    let described = appliance::descriptor(&files)?;
-    let mut disk = match described.map(|descriptor| appliance::assemble(descriptor?, &mut files)) {
+fn root_disk(job: &Job<'_>, mut files: Vec<(String, UnpackedFile)>) -> Result<UnpackedFile, ImportError> {
+    let parsed_descriptor = appliance::find_descriptor(&files)?;
+    let mut disk = match parsed_descriptor.map(|descriptor| appliance::assemble(descriptor?, &mut files)) {
         Some(Ok(disk)) => disk,
-        None => only_disk(job, &mut files)?,
-        Some(Err(why)) => {
-            let problem = format!("the OVF descriptor cannot be used, because {why}");
-            let disk = only_disk(job, &mut files);
+        None => take_only_disk(job, &mut files)?,
+        Some(Err(reason)) => {
+            let problem = format!("the OVF descriptor cannot be used, because {reason}");
+            let disk = take_only_disk(job, &mut files);
             let mut disk = disk.map_err(|error| ImportError::Archive(format!("{problem}; {error}")))?;
             disk.warnings
                 .push(format!("{problem}; only the disk was imported"));
@@ -217,15 +217,15 @@ fn root_disk(job: &Job<'_>, mut files: Vec<(String, Unpacked)>) -> Result<Unpack
 }
 
 /// Removes the only disk from `files` and returns it. Other files, such as manifests, stay in `files`.
-fn only_disk(job: &Job<'_>, files: &mut Vec<(String, Unpacked)>) -> Result<Unpacked, ImportError> {
-    let is_disk = |file: &Unpacked| matches!(file.content, Content::Disk(_));
+fn take_only_disk(job: &Job<'_>, files: &mut Vec<(String, UnpackedFile)>) -> Result<UnpackedFile, ImportError> {
+    let is_disk = |file: &UnpackedFile| matches!(file.content, Content::Disk(_));
     let has_disk = files.iter().any(|(_, file)| is_disk(file));
-    let alone = files.len() == 1;
+    let is_single_file = files.len() == 1;
     let declared_raw = job.options.declared == Some(StoredFormat::Raw);
     let (mut disks, skipped): (Vec<_>, Vec<_>) = files.drain(..).partition(|(_, file)| match file.content {
         // An appliance may carry a CD image beside its disk.
         Content::Iso => !has_disk,
-        Content::Data(_) => alone && declared_raw,
+        Content::Data(_) => is_single_file && declared_raw,
         _ => is_disk(file),
     });
     if disks.len() > 1 {
@@ -243,11 +243,11 @@ fn only_disk(job: &Job<'_>, files: &mut Vec<(String, Unpacked)>) -> Result<Unpac
     Ok(disk)
 }
 
-fn describe(files: &[(String, Unpacked)]) -> String {
-    let one = |(name, file): &(String, Unpacked)| format!("`{name}` ({})", file.content.description());
-    let mut names: Vec<_> = files.iter().take(MAX_NAMED).map(one).collect();
-    if files.len() > MAX_NAMED {
-        names.push(format!("and {} more", files.len() - MAX_NAMED));
+fn describe(files: &[(String, UnpackedFile)]) -> String {
+    let describe_file = |(name, file): &(String, UnpackedFile)| format!("`{name}` ({})", file.content.description());
+    let mut names: Vec<_> = files.iter().take(MAX_LISTED_MEMBERS).map(describe_file).collect();
+    if files.len() > MAX_LISTED_MEMBERS {
+        names.push(format!("and {} more", files.len() - MAX_LISTED_MEMBERS));
     }
     names.join(", ")
 }

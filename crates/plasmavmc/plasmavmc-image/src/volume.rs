@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::bytes::{SECTOR, has};
+use crate::bytes::{SECTOR, has_magic};
 use crate::detect::{self, Content, DiskFormat, VHD_COOKIE};
 use crate::job::Job;
 use crate::sandbox::qemu_img;
@@ -58,7 +58,7 @@ fn volume_format(content: Content) -> Result<DiskFormat, ImportError> {
 fn not_a_disk(content: Content) -> ImportError {
     ImportError::NotADisk {
         subject: "the upload".to_owned(),
-        found: content.description(),
+        detected: content.description(),
         hint: "upload a raw disk or a format that `hearth image import` takes, or use `--raw` to write the bytes as they are",
     }
 }
@@ -84,7 +84,7 @@ pub fn ends_with_vhd_footer(tail: &[u8]) -> bool {
     [footer_start(512), footer_start(511)]
         .into_iter()
         .flatten()
-        .any(|offset| has(tail, offset, VHD_COOKIE))
+        .any(|offset| has_magic(tail, offset, VHD_COOKIE))
 }
 
 /// Unpacks and converts an upload that is stored in the work directory.
@@ -108,7 +108,7 @@ pub fn map_disk(upload: &Path, options: &Options<'_>) -> Result<MappedDisk, Impo
 
 /// Validates an unpacked disk and returns its extents. A raw disk is used in place; any other format is
 /// converted to qcow2 first.
-pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::Unpacked) -> Result<MappedDisk, ImportError> {
+pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::UnpackedFile) -> Result<MappedDisk, ImportError> {
     let format = volume_format(unpacked.content)?;
     let file = File::open(&unpacked.path)?;
     let size_bytes = match format {
@@ -118,7 +118,7 @@ pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::Unpacked) -> Result<
     };
     job.check_disk_size(size_bytes.next_multiple_of(SECTOR))?;
     if format == DiskFormat::Raw {
-        let whole = MappedExtent {
+        let whole_disk = MappedExtent {
             start: 0,
             length: size_bytes,
             offset: 0,
@@ -126,26 +126,26 @@ pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::Unpacked) -> Result<
         return Ok(MappedDisk {
             path: unpacked.path,
             size_bytes,
-            extents: vec![whole],
+            extents: vec![whole_disk],
         });
     }
     // A qcow2 upload is converted too, so that the result has 64 KiB clusters and none of them is compressed.
     let path = convert::to_qcow2(job, &unpacked.path, format)?;
     let arguments = ["map", "--output=json", &convert::source(DiskFormat::Qcow2)];
     let map = File::open(qemu_img(job, &path, DiskFormat::Qcow2, &arguments)?)?;
-    let unreadable = |error: &dyn std::fmt::Display| ImportError::damaged(format.name(), error);
+    let damaged_error = |error: &dyn std::fmt::Display| ImportError::damaged(format.name(), error);
     let entries: Vec<MapEntry> =
-        serde_json::from_reader(BufReader::new(map)).map_err(|error| unreadable(&error))?;
-    let extent = |entry: MapEntry| {
+        serde_json::from_reader(BufReader::new(map)).map_err(|error| damaged_error(&error))?;
+    let to_extent = |entry: MapEntry| {
         Ok(MappedExtent {
             start: entry.start,
             length: entry.length,
             offset: entry
                 .offset
-                .ok_or_else(|| unreadable(&"its data cannot be located"))?,
+                .ok_or_else(|| damaged_error(&"its data cannot be located"))?,
         })
     };
-    let extents = entries.into_iter().filter(|entry| !entry.zero).map(extent);
+    let extents = entries.into_iter().filter(|entry| !entry.zero).map(to_extent);
     Ok(MappedDisk {
         extents: extents.collect::<Result<_, ImportError>>()?,
         path,

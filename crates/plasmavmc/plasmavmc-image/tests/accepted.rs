@@ -8,7 +8,7 @@ use plasmavmc_image::StoredFormat;
 use crate::support::{FORMATS, Fixture};
 
 #[test]
-fn every_disk_format_becomes_the_same_disk() {
+fn every_disk_format_imports_as_the_same_disk() {
     let fixture = Fixture::new();
     for (format, script) in FORMATS {
         let prepared = fixture.assert_same_disk(script);
@@ -27,7 +27,7 @@ fn every_disk_format_becomes_the_same_disk() {
 }
 
 #[test]
-fn every_packing_is_removed() {
+fn every_compression_and_archive_format_is_unpacked() {
     let fixture = Fixture::new();
     fixture.sh("qemu-img convert -O qcow2 disk.raw disk.qcow2
         qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk.vmdk
@@ -96,16 +96,16 @@ fn unpacked_zeros_take_no_space() {
     let fixture = Fixture::new();
     let prepared = fixture.assert_same_disk("gzip < disk.raw > out");
     let files = fs::read_dir(fixture.path("work")).unwrap();
-    let used: u64 = files
+    let used_bytes: u64 = files
         .map(|file| file.unwrap().metadata().unwrap().blocks() * 512)
         .sum();
-    assert!(used < prepared.virtual_size_bytes / 2, "{used} bytes");
+    assert!(used_bytes < prepared.virtual_size_bytes / 2, "{used_bytes} bytes");
 }
 
 #[test]
-fn declaring_raw_admits_unknown_data_but_does_not_hide_a_format() {
+fn declaring_raw_accepts_unknown_data_but_known_formats_are_still_detected() {
     let mut fixture = Fixture::new();
-    fixture.declared = Some(StoredFormat::Raw);
+    fixture.declared_format = Some(StoredFormat::Raw);
     let data = fixture.import("printf abc > out").unwrap();
     assert_eq!((data.format, data.virtual_size_bytes), (StoredFormat::Raw, 512));
     let vmdk = fixture.assert_same_disk("qemu-img convert -O vmdk disk.raw out");
@@ -115,15 +115,15 @@ fn declaring_raw_admits_unknown_data_but_does_not_hide_a_format() {
         "qemu-img convert -O qcow2 disk.raw out",
         "declared as raw but is qcow2",
     );
-    fixture.declared = Some(StoredFormat::Qcow2);
+    fixture.declared_format = Some(StoredFormat::Qcow2);
     fixture.assert_rejected("cp disk.raw out", "declared as qcow2 but is raw");
     fixture.assert_same_disk("qemu-img convert -O qcow2 disk.raw a; gzip < a > out");
 }
 
 #[test]
-fn disks_that_will_not_boot_come_with_a_warning() {
+fn unbootable_disks_import_with_a_warning() {
     let fixture = Fixture::new();
-    let warns = |script: &str, expected: &str| {
+    let assert_warns = |script: &str, expected: &str| {
         let warnings = fixture.import(script).unwrap().warnings;
         assert!(
             matches!(&warnings[..], [warning] if warning.contains(expected)),
@@ -150,20 +150,20 @@ fn disks_that_will_not_boot_come_with_a_warning() {
     }
     fixture.assert_rejected("head -c 3000000 uefi > out", "its partition table needs 4096512");
     fixture.patch("uefi", 0, b"\xeb\x63\x90");
-    let both = fixture.import("cp uefi out").unwrap();
-    assert!(!both.requirements.uefi && both.warnings.is_empty(), "{both:?}");
+    let bios_and_uefi = fixture.import("cp uefi out").unwrap();
+    assert!(!bios_and_uefi.requirements.uefi && bios_and_uefi.warnings.is_empty(), "{bios_and_uefi:?}");
 
     fixture.sh("truncate -s 4M ext4; PATH=$PATH:/usr/sbin mkfs.ext4 -q ext4");
-    warns("cp ext4 out", "no BIOS boot code");
+    assert_warns("cp ext4 out", "no BIOS boot code");
     fixture.assert_rejected(
         "head -c 3000000 ext4 > out",
         "its ext2/3/4 file system needs 4194304",
     );
-    warns(
+    assert_warns(
         "head -c 3000000 disk.raw > cut; qemu-img convert -O vdi cut out",
         "made from a truncated file",
     );
-    warns(
+    assert_warns(
         "head -c 2000000 /dev/zero > blank; tar -cf out disk.raw blank",
         "not imported from the archive: `blank`",
     );

@@ -8,7 +8,7 @@ use crate::support::{DISK_BYTES, Fixture};
 
 /// An OVF descriptor in VMware's style. It has two deployment options, and lists its files in a different
 /// order from its disks.
-const VMWARE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
+const VMWARE_OVF: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1" xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"
     xmlns:rasd="urn:rasd" xmlns:vmw="http://www.vmware.com/schema/ovf">
   <References><File ovf:id="f2" ovf:href="my%20data.vmdk"/><File ovf:id="f1" ovf:href="root.vmdk"/></References>
@@ -36,7 +36,7 @@ const VMWARE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
   </VirtualSystem>
 </Envelope>"#;
 
-const VIRTUALBOX: &str = r#"<Envelope xmlns:ovf="urn:ovf" xmlns:rasd="urn:rasd" xmlns:sasd="urn:sasd" xmlns:vbox="urn:vbox">
+const VIRTUALBOX_OVF: &str = r#"<Envelope xmlns:ovf="urn:ovf" xmlns:rasd="urn:rasd" xmlns:sasd="urn:sasd" xmlns:vbox="urn:vbox">
   <References><File ovf:id="f1" ovf:href="root.vmdk"/></References>
   <DiskSection><Disk ovf:diskId="d1" ovf:fileRef="f1"/></DiskSection>
   <VirtualSystem>
@@ -50,10 +50,10 @@ const VIRTUALBOX: &str = r#"<Envelope xmlns:ovf="urn:ovf" xmlns:rasd="urn:rasd" 
   </VirtualSystem>
 </Envelope>"#;
 
-const ONE_DISK: &str = "tar -cf out vm.ovf root.vmdk";
-const TWO_DISKS: &str = "tar -cf out vm.ovf 'my data.vmdk' root.vmdk";
+const PACK_ONE_DISK: &str = "tar -cf out vm.ovf root.vmdk";
+const PACK_TWO_DISKS: &str = "tar -cf out vm.ovf 'my data.vmdk' root.vmdk";
 
-fn with_disks() -> Fixture {
+fn fixture_with_vmdks() -> Fixture {
     let fixture = Fixture::new();
     fixture.sh(
         "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw root.vmdk
@@ -63,16 +63,16 @@ fn with_disks() -> Fixture {
 }
 
 #[test]
-fn an_ova_gives_its_settings_and_all_of_its_disks() {
-    let fixture = with_disks();
-    let utf16 = "\u{feff}".encode_utf16().chain(VMWARE.encode_utf16());
+fn an_ova_imports_with_its_settings_and_all_disks() {
+    let fixture = fixture_with_vmdks();
+    let utf16 = "\u{feff}".encode_utf16().chain(VMWARE_OVF.encode_utf16());
     for bytes in [
-        VMWARE.into(),
-        format!("\u{feff}{}", VMWARE.replace('\n', "\r\n")).into(),
+        VMWARE_OVF.into(),
+        format!("\u{feff}{}", VMWARE_OVF.replace('\n', "\r\n")).into(),
         utf16.flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
     ] {
         fs::write(fixture.path("vm.ovf"), bytes).unwrap();
-        let prepared = fixture.assert_same_disk(TWO_DISKS);
+        let prepared = fixture.assert_same_disk(PACK_TWO_DISKS);
         let expected = Requirements {
             vcpus: Some(2),
             memory_bytes: Some(3 << 30),
@@ -88,40 +88,40 @@ fn an_ova_gives_its_settings_and_all_of_its_disks() {
         assert_eq!((data.virtual_size_bytes, *empty), (8 << 20, 16 << 20));
     }
 
-    fs::write(fixture.path("vm.ovf"), VIRTUALBOX).unwrap();
+    fs::write(fixture.path("vm.ovf"), VIRTUALBOX_OVF).unwrap();
     let expected = Requirements {
         memory_bytes: Some(512 << 20),
         uefi: true,
         ..Requirements::default()
     };
-    assert_eq!(fixture.assert_same_disk(ONE_DISK).requirements, expected);
+    assert_eq!(fixture.assert_same_disk(PACK_ONE_DISK).requirements, expected);
 }
 
 #[test]
 fn an_unusable_descriptor_is_a_warning_with_one_disk_and_an_error_with_more() {
-    let fixture = with_disks();
+    let fixture = fixture_with_vmdks();
     let nested = format!("<Envelope><VirtualSystem>{}", "<a b='/>'>".repeat(50_000));
-    for (text, why) in [
-        (VMWARE.replace("</Envelope>", ""), "not valid XML"),
+    for (text, expected_message) in [
+        (VMWARE_OVF.replace("</Envelope>", ""), "not valid XML"),
         (
-            VMWARE.replace("my%20data", "gone"),
+            VMWARE_OVF.replace("my%20data", "gone"),
             "`gone.vmdk` is not in the archive",
         ),
         (
-            VMWARE.replace("3072", "lots"),
+            VMWARE_OVF.replace("3072", "lots"),
             "`lots` in `byte * 2^20` is not a size",
         ),
         (
-            VMWARE.replace("</Envelope>", "<VirtualSystem/></Envelope>"),
+            VMWARE_OVF.replace("</Envelope>", "<VirtualSystem/></Envelope>"),
             "describes 2 VMs",
         ),
         (nested, "nested more than"),
     ] {
         fs::write(fixture.path("vm.ovf"), text).unwrap();
-        let prepared = fixture.import(ONE_DISK).unwrap();
+        let prepared = fixture.import(PACK_ONE_DISK).unwrap();
         assert_eq!(prepared.virtual_size_bytes, DISK_BYTES);
-        assert!(prepared.warnings.concat().contains(why), "{prepared:?}");
-        fixture.assert_rejected(TWO_DISKS, why);
+        assert!(prepared.warnings.concat().contains(expected_message), "{prepared:?}");
+        fixture.assert_rejected(PACK_TWO_DISKS, expected_message);
     }
 }
 
@@ -142,8 +142,8 @@ fn cd_images_are_recognised_with_their_firmware() {
         fixture.sh(&format!("genisoimage -quiet {options} -o cd.iso cd"));
         for script in ["cp cd.iso out", "gzip -1 < cd.iso > out"] {
             let prepared = fixture.import(script).unwrap();
-            let found = (prepared.kind, prepared.requirements.uefi, prepared.warnings);
-            assert_eq!(found, (Kind::Iso, uefi, vec![]), "{options}: {script}");
+            let actual = (prepared.kind, prepared.requirements.uefi, prepared.warnings);
+            assert_eq!(actual, (Kind::Iso, uefi, vec![]), "{options}: {script}");
         }
     }
     fixture.assert_rejected("head -c 3000000 cd.iso > out", "its ISO 9660 file system needs");
@@ -154,9 +154,9 @@ fn cd_images_are_recognised_with_their_firmware() {
 
 #[test]
 fn chunks_are_joined_and_the_manifest_is_verified() {
-    let fixture = with_disks();
+    let fixture = fixture_with_vmdks();
     let size = fs::metadata(fixture.path("root.vmdk")).unwrap().len();
-    let chunked = VIRTUALBOX.replace(
+    let chunked = VIRTUALBOX_OVF.replace(
         "ovf:href",
         &format!("ovf:size='{size}' ovf:chunkSize='{}' ovf:href", size.div_ceil(3)),
     );

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::support::{FORMATS, Fixture};
 
 #[test]
-fn files_that_are_no_disks_are_named() {
+fn non_disk_files_are_rejected_with_their_type() {
     let fixture = Fixture::new();
     for (script, expected) in [
         (": > out", "the file is empty"),
@@ -79,7 +79,7 @@ fn a_truncated_file_of_any_format_is_rejected() {
 }
 
 #[test]
-fn a_changed_byte_in_a_compressed_file_is_noticed() {
+fn corruption_in_a_compressed_file_is_detected() {
     let fixture = Fixture::new();
     for packer in ["xz", "gzip", "zstd", "bzip2", "zip -q - disk.raw"] {
         fixture.sh(&format!("{packer} < disk.raw > packed"));
@@ -143,7 +143,7 @@ fn images_that_refer_to_other_files_are_rejected() {
 }
 
 #[test]
-fn limits_hold() {
+fn limits_and_cancellation_are_enforced() {
     let mut fixture = Fixture::new();
     for format in ["qcow2", "vmdk"] {
         fixture.assert_rejected(

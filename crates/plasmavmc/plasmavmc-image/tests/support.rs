@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use plasmavmc_image::vm::{Description, Lookup, Source};
-use plasmavmc_image::{ImportError, Limits, Options, Prepared, StoredFormat, prepare};
+use plasmavmc_image::{ImportError, Limits, Options, PreparedImage, StoredFormat, prepare};
 use tempfile::TempDir;
 
 pub(crate) const DISK_BYTES: u64 = 4 << 20;
@@ -48,7 +48,7 @@ pub(crate) const FORMATS: [(&str, &str); 13] = [
 pub(crate) struct Fixture {
     directory: TempDir,
     pub(crate) limits: Limits,
-    pub(crate) declared: Option<StoredFormat>,
+    pub(crate) declared_format: Option<StoredFormat>,
     pub(crate) cancelled: AtomicBool,
 }
 
@@ -63,7 +63,7 @@ impl Fixture {
                 max_disk_bytes: 1 << 30,
                 timeout: Duration::MAX,
             },
-            declared: None,
+            declared_format: None,
             cancelled: AtomicBool::new(false),
         };
         fs::write(fixture.path("disk.raw"), b"\xeb\x63\x90").unwrap();
@@ -73,14 +73,14 @@ impl Fixture {
         fixture.patch("disk.raw", 510, b"\x55\xaa");
         let mut state = 1_u32;
         for offset in [4096, DISK_BYTES / 2, DISK_BYTES - 20_000] {
-            let mut noise = || {
+            let mut random_byte = || {
                 state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
                 state.to_be_bytes()[0]
             };
             fixture.patch(
                 "disk.raw",
                 offset,
-                &(0..20_000).map(|_| noise()).collect::<Vec<_>>(),
+                &(0..20_000).map(|_| random_byte()).collect::<Vec<_>>(),
             );
         }
         fixture
@@ -108,12 +108,12 @@ impl Fixture {
 
     /// Runs a script that writes the file `out`, and imports that file.
     #[track_caller]
-    pub(crate) fn import(&self, script: &str) -> Result<Prepared, ImportError> {
+    pub(crate) fn import(&self, script: &str) -> Result<PreparedImage, ImportError> {
         self.sh(&format!(
             "rm -rf out work; mkdir -m 700 work; {script}; cp out work/upload"
         ));
         let options = Options {
-            declared: self.declared,
+            declared: self.declared_format,
             limits: self.limits,
             work_dir: &self.path("work"),
             cancelled: &self.cancelled,
@@ -134,7 +134,7 @@ impl Fixture {
 
     /// Imports the script's output, and asserts that a guest would see exactly `disk.raw`.
     #[track_caller]
-    pub(crate) fn assert_same_disk(&self, script: &str) -> Prepared {
+    pub(crate) fn assert_same_disk(&self, script: &str) -> PreparedImage {
         let prepared = self
             .import(script)
             .unwrap_or_else(|error| panic!("`{script}`: {error:?}"));
@@ -172,21 +172,21 @@ impl Fixture {
             lookup,
         )?
         .load()?;
-        let mut all = vec![0; vm.stream_bytes() as usize];
+        let mut stream_data = vec![0; vm.stream_bytes() as usize];
         while let Some((offset, data)) = stream.read()? {
-            all[offset as usize..][..data.len()].copy_from_slice(&data);
+            stream_data[offset as usize..][..data.len()].copy_from_slice(&data);
         }
         let parts = vm
             .parts()
             .iter()
-            .map(|part| all[part.start as usize..][..part.size_bytes as usize].to_vec())
+            .map(|part| stream_data[part.start as usize..][..part.size_bytes as usize].to_vec())
             .collect();
         Ok((vm, parts))
     }
 
     /// Reads a VM as the CLI does with default options, and panics on an error.
     #[track_caller]
-    pub(crate) fn vm(&self, name: &str) -> (Description, Vec<Vec<u8>>) {
+    pub(crate) fn load_vm(&self, name: &str) -> (Description, Vec<Vec<u8>>) {
         self.read_vm(name, Some(&Lookup::default())).unwrap()
     }
 

@@ -8,37 +8,37 @@ use serde_json::json;
 
 use crate::support::{DISK_BYTES, Fixture};
 
-fn put(bytes: &mut [u8], at: usize, field: &[u8]) {
-    bytes[at..at + field.len()].copy_from_slice(field);
+fn write_at(bytes: &mut [u8], offset: usize, field: &[u8]) {
+    bytes[offset..offset + field.len()].copy_from_slice(field);
 }
 
 /// Builds a VMA as `vma_spec.txt` describes it, and returns its header followed by its extents. The clusters
 /// are out of order, as in the backup of a running guest.
-fn vma(config: &str, disk: &[u8]) -> Vec<Vec<u8>> {
+fn build_vma(config: &str, disk: &[u8]) -> Vec<Vec<u8>> {
     let mut header = vec![0; 12_289];
-    put(&mut header, 0, b"VMA\0\0\0\0\x01an archive's id!");
+    write_at(&mut header, 0, b"VMA\0\0\0\0\x01an archive's id!");
     for (pointer, blob) in [
         (2044, "qemu-server.conf\0"),
         (3068, config),
         (4096 + 32, "drive-virtio0\0"),
     ] {
         let offset = header.len() as u32 - 12_288;
-        put(&mut header, pointer, &offset.to_be_bytes());
+        write_at(&mut header, pointer, &offset.to_be_bytes());
         header.extend((blob.len() as u16).to_le_bytes().into_iter().chain(blob.bytes()));
     }
     header.resize(12_800, 0);
-    put(&mut header, 4096 + 40, &(disk.len() as u64).to_be_bytes());
-    put(
+    write_at(&mut header, 4096 + 40, &(disk.len() as u64).to_be_bytes());
+    write_at(
         &mut header,
         48,
         &[12_288, 512, 12_800].map(u32::to_be_bytes).concat(),
     );
     let digest = Md5::digest(&header);
-    put(&mut header, 32, &digest);
+    write_at(&mut header, 32, &digest);
     let mut pieces = vec![header];
     for clusters in Vec::from_iter(disk.chunks(64 << 10).enumerate().rev()).chunks(59) {
         let mut extent = vec![0; 512];
-        put(&mut extent, 0, b"VMAE\0\0\0\0an archive's id!");
+        write_at(&mut extent, 0, b"VMAE\0\0\0\0an archive's id!");
         for (slot, (number, cluster)) in clusters.iter().enumerate() {
             let mut info = 1 << 32 | *number as u64;
             for (bit, block) in cluster
@@ -49,31 +49,31 @@ fn vma(config: &str, disk: &[u8]) -> Vec<Vec<u8>> {
                 info |= 1 << (48 + bit);
                 extent.extend(block);
             }
-            put(&mut extent, 40 + 8 * slot, &info.to_be_bytes());
+            write_at(&mut extent, 40 + 8 * slot, &info.to_be_bytes());
         }
         let blocks = (extent.len() / 4096) as u16;
-        put(&mut extent, 6, &blocks.to_be_bytes());
+        write_at(&mut extent, 6, &blocks.to_be_bytes());
         let digest = Md5::digest(&extent[..512]);
-        put(&mut extent, 24, &digest);
+        write_at(&mut extent, 24, &digest);
         pieces.push(extent);
     }
     pieces
 }
 
 #[test]
-fn a_proxmox_backup_is_extracted_whole_or_refused() {
+fn a_proxmox_backup_is_extracted_completely_or_rejected() {
     let fixture = Fixture::new();
     let disk = fixture.read("disk.raw");
     // The disk that is excluded from the backup refers to an existing local file, which must not be read.
-    let pieces = vma(
+    let pieces = build_vma(
         &format!(
             "virtio0: local:vm-1-disk-0\nvirtio1: {},backup=0\n",
             fixture.path("disk.raw").display()
         ),
         &disk,
     );
-    let whole = pieces.concat();
-    fs::write(fixture.path("vma"), &whole).unwrap();
+    let archive = pieces.concat();
+    fs::write(fixture.path("vma"), &archive).unwrap();
     for packer in ["cat", "zstd", "gzip", "lzop"] {
         fixture.sh(&format!("{packer} < vma > out"));
         for lookup in [Some(&Lookup::default()), None] {
@@ -87,16 +87,16 @@ fn a_proxmox_backup_is_extracted_whole_or_refused() {
         fixture.sh("truncate -s -2 out");
         fixture.assert_vm_rejected("out", "truncated or damaged");
     }
-    let changed = |at: usize| [&whole[..at], b"?", &whole[at + 1..]].concat();
-    for (bytes, why) in [
+    let corrupted_at = |offset: usize| [&archive[..offset], b"?", &archive[offset + 1..]].concat();
+    for (bytes, expected_message) in [
         (pieces[..2].concat(), "5 clusters of `drive-virtio0` are missing"),
-        ([&whole[..], &pieces[2]].concat(), "is repeated"),
-        (changed(12_320), "checksum of its header"),
-        (changed(12_900), "header of an extent"),
-        (whole[..100].to_vec(), "checksum of its header"),
+        ([&archive[..], &pieces[2]].concat(), "is repeated"),
+        (corrupted_at(12_320), "checksum of its header"),
+        (corrupted_at(12_900), "header of an extent"),
+        (archive[..100].to_vec(), "checksum of its header"),
     ] {
         fs::write(fixture.path("out"), bytes).unwrap();
-        fixture.assert_vm_rejected("out", why);
+        fixture.assert_vm_rejected("out", expected_message);
     }
 }
 
@@ -129,15 +129,15 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
     }
     writer.finish().unwrap();
     fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]; tar -xf web.ova; sha256sum --strict -c web.mf; qemu-img compare disk.raw web-disk1.vmdk");
-    let cli = Some(&Lookup::default());
-    for (file, lookup) in [("web.ova", None), ("web.ova", cli), ("web.ovf", cli)] {
-        let (read, parts) = fixture.read_vm(file, lookup).unwrap();
-        assert_eq!(read, vm);
+    let cli_lookup = Some(&Lookup::default());
+    for (file, lookup) in [("web.ova", None), ("web.ova", cli_lookup), ("web.ovf", cli_lookup)] {
+        let (imported, parts) = fixture.read_vm(file, lookup).unwrap();
+        assert_eq!(imported, vm);
         assert!(parts == contents, "{file}");
     }
     fixture.sh("qemu-img create -f qcow2 -F raw -b $PWD/disk.raw web-disk1.vmdk; tar -cf out web.ovf web-*");
     fixture.assert_vm_rejected("web.ovf", "`web-disk1.vmdk` does not match its checksum");
-    for lookup in [None, cli] {
+    for lookup in [None, cli_lookup] {
         let error = fixture.read_vm("out", lookup).map(drop).unwrap_err();
         assert_eq!(
             error.to_string(),

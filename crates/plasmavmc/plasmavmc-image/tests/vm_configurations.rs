@@ -85,7 +85,7 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
         format!("\u{feff}{}", PROXMOX.replace('\n', "\r\n")),
     )
     .unwrap();
-    let (vm, parts) = fixture.vm("100.conf");
+    let (vm, parts) = fixture.load_vm("100.conf");
     assert_eq!(
         summary(&vm),
         "web.example.com 4 1024 7b10d7af-b932-4c66-b2c3-3996152ec465; scsi1 Scsi drive-scsi1; sata0 Sata a b; \
@@ -104,10 +104,10 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     fixture.sh(": | swtpm chardev --tpm2 --tpmstate dir=. --fd 3 --flags not-need-init,startup-clear 3<&0");
 
     fixture.sh("cp /usr/share/OVMF/OVMF_VARS_4M.ms.fd vm-100-disk-2");
-    assert!(fixture.vm("100.conf").0.secure_boot);
-    let on_a_server = fixture.read_vm("100.conf", None).map(drop).unwrap_err();
-    assert!(on_a_server.to_string().contains("has no disks in it"));
-    for (damage, why) in [
+    assert!(fixture.load_vm("100.conf").0.secure_boot);
+    let server_error = fixture.read_vm("100.conf", None).map(drop).unwrap_err();
+    assert!(server_error.to_string().contains("has no disks in it"));
+    for (damage_script, expected_message) in [
         ("truncate -s 500K vm-100-disk-2", "UEFI variables are truncated"),
         (
             "truncate -s 3M vm-100-disk-1",
@@ -117,8 +117,8 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
         ("rm vm-100-disk-1", "cannot find `local-lvm:vm-100-disk-1`"),
         ("sed -i s/=1024/=1G/ 100.conf", "`memory`: `1G` is not a size"),
     ] {
-        fixture.sh(damage);
-        fixture.assert_vm_rejected("100.conf", why);
+        fixture.sh(damage_script);
+        fixture.assert_vm_rejected("100.conf", expected_message);
     }
 }
 
@@ -133,7 +133,7 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
         # QEMU's next CID is shorter than this one.
         sed -i 's/^CID=/CID=000/' esx.vmdk; qemu-img convert -n -f raw ../disk.raw -O vmdk esx.vmdk"#);
     fs::write(fixture.path("vm/dc.vmx"), VMX).unwrap();
-    let (vm, parts) = fixture.vm("vm/dc.vmx");
+    let (vm, parts) = fixture.load_vm("vm/dc.vmx");
     assert_eq!(
         summary(&vm),
         "The \"DC\" 1 2048 02014d56-0403-0605-0708-090a0b0c0d0e; scsi0:0 Pvscsi -; nvme0:0 Sata -; \
@@ -143,7 +143,7 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
     assert!(vm.windows && parts[1] == disk);
     disk[1 << 20..][..512].fill(7);
     assert!(parts[0] == disk);
-    for (damage, why) in [
+    for (damage_script, expected_message) in [
         (
             "truncate -s -4K 1-s001.vmdk",
             "1-s001.vmdk`: the vmdk file is truncated",
@@ -170,20 +170,20 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
             "esx.vmdk`: the vmdk file is truncated or damaged",
         ),
     ] {
-        fixture.sh(&format!("cd vm; {damage}"));
-        fixture.assert_vm_rejected("vm/dc.vmx", why);
+        fixture.sh(&format!("cd vm; {damage_script}"));
+        fixture.assert_vm_rejected("vm/dc.vmx", expected_message);
     }
 }
 
 #[test]
-fn a_libvirt_disk_is_read_in_every_format_unless_it_is_cut_or_in_use() {
+fn a_libvirt_disk_is_read_in_every_format_unless_truncated_or_in_use() {
     let fixture = Fixture::new();
     let domain = "<domain><name>a</name><memory unit='GB'>1</memory><os><type>hvm</type></os><devices>
         <disk><source file='/elsewhere/out'/><target dev='vda'/></disk></devices></domain>";
     fs::write(fixture.path("a.xml"), domain).unwrap();
     for (_, script) in FORMATS {
         fixture.sh(&format!("rm -f out; {script}"));
-        let (vm, parts) = fixture.vm("a.xml");
+        let (vm, parts) = fixture.load_vm("a.xml");
         assert!(
             vm.memory_bytes == Some(1_000_000_000) && parts[0] == fixture.read("disk.raw"),
             "{script}"
@@ -203,10 +203,10 @@ fn a_libvirt_disk_is_read_in_every_format_unless_it_is_cut_or_in_use() {
     };
     fixture.read_vm("a.xml", Some(&lookup)).unwrap();
     fixture.sh("qemu-nbd --fork --pid-file pid -f raw -k $PWD/socket disk.raw >/dev/null 2>&1");
-    let in_use = fixture.read_vm("a.xml", Some(&lookup)).map(drop);
+    let in_use_result = fixture.read_vm("a.xml", Some(&lookup)).map(drop);
     fixture.sh("kill $(cat pid)");
     assert!(
-        in_use
+        in_use_result
             .unwrap_err()
             .to_string()
             .contains("a running VM is writing to it")
@@ -214,28 +214,28 @@ fn a_libvirt_disk_is_read_in_every_format_unless_it_is_cut_or_in_use() {
 }
 
 #[test]
-fn a_doubtful_file_or_format_is_the_users_choice() {
+fn an_ambiguous_file_or_format_is_rejected_until_the_user_chooses() {
     let fixture = Fixture::new();
     fixture.sh(r#"mkdir copy; cp disk.raw copy; echo copy | dd of=copy/disk.raw bs=1M seek=1 conv=notrunc
         qemu-img convert -O qcow2 disk.raw converted.img
         echo "<domain><os/><devices><disk><driver type='raw'/><source file='$PWD/disk.raw'/><target dev='vda'/></disk>
             <disk><encryption/><target dev='vdb'/></disk></devices></domain>" > copy/a.xml"#);
     let mut lookup = Lookup::default();
-    let refused = |lookup: &Lookup, why: &str| {
+    let assert_rejected = |lookup: &Lookup, expected_message: &str| {
         let error = fixture
             .read_vm("copy/a.xml", Some(lookup))
             .map(drop)
             .unwrap_err()
             .to_string();
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(expected_message), "{error}");
     };
-    refused(&lookup, "disk vdb has <encryption>");
+    assert_rejected(&lookup, "disk vdb has <encryption>");
     lookup.skipped.insert("vdb".to_owned());
-    refused(&lookup, "could be the VM's file");
+    assert_rejected(&lookup, "could be the VM's file");
     lookup.directories.push(fixture.path("copy"));
     assert!(fixture.read_vm("copy/a.xml", Some(&lookup)).unwrap().1[0] == fixture.read("copy/disk.raw"));
     lookup
         .files
         .insert("vda".to_owned(), fixture.path("converted.img"));
-    refused(&lookup, "looks like qcow2");
+    assert_rejected(&lookup, "looks like qcow2");
 }

@@ -7,9 +7,9 @@ use plasmavmc_image::Qcow2Writer;
 
 #[test]
 fn an_overlay_hides_its_backing_file_with_data_and_with_zeros() {
-    const CLUSTER: u64 = 64 << 10;
+    const CLUSTER_BYTES: u64 = 64 << 10;
     let dir = tempfile::tempdir().unwrap();
-    let create = |name| Qcow2Writer::new(File::create(dir.path().join(name)).unwrap(), 5 * CLUSTER).unwrap();
+    let create = |name| Qcow2Writer::new(File::create(dir.path().join(name)).unwrap(), 5 * CLUSTER_BYTES).unwrap();
     let clusters = |fills: &[u8]| {
         fills
             .iter()
@@ -21,8 +21,8 @@ fn an_overlay_hides_its_backing_file_with_data_and_with_zeros() {
     base.write(0, &clusters(&[1; 5])).unwrap();
     base.finish().unwrap();
     let mut overlay = create("overlay").backed_by("base".to_owned());
-    overlay.write(CLUSTER, &clusters(&[2, 0])).unwrap();
-    overlay.write_zeros(4 * CLUSTER, CLUSTER).unwrap();
+    overlay.write(CLUSTER_BYTES, &clusters(&[2, 0])).unwrap();
+    overlay.write_zeros(4 * CLUSTER_BYTES, CLUSTER_BYTES).unwrap();
     overlay.finish().unwrap();
     std::fs::write(dir.path().join("expected"), clusters(&[1, 2, 0, 1, 0])).unwrap();
     for command in ["check overlay", "compare overlay expected"] {

@@ -17,59 +17,59 @@ use plasmavmc_store::bridge::{
     BRIDGES, BridgeRecord, BridgeSettings, BridgesRecord, MAX_NETWORKS, NO_PROJECT, VmBridge, has_no_ports,
 };
 use plasmavmc_store::node::NodeSnapshot;
-use plasmavmc_store::records::{NumberRecord, VERSION, VmRecord};
+use plasmavmc_store::records::{NetworkNumberRecord, VERSION, VmRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 use plasmavmc_vms::App;
-use plasmavmc_vms::create::refused;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::create::validation_error;
+use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
 use plasmavmc_vms::vm::invalid;
 
 use crate::bridge_grants;
 
 /// Maximum number of projects, and of nodes, that one network may list. The limit exists because all bridged
 /// networks are stored in a single record.
-const MAX_NAMED: usize = 128;
+const MAX_LISTED_NAMES: usize = 128;
 
-fn missing(name: &str) -> ApiError {
+fn bridge_not_found(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("bridged network `{name}` not found"))
         .hint("list them with `hearth bridge list`")
 }
 
-fn name(text: &str) -> Result<Name, ApiError> {
+fn parse_name(text: &str) -> Result<Name, ApiError> {
     text.parse()
         .map_err(|error: NameError| invalid(error.to_string()))
 }
 
 /// Resolves the projects that the network is offered to. `None` means all projects.
-fn projects(app: &App, config: &BridgedNetworkConfig) -> Result<Option<BTreeSet<ProjectId>>, ApiError> {
+fn offered_projects(app: &App, config: &BridgedNetworkConfig) -> Result<Option<BTreeSet<ProjectId>>, ApiError> {
     if config.all_projects {
-        let both = || invalid("give either `all_projects` or `projects`");
-        return config.projects.is_empty().then_some(None).ok_or_else(both);
+        let conflict_error = || invalid("give either `all_projects` or `projects`");
+        return config.projects.is_empty().then_some(None).ok_or_else(conflict_error);
     }
     project_ids(app, &config.projects).map(Some)
 }
 
 fn project_ids(app: &App, names: &[String]) -> Result<BTreeSet<ProjectId>, ApiError> {
-    let id = |text: &String| {
-        let project = app.authorizer().project(&name(text)?);
-        let missing = || {
+    let resolve_id = |text: &String| {
+        let project = app.authorizer().project(&parse_name(text)?);
+        let not_found = || {
             invalid(format!("project `{text}` not found")).hint("list projects with `hearth project list`")
         };
-        project.map(|project| project.id).ok_or_else(missing)
+        project.map(|project| project.id).ok_or_else(not_found)
     };
-    names.iter().map(id).collect()
+    names.iter().map(resolve_id).collect()
 }
 
-fn addresses(app: &App, given: &BridgedAddresses) -> Result<LanAddresses, ApiError> {
+fn parse_addresses(app: &App, requested: &BridgedAddresses) -> Result<LanAddresses, ApiError> {
     let parsed = LanAddresses::parse(
-        &given.subnet,
-        &given.range,
-        given.gateway.as_deref(),
-        &given.dns_servers,
+        &requested.subnet,
+        &requested.range,
+        requested.gateway.as_deref(),
+        &requested.dns_servers,
     )
-    .map_err(|error| refused(&error))?;
+    .map_err(|error| validation_error(&error))?;
     let shared = app.config().routed_network;
     if parsed.subnet.overlaps(shared) {
         return Err(
@@ -80,7 +80,7 @@ fn addresses(app: &App, given: &BridgedAddresses) -> Result<LanAddresses, ApiErr
     Ok(parsed)
 }
 
-fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, ApiError> {
+fn parse_settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, ApiError> {
     let grants = config.grants.clone().unwrap_or_default();
     let ((Some(interface), None) | (None, Some(interface))) = (&config.bridge, &config.uplink) else {
         return Err(invalid("a bridged network needs either `bridge` or `uplink`")
@@ -96,30 +96,30 @@ fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, 
         .len()
         .max(config.node_interfaces.len())
         .max(grants.trusted_projects.len())
-        > MAX_NAMED
+        > MAX_LISTED_NAMES
     {
         return Err(invalid(format!(
-            "a bridged network can name at most {MAX_NAMED} projects and {MAX_NAMED} nodes"
+            "a bridged network can name at most {MAX_LISTED_NAMES} projects and {MAX_LISTED_NAMES} nodes"
         ))
         .hint("offer it to all projects, or give the interface the same name on all nodes"));
     }
     let mut node_interfaces = BTreeMap::new();
     for (node, interface) in &config.node_interfaces {
-        node_interfaces.insert(name(node)?, interface.parse().map_err(|error| refused(&error))?);
+        node_interfaces.insert(parse_name(node)?, interface.parse().map_err(|error| validation_error(&error))?);
     }
     Ok(BridgeSettings {
-        interface: interface.parse().map_err(|error| refused(&error))?,
+        interface: interface.parse().map_err(|error| validation_error(&error))?,
         uplink: config.uplink.is_some(),
         node_interfaces,
         vlan: config.vlan,
-        projects: projects(app, config)?,
+        projects: offered_projects(app, config)?,
         grants: bridge_grants::parse(app, config)?,
         trusted_projects: project_ids(app, &grants.trusted_projects)?,
         ports: VmBridge {
             addresses: config
                 .addresses
                 .as_ref()
-                .map(|given| addresses(app, given))
+                .map(|requested| parse_addresses(app, requested))
                 .transpose()?,
             custom_macs: config.custom_macs,
         },
@@ -145,37 +145,37 @@ fn check_unique(bridges: &BridgesRecord, name: &Name, new: &BridgeSettings) -> R
 }
 
 /// Returns the parts of a network that a project may see.
-fn summary(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
-    let mut shown = BridgedNetwork::default();
+fn project_view(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
+    let mut view = BridgedNetwork::default();
     let ports = &bridge.settings.ports;
-    shown.name = name.to_string();
-    shown.created_at = rfc3339(bridge.created_at_ms);
-    shown.config.vlan = bridge.settings.vlan;
-    shown.config.custom_macs = ports.custom_macs;
+    view.name = name.to_string();
+    view.created_at = rfc3339(bridge.created_at_ms);
+    view.config.vlan = bridge.settings.vlan;
+    view.config.custom_macs = ports.custom_macs;
     let grants = &bridge.settings.grants;
-    shown.grants.static_ranges = grants.static_ranges.iter().map(ToString::to_string).collect();
-    shown.grants.ipv6_prefixes = grants.ipv6_prefixes.iter().map(ToString::to_string).collect();
-    shown.grants.trunk_vlans = grants.trunk_vlans.iter().copied().collect();
-    shown.config.addresses = ports.addresses.as_ref().map(|addresses| {
-        let mut shown = BridgedAddresses::default();
-        shown.subnet = addresses.subnet.to_string();
-        shown.range = addresses.range();
-        shown.gateway = addresses.gateway.map(|gateway| gateway.to_string());
-        shown.dns_servers = addresses.dns_servers.iter().map(ToString::to_string).collect();
-        shown
+    view.grants.static_ranges = grants.static_ranges.iter().map(ToString::to_string).collect();
+    view.grants.ipv6_prefixes = grants.ipv6_prefixes.iter().map(ToString::to_string).collect();
+    view.grants.trunk_vlans = grants.trunk_vlans.iter().copied().collect();
+    view.config.addresses = ports.addresses.as_ref().map(|addresses| {
+        let mut view = BridgedAddresses::default();
+        view.subnet = addresses.subnet.to_string();
+        view.range = addresses.range();
+        view.gateway = addresses.gateway.map(|gateway| gateway.to_string());
+        view.dns_servers = addresses.dns_servers.iter().map(ToString::to_string).collect();
+        view
     });
-    shown
+    view
 }
 
 /// Returns the state of a network on one node. Only a report for the network's current generation counts.
-fn on_node(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNetworkNode {
+fn node_view(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNetworkNode {
     let info = &node.info.value;
     let mut reports = info.network.iter().flat_map(|network| &network.bridges);
     let report =
         reports.find(|report| report.name == name.as_str() && report.generation == bridge.generation);
-    let mut shown = BridgedNetworkNode::default();
-    shown.node = node.name.to_string();
-    shown.reason = if !node.alive {
+    let mut view = BridgedNetworkNode::default();
+    view.node = node.name.to_string();
+    view.reason = if !node.alive {
         Some("the node is down".to_owned())
     } else if !info.is_routed() {
         Some("its agent does not run as root".to_owned())
@@ -184,52 +184,52 @@ fn on_node(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNe
     } else {
         report.and_then(|report| report.error.clone())
     };
-    let state = match (&shown.reason, report) {
+    let state = match (&view.reason, report) {
         (Some(_), _) => "unavailable",
         (None, Some(_)) => "ready",
         (None, None) => "pending",
     };
-    shown.state = state.to_owned();
-    shown
+    view.state = state.to_owned();
+    view
 }
 
 /// Returns the full view of a network, for cluster administrators.
-fn details(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapshot]) -> BridgedNetwork {
-    let mut shown = summary(name, bridge);
+fn admin_view(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapshot]) -> BridgedNetwork {
+    let mut view = project_view(name, bridge);
     let settings = &bridge.settings;
     let interface = Some(settings.interface.to_string());
-    (shown.config.bridge, shown.config.uplink) = if settings.uplink {
+    (view.config.bridge, view.config.uplink) = if settings.uplink {
         (None, interface)
     } else {
         (interface, None)
     };
-    shown.config.node_interfaces = (settings.node_interfaces.iter())
+    view.config.node_interfaces = (settings.node_interfaces.iter())
         .map(|(node, interface)| (node.to_string(), interface.to_string()))
         .collect();
-    shown.config.all_projects = settings.projects.is_none();
+    view.config.all_projects = settings.projects.is_none();
     let projects = settings.projects.iter().flatten();
     let projects = projects.filter_map(|id| app.authorizer().project_by_id(*id));
-    shown.config.projects = projects.map(|project| project.name.to_string()).collect();
-    shown.config.projects.sort();
+    view.config.projects = projects.map(|project| project.name.to_string()).collect();
+    view.config.projects.sort();
     let trusted = settings
         .trusted_projects
         .iter()
         .filter_map(|id| app.authorizer().project_by_id(*id));
-    shown.grants.trusted_projects = trusted.map(|project| project.name.to_string()).collect();
-    shown.grants.trusted_projects.sort();
-    shown.nodes = nodes.iter().map(|node| on_node(name, bridge, node)).collect();
-    shown
+    view.grants.trusted_projects = trusted.map(|project| project.name.to_string()).collect();
+    view.grants.trusted_projects.sort();
+    view.nodes = nodes.iter().map(|node| node_view(name, bridge, node)).collect();
+    view
 }
 
 fn find(bridges: &BridgesRecord, name: &str) -> Result<(Name, BridgeRecord), ApiError> {
-    let found = bridges.networks.iter().find(|(known, _)| known.as_str() == name);
-    let (name, bridge) = found.ok_or_else(|| missing(name))?;
+    let entry = bridges.networks.iter().find(|(candidate, _)| candidate.as_str() == name);
+    let (name, bridge) = entry.ok_or_else(|| bridge_not_found(name))?;
     Ok((name.clone(), bridge.clone()))
 }
 
 /// Commits the bridged networks together with `change`. Returns `false` if the record changed since it was
 /// read or another guard failed.
-async fn write(
+async fn commit_bridges(
     store: &Store,
     bridges: &Stored<BridgesRecord>,
     mut change: WriteSet,
@@ -249,12 +249,12 @@ async fn check_unused(
     store: &Store,
     name: &Name,
     bridge: &BridgeRecord,
-    refusal: &str,
+    consequence: &str,
 ) -> Result<Compare, ApiError> {
     match store.bridged_ports(bridge.number).await?.len() {
         0 => Ok(has_no_ports(bridge.number)),
         count => {
-            let message = format!("bridged network `{name}` still has {count} VMs, so {refusal}");
+            let message = format!("bridged network `{name}` still has {count} VMs, so {consequence}");
             Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
                     "delete them or their NICs first; `hearth bridge show {name}` lists them"
@@ -272,24 +272,24 @@ pub async fn create(
     key: &IdempotencyKey,
 ) -> Result<BridgedNetwork, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
-    let name = name(&request.name)?;
-    let settings = settings(app, &request.config)?;
-    let once = Once::new(store, None, key, "create_bridged_network", request)?;
-    once.run(|| async {
+    let name = parse_name(&request.name)?;
+    let settings = parse_settings(app, &request.config)?;
+    let idempotent_request = IdempotentRequest::new(store, None, key, "create_bridged_network", request)?;
+    idempotent_request.run(|| async {
         let mut bridges = store.bridges().await?;
         let nodes = store.nodes().await?;
-        if let Some(known) = bridges.value.networks.get(&name) {
-            if known.settings != settings {
+        if let Some(existing) = bridges.value.networks.get(&name) {
+            if existing.settings != settings {
                 let message = format!("bridged network `{name}` already exists with other settings");
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                     .hint("change it with `hearth bridge update`"));
             }
-            let answer = details(app, &name, known, &nodes);
-            if once
-                .keep(&answer, vec![unchanged(BRIDGES, bridges.revision)])
+            let response = admin_view(app, &name, existing, &nodes);
+            if idempotent_request
+                .store_response(&response, vec![unchanged(BRIDGES, bridges.revision)])
                 .await?
             {
-                return Ok(Some(answer));
+                return Ok(Some(response));
             }
             return Ok(None);
         }
@@ -308,17 +308,17 @@ pub async fn create(
             created_at_ms: now_ms(),
             settings: settings.clone(),
         };
-        let answer = details(app, &name, &bridge, &nodes);
+        let response = admin_view(app, &name, &bridge, &nodes);
         bridges.value.networks.insert(name.clone(), bridge);
-        let mut change = once.write_set(&answer)?;
+        let mut change = idempotent_request.write_set(&response)?;
         let number = keys::network_number(number);
-        let owner = NumberRecord {
+        let owner = NetworkNumberRecord {
             version: VERSION,
             project_id: NO_PROJECT,
         };
         change.guards.push(Compare::absent(&number));
         change.writes.push(encode(&number, &owner)?);
-Ok(write(store, &bridges, change).await?.then_some(answer))
+Ok(commit_bridges(store, &bridges, change).await?.then_some(response))
 }).await
 }
 
@@ -329,7 +329,7 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<BridgedNetwork>, Api
     let nodes = store.nodes().await?;
     Ok(networks
         .iter()
-        .map(|(name, bridge)| details(app, name, bridge, &nodes))
+        .map(|(name, bridge)| admin_view(app, name, bridge, &nodes))
         .collect())
 }
 
@@ -344,26 +344,26 @@ pub async fn list_in_project(
     let offered = networks
         .iter()
         .filter(|(_, bridge)| bridge.is_offered_to(scope.project.id));
-    Ok(offered.map(|(name, bridge)| summary(name, bridge)).collect())
+    Ok(offered.map(|(name, bridge)| project_view(name, bridge)).collect())
 }
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<BridgedNetwork, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.list")?;
     let (name, bridge) = find(&store.bridges().await?.value, name)?;
-    let mut shown = details(app, &name, &bridge, &store.nodes().await?);
+    let mut view = admin_view(app, &name, &bridge, &store.nodes().await?);
     for port in store.bridged_ports(bridge.number).await? {
         let vm = store.get::<VmRecord>(&keys::vm(port.project_id, port.vm)).await?;
-        shown
+        view
             .vms
             .extend(vm.map(|vm| format!("{}/{}", vm.value.project, vm.value.name)));
     }
-    shown.vms.sort();
-    Ok(shown)
+    view.vms.sort();
+    Ok(view)
 }
 
 /// Returns whether the new settings would invalidate the ports of VMs that are already on the network.
-fn moves_ports(old: &BridgeSettings, new: &BridgeSettings) -> bool {
+fn invalidates_ports(old: &BridgeSettings, new: &BridgeSettings) -> bool {
     let keeps_addresses = match (&old.ports.addresses, &new.ports.addresses) {
         (Some(old), Some(new)) => {
             old.subnet == new.subnet && new.contains(old.first) && new.contains(old.last)
@@ -383,30 +383,30 @@ pub async fn update(
 ) -> Result<BridgedNetwork, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
     // Reject an invalid request before reading the stored networks.
-    settings(app, config)?;
-    let once = Once::new(store, None, key, "update_bridged_network", &(name, config))?;
-    once.run(|| async {
+    parse_settings(app, config)?;
+    let idempotent_request = IdempotentRequest::new(store, None, key, "update_bridged_network", &(name, config))?;
+    idempotent_request.run(|| async {
         let mut bridges = store.bridges().await?;
         let (name, mut bridge) = find(&bridges.value, name)?;
         // A request without `grants` keeps the current grants.
         let mut config = config.clone();
         config
             .grants
-            .get_or_insert_with(|| details(app, &name, &bridge, &[]).grants);
-        let settings = settings(app, &config)?;
+            .get_or_insert_with(|| admin_view(app, &name, &bridge, &[]).grants);
+        let settings = parse_settings(app, &config)?;
         check_unique(&bridges.value, &name, &settings)?;
-        let mut unused = bridge_grants::check_withdrawn(store, &bridge, &settings.grants).await?;
-        if moves_ports(&bridge.settings, &settings) {
-            let refusal = "its interface, VLAN and subnet cannot change, and its range can only grow";
-            unused.push(check_unused(store, &name, &bridge, refusal).await?);
+        let mut usage_guards = bridge_grants::check_withdrawn(store, &bridge, &settings.grants).await?;
+        if invalidates_ports(&bridge.settings, &settings) {
+            let consequence = "its interface, VLAN and subnet cannot change, and its range can only grow";
+            usage_guards.push(check_unused(store, &name, &bridge, consequence).await?);
         }
         bridge.settings = settings;
         bridge.generation += 1;
-        let answer = details(app, &name, &bridge, &store.nodes().await?);
+        let response = admin_view(app, &name, &bridge, &store.nodes().await?);
         bridges.value.networks.insert(name, bridge);
-        let mut change = once.write_set(&answer)?;
-        change.guards.extend(unused);
-        Ok(write(store, &bridges, change).await?.then_some(answer))
+        let mut change = idempotent_request.write_set(&response)?;
+        change.guards.extend(usage_guards);
+        Ok(commit_bridges(store, &bridges, change).await?.then_some(response))
     })
     .await
 }
@@ -414,11 +414,11 @@ pub async fn update(
 #[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.delete")?;
-    let once = Once::new(store, None, key, "delete_bridged_network", &name)?;
-    once.run(|| async {
+    let idempotent_request = IdempotentRequest::new(store, None, key, "delete_bridged_network", &name)?;
+    idempotent_request.run(|| async {
         let mut bridges = store.bridges().await?;
         let (name, bridge) = find(&bridges.value, name)?;
-        let mut change = once.write_set(&())?;
+        let mut change = idempotent_request.write_set(&())?;
         change
             .guards
             .push(check_unused(store, &name, &bridge, "it cannot be deleted").await?);
@@ -426,7 +426,7 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
             .writes
             .push(Op::delete(keys::network_number(bridge.number)));
         bridges.value.networks.remove(&name);
-        Ok(write(store, &bridges, change).await?.then_some(()))
+        Ok(commit_bridges(store, &bridges, change).await?.then_some(()))
     })
     .await
 }

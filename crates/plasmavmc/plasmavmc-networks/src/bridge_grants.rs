@@ -11,37 +11,37 @@ use plasmavmc_store::{Store, keys};
 use plasmavmc_vms::App;
 use plasmavmc_vms::vm::invalid;
 
-use crate::edge::pool::lan_range;
+use crate::edge::pool::parse_lan_range;
 
 pub(crate) fn parse(app: &App, config: &BridgedNetworkConfig) -> Result<Grants, ApiError> {
-    let given = config.grants.clone().unwrap_or_default();
-    if given.static_ranges.len().max(given.ipv6_prefixes.len()) > MAX_RANGES
-        || given.trunk_vlans.len() > MAX_TRUNK_VLANS
+    let requested = config.grants.clone().unwrap_or_default();
+    if requested.static_ranges.len().max(requested.ipv6_prefixes.len()) > MAX_RANGES
+        || requested.trunk_vlans.len() > MAX_TRUNK_VLANS
     {
         let limits = format!(
             "{MAX_RANGES} static ranges, {MAX_RANGES} IPv6 prefixes and {MAX_TRUNK_VLANS} trunk VLANs"
         );
         return Err(invalid(format!("a bridged network has at most {limits}")).hint("merge or remove some"));
     }
-    if let Some(vlan) = given.trunk_vlans.iter().find(|vlan| !VLAN_RANGE.contains(vlan)) {
+    if let Some(vlan) = requested.trunk_vlans.iter().find(|vlan| !VLAN_RANGE.contains(vlan)) {
         return Err(invalid(format!("invalid VLAN ID {vlan}")).hint("use 1 to 4094"));
     }
-    if config.vlan.is_some() && !given.trunk_vlans.is_empty() {
+    if config.vlan.is_some() && !requested.trunk_vlans.is_empty() {
         return Err(invalid("a network on a VLAN cannot have trunks")
             .hint("offer the trunk VLANs on an untagged network"));
     }
     let mut grants = Grants {
-        trunk_vlans: given.trunk_vlans.iter().copied().collect(),
+        trunk_vlans: requested.trunk_vlans.iter().copied().collect(),
         ..Grants::default()
     };
-    for text in &given.ipv6_prefixes {
+    for text in &requested.ipv6_prefixes {
         let prefix = text
             .parse::<Ipv6Prefix>()
             .map_err(|error| invalid(error.to_string()).hint("write it like 2001:db8:1::/64"))?;
         grants.ipv6_prefixes.insert(prefix);
     }
-    for text in &given.static_ranges {
-        let range = lan_range(app, text)?;
+    for text in &requested.static_ranges {
+        let range = parse_lan_range(app, text)?;
         if range.is_ipv4() && config.addresses.is_some() {
             return Err(
                 invalid("a network whose addresses Hearth assigns has no static IPv4 ranges")
@@ -96,10 +96,10 @@ pub(crate) async fn check_withdrawn(
                 .hint("keep it in a range, or delete that VM or NIC first"));
         }
     }
-    let unchanged = |prefix| {
+    let unchanged_guard = |prefix| {
         Compare::mod_revision(format!("{prefix}{}/", bridge.number))
             .of_prefix()
             .less(revision + 1)
     };
-    Ok([keys::NETWORK_ADDRESSES, keys::STATIC_IPV6].map(unchanged).into())
+    Ok([keys::NETWORK_ADDRESSES, keys::STATIC_IPV6].map(unchanged_guard).into())
 }

@@ -6,12 +6,12 @@ use iam_client::OpContext;
 use iam_client::projects::{ResourceKind, is_open};
 use plasmavmc_client::networks::{NetworkConfig, NetworkDetails};
 use plasmavmc_core::Network;
-use plasmavmc_store::network::Number;
+use plasmavmc_store::network::NetworkNumberChange;
 use plasmavmc_store::records::{NetworkOptions, NetworkRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{keys, unchanged};
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::nic::lookup::no_network;
+use plasmavmc_vms::nic::lookup::network_not_found;
 use plasmavmc_vms::vm::invalid;
 use plasmavmc_vms::{App, nic, wire};
 
@@ -20,16 +20,16 @@ use crate::{network_ipv6, network_update};
 
 /// Ranges that a private network may not overlap: loopback, link-local, multicast, and the reserved range
 /// above multicast.
-const RESERVED: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "240.0.0.0/8"];
+const RESERVED_RANGES: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "240.0.0.0/8"];
 
-fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
-    let wrong = || {
+fn parse_subnet(app: &App, text: &str) -> Result<Network, ApiError> {
+    let invalid_subnet = || {
         invalid(format!("`{text}` is not a valid subnet"))
             .hint("use an IPv4 subnet from /16 to /29, such as 10.0.0.0/24")
     };
-    let subnet: Network = text.parse().map_err(|_| wrong())?;
+    let subnet: Network = text.parse().map_err(|_| invalid_subnet())?;
     if !(16..=29).contains(&subnet.prefix_length()) {
-        return Err(wrong());
+        return Err(invalid_subnet());
     }
     check_unreserved(app, subnet)?;
     Ok(subnet)
@@ -37,12 +37,12 @@ fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
 
 pub(super) fn check_unreserved(app: &App, subnet: Network) -> Result<(), ApiError> {
     let config = app.config();
-    let taken = RESERVED.iter().filter_map(|text| text.parse().ok());
-    let taken: Vec<Network> = taken
+    let reserved = RESERVED_RANGES.iter().filter_map(|text| text.parse().ok());
+    let reserved: Vec<Network> = reserved
         .chain([config.routed_network, config.user_network])
         .collect();
-    match taken.iter().find(|taken| taken.overlaps(subnet)) {
-        Some(taken) => Err(invalid(format!("{subnet} overlaps the reserved range {taken}"))
+    match reserved.iter().find(|reserved| reserved.overlaps(subnet)) {
+        Some(reserved) => Err(invalid(format!("{subnet} overlaps the reserved range {reserved}"))
             .hint("choose another subnet; it may overlap the networks of other projects")),
         None => Ok(()),
     }
@@ -61,51 +61,51 @@ pub async fn create(
         .name
         .parse()
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
-    let subnet = subnet(app, &request.subnet)?;
-    let requested6 = request.ipv6_subnet.as_deref();
+    let subnet = parse_subnet(app, &request.subnet)?;
+    let requested_ipv6 = request.ipv6_subnet.as_deref();
     let options = NetworkOptions {
-        ipv6: network_ipv6::subnet(app, requested6)?,
+        ipv6: network_ipv6::parse_subnet(app, requested_ipv6)?,
         bridge: None,
-        mtu: nic::draft::mtu(request.mtu.unwrap_or(0))?,
-        secondary_ranges: network_update::secondary_ranges(app, subnet, &request.secondary_ranges)?,
+        mtu: nic::draft::validate_mtu(request.mtu.unwrap_or(0))?,
+        secondary_ranges: network_update::parse_secondary_ranges(app, subnet, &request.secondary_ranges)?,
     };
-    let once = scope.once(key, "create_network", request)?;
-    once.run(|| async {
+    let idempotent_request = scope.idempotent_request(key, "create_network", request)?;
+    idempotent_request.run(|| async {
         let mut networks = scope.store.networks(scope.project.id).await?;
-        let known = &networks.value.networks;
+        let existing = &networks.value.networks;
         let mut options = options.clone();
-        options.ipv6 = network_ipv6::or_existing(options.ipv6, requested6, known.get(&name));
-        if let Some(known) = known.get(&name) {
+        options.ipv6 = network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing.get(&name));
+        if let Some(existing) = existing.get(&name) {
             // Creating a network that already exists with the same settings succeeds.
-            if known.subnet == subnet && known.options == options {
-                let answer = wire::network(&name, known, Vec::new());
+            if existing.subnet == subnet && existing.options == options {
+                let response = wire::network(&name, existing, Vec::new());
                 let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
-                if once.keep(&answer, vec![guard]).await? {
-                    return Ok(Some(answer));
+                if idempotent_request.store_response(&response, vec![guard]).await? {
+                    return Ok(Some(response));
                 }
                 return Ok(None);
             }
-            let other = if known.subnet == subnet {
+            let other = if existing.subnet == subnet {
                 " and other options"
             } else {
                 ""
             };
             let message = format!(
                 "network `{name}` already exists with subnet {}{other}",
-                known.subnet
+                existing.subnet
             );
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
         }
-        if let Some((other, known)) = known.iter().find(|(_, known)| known.subnet.overlaps(subnet)) {
-            let message = format!("{subnet} overlaps network `{other}` ({})", known.subnet);
+        if let Some((other, existing)) = existing.iter().find(|(_, existing)| existing.subnet.overlaps(subnet)) {
+            let message = format!("{subnet} overlaps network `{other}` ({})", existing.subnet);
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
         }
-        network_ipv6::check_free(options.ipv6, known)?;
+        network_ipv6::check_free(options.ipv6, existing)?;
         scope
             .store
             .limits(scope.project.id)
             .await?
-            .admit_one(ResourceKind::Networks, known.len())?;
+            .admit_one(ResourceKind::Networks, existing.len())?;
         scope.store.check_all_reported().await?;
         let number = scope.store.free_network_number().await?.ok_or_else(|| {
             ApiError::new(
@@ -120,8 +120,8 @@ pub async fn create(
             created_at_ms: now_ms(),
             options: options.clone(),
         };
-        let answer = wire::network(&name, &record, Vec::new());
-        let mut write_set = once.write_set(&answer)?;
+        let response = wire::network(&name, &record, Vec::new());
+        let mut write_set = idempotent_request.write_set(&response)?;
         write_set
             .guards
             .push(overlap::check_network(scope.store, &record).await?);
@@ -129,9 +129,9 @@ pub async fn create(
         networks.value.networks.insert(name.clone(), record);
         Ok(scope
             .store
-            .write_networks(scope.project.id, &networks, Number::Take(number), write_set)
+            .write_networks(scope.project.id, &networks, NetworkNumberChange::Claim(number), write_set)
             .await?
-            .then_some(answer))
+            .then_some(response))
     })
     .await
 }
@@ -155,14 +155,14 @@ pub async fn get(
 ) -> Result<NetworkDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.list", project)?;
     let networks = scope.store.networks(scope.project.id).await?.value.networks;
-    let found = networks.iter().find(|(name, _)| name.as_str() == network);
-    let (name, found) = found.ok_or_else(|| no_network(network, &scope.project.name))?;
+    let record = networks.iter().find(|(name, _)| name.as_str() == network);
+    let (name, record) = record.ok_or_else(|| network_not_found(network, &scope.project.name))?;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
-    let inside = vms.iter().filter(|vm| vm.is_in_network(found.number));
+    let members = vms.iter().filter(|vm| vm.is_in_network(record.number));
     Ok(wire::network(
         name,
-        found,
-        inside.map(|vm| vm.name.to_string()).collect(),
+        record,
+        members.map(|vm| vm.name.to_string()).collect(),
     ))
 }
 
@@ -176,23 +176,23 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.network.delete", project)?;
-    let once = scope.once(key, "delete_network", &network)?;
-    once.run(|| async {
+    let idempotent_request = scope.idempotent_request(key, "delete_network", &network)?;
+    idempotent_request.run(|| async {
         let mut networks = scope.store.networks(scope.project.id).await?;
-        let missing = || no_network(network, &scope.project.name);
+        let missing = || network_not_found(network, &scope.project.name);
         let name: Name = network.parse().map_err(|_| missing())?;
         let record = networks.value.networks.remove(&name).ok_or_else(missing)?;
         let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
-        let inside = vms.iter().filter(|vm| vm.is_in_network(record.number)).count();
-        if inside > 0 {
-            let message = format!("network `{network}` still has {inside} VMs");
+        let vm_count = vms.iter().filter(|vm| vm.is_in_network(record.number)).count();
+        if vm_count > 0 {
+            let message = format!("network `{network}` still has {vm_count} VMs");
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
                     "delete them or their NICs first; `hearth network show {network}` lists them"
                 )),
             );
         }
-        let mut write_set = once.write_set(&())?;
+        let mut write_set = idempotent_request.write_set(&())?;
         // Every VM creation writes the project's quota record, so this guard fails if a VM was created after
         // the check above.
         write_set
@@ -203,7 +203,7 @@ pub async fn delete(
             .write_networks(
                 scope.project.id,
                 &networks,
-                Number::Free(record.number),
+                NetworkNumberChange::Release(record.number),
                 write_set,
             )
             .await?

@@ -17,7 +17,7 @@ const AUTO: &str = "auto";
 ///
 /// Only unique local subnets are accepted. Every node assigns itself the gateway address, which in a global
 /// subnet would make the address's real owner unreachable.
-pub(super) fn subnet(app: &App, requested: Option<&str>) -> Result<Option<Subnet6>, ApiError> {
+pub(super) fn parse_subnet(app: &App, requested: Option<&str>) -> Result<Option<Subnet6>, ApiError> {
     let subnet = match requested {
         None => return Ok(None),
         Some(AUTO) => Subnet6::unique_local(rand::random()),
@@ -39,9 +39,9 @@ pub(super) fn subnet(app: &App, requested: Option<&str>) -> Result<Option<Subnet
     Ok(Some(subnet))
 }
 
-/// Returns the existing network's subnet if the request was `auto`, and `subnet` otherwise. A repeated `auto`
+/// Returns the existing network's subnet if the request was `auto`, and `parse_subnet` otherwise. A repeated `auto`
 /// request therefore matches the existing network.
-pub(super) fn or_existing(
+pub(super) fn reuse_existing_if_auto(
     subnet: Option<Subnet6>,
     requested: Option<&str>,
     existing: Option<&NetworkRecord>,

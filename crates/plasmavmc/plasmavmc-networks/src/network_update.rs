@@ -16,14 +16,14 @@ use plasmavmc_store::records::{NetworkRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::{keys, retry, unchanged};
 use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::nic::lookup::no_network;
+use plasmavmc_vms::nic::lookup::network_not_found;
 use plasmavmc_vms::vm::invalid;
 use plasmavmc_vms::{App, Scope, nic, wire};
 
 use crate::network::check_unreserved;
 
 /// Parses and validates the secondary ranges of a network whose primary subnet is `subnet`.
-pub(super) fn secondary_ranges(
+pub(super) fn parse_secondary_ranges(
     app: &App,
     subnet: Network,
     texts: &[String],
@@ -60,23 +60,23 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<NetworkDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.update", project)?;
-    let once = scope.once(key, "update_network", &(network, request))?;
-    let not_found = || no_network(network, &scope.project.name);
+    let idempotent_request = scope.idempotent_request(key, "update_network", &(network, request))?;
+    let not_found = || network_not_found(network, &scope.project.name);
     let name: Name = network.parse().map_err(|_| not_found())?;
-    once.run(|| async {
+    idempotent_request.run(|| async {
         let mut networks = scope.store.networks(scope.project.id).await?;
         let record = networks.value.networks.get_mut(&name).ok_or_else(not_found)?;
         if let Some(mtu) = request.mtu {
-            record.options.mtu = nic::draft::mtu(mtu)?;
+            record.options.mtu = nic::draft::validate_mtu(mtu)?;
         }
         if let Some(ranges) = &request.secondary_ranges {
-            record.options.secondary_ranges = secondary_ranges(app, record.subnet, ranges)?;
+            record.options.secondary_ranges = parse_secondary_ranges(app, record.subnet, ranges)?;
         }
         let record = record.clone();
         let (quota_revision, mut vms) = scope.store.vms_of(scope.project.id).await?;
-        vms.retain(|vm| vm.desired != Desired::Deleted && port_in(vm, &name, &record).is_some());
+        vms.retain(|vm| vm.desired != Desired::Deleted && updated_port(vm, &name, &record).is_some());
         for vm in &vms {
-            check_vm(app, &scope, vm, port_in(vm, &name, &record)).await?;
+            check_vm(app, &scope, vm, updated_port(vm, &name, &record)).await?;
         }
         // Every VM creation writes the quota record, so this guard fails if `vms` misses a new VM.
         let guard = unchanged(&keys::quota(scope.project.id), quota_revision);
@@ -88,19 +88,19 @@ pub async fn update(
             return Ok(None);
         }
         for vm in &vms {
-            refresh(&scope, vm.id, &name).await?;
+            refresh_vm_options(&scope, vm.id, &name).await?;
         }
-        let answer = wire::network(&name, &record, vms.iter().map(|vm| vm.name.to_string()).collect());
-        Ok(once.keep(&answer, Vec::new()).await?.then_some(answer))
+        let response = wire::network(&name, &record, vms.iter().map(|vm| vm.name.to_string()).collect());
+        Ok(idempotent_request.store_response(&response, Vec::new()).await?.then_some(response))
     })
     .await
 }
 
 /// Returns the VM's port in `network`, updated with the network's current options.
-fn port_in(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<Port> {
+fn updated_port(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<Port> {
     let mut ports = vm.ports().into_iter();
     let mut port = ports.find(|port| port.network_number() == Some(network.number))?;
-    port.network = Some(network.of_vm(name));
+    port.network = Some(network.to_vm_network(name));
     Some(port)
 }
 
@@ -118,7 +118,7 @@ async fn check_vm(app: &App, scope: &Scope<'_>, vm: &VmRecord, port: Option<Port
 }
 
 /// Copies the network's options into one VM's record.
-async fn refresh(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<(), ApiError> {
+async fn refresh_vm_options(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<(), ApiError> {
     let project = scope.project.id;
     retry("updating a NIC", || async {
         let networks = scope.store.networks(project).await?;
@@ -126,19 +126,19 @@ async fn refresh(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<(), ApiErro
         let (Some(network), Some(stored)) = (networks.value.networks.get(name), stored) else {
             return Ok(Some(()));
         };
-        let port = port_in(&stored.value, name, network);
+        let port = updated_port(&stored.value, name, network);
         let Some(port) = port.filter(|port| !stored.value.ports().contains(port)) else {
             return Ok(Some(()));
         };
-        let mut after = DesiredState::now(&stored.value).of(&stored.value);
-        after.set_port(port);
+        let mut updated = DesiredState::current(&stored.value).apply_to(&stored.value);
+        updated.set_port(port);
         let write_set = WriteSet {
             guards: vec![unchanged(&keys::networks(project), networks.revision)],
             writes: Vec::new(),
         };
         Ok(scope
             .store
-            .change_desired(&stored, &after, write_set)
+            .change_desired(&stored, &updated, write_set)
             .await?
             .then_some(()))
     })

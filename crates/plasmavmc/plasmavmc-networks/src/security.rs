@@ -13,7 +13,7 @@ use plasmavmc_client::types::{
 };
 use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, NetworkMode, Peer, SecurityRule, Traffic,
-    free_egress, is_reserved,
+    allow_all_egress, is_reserved,
 };
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{SecurityGroupRecord, VERSION, VmRecord};
@@ -22,11 +22,11 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{Stored, deferred};
 use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::jobs::precondition;
-use plasmavmc_vms::nic::lookup::{check_groups, group_names, no_group};
+use plasmavmc_vms::nic::lookup::{check_groups, group_names, security_group_not_found};
 use plasmavmc_vms::vm::{find as find_vm, invalid};
 use plasmavmc_vms::{App, Scope, wire};
 
-use crate::security_deferred::{delete_unused, marker};
+use crate::security_deferred::{delete_unused, deletion_marker};
 
 /// A security group, with a flag that shows whether it is marked for deferred deletion.
 #[derive(serde::Serialize)]
@@ -37,35 +37,35 @@ pub struct SecurityGroupDetails {
     delete_when_unused: bool,
 }
 
-async fn is_deferred(scope: &Scope<'_>, group: &SecurityGroupRecord) -> Result<bool, ApiError> {
+async fn is_deletion_deferred(scope: &Scope<'_>, group: &SecurityGroupRecord) -> Result<bool, ApiError> {
     Ok(scope
         .store
-        .is_deferred(deferred::SECURITY_GROUPS, &marker(scope.project.id, group))
+        .is_deferred(deferred::SECURITY_GROUPS, &deletion_marker(scope.project.id, group))
         .await?)
 }
 
 /// Deletes the project's marked groups that a change has left unused. A failure is only logged, because the
 /// background task retries it.
-async fn after_change(scope: &Scope<'_>) {
+async fn finish_deferred_deletions(scope: &Scope<'_>) {
     if let Err(error) = delete_unused(scope.store, Some(scope.project.id)).await {
         tracing::warn!(%error, "cannot complete the deferred deletion of a security group");
     }
 }
 
 async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupRecord>, ApiError> {
-    let missing = || no_group(group, &scope.project.name);
-    let name: Name = group.parse().map_err(|_| missing())?;
-    let found = scope.store.security_group(scope.project.id, &name).await?;
-    found.ok_or_else(missing)
+    let not_found = || security_group_not_found(group, &scope.project.name);
+    let name: Name = group.parse().map_err(|_| not_found())?;
+    let stored = scope.store.security_group(scope.project.id, &name).await?;
+    stored.ok_or_else(not_found)
 }
 
 /// Parses API rules. A rule that lists several kinds of traffic becomes one rule for each.
-fn read(rules: &[ApiSecurityRule]) -> Result<BTreeSet<SecurityRule>, ApiError> {
-    let mut all = BTreeSet::new();
-    let mut read = |rule: &ApiSecurityRule| -> Result<(), InvalidRule> {
+fn parse_rules(rules: &[ApiSecurityRule]) -> Result<BTreeSet<SecurityRule>, ApiError> {
+    let mut parsed = BTreeSet::new();
+    let mut parse_rule = |rule: &ApiSecurityRule| -> Result<(), InvalidRule> {
         let direction = rule.direction.parse()?;
         let peer: Peer = rule.peer.parse()?;
-        all.extend(
+        parsed.extend(
             Traffic::parse_list(&rule.traffic)?
                 .into_iter()
                 .map(|traffic| SecurityRule {
@@ -77,30 +77,30 @@ fn read(rules: &[ApiSecurityRule]) -> Result<BTreeSet<SecurityRule>, ApiError> {
         Ok(())
     };
     for rule in rules {
-        read(rule).map_err(|error| plasmavmc_vms::create::refused(&error))?;
+        parse_rule(rule).map_err(|error| plasmavmc_vms::create::validation_error(&error))?;
     }
-    if let Some(rule) = all.iter().find(|rule| rule.mixes_families()) {
+    if let Some(rule) = parsed.iter().find(|rule| rule.mixes_families()) {
         let message = format!("`{}` never matches packets of {}", rule.traffic, rule.peer);
         return Err(invalid(message).hint("use `icmp` with IPv4 networks and `icmpv6` with IPv6 networks"));
     }
-    Ok(all)
+    Ok(parsed)
 }
 
 /// Fails if a rule refers to a group that does not exist. References to the group itself are allowed, because
 /// it may not have been created yet.
-async fn peers_present(
+async fn check_peer_groups_exist(
     scope: &Scope<'_>,
-    own: &Name,
+    own_name: &Name,
     rules: &BTreeSet<SecurityRule>,
 ) -> Result<(), ApiError> {
     let peers = rules.iter().filter_map(|rule| match &rule.peer {
-        Peer::Group(name) if name != own => Some(name.clone()),
+        Peer::Group(name) if name != own_name => Some(name.clone()),
         _ => None,
     });
     check_groups(scope, &peers.collect()).await
 }
 
-fn not_too_many(rules: &BTreeSet<SecurityRule>) -> Result<(), ApiError> {
+fn check_rule_count(rules: &BTreeSet<SecurityRule>) -> Result<(), ApiError> {
     if rules.len() <= MAX_RULES {
         return Ok(());
     }
@@ -127,17 +127,17 @@ pub async fn create(
                 .hint("choose another name"),
         );
     }
-    let once = scope.once(key, "create_security_group", request)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    let idempotent_request = scope.idempotent_request(key, "create_security_group", request)?;
+    if let Some(stored_response) = idempotent_request.stored_response().await? {
+        return Ok(stored_response);
     }
-    let mut rules = read(&request.rules)?;
-    peers_present(&scope, &name, &rules).await?;
+    let mut rules = parse_rules(&request.rules)?;
+    check_peer_groups_exist(&scope, &name, &rules).await?;
     if !request.closed_egress && rules.iter().all(|rule| rule.direction == Direction::Ingress) {
-        rules.insert(free_egress());
+        rules.insert(allow_all_egress());
     }
-    not_too_many(&rules)?;
-    let _counting = scope.store.lock_counts(scope.project.id).await?;
+    check_rule_count(&rules)?;
+    let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
     let groups = scope.store.security_groups(scope.project.id).await?;
     if groups.iter().all(|group| group.name != name) {
         // The default group does not count against the quota.
@@ -150,7 +150,7 @@ pub async fn create(
     let mut revision = 0;
     let mut created_at_ms = now_ms();
     if let Some(old) = scope.store.security_group(scope.project.id, &name).await?
-        && is_deferred(&scope, &old.value).await?
+        && is_deletion_deferred(&scope, &old.value).await?
     {
         // A group that is marked for deletion is replaced, and its VMs stay in it, so this also needs the
         // update permission. The deletion marker records the creation time, so a later creation time
@@ -168,20 +168,20 @@ pub async fn create(
         },
         revision,
     };
-    let answer = wire::security_group(&group.value, Vec::new());
-    let write_set = once.write_set(&answer)?;
+    let response = wire::security_group(&group.value, Vec::new());
+    let write_set = idempotent_request.write_set(&response)?;
     if name.as_str() != DEFAULT_GROUP
         && scope
             .store
             .write_security_group(scope.project.id, &group, write_set)
             .await?
     {
-        return Ok(answer);
+        return Ok(response);
     }
     // Nothing was written. A concurrent retry of this request may have won, the replaced group may have
     // changed, or the name is taken.
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    if let Some(stored_response) = idempotent_request.stored_response().await? {
+        return Ok(stored_response);
     }
     if revision != 0 {
         return Err(ApiError::new(
@@ -193,11 +193,11 @@ pub async fn create(
     // Creating a group that already exists with the same rules succeeds.
     let existing = find(&scope, name.as_str()).await?;
     if existing.value.rules == group.value.rules {
-        let answer = wire::security_group(&existing.value, Vec::new());
-        return if once.keep(&answer, Vec::new()).await? {
-            Ok(answer)
+        let response = wire::security_group(&existing.value, Vec::new());
+        return if idempotent_request.store_response(&response, Vec::new()).await? {
+            Ok(response)
         } else {
-            Ok(once.earlier().await?.unwrap_or(answer))
+            Ok(idempotent_request.stored_response().await?.unwrap_or(response))
         };
     }
     let message = format!(
@@ -221,17 +221,17 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<SecurityG
 }
 
 /// Returns whether any NIC of the VM is in the group. A NIC without explicit groups is in the default group.
-pub(crate) fn is_in(vm: &VmRecord, group: &Name) -> bool {
+pub(crate) fn is_member(vm: &VmRecord, group: &Name) -> bool {
     vm.ports().iter().any(|port| {
-        let default = port.security_groups.is_empty() && group.as_str() == DEFAULT_GROUP;
-        default || port.security_groups.contains(group)
+        let implicit_default = port.security_groups.is_empty() && group.as_str() == DEFAULT_GROUP;
+        implicit_default || port.security_groups.contains(group)
     })
 }
 
-fn members(vms: &[VmRecord], group: &Name) -> Vec<String> {
-    let members = vms.iter().filter(|vm| is_in(vm, group));
+fn member_names(vms: &[VmRecord], group: &Name) -> Vec<String> {
+    let members = vms.iter().filter(|vm| is_member(vm, group));
     members
-        .filter(|vm| vm.placed.network_mode == NetworkMode::Routed)
+        .filter(|vm| vm.placement.network_mode == NetworkMode::Routed)
         .map(|vm| vm.name.to_string())
         .collect()
 }
@@ -247,8 +247,8 @@ pub async fn get(
     let group = find(&scope, group).await?.value;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     Ok(SecurityGroupDetails {
-        delete_when_unused: is_deferred(&scope, &group).await?,
-        group: wire::security_group(&group, members(&vms, &group.name)),
+        delete_when_unused: is_deletion_deferred(&scope, &group).await?,
+        group: wire::security_group(&group, member_names(&vms, &group.name)),
     })
 }
 
@@ -264,29 +264,29 @@ pub async fn change_rules(
     key: &IdempotencyKey,
 ) -> Result<SecurityGroup, ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.update", project)?;
-    let once = scope.once(key, "change_security_rules", &(group, change))?;
-    let add = read(&change.add)?;
-    let remove = read(&change.remove)?;
-    let response = once
+    let idempotent_request = scope.idempotent_request(key, "change_security_rules", &(group, change))?;
+    let add = parse_rules(&change.add)?;
+    let remove = parse_rules(&change.remove)?;
+    let response = idempotent_request
         .run(|| async {
-            let mut found = find(&scope, group).await?;
-            peers_present(&scope, &found.value.name, &add).await?;
-            found.value.rules.retain(|rule| !remove.contains(rule));
-            found.value.rules.extend(add.iter().cloned());
-            not_too_many(&found.value.rules)?;
-            if found.value.created_at_ms == 0 {
-                found.value.created_at_ms = now_ms();
+            let mut stored = find(&scope, group).await?;
+            check_peer_groups_exist(&scope, &stored.value.name, &add).await?;
+            stored.value.rules.retain(|rule| !remove.contains(rule));
+            stored.value.rules.extend(add.iter().cloned());
+            check_rule_count(&stored.value.rules)?;
+            if stored.value.created_at_ms == 0 {
+                stored.value.created_at_ms = now_ms();
             }
-            let answer = wire::security_group(&found.value, Vec::new());
-            let write_set = once.write_set(&answer)?;
+            let group_view = wire::security_group(&stored.value, Vec::new());
+            let write_set = idempotent_request.write_set(&group_view)?;
             Ok(scope
                 .store
-                .write_security_group(scope.project.id, &found, write_set)
+                .write_security_group(scope.project.id, &stored, write_set)
                 .await?
-                .then_some(answer))
+                .then_some(group_view))
         })
         .await?;
-    after_change(&scope).await;
+    finish_deferred_deletions(&scope).await;
     Ok(response)
 }
 
@@ -304,44 +304,44 @@ pub async fn delete(
     let scope = app.in_project(ctx, "vmc.securitygroup.delete", project)?;
     let store = scope.store;
     let project = scope.project.id;
-    let once = scope.once(key, "delete_security_group", &group)?;
-    once.run(|| async {
-        let found = find(&scope, group).await?;
+    let idempotent_request = scope.idempotent_request(key, "delete_security_group", &group)?;
+    idempotent_request.run(|| async {
+        let stored = find(&scope, group).await?;
         if group == DEFAULT_GROUP {
             return Err(precondition("the default security group cannot be deleted")
                 .hint("remove its rules with `hearth security-group revoke default`"));
         }
         let (quota_revision, vms) = store.vms_of(project).await?;
-        let mut change = once.write_set(&())?;
-        let done = match in_use(&found.value.name, &vms, &store.security_groups(project).await?) {
+        let mut change = idempotent_request.write_set(&())?;
+        let committed = match in_use_error(&stored.value.name, &vms, &store.security_groups(project).await?) {
             None => {
                 store
-                    .delete_security_group(project, &found, quota_revision, change)
+                    .delete_security_group(project, &stored, quota_revision, change)
                     .await?
             }
             Some(_) if when_unused => {
                 change
                     .writes
-                    .push(marker(project, &found.value).write(deferred::SECURITY_GROUPS)?);
-                store.write_security_group(project, &found, change).await?
+                    .push(deletion_marker(project, &stored.value).write(deferred::SECURITY_GROUPS)?);
+                store.write_security_group(project, &stored, change).await?
             }
             Some(error) => return Err(error),
         };
-        Ok(done.then_some(()))
+        Ok(committed.then_some(()))
     })
     .await?;
-    after_change(&scope).await;
+    finish_deferred_deletions(&scope).await;
     Ok(())
 }
 
 /// Returns an error if a VM or another group's rule prevents the group's deletion.
-fn in_use(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) -> Option<ApiError> {
-    let inside = vms.iter().filter(|vm| is_in(vm, group)).count();
-    if inside > 0 {
+fn in_use_error(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) -> Option<ApiError> {
+    let member_count = vms.iter().filter(|vm| is_member(vm, group)).count();
+    if member_count > 0 {
         let hint = format!(
             "list them with `hearth security-group show {group}` and move them to other groups with `hearth vm secure`"
         );
-        return Some(precondition(format!("security group `{group}` still has {inside} VMs")).hint(hint));
+        return Some(precondition(format!("security group `{group}` still has {member_count} VMs")).hint(hint));
     }
     let peer = Peer::Group(group.clone());
     let other = &groups
@@ -366,9 +366,9 @@ pub async fn set_groups(
     key: &IdempotencyKey,
 ) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.update", project)?;
-    let once = scope.once(key, "set_vm_security_groups", &(vm, request))?;
+    let idempotent_request = scope.idempotent_request(key, "set_vm_security_groups", &(vm, request))?;
     let groups = group_names(&request.groups)?;
-    let response = once
+    let response = idempotent_request
         .run(|| async {
             let before = find_vm(&scope, vm).await?;
             let record = &before.record.value;
@@ -377,12 +377,12 @@ pub async fn set_groups(
                 return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
             }
             check_groups(&scope, &groups).await?;
-            let node = scope.store.node(&record.placed.node).await?;
-            let keeps = node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
-            if !groups.is_empty() && !keeps {
+            let node = scope.store.node(&record.placement.node).await?;
+            let node_supports_groups = node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
+            if !groups.is_empty() && !node_supports_groups {
                 let message = format!(
                     "node {} of VM `{vm}` does not support security groups",
-                    record.placed.node
+                    record.placement.node
                 );
                 return Err(precondition(message).hint(
                     "they need a routed network and an agent at least as new as this server; \
@@ -390,17 +390,17 @@ pub async fn set_groups(
                 ));
             }
             let mut after = before.clone();
-            after.record.value = DesiredState::now(record).of(record);
+            after.record.value = DesiredState::current(record).apply_to(record);
             after.record.value.security_groups.clone_from(&groups);
-            let answer = wire::vm(&after, &app.config().domain);
-            let write_set = once.write_set(&answer)?;
+            let vm_view = wire::vm(&after, &app.config().domain);
+            let write_set = idempotent_request.write_set(&vm_view)?;
             Ok(scope
                 .store
-                .regroup_vm(&before.record, &after.record.value, write_set)
+                .set_vm_security_groups(&before.record, &after.record.value, write_set)
                 .await?
-                .then_some(answer))
+                .then_some(vm_view))
         })
         .await?;
-    after_change(&scope).await;
+    finish_deferred_deletions(&scope).await;
     Ok(response)
 }

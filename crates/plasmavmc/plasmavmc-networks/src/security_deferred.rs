@@ -7,17 +7,17 @@ use chainfire_client::Op;
 use hearth_service::error::ApiError;
 use hearth_types::ProjectId;
 use plasmavmc_core::Peer;
-use plasmavmc_store::deferred::{self, Deferred, SECURITY_GROUPS};
+use plasmavmc_store::deferred::{self, DeferredDeletion, SECURITY_GROUPS};
 use plasmavmc_store::records::SecurityGroupRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::{Store, Stored, keys, unchanged};
 
-use crate::security::is_in;
+use crate::security::is_member;
 
 /// Returns the deletion marker for a group. It includes the creation time, so it does not match a later group
 /// with the same name.
-pub(crate) fn marker(project: ProjectId, group: &SecurityGroupRecord) -> Deferred {
-    Deferred::new(Some(project), &group.name, group.created_at_ms)
+pub(crate) fn deletion_marker(project: ProjectId, group: &SecurityGroupRecord) -> DeferredDeletion {
+    DeferredDeletion::new(Some(project), &group.name, group.created_at_ms)
 }
 
 /// Deletes the marked groups that are no longer used, in one project or, with `None`, in all projects.
@@ -27,17 +27,17 @@ pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<
         || SECURITY_GROUPS.to_owned(),
         |_| deferred::prefix(SECURITY_GROUPS, project),
     );
-    let markers = store.list_all::<Deferred>(&prefix).await?;
+    let markers = store.list_all::<DeferredDeletion>(&prefix).await?;
     let mut outcome = Ok(());
     for markers in markers.chunk_by(|a, b| a.value.project == b.value.project) {
         if let Some(project) = markers.first().and_then(|marker| marker.value.project) {
-            outcome = outcome.and(delete_in(store, project, markers).await);
+            outcome = outcome.and(delete_unused_in_project(store, project, markers).await);
         }
     }
     outcome
 }
 
-async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred>]) -> Result<(), ApiError> {
+async fn delete_unused_in_project(store: &Store, project: ProjectId, markers: &[Stored<DeferredDeletion>]) -> Result<(), ApiError> {
     let (quota_revision, vms) = store.vms_of(project).await?;
     let mut unused = BTreeMap::new();
     for stored in markers {
@@ -45,22 +45,22 @@ async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred
         match store
             .security_group(project, name)
             .await?
-            .filter(|group| marker(project, &group.value) == stored.value)
+            .filter(|group| deletion_marker(project, &group.value) == stored.value)
         {
             // The group was already deleted or has been replaced, so the marker is stale.
             None => store.remove_deferred(SECURITY_GROUPS, stored).await?,
-            Some(_) if vms.iter().any(|vm| is_in(vm, name)) => {}
+            Some(_) if vms.iter().any(|vm| is_member(vm, name)) => {}
             Some(group) => drop(unused.insert(name, (stored, group))),
         }
     }
     // Keep every group that a remaining group refers to, directly or indirectly. Marked groups that refer
     // only to each other are deleted together.
-    let mut staying = store.security_groups(project).await?;
-    staying.retain(|group| !unused.contains_key(&group.name));
-    while let Some(group) = staying.pop() {
+    let mut remaining = store.security_groups(project).await?;
+    remaining.retain(|group| !unused.contains_key(&group.name));
+    while let Some(group) = remaining.pop() {
         for rule in &group.rules {
             if let Peer::Group(name) = &rule.peer {
-                staying.extend(unused.remove(name).map(|(_, named)| named.value));
+                remaining.extend(unused.remove(name).map(|(_, referenced)| referenced.value));
             }
         }
     }

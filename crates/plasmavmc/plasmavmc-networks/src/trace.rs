@@ -15,14 +15,14 @@ use plasmavmc_store::Stored;
 use plasmavmc_store::edge::{EdgeRecord, Target};
 use plasmavmc_store::port::Port;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_vms::create::refused;
+use plasmavmc_vms::create::validation_error;
 use plasmavmc_vms::vm::invalid;
 use plasmavmc_vms::{App, Scope};
 
 /// Maximum length of the `from`, `to` and `traffic` fields of a request.
-const MAX_TEXT: usize = 100;
+const MAX_FIELD_BYTES: usize = 100;
 /// Documentation addresses (RFC 5737, RFC 3849) that represent the endpoint `outside`.
-const OUTSIDE: (Ipv4Addr, Ipv6Addr) = (
+const OUTSIDE_ADDRESSES: (Ipv4Addr, Ipv6Addr) = (
     Ipv4Addr::new(203, 0, 113, 254),
     Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 0xfe),
 );
@@ -37,10 +37,10 @@ fn port_name(view: &VmView, index: u8) -> String {
 
 /// Returns whether the NIC's packets pass through Hearth's routing and firewall rules.
 fn is_routed(view: &VmView, port: &Port) -> bool {
-    view.record.value.placed.network_mode == NetworkMode::Routed && port.bridge().is_none()
+    view.record.value.placement.network_mode == NetworkMode::Routed && port.bridge().is_none()
 }
 
-fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
+fn to_trace_port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
     let private = port.network.as_ref();
     let mut groups = Vec::from_iter(port.security_groups.iter().cloned());
     if groups.is_empty() {
@@ -65,7 +65,7 @@ fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
         running: view
             .observed
             .as_ref()
-            .is_some_and(|seen| seen.value.phase == Phase::Running),
+            .is_some_and(|observed| observed.value.phase == Phase::Running),
     }
 }
 
@@ -73,7 +73,7 @@ fn port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
 ///
 /// If the packet comes from a guest, floating IPs on a node's own address are omitted, because such a packet
 /// goes to the node itself.
-fn external(record: &EdgeRecord, views: &[VmView], from_guest: bool) -> Vec<External> {
+fn external_addresses(record: &EdgeRecord, views: &[VmView], from_guest: bool) -> Vec<External> {
     let forward = |target: Target, traffic, target_port| {
         let view = views.iter().find(|view| view.record.value.id == target.vm)?;
         let nic = view.record.value.port(target.nic)?;
@@ -86,7 +86,7 @@ fn external(record: &EdgeRecord, views: &[VmView], from_guest: bool) -> Vec<Exte
     let floating = record
         .floating_ips
         .iter()
-        .filter(|(_, ip)| !(from_guest && ip.allocation.is_nodes))
+        .filter(|(_, ip)| !(from_guest && ip.allocation.is_node_address))
         .map(|(name, ip)| {
             let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
             let ports = ip.forwards.iter().filter_map(|ports| {
@@ -110,7 +110,7 @@ fn external(record: &EdgeRecord, views: &[VmView], from_guest: bool) -> Vec<Exte
     floating.chain(balancers).collect()
 }
 
-async fn topology(
+async fn build_topology(
     scope: &Scope<'_>,
     views: &[VmView],
     config: &PlasmaConfig,
@@ -118,11 +118,11 @@ async fn topology(
 ) -> Result<Topology, ApiError> {
     let mut ports = Vec::new();
     for view in views {
-        let all = view.record.value.ports();
+        let nics = view.record.value.ports();
         ports.extend(
-            all.iter()
+            nics.iter()
                 .filter(|nic| is_routed(view, nic))
-                .map(|nic| port(view, nic, config)),
+                .map(|nic| to_trace_port(view, nic, config)),
         );
     }
     let from_guest = ports.iter().any(|port| {
@@ -137,7 +137,7 @@ async fn topology(
         external: edge
             .projects
             .values()
-            .flat_map(|project| external(&project.value, views, from_guest))
+            .flat_map(|project| external_addresses(&project.value, views, from_guest))
             .collect(),
         groups: groups
             .map(|group| (group.name, Vec::from_iter(group.rules)))
@@ -147,7 +147,7 @@ async fn topology(
 }
 
 /// Resolves `text` to its candidate endpoints: one address, one NIC, or every routed NIC of a VM.
-fn candidates<'a>(
+fn endpoint_candidates<'a>(
     text: &str,
     topology: &'a Topology,
     views: &[VmView],
@@ -162,9 +162,9 @@ fn candidates<'a>(
     let Some(view) = views.iter().find(|view| view.record.value.name.as_str() == name) else {
         if text == "outside" {
             return Ok(vec![Endpoint::Address(if ipv6 {
-                OUTSIDE.1.into()
+                OUTSIDE_ADDRESSES.1.into()
             } else {
-                OUTSIDE.0.into()
+                OUTSIDE_ADDRESSES.0.into()
             })]);
         }
         return Err(ApiError::new(
@@ -195,14 +195,14 @@ fn candidates<'a>(
 }
 
 /// Returns the names of the NICs that an endpoint refers to, including those behind a floating IP.
-fn ports_of<'a>(end: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
-    match end {
+fn ports_of<'a>(endpoint: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
+    match endpoint {
         Endpoint::Port(port) => vec![&port.name],
         Endpoint::Address(address) => {
-            let own = topology
+            let direct = topology
                 .ports
                 .iter()
-                .filter(|port| port.address == address || port.ipv6.is_some_and(|own| own == address));
+                .filter(|port| port.address == address || port.ipv6.is_some_and(|direct| direct == address));
             let external = topology
                 .external
                 .iter()
@@ -210,14 +210,14 @@ fn ports_of<'a>(end: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
             let targets = external
                 .flat_map(|external| external.forwards.iter().flatten())
                 .map(|forward| &forward.target);
-            own.map(|port| &port.name).chain(targets).collect()
+            direct.map(|port| &port.name).chain(targets).collect()
         }
     }
 }
 
 /// Returns a step with the verdict `Unknown` for each node of these NICs whose kernel state may differ from
 /// the configuration. The step omits the details, which only administrators may see.
-async fn node_steps(
+async fn uncertain_node_steps(
     scope: &Scope<'_>,
     views: &[VmView],
     ports: &[&String],
@@ -229,7 +229,7 @@ async fn node_steps(
             .any(|port| port.split('/').next() == Some(vm.name.as_str()))
     });
     let mut steps = Vec::new();
-    for name in std::collections::BTreeSet::from_iter(involved.map(|vm| &vm.placed.node)) {
+    for name in std::collections::BTreeSet::from_iter(involved.map(|vm| &vm.placement.node)) {
         let node = scope.store.node(name).await?.filter(|node| node.alive);
         let detail = match node.map(|node| node.info.value.network.unwrap_or_default()) {
             None => {
@@ -276,24 +276,24 @@ pub async fn trace(
     let scope = app.in_project(ctx, "vmc.network.trace", project)?;
     if [&request.from, &request.to, &request.traffic]
         .iter()
-        .any(|text| text.len() > MAX_TEXT)
+        .any(|text| text.len() > MAX_FIELD_BYTES)
     {
         return Err(invalid(format!(
-            "`from`, `to` and `traffic` can be at most {MAX_TEXT} bytes long"
+            "`from`, `to` and `traffic` can be at most {MAX_FIELD_BYTES} bytes long"
         )));
     }
-    let traffic: Traffic = request.traffic.parse().map_err(|error| refused(&error))?;
+    let traffic: Traffic = request.traffic.parse().map_err(|error| validation_error(&error))?;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     let vms = vms.into_iter().map(|value| Stored { value, revision: 0 });
     let views = scope.store.with_observations(vms.collect()).await?;
-    let topology = topology(&scope, &views, app.config(), &request.from).await?;
-    let names_ipv6 = |text: &str| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
+    let topology = build_topology(&scope, &views, app.config(), &request.from).await?;
+    let is_ipv6_address = |text: &str| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
     let ipv6 =
-        request.ipv6 || traffic == Traffic::ICMPV6 || names_ipv6(&request.from) || names_ipv6(&request.to);
-    let senders = candidates(&request.from, &topology, &views, ipv6)?;
-    let receivers = candidates(&request.to, &topology, &views, ipv6)?;
-    let (from, to) = trace::choose(&senders, &receivers).ok_or_else(|| invalid("the trace has no ends"))?;
-    let traced = trace::trace(
+        request.ipv6 || traffic == Traffic::ICMPV6 || is_ipv6_address(&request.from) || is_ipv6_address(&request.to);
+    let senders = endpoint_candidates(&request.from, &topology, &views, ipv6)?;
+    let receivers = endpoint_candidates(&request.to, &topology, &views, ipv6)?;
+    let (from, to) = trace::choose_endpoints(&senders, &receivers).ok_or_else(|| invalid("the trace has no ends"))?;
+    let outcome = trace::trace(
         &topology,
         &Packet {
             from,
@@ -302,22 +302,22 @@ pub async fn trace(
             ipv6,
         },
     )
-    .map_err(|error| refused(&error))?;
-    let doubts = node_steps(
+    .map_err(|error| validation_error(&error))?;
+    let uncertain_steps = uncertain_node_steps(
         &scope,
         &views,
-        &[from, to].map(|end| ports_of(end, &topology)).concat(),
+        &[from, to].map(|endpoint| ports_of(endpoint, &topology)).concat(),
     )
     .await?;
-    let verdict = if doubts.is_empty() {
-        traced.verdict()
+    let verdict = if uncertain_steps.is_empty() {
+        outcome.verdict()
     } else {
         Verdict::Unknown
     };
     Ok(Trace {
         verdict: verdict.as_str().to_owned(),
-        source: traced.source.map(|address| address.to_string()),
-        destination: traced.destination.map(|address| address.to_string()),
-        steps: traced.steps.into_iter().map(wire_step).chain(doubts).collect(),
+        source: outcome.source.map(|address| address.to_string()),
+        destination: outcome.destination.map(|address| address.to_string()),
+        steps: outcome.steps.into_iter().map(wire_step).chain(uncertain_steps).collect(),
     })
 }

@@ -17,13 +17,13 @@ use plasmavmc_vms::{drain, failover, image_create, image_download, reconcile};
 pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
     let client = app.store().client();
     let hub = app.hub();
-    let leader = app.clone();
-    let mut all = vec![
+    let leader_app = app.clone();
+    let mut tasks = vec![
         BackgroundTask::election(
             client,
             app.tasks(),
             images.address,
-            Box::new(move |term| leader_tasks(&leader, term)),
+            Box::new(move |term| leader_tasks(&leader_app, term)),
         ),
         BackgroundTask::cache("node cache", client, Box::new(app.nodes().clone())),
         BackgroundTask::cache("firewall cache", client, Box::new(hub.firewall().clone())),
@@ -31,25 +31,25 @@ pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
         BackgroundTask::cache("host network cache", client, hub.host_networks().updater()),
         hub.firewall().announcer(),
     ];
-    all.extend(images.background_tasks(app.tasks()));
-    all.extend(plasmavmc_backups::background_tasks(app, images.address));
-    for task in all {
+    tasks.extend(images.background_tasks(app.tasks()));
+    tasks.extend(plasmavmc_backups::background_tasks(app, images.address));
+    for task in tasks {
         task.spawn(client, app.tasks());
     }
 }
 
 /// Returns the tasks that run only on the elected leader, for the duration of its term.
 fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
-    let mut all = vec![
-        runner::task(app, term, Box::new(Dispatch(app.clone()))),
+    let mut tasks = vec![
+        runner::task(app, term, Box::new(JobDispatcher(app.clone()))),
         reconcile::task(app, term),
         failover::task(app.store(), app.nodes(), term),
         drain::task(app, term),
         deferred_deletions(app),
         placement::task(app.store(), app.hub().edge(), app.nodes(), term),
     ];
-    all.extend(plasmavmc_backups::leader_tasks(app, term));
-    all
+    tasks.extend(plasmavmc_backups::leader_tasks(app, term));
+    tasks
 }
 
 /// Returns the task that deletes security groups and images that are marked for deletion and no longer used.
@@ -57,10 +57,10 @@ fn deferred_deletions(app: &Backups) -> BackgroundTask {
     let period = std::time::Duration::from_secs(app.config().sweep_s.max(1));
     BackgroundTask::new("deferred deletions", app.clone(), |app| {
         Box::pin(async {
-            let groups = plasmavmc_networks::security_deferred::delete_unused(app.store(), None).await;
+            let groups_result = plasmavmc_networks::security_deferred::delete_unused(app.store(), None).await;
             plasmavmc_vms::image::delete_retired(app, plasmavmc_store::deferred::IMAGES)
                 .await
-                .and(groups)?;
+                .and(groups_result)?;
             Ok(Next::Idle)
         })
     })
@@ -68,9 +68,9 @@ fn deferred_deletions(app: &Backups) -> BackgroundTask {
     .max_backoff(period)
 }
 
-struct Dispatch(Backups);
+struct JobDispatcher(Backups);
 
-impl Executor for Dispatch {
+impl Executor for JobDispatcher {
     fn attempt<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<Option<Success>, ApiError>> {
         Box::pin(async move {
             let result = match &job.record.task {
@@ -105,7 +105,7 @@ impl Executor for Dispatch {
                     cluster::job::clean_up(&self.0, job, outcome).await?
                 }
                 (Task::DownloadImage { request, .. }, Err(error)) => {
-                    image_download::hide_urls(request, error)
+                    image_download::redact_urls(request, error)
                 }
                 _ => {}
             }

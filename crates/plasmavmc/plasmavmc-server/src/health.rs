@@ -48,14 +48,14 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
         "missing_images": missing_images(&app, store).await?,
-        "volumes": volumes(&records, false),
-        "rbd_volumes": volumes(&records, true),
+        "volumes": volume_entries(&records, false),
+        "rbd_volumes": volume_entries(&records, true),
         "failed_vms": failed_vms,
         "missing_disks": missing_disks,
         "waiting_vms": waiting_vms(store, &nodes).await?,
         "lagging_replicas": lagging_replicas(store).await?,
         "superseded_disks": superseded_disks(&app, store).await?,
-        "backups": backups(&app, store).await?,
+        "backups": schedule_statuses(&app, store).await?,
         "unprotected_ms": unprotected_ms(store, &records).await?,
         "failed_jobs": failed_jobs,
         "ha_restarts": ha_restarts,
@@ -72,11 +72,11 @@ async fn unprotected_ms(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Resu
         return Ok(None);
     }
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
-    let created = vms
+    let creation_times = vms
         .iter()
         .map(|vm| vm.value.created_at_ms)
         .chain(volumes.iter().map(|volume| volume.value.created_at_ms));
-    Ok(created
+    Ok(creation_times
         .min()
         .map(|oldest_ms| (now_ms() - oldest_ms.max(backups.last_success_at_ms.unwrap_or(0))).max(0)))
 }
@@ -126,12 +126,12 @@ async fn missing_images(app: &Backups, store: &Store) -> Result<Vec<String>, Api
 
 /// Lists the volumes that have been created and are not being deleted: the RBD volumes if `rbd` is set,
 /// otherwise all others.
-fn volumes(records: &[Stored<VolumeRecord>], rbd: bool) -> Vec<Value> {
+fn volume_entries(records: &[Stored<VolumeRecord>], rbd: bool) -> Vec<Value> {
     let created = records.iter().map(|stored| &stored.value).filter(|record| {
         let volume = &record.volume;
-        volume.made && !volume.deleting && (volume.class == StorageClass::Rbd) == rbd
+        volume.provisioned && !volume.deleting && (volume.class == StorageClass::Rbd) == rbd
     });
-    let facts = created.map(|record| {
+    let entries = created.map(|record| {
         let node = record
             .volume
             .node
@@ -139,19 +139,19 @@ fn volumes(records: &[Stored<VolumeRecord>], rbd: bool) -> Vec<Value> {
             .filter(|_| record.volume.class == StorageClass::Local);
         json!({ "id": record.id, "name": format!("{}/{}", record.project, record.name), "node": node })
     });
-    facts.collect()
+    entries.collect()
 }
 
-fn vm_fact(vm: &VmRecord, reason: &str) -> Value {
-    json!({ "name": format!("{}/{}", vm.project, vm.name), "node": vm.placed.node, "reason": reason })
+fn vm_entry(vm: &VmRecord, reason: &str) -> Value {
+    json!({ "name": format!("{}/{}", vm.project, vm.name), "node": vm.placement.node, "reason": reason })
 }
 
 /// Returns the VMs that should be running but have failed, and the missing disks of all VMs.
 async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
     // Fast path: check the observations alone first. They are much smaller than VM records, and usually all
     // are healthy.
-    let is_healthy = |seen: &ObservedRecord| {
-        seen.phase != Phase::Failed && seen.disks.iter().all(|disks| disks.missing.is_empty())
+    let is_healthy = |observed: &ObservedRecord| {
+        observed.phase != Phase::Failed && observed.disks.iter().all(|disks| disks.missing.is_empty())
     };
     let mut failed = Vec::new();
     let mut missing = Vec::new();
@@ -159,18 +159,18 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
         .list_all(keys::OBSERVED)
         .await?
         .iter()
-        .all(|seen| is_healthy(&seen.value))
+        .all(|observed| is_healthy(&observed.value))
     {
         return Ok((failed, missing));
     }
     for view in store.with_observations(store.list_all(keys::VMS).await?).await? {
         let vm = &view.record.value;
         if vm.desired != Desired::Deleted {
-            missing.extend(view.missing_disks().iter().map(|why| vm_fact(vm, why)));
+            missing.extend(view.missing_disk_messages().iter().map(|reason| vm_entry(vm, reason)));
         }
-        if view.phase() == Phase::Failed && vm.desired == Desired::Running && view.missing_disks().is_empty()
+        if view.phase() == Phase::Failed && vm.desired == Desired::Running && view.missing_disk_messages().is_empty()
         {
-            failed.push(vm_fact(vm, view.seen().map_or("", |seen| &seen.reason)));
+            failed.push(vm_entry(vm, view.current_observation().map_or("", |observed| &observed.reason)));
         }
     }
     Ok((failed, missing))
@@ -178,36 +178,36 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
 
 /// Returns the VMs that should be running but are waiting for a node that is down.
 async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>, ApiError> {
-    let mut facts = Vec::new();
+    let mut entries = Vec::new();
     for node in nodes.iter().filter(|node| !node.alive) {
-        let planned = store.is_shut_down(&node.name).await?;
+        let planned_shutdown = store.is_shut_down(&node.name).await?;
         for view in store.movable_on(&node.name).await? {
             let vm = &view.record.value;
-            facts.extend(
-                vm.waits_for_node(planned)
+            entries.extend(
+                vm.failover_blocker(planned_shutdown)
                     .filter(|_| vm.desired == Desired::Running)
-                    .map(|why| vm_fact(vm, why)),
+                    .map(|reason| vm_entry(vm, reason)),
             );
         }
     }
-    Ok(facts)
+    Ok(entries)
 }
 
 async fn lagging_replicas(store: &Store) -> Result<Vec<Value>, ApiError> {
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
-    let facts = vms.iter().filter_map(|Stored { value: vm, .. }| {
+    let entries = vms.iter().filter_map(|Stored { value: vm, .. }| {
         let replication = vm
             .disks
             .replication
             .as_ref()
-            .filter(|replication| replication.lags(now_ms()))?;
+            .filter(|replication| replication.is_lagging(now_ms()))?;
         let node = &replication.node;
         let minutes = replication.age_ms(now_ms()) / 60_000;
         let state = match replication.last {
             Some(_) => format!("its replica on {node} is {minutes} minutes old"),
             None => format!("it has no replica on {node} after {minutes} minutes"),
         };
-        Some(vm_fact(
+        Some(vm_entry(
             vm,
             &replication
                 .error
@@ -215,21 +215,21 @@ async fn lagging_replicas(store: &Store) -> Result<Vec<Value>, ApiError> {
                 .fold(state, |state, error| format!("{state}: {error}")),
         ))
     });
-    Ok(facts.collect())
+    Ok(entries.collect())
 }
 
 async fn superseded_disks(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
     let items = plasmavmc_vms::trash::superseded(store).await?;
-    let facts = items.iter().filter_map(|Stored { value: item, .. }| {
+    let entries = items.iter().filter_map(|Stored { value: item, .. }| {
         let project = app.authorizer().project_by_id(item.project_id)?;
         let vm = item.vm.as_ref()?;
         Some(json!({ "id": item.id, "name": format!("{}/{}", project.name, vm.name), "node": item.node() }))
     });
-    Ok(facts.collect())
+    Ok(entries.collect())
 }
 
 /// Returns the status of the cluster backup schedule and of each enabled VM backup schedule.
-async fn backups(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
+async fn schedule_statuses(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
     // Backup schedules do not run during a restore drill.
     if app.hub().identity().is_drill() {
         return Ok(Vec::new());
@@ -239,7 +239,7 @@ async fn backups(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
         .await?
         .into_iter()
         .map(|stored| stored.value);
-    let facts = schedules
+    let entries = schedules
         .filter(|schedule| schedule.enabled)
         .filter_map(|schedule| {
             let project = app.authorizer().project_by_id(schedule.project_id)?;
@@ -257,7 +257,7 @@ async fn backups(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
                 "error": schedule.run.as_ref().and_then(|run| run.errors.first()),
             }))
         });
-    let of_vms: Vec<Value> = facts.collect();
-    let of_cluster = plasmavmc_backups::cluster::load(store).await?.value.health();
-    Ok(of_cluster.into_iter().chain(of_vms).collect())
+    let vm_schedules: Vec<Value> = entries.collect();
+    let cluster_schedule = plasmavmc_backups::cluster::load(store).await?.value.health();
+    Ok(cluster_schedule.into_iter().chain(vm_schedules).collect())
 }

@@ -4,7 +4,7 @@
 //! It does not know how a guest is run (the agent does that), how permissions are stored (Aegis), or how DNS
 //! queries are answered (FlashDNS). The only host state that it manages is the image directory.
 //!
-//! Entry points: [`Config`] and [`run`]; [`serve`] with [`Parts`] for tests; [`openapi_json`].
+//! Entry points: [`Config`] and [`run`]; [`serve`] with [`ServerParts`] for tests; [`openapi_json`].
 //!
 //! A request to create a VM takes this path:
 //!
@@ -29,4 +29,4 @@ mod run;
 
 pub use http::openapi_json;
 pub use plasmavmc_hub::config::{Config, PlasmaConfig};
-pub use run::{Parts, RunError, run, serve};
+pub use run::{ServerParts, RunError, run, serve};

@@ -51,7 +51,7 @@ pub enum RunError {
 
 /// The server's dependencies. [`run`] builds them from the configuration; tests supply their own.
 #[derive(Debug)]
-pub struct Parts {
+pub struct ServerParts {
     /// The name of this process, as shown to agents.
     pub name: String,
     /// The data directory, which holds the images.
@@ -66,7 +66,7 @@ pub struct Parts {
     /// The address at which other hosts reach this one.
     pub address: Option<std::net::IpAddr>,
     /// The URL of Aegis on this host. If `None`, the public URL from `config` is used.
-    pub own_aegis: Option<String>,
+    pub local_aegis_url: Option<String>,
 }
 
 /// Runs the server until `tasks` stop.
@@ -79,10 +79,10 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let listener = Listener::bind_with(config.plasmavmc.listen, config.service.address).await?;
         let identity = Identity::load(&config.tls)?;
         let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let rights = AuthorizerConfig::new(&config.plasmavmc.aegis_url, &config.plasmavmc.domain);
-        let authorizer = Authorizer::start(chainfire.clone(), rights, &tasks).await?;
-        let fail_points = FailPoints::below(&config.service.data_dir);
-        let parts = Parts {
+        let authorizer_config = AuthorizerConfig::new(&config.plasmavmc.aegis_url, &config.plasmavmc.domain);
+        let authorizer = Authorizer::start(chainfire.clone(), authorizer_config, &tasks).await?;
+        let fail_points = FailPoints::from_data_dir(&config.service.data_dir);
+        let parts = ServerParts {
             name: config.service.name,
             data_dir: config.service.data_dir,
             identity,
@@ -90,7 +90,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             authorizer,
             config: config.plasmavmc,
             address: config.service.address,
-            own_aegis: config.service.renew_certificate_at,
+            local_aegis_url: config.service.renew_certificate_at,
             fail_points,
         };
         serve(parts, listener, tasks).await
@@ -101,8 +101,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
 ///
 /// # Errors
 /// Fails if the image directory cannot be opened, a cluster restore cannot continue, or the listener fails.
-pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(), RunError> {
-    let Parts {
+pub async fn serve(parts: ServerParts, listener: Listener, tasks: Tasks) -> Result<(), RunError> {
+    let ServerParts {
         name,
         data_dir,
         identity,
@@ -111,15 +111,15 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         config,
         fail_points,
         address,
-        own_aegis,
+        local_aegis_url,
     } = parts;
-    let reach = Endpoints {
+    let endpoints = Endpoints {
         identity: identity.clone(),
-        aegis_url: own_aegis.unwrap_or_else(|| config.aegis_url.clone()),
+        aegis_url: local_aegis_url.unwrap_or_else(|| config.aegis_url.clone()),
         address: address.map(|ip| (ip, listener.local_addr().port()).into()),
     };
     let store = Store::new(chainfire.clone(), fail_points, tasks.clone())
-        .releasing_stopped_vms(config.release_stopped_vms);
+        .with_release_stopped_vms(config.release_stopped_vms);
     let repositories = Repositories::new(config.seal_key_file.clone(), &data_dir, identity.incarnation());
     Box::pin(cluster::restore::prepare(&store, &repositories, &data_dir))
         .await
@@ -130,19 +130,19 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
             path: data_dir,
             source,
         })?;
-    let copies = ImageReplicator {
+    let image_replicator = ImageReplicator {
         store: store.clone(),
         files: images.clone(),
         identity: identity.clone(),
-        address: reach.address.unwrap_or_else(|| listener.local_addr()),
+        address: endpoints.address.unwrap_or_else(|| listener.local_addr()),
     };
     let hub = Hub::new(
         store.clone(),
         authorizer.clone(),
-        copies.clone(),
+        image_replicator.clone(),
         config.clone(),
         name.clone(),
-        reach,
+        endpoints,
         tasks.clone(),
     );
     let health = Health::new(&name);
@@ -158,12 +158,12 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         tasks.clone(),
     );
     let app = plasmavmc_backups::Backups::new(app, repositories);
-    crate::background::spawn(&app, &copies);
-    let others = hub.routes().merge(hearth_service::health::router(health.clone()));
-    let others = others.merge(iam_client::projects::service::router(app.clone()));
-    let others = others.merge(crate::health::router(app.clone()));
-    let router = http::router(app, &chainfire, others);
-    health.ready();
+    crate::background::spawn(&app, &image_replicator);
+    let extra_routes = hub.routes().merge(hearth_service::health::router(health.clone()));
+    let extra_routes = extra_routes.merge(iam_client::projects::service::router(app.clone()));
+    let extra_routes = extra_routes.merge(crate::health::router(app.clone()));
+    let router = http::router(app, &chainfire, extra_routes);
+    health.set_ready();
     tracing::info!(address = %listener.local_addr(), "PlasmaVMC is listening");
     let options = ServeOptions::tls(identity, ClientAuth::Optional);
     hearth_service::server::serve(listener, router, options, tasks)

@@ -3,17 +3,17 @@
 
 use plasmavmc_core::Desired;
 use plasmavmc_core::fence::{
-    Candidate, GuardSeen, Look, Restart, Standing, Storage, TIMES, TakeOver, Times, may_restart_elsewhere,
+    Candidate, ObservedGuardRecord, LeaseObservation, Restart, FencingState, Storage, DEFAULT_TIMINGS, FencingTracker, FenceTimings, may_restart_elsewhere,
 };
 use testkit::sim::SimRng;
 
 use crate::bug::Bug;
 use crate::check;
 use crate::store::MEMBERS;
-use crate::world::{Body, NODES, Party, Seen, World};
+use crate::world::{MessageBody, NODES, Requester, StoreObservation, World};
 
-const LOOK_EVERY_MS: u64 = 700;
-const CAMPAIGN_EVERY_MS: u64 = 2_000;
+const OBSERVE_INTERVAL_MS: u64 = 700;
+const CAMPAIGN_INTERVAL_MS: u64 = 2_000;
 
 #[derive(Debug)]
 pub(crate) struct Control {
@@ -22,11 +22,11 @@ pub(crate) struct Control {
     pub(crate) stopped_until: u64,
     pub(crate) links: [bool; MEMBERS],
     /// Incremented when the process is killed, so that responses to the old process are ignored.
-    life: u64,
+    incarnation: u64,
     /// The election token, while this control plane believes that it is the leader.
     token: Option<i64>,
-    nodes: Vec<TakeOver>,
-    next_look: u64,
+    trackers: Vec<FencingTracker>,
+    next_observation: u64,
     next_campaign: u64,
     /// The clock runs at `(950 + drift) / 1000` of true time.
     drift: u64,
@@ -39,16 +39,16 @@ impl Control {
             restart_at: 0,
             stopped_until: 0,
             links: [true; MEMBERS],
-            life: 0,
+            incarnation: 0,
             token: None,
-            nodes: Vec::new(),
-            next_look: 0,
-            next_campaign: rng.below(CAMPAIGN_EVERY_MS),
+            trackers: Vec::new(),
+            next_observation: 0,
+            next_campaign: rng.below(CAMPAIGN_INTERVAL_MS),
             drift: rng.below(101),
         }
     }
 
-    pub(crate) fn acts(&self, now: u64) -> bool {
+    pub(crate) fn is_running(&self, now: u64) -> bool {
         self.up && now >= self.stopped_until
     }
 
@@ -60,15 +60,15 @@ impl Control {
     pub(crate) fn kill(&mut self, restart_at: u64) {
         self.up = false;
         self.restart_at = restart_at;
-        self.life += 1;
+        self.incarnation += 1;
         self.token = None;
-        self.nodes.clear();
+        self.trackers.clear();
     }
 }
 
-fn times(world: &World) -> Times {
-    let mut times = TIMES;
-    if world.has(Bug::Unsteady) {
+fn fence_timings(world: &World) -> FenceTimings {
+    let mut times = DEFAULT_TIMINGS;
+    if world.has_bug(Bug::Unsteady) {
         times.steady_ms = 0;
         times.gap_ms = 10_000;
     }
@@ -76,98 +76,98 @@ fn times(world: &World) -> Times {
 }
 
 /// Runs one simulation step of a control plane.
-pub(crate) fn act(world: &mut World, index: usize) {
+pub(crate) fn step(world: &mut World, index: usize) {
     let now = world.now;
-    let times = times(world);
-    let member = world.some_member();
+    let timings = fence_timings(world);
+    let member = world.random_member();
     let control = &mut world.controls[index];
     if !control.up && now >= control.restart_at {
         control.up = true;
     }
-    if !control.acts(now) {
+    if !control.is_running(now) {
         return;
     }
-    if control.nodes.is_empty() {
-        control.nodes = vec![TakeOver::new(times); NODES];
+    if control.trackers.is_empty() {
+        control.trackers = vec![FencingTracker::new(timings); NODES];
     }
-    let party = Party::Control {
+    let party = Requester::Control {
         control: index,
-        life: control.life,
+        life: control.incarnation,
     };
     let clock = control.clock(now);
-    let campaigns = now >= control.next_campaign;
-    let looks = now >= control.next_look;
-    if campaigns {
-        control.next_campaign = now + CAMPAIGN_EVERY_MS;
+    let should_campaign = now >= control.next_campaign;
+    let should_observe = now >= control.next_observation;
+    if should_campaign {
+        control.next_campaign = now + CAMPAIGN_INTERVAL_MS;
     }
-    let looks = looks && control.token.is_some();
-    if looks {
-        control.next_look = now + LOOK_EVERY_MS;
+    let should_observe = should_observe && control.token.is_some();
+    if should_observe {
+        control.next_observation = now + OBSERVE_INTERVAL_MS;
     }
-    if campaigns {
-        world.send(party, member, clock, Body::Campaign);
+    if should_campaign {
+        world.send(party, member, clock, MessageBody::Campaign);
     }
-    if looks {
-        world.send(party, member, clock, Body::Look);
+    if should_observe {
+        world.send(party, member, clock, MessageBody::Observe);
     }
 }
 
 /// Handles a response from Chainfire.
-pub(crate) fn answered(world: &mut World, index: usize, life: u64, sent: u64, body: Body) {
-    let times = times(world);
+pub(crate) fn handle_response(world: &mut World, index: usize, incarnation: u64, sent_ms: u64, body: MessageBody) {
+    let timings = fence_timings(world);
     let control = &mut world.controls[index];
-    if !control.up || control.life != life {
+    if !control.up || control.incarnation != incarnation {
         return;
     }
     match body {
         // Observations from another election term must not count, so start afresh.
-        Body::Elected(token) if control.token != token => {
-            control.nodes = vec![TakeOver::new(times); NODES];
+        MessageBody::Elected(token) if control.token != token => {
+            control.trackers = vec![FencingTracker::new(timings); NODES];
             control.token = token;
         }
-        Body::Looked(seen) => looked(world, index, sent, &seen),
+        MessageBody::Observed(snapshot) => handle_observation(world, index, sent_ms, &snapshot),
         _ => {}
     }
 }
 
 /// Updates each node's fencing state, then requests the fences and moves that have become possible.
-fn looked(world: &mut World, index: usize, asked_ms: u64, seen: &Seen) {
+fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot: &StoreObservation) {
     let control = &mut world.controls[index];
     let now_ms = control.clock(world.now);
     let Some(token) = control.token else { return };
-    let party = Party::Control {
+    let party = Requester::Control {
         control: index,
-        life: control.life,
+        life: control.incarnation,
     };
-    let standings: Vec<Standing> = control
-        .nodes
+    let states: Vec<FencingState> = control
+        .trackers
         .iter_mut()
         .enumerate()
-        .map(|(node, known)| {
-            known.look(&Look {
-                asked_ms,
-                now_ms,
-                lease: seen.leases[node],
-                record: seen.records[node].map(|record| GuardSeen {
+        .map(|(node, tracker)| {
+            tracker.observe(&LeaseObservation {
+                sent_at_ms,
+                received_at_ms: now_ms,
+                lease_exists: snapshot.leases[node],
+                record: snapshot.records[node].map(|record| ObservedGuardRecord {
                     revision: record.revision,
                     fenced: record.fenced,
                 }),
             })
         })
         .collect();
-    for (node, standing) in standings.iter().enumerate() {
-        if let Standing::MayFence { revision } = standing {
-            let member = world.some_member();
-            let body = Body::Fence {
+    for (node, state) in states.iter().enumerate() {
+        if let FencingState::MayFence { revision } = state {
+            let member = world.random_member();
+            let body = MessageBody::Fence {
                 node,
-                known: Some(*revision),
+                expected_revision: Some(*revision),
                 token,
             };
             world.send(party, member, now_ms, body);
         }
     }
-    for (vm, record) in seen.vms.iter().enumerate() {
-        let shared = record.shared || world.has(Bug::MovesLocal);
+    for (vm, record) in snapshot.vms.iter().enumerate() {
+        let shared = record.shared || world.has_bug(Bug::MovesLocal);
         let candidate = Candidate {
             desired: Desired::Running,
             restart: Restart::Elsewhere,
@@ -178,14 +178,14 @@ fn looked(world: &mut World, index: usize, asked_ms: u64, seen: &Seen) {
             },
         };
         let targets: Vec<usize> = (0..NODES)
-            .filter(|node| *node != record.node && seen.leases[*node])
+            .filter(|node| *node != record.node && snapshot.leases[*node])
             .collect();
         let to = world.rng.pick(&targets).copied();
-        if let Ok(fence) = may_restart_elsewhere(&candidate, standings[record.node])
+        if let Ok(fence) = may_restart_elsewhere(&candidate, states[record.node])
             && let Some(to) = to
         {
-            let member = world.some_member();
-            let body = Body::Move {
+            let member = world.random_member();
+            let body = MessageBody::Move {
                 vm,
                 to,
                 revision: record.revision,
@@ -199,7 +199,7 @@ fn looked(world: &mut World, index: usize, asked_ms: u64, seen: &Seen) {
 
 /// Applies the transaction that moves a VM to another node. It commits only if the VM's record is unchanged,
 /// the old node's fence is still in place, and the sender is still the leader.
-pub(crate) fn moved(
+pub(crate) fn apply_move(
     world: &mut World,
     vm: usize,
     to: usize,
@@ -209,23 +209,23 @@ pub(crate) fn moved(
 ) -> Result<(), String> {
     let record = &world.store.vms[vm];
     let from = record.node;
-    let stands = world
+    let fence_is_current = world
         .store
         .record(from)
         .is_some_and(|guard| guard.fenced && Some(guard.revision) == fence)
-        && !world.store.lease(from);
-    if record.revision != revision || !stands || !world.store.is_elected(token) {
-        world.note("MoveRefused");
+        && !world.store.has_lease(from);
+    if record.revision != revision || !fence_is_current || !world.store.is_elected(token) {
+        world.record_event("MoveRefused");
         return Ok(());
     }
-    let raise = u64::from(!world.has(Bug::SameEpoch));
+    let epoch_increment = u64::from(!world.has_bug(Bug::SameEpoch));
     world.store.revision += 1;
-    let at = world.store.revision;
+    let new_revision = world.store.revision;
     let record = &mut world.store.vms[vm];
-    let before = record.epoch;
-    record.epoch += raise;
+    let old_epoch = record.epoch;
+    record.epoch += epoch_increment;
     record.node = to;
-    record.revision = at;
-    world.note("MovedElsewhere");
-    check::moved(world, vm, from, before)
+    record.revision = new_revision;
+    world.record_event("MovedElsewhere");
+    check::check_move(world, vm, from, old_epoch)
 }

@@ -86,11 +86,11 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     let mut world = World::new(seed, bug);
     let violation = world.run().err();
     Report {
-        options: Options::of(seed, MEMBERS),
-        violation: violation.map(|what| format!("{what}; scenario {:?}", world.scenario)),
+        options: Options::from_seed(seed, MEMBERS),
+        violation: violation.map(|message| format!("{message}; scenario {:?}", world.scenario)),
         faults: world.faults.clone(),
         operations: world.counts.operations,
-        unknown: world.counts.unanswered,
+        unknown_outcomes: world.counts.unanswered,
         simulated_ms: world.now,
         entries: world.store.revision.unsigned_abs(),
         trace: world.trace,
@@ -117,5 +117,5 @@ pub fn run_many(
 /// # Errors
 /// Never fails. The signature matches that of the other simulations.
 pub fn find_bug(bug: Bug, first: u64, seeds: u64) -> std::io::Result<Option<Report>> {
-    sim::find(first, seeds, |seed| Ok(run(seed, Some(bug))))
+    sim::find_violation(first, seeds, |seed| Ok(run(seed, Some(bug))))
 }

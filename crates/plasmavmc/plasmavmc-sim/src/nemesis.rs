@@ -7,24 +7,24 @@ use crate::store::MEMBERS;
 use crate::world::{CONTROLS, NODES, World};
 
 /// How long faults are injected.
-const CHAOS_MS: u64 = 150_000;
+const FAULT_PHASE_MS: u64 = 150_000;
 /// How long the run continues after all faults are healed. This covers the longest lease, the wait for a
 /// stable Chainfire, and a guest's start.
-const HEALED_MS: u64 = 80_000;
-const PARTITION_MS: u64 = 30_000;
-const PARTITION_LASTS_MS: u64 = 70_000;
-const QUORUM_LOST_MS: u64 = 20_000;
+const RECOVERY_PHASE_MS: u64 = 80_000;
+const PARTITION_START_MS: u64 = 30_000;
+const PARTITION_DURATION_MS: u64 = 70_000;
+const FIRST_QUORUM_LOSS_MS: u64 = 20_000;
 /// Time before the first fault, in which all guests start.
-const CALM_MS: u64 = 8_000;
+const WARM_UP_MS: u64 = 8_000;
 
 /// The class of faults that a run injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ScenarioKind {
     /// All faults.
     Chaos,
     /// All faults except killing a guard and stopping a guard, an agent or a whole node. The storage has no
     /// locks, so safety depends on the guards alone.
-    Bare,
+    NoLocks,
     /// One node is fully isolated, once.
     Partition,
     /// Chainfire repeatedly loses its quorum, while the nodes stay healthy.
@@ -34,20 +34,20 @@ pub(crate) enum Kind {
 /// The fault schedule of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Scenario {
-    pub(crate) kind: Kind,
-    /// The node that [`Kind::Partition`] isolates.
+    pub(crate) kind: ScenarioKind,
+    /// The node that [`ScenarioKind::Partition`] isolates.
     pub(crate) victim: usize,
     /// Whether a guard picks a random fence timeout each time it starts.
     pub(crate) varies_timeouts: bool,
-    next_ms: u64,
+    next_fault_ms: u64,
     /// Pending repairs, each with the time at which it is due.
-    undo: Vec<(u64, Undo)>,
+    repairs: Vec<(u64, Repair)>,
     flap: Option<Flap>,
 }
 
 /// A repair that ends a fault, by restoring links or restarting a member.
 #[derive(Clone, Copy, Debug)]
-enum Undo {
+enum Repair {
     Links(usize),
     NodeControls(usize),
     MemberLinks,
@@ -61,229 +61,229 @@ enum Undo {
 struct Flap {
     node: usize,
     until_ms: u64,
-    turn_ms: u64,
-    apart: bool,
+    next_toggle_ms: u64,
+    is_partitioned: bool,
     /// The minimum and maximum duration of each partition.
-    apart_ms: (u64, u64),
+    partition_range_ms: (u64, u64),
 }
 
 /// A partition that is too short for the leader to step down, or for the control plane to notice a gap.
-const GLITCH_MS: (u64, u64) = (1_100, 1_250);
+const SHORT_FLAP_MS: (u64, u64) = (1_100, 1_250);
 /// A partition that is long enough for the members to report that they have no leader.
-const LONG_MS: (u64, u64) = (3_600, 5_000);
+const LONG_FLAP_MS: (u64, u64) = (3_600, 5_000);
 
 impl Scenario {
-    pub(crate) fn of(seed: u64, rng: &mut SimRng) -> Self {
+    pub(crate) fn from_seed(seed: u64, rng: &mut SimRng) -> Self {
         let kind = match seed % 6 {
-            0 | 1 => Kind::Chaos,
-            2 | 3 => Kind::Bare,
-            4 => Kind::Partition,
-            _ => Kind::QuorumLoss,
+            0 | 1 => ScenarioKind::Chaos,
+            2 | 3 => ScenarioKind::NoLocks,
+            4 => ScenarioKind::Partition,
+            _ => ScenarioKind::QuorumLoss,
         };
         Self {
             kind,
             varies_timeouts: seed / 6 % 3 == 2,
-            victim: index(rng, NODES),
-            next_ms: match kind {
-                Kind::Partition => PARTITION_MS,
-                Kind::QuorumLoss => QUORUM_LOST_MS,
-                _ => CALM_MS,
+            victim: random_index(rng, NODES),
+            next_fault_ms: match kind {
+                ScenarioKind::Partition => PARTITION_START_MS,
+                ScenarioKind::QuorumLoss => FIRST_QUORUM_LOSS_MS,
+                _ => WARM_UP_MS,
             },
-            undo: Vec::new(),
+            repairs: Vec::new(),
             flap: None,
         }
     }
 
     pub(crate) const fn end_ms(&self) -> u64 {
-        CHAOS_MS + HEALED_MS
+        FAULT_PHASE_MS + RECOVERY_PHASE_MS
     }
 
-    /// Returns when the isolation of [`Kind::Partition`] ends.
+    /// Returns when the isolation of [`ScenarioKind::Partition`] ends.
     pub(crate) const fn partition_ends_ms() -> u64 {
-        PARTITION_MS + PARTITION_LASTS_MS
+        PARTITION_START_MS + PARTITION_DURATION_MS
     }
 }
 
-fn index(rng: &mut SimRng, n: usize) -> usize {
+fn random_index(rng: &mut SimRng, n: usize) -> usize {
     usize::try_from(rng.below(n as u64)).unwrap_or(0)
 }
 
 /// Runs one simulation step: applies due repairs, and injects the next fault if it is due.
-pub(crate) fn act(world: &mut World) {
+pub(crate) fn step(world: &mut World) {
     let now = world.now;
-    undo(world);
-    if now >= CHAOS_MS {
-        if now < CHAOS_MS + crate::world::STEP_MS {
+    apply_due_repairs(world);
+    if now >= FAULT_PHASE_MS {
+        if now < FAULT_PHASE_MS + crate::world::STEP_MS {
             heal(world);
         }
         return;
     }
-    flap(world);
-    if now < world.scenario.next_ms {
+    advance_flap(world);
+    if now < world.scenario.next_fault_ms {
         return;
     }
     match world.scenario.kind {
-        Kind::Partition => {
-            world.scenario.next_ms = u64::MAX;
+        ScenarioKind::Partition => {
+            world.scenario.next_fault_ms = u64::MAX;
             let victim = world.scenario.victim;
-            isolate(world, victim, PARTITION_LASTS_MS);
+            isolate(world, victim, PARTITION_DURATION_MS);
         }
-        Kind::QuorumLoss => {
-            let lasts = world.rng.between(15_000, 60_000);
-            world.scenario.next_ms = now + lasts + 25_000;
-            lose_quorum(world, lasts);
+        ScenarioKind::QuorumLoss => {
+            let duration_ms = world.rng.between(15_000, 60_000);
+            world.scenario.next_fault_ms = now + duration_ms + 25_000;
+            lose_quorum(world, duration_ms);
         }
-        Kind::Chaos | Kind::Bare => {
-            world.scenario.next_ms = now + world.rng.between(500, 9_000);
-            fault(world);
+        ScenarioKind::Chaos | ScenarioKind::NoLocks => {
+            world.scenario.next_fault_ms = now + world.rng.between(500, 9_000);
+            inject_random_fault(world);
         }
     }
 }
 
-fn isolate(world: &mut World, node: usize, lasts: u64) {
-    world.note("NodeIsolated");
+fn isolate(world: &mut World, node: usize, duration_ms: u64) {
+    world.record_event("NodeIsolated");
     world.nodes[node].links = [false; MEMBERS];
     world.nodes[node].control_links = [false; CONTROLS];
-    let until = world.now + lasts;
-    world.scenario.undo.push((until, Undo::Links(node)));
+    let until = world.now + duration_ms;
+    world.scenario.repairs.push((until, Repair::Links(node)));
 }
 
-fn lose_quorum(world: &mut World, lasts: u64) {
-    world.note("QuorumLost");
-    let until = world.now + lasts;
+fn lose_quorum(world: &mut World, duration_ms: u64) {
+    world.record_event("QuorumLost");
+    let until = world.now + duration_ms;
     match world.rng.below(3) {
         // Cut all links between the members.
         0 => {
             world.store.links = [[false; MEMBERS]; MEMBERS];
-            world.scenario.undo.push((until, Undo::MemberLinks));
+            world.scenario.repairs.push((until, Repair::MemberLinks));
         }
         // Kill all members but one.
         _ => {
-            let left = index(&mut world.rng, MEMBERS);
-            for member in (0..MEMBERS).filter(|member| *member != left) {
+            let survivor = random_index(&mut world.rng, MEMBERS);
+            for member in (0..MEMBERS).filter(|member| *member != survivor) {
                 world.store.kill(member);
-                let back = until + world.rng.below(3_000);
-                world.scenario.undo.push((back, Undo::Member(member)));
+                let restart_at = until + world.rng.below(3_000);
+                world.scenario.repairs.push((restart_at, Repair::Member(member)));
             }
         }
     }
 }
 
-fn fault(world: &mut World) {
+fn inject_random_fault(world: &mut World) {
     let now = world.now;
-    let node = index(&mut world.rng, NODES);
-    let member = index(&mut world.rng, MEMBERS);
-    let control = index(&mut world.rng, CONTROLS);
-    let lasts = world.rng.between(1_000, 45_000);
-    let stops = may_be_stopped(world.scenario.kind);
+    let node = random_index(&mut world.rng, NODES);
+    let member = random_index(&mut world.rng, MEMBERS);
+    let control = random_index(&mut world.rng, CONTROLS);
+    let duration_ms = world.rng.between(1_000, 45_000);
+    let can_stop_processes = may_be_stopped(world.scenario.kind);
     match world.rng.below(20) {
-        0 | 1 => isolate(world, node, lasts),
+        0 | 1 => isolate(world, node, duration_ms),
         2 => {
-            world.note("NodeHalfIsolated");
+            world.record_event("NodeHalfIsolated");
             for link in 0..MEMBERS {
                 world.nodes[node].links[link] = world.rng.chance(400);
             }
-            world.scenario.undo.push((now + lasts, Undo::Links(node)));
+            world.scenario.repairs.push((now + duration_ms, Repair::Links(node)));
         }
         3 => {
-            world.note("MemberKilled");
+            world.record_event("MemberKilled");
             world.store.kill(member);
-            let back = now + world.rng.between(1_000, 8_000);
-            world.scenario.undo.push((back, Undo::Member(member)));
+            let restart_at = now + world.rng.between(1_000, 8_000);
+            world.scenario.repairs.push((restart_at, Repair::Member(member)));
         }
         4 => {
-            world.note("MemberStopped");
+            world.record_event("MemberStopped");
             let member = if world.rng.chance(500) {
                 world.store.leader().unwrap_or(member)
             } else {
                 member
             };
-            world.store.members[member].stopped_until = now + lasts;
+            world.store.members[member].stopped_until = now + duration_ms;
         }
-        5 => lose_quorum(world, lasts),
-        6 | 18 => begin_flap(world, node, lasts),
-        19 => wrong_side(world, node, member, lasts),
+        5 => lose_quorum(world, duration_ms),
+        6 | 18 => begin_flap(world, node, duration_ms),
+        19 => partition_with_minority(world, node, member, duration_ms),
         7 => {
-            world.note("ControlKilled");
-            let back = now + world.rng.between(500, 20_000);
-            world.controls[control].kill(back);
+            world.record_event("ControlKilled");
+            let restart_at = now + world.rng.between(500, 20_000);
+            world.controls[control].kill(restart_at);
         }
         8 => {
-            world.note("ControlStopped");
-            world.controls[control].stopped_until = now + lasts;
+            world.record_event("ControlStopped");
+            world.controls[control].stopped_until = now + duration_ms;
         }
         9 => {
             world.controls[control].links[member] = false;
             world
                 .scenario
-                .undo
-                .push((now + lasts, Undo::ControlLinks(control)));
+                .repairs
+                .push((now + duration_ms, Repair::ControlLinks(control)));
         }
         10 => {
-            world.note("SlowMessages");
-            world.slow_until = now + lasts;
+            world.record_event("SlowMessages");
+            world.slow_until = now + duration_ms;
         }
         11 => {
-            world.note("AgentKilled");
-            let back = now + world.rng.between(300, 15_000);
-            world.nodes[node].kill_agent(back);
+            world.record_event("AgentKilled");
+            let restart_at = now + world.rng.between(300, 15_000);
+            world.nodes[node].kill_agent(restart_at);
         }
         12 => reboot(world, node),
         13 if !world.guests.is_empty() => {
-            world.note("GuestCrashed");
-            let guest = index(&mut world.rng, world.guests.len());
+            world.record_event("GuestCrashed");
+            let guest = random_index(&mut world.rng, world.guests.len());
             world.guests[guest].dies_at = Some(now);
         }
-        14 if stops => {
-            world.note("GuardKilled");
-            let back = now + world.rng.between(300, 20_000);
-            world.nodes[node].kill_guard(back);
+        14 if can_stop_processes => {
+            world.record_event("GuardKilled");
+            let restart_at = now + world.rng.between(300, 20_000);
+            world.nodes[node].kill_guard(restart_at);
         }
-        15 if stops => {
+        15 if can_stop_processes => {
             if world.rng.chance(500) {
-                world.note("GuardStopped");
-                world.nodes[node].stop_guard(now + lasts);
+                world.record_event("GuardStopped");
+                world.nodes[node].stop_guard(now + duration_ms);
             } else {
-                world.note("AgentStopped");
-                world.nodes[node].agent_stopped_until = now + lasts;
+                world.record_event("AgentStopped");
+                world.nodes[node].agent_stopped_until = now + duration_ms;
             }
             if world.rng.chance(500) {
-                isolate(world, node, lasts);
+                isolate(world, node, duration_ms);
             }
         }
-        17 if stops => stop_in_start(world, node),
-        16 if stops => {
-            world.note("NodeFrozen");
-            world.nodes[node].frozen_until = now + lasts + 15_000;
+        17 if can_stop_processes => schedule_stop_during_start(world, node),
+        16 if can_stop_processes => {
+            world.record_event("NodeFrozen");
+            world.nodes[node].frozen_until = now + duration_ms + 15_000;
         }
         _ => {}
     }
 }
 
 fn reboot(world: &mut World, node: usize) {
-    world.note("NodeRebooted");
-    let back = world.now + world.rng.between(3_000, 40_000);
-    world.nodes[node].reboot(back);
+    world.record_event("NodeRebooted");
+    let restart_at = world.now + world.rng.between(3_000, 40_000);
+    world.nodes[node].reboot(restart_at);
     world.guests.retain(|guest| guest.node != node);
 }
 
 /// Puts a node on the minority side of a partition: it reaches only one member, which reaches no other.
-fn wrong_side(world: &mut World, node: usize, member: usize, lasts: u64) {
-    world.note("NodeHalfIsolated");
+fn partition_with_minority(world: &mut World, node: usize, member: usize, duration_ms: u64) {
+    world.record_event("NodeHalfIsolated");
     for other in 0..MEMBERS {
         world.nodes[node].links[other] = other == member;
         world.store.links[member][other] = false;
         world.store.links[other][member] = false;
     }
-    let until = world.now + lasts + 10_000;
-    world.scenario.undo.push((until, Undo::Links(node)));
-    world.scenario.undo.push((until, Undo::MemberLinks));
+    let until = world.now + duration_ms + 10_000;
+    world.scenario.repairs.push((until, Repair::Links(node)));
+    world.scenario.repairs.push((until, Repair::MemberLinks));
 }
 
 /// Crashes the node's movable guests, and arranges for the agent to be stopped during the restart, between
-/// its lease check and opening the disk. See [`stopped_in_start`].
-fn stop_in_start(world: &mut World, node: usize) {
-    world.nodes[node].stop_in_start = true;
+/// its lease check and opening the disk. See [`stop_agent_during_start`].
+fn schedule_stop_during_start(world: &mut World, node: usize) {
+    world.nodes[node].stop_during_start = true;
     for guest in &mut world.guests {
         if guest.node == node && world.store.vms[guest.vm].shared {
             guest.dies_at = Some(world.now);
@@ -292,29 +292,29 @@ fn stop_in_start(world: &mut World, node: usize) {
 }
 
 /// Stops the agent in the middle of a start and isolates its node, as [`stop_in_start`] has arranged.
-pub(crate) fn stopped_in_start(world: &mut World, node: usize) {
-    world.note("AgentStopped");
-    world.nodes[node].stop_in_start = false;
+pub(crate) fn stop_agent_during_start(world: &mut World, node: usize) {
+    world.record_event("AgentStopped");
+    world.nodes[node].stop_during_start = false;
     world.nodes[node].agent_stopped_until = world.now + world.rng.between(20_000, 60_000);
-    let cut = world.rng.between(15_000, 40_000);
-    isolate(world, node, cut);
+    let isolation_ms = world.rng.between(15_000, 40_000);
+    isolate(world, node, isolation_ms);
 }
 
-fn begin_flap(world: &mut World, node: usize, lasts: u64) {
-    let apart_ms = if world.rng.chance(500) { GLITCH_MS } else { LONG_MS };
+fn begin_flap(world: &mut World, node: usize, duration_ms: u64) {
+    let partition_range_ms = if world.rng.chance(500) { SHORT_FLAP_MS } else { LONG_FLAP_MS };
     if world.scenario.flap.is_none() {
-        world.note("QuorumLost");
+        world.record_event("QuorumLost");
         world.scenario.flap = Some(Flap {
             node,
-            until_ms: world.now + lasts + 60_000,
-            turn_ms: world.now,
-            apart: false,
-            apart_ms,
+            until_ms: world.now + duration_ms + 60_000,
+            next_toggle_ms: world.now,
+            is_partitioned: false,
+            partition_range_ms,
         });
     }
 }
 
-fn flap(world: &mut World) {
+fn advance_flap(world: &mut World) {
     let now = world.now;
     let Some(mut flap) = world.scenario.flap else {
         return;
@@ -323,29 +323,29 @@ fn flap(world: &mut World) {
         world.scenario.flap = None;
         world.store.links = [[true; MEMBERS]; MEMBERS];
         world.nodes[flap.node].links = [true; MEMBERS];
-        world.nodes[flap.node].mute = false;
+        world.nodes[flap.node].drops_lease_requests = false;
         return;
     }
-    if now >= flap.turn_ms {
-        flap.apart = !flap.apart;
-        let (from, to) = if flap.apart { flap.apart_ms } else { (2_000, 4_000) };
-        flap.turn_ms = now + world.rng.between(from, to);
-        world.store.links = [[!flap.apart; MEMBERS]; MEMBERS];
+    if now >= flap.next_toggle_ms {
+        flap.is_partitioned = !flap.is_partitioned;
+        let (from, to) = if flap.is_partitioned { flap.partition_range_ms } else { (2_000, 4_000) };
+        flap.next_toggle_ms = now + world.rng.between(from, to);
+        world.store.links = [[!flap.is_partitioned; MEMBERS]; MEMBERS];
         world.scenario.flap = Some(flap);
     }
-    world.nodes[flap.node].links = [!world.store.serves(); MEMBERS];
-    world.nodes[flap.node].mute = true;
+    world.nodes[flap.node].links = [!world.store.can_commit(); MEMBERS];
+    world.nodes[flap.node].drops_lease_requests = true;
 }
 
-fn undo(world: &mut World) {
+fn apply_due_repairs(world: &mut World) {
     let now = world.now;
-    let (due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut world.scenario.undo)
+    let (due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut world.scenario.repairs)
         .into_iter()
-        .partition(|(at, _)| *at <= now);
-    world.scenario.undo = later;
-    for (_, what) in due {
-        match what {
-            Undo::Links(node) => {
+        .partition(|(due_ms, _)| *due_ms <= now);
+    world.scenario.repairs = later;
+    for (_, repair) in due {
+        match repair {
+            Repair::Links(node) => {
                 world.nodes[node].links = [true; MEMBERS];
                 // Sometimes restore the links to the control planes later, so that the guard reconnects long
                 // before the agent.
@@ -354,12 +354,12 @@ fn undo(world: &mut World) {
                 } else {
                     0
                 };
-                world.scenario.undo.push((now + later, Undo::NodeControls(node)));
+                world.scenario.repairs.push((now + later, Repair::NodeControls(node)));
             }
-            Undo::NodeControls(node) => world.nodes[node].control_links = [true; CONTROLS],
-            Undo::MemberLinks => world.store.links = [[true; MEMBERS]; MEMBERS],
-            Undo::Member(member) => world.store.start(member, now),
-            Undo::ControlLinks(control) => world.controls[control].links = [true; MEMBERS],
+            Repair::NodeControls(node) => world.nodes[node].control_links = [true; CONTROLS],
+            Repair::MemberLinks => world.store.links = [[true; MEMBERS]; MEMBERS],
+            Repair::Member(member) => world.store.start(member, now),
+            Repair::ControlLinks(control) => world.controls[control].links = [true; MEMBERS],
         }
     }
 }
@@ -367,10 +367,10 @@ fn undo(world: &mut World) {
 fn heal(world: &mut World) {
     let now = world.now;
     world.scenario.flap = None;
-    for (at, _) in &mut world.scenario.undo {
-        *at = now;
+    for (due_ms, _) in &mut world.scenario.repairs {
+        *due_ms = now;
     }
-    undo(world);
+    apply_due_repairs(world);
     world.store.links = [[true; MEMBERS]; MEMBERS];
     for member in 0..MEMBERS {
         world.store.members[member].stopped_until = 0;

@@ -2,40 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::fence::{Guard, GuardInput, Level, Owner, Said, TIMES, Times, may_open};
+use plasmavmc_core::fence::{Guard, GuardInput, Level, Owner, MemberResponse, DEFAULT_TIMINGS, FenceTimings, may_open};
 use testkit::sim::SimRng;
 
 use crate::bug::Bug;
 use crate::check;
-use crate::nemesis::{self, Kind};
+use crate::nemesis::{self, ScenarioKind};
 use crate::store::MEMBERS;
-use crate::world::{Body, CONTROLS, Party, STEP_MS, World};
+use crate::world::{MessageBody, CONTROLS, Requester, STEP_MS, World};
 
 /// How long the guard waits for a response before it tries another member.
-const PATIENCE_MS: u64 = 2_000;
+const REQUEST_TIMEOUT_MS: u64 = 2_000;
 /// Time without a proof after which the guard polls the members for their leaders.
-const ASK_AFTER_MS: u64 = 2_500;
-const ROUND_MS: u64 = 500;
-const RETRY_MS: u64 = 300;
-const SYNC_MS: u64 = 1_000;
+const POLL_AFTER_MS: u64 = 2_500;
+const ROUND_TIMEOUT_MS: u64 = 500;
+const RETRY_INTERVAL_MS: u64 = 300;
+const SYNC_INTERVAL_MS: u64 = 1_000;
 /// Maximum time from the beginning of a start until the disk is opened.
-const START_MS: u64 = 2_500;
-const KILL_TAKES_MS: u64 = 900;
-const RESTART_PAUSE_MS: u64 = 1_500;
+const MAX_START_MS: u64 = 2_500;
+const MAX_KILL_MS: u64 = 900;
+const RESTART_DELAY_MS: u64 = 1_500;
 
 /// One round of polling all members for their leaders.
 #[derive(Debug)]
 struct Round {
-    began: u64,
-    asks_at: [u64; MEMBERS],
-    said: [Said; MEMBERS],
+    began_ms: u64,
+    arrives_at: [u64; MEMBERS],
+    responses: [MemberResponse; MEMBERS],
     ends_at: u64,
 }
 
 /// The guard's state file. It survives a restart of the guard, but not a reboot of the node.
 #[derive(Debug, Default)]
-struct File {
-    basis: Option<u64>,
+struct GuardStateFile {
+    last_proof: Option<u64>,
     start_until: Option<u64>,
     held_since: Option<u64>,
 }
@@ -45,25 +45,25 @@ pub(crate) struct Node {
     pub(crate) up_at: Option<u64>,
     pub(crate) frozen_until: u64,
     /// The guard's lease requests are lost, but its leader polls still arrive.
-    pub(crate) mute: bool,
+    pub(crate) drops_lease_requests: bool,
     pub(crate) links: [bool; MEMBERS],
     pub(crate) control_links: [bool; CONTROLS],
     /// The clock runs at `(950 + drift) / 1000` of true time.
     drift: u64,
     booted_at: u64,
-    file: File,
+    state_file: GuardStateFile,
     guard: Option<Guard>,
-    pub(crate) times: Times,
+    pub(crate) timings: FenceTimings,
     guard_restart_at: u64,
     guard_stopped_until: u64,
     /// Since when the guard has run without being stopped.
-    pub(crate) sound_since: Option<u64>,
+    pub(crate) guard_running_since: Option<u64>,
     /// The time that the guard's clock has missed under [`Bug::ClockStands`].
-    stood_ms: u64,
+    clock_lag_ms: u64,
     /// Incremented when the guard is killed, so that responses to the old process are ignored.
-    life: u64,
-    known: Option<i64>,
-    have: bool,
+    incarnation: u64,
+    record_revision: Option<i64>,
+    has_lease: bool,
     /// When the request for the current lease was sent.
     lease_sent: u64,
     fence_seen: bool,
@@ -72,24 +72,24 @@ pub(crate) struct Node {
     next_request: u64,
     round: Option<Round>,
     /// Whether the guard is polling the members. Once begun, polling continues until a renewal succeeds.
-    asks: bool,
+    is_polling: bool,
     pub(crate) agent_up: bool,
     pub(crate) agent_restart_at: u64,
     pub(crate) agent_stopped_until: u64,
     /// The nemesis will stop the agent during its next start of a movable guest.
-    pub(crate) stop_in_start: bool,
+    pub(crate) stop_during_start: bool,
     next_sync: u64,
     /// The VMs assigned to this node, each with its epoch. This is on disk and survives a reboot.
     journal: BTreeMap<usize, u64>,
     /// When a control plane last assigned each VM.
     assigned: BTreeMap<usize, u64>,
-    starting: BTreeMap<usize, Start>,
+    starting: BTreeMap<usize, PendingStart>,
     tried_at: BTreeMap<usize, u64>,
 }
 
 /// A guest start that is in progress.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Start {
+pub(crate) struct PendingStart {
     pub(crate) epoch: u64,
     pub(crate) opens_at: u64,
     /// The agent was stopped during the start, so any amount of time may have passed since its lease check.
@@ -101,31 +101,31 @@ impl Node {
         Self {
             up_at: Some(0),
             frozen_until: 0,
-            mute: false,
+            drops_lease_requests: false,
             links: [true; MEMBERS],
             control_links: [true; CONTROLS],
             drift: rng.below(101),
             booted_at: 0,
-            file: File::default(),
+            state_file: GuardStateFile::default(),
             guard: None,
-            times: TIMES,
+            timings: DEFAULT_TIMINGS,
             guard_restart_at: 0,
             guard_stopped_until: 0,
-            sound_since: None,
-            stood_ms: 0,
-            life: 0,
-            known: None,
-            have: false,
+            guard_running_since: None,
+            clock_lag_ms: 0,
+            incarnation: 0,
+            record_revision: None,
+            has_lease: false,
             lease_sent: 0,
             fence_seen: false,
             pending: None,
             next_request: 0,
             round: None,
-            asks: false,
+            is_polling: false,
             agent_up: true,
             agent_restart_at: 0,
             agent_stopped_until: 0,
-            stop_in_start: false,
+            stop_during_start: false,
             next_sync: 0,
             journal: BTreeMap::new(),
             assigned: BTreeMap::new(),
@@ -139,7 +139,7 @@ impl Node {
     }
 
     /// Returns whether the node is up and not frozen.
-    const fn moves(&self, now: u64) -> bool {
+    const fn is_unfrozen(&self, now: u64) -> bool {
         self.is_up(now) && now >= self.frozen_until
     }
 
@@ -148,12 +148,12 @@ impl Node {
         now.saturating_sub(self.booted_at) * (950 + self.drift) / 1000
     }
 
-    pub(crate) fn guard_runs(&self, now: u64) -> bool {
-        self.guard.is_some() && self.moves(now) && now >= self.guard_stopped_until
+    pub(crate) fn is_guard_running(&self, now: u64) -> bool {
+        self.guard.is_some() && self.is_unfrozen(now) && now >= self.guard_stopped_until
     }
 
-    pub(crate) fn agent_runs(&self, now: u64) -> bool {
-        self.agent_up && self.moves(now) && now >= self.agent_stopped_until
+    pub(crate) fn is_agent_running(&self, now: u64) -> bool {
+        self.agent_up && self.is_unfrozen(now) && now >= self.agent_stopped_until
     }
 
     pub(crate) fn guard_stopped_until(&self) -> u64 {
@@ -164,9 +164,9 @@ impl Node {
         self.guard = None;
         self.guard_restart_at = restart_at;
         self.guard_stopped_until = 0;
-        self.life += 1;
-        self.known = None;
-        self.have = false;
+        self.incarnation += 1;
+        self.record_revision = None;
+        self.has_lease = false;
         self.fence_seen = false;
         self.pending = None;
         self.round = None;
@@ -192,8 +192,8 @@ impl Node {
         self.up_at = Some(up_at);
         self.booted_at = up_at;
         self.frozen_until = 0;
-        self.file = File::default();
-        self.stood_ms = 0;
+        self.state_file = GuardStateFile::default();
+        self.clock_lag_ms = 0;
         self.tried_at.clear();
     }
 
@@ -202,8 +202,8 @@ impl Node {
         self.frozen_until = 0;
         self.guard_stopped_until = 0;
         self.agent_stopped_until = 0;
-        self.stop_in_start = false;
-        self.mute = false;
+        self.stop_during_start = false;
+        self.drops_lease_requests = false;
         self.guard_restart_at = self.guard_restart_at.min(now);
         self.agent_restart_at = self.agent_restart_at.min(now);
         if self.up_at.is_some_and(|at| at > now) {
@@ -220,81 +220,81 @@ impl Node {
 }
 
 /// Runs one simulation step of a node's guard and agent.
-pub(crate) fn act(world: &mut World, index: usize) -> Result<(), String> {
+pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
     let now = world.now;
-    let stands = world.has(Bug::ClockStands);
+    let has_clock_bug = world.has_bug(Bug::ClockStands);
     let node = &mut world.nodes[index];
-    if node.is_up(now) && node.guard.is_none() && now >= node.guard_restart_at && node.moves(now) {
-        let basis = node.file.basis;
-        let basis = if world.bug == Some(Bug::ForgetsAtRestart) {
+    if node.is_up(now) && node.guard.is_none() && now >= node.guard_restart_at && node.is_unfrozen(now) {
+        let last_proof = node.state_file.last_proof;
+        let last_proof = if world.bug == Some(Bug::ForgetsAtRestart) {
             Some(node.clock(now))
         } else {
-            basis
+            last_proof
         };
         if world.scenario.varies_timeouts {
-            let drawn = world.rng.pick(&[20, 25, 35, 50]).copied();
-            node.times = drawn.and_then(Times::with_timeout).unwrap_or(TIMES);
+            let timeout_s = world.rng.pick(&[20, 25, 35, 50]).copied();
+            node.timings = timeout_s.and_then(FenceTimings::with_timeout).unwrap_or(DEFAULT_TIMINGS);
         }
-        node.guard = Some(Guard::new(node.times, basis, node.file.held_since));
+        node.guard = Some(Guard::new(node.timings, last_proof, node.state_file.held_since));
         node.next_request = 0;
     }
-    let runs = node.guard_runs(now);
-    if !runs {
-        node.sound_since = None;
-        if stands && node.guard.is_some() {
-            node.stood_ms += STEP_MS;
+    let guard_is_running = node.is_guard_running(now);
+    if !guard_is_running {
+        node.guard_running_since = None;
+        if has_clock_bug && node.guard.is_some() {
+            node.clock_lag_ms += STEP_MS;
         }
     } else {
-        node.sound_since.get_or_insert(now);
+        node.guard_running_since.get_or_insert(now);
     }
-    if runs {
+    if guard_is_running {
         enforce(world, index)?;
-        ask_members(world, index);
-        request(world, index);
+        poll_members(world, index);
+        send_lease_request(world, index);
         let node = &mut world.nodes[index];
-        node.file.basis = node.guard.as_ref().and_then(Guard::basis_ms);
-        node.file.start_until = node.guard.as_ref().and_then(Guard::may_start_until_ms);
-        node.file.held_since = node.guard.as_ref().and_then(Guard::held_since_ms);
+        node.state_file.last_proof = node.guard.as_ref().and_then(Guard::last_proof_ms);
+        node.state_file.start_until = node.guard.as_ref().and_then(Guard::may_start_until_ms);
+        node.state_file.held_since = node.guard.as_ref().and_then(Guard::held_since_ms);
     }
-    agent(world, index)
+    step_agent(world, index)
 }
 
 fn guard_clock(world: &World, index: usize) -> u64 {
     let node = &world.nodes[index];
-    node.clock(world.now).saturating_sub(node.stood_ms)
+    node.clock(world.now).saturating_sub(node.clock_lag_ms)
 }
 
 /// Pauses, resumes or kills the node's movable guests to match the fencing level.
 fn enforce(world: &mut World, index: usize) -> Result<(), String> {
     let clock = guard_clock(world, index);
     let mut level = world.nodes[index].level(clock);
-    if level == Level::Kill && world.has(Bug::NeverKills) {
+    if level == Level::Kill && world.has_bug(Bug::NeverKills) {
         level = Level::Pause;
     }
-    for at in 0..world.guests.len() {
-        let guest = &world.guests[at];
-        let movable = world.store.vms[guest.vm].shared || world.has(Bug::KillsLocal);
+    for guest_index in 0..world.guests.len() {
+        let guest = &world.guests[guest_index];
+        let movable = world.store.vms[guest.vm].shared || world.has_bug(Bug::KillsLocal);
         if guest.node != index || !movable {
             continue;
         }
-        let still = guest.still;
-        let dying = guest.dies_at.is_some();
+        let is_paused = guest.paused;
+        let is_dying = guest.dies_at.is_some();
         match level {
-            Level::Run if still && !dying => {
-                world.guests[at].still = false;
-                world.note("GuestResumed");
+            Level::Run if is_paused && !is_dying => {
+                world.guests[guest_index].paused = false;
+                world.record_event("GuestResumed");
             }
-            Level::Pause if !still => {
-                check::touched(world, at, "paused")?;
-                world.guests[at].still = true;
-                world.note("GuestPaused");
+            Level::Pause if !is_paused => {
+                check::check_pause_or_kill(world, guest_index, "paused")?;
+                world.guests[guest_index].paused = true;
+                world.record_event("GuestPaused");
             }
-            Level::Kill if !dying => {
-                check::touched(world, at, "killed")?;
-                let takes = world.rng.below(KILL_TAKES_MS);
-                world.guests[at].still = true;
-                world.guests[at].dies_at = Some(world.now + takes);
-                world.note("GuestKilled");
+            Level::Kill if !is_dying => {
+                check::check_pause_or_kill(world, guest_index, "killed")?;
+                let kill_delay_ms = world.rng.below(MAX_KILL_MS);
+                world.guests[guest_index].paused = true;
+                world.guests[guest_index].dies_at = Some(world.now + kill_delay_ms);
+                world.record_event("GuestKilled");
             }
             _ => {}
         }
@@ -303,12 +303,12 @@ fn enforce(world: &mut World, index: usize) -> Result<(), String> {
 }
 
 /// Advances the current round of leader polls, or begins a new one if that is due.
-fn ask_members(world: &mut World, index: usize) {
+fn poll_members(world: &mut World, index: usize) {
     let now = world.now;
     let clock = guard_clock(world, index);
-    if world.has(Bug::StopsCounting) && !world.store.serves() {
+    if world.has_bug(Bug::StopsCounting) && !world.store.can_commit() {
         // Simulate the bug with a renewal far in the future.
-        hear(
+        deliver_to_guard(
             world,
             index,
             GuardInput::Held {
@@ -322,37 +322,37 @@ fn ask_members(world: &mut World, index: usize) {
     };
     for member in 0..MEMBERS {
         // The request arrives in this step, and the response returns immediately.
-        let due = round.asks_at[member] <= now && round.asks_at[member] + STEP_MS > now;
+        let due = round.arrives_at[member] <= now && round.arrives_at[member] + STEP_MS > now;
         if due && world.nodes[index].links[member] {
-            round.said[member] = said(world, member);
+            round.responses[member] = member_response(world, member);
         }
     }
-    if now < round.ends_at && round.said.contains(&Said::Nothing) {
+    if now < round.ends_at && round.responses.contains(&MemberResponse::Nothing) {
         world.nodes[index].round = Some(round);
         return;
     }
-    let without = round
-        .said
+    let leaderless_count = round
+        .responses
         .iter()
-        .filter(|said| matches!(said, Said::NoLeader { .. }))
+        .filter(|response| matches!(response, MemberResponse::NoLeader { .. }))
         .count();
-    let has_one = round.said.contains(&Said::Leader);
-    if without > 0 && !has_one {
-        world.note("RoundWithoutLeader");
+    let has_leader = round.responses.contains(&MemberResponse::Leader);
+    if leaderless_count > 0 && !has_leader {
+        world.record_event("RoundWithoutLeader");
     }
-    if round.said.contains(&Said::Refused) {
-        world.note("RoundWithRefusal");
+    if round.responses.contains(&MemberResponse::Refused) {
+        world.record_event("RoundWithRefusal");
     }
-    for said in &mut round.said {
-        *said = match *said {
-            _ if world.has(Bug::OneMemberIsEnough) && without > 0 => Said::NoLeader { for_ms: 60_000 },
-            Said::NoLeader { .. } if world.has(Bug::AnyAbsenceIsEnough) => Said::NoLeader { for_ms: 60_000 },
-            Said::Nothing if world.has(Bug::SilenceIsRefusal) => Said::Refused,
-            said => said,
+    for response in &mut round.responses {
+        *response = match *response {
+            _ if world.has_bug(Bug::OneMemberIsEnough) && leaderless_count > 0 => MemberResponse::NoLeader { for_ms: 60_000 },
+            MemberResponse::NoLeader { .. } if world.has_bug(Bug::AnyAbsenceIsEnough) => MemberResponse::NoLeader { for_ms: 60_000 },
+            MemberResponse::Nothing if world.has_bug(Bug::SilenceIsRefusal) => MemberResponse::Refused,
+            response => response,
         };
     }
     if let Some(guard) = &mut world.nodes[index].guard {
-        guard.hear_round(round.began, clock, &round.said);
+        guard.record_round(round.began_ms, clock, &round.responses);
     }
 }
 
@@ -360,164 +360,164 @@ fn begin_round(world: &mut World, index: usize) {
     let now = world.now;
     let clock = guard_clock(world, index);
     let guard = world.nodes[index].guard.as_ref();
-    let without = guard.and_then(|guard| guard.without_proof_ms(clock));
+    let without_proof_ms = guard.and_then(|guard| guard.without_proof_ms(clock));
     // Keep polling after a proof from a round, because refused connections only count over several rounds.
-    let asks = without.is_some_and(|ms| ms > ASK_AFTER_MS) || world.nodes[index].asks;
+    let should_poll = without_proof_ms.is_some_and(|ms| ms > POLL_AFTER_MS) || world.nodes[index].is_polling;
     let renewed = guard
         .and_then(Guard::renewed_ms)
-        .is_some_and(|renewed| clock < renewed + ASK_AFTER_MS);
-    world.nodes[index].asks = asks && !renewed;
-    if !world.nodes[index].asks || world.has(Bug::QuorumLossIsPartition) {
+        .is_some_and(|renewed| clock < renewed + POLL_AFTER_MS);
+    world.nodes[index].is_polling = should_poll && !renewed;
+    if !world.nodes[index].is_polling || world.has_bug(Bug::QuorumLossIsPartition) {
         return;
     }
-    let mut asks_at = [0; MEMBERS];
-    for at in &mut asks_at {
-        *at = now + world.delay();
+    let mut arrives_at = [0; MEMBERS];
+    for arrival in &mut arrives_at {
+        *arrival = now + world.random_delay();
     }
     world.nodes[index].round = Some(Round {
-        began: clock,
-        asks_at,
-        said: [Said::Nothing; MEMBERS],
-        ends_at: now + ROUND_MS,
+        began_ms: clock,
+        arrives_at,
+        responses: [MemberResponse::Nothing; MEMBERS],
+        ends_at: now + ROUND_TIMEOUT_MS,
     });
 }
 
-fn said(world: &World, member: usize) -> Said {
-    let one = &world.store.members[member];
-    if !one.up {
-        return Said::Refused;
+fn member_response(world: &World, member: usize) -> MemberResponse {
+    let state = &world.store.members[member];
+    if !state.up {
+        return MemberResponse::Refused;
     }
-    if !one.acts(world.now) {
-        return Said::Nothing;
+    if !state.is_running(world.now) {
+        return MemberResponse::Nothing;
     }
     match world.store.leaderless_ms(member, world.now) {
-        Some(for_ms) => Said::NoLeader { for_ms },
-        None => Said::Leader,
+        Some(for_ms) => MemberResponse::NoLeader { for_ms },
+        None => MemberResponse::Leader,
     }
 }
 
-fn hear(world: &mut World, index: usize, input: GuardInput) {
+fn deliver_to_guard(world: &mut World, index: usize, input: GuardInput) {
     let mut clock = guard_clock(world, index);
-    if let (GuardInput::Held { sent_ms }, true) = (input, world.has(Bug::StopsCounting)) {
+    if let (GuardInput::Held { sent_ms }, true) = (input, world.has_bug(Bug::StopsCounting)) {
         clock = clock.max(sent_ms);
     }
     if let Some(guard) = &mut world.nodes[index].guard {
-        guard.hear(input, clock);
+        guard.handle_input(input, clock);
     }
 }
 
 /// Sends a request to renew the lease or to acquire a new one, if one is due.
-fn request(world: &mut World, index: usize) {
+fn send_lease_request(world: &mut World, index: usize) {
     let clock = guard_clock(world, index);
-    let alive = movable_alive(world, index);
+    let alive = count_live_movable_guests(world, index);
     let node = &mut world.nodes[index];
-    if node.pending.is_some_and(|sent| clock >= sent + PATIENCE_MS) {
+    if node.pending.is_some_and(|sent| clock >= sent + REQUEST_TIMEOUT_MS) {
         node.pending = None;
         node.next_request = clock;
     }
     if node.pending.is_some() || clock < node.next_request {
         return;
     }
-    let may = node
+    let may_acquire_lease = node
         .guard
         .as_ref()
         .is_some_and(|guard| guard.may_acquire(node.fence_seen, alive));
-    let body = if node.have {
-        Body::Renew
-    } else if may {
-        let times = if world.bug == Some(Bug::KeepsDefaultLease) {
-            TIMES
+    let body = if node.has_lease {
+        MessageBody::Renew
+    } else if may_acquire_lease {
+        let timings = if world.bug == Some(Bug::KeepsDefaultLease) {
+            DEFAULT_TIMINGS
         } else {
-            node.times
+            node.timings
         };
-        Body::Acquire {
-            known: node.known,
-            lease_ms: times.lease_ms,
+        MessageBody::Acquire {
+            expected_revision: node.record_revision,
+            lease_ms: timings.lease_ms,
         }
     } else {
         return;
     };
     node.pending = Some(clock);
-    node.next_request = clock + TIMES.renew_ms;
-    let party = Party::Guard {
+    node.next_request = clock + DEFAULT_TIMINGS.renew_ms;
+    let party = Requester::Guard {
         node: index,
-        life: node.life,
+        life: node.incarnation,
     };
-    let member = world.some_member();
+    let member = world.random_member();
     world.send(party, member, clock, body);
 }
 
-fn movable_alive(world: &World, index: usize) -> usize {
-    let here = world.guests.iter().filter(|guest| guest.node == index);
-    here.filter(|guest| world.store.vms[guest.vm].shared).count()
+fn count_live_movable_guests(world: &World, index: usize) -> usize {
+    let guests_on_node = world.guests.iter().filter(|guest| guest.node == index);
+    guests_on_node.filter(|guest| world.store.vms[guest.vm].shared).count()
 }
 
 /// Handles a response from Chainfire to the guard.
-pub(crate) fn answered(world: &mut World, index: usize, life: u64, sent: u64, body: &Body) {
+pub(crate) fn handle_response(world: &mut World, index: usize, incarnation: u64, sent: u64, body: &MessageBody) {
     let clock = guard_clock(world, index);
-    let counted_from = if world.has(Bug::CountsFromAnswer) {
+    let counted_from = if world.has_bug(Bug::CountsFromAnswer) {
         clock
     } else {
         sent
     };
     let node = &mut world.nodes[index];
-    if node.life != life || node.guard.is_none() {
+    if node.incarnation != incarnation || node.guard.is_none() {
         return;
     }
     if node.pending == Some(sent) {
         node.pending = None;
     }
     let input = match body {
-        Body::Renewed(true) => Some(GuardInput::Held {
+        MessageBody::Renewed(true) => Some(GuardInput::Held {
             sent_ms: counted_from,
         }),
         // Ignore a late response about a lease that has since been lost or replaced.
-        Body::Renewed(false) if !node.have || sent <= node.lease_sent => None,
-        Body::Renewed(false) => {
-            node.have = false;
+        MessageBody::Renewed(false) if !node.has_lease || sent <= node.lease_sent => None,
+        MessageBody::Renewed(false) => {
+            node.has_lease = false;
             node.next_request = clock;
             Some(GuardInput::Gone)
         }
-        Body::Acquired(Ok(revision)) => {
-            node.known = Some(*revision);
-            node.have = true;
+        MessageBody::Acquired(Ok(revision)) => {
+            node.record_revision = Some(*revision);
+            node.has_lease = true;
             node.lease_sent = sent;
             node.fence_seen = false;
             Some(GuardInput::Held {
                 sent_ms: counted_from,
             })
         }
-        Body::Acquired(Err(record)) if !node.have => {
-            node.known = record.map(|record| record.revision);
+        MessageBody::Acquired(Err(record)) if !node.has_lease => {
+            node.record_revision = record.map(|record| record.revision);
             node.fence_seen = record.is_some_and(|record| record.fenced);
-            node.next_request = clock + RETRY_MS;
+            node.next_request = clock + RETRY_INTERVAL_MS;
             node.fence_seen.then_some(GuardInput::Fenced)
         }
         _ => None,
     };
     if let Some(input) = input {
-        hear(world, index, input);
+        deliver_to_guard(world, index, input);
     }
 }
 
-fn agent(world: &mut World, index: usize) -> Result<(), String> {
+fn step_agent(world: &mut World, index: usize) -> Result<(), String> {
     let now = world.now;
     let node = &mut world.nodes[index];
     if !node.agent_up && now >= node.agent_restart_at && node.is_up(now) {
         node.agent_up = true;
     }
-    if !node.agent_runs(now) {
+    if !node.is_agent_running(now) {
         node.starting
             .values_mut()
             .for_each(|start| start.interrupted = true);
         return Ok(());
     }
     if now >= node.next_sync {
-        node.next_sync = now + SYNC_MS;
-        sync(world, index);
+        node.next_sync = now + SYNC_INTERVAL_MS;
+        sync_assignments(world, index);
     }
     begin_starts(world, index);
-    let due: Vec<(usize, Start)> = {
+    let due: Vec<(usize, PendingStart)> = {
         let starting = &mut world.nodes[index].starting;
         let due: Vec<_> = starting
             .iter()
@@ -528,30 +528,30 @@ fn agent(world: &mut World, index: usize) -> Result<(), String> {
         due
     };
     for (vm, start) in due {
-        open(world, index, vm, start)?;
+        finish_start(world, index, vm, start)?;
     }
     Ok(())
 }
 
 /// Fetches the node's VM assignments, if the node can reach a control plane that can reach Chainfire.
-fn sync(world: &mut World, index: usize) {
+fn sync_assignments(world: &mut World, index: usize) {
     let now = world.now;
-    let reached = (0..CONTROLS).any(|control| {
-        let one = &world.controls[control];
-        let through = (0..MEMBERS)
-            .any(|m| one.links[m] && world.store.members[m].acts(now) && world.store.serves_through(m, now));
-        world.nodes[index].control_links[control] && one.acts(now) && through
+    let is_reachable = (0..CONTROLS).any(|control| {
+        let control_plane = &world.controls[control];
+        let reaches_store = (0..MEMBERS)
+            .any(|m| control_plane.links[m] && world.store.members[m].is_running(now) && world.store.can_serve_through(m, now));
+        world.nodes[index].control_links[control] && control_plane.is_running(now) && reaches_store
     });
-    if !reached {
+    if !is_reachable {
         return;
     }
     for vm in 0..world.store.vms.len() {
-        let home = world.store.vms[vm].node;
+        let assigned_node = world.store.vms[vm].node;
         let epoch = world.store.vms[vm].epoch;
         let node = &mut world.nodes[index];
-        if home == index {
-            let known = node.journal.entry(vm).or_insert(epoch);
-            *known = epoch.max(*known);
+        if assigned_node == index {
+            let journal_epoch = node.journal.entry(vm).or_insert(epoch);
+            *journal_epoch = epoch.max(*journal_epoch);
             let clock = node.clock(now);
             node.assigned.insert(vm, clock);
         } else if node.journal.remove(&vm).is_some() {
@@ -559,7 +559,7 @@ fn sync(world: &mut World, index: usize) {
         }
         // Stop a guest on this node if its VM has moved away or has a newer epoch.
         for guest in &mut world.guests {
-            if guest.vm == vm && guest.node == index && (home != index || guest.epoch < epoch) {
+            if guest.vm == vm && guest.node == index && (assigned_node != index || guest.epoch < epoch) {
                 guest.dies_at.get_or_insert(now + 100);
             }
         }
@@ -568,77 +568,77 @@ fn sync(world: &mut World, index: usize) {
 
 fn begin_starts(world: &mut World, index: usize) {
     let now = world.now;
-    let wanted: Vec<(usize, u64)> = world.nodes[index]
+    let assignments: Vec<(usize, u64)> = world.nodes[index]
         .journal
         .iter()
         .map(|(vm, e)| (*vm, *e))
         .collect();
-    for (vm, epoch) in wanted {
-        let here = world.guests.iter().any(|g| g.vm == vm && g.node == index);
+    for (vm, epoch) in assignments {
+        let has_guest = world.guests.iter().any(|g| g.vm == vm && g.node == index);
         let node = &world.nodes[index];
-        let waits = node
+        let is_backing_off = node
             .tried_at
             .get(&vm)
-            .is_some_and(|at| now < at + RESTART_PAUSE_MS);
-        if here || waits || node.starting.contains_key(&vm) {
+            .is_some_and(|at| now < at + RESTART_DELAY_MS);
+        if has_guest || is_backing_off || node.starting.contains_key(&vm) {
             continue;
         }
         world.nodes[index].tried_at.insert(vm, now);
-        if world.store.vms[vm].shared && !gate(world, index, vm) {
-            world.note("StartRefusedByGate");
+        if world.store.vms[vm].shared && !may_start(world, index, vm) {
+            world.record_event("StartRefusedByGate");
             continue;
         }
-        let start = Start {
+        let start = PendingStart {
             epoch,
-            opens_at: now + world.rng.between(100, START_MS),
+            opens_at: now + world.rng.between(100, MAX_START_MS),
             interrupted: false,
         };
         world.nodes[index].starting.insert(vm, start);
-        if world.store.vms[vm].shared && world.nodes[index].stop_in_start {
-            nemesis::stopped_in_start(world, index);
+        if world.store.vms[vm].shared && world.nodes[index].stop_during_start {
+            nemesis::stop_agent_during_start(world, index);
         }
     }
 }
 
 /// Returns whether the guard's state file allows a movable guest to start. The lease must be fresh, and the
 /// assignment must be newer than the last loss of the lease.
-fn gate(world: &World, index: usize, vm: usize) -> bool {
+fn may_start(world: &World, index: usize, vm: usize) -> bool {
     let node = &world.nodes[index];
     let clock = node.clock(world.now);
-    let held = node.file.start_until.is_some_and(|until| clock < until);
-    let assignment_times = node.assigned.get(&vm).copied().zip(node.file.held_since);
-    let told = assignment_times.is_some_and(|(assigned, since)| assigned >= since);
-    (held || world.has(Bug::StartsWithoutLease)) && (told || world.has(Bug::StartsUntold))
+    let lease_is_fresh = node.state_file.start_until.is_some_and(|until| clock < until);
+    let assignment_times = node.assigned.get(&vm).copied().zip(node.state_file.held_since);
+    let assignment_is_current = assignment_times.is_some_and(|(assigned, since)| assigned >= since);
+    (lease_is_fresh || world.has_bug(Bug::StartsWithoutLease)) && (assignment_is_current || world.has_bug(Bug::StartsUntold))
 }
 
 /// Finishes a start: checks the disk's lock and owner record, and then starts the guest.
-fn open(world: &mut World, index: usize, vm: usize, start: Start) -> Result<(), String> {
+fn finish_start(world: &mut World, index: usize, vm: usize, start: PendingStart) -> Result<(), String> {
     let shared = world.store.vms[vm].shared;
     if shared {
-        let us = Owner {
+        let opener = Owner {
             epoch: start.epoch,
             node: index.to_string(),
         };
-        let locked = !world.is_open(vm) || !world.has_locks();
-        let note = world.notes[vm].clone();
-        let last = note.as_ref();
-        if let Err(refused) = may_open(last, &us, locked) {
-            use plasmavmc_core::fence::OpenRefused::{Open, OpenByStranger};
-            let by_lock = matches!(refused, Open(_) | OpenByStranger);
-            world.note(if by_lock {
+        let has_lock = !world.is_disk_open(vm) || !world.has_locks();
+        let last_owner = world.disk_owners[vm].clone();
+        let last = last_owner.as_ref();
+        if let Err(error) = may_open(last, &opener, has_lock) {
+            use plasmavmc_core::fence::OpenRefused::{Locked, LockedByUnknown};
+            let by_lock = matches!(error, Locked(_) | LockedByUnknown);
+            world.record_event(if by_lock {
                 "OpenRefusedByLock"
             } else {
                 "OpenRefusedByNote"
             });
             return Ok(());
         }
-        world.notes[vm] = Some(us);
+        world.disk_owners[vm] = Some(opener);
     }
-    world.note("GuestStarted");
-    check::started(world, index, vm, start)
+    world.record_event("GuestStarted");
+    check::check_and_record_start(world, index, vm, start)
 }
 
 /// Returns whether the scenario may stop a guard or an agent.
-pub(crate) fn may_be_stopped(kind: Kind) -> bool {
-    kind == Kind::Chaos
+pub(crate) fn may_be_stopped(kind: ScenarioKind) -> bool {
+    kind == ScenarioKind::Chaos
 }

@@ -5,11 +5,11 @@ use plasmavmc_core::fence::Owner;
 use testkit::sim::{Faults, SimRng};
 
 use crate::bug::Bug;
-use crate::check::Judge;
+use crate::check::CheckerState;
 use crate::control::Control;
-use crate::nemesis::{Kind, Scenario};
+use crate::nemesis::{ScenarioKind, Scenario};
 use crate::node::Node;
-use crate::store::{MEMBERS, Record, Store};
+use crate::store::{MEMBERS, FencingRecord, Store};
 use crate::{check, control, nemesis, node};
 
 pub(crate) const NODES: usize = 3;
@@ -20,13 +20,13 @@ pub(crate) const CONTROLS: usize = 2;
 /// Simulated time per step.
 pub(crate) const STEP_MS: u64 = 50;
 /// Maximum time for which a member holds a request while it cannot reach a leader.
-const HOLD_MS: u64 = 5_000;
+const MAX_HOLD_MS: u64 = 5_000;
 /// How often a member retries the requests that it holds.
-const HELD_LOOK_MS: u64 = 100;
+const HELD_RETRY_INTERVAL_MS: u64 = 100;
 /// Maximum message delay on a healthy network.
-const DELAY_MS: u64 = 40;
+const MAX_DELAY_MS: u64 = 40;
 /// Maximum message delay while the network is slow.
-const SLOW_MS: u64 = 9_000;
+const MAX_SLOW_DELAY_MS: u64 = 9_000;
 /// Maximum number of messages in flight. Only a sender in an endless loop would reach it.
 const MAX_MESSAGES: usize = 10_000;
 
@@ -37,35 +37,35 @@ pub(crate) struct Guest {
     pub(crate) node: usize,
     pub(crate) epoch: u64,
     /// Whether the guard has paused the process.
-    pub(crate) still: bool,
+    pub(crate) paused: bool,
     /// When the process exits, once it has been killed.
     pub(crate) dies_at: Option<u64>,
     /// Whether the agent was suspended between checking the start gate and starting the process, so that the
     /// check may have been stale.
-    pub(crate) blind: bool,
+    pub(crate) start_interrupted: bool,
 }
 
 /// The sender of a request. `life` counts its restarts: a restarted process does not receive responses to
 /// requests from before the restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Party {
+pub(crate) enum Requester {
     Guard { node: usize, life: u64 },
     Control { control: usize, life: u64 },
 }
 
-/// A request to Chainfire (`Renew` to `Move`) or a response from it (`Renewed` to `Tried`).
+/// A request to Chainfire (`Renew` to `Move`) or a response from it (`Renewed` to `Attempted`).
 #[derive(Clone, Debug)]
-pub(crate) enum Body {
+pub(crate) enum MessageBody {
     Renew,
     Acquire {
         lease_ms: u64,
-        known: Option<i64>,
+        expected_revision: Option<i64>,
     },
-    Look,
+    Observe,
     Campaign,
     Fence {
         node: usize,
-        known: Option<i64>,
+        expected_revision: Option<i64>,
         token: i64,
     },
     Move {
@@ -76,30 +76,30 @@ pub(crate) enum Body {
         token: i64,
     },
     Renewed(bool),
-    Acquired(Result<i64, Option<Record>>),
-    Looked(Box<Seen>),
+    Acquired(Result<i64, Option<FencingRecord>>),
+    Observed(Box<StoreObservation>),
     Elected(Option<i64>),
     /// Response to `Fence` or `Move`. It does not say whether the transaction succeeded.
-    Tried,
+    Attempted,
 }
 
 /// The result of one linearizable read by a control plane.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct StoreObservation {
     pub(crate) leases: [bool; NODES],
-    pub(crate) records: [Option<Record>; NODES],
+    pub(crate) records: [Option<FencingRecord>; NODES],
     pub(crate) vms: Vec<crate::store::Vm>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Message {
-    at: u64,
-    party: Party,
+    deliver_at: u64,
+    requester: Requester,
     member: usize,
     /// When the request was sent, on the sender's clock.
-    sent: u64,
+    sent_at: u64,
     give_up_at: u64,
-    body: Body,
+    body: MessageBody,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -119,10 +119,10 @@ pub(crate) struct World {
     pub(crate) controls: Vec<Control>,
     pub(crate) guests: Vec<Guest>,
     /// For each VM, the owner record stored beside its shared disk.
-    pub(crate) notes: Vec<Option<Owner>>,
-    /// Messages may be delayed by up to `SLOW_MS` until this time.
+    pub(crate) disk_owners: Vec<Option<Owner>>,
+    /// Messages may be delayed by up to `MAX_SLOW_DELAY_MS` until this time.
     pub(crate) slow_until: u64,
-    pub(crate) judge: Judge,
+    pub(crate) judge: CheckerState,
     pub(crate) faults: Faults,
     pub(crate) counts: Counts,
     /// Checksum of the run's events, used to check that a seed is deterministic.
@@ -133,7 +133,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = SimRng::new(seed);
-        let scenario = Scenario::of(seed, &mut rng);
+        let scenario = Scenario::from_seed(seed, &mut rng);
         let store = Store::new(&mut rng);
         let nodes = (0..NODES).map(|_| Node::new(&mut rng)).collect();
         let controls = (0..CONTROLS).map(|_| Control::new(&mut rng)).collect();
@@ -146,9 +146,9 @@ impl World {
             nodes,
             controls,
             guests: Vec::new(),
-            notes: vec![None; VMS],
+            disk_owners: vec![None; VMS],
             slow_until: 0,
-            judge: Judge::default(),
+            judge: CheckerState::default(),
             faults: Faults::default(),
             counts: Counts::default(),
             trace: 0xcbf2_9ce4_8422_2325,
@@ -156,22 +156,22 @@ impl World {
         }
     }
 
-    pub(crate) fn has(&self, bug: Bug) -> bool {
+    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
     /// Mixes an event into the run's checksum.
-    pub(crate) fn mix(&mut self, what: u64) {
-        self.trace = (self.trace ^ what ^ self.now).wrapping_mul(0x100_0000_01b3);
+    pub(crate) fn mix_into_trace(&mut self, event: u64) {
+        self.trace = (self.trace ^ event ^ self.now).wrapping_mul(0x100_0000_01b3);
     }
 
     /// Counts an event and mixes it into the run's checksum.
-    pub(crate) fn note(&mut self, kind: &'static str) {
-        self.faults.note(kind, 1);
+    pub(crate) fn record_event(&mut self, kind: &'static str) {
+        self.faults.add_service_event(kind, 1);
         let sum = kind.bytes().fold(0_u64, |sum, byte| {
             sum.wrapping_mul(31).wrapping_add(u64::from(byte))
         });
-        self.mix(sum);
+        self.mix_into_trace(sum);
     }
 
     /// Runs to the end of the scenario.
@@ -179,14 +179,14 @@ impl World {
         let end = self.scenario.end_ms();
         while self.now < end {
             self.step()
-                .map_err(|what| format!("at {} ms: {what}", self.now))?;
+                .map_err(|violation| format!("at {} ms: {violation}", self.now))?;
         }
-        check::at_the_end(self).map_err(|what| format!("at the end: {what}"))
+        check::check_final_state(self).map_err(|violation| format!("at the end: {violation}"))
     }
 
     fn step(&mut self) -> Result<(), String> {
         self.now += STEP_MS;
-        nemesis::act(self);
+        nemesis::step(self);
         self.store
             .tick(self.now, STEP_MS, &mut self.rng, &mut self.faults);
         let now = self.now;
@@ -194,23 +194,23 @@ impl World {
             .retain(|guest| guest.dies_at.is_none_or(|at| now < at));
         self.deliver()?;
         for control in 0..CONTROLS {
-            control::act(self, control);
+            control::step(self, control);
         }
         for node in 0..NODES {
-            node::act(self, node)?;
+            node::step(self, node)?;
         }
-        check::each_step(self)
+        check::check_step(self)
     }
 
     /// Sends a request to a member.
-    pub(crate) fn send(&mut self, party: Party, member: usize, sent: u64, body: Body) {
+    pub(crate) fn send(&mut self, requester: Requester, member: usize, sent_at: u64, body: MessageBody) {
         self.counts.operations += 1;
         let message = Message {
-            at: self.now + self.delay(),
-            party,
+            deliver_at: self.now + self.random_delay(),
+            requester,
             member,
-            sent,
-            give_up_at: self.now + HOLD_MS,
+            sent_at,
+            give_up_at: self.now + MAX_HOLD_MS,
             body,
         };
         if self.messages.len() < MAX_MESSAGES {
@@ -218,23 +218,23 @@ impl World {
         }
     }
 
-    pub(crate) fn delay(&mut self) -> u64 {
+    pub(crate) fn random_delay(&mut self) -> u64 {
         if self.now < self.slow_until && self.rng.chance(300) {
-            self.rng.between(1, SLOW_MS)
+            self.rng.between(1, MAX_SLOW_DELAY_MS)
         } else {
-            self.rng.between(1, DELAY_MS)
+            self.rng.between(1, MAX_DELAY_MS)
         }
     }
 
-    fn linked(&self, party: Party, member: usize) -> bool {
-        match party {
-            Party::Guard { node, .. } => self.nodes[node].links[member],
-            Party::Control { control, .. } => self.controls[control].links[member],
+    fn linked(&self, requester: Requester, member: usize) -> bool {
+        match requester {
+            Requester::Guard { node, .. } => self.nodes[node].links[member],
+            Requester::Control { control, .. } => self.controls[control].links[member],
         }
     }
 
-    fn is_mute(&self, party: Party) -> bool {
-        matches!(party, Party::Guard { node, .. } if self.nodes[node].mute)
+    fn is_mute(&self, requester: Requester) -> bool {
+        matches!(requester, Requester::Guard { node, .. } if self.nodes[node].drops_lease_requests)
     }
 
     /// Delivers the messages that are due. A request that reaches a serving member is executed and requeued
@@ -243,33 +243,33 @@ impl World {
         let now = self.now;
         let (mut due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.messages)
             .into_iter()
-            .partition(|m| m.at <= now);
+            .partition(|m| m.deliver_at <= now);
         self.messages = later;
-        due.sort_by_key(|m| m.at);
+        due.sort_by_key(|m| m.deliver_at);
         for mut message in due {
-            if !self.linked(message.party, message.member) || self.is_mute(message.party) {
+            if !self.linked(message.requester, message.member) || self.is_mute(message.requester) {
                 self.counts.unanswered += 1;
                 continue;
             }
             match message.body {
-                Body::Renewed(_) | Body::Acquired(_) | Body::Looked(_) | Body::Elected(_) | Body::Tried => {
-                    self.answer(message)?;
+                MessageBody::Renewed(_) | MessageBody::Acquired(_) | MessageBody::Observed(_) | MessageBody::Elected(_) | MessageBody::Attempted => {
+                    self.deliver_response(message)?;
                 }
                 _ => {
                     let member = &self.store.members[message.member];
                     if !member.up {
                         self.counts.unanswered += 1;
-                    } else if !member.acts(now) {
-                        message.at = member.stopped_until;
+                    } else if !member.is_running(now) {
+                        message.deliver_at = member.stopped_until;
                         self.messages.push(message);
-                    } else if !self.store.serves_through(message.member, now) {
+                    } else if !self.store.can_serve_through(message.member, now) {
                         if now < message.give_up_at {
-                            message.at = now + HELD_LOOK_MS;
+                            message.deliver_at = now + HELD_RETRY_INTERVAL_MS;
                             self.messages.push(message);
                         }
                     } else {
-                        message.body = self.execute(message.party, message.body)?;
-                        message.at = now + self.delay();
+                        message.body = self.execute(message.requester, message.body)?;
+                        message.deliver_at = now + self.random_delay();
                         self.messages.push(message);
                     }
                 }
@@ -278,95 +278,95 @@ impl World {
         Ok(())
     }
 
-    fn answer(&mut self, mut message: Message) -> Result<(), String> {
+    fn deliver_response(&mut self, mut message: Message) -> Result<(), String> {
         let now = self.now;
-        let until = match message.party {
-            Party::Guard { node, .. } => self.nodes[node].guard_stopped_until(),
-            Party::Control { control, .. } => self.controls[control].stopped_until,
+        let suspended_until = match message.requester {
+            Requester::Guard { node, .. } => self.nodes[node].guard_stopped_until(),
+            Requester::Control { control, .. } => self.controls[control].stopped_until,
         };
-        if now < until {
-            message.at = until;
+        if now < suspended_until {
+            message.deliver_at = suspended_until;
             self.messages.push(message);
             return Ok(());
         }
-        match message.party {
-            Party::Guard { node, life } => node::answered(self, node, life, message.sent, &message.body),
-            Party::Control { control, life } => {
-                control::answered(self, control, life, message.sent, message.body);
+        match message.requester {
+            Requester::Guard { node, life } => node::handle_response(self, node, life, message.sent_at, &message.body),
+            Requester::Control { control, life } => {
+                control::handle_response(self, control, life, message.sent_at, message.body);
             }
         }
         Ok(())
     }
 
     /// Executes a request at the leader and returns the response.
-    fn execute(&mut self, party: Party, body: Body) -> Result<Body, String> {
+    fn execute(&mut self, requester: Requester, body: MessageBody) -> Result<MessageBody, String> {
         let now = self.now;
-        let who = match party {
-            Party::Guard { node, .. } => node,
-            Party::Control { control, .. } => control,
+        let index = match requester {
+            Requester::Guard { node, .. } => node,
+            Requester::Control { control, .. } => control,
         };
         Ok(match body {
-            Body::Renew => {
-                let held = self.store.renew(who, now);
-                if held {
-                    self.faults.note("LeaseRenewed", 1);
+            MessageBody::Renew => {
+                let renewed = self.store.renew(index, now);
+                if renewed {
+                    self.faults.add_service_event("LeaseRenewed", 1);
                 }
-                Body::Renewed(held)
+                MessageBody::Renewed(renewed)
             }
-            Body::Acquire { known, lease_ms } => {
-                let before = self.store.record(who);
-                let outcome = self.store.acquire(who, known, lease_ms, now);
-                self.note(match (&outcome, before) {
+            MessageBody::Acquire { expected_revision, lease_ms } => {
+                let before = self.store.record(index);
+                let outcome = self.store.acquire(index, expected_revision, lease_ms, now);
+                self.record_event(match (&outcome, before) {
                     (Ok(_), Some(record)) if record.fenced => "FenceTakenAway",
                     (Ok(_), _) => "LeaseAcquired",
                     (Err(_), _) => "AcquireRefused",
                 });
                 if outcome.is_ok() && before.is_some_and(|record| record.fenced) {
-                    check::unfenced(self, who)?;
+                    check::check_fence_cleared(self, index)?;
                 }
-                Body::Acquired(outcome)
+                MessageBody::Acquired(outcome)
             }
-            Body::Look => Body::Looked(Box::new(Seen {
-                leases: std::array::from_fn(|node| self.store.lease(node)),
+            MessageBody::Observe => MessageBody::Observed(Box::new(StoreObservation {
+                leases: std::array::from_fn(|node| self.store.has_lease(node)),
                 records: self.store.records,
                 vms: self.store.vms.clone(),
             })),
-            Body::Campaign => Body::Elected(self.store.campaign(who)),
-            Body::Fence { node, known, token } => {
-                let done = self.store.fence(node, known, token);
-                self.note(if done { "Fenced" } else { "FenceRefused" });
-                if done {
-                    check::fenced(self, node)?;
+            MessageBody::Campaign => MessageBody::Elected(self.store.campaign(index)),
+            MessageBody::Fence { node, expected_revision, token } => {
+                let fenced = self.store.fence(node, expected_revision, token);
+                self.record_event(if fenced { "Fenced" } else { "FenceRefused" });
+                if fenced {
+                    check::check_fence(self, node)?;
                 }
-                Body::Tried
+                MessageBody::Attempted
             }
-            Body::Move {
+            MessageBody::Move {
                 vm,
                 to,
                 revision,
                 fence,
                 token,
             } => {
-                control::moved(self, vm, to, revision, fence, token)?;
-                Body::Tried
+                control::apply_move(self, vm, to, revision, fence, token)?;
+                MessageBody::Attempted
             }
             other => other,
         })
     }
 
     /// Whether any guest has the disk of `vm` open.
-    pub(crate) fn is_open(&self, vm: usize) -> bool {
+    pub(crate) fn is_disk_open(&self, vm: usize) -> bool {
         self.guests.iter().any(|guest| guest.vm == vm)
     }
 
-    /// Whether the storage supports disk locks. `Kind::Bare` scenarios have none, so safety there depends on
+    /// Whether the storage supports disk locks. `ScenarioKind::NoLocks` scenarios have none, so safety there depends on
     /// the guards alone.
     pub(crate) fn has_locks(&self) -> bool {
-        self.scenario.kind != Kind::Bare && !self.has(Bug::OpensWithoutLock)
+        self.scenario.kind != ScenarioKind::NoLocks && !self.has_bug(Bug::OpensWithoutLock)
     }
 
     /// Picks a random member to send a request to.
-    pub(crate) fn some_member(&mut self) -> usize {
+    pub(crate) fn random_member(&mut self) -> usize {
         usize::try_from(self.rng.below(MEMBERS as u64)).unwrap_or(0)
     }
 }

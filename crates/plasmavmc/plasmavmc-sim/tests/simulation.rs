@@ -5,13 +5,13 @@
 use plasmavmc_sim::{Bug, find_bug, run_many};
 
 #[test]
-fn no_disk_is_open_twice_and_nobody_is_touched_for_nothing() {
+fn no_disk_is_opened_twice_and_no_guest_is_stopped_needlessly() {
     let summary = run_many(0, 60, 2, |_| {}).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!((summary.seeds, summary.repeated), (60, 1));
 }
 
 #[test]
-fn guards_that_forget_are_found() {
+fn planted_guard_bugs_are_detected() {
     for bug in [
         Bug::NeverKills,
         Bug::QuorumLossIsPartition,
@@ -19,7 +19,7 @@ fn guards_that_forget_are_found() {
         Bug::KeepsDefaultLease,
     ] {
         let (_, budget) = Bug::ALL.into_iter().find(|(other, _)| *other == bug).unwrap();
-        let found = find_bug(bug, 0, budget).unwrap();
-        assert!(found.is_some(), "{} was not found in {budget} seeds", bug.name());
+        let report = find_bug(bug, 0, budget).unwrap();
+        assert!(report.is_some(), "{} was not found in {budget} seeds", bug.name());
     }
 }

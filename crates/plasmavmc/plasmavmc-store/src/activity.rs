@@ -11,7 +11,7 @@ use crate::records::VmRecord;
 
 /// Prevents a VM from starting until a job has filled its disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct StartHold {
     /// The ID of the job that releases the hold.
     pub id: Uuid,
     /// Text for error messages; completes the sentence "the VM is ...".
@@ -23,7 +23,7 @@ pub struct Hold {
 
 /// An unfinished activity that may block other requests.
 #[derive(Clone, Debug)]
-pub struct Busy {
+pub struct OngoingActivity {
     pub activity: Activity,
     /// Whether this is a queued request that has not started yet.
     pub is_queued: bool,
@@ -32,7 +32,7 @@ pub struct Busy {
     pub message: String,
 }
 
-impl Busy {
+impl OngoingActivity {
     pub fn new(subject: &str, activity: Activity, operation: Option<Uuid>) -> Self {
         Self {
             activity,
@@ -44,56 +44,56 @@ impl Busy {
 
     /// Returns the error for a request that this activity blocks.
     pub fn error(&self, kind: ErrorKind) -> ApiError {
-        let next = match self.activity {
+        let advice = match self.activity {
             Activity::Delete | Activity::DeleteVolume => "create a new one after the deletion has finished",
             _ => "try again when that has finished",
         };
         let command = self
             .operation
             .map_or_else(|| "list".to_owned(), |id| format!("show {id}"));
-        ApiError::new(kind, &self.message).hint(format!("{next}; `hearth op {command}` shows its progress"))
+        ApiError::new(kind, &self.message).hint(format!("{advice}; `hearth op {command}` shows its progress"))
     }
 }
 
 impl VmRecord {
-    pub fn activities(&self) -> Vec<Busy> {
+    pub fn activities(&self) -> Vec<OngoingActivity> {
         let subject = format!("VM `{}`", self.name);
-        let busy = |activity, operation| Busy::new(&subject, activity, operation);
+        let busy = |activity, operation| OngoingActivity::new(&subject, activity, operation);
         if self.desired == Desired::Deleted {
             return vec![busy(Activity::Delete, self.operation.map(|last| last.id))];
         }
         let snapshots = &self.snapshots;
-        let mut all = Vec::new();
-        all.extend(self.hold.iter().map(|hold| Busy {
+        let mut activities = Vec::new();
+        activities.extend(self.hold.iter().map(|hold| OngoingActivity {
             message: format!("{subject} is {}", hold.reason),
             ..busy(Activity::Hold, None)
         }));
-        all.extend(self.migration.iter().map(|migration| Busy {
+        activities.extend(self.migration.iter().map(|migration| OngoingActivity {
             message: format!("{subject} is migrating to node {}", migration.to),
             ..busy(Activity::Migrate, Some(migration.operation))
         }));
-        all.extend(
+        activities.extend(
             snapshots
                 .clone_source
                 .iter()
                 .map(|_| busy(Activity::Provision, None)),
         );
-        all.extend(
+        activities.extend(
             snapshots
                 .rollback
                 .map(|rollback| busy(Activity::Rollback, Some(rollback.operation))),
         );
-        all.extend(self.disks.moving.iter().map(|moving| Busy {
-            message: format!("{subject} is moving a disk to {}", moving.to.at),
-            ..busy(Activity::Move, moving.id.parse().ok())
+        activities.extend(self.disks.current_move.iter().map(|disk_move| OngoingActivity {
+            message: format!("{subject} is moving a disk to {}", disk_move.to.location),
+            ..busy(Activity::Move, disk_move.id.parse().ok())
         }));
-        all.extend(snapshots.clones.first().map(|_| busy(Activity::Clone, None)));
-        all.extend(snapshots.entries.iter().filter_map(|entry| match entry.state {
+        activities.extend(snapshots.clones.first().map(|_| busy(Activity::Clone, None)));
+        activities.extend(snapshots.entries.iter().filter_map(|entry| match entry.state {
             VmSnapshotState::Creating => Some(busy(Activity::Snapshot, entry.operation)),
             VmSnapshotState::Deleting => Some(busy(Activity::DeleteSnapshot, entry.operation)),
             _ => None,
         }));
-        all
+        activities
     }
 
     /// Tells the job that holds the VM not to start it afterwards.

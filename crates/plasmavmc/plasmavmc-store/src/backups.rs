@@ -15,7 +15,7 @@ use crate::jobs::{JobRecord, Task};
 use crate::records::Record;
 use crate::{Store, StoreError, Stored};
 
-pub const ALL: &str = "/plasmavmc/v1/backups/";
+pub const BACKUPS_PREFIX: &str = "/plasmavmc/v1/backups/";
 pub const TARGETS: &str = "/plasmavmc/v1/backups/targets/";
 pub const SCHEDULES: &str = "/plasmavmc/v1/backups/schedules/";
 /// Snapshot and database schedules. They have their own prefix so that older servers do not run them as VM
@@ -31,7 +31,7 @@ pub fn target_key(target: &Name) -> String {
 }
 
 pub fn collection_key(target: &Name) -> String {
-    format!("{ALL}collections/{target}")
+    format!("{BACKUPS_PREFIX}collections/{target}")
 }
 
 pub fn garbage_key(target: &Name, namespace: &str) -> String {
@@ -141,7 +141,7 @@ pub struct ScheduleRun {
 impl ScheduleRun {
     const MAX_ERRORS: usize = 10;
 
-    pub fn fail(&mut self, error: &str) {
+    pub fn record_failure(&mut self, error: &str) {
         self.failed += 1;
         if self.errors.len() < Self::MAX_ERRORS {
             self.errors.push(format!("{error:.1000}"));
@@ -230,13 +230,15 @@ pub struct RestoredVolume {
     pub class: StorageClass,
     pub size_bytes: u64,
     /// Whether the job creates the volume. If so, it deletes the volume again when the restore fails.
-    pub new: bool,
+    #[serde(rename = "new")]
+pub created_by_job: bool,
     /// The named storage pool of a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
     /// Whether the volume is deleted together with its VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub own: bool,
+    #[serde(rename = "own")]
+pub delete_with_vm: bool,
 }
 
 impl Record for TargetRecord {}
@@ -255,10 +257,10 @@ impl Store {
         &self,
         project: Option<ProjectId>,
     ) -> Result<Vec<Stored<ScheduleRecord>>, StoreError> {
-        let mut all: Vec<Stored<ScheduleRecord>> = self.list_all(&prefix(SCHEDULES, project)).await?;
-        all.extend(self.list_all(&prefix(OTHER_SCHEDULES, project)).await?);
-        all.sort_by_cached_key(|stored| (stored.value.project_id, stored.value.name.clone()));
-        Ok(all)
+        let mut schedules: Vec<Stored<ScheduleRecord>> = self.list_all(&project_prefix(SCHEDULES, project)).await?;
+        schedules.extend(self.list_all(&project_prefix(OTHER_SCHEDULES, project)).await?);
+        schedules.sort_by_cached_key(|stored| (stored.value.project_id, stored.value.name.clone()));
+        Ok(schedules)
     }
 
     pub async fn backup_schedule(
@@ -268,25 +270,25 @@ impl Store {
     ) -> Result<Option<Stored<ScheduleRecord>>, StoreError> {
         match self.get(&format!("{SCHEDULES}{project}/{name}")).await? {
             None => self.get(&format!("{OTHER_SCHEDULES}{project}/{name}")).await,
-            found => Ok(found),
+            schedule => Ok(schedule),
         }
     }
 
     /// Returns the unfinished backup, verification and restore jobs of `project`, or of all projects for
     /// `None`.
     pub async fn backup_jobs(&self, project: Option<ProjectId>) -> Result<Vec<JobRecord>, StoreError> {
-        let all = self.jobs(project).await?.all.into_iter().map(|job| job.value);
-        Ok(all
+        let records = self.jobs(project).await?.all.into_iter().map(|job| job.value);
+        Ok(records
             .filter(|job| matches!(job.task, Task::Backup(_) | Task::Verify | Task::Restore(_)))
             .collect())
     }
 
-    pub async fn note_garbage(&self, target: &Name, namespace: &str) -> Result<(), StoreError> {
+    pub async fn request_garbage_collection(&self, target: &Name, namespace: &str) -> Result<(), StoreError> {
         let txn = Txn::new().then([Op::put(garbage_key(target, namespace), "")]);
         self.txn("requesting garbage collection", txn).await.map(drop)
     }
 }
 
-fn prefix(kind: &str, project: Option<ProjectId>) -> String {
-    project.map_or_else(|| kind.to_owned(), |project| format!("{kind}{project}/"))
+fn project_prefix(base: &str, project: Option<ProjectId>) -> String {
+    project.map_or_else(|| base.to_owned(), |project| format!("{base}{project}/"))
 }

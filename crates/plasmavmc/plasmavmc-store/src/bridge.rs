@@ -71,7 +71,7 @@ pub struct VmBridge {
 }
 
 /// Returns the node feature that says that the bridged network `network` is ready on a node.
-pub fn feature(network: &str) -> String {
+pub fn node_feature(network: &str) -> String {
     format!("bridge:{network}")
 }
 
@@ -82,7 +82,7 @@ impl BridgeRecord {
     }
 
     /// Returns the network in the form that a port's record stores.
-    pub fn of_vm(&self, name: &Name) -> VmNetwork {
+    pub fn to_vm_network(&self, name: &Name) -> VmNetwork {
         let ports = &self.settings.ports;
         VmNetwork {
             name: name.clone(),
@@ -99,13 +99,13 @@ impl BridgeRecord {
     }
 }
 
-fn macs_of(number: u16) -> String {
+fn mac_claims_prefix(number: u16) -> String {
     format!("{}{number}/", keys::MACS)
 }
 
 /// Returns a guard that the network has no ports.
 pub fn has_no_ports(number: u16) -> Compare {
-    Compare::create_revision(macs_of(number)).of_prefix().equal(0)
+    Compare::create_revision(mac_claims_prefix(number)).of_prefix().equal(0)
 }
 
 impl Store {
@@ -121,7 +121,7 @@ impl Store {
 
     /// Returns the MAC claims of a bridged network, one for each port.
     pub async fn bridged_ports(&self, number: u16) -> Result<Vec<ClaimRecord>, StoreError> {
-        let claims = self.client().list(macs_of(number)).await;
+        let claims = self.client().list(mac_claims_prefix(number)).await;
         let claims = claims.map_err(while_doing("reading a bridged network's ports"))?;
         claims.kvs.iter().map(|kv| Ok(decode(kv)?.value)).collect()
     }
@@ -131,7 +131,7 @@ impl Store {
     ///
     /// Returns false if the lease must be reported again: the VM is not on `node`, it changed concurrently,
     /// or another VM still has the address.
-    pub async fn learn_address(
+    pub async fn record_dhcp_lease(
         &self,
         node: &Name,
         (number, mac): (u16, MacAddress),
@@ -144,7 +144,7 @@ impl Store {
         let Some(vm) = self
             .get::<VmRecord>(&key)
             .await?
-            .filter(|vm| vm.value.placed.node == *node)
+            .filter(|vm| vm.value.placement.node == *node)
         else {
             return Ok(false);
         };
@@ -169,8 +169,8 @@ impl Store {
         };
         let observed_key = keys::observed(before.id);
         let observed = self.get::<ObservedRecord>(&observed_key).await?;
-        let is_running = observed.as_ref().is_some_and(|seen| {
-            (seen.value.phase, seen.value.epoch) == (Phase::Running, before.placed.epoch)
+        let is_running = observed.as_ref().is_some_and(|report| {
+            (report.value.phase, report.value.epoch) == (Phase::Running, before.placement.epoch)
         });
         if is_running && before.desired != Desired::Deleted {
             change.writes.push(update::publish(&after)?);

@@ -26,7 +26,7 @@ pub struct ChangeRecord {
 impl Record for ChangeRecord {}
 
 /// Parses a key of the form `{prefix}PROJECT/ID`.
-fn parts<T: FromStr>(key: &[u8], prefix: &str) -> Option<(ProjectId, T)> {
+fn parse_project_key<T: FromStr>(key: &[u8], prefix: &str) -> Option<(ProjectId, T)> {
     let (project, id) = std::str::from_utf8(key)
         .ok()?
         .strip_prefix(prefix)?
@@ -36,12 +36,12 @@ fn parts<T: FromStr>(key: &[u8], prefix: &str) -> Option<(ProjectId, T)> {
 
 /// Adds a change record to `txn` for each project whose VMs or operations it writes. `vm` is listed as
 /// changed even if `txn` does not write its record.
-pub(super) fn noted(txn: Txn, vm: Option<(ProjectId, VmId)>) -> Result<Txn, StoreError> {
+pub(super) fn with_change_records(txn: Txn, vm: Option<(ProjectId, VmId)>) -> Result<Txn, StoreError> {
     let mut changes: BTreeMap<ProjectId, ChangeRecord> = BTreeMap::new();
-    for (key, stays) in txn.written() {
-        if let Some((project, vm)) = parts(key, keys::VMS) {
+    for (key, is_put) in txn.written() {
+        if let Some((project, vm)) = parse_project_key(key, keys::VMS) {
             changes.entry(project).or_default().vms.insert(vm);
-        } else if stays && let Some((project, operation)) = parts(key, keys::OPERATIONS) {
+        } else if is_put && let Some((project, operation)) = parse_project_key(key, keys::OPERATIONS) {
             // Deletions of operations are not reported, because an operation is deleted only long after it
             // has ended.
             changes.entry(project).or_default().operations.insert(operation);
@@ -59,15 +59,15 @@ pub(super) fn noted(txn: Txn, vm: Option<(ProjectId, VmId)>) -> Result<Txn, Stor
 
 /// A watch on a project's change feed.
 #[derive(Debug)]
-pub struct Changes(Watcher);
+pub struct ChangeWatcher(Watcher);
 
-/// An item from a [`Changes`].
+/// An item from a [`ChangeWatcher`].
 #[derive(Debug)]
-pub enum Changed {
+pub enum ChangeFeedItem {
     /// The changes up to and including the given revision.
-    These(i64, ChangeRecord),
+    Batch(i64, ChangeRecord),
     /// Chainfire has compacted the next revisions, so changes were missed.
-    Forgotten,
+    Compacted,
 }
 
 impl Store {
@@ -75,34 +75,34 @@ impl Store {
     pub async fn revision(&self, project: ProjectId) -> Result<(i64, i64), StoreError> {
         let listing = self.client().list(keys::changes(project)).await;
         let listing = listing.map_err(while_doing("asking for the revision"))?;
-        let last = listing.kvs.first().map_or(0, |kv| kv.mod_revision);
-        Ok((listing.revision, last))
+        let last_change = listing.kvs.first().map_or(0, |kv| kv.mod_revision);
+        Ok((listing.revision, last_change))
     }
 
     /// Watches the project's changes, starting after revision `after`.
-    pub fn changes(&self, project: ProjectId, after: i64) -> Changes {
+    pub fn watch_project_changes(&self, project: ProjectId, after: i64) -> ChangeWatcher {
         let options = WatchOptions::key(keys::changes(project)).from_revision(after + 1);
-        Changes(self.client().watch_with(options))
+        ChangeWatcher(self.client().watch_with(options))
     }
 }
 
-impl Changes {
+impl ChangeWatcher {
     /// Waits for the next changes. Events that arrive together are merged into one item.
-    pub async fn next(&mut self) -> Result<Changed, StoreError> {
+    pub async fn next(&mut self) -> Result<ChangeFeedItem, StoreError> {
         loop {
             match self.0.next().await.map_err(while_doing("watching a project"))? {
                 WatchUpdate::Progress { .. } => {}
-                WatchUpdate::Compacted { .. } => return Ok(Changed::Forgotten),
+                WatchUpdate::Compacted { .. } => return Ok(ChangeFeedItem::Compacted),
                 WatchUpdate::Events { revision, events } => {
-                    let mut all = ChangeRecord::default();
+                    let mut merged = ChangeRecord::default();
                     for event in events {
                         if let chainfire_client::WatchEvent::Put { kv, .. } = event {
                             let change: ChangeRecord = decode(&kv)?.value;
-                            all.vms.extend(change.vms);
-                            all.operations.extend(change.operations);
+                            merged.vms.extend(change.vms);
+                            merged.operations.extend(change.operations);
                         }
                     }
-                    return Ok(Changed::These(revision, all));
+                    return Ok(ChangeFeedItem::Batch(revision, merged));
                 }
             }
         }
@@ -116,27 +116,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn vms_and_operations_that_are_written_are_noted_and_nothing_else() {
+    fn only_written_vms_and_operations_are_recorded_as_changed() {
         let project: ProjectId = ProjectId::from_uuid(Uuid::from_u128(1));
-        let one: Uuid = Uuid::from_u128(2);
-        let vm = VmId::from_uuid(one);
-        let other = VmId::from_uuid(Uuid::from_u128(3));
+        let id: Uuid = Uuid::from_u128(2);
+        let vm = VmId::from_uuid(id);
+        let other_vm = VmId::from_uuid(Uuid::from_u128(3));
         let reads = Txn::new().then([Op::get(keys::vm(project, vm)), Op::put(keys::quota(project), "")]);
-        assert_eq!(noted(reads.clone(), None).unwrap(), reads);
+        assert_eq!(with_change_records(reads.clone(), None).unwrap(), reads);
         let writes = [
             Op::delete(keys::vm(project, vm)),
-            Op::put(keys::operation(project, one), ""),
+            Op::put(keys::operation(project, id), ""),
             Op::delete(keys::operation(project, Uuid::from_u128(4))),
         ];
         let change = ChangeRecord {
             version: VERSION,
-            vms: [vm, other].into(),
-            operations: [one].into(),
+            vms: [vm, other_vm].into(),
+            operations: [id].into(),
         };
-        let note = encode(&keys::changes(project), &change).unwrap();
-        let expected = Txn::new().then(writes.clone()).then([note]);
+        let change_write = encode(&keys::changes(project), &change).unwrap();
+        let expected = Txn::new().then(writes.clone()).then([change_write]);
         assert_eq!(
-            noted(Txn::new().then(writes), Some((project, other))).unwrap(),
+            with_change_records(Txn::new().then(writes), Some((project, other_vm))).unwrap(),
             expected
         );
     }

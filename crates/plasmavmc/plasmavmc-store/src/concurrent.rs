@@ -7,7 +7,7 @@ use hearth_types::ProjectId;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, OperationKind};
 
-use crate::operation::{OperationRecord, OperationRef, replacing};
+use crate::operation::{OperationRecord, OperationRef, replace_operation_writes};
 use crate::records::VmRecord;
 use crate::requests::WriteSet;
 use crate::time::now_ms;
@@ -21,7 +21,7 @@ impl OperationRecord {
     /// Returns the activity of this open operation, or `None` if the activity is derived from the VM's or
     /// volume's record instead.
     pub fn activity(&self) -> Option<Activity> {
-        match (self.kind, self.shown_as.as_deref()) {
+        match (self.kind, self.display_kind.as_deref()) {
             (OperationKind::Start, Some("update")) => Some(Activity::Update),
             (OperationKind::Start | OperationKind::Rescue | OperationKind::Unrescue, None)
             | (OperationKind::Reset, Some(_)) => Some(Activity::Start),
@@ -43,11 +43,11 @@ impl OperationRecord {
     }
 
     /// Returns the error message for an operation that this one supersedes.
-    pub fn superseding(&self) -> String {
+    pub fn superseded_message(&self) -> String {
         format!(
             "superseded by `{}` from {} (operation {})",
             self.kind_name(),
-            self.who,
+            self.requested_by,
             self.id
         )
     }
@@ -64,23 +64,23 @@ impl OperationRecord {
     /// `next`, and ends when the VM reaches the new power state.
     fn followed_by(&self, next: &Self, vm: &VmRecord) -> Self {
         let end = |error| self.clone().end(error, now_ms());
-        let deletes = next.goal.desired == Desired::Deleted;
+        let next_deletes_vm = next.goal.desired == Desired::Deleted;
         let is_rescue =
             |operation: &Self| matches!(operation.kind, OperationKind::Rescue | OperationKind::Unrescue);
-        if vm.is_rolling_back(self.id) && (deletes || next.kind_name() == self.kind_name()) {
+        if vm.is_rolling_back(self.id) && (next_deletes_vm || next.kind_name() == self.kind_name()) {
             end(Some(format!(
                 "{}; some disks may have been rolled back",
-                next.superseding()
+                next.superseded_message()
             )))
         } else if is_rescue(self) && is_rescue(next) && next.goal.generation > vm.generation {
-            end(Some(next.superseding()))
+            end(Some(next.superseded_message()))
         } else if (self.goal.desired, self.goal.paused) == (next.goal.desired, next.goal.paused) {
             self.clone()
         } else if self.is_power_change()
-            || (deletes && (self.kind == OperationKind::Create || self.error.is_some()))
+            || (next_deletes_vm && (self.kind == OperationKind::Create || self.error.is_some()))
         {
-            end(Some(next.superseding()))
-        } else if deletes {
+            end(Some(next.superseded_message()))
+        } else if next_deletes_vm {
             end(None)
         } else {
             Self {
@@ -108,46 +108,46 @@ impl Store {
         project: ProjectId,
         last: Option<OperationRef>,
     ) -> Result<Vec<Stored<OperationRecord>>, StoreError> {
-        let mut all = Vec::new();
+        let mut operations = Vec::new();
         if let Some(last) = last
             && let Some(last) = self.operation(project, last.id).await?
         {
             for id in &last.value.concurrent {
-                all.extend(self.operation(project, *id).await?);
+                operations.extend(self.operation(project, *id).await?);
             }
-            all.push(last);
+            operations.push(last);
         }
-        all.retain(|operation| operation.value.is_open());
-        Ok(all)
+        operations.retain(|operation| operation.value.is_open());
+        Ok(operations)
     }
 
     /// Returns the writes that apply `change` to each of the [`Self::open_operations`].
-    pub(crate) async fn changing_operations(
+    pub(crate) async fn open_operation_updates(
         &self,
         project: ProjectId,
         last: Option<OperationRef>,
         mut change: impl FnMut(&OperationRecord) -> OperationRecord,
     ) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
-        for open in self.open_operations(project, last).await? {
-            write_set = write_set.and(replacing(&open, &change(&open.value))?);
+        for operation in self.open_operations(project, last).await? {
+            write_set = write_set.and(replace_operation_writes(&operation, &change(&operation.value))?);
         }
         Ok(write_set)
     }
 
     /// Returns the writes that end the operations of `vm` that `next` supersedes. Those that stay open are
     /// added to the `concurrent` list of `next`.
-    pub async fn succeeding(
+    pub async fn supersede_operations(
         &self,
         vm: &VmRecord,
         next: &mut OperationRecord,
     ) -> Result<WriteSet, StoreError> {
-        self.changing_operations(vm.project_id, vm.operation, |open| {
-            let after = open.followed_by(next, vm);
-            if after.is_open() {
-                next.add_concurrent(&after);
+        self.open_operation_updates(vm.project_id, vm.operation, |operation| {
+            let updated = operation.followed_by(next, vm);
+            if updated.is_open() {
+                next.add_concurrent(&updated);
             }
-            after
+            updated
         })
         .await
     }

@@ -15,7 +15,7 @@ pub const IMAGES: &str = "/plasmavmc/v1/deferred/images/";
 
 /// Marks one resource for deletion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deferred {
+pub struct DeferredDeletion {
     version: u32,
     /// `None` for a public image.
     pub project: Option<ProjectId>,
@@ -24,14 +24,14 @@ pub struct Deferred {
     pub created_at_ms: i64,
 }
 
-impl Record for Deferred {}
+impl Record for DeferredDeletion {}
 
 /// Returns the key prefix of a project's markers. `kind` is [`SECURITY_GROUPS`] or [`IMAGES`].
 pub fn prefix(kind: &str, project: Option<ProjectId>) -> String {
     project.map_or_else(|| format!("{kind}public/"), |project| format!("{kind}{project}/"))
 }
 
-impl Deferred {
+impl DeferredDeletion {
     pub fn new(project: Option<ProjectId>, name: &Name, created_at_ms: i64) -> Self {
         Self {
             version: VERSION,
@@ -51,16 +51,16 @@ impl Deferred {
 }
 
 impl Store {
-    pub async fn is_deferred(&self, kind: &str, marker: &Deferred) -> Result<bool, StoreError> {
+    pub async fn is_deferred(&self, kind: &str, marker: &DeferredDeletion) -> Result<bool, StoreError> {
         Ok(self
-            .get::<Deferred>(&marker.key(kind))
+            .get::<DeferredDeletion>(&marker.key(kind))
             .await?
-            .is_some_and(|found| found.value == *marker))
+            .is_some_and(|stored| stored.value == *marker))
     }
 
     /// Removes a marker after its resource has been deleted. Does nothing if the marker has been rewritten
     /// since it was read.
-    pub async fn remove_deferred(&self, kind: &str, marker: &Stored<Deferred>) -> Result<(), StoreError> {
+    pub async fn remove_deferred(&self, kind: &str, marker: &Stored<DeferredDeletion>) -> Result<(), StoreError> {
         let key = marker.value.key(kind);
         let change = WriteSet {
             guards: vec![unchanged(&key, marker.revision)],

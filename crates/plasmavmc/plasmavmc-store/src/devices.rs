@@ -55,10 +55,10 @@ impl Device {
     /// Whether the two devices share a function or one is the other's controller, so that they cannot be
     /// claimed separately.
     pub fn overlaps(&self, other: &Self) -> bool {
-        let needs = |one: &Self, other: &Self| {
-            one.functions
+        let needs = |device: &Self, other: &Self| {
+            device.functions
                 .keys()
-                .chain(&one.controller)
+                .chain(&device.controller)
                 .any(|address| other.functions.contains_key(address))
         };
         self.node == other.node && (needs(self, other) || needs(other, self))
@@ -76,11 +76,11 @@ pub struct DeviceClaim {
 
 /// Reconstructs a VM's claims from the spec that is assigned to `node`.
 pub(crate) fn claims_of(spec: &VmSpec, node: &Name) -> Vec<DeviceClaim> {
-    let claim = |held: &PassthroughDevice| DeviceClaim {
-        mapping: held.name.clone(),
+    let claim = |passthrough: &PassthroughDevice| DeviceClaim {
+        mapping: passthrough.name.clone(),
         device: Device {
             node: node.clone(),
-            functions: held.functions.clone().into_iter().collect(),
+            functions: passthrough.functions.clone().into_iter().collect(),
             controller: None,
         },
         released_after: None,
@@ -95,11 +95,11 @@ impl VmRecord {
             .device_claims
             .iter()
             .filter(|claim| claim.device.node == *node && claim.released_after.is_none());
-        let wire = |claim: &DeviceClaim| PassthroughDevice {
+        let to_wire = |claim: &DeviceClaim| PassthroughDevice {
             name: claim.mapping.clone(),
             functions: claim.device.functions.clone().into_iter().collect(),
         };
-        claims.map(wire).collect()
+        claims.map(to_wire).collect()
     }
 }
 
@@ -117,7 +117,7 @@ pub struct Inventory {
 
 impl Store {
     #[hearth_service::boxed]
-    pub async fn devices(&self) -> Result<Inventory, StoreError> {
+    pub async fn device_inventory(&self) -> Result<Inventory, StoreError> {
         // Read the mappings first. A claim that is added during the later reads then changes their revision,
         // which fails the guard in `Inventory::write_set`.
         let (mappings, revision) = self
@@ -143,7 +143,7 @@ impl Store {
         for stored in self.list_all::<VmRecord>(keys::VMS).await? {
             let mut vm = stored.value;
             for claim in std::mem::take(&mut vm.device_claims) {
-                if vm.side_of(&claim.device.node).is_some() && self.is_held(&vm, &claim).await? {
+                if vm.side_of(&claim.device.node).is_some() && self.is_claim_in_force(&vm, &claim).await? {
                     vm.device_claims.push(claim);
                 }
             }
@@ -155,23 +155,23 @@ impl Store {
     }
 
     /// Returns [`Self::devices`], or an empty inventory without any reads if `names` is empty.
-    pub async fn devices_for(&self, names: &[String]) -> Result<Inventory, StoreError> {
+    pub async fn device_inventory_for(&self, names: &[String]) -> Result<Inventory, StoreError> {
         if names.is_empty() {
             Ok(Inventory::default())
         } else {
-            self.devices().await
+            self.device_inventory().await
         }
     }
 
     /// Whether a claim is still in force. A released claim stays in force until the node has reported a later
     /// generation and the guest no longer runs with the device.
-    async fn is_held(&self, vm: &VmRecord, claim: &DeviceClaim) -> Result<bool, StoreError> {
+    async fn is_claim_in_force(&self, vm: &VmRecord, claim: &DeviceClaim) -> Result<bool, StoreError> {
         let Some(generation) = claim.released_after else {
             return Ok(true);
         };
         let count = |names: &[String]| names.iter().filter(|name| **name == claim.mapping).count();
         Ok(self.vm(vm.project_id, vm.id).await?.is_some_and(|view| {
-            view.seen().is_none_or(|seen| seen.generation <= generation)
+            view.current_observation().is_none_or(|observed| observed.generation <= generation)
                 || count(&view.effective_settings().devices) > count(&vm.settings.devices)
         }))
     }
@@ -194,10 +194,10 @@ impl Inventory {
     }
 
     /// Chooses one device on `node` for each mapping name, preferring those that the VM has already claimed.
-    fn choose(&self, names: &[String], node: &Name, own: &[DeviceClaim]) -> Result<Vec<DeviceClaim>, String> {
+    fn choose(&self, names: &[String], node: &Name, existing_claims: &[DeviceClaim]) -> Result<Vec<DeviceClaim>, String> {
         let mut chosen: Vec<DeviceClaim> = Vec::new();
         for name in names {
-            let kept = own
+            let claimed = existing_claims
                 .iter()
                 .filter(|claim| claim.mapping == *name)
                 .map(|claim| &claim.device);
@@ -209,7 +209,7 @@ impl Inventory {
             let free = offered.filter(|device| {
                 device.node == *node && self.holder(device).is_none() && self.verify(device).is_ok()
             });
-            let device = kept.chain(free).find(|device| {
+            let device = claimed.chain(free).find(|device| {
                 device.node == *node && chosen.iter().all(|claim| !claim.device.overlaps(device))
             });
             let device = device
@@ -225,7 +225,7 @@ impl Inventory {
     }
 
     /// Returns the nodes that lack free devices for these mapping names, each with the reason.
-    pub fn excluded(&self, names: &[String]) -> BTreeMap<String, String> {
+    pub fn excluded_nodes(&self, names: &[String]) -> BTreeMap<String, String> {
         self.hosts
             .keys()
             .filter_map(|node| Some((node.to_string(), self.choose(names, node, &[]).err()?)))
@@ -235,16 +235,16 @@ impl Inventory {
     /// Claims the VM's requested devices on `node`, its current or future node. Returns the writes that must
     /// be committed together with the VM's record, or a message that says what the node lacks.
     pub fn claim(&self, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, String> {
-        let known = self.vms.iter().find(|known| known.id == vm.id);
-        let own = known.map(|known| known.device_claims.clone()).unwrap_or_default();
-        vm.device_claims = self.choose(&vm.settings.devices, node, &own)?;
+        let stored_vm = self.vms.iter().find(|stored_vm| stored_vm.id == vm.id);
+        let existing_claims = stored_vm.map(|stored_vm| stored_vm.device_claims.clone()).unwrap_or_default();
+        vm.device_claims = self.choose(&vm.settings.devices, node, &existing_claims)?;
         // Keep the claims that were not chosen again, because the guest may still be using those devices.
         // Those on `node` are marked as released.
-        for mut claim in own {
+        for mut claim in existing_claims {
             if vm
                 .device_claims
                 .iter()
-                .all(|kept| !kept.device.overlaps(&claim.device))
+                .all(|chosen| !chosen.device.overlaps(&claim.device))
             {
                 if claim.device.node == *node {
                     claim.released_after.get_or_insert(vm.generation);

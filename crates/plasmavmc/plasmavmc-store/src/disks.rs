@@ -22,7 +22,7 @@ use crate::vm::VmView;
 use crate::{Store, StoreError, Stored, encode, keys, retry, unchanged};
 
 /// Maximum number of files, messages and volume IDs that are taken from one report.
-const MAX_REPORTED: usize = 16;
+const MAX_REPORTED_ITEMS: usize = 16;
 
 /// The control plane's record of a VM's directory on its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,14 +40,17 @@ pub struct DiskState {
     pub restore: Option<Box<TrashSource>>,
     /// The disk move that is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub moving: Option<Box<DiskMove>>,
+    #[serde(rename = "moving")]
+pub current_move: Option<Box<DiskMove>>,
     /// The ID of the last committed disk move.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub moved: Option<String>,
+    #[serde(rename = "moved")]
+pub last_move_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<Box<Replication>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub promoted: Option<Box<Promotion>>,
+    #[serde(rename = "promoted")]
+pub promotion: Option<Box<Promotion>>,
 }
 
 impl DiskState {
@@ -70,7 +73,7 @@ impl DiskState {
 
 /// The stored form of the agent protocol's `DiskReport`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DisksSeen {
+pub struct ObservedDisks {
     files: BTreeSet<String>,
     /// Human-readable messages about missing disks.
     pub missing: Vec<String>,
@@ -84,41 +87,42 @@ pub struct DisksSeen {
 #[serde(rename_all = "snake_case")]
 pub enum Disk {
     /// The root disk or a firmware state file.
-    OwnFile,
+    #[serde(rename = "own_file")]
+VmFile,
     Volume(VolumeId),
 }
 
-impl DisksSeen {
+impl ObservedDisks {
     /// Returns the missing disks of a VM that has these `volumes`.
-    fn missing_of(&self, volumes: &[VolumeId]) -> Vec<Disk> {
+    fn resolve_missing(&self, volumes: &[VolumeId]) -> Vec<Disk> {
         if !self.missing_disks.is_empty() {
             return self.missing_disks.clone();
         }
         // Agents up to release 42771329 send only messages, and servers of that release store only those.
         // Each message about a volume contains the volume's ID.
         let classify = |message: &String| {
-            let named = volumes.iter().find(|id| message.contains(&id.to_string()));
-            named.map_or(Disk::OwnFile, |id| Disk::Volume(*id))
+            let volume_id = volumes.iter().find(|id| message.contains(&id.to_string()));
+            volume_id.map_or(Disk::VmFile, |id| Disk::Volume(*id))
         };
         self.missing.iter().map(classify).collect()
     }
 }
 
-fn disks_of(missing: &MissingDisks) -> Vec<Disk> {
-    let own = missing.own_files.then_some(Disk::OwnFile);
+fn parse_missing_disks(missing: &MissingDisks) -> Vec<Disk> {
+    let vm_file = missing.own_files.then_some(Disk::VmFile);
     // An unparsable ID is treated as a missing VM file. That is the safe choice: every replica holds the VM's
     // files, so the replica stays protected.
-    let volumes = missing.volume_ids.iter().take(MAX_REPORTED);
-    let volumes = volumes.map(|id| id.parse().map_or(Disk::OwnFile, Disk::Volume));
-    own.into_iter().chain(volumes).collect()
+    let volumes = missing.volume_ids.iter().take(MAX_REPORTED_ITEMS);
+    let volumes = volumes.map(|id| id.parse().map_or(Disk::VmFile, Disk::Volume));
+    vm_file.into_iter().chain(volumes).collect()
 }
 
-impl From<&DiskReport> for DisksSeen {
+impl From<&DiskReport> for ObservedDisks {
     fn from(report: &DiskReport) -> Self {
         Self {
-            files: report.files.iter().take(MAX_REPORTED).cloned().collect(),
-            missing: report.missing.iter().take(MAX_REPORTED).cloned().collect(),
-            missing_disks: report.missing_disks.as_ref().map(disks_of).unwrap_or_default(),
+            files: report.files.iter().take(MAX_REPORTED_ITEMS).cloned().collect(),
+            missing: report.missing.iter().take(MAX_REPORTED_ITEMS).cloned().collect(),
+            missing_disks: report.missing_disks.as_ref().map(parse_missing_disks).unwrap_or_default(),
         }
     }
 }
@@ -127,19 +131,19 @@ impl VmView {
     /// Returns the disks that the VM's node last reported as missing.
     pub fn lost_disks(&self) -> Vec<Disk> {
         let volumes = Vec::from_iter(self.record.value.volumes.iter().map(|volume| volume.id));
-        let seen = self.seen().and_then(|seen| seen.disks.as_ref());
-        seen.map(|disks| disks.missing_of(&volumes)).unwrap_or_default()
+        let observed = self.current_observation().and_then(|observed| observed.disks.as_ref());
+        observed.map(|disks| disks.resolve_missing(&volumes)).unwrap_or_default()
     }
 
     /// The node's messages about [`Self::lost_disks`].
-    pub fn missing_disks(&self) -> &[String] {
-        self.seen()
-            .and_then(|seen| seen.disks.as_ref())
+    pub fn missing_disk_messages(&self) -> &[String] {
+        self.current_observation()
+            .and_then(|observed| observed.disks.as_ref())
             .map_or(&[], |disks| &disks.missing)
     }
 
     pub fn check_disks_present(&self) -> Result<(), ApiError> {
-        let Some(missing) = self.missing_disks().first() else {
+        let Some(missing) = self.missing_disk_messages().first() else {
             return Ok(());
         };
         let message = format!("VM `{}` lacks a disk: {missing}", self.record.value.name);
@@ -150,13 +154,13 @@ impl VmView {
 
 /// Returns the writes that store `after` and update its node's assignment, guarded on the VM still being at
 /// the revision of `before`.
-pub fn rewriting(before: &Stored<VmRecord>, after: &VmRecord) -> Result<WriteSet, StoreError> {
+pub fn vm_rewrite(before: &Stored<VmRecord>, after: &VmRecord) -> Result<WriteSet, StoreError> {
     let key = keys::vm(after.project_id, after.id);
     Ok(WriteSet {
         guards: vec![unchanged(&key, before.revision)],
         writes: vec![
             encode(&key, after)?,
-            encode(&keys::assign(&after.placed.node, after.id), &assignment_of(after))?,
+            encode(&keys::assign(&after.placement.node, after.id), &assignment_of(after))?,
         ],
     })
 }
@@ -164,46 +168,46 @@ pub fn rewriting(before: &Stored<VmRecord>, after: &VmRecord) -> Result<WriteSet
 impl Store {
     /// Records the files that a report lists; called before the report itself is stored. Returns true if a
     /// write was attempted, in which case the caller must read the VM's record again.
-    pub(super) async fn settle_disks(
+    pub(super) async fn record_reported_disks(
         &self,
         vm: &Stored<VmRecord>,
-        seen: &ObservedRecord,
+        observed: &ObservedRecord,
     ) -> Result<bool, StoreError> {
-        let Some(seen) = seen
+        let Some(observed) = observed
             .disks
             .as_ref()
             .filter(|_| vm.value.desired != Desired::Deleted)
         else {
             return Ok(false);
         };
-        let known = &vm.value.disks;
-        let mut files = seen.files.clone();
+        let recorded = &vm.value.disks;
+        let mut files = observed.files.clone();
         // A recorded root disk stays recorded even if the report lacks it, so that it counts as missing and
         // is not created anew.
-        files.extend(known.has_root().then(|| ROOT_FILE.to_owned()));
-        if known.files.as_ref() == Some(&files) {
+        files.extend(recorded.has_root().then(|| ROOT_FILE.to_owned()));
+        if recorded.files.as_ref() == Some(&files) {
             return Ok(false);
         }
         let mut after = vm.value.clone();
         after.disks.files = Some(files);
-        self.commit("recording a VM's disks", rewriting(vm, &after)?)
+        self.commit("recording a VM's disks", vm_rewrite(vm, &after)?)
             .await?;
         Ok(true)
     }
 
     /// Fills in the disk state of VMs whose disks an older release created. Runs before the node receives its
     /// assignments.
-    pub(crate) async fn infer_disks(&self, node: &Name, held: &Holdings) -> Result<(), StoreError> {
-        const DOING: &str = "recording the disks of an older VM";
+    pub(crate) async fn infer_disks(&self, node: &Name, holdings: &Holdings) -> Result<(), StoreError> {
+        const ACTION: &str = "recording the disks of an older VM";
         for vm in self.assignments(node).await?.vms {
-            let is_known = (vm.disks.has_root() || vm.boot_volume().is_some())
+            let is_recorded = (vm.disks.has_root() || vm.boot_volume().is_some())
                 && vm.volumes.iter().all(|volume| volume.exists);
-            if is_known || vm.placed.node != *node {
+            if is_recorded || vm.placement.node != *node {
                 continue;
             }
             let id = vm.id.to_string();
-            let is_journaled = held.vms.iter().any(|entry| entry.vm_id == id);
-            retry(DOING, || async {
+            let is_journaled = holdings.vms.iter().any(|entry| entry.vm_id == id);
+            retry(ACTION, || async {
                 let Some(view) = self.vm(vm.project_id, vm.id).await? else {
                     return Ok::<_, StoreError>(Some(()));
                 };
@@ -219,10 +223,10 @@ impl Store {
                     volume.exists |= self
                         .volume(vm.project_id, volume.id)
                         .await?
-                        .is_some_and(|stored| stored.value.volume.made);
+                        .is_some_and(|stored| stored.value.volume.provisioned);
                 }
                 let is_done = after == view.record.value
-                    || self.commit(DOING, rewriting(&view.record, &after)?).await?;
+                    || self.commit(ACTION, vm_rewrite(&view.record, &after)?).await?;
                 Ok(is_done.then_some(()))
             })
             .await?;
@@ -237,28 +241,28 @@ impl Store {
         if vm.boot_volume().is_some() || vm.snapshots.clone_source.is_some() {
             return Ok(false);
         }
-        let Some(seen) = view.seen() else {
+        let Some(observed) = view.current_observation() else {
             // There is no report, for example because a cluster restore dropped them.
             return Ok(view.observed.is_none() && vm.disks.files.is_none() && self.has_run(vm).await?);
         };
-        if let Some(disks) = &seen.disks {
+        if let Some(disks) = &observed.disks {
             return Ok(disks.files.contains(ROOT_FILE));
         }
         // An HA restart onto this node may not have recreated the disk from its image yet.
         let is_reimaging = vm.ha
-            && matches!(seen.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
+            && matches!(observed.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
             && is_journaled
-            && vm.placed.epoch > 1;
+            && vm.placement.epoch > 1;
         // Snapshots, clones and restores create a disk without starting the VM. Snapshots and clones leave a
         // required node feature as evidence. A restore leaves only a higher generation, which counts as
         // evidence if the node has no entry for the VM or the VM has nothing else to boot from.
-        let is_layered = vm.wishes.features.contains(crate::snapshot::SNAPSHOTS);
+        let is_layered = vm.node_requirements.features.contains(crate::snapshot::SNAPSHOTS_FEATURE);
         let was_filled = !vm.snapshots.entries.is_empty()
             || ((is_layered || !is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))
                 && vm.hold.is_none()
                 && vm.generation > 1
-                && seen.phase == Phase::Stopped);
-        Ok(seen.meter.is_some() || was_filled || (!is_reimaging && self.has_run(vm).await?))
+                && observed.phase == Phase::Stopped);
+        Ok(observed.meter.is_some() || was_filled || (!is_reimaging && self.has_run(vm).await?))
     }
 }
 
@@ -275,26 +279,26 @@ mod tests {
                 missing_disks,
                 ..DiskReport::default()
             };
-            DisksSeen::from(&report).missing_of(&[volume])
+            ObservedDisks::from(&report).resolve_missing(&[volume])
         };
-        let root = MissingDisks {
+        let root_missing = MissingDisks {
             own_files: true,
             volume_ids: vec![],
         };
-        let data = MissingDisks {
+        let volume_missing = MissingDisks {
             own_files: false,
             volume_ids: vec![volume.to_string()],
         };
         assert_eq!(
-            missing(format!("a layer from {volume} is gone"), Some(root)),
-            [Disk::OwnFile]
+            missing(format!("a layer from {volume} is gone"), Some(root_missing)),
+            [Disk::VmFile]
         );
-        assert_eq!(missing("gone".to_owned(), Some(data)), [Disk::Volume(volume)]);
+        assert_eq!(missing("gone".to_owned(), Some(volume_missing)), [Disk::Volume(volume)]);
         assert_eq!(
             missing(format!("volume {volume}: gone"), None),
             [Disk::Volume(volume)]
         );
-        assert_eq!(missing("gone".to_owned(), None), [Disk::OwnFile]);
+        assert_eq!(missing("gone".to_owned(), None), [Disk::VmFile]);
 
         let invalid = MissingDisks {
             own_files: false,
@@ -302,7 +306,7 @@ mod tests {
         };
         assert_eq!(
             missing("gone".to_owned(), Some(invalid)),
-            [Disk::Volume(volume), Disk::OwnFile]
+            [Disk::Volume(volume), Disk::VmFile]
         );
     }
 }

@@ -3,12 +3,12 @@
 use hearth_service::fail_points::FailPoints;
 use hearth_service::tasks::Tasks;
 use plasmavmc_client::agent::SnapshotReport;
-use plasmavmc_core::{Desired, KeeperOutcome, KeeperReport, Listed, Phase};
+use plasmavmc_core::{Desired, ReconcilerOutcome, ReconcilerReport, ReportedAttachment, Phase};
 
 use crate::records::{ObservedRecord, VERSION, VmRecord, VolumeRecord};
 use crate::time::now_ms;
 use crate::update::RunningRecord;
-use crate::volume::VolumesSeen;
+use crate::volume::ReportedVolumes;
 use crate::{Store, StoreError, Stored, keys};
 
 /// Maximum number of simulation rounds. Several are needed because a report can cause further work, as when a
@@ -19,7 +19,7 @@ impl Store {
     #[must_use]
     pub fn for_dry_run(&self, tasks: Tasks) -> Self {
         Self::new(self.client.for_dry_run(), FailPoints::none(), tasks)
-            .releasing_stopped_vms(self.release_stopped_vms)
+            .with_release_stopped_vms(self.release_stopped_vms)
     }
 
     pub fn is_dry_run(&self) -> bool {
@@ -47,40 +47,40 @@ impl Store {
     }
 
     async fn simulate_vm(&self, vm: &VmRecord) -> Result<(), StoreError> {
-        let node = &vm.placed.node;
+        let node = &vm.placement.node;
         if vm.snapshots.clone_source.is_some() {
             let report = SnapshotReport {
                 cloned: true,
                 ..SnapshotReport::default()
             };
             return self
-                .snapshots_heard(node, (vm.id, vm.placed.epoch), &report, now_ms())
+                .apply_snapshot_report(node, (vm.id, vm.placement.epoch), &report, now_ms())
                 .await;
         }
-        let last = self
+        let previous = self
             .get::<ObservedRecord>(&keys::observed(vm.id))
             .await?
-            .map(|last| last.value);
+            .map(|previous| previous.value);
         let phase = match vm.desired {
             Desired::Running => Phase::Running,
             Desired::Stopped => Phase::Stopped,
             Desired::Deleted => Phase::Gone,
         };
-        let seen = ObservedRecord {
+        let observed = ObservedRecord {
             version: VERSION,
-            epoch: vm.placed.epoch,
+            epoch: vm.placement.epoch,
             generation: vm.generation,
             phase,
             reason: String::new(),
             cause: None,
             reporter: "dry run".to_owned(),
-            seq: last.as_ref().map_or(1, |last| last.seq + 1),
+            seq: previous.as_ref().map_or(1, |previous| previous.seq + 1),
             pid: 0,
             started_at_ms: 0,
             accelerator: String::new(),
             paused: vm.paused,
             resets: vm.resets,
-            stood_ms: 0,
+            downtime_ms: 0,
             meter: None,
             running: (phase == Phase::Running).then(|| RunningRecord {
                 resources: vm.resources,
@@ -91,44 +91,44 @@ impl Store {
                 hotplug: true,
                 error: String::new(),
             }),
-            disks: last.and_then(|last| last.disks),
+            disks: previous.and_then(|previous| previous.disks),
             accepted_at_ms: now_ms(),
             platform: None,
         };
-        let attached = vm.volumes.iter().filter(|volume| !volume.leaving).map(|volume| {
+        let attached = vm.volumes.iter().filter(|volume| !volume.detaching).map(|volume| {
             (
                 volume.id,
-                Listed {
+                ReportedAttachment {
                     epoch: volume.epoch,
                     plugged: true,
-                    kept: false,
+                    detach_refused: false,
                     size_bytes: volume.size_bytes,
-                    trouble: None,
+                    error: None,
                 },
             )
         });
-        let volumes = VolumesSeen {
-            known: true,
+        let volumes = ReportedVolumes {
+            is_complete: true,
             listed: attached.collect(),
         };
-        self.observe(node, vm.id, &seen, &volumes).await.map(drop)
+        self.observe(node, vm.id, &observed, &volumes).await.map(drop)
     }
 
     async fn simulate_volume(&self, stored: &Stored<VolumeRecord>) -> Result<(), StoreError> {
         let volume = &stored.value.volume;
-        if let Some(moving) = &volume.moving {
-            self.complete_move(stored, moving).await?;
-        } else if let Some(node) = volume.keeper().and_then(|node| node.parse().ok()) {
-            let report = KeeperReport {
+        if let Some(volume_move) = &volume.moving {
+            self.complete_move(stored, volume_move).await?;
+        } else if let Some(node) = volume.reconciler().and_then(|node| node.parse().ok()) {
+            let report = ReconcilerReport {
                 epoch: volume.epoch,
                 generation: volume.generation,
                 outcome: if volume.deleting {
-                    KeeperOutcome::Gone
+                    ReconcilerOutcome::Gone
                 } else {
-                    KeeperOutcome::Ready(volume.size_bytes)
+                    ReconcilerOutcome::Ready(volume.size_bytes)
                 },
             };
-            self.volume_worked(&node, stored.value.id, &report, now_ms())
+            self.apply_volume_report(&node, stored.value.id, &report, now_ms())
                 .await?;
         }
         Ok(())

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use self::stored::{StoredEdge, StoredPools};
 use crate::records::{Record, VERSION};
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, unchanged};
 
 pub const EDGE: &str = "/plasmavmc/v1/edge/";
 pub const POOLS: &str = "/plasmavmc/v1/edge/pools";
@@ -78,7 +78,7 @@ impl Pool {
     }
 
     /// Whether all ports of `forward` lie within one of the pool's port ranges.
-    pub fn grants(&self, forward: &Forward) -> bool {
+    pub fn allows_forward(&self, forward: &Forward) -> bool {
         self.ports
             .iter()
             .any(|(first, last)| *first <= forward.port && forward.last_port <= *last)
@@ -110,7 +110,8 @@ pub struct Allocation {
     pub created_at_ms: i64,
     /// Whether the address is a node's own address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_nodes: bool,
+    #[serde(rename = "is_nodes")]
+pub is_node_address: bool,
 }
 
 /// The VM NIC that receives an address's traffic. If the NIC has since been deleted, the target is treated as
@@ -317,17 +318,17 @@ impl Store {
             projects: BTreeMap::new(),
             statuses: BTreeMap::new(),
         };
-        for kv in pairs(&outcome, 1) {
-            if let Some(project) = keys::last(&kv.key) {
+        for kv in response_kvs(&outcome, 1) {
+            if let Some(project) = keys::parse_last_segment(&kv.key) {
                 snapshot.projects.insert(project, decode(kv)?);
             }
         }
-        let alive: BTreeSet<Name> = pairs(&outcome, 3)
+        let live_nodes: BTreeSet<Name> = response_kvs(&outcome, 3)
             .iter()
-            .filter_map(|kv| keys::last(&kv.key))
+            .filter_map(|kv| keys::parse_last_segment(&kv.key))
             .collect();
-        for kv in pairs(&outcome, 2) {
-            if let Some(node) = keys::last::<Name>(&kv.key).filter(|node| alive.contains(node)) {
+        for kv in response_kvs(&outcome, 2) {
+            if let Some(node) = keys::parse_last_segment::<Name>(&kv.key).filter(|node| live_nodes.contains(node)) {
                 snapshot.statuses.insert(node, decode(kv)?.value);
             }
         }
@@ -347,8 +348,8 @@ impl Store {
         status: Option<&StatusRecord>,
     ) -> Result<(), StoreError> {
         let key = status_key(node);
-        let known = self.get::<StatusRecord>(&key).await?;
-        if known.as_ref().map(|known| &known.value) == status {
+        let stored = self.get::<StatusRecord>(&key).await?;
+        if stored.as_ref().map(|stored| &stored.value) == status {
             return Ok(());
         }
         let write = match status {

@@ -17,7 +17,7 @@ use hearth_service::format::Format;
 use hearth_types::{Name, VmId};
 use plasmavmc_client::guard::{self, GuardRecord};
 use plasmavmc_client::snapshots::VmSnapshotState;
-use plasmavmc_core::fence::{Candidate, GuardSeen, Restart, Storage};
+use plasmavmc_core::fence::{Candidate, ObservedGuardRecord, Restart, Storage};
 
 use crate::disks::DiskState;
 use crate::node::NodeSnapshot;
@@ -27,7 +27,7 @@ use crate::requests::WriteSet;
 use crate::time::now_ms;
 use crate::trash::TrashRecord;
 use crate::vm::{VmView, alloc_op};
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, power, unchanged};
 
 const GUARD_FORMAT: Format = Format::new("the guard record", guard::FORMAT);
 
@@ -35,19 +35,19 @@ const GUARD_FORMAT: Format = Format::new("the guard record", guard::FORMAT);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GuardView {
     /// Whether the guard's lease exists.
-    pub lease: bool,
+    pub has_lease: bool,
     /// Whether the node's agent has a session.
-    pub session: bool,
+    pub has_session: bool,
     /// `None` if the guard's record is absent or unreadable.
-    pub record: Option<GuardSeen>,
+    pub record: Option<ObservedGuardRecord>,
 }
 
 /// The inputs for moving one VM off a fenced node.
 #[derive(Debug)]
-pub struct Move<'a> {
+pub struct FailoverMove<'a> {
     pub vm: &'a Stored<VmRecord>,
     /// The revision at which the VM's current node was fenced.
-    pub fence: i64,
+    pub fence_revision: i64,
     pub to: &'a NodeSnapshot,
     /// The target node's resource claims, including this VM's.
     pub alloc: &'a AllocRecord,
@@ -65,7 +65,7 @@ impl VmRecord {
 
     /// Returns the reason why an HA VM must wait for its node, if restarting it on another node would leave
     /// data behind.
-    pub fn waits_for_node(&self, planned_shutdown: bool) -> Option<&'static str> {
+    pub fn failover_blocker(&self, planned_shutdown: bool) -> Option<&'static str> {
         if self.disks.replication.is_some() {
             return match self.complete_replica() {
                 None => Some("its local disks have no complete replica yet"),
@@ -73,7 +73,7 @@ impl VmRecord {
                     .then_some("its node, which has newer data than its replica, was shut down on purpose"),
             };
         }
-        let is_local = self.boot_volume().is_none();
+        let has_local_root = self.boot_volume().is_none();
         let has_snapshots = self
             .snapshots
             .entries
@@ -85,16 +85,16 @@ impl VmRecord {
                 "its local volumes are not replicated",
             ),
             (
-                is_local && self.settings.deletion_protection,
+                has_local_root && self.settings.deletion_protection,
                 "its local root disk has deletion protection",
             ),
-            (is_local && has_snapshots, "its local root disk has snapshots"),
+            (has_local_root && has_snapshots, "its local root disk has snapshots"),
             (
-                is_local && self.image.is_none(),
+                has_local_root && self.image.is_none(),
                 "its local root disk has no image to be recreated from",
             ),
             (
-                is_local && planned_shutdown,
+                has_local_root && planned_shutdown,
                 "its node, which has its root disk, was shut down on purpose",
             ),
             (
@@ -104,19 +104,19 @@ impl VmRecord {
         ];
         reasons
             .into_iter()
-            .find_map(|(applies, why)| applies.then_some(why))
+            .find_map(|(applies, reason)| applies.then_some(reason))
     }
 
     /// Returns a warning for the user if an HA restart would lose local data or cannot happen.
     pub fn ha_warning(&self) -> Option<String> {
-        let loss = match self.waits_for_node(false) {
+        let loss = match self.failover_blocker(false) {
             _ if !self.ha && self.disks.replication.is_some() => return Some("this VM is replicated but not highly available, so only `hearth vm replication failover` starts it from its replica".to_owned()),
 _ if !self.ha => return None,
 None if self.disks.replication.is_some() && !self.snapshots.entries.is_empty() => "without its snapshots",
-why if self.disks.replication.is_some() => return why.map(|why| format!("HA cannot restart this VM on another node, because {why}")),
-            Some(why) => {
+reason if self.disks.replication.is_some() => return reason.map(|reason| format!("HA cannot restart this VM on another node, because {reason}")),
+            Some(reason) => {
                 return Some(format!(
-                    "HA will not restart this VM on another node, because {why}; use a root disk of class `shared` or `rbd`, or `hearth vm replication set`"
+                    "HA will not restart this VM on another node, because {reason}; use a root disk of class `shared` or `rbd`, or `hearth vm replication set`"
                 ));
             }
             None if self.boot_volume().is_none() => "from its image, without the data on its local root disk",
@@ -130,7 +130,7 @@ why if self.disks.replication.is_some() => return why.map(|why| format!("HA cann
 }
 
 /// Returns the properties of a VM that the failover decision depends on.
-pub fn candidate(vm: &VmRecord) -> Candidate {
+pub fn failover_candidate(vm: &VmRecord) -> Candidate {
     Candidate {
         desired: vm.desired,
         restart: if vm.is_movable() {
@@ -157,29 +157,29 @@ impl Store {
         let reads = [guard::RECORDS, guard::LEASES, keys::SESSIONS].map(Op::list);
         let outcome = self.txn("reading guards", Txn::new().then(reads)).await?;
         let mut guards: BTreeMap<Name, GuardView> = BTreeMap::new();
-        for kv in pairs(&outcome, 0) {
-            let Some(node) = keys::last(&kv.key) else { continue };
+        for kv in response_kvs(&outcome, 0) {
+            let Some(node) = keys::parse_last_segment(&kv.key) else { continue };
             // An unreadable record may contain a fence. It is reported as absent, so it is neither
             // overwritten nor used to justify a move.
             let fenced =
                 serde_json::from_slice(&kv.value).map(|record: GuardRecord| record.fenced_at_ms.is_some());
-            let is_known = GUARD_FORMAT.check_json("", "version", &kv.value).is_ok();
+            let is_known_version = GUARD_FORMAT.check_json("", "version", &kv.value).is_ok();
             guards.entry(node).or_default().record =
-                fenced.ok().filter(|_| is_known).map(|fenced| GuardSeen {
+                fenced.ok().filter(|_| is_known_version).map(|fenced| ObservedGuardRecord {
                     revision: kv.mod_revision,
                     fenced,
                 });
         }
-        for kv in pairs(&outcome, 1) {
-            let Some(node) = keys::last(&kv.key) else { continue };
-            guards.entry(node).or_default().lease = true;
+        for kv in response_kvs(&outcome, 1) {
+            let Some(node) = keys::parse_last_segment(&kv.key) else { continue };
+            guards.entry(node).or_default().has_lease = true;
         }
-        for kv in pairs(&outcome, 2) {
-            let Some(node) = keys::last::<Name>(&kv.key) else {
+        for kv in response_kvs(&outcome, 2) {
+            let Some(node) = keys::parse_last_segment::<Name>(&kv.key) else {
                 continue;
             };
             if let Some(guard) = guards.get_mut(&node) {
-                guard.session = true;
+                guard.has_session = true;
             }
         }
         Ok(guards)
@@ -195,24 +195,24 @@ impl Store {
         leader: &Compare,
     ) -> Result<bool, StoreError> {
         let key = guard::record_key(node.as_str());
-        let damaged = |why: String| StoreError::Damaged {
+        let damaged = |reason: String| StoreError::Damaged {
             key: key.clone(),
-            why,
+            reason,
         };
-        let found = self
+        let stored = self
             .client()
             .get(&key)
             .await
             .map_err(crate::while_doing("reading a guard"))?;
-        let Some(found) = found.filter(|kv| kv.mod_revision == revision) else {
+        let Some(stored) = stored.filter(|kv| kv.mod_revision == revision) else {
             return Ok(false);
         };
-        GUARD_FORMAT.check_json(&key, "version", &found.value)?;
+        GUARD_FORMAT.check_json(&key, "version", &stored.value)?;
         let mut record: GuardRecord =
-            serde_json::from_slice(&found.value).map_err(|error| damaged(error.to_string()))?;
+            serde_json::from_slice(&stored.value).map_err(|error| damaged(error.to_string()))?;
         record.fenced_at_ms = Some(now_ms);
         let bytes = serde_json::to_vec(&record).map_err(|error| damaged(error.to_string()))?;
-        let mut guards = absent(node);
+        let mut guards = node_absent_conditions(node);
         guards.extend([unchanged(&key, revision), leader.clone()]);
         let txn = Txn::new().when(guards).then([Op::put(&key, bytes)]);
         Ok(self.txn("fencing a node", txn).await?.succeeded)
@@ -220,9 +220,9 @@ impl Store {
 
     /// Returns the VMs on `node` that may be restarted on another node.
     pub async fn movable_on(&self, node: &Name) -> Result<Vec<VmView>, StoreError> {
-        let mut found = self.vms_on(node).await?;
-        found.retain(|view| view.record.value.is_movable());
-        Ok(found)
+        let mut vms = self.vms_on(node).await?;
+        vms.retain(|view| view.record.value.is_movable());
+        Ok(vms)
     }
 
     /// Returns the VMs that are placed on `node`, excluding those that are migrating to it.
@@ -230,31 +230,31 @@ impl Store {
         let prefix = keys::assigned_to(node);
         let listing = self.client().list(&prefix).await;
         let listing = listing.map_err(crate::while_doing("listing assignments"))?;
-        let mut found = Vec::new();
+        let mut vms = Vec::new();
         for kv in &listing.kvs {
             let assign: Stored<AssignRecord> = decode(kv)?;
-            let Some(vm) = keys::last(&kv.key) else { continue };
+            let Some(vm) = keys::parse_last_segment(&kv.key) else { continue };
             let view = self.vm(assign.value.project_id, vm).await?;
-            found.extend(view.filter(|view| view.record.value.placed.node == *node));
+            vms.extend(view.filter(|view| view.record.value.placement.node == *node));
         }
-        Ok(found)
+        Ok(vms)
     }
 
     /// Moves a VM that is not migrating from its fenced node to another node, in a higher epoch. Returns
     /// false if the move is not possible yet or any of its inputs has changed.
-    pub async fn move_vm(&self, moved: &Move<'_>) -> Result<bool, StoreError> {
-        let Some((_, mut change)) = self.failing_over(moved.vm, moved.to, moved.alloc, None).await? else {
+    pub async fn move_vm(&self, failover: &FailoverMove<'_>) -> Result<bool, StoreError> {
+        let Some((_, mut change)) = self.prepare_failover(failover.vm, failover.to, failover.alloc, None).await? else {
             return Ok(false);
         };
         change.guards.extend([
-            moved.leader.clone(),
+            failover.leader.clone(),
             unchanged(
-                &guard::record_key(moved.vm.value.placed.node.as_str()),
-                moved.fence,
+                &guard::record_key(failover.vm.value.placement.node.as_str()),
+                failover.fence_revision,
             ),
         ]);
-        change.guards.extend(moved.devices.guards.clone());
-        change.writes.extend(moved.devices.writes.clone());
+        change.guards.extend(failover.devices.guards.clone());
+        change.writes.extend(failover.devices.writes.clone());
         self.commit("moving a VM to another node", change).await
     }
 
@@ -265,7 +265,7 @@ impl Store {
     /// Returns `None` if the target still has a superseded copy of the VM, or one of the VM's volumes cannot
     /// move.
     #[hearth_service::boxed]
-    pub async fn failing_over(
+    pub async fn prepare_failover(
         &self,
         vm: &Stored<VmRecord>,
         target: &NodeSnapshot,
@@ -273,14 +273,14 @@ impl Store {
         operation: Option<OperationRef>,
     ) -> Result<Option<(VmRecord, WriteSet)>, StoreError> {
         let before = &vm.value;
-        let from = &before.placed.node;
+        let from = &before.placement.node;
         let to = &target.name;
         if self.has_superseded_copy(to, before.id).await? {
             return Ok(None);
         }
         let mut after = before.clone();
-        after.placed.node = to.clone();
-        after.placed.epoch = before.next_epoch();
+        after.placement.node = to.clone();
+        after.placement.epoch = before.next_epoch();
         after.disks = DiskState::new();
         after.operation = operation.or(before.operation);
         let replica = before.bootable_replica().filter(|replica| replica.node == *to);
@@ -288,53 +288,53 @@ impl Store {
         let mut copies = Vec::new();
         if let Some(replica) = replica {
             for volume in before.local_volumes() {
-                if replica.has(volume) {
+                if replica.contains_volume(volume) {
                     copies.push(volume.id);
                 } else if let Some(stored) = self.volume(before.project_id, volume.id).await? {
                     // The replica lacks this volume, so it is detached and stays on the lost node.
                     let mut freed = stored.value.clone();
                     freed.volume = freed.volume.freed();
-                    after.volumes.retain(|held| held.id != volume.id);
-                    promotion = promotion.and(self.replacing_volume(&stored, &freed, now_ms()).await?);
+                    after.volumes.retain(|attached| attached.id != volume.id);
+                    promotion = promotion.and(self.replace_volume_writes(&stored, &freed, now_ms()).await?);
                 }
             }
         }
-        let superseded = TrashRecord::superseding(before, &self.volumes_of_vm(&after).await?);
+        let superseded = TrashRecord::for_superseded_vm(before, &self.volumes_of_vm(&after).await?);
         let trash_item = superseded.as_ref().map(|item| item.id);
-        let alloc_key = keys::node_alloc(from);
-        let alloc = self.get::<AllocRecord>(&alloc_key).await?;
-        let basis = self.basis(before.project_id, &before.groups).await?;
+        let source_alloc_key = keys::node_alloc(from);
+        let alloc = self.get::<AllocRecord>(&source_alloc_key).await?;
+        let basis = self.placement_inputs(before.project_id, &before.groups).await?;
         // The volumes change node in the same transaction that raises the VM's epoch.
-        let Some(volumes) = self.volumes_moved(&mut after, &copies, trash_item).await? else {
+        let Some(volumes) = self.move_volumes_writes(&mut after, &copies, trash_item).await? else {
             return Ok(None);
         };
         if let Some(replica) = replica {
             promotion.writes.extend(after.promote(replica, from)?);
         }
         let vm_key = keys::vm(before.project_id, before.id);
-        let to_alloc = keys::node_alloc(to);
+        let target_alloc_key = keys::node_alloc(to);
         // The source must still be unreachable. The target must have an agent session and, for an HA VM, a
         // guard lease.
-        let mut guards = absent(from);
+        let mut guards = node_absent_conditions(from);
         guards.extend(before.ha.then(|| Compare::exists(guard::lease_key(to.as_str()))));
         guards.extend([
             unchanged(&vm_key, vm.revision),
-            unchanged(&alloc_key, alloc.as_ref().map_or(0, |alloc| alloc.revision)),
+            unchanged(&source_alloc_key, alloc.as_ref().map_or(0, |alloc| alloc.revision)),
             Compare::exists(keys::session(to)),
             unchanged(&keys::node_info(to), target.info.revision),
-            unchanged(&to_alloc, target.alloc.revision),
+            unchanged(&target_alloc_key, target.alloc.revision),
         ]);
         // The eviction record tells the lost node to remove its copy of the VM when it returns.
         let evicted = EvictedRecord {
             version: VERSION,
-            epoch: before.placed.epoch,
+            epoch: before.placement.epoch,
             hypervisor: before.hypervisor.clone(),
             migrated: false,
             trash_item,
         };
         let mut writes = vec![
             encode(&vm_key, &after)?,
-            encode(&to_alloc, claims)?,
+            encode(&target_alloc_key, claims)?,
             Op::delete(keys::assign(from, before.id)),
             encode(&keys::assign(to, before.id), &power::assignment_of(&after))?,
             encode(&keys::evicted(from, before.id), &evicted)?,
@@ -348,7 +348,7 @@ impl Store {
             for id in copies {
                 alloc.value.alloc.release_volume(id);
             }
-            writes.push(alloc_op(&alloc_key, &alloc.value)?);
+            writes.push(alloc_op(&source_alloc_key, &alloc.value)?);
         }
         for (name, group) in &basis.groups {
             let key = keys::group(before.project_id, name);
@@ -367,8 +367,8 @@ impl Store {
 
     /// Returns the record of a VM's eviction from `node`, if the node's agent has not removed its copy yet.
     pub async fn evicted(&self, node: &Name, vm: VmId) -> Result<Option<EvictedRecord>, StoreError> {
-        let found = self.get::<EvictedRecord>(&keys::evicted(node, vm)).await?;
-        Ok(found.map(|record| record.value))
+        let stored = self.get::<EvictedRecord>(&keys::evicted(node, vm)).await?;
+        Ok(stored.map(|record| record.value))
     }
 
     /// Whether `node` still has a superseded disk in the VM's directory. Moving the VM back there would
@@ -384,22 +384,22 @@ impl Store {
     pub async fn all_evicted(&self, node: &Name) -> Result<Vec<(VmId, EvictedRecord)>, StoreError> {
         let listing = self.client().list(keys::evicted_from(node)).await;
         let listing = listing.map_err(crate::while_doing("listing evicted VMs"))?;
-        let found = listing.kvs.iter().filter_map(|kv| {
-            let vm = keys::last(&kv.key)?;
+        let records = listing.kvs.iter().filter_map(|kv| {
+            let vm = keys::parse_last_segment(&kv.key)?;
             Some(decode::<EvictedRecord>(kv).map(|record| (vm, record.value)))
         });
-        found.collect()
+        records.collect()
     }
 
     /// Deletes an eviction record after the node's agent has removed its copy of the VM.
-    pub async fn forget_evicted(&self, node: &Name, vm: VmId) -> Result<(), StoreError> {
+    pub async fn delete_eviction_record(&self, node: &Name, vm: VmId) -> Result<(), StoreError> {
         let txn = Txn::new().then([Op::delete(keys::evicted(node, vm))]);
         self.txn("forgetting an evicted VM", txn).await.map(drop)
     }
 }
 
 /// Returns the conditions that `node` has neither a guard lease nor an agent session.
-fn absent(node: &Name) -> Vec<Compare> {
+fn node_absent_conditions(node: &Name) -> Vec<Compare> {
     vec![
         Compare::absent(guard::lease_key(node.as_str())),
         Compare::absent(keys::session(node)),

@@ -20,7 +20,7 @@ impl Record for HubRecord {}
 
 impl Store {
     /// Registers a running server. The entry disappears when `lease` expires.
-    pub async fn note_server(&self, address: SocketAddr, lease: i64) -> Result<(), StoreError> {
+    pub async fn register_server(&self, address: SocketAddr, lease: i64) -> Result<(), StoreError> {
         let put = Op::put_with_lease(keys::server(address), "", lease);
         self.txn("noting a server", Txn::new().then([put]))
             .await
@@ -30,11 +30,11 @@ impl Store {
     pub async fn servers(&self) -> Result<Vec<SocketAddr>, StoreError> {
         let listing = self.client().list(keys::SERVERS).await;
         let listing = listing.map_err(while_doing("listing servers"))?;
-        Ok(listing.kvs.iter().filter_map(|kv| keys::last(&kv.key)).collect())
+        Ok(listing.kvs.iter().filter_map(|kv| keys::parse_last_segment(&kv.key)).collect())
     }
 
     /// Records that the agent of `node` is connected to the server at `address`.
-    pub async fn note_hub(&self, node: &Name, address: SocketAddr) -> Result<(), StoreError> {
+    pub async fn set_node_hub(&self, node: &Name, address: SocketAddr) -> Result<(), StoreError> {
         let put = encode(
             &keys::hub(node),
             &HubRecord {

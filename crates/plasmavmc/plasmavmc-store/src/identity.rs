@@ -19,24 +19,24 @@ use crate::records::{VmRecord, VmVolume};
 use crate::{Store, keys};
 
 /// Number of leading ID characters to drop, because a disk serial number holds only the last 20.
-const SERIAL_SKIPS: usize = 16;
+const SERIAL_SKIPPED_CHARS: usize = 16;
 
 /// The identifiers that a restored VM inherits from the VM that it replaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inherited {
+pub struct InheritedIdentity {
     /// The SMBIOS UUID, which is also the first part of the instance ID.
     pub uuid: Option<VmId>,
     /// The serial number of the boot disk.
     pub root_serial: Option<String>,
 }
 
-impl Inherited {
+impl InheritedIdentity {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-impl From<&VmSpec> for Inherited {
+impl From<&VmSpec> for InheritedIdentity {
     fn from(spec: &VmSpec) -> Self {
         Self {
             uuid: spec.guest_uuid.as_ref().and_then(|uuid| uuid.parse().ok()),
@@ -48,7 +48,7 @@ impl From<&VmSpec> for Inherited {
 /// Returns a volume's serial number: the inherited one, or else the end of its ID.
 pub fn serial(id: VolumeId, inherited: Option<&str>) -> String {
     inherited.map_or_else(
-        || id.to_string().chars().skip(SERIAL_SKIPS).collect(),
+        || id.to_string().chars().skip(SERIAL_SKIPPED_CHARS).collect(),
         str::to_owned,
     )
 }
@@ -92,7 +92,7 @@ impl SavedNic {
 
 impl Identity {
     /// Returns an identity of which only the UUID is known.
-    pub const fn of_uuid(uuid: VmId) -> Self {
+    pub const fn from_uuid(uuid: VmId) -> Self {
         Self {
             uuid,
             revision: 0,
@@ -154,7 +154,7 @@ impl VmRecord {
     /// Applies the parts of `identity` that involve no record other than the VM's.
     pub fn inherit(&mut self, identity: &Identity) {
         self.updates.guest_data_revision = identity.revision;
-        self.inherited = Inherited {
+        self.inherited = InheritedIdentity {
             uuid: Some(identity.uuid).filter(|uuid| *uuid != self.id),
             root_serial: identity
                 .root_serial

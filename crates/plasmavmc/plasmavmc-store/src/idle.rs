@@ -11,7 +11,7 @@ use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 
 impl Store {
     #[must_use]
-    pub fn releasing_stopped_vms(self, release_stopped_vms: bool) -> Self {
+    pub fn with_release_stopped_vms(self, release_stopped_vms: bool) -> Self {
         Self {
             release_stopped_vms,
             ..self
@@ -21,25 +21,25 @@ impl Store {
     /// Returns whether the VM should claim only its disk space, or `None` to leave the claim unchanged. The
     /// claim is left until the stop is confirmed, and during a hold, because a restore may start the VM
     /// again.
-    pub(crate) fn should_idle(&self, vm: &VmRecord, seen: Option<&ObservedRecord>) -> Option<bool> {
+    pub(crate) fn should_idle(&self, vm: &VmRecord, observed: Option<&ObservedRecord>) -> Option<bool> {
         if !self.release_stopped_vms || vm.desired == Desired::Running {
             return Some(false);
         }
-        let is_stopped = seen.is_some_and(|seen| {
-            seen.phase == Phase::Stopped && seen.epoch == vm.placed.epoch && seen.generation >= vm.generation
+        let is_stopped = observed.is_some_and(|observed| {
+            observed.phase == Phase::Stopped && observed.epoch == vm.placement.epoch && observed.generation >= vm.generation
         });
         (is_stopped && vm.hold.is_none()).then_some(true)
     }
 
     /// Returns the writes that update the VM's claim on its node to match its last report.
-    pub(crate) async fn settling_idle(
+    pub(crate) async fn idle_claim_writes(
         &self,
         vm: &Stored<VmRecord>,
-        seen: Option<&ObservedRecord>,
+        observed: Option<&ObservedRecord>,
     ) -> Result<WriteSet, StoreError> {
         let record = &vm.value;
-        let key = keys::node_alloc(&vm.value.placed.node);
-        if let Some(idle) = self.should_idle(record, seen)
+        let key = keys::node_alloc(&vm.value.placement.node);
+        if let Some(idle) = self.should_idle(record, observed)
             && let Some(mut claims) = self.get::<AllocRecord>(&key).await?
             && claims.value.alloc.set_idle(record.id, idle)
         {

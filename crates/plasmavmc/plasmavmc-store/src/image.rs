@@ -5,7 +5,7 @@ use hearth_types::{ImageId, Name, ProjectId};
 
 use crate::records::{ImageRecord, Record, VERSION, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
-use crate::vm::is_unknown;
+use crate::vm::is_outcome_unknown;
 use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
 /// Claims an image name and maps it to the image's ID.
@@ -90,10 +90,10 @@ impl Store {
             .then(write_set.writes);
         match self.txn("registering an image", txn).await {
             Ok(outcome) => Ok(outcome.succeeded),
-            Err(error) if is_unknown(&error) => {
+            Err(error) if is_outcome_unknown(&error) => {
                 // The outcome is unknown. The key is new, so it exists only if the transaction was applied.
-                let found: Option<Stored<ImageRecord>> = self.get(&key).await?;
-                found.map_or(Err(error), |_| Ok(true))
+                let stored: Option<Stored<ImageRecord>> = self.get(&key).await?;
+                stored.map_or(Err(error), |_| Ok(true))
             }
             Err(error) => Err(error),
         }
@@ -137,7 +137,7 @@ impl Store {
     /// Sets or clears an image's `deleting` flag. Once it is set, no VM can be created from the image,
     /// because every creation is guarded on the image's revision. Returns `None` if the image changed since
     /// it was read.
-    pub async fn mark_image(
+    pub async fn set_image_deleting(
         &self,
         image: &Stored<ImageRecord>,
         deleting: bool,
@@ -174,7 +174,7 @@ impl Store {
     }
 
     /// Returns a VM that uses the image as its boot image, rescue image or CD-ROM, if there is one.
-    pub async fn user_of_image(&self, image: ImageId) -> Result<Option<VmRecord>, StoreError> {
+    pub async fn find_vm_using_image(&self, image: ImageId) -> Result<Option<VmRecord>, StoreError> {
         let listing = self
             .client()
             .list(keys::VMS)
@@ -182,7 +182,7 @@ impl Store {
             .map_err(while_doing("listing VMs"))?;
         for kv in &listing.kvs {
             let vm: Stored<VmRecord> = decode(kv)?;
-            if vm.value.image_ids().any(|used| used == image) {
+            if vm.value.image_ids().any(|id| id == image) {
                 return Ok(Some(vm.value));
             }
         }
@@ -190,7 +190,7 @@ impl Store {
     }
 
     /// Returns a volume that is still to be created from the image, if there is one.
-    pub async fn volume_of_image(&self, image: ImageId) -> Result<Option<VolumeRecord>, StoreError> {
+    pub async fn find_volume_awaiting_image(&self, image: ImageId) -> Result<Option<VolumeRecord>, StoreError> {
         let listing = self.client().list(keys::VOLUMES).await;
         for kv in &listing.map_err(while_doing("listing volumes"))?.kvs {
             let record: Stored<VolumeRecord> = decode(kv)?;
@@ -199,7 +199,7 @@ impl Store {
                 .image
                 .as_ref()
                 .is_some_and(|source| source.id == image);
-            if uses_image && !record.value.volume.made {
+            if uses_image && !record.value.volume.provisioned {
                 return Ok(Some(record.value));
             }
         }

@@ -65,7 +65,7 @@ pub(crate) fn ha_restart(vm: &VmRecord, to: &Name) -> Result<Op, StoreError> {
     let incident = Incident::HaRestart {
         vm: vm.id,
         name: vm.name.clone(),
-        from: vm.placed.node.clone(),
+        from: vm.placement.node.clone(),
         to: to.clone(),
         replica_age_s: vm
             .complete_replica()
@@ -79,13 +79,13 @@ pub(crate) fn ha_restart(vm: &VmRecord, to: &Name) -> Result<Op, StoreError> {
 /// Returns `None` for a cancelled job and for failures that are reported in another way: a transfer's client
 /// receives the error, and a scheduled backup or snapshot produces a health finding.
 pub fn job_failed(job: &JobRecord, subject: &Name, error: &str) -> Result<Option<Op>, StoreError> {
-    let is_reported = match &job.task {
+    let is_reported_elsewhere = match &job.task {
         Task::Transfer(_) => true,
         Task::Backup(task) => task.schedule.is_some(),
-        Task::Request { kind, .. } => kind == "create_snapshot" && job.who.starts_with("schedule/"),
+        Task::Request { kind, .. } => kind == "create_snapshot" && job.requested_by.starts_with("schedule/"),
         _ => false,
     };
-    if is_reported || job.error.is_none() {
+    if is_reported_elsewhere || job.error.is_none() {
         return Ok(None);
     }
     let (kind, _) = job.kind_and_permission();

@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::backups::{BackupTask, Purpose, RestoreTask, Stage};
-use crate::operation::{OperationRecord, StepRecord, beginning};
+use crate::operation::{OperationRecord, StepRecord, create_operation_writes};
 use crate::records::{NEWEST_VERSION, Record};
 use crate::requests::WriteSet;
 use crate::time::now_ms;
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, unchanged};
 
 pub const BACKUP_JOBS: &str = "/plasmavmc/v1/backups/jobs/";
 pub const JOBS: &str = "/plasmavmc/v1/jobs/";
@@ -42,7 +42,8 @@ pub struct JobRecord {
     pub organisation: OrganisationId,
     /// The requester. Empty if an older server wrote the record; the job's operation always has it.
     #[serde(default)]
-    pub who: String,
+    #[serde(rename = "who")]
+pub requested_by: String,
     pub vm: Option<VmId>,
     #[serde(default)]
     pub volumes: Vec<VolumeId>,
@@ -174,7 +175,7 @@ impl JobRecord {
     }
 
     /// If the job cannot be cancelled now, returns the reason and a hint for the user.
-    pub fn uncancellable(&self) -> Option<(&'static str, &'static str)> {
+    pub fn cancel_blocker(&self) -> Option<(&'static str, &'static str)> {
         let wait = "wait for it to finish";
         match &self.task {
             Task::Restore(task)
@@ -196,7 +197,7 @@ impl JobRecord {
 
     /// Returns a message that tells the user what state the data is in if the job fails now.
     pub fn data_after_failure(&self) -> Option<&'static str> {
-        let (before, during) = match &self.task {
+        let (before_commit, during_commit) = match &self.task {
             Task::Backup(_) => (
                 "no backup was stored",
                 "the backup may have been stored; see `hearth backup list`",
@@ -222,22 +223,22 @@ impl JobRecord {
             }
             _ => return None,
         };
-        Some(if self.committing { during } else { before })
+        Some(if self.committing { during_commit } else { before_commit })
     }
 
     /// Returns the job's operation in its initial, queued state. `subject` names the VM, volume, image, node
     /// or backup target.
     pub fn operation(&self, subject: &Name) -> OperationRecord {
-        let known = self.task.backup_kind();
+        let backup_kind = self.task.backup_kind();
         OperationRecord {
             version: NEWEST_VERSION,
             id: self.id,
-            kind: known.unwrap_or(OperationKind::Create),
-            shown_as: known.is_none().then(|| self.kind_and_permission().0.to_owned()),
+            kind: backup_kind.unwrap_or(OperationKind::Create),
+            display_kind: backup_kind.is_none().then(|| self.kind_and_permission().0.to_owned()),
             project_id: self.project_id,
             vm: self.vm.unwrap_or_else(|| VmId::from_uuid(Uuid::nil())),
             vm_name: subject.clone(),
-            who: self.who.clone(),
+            requested_by: self.requested_by.clone(),
             // No VM reaches this goal, so an older server never reports the operation as done.
             goal: Goal {
                 desired: Desired::Stopped,
@@ -246,7 +247,7 @@ impl JobRecord {
                 generation: u64::MAX,
             },
             volume: None,
-            passage: None,
+            migration: None,
             concurrent: Vec::new(),
             detail: None,
             state: OperationState::Pending,
@@ -267,7 +268,7 @@ impl JobRecord {
 
     /// Like [`Self::queue`], but with an operation that the caller has customized.
     pub fn queue_as(&self, operation: &OperationRecord) -> Result<WriteSet, StoreError> {
-        let mut change = beginning(operation)?;
+        let mut change = create_operation_writes(operation)?;
         change.guards.push(Compare::absent(self.key()));
         change.writes.push(encode(&self.key(), self)?);
         Ok(change)
@@ -275,7 +276,7 @@ impl JobRecord {
 }
 
 /// Returns the writes that stop a job with `outcome`. An existing outcome is kept.
-pub fn stopping(job: &Stored<JobRecord>, outcome: Outcome) -> Result<WriteSet, StoreError> {
+pub fn stop_job_writes(job: &Stored<JobRecord>, outcome: Outcome) -> Result<WriteSet, StoreError> {
     let mut after = job.value.clone();
     after.outcome.get_or_insert(outcome);
     Ok(WriteSet {
@@ -292,10 +293,10 @@ pub struct Jobs {
     /// Guards that fail if a job has been added since `revision`.
     pub guards: Vec<Compare>,
     /// The IDs of the transfers whose HTTP requests are still running.
-    pub owned: BTreeSet<Uuid>,
+    pub live_transfers: BTreeSet<Uuid>,
     pub revision: i64,
     /// The revision at which each of `all` was accepted.
-    accepted: Vec<i64>,
+    accepted_revisions: Vec<i64>,
 }
 
 impl Jobs {
@@ -305,7 +306,7 @@ impl Jobs {
 
     /// Whether `job` already existed at `revision`.
     pub fn existed_at(&self, job: &JobRecord, revision: i64) -> bool {
-        let count = self.accepted.partition_point(|accepted| *accepted <= revision);
+        let count = self.accepted_revisions.partition_point(|accepted| *accepted <= revision);
         self.records().take(count).any(|other| other.id == job.id)
     }
 
@@ -321,26 +322,26 @@ impl Jobs {
 impl Store {
     /// Returns the jobs of `project`, or of all projects for `None`.
     pub async fn jobs(&self, project: Option<ProjectId>) -> Result<Jobs, StoreError> {
-        let below = project.map(|project| format!("{project}/")).unwrap_or_default();
-        let prefixes = [BACKUP_JOBS, JOBS, OWNERS].map(|prefix| format!("{prefix}{below}"));
+        let project_suffix = project.map(|project| format!("{project}/")).unwrap_or_default();
+        let prefixes = [BACKUP_JOBS, JOBS, OWNERS].map(|prefix| format!("{prefix}{project_suffix}"));
         let txn = Txn::new().then(prefixes.iter().map(Op::list));
-        let read = self.txn("listing jobs", txn).await?;
-        let mut records: Vec<_> = pairs(&read, 0).iter().chain(pairs(&read, 1)).collect();
+        let outcome = self.txn("listing jobs", txn).await?;
+        let mut records: Vec<_> = response_kvs(&outcome, 0).iter().chain(response_kvs(&outcome, 1)).collect();
         records.sort_by_key(|kv| kv.create_revision);
         let none_added = |prefix| {
             Compare::create_revision(prefix)
                 .of_prefix()
-                .less(read.revision + 1)
+                .less(outcome.revision + 1)
         };
         Ok(Jobs {
-            accepted: records.iter().map(|kv| kv.create_revision).collect(),
+            accepted_revisions: records.iter().map(|kv| kv.create_revision).collect(),
             all: records.into_iter().map(decode).collect::<Result<_, _>>()?,
             guards: prefixes.iter().take(2).map(none_added).collect(),
-            owned: pairs(&read, 2)
+            live_transfers: response_kvs(&outcome, 2)
                 .iter()
-                .filter_map(|kv| keys::last(&kv.key))
+                .filter_map(|kv| keys::parse_last_segment(&kv.key))
                 .collect(),
-            revision: read.revision,
+            revision: outcome.revision,
         })
     }
 

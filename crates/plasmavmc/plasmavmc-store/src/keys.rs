@@ -216,6 +216,6 @@ pub fn volume_work_of(node: &Name) -> String {
 }
 
 /// Parses the last `/`-separated segment of a key.
-pub fn last<T: std::str::FromStr>(key: &[u8]) -> Option<T> {
+pub fn parse_last_segment<T: std::str::FromStr>(key: &[u8]) -> Option<T> {
     std::str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
 }

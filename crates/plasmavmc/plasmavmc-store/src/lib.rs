@@ -86,18 +86,18 @@ const FORMAT: Format = Format::new("the PlasmaVMC record", NEWEST_VERSION);
 /// An error from a [`Store`] operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    #[error("{doing}")]
+    #[error("{action}")]
     Chainfire {
-        doing: &'static str,
+        action: &'static str,
         #[source]
         source: chainfire_client::Error,
     },
-    #[error("the record at `{key}` cannot be read: {why}")]
-    Damaged { key: String, why: String },
+    #[error("the record at `{key}` cannot be read: {reason}")]
+    Damaged { key: String, reason: String },
     #[error(transparent)]
     Version(#[from] VersionError),
-    #[error("{doing} failed after too many conflicting changes")]
-    Contended { doing: &'static str },
+    #[error("{action} failed after too many conflicting changes")]
+    Contended { action: &'static str },
     #[error("the project is being deleted")]
     ProjectClosed,
 }
@@ -136,19 +136,19 @@ impl From<StoreError> for ApiError {
 
 /// Returns a `map_err` closure that adds a description of the failed action, such as "listing images", to a
 /// Chainfire error.
-pub fn while_doing(doing: &'static str) -> impl FnOnce(chainfire_client::Error) -> StoreError {
-    move |source| StoreError::Chainfire { doing, source }
+pub fn while_doing(action: &'static str) -> impl FnOnce(chainfire_client::Error) -> StoreError {
+    move |source| StoreError::Chainfire { action, source }
 }
 
-fn table_error(doing: &'static str) -> impl FnOnce(TableError) -> StoreError {
+fn table_error(action: &'static str) -> impl FnOnce(TableError) -> StoreError {
     move |error| match error {
-        TableError::Chainfire(source) => StoreError::Chainfire { doing, source },
+        TableError::Chainfire(source) => StoreError::Chainfire { action, source },
         TableError::Invalid { key, source } => StoreError::Damaged {
             key,
-            why: source.to_string(),
+            reason: source.to_string(),
         },
         TableError::Version(error) => error.into(),
-        TableError::Contended(_) => StoreError::Contended { doing },
+        TableError::Contended(_) => StoreError::Contended { action },
     }
 }
 
@@ -174,11 +174,11 @@ impl<T> From<chainfire_client::Stored<T>> for Stored<T> {
 pub struct Store {
     client: Client,
     /// Batches concurrent single-key reads.
-    reads: Arc<reads::Reads>,
+    reads: Arc<reads::ReadBatcher>,
     /// Serializes the freeing of VMs in a project, whose transactions would conflict on its quota record.
-    freeing: Arc<ProjectLocks>,
+    freeing_locks: Arc<ProjectLocks>,
     /// Held from counting a project's resources for a quota check until the new resource is written.
-    counting: Arc<ProjectLocks>,
+    counting_locks: Arc<ProjectLocks>,
     fail_points: FailPoints,
     release_stopped_vms: bool,
 }
@@ -186,10 +186,10 @@ pub struct Store {
 impl Store {
     pub fn new(client: Client, fail_points: FailPoints, tasks: Tasks) -> Self {
         Self {
-            reads: Arc::new(reads::Reads::new(client.clone(), tasks)),
+            reads: Arc::new(reads::ReadBatcher::new(client.clone(), tasks)),
             client,
-            freeing: Arc::new(ProjectLocks::default()),
-            counting: Arc::default(),
+            freeing_locks: Arc::new(ProjectLocks::default()),
+            counting_locks: Arc::default(),
             release_stopped_vms: false,
             fail_points,
         }
@@ -217,17 +217,17 @@ impl Store {
     /// remain.
     async fn page<T: Record>(
         &self,
-        doing: &'static str,
+        action: &'static str,
         prefix: &str,
         after: Option<&str>,
         limit: u32,
     ) -> Result<(Vec<Stored<T>>, bool), StoreError> {
-        let (records, more) = self
+        let (records, has_more) = self
             .table(prefix)
             .page(after, limit)
             .await
-            .map_err(table_error(doing))?;
-        Ok((records.into_iter().map(Stored::from).collect(), more))
+            .map_err(table_error(action))?;
+        Ok((records.into_iter().map(Stored::from).collect(), has_more))
     }
 
     /// Runs a transaction, adding a change feed record for each project whose VMs or operations it writes.
@@ -235,26 +235,26 @@ impl Store {
     /// A transaction that creates a VM, volume or image is also guarded on its project being open, so it
     /// cannot race with the project's deletion. It fails with [`StoreError::ProjectClosed`] if the project is
     /// closed.
-    pub async fn txn(&self, doing: &'static str, txn: Txn) -> Result<TxnOutcome, StoreError> {
-        self.txn_about(doing, txn, None).await
+    pub async fn txn(&self, action: &'static str, txn: Txn) -> Result<TxnOutcome, StoreError> {
+        self.txn_with_vm_change(action, txn, None).await
     }
 
     /// Like [`Self::txn`], but also lists `vm` as changed although the transaction does not write that VM's
     /// record.
-    async fn txn_about(
+    async fn txn_with_vm_change(
         &self,
-        doing: &'static str,
+        action: &'static str,
         txn: Txn,
         vm: Option<(ProjectId, VmId)>,
     ) -> Result<TxnOutcome, StoreError> {
-        let txn = changes::noted(txn, vm)?;
+        let txn = changes::with_change_records(txn, vm)?;
         let Some(project) = project::creates_in(&txn) else {
-            return self.client.txn(txn).await.map_err(while_doing(doing));
+            return self.client.txn(txn).await.map_err(while_doing(action));
         };
         let txn = txn
             .when([is_open(project)])
             .otherwise([Op::get(closed_key(project))]);
-        let outcome = self.client.txn(txn).await.map_err(while_doing(doing))?;
+        let outcome = self.client.txn(txn).await.map_err(while_doing(action))?;
         // The read of the project's closed marker is the last operation of the failure branch.
         if !outcome.succeeded && outcome.get(outcome.responses.len().saturating_sub(1)).is_some() {
             return Err(StoreError::ProjectClosed);
@@ -265,9 +265,9 @@ impl Store {
 
 /// Decodes a record, refusing format versions that this build does not know.
 pub fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> {
-    let damaged = |why: String| StoreError::Damaged {
+    let damaged = |reason: String| StoreError::Damaged {
         key: kv.key_text().into_owned(),
-        why,
+        reason,
     };
     FORMAT.check_json(kv.key_text(), "version", &kv.value)?;
     let value: T = serde_json::from_slice(&kv.value).map_err(|error| damaged(error.to_string()))?;
@@ -281,7 +281,7 @@ pub fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> {
 pub fn encode<T: Record>(key: &str, value: &T) -> Result<Op, StoreError> {
     let bytes = serde_json::to_vec(value).map_err(|error| StoreError::Damaged {
         key: key.to_owned(),
-        why: error.to_string(),
+        reason: error.to_string(),
     })?;
     Ok(Op::put(key, bytes))
 }
@@ -292,7 +292,7 @@ pub fn unchanged(key: &str, revision: i64) -> Compare {
 }
 
 /// Returns the key-value pairs that the transaction's operation at `index` read.
-pub(crate) fn pairs(outcome: &TxnOutcome, index: usize) -> &[KeyValue] {
+pub(crate) fn response_kvs(outcome: &TxnOutcome, index: usize) -> &[KeyValue] {
     match outcome.responses.get(index) {
         Some(OpOutcome::Get { kvs }) => kvs,
         _ => &[],
@@ -308,30 +308,30 @@ impl Store {
 
     /// Like [`Self::commit`], with one fail point before the commit and one after it.
     #[hearth_service::boxed]
-    pub async fn commit_between(
+    pub async fn commit_with_fail_points(
         &self,
         points: [&'static str; 2],
-        doing: &'static str,
+        action: &'static str,
         change: WriteSet,
     ) -> Result<bool, StoreError> {
         self.fail_points.reach(points[0]).await;
-        let committed = self.commit(doing, change).await?;
+        let committed = self.commit(action, change).await?;
         self.fail_points.reach(points[1]).await;
         Ok(committed)
     }
 
     /// Applies the writes of `change` atomically. Returns false, and writes nothing, if one of its guards
     /// fails.
-    pub async fn commit(&self, doing: &'static str, change: WriteSet) -> Result<bool, StoreError> {
+    pub async fn commit(&self, action: &'static str, change: WriteSet) -> Result<bool, StoreError> {
         let txn = Txn::new().when(change.guards).then(change.writes);
-        Ok(self.txn(doing, txn).await?.succeeded)
+        Ok(self.txn(action, txn).await?.succeeded)
     }
 }
 
 /// Runs an optimistic read-modify-write `attempt` until it returns a value. `Ok(None)` means that its
 /// transaction lost a conflict and is retried. Fails with [`StoreError::Contended`] when the retries are
 /// exhausted.
-pub async fn retry<T, E, F>(doing: &'static str, mut attempt: impl FnMut() -> F) -> Result<T, E>
+pub async fn retry<T, E, F>(action: &'static str, mut attempt: impl FnMut() -> F) -> Result<T, E>
 where
     E: From<StoreError>,
     F: Future<Output = Result<Option<T>, E>>,
@@ -342,7 +342,7 @@ where
             return Ok(result);
         }
     }
-    Err(StoreError::Contended { doing }.into())
+    Err(StoreError::Contended { action }.into())
 }
 
 #[cfg(test)]

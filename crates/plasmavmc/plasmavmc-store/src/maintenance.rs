@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::records::Record;
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, unchanged};
 
 /// Exists from the start of a node's maintenance until its VMs have moved back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub struct MaintenanceRecord {
 impl Record for MaintenanceRecord {}
 
 /// Returns the write that replaces a node's record, or deletes it for `None`, guarded on `revision`.
-pub fn replacing(
+pub fn maintenance_write(
     node: &Name,
     revision: i64,
     record: Option<&MaintenanceRecord>,
@@ -40,13 +40,13 @@ impl Store {
     pub async fn maintenances(&self) -> Result<Vec<(Name, Stored<MaintenanceRecord>)>, StoreError> {
         let txn = Txn::new().then([Op::list(keys::MAINTENANCE)]);
         let outcome = self.txn("listing nodes in maintenance", txn).await?;
-        let named = pairs(&outcome, 0)
+        let entries = response_kvs(&outcome, 0)
             .iter()
-            .filter_map(|kv| Some((keys::last(&kv.key)?, kv)));
-        named.map(|(node, kv)| Ok((node, decode(kv)?))).collect()
+            .filter_map(|kv| Some((keys::parse_last_segment(&kv.key)?, kv)));
+        entries.map(|(node, kv)| Ok((node, decode(kv)?))).collect()
     }
 
-    /// Commits a change from [`replacing`] as the leader. Has no effect if the record or the leader has
+    /// Commits a change from [`maintenance_write`] as the leader. Has no effect if the record or the leader has
     /// changed.
     pub async fn advance_maintenance(&self, change: WriteSet, leader: Compare) -> Result<(), StoreError> {
         let txn = Txn::new().when([leader]).when(change.guards).then(change.writes);

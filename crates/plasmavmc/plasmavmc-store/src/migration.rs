@@ -14,11 +14,11 @@
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{Name, VmId};
 use plasmavmc_client::guard;
-use plasmavmc_core::{PassageReport, PassageVerdict, Side, judge_passage};
+use plasmavmc_core::{MigrationReport, PassageVerdict, Side, evaluate_migration_report};
 
 use crate::node::NodeSnapshot;
-use crate::operation::replacing;
-use crate::quota::Basis;
+use crate::operation::replace_operation_writes;
+use crate::quota::PlacementInputs;
 use crate::records::{AllocRecord, AssignRecord, EvictedRecord, MigrationRecord, VERSION, VmRecord};
 use crate::requests::WriteSet;
 use crate::vm::alloc_op;
@@ -26,7 +26,7 @@ use crate::{Store, StoreError, Stored, encode, keys, power, retry, unchanged};
 
 /// The records on which the decision to start a migration was based.
 #[derive(Debug)]
-pub struct Departure<'a> {
+pub struct MigrationStart<'a> {
     pub vm: &'a Stored<VmRecord>,
     /// The VM's new record, which includes the migration.
     pub after: &'a VmRecord,
@@ -34,7 +34,7 @@ pub struct Departure<'a> {
     /// The target node's resource claims, including this VM's.
     pub alloc: &'a AllocRecord,
     /// The VM's placement groups as they were read.
-    pub basis: &'a Basis,
+    pub basis: &'a PlacementInputs,
 }
 
 /// How often progress is written to the VM's record, where the sweep uses it to detect stalled migrations.
@@ -42,14 +42,14 @@ const PROGRESS_PERIOD_MS: i64 = 60_000;
 /// The fail points before and after the commit that starts a migration.
 pub const FAIL_POINTS: [&str; 2] = ["migrate.decided", "migrate.begun"];
 
-impl Departure<'_> {
+impl MigrationStart<'_> {
     /// Returns the writes that start `migration` and give the target a claim and an assignment.
     pub fn write_set(&self, migration: &MigrationRecord) -> Result<WriteSet, StoreError> {
         let vm = self.after;
         let to = &self.to.name;
         let vm_key = keys::vm(vm.project_id, vm.id);
         let alloc_key = keys::node_alloc(to);
-        let mut guards = is_there(to, vm);
+        let mut guards = node_ready_conditions(to, vm);
         guards.extend([
             unchanged(&vm_key, self.vm.revision),
             unchanged(&keys::node_info(to), self.to.info.revision),
@@ -58,25 +58,25 @@ impl Departure<'_> {
         let writes = vec![
             encode(&vm_key, vm)?,
             encode(&alloc_key, self.alloc)?,
-            encode(&keys::assign(to, vm.id), &arriving(vm, migration))?,
+            encode(&keys::assign(to, vm.id), &target_assignment(vm, migration))?,
             // The new, higher epoch supersedes any copy left from an earlier time on the target.
             Op::delete(keys::evicted(to, vm.id)),
         ];
-        Ok(WriteSet { guards, writes }.and(regrouped(vm, self.basis, to)?))
+        Ok(WriteSet { guards, writes }.and(group_membership_writes(vm, self.basis, to)?))
     }
 }
 
 /// Returns the conditions that `node` can take the VM: its agent has a session and, for an HA VM, which must
 /// not run without a fencing guard, its guard has a lease.
-fn is_there(node: &Name, vm: &VmRecord) -> Vec<Compare> {
-    let guard = vm.ha.then(|| Compare::exists(guard::lease_key(node.as_str())));
+fn node_ready_conditions(node: &Name, vm: &VmRecord) -> Vec<Compare> {
+    let guard_lease = vm.ha.then(|| Compare::exists(guard::lease_key(node.as_str())));
     std::iter::once(Compare::exists(keys::session(node)))
-        .chain(guard)
+        .chain(guard_lease)
         .collect()
 }
 
 /// Returns the eviction record for the copy in `epoch` that a migration leaves behind on a node.
-pub fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
+pub fn migration_eviction_record(vm: &VmRecord, epoch: u64) -> EvictedRecord {
     EvictedRecord {
         version: VERSION,
         epoch,
@@ -87,7 +87,7 @@ pub fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
 }
 
 /// Returns the writes that record `node` as the VM's location in each of its placement groups.
-pub fn regrouped(vm: &VmRecord, basis: &Basis, node: &Name) -> Result<WriteSet, StoreError> {
+pub fn group_membership_writes(vm: &VmRecord, basis: &PlacementInputs, node: &Name) -> Result<WriteSet, StoreError> {
     let mut write_set = WriteSet::default();
     for (name, group) in &basis.groups {
         let key = keys::group(vm.project_id, name);
@@ -105,11 +105,11 @@ pub fn regrouped(vm: &VmRecord, basis: &Basis, node: &Name) -> Result<WriteSet, 
 impl Store {
     /// Applies a node's report on the migration of a VM. Returns false if the node is neither the VM's node
     /// nor its migration target.
-    pub async fn migration_reported(
+    pub async fn apply_migration_report(
         &self,
         node: &Name,
         vm: VmId,
-        report: &PassageReport,
+        report: &MigrationReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         retry("taking over the report of a migration", || async {
@@ -122,69 +122,69 @@ impl Store {
             let Some(side) = view.record.value.side_of(node) else {
                 return Ok(Some(false));
             };
-            let Some(moving) = view.record.value.migration.clone() else {
+            let Some(migration) = view.record.value.migration.clone() else {
                 return Ok(Some(true));
             };
-            let done = match judge_passage(&moving.way, side, report) {
-                PassageVerdict::Same if side == Side::Source && report.epoch == moving.way.epoch => {
-                    self.tell_progress(&view.record, &moving, report, now_ms).await?
+            let committed = match evaluate_migration_report(&migration.state, side, report) {
+                PassageVerdict::Unchanged if side == Side::Source && report.epoch == migration.state.epoch => {
+                    self.record_migration_progress(&view.record, &migration, report, now_ms).await?
                 }
-                PassageVerdict::Same => true,
+                PassageVerdict::Unchanged => true,
                 PassageVerdict::Reachable(address) => {
-                    self.open_the_way(&view.record, address, now_ms).await?
+                    self.record_migration_address(&view.record, address, now_ms).await?
                 }
                 PassageVerdict::Moved => self.complete_migration(&view.record, report, now_ms).await?,
-                PassageVerdict::GivenUp(why) => {
-                    self.give_up_migration(&view.record, &why, None, now_ms).await?
+                PassageVerdict::Aborted(reason) => {
+                    self.abort_migration(&view.record, &reason, None, now_ms).await?
                 }
             };
-            Ok(done.then_some(true))
+            Ok(committed.then_some(true))
         })
         .await
     }
 
     /// Returns the writes that apply `change` to the migration's operation. They are empty if the operation
     /// is no longer open.
-    async fn operation_of(
+    async fn migration_operation_writes(
         &self,
         vm: &VmRecord,
-        moving: &MigrationRecord,
+        migration: &MigrationRecord,
         change: impl FnOnce(&mut crate::operation::OperationRecord),
     ) -> Result<WriteSet, StoreError> {
-        match self.operation(vm.project_id, moving.operation).await? {
-            Some(open) if open.value.is_open() => {
-                let mut next = open.value.clone();
-                change(&mut next);
-                replacing(&open, &next)
+        match self.operation(vm.project_id, migration.operation).await? {
+            Some(stored) if stored.value.is_open() => {
+                let mut updated = stored.value.clone();
+                change(&mut updated);
+                replace_operation_writes(&stored, &updated)
             }
             _ => Ok(WriteSet::default()),
         }
     }
 
-    async fn tell_progress(
+    async fn record_migration_progress(
         &self,
         stored: &Stored<VmRecord>,
-        moving: &MigrationRecord,
-        report: &PassageReport,
+        migration: &MigrationRecord,
+        report: &MigrationReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         if report.sent_bytes == 0 {
             return Ok(true);
         }
         let vm = &stored.value;
-        let sent = report.sent_bytes >> 20;
-        let left = report.left_bytes >> 20;
-        let operation = self.operation_of(vm, moving, |operation| {
-            operation.step("sending", now_ms);
-            operation.detail = Some(format!("{sent} MiB sent, {left} MiB remaining"));
+        let sent_mib = report.sent_bytes >> 20;
+        let remaining_mib = report.remaining_bytes >> 20;
+        let operation = self.migration_operation_writes(vm, migration, |operation| {
+            operation.record_step("sending", now_ms);
+            operation.detail = Some(format!("{sent_mib} MiB sent, {remaining_mib} MiB remaining"));
         });
         let mut operation = operation.await?;
         if !operation.writes.is_empty()
-            && now_ms - moving.progress_at_ms.unwrap_or(moving.way.begun_at_ms) >= PROGRESS_PERIOD_MS
+            && now_ms - migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms) >= PROGRESS_PERIOD_MS
         {
             let key = keys::vm(vm.project_id, vm.id);
             let mut after = vm.clone();
-            after.migration.insert(moving.clone()).progress_at_ms = Some(now_ms);
+            after.migration.insert(migration.clone()).progress_at_ms = Some(now_ms);
             operation.guards.push(unchanged(&key, stored.revision));
             operation.writes.push(encode(&key, &after)?);
         }
@@ -196,31 +196,31 @@ impl Store {
 
     /// Records the address at which the target is listening, and passes it to the source through its
     /// assignment.
-    async fn open_the_way(
+    async fn record_migration_address(
         &self,
         vm: &Stored<VmRecord>,
         address: String,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         let mut after = vm.value.clone();
-        let Some(moving) = &mut after.migration else {
+        let Some(migration) = &mut after.migration else {
             return Ok(true);
         };
-        moving.way.address = Some(address);
-        let moving = moving.clone();
-        let operation = self.operation_of(&after, &moving, |operation| {
+        migration.state.address = Some(address);
+        let migration = migration.clone();
+        let operation = self.migration_operation_writes(&after, &migration, |operation| {
             operation.state = plasmavmc_core::OperationState::Running;
-            operation.step("the target waits", now_ms);
+            operation.record_step("the target waits", now_ms);
         });
         let operation = operation.await?;
         let key = keys::vm(after.project_id, after.id);
-        let source = keys::assign(&after.placed.node, after.id);
+        let source_assign_key = keys::assign(&after.placement.node, after.id);
         let txn = Txn::new()
             .when([unchanged(&key, vm.revision)])
             .when(operation.guards)
             .then([
                 encode(&key, &after)?,
-                encode(&source, &power::assignment_of(&after))?,
+                encode(&source_assign_key, &power::assignment_of(&after))?,
             ])
             .then(operation.writes);
         self.fail_points().reach("migrate.reachable").await;
@@ -233,44 +233,44 @@ impl Store {
     async fn complete_migration(
         &self,
         vm: &Stored<VmRecord>,
-        report: &PassageReport,
+        report: &MigrationReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         let before = &vm.value;
-        let Some(moving) = before.migration.clone() else {
+        let Some(migration) = before.migration.clone() else {
             return Ok(true);
         };
-        let from = &before.placed.node;
-        let to = &moving.to;
-        let able = Txn::new().when(is_there(to, before));
-        if !self.txn("looking whether a node is there", able).await?.succeeded {
-            let why = format!("node {to} became unreachable");
-            return self.give_up_migration(vm, &why, None, now_ms).await;
+        let from = &before.placement.node;
+        let to = &migration.to;
+        let readiness_check = Txn::new().when(node_ready_conditions(to, before));
+        if !self.txn("looking whether a node is there", readiness_check).await?.succeeded {
+            let reason = format!("node {to} became unreachable");
+            return self.abort_migration(vm, &reason, None, now_ms).await;
         }
         let mut after = before.clone();
-        after.placed.node = to.clone();
-        after.placed.epoch = moving.way.epoch;
+        after.placement.node = to.clone();
+        after.placement.epoch = migration.state.epoch;
         after.migration = None;
         // Count only the volumes that the source reports as copied, because an older server does not pass the
         // list of volumes on to the source.
-        let copies: Vec<_> = moving
+        let copies: Vec<_> = migration
             .volumes
             .iter()
             .map(|copy| copy.volume)
             .take(report.copied_volumes)
             .collect();
         let replication = after.redirect_replication(from)?;
-        let Some(volumes) = self.volumes_moved(&mut after, &copies, None).await? else {
-            let why = "one of its volumes cannot leave its node";
-            return self.give_up_migration(vm, why, None, now_ms).await;
+        let Some(volumes) = self.move_volumes_writes(&mut after, &copies, None).await? else {
+            let reason = "one of its volumes cannot leave its node";
+            return self.abort_migration(vm, reason, None, now_ms).await;
         };
-        let open = self.open_operations(before.project_id, before.operation).await?;
-        let is_tracked = open.iter().any(|stored| stored.value.id == moving.operation);
-        let operation = self.operation_of(before, &moving, |operation| {
-            if let Some(aim) = &mut operation.passage {
-                aim.stood_ms = report.stood_ms;
+        let open_operations = self.open_operations(before.project_id, before.operation).await?;
+        let is_tracked = open_operations.iter().any(|stored| stored.value.id == migration.operation);
+        let operation = self.migration_operation_writes(before, &migration, |operation| {
+            if let Some(goal) = &mut operation.migration {
+                goal.source_downtime_ms = report.downtime_ms;
             }
-            operation.step("handed over", now_ms);
+            operation.record_step("handed over", now_ms);
             if !is_tracked {
                 // The VM's record no longer leads to this operation, so no later report would end it.
                 *operation = operation.clone().end(None, now_ms);
@@ -286,19 +286,19 @@ impl Store {
             encode(&keys::assign(to, before.id), &power::assignment_of(&after))?,
             encode(
                 &keys::evicted(from, before.id),
-                &evicted(before, before.placed.epoch),
+                &migration_eviction_record(before, before.placement.epoch),
             )?,
         ];
         let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
-            for copy in &moving.volumes {
+            for copy in &migration.volumes {
                 alloc.value.alloc.release_volume(copy.volume);
             }
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
         let txn = Txn::new()
-            .when(is_there(to, before))
+            .when(node_ready_conditions(to, before))
             .when([
                 unchanged(&vm_key, vm.revision),
                 unchanged(&alloc_key, alloc_revision),
@@ -315,34 +315,34 @@ impl Store {
             .await?;
         self.fail_points().reach("migrate.moved").await;
         if outcome.succeeded {
-            tracing::info!(vm = %before.id, %from, %to, epoch = moving.way.epoch, "VM migrated");
+            tracing::info!(vm = %before.id, %from, %to, epoch = migration.state.epoch, "VM migrated");
         }
         Ok(outcome.succeeded)
     }
 
     /// Aborts a migration: the VM stays on the source, and the target loses its assignment and claim. Returns
     /// true if the VM has no migration afterwards, and false on a conflict.
-    pub async fn give_up_migration(
+    pub async fn abort_migration(
         &self,
         vm: &Stored<VmRecord>,
-        why: &str,
+        reason: &str,
         leader: Option<Compare>,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         let before = &vm.value;
-        let Some(moving) = before.migration.clone() else {
+        let Some(migration) = before.migration.clone() else {
             return Ok(true);
         };
-        let from = &before.placed.node;
-        let to = &moving.to;
+        let from = &before.placement.node;
+        let to = &migration.to;
         let mut after = before.clone();
         after.migration = None;
         // The target has seen this epoch, so it must never be used again.
-        after.spent_epoch = moving.way.epoch;
-        let basis = self.basis(before.project_id, &before.groups).await?;
-        let groups = regrouped(before, &basis, from)?;
-        let operation = self.operation_of(before, &moving, |operation| {
-            *operation = operation.clone().end(Some(why.to_owned()), now_ms);
+        after.aborted_epoch = migration.state.epoch;
+        let basis = self.placement_inputs(before.project_id, &before.groups).await?;
+        let groups = group_membership_writes(before, &basis, from)?;
+        let operation = self.migration_operation_writes(before, &migration, |operation| {
+            *operation = operation.clone().end(Some(reason.to_owned()), now_ms);
             operation.detail = Some(format!("the VM and its disks stay on node {from}"));
         });
         let operation = operation.await?;
@@ -353,15 +353,15 @@ impl Store {
             encode(&vm_key, &after)?,
             encode(&keys::assign(from, before.id), &power::assignment_of(&after))?,
             Op::delete(keys::assign(to, before.id)),
-            encode(&keys::evicted(to, before.id), &evicted(before, moving.way.epoch))?,
+            encode(&keys::evicted(to, before.id), &migration_eviction_record(before, migration.state.epoch))?,
         ];
-        for copy in &moving.volumes {
+        for copy in &migration.volumes {
             writes.push(copy.clone().discard(to.as_str(), None)?);
         }
         let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
-            for copy in &moving.volumes {
+            for copy in &migration.volumes {
                 alloc.value.alloc.release_volume(copy.volume);
             }
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
@@ -380,16 +380,16 @@ impl Store {
         self.fail_points().reach("migrate.giving_up").await;
         let outcome = self.txn("giving up a migration", txn).await?;
         if outcome.succeeded {
-            tracing::warn!(vm = %before.id, %from, %to, why, "migration aborted; the VM stays on its node");
+            tracing::warn!(vm = %before.id, %from, %to, why = reason, "migration aborted; the VM stays on its node");
         }
         Ok(outcome.succeeded)
     }
 }
 
 /// Returns the target's assignment: the VM's usual one, in the migration's epoch.
-fn arriving(vm: &VmRecord, moving: &MigrationRecord) -> AssignRecord {
+fn target_assignment(vm: &VmRecord, migration: &MigrationRecord) -> AssignRecord {
     AssignRecord {
-        epoch: moving.way.epoch,
+        epoch: migration.state.epoch,
         ..power::assignment_of(vm)
     }
 }

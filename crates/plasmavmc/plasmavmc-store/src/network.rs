@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::ProjectId;
 
-use crate::records::{NetworksRecord, NumberRecord, VERSION};
+use crate::records::{NetworksRecord, NetworkNumberRecord, VERSION};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
@@ -19,16 +19,16 @@ pub const NETWORKS: &str = "networks";
 /// The cluster-wide network number that is claimed or released together with a change to a project's
 /// networks.
 #[derive(Clone, Copy, Debug)]
-pub enum Number {
-    Take(u16),
-    Free(u16),
+pub enum NetworkNumberChange {
+    Claim(u16),
+    Release(u16),
 }
 
 impl Store {
     /// Returns a project's networks, or an empty record with revision 0 if it has none.
     pub async fn networks(&self, project: ProjectId) -> Result<Stored<NetworksRecord>, StoreError> {
-        let found = self.get(&keys::networks(project)).await?;
-        Ok(found.unwrap_or_else(|| Stored {
+        let stored = self.get(&keys::networks(project)).await?;
+        Ok(stored.unwrap_or_else(|| Stored {
             value: NetworksRecord {
                 version: VERSION,
                 networks: Default::default(),
@@ -39,22 +39,22 @@ impl Store {
 
     /// Returns the revision of the read and the networks of all projects.
     pub async fn all_networks(&self) -> Result<(i64, Vec<(ProjectId, NetworksRecord)>), StoreError> {
-        let listed = self.client().list(keys::NETWORKS).await;
-        let listed = listed.map_err(while_doing("reading all networks"))?;
-        let mut all = Vec::new();
-        for kv in &listed.kvs {
-            if let Some(project) = keys::last(&kv.key) {
-                all.push((project, decode(kv)?.value));
+        let listing = self.client().list(keys::NETWORKS).await;
+        let listing = listing.map_err(while_doing("reading all networks"))?;
+        let mut networks = Vec::new();
+        for kv in &listing.kvs {
+            if let Some(project) = keys::parse_last_segment(&kv.key) {
+                networks.push((project, decode(kv)?.value));
             }
         }
-        Ok((listed.revision, all))
+        Ok((listing.revision, networks))
     }
 
     /// Returns the network numbers that are in use.
     pub async fn network_numbers(&self) -> Result<BTreeSet<u16>, StoreError> {
-        let taken = self.client().list(keys::NETWORK_NUMBERS).await;
-        let taken = taken.map_err(while_doing("reading the networks' numbers"))?;
-        Ok(taken.kvs.iter().filter_map(|kv| keys::last(&kv.key)).collect())
+        let listing = self.client().list(keys::NETWORK_NUMBERS).await;
+        let listing = listing.map_err(while_doing("reading the networks' numbers"))?;
+        Ok(listing.kvs.iter().filter_map(|kv| keys::parse_last_segment(&kv.key)).collect())
     }
 
     /// Writes a project's networks. Returns false if the record changed since it was read or `guard` fails.
@@ -79,20 +79,20 @@ impl Store {
         &self,
         project: ProjectId,
         networks: &Stored<NetworksRecord>,
-        number: Number,
+        number: NetworkNumberChange,
         write_set: WriteSet,
     ) -> Result<bool, StoreError> {
         let key = keys::networks(project);
-        let (free, number) = match number {
-            Number::Take(number) => {
-                let record = NumberRecord {
+        let (unclaimed_guard, number) = match number {
+            NetworkNumberChange::Claim(number) => {
+                let record = NetworkNumberRecord {
                     version: VERSION,
                     project_id: project,
                 };
                 let key = keys::network_number(number);
                 (Some(Compare::absent(&key)), encode(&key, &record)?)
             }
-            Number::Free(number) => (None, Op::delete(keys::network_number(number))),
+            NetworkNumberChange::Release(number) => (None, Op::delete(keys::network_number(number))),
         };
         let write = if networks.value.networks.is_empty() {
             Op::delete(&key)
@@ -101,7 +101,7 @@ impl Store {
         };
         let txn = Txn::new()
             .when([unchanged(&key, networks.revision)])
-            .when(free)
+            .when(unclaimed_guard)
             .when(write_set.guards)
             .then([write, number])
             .then(write_set.writes);

@@ -9,7 +9,7 @@ use plasmavmc_core::{Hypervisor, NodeView, StorageClass};
 use crate::records::{AllocRecord, NodeRecord, VERSION};
 use crate::requests::WriteSet;
 use crate::vm::READ_BATCH;
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, retry, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, retry, unchanged};
 
 /// A node's record, resource claims and liveness, all read at one revision.
 #[derive(Clone, Debug)]
@@ -74,7 +74,7 @@ impl NodeSnapshot {
         classes
             .map(|class| volume_feature(*class))
             .chain(info.features.iter().cloned())
-            .chain(bridges.map(|bridge| crate::bridge::feature(&bridge.name)))
+            .chain(bridges.map(|bridge| crate::bridge::node_feature(&bridge.name)))
             .chain([info.accelerator.clone()])
             .collect()
     }
@@ -108,25 +108,25 @@ impl Store {
     pub async fn nodes(&self) -> Result<Vec<NodeSnapshot>, StoreError> {
         let reads = [Op::list(keys::NODES), Op::list(keys::SESSIONS)];
         let outcome = self.txn("reading nodes", Txn::new().then(reads)).await?;
-        let alive: BTreeSet<Name> = pairs(&outcome, 1)
+        let alive: BTreeSet<Name> = response_kvs(&outcome, 1)
             .iter()
-            .filter_map(|kv| keys::last(&kv.key))
+            .filter_map(|kv| keys::parse_last_segment(&kv.key))
             .collect();
-        let below = pairs(&outcome, 0);
+        let node_kvs = response_kvs(&outcome, 0);
         let mut nodes = Vec::new();
-        for kv in below {
-            let Some(name) = name_of(&kv.key, "/info") else {
+        for kv in node_kvs {
+            let Some(name) = node_name_from_key(&kv.key, "/info") else {
                 continue;
             };
             let alloc_key = keys::node_alloc(&name);
             // Chainfire returns the pairs sorted by key.
-            let at = below.binary_search_by(|kv| kv.key.as_ref().cmp(alloc_key.as_bytes()));
-            let alloc = at.ok().and_then(|at| below.get(at)).map(decode).transpose()?;
+            let index = node_kvs.binary_search_by(|kv| kv.key.as_ref().cmp(alloc_key.as_bytes()));
+            let alloc = index.ok().and_then(|index| node_kvs.get(index)).map(decode).transpose()?;
             nodes.push(NodeSnapshot {
                 alive: alive.contains(&name),
                 info: decode(kv)?,
                 alloc: alloc.unwrap_or(Stored {
-                    value: no_claims(),
+                    value: empty_alloc_record(),
                     revision: 0,
                 }),
                 name,
@@ -141,20 +141,20 @@ impl Store {
         let outcome = self
             .txn("reading the nodes' revisions", Txn::new().then(reads))
             .await?;
-        let both = pairs(&outcome, 0).iter().chain(pairs(&outcome, 1));
-        let revisions = both.map(|kv| (kv.key.to_vec(), kv.mod_revision)).collect();
+        let kvs = response_kvs(&outcome, 0).iter().chain(response_kvs(&outcome, 1));
+        let revisions = kvs.map(|kv| (kv.key.to_vec(), kv.mod_revision)).collect();
         Ok((outcome.revision, revisions))
     }
 
     /// Reads `keys` in batches and returns the key-value pairs that exist.
     pub async fn read_keys(&self, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>, StoreError> {
-        let mut found = Vec::with_capacity(keys.len());
+        let mut kvs = Vec::with_capacity(keys.len());
         for batch in keys.chunks(READ_BATCH) {
             let txn = Txn::new().then(batch.iter().map(Op::get));
             let outcome = self.txn("reading nodes", txn).await?;
-            found.extend((0..batch.len()).filter_map(|index| outcome.get(index).cloned()));
+            kvs.extend((0..batch.len()).filter_map(|index| outcome.get(index).cloned()));
         }
-        Ok(found)
+        Ok(kvs)
     }
 
     pub async fn node(&self, name: &Name) -> Result<Option<NodeSnapshot>, StoreError> {
@@ -173,7 +173,7 @@ impl Store {
             alive: outcome.get(2).is_some(),
             info: decode(info)?,
             alloc: alloc.unwrap_or(Stored {
-                value: no_claims(),
+                value: empty_alloc_record(),
                 revision: 0,
             }),
         }))
@@ -184,14 +184,14 @@ impl Store {
     pub async fn change_node(
         &self,
         node: &NodeSnapshot,
-        wanted: &NodeRecord,
+        updated: &NodeRecord,
         write_set: WriteSet,
     ) -> Result<bool, StoreError> {
         let key = keys::node_info(&node.name);
         let txn = Txn::new()
             .when([unchanged(&key, node.info.revision)])
             .when(write_set.guards)
-            .then([encode(&key, wanted)?])
+            .then([encode(&key, updated)?])
             .then(write_set.writes);
         Ok(self.txn("changing a node", txn).await?.succeeded)
     }
@@ -218,30 +218,30 @@ impl Store {
 
     /// Stores the node record that an agent reported, if it differs from the stored one. Fields set by
     /// administrators are preserved.
-    pub async fn register_node(&self, name: &Name, says: &NodeRecord) -> Result<(), StoreError> {
+    pub async fn register_node(&self, name: &Name, reported: &NodeRecord) -> Result<(), StoreError> {
         let key = keys::node_info(name);
         retry("registering a node", || async {
-            let known = self.get::<NodeRecord>(&key).await?;
-            let mut wanted = says.clone();
-            if let Some(known) = &known {
-                wanted.schedulable = known.value.schedulable;
-                wanted.draining = known.value.draining;
-                wanted.own_labels = known.value.own_labels.clone();
+            let stored = self.get::<NodeRecord>(&key).await?;
+            let mut merged = reported.clone();
+            if let Some(stored) = &stored {
+                merged.schedulable = stored.value.schedulable;
+                merged.draining = stored.value.draining;
+                merged.admin_labels = stored.value.admin_labels.clone();
             }
-            if known.as_ref().is_some_and(|known| known.value == wanted) {
+            if stored.as_ref().is_some_and(|stored| stored.value == merged) {
                 return Ok(Some(()));
             }
-            let revision = known.map_or(0, |known| known.revision);
+            let revision = stored.map_or(0, |stored| stored.revision);
             let txn = Txn::new()
                 .when([unchanged(&key, revision)])
-                .then([encode(&key, &wanted)?]);
+                .then([encode(&key, &merged)?]);
             Ok(self.txn("registering a node", txn).await?.succeeded.then_some(()))
         })
         .await
     }
 }
 
-pub fn no_claims() -> AllocRecord {
+pub fn empty_alloc_record() -> AllocRecord {
     AllocRecord {
         version: VERSION,
         ..AllocRecord::default()
@@ -249,7 +249,7 @@ pub fn no_claims() -> AllocRecord {
 }
 
 /// Extracts `NAME` from a key of the form `/plasmavmc/v1/nodes/NAME` followed by `suffix`.
-pub fn name_of(key: &[u8], suffix: &str) -> Option<Name> {
+pub fn node_name_from_key(key: &[u8], suffix: &str) -> Option<Name> {
     std::str::from_utf8(key)
         .ok()?
         .strip_prefix(keys::NODES)?

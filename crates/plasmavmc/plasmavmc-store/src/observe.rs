@@ -2,16 +2,16 @@
 
 use chainfire_client::{Op, Txn};
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{Publication, Refused, Report, Tracked, accept};
+use plasmavmc_core::{Publication, ReportError, Report, TrackedVm, accept};
 
 use crate::records::{AssignRecord, ObservedRecord, VmRecord};
 use crate::vm::READ_BATCH;
-use crate::volume::VolumesSeen;
+use crate::volume::ReportedVolumes;
 use crate::{Store, StoreError, Stored, decode, encode, keys, retry, unchanged};
 
 /// The result of applying an observation.
 #[derive(Debug)]
-pub enum Observed {
+pub enum ObservationOutcome {
     /// The observation was stored, or it changed nothing.
     Accepted,
     /// The VM is deleted and all its resources are released.
@@ -19,7 +19,7 @@ pub enum Observed {
     /// The VM is no longer assigned to this node.
     NotAssigned,
     /// The observation was rejected and not stored.
-    Refused(Refused),
+    Refused(ReportError),
 }
 
 /// The VMs assigned to a node, and the revision at which the assignments were listed.
@@ -39,46 +39,46 @@ impl Store {
         &self,
         node: &Name,
         vm: VmId,
-        seen: &ObservedRecord,
-        volumes: &VolumesSeen,
-    ) -> Result<Observed, StoreError> {
+        observation: &ObservedRecord,
+        volumes: &ReportedVolumes,
+    ) -> Result<ObservationOutcome, StoreError> {
         retry("accepting an observation", || async {
             let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
-                return Ok(Some(Observed::NotAssigned));
+                return Ok(Some(ObservationOutcome::NotAssigned));
             };
-            let Some((record, before)) = self.vm_and_observed(assign.value.project_id, vm).await? else {
-                return Ok(Some(Observed::NotAssigned));
+            let Some((record, previous)) = self.vm_and_observed(assign.value.project_id, vm).await? else {
+                return Ok(Some(ObservationOutcome::NotAssigned));
             };
-            let verdict = accept(&tracked(&record.value, before.as_ref()), &report(seen));
+            let verdict = accept(&tracked_state(&record.value, previous.as_ref()), &to_report(observation));
             let effects = match verdict {
                 Ok(effects) => effects,
-                Err(refused) => return Ok(Some(Observed::Refused(refused))),
+                Err(refused) => return Ok(Some(ObservationOutcome::Refused(refused))),
             };
-            if self.settle_update(&record, seen).await?
-                || self.settle_ports(&record, seen).await?
-                || self.pin_machine_type(&record, seen).await?
-                || self.settle_disks(&record, seen).await?
+            if self.settle_update(&record, observation).await?
+                || self.settle_ports(&record, observation).await?
+                || self.pin_machine_type(&record, observation).await?
+                || self.record_reported_disks(&record, observation).await?
             {
                 return Ok(None);
             }
             if self.release_stopped_vms {
                 // Update the claim before the report ends the operation, so that the capacity is already free
                 // when a stop completes.
-                let change = self.settling_idle(&record, Some(seen)).await?;
+                let change = self.idle_claim_writes(&record, Some(observation)).await?;
                 if !change.writes.is_empty() && !self.commit("updating a VM's claim", change).await? {
                     return Ok(None);
                 }
             }
-            let done = if effects.release {
-                self.release_vm(&record, None, seen.meter, seen.accepted_at_ms)
+            let outcome = if effects.release {
+                self.release_vm(&record, None, observation.meter, observation.accepted_at_ms)
                     .await?
-                    .then_some(Observed::Released)
+                    .then_some(ObservationOutcome::Released)
             } else {
-                self.keep(&record, before.as_ref(), (seen, volumes), effects.publication)
+                self.store_observation(&record, previous.as_ref(), (observation, volumes), effects.publication)
                     .await?
-                    .then_some(Observed::Accepted)
+                    .then_some(ObservationOutcome::Accepted)
             };
-            Ok(done)
+            Ok(outcome)
         })
         .await
     }
@@ -88,9 +88,9 @@ impl Store {
     async fn pin_machine_type(
         &self,
         vm: &Stored<VmRecord>,
-        seen: &ObservedRecord,
+        observation: &ObservedRecord,
     ) -> Result<bool, StoreError> {
-        let running = seen.platform.as_ref().map(|platform| &platform.machine_type);
+        let running = observation.platform.as_ref().map(|platform| &platform.machine_type);
         if running.is_none() || running == vm.value.pinned_machine_type.as_ref() {
             return Ok(false);
         }
@@ -110,44 +110,44 @@ impl Store {
     ///
     /// Returns false if a guard failed. The guards on the VM record and the previous observation ensure that
     /// the decision to accept the report was made on current data.
-    async fn keep(
+    async fn store_observation(
         &self,
         vm: &Stored<VmRecord>,
-        before: Option<&Stored<ObservedRecord>>,
-        (seen, volumes): (&ObservedRecord, &VolumesSeen),
+        previous: Option<&Stored<ObservedRecord>>,
+        (observation, volumes): (&ObservedRecord, &ReportedVolumes),
         publication: Publication,
     ) -> Result<bool, StoreError> {
         let record = &vm.value;
-        let volumes = self.volumes_observed(record, seen, volumes).await?;
-        let no_news = before.is_some_and(|before| is_no_news(&before.value, seen));
-        if no_news && volumes.writes.is_empty() {
+        let volumes = self.observe_volumes_writes(record, observation, volumes).await?;
+        let is_redundant = previous.is_some_and(|previous| is_same_observation(&previous.value, observation));
+        if is_redundant && volumes.writes.is_empty() {
             return Ok(true);
         }
         let name_op = match publication {
             Publication::Put => crate::update::publish(record)?,
             Publication::Delete => Op::delete(record.published_name().key()),
         };
-        let operation = self.advancing(record, seen, seen.accepted_at_ms).await?;
+        let operation = self.advance_operations_writes(record, observation, observation.accepted_at_ms).await?;
         let usage = self
-            .metering(record, before.map(|before| &before.value), seen)
+            .meter_observation(record, previous.map(|previous| &previous.value), observation)
             .await?;
         let observed_key = keys::observed(record.id);
         let guards = [
             unchanged(&keys::vm(record.project_id, record.id), vm.revision),
-            unchanged(&observed_key, before.map_or(0, |before| before.revision)),
+            unchanged(&observed_key, previous.map_or(0, |previous| previous.revision)),
         ];
         let txn = Txn::new()
             .when(guards)
             .when(operation.guards)
-            .then([encode(&observed_key, seen)?, name_op])
+            .then([encode(&observed_key, observation)?, name_op])
             .then(operation.writes)
             .when(volumes.guards)
             .then(volumes.writes)
             .when(usage.guards)
             .then(usage.writes);
         self.fail_points().reach("observe.heard").await;
-        let about = Some((record.project_id, record.id));
-        let outcome = self.txn_about("accepting an observation", txn, about).await?;
+        let changed_vm = Some((record.project_id, record.id));
+        let outcome = self.txn_with_vm_change("accepting an observation", txn, changed_vm).await?;
         self.fail_points().reach("observe.written").await;
         Ok(outcome.succeeded)
     }
@@ -173,15 +173,15 @@ impl Store {
             .list(&prefix)
             .await
             .map_err(crate::while_doing("listing assignments"))?;
-        let mut keys_of_vms = Vec::with_capacity(listing.kvs.len());
+        let mut vm_keys = Vec::with_capacity(listing.kvs.len());
         for kv in &listing.kvs {
             let assign: Stored<AssignRecord> = decode(kv)?;
-            if let Some(vm) = keys::last(&kv.key) {
-                keys_of_vms.push(keys::vm(assign.value.project_id, vm));
+            if let Some(vm) = keys::parse_last_segment(&kv.key) {
+                vm_keys.push(keys::vm(assign.value.project_id, vm));
             }
         }
-        let mut vms = Vec::with_capacity(keys_of_vms.len());
-        for batch in keys_of_vms.chunks(READ_BATCH) {
+        let mut vms = Vec::with_capacity(vm_keys.len());
+        for batch in vm_keys.chunks(READ_BATCH) {
             let outcome = self
                 .txn("reading assigned VMs", Txn::new().then(batch.iter().map(Op::get)))
                 .await?;
@@ -216,37 +216,37 @@ impl Store {
 
 /// Whether two observations differ only in sequence number, time and reporter. Storing the new one would only
 /// waste a revision.
-fn is_no_news(before: &ObservedRecord, seen: &ObservedRecord) -> bool {
-    let same = |record: &ObservedRecord| ObservedRecord {
+fn is_same_observation(previous: &ObservedRecord, observation: &ObservedRecord) -> bool {
+    let normalize = |record: &ObservedRecord| ObservedRecord {
         seq: 0,
         accepted_at_ms: 0,
         reporter: String::new(),
         ..record.clone()
     };
-    same(before) == same(seen)
+    normalize(previous) == normalize(observation)
 }
 
-fn tracked(vm: &VmRecord, observed: Option<&Stored<ObservedRecord>>) -> Tracked {
+fn tracked_state(vm: &VmRecord, observed: Option<&Stored<ObservedRecord>>) -> TrackedVm {
     // An observation from an earlier epoch says nothing about the current instance of the VM.
     let observed = observed
         .map(|observed| &observed.value)
-        .filter(|seen| seen.epoch == vm.placed.epoch);
-    Tracked {
+        .filter(|observation| observation.epoch == vm.placement.epoch);
+    TrackedVm {
         desired: vm.desired,
-        epoch: vm.placed.epoch,
+        epoch: vm.placement.epoch,
         generation: vm.generation,
-        phase: observed.map(|seen| seen.phase).unwrap_or_default(),
-        reporter: observed.map(|seen| seen.reporter.clone()).unwrap_or_default(),
-        seq: observed.map_or(0, |seen| seen.seq),
+        phase: observed.map(|observation| observation.phase).unwrap_or_default(),
+        reporter: observed.map(|observation| observation.reporter.clone()).unwrap_or_default(),
+        seq: observed.map_or(0, |observation| observation.seq),
     }
 }
 
-fn report(seen: &ObservedRecord) -> Report {
+fn to_report(observation: &ObservedRecord) -> Report {
     Report {
-        epoch: seen.epoch,
-        generation: seen.generation,
-        reporter: seen.reporter.clone(),
-        seq: seen.seq,
-        phase: seen.phase,
+        epoch: observation.epoch,
+        generation: observation.generation,
+        reporter: observation.reporter.clone(),
+        seq: observation.seq,
+        phase: observation.phase,
     }
 }

@@ -7,7 +7,7 @@
 use chainfire_client::{Compare, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_core::{
-    Desired, Goal, OperationKind, OperationState, Phase, Progress, Sight, Volume, VolumeGoal, progress,
+    Desired, Goal, OperationKind, OperationState, Phase, Progress, VmObservation, Volume, VolumeGoal, progress,
     volume_progress,
 };
 use serde::{Deserialize, Serialize};
@@ -39,12 +39,14 @@ pub struct OperationRecord {
     pub kind: OperationKind,
     /// What users see instead of `kind`, for kinds that older servers could not read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shown_as: Option<String>,
+    #[serde(rename = "shown_as")]
+pub display_kind: Option<String>,
     pub project_id: ProjectId,
     pub vm: VmId,
     pub vm_name: Name,
     /// The principal that requested the operation.
-    pub who: String,
+    #[serde(rename = "who")]
+pub requested_by: String,
     pub goal: Goal,
     /// Set for an operation on a volume. `vm` is then the VM that the volume is attached to or detached from,
     /// if there is one.
@@ -52,7 +54,8 @@ pub struct OperationRecord {
     pub volume: Option<VolumeTarget>,
     /// Set if the operation moves the VM to another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub passage: Option<MigrationGoal>,
+    #[serde(rename = "passage")]
+pub migration: Option<MigrationGoal>,
     /// Human-readable description of the progress or result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
@@ -86,7 +89,8 @@ pub struct MigrationGoal {
     pub epoch: u64,
     /// How long the guest had been paused on the source node at the handover.
     #[serde(default)]
-    pub stood_ms: u64,
+    #[serde(rename = "stood_ms")]
+pub source_downtime_ms: u64,
 }
 
 /// A step that an operation has reached, with its time.
@@ -100,24 +104,24 @@ impl Record for OperationRecord {}
 
 impl OperationRecord {
     /// Sets the kind that users see.
-    pub fn shown_as(mut self, name: &str) -> Self {
-        self.shown_as = Some(name.to_owned());
+    pub fn with_display_kind(mut self, name: &str) -> Self {
+        self.display_kind = Some(name.to_owned());
         self
     }
 
     /// Returns the kind that users see.
     pub fn kind_name(&self) -> &str {
-        self.shown_as.as_deref().unwrap_or(self.kind.as_str())
+        self.display_kind.as_deref().unwrap_or(self.kind.as_str())
     }
 
     /// Returns when the operation's time limit started. Time spent queued or copying data does not count.
     pub(crate) fn started_at_ms(&self) -> i64 {
-        if let Some(copied) = self
+        if let Some(after_copy) = self
             .steps
             .iter()
             .find(|step| ["switching", "handed over"].contains(&step.name.as_str()))
         {
-            return copied.at_ms;
+            return after_copy.at_ms;
         }
         self.steps
             .iter()
@@ -126,11 +130,11 @@ impl OperationRecord {
     }
 
     pub const fn is_open(&self) -> bool {
-        !self.state.is_over()
+        !self.state.is_finished()
     }
 
     /// Appends a step, unless it repeats the last one.
-    pub fn step(&mut self, name: &str, now_ms: i64) {
+    pub fn record_step(&mut self, name: &str, now_ms: i64) {
         if self.steps.last().is_some_and(|last| last.name == name) {
             return;
         }
@@ -144,73 +148,73 @@ impl OperationRecord {
     }
 
     /// Ends the operation: as failed if an error message is given, otherwise as done.
-    pub fn end(mut self, failed: Option<String>, now_ms: i64) -> Self {
-        self.state = match failed {
+    pub fn end(mut self, failure: Option<String>, now_ms: i64) -> Self {
+        self.state = match failure {
             None => OperationState::Done,
             Some(_) => OperationState::Failed,
         };
-        self.step(if failed.is_none() { "done" } else { "failed" }, now_ms);
-        self.error = failed;
+        self.record_step(if failure.is_none() { "done" } else { "failed" }, now_ms);
+        self.error = failure;
         self.ended_at_ms = Some(now_ms);
         self
     }
 
     /// Returns the operation as updated by an observation from the VM's current epoch.
-    pub fn after(&self, vm: &VmRecord, seen: &ObservedRecord, now_ms: i64) -> Self {
-        if self.passage.as_ref().is_some_and(|aim| seen.epoch < aim.epoch) {
+    pub fn after_observation(&self, vm: &VmRecord, observation: &ObservedRecord, now_ms: i64) -> Self {
+        if self.migration.as_ref().is_some_and(|target| observation.epoch < target.epoch) {
             // The observation comes from the source node, so it says nothing about the migration's goal.
             return self.clone();
         }
-        let sight = Sight {
-            generation: seen.generation,
-            phase: seen.phase,
-            paused: seen.paused,
-            resets: seen.resets,
-            reason: &seen.reason,
+        let vm_state = VmObservation {
+            generation: observation.generation,
+            phase: observation.phase,
+            paused: observation.paused,
+            resets: observation.resets,
+            reason: &observation.reason,
         };
         let mut next = self.clone();
-        match progress(&self.goal, &sight) {
+        match progress(&self.goal, &vm_state) {
             Progress::Pending => {}
             // Only the report on the disks tells whether a rollback has happened.
             Progress::Done | Progress::Failed(_) if vm.is_rolling_back(self.id) => {}
-            Progress::Running(phase, trouble) => {
+            Progress::Running(phase, error) => {
                 next.state = OperationState::Running;
-                next.step(word(phase), now_ms);
-                next.error = trouble;
+                next.record_step(step_name(phase), now_ms);
+                next.error = error;
             }
             Progress::Done => {
-                if let Some(aim) = &self.passage {
-                    next.detail = Some(aim.arrived(self.goal.desired, seen.stood_ms));
+                if let Some(target) = &self.migration {
+                    next.detail = Some(target.completion_detail(self.goal.desired, observation.downtime_ms));
                 }
                 next = next.end(None, now_ms);
             }
-            Progress::Failed(why) => next = next.end(Some(why), now_ms),
+            Progress::Failed(reason) => next = next.end(Some(reason), now_ms),
         }
         next
     }
 
     /// Returns the operation as updated by a change to its volume.
     pub(crate) fn after_volume(&self, volume: &Volume, now_ms: i64) -> Self {
-        let Some(aim) = self.volume.as_ref().filter(|_| volume.moving.is_none()) else {
+        let Some(target) = self.volume.as_ref().filter(|_| volume.moving.is_none()) else {
             return self.clone();
         };
         let mut next = self.clone();
-        match volume_progress(aim.goal, volume) {
+        match volume_progress(target.goal, volume) {
             Ok(None) => next = next.end(None, now_ms),
             Err(_)
-                if matches!(aim.goal, VolumeGoal::Attached(_))
+                if matches!(target.goal, VolumeGoal::Attached(_))
                     && self.error.is_none()
-                    && volume.trouble.is_none() =>
+                    && volume.last_error.is_none() =>
             {
                 next.detail = Some("a later request is detaching it again".to_owned());
                 next = next.end(None, now_ms);
             }
-            Err(why) => next = next.end(Some(why), now_ms),
-            Ok(Some(why)) if why.is_empty() => next.error = None,
-            Ok(Some(why)) => {
+            Err(reason) => next = next.end(Some(reason), now_ms),
+            Ok(Some(reason)) if reason.is_empty() => next.error = None,
+            Ok(Some(reason)) => {
                 next.state = OperationState::Running;
-                next.step("trouble", now_ms);
-                next.error = Some(why);
+                next.record_step("trouble", now_ms);
+                next.error = Some(reason);
             }
         }
         next
@@ -220,19 +224,19 @@ impl OperationRecord {
 impl MigrationGoal {
     /// Describes the completed migration. The reported downtime is the sum of the guest's pauses on both
     /// nodes.
-    fn arrived(&self, desired: Desired, stood_ms: u64) -> String {
+    fn completion_detail(&self, desired: Desired, target_downtime_ms: u64) -> String {
         if desired == Desired::Stopped {
             return format!("moved from {} to {}", self.from, self.to);
         }
-        let all_ms = self.stood_ms + stood_ms;
+        let downtime_ms = self.source_downtime_ms + target_downtime_ms;
         format!(
-            "migrated from {} to {} with {all_ms} ms of downtime",
+            "migrated from {} to {} with {downtime_ms} ms of downtime",
             self.from, self.to
         )
     }
 }
 
-const fn word(phase: Phase) -> &'static str {
+const fn step_name(phase: Phase) -> &'static str {
     match phase {
         Phase::Scheduled => "scheduled",
         Phase::Preparing => "preparing",
@@ -256,19 +260,19 @@ impl Store {
 
     /// Returns the writes that advance the VM's open operations, for the transaction that stores an
     /// observation.
-    pub async fn advancing(
+    pub async fn advance_operations_writes(
         &self,
         vm: &VmRecord,
-        seen: &ObservedRecord,
+        observation: &ObservedRecord,
         now_ms: i64,
     ) -> Result<WriteSet, StoreError> {
-        self.changing_operations(vm.project_id, vm.operation, |open| open.after(vm, seen, now_ms))
+        self.open_operation_updates(vm.project_id, vm.operation, |open| open.after_observation(vm, observation, now_ms))
             .await
     }
 
     /// Returns the writes that complete the VM's open operations, for the transaction that releases the VM.
-    pub(crate) async fn completing(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
-        self.changing_operations(vm.project_id, vm.operation, |open| open.clone().end(None, now_ms))
+    pub(crate) async fn complete_operations_writes(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+        self.open_operation_updates(vm.project_id, vm.operation, |open| open.clone().end(None, now_ms))
             .await
     }
 
@@ -342,14 +346,14 @@ impl Store {
                 && operation.value.is_open()
                 && now_ms - operation.value.created_at_ms >= SETTLE_AFTER_MS
             {
-                settled += u64::from(self.settle(&operation, leader, now_ms, limit_ms).await?);
+                settled += u64::from(self.settle_operation(&operation, leader, now_ms, limit_ms).await?);
             }
         }
         Ok(settled)
     }
 
     /// Reconciles one open operation. Returns true if it was changed.
-    async fn settle(
+    async fn settle_operation(
         &self,
         open: &Stored<OperationRecord>,
         leader: &Compare,
@@ -378,31 +382,31 @@ impl Store {
                 if vm
                     .migration
                     .as_ref()
-                    .is_some_and(|moving| moving.operation == operation.id)
+                    .is_some_and(|migration| migration.operation == operation.id)
                 {
                     // The migration ends this operation when it finishes.
                     return Ok(false);
                 }
-                let seen = view.observed.as_ref().map(|seen| &seen.value);
-                let seen = seen.filter(|seen| seen.epoch == vm.placed.epoch);
-                let next = seen.map_or_else(|| operation.clone(), |seen| operation.after(vm, seen, now_ms));
-                let other = vm.operation.is_none_or(|last| last.id != operation.id);
+                let observation = view.observed.as_ref().map(|observation| &observation.value);
+                let observation = observation.filter(|observation| observation.epoch == vm.placement.epoch);
+                let next = observation.map_or_else(|| operation.clone(), |observation| operation.after_observation(vm, observation, now_ms));
+                let has_newer_operation = vm.operation.is_none_or(|last| last.id != operation.id);
                 if next.is_open()
-                    && other
+                    && has_newer_operation
                     && operation.is_power_change()
                     && (vm.desired, vm.paused) != (operation.goal.desired, operation.goal.paused)
                 {
                     next.end(Some("superseded by a later request".to_owned()), now_ms)
                 } else if next.is_open() && now_ms - operation.started_at_ms() >= limit_ms {
-                    let why = next.error.clone().unwrap_or_else(|| {
+                    let reason = next.error.clone().unwrap_or_else(|| {
                         if view.node_alive {
                             "no progress".to_owned()
                         } else {
-                            format!("node {} is unreachable", vm.placed.node)
+                            format!("node {} is unreachable", vm.placement.node)
                         }
                     });
                     let minutes = limit_ms / 60_000;
-                    let text = format!("timed out after {minutes} minutes ({why}); still retrying");
+                    let text = format!("timed out after {minutes} minutes ({reason}); still retrying");
                     next.end(Some(text), now_ms)
                 } else {
                     next
@@ -412,7 +416,7 @@ impl Store {
         if next == *operation {
             return Ok(false);
         }
-        let write_set = replacing(open, &next)?;
+        let write_set = replace_operation_writes(open, &next)?;
         let txn = Txn::new()
             .when(write_set.guards)
             .when([leader.clone()])
@@ -422,7 +426,7 @@ impl Store {
 }
 
 /// Returns the write that creates an operation, for the transaction of its request.
-pub fn beginning(operation: &OperationRecord) -> Result<WriteSet, StoreError> {
+pub fn create_operation_writes(operation: &OperationRecord) -> Result<WriteSet, StoreError> {
     let key = keys::operation(operation.project_id, operation.id);
     Ok(WriteSet {
         guards: Vec::new(),
@@ -430,8 +434,8 @@ pub fn beginning(operation: &OperationRecord) -> Result<WriteSet, StoreError> {
     })
 }
 
-/// Returns the guarded write that replaces `before` with `after`. It is empty if they are equal.
-pub fn replacing(before: &Stored<OperationRecord>, after: &OperationRecord) -> Result<WriteSet, StoreError> {
+/// Returns the guarded write that replaces `before` with `after_observation`. It is empty if they are equal.
+pub fn replace_operation_writes(before: &Stored<OperationRecord>, after: &OperationRecord) -> Result<WriteSet, StoreError> {
     if before.value == *after {
         return Ok(WriteSet::default());
     }

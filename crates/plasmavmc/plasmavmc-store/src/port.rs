@@ -119,11 +119,11 @@ impl Port {
     /// Returns the addresses that the port holds from the static ranges of its bridged network.
     pub fn static_addresses(&self) -> Vec<IpAddr> {
         let has_lan_dhcp = self.bridge().is_some_and(|bridge| bridge.addresses.is_none());
-        let own = Some(self.address).filter(|_| self.options.bridged.static_ipv4);
+        let static_ipv4 = Some(self.address).filter(|_| self.options.bridged.static_ipv4);
         let ipv4 = self
             .virtual_ips()
             .filter(|_| has_lan_dhcp)
-            .chain(own)
+            .chain(static_ipv4)
             .map(IpAddr::V4);
         ipv4.chain(self.options.bridged.static_ipv6.map(IpAddr::V6))
             .collect()
@@ -183,7 +183,7 @@ impl Port {
         ];
         let needed = needs.into_iter().filter(|(needed, _)| *needed);
         let bridged = self.network.as_ref().filter(|_| self.bridge().is_some());
-        let bridged = bridged.map(|network| bridge::feature(network.name.as_str()));
+        let bridged = bridged.map(|network| bridge::node_feature(network.name.as_str()));
         needed
             .map(|(_, feature)| feature.to_owned())
             .chain(bridged)
@@ -196,7 +196,7 @@ impl VmRecord {
         Port {
             index: 0,
             network: self.network.clone(),
-            address: self.placed.address,
+            address: self.placement.address,
             security_groups: self.security_groups.clone(),
             options: self.nics.primary.clone(),
         }
@@ -243,7 +243,7 @@ impl VmRecord {
 
         if port.index == 0 {
             self.network = port.network;
-            self.placed.address = port.address;
+            self.placement.address = port.address;
             self.security_groups = port.security_groups;
             self.nics.primary = port.options;
         } else {

@@ -20,7 +20,7 @@ pub type Claims = BTreeMap<String, ClaimRecord>;
 
 /// The IP or MAC address that could not be claimed because another VM holds it.
 #[derive(Debug)]
-pub struct Taken(pub String);
+pub struct AddressInUse(pub String);
 
 fn plain_claim(project_id: ProjectId, vm: VmId) -> ClaimRecord {
     ClaimRecord {
@@ -87,40 +87,40 @@ impl VmRecord {
     }
 
     /// [`Self::port_claims`] without the address of NIC 0, which is claimed and released with the record itself.
-    pub fn further_claims(&self) -> Claims {
+    pub fn additional_claims(&self) -> Claims {
         let mut claims = self.port_claims();
-        claims.remove(&keys::address(self.network_number(), self.placed.address));
+        claims.remove(&keys::address(self.network_number(), self.placement.address));
         claims
     }
 }
 
 /// Recomputes a virtual IP's owner and security groups from its holders. Returns `None` if it has no holders.
-fn summarized(mut claim: ClaimRecord) -> Option<ClaimRecord> {
+fn summarize_holders(mut claim: ClaimRecord) -> Option<ClaimRecord> {
     claim.vm = *claim.holders.keys().next()?;
     claim.security_groups = claim.holders.values().flatten().cloned().collect();
     Some(claim)
 }
 
 /// Removes `vm` from a claim. Returns `None` if no holder remains. Another VM's claim is returned unchanged.
-fn without(mut claim: ClaimRecord, vm: VmId) -> Option<ClaimRecord> {
+fn remove_holder(mut claim: ClaimRecord, vm: VmId) -> Option<ClaimRecord> {
     if claim.holders.is_empty() {
         return (claim.vm != vm).then_some(claim);
     }
     claim.holders.remove(&vm);
-    summarized(claim)
+    summarize_holders(claim)
 }
 
 /// Merges a requested claim into the claim that other VMs hold. Returns `None` on a conflict: only a virtual
 /// IP can be shared, and only within one project.
-fn joined(others: Option<ClaimRecord>, wanted: &ClaimRecord) -> Option<ClaimRecord> {
+fn merge_claim(others: Option<ClaimRecord>, requested: &ClaimRecord) -> Option<ClaimRecord> {
     let Some(mut claim) = others else {
-        return Some(wanted.clone());
+        return Some(requested.clone());
     };
-    if claim.holders.is_empty() || wanted.holders.is_empty() || claim.project_id != wanted.project_id {
+    if claim.holders.is_empty() || requested.holders.is_empty() || claim.project_id != requested.project_id {
         return None;
     }
-    claim.holders.extend(wanted.holders.clone());
-    summarized(claim)
+    claim.holders.extend(requested.holders.clone());
+    summarize_holders(claim)
 }
 
 impl Store {
@@ -133,10 +133,10 @@ impl Store {
         vm: VmId,
         before: &Claims,
         after: &Claims,
-    ) -> Result<Result<WriteSet, Taken>, StoreError> {
+    ) -> Result<Result<WriteSet, AddressInUse>, StoreError> {
         let mut write_set = WriteSet::default();
-        let all: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
-        for key in all {
+        let claim_keys: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+        for key in claim_keys {
             if before.get(key) == after.get(key) {
                 continue;
             }
@@ -145,11 +145,11 @@ impl Store {
                 key,
                 stored.as_ref().map_or(0, |stored| stored.revision),
             ));
-            let mut claim = stored.and_then(|stored| without(stored.value, vm));
-            if let Some(wanted) = after.get(key) {
-                claim = joined(claim, wanted);
+            let mut claim = stored.and_then(|stored| remove_holder(stored.value, vm));
+            if let Some(requested) = after.get(key) {
+                claim = merge_claim(claim, requested);
                 if claim.is_none() {
-                    return Ok(Err(Taken(keys::last(key.as_bytes()).unwrap_or_default())));
+                    return Ok(Err(AddressInUse(keys::parse_last_segment(key.as_bytes()).unwrap_or_default())));
                 }
             }
             write_set.writes.push(match &claim {
@@ -168,9 +168,9 @@ impl Store {
         after: &Claims,
     ) -> Result<WriteSet, StoreError> {
         let changes = self.claim_changes(vm, before, after).await?;
-        changes.map_err(|Taken(what)| StoreError::Damaged {
-            key: what,
-            why: format!("VM {vm} has this address, but another VM has its claim"),
+        changes.map_err(|AddressInUse(address)| StoreError::Damaged {
+            key: address,
+            reason: format!("VM {vm} has this address, but another VM has its claim"),
         })
     }
 
@@ -180,23 +180,23 @@ impl Store {
     pub(super) async fn settle_ports(
         &self,
         vm: &Stored<VmRecord>,
-        seen: &ObservedRecord,
+        observation: &ObservedRecord,
     ) -> Result<bool, StoreError> {
         let before = &vm.value;
-        let applied = match &seen.running {
-            Some(running) => seen.phase == Phase::Running && running.error.is_empty(),
-            None => seen.phase == Phase::Stopped,
+        let applied = match &observation.running {
+            Some(running) => observation.phase == Phase::Running && running.error.is_empty(),
+            None => observation.phase == Phase::Stopped,
         };
         // A node that is migrating the guest away sends reports without applying changes.
-        let is_current = seen.generation >= before.generation && before.migration.is_none();
+        let is_current = observation.generation >= before.generation && before.migration.is_none();
         if before.nics.retired.is_empty() || !applied || !is_current {
             return Ok(false);
         }
         let mut after = before.clone();
         after.nics.retired.clear();
-        let held = before.port_claims();
-        let kept = after.port_claims();
-        let write_set = self.claim_updates(before.id, &held, &kept).await?;
+        let old_claims = before.port_claims();
+        let new_claims = after.port_claims();
+        let write_set = self.claim_updates(before.id, &old_claims, &new_claims).await?;
         let key = keys::vm(before.project_id, before.id);
         let txn = Txn::new()
             .when([unchanged(&key, vm.revision)])
@@ -228,19 +228,19 @@ mod tests {
     fn only_virtual_ips_of_one_project_are_shared() {
         let address = claim(1, 1, None);
         let virtual_ip = claim(1, 1, Some("web"));
-        for (held, wanted) in [
+        for (held, requested) in [
             (&address, claim(1, 2, None)),
             (&address, claim(1, 2, Some("web"))),
             (&virtual_ip, claim(1, 2, None)),
             (&virtual_ip, claim(2, 2, Some("web"))),
         ] {
-            assert_eq!(joined(Some(held.clone()), &wanted), None, "{held:?} {wanted:?}");
+            assert_eq!(merge_claim(Some(held.clone()), &requested), None, "{held:?} {requested:?}");
         }
         let peer = claim(1, 2, Some("db"));
-        let shared = joined(Some(virtual_ip.clone()), &peer).unwrap();
+        let shared = merge_claim(Some(virtual_ip.clone()), &peer).unwrap();
         assert_eq!(shared.security_groups.len(), 2);
-        assert_eq!(without(shared, virtual_ip.vm), Some(peer.clone()));
-        assert_eq!(without(peer.clone(), peer.vm), None);
-        assert_eq!(without(address.clone(), peer.vm), Some(address));
+        assert_eq!(remove_holder(shared, virtual_ip.vm), Some(peer.clone()));
+        assert_eq!(remove_holder(peer.clone(), peer.vm), None);
+        assert_eq!(remove_holder(address.clone(), peer.vm), Some(address));
     }
 }

@@ -19,7 +19,7 @@ pub struct DesiredState<'a> {
     pub resets: u64,
     /// Whether this is a power request. If so, a guest that has powered itself off is started again when it
     /// should be running.
-    pub power: bool,
+    pub is_power_change: bool,
     /// If set, the VM is restarted from this boot source.
     pub boot: Option<BootFrom<'a>>,
     /// For a deletion: the trash item that the VM is moved into.
@@ -30,7 +30,7 @@ pub struct DesiredState<'a> {
 pub enum BootFrom<'a> {
     /// The current boot source, as in a plain reboot.
     Same,
-    OwnDisk,
+    RootDisk,
     Rescue(&'a Stored<ImageRecord>),
 }
 
@@ -43,10 +43,10 @@ impl Store {
         record: &VmRecord,
         write_set: WriteSet,
     ) -> Result<bool, StoreError> {
-        self.commit_between(
+        self.commit_with_fail_points(
             FAIL_POINTS,
             "changing a VM",
-            crate::disks::rewriting(vm, record)?.and(write_set),
+            crate::disks::vm_rewrite(vm, record)?.and(write_set),
         )
         .await
     }
@@ -54,37 +54,37 @@ impl Store {
 
 impl DesiredState<'_> {
     /// Returns the VM's current desired state, as the base for a change.
-    pub const fn now(vm: &VmRecord) -> Self {
+    pub const fn current(vm: &VmRecord) -> Self {
         Self {
             desired: vm.desired,
             forced: vm.forced,
             stop_timeout_s: vm.stop_timeout_s,
             paused: vm.paused,
             resets: 0,
-            power: false,
+            is_power_change: false,
             boot: None,
             trash_item: vm.disks.trash_item,
         }
     }
 
     /// Returns a change to the power state `desired`, which also unpauses the VM.
-    pub const fn power(vm: &VmRecord, desired: Desired, forced: bool) -> Self {
+    pub const fn power_change(vm: &VmRecord, desired: Desired, forced: bool) -> Self {
         Self {
             desired,
             forced,
             paused: false,
-            power: true,
-            ..Self::now(vm)
+            is_power_change: true,
+            ..Self::current(vm)
         }
     }
 
     /// Returns the VM's record with this state applied and its generation incremented.
-    pub fn of(self, vm: &VmRecord) -> VmRecord {
+    pub fn apply_to(self, vm: &VmRecord) -> VmRecord {
         let generation = vm.generation + 1;
-        let power_generation = match (self.power, vm.power_generation) {
+        let power_generation = match (self.is_power_change, vm.power_generation) {
             (true, _) => generation,
             (false, 0) => vm.generation,
-            (false, known) => known,
+            (false, previous) => previous,
         };
         VmRecord {
             desired: self.desired,
@@ -96,7 +96,7 @@ impl DesiredState<'_> {
             power_generation,
             rescue: match self.boot {
                 None | Some(BootFrom::Same) => vm.rescue.clone(),
-                Some(BootFrom::OwnDisk) => None,
+                Some(BootFrom::RootDisk) => None,
                 Some(BootFrom::Rescue(image)) => Some((&image.value).into()),
             },
             boot_generation: self.boot.map_or(vm.boot_generation, |_| generation),
@@ -114,7 +114,7 @@ pub fn assignment_of(vm: &VmRecord) -> AssignRecord {
     AssignRecord {
         version: VERSION,
         project_id: vm.project_id,
-        epoch: vm.placed.epoch,
+        epoch: vm.placement.epoch,
         generation: vm.generation,
         nudges: 0,
         nudged_at_ms: 0,

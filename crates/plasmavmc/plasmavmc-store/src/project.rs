@@ -10,11 +10,11 @@ use plasmavmc_core::DEFAULT_GROUP;
 
 use crate::records::ImageRecord;
 use crate::requests::WriteSet;
-use crate::trash::State;
-use crate::{Store, StoreError, backups, bridge, edge, encode, keys, pairs, retry, snapshot, unchanged};
+use crate::trash::TrashItemState;
+use crate::{Store, StoreError, backups, bridge, edge, encode, keys, response_kvs, retry, snapshot, unchanged};
 
 /// Key prefixes of the resources that block a project's deletion. The project's ID follows each prefix.
-const RESOURCES: [&str; 7] = [
+const RESOURCE_PREFIXES: [&str; 7] = [
     keys::VMS,
     keys::VOLUMES,
     keys::PROJECT_IMAGES,
@@ -24,7 +24,7 @@ const RESOURCES: [&str; 7] = [
     backups::OTHER_SCHEDULES,
 ];
 /// Key prefixes of the records that an empty project may still have.
-const REMAINS: [&str; 11] = [
+const LEFTOVER_PREFIXES: [&str; 11] = [
     keys::QUOTAS,
     keys::GROUPS,
     keys::SECURITY_GROUPS,
@@ -38,10 +38,10 @@ const REMAINS: [&str; 11] = [
     snapshot::PREFIX,
 ];
 /// Key prefixes of the name claims. Every creation of a VM, volume or image writes one.
-const NAME_CLAIMS: [&str; 3] = [keys::VM_NAMES, keys::VOLUME_NAMES, keys::PROJECT_IMAGE_NAMES];
+const NAME_CLAIM_PREFIXES: [&str; 3] = [keys::VM_NAMES, keys::VOLUME_NAMES, keys::PROJECT_IMAGE_NAMES];
 
 /// Returns the project ID that follows one of `prefixes` in `key`.
-fn owner(key: &[u8], prefixes: &[&str]) -> Option<ProjectId> {
+fn owning_project(key: &[u8], prefixes: &[&str]) -> Option<ProjectId> {
     let key = std::str::from_utf8(key).ok()?;
     let rest = prefixes.iter().find_map(|prefix| key.strip_prefix(prefix))?;
     rest.split('/')
@@ -55,18 +55,18 @@ fn owner(key: &[u8], prefixes: &[&str]) -> Option<ProjectId> {
 pub(crate) fn creates_in(txn: &Txn) -> Option<ProjectId> {
     txn.written()
         .filter(|(_, is_put)| *is_put)
-        .find_map(|(key, _)| owner(key, &NAME_CLAIMS))
+        .find_map(|(key, _)| owning_project(key, &NAME_CLAIM_PREFIXES))
 }
 
 impl Store {
     /// Returns the projects that own resources.
     #[hearth_service::boxed]
     pub async fn owners(&self) -> Result<BTreeSet<ProjectId>, StoreError> {
-        let found = self
-            .txn("listing projects", Txn::new().then(RESOURCES.map(Op::list_keys)))
+        let outcome = self
+            .txn("listing projects", Txn::new().then(RESOURCE_PREFIXES.map(Op::list_keys)))
             .await?;
-        let all = (0..RESOURCES.len()).flat_map(|index| pairs(&found, index));
-        Ok(all.filter_map(|kv| owner(&kv.key, &RESOURCES)).collect())
+        let kvs = (0..RESOURCE_PREFIXES.len()).flat_map(|index| response_kvs(&outcome, index));
+        Ok(kvs.filter_map(|kv| owning_project(&kv.key, &RESOURCE_PREFIXES)).collect())
     }
 
     pub async fn images_of(&self, project: ProjectId) -> Result<Vec<ImageRecord>, StoreError> {
@@ -90,10 +90,10 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn inventory(&self, project: ProjectId) -> Result<(Limits, BTreeMap<Kind, u64>), ApiError> {
         let mut limits = self.limits(project).await?;
-        let own = self.quota(project).await?.limits;
-        let used = self.counted(project).await?;
+        let project_limits = self.quota(project).await?.limits;
+        let used = self.count_usage(project).await?;
         let edge = self.get::<edge::EdgeRecord>(&edge::project_key(project)).await?;
-        let (addresses, ips, balancers) = edge
+        let (edge_limits, ips, balancers) = edge
             .map(|edge| {
                 (
                     edge.value.limits,
@@ -105,21 +105,21 @@ impl Store {
         let images = self.images_of(project).await?;
         let mut usage = BTreeMap::new();
         for (kind, used, limit) in [
-            (Kind::Vms, u64::from(used.vms), own.vms.map(u64::from)),
-            (Kind::Vcpus, used.vcpus.into(), own.vcpus.map(u64::from)),
-            (Kind::MemoryBytes, used.memory_bytes, own.memory_bytes),
-            (Kind::DiskBytes, used.disk_bytes, own.disk_bytes),
-            (Kind::Volumes, used.volumes.into(), own.volumes.map(u64::from)),
-            (Kind::VolumeBytes, used.volume_bytes, own.volume_bytes),
+            (Kind::Vms, u64::from(used.vms), project_limits.vms.map(u64::from)),
+            (Kind::Vcpus, used.vcpus.into(), project_limits.vcpus.map(u64::from)),
+            (Kind::MemoryBytes, used.memory_bytes, project_limits.memory_bytes),
+            (Kind::DiskBytes, used.disk_bytes, project_limits.disk_bytes),
+            (Kind::Volumes, used.volumes.into(), project_limits.volumes.map(u64::from)),
+            (Kind::VolumeBytes, used.volume_bytes, project_limits.volume_bytes),
             (
                 Kind::FloatingIps,
                 ips.len() as u64,
-                addresses.floating_ips.map(u64::from),
+                edge_limits.floating_ips.map(u64::from),
             ),
             (
                 Kind::LoadBalancers,
                 balancers.len() as u64,
-                addresses.load_balancers.map(u64::from),
+                edge_limits.load_balancers.map(u64::from),
             ),
             (
                 Kind::ImageBytes,
@@ -162,7 +162,7 @@ impl Store {
                 Kind::TrashItems,
                 trash
                     .iter()
-                    .filter(|item| item.value.state == State::Kept)
+                    .filter(|item| item.value.state == TrashItemState::Retained)
                     .count(),
             ),
         ];
@@ -177,18 +177,18 @@ impl Store {
         const DOING: &str = "purging a project";
         retry(DOING, || async {
             for item in self.trash(Some(project)).await? {
-                if item.value.state == State::Kept
+                if item.value.state == TrashItemState::Retained
                     && !self
-                        .commit(DOING, self.setting_trash_state(&item, State::Purging).await?)
+                        .commit(DOING, self.set_trash_state_writes(&item, TrashItemState::Purging).await?)
                         .await?
                 {
                     return Ok(None);
                 }
             }
-            let mut change = self.withdrawing_offers(project).await?;
+            let mut change = self.revoke_access_writes(project).await?;
             change
                 .writes
-                .extend(REMAINS.map(|prefix| Op::delete_prefix(format!("{prefix}{project}"))));
+                .extend(LEFTOVER_PREFIXES.map(|prefix| Op::delete_prefix(format!("{prefix}{project}"))));
             Ok(self.commit(DOING, change).await?.then_some(()))
         })
         .await
@@ -196,7 +196,7 @@ impl Store {
 
     /// Returns the writes that remove a project from the IP pools, bridged networks and backup targets that
     /// list it.
-    async fn withdrawing_offers(&self, project: ProjectId) -> Result<WriteSet, StoreError> {
+    async fn revoke_access_writes(&self, project: ProjectId) -> Result<WriteSet, StoreError> {
         let remove = |projects: &mut Option<BTreeSet<ProjectId>>| {
             projects
                 .as_mut()

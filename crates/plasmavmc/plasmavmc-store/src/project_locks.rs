@@ -11,14 +11,14 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of locks held at once across all projects. More concurrent placements would only conflict
 /// on the nodes' records.
-const MAX_TURNS: usize = 8;
+const MAX_CONCURRENT_LOCKS: usize = 8;
 /// Size of the project map at which unused entries are evicted.
-const MAX_REMEMBERED: usize = 256;
+const MAX_CACHED_PROJECTS: usize = 256;
 
 /// One lock per project, and a limit on how many of them are held at once.
 #[derive(Debug)]
 pub struct ProjectLocks {
-    all: Arc<Semaphore>,
+    global: Arc<Semaphore>,
     projects: Mutex<HashMap<ProjectId, Weak<Semaphore>>>,
 }
 
@@ -26,13 +26,13 @@ pub struct ProjectLocks {
 #[derive(Debug)]
 pub struct ProjectLock {
     _project: OwnedSemaphorePermit,
-    _all: OwnedSemaphorePermit,
+    _global: OwnedSemaphorePermit,
 }
 
 impl Default for ProjectLocks {
     fn default() -> Self {
         Self {
-            all: Arc::new(Semaphore::new(MAX_TURNS)),
+            global: Arc::new(Semaphore::new(MAX_CONCURRENT_LOCKS)),
             projects: Mutex::default(),
         }
     }
@@ -41,33 +41,33 @@ impl Default for ProjectLocks {
 impl ProjectLocks {
     /// Waits for a project's lock. The project's permit is acquired before the global one, so that a caller
     /// waiting for a busy project does not block other projects.
-    pub async fn take(&self, project: ProjectId) -> Result<ProjectLock, AcquireError> {
-        let project = self.project(project).acquire_owned().await?;
+    pub async fn acquire(&self, project: ProjectId) -> Result<ProjectLock, AcquireError> {
+        let project = self.project_semaphore(project).acquire_owned().await?;
         Ok(ProjectLock {
             _project: project,
-            _all: Arc::clone(&self.all).acquire_owned().await?,
+            _global: Arc::clone(&self.global).acquire_owned().await?,
         })
     }
 
     /// Acquires a project's lock if no other caller holds or awaits it and a global permit is available.
-    pub fn try_take(&self, project: ProjectId) -> Option<ProjectLock> {
+    pub fn try_acquire(&self, project: ProjectId) -> Option<ProjectLock> {
         Some(ProjectLock {
-            _project: self.project(project).try_acquire_owned().ok()?,
-            _all: Arc::clone(&self.all).try_acquire_owned().ok()?,
+            _project: self.project_semaphore(project).try_acquire_owned().ok()?,
+            _global: Arc::clone(&self.global).try_acquire_owned().ok()?,
         })
     }
 
-    fn project(&self, project: ProjectId) -> Arc<Semaphore> {
+    fn project_semaphore(&self, project: ProjectId) -> Arc<Semaphore> {
         let mut projects = self.projects.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = projects.get(&project).and_then(Weak::upgrade) {
-            return known;
+        if let Some(existing) = projects.get(&project).and_then(Weak::upgrade) {
+            return existing;
         }
-        if projects.len() >= MAX_REMEMBERED {
+        if projects.len() >= MAX_CACHED_PROJECTS {
             projects.retain(|_, project_locks| project_locks.strong_count() > 0);
         }
-        let fresh = Arc::new(Semaphore::new(1));
-        projects.insert(project, Arc::downgrade(&fresh));
-        fresh
+        let semaphore = Arc::new(Semaphore::new(1));
+        projects.insert(project, Arc::downgrade(&semaphore));
+        semaphore
     }
 }
 
@@ -78,23 +78,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_turn_for_a_project_and_some_for_all() {
+    async fn locks_are_exclusive_per_project_and_limited_globally() {
         let project_locks = ProjectLocks::default();
         let project = |n| ProjectId::from_uuid(uuid::Uuid::from_u128(n));
-        let soon = |n| tokio::time::timeout(Duration::from_millis(50), project_locks.take(project(n)));
-        let first = project_locks.take(project(0)).await.unwrap();
-        assert!(soon(0).await.is_err(), "one project was locked twice");
+        let acquire_with_timeout = |n| tokio::time::timeout(Duration::from_millis(50), project_locks.acquire(project(n)));
+        let first = project_locks.acquire(project(0)).await.unwrap();
+        assert!(acquire_with_timeout(0).await.is_err(), "one project was locked twice");
         let mut others = Vec::new();
-        for n in 1..MAX_TURNS as u128 {
-            others.push(project_locks.take(project(n)).await.unwrap());
+        for n in 1..MAX_CONCURRENT_LOCKS as u128 {
+            others.push(project_locks.acquire(project(n)).await.unwrap());
         }
-        assert!(soon(99).await.is_err(), "the global limit was exceeded");
+        assert!(acquire_with_timeout(99).await.is_err(), "the global limit was exceeded");
         drop(first);
-        assert!(soon(0).await.is_ok());
-        for n in 0..3 * MAX_REMEMBERED as u128 {
+        assert!(acquire_with_timeout(0).await.is_ok());
+        for n in 0..3 * MAX_CACHED_PROJECTS as u128 {
             drop(others.pop());
-            drop(project_locks.take(project(1000 + n)).await.unwrap());
+            drop(project_locks.acquire(project(1000 + n)).await.unwrap());
         }
-        assert!(project_locks.projects.lock().unwrap().len() <= MAX_REMEMBERED);
+        assert!(project_locks.projects.lock().unwrap().len() <= MAX_CACHED_PROJECTS);
     }
 }

@@ -23,7 +23,7 @@ use crate::requests::WriteSet;
 use crate::{Store, StoreError, disks, edge, encode, keys, retry, unchanged, update, while_doing};
 
 /// Maximum number of writes in one transaction.
-const BATCH: usize = 64;
+const MAX_BATCH_WRITES: usize = 64;
 const DOING: &str = "updating project names";
 
 fn delete_if_equal(key: &str, value: Vec<u8>) -> Op {
@@ -72,14 +72,14 @@ impl Store {
         let mut new = if old.migration.is_some() || old.project == project {
             old.clone()
         } else {
-            DesiredState::now(old).of(old)
+            DesiredState::current(old).apply_to(old)
         };
         new.project = project;
-        let mut change = disks::rewriting(&view.record, &new)?;
+        let mut change = disks::vm_rewrite(&view.record, &new)?;
         change.guards.extend(guards);
         change.guards.push(unchanged(
             &keys::observed(vm.id),
-            view.observed.as_ref().map_or(0, |seen| seen.revision),
+            view.observed.as_ref().map_or(0, |observed| observed.revision),
         ));
         let key = old.published_name().key();
         if let Some(kv) = self.client().get(&key).await.map_err(while_doing(DOING))?
@@ -138,7 +138,7 @@ impl Store {
                 writes.extend(
                     new.allocations()
                         .iter()
-                        .map(|(name, held)| Op::put(name.key(), published_value(held.address))),
+                        .map(|(name, allocation)| Op::put(name.key(), published_value(allocation.address))),
                 );
             }
             if is_stale {
@@ -146,12 +146,12 @@ impl Store {
                     old.value
                         .allocations()
                         .iter()
-                        .map(|(name, held)| delete_if_equal(&name.key(), published_value(held.address))),
+                        .map(|(name, allocation)| delete_if_equal(&name.key(), published_value(allocation.address))),
                 );
                 // The record is written last, because its new name marks the project as synchronized.
                 writes.push(encode(&key, &new)?);
             }
-            changes.extend(writes.chunks(BATCH).map(|writes| {
+            changes.extend(writes.chunks(MAX_BATCH_WRITES).map(|writes| {
                 (
                     is_stale,
                     WriteSet {

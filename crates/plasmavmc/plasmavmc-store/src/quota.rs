@@ -13,11 +13,11 @@ use plasmavmc_core::{Quota, Usage};
 use crate::project_locks::ProjectLock;
 use crate::records::{GroupRecord, QuotaRecord, VERSION, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, unchanged, while_doing};
 
 /// The quota and placement groups that a placement decision depends on, read at one revision.
 #[derive(Clone, Debug)]
-pub struct Basis {
+pub struct PlacementInputs {
     pub quota: Stored<QuotaRecord>,
     /// The project's own limits, with unset ones filled in from the default quota.
     pub limits: Quota,
@@ -27,11 +27,11 @@ pub struct Basis {
 
 impl Store {
     /// Reads a project's quota and the given placement groups in one transaction.
-    pub async fn basis<'a>(
+    pub async fn placement_inputs<'a>(
         &self,
         project: ProjectId,
         groups: impl IntoIterator<Item = &'a Name>,
-    ) -> Result<Basis, StoreError> {
+    ) -> Result<PlacementInputs, StoreError> {
         let names: Vec<Name> = groups.into_iter().cloned().collect();
         let reads = [
             keys::quota(project),
@@ -45,19 +45,19 @@ impl Store {
             .txn("reading quota and groups", Txn::new().then(reads))
             .await?;
         let quota = outcome.get(0).map(decode).transpose()?.unwrap_or_else(no_quota);
-        let record = |index| {
+        let parse_quota = |index| {
             let entry = outcome.get(index);
             projects::QuotaRecord::parse(entry.map(|kv| &kv.value[..])).map_err(|error| StoreError::Damaged {
                 key: entry.map(|kv| kv.key_text().into_owned()).unwrap_or_default(),
-                why: error.message,
+                reason: error.message,
             })
         };
-        let limits = effective(quota.value.limits, &Limits::new(record(1)?, record(2)?));
+        let limits = effective_limits(quota.value.limits, &Limits::new(parse_quota(1)?, parse_quota(2)?));
         let groups = names.into_iter().enumerate().map(|(index, name)| {
             let group = outcome.get(index + 3).map(decode).transpose()?;
             Ok((name, group))
         });
-        Ok(Basis {
+        Ok(PlacementInputs {
             quota,
             limits,
             groups: groups.collect::<Result<_, StoreError>>()?,
@@ -72,8 +72,8 @@ impl Store {
     /// Serializes quota checks for resource kinds that are counted by listing their keys. Hold the lock from
     /// counting until the new resource is written. Each server can then exceed the quota by at most one.
     pub async fn lock_counts(&self, project: ProjectId) -> Result<ProjectLock, ApiError> {
-        self.counting
-            .take(project)
+        self.counting_locks
+            .acquire(project)
             .await
             .map_err(|error| ApiError::internal("checking the quota", error))
     }
@@ -86,19 +86,19 @@ impl Store {
 
     /// Prepares a quota record with new limits and recounted usage, together with the revision that it
     /// replaces. Nothing is written.
-    pub async fn quota_with(
+    pub async fn quota_with_limits(
         &self,
         project: ProjectId,
         limits: Quota,
     ) -> Result<Stored<QuotaRecord>, StoreError> {
-        let known = self.get::<QuotaRecord>(&keys::quota(project)).await?;
+        let stored = self.get::<QuotaRecord>(&keys::quota(project)).await?;
         Ok(Stored {
             value: QuotaRecord {
                 version: VERSION,
                 limits,
-                used: self.counted(project).await?,
+                used: self.count_usage(project).await?,
             },
-            revision: known.map_or(0, |known| known.revision),
+            revision: stored.map_or(0, |stored| stored.revision),
         })
     }
 
@@ -109,28 +109,28 @@ impl Store {
         project: ProjectId,
         leader: &Compare,
     ) -> Result<bool, StoreError> {
-        let known = self
+        let stored = self
             .get::<QuotaRecord>(&keys::quota(project))
             .await?
             .unwrap_or_else(no_quota);
-        let used = self.counted(project).await?;
-        if used == known.value.used {
+        let used = self.count_usage(project).await?;
+        if used == stored.value.used {
             return Ok(false);
         }
-        let wanted = QuotaRecord { used, ..known.value };
-        let wanted = Stored {
-            value: wanted,
-            revision: known.revision,
+        let updated = QuotaRecord { used, ..stored.value };
+        let updated = Stored {
+            value: updated,
+            revision: stored.revision,
         };
         let write_set = WriteSet {
             guards: vec![leader.clone()],
             writes: Vec::new(),
         };
-        self.write_quota(project, &wanted, write_set).await
+        self.write_quota(project, &updated, write_set).await
     }
 
     /// Computes a project's usage from its VM and volume records.
-    pub(crate) async fn counted(&self, project: ProjectId) -> Result<Usage, StoreError> {
+    pub(crate) async fn count_usage(&self, project: ProjectId) -> Result<Usage, StoreError> {
         let vms = self
             .client()
             .list(keys::vms_of(project))
@@ -157,13 +157,13 @@ impl Store {
     pub async fn write_quota(
         &self,
         project: ProjectId,
-        wanted: &Stored<QuotaRecord>,
+        updated: &Stored<QuotaRecord>,
         write_set: WriteSet,
     ) -> Result<bool, StoreError> {
         let txn = Txn::new()
-            .when([unchanged(&keys::quota(project), wanted.revision)])
+            .when([unchanged(&keys::quota(project), updated.revision)])
             .when(write_set.guards)
-            .then([quota_op(project, &wanted.value)?])
+            .then([quota_op(project, &updated.value)?])
             .then(write_set.writes);
         Ok(self.txn("writing a quota", txn).await?.succeeded)
     }
@@ -172,7 +172,7 @@ impl Store {
     pub async fn groups(&self, project: ProjectId) -> Result<Vec<GroupRecord>, StoreError> {
         let read = [Op::list(keys::groups_of(project))];
         let outcome = self.txn("listing groups", Txn::new().then(read)).await?;
-        pairs(&outcome, 0)
+        response_kvs(&outcome, 0)
             .iter()
             .map(|kv| Ok(decode::<GroupRecord>(kv)?.value))
             .collect()
@@ -221,7 +221,7 @@ impl Store {
 }
 
 /// Fills in the limits that `own` leaves unset from those stored by Aegis.
-fn effective(own: Quota, limits: &Limits) -> Quota {
+fn effective_limits(own: Quota, limits: &Limits) -> Quota {
     let size = |own: Option<u64>, kind| own.or_else(|| limits.get(kind));
     let count = |own: Option<u32>, kind| own.or_else(|| limits.get(kind)?.try_into().ok());
     Quota {

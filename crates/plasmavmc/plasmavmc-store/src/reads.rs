@@ -13,32 +13,32 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::vm::READ_BATCH;
 
 /// Maximum number of unbatched reads in flight. Further reads are queued.
-const MAX_SINGLE: usize = 2;
+const MAX_DIRECT_READS: usize = 2;
 /// Maximum number of tasks that send batches. Each has one transaction in flight.
 const MAX_SENDERS: usize = 2;
 
-type Outcome = Result<Option<KeyValue>, Error>;
+type ReadResult = Result<Option<KeyValue>, Error>;
 
 #[derive(Debug, Default)]
 struct Queue {
-    reads: VecDeque<(String, oneshot::Sender<Outcome>)>,
+    reads: VecDeque<(String, oneshot::Sender<ReadResult>)>,
     senders: usize,
 }
 
 #[derive(Debug)]
-pub(super) struct Reads {
+pub(super) struct ReadBatcher {
     client: Client,
     tasks: Tasks,
-    single: Semaphore,
+    direct_permits: Semaphore,
     queue: Mutex<Queue>,
 }
 
-impl Reads {
+impl ReadBatcher {
     pub(super) fn new(client: Client, tasks: Tasks) -> Self {
         Self {
             client,
             tasks,
-            single: Semaphore::new(MAX_SINGLE),
+            direct_permits: Semaphore::new(MAX_DIRECT_READS),
             queue: Mutex::default(),
         }
     }
@@ -47,9 +47,9 @@ impl Reads {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) async fn get(self: &Arc<Self>, key: &str) -> Outcome {
-        let slot = self.single.try_acquire();
-        if slot.is_err()
+    pub(super) async fn get(self: &Arc<Self>, key: &str) -> ReadResult {
+        let permit = self.direct_permits.try_acquire();
+        if permit.is_err()
             && let Ok(outcome) = self.enqueue(key).await
         {
             return outcome;
@@ -57,10 +57,10 @@ impl Reads {
         self.client.get(key).await
     }
 
-    fn enqueue(self: &Arc<Self>, key: &str) -> oneshot::Receiver<Outcome> {
-        let (outcome, arrived) = oneshot::channel();
+    fn enqueue(self: &Arc<Self>, key: &str) -> oneshot::Receiver<ReadResult> {
+        let (sender, receiver) = oneshot::channel();
         let mut queue = self.queue();
-        queue.reads.push_back((key.to_owned(), outcome));
+        queue.reads.push_back((key.to_owned(), sender));
         if queue.senders < MAX_SENDERS {
             queue.senders += 1;
             let reads = Arc::clone(self);
@@ -69,7 +69,7 @@ impl Reads {
                 Ok(())
             });
         }
-        arrived
+        receiver
     }
 
     async fn send_all(&self) {
@@ -85,16 +85,16 @@ impl Reads {
             };
             let txn = Txn::new().then(batch.iter().map(|(key, _)| Op::get(key)));
             match self.client.txn(txn).await {
-                Ok(found) => {
-                    for (index, (_, outcome)) in batch.into_iter().enumerate() {
-                        let _cancelled = outcome.send(Ok(found.get(index).cloned()));
+                Ok(response) => {
+                    for (index, (_, sender)) in batch.into_iter().enumerate() {
+                        let _cancelled = sender.send(Ok(response.get(index).cloned()));
                     }
                 }
                 // Fail the queued reads too. Otherwise a read would wait for the deadlines of all batches
                 // ahead of it.
                 Err(error) => {
-                    for (_, outcome) in batch.into_iter().chain(self.queue().reads.drain(..)) {
-                        let _cancelled = outcome.send(Err(error.clone()));
+                    for (_, sender) in batch.into_iter().chain(self.queue().reads.drain(..)) {
+                        let _cancelled = sender.send(Err(error.clone()));
                     }
                 }
             }

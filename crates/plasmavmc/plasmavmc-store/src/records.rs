@@ -10,15 +10,15 @@ use plasmavmc_client::images::ImageName;
 use plasmavmc_client::settings::VmSettings;
 use plasmavmc_client::types::{ImageFormat, RestartPolicy};
 use plasmavmc_core::{
-    Cell, Desired, Group, GroupRule, Hypervisor, Migration, Network, NetworkMode, Phase, Quota, Reading,
+    Cell, Desired, Group, GroupRule, Hypervisor, Migration, Network, NetworkMode, Phase, Quota, CounterReading,
     Resources, SecurityRule, Side, StorageClass, Usage, Volume, next_epoch,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::disks::{DiskState, DisksSeen};
-use crate::identity::Inherited;
+use crate::disks::{DiskState, ObservedDisks};
+use crate::identity::InheritedIdentity;
 use crate::operation::OperationRef;
 use crate::port::Nics;
 use crate::snapshot::Snapshots;
@@ -44,7 +44,7 @@ pub trait Record: Serialize + DeserializeOwned {}
 
 /// A reference to an image, with a copy of the image's metadata at the time of use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageUse {
+pub struct ImageReference {
     pub id: ImageId,
     pub name: Name,
     pub sha256: String,
@@ -55,14 +55,14 @@ pub struct ImageUse {
     pub dotted_name: Option<ImageName>,
 }
 
-impl ImageUse {
+impl ImageReference {
     pub fn display_name(&self) -> String {
         let dotted = self.dotted_name.as_ref().map(ImageName::as_str);
         dotted.unwrap_or(self.name.as_str()).to_owned()
     }
 }
 
-impl From<&ImageRecord> for ImageUse {
+impl From<&ImageRecord> for ImageReference {
     fn from(image: &ImageRecord) -> Self {
         Self {
             id: image.id,
@@ -77,7 +77,7 @@ impl From<&ImageRecord> for ImageUse {
 
 /// A VM's placement: its node, its epoch there, and the address of NIC 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placed {
+pub struct VmPlacement {
     pub node: Name,
     pub epoch: u64,
     pub network_mode: NetworkMode,
@@ -99,7 +99,7 @@ pub struct VmRecord {
     pub name: Name,
     /// `None`: the root disk was created empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<ImageUse>,
+    pub image: Option<ImageReference>,
     pub resources: Resources,
     pub labels: Labels,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -122,7 +122,8 @@ pub struct VmRecord {
     /// Generation of the last power request. 0 means the same as `generation`.
     #[serde(default)]
     pub power_generation: u64,
-    pub placed: Placed,
+    #[serde(rename = "placed")]
+pub placement: VmPlacement,
     pub created_at_ms: i64,
     /// The idempotency key with which an older server created the VM. It is released together with the VM.
     pub idempotency_key: Option<String>,
@@ -130,7 +131,8 @@ pub struct VmRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<OperationRef>,
     #[serde(default)]
-    pub wishes: Wishes,
+    #[serde(rename = "wishes")]
+pub node_requirements: VmNodeRequirements,
     /// The placement groups that the VM belongs to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub groups: BTreeSet<Name>,
@@ -150,11 +152,11 @@ pub struct VmRecord {
     pub restart: RestartPolicy,
     /// If set, the VM boots from this image instead of its root disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rescue: Option<ImageUse>,
+    pub rescue: Option<ImageReference>,
     /// The images in the CD-ROM drives, by drive number starting at 1. The drives themselves are defined in
     /// `settings`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub cdroms: BTreeMap<u8, ImageUse>,
+    pub cdroms: BTreeMap<u8, ImageReference>,
     /// Generation in which the VM was last asked to boot again, for example to enter or leave `rescue`. 0
     /// means never.
     #[serde(default)]
@@ -168,20 +170,21 @@ pub struct VmRecord {
     pub migration: Option<MigrationRecord>,
     /// Epoch of the last aborted migration, or 0 if there was none.
     #[serde(default)]
-    pub spent_epoch: u64,
+    #[serde(rename = "spent_epoch")]
+pub aborted_epoch: u64,
     #[serde(default, skip_serializing_if = "Snapshots::is_empty")]
     pub snapshots: Snapshots,
     #[serde(default, skip_serializing_if = "DiskState::is_default")]
     pub disks: DiskState,
     /// Set while the VM's disks are being replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hold: Option<crate::activity::Hold>,
+    pub hold: Option<crate::activity::StartHold>,
     #[serde(default, skip_serializing_if = "VmSettings::is_default")]
     pub settings: VmSettings,
     #[serde(default, skip_serializing_if = "UpdateState::is_default")]
     pub updates: UpdateState,
-    #[serde(default, skip_serializing_if = "Inherited::is_empty")]
-    pub inherited: Inherited,
+    #[serde(default, skip_serializing_if = "InheritedIdentity::is_empty")]
+    pub inherited: InheritedIdentity,
     /// The VM's passthrough devices.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub device_claims: Vec<crate::devices::DeviceClaim>,
@@ -196,7 +199,8 @@ pub struct MigrationRecord {
     pub to: Name,
     /// The ID of the migration's operation.
     pub operation: Uuid,
-    pub way: Migration,
+    #[serde(rename = "way")]
+pub state: Migration,
     /// The VM is stopped, and its files are copied.
     #[serde(default, skip_serializing_if = "is_false")]
     pub offline: bool,
@@ -217,16 +221,16 @@ impl VmRecord {
     /// Returns `Source` if the VM is placed on `node`, `Target` if it is migrating to `node`, and otherwise
     /// `None`.
     pub(crate) fn side_of(&self, node: &Name) -> Option<Side> {
-        if self.placed.node == *node {
+        if self.placement.node == *node {
             return Some(Side::Source);
         }
-        let target = self.migration.as_ref().is_some_and(|moving| moving.to == *node);
-        target.then_some(Side::Target)
+        let is_target = self.migration.as_ref().is_some_and(|migration| migration.to == *node);
+        is_target.then_some(Side::Target)
     }
 
     /// Returns the epoch to use for the VM's next placement.
     pub fn next_epoch(&self) -> u64 {
-        next_epoch(self.placed.epoch, self.spent_epoch)
+        next_epoch(self.placement.epoch, self.aborted_epoch)
     }
 
     pub fn boot_volume(&self) -> Option<&VmVolume> {
@@ -245,17 +249,18 @@ pub struct VmVolume {
     /// The volume's epoch.
     pub epoch: u64,
     /// The VM's generation in which the volume's attachment or detachment was last requested.
-    pub since: u64,
+    #[serde(rename = "since")]
+pub since_generation: u64,
     pub class: StorageClass,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
     pub size_bytes: u64,
     /// The image to create the volume from. Set only until the volume's file exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<ImageUse>,
+    pub image: Option<ImageReference>,
     /// The volume to copy. Set only until the volume's file exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub source: Option<VolumeUse>,
+    pub source: Option<SourceVolumeRef>,
     /// The volume has been created. A node that cannot find it must not create it again.
     #[serde(default, skip_serializing_if = "is_false")]
     pub exists: bool,
@@ -263,13 +268,15 @@ pub struct VmVolume {
     pub restore: Option<Box<plasmavmc_core::TrashSource>>,
     /// The volume is being detached.
     #[serde(default, skip_serializing_if = "is_false")]
-    pub leaving: bool,
+    #[serde(rename = "leaving")]
+pub detaching: bool,
     /// The VM boots from this volume.
     #[serde(default, skip_serializing_if = "is_false")]
     pub boot: bool,
     /// The volume is the VM's root disk and is deleted with the VM.
     #[serde(default, skip_serializing_if = "is_false")]
-    pub own: bool,
+    #[serde(rename = "own")]
+pub is_root_disk: bool,
 }
 
 /// The stored record of a volume.
@@ -288,10 +295,10 @@ pub struct VolumeRecord {
     pub volume: Volume,
     /// The image that the volume was created from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<ImageUse>,
+    pub image: Option<ImageReference>,
     /// The volume that this one was copied from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub source: Option<VolumeUse>,
+    pub source: Option<SourceVolumeRef>,
     pub created_at_ms: i64,
     /// The volume's latest operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -300,7 +307,7 @@ pub struct VolumeRecord {
 
 /// A reference to the source of a volume copy, with the source's metadata at the time of the copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeUse {
+pub struct SourceVolumeRef {
     pub id: VolumeId,
     pub name: Name,
     pub class: StorageClass,
@@ -310,23 +317,23 @@ pub struct VolumeUse {
 
 impl VolumeRecord {
     /// Returns the entry for this volume in a VM's record.
-    pub fn of_vm(&self, since: u64, leaving: bool) -> VmVolume {
+    pub fn to_vm_volume(&self, since: u64, detaching: bool) -> VmVolume {
         VmVolume {
             id: self.id,
             name: self.name.clone(),
             serial: self.volume.serial.clone(),
             epoch: self.volume.epoch,
-            since,
+            since_generation: since,
             class: self.volume.class,
             pool: self.volume.pool.clone(),
             size_bytes: self.volume.size_bytes,
-            image: self.image.clone().filter(|_| !self.volume.made),
-            source: self.source.clone().filter(|_| !self.volume.made),
-            exists: self.volume.made,
+            image: self.image.clone().filter(|_| !self.volume.provisioned),
+            source: self.source.clone().filter(|_| !self.volume.provisioned),
+            exists: self.volume.provisioned,
             restore: self.volume.restore.clone(),
-            leaving,
+            detaching,
             boot: false,
-            own: false,
+            is_root_disk: false,
         }
     }
 }
@@ -351,7 +358,7 @@ const fn is_false(value: &bool) -> bool {
 
 /// A VM's requirements on its node, other than capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wishes {
+pub struct VmNodeRequirements {
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub node_selector: Labels,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -392,20 +399,21 @@ pub struct ObservedRecord {
     pub resets: u64,
     /// How long the guest was paused on this node after migrating here.
     #[serde(default)]
-    pub stood_ms: u64,
+    #[serde(rename = "stood_ms")]
+pub downtime_ms: u64,
     /// The usage counters of the VM's latest hypervisor process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub meter: Option<Reading>,
+    pub meter: Option<CounterReading>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running: Option<RunningRecord>,
     /// `None` from an older agent, or before the disks were inspected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disks: Option<DisksSeen>,
+    pub disks: Option<ObservedDisks>,
     /// When the report was accepted, by the server's clock. Used for display and to detect stuck VMs.
     pub accepted_at_ms: i64,
     /// The CPU model, machine type and QEMU of the running guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub platform: Option<plasmavmc_core::platform::Running>,
+    pub platform: Option<plasmavmc_core::platform::GuestPlatform>,
 }
 
 impl Record for ObservedRecord {}
@@ -491,7 +499,8 @@ pub struct NodeRecord {
     pub draining: bool,
     /// Labels set by administrators. They override those reported by the agent.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    pub own_labels: Labels,
+    #[serde(rename = "own_labels")]
+pub admin_labels: Labels,
     #[serde(default)]
     pub architecture: String,
     /// Empty for an agent that predates support for several hypervisors. Such an agent runs QEMU.
@@ -519,10 +528,10 @@ pub struct NodeRecord {
 impl NodeRecord {
     /// Returns the agent's labels merged with the administrators' labels, which take precedence.
     pub fn all_labels(&self) -> Labels {
-        let mut all: BTreeMap<String, String> = self.labels.clone().into();
-        all.extend(BTreeMap::from(self.own_labels.clone()));
+        let mut merged: BTreeMap<String, String> = self.labels.clone().into();
+        merged.extend(BTreeMap::from(self.admin_labels.clone()));
         // If the merged set exceeds the label limit, use only the administrators' labels.
-        Labels::try_from(all).unwrap_or_else(|_| self.own_labels.clone())
+        Labels::try_from(merged).unwrap_or_else(|_| self.admin_labels.clone())
     }
 }
 
@@ -562,7 +571,7 @@ pub struct GroupRecord {
 
 impl GroupRecord {
     /// Returns the scheduler's view of the group.
-    pub fn seen(&self) -> Group {
+    pub fn scheduler_view(&self) -> Group {
         let mut members: BTreeMap<String, u32> = BTreeMap::new();
         for node in self.members.values() {
             *members.entry(node.to_string()).or_default() += 1;
@@ -637,7 +646,7 @@ pub struct NetworkRecord {
 
 impl NetworkRecord {
     /// Returns the copy of this network that is stored in a VM's record.
-    pub fn of_vm(&self, name: &Name) -> VmNetwork {
+    pub fn to_vm_network(&self, name: &Name) -> VmNetwork {
         VmNetwork {
             name: name.clone(),
             number: self.number,
@@ -651,12 +660,12 @@ impl Record for NetworksRecord {}
 
 /// A project's claim on a network number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NumberRecord {
+pub struct NetworkNumberRecord {
     pub version: u32,
     pub project_id: ProjectId,
 }
 
-impl Record for NumberRecord {}
+impl Record for NetworkNumberRecord {}
 
 /// A security group. The default group has a record once its rules were changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

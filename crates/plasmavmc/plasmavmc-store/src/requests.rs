@@ -14,9 +14,9 @@ use crate::records::Record;
 use crate::{Store, StoreError, Stored, decode, while_doing};
 
 /// Number of records read per range request.
-const PAGE: i64 = 500;
+const PAGE_SIZE: i64 = 500;
 /// Records deleted in one transaction (etcd allows 128 operations).
-const BATCH: usize = 100;
+const DELETE_BATCH_SIZE: usize = 100;
 
 /// A request that was executed under an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,8 @@ pub struct RequestRecord {
     /// SHA-256 of call, target and body.
     pub sha256: String,
     /// The response body.
-    pub answer: serde_json::Value,
+    #[serde(rename = "answer")]
+pub response: serde_json::Value,
     /// When the request was executed, by the clock of the server that executed it.
     pub at_ms: i64,
 }
@@ -54,11 +55,11 @@ impl WriteSet {
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
     /// Records of at least this age are deleted.
-    pub for_ms: i64,
+    pub max_age_ms: i64,
     /// Above this number of records, the oldest are deleted early.
-    pub at_most: usize,
+    pub max_count: usize,
     /// Records younger than this are never deleted early.
-    pub at_least_ms: i64,
+    pub min_age_ms: i64,
 }
 
 /// An incrementally updated cache of the end times of one kind of record. An open record has `None`.
@@ -75,7 +76,7 @@ impl Store {
     }
 
     /// Stores the response to a request that changed nothing else. Returns false if a guard fails.
-    pub async fn keep_answer(&self, write_set: WriteSet) -> Result<bool, StoreError> {
+    pub async fn store_response(&self, write_set: WriteSet) -> Result<bool, StoreError> {
         let txn = Txn::new().when(write_set.guards).then(write_set.writes);
         Ok(self.txn("keeping an answer", txn).await?.succeeded)
     }
@@ -93,7 +94,7 @@ impl Store {
             let range = RangeRequest {
                 key: start.clone().into(),
                 range_end: prefix_end(prefix.as_bytes()),
-                limit: PAGE,
+                limit: PAGE_SIZE,
                 min_mod_revision: times.next_revision,
                 ..Default::default()
             };
@@ -122,17 +123,17 @@ impl Store {
     pub async fn trim(
         &self,
         times: &mut EndTimes,
-        keep: Retention,
+        retention: Retention,
         now_ms: i64,
         leader: &Compare,
     ) -> Result<u64, StoreError> {
         let ended = times
             .by_key
             .iter()
-            .filter_map(|(key, at)| Some(((*at)?, key.clone())));
-        let due = due(ended.collect(), keep, now_ms);
+            .filter_map(|(key, ended_at_ms)| Some(((*ended_at_ms)?, key.clone())));
+        let expired = keys_to_delete(ended.collect(), retention, now_ms);
         let mut trimmed = 0;
-        for batch in due.chunks(BATCH) {
+        for batch in expired.chunks(DELETE_BATCH_SIZE) {
             let txn = Txn::new()
                 .when([leader.clone()])
                 .then(batch.iter().map(Op::delete));
@@ -150,23 +151,23 @@ impl Store {
 /// Returns the keys of the ended records to delete: those past the maximum age and, while too many remain,
 /// the oldest of the project that has the most. This keeps a busy project from displacing other projects'
 /// records.
-fn due(mut ended: Vec<(i64, Vec<u8>)>, keep: Retention, now_ms: i64) -> Vec<Vec<u8>> {
+fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: i64) -> Vec<Vec<u8>> {
     ended.sort_unstable();
-    let (old, kept) = ended.split_at(ended.partition_point(|(at, _)| now_ms - at >= keep.for_ms));
+    let (old, unexpired) = ended.split_at(ended.partition_point(|(ended_at_ms, _)| now_ms - ended_at_ms >= retention.max_age_ms));
     let mut counts: BTreeMap<&[u8], usize> = BTreeMap::new();
     let mut ranked = Vec::new();
-    for (at, key) in kept.iter().rev() {
+    for (ended_at_ms, key) in unexpired.iter().rev() {
         let project = key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default();
-        let newer = counts.entry(project).or_default();
-        ranked.push((*newer, now_ms - at, key));
-        *newer += 1;
+        let newer_count = counts.entry(project).or_default();
+        ranked.push((*newer_count, now_ms - ended_at_ms, key));
+        *newer_count += 1;
     }
     ranked.sort_unstable();
     let surplus = ranked
         .into_iter()
-        .skip(keep.at_most)
+        .skip(retention.max_count)
         .rev()
-        .filter(|(_, age, _)| *age >= keep.at_least_ms);
+        .filter(|(_, age, _)| *age >= retention.min_age_ms);
     old.iter()
         .map(|(_, key)| key)
         .chain(surplus.map(|(.., key)| key))
@@ -179,16 +180,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_old_and_the_too_many_go_but_never_the_youngest() {
+    fn trimming_deletes_expired_and_surplus_records_but_not_recent_ones() {
         let ended = |ages: &[i64]| ages.iter().map(|age| (1000 - age, vec![*age as u8])).collect();
-        let keep = Retention {
-            for_ms: 100,
-            at_most: 2,
-            at_least_ms: 10,
+        let retention = Retention {
+            max_age_ms: 100,
+            max_count: 2,
+            min_age_ms: 10,
         };
-        let check = |ages: &[i64], gone: &[u8]| {
-            let gone: Vec<_> = gone.iter().map(|age| vec![*age]).collect();
-            assert_eq!(due(ended(ages), keep, 1000), gone, "{ages:?}");
+        let check = |ages: &[i64], deleted: &[u8]| {
+            let deleted: Vec<_> = deleted.iter().map(|age| vec![*age]).collect();
+            assert_eq!(keys_to_delete(ended(ages), retention, 1000), deleted, "{ages:?}");
         };
         check(&[], &[]);
         check(&[5, 99], &[]);
@@ -204,7 +205,7 @@ mod tests {
             (999, "/busy/c"),
         ];
         assert_eq!(
-            due(flooded.map(|(at, key)| (at, key.into())).into(), keep, 1000),
+            keys_to_delete(flooded.map(|(at, key)| (at, key.into())).into(), retention, 1000),
             [b"/busy/a"]
         );
     }

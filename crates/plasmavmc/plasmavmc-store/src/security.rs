@@ -14,13 +14,13 @@ use plasmavmc_core::{DEFAULT_GROUP, default_rules};
 use crate::quota::{no_quota, quota_op};
 use crate::records::{ClaimRecord, QuotaRecord, SecurityGroupRecord, VERSION, VmRecord};
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, power, unchanged, while_doing};
 
 /// Feature reported by an agent that enforces security groups.
 pub const SECURITY_GROUPS: &str = "security_groups";
 
 /// Returns a project's default group with its initial rules. The group has no record until they are changed.
-pub fn untouched_default() -> Option<SecurityGroupRecord> {
+pub fn initial_default_group() -> Option<SecurityGroupRecord> {
     let name: Name = DEFAULT_GROUP.parse().ok()?;
     Some(SecurityGroupRecord {
         version: VERSION,
@@ -37,13 +37,13 @@ pub fn address_claim(vm: &VmRecord) -> ClaimRecord {
 
 /// Returns the operation that writes [`address_claim`], or `None` if NIC 0 has no address yet.
 pub fn claim_address(vm: &VmRecord) -> Result<Option<Op>, StoreError> {
-    let address = Some(vm.placed.address).filter(|address| !address.is_unspecified());
+    let address = Some(vm.placement.address).filter(|address| !address.is_unspecified());
     let key = address.map(|address| keys::address(vm.network_number(), address));
     key.map(|key| encode(&key, &address_claim(vm))).transpose()
 }
 
 /// Returns guards that require `groups` to exist. The default group always exists and needs none.
-pub fn present(project: ProjectId, groups: &BTreeSet<Name>) -> impl Iterator<Item = Compare> {
+pub fn groups_exist_guards(project: ProjectId, groups: &BTreeSet<Name>) -> impl Iterator<Item = Compare> {
     groups
         .iter()
         .filter(|name| name.as_str() != DEFAULT_GROUP)
@@ -56,11 +56,11 @@ impl Store {
         let read = [Op::list(keys::security_groups_of(project))];
         let outcome = self.txn("listing security groups", Txn::new().then(read)).await?;
         let mut groups = Vec::new();
-        for kv in pairs(&outcome, 0) {
+        for kv in response_kvs(&outcome, 0) {
             groups.push(decode::<SecurityGroupRecord>(kv)?.value);
         }
         if !groups.iter().any(|group| group.name.as_str() == DEFAULT_GROUP) {
-            groups.extend(untouched_default());
+            groups.extend(initial_default_group());
             groups.sort_by(|a, b| a.name.cmp(&b.name));
         }
         Ok(groups)
@@ -72,11 +72,11 @@ impl Store {
         project: ProjectId,
         name: &Name,
     ) -> Result<Option<Stored<SecurityGroupRecord>>, StoreError> {
-        let found = self.get(&keys::security_group(project, name)).await?;
-        if found.is_some() || name.as_str() != DEFAULT_GROUP {
-            return Ok(found);
+        let stored = self.get(&keys::security_group(project, name)).await?;
+        if stored.is_some() || name.as_str() != DEFAULT_GROUP {
+            return Ok(stored);
         }
-        Ok(untouched_default().map(|value| Stored { value, revision: 0 }))
+        Ok(initial_default_group().map(|value| Stored { value, revision: 0 }))
     }
 
     /// Writes a security group. Returns false if it changed since it was read or a guard of `write_set`
@@ -135,7 +135,7 @@ impl Store {
     /// concurrently, or a group no longer exists.
     ///
     /// The quota is rewritten so that a concurrent [`Self::delete_security_group`] fails its guard.
-    pub async fn regroup_vm(
+    pub async fn set_vm_security_groups(
         &self,
         before: &Stored<VmRecord>,
         after: &VmRecord,
@@ -148,20 +148,20 @@ impl Store {
             .await?
             .unwrap_or_else(no_quota);
         let vm_key = keys::vm(project, after.id);
-        let held = before.value.port_claims();
-        let kept = after.port_claims();
-        let write_set = write_set.and(self.claim_updates(after.id, &held, &kept).await?);
+        let old_claims = before.value.port_claims();
+        let new_claims = after.port_claims();
+        let write_set = write_set.and(self.claim_updates(after.id, &old_claims, &new_claims).await?);
         let txn = Txn::new()
             .when([
                 unchanged(&vm_key, before.revision),
                 unchanged(&quota_key, quota.revision),
             ])
-            .when(present(project, &after.security_groups))
+            .when(groups_exist_guards(project, &after.security_groups))
             .when(write_set.guards)
             .then([
                 encode(&vm_key, after)?,
                 encode(
-                    &keys::assign(&after.placed.node, after.id),
+                    &keys::assign(&after.placement.node, after.id),
                     &power::assignment_of(after),
                 )?,
                 quota_op(project, &quota.value)?,

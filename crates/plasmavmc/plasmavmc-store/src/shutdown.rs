@@ -17,10 +17,10 @@ use crate::{Store, StoreError, encode, retry, unchanged};
 const KEY: &str = "/plasmavmc/v1/cluster/shutdowns";
 /// How long a connected bystander stays marked. A cluster that still has a quorum this long after a node
 /// stopped can record further shutdowns.
-const BYSTANDER_MS: i64 = 30_000;
+const BYSTANDER_GRACE_MS: i64 = 30_000;
 /// A bystander that reports within this time of being marked cannot have rebooted in between. Agents report
 /// every 10 s.
-const STAYED_UP_MS: i64 = BYSTANDER_MS + 12_000;
+const NO_REBOOT_WINDOW_MS: i64 = BYSTANDER_GRACE_MS + 12_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -59,7 +59,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         let nodes = self.nodes().await?;
         self.change_marks(&|marks| {
-            marks.retain(|name, _| nodes.iter().any(|known| known.name == *name));
+            marks.retain(|name, _| nodes.iter().any(|existing| existing.name == *name));
             for other in nodes.iter().filter(|other| whole_node && other.alive) {
                 if !matches!(marks.get(&other.name), Some(Mark::Announced { .. })) {
                     marks.insert(other.name.clone(), Mark::Bystander { at_ms: now_ms });
@@ -76,18 +76,18 @@ impl Store {
     }
 
     /// Removes the mark of a node whose agent is connected, unless its shutdown may still follow.
-    pub async fn node_is_up(&self, node: &Name, agent: &str, now_ms: i64) -> Result<(), StoreError> {
+    pub async fn clear_shutdown_mark(&self, node: &Name, agent_incarnation: &str, now_ms: i64) -> Result<(), StoreError> {
         self.change_marks(&|marks| {
-            let is_over = marks.get(node).is_some_and(|mark| match mark {
-                Mark::Announced { incarnation } => incarnation != agent,
+            let is_obsolete = marks.get(node).is_some_and(|mark| match mark {
+                Mark::Announced { incarnation } => incarnation != agent_incarnation,
                 Mark::Bystander { at_ms } => {
-                    now_ms - at_ms > BYSTANDER_MS
+                    now_ms - at_ms > BYSTANDER_GRACE_MS
                         || marks.values().all(|mark| matches!(mark, Mark::Bystander { .. }))
                 }
             });
-            if is_over
+            if is_obsolete
                 && let Some(Mark::Bystander { at_ms }) = marks.remove(node)
-                && (BYSTANDER_MS..STAYED_UP_MS).contains(&(now_ms - at_ms))
+                && (BYSTANDER_GRACE_MS..NO_REBOOT_WINDOW_MS).contains(&(now_ms - at_ms))
             {
                 // The cluster has stayed up, so a bystander that stopped reporting in the meantime has
                 // failed.

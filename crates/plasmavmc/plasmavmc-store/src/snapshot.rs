@@ -18,7 +18,7 @@ use plasmavmc_core::Desired;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::operation::replacing;
+use crate::operation::replace_operation_writes;
 use crate::power::DesiredState;
 use crate::quota::quota_op;
 use crate::records::{AssignRecord, Record, VmRecord, base_version, newest_version};
@@ -27,7 +27,7 @@ use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
 /// Feature in a VM's `wishes.features` that marks its disks as possibly layered. Every agent reports this
 /// feature.
-pub const SNAPSHOTS: &str = "snapshots";
+pub const SNAPSHOTS_FEATURE: &str = "snapshots";
 pub(crate) const PREFIX: &str = "/plasmavmc/v1/snapshots/";
 /// Maximum stored length of an error message from a node.
 const MAX_REASON_CHARS: usize = 1000;
@@ -114,21 +114,21 @@ impl Snapshots {
 
     /// Applies a node's report. Returns the operations that the report ends, each with its error if it
     /// failed.
-    fn hear(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
+    fn apply_report(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
         let mut ended = Vec::new();
-        let text = |error: &str| (!error.is_empty()).then(|| error.chars().take(MAX_REASON_CHARS).collect());
+        let truncate_error = |error: &str| (!error.is_empty()).then(|| error.chars().take(MAX_REASON_CHARS).collect());
         self.entries.retain_mut(|entry| {
             let id = entry.id.to_string();
-            let Some(seen) = report.snapshots.iter().find(|seen| seen.id == id) else {
+            let Some(reported) = report.snapshots.iter().find(|reported| reported.id == id) else {
                 return true;
             };
-            let error: Option<String> = text(&seen.error);
+            let error: Option<String> = truncate_error(&reported.error);
             let mut end = |error| ended.extend(entry.operation.take().map(|operation| (operation, error)));
-            match (entry.state, seen.status()) {
+            match (entry.state, reported.status()) {
                 (State::Creating, SnapshotStatus::Ready) => {
                     end(None);
                     entry.state = State::Ready;
-                    entry.consistent = seen.consistent;
+                    entry.consistent = reported.consistent;
                 }
                 (State::Creating, SnapshotStatus::Failed) => {
                     end(Some(error.unwrap_or_default()));
@@ -157,7 +157,7 @@ impl Snapshots {
         {
             // Only a failed rollback ends the operation here. After a successful one, it ends when the VM
             // runs again.
-            ended.extend(text(&report.rollback_error).map(|error| (rollback.operation, Some(error))));
+            ended.extend(truncate_error(&report.rollback_error).map(|error| (rollback.operation, Some(error))));
         }
         ended
     }
@@ -192,7 +192,7 @@ impl Store {
 
     /// Applies a node's report on a VM's snapshots, and updates the quota and the operations in the same
     /// transaction. A report from another node or epoch than the VM's current one is ignored.
-    pub async fn snapshots_heard(
+    pub async fn apply_snapshot_report(
         &self,
         node: &Name,
         (vm, epoch): (VmId, u64),
@@ -205,20 +205,20 @@ impl Store {
             };
             let project = assign.value.project_id;
             let before = self.get::<VmRecord>(&keys::vm(project, vm)).await?;
-            let current = |vm: &VmRecord| vm.placed.node == *node && vm.placed.epoch == epoch;
-            let Some(before) = before.filter(|before| current(&before.value)) else {
+            let is_current = |vm: &VmRecord| vm.placement.node == *node && vm.placement.epoch == epoch;
+            let Some(before) = before.filter(|before| is_current(&before.value)) else {
                 return Ok(Some(()));
             };
             let old = &before.value;
             let mut write_set = WriteSet::default();
-            let mut after = DesiredState::now(old).of(old);
-            for (id, error) in after.snapshots.hear(report) {
+            let mut after = DesiredState::current(old).apply_to(old);
+            for (id, error) in after.snapshots.apply_report(report) {
                 if let Some(open) = self
                     .operation(project, id)
                     .await?
                     .filter(|open| open.value.is_open())
                 {
-                    write_set = write_set.and(replacing(&open, &open.value.clone().end(error, now_ms))?);
+                    write_set = write_set.and(replace_operation_writes(&open, &open.value.clone().end(error, now_ms))?);
                 }
             }
             if let Some(rollback) = old.snapshots.rollback
@@ -235,16 +235,16 @@ impl Store {
                 } else {
                     next.end(None, now_ms)
                 };
-                write_set = write_set.and(replacing(&operation, &next)?);
+                write_set = write_set.and(replace_operation_writes(&operation, &next)?);
             }
-            let over = report.cloned || old.desired == Desired::Deleted;
-            if let Some(source) = after.snapshots.clone_source.take_if(|_| over) {
-                write_set = write_set.and(self.clone_ended(project, source.vm, vm).await?);
+            let is_clone_finished = report.cloned || old.desired == Desired::Deleted;
+            if let Some(source) = after.snapshots.clone_source.take_if(|_| is_clone_finished) {
+                write_set = write_set.and(self.finish_clone_writes(project, source.vm, vm).await?);
             }
             if after.snapshots == old.snapshots {
                 return Ok(Some(()));
             }
-            write_set = write_set.and(self.snapshots_freed(old, &after).await?);
+            write_set = write_set.and(self.release_snapshots_writes(old, &after).await?);
             self.fail_points().reach("snapshot.heard").await;
             Ok(self
                 .change_desired(&before, &after, write_set)
@@ -255,7 +255,7 @@ impl Store {
     }
 
     /// Returns the write that removes `clone` from its source VM's pending clones.
-    async fn clone_ended(
+    async fn finish_clone_writes(
         &self,
         project: ProjectId,
         source: VmId,
@@ -274,21 +274,21 @@ impl Store {
 
     /// Returns the writes that delete the records of the snapshots that `after` no longer has, and release
     /// their quota.
-    async fn snapshots_freed(&self, before: &VmRecord, after: &VmRecord) -> Result<WriteSet, StoreError> {
+    async fn release_snapshots_writes(&self, before: &VmRecord, after: &VmRecord) -> Result<WriteSet, StoreError> {
         let remains = |id| after.snapshots.entries.iter().any(|entry| entry.id == id);
-        let gone: Vec<_> = before
+        let removed: Vec<_> = before
             .snapshots
             .entries
             .iter()
             .filter(|entry| !remains(entry.id))
             .collect();
-        if gone.is_empty() {
+        if removed.is_empty() {
             return Ok(WriteSet::default());
         }
-        let mut quota = self.basis(before.project_id, []).await?.quota;
+        let mut quota = self.placement_inputs(before.project_id, []).await?.quota;
         let used = &mut quota.value.used.volume_bytes;
-        *used = used.saturating_sub(gone.iter().map(|entry| entry.size_bytes).sum());
-        let mut writes: Vec<Op> = gone
+        *used = used.saturating_sub(removed.iter().map(|entry| entry.size_bytes).sum());
+        let mut writes: Vec<Op> = removed
             .iter()
             .map(|entry| Op::delete(key(before, entry.id)))
             .collect();

@@ -44,7 +44,7 @@ impl Snapshots {
     /// Rebuilds the snapshot list after a restore of Chainfire. The node's last assignment is authoritative,
     /// because the node holds the data. Work that was pending at the time of the backup is treated as
     /// finished.
-    pub(crate) fn recovered(&self, plan: Option<&SnapshotPlan>) -> Self {
+    pub(crate) fn recover_from_plan(&self, plan: Option<&SnapshotPlan>) -> Self {
         let entry = |spec: &SnapshotSpec| {
             let id = spec.id.parse().ok()?;
             Some(SnapshotEntry {
@@ -58,7 +58,7 @@ impl Snapshots {
                 consistent: self
                     .entries
                     .iter()
-                    .any(|known| known.id == id && known.consistent),
+                    .any(|stored| stored.id == id && stored.consistent),
                 volumes: spec
                     .volume_ids
                     .iter()

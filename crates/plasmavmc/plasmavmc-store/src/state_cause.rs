@@ -17,7 +17,7 @@ pub enum StateCause {
 
 impl StateCause {
     /// Returns the cause in a report, or `None` if an older agent sent it.
-    pub fn of_report(report: &agent::Observed) -> Option<Self> {
+    pub fn from_report(report: &agent::Observed) -> Option<Self> {
         match report.cause() {
             agent::StateCause::Unspecified => None,
             agent::StateCause::Other => Some(Self::Other),
@@ -28,7 +28,7 @@ impl StateCause {
 
     /// Infers the cause from the reason text. Agents up to release 42771329 send only that text, and servers
     /// up to that release store nothing else.
-    fn of_text(reason: &str) -> Self {
+    fn from_reason(reason: &str) -> Self {
         if reason.starts_with(startup::WAITING) {
             Self::StartOrder
         } else if reason.ends_with("the restart policy is `never`") {
@@ -41,6 +41,6 @@ impl StateCause {
 
 impl ObservedRecord {
     pub fn state_cause(&self) -> StateCause {
-        self.cause.unwrap_or_else(|| StateCause::of_text(&self.reason))
+        self.cause.unwrap_or_else(|| StateCause::from_reason(&self.reason))
     }
 }

@@ -26,9 +26,9 @@ const MIGRATION_STALL_MS: i64 = 40 * 60_000;
 
 /// The records that a sweep examines. They are read one prefix after another, not at a single revision.
 #[derive(Debug)]
-pub struct Picture {
+pub struct SweepSnapshot {
     /// Keys that belong to a VM, each with that VM's ID.
-    belongings: Vec<(KeyValue, VmId)>,
+    vm_keys: Vec<(KeyValue, VmId)>,
     allocs: Vec<(String, Stored<AllocRecord>)>,
     groups: Vec<(String, Stored<GroupRecord>)>,
     /// The stored usage of each project that has a quota record.
@@ -38,13 +38,13 @@ pub struct Picture {
     pub vms: Vec<Stored<VmRecord>>,
     /// Orphaned VMs, which keep their claims although they belong to no project.
     orphans: Vec<VmRecord>,
-    alive: BTreeSet<String>,
+    session_keys: BTreeSet<String>,
     volumes: VolumeSnapshot,
 }
 
 /// Counts of the repairs that a sweep made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Swept {
+pub struct SweepStats {
     /// VMs released.
     pub released: u64,
     /// Leftover records and claims deleted.
@@ -54,12 +54,12 @@ pub struct Swept {
     /// Projects whose usage was corrected, for example because they have VMs that predate quotas.
     pub recounted: u64,
     /// Migrations and volume moves aborted because they could not finish.
-    pub given_up: u64,
+    pub aborted: u64,
 }
 
 /// Returns the nodes on which a VM holds a claim: its own and any migration target.
-pub(super) fn places(vm: &VmRecord) -> impl Iterator<Item = &Name> {
-    std::iter::once(&vm.placed.node).chain(vm.migration.as_ref().map(|moving| &moving.to))
+pub(super) fn claimed_nodes(vm: &VmRecord) -> impl Iterator<Item = &Name> {
+    std::iter::once(&vm.placement.node).chain(vm.migration.as_ref().map(|migration| &migration.to))
 }
 
 impl Store {
@@ -69,19 +69,19 @@ impl Store {
     pub async fn reconcile_volume_claims(&self, node: &Name) -> Result<(), StoreError> {
         let key = keys::node_alloc(node);
         crate::retry("correcting volume claims", || async {
-            let picture = self.picture().await?;
-            let Some((_, alloc)) = picture.allocs.iter().find(|(other, _)| *other == key) else {
+            let snapshot = self.sweep_snapshot().await?;
+            let Some((_, alloc)) = snapshot.allocs.iter().find(|(other, _)| *other == key) else {
                 return Ok(Some(()));
             };
             let trimmed =
-                self.trim_volume_claims(&key, alloc, &picture.volumes, picture.incoming_claims(&key), None);
+                self.trim_volume_claims(&key, alloc, &snapshot.volumes, snapshot.incoming_claims(&key), None);
             Ok(trimmed.await?.map(drop))
         })
         .await
     }
 
     /// Reads the input of a sweep. VMs are read last; the module documentation explains why.
-    pub async fn picture(&self) -> Result<Picture, StoreError> {
+    pub async fn sweep_snapshot(&self) -> Result<SweepSnapshot, StoreError> {
         let list = async |prefix: &str| {
             self.client()
                 .list(prefix)
@@ -89,7 +89,7 @@ impl Store {
                 .map(|listing| listing.kvs)
                 .map_err(while_doing("reading for a sweep"))
         };
-        let mut belongings = Vec::new();
+        let mut vm_keys = Vec::new();
         for prefix in [
             keys::VM_NAMES,
             keys::ADDRESSES,
@@ -100,40 +100,40 @@ impl Store {
         ] {
             for kv in list(prefix).await? {
                 let vm = decode::<ClaimRecord>(&kv)?.value.vm;
-                belongings.push((kv, vm));
+                vm_keys.push((kv, vm));
             }
         }
         for kv in list(plasmavmc_client::names::PREFIX).await? {
             // Skip entries that cannot be parsed. They may belong to another writer, so they must not be
             // deleted.
             if let Ok(name) = plasmavmc_client::names::parse(&kv.key, &kv.value) {
-                belongings.push((kv, name.vm));
+                vm_keys.push((kv, name.vm));
             }
         }
         let mut assigned = BTreeMap::new();
         for kv in list(keys::ASSIGN).await? {
-            let Some(vm) = keys::last(&kv.key) else { continue };
+            let Some(vm) = keys::parse_last_segment(&kv.key) else { continue };
             assigned.insert(kv.key_text().into_owned(), decode(&kv)?);
-            belongings.push((kv, vm));
+            vm_keys.push((kv, vm));
         }
         let mut observed = BTreeMap::new();
         for kv in list(keys::OBSERVED).await? {
-            let Some(vm) = keys::last(&kv.key) else { continue };
+            let Some(vm) = keys::parse_last_segment(&kv.key) else { continue };
             observed.insert(vm, decode(&kv)?);
-            belongings.push((kv, vm));
+            vm_keys.push((kv, vm));
         }
         let mut allocs = Vec::new();
         for kv in list(keys::NODES).await? {
-            if node::name_of(&kv.key, "/alloc").is_some() {
+            if node::node_name_from_key(&kv.key, "/alloc").is_some() {
                 allocs.push((kv.key_text().into_owned(), decode(&kv)?));
-            } else if let Some(key) = node::name_of(&kv.key, "/info").map(|name| keys::node_alloc(&name))
+            } else if let Some(key) = node::node_name_from_key(&kv.key, "/info").map(|name| keys::node_alloc(&name))
                 && allocs.last().is_none_or(|(last, _)| *last != key)
             {
                 // Include nodes without an alloc record, because they may be missing replica claims.
                 allocs.push((
                     key,
                     Stored {
-                        value: node::no_claims(),
+                        value: node::empty_alloc_record(),
                         revision: 0,
                     },
                 ));
@@ -145,25 +145,25 @@ impl Store {
         }
         let mut projects = BTreeMap::new();
         for kv in list(keys::QUOTAS).await? {
-            let Some(project) = keys::last(&kv.key) else {
+            let Some(project) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
             projects.insert(project, decode::<QuotaRecord>(&kv)?.value.used);
         }
         let sessions = list(keys::SESSIONS).await?;
-        let alive = sessions.iter().map(|kv| kv.key_text().into_owned()).collect();
+        let session_keys = sessions.iter().map(|kv| kv.key_text().into_owned()).collect();
         // Read orphans before VMs and volumes, so that an orphan that is adopted meanwhile appears in at
         // least one of the reads.
         let orphans = self.orphan_vms().await?;
         let orphans = orphans.into_iter().map(|orphan| orphan.value.vm).collect();
-        let volumes = self.volume_picture().await?;
+        let volumes = self.volume_snapshot().await?;
         let vms = list(keys::VMS)
             .await?
             .iter()
             .map(decode)
             .collect::<Result<Vec<_>, _>>()?;
-        Ok(Picture {
-            belongings,
+        Ok(SweepSnapshot {
+            vm_keys,
             allocs,
             groups,
             projects,
@@ -171,106 +171,106 @@ impl Store {
             observed,
             vms,
             orphans,
-            alive,
+            session_keys,
             volumes,
         })
     }
 
     /// Runs one sweep. This is idempotent and safe to interrupt at any point.
-    pub async fn sweep(&self, leader: &Compare, now_ms: i64, stuck_ms: i64) -> Result<Swept, StoreError> {
+    pub async fn sweep(&self, leader: &Compare, now_ms: i64, stuck_ms: i64) -> Result<SweepStats, StoreError> {
         // Check for a restore of Chainfire first, while the sessions from the backup still exist.
         self.cluster(None).await?;
-        let picture = self.picture().await?;
-        let mut swept = Swept::default();
-        for vm in &picture.vms {
-            if let Some(why) = picture.hopeless(&vm.value, now_ms) {
-                let given_up = self
-                    .give_up_migration(vm, &why, Some(leader.clone()), now_ms)
+        let snapshot = self.sweep_snapshot().await?;
+        let mut stats = SweepStats::default();
+        for vm in &snapshot.vms {
+            if let Some(reason) = snapshot.migration_abort_reason(&vm.value, now_ms) {
+                let aborted = self
+                    .abort_migration(vm, &reason, Some(leader.clone()), now_ms)
                     .await?;
-                swept.given_up += u64::from(given_up);
+                stats.aborted += u64::from(aborted);
                 continue;
             }
-            match next_step(vm.value.desired, picture.phase_of(&vm.value)) {
+            match next_step(vm.value.desired, snapshot.phase_of(&vm.value)) {
                 Step::Release => {
                     let released = self.release_vm(vm, Some(leader.clone()), None, now_ms).await?;
-                    swept.released += u64::from(released);
+                    stats.released += u64::from(released);
                 }
-                step @ (Step::NodeActs | Step::Settled | Step::Lost) => {
-                    let acts =
-                        step == Step::NodeActs || (step == Step::Settled && picture.is_behind(&vm.value));
-                    let waits = acts && picture.waits(&vm.value, now_ms, stuck_ms);
-                    let done = self
-                        .assign_again(&picture, vm, leader, waits.then_some(now_ms))
+                step @ (Step::AwaitNode | Step::Settled | Step::Lost) => {
+                    let needs_node_action =
+                        step == Step::AwaitNode || (step == Step::Settled && snapshot.is_behind(&vm.value));
+                    let is_overdue = needs_node_action && snapshot.is_report_overdue(&vm.value, now_ms, stuck_ms);
+                    let committed = self
+                        .repair_assignment(&snapshot, vm, leader, is_overdue.then_some(now_ms))
                         .await?;
-                    swept.assigned += u64::from(done);
+                    stats.assigned += u64::from(committed);
                 }
             }
         }
-        let known = picture
+        let vms_by_id = snapshot
             .orphans
             .iter()
-            .chain(picture.vms.iter().map(|vm| &vm.value));
-        let known: BTreeMap<VmId, &VmRecord> = known.map(|vm| (vm.id, vm)).collect();
-        for (kv, vm) in &picture.belongings {
-            let misplaced = known.get(vm).is_some_and(|record| {
+            .chain(snapshot.vms.iter().map(|vm| &vm.value));
+        let vms_by_id: BTreeMap<VmId, &VmRecord> = vms_by_id.map(|vm| (vm.id, vm)).collect();
+        for (kv, vm) in &snapshot.vm_keys {
+            let misplaced = vms_by_id.get(vm).is_some_and(|record| {
                 kv.key.starts_with(keys::ASSIGN.as_bytes())
-                    && places(record).all(|node| kv.key != keys::assign(node, *vm).as_bytes())
+                    && claimed_nodes(record).all(|node| kv.key != keys::assign(node, *vm).as_bytes())
             });
-            if !known.contains_key(vm) || misplaced {
+            if !vms_by_id.contains_key(vm) || misplaced {
                 let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
                 let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
-                swept.leftovers += u64::from(self.txn("deleting a leftover", txn).await?.succeeded);
+                stats.leftovers += u64::from(self.txn("deleting a leftover", txn).await?.succeeded);
             }
         }
-        for (key, alloc) in &picture.allocs {
-            let trimmed = self.trim_alloc(key, alloc, &known, leader).await?;
-            swept.leftovers += trimmed;
+        for (key, alloc) in &snapshot.allocs {
+            let trimmed = self.trim_alloc(key, alloc, &vms_by_id, leader).await?;
+            stats.leftovers += trimmed;
             if trimmed == 0 {
-                let volumes = &picture.volumes;
-                swept.leftovers += self
-                    .trim_volume_claims(key, alloc, volumes, picture.incoming_claims(key), Some(leader))
+                let volumes = &snapshot.volumes;
+                stats.leftovers += self
+                    .trim_volume_claims(key, alloc, volumes, snapshot.incoming_claims(key), Some(leader))
                     .await?
                     .unwrap_or(0);
             }
         }
-        self.sweep_idle(&picture).await?;
-        for (key, group) in &picture.groups {
-            swept.leftovers += self.trim_group(key, group, &known, leader).await?;
+        self.sweep_idle(&snapshot).await?;
+        for (key, group) in &snapshot.groups {
+            stats.leftovers += self.trim_group(key, group, &vms_by_id, leader).await?;
         }
-        for volume in &picture.volumes.volumes {
-            if let Some(moving) = &volume.value.volume.moving
-                && let Some(lost) = [&moving.sender, moving.receiver()]
+        for volume in &snapshot.volumes.volumes {
+            if let Some(volume_move) = &volume.value.volume.moving
+                && let Some(lost) = [&volume_move.sender, volume_move.receiver()]
                     .into_iter()
-                    .find(|node| !picture.is_alive(node))
+                    .find(|node| !snapshot.is_alive(node))
             {
-                swept.given_up += u64::from(
+                stats.aborted += u64::from(
                     self.abort_move(volume, &format!("node {lost} became unreachable"))
                         .await?,
                 );
             }
         }
         self.sweep_storage_tasks(leader).await?;
-        let (leftovers, given) = self.sweep_volumes(&picture.volumes, leader).await?;
-        swept.leftovers += leftovers;
-        swept.assigned += given;
-        for project in picture.miscounted() {
-            swept.recounted += u64::from(self.recount_quota(project, leader).await?);
+        let (leftovers, reassigned) = self.sweep_volumes(&snapshot.volumes, leader).await?;
+        stats.leftovers += leftovers;
+        stats.assigned += reassigned;
+        for project in snapshot.miscounted_projects() {
+            stats.recounted += u64::from(self.recount_quota(project, leader).await?);
         }
-        Ok(swept)
+        Ok(stats)
     }
 
     /// Recreates a missing assignment. If `nudge_at_ms` is set, also rewrites an existing one, so that the
     /// node's session sends it again. Returns true if it wrote anything.
-    async fn assign_again(
+    async fn repair_assignment(
         &self,
-        picture: &Picture,
+        snapshot: &SweepSnapshot,
         vm: &Stored<VmRecord>,
         leader: &Compare,
         nudge_at_ms: Option<i64>,
     ) -> Result<bool, StoreError> {
         let record = &vm.value;
-        let key = keys::assign(&record.placed.node, record.id);
-        let existing = picture.assigned.get(&key);
+        let key = keys::assign(&record.placement.node, record.id);
+        let existing = snapshot.assigned.get(&key);
         let assign = match (existing, nudge_at_ms) {
             (None, _) => power::assignment_of(record),
             (Some(_), None) => return Ok(false),
@@ -290,15 +290,15 @@ impl Store {
     }
 
     /// Applies a change of `release_stopped_vms` to the existing VMs.
-    async fn sweep_idle(&self, picture: &Picture) -> Result<(), StoreError> {
-        let mut allocs = BTreeMap::from_iter(picture.allocs.iter().cloned());
-        for vm in &picture.vms {
-            let seen = picture.observed.get(&vm.value.id).map(|seen| &seen.value);
-            if let Some(idle) = self.should_idle(&vm.value, seen)
-                && let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placed.node))
+    async fn sweep_idle(&self, snapshot: &SweepSnapshot) -> Result<(), StoreError> {
+        let mut allocs = BTreeMap::from_iter(snapshot.allocs.iter().cloned());
+        for vm in &snapshot.vms {
+            let observed = snapshot.observed.get(&vm.value.id).map(|observed| &observed.value);
+            if let Some(idle) = self.should_idle(&vm.value, observed)
+                && let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placement.node))
                 && claims.value.alloc.set_idle(vm.value.id, idle)
             {
-                self.commit("updating a VM's claim", self.settling_idle(vm, seen).await?)
+                self.commit("updating a VM's claim", self.idle_claim_writes(vm, observed).await?)
                     .await?;
             }
         }
@@ -311,29 +311,29 @@ impl Store {
         &self,
         key: &str,
         alloc: &Stored<AllocRecord>,
-        known: &BTreeMap<VmId, &VmRecord>,
+        vms_by_id: &BTreeMap<VmId, &VmRecord>,
         leader: &Compare,
     ) -> Result<u64, StoreError> {
         let mut trimmed = alloc.value.clone();
-        let dead: Vec<VmId> = trimmed
+        let stale: Vec<VmId> = trimmed
             .alloc
             .vms()
             .filter(|vm| {
-                known
+                vms_by_id
                     .get(vm)
-                    .is_none_or(|record| places(record).all(|node| keys::node_alloc(node) != key))
+                    .is_none_or(|record| claimed_nodes(record).all(|node| keys::node_alloc(node) != key))
             })
             .collect();
-        if dead.is_empty() {
+        if stale.is_empty() {
             return Ok(0);
         }
-        for vm in &dead {
+        for vm in &stale {
             trimmed.alloc.release(*vm);
         }
         let guards = [unchanged(key, alloc.revision), leader.clone()];
         let txn = Txn::new().when(guards).then([alloc_op(key, &trimmed)?]);
-        let done = self.txn("trimming claims", txn).await?.succeeded;
-        Ok(if done { dead.len() as u64 } else { 0 })
+        let committed = self.txn("trimming claims", txn).await?.succeeded;
+        Ok(if committed { stale.len() as u64 } else { 0 })
     }
 }
 
@@ -343,40 +343,40 @@ impl Store {
         &self,
         key: &str,
         group: &Stored<GroupRecord>,
-        known: &BTreeMap<VmId, &VmRecord>,
+        vms_by_id: &BTreeMap<VmId, &VmRecord>,
         leader: &Compare,
     ) -> Result<u64, StoreError> {
         let mut trimmed = group.value.clone();
-        trimmed.members.retain(|vm, _| known.contains_key(vm));
-        let dead = group.value.members.len() - trimmed.members.len();
-        if dead == 0 {
+        trimmed.members.retain(|vm, _| vms_by_id.contains_key(vm));
+        let stale = group.value.members.len() - trimmed.members.len();
+        if stale == 0 {
             return Ok(0);
         }
         let guards = [unchanged(key, group.revision), leader.clone()];
         let txn = Txn::new().when(guards).then([encode(key, &trimmed)?]);
-        let done = self.txn("trimming a group", txn).await?.succeeded;
-        Ok(if done { dead as u64 } else { 0 })
+        let committed = self.txn("trimming a group", txn).await?.succeeded;
+        Ok(if committed { stale as u64 } else { 0 })
     }
 }
 
-impl Picture {
+impl SweepSnapshot {
     /// Returns the reason to abort a VM's migration if it cannot finish. The agents report all other failures
     /// themselves.
-    fn hopeless(&self, vm: &VmRecord, now_ms: i64) -> Option<String> {
-        let moving = vm.migration.as_ref()?;
-        let lost = places(vm).find(|node| !self.alive.contains(&keys::session(node)));
+    fn migration_abort_reason(&self, vm: &VmRecord, now_ms: i64) -> Option<String> {
+        let migration = vm.migration.as_ref()?;
+        let lost = claimed_nodes(vm).find(|node| !self.session_keys.contains(&keys::session(node)));
         if let Some(node) = lost {
             return Some(format!("node {node} became unreachable"));
         }
         // A live migration needs a running guest. Until it is aborted, it reserves capacity on the target.
-        if !moving.offline && matches!(self.phase_of(vm), Phase::Stopped | Phase::Failed | Phase::Gone) {
+        if !migration.offline && matches!(self.phase_of(vm), Phase::Stopped | Phase::Failed | Phase::Gone) {
             return Some("the guest is no longer running".to_owned());
         }
         if matches!(self.phase_of(vm), Phase::Failed | Phase::Gone) {
             return Some("the VM has failed on its node".to_owned());
         }
         let has_stalled =
-            now_ms - moving.progress_at_ms.unwrap_or(moving.way.begun_at_ms) > MIGRATION_STALL_MS;
+            now_ms - migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms) > MIGRATION_STALL_MS;
         has_stalled.then(|| {
             format!(
                 "timed out after {} minutes without progress",
@@ -386,7 +386,7 @@ impl Picture {
     }
 
     fn is_alive(&self, node: &str) -> bool {
-        self.alive.contains(&format!("{}{node}", keys::SESSIONS))
+        self.session_keys.contains(&format!("{}{node}", keys::SESSIONS))
     }
 
     /// Returns the claims of migrations and replicas on a node's pools. A replica blocks the removal of an
@@ -394,21 +394,21 @@ impl Picture {
     fn incoming_claims(&self, alloc_key: &str) -> Vec<(Option<&str>, VolumeId, u64)> {
         let mut claims = Vec::new();
         for vm in self.vms.iter().map(|vm| &vm.value) {
-            if let Some(moving) = vm
+            if let Some(migration) = vm
                 .migration
                 .as_ref()
-                .filter(|moving| keys::node_alloc(&moving.to) == alloc_key)
+                .filter(|migration| keys::node_alloc(&migration.to) == alloc_key)
             {
                 claims.extend(
-                    moving
+                    migration
                         .volumes
                         .iter()
-                        .map(|copy| (copy.at.pool.as_deref(), copy.volume, copy.size_bytes)),
+                        .map(|copy| (copy.location.pool.as_deref(), copy.volume, copy.size_bytes)),
                 );
             }
             if vm.disks.replication.as_ref().is_some_and(|replica| {
                 keys::node_alloc(&replica.node) == alloc_key
-                    && (self.is_alive(replica.node.as_str()) || !self.is_alive(vm.placed.node.as_str()))
+                    && (self.is_alive(replica.node.as_str()) || !self.is_alive(vm.placement.node.as_str()))
             }) {
                 claims.extend(vm.replica_claims());
             }
@@ -418,7 +418,7 @@ impl Picture {
 
     /// Returns the projects whose stored usage seems wrong. The records were read at different revisions, so
     /// the caller must recount these projects exactly.
-    fn miscounted(&self) -> Vec<ProjectId> {
+    fn miscounted_projects(&self) -> Vec<ProjectId> {
         let mut counted: BTreeMap<ProjectId, Usage> = self
             .projects
             .keys()
@@ -441,33 +441,33 @@ impl Picture {
 
     /// Whether a live node has not reported on a VM for too long. Each nudge doubles the wait, because a
     /// guest that has powered itself off legitimately stays in that state forever.
-    fn waits(&self, vm: &VmRecord, now_ms: i64, stuck_ms: i64) -> bool {
+    fn is_report_overdue(&self, vm: &VmRecord, now_ms: i64, stuck_ms: i64) -> bool {
         let last_report_ms = self
             .observed
             .get(&vm.id)
-            .map_or(vm.created_at_ms, |seen| seen.value.accepted_at_ms);
+            .map_or(vm.created_at_ms, |observed| observed.value.accepted_at_ms);
         let (nudges, nudged_at_ms) = self
             .assigned
-            .get(&keys::assign(&vm.placed.node, vm.id))
+            .get(&keys::assign(&vm.placement.node, vm.id))
             .map_or((0, 0), |assign| (assign.value.nudges, assign.value.nudged_at_ms));
         let wait_ms = stuck_ms << nudges.min(MAX_DOUBLINGS);
-        let alive = self.alive.contains(&keys::session(&vm.placed.node));
+        let alive = self.session_keys.contains(&keys::session(&vm.placement.node));
         alive && now_ms - last_report_ms.max(nudged_at_ms) >= wait_ms
     }
 
     /// Whether the node has not yet confirmed the VM's latest generation, pause state or resets.
     fn is_behind(&self, vm: &VmRecord) -> bool {
-        self.observed.get(&vm.id).is_none_or(|seen| {
-            let seen = &seen.value;
-            let on = vm.desired == Desired::Running;
-            seen.generation < vm.generation || (on && (seen.paused != vm.paused || seen.resets < vm.resets))
+        self.observed.get(&vm.id).is_none_or(|observed| {
+            let observed = &observed.value;
+            let should_run = vm.desired == Desired::Running;
+            observed.generation < vm.generation || (should_run && (observed.paused != vm.paused || observed.resets < vm.resets))
         })
     }
 
     fn phase_of(&self, vm: &VmRecord) -> Phase {
         self.observed
             .get(&vm.id)
-            .filter(|seen| seen.value.epoch == vm.placed.epoch)
-            .map_or(Phase::Scheduled, |seen| seen.value.phase)
+            .filter(|observed| observed.value.epoch == vm.placement.epoch)
+            .map_or(Phase::Scheduled, |observed| observed.value.phase)
     }
 }

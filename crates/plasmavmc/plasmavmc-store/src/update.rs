@@ -22,7 +22,8 @@ use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 #[serde(default)]
 pub struct UpdateState {
     /// The resources that the VM is charged for, while they exceed its `resources`.
-    pub held: Option<Resources>,
+    #[serde(rename = "held")]
+pub charged: Option<Resources>,
     /// `ha` was turned on, and the node has not confirmed it yet.
     pub ha_unconfirmed: bool,
     /// How often the SSH keys or the user data have changed. This is part of cloud-init's instance ID.
@@ -68,7 +69,7 @@ impl From<&plasmavmc_client::agent::RunningConfig> for RunningRecord {
 impl VmRecord {
     /// Returns the resources that the VM claims on its node and in the quota.
     pub fn claim(&self) -> Resources {
-        self.updates.held.unwrap_or(self.resources)
+        self.updates.charged.unwrap_or(self.resources)
     }
 
     /// Keeps the VM charged for the vCPUs and memory of `in_use`.
@@ -77,7 +78,7 @@ impl VmRecord {
             disk_bytes: 0,
             ..in_use
         });
-        self.updates.held = (claim != self.resources).then_some(claim);
+        self.updates.charged = (claim != self.resources).then_some(claim);
     }
 
     /// Whether the VM may be restarted on another node once its node is fenced.
@@ -87,15 +88,15 @@ impl VmRecord {
 
     /// Clears the pending changes that an observation confirms and returns the updated record, or `None` if
     /// it confirms none.
-    fn after_report(&self, seen: &ObservedRecord) -> Option<Self> {
-        let waits = self.updates.held.is_some() || self.updates.ha_unconfirmed;
-        if !waits || seen.generation < self.generation {
+    fn after_report(&self, observation: &ObservedRecord) -> Option<Self> {
+        let is_pending = self.updates.charged.is_some() || self.updates.ha_unconfirmed;
+        if !is_pending || observation.generation < self.generation {
             return None;
         }
         // In other phases the agent may not know yet whether there is a guest.
-        let (in_use, guarded) = match &seen.running {
+        let (in_use, guarded) = match &observation.running {
             Some(running) => (running.resources, running.movable),
-            None if seen.phase == Phase::Stopped => (Resources::default(), true),
+            None if observation.phase == Phase::Stopped => (Resources::default(), true),
             None => return None,
         };
         let mut after = self.clone();
@@ -131,21 +132,21 @@ pub(super) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
         .collect();
     let value = name.value_with(&nics).map_err(|error| StoreError::Damaged {
         key: name.key(),
-        why: error.to_string(),
+        reason: error.to_string(),
     })?;
     Ok(Op::put(name.key(), value))
 }
 
 impl VmView {
     /// Returns the last report from the VM's current epoch.
-    pub fn seen(&self) -> Option<&ObservedRecord> {
-        let seen = self.observed.as_ref().map(|seen| &seen.value);
-        seen.filter(|seen| seen.epoch == self.record.value.placed.epoch)
+    pub fn current_observation(&self) -> Option<&ObservedRecord> {
+        let observation = self.observed.as_ref().map(|observation| &observation.value);
+        observation.filter(|observation| observation.epoch == self.record.value.placement.epoch)
     }
 
     /// Returns the running guest's configuration, if a guest is running and its agent reports it.
     pub fn running(&self) -> Option<&RunningRecord> {
-        self.seen()?.running.as_ref()
+        self.current_observation()?.running.as_ref()
     }
 
     /// Returns the settings in effect: those that the guest was started with, or else the desired ones.
@@ -165,8 +166,8 @@ impl VmView {
         } else {
             vm.power_generation
         };
-        self.seen()
-            .is_some_and(|seen| seen.phase == Phase::Stopped && seen.generation >= generation)
+        self.current_observation()
+            .is_some_and(|observation| observation.phase == Phase::Stopped && observation.generation >= generation)
     }
 
     /// Whether no guest runs and none will start without a further request.
@@ -201,10 +202,10 @@ impl Charges {
 impl Store {
     pub async fn charges(&self, vm: &VmRecord) -> Result<Charges, StoreError> {
         let mut nodes = Vec::new();
-        for name in crate::sweep::places(vm) {
+        for name in crate::sweep::claimed_nodes(vm) {
             nodes.extend(self.node(name).await?);
         }
-        let quota = self.basis(vm.project_id, &[]).await?.quota;
+        let quota = self.placement_inputs(vm.project_id, &[]).await?.quota;
         Ok(Charges { quota, nodes })
     }
 
@@ -213,10 +214,10 @@ impl Store {
     pub(super) async fn settle_update(
         &self,
         vm: &Stored<VmRecord>,
-        seen: &ObservedRecord,
+        observation: &ObservedRecord,
     ) -> Result<bool, StoreError> {
         let before = &vm.value;
-        let Some(after) = before.after_report(seen) else {
+        let Some(after) = before.after_report(observation) else {
             return Ok(false);
         };
         let mut charges = self.charges(before).await?;
@@ -225,7 +226,7 @@ impl Store {
         for node in &mut charges.nodes {
             node.alloc.value.alloc.resize(before.id, after.claim());
         }
-        let usage = self.metered_change(before, &after, seen.accepted_at_ms).await?;
+        let usage = self.meter_change(before, &after, observation.accepted_at_ms).await?;
         let write_set = charges.write_set(before)?.and(usage);
         let key = keys::vm(before.project_id, before.id);
         let txn = Txn::new()
@@ -240,7 +241,7 @@ impl Store {
 }
 
 /// Returns the writes that move a VM's name claim and DNS record to its new name.
-pub fn renaming(before: &VmView, after: &VmRecord) -> Result<WriteSet, StoreError> {
+pub fn rename_vm_writes(before: &VmView, after: &VmRecord) -> Result<WriteSet, StoreError> {
     let old = &before.record.value;
     let key = keys::vm_name(after.project_id, &after.name);
     let claim = ClaimRecord {
@@ -260,11 +261,11 @@ pub fn renaming(before: &VmView, after: &VmRecord) -> Result<WriteSet, StoreErro
     if before.phase() == Phase::Running {
         writes.push(publish(after)?);
     }
-    let observed = before.observed.as_ref().map_or(0, |seen| seen.revision);
+    let observed_revision = before.observed.as_ref().map_or(0, |observation| observation.revision);
     Ok(WriteSet {
         guards: vec![
             Compare::absent(&key),
-            unchanged(&keys::observed(old.id), observed),
+            unchanged(&keys::observed(old.id), observed_revision),
         ],
         writes,
     })

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{Account, Phase, Reading, Resources, Taken};
+use plasmavmc_core::{Account, Phase, CounterReading, Resources, MonthlyUsage};
 use serde::{Deserialize, Serialize};
 
 use crate::records::{ObservedRecord, Record, VERSION, VmRecord, base_version, newest_version};
@@ -28,10 +28,12 @@ pub struct UsageRecord {
     pub account: Account,
     /// The monthly usage accumulated at each of the VM's earlier sizes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub earlier: Vec<(Resources, BTreeMap<String, Taken>)>,
+    #[serde(rename = "earlier")]
+pub earlier_sizes: Vec<(Resources, BTreeMap<String, MonthlyUsage>)>,
     /// When the VM was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gone_at_ms: Option<i64>,
+    #[serde(rename = "gone_at_ms")]
+pub deleted_at_ms: Option<i64>,
     /// For a deleted VM: the first epoch that no node has seen. A restore from the trash uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     next_epoch: Option<u64>,
@@ -47,41 +49,41 @@ impl UsageRecord {
     /// size's monthly totals.
     fn resize(&mut self, resources: Resources, now_ms: i64) {
         let months = self.account.close(now_ms);
-        self.earlier.push((self.resources, months));
+        self.earlier_sizes.push((self.resources, months));
         self.resources = resources;
-        if let Some(known) = self.earlier.iter().position(|(size, _)| *size == resources) {
-            self.account.months = self.earlier.remove(known).1;
+        if let Some(index) = self.earlier_sizes.iter().position(|(size, _)| *size == resources) {
+            self.account.months = self.earlier_sizes.remove(index).1;
         }
-        if self.earlier.len() > MAX_SIZES {
-            self.earlier.remove(0);
+        if self.earlier_sizes.len() > MAX_SIZES {
+            self.earlier_sizes.remove(0);
         }
     }
 }
 
 /// Whether the observation shows a live guest.
-fn is_on(seen: &ObservedRecord) -> bool {
-    matches!(seen.phase, Phase::Running | Phase::Stopping)
+fn is_powered_on(observation: &ObservedRecord) -> bool {
+    matches!(observation.phase, Phase::Running | Phase::Stopping)
 }
 
 impl Store {
     /// Returns the usage update for the transaction that accepts an observation.
-    pub(super) async fn metering(
+    pub(super) async fn meter_observation(
         &self,
         vm: &VmRecord,
         before: Option<&ObservedRecord>,
-        seen: &ObservedRecord,
+        observation: &ObservedRecord,
     ) -> Result<WriteSet, StoreError> {
-        let same_meter = before.and_then(|before| before.meter) == seen.meter;
+        let same_meter = before.and_then(|before| before.meter) == observation.meter;
         // A stopped VM also reports `Stopping` while it is deleted.
-        let was_on = before.is_some_and(is_on);
-        let on = is_on(seen) && (was_on || vm.desired != plasmavmc_core::Desired::Deleted);
-        if was_on == on && same_meter {
+        let was_on = before.is_some_and(is_powered_on);
+        let is_on_now = is_powered_on(observation) && (was_on || vm.desired != plasmavmc_core::Desired::Deleted);
+        if was_on == is_on_now && same_meter {
             return Ok(WriteSet::default());
         }
-        self.charged(vm, |usage| {
-            usage.account.advance(seen.accepted_at_ms, on);
-            if let Some(reading) = seen.meter {
-                usage.account.read(reading);
+        self.update_usage_writes(vm, |usage| {
+            usage.account.advance(observation.accepted_at_ms, is_on_now);
+            if let Some(reading) = observation.meter {
+                usage.account.record_counters(reading);
             }
         })
         .await
@@ -89,7 +91,7 @@ impl Store {
 
     /// Returns the usage update for the transaction that changes a VM's name or the resources that it is
     /// charged for.
-    pub async fn metered_change(
+    pub async fn meter_change(
         &self,
         before: &VmRecord,
         after: &VmRecord,
@@ -98,7 +100,7 @@ impl Store {
         if (&before.name, before.claim()) == (&after.name, after.claim()) {
             return Ok(WriteSet::default());
         }
-        self.charged(before, |usage| {
+        self.update_usage_writes(before, |usage| {
             usage.name = after.name.clone();
             if usage.resources != after.claim() {
                 usage.resize(after.claim(), now_ms);
@@ -108,18 +110,18 @@ impl Store {
     }
 
     /// Returns the final usage update for the transaction that releases a VM.
-    pub(super) async fn metered_to_the_end(
+    pub(super) async fn meter_release(
         &self,
         vm: &VmRecord,
-        meter: Option<Reading>,
+        meter: Option<CounterReading>,
         now_ms: i64,
     ) -> Result<WriteSet, StoreError> {
-        self.charged(vm, |usage| {
+        self.update_usage_writes(vm, |usage| {
             usage.account.advance(now_ms, false);
             if let Some(reading) = meter {
-                usage.account.read(reading);
+                usage.account.record_counters(reading);
             }
-            usage.gone_at_ms = Some(now_ms);
+            usage.deleted_at_ms = Some(now_ms);
             usage.next_epoch = Some(vm.next_epoch());
         })
         .await
@@ -127,13 +129,13 @@ impl Store {
 
     /// Reopens the account of a VM that is restored from the trash, and gives the VM an epoch that no node
     /// has seen.
-    pub async fn metered_again(&self, vm: &mut VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+    pub async fn meter_restore(&self, vm: &mut VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
         let mut epoch = vm.next_epoch();
         let restored = &*vm;
         let write_set = self
-            .charged(restored, |usage| {
+            .update_usage_writes(restored, |usage| {
                 epoch = epoch.max(usage.next_epoch.take().unwrap_or(0));
-                usage.gone_at_ms = None;
+                usage.deleted_at_ms = None;
                 usage.name = restored.name.clone();
                 usage.account.reopen(now_ms);
                 if usage.resources != restored.claim() {
@@ -141,7 +143,7 @@ impl Store {
                 }
             })
             .await?;
-        vm.placed.epoch = epoch;
+        vm.placement.epoch = epoch;
         Ok(write_set)
     }
 
@@ -154,26 +156,26 @@ impl Store {
     }
 
     /// Applies `charge` to the VM's usage record, creating it if necessary, and returns the guarded write.
-    async fn charged(
+    async fn update_usage_writes(
         &self,
         vm: &VmRecord,
         charge: impl FnOnce(&mut UsageRecord) + Send,
     ) -> Result<WriteSet, StoreError> {
         let key = keys::usage(vm.project_id, vm.id);
-        let found = self.get::<UsageRecord>(&key).await?;
-        let revision = found.as_ref().map_or(0, |found| found.revision);
-        let mut usage = found.map_or_else(
+        let stored = self.get::<UsageRecord>(&key).await?;
+        let revision = stored.as_ref().map_or(0, |stored| stored.revision);
+        let mut usage = stored.map_or_else(
             || UsageRecord {
                 version: VERSION,
                 vm: vm.id,
                 name: vm.name.clone(),
                 resources: vm.claim(),
-                earlier: Vec::new(),
+                earlier_sizes: Vec::new(),
                 account: Account::new(vm.created_at_ms),
-                gone_at_ms: None,
+                deleted_at_ms: None,
                 next_epoch: None,
             },
-            |found| found.value,
+            |stored| stored.value,
         );
         charge(&mut usage);
         Ok(WriteSet {

@@ -6,14 +6,14 @@ use std::net::Ipv4Addr;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
 use chainfire_client::{Compare, KeyValue, Op, Txn, TxnOutcome, prefix_end};
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{Phase, Reading, Usage};
+use plasmavmc_core::{Phase, CounterReading, Usage};
 
 use crate::node::NodeSnapshot;
-use crate::quota::{Basis, quota_op};
+use crate::quota::{PlacementInputs, quota_op};
 use crate::records::{AllocRecord, ClaimRecord, ObservedRecord, QuotaRecord, VERSION, VmRecord};
 use crate::requests::WriteSet;
-use crate::security::{claim_address, present};
-use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged, while_doing};
+use crate::security::{claim_address, groups_exist_guards};
+use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, power, unchanged, while_doing};
 
 /// Maximum number of records read in one transaction (etcd allows 128 operations).
 pub(crate) const READ_BATCH: usize = 100;
@@ -28,24 +28,24 @@ pub struct VmView {
 
 /// A VM to create, and the state on which its placement was decided.
 #[derive(Debug)]
-pub struct Creation<'a> {
+pub struct VmCreation<'a> {
     pub vm: &'a VmRecord,
     pub node: &'a NodeSnapshot,
     /// The node's claims, including this VM's.
     pub alloc: &'a AllocRecord,
     /// The project's quota and the placement groups, as they were read.
-    pub basis: &'a Basis,
+    pub placement_inputs: &'a PlacementInputs,
     /// The project's usage, including this VM.
     pub used: Usage,
     /// The key of the request's idempotency record, if the request has an idempotency key.
-    pub request: Option<&'a str>,
+    pub request_key: Option<&'a str>,
     /// Additional guards and writes for the transaction.
     pub write_set: &'a WriteSet,
 }
 
 /// The result of a transaction that creates a VM.
 #[derive(Debug)]
-pub enum Created {
+pub enum CreateVmOutcome {
     /// The VM was created. Holds the transaction's revision, or 0 if the response was lost.
     Done(i64),
     /// The name is already in use by the given VM.
@@ -67,28 +67,28 @@ pub enum Created {
 
 impl Store {
     /// Atomically creates a VM with its node claim, address, name and assignment.
-    pub async fn create_vm(&self, creation: &Creation<'_>) -> Result<Created, StoreError> {
+    pub async fn create_vm(&self, creation: &VmCreation<'_>) -> Result<CreateVmOutcome, StoreError> {
         match self.commit_creation(creation_txn(creation)?, creation.vm).await? {
-            None => Ok(Created::Done(0)),
-            Some(outcome) if outcome.succeeded => Ok(Created::Done(outcome.revision)),
+            None => Ok(CreateVmOutcome::Done(0)),
+            Some(outcome) if outcome.succeeded => Ok(CreateVmOutcome::Done(outcome.revision)),
             Some(outcome) => {
                 // A guard failed. The reads of `creation_txn` show which one: the name claim (0), the address
                 // claim (1), the node's keys, and finally the idempotency record.
                 let claim = |index| {
-                    pairs(&outcome, index)
+                    response_kvs(&outcome, index)
                         .first()
                         .map(decode::<ClaimRecord>)
                         .transpose()
                 };
-                let keys = node_keys(&creation.vm.placed.node);
+                let keys = node_keys(&creation.vm.placement.node);
                 if outcome.get(2 + keys.len()).is_some() {
-                    return Ok(Created::Replay);
+                    return Ok(CreateVmOutcome::Replay);
                 }
                 if let Some(holder) = claim(0)? {
-                    return Ok(Created::NameTaken(holder.value.vm));
+                    return Ok(CreateVmOutcome::NameTaken(holder.value.vm));
                 }
                 if claim(1)?.is_some() {
-                    return Ok(Created::AddressTaken);
+                    return Ok(CreateVmOutcome::AddressTaken);
                 }
                 let mut node = Vec::new();
                 let mut absent = Vec::new();
@@ -98,7 +98,7 @@ impl Store {
                         None => absent.push(key),
                     }
                 }
-                Ok(Created::Changed {
+                Ok(CreateVmOutcome::Changed {
                     node,
                     absent,
                     revision: outcome.revision,
@@ -117,9 +117,9 @@ impl Store {
         let outcome = self.txn("creating a VM", txn).await;
         self.fail_points.reach("create.written").await;
         match outcome {
-            Err(error) if is_unknown(&error) => {
-                let found: Option<Stored<VmRecord>> = self.get(&keys::vm(vm.project_id, vm.id)).await?;
-                found.map_or(Err(error), |_| Ok(None))
+            Err(error) if is_outcome_unknown(&error) => {
+                let stored: Option<Stored<VmRecord>> = self.get(&keys::vm(vm.project_id, vm.id)).await?;
+                stored.map_or(Err(error), |_| Ok(None))
             }
             outcome => outcome.map(Some),
         }
@@ -162,7 +162,7 @@ impl Store {
         let mut alive: BTreeMap<Name, bool> = BTreeMap::new();
         for batch in records.chunks(READ_BATCH / 2) {
             let nodes: Vec<Name> = {
-                let mut nodes: Vec<_> = batch.iter().map(|vm| vm.value.placed.node.clone()).collect();
+                let mut nodes: Vec<_> = batch.iter().map(|vm| vm.value.placement.node.clone()).collect();
                 nodes.sort();
                 nodes.dedup();
                 nodes
@@ -177,7 +177,7 @@ impl Store {
             }
             for (index, record) in batch.iter().enumerate() {
                 let observed = outcome.get(index).map(decode).transpose()?;
-                let node_alive = alive.get(&record.value.placed.node).copied().unwrap_or(false);
+                let node_alive = alive.get(&record.value.placement.node).copied().unwrap_or(false);
                 views.push(VmView {
                     record: record.clone(),
                     observed,
@@ -190,7 +190,7 @@ impl Store {
 
     /// Returns the claim that an older server stored for the idempotency key of a VM creation. Those servers
     /// predate the general idempotency records.
-    pub async fn idempotency(
+    pub async fn legacy_idempotency_claim(
         &self,
         project: ProjectId,
         key: &str,
@@ -215,7 +215,7 @@ impl Store {
             .range(range)
             .await
             .map_err(while_doing("listing addresses"))?;
-        Ok(listing.kvs.iter().filter_map(|kv| keys::last(&kv.key)).collect())
+        Ok(listing.kvs.iter().filter_map(|kv| keys::parse_last_segment(&kv.key)).collect())
     }
 
     /// Deletes a VM and releases its claims in one transaction. `meter` is the last reading of the guest's
@@ -226,64 +226,64 @@ impl Store {
         &self,
         vm: &Stored<VmRecord>,
         leader: Option<Compare>,
-        meter: Option<Reading>,
+        meter: Option<CounterReading>,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         let record = &vm.value;
         // The lock only reduces conflicts, so the release can proceed without it. Its semaphores are never
         // closed anyway.
-        let _turn = self.freeing.take(record.project_id).await.ok();
-        let alloc_key = keys::node_alloc(&record.placed.node);
+        let _lock = self.freeing_locks.acquire(record.project_id).await.ok();
+        let alloc_key = keys::node_alloc(&record.placement.node);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
         let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
-        let basis = self.basis(record.project_id, &record.groups).await?;
+        let inputs = self.placement_inputs(record.project_id, &record.groups).await?;
         let vm_key = keys::vm(record.project_id, record.id);
         let mut guards = vec![
             unchanged(&vm_key, vm.revision),
             unchanged(&alloc_key, alloc_revision),
         ];
-        guards.extend(basis_guards(record.project_id, &basis));
-        let mut freed = vec![
+        guards.extend(placement_guards(record.project_id, &inputs));
+        let mut writes = vec![
             Op::delete(&vm_key),
             Op::delete(keys::observed(record.id)),
-            Op::delete(keys::assign(&record.placed.node, record.id)),
+            Op::delete(keys::assign(&record.placement.node, record.id)),
             Op::delete(keys::vm_name(record.project_id, &record.name)),
-            Op::delete(keys::address(record.network_number(), record.placed.address)),
+            Op::delete(keys::address(record.network_number(), record.placement.address)),
             Op::delete(plasmavmc_client::names::key(&record.project, &record.name)),
         ];
         if let Some(key) = &record.idempotency_key {
-            freed.push(Op::delete(keys::idempotency(record.project_id, key)));
+            writes.push(Op::delete(keys::idempotency(record.project_id, key)));
         }
-        freed.extend(
+        writes.extend(
             record
                 .disks
                 .replication
                 .as_ref()
-                .map(|replication| replication.delete())
+                .map(|replication| replication.delete_replica_op())
                 .transpose()?,
         );
-        let mut used = basis.quota.value.used.without(record.claim());
+        let mut used = inputs.quota.value.used.without(record.claim());
         used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
-        if let Some(item) = self.trashing_vm(record).await? {
-            freed.extend([item, Op::put(crate::trash::SYNC_SIGNAL, "")]);
-        } else if record.wishes.features.contains(crate::snapshot::SNAPSHOTS) {
-            freed.push(Op::delete_prefix(crate::snapshot::keys_of(
+        if let Some(item) = self.trash_vm_op(record).await? {
+            writes.extend([item, Op::put(crate::trash::SYNC_SIGNAL, "")]);
+        } else if record.node_requirements.features.contains(crate::snapshot::SNAPSHOTS_FEATURE) {
+            writes.push(Op::delete_prefix(crate::snapshot::keys_of(
                 record.project_id,
                 record.id,
             )));
         }
-        freed.extend(basis_writes(record.project_id, &basis, used, |members| {
+        writes.extend(placement_writes(record.project_id, &inputs, used, |members| {
             members.remove(&record.id);
         })?);
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(record.id);
-            freed.push(alloc_op(&alloc_key, &alloc.value)?);
+            writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
-        let operation = self.completing(record, now_ms).await?;
-        let volumes = self.volumes_freed(record, now_ms).await?;
-        let usage = self.metered_to_the_end(record, meter, now_ms).await?;
+        let operation = self.complete_operations_writes(record, now_ms).await?;
+        let volumes = self.release_volumes_writes(record, now_ms).await?;
+        let usage = self.meter_release(record, meter, now_ms).await?;
         let ports = self
-            .claim_updates(record.id, &record.further_claims(), &BTreeMap::new())
+            .claim_updates(record.id, &record.additional_claims(), &BTreeMap::new())
             .await?;
         let txn = Txn::new()
             .when(ports.guards)
@@ -293,7 +293,7 @@ impl Store {
             .when(guards)
             .when(operation.guards)
             .when(leader)
-            .then(freed)
+            .then(writes)
             .then(operation.writes)
             .when(usage.guards)
             .then(usage.writes);
@@ -315,7 +315,7 @@ pub(crate) fn alloc_op(key: &str, alloc: &AllocRecord) -> Result<Op, StoreError>
 }
 
 /// Whether the failed write may have been applied anyway.
-pub(crate) fn is_unknown(error: &StoreError) -> bool {
+pub(crate) fn is_outcome_unknown(error: &StoreError) -> bool {
     matches!(
         error,
         StoreError::Chainfire {
@@ -331,30 +331,30 @@ pub(super) fn node_keys(node: &Name) -> [String; 3] {
 }
 
 /// Returns guards that require the quota and the placement groups to be unchanged.
-pub(super) fn basis_guards(project: ProjectId, basis: &Basis) -> Vec<Compare> {
-    let groups = basis.groups.iter().map(|(name, group)| {
+pub(super) fn placement_guards(project: ProjectId, inputs: &PlacementInputs) -> Vec<Compare> {
+    let groups = inputs.groups.iter().map(|(name, group)| {
         let revision = group.as_ref().map_or(0, |group| group.revision);
         unchanged(&keys::group(project, name), revision)
     });
-    std::iter::once(unchanged(&keys::quota(project), basis.quota.revision))
+    std::iter::once(unchanged(&keys::quota(project), inputs.quota.revision))
         .chain(groups)
         .collect()
 }
 
 /// Returns the writes that set the project's usage to `used` and apply `change` to the members of each
 /// placement group.
-pub(super) fn basis_writes(
+pub(super) fn placement_writes(
     project: ProjectId,
-    basis: &Basis,
+    inputs: &PlacementInputs,
     used: Usage,
     change: impl Fn(&mut BTreeMap<VmId, Name>),
 ) -> Result<Vec<Op>, StoreError> {
     let quota = QuotaRecord {
         used,
-        ..basis.quota.value.clone()
+        ..inputs.quota.value.clone()
     };
     let mut writes = vec![quota_op(project, &quota)?];
-    for (name, group) in &basis.groups {
+    for (name, group) in &inputs.groups {
         if let Some(group) = group {
             let mut group = group.value.clone();
             change(&mut group.members);
@@ -380,7 +380,7 @@ pub(super) fn node_claim(node: &NodeSnapshot, alloc: &AllocRecord) -> Result<Wri
 
 /// Returns the writes for a new VM's record, name claim, address claim and assignment. The guards require the
 /// name and address to be free and the security groups to exist.
-pub(super) fn own_keys(vm: &VmRecord) -> Result<WriteSet, StoreError> {
+pub(super) fn new_vm_writes(vm: &VmRecord) -> Result<WriteSet, StoreError> {
     let claim = ClaimRecord {
         version: VERSION,
         project_id: vm.project_id,
@@ -393,34 +393,34 @@ pub(super) fn own_keys(vm: &VmRecord) -> Result<WriteSet, StoreError> {
     let assign = power::assignment_of(vm);
     let vm_key = keys::vm(vm.project_id, vm.id);
     let name_key = keys::vm_name(vm.project_id, &vm.name);
-    let address_key = keys::address(vm.network_number(), vm.placed.address);
+    let address_key = keys::address(vm.network_number(), vm.placement.address);
     let mut guards = vec![
         Compare::absent(&name_key),
         Compare::absent(&address_key),
         Compare::absent(&vm_key),
     ];
-    guards.extend(present(vm.project_id, &vm.security_groups));
+    guards.extend(groups_exist_guards(vm.project_id, &vm.security_groups));
     let mut writes = vec![
         encode(&vm_key, vm)?,
         encode(&name_key, &claim)?,
-        encode(&keys::assign(&vm.placed.node, vm.id), &assign)?,
+        encode(&keys::assign(&vm.placement.node, vm.id), &assign)?,
     ];
     writes.extend(claim_address(vm)?);
     Ok(WriteSet { guards, writes })
 }
 
 /// Returns all guards and writes that create a VM.
-pub fn creating(creation: &Creation<'_>) -> Result<WriteSet, StoreError> {
+pub fn create_vm_writes(creation: &VmCreation<'_>) -> Result<WriteSet, StoreError> {
     let vm = creation.vm;
-    let node = &vm.placed.node;
+    let node = &vm.placement.node;
     let WriteSet {
         mut guards,
         mut writes,
-    } = own_keys(vm)?.and(node_claim(creation.node, creation.alloc)?);
-    guards.extend(basis_guards(vm.project_id, creation.basis));
-    writes.extend(basis_writes(
+    } = new_vm_writes(vm)?.and(node_claim(creation.node, creation.alloc)?);
+    guards.extend(placement_guards(vm.project_id, creation.placement_inputs));
+    writes.extend(placement_writes(
         vm.project_id,
-        creation.basis,
+        creation.placement_inputs,
         creation.used,
         |members| {
             members.insert(vm.id, node.clone());
@@ -431,24 +431,24 @@ pub fn creating(creation: &Creation<'_>) -> Result<WriteSet, StoreError> {
     Ok(WriteSet { guards, writes })
 }
 
-fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
+fn creation_txn(creation: &VmCreation<'_>) -> Result<Txn, StoreError> {
     let vm = creation.vm;
-    let node = &creation.vm.placed.node;
-    let WriteSet { guards, writes } = creating(creation)?;
+    let node = &creation.vm.placement.node;
+    let WriteSet { guards, writes } = create_vm_writes(creation)?;
     let reads = [
         Op::get(keys::vm_name(vm.project_id, &vm.name)),
-        Op::get(keys::address(vm.network_number(), vm.placed.address)),
+        Op::get(keys::address(vm.network_number(), vm.placement.address)),
     ];
     let reads = reads
         .into_iter()
         .chain(node_keys(node).into_iter().map(Op::get))
-        .chain(creation.request.map(Op::get));
+        .chain(creation.request_key.map(Op::get));
     Ok(Txn::new().when(guards).then(writes).otherwise(reads))
 }
 
 impl VmView {
     /// Returns the view of a VM that was just placed: it has no observation yet, and its node was alive.
-    pub const fn unseen(record: Stored<VmRecord>) -> Self {
+    pub const fn unobserved(record: Stored<VmRecord>) -> Self {
         Self {
             record,
             observed: None,
@@ -460,8 +460,8 @@ impl VmView {
     pub fn phase(&self) -> Phase {
         self.observed
             .as_ref()
-            .filter(|seen| seen.value.epoch == self.record.value.placed.epoch)
-            .map(|seen| seen.value.phase)
+            .filter(|observed| observed.value.epoch == self.record.value.placement.epoch)
+            .map(|observed| observed.value.phase)
             .unwrap_or_default()
     }
 }

@@ -7,10 +7,10 @@ use hearth_types::{Name, ProjectId};
 use plasmavmc_core::Usage;
 
 use crate::node::NodeSnapshot;
-use crate::quota::Basis;
+use crate::quota::PlacementInputs;
 use crate::records::VmRecord;
 use crate::requests::WriteSet;
-use crate::vm::{basis_guards, basis_writes, node_claim, node_keys, own_keys};
+use crate::vm::{placement_guards, placement_writes, node_claim, node_keys, new_vm_writes};
 use crate::{Store, StoreError, keys};
 
 /// Maximum number of comparisons, writes or reads that one VM adds to a transaction, not counting its
@@ -24,14 +24,14 @@ pub const MAX_OPS: usize = 126;
 pub struct NewVm<'a> {
     pub vm: &'a VmRecord,
     /// The key of the request's idempotency record, if the request has an idempotency key.
-    pub request: Option<&'a str>,
+    pub request_key: Option<&'a str>,
     pub write_set: WriteSet,
 }
 
 /// Returns the keys that must not exist yet for a new VM: its name claim, its address claim and its
 /// idempotency record.
 pub fn exclusive_keys(vm: &VmRecord, request: Option<&str>) -> Vec<String> {
-    let address = Some(vm.placed.address).filter(|address| !address.is_unspecified());
+    let address = Some(vm.placement.address).filter(|address| !address.is_unspecified());
     let address = address.map(|address| keys::address(vm.network_number(), address));
     let name = keys::vm_name(vm.project_id, &vm.name);
     [Some(name), address, request.map(str::to_owned)]
@@ -62,23 +62,23 @@ impl Store {
         project: ProjectId,
         vms: Vec<NewVm<'_>>,
         nodes: &BTreeMap<Name, NodeSnapshot>,
-        (basis, used): (&Basis, Usage),
+        (inputs, used): (&PlacementInputs, Usage),
     ) -> Result<BatchOutcome, StoreError> {
-        let Some(first) = vms.first().map(|new| new.vm) else {
+        let Some(first) = vms.first().map(|new_vm| new_vm.vm) else {
             return Ok(BatchOutcome::Created(0));
         };
         let mut change = WriteSet {
-            guards: basis_guards(project, basis),
-            writes: basis_writes(project, basis, used, |_| {})?,
+            guards: placement_guards(project, inputs),
+            writes: placement_writes(project, inputs, used, |_| {})?,
         };
         let mut reads = Vec::new();
         for node in nodes.values() {
             change = change.and(node_claim(node, &node.alloc.value)?);
             reads.extend(node_keys(&node.name));
         }
-        for new in vms {
-            change = change.and(own_keys(new.vm)?).and(new.write_set);
-            reads.extend(exclusive_keys(new.vm, new.request));
+        for new_vm in vms {
+            change = change.and(new_vm_writes(new_vm.vm)?).and(new_vm.write_set);
+            reads.extend(exclusive_keys(new_vm.vm, new_vm.request_key));
         }
         let txn = Txn::new().when(change.guards).then(change.writes);
         let txn = txn.otherwise(reads.iter().map(Op::get));

@@ -6,7 +6,7 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::Desired;
 
-use crate::records::{ImageUse, VmRecord};
+use crate::records::{ImageReference, VmRecord};
 
 /// Returns the host features that a node must report to run a VM with these settings.
 pub fn required_features(settings: &VmSettings) -> BTreeSet<String> {
@@ -24,7 +24,7 @@ impl VmRecord {
     pub fn image_name(&self) -> String {
         self.image
             .as_ref()
-            .map(ImageUse::display_name)
+            .map(ImageReference::display_name)
             .unwrap_or_default()
     }
 
@@ -42,12 +42,12 @@ impl VmRecord {
             ssh_keys: self.ssh_keys.clone(),
             user_data: self.user_data.clone(),
             labels: self.labels.clone(),
-            node_selector: self.wishes.node_selector.clone(),
-            network_mode: self.wishes.network_mode.map(|mode| mode.as_str().to_owned()),
+            node_selector: self.node_requirements.node_selector.clone(),
+            network_mode: self.node_requirements.network_mode.map(|mode| mode.as_str().to_owned()),
             hypervisor: self.hypervisor.as_str().to_owned(),
-            architecture: self.wishes.architecture.clone(),
-            features: self.wishes.features.iter().cloned().collect(),
-            one_numa_cell: self.wishes.one_cell,
+            architecture: self.node_requirements.architecture.clone(),
+            features: self.node_requirements.features.iter().cloned().collect(),
+            one_numa_cell: self.node_requirements.one_cell,
             groups: names(&self.groups),
             network: self.network.as_ref().map(|network| network.name.to_string()),
             security_groups: names(&self.security_groups),
@@ -57,7 +57,7 @@ impl VmRecord {
             ..VmCreate::new(self.name.to_string(), self.image_name())
         };
         match self.boot_volume() {
-            Some(volume) if volume.own => {
+            Some(volume) if volume.is_root_disk => {
                 vm.volume_class = Some(volume.class.as_str().to_owned());
                 vm.disk_bytes = volume.size_bytes;
             }

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use chainfire_client::{Compare, KeyValue, Op, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_core::storage::Location;
-use plasmavmc_core::{Holder, KeeperReport, Listed, Outcome, Phase, Usage, VmSight, VolumeGoal};
+use plasmavmc_core::{Holder, ReconcilerReport, ReportedAttachment, VolumeTransition, Phase, Usage, AttachmentObservation, VolumeGoal};
 
-use crate::operation::{OperationRecord, replacing};
+use crate::operation::{OperationRecord, replace_operation_writes};
 use crate::quota::{no_quota, quota_op};
 use crate::records::{
     AllocRecord, ClaimRecord, ObservedRecord, QuotaRecord, VERSION, VmRecord, VolumeRecord, VolumeWorkRecord,
@@ -24,10 +24,10 @@ pub const FAIL_POINTS: [&str; 2] = ["volume.decided", "volume.written"];
 
 /// The volume states in a VM's status report.
 #[derive(Clone, Debug, Default)]
-pub struct VolumesSeen {
+pub struct ReportedVolumes {
     /// Whether `listed` contains every volume that is open.
-    pub known: bool,
-    pub listed: BTreeMap<VolumeId, Listed>,
+    pub is_complete: bool,
+    pub listed: BTreeMap<VolumeId, ReportedAttachment>,
 }
 
 /// A change to a volume, with the related records that change in the same transaction.
@@ -48,12 +48,12 @@ pub struct VolumeChange<'a> {
 
 /// The write that attaches a new or existing volume to a VM that is being created.
 #[derive(Debug)]
-pub struct Born<'a> {
+pub struct VolumeWrite<'a> {
     pub before: Option<&'a Stored<VolumeRecord>>,
     pub after: &'a VolumeRecord,
 }
 
-impl Born<'_> {
+impl VolumeWrite<'_> {
     /// Returns the guards and writes for the transaction that creates the VM.
     pub fn write_set(self) -> Result<WriteSet, StoreError> {
         let project = self.after.project_id;
@@ -66,7 +66,7 @@ impl Born<'_> {
         if self.before.is_none() {
             let name = keys::volume_name(project, &self.after.name);
             write_set.guards.push(Compare::absent(&name));
-            write_set.writes.push(encode(&name, &claim_of(self.after))?);
+            write_set.writes.push(encode(&name, &volume_name_claim(self.after))?);
         }
         write_set.writes.extend(work_writes(
             self.before.map(|before| &before.value),
@@ -96,7 +96,7 @@ impl VolumeChange<'_> {
         if let (None, Some(after)) = (self.before, self.after) {
             let name = keys::volume_name(project, &after.name);
             guards.push(Compare::absent(&name));
-            writes.push(encode(&name, &claim_of(after))?);
+            writes.push(encode(&name, &volume_name_claim(after))?);
         }
         writes.extend(work_writes(self.before.map(|before| &before.value), self.after)?);
         if let Some((before, after)) = self.vm {
@@ -105,7 +105,7 @@ impl VolumeChange<'_> {
             writes.extend([
                 encode(&key, after)?,
                 encode(
-                    &keys::assign(&after.placed.node, after.id),
+                    &keys::assign(&after.placement.node, after.id),
                     &power::assignment_of(after),
                 )?,
             ]);
@@ -128,7 +128,7 @@ impl VolumeChange<'_> {
 }
 
 /// Returns the claim for a volume's name. Its `vm` field holds the volume's ID.
-fn claim_of(record: &VolumeRecord) -> ClaimRecord {
+fn volume_name_claim(record: &VolumeRecord) -> ClaimRecord {
     ClaimRecord {
         version: VERSION,
         project_id: record.project_id,
@@ -145,25 +145,25 @@ fn claim_of(record: &VolumeRecord) -> ClaimRecord {
 fn work_writes(before: Option<&VolumeRecord>, after: Option<&VolumeRecord>) -> Result<Vec<Op>, StoreError> {
     let mut writes = Vec::new();
     let keeper = |record: Option<&VolumeRecord>| {
-        record.and_then(|record| Some((record.volume.keeper()?.to_owned(), record.id)))
+        record.and_then(|record| Some((record.volume.reconciler()?.to_owned(), record.id)))
     };
     let old = keeper(before);
     let new = keeper(after);
     if let Some((node, id)) = old.as_ref().filter(|old| new.as_ref() != Some(old)) {
         writes.push(Op::delete(keys::volume_work(node, *id)));
     }
-    let news = |now: &VolumeRecord| {
+    let has_changed = |current: &VolumeRecord| {
         before.is_none_or(|before| {
-            (before.volume.epoch, before.volume.generation) != (now.volume.epoch, now.volume.generation)
+            (before.volume.epoch, before.volume.generation) != (current.volume.epoch, current.volume.generation)
         })
     };
-    if let (Some((node, id)), Some(after)) = (new, after.filter(|after| news(after))) {
-        writes.push(encode(&keys::volume_work(&node, id), &work_of(after))?);
+    if let (Some((node, id)), Some(after)) = (new, after.filter(|after| has_changed(after))) {
+        writes.push(encode(&keys::volume_work(&node, id), &volume_work_record(after))?);
     }
     Ok(writes)
 }
 
-pub(crate) fn work_of(record: &VolumeRecord) -> VolumeWorkRecord {
+pub(crate) fn volume_work_record(record: &VolumeRecord) -> VolumeWorkRecord {
     VolumeWorkRecord {
         version: VERSION,
         project_id: record.project_id,
@@ -176,7 +176,7 @@ impl Store {
     /// Commits a change. Returns false if a record changed since it was read; the caller must then read
     /// again.
     pub async fn change_volume(&self, change: VolumeChange<'_>) -> Result<bool, StoreError> {
-        self.commit_between(FAIL_POINTS, "changing a volume", change.into_write_set()?)
+        self.commit_with_fail_points(FAIL_POINTS, "changing a volume", change.into_write_set()?)
             .await
     }
 
@@ -247,33 +247,33 @@ impl Store {
             .iter()
             .map(|volume| Op::get(keys::volume(vm.project_id, volume.id)));
         let outcome = self.txn("reading a VM's volumes", Txn::new().then(reads)).await?;
-        let found = (0..vm.volumes.len()).filter_map(|index| outcome.get(index).map(decode));
-        found.collect()
+        let records = (0..vm.volumes.len()).filter_map(|index| outcome.get(index).map(decode));
+        records.collect()
     }
 
     /// Returns the writes that apply an accepted VM report to the VM's volumes and to its list of volumes.
-    pub(crate) async fn volumes_observed(
+    pub(crate) async fn observe_volumes_writes(
         &self,
         vm: &VmRecord,
-        seen: &ObservedRecord,
-        volumes: &VolumesSeen,
+        observation: &ObservedRecord,
+        volumes: &ReportedVolumes,
     ) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
         let mut after = vm.clone();
-        let mut again = false;
+        let mut needs_new_generation = false;
         for stored in self.volumes_of_vm(vm).await? {
             let record = &stored.value;
-            let Some(own) = vm.volumes.iter().find(|own| own.id == record.id) else {
+            let Some(attachment) = vm.volumes.iter().find(|attachment| attachment.id == record.id) else {
                 continue;
             };
-            let sight = VmSight {
+            let vm_state = AttachmentObservation {
                 vm: vm.id,
-                up_to_date: seen.generation >= own.since,
-                known: volumes.known,
-                at_rest: matches!(seen.phase, Phase::Stopped),
-                listed: volumes.listed.get(&record.id).cloned(),
+                up_to_date: observation.generation >= attachment.since_generation,
+                is_complete: volumes.is_complete,
+                vm_stopped: matches!(observation.phase, Phase::Stopped),
+                entry: volumes.listed.get(&record.id).cloned(),
             };
-            let Outcome::Changed(volume) = record.volume.heard_from_vm(&sight) else {
+            let VolumeTransition::Changed(volume) = record.volume.apply_vm_report(&vm_state) else {
                 continue;
             };
             let next = VolumeRecord {
@@ -282,38 +282,38 @@ impl Store {
             };
             match &next.volume.holder {
                 Holder::Vm { leaving, .. } => {
-                    if own.leaving && !leaving {
+                    if attachment.detaching && !leaving {
                         // The guest did not release the volume, so it stays attached.
-                        again = true;
+                        needs_new_generation = true;
                     }
-                    for own in after.volumes.iter_mut().filter(|own| own.id == next.id) {
-                        let boot = own.boot;
-                        let goes_along = own.own;
-                        *own = next.of_vm(own.since, *leaving);
-                        own.boot = boot;
-                        own.own = goes_along;
+                    for attachment in after.volumes.iter_mut().filter(|attachment| attachment.id == next.id) {
+                        let boot = attachment.boot;
+                        let is_root_disk = attachment.is_root_disk;
+                        *attachment = next.to_vm_volume(attachment.since_generation, *leaving);
+                        attachment.boot = boot;
+                        attachment.is_root_disk = is_root_disk;
                     }
                 }
                 Holder::Nobody | Holder::Keeper { .. } => {
                     let index = after
                         .volumes
                         .iter()
-                        .filter(|own| !own.boot)
-                        .position(|own| own.id == next.id);
-                    again |= index.is_some_and(|index| after.settings.remove_volume_bus(index));
-                    after.volumes.retain(|own| own.id != next.id);
+                        .filter(|attachment| !attachment.boot)
+                        .position(|attachment| attachment.id == next.id);
+                    needs_new_generation |= index.is_some_and(|index| after.settings.remove_volume_bus(index));
+                    after.volumes.retain(|attachment| attachment.id != next.id);
                 }
             }
-            write_set = write_set.and(self.replacing_volume(&stored, &next, seen.accepted_at_ms).await?);
+            write_set = write_set.and(self.replace_volume_writes(&stored, &next, observation.accepted_at_ms).await?);
         }
         if after != *vm {
-            after.generation += u64::from(again);
+            after.generation += u64::from(needs_new_generation);
             write_set
                 .writes
                 .push(encode(&keys::vm(vm.project_id, vm.id), &after)?);
             let created = |vm: &VmRecord| vm.volumes.iter().filter(|volume| volume.exists).count();
-            if again || created(&after) > created(vm) {
-                let key = keys::assign(&after.placed.node, after.id);
+            if needs_new_generation || created(&after) > created(vm) {
+                let key = keys::assign(&after.placement.node, after.id);
                 write_set
                     .writes
                     .push(encode(&key, &power::assignment_of(&after))?);
@@ -324,7 +324,7 @@ impl Store {
 
     /// Returns the volume writes for the transaction that releases a VM. Its volumes are detached, and its
     /// root volume is deleted unless it is protected.
-    pub(crate) async fn volumes_freed(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+    pub(crate) async fn release_volumes_writes(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
             if stored.value.volume.vm() == Some(vm.id) {
@@ -335,19 +335,19 @@ impl Store {
                     .any(|entry| entry.id == stored.value.id && entry.own);
                 if is_root_disk
                     && !volume.protected
-                    && let Ok(dying) = volume.delete()
+                    && let Ok(deleting) = volume.delete()
                 {
                     // The VM's node has just reported, so it is alive and can also remove the file.
-                    volume = dying.keep(vm.placed.node.as_str());
+                    volume = deleting.assign_reconciler(vm.placement.node.as_str());
                     volume.trash_item = vm.disks.trash_item.map(|item| item.to_string());
-                } else if volume.needs_keeper() {
-                    volume = volume.keep(vm.placed.node.as_str());
+                } else if volume.needs_reconciler() {
+                    volume = volume.assign_reconciler(vm.placement.node.as_str());
                 }
                 let next = VolumeRecord {
                     volume,
                     ..stored.value.clone()
                 };
-                write_set = write_set.and(self.replacing_volume(&stored, &next, now_ms).await?);
+                write_set = write_set.and(self.replace_volume_writes(&stored, &next, now_ms).await?);
             }
         }
         Ok(write_set)
@@ -358,7 +358,7 @@ impl Store {
     ///
     /// `copies` lists the local volumes that were copied to the new node. Their originals are destroyed or
     /// moved into `trash_item`.
-    pub(crate) async fn volumes_moved(
+    pub(crate) async fn move_volumes_writes(
         &self,
         vm: &mut VmRecord,
         copies: &[VolumeId],
@@ -367,7 +367,7 @@ impl Store {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
             let before = &stored.value.volume;
-            let to = vm.placed.node.as_str();
+            let to = vm.placement.node.as_str();
             let volume = match (before.moved(to), &before.node) {
                 (Some(shared), _) => shared,
                 (None, Some(from)) if copies.contains(&stored.value.id) => {
@@ -402,7 +402,7 @@ impl Store {
 
     /// Returns the guarded writes that replace a volume's record, notify its keeper and advance its
     /// operations.
-    pub(crate) async fn replacing_volume(
+    pub(crate) async fn replace_volume_writes(
         &self,
         before: &Stored<VolumeRecord>,
         after: &VolumeRecord,
@@ -415,22 +415,22 @@ impl Store {
                 .chain(work_writes(Some(&before.value), Some(after))?)
                 .collect(),
         };
-        Ok(write_set.and(self.advancing_volume(after, now_ms).await?))
+        Ok(write_set.and(self.advance_volume_operations(after, now_ms).await?))
     }
 
-    async fn advancing_volume(&self, after: &VolumeRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
-        self.changing_operations(after.project_id, after.operation, |open| {
+    async fn advance_volume_operations(&self, after: &VolumeRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+        self.open_operation_updates(after.project_id, after.operation, |open| {
             open.after_volume(&after.volume, now_ms)
         })
         .await
     }
 
     /// Applies a keeper's report on a volume. Returns false if that work is no longer assigned to the node.
-    pub async fn volume_worked(
+    pub async fn apply_volume_report(
         &self,
         node: &Name,
         volume: VolumeId,
-        report: &KeeperReport,
+        report: &ReconcilerReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
         retry("taking over what was done about a volume", || async {
@@ -442,10 +442,10 @@ impl Store {
                 return Ok(Some(false));
             };
             let record = &stored.value;
-            let done = match record.volume.heard_from_keeper(node.as_str(), report) {
-                Outcome::Same => return Ok(Some(true)),
-                Outcome::Released => self.remove_volume(&stored, now_ms).await?,
-                Outcome::Changed(next) => {
+            let committed = match record.volume.apply_reconciler_report(node.as_str(), report) {
+                VolumeTransition::Unchanged => return Ok(Some(true)),
+                VolumeTransition::Released => self.remove_volume(&stored, now_ms).await?,
+                VolumeTransition::Changed(next) => {
                     let after = VolumeRecord {
                         volume: next,
                         ..record.clone()
@@ -456,12 +456,12 @@ impl Store {
                         vm: None,
                         quota: None,
                         alloc: None,
-                        write_set: self.advancing_volume(&after, now_ms).await?,
+                        write_set: self.advance_volume_operations(&after, now_ms).await?,
                     };
                     self.change_volume(change).await?
                 }
             };
-            Ok(done.then_some(true))
+            Ok(committed.then_some(true))
         })
         .await
     }
@@ -487,18 +487,18 @@ impl Store {
             after.alloc.release_volume(record.id).then_some((alloc, after))
         });
         let write_set = self
-            .changing_operations(record.project_id, record.operation, |open| {
-                let deletes = open
+            .open_operation_updates(record.project_id, record.operation, |open| {
+                let is_deletion = open
                     .volume
                     .as_ref()
                     .is_some_and(|target| target.goal == VolumeGoal::Gone);
                 open.clone().end(
-                    (!deletes).then(|| "the volume no longer exists".to_owned()),
+                    (!is_deletion).then(|| "the volume no longer exists".to_owned()),
                     now_ms,
                 )
             })
             .await?;
-        let write_set = write_set.and(self.trashing_volume(record).await?);
+        let write_set = write_set.and(self.trash_volume_writes(record).await?);
         let change = VolumeChange {
             before: Some(stored),
             after: None,
@@ -517,26 +517,26 @@ impl Store {
     pub async fn volume_work(&self, node: &Name) -> Result<(i64, Vec<VolumeRecord>), StoreError> {
         let listing = self.client().list(keys::volume_work_of(node)).await;
         let listing = listing.map_err(crate::while_doing("listing work on volumes"))?;
-        let mut found = Vec::new();
+        let mut volumes = Vec::new();
         for kv in &listing.kvs {
-            found.extend(self.worked_volume(kv, node).await?);
+            volumes.extend(self.volume_of_work_entry(kv, node).await?);
         }
-        Ok((listing.revision, found))
+        Ok((listing.revision, volumes))
     }
 
     /// Returns the volume that a work entry refers to, if `node` is still its keeper.
-    pub async fn worked_volume(
+    pub async fn volume_of_work_entry(
         &self,
         kv: &KeyValue,
         node: &Name,
     ) -> Result<Option<VolumeRecord>, StoreError> {
         let work: Stored<VolumeWorkRecord> = decode(kv)?;
-        let Some(id) = keys::last(&kv.key) else {
+        let Some(id) = keys::parse_last_segment(&kv.key) else {
             return Ok(None);
         };
         let record = self.volume(work.value.project_id, id).await?;
         let record = record.map(|record| record.value);
-        Ok(record.filter(|record| record.volume.keeper() == Some(node.as_str())))
+        Ok(record.filter(|record| record.volume.reconciler() == Some(node.as_str())))
     }
 
     /// Reconciles an open operation with its volume, or times it out. Returns true if the operation was
@@ -549,11 +549,11 @@ impl Store {
         limit_ms: i64,
     ) -> Result<bool, StoreError> {
         let operation = &open.value;
-        let Some(aim) = &operation.volume else {
+        let Some(target) = &operation.volume else {
             return Ok(false);
         };
-        let next = match self.volume(operation.project_id, aim.id).await? {
-            None if aim.goal == VolumeGoal::Gone => operation.clone().end(None, now_ms),
+        let next = match self.volume(operation.project_id, target.id).await? {
+            None if target.goal == VolumeGoal::Gone => operation.clone().end(None, now_ms),
             None => operation
                 .clone()
                 .end(Some("the volume no longer exists".to_owned()), now_ms),
@@ -561,9 +561,9 @@ impl Store {
             Some(record) => {
                 let next = operation.after_volume(&record.value.volume, now_ms);
                 if next.is_open() && now_ms - operation.started_at_ms() >= limit_ms {
-                    let why = next.error.clone().unwrap_or_else(|| "no progress".to_owned());
+                    let reason = next.error.clone().unwrap_or_else(|| "no progress".to_owned());
                     let minutes = limit_ms / 60_000;
-                    let text = format!("timed out after {minutes} minutes ({why}); still retrying");
+                    let text = format!("timed out after {minutes} minutes ({reason}); still retrying");
                     next.end(Some(text), now_ms)
                 } else {
                     next
@@ -573,7 +573,7 @@ impl Store {
         if next == *operation {
             return Ok(false);
         }
-        let write_set = replacing(open, &next)?;
+        let write_set = replace_operation_writes(open, &next)?;
         let txn = Txn::new()
             .when(write_set.guards)
             .when([leader.clone()])

@@ -16,7 +16,7 @@ use crate::records::{AllocRecord, ClaimRecord, VolumeRecord};
 use crate::recovery::orphan::OrphanVolume;
 use crate::requests::WriteSet;
 use crate::vm::alloc_op;
-use crate::volume::{VolumeChange, work_of};
+use crate::volume::{VolumeChange, volume_work_record};
 use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
 /// The volume records that a sweep examines. Name claims and work entries are read before the volumes.
@@ -29,131 +29,131 @@ pub struct VolumeSnapshot {
 }
 
 /// Whether a node can currently work on volumes of `class`.
-pub fn can_keep(node: &NodeSnapshot, class: StorageClass) -> bool {
+pub fn can_work_on_class(node: &NodeSnapshot, class: StorageClass) -> bool {
     node.takes_work() && node.info.value.storage_classes.contains(&class)
 }
 
 /// Chooses the node that works on a volume: the node that stores a local volume, or any capable node for a
 /// shared one. The choice is deterministic for a given list of nodes.
 pub fn keeper_for(record: &VolumeRecord, nodes: &[NodeSnapshot]) -> Option<String> {
-    if let Some(own) = &record.volume.node {
-        return Some(own.clone());
+    if let Some(local_node) = &record.volume.node {
+        return Some(local_node.clone());
     }
-    let able: Vec<&NodeSnapshot> = nodes
+    let candidates: Vec<&NodeSnapshot> = nodes
         .iter()
-        .filter(|node| can_keep(node, record.volume.class))
+        .filter(|node| can_work_on_class(node, record.volume.class))
         .collect();
     // Volume IDs are time-ordered, so their low bits vary the most.
     let number = record.id.as_uuid().as_u128();
-    let at = usize::try_from(number % u128::try_from(able.len().max(1)).unwrap_or(1)).unwrap_or(0);
-    able.get(at).map(|node| node.name.to_string())
+    let index = usize::try_from(number % u128::try_from(candidates.len().max(1)).unwrap_or(1)).unwrap_or(0);
+    candidates.get(index).map(|node| node.name.to_string())
 }
 
 impl Store {
     /// Reads the volumes last, so that a name claim or work entry without a volume is certainly a leftover.
-    pub(crate) async fn volume_picture(&self) -> Result<VolumeSnapshot, StoreError> {
+    pub(crate) async fn volume_snapshot(&self) -> Result<VolumeSnapshot, StoreError> {
         let list = async |prefix: &str| {
             let listing = self.client().list(prefix).await;
             listing
                 .map(|listing| listing.kvs)
                 .map_err(while_doing("reading volumes for a sweep"))
         };
-        let mut picture = VolumeSnapshot::default();
+        let mut snapshot = VolumeSnapshot::default();
         for kv in list(keys::VOLUME_NAMES).await? {
             let id = VolumeId::from_uuid(*decode::<ClaimRecord>(&kv)?.value.vm.as_uuid());
-            picture.names.push((kv, id));
+            snapshot.names.push((kv, id));
         }
         for kv in list(keys::VOLUME_WORK).await? {
-            if let Some(id) = keys::last(&kv.key) {
-                picture.work.insert(kv.key_text().into_owned(), (kv, id));
+            if let Some(id) = keys::parse_last_segment(&kv.key) {
+                snapshot.work.insert(kv.key_text().into_owned(), (kv, id));
             }
         }
-        picture.orphans = self.orphan_volumes().await?;
+        snapshot.orphans = self.orphan_volumes().await?;
         for kv in list(keys::VOLUMES).await? {
-            picture.volumes.push(decode(&kv)?);
+            snapshot.volumes.push(decode(&kv)?);
         }
-        Ok(picture)
+        Ok(snapshot)
     }
 
     /// Repairs volume records. Returns the number of leftover keys deleted and the number of work assignments
     /// written.
     pub(crate) async fn sweep_volumes(
         &self,
-        picture: &VolumeSnapshot,
+        snapshot: &VolumeSnapshot,
         leader: &Compare,
     ) -> Result<(u64, u64), StoreError> {
         let mut leftovers = 0;
-        let mut given = 0;
-        let known: BTreeMap<VolumeId, &VolumeRecord> = picture
+        let mut assigned = 0;
+        let volumes_by_id: BTreeMap<VolumeId, &VolumeRecord> = snapshot
             .volumes
             .iter()
             .map(|stored| (stored.value.id, &stored.value))
             .collect();
-        for (kv, id) in picture.names.iter().chain(picture.work.values()) {
+        for (kv, id) in snapshot.names.iter().chain(snapshot.work.values()) {
             let is_work = kv.key.starts_with(keys::VOLUME_WORK.as_bytes());
-            let belongs = known.get(id).is_some_and(|record| {
-                let keeper = record.volume.keeper();
+            let is_valid = volumes_by_id.get(id).is_some_and(|record| {
+                let keeper = record.volume.reconciler();
                 !is_work || keeper.is_some_and(|node| kv.key == keys::volume_work(node, *id).as_bytes())
             });
-            if !belongs {
+            if !is_valid {
                 let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
                 let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
                 leftovers += u64::from(self.txn("deleting a leftover", txn).await?.succeeded);
             }
         }
         let mut nodes = None;
-        for stored in &picture.volumes {
-            if !(stored.value.volume.needs_keeper() || stored.value.volume.keeper().is_some()) {
+        for stored in &snapshot.volumes {
+            if !(stored.value.volume.needs_reconciler() || stored.value.volume.reconciler().is_some()) {
                 continue;
             }
             let nodes = match &mut nodes {
                 Some(nodes) => nodes,
                 none => none.insert(self.nodes().await?),
             };
-            given += u64::from(self.keep_volume(stored, picture, nodes, leader).await?);
+            assigned += u64::from(self.ensure_keeper(stored, snapshot, nodes, leader).await?);
         }
-        Ok((leftovers, given))
+        Ok((leftovers, assigned))
     }
 
     /// Assigns or replaces a volume's keeper, or recreates a missing work entry. Returns true if it wrote
     /// anything.
-    async fn keep_volume(
+    async fn ensure_keeper(
         &self,
         stored: &Stored<VolumeRecord>,
-        picture: &VolumeSnapshot,
+        snapshot: &VolumeSnapshot,
         nodes: &[NodeSnapshot],
         leader: &Compare,
     ) -> Result<bool, StoreError> {
         let record = &stored.value;
-        let lost = record.volume.keeper().is_some_and(|keeper| {
+        let is_keeper_lost = record.volume.reconciler().is_some_and(|keeper| {
             let keeper = nodes.iter().find(|node| node.name.as_str() == keeper);
-            record.volume.class.is_shared() && keeper.is_none_or(|node| !can_keep(node, record.volume.class))
+            record.volume.class.is_shared() && keeper.is_none_or(|node| !can_work_on_class(node, record.volume.class))
         });
         // A copy that has not been created yet must be handled by the node that holds its source.
-        let follows = match record
+        let source_node = match record
             .source
             .as_ref()
-            .filter(|_| !record.volume.made && !record.volume.deleting)
+            .filter(|_| !record.volume.provisioned && !record.volume.deleting)
         {
             Some(source) => {
-                let source = picture.volumes.iter().find(|other| other.value.id == source.id);
+                let source = snapshot.volumes.iter().find(|other| other.value.id == source.id);
                 source.and_then(|source| source.value.volume.holder_node())
             }
             None => None,
         };
-        let astray = follows.is_some_and(|node| record.volume.keeper() != Some(node));
-        if record.volume.needs_keeper() || lost || (astray && record.volume.node.is_none()) {
-            let follows = follows
+        let is_on_wrong_node = source_node.is_some_and(|node| record.volume.reconciler() != Some(node));
+        if record.volume.needs_reconciler() || is_keeper_lost || (is_on_wrong_node && record.volume.node.is_none()) {
+            let source_node = source_node
                 .filter(|_| record.volume.node.is_none())
                 .map(str::to_owned);
-            let Some(node) = follows.or_else(|| keeper_for(record, nodes)) else {
+            let Some(node) = source_node.or_else(|| keeper_for(record, nodes)) else {
                 return Ok(false);
             };
-            if record.volume.keeper() == Some(&node) {
+            if record.volume.reconciler() == Some(&node) {
                 return Ok(false);
             }
             let after = VolumeRecord {
-                volume: record.volume.keep(&node),
+                volume: record.volume.assign_reconciler(&node),
                 ..record.clone()
             };
             let change = VolumeChange {
@@ -169,11 +169,11 @@ impl Store {
             };
             return self.change_volume(change).await;
         }
-        let Some(node) = record.volume.keeper() else {
+        let Some(node) = record.volume.reconciler() else {
             return Ok(false);
         };
         let key = keys::volume_work(node, record.id);
-        if picture.work.contains_key(&key) {
+        if snapshot.work.contains_key(&key) {
             return Ok(false);
         }
         let guards = [
@@ -181,7 +181,7 @@ impl Store {
             Compare::absent(&key),
             leader.clone(),
         ];
-        let txn = Txn::new().when(guards).then([encode(&key, &work_of(record))?]);
+        let txn = Txn::new().when(guards).then([encode(&key, &volume_work_record(record))?]);
         Ok(self.txn("giving out work on a volume", txn).await?.succeeded)
     }
 
@@ -191,44 +191,44 @@ impl Store {
         &self,
         key: &str,
         alloc: &Stored<AllocRecord>,
-        picture: &VolumeSnapshot,
+        snapshot: &VolumeSnapshot,
         incoming: Vec<(Option<&str>, VolumeId, u64)>,
         leader: Option<&Compare>,
     ) -> Result<Option<u64>, StoreError> {
-        let volumes = &picture.volumes;
-        let orphans = picture.orphans.iter().map(|orphan| &orphan.value);
+        let volumes = &snapshot.volumes;
+        let orphans = snapshot.orphans.iter().map(|orphan| &orphan.value);
         let orphans = orphans
             .filter(|orphan| orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == key);
-        let name = crate::node::name_of(key.as_bytes(), "/alloc").map(String::from);
-        let mut wanted = BTreeSet::from_iter(incoming);
-        wanted.extend(orphans.map(|orphan| (orphan.pool.as_deref(), orphan.id, orphan.size_bytes)));
+        let name = crate::node::node_name_from_key(key.as_bytes(), "/alloc").map(String::from);
+        let mut expected = BTreeSet::from_iter(incoming);
+        expected.extend(orphans.map(|orphan| (orphan.pool.as_deref(), orphan.id, orphan.size_bytes)));
         for VolumeRecord { id, volume, .. } in volumes.iter().map(|stored| &stored.value) {
             let target = volume
                 .moving
                 .iter()
                 .map(|moving| (&moving.to.node, &moving.to.pool));
-            let here = target
+            let on_node = target
                 .chain([(&volume.node, &volume.pool)])
                 .filter(|(node, _)| **node == name);
-            wanted.extend(here.map(|(_, pool)| (pool.as_deref(), *id, volume.size_bytes)));
+            expected.extend(on_node.map(|(_, pool)| (pool.as_deref(), *id, volume.size_bytes)));
         }
-        let there: BTreeSet<_> = alloc.value.alloc.volumes().collect();
-        if wanted == there {
+        let actual: BTreeSet<_> = alloc.value.alloc.volumes().collect();
+        if expected == actual {
             return Ok(Some(0));
         }
-        let mut mended = alloc.value.clone();
-        for (_, id, _) in there.difference(&wanted) {
-            mended.alloc.release_volume(*id);
+        let mut corrected = alloc.value.clone();
+        for (_, id, _) in actual.difference(&expected) {
+            corrected.alloc.release_volume(*id);
         }
-        for (pool, id, bytes) in &wanted {
-            mended.alloc.set_volume(*pool, *id, *bytes);
+        for (pool, id, bytes) in &expected {
+            corrected.alloc.set_volume(*pool, *id, *bytes);
         }
         // A volume's claim and record change in one transaction, which may have committed after the sweep
         // read them. Guard on the volume records as well as on the claims.
-        let guards = wanted.iter().map(|(_, id, _)| *id).collect::<BTreeSet<_>>();
+        let volume_ids = expected.iter().map(|(_, id, _)| *id).collect::<BTreeSet<_>>();
         let mut compares: Vec<Compare> = volumes
             .iter()
-            .filter(|stored| guards.contains(&stored.value.id))
+            .filter(|stored| volume_ids.contains(&stored.value.id))
             .map(|stored| {
                 unchanged(
                     &keys::volume(stored.value.project_id, stored.value.id),
@@ -239,7 +239,7 @@ impl Store {
             .collect();
         compares.push(unchanged(key, alloc.revision));
         compares.extend(leader.cloned());
-        let txn = Txn::new().when(compares).then([alloc_op(key, &mended)?]);
+        let txn = Txn::new().when(compares).then([alloc_op(key, &corrected)?]);
         Ok(self
             .txn("correcting volume claims", txn)
             .await?

@@ -17,49 +17,49 @@ use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_hub::images::ImageFiles;
 use plasmavmc_store::bridge::BRIDGES;
 use plasmavmc_store::power::assignment_of;
-use plasmavmc_store::quota::{Basis, quota_op};
+use plasmavmc_store::quota::{PlacementInputs, quota_op};
 use plasmavmc_store::records::{
-    ClaimRecord, ImageRecord, ImageUse, NetworkRecord, NumberRecord, QuotaRecord, SecurityGroupRecord,
+    ClaimRecord, ImageRecord, ImageReference, NetworkRecord, NetworkNumberRecord, QuotaRecord, SecurityGroupRecord,
     VERSION, VmNetwork, VmRecord, VmVolume, VolumeRecord,
 };
-use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, creating, forgetting, vm_key, volume_key};
+use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, create_record_writes, delete_orphan_writes, vm_key, volume_key};
 use plasmavmc_store::recovery::spec::{NO_PROJECT, created_at_ms, default_name};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::security::{address_claim, claim_address};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::volume::Born;
+use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 
 /// Builds the transaction for an adoption.
-pub struct Plan<'a> {
+pub struct AdoptionPlan<'a> {
     pub store: &'a Store,
     pub project_id: ProjectId,
     pub project: Name,
-    basis: Basis,
+    placement_inputs: PlacementInputs,
     /// The project's quota, including everything adopted so far.
     pub quota: QuotaRecord,
     pub change: WriteSet,
     pub notes: Vec<String>,
 }
 
-pub(crate) fn over_quota(over: &OverQuota) -> ApiError {
-    ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
+pub(crate) fn quota_exceeded_error(excess: &OverQuota) -> ApiError {
+    ApiError::new(ErrorKind::ResourceExhausted, excess.to_string())
         .hint("delete unused resources, or raise the quota with `hearth quota set`")
 }
 
-pub fn refused(message: String, hint: &str) -> ApiError {
+pub fn precondition_error(message: String, hint: &str) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint.to_owned())
 }
 
-impl<'a> Plan<'a> {
+impl<'a> AdoptionPlan<'a> {
     pub async fn new(store: &'a Store, project_id: ProjectId, project: Name) -> Result<Self, ApiError> {
-        let basis = store.basis(project_id, &BTreeSet::new()).await?;
+        let inputs = store.placement_inputs(project_id, &BTreeSet::new()).await?;
         Ok(Self {
             store,
             project_id,
             project,
-            quota: basis.quota.value.clone(),
-            basis,
+            quota: inputs.quota.value.clone(),
+            placement_inputs: inputs,
             change: WriteSet::default(),
             notes: Vec::new(),
         })
@@ -72,14 +72,14 @@ impl<'a> Plan<'a> {
 
     /// Returns the transaction's guards and writes, and the notes to show to the user.
     pub fn finish(mut self) -> Result<(WriteSet, Vec<String>), ApiError> {
-        let guard = unchanged(&keys::quota(self.project_id), self.basis.quota.revision);
+        let guard = unchanged(&keys::quota(self.project_id), self.placement_inputs.quota.revision);
         self.change.guards.push(guard);
         self.change.writes.push(quota_op(self.project_id, &self.quota)?);
         Ok((self.change, self.notes))
     }
 
-    pub fn add(&mut self, more: WriteSet) {
-        self.change = std::mem::take(&mut self.change).and(more);
+    pub fn add(&mut self, write_set: WriteSet) {
+        self.change = std::mem::take(&mut self.change).and(write_set);
     }
 
     pub(crate) fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
@@ -102,7 +102,7 @@ impl<'a> Plan<'a> {
     pub async fn delete_volume(&mut self, orphan: &Stored<OrphanVolume>) -> Result<(), ApiError> {
         let mut record = self.volume_record(&orphan.value);
         record.volume.deleting = true;
-        record.volume = record.volume.keep(orphan.value.node.as_str());
+        record.volume = record.volume.assign_reconciler(orphan.value.node.as_str());
         self.create_volume(orphan, &record).await
     }
 
@@ -110,8 +110,8 @@ impl<'a> Plan<'a> {
         let volume = Volume {
             epoch: orphan.epoch,
             holder: Holder::Nobody,
-            made: true,
-            seen_bytes: orphan.size_bytes,
+            provisioned: true,
+            observed_bytes: orphan.size_bytes,
             pool: orphan.pool.clone(),
             ..Volume::new(orphan.class, orphan.node.as_str(), orphan.size_bytes)
         };
@@ -134,7 +134,7 @@ impl<'a> Plan<'a> {
         orphan: &Stored<OrphanVolume>,
         record: &VolumeRecord,
     ) -> Result<(), ApiError> {
-        self.add(forgetting(&volume_key(record.id), orphan.revision));
+        self.add(delete_orphan_writes(&volume_key(record.id), orphan.revision));
         self.add_volume(record).await
     }
 
@@ -148,15 +148,15 @@ impl<'a> Plan<'a> {
             return Err(self.name_taken("volume", &record.name));
         }
         let used = self
-            .basis
+            .placement_inputs
             .limits
             .admit_volume(self.quota.used, 1, record.volume.size_bytes);
-        self.quota.used = used.map_err(|over| over_quota(&over))?;
-        let born = Born {
+        self.quota.used = used.map_err(|excess| quota_exceeded_error(&excess))?;
+        let volume_write = VolumeWrite {
             before: None,
             after: record,
         };
-        self.add(born.write_set()?);
+        self.add(volume_write.write_set()?);
         Ok(())
     }
 
@@ -185,8 +185,8 @@ impl<'a> Plan<'a> {
             .adopt_ports(&orphan.value.vm, &mut vm, &mut self.notes)
             .await?;
         self.add(ports);
-        for held in std::mem::take(&mut vm.volumes) {
-            let attached = self.attach(&vm, &held).await?;
+        for reported in std::mem::take(&mut vm.volumes) {
+            let attached = self.attach(&vm, &reported).await?;
             vm.volumes.extend(attached);
         }
         self.create_vm(orphan, &vm).await?;
@@ -198,14 +198,14 @@ impl<'a> Plan<'a> {
         if self.store.vm_by_name(self.project_id, &vm.name).await?.is_some() {
             return Err(self.name_taken("VM", &vm.name));
         }
-        let used = self.basis.limits.admit(self.quota.used, vm.resources);
-        self.quota.used = used.map_err(|over| over_quota(&over))?;
+        let used = self.placement_inputs.limits.admit(self.quota.used, vm.resources);
+        self.quota.used = used.map_err(|excess| quota_exceeded_error(&excess))?;
         let claim = ClaimRecord {
             security_groups: BTreeSet::new(),
             ipv6: None,
             ..address_claim(vm)
         };
-        self.add(creating(&keys::vm_name(self.project_id, &vm.name), &claim)?);
+        self.add(create_record_writes(&keys::vm_name(self.project_id, &vm.name), &claim)?);
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl<'a> Plan<'a> {
         vm.security_groups.clear();
         if orphan.value.conflict {
             // Releasing this VM must not free the address that now belongs to another VM.
-            vm.placed.address = Ipv4Addr::UNSPECIFIED;
+            vm.placement.address = Ipv4Addr::UNSPECIFIED;
         }
         self.quota.used = self.quota.used.with(vm.resources);
         self.create_vm(orphan, &vm).await
@@ -237,15 +237,15 @@ impl<'a> Plan<'a> {
     async fn create_vm(&mut self, orphan: &Stored<OrphanVm>, vm: &VmRecord) -> Result<(), ApiError> {
         let claim = self
             .store
-            .claiming(&vm.placed.node, |alloc| alloc.restore(vm.id, vm.resources));
+            .update_claims_writes(&vm.placement.node, |alloc| alloc.restore(vm.id, vm.resources));
         self.add(claim.await?);
-        self.add(forgetting(&vm_key(vm.id), orphan.revision));
+        self.add(delete_orphan_writes(&vm_key(vm.id), orphan.revision));
         self.add_vm(vm)
     }
 
     pub(crate) fn add_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
-        self.add(creating(&keys::vm(vm.project_id, vm.id), vm)?);
-        let assign = encode(&keys::assign(&vm.placed.node, vm.id), &assignment_of(vm))?;
+        self.add(create_record_writes(&keys::vm(vm.project_id, vm.id), vm)?);
+        let assign = encode(&keys::assign(&vm.placement.node, vm.id), &assignment_of(vm))?;
         self.change.writes.push(assign);
         Ok(())
     }
@@ -257,8 +257,8 @@ impl<'a> Plan<'a> {
             return Ok(());
         };
         let images = self.store.images().await?;
-        if let Some(known) = images.iter().find(|known| known.value.id == image.id) {
-            vm.image = Some(ImageUse::from(&known.value));
+        if let Some(registered) = images.iter().find(|registered| registered.value.id == image.id) {
+            vm.image = Some(ImageReference::from(&registered.value));
             return Ok(());
         }
         let project = Some(self.project_id);
@@ -297,74 +297,74 @@ impl<'a> Plan<'a> {
 
     /// Finds the VM's private network in the project, or creates it there.
     pub(crate) async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
-        let Some(held) = vm.network.clone() else {
+        let Some(reported) = vm.network.clone() else {
             return Ok(());
         };
-        if held.options.bridge.is_some() {
-            return self.join_bridge(vm, &held).await;
+        if reported.options.bridge.is_some() {
+            return self.join_bridge(vm, &reported).await;
         }
         let key = keys::networks(self.project_id);
         let mut networks = self.store.networks(self.project_id).await?;
         self.change.guards.push(unchanged(&key, networks.revision));
-        let known = &mut networks.value.networks;
-        if let Some((name, network)) = known
+        let project_networks = &mut networks.value.networks;
+        if let Some((name, network)) = project_networks
             .iter()
-            .find(|(_, network)| network.subnet.overlaps(held.subnet))
+            .find(|(_, network)| network.subnet.overlaps(reported.subnet))
         {
-            if network.subnet != held.subnet {
+            if network.subnet != reported.subnet {
                 let message = format!(
                     "its network {} overlaps network `{name}` of project `{}`",
-                    held.subnet, self.project
+                    reported.subnet, self.project
                 );
-                return Err(refused(
+                return Err(precondition_error(
                     message,
                     "delete that network, or adopt it into another project",
                 ));
             }
-            vm.network = Some(network.of_vm(name));
+            vm.network = Some(network.to_vm_network(name));
         } else {
-            let taken = self.store.network_numbers().await?.contains(&held.number);
-            let number = if taken || conflict || self.shares_network_with_strangers(vm).await? {
+            let is_number_in_use = self.store.network_numbers().await?.contains(&reported.number);
+            let number = if is_number_in_use || conflict || self.shares_network_with_other_projects(vm).await? {
                 self.store.check_all_reported().await?;
-                let free = self.store.free_network_number().await?;
-                free.ok_or_else(|| refused("no network number is free".to_owned(), "delete a network"))?
+                let free_number = self.store.free_network_number().await?;
+                free_number.ok_or_else(|| precondition_error("no network number is free".to_owned(), "delete a network"))?
             } else {
-                held.number
+                reported.number
             };
             let record = NetworkRecord {
                 number,
-                subnet: held.subnet,
+                subnet: reported.subnet,
                 created_at_ms: now_ms(),
-                options: held.options.clone(),
+                options: reported.options.clone(),
             };
-            if known.insert(held.name.clone(), record).is_some() {
+            if project_networks.insert(reported.name.clone(), record).is_some() {
                 let message = format!(
                     "project `{}` has a different network named `{}`",
-                    self.project, held.name
+                    self.project, reported.name
                 );
-                return Err(refused(
+                return Err(precondition_error(
                     message,
                     "delete that network, or adopt it into another project",
                 ));
             }
-            let claim = NumberRecord {
+            let claim = NetworkNumberRecord {
                 version: VERSION,
                 project_id: self.project_id,
             };
-            self.add(creating(&keys::network_number(number), &claim)?);
+            self.add(create_record_writes(&keys::network_number(number), &claim)?);
             self.change.writes.push(encode(&key, &networks.value)?);
             self.notes
-                .push(format!("created the network `{}` ({})", held.name, held.subnet));
+                .push(format!("created the network `{}` ({})", reported.name, reported.subnet));
             vm.network = Some(VmNetwork {
                 number,
-                ..held.clone()
+                ..reported.clone()
             });
         }
-        if vm.network_number() != Some(held.number) {
+        if vm.network_number() != Some(reported.number) {
             if !conflict {
                 self.change
                     .writes
-                    .push(Op::delete(keys::address(Some(held.number), vm.placed.address)));
+                    .push(Op::delete(keys::address(Some(reported.number), vm.placement.address)));
             }
             self.restart(vm, "it has joined another network");
         }
@@ -372,36 +372,36 @@ impl<'a> Plan<'a> {
     }
 
     /// Finds the VM's bridged network, which only an administrator can create.
-    async fn join_bridge(&mut self, vm: &mut VmRecord, held: &VmNetwork) -> Result<(), ApiError> {
+    async fn join_bridge(&mut self, vm: &mut VmRecord, reported: &VmNetwork) -> Result<(), ApiError> {
         let bridges = self.store.bridges().await?;
         self.change.guards.push(unchanged(BRIDGES, bridges.revision));
-        let bridge = bridges.value.networks.get(&held.name);
+        let bridge = bridges.value.networks.get(&reported.name);
         let bridge = bridge
             .filter(|bridge| bridge.is_offered_to(self.project_id))
             .ok_or_else(|| {
                 let message = format!(
                     "its bridged network `{}` is not offered to project `{}`",
-                    held.name, self.project
+                    reported.name, self.project
                 );
-                refused(
+                precondition_error(
                     message,
                     "offer it with `hearth bridge create` or `hearth bridge update`",
                 )
             })?;
-        if bridge.number != held.number {
-            let key = keys::address(Some(held.number), vm.placed.address);
+        if bridge.number != reported.number {
+            let key = keys::address(Some(reported.number), vm.placement.address);
             let holder = self.store.get::<ClaimRecord>(&key).await?;
-            let own = holder.filter(|holder| holder.value.vm == vm.id);
-            self.change.writes.extend(own.map(|_| Op::delete(key)));
+            let own_claim = holder.filter(|holder| holder.value.vm == vm.id);
+            self.change.writes.extend(own_claim.map(|_| Op::delete(key)));
             self.restart(vm, "its bridged network was created anew");
         }
-        vm.network = Some(bridge.of_vm(&held.name));
+        vm.network = Some(bridge.to_vm_network(&reported.name));
         Ok(())
     }
 
     /// Whether the VM's network contains other orphans that belong to a different project than the adopting
     /// one.
-    async fn shares_network_with_strangers(&self, vm: &VmRecord) -> Result<bool, ApiError> {
+    async fn shares_network_with_other_projects(&self, vm: &VmRecord) -> Result<bool, ApiError> {
         let orphans = self.store.orphan_vms().await?;
         let mut others = orphans.iter().map(|orphan| &orphan.value.vm);
         Ok(others.any(|other| {
@@ -414,9 +414,9 @@ impl<'a> Plan<'a> {
     }
 
     /// Schedules a restart of the VM, because NICs are configured only when the guest starts.
-    fn restart(&mut self, vm: &mut VmRecord, why: &str) {
+    fn restart(&mut self, vm: &mut VmRecord, reason: &str) {
         if vm.desired == Desired::Running && vm.boot_generation != vm.generation {
-            self.notes.push(format!("it is restarted because {why}"));
+            self.notes.push(format!("it is restarted because {reason}"));
         }
         vm.boot_generation = vm.generation;
     }
@@ -435,7 +435,7 @@ impl<'a> Plan<'a> {
                 rules: BTreeSet::new(),
                 created_at_ms: now_ms(),
             };
-            self.add(creating(&key, &group)?);
+            self.add(create_record_writes(&key, &group)?);
             self.notes.push(format!(
                 "created the security group `{name}` without rules; add them again"
             ));
@@ -452,7 +452,7 @@ impl<'a> Plan<'a> {
         let number = vm.network_number();
         let holder = self
             .store
-            .get::<ClaimRecord>(&keys::address(number, vm.placed.address))
+            .get::<ClaimRecord>(&keys::address(number, vm.placement.address))
             .await?;
         let mut revision = holder.as_ref().map_or(0, |holder| holder.revision);
         if holder.is_some_and(|holder| holder.value.vm != vm.id) {
@@ -464,25 +464,25 @@ impl<'a> Plan<'a> {
                 Some(Some(range)) => range.choose(&taken, rand::random()),
                 Some(None) => Some(Ipv4Addr::UNSPECIFIED),
             };
-            let full = || {
-                refused(
+            let exhausted_error = || {
+                precondition_error(
                     format!("its address and all others in {subnet} are in use"),
                     "delete a VM in that network",
                 )
             };
-            let old = vm.placed.address;
-            let new = free.ok_or_else(full)?;
+            let old = vm.placement.address;
+            let new = free.ok_or_else(exhausted_error)?;
             self.notes.push(format!(
                 "its address {old} is used by another VM; its new address is {new}"
             ));
-            vm.placed.address = new;
+            vm.placement.address = new;
             revision = 0;
             self.restart(vm, "its address has changed");
         }
         let mut port = vm.primary_port();
         port.derive_ipv6(port.options.ipv6.map(plasmavmc_core::Subnet6::of));
         vm.set_port(port);
-        let key = keys::address(number, vm.placed.address);
+        let key = keys::address(number, vm.placement.address);
         self.change.guards.push(unchanged(&key, revision));
         self.change.writes.extend(claim_address(vm)?);
         Ok(())
@@ -491,64 +491,64 @@ impl<'a> Plan<'a> {
     /// Attaches a volume that the node reported for the VM. It must be an orphan too, or a detached volume of
     /// the project. Otherwise this returns `None` and the VM loses the volume, or fails if it is the boot
     /// volume.
-    pub async fn attach(&mut self, vm: &VmRecord, held: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
+    pub async fn attach(&mut self, vm: &VmRecord, reported: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
         let attached = |mut record: VolumeRecord| {
             // Keep the epoch in which the node has the volume open. If the record's epoch is later, go one
             // higher, above any epoch that another node can have used.
-            record.volume.epoch = held
+            record.volume.epoch = reported
                 .epoch
-                .max(record.volume.epoch + u64::from(record.volume.epoch > held.epoch));
+                .max(record.volume.epoch + u64::from(record.volume.epoch > reported.epoch));
             record.volume.holder = Holder::Vm {
                 vm: vm.id,
-                node: vm.placed.node.to_string(),
+                node: vm.placement.node.to_string(),
                 leaving: false,
                 plugged: false,
             };
-            record.image = record.image.or_else(|| vm.image.clone().filter(|_| held.boot));
+            record.image = record.image.or_else(|| vm.image.clone().filter(|_| reported.boot));
             record
         };
-        let known = self.store.volume(self.project_id, held.id).await?;
-        let free =
-            known.filter(|known| known.value.volume.holder == Holder::Nobody && !known.value.volume.deleting);
-        let record = if let Some(orphan) = self.store.get::<OrphanVolume>(&volume_key(held.id)).await? {
+        let stored = self.store.volume(self.project_id, reported.id).await?;
+        let detached =
+            stored.filter(|stored| stored.value.volume.holder == Holder::Nobody && !stored.value.volume.deleting);
+        let record = if let Some(orphan) = self.store.get::<OrphanVolume>(&volume_key(reported.id)).await? {
             let record = attached(self.volume_record(&orphan.value));
             self.create_volume(&orphan, &record).await?;
             self.notes
                 .push(format!("adopted its volume as `{}`", record.name));
             record
-        } else if let Some(free) = free {
-            let record = attached(free.value.clone());
-            let born = Born {
-                before: Some(&free),
+        } else if let Some(detached) = detached {
+            let record = attached(detached.value.clone());
+            let volume_write = VolumeWrite {
+                before: Some(&detached),
                 after: &record,
             };
-            self.add(born.write_set()?);
+            self.add(volume_write.write_set()?);
             record
-        } else if held.boot {
+        } else if reported.boot {
             let message = format!(
                 "it boots from volume {}, which is not a free volume of project `{}`",
-                held.id, self.project
+                reported.id, self.project
             );
-            return Err(refused(
+            return Err(precondition_error(
                 message,
                 "adopt it into the volume's project, after deleting any VM that has the volume there",
             ));
         } else {
             self.notes.push(format!(
                 "volume {} is not a free volume of the project, and is detached",
-                held.id
+                reported.id
             ));
             return Ok(None);
         };
         Ok(Some(VmVolume {
-            boot: held.boot,
-            ..record.of_vm(vm.generation, false)
+            boot: reported.boot,
+            ..record.to_vm_volume(vm.generation, false)
         }))
     }
 }
 
 fn subnet_of(vm: &VmRecord, config: &PlasmaConfig) -> Network {
-    match (&vm.network, vm.placed.network_mode) {
+    match (&vm.network, vm.placement.network_mode) {
         (Some(network), _) => network.subnet,
         (None, NetworkMode::Routed) => config.routed_network,
         (None, NetworkMode::User) => config.user_network,

@@ -4,11 +4,11 @@ use hearth_service::error::ApiError;
 use plasmavmc_client::hardware::{ImageKind, MAX_CDROM_DRIVES};
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_store::records::{ImageRecord, ImageUse};
+use plasmavmc_store::records::{ImageRecord, ImageReference};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Stored, unchanged};
 
-use crate::change::{Context, Planned};
+use crate::change::{Context, PlannedChange};
 use crate::create::usable_image;
 use crate::vm::invalid;
 use crate::{App, Scope, update};
@@ -67,7 +67,7 @@ pub async fn plan(
     before: &VmView,
     drive: u8,
     image: Option<&str>,
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
     let mut record = before.record.value.clone();
@@ -75,17 +75,17 @@ pub async fn plan(
     if let Some(name) = image {
         let image = usable_iso(app, scope, name).await?;
         guard = Some(unchanged(&image.value.key(), image.revision));
-        record.cdroms.insert(drive, ImageUse::from(&image.value));
+        record.cdroms.insert(drive, ImageReference::from(&image.value));
         if record.settings.cdrom_drives.unwrap_or(0) < drive {
             record.settings.cdrom_drives = Some(MAX_CDROM_DRIVES);
-            update::validated(app, &record, &VmUpdate::default())?;
+            update::validate(app, &record, &VmUpdate::default())?;
         }
     } else {
         record.cdroms.remove(&drive);
     }
     let (record, mut write_set) = update::prepare(app, scope, before, record).await?;
     write_set.guards.extend(guard);
-    let mut planned = update::planned(cx, before, record, write_set)?;
+    let mut planned = update::plan_record_change(cx, before, record, write_set)?;
     // A restore does not touch the VM's CDs, so they may be changed while one is in progress.
     if before.record.value.hold.is_some() {
         planned.activity = Activity::Metadata;

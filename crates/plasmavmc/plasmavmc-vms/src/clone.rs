@@ -8,26 +8,26 @@ use hearth_types::{Name, VmId};
 use plasmavmc_client::snapshots::VmClone;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, Pick, StorageClass, Volume};
-use plasmavmc_store::records::{Placed, VERSION, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::records::{VmPlacement, VERSION, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::snapshot::{CloneSource, SNAPSHOTS};
+use plasmavmc_store::snapshot::{CloneSource, SNAPSHOTS_FEATURE};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::vm::{Creation, VmView, creating};
-use plasmavmc_store::volume::Born;
+use plasmavmc_store::vm::{VmCreation, VmView, create_vm_writes};
+use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::{Stored, encode, keys, unchanged};
 use serde_json::json;
 
-use crate::change::{Context, Planned};
-use crate::create::{name_taken, new_record, raw_request, refused};
+use crate::change::{Context, PlannedChange};
+use crate::create::{name_taken, new_record, raw_request, validation_error};
 use crate::explain::placement_of;
 use crate::vm::invalid;
-use crate::volume::new_id;
+use crate::volume::new_volume_id;
 use crate::{Scope, nic, snapshot, wire};
 
-pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Result<Planned, ApiError> {
-    let (clone, volumes) = describe(cx, before, request).await?;
+pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Result<PlannedChange, ApiError> {
+    let (clone, volumes) = build_clone_records(cx, before, request).await?;
     // A volume that is being detached may still be attached when a queued clone runs.
-    let has_volumes = !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.leaving);
+    let has_volumes = !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.detaching);
     if let Some(caller) = cx.caller.filter(|_| has_volumes) {
         cx.app
             .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
@@ -36,7 +36,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Resul
 }
 
 /// Builds the records of the clone and its volumes. The clone still has its source's address.
-async fn describe(
+async fn build_clone_records(
     cx: &Context<'_>,
     view: &VmView,
     request: &VmClone,
@@ -47,9 +47,9 @@ async fn describe(
     let entry = request
         .snapshot
         .as_deref()
-        .map(|name| snapshot::ready(source, name))
+        .map(|name| snapshot::find_ready(source, name))
         .transpose()?;
-    snapshot::check_capable(view)?;
+    snapshot::check_can_snapshot(view)?;
     view.check_disks_present()?;
     let record = match entry {
         Some(entry) => scope.store.snapshot(source, entry.id).await?,
@@ -69,33 +69,33 @@ async fn describe(
     let mut raw = raw_request(&config, 0);
     raw.ssh_keys = Default::default();
     raw.user_data = Default::default();
-    let valid = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| refused(&error))?;
-    let placed = Placed {
+    let valid = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
+    let placement = VmPlacement {
         epoch: 1,
-        ..source.placed.clone()
+        ..source.placement.clone()
     };
     let id = VmId::from_uuid(cx.id);
-    let mut clone = new_record(scope, id, &config, &valid, source.image.as_ref(), placed);
+    let mut clone = new_record(scope, id, &config, &valid, source.image.as_ref(), placement);
     clone.ssh_keys.clone_from(&config.ssh_keys);
     clone.user_data.clone_from(&config.user_data);
     clone.resources.disk_bytes = source.resources.disk_bytes;
-    clone.wishes.clone_from(&source.wishes);
-    clone.wishes.features.insert(SNAPSHOTS.to_owned());
+    clone.node_requirements.clone_from(&source.node_requirements);
+    clone.node_requirements.features.insert(SNAPSHOTS_FEATURE.to_owned());
     if let Some(holder) = scope.store.vm_by_name(source.project_id, &clone.name).await? {
         return Err(name_taken(&clone.name, &source.project, holder.record.value.id));
     }
     let included = |volume: &&VmVolume| {
-        volume.boot || entry.map_or(!volume.leaving, |entry| entry.volumes.contains(&volume.id))
+        volume.boot || entry.map_or(!volume.detaching, |entry| entry.volumes.contains(&volume.id))
     };
     let mut volumes = Vec::new();
     let mut sources = BTreeMap::new();
     for original in source.volumes.iter().filter(included) {
         let volume = cloned_volume(scope, &clone, original).await?;
-        let mut attached = volume.of_vm(clone.generation, false);
+        let mut attached = volume.to_vm_volume(clone.generation, false);
         // Clear the image, so that the node never creates the volume from it. A fresh disk would hide a
         // failed clone.
         attached.boot = original.boot;
-        attached.own = original.boot;
+        attached.is_root_disk = original.boot;
         attached.image = None;
         clone.volumes.push(attached);
         sources.extend((!original.boot).then_some((volume.id, original.id)));
@@ -136,10 +136,10 @@ async fn cloned_volume(
         return Err(ApiError::new(ErrorKind::AlreadyExists, message)
             .hint("choose another name, or delete that volume first"));
     }
-    let node = clone.placed.node.as_str();
+    let node = clone.placement.node.as_str();
     Ok(VolumeRecord {
         version: VERSION,
-        id: new_id(),
+        id: new_volume_id(),
         project_id: clone.project_id,
         project: clone.project.clone(),
         name,
@@ -147,7 +147,7 @@ async fn cloned_volume(
             class: original.class,
             pool: original.pool.clone(),
             node: (original.class == StorageClass::Local).then(|| node.to_owned()),
-            ..Volume::born_with(clone.id, node, original.size_bytes)
+            ..Volume::new_attached(clone.id, node, original.size_bytes)
         },
         image: None,
         source: None,
@@ -161,40 +161,40 @@ async fn place(
     cx: &Context<'_>,
     source: &Stored<VmRecord>,
     (mut clone, volumes): (VmRecord, Vec<VolumeRecord>),
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
 
     let store = scope.store;
     store.check_all_reported().await?;
     let nics = nic::copy::for_clone(app, scope, &source.value).await?;
-    let basis = store.basis(clone.project_id, []).await?;
-    let quota = &basis.quota.value;
+    let inputs = store.placement_inputs(clone.project_id, []).await?;
+    let quota = &inputs.quota.value;
     let used = volumes
         .iter()
-        .fold(basis.limits.admit(quota.used, clone.resources), |used, record| {
-            used.and_then(|used| basis.limits.admit_volume(used, 1, record.volume.size_bytes))
+        .fold(inputs.limits.admit(quota.used, clone.resources), |used, record| {
+            used.and_then(|used| inputs.limits.admit_volume(used, 1, record.volume.size_bytes))
         });
-    let exhausted = |why: String| ApiError::new(ErrorKind::ResourceExhausted, why);
-    let used = used.map_err(|over| {
-        exhausted(over.to_string())
+    let exhausted = |reason: String| ApiError::new(ErrorKind::ResourceExhausted, reason);
+    let used = used.map_err(|excess| {
+        exhausted(excess.to_string())
             .hint("delete unused resources or ask for a higher quota; see `hearth quota show`")
     })?;
-    let no_room = |why: String| {
+    let no_capacity = |reason: String| {
         exhausted(format!(
-            "a clone starts on node {}, with its source: {why}",
-            source.value.placed.node
+            "a clone starts on node {}, with its source: {reason}",
+            source.value.placement.node
         ))
         .hint("make room there, or move the source with `hearth vm migrate`")
     };
-    let mut wanted = placement_of(&clone);
-    wanted.features.extend(nics.features());
-    wanted.node = Some(clone.placed.node.to_string());
+    let mut placement = placement_of(&clone);
+    placement.features.extend(nics.features());
+    placement.node = Some(clone.placement.node.to_string());
     app.nodes().refresh(store).await?;
     let (decision, node) = app
         .nodes()
-        .decide(&wanted, Pick::Best, rand::random())
-        .map_err(|none| no_room(none.to_string()))?;
+        .decide(&placement, Pick::AnyCandidate, rand::random())
+        .map_err(|error| no_capacity(error.to_string()))?;
     let mut alloc = node.alloc.value.clone();
 
     let mut local = volumes
@@ -202,7 +202,7 @@ async fn place(
         .filter(|record| record.volume.class == StorageClass::Local);
     if alloc
         .alloc
-        .claim(clone.id, clone.resources, decision.room)
+        .claim(clone.id, clone.resources, decision.limits)
         .is_err()
         || !local.all(|record| {
             node.claim_disk(
@@ -212,42 +212,42 @@ async fn place(
             )
         })
     {
-        return Err(no_room("it does not have enough free disk space".to_owned()));
+        return Err(no_capacity("it does not have enough free disk space".to_owned()));
     }
-    let nics = nics.give(app, scope, &mut clone).await?;
+    let nics = nics.attach_to(app, scope, &mut clone).await?;
 
-    let mut marked = source.value.clone();
-    marked.snapshots.clones.push(clone.id);
-    let source_key = keys::vm(marked.project_id, marked.id);
+    let mut updated_source = source.value.clone();
+    updated_source.snapshots.clones.push(clone.id);
+    let source_key = keys::vm(updated_source.project_id, updated_source.id);
     let mut write_set = WriteSet {
         guards: vec![unchanged(&source_key, source.revision)],
-        writes: vec![encode(&source_key, &marked)?],
+        writes: vec![encode(&source_key, &updated_source)?],
     };
     for after in &volumes {
-        write_set = write_set.and(Born { before: None, after }.write_set()?);
+        write_set = write_set.and(VolumeWrite { before: None, after }.write_set()?);
     }
-    let begun = cx.begin(OperationKind::Create, &mut clone).shown_as("clone");
-    let view = VmView::unseen(Stored {
+    let operation = cx.begin_operation(OperationKind::Create, &mut clone).with_display_kind("clone");
+    let view = VmView::unobserved(Stored {
         value: clone,
         revision: 0,
     });
-    let answer = wire::vm(&view, &app.config().domain);
+    let response = wire::vm(&view, &app.config().domain);
 
-    let creation = Creation {
+    let creation = VmCreation {
         vm: &view.record.value,
         node: &node,
         alloc: &alloc,
-        basis: &basis,
+        placement_inputs: &inputs,
         used,
-        request: None,
+        request_key: None,
         write_set: &write_set.and(nics),
     };
-    Ok(Planned {
+    Ok(PlannedChange {
         activity: Activity::Clone,
-        operation: Some(begun),
-        vm: Some(marked),
-        write_set: creating(&creation)?,
+        operation: Some(operation),
+        vm: Some(updated_source),
+        write_set: create_vm_writes(&creation)?,
         fail_points: ["create.decided", "create.written"],
-        ..Planned::nothing(json!(answer))
+        ..PlannedChange::no_op(json!(response))
     })
 }

@@ -12,40 +12,40 @@ use plasmavmc_client::settings::{VmConfig, VmDetails};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
     Decision, Desired, Explain, Network, NetworkMode, OperationKind, Pick, Placement, RawRequest, VmRequest,
-    WhyNot, validate,
+    RejectionReason, validate,
 };
 use plasmavmc_store::Stored;
 use plasmavmc_store::identity::Identity;
 use plasmavmc_store::node::NodeSnapshot;
-use plasmavmc_store::operation::beginning;
-use plasmavmc_store::quota::Basis;
-use plasmavmc_store::records::{ImageRecord, ImageUse, Placed, VERSION, VmRecord, Wishes};
+use plasmavmc_store::operation::create_operation_writes;
+use plasmavmc_store::quota::PlacementInputs;
+use plasmavmc_store::records::{ImageRecord, ImageReference, VmPlacement, VERSION, VmRecord, VmNodeRequirements};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::vm::{Created, Creation, VmView};
+use plasmavmc_store::vm::{CreateVmOutcome, VmCreation, VmView};
 use plasmavmc_store::vm_config::required_features;
 
-use crate::create_batch::{self, Prepared};
-use crate::group::missing as missing_group;
-use crate::idempotency::{IdempotencyKey, Once, other_request, sha256_of};
+use crate::create_batch::{self, PreparedVm};
+use crate::group::group_not_found as missing_group;
+use crate::idempotency::{IdempotencyKey, IdempotentRequest, key_reused_error, sha256_of};
 use crate::media::Media;
-use crate::nic::draft::{Draft, check_devices};
-use crate::root::Root;
+use crate::nic::draft::{PortsDraft, check_devices};
+use crate::root::RootDisk;
 use crate::vm::invalid;
 use crate::{App, Scope, devices, operation, settings, wire};
 
 /// Maximum size of a placement group. Its record lists every member and is rewritten for each new one.
-const MAX_MEMBERS: usize = 1000;
+const MAX_GROUP_MEMBERS: usize = 1000;
 
 /// Converts a validation error into an `InvalidArgument` error.
-pub fn refused(error: &impl Explain) -> ApiError {
-    explained(ErrorKind::InvalidArgument, error)
+pub fn validation_error(error: &impl Explain) -> ApiError {
+    explained_error(ErrorKind::InvalidArgument, error)
 }
 
-pub(crate) fn explained(kind: ErrorKind, error: &impl Explain) -> ApiError {
+pub(crate) fn explained_error(kind: ErrorKind, error: &impl Explain) -> ApiError {
     let explanation = error.explain();
-    let refusal = ApiError::new(kind, explanation.message);
-    explanation.hint.into_iter().fold(refusal, ApiError::hint)
+    let api_error = ApiError::new(kind, explanation.message);
+    explanation.hint.into_iter().fold(api_error, ApiError::hint)
 }
 
 /// Creates a VM. Everything that it needs is claimed in one transaction, after which its node receives the
@@ -58,14 +58,14 @@ pub async fn create(
     key: &IdempotencyKey,
 ) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    let once = scope.once(key, "create_vm", request)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    let idempotent = scope.idempotent_request(key, "create_vm", request)?;
+    if let Some(replayed) = idempotent.stored_response().await? {
+        return Ok(replayed);
     }
-    if let Some(earlier) = created_by_an_older_server(app, &scope, key, request).await? {
-        return Ok(earlier);
+    if let Some(replayed) = created_by_an_older_server(app, &scope, key, request).await? {
+        return Ok(replayed);
     }
-    place(app, ctx, &scope, request, &once, &Extension::default()).await
+    place(app, ctx, &scope, request, &idempotent, &CreationExtension::default()).await
 }
 
 /// Returns the request's audit record. Writing it in the creation's transaction saves a separate write.
@@ -74,23 +74,23 @@ fn audit_record() -> Option<PendingRecord> {
 }
 
 /// A hook that edits a new VM's record and returns additional writes for its transaction.
-pub type Complete<'a> = &'a (dyn Fn(&mut VmRecord) -> Result<WriteSet, ApiError> + Sync);
+pub type CreationHook<'a> = &'a (dyn Fn(&mut VmRecord) -> Result<WriteSet, ApiError> + Sync);
 
 /// Additional requirements and writes that a caller contributes to the creation of a VM.
 #[derive(Default)]
-pub struct Extension<'a> {
+pub struct CreationExtension<'a> {
     /// Node features that only this placement needs.
     pub features: BTreeSet<String>,
     /// Disk space that the node must have free beyond the VM's own, by pool.
     pub spare_disks: Vec<(Option<&'a str>, u64)>,
     /// The identity of the VM that this one replaces. No other VM may have it.
     pub identity: Option<&'a Identity>,
-    pub complete: Option<Complete<'a>>,
+    pub hook: Option<CreationHook<'a>>,
 }
 
-impl Extension<'_> {
+impl CreationExtension<'_> {
     fn is_empty(&self) -> bool {
-        self.features.is_empty() && self.spare_disks.is_empty() && self.complete.is_none()
+        self.features.is_empty() && self.spare_disks.is_empty() && self.hook.is_none()
     }
 }
 
@@ -100,40 +100,40 @@ pub async fn place(
     ctx: &OpContext,
     scope: &Scope<'_>,
     request: &VmConfig,
-    once: &Once<'_>,
-    extension: &Extension<'_>,
+    idempotent: &IdempotentRequest<'_>,
+    extension: &CreationExtension<'_>,
 ) -> Result<VmDetails, ApiError> {
-    let request = &crate::platform::resolved(app, scope.store, request).await?;
-    let root = Root::find(scope, request).await?;
-    let valid = validated(app, request, &root)?;
+    let request = &crate::platform::resolve_request(app, scope.store, request).await?;
+    let root = RootDisk::from_request(scope, request).await?;
+    let valid = validate_request(app, request, &root)?;
     settings::check_description(&request.description)?;
     scope.store.check_all_reported().await?;
-    let placing = async {
-        let placing = Placing {
+    let attempt = async {
+        let attempt = PendingCreation {
             app,
             scope,
             request,
             valid: &valid,
-            once,
+            idempotent,
             extension,
             ctx,
             id: VmId::from_uuid(uuid::Uuid::now_v7()),
         };
         // Without contention, create the VM directly. Otherwise join a batch, or wait for the lock if that is
         // not possible.
-        if let Some(_turn) = app.project_locks().try_take(scope.project.id) {
-            return placing.run(root).await;
+        if let Some(_lock) = app.project_locks().try_acquire(scope.project.id) {
+            return attempt.run(root).await;
         }
-        if let Some(prepared) = placing.prepare(&root).await
+        if let Some(prepared) = attempt.prepare(&root).await
             && let Some(created) = create_batch::create(app, scope.store, prepared).await?
         {
             return Ok(created);
         }
-        let turn = app.project_locks().take(scope.project.id).await;
-        let _turn = turn.map_err(|error| ApiError::internal("placing a VM", error))?;
-        placing.run(root).await
+        let lock = app.project_locks().acquire(scope.project.id).await;
+        let _lock = lock.map_err(|error| ApiError::internal("placing a VM", error))?;
+        attempt.run(root).await
     };
-    let refused = match in_time(ctx, placing).await {
+    let rejection = match with_deadline(ctx, attempt).await {
         Err(error)
             if matches!(
                 error.kind,
@@ -142,29 +142,29 @@ pub async fn place(
         {
             error
         }
-        done => return done,
+        result => return result,
     };
     // An earlier copy of this request, whose connection broke, may have taken the last capacity, the name or
     // the volume while this one waited. Replay its response in that case.
-    once.earlier().await?.ok_or(refused)
+    idempotent.stored_response().await?.ok_or(rejection)
 }
 
 /// A validated creation request that is being placed.
-struct Placing<'a> {
+struct PendingCreation<'a> {
     app: &'a App,
     scope: &'a Scope<'a>,
     request: &'a VmConfig,
     valid: &'a VmRequest,
-    once: &'a Once<'a>,
-    extension: &'a Extension<'a>,
+    idempotent: &'a IdempotentRequest<'a>,
+    extension: &'a CreationExtension<'a>,
     ctx: &'a OpContext,
     id: VmId,
 }
 
-impl Placing<'_> {
+impl PendingCreation<'_> {
     /// Prepares the VM for a batch. Returns `None` if it needs more than a node and an address, or if
     /// [`Self::run`] would reject it.
-    async fn prepare(&self, root: &Root) -> Option<Prepared> {
+    async fn prepare(&self, root: &RootDisk) -> Option<PreparedVm> {
         let app = self.app;
         let scope = self.scope;
         let request = self.request;
@@ -180,27 +180,27 @@ impl Placing<'_> {
         if !is_plain {
             return None;
         }
-        let nics = Draft::of_vm(app, scope, request).await.ok()?;
-        let mut wanted = root.placement(ungrouped(request, self.valid, root.image.as_ref()));
-        wanted.features.extend(nics.features());
+        let nics = PortsDraft::from_config(app, scope, request).await.ok()?;
+        let mut placement = root.extend_placement(placement_without_groups(request, self.valid, root.image.as_ref()));
+        placement.features.extend(nics.features());
         // The address depends on the node's network mode, so the batch must choose a node with the same mode.
-        let (decision, node) = app.nodes().decide(&wanted, Pick::Near, rand::random()).ok()?;
-        wanted.network_mode = Some(decision.network_mode);
+        let (decision, node) = app.nodes().decide(&placement, Pick::NearBest, rand::random()).ok()?;
+        placement.network_mode = Some(decision.network_mode);
         let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
-        let nics = nics.give(app, scope, &mut vm).await.ok()?;
-        let image = root.give(&mut vm, self.valid.resources.disk_bytes).ok()?;
-        let begun = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
-        Some(Prepared {
-            write_set: beginning(&begun).ok()?.and(image).and(nics),
+        let nics = nics.attach_to(app, scope, &mut vm).await.ok()?;
+        let image = root.attach_to(&mut vm, self.valid.resources.disk_bytes).ok()?;
+        let new_operation = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
+        Some(PreparedVm {
+            write_set: create_operation_writes(&new_operation).ok()?.and(image).and(nics),
             audit: audit_record(),
-            request: self.once.keyed(),
+            request: self.idempotent.keyed(),
             vm,
-            wanted,
+            placement,
         })
     }
 
     /// Chooses a node and commits the creation, retrying when a concurrent change causes a conflict.
-    async fn run(&self, mut root: Root) -> Result<VmDetails, ApiError> {
+    async fn run(&self, mut root: RootDisk) -> Result<VmDetails, ApiError> {
         let app = self.app;
         let scope = self.scope;
         let mut retry = Retry::new();
@@ -208,22 +208,22 @@ impl Placing<'_> {
             if retry.attempt().await.is_err() {
                 break;
             }
-            let basis = scope.store.basis(scope.project.id, &self.valid.groups).await?;
-            let quota = &basis.quota.value;
+            let inputs = scope.store.placement_inputs(scope.project.id, &self.valid.groups).await?;
+            let quota = &inputs.quota.value;
             let disk_bytes = self.valid.resources.disk_bytes;
             let resources = root.resources(self.valid.resources);
-            root.look(scope, self.valid).await?;
-            let media = Media::find(app, scope, self.request, self.valid).await?;
-            let used = basis.limits.admit(quota.used, resources);
-            let used = used.and_then(|used| root.admit(&basis, used, disk_bytes));
-            let used = used.and_then(|used| media.admit(&basis, used));
-            let used = used.map_err(|over| {
+            root.validate(scope, self.valid).await?;
+            let media = Media::from_request(app, scope, self.request, self.valid).await?;
+            let used = inputs.limits.admit(quota.used, resources);
+            let used = used.and_then(|used| root.admit(&inputs, used, disk_bytes));
+            let used = used.and_then(|used| media.admit(&inputs, used));
+            let used = used.map_err(|excess| {
                 app.metrics().placements_refused.inc();
-                ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(
+                ApiError::new(ErrorKind::ResourceExhausted, excess.to_string()).hint(
                     "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
                 )
             })?;
-            let mut nics = Draft::of_vm(app, scope, self.request).await?;
+            let mut nics = PortsDraft::from_config(app, scope, self.request).await?;
             if let Some(identity) = self.extension.identity {
                 // Check this after reading the quota, whose guard then excludes a concurrent restore in the
                 // same project.
@@ -236,94 +236,94 @@ impl Placing<'_> {
                 }
                 nics.saved.clone_from(&identity.nics);
             }
-            let wanted = root.placement(wishes(
+            let placement = root.extend_placement(placement_request(
                 scope,
                 self.request,
                 self.valid,
                 root.image.as_ref(),
-                &basis,
+                &inputs,
             )?);
-            let mut wanted = media.placement(wanted);
-            wanted.features.extend(nics.features());
-            wanted.features.extend(self.extension.features.iter().cloned());
+            let mut placement = media.extend_placement(placement);
+            placement.features.extend(nics.features());
+            placement.features.extend(self.extension.features.iter().cloned());
             for &(pool, bytes) in &self.extension.spare_disks {
-                crate::pools::require(&mut wanted, pool, bytes);
+                crate::pools::require(&mut placement, pool, bytes);
             }
             let inventory = devices::admit(scope, &[], &self.request.settings.devices).await?;
-            wanted.excluded = inventory.excluded(&self.request.settings.devices);
+            placement.excluded = inventory.excluded_nodes(&self.request.settings.devices);
             // After a conflict, choose among more nodes, so that competing requests are less likely to
             // collide again.
-            let pick = if attempt == 0 { Pick::Near } else { Pick::Best };
-            let (decision, node) = self.decide(&wanted, pick).await?;
+            let pick = if attempt == 0 { Pick::NearBest } else { Pick::AnyCandidate };
+            let (decision, node) = self.decide(&placement, pick).await?;
             let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
             vm.resources = resources;
-            let nics = nics.give(app, scope, &mut vm).await?;
-            let volume = root.give(&mut vm, disk_bytes)?;
-            let added = self
+            let nics = nics.attach_to(app, scope, &mut vm).await?;
+            let volume = root.attach_to(&mut vm, disk_bytes)?;
+            let hook_writes = self
                 .extension
-                .complete
+                .hook
                 .map(|complete| complete(&mut vm))
                 .transpose()?;
-            let begun = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
+            let new_operation = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
             let mut alloc = node.alloc.value.clone();
-            if alloc.alloc.claim(self.id, resources, decision.room).is_err() {
+            if alloc.alloc.claim(self.id, resources, decision.limits).is_err() {
                 continue;
             }
-            let Some(media) = media.give(&mut vm, &mut alloc.alloc, decision.room.node)? else {
+            let Some(media) = media.attach_to(&mut vm, &mut alloc.alloc, decision.limits.node)? else {
                 continue;
             };
             check_devices(&vm, 0)?;
-            let passthrough = devices::claim_here(scope, &inventory, &mut vm).await?;
-            let view = VmView::unseen(Stored {
+            let passthrough = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
+            let view = VmView::unobserved(Stored {
                 value: vm,
                 revision: 0,
             });
-            let answer = wire::vm(&view, &app.config().domain);
+            let response = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
-            let write_set = self.once.write_set(&answer)?.and(beginning(&begun)?).and(volume);
+            let write_set = self.idempotent.write_set(&response)?.and(create_operation_writes(&new_operation)?).and(volume);
             let mut write_set = write_set.and(media).and(nics).and(passthrough);
             write_set.writes.extend(PendingRecord::writes(&audit_record()));
-            let write_set = write_set.and(added.unwrap_or_default());
-            let creation = Creation {
+            let write_set = write_set.and(hook_writes.unwrap_or_default());
+            let creation = VmCreation {
                 vm,
                 node: &node,
                 alloc: &alloc,
-                basis: &basis,
+                placement_inputs: &inputs,
                 used,
-                request: self.once.at(),
+                request_key: self.idempotent.record_key(),
                 write_set: &write_set,
             };
             match scope.store.create_vm(&creation).await? {
-                Created::Done(revision) => {
-                    app.nodes().learn_claims(
+                CreateVmOutcome::Done(revision) => {
+                    app.nodes().observe_claims(
                         &node.name,
                         Stored {
                             value: alloc,
                             revision,
                         },
                     );
-                    note_created(app, vm);
-                    return Ok(answer);
+                    record_vm_created(app, vm);
+                    return Ok(response);
                 }
-                Created::NameTaken(holder) => {
+                CreateVmOutcome::NameTaken(holder) => {
                     return Err(name_taken(&self.valid.name, &scope.project.name, holder));
                 }
-                Created::Replay => {
-                    if let Some(earlier) = self.once.earlier().await? {
-                        return Ok(earlier);
+                CreateVmOutcome::Replay => {
+                    if let Some(replayed) = self.idempotent.stored_response().await? {
+                        return Ok(replayed);
                     }
                 }
-                Created::AddressTaken => {}
-                Created::Changed {
+                CreateVmOutcome::AddressTaken => {}
+                CreateVmOutcome::Changed {
                     node,
                     absent,
                     revision,
                 } => {
-                    app.nodes().learn(&node);
+                    app.nodes().observe(&node);
                     absent
                         .iter()
-                        .for_each(|key| app.nodes().learn_absent(key, revision));
-                    root = Root::find(scope, self.request).await?;
+                        .for_each(|key| app.nodes().observe_absent(key, revision));
+                    root = RootDisk::from_request(scope, self.request).await?;
                 }
             }
             app.metrics().placements_retried.inc();
@@ -333,17 +333,17 @@ impl Placing<'_> {
 
     /// Chooses a node. The node cache is refreshed before a request is rejected, so that stale data cannot
     /// cause a rejection.
-    async fn decide(&self, wanted: &Placement, pick: Pick) -> Result<(Decision, NodeSnapshot), ApiError> {
+    async fn decide(&self, placement: &Placement, pick: Pick) -> Result<(Decision, NodeSnapshot), ApiError> {
         let nodes = self.app.nodes();
-        if let Ok(found) = nodes.decide(wanted, pick, rand::random()) {
-            return Ok(found);
+        if let Ok(choice) = nodes.decide(placement, pick, rand::random()) {
+            return Ok(choice);
         }
         nodes.refresh(self.scope.store).await?;
-        nodes.decide(wanted, pick, rand::random()).map_err(|none| {
+        nodes.decide(placement, pick, rand::random()).map_err(|failure| {
             self.app.metrics().placements_refused.inc();
-            let is_hopeless = none.rejected.iter().all(|(_, reasons)| reasons.iter().any(holds_on_empty_node));
-            let mut error = ApiError::new(ErrorKind::ResourceExhausted, none.to_string());
-            let remedy = if is_hopeless && !none.rejected.is_empty() {
+            let exceeds_every_node = failure.rejected.iter().all(|(_, reasons)| reasons.iter().any(applies_to_empty_node));
+            let mut error = ApiError::new(ErrorKind::ResourceExhausted, failure.to_string());
+            let remedy = if exceeds_every_node && !failure.rejected.is_empty() {
                 error.reason = Some(hearth_types::ErrorReason::ExceedsEveryNode);
                 // The Terraform provider of release 42771329 matches on the end of this text.
                 "change the VM or add a node, because no deletion would help"
@@ -356,31 +356,31 @@ impl Placing<'_> {
         })
     }
 
-    fn record(&self, image: Option<&ImageUse>, node: &Name, network_mode: NetworkMode) -> VmRecord {
-        let placed = Placed {
+    fn record(&self, image: Option<&ImageReference>, node: &Name, network_mode: NetworkMode) -> VmRecord {
+        let placement = VmPlacement {
             node: node.clone(),
             epoch: 1,
             network_mode,
             address: Ipv4Addr::UNSPECIFIED,
         };
-        new_record(self.scope, self.id, self.request, self.valid, image, placed)
+        new_record(self.scope, self.id, self.request, self.valid, image, placement)
     }
 }
 
-pub(crate) fn note_created(app: &App, vm: &VmRecord) {
+pub(crate) fn record_vm_created(app: &App, vm: &VmRecord) {
     if app.store().is_dry_run() {
         return;
     }
     app.metrics().vms_created.inc();
-    tracing::info!(vm = %vm.id, name = %vm.name, node = %vm.placed.node, address = %vm.placed.address, "VM placed");
+    tracing::info!(vm = %vm.id, name = %vm.name, node = %vm.placement.node, address = %vm.placement.address, "VM placed");
 }
 
 /// Validates a creation request.
-pub(crate) fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest, ApiError> {
+pub(crate) fn validate_request(app: &App, request: &VmConfig, root: &RootDisk) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
     check_restart_policy(request.ha, restart)?;
-    let valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
-        .map_err(|error| refused(&error))?;
+    let valid = validate(&raw_request(request, root.min_size_bytes), &app.config().limits())
+        .map_err(|error| validation_error(&error))?;
     settings::validate(&request.settings, &valid)?;
     Ok(valid)
 }
@@ -396,19 +396,19 @@ pub(crate) fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(
 }
 
 /// Builds the scheduler's placement request, including the VM's placement groups.
-pub(crate) fn wishes(
+pub(crate) fn placement_request(
     scope: &Scope<'_>,
     request: &VmConfig,
     valid: &VmRequest,
-    image: Option<&ImageUse>,
-    basis: &Basis,
+    image: Option<&ImageReference>,
+    inputs: &PlacementInputs,
 ) -> Result<Placement, ApiError> {
-    let mut groups = Vec::with_capacity(basis.groups.len());
-    for (name, group) in &basis.groups {
+    let mut groups = Vec::with_capacity(inputs.groups.len());
+    for (name, group) in &inputs.groups {
         match group {
-            Some(group) if group.value.members.len() < MAX_MEMBERS => groups.push(group.value.seen()),
+            Some(group) if group.value.members.len() < MAX_GROUP_MEMBERS => groups.push(group.value.scheduler_view()),
             Some(_) => {
-                let message = format!("placement group `{name}` has reached its limit of {MAX_MEMBERS} VMs");
+                let message = format!("placement group `{name}` has reached its limit of {MAX_GROUP_MEMBERS} VMs");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("create another placement group"));
             }
@@ -417,14 +417,14 @@ pub(crate) fn wishes(
     }
     Ok(Placement {
         groups,
-        ..ungrouped(request, valid, image)
+        ..placement_without_groups(request, valid, image)
     })
 }
 
-fn ungrouped(request: &VmConfig, valid: &VmRequest, image: Option<&ImageUse>) -> Placement {
+fn placement_without_groups(request: &VmConfig, valid: &VmRequest, image: Option<&ImageReference>) -> Placement {
     let mut placement = Placement {
         image: image.map(|image| image.sha256.clone()),
-        platform: crate::platform::to_create(&request.settings),
+        platform: crate::platform::creation_requirement(&request.settings),
         ..Placement::from(valid)
     };
     placement.features.extend(required_features(&request.settings));
@@ -435,11 +435,11 @@ fn ungrouped(request: &VmConfig, valid: &VmRequest, image: Option<&ImageUse>) ->
 /// `mode`.
 pub(crate) fn choose_address(
     app: &App,
-    own: Option<Network>,
+    project_network: Option<Network>,
     mode: NetworkMode,
     taken: &BTreeSet<Ipv4Addr>,
 ) -> Result<Ipv4Addr, ApiError> {
-    let network = own.unwrap_or(match mode {
+    let network = project_network.unwrap_or(match mode {
         NetworkMode::Routed => app.config().routed_network,
         NetworkMode::User => app.config().user_network,
     });
@@ -468,11 +468,11 @@ async fn created_by_an_older_server(
     let Some(key) = key.0.as_deref() else {
         return Ok(None);
     };
-    let Some(claim) = scope.store.idempotency(scope.project.id, key).await? else {
+    let Some(claim) = scope.store.legacy_idempotency_claim(scope.project.id, key).await? else {
         return Ok(None);
     };
     if claim.request_sha256.as_deref() != Some(sha256_of(request)?.as_str()) {
-        return Err(other_request("create_vm"));
+        return Err(key_reused_error("create_vm"));
     }
     let view = scope.store.vm(scope.project.id, claim.vm).await?;
     Ok(view.map(|view| wire::vm(&view, &app.config().domain)))
@@ -516,8 +516,8 @@ pub(crate) fn new_record(
     id: VmId,
     request: &VmConfig,
     valid: &VmRequest,
-    image: Option<&ImageUse>,
-    placed: Placed,
+    image: Option<&ImageReference>,
+    placement: VmPlacement,
 ) -> VmRecord {
     VmRecord {
         version: VERSION,
@@ -544,10 +544,10 @@ pub(crate) fn new_record(
         resets: 0,
         power_generation: 1,
         operation: None,
-        placed,
+        placement,
         created_at_ms: now_ms(),
         idempotency_key: None,
-        wishes: Wishes {
+        node_requirements: VmNodeRequirements {
             node_selector: valid.node_selector.clone(),
             network_mode: valid.network_mode,
             architecture: valid.architecture.clone(),
@@ -565,7 +565,7 @@ pub(crate) fn new_record(
         boot_generation: 0,
         volumes: Vec::new(),
         migration: None,
-        spent_epoch: 0,
+        aborted_epoch: 0,
         pinned_machine_type: None,
         inherited: Default::default(),
         device_claims: Vec::new(),
@@ -579,7 +579,7 @@ pub(crate) fn new_record(
 
 /// Cancels `work` at the request's deadline. This leaves no partial state, because every change is one
 /// transaction.
-async fn in_time<T>(ctx: &OpContext, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+async fn with_deadline<T>(ctx: &OpContext, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     tokio::time::timeout_at(ctx.deadline().into(), work)
         .await
         .unwrap_or_else(|_| {
@@ -590,24 +590,24 @@ async fn in_time<T>(ctx: &OpContext, work: impl Future<Output = Result<T, ApiErr
 }
 
 /// Whether a node would be rejected for this reason even if it had no other VMs or volumes.
-fn holds_on_empty_node(why: &WhyNot) -> bool {
-    match why {
-        WhyNot::Vcpus { need, room, .. } => need > room,
-        WhyNot::Memory { need, room, .. } | WhyNot::Disk { need, room, .. } => need > room,
-        WhyNot::Device(_)
-        | WhyNot::Volume(_)
-        | WhyNot::Pool(..)
-        | WhyNot::Apart(_)
-        | WhyNot::Together(_)
-        | WhyNot::Cell => false,
-        WhyNot::NotAlive
-        | WhyNot::NotSchedulable
-        | WhyNot::Label(_)
-        | WhyNot::NetworkMode(_)
-        | WhyNot::Hypervisor(_)
-        | WhyNot::Architecture(_)
-        | WhyNot::Feature(_)
-        | WhyNot::Platform(_)
-        | WhyNot::NoPool(_) => true,
+fn applies_to_empty_node(reason: &RejectionReason) -> bool {
+    match reason {
+        RejectionReason::Vcpus { need, allocatable: room, .. } => need > room,
+        RejectionReason::Memory { need, allocatable: room, .. } | RejectionReason::Disk { need, allocatable: room, .. } => need > room,
+        RejectionReason::Device(_)
+        | RejectionReason::Volume(_)
+        | RejectionReason::Pool(..)
+        | RejectionReason::AntiAffinity(_)
+        | RejectionReason::Affinity(_)
+        | RejectionReason::Cell => false,
+        RejectionReason::NotAlive
+        | RejectionReason::NotSchedulable
+        | RejectionReason::Label(_)
+        | RejectionReason::NetworkMode(_)
+        | RejectionReason::Hypervisor(_)
+        | RejectionReason::Architecture(_)
+        | RejectionReason::Feature(_)
+        | RejectionReason::Platform(_)
+        | RejectionReason::NoPool(_) => true,
     }
 }

@@ -23,7 +23,7 @@ use plasmavmc_store::vm_batch::{BatchOutcome, MAX_OPS, NewVm, OPS_PER_VM, exclus
 use plasmavmc_store::{Store, Stored};
 use tokio::sync::oneshot;
 
-use crate::idempotency::Keyed;
+use crate::idempotency::KeyedRequest;
 use crate::{App, wire};
 
 /// Maximum number of attempts to commit a batch before its VMs are returned to their requests.
@@ -33,18 +33,18 @@ const MAX_RECORD_BYTES: usize = 32 << 10;
 
 /// A VM that is ready to be created once a node is chosen. It has no placement group and no volume.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct PreparedVm {
     pub vm: VmRecord,
-    pub wanted: Placement,
+    pub placement: Placement,
     /// Must not write a key that the write set of another VM in the batch may also write.
     pub write_set: WriteSet,
-    pub request: Option<Keyed>,
+    pub request: Option<KeyedRequest>,
     pub audit: Option<PendingRecord>,
 }
 
-impl Prepared {
+impl PreparedVm {
     fn request_key(&self) -> Option<&str> {
-        self.request.as_ref().map(Keyed::at)
+        self.request.as_ref().map(KeyedRequest::record_key)
     }
 
     fn exclusive_keys(&self) -> Vec<String> {
@@ -61,12 +61,12 @@ impl Prepared {
 type Outcome = Result<Option<VmDetails>, ApiError>;
 
 #[derive(Debug)]
-struct Queued {
-    prepared: Prepared,
+struct QueuedVm {
+    prepared: PreparedVm,
     outcome: oneshot::Sender<Outcome>,
 }
 
-impl Queued {
+impl QueuedVm {
     fn finish(self, outcome: Outcome) {
         // The request may have timed out and dropped the receiver.
         let _ = self.outcome.send(outcome);
@@ -75,15 +75,15 @@ impl Queued {
 
 /// The queued creations by project. A project has an entry exactly while its batch task runs.
 #[derive(Debug, Default)]
-pub struct Queues(Mutex<HashMap<ProjectId, VecDeque<Queued>>>);
+pub struct CreationQueues(Mutex<HashMap<ProjectId, VecDeque<QueuedVm>>>);
 
-impl Queues {
-    fn lock(&self) -> MutexGuard<'_, HashMap<ProjectId, VecDeque<Queued>>> {
+impl CreationQueues {
+    fn lock(&self) -> MutexGuard<'_, HashMap<ProjectId, VecDeque<QueuedVm>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the next batch. If the queue is empty, removes it and returns `None`, which ends the batch task.
-    fn take(&self, project: ProjectId) -> Option<Vec<Queued>> {
+    fn take(&self, project: ProjectId) -> Option<Vec<QueuedVm>> {
         let mut queues = self.lock();
         let queue = queues.get_mut(&project)?;
         if queue.is_empty() {
@@ -94,13 +94,13 @@ impl Queues {
         let mut keys = BTreeSet::new();
         let mut ops = 0;
         while let Some(next) = queue.pop_front_if(|next| ops + next.prepared.ops() <= MAX_OPS) {
-            let own = next.prepared.exclusive_keys();
-            if next.outcome.is_closed() || own.iter().any(|key| keys.contains(key)) {
+            let vm_keys = next.prepared.exclusive_keys();
+            if next.outcome.is_closed() || vm_keys.iter().any(|key| keys.contains(key)) {
                 next.finish(Ok(None));
                 continue;
             }
             ops += next.prepared.ops();
-            keys.extend(own);
+            keys.extend(vm_keys);
             batch.push(next);
         }
         Some(batch)
@@ -108,7 +108,7 @@ impl Queues {
 }
 
 /// Creates a VM in one transaction with the other VMs queued in its project.
-pub async fn create(app: &App, store: &Store, prepared: Prepared) -> Outcome {
+pub async fn create(app: &App, store: &Store, prepared: PreparedVm) -> Outcome {
     let bytes = serde_json::to_vec(&prepared.vm).map_or(usize::MAX, |record| record.len());
     if bytes > MAX_RECORD_BYTES || prepared.ops() > MAX_OPS {
         return Ok(None);
@@ -116,24 +116,24 @@ pub async fn create(app: &App, store: &Store, prepared: Prepared) -> Outcome {
     let project = prepared.vm.project_id;
     let (outcome, finished) = oneshot::channel();
     let is_first = {
-        let mut queues = app.0.creations.lock();
+        let mut queues = app.0.creation_queues.lock();
         let is_first = !queues.contains_key(&project);
         let queue = queues.entry(project).or_default();
-        queue.push_back(Queued { prepared, outcome });
+        queue.push_back(QueuedVm { prepared, outcome });
         is_first
     };
     if is_first {
         // Use a separate task, so that a client that disconnects cannot cancel the transaction of the other
         // requests.
-        let own = app.clone();
+        let task_app = app.clone();
         let store = store.clone();
         app.tasks().spawn("VM creations", Kind::Background, async move {
             loop {
-                let _turn = own.project_locks().take(project).await?;
-                let Some(batch) = own.0.creations.take(project) else {
+                let _lock = task_app.project_locks().acquire(project).await?;
+                let Some(batch) = task_app.0.creation_queues.take(project) else {
                     return Ok(());
                 };
-                chainfire_client::with_reserve(false, Box::pin(commit(&own, &store, project, batch))).await;
+                chainfire_client::with_reserve(false, Box::pin(commit(&task_app, &store, project, batch))).await;
             }
         });
     }
@@ -143,7 +143,7 @@ pub async fn create(app: &App, store: &Store, prepared: Prepared) -> Outcome {
     })
 }
 
-async fn commit(app: &App, store: &Store, project: ProjectId, mut batch: Vec<Queued>) {
+async fn commit(app: &App, store: &Store, project: ProjectId, mut batch: Vec<QueuedVm>) {
     for _ in 0..MAX_ATTEMPTS {
         if batch.is_empty() {
             return;
@@ -157,13 +157,13 @@ async fn commit(app: &App, store: &Store, project: ProjectId, mut batch: Vec<Que
             return tracing::warn!(error = %hearth_service::tasks::chain(&error), "cannot create a batch of VMs");
         }
     }
-    hand_back(&mut batch, |_| true);
+    return_to_requests(&mut batch, |_| true);
 }
 
 /// Removes the VMs that match the predicate from the batch, and tells their requests to create them on their
 /// own.
-fn hand_back(batch: &mut Vec<Queued>, mut which: impl FnMut(&mut Prepared) -> bool) {
-    for queued in batch.extract_if(.., |queued| which(&mut queued.prepared)) {
+fn return_to_requests(batch: &mut Vec<QueuedVm>, mut should_return: impl FnMut(&mut PreparedVm) -> bool) {
+    for queued in batch.extract_if(.., |queued| should_return(&mut queued.prepared)) {
         queued.finish(Ok(None));
     }
 }
@@ -173,56 +173,56 @@ async fn attempt(
     app: &App,
     store: &Store,
     project: ProjectId,
-    batch: &mut Vec<Queued>,
+    batch: &mut Vec<QueuedVm>,
 ) -> Result<(), ApiError> {
-    let basis = store.basis(project, &BTreeSet::new()).await?;
-    let limits = basis.limits;
-    let mut used = basis.quota.value.used;
+    let inputs = store.placement_inputs(project, &BTreeSet::new()).await?;
+    let limits = inputs.limits;
+    let mut used = inputs.quota.value.used;
     let nodes = app.nodes().plan(|plan| {
-        hand_back(batch, |Prepared { vm, wanted, .. }| {
-            let Ok(with_it) = limits.admit(used, vm.resources) else {
+        return_to_requests(batch, |PreparedVm { vm, placement, .. }| {
+            let Ok(new_usage) = limits.admit(used, vm.resources) else {
                 return true;
             };
-            let Some(node) = plan.claim(vm.id, vm.resources, wanted) else {
+            let Some(node) = plan.claim(vm.id, vm.resources, placement) else {
                 return true;
             };
-            vm.placed.node = node;
-            used = with_it;
+            vm.placement.node = node;
+            used = new_usage;
             false
         });
     });
     let mut vms = Vec::new();
-    let mut answers = Vec::new();
-    for Queued { prepared, .. } in batch.iter() {
-        let view = VmView::unseen(Stored {
+    let mut responses = Vec::new();
+    for QueuedVm { prepared, .. } in batch.iter() {
+        let view = VmView::unobserved(Stored {
             value: prepared.vm.clone(),
             revision: 0,
         });
-        let answer = wire::vm(&view, &app.config().domain);
-        let request = prepared.request.as_ref().map(|keyed| keyed.write_set(&answer));
+        let response = wire::vm(&view, &app.config().domain);
+        let request = prepared.request.as_ref().map(|keyed| keyed.write_set(&response));
         vms.push(NewVm {
             vm: &prepared.vm,
-            request: prepared.request_key(),
+            request_key: prepared.request_key(),
             write_set: prepared
                 .write_set
                 .clone()
                 .and(request.transpose()?.unwrap_or_default()),
         });
-        answers.push(answer);
+        responses.push(response);
     }
     if let Some(first) = vms.first_mut() {
         let records = batch.iter().filter_map(|queued| queued.prepared.audit.as_ref());
         first.write_set.writes.extend(PendingRecord::writes(records));
     }
-    match store.create_vms(project, vms, &nodes, (&basis, used)).await? {
+    match store.create_vms(project, vms, &nodes, (&inputs, used)).await? {
         BatchOutcome::Created(revision) => {
             for (name, node) in nodes {
                 let value = node.alloc.value;
-                app.nodes().learn_claims(&name, Stored { value, revision });
+                app.nodes().observe_claims(&name, Stored { value, revision });
             }
-            for (queued, answer) in batch.drain(..).zip(answers) {
-                crate::create::note_created(app, &queued.prepared.vm);
-                queued.finish(Ok(Some(answer)));
+            for (queued, response) in batch.drain(..).zip(responses) {
+                crate::create::record_vm_created(app, &queued.prepared.vm);
+                queued.finish(Ok(Some(response)));
             }
         }
         BatchOutcome::Conflict {
@@ -231,12 +231,12 @@ async fn attempt(
             revision,
         } => {
             app.metrics().placements_retried.inc();
-            app.nodes().learn(&present);
+            app.nodes().observe(&present);
             for key in &absent {
-                app.nodes().learn_absent(key, revision);
+                app.nodes().observe_absent(key, revision);
             }
             let is_taken = |key: &String| present.iter().any(|kv| kv.key == key.as_bytes());
-            hand_back(batch, |prepared| prepared.exclusive_keys().iter().any(is_taken));
+            return_to_requests(batch, |prepared| prepared.exclusive_keys().iter().any(is_taken));
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use plasmavmc_store::devices::{Device, Inventory, Mapping};
 use plasmavmc_store::records::VmRecord;
 
 use crate::App;
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::jobs::precondition;
 use crate::vm::invalid;
 
@@ -23,18 +23,18 @@ const MAX_PROJECTS: usize = 128;
 const FREE: &str = "free";
 
 pub(crate) fn node_device(device: HostDevice) -> NodeDevice {
-    let mut shown = NodeDevice::default();
-    shown.bus = if device.is_usb() { "usb" } else { "pci" }.to_owned();
-    shown.address = device.address;
-    shown.id = device.id;
-    shown.description = device.description;
-    shown.driver = device.driver;
-    shown.iommu_group = device.iommu_group;
-    shown.unavailable = device.unavailable;
-    shown
+    let mut response = NodeDevice::default();
+    response.bus = if device.is_usb() { "usb" } else { "pci" }.to_owned();
+    response.address = device.address;
+    response.id = device.id;
+    response.description = device.description;
+    response.driver = device.driver;
+    response.iommu_group = device.iommu_group;
+    response.unavailable = device.unavailable;
+    response
 }
 
-fn missing(name: &str) -> ApiError {
+fn not_found(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("device mapping `{name}` not found"))
         .hint("list them with `hearth device list`")
 }
@@ -44,49 +44,49 @@ fn parse_name(text: &str) -> Result<Name, ApiError> {
         .map_err(|error: NameError| invalid(error.to_string()))
 }
 
-fn shown(app: &App, inventory: &Inventory, name: &str, mapping: &Mapping) -> DeviceMapping {
-    let mut shown = DeviceMapping::default();
-    shown.name = name.to_owned();
+fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapping) -> DeviceMapping {
+    let mut response = DeviceMapping::default();
+    response.name = name.to_owned();
     let first = mapping.devices.iter().find_map(|device| {
         inventory
             .hosts
             .get(&device.node)?
             .iter()
-            .find(|found| device.functions.get(&found.address) == Some(&found.id))
+            .find(|host_device| device.functions.get(&host_device.address) == Some(&host_device.id))
     });
-    shown.description = first
-        .map(|found| format!("{} [{}]", found.description, found.id))
+    response.description = first
+        .map(|host_device| format!("{} [{}]", host_device.description, host_device.id))
         .unwrap_or_default();
     for device in &mapping.devices {
         let state = match inventory.holder(device) {
             Some(vm) => format!("used by {}/{}", vm.project, vm.name),
             None => inventory.verify(device).err().unwrap_or_else(|| FREE.to_owned()),
         };
-        shown.total = shown.total + 1;
-        shown.free = shown.free + u32::from(state == FREE);
+        response.total = response.total + 1;
+        response.free = response.free + u32::from(state == FREE);
         let mut entry = MappedDevice::default();
         entry.node = device.node.to_string();
         entry.addresses = device.functions.keys().cloned().collect();
-        shown.config.devices.push(entry);
-        shown.states.push(state);
+        response.config.devices.push(entry);
+        response.states.push(state);
     }
     let projects = mapping
         .projects
         .iter()
         .flatten()
         .filter_map(|id| app.authorizer().project_by_id(*id));
-    shown.config.projects = projects.map(|project| project.name.to_string()).collect();
-    shown.config.projects.sort();
-    shown.config.all_projects = mapping.projects.is_none();
-    shown
+    response.config.projects = projects.map(|project| project.name.to_string()).collect();
+    response.config.projects.sort();
+    response.config.all_projects = mapping.projects.is_none();
+    response
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<DeviceMapping>, ApiError> {
-    let inventory = app.in_cluster(ctx, "vmc.node.list")?.devices().await?;
+    let inventory = app.in_cluster(ctx, "vmc.node.list")?.device_inventory().await?;
     Ok(inventory
         .mappings
         .iter()
-        .map(|(name, mapping)| shown(app, &inventory, name, mapping))
+        .map(|(name, mapping)| mapping_response(app, &inventory, name, mapping))
         .collect())
 }
 
@@ -96,13 +96,13 @@ pub async fn list_in_project(
     project: &str,
 ) -> Result<Vec<DeviceMapping>, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
-    let inventory = scope.store.devices().await?;
+    let inventory = scope.store.device_inventory().await?;
     let offered = inventory
         .mappings
         .iter()
         .filter(|(_, mapping)| mapping.is_offered_to(scope.project.id));
     let summary = |(name, mapping): (&String, _)| {
-        let mut response = shown(app, &inventory, name, mapping);
+        let mut response = mapping_response(app, &inventory, name, mapping);
         response.config = Default::default();
         response.states = Default::default();
         response
@@ -115,7 +115,7 @@ pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<DeviceMapping
         .await?
         .into_iter()
         .find(|mapping| mapping.name == name)
-        .ok_or_else(|| missing(name))
+        .ok_or_else(|| not_found(name))
 }
 
 /// Creates a mapping, or replaces the settings of an existing one.
@@ -134,9 +134,9 @@ pub async fn set(
     } else {
         "update_device_mapping"
     };
-    let once = Once::new(store, None, key, call, &(name, config))?;
-    once.run(|| async {
-        let mut inventory = store.devices().await?;
+    let idempotent = IdempotentRequest::new(store, None, key, call, &(name, config))?;
+    idempotent.run(|| async {
+        let mut inventory = store.device_inventory().await?;
         let before = match inventory.mappings.remove(name) {
             Some(_) if is_new => {
                 return Err(ApiError::new(
@@ -145,19 +145,19 @@ pub async fn set(
                 )
                 .hint("change it with `hearth device update`"));
             }
-            None if !is_new => return Err(missing(name)),
+            None if !is_new => return Err(not_found(name)),
             before => before.map(|mapping| mapping.devices).unwrap_or_default(),
         };
         parse_name(name)?;
-        let mapping = validated(app, &inventory, config, &before)?;
-        check_users(&inventory, name, Some(&mapping))?;
-        let answer = shown(app, &inventory, name, &mapping);
+        let mapping = validate_mapping(app, &inventory, config, &before)?;
+        check_claims_remain_valid(&inventory, name, Some(&mapping))?;
+        let response = mapping_response(app, &inventory, name, &mapping);
         inventory.mappings.insert(name.to_owned(), mapping);
-        let change = inventory.write_set()?.and(once.write_set(&answer)?);
+        let change = inventory.write_set()?.and(idempotent.write_set(&response)?);
         Ok(store
             .commit("writing a device mapping", change)
             .await?
-            .then_some(answer))
+            .then_some(response))
     })
     .await
 }
@@ -165,12 +165,12 @@ pub async fn set(
 #[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
-    let once = Once::new(store, None, key, "delete_device_mapping", &name)?;
-    once.run(|| async {
-        let mut inventory = store.devices().await?;
-        inventory.mappings.remove(name).ok_or_else(|| missing(name))?;
-        check_users(&inventory, name, None)?;
-        let change = inventory.write_set()?.and(once.write_set(&())?);
+    let idempotent = IdempotentRequest::new(store, None, key, "delete_device_mapping", &name)?;
+    idempotent.run(|| async {
+        let mut inventory = store.device_inventory().await?;
+        inventory.mappings.remove(name).ok_or_else(|| not_found(name))?;
+        check_claims_remain_valid(&inventory, name, None)?;
+        let change = inventory.write_set()?.and(idempotent.write_set(&())?);
         Ok(store
             .commit("deleting a device mapping", change)
             .await?
@@ -181,7 +181,7 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
 
 /// Validates `config` and builds the mapping. `inventory` must contain only the other mappings; `before`
 /// holds this mapping's previous devices.
-fn validated(
+fn validate_mapping(
     app: &App,
     inventory: &Inventory,
     config: &DeviceMappingConfig,
@@ -216,22 +216,22 @@ fn validated(
         let node = parse_name(&entry.node)?;
         // A device that is already in the mapping is not checked again. It may be unplugged, and another
         // device at its address must not replace it.
-        let kept = before
+        let existing = before
             .iter()
             .find(|old| old.node == node && old.functions.keys().eq(BTreeSet::from_iter(&entry.addresses)));
-        let functions = match (kept, inventory.hosts.get(&node)) {
-            (Some(kept), _) => kept.functions.clone(),
+        let functions = match (existing, inventory.hosts.get(&node)) {
+            (Some(existing), _) => existing.functions.clone(),
             (None, None) => {
                 return Err(
                     invalid(format!("node `{node}` not found")).hint("list nodes with `hearth node list`")
                 );
             }
-            (None, Some(host)) => device::select(host, &entry.addresses).map_err(|why| {
-                invalid(format!("on node {node}, {why}"))
+            (None, Some(host)) => device::select(host, &entry.addresses).map_err(|reason| {
+                invalid(format!("on node {node}, {reason}"))
                     .hint(format!("`hearth device scan {node}` lists its devices"))
             })?,
         };
-        let present = || {
+        let current_controller = || {
             inventory
                 .hosts
                 .get(&node)?
@@ -240,7 +240,7 @@ fn validated(
                 .controller
                 .clone()
         };
-        let controller = kept.map_or_else(present, |kept| kept.controller.clone());
+        let controller = existing.map_or_else(current_controller, |existing| existing.controller.clone());
         let device = Device {
             node,
             functions,
@@ -266,20 +266,20 @@ fn validated(
 }
 
 /// Rejects a change that would leave a VM with a device that the mapping no longer offers to it.
-fn check_users(inventory: &Inventory, name: &str, after: Option<&Mapping>) -> Result<(), ApiError> {
+fn check_claims_remain_valid(inventory: &Inventory, name: &str, after: Option<&Mapping>) -> Result<(), ApiError> {
     let is_affected = |vm: &&VmRecord| {
-        let keeps = |device: &Device| {
+        let is_still_offered = |device: &Device| {
             after.is_some_and(|after| {
                 after.is_offered_to(vm.project_id)
                     && after
                         .devices
                         .iter()
-                        .any(|kept| (&kept.node, &kept.functions) == (&device.node, &device.functions))
+                        .any(|mapped| (&mapped.node, &mapped.functions) == (&device.node, &device.functions))
             })
         };
         vm.device_claims
             .iter()
-            .any(|claim| claim.mapping == name && !keeps(&claim.device))
+            .any(|claim| claim.mapping == name && !is_still_offered(&claim.device))
     };
     inventory.vms.iter().find(is_affected).map_or(Ok(()), |vm| {
         Err(precondition(format!(

@@ -19,7 +19,7 @@ pub(crate) async fn admit(
     after: &[String],
 ) -> Result<Inventory, ApiError> {
     let project = &scope.project;
-    let inventory = scope.store.devices_for(&[before, after].concat()).await?;
+    let inventory = scope.store.device_inventory_for(&[before, after].concat()).await?;
     let is_offered = |name: &String| {
         inventory
             .mappings
@@ -38,44 +38,44 @@ pub(crate) async fn admit(
 
 /// Claims the VM's devices on its current node. A device that a guest has not released yet counts against the
 /// quota.
-pub(crate) async fn claim_here(
+pub(crate) async fn claim_on_current_node(
     scope: &Scope<'_>,
     inventory: &Inventory,
     vm: &mut VmRecord,
 ) -> Result<WriteSet, ApiError> {
-    let write_set = claim(inventory, vm, &vm.placed.node.clone())?;
-    let held = |vm: &VmRecord| {
+    let write_set = claim(inventory, vm, &vm.placement.node.clone())?;
+    let claimed_count = |vm: &VmRecord| {
         vm.device_claims
             .iter()
-            .filter(|claim| claim.device.node == vm.placed.node)
+            .filter(|claim| claim.device.node == vm.placement.node)
             .count() as u64
     };
-    let more = held(vm).saturating_sub(
+    let additional = claimed_count(vm).saturating_sub(
         inventory
             .vms
             .iter()
-            .find(|known| known.id == vm.id)
-            .map_or(0, held),
+            .find(|stored| stored.id == vm.id)
+            .map_or(0, claimed_count),
     );
-    if more > 0 {
+    if additional > 0 {
         let used = inventory
             .vms
             .iter()
             .filter(|other| other.project_id == vm.project_id)
-            .map(held)
+            .map(claimed_count)
             .sum();
         scope
             .store
             .limits(vm.project_id)
             .await?
-            .admit(ResourceKind::Devices, used, more)?;
+            .admit(ResourceKind::Devices, used, additional)?;
     }
     Ok(write_set)
 }
 
 pub(crate) fn claim(inventory: &Inventory, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, ApiError> {
-    inventory.claim(vm, node).map_err(|why| {
-        ApiError::new(ErrorKind::ResourceExhausted, format!("node {node} cannot run the VM: {why}"))
+    inventory.claim(vm, node).map_err(|reason| {
+        ApiError::new(ErrorKind::ResourceExhausted, format!("node {node} cannot run the VM: {reason}"))
             .hint("take it from another VM, or first move this one with `hearth vm migrate`; see `hearth device list`")
     })
 }
@@ -88,11 +88,11 @@ pub(crate) async fn update(
     before: &VmRecord,
     after: &mut VmRecord,
 ) -> Result<WriteSet, ApiError> {
-    let had = &before.settings.devices;
-    let wants = &after.settings.devices;
-    if had == wants && after.devices_on(&after.placed.node).len() == wants.len() {
+    let old_devices = &before.settings.devices;
+    let new_devices = &after.settings.devices;
+    if old_devices == new_devices && after.devices_on(&after.placement.node).len() == new_devices.len() {
         return Ok(WriteSet::default());
     }
-    let inventory = admit(scope, had, wants).await?;
-    claim_here(scope, &inventory, after).await
+    let inventory = admit(scope, old_devices, new_devices).await?;
+    claim_on_current_node(scope, &inventory, after).await
 }

@@ -9,7 +9,7 @@ use plasmavmc_client::storage::{DEFAULT_POOL, DiskMove};
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::storage::{Location, Move};
 use plasmavmc_core::{
-    Holder, Hypervisor, MAX_VOLUMES_OF_VM, OperationKind, StorageClass, Volume, VolumeGoal, VolumeRefused,
+    Holder, Hypervisor, MAX_VOLUMES_OF_VM, OperationKind, StorageClass, Volume, VolumeGoal, VolumeRequestError,
     check_volume_size,
 };
 use plasmavmc_store::Stored;
@@ -20,18 +20,18 @@ use plasmavmc_store::storage::moves;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
-use plasmavmc_store::volume_sweep::can_keep;
+use plasmavmc_store::volume_sweep::can_work_on_class;
 use serde_json::json;
 use uuid::Uuid;
 
 use crate::change::admission::Admission;
-use crate::change::{Context, Planned, Subject, SubjectIds};
+use crate::change::{Context, PlannedChange, Subject, SubjectIds};
 use crate::jobs::{Job, precondition};
 use crate::vm::invalid;
-use crate::volume::{able, admitted, refused, shown, vm_with};
+use crate::volume::{candidate_nodes, charge_quota, volume_error, volume_response, next_vm_generation};
 use crate::{operation, pools};
 
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The disk to move.
 struct Disk<'a> {
@@ -45,7 +45,7 @@ pub async fn plan_volume(
     cx: &Context<'_>,
     subject: &Subject,
     request: &DiskMove,
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let stored = subject.volume()?;
     let planned = Disk {
         stored: Some(stored),
@@ -56,29 +56,29 @@ pub async fn plan_volume(
     .await?;
     let mut record = planned.volume.clone().unwrap_or_else(|| stored.value.clone());
     match record.volume.moving.take() {
-        Some(moving) => {
-            record.volume.class = moving.to.class;
-            record.volume.node = moving.to.node;
-            record.volume.pool = moving.to.pool;
+        Some(disk_move) => {
+            record.volume.class = disk_move.to.class;
+            record.volume.node = disk_move.to.node;
+            record.volume.pool = disk_move.to.pool;
         }
         // The volume is already at the destination, so there is no operation to wait for.
         None => record.operation = None,
     }
-    Ok(Planned {
-        response: json!(shown(cx.scope, &record).await?),
+    Ok(PlannedChange {
+        response: json!(volume_response(cx.scope, &record).await?),
         ..planned
     })
 }
 
-pub async fn plan_root(cx: &Context<'_>, view: &VmView, request: &DiskMove) -> Result<Planned, ApiError> {
+pub async fn plan_root(cx: &Context<'_>, view: &VmView, request: &DiskMove) -> Result<PlannedChange, ApiError> {
     let vm = &view.record.value;
-    let converting = vm
+    let conversion_volume = vm
         .disks
-        .moving
+        .current_move
         .as_ref()
-        .map(|moving| moving.to.volume)
-        .filter(|id| vm.volumes.iter().all(|held| held.id != *id));
-    let stored = match vm.boot_volume().map(|boot| boot.id).or(converting) {
+        .map(|disk_move| disk_move.to.volume)
+        .filter(|id| vm.volumes.iter().all(|attachment| attachment.id != *id));
+    let stored = match vm.boot_volume().map(|boot| boot.id).or(conversion_volume) {
         Some(id) => cx.scope.store.volume(vm.project_id, id).await?,
         None => None,
     };
@@ -96,8 +96,8 @@ pub async fn plan_root(cx: &Context<'_>, view: &VmView, request: &DiskMove) -> R
     // The operation belongs to the volume. Only the response presents it as the VM's.
     let record = planned.volume.as_ref().unwrap_or(&record);
     let operation = record.operation.filter(|_| record.volume.moving.is_some());
-    Ok(Planned {
-        response: cx.show(
+    Ok(PlannedChange {
+        response: cx.vm_response(
             view,
             &VmRecord {
                 operation,
@@ -122,11 +122,11 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
         .hint("use the hypervisor `kvm`"));
     }
     if vm.volumes.len() >= MAX_VOLUMES_OF_VM {
-        return Err(refused(&VolumeRefused::TooMany));
+        return Err(volume_error(&VolumeRequestError::TooMany));
     }
-    let node = vm.placed.node.as_str();
+    let node = vm.placement.node.as_str();
     let size_bytes = vm.resources.disk_bytes.next_multiple_of(1 << 20);
-    check_volume_size(size_bytes).map_err(|why| refused(&why))?;
+    check_volume_size(size_bytes).map_err(|reason| volume_error(&reason))?;
     let name = match cx.scope.store.volume_by_name(vm.project_id, &vm.name).await? {
         None => vm.name.clone(),
         Some(_) => format!(
@@ -144,7 +144,7 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
         project: vm.project.clone(),
         name,
         volume: Volume {
-            holder: Volume::born_with(vm.id, node, size_bytes).holder,
+            holder: Volume::new_attached(vm.id, node, size_bytes).holder,
             serial: vm.inherited.root_serial.clone(),
             ..Volume::new(StorageClass::Local, node, size_bytes)
         },
@@ -160,13 +160,13 @@ fn ready_node<'a>(
     name: &str,
     class: StorageClass,
 ) -> Result<&'a NodeSnapshot, ApiError> {
-    let why = match nodes.iter().find(|node| node.name.as_str() == name) {
-        Some(node) if can_keep(node, class) => return Ok(node),
+    let reason = match nodes.iter().find(|node| node.name.as_str() == name) {
+        Some(node) if can_work_on_class(node, class) => return Ok(node),
         Some(node) if node.alive => format!("node {name} has no `{}` storage", class.as_str()),
         Some(_) => format!("node {name} is unreachable"),
         None => format!("node `{name}` not found"),
     };
-    Err(precondition(format!("cannot move the disk: {why}"))
+    Err(precondition(format!("cannot move the disk: {reason}"))
         .hint("check `hearth node list`; docs/guides/volumes.md describes the classes"))
 }
 
@@ -186,7 +186,7 @@ impl Disk<'_> {
             .class
             .as_deref()
             .map_or(Ok(StorageClass::Local), str::parse)
-            .map_err(|why| refused(&why))?;
+            .map_err(|reason| volume_error(&reason))?;
         let pool = pools::parse(
             request
                 .pool
@@ -194,37 +194,37 @@ impl Disk<'_> {
                 .or(volume.pool.as_deref().filter(|_| !class.is_shared())),
             class,
         )?;
-        let wanted = request
+        let requested_node = request
             .node
             .as_deref()
             .map(str::parse::<Name>)
             .transpose()
             .map_err(|error| invalid(format!("invalid node name: {error}")))?
             .map(String::from);
-        if wanted.is_some() && class.is_shared() {
+        if requested_node.is_some() && class.is_shared() {
             return Err(invalid("a shared volume cannot be placed on a node")
                 .hint("omit the node, or use the class `local`"));
         }
-        let own = self.vm.map(|vm| vm.record.value.placed.node.to_string());
-        if own.is_some() && wanted.is_some() && own != wanted {
+        let vm_node = self.vm.map(|vm| vm.record.value.placement.node.to_string());
+        if vm_node.is_some() && requested_node.is_some() && vm_node != requested_node {
             return Err(precondition("a disk of a VM stays on that VM's node")
                 .hint("move both with `hearth vm migrate`, or detach the volume first"));
         }
         let emptiest = || {
-            able(cx.app, nodes.to_vec(), class, pool.as_deref())
+            candidate_nodes(cx.app, nodes.to_vec(), class, pool.as_deref())
                 .into_iter()
-                .find(|node| can_keep(node, volume.class))
+                .find(|node| can_work_on_class(node, volume.class))
                 .map(|node| node.name.to_string())
         };
-        let sender = own
+        let sender = vm_node
             .or_else(|| volume.node.clone())
-            .or_else(|| wanted.clone())
+            .or_else(|| requested_node.clone())
             .or_else(emptiest);
         let sender = sender.ok_or_else(|| {
             precondition("no reachable node has both the volume's storage and the requested one")
                 .hint("check `hearth node list` and `hearth node pools`")
         })?;
-        let node = (!class.is_shared()).then(|| wanted.unwrap_or_else(|| sender.clone()));
+        let node = (!class.is_shared()).then(|| requested_node.unwrap_or_else(|| sender.clone()));
         Ok((Location { class, node, pool }, sender))
     }
 
@@ -233,7 +233,7 @@ impl Disk<'_> {
         let from = self.record.volume.class;
         view.check_disks_present()?;
         if vm.ha && vm.disks.replication.is_none() && !to.class.is_shared() && from.is_shared() {
-            return Err(refused(&VolumeRefused::HoldsTheVm));
+            return Err(volume_error(&VolumeRequestError::PinsHaVm));
         }
         if ![from, to.class].contains(&StorageClass::Rbd) {
             return Ok(());
@@ -247,7 +247,7 @@ impl Disk<'_> {
         let is_root = vm
             .volumes
             .iter()
-            .all(|held| held.id != self.record.id || held.boot);
+            .all(|attachment| attachment.id != self.record.id || attachment.boot);
         match vm
             .snapshots
             .entries
@@ -263,20 +263,20 @@ impl Disk<'_> {
         }
     }
 
-    async fn plan(self, cx: &Context<'_>, request: &DiskMove) -> Result<Planned, ApiError> {
+    async fn plan(self, cx: &Context<'_>, request: &DiskMove) -> Result<PlannedChange, ApiError> {
         let nodes = cx.scope.store.nodes().await?;
         let before = &self.record.volume;
         let (to, sender) = self.route(cx, &nodes, request)?;
         if before.deleting {
-            return Err(refused(&VolumeRefused::Deleting));
+            return Err(volume_error(&VolumeRequestError::Deleting));
         }
         if to
             == before
                 .moving
                 .as_ref()
-                .map_or_else(|| before.location(), |moving| moving.to.clone())
+                .map_or_else(|| before.location(), |disk_move| disk_move.to.clone())
         {
-            return Ok(Planned::nothing(json!(null)));
+            return Ok(PlannedChange::no_op(json!(null)));
         }
         ready_node(&nodes, &sender, before.class)?;
         let receiver = ready_node(&nodes, to.node.as_ref().unwrap_or(&sender), to.class)?;
@@ -300,34 +300,34 @@ impl Disk<'_> {
             volume.class = to.class;
             volume.node = to.node.clone();
             volume.pool = to.pool.clone();
-            quota = Some(admitted(cx.scope, 1, volume.size_bytes).await?);
+            quota = Some(charge_quota(cx.scope, 1, volume.size_bytes).await?);
         } else if self.vm.is_none() {
             // Two nodes must never open a shared volume in the same epoch.
             volume.holder = Holder::Nobody;
             volume.epoch = volume.epoch + u64::from(volume.class.is_shared());
         }
-        let moving = Move {
+        let disk_move = Move {
             id: cx.id.to_string(),
             epoch: volume.reserve_copy(),
             to,
             sender,
         };
-        volume.moving = Some(Box::new(moving.clone()));
-        let of_vm = moves::DiskMove {
+        volume.moving = Some(Box::new(disk_move.clone()));
+        let vm_move = moves::DiskMove {
             request: 0,
-            id: moving.id.clone(),
-            to: after.copy_at(moving.to.clone(), moving.epoch),
+            id: disk_move.id.clone(),
+            to: after.copy_at(disk_move.to.clone(), disk_move.epoch),
         };
         let vm = self
             .vm
-            .map(|view| vm_with(&view.record.value, |vm| vm.disks.moving = Some(Box::new(of_vm))));
+            .map(|view| next_vm_generation(&view.record.value, |vm| vm.disks.current_move = Some(Box::new(vm_move))));
         let mut write_set = WriteSet::default();
         if vm.is_none() {
             write_set
                 .writes
-                .push(after.move_task(&moving, moving.receiver(), "")?);
+                .push(after.move_task(&disk_move, disk_move.receiver(), "")?);
         }
-        let begun = operation::begin_on_volume(
+        let new_operation = operation::begin_on_volume(
             cx,
             OperationKind::ResizeVolume,
             &mut after,
@@ -342,9 +342,9 @@ impl Disk<'_> {
             alloc: Some((&receiver.name, &receiver.alloc, &claims)),
             write_set,
         };
-        Ok(Planned {
+        Ok(PlannedChange {
             activity: Activity::Move,
-            operation: Some(begun.shown_as(moves::KIND)),
+            operation: Some(new_operation.with_display_kind(moves::KIND)),
             write_set: change.into_write_set()?,
             fail_points: FAIL_POINTS,
             response: json!(null),
@@ -356,9 +356,9 @@ impl Disk<'_> {
 
 /// Returns the node of the subject's VM if the subject's volume is detached and stored locally on another
 /// node.
-pub(crate) fn needed_on(subject: &Subject) -> Option<&Name> {
+pub(crate) fn required_destination(subject: &Subject) -> Option<&Name> {
     let volume = &subject.volume.as_ref()?.value.volume;
-    let node = &subject.vm.as_ref()?.record.value.placed.node;
+    let node = &subject.vm.as_ref()?.record.value.placement.node;
     (volume.vm().is_none() && volume.node.as_deref()? != node.as_str()).then_some(node)
 }
 
@@ -367,7 +367,7 @@ pub(crate) async fn plan_to_node(
     cx: &Context<'_>,
     stored: &Stored<VolumeRecord>,
     node: &Name,
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let pools = cx
         .scope
         .store
@@ -395,24 +395,24 @@ pub(crate) async fn plan_to_node(
 
 /// Moves the volume to the VM's node, as the first step of a queued attachment.
 #[hearth_service::boxed]
-pub(crate) async fn bring_to_vm(job: &Job, cx: &Context<'_>, ids: SubjectIds) -> Result<(), ApiError> {
+pub(crate) async fn move_to_vm_node(job: &Job, cx: &Context<'_>, ids: SubjectIds) -> Result<(), ApiError> {
     let store = job.store();
     let project = job.record.project_id;
-    let mut awaited = None;
+    let mut awaited_operation = None;
     loop {
         let subject = Subject::read(store, project, ids, &[]).await?;
-        let Some(node) = needed_on(&subject) else {
+        let Some(node) = required_destination(&subject) else {
             return Ok(());
         };
         let stored = subject.volume()?;
-        if let Some(moving) = &stored.value.volume.moving {
-            awaited = moving.id.parse().ok();
+        if let Some(disk_move) = &stored.value.volume.moving {
+            awaited_operation = disk_move.id.parse().ok();
             job.step(
                 "moving the volume",
-                Some(format!("to node {node}, as operation {}", moving.id)),
+                Some(format!("to node {node}, as operation {}", disk_move.id)),
             )
             .await?;
-        } else if let Some(id) = awaited.take()
+        } else if let Some(id) = awaited_operation.take()
             && let Some(error) = store
                 .operation(project, id)
                 .await?
@@ -423,19 +423,19 @@ pub(crate) async fn bring_to_vm(job: &Job, cx: &Context<'_>, ids: SubjectIds) ->
             )));
         } else {
             let id = Uuid::now_v7();
-            let alone = Subject {
+            let volume_subject = Subject {
                 vm: None,
                 volume: Some(stored.clone()),
             };
-            let admission = Admission::decide(store, &alone, &[], Activity::Move).await?;
+            let admission = Admission::decide(store, &volume_subject, &[], Activity::Move).await?;
             admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
-            if admission.first(Verdict::Queue).is_none() {
+            if admission.first_with_verdict(Verdict::Queue).is_none() {
                 let guards = [admission.guards, job.guards().await?].concat();
                 let planned = plan_to_node(&Context { id, ..*cx }, stored, node).await?;
-                awaited = planned
+                awaited_operation = planned
                     .commit(
                         store,
-                        &alone,
+                        &volume_subject,
                         WriteSet {
                             guards,
                             writes: Vec::new(),
@@ -445,6 +445,6 @@ pub(crate) async fn bring_to_vm(job: &Job, cx: &Context<'_>, ids: SubjectIds) ->
                     .then_some(id);
             }
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

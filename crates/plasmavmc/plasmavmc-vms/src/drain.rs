@@ -9,9 +9,9 @@ use hearth_service::clock::next_tick;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_core::{Desired, Phase};
-use plasmavmc_store::background::{BackgroundTask, Next, PassResult, SAFETY_NET, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, RESYNC_INTERVAL, Term};
 use plasmavmc_store::jobs::{CLUSTER, JOBS, Task};
-use plasmavmc_store::maintenance::{MaintenanceRecord, replacing};
+use plasmavmc_store::maintenance::{MaintenanceRecord, maintenance_write};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
@@ -19,14 +19,14 @@ use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 
 use crate::App;
-use crate::jobs::{Job, cluster, new_job, precondition};
+use crate::jobs::{Job, cluster_project, new_job, precondition};
 use crate::migrate::Migrator;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent migrations per node. They share the node's network bandwidth.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_MIGRATIONS: usize = 2;
 /// Delay before a VM's failed migration is retried.
-const PAUSE_MS: i64 = 30_000;
+const RETRY_DELAY_MS: i64 = 30_000;
 
 /// The name recorded as the requester of these migrations.
 pub(crate) const ACTOR: &str = "drain";
@@ -35,7 +35,7 @@ fn migrator(app: &App) -> Migrator<'_> {
     Migrator {
         store: app.store(),
         nodes: app.nodes(),
-        who: ACTOR,
+        actor: ACTOR,
     }
 }
 
@@ -47,8 +47,8 @@ pub fn task(app: &App, term: &Term) -> BackgroundTask {
     )
     .on_keys(&[keys::MAINTENANCE, JOBS])
     .on_signal(app.nodes().subscribe())
-    .every(SAFETY_NET)
-    .at_most_every(LOOK_EVERY)
+    .every(RESYNC_INTERVAL)
+    .at_most_every(POLL_INTERVAL)
 }
 
 async fn pass(app: &App, leader: &Compare) -> PassResult {
@@ -66,14 +66,14 @@ async fn pass(app: &App, leader: &Compare) -> PassResult {
     }
     let mut result = Ok(Next::Idle);
     for (node, record) in store.maintenances().await? {
-        let ended = end_maintenance(&migrator(app), &node, &record, leader).await;
-        result = result.and(ended).map(|()| Next::Again);
+        let outcome = end_maintenance(&migrator(app), &node, &record, leader).await;
+        result = result.and(outcome).map(|()| Next::Again);
     }
     result
 }
 
 /// Returns the writes that queue a drain job for a node. They are empty if it already has one.
-pub async fn begin(store: &Store, node: &Name, who: &str) -> Result<WriteSet, ApiError> {
+pub async fn begin(store: &Store, node: &Name, requested_by: &str) -> Result<WriteSet, ApiError> {
     let task = Task::Drain { node: node.clone() };
     let jobs = store.jobs(Some(CLUSTER)).await?;
     if jobs
@@ -82,7 +82,7 @@ pub async fn begin(store: &Store, node: &Name, who: &str) -> Result<WriteSet, Ap
     {
         return Ok(WriteSet::default());
     }
-    let mut change = new_job(&cluster(), who, task).queue(node)?;
+    let mut change = new_job(&cluster_project(), requested_by, task).queue(node)?;
     change.guards.extend(jobs.guards);
     Ok(change)
 }
@@ -114,38 +114,38 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
             .await?
             .filter(|node| node.info.value.draining);
         let node = node.ok_or_else(|| precondition(format!("node {name} is no longer being drained")))?;
-        let mut underway = vms
+        let mut in_progress = vms
             .iter()
             .filter(|view| view.record.value.migration.is_some())
             .count();
         let mut detail = format!("VMs left: {}", vms.len());
         for view in &vms {
-            if underway >= AT_ONCE
+            if in_progress >= MAX_CONCURRENT_MIGRATIONS
                 || !is_settled(mover.store, view).await?
-                || has_just_failed(mover.store, view).await?
+                || migration_failed_recently(mover.store, view).await?
             {
                 continue;
             }
-            let begun = match mover.obstacle(view, &node).await? {
-                Some(why) => Err(precondition(why)),
+            let started = match mover.blocking_reason(view, &node).await? {
+                Some(reason) => Err(precondition(reason)),
                 None => mover.begin(view, &node, None, job.guards().await?).await,
             };
-            match begun {
-                Ok(begun) => underway += usize::from(begun),
-                Err(why) => {
+            match started {
+                Ok(started) => in_progress += usize::from(started),
+                Err(reason) => {
                     let vm = &view.record.value;
                     detail = format!(
                         "VMs left: {}; {}/{} cannot move: {}",
                         vms.len(),
                         vm.project,
                         vm.name,
-                        why.message
+                        reason.message
                     );
                 }
             }
         }
         job.step("migrating", Some(detail)).await?;
-        next_tick(LOOK_EVERY).await;
+        next_tick(POLL_INTERVAL).await;
     }
 }
 
@@ -158,30 +158,30 @@ async fn end_maintenance(
     leader: &Compare,
 ) -> Result<(), ApiError> {
     let store = mover.store;
-    let mut left = record.value.clone();
+    let mut remaining = record.value.clone();
     // An uncordon during maintenance cancels the return, and so does a cordon during the return.
     let node = store.node(name).await?;
-    match node.filter(|node| node.info.value.schedulable == left.returning) {
-        None => left.vms.clear(),
-        Some(node) if !(left.returning && node.alive) => return Ok(()),
+    match node.filter(|node| node.info.value.schedulable == remaining.returning) {
+        None => remaining.vms.clear(),
+        Some(node) if !(remaining.returning && node.alive) => return Ok(()),
         Some(_) => {
-            let mut free = AT_ONCE;
+            let mut free_slots = MAX_CONCURRENT_MIGRATIONS;
             for (vm, project) in &record.value.vms {
-                if free == 0 {
+                if free_slots == 0 {
                     break;
                 }
                 match store.vm(*project, *vm).await? {
-                    Some(view) if bring_back(mover, &view, name, leader).await? => free -= 1,
-                    _ => drop(left.vms.remove(vm)),
+                    Some(view) if migrate_back(mover, &view, name, leader).await? => free_slots -= 1,
+                    _ => drop(remaining.vms.remove(vm)),
                 }
             }
         }
     }
-    if left != record.value || left.vms.is_empty() {
-        let change = replacing(
+    if remaining != record.value || remaining.vms.is_empty() {
+        let change = maintenance_write(
             name,
             record.revision,
-            Some(&left).filter(|left| !left.vms.is_empty()),
+            Some(&remaining).filter(|remaining| !remaining.vms.is_empty()),
         )?;
         store.advance_maintenance(change, leader.clone()).await?;
     }
@@ -189,7 +189,7 @@ async fn end_maintenance(
 }
 
 /// Starts migrating a VM back to `home` if it can. Returns whether its return is still pending.
-async fn bring_back(
+async fn migrate_back(
     mover: &Migrator<'_>,
     view: &VmView,
     home: &Name,
@@ -199,20 +199,20 @@ async fn bring_back(
     if vm.migration.is_some() {
         return Ok(true);
     }
-    let source = mover.store.node(&vm.placed.node).await?;
+    let source = mover.store.node(&vm.placement.node).await?;
     let Some(source) = source.filter(|source| source.name != *home) else {
         return Ok(false);
     };
-    let why = match mover.obstacle(view, &source).await? {
+    let reason = match mover.blocking_reason(view, &source).await? {
         Some(obstacle) => obstacle,
-        None if has_just_failed(mover.store, view).await? => "its migration failed".to_owned(),
+        None if migration_failed_recently(mover.store, view).await? => "its migration failed".to_owned(),
         None if !is_settled(mover.store, view).await? => return Ok(true),
         None => match mover.begin(view, &source, Some(home), vec![leader.clone()]).await {
             Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
-            begun => return begun.map(|_| true),
+            result => return result.map(|_| true),
         },
     };
-    tracing::warn!(vm = %vm.id, node = %home, why, "the VM does not return after maintenance");
+    tracing::warn!(vm = %vm.id, node = %home, why = reason, "the VM does not return after maintenance");
     Ok(false)
 }
 
@@ -220,8 +220,8 @@ async fn bring_back(
 /// moved afterwards, so that the migration does not interrupt a user's request.
 async fn is_settled(store: &Store, view: &VmView) -> Result<bool, ApiError> {
     let vm = &view.record.value;
-    let runs = view.phase() == Phase::Running && vm.desired == Desired::Running;
-    Ok((runs || view.is_off())
+    let is_running = view.phase() == Phase::Running && vm.desired == Desired::Running;
+    Ok((is_running || view.is_off())
         && vm.migration.is_none()
         && store
             .open_operations(vm.project_id, vm.operation)
@@ -229,18 +229,18 @@ async fn is_settled(store: &Store, view: &VmView) -> Result<bool, ApiError> {
             .is_empty())
 }
 
-async fn has_just_failed(store: &Store, view: &VmView) -> Result<bool, ApiError> {
+async fn migration_failed_recently(store: &Store, view: &VmView) -> Result<bool, ApiError> {
     let vm = &view.record.value;
     let Some(last) = vm.operation else {
         return Ok(false);
     };
     let last = store.operation(vm.project_id, last.id).await?;
     Ok(last.is_some_and(|last| {
-        let failed = last.value.passage.is_some() && last.value.error.is_some();
+        let failed = last.value.migration.is_some() && last.value.error.is_some();
         failed
             && last
                 .value
                 .ended_at_ms
-                .is_some_and(|at_ms| now_ms() - at_ms < PAUSE_MS)
+                .is_some_and(|at_ms| now_ms() - at_ms < RETRY_DELAY_MS)
     }))
 }

@@ -12,7 +12,7 @@ use hearth_service::tasks::Kind;
 use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
 use plasmavmc_client::events::Event;
-use plasmavmc_store::changes::{ChangeRecord, Changed, Changes};
+use plasmavmc_store::changes::{ChangeRecord, ChangeFeedItem, ChangeWatcher};
 use plasmavmc_store::{Store, StoreError};
 use tokio::sync::mpsc;
 
@@ -20,30 +20,30 @@ use crate::vm::invalid;
 use crate::{App, wire};
 
 /// Maximum number of concurrent event streams per server.
-pub(crate) const MAX_FOLLOWERS: usize = 1000;
+pub(crate) const MAX_EVENT_STREAMS: usize = 1000;
 /// A stream is closed after this long, so that the client is authenticated again when it reconnects.
-const MAX_LENGTH: Duration = Duration::from_secs(600);
+const MAX_STREAM_DURATION: Duration = Duration::from_secs(600);
 /// Maximum number of batches buffered per stream. A slower client's stream is closed, and the client resumes
 /// from the last event ID.
-const MAX_WAITING: usize = 32;
+const MAX_BUFFERED_BATCHES: usize = 32;
 
 /// An event and the position from which to resume after it. Only the last item of a batch has a position.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct EventStreamItem {
     pub event: Option<Event>,
     pub position: Option<i64>,
 }
 
 /// Turns a project's change log into batches of events.
-struct Follower {
+struct EventProducer {
     store: Store,
     project: (ProjectId, Name),
     domain: String,
-    changes: Changes,
+    changes: ChangeWatcher,
 }
 
 /// The events caused by one change.
-type Batch = Result<Vec<Told>, StoreError>;
+type Batch = Result<Vec<EventStreamItem>, StoreError>;
 
 /// Streams a project's events, starting after the event ID `after` or else from now.
 pub async fn follow(
@@ -51,75 +51,75 @@ pub async fn follow(
     ctx: &OpContext,
     project: &str,
     after: Option<&str>,
-) -> Result<impl Stream<Item = Result<Told, StoreError>> + Send + use<>, ApiError> {
+) -> Result<impl Stream<Item = Result<EventStreamItem, StoreError>> + Send + use<>, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
     let after: Option<i64> = after.map(str::parse).transpose().map_err(|_| {
         invalid("the event id is not a number").hint("pass the id of the last event, or omit it")
     })?;
-    let permit = app.followers().clone().try_acquire_owned().map_err(|_| {
-        let message = format!("this server has reached its limit of {MAX_FOLLOWERS} event streams");
+    let permit = app.event_stream_permits().clone().try_acquire_owned().map_err(|_| {
+        let message = format!("this server has reached its limit of {MAX_EVENT_STREAMS} event streams");
         ApiError::new(ErrorKind::ResourceExhausted, message).hint("use another server or try again later")
     })?;
-    let (now, last) = scope.store.revision(scope.project.id).await?;
+    let (current_revision, last_change) = scope.store.revision(scope.project.id).await?;
     // A position in the future must come from another Chainfire cluster, so the client has to reset.
-    let known = after.filter(|after| (0..=now).contains(after));
-    let event = (after != known).then_some(Event::Reset);
+    let resume_from = after.filter(|after| (0..=current_revision).contains(after));
+    let event = (after != resume_from).then_some(Event::Reset);
     // If nothing has changed since that position, start from now. This works even if Chainfire has compacted
     // that revision.
-    let known = known.filter(|known| *known < last);
-    let begin = Told {
+    let resume_from = resume_from.filter(|resume_from| *resume_from < last_change);
+    let first_item = EventStreamItem {
         event,
-        position: known.is_none().then_some(now),
+        position: resume_from.is_none().then_some(current_revision),
     };
-    let follower = Follower {
+    let producer = EventProducer {
         store: scope.store.clone(),
         project: (scope.project.id, scope.project.name.clone()),
         domain: app.config().domain.clone(),
-        changes: scope.store.changes(scope.project.id, known.unwrap_or(now)),
+        changes: scope.store.watch_project_changes(scope.project.id, resume_from.unwrap_or(current_revision)),
     };
     // Read changes from Chainfire immediately, however slow the client is. Unread changes would fill the
     // server's single connection to Chainfire and block all other responses.
-    let (tell, told) = mpsc::channel(MAX_WAITING);
+    let (sender, receiver) = mpsc::channel(MAX_BUFFERED_BATCHES);
     let tasks = app.tasks().clone();
     app.tasks()
         .spawn("events of a project", Kind::Background, async move {
             tokio::select! {
-                () = follower.tell(&tell) => {}
-                () = tell.closed() => {}
-                () = tokio::time::sleep(MAX_LENGTH) => {}
+                () = producer.forward(&sender) => {}
+                () = sender.closed() => {}
+                () = tokio::time::sleep(MAX_STREAM_DURATION) => {}
                 () = tasks.stopping() => {}
             }
             Ok(())
         });
     // Buffered batches use memory too, so the permit is held until they have been read.
-    let batches = stream::unfold((told, permit), |(mut told, permit)| async move {
-        let batch: Batch = told.recv().await?;
-        Some((batch, (told, permit)))
+    let batches = stream::unfold((receiver, permit), |(mut receiver, permit)| async move {
+        let batch: Batch = receiver.recv().await?;
+        Some((batch, (receiver, permit)))
     });
     let events = batches
         .map_ok(|batch| stream::iter(batch.into_iter().map(Ok::<_, StoreError>)))
         .try_flatten();
-    Ok(stream::iter([Ok(begin)]).chain(events))
+    Ok(stream::iter([Ok(first_item)]).chain(events))
 }
 
-impl Follower {
+impl EventProducer {
     async fn next(&mut self) -> Batch {
         let (position, events) = match self.changes.next().await? {
-            Changed::These(revision, change) => {
+            ChangeFeedItem::Batch(revision, change) => {
                 let events = events(&self.store, &self.project, &self.domain, &change).await?;
                 (revision, events)
             }
-            Changed::Forgotten => {
-                let (now, _) = self.store.revision(self.project.0).await?;
-                self.changes = self.store.changes(self.project.0, now);
-                (now, vec![Event::Reset])
+            ChangeFeedItem::Compacted => {
+                let (current_revision, _) = self.store.revision(self.project.0).await?;
+                self.changes = self.store.watch_project_changes(self.project.0, current_revision);
+                (current_revision, vec![Event::Reset])
             }
         };
-        let told = |event| Told {
+        let to_item = |event| EventStreamItem {
             event: Some(event),
             position: None,
         };
-        let mut batch: Vec<Told> = events.into_iter().map(told).collect();
+        let mut batch: Vec<EventStreamItem> = events.into_iter().map(to_item).collect();
         if let Some(last) = batch.last_mut() {
             last.position = Some(position);
         }
@@ -127,11 +127,11 @@ impl Follower {
     }
 
     /// Forwards batches until an error occurs or the channel is full.
-    async fn tell(mut self, to: &mpsc::Sender<Batch>) {
+    async fn forward(mut self, sender: &mpsc::Sender<Batch>) {
         loop {
             let batch = self.next().await;
             let failed = batch.is_err();
-            if to.try_send(batch).is_err() || failed {
+            if sender.try_send(batch).is_err() || failed {
                 return;
             }
         }
@@ -146,8 +146,8 @@ async fn events(
 ) -> Result<Vec<Event>, StoreError> {
     let mut events = Vec::new();
     for operation in &change.operations {
-        if let Some(found) = store.operation(*id, *operation).await? {
-            events.push(Event::Operation(Box::new(wire::operation(&found.value, name))));
+        if let Some(stored) = store.operation(*id, *operation).await? {
+            events.push(Event::Operation(Box::new(wire::operation(&stored.value, name))));
         }
     }
     for vm in &change.vms {

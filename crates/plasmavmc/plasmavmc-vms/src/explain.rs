@@ -11,10 +11,10 @@ use plasmavmc_store::port::Port;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::vm_config::required_features;
 
-use crate::create::{validated, wishes};
+use crate::create::{validate_request, placement_request};
 use crate::media::Media;
-use crate::nic::draft::Draft;
-use crate::root::Root;
+use crate::nic::draft::PortsDraft;
+use crate::root::RootDisk;
 use crate::vm::find;
 use crate::{App, Scope, failover};
 
@@ -26,50 +26,50 @@ pub async fn creation(
     request: &VmConfig,
 ) -> Result<Explanation, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    let request = &crate::platform::resolved(app, scope.store, request).await?;
-    let root = Root::find(&scope, request).await?;
-    let valid = validated(app, request, &root)?;
-    let basis = scope.store.basis(scope.project.id, &valid.groups).await?;
-    let nics = Draft::of_vm(app, &scope, request).await?;
-    let wanted = root.placement(wishes(&scope, request, &valid, root.image.as_ref(), &basis)?);
-    let mut wanted = Media::find(app, &scope, request, &valid).await?.placement(wanted);
-    wanted.features.extend(nics.features());
+    let request = &crate::platform::resolve_request(app, scope.store, request).await?;
+    let root = RootDisk::from_request(&scope, request).await?;
+    let valid = validate_request(app, request, &root)?;
+    let inputs = scope.store.placement_inputs(scope.project.id, &valid.groups).await?;
+    let nics = PortsDraft::from_config(app, &scope, request).await?;
+    let placement = root.extend_placement(placement_request(&scope, request, &valid, root.image.as_ref(), &inputs)?);
+    let mut placement = Media::from_request(app, &scope, request, &valid).await?.extend_placement(placement);
+    placement.features.extend(nics.features());
     let names = &request.settings.devices;
-    wanted.excluded = crate::devices::admit(&scope, &[], names).await?.excluded(names);
-    let quota = basis.quota.value;
-    let over = basis.limits.admit(quota.used, valid.resources).err();
-    explain(app, &scope, &wanted, over.as_ref(), None).await
+    placement.excluded = crate::devices::admit(&scope, &[], names).await?.excluded_nodes(names);
+    let quota = inputs.quota.value;
+    let quota_excess = inputs.limits.admit(quota.used, valid.resources).err();
+    explain(app, &scope, &placement, quota_excess.as_ref(), None).await
 }
 
 /// Explains how an existing VM would be placed now, with the verdict for each node.
 pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Explanation, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
     let record = find(&scope, vm).await?.record.value;
-    let mut basis = scope.store.basis(scope.project.id, &record.groups).await?;
-    for (_, group) in &mut basis.groups {
+    let mut inputs = scope.store.placement_inputs(scope.project.id, &record.groups).await?;
+    for (_, group) in &mut inputs.groups {
         if let Some(group) = group {
             group.value.members.remove(&record.id);
         }
     }
-    let groups = basis
+    let groups = inputs
         .groups
         .iter()
-        .filter_map(|(_, group)| Some(group.as_ref()?.value.seen()));
-    let mut inventory = scope.store.devices_for(&record.settings.devices).await?;
+        .filter_map(|(_, group)| Some(group.as_ref()?.value.scheduler_view()));
+    let mut inventory = scope.store.device_inventory_for(&record.settings.devices).await?;
     inventory.vms.retain(|other| other.id != record.id);
-    let wanted = Placement {
-        excluded: inventory.excluded(&record.settings.devices),
+    let placement = Placement {
+        excluded: inventory.excluded_nodes(&record.settings.devices),
         groups: groups.collect(),
         ..placement_of(&record)
     };
-    let here = Some((&record.placed.node, record.id));
-    let mut explanation = explain(app, &scope, &wanted, None, here).await?;
+    let current = Some((&record.placement.node, record.id));
+    let mut explanation = explain(app, &scope, &placement, None, current).await?;
     let guards = scope.store.guards().await?;
-    let planned = scope.store.is_shut_down(&record.placed.node).await?;
-    explanation.restart_elsewhere = Some(failover::explained(
+    let is_planned_shutdown = scope.store.is_shut_down(&record.placement.node).await?;
+    explanation.restart_elsewhere = Some(failover::describe_failover_status(
         &record,
-        guards.get(&record.placed.node),
-        planned,
+        guards.get(&record.placement.node),
+        is_planned_shutdown,
     ));
     Ok(explanation)
 }
@@ -77,22 +77,22 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
 /// Builds the scheduler's placement request for an existing VM, without placement groups or device
 /// exclusions.
 pub(crate) fn placement_of(record: &VmRecord) -> Placement {
-    let wishes = &record.wishes;
+    let requirements = &record.node_requirements;
     Placement {
         resources: record.claim(),
-        one_cell: wishes.one_cell,
+        one_cell: requirements.one_cell,
         excluded: Default::default(),
-        node_selector: wishes.node_selector.clone(),
-        network_mode: wishes.network_mode,
+        node_selector: requirements.node_selector.clone(),
+        network_mode: requirements.network_mode,
         hypervisor: record.hypervisor.clone(),
-        architecture: wishes.architecture.clone(),
+        architecture: requirements.architecture.clone(),
         features: record
             .volumes
             .iter()
             .map(|volume| volume_feature(volume.class))
             .chain(record.ports().iter().flat_map(Port::features))
             .chain(required_features(&record.settings))
-            .chain(wishes.features.iter().cloned())
+            .chain(requirements.features.iter().cloned())
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),
         node: None,
@@ -102,46 +102,46 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .filter_map(|volume| Some((volume.pool.clone()?, 0)))
             .collect(),
         groups: Vec::new(),
-        platform: crate::platform::to_boot(record),
+        platform: crate::platform::boot_requirement(record),
     }
 }
 
 async fn explain(
     app: &App,
     scope: &Scope<'_>,
-    wanted: &Placement,
-    over: Option<&OverQuota>,
-    here: Option<(&Name, VmId)>,
+    placement: &Placement,
+    quota_excess: Option<&OverQuota>,
+    current: Option<(&Name, VmId)>,
 ) -> Result<Explanation, ApiError> {
     app.nodes().refresh(scope.store).await?;
-    let verdicts = app.nodes().explain(wanted, here);
+    let verdicts = app.nodes().explain(placement, current);
     let fits = |verdict: &NodeVerdict| matches!(verdict.verdict, Verdict::Fits(_));
     Ok(Explanation {
         restart_elsewhere: None,
-        placeable: over.is_none() && verdicts.iter().any(fits),
-        quota: over.map(ToString::to_string),
+        placeable: quota_excess.is_none() && verdicts.iter().any(fits),
+        quota: quota_excess.map(ToString::to_string),
         nodes: verdicts
             .iter()
-            .map(|verdict| shown(verdict, here.map(|(node, _)| node)))
+            .map(|verdict| node_explanation(verdict, current.map(|(node, _)| node)))
             .collect(),
     })
 }
 
-fn shown(verdict: &NodeVerdict, here: Option<&Name>) -> NodeExplanation {
-    let (reasons, weight) = match &verdict.verdict {
+fn node_explanation(verdict: &NodeVerdict, current: Option<&Name>) -> NodeExplanation {
+    let (reasons, score) = match &verdict.verdict {
         Verdict::Rejected(reasons) => (reasons.iter().map(ToString::to_string).collect(), None),
-        Verdict::Fits(weight) => (Vec::new(), Some(weight)),
+        Verdict::Fits(score) => (Vec::new(), Some(score)),
     };
     NodeExplanation {
         node: verdict.node.clone(),
-        fits: weight.is_some(),
-        current: here.is_some_and(|here| here.as_str() == verdict.node),
+        fits: score.is_some(),
+        current: current.is_some_and(|current| current.as_str() == verdict.node),
         reasons,
-        weight: weight.map(|weight| WeightShown {
-            total: weight.total(),
-            room: weight.room,
-            groups: weight.groups,
-            image: weight.image,
+        weight: score.map(|score| WeightShown {
+            total: score.total(),
+            room: score.utilisation,
+            groups: score.groups,
+            image: score.image,
         }),
     }
 }

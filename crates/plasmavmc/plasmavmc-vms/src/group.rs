@@ -27,11 +27,11 @@ pub async fn create(
         .name
         .parse()
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
-    let once = scope.once(key, "create_group", request)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    let idempotent = scope.idempotent_request(key, "create_group", request)?;
+    if let Some(stored_response) = idempotent.stored_response().await? {
+        return Ok(stored_response);
     }
-    let _counting = scope.store.lock_counts(scope.project.id).await?;
+    let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
     let groups = scope.store.groups(scope.project.id).await?;
     if groups.iter().all(|group| group.name != name) {
         scope
@@ -51,26 +51,26 @@ pub async fn create(
         members: Default::default(),
         created_at_ms: now_ms(),
     };
-    let answer = wire::group(&record, Vec::new());
-    let write_set = once.write_set(&answer)?;
+    let response = wire::group(&record, Vec::new());
+    let write_set = idempotent.write_set(&response)?;
     if scope
         .store
         .create_group(scope.project.id, &record, write_set)
         .await?
     {
-        return Ok(answer);
+        return Ok(response);
     }
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    if let Some(stored_response) = idempotent.stored_response().await? {
+        return Ok(stored_response);
     }
     // The name is taken. An existing group with the same settings satisfies the request.
     let existing = find(&scope, name.as_str()).await?;
     if (existing.value.rule, existing.value.strict) == (record.rule, record.strict) {
-        let answer = shown(&scope, existing.value).await?;
-        return if once.keep(&answer, Vec::new()).await? {
-            Ok(answer)
+        let response = group_response(&scope, existing.value).await?;
+        return if idempotent.store_response(&response, Vec::new()).await? {
+            Ok(response)
         } else {
-            Ok(once.earlier().await?.unwrap_or(answer))
+            Ok(idempotent.stored_response().await?.unwrap_or(response))
         };
     }
     let message = format!(
@@ -94,7 +94,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<GroupList
 pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<Group, ApiError> {
     let scope = app.in_project(ctx, "vmc.group.list", project)?;
     let group = find(&scope, group).await?;
-    shown(&scope, group.value).await
+    group_response(&scope, group.value).await
 }
 
 /// Deletes a placement group. Fails if the group still has members.
@@ -106,13 +106,13 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.group.delete", project)?;
-    let once = scope.once(key, "delete_group", &group)?;
-    once.run(|| async {
-        let found = find(&scope, group).await?;
-        if !found.value.members.is_empty() {
+    let idempotent = scope.idempotent_request(key, "delete_group", &group)?;
+    idempotent.run(|| async {
+        let stored = find(&scope, group).await?;
+        if !stored.value.members.is_empty() {
             let message = format!(
                 "placement group `{group}` still has {} VMs",
-                found.value.members.len()
+                stored.value.members.len()
             );
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
@@ -120,10 +120,10 @@ pub async fn delete(
                 )),
             );
         }
-        let write_set = once.write_set(&())?;
+        let write_set = idempotent.write_set(&())?;
         Ok(scope
             .store
-            .delete_group(scope.project.id, &found, write_set)
+            .delete_group(scope.project.id, &stored, write_set)
             .await?
             .then_some(()))
     })
@@ -131,12 +131,12 @@ pub async fn delete(
 }
 
 async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<GroupRecord>, ApiError> {
-    let name: Name = group.parse().map_err(|_| missing(group, &scope.project.name))?;
-    let found = scope.store.group(scope.project.id, &name).await?;
-    found.ok_or_else(|| missing(group, &scope.project.name))
+    let name: Name = group.parse().map_err(|_| group_not_found(group, &scope.project.name))?;
+    let stored = scope.store.group(scope.project.id, &name).await?;
+    stored.ok_or_else(|| group_not_found(group, &scope.project.name))
 }
 
-pub fn missing(group: &str, project: &Name) -> ApiError {
+pub fn group_not_found(group: &str, project: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
         format!("placement group `{group}` not found in project `{project}`"),
@@ -145,7 +145,7 @@ pub fn missing(group: &str, project: &Name) -> ApiError {
 }
 
 /// Builds the API response for a group, including the names of its members.
-async fn shown(scope: &Scope<'_>, group: GroupRecord) -> Result<Group, ApiError> {
+async fn group_response(scope: &Scope<'_>, group: GroupRecord) -> Result<Group, ApiError> {
     let mut members = Vec::new();
     for (vm, node) in &group.members {
         // Skip a VM that was deleted after the group was read.

@@ -18,7 +18,7 @@ use plasmavmc_hub::NodeCalls;
 use plasmavmc_store::records::VmRecord;
 
 use crate::App;
-use crate::vm::{invalid, running};
+use crate::vm::{invalid, find_running};
 
 const MAX_ARGUMENTS: usize = 1024;
 const MAX_PATH_BYTES: usize = 4096;
@@ -27,13 +27,13 @@ const MAX_WAIT_S: u32 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(24);
 const POLL_TIMEOUT: Duration = Duration::from_secs(160);
 /// Initial delay between attempts to kill a command. It grows by the same amount after each attempt.
-const KILL_RETRY: Duration = Duration::from_secs(1);
+const KILL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn info(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<GuestInfo, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.get", project)?;
     app.hub()
-        .guest_info(&running(&scope, vm).await?.record.value)
+        .guest_info(&find_running(&scope, vm).await?.record.value)
         .await
 }
 
@@ -46,20 +46,20 @@ pub struct Guest {
 impl Guest {
     pub async fn open(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Self, ApiError> {
         let scope = app.in_project(ctx, "vmc.vm.exec", project)?;
-        let vm = running(&scope, vm).await?.record.value;
-        let node = app.hub().calls_to(&vm.placed.node).await?;
+        let vm = find_running(&scope, vm).await?.record.value;
+        let node = app.hub().node_calls(&vm.placement.node).await?;
         Ok(Self { vm, node })
     }
 
-    async fn call(&self, request: Request, limit: Duration) -> Result<GuestReply, ApiError> {
-        self.node.call(Some(&self.vm), request, limit).await
+    async fn call(&self, request: Request, timeout: Duration) -> Result<GuestReply, ApiError> {
+        self.node.call(Some(&self.vm), request, timeout).await
     }
 
     pub async fn start(&self, ctx: &OpContext, exec: ExecCreate) -> Result<Exec, ApiError> {
         let reply = self
             .call(Request::ExecStart(exec_start(exec)?), START_TIMEOUT)
             .await?;
-        let exec = wire(reply.exec.unwrap_or_default());
+        let exec = exec_response(reply.exec.unwrap_or_default());
         // The command line is not logged, because it may contain secrets.
         tracing::info!(vm = %self.vm.id, by = %ctx.actor().name(), exec.pid, "command started in a guest");
         Ok(exec)
@@ -71,18 +71,18 @@ impl Guest {
         }
         let wait_ms = wait_s * 1000;
         let reply = self.call(Request::ExecPoll(ExecPoll { pid, wait_ms, kill }), POLL_TIMEOUT);
-        Ok(wire(reply.await?.exec.unwrap_or_default()))
+        Ok(exec_response(reply.await?.exec.unwrap_or_default()))
     }
 
     /// Looks up the VM and its node's agent again, because the agent may have restarted or the VM may have
     /// moved.
     async fn reconnect(&mut self, app: &App) -> Result<(), ApiError> {
-        let found = app.store().vm(self.vm.project_id, self.vm.id).await?;
-        self.vm = found
+        let view = app.store().vm(self.vm.project_id, self.vm.id).await?;
+        self.vm = view
             .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "the VM was deleted"))?
             .record
             .value;
-        self.node = app.hub().calls_to(&self.vm.placed.node).await?;
+        self.node = app.hub().node_calls(&self.vm.placement.node).await?;
         Ok(())
     }
 
@@ -93,17 +93,17 @@ impl Guest {
     /// Kills a command, retrying until the call succeeds or the command or its VM no longer exists.
     #[hearth_service::boxed]
     pub async fn kill(&mut self, app: &App, pid: u32) {
-        let mut pause = KILL_RETRY;
+        let mut delay = KILL_RETRY_INTERVAL;
         loop {
-            let killed = match self.reconnect(app).await {
+            let result = match self.reconnect(app).await {
                 Ok(()) => self.poll(pid, 0, true).await,
                 Err(error) => Err(error),
             };
-            if killed.err().is_none_or(|error| error.kind == ErrorKind::NotFound) {
+            if result.err().is_none_or(|error| error.kind == ErrorKind::NotFound) {
                 return;
             }
-            tokio::time::sleep(pause).await;
-            pause += KILL_RETRY;
+            tokio::time::sleep(delay).await;
+            delay += KILL_RETRY_INTERVAL;
         }
     }
 
@@ -132,9 +132,9 @@ impl Guest {
 }
 
 fn checked_path(path: &str) -> Result<String, ApiError> {
-    let on_windows =
+    let is_windows_path =
         matches!(path.as_bytes(), [drive, b':', b'/' | b'\\', ..] if drive.is_ascii_alphabetic());
-    if !(path.starts_with('/') || on_windows) || path.len() > MAX_PATH_BYTES || path.contains('\0') {
+    if !(path.starts_with('/') || is_windows_path) || path.len() > MAX_PATH_BYTES || path.contains('\0') {
         let message = format!(
             "the path in the guest must be absolute, without NUL, and at most {MAX_PATH_BYTES} bytes"
         );
@@ -184,7 +184,7 @@ fn exec_start(exec: ExecCreate) -> Result<ExecStart, ApiError> {
     })
 }
 
-fn wire(report: ExecReport) -> Exec {
+fn exec_response(report: ExecReport) -> Exec {
     let mut exec = Exec::default();
     exec.pid = report.pid;
     exec.state = match report.state() {

@@ -44,29 +44,29 @@ pub async fn with_defaults(
     request: VmConfig,
 ) -> Result<VmConfig, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    let mut of_image = ImageDefaults::default();
-    let mut boots = Some(request.image.as_str()).filter(|image| !image.is_empty());
+    let mut image_defaults = ImageDefaults::default();
+    let mut boot_image = Some(request.image.as_str()).filter(|image| !image.is_empty());
     if let Some(name) = &request.boot_volume {
         // VM creation reports a missing volume or image, so it is not an error here.
         let volume = match crate::volume::find(&scope, name).await {
             Err(error) if error.kind == ErrorKind::NotFound => None,
-            found => Some(found?),
+            result => Some(result?),
         };
         if let Some(origin) = volume.and_then(|volume| volume.value.image)
             && let Some(image) = image::resolve(&scope, origin.name.as_str()).await?
             && image.value.id == origin.id
         {
-            of_image.settings = image.value.defaults.settings;
+            image_defaults.settings = image.value.defaults.settings;
         }
     } else {
-        boots = boots.or(request.cdroms.first().map(String::as_str));
+        boot_image = boot_image.or(request.cdroms.first().map(String::as_str));
     }
-    if let Some(name) = boots
+    if let Some(name) = boot_image
         && let Some(image) = image::resolve(&scope, name).await?
     {
-        of_image = image.value.defaults;
+        image_defaults = image.value.defaults;
     }
-    let request = completed(request, &of_image);
+    let request = apply_defaults(request, &image_defaults);
     if request.data_disks.is_some() {
         // Data disks are volumes that can be detached and outlive the VM, so they need the permission to
         // create volumes.
@@ -75,34 +75,34 @@ pub async fn with_defaults(
     Ok(request)
 }
 
-fn completed(mut request: VmConfig, of_image: &ImageDefaults) -> VmConfig {
+fn apply_defaults(mut request: VmConfig, image_defaults: &ImageDefaults) -> VmConfig {
     // Only KVM runs firmware. The other hypervisors boot a kernel directly, regardless of the firmware that
     // the image expects.
     let has_firmware = ["", Hypervisor::KVM.as_str()].contains(&request.hypervisor.as_str());
     if has_firmware {
-        request.settings.inherit_hardware(&of_image.settings);
+        request.settings.inherit_hardware(&image_defaults.settings);
         request
             .data_disks
-            .get_or_insert_with(|| of_image.data_disks.clone());
+            .get_or_insert_with(|| image_defaults.data_disks.clone());
     }
     request.data_disks.take_if(|disks| disks.is_empty());
-    let windows = request.settings.os == Some(GuestOs::Windows);
+    let is_windows = request.settings.os == Some(GuestOs::Windows);
     let mut preset = ImageDefaults::default();
-    if windows {
+    if is_windows {
         preset = windows_preset();
     } else if !request.cdroms.is_empty() {
         preset.memory_bytes = Some(INSTALLER_MEMORY_BYTES);
     }
     request.settings.inherit_hardware(&preset.settings);
-    if windows || !request.cdroms.is_empty() {
+    if is_windows || !request.cdroms.is_empty() {
         // Drives cannot be hot-plugged, and an installer may ask for a CD with drivers.
         request.settings.cdrom_drives.get_or_insert(MAX_CDROM_DRIVES);
     }
     if std::mem::take(&mut request.default_vcpus) {
-        request.vcpus = of_image.vcpus.or(preset.vcpus).unwrap_or(request.vcpus);
+        request.vcpus = image_defaults.vcpus.or(preset.vcpus).unwrap_or(request.vcpus);
     }
     if std::mem::take(&mut request.default_memory) {
-        let memory_bytes = of_image.memory_bytes.or(preset.memory_bytes);
+        let memory_bytes = image_defaults.memory_bytes.or(preset.memory_bytes);
         request.memory_bytes = memory_bytes.unwrap_or(request.memory_bytes);
     }
     request
@@ -156,32 +156,32 @@ mod tests {
 
     use super::*;
 
-    fn complete(mut request: Value, image: Value) -> Value {
+    fn resolved_hardware(mut request: Value, image: Value) -> Value {
         request["name"] = "a".into();
         let mut config: VmConfig = serde_json::from_value(request.clone()).unwrap();
         config.default_vcpus = request.get("vcpus").is_none();
         config.default_memory = request.get("memory_bytes").is_none();
-        let config = completed(config, &serde_json::from_value(image).unwrap());
+        let config = apply_defaults(config, &serde_json::from_value(image).unwrap());
         json!([config.vcpus, config.memory_bytes >> 20, config.settings])
     }
 
     #[test]
-    fn the_request_wins_over_the_image_and_the_image_over_the_preset() {
-        assert_eq!(complete(json!({}), json!({})), json!([1, 256, {}]));
+    fn request_overrides_image_defaults_which_override_the_preset() {
+        assert_eq!(resolved_hardware(json!({}), json!({})), json!([1, 256, {}]));
         let appliance = json!({ "vcpus": 4, "memory_bytes": 1 << 30, "settings": { "firmware": "uefi", "secure_boot": true } });
         assert_eq!(
-            complete(json!({ "vcpus": 1 }), appliance.clone()),
+            resolved_hardware(json!({ "vcpus": 1 }), appliance.clone()),
             json!([1, 1024, { "firmware": "uefi", "secure_boot": true }])
         );
         assert_eq!(
-            complete(json!({ "settings": { "firmware": "bios" } }), appliance.clone()),
+            resolved_hardware(json!({ "settings": { "firmware": "bios" } }), appliance.clone()),
             json!([4, 1024, { "firmware": "bios" }])
         );
         assert_eq!(
-            complete(json!({ "hypervisor": "firecracker" }), appliance),
+            resolved_hardware(json!({ "hypervisor": "firecracker" }), appliance),
             json!([4, 1024, {}])
         );
-        let devices = |mut settings: Value| {
+        let expected_windows = |mut settings: Value| {
             for (name, value) in [("os", "windows"), ("disk_bus", "sata"), ("nic_model", "e1000")] {
                 settings[name] = value.into();
             }
@@ -189,15 +189,15 @@ mod tests {
             json!([2, 4096, settings])
         };
         assert_eq!(
-            complete(json!({ "settings": { "os": "windows" } }), json!({})),
-            devices(json!({ "firmware": "uefi", "secure_boot": true, "tpm": true }))
+            resolved_hardware(json!({ "settings": { "os": "windows" } }), json!({})),
+            expected_windows(json!({ "firmware": "uefi", "secure_boot": true, "tpm": true }))
         );
         assert_eq!(
-            complete(
+            resolved_hardware(
                 json!({}),
                 json!({ "settings": { "os": "windows", "firmware": "bios", "tpm": false } })
             ),
-            devices(json!({ "firmware": "bios", "tpm": false }))
+            expected_windows(json!({ "firmware": "bios", "tpm": false }))
         );
     }
 }

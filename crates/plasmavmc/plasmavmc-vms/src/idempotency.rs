@@ -21,63 +21,63 @@ pub use hearth_api::IdempotencyKey;
 
 /// The idempotency state of one request. If the request has no idempotency key, nothing is stored or looked
 /// up.
-pub struct Once<'a> {
+pub struct IdempotentRequest<'a> {
     store: &'a Store,
-    keyed: Option<Keyed>,
+    keyed: Option<KeyedRequest>,
 }
 
 /// A request that has an idempotency key.
 #[derive(Clone, Debug)]
-pub struct Keyed {
+pub struct KeyedRequest {
     /// The Chainfire key of the request's record.
-    at: String,
+    record_key: String,
     /// The name of the API call, such as `stop_vm`.
     call: &'static str,
     /// Digest of the call and its arguments, which detects reuse of the key for a different request.
     sha256: String,
 }
 
-impl Keyed {
-    pub fn at(&self) -> &str {
-        &self.at
+impl KeyedRequest {
+    pub fn record_key(&self) -> &str {
+        &self.record_key
     }
 
     /// Returns the write that stores the response, with a guard that fails if the key has already been used.
-    pub fn write_set<T: Serialize>(&self, answer: &T) -> Result<WriteSet, ApiError> {
-        let answer = serde_json::to_value(answer)
+    pub fn write_set<T: Serialize>(&self, response: &T) -> Result<WriteSet, ApiError> {
+        let response = serde_json::to_value(response)
             .map_err(|error| ApiError::internal("storing the response of a request", error))?;
         let record = RequestRecord {
             version: VERSION,
             call: self.call.to_owned(),
             sha256: self.sha256.clone(),
-            answer,
+            response,
             at_ms: now_ms(),
         };
         Ok(WriteSet {
-            guards: vec![Compare::absent(&self.at)],
-            writes: vec![encode(&self.at, &record)?],
+            guards: vec![Compare::absent(&self.record_key)],
+            writes: vec![encode(&self.record_key, &record)?],
         })
     }
 }
 
-impl<'a> Once<'a> {
+impl<'a> IdempotentRequest<'a> {
     /// Creates the idempotency state of a request. Keys are scoped to `project`, or to the cluster if it is
-    /// `None`. `what` must contain everything that distinguishes this request from another request of the
+    /// `None`. `arguments` must contain everything that distinguishes this request from another request of the
     /// same `call`.
     pub fn new(
         store: &'a Store,
         project: Option<ProjectId>,
         key: &IdempotencyKey,
         call: &'static str,
-        what: &impl Serialize,
+        arguments: &impl Serialize,
     ) -> Result<Self, ApiError> {
         let Some(key) = key.0.as_deref() else {
             return Ok(Self { store, keyed: None });
         };
-        let keyed = Keyed {
-            at: keys::request(project, key),
+        let keyed = KeyedRequest {
+            record_key: keys::request(project, key),
             call,
-            sha256: sha256_of(&(call, what))?,
+            sha256: sha256_of(&(call, arguments))?,
         };
         Ok(Self {
             store,
@@ -93,8 +93,8 @@ impl<'a> Once<'a> {
         F: Future<Output = Result<Option<T>, ApiError>>,
     {
         retry("a request", || async {
-            if let Some(earlier) = self.earlier().await? {
-                return Ok(Some(earlier));
+            if let Some(stored) = self.stored_response().await? {
+                return Ok(Some(stored));
             }
             let error = match attempt().await {
                 Ok(response) => return Ok(response),
@@ -105,76 +105,76 @@ impl<'a> Once<'a> {
             };
             // The attempt may have failed because a concurrent duplicate of this request just took the name
             // or the remaining quota. In that case, return the duplicate's response.
-            self.earlier().await?.ok_or(error).map(Some)
+            self.stored_response().await?.ok_or(error).map(Some)
         })
         .await
     }
 
     /// Returns the stored response if this request was already executed. Fails if the key was used for a
     /// different request.
-    pub async fn earlier<T: DeserializeOwned>(&self) -> Result<Option<T>, ApiError> {
+    pub async fn stored_response<T: DeserializeOwned>(&self) -> Result<Option<T>, ApiError> {
         let Some(keyed) = &self.keyed else {
             return Ok(None);
         };
-        let Some(found) = self.store.request(&keyed.at).await? else {
+        let Some(record) = self.store.request(&keyed.record_key).await? else {
             return Ok(None);
         };
-        if found.value.sha256 != keyed.sha256 {
-            return Err(other_request(&found.value.call));
+        if record.value.sha256 != keyed.sha256 {
+            return Err(key_reused_error(&record.value.call));
         }
-        let answer = serde_json::from_value(found.value.answer);
-        answer
+        let response = serde_json::from_value(record.value.response);
+        response
             .map(Some)
             .map_err(|error| ApiError::internal("reading the stored response of an earlier request", error))
     }
 
     /// Returns the guard and write to include in the transaction that executes the request.
-    pub fn write_set<T: Serialize>(&self, answer: &T) -> Result<WriteSet, ApiError> {
+    pub fn write_set<T: Serialize>(&self, response: &T) -> Result<WriteSet, ApiError> {
         self.keyed
             .as_ref()
-            .map_or_else(|| Ok(WriteSet::default()), |keyed| keyed.write_set(answer))
+            .map_or_else(|| Ok(WriteSet::default()), |keyed| keyed.write_set(response))
     }
 
-    pub(crate) fn keyed(&self) -> Option<Keyed> {
+    pub(crate) fn keyed(&self) -> Option<KeyedRequest> {
         self.keyed.clone()
     }
 
     /// Stores the response of a request that needs no change, provided that `guards` hold. Returns `false` if
     /// a guard failed or a concurrent duplicate stored its response first.
-    pub async fn keep<T: Serialize>(&self, answer: &T, guards: Vec<Compare>) -> Result<bool, ApiError> {
+    pub async fn store_response<T: Serialize>(&self, response: &T, guards: Vec<Compare>) -> Result<bool, ApiError> {
         if self.keyed.is_none() {
             return Ok(true);
         }
-        let mut write_set = self.write_set(answer)?;
+        let mut write_set = self.write_set(response)?;
         write_set.guards.extend(guards);
-        Ok(self.store.keep_answer(write_set).await?)
+        Ok(self.store.store_response(write_set).await?)
     }
 
     /// Returns the Chainfire key of the request's record, if the request has an idempotency key.
-    pub fn at(&self) -> Option<&str> {
-        self.keyed.as_ref().map(Keyed::at)
+    pub fn record_key(&self) -> Option<&str> {
+        self.keyed.as_ref().map(KeyedRequest::record_key)
     }
 }
 
 /// Returns the error for an idempotency key that was already used for a different request.
-pub(crate) fn other_request(call: &str) -> ApiError {
+pub(crate) fn key_reused_error(call: &str) -> ApiError {
     let message = format!("this idempotency key was already used for a different request ({call})");
     ApiError::new(ErrorKind::Conflict, message).hint("use a new key for a new request")
 }
 
-pub(crate) fn sha256_of(what: &impl Serialize) -> Result<String, ApiError> {
-    let bytes = serde_json::to_vec(what).map_err(|error| ApiError::internal("reading the request", error))?;
+pub(crate) fn sha256_of(arguments: &impl Serialize) -> Result<String, ApiError> {
+    let bytes = serde_json::to_vec(arguments).map_err(|error| ApiError::internal("reading the request", error))?;
     Ok(hex::encode(Sha256::digest(bytes)))
 }
 
 impl<'a> crate::Scope<'a> {
-    /// Calls [`Once::new`] for a request in this project.
-    pub fn once(
+    /// Calls [`IdempotentRequest::new`] for a request in this project.
+    pub fn idempotent_request(
         &self,
         key: &IdempotencyKey,
         call: &'static str,
-        what: &impl Serialize,
-    ) -> Result<Once<'a>, ApiError> {
-        Once::new(self.store, Some(self.project.id), key, call, what)
+        arguments: &impl Serialize,
+    ) -> Result<IdempotentRequest<'a>, ApiError> {
+        IdempotentRequest::new(self.store, Some(self.project.id), key, call, arguments)
     }
 }

@@ -32,11 +32,11 @@ pub async fn restore(
     // While the VM is active on its node, only secondary NICs can be replaced.
     nics.retain(|nic| nic.index > 0 || before.stays_off());
     restore_nics(app, scope, after, &nics).await?;
-    for (was, mut port) in old.ports().into_iter().zip(after.ports()) {
-        if port != was && !before.stays_off() {
+    for (old_port, mut port) in old.ports().into_iter().zip(after.ports()) {
+        if port != old_port && !before.stays_off() {
             port.options.serial = after.generation;
             after.set_port(port);
-            after.nics.retired.push(was);
+            after.nics.retired.push(old_port);
         }
     }
     let claims = scope
@@ -82,7 +82,7 @@ pub async fn restore_nics(
     vm: &mut VmRecord,
     saved: &[SavedNic],
 ) -> Result<(), ApiError> {
-    let mode = vm.placed.network_mode;
+    let mode = vm.placement.network_mode;
     for mut port in vm.ports() {
         let Some(saved) = saved.iter().find(|saved| saved.matches(&port)) else {
             continue;
@@ -136,8 +136,8 @@ fn with_address(app: &App, port: &Port, mode: NetworkMode, address: Ipv4Addr) ->
 fn with_mac(app: &App, port: &Port, mode: NetworkMode, mac: MacAddress) -> Option<Port> {
     let mut next = port.clone();
     next.options.mac = Some(mac).filter(|mac| *mac != MacAddress::derived(port.address));
-    let is_possible = mode == NetworkMode::Routed && (port.bridge().is_none() || !mac.is_reserved());
-    (is_possible && check_addresses(app, &next).is_ok()).then_some(next)
+    let is_allowed = mode == NetworkMode::Routed && (port.bridge().is_none() || !mac.is_reserved());
+    (is_allowed && check_addresses(app, &next).is_ok()).then_some(next)
 }
 
 async fn is_free(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<bool, ApiError> {

@@ -8,15 +8,15 @@ use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
 use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
-use plasmavmc_hub::image_replication::drop_bytes;
-use plasmavmc_store::deferred::{self, Deferred};
+use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
+use plasmavmc_store::deferred::{self, DeferredDeletion};
 use plasmavmc_store::records::{ImageRecord, VmRecord};
 use plasmavmc_store::{Store, Stored, keys, unchanged};
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::{App, Scope, wire};
 
-fn no_image(name: &str) -> ApiError {
+fn image_not_found(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("image `{name}` not found"))
         .hint("list images with `hearth image list`")
 }
@@ -49,11 +49,11 @@ pub(crate) fn project_scope<'a>(
     cluster_action: &'static str,
 ) -> Result<Scope<'a>, ApiError> {
     app.in_project(ctx, action, project).or_else(|denied| {
-        let found = project
+        let project_ref = project
             .parse()
             .ok()
             .and_then(|name| app.authorizer().project(&name));
-        match (found, app.in_cluster(ctx, cluster_action)) {
+        match (project_ref, app.in_cluster(ctx, cluster_action)) {
             (Some(project), Ok(store)) => Ok(Scope { store, project }),
             _ => Err(denied),
         }
@@ -81,25 +81,25 @@ pub async fn resolve(scope: &Scope<'_>, name: &str) -> Result<Option<Stored<Imag
     }
 }
 
-async fn visible<T>(
+async fn visible_images<T>(
     store: &Store,
     project: Option<ProjectId>,
     view: fn(&ImageRecord) -> T,
 ) -> Result<Vec<T>, ApiError> {
     let images = store.images().await?;
-    let shown =
+    let is_visible =
         |image: &&ImageRecord| !image.deleting && (image.project.is_none() || image.project == project);
     Ok(images
         .iter()
         .map(|image| &image.value)
-        .filter(shown)
+        .filter(is_visible)
         .map(view)
         .collect())
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<ImageList, ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.list")?;
-    let items = visible(store, None, wire::image).await?;
+    let items = visible_images(store, None, wire::image).await?;
     Ok(ImageList { items })
 }
 
@@ -109,13 +109,13 @@ pub async fn list_in_project(
     project: &str,
 ) -> Result<ProjectImageList, ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
-    let items = visible(scope.store, Some(scope.project.id), project_image).await?;
+    let items = visible_images(scope.store, Some(scope.project.id), project_image).await?;
     Ok(ProjectImageList { items })
 }
 
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Image, ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.list")?;
-    let image = find(store, None, name).await?.ok_or_else(|| no_image(name))?;
+    let image = find(store, None, name).await?.ok_or_else(|| image_not_found(name))?;
     Ok(wire::image(&image.value))
 }
 
@@ -126,7 +126,7 @@ pub async fn get_in_project(
     name: &str,
 ) -> Result<ProjectImage, ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
-    let image = resolve(&scope, name).await?.ok_or_else(|| no_image(name))?;
+    let image = resolve(&scope, name).await?.ok_or_else(|| image_not_found(name))?;
     Ok(project_image(&image.value))
 }
 
@@ -140,27 +140,27 @@ pub async fn set_public(
     public: bool,
     key: &IdempotencyKey,
 ) -> Result<ProjectImage, ApiError> {
-    let own = Some(app.in_project(ctx, "vmc.projectimage.list", project)?.project.id);
+    let project_id = Some(app.in_project(ctx, "vmc.projectimage.list", project)?.project.id);
     let store = app.in_cluster(ctx, "vmc.image.publish")?;
     let (from, to, call) = if public {
-        (own, None, "publish_image")
+        (project_id, None, "publish_image")
     } else {
-        (None, own, "unpublish_image")
+        (None, project_id, "unpublish_image")
     };
-    let once = Once::new(store, own, key, call, &name)?;
-    once.run(|| async {
+    let idempotent = IdempotentRequest::new(store, project_id, key, call, &name)?;
+    idempotent.run(|| async {
         let source = find(store, from, name)
             .await?
             .filter(|image| !image.value.deleting);
         match (source, find(store, to, name).await?) {
-            (None, None) => return Err(no_image(name)),
-            (None, Some(done)) => {
-                let answer = project_image(&done.value);
-                if once
-                    .keep(&answer, vec![unchanged(&done.value.key(), done.revision)])
+            (None, None) => return Err(image_not_found(name)),
+            (None, Some(existing)) => {
+                let response = project_image(&existing.value);
+                if idempotent
+                    .store_response(&response, vec![unchanged(&existing.value.key(), existing.revision)])
                     .await?
                 {
-                    return Ok(Some(answer));
+                    return Ok(Some(response));
                 }
             }
             // The image moved between the two reads, so retry.
@@ -182,10 +182,10 @@ pub async fn set_public(
                     project: to,
                     ..image.value.clone()
                 };
-                let answer = project_image(&moved);
-                if store.move_image(&image, &moved, once.write_set(&answer)?).await? {
+                let response = project_image(&moved);
+                if store.move_image(&image, &moved, idempotent.write_set(&response)?).await? {
                     tracing::info!(image = name, project, public, "image visibility changed");
-                    return Ok(Some(answer));
+                    return Ok(Some(response));
                 }
             }
         }
@@ -235,29 +235,29 @@ async fn delete_from(
     when_unused: bool,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let once = Once::new(store, project, key, "delete_image", &name)?;
-    once.run(|| async {
-        let image = find(store, project, name).await?.ok_or_else(|| no_image(name))?;
-        let Some(marked) = store.mark_image(&image, true).await? else {
+    let idempotent = IdempotentRequest::new(store, project, key, "delete_image", &name)?;
+    idempotent.run(|| async {
+        let image = find(store, project, name).await?.ok_or_else(|| image_not_found(name))?;
+        let Some(marked) = store.set_image_deleting(&image, true).await? else {
             return Ok(None);
         };
-        if let Some(in_use) = in_use(store, &marked.value, name).await? {
+        if let Some(in_use_error) = find_usage_conflict(store, &marked.value, name).await? {
             // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
             if when_unused
-                && crate::image_contents::part_of_appliance(store, &marked.value)
+                && crate::image_contents::appliance_conflict(store, &marked.value)
                     .await?
                     .is_none()
             {
-                return Ok(retire(store, &marked, &once).await?.then_some(()));
+                return Ok(retire(store, &marked, &idempotent).await?.then_some(()));
             }
-            store.mark_image(&marked, false).await?;
-            return Err(in_use);
+            store.set_image_deleting(&marked, false).await?;
+            return Err(in_use_error);
         }
         // Hold the lock until the file is removed, so that a concurrent import of the same file cannot lose
         // it.
-        let _changing = app.images().changing.lock().await;
-        if store.remove_image(&marked, once.write_set(&())?).await? {
-            return drop_bytes(app.images(), store, &marked.value.sha256)
+        let _files_lock = app.images().change_lock.lock().await;
+        if store.remove_image(&marked, idempotent.write_set(&())?).await? {
+            return delete_unreferenced_image_file(app.images(), store, &marked.value.sha256)
                 .await
                 .map(Some);
         }
@@ -267,7 +267,7 @@ async fn delete_from(
 }
 
 /// Renames an image that is in use, which frees its name, and marks it for deletion by [`delete_retired`].
-async fn retire(store: &Store, image: &Stored<ImageRecord>, once: &Once<'_>) -> Result<bool, ApiError> {
+async fn retire(store: &Store, image: &Stored<ImageRecord>, idempotent: &IdempotentRequest<'_>) -> Result<bool, ApiError> {
     let name = format!(
         "{:.46}-retired-{:08x}",
         image.value.name.as_str(),
@@ -281,10 +281,10 @@ async fn retire(store: &Store, image: &Stored<ImageRecord>, once: &Once<'_>) -> 
         deleting: false,
         ..image.value.clone()
     };
-    let mut change = once.write_set(&())?;
+    let mut change = idempotent.write_set(&())?;
     change
         .writes
-        .push(Deferred::new(retired.project, &retired.name, retired.created_at_ms).write(deferred::IMAGES)?);
+        .push(DeferredDeletion::new(retired.project, &retired.name, retired.created_at_ms).write(deferred::IMAGES)?);
     Ok(store.rename_image(image, &retired, change).await?)
 }
 
@@ -298,7 +298,7 @@ async fn after_deletion(app: &App, project: Option<ProjectId>) {
 #[hearth_service::boxed]
 pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     let store = app.store();
-    let markers = store.list_all::<Deferred>(prefix).await?;
+    let markers = store.list_all::<DeferredDeletion>(prefix).await?;
     if markers.is_empty() {
         return Ok(());
     }
@@ -307,8 +307,8 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     for marker in markers {
         let project = marker.value.project;
         let name = marker.value.name.as_str();
-        let found = find(store, project, name).await?;
-        if let Some(image) = found.filter(|image| image.value.created_at_ms == marker.value.created_at_ms) {
+        let stored = find(store, project, name).await?;
+        if let Some(image) = stored.filter(|image| image.value.created_at_ms == marker.value.created_at_ms) {
             if used.contains(&image.value.id) {
                 continue;
             }
@@ -316,7 +316,7 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
                 Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => {
                     continue;
                 }
-                deleted => deleted?,
+                result => result?,
             }
         }
         store.remove_deferred(deferred::IMAGES, &marker).await?;
@@ -325,19 +325,19 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
 }
 
 /// Returns the error that prevents deletion if a VM, a volume or an appliance uses the image.
-async fn in_use(store: &Store, image: &ImageRecord, name: &str) -> Result<Option<ApiError>, ApiError> {
+async fn find_usage_conflict(store: &Store, image: &ImageRecord, name: &str) -> Result<Option<ApiError>, ApiError> {
     // A formerly public image may be in use in other projects. Its owner must not learn the names of those
     // projects or their resources.
     let describe = |kind: &str, user: &Name, project: &Name, id: ProjectId| match image.project {
         Some(owner) if owner != id => format!("a {kind} of another project"),
         _ => format!("{kind} `{user}` of project `{project}`"),
     };
-    let refusal =
+    let conflict =
         |message: String, hint: &str| Some(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
-    if let Some(vm) = store.user_of_image(image.id).await? {
+    if let Some(vm) = store.find_vm_using_image(image.id).await? {
         let user = describe("VM", &vm.name, &vm.project, vm.project_id);
         let in_drive = vm.cdroms.values().any(|cd| cd.id == image.id);
-        return Ok(refusal(
+        return Ok(conflict(
             format!("image `{name}` is in use by {user}"),
             if in_drive {
                 "eject it with `hearth vm cdrom eject`"
@@ -346,12 +346,12 @@ async fn in_use(store: &Store, image: &ImageRecord, name: &str) -> Result<Option
             },
         ));
     }
-    if let Some(volume) = store.volume_of_image(image.id).await? {
+    if let Some(volume) = store.find_volume_awaiting_image(image.id).await? {
         let user = describe("volume", &volume.name, &volume.project, volume.project_id);
-        return Ok(refusal(
+        return Ok(conflict(
             format!("{user} is being created from image `{name}`"),
             "try again when it has been created",
         ));
     }
-    crate::image_contents::part_of_appliance(store, image).await
+    crate::image_contents::appliance_conflict(store, image).await
 }

@@ -6,7 +6,7 @@ use hearth_types::ImageId;
 use plasmavmc_client::hardware::{DataDisk, Firmware, GuestOs, ImageDefaults, ImageKind};
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::settings::VmSettings;
-use plasmavmc_hub::images::{Inspected, InspectedDisk};
+use plasmavmc_hub::images::{InspectedImage, InspectedDisk};
 use plasmavmc_image::{Kind, Requirements};
 use plasmavmc_store::Store;
 use plasmavmc_store::records::ImageRecord;
@@ -14,43 +14,43 @@ use plasmavmc_store::records::ImageRecord;
 use crate::media::data_disk_name;
 use crate::vm::invalid;
 
-fn defaults(needs: &Requirements) -> ImageDefaults {
+fn defaults_from_requirements(requirements: &Requirements) -> ImageDefaults {
     let mut defaults = ImageDefaults::default();
-    defaults.vcpus = needs.vcpus;
-    defaults.memory_bytes = needs.memory_bytes.map(|bytes| bytes.next_multiple_of(1 << 20));
+    defaults.vcpus = requirements.vcpus;
+    defaults.memory_bytes = requirements.memory_bytes.map(|bytes| bytes.next_multiple_of(1 << 20));
     let settings = &mut defaults.settings;
     // For Windows, record disabled features explicitly. An installed system must keep the hardware it was
     // installed on, and must not inherit the preset for new Windows VMs.
-    let stated = |on: bool| (on || needs.windows).then_some(on);
-    settings.firmware = stated(needs.uefi).map(|uefi| if uefi { Firmware::Uefi } else { Firmware::Bios });
-    settings.secure_boot = stated(needs.secure_boot);
-    settings.tpm = stated(needs.tpm);
-    settings.os = needs.windows.then_some(GuestOs::Windows);
+    let explicit_setting = |enabled: bool| (enabled || requirements.windows).then_some(enabled);
+    settings.firmware = explicit_setting(requirements.uefi).map(|uefi| if uefi { Firmware::Uefi } else { Firmware::Bios });
+    settings.secure_boot = explicit_setting(requirements.secure_boot);
+    settings.tpm = explicit_setting(requirements.tpm);
+    settings.os = requirements.windows.then_some(GuestOs::Windows);
     defaults
 }
 
 /// Returns the defaults for an image of a VM's root disk: the firmware and devices that its operating system
 /// was installed on.
 pub(crate) fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
-    let mut of_vm = defaults(&Requirements {
+    let mut image_defaults = defaults_from_requirements(&Requirements {
         uefi: settings.has_uefi(),
         secure_boot: settings.has_secure_boot(),
         tpm: settings.tpm == Some(true),
         windows: settings.os == Some(GuestOs::Windows),
         ..Requirements::default()
     });
-    of_vm.settings.inherit_hardware(settings);
-    of_vm
+    image_defaults.settings.inherit_hardware(settings);
+    image_defaults
 }
 
 /// Completes the record of a new image. Returns the records of its data disks, which are separate images.
-pub fn describe(record: &mut ImageRecord, inspected: &Inspected) -> Result<Vec<ImageRecord>, ApiError> {
+pub fn complete_record(record: &mut ImageRecord, inspected: &InspectedImage) -> Result<Vec<ImageRecord>, ApiError> {
     record.kind = match inspected.kind {
         Kind::Disk => ImageKind::Disk,
         Kind::Iso => ImageKind::Iso,
         Kind::HybridIso => ImageKind::HybridIso,
     };
-    let mut of_vms = defaults(&inspected.requirements);
+    let mut image_defaults = defaults_from_requirements(&inspected.requirements);
     let owner = record
         .dotted_name
         .clone()
@@ -58,7 +58,7 @@ pub fn describe(record: &mut ImageRecord, inspected: &Inspected) -> Result<Vec<I
     let mut images = Vec::new();
     for (index, InspectedDisk { file, size_bytes }) in inspected.data_disks.iter().enumerate() {
         let name = data_disk_name(owner.as_str(), index);
-        of_vms
+        image_defaults
             .data_disks
             .push(DataDisk::new(file.as_ref().map(|_| name.clone()), *size_bytes));
         let Some(file) = file else { continue };
@@ -82,7 +82,7 @@ pub fn describe(record: &mut ImageRecord, inspected: &Inspected) -> Result<Vec<I
         });
     }
     if record.defaults.is_empty() {
-        record.defaults = of_vms;
+        record.defaults = image_defaults;
     }
     Ok(images)
 }
@@ -106,11 +106,11 @@ pub(crate) async fn name_conflict(
 }
 
 /// Returns an error if the image is a data disk of an appliance, which must be deleted first.
-pub(crate) async fn part_of_appliance(
+pub(crate) async fn appliance_conflict(
     store: &Store,
     image: &ImageRecord,
 ) -> Result<Option<ApiError>, ApiError> {
-    let is_this = |disk: &DataDisk| {
+    let refers_to_image = |disk: &DataDisk| {
         disk.image
             .as_ref()
             .is_some_and(|name| name.replace('.', "-") == image.name.as_str())
@@ -120,7 +120,7 @@ pub(crate) async fn part_of_appliance(
         .iter()
         .map(|other| &other.value)
         .filter(|other| other.project == image.project);
-    let appliance = siblings.find(|other| other.defaults.data_disks.iter().any(is_this));
+    let appliance = siblings.find(|other| other.defaults.data_disks.iter().any(refers_to_image));
     Ok(appliance.map(|appliance| {
         let message = format!(
             "image `{}` is a data disk of image `{}`",

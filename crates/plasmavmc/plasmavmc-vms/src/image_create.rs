@@ -5,14 +5,14 @@ use iam_client::OpContext;
 use plasmavmc_client::contents::ImageCreate;
 use plasmavmc_client::images::ProjectImage;
 use plasmavmc_client::types::ImageFormat;
-use plasmavmc_hub::images::{Incoming, blocking};
+use plasmavmc_hub::images::{StagedUpload, run_blocking};
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
 use plasmavmc_image::Qcow2Writer;
 use plasmavmc_store::jobs::Task;
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::image::project_image;
-use crate::image_import::{new_record, refused, register};
+use crate::image_import::{new_record, import_error, register};
 use crate::image_job::{self, parse_name};
 use crate::jobs::{Job, new_job};
 use crate::vm::find;
@@ -32,10 +32,10 @@ pub async fn create(
     let store = scope.store;
     let project = Some(scope.project.id);
     let name = parse_name(&request.name)?;
-    let key = image_job::key(key);
-    let once = once(&scope, request, &key)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    let key = image_job::key_or_generate(key);
+    let idempotent = idempotent_request(&scope, request, &key)?;
+    if let Some(response) = idempotent.stored_response().await? {
+        return Ok(response);
     }
     if store.image_by_name(project, name.label()).await?.is_some() {
         let message = format!("an image named `{name}` already exists");
@@ -53,11 +53,11 @@ pub async fn create(
         },
     );
     job.vm = Some(vm.id);
-    image_job::submit(store, &once, &job, &name).await
+    image_job::submit(store, &idempotent, &job, &name).await
 }
 
-fn once<'a>(scope: &Scope<'a>, request: &ImageCreate, key: &str) -> Result<Once<'a>, ApiError> {
-    scope.once(&IdempotencyKey(Some(key.to_owned())), "create_image", request)
+fn idempotent_request<'a>(scope: &Scope<'a>, request: &ImageCreate, key: &str) -> Result<IdempotentRequest<'a>, ApiError> {
+    scope.idempotent_request(&IdempotencyKey(Some(key.to_owned())), "create_image", request)
 }
 
 /// Runs the job: exports the root disk to a qcow2 file and registers the file as an image.
@@ -66,9 +66,9 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     let app = &job.app;
     let project = Some(job.record.project_id);
     let name = parse_name(&request.name)?;
-    let once = once(&job.scope(), request, key)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(image_job::result(&earlier));
+    let idempotent = idempotent_request(&job.scope(), request, key)?;
+    if let Some(response) = idempotent.stored_response().await? {
+        return Ok(image_job::result_message(&response));
     }
     job.abandon_commit().await?;
     let vm = job.vm().await?.record.value;
@@ -77,12 +77,12 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
         ..ExportOptions::default()
     };
     let export = app.hub().export_vm(&vm, options).await?;
-    let unclean = export.running && !export.frozen;
+    let is_crash_consistent = export.running && !export.frozen;
     let file = write_qcow2(job, export).await?;
     let sha256 = file.sha256.clone();
     let inspected = app.images().inspect(file, Some(ImageFormat::Qcow2)).await;
-    let mut inspected = inspected.map_err(refused)?;
-    inspected.warnings.extend(unclean.then(|| {
+    let mut inspected = inspected.map_err(import_error)?;
+    inspected.warnings.extend(is_crash_consistent.then(|| {
         format!(
             "it was made while VM `{}` was running, so its file systems are as after a power failure",
             vm.name
@@ -90,26 +90,26 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     }));
     let mut record = new_record(&name, project, &sha256, &inspected);
     record.defaults = crate::image_contents::defaults_of_vm(&vm.settings);
-    let image = register(job, &once, (&name, record), inspected, project_image).await?;
-    Ok(image_job::result(&image))
+    let image = register(job, &idempotent, (&name, record), inspected, project_image).await?;
+    Ok(image_job::result_message(&image))
 }
 
-async fn write_qcow2(job: &Job, mut export: Export) -> Result<Incoming, ApiError> {
+async fn write_qcow2(job: &Job, mut export: Export) -> Result<StagedUpload, ApiError> {
     let files = job.app.images();
-    let (mut incoming, file) = files.begin().map_err(|error| refused(error.into()))?;
+    let (mut incoming, file) = files.begin_upload().map_err(|error| import_error(error.into()))?;
     let writer = Qcow2Writer::new(file, export.first_size());
-    let mut writer = writer.map_err(|error| refused(error.into()))?;
+    let mut writer = writer.map_err(|error| import_error(error.into()))?;
     while let Some((_, offset, extent)) = export.next().await? {
         job.progress("copying", offset, export.first_size()).await;
         if let Extent::Data(data) = extent {
-            let written = blocking(move || writer.write(offset, &data).map(|()| writer));
-            writer = written.await.map_err(refused)?;
-            files.check_size(writer.file_bytes()).map_err(refused)?;
+            let write_task = run_blocking(move || writer.write(offset, &data).map(|()| writer));
+            writer = write_task.await.map_err(import_error)?;
+            files.check_size(writer.file_bytes()).map_err(import_error)?;
         }
     }
-    let finished = blocking(move || {
+    let finish_task = run_blocking(move || {
         writer.finish()?;
         incoming.measure().map(|()| incoming)
     });
-    finished.await.map_err(refused)
+    finish_task.await.map_err(import_error)
 }

@@ -12,13 +12,13 @@ use iam_client::OpContext;
 use plasmavmc_client::checksum::{self, Algorithm, Checksum};
 use plasmavmc_client::image_catalog::{self, CatalogImageList, ImageDownload};
 use plasmavmc_client::images::ProjectImage;
-use plasmavmc_hub::images::{Incoming, MAX_SILENCE};
+use plasmavmc_hub::images::{StagedUpload, UPLOAD_IDLE_TIMEOUT};
 use plasmavmc_store::jobs::Task;
 use sha2::{Digest, Sha512};
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::image::{project_image, project_scope};
-use crate::image_import::{new_record, refused, register, with_progress};
+use crate::image_import::{new_record, import_error, register, with_progress};
 use crate::image_job::{self, parse_name};
 use crate::jobs::{Job, new_job};
 use crate::vm::invalid;
@@ -45,11 +45,11 @@ pub async fn download(
         app.in_cluster(ctx, "vmc.image.import")?;
     }
     let name = parse_name(&request.name)?;
-    let key = image_job::key(key);
-    locate(request)?;
-    let once = once(&scope, request, &key)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    let key = image_job::key_or_generate(key);
+    download_source(request)?;
+    let idempotent = idempotent_request(&scope, request, &key)?;
+    if let Some(response) = idempotent.stored_response().await? {
+        return Ok(response);
     }
     let job = new_job(
         &scope.project,
@@ -59,22 +59,22 @@ pub async fn download(
             key,
         },
     );
-    image_job::submit(scope.store, &once, &job, &name).await
+    image_job::submit(scope.store, &idempotent, &job, &name).await
 }
 
 /// Removes the request's URLs from a job's error message. They may contain credentials, and every project
 /// member can read the error.
-pub fn hide_urls(request: &ImageDownload, error: &mut String) {
-    let given = [&request.checksum, &request.url, &request.mirror]
+pub fn redact_urls(request: &ImageDownload, error: &mut String) {
+    let candidates = [&request.checksum, &request.url, &request.mirror]
         .into_iter()
         .flatten();
-    for url in given.filter(|text| is_url(text)) {
+    for url in candidates.filter(|text| is_url(text)) {
         *error = error.replace(url.trim().trim_end_matches('/'), "URL");
     }
 }
 
-fn once<'a>(scope: &Scope<'a>, request: &ImageDownload, key: &str) -> Result<Once<'a>, ApiError> {
-    scope.once(&IdempotencyKey(Some(key.to_owned())), "download_image", request)
+fn idempotent_request<'a>(scope: &Scope<'a>, request: &ImageDownload, key: &str) -> Result<IdempotentRequest<'a>, ApiError> {
+    scope.idempotent_request(&IdempotencyKey(Some(key.to_owned())), "download_image", request)
 }
 
 /// Runs the job: downloads, verifies and converts the file, and registers it as an image.
@@ -83,24 +83,24 @@ pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String
     let app = &job.app;
     let project = Some(job.record.project_id);
     let name = parse_name(&request.name)?;
-    let once = once(&job.scope(), request, key)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(image_job::result(&earlier));
+    let idempotent = idempotent_request(&job.scope(), request, key)?;
+    if let Some(response) = idempotent.stored_response().await? {
+        return Ok(image_job::result_message(&response));
     }
     job.abandon_commit().await?;
-    let (url, checksum) = locate(request)?;
+    let (url, checksum) = download_source(request)?;
     job.step("downloading", None).await?;
     let checksum = match checksum {
-        Some(value) => Some(resolve(&value, &checksum::url_file_name(&url)).await?),
+        Some(value) => Some(resolve_checksum(&value, &checksum::url_file_name(&url)).await?),
         None => None,
     };
-    let received = receive(job, &url, checksum).await?;
+    let received = download_and_verify(job, &url, checksum).await?;
     job.step("converting", None).await?;
     let sha256 = received.sha256.clone();
-    let inspected = app.images().inspect(received, None).await.map_err(refused)?;
+    let inspected = app.images().inspect(received, None).await.map_err(import_error)?;
     let record = new_record(&name, project, &sha256, &inspected);
-    let image = register(job, &once, (&name, record), inspected, project_image).await?;
-    Ok(image_job::result(&image))
+    let image = register(job, &idempotent, (&name, record), inspected, project_image).await?;
+    Ok(image_job::result_message(&image))
 }
 
 fn is_url(text: &str) -> bool {
@@ -110,7 +110,7 @@ fn is_url(text: &str) -> bool {
 
 /// Returns the URL to download, and either a checksum or the URL of a checksum file. Plain HTTP is allowed
 /// only with a checksum.
-fn locate(request: &ImageDownload) -> Result<(String, Option<String>), ApiError> {
+fn download_source(request: &ImageDownload) -> Result<(String, Option<String>), ApiError> {
     let checksum = request.checksum.clone();
     let (url, checksum) = match (&request.url, &request.catalog, &request.mirror) {
         (Some(url), None, None) => (url.clone(), checksum),
@@ -136,24 +136,24 @@ fn locate(request: &ImageDownload) -> Result<(String, Option<String>), ApiError>
 
 /// Parses `value` as a checksum or, if it is a URL, downloads the checksum file and selects the entry for
 /// `file_name`.
-async fn resolve(value: &str, file_name: &str) -> Result<Checksum, ApiError> {
+async fn resolve_checksum(value: &str, file_name: &str) -> Result<Checksum, ApiError> {
     let value = value.trim();
-    let unusable = |why| invalid(format!("the checksum `{}` {why}", value.escape_debug()));
+    let invalid_checksum = |reason| invalid(format!("the checksum `{}` {reason}", value.escape_debug()));
     if !is_url(value) {
-        return checksum::select(value, None, file_name).map_err(unusable);
+        return checksum::select(value, None, file_name).map_err(invalid_checksum);
     }
     let mut response = get(value, value.starts_with("https://")).await?;
     let mut bytes = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| failed(value, &error))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| download_error(value, &error))? {
         bytes.extend_from_slice(&chunk);
         if bytes.len() > checksum::MAX_FILE_BYTES {
-            return Err(unusable("is larger than 1 MiB".to_owned()));
+            return Err(invalid_checksum("is larger than 1 MiB".to_owned()));
         }
     }
-    checksum::select(&checksum::decode(&bytes), None, file_name).map_err(unusable)
+    checksum::select(&checksum::decode(&bytes), None, file_name).map_err(invalid_checksum)
 }
 
-async fn receive(job: &Job, url: &str, checksum: Option<Checksum>) -> Result<Incoming, ApiError> {
+async fn download_and_verify(job: &Job, url: &str, checksum: Option<Checksum>) -> Result<StagedUpload, ApiError> {
     let response = get(url, checksum.is_none()).await?;
     let algorithm = checksum.as_ref().map(|checksum| checksum.algorithm);
     let mut sha512 = (algorithm == Some(Algorithm::Sha512)).then(Sha512::new);
@@ -168,7 +168,7 @@ async fn receive(job: &Job, url: &str, checksum: Option<Checksum>) -> Result<Inc
         .images()
         .receive_unverified(with_progress(job, "downloading", total_bytes, body))
         .await
-        .map_err(refused)?;
+        .map_err(import_error)?;
     let actual = sha512.map_or_else(|| received.sha256.clone(), |hash| hex::encode(hash.finalize()));
     match checksum {
         Some(Checksum { algorithm, digest }) if digest != actual => {
@@ -186,11 +186,11 @@ async fn get(url: &str, https_only: bool) -> Result<reqwest::Response, ApiError>
     let client = reqwest::Client::builder()
         .https_only(https_only)
         .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(MAX_SILENCE)
+        .read_timeout(UPLOAD_IDLE_TIMEOUT)
         .build()
-        .map_err(|error| failed(url, &error))?;
+        .map_err(|error| download_error(url, &error))?;
     let response = client.get(url).send().await;
-    let response = response.map_err(|error| failed(url, &error))?;
+    let response = response.map_err(|error| download_error(url, &error))?;
     let status = response.status();
     if status.is_success() {
         return Ok(response);
@@ -199,7 +199,7 @@ async fn get(url: &str, https_only: bool) -> Result<reqwest::Response, ApiError>
     Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("check the URL"))
 }
 
-fn failed(url: &str, error: &reqwest::Error) -> ApiError {
+fn download_error(url: &str, error: &reqwest::Error) -> ApiError {
     let mut cause: &dyn std::error::Error = error;
     while let Some(source) = cause.source() {
         cause = source;

@@ -10,8 +10,8 @@ use iam_client::projects::ResourceKind;
 use iam_client::{OpContext, ProjectRef};
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_client::types::{Image, ImageFormat};
-use plasmavmc_hub::image_replication::drop_bytes;
-use plasmavmc_hub::images::{ImageError, Inspected, is_sha256};
+use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
+use plasmavmc_hub::images::{ImageError, InspectedImage, is_sha256};
 use plasmavmc_image::ImportError;
 use plasmavmc_store::jobs::{CLUSTER, Task, TransferKind};
 use plasmavmc_store::records::{ImageRecord, ImageSourceRecord, VERSION};
@@ -21,17 +21,17 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::IntoParams;
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::image::{project_image, project_scope};
 use crate::image_job::parse_name;
-use crate::jobs::{Job, Transfer, cluster, new_job};
+use crate::jobs::{Job, Transfer, cluster_project, new_job};
 use crate::vm::invalid;
 use crate::{App, image_contents, wire};
 
 /// Maximum number of bytes that are read and discarded from a rejected upload, so that a client that is still
 /// sending receives the response.
 const MAX_DRAIN_BYTES: u64 = 64 << 20;
-const MAX_DRAIN: std::time::Duration = std::time::Duration::from_secs(5);
+const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The parameters of an upload. Unlike the Rust client, a browser may omit the digest.
 #[derive(Deserialize, IntoParams)]
@@ -55,7 +55,7 @@ pub struct Upload {
 }
 
 /// Converts an error from receiving, converting or storing an image file into an API error.
-pub fn refused(error: ImageError) -> ApiError {
+pub fn import_error(error: ImageError) -> ApiError {
     let (kind, hint) = match &error {
         ImageError::TooLarge { .. } => (
             ErrorKind::InvalidArgument,
@@ -65,7 +65,7 @@ pub fn refused(error: ImageError) -> ApiError {
             ErrorKind::InvalidArgument,
             "check the file and the checksum, then import it again",
         ),
-        ImageError::Broken { .. } => (ErrorKind::InvalidArgument, "import it again"),
+        ImageError::Interrupted { .. } => (ErrorKind::InvalidArgument, "import it again"),
         ImageError::Content(content) => match content {
             ImportError::MissingProgram { .. } => (ErrorKind::FailedPrecondition, content.hint()),
             ImportError::TimedOut { .. } => (ErrorKind::ResourceExhausted, content.hint()),
@@ -87,16 +87,16 @@ pub fn refused(error: ImageError) -> ApiError {
     ApiError::new(kind, error.to_string()).hint(hint).source(error)
 }
 
-pub async fn public(app: &App, ctx: &OpContext, mut upload: Upload) -> Result<Image, ApiError> {
+pub async fn import_public(app: &App, ctx: &OpContext, mut upload: Upload) -> Result<Image, ApiError> {
     let outcome = match app.in_cluster(ctx, "vmc.image.import") {
-        Ok(_) => upload.import(app, ctx, &cluster(), wire::image).await,
+        Ok(_) => upload.import(app, ctx, &cluster_project(), wire::image).await,
         Err(denied) => Err(denied),
     };
     drain(upload.body).await;
     outcome
 }
 
-pub async fn private(
+pub async fn import_private(
     app: &App,
     ctx: &OpContext,
     project: &str,
@@ -134,8 +134,8 @@ impl Upload {
         let files = app.images();
         let format = self.query.format;
         let project = Some(owner.id).filter(|id| *id != CLUSTER);
-        let once = |sha256: &str| {
-            Once::new(
+        let idempotent = |sha256: &str| {
+            IdempotentRequest::new(
                 app.store(),
                 project,
                 &self.key,
@@ -151,8 +151,8 @@ impl Upload {
                 return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
                     .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
             }
-            if let Some(earlier) = once(sha256)?.earlier().await? {
-                return Ok(earlier);
+            if let Some(response) = idempotent(sha256)?.stored_response().await? {
+                return Ok(response);
             }
         }
         // The final size is known only after conversion, so this early check assumes one byte.
@@ -166,18 +166,18 @@ impl Upload {
         let body = with_progress(&transfer.job, "uploading", 0, &mut self.body);
         let work = async {
             let received = match &expected {
-                Some(sha256) => files.receive(body, sha256).await.map_err(refused)?,
-                None => files.receive_unverified(body).await.map_err(refused)?,
+                Some(sha256) => files.receive(body, sha256).await.map_err(import_error)?,
+                None => files.receive_unverified(body).await.map_err(import_error)?,
             };
-            let once = once(&received.sha256)?;
+            let idempotent = idempotent(&received.sha256)?;
             let sha256 = received.sha256.clone();
-            if let Some(earlier) = once.earlier().await? {
-                return Ok(earlier);
+            if let Some(response) = idempotent.stored_response().await? {
+                return Ok(response);
             }
             transfer.job.step("converting", None).await?;
-            let inspected = files.inspect(received, format).await.map_err(refused)?;
+            let inspected = files.inspect(received, format).await.map_err(import_error)?;
             let record = new_record(&name, project, &sha256, &inspected);
-            register(&transfer.job, &once, (&name, record), inspected, view).await
+            register(&transfer.job, &idempotent, (&name, record), inspected, view).await
         };
         let image = transfer.run(Box::pin(work)).await?;
         transfer.end(Ok(format!("stored image `{name}`"))).await;
@@ -212,7 +212,7 @@ pub async fn drain(mut body: BodyDataStream) {
         }
     };
     // The response is the same whether or not the sender finishes.
-    let _ = tokio::time::timeout(MAX_DRAIN, drain).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
 }
 
 /// Stores an image's files and creates its record, together with the records of its data disks.
@@ -221,18 +221,18 @@ pub async fn drain(mut body: BodyDataStream) {
 /// deletion from removing the files before the record exists.
 pub async fn register<T: Serialize + DeserializeOwned>(
     job: &Job,
-    once: &Once<'_>,
+    idempotent: &IdempotentRequest<'_>,
     (name, mut record): (&ImageName, ImageRecord),
-    inspected: Inspected,
+    inspected: InspectedImage,
     view: fn(&ImageRecord) -> T,
 ) -> Result<T, ApiError> {
     let app = &job.app;
     let store = job.store();
     let files = app.images();
     let project = record.project;
-    let data_disks = image_contents::describe(&mut record, &inspected)?;
+    let data_disks = image_contents::complete_record(&mut record, &inspected)?;
     job.begin_commit().await?;
-    let _changing = files.changing.lock().await;
+    let _files_lock = files.change_lock.lock().await;
     let sizes: Vec<u64> = data_disks
         .iter()
         .chain([&record])
@@ -242,11 +242,11 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         return job.abandon_commit().await.and(Err(error));
     }
     files
-        .keep_all(inspected)
+        .commit_with_data_disks(inspected)
         .await
-        .map_err(|error| refused(error.into()))?;
-    let answer = view(&record);
-    let mut write_set = once.write_set(&answer)?;
+        .map_err(|error| import_error(error.into()))?;
+    let response = view(&record);
+    let mut write_set = idempotent.write_set(&response)?;
     for disk in &data_disks {
         write_set
             .guards
@@ -255,14 +255,14 @@ pub async fn register<T: Serialize + DeserializeOwned>(
     }
     if store.create_image(&record, write_set).await? {
         tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
-        return Ok(answer);
+        return Ok(response);
     }
     // The transaction failed. Remove the files unless another image uses them, and find out what conflicted.
     for image in data_disks.iter().chain([&record]) {
-        drop_bytes(files, store, &image.sha256).await?;
+        delete_unreferenced_image_file(files, store, &image.sha256).await?;
     }
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    if let Some(stored_response) = idempotent.stored_response().await? {
+        return Ok(stored_response);
     }
     let existing = store.image_by_name(project, name.label()).await?;
     job.abandon_commit().await?;
@@ -271,13 +271,13 @@ pub async fn register<T: Serialize + DeserializeOwned>(
     {
         return Err(conflict);
     }
-    if let Some(existing) = existing.filter(|existing| is_repetition(&existing.value, &record)) {
-        let answer = view(&existing.value);
+    if let Some(existing) = existing.filter(|existing| is_same_import(&existing.value, &record)) {
+        let response = view(&existing.value);
         // A failed guard is ignored: if the image has just changed, the response was still correct when it
         // was read.
-        once.keep(&answer, vec![unchanged(&existing.value.key(), existing.revision)])
+        idempotent.store_response(&response, vec![unchanged(&existing.value.key(), existing.revision)])
             .await?;
-        return Ok(answer);
+        return Ok(response);
     }
     let message = format!("a different image named `{name}` already exists");
     Err(ApiError::new(ErrorKind::AlreadyExists, message)
@@ -288,7 +288,7 @@ pub(crate) fn new_record(
     name: &ImageName,
     project: Option<ProjectId>,
     upload_sha256: &str,
-    inspected: &Inspected,
+    inspected: &InspectedImage,
 ) -> ImageRecord {
     let source = (inspected.file.sha256 != upload_sha256).then(|| ImageSourceRecord {
         formats: inspected.layers.iter().map(ToString::to_string).collect(),
@@ -315,7 +315,7 @@ pub(crate) fn new_record(
 
 /// Returns whether `new` repeats the import that created `existing`. The uploads are compared too, because
 /// another version of `qemu-img` may convert the same upload to different bytes.
-fn is_repetition(existing: &ImageRecord, new: &ImageRecord) -> bool {
+fn is_same_import(existing: &ImageRecord, new: &ImageRecord) -> bool {
     let same_file = existing.sha256 == new.sha256 && existing.format == new.format;
     let same_upload = new.source.is_some() && existing.source == new.source;
     !existing.deleting && (same_file || same_upload)

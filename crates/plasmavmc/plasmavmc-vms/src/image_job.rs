@@ -7,12 +7,12 @@ use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_store::{Store, retry};
 use uuid::Uuid;
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::jobs::{MAX_JOBS, contended, size_text, wait};
 use crate::vm::invalid;
 
 /// Returns the client's idempotency key, or generates one if the client sent none.
-pub(crate) fn key(key: &IdempotencyKey) -> String {
+pub(crate) fn key_or_generate(key: &IdempotencyKey) -> String {
     key.0
         .as_deref()
         .map_or_else(|| Uuid::now_v7().to_string(), str::to_owned)
@@ -22,7 +22,7 @@ pub(crate) fn parse_name(name: &str) -> Result<ImageName, ApiError> {
     name.parse().map_err(|error| invalid(format!("{error}")))
 }
 
-pub(crate) fn result(image: &ProjectImage) -> String {
+pub(crate) fn result_message(image: &ProjectImage) -> String {
     format!("stored image `{}` ({})", image.name, size_text(image.size_bytes))
 }
 
@@ -30,17 +30,17 @@ pub(crate) fn result(image: &ProjectImage) -> String {
 /// instead.
 pub(crate) async fn submit(
     store: &Store,
-    once: &Once<'_>,
+    idempotent: &IdempotentRequest<'_>,
     job: &JobRecord,
     name: &ImageName,
 ) -> Result<ProjectImage, ApiError> {
-    let makes_image =
+    let is_image_job =
         |job: &&JobRecord| matches!(job.task, Task::CreateImage { .. } | Task::DownloadImage { .. });
     retry("queueing an image job", || async {
         let jobs = store.jobs(Some(job.project_id)).await?;
-        let same = jobs.records().find(|other| other.task == job.task);
-        if same.is_none() {
-            if jobs.records().filter(makes_image).count() >= MAX_JOBS {
+        let existing = jobs.records().find(|other| other.task == job.task);
+        if existing.is_none() {
+            if jobs.records().filter(is_image_job).count() >= MAX_JOBS {
                 let message = format!(
                     "project `{}` already has {MAX_JOBS} unfinished image jobs",
                     job.project
@@ -54,8 +54,8 @@ pub(crate) async fn submit(
                 return Ok(None);
             }
         }
-        wait(store, same.unwrap_or(job), jobs.revision, |_| false).await?;
-        once.earlier().await?.ok_or_else(contended).map(Some)
+        wait(store, existing.unwrap_or(job), jobs.revision, |_| false).await?;
+        idempotent.stored_response().await?.ok_or_else(contended).map(Some)
     })
     .await
 }

@@ -103,8 +103,8 @@ struct Inner {
     tasks: Tasks,
     nodes: NodeCache,
     project_locks: ProjectLocks,
-    creations: create_batch::Queues,
-    followers: Arc<Semaphore>,
+    creation_queues: create_batch::CreationQueues,
+    event_stream_permits: Arc<Semaphore>,
 }
 
 /// A project in which the caller is authorized for the requested action, with access to the store.
@@ -140,8 +140,8 @@ impl App {
             tasks,
             nodes,
             project_locks: ProjectLocks::default(),
-            creations: create_batch::Queues::default(),
-            followers: Arc::new(Semaphore::new(event::MAX_FOLLOWERS)),
+            creation_queues: create_batch::CreationQueues::default(),
+            event_stream_permits: Arc::new(Semaphore::new(event::MAX_EVENT_STREAMS)),
         }))
     }
 
@@ -171,8 +171,8 @@ impl App {
             metrics: Metrics::default(),
             tasks: self.tasks().clone(),
             project_locks: ProjectLocks::default(),
-            creations: create_batch::Queues::default(),
-            followers: self.followers().clone(),
+            creation_queues: create_batch::CreationQueues::default(),
+            event_stream_permits: self.event_stream_permits().clone(),
         })))
     }
 
@@ -234,8 +234,8 @@ impl App {
     }
 
     /// Limits the number of event streams. Each stream holds one permit.
-    pub(crate) fn followers(&self) -> &Arc<Semaphore> {
-        &self.0.followers
+    pub(crate) fn event_stream_permits(&self) -> &Arc<Semaphore> {
+        &self.0.event_stream_permits
     }
 
     pub fn nodes(&self) -> &NodeCache {

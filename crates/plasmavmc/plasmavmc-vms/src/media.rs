@@ -11,17 +11,17 @@ use plasmavmc_core::{
     check_volume_size,
 };
 use plasmavmc_store::node::volume_feature;
-use plasmavmc_store::quota::Basis;
-use plasmavmc_store::records::{ImageRecord, ImageUse, VERSION, VmRecord, VolumeRecord};
+use plasmavmc_store::quota::PlacementInputs;
+use plasmavmc_store::records::{ImageRecord, ImageReference, VERSION, VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::volume::Born;
+use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::{Stored, unchanged};
 
 use crate::cdrom::usable_iso;
 use crate::create::usable_image;
 use crate::vm::invalid;
-use crate::volume::{new_id, refused};
+use crate::volume::{new_volume_id, volume_error};
 use crate::{App, Scope};
 
 /// Returns the name of a data disk's volume or image. Numbering starts at 2, because the root disk is disk 1.
@@ -32,31 +32,31 @@ pub(crate) fn data_disk_name(owner: &str, index: usize) -> String {
 /// The validated CDs and data disks of a VM that is being created.
 #[derive(Debug)]
 pub struct Media {
-    cdroms: BTreeMap<u8, ImageUse>,
+    cdroms: BTreeMap<u8, ImageReference>,
     disks: Vec<Disk>,
     class: StorageClass,
     pool: Option<String>,
     /// Guards that fail the transaction if one of the images has changed since it was read.
-    guard: WriteSet,
+    image_guards: WriteSet,
 }
 
 #[derive(Debug)]
 struct Disk {
     name: Name,
-    image: Option<ImageUse>,
+    image: Option<ImageReference>,
     size_bytes: u64,
 }
 
 impl Media {
     /// Validates the request's CDs and data disks and looks up their images.
-    pub async fn find(
+    pub async fn from_request(
         app: &App,
         scope: &Scope<'_>,
         request: &VmConfig,
-        valid: &VmRequest,
+        validated: &VmRequest,
     ) -> Result<Self, ApiError> {
         let class = match request.volume_class.as_deref() {
-            Some(class) => class.parse().map_err(|why| refused(&why))?,
+            Some(class) => class.parse().map_err(|error| volume_error(&error))?,
             None if request.ha && request.pool.is_none() => StorageClass::Shared,
             None => StorageClass::Local,
         };
@@ -70,7 +70,7 @@ impl Media {
             cdroms: BTreeMap::new(),
             disks: Vec::new(),
             class,
-            guard: WriteSet::default(),
+            image_guards: WriteSet::default(),
         };
         let drives = request.settings.cdrom_drives.unwrap_or(0);
         if request.cdroms.len() > drives.into() {
@@ -81,28 +81,28 @@ impl Media {
             return Err(invalid(message).hint("insert the others later with `hearth vm cdrom insert`"));
         }
         for (name, drive) in request.cdroms.iter().zip(1..) {
-            let image = media.guarded(&usable_iso(app, scope, name).await?);
+            let image = media.use_image(&usable_iso(app, scope, name).await?);
             media.cdroms.insert(drive, image);
         }
         let disks = request.data_disks.as_deref().unwrap_or_default();
-        if disks.len() > MAX_DATA_DISKS || (!disks.is_empty() && valid.hypervisor != Hypervisor::KVM) {
+        if disks.len() > MAX_DATA_DISKS || (!disks.is_empty() && validated.hypervisor != Hypervisor::KVM) {
             return Err(invalid(format!(
                 "a VM is created with at most {MAX_DATA_DISKS} data disks, and only on the hypervisor `kvm`"
             )));
         }
         for (index, disk) in disks.iter().enumerate() {
             media
-                .add_disk(scope, &data_disk_name(valid.name.as_str(), index), disk)
+                .add_disk(scope, &data_disk_name(validated.name.as_str(), index), disk)
                 .await?;
         }
         Ok(media)
     }
 
-    fn guarded(&mut self, image: &Stored<ImageRecord>) -> ImageUse {
-        self.guard
+    fn use_image(&mut self, image: &Stored<ImageRecord>) -> ImageReference {
+        self.image_guards
             .guards
             .push(unchanged(&image.value.key(), image.revision));
-        ImageUse::from(&image.value)
+        ImageReference::from(&image.value)
     }
 
     async fn add_disk(&mut self, scope: &Scope<'_>, name: &str, disk: &DataDisk) -> Result<(), ApiError> {
@@ -135,10 +135,10 @@ impl Media {
                     _ => error,
                 })?;
             size_bytes = size_bytes.max(source.value.virtual_size_bytes);
-            image = Some(self.guarded(&source));
+            image = Some(self.use_image(&source));
         }
         let size_bytes = size_bytes.checked_next_multiple_of(1 << 20).unwrap_or(size_bytes);
-        check_volume_size(size_bytes).map_err(|why| refused(&why))?;
+        check_volume_size(size_bytes).map_err(|size_error| volume_error(&size_error))?;
         self.disks.push(Disk {
             name,
             image,
@@ -148,44 +148,44 @@ impl Media {
     }
 
     /// Returns the quota usage after adding the data disks to `used`, or an error if that exceeds the quota.
-    pub fn admit(&self, basis: &Basis, used: Usage) -> Result<Usage, OverQuota> {
-        let limits = &basis.limits;
+    pub fn admit(&self, inputs: &PlacementInputs, used: Usage) -> Result<Usage, OverQuota> {
+        let limits = &inputs.limits;
         self.disks
             .iter()
             .try_fold(used, |used, disk| limits.admit_volume(used, 1, disk.size_bytes))
     }
 
     /// Adds the data disks' requirements to the scheduler's placement request.
-    pub fn placement(&self, mut wanted: Placement) -> Placement {
+    pub fn extend_placement(&self, mut placement: Placement) -> Placement {
         for disk in &self.disks {
-            wanted.features.insert(volume_feature(self.class));
+            placement.features.insert(volume_feature(self.class));
             if self.class == StorageClass::Local {
-                crate::pools::require(&mut wanted, self.pool.as_deref(), disk.size_bytes);
+                crate::pools::require(&mut placement, self.pool.as_deref(), disk.size_bytes);
             }
         }
-        wanted
+        placement
     }
 
     /// Adds the CDs and data disks to the VM and claims their space on its node. Returns the writes for the
     /// transaction that creates the VM, or `None` if the node lacks the capacity.
-    pub fn give(
+    pub fn attach_to(
         &self,
         vm: &mut VmRecord,
         alloc: &mut Alloc,
-        room: Resources,
+        capacity: Resources,
     ) -> Result<Option<WriteSet>, ApiError> {
         vm.cdroms.clone_from(&self.cdroms);
-        let mut write_set = self.guard.clone();
+        let mut write_set = self.image_guards.clone();
         for disk in &self.disks {
-            let node = vm.placed.node.as_str();
+            let node = vm.placement.node.as_str();
             let record = VolumeRecord {
                 version: VERSION,
-                id: new_id(),
+                id: new_volume_id(),
                 project_id: vm.project_id,
                 project: vm.project.clone(),
                 name: disk.name.clone(),
                 volume: Volume {
-                    holder: Volume::born_with(vm.id, node, disk.size_bytes).holder,
+                    holder: Volume::new_attached(vm.id, node, disk.size_bytes).holder,
                     pool: self.pool.clone(),
                     ..Volume::new(self.class, node, disk.size_bytes)
                 },
@@ -196,18 +196,18 @@ impl Media {
             };
             if self.class == StorageClass::Local
                 && self.pool.is_none()
-                && !alloc.claim_volume(record.id, disk.size_bytes, room)
+                && !alloc.claim_volume(record.id, disk.size_bytes, capacity)
             {
                 return Ok(None);
             }
-            let mut attached = record.of_vm(vm.generation, false);
-            attached.own = true;
+            let mut attached = record.to_vm_volume(vm.generation, false);
+            attached.is_root_disk = true;
             vm.volumes.push(attached);
-            let born = Born {
+            let volume_write = VolumeWrite {
                 before: None,
                 after: &record,
             };
-            write_set = write_set.and(born.write_set()?);
+            write_set = write_set.and(volume_write.write_set()?);
         }
         // The scheduler has already checked the capacity of the named pools. This loop also covers the root
         // volume.

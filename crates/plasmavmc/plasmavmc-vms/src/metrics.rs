@@ -22,10 +22,10 @@ use crate::{App, node};
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Well below Prometheus's default scrape timeout of 10 seconds.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
-const CONCURRENT_NODES: usize = 64;
-const PAGE: u32 = 500;
+const MAX_CONCURRENT_SCRAPES: usize = 64;
+const VM_PAGE_SIZE: u32 = 500;
 
-pub async fn of_vm(
+pub async fn vm_history(
     app: &App,
     ctx: &OpContext,
     (project, vm): (&str, &str),
@@ -33,17 +33,17 @@ pub async fn of_vm(
 ) -> Result<MetricHistory, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.get", project)?;
     let vm = vm::find(&scope, vm).await?.record.value;
-    history(app, &vm.placed.node, Some(&vm), since_s).await
+    history(app, &vm.placement.node, Some(&vm), since_s).await
 }
 
-pub async fn of_node(
+pub async fn node_history(
     app: &App,
     ctx: &OpContext,
     name: &str,
     since_s: u64,
 ) -> Result<MetricHistory, ApiError> {
-    let found = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
-    history(app, &found.name, None, since_s).await
+    let snapshot = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
+    history(app, &snapshot.name, None, since_s).await
 }
 
 async fn history(
@@ -55,7 +55,7 @@ async fn history(
     if !(1..=MAX_HISTORY_S).contains(&since_s) {
         return Err(invalid("the history goes back between 1 second and 30 days"));
     }
-    let calls = app.hub().calls_to(node).await?;
+    let calls = app.hub().node_calls(node).await?;
     let reply = calls.call(vm, Request::History(HistoryRequest { since_s }), HISTORY_TIMEOUT);
     Ok(reply.await?.history.unwrap_or_default().into())
 }
@@ -68,10 +68,10 @@ pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result
     loop {
         let (vms, next) = scope
             .store
-            .vms_page(scope.project.id, after.as_deref(), PAGE)
+            .vms_page(scope.project.id, after.as_deref(), VM_PAGE_SIZE)
             .await?;
         for vm in vms.into_iter().map(|view| view.record.value) {
-            by_node.entry(vm.placed.node).or_default().push(vm.id.to_string());
+            by_node.entry(vm.placement.node).or_default().push(vm.id.to_string());
         }
         after = next.map(|last| last.to_string());
         if after.is_none() {
@@ -80,11 +80,11 @@ pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result
     }
 }
 
-/// Returns the current usage of all nodes and their VMs as OpenMetrics text. `only` restricts the result to
+/// Returns the current usage of all nodes and their VMs as OpenMetrics text. `node_name` restricts the result to
 /// one node.
-pub async fn scrape_cluster(app: &App, ctx: &OpContext, only: Option<&str>) -> Result<String, ApiError> {
+pub async fn scrape_cluster(app: &App, ctx: &OpContext, node_name: Option<&str>) -> Result<String, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
-    let nodes = match only {
+    let nodes = match node_name {
         Some(name) => vec![node::find(store, name).await?],
         None => store.nodes().await?,
     };
@@ -97,13 +97,13 @@ pub async fn scrape_cluster(app: &App, ctx: &OpContext, only: Option<&str>) -> R
 
 /// Requests the counters of the listed VMs from each node; an empty list requests all counters. A node that
 /// fails contributes no samples and is reported as down in `hearth_node_up`.
-async fn scrape(app: &App, wanted: BTreeMap<Name, Vec<String>>) -> Result<String, ApiError> {
-    let requests = wanted.into_iter().map(|(node, vm_ids)| {
+async fn scrape(app: &App, vm_ids_by_node: BTreeMap<Name, Vec<String>>) -> Result<String, ApiError> {
+    let requests = vm_ids_by_node.into_iter().map(|(node, vm_ids)| {
         let hub = app.hub().clone();
         async move {
             let request = Request::Counters(CountersRequest { vm_ids });
             let reply = async {
-                hub.calls_to(&node)
+                hub.node_calls(&node)
                     .await?
                     .call(None, request, SCRAPE_TIMEOUT)
                     .await
@@ -112,7 +112,7 @@ async fn scrape(app: &App, wanted: BTreeMap<Name, Vec<String>>) -> Result<String
             (node, reply)
         }
     });
-    let mut replies = futures::stream::iter(Vec::from_iter(requests)).buffer_unordered(CONCURRENT_NODES);
+    let mut replies = futures::stream::iter(Vec::from_iter(requests)).buffer_unordered(MAX_CONCURRENT_SCRAPES);
     let mut exposition = Exposition::default();
     let up = Family::<Vec<(String, String)>, Gauge>::default();
     while let Some((node, reply)) = replies.next().await {

@@ -9,48 +9,48 @@ use hearth_types::Name;
 use plasmavmc_client::types::VmMigrate;
 use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_core::storage::Location;
-use plasmavmc_core::{Alloc, NoPlace};
+use plasmavmc_core::{Alloc, PlacementError};
 use plasmavmc_core::{
     Decision, Desired, Hypervisor, Migration, NetworkMode, OperationKind, Phase, Placement,
 };
 use plasmavmc_hub::node_cache::NodeCache;
 use plasmavmc_store::Store;
-use plasmavmc_store::activity::Busy;
-use plasmavmc_store::migration::{Departure, FAIL_POINTS};
+use plasmavmc_store::activity::OngoingActivity;
+use plasmavmc_store::migration::{MigrationStart, FAIL_POINTS};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::operation::{MigrationGoal, OperationRef};
-use plasmavmc_store::quota::Basis;
+use plasmavmc_store::quota::PlacementInputs;
 use plasmavmc_store::records::{MigrationRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::storage::VolumeCopy;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm_config::required_features;
-use plasmavmc_store::volume::Born;
+use plasmavmc_store::volume::VolumeWrite;
 use serde_json::json;
 use uuid::Uuid;
 
 use crate::change::admission::Admission;
-use crate::change::{Context, Planned, Subject};
+use crate::change::{Context, PlannedChange, Subject};
 use crate::explain::placement_of;
-use crate::vm::{invalid, runs};
+use crate::vm::{invalid, check_running};
 use crate::{Scope, operation};
 
 /// Plans a VM's migration to another node. The migration is live if the VM is running. If a matching
 /// migration is already in progress, the response refers to it.
-pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<Planned, ApiError> {
+pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<PlannedChange, ApiError> {
     let vm = &before.record.value;
-    let wish = request.to.as_deref().map(node_name).transpose()?;
+    let requested_node = request.to.as_deref().map(node_name).transpose()?;
     if let Some(migration) = vm
         .migration
         .as_ref()
-        .filter(|migration| wish.as_ref().is_none_or(|wish| *wish == migration.to))
+        .filter(|migration| requested_node.as_ref().is_none_or(|requested_node| *requested_node == migration.to))
     {
         let operation = Some(OperationRef {
             id: migration.operation,
             kind: OperationKind::Migrate,
         });
-        return Ok(Planned::nothing(cx.show(
+        return Ok(PlannedChange::no_op(cx.vm_response(
             before,
             &VmRecord {
                 operation,
@@ -58,23 +58,23 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Res
             },
         )));
     }
-    let source = can_go(cx.scope, before, vm.name.as_str()).await?;
+    let source = check_migratable(cx.scope, before, vm.name.as_str()).await?;
     let migrator = Migrator {
         store: cx.scope.store,
         nodes: cx.app.nodes(),
-        who: cx.who,
+        actor: cx.actor,
     };
-    let planned = migrator.plan(cx.id, before, &source, wish.as_ref()).await?;
-    Ok(Planned {
-        response: cx.show(before, planned.vm.as_ref().unwrap_or(vm)),
+    let planned = migrator.plan(cx.id, before, &source, requested_node.as_ref()).await?;
+    Ok(PlannedChange {
+        response: cx.vm_response(before, planned.vm.as_ref().unwrap_or(vm)),
         ..planned
     })
 }
 
-pub(crate) fn no_other_node(none: &NoPlace, wanted: Option<&Name>) -> ApiError {
-    let message = match wanted {
-        _ if !none.rejected.is_empty() => none.to_string(),
-        Some(wanted) => format!("node `{wanted}` not found"),
+pub(crate) fn no_target_error(error: &PlacementError, requested_node: Option<&Name>) -> ApiError {
+    let message = match requested_node {
+        _ if !error.rejected.is_empty() => error.to_string(),
+        Some(requested_node) => format!("node `{requested_node}` not found"),
         None => "there is no other node".to_owned(),
     };
     ApiError::new(ErrorKind::ResourceExhausted, message)
@@ -87,53 +87,53 @@ fn node_name(name: &str) -> Result<Name, ApiError> {
     })
 }
 
-fn refused(why: impl Into<String>, hint: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorKind::FailedPrecondition, why).hint(hint)
+fn precondition_error(reason: impl Into<String>, hint: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, reason).hint(hint)
 }
 
 /// Checks that the VM can be migrated now, and returns its current node.
-async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapshot, ApiError> {
+async fn check_migratable(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapshot, ApiError> {
     let record = &view.record.value;
     let offline = view.is_off() && record.desired != Desired::Deleted;
     if record.desired != Desired::Running && !offline {
-        return Err(refused(
+        return Err(precondition_error(
             format!("VM `{vm}` is stopping or being deleted"),
             "a VM can be migrated while it runs, or once it has stopped",
         ));
     }
-    if let Some(busy) = refusal(record) {
+    if let Some(busy) = conflicting_activity(record) {
         return Err(busy.error(ErrorKind::FailedPrecondition));
     }
-    let source = scope.store.node(&record.placed.node).await?;
-    if let Some((why, hint)) = hindrance(view) {
-        let how = if offline { "moved" } else { "live-migrated" };
-        let message = format!("VM `{vm}` cannot be {how}: {why}");
-        return Err(refused(message, hint));
+    let source = scope.store.node(&record.placement.node).await?;
+    if let Some((reason, hint)) = pinning_reason(view) {
+        let verb = if offline { "moved" } else { "live-migrated" };
+        let message = format!("VM `{vm}` cannot be {verb}: {reason}");
+        return Err(precondition_error(message, hint));
     }
     if !(offline && view.node_alive) {
-        runs(view, vm)?;
+        check_running(view, vm)?;
     }
-    source.ok_or_else(|| refused(format!("node {} is unknown", record.placed.node), "try again"))
+    source.ok_or_else(|| precondition_error(format!("node {} is unknown", record.placement.node), "try again"))
 }
 
 /// Returns the activity in progress, if any, that rules out a migration regardless of the other nodes'
 /// capacity.
-fn refusal(vm: &VmRecord) -> Option<Busy> {
+fn conflicting_activity(vm: &VmRecord) -> Option<OngoingActivity> {
     vm.activities()
         .into_iter()
         .find(|busy| admit(busy.activity, Activity::Migrate) == Verdict::Refuse)
 }
 
 /// Returns the reason why the VM is tied to its node, if there is one, and a hint for resolving it.
-fn hindrance(view: &VmView) -> Option<(String, &'static str)> {
+fn pinning_reason(view: &VmView) -> Option<(String, &'static str)> {
     let vm = &view.record.value;
-    if let Some(missing) = view.missing_disks().first() {
+    if let Some(missing) = view.missing_disk_messages().first() {
         return Some((missing.clone(), "`hearth status` lists all missing disks"));
     }
     if view.is_off() {
         if !matches!(vm.hypervisor.as_str(), "kvm" | "microvm") {
-            let why = format!("the disks of {} cannot be moved", vm.hypervisor.as_str());
-            return Some((why, "use the hypervisor `kvm`"));
+            let reason = format!("the disks of {} cannot be moved", vm.hypervisor.as_str());
+            return Some((reason, "use the hypervisor `kvm`"));
         }
         return None;
     }
@@ -147,10 +147,10 @@ fn hindrance(view: &VmView) -> Option<(String, &'static str)> {
         ));
     }
     if vm.hypervisor != Hypervisor::KVM {
-        let why = format!("{} does not support live migration", vm.hypervisor.as_str());
-        return Some((why, "use the hypervisor `kvm`"));
+        let reason = format!("{} does not support live migration", vm.hypervisor.as_str());
+        return Some((reason, "use the hypervisor `kvm`"));
     }
-    if vm.placed.network_mode != NetworkMode::Routed {
+    if vm.placement.network_mode != NetworkMode::Routed {
         return Some((
             "it uses user-mode networking, so its address is tied to its node".to_owned(),
             "run the agents with `network = \"routed\"`",
@@ -164,8 +164,8 @@ fn live_features(view: &VmView, source: &NodeSnapshot) -> BTreeSet<String> {
     let mut features = required_features(&view.effective_settings());
     // A guest that started before its node's KVM probe succeeded is still emulated.
     let reported = view
-        .seen()
-        .map(|seen| &seen.accelerator)
+        .current_observation()
+        .map(|observed| &observed.accelerator)
         .filter(|name| !name.is_empty());
     features.insert(reported.unwrap_or(&source.info.value.accelerator).clone());
     features
@@ -176,7 +176,7 @@ pub struct Migrator<'a> {
     pub store: &'a Store,
     pub nodes: &'a NodeCache,
     /// The name of the requester, which is shown in the operation.
-    pub who: &'a str,
+    pub actor: &'a str,
 }
 
 impl Migrator<'_> {
@@ -186,22 +186,22 @@ impl Migrator<'_> {
         &self,
         before: &VmView,
         source: &NodeSnapshot,
-        wish: Option<&Name>,
+        requested_node: Option<&Name>,
         mut guards: Vec<Compare>,
     ) -> Result<bool, ApiError> {
         let jobs = self.store.jobs(Some(before.record.value.project_id)).await?;
         let subject = Subject::of_vm(before);
-        let earlier: Vec<_> = jobs.records().collect();
-        let admission = Admission::decide(self.store, &subject, &earlier, Activity::Migrate).await?;
+        let earlier_jobs: Vec<_> = jobs.records().collect();
+        let admission = Admission::decide(self.store, &subject, &earlier_jobs, Activity::Migrate).await?;
         if admission
-            .first(Verdict::Queue)
-            .or(admission.first(Verdict::Refuse))
+            .first_with_verdict(Verdict::Queue)
+            .or(admission.first_with_verdict(Verdict::Refuse))
             .is_some()
         {
             return Ok(false);
         }
         guards.extend(admission.guards.into_iter().chain(jobs.guards));
-        let planned = self.plan(Uuid::now_v7(), before, source, wish).await?;
+        let planned = self.plan(Uuid::now_v7(), before, source, requested_node).await?;
         planned
             .commit(
                 self.store,
@@ -221,17 +221,17 @@ impl Migrator<'_> {
         id: Uuid,
         before: &VmView,
         source: &NodeSnapshot,
-        wish: Option<&Name>,
-    ) -> Result<Planned, ApiError> {
+        requested_node: Option<&Name>,
+    ) -> Result<PlannedChange, ApiError> {
         let store = self.store;
         let now = now_ms();
         let record = &before.record.value;
-        let basis = store.basis(record.project_id, &record.groups).await?;
+        let inputs = store.placement_inputs(record.project_id, &record.groups).await?;
         self.nodes.refresh(store).await?;
-        let inventory = store.devices_for(&record.settings.devices).await?;
-        let (decision, to) = self.elsewhere(before, source, &basis, &inventory, wish)?;
+        let inventory = store.device_inventory_for(&record.settings.devices).await?;
+        let (decision, to) = self.choose_target(before, source, &inputs, &inventory, requested_node)?;
         if store.has_superseded_copy(&to.name, record.id).await? {
-            return Err(refused(
+            return Err(precondition_error(
                 format!(
                     "node {} has not moved the VM's superseded disk to the trash yet",
                     to.name
@@ -242,34 +242,34 @@ impl Migrator<'_> {
         let mut alloc = to.alloc.value.clone();
         if alloc
             .alloc
-            .claim(record.id, record.claim(), decision.room)
+            .claim(record.id, record.claim(), decision.limits)
             .is_err()
         {
             return Err(crate::jobs::contended());
         }
         let mut vm = record.clone();
         let devices = crate::devices::claim(&inventory, &mut vm, &to.name)?;
-        let mut begun = operation::begin_with_id(id, self.who, OperationKind::Migrate, &mut vm, now);
+        let mut started = operation::begin_with_id(id, self.actor, OperationKind::Migrate, &mut vm, now);
         let offline = before.is_off();
         if offline {
             // This also applies if the guest has shut itself down while its desired state is still running.
-            begun.goal.desired = Desired::Stopped;
+            started.goal.desired = Desired::Stopped;
         }
         let epoch = record.next_epoch();
-        begun.passage = Some(MigrationGoal {
-            from: record.placed.node.clone(),
+        started.migration = Some(MigrationGoal {
+            from: record.placement.node.clone(),
             to: to.name.clone(),
             epoch,
-            stood_ms: 0,
+            source_downtime_ms: 0,
         });
         let (volumes, reserved) = self.reserve_copies(record, &to.name, &mut alloc.alloc).await?;
         let migration = MigrationRecord {
             volumes,
             progress_at_ms: None,
             to: to.name.clone(),
-            operation: begun.id,
+            operation: started.id,
             offline,
-            way: Migration {
+            state: Migration {
                 to: to.name.to_string(),
                 epoch,
                 address: None,
@@ -277,23 +277,23 @@ impl Migrator<'_> {
             },
         };
         vm.migration = Some(migration.clone());
-        let write_set = Departure {
+        let write_set = MigrationStart {
             vm: &before.record,
             after: &vm,
             to: &to,
             alloc: &alloc,
-            basis: &basis,
+            basis: &inputs,
         }
         .write_set(&migration)?
         .and(reserved)
         .and(devices);
-        Ok(Planned {
+        Ok(PlannedChange {
             activity: Activity::Migrate,
-            operation: Some(begun),
+            operation: Some(started),
             vm: Some(vm),
             write_set,
             fail_points: FAIL_POINTS,
-            ..Planned::nothing(json!(null))
+            ..PlannedChange::no_op(json!(null))
         })
     }
 
@@ -309,7 +309,7 @@ impl Migrator<'_> {
         for before in self.store.volumes_of_vm(vm).await? {
             if vm
                 .local_volumes()
-                .any(|held| held.id == before.value.id && !held.leaving)
+                .any(|attached| attached.id == before.value.id && !attached.detaching)
             {
                 let mut after = before.value.clone();
                 let epoch = after.volume.reserve_copy();
@@ -322,7 +322,7 @@ impl Migrator<'_> {
                     epoch,
                 ));
                 change = change.and(
-                    Born {
+                    VolumeWrite {
                         before: Some(&before),
                         after: &after,
                     }
@@ -334,62 +334,62 @@ impl Migrator<'_> {
     }
 
     /// Chooses another node that meets all of the VM's current requirements.
-    fn elsewhere(
+    fn choose_target(
         &self,
         view: &VmView,
         source: &NodeSnapshot,
-        basis: &Basis,
+        inputs: &PlacementInputs,
         inventory: &plasmavmc_store::devices::Inventory,
-        wish: Option<&Name>,
+        requested_node: Option<&Name>,
     ) -> Result<(Decision, NodeSnapshot), ApiError> {
         let record = &view.record.value;
-        let from = &record.placed.node;
-        if wish == Some(from) {
-            return Err(refused(
+        let from = &record.placement.node;
+        if requested_node == Some(from) {
+            return Err(precondition_error(
                 format!("the VM is already on node {from}"),
                 "choose another node",
             ));
         }
-        let groups = basis.groups.iter().filter_map(|(_, group)| {
+        let groups = inputs.groups.iter().filter_map(|(_, group)| {
             let mut group = group.as_ref()?.value.clone();
             group.members.remove(&record.id);
-            Some(group.seen())
+            Some(group.scheduler_view())
         });
-        let mut wanted = Placement {
+        let mut placement = Placement {
             groups: groups.collect(),
-            excluded: inventory.excluded(&record.settings.devices),
-            network_mode: Some(record.placed.network_mode),
+            excluded: inventory.excluded_nodes(&record.settings.devices),
+            network_mode: Some(record.placement.network_mode),
             architecture: Some(source.info.value.architecture.clone()),
 
             ..placement_of(record)
         };
         for volume in record.local_volumes() {
-            crate::pools::require(&mut wanted, volume.pool.as_deref(), volume.size_bytes);
+            crate::pools::require(&mut placement, volume.pool.as_deref(), volume.size_bytes);
         }
         if !view.is_off() {
-            wanted.features.extend(live_features(view, source));
-            wanted.platform = crate::platform::to_migrate(view, source);
+            placement.features.extend(live_features(view, source));
+            placement.platform = crate::platform::migration_requirement(view, source);
         }
-        let found = self.nodes.decide_elsewhere(&wanted, from, wish, rand::random());
-        found.map_err(|none| no_other_node(&none, wish))
+        let result = self.nodes.decide_other_node(&placement, from, requested_node, rand::random());
+        result.map_err(|error| no_target_error(&error, requested_node))
     }
 
     /// Returns the reason why the VM cannot be migrated now, or `None` if it can.
-    pub(crate) async fn obstacle(
+    pub(crate) async fn blocking_reason(
         &self,
         view: &VmView,
         source: &NodeSnapshot,
     ) -> Result<Option<String>, ApiError> {
         let record = &view.record.value;
-        if let Some((why, hint)) = hindrance(view) {
-            return Ok(Some(format!("{why}; {hint}")));
+        if let Some((reason, hint)) = pinning_reason(view) {
+            return Ok(Some(format!("{reason}; {hint}")));
         }
         if record.desired == Desired::Deleted || view.phase() == Phase::Gone {
             return Ok(Some(
                 "it is being deleted, or no longer exists on its node".to_owned(),
             ));
         }
-        if let Some(busy) = refusal(record).filter(|busy| busy.activity != Activity::Migrate) {
+        if let Some(busy) = conflicting_activity(record).filter(|busy| busy.activity != Activity::Migrate) {
             return Ok(Some(format!("{}; wait for that to finish", busy.message)));
         }
         if view.phase() == Phase::Failed {
@@ -400,9 +400,9 @@ impl Migrator<'_> {
         if !view.node_alive {
             return Ok(Some("its node is unreachable".to_owned()));
         }
-        let basis = self.store.basis(record.project_id, &record.groups).await?;
-        let inventory = self.store.devices_for(&record.settings.devices).await?;
-        let found = self.elsewhere(view, source, &basis, &inventory, None);
-        Ok(found.err().map(|error| error.message))
+        let inputs = self.store.placement_inputs(record.project_id, &record.groups).await?;
+        let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
+        let result = self.choose_target(view, source, &inputs, &inventory, None);
+        Ok(result.err().map(|error| error.message))
     }
 }

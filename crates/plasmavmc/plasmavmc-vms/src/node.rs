@@ -9,7 +9,7 @@ use plasmavmc_client::types::{Node, NodeUpdate, NodeVm, NodeVmList};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::{Store, keys, unchanged};
 
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::migrate::Migrator;
 use crate::vm::invalid;
 use crate::{App, wire};
@@ -24,11 +24,11 @@ pub struct NodeDetails {
 }
 
 fn details(app: &App, node: &NodeSnapshot) -> NodeDetails {
-    let room = app.config().policy().room(node.info.value.capacity);
+    let allocatable = app.config().policy().allocatable(node.info.value.capacity);
     NodeDetails {
         node: wire::node(node),
-        vcpus_allocatable: room.vcpus,
-        memory_bytes_allocatable: room.memory_bytes,
+        vcpus_allocatable: allocatable.vcpus,
+        memory_bytes_allocatable: allocatable.memory_bytes,
     }
 }
 
@@ -56,24 +56,24 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<Node, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
-    let once = Once::new(store, None, key, "update_node", &(node, change))?;
-    once.run(|| async {
+    let idempotent = IdempotentRequest::new(store, None, key, "update_node", &(node, change))?;
+    idempotent.run(|| async {
         // `hearth node remove` cordons the node and then fails if the response shows claims, so correct stale
         // claims first.
-        let mut found = match change.schedulable {
+        let mut snapshot = match change.schedulable {
             Some(false) => find_reconciled(store, node).await?,
             _ => find(store, node).await?,
         };
-        let mut wanted = found.info.value.clone();
-        wanted.schedulable = change.schedulable.unwrap_or(wanted.schedulable);
-        wanted.draining = change.draining.unwrap_or(wanted.draining);
-        if wanted.draining && change.draining.is_some() {
-            wanted.schedulable = false;
-        } else if wanted.schedulable {
+        let mut desired = snapshot.info.value.clone();
+        desired.schedulable = change.schedulable.unwrap_or(desired.schedulable);
+        desired.draining = change.draining.unwrap_or(desired.draining);
+        if desired.draining && change.draining.is_some() {
+            desired.schedulable = false;
+        } else if desired.schedulable {
             // A schedulable node must not drain, or newly placed VMs would be migrated away again.
-            wanted.draining = false;
+            desired.draining = false;
         }
-        let mut labels: BTreeMap<String, String> = wanted.own_labels.clone().into();
+        let mut labels: BTreeMap<String, String> = desired.admin_labels.clone().into();
         for (key, value) in &change.labels {
             let key = key.to_ascii_lowercase();
             match value {
@@ -81,24 +81,24 @@ pub async fn update(
                 None => drop(labels.remove(&key)),
             }
         }
-        wanted.own_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;
-        let before = found.clone();
-        found.info.value = wanted;
-        let answer = wire::node(&found);
-        let done = if found.info.value == before.info.value {
-            let guard = unchanged(&keys::node_info(&found.name), before.info.revision);
-            once.keep(&answer, vec![guard]).await?
+        desired.admin_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;
+        let before = snapshot.clone();
+        snapshot.info.value = desired;
+        let response = wire::node(&snapshot);
+        let committed = if snapshot.info.value == before.info.value {
+            let guard = unchanged(&keys::node_info(&snapshot.name), before.info.revision);
+            idempotent.store_response(&response, vec![guard]).await?
         } else {
-            let mut write_set = once.write_set(&answer)?;
-            if found.info.value.draining && !before.info.value.draining {
-                write_set = write_set.and(crate::drain::begin(store, &found.name, ctx.actor().name()).await?);
+            let mut write_set = idempotent.write_set(&response)?;
+            if snapshot.info.value.draining && !before.info.value.draining {
+                write_set = write_set.and(crate::drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
             }
-            store.change_node(&before, &found.info.value, write_set).await?
+            store.change_node(&before, &snapshot.info.value, write_set).await?
         };
-        if done {
-            let now = &found.info.value;
+        if committed {
+            let now = &snapshot.info.value;
             tracing::info!(%node, now.schedulable, now.draining, "node updated");
-            return Ok(Some(answer));
+            return Ok(Some(response));
         }
         Ok(None)
     })
@@ -109,19 +109,19 @@ pub async fn update(
 /// the same name is a new node.
 pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
-    let once = Once::new(store, None, key, "delete_node", &node)?;
-    let refused = |why: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {why}"));
-    once.run(|| async {
-        let found = find_reconciled(store, node).await?;
-        let claims = &found.alloc.value.alloc;
+    let idempotent = IdempotentRequest::new(store, None, key, "delete_node", &node)?;
+    let precondition_error = |reason: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {reason}"));
+    idempotent.run(|| async {
+        let snapshot = find_reconciled(store, node).await?;
+        let claims = &snapshot.alloc.value.alloc;
         if claims.vms().next().is_some() || claims.volumes().next().is_some() {
-            return Err(refused("still has VMs or volumes")
+            return Err(precondition_error("still has VMs or volumes")
                 .hint("delete them, or join a node under the same name to take them over"));
         }
-        if found.alive {
-            return Err(refused("is up").hint("stop its agent first"));
+        if snapshot.alive {
+            return Err(precondition_error("is up").hint("stop its agent first"));
         }
-        if store.delete_node(&found, once.write_set(&())?).await? {
+        if store.delete_node(&snapshot, idempotent.write_set(&())?).await? {
             tracing::info!(%node, "node deleted");
             return Ok(Some(()));
         }
@@ -134,18 +134,18 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
 pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
     let source = find(store, node).await?;
-    let mover = Migrator {
+    let migrator = Migrator {
         store,
         nodes: app.nodes(),
-        who: ctx.actor().name(),
+        actor: ctx.actor().name(),
     };
     app.nodes().refresh(store).await?;
     let mut items = Vec::new();
     for view in store.vms_on(&source.name).await? {
         let vm = wire::vm(&view, &app.config().domain).vm;
-        let stays = match &vm.moving_to {
+        let blocking_reason = match &vm.moving_to {
             Some(_) => None,
-            None => mover.obstacle(&view, &source).await?,
+            None => migrator.blocking_reason(&view, &source).await?,
         };
         items.push(NodeVm {
             project: vm.project,
@@ -153,7 +153,7 @@ pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, A
             id: vm.id,
             state: vm.state,
             moving_to: vm.moving_to,
-            stays,
+            stays: blocking_reason,
         });
     }
     Ok(NodeVmList { items })
@@ -170,10 +170,10 @@ async fn find_reconciled(store: &Store, node: &str) -> Result<NodeSnapshot, ApiE
 }
 
 pub async fn find(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
-    let missing = || {
+    let not_found = || {
         ApiError::new(ErrorKind::NotFound, format!("node `{node}` not found"))
             .hint("list nodes with `hearth node list`")
     };
-    let name: Name = node.parse().map_err(|_| missing())?;
-    store.node(&name).await?.ok_or_else(missing)
+    let name: Name = node.parse().map_err(|_| not_found())?;
+    store.node(&name).await?.ok_or_else(not_found)
 }

@@ -10,13 +10,13 @@ use uuid::Uuid;
 use crate::change::Context;
 
 /// Creates an operation and records it as the VM's latest one. Its goal is the VM's current desired state.
-pub fn begin(who: &str, kind: OperationKind, vm: &mut VmRecord, now_ms: i64) -> OperationRecord {
-    begin_with_id(Uuid::now_v7(), who, kind, vm, now_ms)
+pub fn begin(actor: &str, kind: OperationKind, vm: &mut VmRecord, now_ms: i64) -> OperationRecord {
+    begin_with_id(Uuid::now_v7(), actor, kind, vm, now_ms)
 }
 
 pub fn begin_with_id(
     id: Uuid,
-    who: &str,
+    actor: &str,
     kind: OperationKind,
     vm: &mut VmRecord,
     now_ms: i64,
@@ -30,7 +30,7 @@ pub fn begin_with_id(
     };
     OperationRecord {
         goal,
-        ..accepted(id, who, kind, vm.project_id, (Some(vm.id), &vm.name), now_ms)
+        ..new_pending(id, actor, kind, vm.project_id, (Some(vm.id), &vm.name), now_ms)
     }
 }
 
@@ -51,14 +51,14 @@ pub(crate) fn begin_on_volume(
             name: record.name.clone(),
             goal,
         }),
-        ..accepted(cx.id, cx.who, kind, record.project_id, subject, now_ms())
+        ..new_pending(cx.id, cx.actor, kind, record.project_id, subject, now_ms())
     }
 }
 
 /// Creates a pending operation with a placeholder goal.
-pub fn accepted(
+pub fn new_pending(
     id: Uuid,
-    who: &str,
+    actor: &str,
     kind: OperationKind,
     project_id: ProjectId,
     (vm, name): (Option<VmId>, &Name),
@@ -68,11 +68,11 @@ pub fn accepted(
         version: VERSION,
         id,
         kind,
-        shown_as: None,
+        display_kind: None,
         project_id,
         vm: vm.unwrap_or_else(|| VmId::from_uuid(Uuid::nil())),
         vm_name: name.clone(),
-        who: who.to_owned(),
+        requested_by: actor.to_owned(),
         goal: Goal {
             desired: Desired::Running,
             paused: false,
@@ -80,7 +80,7 @@ pub fn accepted(
             generation: 0,
         },
         volume: None,
-        passage: None,
+        migration: None,
         concurrent: Vec::new(),
         detail: None,
         state: OperationState::Pending,

@@ -9,10 +9,10 @@ use plasmavmc_store::keys;
 use plasmavmc_store::operation::OperationRecord;
 
 use crate::jobs::cancel::Cancellation;
-use crate::vm::DEFAULT_PAGE;
+use crate::vm::DEFAULT_PAGE_SIZE;
 use crate::{App, Scope, jobs, wire};
 
-fn scope<'a>(
+fn authorized_scope<'a>(
     app: &'a App,
     ctx: &OpContext,
     action: &'static str,
@@ -22,7 +22,7 @@ fn scope<'a>(
         Some(project) => app.in_project(ctx, action, project),
         None => app.in_cluster(ctx, "vmc.node.list").map(|store| Scope {
             store,
-            project: jobs::cluster(),
+            project: jobs::cluster_project(),
         }),
     }
 }
@@ -38,8 +38,8 @@ pub async fn find<'a>(
     project: Option<&str>,
     id: &str,
 ) -> Result<(Scope<'a>, OperationRecord), ApiError> {
-    let scope = scope(app, ctx, "vmc.vm.get", project)?;
-    let missing = || {
+    let scope = authorized_scope(app, ctx, "vmc.vm.get", project)?;
+    let not_found = || {
         let within = project.map_or_else(
             || "among those of the cluster".to_owned(),
             |project| format!("in project `{project}`"),
@@ -50,12 +50,12 @@ pub async fn find<'a>(
         )
         .hint("list recent operations with `hearth op list`; add --cluster for drains and cluster backups")
     };
-    let found = scope
+    let stored = scope
         .store
-        .operation(scope.project.id, id.parse().map_err(|_| missing())?)
+        .operation(scope.project.id, id.parse().map_err(|_| not_found())?)
         .await?;
-    let found = found.filter(|found| is_visible(app, ctx, &found.value));
-    Ok((scope, found.ok_or_else(missing)?.value))
+    let stored = stored.filter(|stored| is_visible(app, ctx, &stored.value));
+    Ok((scope, stored.ok_or_else(not_found)?.value))
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: Option<&str>, id: &str) -> Result<Operation, ApiError> {
@@ -79,24 +79,24 @@ pub async fn list(
     page: &Pagination,
     newest_first: bool,
 ) -> Result<(Vec<ListedOperation>, Option<PageToken>), ApiError> {
-    let scope = scope(app, ctx, "vmc.vm.list", project)?;
+    let scope = authorized_scope(app, ctx, "vmc.vm.list", project)?;
     let after = page.after();
-    let size = page.limit.unwrap_or(DEFAULT_PAGE);
+    let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let prefix = keys::operations_of(scope.project.id);
-    let (found, next) = if newest_first {
+    let (records, next) = if newest_first {
         scope.store.newest_operations(&prefix, after, size).await?
     } else {
         scope.store.operations_page(&prefix, after, size).await?
     };
     let mut items = Vec::new();
-    for one in found
+    for record in records
         .iter()
-        .map(|one| &one.value)
-        .filter(|one| is_visible(app, ctx, one))
+        .map(|record| &record.value)
+        .filter(|record| is_visible(app, ctx, record))
     {
         items.push(ListedOperation {
-            cancellable: one.is_open() && Cancellation::plan(scope.store, ctx, one).await.is_ok(),
-            operation: wire::operation(one, &scope.project.name),
+            cancellable: record.is_open() && Cancellation::plan(scope.store, ctx, record).await.is_ok(),
+            operation: wire::operation(record, &scope.project.name),
         });
     }
     Ok((

@@ -5,7 +5,7 @@ use iam_client::OpContext;
 use plasmavmc_client::host::{HostFeature, NodeHost, VmPlatform};
 use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_core::Hypervisor;
-use plasmavmc_core::platform::{self, Host, Requirement, Running};
+use plasmavmc_core::platform::{self, Host, Requirement, GuestPlatform};
 use plasmavmc_store::Store;
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::VmRecord;
@@ -38,19 +38,19 @@ pub(crate) fn validate(settings: &VmSettings, hypervisor: &Hypervisor) -> Result
         ),
         ("machine type", &settings.machine_type, kind == "kvm"),
     ];
-    for (what, name, supported) in names {
+    for (label, name, supported) in names {
         let Some(name) = name else { continue };
-        let is_plain = name
+        let has_valid_chars = name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        if !is_plain || !(1..=MAX_NAME_BYTES).contains(&name.len()) {
+        if !has_valid_chars || !(1..=MAX_NAME_BYTES).contains(&name.len()) {
             let message =
-                format!("invalid {what}: a name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`");
+                format!("invalid {label}: a name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`");
             return Err(invalid(message).hint("`hearth node show` lists the names that a node has"));
         }
         if !supported {
             return Err(
-                invalid(format!("the hypervisor `{kind}` has no choice of {what}"))
+                invalid(format!("the hypervisor `{kind}` has no choice of {label}"))
                     .hint("use the hypervisor `kvm`"),
             );
         }
@@ -60,7 +60,7 @@ pub(crate) fn validate(settings: &VmSettings, hypervisor: &Hypervisor) -> Result
 
 /// Returns the creation request with the cluster's default CPU model applied and the `baseline` and `latest`
 /// aliases resolved.
-pub async fn resolved(app: &App, store: &Store, request: &VmConfig) -> Result<VmConfig, ApiError> {
+pub async fn resolve_request(app: &App, store: &Store, request: &VmConfig) -> Result<VmConfig, ApiError> {
     let mut request = request.clone();
     if request.settings.cpu_model.is_none() && matches!(request.hypervisor.as_str(), "" | "kvm") {
         request
@@ -68,13 +68,13 @@ pub async fn resolved(app: &App, store: &Store, request: &VmConfig) -> Result<Vm
             .cpu_model
             .clone_from(&app.config().default_cpu_model);
     }
-    resolve(store, &mut request.settings).await?;
+    resolve_aliases(store, &mut request.settings).await?;
     Ok(request)
 }
 
 /// Replaces the `baseline` and `latest` aliases with concrete names, so that the VM's hardware does not
 /// change when nodes are added or removed.
-pub async fn resolve(store: &Store, settings: &mut VmSettings) -> Result<(), ApiError> {
+pub async fn resolve_aliases(store: &Store, settings: &mut VmSettings) -> Result<(), ApiError> {
     let wants_baseline = settings.cpu_model.as_deref() == Some(BASELINE);
     let wants_latest = settings.machine_type.as_deref() == Some(LATEST);
     if !wants_baseline && !wants_latest {
@@ -82,57 +82,57 @@ pub async fn resolve(store: &Store, settings: &mut VmSettings) -> Result<(), Api
     }
     let nodes = store.nodes().await?;
     let hosts = hosts(&nodes);
-    let none = |what: &str| {
+    let none_in_common = |label: &str| {
         ApiError::new(
             ErrorKind::FailedPrecondition,
-            format!("the nodes have no {what} in common"),
+            format!("the nodes have no {label} in common"),
         )
         .hint("name one that `hearth node show` lists; if it lists none, upgrade the agents")
     };
     if wants_baseline {
-        let model = platform::cpu_baseline(&hosts).ok_or_else(|| none("CPU model"))?;
+        let model = platform::cpu_baseline(&hosts).ok_or_else(|| none_in_common("CPU model"))?;
         settings.cpu_model = Some(model.to_owned());
     }
     if wants_latest {
-        let name = platform::latest_machine_type(&hosts).ok_or_else(|| none("machine type"))?;
+        let name = platform::latest_machine_type(&hosts).ok_or_else(|| none_in_common("machine type"))?;
         settings.machine_type = Some(name.to_owned());
     }
     Ok(())
 }
 
 /// Returns what a node must support to boot a new VM with these settings.
-pub(crate) fn to_create(settings: &VmSettings) -> Requirement {
+pub(crate) fn creation_requirement(settings: &VmSettings) -> Requirement {
     Requirement::to_boot(settings.cpu_model.as_deref(), settings.machine_type.as_deref())
 }
 
 /// Returns what a node must support to boot the VM.
-pub(crate) fn to_boot(vm: &VmRecord) -> Requirement {
+pub(crate) fn boot_requirement(vm: &VmRecord) -> Requirement {
     Requirement::to_boot(vm.settings.cpu_model.as_deref(), machine_type(vm))
 }
 
 /// Returns what a node must support to receive the running VM in a live migration.
-pub(crate) fn to_migrate(view: &VmView, source: &NodeSnapshot) -> Requirement {
+pub(crate) fn migration_requirement(view: &VmView, source: &NodeSnapshot) -> Requirement {
     let node = &source.info.value;
     // A guest that started before its node's KVM probe succeeded is emulated, and does not depend on the
     // node's CPU.
-    let sees_cpu = view
-        .seen()
-        .is_none_or(|seen| seen.accelerator.is_empty() || seen.accelerator == node.accelerator);
-    let host = node.host.as_ref().filter(|_| sees_cpu);
-    match running(view) {
+    let uses_host_cpu = view
+        .current_observation()
+        .is_none_or(|observed| observed.accelerator.is_empty() || observed.accelerator == node.accelerator);
+    let host = node.host.as_ref().filter(|_| uses_host_cpu);
+    match running_platform(view) {
         Some(guest) => Requirement::to_migrate(guest, host),
-        None => to_boot(&view.record.value).running_on(host),
+        None => boot_requirement(&view.record.value).running_on(host),
     }
 }
 
 /// Rejects a change of the CPU model or machine type if the VM could no longer start on its node.
 pub(crate) fn check_change(before: &VmRecord, after: &VmRecord, node: &NodeSnapshot) -> Result<(), ApiError> {
-    let needed = to_boot(after);
-    let mismatches = needed.mismatches(node.info.value.host.as_ref());
-    match mismatches.first().filter(|_| needed != to_boot(before)) {
+    let requirement = boot_requirement(after);
+    let mismatches = requirement.mismatches(node.info.value.host.as_ref());
+    match mismatches.first().filter(|_| requirement != boot_requirement(before)) {
         None => Ok(()),
-        Some(why) => {
-            let message = format!("node {} cannot run the changed VM: {why}", node.name);
+        Some(reason) => {
+            let message = format!("node {} cannot run the changed VM: {reason}", node.name);
             Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint(format!("`hearth node show {}` lists what it has", node.name)))
         }
@@ -147,51 +147,51 @@ fn machine_type(vm: &VmRecord) -> Option<&str> {
         .map(String::as_str)
 }
 
-fn running(view: &VmView) -> Option<&Running> {
-    view.seen()?.platform.as_ref()
+fn running_platform(view: &VmView) -> Option<&GuestPlatform> {
+    view.current_observation()?.platform.as_ref()
 }
 
 /// Returns the VM's platform for the API response.
-pub fn of_vm(view: &VmView) -> VmPlatform {
-    let mut shown = VmPlatform::default();
-    shown.machine_type = machine_type(&view.record.value).unwrap_or_default().to_owned();
-    if let Some(guest) = running(view).cloned() {
-        shown.machine_type = guest.machine_type;
-        shown.cpu_model = guest.cpu_model;
-        shown.qemu_version = guest.qemu_version;
-        shown.confined = guest.confined;
+pub fn vm_platform(view: &VmView) -> VmPlatform {
+    let mut response = VmPlatform::default();
+    response.machine_type = machine_type(&view.record.value).unwrap_or_default().to_owned();
+    if let Some(guest) = running_platform(view).cloned() {
+        response.machine_type = guest.machine_type;
+        response.cpu_model = guest.cpu_model;
+        response.qemu_version = guest.qemu_version;
+        response.confined = guest.confined;
     }
-    shown
+    response
 }
 
 /// Returns a node's host capabilities, and the CPU models that all nodes support.
-pub async fn of_node(app: &App, ctx: &OpContext, name: &str) -> Result<NodeHost, ApiError> {
+pub async fn node_host(app: &App, ctx: &OpContext, name: &str) -> Result<NodeHost, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
     let info = node::find(store, name).await?.info.value;
     let host = info.host.unwrap_or_default();
     let nodes = store.nodes().await?;
     let hosts = hosts(&nodes);
-    let mut shown = NodeHost::default();
-    shown.qemu_version = host.qemu_version;
-    shown.machine_types = host.machine_types;
-    shown.cpu_models = host.cpu_models.into_iter().collect();
-    shown.devices = host
+    let mut response = NodeHost::default();
+    response.qemu_version = host.qemu_version;
+    response.machine_types = host.machine_types;
+    response.cpu_models = host.cpu_models.into_iter().collect();
+    response.devices = host
         .devices
         .into_iter()
         .map(crate::device_mappings::node_device)
         .collect();
-    shown.cpu_vendor = host.cpu_vendor;
-    shown.cpu_flags = host.cpu_flags.into_iter().collect();
-    shown.features = host
+    response.cpu_vendor = host.cpu_vendor;
+    response.cpu_flags = host.cpu_flags.into_iter().collect();
+    response.features = host
         .features
         .into_iter()
         .map(|(name, missing)| HostFeature::new(name, missing))
         .collect();
-    shown.agent_features = info.features.into_iter().collect();
-    shown.cluster_cpu_models = platform::common_cpu_models(&hosts)
+    response.agent_features = info.features.into_iter().collect();
+    response.cluster_cpu_models = platform::common_cpu_models(&hosts)
         .into_iter()
         .map(str::to_owned)
         .collect();
-    shown.cluster_cpu_baseline = platform::cpu_baseline(&hosts).unwrap_or_default().to_owned();
-    Ok(shown)
+    response.cluster_cpu_baseline = platform::cpu_baseline(&hosts).unwrap_or_default().to_owned();
+    Ok(response)
 }

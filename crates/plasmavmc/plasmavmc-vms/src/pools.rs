@@ -33,10 +33,10 @@ pub fn parse(pool: Option<&str>, class: StorageClass) -> Result<Option<String>, 
 }
 
 /// Adds `bytes` of space in a pool to a placement request.
-pub(crate) fn require(wanted: &mut Placement, pool: Option<&str>, bytes: u64) {
+pub(crate) fn require(placement: &mut Placement, pool: Option<&str>, bytes: u64) {
     match pool {
-        Some(pool) => *wanted.pools.entry(pool.to_owned()).or_default() += bytes,
-        None => wanted.resources.disk_bytes += bytes,
+        Some(pool) => *placement.pools.entry(pool.to_owned()).or_default() += bytes,
+        None => placement.resources.disk_bytes += bytes,
     }
 }
 
@@ -71,14 +71,14 @@ pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolL
     let node = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
     let info = &node.info.value;
     let alloc = &node.alloc.value.alloc;
-    let measured = async {
+    let usage_request = async {
         app.hub()
-            .calls_to(&node.name)
+            .node_calls(&node.name)
             .await?
             .call(None, Request::Pools(true), USAGE_TIMEOUT)
             .await
     };
-    let (usage, unknown) = match measured.await {
+    let (usage, missing_reason) = match usage_request.await {
         Ok(reply) => (reply.pools, "it is no longer configured".to_owned()),
         Err(error) => (Vec::new(), error.message),
     };
@@ -98,16 +98,16 @@ pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolL
         pool.node = node.name.to_string();
         pool.total_bytes = total_bytes;
         pool.allocated_bytes = alloc.pool_bytes(name);
-        let found = usage.iter().find(|found| found.name == pool.name);
-        pool.path = found.map(|found| found.path.clone());
+        let reported = usage.iter().find(|reported| reported.name == pool.name);
+        pool.path = reported.map(|reported| reported.path.clone());
         pool.error =
-            Some(found.map_or(&unknown, |found| &found.error).clone()).filter(|error| !error.is_empty());
-        pool.used_bytes = found
+            Some(reported.map_or(&missing_reason, |reported| &reported.error).clone()).filter(|error| !error.is_empty());
+        pool.used_bytes = reported
             .filter(|_| pool.error.is_none())
-            .map(|found| total_bytes.saturating_sub(found.free_bytes));
-        pool.file_system = found
-            .filter(|found| found.device != 0)
-            .map(|found| format!("{}:{}", info.boot_id, found.device));
+            .map(|reported| total_bytes.saturating_sub(reported.free_bytes));
+        pool.file_system = reported
+            .filter(|reported| reported.device != 0)
+            .map(|reported| format!("{}:{}", info.boot_id, reported.device));
         list.items.push(pool);
     }
     Ok(list)

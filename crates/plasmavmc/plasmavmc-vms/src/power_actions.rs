@@ -18,10 +18,10 @@ use plasmavmc_store::{Stored, encode, keys, unchanged};
 use serde::{Deserialize, Serialize};
 
 use crate::cdrom::usable_disk;
-use crate::change::{Change, Context, Planned};
+use crate::change::{Change, Context, PlannedChange};
 use crate::idempotency::IdempotencyKey;
 use crate::jobs::precondition;
-use crate::vm::{MAX_STOP_TIMEOUT_S, invalid, runs};
+use crate::vm::{MAX_STOP_TIMEOUT_S, invalid, check_running};
 use crate::{App, settings};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,9 +41,9 @@ pub enum PowerAction {
     },
 }
 
-pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Result<Planned, ApiError> {
+pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Result<PlannedChange, ApiError> {
     let image = match action {
-        PowerAction::Rescue(Some(how)) => Some(usable_disk(cx.scope, &how.image).await?),
+        PowerAction::Rescue(Some(options)) => Some(usable_disk(cx.scope, &options.image).await?),
         _ => None,
     };
     let old = &before.record.value;
@@ -64,13 +64,13 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Re
     let Some(desired) = desired_state(cx, before, action, image.as_ref()).await? else {
         return plan_unchanged(cx, before, kind, activity).await;
     };
-    let mut after = desired.of(old);
+    let mut after = desired.apply_to(old);
     if kind == OperationKind::Stop {
         after.cancel_pending_start();
     }
-    let mut begun = cx.begin(kind, &mut after);
+    let mut operation = cx.begin_operation(kind, &mut after);
     if matches!(action, PowerAction::Reboot(_)) {
-        begun = begun.shown_as("reboot");
+        operation = operation.with_display_kind("reboot");
     }
     let mut extra = match (old.desired, after.desired) {
         (Desired::Stopped, Desired::Running) => claim_for_start(cx.app, &after).await?,
@@ -81,14 +81,14 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Re
             .iter()
             .map(|image| unchanged(&image.value.key(), image.revision)),
     );
-    cx.rewrite(activity, begun, before, after, extra)
+    cx.plan_vm_update(activity, operation, before, after, extra)
 }
 
 /// Claims the vCPUs and memory again that the VM released when it was stopped. Fails if its node lacks the
 /// capacity.
 pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiError> {
     let mut change = WriteSet::default();
-    let Some(node) = app.store().node(&vm.placed.node).await? else {
+    let Some(node) = app.store().node(&vm.placement.node).await? else {
         return Ok(change);
     };
     let key = keys::node_alloc(&node.name);
@@ -96,13 +96,13 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
     let mut claims = node.alloc.value.clone();
     if claims.alloc.set_idle(vm.id, false) {
         claims.alloc.resize(vm.id, vm.claim());
-        if let Some(what) = app.config().policy().shortage(
+        if let Some(resource) = app.config().policy().shortage(
             (info.capacity, &info.cells),
             &node.alloc.value.alloc,
             &claims.alloc,
         ) {
             let message = format!(
-                "node {} does not have enough free {what} to start VM `{}`",
+                "node {} does not have enough free {resource} to start VM `{}`",
                 node.name, vm.name
             );
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(format!(
@@ -127,46 +127,46 @@ async fn desired_state<'i>(
 ) -> Result<Option<DesiredState<'i>>, ApiError> {
     let record = &view.record.value;
     let vm = record.name.as_str();
-    let present = DesiredState::now(record);
-    let running = DesiredState::power(record, Desired::Running, false);
+    let current = DesiredState::current(record);
+    let running = DesiredState::power_change(record, Desired::Running, false);
     Ok(match action {
         PowerAction::Start => {
             // A guest that has shut itself down is started again.
-            let off = matches!(view.phase(), Phase::Stopped | Phase::Failed);
+            let is_off = matches!(view.phase(), Phase::Stopped | Phase::Failed);
             let is_queued = view
-                .seen()
-                .is_some_and(|seen| seen.state_cause() == StateCause::StartOrder);
-            (record.desired != Desired::Running || record.paused || off || is_queued).then_some(running)
+                .current_observation()
+                .is_some_and(|observation| observation.state_cause() == StateCause::StartOrder);
+            (record.desired != Desired::Running || record.paused || is_off || is_queued).then_some(running)
         }
-        PowerAction::Stop(how) => {
+        PowerAction::Stop(options) => {
             let stopped = DesiredState {
-                stop_timeout_s: stop_timeout(how.timeout_s, &record.settings)?,
-                ..DesiredState::power(record, Desired::Stopped, how.force)
+                stop_timeout_s: stop_timeout(options.timeout_s, &record.settings)?,
+                ..DesiredState::power_change(record, Desired::Stopped, options.force)
             };
-            (record.desired != Desired::Stopped || (how.force && !record.forced)).then_some(stopped)
+            (record.desired != Desired::Stopped || (options.force && !record.forced)).then_some(stopped)
         }
         PowerAction::Pause => {
-            is_on(view, vm)?;
+            check_powered_on(view, vm)?;
             (!record.paused).then_some(DesiredState {
                 paused: true,
-                ..present
+                ..current
             })
         }
         PowerAction::Resume => {
-            is_on(view, vm)?;
+            check_powered_on(view, vm)?;
             record.paused.then_some(DesiredState {
                 paused: false,
-                ..present
+                ..current
             })
         }
         PowerAction::Reset => {
-            is_on(view, vm)?;
-            runs(view, vm)?;
-            Some(DesiredState { resets: 1, ..present })
+            check_powered_on(view, vm)?;
+            check_running(view, vm)?;
+            Some(DesiredState { resets: 1, ..current })
         }
-        PowerAction::Reboot(how) => {
-            let stop_timeout_s = stop_timeout(how.timeout_s, &record.settings)?;
-            is_on(view, vm)?;
+        PowerAction::Reboot(options) => {
+            let stop_timeout_s = stop_timeout(options.timeout_s, &record.settings)?;
+            check_powered_on(view, vm)?;
             Some(DesiredState {
                 boot: Some(BootFrom::Same),
                 stop_timeout_s,
@@ -174,8 +174,8 @@ async fn desired_state<'i>(
             })
         }
         PowerAction::Rescue(_) => {
-            let same = record.rescue.as_ref().map(|image| image.id) == image.map(|image| image.value.id);
-            if same && (image.is_none() || is_on(view, vm).is_ok()) {
+            let is_same_image = record.rescue.as_ref().map(|image| image.id) == image.map(|image| image.value.id);
+            if is_same_image && (image.is_none() || check_powered_on(view, vm).is_ok()) {
                 return Ok(None);
             }
             if record.hypervisor != Hypervisor::KVM {
@@ -186,13 +186,13 @@ async fn desired_state<'i>(
                 return Err(precondition(message).hint("stop the VM and open its disk on its node"));
             }
             Some(DesiredState {
-                boot: Some(image.map_or(BootFrom::OwnDisk, BootFrom::Rescue)),
+                boot: Some(image.map_or(BootFrom::RootDisk, BootFrom::Rescue)),
                 ..running
             })
         }
         PowerAction::Delete { purge } => {
             settings::check_unprotected(record)?;
-            crate::protection::check_volumes_of(cx.scope.store, record, |volume| volume.own).await?;
+            crate::protection::check_volumes_of(cx.scope.store, record, |volume| volume.is_root_disk).await?;
             if *purge && record.disks.trash_item.is_some() {
                 return Err(crate::trash::already_deleting(&record.name));
             }
@@ -202,14 +202,14 @@ async fn desired_state<'i>(
                 || record.snapshots.clone_source.is_some();
             let trash_item = cx.app.config().trash_item(*purge || is_empty);
             if !*purge && record.desired != Desired::Deleted {
-                crate::replication::check_dispensable(view)?;
+                crate::replication::check_replica_not_last_copy(view)?;
             }
             if trash_item.is_some() && record.desired != Desired::Deleted {
                 cx.scope.store.admit_trash_item(record.project_id).await?;
             }
             (record.desired != Desired::Deleted).then_some(DesiredState {
                 trash_item,
-                ..DesiredState::power(record, Desired::Deleted, true)
+                ..DesiredState::power_change(record, Desired::Deleted, true)
             })
         }
     })
@@ -222,7 +222,7 @@ async fn plan_unchanged(
     before: &VmView,
     kind: OperationKind,
     activity: Activity,
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let old = &before.record.value;
     let open = cx
         .scope
@@ -243,31 +243,31 @@ async fn plan_unchanged(
             id: open.id,
             kind: open.kind,
         });
-        return Ok(Planned::nothing(cx.show(before, &after)));
+        return Ok(PlannedChange::no_op(cx.vm_response(before, &after)));
     }
-    let mut begun = cx.begin(kind, &mut after);
-    if let Some(seen) = before.seen() {
-        begun = begun.after(old, seen, now_ms());
+    let mut operation = cx.begin_operation(kind, &mut after);
+    if let Some(observation) = before.current_observation() {
+        operation = operation.after_observation(old, observation, now_ms());
     }
     // The node may never report again, so the operation was evaluated against the latest report. The guard
     // ensures that this report is still the latest.
-    let observed = unchanged(
+    let observed_guard = unchanged(
         &keys::observed(old.id),
-        before.observed.as_ref().map_or(0, |seen| seen.revision),
+        before.observed.as_ref().map_or(0, |observation| observation.revision),
     );
     let write_set = WriteSet {
-        guards: vec![observed],
+        guards: vec![observed_guard],
         writes: vec![encode(&keys::vm(old.project_id, old.id), &after)?],
     };
-    let response = cx.show(before, &after);
+    let response = cx.vm_response(before, &after);
     // A request that changes nothing must not abort a migration or disk move.
-    let is_inert = old.migration.is_some() || old.disks.moving.is_some() || kind == OperationKind::Unrescue;
-    Ok(Planned {
-        activity: if is_inert { Activity::Metadata } else { activity },
-        operation: Some(begun),
+    let is_metadata_only = old.migration.is_some() || old.disks.current_move.is_some() || kind == OperationKind::Unrescue;
+    Ok(PlannedChange {
+        activity: if is_metadata_only { Activity::Metadata } else { activity },
+        operation: Some(operation),
         vm: Some(after),
         write_set,
-        ..Planned::nothing(response)
+        ..PlannedChange::no_op(response)
     })
 }
 
@@ -282,8 +282,8 @@ pub async fn reset(
     crate::change::request(app, ctx, (project, vm), Change::Power(PowerAction::Reset), key).await
 }
 
-fn stop_timeout(timeout_s: Option<u32>, of_vm: &VmSettings) -> Result<u32, ApiError> {
-    let timeout_s = timeout_s.unwrap_or_else(|| settings::shutdown_timeout_s(of_vm));
+fn stop_timeout(timeout_s: Option<u32>, vm_settings: &VmSettings) -> Result<u32, ApiError> {
+    let timeout_s = timeout_s.unwrap_or_else(|| settings::shutdown_timeout_s(vm_settings));
     if !(1..=MAX_STOP_TIMEOUT_S).contains(&timeout_s) {
         return Err(invalid(format!("invalid stop timeout of {timeout_s} seconds"))
             .hint("use 1 to 3600 seconds, or force the stop to power off immediately"));
@@ -292,9 +292,9 @@ fn stop_timeout(timeout_s: Option<u32>, of_vm: &VmSettings) -> Result<u32, ApiEr
 }
 
 /// Fails if the VM is stopped or its guest has powered off.
-fn is_on(view: &VmView, vm: &str) -> Result<(), ApiError> {
-    let off = matches!(view.phase(), Phase::Stopped | Phase::Gone);
-    if view.record.value.desired == Desired::Stopped || (view.record.value.desired == Desired::Running && off)
+fn check_powered_on(view: &VmView, vm: &str) -> Result<(), ApiError> {
+    let is_off = matches!(view.phase(), Phase::Stopped | Phase::Gone);
+    if view.record.value.desired == Desired::Stopped || (view.record.value.desired == Desired::Running && is_off)
     {
         let message = format!("VM `{vm}` is not running");
         return Err(ApiError::new(ErrorKind::FailedPrecondition, message)

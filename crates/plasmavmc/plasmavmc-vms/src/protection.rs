@@ -3,10 +3,10 @@
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::storage::{VolumeDetails, VolumeUpdate};
-use plasmavmc_core::VolumeRefused;
+use plasmavmc_core::VolumeRequestError;
 use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::volume::Born;
+use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::{Store, keys, unchanged};
 
 use crate::idempotency::IdempotencyKey;
@@ -23,21 +23,21 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<VolumeDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.delete", project)?;
-    let once = scope.once(key, "update_volume", &(name, request))?;
-    once.run(|| async {
+    let idempotent = scope.idempotent_request(key, "update_volume", &(name, request))?;
+    idempotent.run(|| async {
         let before = volume::find(&scope, name).await?;
         let mut after = before.value.clone();
         if after.volume.deleting {
-            return Err(volume::refused(&VolumeRefused::Deleting));
+            return Err(volume::volume_error(&VolumeRequestError::Deleting));
         }
         after.volume.protected = request.deletion_protection.unwrap_or(after.volume.protected);
-        let response = volume::shown(&scope, &after).await?;
-        let change = Born {
+        let response = volume::volume_response(&scope, &after).await?;
+        let change = VolumeWrite {
             before: Some(&before),
             after: &after,
         }
         .write_set()?
-        .and(once.write_set(&response)?);
+        .and(idempotent.write_set(&response)?);
         Ok(scope
             .store
             .commit("changing a volume", change)
@@ -67,21 +67,21 @@ pub async fn check_volumes_of(
     vm: &VmRecord,
     is_affected: impl Fn(&VmVolume) -> bool,
 ) -> Result<WriteSet, ApiError> {
-    let mut checked = WriteSet::default();
+    let mut write_set = WriteSet::default();
     for stored in store.volumes_of_vm(vm).await? {
         if vm
             .volumes
             .iter()
-            .any(|held| held.id == stored.value.id && is_affected(held))
+            .any(|attachment| attachment.id == stored.value.id && is_affected(attachment))
         {
             check_volume(&stored.value)?;
-            checked.guards.push(unchanged(
+            write_set.guards.push(unchanged(
                 &keys::volume(vm.project_id, stored.value.id),
                 stored.revision,
             ));
         }
     }
-    Ok(checked)
+    Ok(write_set)
 }
 
 /// Returns the writes that turn on deletion protection for the VM's volumes that match `is_affected`.
@@ -95,12 +95,12 @@ pub async fn protect_volumes_of(
         if vm
             .volumes
             .iter()
-            .any(|held| held.id == before.value.id && is_affected(held))
+            .any(|attachment| attachment.id == before.value.id && is_affected(attachment))
         {
             let mut after = before.value.clone();
             after.volume.protected = true;
             change = change.and(
-                Born {
+                VolumeWrite {
                     before: Some(&before),
                     after: &after,
                 }

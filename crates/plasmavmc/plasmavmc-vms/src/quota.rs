@@ -8,12 +8,12 @@ use plasmavmc_core::Quota;
 use plasmavmc_store::records::QuotaRecord;
 
 use crate::App;
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<QuotaResponse, ApiError> {
     let scope = app.in_project(ctx, "vmc.quota.get", project)?;
     let quota = scope.store.quota(scope.project.id).await?;
-    Ok(shown(&scope.project.name, &quota))
+    Ok(quota_response(&scope.project.name, &quota))
 }
 
 /// Replaces all limits of a project; an omitted limit follows the default quota. This needs a cluster-wide
@@ -26,13 +26,13 @@ pub async fn set(
     key: &IdempotencyKey,
 ) -> Result<QuotaResponse, ApiError> {
     let store = app.in_cluster(ctx, "vmc.quota.set")?;
-    let missing = || {
+    let not_found = || {
         ApiError::new(ErrorKind::NotFound, format!("project `{project}` not found"))
             .hint("list projects with `hearth iam project list`")
     };
-    let name: Name = project.parse().map_err(|_| missing())?;
-    let project = app.authorizer().project(&name).ok_or_else(missing)?;
-    let once = Once::new(store, Some(project.id), key, "set_quota", &limits)?;
+    let name: Name = project.parse().map_err(|_| not_found())?;
+    let project = app.authorizer().project(&name).ok_or_else(not_found)?;
+    let idempotent = IdempotentRequest::new(store, Some(project.id), key, "set_quota", &limits)?;
     let limits = Quota {
         vms: limits.vms,
         vcpus: limits.vcpus,
@@ -41,22 +41,22 @@ pub async fn set(
         volumes: limits.volumes,
         volume_bytes: limits.volume_bytes,
     };
-    once.run(|| async {
-        let wanted = store.quota_with(project.id, limits).await?;
-        let answer = shown(&project.name, &wanted.value);
-        let write_set = once.write_set(&answer)?;
-        if store.write_quota(project.id, &wanted, write_set).await? {
+    idempotent.run(|| async {
+        let updated = store.quota_with_limits(project.id, limits).await?;
+        let response = quota_response(&project.name, &updated.value);
+        let write_set = idempotent.write_set(&response)?;
+        if store.write_quota(project.id, &updated, write_set).await? {
             if !store.is_dry_run() {
                 tracing::info!(project = %project.name, ?limits, "quota set");
             }
-            return Ok(Some(answer));
+            return Ok(Some(response));
         }
         Ok(None)
     })
     .await
 }
 
-fn shown(project: &Name, quota: &QuotaRecord) -> QuotaResponse {
+fn quota_response(project: &Name, quota: &QuotaRecord) -> QuotaResponse {
     QuotaResponse {
         project: project.clone(),
         limits: QuotaLimits {

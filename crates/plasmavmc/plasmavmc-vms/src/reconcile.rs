@@ -6,14 +6,14 @@ use std::time::Duration;
 use chainfire_client::Compare;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
 use plasmavmc_store::keys;
-use plasmavmc_store::sweep::Swept;
+use plasmavmc_store::sweep::SweepStats;
 use plasmavmc_store::time::now_ms;
 
 use crate::App;
 use crate::trim::Trimmer;
 
 /// How long a node may go without reporting on a VM before it is notified of the VM again.
-const STUCK_MS: i64 = 60_000;
+const RESEND_AFTER_MS: i64 = 60_000;
 
 pub fn task(app: &App, term: &Term) -> BackgroundTask {
     let period = Duration::from_secs(app.config().sweep_s.max(1));
@@ -27,9 +27,9 @@ pub fn task(app: &App, term: &Term) -> BackgroundTask {
 }
 
 async fn sweep(app: &App, leader: &Compare, trimmer: &mut Trimmer) -> PassResult {
-    let swept = app.store().sweep(leader, now_ms(), STUCK_MS).await;
+    let swept = app.store().sweep(leader, now_ms(), RESEND_AFTER_MS).await;
     if let Ok(swept) = &swept
-        && *swept != Swept::default()
+        && *swept != SweepStats::default()
     {
         app.metrics().leftovers_deleted.inc_by(swept.leftovers);
         app.metrics().vms_released.inc_by(swept.released);

@@ -16,14 +16,14 @@ use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::vm::VmView;
 use serde::{Deserialize, Serialize};
 
-use crate::change::{Context, Planned};
+use crate::change::{Context, PlannedChange};
 use crate::explain::placement_of;
 use crate::jobs::precondition;
 use crate::vm::invalid;
 use crate::{App, pools, vm};
 
 const DEFAULT_INTERVAL_S: u32 = 900;
-const INTERVALS_S: std::ops::RangeInclusive<u32> = 60..=7 * 86_400;
+const ALLOWED_INTERVAL_S: std::ops::RangeInclusive<u32> = 60..=7 * 86_400;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -49,47 +49,47 @@ pub async fn get(
         .await?
         .record
         .value;
-    shown(&vm).ok_or_else(|| not_replicated(&vm))
+    replication_status(&vm).ok_or_else(|| not_replicated(&vm))
 }
 
-pub(crate) fn shown(vm: &VmRecord) -> Option<wire::Replication> {
+pub(crate) fn replication_status(vm: &VmRecord) -> Option<wire::Replication> {
     let record = vm.disks.replication.as_ref()?;
-    let mut shown = wire::Replication::default();
-    shown.node = record.node.to_string();
-    shown.interval_s = record.interval_s;
-    shown.ready = vm.complete_replica().is_some();
-    shown.lagging = record.lags(now_ms());
-    shown.pending = record
+    let mut status = wire::Replication::default();
+    status.node = record.node.to_string();
+    status.interval_s = record.interval_s;
+    status.ready = vm.complete_replica().is_some();
+    status.lagging = record.is_lagging(now_ms());
+    status.pending = record
         .last
         .as_ref()
         .is_none_or(|last| last.request < record.request);
-    shown.error.clone_from(&record.error);
+    status.error.clone_from(&record.error);
     if let Some(last) = &record.last {
-        let run = shown.last_run.get_or_insert_default();
+        let run = status.last_run.get_or_insert_default();
         run.taken_at = rfc3339(last.taken_at_ms);
         run.transferred_bytes = last.sent_bytes;
         run.duration_ms = last.duration_ms;
     }
-    if let Some(promoted) = &vm.disks.promoted {
-        let failover = shown.last_failover.get_or_insert_default();
+    if let Some(promoted) = &vm.disks.promotion {
+        let failover = status.last_failover.get_or_insert_default();
         failover.at = rfc3339(promoted.at_ms);
         failover.from = promoted.from.to_string();
         failover.replica_age_s = promoted.replica_age_s;
     }
-    Some(shown)
+    Some(status)
 }
 
 pub async fn plan(
     cx: &Context<'_>,
     before: &VmView,
     action: &ReplicationAction,
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let old = &before.record.value;
     let mut change = WriteSet::default();
     let mut after = old.clone();
     let kind = match (action, &mut after.disks.replication) {
         (ReplicationAction::Set(settings), _) => {
-            change = set(cx, before, &mut after, settings).await?;
+            change = configure(cx, before, &mut after, settings).await?;
             "set_replication"
         }
         (_, None) => return Err(not_replicated(old)),
@@ -100,12 +100,12 @@ pub async fn plan(
             "request_replication"
         }
         (ReplicationAction::Delete, Some(replication)) => {
-            change.writes.push(replication.delete()?);
-            check_dispensable(before)?;
+            change.writes.push(replication.delete_replica_op()?);
+            check_replica_not_last_copy(before)?;
             after.disks.replication = None;
             // Without a replica, HA would restart the VM from its image, without its data.
             if old.ha && old.replica_claims().next().is_some() {
-                after = crate::volume::vm_with(&after, |vm| {
+                after = crate::volume::next_vm_generation(&after, |vm| {
                     vm.ha = false;
                     vm.updates.ha_unconfirmed = false;
                 });
@@ -113,34 +113,34 @@ pub async fn plan(
             "delete_replication"
         }
     };
-    let mut begun = cx
-        .begin(OperationKind::Start, &mut after)
-        .shown_as(kind)
+    let mut operation = cx
+        .begin_operation(OperationKind::Start, &mut after)
+        .with_display_kind(kind)
         .end(None, now_ms());
-    begun.detail = (old.ha && !after.ha).then(|| "HA is now off, because the VM has local disks".to_owned());
+    operation.detail = (old.ha && !after.ha).then(|| "HA is now off, because the VM has local disks".to_owned());
     if before.is_off() {
-        begun.goal.desired = Desired::Stopped;
+        operation.goal.desired = Desired::Stopped;
     }
-    cx.rewrite(Activity::Metadata, begun, before, after, change)
+    cx.plan_vm_update(Activity::Metadata, operation, before, after, change)
 }
 
 /// Fails if the VM's replica may be the only copy of its disks. Call this before a change that overwrites or
 /// deletes the replica. The trash is no safeguard here, because it cannot keep disks that the VM's own node
 /// has lost.
-pub fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
+pub fn check_replica_not_last_copy(view: &VmView) -> Result<(), ApiError> {
     let vm = &view.record.value;
     let Some(replica) = vm.bootable_replica() else {
         return Ok(());
     };
     let is_unreplicated = |disk: &Disk| {
-        let mut others = vm.volumes.iter().filter(|volume| !replica.has(volume));
-        others.any(|volume| *disk == Disk::Volume(volume.id))
+        let mut unreplicated = vm.volumes.iter().filter(|volume| !replica.contains_volume(volume));
+        unreplicated.any(|volume| *disk == Disk::Volume(volume.id))
     };
     if view.node_alive && view.lost_disks().iter().all(is_unreplicated) {
         return Ok(());
     }
     let name = &vm.name;
-    let node = &vm.placed.node;
+    let node = &vm.placement.node;
     Err(precondition(format!(
         "the replica on node {} may be the only copy of the disks of VM `{name}`",
         replica.node
@@ -151,12 +151,12 @@ pub fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
     )))
 }
 
-/// Applies [`check_dispensable`] if the replica includes this volume.
-pub(crate) fn check_volume_dispensable(view: &VmView, id: VolumeId) -> Result<(), ApiError> {
+/// Applies [`check_replica_not_last_copy`] if the replica includes this volume.
+pub(crate) fn check_volume_replica_not_last_copy(view: &VmView, id: VolumeId) -> Result<(), ApiError> {
     let vm = &view.record.value;
     let volume = vm.local_volumes().find(|volume| volume.id == id);
     match vm.bootable_replica().zip(volume) {
-        Some((replica, volume)) if replica.has(volume) => check_dispensable(view),
+        Some((replica, volume)) if replica.contains_volume(volume) => check_replica_not_last_copy(view),
         _ => Ok(()),
     }
 }
@@ -188,7 +188,7 @@ fn placement(vm: &VmRecord) -> Placement {
             disk_bytes: 0,
             ..vm.claim()
         },
-        network_mode: Some(vm.placed.network_mode),
+        network_mode: Some(vm.placement.network_mode),
 
         ..placement_of(vm)
     }
@@ -196,7 +196,7 @@ fn placement(vm: &VmRecord) -> Placement {
 
 /// Changes the replication interval, or places a new replica and claims its space. A replica on another node
 /// is deleted.
-async fn set(
+async fn configure(
     cx: &Context<'_>,
     before: &VmView,
     vm: &mut VmRecord,
@@ -207,7 +207,7 @@ async fn set(
         .interval_s
         .or_else(|| vm.disks.replication.as_ref().map(|old| old.interval_s))
         .unwrap_or(DEFAULT_INTERVAL_S);
-    if !INTERVALS_S.contains(&interval_s) {
+    if !ALLOWED_INTERVAL_S.contains(&interval_s) {
         return Err(
             invalid(format!("invalid replication interval of {interval_s} seconds"))
                 .hint("use 1 minute to 7 days"),
@@ -219,18 +219,18 @@ async fn set(
         .map(str::parse::<Name>)
         .transpose()
         .map_err(|error| invalid(format!("invalid node name: {error}")))?;
-    if let Some(same) = vm
+    if let Some(existing) = vm
         .disks
         .replication
         .as_mut()
         .filter(|old| node.as_ref().is_none_or(|node| *node == old.node))
     {
-        same.interval_s = interval_s;
+        existing.interval_s = interval_s;
         return Ok(WriteSet::default());
     }
-    if node.as_ref() == Some(&vm.placed.node) {
+    if node.as_ref() == Some(&vm.placement.node) {
         return Err(
-            precondition(format!("the VM itself is on node {}", vm.placed.node))
+            precondition(format!("the VM itself is on node {}", vm.placement.node))
                 .hint("choose another node for its replica"),
         );
     }
@@ -240,33 +240,33 @@ async fn set(
                 .hint("use the hypervisor `kvm`"),
         );
     }
-    check_dispensable(before)?;
+    check_replica_not_last_copy(before)?;
     // vCPUs and memory are needed only at failover, so the replica requests only disk space.
-    let mut wanted = Placement {
+    let mut requirements = Placement {
         resources: Resources::default(),
         ..placement(vm)
     };
     vm.replica_claims()
-        .for_each(|(pool, _, bytes)| pools::require(&mut wanted, pool, bytes));
+        .for_each(|(pool, _, bytes)| pools::require(&mut requirements, pool, bytes));
     cx.app.nodes().refresh(store).await?;
     let (_, target) = cx
         .app
         .nodes()
-        .decide_elsewhere(&wanted, &vm.placed.node, node.as_ref(), rand::random())
-        .map_err(|none| crate::migrate::no_other_node(&none, node.as_ref()))?;
+        .decide_other_node(&requirements, &vm.placement.node, node.as_ref(), rand::random())
+        .map_err(|no_node| crate::migrate::no_target_error(&no_node, node.as_ref()))?;
     let mut change = store
-        .claiming(&target.name, |alloc| {
+        .update_claims_writes(&target.name, |alloc| {
             vm.replica_claims()
                 .for_each(|(pool, id, bytes)| alloc.set_volume(pool, id, bytes))
         })
         .await?;
     let replication = Replication::new(target.name, interval_s);
-    change.writes.push(replication.keep(vm)?);
+    change.writes.push(replication.keep_replica_op(vm)?);
     change.writes.extend(
         vm.disks
             .replication
             .replace(Box::new(replication))
-            .map(|old| old.delete())
+            .map(|old| old.delete_replica_op())
             .transpose()?,
     );
     Ok(change)
@@ -278,9 +278,9 @@ pub(crate) fn failover_target(
     vm: &VmRecord,
     replica: &Replication,
 ) -> Result<(NodeSnapshot, AllocRecord), ApiError> {
-    let found = nodes.decide_elsewhere(&placement(vm), &vm.placed.node, Some(&replica.node), 0);
+    let result = nodes.decide_other_node(&placement(vm), &vm.placement.node, Some(&replica.node), 0);
     let (mut decision, node) =
-        found.map_err(|none| crate::migrate::no_other_node(&none, Some(&replica.node)))?;
+        result.map_err(|no_node| crate::migrate::no_target_error(&no_node, Some(&replica.node)))?;
     let mut claims = node.alloc.value.clone();
     for (pool, id, bytes) in vm.replica_claims() {
         claims
@@ -288,11 +288,11 @@ pub(crate) fn failover_target(
             .set_volume(pool, id, if id.as_uuid() == vm.id.as_uuid() { 0 } else { bytes });
     }
     // The disks are already on the node, so do not check its free space.
-    decision.room.node.disk_bytes = u64::MAX;
+    decision.limits.node.disk_bytes = u64::MAX;
     claims.alloc.release(vm.id);
     claims
         .alloc
-        .claim(vm.id, vm.claim(), decision.room)
+        .claim(vm.id, vm.claim(), decision.limits)
         .map_err(|_| crate::jobs::contended())?;
     Ok((node, claims))
 }
@@ -301,19 +301,19 @@ pub(crate) fn failover_target(
 /// shares no disk with the new one. The failover is therefore rejected if the guest may still write to a
 /// shared volume.
 #[hearth_service::boxed]
-async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiError> {
+async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, ApiError> {
     let store = cx.scope.store;
     let vm = &before.record.value;
     if before.node_alive
         || store
             .guards()
             .await?
-            .get(&vm.placed.node)
-            .is_some_and(|guard| guard.lease)
+            .get(&vm.placement.node)
+            .is_some_and(|guard| guard.has_lease)
     {
         return Err(precondition(format!(
             "node {} is up{}, and may have newer data than the replica",
-            vm.placed.node,
+            vm.placement.node,
             if before.node_alive {
                 ""
             } else {
@@ -339,32 +339,32 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiErro
     })?;
     cx.app.nodes().refresh(store).await?;
     let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
-    let mut last = vm.clone();
-    let mut begun = cx.begin(OperationKind::Start, &mut last).shown_as("failover");
-    let left: Vec<_> = vm
+    let mut with_operation = vm.clone();
+    let mut operation = cx.begin_operation(OperationKind::Start, &mut with_operation).with_display_kind("failover");
+    let missing_volumes: Vec<_> = vm
         .local_volumes()
-        .filter(|volume| !replica.has(volume))
+        .filter(|volume| !replica.contains_volume(volume))
         .map(|volume| format!("; it lacks the volume `{}`, which is now detached", volume.name))
         .collect();
-    begun.detail = Some(format!(
+    operation.detail = Some(format!(
         "from a replica on node {} that was {} s old{}",
         node.name,
         replica.age_ms(now_ms()) / 1000,
-        left.concat()
+        missing_volumes.concat()
     ));
     let mut record = before.record.clone();
-    let inventory = store.devices_for(&vm.settings.devices).await?;
+    let inventory = store.device_inventory_for(&vm.settings.devices).await?;
     let devices = crate::devices::claim(&inventory, &mut record.value, &node.name)?;
     let (after, write_set) = store
-        .failing_over(&record, &node, &claims, last.operation)
+        .prepare_failover(&record, &node, &claims, with_operation.operation)
         .await?
         .ok_or_else(crate::jobs::contended)?;
-    let response = cx.show(before, &after);
-    Ok(Planned {
+    let response = cx.vm_response(before, &after);
+    Ok(PlannedChange {
         activity: Activity::Start,
-        operation: Some(begun),
+        operation: Some(operation),
         vm: Some(after),
         write_set: write_set.and(devices),
-        ..Planned::nothing(response)
+        ..PlannedChange::no_op(response)
     })
 }

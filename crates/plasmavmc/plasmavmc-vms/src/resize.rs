@@ -23,10 +23,10 @@ pub(crate) fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(
         let message = format!("{} cannot hot-plug CPUs or memory", vm.hypervisor.as_str());
         return Err(invalid(message).hint("omit the limits, or use the hypervisor `kvm`"));
     }
-    let most = Limits::default().max_vcpus;
-    if let Some(vcpus) = vcpus.filter(|vcpus| !(1..=most).contains(vcpus)) {
+    let upper_bound = Limits::default().max_vcpus;
+    if let Some(vcpus) = vcpus.filter(|vcpus| !(1..=upper_bound).contains(vcpus)) {
         return Err(
-            invalid(format!("invalid hot-plug limit of {vcpus} CPUs")).hint(format!("use 1 to {most}"))
+            invalid(format!("invalid hot-plug limit of {vcpus} CPUs")).hint(format!("use 1 to {upper_bound}"))
         );
     }
     if let Some(bytes) =
@@ -52,21 +52,21 @@ pub(crate) async fn charge(
         return Ok(WriteSet::default());
     }
     let mut charges = scope.store.charges(before).await?;
-    let limits = scope.store.basis(before.project_id, []).await?.limits;
+    let limits = scope.store.placement_inputs(before.project_id, []).await?.limits;
     let quota = &mut charges.quota.value;
     let used = limits.admit_resize(quota.used, before.claim(), after.claim());
     quota.used = used.map_err(|over| over_quota(&over))?;
     for node in &mut charges.nodes {
         let info = &node.info.value;
         let alloc = &mut node.alloc.value.alloc;
-        let earlier = alloc.clone();
+        let previous = alloc.clone();
         alloc.resize(before.id, after.claim());
-        if let Some(what) = app
+        if let Some(resource) = app
             .config()
             .policy()
-            .shortage((info.capacity, &info.cells), &earlier, alloc)
+            .shortage((info.capacity, &info.cells), &previous, alloc)
         {
-            let message = format!("node {} does not have enough free {what}", node.name);
+            let message = format!("node {} does not have enough free {resource}", node.name);
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(
                 "request less, or first move the VM with `hearth vm migrate`; `hearth node list` shows free capacity",
             ));
@@ -104,7 +104,7 @@ async fn grow_root_volume(
     let after = VolumeRecord {
         volume: before
             .resize(root.size_bytes)
-            .map_err(|why| volume::refused(&why))?,
+            .map_err(|error| volume::volume_error(&error))?,
         ..stored.value.clone()
     };
     let quota = &mut charges.quota.value;

@@ -5,31 +5,31 @@ use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::{
-    Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume, VolumeRefused,
+    Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume, VolumeRequestError,
     check_volume_size,
 };
 use plasmavmc_store::node::volume_feature;
-use plasmavmc_store::quota::Basis;
-use plasmavmc_store::records::{ImageUse, VERSION, VmRecord, VolumeRecord};
+use plasmavmc_store::quota::PlacementInputs;
+use plasmavmc_store::records::{ImageReference, VERSION, VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::volume::Born;
+use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::{Stored, unchanged};
 
 use crate::Scope;
 use crate::cdrom::usable_disk;
 use crate::vm::invalid;
-use crate::volume::{find, new_id, refused};
+use crate::volume::{find, new_volume_id, volume_error};
 
 /// The validated root disk of a VM that is being created.
 #[derive(Debug)]
-pub struct Root {
+pub struct RootDisk {
     /// `None` if the disk starts empty.
-    pub image: Option<ImageUse>,
+    pub image: Option<ImageReference>,
     /// Minimum size of the disk.
-    pub least_bytes: u64,
+    pub min_size_bytes: u64,
     /// A guard that fails the transaction if the image has changed since it was read.
-    guard: WriteSet,
+    image_guard: WriteSet,
     kind: Kind,
 }
 
@@ -38,15 +38,15 @@ enum Kind {
     /// An overlay file on the VM's node.
     Overlay,
     /// A new volume that the VM owns, with its class and, for a local volume, its pool.
-    Own(StorageClass, Option<String>),
+    NewVolume(StorageClass, Option<String>),
     /// An existing volume.
-    Volume(Box<Stored<VolumeRecord>>),
+    ExistingVolume(Box<Stored<VolumeRecord>>),
 }
 
-impl Root {
-    pub async fn find(scope: &Scope<'_>, request: &VmConfig) -> Result<Self, ApiError> {
+impl RootDisk {
+    pub async fn from_request(scope: &Scope<'_>, request: &VmConfig) -> Result<Self, ApiError> {
         if let Some(name) = &request.boot_volume {
-            return Self::of_volume(scope, request, name).await;
+            return Self::from_volume(scope, request, name).await;
         }
         let kind = match request.volume_class.as_deref() {
             None if request
@@ -54,11 +54,11 @@ impl Root {
                 .as_ref()
                 .is_some_and(|pool| pool != plasmavmc_client::storage::DEFAULT_POOL) =>
             {
-                Kind::Own(StorageClass::Local, request.pool.clone())
+                Kind::NewVolume(StorageClass::Local, request.pool.clone())
             }
             None => Kind::Overlay,
-            Some("shared") => Kind::Own(StorageClass::Shared, None),
-            Some("rbd") => Kind::Own(StorageClass::Rbd, None),
+            Some("shared") => Kind::NewVolume(StorageClass::Shared, None),
+            Some("rbd") => Kind::NewVolume(StorageClass::Rbd, None),
             Some(other) => {
                 return Err(invalid(format!("invalid root disk class `{other}`"))
                     .hint("use `shared` or `rbd`, or omit the class for a disk on the VM's node"));
@@ -69,12 +69,12 @@ impl Root {
         }
         let image = usable_disk(scope, &request.image).await?;
         Ok(Self {
-            least_bytes: image.value.virtual_size_bytes,
-            guard: WriteSet {
+            min_size_bytes: image.value.virtual_size_bytes,
+            image_guard: WriteSet {
                 guards: vec![unchanged(&image.value.key(), image.revision)],
                 writes: Vec::new(),
             },
-            image: Some(ImageUse::from(&image.value)),
+            image: Some(ImageReference::from(&image.value)),
             kind,
         })
     }
@@ -92,13 +92,13 @@ impl Root {
         }
         Ok(Self {
             image: None,
-            least_bytes: 0,
-            guard: WriteSet::default(),
+            min_size_bytes: 0,
+            image_guard: WriteSet::default(),
             kind,
         })
     }
 
-    async fn of_volume(scope: &Scope<'_>, request: &VmCreate, name: &str) -> Result<Self, ApiError> {
+    async fn from_volume(scope: &Scope<'_>, request: &VmCreate, name: &str) -> Result<Self, ApiError> {
         if !request.image.is_empty() || request.volume_class.is_some() || request.disk_bytes != 0 {
             return Err(invalid(
                 "a boot volume cannot be combined with an image, a volume class or a disk size",
@@ -108,70 +108,70 @@ impl Root {
         let volume = find(scope, name).await?;
         let image = volume.value.image.clone();
         if request.ha && volume.value.volume.class == StorageClass::Local {
-            return Err(refused(&VolumeRefused::HoldsTheVm));
+            return Err(volume_error(&VolumeRequestError::PinsHaVm));
         }
         Ok(Self {
-            least_bytes: volume.value.volume.size_bytes,
-            guard: WriteSet::default(),
+            min_size_bytes: volume.value.volume.size_bytes,
+            image_guard: WriteSet::default(),
             image,
-            kind: Kind::Volume(Box::new(volume)),
+            kind: Kind::ExistingVolume(Box::new(volume)),
         })
     }
 
     fn class(&self) -> Option<StorageClass> {
         match &self.kind {
             Kind::Overlay => None,
-            Kind::Own(class, _) => Some(*class),
-            Kind::Volume(volume) => Some(volume.value.volume.class),
+            Kind::NewVolume(class, _) => Some(*class),
+            Kind::ExistingVolume(volume) => Some(volume.value.volume.class),
         }
     }
 
     /// Adds the root disk's requirements to the scheduler's placement request.
-    pub fn placement(&self, mut wanted: Placement) -> Placement {
-        if let Kind::Own(_, Some(pool)) = &self.kind {
-            wanted
+    pub fn extend_placement(&self, mut placement: Placement) -> Placement {
+        if let Kind::NewVolume(_, Some(pool)) = &self.kind {
+            placement
                 .pools
-                .insert(pool.clone(), whole_mib(wanted.resources.disk_bytes));
+                .insert(pool.clone(), round_up_to_mib(placement.resources.disk_bytes));
         }
         if let Some(class) = self.class() {
-            wanted.resources.disk_bytes = 0;
-            wanted.features.insert(volume_feature(class));
+            placement.resources.disk_bytes = 0;
+            placement.features.insert(volume_feature(class));
         }
-        if let Kind::Volume(volume) = &self.kind {
-            wanted.node.clone_from(&volume.value.volume.node);
+        if let Kind::ExistingVolume(volume) = &self.kind {
+            placement.node.clone_from(&volume.value.volume.node);
         }
-        wanted
+        placement
     }
 
     /// Returns the resources that are charged to the VM itself. A root volume is charged separately, so its
     /// size is left out.
-    pub fn resources(&self, asked: Resources) -> Resources {
+    pub fn resources(&self, requested: Resources) -> Resources {
         match self.class() {
-            None => asked,
+            None => requested,
             Some(_) => Resources {
                 disk_bytes: 0,
-                ..asked
+                ..requested
             },
         }
     }
 
     /// Returns the quota usage after adding a new root volume to `used`, or an error if that exceeds the
     /// quota.
-    pub fn admit(&self, basis: &Basis, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
+    pub fn admit(&self, inputs: &PlacementInputs, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
         match &self.kind {
-            Kind::Own(..) => basis.limits.admit_volume(used, 1, whole_mib(disk_bytes)),
-            Kind::Overlay | Kind::Volume(_) => Ok(used),
+            Kind::NewVolume(..) => inputs.limits.admit_volume(used, 1, round_up_to_mib(disk_bytes)),
+            Kind::Overlay | Kind::ExistingVolume(_) => Ok(used),
         }
     }
 
     /// Attaches the root volume, if any, to the VM. Returns the guards and writes for the transaction that
     /// creates the VM.
-    pub fn give(&self, vm: &mut VmRecord, disk_bytes: u64) -> Result<WriteSet, ApiError> {
-        let node = vm.placed.node.as_str();
+    pub fn attach_to(&self, vm: &mut VmRecord, disk_bytes: u64) -> Result<WriteSet, ApiError> {
+        let node = vm.placement.node.as_str();
         let (before, volume) = match &self.kind {
-            Kind::Overlay => return Ok(self.guard.clone()),
-            Kind::Own(class, pool) => {
-                let volume = Volume::born_with(vm.id, node, whole_mib(disk_bytes));
+            Kind::Overlay => return Ok(self.image_guard.clone()),
+            Kind::NewVolume(class, pool) => {
+                let volume = Volume::new_attached(vm.id, node, round_up_to_mib(disk_bytes));
                 (
                     None,
                     Volume {
@@ -182,12 +182,12 @@ impl Root {
                     },
                 )
             }
-            Kind::Volume(volume) => {
+            Kind::ExistingVolume(volume) => {
                 let attached = volume
                     .value
                     .volume
                     .attach(vm.id, node)
-                    .map_err(|why| refused(&why))?;
+                    .map_err(|error| volume_error(&error))?;
                 (Some(volume.as_ref()), attached)
             }
         };
@@ -198,7 +198,7 @@ impl Root {
             },
             None => VolumeRecord {
                 version: VERSION,
-                id: new_id(),
+                id: new_volume_id(),
                 project_id: vm.project_id,
                 project: vm.project.clone(),
                 name: vm.name.clone(),
@@ -209,32 +209,32 @@ impl Root {
                 operation: None,
             },
         };
-        let mut own = after.of_vm(vm.generation, false);
-        own.boot = true;
-        own.own = before.is_none();
-        vm.volumes.push(own);
-        let born = Born {
+        let mut attachment = after.to_vm_volume(vm.generation, false);
+        attachment.boot = true;
+        attachment.is_root_disk = before.is_none();
+        vm.volumes.push(attachment);
+        let volume_write = VolumeWrite {
             before,
             after: &after,
         };
-        Ok(self.guard.clone().and(born.write_set()?))
+        Ok(self.image_guard.clone().and(volume_write.write_set()?))
     }
 
     /// Checks that the VM's hypervisor can boot from a volume, and that a new root volume has a valid size
     /// and a free name.
-    pub async fn look(&self, scope: &Scope<'_>, valid: &VmRequest) -> Result<(), ApiError> {
-        let vm = &valid.name;
-        if self.class().is_some() && valid.hypervisor != Hypervisor::KVM {
-            let text = format!("a VM on {} cannot boot from a volume", valid.hypervisor.as_str());
+    pub async fn validate(&self, scope: &Scope<'_>, validated: &VmRequest) -> Result<(), ApiError> {
+        let vm = &validated.name;
+        if self.class().is_some() && validated.hypervisor != Hypervisor::KVM {
+            let text = format!("a VM on {} cannot boot from a volume", validated.hypervisor.as_str());
             return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
         }
-        if matches!(self.kind, Kind::Own(..)) {
-            check_volume_size(whole_mib(valid.resources.disk_bytes)).map_err(|why| refused(&why))?;
+        if matches!(self.kind, Kind::NewVolume(..)) {
+            check_volume_size(round_up_to_mib(validated.resources.disk_bytes)).map_err(|error| volume_error(&error))?;
         }
-        if matches!(self.kind, Kind::Own(..))
-            && let Some(holder) = scope.store.volume_by_name(scope.project.id, vm).await?
+        if matches!(self.kind, Kind::NewVolume(..))
+            && let Some(existing) = scope.store.volume_by_name(scope.project.id, vm).await?
         {
-            if holder.value.volume.deleting {
+            if existing.value.volume.deleting {
                 let message = format!(
                     "the VM's root volume would be named `{vm}`, but a volume of that name is still being deleted"
                 );
@@ -244,7 +244,7 @@ impl Root {
             }
             let message = format!(
                 "project `{}` already has a volume `{vm}` ({}), and the VM's root volume needs that name",
-                scope.project.name, holder.value.id
+                scope.project.name, existing.value.id
             );
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another name, or delete that volume first"));
@@ -254,6 +254,6 @@ impl Root {
 }
 
 /// Rounds a size up to whole MiB, as volumes require.
-const fn whole_mib(bytes: u64) -> u64 {
+const fn round_up_to_mib(bytes: u64) -> u64 {
     bytes.div_ceil(1 << 20) << 20
 }

@@ -16,7 +16,7 @@ pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiE
     crate::hardware::validate(settings, vm)?;
     crate::resize::validate_limits(settings, vm)?;
     crate::platform::validate(settings, &vm.hypervisor)?;
-    for (name, value, least, most) in [
+    for (name, value, min, max) in [
         ("start_order", settings.start_order, 0, MAX_START_ORDER),
         ("start_delay_s", settings.start_delay_s, 0, MAX_START_DELAY_S),
         (
@@ -26,9 +26,9 @@ pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiE
             MAX_STOP_TIMEOUT_S,
         ),
     ] {
-        if let Some(value) = value.filter(|value| !(least..=most).contains(value)) {
+        if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
             return Err(
-                invalid(format!("invalid `{name}` of {value}")).hint(format!("use {least} to {most}"))
+                invalid(format!("invalid `{name}` of {value}")).hint(format!("use {min} to {max}"))
             );
         }
     }

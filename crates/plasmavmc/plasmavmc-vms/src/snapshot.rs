@@ -8,19 +8,19 @@ use iam_client::projects::ResourceKind;
 use plasmavmc_client::snapshots::{VmSnapshot, VmSnapshotCreate, VmSnapshotState as State};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind};
-use plasmavmc_store::operation::{OperationRecord, replacing};
+use plasmavmc_store::operation::{OperationRecord, replace_operation_writes};
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::quota::quota_op;
 use plasmavmc_store::records::{VERSION, VmRecord};
 use plasmavmc_store::recovery::spec::created_at_ms;
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::snapshot::{self, Rollback, SNAPSHOTS, SnapshotEntry, SnapshotRecord};
+use plasmavmc_store::snapshot::{self, Rollback, SNAPSHOTS_FEATURE, SnapshotEntry, SnapshotRecord};
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{encode, keys, unchanged};
 use serde_json::json;
 
-use crate::change::{Context, Planned};
+use crate::change::{Context, PlannedChange};
 use crate::vm::{find, invalid};
 use crate::{App, identity, update};
 
@@ -28,17 +28,17 @@ use crate::{App, identity, update};
 pub const MAX_SNAPSHOTS: usize = 32;
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
-fn refused(message: String, hint: impl Into<String>) -> ApiError {
+fn precondition_error(message: String, hint: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint)
 }
 
-fn entry<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError> {
-    let found = vm
+fn find_entry<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError> {
+    let matching = vm
         .snapshots
         .entries
         .iter()
         .find(|entry| entry.name.as_str() == name);
-    found.ok_or_else(|| {
+    matching.ok_or_else(|| {
         ApiError::new(
             ErrorKind::NotFound,
             format!("VM `{}` has no snapshot `{name}`", vm.name),
@@ -51,27 +51,27 @@ fn entry<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError
 }
 
 /// Looks up a snapshot, and fails unless it is ready for a rollback or clone.
-pub fn ready<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError> {
-    let entry = entry(vm, name)?;
+pub fn find_ready<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiError> {
+    let entry = find_entry(vm, name)?;
     if entry.state == State::Ready {
         return Ok(entry);
     }
     let hint = format!("see `hearth vm snapshot show {} {name}`", vm.name);
-    Err(refused(
+    Err(precondition_error(
         format!("snapshot `{name}` is not ready: its state is `{}`", entry.state),
         hint,
     ))
 }
 
 /// Fails unless the VM's hypervisor supports snapshots and its node is reachable.
-pub(crate) fn check_capable(view: &VmView) -> Result<(), ApiError> {
+pub(crate) fn check_can_snapshot(view: &VmView) -> Result<(), ApiError> {
     let vm = &view.record.value;
 
     if vm.hypervisor != Hypervisor::KVM {
         let message = format!("{} does not support snapshots and clones", vm.hypervisor.as_str());
-        return Err(refused(message, "use the hypervisor `kvm`"));
+        return Err(precondition_error(message, "use the hypervisor `kvm`"));
     }
-    let name = &vm.placed.node;
+    let name = &vm.placement.node;
     if !view.node_alive {
         return Err(ApiError::new(
             ErrorKind::Unavailable,
@@ -82,50 +82,50 @@ pub(crate) fn check_capable(view: &VmView) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn shown(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&SnapshotRecord>) -> VmSnapshot {
+fn snapshot_response(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&SnapshotRecord>) -> VmSnapshot {
     let volumes = vm
         .volumes
         .iter()
         .filter(|volume| entry.volumes.contains(&volume.id));
-    let mut shown = VmSnapshot::default();
-    shown.id = entry.id.to_string();
-    shown.name = entry.name.to_string();
-    shown.vm = vm.name.to_string();
-    shown.description = record
+    let mut response = VmSnapshot::default();
+    response.id = entry.id.to_string();
+    response.name = entry.name.to_string();
+    response.vm = vm.name.to_string();
+    response.description = record
         .map(|record| record.description.clone())
         .unwrap_or_default();
-    shown.state = entry.state;
-    shown.state_reason.clone_from(&entry.reason);
-    shown.consistent = entry.consistent;
-    shown.volumes = volumes.map(|volume| volume.name.to_string()).collect();
-    shown.size_bytes = entry.size_bytes;
-    shown.vcpus = record.map(|record| record.config.vcpus);
-    shown.memory_bytes = record.map(|record| record.config.memory_bytes);
-    shown.created_at = rfc3339(created_at_ms(&entry.id));
-    shown.operation = entry.operation.map(|id| id.to_string());
-    shown
+    response.state = entry.state;
+    response.state_reason.clone_from(&entry.reason);
+    response.consistent = entry.consistent;
+    response.volumes = volumes.map(|volume| volume.name.to_string()).collect();
+    response.size_bytes = entry.size_bytes;
+    response.vcpus = record.map(|record| record.config.vcpus);
+    response.memory_bytes = record.map(|record| record.config.memory_bytes);
+    response.created_at = rfc3339(created_at_ms(&entry.id));
+    response.operation = entry.operation.map(|id| id.to_string());
+    response
 }
 
 /// Creates an operation that runs alongside the VM's latest one, without superseding it or being superseded.
 /// The node's report on the snapshot ends it, so it gets a goal that no observation of the VM can reach.
 fn side_operation(cx: &Context<'_>, vm: &VmRecord, kind: &'static str) -> OperationRecord {
-    let mut begun = cx.begin(OperationKind::Create, &mut vm.clone()).shown_as(kind);
-    begun.goal.generation = u64::MAX;
-    begun
+    let mut operation = cx.begin_operation(OperationKind::Create, &mut vm.clone()).with_display_kind(kind);
+    operation.goal.generation = u64::MAX;
+    operation
 }
 
 pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Vec<VmSnapshot>, ApiError> {
     let scope = app.in_project(ctx, "vmc.snapshot.list", project)?;
     let vm = find(&scope, vm).await?.record.value;
-    let mut all = Vec::new();
+    let mut snapshots = Vec::new();
     for entry in &vm.snapshots.entries {
-        all.push(shown(
+        snapshots.push(snapshot_response(
             &vm,
             entry,
             scope.store.snapshot(&vm, entry.id).await?.as_ref(),
         ));
     }
-    Ok(all)
+    Ok(snapshots)
 }
 
 pub async fn get(
@@ -135,8 +135,8 @@ pub async fn get(
 ) -> Result<VmSnapshot, ApiError> {
     let scope = app.in_project(ctx, "vmc.snapshot.list", project)?;
     let vm = find(&scope, vm).await?.record.value;
-    let entry = entry(&vm, name)?;
-    Ok(shown(
+    let entry = find_entry(&vm, name)?;
+    Ok(snapshot_response(
         &vm,
         entry,
         scope.store.snapshot(&vm, entry.id).await?.as_ref(),
@@ -147,7 +147,7 @@ pub(crate) async fn plan_create(
     cx: &Context<'_>,
     before: &VmView,
     request: &VmSnapshotCreate,
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let scope = cx.scope;
     let name: Name = request
         .name
@@ -160,7 +160,7 @@ pub(crate) async fn plan_create(
         .hint("shorten it"));
     }
     let old = &before.record.value;
-    if entry(old, name.as_str()).is_ok() {
+    if find_entry(old, name.as_str()).is_ok() {
         let message = format!("VM `{}` already has a snapshot `{name}`", old.name);
         return Err(ApiError::new(ErrorKind::AlreadyExists, message)
             .hint("choose another name, or delete that snapshot first"));
@@ -173,12 +173,12 @@ pub(crate) async fn plan_create(
         return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
             .hint("delete one with `hearth vm snapshot delete`"));
     }
-    check_capable(before)?;
+    check_can_snapshot(before)?;
     before.check_disks_present()?;
-    let volumes = || old.volumes.iter().filter(|volume| !volume.leaving);
+    let volumes = || old.volumes.iter().filter(|volume| !volume.detaching);
     let size_bytes = old.resources.disk_bytes + volumes().map(|volume| volume.size_bytes).sum::<u64>();
-    let basis = scope.store.basis(old.project_id, []).await?;
-    let mut quota = basis.quota;
+    let inputs = scope.store.placement_inputs(old.project_id, []).await?;
+    let mut quota = inputs.quota;
     // Count after reading the quota. Every snapshot creation rewrites the quota record, so the guard on its
     // revision fails if the count is out of date.
     let snapshots = scope.store.count_snapshots(old.project_id).await?;
@@ -187,11 +187,11 @@ pub(crate) async fn plan_create(
         .limits(old.project_id)
         .await?
         .admit_one(ResourceKind::Snapshots, snapshots)?;
-    quota.value.used = basis.limits.admit_volume(quota.value.used, 0, size_bytes).map_err(|over| {
+    quota.value.used = inputs.limits.admit_volume(quota.value.used, 0, size_bytes).map_err(|over| {
         ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
             .hint("a snapshot counts as volume storage with the size of its disks; delete snapshots or ask for a higher quota")
     })?;
-    let begun = side_operation(cx, old, "create_snapshot");
+    let operation = side_operation(cx, old, "create_snapshot");
     let entry = SnapshotEntry {
         id: cx.id,
         name: name.clone(),
@@ -203,13 +203,13 @@ pub(crate) async fn plan_create(
             .map(|volume| volume.id)
             .collect(),
         size_bytes,
-        operation: Some(begun.id),
+        operation: Some(operation.id),
     };
     let record = SnapshotRecord {
         version: VERSION,
         id: entry.id,
         description: request.description.clone(),
-        created_by: cx.who.to_owned(),
+        created_by: cx.actor.to_owned(),
         config: old.config(),
         identity: Some(old.identity()),
     };
@@ -220,27 +220,27 @@ pub(crate) async fn plan_create(
             encode(&snapshot::key(old, entry.id), &record)?,
         ],
     };
-    let answer = shown(old, &entry, Some(&record));
-    let mut after = DesiredState::now(old).of(old);
+    let response = snapshot_response(old, &entry, Some(&record));
+    let mut after = DesiredState::current(old).apply_to(old);
     after.snapshots.entries.push(entry);
-    after.wishes.features.insert(SNAPSHOTS.to_owned());
-    Ok(Planned {
-        response: json!(answer),
-        ..cx.rewrite(Activity::Snapshot, begun, before, after, write_set)?
+    after.node_requirements.features.insert(SNAPSHOTS_FEATURE.to_owned());
+    Ok(PlannedChange {
+        response: json!(response),
+        ..cx.plan_vm_update(Activity::Snapshot, operation, before, after, write_set)?
     })
 }
 
-pub(crate) async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -> Result<Planned, ApiError> {
+pub(crate) async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -> Result<PlannedChange, ApiError> {
     let scope = cx.scope;
     let old = &before.record.value;
-    let mut entry = entry(old, name)?.clone();
+    let mut entry = find_entry(old, name)?.clone();
 
     if old
         .snapshots
         .rollback
         .is_some_and(|rollback| rollback.snapshot == entry.id)
     {
-        return Err(refused(
+        return Err(precondition_error(
             format!("VM `{}` is being rolled back to that snapshot", old.name),
             "try again when that has finished",
         ));
@@ -255,29 +255,29 @@ pub(crate) async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -
         None => None,
     };
     if entry.state == State::Deleting && open.is_some() {
-        return Ok(Planned::nothing(json!(shown(old, &entry, record.as_ref()))));
+        return Ok(PlannedChange::no_op(json!(snapshot_response(old, &entry, record.as_ref()))));
     }
-    let begun = side_operation(cx, old, "delete_snapshot");
+    let operation = side_operation(cx, old, "delete_snapshot");
     let mut write_set = WriteSet::default();
     if let Some(open) = open {
-        let ended = open.value.clone().end(Some(begun.superseding()), now_ms());
-        write_set = write_set.and(replacing(&open, &ended)?);
+        let ended = open.value.clone().end(Some(operation.superseded_message()), now_ms());
+        write_set = write_set.and(replace_operation_writes(&open, &ended)?);
     }
     entry.state = State::Deleting;
     entry.reason = None;
-    entry.operation = Some(begun.id);
-    let mut after = DesiredState::now(old).of(old);
-    for known in after
+    entry.operation = Some(operation.id);
+    let mut after = DesiredState::current(old).apply_to(old);
+    for existing in after
         .snapshots
         .entries
         .iter_mut()
-        .filter(|known| known.id == entry.id)
+        .filter(|existing| existing.id == entry.id)
     {
-        known.clone_from(&entry);
+        existing.clone_from(&entry);
     }
-    Ok(Planned {
-        response: json!(shown(old, &entry, record.as_ref())),
-        ..cx.rewrite(Activity::DeleteSnapshot, begun, before, after, write_set)?
+    Ok(PlannedChange {
+        response: json!(snapshot_response(old, &entry, record.as_ref())),
+        ..cx.plan_vm_update(Activity::DeleteSnapshot, operation, before, after, write_set)?
     })
 }
 
@@ -285,36 +285,36 @@ pub(crate) async fn plan_rollback(
     cx: &Context<'_>,
     before: &VmView,
     name: &str,
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
     let old = &before.record.value;
-    let entry = ready(old, name)?;
+    let entry = find_ready(old, name)?;
     let snapshot = entry.id;
-    check_capable(before)?;
-    let unprotected = crate::protection::check_volumes_of(scope.store, old, |held| {
-        held.boot || entry.volumes.contains(&held.id)
+    check_can_snapshot(before)?;
+    let protection_guards = crate::protection::check_volumes_of(scope.store, old, |attachment| {
+        attachment.boot || entry.volumes.contains(&attachment.id)
     })
     .await?;
-    let (mut config, saved) = scope
+    let (mut config, saved_identity) = scope
         .store
         .snapshot(old, snapshot)
         .await?
         .map_or_else(|| (old.config(), None), |record| (record.config, record.identity));
-    let saved = saved.unwrap_or_else(|| old.identity_with(&config));
+    let saved_identity = saved_identity.unwrap_or_else(|| old.identity_with(&config));
     // Disks never shrink.
     config.disk_bytes = old.resources.disk_bytes;
     let (mut vm, write_set) = update::reconfigure(app, scope, before, &config).await?;
-    let write_set = write_set.and(Box::pin(identity::restore(app, scope, before, &mut vm, &saved)).await?);
+    let write_set = write_set.and(Box::pin(identity::restore(app, scope, before, &mut vm, &saved_identity)).await?);
     vm.boot_generation = vm.generation;
     vm.paused = false;
-    let mut begun = cx.begin(OperationKind::Start, &mut vm).shown_as("rollback");
+    let mut operation = cx.begin_operation(OperationKind::Start, &mut vm).with_display_kind("rollback");
     if before.is_off() {
-        begun.goal.desired = Desired::Stopped;
+        operation.goal.desired = Desired::Stopped;
     }
     vm.snapshots.rollback = Some(Rollback {
-        operation: begun.id,
+        operation: operation.id,
         snapshot,
     });
-    cx.rewrite(Activity::Rollback, begun, before, vm, write_set.and(unprotected))
+    cx.plan_vm_update(Activity::Rollback, operation, before, vm, write_set.and(protection_guards))
 }

@@ -11,14 +11,14 @@ use plasmavmc_client::types::{Adoption, OrphanKind};
 use plasmavmc_core::OperationKind;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::trash::{State, TrashRecord};
+use plasmavmc_store::trash::{TrashItemState, TrashRecord};
 use plasmavmc_store::{Store, Stored};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::adopt::Plan;
-use crate::change::{Change, Context, Planned, SubjectIds};
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::adopt::AdoptionPlan;
+use crate::change::{Change, Context, PlannedChange, SubjectIds};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::vm::invalid;
 use crate::{App, Scope};
 
@@ -30,31 +30,31 @@ const DELETE: Actions = ["vmc.vm.delete", "vmc.volume.delete"];
 const OVERWRITE: Actions = ["vmc.vm.update", "vmc.volume.upload"];
 
 /// How long a restore waits for the last disks of a deletion to reach the trash.
-const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
-const ARRIVAL_POLL: Duration = Duration::from_millis(100);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
+const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks a caller's permissions on the trash items of one project.
-struct Access<'a> {
+struct TrashAccess<'a> {
     app: &'a App,
     ctx: &'a OpContext,
     scope: Scope<'a>,
 }
 
-impl<'a> Access<'a> {
+impl<'a> TrashAccess<'a> {
     /// Fails unless the caller has at least one of the two actions in the project.
     fn new(
         app: &'a App,
         ctx: &'a OpContext,
         project: &str,
-        [of_vm, of_volume]: Actions,
+        [vm_action, volume_action]: Actions,
     ) -> Result<Self, ApiError> {
         let scope = app
-            .in_project(ctx, of_vm, project)
-            .or_else(|denied| app.in_project(ctx, of_volume, project).map_err(|_| denied))?;
+            .in_project(ctx, vm_action, project)
+            .or_else(|denied| app.in_project(ctx, volume_action, project).map_err(|_| denied))?;
         Ok(Self { app, ctx, scope })
     }
 
-    fn require(&self, is_needed: bool, action: &'static str) -> Result<(), ApiError> {
+    fn require_if(&self, is_needed: bool, action: &'static str) -> Result<(), ApiError> {
         if is_needed {
             self.app
                 .in_project(self.ctx, action, self.scope.project.name.as_str())?;
@@ -64,19 +64,19 @@ impl<'a> Access<'a> {
 
     /// Checks that the caller has the actions for the item's VM and volumes. A volume that the VM owns counts
     /// as part of the VM.
-    fn check(&self, item: &TrashRecord, [of_vm, of_volume]: Actions) -> Result<(), ApiError> {
-        let is_own = |id| {
+    fn check(&self, item: &TrashRecord, [vm_action, volume_action]: Actions) -> Result<(), ApiError> {
+        let is_owned_by_vm = |id| {
             item.vm
                 .iter()
                 .flat_map(|vm| &vm.volumes)
-                .any(|held| held.id == id && held.own)
+                .any(|attachment| attachment.id == id && attachment.is_root_disk)
         };
-        self.require(item.vm.is_some(), of_vm)?;
-        self.require(!item.volumes.iter().all(|volume| is_own(volume.id)), of_volume)
+        self.require_if(item.vm.is_some(), vm_action)?;
+        self.require_if(!item.volumes.iter().all(|volume| is_owned_by_vm(volume.id)), volume_action)
     }
 
     async fn find(&self, id: &str, actions: Actions) -> Result<Stored<TrashRecord>, ApiError> {
-        let item = find_kept(&self.scope, id).await?;
+        let item = find_retained(&self.scope, id).await?;
         self.check(&item.value, actions).map(|()| item)
     }
 
@@ -86,20 +86,20 @@ impl<'a> Access<'a> {
         let Some(vm) = &item.vm else { return Ok(()) };
         let store = self.scope.store;
         let project = self.scope.project.id;
-        self.require(vm.volumes.iter().any(|volume| !volume.own), "vmc.volume.attach")?;
-        if let Some(held) = vm
+        self.require_if(vm.volumes.iter().any(|volume| !volume.is_root_disk), "vmc.volume.attach")?;
+        if let Some(vm_network) = vm
             .network
             .as_ref()
             .filter(|network| network.options.bridge.is_none())
         {
             let networks = store.networks(project).await?.value.networks;
-            self.require(
-                networks.values().all(|network| network.subnet != held.subnet),
+            self.require_if(
+                networks.values().all(|network| network.subnet != vm_network.subnet),
                 "vmc.network.create",
             )?;
         }
         for group in &vm.security_groups {
-            self.require(
+            self.require_if(
                 store.security_group(project, group).await?.is_none(),
                 "vmc.securitygroup.create",
             )?;
@@ -123,20 +123,20 @@ pub(crate) fn already_deleting(name: &Name) -> ApiError {
 }
 
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<TrashItem>, ApiError> {
-    let access = Access::new(app, ctx, project, LIST)?;
+    let access = TrashAccess::new(app, ctx, project, LIST)?;
     let items = access.scope.store.trash(Some(access.scope.project.id)).await?;
     let visible = items
         .iter()
         .filter(|item| access.check(&item.value, LIST).is_ok());
     Ok(visible
-        .filter_map(|item| item.value.wire(app.config().trash_retention_ms()))
+        .filter_map(|item| item.value.to_api(app.config().trash_retention_ms()))
         .collect())
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, id: &str) -> Result<TrashItem, ApiError> {
-    let item = Access::new(app, ctx, project, LIST)?.find(id, LIST).await?;
+    let item = TrashAccess::new(app, ctx, project, LIST)?.find(id, LIST).await?;
     item.value
-        .wire(app.config().trash_retention_ms())
+        .to_api(app.config().trash_retention_ms())
         .ok_or_else(|| not_found(id))
 }
 
@@ -147,15 +147,15 @@ pub async fn purge(
     id: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    const DOING: &str = "purging a trash item";
-    let access = Access::new(app, ctx, project, DELETE)?;
+    const DESCRIPTION: &str = "purging a trash item";
+    let access = TrashAccess::new(app, ctx, project, DELETE)?;
     let store = access.scope.store;
-    let once = Once::new(store, Some(access.scope.project.id), key, "purge_trash_item", &id)?;
-    once.run(|| async {
+    let idempotent = IdempotentRequest::new(store, Some(access.scope.project.id), key, "purge_trash_item", &id)?;
+    idempotent.run(|| async {
         let change = store
-            .setting_trash_state(&access.find(id, DELETE).await?, State::Purging)
+            .set_trash_state_writes(&access.find(id, DELETE).await?, TrashItemState::Purging)
             .await?;
-        if store.commit(DOING, change.and(once.write_set(&())?)).await? {
+        if store.commit(DESCRIPTION, change.and(idempotent.write_set(&())?)).await? {
             tracing::info!(item = id, by = ctx.actor().name(), "trash item purged");
             return Ok(Some(()));
         }
@@ -171,8 +171,8 @@ pub async fn restore(
     request: &TrashRestore,
     key: &IdempotencyKey,
 ) -> Result<Adoption, ApiError> {
-    const DOING: &str = "restoring a trash item";
-    let access = Access::new(app, ctx, project, CREATE)?;
+    const DESCRIPTION: &str = "restoring a trash item";
+    let access = TrashAccess::new(app, ctx, project, CREATE)?;
     let Scope { store, project } = &access.scope;
     let name = request
         .name
@@ -183,14 +183,14 @@ pub async fn restore(
     if request.overwrite && name.is_some() {
         return Err(invalid("what is overwritten keeps its name").hint("omit `name` or `overwrite`"));
     }
-    let once = Once::new(store, Some(project.id), key, "restore_trash_item", &(id, request))?;
-    once.run(|| async {
+    let idempotent = IdempotentRequest::new(store, Some(project.id), key, "restore_trash_item", &(id, request))?;
+    idempotent.run(|| async {
         let stored = access.find(id, CREATE).await?;
-        let item = reachable(store, &stored.value).await?;
+        let item = restorable_part(store, &stored.value).await?;
         access.check(&item, CREATE)?;
         if request.overwrite {
             access.check(&item, OVERWRITE)?;
-            access.require(item.vm.is_some(), "vmc.vm.delete")?;
+            access.require_if(item.vm.is_some(), "vmc.vm.delete")?;
             let ids = SubjectIds {
                 vm: item.vm.as_ref().map(|vm| vm.id),
                 volume: item.volumes.first().map(|volume| volume.id),
@@ -205,7 +205,7 @@ pub async fn restore(
                 .map(Some);
         }
         access.check_side_effects(&item).await?;
-        let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
+        let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
         let (restored, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
         let (change, notes) = plan.finish()?;
         let kind = if item.vm.is_some() {
@@ -213,22 +213,22 @@ pub async fn restore(
         } else {
             OrphanKind::Volume
         };
-        let answer = Adoption {
+        let response = Adoption {
             id: restored.to_string(),
             kind,
             project: project.name.clone(),
             name,
             notes,
         };
-        let taken = store
-            .setting_trash_state(&stored, State::Restoring { at_ms: now_ms() })
+        let state_change = store
+            .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now_ms() })
             .await?;
         if store
-            .commit(DOING, change.and(taken).and(once.write_set(&answer)?))
+            .commit(DESCRIPTION, change.and(state_change).and(idempotent.write_set(&response)?))
             .await?
         {
             tracing::info!(item = id, by = ctx.actor().name(), "trash item restored");
-            return Ok(Some(answer));
+            return Ok(Some(response));
         }
         Ok(None)
     })
@@ -237,19 +237,19 @@ pub async fn restore(
 
 /// Returns the part of an item that can be restored now, after waiting for its disks to reach the trash. If
 /// the item's node was removed, only its shared volumes remain.
-pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<TrashRecord, ApiError> {
+pub(crate) async fn restorable_part(store: &Store, item: &TrashRecord) -> Result<TrashRecord, ApiError> {
     let mut item = item.clone();
     if let Some(name) = item.node().cloned() {
-        let refused = |why: &str, hint: &'static str| {
+        let node_error = |reason: &str, hint: &'static str| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
-                format!("node {name}, which has the data, {why}"),
+                format!("node {name}, which has the data, {reason}"),
             )
             .hint(hint)
         };
         match store.node(&name).await? {
             Some(node) if !node.alive => {
-                return Err(refused(
+                return Err(node_error(
                     "is unreachable",
                     "try again when `hearth node list` shows it as ready",
                 ));
@@ -259,7 +259,7 @@ pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<Trash
                 item.vm = None;
                 item.volumes.retain(|record| record.volume.class.is_shared());
                 if item.volumes.is_empty() {
-                    return Err(refused(
+                    return Err(node_error(
                         "was removed",
                         "join it again with its data directory, or purge the item",
                     ));
@@ -267,7 +267,7 @@ pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<Trash
             }
         }
     }
-    let deadline = Instant::now() + ARRIVAL_LIMIT;
+    let deadline = Instant::now() + ARRIVAL_TIMEOUT;
     while !store.is_in_trash(&item).await? {
         if Instant::now() >= deadline {
             return Err(ApiError::new(
@@ -276,7 +276,7 @@ pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<Trash
             )
             .hint("try again"));
         }
-        sleep(ARRIVAL_POLL).await;
+        sleep(ARRIVAL_POLL_INTERVAL).await;
     }
     if let Some(entry) = item.missing_entry() {
         let message = format!("its node does not find the trash entry `{entry}`");
@@ -289,7 +289,7 @@ pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<Trash
 /// Returns the trash items of all projects that hold disks superseded by a failover.
 pub async fn superseded(store: &Store) -> Result<Vec<Stored<TrashRecord>>, ApiError> {
     let mut items = store.trash(None).await?;
-    items.retain(|item| item.value.reason == TrashReason::Superseded && item.value.state == State::Kept);
+    items.retain(|item| item.value.reason == TrashReason::Superseded && item.value.state == TrashItemState::Retained);
     Ok(items)
 }
 
@@ -301,38 +301,38 @@ pub async fn orphaned(app: &App, store: &Store) -> Result<Vec<Stored<TrashRecord
 }
 
 /// Looks up a trash item that is not being restored or purged.
-async fn find_kept(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord>, ApiError> {
-    let found = scope
+async fn find_retained(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord>, ApiError> {
+    let stored = scope
         .store
         .trash_item(scope.project.id, id.parse().map_err(|_| not_found(id))?)
         .await?;
-    found
-        .filter(|item| item.value.state == State::Kept)
+    stored
+        .filter(|item| item.value.state == TrashItemState::Retained)
         .ok_or_else(|| not_found(id))
 }
 
 #[hearth_service::boxed]
-pub(crate) async fn plan_overwrite(cx: &Context<'_>, id: &str, ids: SubjectIds) -> Result<Planned, ApiError> {
+pub(crate) async fn plan_overwrite(cx: &Context<'_>, id: &str, ids: SubjectIds) -> Result<PlannedChange, ApiError> {
     let Scope { store, project } = cx.scope;
     let now = now_ms();
-    let stored = find_kept(cx.scope, id).await?;
-    let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
-    let (restored, name) = plan.overwrite(&reachable(store, &stored.value).await?).await?;
+    let stored = find_retained(cx.scope, id).await?;
+    let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
+    let (restored, name) = plan.overwrite(&restorable_part(store, &stored.value).await?).await?;
     plan.add(
         store
-            .setting_trash_state(&stored, State::Restoring { at_ms: now })
+            .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now })
             .await?,
     );
     let (write_set, notes) = plan.finish()?;
-    let mut operation = crate::operation::accepted(
+    let mut operation = crate::operation::new_pending(
         cx.id,
-        cx.who,
+        cx.actor,
         OperationKind::Start,
         project.id,
         (ids.vm, &name),
         now,
     )
-    .shown_as("restore_trash_item");
+    .with_display_kind("restore_trash_item");
     operation.detail = Some(
         "the node swaps the disks before their next use, and keeps the replaced ones in the trash".to_owned(),
     );
@@ -348,10 +348,10 @@ pub(crate) async fn plan_overwrite(cx: &Context<'_>, id: &str, ids: SubjectIds) 
         name,
         notes
     });
-    Ok(Planned {
+    Ok(PlannedChange {
         activity: Activity::Restore,
         operation: Some(operation.end(None, now)),
         write_set,
-        ..Planned::nothing(response)
+        ..PlannedChange::no_op(response)
     })
 }

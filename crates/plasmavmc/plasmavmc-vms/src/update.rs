@@ -9,49 +9,49 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, VmRequest, VolumeRefused};
+use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, VmRequest, VolumeRequestError};
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::update::renaming;
+use plasmavmc_store::update::rename_vm_writes;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm_config::required_features;
 
-use crate::change::{Context, Planned};
-use crate::create::{check_restart_policy, name_taken, raw_request, refused};
+use crate::change::{Context, PlannedChange};
+use crate::create::{check_restart_policy, name_taken, raw_request, validation_error};
 use crate::jobs::precondition;
 use crate::vm::invalid;
 use crate::{App, Scope, resize, settings, volume};
 
 const MIB: u64 = 1 << 20;
 
-pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Result<Planned, ApiError> {
+pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
     let old = &before.record.value;
     let mut after = old.clone();
     after.restart = request.restart.unwrap_or(old.restart);
     after.ha = request.ha.unwrap_or(old.ha);
-    after.labels = changed_labels(&old.labels, &request.labels)?;
+    after.labels = apply_label_changes(&old.labels, &request.labels)?;
     after.settings = old.settings.patched(&request.settings).map_err(|error| {
         invalid(format!("invalid `settings`: {:.500}", error.to_string()))
             .hint("`GET /openapi.json` describes the API")
     })?;
-    crate::platform::resolve(scope.store, &mut after.settings).await?;
-    let valid = validated(app, &after, request)?;
+    crate::platform::resolve_aliases(scope.store, &mut after.settings).await?;
+    let vm_request = validate(app, &after, request)?;
     if let Some(description) = &request.description {
         settings::check_description(description)?;
         after.description.clone_from(description);
     }
-    after.name = valid.name;
-    after.resources.vcpus = valid.resources.vcpus;
-    after.resources.memory_bytes = valid.resources.memory_bytes;
+    after.name = vm_request.name;
+    after.resources.vcpus = vm_request.resources.vcpus;
+    after.resources.memory_bytes = vm_request.resources.memory_bytes;
     if request.ssh_keys.is_some() {
-        after.ssh_keys = valid.ssh_keys;
+        after.ssh_keys = vm_request.ssh_keys;
     }
     if request.user_data.is_some() {
-        after.user_data = valid.user_data;
+        after.user_data = vm_request.user_data;
     }
     if let Some(disk_bytes) = request.disk_bytes {
         grow_root_disk(app, &mut after, disk_bytes)?;
@@ -64,7 +64,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
         devices = crate::devices::update(scope, old, &mut after).await?;
     }
     let (after, write_set) = prepare(app, scope, before, after).await?;
-    planned(cx, before, after, write_set.and(devices))
+    plan_record_change(cx, before, after, write_set.and(devices))
 }
 
 /// Applies the size, guest data, restart policy and settings of `config` to a VM, for when its disks are
@@ -95,13 +95,13 @@ pub async fn reconfigure(
     after.settings = config.settings.clone();
     after.settings.devices.clone_from(&old.settings.devices);
     after.settings.deletion_protection = old.settings.deletion_protection;
-    validated(app, &after, &VmUpdate::default())?;
+    validate(app, &after, &VmUpdate::default())?;
     prepare(app, scope, before, after).await
 }
 
 /// Validates `vm` with the changes of `request` by the rules for a new VM. The stored SSH keys and user data
 /// are not validated again, because older releases accepted more.
-pub(crate) fn validated(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
+pub(crate) fn validate(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
     let mut raw = raw_request(&vm.config(), 0);
     raw.name = request.name.clone().unwrap_or(raw.name);
     raw.vcpus = request.vcpus.unwrap_or(raw.vcpus);
@@ -109,21 +109,21 @@ pub(crate) fn validated(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<
     raw.ssh_keys = request.ssh_keys.clone().unwrap_or_default();
     raw.user_data = request.user_data.clone().unwrap_or_default();
     raw.features.clear();
-    let valid = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| refused(&error))?;
+    let vm_request = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
     check_restart_policy(vm.ha, vm.restart)?;
-    settings::validate(&vm.settings, &valid)?;
-    Ok(valid)
+    settings::validate(&vm.settings, &vm_request)?;
+    Ok(vm_request)
 }
 
-fn changed_labels(labels: &Labels, changes: &BTreeMap<String, Option<String>>) -> Result<Labels, ApiError> {
-    let mut all = BTreeMap::from(labels.clone());
+fn apply_label_changes(labels: &Labels, changes: &BTreeMap<String, Option<String>>) -> Result<Labels, ApiError> {
+    let mut merged = BTreeMap::from(labels.clone());
     for (key, value) in changes {
         match value {
-            Some(value) => all.insert(key.clone(), value.clone()),
-            None => all.remove(key),
+            Some(value) => merged.insert(key.clone(), value.clone()),
+            None => merged.remove(key),
         };
     }
-    Labels::try_from(all).map_err(|error| invalid(error.to_string()))
+    Labels::try_from(merged).map_err(|error| invalid(error.to_string()))
 }
 
 fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), ApiError> {
@@ -133,7 +133,7 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
         None => app.config().limits().max_disk_bytes,
     };
     let size = match vm.volumes.iter_mut().find(|volume| volume.boot) {
-        Some(volume) if !volume.own && volume.size_bytes != disk_bytes => {
+        Some(volume) if !volume.is_root_disk && volume.size_bytes != disk_bytes => {
             let volume = &volume.name;
             return Err(invalid(format!("VM `{name}` boots from the volume `{volume}`"))
                 .hint("resize that with `hearth volume resize`"));
@@ -171,7 +171,7 @@ pub async fn prepare(
     let drives = after.settings.cdrom_drives.unwrap_or(0);
     after.cdroms.retain(|drive, _| *drive <= drives);
     if after == *old {
-        return Ok((DesiredState::now(old).of(old), WriteSet::default()));
+        return Ok((DesiredState::current(old).apply_to(old), WriteSet::default()));
     }
     check_node(scope, old, &after).await?;
     if after.settings.shutdown_timeout_s != old.settings.shutdown_timeout_s {
@@ -189,19 +189,19 @@ pub async fn prepare(
         old.claim()
     });
     let mut write_set = resize::charge(app, scope, old, &after).await?;
-    write_set = write_set.and(scope.store.metered_change(old, &after, now_ms()).await?);
+    write_set = write_set.and(scope.store.meter_change(old, &after, now_ms()).await?);
     if after.name != old.name {
-        if let Some(holder) = scope.store.vm_by_name(old.project_id, &after.name).await? {
-            return Err(name_taken(&after.name, &old.project, holder.record.value.id));
+        if let Some(existing) = scope.store.vm_by_name(old.project_id, &after.name).await? {
+            return Err(name_taken(&after.name, &old.project, existing.record.value.id));
         }
-        write_set = write_set.and(renaming(before, &after)?);
+        write_set = write_set.and(rename_vm_writes(before, &after)?);
     }
-    Ok((DesiredState::now(&after).of(&after), write_set))
+    Ok((DesiredState::current(&after).apply_to(&after), write_set))
 }
 
 /// Returns whether the change affects the node, as opposed to only the control plane.
-fn concerns_node(before: &VmRecord, after: &VmRecord) -> bool {
-    let for_node = |vm: &VmRecord| {
+fn affects_node(before: &VmRecord, after: &VmRecord) -> bool {
+    let node_visible_fields = |vm: &VmRecord| {
         let mut settings: VmSettings = vm.settings.clone();
         settings.deletion_protection = false;
         let guest_data = (vm.name.clone(), vm.ssh_keys.clone(), vm.user_data.clone());
@@ -214,24 +214,24 @@ fn concerns_node(before: &VmRecord, after: &VmRecord) -> bool {
             vm.restart,
         )
     };
-    for_node(before) != for_node(after) || before.cdroms != after.cdroms || before.ports() != after.ports()
+    node_visible_fields(before) != node_visible_fields(after) || before.cdroms != after.cdroms || before.ports() != after.ports()
 }
 
 /// Rejects changes that the VM's node would ignore or could not apply.
 async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> Result<(), ApiError> {
-    if !concerns_node(before, after) {
+    if !affects_node(before, after) {
         return Ok(());
     }
-    let name = &before.placed.node;
+    let name = &before.placement.node;
     let node = scope.store.node(name).await?;
     let features = node.as_ref().map(|node| node.view().features).unwrap_or_default();
     if let Some(node) = &node {
         crate::platform::check_change(before, after, node)?;
     }
-    let had = required_features(&before.settings);
-    let needs = required_features(&after.settings);
-    if let Some(missing) = needs
-        .difference(&had)
+    let required_before = required_features(&before.settings);
+    let required_after = required_features(&after.settings);
+    if let Some(missing) = required_after
+        .difference(&required_before)
         .find(|feature| !features.contains(*feature))
     {
         return Err(precondition(format!(
@@ -241,14 +241,14 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     }
     if after.ha && !before.ha {
         if after.local_volumes().next().is_some() && after.disks.replication.is_none() {
-            return Err(volume::refused(&VolumeRefused::HoldsTheVm));
+            return Err(volume::volume_error(&VolumeRequestError::PinsHaVm));
         }
         if !scope
             .store
             .guards()
             .await?
             .get(name)
-            .is_some_and(|guard| guard.lease)
+            .is_some_and(|guard| guard.has_lease)
         {
             return Err(precondition(format!(
                 "node {name} has no running guard, which highly available VMs require"
@@ -261,17 +261,17 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
 
 /// Plans replacing the VM's record with `after`. The operation ends when the node has applied the change, or
 /// at once if the node is not affected.
-pub fn planned(
+pub fn plan_record_change(
     cx: &Context<'_>,
     before: &VmView,
     mut after: VmRecord,
     extra: WriteSet,
-) -> Result<Planned, ApiError> {
+) -> Result<PlannedChange, ApiError> {
     let old = &before.record.value;
-    let mut begun = cx.begin(OperationKind::Start, &mut after).shown_as("update");
+    let mut operation = cx.begin_operation(OperationKind::Start, &mut after).with_display_kind("update");
     if before.is_off() {
         // A guest that has shut itself down stays off.
-        begun.goal.desired = Desired::Stopped;
+        operation.goal.desired = Desired::Stopped;
     }
     let activity = if (after.resources.disk_bytes, &after.volumes) != (old.resources.disk_bytes, &old.volumes)
     {
@@ -280,11 +280,11 @@ pub fn planned(
         } else {
             Activity::Resize
         }
-    } else if concerns_node(old, &after) {
+    } else if affects_node(old, &after) {
         Activity::Update
     } else {
-        begun = begun.end(None, now_ms());
+        operation = operation.end(None, now_ms());
         Activity::Metadata
     };
-    cx.rewrite(activity, begun, before, after, extra)
+    cx.plan_vm_update(activity, operation, before, after, extra)
 }

@@ -7,7 +7,7 @@ use iam_client::OpContext;
 use plasmavmc_client::types::VmUsageList;
 use plasmavmc_store::time::now_ms;
 
-use crate::vm::DEFAULT_PAGE;
+use crate::vm::DEFAULT_PAGE_SIZE;
 use crate::{App, wire};
 
 pub async fn list(
@@ -18,13 +18,13 @@ pub async fn list(
 ) -> Result<VmUsageList, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
     let after = page.after();
-    let size = page.limit.unwrap_or(DEFAULT_PAGE);
-    let (found, next) = scope.store.usage_page(scope.project.id, after, size).await?;
+    let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
+    let (records, next) = scope.store.usage_page(scope.project.id, after, size).await?;
     let now_ms = now_ms();
     Ok(VmUsageList {
-        items: found
+        items: records
             .iter()
-            .flat_map(|one| wire::usage(&one.value, now_ms))
+            .flat_map(|record| wire::usage(&record.value, now_ms))
             .collect(),
         next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
     })

@@ -12,7 +12,7 @@ use plasmavmc_store::vm::VmView;
 
 use crate::{App, Scope, wire};
 
-pub(crate) const DEFAULT_PAGE: u32 = 100;
+pub(crate) const DEFAULT_PAGE_SIZE: u32 = 100;
 pub(crate) const DEFAULT_STOP_TIMEOUT_S: u32 = 60;
 pub const MAX_STOP_TIMEOUT_S: u32 = 3600;
 
@@ -20,7 +20,7 @@ pub fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
 }
 
-fn no_vm(name: &str, project: &Name) -> ApiError {
+fn vm_not_found(name: &str, project: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
         format!("VM `{name}` not found in project `{project}`"),
@@ -30,13 +30,13 @@ fn no_vm(name: &str, project: &Name) -> ApiError {
 
 /// Looks up a VM by name, whatever its state.
 pub async fn find(scope: &Scope<'_>, vm: &str) -> Result<VmView, ApiError> {
-    let missing = || no_vm(vm, &scope.project.name);
-    let name: Name = vm.parse().map_err(|_| missing())?;
+    let not_found = || vm_not_found(vm, &scope.project.name);
+    let name: Name = vm.parse().map_err(|_| not_found())?;
     scope
         .store
         .vm_by_name(scope.project.id, &name)
         .await?
-        .ok_or_else(missing)
+        .ok_or_else(not_found)
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<VmDetails, ApiError> {
@@ -58,7 +58,7 @@ fn with_floating_ips(app: &App, view: &VmView, edge: Option<&EdgeRecord>) -> VmD
     let mut details = wire::vm(view, &app.config().domain);
     for (name, ip) in edge.into_iter().flat_map(|edge| &edge.floating_ips) {
         if let Some(target) = ip.attached.filter(|target| target.vm == vm.id)
-            && VmSummary::of(vm).is_some_and(|summary| summary.has(target))
+            && VmSummary::from_record(vm).is_some_and(|summary| summary.has_nic(target))
         {
             details.floating_ips.push(VmFloatingIp::new(
                 name.to_string(),
@@ -78,7 +78,7 @@ pub async fn list(
 ) -> Result<(Vec<VmDetails>, Option<PageToken>), ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
     let after = page.after();
-    let size = page.limit.unwrap_or(DEFAULT_PAGE);
+    let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let (views, next) = scope.store.vms_page(scope.project.id, after, size).await?;
     let next_page_token = next.and_then(|last| PageToken::after(&last.to_string()).ok());
     let edge = external_addresses(&scope).await?;
@@ -90,15 +90,15 @@ pub async fn list(
 }
 
 /// Looks up a VM, and fails unless it is running on a reachable node.
-pub async fn running(scope: &Scope<'_>, vm: &str) -> Result<VmView, ApiError> {
+pub async fn find_running(scope: &Scope<'_>, vm: &str) -> Result<VmView, ApiError> {
     let view = find(scope, vm).await?;
-    runs(&view, vm)?;
+    check_running(&view, vm)?;
     Ok(view)
 }
 
 /// Fails unless the VM is running on a reachable node.
-pub fn runs(view: &VmView, vm: &str) -> Result<(), ApiError> {
-    let node = &view.record.value.placed.node;
+pub fn check_running(view: &VmView, vm: &str) -> Result<(), ApiError> {
+    let node = &view.record.value.placement.node;
     if !view.node_alive {
         return Err(ApiError::new(
             ErrorKind::Unavailable,

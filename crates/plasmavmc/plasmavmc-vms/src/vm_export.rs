@@ -9,7 +9,7 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::hardware::GuestOs;
 use plasmavmc_client::sparse::Encoder;
-use plasmavmc_hub::images::{Incoming, blocking};
+use plasmavmc_hub::images::{StagedUpload, run_blocking};
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
 use plasmavmc_image::vm::{Bus, Description, Disk, Model, Nic, OvaWriter};
 use plasmavmc_store::jobs::{Task, TransferKind};
@@ -18,19 +18,19 @@ use tokio_util::io::ReaderStream;
 
 use crate::App;
 use crate::change::admission::check_transferable;
-use crate::image_import::refused;
+use crate::image_import::import_error;
 use crate::jobs::{Job, Transfer, new_job};
-use crate::vm_import::plan::{BUSES, MODELS, SHARED};
+use crate::vm_import::plan::{BUSES, MODELS, SHARED_NETWORK};
 use crate::vm_import::uefi_variables;
-use crate::volume_contents::download::{BodyWriter, respond};
+use crate::volume_contents::download::{BodyWriter, stream_response};
 
 /// An open export of a VM's disks, with the VM's description.
-struct Contents {
+struct VmExport {
     job: Job,
     export: Export,
     vm: Description,
     /// For each item of the export, its offset in the stream, or `None` if it is left out.
-    starts: Vec<Option<u64>>,
+    item_offsets: Vec<Option<u64>>,
 }
 
 /// Returns the content length, which is known only for an OVA, and the response body. An OVA starts with the
@@ -52,25 +52,25 @@ pub async fn export(
     );
     job.vm = Some(vm.id);
     let transfer = Transfer::begin(app, job, &vm.name).await?;
-    let contents = transfer.run(Box::pin(Contents::open(&transfer.job, ctx))).await?;
+    let vm_export = transfer.run(Box::pin(VmExport::open(&transfer.job, ctx))).await?;
     if sparse {
-        let size_bytes = contents.vm.disks.iter().map(|disk| disk.size_bytes).sum();
+        let size_bytes = vm_export.vm.disks.iter().map(|disk| disk.size_bytes).sum();
         return Ok((
             None,
-            respond(app, transfer, size_bytes, |out| Box::pin(contents.send(out))),
+            stream_response(app, transfer, size_bytes, |out| Box::pin(vm_export.send_stream(out))),
         ));
     }
-    let (directory, file, length) = transfer.run(Box::pin(contents.store())).await?;
+    let (directory, file, length) = transfer.run(Box::pin(vm_export.write_ova())).await?;
     Ok((
         Some(length),
-        respond(app, transfer, length, |out| {
+        stream_response(app, transfer, length, |out| {
             Box::pin(send_file(directory, file, out))
         }),
     ))
 }
 
 async fn send_file(
-    _directory: Incoming,
+    _directory: StagedUpload,
     file: std::fs::File,
     mut out: BodyWriter,
 ) -> Result<BodyWriter, ApiError> {
@@ -82,13 +82,13 @@ async fn send_file(
     Ok(out)
 }
 
-impl Contents {
+impl VmExport {
     async fn open(job: &Job, ctx: &OpContext) -> Result<Self, ApiError> {
         let view = job.vm().await?;
         let record = &view.record.value;
         check_transferable(job.store(), record).await?;
         view.check_disks_present()?;
-        if record.volumes.iter().any(|volume| !(volume.boot && volume.own)) {
+        if record.volumes.iter().any(|volume| !(volume.boot && volume.is_root_disk)) {
             job.app
                 .in_project(ctx, "vmc.volume.download", record.project.as_str())?;
         }
@@ -110,14 +110,14 @@ impl Contents {
             job: job.clone(),
             export,
             vm,
-            starts,
+            item_offsets: starts,
         })
     }
 
     /// Returns the next chunk of data and its offset in the stream. Holes are skipped.
     async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         while let Some((index, offset, extent)) = self.export.next().await? {
-            if let (Some(Some(start)), Extent::Data(data)) = (self.starts.get(index), extent) {
+            if let (Some(Some(start)), Extent::Data(data)) = (self.item_offsets.get(index), extent) {
                 self.job
                     .progress("exporting", start + offset, self.vm.stream_bytes())
                     .await;
@@ -127,7 +127,7 @@ impl Contents {
         Ok(None)
     }
 
-    async fn send(mut self, mut out: BodyWriter) -> Result<BodyWriter, ApiError> {
+    async fn send_stream(mut self, mut out: BodyWriter) -> Result<BodyWriter, ApiError> {
         let mut encoder = Encoder::new(self.vm.stream_bytes());
         out.write(encoder.extent(0, &self.vm.header())).await?;
         while let Some((offset, data)) = self.next().await? {
@@ -138,24 +138,24 @@ impl Contents {
 
     /// Writes the OVA to a temporary file. Returns the owner of the temporary directory, the rewound file and
     /// its length.
-    async fn store(mut self) -> Result<(Incoming, std::fs::File, u64), ApiError> {
+    async fn write_ova(mut self) -> Result<(StagedUpload, std::fs::File, u64), ApiError> {
         let files = self.job.app.images().clone();
-        let (directory, file) = files.begin().map_err(|error| refused(error.into()))?;
+        let (directory, file) = files.begin_upload().map_err(|error| import_error(error.into()))?;
         let mut writer = OvaWriter::new(file, self.vm.clone());
         while let Some((offset, data)) = self.next().await? {
             files.check_size(writer.file_bytes()).map_err(|error| {
-                refused(error).hint("use `hearth vm export`, which needs no space on the server")
+                import_error(error).hint("use `hearth vm export`, which needs no space on the server")
             })?;
-            writer = blocking(move || writer.write(offset, &data).map(|()| writer))
+            writer = run_blocking(move || writer.write(offset, &data).map(|()| writer))
                 .await
-                .map_err(refused)?;
+                .map_err(import_error)?;
         }
-        let finished = blocking(move || {
+        let finish_task = run_blocking(move || {
             let mut file = writer.finish()?;
             let length = file.seek(io::SeekFrom::End(0))?;
             file.rewind().map(|()| (directory, file, length))
         });
-        finished.await.map_err(refused)
+        finish_task.await.map_err(import_error)
     }
 }
 
@@ -171,7 +171,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         mac: Some(port.mac().to_string()),
         network: port
             .network
-            .map_or_else(|| SHARED.to_owned(), |network| network.name.to_string()),
+            .map_or_else(|| SHARED_NETWORK.to_owned(), |network| network.name.to_string()),
     });
     let mut vm = Description {
         name: record.name.to_string(),
@@ -206,7 +206,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         };
         let bus = BUSES
             .iter()
-            .find(|(_, known)| Some(*known) == bus)
+            .find(|(_, candidate)| Some(*candidate) == bus)
             .map_or(Bus::Virtio, |pair| pair.0);
         vm.disks.push(Disk {
             name: format!("disk{}", vm.disks.len() + 1),

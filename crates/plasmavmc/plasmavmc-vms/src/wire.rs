@@ -14,13 +14,13 @@ use plasmavmc_client::types::{
     VmUsage, Volume, VolumeState,
 };
 use plasmavmc_core::{
-    DEFAULT_GROUP, Desired, Holder, NetworkMode, OperationState, Phase, Resources, Shown, Taken, shown_state,
+    DEFAULT_GROUP, Desired, Holder, NetworkMode, OperationState, Phase, Resources, DisplayState, MonthlyUsage, display_state,
 };
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::operation::OperationRecord;
 use plasmavmc_store::port::Port;
 use plasmavmc_store::records::{
-    GroupRecord, ImageRecord, ImageUse, NetworkRecord, ObservedRecord, SecurityGroupRecord, VmRecord,
+    GroupRecord, ImageRecord, ImageReference, NetworkRecord, ObservedRecord, SecurityGroupRecord, VmRecord,
     VolumeRecord,
 };
 use plasmavmc_store::state_cause::StateCause;
@@ -40,17 +40,17 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
         .collect();
     let record = &view.record.value;
     details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
-    details.platform = crate::platform::of_vm(view);
+    details.platform = crate::platform::vm_platform(view);
     details.pool = record.boot_volume().and_then(|volume| volume.pool.clone());
     details.description.clone_from(&record.description);
-    details.node_selector = record.wishes.node_selector.clone().into();
+    details.node_selector = record.node_requirements.node_selector.clone().into();
     if let Some(root) = record.boot_volume() {
-        details.owns_boot_volume = Some(root.own);
+        details.owns_boot_volume = Some(root.is_root_disk);
         details.volume_class = root.class.is_shared().then(|| root.class.as_str().to_owned());
     }
-    details.replication = crate::replication::shown(record);
+    details.replication = crate::replication::replication_status(record);
     if details.state == VmState::Stopped {
-        let cause = view.seen().map(|seen| seen.state_cause());
+        let cause = view.current_observation().map(|observed| observed.state_cause());
         details.crashed = Some(cause == Some(StateCause::Crashed));
     }
     details.pending = crate::pending::changes(view);
@@ -94,13 +94,13 @@ pub fn nic(vm: &VmRecord, port: &Port) -> Nic {
 
 fn basic_vm(view: &VmView, domain: &str) -> Vm {
     let record = &view.record.value;
-    let seen = view
+    let observation = view
         .observed
         .as_ref()
         .map(|observed| &observed.value)
-        .filter(|seen| seen.epoch == record.placed.epoch);
-    let phase = seen.map_or(Phase::Scheduled, |seen| seen.phase);
-    let shown = shown_state(record.desired, phase, view.node_alive);
+        .filter(|observation| observation.epoch == record.placement.epoch);
+    let phase = observation.map_or(Phase::Scheduled, |observation| observation.phase);
+    let shown = display_state(record.desired, phase, view.node_alive);
     Vm {
         id: record.id,
         name: record.name.clone(),
@@ -120,7 +120,7 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
         ha: record.ha,
         restart: record.restart,
         hypervisor: record.hypervisor.as_str().to_owned(),
-        rescue_image: record.rescue.as_ref().map(ImageUse::display_name),
+        rescue_image: record.rescue.as_ref().map(ImageReference::display_name),
         boot_volume: record.boot_volume().map(|volume| volume.name.to_string()),
         volumes: record
             .volumes
@@ -133,31 +133,31 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
             Power::Off
         },
         desired_paused: record.paused && record.desired == Desired::Running,
-        paused: shown == Shown::Phase(Phase::Running) && seen.is_some_and(|seen| seen.paused),
-        state: state_of(shown),
-        state_reason: reason(shown, seen, record.placed.node.as_str(), view.node_alive),
-        node: Some(record.placed.node.to_string()),
+        paused: shown == DisplayState::Phase(Phase::Running) && observation.is_some_and(|observation| observation.paused),
+        state: vm_state(shown),
+        state_reason: state_reason(shown, observation, record.placement.node.as_str(), view.node_alive),
+        node: Some(record.placement.node.to_string()),
         moving_to: record.migration.as_ref().map(|moving| moving.to.to_string()),
-        address: (!record.placed.address.is_unspecified()).then(|| record.placed.address.into()),
+        address: (!record.placement.address.is_unspecified()).then(|| record.placement.address.into()),
         dns_name: format!("{}.{}.{domain}", record.name, record.project),
-        accelerator: seen
-            .map(|seen| seen.accelerator.clone())
+        accelerator: observation
+            .map(|observation| observation.accelerator.clone())
             .filter(|text| !text.is_empty()),
         operation: record.operation.map(|last| last.id.to_string()),
-        epoch: record.placed.epoch,
+        epoch: record.placement.epoch,
         generation: record.generation,
-        observed_generation: seen.map_or(0, |seen| seen.generation),
+        observed_generation: observation.map_or(0, |observation| observation.generation),
         created_at: rfc3339(record.created_at_ms),
-        started_at: seen
-            .filter(|seen| seen.started_at_ms > 0)
-            .map(|seen| rfc3339(seen.started_at_ms)),
+        started_at: observation
+            .filter(|observation| observation.started_at_ms > 0)
+            .map(|observation| rfc3339(observation.started_at_ms)),
     }
 }
 
 /// Returns the names of the security groups that apply to a NIC. They have no effect with user-mode
 /// networking.
 fn security_groups(record: &VmRecord, groups: &BTreeSet<Name>) -> Vec<String> {
-    if record.placed.network_mode == NetworkMode::User {
+    if record.placement.network_mode == NetworkMode::User {
         Vec::new()
     } else if groups.is_empty() {
         vec![DEFAULT_GROUP.to_owned()]
@@ -166,12 +166,12 @@ fn security_groups(record: &VmRecord, groups: &BTreeSet<Name>) -> Vec<String> {
     }
 }
 
-const fn state_of(shown: Shown) -> VmState {
-    match shown {
-        Shown::Deleting => VmState::Deleting,
-        Shown::Lost => VmState::Failed,
-        Shown::Unknown => VmState::Unknown,
-        Shown::Phase(phase) => match phase {
+const fn vm_state(display_state: DisplayState) -> VmState {
+    match display_state {
+        DisplayState::Deleting => VmState::Deleting,
+        DisplayState::Lost => VmState::Failed,
+        DisplayState::Unknown => VmState::Unknown,
+        DisplayState::Phase(phase) => match phase {
             Phase::Scheduled => VmState::Scheduled,
             Phase::Preparing => VmState::Preparing,
             Phase::Starting => VmState::Starting,
@@ -183,15 +183,15 @@ const fn state_of(shown: Shown) -> VmState {
     }
 }
 
-fn reason(shown: Shown, seen: Option<&ObservedRecord>, node: &str, alive: bool) -> Option<String> {
-    match shown {
-        Shown::Unknown => Some(format!(
+fn state_reason(display_state: DisplayState, observation: Option<&ObservedRecord>, node: &str, alive: bool) -> Option<String> {
+    match display_state {
+        DisplayState::Unknown => Some(format!(
             "node {node} is unreachable; the guest may still be running"
         )),
-        Shown::Lost => Some(format!("the VM no longer exists on node {node}; delete it")),
-        Shown::Deleting if !alive => Some(format!("waiting for node {node}, which is unreachable")),
-        Shown::Deleting | Shown::Phase(_) => seen
-            .map(|seen| seen.reason.clone())
+        DisplayState::Lost => Some(format!("the VM no longer exists on node {node}; delete it")),
+        DisplayState::Deleting if !alive => Some(format!("waiting for node {node}, which is unreachable")),
+        DisplayState::Deleting | DisplayState::Phase(_) => observation
+            .map(|observation| observation.reason.clone())
             .filter(|reason| !reason.is_empty()),
     }
 }
@@ -205,9 +205,9 @@ pub fn operation(record: &OperationRecord, project: &Name) -> Operation {
         vm_id: record.vm,
         volume: match record.kind_name() {
             "upload_volume" | "download_volume" => Some(record.vm_name.clone()),
-            _ => record.volume.as_ref().map(|aim| aim.name.clone()),
+            _ => record.volume.as_ref().map(|target| target.name.clone()),
         },
-        who: record.who.clone(),
+        who: record.requested_by.clone(),
         state: match record.state {
             OperationState::Pending => ApiOperationState::Pending,
             OperationState::Running => ApiOperationState::Running,
@@ -231,29 +231,29 @@ pub fn operation(record: &OperationRecord, project: &Name) -> Operation {
 
 /// Returns one usage entry for each size that the VM has had.
 pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
-    let months = match record.gone_at_ms {
+    let months = match record.deleted_at_ms {
         Some(_) => record.account.months.clone(),
         None => record.account.months_at(now_ms),
     };
-    let month = |(month, taken): (String, Taken)| MonthUsage {
-        month,
-        here_s: taken.here_ms / 1000,
-        on_s: taken.on_ms / 1000,
-        cpu_s: taken.cpu_ms / 1000,
-        received_bytes: taken.received_bytes,
-        sent_bytes: taken.sent_bytes,
+    let month_usage = |(month_usage, consumed): (String, MonthlyUsage)| MonthUsage {
+        month: month_usage,
+        here_s: consumed.existed_ms / 1000,
+        on_s: consumed.running_ms / 1000,
+        cpu_s: consumed.cpu_ms / 1000,
+        received_bytes: consumed.received_bytes,
+        sent_bytes: consumed.sent_bytes,
     };
-    let entry = |(resources, months): (Resources, BTreeMap<String, Taken>)| VmUsage {
+    let entry = |(resources, months): (Resources, BTreeMap<String, MonthlyUsage>)| VmUsage {
         id: record.vm,
         name: record.name.clone(),
         vcpus: resources.vcpus,
         memory_bytes: resources.memory_bytes,
         disk_bytes: resources.disk_bytes,
-        gone_at: record.gone_at_ms.map(rfc3339),
-        months: months.into_iter().map(month).collect(),
+        gone_at: record.deleted_at_ms.map(rfc3339),
+        months: months.into_iter().map(month_usage).collect(),
     };
-    let earlier = record.earlier.iter().cloned();
-    earlier.chain([(record.resources, months)]).map(entry).collect()
+    let previous_sizes = record.earlier_sizes.iter().cloned();
+    previous_sizes.chain([(record.resources, months)]).map(entry).collect()
 }
 
 pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> VolumeDetails {
@@ -272,7 +272,7 @@ fn basic_volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
         Holder::Vm { leaving: true, .. } => VolumeState::Detaching,
         Holder::Vm { plugged: true, .. } => VolumeState::Attached,
         Holder::Vm { .. } => VolumeState::Attaching,
-        Holder::Nobody | Holder::Keeper { .. } if !volume.made => VolumeState::Creating,
+        Holder::Nobody | Holder::Keeper { .. } if !volume.provisioned => VolumeState::Creating,
         Holder::Keeper { .. } => VolumeState::Resizing,
         Holder::Nobody => VolumeState::Available,
     };
@@ -283,9 +283,9 @@ fn basic_volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
         project_id: record.project_id,
         class: volume.class.as_str().to_owned(),
         size_bytes: volume.size_bytes,
-        seen_bytes: volume.seen_bytes,
+        seen_bytes: volume.observed_bytes,
         state,
-        state_reason: volume.trouble.clone().or_else(|| {
+        state_reason: volume.last_error.clone().or_else(|| {
             volume
                 .moving
                 .as_ref()
@@ -295,7 +295,7 @@ fn basic_volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
         vm: volume
             .vm()
             .map(|vm| vms.get(&vm).map_or_else(|| vm.to_string(), ToString::to_string)),
-        image: record.image.as_ref().map(ImageUse::display_name),
+        image: record.image.as_ref().map(ImageReference::display_name),
         source: record.source.as_ref().map(|source| source.name.to_string()),
         snapshot: volume.frozen,
         serial: plasmavmc_store::identity::serial(record.id, volume.serial.as_deref()),

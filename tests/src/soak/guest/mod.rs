@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::disk::{BLOCK, Disk, Fill, Write, words};
-use super::{LIMIT_S, poll};
+use super::disk::{BLOCK_BYTES, Disk, Fill, Write, words};
+use super::{TIMEOUT_S, poll};
 use crate::Cmd;
 
 /// Every security group of the soak allows this port.
@@ -23,11 +23,11 @@ const READ: u32 = 2;
 const HEADER_WORDS: usize = 11;
 const REPLY_BLOCKS: usize = 256;
 const DATAGRAM_BYTES: usize = 4 * (HEADER_WORDS + 1 + REPLY_BLOCKS);
-const RESEND: Duration = Duration::from_millis(400);
+const RESEND_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Builds a raw 1 MiB image. The program comes first, and every other block holds data, so that a test
 /// notices when a hole in a disk wrongly exposes the image.
-pub(super) fn image(scratch: &Path) -> Result<Vec<u8>> {
+pub(super) fn build_image(scratch: &Path) -> Result<Vec<u8>> {
     fs::write(scratch.join("guest.c"), include_str!("guest.c"))?;
     fs::write(scratch.join("guest.ld"), include_str!("guest.ld"))?;
     Cmd::new("gcc")
@@ -39,7 +39,7 @@ pub(super) fn image(scratch: &Path) -> Result<Vec<u8>> {
         .dir(scratch)
         .ok()?;
     let program = fs::read(scratch.join("guest.bin"))?;
-    ensure!(program.len() <= BLOCK, "the guest is larger than one block");
+    ensure!(program.len() <= BLOCK_BYTES, "the guest is larger than one block");
     let mut image = Disk((0x1111_0000..0x1111_0040).collect()).to_bytes();
     image[..program.len()].copy_from_slice(&program);
     Ok(image)
@@ -68,7 +68,7 @@ pub(super) struct Guest {
 
 impl Guest {
     pub(super) fn new(socket: UdpSocket, address: Ipv4Addr) -> Result<Guest> {
-        socket.set_read_timeout(Some(RESEND))?;
+        socket.set_read_timeout(Some(RESEND_INTERVAL))?;
         Ok(Guest {
             socket,
             address,
@@ -128,7 +128,7 @@ impl Guest {
     /// Sends a request until the guest replies, because a migration drops packets. Requests are idempotent.
     fn call(&mut self, request: [u32; 4], serial: &str) -> Result<Vec<u32>> {
         self.sequence += 1;
-        poll(LIMIT_S, || self.exchange(request, serial))?
+        poll(TIMEOUT_S, || self.exchange(request, serial))?
     }
 
     /// Sends a request once and waits for its reply. The outer error can be retried; the inner error cannot.

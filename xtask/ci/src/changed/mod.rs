@@ -34,7 +34,7 @@ const ALWAYS_TESTED: [&str; 6] = [
     "xtask",
 ];
 /// Paths that affect how everything is built or tested. A change to one of them selects every check.
-const GLOBAL: [&str; 8] = [
+const GLOBAL_PATHS: [&str; 8] = [
     ".cargo",
     ".ci",
     ".config/nextest.toml",
@@ -45,7 +45,7 @@ const GLOBAL: [&str; 8] = [
     "test",
 ];
 /// Paths that are read only by the linters and by the steps that every change selects.
-const LINTED_ONLY: [&str; 7] = [
+const LINT_ONLY_PATHS: [&str; 7] = [
     ".config",
     ".gitattributes",
     ".github",
@@ -80,7 +80,7 @@ const STEPS_OF_CRATES: [(&str, &[&str]); 9] = [
 
 /// What the selection needs to know about one Rust source file.
 #[derive(Debug)]
-struct Source {
+struct SourceFile {
     path: String,
     references: Vec<Reference>,
     subjects: Vec<Subject>,
@@ -93,7 +93,7 @@ struct Source {
 #[derive(Debug)]
 pub(crate) struct Workspace {
     packages: Packages,
-    sources: Vec<Source>,
+    sources: Vec<SourceFile>,
 }
 
 impl Workspace {
@@ -107,7 +107,7 @@ impl Workspace {
             .filter(|path| path.ends_with(".rs") && !is_within(path, "xtask"))
         {
             let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
-            sources.push(Source {
+            sources.push(SourceFile {
                 path: path.clone(),
                 references: tree.references(path, &text),
                 subjects: hearth_ci::subjects(&text),
@@ -150,7 +150,7 @@ impl Workspace {
     /// Adds the checks that `file` affects to `selection`. Returns `false` if it can affect every check.
     fn add_file(&self, file: &str, selection: &mut Selection) -> bool {
         let is_in = |paths: &[&str]| paths.iter().any(|path| is_within(file, path));
-        if is_in(&GLOBAL) {
+        if is_in(&GLOBAL_PATHS) {
             return false;
         }
         let is_document = file.ends_with(".md") || is_within(file, "docs");
@@ -175,7 +175,7 @@ impl Workspace {
             }
             // A Rust file outside every crate belongs to a crate that was moved or deleted.
             None if file.ends_with(".rs") => false,
-            None => is_read || is_document || is_in(&LINTED_ONLY),
+            None => is_read || is_document || is_in(&LINT_ONLY_PATHS),
         }
     }
 
@@ -230,17 +230,17 @@ impl Workspace {
 
     /// Selects the crates that link `changed`, and those whose tests use one of them as more than a fixture.
     fn add_dependents(&self, changed: &Package, selection: &mut Selection) {
-        for package in self.packages.linking(changed) {
+        for package in self.packages.with_dependents(changed) {
             selection.packages.insert(package.name.clone());
-            let users = self.packages.importing(package);
+            let users = self.packages.dev_dependents(package);
             // Skip the scenarios: they link a few base crates only for their types, and their headers state
             // what they cover.
-            let users = users.filter(|user| user.name != END_TO_END && !user.has_as_fixture(changed));
+            let users = users.filter(|user| user.name != END_TO_END && !user.uses_as_fixture(changed));
             selection.packages.extend(users.map(|user| user.name.clone()));
         }
         // The tests of all crates with a dev-dependency on `changed` must still compile.
-        let importers = self.packages.importing(changed);
-        selection.compiled.extend(importers.map(|user| user.name.clone()));
+        let importers = self.packages.dev_dependents(changed);
+        selection.compile_only.extend(importers.map(|user| user.name.clone()));
     }
 
     /// Selects the scenarios that cover the file's crate or module. If no scenario names its module, any part
@@ -277,8 +277,8 @@ impl Workspace {
         };
         let mut groups = vec![group];
         let mut next = 0;
-        while let Some(used) = groups.get(next) {
-            let name = used.rsplit('/').next().unwrap_or_default();
+        while let Some(imported_group) = groups.get(next) {
+            let name = imported_group.rsplit('/').next().unwrap_or_default();
             let importers = self
                 .sources
                 .iter()
@@ -295,10 +295,10 @@ impl Workspace {
                 self.add_module(source, selection);
             }
         }
-        selection.compiled.insert(END_TO_END.to_owned());
+        selection.compile_only.insert(END_TO_END.to_owned());
     }
 
-    fn add_module(&self, source: &Source, selection: &mut Selection) {
+    fn add_module(&self, source: &SourceFile, selection: &mut Selection) {
         let Some(package) = self.packages.owner(&source.path) else {
             return;
         };

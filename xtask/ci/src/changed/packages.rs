@@ -45,7 +45,7 @@ impl Package {
     /// Returns whether `other` belongs to another service, which this crate's tests then use only as a
     /// fixture. For example, nearly all tests run on a Chainfire without testing it. A test that does target
     /// another service names it in a `Covers:` header.
-    pub(super) fn has_as_fixture(&self, other: &Package) -> bool {
+    pub(super) fn uses_as_fixture(&self, other: &Package) -> bool {
         other.service().is_some() && other.service() != self.service()
     }
 }
@@ -87,25 +87,25 @@ impl Packages {
     }
 
     /// Returns `changed` and every crate that depends on it, directly or indirectly.
-    pub(super) fn linking<'a>(&'a self, changed: &'a Package) -> Vec<&'a Package> {
-        let mut found = vec![changed];
+    pub(super) fn with_dependents<'a>(&'a self, changed: &'a Package) -> Vec<&'a Package> {
+        let mut dependents = vec![changed];
         let mut next = 0;
-        while let Some(used) = found.get(next) {
+        while let Some(dependency) = dependents.get(next) {
             let users = self
                 .0
                 .iter()
-                .filter(|user| user.dependencies.contains(&used.name));
-            let new: Vec<&Package> = users
-                .filter(|user| !found.iter().any(|known| known.name == user.name))
+                .filter(|user| user.dependencies.contains(&dependency.name));
+            let unvisited: Vec<&Package> = users
+                .filter(|user| !dependents.iter().any(|dependent| dependent.name == user.name))
                 .collect();
-            found.extend(new);
+            dependents.extend(unvisited);
             next += 1;
         }
-        found
+        dependents
     }
 
     /// Returns the crates that have `changed` as a dev-dependency.
-    pub(super) fn importing<'a>(&'a self, changed: &'a Package) -> impl Iterator<Item = &'a Package> {
+    pub(super) fn dev_dependents<'a>(&'a self, changed: &'a Package) -> impl Iterator<Item = &'a Package> {
         self.0
             .iter()
             .filter(|user| user.dev_dependencies.contains(&changed.name))

@@ -35,17 +35,17 @@ impl<'a> Tree<'a> {
     pub(super) fn references(&self, file: &str, source: &str) -> Vec<Reference> {
         let mut references = vec![];
         let mut is_in_test_module = false;
-        let mut before = "";
+        let mut preceding_text = "";
         for literal in source.split('"') {
-            is_in_test_module |= before.contains("#[cfg(test)]\nmod tests {");
-            let is_path = literal.contains('/') || before.ends_with("root().join(");
+            is_in_test_module |= preceding_text.contains("#[cfg(test)]\nmod tests {");
+            let is_path = literal.contains('/') || preceding_text.ends_with("root().join(");
             if is_path && let Some(path) = self.resolve(file, literal) {
                 references.push(Reference {
-                    path: self.with_neighbours(&path).to_owned(),
+                    path: self.widen_to_directory(&path).to_owned(),
                     is_in_test_module,
                 });
             }
-            before = literal;
+            preceding_text = literal;
         }
         references
     }
@@ -62,8 +62,8 @@ impl<'a> Tree<'a> {
             .unwrap_or(literal)
             .trim_end_matches('/');
         let mut directory = parent(file);
-        while let Some(below) = rest.strip_prefix("../") {
-            rest = below;
+        while let Some(remainder) = rest.strip_prefix("../") {
+            rest = remainder;
             directory = parent(directory);
         }
         let beside_source = format!("{directory}/{rest}");
@@ -75,10 +75,10 @@ impl<'a> Tree<'a> {
 
     /// Widens a reference to a script or manifest to its directory, on the assumption that it reads
     /// everything there.
-    fn with_neighbours<'p>(&self, path: &'p str) -> &'p str {
+    fn widen_to_directory<'p>(&self, path: &'p str) -> &'p str {
         let is_data = [".md", ".json", ".rs", ".txt"]
             .iter()
-            .any(|end| path.ends_with(end));
+            .any(|extension| path.ends_with(extension));
         if is_data || !self.files.contains(path) || parent(path).is_empty() {
             path
         } else {
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_way_to_name_a_file_is_found() {
+    fn every_form_of_path_literal_is_found() {
         let files = [
             "a/b/tests/help.rs",
             "guides/x.md",
@@ -116,8 +116,8 @@ mod tests {
         ];
         for (source, expected) in cases {
             let references = tree.references("a/c/tests/main.rs", source);
-            let found: String = references.into_iter().map(|reference| reference.path).collect();
-            assert_eq!(found, expected, "{source}");
+            let actual: String = references.into_iter().map(|reference| reference.path).collect();
+            assert_eq!(actual, expected, "{source}");
         }
     }
 }

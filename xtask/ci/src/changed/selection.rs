@@ -17,7 +17,7 @@ pub(crate) struct Selection {
     pub(crate) packages: BTreeSet<String>,
     pub(crate) modules: BTreeSet<TestModule>,
     /// Additional crates whose tests are compiled but not run.
-    pub(super) compiled: BTreeSet<String>,
+    pub(super) compile_only: BTreeSet<String>,
 }
 
 impl Selection {
@@ -33,8 +33,8 @@ impl Selection {
 
     /// Returns the crates whose binaries and tests must be built.
     pub(crate) fn built_packages(&self) -> BTreeSet<&str> {
-        let of_modules = self.modules.iter().map(|test| &test.package);
-        let names = self.packages.iter().chain(&self.compiled).chain(of_modules);
+        let module_packages = self.modules.iter().map(|test| &test.package);
+        let names = self.packages.iter().chain(&self.compile_only).chain(module_packages);
         names.map(String::as_str).collect()
     }
 }

@@ -10,7 +10,7 @@ fn workspace() -> Workspace {
 
 /// Returns the selected steps (prefixed `step:`), scenarios and crates, and the parts of `--full` whose
 /// results become stale (prefixed `part:`).
-fn names(selection: &Selection) -> Vec<String> {
+fn selected_names(selection: &Selection) -> Vec<String> {
     let steps = selection.steps.iter().map(|step| format!("step:{step}"));
     let modules = selection.modules.iter().map(|test| test.module.clone());
     let stale = parts::PARTS.iter().filter(|part| part.is_affected_by(selection));
@@ -104,19 +104,19 @@ const CASES: &[[&str; 3]] = &[
 ];
 
 #[test]
-fn a_file_selects_what_it_can_affect() {
+fn changed_file_selects_the_tests_it_can_affect() {
     let workspace = workspace();
-    for [file, selected, left_out] in CASES {
-        let names = names(&workspace.select(&[(*file).to_owned()]).unwrap());
+    for [file, selected, excluded] in CASES {
+        let names = selected_names(&workspace.select(&[(*file).to_owned()]).unwrap());
         for name in selected.split_whitespace() {
             assert!(
-                names.iter().any(|found| found == name),
+                names.iter().any(|actual| actual == name),
                 "{file} must select {name}: {names:?}"
             );
         }
-        for name in left_out.split_whitespace() {
+        for name in excluded.split_whitespace() {
             assert!(
-                names.iter().all(|found| found != name),
+                names.iter().all(|actual| actual != name),
                 "{file} must not select {name}: {names:?}"
             );
         }

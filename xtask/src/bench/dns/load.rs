@@ -13,15 +13,15 @@ use chainfire_client::Client;
 use plasmavmc_client::names::{DEFAULT_TTL_S, PublishedName};
 use tokio::runtime::Runtime;
 
-use super::servers::{Place, Product, Server, zone};
+use super::servers::{DnsEnv, Product, Server, zone};
 
-const EDITS: u32 = 100;
+const EDITS_PER_SECOND: u32 = 100;
 /// Number of names that the edits cycle through.
 const EDITED_NAMES: u32 = 1000;
 /// Query rate during latency measurements.
-pub(super) const PACE: u32 = 10_000;
-const CONNECTIONS: &str = "20";
-const OUTSTANDING: &str = "400";
+pub(super) const LATENCY_QUERIES_PER_SECOND: u32 = 10_000;
+const TCP_CONNECTIONS: &str = "20";
+const MAX_OUTSTANDING_QUERIES: &str = "400";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Load {
@@ -51,7 +51,7 @@ pub(super) struct Rate {
     pub(super) edits_per_second: f64,
 }
 
-/// Response latency at [`PACE`].
+/// Response latency at [`LATENCY_QUERIES_PER_SECOND`].
 pub(super) struct Latency {
     pub(super) p50_us: f64,
     pub(super) p99_us: f64,
@@ -60,15 +60,15 @@ pub(super) struct Latency {
 /// Measures throughput at the maximum query rate, and then latency at a fixed rate.
 pub(super) fn measure(
     server: &Server,
-    questions: &Path,
+    query_file: &Path,
     load: Load,
-    length: Duration,
+    duration: Duration,
     editor: Option<&mut Editor>,
 ) -> Result<(Rate, Latency)> {
     let work = || {
         Ok((
-            flood(server, questions, load, length)?,
-            pace(server, questions, load, length)?,
+            measure_throughput(server, query_file, load, duration)?,
+            measure_latency(server, query_file, load, duration)?,
         ))
     };
     let Some(editor) = editor else { return work() };
@@ -77,7 +77,7 @@ pub(super) fn measure(
     Ok((rate, latency))
 }
 
-fn dnsperf(server: &Server, questions: &Path, load: Load, length: Duration, more: &[&str]) -> Result<String> {
+fn dnsperf(server: &Server, query_file: &Path, load: Load, duration: Duration, extra_args: &[&str]) -> Result<String> {
     let mut command = Command::new("dnsperf");
     command
         .args([
@@ -89,50 +89,50 @@ fn dnsperf(server: &Server, questions: &Path, load: Load, length: Duration, more
             "-T",
             "1",
             "-q",
-            OUTSTANDING,
+            MAX_OUTSTANDING_QUERIES,
             "-p",
         ])
         .arg(server.port.to_string())
         .arg("-l")
-        .arg(length.as_secs().to_string())
+        .arg(duration.as_secs().to_string())
         .arg("-d")
-        .arg(questions)
-        .args(more);
+        .arg(query_file)
+        .args(extra_args);
     if load == Load::Stream {
-        command.args(["-m", "tcp", "-c", CONNECTIONS]);
+        command.args(["-m", "tcp", "-c", TCP_CONNECTIONS]);
     }
     let out = command.output().context("cannot run dnsperf")?;
-    let said = String::from_utf8_lossy(&out.stdout).into_owned();
+    let report = String::from_utf8_lossy(&out.stdout).into_owned();
     ensure!(
         out.status.success(),
-        "dnsperf: {said}{}",
+        "dnsperf: {report}{}",
         String::from_utf8_lossy(&out.stderr)
     );
-    Ok(said)
+    Ok(report)
 }
 
-pub(super) fn flood(server: &Server, questions: &Path, load: Load, length: Duration) -> Result<Rate> {
-    let before = server.cpu()?;
+pub(super) fn measure_throughput(server: &Server, query_file: &Path, load: Load, duration: Duration) -> Result<Rate> {
+    let before = server.cpu_time()?;
     // Without a rate limit, dnsperf 2.10 pauses between queries over TCP.
-    let said = dnsperf(server, questions, load, length, &["-Q", "10000000"])?;
-    let used = server.cpu()? - before;
+    let report = dnsperf(server, query_file, load, duration, &["-Q", "10000000"])?;
+    let cpu_time = server.cpu_time()? - before;
     let code = if load == Load::Missing {
         "NXDOMAIN"
     } else {
         "NOERROR"
     };
     Ok(Rate {
-        per_cpu_second: completed(&said, code)? / used.as_secs_f64(),
+        per_cpu_second: completed_queries(&report, code)? / cpu_time.as_secs_f64(),
         edits_per_second: 0.0,
     })
 }
 
 /// The number of responses in dnsperf's report. All must have the response code `code`.
-pub(super) fn completed(report: &str, code: &str) -> Result<f64> {
-    let line = |mark: &str| {
+pub(super) fn completed_queries(report: &str, code: &str) -> Result<f64> {
+    let line = |label: &str| {
         report
             .lines()
-            .find_map(|line| Some(line.split_once(mark)?.1.trim()))
+            .find_map(|line| Some(line.split_once(label)?.1.trim()))
     };
     let completed = line(" completed:").and_then(|rest| rest.split(' ').next());
     let completed = completed.context("dnsperf says nothing of its queries")?;
@@ -144,31 +144,31 @@ pub(super) fn completed(report: &str, code: &str) -> Result<f64> {
     Ok(completed.parse()?)
 }
 
-fn pace(server: &Server, questions: &Path, load: Load, length: Duration) -> Result<Latency> {
-    let said = dnsperf(server, questions, load, length, &["-v", "-Q", &PACE.to_string()])?;
+fn measure_latency(server: &Server, query_file: &Path, load: Load, duration: Duration) -> Result<Latency> {
+    let report = dnsperf(server, query_file, load, duration, &["-v", "-Q", &LATENCY_QUERIES_PER_SECOND.to_string()])?;
     // A response line looks like `> NOERROR h1.z1000.example. A 0.000147`.
-    let answers = said.lines().filter(|line| line.starts_with("> "));
+    let answers = report.lines().filter(|line| line.starts_with("> "));
     let seconds = answers.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
     let mut micros: Vec<f64> = seconds.map(|seconds| seconds * 1e6).collect();
     micros.sort_by(f64::total_cmp);
-    let at = |percent: usize| micros.get(micros.len() * percent / 100).copied();
+    let percentile = |percent: usize| micros.get(micros.len() * percent / 100).copied();
     Ok(Latency {
-        p50_us: at(50).context("no answer")?,
-        p99_us: at(99).context("no answer")?,
+        p50_us: percentile(50).context("no answer")?,
+        p99_us: percentile(99).context("no answer")?,
     })
 }
 
 /// Changes records while the queries run.
 pub(super) enum Editor<'a> {
     /// Sends dynamic updates through the stdin of a running `nsupdate`.
-    Updates { child: Child, zone: String },
+    DynamicUpdates { child: Child, zone: String },
     /// Publishes VM names in Chainfire, as PlasmaVMC does when a VM starts.
-    Machines { store: Client, runtime: &'a Runtime },
+    VmNames { store: Client, runtime: &'a Runtime },
 }
 
 impl Drop for Editor<'_> {
     fn drop(&mut self) {
-        if let Self::Updates { child, .. } = self {
+        if let Self::DynamicUpdates { child, .. } = self {
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -180,16 +180,16 @@ impl<'a> Editor<'a> {
     /// the server does not accept edits.
     pub(super) fn new(
         server: &Server,
-        place: &Place,
+        env: &DnsEnv,
         runtime: &'a Runtime,
         records: Option<usize>,
     ) -> Result<Option<Self>> {
-        let Some(records) = records.filter(|_| server.product.takes_edits()) else {
+        let Some(records) = records.filter(|_| server.product.accepts_edits()) else {
             return Ok(None);
         };
         if server.product == Product::FlashDns {
-            let store = place.store()?;
-            return Ok(Some(Self::Machines { store, runtime }));
+            let store = env.chainfire_client()?;
+            return Ok(Some(Self::VmNames { store, runtime }));
         }
         let zone = zone(records);
         let mut child = Command::new("nsupdate")
@@ -198,21 +198,21 @@ impl<'a> Editor<'a> {
             .spawn()?;
         let input = child.stdin.as_mut().context("nsupdate has no input")?;
         writeln!(input, "server 127.0.0.1 {}", server.port)?;
-        Ok(Some(Self::Updates { child, zone }))
+        Ok(Some(Self::DynamicUpdates { child, zone }))
     }
 
     fn edit(&mut self, n: u32) -> Result<()> {
         let [.., a, b] = n.to_be_bytes();
         let n = n % EDITED_NAMES;
         match self {
-            Self::Updates { child, zone } => {
+            Self::DynamicUpdates { child, zone } => {
                 let input = child.stdin.as_mut().context("nsupdate has no input")?;
                 writeln!(
                     input,
                     "zone {zone}\nupdate delete vm{n}.{zone} A\nupdate add vm{n}.{zone} 30 A 10.77.{a}.{b}\nsend"
                 )?;
             }
-            Self::Machines { store, runtime } => {
+            Self::VmNames { store, runtime } => {
                 let published = PublishedName {
                     project: "default".parse()?,
                     name: format!("vm{n}").parse()?,
@@ -227,26 +227,26 @@ impl<'a> Editor<'a> {
         Ok(())
     }
 
-    /// Edits at [`EDITS`] while `work` runs. Also returns the achieved rate, which can be lower on a busy
+    /// Edits at [`EDITS_PER_SECOND`] while `work` runs. Also returns the achieved rate, which can be lower on a busy
     /// host.
     fn edit_during<T>(&mut self, work: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
-        let over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let edits = scope.spawn(|| -> Result<f64> {
-                let begin = Instant::now();
-                let mut made = 0;
-                while !over.load(Ordering::Relaxed) {
-                    self.edit(made)?;
-                    made += 1;
-                    let next = begin + Duration::from_secs(1) * made / EDITS;
+                let started_at = Instant::now();
+                let mut edit_count = 0;
+                while !stop.load(Ordering::Relaxed) {
+                    self.edit(edit_count)?;
+                    edit_count += 1;
+                    let next = started_at + Duration::from_secs(1) * edit_count / EDITS_PER_SECOND;
                     std::thread::sleep(next.saturating_duration_since(Instant::now()));
                 }
-                Ok(f64::from(made) / begin.elapsed().as_secs_f64())
+                Ok(f64::from(edit_count) / started_at.elapsed().as_secs_f64())
             });
-            let done = work();
-            over.store(true, Ordering::Relaxed);
+            let result = work();
+            stop.store(true, Ordering::Relaxed);
             let rate = edits.join().map_err(|_| anyhow!("the editor panicked"))??;
-            Ok((done?, rate))
+            Ok((result?, rate))
         })
     }
 }

@@ -28,7 +28,7 @@ use nix::{
 };
 
 use super::summary::{
-    LARGE,
+    SCALE_FACTOR,
     table::{Sample, Table},
 };
 use super::{
@@ -38,19 +38,19 @@ use super::{
     table::median,
 };
 use load::{Editor, Latency, Load, Rate};
-use servers::{Place, Product, Server};
+use servers::{DnsEnv, Product, Server};
 
 /// Default zone sizes, in records.
-const SIZES: [usize; 3] = [1_000, 100_000, 1_000_000];
+const ZONE_SIZES: [usize; 3] = [1_000, 100_000, 1_000_000];
 /// The largest zone with at most this many records is also measured during edits.
-const EDITED: usize = 100_000;
+const MAX_EDITED_ZONE_RECORDS: usize = 100_000;
 /// Time for background work to finish after a server starts answering. FlashDNS uses it to sync with
 /// Chainfire.
-const SETTLE: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The core that runs everything except the server under test.
-const OTHER_CORE: usize = 1;
+const CLIENT_CORE: usize = 1;
 /// Required programs, each with its Debian package.
-const PROGRAMS: [(&str, &str); 5] = [
+const REQUIRED_PROGRAMS: [(&str, &str); 5] = [
     ("/usr/bin/dnsperf", "dnsperf"),
     ("/usr/bin/nsupdate", "bind9-dnsutils"),
     ("/usr/bin/taskset", "util-linux"),
@@ -59,19 +59,19 @@ const PROGRAMS: [(&str, &str); 5] = [
 ];
 
 /// The parameters of one measurement: the zone size, the kind of query, and whether edits run concurrently.
-type Cell = (usize, Load, bool);
+type BenchCase = (usize, Load, bool);
 
 #[derive(Default)]
-struct Figures {
-    rates: BTreeMap<(Cell, Product), Vec<Rate>>,
-    latencies: BTreeMap<(Cell, Product), Vec<Latency>>,
+struct Measurements {
+    rates: BTreeMap<(BenchCase, Product), Vec<Rate>>,
+    latencies: BTreeMap<(BenchCase, Product), Vec<Latency>>,
     /// For each round, the CPU seconds that startup took and the memory in MiB afterwards.
-    starts: BTreeMap<Product, Vec<(f64, f64)>>,
+    startup_costs: BTreeMap<Product, Vec<(f64, f64)>>,
     load_averages: Vec<f64>,
 }
 
 fn check_programs() -> Result<()> {
-    for (program, package) in PROGRAMS {
+    for (program, package) in REQUIRED_PROGRAMS {
         ensure!(
             Path::new(program).is_file(),
             "{program} is missing (apt install {package})"
@@ -80,13 +80,13 @@ fn check_programs() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the required programs are installed, and pins this thread to `OTHER_CORE` to leave the first
+/// Checks that the required programs are installed, and pins this thread to `CLIENT_CORE` to leave the first
 /// core to the servers.
 fn prepare() -> Result<()> {
     check_programs()?;
-    let mut own = CpuSet::new();
-    own.set(OTHER_CORE)?;
-    sched_setaffinity(Pid::from_raw(0), &own).context("two cores are needed")?;
+    let mut cpus = CpuSet::new();
+    cpus.set(CLIENT_CORE)?;
+    sched_setaffinity(Pid::from_raw(0), &cpus).context("two cores are needed")?;
     Ok(())
 }
 
@@ -95,27 +95,27 @@ pub(super) fn summarize(
     table: &mut Table,
     programs: &Programs,
     rounds: usize,
-    length: Duration,
+    duration: Duration,
 ) -> Result<()> {
     prepare()?;
     let runtime = tokio::runtime::Runtime::new()?;
     let _entered = runtime.enter();
-    for (records, rounds) in [(EDITED, rounds), (EDITED * LARGE, 1)] {
+    for (records, rounds) in [(MAX_EDITED_ZONE_RECORDS, rounds), (MAX_EDITED_ZONE_RECORDS * SCALE_FACTOR, 1)] {
         let store = Cluster::start(super::Product::Chainfire, 1, programs)?;
         runtime.block_on(store.connect())?;
-        let place = Place::new(&store, programs, &[records])?;
-        servers::copy_zones(&place, &runtime)?;
+        let env = DnsEnv::new(&store, programs, &[records])?;
+        servers::copy_zones(&env, &runtime)?;
         for product in std::iter::repeat_n([Product::Knot, Product::FlashDns], rounds).flatten() {
-            let server = Server::start(product, &place)?;
-            server.serves(&place)?;
-            std::thread::sleep(SETTLE);
-            let mut add = |what: &str, sample| {
-                let name = format!("FlashDNS, {records} records: {what}");
+            let server = Server::start(product, &env)?;
+            server.wait_until_serving(&env)?;
+            std::thread::sleep(SETTLE_TIME);
+            let mut add = |metric: &str, sample| {
+                let name = format!("FlashDNS, {records} records: {metric}");
                 table.add(&name, product == Product::FlashDns, sample);
             };
-            for (what, load) in [("UDP query", Load::Found), ("TCP query", Load::Stream)] {
-                let rate = load::flood(&server, &place.questions(records, load), load, length)?;
-                add(what, Sample::rate(rate.per_cpu_second, None));
+            for (metric, load) in [("UDP query", Load::Found), ("TCP query", Load::Stream)] {
+                let rate = load::measure_throughput(&server, &env.query_file(records, load), load, duration)?;
+                add(metric, Sample::rate(rate.per_cpu_second, None));
             }
             add("memory, MiB", Sample::cost(server.memory_mib()?));
         }
@@ -125,16 +125,16 @@ pub(super) fn summarize(
 
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     check_programs()?;
-    let programs = super::programs(args)?;
+    let programs = super::resolve_programs(args)?;
     // This benchmark enters new namespaces, so it runs on its own thread to keep the main thread out of them.
-    let ended = std::thread::scope(|scope| scope.spawn(|| primary::run(args, &programs)).join());
-    ended.map_err(|_| anyhow::anyhow!("the benchmark of primary zones panicked"))??;
+    let thread_result = std::thread::scope(|scope| scope.spawn(|| primary::run(args, &programs)).join());
+    thread_result.map_err(|_| anyhow::anyhow!("the benchmark of primary zones panicked"))??;
     if args.primary_only {
         return Ok(());
     }
     prepare()?;
     let sizes = if args.records.is_empty() {
-        SIZES.to_vec()
+        ZONE_SIZES.to_vec()
     } else {
         args.records.clone()
     };
@@ -143,52 +143,52 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     stored::run(&programs, &runtime, sizes.iter().copied().max().unwrap_or(1))?;
     let store = Cluster::start(super::Product::Chainfire, 1, &programs)?;
     runtime.block_on(store.connect())?;
-    let place = Place::new(&store, &programs, &sizes)?;
-    servers::copy_zones(&place, &runtime)?;
+    let env = DnsEnv::new(&store, &programs, &sizes)?;
+    servers::copy_zones(&env, &runtime)?;
 
-    let edited = sizes.iter().copied().filter(|size| *size <= EDITED).max();
-    let length = Duration::from_secs(args.seconds());
-    let mut figures = Figures::default();
+    let edited_size = sizes.iter().copied().filter(|size| *size <= MAX_EDITED_ZONE_RECORDS).max();
+    let duration = Duration::from_secs(args.seconds());
+    let mut measurements = Measurements::default();
     for round in 1..=args.rounds() {
         for product in Product::ALL {
             let load_average = load_average();
             eprintln!("round {round}: {product:?}, load average {load_average:.2}");
-            figures.load_averages.push(load_average);
-            let server = Server::start(product, &place)?;
-            server.serves(&place)?;
-            std::thread::sleep(SETTLE);
-            let start = (server.cpu()?.as_secs_f64(), server.memory_mib()?);
-            figures.starts.entry(product).or_default().push(start);
+            measurements.load_averages.push(load_average);
+            let server = Server::start(product, &env)?;
+            server.wait_until_serving(&env)?;
+            std::thread::sleep(SETTLE_TIME);
+            let startup_cost = (server.cpu_time()?.as_secs_f64(), server.memory_mib()?);
+            measurements.startup_costs.entry(product).or_default().push(startup_cost);
             for size in &sizes {
                 for load in Load::ALL {
                     let mut measure = |is_edited: bool| -> Result<()> {
-                        let questions = place.questions(*size, load);
+                        let query_file = env.query_file(*size, load);
                         // The editor is dropped after each case, which discards the edits that the server has
                         // not processed yet.
                         let mut editor =
-                            Editor::new(&server, &place, &runtime, edited.filter(|_| is_edited))?;
+                            Editor::new(&server, &env, &runtime, edited_size.filter(|_| is_edited))?;
                         let (rate, latency) =
-                            load::measure(&server, &questions, load, length, editor.as_mut())
+                            load::measure(&server, &query_file, load, duration, editor.as_mut())
                                 .with_context(|| format!("{product:?}, {size} records, {load:?}"))?;
-                        let cell = ((*size, load, is_edited), product);
-                        figures.rates.entry(cell).or_default().push(rate);
-                        figures.latencies.entry(cell).or_default().push(latency);
+                        let case = ((*size, load, is_edited), product);
+                        measurements.rates.entry(case).or_default().push(rate);
+                        measurements.latencies.entry(case).or_default().push(latency);
                         Ok(())
                     };
                     measure(false)?;
-                    if edited == Some(*size) && product.takes_edits() {
+                    if edited_size == Some(*size) && product.accepts_edits() {
                         measure(true)?;
                     }
                 }
             }
         }
     }
-    print(&figures, args);
+    print(&measurements, args);
     Ok(())
 }
 
-fn print(figures: &Figures, args: &BenchArgs) {
-    let loads = &figures.load_averages;
+fn print(measurements: &Measurements, args: &BenchArgs) {
+    let loads = &measurements.load_averages;
     println!(
         "median of {} interleaved rounds of {} s; load average {:.1} to {:.1}; {}",
         args.rounds(),
@@ -199,28 +199,28 @@ fn print(figures: &Figures, args: &BenchArgs) {
     );
     println!(
         "Thousand questions for a second of the server's processor; p50 / p99 in microseconds at {} a second",
-        load::PACE
+        load::LATENCY_QUERIES_PER_SECOND
     );
     println!();
     println!(
         "| records | asked | edits a second | NSD | us | Knot | us | FlashDNS | us | FlashDNS to Knot |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|");
-    let cells: BTreeSet<Cell> = figures.rates.keys().map(|(cell, _)| *cell).collect();
-    for cell in cells {
+    let cases: BTreeSet<BenchCase> = measurements.rates.keys().map(|(case, _)| *case).collect();
+    for case in cases {
         let rate = |product| {
-            let rates = figures.rates.get(&(cell, product))?;
+            let rates = measurements.rates.get(&(case, product))?;
             Some(median(rates, |rate| rate.per_cpu_second / 1000.0))
         };
-        let (records, load, _) = cell;
+        let (records, load, _) = case;
         let edits = Product::ALL.into_iter().filter_map(|product| {
-            let rates = figures.rates.get(&(cell, product))?;
+            let rates = measurements.rates.get(&(case, product))?;
             Some(median(rates, |rate| rate.edits_per_second))
         });
         let edits = edits.fold(f64::INFINITY, f64::min);
         let mut line = format!("| {records} | {} | {edits:.0} |", load.name());
         for product in Product::ALL {
-            let latencies = figures.latencies.get(&(cell, product));
+            let latencies = measurements.latencies.get(&(case, product));
             line += &match rate(product).zip(latencies) {
                 Some((rate, latencies)) => format!(
                     " {rate:.0} | {:.0} / {:.0} |",
@@ -237,11 +237,11 @@ fn print(figures: &Figures, args: &BenchArgs) {
         );
     }
     println!();
-    for (product, starts) in &figures.starts {
+    for (product, costs) in &measurements.startup_costs {
         println!(
             "{product:?}: started with {:.2} s of processor time, {:.0} MiB",
-            median(starts, |(cpu, _)| *cpu),
-            median(starts, |(_, memory)| *memory)
+            median(costs, |(cpu, _)| *cpu),
+            median(costs, |(_, memory)| *memory)
         );
     }
 }

@@ -20,15 +20,15 @@ use nix::{
 use tokio::runtime::Runtime;
 
 use super::load::Load;
-use crate::bench::cluster::{Cluster, Programs, cpu_of, mib_of};
+use crate::bench::cluster::{Cluster, Programs, process_cpu_time, proc_field_mib};
 
 /// The core reserved for the server under test.
-const CORE: &str = "0";
+const SERVER_CORE: &str = "0";
 /// Maximum time for a server to start serving or to shut down.
-const PATIENCE: Duration = Duration::from_secs(120);
-const SOA: u8 = 6;
+const SERVER_TIMEOUT: Duration = Duration::from_secs(120);
+const TYPE_SOA: u8 = 6;
 /// Number of queries in a query file. `dnsperf` loops over the file.
-const QUESTIONS: usize = 100_000;
+const QUERIES_PER_FILE: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Product {
@@ -40,7 +40,7 @@ pub(super) enum Product {
 impl Product {
     pub(super) const ALL: [Self; 3] = [Self::Nsd, Self::Knot, Self::FlashDns];
 
-    pub(super) fn takes_edits(self) -> bool {
+    pub(super) fn accepts_edits(self) -> bool {
         self != Self::Nsd
     }
 }
@@ -55,10 +55,10 @@ pub(super) fn versions() -> String {
 }
 
 /// The files, zones and ports that the servers of one benchmark share.
-pub(super) struct Place {
-    folder: PathBuf,
+pub(super) struct DnsEnv {
+    dir: PathBuf,
     hearthd: PathBuf,
-    store: String,
+    chainfire_endpoint: String,
     zones: Vec<String>,
     ports: BTreeMap<Product, u16>,
 }
@@ -69,20 +69,20 @@ pub(super) fn zone(records: usize) -> String {
 }
 
 /// Maps `n` to an index below `count` in a deterministic but cache-unfriendly order.
-pub(super) fn scattered(n: usize, among: usize) -> usize {
-    n.wrapping_mul(7_919_317) % among
+pub(super) fn scattered_index(n: usize, count: usize) -> usize {
+    n.wrapping_mul(7_919_317) % count
 }
 
-impl Place {
+impl DnsEnv {
     /// Writes the zone files and query files.
-    pub(super) fn new(store: &Cluster, programs: &Programs, sizes: &[usize]) -> Result<Self> {
-        let folder = store.folder().canonicalize()?;
-        fs::create_dir_all(folder.join("knot"))?;
-        let ports = Product::ALL.map(|product| Ok((product, test_env::keep_port()?)));
-        let place = Self {
-            folder,
+    pub(super) fn new(chainfire: &Cluster, programs: &Programs, sizes: &[usize]) -> Result<Self> {
+        let dir = chainfire.dir().canonicalize()?;
+        fs::create_dir_all(dir.join("knot"))?;
+        let ports = Product::ALL.map(|product| Ok((product, test_env::reserve_port()?)));
+        let env = Self {
+            dir,
             hearthd: programs.hearthd.clone(),
-            store: store.endpoint(),
+            chainfire_endpoint: chainfire.endpoint(),
             zones: sizes.iter().map(|size| zone(*size)).collect(),
             ports: ports.into_iter().collect::<Result<_>>()?,
         };
@@ -97,36 +97,36 @@ impl Place {
                 let [_, a, b, c] = u32::try_from(n)?.to_be_bytes();
                 writeln!(text, "h{n} A 10.{a}.{b}.{c}")?;
             }
-            fs::write(place.folder.join(format!("{zone}zone")), text)?;
+            fs::write(env.dir.join(format!("{zone}zone")), text)?;
             for load in [Load::Found, Load::Missing] {
                 let mut text = String::new();
-                for n in 0..QUESTIONS {
-                    let n = scattered(n, names);
+                for n in 0..QUERIES_PER_FILE {
+                    let n = scattered_index(n, names);
                     let label = if load == Load::Found { "h" } else { "no" };
                     writeln!(text, "{label}{n}.{zone} A")?;
                 }
-                fs::write(place.questions(*size, load), text)?;
+                fs::write(env.query_file(*size, load), text)?;
             }
         }
-        Ok(place)
+        Ok(env)
     }
 
     /// Returns the path of the query file for a zone and a kind of query.
-    pub(super) fn questions(&self, records: usize, load: Load) -> PathBuf {
+    pub(super) fn query_file(&self, records: usize, load: Load) -> PathBuf {
         let kind = if load == Load::Missing { "missing" } else { "found" };
-        self.folder.join(format!("{}{kind}", zone(records)))
+        self.dir.join(format!("{}{kind}", zone(records)))
     }
 
     /// Returns a Chainfire client that authenticates as the operator.
-    pub(super) fn store(&self) -> Result<Client> {
-        let file = |name: &str| self.folder.join(name);
+    pub(super) fn chainfire_client(&self) -> Result<Client> {
+        let file = |name: &str| self.dir.join(name);
         let identity = Identity::load(&TlsConfig {
             ca: file("ca"),
             cert: file("operator.crt"),
             key: file("operator.key"),
         })?;
         Ok(Client::connect(
-            &ClientConfig::new([self.store.clone()]),
+            &ClientConfig::new([self.chainfire_endpoint.clone()]),
             Some(identity),
         )?)
     }
@@ -135,12 +135,12 @@ impl Place {
         self.ports.get(&product).copied().unwrap_or_default()
     }
 
-    fn nsd(&self) -> String {
-        let folder = self.folder.display();
+    fn nsd_config(&self) -> String {
+        let dir = self.dir.display();
         let mut config = format!(
-            "server:\n ip-address: 127.0.0.1@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{folder}\"\n database: \"\"\n \
-             pidfile: \"{folder}/nsd.pid\"\n xfrdfile: \"{folder}/xfrd.state\"\n zonelistfile: \"{folder}/zone.list\"\n \
-             xfrdir: \"{folder}\"\n server-count: 1\n rrl-ratelimit: 0\n\
+            "server:\n ip-address: 127.0.0.1@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{dir}\"\n database: \"\"\n \
+             pidfile: \"{dir}/nsd.pid\"\n xfrdfile: \"{dir}/xfrd.state\"\n zonelistfile: \"{dir}/zone.list\"\n \
+             xfrdir: \"{dir}\"\n server-count: 1\n rrl-ratelimit: 0\n\
              remote-control:\n control-enable: no\n",
             self.port(Product::Nsd)
         );
@@ -150,13 +150,13 @@ impl Place {
         config
     }
 
-    fn knot(&self) -> String {
-        let folder = self.folder.display();
+    fn knot_config(&self) -> String {
+        let dir = self.dir.display();
         let mut config = format!(
-            "server:\n  listen: 127.0.0.1@{}\n  rundir: {folder}\n  udp-workers: 1\n  tcp-workers: 1\n  \
-             background-workers: 1\ndatabase:\n  storage: {folder}/knot\nlog:\n  - target: stderr\n    any: warning\n\
+            "server:\n  listen: 127.0.0.1@{}\n  rundir: {dir}\n  udp-workers: 1\n  tcp-workers: 1\n  \
+             background-workers: 1\ndatabase:\n  storage: {dir}/knot\nlog:\n  - target: stderr\n    any: warning\n\
              acl:\n  - id: here\n    address: 127.0.0.1\n    action: [transfer, update]\n\
-             template:\n  - id: default\n    storage: {folder}\n    zonefile-sync: -1\n    semantic-checks: off\n    \
+             template:\n  - id: default\n    storage: {dir}\n    zonefile-sync: -1\n    semantic-checks: off\n    \
              acl: here\nzone:\n",
             self.port(Product::Knot)
         );
@@ -167,18 +167,18 @@ impl Place {
     }
 
     /// Returns a configuration with all features enabled. The rate limit is too high to be reached.
-    fn flashdns(&self) -> Result<String> {
-        let folder = self.folder.display();
-        let api = test_env::keep_port()?;
+    fn flashdns_config(&self) -> Result<String> {
+        let dir = self.dir.display();
+        let api = test_env::reserve_port()?;
         Ok(format!(
-            "[service]\nname = \"flashdns\"\ndata_dir = \"{folder}/flashdns\"\nlog_level = \"warn\"\n\
-             [tls]\nca = \"{folder}/ca\"\ncert = \"{folder}/flashdns.crt\"\nkey = \"{folder}/flashdns.key\"\n\
+            "[service]\nname = \"flashdns\"\ndata_dir = \"{dir}/flashdns\"\nlog_level = \"warn\"\n\
+             [tls]\nca = \"{dir}/ca\"\ncert = \"{dir}/flashdns.crt\"\nkey = \"{dir}/flashdns.key\"\n\
              [chainfire_client]\nendpoints = [\"{}\"]\n\
              [flashdns]\nlisten_dns = [\"127.0.0.1:{}\"]\nlisten_api = \"127.0.0.1:{api}\"\ndomain = \"hearth.internal\"\n\
              aegis_url = \"https://127.0.0.1:1\"\n\
              [flashdns.response_rate]\nper_second = 1000000\n\
              [flashdns.forward]\nnetworks = [\"127.0.0.0/8\"]\nupstreams = [\"127.0.0.1:1\"]\n",
-            self.store,
+            self.chainfire_endpoint,
             self.port(Product::FlashDns)
         ))
     }
@@ -194,7 +194,7 @@ pub(super) struct Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // Try SIGTERM first, so that NSD's main process also stops its children.
-        if self.end(Duration::from_secs(20)).is_err() {
+        if self.terminate(Duration::from_secs(20)).is_err() {
             let _ = self.child.kill();
             let _ = self.child.wait();
         }
@@ -202,21 +202,21 @@ impl Drop for Server {
 }
 
 impl Server {
-    pub(super) fn start(product: Product, place: &Place) -> Result<Self> {
+    pub(super) fn start(product: Product, env: &DnsEnv) -> Result<Self> {
         let (program, arguments, config): (PathBuf, &[&str], String) = match product {
-            Product::Nsd => ("/usr/sbin/nsd".into(), &["-d", "-c"], place.nsd()),
-            Product::Knot => ("/usr/sbin/knotd".into(), &["-c"], place.knot()),
+            Product::Nsd => ("/usr/sbin/nsd".into(), &["-d", "-c"], env.nsd_config()),
+            Product::Knot => ("/usr/sbin/knotd".into(), &["-c"], env.knot_config()),
             Product::FlashDns => (
-                place.hearthd.clone(),
+                env.hearthd.clone(),
                 &["flashdns", "--config"],
-                place.flashdns()?,
+                env.flashdns_config()?,
             ),
         };
-        let file = place.folder.join(format!("{product:?}.conf"));
+        let file = env.dir.join(format!("{product:?}.conf"));
         fs::write(&file, config)?;
-        let log = fs::File::create(place.folder.join(format!("{product:?}.log")))?;
+        let log = fs::File::create(env.dir.join(format!("{product:?}.log")))?;
         let child = Command::new("taskset")
-            .args(["-c", CORE])
+            .args(["-c", SERVER_CORE])
             .arg(program)
             .args(arguments)
             .arg(file)
@@ -226,27 +226,27 @@ impl Server {
             .spawn()?;
         Ok(Self {
             product,
-            port: place.port(product),
+            port: env.port(product),
             child,
         })
     }
 
     /// Waits until the server answers for all zones.
-    pub(super) fn serves(&self, place: &Place) -> Result<()> {
-        self.answers(place, &place.zones, SOA)
+    pub(super) fn wait_until_serving(&self, env: &DnsEnv) -> Result<()> {
+        self.wait_for_records(env, &env.zones, TYPE_SOA)
     }
 
     /// Waits until the server returns a record of type `rtype` for each of `names`.
-    pub(super) fn answers(&self, place: &Place, names: &[String], rtype: u8) -> Result<()> {
+    pub(super) fn wait_for_records(&self, env: &DnsEnv, names: &[String], rtype: u8) -> Result<()> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.connect(("127.0.0.1", self.port))?;
         socket.set_read_timeout(Some(Duration::from_millis(100)))?;
-        let end = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + SERVER_TIMEOUT;
         for name in names {
-            while !has(&socket, name, rtype) {
-                let log = place.folder.join(format!("{:?}.log", self.product));
+            while !has_record(&socket, name, rtype) {
+                let log = env.dir.join(format!("{:?}.log", self.product));
                 ensure!(
-                    Instant::now() < end,
+                    Instant::now() < deadline,
                     "{:?} does not serve {name}:\n{}",
                     self.product,
                     fs::read_to_string(log).unwrap_or_default()
@@ -258,14 +258,14 @@ impl Server {
     }
 
     /// Sends SIGTERM and waits for the server to exit.
-    fn end(&mut self, patience: Duration) -> Result<()> {
+    fn terminate(&mut self, timeout: Duration) -> Result<()> {
         if self.child.try_wait()?.is_some() {
             return Ok(());
         }
         kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGTERM)?;
-        let end = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         while self.child.try_wait()?.is_none() {
-            ensure!(Instant::now() < end, "{:?} does not end", self.product);
+            ensure!(Instant::now() < deadline, "{:?} does not end", self.product);
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(())
@@ -273,43 +273,43 @@ impl Server {
 
     /// Returns the PIDs of the server process and all its descendants.
     fn processes(&self) -> Vec<u32> {
-        let mut all = vec![self.child.id()];
-        let mut at = 0;
-        while let Some(process) = all.get(at).copied() {
+        let mut pids = vec![self.child.id()];
+        let mut index = 0;
+        while let Some(process) = pids.get(index).copied() {
             let text = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
             let text = text.unwrap_or_default();
-            all.extend(
+            pids.extend(
                 text.split_whitespace()
                     .filter_map(|child| child.parse::<u32>().ok()),
             );
-            at += 1;
+            index += 1;
         }
-        all
+        pids
     }
 
     /// Returns the CPU time that the server's processes have used so far.
-    pub(super) fn cpu(&self) -> Result<Duration> {
-        self.processes().into_iter().map(cpu_of).sum()
+    pub(super) fn cpu_time(&self) -> Result<Duration> {
+        self.processes().into_iter().map(process_cpu_time).sum()
     }
 
     /// Formats the CPU time used so far and the peak memory of the main process.
-    pub(super) fn cost(&self) -> Result<String> {
-        let peak_mib = mib_of(self.child.id(), "status", "VmHWM:")?;
+    pub(super) fn usage_summary(&self) -> Result<String> {
+        let peak_mib = proc_field_mib(self.child.id(), "status", "VmHWM:")?;
         Ok(format!(
             "{:.2} s of processor time, {peak_mib:.0} MiB at most",
-            self.cpu()?.as_secs_f64()
+            self.cpu_time()?.as_secs_f64()
         ))
     }
 
     /// Returns the current memory usage as PSS, which counts shared pages once.
     pub(super) fn memory_mib(&self) -> Result<f64> {
-        let of = |process| mib_of(process, "smaps_rollup", "Pss:");
-        self.processes().into_iter().map(of).sum()
+        let pss_mib = |process| proc_field_mib(process, "smaps_rollup", "Pss:");
+        self.processes().into_iter().map(pss_mib).sum()
     }
 }
 
 /// Whether the server answers the query with NOERROR and exactly one record.
-fn has(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
+fn has_record(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
     let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(u8::try_from(label.len()).unwrap_or(0));
@@ -317,17 +317,17 @@ fn has(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
     }
     query.extend([0, rtype, 0, 1]);
     let mut reply = [0; 512];
-    let asked = socket.send(&query).and_then(|_| socket.recv(&mut reply));
-    asked.is_ok() && reply.get(3).is_some_and(|flags| flags & 0xf == 0) && reply.get(7) == Some(&1)
+    let result = socket.send(&query).and_then(|_| socket.recv(&mut reply));
+    result.is_ok() && reply.get(3).is_some_and(|flags| flags & 0xf == 0) && reply.get(7) == Some(&1)
 }
 
 /// Makes FlashDNS transfer the zones from Knot, so that it later starts from local files as the other servers
 /// do.
-pub(super) fn copy_zones(place: &Place, runtime: &Runtime) -> Result<()> {
-    let primary = Server::start(Product::Knot, place)?;
-    primary.serves(place)?;
-    let store = place.store()?;
-    for zone in &place.zones {
+pub(super) fn copy_zones(env: &DnsEnv, runtime: &Runtime) -> Result<()> {
+    let primary = Server::start(Product::Knot, env)?;
+    primary.wait_until_serving(env)?;
+    let store = env.chainfire_client()?;
+    for zone in &env.zones {
         // Write what `hearth dns zone create ZONE --primaries ...` would store, because that command requires
         // a login.
         let key = format!("/flashdns/v1/secondary/{zone}");
@@ -337,9 +337,9 @@ pub(super) fn copy_zones(place: &Place, runtime: &Runtime) -> Result<()> {
         );
         runtime.block_on(store.put(key, value))?;
     }
-    let mut copy = Server::start(Product::FlashDns, place)?;
-    copy.serves(place)?;
-    eprintln!("FlashDNS, first transfer of all zones: {}", copy.cost()?);
+    let mut secondary = Server::start(Product::FlashDns, env)?;
+    secondary.wait_until_serving(env)?;
+    eprintln!("FlashDNS, first transfer of all zones: {}", secondary.usage_summary()?);
     // FlashDNS saves its zones to disk on a graceful shutdown.
-    copy.end(PATIENCE)
+    secondary.terminate(SERVER_TIMEOUT)
 }

@@ -4,7 +4,7 @@ use anyhow::Result;
 use chainfire_client::{Op, Txn};
 use tokio::runtime::Runtime;
 
-use super::servers::{Place, Product, Server};
+use super::servers::{DnsEnv, Product, Server};
 use crate::bench::{
     self,
     cluster::{Cluster, Programs},
@@ -13,7 +13,7 @@ use crate::bench::{
 /// The API's limit on names per zone.
 const NAMES_PER_PROJECT: usize = 10_000;
 const NAMES_PER_TXN: usize = 125;
-const A: u8 = 1;
+const TYPE_A: u8 = 1;
 
 fn zone(n: usize) -> String {
     format!("p{}.hearth.internal.", n / NAMES_PER_PROJECT)
@@ -34,8 +34,8 @@ fn put(n: usize) -> Op {
 pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Result<()> {
     let cluster = Cluster::start(bench::Product::Chainfire, 1, programs)?;
     runtime.block_on(cluster.connect())?;
-    let place = Place::new(&cluster, programs, &[])?;
-    let store = place.store()?;
+    let env = DnsEnv::new(&cluster, programs, &[])?;
+    let store = env.chainfire_client()?;
     let mut revision = 0;
     for first in (0..names).step_by(NAMES_PER_TXN) {
         let puts = (first..names.min(first + NAMES_PER_TXN)).map(put);
@@ -43,18 +43,18 @@ pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Resul
     }
     // Simulate records that are older than the one hour of history that Chainfire retains.
     runtime.block_on(store.compact(revision))?;
-    let report = |server: &Server, n, when: &str| -> Result<()> {
-        server.answers(&place, &[name(n)], A)?;
-        println!("FlashDNS, {names} stored names, {when}: {}", server.cost()?);
+    let report = |server: &Server, n, phase: &str| -> Result<()> {
+        server.wait_for_records(&env, &[name(n)], TYPE_A)?;
+        println!("FlashDNS, {names} stored names, {phase}: {}", server.usage_summary()?);
         Ok(())
     };
-    let first = Server::start(Product::FlashDns, &place)?;
+    let first = Server::start(Product::FlashDns, &env)?;
     report(&first, 0, "first start")?;
-    std::thread::sleep(super::SETTLE);
+    std::thread::sleep(super::SETTLE_TIME);
     report(&first, 0, "and until it has saved them")?;
     drop(first);
     runtime.block_on(store.txn(Txn::new().then([put(names)])))?;
-    let server = Server::start(Product::FlashDns, &place)?;
+    let server = Server::start(Product::FlashDns, &env)?;
     report(&server, 0, "restart until it answers")?;
     report(&server, names, "and until it has compared all with the store")
 }

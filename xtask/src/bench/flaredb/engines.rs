@@ -18,10 +18,10 @@ use super::ycsb::VALUE_BYTES;
 const DB_BENCH: &str = "/usr/bin/db_bench";
 const LOADS: [&str; 3] = ["fillrandom", "readrandom", "seekrandom"];
 /// Size of the key space, which is also the number of writes.
-const KEYS: u32 = 200_000;
-const READS: u32 = 50_000;
+const KEY_COUNT: u32 = 200_000;
+const READ_COUNT: u32 = 50_000;
 /// Number of pairs read after each seek.
-const NEXTS: usize = 10;
+const PAIRS_PER_SEEK: usize = 10;
 
 /// Operations per second for each entry of `LOADS`.
 type Rates = Vec<f64>;
@@ -31,26 +31,26 @@ pub(super) fn run(dir: &Path, rounds: usize) -> Result<()> {
         println!("SKIPPED: the engine beside RocksDB: there is no db_bench (apt install rocksdb-tools)");
         return Ok(());
     }
-    let folder = || tempfile::Builder::new().prefix("bench-").tempdir_in(dir);
-    let round = |_| Ok((rocksdb(folder()?.path())?, engine(folder()?.path())?));
+    let temp_dir = || tempfile::Builder::new().prefix("bench-").tempdir_in(dir);
+    let round = |_| Ok((measure_rocksdb(temp_dir()?.path())?, measure_engine(temp_dir()?.path())?));
     let rounds: Vec<(Rates, Rates)> = (0..rounds).map(round).collect::<Result<_>>()?;
     println!("\n| load | RocksDB op/s | the engine op/s | ratio |\n|---|---|---|---|");
-    for (at, load) in LOADS.iter().enumerate() {
-        let theirs = median(&rounds, |round| round.0[at]);
-        let ours = median(&rounds, |round| round.1[at]);
-        println!("| {load} | {theirs:.0} | {ours:.0} | {:.2} |", ours / theirs);
+    for (index, load) in LOADS.iter().enumerate() {
+        let rocksdb_rate = median(&rounds, |round| round.0[index]);
+        let engine_rate = median(&rounds, |round| round.1[index]);
+        println!("| {load} | {rocksdb_rate:.0} | {engine_rate:.0} | {:.2} |", engine_rate / rocksdb_rate);
     }
     Ok(())
 }
 
-fn rocksdb(dir: &Path) -> Result<Rates> {
+fn measure_rocksdb(dir: &Path) -> Result<Rates> {
     let EngineConfig {
         cache_bytes,
         memtable_bytes,
         ..
     } = EngineConfig::default();
     let settings = format!(
-        "--benchmarks={} --num={KEYS} --reads={READS} --seek_nexts={NEXTS} --key_size=16 --value_size={VALUE_BYTES} \
+        "--benchmarks={} --num={KEY_COUNT} --reads={READ_COUNT} --seek_nexts={PAIRS_PER_SEEK} --key_size=16 --value_size={VALUE_BYTES} \
          --cache_size={cache_bytes} --write_buffer_size={memtable_bytes} --bloom_bits=10 --compression_type=none",
         LOADS.join(",")
     );
@@ -64,10 +64,10 @@ fn rocksdb(dir: &Path) -> Result<Rates> {
         "db_bench: {}",
         String::from_utf8_lossy(&out.stderr)
     );
-    let said = String::from_utf8_lossy(&out.stdout);
+    let report = String::from_utf8_lossy(&out.stdout);
     // A result line looks like `fillrandom   :       5.123 micros/op 195198 ops/sec ...`.
     let rate = |load: &&str| {
-        said.lines()
+        report.lines()
             .find(|line| line.starts_with(load))?
             .split_whitespace()
             .nth(4)?
@@ -75,22 +75,22 @@ fn rocksdb(dir: &Path) -> Result<Rates> {
             .ok()
     };
     let rates: Option<Rates> = LOADS.iter().map(rate).collect();
-    rates.with_context(|| format!("db_bench says something else: {said}"))
+    rates.with_context(|| format!("db_bench says something else: {report}"))
 }
 
-fn engine(dir: &Path) -> Result<Rates> {
+fn measure_engine(dir: &Path) -> Result<Rates> {
     let engine = Engine::open(&dir.join("engine"), &EngineConfig::default())?;
     let keyspace = engine.keyspace("raw")?;
-    let mut random = SmallRng::seed_from_u64(1);
-    let noise: Vec<u8> = (0..1 << 20).map(|_| random.random()).collect();
+    let mut rng = SmallRng::seed_from_u64(1);
+    let noise: Vec<u8> = (0..1 << 20).map(|_| rng.random()).collect();
     let mut values = noise.chunks_exact(VALUE_BYTES).cycle();
     let mut rate = |count: u32, operation: &mut dyn FnMut(&[u8]) -> Result<()>| {
-        let began = Instant::now();
-        (0..count).try_for_each(|_| operation(&u128::from(random.random_range(0..KEYS)).to_be_bytes()))?;
-        anyhow::Ok(f64::from(count) / began.elapsed().as_secs_f64())
+        let started_at = Instant::now();
+        (0..count).try_for_each(|_| operation(&u128::from(rng.random_range(0..KEY_COUNT)).to_be_bytes()))?;
+        anyhow::Ok(f64::from(count) / started_at.elapsed().as_secs_f64())
     };
     Ok(vec![
-        rate(KEYS, &mut |key| {
+        rate(KEY_COUNT, &mut |key| {
             let mut batch = Batch::new();
             batch.put(
                 &keyspace,
@@ -99,12 +99,12 @@ fn engine(dir: &Path) -> Result<Rates> {
             );
             Ok(engine.write(batch)?)
         })?,
-        rate(READS, &mut |key| Ok(engine.get(&keyspace, key).map(drop)?))?,
-        rate(READS, &mut |key| {
+        rate(READ_COUNT, &mut |key| Ok(engine.get(&keyspace, key).map(drop)?))?,
+        rate(READ_COUNT, &mut |key| {
             let pairs = engine
                 .snapshot()?
                 .range(&keyspace, (Bound::Included(key), Bound::Unbounded))?;
-            Ok(pairs.take(NEXTS).try_for_each(|pair| pair.map(drop))?)
+            Ok(pairs.take(PAIRS_PER_SEEK).try_for_each(|pair| pair.map(drop))?)
         })?,
     ])
 }

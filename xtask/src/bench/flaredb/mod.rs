@@ -20,17 +20,17 @@ use anyhow::{Context, Result};
 use super::cluster::{Cluster, Programs};
 use super::summary::table::{Sample, Table};
 use super::table::median;
-use super::{BenchArgs, Figure, Product, load_average};
+use super::{BenchArgs, Measurement, Product, load_average};
 use postgres::Postgres;
-use servers::Stores;
+use servers::FlareDbCluster;
 use ycsb::{Database, Workload};
 
 /// Default number of concurrent clients.
-const CLIENTS: usize = 64;
+const DEFAULT_CLIENTS: usize = 64;
 
 /// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Peer {
+enum System {
     Etcd,
     Postgres,
     OneStore,
@@ -38,32 +38,32 @@ enum Peer {
     Engine,
 }
 
-const PEERS: [(Peer, &str); 5] = [
-    (Peer::Etcd, "etcd, 3 members"),
-    (Peer::Postgres, "PostgreSQL"),
-    (Peer::OneStore, "FlareDB, 1 store"),
-    (Peer::ThreeStores, "FlareDB, 3 stores"),
-    (Peer::Engine, "the engine alone"),
+const SYSTEMS: [(System, &str); 5] = [
+    (System::Etcd, "etcd, 3 members"),
+    (System::Postgres, "PostgreSQL"),
+    (System::OneStore, "FlareDB, 1 store"),
+    (System::ThreeStores, "FlareDB, 3 stores"),
+    (System::Engine, "the engine alone"),
 ];
 
-type Figures = BTreeMap<(Workload, usize, Peer), Vec<Figure>>;
+type Measurements = BTreeMap<(Workload, usize, System), Vec<Measurement>>;
 
 pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
     let clients = if args.clients.is_empty() {
-        vec![CLIENTS]
+        vec![DEFAULT_CLIENTS]
     } else {
         args.clients.clone()
     };
-    let length = Duration::from_secs(args.seconds());
+    let duration = Duration::from_secs(args.seconds());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let mut figures = Figures::new();
+    let mut measurements = Measurements::new();
     for round in 1..=args.rounds() {
-        for (peer, name) in PEERS {
+        for (system, name) in SYSTEMS {
             eprintln!("round {round}: {name}, load average {:.2}", load_average());
-            let mut note = |workload, clients, figure| {
-                figures.entry((workload, clients, peer)).or_default().push(figure);
+            let mut record = |workload, clients, measurement| {
+                measurements.entry((workload, clients, system)).or_default().push(measurement);
             };
-            if peer == Peer::Postgres {
+            if system == System::Postgres {
                 let Some(server) = Postgres::start(&args.postgres, programs)? else {
                     eprintln!(
                         "SKIPPED: no PostgreSQL in {} (apt install postgresql)",
@@ -73,21 +73,21 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
                 };
                 for workload in Workload::ALL {
                     for clients in &clients {
-                        note(workload, *clients, server.measure(workload, *clients, length)?);
+                        record(workload, *clients, server.measure(workload, *clients, duration)?);
                     }
                 }
                 continue;
             }
             runtime.block_on(async {
-                let (database, servers) = start(peer, programs).await?;
+                let (database, servers) = start(system, programs).await?;
                 ycsb::fill(&database).await.context("filling")?;
                 for workload in Workload::ALL {
                     for clients in &clients {
-                        let figure = ycsb::measure(&database, servers.as_ref(), workload, *clients, length);
-                        note(
+                        let measurement = ycsb::measure(&database, servers.as_ref(), workload, *clients, duration);
+                        record(
                             workload,
                             *clients,
-                            figure.await.with_context(|| format!("{name}, {workload:?}"))?,
+                            measurement.await.with_context(|| format!("{name}, {workload:?}"))?,
                         );
                     }
                 }
@@ -95,7 +95,7 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
             })?;
         }
     }
-    print(&figures, args);
+    print(&measurements, args);
     engines::run(&programs.dir, args.rounds())
 }
 
@@ -104,25 +104,25 @@ pub(super) fn summarize(
     table: &mut Table,
     programs: &Programs,
     rounds: usize,
-    length: Duration,
+    duration: Duration,
 ) -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
-        let mut both = Vec::new();
-        for peer in [Peer::Etcd, Peer::ThreeStores] {
-            let (database, servers) = start(peer, programs).await?;
+        let mut systems = Vec::new();
+        for system in [System::Etcd, System::ThreeStores] {
+            let (database, servers) = start(system, programs).await?;
             ycsb::fill(&database).await.context("filling")?;
-            both.push((peer == Peer::ThreeStores, database, servers));
+            systems.push((system == System::ThreeStores, database, servers));
         }
         for workload in std::iter::repeat_n([Workload::A, Workload::F], rounds).flatten() {
-            for (is_ours, database, servers) in &both {
-                let figure = ycsb::measure(database, servers.as_ref(), workload, CLIENTS, length).await?;
+            for (is_flaredb, database, servers) in &systems {
+                let measurement = ycsb::measure(database, servers.as_ref(), workload, DEFAULT_CLIENTS, duration).await?;
                 let title = format!("FlareDB, 3 stores: YCSB {workload:?}");
-                let p99_ms = f64::from(figure.p99_us) / 1000.0;
-                table.add(&title, *is_ours, Sample::rate(1e6 / figure.cpu_us, Some(p99_ms)));
+                let p99_ms = f64::from(measurement.p99_us) / 1000.0;
+                table.add(&title, *is_flaredb, Sample::rate(1e6 / measurement.cpu_us, Some(p99_ms)));
                 table.add(
                     &format!("{title}, a second"),
-                    *is_ours,
-                    Sample::rate(figure.per_second, None),
+                    *is_flaredb,
+                    Sample::rate(measurement.per_second, None),
                 );
             }
         }
@@ -133,7 +133,7 @@ pub(super) fn summarize(
 /// The server processes of a database, which are stopped on drop.
 enum Servers {
     Etcd(Cluster),
-    FlareDb(Stores),
+    FlareDb(FlareDbCluster),
 }
 
 impl Servers {
@@ -145,14 +145,14 @@ impl Servers {
     }
 }
 
-async fn start(peer: Peer, programs: &Programs) -> Result<(Database, Option<Servers>)> {
-    Ok(match peer {
-        Peer::OneStore | Peer::ThreeStores => {
-            let stores = Stores::start(if peer == Peer::OneStore { 1 } else { 3 }, programs)?;
+async fn start(system: System, programs: &Programs) -> Result<(Database, Option<Servers>)> {
+    Ok(match system {
+        System::OneStore | System::ThreeStores => {
+            let stores = FlareDbCluster::start(if system == System::OneStore { 1 } else { 3 }, programs)?;
             (stores.open().await?, Some(Servers::FlareDb(stores)))
         }
-        Peer::Engine => (Database::engine(&programs.dir)?, None),
-        Peer::Etcd | Peer::Postgres => {
+        System::Engine => (Database::engine(&programs.dir)?, None),
+        System::Etcd | System::Postgres => {
             let cluster = Cluster::start(Product::Etcd, 3, programs)?;
             let database = Database::Etcd(cluster.connect().await?);
             (database, Some(Servers::Etcd(cluster)))
@@ -160,7 +160,7 @@ async fn start(peer: Peer, programs: &Programs) -> Result<(Database, Option<Serv
     })
 }
 
-fn print(figures: &Figures, args: &BenchArgs) {
+fn print(measurements: &Measurements, args: &BenchArgs) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     println!(
         "median of {} interleaved rounds of {} s; {} records of {} bytes; {cores} cores shared by client and servers",
@@ -174,23 +174,23 @@ fn print(figures: &Figures, args: &BenchArgs) {
         "| workload, clients | database | op/s | p50 / p99 ms | servers' cpu us/op | op per cpu-second | MiB | etcd = 1 | load average |"
     );
     println!("|---|---|---|---|---|---|---|---|---|");
-    for ((workload, clients, peer), own) in figures {
-        let rate = |figures: &[Figure]| median(figures, |figure| figure.per_second);
-        let etcd = figures.get(&(*workload, *clients, Peer::Etcd));
-        let ratio = etcd.map_or(f64::NAN, |etcd| rate(own) / rate(etcd));
-        let name = PEERS
+    for ((workload, clients, system), results) in measurements {
+        let rate = |measurements: &[Measurement]| median(measurements, |measurement| measurement.per_second);
+        let etcd = measurements.get(&(*workload, *clients, System::Etcd));
+        let ratio = etcd.map_or(f64::NAN, |etcd| rate(results) / rate(etcd));
+        let name = SYSTEMS
             .iter()
-            .find(|(known, _)| known == peer)
+            .find(|(candidate, _)| candidate == system)
             .map_or("", |(_, name)| name);
-        let cpu_us = median(own, |figure| figure.cpu_us);
+        let cpu_us = median(results, |measurement| measurement.cpu_us);
         println!(
             "| {workload:?}, {clients} | {name} | {:.0} | {:.2} / {:.2} | {cpu_us:.0} | {:.0} | {:.0} | {ratio:.2} | {:.1} |",
-            rate(own),
-            median(own, |figure| f64::from(figure.p50_us)) / 1000.0,
-            median(own, |figure| f64::from(figure.p99_us)) / 1000.0,
+            rate(results),
+            median(results, |measurement| f64::from(measurement.p50_us)) / 1000.0,
+            median(results, |measurement| f64::from(measurement.p99_us)) / 1000.0,
             1e6 / cpu_us,
-            median(own, |figure| figure.memory_mib),
-            median(own, |figure| figure.load_average),
+            median(results, |measurement| measurement.memory_mib),
+            median(results, |measurement| measurement.load_average),
         );
     }
 }

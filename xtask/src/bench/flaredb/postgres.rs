@@ -10,18 +10,18 @@ use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
 use super::super::cluster::{Programs, Usage, free_ports, usage};
-use super::super::loads::{SETTLE, figure};
-use super::ycsb::{Kind, MAX_SCAN, RECORDS, VALUE_BYTES, Workload};
-use super::{Figure, load_average};
+use super::super::loads::{SETTLE_TIME, summarize_latencies};
+use super::ycsb::{OperationKind, MAX_SCAN, RECORDS, VALUE_BYTES, Workload};
+use super::{Measurement, load_average};
 
 /// The user that runs the server, because PostgreSQL refuses to run as root.
 const USER: &str = "postgres";
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running PostgreSQL server. Dropping it stops the server and deletes its data.
 pub(super) struct Postgres {
     server: Child,
-    programs: PathBuf,
+    bin_dir: PathBuf,
     port: u16,
     dir: TempDir,
 }
@@ -48,7 +48,7 @@ fn as_user(program: &Path) -> Command {
     command
 }
 
-fn done(command: &mut Command) -> Result<()> {
+fn run_checked(command: &mut Command) -> Result<()> {
     let out = command.stdin(Stdio::null()).output()?;
     ensure!(
         out.status.success(),
@@ -61,8 +61,8 @@ fn done(command: &mut Command) -> Result<()> {
 impl Postgres {
     /// Starts a server and loads the records. Returns `None` if the directory does not contain PostgreSQL's
     /// programs.
-    pub(super) fn start(folder: &Path, programs: &Programs) -> Result<Option<Postgres>> {
-        if !folder.join("initdb").exists() {
+    pub(super) fn start(install_dir: &Path, programs: &Programs) -> Result<Option<Postgres>> {
+        if !install_dir.join("initdb").exists() {
             return Ok(None);
         }
         let dir = tempfile::Builder::new()
@@ -74,8 +74,8 @@ impl Postgres {
             nix::unistd::chown(&dir_path, Some(user.uid), Some(user.gid))?;
         }
         let data = dir_path.join("data");
-        done(
-            as_user(&folder.join("initdb"))
+        run_checked(
+            as_user(&install_dir.join("initdb"))
                 .args([
                     "--username",
                     USER,
@@ -92,7 +92,7 @@ impl Postgres {
         )?;
         let port = free_ports(1)?.first().copied().context("no port")?;
         let log = fs::File::create(dir_path.join("log"))?;
-        let server = as_user(&folder.join("postgres"))
+        let server = as_user(&install_dir.join("postgres"))
             .arg("-D")
             .arg(&data)
             .args([
@@ -111,13 +111,13 @@ impl Postgres {
             .spawn()?;
         let postgres = Postgres {
             server,
-            programs: folder.to_owned(),
+            bin_dir: install_dir.to_owned(),
             port,
             dir,
         };
-        let end = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         while let Err(error) = postgres.sql("SELECT 1") {
-            ensure!(Instant::now() < end, "PostgreSQL does not serve: {error}");
+            ensure!(Instant::now() < deadline, "PostgreSQL does not serve: {error}");
             std::thread::sleep(Duration::from_millis(100));
         }
         postgres.sql(&format!(
@@ -132,35 +132,35 @@ impl Postgres {
     }
 
     fn client(&self, program: &str) -> Command {
-        let mut command = Command::new(self.programs.join(program));
+        let mut command = Command::new(self.bin_dir.join(program));
         command.args(["-h", "127.0.0.1", "-U", USER, "-p", &self.port.to_string()]);
         command
     }
 
     fn sql(&self, text: &str) -> Result<()> {
-        done(
+        run_checked(
             self.client("psql")
                 .args(["-v", "ON_ERROR_STOP=1", "-qc", text, USER]),
         )
     }
 
     /// Writes the pgbench script for one kind of operation, and returns its path.
-    fn script(&self, kind: Kind) -> Result<PathBuf> {
+    fn script(&self, kind: OperationKind) -> Result<PathBuf> {
         // pgbench's Zipfian parameter must be at least 1.001, whereas YCSB uses 0.99.
-        let chosen = format!(
+        let choose_key = format!(
             "\\set rank random_zipfian(1, {RECORDS}, 1.001) - 1\n\\set k permute(:rank, {RECORDS})\n"
         );
         let read = "SELECT value FROM usertable WHERE key = :k;\n";
         let update = "UPDATE usertable SET value = :v WHERE key = :k;\n";
         let text = match kind {
-            Kind::Read => chosen + read,
-            Kind::Update => chosen + update,
-            Kind::ReadModifyWrite => chosen + read + update,
-            Kind::Scan => format!(
-                "{chosen}\\set n random(1, {MAX_SCAN})\n\
+            OperationKind::Read => choose_key + read,
+            OperationKind::Update => choose_key + update,
+            OperationKind::ReadModifyWrite => choose_key + read + update,
+            OperationKind::Scan => format!(
+                "{choose_key}\\set n random(1, {MAX_SCAN})\n\
                  SELECT key, value FROM usertable WHERE key >= :k ORDER BY key LIMIT :n;\n"
             ),
-            Kind::Insert => format!(
+            OperationKind::Insert => format!(
                 "\\set k random({RECORDS}, 1000000000000000000)\n\
                  INSERT INTO usertable VALUES (:k, :v) ON CONFLICT DO NOTHING;\n"
             ),
@@ -170,67 +170,67 @@ impl Postgres {
         Ok(path)
     }
 
-    pub(super) fn measure(&self, workload: Workload, clients: usize, length: Duration) -> Result<Figure> {
-        std::thread::sleep(SETTLE);
+    pub(super) fn measure(&self, workload: Workload, clients: usize, duration: Duration) -> Result<Measurement> {
+        std::thread::sleep(SETTLE_TIME);
         let load_average = load_average();
         let logs = tempfile::tempdir_in(self.dir.path())?;
-        let mut load = self.client("pgbench");
-        load.args(["--no-vacuum", "--protocol=prepared", "--jobs=2", "--log"])
+        let mut pgbench = self.client("pgbench");
+        pgbench.args(["--no-vacuum", "--protocol=prepared", "--jobs=2", "--log"])
             .args([
                 format!("--client={clients}"),
-                format!("--time={}", length.as_secs()),
+                format!("--time={}", duration.as_secs()),
             ])
             .arg(format!("--define=v={}", "w".repeat(VALUE_BYTES)))
             .current_dir(logs.path());
         for (kind, percent) in workload.mix() {
             let script = self.script(*kind)?.canonicalize()?;
-            load.arg(format!("--file={}@{percent}", script.display()));
+            pgbench.arg(format!("--file={}@{percent}", script.display()));
         }
         let before = self.usage()?;
         let started = Instant::now();
-        let mut running = load
+        let mut child = pgbench
             .arg(USER)
             .stdout(Stdio::null())
             .stderr(Stdio::inherit())
             .spawn()?;
         // Sample memory halfway through, because the backend processes exist only while the clients are
         // connected.
-        std::thread::sleep(length / 2);
+        std::thread::sleep(duration / 2);
         let memory_mib = self.usage()?.memory_mib;
-        let status = running.wait()?;
+        let status = child.wait()?;
         ensure!(status.success(), "pgbench ended with {status}");
         let elapsed = started.elapsed();
-        let used = Usage {
+        let resources = Usage {
             cpu: self.usage()?.cpu.saturating_sub(before.cpu),
             memory_mib,
         };
-        let mut micros = Vec::new();
+        let mut latencies_us = Vec::new();
         for log in fs::read_dir(logs.path())? {
             // Each log line starts with the client ID, the transaction number and the latency in
             // microseconds.
             let text = fs::read_to_string(log?.path())?;
-            let took = text
+            let log_latencies_us = text
                 .lines()
                 .filter_map(|line| line.split(' ').nth(2)?.parse::<u32>().ok());
-            micros.extend(took);
+            latencies_us.extend(log_latencies_us);
         }
-        figure(micros, elapsed, used, load_average)
+        summarize_latencies(latencies_us, elapsed, resources, load_average)
     }
 
     /// Returns the resource usage of the server and its children. Memory is PSS, so shared pages are counted
     /// once.
     fn usage(&self) -> Result<Usage> {
-        let own = self.server.id();
-        let children = fs::read_to_string(format!("/proc/{own}/task/{own}/children"))?;
+        let server_pid = self.server.id();
+        let children = fs::read_to_string(format!("/proc/{server_pid}/task/{server_pid}/children"))?;
         let children = children.split_whitespace().filter_map(|pid| pid.parse().ok());
         let mut sum = Usage::default();
-        for pid in std::iter::once(own).chain(children) {
+        for pid in std::iter::once(server_pid).chain(children) {
             // A child may have exited by now. Its CPU time is then counted as part of the server's.
-            let Ok(used) = usage(&[pid]) else { continue };
-            sum.cpu += used.cpu;
+            let Ok(resources) = usage(&[pid]) else { continue };
+            sum.cpu += resources.cpu;
             let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
-            let part = memory.lines().find_map(|line| line.strip_prefix("Pss:"));
-            let kib = part.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
+            let pss = memory.lines().find_map(|line| line.strip_prefix("Pss:"));
+            let kib = pss.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
             sum.memory_mib += kib.unwrap_or(0.0) / 1024.0;
         }
         Ok(sum)

@@ -15,17 +15,17 @@ use super::ycsb::Database;
 /// benchmark.
 const CONNECTIONS: usize = 10;
 /// Maximum time for the database to start serving.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running FlareDB cluster. Dropping it kills the processes and deletes their data.
 #[derive(Debug)]
-pub(super) struct Stores {
+pub(super) struct FlareDbCluster {
     children: Vec<Child>,
     pd: String,
     dir: TempDir,
 }
 
-impl Drop for Stores {
+impl Drop for FlareDbCluster {
     fn drop(&mut self) {
         for child in &mut self.children {
             let _ = child.kill();
@@ -34,8 +34,8 @@ impl Drop for Stores {
     }
 }
 
-impl Stores {
-    pub(super) fn start(count: usize, programs: &Programs) -> Result<Stores> {
+impl FlareDbCluster {
+    pub(super) fn start(count: usize, programs: &Programs) -> Result<FlareDbCluster> {
         let dir = tempfile::Builder::new()
             .prefix("bench-")
             .tempdir_in(&programs.dir)?;
@@ -44,7 +44,7 @@ impl Stores {
         let [client, peer, pd, stores @ ..] = ports.as_slice() else {
             anyhow::bail!("no ports");
         };
-        let mut running = Stores {
+        let mut cluster = FlareDbCluster {
             children: Vec::new(),
             pd: format!("127.0.0.1:{pd}"),
             dir,
@@ -54,20 +54,20 @@ impl Stores {
             "[chainfire]\nmember = \"m\"\ncluster = \"bench\"\nlisten_client = \"127.0.0.1:{client}\"\n\
              listen_peer = \"127.0.0.1:{peer}\"\n[[chainfire.members]]\nname = \"m\"\n{member}"
         );
-        running.run("chainfire", "chainfire", &authority, &chainfire, programs)?;
+        cluster.spawn_process("chainfire", "chainfire", &authority, &chainfire, programs)?;
         let driver = format!(
             "[chainfire_client]\nendpoints = [\"127.0.0.1:{client}\"]\n[flaredb_pd]\nname = \"pd\"\n\
              listen = \"{}\"\nplaintext_loopback = true\nreplicas = {count}\n",
-            running.pd
+            cluster.pd
         );
-        running.run("flaredb-pd", "flaredb-pd", &authority, &driver, programs)?;
+        cluster.spawn_process("flaredb-pd", "flaredb-pd", &authority, &driver, programs)?;
         for (number, port) in stores.iter().enumerate() {
             let store = format!(
                 "[flaredb]\nstore = \"s{number}\"\nlisten = \"127.0.0.1:{port}\"\npd = [\"{}\"]\n\
                  plaintext_loopback = true\n",
-                running.pd
+                cluster.pd
             );
-            running.run(
+            cluster.spawn_process(
                 &format!("s{number}"),
                 "flaredb-server",
                 &authority,
@@ -75,26 +75,26 @@ impl Stores {
                 programs,
             )?;
         }
-        Ok(running)
+        Ok(cluster)
     }
 
-    fn run(
+    fn spawn_process(
         &mut self,
         name: &str,
         role: &str,
         authority: &Authority,
-        text: &str,
+        config_text: &str,
         programs: &Programs,
     ) -> Result<()> {
         let dir = self.dir.path();
         let identity = if role == "flaredb-server" { "flaredb" } else { role };
         let tls = write_certificate(dir, authority, name, &format!("service/{identity}"))?;
-        let text = format!(
-            "[service]\nname = \"{name}\"\ndata_dir = \"{}/{name}\"\nlog_level = \"warn\"\n{tls}{text}",
+        let config_text = format!(
+            "[service]\nname = \"{name}\"\ndata_dir = \"{}/{name}\"\nlog_level = \"warn\"\n{tls}{config_text}",
             dir.display()
         );
         let config = dir.join(format!("{name}.toml"));
-        std::fs::write(&config, text)?;
+        std::fs::write(&config, config_text)?;
         let log = std::fs::File::create(dir.join(format!("{name}.log")))?;
         let child = Command::new(&programs.hearthd)
             .arg(role)
@@ -115,14 +115,14 @@ impl Stores {
 
     /// Waits until the `DEFAULT` keyspace is served, and returns clients for it.
     pub(super) async fn open(&self) -> Result<Database> {
-        let end = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         let mut clients = Vec::new();
         while clients.len() < CONNECTIONS {
-            let opened = Raw::open(std::slice::from_ref(&self.pd), None, "DEFAULT").await;
-            match opened {
+            let result = Raw::open(std::slice::from_ref(&self.pd), None, "DEFAULT").await;
+            match result {
                 Ok(raw) if raw.get(b"is it up?").await.is_ok() => clients.push(raw),
-                opened => {
-                    ensure!(Instant::now() < end, "not serving: {:?}", opened.err());
+                result => {
+                    ensure!(Instant::now() < deadline, "not serving: {:?}", result.err());
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }

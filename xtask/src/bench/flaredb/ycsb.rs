@@ -15,8 +15,8 @@ use tempfile::TempDir;
 use tonic::transport::Channel;
 
 use super::super::cluster::{Usage, usage};
-use super::super::loads::{SETTLE, figure, micros_since};
-use super::{Figure, Servers, load_average};
+use super::super::loads::{SETTLE_TIME, summarize_latencies, micros_since};
+use super::{Measurement, Servers, load_average};
 
 /// Number of records that are loaded before a workload starts.
 pub(super) const RECORDS: u64 = 50_000;
@@ -26,7 +26,7 @@ pub(super) const MAX_SCAN: u64 = 100;
 /// Skew parameter of the Zipfian distribution.
 const THETA: f64 = 0.99;
 /// Number of concurrent clients that load the records.
-const FILLERS: u64 = 64;
+const FILL_CLIENTS: u64 = 64;
 
 /// A YCSB workload. `mix` lists its operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +41,7 @@ pub(super) enum Workload {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum OperationKind {
     Read,
     Update,
     Scan,
@@ -61,26 +61,26 @@ impl Workload {
     ];
 
     /// Returns each kind of operation with its share in percent.
-    pub(super) const fn mix(self) -> &'static [(Kind, u8)] {
+    pub(super) const fn mix(self) -> &'static [(OperationKind, u8)] {
         match self {
-            Workload::A => &[(Kind::Read, 50), (Kind::Update, 50)],
-            Workload::B => &[(Kind::Read, 95), (Kind::Update, 5)],
-            Workload::C => &[(Kind::Read, 100)],
-            Workload::E => &[(Kind::Scan, 95), (Kind::Insert, 5)],
-            Workload::F => &[(Kind::Read, 50), (Kind::ReadModifyWrite, 50)],
-            Workload::Writes => &[(Kind::Update, 100)],
+            Workload::A => &[(OperationKind::Read, 50), (OperationKind::Update, 50)],
+            Workload::B => &[(OperationKind::Read, 95), (OperationKind::Update, 5)],
+            Workload::C => &[(OperationKind::Read, 100)],
+            Workload::E => &[(OperationKind::Scan, 95), (OperationKind::Insert, 5)],
+            Workload::F => &[(OperationKind::Read, 50), (OperationKind::ReadModifyWrite, 50)],
+            Workload::Writes => &[(OperationKind::Update, 100)],
         }
     }
 
-    fn choose(self, random: &mut SmallRng) -> Kind {
-        let mut left = random.random_range(0..100_u8);
+    fn choose(self, rng: &mut SmallRng) -> OperationKind {
+        let mut remaining = rng.random_range(0..100_u8);
         for (kind, percent) in self.mix() {
-            if left < *percent {
+            if remaining < *percent {
                 return *kind;
             }
-            left -= percent;
+            remaining -= percent;
         }
-        Kind::Read
+        OperationKind::Read
     }
 }
 
@@ -104,8 +104,8 @@ impl Zipfian {
         }
     }
 
-    fn record(&self, random: &mut SmallRng) -> u64 {
-        let u: f64 = random.random();
+    fn next_record(&self, rng: &mut SmallRng) -> u64 {
+        let u: f64 = rng.random();
         let uz = u * self.zeta;
         let rank = if uz < 1.0 {
             0
@@ -114,12 +114,12 @@ impl Zipfian {
         } else {
             (RECORDS as f64 * (self.eta * u - self.eta + 1.0).powf(self.alpha)) as u64
         };
-        scrambled(rank) % RECORDS
+        fnv_hash(rank) % RECORDS
     }
 }
 
 /// Returns the FNV-1a hash of a number, as YCSB computes it.
-fn scrambled(n: u64) -> u64 {
+fn fnv_hash(n: u64) -> u64 {
     n.to_le_bytes()
         .into_iter()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
@@ -128,13 +128,13 @@ fn scrambled(n: u64) -> u64 {
 }
 
 fn key(record: u64) -> Vec<u8> {
-    format!("user{:020}", scrambled(record)).into_bytes()
+    format!("user{:020}", fnv_hash(record)).into_bytes()
 }
 
 fn value() -> Vec<u8> {
-    let mut random = SmallRng::seed_from_u64(1);
+    let mut rng = SmallRng::seed_from_u64(1);
     (0..VALUE_BYTES)
-        .map(|_| random.random_range(b'a'..=b'z'))
+        .map(|_| rng.random_range(b'a'..=b'z'))
         .collect()
 }
 
@@ -176,7 +176,7 @@ impl Database {
             Database::Etcd(channels) => {
                 let channel = channels[number % channels.len()].clone();
                 let stub =
-                    KvClient::new(channel).max_decoding_message_size(super::super::cluster::MAX_ANSWER_BYTES);
+                    KvClient::new(channel).max_decoding_message_size(super::super::cluster::MAX_RESPONSE_BYTES);
                 Client::Etcd(Box::new(stub))
             }
             Database::FlareDb(clients) => Client::FlareDb(clients[number % clients.len()].clone()),
@@ -187,7 +187,7 @@ impl Database {
 
 impl Client {
     async fn read(&mut self, key: Vec<u8>) -> Result<()> {
-        let found = match self {
+        let exists = match self {
             Client::Etcd(kv) => {
                 let range = RangeRequest {
                     key: key.into(),
@@ -198,7 +198,7 @@ impl Client {
             Client::FlareDb(raw) => raw.get(&key).await?.is_some(),
             Client::Engine(engine, keyspace) => engine.get(keyspace, &key)?.is_some(),
         };
-        ensure!(found, "a record is missing");
+        ensure!(exists, "a record is missing");
         Ok(())
     }
 
@@ -239,8 +239,8 @@ impl Client {
                     std::ops::Bound::Included(from.as_slice()),
                     std::ops::Bound::Unbounded,
                 );
-                let picture = engine.snapshot()?;
-                for pair in picture.range(keyspace, range)?.take(usize::try_from(count)?) {
+                let snapshot = engine.snapshot()?;
+                for pair in snapshot.range(keyspace, range)?.take(usize::try_from(count)?) {
                     pair?;
                 }
             }
@@ -252,11 +252,11 @@ impl Client {
 /// Writes every record once.
 pub(super) async fn fill(database: &Database) -> Result<()> {
     let value = Bytes::from(value());
-    let fills = (0..FILLERS).map(|number| {
+    let fills = (0..FILL_CLIENTS).map(|number| {
         let value = &value;
         async move {
             let mut client = database.client(usize::try_from(number)?)?;
-            for record in (number..RECORDS).step_by(usize::try_from(FILLERS)?) {
+            for record in (number..RECORDS).step_by(usize::try_from(FILL_CLIENTS)?) {
                 client.write(key(record), value).await?;
             }
             anyhow::Ok(())
@@ -272,9 +272,9 @@ pub(super) async fn measure(
     servers: Option<&Servers>,
     workload: Workload,
     clients: usize,
-    length: Duration,
-) -> Result<Figure> {
-    tokio::time::sleep(SETTLE).await;
+    duration: Duration,
+) -> Result<Measurement> {
+    tokio::time::sleep(SETTLE_TIME).await;
     let load_average = load_average();
     // The engine runs in this process, so its usage includes the client's.
     let pids = servers.map_or_else(|| vec![std::process::id()], Servers::pids);
@@ -287,65 +287,65 @@ pub(super) async fn measure(
         let client = database.client(number)?;
         let value = value.clone();
         // Each client is a separate task, so that the load generator can use every core.
-        tasks.spawn(one_client(
+        tasks.spawn(run_client(
             client,
             number,
             workload,
             zipfian,
             value,
-            started + length,
+            started + duration,
         ));
     }
-    let mut micros = Vec::new();
-    while let Some(own) = tasks.join_next().await {
-        micros.extend(own??);
+    let mut latencies_us = Vec::new();
+    while let Some(client_result) = tasks.join_next().await {
+        latencies_us.extend(client_result??);
     }
     let elapsed = started.elapsed();
     let after = usage(&pids)?;
-    let used = Usage {
+    let resources = Usage {
         cpu: after.cpu.saturating_sub(before.cpu),
         ..after
     };
-    figure(micros, elapsed, used, load_average)
+    summarize_latencies(latencies_us, elapsed, resources, load_average)
 }
 
 /// Number of the next record to insert, shared by all clients.
-static INSERTED: AtomicU64 = AtomicU64::new(RECORDS);
+static NEXT_INSERT_RECORD: AtomicU64 = AtomicU64::new(RECORDS);
 
-async fn one_client(
+async fn run_client(
     mut client: Client,
     number: usize,
     workload: Workload,
     zipfian: Zipfian,
     value: Bytes,
-    end: Instant,
+    deadline: Instant,
 ) -> Result<Vec<u32>> {
-    let mut random = SmallRng::seed_from_u64(number as u64);
-    let mut micros = Vec::new();
-    while Instant::now() < end {
-        let chosen = key(zipfian.record(&mut random));
-        let kind = workload.choose(&mut random);
-        let sent = Instant::now();
+    let mut rng = SmallRng::seed_from_u64(number as u64);
+    let mut latencies_us = Vec::new();
+    while Instant::now() < deadline {
+        let record_key = key(zipfian.next_record(&mut rng));
+        let kind = workload.choose(&mut rng);
+        let sent_at = Instant::now();
         match kind {
-            Kind::Read => client.read(chosen).await?,
-            Kind::Update => client.write(chosen, &value).await?,
-            Kind::Scan => client.scan(chosen, random.random_range(1..=MAX_SCAN)).await?,
-            Kind::Insert => {
-                let new = INSERTED.fetch_add(1, Ordering::Relaxed);
-                client.write(key(new), &value).await?;
+            OperationKind::Read => client.read(record_key).await?,
+            OperationKind::Update => client.write(record_key, &value).await?,
+            OperationKind::Scan => client.scan(record_key, rng.random_range(1..=MAX_SCAN)).await?,
+            OperationKind::Insert => {
+                let new_record = NEXT_INSERT_RECORD.fetch_add(1, Ordering::Relaxed);
+                client.write(key(new_record), &value).await?;
             }
-            Kind::ReadModifyWrite => {
-                client.read(chosen.clone()).await?;
-                client.write(chosen, &value).await?;
+            OperationKind::ReadModifyWrite => {
+                client.read(record_key.clone()).await?;
+                client.write(record_key, &value).await?;
             }
         }
-        micros.push(micros_since(sent));
+        latencies_us.push(micros_since(sent_at));
         if matches!(client, Client::Engine(..)) {
             // Engine calls never await, so yield to let the other clients run.
             tokio::task::yield_now().await;
         }
     }
-    Ok(micros)
+    Ok(latencies_us)
 }
 
 #[cfg(test)]
@@ -353,12 +353,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_records_are_popular_and_the_mix_is_kept() {
+    fn keys_are_zipfian_and_operations_follow_the_mix() {
         let zipfian = Zipfian::new();
-        let mut random = SmallRng::seed_from_u64(7);
+        let mut rng = SmallRng::seed_from_u64(7);
         let mut counts = std::collections::BTreeMap::<u64, u32>::new();
         for _ in 0..100_000 {
-            *counts.entry(zipfian.record(&mut random)).or_default() += 1;
+            *counts.entry(zipfian.next_record(&mut rng)).or_default() += 1;
         }
         let mut by_count: Vec<u32> = counts.values().copied().collect();
         by_count.sort_unstable_by(|a, b| b.cmp(a));
@@ -366,7 +366,7 @@ mod tests {
         assert!((7_500..9_500).contains(&by_count[0]), "{}", by_count[0]);
         assert!(by_count.len() > 10_000, "{}", by_count.len());
         let updates = (0..10_000)
-            .filter(|_| Workload::B.choose(&mut random) == Kind::Update)
+            .filter(|_| Workload::B.choose(&mut rng) == OperationKind::Update)
             .count();
         assert!((400..600).contains(&updates), "{updates}");
         for workload in Workload::ALL {

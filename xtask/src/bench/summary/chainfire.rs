@@ -11,15 +11,15 @@ use chainfire_client::{Op, Txn, prefix_end};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tonic::transport::Channel;
 
-use super::LARGE;
+use super::SCALE_FACTOR;
 use super::table::{Sample, Table};
 use crate::bench::Product;
 use crate::bench::cluster::{Cluster, Programs};
 
 /// Number of keys written before the workloads start.
-const KEYS: usize = 20_000;
+const KEY_COUNT: usize = 20_000;
 const PREFIX: &str = "key/";
-const PAGE: i64 = 500;
+const PAGE_SIZE: i64 = 500;
 const WATCHERS: usize = 1000;
 
 /// One invocation of `benchmark`.
@@ -28,16 +28,16 @@ struct Load {
     /// The arguments, ending with the option that takes the number of requests.
     arguments: &'static str,
     /// Number of requests in the short first run, from which the rate is estimated.
-    first: usize,
-    operations: usize,
+    initial_requests: usize,
+    operations_per_request: usize,
 }
 
-const fn load(name: &'static str, arguments: &'static str, first: usize, operations: usize) -> Load {
+const fn load(name: &'static str, arguments: &'static str, initial_requests: usize, operations_per_request: usize) -> Load {
     Load {
         name,
         arguments,
-        first,
-        operations,
+        initial_requests,
+        operations_per_request,
     }
 }
 
@@ -83,39 +83,39 @@ pub(super) fn measure(
     programs: &Programs,
     benchmark: &Path,
     rounds: usize,
-    length: Duration,
+    duration: Duration,
 ) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let usual = std::iter::repeat_n([(1, KEYS), (3, KEYS)], rounds).flatten();
-    for (members, keys) in usual.chain([(1, KEYS * LARGE)]) {
+    let regular_cases = std::iter::repeat_n([(1, KEY_COUNT), (3, KEY_COUNT)], rounds).flatten();
+    for (members, keys) in regular_cases.chain([(1, KEY_COUNT * SCALE_FACTOR)]) {
         let title = match (members, keys) {
-            (1, KEYS) => "Chainfire, 1 member".to_owned(),
-            (_, KEYS) => format!("Chainfire, {members} members"),
+            (1, KEY_COUNT) => "Chainfire, 1 member".to_owned(),
+            (_, KEY_COUNT) => format!("Chainfire, {members} members"),
             _ => format!("Chainfire, {keys} keys"),
         };
         for product in [Product::Etcd, Product::Chainfire] {
             let cluster = Cluster::start(product, members, programs)?;
             let channel = runtime.block_on(cluster.connect())?.swap_remove(0);
             runtime.block_on(fill(channel.clone(), keys))?;
-            let mut add = |what: &str, sample| {
-                table.add(&format!("{title}: {what}"), product == Product::Chainfire, sample)
+            let mut add = |metric: &str, sample| {
+                table.add(&format!("{title}: {metric}"), product == Product::Chainfire, sample)
             };
             let run = |load: &Load| {
-                run(benchmark, &cluster, load, length).with_context(|| format!("{product:?}, {}", load.name))
+                run_benchmark(benchmark, &cluster, load, duration).with_context(|| format!("{product:?}, {}", load.name))
             };
-            for load in if keys == KEYS { &READS[..] } else { &[GET] } {
+            for load in if keys == KEY_COUNT { &READS[..] } else { &[GET] } {
                 add(load.name, run(load)?);
             }
             if members == 1 {
                 add(
                     "key in a paged list",
-                    runtime.block_on(list(&cluster, channel, keys, length))?,
+                    runtime.block_on(measure_paged_list(&cluster, channel, keys, duration))?,
                 );
             }
             // Measure memory before the writes, because the faster server would complete more of them and so
             // hold more data.
             add("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
-            for load in WATCHES.iter().filter(|_| (members, keys) == (1, KEYS)) {
+            for load in WATCHES.iter().filter(|_| (members, keys) == (1, KEY_COUNT)) {
                 add(load.name, run(load)?);
             }
             add(PUT.name, run(&PUT)?);
@@ -126,9 +126,9 @@ pub(super) fn measure(
 
 async fn fill(channel: Channel, keys: usize) -> Result<()> {
     let mut kv = KvClient::new(channel);
-    let mut random = SmallRng::seed_from_u64(1);
+    let mut rng = SmallRng::seed_from_u64(1);
     for first in (0..keys).step_by(100) {
-        let put = |n| Op::put(format!("{PREFIX}{n:07}"), random.random::<[u8; 256]>());
+        let put = |n| Op::put(format!("{PREFIX}{n:07}"), rng.random::<[u8; 256]>());
         kv.txn(TxnRequest::from(Txn::new().then((first..first + 100).map(put))))
             .await?;
     }
@@ -137,13 +137,13 @@ async fn fill(channel: Channel, keys: usize) -> Result<()> {
 
 /// Measures operations per CPU-second of the servers. `benchmark` takes a request count rather than a
 /// duration, so it is run repeatedly until the time is up.
-fn run(benchmark: &Path, cluster: &Cluster, load: &Load, length: Duration) -> Result<Sample> {
+fn run_benchmark(benchmark: &Path, cluster: &Cluster, load: &Load, duration: Duration) -> Result<Sample> {
     let started = Instant::now();
-    let before = cluster.usage()?.cpu;
-    let mut done = 0;
-    let mut next = load.first;
+    let cpu_before = cluster.usage()?.cpu;
+    let mut total_requests = 0;
+    let mut next_requests = load.initial_requests;
     // The request count and p99 latency of the largest run, whose latency is the one reported.
-    let mut largest = (0, 0.0);
+    let mut largest_run = (0, 0.0);
     loop {
         let output = Command::new(benchmark)
             .args([
@@ -155,7 +155,7 @@ fn run(benchmark: &Path, cluster: &Cluster, load: &Load, length: Duration) -> Re
                 &cluster.endpoints().join(","),
             ])
             .args(load.arguments.split(' '))
-            .arg(next.to_string())
+            .arg(next_requests.to_string())
             .output()?;
         let report = String::from_utf8_lossy(&output.stdout);
         ensure!(
@@ -163,24 +163,24 @@ fn run(benchmark: &Path, cluster: &Cluster, load: &Load, length: Duration) -> Re
             "benchmark failed: {report}{}",
             String::from_utf8_lossy(&output.stderr)
         );
-        if next > largest.0 {
-            largest = (
-                next,
+        if next_requests > largest_run.0 {
+            largest_run = (
+                next_requests,
                 p99_ms(&report).with_context(|| format!("no p99 in {report}"))?,
             );
         }
-        done += next;
-        let Some(left) = length.checked_sub(started.elapsed()) else {
+        total_requests += next_requests;
+        let Some(remaining) = duration.checked_sub(started.elapsed()) else {
             break;
         };
-        next = load
-            .first
-            .max((done as f64 * left.div_duration_f64(started.elapsed())) as usize);
+        next_requests = load
+            .initial_requests
+            .max((total_requests as f64 * remaining.div_duration_f64(started.elapsed())) as usize);
     }
-    let cpu = cluster.usage()?.cpu.saturating_sub(before);
+    let cpu = cluster.usage()?.cpu.saturating_sub(cpu_before);
     Ok(Sample::rate(
-        (done * load.operations) as f64 / cpu.as_secs_f64(),
-        Some(largest.1),
+        (total_requests * load.operations_per_request) as f64 / cpu.as_secs_f64(),
+        Some(largest_run.1),
     ))
 }
 
@@ -196,35 +196,35 @@ fn p99_ms(report: &str) -> Option<f64> {
 
 /// Measures keys listed per CPU-second. It lists as Kubernetes does: in pages, at a revision that is no
 /// longer the latest.
-async fn list(cluster: &Cluster, channel: Channel, keys: usize, length: Duration) -> Result<Sample> {
+async fn measure_paged_list(cluster: &Cluster, channel: Channel, keys: usize, duration: Duration) -> Result<Sample> {
     let mut kv = KvClient::new(channel);
     let write = kv
         .txn(TxnRequest::from(Txn::new().then([Op::put("other", "")])))
         .await?;
     let revision = write.into_inner().header.context("no header")?.revision - 1;
     let started = Instant::now();
-    let before = cluster.usage()?.cpu;
+    let cpu_before = cluster.usage()?.cpu;
     let mut lists = 0;
-    while started.elapsed() < length {
+    while started.elapsed() < duration {
         let mut request = RangeRequest {
             key: PREFIX.into(),
             range_end: prefix_end(PREFIX.as_bytes()),
-            limit: PAGE,
+            limit: PAGE_SIZE,
             revision,
             ..RangeRequest::default()
         };
-        let mut seen = 0;
+        let mut key_count = 0;
         loop {
             let page = kv.range(request.clone()).await?.into_inner();
-            seen += page.kvs.len();
+            key_count += page.kvs.len();
             let Some(last) = page.kvs.last().filter(|_| page.more) else {
                 break;
             };
             request.key = [&last.key[..], &[0]].concat().into();
         }
-        ensure!(seen == keys, "a list had {seen} of {keys} keys");
+        ensure!(key_count == keys, "a list had {key_count} of {keys} keys");
         lists += 1;
     }
-    let cpu = cluster.usage()?.cpu.saturating_sub(before);
+    let cpu = cluster.usage()?.cpu.saturating_sub(cpu_before);
     Ok(Sample::rate((lists * keys) as f64 / cpu.as_secs_f64(), None))
 }

@@ -11,9 +11,9 @@ use iam_client::{Authorizer, AuthorizerConfig, DEFAULT_AUDIENCE, Snapshot};
 use rcgen::PublicKeyData as _;
 use uuid::Uuid;
 
-use super::LARGE;
+use super::SCALE_FACTOR;
 use super::table::{Sample, Table};
-use crate::bench::cluster::mib_of;
+use crate::bench::cluster::proc_field_mib;
 use crate::bench::table::median;
 
 const BINDINGS: usize = 10_000;
@@ -114,10 +114,10 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
         v: VERSION,
         key: PublicKey::from_point("bench", pair.der_bytes())?,
     };
-    let resident = || mib_of(std::process::id(), "status", "RssAnon:");
+    let resident = || proc_field_mib(std::process::id(), "status", "RssAnon:");
     // The authorizers stay alive, so that the larger policy cannot reuse the memory of the smaller one.
-    let mut loaded = Vec::new();
-    for (bindings, rounds) in [(BINDINGS, rounds), (BINDINGS * LARGE, 1)] {
+    let mut authorizers = Vec::new();
+    for (bindings, rounds) in [(BINDINGS, rounds), (BINDINGS * SCALE_FACTOR, 1)] {
         let policy = Policy { bindings };
         let before = resident()?;
         let mut snapshot = policy.snapshot()?;
@@ -126,7 +126,7 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
         let config = AuthorizerConfig::new(ISSUER, "hearth.internal");
         let authorizer = Authorizer::from_snapshot(config, snapshot, Duration::ZERO);
         for _ in 0..rounds {
-            let micros = decide(&authorizer, policy, &key)?;
+            let micros = median_decision_us(&authorizer, policy, &key)?;
             table.add(
                 &format!("Aegis, {bindings} bindings: a decision, us"),
                 true,
@@ -138,13 +138,13 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
             true,
             Sample::cost(memory),
         );
-        loaded.push(authorizer);
+        authorizers.push(authorizer);
     }
     Ok(())
 }
 
 /// Returns the median time of a decision in microseconds.
-fn decide(authorizer: &Authorizer, policy: Policy, key: &SigningKey) -> Result<f64> {
+fn median_decision_us(authorizer: &Authorizer, policy: Policy, key: &SigningKey) -> Result<f64> {
     let mut actors = Vec::new();
     for n in 0..ACTORS {
         actors.push(authorizer.authenticate(&policy.token(n * 13, key)?, SystemTime::now())?);

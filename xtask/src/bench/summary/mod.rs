@@ -17,7 +17,7 @@ use super::{BenchArgs, dns, flaredb};
 use table::Table;
 
 /// Data size multiplier for the rows that show how time and memory scale. Those rows are measured once.
-pub(super) const LARGE: usize = 10;
+pub(super) const SCALE_FACTOR: usize = 10;
 
 /// Default duration of a FlareDB round. Shorter rounds would inflate FlareDB's ratios.
 const FLAREDB_SECONDS: u64 = 10;
@@ -34,23 +34,23 @@ pub(super) enum Part {
 }
 
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
-    let mut programs = super::programs(args)?;
+    let mut programs = super::resolve_programs(args)?;
     let tools = args.dir.canonicalize()?.join("etcd");
     if args.part != [Part::Cloud] {
-        let built = Command::new("go")
+        let status = Command::new("go")
             .args(["build", "-gcflags=all=", "-o"])
             .arg(tools.join(""))
             .arg("tool")
             .current_dir(hearth_tests::root().join("tests/compat/etcd"))
             .status();
-        let built = built.context("cannot run Go, which builds etcd; `./test` installs it")?;
-        ensure!(built.success(), "building etcd ended with {built}");
+        let status = status.context("cannot run Go, which builds etcd; `./test` installs it")?;
+        ensure!(status.success(), "building etcd ended with {status}");
         programs.etcd = tools.join("server");
     }
 
     let rounds = args.rounds();
-    let length = Duration::from_secs(args.seconds());
-    let flaredb_length = Duration::from_secs(args.seconds.unwrap_or(FLAREDB_SECONDS));
+    let duration = Duration::from_secs(args.seconds());
+    let flaredb_duration = Duration::from_secs(args.seconds.unwrap_or(FLAREDB_SECONDS));
     let mut table = Table::default();
     for part in <Part as clap::ValueEnum>::value_variants() {
         if !args.part.is_empty() && !args.part.contains(part) {
@@ -59,24 +59,24 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
         eprintln!("{part:?}, load average {:.2}", super::load_average());
         let measure = || match part {
             Part::Chainfire => {
-                chainfire::measure(&mut table, &programs, &tools.join("benchmark"), rounds, length)
+                chainfire::measure(&mut table, &programs, &tools.join("benchmark"), rounds, duration)
             }
-            Part::Flaredb => flaredb::summarize(&mut table, &programs, rounds, flaredb_length),
-            Part::Dns => dns::summarize(&mut table, &programs, rounds, length),
+            Part::Flaredb => flaredb::summarize(&mut table, &programs, rounds, flaredb_duration),
+            Part::Dns => dns::summarize(&mut table, &programs, rounds, duration),
             Part::Aegis => decisions::measure(&mut table, rounds),
-            Part::Cloud => cloud::measure(&mut table, &programs, rounds, length),
+            Part::Cloud => cloud::measure(&mut table, &programs, rounds, duration),
         };
         // Each part runs on its own thread, because it may pin the thread to a core or move it into new
         // namespaces.
-        let ended = std::thread::scope(|scope| scope.spawn(measure).join());
-        ended
+        let thread_result = std::thread::scope(|scope| scope.spawn(measure).join());
+        thread_result
             .ok()
             .context("the benchmark panicked")?
             .with_context(|| format!("{part:?}"))?;
     }
     println!(
-        "medians of {rounds} rounds of {length:?}, for FlareDB {flaredb_length:?}; {}\n\n{table}",
-        super::version(&programs)
+        "medians of {rounds} rounds of {duration:?}, for FlareDB {flaredb_duration:?}; {}\n\n{table}",
+        super::etcd_version(&programs)
     );
     if args.check {
         let specification = std::fs::read_to_string(hearth_tests::root().join("docs/benchmarks.md"))?;

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::bench::table::median;
 
 /// A ratio below this fraction of the documented ratio is a regression.
-const TOLERATED: f64 = 0.75;
+const REGRESSION_THRESHOLD: f64 = 0.75;
 /// Index of the ratio among a row's cells.
 const RATIO_CELL: usize = 3;
 
@@ -14,7 +14,7 @@ const RATIO_CELL: usize = 3;
 pub(in crate::bench) struct Sample {
     value: f64,
     p99_ms: Option<f64>,
-    more_is_better: bool,
+    higher_is_better: bool,
 }
 
 impl Sample {
@@ -23,7 +23,7 @@ impl Sample {
         Self {
             value,
             p99_ms,
-            more_is_better: true,
+            higher_is_better: true,
         }
     }
 
@@ -32,7 +32,7 @@ impl Sample {
         Self {
             value,
             p99_ms: None,
-            more_is_better: false,
+            higher_is_better: false,
         }
     }
 }
@@ -40,51 +40,51 @@ impl Sample {
 #[derive(Debug, Default)]
 struct Row {
     name: String,
-    ours: Vec<Sample>,
+    hearth: Vec<Sample>,
     peer: Vec<Sample>,
 }
 
 impl Row {
     /// Returns the ratio of each round. A ratio above 1 means that Hearth is better.
     fn ratios(&self) -> Vec<f64> {
-        let ratio = |(ours, peer): (&Sample, &Sample)| {
-            if ours.more_is_better {
-                ours.value / peer.value
+        let ratio = |(hearth, peer): (&Sample, &Sample)| {
+            if hearth.higher_is_better {
+                hearth.value / peer.value
             } else {
-                peer.value / ours.value
+                peer.value / hearth.value
             }
         };
-        self.ours.iter().zip(&self.peer).map(ratio).collect()
+        self.hearth.iter().zip(&self.peer).map(ratio).collect()
     }
 }
 
 /// Formats a value with three significant digits, or as an integer if it has more.
-fn number(value: f64) -> String {
+fn format_number(value: f64) -> String {
     let decimals = usize::from(value < 100.0) + usize::from(value < 10.0);
     format!("{value:.decimals$}")
 }
 
-fn cell(samples: &[Sample]) -> String {
+fn format_cell(samples: &[Sample]) -> String {
     let Some(first) = samples.first() else {
         return "-".to_owned();
     };
-    let value = number(median(samples, |sample| sample.value));
+    let value = format_number(median(samples, |sample| sample.value));
     match first.p99_ms {
         Some(_) => {
             let p99 = median(samples, |sample| sample.p99_ms.unwrap_or(f64::NAN));
-            format!("{value} (p99 {} ms)", number(p99))
+            format!("{value} (p99 {} ms)", format_number(p99))
         }
         None => value,
     }
 }
 
-fn spread(values: &[f64]) -> String {
+fn format_spread(values: &[f64]) -> String {
     if values.len() < 2 {
         return "one round".to_owned();
     }
-    let least = values.iter().copied().fold(f64::INFINITY, f64::min);
-    let most = values.iter().copied().fold(0.0, f64::max);
-    format!("{} to {}", number(least), number(most))
+    let min = values.iter().copied().fold(f64::INFINITY, f64::min);
+    let max = values.iter().copied().fold(0.0, f64::max);
+    format!("{} to {}", format_number(min), format_number(max))
 }
 
 /// The rows, in the order in which they were first added.
@@ -93,21 +93,21 @@ pub(in crate::bench) struct Table(Vec<Row>);
 
 impl Table {
     /// Adds one round's sample for Hearth or for the peer.
-    pub(in crate::bench) fn add(&mut self, name: &str, is_ours: bool, sample: Sample) {
-        let at = self
+    pub(in crate::bench) fn add(&mut self, name: &str, is_hearth: bool, sample: Sample) {
+        let index = self
             .0
             .iter()
             .position(|row| row.name == name)
             .unwrap_or(self.0.len());
-        if at == self.0.len() {
+        if index == self.0.len() {
             let name = name.to_owned();
             self.0.push(Row {
                 name,
                 ..Row::default()
             });
         }
-        let row = &mut self.0[at];
-        if is_ours { &mut row.ours } else { &mut row.peer }.push(sample);
+        let row = &mut self.0[index];
+        if is_hearth { &mut row.hearth } else { &mut row.peer }.push(sample);
     }
 
     /// Returns a message for each row whose ratio is more than a quarter below its ratio in `document`, or
@@ -127,7 +127,7 @@ impl Table {
                 None => Some(format!(
                     "`{name}` has no ratio in docs/benchmarks.md; add its row"
                 )),
-                Some(documented) if ratio >= TOLERATED * documented => None,
+                Some(documented) if ratio >= REGRESSION_THRESHOLD * documented => None,
                 Some(documented) => Some(format!(
                     "`{name}`: the ratio is {ratio:.2}, and documented is {documented}"
                 )),
@@ -146,15 +146,15 @@ impl fmt::Display for Table {
         for row in &self.0 {
             let ratios = row.ratios();
             let (ratio, spread) = if ratios.is_empty() {
-                let values: Vec<f64> = row.ours.iter().map(|sample| sample.value).collect();
-                ("-".to_owned(), spread(&values))
+                let values: Vec<f64> = row.hearth.iter().map(|sample| sample.value).collect();
+                ("-".to_owned(), format_spread(&values))
             } else {
-                (number(median(&ratios, |ratio| *ratio)), spread(&ratios))
+                (format_number(median(&ratios, |ratio| *ratio)), format_spread(&ratios))
             };
             let name = &row.name;
-            let ours = cell(&row.ours);
-            let peer = cell(&row.peer);
-            writeln!(out, "| {name} | {ours} | {peer} | {ratio} | {spread} |")?;
+            let hearth = format_cell(&row.hearth);
+            let peer = format_cell(&row.peer);
+            writeln!(out, "| {name} | {hearth} | {peer} | {ratio} | {spread} |")?;
         }
         Ok(())
     }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_may_fall_by_a_quarter_and_no_more() {
+    fn ratio_more_than_a_quarter_lower_is_a_regression() {
         let documented = table(400.0, 50.0).to_string();
         assert_eq!(table(300.0, 66.0).regressions(&documented), [""; 0]);
         assert_eq!(table(299.0, 50.0).regressions(&documented).len(), 1);

@@ -15,28 +15,28 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
-use super::{CleanUp, Hearth, NAME, Vm, percentile};
+use super::{CleanupGuard, Hearth, NAME, Vm, percentile};
 
 /// Amount of data that the guest changes before each incremental backup.
 const CHANGES_MIB: [u32; 2] = [32, 256];
 const PASSPHRASE: &str = "a passphrase for a benchmark";
 
 /// Named measurements, in the order in which they are printed.
-type Figures = Vec<(String, f64)>;
+type Measurements = Vec<(String, f64)>;
 
 pub(super) fn run(hearth: Hearth<'_>, parent: &Path, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
     for &gib in sizes_gib {
-        let all = (0..rounds)
-            .map(|_| round(hearth, parent, gib))
+        let results = (0..rounds)
+            .map(|_| run_round(hearth, parent, gib))
             .collect::<Result<Vec<_>>>()?;
         println!("\n{gib} GiB: median (least to most)");
-        for (index, (what, _)) in all.first().into_iter().flatten().enumerate() {
-            let values: Vec<f64> = all
+        for (index, (label, _)) in results.first().into_iter().flatten().enumerate() {
+            let values: Vec<f64> = results
                 .iter()
-                .filter_map(|figures| Some(figures.get(index)?.1))
+                .filter_map(|measurements| Some(measurements.get(index)?.1))
                 .collect();
-            let [median, least, most] = [50, 0, 100].map(|percent| percentile(&values, percent));
-            println!("{what:<42} {median:>7.2} ({least:.2} to {most:.2})");
+            let [median, min, max] = [50, 0, 100].map(|percent| percentile(&values, percent));
+            println!("{label:<42} {median:>7.2} ({min:.2} to {max:.2})");
         }
     }
     Ok(())
@@ -71,43 +71,43 @@ fn write_data(path: &Path, gib: u32) -> Result<()> {
 }
 
 /// Drops the files below `path` from the page cache.
-fn evict(path: &Path) -> Result<()> {
+fn evict_page_cache(path: &Path) -> Result<()> {
     Cmd::new("find")
         .arg(path)
         .words("-type f -exec dd if={} iflag=nocache count=0 status=none ;")
-        .limit_s(600)
+        .timeout_s(600)
         .ok()
         .map(drop)
 }
 
-fn seconds(command: Cmd) -> Result<f64> {
-    let begin = Instant::now();
-    command.limit_s(3600).ok()?;
-    Ok(begin.elapsed().as_secs_f64())
+fn time_command(command: Cmd) -> Result<f64> {
+    let started_at = Instant::now();
+    command.timeout_s(3600).ok()?;
+    Ok(started_at.elapsed().as_secs_f64())
 }
 
 /// Returns the seconds that restic takes to back up and to restore the file `disk`.
-fn restic(directory: &Path) -> Result<[f64; 2]> {
-    let restic = |words| {
+fn measure_restic(directory: &Path) -> Result<[f64; 2]> {
+    let restic = |args| {
         Cmd::new("restic")
             .words("--repo restic --no-cache")
-            .words(words)
+            .words(args)
             .env("RESTIC_PASSWORD", PASSPHRASE)
             .dir(directory)
     };
     restic("init").ok()?;
-    evict(directory)?;
-    let backup = seconds(restic("backup disk"))?;
+    evict_page_cache(directory)?;
+    let backup = time_command(restic("backup disk"))?;
     fs::remove_file(directory.join("disk"))?;
-    evict(directory)?;
-    let restore = seconds(restic("restore latest --target ."))?
-        + seconds(Cmd::new("sync").arg(directory.join("disk")))?;
+    evict_page_cache(directory)?;
+    let restore = time_command(restic("restore latest --target ."))?
+        + time_command(Cmd::new("sync").arg(directory.join("disk")))?;
     fs::remove_dir_all(directory.join("restic"))?;
     Ok([backup, restore])
 }
 
 /// Makes the guest overwrite `mib` MiB of its volume, in scattered 4 MiB blocks.
-fn change(hearth: Hearth<'_>, mib: u32) -> Result<()> {
+fn modify_volume(hearth: Hearth<'_>, mib: u32) -> Result<()> {
     let script = format!(
         "until [ -b /dev/vdb ]; do sleep 1; done; dd if=/dev/urandom of=/tmp/block bs=1M count=4 && for i in $(seq 0 {}); do \
          echo $i | dd of=/tmp/block conv=notrunc && dd if=/tmp/block of=/dev/vdb bs=4M seek=$((i * 3)) oflag=direct || exit; done",
@@ -142,15 +142,15 @@ fn peak_memory(hearth: Hearth<'_>) -> Result<[f64; 2]> {
     Ok([server, agent])
 }
 
-fn round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Figures> {
+fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements> {
     let directory = tempfile::Builder::new()
         .prefix("bench-")
         .tempdir_in(parent.canonicalize()?)?;
     let directory = directory.path();
-    let mut figures = Figures::new();
-    let command = |words: String| hearth.command(&words).dir(directory);
+    let mut measurements = Measurements::new();
+    let command = |args: String| hearth.command(&args).dir(directory);
     write_data(&directory.join("disk"), gib)?;
-    let theirs = restic(directory)?;
+    let restic_seconds = measure_restic(directory)?;
 
     fs::write(directory.join("passphrase"), PASSPHRASE)?;
     command(format!(
@@ -158,9 +158,9 @@ fn round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Figures> {
     ))
     .arg(directory.join("hearth"))
     .ok()?;
-    let _target = CleanUp(hearth, format!("backup target delete {NAME}"));
+    let _target = CleanupGuard(hearth, format!("backup target delete {NAME}"));
     command(format!("volume create {NAME} --size {gib}GiB --wait")).ok()?;
-    let volume = CleanUp::volume(hearth);
+    let volume = CleanupGuard::volume(hearth);
     command(format!("volume upload {NAME} disk --raw")).ok()?;
     fs::remove_file(directory.join("disk"))?;
     let vm = hearth.create_vm()?;
@@ -170,50 +170,50 @@ fn round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Figures> {
     // Open the repository before timing anything, because that runs the key derivation once per server start.
     list()?;
     peak_memory(hearth)?;
-    let replicate = |verb: &str| seconds(command(format!("vm replication {verb} {NAME} --wait")));
-    let back_up = || seconds(command(format!("backup create {NAME} --target {NAME} --wait")));
+    let replicate = |verb: &str| time_command(command(format!("vm replication {verb} {NAME} --wait")));
+    let back_up = || time_command(command(format!("backup create {NAME} --target {NAME} --wait")));
     let backup = back_up()?;
     for (index, mib) in (1..).zip(CHANGES_MIB) {
-        change(hearth, mib)?;
-        figures.push((format!("incremental backup of {mib} MiB, s"), back_up()?));
+        modify_volume(hearth, mib)?;
+        measurements.push((format!("incremental backup of {mib} MiB, s"), back_up()?));
         ensure!(list()?[index]["incremental"] == true, "the backup was full");
     }
     if hearth.json("node list")?[1].is_null() {
         println!("SKIPPED: replication needs a second node");
     } else {
-        figures.push(("first replication, s".to_owned(), replicate("set --every 24h")?));
+        measurements.push(("first replication, s".to_owned(), replicate("set --every 24h")?));
         for mib in CHANGES_MIB {
-            change(hearth, mib)?;
-            figures.push((format!("replication of {mib} MiB, s"), replicate("run")?));
+            modify_volume(hearth, mib)?;
+            measurements.push((format!("replication of {mib} MiB, s"), replicate("run")?));
         }
     }
     drop((vm, volume));
-    evict(directory)?;
-    let restore = seconds(
+    evict_page_cache(directory)?;
+    let restore = time_command(
         command("vm restore --wait".to_owned()).arg(list()?[0]["id"].as_str().context("no backup")?),
     )?;
     let _restored = (
         Vm {
             hearth,
-            show: Value::Null,
+            view: Value::Null,
         },
-        CleanUp::volume(hearth),
+        CleanupGuard::volume(hearth),
     );
-    for ((what, ours), theirs) in [("full backup", backup), ("restore", restore)]
+    for ((label, hearth_seconds), restic_seconds) in [("full backup", backup), ("restore", restore)]
         .into_iter()
-        .zip(theirs)
+        .zip(restic_seconds)
     {
-        figures.extend([
-            (format!("{what}, s"), ours),
-            (format!("{what} by restic, s"), theirs),
-            (format!("{what}, times restic's speed"), theirs / ours),
+        measurements.extend([
+            (format!("{label}, s"), hearth_seconds),
+            (format!("{label} by restic, s"), restic_seconds),
+            (format!("{label}, times restic's speed"), restic_seconds / hearth_seconds),
         ]);
     }
-    figures.extend(
+    measurements.extend(
         ["server", "agent"]
             .map(|process| format!("peak memory of the {process}, MiB"))
             .into_iter()
             .zip(peak_memory(hearth)?),
     );
-    Ok(figures)
+    Ok(measurements)
 }

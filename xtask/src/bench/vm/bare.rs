@@ -15,15 +15,15 @@ use tempfile::TempDir;
 /// The guest's address, in its own network namespace.
 pub(super) const ADDRESS: &str = "192.0.2.2";
 /// QEMU arguments for the same emulated CPU that Hearth uses.
-const TCG: &str = "-accel tcg,tb-size=128,thread=single -cpu qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
-const TAP: &str = "ip tuntap add tap0 mode tap && ip address add 192.0.2.1/24 dev tap0 && ip link set tap0 up && exec \"$@\"";
+const TCG_ARGS: &str = "-accel tcg,tb-size=128,thread=single -cpu qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
+const TAP_SETUP_SCRIPT: &str = "ip tuntap add tap0 mode tap && ip address add 192.0.2.1/24 dev tap0 && ip link set tap0 up && exec \"$@\"";
 
-pub(super) struct Bare {
+pub(super) struct BareQemu {
     directory: TempDir,
     arguments: String,
 }
 
-impl Bare {
+impl BareQemu {
     pub(super) fn new(image: &Path, kvm: bool) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("bench-").tempdir()?;
         let create = || {
@@ -38,7 +38,7 @@ impl Bare {
             .ok()?;
         create().words("direct.qcow2 1G").ok()?;
         create().words("cached.qcow2 1G").ok()?;
-        let accelerator = if kvm { "-accel kvm -cpu host" } else { TCG };
+        let accelerator = if kvm { "-accel kvm -cpu host" } else { TCG_ARGS };
         let arguments = format!(
             "-machine q35 {accelerator} -m 256M -nodefaults -display none -pidfile qemu.pid -device virtio-rng-pci \
              -drive file=root.qcow2,if=virtio -drive file=direct.qcow2,if=virtio,cache=none,aio=native \
@@ -53,9 +53,9 @@ impl Bare {
             .words(&self.arguments)
             .words("-qmp stdio");
         let mut command = command.dir(self.directory.path()).into_command();
-        let begin = Instant::now();
+        let started_at = Instant::now();
         let mut qemu = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let mut running = || {
+        let mut query_status = || {
             let requests = b"{\"execute\":\"qmp_capabilities\"}{\"execute\":\"query-status\"}";
             qemu.stdin.as_mut()?.write_all(requests).ok()?;
             let mut lines = BufReader::new(qemu.stdout.as_mut()?)
@@ -63,8 +63,8 @@ impl Bare {
                 .map_while(Result::ok);
             lines.find(|line| line.contains("\"running\""))
         };
-        let status = running();
-        let elapsed = begin.elapsed();
+        let status = query_status();
+        let elapsed = started_at.elapsed();
         qemu.kill()?;
         qemu.wait()?;
         ensure!(
@@ -78,7 +78,7 @@ impl Bare {
     pub(super) fn boot(&self) -> Result<Console> {
         let command = Cmd::new("unshare")
             .words("--net sh -c")
-            .arg(TAP)
+            .arg(TAP_SETUP_SCRIPT)
             .words("sh qemu-system-x86_64")
             .words(&self.arguments)
             .words("-serial stdio -netdev tap,id=net0,ifname=tap0,script=no,downscript=no")

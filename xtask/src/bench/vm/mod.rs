@@ -29,13 +29,13 @@ pub(super) fn run(args: &super::BenchArgs) -> Result<()> {
     ensure!(rounds > 0, "at least one round");
     let hearth = Hearth(&args.hearth);
     let image = hearth_tests::tiny_image()?;
-    let kvm = hearth.create_vm()?.show["accelerator"] == "kvm";
+    let kvm = hearth.create_vm()?.view["accelerator"] == "kvm";
     println!(
         "{rounds} rounds under {}, load average {:.2}",
         if kvm { "KVM" } else { "TCG" },
         super::load_average()
     );
-    let bare = bare::Bare::new(&image, kvm)?;
+    let bare = bare::BareQemu::new(&image, kvm)?;
     args.parts.iter().try_for_each(|part| match part {
         Part::Start => start::run(hearth, &bare, rounds),
         Part::Throughput => throughput::run(hearth, &bare, rounds, &args.gib),
@@ -51,23 +51,23 @@ struct Hearth<'a>(&'a Path);
 struct Vm<'a> {
     hearth: Hearth<'a>,
     /// The JSON output of `vm create`.
-    show: Value,
+    view: Value,
 }
 
 impl<'a> Hearth<'a> {
-    fn command(self, words: &str) -> Cmd {
-        Cmd::new(self.0).words(words).limit_s(600)
+    fn command(self, args: &str) -> Cmd {
+        Cmd::new(self.0).words(args).timeout_s(600)
     }
 
-    fn json(self, words: &str) -> Result<Value> {
-        self.command("-o json").words(words).ok()?.json()
+    fn json(self, args: &str) -> Result<Value> {
+        self.command("-o json").words(args).ok()?.json()
     }
 
     fn create_vm(self) -> Result<Vm<'a>> {
-        let show = self.json(&format!(
+        let view = self.json(&format!(
             "vm create {NAME} --image tiny --cpus 1 --memory 256MiB --wait"
         ))?;
-        Ok(Vm { hearth: self, show })
+        Ok(Vm { hearth: self, view })
     }
 }
 
@@ -84,15 +84,15 @@ impl Drop for Vm<'_> {
 }
 
 /// Runs a `hearth` command on drop.
-struct CleanUp<'a>(Hearth<'a>, String);
+struct CleanupGuard<'a>(Hearth<'a>, String);
 
-impl<'a> CleanUp<'a> {
+impl<'a> CleanupGuard<'a> {
     fn volume(hearth: Hearth<'a>) -> Self {
         Self(hearth, format!("volume delete {NAME} --purge --wait"))
     }
 }
 
-impl Drop for CleanUp<'_> {
+impl Drop for CleanupGuard<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.0.command(&self.1).ok() {
             eprintln!("warning: {error:#}");

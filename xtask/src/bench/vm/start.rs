@@ -9,39 +9,39 @@ use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::bare::Bare;
+use super::bare::BareQemu;
 use super::{Hearth, percentile};
 
-pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize) -> Result<()> {
-    let (mut ours, mut theirs): (Vec<Vec<f64>>, Vec<f64>) = Default::default();
+pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize) -> Result<()> {
+    let (mut hearth_ms, mut bare_ms): (Vec<Vec<f64>>, Vec<f64>) = Default::default();
     for _ in 0..rounds {
-        theirs.push(bare.time_start()?);
+        bare_ms.push(bare.time_start()?);
         let vm = hearth.create_vm()?;
-        let operation = vm.show["operation"].as_str().context("no operation")?;
-        ours.push(steps(&hearth.json(&format!("op show {operation}"))?)?);
+        let operation = vm.view["operation"].as_str().context("no operation")?;
+        hearth_ms.push(step_durations_ms(&hearth.json(&format!("op show {operation}"))?)?);
     }
     let column = |n: usize| {
-        ours.iter()
+        hearth_ms.iter()
             .filter_map(|steps| steps.get(n).copied())
             .collect::<Vec<_>>()
     };
-    let all: Vec<f64> = ours.iter().map(|steps| steps.iter().sum()).collect();
-    let overhead = all
+    let totals: Vec<f64> = hearth_ms.iter().map(|steps| steps.iter().sum()).collect();
+    let overhead = totals
         .iter()
-        .zip(&theirs)
-        .map(|(ours, theirs)| ours - theirs)
+        .zip(&bare_ms)
+        .map(|(hearth_ms, bare_ms)| hearth_ms - bare_ms)
         .collect();
     println!("\nstart, in milliseconds           p50 / p99");
-    for (what, times) in [
+    for (label, times) in [
         ("until the node reports", column(0)),
         ("image, disk, network", column(1)),
         ("QEMU, until it is reported", column(2)),
-        ("from request to running", all),
-        ("bare QEMU command", theirs),
+        ("from request to running", totals),
+        ("bare QEMU command", bare_ms),
         ("overhead", overhead),
     ] {
         println!(
-            "{what:<28} {:>7.0} / {:.0}",
+            "{label:<28} {:>7.0} / {:.0}",
             percentile(&times, 50),
             percentile(&times, 99)
         );
@@ -51,23 +51,23 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize) -> Result<()> 
 
 /// Returns three durations in milliseconds: from acceptance to the first report, from there to QEMU's start,
 /// and from there to completion. A step that was too short to be reported counts as zero.
-fn steps(operation: &Value) -> Result<Vec<f64>> {
+fn step_durations_ms(operation: &Value) -> Result<Vec<f64>> {
     let steps = operation["steps"].as_array().context("no steps")?;
-    let at = |name: &str| {
+    let time_of_step = |name: &str| {
         let step = steps.iter().find(|step| step["name"] == name)?;
         OffsetDateTime::parse(step["at"].as_str()?, &Rfc3339).ok()
     };
-    let done = at("done").with_context(|| format!("it is not done: {operation}"))?;
-    let starting = at("starting").unwrap_or(done);
+    let done = time_of_step("done").with_context(|| format!("it is not done: {operation}"))?;
+    let starting = time_of_step("starting").unwrap_or(done);
     let times = [
-        at("accepted").unwrap_or(done),
-        at("preparing").unwrap_or(starting),
+        time_of_step("accepted").unwrap_or(done),
+        time_of_step("preparing").unwrap_or(starting),
         starting,
         done,
     ];
-    let length = |pair: &[OffsetDateTime]| match pair {
+    let duration_ms = |pair: &[OffsetDateTime]| match pair {
         [from, to] => (*to - *from).as_seconds_f64() * 1000.0,
         _ => 0.0,
     };
-    Ok(times.windows(2).map(length).collect())
+    Ok(times.windows(2).map(duration_ms).collect())
 }

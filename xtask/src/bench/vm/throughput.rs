@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::Cmd;
 use hearth_tests::guest::Console;
 
-use super::bare::{self, Bare};
-use super::{CleanUp, Hearth, NAME, percentile};
+use super::bare::{self, BareQemu};
+use super::{CleanupGuard, Hearth, NAME, percentile};
 
 /// Size of the block of random data in the guest's memory that is written repeatedly.
 const BLOCK_MIB: u32 = 32;
@@ -28,14 +28,14 @@ impl Guest<'_> {
     /// Runs a command in the guest, and returns its duration in seconds by the guest's clock.
     fn time(&mut self, command: &str) -> Result<f64> {
         let line = format!("read a _ </proc/uptime; {command} && read b _ </proc/uptime && echo $a $b");
-        let printed = self.console.run(&line)?;
-        let times: Vec<f64> = printed
+        let output = self.console.run(&line)?;
+        let times: Vec<f64> = output
             .split_whitespace()
             .filter_map(|word| word.parse().ok())
             .collect();
         match times[..] {
             [.., from, to] => Ok(to - from),
-            _ => anyhow::bail!("`{command}` failed: {printed}"),
+            _ => anyhow::bail!("`{command}` failed: {output}"),
         }
     }
 
@@ -84,9 +84,9 @@ impl Guest<'_> {
         self.console
             .run(&format!("(nc -l -p 5001 -e sh -c '{guest}' &); sleep 1"))?;
         let script = format!("exec 3<>/dev/tcp/{}/5001 && {host}", self.address);
-        let begin = Instant::now();
-        let received = (self.shell)()?.arg(script).limit_s(300).ok()?.stdout;
-        let seconds = begin.elapsed().as_secs_f64();
+        let started_at = Instant::now();
+        let received = (self.shell)()?.arg(script).timeout_s(300).ok()?.stdout;
+        let seconds = started_at.elapsed().as_secs_f64();
         ensure!(
             received.trim().parse() == Ok(expected),
             "received {received} bytes, not {expected}"
@@ -95,46 +95,46 @@ impl Guest<'_> {
     }
 }
 
-pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
+pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
     hearth
         .command(&format!("volume create {NAME} --size 10GiB --wait"))
         .ok()?;
-    let _volume = CleanUp::volume(hearth);
+    let _volume = CleanupGuard::volume(hearth);
     let vm = hearth.create_vm()?;
     let mut console = Console::open(hearth.command(&format!("vm console {NAME}")))?;
     console.log_in(NAME)?;
     hearth
         .command(&format!("volume attach {NAME} {NAME} --wait"))
         .ok()?;
-    let mut ours = Guest {
+    let mut hearth_guest = Guest {
         console,
-        address: vm.show["address"]
+        address: vm.view["address"]
             .as_str()
             .context("the VM has no address")?
             .to_owned(),
         disk: "/dev/vdb",
         shell: &|| Ok(Cmd::new("bash").arg("-c")),
     };
-    let mut theirs = Guest {
+    let mut bare_guest = Guest {
         console: bare.boot()?,
         address: bare::ADDRESS.to_owned(),
         disk: "/dev/vdb",
         shell: &|| bare.shell(),
     };
-    ours.prepare()?;
-    theirs.prepare()?;
-    compare("throughput, median MiB/s", &LOADS, &mut ours, &mut theirs, rounds)?;
-    theirs.disk = "/dev/vdc";
-    theirs.write(0)?;
+    hearth_guest.prepare()?;
+    bare_guest.prepare()?;
+    compare("throughput, median MiB/s", &LOADS, &mut hearth_guest, &mut bare_guest, rounds)?;
+    bare_guest.disk = "/dev/vdc";
+    bare_guest.write(0)?;
     compare(
         "bare QEMU with the page cache",
         &LOADS[..2],
-        &mut ours,
-        &mut theirs,
+        &mut hearth_guest,
+        &mut bare_guest,
         rounds,
     )?;
-    drop(theirs);
-    snapshots(hearth, &mut ours, rounds, sizes_gib)
+    drop(bare_guest);
+    measure_snapshots(hearth, &mut hearth_guest, rounds, sizes_gib)
 }
 
 type Load = (&'static str, fn(&mut Guest<'_>) -> Result<f64>);
@@ -148,23 +148,23 @@ const LOADS: [Load; 4] = [
 fn compare(
     title: &str,
     loads: &[Load],
-    ours: &mut Guest<'_>,
-    theirs: &mut Guest<'_>,
+    hearth_side: &mut Guest<'_>,
+    bare_side: &mut Guest<'_>,
     rounds: usize,
 ) -> Result<()> {
     println!("\n{title:<29} Hearth     bare   ratio (least to most)");
-    for &(what, load) in loads {
-        let pairs = (0..rounds).map(|_| Ok((load(ours)?, load(theirs)?)));
-        let (ours, theirs): (Vec<f64>, Vec<f64>) = pairs.collect::<Result<_>>().context(what)?;
-        let ratios: Vec<f64> = ours
+    for &(label, load) in loads {
+        let pairs = (0..rounds).map(|_| Ok((load(hearth_side)?, load(bare_side)?)));
+        let (hearth_side, bare_side): (Vec<f64>, Vec<f64>) = pairs.collect::<Result<_>>().context(label)?;
+        let ratios: Vec<f64> = hearth_side
             .iter()
-            .zip(&theirs)
-            .map(|(ours, theirs)| ours / theirs)
+            .zip(&bare_side)
+            .map(|(hearth_side, bare_side)| hearth_side / bare_side)
             .collect();
         println!(
-            "{what:<28} {:>7.0} {:>8.0} {:>7.2} ({:.2} to {:.2})",
-            percentile(&ours, 50),
-            percentile(&theirs, 50),
+            "{label:<28} {:>7.0} {:>8.0} {:>7.2} ({:.2} to {:.2})",
+            percentile(&hearth_side, 50),
+            percentile(&bare_side, 50),
             percentile(&ratios, 50),
             percentile(&ratios, 0),
             percentile(&ratios, 100),
@@ -173,7 +173,7 @@ fn compare(
     Ok(())
 }
 
-fn snapshots(hearth: Hearth<'_>, guest: &mut Guest<'_>, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
+fn measure_snapshots(hearth: Hearth<'_>, guest: &mut Guest<'_>, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
     println!("\n`vm snapshot create --wait` of the running VM, in milliseconds   p50 / p99");
     let mut written_gib = 1;
     for &size_gib in sizes_gib {
@@ -184,13 +184,13 @@ fn snapshots(hearth: Hearth<'_>, guest: &mut Guest<'_>, rounds: usize, sizes_gib
         let mut times = Vec::new();
         for round in 0..rounds.min(MAX_SNAPSHOT_ROUNDS) {
             let snapshot = hearth.command(&format!("vm snapshot create {NAME} s{size_gib}-{round} --wait"));
-            let begin = Instant::now();
+            let started_at = Instant::now();
             snapshot.ok()?;
-            times.push(begin.elapsed().as_secs_f64() * 1000.0);
+            times.push(started_at.elapsed().as_secs_f64() * 1000.0);
         }
-        let what = format!("{size_gib} GiB written");
+        let label = format!("{size_gib} GiB written");
         println!(
-            "{what:<28} {:>7.0} / {:.0}",
+            "{label:<28} {:>7.0} / {:.0}",
             percentile(&times, 50),
             percentile(&times, 99)
         );

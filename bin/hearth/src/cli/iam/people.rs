@@ -103,7 +103,7 @@ pub(crate) enum User {
     Attributes {
         name: String,
         /// Attributes to set; repeat a key to give it several values
-        #[arg(value_name = "KEY=VALUE", value_parser = super::sso::pair)]
+        #[arg(value_name = "KEY=VALUE", value_parser = super::sso::parse_key_value)]
         set: Vec<(String, String)>,
         /// Remove an attribute (repeatable)
         #[arg(long, value_name = "KEY")]

@@ -12,7 +12,7 @@ pub(crate) enum Client {
     List,
     /// Show an OAuth client and its settings
     Show {
-        #[arg(value_parser = client_name)]
+        #[arg(value_parser = parse_client_name)]
         name: Name,
     },
     /// Create an OAuth client; its secret is shown once
@@ -33,7 +33,7 @@ pub(crate) enum Client {
     },
     /// Change an OAuth client. A repeatable option replaces the whole list
     Update {
-        #[arg(value_parser = client_name)]
+        #[arg(value_parser = parse_client_name)]
         name: Name,
         /// Exact redirect URI (repeatable)
         #[arg(long)]
@@ -52,7 +52,7 @@ pub(crate) enum Client {
     },
     /// Rotate the client secret; the new one is shown once
     Secret {
-        #[arg(value_parser = client_name)]
+        #[arg(value_parser = parse_client_name)]
         name: Name,
         /// Keep the old secret valid until the next rotation, or until `update --revoke-old-secret`
         #[arg(long)]
@@ -60,14 +60,14 @@ pub(crate) enum Client {
     },
     /// Replace the client's public keys (private_key_jwt). Omit the files to remove all
     Keys {
-        #[arg(value_parser = client_name)]
+        #[arg(value_parser = parse_client_name)]
         name: Name,
         /// Public keys, as `openssl pkey -pubout` writes them
         files: Vec<PathBuf>,
     },
     /// Delete an OAuth client and end its sessions
     Delete {
-        #[arg(value_parser = client_name)]
+        #[arg(value_parser = parse_client_name)]
         name: Name,
     },
 }
@@ -93,7 +93,7 @@ pub(crate) struct ClientArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) allow_http: Option<bool>,
     /// Signature algorithm of ID tokens: RS256 (the default for a new client) or ES256
-    #[arg(long, value_name = "ALGORITHM", value_parser = algorithm)]
+    #[arg(long, value_name = "ALGORITHM", value_parser = parse_algorithm)]
     pub(crate) id_token_algorithm: Option<IdTokenAlgorithm>,
     /// Add a scope to every request: profile, email or groups (repeatable)
     #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
@@ -108,10 +108,10 @@ pub(crate) struct ClientArgs {
     #[arg(long)]
     pub(crate) audience: Vec<String>,
     /// Put ROLE into the claim `roles` for the members of GROUP (repeatable)
-    #[arg(long, value_name = "ROLE=GROUP", value_parser = pair)]
+    #[arg(long, value_name = "ROLE=GROUP", value_parser = parse_key_value)]
     pub(crate) role: Vec<(String, String)>,
     /// Add a claim, such as dept=attribute:department or tenant=text:acme (repeatable)
-    #[arg(long, value_name = "NAME=SOURCE", value_parser = pair)]
+    #[arg(long, value_name = "NAME=SOURCE", value_parser = parse_key_value)]
     pub(crate) claim: Vec<(String, String)>,
     /// Let the client get access tokens for itself
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -178,7 +178,7 @@ pub(crate) enum Provider {
 #[derive(Args)]
 pub(crate) struct ProviderArgs {
     /// Make the members of the provider's group members of GROUP, at each sign-in (repeatable)
-    #[arg(long, value_name = "EXTERNAL=GROUP", value_parser = mapping)]
+    #[arg(long, value_name = "EXTERNAL=GROUP", value_parser = parse_group_mapping)]
     pub(crate) map_group: Vec<GroupMapping>,
     /// The claim that lists a user's groups, such as `realm_access.roles` (default: groups)
     #[arg(long, value_name = "CLAIM")]
@@ -227,7 +227,7 @@ pub(crate) enum Application {
         #[arg(long)]
         on: Option<String>,
         /// A resource that searches can find, with its tags (repeatable; default: unchanged)
-        #[arg(long, value_name = "TYPE/ID[,KEY=VALUE]...", value_parser = resource)]
+        #[arg(long, value_name = "TYPE/ID[,KEY=VALUE]...", value_parser = parse_resource)]
         resource: Vec<ApplicationResource>,
         /// Remove all listed resources
         #[arg(long, conflicts_with = "resource")]
@@ -238,28 +238,28 @@ pub(crate) enum Application {
 }
 
 /// Accepts a client's name or its ID.
-pub(crate) fn client_name(text: &str) -> Result<Name, &'static str> {
+pub(crate) fn parse_client_name(text: &str) -> Result<Name, &'static str> {
     iam_client::client_label(text).ok_or("a client ID has 1 to 255 printable ASCII characters")
 }
 
-pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
+pub(super) fn parse_key_value(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected two values joined by `=`")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-fn algorithm(text: &str) -> Result<IdTokenAlgorithm, &'static str> {
+fn parse_algorithm(text: &str) -> Result<IdTokenAlgorithm, &'static str> {
     serde_json::from_value(text.to_ascii_uppercase().into()).map_err(|_| "expected RS256 or ES256")
 }
 
 /// Parses `EXTERNAL=GROUP`. Splits at the last `=`, because a provider may name a group by its LDAP DN.
-fn mapping(text: &str) -> Result<GroupMapping, &'static str> {
+fn parse_group_mapping(text: &str) -> Result<GroupMapping, &'static str> {
     let (external, group) = text
         .rsplit_once('=')
         .ok_or("expected EXTERNAL=GROUP, such as Engineering=developers")?;
     Ok(GroupMapping::new(external.to_owned(), group.to_owned()))
 }
 
-fn resource(text: &str) -> Result<ApplicationResource, &'static str> {
+fn parse_resource(text: &str) -> Result<ApplicationResource, &'static str> {
     const EXPECTED: &str = "expected TYPE/ID, then any tags: page/home,status=draft";
     let mut parts = text.split(',');
     let (kind, id) = parts
@@ -282,17 +282,17 @@ mod tests {
 
     #[test]
     fn compound_values_are_split_where_users_expect() {
-        let ops = mapping("cn=ops,dc=corp=Site Admins").unwrap();
+        let ops = parse_group_mapping("cn=ops,dc=corp=Site Admins").unwrap();
         assert_eq!(
             (ops.external.as_str(), ops.group.as_str()),
             ("cn=ops,dc=corp", "Site Admins")
         );
-        let page = resource("page/docs/home,status=draft").unwrap();
+        let page = parse_resource("page/docs/home,status=draft").unwrap();
         assert_eq!(
             [page.kind.as_str(), &page.id, &page.tags["status"]],
             ["page", "docs/home", "draft"]
         );
-        assert_eq!(algorithm("es256"), Ok(IdTokenAlgorithm::Es256));
-        assert!(mapping("ops").is_err() && resource("page/a,b").is_err() && algorithm("none").is_err());
+        assert_eq!(parse_algorithm("es256"), Ok(IdTokenAlgorithm::Es256));
+        assert!(parse_group_mapping("ops").is_err() && parse_resource("page/a,b").is_err() && parse_algorithm("none").is_err());
     }
 }

@@ -8,7 +8,7 @@ use plasmavmc_client::backups::cluster::{
     ClusterRestore,
 };
 
-use super::{POLL, schedule, warn};
+use super::{POLL_INTERVAL, schedule, print_warnings};
 use crate::cli::cluster_backup::{ClusterBackup as Command, ClusterSchedule};
 use crate::commands::Env;
 use crate::failure::{self, fail};
@@ -58,22 +58,22 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             request.description = description;
             let run = client.create_cluster_backup(&request).await?;
             if wait {
-                return follow(env, client, &run).await;
+                return follow_run(env, client, &run).await;
             }
             note("started; follow it with `hearth cluster backup status`");
-            env.out.one(
+            env.out.show(
                 &run,
                 &[("backup", run.backup.clone()), ("target", run.target.clone())],
             )
         }
         Command::List => {
             let list = client.list_cluster_backups().await?;
-            warn(&list.warnings);
+            print_warnings(&list.warnings);
             env.out.list(&list.items)
         }
         Command::Show { backup } => show(env, &client.get_cluster_backup(&backup).await?),
         Command::Verify { backup } => {
-            follow(env, client, &client.verify_cluster_backup(&backup).await?).await
+            follow_run(env, client, &client.verify_cluster_backup(&backup).await?).await
         }
         Command::Delete { backup } => {
             client.delete_cluster_backup(&backup).await?;
@@ -108,11 +108,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 }
 
 /// Waits until a run has ended, and prints its backup.
-async fn follow(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun) -> Result<()> {
+async fn follow_run(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun) -> Result<()> {
     let mut progress = Progress::new();
     let mut failures = 0;
-    let ended = loop {
-        tokio::time::sleep(POLL).await;
+    let finished_run = loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let runs = match client.cluster_backup_status().await.map_err(anyhow::Error::from) {
             Err(error)
                 if failure::kind(&error) == Some(ErrorKind::Unavailable) && failures < MAX_FAILED_POLLS =>
@@ -133,10 +133,10 @@ async fn follow(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun) ->
         progress.show(run.step);
     };
     drop(progress);
-    if ended.state != "failed" {
-        show(env, &client.get_cluster_backup(&ended.backup).await?)?;
+    if finished_run.state != "failed" {
+        show(env, &client.get_cluster_backup(&finished_run.backup).await?)?;
     }
-    ended.error.map_or(Ok(()), |error| {
+    finished_run.error.map_or(Ok(()), |error| {
         Err(fail(ErrorKind::FailedPrecondition, error, ""))
     })
 }
@@ -156,20 +156,20 @@ fn show(env: &Env, backup: &ClusterBackup) -> Result<()> {
         ("state", backup.state.clone()),
         ("verified", backup.verified_at.clone().unwrap_or_default()),
     ];
-    rows.extend(backup.omitted.iter().map(|what| ("omitted", what.clone())));
-    env.out.one(backup, &rows)
+    rows.extend(backup.omitted.iter().map(|item| ("omitted", item.clone())));
+    env.out.show(backup, &rows)
 }
 
 fn show_status(env: &Env, status: &ClusterBackupStatus) -> Result<()> {
     let mut rows = match &status.schedule {
         None => vec![("schedule", "none".to_owned())],
-        Some(set) => vec![
-            ("schedule", format!("{} (UTC)", set.schedule)),
-            ("target", set.target.clone().unwrap_or_default()),
-            ("disks", yes_or_no(set.disks)),
+        Some(config) => vec![
+            ("schedule", format!("{} (UTC)", config.schedule)),
+            ("target", config.target.clone().unwrap_or_default()),
+            ("disks", yes_or_no(config.disks)),
             (
                 "keep",
-                schedule::kept(set.retention, status.keep_all_before.as_deref()),
+                schedule::format_retention(config.retention, status.keep_all_before.as_deref()),
             ),
             ("next run", status.next_run_at.clone().unwrap_or_default()),
             ("overdue", yes_or_no(status.overdue)),
@@ -193,7 +193,7 @@ fn show_status(env: &Env, status: &ClusterBackupStatus) -> Result<()> {
             format!("{} {} {}{detail}", run.started_at, run.backup, run.state),
         )
     }));
-    env.out.one(status, &rows)
+    env.out.show(status, &rows)
 }
 
 pub(crate) fn show_restore(out: Output, restore: &ClusterRestore) -> Result<()> {
@@ -217,7 +217,7 @@ pub(crate) fn show_restore(out: Output, restore: &ClusterRestore) -> Result<()> 
         restore
             .not_restored
             .iter()
-            .map(|what| ("not restored", what.clone())),
+            .map(|item| ("not restored", item.clone())),
     );
-    out.one(restore, &rows)
+    out.show(restore, &rows)
 }

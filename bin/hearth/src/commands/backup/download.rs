@@ -11,11 +11,11 @@ use serde_json::json;
 
 use crate::cli::backup::{BackupRef, Download};
 use crate::commands::Env;
-use crate::commands::volume_contents::Partial;
+use crate::commands::volume_contents::PartialDownload;
 use crate::output::{Format, Progress, Row, bytes, print};
 
 /// A backup to read from.
-pub(super) struct Source<'a> {
+pub(super) struct BackupSource<'a> {
     env: &'a Env,
     project: &'a Name,
     from_vm: Option<String>,
@@ -38,24 +38,24 @@ impl Row for FileSystem<'_> {
 
 /// Returns the guestfish arguments that mount `filesystem`, or by default the guest's operating system, and
 /// then run `command`.
-fn mounted<'a>(filesystem: Option<&'a str>, command: &[&'a str]) -> Vec<&'a str> {
+fn mount_and_run_args<'a>(filesystem: Option<&'a str>, command: &[&'a str]) -> Vec<&'a str> {
     match filesystem {
         Some(device) => [&["--", "run", ":", "mount-ro", device, "/", ":"], command].concat(),
         None => [&["--inspector", "--"], command].concat(),
     }
 }
 
-impl<'a> Source<'a> {
-    pub(super) async fn find(env: &'a Env, project: &'a Name, wanted: &BackupRef) -> Result<Self> {
+impl<'a> BackupSource<'a> {
+    pub(super) async fn find(env: &'a Env, project: &'a Name, reference: &BackupRef) -> Result<Self> {
         let backup = env
             .plasmavmc()
             .await?
-            .get_backup(project, &wanted.id, &super::locate(wanted))
+            .get_backup(project, &reference.id, &super::locator_for(reference))
             .await?;
         Ok(Self {
             env,
             project,
-            from_vm: wanted.from_vm.clone(),
+            from_vm: reference.from_vm.clone(),
             backup,
         })
     }
@@ -91,13 +91,13 @@ impl<'a> Source<'a> {
                 ))
             }
             Some(path) if matches!(out.format, Format::Table) => print(
-                self.guestfish(&mounted(filesystem, &["ll", path]))
+                self.guestfish(&mount_and_run_args(filesystem, &["ll", path]))
                     .await?
                     .trim_end(),
             ),
             Some(path) => {
-                let names = self.guestfish(&mounted(filesystem, &["ls0", path, "-"])).await?;
-                out.one(
+                let names = self.guestfish(&mount_and_run_args(filesystem, &["ls0", path, "-"])).await?;
+                out.show(
                     &Vec::from_iter(names.split_terminator('\0').map(|name| json!({ "name": name }))),
                     &[],
                 )
@@ -106,7 +106,7 @@ impl<'a> Source<'a> {
     }
 
     pub(super) async fn download(&self, args: &Download) -> Result<()> {
-        let partial = Partial::create(&args.file, args.force)?;
+        let partial = PartialDownload::create(&args.file, args.force)?;
         if let Some(path) = &args.path {
             let out = std::path::absolute(&partial.path)?;
             let out = out
@@ -125,33 +125,33 @@ impl<'a> Source<'a> {
             } else {
                 &["download", path, out]
             };
-            self.guestfish(&mounted(args.filesystem.as_deref(), command))
+            self.guestfish(&mount_and_run_args(args.filesystem.as_deref(), command))
                 .await?;
         } else {
             self.write_sparse(args.volume.as_deref(), &partial.file).await?;
         }
         let file = args.file.display().to_string();
         let size_bytes = partial.file.metadata()?.len();
-        partial.keep(&args.file, args.force)?;
-        let shown = json!({ "backup": self.backup.id, "file": file, "size_bytes": size_bytes });
+        partial.commit(&args.file, args.force)?;
+        let summary = json!({ "backup": self.backup.id, "file": file, "size_bytes": size_bytes });
         self.env
             .out
-            .one(&shown, &[("file", file), ("size", bytes(size_bytes))])
+            .show(&summary, &[("file", file), ("size", bytes(size_bytes))])
     }
 
     /// Downloads a whole disk into `file`, leaving holes where the data is all zeros.
     async fn write_sparse(&self, volume: Option<&str>, mut file: &File) -> Result<()> {
         static ZEROS: [u8; 4096] = [0; 4096];
-        let mut done = 0;
+        let mut offset = 0;
         let mut progress = Progress::new();
         let mut write = |data: &[u8]| {
             if !data.chunks(ZEROS.len()).all(|page| ZEROS.starts_with(page)) {
-                file.seek(SeekFrom::Start(done))?;
+                file.seek(SeekFrom::Start(offset))?;
                 file.write_all(data)?;
             }
-            done += data.len() as u64;
-            if done >> 30 > 0 {
-                progress.show(format!("downloading: {} GiB", done >> 30));
+            offset += data.len() as u64;
+            if offset >> 30 > 0 {
+                progress.show(format!("downloading: {} GiB", offset >> 30));
             }
             Ok(())
         };

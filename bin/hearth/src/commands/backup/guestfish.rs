@@ -12,15 +12,15 @@ use hearth_types::ErrorKind;
 use tokio::net::UnixListener;
 use tokio::process::Command;
 
-use super::download::Source;
+use super::download::BackupSource;
 use super::nbd;
 use crate::failure::fail;
 use crate::output::Progress;
 
 /// A private directory for the NBD sockets, which is deleted on drop.
-struct Sockets(PathBuf);
+struct SocketDir(PathBuf);
 
-impl Drop for Sockets {
+impl Drop for SocketDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -38,7 +38,7 @@ fn hint(error: &str) -> &'static str {
     }
 }
 
-impl Source<'_> {
+impl BackupSource<'_> {
     /// Runs guestfish with the backup's disks attached read-only, and returns its standard output.
     pub(super) async fn guestfish(&self, arguments: &[&str]) -> Result<String> {
         if self.backup.database.is_some() {
@@ -54,7 +54,7 @@ impl Source<'_> {
             .mode(0o700)
             .create(&path)
             .context("cannot create a directory in /tmp")?;
-        let sockets = Sockets(path);
+        let sockets = SocketDir(path);
         let mut servers = Vec::new();
         let mut command = Command::new("guestfish");
         // Use the direct backend, because libvirt would run QEMU as a user who cannot access the sockets.

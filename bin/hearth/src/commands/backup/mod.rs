@@ -20,13 +20,13 @@ use plasmavmc_client::backups::{
     BackupVerify,
 };
 
-use self::download::Source;
+use self::download::BackupSource;
 use super::{Env, op};
 use crate::cli::backup::{Backup as Command, BackupRef, Restore};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Row for Backup {
     const HEADER: &'static [&'static str] = &[
@@ -44,7 +44,7 @@ impl Row for Backup {
             self.created_at.clone(),
             bytes(self.disks.iter().map(|disk| disk.size_bytes).sum()),
             self.schedule.clone().unwrap_or_else(|| "-".to_owned()),
-            self.verification.as_ref().map_or("-", verdict).to_owned(),
+            self.verification.as_ref().map_or("-", verification_label).to_owned(),
         ]
     }
 }
@@ -57,7 +57,7 @@ fn project_of(backup: &Backup) -> String {
     )
 }
 
-const fn verdict(verification: &BackupVerification) -> &'static str {
+const fn verification_label(verification: &BackupVerification) -> &'static str {
     match (verification.intact, verification.booted) {
         (false, _) => "corrupt",
         (true, None) => "ok",
@@ -87,7 +87,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             request.description = description.unwrap_or_default();
             request.full = full;
             let job = client.create_backup(project, &request).await?;
-            follow(
+            follow_job(
                 env,
                 client,
                 project,
@@ -107,32 +107,32 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             filter.vm = vm;
             filter.all_projects = all_projects;
             let list = client.list_backups(project, &filter).await?;
-            warn(&list.warnings);
+            print_warnings(&list.warnings);
             env.out.list(&list.items)
         }
         Command::Show(backup) => show(
             env,
-            &client.get_backup(project, &backup.id, &locate(&backup)).await?,
+            &client.get_backup(project, &backup.id, &locator_for(&backup)).await?,
         ),
         Command::Files {
             backup,
             path,
             filesystem,
         } => {
-            Source::find(env, project, &backup)
+            BackupSource::find(env, project, &backup)
                 .await?
                 .list(path.as_deref(), filesystem.as_deref())
                 .await
         }
         Command::Download(args) => {
-            Source::find(env, project, &args.backup)
+            BackupSource::find(env, project, &args.backup)
                 .await?
                 .download(&args)
                 .await
         }
         Command::Delete(backup) => {
             client
-                .delete_backup(project, &backup.id, &locate(&backup))
+                .delete_backup(project, &backup.id, &locator_for(&backup))
                 .await?;
             note(format!("deleted the backup {}", backup.id));
             Ok(())
@@ -149,9 +149,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             options.boot = boot;
             options.boot_timeout_s = boot_timeout;
             let job = client
-                .verify_backup(project, &backup.id, &locate(&backup), &options)
+                .verify_backup(project, &backup.id, &locator_for(&backup), &options)
                 .await?;
-            follow(
+            follow_job(
                 env,
                 client,
                 project,
@@ -184,30 +184,30 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     options.volume_class = args.volume_class;
     options.any_node = args.any_node;
     let job = client
-        .restore_backup(project, &args.backup.id, &locate(&args.backup), &options)
+        .restore_backup(project, &args.backup.id, &locator_for(&args.backup), &options)
         .await?;
-    warn(&job.warnings);
+    print_warnings(&job.warnings);
     if args.wait.wait {
-        finish(client, project, &job, args.wait.timeout).await?;
+        wait_for_job(client, project, &job, args.wait.timeout).await?;
     }
     show_job(env, &job)
 }
 
-fn locate(backup: &BackupRef) -> BackupLocator {
+fn locator_for(backup: &BackupRef) -> BackupLocator {
     let mut locator = BackupLocator::default();
     locator.target = backup.target.clone();
     locator.from_vm = backup.from_vm.clone();
     locator
 }
 
-fn warn(warnings: &[String]) {
+fn print_warnings(warnings: &[String]) {
     warnings
         .iter()
         .for_each(|warning| note(format!("warning: {warning}")));
 }
 
 /// With a timeout, waits for the job and shows its backup. Without one, shows the job.
-async fn follow(
+async fn follow_job(
     env: &Env,
     client: &PlasmaClient,
     project: &Name,
@@ -222,16 +222,16 @@ async fn follow(
         ));
         return show_job(env, job);
     };
-    finish(client, project, job, timeout_s).await?;
-    let mut at = BackupLocator::default();
-    at.target = Some(job.target.clone());
-    at.from_vm = from_vm;
-    show(env, &client.get_backup(project, &job.id, &at).await?)
+    wait_for_job(client, project, job, timeout_s).await?;
+    let mut locator = BackupLocator::default();
+    locator.target = Some(job.target.clone());
+    locator.from_vm = from_vm;
+    show(env, &client.get_backup(project, &job.id, &locator).await?)
 }
 
-async fn finish(client: &PlasmaClient, project: &Name, job: &BackupJob, timeout_s: u64) -> Result<()> {
+async fn wait_for_job(client: &PlasmaClient, project: &Name, job: &BackupJob, timeout_s: u64) -> Result<()> {
     let mut progress = Progress::new();
-    let done = op::wait(
+    let operation = op::wait(
         client,
         project,
         &job.operation,
@@ -239,13 +239,13 @@ async fn finish(client: &PlasmaClient, project: &Name, job: &BackupJob, timeout_
         &mut progress,
     )
     .await?;
-    progress.done(done.detail.unwrap_or_default());
+    progress.done(operation.detail.unwrap_or_default());
     Ok(())
 }
 
 /// Sleeps for one poll interval, for work that has no operation to wait on. Fails once `timeout_s` seconds
 /// have passed since `start`.
-async fn pause(start: Instant, timeout_s: u64, show_command: &str) -> Result<()> {
+async fn sleep_or_time_out(start: Instant, timeout_s: u64, show_command: &str) -> Result<()> {
     if start.elapsed().as_secs() >= timeout_s {
         let hint = format!("it is still running; check it with `{show_command}`");
         return Err(fail(
@@ -254,7 +254,7 @@ async fn pause(start: Instant, timeout_s: u64, show_command: &str) -> Result<()>
             hint,
         ));
     }
-    tokio::time::sleep(POLL).await;
+    tokio::time::sleep(POLL_INTERVAL).await;
     Ok(())
 }
 
@@ -265,7 +265,7 @@ fn show_job(env: &Env, job: &BackupJob) -> Result<()> {
         ("vm", job.vm.clone()),
         ("operation", job.operation.clone()),
     ];
-    env.out.one(job, &rows)
+    env.out.show(job, &rows)
 }
 
 fn show(env: &Env, backup: &Backup) -> Result<()> {
@@ -286,7 +286,7 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
         "root" => ("root disk", bytes(disk.size_bytes)),
         kind => (kind, format!("{}, {}", disk.name, bytes(disk.size_bytes))),
     }));
-    rows.extend(backup.omitted.iter().map(|what| ("omitted", what.clone())));
+    rows.extend(backup.omitted.iter().map(|item| ("omitted", item.clone())));
     let mode = if backup.incremental { "incremental" } else { "full" };
     rows.push(("read", format!("{} ({mode})", bytes(backup.read_bytes))));
     rows.push((
@@ -300,8 +300,8 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
     rows.extend(backup.verification.iter().map(|last| {
         (
             "verified",
-            format!("{} at {}: {}", verdict(last), last.verified_at, last.detail),
+            format!("{} at {}: {}", verification_label(last), last.verified_at, last.detail),
         )
     }));
-    env.out.one(backup, &rows)
+    env.out.show(backup, &rows)
 }

@@ -12,7 +12,7 @@ use plasmavmc_client::backups::BackupDisk;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
-use super::download::Source;
+use super::download::BackupSource;
 
 const OPTION_REPLY_MAGIC: u64 = 0x3_e889_0455_65a9;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
@@ -31,7 +31,7 @@ const CACHE_BYTES: usize = 96 << 20;
 const MAX_CONNECTIONS: usize = 4;
 
 /// Serves `disk` to the clients of `listener`. Returns only on failure.
-pub(super) async fn serve(listener: UnixListener, source: &Source<'_>, disk: &BackupDisk) -> Result<()> {
+pub(super) async fn serve(listener: UnixListener, source: &BackupSource<'_>, disk: &BackupDisk) -> Result<()> {
     let connections = stream::poll_fn(|context| listener.poll_accept(context).map(Some));
     connections
         .map(|accepted| Ok(accepted?.0))
@@ -87,7 +87,7 @@ async fn next_read(stream: &mut UnixStream) -> io::Result<Option<(u64, u64, u64)
 }
 
 struct Connection<'a> {
-    source: &'a Source<'a>,
+    source: &'a BackupSource<'a>,
     disk: &'a BackupDisk,
     /// Downloaded ranges with their offsets, most recently used first.
     cache: VecDeque<(u64, Vec<u8>)>,
@@ -97,19 +97,19 @@ impl Connection<'_> {
     /// Serves read requests until the client disconnects. Socket errors are ignored, because guestfish
     /// reports its own failures.
     async fn run(mut self, mut stream: UnixStream) -> Result<()> {
-        let mut sent = negotiate(&mut stream, self.disk.size_bytes).await;
-        while sent.is_ok()
+        let mut io_result = negotiate(&mut stream, self.disk.size_bytes).await;
+        while io_result.is_ok()
             && let Ok(Some((cookie, mut offset, length))) = next_read(&mut stream).await
         {
             let end = offset.saturating_add(length);
-            sent = stream
+            io_result = stream
                 .write_all(&[&REPLY_MAGIC.to_be_bytes()[..], &[0; 4], &cookie.to_be_bytes()].concat())
                 .await;
-            while sent.is_ok() && offset < end {
+            while io_result.is_ok() && offset < end {
                 let data = self.bytes_at(offset).await?;
                 let data = data.get(..usize::try_from(end - offset)?).unwrap_or(data);
                 offset += data.len() as u64;
-                sent = stream.write_all(data).await;
+                io_result = stream.write_all(data).await;
             }
         }
         Ok(())
@@ -142,7 +142,7 @@ impl Connection<'_> {
         let previous = self
             .cache
             .iter()
-            .find(|(at, data)| at + data.len() as u64 == start);
+            .find(|(cached_start, data)| cached_start + data.len() as u64 == start);
         let length = previous.map_or(CHUNK_BYTES, |(_, data)| {
             MAX_DOWNLOAD_BYTES.min(2 * data.len() as u64)
         });

@@ -11,9 +11,9 @@ use plasmavmc_client::backups::{
     BackupSelection,
 };
 
-use super::pause;
+use super::sleep_or_time_out;
 use crate::cli::Wait;
-use crate::cli::backup::{Keep, Schedule as Command, ScheduleOptions};
+use crate::cli::backup::{RetentionOptions, Schedule as Command, ScheduleOptions};
 use crate::commands::Env;
 use crate::failure::fail;
 use crate::output::{Row, note};
@@ -29,7 +29,7 @@ impl Row for BackupSchedule {
             self.name.clone(),
             target(self),
             self.schedule.clone(),
-            selected(&self.selection),
+            format_selection(&self.selection),
             last.map_or("-", |run| &run.started_at).to_owned(),
             last.map_or("-", |run| &run.state).to_owned(),
             next_run(self),
@@ -53,7 +53,7 @@ fn next_run(schedule: &BackupSchedule) -> String {
         .unwrap_or_else(|| "disabled".to_owned())
 }
 
-fn selected(selection: &BackupSelection) -> String {
+fn format_selection(selection: &BackupSelection) -> String {
     if selection.all {
         return "(all)".to_owned();
     }
@@ -73,7 +73,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             options,
         } => {
             let mut request = BackupScheduleCreate::default();
-            request.selection = selection(&options)?.unwrap_or_default();
+            request.selection = parse_selection(&options)?.unwrap_or_default();
             request.retention = retention(&options.keep);
             request.name = name;
             request.target = options.target;
@@ -97,7 +97,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             enabled,
         } => {
             let mut update = BackupScheduleUpdate::default();
-            update.selection = selection(&options)?;
+            update.selection = parse_selection(&options)?;
             update.retention = retention(&options.keep);
             update.target = options.target;
             update.schedule = options.schedule;
@@ -119,7 +119,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
     show(env, &schedule)
 }
 
-fn selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
+fn parse_selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
     let labels = Labels::try_from(BTreeMap::from_iter(options.label.iter().cloned()));
     let mut selection = BackupSelection::default();
     selection.all = options.all;
@@ -129,7 +129,7 @@ fn selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
     Ok((selection != BackupSelection::default()).then_some(selection))
 }
 
-pub(super) fn retention(options: &Keep) -> BackupRetention {
+pub(super) fn retention(options: &RetentionOptions) -> BackupRetention {
     let mut keep = BackupRetention::default();
     keep.keep_last = options.keep_last;
     keep.keep_hourly = options.keep_hourly;
@@ -157,14 +157,14 @@ async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait
                 format!("see `{show_command}`"),
             ));
         }
-        pause(start, wait.timeout, &show_command).await?;
+        sleep_or_time_out(start, wait.timeout, &show_command).await?;
         schedule = client.get_backup_schedule(project, name).await?;
     }
     Ok(schedule)
 }
 
 /// Formats a retention policy. `all_before` is the time of a restore, before which all backups are retained.
-pub(super) fn kept(keep: BackupRetention, all_before: Option<&str>) -> String {
+pub(super) fn format_retention(keep: BackupRetention, all_before: Option<&str>) -> String {
     let options = [
         ("last", keep.keep_last),
         ("hourly", keep.keep_hourly),
@@ -173,24 +173,24 @@ pub(super) fn kept(keep: BackupRetention, all_before: Option<&str>) -> String {
         ("monthly", keep.keep_monthly),
         ("yearly", keep.keep_yearly),
     ];
-    let set = Vec::from_iter(
+    let rules = Vec::from_iter(
         options
             .iter()
             .filter_map(|(name, count)| Some(format!("{name} {}", (*count)?))),
     );
-    if set.is_empty() {
+    if rules.is_empty() {
         "all".to_owned()
     } else if let Some(time) = all_before {
         format!(
             "{}; all before the restore at {time}, until a --keep option is set again",
-            set.join(", ")
+            rules.join(", ")
         )
     } else {
-        set.join(", ")
+        rules.join(", ")
     }
 }
 
-fn result(run: &BackupScheduleRun) -> String {
+fn format_result(run: &BackupScheduleRun) -> String {
     let BackupScheduleRun {
         state,
         succeeded,
@@ -206,20 +206,20 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
         ("name", schedule.name.clone()),
         ("target", target(schedule)),
         ("schedule", format!("{} (UTC)", schedule.schedule)),
-        ("vms", selected(&schedule.selection)),
+        ("vms", format_selection(&schedule.selection)),
         ("excluded volumes", schedule.exclude_volumes.join(",")),
         (
             "keep",
-            kept(schedule.retention, schedule.keep_all_before.as_deref()),
+            format_retention(schedule.retention, schedule.keep_all_before.as_deref()),
         ),
         ("verify", if schedule.verify { "yes" } else { "no" }.to_owned()),
         ("next run", next_run(schedule)),
     ];
     if let Some(run) = &schedule.last_run {
-        rows.extend([("last run", run.started_at.clone()), ("result", result(run))]);
+        rows.extend([("last run", run.started_at.clone()), ("result", format_result(run))]);
         rows.extend((run.missed_runs > 0).then(|| ("missed runs", run.missed_runs.to_string())));
         rows.extend(run.errors.iter().map(|error| ("error", error.clone())));
     }
     rows.push(("created", schedule.created_at.clone()));
-    env.out.one(schedule, &rows)
+    env.out.show(schedule, &rows)
 }

@@ -12,11 +12,11 @@ use plasmavmc_client::backups::{
 use plasmavmc_core::Explanation;
 use plasmavmc_core::decode_text;
 
-use super::{pause, secret_file};
+use super::{sleep_or_time_out, secret_file};
 use crate::cli::Wait;
 use crate::cli::backup::{S3Credentials, Target as Command, TargetCreate, TargetLocation};
 use crate::commands::Env;
-use crate::commands::guest_data::{read, refused};
+use crate::commands::guest_data::{read, invalid_file_error};
 use crate::failure::fail;
 use crate::output::{Row, bytes, note};
 
@@ -42,15 +42,15 @@ fn projects(target: &BackupTarget) -> String {
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
     match command {
         Command::Create(args) => {
-            let target = client.create_backup_target(&creation(*args)?).await?;
-            super::warn(&target.warnings);
+            let target = client.create_backup_target(&create_request(*args)?).await?;
+            super::print_warnings(&target.warnings);
             show(env, &target)?;
             note("keep a copy of the passphrase outside this cluster: the backups cannot be read without it");
             Ok(())
         }
-        Command::List => env.out.list(&visible(client, project).await?),
+        Command::List => env.out.list(&list_visible_targets(client, project).await?),
         Command::Show { name } => {
-            let targets = visible(client, project).await?;
+            let targets = list_visible_targets(client, project).await?;
             let target = targets
                 .iter()
                 .find(|target| target.name == name.as_str())
@@ -71,7 +71,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.directory = args.directory;
             update.all_projects = args.all_projects.then_some(true);
             update.projects = Some(args.allow_project).filter(|projects| !projects.is_empty());
-            update.s3_credentials = credentials(args.credentials)?;
+            update.s3_credentials = read_s3_credentials(args.credentials)?;
             update.passphrase = args
                 .passphrase_file
                 .map(|file| secret_file::load(PASSPHRASE_FILE, &file))
@@ -85,9 +85,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
                 ("backups", check.backups.to_string()),
                 ("unchecked servers", check.unchecked_servers.join(", ")),
             ];
-            env.out.one(&check, &rows)
+            env.out.show(&check, &rows)
         }
-        Command::Gc { name, wait } => show(env, &collect(client, &name, &wait).await?),
+        Command::Gc { name, wait } => show(env, &collect_garbage(client, &name, &wait).await?),
         Command::Delete { name } => {
             client.delete_backup_target(&name).await?;
             note(format!(
@@ -99,7 +99,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
 }
 
 /// Lists all targets if the caller may see them, and otherwise those of the project.
-async fn visible(client: &PlasmaClient, project: &Name) -> Result<Vec<BackupTarget>> {
+async fn list_visible_targets(client: &PlasmaClient, project: &Name) -> Result<Vec<BackupTarget>> {
     let list = match client.list_backup_targets().await {
         Err(error) if error.kind() == Some(ErrorKind::PermissionDenied) => {
             client.list_project_backup_targets(project).await
@@ -109,8 +109,8 @@ async fn visible(client: &PlasmaClient, project: &Name) -> Result<Vec<BackupTarg
     Ok(list?.items)
 }
 
-fn creation(args: TargetCreate) -> Result<BackupTargetCreate> {
-    let mut request = at(&args.location)?;
+fn create_request(args: TargetCreate) -> Result<BackupTargetCreate> {
+    let mut request = request_for_location(&args.location)?;
     request.upload_limit = args.bandwidth.upload_limit;
     request.download_limit = args.bandwidth.download_limit;
     request.name = args.name;
@@ -119,10 +119,10 @@ fn creation(args: TargetCreate) -> Result<BackupTargetCreate> {
 }
 
 /// Builds a request that has only the target's location and its secrets, which are read from their files.
-pub(crate) fn at(args: &TargetLocation) -> Result<BackupTargetCreate> {
+pub(crate) fn request_for_location(args: &TargetLocation) -> Result<BackupTargetCreate> {
     let mut request = BackupTargetCreate::default();
     request.directory.clone_from(&args.directory);
-    let ca_certificate = args.s3_ca_file.as_deref().map(certificate).transpose()?;
+    let ca_certificate = args.s3_ca_file.as_deref().map(read_ca_certificate).transpose()?;
     request.s3 = args.s3_endpoint.clone().map(|endpoint| {
         let mut s3 = BackupS3Bucket::default();
         s3.endpoint = endpoint;
@@ -132,17 +132,17 @@ pub(crate) fn at(args: &TargetLocation) -> Result<BackupTargetCreate> {
         s3.ca_certificate = ca_certificate;
         s3
     });
-    request.s3_credentials = credentials(args.credentials.clone())?;
+    request.s3_credentials = read_s3_credentials(args.credentials.clone())?;
     request.passphrase = secret_file::load(PASSPHRASE_FILE, &args.passphrase_file)?;
     Ok(request)
 }
 
-fn certificate(file: &Path) -> Result<String> {
-    const WHAT: &str = "CA certificate file";
-    let text = decode_text(&read(WHAT, file)?).map_err(|error| refused(WHAT, file, error))?;
+fn read_ca_certificate(file: &Path) -> Result<String> {
+    const FILE_KIND: &str = "CA certificate file";
+    let text = decode_text(&read(FILE_KIND, file)?).map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
     if text.contains("PRIVATE KEY-----") {
-        return Err(refused(
-            WHAT,
+        return Err(invalid_file_error(
+            FILE_KIND,
             file,
             Explanation::new("it contains a private key").hint("give only the certificate"),
         ));
@@ -150,7 +150,7 @@ fn certificate(file: &Path) -> Result<String> {
     Ok(text)
 }
 
-fn credentials(args: S3Credentials) -> Result<Option<BackupS3Credentials>> {
+fn read_s3_credentials(args: S3Credentials) -> Result<Option<BackupS3Credentials>> {
     let Some((access_key, file)) = args.s3_access_key.zip(args.s3_secret_key_file) else {
         return Ok(None);
     };
@@ -160,11 +160,11 @@ fn credentials(args: S3Credentials) -> Result<Option<BackupS3Credentials>> {
     Ok(Some(credentials))
 }
 
-async fn collect(client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<BackupTarget> {
+async fn collect_garbage(client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<BackupTarget> {
     let start = Instant::now();
     let mut target = client.collect_backup_garbage(name).await?;
     while wait.wait && target.gc_pending {
-        pause(start, wait.timeout, &format!("hearth backup target show {name}")).await?;
+        sleep_or_time_out(start, wait.timeout, &format!("hearth backup target show {name}")).await?;
         target = client.get_backup_target(name).await?;
     }
     match target.last_gc.as_ref().and_then(|gc| gc.error.as_ref()) {
@@ -198,5 +198,5 @@ fn show(env: &Env, target: &BackupTarget) -> Result<()> {
         ("last gc", last_gc.unwrap_or_default()),
         ("created", target.created_at.clone()),
     ];
-    env.out.one(target, &rows)
+    env.out.show(target, &rows)
 }

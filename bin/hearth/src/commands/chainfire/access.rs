@@ -15,14 +15,14 @@ use crate::cluster::layout::Layout;
 use crate::failure::fail;
 
 /// Timeout of an ordinary request.
-const LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout of a request that reads a member's whole state.
-const LONG: Duration = Duration::from_secs(600);
+const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 enum Credentials {
     Operator(Identity),
-    Own {
+    Standalone {
         tls: Option<ExternalTls>,
         /// The user name and password.
         user: Option<(String, String)>,
@@ -30,7 +30,7 @@ enum Credentials {
 }
 
 /// The members' endpoints and the credentials for them.
-pub(super) struct Access {
+pub(super) struct ClusterAccess {
     pub(super) endpoints: Vec<String>,
     credentials: Credentials,
 }
@@ -39,19 +39,19 @@ fn invalid(message: &str, hint: &str) -> anyhow::Error {
     fail(ErrorKind::InvalidArgument, message, hint)
 }
 
-impl Access {
-    pub(super) fn new(data: &Path, connection: &Connection) -> Result<Access> {
+impl ClusterAccess {
+    pub(super) fn new(data: &Path, connection: &Connection) -> Result<ClusterAccess> {
         let endpoints = &connection.endpoint;
-        let is_own = connection.cacert.is_some()
+        let is_standalone = connection.cacert.is_some()
             || connection.user.is_some()
             || endpoints.iter().any(|endpoint| endpoint.contains("://"))
             || (!endpoints.is_empty() && !Layout::exists(data));
-        if is_own {
-            return Access::own(connection);
+        if is_standalone {
+            return ClusterAccess::standalone(connection);
         }
         let layout = Layout::load(data)?;
         let identity = Identity::load(&layout.tls(&layout.operator()))?;
-        Ok(Access {
+        Ok(ClusterAccess {
             endpoints: if endpoints.is_empty() {
                 layout.chainfire_endpoints()
             } else {
@@ -61,7 +61,7 @@ impl Access {
         })
     }
 
-    fn own(connection: &Connection) -> Result<Access> {
+    fn standalone(connection: &Connection) -> Result<ClusterAccess> {
         let mut endpoints = Vec::new();
         for endpoint in &connection.endpoint {
             let address = match (endpoint.split_once("://"), &connection.cacert) {
@@ -95,47 +95,47 @@ impl Access {
             .as_deref()
             .map(read_password)
             .transpose()?;
-        let credentials = Credentials::Own {
+        let credentials = Credentials::Standalone {
             tls: settings.map(ExternalTls::load).transpose()?,
             user: connection.user.clone().zip(password),
         };
-        Ok(Access {
+        Ok(ClusterAccess {
             endpoints,
             credentials,
         })
     }
 
     /// Returns a client that uses any member that responds.
-    pub(super) fn all(&self) -> Result<Client> {
+    pub(super) fn any_member(&self) -> Result<Client> {
         self.client(self.endpoints.clone())
     }
 
     /// Returns a client for one member.
-    pub(super) fn one(&self, endpoint: &str) -> Result<Client> {
+    pub(super) fn single_member(&self, endpoint: &str) -> Result<Client> {
         self.client(vec![endpoint.to_owned()])
     }
 
     /// Returns a client for one member with a long timeout, for requests that read its whole state.
-    pub(super) fn patient(&self, endpoint: &str) -> Result<Client> {
-        Ok(self.one(endpoint)?.with_deadline(LONG).with_attempt_timeout(LONG))
+    pub(super) fn single_member_with_long_timeout(&self, endpoint: &str) -> Result<Client> {
+        Ok(self.single_member(endpoint)?.with_deadline(FULL_SCAN_TIMEOUT).with_attempt_timeout(FULL_SCAN_TIMEOUT))
     }
 
     fn client(&self, endpoints: Vec<String>) -> Result<Client> {
         let config = ClientConfig::new(endpoints);
         let client = match &self.credentials {
             Credentials::Operator(identity) => Client::connect(&config, Some(identity.clone())),
-            Credentials::Own { tls, user } => Client::connect_standalone(&config, tls.as_ref(), user.clone()),
+            Credentials::Standalone { tls, user } => Client::connect_standalone(&config, tls.as_ref(), user.clone()),
         };
-        Ok(client?.with_deadline(LIMIT))
+        Ok(client?.with_deadline(REQUEST_TIMEOUT))
     }
 
     /// Fetches a member's metrics. Returns `None` on any failure.
     pub(super) async fn metrics(&self, endpoint: &str) -> Option<String> {
         let (scheme, config) = match &self.credentials {
             Credentials::Operator(identity) => ("https", identity.client_config()),
-            Credentials::Own { tls: Some(tls), .. } => ("https", tls.client_config()),
+            Credentials::Standalone { tls: Some(tls), .. } => ("https", tls.client_config()),
             // reqwest needs a TLS configuration even for plain text.
-            Credentials::Own { tls: None, .. } => (
+            Credentials::Standalone { tls: None, .. } => (
                 "http",
                 ExternalTls::load(TlsSettings::default()).ok()?.client_config(),
             ),
@@ -145,7 +145,7 @@ impl Access {
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(config)
             .no_proxy()
-            .timeout(LIMIT);
+            .timeout(REQUEST_TIMEOUT);
         let request = http.build().ok()?.get(format!("{scheme}://{endpoint}/metrics"));
         request.send().await.ok()?.text().await.ok()
     }

@@ -10,7 +10,7 @@ use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
 use serde::{Deserialize, Serialize};
 
-use super::{Access, members};
+use super::{ClusterAccess, members};
 use crate::cli::chainfire::{Recover, Restore};
 use crate::failure::fail;
 use crate::output::{Output, Progress, Row, note};
@@ -36,13 +36,14 @@ struct BackupInfo {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Restored {
+struct RestoreReport {
     backup: BackupInfo,
     incarnation: String,
     cluster_id: u64,
     revision: i64,
     members: Vec<String>,
-    already: Vec<String>,
+    #[serde(rename = "already")]
+already_restored: Vec<String>,
     missing: Vec<String>,
 }
 
@@ -79,10 +80,10 @@ impl Row for Inspection {
         vec![
             self.member.clone(),
             self.condition.clone(),
-            known(self.last_term),
-            known(self.last_index),
-            known(self.applied),
-            known(u64::try_from(self.revision).unwrap_or(0)),
+            number_or_dash(self.last_term),
+            number_or_dash(self.last_index),
+            number_or_dash(self.applied),
+            number_or_dash(u64::try_from(self.revision).unwrap_or(0)),
             self.cluster.clone(),
             self.data_dir.display().to_string(),
         ]
@@ -90,7 +91,7 @@ impl Row for Inspection {
 }
 
 /// Formats a number from an inspection, where 0 means that the value could not be read.
-fn known(number: u64) -> String {
+fn number_or_dash(number: u64) -> String {
     match number {
         0 => "-".to_owned(),
         number => number.to_string(),
@@ -98,29 +99,31 @@ fn known(number: u64) -> String {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Recovered {
+struct RecoveryReport {
     survivor: Option<String>,
-    found: Vec<Inspection>,
+    #[serde(rename = "found")]
+inspections: Vec<Inspection>,
     members: Vec<String>,
     missing: Vec<String>,
     incarnation: String,
     cluster_id: u64,
     revision: i64,
     replayed: u64,
-    kept: Vec<PathBuf>,
+    #[serde(rename = "kept")]
+old_data_dirs: Vec<PathBuf>,
     resumed: bool,
 }
 
 #[derive(Deserialize)]
-struct Failed {
+struct ToolError {
     error: String,
     kind: String,
 }
 
 /// Runs `hearthd chainfire-tool` and parses its JSON output.
-async fn tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsString>) -> Result<T> {
+async fn run_tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsString>) -> Result<T> {
     #[cfg(target_os = "linux")]
-    let program = crate::cluster::supervisor::hearthd()?;
+    let program = crate::cluster::supervisor::hearthd_path()?;
     #[cfg(not(target_os = "linux"))]
     let program: PathBuf = crate::failure::needs_linux()?;
     let output = tokio::process::Command::new(&program)
@@ -139,7 +142,7 @@ async fn tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsString>
             )
         });
     }
-    let Ok(Failed { error, kind }) = serde_json::from_slice(&output.stdout) else {
+    let Ok(ToolError { error, kind }) = serde_json::from_slice(&output.stdout) else {
         anyhow::bail!("`{}` exited with {}", program.display(), output.status);
     };
     let kind = match kind.as_str() {
@@ -152,7 +155,7 @@ async fn tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsString>
     Err(fail(kind, error, ""))
 }
 
-fn with_configs(command: &str, configs: &[PathBuf]) -> Vec<std::ffi::OsString> {
+fn tool_arguments(command: &str, configs: &[PathBuf]) -> Vec<std::ffi::OsString> {
     let mut arguments = vec![command.into()];
     for config in configs {
         arguments.push("--config".into());
@@ -161,12 +164,12 @@ fn with_configs(command: &str, configs: &[PathBuf]) -> Vec<std::ffi::OsString> {
     arguments
 }
 
-async fn check(file: &Path) -> Result<BackupInfo> {
-    tool(vec!["backup-status".into(), file.into()]).await
+async fn verify_backup(file: &Path) -> Result<BackupInfo> {
+    run_tool(vec!["backup-status".into(), file.into()]).await
 }
 
 fn show(info: &BackupInfo, file: &Path, out: Output) -> Result<()> {
-    out.one(
+    out.show(
         info,
         &[
             ("file", file.display().to_string()),
@@ -190,35 +193,35 @@ fn show(info: &BackupInfo, file: &Path, out: Output) -> Result<()> {
 }
 
 pub(super) async fn backup_status(file: &Path, out: Output) -> Result<()> {
-    show(&check(file).await?, file, out)
+    show(&verify_backup(file).await?, file, out)
 }
 
 /// Downloads a backup into `FILE.part`, verifies it, and then durably renames it, so that `file` is never an
 /// incomplete backup.
-pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, out: Output) -> Result<()> {
+pub(super) async fn backup(access: &ClusterAccess, file: &Path, member: Option<&str>, out: Output) -> Result<()> {
     let endpoint = match member {
         None => None,
-        Some(wanted) => Some(endpoint_of(access, wanted).await?),
+        Some(name_or_id) => Some(endpoint_of(access, name_or_id).await?),
     };
     let client = match &endpoint {
-        None => access.all()?,
-        Some(endpoint) => access.one(endpoint)?,
+        None => access.any_member()?,
+        Some(endpoint) => access.single_member(endpoint)?,
     };
-    let part = file.with_added_extension("part");
-    let written = download(&client, &part).await;
-    let checked = match written {
-        Ok(()) => check(&part).await,
+    let part_path = file.with_added_extension("part");
+    let download_result = download(&client, &part_path).await;
+    let verified = match download_result {
+        Ok(()) => verify_backup(&part_path).await,
         Err(error) => Err(error),
     };
-    let committed = checked.and_then(|info| {
-        durable::rename(&part, file)?;
+    let committed = verified.and_then(|info| {
+        durable::rename(&part_path, file)?;
         Ok(info)
     });
     let info = match committed {
         Ok(info) => info,
         Err(error) => {
             // Do not leave an incomplete backup behind.
-            let _ = std::fs::remove_file(&part);
+            let _ = std::fs::remove_file(&part_path);
             return Err(error.context(format!("no backup was written to `{}`", file.display())));
         }
     };
@@ -226,27 +229,27 @@ pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, o
 }
 
 /// Takes a backup and converts it.
-pub(super) async fn export(access: &Access, file: &Path, out: Output) -> Result<()> {
+pub(super) async fn export(access: &ClusterAccess, file: &Path, out: Output) -> Result<()> {
     let backup = file.with_added_extension("part");
-    let exported = match download(&access.all()?, &backup).await {
+    let result = match download(&access.any_member()?, &backup).await {
         Ok(()) => convert(&backup, file, out).await,
         Err(error) => Err(error),
     };
     let _ = std::fs::remove_file(&backup);
-    exported
+    result
 }
 
 pub(super) async fn convert(backup: &Path, file: &Path, out: Output) -> Result<()> {
     show(
-        &tool(vec!["export".into(), backup.into(), file.into()]).await?,
+        &run_tool(vec!["export".into(), backup.into(), file.into()]).await?,
         file,
         out,
     )
 }
 
-async fn download(client: &chainfire_client::Client, part: &Path) -> Result<()> {
-    let cannot = || format!("cannot write `{}`", part.display());
-    let mut pieces = client.snapshot().await?;
+async fn download(client: &chainfire_client::Client, part_path: &Path) -> Result<()> {
+    let write_error = || format!("cannot write `{}`", part_path.display());
+    let mut chunks = client.snapshot().await?;
     let mut options = std::fs::File::options();
     // Only the owner may read the file: it contains password hashes and every secret that is stored in
     // Chainfire.
@@ -255,38 +258,38 @@ async fn download(client: &chainfire_client::Client, part: &Path) -> Result<()> 
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(part);
-    let mut file = file.with_context(cannot)?;
+        .open(part_path);
+    let mut file = file.with_context(write_error)?;
     let mut progress = Progress::new();
-    let mut got = 0_u64;
-    while let Some((piece, remaining)) = pieces.next().await? {
-        file.write_all(&piece).with_context(cannot)?;
-        got += piece.len() as u64;
-        if got % (32 << 20) < piece.len() as u64 {
-            progress.show(format!("{} of {} MiB", got >> 20, (got + remaining) >> 20));
+    let mut received_bytes = 0_u64;
+    while let Some((chunk, remaining)) = chunks.next().await? {
+        file.write_all(&chunk).with_context(write_error)?;
+        received_bytes += chunk.len() as u64;
+        if received_bytes % (32 << 20) < chunk.len() as u64 {
+            progress.show(format!("{} of {} MiB", received_bytes >> 20, (received_bytes + remaining) >> 20));
         }
     }
     Ok(())
 }
 
 /// Returns the configured endpoint at which the given member responds.
-async fn endpoint_of(access: &Access, wanted: &str) -> Result<String> {
-    let client = access.all()?;
-    let member = members::find(&client, wanted).await?;
-    for (endpoint, answer) in client.status().await {
-        if answer.is_ok_and(|status| status.id == member.id) {
+async fn endpoint_of(access: &ClusterAccess, name_or_id: &str) -> Result<String> {
+    let client = access.any_member()?;
+    let member = members::find(&client, name_or_id).await?;
+    for (endpoint, response) in client.status().await {
+        if response.is_ok_and(|status| status.id == member.id) {
             return Ok(endpoint);
         }
     }
     Err(fail(
         ErrorKind::Unavailable,
-        format!("the member `{wanted}` is not responding"),
+        format!("the member `{name_or_id}` is not responding"),
         "omit --member to back up any available member",
     ))
 }
 
 pub(super) async fn restore(restore: &Restore, configs: &[PathBuf], out: Output) -> Result<()> {
-    let mut arguments = with_configs("restore", configs);
+    let mut arguments = tool_arguments("restore", configs);
     arguments.push((&restore.file).into());
     if let Some(bump) = restore.bump_revision {
         arguments.extend(["--bump-revision".into(), bump.to_string().into()]);
@@ -297,12 +300,12 @@ pub(super) async fn restore(restore: &Restore, configs: &[PathBuf], out: Output)
     if let Some(token) = &restore.token {
         arguments.extend(["--token".into(), token.into()]);
     }
-    let restored: Restored = tool(arguments).await?;
-    out.one(
+    let restored: RestoreReport = run_tool(arguments).await?;
+    out.show(
         &restored,
         &[
             ("restored", restored.members.join(", ")),
-            ("already restored", restored.already.join(", ")),
+            ("already restored", restored.already_restored.join(", ")),
             ("cluster id", format!("{:x}", restored.cluster_id)),
             ("from revision", restored.backup.revision.to_string()),
             ("next revision", restored.revision.to_string()),
@@ -323,63 +326,63 @@ pub(super) async fn restore(restore: &Restore, configs: &[PathBuf], out: Output)
 }
 
 pub(super) async fn inspect(configs: &[PathBuf], out: Output) -> Result<()> {
-    let found: Vec<Inspection> = tool(with_configs("inspect", configs)).await?;
-    out.list(&found)?;
-    explain(&found);
+    let inspections: Vec<Inspection> = run_tool(tool_arguments("inspect", configs)).await?;
+    out.list(&inspections)?;
+    print_findings(&inspections);
     Ok(())
 }
 
 /// Prints each member's problems, and which intact member is the most up to date.
-fn explain(found: &[Inspection]) {
-    for one in found {
-        if let Some(problem) = &one.problem {
-            note(format!("{}: {problem}", one.member));
+fn print_findings(inspections: &[Inspection]) {
+    for inspection in inspections {
+        if let Some(problem) = &inspection.problem {
+            note(format!("{}: {problem}", inspection.member));
         }
-        if one.interrupted {
+        if inspection.interrupted {
             note(format!(
                 "{}: an interrupted `recover` or `restore` left data next to its data directory",
-                one.member
+                inspection.member
             ));
         }
     }
-    let best = found
+    let best = inspections
         .iter()
-        .filter(|one| one.condition == "sound")
-        .max_by_key(|one| (one.last_term, one.last_index));
+        .filter(|inspection| inspection.condition == "sound")
+        .max_by_key(|inspection| (inspection.last_term, inspection.last_index));
     if let Some(best) = best {
         note(format!("the most up-to-date member is {}", best.member));
     }
 }
 
 pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output) -> Result<()> {
-    let found: Vec<Inspection> = tool(with_configs("inspect", configs)).await?;
+    let inspections: Vec<Inspection> = run_tool(tool_arguments("inspect", configs)).await?;
     if recover.dry_run {
-        out.list(&found)?;
-        explain(&found);
+        out.list(&inspections)?;
+        print_findings(&inspections);
         return Ok(());
     }
     // Check this before the confirmation prompt: a member that is still running is the usual mistake, and is
     // easy to fix.
-    if let Some(running) = found.iter().find(|one| one.condition == "running") {
+    if let Some(running) = inspections.iter().find(|inspection| inspection.condition == "running") {
         let problem = running.problem.clone().unwrap_or_default();
         return Err(fail(ErrorKind::FailedPrecondition, problem, ""));
     }
-    explain(&found);
-    for one in &found {
+    print_findings(&inspections);
+    for inspection in &inspections {
         note(format!(
             "  {:<14} {:<8} last term {}, last index {}, applied {}, revision {}",
-            one.member,
-            one.condition,
-            known(one.last_term),
-            known(one.last_index),
-            known(one.applied),
-            known(u64::try_from(one.revision).unwrap_or(0)),
+            inspection.member,
+            inspection.condition,
+            number_or_dash(inspection.last_term),
+            number_or_dash(inspection.last_index),
+            number_or_dash(inspection.applied),
+            number_or_dash(u64::try_from(inspection.revision).unwrap_or(0)),
         ));
     }
-    if !recover.yes && !confirmed()? {
+    if !recover.yes && !confirm_recovery()? {
         return Err(fail(ErrorKind::FailedPrecondition, "nothing was changed", ""));
     }
-    let mut arguments = with_configs("recover", configs);
+    let mut arguments = tool_arguments("recover", configs);
     if let Some(bump) = recover.bump_revision {
         arguments.extend(["--bump-revision".into(), bump.to_string().into()]);
     }
@@ -389,13 +392,13 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
     if recover.force {
         arguments.push("--force".into());
     }
-    let recovered: Recovered = tool(arguments).await?;
-    let kept: Vec<String> = recovered
-        .kept
+    let recovered: RecoveryReport = run_tool(arguments).await?;
+    let old_dirs: Vec<String> = recovered
+        .old_data_dirs
         .iter()
         .map(|path| path.display().to_string())
         .collect();
-    out.one(
+    out.show(
         &recovered,
         &[
             ("source member", recovered.survivor.clone().unwrap_or_default()),
@@ -403,7 +406,7 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
             ("members", recovered.members.join(", ")),
             ("cluster id", format!("{:x}", recovered.cluster_id)),
             ("next revision", format!("revision {}", recovered.revision)),
-            ("old data in", kept.join(", ")),
+            ("old data in", old_dirs.join(", ")),
         ],
     )?;
     if recovered.resumed {
@@ -419,7 +422,7 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
     Ok(())
 }
 
-fn confirmed() -> Result<bool> {
+fn confirm_recovery() -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         return Err(fail(
             ErrorKind::InvalidArgument,

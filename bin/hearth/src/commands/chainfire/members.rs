@@ -6,12 +6,12 @@ use chainfire_client::{Client, Error, Member, StateHash};
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::Access;
+use super::ClusterAccess;
 use crate::failure::fail;
 use crate::output::{Output, Row, note};
 
 /// How often to try to get comparable hashes. A compaction that runs meanwhile makes them incomparable.
-const HASH_ATTEMPTS: u32 = 5;
+const MAX_HASH_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, Serialize)]
 struct MemberRow {
@@ -47,29 +47,29 @@ fn rows(members: Vec<Member>) -> Vec<MemberRow> {
     members.into_iter().map(row).collect()
 }
 
-pub(super) async fn list(access: &Access, out: Output) -> Result<()> {
-    out.list(&rows(explained(access.all()?.member_list().await)?))
+pub(super) async fn list(access: &ClusterAccess, out: Output) -> Result<()> {
+    out.list(&rows(with_hint(access.any_member()?.member_list().await)?))
 }
 
 /// Finds a member by its name or by its hexadecimal id.
-pub(super) async fn find(client: &Client, wanted: &str) -> Result<Member> {
-    let members = explained(client.member_list().await)?;
-    let id = u64::from_str_radix(wanted, 16).ok();
-    let found = members
+pub(super) async fn find(client: &Client, name_or_id: &str) -> Result<Member> {
+    let members = with_hint(client.member_list().await)?;
+    let id = u64::from_str_radix(name_or_id, 16).ok();
+    let matching = members
         .iter()
-        .find(|member| member.name == wanted)
+        .find(|member| member.name == name_or_id)
         .or_else(|| members.iter().find(|member| Some(member.id) == id));
-    found.cloned().ok_or_else(|| {
+    matching.cloned().ok_or_else(|| {
         fail(
             ErrorKind::NotFound,
-            format!("there is no member `{wanted}`"),
+            format!("there is no member `{name_or_id}`"),
             "`hearth chainfire member list` shows names and IDs",
         )
     })
 }
 
 /// Converts a client error into a CLI error, adding a hint where Chainfire's message does not say what to do.
-fn explained<T>(result: chainfire_client::Result<T>) -> Result<T> {
+fn with_hint<T>(result: chainfire_client::Result<T>) -> Result<T> {
     result.map_err(|error| {
         let kind = error.kind();
         let hint = match &error {
@@ -91,9 +91,9 @@ fn explained<T>(result: chainfire_client::Result<T>) -> Result<T> {
     })
 }
 
-pub(super) async fn add(access: &Access, out: Output, peer_url: String, learner: bool) -> Result<()> {
-    let (added, all) = explained(access.all()?.member_add(&[peer_url], learner).await)?;
-    out.list(&rows(all))?;
+pub(super) async fn add(access: &ClusterAccess, out: Output, peer_url: String, learner: bool) -> Result<()> {
+    let (added, members) = with_hint(access.any_member()?.member_add(&[peer_url], learner).await)?;
+    out.list(&rows(members))?;
     if let Some(added) = added {
         note(format!("added {:x}; start its process now", added.id));
         if learner {
@@ -103,42 +103,42 @@ pub(super) async fn add(access: &Access, out: Output, peer_url: String, learner:
     Ok(())
 }
 
-pub(super) async fn remove(access: &Access, member: &str) -> Result<()> {
-    let client = access.all()?;
-    let found = find(&client, member).await?;
-    explained(client.member_remove(found.id).await)?;
+pub(super) async fn remove(access: &ClusterAccess, member: &str) -> Result<()> {
+    let client = access.any_member()?;
+    let target = find(&client, member).await?;
+    with_hint(client.member_remove(target.id).await)?;
     note(format!(
         "removed {:x}; its data directory can be deleted",
-        found.id
+        target.id
     ));
     Ok(())
 }
 
-pub(super) async fn promote(access: &Access, member: &str) -> Result<()> {
-    let client = access.all()?;
-    let found = find(&client, member).await?;
-    explained(client.member_promote(found.id).await)?;
-    note(format!("promoted {:x} to a voting member", found.id));
+pub(super) async fn promote(access: &ClusterAccess, member: &str) -> Result<()> {
+    let client = access.any_member()?;
+    let target = find(&client, member).await?;
+    with_hint(client.member_promote(target.id).await)?;
+    note(format!("promoted {:x} to a voting member", target.id));
     Ok(())
 }
 
-pub(super) async fn update(access: &Access, member: &str, peer_url: String) -> Result<()> {
-    let client = access.all()?;
-    let found = find(&client, member).await?;
-    explained(
+pub(super) async fn update(access: &ClusterAccess, member: &str, peer_url: String) -> Result<()> {
+    let client = access.any_member()?;
+    let target = find(&client, member).await?;
+    with_hint(
         client
-            .member_update(found.id, std::slice::from_ref(&peer_url))
+            .member_update(target.id, std::slice::from_ref(&peer_url))
             .await,
     )?;
-    note(format!("set the peer URL of {:x} to {peer_url}", found.id));
+    note(format!("set the peer URL of {:x} to {peer_url}", target.id));
     Ok(())
 }
 
 /// Returns a client for the current leader.
-async fn leader(access: &Access) -> Result<Client> {
-    for (endpoint, answer) in access.all()?.status().await {
-        if answer.is_ok_and(|status| status.leader == status.id) {
-            return access.one(&endpoint);
+async fn leader_client(access: &ClusterAccess) -> Result<Client> {
+    for (endpoint, response) in access.any_member()?.status().await {
+        if response.is_ok_and(|status| status.leader == status.id) {
+            return access.single_member(&endpoint);
         }
     }
     Err(fail(
@@ -148,10 +148,10 @@ async fn leader(access: &Access) -> Result<Client> {
     ))
 }
 
-pub(super) async fn move_leader(access: &Access, member: &str) -> Result<()> {
-    let found = find(&access.all()?, member).await?;
-    explained(leader(access).await?.move_leader(found.id).await)?;
-    note(format!("{} ({:x}) is now the leader", found.name, found.id));
+pub(super) async fn move_leader(access: &ClusterAccess, member: &str) -> Result<()> {
+    let target = find(&access.any_member()?, member).await?;
+    with_hint(leader_client(access).await?.move_leader(target.id).await)?;
+    note(format!("{} ({:x}) is now the leader", target.name, target.id));
     Ok(())
 }
 
@@ -169,8 +169,8 @@ impl Row for AlarmRow {
     }
 }
 
-pub(super) async fn alarms(access: &Access, out: Output) -> Result<()> {
-    let alarms = explained(access.all()?.alarms().await)?;
+pub(super) async fn alarms(access: &ClusterAccess, out: Output) -> Result<()> {
+    let alarms = with_hint(access.any_member()?.alarms().await)?;
     let row = |alarm: chainfire_client::Alarm| AlarmRow {
         member_id: format!("{:x}", alarm.member_id),
         alarm: alarm.kind,
@@ -178,39 +178,39 @@ pub(super) async fn alarms(access: &Access, out: Output) -> Result<()> {
     out.list(&alarms.into_iter().map(row).collect::<Vec<_>>())
 }
 
-pub(super) async fn disarm(access: &Access) -> Result<()> {
-    let client = access.all()?;
-    let alarms = explained(client.alarms().await)?;
+pub(super) async fn disarm(access: &ClusterAccess) -> Result<()> {
+    let client = access.any_member()?;
+    let alarms = with_hint(client.alarms().await)?;
     for alarm in &alarms {
-        explained(client.disarm(alarm).await)?;
+        with_hint(client.disarm(alarm).await)?;
     }
-    let left = explained(client.alarms().await)?;
-    if left.is_empty() {
+    let still_active = with_hint(client.alarms().await)?;
+    if still_active.is_empty() {
         note(format!("disarmed {} alarms; none is active", alarms.len()));
         return Ok(());
     }
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("{} alarms are still active", left.len()),
+        format!("{} alarms are still active", still_active.len()),
         "their cause remains; for NOSPACE, delete keys and run `hearth chainfire compact`, or free disk space",
     ))
 }
 
-pub(super) async fn compact(access: &Access, revision: Option<i64>) -> Result<()> {
-    let client = access.all()?;
+pub(super) async fn compact(access: &ClusterAccess, revision: Option<i64>) -> Result<()> {
+    let client = access.any_member()?;
     let revision = match revision {
         Some(revision) => revision,
         // The key does not matter: every response includes the current revision.
-        None => explained(client.get_at("compact", 0).await)?.revision,
+        None => with_hint(client.get_at("compact", 0).await)?.revision,
     };
-    explained(client.compact(revision).await)?;
+    with_hint(client.compact(revision).await)?;
     note(format!("compacted the history before revision {revision}"));
     Ok(())
 }
 
-pub(super) async fn defragment(access: &Access) -> Result<()> {
+pub(super) async fn defragment(access: &ClusterAccess) -> Result<()> {
     for endpoint in &access.endpoints {
-        explained(access.patient(endpoint)?.defragment().await)?;
+        with_hint(access.single_member_with_long_timeout(endpoint)?.defragment().await)?;
         note(format!("defragmented {endpoint}"));
     }
     Ok(())
@@ -248,29 +248,29 @@ pub(super) fn revision_or_none(compacted: i64) -> String {
 }
 
 /// Returns every member's state hash at the newest revision that all of them have reached.
-async fn hashes(access: &Access) -> Result<Vec<(String, StateHash)>> {
+async fn fetch_hashes(access: &ClusterAccess) -> Result<Vec<(String, StateHash)>> {
     let mut revision = i64::MAX;
     for endpoint in &access.endpoints {
-        let hash = explained(access.patient(endpoint)?.state_hash(0).await)?;
+        let hash = with_hint(access.single_member_with_long_timeout(endpoint)?.state_hash(0).await)?;
         revision = revision.min(hash.hash_revision);
     }
-    let mut found = Vec::new();
+    let mut member_hashes = Vec::new();
     for endpoint in &access.endpoints {
-        found.push((
+        member_hashes.push((
             endpoint.clone(),
-            explained(access.patient(endpoint)?.state_hash(revision).await)?,
+            with_hint(access.single_member_with_long_timeout(endpoint)?.state_hash(revision).await)?,
         ));
     }
-    Ok(found)
+    Ok(member_hashes)
 }
 
-pub(super) async fn hash(access: &Access, out: Output) -> Result<()> {
-    let mut found = Vec::new();
+pub(super) async fn hash(access: &ClusterAccess, out: Output) -> Result<()> {
+    let mut member_hashes = Vec::new();
     let mut comparable = false;
-    for _ in 0..HASH_ATTEMPTS {
-        found = hashes(access).await?;
-        let compacted = found.first().map(|(_, hash)| hash.compact_revision);
-        comparable = found
+    for _ in 0..MAX_HASH_ATTEMPTS {
+        member_hashes = fetch_hashes(access).await?;
+        let compacted = member_hashes.first().map(|(_, hash)| hash.compact_revision);
+        comparable = member_hashes
             .iter()
             .all(|(_, hash)| Some(hash.compact_revision) == compacted);
         if comparable {
@@ -284,7 +284,7 @@ pub(super) async fn hash(access: &Access, out: Output) -> Result<()> {
         revision: hash.hash_revision,
         compacted: hash.compact_revision,
     };
-    out.list(&found.iter().map(row).collect::<Vec<_>>())?;
+    out.list(&member_hashes.iter().map(row).collect::<Vec<_>>())?;
     if !comparable {
         return Err(fail(
             ErrorKind::Conflict,
@@ -292,8 +292,8 @@ pub(super) async fn hash(access: &Access, out: Output) -> Result<()> {
             "run the command again",
         ));
     }
-    let first = found.first().map(|(_, hash)| hash.hash);
-    if found.iter().all(|(_, hash)| Some(hash.hash) == first) {
+    let first = member_hashes.first().map(|(_, hash)| hash.hash);
+    if member_hashes.iter().all(|(_, hash)| Some(hash.hash) == first) {
         note("all members have the same state");
         return Ok(());
     }

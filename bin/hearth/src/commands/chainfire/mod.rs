@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use hearth_types::ErrorKind;
 
-use self::access::Access;
+use self::access::ClusterAccess;
 use super::{Env, data_dir};
 use crate::cli::chainfire::{Alarm, Chainfire, Command, Member};
 use crate::cluster::layout::Layout;
@@ -18,7 +18,7 @@ use crate::failure::fail;
 
 pub(crate) async fn run(env: &Env, chainfire: Chainfire) -> Result<()> {
     let data = data_dir(&env.global);
-    let access = || Access::new(&data, &chainfire.connection);
+    let access = || ClusterAccess::new(&data, &chainfire.connection);
     let out = env.out;
     match chainfire.command {
         Command::Status => status::run(&access()?, out).await,
@@ -39,12 +39,12 @@ pub(crate) async fn run(env: &Env, chainfire: Chainfire) -> Result<()> {
         } => files::convert(&backup, &file, out).await,
         Command::BackupStatus { file } => files::backup_status(&file, out).await,
         Command::Restore(restore) => {
-            let configs = configs(&data, &restore.config)?;
+            let configs = member_configs(&data, &restore.config)?;
             files::restore(&restore, &configs, out).await
         }
-        Command::Inspect { config } => files::inspect(&configs(&data, &config)?, out).await,
+        Command::Inspect { config } => files::inspect(&member_configs(&data, &config)?, out).await,
         Command::Recover(recover) => {
-            let configs = configs(&data, &recover.config)?;
+            let configs = member_configs(&data, &recover.config)?;
             files::recover(&recover, &configs, out).await
         }
         Command::MoveLeader { member } => members::move_leader(&access()?, &member).await,
@@ -58,9 +58,9 @@ pub(crate) async fn run(env: &Env, chainfire: Chainfire) -> Result<()> {
 
 /// Returns the given configuration files or, if there are none, those of all Chainfire members in this
 /// machine's data directory.
-fn configs(data: &Path, named: &[PathBuf]) -> Result<Vec<PathBuf>> {
-    if !named.is_empty() {
-        return Ok(named.to_vec());
+fn member_configs(data: &Path, explicit: &[PathBuf]) -> Result<Vec<PathBuf>> {
+    if !explicit.is_empty() {
+        return Ok(explicit.to_vec());
     }
     if !Layout::exists(data) {
         return Err(fail(
@@ -71,5 +71,5 @@ fn configs(data: &Path, named: &[PathBuf]) -> Result<Vec<PathBuf>> {
     }
     let layout = Layout::load(data)?;
     let members = layout.processes_of("chainfire").into_iter();
-    Ok(members.map(|part| layout.conf(&part.name)).collect())
+    Ok(members.map(|process| layout.conf(&process.name)).collect())
 }

@@ -6,16 +6,16 @@ use futures::future::join_all;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::Access;
+use super::ClusterAccess;
 use crate::failure::fail;
 use crate::output::{Format, Output, Row, note};
 
 /// Prefix of a member's fsync latency gauges.
-const FSYNC: &str = "chainfire_fsync_";
+const FSYNC_GAUGE_PREFIX: &str = "chainfire_fsync_";
 /// Prefix of the buckets of the fsync latency histogram, which has the name that etcd's dashboards expect.
-const BUCKET: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
+const FSYNC_BUCKET_PREFIX: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
 /// Width of the histogram's longest bar, in characters.
-const BAR: u64 = 40;
+const MAX_BAR_WIDTH: u64 = 40;
 
 #[derive(Debug, Serialize)]
 struct MemberRow {
@@ -27,12 +27,13 @@ struct MemberRow {
     revision: i64,
     raft_index: u64,
     /// Number of entries that the member has committed but not yet applied.
-    behind: u64,
+    #[serde(rename = "behind")]
+apply_lag: u64,
     db_bytes: i64,
     db_in_use_bytes: i64,
     /// Zero if there is no quota.
     quota_bytes: i64,
-    fsync: Fsync,
+    fsync: FsyncLatency,
     version: String,
     alarms: Vec<String>,
     errors: Vec<String>,
@@ -41,13 +42,14 @@ struct MemberRow {
 /// A member's Raft log fsync latency. The percentiles and the maximum cover its last 128 syncs. Everything is
 /// empty if the member's metrics could not be fetched.
 #[derive(Debug, Default, PartialEq, Serialize)]
-struct Fsync {
+struct FsyncLatency {
     p50_ms: Option<f64>,
     p99_ms: Option<f64>,
     worst_ms: Option<f64>,
     /// Histogram of all syncs since the member started: each bucket's upper bound in milliseconds (`None` for
     /// infinity) and its non-cumulative count.
-    classes: Vec<(Option<f64>, u64)>,
+    #[serde(rename = "classes")]
+buckets: Vec<(Option<f64>, u64)>,
 }
 
 impl Row for MemberRow {
@@ -74,7 +76,7 @@ impl Row for MemberRow {
             0 => "-".to_owned(),
             bytes => mib(bytes),
         };
-        let trouble: Vec<&str> = self
+        let problems: Vec<&str> = self
             .alarms
             .iter()
             .chain(&self.errors)
@@ -88,7 +90,7 @@ impl Row for MemberRow {
             self.raft_term.to_string(),
             self.revision.to_string(),
             self.raft_index.to_string(),
-            self.behind.to_string(),
+            self.apply_lag.to_string(),
             mib(self.db_bytes),
             mib(self.db_in_use_bytes),
             quota,
@@ -99,7 +101,7 @@ impl Row for MemberRow {
                 ms(self.fsync.worst_ms)
             ),
             self.version.clone(),
-            trouble.join("; "),
+            problems.join("; "),
         ]
     }
 }
@@ -110,53 +112,53 @@ fn mib(bytes: i64) -> String {
 
 /// Queries every member. Fails if any member does not respond or has no leader, so that scripts can poll this
 /// command.
-pub(super) async fn run(access: &Access, out: Output) -> Result<()> {
-    let client = access.all()?;
-    let answers = client.status().await;
+pub(super) async fn run(access: &ClusterAccess, out: Output) -> Result<()> {
+    let client = access.any_member()?;
+    let responses = client.status().await;
     let (members, alarms) = tokio::join!(client.member_list(), client.alarms());
     let members = members.unwrap_or_default();
     let alarms = alarms.unwrap_or_default();
-    let metrics = join_all(answers.iter().map(|(endpoint, _)| access.metrics(endpoint))).await;
+    let metrics = join_all(responses.iter().map(|(endpoint, _)| access.metrics(endpoint))).await;
     let mut rows = Vec::new();
-    let mut silent = Vec::new();
-    for ((endpoint, answer), metrics) in answers.into_iter().zip(metrics) {
-        match answer {
+    let mut unresponsive = Vec::new();
+    for ((endpoint, response), metrics) in responses.into_iter().zip(metrics) {
+        match response {
             Ok(status) => {
                 let member = members.iter().find(|member| member.id == status.id);
                 let id = status.id;
-                let raised = alarms.iter().filter(|alarm| alarm.member_id == id);
+                let member_alarms = alarms.iter().filter(|alarm| alarm.member_id == id);
                 rows.push(row(
                     member.map_or(String::new(), |member| member.name.clone()),
                     status,
-                    parse(&metrics.unwrap_or_default()),
-                    raised.map(|alarm| alarm.kind.clone()).collect(),
+                    parse_fsync_latency(&metrics.unwrap_or_default()),
+                    member_alarms.map(|alarm| alarm.kind.clone()).collect(),
                 ));
             }
-            Err(error) => silent.push((endpoint, error.to_string())),
+            Err(error) => unresponsive.push((endpoint, error.to_string())),
         }
     }
     out.list(&rows)?;
     if out.format == Format::Table {
-        rows.iter().for_each(histogram);
+        rows.iter().for_each(print_histogram);
     }
-    for (endpoint, error) in &silent {
+    for (endpoint, error) in &unresponsive {
         note(format!("{endpoint} is not responding: {error}"));
     }
     let leaderless = rows.iter().filter(|row| row.role == "no leader").count();
-    if silent.is_empty() && leaderless == 0 {
+    if unresponsive.is_empty() && leaderless == 0 {
         return Ok(());
     }
     Err(fail(
         ErrorKind::Unavailable,
         format!(
             "{} members are not responding, {leaderless} have no leader",
-            silent.len()
+            unresponsive.len()
         ),
         "a quorum is required: start the stopped members; if the majority is permanently lost, use `hearth chainfire recover` (see docs/guides/chainfire.md)",
     ))
 }
 
-fn row(name: String, status: MemberStatus, fsync: Fsync, alarms: Vec<String>) -> MemberRow {
+fn row(name: String, status: MemberStatus, fsync: FsyncLatency, alarms: Vec<String>) -> MemberRow {
     let role = match status.leader {
         0 => "no leader",
         leader if leader == status.id => "leader",
@@ -171,7 +173,7 @@ fn row(name: String, status: MemberStatus, fsync: Fsync, alarms: Vec<String>) ->
         raft_term: status.raft_term,
         revision: status.revision,
         raft_index: status.raft_index,
-        behind: status.raft_index.saturating_sub(status.raft_applied_index),
+        apply_lag: status.raft_index.saturating_sub(status.raft_applied_index),
         db_bytes: status.db_size,
         db_in_use_bytes: status.db_size_in_use,
         quota_bytes: status.db_size_quota,
@@ -182,49 +184,49 @@ fn row(name: String, status: MemberStatus, fsync: Fsync, alarms: Vec<String>) ->
     }
 }
 
-fn histogram(row: &MemberRow) {
-    let classes = &row.fsync.classes;
-    let most = classes.iter().map(|(_, count)| *count).max().unwrap_or(0);
-    if most == 0 {
+fn print_histogram(row: &MemberRow) {
+    let buckets = &row.fsync.buckets;
+    let max_count = buckets.iter().map(|(_, count)| *count).max().unwrap_or(0);
+    if max_count == 0 {
         return;
     }
     note("");
     note(format!("log fsync latency of {} since it started:", row.name));
-    for (end, count) in classes.iter().filter(|(_, count)| *count > 0) {
-        let end = end.map_or_else(|| "     more".to_owned(), |ms| format!("{ms:>8.3} ms"));
-        let bar = usize::try_from((count * BAR).div_ceil(most)).unwrap_or(0);
-        note(format!("  up to {end}  {:<40}  {count}", "#".repeat(bar)));
+    for (upper_bound, count) in buckets.iter().filter(|(_, count)| *count > 0) {
+        let upper_bound = upper_bound.map_or_else(|| "     more".to_owned(), |ms| format!("{ms:>8.3} ms"));
+        let bar = usize::try_from((count * MAX_BAR_WIDTH).div_ceil(max_count)).unwrap_or(0);
+        note(format!("  up to {upper_bound}  {:<40}  {count}", "#".repeat(bar)));
     }
 }
 
 /// Extracts the fsync latency from metrics in the Prometheus text format.
-fn parse(text: &str) -> Fsync {
+fn parse_fsync_latency(text: &str) -> FsyncLatency {
     let gauge = |name: &str| {
         let line = text
             .lines()
-            .filter_map(|line| line.strip_prefix(FSYNC))
+            .filter_map(|line| line.strip_prefix(FSYNC_GAUGE_PREFIX))
             .find_map(|line| line.strip_prefix(name))?;
         Some(line.trim().parse::<f64>().ok()? / 1000.0)
     };
-    Fsync {
+    FsyncLatency {
         p50_ms: gauge("p50_us "),
         p99_ms: gauge("p99_us "),
         worst_ms: gauge("worst_us "),
-        classes: classes(text),
+        buckets: parse_buckets(text),
     }
 }
 
 /// Parses the histogram's buckets, converting Prometheus's cumulative counts into counts per bucket.
-fn classes(text: &str) -> Vec<(Option<f64>, u64)> {
-    let mut below = 0;
+fn parse_buckets(text: &str) -> Vec<(Option<f64>, u64)> {
+    let mut previous_count = 0;
     text.lines()
-        .filter_map(|line| line.strip_prefix(BUCKET)?.split_once("\"}"))
-        .map(|(end, count)| {
-            let count = count.trim().parse::<u64>().unwrap_or(below);
-            let end = end.parse::<f64>().ok().filter(|end| end.is_finite());
-            let own = count.saturating_sub(below);
-            below = count;
-            (end.map(|seconds| seconds * 1000.0), own)
+        .filter_map(|line| line.strip_prefix(FSYNC_BUCKET_PREFIX)?.split_once("\"}"))
+        .map(|(upper_bound, count)| {
+            let count = count.trim().parse::<u64>().unwrap_or(previous_count);
+            let upper_bound = upper_bound.parse::<f64>().ok().filter(|upper_bound| upper_bound.is_finite());
+            let bucket_count = count.saturating_sub(previous_count);
+            previous_count = count;
+            (upper_bound.map(|seconds| seconds * 1000.0), bucket_count)
         })
         .collect()
 }
@@ -234,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gauges_come_out_of_the_metrics() {
+    fn fsync_latency_is_parsed_from_the_metrics() {
         let text = "# TYPE chainfire_fsync_p50_us gauge\n\
              chainfire_fsync_p50_us 1000\n\
              chainfire_fsync_p99_us 4250\n\
@@ -242,13 +244,13 @@ mod tests {
              etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"} 90\n\
              etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.002\"} 98\n\
              etcd_disk_wal_fsync_duration_seconds_bucket{le=\"+Inf\"} 100\n";
-        let expected = Fsync {
+        let expected = FsyncLatency {
             p50_ms: Some(1.0),
             p99_ms: Some(4.25),
             worst_ms: Some(9.5),
-            classes: vec![(Some(1.0), 90), (Some(2.0), 8), (None, 2)],
+            buckets: vec![(Some(1.0), 90), (Some(2.0), 8), (None, 2)],
         };
-        assert_eq!(parse(text), expected);
-        assert_eq!(parse(""), Fsync::default());
+        assert_eq!(parse_fsync_latency(text), expected);
+        assert_eq!(parse_fsync_latency(""), FsyncLatency::default());
     }
 }

@@ -17,26 +17,26 @@ use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use plasmavmc_client::backups::cluster::format::database_file;
 
-use super::source::{Source, failed};
+use super::source::{RestoreSource, repository_failure};
 use crate::cluster::layout::Layout;
 use crate::cluster::{database, supervisor};
 use crate::failure::fail;
 use crate::output::Progress;
 
-const STORES_LIMIT: Duration = Duration::from_secs(180);
-const POLL: Duration = Duration::from_millis(500);
+const STORES_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Restores every database except the metrics. Returns descriptions of the data that could not be restored.
-pub(super) async fn restore(layout: &Layout, source: &Source) -> Result<Vec<String>> {
+pub(super) async fn restore(layout: &Layout, source: &RestoreSource) -> Result<Vec<String>> {
     let mut processes = layout.processes();
     processes.retain(|process| RESTORE_ROLES.contains(&process.role.name));
     supervisor::start(layout)?;
     supervisor::wait_for(layout, &processes).await?;
-    let pd = database::patient_placement_driver(layout)?;
-    let begin = Instant::now();
+    let pd = database::placement_driver_with_long_timeout(layout)?;
+    let started = Instant::now();
     let mut progress = Progress::new();
     while let Err(error) = replace_stores(&pd, layout.processes_of("flaredb-server").len()).await {
-        if begin.elapsed() > STORES_LIMIT {
+        if started.elapsed() > STORES_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
                 format!("cannot recover FlareDB: {error:#}"),
@@ -44,7 +44,7 @@ pub(super) async fn restore(layout: &Layout, source: &Source) -> Result<Vec<Stri
             ));
         }
         progress.show("waiting for FlareDB's new stores");
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let identity = Identity::load(&layout.tls(layout.database_operator()))?;
     let mut lost = Vec::new();
@@ -61,24 +61,24 @@ pub(super) async fn restore(layout: &Layout, source: &Source) -> Result<Vec<Stri
             identity: Some(identity.clone()),
             keyspace: KeyspaceId(keyspace.id),
         };
-        let problem = fill(layout, source, &subject).await?;
-        lost.extend(problem.map(|why| format!("the keys of database {}: {why}", keyspace.name)));
+        let problem = restore_database(layout, source, &subject).await?;
+        lost.extend(problem.map(|reason| format!("the keys of database {}: {reason}", keyspace.name)));
     }
     Ok(lost)
 }
 
-/// Abandons the stores of the lost cluster, recognised by never having sent a heartbeat. Fails until `new`
+/// Abandons the stores of the lost cluster, recognised by never having sent a heartbeat. Fails until `expected_stores`
 /// stores have sent one, so that none of this machine's stores is abandoned by mistake.
-async fn replace_stores(pd: &Pd, new: usize) -> Result<()> {
-    let (own, old): (Vec<_>, Vec<_>) = pd
+async fn replace_stores(pd: &Pd, expected_stores: usize) -> Result<()> {
+    let (live, lost): (Vec<_>, Vec<_>) = pd
         .status()
         .await?
         .stores
         .into_iter()
         .partition(|store| store.silent_s.is_some());
-    anyhow::ensure!(own.len() >= new, "{} of {new} stores have reported", own.len());
-    if !old.is_empty() {
-        let stores = old.iter().map(|store| store.store.to_string()).collect();
+    anyhow::ensure!(live.len() >= expected_stores, "{} of {expected_stores} stores have reported", live.len());
+    if !lost.is_empty() {
+        let stores = lost.iter().map(|store| store.store.to_string()).collect();
         pd.recover_regions(&RecoverRegionsRequest {
             stores,
             dry_run: false,
@@ -90,15 +90,15 @@ async fn replace_stores(pd: &Pd, new: usize) -> Result<()> {
 
 /// Restores the keys of one database. A permanent failure is returned as `Ok(Some(reason))`, so that the
 /// restore continues with the other databases.
-async fn fill(layout: &Layout, source: &Source, subject: &Subject) -> Result<Option<String>> {
+async fn restore_database(layout: &Layout, source: &RestoreSource, subject: &Subject) -> Result<Option<String>> {
     let name = database_file(subject.keyspace.0);
     if source.manifest.file(&name).is_none() {
         return Ok(Some("they are not in the backup".to_owned()));
     }
-    let mut file = scratch_file(&layout.data).map_err(failed)?;
+    let mut file = scratch_file(&layout.data).map_err(repository_failure)?;
     match source.extract(&name, &mut file).await {
         Err(error @ hearth_backup::BackupError::Damaged { .. }) => return Ok(Some(error.to_string())),
-        extracted => extracted.map_err(failed)?,
+        result => result.map_err(repository_failure)?,
     }
     let restored = async { Backup::open(BufReader::new(file))?.restore(subject, |_| {}).await };
     match restored.await {

@@ -43,7 +43,7 @@ pub(super) async fn revoke(layout: &Layout) -> Result<()> {
         if client.lease_time_to_live(lease).await?.granted_ttl <= MAX_PROCESS_LEASE_S {
             match client.lease_revoke(lease).await {
                 Err(chainfire_client::Error::LeaseNotFound) => {}
-                revoked => revoked?,
+                result => result?,
             }
         }
     }

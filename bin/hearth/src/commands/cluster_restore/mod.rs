@@ -33,7 +33,7 @@ use plasmavmc_client::backups::cluster::ClusterRestore;
 use plasmavmc_client::backups::cluster::format::{HANDOVER_FILE, Handover, VERSION};
 use serde::{Deserialize, Serialize};
 
-use self::source::Source;
+use self::source::RestoreSource;
 use super::Env;
 use super::backup::cluster::show_restore;
 use super::backup::target;
@@ -43,15 +43,15 @@ use crate::cluster::{database, first_vm, services, sign_in, supervisor, tiny_ima
 use crate::failure::fail;
 use crate::output::{Progress, note};
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The command stops waiting when everything left to restore on this machine has been failing for this long.
-const STUCK_LIMIT: Duration = Duration::from_secs(180);
-const CALL_LIMIT: Duration = Duration::from_secs(30);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(180);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The contents of `DATA/restoring` and `DATA/restored`: the choices of the first run, which a resumed
 /// restore reuses.
 #[derive(Serialize, Deserialize)]
-struct Choices {
+struct RestoreChoices {
     /// A random id that distinguishes this cluster from any other that is restored from the same backup.
     id: String,
     backup: String,
@@ -63,7 +63,7 @@ struct Choices {
     not_restored: Vec<String>,
 }
 
-impl Choices {
+impl RestoreChoices {
     fn read(data: &Path) -> Option<Self> {
         let bytes = fs::read(data.join(RESTORING_FILE)).or_else(|_| fs::read(data.join(RESTORED_FILE)));
         serde_json::from_slice(&bytes.ok()?).ok()
@@ -71,21 +71,21 @@ impl Choices {
 }
 
 pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> {
-    let mut target = target::at(&options.location)?;
+    let mut target = target::request_for_location(&options.location)?;
     let repository = source::open(&mut target).await?;
     if options.list {
         return env.out.list(&source::list(&repository).await?);
     }
-    let resumed = Choices::read(data).filter(|_| Layout::exists(data));
-    let is_other = |choices: &Choices| {
+    let resumed = RestoreChoices::read(data).filter(|_| Layout::exists(data));
+    let is_other_backup = |choices: &RestoreChoices| {
         options
             .backup
             .as_ref()
             .is_some_and(|backup| *backup != choices.backup)
     };
-    let is_used =
+    let is_data_dir_in_use =
         Layout::exists(data) || (data.join("pki/ca.crt").exists() && !data.join(RESTORING_FILE).exists());
-    if is_used && resumed.as_ref().is_none_or(is_other) {
+    if is_data_dir_in_use && resumed.as_ref().is_none_or(is_other_backup) {
         return Err(fail(
             ErrorKind::AlreadyExists,
             format!(
@@ -99,21 +99,21 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
         .as_ref()
         .is_some_and(|choices| choices.drill != options.drill)
     {
-        let began = if options.drill { "without" } else { "with" };
+        let original_mode = if options.drill { "without" } else { "with" };
         return Err(fail(
             ErrorKind::FailedPrecondition,
             format!(
-                "the restore into `{}` was started {began} --drill",
+                "the restore into `{}` was started {original_mode} --drill",
                 data.display()
             ),
-            format!("continue it {began} --drill, or start again after `hearth reset`"),
+            format!("continue it {original_mode} --drill, or start again after `hearth reset`"),
         ));
     }
-    let wanted = resumed
+    let backup_id = resumed
         .as_ref()
         .map(|choices| choices.backup.as_str())
         .or(options.backup.as_deref());
-    let source = Source::choose(repository, wanted).await?;
+    let source = RestoreSource::choose(repository, backup_id).await?;
     let summary = source.metadata.summary(&source.manifest.id, 0);
     note(format!(
         "restoring the backup {} of {}",
@@ -122,8 +122,8 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     if !source.metadata.disks {
         note("warning: this backup holds no disks; VMs and volumes come back without their data");
     }
-    for what in &source.metadata.omitted {
-        note(format!("warning: this backup omits {what}"));
+    for item in &source.metadata.omitted {
+        note(format!("warning: this backup omits {item}"));
     }
     let (layout, choices) = match resumed {
         Some(choices) => (Layout::load(data)?, choices),
@@ -139,7 +139,7 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     start(&layout, &options, env).await?;
     let (restore, is_stuck) = wait_for_data(&layout).await?;
     show_restore(env.out, &restore)?;
-    next_steps(&layout, &source, &choices);
+    print_next_steps(&layout, &source, &choices);
     if is_stuck {
         let hint = "the cluster keeps trying; remove the cause above and see `hearth cluster restore-status`";
         return Err(fail(
@@ -156,8 +156,8 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
 /// the files again.
 fn hand_over(
     layout: &Layout,
-    source: &Source,
-    choices: &Choices,
+    source: &RestoreSource,
+    choices: &RestoreChoices,
     mut target: BackupTargetCreate,
     lost: Vec<String>,
 ) -> Result<()> {
@@ -181,21 +181,21 @@ fn hand_over(
     handover.not_restored = [choices.not_restored.clone(), lost].concat();
     // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation, so
     // that no other cluster acts on it.
-    let lost_machines =
-        pki::incarnation(layout).map_or_else(|| RESTORED_FILE.to_owned(), |own| own.to_string());
+    let lost_machines_marker =
+        pki::incarnation(layout).map_or_else(|| RESTORED_FILE.to_owned(), |incarnation| incarnation.to_string());
     let mut files = vec![
         ("plasmavmc", HANDOVER_FILE, serde_json::to_vec(&handover)?),
-        ("kindling", lost_machines.as_str(), Vec::new()),
+        ("kindling", lost_machines_marker.as_str(), Vec::new()),
     ];
     // Without this file, and without a revocation snapshot, Aegis revokes every key and secret.
     files.extend((!choices.revoke_credentials).then_some(("aegis", "keep-credentials", Vec::new())));
     for (process, name, contents) in files {
-        let directory = layout.state(process);
-        durable::create_dir_all(&directory, durable::DEFAULT_DIR)
+        let directory = layout.state_dir(process);
+        durable::create_dir_all(&directory, durable::DEFAULT_DIR_MODE)
             .with_context(|| format!("cannot create `{}`", directory.display()))?;
         write_private(&directory.join(name), &contents)?;
     }
-    first_vm::note_decided(layout)?;
+    first_vm::mark_done(layout)?;
     durable::rename(
         &layout.data.join(RESTORING_FILE),
         &layout.data.join(RESTORED_FILE),
@@ -205,13 +205,13 @@ fn hand_over(
 
 async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
     if layout.spec.runs("agent") {
-        tiny_image::provide(layout, options.tiny_image.as_deref())?;
+        tiny_image::ensure_image(layout, options.tiny_image.as_deref())?;
     }
     supervisor::start(layout)?;
     supervisor::wait_ready(layout).await?;
     database::wait_ready(layout).await?;
     supervisor::wait_registered(layout).await;
-    env.context.save_cluster(&sign_in::settings(layout, None))?;
+    env.context.save_cluster(&sign_in::context_settings(layout, None))?;
     sign_in::run(layout, &env.context).await.map(drop)
 }
 
@@ -223,37 +223,37 @@ async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
         name: "PlasmaVMC",
         hint: "`hearth status` shows whether it is running",
     };
-    let rest = RestClient::new(server, &layout.url(roles::PLASMAVMC), tls, None, CALL_LIMIT)?;
+    let rest = RestClient::new(server, &layout.url(roles::PLASMAVMC), tls, None, REQUEST_TIMEOUT)?;
     let nodes = layout.spec.node_names();
     let mut progress = Progress::new();
-    let mut working_at = Instant::now();
+    let mut last_progress_at = Instant::now();
     loop {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let restore: ClusterRestore = match rest
             .strict_json(rest.request(reqwest::Method::GET, "/v1/cluster/restore"))
             .await
         {
-            Err(_) if working_at.elapsed() < STUCK_LIMIT => continue,
+            Err(_) if last_progress_at.elapsed() < STUCK_TIMEOUT => continue,
             restore => restore?,
         };
-        let own = || {
+        let local_pending = || {
             restore
                 .pending
                 .iter()
                 .filter(|item| item.node.as_ref().is_none_or(|node| nodes.contains(node)))
         };
-        let left = own().count();
-        if let Some(item) = own().find(|item| item.error.is_none()) {
-            working_at = Instant::now();
-            progress.show(format!("restoring {} ({left} left)", item.name));
+        let remaining = local_pending().count();
+        if let Some(item) = local_pending().find(|item| item.error.is_none()) {
+            last_progress_at = Instant::now();
+            progress.show(format!("restoring {} ({remaining} left)", item.name));
         }
-        if left == 0 || working_at.elapsed() > STUCK_LIMIT {
-            return Ok((restore, left > 0));
+        if remaining == 0 || last_progress_at.elapsed() > STUCK_TIMEOUT {
+            return Ok((restore, remaining > 0));
         }
     }
 }
 
-fn next_steps(layout: &Layout, source: &Source, choices: &Choices) {
+fn print_next_steps(layout: &Layout, source: &RestoreSource, choices: &RestoreChoices) {
     if choices.drill {
         note(
             "this is a drill: VMs are stopped, and `hearth vm start` boots one without a network; end the drill with `hearth reset`",

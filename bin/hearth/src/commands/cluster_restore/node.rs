@@ -16,8 +16,8 @@ use plasmavmc_client::backups::cluster::format::{
     CHAINFIRE_FILE, NODE_FILE_PREFIX, PUBLIC_CERTIFICATE_FILES,
 };
 
-use super::source::{Source, failed};
-use super::{Choices, Options, overrides};
+use super::source::{RestoreSource, repository_failure};
+use super::{RestoreChoices, Options, overrides};
 use crate::cli::cluster_backup::SharedVolumes;
 use crate::cluster::layout::Layout;
 use crate::cluster::{guest_network, init, supervisor};
@@ -26,7 +26,7 @@ use crate::failure::fail;
 /// The directory in which the specs of all control-plane nodes are saved for the operator's reference.
 const SPECS_DIRECTORY: &str = "restored-specs";
 
-fn parse_specs(source: &Source) -> Result<Vec<NodeSpec>> {
+fn parse_specs(source: &RestoreSource) -> Result<Vec<NodeSpec>> {
     let parse = |(node, text): (&String, &String)| {
         parse_toml(text).with_context(|| {
             format!("cannot read the spec of `{node}`; restore with the release that took the backup")
@@ -38,10 +38,10 @@ fn parse_specs(source: &Source) -> Result<Vec<NodeSpec>> {
 /// Returns the spec of the node that this machine replaces: the one given with `--node`, or by default the
 /// cluster's first node.
 fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
-    let wanted = specs
+    let candidates = specs
         .iter()
         .filter(|spec| options.node.as_ref().is_none_or(|node| spec.name == *node));
-    wanted.min_by_key(|spec| spec.joined).cloned().ok_or_else(|| {
+    candidates.min_by_key(|spec| spec.joined).cloned().ok_or_else(|| {
         let names = Vec::from_iter(specs.iter().map(|spec| spec.name.as_str())).join(", ");
         fail(
             ErrorKind::NotFound,
@@ -53,7 +53,7 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
 
 /// Turns `spec` into the spec of a cluster's first node on this machine. Returns descriptions of the settings
 /// that had to be dropped.
-fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
+fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
     let mut dropped = Vec::new();
     let old_address = spec.address;
     spec.address = options.address.or(spec.address.filter(|_| !options.drill));
@@ -61,7 +61,7 @@ fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Ve
         dropped.push("the public name: it leads to the original cluster".to_owned());
     }
     if let Some(address) = spec.address {
-        init::is_own(address).context("pass this machine's address with --address")?;
+        init::check_own_address(address).context("pass this machine's address with --address")?;
         spec.local_members = 1;
         spec.base_port = None;
     }
@@ -110,12 +110,12 @@ fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Ve
     Ok(dropped)
 }
 
-fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &Source) -> Result<bool> {
+fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &RestoreSource) -> Result<bool> {
     // A drill restores shared volumes as local volumes.
     if options.drill {
         return Ok(false);
     }
-    let mut entries = fs::read_dir(layout.shared()).into_iter().flatten().flatten();
+    let mut entries = fs::read_dir(layout.shared_dir()).into_iter().flatten().flatten();
     let has_files = entries.any(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
     match options.shared_volumes {
         Some(choice) => Ok(choice == SharedVolumes::Keep),
@@ -130,15 +130,15 @@ fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &Source) -> 
 
 /// Creates the node's data directory from the backup. All checks run first, so that a failed check leaves the
 /// directory unchanged.
-pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> Result<(Layout, Choices)> {
+pub(super) async fn create(data: &Path, options: &Options, source: &RestoreSource) -> Result<(Layout, RestoreChoices)> {
     let specs = parse_specs(source)?;
-    let before = Layout::new(data, choose_spec(&specs, options)?)?;
-    let mut layout = before.clone();
+    let original = Layout::new(data, choose_spec(&specs, options)?)?;
+    let mut layout = original.clone();
     // A machine with an address runs only one node, so several local nodes are merged into one.
-    let single_node = options.single_node || (options.address.is_some() && before.spec.local_nodes > 1);
+    let single_node = options.single_node || (options.address.is_some() && original.spec.local_nodes > 1);
     // Other machines cannot join a drill that has no address.
     let single_node = single_node || (options.drill && options.address.is_none());
-    let mut not_restored = adapt(&mut layout.spec, options, single_node)?;
+    let mut not_restored = adapt_spec(&mut layout.spec, options, single_node)?;
     for other in specs
         .iter()
         .filter(|other| other.name != layout.spec.name && !other.overrides.is_empty())
@@ -155,7 +155,7 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
     }
     not_restored.push("stored metrics and logs: backups do not include them".to_owned());
     let id: u64 = rand::random();
-    let choices = Choices {
+    let choices = RestoreChoices {
         id: format!("{id:016x}"),
         drill: options.drill,
         backup: source.manifest.id.clone(),
@@ -164,7 +164,7 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
         revoke_credentials: options.revoke_credentials,
         not_restored,
     };
-    supervisor::ports_are_free(&layout)?;
+    supervisor::check_ports_are_free(&layout)?;
     if !options.drill {
         guest_network::check(&layout.spec)?;
     }
@@ -177,7 +177,7 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
     }
     // Use the original layout, so that the shared directory is marked as shared if the original cluster ran
     // on a single machine.
-    init::directories(&before)?;
+    init::create_directories(&original)?;
     write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(&choices)?)?;
     write_private(&layout.data.join(STALE_LEASES_FILE), &[])?;
     write_files(&mut layout, source).await?;
@@ -191,11 +191,11 @@ pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> R
         )?;
     }
     layout.save_spec()?;
-    init::complete(&layout)?;
+    init::complete_setup(&layout)?;
     Ok((layout, choices))
 }
 
-async fn write_files(layout: &mut Layout, source: &Source) -> Result<()> {
+async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> {
     for file in &source.manifest.files {
         let Some(path) = file.name.strip_prefix(NODE_FILE_PREFIX).map(Path::new) else {
             continue;
@@ -205,17 +205,17 @@ async fn write_files(layout: &mut Layout, source: &Source) -> Result<()> {
             "the backup has an invalid file name"
         );
         let mut contents = Vec::new();
-        source.extract(&file.name, &mut contents).await.map_err(failed)?;
+        source.extract(&file.name, &mut contents).await.map_err(repository_failure)?;
         write_private(&layout.data.join(path), &contents)?;
     }
     fs::set_permissions(layout.pki("ca.crt"), fs::Permissions::from_mode(0o644))
         .context("the backup has no CA certificate")?;
     let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
-    let has_own = layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
-    layout.spec.public.certificate = has_own.then_some(certificate);
-    layout.spec.public.key = has_own.then_some(key);
+    let has_public_certificate = layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
+    layout.spec.public.certificate = has_public_certificate.then_some(certificate);
+    layout.spec.public.key = has_public_certificate.then_some(key);
     let directory = layout.data.join(SPECS_DIRECTORY);
-    durable::create_dir_all(&directory, durable::DEFAULT_DIR)
+    durable::create_dir_all(&directory, durable::DEFAULT_DIR_MODE)
         .with_context(|| format!("cannot create `{}`", directory.display()))?;
     for (spec, text) in parse_specs(source)?.iter().zip(source.metadata.specs.values()) {
         write_private(&directory.join(format!("{}.toml", spec.name)), text.as_bytes())?;
@@ -227,28 +227,28 @@ fn chainfire_file(layout: &Layout) -> std::path::PathBuf {
     layout.data.join("run/chainfire.backup")
 }
 
-async fn download_chainfire(layout: &Layout, source: &Source) -> Result<()> {
+async fn download_chainfire(layout: &Layout, source: &RestoreSource) -> Result<()> {
     let path = chainfire_file(layout);
-    let cannot = || format!("cannot write `{}`", path.display());
+    let write_error = || format!("cannot write `{}`", path.display());
     let mut file = File::options()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
         .open(&path)
-        .with_context(cannot)?;
-    source.extract(CHAINFIRE_FILE, &mut file).await.map_err(failed)?;
-    durable::sync_new_file(&file, &path).with_context(cannot)
+        .with_context(write_error)?;
+    source.extract(CHAINFIRE_FILE, &mut file).await.map_err(repository_failure)?;
+    durable::sync_new_file(&file, &path).with_context(write_error)
 }
 
 /// Restores the Chainfire members' data directories. Members that an earlier attempt has restored are left
 /// unchanged.
-pub(super) async fn restore_chainfire(layout: &Layout, source: &Source, token: &str) -> Result<()> {
+pub(super) async fn restore_chainfire(layout: &Layout, source: &RestoreSource, token: &str) -> Result<()> {
     let file = chainfire_file(layout);
     if !file.exists() {
         download_chainfire(layout, source).await?;
     }
-    let mut command = tokio::process::Command::new(supervisor::hearthd()?);
+    let mut command = tokio::process::Command::new(supervisor::hearthd_path()?);
     command
         .args(["chainfire-tool", "restore", "--token", token])
         .arg(&file);
@@ -266,12 +266,12 @@ pub(super) async fn restore_chainfire(layout: &Layout, source: &Source, token: &
         return Ok(());
     }
     let reply: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let why = reply["error"]
+    let reason = reply["error"]
         .as_str()
         .map_or_else(|| String::from_utf8_lossy(&output.stderr), Into::into);
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("cannot restore Chainfire: {}", why.trim()),
+        format!("cannot restore Chainfire: {}", reason.trim()),
         "",
     ))
 }

@@ -3,7 +3,7 @@
 use toml::Table;
 
 /// Configuration keys that hold addresses of the cluster's machines.
-const ADDRESSES: &[&str] = &[
+const ADDRESS_KEYS: &[&str] = &[
     "advertise",
     "audit_pd",
     "backends",
@@ -20,7 +20,7 @@ const ADDRESSES: &[&str] = &[
     "sign_at",
 ];
 /// Configuration keys for storage that the original cluster is still using during a drill.
-const IN_USE: &[&str] = &["backup_dir", "ceph", "pools", "service.data_dir", "shared_dir"];
+const STORAGE_KEYS: &[&str] = &["backup_dir", "ceph", "pools", "service.data_dir", "shared_dir"];
 
 fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
     match key.split_once('.') {
@@ -32,9 +32,9 @@ fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
 /// Removes the address keys, and in a drill the storage keys, from the overrides of one role or process.
 /// Returns the removed keys.
 pub(super) fn remove(settings: &mut Table, is_drill: bool) -> Vec<&'static str> {
-    let keys = ADDRESSES
+    let keys = ADDRESS_KEYS
         .iter()
-        .chain(IN_USE.iter().filter(|_| is_drill))
+        .chain(STORAGE_KEYS.iter().filter(|_| is_drill))
         .copied();
     let removed = keys.filter(|key| remove_key(settings, key).is_some()).collect();
     settings.retain(|_, value| value.as_table().is_none_or(|table| !table.is_empty()));

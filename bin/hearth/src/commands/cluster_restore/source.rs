@@ -15,14 +15,14 @@ use crate::output::note;
 const LIST_HINT: &str = "the same command with --list shows the backups";
 
 /// The cluster backup that is being restored.
-pub(super) struct Source {
+pub(super) struct RestoreSource {
     pub(super) repository: Repository,
     pub(super) manifest: Manifest,
     pub(super) metadata: Metadata,
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
-pub(super) fn failed(error: BackupError) -> anyhow::Error {
+pub(super) fn repository_failure(error: BackupError) -> anyhow::Error {
     let (kind, hint) = match &error {
         BackupError::Invalid(_) | BackupError::WrongPassphrase(_) => (ErrorKind::InvalidArgument, ""),
         BackupError::NoRepository(_) | BackupError::NotFound(_) => (ErrorKind::NotFound, ""),
@@ -50,27 +50,27 @@ pub(super) async fn open(target: &mut BackupTargetCreate) -> Result<Repository> 
             ca_certificate: bucket.ca_certificate,
         })
     } else {
-        let given = target.directory.clone().unwrap_or_default();
-        let directory = std::fs::canonicalize(&given)
-            .or_else(|_| std::path::absolute(&given))
+        let configured = target.directory.clone().unwrap_or_default();
+        let directory = std::fs::canonicalize(&configured)
+            .or_else(|_| std::path::absolute(&configured))
             .context("invalid --directory")?;
         target.directory = Some(directory.display().to_string());
         Location::Directory(directory)
     };
     Repository::open(&location, target.passphrase.expose(), "hearth cluster restore")
         .await
-        .map_err(failed)
+        .map_err(repository_failure)
 }
 
 /// Returns the readable cluster backups, oldest first, and the number of unreadable ones.
-async fn all(repository: &Repository) -> Result<(Vec<(Manifest, Metadata)>, usize)> {
+async fn load_backups(repository: &Repository) -> Result<(Vec<(Manifest, Metadata)>, usize)> {
     let mut backups = Vec::new();
     let mut problems = Vec::new();
-    for namespace in repository.namespaces().await.map_err(failed)? {
+    for namespace in repository.namespaces().await.map_err(repository_failure)? {
         if !namespace.starts_with(NAMESPACE_PREFIX) {
             continue;
         }
-        let listing = repository.list(&namespace).await.map_err(failed)?;
+        let listing = repository.list(&namespace).await.map_err(repository_failure)?;
         problems.extend(listing.unreadable.iter().map(|(_, error)| error.to_string()));
         for manifest in listing.backups {
             match Metadata::parse(&manifest.id, &manifest.metadata) {
@@ -93,7 +93,7 @@ pub(super) async fn list(repository: &Repository) -> Result<Vec<ClusterBackup>> 
             manifest.files.iter().map(|file| file.stored_bytes).sum(),
         )
     };
-    Ok(all(repository).await?.0.iter().map(summary).collect())
+    Ok(load_backups(repository).await?.0.iter().map(summary).collect())
 }
 
 /// Fails, so that the user has to choose a backup, if the newest one is partial or lacks disks that an
@@ -123,22 +123,22 @@ fn check_complete(id: &str, newest: &Metadata, older: &[(Manifest, Metadata)]) -
     Err(fail(ErrorKind::FailedPrecondition, message, hint))
 }
 
-impl Source {
+impl RestoreSource {
     /// Selects the backup with the given id. Without an id, selects the newest backup, but fails if there is
     /// any reason to doubt that it is the right one.
-    pub(super) async fn choose(repository: Repository, wanted: Option<&str>) -> Result<Self> {
-        let (mut backups, unreadable) = all(&repository).await?;
-        backups.retain(|(manifest, _)| wanted.is_none_or(|wanted| manifest.id == wanted));
+    pub(super) async fn choose(repository: Repository, backup_id: Option<&str>) -> Result<Self> {
+        let (mut backups, unreadable) = load_backups(&repository).await?;
+        backups.retain(|(manifest, _)| backup_id.is_none_or(|backup_id| manifest.id == backup_id));
         let clusters = BTreeSet::from_iter(backups.iter().map(|(manifest, _)| &manifest.namespace)).len();
         let Some((manifest, metadata)) = backups.pop() else {
-            let message = match wanted {
-                Some(wanted) => format!("the repository has no readable cluster backup `{wanted}`"),
+            let message = match backup_id {
+                Some(backup_id) => format!("the repository has no readable cluster backup `{backup_id}`"),
                 None => "the repository has no readable cluster backup".to_owned(),
             };
             return Err(fail(ErrorKind::NotFound, message, LIST_HINT));
         };
-        let is_ahead = u64::try_from(metadata.created_at_ms)
-            .is_ok_and(|at| at > hearth_service::clock::now_ms() + 3_600_000);
+        let is_dated_in_future = u64::try_from(metadata.created_at_ms)
+            .is_ok_and(|created_at_ms| created_at_ms > hearth_service::clock::now_ms() + 3_600_000);
         let doubts = [
             (clusters > 1, "the repository has backups of several clusters"),
             (
@@ -147,18 +147,18 @@ impl Source {
             ),
             (metadata.is_corrupt(), "the newest backup is corrupt"),
             (
-                is_ahead,
+                is_dated_in_future,
                 "the newest backup is dated ahead of this machine's clock",
             ),
         ];
-        if let Some((_, doubt)) = doubts.iter().find(|(holds, _)| *holds && wanted.is_none()) {
+        if let Some((_, doubt)) = doubts.iter().find(|(applies, _)| *applies && backup_id.is_none()) {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 *doubt,
                 format!("name the backup to restore; {LIST_HINT}"),
             ));
         }
-        if wanted.is_none() {
+        if backup_id.is_none() {
             check_complete(&manifest.id, &metadata, &backups)?;
         }
         Ok(Self {

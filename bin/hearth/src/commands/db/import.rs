@@ -8,19 +8,19 @@ use flaredb_client::{Error, Mode};
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::keys::{argument, check_writable};
-use super::operator;
+use super::keys::{decode_argument, check_writable};
+use super::connect_as_operator;
 use crate::cli::{DbImport, SourceApi};
 use crate::commands::Env;
-use crate::commands::databases::told;
+use crate::commands::databases::flaredb_failure;
 use crate::failure::fail;
 use crate::output::{Progress, note};
 
 /// The progress line is updated each time this many more keys have been processed.
-const PROGRESS_KEYS: u64 = 50_000;
+const PROGRESS_INTERVAL_KEYS: u64 = 50_000;
 
 #[derive(Serialize)]
-struct Imported<'a> {
+struct ImportReport<'a> {
     database: &'a str,
     written: u64,
     unchanged: u64,
@@ -30,7 +30,7 @@ struct Imported<'a> {
     timestamp: Option<u64>,
 }
 
-fn failed(error: ImportError) -> anyhow::Error {
+fn import_failure(error: ImportError) -> anyhow::Error {
     let (kind, hint) = match &error {
         ImportError::Tls { .. } => (
             ErrorKind::InvalidArgument,
@@ -54,7 +54,7 @@ fn failed(error: ImportError) -> anyhow::Error {
     fail(kind, error.to_string(), hint)
 }
 
-fn source(args: &DbImport) -> Result<Source> {
+fn parse_source(args: &DbImport) -> Result<Source> {
     let mut source = Source::new(
         args.from.iter().map(|from| from.trim().to_owned()).collect(),
         args.mode.into(),
@@ -75,11 +75,11 @@ fn source(args: &DbImport) -> Result<Source> {
         source.keyspace.clone_from(keyspace);
     }
     if let Some(prefix) = &args.prefix {
-        source.prefix = argument(prefix, args.hex)?.into();
+        source.prefix = decode_argument(prefix, args.hex)?.into();
     }
     if let Some(ca) = &args.from_ca {
         let client = args.from_cert.as_deref().zip(args.from_key.as_deref());
-        source.tls = Some(SourceTls::load(ca, client).map_err(failed)?);
+        source.tls = Some(SourceTls::load(ca, client).map_err(import_failure)?);
     } else if source.endpoints.iter().any(|from| from.starts_with("https://")) {
         return Err(fail(
             ErrorKind::InvalidArgument,
@@ -92,23 +92,23 @@ fn source(args: &DbImport) -> Result<Source> {
 
 pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
     let name = args.name.as_str();
-    let source = source(&args)?;
-    let (pd, identity) = operator(env)?;
+    let source = parse_source(&args)?;
+    let (pd, identity) = connect_as_operator(env)?;
     // Connect to the source first, so that a wrong address leaves no empty database behind.
-    let import = Import::open(&source).await.map_err(failed)?;
+    let import = Import::open(&source).await.map_err(import_failure)?;
     let keyspace = match pd.keyspace(name).await {
         Err(Error::NoKeyspace(_)) => {
             let request = CreateRequest {
                 name: name.to_owned(),
                 ..CreateRequest::default()
             };
-            pd.create_database(&request).await.map_err(told)?;
+            pd.create_database(&request).await.map_err(flaredb_failure)?;
             note(format!(
                 "created the database `{name}`; `hearth db set` gives it a project and quotas"
             ));
-            pd.keyspace(name).await.map_err(told)?
+            pd.keyspace(name).await.map_err(flaredb_failure)?
         }
-        known => known.map_err(told)?,
+        result => result.map_err(flaredb_failure)?,
     };
     check_writable(name, keyspace)?;
     if source.mode == Mode::Raw && source.api == ApiVersion::V1 {
@@ -127,15 +127,15 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
     let mut bar = Progress::new();
     let progress = move |summary: Summary| {
         let keys = summary.written + summary.unchanged + summary.deleted;
-        if keys.is_multiple_of(PROGRESS_KEYS) {
+        if keys.is_multiple_of(PROGRESS_INTERVAL_KEYS) {
             bar.show(format!("{keys} keys, {} MiB", summary.bytes >> 20));
         }
     };
-    let summary = import.run(&target, on_conflict, progress).await.map_err(failed)?;
+    let summary = import.run(&target, on_conflict, progress).await.map_err(import_failure)?;
     if summary.written + summary.unchanged == 0 {
         note("the source has no such keys; check --mode, --api and --prefix");
     }
-    let imported = Imported {
+    let report = ImportReport {
         database: name,
         written: summary.written,
         unchanged: summary.unchanged,
@@ -150,5 +150,5 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
         ("keys deleted", summary.deleted.to_string()),
         ("bytes", summary.bytes.to_string()),
     ];
-    env.out.one(&imported, &fields)
+    env.out.show(&report, &fields)
 }

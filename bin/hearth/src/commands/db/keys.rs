@@ -11,10 +11,10 @@ use flaredb_client::{Error, IAM, KeyspaceId, Kv, METRICS, Mode, Pair, Raw, prefi
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::operator;
+use super::connect_as_operator;
 use crate::cli::{DbKey, DbKeys, DbScan, KeyMode};
 use crate::commands::Env;
-use crate::commands::databases::told;
+use crate::commands::databases::flaredb_failure;
 use crate::failure::fail;
 use crate::output::{Format, note, print, table};
 
@@ -31,15 +31,15 @@ impl From<KeyMode> for Mode {
 }
 
 /// Returns the bytes of a key or value argument, decoding hexadecimal if `is_hex` is set.
-pub(super) fn argument(text: &OsStr, is_hex: bool) -> Result<Vec<u8>> {
+pub(super) fn decode_argument(text: &OsStr, is_hex: bool) -> Result<Vec<u8>> {
     decode(text.as_encoded_bytes(), is_hex)
 }
 
-fn decode(given: &[u8], is_hex: bool) -> Result<Vec<u8>> {
+fn decode(input: &[u8], is_hex: bool) -> Result<Vec<u8>> {
     if !is_hex {
-        return Ok(given.to_vec());
+        return Ok(input.to_vec());
     }
-    hex::decode(given.trim_ascii()).map_err(|error| {
+    hex::decode(input.trim_ascii()).map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
             format!("invalid hexadecimal: {error}"),
@@ -62,7 +62,7 @@ pub(super) fn check_writable(name: &str, keyspace: KeyspaceId) -> Result<()> {
 }
 
 /// Adds a hint if the outcome of a write is unknown. The stores' other errors already say what to do.
-fn failed(error: Error) -> anyhow::Error {
+fn write_failure(error: Error) -> anyhow::Error {
     match error {
         Error::Unknown(_) => fail(
             error.kind(),
@@ -73,28 +73,28 @@ fn failed(error: Error) -> anyhow::Error {
     }
 }
 
-enum Keys {
+enum KeyClient {
     Direct(Kv),
     Gateway(GatewayKeys),
 }
 
-impl Keys {
-    async fn open(env: &Env, keys: &DbKeys) -> Result<Keys> {
+impl KeyClient {
+    async fn open(env: &Env, keys: &DbKeys) -> Result<KeyClient> {
         if !super::is_operator(env) {
             let gateway = env.context.flaredb().await?;
-            return Ok(Keys::Gateway(gateway.keys(&keys.name, keys.mode.into())));
+            return Ok(KeyClient::Gateway(gateway.keys(&keys.name, keys.mode.into())));
         }
-        let (pd, identity) = operator(env)?;
-        let keyspace = pd.keyspace(&keys.name).await.map_err(told)?;
-        Ok(Keys::Direct(
+        let (pd, identity) = connect_as_operator(env)?;
+        let keyspace = pd.keyspace(&keys.name).await.map_err(flaredb_failure)?;
+        Ok(KeyClient::Direct(
             Raw::new(pd, Some(identity), keyspace).kv(keys.mode.into()),
         ))
     }
 
     /// Decodes the key argument of a command.
     fn key(&self, key: &DbKey) -> Result<Vec<u8>> {
-        let bytes = argument(&key.key, key.keys.hex)?;
-        if bytes.is_empty() && matches!(self, Keys::Gateway(_)) {
+        let bytes = decode_argument(&key.key, key.keys.hex)?;
+        if bytes.is_empty() && matches!(self, KeyClient::Gateway(_)) {
             let message = "the REST API cannot address the empty key";
             return Err(fail(
                 ErrorKind::InvalidArgument,
@@ -108,11 +108,11 @@ impl Keys {
     async fn set(&self, target: &DbKey, value: Option<&[u8]>, ttl_s: u64) -> Result<()> {
         let key = self.key(target)?;
         match self {
-            Keys::Direct(kv) => {
+            KeyClient::Direct(kv) => {
                 check_writable(&target.keys.name, kv.keyspace())?;
-                kv.set(&key, value, ttl_s).await.map_err(failed)
+                kv.set(&key, value, ttl_s).await.map_err(write_failure)
             }
-            Keys::Gateway(gateway) => Ok(gateway.set(&key, value, ttl_s).await?),
+            KeyClient::Gateway(gateway) => Ok(gateway.set(&key, value, ttl_s).await?),
         }
     }
 
@@ -122,28 +122,28 @@ impl Keys {
         prefix: &[u8],
         after: Option<&[u8]>,
         limit: usize,
-        values: bool,
+        with_values: bool,
     ) -> Result<(Vec<Pair>, bool)> {
         let mut pairs: Vec<Pair> = Vec::new();
         match self {
-            Keys::Direct(kv) => {
+            KeyClient::Direct(kv) => {
                 let next = after.map(|after| [after, &[0]].concat()).unwrap_or_default();
                 let mut content = kv.scan(prefix.max(&next), &prefix_end(prefix)).await?;
                 while let Some(item) = content.next().await? {
                     if pairs.len() == limit {
                         return Ok((pairs, true));
                     }
-                    let value = if values { item.value } else { Default::default() };
+                    let value = if with_values { item.value } else { Default::default() };
                     pairs.push(Pair { key: item.key, value });
                 }
                 Ok((pairs, false))
             }
-            Keys::Gateway(gateway) => loop {
+            KeyClient::Gateway(gateway) => loop {
                 let after = pairs.last().map(|last| &*last.key).or(after);
-                let (page, more) = gateway.list(prefix, after, limit - pairs.len(), values).await?;
+                let (page, has_more) = gateway.list(prefix, after, limit - pairs.len(), with_values).await?;
                 pairs.extend(page);
-                if !more || pairs.len() >= limit {
-                    return Ok((pairs, more));
+                if !has_more || pairs.len() >= limit {
+                    return Ok((pairs, has_more));
                 }
             },
         }
@@ -153,7 +153,7 @@ impl Keys {
 /// A key-value pair in machine-readable output. Bytes that are not valid UTF-8, or all bytes with `--hex`, go
 /// into the `_hex` field instead.
 #[derive(Debug, PartialEq, Serialize)]
-struct Shown {
+struct PairView {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -164,15 +164,15 @@ struct Shown {
     value_hex: Option<String>,
 }
 
-impl Shown {
-    fn new(key: &[u8], value: Option<&[u8]>, is_hex: bool) -> Shown {
+impl PairView {
+    fn new(key: &[u8], value: Option<&[u8]>, is_hex: bool) -> PairView {
         let fields = |bytes: &[u8]| match std::str::from_utf8(bytes) {
             Ok(text) if !is_hex => (Some(text.to_owned()), None),
             _ => (None, Some(hex::encode(bytes))),
         };
         let (key, key_hex) = fields(key);
         let (value, value_hex) = value.map(fields).unwrap_or_default();
-        Shown {
+        PairView {
             key,
             key_hex,
             value,
@@ -182,7 +182,7 @@ impl Shown {
 }
 
 /// Formats bytes for display: as text, with `\xNN` escapes for control characters and invalid UTF-8.
-fn readable(bytes: &[u8], is_hex: bool) -> String {
+fn format_bytes(bytes: &[u8], is_hex: bool) -> String {
     if is_hex {
         return hex::encode(bytes);
     }
@@ -200,7 +200,7 @@ fn readable(bytes: &[u8], is_hex: bool) -> String {
     text
 }
 
-fn other_mode(mode: KeyMode) -> &'static str {
+fn other_mode_hint(mode: KeyMode) -> &'static str {
     match mode {
         KeyMode::Raw => "the keys of transactional clients need --mode txn",
         KeyMode::Txn => "the keys of raw clients need --mode raw",
@@ -208,30 +208,30 @@ fn other_mode(mode: KeyMode) -> &'static str {
 }
 
 pub(super) async fn get(env: &Env, target: DbKey) -> Result<()> {
-    let keys = Keys::open(env, &target.keys).await?;
+    let keys = KeyClient::open(env, &target.keys).await?;
     let key = keys.key(&target)?;
     let is_hex = target.keys.hex;
     let missing = || {
         fail(
             ErrorKind::NotFound,
             "there is no such key",
-            other_mode(target.keys.mode),
+            other_mode_hint(target.keys.mode),
         )
     };
     let value = match keys {
-        Keys::Direct(kv) => kv.get(&key).await?.ok_or_else(missing)?,
-        Keys::Gateway(gateway) => gateway.get(&key).await?,
+        KeyClient::Direct(kv) => kv.get(&key).await?.ok_or_else(missing)?,
+        KeyClient::Gateway(gateway) => gateway.get(&key).await?,
     };
     if env.out.format != Format::Table {
-        return env.out.one(&Shown::new(&key, Some(&value), is_hex), &[]);
+        return env.out.show(&PairView::new(&key, Some(&value), is_hex), &[]);
     }
     let mut out = std::io::stdout();
     if is_hex || out.is_terminal() {
-        return print(&readable(&value, is_hex));
+        return print(&format_bytes(&value, is_hex));
     }
     match out.write_all(&value).and_then(|()| out.flush()) {
         Err(error) if error.kind() == IoErrorKind::BrokenPipe => Ok(()),
-        written => written.context("cannot write to standard output"),
+        result => result.context("cannot write to standard output"),
     }
 }
 
@@ -263,41 +263,41 @@ pub(super) async fn put(env: &Env, target: DbKey, value: Option<OsString>, ttl_s
         ));
     }
     let value = match value {
-        Some(value) => argument(&value, target.keys.hex)?,
+        Some(value) => decode_argument(&value, target.keys.hex)?,
         None => decode(&read_input()?, target.keys.hex)?,
     };
-    let keys = Keys::open(env, &target.keys).await?;
+    let keys = KeyClient::open(env, &target.keys).await?;
     keys.set(&target, Some(&value), ttl_s.unwrap_or(0)).await
 }
 
 pub(super) async fn delete(env: &Env, target: DbKey) -> Result<()> {
-    Keys::open(env, &target.keys).await?.set(&target, None, 0).await
+    KeyClient::open(env, &target.keys).await?.set(&target, None, 0).await
 }
 
 pub(super) async fn scan(env: &Env, scan: DbScan) -> Result<()> {
     let is_hex = scan.keys.hex;
-    let values = !scan.keys_only;
-    let optional = |text: &Option<OsString>| text.as_deref().map(|text| argument(text, is_hex)).transpose();
+    let with_values = !scan.keys_only;
+    let optional = |text: &Option<OsString>| text.as_deref().map(|text| decode_argument(text, is_hex)).transpose();
     let prefix = optional(&scan.prefix)?.unwrap_or_default();
     let after = optional(&scan.after)?;
-    let keys = Keys::open(env, &scan.keys).await?;
-    let (pairs, more) = keys
-        .list(&prefix, after.as_deref(), scan.limit as usize, values)
+    let keys = KeyClient::open(env, &scan.keys).await?;
+    let (pairs, has_more) = keys
+        .list(&prefix, after.as_deref(), scan.limit as usize, with_values)
         .await?;
     if env.out.format == Format::Table {
-        let header: &[&str] = if values { &["key", "value"] } else { &["key"] };
-        let row = |pair: &Pair| vec![readable(&pair.key, is_hex), readable(&pair.value, is_hex)];
+        let header: &[&str] = if with_values { &["key", "value"] } else { &["key"] };
+        let row = |pair: &Pair| vec![format_bytes(&pair.key, is_hex), format_bytes(&pair.value, is_hex)];
         print(&table(header, pairs.iter().map(row)))?;
     } else {
-        let shown = pairs
+        let views = pairs
             .iter()
-            .map(|pair| Shown::new(&pair.key, values.then_some(&*pair.value), is_hex));
-        env.out.one(&shown.collect::<Vec<_>>(), &[])?;
+            .map(|pair| PairView::new(&pair.key, with_values.then_some(&*pair.value), is_hex));
+        env.out.show(&views.collect::<Vec<_>>(), &[])?;
     }
-    if more {
+    if has_more {
         note("more keys follow; raise --limit, or continue with --after");
     } else if pairs.is_empty() && after.is_none() {
-        note(format!("no keys found; {}", other_mode(scan.keys.mode)));
+        note(format!("no keys found; {}", other_mode_hint(scan.keys.mode)));
     }
     Ok(())
 }
@@ -308,13 +308,13 @@ mod tests {
 
     #[test]
     fn binary_keys_and_values_are_shown_without_loss() {
-        let json = |key, value, is_hex| serde_json::to_string(&Shown::new(key, value, is_hex)).unwrap();
+        let json = |key, value, is_hex| serde_json::to_string(&PairView::new(key, value, is_hex)).unwrap();
         assert_eq!(
             json(b"k", Some(b"\xff"), false),
             r#"{"key":"k","value_hex":"ff"}"#
         );
         assert_eq!(json(b"k", None, true), r#"{"key_hex":"6b"}"#);
-        assert_eq!(readable(b"vol\xfd\0\xc3\xa9", false), "vol\\xfd\\x00\u{e9}");
+        assert_eq!(format_bytes(b"vol\xfd\0\xc3\xa9", false), "vol\\xfd\\x00\u{e9}");
         assert_eq!(decode(b"00FF\n", true).unwrap(), [0, 255]);
         assert_eq!(decode(b" a\n", false).unwrap(), b" a\n");
         assert!(decode(b"0x00", true).is_err());

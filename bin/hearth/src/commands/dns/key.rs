@@ -49,7 +49,7 @@ pub(super) async fn create(
                 .create_key_with(key)
                 .await?)
         }
-        made => Ok(made?),
+        result => Ok(result?),
     }
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
         DnsKey::Show { name } => {
             let key = client.get_key(&name).await?;
             let fields = Vec::from_iter(KeyDetails::HEADER.iter().copied().zip(key.cells()));
-            env.out.one(&key, &fields)
+            env.out.show(&key, &fields)
         }
         DnsKey::Create {
             name,
@@ -84,13 +84,13 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
                 .then(|| env.context.project(env.global.project.as_ref()))
                 .transpose()?;
             key.listed_only = listed_only;
-            let made = create(env, client, &key).await?;
+            let created = create(env, client, &key).await?;
             let fields = [
-                ("name", made.name.clone()),
-                ("algorithm", made.algorithm.clone()),
-                ("secret", made.secret.clone()),
+                ("name", created.name.clone()),
+                ("algorithm", created.algorithm.clone()),
+                ("secret", created.secret.clone()),
             ];
-            env.out.one(&made, &fields)
+            env.out.show(&created, &fields)
         }
         DnsKey::Delete { name } => {
             client.delete_key(&name).await?;

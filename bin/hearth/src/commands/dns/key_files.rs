@@ -12,7 +12,7 @@ use crate::commands::text_file;
 /// Twice the size of the largest RSA key's file.
 const MAX_FILE_BYTES: u64 = 14 << 10;
 
-fn text(path: &Path) -> Result<String> {
+fn read_key_file(path: &Path) -> Result<String> {
     text_file::read_lossy("DNSSEC key file", path, MAX_FILE_BYTES)
 }
 
@@ -22,23 +22,23 @@ pub(super) fn read(paths: &[PathBuf], role: Option<KeyRole>) -> Result<Vec<Impor
     let mut keys = Vec::new();
     let mut seen = BTreeSet::new();
     for path in paths {
-        let is_binds = path
+        let has_bind_extension = path
             .extension()
-            .is_some_and(|end| end == "private" || end == "key" || end == "state");
+            .is_some_and(|extension| extension == "private" || extension == "key" || extension == "state");
         let private = path.with_extension("private");
         let public = path.with_extension("key");
         let mut key = ImportedKey::default();
         key.role = role;
-        let content = text(path)?;
+        let content = read_key_file(path)?;
         let is_private = content.contains("PRIVATE KEY") || content.contains("Private-key-format");
-        if is_binds && (*path == private || !is_private) {
+        if has_bind_extension && (*path == private || !is_private) {
             if !seen.insert(private.clone()) {
                 continue;
             }
             // An unreadable private key must be an error. Otherwise the key would silently be imported as
             // publish-only.
-            key.private_key = private.try_exists()?.then(|| text(&private)).transpose()?;
-            key.dnskey = public.try_exists()?.then(|| text(&public)).transpose()?;
+            key.private_key = private.try_exists()?.then(|| read_key_file(&private)).transpose()?;
+            key.dnskey = public.try_exists()?.then(|| read_key_file(&public)).transpose()?;
         } else {
             key.private_key = Some(content);
         }
@@ -52,11 +52,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_files_of_one_key_are_one_key() {
-        let folder = tempfile::tempdir().unwrap();
+    fn bind_files_with_the_same_stem_form_one_key() {
+        let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, bytes: &[u8]| {
-            std::fs::write(folder.path().join(name), bytes).unwrap();
-            folder.path().join(name)
+            std::fs::write(dir.path().join(name), bytes).unwrap();
+            dir.path().join(name)
         };
         let paths = [
             write("Kz.+013+00001.key", b"\xff\xfek\0"),
@@ -76,6 +76,6 @@ mod tests {
             (Some("BEGIN PRIVATE KEY"), None),
         ];
         assert_eq!(parts, expected);
-        assert!(read(&[folder.path().join("missing.private")], None).is_err());
+        assert!(read(&[dir.path().join("missing.private")], None).is_err());
     }
 }

@@ -14,7 +14,7 @@ use crate::commands::Env;
 use crate::output::{Row, note};
 
 /// Maximum length of one character string in a TXT record.
-const MAX_STRING: usize = 255;
+const MAX_TXT_STRING_BYTES: usize = 255;
 
 impl Row for Record {
     const HEADER: &'static [&'static str] = &["name", "ttl", "type", "data", "source"];
@@ -27,10 +27,10 @@ impl Row for Record {
             _ => "stored".to_owned(),
         };
         vec![
-            typed::readable(&self.name),
+            typed::unescape_classless(&self.name),
             self.ttl_s.to_string(),
             self.rtype.clone(),
-            typed::readable(&self.data),
+            typed::unescape_classless(&self.data),
             source,
         ]
     }
@@ -39,29 +39,29 @@ impl Row for Record {
 /// Returns the fully qualified form of a name that the user typed. `zone` may end in `@PROJECT`.
 fn qualify(name: &str, zone: &str) -> String {
     let apex = zone.rsplit_once('@').map_or(zone, |(apex, _)| apex);
-    let zone = typed::zone(apex).ok();
+    let zone = typed::parse_zone(apex).ok();
     let apex = zone.as_ref().map_or_else(
         || format!("{}.", apex.trim_end_matches('.')),
-        |zone| typed::readable(&zone.to_string()),
+        |zone| typed::unescape_classless(&zone.to_string()),
     );
     let is_address = apex.ends_with(".in-addr.arpa.") && name.parse::<Ipv4Addr>().is_ok()
         || name.parse::<Ipv6Addr>().is_ok();
-    let is_inside = zone
-        .zip(typed::name(name).ok().or_else(|| name.parse().ok()))
+    let is_in_zone = zone
+        .zip(typed::parse_name(name).ok().or_else(|| name.parse().ok()))
         .is_some_and(|(zone, name)| name.is_within(&zone));
     match name {
         "@" => apex,
         _ if name.ends_with('.') || is_address => name.to_owned(),
-        _ if is_inside => format!("{name}."),
+        _ if is_in_zone => format!("{name}."),
         _ => format!("{name}.{apex}"),
     }
 }
 
-/// Quotes and escapes `text` as TXT data, split into strings of at most `MAX_STRING` bytes.
-fn quote(text: &str) -> String {
+/// Quotes and escapes `text` as TXT data, split into strings of at most `MAX_TXT_STRING_BYTES` bytes.
+fn quote_txt(text: &str) -> String {
     let mut quoted = String::from('"');
-    for (at, byte) in text.bytes().enumerate() {
-        if at > 0 && at % MAX_STRING == 0 {
+    for (index, byte) in text.bytes().enumerate() {
+        if index > 0 && index % MAX_TXT_STRING_BYTES == 0 {
             quoted.push_str("\" \"");
         }
         match byte {
@@ -76,15 +76,15 @@ fn quote(text: &str) -> String {
 ///
 /// TXT data is quoted again, because the shell has removed its quotes and spaces would otherwise split it
 /// into several strings. A target name without a dot is relative to the zone.
-fn presentation(rtype: &str, data: &str, zone: &str) -> String {
+fn to_presentation_format(rtype: &str, data: &str, zone: &str) -> String {
     if data.starts_with("\\#") {
         return data.to_owned();
     }
     match rtype.to_ascii_uppercase().as_str() {
-        "TXT" | "SPF" if !data.starts_with('"') => quote(data),
+        "TXT" | "SPF" if !data.starts_with('"') => quote_txt(data),
         "CNAME" | "DNAME" | "ALIAS" | "NS" | "PTR" | "MX" | "SRV" => {
             let data = data.trim();
-            let (numbers, target) = data.split_at(data.rfind([' ', '\t']).map_or(0, |at| at + 1));
+            let (numbers, target) = data.split_at(data.rfind([' ', '\t']).map_or(0, |index| index + 1));
             let is_relative = !target.contains('.') && !target.bytes().all(|byte| byte.is_ascii_digit());
             if is_relative {
                 format!("{numbers}{}", qualify(target, zone))
@@ -107,7 +107,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Re
             )
         }
         DnsRecord::Add { set, data, ttl } => {
-            change(env, client, RecordAction::Add, set, data, ttl, (None, None)).await
+            apply_change(env, client, RecordAction::Add, set, data, ttl, (None, None)).await
         }
         DnsRecord::Set {
             set,
@@ -115,14 +115,14 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Re
             vm,
             floating_ip,
             ttl,
-        } => change(env, client, RecordAction::Set, set, data, ttl, (vm, floating_ip)).await,
+        } => apply_change(env, client, RecordAction::Set, set, data, ttl, (vm, floating_ip)).await,
         DnsRecord::Delete { set, data } => {
-            change(env, client, RecordAction::Delete, set, data, None, (None, None)).await
+            apply_change(env, client, RecordAction::Delete, set, data, None, (None, None)).await
         }
     }
 }
 
-async fn change(
+async fn apply_change(
     env: &Env,
     client: &DnsClient,
     action: RecordAction,
@@ -135,13 +135,13 @@ async fn change(
     let mut change = RecordChange::new(action, &name, &rtype);
     let data: Vec<String> = data
         .iter()
-        .map(|data| presentation(&rtype, data, &zone))
+        .map(|data| to_presentation_format(&rtype, data, &zone))
         .collect();
     change.data = Some(data).filter(|data| !data.is_empty());
     change.ttl_s = ttl_s;
     change.vm = vm.clone();
     change.floating_ip.clone_from(&floating_ip);
-    let follows = vm.is_some() || floating_ip.is_some();
+    let follows_resource = vm.is_some() || floating_ip.is_some();
     if client.change_records(&zone, vec![change]).await?.id.is_none() {
         note("nothing changed");
     } else if action == RecordAction::Delete {
@@ -154,9 +154,9 @@ async fn change(
         return Ok(());
     }
     let mut records = client
-        .list_records(&zone, Some(&name), (!follows).then_some(&rtype))
+        .list_records(&zone, Some(&name), (!follows_resource).then_some(&rtype))
         .await?;
-    records.retain(|record| !follows || record.vm.is_some() || record.floating_ip.is_some());
+    records.retain(|record| !follows_resource || record.vm.is_some() || record.floating_ip.is_some());
     let is_empty = records.iter().all(|record| record.data.is_empty());
     if let Some(ip) = floating_ip.filter(|_| is_empty) {
         note(format!(
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_mean_what_they_look_like() {
+    fn arguments_are_converted_to_presentation_format() {
         for (rtype, data, expected) in [
             ("txt", "v=spf1 -all", r#""v=spf1 -all""#),
             ("TXT", r#""a" "b""#, r#""a" "b""#),
@@ -204,8 +204,8 @@ mod tests {
             ("MX", "0 .", "0 ."),
             ("MX", "10", "10"),
         ] {
-            assert_eq!(presentation(rtype, data, "z"), expected);
+            assert_eq!(to_presentation_format(rtype, data, "z"), expected);
         }
-        assert_eq!(quote(&"x".repeat(256)), format!("\"{}\" \"x\"", "x".repeat(255)));
+        assert_eq!(quote_txt(&"x".repeat(256)), format!("\"{}\" \"x\"", "x".repeat(255)));
     }
 }

@@ -13,27 +13,27 @@ use crate::commands::Env;
 use crate::commands::session::credentials_token;
 use crate::output::{Row, note};
 
-/// Shows the zone's signing algorithm and any rollover in progress, after requesting a change to `wanted` if
+/// Shows the zone's signing algorithm and any rollover in progress, after requesting a change to `requested` if
 /// that is set.
 pub(super) async fn algorithm(
     env: &Env,
     client: &DnsClient,
     zone: &str,
-    wanted: Option<Algorithm>,
+    requested: Option<Algorithm>,
 ) -> Result<()> {
-    let status = match wanted {
-        Some(wanted) => client.set_algorithm(zone, wanted).await?,
+    let status = match requested {
+        Some(requested) => client.set_algorithm(zone, requested).await?,
         None => client.dnssec_status(zone).await?,
     };
-    let number = status
+    let algorithm_number = status
         .keys
         .first()
         .and_then(|key| key.dnskey.split(' ').nth(2))
         .unwrap_or_default();
-    let known = number.parse().ok().and_then(Algorithm::from_number);
+    let known_algorithm = algorithm_number.parse().ok().and_then(Algorithm::from_number);
     let mut fields = vec![(
         "algorithm",
-        known.map_or_else(|| number.to_owned(), Algorithm::name),
+        known_algorithm.map_or_else(|| algorithm_number.to_owned(), Algorithm::name),
     )];
     if let Some(rollover) = &status.algorithm_rollover {
         let stage = match rollover.stage {
@@ -42,17 +42,17 @@ pub(super) async fn algorithm(
             RolloverStage::OldSignatures => "both algorithms sign; only the new keys are published",
             _ => "unknown",
         };
-        let confirm = || format!("replace the DS in the parent zone; see `hearth dns ds {zone}`");
+        let ds_instruction = || format!("replace the DS in the parent zone; see `hearth dns ds {zone}`");
         fields.extend([
             ("changing to", rollover.algorithm.name()),
             ("stage", stage.to_owned()),
             (
                 "next step",
-                rollover.ready_s.map_or_else(confirm, super::timestamp),
+                rollover.ready_s.map_or_else(ds_instruction, super::timestamp),
             ),
         ]);
     }
-    env.out.one(&status, &fields)
+    env.out.show(&status, &fields)
 }
 
 #[derive(Serialize)]
@@ -100,30 +100,30 @@ pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, direc
         }
         exported => exported?,
     };
-    durable::create_dir_all(directory, durable::DEFAULT_DIR)
+    durable::create_dir_all(directory, durable::DEFAULT_DIR_MODE)
         .with_context(|| format!("cannot create `{}`", directory.display()))?;
     let stem = file_stem(&exported.zone);
-    let mut written = Vec::new();
+    let mut written_files = Vec::new();
     for key in &exported.keys {
-        for (ending, text, mode) in [
+        for (extension, text, mode) in [
             ("key", Some(&key.dnskey), 0o644),
             ("private", key.private_key.as_ref(), 0o600),
         ] {
             let Some(text) = text else { continue };
-            let path = directory.join(format!("K{stem}+{:03}+{:05}.{ending}", key.algorithm, key.tag));
+            let path = directory.join(format!("K{stem}+{:03}+{:05}.{extension}", key.algorithm, key.tag));
             let file = path.display().to_string();
             durable::write(&path, text.as_bytes(), mode).with_context(|| format!("cannot write `{file}`"))?;
-            written.push(KeyFile { tag: key.tag, file });
+            written_files.push(KeyFile { tag: key.tag, file });
         }
     }
     note("the `.private` files are not encrypted; anyone who has them can sign for the zone");
-    env.out.list(&written)
+    env.out.list(&written_files)
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_zone_name_never_becomes_a_path() {
+    fn file_stem_escapes_path_separators() {
         for zone in ["0/26.example.", "0\\04726.example."] {
             assert_eq!(super::file_stem(zone), "0%2F26.example.");
         }

@@ -12,7 +12,7 @@ use crate::commands::Env;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
-fn kind(zone: &ZoneDetails) -> &'static str {
+fn kind_label(zone: &ZoneDetails) -> &'static str {
     match zone.kind {
         _ if zone.primary.is_some() => "primary",
         ZoneKind::Domain => "domain",
@@ -22,7 +22,7 @@ fn kind(zone: &ZoneDetails) -> &'static str {
     }
 }
 
-fn visibility(zone: &ZoneDetails) -> &'static str {
+fn visibility_label(zone: &ZoneDetails) -> &'static str {
     match zone
         .primary
         .as_ref()
@@ -48,18 +48,18 @@ impl Row for ZoneDetails {
             }
         });
         vec![
-            flashdns_core::typed::readable(&self.name),
-            kind(self).to_owned(),
+            flashdns_core::typed::unescape_classless(&self.name),
+            kind_label(self).to_owned(),
             self.project.as_ref().map(ToString::to_string).unwrap_or_default(),
             self.serial.to_string(),
-            visibility(self).to_owned(),
+            visibility_label(self).to_owned(),
             primaries.unwrap_or_default(),
         ]
     }
 }
 
 fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
-    let flag = |is_set: bool| if is_set { "yes" } else { "" }.to_owned();
+    let yes_or_empty = |is_set: bool| if is_set { "yes" } else { "" }.to_owned();
     let mut fields: Vec<(&str, String)> = ZoneDetails::HEADER.iter().copied().zip(zone.cells()).collect();
     fields.push(("signed", if zone.signed { "yes" } else { "no" }.to_owned()));
     fields.extend(
@@ -76,7 +76,7 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
             ("transfer keys", primary.transfer_keys.join(", ")),
             ("notify", primary.notify.join(", ")),
             ("notify key", primary.notify_key.clone().unwrap_or_default()),
-            ("notify name servers", flag(primary.notify_nameservers)),
+            ("notify name servers", yes_or_empty(primary.notify_nameservers)),
             (
                 "catalog of",
                 match primary.producer {
@@ -97,22 +97,22 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
     }
     if let Some(secondary) = &zone.secondary {
         fields.extend([
-            ("catalog", flag(secondary.catalog)),
+            ("catalog", yes_or_empty(secondary.catalog)),
             ("member of", secondary.member_of.clone().unwrap_or_default()),
             ("allow transfer", secondary.allow_transfer.join(", ")),
             ("transfer keys", secondary.transfer_keys.join(", ")),
             ("notify", secondary.notify.join(", ")),
             ("notify key", secondary.notify_key.clone().unwrap_or_default()),
-            ("notify name servers", flag(secondary.notify_nameservers)),
+            ("notify name servers", yes_or_empty(secondary.notify_nameservers)),
         ]);
     }
     fields.extend(zone.warnings.iter().map(|warning| ("warning", warning.clone())));
     fields.retain(|(_, value)| !value.is_empty());
-    env.out.one(zone, &fields)
+    env.out.show(zone, &fields)
 }
 
-fn update(options: ZoneOptions) -> ZoneUpdate {
-    let list = |items: Option<Vec<String>>| {
+fn to_zone_update(options: ZoneOptions) -> ZoneUpdate {
+    let clean_list = |items: Option<Vec<String>>| {
         let trimmed = |items: Vec<String>| {
             items
                 .iter()
@@ -130,9 +130,9 @@ fn update(options: ZoneOptions) -> ZoneUpdate {
         Some(ZoneVisibility::Shared) => Some(Visibility::Shared),
     };
     update.approved = options.approved;
-    update.allow_transfer = list(options.allow_transfer);
-    update.transfer_keys = list(options.transfer_keys);
-    update.notify = list(options.notify);
+    update.allow_transfer = clean_list(options.allow_transfer);
+    update.transfer_keys = clean_list(options.transfer_keys);
+    update.notify = clean_list(options.notify);
     update.notify_key = options.notify_key;
     update.notify_nameservers = options.notify_nameservers;
     update.producer = options.producer.map(|scope| {
@@ -143,8 +143,8 @@ fn update(options: ZoneOptions) -> ZoneUpdate {
         }
     });
     update.member_of = options.member_of;
-    update.update_keys = list(options.update_keys);
-    update.allow_update = list(options.allow_update);
+    update.update_keys = clean_list(options.update_keys);
+    update.allow_update = clean_list(options.allow_update);
     update.serial = options.serial;
     update
 }
@@ -153,12 +153,12 @@ async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<(
     if zone.primaries.is_none() {
         zone.project = Some(env.context.project(env.global.project.as_ref())?);
     }
-    let made = client.create_zone_with(&zone).await?;
-    let id = &made.id;
-    note(match &made.primary {
+    let created = client.create_zone_with(&zone).await?;
+    let id = &created.id;
+    note(match &created.primary {
         None => format!(
             "created the secondary zone `{}`; `hearth dns zones` shows its transfer status",
-            made.name
+            created.name
         ),
         Some(primary) if primary.producer.is_some() => {
             format!("created the catalog zone `{id}`; `hearth dns record list {id}` shows its members")
@@ -170,7 +170,7 @@ async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<(
             "created the zone `{id}`; add records with `hearth dns record add` or `hearth dns import`"
         ),
     });
-    env.out.list(&[made])
+    env.out.list(&[created])
 }
 
 async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
@@ -200,7 +200,7 @@ async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
     client.delete_zone(name).await?;
     note(format!(
         "deleted the {} zone `{name}`",
-        zone.as_ref().map_or("secondary", kind)
+        zone.as_ref().map_or("secondary", kind_label)
     ));
     Ok(())
 }
@@ -219,7 +219,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             catalog,
         } => {
             let mut zone = CreateZone::primary(name, None);
-            zone.options = Some(update(options)).filter(|options| *options != ZoneUpdate::default());
+            zone.options = Some(to_zone_update(options)).filter(|options| *options != ZoneUpdate::default());
             zone.nameservers = nameservers;
             zone.catalog = catalog;
             zone.primaries = secondary.primaries;
@@ -231,7 +231,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             options,
             secondary,
         } => {
-            let mut update = update(options);
+            let mut update = to_zone_update(options);
             update.primaries = secondary.primaries;
             update.key = secondary.key;
             if update == ZoneUpdate::default() {
@@ -253,7 +253,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             promote.project = Some(env.context.project(env.global.project.as_ref())?);
             promote.keys = key_files::read(&key_file, None)?;
             promote.unsigned = unsigned;
-            promote.options = Some(update(options));
+            promote.options = Some(to_zone_update(options));
             let zone = client.promote_zone(&name, &promote).await?;
             note(if zone.primary.is_some() {
                 format!(

@@ -19,7 +19,7 @@ struct ForwardRow<'a> {
     forward: &'a PortForward,
 }
 
-fn ports(forward: &PortForward) -> String {
+fn format_ports(forward: &PortForward) -> String {
     let protocol = forward.protocol;
     let first = forward.port;
     let last = forward.last_port;
@@ -30,7 +30,7 @@ fn ports(forward: &PortForward) -> String {
     }
 }
 
-fn nic(vm: &str, index: u8) -> String {
+fn format_nic(vm: &str, index: u8) -> String {
     if index == 0 {
         vm.to_owned()
     } else {
@@ -38,8 +38,8 @@ fn nic(vm: &str, index: u8) -> String {
     }
 }
 
-fn target(forward: &PortForward) -> String {
-    let nic = nic(&forward.vm, forward.nic);
+fn format_target(forward: &PortForward) -> String {
+    let nic = format_nic(&forward.vm, forward.nic);
     if forward.port == forward.last_port {
         format!("{nic}:{}", forward.target_port)
     } else {
@@ -47,9 +47,9 @@ fn target(forward: &PortForward) -> String {
     }
 }
 
-fn attached(ip: &FloatingIp) -> String {
+fn format_attachment(ip: &FloatingIp) -> String {
     let vm = ip.vm.as_ref();
-    vm.map(|vm| nic(vm, ip.nic.unwrap_or(0))).unwrap_or_default()
+    vm.map(|vm| format_nic(vm, ip.nic.unwrap_or(0))).unwrap_or_default()
 }
 
 impl Row for FloatingIp {
@@ -60,7 +60,7 @@ impl Row for FloatingIp {
             self.name.clone(),
             self.address.clone(),
             self.pool.clone(),
-            attached(self),
+            format_attachment(self),
             self.forwards.len().to_string(),
             self.node.clone().unwrap_or_default(),
         ]
@@ -74,8 +74,8 @@ impl Row for ForwardRow<'_> {
         vec![
             self.floating_ip.to_owned(),
             self.address.to_owned(),
-            ports(self.forward),
-            target(self.forward),
+            format_ports(self.forward),
+            format_target(self.forward),
         ]
     }
 }
@@ -161,12 +161,12 @@ pub(crate) async fn run_forward(env: &Env, command: ForwardCommand) -> Result<()
             let created = client
                 .create_port_forward(&project, &floating_ip, &forward)
                 .await?;
-            let people = [
+            let fields = [
                 ("floating ip", floating_ip.to_string()),
-                ("ports", ports(&created)),
-                ("target", target(&created)),
+                ("ports", format_ports(&created)),
+                ("target", format_target(&created)),
             ];
-            env.out.one(&created, &people)
+            env.out.show(&created, &fields)
         }
         ForwardCommand::Delete {
             floating_ip,
@@ -185,18 +185,18 @@ pub(crate) async fn run_forward(env: &Env, command: ForwardCommand) -> Result<()
 }
 
 fn show(env: &Env, ip: &FloatingIp) -> Result<()> {
-    let mut people = vec![
+    let mut fields = vec![
         ("name", ip.name.clone()),
         ("address", ip.address.clone()),
         ("dns name", ip.dns_name.clone()),
         ("pool", ip.pool.clone()),
         ("description", ip.description.clone()),
-        ("vm", attached(ip)),
+        ("vm", format_attachment(ip)),
         ("node", ip.node.clone().unwrap_or_default()),
         ("created", ip.created_at.clone()),
     ];
-    people.extend(ip.problem.clone().map(|problem| ("problem", problem)));
+    fields.extend(ip.problem.clone().map(|problem| ("problem", problem)));
     let forwards = ip.forwards.iter();
-    people.extend(forwards.map(|forward| ("forward", format!("{} to {}", ports(forward), target(forward)))));
-    env.out.one(ip, &people)
+    fields.extend(forwards.map(|forward| ("forward", format!("{} to {}", format_ports(forward), format_target(forward)))));
+    env.out.show(ip, &fields)
 }

@@ -14,7 +14,7 @@ fn yes_or_no(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
 }
 
-fn ranges(pool: &IpPool) -> String {
+fn format_ranges(pool: &IpPool) -> String {
     let ports = pool
         .node
         .as_ref()
@@ -22,7 +22,7 @@ fn ranges(pool: &IpPool) -> String {
     pool.ranges.join(", ") + &ports.unwrap_or_default()
 }
 
-fn usage(pool: &IpPool) -> String {
+fn format_usage(pool: &IpPool) -> String {
     if pool.node.is_some() {
         return "shared".to_owned();
     }
@@ -35,8 +35,8 @@ impl Row for IpPool {
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.clone(),
-            ranges(self),
-            usage(self),
+            format_ranges(self),
+            format_usage(self),
             yes_or_no(self.default),
         ]
     }
@@ -122,21 +122,21 @@ fn show(env: &Env, pool: &IpPool) -> Result<()> {
     } else {
         pool.projects.join(", ")
     };
-    let mut people = vec![
+    let mut fields = vec![
         ("name", pool.name.clone()),
-        ("ranges", ranges(pool)),
+        ("ranges", format_ranges(pool)),
         ("projects", projects),
         ("default", yes_or_no(pool.default)),
         ("interface", pool.interface.clone().unwrap_or_default()),
-        ("allocated", usage(pool)),
+        ("allocated", format_usage(pool)),
         ("created", pool.created_at.clone()),
     ];
-    people.extend(pool.allocations.iter().map(|held| {
-        let kind = held.kind.replace('_', "-");
+    fields.extend(pool.allocations.iter().map(|allocation| {
+        let kind = allocation.kind.replace('_', "-");
         (
-            held.address.as_str(),
-            format!("{kind} {}/{}", held.project, held.name),
+            allocation.address.as_str(),
+            format!("{kind} {}/{}", allocation.project, allocation.name),
         )
     }));
-    env.out.one(pool, &people)
+    env.out.show(pool, &fields)
 }

@@ -10,7 +10,7 @@ use crate::cli::edge::{BalancerSettings, LoadBalancer as Command};
 use crate::commands::Env;
 use crate::output::{Row, note};
 
-fn listeners(balancer: &LoadBalancer) -> String {
+fn format_listeners(balancer: &LoadBalancer) -> String {
     let listeners = balancer.listeners.iter().map(|listener| {
         let protocol = listener.protocol;
         let port = listener.port;
@@ -33,7 +33,7 @@ impl Row for LoadBalancer {
         vec![
             self.name.clone(),
             self.address.clone(),
-            listeners(self),
+            format_listeners(self),
             format!("{} of {}", healthy.count(), self.backends.len()),
             self.node.clone().unwrap_or_default(),
         ]
@@ -41,10 +41,10 @@ impl Row for LoadBalancer {
 }
 
 /// Returns the health check that results from applying the command-line options to `current`.
-fn health_check(settings: &BalancerSettings, current: &LoadBalancerHealthCheck) -> LoadBalancerHealthCheck {
+fn merge_health_check(settings: &BalancerSettings, current: &LoadBalancerHealthCheck) -> LoadBalancerHealthCheck {
     let mut check = settings.check.as_ref().unwrap_or(current).clone();
-    let is_on = check.protocol != HealthCheckProtocol::None;
-    let choose = |given: Option<u32>, current: Option<u32>| given.or(current.filter(|_| is_on));
+    let is_enabled = check.protocol != HealthCheckProtocol::None;
+    let choose = |requested: Option<u32>, current: Option<u32>| requested.or(current.filter(|_| is_enabled));
     check.interval_s = choose(settings.check_interval, current.interval_s);
     check.timeout_s = choose(settings.check_timeout, current.timeout_s);
     check.healthy_threshold = choose(settings.healthy_threshold, current.healthy_threshold);
@@ -52,7 +52,7 @@ fn health_check(settings: &BalancerSettings, current: &LoadBalancerHealthCheck) 
     check
 }
 
-fn given<T>(values: Vec<T>) -> Option<Vec<T>> {
+fn non_empty<T>(values: Vec<T>) -> Option<Vec<T>> {
     (!values.is_empty()).then_some(values)
 }
 
@@ -76,7 +76,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             balancer.name = name;
             balancer.pool = source.pool;
             balancer.address = source.address;
-            balancer.health_check = health_check(&settings, &LoadBalancerHealthCheck::default());
+            balancer.health_check = merge_health_check(&settings, &LoadBalancerHealthCheck::default());
             balancer.selector = settings.selector.into_iter().collect();
             balancer.listeners = settings.listen;
             balancer.allowed_sources = settings.allow_from;
@@ -91,10 +91,10 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             };
             let current = reader.get_load_balancer(&project, &name).await?.health_check;
             let mut update = LoadBalancerUpdate::default();
-            update.health_check = Some(health_check(&settings, &current));
-            update.selector = given(settings.selector).map(|labels| labels.into_iter().collect());
-            update.listeners = given(settings.listen);
-            update.allowed_sources = given(settings.allow_from);
+            update.health_check = Some(merge_health_check(&settings, &current));
+            update.selector = non_empty(settings.selector).map(|labels| labels.into_iter().collect());
+            update.listeners = non_empty(settings.listen);
+            update.allowed_sources = non_empty(settings.allow_from);
             show(env, &client.update_load_balancer(&project, &name, &update).await?)
         }
         Command::Delete { name } => {
@@ -140,24 +140,24 @@ fn show(env: &Env, balancer: &LoadBalancer) -> Result<()> {
         .iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    let mut people = vec![
+    let mut fields = vec![
         ("name", balancer.name.clone()),
         ("address", balancer.address.clone()),
         ("dns name", balancer.dns_name.clone()),
         ("pool", balancer.pool.clone()),
-        ("listeners", listeners(balancer)),
+        ("listeners", format_listeners(balancer)),
         ("allowed from", balancer.allowed_sources.join(", ")),
         ("selector", selector.join(", ")),
         ("health check", describe_check(&balancer.health_check)),
         ("node", balancer.node.clone().unwrap_or_default()),
         ("created", balancer.created_at.clone()),
     ];
-    people.extend(balancer.problem.clone().map(|problem| ("problem", problem)));
-    people.extend(
+    fields.extend(balancer.problem.clone().map(|problem| ("problem", problem)));
+    fields.extend(
         balancer
             .backends
             .iter()
             .map(|backend| ("backend", describe_backend(backend))),
     );
-    env.out.one(balancer, &people)
+    env.out.show(balancer, &fields)
 }

@@ -22,11 +22,11 @@ pub(crate) async fn wait(
     client: &PlasmaClient,
     (project, name): (&Name, &Name),
     goal: Option<WaitFor>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<()> {
-    let begin = Instant::now();
+    let started_at = Instant::now();
     let mut progress = Progress::new();
-    let inspect = format!("look at it with `hearth vm console {name}` or `hearth vm vnc {name}`");
+    let inspect_hint = format!("look at it with `hearth vm console {name}` or `hearth vm vnc {name}`");
     let Some(goal) = goal else {
         while let Ok(guest) = client.guest_info(project, name).await {
             if let Some(failure) = guest.boot_failure {
@@ -36,7 +36,7 @@ pub(crate) async fn wait(
                 ));
                 break;
             }
-            if guest.boot != BootState::Firmware || begin.elapsed() > limit.min(FIRMWARE_TIMEOUT) {
+            if guest.boot != BootState::Firmware || started_at.elapsed() > timeout.min(FIRMWARE_TIMEOUT) {
                 break;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -55,7 +55,7 @@ pub(crate) async fn wait(
                     "the VM `{name}` did not boot: {}",
                     guest.boot_failure.unwrap_or_default()
                 );
-                let hint = format!("check its image, firmware and boot order; {inspect}");
+                let hint = format!("check its image, firmware and boot order; {inspect_hint}");
                 return Err(fail(ErrorKind::FailedPrecondition, message, hint));
             }
             Ok(guest) if guest.agent == GuestAgentState::NoChannel => {
@@ -74,12 +74,12 @@ pub(crate) async fn wait(
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => ("waiting for its node", ""),
             Err(error) => return Err(error.into()),
         };
-        if begin.elapsed() > limit {
+        if started_at.elapsed() > timeout {
             let message = format!("the VM `{name}` is running, but timed out {status}");
             return Err(fail(
                 ErrorKind::DeadlineExceeded,
                 message,
-                format!("{hint}{inspect}, or raise --timeout"),
+                format!("{hint}{inspect_hint}, or raise --timeout"),
             ));
         }
         progress.show(format!("{name}: {status}"));

@@ -14,15 +14,15 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use crate::failure::fail;
 
 /// Mode of a guest file that is created from standard input, and of a new downloaded file.
-const PRIVATE: u32 = 0o600;
+const PRIVATE_FILE_MODE: u32 = 0o600;
 
 /// Splits `VM:PATH`. A local file with a colon in its name is written as `./NAME`.
-fn in_guest(argument: &str) -> Option<(Name, &str)> {
+fn parse_guest_path(argument: &str) -> Option<(Name, &str)> {
     let (vm, path) = argument.split_once(':')?;
     Some((vm.parse().ok()?, path))
 }
 
-fn invalid(message: impl Into<String>, hint: &str) -> anyhow::Error {
+fn invalid_argument(message: impl Into<String>, hint: &str) -> anyhow::Error {
     fail(ErrorKind::InvalidArgument, message, hint)
 }
 
@@ -30,7 +30,7 @@ fn file_name(path: &str) -> Result<&str> {
     let name = path.rsplit(['/', '\\']).next();
     name.filter(|name| !["", ".", "..", "-"].contains(name))
         .ok_or_else(|| {
-            invalid(
+            invalid_argument(
                 format!("`{path}` has no file name"),
                 "give the full path of the destination",
             )
@@ -43,10 +43,10 @@ pub(super) async fn run(
     source: &str,
     destination: &str,
 ) -> Result<()> {
-    match (in_guest(source), in_guest(destination)) {
+    match (parse_guest_path(source), parse_guest_path(destination)) {
         (None, Some((vm, path))) => upload(client, (project, &vm), source, path).await,
         (Some((vm, path)), None) => download(client, (project, &vm), path, destination).await,
-        _ => Err(invalid(
+        _ => Err(invalid_argument(
             "exactly one of the two paths must be in a VM",
             "write it as VM:/PATH, such as `hearth vm cp notes.txt web:/root/`",
         )),
@@ -60,14 +60,14 @@ async fn upload(
     path: &str,
 ) -> Result<()> {
     let (contents, mode): (Box<dyn AsyncRead + Send + Unpin>, _) = if source == "-" {
-        (Box::new(tokio::io::stdin()), PRIVATE)
+        (Box::new(tokio::io::stdin()), PRIVATE_FILE_MODE)
     } else {
         let file = File::open(source)
             .await
             .with_context(|| format!("cannot read `{source}`"))?;
         let metadata = file.metadata().await?;
         if metadata.is_dir() {
-            return Err(invalid(
+            return Err(invalid_argument(
                 format!("`{source}` is a directory"),
                 "pack it with tar and copy the archive",
             ));
@@ -85,14 +85,14 @@ async fn upload(
     client
         .write_guest_file(project, vm, &path, mode, Box::new(tokio::io::empty()))
         .await?;
-    let written = client.write_guest_file(project, vm, &path, mode, contents).await;
-    written.with_context(|| format!("`{vm}:{path}` is incomplete"))
+    let result = client.write_guest_file(project, vm, &path, mode, contents).await;
+    result.with_context(|| format!("`{vm}:{path}` is incomplete"))
 }
 
 /// Removes a temporary file on drop, including when the command is interrupted.
-struct Temporary(PathBuf);
+struct TempFileGuard(PathBuf);
 
-impl Drop for Temporary {
+impl Drop for TempFileGuard {
     fn drop(&mut self) {
         // Removal fails harmlessly if the file has already been renamed into place.
         let _ = std::fs::remove_file(&self.0);
@@ -106,12 +106,12 @@ async fn download(
     destination: &str,
 ) -> Result<()> {
     let mut chunks = client.read_guest_file(project, vm, path).await?;
-    let mut copy_to = async |to: &mut (dyn AsyncWrite + Unpin)| {
+    let mut copy_to = async |writer: &mut (dyn AsyncWrite + Unpin)| {
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.with_context(|| format!("the transfer of `{vm}:{path}` was interrupted"))?;
-            to.write_all(&chunk).await?;
+            writer.write_all(&chunk).await?;
         }
-        anyhow::Ok(to.flush().await?)
+        anyhow::Ok(writer.flush().await?)
     };
     if destination == "-" {
         return copy_to(&mut tokio::io::stdout()).await;
@@ -130,12 +130,12 @@ async fn download(
     // Download to a temporary file and rename it, so that an existing file is replaced only by a complete
     // copy.
     let directory = target.parent().unwrap_or(Path::new("."));
-    let temporary = Temporary(directory.join(format!(".hearth-cp-{:016x}", rand::random::<u64>())));
+    let temporary = TempFileGuard(directory.join(format!(".hearth-cp-{:016x}", rand::random::<u64>())));
     let mut options = File::options();
     #[cfg(unix)]
-    options.mode(PRIVATE);
-    let created = options.write(true).create_new(true).open(&temporary.0).await;
-    let mut file = created.with_context(cannot_write)?;
+    options.mode(PRIVATE_FILE_MODE);
+    let open_result = options.write(true).create_new(true).open(&temporary.0).await;
+    let mut file = open_result.with_context(cannot_write)?;
     copy_to(&mut file).await?;
     if let Some(existing) = existing {
         file.set_permissions(existing.permissions()).await?;
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn paths_are_split() {
-        let split = |argument| in_guest(argument).map(|(vm, path)| format!("{vm} {path}"));
+        let split = |argument| parse_guest_path(argument).map(|(vm, path)| format!("{vm} {path}"));
         assert_eq!(split("web:/a:b").as_deref(), Some("web /a:b"));
         assert_eq!(split(r"win:C:\a.txt").as_deref(), Some(r"win C:\a.txt"));
         assert_eq!(

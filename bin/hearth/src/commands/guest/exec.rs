@@ -17,7 +17,7 @@ use crate::failure::{ExitStatus, fail};
 use crate::output::{Format, escape_except};
 
 /// How long one status request waits for the command to exit.
-const WAIT_S: u32 = 10;
+const LONG_POLL_S: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the VM may be unreachable, for example during a migration or an agent restart.
 const MAX_OUTAGE: Duration = Duration::from_secs(30);
@@ -39,7 +39,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     }
     let started = client.start_exec(project, &args.name, &request).await?;
     let timeout = Duration::from_secs(args.timeout.into());
-    let exec = wait(client, (project, &args.name), started.pid, timeout).await?;
+    let exec = wait_for_exit(client, (project, &args.name), started.pid, timeout).await?;
     if env.out.format == Format::Table {
         relay(
             &exec.stdout_base64,
@@ -52,7 +52,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
             &mut std::io::stderr(),
         )?;
     } else {
-        env.out.one(&exec, &[])?;
+        env.out.show(&exec, &[])?;
     }
     if exec.state == ExecState::TimedOut {
         let message = format!("the command was killed after {} s", args.timeout);
@@ -72,25 +72,25 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     }
 }
 
-async fn wait(
+async fn wait_for_exit(
     client: &PlasmaClient,
     (project, name): (&Name, &Name),
     pid: u32,
     timeout: Duration,
 ) -> Result<Exec> {
-    let begin = Instant::now();
-    let mut reached = Instant::now();
-    let mut overdue = false;
+    let started_at = Instant::now();
+    let mut last_response_at = Instant::now();
+    let mut is_overdue = false;
     loop {
-        match client.get_exec(project, name, pid, WAIT_S).await {
+        match client.get_exec(project, name, pid, LONG_POLL_S).await {
             Ok(mut exec) if exec.state != ExecState::Running => {
-                if overdue && exec.state == ExecState::Killed {
+                if is_overdue && exec.state == ExecState::Killed {
                     exec.state = ExecState::TimedOut;
                 }
                 return Ok(exec);
             }
-            Ok(_) => reached = Instant::now(),
-            Err(error) if error.is_not_found() || reached.elapsed() > MAX_OUTAGE => {
+            Ok(_) => last_response_at = Instant::now(),
+            Err(error) if error.is_not_found() || last_response_at.elapsed() > MAX_OUTAGE => {
                 return Err(error).with_context(|| format!("cannot get the result of process {pid}"));
             }
             Err(_) => {
@@ -100,8 +100,8 @@ async fn wait(
         }
         // The node enforces the timeout, but loses it if the agent restarts or the VM migrates, so enforce it
         // here as well.
-        if begin.elapsed() > timeout {
-            overdue = true;
+        if started_at.elapsed() > timeout {
+            is_overdue = true;
             client.kill_exec(project, name, pid).await?;
         }
     }
@@ -109,7 +109,7 @@ async fn wait(
 
 /// Writes a guest's output. For a terminal, control characters are escaped so that the guest cannot control
 /// it. Other output is written unchanged.
-fn relay(base64: &str, is_terminal: bool, to: &mut dyn Write) -> Result<()> {
+fn relay(base64: &str, is_terminal: bool, writer: &mut dyn Write) -> Result<()> {
     let mut bytes = BASE64
         .decode(base64)
         .context("the command's output is not Base64")?;
@@ -117,7 +117,7 @@ fn relay(base64: &str, is_terminal: bool, to: &mut dyn Write) -> Result<()> {
         let text = String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
         bytes = escape_except(&text, &['\n', '\t']).into_bytes();
     }
-    match to.write_all(&bytes).and_then(|()| to.flush()) {
+    match writer.write_all(&bytes).and_then(|()| writer.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
         other => other.context("cannot write the command's output"),
     }

@@ -40,7 +40,7 @@ pub(super) async fn info(client: &PlasmaClient, vm: &Vm) -> Option<GuestInfo> {
     info.await.ok()?.ok()
 }
 
-const fn describe(agent: GuestAgentState) -> &'static str {
+const fn describe_agent_state(agent: GuestAgentState) -> &'static str {
     match agent {
         GuestAgentState::NoChannel => "no channel",
         GuestAgentState::NotRunning => "not running",
@@ -56,7 +56,7 @@ pub(super) fn details(guest: &GuestInfo) -> [(&'static str, String); 5] {
     let addresses =
         interfaces.map(|interface| format!("{} ({})", interface.addresses.join(" "), interface.name));
     [
-        ("guest agent", describe(guest.agent).to_owned()),
+        ("guest agent", describe_agent_state(guest.agent).to_owned()),
         ("guest hostname", guest.hostname.clone().unwrap_or_default()),
         ("guest os", guest.os_name.clone().unwrap_or_default()),
         ("guest kernel", guest.kernel.clone().unwrap_or_default()),

@@ -11,12 +11,12 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::VmState;
 
-use crate::commands::vm::existing;
+use crate::commands::vm::parse_vm_name;
 use crate::failure::fail;
 
 /// With user-mode networking, the agent forwards this port to the guest's port 22 if it cannot listen on port
 /// 22 itself.
-const SHIFTED_PORT: u16 = 10_022;
+const FALLBACK_SSH_PORT: u16 = 10_022;
 
 /// Returns the user for which cloud-init installs SSH keys in the distribution's cloud images.
 fn default_user(os_id: &str) -> &str {
@@ -28,9 +28,9 @@ fn default_user(os_id: &str) -> &str {
     }
 }
 
-/// Returns whether `ssh` must connect to [`SHIFTED_PORT`]. In that case, port 22 of the loopback address is
+/// Returns whether `ssh` must connect to [`FALLBACK_SSH_PORT`]. In that case, port 22 of the loopback address is
 /// either closed or the host's own SSH server.
-fn needs_shifted_port(address: IpAddr, args: &[OsString]) -> bool {
+fn needs_fallback_port(address: IpAddr, args: &[OsString]) -> bool {
     let uses_default_port = || {
         let settings = Command::new("ssh")
             .args(["-G", &address.to_string()])
@@ -44,7 +44,7 @@ fn needs_shifted_port(address: IpAddr, args: &[OsString]) -> bool {
     };
     address.is_loopback()
         && uses_default_port()
-        && TcpStream::connect_timeout(&(address, SHIFTED_PORT).into(), Duration::from_secs(5)).is_ok()
+        && TcpStream::connect_timeout(&(address, FALLBACK_SSH_PORT).into(), Duration::from_secs(5)).is_ok()
 }
 
 /// Replaces this process with `ssh`.
@@ -57,7 +57,7 @@ pub(super) async fn run(
     let (user, name) = target
         .rsplit_once('@')
         .map_or((None, target), |(user, name)| (Some(user), name));
-    let vm = client.get_vm(project, &existing(name)?).await?;
+    let vm = client.get_vm(project, &parse_vm_name(name)?).await?;
     let Some(address) = vm.address.filter(|_| vm.state == VmState::Running) else {
         let hint = format!("start it with `hearth vm start {name} --wait`");
         return Err(fail(
@@ -76,8 +76,8 @@ pub(super) async fn run(
     // Addresses are reused, so store the host key under the VM's id.
     let alias = format!("HostKeyAlias=hearth-{}", vm.id);
     let mut ssh = Command::new("ssh");
-    if needs_shifted_port(address, args) {
-        ssh.args(["-p", &SHIFTED_PORT.to_string()]);
+    if needs_fallback_port(address, args) {
+        ssh.args(["-p", &FALLBACK_SSH_PORT.to_string()]);
     }
     let error = ssh
         .args(["-o", &alias, "-l", &user, &address.to_string()])
@@ -96,16 +96,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shifted_port_is_used_if_it_is_open_and_no_other_is_given() {
+    fn fallback_port_is_used_if_open_and_no_port_is_specified() {
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = IpAddr::from([127, 78, high, low]);
-        let needs = |args: &str| {
+        let needs_fallback = |args: &str| {
             let args = ["-F", "/dev/null"].into_iter().chain(args.split(' '));
-            needs_shifted_port(address, &Vec::from_iter(args.map(OsString::from)))
+            needs_fallback_port(address, &Vec::from_iter(args.map(OsString::from)))
         };
-        assert!(!needs("true"));
-        let _forward = std::net::TcpListener::bind((address, SHIFTED_PORT)).unwrap();
-        assert!(needs("-i key mkdir -p 2222"));
-        assert!(!needs("-p 2222 true"));
+        assert!(!needs_fallback("true"));
+        let _forward = std::net::TcpListener::bind((address, FALLBACK_SSH_PORT)).unwrap();
+        assert!(needs_fallback("-i key mkdir -p 2222"));
+        assert!(!needs_fallback("-p 2222 true"));
     }
 }

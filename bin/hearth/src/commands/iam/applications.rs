@@ -37,7 +37,7 @@ fn show(env: &Env, application: &wire::Application) -> Result<()> {
             .collect();
         details.push(("resource", format!("{}/{}{tags}", resource.kind, resource.id)));
     }
-    env.out.one(application, &details)
+    env.out.show(application, &details)
 }
 
 pub(super) async fn run(env: &Env, command: Application) -> Result<()> {

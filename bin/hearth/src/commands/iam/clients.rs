@@ -7,7 +7,7 @@ use iam_client::wire::{
     RoleMapping,
 };
 
-use crate::cli::iam::sso::{Client, ClientArgs, ClientList, client_name};
+use crate::cli::iam::sso::{Client, ClientArgs, ClientList, parse_client_name};
 use crate::commands::Env;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
@@ -47,11 +47,11 @@ pub(super) fn list_change<T>(values: Vec<T>, clear: bool) -> Result<Option<Vec<T
     Ok((clear || !values.is_empty()).then_some(values))
 }
 
-pub(super) fn shown<T: ToString>(value: Option<&T>) -> String {
+pub(super) fn display_or_empty<T: ToString>(value: Option<&T>) -> String {
     value.map(T::to_string).unwrap_or_default()
 }
 
-fn settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSettings> {
+fn to_client_settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSettings> {
     let mut settings = ClientSettings::default();
     settings.id_token_algorithm = args.id_token_algorithm;
     settings.require_pkce = args.require_pkce;
@@ -87,7 +87,7 @@ fn settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSettings> {
 }
 
 /// Returns whether the options change the contents of the client's tokens.
-fn sets_tokens(args: &ClientArgs, clear: &[ClientList]) -> bool {
+fn changes_token_contents(args: &ClientArgs, clear: &[ClientList]) -> bool {
     let lists = [
         ClientList::Audiences,
         ClientList::Roles,
@@ -106,12 +106,12 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         .roles
         .iter()
         .flatten()
-        .map(|one| format!("{}={}", one.role, one.group));
+        .map(|mapping| format!("{}={}", mapping.role, mapping.group));
     let claims = settings
         .claims
         .iter()
         .flatten()
-        .map(|one| format!("{}={}", one.name, one.source));
+        .map(|mapping| format!("{}={}", mapping.name, mapping.source));
     let algorithm = serde_json::json!(settings.id_token_algorithm);
     vec![
         ("client id", client_id(client)),
@@ -120,7 +120,7 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         ("logout uris", client.logout_uris.join(" ")),
         (
             "back-channel logout uri",
-            shown(settings.backchannel_logout_uri.as_ref()),
+            display_or_empty(settings.backchannel_logout_uri.as_ref()),
         ),
         ("allowed groups", list(&settings.allowed_groups)),
         ("allowed origins", list(&settings.allowed_origins)),
@@ -133,24 +133,24 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
             settings.client_credentials.unwrap_or_default().to_string(),
         ),
         ("service groups", list(&settings.service_groups)),
-        ("forward auth", shown(settings.forward_auth_url.as_ref())),
-        ("id token algorithm", shown(algorithm.as_str().as_ref())),
-        ("require pkce", shown(settings.require_pkce.as_ref())),
-        ("require mfa", shown(settings.require_mfa.as_ref())),
-        ("first party", shown(settings.first_party.as_ref())),
-        ("device flow", shown(settings.device_flow.as_ref())),
-        ("allow http", shown(settings.allow_http.as_ref())),
+        ("forward auth", display_or_empty(settings.forward_auth_url.as_ref())),
+        ("id token algorithm", display_or_empty(algorithm.as_str().as_ref())),
+        ("require pkce", display_or_empty(settings.require_pkce.as_ref())),
+        ("require mfa", display_or_empty(settings.require_mfa.as_ref())),
+        ("first party", display_or_empty(settings.first_party.as_ref())),
+        ("device flow", display_or_empty(settings.device_flow.as_ref())),
+        ("allow http", display_or_empty(settings.allow_http.as_ref())),
         (
             "old secret",
-            shown(client.has_old_secret.then_some(&"still valid")),
+            display_or_empty(client.has_old_secret.then_some(&"still valid")),
         ),
     ]
 }
 
-fn credentials(id: String, secret: Option<&String>, issuer: &str) -> [(&'static str, String); 3] {
+fn credential_fields(id: String, secret: Option<&String>, issuer: &str) -> [(&'static str, String); 3] {
     [
         ("client id", id),
-        ("client secret", shown(secret)),
+        ("client secret", display_or_empty(secret)),
         ("issuer", issuer.to_owned()),
     ]
 }
@@ -158,8 +158,8 @@ fn credentials(id: String, secret: Option<&String>, issuer: &str) -> [(&'static 
 pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
     let mut aegis = env.context.aegis().await?;
     let needs_credentials_token = match &command {
-        Client::Create { settings, .. } => sets_tokens(settings, &[]),
-        Client::Update { settings, clear, .. } => sets_tokens(settings, clear),
+        Client::Create { settings, .. } => changes_token_contents(settings, &[]),
+        Client::Update { settings, clear, .. } => changes_token_contents(settings, clear),
         Client::Secret { name, .. } | Client::Keys { name, .. } => aegis
             .oauth_client(name)
             .await
@@ -174,7 +174,7 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
         Client::Show { name } => {
             let client = aegis.oauth_client(&name).await?;
             // JSON output is a one-element list, for compatibility with the first release.
-            env.out.one(std::slice::from_ref(&client), &details(&client))
+            env.out.show(std::slice::from_ref(&client), &details(&client))
         }
         Client::Create {
             name,
@@ -183,16 +183,16 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             public,
             settings: args,
         } => {
-            let label = client_name(&name).map_err(|why| fail(ErrorKind::InvalidArgument, why, ""))?;
-            let mut new = OAuthClientCreate::new(label, redirect_uri);
-            new.client_id = Some(name).filter(|id| id != new.name.as_str());
-            new.public = public;
-            new.logout_uris = logout_uri;
-            new.settings = settings(*args, &[])?;
-            let made = aegis.create_oauth_client(&new).await?;
-            env.out.one(
-                &made,
-                &credentials(client_id(&made.client), made.client_secret.as_ref(), &made.issuer),
+            let label = parse_client_name(&name).map_err(|reason| fail(ErrorKind::InvalidArgument, reason, ""))?;
+            let mut request = OAuthClientCreate::new(label, redirect_uri);
+            request.client_id = Some(name).filter(|id| id != request.name.as_str());
+            request.public = public;
+            request.logout_uris = logout_uri;
+            request.settings = to_client_settings(*args, &[])?;
+            let created = aegis.create_oauth_client(&request).await?;
+            env.out.show(
+                &created,
+                &credential_fields(client_id(&created.client), created.client_secret.as_ref(), &created.issuer),
             )
         }
         Client::Update {
@@ -207,13 +207,13 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             update.redirect_uris = list_change(redirect_uri, clear.contains(&ClientList::RedirectUris))?;
             update.logout_uris = list_change(logout_uri, clear.contains(&ClientList::LogoutUris))?;
             update.revoke_old_secret = revoke_old_secret;
-            update.settings = settings(*args, &clear)?;
+            update.settings = to_client_settings(*args, &clear)?;
             if update == OAuthClientUpdate::default() {
                 let hint = "`hearth iam client update --help` lists the settings";
                 return Err(fail(ErrorKind::InvalidArgument, "nothing to change", hint));
             }
             let client = aegis.update_oauth_client(&name, &update).await?;
-            env.out.one(&client, &details(&client))
+            env.out.show(&client, &details(&client))
         }
         Client::Secret { name, keep_old } => {
             // Rotating a secret does not require permission to read the client, so fall back to its name if
@@ -222,11 +222,11 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
                 .oauth_client(&name)
                 .await
                 .map_or_else(|_| name.to_string(), |client| client_id(&client));
-            let made = aegis
+            let created = aegis
                 .create_program_secret(name.as_ref(), &ClientSecret { keep_old })
                 .await?;
             env.out
-                .one(&made, &credentials(id, made.client_secret.as_ref(), &made.issuer))
+                .show(&created, &credential_fields(id, created.client_secret.as_ref(), &created.issuer))
         }
         Client::Keys { name, files } => {
             let keys = super::public_keys(&files)?;

@@ -13,7 +13,7 @@ use crate::failure::fail;
 use crate::output::{Row, note};
 
 /// Returns the display name, or the name if the server is too old to send a display name.
-fn name(group: &wire::Group) -> String {
+fn display_name(group: &wire::Group) -> String {
     if group.display_name.is_empty() {
         group.name.to_string()
     } else {
@@ -24,12 +24,12 @@ fn name(group: &wire::Group) -> String {
 impl Row for wire::Group {
     const HEADER: &'static [&'static str] = &["name", "members"];
     fn cells(&self) -> Vec<String> {
-        vec![name(self), self.members.join(" ")]
+        vec![display_name(self), self.members.join(" ")]
     }
 }
 
 /// Converts member arguments to subjects. A name without a `KIND/` prefix refers to a user.
-fn subjects(members: Vec<String>) -> Vec<String> {
+fn to_subjects(members: Vec<String>) -> Vec<String> {
     members
         .into_iter()
         .map(|member| {
@@ -42,7 +42,7 @@ fn subjects(members: Vec<String>) -> Vec<String> {
         .collect()
 }
 
-async fn set(env: &Env, name: &str, members: Vec<String>) -> Result<wire::Group> {
+async fn set_members(env: &Env, name: &str, members: Vec<String>) -> Result<wire::Group> {
     let aegis = env.context.aegis().await?;
     if members.is_empty()
         && let Ok(group) = aegis.get_group(name).await
@@ -64,7 +64,7 @@ async fn set(env: &Env, name: &str, members: Vec<String>) -> Result<wire::Group>
         .set_group(
             name,
             &GroupMembers {
-                members: subjects(members),
+                members: to_subjects(members),
             },
         )
         .await?)
@@ -75,30 +75,30 @@ pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
     let mut update = GroupUpdate::default();
     let group = match command {
         Group::List => return env.out.list(&aegis.list_groups().await?),
-        Group::Show { name: wanted } => {
-            let group = aegis.get_group(&wanted).await?;
+        Group::Show { name: group_name } => {
+            let group = aegis.get_group(&group_name).await?;
             let fields = [
-                ("name", name(&group)),
+                ("name", display_name(&group)),
                 ("id", group.id.to_string()),
                 ("members", group.members.join(", ")),
                 ("directory", group.directory.clone().unwrap_or_default()),
                 ("requires mfa", group.require_mfa.to_string()),
             ];
-            return env.out.one(&group, &fields);
+            return env.out.show(&group, &fields);
         }
-        Group::Set { name, members } => return env.out.list(&[set(env, &name, members).await?]),
+        Group::Set { name, members } => return env.out.list(&[set_members(env, &name, members).await?]),
         Group::Delete { name } => {
             aegis.delete_group(&name).await?;
             note(format!("deleted the group `{name}`"));
             return Ok(());
         }
-        Group::Add(given) => {
-            update.add = subjects(given.members);
-            given.name
+        Group::Add(args) => {
+            update.add = to_subjects(args.members);
+            args.name
         }
-        Group::Remove(given) => {
-            update.remove = subjects(given.members);
-            given.name
+        Group::Remove(args) => {
+            update.remove = to_subjects(args.members);
+            args.name
         }
         Group::Update { name, rename, mfa } => {
             update.display_name = rename;

@@ -25,7 +25,7 @@ pub(crate) fn password(prompt: &str) -> Result<String> {
     if !has_terminal() {
         return secret_from_stdin();
     }
-    let _silent = terminal::enter(Mode::NoEcho)?;
+    let _no_echo = terminal::enter(Mode::NoEcho)?;
     let line = read_line(&format!("{prompt}: "));
     to_stderr!("\n");
     line

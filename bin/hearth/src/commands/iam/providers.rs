@@ -6,7 +6,7 @@ use iam_client::wire::{
     IdentityProvider, IdentityProviderSpec, NewProvider, ProviderClient, ProviderSettings, ProviderView,
 };
 
-use super::clients::{list_change, shown};
+use super::clients::{list_change, display_or_empty};
 use crate::cli::iam::sso::{Provider, ProviderArgs, ProviderList};
 use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, secret_from_stdin};
@@ -19,13 +19,13 @@ impl Row for ProviderView {
         vec![
             self.name.to_string(),
             self.issuer.clone(),
-            shown(self.redirect_uri.as_ref()),
+            display_or_empty(self.redirect_uri.as_ref()),
             self.creates_users.to_string(),
         ]
     }
 }
 
-fn settings(args: ProviderArgs, clear: &[ProviderList]) -> Result<ProviderSettings> {
+fn to_provider_settings(args: ProviderArgs, clear: &[ProviderList]) -> Result<ProviderSettings> {
     let mut settings = ProviderSettings::default();
     settings.trust_mfa = args.trust_mfa;
     settings.link_by_email = args.link_by_email;
@@ -48,21 +48,21 @@ fn details(provider: &IdentityProvider) -> Vec<(&'static str, String)> {
     let mut details = vec![
         ("name", provider.name.to_string()),
         ("issuer", provider.issuer.clone()),
-        ("redirect uri", shown(provider.redirect_uri.as_ref())),
+        ("redirect uri", display_or_empty(provider.redirect_uri.as_ref())),
         ("creates users", provider.creates_users.to_string()),
-        ("link by email", shown(settings.link_by_email.as_ref())),
+        ("link by email", display_or_empty(settings.link_by_email.as_ref())),
         (
             "trust email",
             settings.trust_email.unwrap_or_default().to_string(),
         ),
-        ("external id claim", shown(settings.external_id_claim.as_ref())),
-        ("trust mfa", shown(settings.trust_mfa.as_ref())),
+        ("external id claim", display_or_empty(settings.external_id_claim.as_ref())),
+        ("trust mfa", display_or_empty(settings.trust_mfa.as_ref())),
         ("mfa acr values", list(&settings.mfa_acr_values)),
         ("extra scopes", list(&settings.extra_scopes)),
-        ("groups claim", shown(settings.groups_claim.as_ref())),
+        ("groups claim", display_or_empty(settings.groups_claim.as_ref())),
     ];
     let mappings = settings.group_mappings.iter().flatten();
-    details.extend(mappings.map(|one| ("group mapping", format!("{}={}", one.external, one.group))));
+    details.extend(mappings.map(|mapping| ("group mapping", format!("{}={}", mapping.external, mapping.group))));
     details
 }
 
@@ -71,7 +71,7 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
         Provider::List => env.out.list(&env.context.aegis().await?.providers().await?),
         Provider::Show { name } => {
             let provider = env.context.aegis().await?.identity_provider(&name).await?;
-            env.out.one(&provider, &details(&provider))
+            env.out.show(&provider, &details(&provider))
         }
         Provider::Set {
             name,
@@ -89,25 +89,25 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
                     creates_users: create_users,
                 })
             });
-            let new = NewProvider {
+            let new_provider = NewProvider {
                 issuer,
                 ca: ca.transpose()?,
                 client: client.transpose()?,
             };
-            let spec = IdentityProviderSpec::new(new, settings(*args, &[])?);
+            let spec = IdentityProviderSpec::new(new_provider, to_provider_settings(*args, &[])?);
             let provider = aegis_for_credentials(env)
                 .await?
                 .set_identity_provider(&name, &spec)
                 .await?;
             // JSON output is a one-element list, for compatibility with the first release.
-            env.out.one(std::slice::from_ref(&provider), &details(&provider))
+            env.out.show(std::slice::from_ref(&provider), &details(&provider))
         }
         Provider::Update {
             name,
             settings: args,
             clear,
         } => {
-            let settings = settings(*args, &clear)?;
+            let settings = to_provider_settings(*args, &clear)?;
             if settings == ProviderSettings::default() {
                 let hint = "`hearth iam provider update --help` lists the settings";
                 return Err(fail(ErrorKind::InvalidArgument, "nothing to change", hint));
@@ -116,7 +116,7 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
                 .await?
                 .update_identity_provider(&name, &settings)
                 .await?;
-            env.out.one(&provider, &details(&provider))
+            env.out.show(&provider, &details(&provider))
         }
         Provider::Delete { name } => Ok(env.context.aegis().await?.delete_provider(&name).await?),
     }

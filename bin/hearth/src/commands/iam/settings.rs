@@ -10,7 +10,7 @@ use iam_client::wire::settings::{
 use plasmavmc_core::decode_text;
 use serde::Serialize;
 
-use super::{prompt, span, step};
+use super::{prompt, format_duration, client_for_step};
 use crate::cli::iam::people::{Directory, DirectoryKind, DirectorySet, Settings, Smtp, SmtpSecurity};
 use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, guest_data};
@@ -27,15 +27,15 @@ impl From<SmtpSecurity> for wire::SmtpSecurity {
 }
 
 pub(crate) fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
-    const WHAT: &str = "CA file";
+    const FILE_KIND: &str = "CA file";
     let read = |file: PathBuf| {
-        decode_text(&guest_data::read(WHAT, &file)?).map_err(|error| guest_data::refused(WHAT, &file, error))
+        decode_text(&guest_data::read(FILE_KIND, &file)?).map_err(|error| guest_data::invalid_file_error(FILE_KIND, &file, error))
     };
     file.map(read).transpose()
 }
 
 /// Formats a value as JSON does, but without quotes around a string, and as an empty string if it is absent.
-fn word(value: &impl Serialize) -> String {
+fn json_text(value: &impl Serialize) -> String {
     match serde_json::to_value(value).unwrap_or_default() {
         serde_json::Value::Null => String::new(),
         serde_json::Value::String(text) => text,
@@ -54,8 +54,8 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
         let logo = logo.map(|file| guest_data::read("logo", &file)).transpose()?;
         let aegis = aegis_for_credentials(env).await?;
         match logo {
-            Some(image) => step(env, &aegis, "logo").set_logo(image).await?,
-            None if no_logo => step(env, &aegis, "logo").delete_logo().await?,
+            Some(image) => client_for_step(env, &aegis, "logo").set_logo(image).await?,
+            None if no_logo => client_for_step(env, &aegis, "logo").delete_logo().await?,
             None => {}
         }
         let mut update = SignInSettingsUpdate::default();
@@ -72,11 +72,11 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
     }
     let settings = env.context.aegis().await?.sign_in_settings().await?;
     let fields = [
-        ("organisation name", word(&settings.organisation_name)),
+        ("organisation name", json_text(&settings.organisation_name)),
         ("logo", settings.has_logo.to_string()),
         ("requires mfa", settings.require_mfa.to_string()),
     ];
-    env.out.one(&settings, &fields)
+    env.out.show(&settings, &fields)
 }
 
 pub(super) async fn smtp(env: &Env, command: Smtp) -> Result<()> {
@@ -118,12 +118,12 @@ pub(super) async fn smtp(env: &Env, command: Smtp) -> Result<()> {
     };
     let fields = [
         ("host", settings.host.clone()),
-        ("port", word(&settings.port)),
-        ("security", word(&settings.security)),
+        ("port", json_text(&settings.port)),
+        ("security", json_text(&settings.security)),
         ("from", settings.from.clone()),
-        ("username", word(&settings.username)),
+        ("username", json_text(&settings.username)),
     ];
-    env.out.one(&settings, &fields)
+    env.out.show(&settings, &fields)
 }
 
 fn summary(sync: &DirectorySync) -> String {
@@ -143,7 +143,7 @@ fn last_sync(directory: &wire::Directory) -> String {
     let describe = |sync: &DirectorySync| {
         format!(
             "{} ago: {}",
-            span(now_ms().saturating_sub(sync.time_ms)),
+            format_duration(now_ms().saturating_sub(sync.time_ms)),
             summary(sync)
         )
     };
@@ -167,49 +167,49 @@ fn show_directory(env: &Env, directory: &wire::Directory) -> Result<()> {
         ("url", settings.url.clone()),
         ("fallback urls", settings.fallback_urls.join(" ")),
         ("pinned certificates", settings.pinned_certificates.join(" ")),
-        ("kind", word(&settings.kind)),
-        ("bind dn", word(&settings.bind_dn)),
-        ("base dn", word(&settings.base_dn)),
-        ("user filter", word(&settings.user_filter)),
-        ("username attribute", word(&settings.username_attribute)),
-        ("group base dn", word(&settings.group_base_dn)),
+        ("kind", json_text(&settings.kind)),
+        ("bind dn", json_text(&settings.bind_dn)),
+        ("base dn", json_text(&settings.base_dn)),
+        ("user filter", json_text(&settings.user_filter)),
+        ("username attribute", json_text(&settings.username_attribute)),
+        ("group base dn", json_text(&settings.group_base_dn)),
         (
             "primary groups",
             settings.primary_groups.unwrap_or_default().to_string(),
         ),
-        ("group filter", word(&settings.group_filter)),
+        ("group filter", json_text(&settings.group_filter)),
         (
             "sync interval",
-            span(settings.sync_interval_s.unwrap_or_default() * 1000),
+            format_duration(settings.sync_interval_s.unwrap_or_default() * 1000),
         ),
         ("last sync", last_sync(directory)),
     ];
     let skipped = directory.last_sync.iter().flat_map(|sync| &sync.skipped);
     fields.extend(skipped.map(|entry| ("skipped", entry.clone())));
-    env.out.one(directory, &fields)
+    env.out.show(directory, &fields)
 }
 
-async fn set_directory(env: &Env, given: DirectorySet) -> Result<()> {
+async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
     let mut settings = DirectorySettings::default();
-    settings.url = given.url;
-    settings.allow_plaintext = given.allow_plaintext;
-    settings.ca = read_ca(given.ca)?;
-    settings.bind_password = given
+    settings.url = args.url;
+    settings.allow_plaintext = args.allow_plaintext;
+    settings.ca = read_ca(args.ca)?;
+    settings.bind_password = args
         .bind_dn
         .as_ref()
         .map(|_| prompt::password("Bind password"))
         .transpose()?;
-    settings.bind_dn = given.bind_dn;
-    settings.base_dn = given.base_dn;
-    settings.group_base_dn = given.group_base_dn;
-    settings.user_filter = given.user_filter;
-    settings.group_filter = given.group_filter;
-    settings.username_attribute = given.username_attribute;
-    settings.sync_interval_s = given.sync_interval;
-    settings.fallback_urls = given.fallback_url;
-    settings.pinned_certificates = given.pin;
-    settings.primary_groups = given.primary_groups;
-    settings.kind = given.kind.map(|kind| match kind {
+    settings.bind_dn = args.bind_dn;
+    settings.base_dn = args.base_dn;
+    settings.group_base_dn = args.group_base_dn;
+    settings.user_filter = args.user_filter;
+    settings.group_filter = args.group_filter;
+    settings.username_attribute = args.username_attribute;
+    settings.sync_interval_s = args.sync_interval;
+    settings.fallback_urls = args.fallback_url;
+    settings.pinned_certificates = args.pin;
+    settings.primary_groups = args.primary_groups;
+    settings.kind = args.kind.map(|kind| match kind {
         DirectoryKind::Ldap => wire::DirectoryKind::Ldap,
         DirectoryKind::ActiveDirectory => wire::DirectoryKind::ActiveDirectory,
     });
@@ -217,16 +217,16 @@ async fn set_directory(env: &Env, given: DirectorySet) -> Result<()> {
     // Enable `primary_groups` by default for a new directory. The API's own default is false, because clients
     // built from commit 2da93797 cannot read a directory that has this setting.
     if settings.primary_groups.is_none() {
-        let known = env.context.aegis().await?.directories().await?;
-        settings.primary_groups = known
+        let existing = env.context.aegis().await?.directories().await?;
+        settings.primary_groups = existing
             .iter()
-            .all(|other| other.name != given.name.as_str())
+            .all(|other| other.name != args.name.as_str())
             .then_some(true);
     }
-    let mut directory = aegis.set_directory(given.name.as_str(), &settings).await?;
+    let mut directory = aegis.set_directory(args.name.as_str(), &settings).await?;
     directory.last_sync = Some(
-        step(env, &aegis, "sync")
-            .sync_directory(given.name.as_str())
+        client_for_step(env, &aegis, "sync")
+            .sync_directory(args.name.as_str())
             .await?,
     );
     show_directory(env, &directory)
@@ -237,12 +237,12 @@ pub(super) async fn directory(env: &Env, command: Directory) -> Result<()> {
     match command {
         Directory::List => env.out.list(&aegis.directories().await?),
         Directory::Show { name } => show_directory(env, &aegis.directory(name.as_str()).await?),
-        Directory::Set(given) => set_directory(env, *given).await,
+        Directory::Set(args) => set_directory(env, *args).await,
         Directory::Sync { name } => {
             let sync = aegis.sync_directory(name.as_str()).await?;
             let mut fields = vec![("result", summary(&sync))];
             fields.extend(sync.skipped.iter().map(|entry| ("skipped", entry.clone())));
-            env.out.one(&sync, &fields)
+            env.out.show(&sync, &fields)
         }
         Directory::Delete { name } => {
             aegis.delete_directory(name.as_str()).await?;

@@ -44,9 +44,9 @@ impl Row for ImportedUser {
 
 /// Reads the file at `path`. If `path` is a directory written by Keycloak's `kc.sh export --dir`,
 /// concatenates its JSON files.
-fn read(path: &Path) -> Result<Vec<u8>> {
+fn read_import_data(path: &Path) -> Result<Vec<u8>> {
     if !path.is_dir() {
-        return text_file::bytes("file", path, MAX_IMPORT_BYTES as u64);
+        return text_file::read_bytes("file", path, MAX_IMPORT_BYTES as u64);
     }
     let entries = path
         .read_dir()
@@ -64,19 +64,19 @@ fn read(path: &Path) -> Result<Vec<u8>> {
             "give a file, or the directory of `kc.sh export --dir`",
         ));
     }
-    let mut all = Vec::new();
+    let mut contents = Vec::new();
     for file in files {
-        all.extend(text_file::bytes(
+        contents.extend(text_file::read_bytes(
             "file",
             &file,
-            (MAX_IMPORT_BYTES - all.len()) as u64,
+            (MAX_IMPORT_BYTES - contents.len()) as u64,
         )?);
     }
-    Ok(all)
+    Ok(contents)
 }
 
 pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> Result<()> {
-    let bytes = read(path)?;
+    let bytes = read_import_data(path)?;
     if options.dry_run != Some(true) && bytes.len() > 256 << 10 {
         note("this can take minutes; if it is interrupted, repeat it to import the rest");
     }
@@ -86,7 +86,7 @@ pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> R
         .await?;
     env.out.list(&report.users)?;
     for (kind, items) in [("groups and roles", &report.groups), ("clients", &report.clients)] {
-        for (outcome, word) in [
+        for (outcome, label) in [
             (ImportOutcome::Created, "created"),
             (ImportOutcome::Updated, "updated"),
             (ImportOutcome::Unchanged, "unchanged"),
@@ -97,7 +97,7 @@ pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> R
                 .map(|item| item.name.as_str())
                 .collect();
             if !names.is_empty() {
-                note(format!("{kind} {word}: {}", names.join(", ")));
+                note(format!("{kind} {label}: {}", names.join(", ")));
             }
         }
     }

@@ -16,7 +16,7 @@ use iam_client::wire::people::{
 use rand::distr::{Alphanumeric, SampleString as _};
 use tempfile::TempPath;
 
-use super::{prompt, span, step, transfer};
+use super::{prompt, format_duration, client_for_step, transfer};
 use crate::cli::iam::people::{Profile, ProfileFields, SshKey, User};
 use crate::cluster::layout::Layout;
 use crate::commands::session::aegis_for_credentials;
@@ -56,7 +56,7 @@ impl Row for wire::SshKey {
         vec![
             self.fingerprint.clone(),
             self.comment.clone(),
-            span(now_ms().saturating_sub(self.created_ms)),
+            format_duration(now_ms().saturating_sub(self.created_ms)),
         ]
     }
 }
@@ -80,17 +80,17 @@ fn show(env: &Env, user: &wire::User) -> Result<()> {
         ("requires mfa", user.require_mfa.to_string()),
         ("disabled", user.disabled.to_string()),
     ];
-    env.out.one(user, &fields)
+    env.out.show(user, &fields)
 }
 
 fn show_link(env: &Env, link: &PasswordLink) -> Result<()> {
-    let place = match (&link.url, &link.sent_to) {
+    let destination = match (&link.url, &link.sent_to) {
         (Some(url), _) => ("link", url.clone()),
         (None, to) => ("sent to", to.clone().unwrap_or_default()),
     };
     // Add 30 seconds to round up, so that 7 days are not displayed as 6.
-    let left_ms = (link.expires_s * 1000 + 30_000).saturating_sub(now_ms());
-    env.out.one(link, &[place, ("expires in", span(left_ms))])
+    let remaining_ms = (link.expires_s * 1000 + 30_000).saturating_sub(now_ms());
+    env.out.show(link, &[destination, ("expires in", format_duration(remaining_ms))])
 }
 
 async fn update(env: &Env, name: &str, update: &UserUpdate) -> Result<()> {
@@ -108,7 +108,7 @@ async fn update(env: &Env, name: &str, update: &UserUpdate) -> Result<()> {
 
 async fn create(
     env: &Env,
-    mut new: UserCreate,
+    mut request: UserCreate,
     generate: bool,
     invitation: Option<NewPasswordLink>,
 ) -> Result<()> {
@@ -121,7 +121,7 @@ async fn create(
     {
         return Err(error);
     }
-    let name = new.name.to_lowercase();
+    let name = request.name.to_lowercase();
     let mut candidates =
         std::iter::repeat_with(|| Alphanumeric.sample_string(&mut rand::rng(), PASSWORD_LENGTH));
     // The server rejects a password that contains the username, which is likely by chance if the name is
@@ -129,8 +129,8 @@ async fn create(
     let generated = candidates
         .find(|password| name.is_empty() || !password.to_lowercase().contains(&name))
         .filter(|_| generate);
-    new.password = new.password.or_else(|| generated.clone());
-    let user = aegis.add_user(&new).await?;
+    request.password = request.password.or_else(|| generated.clone());
+    let user = aegis.add_user(&request).await?;
     if let Some(password) = generated {
         note(format!(
             "password of `{}` (shown only once): {password}",
@@ -146,36 +146,36 @@ async fn create(
     ));
     show_link(
         env,
-        &step(env, &aegis, "link")
+        &client_for_step(env, &aegis, "link")
             .create_password_link(user.name.as_str(), &invitation)
             .await?,
     )
 }
 
 async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[String]) -> Result<()> {
-    let changes = !set.is_empty() || !unset.is_empty();
+    let has_changes = !set.is_empty() || !unset.is_empty();
     // Read and write with the same client, so that unknown fields are sent back.
-    let aegis = if changes {
+    let aegis = if has_changes {
         aegis_for_credentials(env).await?
     } else {
         env.context.aegis().await?
     };
-    let mut all = aegis.user_attributes(name).await?;
-    if changes {
+    let mut user_attributes = aegis.user_attributes(name).await?;
+    if has_changes {
         for key in unset.iter().chain(set.iter().map(|(key, _)| key)) {
-            all.attributes.remove(key);
+            user_attributes.attributes.remove(key);
         }
         for (key, value) in set {
-            all.attributes.entry(key).or_default().push(value);
+            user_attributes.attributes.entry(key).or_default().push(value);
         }
-        all = aegis.set_user_attributes(name, &all).await?;
+        user_attributes = aegis.set_user_attributes(name, &user_attributes).await?;
     }
-    let fields: Vec<_> = all
+    let fields: Vec<_> = user_attributes
         .attributes
         .iter()
         .map(|(key, values)| (key.as_str(), values.join(", ")))
         .collect();
-    env.out.one(&all, &fields)
+    env.out.show(&user_attributes, &fields)
 }
 
 pub(super) async fn run(env: &Env, command: User) -> Result<()> {
@@ -193,21 +193,21 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             profile,
             require_mfa,
         } => {
-            let mut new = UserCreate::default();
-            new.name = name;
-            new.require_mfa = require_mfa.then_some(true);
+            let mut request = UserCreate::default();
+            request.name = name;
+            request.require_mfa = require_mfa.then_some(true);
             ProfileFields {
-                display_name: new.display_name,
-                given_name: new.given_name,
-                family_name: new.family_name,
-                email: new.email,
+                display_name: request.display_name,
+                given_name: request.given_name,
+                family_name: request.family_name,
+                email: request.email,
             } = profile;
-            new.password = password_stdin.then(secret_from_stdin).transpose()?;
+            request.password = password_stdin.then(secret_from_stdin).transpose()?;
             link.send_email = send_email;
             let invitation = (invite || send_email).then_some(link);
             create(
                 env,
-                new,
+                request,
                 !password_stdin && !no_password && invitation.is_none(),
                 invitation,
             )
@@ -296,22 +296,22 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
     }
 }
 
-fn password_change(from_stdin: bool) -> Result<PasswordChange> {
-    let refused = |message, hint| Err(fail(ErrorKind::InvalidArgument, message, hint));
+fn read_password_change(from_stdin: bool) -> Result<PasswordChange> {
+    let invalid_argument = |message, hint| Err(fail(ErrorKind::InvalidArgument, message, hint));
     if from_stdin {
         return match secret_from_stdin()?.lines().collect::<Vec<_>>()[..] {
             [old, new] => Ok(PasswordChange {
                 old_password: old.to_owned(),
                 new_password: new.to_owned(),
             }),
-            _ => refused(
+            _ => invalid_argument(
                 "standard input must have two lines",
                 "give the current password, then the new one",
             ),
         };
     }
     if !prompt::has_terminal() {
-        return refused(
+        return invalid_argument(
             "there is no terminal to ask for the passwords",
             "add --password-stdin",
         );
@@ -321,7 +321,7 @@ fn password_change(from_stdin: bool) -> Result<PasswordChange> {
         new_password: prompt::password("New password")?,
     };
     if prompt::password("New password again")? != change.new_password {
-        return refused("the two new passwords differ", "repeat the command");
+        return invalid_argument("the two new passwords differ", "repeat the command");
     }
     Ok(change)
 }
@@ -351,7 +351,7 @@ pub(super) async fn profile(env: &Env, command: Profile) -> Result<()> {
             show(env, &user)
         }
         Profile::ChangePassword { password_stdin } => {
-            let change = password_change(password_stdin)?;
+            let change = read_password_change(password_stdin)?;
             env.context.aegis().await?.change_password(&change).await?;
             note("changed the password and ended all sessions; sign in again with `hearth login`");
             Ok(())
@@ -369,11 +369,11 @@ pub(super) async fn ssh_key(env: &Env, command: SshKey) -> Result<()> {
             let mut added = Vec::new();
             let aegis = aegis_for_credentials(env).await?;
             for (index, line) in lines.into_iter().enumerate() {
-                let mut new = NewSshKey::default();
-                new.public_key = line;
+                let mut request = NewSshKey::default();
+                request.public_key = line;
                 added.push(
-                    step(env, &aegis, &index.to_string())
-                        .add_ssh_key(owner.user.as_deref(), &new)
+                    client_for_step(env, &aegis, &index.to_string())
+                        .add_ssh_key(owner.user.as_deref(), &request)
                         .await?,
                 );
             }
@@ -430,7 +430,7 @@ pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin:
     let files = layout.tls("root");
     // Only the first node stores an operator certificate, and that node may be lost. On a joined node that
     // has the CA key, issue a temporary certificate.
-    let _temporary = if layout.spec.joined && pki::has_ca_key(&layout) {
+    let _temporary_credentials = if layout.spec.joined && pki::has_ca_key(&layout) {
         pki::name_machine(&layout, &pki::machine_name(&layout))?;
         Some([
             TempPath::try_from_path(&files.key)?,

@@ -13,12 +13,12 @@ use crate::commands::fetch::fetch_small;
 use crate::failure::fail;
 use crate::output::note;
 
-const FORMS: &str =
+const CHECKSUM_FORMAT_HINT: &str =
     "give a SHA-256 or SHA-512: the digest, a line of a checksum file, or that file's path or URL";
 
 /// Resolves a checksum option to the checksum of `file_name`. The value is a digest, a line of a checksum
 /// file, or the path or URL of such a file.
-pub(crate) async fn resolve(value: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Checksum> {
+pub(crate) async fn resolve(value: &str, algorithm: Option<Algorithm>, file_name: &str) -> Result<Checksum> {
     let value = value.trim();
     let is_url = value.starts_with("https://") || value.starts_with("http://");
     let bytes = if is_url {
@@ -27,13 +27,13 @@ pub(crate) async fn resolve(value: &str, wanted: Option<Algorithm>, file_name: &
         }
         fetch_small(value, MAX_FILE_BYTES).await?
     } else if !has_digest(value) && Path::new(value).exists() {
-        read_small(Path::new(value))?
+        read_checksum_file(Path::new(value))?
     } else {
-        return select(value, wanted, file_name)
-            .map_err(|why| invalid(format!("the checksum `{}` {why}", value.escape_debug())));
+        return select(value, algorithm, file_name)
+            .map_err(|error| invalid_checksum(format!("the checksum `{}` {error}", value.escape_debug())));
     };
-    select(&decode(&bytes), wanted, file_name)
-        .map_err(|why| invalid(format!("the checksum file `{value}` {why}")))
+    select(&decode(&bytes), algorithm, file_name)
+        .map_err(|error| invalid_checksum(format!("the checksum file `{value}` {error}")))
 }
 
 pub(crate) async fn verify(checksum: &Checksum, file: &Path) -> Result<()> {
@@ -55,17 +55,17 @@ pub(crate) async fn verify(checksum: &Checksum, file: &Path) -> Result<()> {
     ))
 }
 
-fn invalid(message: String) -> anyhow::Error {
-    fail(ErrorKind::InvalidArgument, message, FORMS)
+fn invalid_checksum(message: String) -> anyhow::Error {
+    fail(ErrorKind::InvalidArgument, message, CHECKSUM_FORMAT_HINT)
 }
 
-fn read_small(path: &Path) -> Result<Vec<u8>> {
+fn read_checksum_file(path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read `{}`", path.display()))?;
     if bytes.len() > MAX_FILE_BYTES {
-        return Err(invalid(format!(
+        return Err(invalid_checksum(format!(
             "`{}` is larger than 1 MiB, too large for a checksum file",
             path.display()
         )));

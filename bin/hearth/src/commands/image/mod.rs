@@ -13,7 +13,7 @@ use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use super::Env;
-use crate::cli::vm_hardware::{self, word};
+use crate::cli::vm_hardware::{self, format_setting};
 use crate::cli::{Image as Command, ImageImportArgs};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
@@ -47,7 +47,7 @@ impl Row for ProjectImage {
             self.sha256.chars().take(12).collect(),
             self.created_at.clone(),
             visibility(self).to_owned(),
-            word(&self.kind),
+            format_setting(&self.kind),
         ]
     }
 }
@@ -57,8 +57,8 @@ const fn visibility(image: &ProjectImage) -> &'static str {
 }
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
-    let connect = async || -> Result<Images> {
-        Ok(Images {
+    let connect = async || -> Result<ImageCommands> {
+        Ok(ImageCommands {
             client: env.plasmavmc().await?,
             project: env.context.project(env.global.project.as_ref())?,
         })
@@ -69,7 +69,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Show { name, public } => show(env, &connect().await?.get(&name, public).await?),
         Command::Import(args) => show(env, &connect().await?.import(args).await?),
         Command::Create { name, from_vm } => {
-            let Images { client, project } = connect().await?;
+            let ImageCommands { client, project } = connect().await?;
             let mut progress = Progress::new();
             progress.show(format!("copying the root disk of VM `{from_vm}`"));
             let image = client.create_image(&project, &name, &from_vm).await?;
@@ -77,11 +77,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             show(env, &image)
         }
         Command::Publish { name } => {
-            let Images { client, project } = connect().await?;
+            let ImageCommands { client, project } = connect().await?;
             show(env, &client.publish_image(&project, &name).await?)
         }
         Command::Unpublish { name } => {
-            let Images { client, project } = connect().await?;
+            let ImageCommands { client, project } = connect().await?;
             let image = client.unpublish_image(&project, &name).await?;
             note(format!(
                 "`{name}` now belongs to project `{project}`; existing VMs and volumes keep their disks"
@@ -112,11 +112,11 @@ fn show(env: &Env, image: &ProjectImage) -> Result<()> {
         )
     };
     let data_disks: Vec<_> = defaults.data_disks.iter().map(data_disk).collect();
-    let mut people = vec![
+    let mut fields = vec![
         ("name", image.name.to_string()),
         ("id", image.id.to_string()),
         ("visibility", visibility(image).to_owned()),
-        ("kind", word(&image.kind)),
+        ("kind", format_setting(&image.kind)),
         ("format", image.format.as_str().to_owned()),
         ("size", bytes(image.size_bytes)),
         ("disk", bytes(image.virtual_size_bytes)),
@@ -132,12 +132,12 @@ fn show(env: &Env, image: &ProjectImage) -> Result<()> {
             source.map(|source| source.sha256.clone()).unwrap_or_default(),
         ),
         ("created", image.created_at.clone()),
-        ("cpus", word(&defaults.vcpus)),
+        ("cpus", format_setting(&defaults.vcpus)),
         ("memory", defaults.memory_bytes.map(bytes).unwrap_or_default()),
         ("data disks", data_disks.join(", ")),
     ];
-    people.extend(vm_hardware::rows(&defaults.settings));
-    env.out.one(image, &people)?;
+    fields.extend(vm_hardware::rows(&defaults.settings));
+    env.out.show(image, &fields)?;
     for warning in &image.warnings {
         note(format!("warning: {warning}"));
     }
@@ -146,7 +146,7 @@ fn show(env: &Env, image: &ProjectImage) -> Result<()> {
 
 /// Returns whether a project's image route is unavailable, because the caller may not use it or the server
 /// predates it. Public images remain available to every signed-in user, even one without a project.
-fn is_out_of_reach(error: &ClientError) -> bool {
+fn is_missing_or_forbidden(error: &ClientError) -> bool {
     matches!(
         error.kind(),
         Some(ErrorKind::NotFound | ErrorKind::PermissionDenied)
@@ -154,15 +154,15 @@ fn is_out_of_reach(error: &ClientError) -> bool {
 }
 
 /// Operations on the images that one project can use: its own and the public ones.
-struct Images {
+struct ImageCommands {
     client: PlasmaClient,
     project: Name,
 }
 
-impl Images {
+impl ImageCommands {
     async fn list(&self) -> Result<Vec<ProjectImage>> {
         match self.client.list_project_images(&self.project).await {
-            Err(error) if is_out_of_reach(&error) => {
+            Err(error) if is_missing_or_forbidden(&error) => {
                 let public = self.client.list_images().await?.items;
                 note(format!(
                     "only public images are listed; those of project `{}` are not available to you",
@@ -170,14 +170,14 @@ impl Images {
                 ));
                 Ok(public.into_iter().map(Into::into).collect())
             }
-            listed => Ok(listed?.items),
+            result => Ok(result?.items),
         }
     }
 
     async fn get(&self, name: &ImageName, public: bool) -> Result<ProjectImage> {
         match self.client.get_project_image(&self.project, name).await {
             Ok(image) if image.public || !public => Ok(image),
-            Err(error) if !is_out_of_reach(&error) => Err(error.into()),
+            Err(error) if !is_missing_or_forbidden(&error) => Err(error.into()),
             _ => Ok(self
                 .with_details(self.client.get_image(name.label()).await?.into())
                 .await),
@@ -187,9 +187,9 @@ impl Images {
     /// Replaces a public image with its entry in the project's listing, if there is one. The routes for
     /// public images return neither warnings nor the dots in a name.
     async fn with_details(&self, image: ProjectImage) -> ProjectImage {
-        let listed = self.client.list_project_images(&self.project).await;
-        let mut listed = listed.into_iter().flat_map(|list| list.items);
-        listed.find(|other| other.id == image.id).unwrap_or(image)
+        let listing = self.client.list_project_images(&self.project).await;
+        let mut listing = listing.into_iter().flat_map(|list| list.items);
+        listing.find(|other| other.id == image.id).unwrap_or(image)
     }
 
     async fn import(&self, args: ImageImportArgs) -> Result<ProjectImage> {
@@ -197,11 +197,11 @@ impl Images {
         if !public {
             self.check_project().await?;
         }
-        let (mut import, download) = source::obtain(args).await?;
+        let (mut import, download) = source::prepare_import(args).await?;
         // Flatten only local files: a downloaded descriptor must not be able to refer to other files in its
         // directory.
         let flattened = match download {
-            None => super::local_disk::flattened(&import.path, true).await?,
+            None => super::local_disk::flatten_if_needed(&import.path, true).await?,
             Some(_) => None,
         };
         if let Some((path, _)) = &flattened {
@@ -211,23 +211,23 @@ impl Images {
         }
         let name = import.name.clone();
         let progress = Mutex::new(Progress::new());
-        let sent = move |sent: u64, total: u64| {
-            let percent = sent.saturating_mul(100).checked_div(total).unwrap_or(100);
+        let report_progress = move |report_progress: u64, total: u64| {
+            let percent = report_progress.saturating_mul(100).checked_div(total).unwrap_or(100);
             if let Ok(mut progress) = progress.lock() {
                 progress.show(format!("importing `{name}`: {} %", percent / 10 * 10));
-                if sent == total {
+                if report_progress == total {
                     progress
                         .done("the server is verifying the image, and will unpack and convert it if needed");
                 }
             }
         };
         if public {
-            let image = self.client.import_public_image(&import, sent).await?;
+            let image = self.client.import_public_image(&import, report_progress).await?;
             return Ok(self.with_details(image.into()).await);
         }
         let image = self
             .client
-            .import_project_image(&self.project, &import, sent)
+            .import_project_image(&self.project, &import, report_progress)
             .await?;
         note(format!(
             "only project `{}` can use it; an administrator shares it with `hearth image publish {}`",
@@ -257,31 +257,31 @@ impl Images {
     /// The project's image is deleted first, without a prior lookup, so that a retry with the same
     /// idempotency key cannot go on to delete a public image of the same name.
     async fn delete(&self, name: &ImageName, project_is_explicit: bool) -> Result<()> {
-        let refused = match self.client.delete_project_image(&self.project, name).await {
-            Err(error) if is_out_of_reach(&error) => error,
-            done => return Ok(done?),
+        let project_error = match self.client.delete_project_image(&self.project, name).await {
+            Err(error) if is_missing_or_forbidden(&error) => error,
+            result => return Ok(result?),
         };
         match self.client.list_project_images(&self.project).await {
             Ok(list) => {
-                let meant = list.items.iter().find(|image| image.name.label() == name.label());
-                match meant {
-                    Some(image) if !image.public => Err(refused.into()),
+                let matching = list.items.iter().find(|image| image.name.label() == name.label());
+                match matching {
+                    Some(image) if !image.public => Err(project_error.into()),
                     Some(_) => Ok(self.client.delete_image(name.label()).await?),
                     // The public image may be unlisted because an earlier deletion was interrupted, or
                     // already deleted under the same idempotency key.
                     None => match self.client.delete_image(name.label()).await {
-                        Err(error) if is_out_of_reach(&error) => Err(refused.into()),
-                        done => Ok(done?),
+                        Err(error) if is_missing_or_forbidden(&error) => Err(project_error.into()),
+                        result => Ok(result?),
                     },
                 }
             }
             // A mistyped project name must not cause the public image to be deleted.
-            Err(error) if project_is_explicit && is_out_of_reach(&error) => Err(fail(
+            Err(error) if project_is_explicit && is_missing_or_forbidden(&error) => Err(fail(
                 error.kind().unwrap_or(ErrorKind::NotFound),
                 format!("cannot look up `{name}` in project `{}`: {error}", self.project),
                 "to delete the public image of that name, add --public",
             )),
-            Err(error) if !is_out_of_reach(&error) => Err(error.into()),
+            Err(error) if !is_missing_or_forbidden(&error) => Err(error.into()),
             Err(_) => Ok(self.client.delete_image(name.label()).await?),
         }
     }

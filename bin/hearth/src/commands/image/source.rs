@@ -11,7 +11,7 @@ use plasmavmc_client::types::ImageFormat;
 
 use super::checksum;
 use crate::cli::ImageImportArgs;
-use crate::commands::fetch::{Fetched, fetch};
+use crate::commands::fetch::{DownloadedFile, fetch};
 use crate::failure::fail;
 use crate::output::note;
 
@@ -23,7 +23,7 @@ const EXTENSIONS: &[&str] = &[
 
 /// Downloads the source if necessary and verifies its checksums. Returns the import request, and the download
 /// that it reads from, which is deleted on drop.
-pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option<Fetched>)> {
+pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport, Option<DownloadedFile>)> {
     let format = args.format.as_deref().map(parse_format).transpose()?;
     let is_url = args.source.contains("://");
     // An existing file takes precedence over a catalog name, for compatibility with releases that had no
@@ -32,32 +32,32 @@ pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option
         && Path::new(&args.source)
             .metadata()
             .is_ok_and(|file| !file.is_dir());
-    let known = catalog::find(&args.source, args.mirror.as_deref()).filter(|_| !is_file);
-    if known.is_none() {
-        check_other_source(&args, is_url || is_file)?;
+    let catalog_image = catalog::find(&args.source, args.mirror.as_deref()).filter(|_| !is_file);
+    if catalog_image.is_none() {
+        check_non_catalog_source(&args, is_url || is_file)?;
     }
-    let url = known
+    let url = catalog_image
         .as_ref()
         .map(|image| &image.url)
         .or_else(|| is_url.then_some(&args.source));
     let file_name = url.map_or_else(|| last_segment(&args.source).to_owned(), |url| url_file_name(url));
-    let name = match (args.name, &known) {
+    let name = match (args.name, &catalog_image) {
         (Some(name), _) => name,
         (None, Some(image)) => image.name.parse()?,
         (None, None) => default_name(&file_name)?,
     };
-    let given = [
+    let checksum_options = [
         (&args.sha256, Some(Algorithm::Sha256)),
         (&args.sha512, Some(Algorithm::Sha512)),
         (&args.checksum, None),
     ];
     let mut checksums = Vec::new();
-    for (value, algorithm) in given {
+    for (value, algorithm) in checksum_options {
         if let Some(value) = value {
             checksums.push(checksum::resolve(value, algorithm, &file_name).await?);
         }
     }
-    if let Some(image) = &known {
+    if let Some(image) = &catalog_image {
         note(format!("downloading {}", image.url));
         if checksums.is_empty() {
             checksums.push(checksum::resolve(&image.checksum_url, None, &file_name).await?);
@@ -69,7 +69,7 @@ pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option
     };
     let path = fetched
         .as_ref()
-        .map_or(args.source.as_ref(), Fetched::path)
+        .map_or(args.source.as_ref(), DownloadedFile::path)
         .to_owned();
     for expected in &checksums {
         checksum::verify(expected, &path).await?;
@@ -90,7 +90,7 @@ pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option
 }
 
 /// Validates a source that is not the name of a catalog image.
-fn check_other_source(args: &ImageImportArgs, exists: bool) -> Result<()> {
+fn check_non_catalog_source(args: &ImageImportArgs, exists: bool) -> Result<()> {
     let source = &args.source;
     if !exists && !source.contains('/') && !Path::new(source).exists() {
         let names: Vec<_> = catalog::images(None)
@@ -134,7 +134,7 @@ fn default_name(file_name: &str) -> Result<ImageName> {
     let mut stem = lower.as_str();
     while let Some((rest, _)) = stem
         .rsplit_once('.')
-        .filter(|(_, ending)| EXTENSIONS.contains(ending))
+        .filter(|(_, extension)| EXTENSIONS.contains(extension))
     {
         stem = rest;
     }
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_name_is_the_file_name_without_its_endings() {
+    fn default_name_is_the_file_name_without_extensions() {
         for (file, name) in [
             (
                 "ubuntu-24.04-server-cloudimg-amd64.img",

@@ -12,17 +12,17 @@ use crate::failure::fail;
 use crate::output::note;
 
 /// How long restarted processes may take to report their build to Aegis.
-const REPORT_LIMIT: Duration = Duration::from_secs(60);
+const BUILD_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until all processes have reported their new build after an upgrade. A timeout is ignored, because
 /// finalizing lists the processes that are still outdated.
 pub(super) async fn wait_for_reports(env: &Env) {
-    let have_reported = async || {
+    let check_reports = async || {
         let status = env.context.aegis().await?.feature_level().await?;
         ensure!(status.outdated.is_empty(), "some processes are outdated");
         Ok(())
     };
-    let _ = super::within(REPORT_LIMIT, have_reported).await;
+    let _ = super::retry_for(BUILD_REPORT_TIMEOUT, check_reports).await;
 }
 
 pub(super) async fn finalize(env: &Env, force: bool) -> Result<()> {
@@ -46,5 +46,5 @@ pub(super) async fn finalize(env: &Env, force: bool) -> Result<()> {
     };
     note("the upgrade is finalized; the cluster can no longer roll back");
     env.out
-        .one(&status, &[("feature level", status.level.to_string())])
+        .show(&status, &[("feature level", status.level.to_string())])
 }

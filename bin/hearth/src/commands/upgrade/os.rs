@@ -11,7 +11,7 @@ use kindling_client::release::Release;
 use serde::Serialize;
 
 use super::os_image::{self, Image};
-use super::{Machine, gate, within};
+use super::{Machine, wait_until_healthy, retry_for};
 use crate::cli::Wait;
 use crate::cli::metal_os::{Os, Rollout};
 use crate::commands::{Env, maintenance, node};
@@ -20,25 +20,25 @@ use crate::output::{Row, note};
 
 /// Timeout for one step: staging an image, or two shutdowns and boots. The rollout's health timeout is added
 /// to it.
-const STEP_LIMIT: Duration = Duration::from_secs(3600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long the API may take to become available after a reboot.
-const API_LIMIT: Duration = Duration::from_secs(600);
+const API_RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How to wait for VMs to migrate off a node and back.
-const MIGRATIONS: Wait = Wait {
+const MIGRATION_WAIT: Wait = Wait {
     wait: true,
     timeout: 4 * 3600,
 };
-const POLL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Serialize)]
-struct Shown {
+struct NodeOsRow {
     node: Name,
     os: Option<OsStatus>,
     /// Why the node's OS status could not be read.
     error: Option<String>,
 }
 
-impl Row for Shown {
+impl Row for NodeOsRow {
     const HEADER: &'static [&'static str] = &["node", "image", "age", "kernel", "spare", "state", "error"];
 
     fn cells(&self) -> Vec<String> {
@@ -61,32 +61,32 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
     match command {
         Os::Sign { directory, key } => os_image::sign(&directory, &key),
         Os::List => {
-            let mut all = Vec::new();
-            for machine in Machine::all(env).await? {
-                let os = status(env, &machine).await;
+            let mut rows = Vec::new();
+            for machine in Machine::list_in_upgrade_order(env).await? {
+                let os = os_status(env, &machine).await;
                 let error = os.as_ref().err().map(|error| error.root_cause().to_string());
-                all.push(Shown {
+                rows.push(NodeOsRow {
                     node: machine.node,
                     os: os.ok(),
                     error,
                 });
             }
-            env.out.list(&all)
+            env.out.list(&rows)
         }
         Os::Show { node } => {
-            let os = status(env, find(&Machine::all(env).await?, &node)?).await?;
-            let shown = Shown {
+            let os = os_status(env, find_machine(&Machine::list_in_upgrade_order(env).await?, &node)?).await?;
+            let row = NodeOsRow {
                 node,
                 os: Some(os.clone()),
                 error: None,
             };
-            let mut fields: Vec<_> = Shown::HEADER.iter().copied().zip(shown.cells()).collect();
+            let mut fields: Vec<_> = NodeOsRow::HEADER.iter().copied().zip(row.cells()).collect();
             fields.extend(
                 os.packages
                     .iter()
                     .map(|(name, version)| ("package", format!("{name} {version}"))),
             );
-            env.out.one(&os, &fields)
+            env.out.show(&os, &fields)
         }
         Os::Update {
             directory,
@@ -95,7 +95,7 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
         } => {
             let mut image = Image::open(directory.unwrap_or_else(|| data.join("metal")))?;
             image.signed.replace_key = replace_key;
-            roll(
+            run_rollout(
                 env,
                 data,
                 &rollout,
@@ -104,13 +104,13 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
             )
             .await
         }
-        Os::Rollback { to, rollout } => roll(env, data, &rollout, to, None).await,
+        Os::Rollback { to, rollout } => run_rollout(env, data, &rollout, to, None).await,
     }
 }
 
-fn find<'a>(machines: &'a [Machine], node: &Name) -> Result<&'a Machine> {
-    let found = machines.iter().find(|machine| machine.node == *node);
-    found.ok_or_else(|| {
+fn find_machine<'a>(machines: &'a [Machine], node: &Name) -> Result<&'a Machine> {
+    let matching = machines.iter().find(|machine| machine.node == *node);
+    matching.ok_or_else(|| {
         fail(
             ErrorKind::NotFound,
             format!("no node `{node}`"),
@@ -119,7 +119,7 @@ fn find<'a>(machines: &'a [Machine], node: &Name) -> Result<&'a Machine> {
     })
 }
 
-async fn status(env: &Env, machine: &Machine) -> Result<OsStatus> {
+async fn os_status(env: &Env, machine: &Machine) -> Result<OsStatus> {
     let status = machine.kindling(env).await?.os().await;
     status.with_context(|| {
         format!(
@@ -130,12 +130,12 @@ async fn status(env: &Env, machine: &Machine) -> Result<OsStatus> {
 }
 
 /// Waits until the node has finished its current step. Errors are retried, because the node may be rebooting.
-async fn idle(env: &Env, machine: &Machine, rollout: &Rollout) -> Result<OsStatus> {
-    let deadline = Instant::now() + STEP_LIMIT + Duration::from_secs(rollout.health_timeout.into());
+async fn wait_until_idle(env: &Env, machine: &Machine, rollout: &Rollout) -> Result<OsStatus> {
+    let deadline = Instant::now() + STEP_TIMEOUT + Duration::from_secs(rollout.health_timeout.into());
     while Instant::now() < deadline {
-        match status(env, machine).await {
+        match os_status(env, machine).await {
             Ok(status) if status.activity == OsActivity::Idle => return Ok(status),
-            _ => tokio::time::sleep(POLL).await,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
     let message = format!("{} has not finished its update", machine.node);
@@ -148,16 +148,16 @@ async fn idle(env: &Env, machine: &Machine, rollout: &Rollout) -> Result<OsStatu
 
 /// Moves the selected nodes to the image `target`, one at a time. Without an `image`, this is a rollback to
 /// the image in the nodes' spare slots.
-async fn roll(
+async fn run_rollout(
     env: &Env,
     data: &Path,
     rollout: &Rollout,
     target: Option<Release>,
     image: Option<&Image>,
 ) -> Result<()> {
-    let machines = Machine::all(env).await?;
-    let mut chosen = choose(env, &machines, &rollout.node).await?;
-    let newest = chosen.iter().max_by_key(|(_, os)| os.built_at_s);
+    let machines = Machine::list_in_upgrade_order(env).await?;
+    let mut selected = select_nodes(env, &machines, &rollout.node).await?;
+    let newest = selected.iter().max_by_key(|(_, os)| os.built_at_s);
     let target = target.or_else(|| newest?.1.previous.clone()).ok_or_else(|| {
         fail(
             ErrorKind::FailedPrecondition,
@@ -166,18 +166,18 @@ async fn roll(
         )
     })?;
     if image.is_none() {
-        chosen.reverse();
+        selected.reverse();
     }
     // An update starts with the control-plane nodes, and a rollback with the compute-only nodes. The local
     // node goes last in its group, because rebooting it ends this command.
-    let own = hearth_node::Layout::load(data)
+    let local_node = hearth_node::Layout::load(data)
         .ok()
         .map(|layout| layout.spec.name);
-    let is_own = |machine: &Machine| own.as_ref() == Some(&machine.node);
-    chosen.sort_by_key(|(machine, _)| (machine.compute_only == image.is_some(), is_own(machine)));
-    for (machine, _) in chosen {
+    let is_local = |machine: &Machine| local_node.as_ref() == Some(&machine.node);
+    selected.sort_by_key(|(machine, _)| (machine.compute_only == image.is_some(), is_local(machine)));
+    for (machine, _) in selected {
         let node = &machine.node;
-        let before = idle(env, machine, rollout).await?;
+        let before = wait_until_idle(env, machine, rollout).await?;
         if before.running != Some(target.to_string()) {
             if before.spare.as_ref() != Some(&target) {
                 let image = image.with_context(|| {
@@ -185,7 +185,7 @@ async fn roll(
                 })?;
                 stage(env, machine, image, rollout).await?;
             }
-            if is_own(machine) {
+            if is_local(machine) {
                 note(format!(
                     "this machine is next; afterwards run `hearth node maintenance disable {node}`, and this command again"
                 ));
@@ -199,7 +199,7 @@ async fn roll(
             .await?
             .get_node(node)
             .await
-            .is_ok_and(|found| !found.schedulable)
+            .is_ok_and(|node_status| !node_status.schedulable)
         {
             note(format!(
                 "{node} was already cordoned and stays so; `hearth node maintenance disable {node}` ends that"
@@ -211,33 +211,33 @@ async fn roll(
 
 /// Returns the bare-metal nodes among `machines` with their OS status, restricted to `only` unless that is
 /// empty.
-async fn choose<'a>(
+async fn select_nodes<'a>(
     env: &Env,
     machines: &'a [Machine],
     only: &[Name],
 ) -> Result<Vec<(&'a Machine, OsStatus)>> {
-    only.iter().try_for_each(|node| find(machines, node).map(drop))?;
-    let mut chosen = Vec::new();
+    only.iter().try_for_each(|node| find_machine(machines, node).map(drop))?;
+    let mut selected = Vec::new();
     for machine in machines
         .iter()
         .filter(|machine| only.is_empty() || only.contains(&machine.node))
     {
-        match status(env, machine).await? {
-            os if os.running.is_some() => chosen.push((machine, os)),
+        match os_status(env, machine).await? {
+            os if os.running.is_some() => selected.push((machine, os)),
             _ => note(format!(
                 "skipping {}, which does not run the bare-metal system",
                 machine.node
             )),
         }
     }
-    if chosen.is_empty() {
+    if selected.is_empty() {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             "there is no bare-metal node to update",
             "update other nodes with their package manager",
         ));
     }
-    Ok(chosen)
+    Ok(selected)
 }
 
 /// Uploads `image` to a node and waits until the node has written it to its spare slot.
@@ -247,26 +247,26 @@ async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -
     note(format!("staging image {id} on {node}"));
     for file in &image.files {
         let bytes = std::fs::read(image.directory.join(file.name))?;
-        let sent = machine
+        let upload_result = machine
             .kindling(env)
             .await?
             .send_release(&file.release, bytes)
             .await;
-        sent.with_context(|| format!("cannot upload {} to {node}", file.name))?;
+        upload_result.with_context(|| format!("cannot upload {} to {node}", file.name))?;
     }
     machine
         .kindling(env)
         .await?
         .update_os(&OsUpdate::Stage(image.signed.clone()))
         .await?;
-    let after = idle(env, machine, rollout).await?;
+    let after = wait_until_idle(env, machine, rollout).await?;
     if after.spare.as_ref() == Some(id) {
         return Ok(());
     }
-    let why = after.failure.as_deref().unwrap_or("staging was interrupted");
+    let reason = after.failure.as_deref().unwrap_or("staging was interrupted");
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("{node}: {why}"),
+        format!("{node}: {reason}"),
         "the node keeps running its image; remove the cause and run this command again",
     ))
 }
@@ -281,8 +281,8 @@ async fn reboot(
     rollout: &Rollout,
 ) -> Result<()> {
     let name = &machine.node;
-    let members = machines.iter().filter(|other| !other.compute_only).count();
-    if !machine.compute_only && members < 3 && machines.len() > 1 && !rollout.restart_vms {
+    let control_plane_count = machines.iter().filter(|other| !other.compute_only).count();
+    if !machine.compute_only && control_plane_count < 3 && machines.len() > 1 && !rollout.restart_vms {
         let message =
             format!("while {name} reboots there is no quorum, so the other nodes would kill their HA guests");
         return Err(fail(
@@ -291,19 +291,19 @@ async fn reboot(
             "stop any HA VMs, then add --restart-vms",
         ));
     }
-    gate(env, machines, machine).await?;
+    wait_until_healthy(env, machines, machine).await?;
     let client = env.context.plasmavmc().await?;
     let host = match client.get_node(name).await {
         Err(error) if error.is_not_found() => None,
-        found => Some(found?),
+        result => Some(result?),
     };
     let was_in_service = host.as_ref().is_some_and(|host| host.schedulable);
     if was_in_service {
         client.set_maintenance(name, true).await?;
     }
-    let begun = async {
+    let boot_result = async {
         if host.is_some()
-            && let Err(error) = node::drain(env, &client, name, &MIGRATIONS).await
+            && let Err(error) = node::drain(env, &client, name, &MIGRATION_WAIT).await
         {
             if client
                 .node_vms(name)
@@ -324,7 +324,7 @@ async fn reboot(
             }
         }
         // Check the cluster again, because a drain can take hours.
-        gate(env, machines, machine).await?;
+        wait_until_healthy(env, machines, machine).await?;
         note(format!("rebooting {name} into image {image}"));
         let step = OsUpdate::Boot(TrialBoot {
             image: image.clone(),
@@ -333,21 +333,21 @@ async fn reboot(
         Ok(machine.kindling(env).await?.update_os(&step).await?)
     }
     .await;
-    let after = idle(env, machine, rollout).await?;
+    let after = wait_until_idle(env, machine, rollout).await?;
     if was_in_service {
         end_maintenance(env, name).await?;
     }
-    // Check the running image before `begun`, because the reboot may have dropped the response to a
+    // Check the running image before `boot_result`, because the reboot may have dropped the response to a
     // successful request.
     if after.running == Some(image.to_string()) {
         return Ok(());
     }
-    begun?;
+    boot_result?;
     let running = after.running.unwrap_or_default();
-    let why = after.failure.unwrap_or_default();
+    let reason = after.failure.unwrap_or_default();
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("{name} fell back to image {running}, and the update has stopped: {why}"),
+        format!("{name} fell back to image {running}, and the update has stopped: {reason}"),
         format!(
             "see its console and logs; `hearth metal os rollback --to {running}` returns the nodes that were already updated"
         ),
@@ -355,7 +355,7 @@ async fn reboot(
 }
 
 async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {
-    let returning = within(API_LIMIT, async || {
+    let returning_vms = retry_for(API_RECOVERY_TIMEOUT, async || {
         let client = env.context.plasmavmc().await?;
         ensure!(
             client.get_node(name).await?.state == plasmavmc_client::types::NodeState::Ready,
@@ -363,10 +363,10 @@ async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {
         );
         Ok(client.set_maintenance(name, false).await?)
     });
-    let returning = returning
+    let returning_vms = returning_vms
         .await
         .with_context(|| format!("{name} stays in maintenance"))?;
-    maintenance::returned(&env.context.plasmavmc().await?, name, returning, &MIGRATIONS)
+    maintenance::wait_for_vms_to_return(&env.context.plasmavmc().await?, name, returning_vms, &MIGRATION_WAIT)
         .await
         .map(drop)
 }

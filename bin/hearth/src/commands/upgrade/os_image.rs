@@ -25,9 +25,9 @@ pub(super) struct Image {
 impl Image {
     /// Opens an image directory, and verifies the manifest's signature and the digest of every file.
     pub(super) fn open(directory: PathBuf) -> Result<Self> {
-        let unusable = |why: String| {
+        let invalid_image = |reason: String| {
             let message = format!(
-                "`{}` is not a signed bare-metal image: {why}",
+                "`{}` is not a signed bare-metal image: {reason}",
                 directory.display()
             );
             fail(
@@ -37,17 +37,17 @@ impl Image {
             )
         };
         let read = |name| {
-            fs::read_to_string(directory.join(name)).map_err(|error| unusable(format!("{name}: {error}")))
+            fs::read_to_string(directory.join(name)).map_err(|error| invalid_image(format!("{name}: {error}")))
         };
         let mut signed = SignedImage::default();
         signed.manifest = read(MANIFEST)?;
         signed.signature = read(SIGNATURE)?;
         signed.key = read(PUBLIC_KEY)?;
-        let files = signed.files().map_err(|error| unusable(error.to_string()))?;
-        let files = files.ok_or_else(|| unusable("its manifest lists no system".to_owned()))?;
+        let files = signed.files().map_err(|error| invalid_image(error.to_string()))?;
+        let files = files.ok_or_else(|| invalid_image("its manifest lists no system".to_owned()))?;
         for file in &files {
-            if describe(&directory, file.name)?.sha256 != file.sha256 {
-                return Err(unusable(format!("{} has changed since it was signed", file.name)));
+            if hash_artifact(&directory, file.name)?.sha256 != file.sha256 {
+                return Err(invalid_image(format!("{} has changed since it was signed", file.name)));
             }
         }
         Ok(Self {
@@ -58,11 +58,11 @@ impl Image {
     }
 }
 
-fn describe(directory: &Path, name: &str) -> Result<Artifact> {
+fn hash_artifact(directory: &Path, name: &str) -> Result<Artifact> {
     let path = directory.join(name);
     let mut digest = Sha256::new();
-    let read = File::open(&path).and_then(|mut file| std::io::copy(&mut file, &mut digest));
-    let size_bytes = read.with_context(|| format!("cannot read `{}`", path.display()))?;
+    let copy_result = File::open(&path).and_then(|mut file| std::io::copy(&mut file, &mut digest));
+    let size_bytes = copy_result.with_context(|| format!("cannot read `{}`", path.display()))?;
     Ok(Artifact {
         name: name.to_owned(),
         size_bytes,
@@ -74,7 +74,7 @@ fn describe(directory: &Path, name: &str) -> Result<Artifact> {
 pub(super) fn sign(directory: &Path, key_file: &Path) -> Result<()> {
     let files: Result<_> = ARTIFACTS
         .into_iter()
-        .map(|name| describe(directory, name))
+        .map(|name| hash_artifact(directory, name))
         .collect();
     let manifest = serde_json::to_string_pretty(&Manifest::new(files?))?;
     if !key_file.try_exists()? {

@@ -17,8 +17,8 @@ use super::openid::Browser;
 use super::paths::no_such;
 use super::provision::{UserSpec, clean_email};
 use super::signin::refuse_when_limited;
-use super::users::{assign, refuse_directory_entry, user_by_id, user_view};
-use super::{Acting, Aegis, Caller, Passkey, Revised, invalid, now_ms};
+use super::users::{set_if_present, refuse_directory_entry, user_by_id, user_view};
+use super::{AuditActor, Aegis, Caller, Passkey, WithRevision, invalid, now_ms};
 use crate::store::Commit;
 
 /// A user without a password confirms a sensitive change by having signed in at most this many seconds ago.
@@ -42,7 +42,7 @@ pub struct Account {
 }
 
 /// Returns the caller's ID. The caller must be a user with an unrestricted token.
-pub(super) fn own_user(context: &OpContext) -> Result<PrincipalId, ApiError> {
+pub(super) fn require_own_user(context: &OpContext) -> Result<PrincipalId, ApiError> {
     let actor = context.actor();
     let Subject::User(id) = *actor.subject() else {
         return Err(ApiError::new(
@@ -70,11 +70,11 @@ impl Aegis {
 
     /// Rate-limits users' changes to their own account. These need no permission and each writes an audit
     /// record, so without a limit any user could fill the store.
-    pub(super) fn limit_own_changes(&self, user: PrincipalId, by: &Acting) -> Result<(), ApiError> {
-        if let (true, Ok(address)) = (by.actor == Subject::User(user).to_string(), by.address.parse()) {
+    pub(super) fn limit_own_changes(&self, user: PrincipalId, actor: &AuditActor) -> Result<(), ApiError> {
+        if let (true, Ok(address)) = (actor.actor == Subject::User(user).to_string(), actor.address.parse()) {
             let now = Instant::now();
-            refuse_when_limited(self.inner.begun.wait_address(address, now))?;
-            self.inner.begun.count(address, now);
+            refuse_when_limited(self.inner.self_service_limiter.address_wait_time(address, now))?;
+            self.inner.self_service_limiter.record_request(address, now);
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl Aegis {
             has_factor: self.has_factor(id).await?,
             passkeys: self.passkeys(id).await?,
             ssh_keys: self.ssh_keys_of(id).await?,
-            api_keys: super::keys::working_keys(&snapshot, &Subject::User(id), id),
+            api_keys: super::keys::valid_key_views(&snapshot, &Subject::User(id), id),
             sessions: self.sign_ins_of(id).await?,
             current_session: browser.handle().to_owned(),
         })
@@ -145,11 +145,11 @@ impl Aegis {
         context: &OpContext,
         update: &ProfileUpdate,
     ) -> Result<User, ApiError> {
-        let id = own_user(context)?;
+        let id = require_own_user(context)?;
         if update.email.is_some() {
             refuse_ordinary_token(context)?;
         }
-        self.update_profile(id, update, &Acting::of(context)).await?;
+        self.update_profile(id, update, &AuditActor::from_context(context)).await?;
         self.own_profile(context)
     }
 
@@ -175,24 +175,24 @@ impl Aegis {
         &self,
         id: PrincipalId,
         update: &ProfileUpdate,
-        by: &Acting,
+        actor: &AuditActor,
     ) -> Result<(), ApiError> {
         refuse_directory_entry(&self.authorizer().snapshot(), id)?;
-        self.limit_own_changes(id, by)?;
+        self.limit_own_changes(id, actor)?;
         if update.email.is_some() {
             let email = clean_email(update.email.as_deref())?;
             let email = email.ok_or_else(|| invalid("only an administrator can remove an email address"))?;
-            self.request_email_change(id, &email, by).await?;
+            self.request_email_change(id, &email, actor).await?;
         }
         if update.display_name.is_none() && update.given_name.is_none() && update.family_name.is_none() {
             return Ok(());
         }
-        let changed = self.mutate_as(by, |snapshot| {
+        let mutation = self.mutate_as(actor, |snapshot| {
             user_by_id(snapshot, id)?;
-            let mut spec = UserSpec::of(snapshot, id);
-            assign(&mut spec.profile.display_name, update.display_name.as_ref());
-            assign(&mut spec.profile.given_name, update.given_name.as_ref());
-            assign(&mut spec.profile.family_name, update.family_name.as_ref());
+            let mut spec = UserSpec::current(snapshot, id);
+            set_if_present(&mut spec.profile.display_name, update.display_name.as_ref());
+            set_if_present(&mut spec.profile.given_name, update.given_name.as_ref());
+            set_if_present(&mut spec.profile.family_name, update.family_name.as_ref());
             Ok(Plan {
                 value: (),
                 commit: Commit::default().put_user(snapshot, id, &spec)?.0,
@@ -201,7 +201,7 @@ impl Aegis {
                 detail: String::new(),
             })
         });
-        changed.await.map(drop)
+        mutation.await.map(drop)
     }
 
     /// Changes the caller's password, which ends all of the user's sessions.
@@ -213,8 +213,8 @@ impl Aegis {
         context: &OpContext,
         change: &PasswordChange,
         caller: &Caller,
-    ) -> Result<Revised<()>, ApiError> {
-        self.replace_password(own_user(context)?, change, &Acting::of(context), caller)
+    ) -> Result<WithRevision<()>, ApiError> {
+        self.replace_password(require_own_user(context)?, change, &AuditActor::from_context(context), caller)
             .await
     }
 
@@ -237,17 +237,17 @@ impl Aegis {
         &self,
         id: PrincipalId,
         change: &PasswordChange,
-        by: &Acting,
+        actor: &AuditActor,
         caller: &Caller,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         refuse_directory_entry(&self.authorizer().snapshot(), id)?;
         let name = self.username(id);
-        let (_, verified) = self.verify_password(&name, &change.old_password, caller).await?;
+        let (_, verified_user) = self.verify_password(&name, &change.old_password, caller).await?;
         let hash = self.hash_new_password(&change.new_password, &name).await?;
-        self.mutate_as(by, |snapshot| {
+        self.mutate_as(actor, |snapshot| {
             // The old password was verified outside this transaction. A different epoch means that the user's
             // credentials were revoked in the meantime.
-            if user_by_id(snapshot, id)?.epoch != verified.epoch {
+            if user_by_id(snapshot, id)?.epoch != verified_user.epoch {
                 return Err(
                     ApiError::new(ErrorKind::Unauthenticated, "the account has changed")
                         .hint("sign in again"),
@@ -255,7 +255,7 @@ impl Aegis {
             }
             let spec = UserSpec {
                 revoke_tokens: true,
-                ..UserSpec::of(snapshot, id)
+                ..UserSpec::current(snapshot, id)
             };
             Ok(Plan {
                 value: (),
@@ -318,10 +318,10 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let user = browser.principal();
-        let by = browser.acting(caller);
+        let actor = browser.acting(caller);
         let missing = || no_such("API key", id);
         let id: Uuid = id.parse().map_err(|_| missing())?;
-        let revoked = self.mutate_as(&by, |snapshot| {
+        let mutation = self.mutate_as(&actor, |snapshot| {
             let key = snapshot
                 .api_key(id)
                 .filter(|key| key.principal == user)
@@ -334,6 +334,6 @@ impl Aegis {
                 detail: format!("key {id} ({})", key.name),
             })
         });
-        revoked.await.map(drop)
+        mutation.await.map(drop)
     }
 }

@@ -4,25 +4,25 @@ use std::collections::BTreeSet;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, NameError};
-use iam_authz::{Question, ResourceRef, decide, is_service_name};
+use iam_authz::{AuthzRequest, ResourceRef, decide, is_service_name};
 use iam_client::records::{APPLICATIONS, ApplicationRecord};
 use iam_client::wire::{Application, ApplicationResource, ApplicationSpec};
 use iam_client::{OpContext, Snapshot};
 
 use super::mutate::Plan;
-use super::paths::{no_such, parse_place, place_path};
-use super::{Aegis, Revised, invalid};
+use super::paths::{no_such, parse_scope, scope_path_of};
+use super::{Aegis, WithRevision, invalid};
 use crate::store::Commit;
 
 /// The limits are low because every service keeps all application definitions in memory.
 const MAX_APPLICATIONS: usize = 100;
 const MAX_ACTIONS: usize = 200;
 const MAX_RESOURCES: usize = 500;
-const MAX_WORD: usize = 63;
-const MAX_ID: usize = 255;
+const MAX_ACTION_PART_BYTES: usize = 63;
+const MAX_RESOURCE_ID_BYTES: usize = 255;
 
 pub(super) fn find_application<'a>(snapshot: &'a Snapshot, name: &str) -> Option<&'a ApplicationRecord> {
-    snapshot.applications().find(|one| one.name.as_str() == name)
+    snapshot.applications().find(|application| application.name.as_str() == name)
 }
 
 /// The verbs that an application defines for a resource type.
@@ -32,17 +32,17 @@ pub(super) fn verbs<'a>(application: &'a ApplicationRecord, kind: &'a str) -> im
 }
 
 fn view(snapshot: &Snapshot, record: &ApplicationRecord) -> Application {
-    let on = place_path(snapshot, &record.node);
+    let scope = scope_path_of(snapshot, &record.node);
     let actions = record.actions.iter().cloned().collect();
-    Application::new(record.name.clone(), on, actions, record.resources.clone())
+    Application::new(record.name.clone(), scope, actions, record.resources.clone())
 }
 
-fn checked_actions(actions: &[String]) -> Result<BTreeSet<String>, ApiError> {
+fn validate_actions(actions: &[String]) -> Result<BTreeSet<String>, ApiError> {
     if !(1..=MAX_ACTIONS).contains(&actions.len()) {
         return Err(invalid(format!("an application has 1 to {MAX_ACTIONS} actions")));
     }
     let is_word = |word: &str| {
-        (1..=MAX_WORD).contains(&word.len())
+        (1..=MAX_ACTION_PART_BYTES).contains(&word.len())
             && word
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
@@ -64,7 +64,7 @@ fn check_resources(application: &ApplicationRecord) -> Result<(), ApiError> {
     for ApplicationResource { kind, id, .. } in &application.resources {
         let problem = if verbs(application, kind).next().is_none() {
             "has a type that no action has"
-        } else if !(1..=MAX_ID).contains(&id.len()) || id.contains(char::is_control) {
+        } else if !(1..=MAX_RESOURCE_ID_BYTES).contains(&id.len()) || id.contains(char::is_control) {
             "must have an ID of 1 to 255 bytes without control characters"
         } else if !seen.insert((kind, id)) {
             "is listed twice"
@@ -78,12 +78,12 @@ fn check_resources(application: &ApplicationRecord) -> Result<(), ApiError> {
 
 /// Refuses to remove an action that a role still contains. Otherwise the role would silently regain the
 /// permission if the action were defined again.
-fn refuse_removing_used(
+fn refuse_removing_used_actions(
     snapshot: &Snapshot,
     old: &ApplicationRecord,
-    kept: &BTreeSet<String>,
+    remaining_actions: &BTreeSet<String>,
 ) -> Result<(), ApiError> {
-    for action in old.actions.difference(kept) {
+    for action in old.actions.difference(remaining_actions) {
         let action = format!("{}.{action}", old.name);
         if let Some((_, role)) = snapshot
             .world()
@@ -101,7 +101,7 @@ fn refuse_removing_used(
 
 /// Requires the caller to hold all of the application's permissions on its current scope, because a move
 /// hands its resources to the administrators of the new scope.
-fn refuse_moving_unheld(
+fn require_permissions_to_move(
     context: &OpContext,
     snapshot: &Snapshot,
     old: &ApplicationRecord,
@@ -118,7 +118,7 @@ fn refuse_moving_unheld(
         let action = format!("{}.{action}", old.name);
         if !decide(
             snapshot.world(),
-            &Question::new(actor.subject(), &action, &scope, actor.context()),
+            &AuthzRequest::new(actor.subject(), &action, &scope, actor.context()),
         )
         .allowed
         {
@@ -158,7 +158,7 @@ impl Aegis {
         context: &OpContext,
         name: &str,
         spec: &ApplicationSpec,
-    ) -> Result<Revised<Application>, ApiError> {
+    ) -> Result<WithRevision<Application>, ApiError> {
         self.mutate(context, |snapshot| {
             context.check("iam.application.set", &ResourceRef::Root)?;
             let name: Name = name
@@ -176,18 +176,18 @@ impl Aegis {
             let mut record = old
                 .cloned()
                 .unwrap_or_else(|| ApplicationRecord::new(name.clone()));
-            record.actions = checked_actions(&spec.actions)?;
-            if let Some(on) = &spec.on {
-                record.node = parse_place(snapshot, on)?;
+            record.actions = validate_actions(&spec.actions)?;
+            if let Some(scope) = &spec.on {
+                record.node = parse_scope(snapshot, scope)?;
             }
             if let Some(resources) = &spec.resources {
                 record.resources.clone_from(resources);
             }
             check_resources(&record)?;
             if let Some(old) = old {
-                refuse_removing_used(snapshot, old, &record.actions)?;
+                refuse_removing_used_actions(snapshot, old, &record.actions)?;
                 if old.node != record.node {
-                    refuse_moving_unheld(context, snapshot, old)?;
+                    require_permissions_to_move(context, snapshot, old)?;
                 }
             }
             Ok(Plan {
@@ -209,11 +209,11 @@ impl Aegis {
     ///
     /// # Errors
     /// 412 while a role contains one of its permissions.
-    pub async fn delete_application(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_application(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
             context.check("iam.application.delete", &ResourceRef::Root)?;
             let old = find_application(snapshot, name).ok_or_else(|| no_such("application", name))?;
-            refuse_removing_used(snapshot, old, &BTreeSet::new())?;
+            refuse_removing_used_actions(snapshot, old, &BTreeSet::new())?;
             Ok(Plan {
                 value: (),
                 commit: Commit::default().replace(format!("{APPLICATIONS}{name}"), Some(old), None),

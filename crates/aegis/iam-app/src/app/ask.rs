@@ -8,8 +8,8 @@ use std::time::SystemTime;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{BindingId, DenyId, Name};
 use iam_authz::{
-    Attributes, AuthenticatedBy, Change, Context, Group, Node, PolicyRef, Project, Question, ResourceRef,
-    Subject, difference, explain, on_which, visible, what_can, who_can,
+    Attributes, AuthenticatedBy, Change, Context, Group, Node, PolicyRef, Project, AuthzRequest, ResourceRef,
+    Subject, access_changes, explain, allowed_scopes, is_scope_visible, allowed_actions, allowed_subjects,
 };
 use iam_client::wire::{
     CheckAnswer, CheckRequest, Difference, Found, Given, NewBinding, NewDeny, OnWhich, Simulate, Simulation,
@@ -19,44 +19,44 @@ use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
 use super::paths::{
-    find_folder, find_organisation, no_such, parse_place, parse_subject, place_path, reason, subject_path,
+    find_folder, find_organisation, no_such, parse_scope, parse_subject, scope_path_of, policy_ref_path, subject_path,
 };
-use super::policy::{checked_binding, place_denied};
+use super::policy::{resolve_binding, scope_denied};
 use super::{Aegis, invalid};
 
 /// Maximum number of changes in one simulation.
-const MAX_TRIALS: usize = 20;
+const MAX_SIMULATED_CHANGES: usize = 20;
 
 /// Builds the evaluation context from a query's assumptions. The time defaults to now.
-pub(super) fn given_context(given: &Given, by: AuthenticatedBy) -> Context {
+pub(super) fn assumed_context(assumptions: &Given, authenticated_by: AuthenticatedBy) -> Context {
     let now = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .ok()
         .map(|now| now.as_secs());
     Context {
-        time_s: given.time_s.or(now),
-        source: given.source,
-        mfa_age_s: given.mfa_age_s,
-        ..Context::new(by)
+        time_s: assumptions.time_s.or(now),
+        source: assumptions.source,
+        mfa_age_s: assumptions.mfa_age_s,
+        ..Context::new(authenticated_by)
     }
 }
 
-pub(super) fn given_attributes(given: &Given) -> Attributes<'_> {
+pub(super) fn assumed_attributes(assumptions: &Given) -> Attributes<'_> {
     Attributes {
-        name: given.name.as_deref(),
-        tags: given.tags.as_ref(),
+        name: assumptions.name.as_deref(),
+        tags: assumptions.tags.as_ref(),
     }
 }
 
 /// Returns how a subject of this kind normally authenticates.
-pub(super) const fn would_come_by(subject: &Subject) -> AuthenticatedBy {
+pub(super) const fn default_authentication(subject: &Subject) -> AuthenticatedBy {
     match subject {
         Subject::Workload(_) => AuthenticatedBy::Certificate,
         Subject::User(_) | Subject::ServiceAccount(_) | Subject::Group(_) => AuthenticatedBy::Token,
     }
 }
 
-fn known_action<'a>(snapshot: &Snapshot, name: &'a str) -> Result<&'a str, ApiError> {
+fn validate_action<'a>(snapshot: &Snapshot, name: &'a str) -> Result<&'a str, ApiError> {
     if iam_authz::action(name).is_none() && !snapshot.world().is_application_action(name) {
         return Err(invalid(format!(
             "unknown permission `{name}`; `hearth iam role list` shows them"
@@ -66,54 +66,54 @@ fn known_action<'a>(snapshot: &Snapshot, name: &'a str) -> Result<&'a str, ApiEr
 }
 
 /// Checks that the caller may list the role bindings of the scope.
-pub(super) fn may_look(context: &OpContext, node: Node, path: &str) -> Result<(), ApiError> {
+pub(super) fn check_can_list_bindings(context: &OpContext, node: Node, path: &str) -> Result<(), ApiError> {
     context
         .check("iam.binding.list", &node.as_resource())
         .map(|_| ())
-        .map_err(place_denied(path))
+        .map_err(scope_denied(path))
 }
 
 impl Aegis {
     /// Resolves the subject of a query and its evaluation context. The subject defaults to the caller; naming
     /// one requires permission to list the scope's bindings.
-    fn about(
+    fn resolve_query_subject(
         &self,
         context: &OpContext,
         snapshot: &Snapshot,
         subject: Option<&str>,
-        (node, on): (Node, &str),
-        given: &Given,
+        (node, scope_path): (Node, &str),
+        assumptions: &Given,
     ) -> Result<(Subject, Context), ApiError> {
         let actor = context.actor();
         let Some(path) = subject else {
-            let own = actor.subject().clone();
-            if !visible(snapshot.world(), &own, &node.as_resource(), actor.context()) {
-                return Err(no_such("scope", on));
+            let caller = actor.subject().clone();
+            if !is_scope_visible(snapshot.world(), &caller, &node.as_resource(), actor.context()) {
+                return Err(no_such("scope", scope_path));
             }
-            return Ok((own, actor.context()));
+            return Ok((caller, actor.context()));
         };
-        may_look(context, node, on)?;
+        check_can_list_bindings(context, node, scope_path)?;
         let subject = parse_subject(snapshot, path)?;
-        let by = would_come_by(&subject);
-        Ok((subject, given_context(given, by)))
+        let authenticated_by = default_authentication(&subject);
+        Ok((subject, assumed_context(assumptions, authenticated_by)))
     }
 
     /// Decides an access request and explains the decision.
     pub fn check(&self, context: &OpContext, request: &CheckRequest) -> Result<CheckAnswer, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let action = known_action(&snapshot, &request.action)?;
+        let action = validate_action(&snapshot, &request.action)?;
         self.authorizer().can_decide(action)?;
-        let node = parse_place(&snapshot, &request.on)?;
-        let given = request.given.clone().unwrap_or_default();
-        let place = (node, request.on.as_str());
-        let (subject, by) = self.about(context, &snapshot, request.subject.as_deref(), place, &given)?;
+        let node = parse_scope(&snapshot, &request.on)?;
+        let assumptions = request.given.clone().unwrap_or_default();
+        let scope = (node, request.on.as_str());
+        let (subject, auth_context) = self.resolve_query_subject(context, &snapshot, request.subject.as_deref(), scope, &assumptions)?;
         let resource = node.as_resource();
-        let question = Question {
-            attributes: given_attributes(&given),
-            ..Question::new(&subject, action, &resource, by)
+        let question = AuthzRequest {
+            attributes: assumed_attributes(&assumptions),
+            ..AuthzRequest::new(&subject, action, &resource, auth_context)
         };
         let explanation = explain(snapshot.world(), &question);
-        let names = |all: &[PolicyRef]| all.iter().map(reason).collect();
+        let names = |policies: &[PolicyRef]| policies.iter().map(policy_ref_path).collect();
         Ok(CheckAnswer {
             allowed: explanation.decision.allowed,
             because: names(&explanation.decision.determining),
@@ -125,13 +125,13 @@ impl Aegis {
     /// Lists the subjects that may perform an action on a scope.
     pub fn who_can(&self, context: &OpContext, request: &WhoCan) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let action = known_action(&snapshot, &request.action)?;
-        let node = parse_place(&snapshot, &request.on)?;
-        may_look(context, node, &request.on)?;
-        let known = given_context(&request.given, AuthenticatedBy::Token);
-        let attributes = given_attributes(&request.given);
-        let found = who_can(snapshot.world(), action, &node.as_resource(), known, attributes);
-        let mut items: Vec<String> = found.iter().map(|one| subject_path(&snapshot, one)).collect();
+        let action = validate_action(&snapshot, &request.action)?;
+        let node = parse_scope(&snapshot, &request.on)?;
+        check_can_list_bindings(context, node, &request.on)?;
+        let auth_context = assumed_context(&request.given, AuthenticatedBy::Token);
+        let attributes = assumed_attributes(&request.given);
+        let subjects = allowed_subjects(snapshot.world(), action, &node.as_resource(), auth_context, attributes);
+        let mut items: Vec<String> = subjects.iter().map(|subject| subject_path(&snapshot, subject)).collect();
         items.sort();
         Ok(Found {
             items,
@@ -142,19 +142,19 @@ impl Aegis {
     /// Lists the actions that a subject may perform on a scope.
     pub fn what_can(&self, context: &OpContext, request: &WhatCan) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let node = parse_place(&snapshot, &request.on)?;
-        let place = (node, request.on.as_str());
-        let (subject, known) = self.about(
+        let node = parse_scope(&snapshot, &request.on)?;
+        let scope = (node, request.on.as_str());
+        let (subject, auth_context) = self.resolve_query_subject(
             context,
             &snapshot,
             request.subject.as_deref(),
-            place,
+            scope,
             &request.given,
         )?;
-        let attributes = given_attributes(&request.given);
-        let found = what_can(snapshot.world(), &subject, &node.as_resource(), known, attributes);
+        let attributes = assumed_attributes(&request.given);
+        let actions = allowed_actions(snapshot.world(), &subject, &node.as_resource(), auth_context, attributes);
         Ok(Found {
-            items: found.into_iter().map(str::to_owned).collect(),
+            items: actions.into_iter().map(str::to_owned).collect(),
             revision: snapshot.revision(),
         })
     }
@@ -163,13 +163,13 @@ impl Aegis {
     /// to the scopes whose bindings the caller may list.
     pub fn on_which(&self, context: &OpContext, request: &OnWhich) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let action = known_action(&snapshot, &request.action)?;
+        let action = validate_action(&snapshot, &request.action)?;
         let actor = context.actor();
-        let (subject, known) = match request.subject.as_deref() {
+        let (subject, auth_context) = match request.subject.as_deref() {
             None => (actor.subject().clone(), actor.context()),
             Some(path) => {
                 // A caller who cannot list bindings anywhere must not learn whether the subject exists.
-                if on_which(
+                if allowed_scopes(
                     snapshot.world(),
                     actor.subject(),
                     "iam.binding.list",
@@ -180,18 +180,18 @@ impl Aegis {
                     return Err(no_such("subject", path));
                 }
                 let subject = parse_subject(&snapshot, path)?;
-                let by = would_come_by(&subject);
-                (subject, given_context(&request.given, by))
+                let authenticated_by = default_authentication(&subject);
+                (subject, assumed_context(&request.given, authenticated_by))
             }
         };
-        let seen = |node: &Node| {
+        let is_visible = |node: &Node| {
             request.subject.is_none() || context.check("iam.binding.list", &node.as_resource()).is_ok()
         };
-        let found = on_which(snapshot.world(), &subject, action, known);
-        let mut items: Vec<String> = found
+        let scopes = allowed_scopes(snapshot.world(), &subject, action, auth_context);
+        let mut items: Vec<String> = scopes
             .iter()
-            .filter(|node| seen(node))
-            .map(|node| place_path(&snapshot, node))
+            .filter(|node| is_visible(node))
+            .map(|node| scope_path_of(&snapshot, node))
             .collect();
         items.sort();
         Ok(Found {
@@ -206,36 +206,36 @@ impl Aegis {
     /// # Errors
     /// 400 for more than twenty changes.
     pub async fn simulate(&self, context: &OpContext, request: &Simulate) -> Result<Simulation, ApiError> {
-        if request.changes.is_empty() || request.changes.len() > MAX_TRIALS {
-            return Err(invalid(format!("a simulation takes 1 to {MAX_TRIALS} changes")));
+        if request.changes.is_empty() || request.changes.len() > MAX_SIMULATED_CHANGES {
+            return Err(invalid(format!("a simulation takes 1 to {MAX_SIMULATED_CHANGES} changes")));
         }
         let snapshot = self.authorizer().snapshot();
         let mut after = Snapshot::clone(&snapshot);
         let mut changes = Vec::with_capacity(request.changes.len());
-        for trial in &request.changes {
-            let change = tried(context, &after, trial)?;
+        for proposal in &request.changes {
+            let change = resolve_proposal(context, &after, proposal)?;
             after.world_mut().apply(&change);
             changes.push(change);
         }
-        let known = given_context(&request.given, AuthenticatedBy::Token);
+        let auth_context = assumed_context(&request.given, AuthenticatedBy::Token);
         let before = snapshot.clone();
         // This evaluates many thousands of decisions, so it must not block the event loop.
         let work = move || {
-            let found = difference(before.world(), after.world(), &changes, known);
-            (found, after)
+            let differences = access_changes(before.world(), after.world(), &changes, auth_context);
+            (differences, after)
         };
-        let ((found, complete), after) = tokio::task::spawn_blocking(work)
+        let ((differences, complete), after) = tokio::task::spawn_blocking(work)
             .await
             .map_err(|error| ApiError::internal("simulating the changes", error))?;
-        let seen = |node: &Node| context.check("iam.binding.list", &node.as_resource()).is_ok();
-        let shown = found.iter().filter(|one| seen(&one.node)).map(|one| Difference {
-            subject: subject_path(&after, &one.subject),
-            action: one.action.clone(),
-            on: place_path(&after, &one.node),
-            allowed: one.allowed,
+        let is_visible = |node: &Node| context.check("iam.binding.list", &node.as_resource()).is_ok();
+        let visible_differences = differences.iter().filter(|entry| is_visible(&entry.node)).map(|entry| Difference {
+            subject: subject_path(&after, &entry.subject),
+            action: entry.action.clone(),
+            on: scope_path_of(&after, &entry.node),
+            allowed: entry.allowed,
         });
         Ok(Simulation {
-            differences: shown.collect(),
+            differences: visible_differences.collect(),
             complete,
             revision: snapshot.revision(),
         })
@@ -244,17 +244,17 @@ impl Aegis {
 
 /// Converts a proposed change into a [`Change`]. If the caller may not list the bindings of its scope, the
 /// error is the same as for a scope that does not exist.
-fn tried(context: &OpContext, snapshot: &Snapshot, trial: &Trial) -> Result<Change, ApiError> {
+fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) -> Result<Change, ApiError> {
     let world = snapshot.world();
-    let look = |on: &str| may_look(context, parse_place(snapshot, on)?, on);
-    match trial.clone() {
+    let check_scope = |on: &str| check_can_list_bindings(context, parse_scope(snapshot, on)?, on);
+    match proposal.clone() {
         Trial::CreateBinding {
             subject,
             role,
             on,
             condition,
         } => {
-            look(&on)?;
+            check_scope(&on)?;
             let new = NewBinding {
                 subject,
                 role,
@@ -262,12 +262,12 @@ fn tried(context: &OpContext, snapshot: &Snapshot, trial: &Trial) -> Result<Chan
                 condition,
             };
             let id = BindingId::from_uuid(Uuid::now_v7());
-            checked_binding(snapshot, id, &new).map(Change::PutBinding)
+            resolve_binding(snapshot, id, &new).map(Change::PutBinding)
         }
         Trial::DeleteBinding { id } => {
             let missing = || no_such("binding", &id.to_string());
             let binding = world.binding(id).ok_or_else(missing)?;
-            may_look(context, binding.node, "").map_err(|_| missing())?;
+            check_can_list_bindings(context, binding.node, "").map_err(|_| missing())?;
             Ok(Change::RemoveBinding(id))
         }
         Trial::PutGroup { name, members } => {
@@ -281,21 +281,21 @@ fn tried(context: &OpContext, snapshot: &Snapshot, trial: &Trial) -> Result<Chan
                 name,
                 members: members.collect::<Result<_, _>>()?,
             };
-            world.check_group(id, &group).map_err(super::changes::graph)?;
+            world.check_group(id, &group).map_err(super::changes::graph_error)?;
             Ok(Change::PutGroup(id, group))
         }
         Trial::PutRole { name, actions } => {
             let missing = || no_such("role", name.as_str());
             let (id, old) = world.role_by_name(&name).ok_or_else(missing)?;
-            may_look(context, old.owner, "").map_err(|_| missing())?;
-            let role = super::roles::with_actions(world, (&old.name, old.owner), &actions)?;
+            check_can_list_bindings(context, old.owner, "").map_err(|_| missing())?;
+            let role = super::roles::build_custom_role(world, (&old.name, old.owner), &actions)?;
             Ok(Change::PutRole(id, role))
         }
         Trial::MoveProject {
             project,
             organisation,
             folder,
-        } => moved(
+        } => resolve_project_move(
             context,
             snapshot,
             &project,
@@ -309,7 +309,7 @@ fn tried(context: &OpContext, snapshot: &Snapshot, trial: &Trial) -> Result<Chan
             except,
             unless,
         } => {
-            look(&on)?;
+            check_scope(&on)?;
             let new = NewDeny {
                 on,
                 actions,
@@ -318,18 +318,18 @@ fn tried(context: &OpContext, snapshot: &Snapshot, trial: &Trial) -> Result<Chan
                 unless,
             };
             let id = DenyId::from_uuid(Uuid::now_v7());
-            super::roles::checked_deny(snapshot, id, &new).map(Change::PutDeny)
+            super::roles::resolve_deny(snapshot, id, &new).map(Change::PutDeny)
         }
         Trial::DeleteDeny { id } => {
             let missing = || no_such("deny policy", &id.to_string());
             let deny = world.deny(id).ok_or_else(missing)?;
-            may_look(context, deny.node, "").map_err(|_| missing())?;
+            check_can_list_bindings(context, deny.node, "").map_err(|_| missing())?;
             Ok(Change::RemoveDeny(id))
         }
     }
 }
 
-fn moved(
+fn resolve_project_move(
     context: &OpContext,
     snapshot: &Snapshot,
     name: &Name,
@@ -339,22 +339,22 @@ fn moved(
     let world = snapshot.world();
     let missing = || no_such("project", name.as_str());
     let (id, old) = world.project_by_name(name).ok_or_else(missing)?;
-    may_look(context, Node::Project(id), "").map_err(|_| missing())?;
+    check_can_list_bindings(context, Node::Project(id), "").map_err(|_| missing())?;
     let organisation = match organisation {
         None => old.organisation,
-        Some(wanted) => find_organisation(snapshot, wanted.as_str())
-            .ok_or_else(|| no_such("organisation", wanted.as_str()))?,
+        Some(requested) => find_organisation(snapshot, requested.as_str())
+            .ok_or_else(|| no_such("organisation", requested.as_str()))?,
     };
     let folder = match folder {
         None => None,
-        Some(wanted) => {
-            let found = find_folder(snapshot, organisation, wanted.as_str());
-            let (id, _) = found.ok_or_else(|| no_such("folder", wanted.as_str()))?;
+        Some(requested) => {
+            let entry = find_folder(snapshot, organisation, requested.as_str());
+            let (id, _) = entry.ok_or_else(|| no_such("folder", requested.as_str()))?;
             Some(id)
         }
     };
     let parent = folder.map_or(Node::Organisation(organisation), Node::Folder);
-    may_look(context, parent, "")
+    check_can_list_bindings(context, parent, "")
         .map_err(|_| ApiError::new(ErrorKind::NotFound, "folder or organisation not found"))?;
     let project = Project {
         name: name.clone(),

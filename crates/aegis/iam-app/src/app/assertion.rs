@@ -12,14 +12,14 @@ use iam_client::wire::PublicKeys;
 use super::changes::refuse_acting_as;
 use super::mutate::Plan;
 use super::paths::{find_account, no_such};
-use super::{Aegis, Revised, invalid, now_ms};
+use super::{Aegis, WithRevision, invalid, now_ms};
 use crate::store::records::{AccountKeysRecord, AssertionRecord, VERSION, account_keys_key, assertion_key};
 use crate::store::{Commit, StoreError};
 
 /// Maximum number of keys per client or account: the current key, the next one, and a few spare.
 const MAX_KEYS: usize = 5;
 
-fn checked(keys: &PublicKeys) -> Result<Vec<String>, ApiError> {
+fn validate_public_keys(keys: &PublicKeys) -> Result<Vec<String>, ApiError> {
     if keys.keys.len() > MAX_KEYS {
         return Err(invalid(format!("at most {MAX_KEYS} public keys are allowed")));
     }
@@ -47,9 +47,9 @@ impl Aegis {
         project: &str,
         account: &str,
     ) -> Result<PublicKeys, ApiError> {
-        self.checked_project(context, "iam.serviceaccount.get", project)?;
-        let found = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
-        let id = found.ok_or_else(|| no_such("service account", account))?;
+        self.authorize_project(context, "iam.serviceaccount.get", project)?;
+        let account_id = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
+        let id = account_id.ok_or_else(|| no_such("service account", account))?;
         Ok(PublicKeys {
             keys: self.account_keys(id).await?,
         })
@@ -63,13 +63,13 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-        wanted: &PublicKeys,
-    ) -> Result<Revised<()>, ApiError> {
+        requested: &PublicKeys,
+    ) -> Result<WithRevision<()>, ApiError> {
         context.check("iam.client.update", &ResourceRef::Root)?;
-        let keys = checked(wanted)?;
-        let found = self.find_client(name).await?;
+        let keys = validate_public_keys(requested)?;
+        let client = self.find_client(name).await?;
         self.client_for_credentials(context, name).await?;
-        let (stored, mut record) = found.ok_or_else(|| no_such("client", name))?;
+        let (stored, mut record) = client.ok_or_else(|| no_such("client", name))?;
         if record.public {
             let message = format!("`{name}` is a public client, which cannot have keys");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
@@ -100,34 +100,34 @@ impl Aegis {
         context: &OpContext,
         project: &str,
         account: &str,
-        wanted: &PublicKeys,
-    ) -> Result<Revised<()>, ApiError> {
-        self.checked_project(context, "iam.serviceaccount.update", project)?;
+        requested: &PublicKeys,
+    ) -> Result<WithRevision<()>, ApiError> {
+        self.authorize_project(context, "iam.serviceaccount.update", project)?;
         let record = AccountKeysRecord {
             v: VERSION,
-            keys: checked(wanted)?,
+            keys: validate_public_keys(requested)?,
         };
         self.catch_up().await?;
-        let found = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
-        let before = self
-            .account_keys(found.ok_or_else(|| no_such("service account", account))?)
+        let lookup = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
+        let old_keys = self
+            .account_keys(lookup.ok_or_else(|| no_such("service account", account))?)
             .await?;
-        let kept: Vec<&str> = record.keys.iter().map(String::as_str).collect();
-        let removed: Vec<&str> = before
+        let new_keys: Vec<&str> = record.keys.iter().map(String::as_str).collect();
+        let removed: Vec<&str> = old_keys
             .iter()
             .map(String::as_str)
-            .filter(|key| !kept.contains(key))
+            .filter(|key| !new_keys.contains(key))
             .collect();
         self.mutate(context, |snapshot| {
-            self.checked_project(context, "iam.serviceaccount.update", project)?;
-            let found = find_account(snapshot, project, account);
-            let (id, _) = found.ok_or_else(|| no_such("service account", account))?;
+            self.authorize_project(context, "iam.serviceaccount.update", project)?;
+            let lookup = find_account(snapshot, project, account);
+            let (id, _) = lookup.ok_or_else(|| no_such("service account", account))?;
             refuse_acting_as(context, snapshot, &Subject::ServiceAccount(id))?;
             Ok(Plan {
                 value: (),
                 commit: Commit::default()
                     .put(account_keys_key(id), &record)
-                    .revise_sources(snapshot, id, &removed, &kept),
+                    .update_revocations(snapshot, id, &removed, &new_keys),
                 action: "iam.serviceaccount.update",
                 target: format!("service-account/{id}"),
                 detail: format!("{account} has {} public keys", record.keys.len()),
@@ -163,21 +163,21 @@ impl Aegis {
             .flat_map(|issuer| paths.map(|path| format!("{issuer}{path}")))
             .collect();
         let audiences: Vec<&str> = urls.iter().map(String::as_str).collect();
-        let proven = match verify(assertion, &keys, client, &audiences, now_ms() / 1000) {
-            Ok(proven) => proven,
+        let verified = match verify(assertion, &keys, client, &audiences, now_ms() / 1000) {
+            Ok(verified) => verified,
             Err(error) => {
                 tracing::info!(client, %error, "a client assertion was rejected");
                 return Ok(false);
             }
         };
-        self.use_once(&format!("{client}\n{}", proven.id), proven.until_s * 1000)
+        self.use_once(&format!("{client}\n{}", verified.id), verified.expires_at_s * 1000)
             .await
     }
 
     /// Marks a single-use value as used until `end_ms` (Unix time), and returns whether this is its first
     /// use. The write requires that the key does not exist, so only one request in the cluster can win.
-    pub(super) async fn use_once(&self, what: &str, end_ms: u64) -> Result<bool, StoreError> {
-        let key = assertion_key(&SecretHash::of(what));
+    pub(super) async fn use_once(&self, value: &str, end_ms: u64) -> Result<bool, StoreError> {
+        let key = assertion_key(&SecretHash::of(value));
         let record = AssertionRecord { v: VERSION, end_ms };
         match self
             .store()

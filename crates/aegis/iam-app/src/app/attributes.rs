@@ -9,7 +9,7 @@ use iam_client::wire::people::UserAttributes;
 use super::changes::refuse_acting_as;
 use super::mutate::Plan;
 use super::users::Target;
-use super::{Aegis, Revised, invalid};
+use super::{Aegis, WithRevision, invalid};
 use crate::store::records::VERSION;
 use crate::store::user_records::{Attributes, AttributesRecord, attributes_key};
 use crate::store::{Commit, StoreError};
@@ -70,16 +70,16 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-        wanted: &UserAttributes,
-    ) -> Result<Revised<UserAttributes>, ApiError> {
+        requested: &UserAttributes,
+    ) -> Result<WithRevision<UserAttributes>, ApiError> {
         self.mutate(context, |snapshot| {
             context.check("iam.user.update", &ResourceRef::Root)?;
-            check_attributes(&wanted.attributes)?;
+            check_attributes(&requested.attributes)?;
             let id = Target::Named(name).user(snapshot)?;
             refuse_acting_as(context, snapshot, &Subject::User(id))?;
             Ok(Plan {
-                value: wanted.clone(),
-                commit: Commit::default().put_attributes(id, &wanted.attributes),
+                value: requested.clone(),
+                commit: Commit::default().put_attributes(id, &requested.attributes),
                 action: "iam.user.update",
                 target: format!("user/{id}"),
                 detail: format!("attributes of {name}"),

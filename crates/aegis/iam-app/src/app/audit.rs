@@ -11,17 +11,17 @@ use iam_client::{Denied, OpContext};
 
 use super::{Aegis, invalid, now_ms};
 use crate::store::records::AuditRecord;
-use crate::store::{StoreError, Stored};
+use crate::store::{StoreError, StoredEntry};
 use crate::trail::{AuditLimits, DAY_MS};
 
 /// Number of records read at a time for a filtered query, where most may not match.
-const BATCH: usize = crate::archive::BLOCK;
+const SCAN_BATCH_RECORDS: usize = crate::archive::RECORDS_PER_BLOCK;
 /// Maximum number of records that one request scans. The next page continues from there.
-const MAX_LOOKED_AT: usize = 5000;
+const MAX_SCANNED_RECORDS: usize = 5000;
 /// Tolerated clock skew between servers. Records are ordered by sequence number, so their timestamps can be
 /// out of order by this much.
-const CLOCKS_MS: u64 = 600_000;
-const READ: &str = "iam.audit.read";
+const MAX_CLOCK_SKEW_MS: u64 = 600_000;
+const READ_ACTION: &str = "iam.audit.read";
 
 fn result_of(record: &AuditRecord) -> AuditResult {
     if record.action == "user.sign-in-failed" {
@@ -49,19 +49,19 @@ fn entry(mut record: AuditRecord) -> AuditEntry {
     entry
 }
 
-/// Returns whether `wanted` matches whole path segments of the record's target or resource. The trailing dot
+/// Returns whether `resource` matches whole path segments of the record's target or resource. The trailing dot
 /// of a DNS name is ignored.
-fn is_about(record: &AuditRecord, wanted: &str) -> bool {
+fn matches_resource(record: &AuditRecord, resource: &str) -> bool {
     let segments = |text: &str| format!("/{}/", text.trim_end_matches('.').to_lowercase());
-    let named = record.request.iter().map(|request| &request.resource);
-    named
+    let resources = record.request.iter().map(|request| &request.resource);
+    resources
         .chain([&record.target])
-        .any(|target| segments(target).contains(&segments(wanted)))
+        .any(|target| segments(target).contains(&segments(resource)))
 }
 
 fn view(record: AuditRecord) -> AuditView {
     let changes = record.changes.into_iter().map(|change| AuditChange {
-        what: change.what,
+        what: change.key,
         before: change.before,
         after: change.after,
     });
@@ -83,21 +83,21 @@ fn view(record: AuditRecord) -> AuditView {
     }
 }
 
-fn fits(query: &AuditFilter, record: &AuditRecord) -> bool {
+fn matches_filter(query: &AuditFilter, record: &AuditRecord) -> bool {
     let passes = |filter: &Option<String>, test: &dyn Fn(&str) -> bool| filter.as_deref().is_none_or(test);
-    let is_action = |wanted: &str| match wanted.strip_suffix('*') {
-        Some(begin) => record.action.starts_with(begin),
-        None => record.action == wanted,
+    let matches_action = |expected: &str| match expected.strip_suffix('*') {
+        Some(prefix) => record.action.starts_with(prefix),
+        None => record.action == expected,
     };
-    passes(&query.actor, &|wanted| {
-        record.actor == wanted || record.actor_name == wanted
-    }) && passes(&query.action, &is_action)
-        && passes(&query.about, &|wanted| {
-            record.target.contains(wanted) || record.detail.contains(wanted)
+    passes(&query.actor, &|expected| {
+        record.actor == expected || record.actor_name == expected
+    }) && passes(&query.action, &matches_action)
+        && passes(&query.about, &|expected| {
+            record.target.contains(expected) || record.detail.contains(expected)
         })
-        && passes(&query.resource, &|wanted| is_about(record, wanted))
-        && query.result.is_none_or(|wanted| result_of(record) == wanted)
-        && passes(&query.request_id, &|wanted| record.request_id == wanted)
+        && passes(&query.resource, &|expected| matches_resource(record, expected))
+        && query.result.is_none_or(|expected| result_of(record) == expected)
+        && passes(&query.request_id, &|expected| record.request_id == expected)
         && query.since_s.is_none_or(|since| record.time_ms / 1000 >= since)
         && query.until_s.is_none_or(|until| record.time_ms / 1000 < until)
 }
@@ -105,12 +105,12 @@ fn fits(query: &AuditFilter, record: &AuditRecord) -> bool {
 /// Returns whether this record and all earlier ones are older than the query's `since_s`, so that the scan
 /// can stop. An imported legacy record never stops it, because its timestamp is unrelated to its position in
 /// the log.
-fn is_over(query: &AuditFilter, record: &AuditRecord) -> bool {
+fn is_before_query_range(query: &AuditFilter, record: &AuditRecord) -> bool {
     let is_old = |since: u64| {
         record
             .logged_ms
             .unwrap_or(record.time_ms)
-            .saturating_add(CLOCKS_MS)
+            .saturating_add(MAX_CLOCK_SKEW_MS)
             / 1000
             < since
     };
@@ -120,16 +120,16 @@ fn is_over(query: &AuditFilter, record: &AuditRecord) -> bool {
 impl Aegis {
     /// Checks that the caller may read the log, or that of the named project, and returns the project's ID.
     fn audit_scope(&self, context: &OpContext, project: Option<&str>) -> Result<Option<ProjectId>, ApiError> {
-        let everything = context.check(READ, &ResourceRef::Root);
+        let root_check = context.check(READ_ACTION, &ResourceRef::Root);
         let Some(project) = project else {
-            return everything.map(|_| None).map_err(|denied| match denied {
+            return root_check.map(|_| None).map_err(|denied| match denied {
                 Denied::Stale => denied.into(),
                 _ => ApiError::from(denied)
                     .hint("a project's administrators can read its records: select the project"),
             });
         };
         if let Ok(id) = project.parse::<ProjectId>() {
-            everything.or_else(|_| context.check(READ, &ResourceRef::Project(id)))?;
+            root_check.or_else(|_| context.check(READ_ACTION, &ResourceRef::Project(id)))?;
             return Ok(Some(id));
         }
         let name = project
@@ -137,7 +137,7 @@ impl Aegis {
             .map_err(|_| invalid("`project` is neither a project's name nor its ID"))?;
         Ok(Some(
             self.authorizer()
-                .check_project(context.actor(), READ, &name)?
+                .check_project(context.actor(), READ_ACTION, &name)?
                 .0
                 .id,
         ))
@@ -164,23 +164,23 @@ impl Aegis {
         let batch = if *query == AuditFilter::default() {
             limit
         } else {
-            BATCH
+            SCAN_BATCH_RECORDS
         };
         let mut items = Vec::new();
-        let mut looked_at = 0;
+        let mut scanned = 0;
         loop {
-            let stored = self.inner.archive.before(before, batch).await?;
-            looked_at += stored.len();
-            for one in &stored {
-                let record: AuditRecord = one.read()?;
-                if is_over(query, &record) {
+            let stored = self.inner.archive.records_before(before, batch).await?;
+            scanned += stored.len();
+            for item in &stored {
+                let record: AuditRecord = item.read()?;
+                if is_before_query_range(query, &record) {
                     return Ok(Page {
                         items,
                         next_page: None,
                     });
                 }
                 before = Some(record.n);
-                if project.is_none_or(|id| record.project_id() == Some(id)) && fits(query, &record) {
+                if project.is_none_or(|id| record.project_id() == Some(id)) && matches_filter(query, &record) {
                     items.push(entry(record));
                 }
                 if items.len() >= limit {
@@ -188,7 +188,7 @@ impl Aegis {
                 }
             }
             let is_end = stored.len() < batch && items.len() < limit;
-            if is_end || items.len() >= limit || looked_at >= MAX_LOOKED_AT {
+            if is_end || items.len() >= limit || scanned >= MAX_SCANNED_RECORDS {
                 let next = before.filter(|_| !is_end).map(|before| before.to_string());
                 let next = next.and_then(|next| PageToken::after(&next).ok());
                 return Ok(Page {
@@ -201,7 +201,7 @@ impl Aegis {
 
     /// Returns the log's public key, its signed checkpoint and its starting position.
     pub async fn audit_state(&self, context: &OpContext) -> Result<AuditState, ApiError> {
-        context.check(READ, &ResourceRef::Root)?;
+        context.check(READ_ACTION, &ResourceRef::Root)?;
         self.collect_audit_records().await;
         let (key, checkpoint, start) = self.inner.trail.state().await?;
         Ok(AuditState {
@@ -213,11 +213,11 @@ impl Aegis {
 
     /// Returns a batch of records from sequence number `from` on, byte for byte as they were written.
     pub async fn audit_records(&self, context: &OpContext, from: u64) -> Result<AuditRecords, ApiError> {
-        context.check(READ, &ResourceRef::Root)?;
-        let stored = self.inner.archive.onwards(from).await?;
-        let text = |one: Stored| {
-            String::from_utf8(one.value).map_err(|_| {
-                let message = format!("the record `{}` is corrupt: it is not valid UTF-8", one.key);
+        context.check(READ_ACTION, &ResourceRef::Root)?;
+        let stored = self.inner.archive.records_from(from).await?;
+        let text = |item: StoredEntry| {
+            String::from_utf8(item.value).map_err(|_| {
+                let message = format!("the record `{}` is corrupt: it is not valid UTF-8", item.key);
                 ApiError::new(ErrorKind::DataLoss, message)
             })
         };
@@ -227,15 +227,15 @@ impl Aegis {
 
     /// Imports legacy records into the log, archives older records in FlareDB, and deletes those past the
     /// retention period. Returns the total number of records affected.
-    pub async fn tend_trail(&self) -> Result<u64, StoreError> {
-        let adopted = self.inner.trail.adopt().await?;
-        let moved = self.inner.archive.move_out().await?;
+    pub async fn maintain_audit_log(&self) -> Result<u64, StoreError> {
+        let imported = self.inner.trail.import_legacy_records().await?;
+        let archived = self.inner.archive.archive_old_blocks().await?;
         let keep_ms = u64::from(self.settings().audit_keep_days) * DAY_MS;
-        let forgotten = match keep_ms {
+        let expired = match keep_ms {
             0 => 0,
-            _ => self.forget_audit(now_ms().saturating_sub(keep_ms)).await?,
+            _ => self.expire_audit_records(now_ms().saturating_sub(keep_ms)).await?,
         };
-        Ok(forgotten + u64::try_from(adopted + moved).unwrap_or_default())
+        Ok(expired + u64::try_from(imported + archived).unwrap_or_default())
     }
 
     /// Expires some of the oldest records if the log is over its limit, and returns how many.
@@ -255,7 +255,7 @@ impl Aegis {
 
     /// Deletes the oldest records, in whole blocks of 256 that are older than `before_ms` (Unix time).
     /// Returns the number of records deleted.
-    pub async fn forget_audit(&self, before_ms: u64) -> Result<u64, StoreError> {
-        self.inner.trail.forget(&self.inner.archive, before_ms).await
+    pub async fn expire_audit_records(&self, before_ms: u64) -> Result<u64, StoreError> {
+        self.inner.trail.expire_before(&self.inner.archive, before_ms).await
     }
 }

@@ -6,13 +6,13 @@ use hearth_service::tasks::chain;
 
 use super::{Aegis, now_ms};
 use crate::store::records::{AuditRecord, RequestFields, VERSION};
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 use crate::trail::{Audited, MAX_BATCH_OPS};
 
 /// Maximum number of attempts after conflicts. A conflict means that another server has made progress.
 const MAX_ATTEMPTS: usize = 8;
 
-fn record(event: Event, tenant: &str) -> AuditRecord {
+fn to_audit_record(event: Event, tenant: &str) -> AuditRecord {
     AuditRecord {
         v: VERSION,
         time_ms: event.time_ms,
@@ -40,7 +40,7 @@ fn record(event: Event, tenant: &str) -> AuditRecord {
 
 /// Parses an outbox entry; returns `None` if it is invalid. Verifiers trust `audit.*` actions, so only Aegis
 /// may write them.
-fn events(stored: &Stored) -> Option<Vec<Event>> {
+fn parse_events(stored: &StoredEntry) -> Option<Vec<Event>> {
     let events = stored
         .read::<Entry>()
         .ok()
@@ -55,7 +55,7 @@ impl Aegis {
     /// Appends the pending outbox entries to the log. Returns false if some had to be left for later.
     #[hearth_service::boxed]
     pub async fn collect_audit_records(&self) -> bool {
-        let _turn = self.inner.trail.collecting.lock().await;
+        let _guard = self.inner.trail.collecting.lock().await;
         for _ in 0..MAX_ATTEMPTS {
             match self.collect_once().await {
                 Ok(is_complete) => return is_complete,
@@ -70,11 +70,11 @@ impl Aegis {
     }
 
     async fn collect_once(&self) -> Result<bool, StoreError> {
-        let mut waiting = Vec::new();
+        let mut pending = Vec::new();
         let mut is_complete = true;
         for outbox in OUTBOXES {
             match self.store().list(outbox).await {
-                Ok(entries) => waiting.extend(entries),
+                Ok(entries) => pending.extend(entries),
                 // A Chainfire member that is not upgraded yet refuses the other services' outboxes.
                 Err(StoreError::Chainfire(error))
                     if error.kind() == hearth_types::ErrorKind::PermissionDenied =>
@@ -84,16 +84,16 @@ impl Aegis {
                 Err(error) => return Err(error),
             }
         }
-        waiting.sort_by_key(|stored| stored.mod_revision);
+        pending.sort_by_key(|stored| stored.mod_revision);
         let mut commit = Commit::default();
         let mut records = Vec::new();
-        for stored in waiting {
-            let Some(events) = events(&stored) else {
+        for stored in pending {
+            let Some(events) = parse_events(&stored) else {
                 tracing::warn!(key = stored.key, "an audit record cannot be read");
                 continue;
             };
             let tenant = stored.key.rsplit('/').nth(1).unwrap_or_default();
-            if self.inner.trail.shares.must_wait(tenant) {
+            if self.inner.trail.shares.is_throttled(tenant) {
                 is_complete = false;
                 continue;
             }
@@ -105,7 +105,7 @@ impl Aegis {
                 .await?;
             }
             commit = commit.guard(&stored.key, stored.mod_revision).delete(&stored.key);
-            records.extend(events.into_iter().map(|event| record(event, tenant)));
+            records.extend(events.into_iter().map(|event| to_audit_record(event, tenant)));
         }
         if !commit.deletes.is_empty() {
             self.commit(Audited::new(commit, records)).await?;
@@ -127,12 +127,12 @@ mod tests {
             v,
             events: actions.iter().map(event).collect(),
         };
-        let stored = Stored {
+        let stored = StoredEntry {
             key: "/k".to_owned(),
             value: serde_json::to_vec(&entry).unwrap(),
             mod_revision: 1,
         };
-        events(&stored).is_some()
+        parse_events(&stored).is_some()
     }
 
     #[test]

@@ -16,40 +16,40 @@ use hearth_service::pki::Authority;
 use iam_client::wire::{Authorities, AuthorityChange, AuthorityStep, Standing, TrustBundle};
 use iam_client::{OpContext, ResourceRef};
 
-use super::{Acting, Aegis, Revised, SetupError, invalid};
+use super::{AuditActor, Aegis, WithRevision, SetupError, invalid};
 use crate::seal::{SealError, Sealed, Sealer};
 use crate::store::Commit;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{
-    AUTHORITIES_KEY, AuthoritiesRecord, AuthorityRecord, HOLDERS, HolderRecord,
+    AUTHORITIES_KEY, AuthoritiesRecord, AuthorityRecord, CERTIFICATE_HOLDERS, CertificateHolderRecord,
 };
 
-pub(super) const ROTATE: &str = "iam.authority.rotate";
+pub(super) const ROTATE_ACTION: &str = "iam.authority.rotate";
 /// The node name used in a single-node cluster.
 pub(super) const LOCAL_MACHINE: &str = "local";
 /// The purpose label with which CA private keys are sealed.
-pub(super) const CA_KEY: &str = "CA key";
+pub(super) const CA_KEY_PURPOSE: &str = "CA key";
 /// Maximum number of processes tracked per identity and node.
 const MAX_PROCESSES: usize = 16;
 /// Maximum number of CAs that a process can report as trusted.
-const MAX_TRUSTED: usize = 8;
+const MAX_TRUSTED_CAS: usize = 8;
 /// Maximum length of a process or CA name.
-const MAX_NAME: usize = 128;
+const MAX_NAME_BYTES: usize = 128;
 /// Maximum number of process records that one forced step deletes. A transaction is limited to 128
 /// operations.
-pub(super) const MAX_FORGOTTEN: usize = 100;
+pub(super) const MAX_EVICTED_PROCESSES: usize = 100;
 
-pub(super) fn sealed(sealer: &Sealer, authority: &Authority) -> Result<AuthorityRecord, SealError> {
+pub(super) fn seal_authority(sealer: &Sealer, authority: &Authority) -> Result<AuthorityRecord, SealError> {
     Ok(AuthorityRecord {
         name: authority.name().to_owned(),
         cert: authority.cert_pem().to_owned(),
-        key: Sealed::new(sealer, CA_KEY, authority.key_pem().as_bytes())?,
+        key: Sealed::new(sealer, CA_KEY_PURPOSE, authority.key_pem().as_bytes())?,
     })
 }
 
-pub(super) fn opened(sealer: &Sealer, trusted: &str, key: &Sealed) -> Result<Authority, SetupError> {
-    let key = String::from_utf8(key.open(sealer, CA_KEY)?).map_err(|_| SealError::Open(CA_KEY))?;
-    Ok(Authority::load(trusted, &key)?)
+pub(super) fn unseal_authority(sealer: &Sealer, cert_pem: &str, key: &Sealed) -> Result<Authority, SetupError> {
+    let key = String::from_utf8(key.open(sealer, CA_KEY_PURPOSE)?).map_err(|_| SealError::Open(CA_KEY_PURPOSE))?;
+    Ok(Authority::load(cert_pem, &key)?)
 }
 
 impl AuthoritiesRecord {
@@ -69,16 +69,16 @@ impl AuthoritiesRecord {
 
     fn bundle(&self) -> TrustBundle {
         TrustBundle {
-            certificates: self.all().map(|one| one.cert.as_str()).collect(),
+            certificates: self.all().map(|authority| authority.cert.as_str()).collect(),
             signing: self.signing.name.clone(),
-            next: self.next.as_ref().map(|one| one.name.clone()),
-            previous: self.previous.as_ref().map(|one| one.name.clone()),
+            next: self.next.as_ref().map(|authority| authority.name.clone()),
+            previous: self.previous.as_ref().map(|authority| authority.name.clone()),
         }
     }
 
     /// Returns whether the next step would lock the process out: it does not trust the next CA yet, or its
     /// certificate is not from the signing CA.
-    fn would_shut_out(&self, holder: &HolderRecord) -> bool {
+    fn would_lock_out(&self, holder: &CertificateHolderRecord) -> bool {
         self.next
             .as_ref()
             .is_some_and(|next| !holder.trusted.contains(&next.name))
@@ -106,30 +106,30 @@ impl Aegis {
     /// Returns the CA that currently signs, and the bundle of all trusted CAs.
     pub async fn signing_authority(&self) -> Result<(Authority, TrustBundle), ApiError> {
         let (record, _) = self.authorities_record().await?;
-        let authority = opened(&self.inner.sealer, &record.signing.cert, &record.signing.key)
+        let authority = unseal_authority(&self.inner.sealer, &record.signing.cert, &record.signing.key)
             .map_err(|error| ApiError::internal("reading the CA", error))?;
         Ok((authority, record.bundle()))
     }
 
-    /// Returns the processes for which `lags` is true, except those on removed nodes.
+    /// Returns the processes for which `is_lagging` is true, except those on removed nodes.
     pub(super) async fn processes_where(
         &self,
-        lags: impl Fn(&HolderRecord) -> bool,
+        is_lagging: impl Fn(&CertificateHolderRecord) -> bool,
     ) -> Result<Vec<String>, ApiError> {
         let removed = self.removed_machines()?;
-        let mut behind = Vec::new();
-        for stored in self.store().list(HOLDERS).await? {
-            let process = stored.key.trim_start_matches(HOLDERS);
+        let mut lagging = Vec::new();
+        for stored in self.store().list(CERTIFICATE_HOLDERS).await? {
+            let process = stored.key.trim_start_matches(CERTIFICATE_HOLDERS);
             let (machine, _) = process.split_once('/').unwrap_or_default();
-            if self.is_member(machine, &removed) && lags(&stored.read()?) {
-                behind.push(process.to_owned());
+            if self.is_member(machine, &removed) && is_lagging(&stored.read()?) {
+                lagging.push(process.to_owned());
             }
         }
-        Ok(behind)
+        Ok(lagging)
     }
 
-    pub(super) async fn behind(&self, record: &AuthoritiesRecord) -> Result<Vec<String>, ApiError> {
-        self.processes_where(|holder| record.would_shut_out(holder)).await
+    pub(super) async fn lagging_processes(&self, record: &AuthoritiesRecord) -> Result<Vec<String>, ApiError> {
+        self.processes_where(|holder| record.would_lock_out(holder)).await
     }
 
     /// Returns the state of the CA rotation, with the processes that block its next step.
@@ -138,7 +138,7 @@ impl Aegis {
         let (record, _) = self.authorities_record().await?;
         Ok(Authorities {
             bundle: record.bundle(),
-            behind: self.behind(&record).await?,
+            behind: self.lagging_processes(&record).await?,
         })
     }
 
@@ -150,13 +150,13 @@ impl Aegis {
         &self,
         context: &OpContext,
         change: &AuthorityChange,
-    ) -> Result<Revised<TrustBundle>, ApiError> {
-        context.check(ROTATE, &ResourceRef::Root)?;
+    ) -> Result<WithRevision<TrustBundle>, ApiError> {
+        context.check(ROTATE_ACTION, &ResourceRef::Root)?;
         self.step_authority(
             self.authorities_record().await?,
             change,
             Commit::default(),
-            &Acting::of(context),
+            &AuditActor::from_context(context),
         )
         .await
     }
@@ -165,14 +165,14 @@ impl Aegis {
     /// record has changed since the given revision, so two servers cannot both take the step.
     pub(super) async fn step_authority(
         &self,
-        (mut record, at): (AuthoritiesRecord, i64),
+        (mut record, record_revision): (AuthoritiesRecord, i64),
         change: &AuthorityChange,
         commit: Commit,
-        by: &Acting,
-    ) -> Result<Revised<TrustBundle>, ApiError> {
-        let refused = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
-        let behind = self.behind(&record).await?;
-        let (name, done) = match (change.step, record.next.take(), record.previous.take()) {
+        actor: &AuditActor,
+    ) -> Result<WithRevision<TrustBundle>, ApiError> {
+        let precondition_error = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
+        let lagging = self.lagging_processes(&record).await?;
+        let (name, outcome) = match (change.step, record.next.take(), record.previous.take()) {
             (AuthorityStep::Prepare, None, None) => {
                 let next = self
                     .new_authority()
@@ -186,24 +186,24 @@ impl Aegis {
             (AuthorityStep::Retire, _, Some(previous)) => (previous.name, "retired"),
             _ => {
                 return Err(
-                    refused("the steps are prepare, activate and retire, in this order".to_owned())
+                    precondition_error("the steps are prepare, activate and retire, in this order".to_owned())
                         .hint("`hearth iam authority show` shows the current step"),
                 );
             }
         };
-        if !behind.is_empty() && !change.force {
+        if !lagging.is_empty() && !change.force {
             return Err(
-                refused(format!("this would lock out {}", behind.join(", "))).hint(
+                precondition_error(format!("this would lock out {}", lagging.join(", "))).hint(
                     "running processes catch up within a minute; use --force to skip nodes that are gone",
                 ),
             );
         }
-        let mut commit = commit.guard(AUTHORITIES_KEY, at).put(AUTHORITIES_KEY, &record);
-        for holder in behind.iter().take(MAX_FORGOTTEN) {
-            commit = commit.delete(format!("{HOLDERS}{holder}"));
+        let mut commit = commit.guard(AUTHORITIES_KEY, record_revision).put(AUTHORITIES_KEY, &record);
+        for holder in lagging.iter().take(MAX_EVICTED_PROCESSES) {
+            commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{holder}"));
         }
-        let commit = commit.audit(by, ROTATE, &format!("authority/{name}"), done);
-        Ok(Revised {
+        let commit = commit.audit(actor, ROTATE_ACTION, &format!("authority/{name}"), outcome);
+        Ok(WithRevision {
             revision: self.commit(commit).await?,
             value: record.bundle(),
         })
@@ -211,7 +211,7 @@ impl Aegis {
 
     fn new_authority(&self) -> Result<AuthorityRecord, SetupError> {
         let authority = Authority::create(&self.settings().domain, SystemTime::now())?;
-        Ok(sealed(&self.inner.sealer, &authority)?)
+        Ok(seal_authority(&self.inner.sealer, &authority)?)
     }
 
     /// Records a process's report about its certificate and trusted CAs, and returns the current trust
@@ -219,11 +219,11 @@ impl Aegis {
     ///
     /// # Errors
     /// 403 for callers without a certificate, 400 for too many or too long names.
-    pub async fn note_standing(
+    pub async fn record_certificate_status(
         &self,
         context: &OpContext,
         names: &PeerNames,
-        standing: Standing,
+        status: Standing,
     ) -> Result<TrustBundle, ApiError> {
         let Some(workload) = context.actor().workload() else {
             return Err(ApiError::new(
@@ -235,29 +235,29 @@ impl Aegis {
             process,
             issuer,
             trusted,
-        } = standing;
-        let fits = |name: &String| (1..=MAX_NAME).contains(&name.len()) && !name.contains(char::is_control);
-        if trusted.len() > MAX_TRUSTED || !trusted.iter().chain([&process, &issuer]).all(fits) {
+        } = status;
+        let is_valid_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
+        if trusted.len() > MAX_TRUSTED_CAS || !trusted.iter().chain([&process, &issuer]).all(is_valid_name) {
             return Err(invalid(format!(
-                "a process trusts at most {MAX_TRUSTED} CAs, and names must have 1 to {MAX_NAME} bytes"
+                "a process trusts at most {MAX_TRUSTED_CAS} CAs, and names must have 1 to {MAX_NAME_BYTES} bytes"
             )));
         }
         let prefix = format!(
-            "{HOLDERS}{}/{workload}/",
+            "{CERTIFICATE_HOLDERS}{}/{workload}/",
             names.machine().unwrap_or(LOCAL_MACHINE)
         );
         let key = format!("{prefix}{process}");
         let siblings = self.store().list(&prefix).await?;
-        let record = HolderRecord {
+        let record = CertificateHolderRecord {
             v: VERSION,
             issuer,
             trusted,
         };
-        let is_news = match siblings.iter().find(|stored| stored.key == key) {
-            Some(stored) => stored.read::<HolderRecord>()? != record,
+        let should_write = match siblings.iter().find(|stored| stored.key == key) {
+            Some(stored) => stored.read::<CertificateHolderRecord>()? != record,
             None => siblings.len() < MAX_PROCESSES,
         };
-        if is_news {
+        if should_write {
             self.store().commit(Commit::default().put(key, &record)).await?;
         }
         Ok(self.authorities_record().await?.0.bundle())

@@ -14,16 +14,16 @@ use iam_authn::{WorkloadKind, WorkloadPath};
 use iam_client::wire::{IssueRequest, NewDatabaseCertificate, RenewAnswer};
 use iam_client::{Node, OpContext, ResourceRef};
 
-use super::changes::{refuse_ordinary_token, refuse_unless_held};
+use super::changes::{refuse_ordinary_token, require_unconditional_permissions};
 use super::grants::DATABASE_ACTIONS;
-use super::rotation::AEGIS;
-use super::{Acting, Aegis, Revised, invalid, now_ms};
+use super::rotation::AEGIS_IDENTITY;
+use super::{AuditActor, Aegis, WithRevision, invalid, now_ms};
 use crate::store::Commit;
 
 /// Maximum size of a certificate signing request.
-const MAX_CSR: usize = 8192;
+const MAX_CSR_BYTES: usize = 8192;
 /// Maximum lifetime of a database client certificate.
-const MAX_DAYS: u32 = 365;
+const MAX_LIFETIME_DAYS: u32 = 365;
 const API_PROXY: &str = "service/api";
 const LOCAL_NAME: &str = "localhost";
 const LOCAL_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -43,7 +43,7 @@ impl Aegis {
         context: &OpContext,
         names: PeerNames,
         csr: &str,
-    ) -> Result<Revised<RenewAnswer>, ApiError> {
+    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
         let Some(workload) = context.actor().workload() else {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
@@ -78,7 +78,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         request: &IssueRequest,
-    ) -> Result<Revised<RenewAnswer>, ApiError> {
+    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
         if !context.actor().is_service("kindling") {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
@@ -104,14 +104,14 @@ impl Aegis {
             ],
             ips: vec![LOCAL_ADDRESS, request.address],
         };
-        if workload.to_string() == AEGIS {
+        if workload.to_string() == AEGIS_IDENTITY {
             // This certificate lets the node fetch the seal key.
-            self.note_key_holder(machine.as_str()).await?;
+            self.record_key_holder(machine.as_str()).await?;
         }
         let incarnation = self.settings().incarnation.as_ref();
         names
             .dns
-            .extend(incarnation.map(|own| own.dns_name(&self.settings().domain)));
+            .extend(incarnation.map(|current| current.dns_name(&self.settings().domain)));
         self.sign(
             context,
             "certificate.issue",
@@ -132,11 +132,11 @@ impl Aegis {
     pub async fn create_database_certificate(
         &self,
         context: &OpContext,
-        new: &NewDatabaseCertificate,
-    ) -> Result<Revised<RenewAnswer>, ApiError> {
+        request: &NewDatabaseCertificate,
+    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
         const ACTION: &str = "db.certificate.create";
         let find = |name| self.authorizer().check_project(context.actor(), ACTION, name);
-        let project = new
+        let project = request
             .project
             .as_ref()
             .map(find)
@@ -144,30 +144,30 @@ impl Aegis {
             .map(|(project, _)| project.id);
         context.check(ACTION, &project.map_or(ResourceRef::Root, ResourceRef::Project))?;
         let snapshot = self.authorizer().snapshot();
-        let place = project.map_or(Node::Root, Node::Project);
-        refuse_unless_held(context, &snapshot, &DATABASE_ACTIONS, place)?;
+        let scope = project.map_or(Node::Root, Node::Project);
+        require_unconditional_permissions(context, &snapshot, &DATABASE_ACTIONS, scope)?;
         refuse_ordinary_token(context)?;
-        if !(1..=MAX_DAYS).contains(&new.days) {
+        if !(1..=MAX_LIFETIME_DAYS).contains(&request.days) {
             return Err(invalid(format!(
-                "a certificate's lifetime must be 1 to {MAX_DAYS} days, not {}",
-                new.days
+                "a certificate's lifetime must be 1 to {MAX_LIFETIME_DAYS} days, not {}",
+                request.days
             )));
         }
-        let mut life_s = u64::from(new.days) * 24 * 3600;
+        let mut lifetime_s = u64::from(request.days) * 24 * 3600;
         // A certificate must not outlive the API key that requested it.
         if let Some(end_s) = context.actor().api_key().and(context.actor().expires_s()) {
-            life_s = life_s.min(end_s.saturating_sub(now_ms() / 1000));
+            lifetime_s = lifetime_s.min(end_s.saturating_sub(now_ms() / 1000));
         }
-        let lifetime = Duration::from_secs(life_s);
+        let lifetime = Duration::from_secs(lifetime_s);
         let mut names = PeerNames::default();
-        requested_key(&new.csr).map_err(invalid_csr)?;
+        requested_key(&request.csr).map_err(invalid_csr)?;
         if context.actor().workload().is_none() {
             let grant = self.record_grant(context.actor(), project, lifetime).await?;
             names.dns.push(grants::dns_name(&grant));
         }
         let project = project.map(|id| id.to_string());
-        let path = client_identity(project.as_deref(), new.database.as_str(), new.generation);
-        self.sign(context, ACTION, path, names, lifetime, &new.csr).await
+        let path = client_identity(project.as_deref(), request.database.as_str(), request.generation);
+        self.sign(context, ACTION, path, names, lifetime, &request.csr).await
     }
 
     async fn sign(
@@ -178,8 +178,8 @@ impl Aegis {
         mut names: PeerNames,
         lifetime: Duration,
         csr: &str,
-    ) -> Result<Revised<RenewAnswer>, ApiError> {
-        if csr.len() > MAX_CSR {
+    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+        if csr.len() > MAX_CSR_BYTES {
             return Err(invalid("the certificate signing request is too long"));
         }
         let detail = names.machine().unwrap_or_default().to_owned();
@@ -200,11 +200,11 @@ impl Aegis {
             .sign_csr(csr, &request, SystemTime::now())
             .map_err(invalid_csr)?;
         // Commit the audit record first, so that no certificate is returned without one.
-        let by = Acting::of(context);
-        let commit = Commit::default().audit(&by, action, &format!("workload/{path}"), &detail);
+        let actor = AuditActor::from_context(context);
+        let commit = Commit::default().audit(&actor, action, &format!("workload/{path}"), &detail);
         let revision = self.commit(commit).await?;
         let ca = bundle.certificates;
-        Ok(Revised {
+        Ok(WithRevision {
             value: RenewAnswer { certificate, ca },
             revision,
         })

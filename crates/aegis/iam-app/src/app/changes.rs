@@ -5,8 +5,8 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authz::{
-    Asker, Binding, Change, CustomRole, Deny, Folder, GraphError, Group, Node, Organisation, Principal,
-    Project, Refusal, Subject, World, holds_outright, needs, no_gain, refuse_stronger,
+    ChangeRequester, Binding, Change, CustomRole, Deny, Folder, GraphError, Group, Node, Organisation, Principal,
+    Project, ChangeRefusal, Subject, World, require_unconditional_permission, permissions_for_change, check_no_escalation, require_permissions_of,
 };
 use iam_client::records::{
     APPLICATION_ACTION_PREFIX, BindingRecord, DenyRecord, FolderRecord, GroupRecord, OrganisationRecord,
@@ -16,35 +16,35 @@ use iam_client::records::{
 use iam_client::{CREDENTIALS_AUDIENCE, Denied, OpContext, Snapshot};
 use serde::Serialize;
 
-use super::paths::place_path;
+use super::paths::scope_path_of;
 use crate::store::Commit;
 
 /// Refuses a change that requires permissions which the caller lacks, exceeds an organisation's limits, or
-/// grants a permission that the caller does not hold. `denied` converts a denial to an error, so that a scope
+/// grants a permission that the caller does not hold. `map_denial` converts a denial to an error, so that a scope
 /// which the caller cannot see looks like one that does not exist.
-pub(super) fn judge(
+pub(super) fn authorize_change(
     context: &OpContext,
     snapshot: &Snapshot,
     change: &Change,
-    denied: impl Fn(Denied) -> ApiError,
+    map_denial: impl Fn(Denied) -> ApiError,
 ) -> Result<(), ApiError> {
-    for (action, node) in needs(snapshot.world(), change) {
-        context.check(action, &node.as_resource()).map_err(&denied)?;
+    for (action, node) in permissions_for_change(snapshot.world(), change) {
+        context.check(action, &node.as_resource()).map_err(&map_denial)?;
     }
-    super::organisation_limits::admit(context, snapshot, change)?;
-    refuse_gain(context, snapshot, change)
+    super::organisation_limits::check_limits(context, snapshot, change)?;
+    refuse_escalation(context, snapshot, change)
 }
 
-fn asker(context: &OpContext) -> Asker<'_> {
-    Asker {
+fn requester(context: &OpContext) -> ChangeRequester<'_> {
+    ChangeRequester {
         subject: context.actor().subject(),
         context: context.actor().context(),
     }
 }
 
 /// Runs only the escalation check: the caller cannot grant a permission that it does not hold.
-pub(super) fn refuse_gain(context: &OpContext, snapshot: &Snapshot, change: &Change) -> Result<(), ApiError> {
-    no_gain(snapshot.world(), &asker(context), change).map_err(|refusal| refused(snapshot, &refusal))
+pub(super) fn refuse_escalation(context: &OpContext, snapshot: &Snapshot, change: &Change) -> Result<(), ApiError> {
+    check_no_escalation(snapshot.world(), &requester(context), change).map_err(|refusal| refusal_error(snapshot, &refusal))
 }
 
 /// Guards operations that let the caller act as `subject`. Refuses if the subject holds any permission,
@@ -62,24 +62,24 @@ pub(super) fn refuse_acting_as(
         let message = "an API key or a restricted token cannot change its owner's credentials";
         return Err(ApiError::new(ErrorKind::PermissionDenied, message).hint("sign in with `hearth login`"));
     }
-    refuse_stronger(snapshot.world(), &asker(context), subject)
-        .map_err(|refusal| refused(snapshot, &refusal))?;
+    require_permissions_of(snapshot.world(), &requester(context), subject)
+        .map_err(|refusal| refusal_error(snapshot, &refusal))?;
     refuse_ordinary_token(context)
 }
 
 /// Requires the caller to hold these permissions unconditionally. Otherwise a new credential would let the
 /// caller bypass a condition or deny policy.
-pub(super) fn refuse_unless_held(
+pub(super) fn require_unconditional_permissions(
     context: &OpContext,
     snapshot: &Snapshot,
     actions: &[&'static str],
     node: Node,
 ) -> Result<(), ApiError> {
-    let held = |action: &&'static str| holds_outright(snapshot.world(), &asker(context), action, node);
+    let check_held = |action: &&'static str| require_unconditional_permission(snapshot.world(), &requester(context), action, node);
     actions
         .iter()
-        .try_for_each(held)
-        .map_err(|refusal| refused(snapshot, &refusal))
+        .try_for_each(check_held)
+        .map_err(|refusal| refusal_error(snapshot, &refusal))
 }
 
 /// Refuses an ordinary access token for operations that create a credential. Other servers also receive such
@@ -95,18 +95,18 @@ pub(super) fn refuse_ordinary_token(context: &OpContext) -> Result<(), ApiError>
     )))
 }
 
-fn refused(snapshot: &Snapshot, refusal: &Refusal) -> ApiError {
+fn refusal_error(snapshot: &Snapshot, refusal: &ChangeRefusal) -> ApiError {
     let message = match refusal {
-        Refusal::NotHeld { action, node } => format!(
+        ChangeRefusal::NotHeld { action, node } => format!(
             "this would grant `{action}` on {}, and you do not hold `{action}` there yourself",
-            place_path(snapshot, node)
+            scope_path_of(snapshot, node)
         ),
         other => other.to_string(),
     };
     ApiError::new(ErrorKind::PermissionDenied, message)
 }
 
-pub(super) fn graph(error: GraphError) -> ApiError {
+pub(super) fn graph_error(error: GraphError) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, error.to_string())
 }
 
@@ -130,7 +130,7 @@ fn principal_record(principal: &Principal) -> PrincipalRecord {
     }
 }
 
-fn binding_place(binding: &Binding) -> String {
+fn binding_store_key(binding: &Binding) -> String {
     match binding.condition {
         None => binding_key(binding.id),
         Some(_) => conditional_binding_key(binding.id),
@@ -138,7 +138,7 @@ fn binding_place(binding: &Binding) -> String {
 }
 
 fn role_record(role: &CustomRole) -> RoleRecord {
-    let of_applications = role
+    let application_actions = role
         .application_actions
         .iter()
         .map(|action| format!("{APPLICATION_ACTION_PREFIX}{action}"));
@@ -150,7 +150,7 @@ fn role_record(role: &CustomRole) -> RoleRecord {
             .actions
             .iter()
             .map(|&action| action.to_owned())
-            .chain(of_applications)
+            .chain(application_actions)
             .collect(),
     }
 }
@@ -210,60 +210,60 @@ pub(super) fn binding_record(binding: &Binding) -> BindingRecord {
 impl Commit {
     /// Adds the write that changes a policy record from `old` to `new`. `None` means that the record is
     /// absent.
-    fn turn<T, R: Serialize>(
+    fn replace_with<T, R: Serialize>(
         self,
         key: String,
-        record: fn(&T) -> R,
+        to_record: fn(&T) -> R,
         old: Option<&T>,
         new: Option<&T>,
     ) -> Self {
-        self.replace(key, old.map(record).as_ref(), new.map(record).as_ref())
+        self.replace(key, old.map(to_record).as_ref(), new.map(to_record).as_ref())
     }
 
     /// Adds the writes for `change`. `world` is the state before the change.
     pub(super) fn change(self, world: &World, change: &Change) -> Self {
         match change {
-            Change::PutPrincipal(id, one) => self.turn(
+            Change::PutPrincipal(id, new) => self.replace_with(
                 principal_key(*id),
                 principal_record,
                 world.principal(*id),
-                Some(one),
+                Some(new),
             ),
             Change::RemovePrincipal(id) => {
-                self.turn(principal_key(*id), principal_record, world.principal(*id), None)
+                self.replace_with(principal_key(*id), principal_record, world.principal(*id), None)
             }
-            Change::PutGroup(id, one) => self.turn(group_key(*id), group_record, world.group(*id), Some(one)),
-            Change::RemoveGroup(id) => self.turn(group_key(*id), group_record, world.group(*id), None),
-            Change::PutOrganisation(id, one) => {
+            Change::PutGroup(id, new) => self.replace_with(group_key(*id), group_record, world.group(*id), Some(new)),
+            Change::RemoveGroup(id) => self.replace_with(group_key(*id), group_record, world.group(*id), None),
+            Change::PutOrganisation(id, new) => {
                 let old = world.organisation(*id);
-                self.turn(organisation_key(*id), organisation_record, old, Some(one))
+                self.replace_with(organisation_key(*id), organisation_record, old, Some(new))
             }
             Change::RemoveOrganisation(id) => {
                 let old = world.organisation(*id);
-                self.turn(organisation_key(*id), organisation_record, old, None)
+                self.replace_with(organisation_key(*id), organisation_record, old, None)
             }
-            Change::PutFolder(id, one) => {
-                self.turn(folder_key(*id), folder_record, world.folder(*id), Some(one))
+            Change::PutFolder(id, new) => {
+                self.replace_with(folder_key(*id), folder_record, world.folder(*id), Some(new))
             }
-            Change::RemoveFolder(id) => self.turn(folder_key(*id), folder_record, world.folder(*id), None),
-            Change::PutProject(id, one) => {
-                self.turn(project_key(*id), project_record, world.project(*id), Some(one))
+            Change::RemoveFolder(id) => self.replace_with(folder_key(*id), folder_record, world.folder(*id), None),
+            Change::PutProject(id, new) => {
+                self.replace_with(project_key(*id), project_record, world.project(*id), Some(new))
             }
             Change::RemoveProject(id) => {
-                self.turn(project_key(*id), project_record, world.project(*id), None)
+                self.replace_with(project_key(*id), project_record, world.project(*id), None)
             }
-            Change::PutRole(id, one) => self.turn(role_key(*id), role_record, world.role(*id), Some(one)),
-            Change::RemoveRole(id) => self.turn(role_key(*id), role_record, world.role(*id), None),
-            Change::PutBinding(one) => {
-                let old = world.binding(one.id);
-                self.turn(binding_place(one), binding_record, old, Some(one))
+            Change::PutRole(id, new) => self.replace_with(role_key(*id), role_record, world.role(*id), Some(new)),
+            Change::RemoveRole(id) => self.replace_with(role_key(*id), role_record, world.role(*id), None),
+            Change::PutBinding(new) => {
+                let old = world.binding(new.id);
+                self.replace_with(binding_store_key(new), binding_record, old, Some(new))
             }
             Change::RemoveBinding(id) => match world.binding(*id) {
-                Some(old) => self.turn(binding_place(old), binding_record, Some(old), None),
+                Some(old) => self.replace_with(binding_store_key(old), binding_record, Some(old), None),
                 None => self,
             },
-            Change::PutDeny(one) => self.turn(deny_key(one.id), deny_record, world.deny(one.id), Some(one)),
-            Change::RemoveDeny(id) => self.turn(deny_key(*id), deny_record, world.deny(*id), None),
+            Change::PutDeny(new) => self.replace_with(deny_key(new.id), deny_record, world.deny(new.id), Some(new)),
+            Change::RemoveDeny(id) => self.replace_with(deny_key(*id), deny_record, world.deny(*id), None),
         }
     }
 }

@@ -11,11 +11,11 @@ use iam_client::wire::ProjectView;
 use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
-use super::changes::{judge, refuse_gain};
-use super::directory::{MAX_BINDINGS_GONE, project_view, taken};
+use super::changes::{authorize_change, refuse_escalation};
+use super::directory::{MAX_BINDINGS_PER_TXN, project_view, already_exists};
 use super::mutate::Plan;
 use super::paths::{find_organisation, no_such};
-use super::{Acting, Aegis, Revised, invalid};
+use super::{AuditActor, Aegis, WithRevision, invalid};
 use crate::store::records::VERSION;
 use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord};
 use crate::store::{Commit, StoreError};
@@ -66,7 +66,7 @@ impl Tombstone {
 
     /// Starts a commit that succeeds only if the tombstone is unchanged and the project has not been
     /// restored. This keeps a restore and a purge from both succeeding.
-    fn unchanged(&self) -> Commit {
+    fn guarded_commit(&self) -> Commit {
         Commit::default()
             .guard(self.key(), self.revision)
             .guard(project_key(self.record.id), 0)
@@ -127,42 +127,42 @@ fn restorable_bindings(
         },
     );
     changes
-        .filter(|change| refuse_gain(context, restored, change).is_ok())
+        .filter(|change| refuse_escalation(context, restored, change).is_ok())
         .collect()
 }
 
 impl Aegis {
     /// Returns all tombstones, oldest first.
     pub(super) async fn tombstones(&self) -> Result<Vec<Tombstone>, StoreError> {
-        let mut all = Vec::new();
+        let mut tombstones = Vec::new();
         for stored in self.store().list(DELETED_PROJECTS).await? {
             let name = stored.key.rsplit('/').nth(1).and_then(|name| name.parse().ok());
             let name = name.ok_or_else(|| StoreError::Record(stored.key.clone()))?;
-            all.push(Tombstone {
+            tombstones.push(Tombstone {
                 name,
                 record: stored.read()?,
                 revision: stored.mod_revision,
             });
         }
-        all.sort_by_key(|one| one.record.deleted_ms);
-        Ok(all)
+        tombstones.sort_by_key(|entry| entry.record.deleted_ms);
+        Ok(tombstones)
     }
 
     /// Finds the deleted project with this ID, or the most recently deleted one with this name.
     async fn tombstone(&self, project: &str) -> Result<Tombstone, ApiError> {
         let id = project.parse::<ProjectId>().ok();
-        let found = self
+        let latest = self
             .tombstones()
             .await?
             .into_iter()
-            .rfind(|one| Some(one.record.id) == id || one.name.as_str() == project);
-        match (found, id) {
-            (Some(found), _) => Ok(found),
+            .rfind(|entry| Some(entry.record.id) == id || entry.name.as_str() == project);
+        match (latest, id) {
+            (Some(latest), _) => Ok(latest),
             (None, Some(id))
                 if self
-                    .ask_services(Call::Stranded)
+                    .call_services(Call::Stranded)
                     .await?
-                    .complete()?
+                    .require_complete()?
                     .contains_key(&id) =>
             {
                 Ok(Tombstone::unrecorded(id))
@@ -172,7 +172,7 @@ impl Aegis {
     }
 
     /// Lists the deleted projects, each with its resources from `stranded`.
-    async fn with_resources(&self, mut stranded: Inventory) -> Result<Vec<DeletedProject>, ApiError> {
+    async fn deleted_projects_with_resources(&self, mut stranded: Inventory) -> Result<Vec<DeletedProject>, ApiError> {
         // A service reports a project as deleted if its snapshot does not contain it yet, so filter against
         // an up-to-date snapshot.
         self.catch_up().await?;
@@ -180,21 +180,21 @@ impl Aegis {
             resources.retain(|resource| resource.used != Some(0));
             !resources.is_empty() && self.authorizer().project_by_id(*id).is_none()
         });
-        let mut all = Vec::new();
+        let mut projects = Vec::new();
         for Tombstone { name, record, .. } in self.tombstones().await? {
-            all.push(DeletedProject::new(
+            projects.push(DeletedProject::new(
                 record.id,
                 name,
                 record.deleted_ms,
                 stranded.remove(&record.id).unwrap_or_default(),
             ));
         }
-        all.extend(
+        projects.extend(
             stranded
                 .into_iter()
                 .map(|(id, resources)| DeletedProject::new(id, placeholder_name(id), 0, resources)),
         );
-        Ok(all)
+        Ok(projects)
     }
 
     /// Lists the deleted projects, with the resources that they still own.
@@ -204,7 +204,7 @@ impl Aegis {
     #[hearth_service::boxed]
     pub async fn deleted_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
         context.check("iam.project.list", &ResourceRef::Root)?;
-        self.with_resources(self.ask_services(Call::Stranded).await?.complete()?)
+        self.deleted_projects_with_resources(self.call_services(Call::Stranded).await?.require_complete()?)
             .await
     }
 
@@ -219,17 +219,17 @@ impl Aegis {
         self.authorizer().can_decide("iam.project.delete")?;
         if self
             .store()
-            .list_on(DELETED_PROJECTS, DELETED_PROJECTS, 1)
+            .list_from(DELETED_PROJECTS, DELETED_PROJECTS, 1)
             .await?
             .is_empty()
         {
             return Ok(Vec::new());
         }
-        let mut all = self
-            .with_resources(self.ask_services(Call::Stranded).await?.inventory)
+        let mut projects = self
+            .deleted_projects_with_resources(self.call_services(Call::Stranded).await?.inventory)
             .await?;
-        all.retain(|project| !project.resources.is_empty());
-        Ok(all)
+        projects.retain(|project| !project.resources.is_empty());
+        Ok(projects)
     }
 
     /// If a deleted project had this name, waits until no service stores anything under the name, and returns
@@ -265,7 +265,7 @@ impl Aegis {
         context: &OpContext,
         project: &str,
         options: &UndeleteOptions,
-    ) -> Result<Revised<ProjectView>, ApiError> {
+    ) -> Result<WithRevision<ProjectView>, ApiError> {
         context.check("iam.project.create", &ResourceRef::Root)?;
         let tombstone = self.tombstone(project).await?;
         let record = &tombstone.record;
@@ -288,7 +288,7 @@ impl Aegis {
                 return Err(not_found(project));
             }
             if world.project_by_name(name).is_some() {
-                return Err(taken("project", name).hint(format!(
+                return Err(already_exists("project", name).hint(format!(
                     "restore it under another name: `hearth project undelete {id} --name NAME`"
                 )));
             }
@@ -300,7 +300,7 @@ impl Aegis {
                 folder: record.folder.filter(|id| world.folder(*id).is_some()),
             };
             let change = Change::PutProject(id, project.clone());
-            judge(context, snapshot, &change, ApiError::from)?;
+            authorize_change(context, snapshot, &change, ApiError::from)?;
             let value = project_view(snapshot, id, &project);
             let mut restored = snapshot.clone();
             restored.world_mut().put_project(id, project);
@@ -310,12 +310,12 @@ impl Aegis {
                 restorable_bindings(context, &restored, record)
             };
             let commit = tombstone
-                .unchanged()
+                .guarded_commit()
                 .change(world, &change)
                 .delete(tombstone.key())
                 .delete(closed_key(id));
             // Transactions are limited in size, so the remaining bindings are restored in later batches.
-            let (first, rest) = bindings.split_at(bindings.len().min(MAX_BINDINGS_GONE));
+            let (first, rest) = bindings.split_at(bindings.len().min(MAX_BINDINGS_PER_TXN));
             Ok(Plan {
                 value: (value, rest.to_vec()),
                 commit: first
@@ -330,12 +330,12 @@ impl Aegis {
                 ),
             })
         };
-        let Revised {
+        let WithRevision {
             value: (value, rest),
             mut revision,
         } = self.mutate(context, plan).await?;
         self.announce_project_change().await;
-        for bindings in rest.chunks(MAX_BINDINGS_GONE) {
+        for bindings in rest.chunks(MAX_BINDINGS_PER_TXN) {
             let plan = |snapshot: &Snapshot| {
                 Ok(Plan {
                     value: (),
@@ -349,7 +349,7 @@ impl Aegis {
             };
             revision = self.mutate(context, plan).await?.revision;
         }
-        Ok(Revised { value, revision })
+        Ok(WithRevision { value, revision })
     }
 
     /// Destroys everything that was retained for restoring an empty deleted project.
@@ -360,22 +360,22 @@ impl Aegis {
     /// # Errors
     /// 412 if the project still has resources.
     #[hearth_service::boxed]
-    pub async fn purge_project(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn purge_project(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
         context.check("iam.project.delete", &ResourceRef::Root)?;
         context.check("vmc.backup.delete", &ResourceRef::Root)?;
         let id: ProjectId = id.parse().map_err(|_| not_found(id))?;
         let mut tombstone = self.tombstone(&id.to_string()).await?;
         self.sync_project_names().await?;
-        let left = self.blocking_resources(id).await?;
-        if !left.is_empty() {
-            let message = format!("the deleted project still has {}", ResourceQuota::summary(&left));
+        let remaining = self.blocking_resources(id).await?;
+        if !remaining.is_empty() {
+            let message = format!("the deleted project still has {}", ResourceQuota::summary(&remaining));
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
                     "restore it with `hearth project undelete {id}`, and delete those first"
                 )),
             );
         }
-        let backups = self.usage(id, &[ResourceKind::Backups]).await?.complete()?;
+        let backups = self.usage(id, &[ResourceKind::Backups]).await?.require_complete()?;
         if backups.values().flatten().any(|backups| backups.used.is_none()) {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -387,17 +387,17 @@ impl Aegis {
         let action = "iam.project.delete";
         let target = format!("project/{id}");
         tombstone.record.purging = true;
-        let begun = tombstone.unchanged().put(tombstone.key(), &tombstone.record);
-        self.commit(begun.audit(
-            &Acting::of(context),
+        let mark_purging = tombstone.guarded_commit().put(tombstone.key(), &tombstone.record);
+        self.commit(mark_purging.audit(
+            &AuditActor::from_context(context),
             action,
             &target,
             &format!("{}, purge begun", tombstone.name),
         ))
         .await?;
-        self.ask_services(Call::Purge(id))
+        self.call_services(Call::Purge(id))
             .await?
-            .complete()
+            .require_complete()
             .map_err(|error| error.hint("the purge is unfinished; repeat it to continue"))?;
         self.mutate(context, |_| {
             let commit = Commit::default()

@@ -17,14 +17,14 @@ use iam_client::wire::{DeviceAuthorization, TokenResponse};
 use uuid::Uuid;
 
 use super::openid::{Browser, Scopes};
-use super::session::Holder;
-use super::{Acting, Aegis, Caller, Origin, now_ms, random};
+use super::session::TokenHolder;
+use super::{AuditActor, Aegis, Caller, Origin, now_ms, random_bytes};
 use crate::store::openid_records::ClientDeviceRecord;
 use crate::store::records::{DeviceRecord, DeviceState, UserCodeRecord, VERSION, device_key, user_code_key};
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 
 /// The pseudo user name under which the limiter counts an address's wrong user codes.
-const LIMITED: &str = "(user-code)";
+const USER_CODE_LIMITER_KEY: &str = "(user-code)";
 
 /// The user's response to a device request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,8 +84,8 @@ pub(super) struct NewDevice {
 impl NewDevice {
     pub(super) fn generate() -> Result<Self, ApiError> {
         Ok(Self {
-            secret: Secret::new(SecretKind::DeviceCode, &Uuid::now_v7().to_string(), &random()?),
-            user_code: user_code(&random()?),
+            secret: Secret::new(SecretKind::DeviceCode, &Uuid::now_v7().to_string(), &random_bytes()?),
+            user_code: user_code(&random_bytes()?),
             end_ms: now_ms() + LIFETIME_S * 1000,
         })
     }
@@ -98,7 +98,7 @@ pub(super) fn unknown_code() -> ApiError {
 
 pub(super) fn check_session_age(browser: &Browser, max_age_s: Option<u64>) -> Result<(), ApiError> {
     let age_s = (now_ms() / 1000).saturating_sub(browser.auth_at());
-    if max_age_s.is_some_and(|most| age_s > most) {
+    if max_age_s.is_some_and(|max| age_s > max) {
         let message = "this application requires you to sign in again";
         return Err(ApiError::new(ErrorKind::Unauthenticated, message));
     }
@@ -138,8 +138,8 @@ impl Aegis {
         origin: Origin,
     ) -> Result<DeviceAuthorization, DeviceError> {
         let now = Instant::now();
-        super::signin::refuse_when_limited(self.inner.begun.wait_address(origin.address, now))?;
-        self.inner.begun.count(origin.address, now);
+        super::signin::refuse_when_limited(self.inner.self_service_limiter.address_wait_time(origin.address, now))?;
+        self.inner.self_service_limiter.record_request(origin.address, now);
         let key = user_code_key(&new.user_code);
         let lookup = UserCodeRecord {
             v: VERSION,
@@ -161,13 +161,13 @@ impl Aegis {
         })
     }
 
-    pub(super) fn pace_poll(&self, device_code: &Secret) -> Result<(), DeviceError> {
+    pub(super) fn enforce_poll_interval(&self, device_code: &Secret) -> Result<(), DeviceError> {
         // Allow some slack, because the network may deliver two polls closer together than they were sent.
         let interval = Duration::from_secs(POLL_INTERVAL_S).mul_f32(0.8);
         if self
             .inner
             .polls
-            .too_fast(device_code.handle(), interval, Instant::now())
+            .is_too_fast(device_code.handle(), interval, Instant::now())
         {
             return Err(DeviceError::SlowDown);
         }
@@ -182,26 +182,26 @@ impl Aegis {
         client_id: &str,
         caller: &Caller,
     ) -> Result<TokenResponse, DeviceError> {
-        let given = Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
+        let presented = Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
         let stored = self
             .store()
-            .get(&device_key(given.handle()))
+            .get(&device_key(presented.handle()))
             .await?
             .ok_or(DeviceError::Expired)?;
         let record: DeviceRecord = stored.read()?;
-        let fits = record.code.matches(&given.hash()) && record.client_id == client_id;
-        if !fits || now_ms() >= record.end_ms {
+        let is_match = record.code.matches(&presented.hash()) && record.client_id == client_id;
+        if !is_match || now_ms() >= record.end_ms {
             return Err(DeviceError::Expired);
         }
-        self.pace_poll(&given)?;
-        let gone = Commit::default()
+        self.enforce_poll_interval(&presented)?;
+        let delete_request = Commit::default()
             .guard(&stored.key, stored.mod_revision)
             .delete(&stored.key)
             .delete(user_code_key(&record.user_code));
         match record.state {
             DeviceState::Pending => Err(DeviceError::Pending),
             DeviceState::Denied => {
-                self.store().commit(gone).await?;
+                self.store().commit(delete_request).await?;
                 Err(DeviceError::Denied)
             }
             DeviceState::Approved {
@@ -215,18 +215,18 @@ impl Aegis {
                     .world()
                     .principal(principal)
                     .map_or("", |user| user.name.as_str());
-                let by = Acting::principal(&Subject::User(principal), name, caller);
+                let actor = AuditActor::principal(&Subject::User(principal), name, caller);
                 Ok(self
                     .open_session(
-                        Holder {
+                        TokenHolder {
                             principal,
                             epoch,
                             mfa_at,
                             auth_at,
                         },
                         client_id,
-                        gone,
-                        &by,
+                        delete_request,
+                        &actor,
                         "by device",
                     )
                     .await?)
@@ -269,12 +269,12 @@ impl Aegis {
                 (commit.put(&stored.key, &record), record.client_name.to_string())
             }
         };
-        let act = match decision {
+        let action = match decision {
             Decision::Approve => "device.approve",
             Decision::Deny => "device.deny",
         };
         let target = format!("device/{}", stored.key.rsplit('/').next().unwrap_or_default());
-        self.commit(commit.audit(&browser.acting(caller), act, &target, &client))
+        self.commit(commit.audit(&browser.acting(caller), action, &target, &client))
             .await?;
         tracing::info!(
             user = browser.name().as_str(),
@@ -307,17 +307,17 @@ impl Aegis {
         &self,
         typed_code: &str,
         caller: &Caller,
-    ) -> Result<(Stored, PendingDevice), ApiError> {
-        let failures = &self.inner.failures;
+    ) -> Result<(StoredEntry, PendingDevice), ApiError> {
+        let failures = &self.inner.failure_limiter;
         let address = caller.origin.address;
-        super::signin::refuse_when_limited(failures.wait(address, LIMITED, Instant::now()))?;
+        super::signin::refuse_when_limited(failures.wait_time(address, USER_CODE_LIMITER_KEY, Instant::now()))?;
         self.find_device(typed_code).await?.ok_or_else(|| {
-            failures.failed(address, LIMITED, Instant::now());
+            failures.record_failure(address, USER_CODE_LIMITER_KEY, Instant::now());
             unknown_code()
         })
     }
 
-    async fn find_device(&self, typed_code: &str) -> Result<Option<(Stored, PendingDevice)>, StoreError> {
+    async fn find_device(&self, typed_code: &str) -> Result<Option<(StoredEntry, PendingDevice)>, StoreError> {
         let Some(code) = normalise(typed_code) else {
             return Ok(None);
         };
@@ -326,14 +326,14 @@ impl Aegis {
         };
         let handle = lookup.read::<UserCodeRecord>()?.device;
         if let Some((stored, record)) = self.client_device(&handle).await? {
-            let open = !record.denied && record.grant.is_none();
-            return Ok(open.then(|| (stored, PendingDevice::Client(Box::new(record)))));
+            let is_pending = !record.denied && record.grant.is_none();
+            return Ok(is_pending.then(|| (stored, PendingDevice::Client(Box::new(record)))));
         }
         let Some(stored) = self.store().get(&device_key(&handle)).await? else {
             return Ok(None);
         };
         let record: DeviceRecord = stored.read()?;
-        let open = record.state == DeviceState::Pending && now_ms() < record.end_ms;
-        Ok(open.then_some((stored, PendingDevice::Cli(record))))
+        let is_pending = record.state == DeviceState::Pending && now_ms() < record.end_ms;
+        Ok(is_pending.then_some((stored, PendingDevice::Cli(record))))
     }
 }

@@ -4,7 +4,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authn::{Secret, SecretKind};
 use iam_authz::{
-    Change, Node, Organisation, Principal, PrincipalKind, Project, ResourceRef, Subject, visible,
+    Change, Node, Organisation, Principal, PrincipalKind, Project, ResourceRef, Subject, is_scope_visible,
 };
 use iam_client::projects::ResourceKind;
 use iam_client::wire::{
@@ -14,32 +14,32 @@ use iam_client::wire::{
 use iam_client::{OpContext, ProjectRef, Snapshot};
 use uuid::Uuid;
 
-use super::changes::{judge, refuse_acting_as};
+use super::changes::{authorize_change, refuse_acting_as};
 use super::deleted_projects::check_not_reserved;
 use super::mutate::Plan;
 use super::paths::{find_account, find_folder, find_organisation, no_such};
 use super::signin::find_user;
-use super::{Aegis, Revised, invalid, now_ms, quotas, random};
+use super::{Aegis, WithRevision, invalid, now_ms, quotas, random_bytes};
 use crate::store::Commit;
-use crate::store::records::{AccountSecretRecord, VERSION, account_keys_key, account_secrets};
+use crate::store::records::{AccountSecretRecord, VERSION, account_keys_key, account_secrets_prefix};
 
 /// Maximum number of secrets per service account, so that old ones do not pile up.
 const MAX_SECRETS: usize = 10;
 /// Maximum number of role bindings created or deleted in one transaction, which is limited to 128 operations.
-pub(super) const MAX_BINDINGS_GONE: usize = 100;
+pub(super) const MAX_BINDINGS_PER_TXN: usize = 100;
 
 /// The permissions to read a user and a service account.
-pub(super) const READ_PRINCIPAL: [&str; 2] = ["iam.user.get", "iam.serviceaccount.get"];
+pub(super) const READ_PRINCIPAL_ACTIONS: [&str; 2] = ["iam.user.get", "iam.serviceaccount.get"];
 
-pub(super) fn taken(kind: &str, name: &Name) -> ApiError {
+pub(super) fn already_exists(kind: &str, name: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::AlreadyExists,
         format!("{kind} `{name}` already exists"),
     )
 }
 
-pub(super) fn refuse_taken_user(snapshot: &Snapshot, name: &Name) -> Result<(), ApiError> {
-    find_user(snapshot, name.as_str()).map_or(Ok(()), |_| Err(taken("user", name)))
+pub(super) fn refuse_duplicate_user(snapshot: &Snapshot, name: &Name) -> Result<(), ApiError> {
+    find_user(snapshot, name.as_str()).map_or(Ok(()), |_| Err(already_exists("user", name)))
 }
 
 pub(super) fn project_view(snapshot: &Snapshot, id: ProjectId, project: &Project) -> ProjectView {
@@ -56,7 +56,7 @@ pub(super) fn project_view(snapshot: &Snapshot, id: ProjectId, project: &Project
 }
 
 /// Adds the deletion of all of the subject's role bindings to `commit`.
-pub(super) fn without_bindings(
+pub(super) fn delete_subject_bindings(
     mut commit: Commit,
     snapshot: &Snapshot,
     subject: &Subject,
@@ -64,9 +64,9 @@ pub(super) fn without_bindings(
     let bindings: Vec<_> = snapshot
         .world()
         .bindings()
-        .filter(|one| &one.subject == subject)
+        .filter(|candidate| &candidate.subject == subject)
         .collect();
-    if bindings.len() > MAX_BINDINGS_GONE {
+    if bindings.len() > MAX_BINDINGS_PER_TXN {
         return Err(
             ApiError::new(ErrorKind::FailedPrecondition, "it has more than 100 bindings")
                 .hint("delete some of its bindings first"),
@@ -86,7 +86,7 @@ impl Aegis {
         let may_see = |id: &OrganisationId| {
             let resource = ResourceRef::Organisation(*id);
             let actor = context.actor();
-            visible(snapshot.world(), actor.subject(), &resource, actor.context())
+            is_scope_visible(snapshot.world(), actor.subject(), &resource, actor.context())
         };
         snapshot
             .world()
@@ -104,7 +104,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         new: &NewOrganisation,
-    ) -> Result<Revised<OrganisationView>, ApiError> {
+    ) -> Result<WithRevision<OrganisationView>, ApiError> {
         let id = OrganisationId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
             context.check("iam.organisation.create", &ResourceRef::Root)?;
@@ -113,7 +113,7 @@ impl Aegis {
                 .organisations()
                 .any(|(_, other)| other.name == new.name)
             {
-                return Err(taken("organisation", &new.name));
+                return Err(already_exists("organisation", &new.name));
             }
             let name = new.name.clone();
             let change = Change::PutOrganisation(id, Organisation { name });
@@ -131,9 +131,9 @@ impl Aegis {
         .await
     }
 
-    fn view_of(snapshot: &Snapshot, project: &ProjectRef) -> Option<ProjectView> {
-        let found = snapshot.world().project(project.id)?;
-        Some(project_view(snapshot, project.id, found))
+    fn project_ref_view(snapshot: &Snapshot, project: &ProjectRef) -> Option<ProjectView> {
+        let stored = snapshot.world().project(project.id)?;
+        Some(project_view(snapshot, project.id, stored))
     }
 
     /// Lists the projects that the caller may see.
@@ -143,18 +143,18 @@ impl Aegis {
         let visible = self.authorizer().projects_visible_to(context.actor());
         visible
             .iter()
-            .filter_map(|project| Self::view_of(&snapshot, project))
+            .filter_map(|project| Self::project_ref_view(&snapshot, project))
             .collect()
     }
 
     /// Gets a project by name.
     pub fn project(&self, context: &OpContext, name: &str) -> Result<ProjectView, ApiError> {
-        let (project, _) = self.checked_project(context, "iam.project.get", name)?;
-        Self::view_of(&self.authorizer().snapshot(), &project).ok_or_else(|| no_such("project", name))
+        let (project, _) = self.authorize_project(context, "iam.project.get", name)?;
+        Self::project_ref_view(&self.authorizer().snapshot(), &project).ok_or_else(|| no_such("project", name))
     }
 
     /// Resolves a project name and checks that the caller may perform `action` on the project.
-    pub(super) fn checked_project(
+    pub(super) fn authorize_project(
         &self,
         context: &OpContext,
         action: &'static str,
@@ -169,20 +169,20 @@ impl Aegis {
 
     /// Resolves the user or service account at `path`, and checks that the caller may perform the action
     /// given for that kind of principal.
-    pub(super) fn checked_principal(
+    pub(super) fn authorize_principal(
         &self,
         context: &OpContext,
         snapshot: &Snapshot,
         path: &str,
-        [for_user, for_account]: [&'static str; 2],
+        [user_action, account_action]: [&'static str; 2],
     ) -> Result<(Subject, PrincipalId), ApiError> {
-        let found = match path.split('/').collect::<Vec<_>>()[..] {
+        let principal = match path.split('/').collect::<Vec<_>>()[..] {
             ["user", name] => {
-                context.check(for_user, &ResourceRef::Root)?;
+                context.check(user_action, &ResourceRef::Root)?;
                 find_user(snapshot, name).map(|(id, _)| (Subject::User(id), id))
             }
             ["service-account", project, name] => {
-                self.checked_project(context, for_account, project)?;
+                self.authorize_project(context, account_action, project)?;
                 find_account(snapshot, project, name).map(|(id, _)| (Subject::ServiceAccount(id), id))
             }
             _ => {
@@ -191,7 +191,7 @@ impl Aegis {
                 ));
             }
         };
-        found.ok_or_else(|| no_such("subject", path))
+        principal.ok_or_else(|| no_such("subject", path))
     }
 
     /// Creates a project in an organisation.
@@ -199,21 +199,21 @@ impl Aegis {
         &self,
         context: &OpContext,
         new: &NewProject,
-    ) -> Result<Revised<ProjectView>, ApiError> {
+    ) -> Result<WithRevision<ProjectView>, ApiError> {
         check_not_reserved(&new.name)?;
         let id = ProjectId::from_uuid(Uuid::now_v7());
         let plan = |snapshot: &Snapshot| {
-            let wanted = new.organisation.as_ref().map_or("default", Name::as_str);
+            let organisation_name = new.organisation.as_ref().map_or("default", Name::as_str);
             let missing = || match &new.folder {
-                Some(folder) => no_such("scope", &format!("folder/{wanted}/{folder}")),
-                None => no_such("organisation", wanted),
+                Some(folder) => no_such("scope", &format!("folder/{organisation_name}/{folder}")),
+                None => no_such("organisation", organisation_name),
             };
-            let organisation = find_organisation(snapshot, wanted).ok_or_else(missing)?;
+            let organisation = find_organisation(snapshot, organisation_name).ok_or_else(missing)?;
             let folder = match &new.folder {
                 None => None,
                 Some(name) => {
-                    let found = find_folder(snapshot, organisation, name.as_str());
-                    Some(found.map(|(id, _)| id).ok_or_else(missing)?)
+                    let entry = find_folder(snapshot, organisation, name.as_str());
+                    Some(entry.map(|(id, _)| id).ok_or_else(missing)?)
                 }
             };
             let project = Project {
@@ -222,12 +222,12 @@ impl Aegis {
                 folder,
             };
             let change = Change::PutProject(id, project.clone());
-            judge(context, snapshot, &change, |denied| match denied {
+            authorize_change(context, snapshot, &change, |denied| match denied {
                 iam_client::Denied::Invisible => missing(),
                 other => other.into(),
             })?;
             if snapshot.world().project_by_name(&new.name).is_some() {
-                return Err(taken("project", &new.name));
+                return Err(already_exists("project", &new.name));
             }
             Ok(Plan {
                 value: project_view(snapshot, id, &project),
@@ -254,12 +254,12 @@ impl Aegis {
         context: &OpContext,
         project: &str,
     ) -> Result<Vec<ServiceAccountView>, ApiError> {
-        let (project, _) = self.checked_project(context, "iam.serviceaccount.list", project)?;
+        let (project, _) = self.authorize_project(context, "iam.serviceaccount.list", project)?;
         let snapshot = self.authorizer().snapshot();
         let accounts = snapshot
             .world()
             .principals()
-            .filter(|(_, one)| one.project == Some(project.id));
+            .filter(|(_, principal)| principal.project == Some(project.id));
         let view = |(id, account): (PrincipalId, &Principal)| ServiceAccountView {
             id,
             name: account.name.clone(),
@@ -275,15 +275,15 @@ impl Aegis {
         context: &OpContext,
         project: &str,
         new: &NewServiceAccount,
-    ) -> Result<Revised<ServiceAccountView>, ApiError> {
+    ) -> Result<WithRevision<ServiceAccountView>, ApiError> {
         let id = PrincipalId::from_uuid(Uuid::now_v7());
-        let limits = self.limits_at(&format!("project/{project}")).await?;
+        let limits = self.limits_for_scope(&format!("project/{project}")).await?;
         self.mutate(context, |snapshot| {
-            let (project, _) = self.checked_project(context, "iam.serviceaccount.create", project)?;
+            let (project, _) = self.authorize_project(context, "iam.serviceaccount.create", project)?;
             if find_account(snapshot, project.name.as_str(), new.name.as_str()).is_some() {
-                return Err(taken("service account", &new.name));
+                return Err(already_exists("service account", &new.name));
             }
-            quotas::admit(
+            quotas::check_quota(
                 &limits,
                 snapshot.world(),
                 Node::Project(project.id),
@@ -320,29 +320,29 @@ impl Aegis {
         context: &OpContext,
         project: &str,
         name: &str,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         // The secrets are listed outside the transaction. A secret that is created in between is left behind,
         // but it is useless without its account.
-        let (found, _) = self.checked_project(context, "iam.serviceaccount.delete", project)?;
-        let id = find_account(&self.authorizer().snapshot(), found.name.as_str(), name).map(|(id, _)| id);
+        let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.delete", project)?;
+        let id = find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), name).map(|(id, _)| id);
         let id = id.ok_or_else(|| no_such("service account", name))?;
-        let secrets = self.store().list(&account_secrets(id)).await?;
+        let secrets = self.store().list(&account_secrets_prefix(id)).await?;
         self.mutate(context, |snapshot| {
-            self.checked_project(context, "iam.serviceaccount.delete", project)?;
-            let (now, _) =
+            self.authorize_project(context, "iam.serviceaccount.delete", project)?;
+            let (current_id, _) =
                 find_account(snapshot, project, name).ok_or_else(|| no_such("service account", name))?;
-            if now != id {
+            if current_id != id {
                 return Err(no_such("service account", name));
             }
-            let gone = Change::RemovePrincipal(id);
+            let removal = Change::RemovePrincipal(id);
             let mut commit = Commit::default()
-                .change(snapshot.world(), &gone)
-                .without_keys(snapshot, id, |_| true)
+                .change(snapshot.world(), &removal)
+                .delete_api_keys(snapshot, id, |_| true)
                 .delete(account_keys_key(id));
             for secret in secrets.iter().take(MAX_SECRETS) {
                 commit = commit.delete(&secret.key);
             }
-            commit = without_bindings(commit, snapshot, &Subject::ServiceAccount(id))?;
+            commit = delete_subject_bindings(commit, snapshot, &Subject::ServiceAccount(id))?;
             Ok(Plan {
                 value: (),
                 commit,
@@ -361,13 +361,13 @@ impl Aegis {
         context: &OpContext,
         project: &str,
         account: &str,
-    ) -> Result<Revised<NewSecret>, ApiError> {
+    ) -> Result<WithRevision<NewSecret>, ApiError> {
         let handle = Uuid::now_v7().to_string();
-        let secret = Secret::new(SecretKind::ServiceAccount, &handle, &random()?);
-        let (found, _) = self.checked_project(context, "iam.serviceaccount.update", project)?;
-        let id = find_account(&self.authorizer().snapshot(), found.name.as_str(), account).map(|(id, _)| id);
+        let secret = Secret::new(SecretKind::ServiceAccount, &handle, &random_bytes()?);
+        let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.update", project)?;
+        let id = find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), account).map(|(id, _)| id);
         let id = id.ok_or_else(|| no_such("service account", account))?;
-        if self.store().list(&account_secrets(id)).await?.len() >= MAX_SECRETS {
+        if self.store().list(&account_secrets_prefix(id)).await?.len() >= MAX_SECRETS {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 "the service account has reached the limit of 10 secrets",
@@ -375,7 +375,7 @@ impl Aegis {
             .hint("use an existing secret, or delete and recreate the service account"));
         }
         self.mutate(context, |snapshot| {
-            self.checked_project(context, "iam.serviceaccount.update", project)?;
+            self.authorize_project(context, "iam.serviceaccount.update", project)?;
             let (id, _) = find_account(snapshot, project, account)
                 .ok_or_else(|| no_such("service account", account))?;
             refuse_acting_as(context, snapshot, &Subject::ServiceAccount(id))?;
@@ -390,7 +390,7 @@ impl Aegis {
                     client_id: id.to_string(),
                     client_secret: secret.reveal(),
                 },
-                commit: Commit::default().put(format!("{}{handle}", account_secrets(id)), &record),
+                commit: Commit::default().put(format!("{}{handle}", account_secrets_prefix(id)), &record),
                 action: "iam.serviceaccount.update",
                 target: format!("service-account/{id}"),
                 detail: format!("secret {handle} made"),

@@ -14,7 +14,7 @@ use super::{Aegis, Caller};
 
 /// A token exchange request.
 #[derive(Clone, Copy)]
-pub struct Exchange<'a> {
+pub struct TokenExchangeRequest<'a> {
     /// An access token of the cluster, or an API key.
     pub subject_token: &'a str,
     /// The audience of the new token; defaults to the cluster.
@@ -23,7 +23,7 @@ pub struct Exchange<'a> {
     pub scope: Option<&'a str>,
 }
 
-impl std::fmt::Debug for Exchange<'_> {
+impl std::fmt::Debug for TokenExchangeRequest<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Exchange")
             .field("scope", &self.scope)
@@ -37,7 +37,7 @@ impl Aegis {
     /// # Errors
     /// [`SessionError::Subject`] for an invalid subject token; [`SessionError::Target`] or
     /// [`SessionError::Scope`] if the requested audience or scope cannot be granted.
-    pub fn exchange(&self, request: &Exchange<'_>, caller: &Caller) -> Result<TokenResponse, SessionError> {
+    pub fn exchange(&self, request: &TokenExchangeRequest<'_>, caller: &Caller) -> Result<TokenResponse, SessionError> {
         if request
             .audience
             .is_some_and(|audience| audience != DEFAULT_AUDIENCE)
@@ -72,7 +72,7 @@ impl Aegis {
             self.authorizer().clone(),
         );
         let tokens = self
-            .narrow(&context, limit.as_ref())
+            .restricted_token(&context, limit.as_ref())
             .map_err(|error| match error.kind {
                 ErrorKind::InvalidArgument | ErrorKind::NotFound | ErrorKind::PermissionDenied => {
                     SessionError::Scope(error)

@@ -15,18 +15,18 @@ use super::changes::refuse_acting_as;
 use super::openid::Browser;
 use super::paths::no_such;
 use super::signin::find_user;
-use super::{Acting, Aegis, Caller, now_ms, random};
+use super::{AuditActor, Aegis, Caller, now_ms, random_bytes};
 use crate::store::records::{FactorRecord, VERSION, factor_key};
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 
 /// Number of wrong codes after which the user must wait.
-const FREE_FAILURES: u32 = 5;
+const FAILURES_BEFORE_BACKOFF: u32 = 5;
 /// The initial lockout time, which doubles with each further wrong code.
-const FIRST_WAIT_MS: u64 = 30_000;
+const INITIAL_BACKOFF_MS: u64 = 30_000;
 /// Caps the lockout time at about half an hour.
 const MAX_DOUBLINGS: u32 = 6;
 /// Maximum number of attempts when concurrent requests conflict on the same user's record.
-const MAX_TRIES: u32 = 4;
+const MAX_COMMIT_ATTEMPTS: u32 = 4;
 
 /// The data that a user enters into an authenticator app.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ pub struct NewFactor {
     /// The key in base32, for manual entry.
     pub key: String,
     /// The `otpauth` URI with the key, issuer and account name, for a QR code.
-    pub address: String,
+    pub uri: String,
 }
 
 impl std::fmt::Debug for NewFactor {
@@ -52,25 +52,25 @@ fn wrong_code() -> ApiError {
 }
 
 /// Returns whether the TOTP or recovery code is valid, and if so marks it as used in `record`.
-fn use_up(record: &mut FactorRecord, typed: &str) -> bool {
+fn consume_code(record: &mut FactorRecord, entered_code: &str) -> bool {
     let parameters = record.parameters.unwrap_or_default();
     let now_s = now_ms() / 1000;
     let mut keys = std::iter::once(&record.key).chain(&record.other_keys);
-    if let Some(step) = keys.find_map(|key| parameters.verify(key, typed, now_s, record.used_step)) {
+    if let Some(step) = keys.find_map(|key| parameters.verify(key, entered_code, now_s, record.used_step)) {
         record.used_step = step;
         return true;
     }
-    let Some(hash) = totp::normalise_recovery(typed).map(|code| SecretHash::of(&code)) else {
+    let Some(hash) = totp::normalise_recovery(entered_code).map(|code| SecretHash::of(&code)) else {
         return false;
     };
-    let before = record.recovery.len();
-    record.recovery.retain(|one| !one.matches(&hash));
-    record.recovery.len() < before
+    let count_before = record.recovery.len();
+    record.recovery.retain(|candidate| !candidate.matches(&hash));
+    record.recovery.len() < count_before
 }
 
 impl Aegis {
-    async fn factor(&self, person: PrincipalId) -> Result<Option<(Stored, FactorRecord)>, StoreError> {
-        let Some(stored) = self.store().get(&factor_key(person)).await? else {
+    async fn factor(&self, user: PrincipalId) -> Result<Option<(StoredEntry, FactorRecord)>, StoreError> {
+        let Some(stored) = self.store().get(&factor_key(user)).await? else {
             return Ok(None);
         };
         let record = stored.read()?;
@@ -78,9 +78,9 @@ impl Aegis {
     }
 
     /// Returns whether the user has a confirmed authenticator app.
-    pub async fn has_factor(&self, person: PrincipalId) -> Result<bool, ApiError> {
+    pub async fn has_factor(&self, user: PrincipalId) -> Result<bool, ApiError> {
         Ok(self
-            .factor(person)
+            .factor(user)
             .await?
             .is_some_and(|(_, record)| record.confirmed))
     }
@@ -88,36 +88,36 @@ impl Aegis {
     /// Verifies the second-factor code of a user whose password was correct.
     pub(super) async fn check_factor(
         &self,
-        person: PrincipalId,
-        typed: &str,
+        user: PrincipalId,
+        entered_code: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
-            let found = self.factor(person).await?.filter(|(_, record)| record.confirmed);
-            let (stored, mut record) = found.ok_or_else(wrong_code)?;
+            let entry = self.factor(user).await?.filter(|(_, record)| record.confirmed);
+            let (stored, mut record) = entry.ok_or_else(wrong_code)?;
             let wait_ms = record.wait_until_ms.saturating_sub(now_ms());
             if wait_ms > 0 {
                 let message = "too many incorrect codes for this account";
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint(format!("wait {} s and try again", wait_ms.div_ceil(1000))));
             }
-            let fits = use_up(&mut record, typed);
-            if fits {
+            let is_valid = consume_code(&mut record, entered_code);
+            if is_valid {
                 record.failures = 0;
             } else {
                 record.failures = record.failures.saturating_add(1);
-                if let Some(more) = record.failures.checked_sub(FREE_FAILURES) {
-                    record.wait_until_ms = now_ms() + (FIRST_WAIT_MS << more.min(MAX_DOUBLINGS));
+                if let Some(excess_failures) = record.failures.checked_sub(FAILURES_BEFORE_BACKOFF) {
+                    record.wait_until_ms = now_ms() + (INITIAL_BACKOFF_MS << excess_failures.min(MAX_DOUBLINGS));
                 }
             }
             let commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
                 .put(&stored.key, &record);
             match self.store().commit(commit).await {
-                Ok(_) if fits => return Ok(()),
+                Ok(_) if is_valid => return Ok(()),
                 Ok(_) => {
-                    self.record_failed_sign_in(Some(person), "incorrect second factor", caller)
+                    self.record_failed_sign_in(Some(user), "incorrect second factor", caller)
                         .await;
                     return Err(wrong_code());
                 }
@@ -150,11 +150,11 @@ impl Aegis {
 
     /// Starts setting up an authenticator app during a sign-in. Returns `None` if the user already has a
     /// second factor and must present that instead.
-    pub async fn begin_enrolment(&self, half: &Browser) -> Result<Option<NewFactor>, ApiError> {
-        if self.has_any_factor(half.principal).await? {
+    pub async fn begin_enrolment(&self, partial_session: &Browser) -> Result<Option<NewFactor>, ApiError> {
+        if self.has_any_factor(partial_session.principal).await? {
             return Ok(None);
         }
-        self.new_factor(half).await.map(Some)
+        self.new_factor(partial_session).await.map(Some)
     }
 
     /// Activates the app from [`Self::begin_enrolment`] and completes the sign-in. Returns the session and
@@ -164,21 +164,21 @@ impl Aegis {
     /// 401 for a wrong code, 412 if the user has a second factor.
     pub async fn confirm_enrolment(
         &self,
-        half: &Browser,
-        typed: &str,
+        partial_session: &Browser,
+        entered_code: &str,
         caller: &Caller,
     ) -> Result<(Browser, Vec<String>), ApiError> {
         // The password alone must not be enough to add a factor to an account that has a passkey.
-        if self.has_any_factor(half.principal).await? {
+        if self.has_any_factor(partial_session.principal).await? {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
                 "this account already has a second factor",
             )
             .hint("sign in again"));
         }
-        let codes = self.confirm_factor(half, typed, caller).await?;
+        let codes = self.confirm_factor(partial_session, entered_code, caller).await?;
         Ok((
-            self.complete_sign_in(half, "otp", Commit::default(), caller)
+            self.complete_sign_in(partial_session, "otp", Commit::default(), caller)
                 .await?,
             codes,
         ))
@@ -190,37 +190,37 @@ impl Aegis {
             .factor(browser.principal)
             .await?
             .filter(|(_, record)| !record.confirmed);
-        let pending = pending.map(|(_, record)| self.factor_to_scan(browser, &record.key));
-        Ok(pending.filter(|pending| SecretHash::of(&pending.key).is_of(key)))
+        let pending = pending.map(|(_, record)| self.factor_setup_data(browser, &record.key));
+        Ok(pending.filter(|pending| SecretHash::of(&pending.key).matches_plaintext(key)))
     }
 
-    fn factor_to_scan(&self, browser: &Browser, key: &[u8]) -> NewFactor {
+    fn factor_setup_data(&self, browser: &Browser, key: &[u8]) -> NewFactor {
         // In the URI, a colon separates the issuer from the account.
         let issuer = self.branding().name.replace(':', "");
         NewFactor {
             key: totp::base32(key),
-            address: totp::address(key, &issuer, browser.username()),
+            uri: totp::provisioning_uri(key, &issuer, browser.username()),
         }
     }
 
     async fn new_factor(&self, browser: &Browser) -> Result<NewFactor, ApiError> {
-        let found = self.factor(browser.principal).await?;
-        if found.as_ref().is_some_and(|(_, record)| record.confirmed) {
+        let entry = self.factor(browser.principal).await?;
+        if entry.as_ref().is_some_and(|(_, record)| record.confirmed) {
             let message = "two-factor authentication is already on";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("turn it off first"));
         }
-        let key: [u8; totp::KEY_LENGTH] = random()?;
+        let key: [u8; totp::KEY_LENGTH] = random_bytes()?;
         let record = FactorRecord {
             v: VERSION,
             key: key.to_vec(),
             ..FactorRecord::default()
         };
-        let at = found.map_or(0, |(stored, _)| stored.mod_revision);
-        let place = factor_key(browser.principal);
+        let revision = entry.map_or(0, |(stored, _)| stored.mod_revision);
+        let store_key = factor_key(browser.principal);
         self.store()
-            .commit(Commit::default().guard(&place, at).put(&place, &record))
+            .commit(Commit::default().guard(&store_key, revision).put(&store_key, &record))
             .await?;
-        Ok(self.factor_to_scan(browser, &key))
+        Ok(self.factor_setup_data(browser, &key))
     }
 
     /// Activates the factor once a first code proves that the app has the key. Returns the recovery codes,
@@ -231,17 +231,17 @@ impl Aegis {
     pub async fn confirm_factor(
         &self,
         browser: &Browser,
-        typed: &str,
+        entered_code: &str,
         caller: &Caller,
     ) -> Result<Vec<String>, ApiError> {
-        let found = self
+        let entry = self
             .factor(browser.principal)
             .await?
             .filter(|(_, record)| !record.confirmed);
-        let (stored, mut record) = found.ok_or_else(wrong_code)?;
-        let step = totp::verify(&record.key, typed, now_ms() / 1000, 0).ok_or_else(wrong_code)?;
+        let (stored, mut record) = entry.ok_or_else(wrong_code)?;
+        let step = totp::verify(&record.key, entered_code, now_ms() / 1000, 0).ok_or_else(wrong_code)?;
         let codes: Result<Vec<String>, ApiError> = (0..totp::RECOVERY_CODES)
-            .map(|_| Ok(totp::recovery_code(&random()?)))
+            .map(|_| Ok(totp::recovery_code(&random_bytes()?)))
             .collect();
         let codes = codes?;
         record.confirmed = true;
@@ -253,7 +253,7 @@ impl Aegis {
         self.commit(commit.audit(
             &browser.acting(caller),
             "factor.on",
-            &target(browser.principal),
+            &user_audit_target(browser.principal),
             "",
         ))
         .await?;
@@ -268,16 +268,16 @@ impl Aegis {
         &self,
         browser: &Browser,
         password: &str,
-        typed: &str,
+        entered_code: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
         self.confirm_identity(browser, password, caller).await?;
-        self.check_factor(browser.principal, typed, caller).await?;
+        self.check_factor(browser.principal, entered_code, caller).await?;
         let commit = Commit::default().delete(factor_key(browser.principal));
         self.commit(commit.audit(
             &browser.acting(caller),
             "factor.off",
-            &target(browser.principal),
+            &user_audit_target(browser.principal),
             "",
         ))
         .await?;
@@ -293,15 +293,15 @@ impl Aegis {
         let snapshot = self.authorizer().snapshot();
         let (id, _) = find_user(&snapshot, name).ok_or_else(|| no_such("user", name))?;
         refuse_acting_as(context, &snapshot, &Subject::User(id))?;
-        let commit = Commit::default().delete(factor_key(id)).without_passkeys(id);
-        self.commit(commit.audit(&Acting::of(context), "factor.reset", &target(id), name))
+        let commit = Commit::default().delete(factor_key(id)).delete_passkeys(id);
+        self.commit(commit.audit(&AuditActor::from_context(context), "factor.reset", &user_audit_target(id), name))
             .await?;
         Ok(())
     }
 }
 
-fn target(person: PrincipalId) -> String {
-    format!("user/{person}")
+fn user_audit_target(user: PrincipalId) -> String {
+    format!("user/{user}")
 }
 
 #[cfg(test)]
@@ -316,10 +316,10 @@ mod tests {
             ..FactorRecord::default()
         };
         let step = now_ms() / 30_000;
-        assert!(use_up(&mut record, &totp::code(b"second", step)));
-        assert!(!use_up(&mut record, &totp::code(b"second", step)));
-        assert!(!use_up(&mut record, &totp::code(b"first", step)));
-        assert!(use_up(&mut record, &totp::code(b"first", step + 1)));
+        assert!(consume_code(&mut record, &totp::code(b"second", step)));
+        assert!(!consume_code(&mut record, &totp::code(b"second", step)));
+        assert!(!consume_code(&mut record, &totp::code(b"first", step)));
+        assert!(consume_code(&mut record, &totp::code(b"first", step + 1)));
     }
 
     #[test]
@@ -331,7 +331,7 @@ mod tests {
             ..FactorRecord::default()
         };
         for (byte, is_accepted) in [(3, false), (1, true), (1, false), (2, true), (2, false)] {
-            assert_eq!(use_up(&mut record, &code(byte)), is_accepted, "{byte}");
+            assert_eq!(consume_code(&mut record, &code(byte)), is_accepted, "{byte}");
         }
     }
 }

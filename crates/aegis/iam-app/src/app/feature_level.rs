@@ -9,14 +9,14 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::feature_level::{FeatureLevelRecord, FeatureLevelStatus, FinalizeRequest, KEY};
 use iam_client::{OpContext, ResourceRef};
 
-use super::authorities::MAX_FORGOTTEN;
-use super::{Acting, Aegis, check_unless_service};
-use crate::store::trust_records::{HOLDERS, HolderRecord};
+use super::authorities::MAX_EVICTED_PROCESSES;
+use super::{AuditActor, Aegis, check_unless_service};
+use crate::store::trust_records::{CERTIFICATE_HOLDERS, CertificateHolderRecord};
 use crate::store::{Commit, Store, StoreError};
 
-const FINALIZE: &str = "vmc.node.update";
+const FINALIZE_ACTION: &str = "vmc.node.update";
 /// Maximum number of processes listed in an error message.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED_PROCESSES: usize = 10;
 
 pub(super) struct StoredLevel {
     pub(super) level: FeatureLevel,
@@ -34,7 +34,7 @@ impl StoredLevel {
     }
 }
 
-fn is_outdated(process: &HolderRecord) -> bool {
+fn is_outdated(process: &CertificateHolderRecord) -> bool {
     FeatureLevel::from_labels(process.trusted.iter().map(String::as_str)) < FeatureLevel::NEWEST
 }
 
@@ -54,7 +54,7 @@ impl Aegis {
         context: &OpContext,
         request: &FinalizeRequest,
     ) -> Result<FeatureLevelStatus, ApiError> {
-        context.check(FINALIZE, &ResourceRef::Root)?;
+        context.check(FINALIZE_ACTION, &ResourceRef::Root)?;
         let stored = StoredLevel::read(self.store()).await?;
         let outdated = self.processes_where(is_outdated).await?;
         if !outdated.is_empty() && !request.force {
@@ -68,11 +68,11 @@ impl Aegis {
             return self.feature_level_status().await;
         }
         // A process that still runs reports again, and `hearth status` then names it.
-        for process in outdated.iter().take(MAX_FORGOTTEN) {
-            commit = commit.delete(format!("{HOLDERS}{process}"));
+        for process in outdated.iter().take(MAX_EVICTED_PROCESSES) {
+            commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{process}"));
         }
         let detail = format!("level {}", FeatureLevel::NEWEST);
-        self.commit(commit.audit(&Acting::of(context), FINALIZE, "feature-level", &detail))
+        self.commit(commit.audit(&AuditActor::from_context(context), FINALIZE_ACTION, "feature-level", &detail))
             .await?;
         self.feature_level_status().await
     }
@@ -87,9 +87,9 @@ impl Aegis {
 }
 
 fn outdated_error(outdated: &[String]) -> ApiError {
-    let mut names = outdated[..outdated.len().min(MAX_NAMED)].join(", ");
-    if outdated.len() > MAX_NAMED {
-        names += &format!(" and {} more", outdated.len() - MAX_NAMED);
+    let mut names = outdated[..outdated.len().min(MAX_LISTED_PROCESSES)].join(", ");
+    if outdated.len() > MAX_LISTED_PROCESSES {
+        names += &format!(" and {} more", outdated.len() - MAX_LISTED_PROCESSES);
     }
     ApiError::new(
         ErrorKind::FailedPrecondition,

@@ -9,12 +9,12 @@ use std::time::Duration;
 use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
-use iam_authz::{Asker, holds_outright};
+use iam_authz::{ChangeRequester, require_unconditional_permission};
 use iam_client::{Actor, Delegation, Node, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::revocation::source_id;
-use super::{Aegis, ms, now_ms};
+use super::{Aegis, duration_ms, now_ms};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
@@ -53,7 +53,7 @@ impl Aegis {
             project.map_or_else(|| "root".to_owned(), |id| id.to_string())
         );
         let key = format!("{prefix}{id}");
-        let end_ms = now_ms() + ms(lifetime);
+        let end_ms = now_ms() + duration_ms(lifetime);
         let record = GrantRecord {
             v: VERSION,
             owner,
@@ -71,7 +71,7 @@ impl Aegis {
                     self.check_grant_limits(&prefix, &record.owner).await?;
                     // Commit this as a policy change, which makes the servers recompute the revoked grants.
                     // The caller's credential may have been revoked since it was checked.
-                    self.announced(Commit::default().guard(&key, 0)).await?
+                    self.with_policy_bump(Commit::default().guard(&key, 0)).await?
                 }
             };
             match self.store().commit(commit.put(&key, &record)).await {
@@ -83,13 +83,13 @@ impl Aegis {
     }
 
     async fn check_grant_limits(&self, prefix: &str, owner: &Subject) -> Result<(), ApiError> {
-        let all = self.store().list(prefix).await?;
-        let own = all.iter().filter(|stored| {
+        let grants = self.store().list(prefix).await?;
+        let owner_grants = grants.iter().filter(|stored| {
             stored
                 .read::<GrantRecord>()
                 .is_ok_and(|grant| grant.owner == *owner)
         });
-        if all.len() < MAX_GRANTS_PER_PROJECT && own.count() < MAX_GRANTS_PER_OWNER {
+        if grants.len() < MAX_GRANTS_PER_PROJECT && owner_grants.count() < MAX_GRANTS_PER_OWNER {
             return Ok(());
         }
         let message = format!(
@@ -99,7 +99,7 @@ impl Aegis {
             .hint("use one that has, or wait until their certificates expire"))
     }
 
-    fn grant_holds(&self, grant: &GrantRecord) -> bool {
+    fn is_certificate_grant_valid(&self, grant: &GrantRecord) -> bool {
         let Ok(actor) = self
             .authorizer()
             .last_known_delegate(&grant.owner, &grant.delegation)
@@ -108,7 +108,7 @@ impl Aegis {
         };
         let snapshot = self.authorizer().snapshot();
         let node = grant.project.map_or(Node::Root, Node::Project);
-        let asker = Asker {
+        let requester = ChangeRequester {
             subject: actor.subject(),
             context: actor.context(),
         };
@@ -117,7 +117,7 @@ impl Aegis {
             .is_none_or(|id| snapshot.world().project(id).is_some())
             && DATABASE_ACTIONS
                 .into_iter()
-                .all(|action| holds_outright(snapshot.world(), &asker, action, node).is_ok())
+                .all(|action| require_unconditional_permission(snapshot.world(), &requester, action, node).is_ok())
     }
 
     /// Returns the IDs of the grants whose credential is revoked or whose owner has lost access. Only a
@@ -128,7 +128,7 @@ impl Aegis {
             // A grant may be newer than the snapshot.
             self.catch_up().await?;
         }
-        grants.retain(|stored| !stored.read().is_ok_and(|grant| self.grant_holds(&grant)));
+        grants.retain(|stored| !stored.read().is_ok_and(|grant| self.is_certificate_grant_valid(&grant)));
         Ok(grants
             .iter()
             .filter_map(|stored| Some(stored.key.rsplit_once('/')?.1.to_owned()))

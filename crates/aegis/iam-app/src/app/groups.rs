@@ -9,14 +9,14 @@ use iam_client::wire::people::{Group, GroupUpdate};
 use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
-use super::changes::{refuse_acting_as, refuse_gain};
-use super::directory::without_bindings;
+use super::changes::{refuse_acting_as, refuse_escalation};
+use super::directory::delete_subject_bindings;
 use super::members::{MAX_MEMBERS, group_ids, is_shard};
 use super::mutate::Plan;
 use super::paths::{find_group, no_such, parse_subject, subject_path};
 use super::provision::GroupSpec;
-use super::users::{Edit, Target, Written, refuse_directory_entry};
-use super::{Aegis, Revised, invalid};
+use super::users::{Edit, Target, PrincipalWriteResult, refuse_directory_entry};
+use super::{Aegis, WithRevision, invalid};
 use crate::store::Commit;
 
 impl Target<'_> {
@@ -41,7 +41,7 @@ fn group_view(snapshot: &Snapshot, id: PrincipalId) -> Result<Group, ApiError> {
         .world()
         .group(id)
         .ok_or_else(|| no_such("group", &id.to_string()))?;
-    let spec = GroupSpec::of(snapshot, id);
+    let spec = GroupSpec::current(snapshot, id);
     let mut view = Group::new(id, group.name.clone());
     view.members = spec
         .members
@@ -54,11 +54,11 @@ fn group_view(snapshot: &Snapshot, id: PrincipalId) -> Result<Group, ApiError> {
     Ok(view)
 }
 
-fn written_view(written: Written) -> Result<Revised<Group>, ApiError> {
-    let (id, snapshot) = &written.value;
-    Ok(Revised {
+fn written_group_view(result: PrincipalWriteResult) -> Result<WithRevision<Group>, ApiError> {
+    let (id, snapshot) = &result.value;
+    Ok(WithRevision {
         value: group_view(snapshot, *id)?,
-        revision: written.revision,
+        revision: result.revision,
     })
 }
 
@@ -93,7 +93,7 @@ pub(super) fn plan_group(
     spec: &GroupSpec,
 ) -> Result<Plan<()>, ApiError> {
     let action = check_permission(context, snapshot, id)?;
-    let old = GroupSpec::of(snapshot, id);
+    let old = GroupSpec::current(snapshot, id);
     let (commit, group) = Commit::default().put_group(snapshot, id, spec)?;
     if (&old.name, &old.members) != (&spec.name, &group.members) {
         refuse_directory_entry(snapshot, id)?;
@@ -106,7 +106,7 @@ pub(super) fn plan_group(
         .iter()
         .map(|member| subject_path(snapshot, member))
         .collect();
-    refuse_gain(context, snapshot, &Change::PutGroup(id, group))?;
+    refuse_escalation(context, snapshot, &Change::PutGroup(id, group))?;
     Ok(Plan {
         value: (),
         commit,
@@ -144,7 +144,7 @@ impl Aegis {
         context: &OpContext,
         target: Target<'_>,
         edit: Edit<'_, GroupSpec>,
-    ) -> Result<Written, ApiError> {
+    ) -> Result<PrincipalWriteResult, ApiError> {
         if !matches!(target, Target::New(_)) {
             context.check("iam.group.update", &ResourceRef::Root)?;
         }
@@ -158,16 +158,16 @@ impl Aegis {
         context: &OpContext,
         name: &str,
         edit: Edit<'_, GroupSpec>,
-    ) -> Result<Written, ApiError> {
-        let fresh = PrincipalId::from_uuid(Uuid::now_v7());
-        let locate = |snapshot: &Snapshot| Ok(find_group(snapshot, name).map_or(fresh, |(id, _)| id));
-        let named: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
-            if id == fresh {
+    ) -> Result<PrincipalWriteResult, ApiError> {
+        let new_id = PrincipalId::from_uuid(Uuid::now_v7());
+        let locate = |snapshot: &Snapshot| Ok(find_group(snapshot, name).map_or(new_id, |(id, _)| id));
+        let edit_with_name: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
+            if id == new_id {
                 name.clone_into(&mut spec.name);
             }
             edit(snapshot, id, spec)
         };
-        self.write_group_at(context, &locate, named).await
+        self.write_group_at(context, &locate, edit_with_name).await
     }
 
     async fn write_group_at(
@@ -175,14 +175,14 @@ impl Aegis {
         context: &OpContext,
         locate: &(dyn Fn(&Snapshot) -> Result<PrincipalId, ApiError> + Sync),
         edit: Edit<'_, GroupSpec>,
-    ) -> Result<Written, ApiError> {
+    ) -> Result<PrincipalWriteResult, ApiError> {
         self.mutate(context, |snapshot| {
             let id = locate(snapshot)?;
             // Check before editing, because the edit's errors reveal which members exist.
             check_permission(context, snapshot, id)?;
-            let mut spec = GroupSpec::of(snapshot, id);
+            let mut spec = GroupSpec::current(snapshot, id);
             edit(snapshot, id, &mut spec)?;
-            Ok(plan_group(context, snapshot, id, &spec)?.written(snapshot, id))
+            Ok(plan_group(context, snapshot, id, &spec)?.with_snapshot(snapshot, id))
         })
         .await
     }
@@ -195,13 +195,13 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-        wanted: &GroupMembers,
-    ) -> Result<Revised<Group>, ApiError> {
+        requested: &GroupMembers,
+    ) -> Result<WithRevision<Group>, ApiError> {
         let edit: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
-            spec.members = parse_members(snapshot, &wanted.members)?;
+            spec.members = parse_members(snapshot, &requested.members)?;
             Ok(())
         };
-        written_view(self.upsert_group(context, name, edit).await?)
+        written_group_view(self.upsert_group(context, name, edit).await?)
     }
 
     /// Adds and removes members of a group, renames it, or sets whether its members need a second factor.
@@ -213,7 +213,7 @@ impl Aegis {
         context: &OpContext,
         name: &str,
         update: &GroupUpdate,
-    ) -> Result<Revised<Group>, ApiError> {
+    ) -> Result<WithRevision<Group>, ApiError> {
         let edit: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
             let added = parse_members(snapshot, &update.add)?;
             let removed = parse_members(snapshot, &update.remove)?;
@@ -231,11 +231,11 @@ impl Aegis {
             spec.profile.require_mfa = update.require_mfa.unwrap_or(spec.profile.require_mfa);
             Ok(())
         };
-        written_view(self.write_group(context, Target::Named(name), edit).await?)
+        written_group_view(self.write_group(context, Target::Named(name), edit).await?)
     }
 
     /// Deletes a group with its role bindings.
-    pub async fn delete_group(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_group(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
         self.remove_group(context, Target::Named(name)).await
     }
 
@@ -243,22 +243,22 @@ impl Aegis {
         &self,
         context: &OpContext,
         target: Target<'_>,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
             context.check("iam.group.delete", &ResourceRef::Root)?;
             let id = target.group(snapshot)?;
             let change = Change::RemoveGroup(id);
             // Deleting the group frees its members from the deny policies that name it.
-            refuse_gain(context, snapshot, &change)?;
+            refuse_escalation(context, snapshot, &change)?;
             let mut commit = Commit::default()
                 .change(snapshot.world(), &change)
-                .without_shards(snapshot.world(), id);
+                .delete_shards(snapshot.world(), id);
             if let Some(profile) = snapshot.profile(id) {
                 commit = commit.replace(profile_key(id), Some(profile), None);
             }
             Ok(Plan {
                 value: (),
-                commit: without_bindings(commit, snapshot, &Subject::Group(id))?,
+                commit: delete_subject_bindings(commit, snapshot, &Subject::Group(id))?,
                 action: "iam.group.delete",
                 target: format!("group/{id}"),
                 detail: snapshot.name_of(id).unwrap_or_default().to_owned(),

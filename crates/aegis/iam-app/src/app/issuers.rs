@@ -17,9 +17,9 @@ use iam_client::{OpContext, ResourceRef, Snapshot};
 use url::Url;
 
 use super::changes::refuse_ordinary_token;
-use super::mutate::{CATCH_UP, Plan};
+use super::mutate::{CATCH_UP_TIMEOUT, Plan};
 use super::paths::no_such;
-use super::{Acting, Aegis, Revised, invalid, now_ms};
+use super::{AuditActor, Aegis, WithRevision, invalid, now_ms};
 use crate::store::Commit;
 
 const DAY_S: u64 = 24 * 3600;
@@ -28,15 +28,15 @@ const DAY_S: u64 = 24 * 3600;
 const LIFETIME_S: u64 = 90 * DAY_S;
 /// Maximum number of issuers that administrators can publish.
 const MAX_ISSUERS: usize = 16;
-const MAX_URL: usize = 300;
+const MAX_URL_BYTES: usize = 300;
 /// Issuers and signing keys together decide which tokens are valid, so one permission covers both.
-const MANAGE: &str = "iam.signingkey.rotate";
+const MANAGE_ACTION: &str = "iam.signingkey.rotate";
 
 fn issuer_key(url: &str) -> String {
     format!("{ISSUERS}{}", SecretHash::of(url).as_str())
 }
 
-fn renewed(url: &str, now_s: u64) -> IssuerRecord {
+fn renewed_record(url: &str, now_s: u64) -> IssuerRecord {
     IssuerRecord {
         v: VERSION,
         url: url.to_owned(),
@@ -45,18 +45,18 @@ fn renewed(url: &str, now_s: u64) -> IssuerRecord {
 }
 
 /// Whether two URLs have the same scheme, host and port.
-pub(crate) fn is_same_origin(one: &str, other: &str) -> bool {
-    matches!((Url::parse(one), Url::parse(other)), (Ok(one), Ok(other)) if one.origin() == other.origin())
+pub(crate) fn is_same_origin(left: &str, right: &str) -> bool {
+    matches!((Url::parse(left), Url::parse(right)), (Ok(left), Ok(right)) if left.origin() == right.origin())
 }
 
 /// Validates an issuer URL. Issuers are compared as strings, so only a trailing slash is normalised.
-fn checked_url(text: &str) -> Result<&str, ApiError> {
+fn validate_issuer_url(text: &str) -> Result<&str, ApiError> {
     let url = text.trim_end_matches('/');
     let is_plain = |rest: &str| {
         rest.bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte))
     };
-    if url.len() > MAX_URL || !url.strip_prefix("https://").is_some_and(is_plain) || Url::parse(url).is_err()
+    if url.len() > MAX_URL_BYTES || !url.strip_prefix("https://").is_some_and(is_plain) || Url::parse(url).is_err()
     {
         return Err(
             invalid("invalid issuer URL").hint("use https://HOST or https://HOST:PORT, without a path")
@@ -99,21 +99,21 @@ impl Aegis {
 
     /// Returns `public_url`, followed by the other published issuers.
     pub(super) fn accepted_issuers(&self) -> Vec<String> {
-        let own = self.settings().public_url.as_str();
+        let own_url = self.settings().public_url.as_str();
         let snapshot = self.authorizer().snapshot();
         let published = snapshot
             .issuers(now_ms() / 1000)
             .map(|record| record.url.as_str());
-        let all = std::iter::once(own).chain(published.filter(|url| *url != own));
-        all.map(str::to_owned).collect()
+        let urls = std::iter::once(own_url).chain(published.filter(|url| *url != own_url));
+        urls.map(str::to_owned).collect()
     }
 
     /// Returns the issuer to verify `token` against. That is the token's own issuer if it is accepted;
     /// otherwise verification against the result fails.
     pub(super) fn expected_issuer(&self, token: &str) -> String {
         let snapshot = self.authorizer().snapshot();
-        let own = &self.settings().public_url;
-        snapshot.expected_issuer(token, own, now_ms() / 1000).to_owned()
+        let own_url = &self.settings().public_url;
+        snapshot.expected_issuer(token, own_url, now_ms() / 1000).to_owned()
     }
 
     /// Publishes or renews this server's issuer and removes expired ones. Every replica calls this before it
@@ -123,16 +123,16 @@ impl Aegis {
     /// # Errors
     /// 409 if the policy changed concurrently.
     pub async fn publish_issuer(&self, previous: Option<&str>, now_s: u64) -> Result<(), ApiError> {
-        let own = renewed(&self.settings().public_url, now_s);
-        let key = issuer_key(&own.url);
-        let (generation, policy_revision) = self.policy().await?;
+        let own_record = renewed_record(&self.settings().public_url, now_s);
+        let key = issuer_key(&own_record.url);
+        let (generation, policy_revision) = self.policy_version().await?;
         let mut commit = Commit::default();
         let mut published = None;
         let mut has_others = false;
-        let all = self.store().list(ISSUERS).await?;
+        let stored_issuers = self.store().list(ISSUERS).await?;
         // A new cluster is at its first generation, and has never had another issuer.
-        let previous = previous.filter(|url| all.is_empty() && generation > 1 && *url != own.url);
-        for stored in all {
+        let previous = previous.filter(|url| stored_issuers.is_empty() && generation > 1 && *url != own_record.url);
+        for stored in stored_issuers {
             let record: IssuerRecord = stored.read()?;
             if stored.key == key {
                 published = Some(record);
@@ -143,9 +143,9 @@ impl Aegis {
             }
         }
         if published.is_none() && (has_others || previous.is_some()) {
-            let mut commit = Commit::default().put(&key, &own);
+            let mut commit = Commit::default().put(&key, &own_record);
             if let Some(url) = previous {
-                commit = commit.put(issuer_key(url), &renewed(url, now_s));
+                commit = commit.put(issuer_key(url), &renewed_record(url, now_s));
             }
             let plan = |_: &Snapshot| {
                 Ok(Plan {
@@ -153,14 +153,14 @@ impl Aegis {
                     commit: commit.clone(),
                     action: "issuer.publish",
                     target: "root".to_owned(),
-                    detail: own.url.clone(),
+                    detail: own_record.url.clone(),
                 })
             };
-            self.mutate_as(&Acting::itself(), plan).await?;
+            self.mutate_as(&AuditActor::system(), plan).await?;
             return Ok(());
         }
-        if published.is_none_or(|record| record.expires_s + DAY_S <= own.expires_s) {
-            commit = commit.put(&key, &own);
+        if published.is_none_or(|record| record.expires_s + DAY_S <= own_record.expires_s) {
+            commit = commit.put(&key, &own_record);
         }
         if commit.puts.is_empty() && commit.deletes.is_empty() {
             return Ok(());
@@ -174,7 +174,7 @@ impl Aegis {
         };
         let commit = commit.guard(POLICY_KEY, policy_revision).put(POLICY_KEY, &policy);
         let revision = self.store().commit(commit).await?;
-        Ok(self.authorizer().at_least(revision, CATCH_UP).await?)
+        Ok(self.authorizer().at_least(revision, CATCH_UP_TIMEOUT).await?)
     }
 
     fn issuer_view(&self, record: &IssuerRecord) -> IssuerView {
@@ -197,11 +197,11 @@ impl Aegis {
     ///
     /// # Errors
     /// 400 for an invalid URL, 401 for an ordinary access token, 409 for the issuer of an identity provider.
-    pub async fn add_issuer(&self, context: &OpContext, url: &str) -> Result<Revised<IssuerView>, ApiError> {
-        context.check(MANAGE, &ResourceRef::Root)?;
+    pub async fn add_issuer(&self, context: &OpContext, url: &str) -> Result<WithRevision<IssuerView>, ApiError> {
+        context.check(MANAGE_ACTION, &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
         let now_s = now_ms() / 1000;
-        let record = renewed(checked_url(url)?, now_s);
+        let record = renewed_record(validate_issuer_url(url)?, now_s);
         if self
             .provider_records()
             .await?
@@ -212,7 +212,7 @@ impl Aegis {
             return Err(ApiError::new(ErrorKind::AlreadyExists, message));
         }
         self.mutate(context, |snapshot| {
-            context.check(MANAGE, &ResourceRef::Root)?;
+            context.check(MANAGE_ACTION, &ResourceRef::Root)?;
             if snapshot
                 .issuers(now_s)
                 .filter(|other| other.url != record.url)
@@ -237,17 +237,17 @@ impl Aegis {
     ///
     /// # Errors
     /// 412 for this server's own issuer.
-    pub async fn delete_issuer(&self, context: &OpContext, url: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_issuer(&self, context: &OpContext, url: &str) -> Result<WithRevision<()>, ApiError> {
         let url = url.trim_end_matches('/');
         self.mutate(context, |snapshot| {
-            context.check(MANAGE, &ResourceRef::Root)?;
+            context.check(MANAGE_ACTION, &ResourceRef::Root)?;
             if url == self.settings().public_url {
                 let message = format!("`{url}` is the current issuer");
                 return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                     .hint("change the cluster's public name on every node first"));
             }
-            let found = snapshot.issuers(now_ms() / 1000).find(|record| record.url == url);
-            let record = found.ok_or_else(|| no_such("issuer", url))?;
+            let published = snapshot.issuers(now_ms() / 1000).find(|record| record.url == url);
+            let record = published.ok_or_else(|| no_such("issuer", url))?;
             Ok(Plan {
                 value: (),
                 commit: Commit::default().replace(issuer_key(url), Some(record), None),
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn an_issuer_is_a_plain_https_origin() {
         assert_eq!(
-            checked_url("https://aegis.test:8443/").ok(),
+            validate_issuer_url("https://aegis.test:8443/").ok(),
             Some("https://aegis.test:8443")
         );
         for url in [
@@ -276,7 +276,7 @@ mod tests {
             "https://ada@aegis.test",
             "https://aegis.test:port",
         ] {
-            assert!(checked_url(url).is_err(), "{url}");
+            assert!(validate_issuer_url(url).is_err(), "{url}");
         }
     }
 }

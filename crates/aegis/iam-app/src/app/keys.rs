@@ -16,70 +16,70 @@ use uuid::Uuid;
 
 use super::changes::{refuse_acting_as, refuse_ordinary_token};
 use super::mutate::Plan;
-use super::paths::{no_such, parse_subject, place_path, subject_path};
+use super::paths::{no_such, parse_subject, scope_path_of, subject_path};
 use super::signin::refuse_when_limited;
-use super::{Aegis, Revised, invalid, now_ms, random};
+use super::{Aegis, WithRevision, invalid, now_ms, random_bytes};
 use crate::store::Commit;
 
 /// Maximum number of valid keys per holder.
 const MAX_KEYS: usize = 10;
-const DAYS: u32 = 90;
-const MAX_DAYS: u32 = 365;
+const DEFAULT_LIFETIME_DAYS: u32 = 90;
+const MAX_LIFETIME_DAYS: u32 = 365;
 const DAY_S: u64 = 24 * 3600;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Act {
-    See,
-    Make,
+enum KeyOperation {
+    List,
+    Create,
     Revoke,
 }
 
 /// Checks that the caller may perform the operation on the keys of `holder`. If the caller may not know that
 /// the holder exists, returns the error from `missing`.
-fn may(
+fn authorize_key_operation(
     context: &OpContext,
     snapshot: &Snapshot,
     holder: &Subject,
-    act: Act,
+    operation: KeyOperation,
     missing: impl Fn() -> ApiError,
 ) -> Result<(), ApiError> {
     let actor = context.actor();
-    let refused = |message: &str| Err(ApiError::new(ErrorKind::PermissionDenied, message));
+    let deny = |message: &str| Err(ApiError::new(ErrorKind::PermissionDenied, message));
     if actor.subject() == holder {
         // A leaked token or key must not be usable to create another key that outlives it.
-        return match act {
-            _ if actor.cap().is_some() && act != Act::See => {
-                refused("a restricted token or API key cannot create or revoke API keys")
+        return match operation {
+            _ if actor.cap().is_some() && operation != KeyOperation::List => {
+                deny("a restricted token or API key cannot create or revoke API keys")
             }
-            Act::Make if actor.api_key().is_some() => {
-                refused("an API key cannot create another key for its owner; sign in instead")
+            KeyOperation::Create if actor.api_key().is_some() => {
+                deny("an API key cannot create another key for its owner; sign in instead")
             }
-            Act::Make => refuse_ordinary_token(context),
-            Act::See | Act::Revoke => Ok(()),
+            KeyOperation::Create => refuse_ordinary_token(context),
+            KeyOperation::List | KeyOperation::Revoke => Ok(()),
         };
     }
     match holder {
         Subject::ServiceAccount(id) => {
             let account = snapshot.world().principal(*id).ok_or_else(&missing)?;
-            let place = account.project.map_or(ResourceRef::Root, ResourceRef::Project);
-            let action = match act {
-                Act::See => "iam.serviceaccount.get",
-                Act::Make | Act::Revoke => "iam.serviceaccount.update",
+            let scope = account.project.map_or(ResourceRef::Root, ResourceRef::Project);
+            let action = match operation {
+                KeyOperation::List => "iam.serviceaccount.get",
+                KeyOperation::Create | KeyOperation::Revoke => "iam.serviceaccount.update",
             };
-            context.check(action, &place).map_err(|_| missing())?;
-            if act == Act::Make {
+            context.check(action, &scope).map_err(|_| missing())?;
+            if operation == KeyOperation::Create {
                 refuse_acting_as(context, snapshot, holder)?;
             }
             Ok(())
         }
         Subject::User(_) => {
-            let action = match act {
-                Act::See | Act::Make => "iam.user.get",
-                Act::Revoke => "iam.user.update",
+            let action = match operation {
+                KeyOperation::List | KeyOperation::Create => "iam.user.get",
+                KeyOperation::Revoke => "iam.user.update",
             };
             context.check(action, &ResourceRef::Root).map_err(|_| missing())?;
-            if act == Act::Make {
-                return refused("you cannot create an API key for another user; use a service account");
+            if operation == KeyOperation::Create {
+                return deny("you cannot create an API key for another user; use a service account");
             }
             Ok(())
         }
@@ -88,7 +88,7 @@ fn may(
 }
 
 /// Resolves the holder that a request names, which defaults to the caller.
-fn holder(
+fn resolve_holder(
     context: &OpContext,
     snapshot: &Snapshot,
     path: Option<&str>,
@@ -113,7 +113,7 @@ fn view(snapshot: &Snapshot, id: Uuid, key: &ApiKeyRecord, holder: &Subject) -> 
         subject: subject_path(snapshot, holder),
         limit: key.cap.map(|cap| Limit {
             role: cap.role.to_string(),
-            on: place_path(snapshot, &cap.node),
+            on: scope_path_of(snapshot, &cap.node),
         }),
         created_ms: key.created_ms,
         expires_s: key.expires_s,
@@ -126,21 +126,21 @@ fn keys_of(snapshot: &Snapshot, holder: PrincipalId) -> impl Iterator<Item = (Uu
         .filter(move |(_, key)| key.principal == holder)
 }
 
-pub(super) fn working_keys(snapshot: &Snapshot, holder: &Subject, id: PrincipalId) -> Vec<ApiKeyView> {
+pub(super) fn valid_key_views(snapshot: &Snapshot, holder: &Subject, id: PrincipalId) -> Vec<ApiKeyView> {
     let now_s = now_ms() / 1000;
-    let working = keys_of(snapshot, id).filter(|(_, key)| snapshot.holder(key, now_s).is_some());
-    working.map(|(id, key)| view(snapshot, id, key, holder)).collect()
+    let valid_keys = keys_of(snapshot, id).filter(|(_, key)| snapshot.holder(key, now_s).is_some());
+    valid_keys.map(|(id, key)| view(snapshot, id, key, holder)).collect()
 }
 
 impl Commit {
     /// Deletes the holder's API keys that match the predicate.
-    pub(super) fn without_keys(
+    pub(super) fn delete_api_keys(
         mut self,
         snapshot: &Snapshot,
         holder: PrincipalId,
-        gone: impl Fn(&ApiKeyRecord) -> bool,
+        should_delete: impl Fn(&ApiKeyRecord) -> bool,
     ) -> Self {
-        for (id, key) in keys_of(snapshot, holder).filter(|(_, key)| gone(key)) {
+        for (id, key) in keys_of(snapshot, holder).filter(|(_, key)| should_delete(key)) {
             self = self.replace(api_key_key(id), Some(key), None);
         }
         self
@@ -154,11 +154,11 @@ impl Aegis {
     /// 404 for a subject that the caller does not administer, 412 for a subject that cannot have API keys.
     pub fn api_keys(&self, context: &OpContext, subject: Option<&str>) -> Result<Vec<ApiKeyView>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (holder, id) = holder(context, &snapshot, subject)?;
-        may(context, &snapshot, &holder, Act::See, || {
+        let (holder, id) = resolve_holder(context, &snapshot, subject)?;
+        authorize_key_operation(context, &snapshot, &holder, KeyOperation::List, || {
             no_such("subject", subject.unwrap_or_default())
         })?;
-        Ok(working_keys(&snapshot, &holder, id))
+        Ok(valid_key_views(&snapshot, &holder, id))
     }
 
     /// Creates an API key for the caller, or for a service account whose permissions the caller holds.
@@ -170,44 +170,44 @@ impl Aegis {
         &self,
         context: &OpContext,
         new: &NewApiKey,
-    ) -> Result<Revised<NewApiKeySecret>, ApiError> {
-        let days = new.days.unwrap_or(DAYS);
-        if !(1..=MAX_DAYS).contains(&days) {
+    ) -> Result<WithRevision<NewApiKeySecret>, ApiError> {
+        let days = new.days.unwrap_or(DEFAULT_LIFETIME_DAYS);
+        if !(1..=MAX_LIFETIME_DAYS).contains(&days) {
             return Err(invalid(format!(
-                "an API key's lifetime must be 1 to {MAX_DAYS} days, not {days}"
+                "an API key's lifetime must be 1 to {MAX_LIFETIME_DAYS} days, not {days}"
             )));
         }
-        let wanted = holder(context, &self.authorizer().snapshot(), new.subject.as_deref());
-        let is_own = wanted.is_ok_and(|(subject, _)| &subject == context.actor().subject());
+        let requested_holder = resolve_holder(context, &self.authorizer().snapshot(), new.subject.as_deref());
+        let is_own = requested_holder.is_ok_and(|(subject, _)| &subject == context.actor().subject());
         // Any user may create and revoke their own keys, and each operation leaves audit records for a year.
         // Without a rate limit, any user could fill the store.
         if let Some(address) = context.actor().source().filter(|_| is_own) {
             let now = Instant::now();
-            refuse_when_limited(self.inner.begun.wait_address(address, now))?;
-            self.inner.begun.count(address, now);
+            refuse_when_limited(self.inner.self_service_limiter.address_wait_time(address, now))?;
+            self.inner.self_service_limiter.record_request(address, now);
         }
         let id = Uuid::now_v7();
-        let secret = Secret::new(SecretKind::ApiKey, &id.to_string(), &random()?);
+        let secret = Secret::new(SecretKind::ApiKey, &id.to_string(), &random_bytes()?);
         let created_ms = now_ms();
         let now_s = created_ms / 1000;
         self.mutate(context, |snapshot| {
             let path = new.subject.as_deref();
             let missing = || no_such("subject", path.unwrap_or_default());
-            let (holder, principal) = holder(context, snapshot, path)?;
-            may(context, snapshot, &holder, Act::Make, missing)?;
+            let (holder, principal) = resolve_holder(context, snapshot, path)?;
+            authorize_key_operation(context, snapshot, &holder, KeyOperation::Create, missing)?;
             let epoch = snapshot
                 .world()
                 .principal(principal)
-                .map(|one: &Principal| one.epoch);
-            let works = |key: &ApiKeyRecord| snapshot.holder(key, now_s).is_some();
-            let working: Vec<_> = keys_of(snapshot, principal)
-                .filter(|(_, key)| works(key))
+                .map(|entry: &Principal| entry.epoch);
+            let is_valid = |key: &ApiKeyRecord| snapshot.holder(key, now_s).is_some();
+            let valid_keys: Vec<_> = keys_of(snapshot, principal)
+                .filter(|(_, key)| is_valid(key))
                 .collect();
-            if working.iter().any(|(_, key)| key.name == new.name) {
+            if valid_keys.iter().any(|(_, key)| key.name == new.name) {
                 let message = format!("API key `{}` already exists", new.name);
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message));
             }
-            if working.len() >= MAX_KEYS {
+            if valid_keys.len() >= MAX_KEYS {
                 let message = format!("the limit of {MAX_KEYS} API keys is reached");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("revoke one with `hearth iam key revoke`"));
@@ -222,22 +222,22 @@ impl Aegis {
                 created_ms,
                 expires_s: now_s + u64::from(days) * DAY_S,
                 cap: limit
-                    .map(|limit| self.checked_cap(context, snapshot, limit))
+                    .map(|limit| self.validate_cap(context, snapshot, limit))
                     .transpose()?,
             };
             let view = view(snapshot, id, &record, &holder);
-            let most = view.limit.as_ref().map_or_else(String::new, |limit| {
+            let limit_note = view.limit.as_ref().map_or_else(String::new, |limit| {
                 format!(", at most {} on {}", limit.role, limit.on)
             });
             Ok(Plan {
-                commit: Commit::default().put(api_key_key(id), &record).without_keys(
+                commit: Commit::default().put(api_key_key(id), &record).delete_api_keys(
                     snapshot,
                     principal,
-                    |key| !works(key),
+                    |key| !is_valid(key),
                 ),
                 action: "key.create",
                 target: holder.to_string(),
-                detail: format!("key {id} ({}) for {days} days{most}", new.name),
+                detail: format!("key {id} ({}) for {days} days{limit_note}", new.name),
                 value: NewApiKeySecret {
                     key: view,
                     secret: secret.reveal(),
@@ -251,7 +251,7 @@ impl Aegis {
     ///
     /// # Errors
     /// 404 for a key that the caller may not revoke.
-    pub async fn revoke_api_key(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn revoke_api_key(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
         let missing = || no_such("API key", id);
         let parsed: Uuid = id.parse().map_err(|_| missing())?;
         self.mutate(context, |snapshot| {
@@ -261,7 +261,7 @@ impl Aegis {
                 iam_authz::PrincipalKind::User => Subject::User(key.principal),
                 iam_authz::PrincipalKind::ServiceAccount => Subject::ServiceAccount(key.principal),
             };
-            may(context, snapshot, &holder, Act::Revoke, missing)?;
+            authorize_key_operation(context, snapshot, &holder, KeyOperation::Revoke, missing)?;
             Ok(Plan {
                 value: (),
                 commit: Commit::default().replace(api_key_key(parsed), Some(key), None),

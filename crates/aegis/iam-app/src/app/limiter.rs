@@ -36,42 +36,42 @@ struct Tables {
 ///
 /// Each entry is a token bucket, stored as the instant at which it is full again. A failure moves that
 /// instant forward by `refill`, and an attempt is allowed while at least one of the `burst` tokens is left.
-fn wait<K: Eq + Hash>(
+fn time_until_token<K: Eq + Hash>(
     table: &HashMap<K, Instant>,
     key: &K,
     now: Instant,
     burst: u32,
     refill: Duration,
 ) -> Duration {
-    let full_again = table
+    let time_until_full = table
         .get(key)
-        .map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
-    full_again.saturating_sub(refill * (burst - 1))
+        .map_or(Duration::ZERO, |full_at| full_at.saturating_duration_since(now));
+    time_until_full.saturating_sub(refill * (burst - 1))
 }
 
-fn fail<K: Eq + Hash>(table: &mut HashMap<K, Instant>, key: K, now: Instant, refill: Duration) {
+fn take_token<K: Eq + Hash>(table: &mut HashMap<K, Instant>, key: K, now: Instant, refill: Duration) {
     if table.len() >= MAX_ENTRIES {
-        table.retain(|_, at| *at > now);
+        table.retain(|_, full_at| *full_at > now);
         if table.len() >= MAX_ENTRIES {
             table.clear();
         }
     }
-    let at = table.entry(key).or_insert(now);
-    *at = (*at).max(now) + refill;
+    let full_at = table.entry(key).or_insert(now);
+    *full_at = (*full_at).max(now) + refill;
 }
 
 impl Limiter {
     /// How long the address must wait before it may try the name; zero when it may now.
-    pub(crate) fn wait(&self, address: IpAddr, name: &str, now: Instant) -> Duration {
+    pub(crate) fn wait_time(&self, address: IpAddr, name: &str, now: Instant) -> Duration {
         let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
-        let by_name = wait(
+        let by_name = time_until_token(
             &tables.names,
             &(address, name.to_owned()),
             now,
             NAME_BURST,
             NAME_REFILL,
         );
-        by_name.max(wait(
+        by_name.max(time_until_token(
             &tables.addresses,
             &address,
             now,
@@ -80,37 +80,37 @@ impl Limiter {
         ))
     }
 
-    pub(crate) fn failed(&self, address: IpAddr, name: &str, now: Instant) {
+    pub(crate) fn record_failure(&self, address: IpAddr, name: &str, now: Instant) {
         let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
-        fail(&mut tables.names, (address, name.to_owned()), now, NAME_REFILL);
-        fail(&mut tables.addresses, address, now, ADDRESS_REFILL);
+        take_token(&mut tables.names, (address, name.to_owned()), now, NAME_REFILL);
+        take_token(&mut tables.addresses, address, now, ADDRESS_REFILL);
     }
 }
 
 impl Limiter {
     /// Like [`Self::wait`], for requests that are limited by address only.
-    pub(crate) fn wait_address(&self, address: IpAddr, now: Instant) -> Duration {
+    pub(crate) fn address_wait_time(&self, address: IpAddr, now: Instant) -> Duration {
         let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
-        wait(&tables.addresses, &address, now, ADDRESS_BURST, ADDRESS_REFILL)
+        time_until_token(&tables.addresses, &address, now, ADDRESS_BURST, ADDRESS_REFILL)
     }
 
     /// Counts a request against the address's limit.
-    pub(crate) fn count(&self, address: IpAddr, now: Instant) {
+    pub(crate) fn record_request(&self, address: IpAddr, now: Instant) {
         let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
-        fail(&mut tables.addresses, address, now, ADDRESS_REFILL);
+        take_token(&mut tables.addresses, address, now, ADDRESS_REFILL);
     }
 }
 
 /// The time of each pending device's last poll, used to detect devices that poll too fast.
 #[derive(Debug, Default)]
-pub(crate) struct Polls(Mutex<HashMap<String, Instant>>);
+pub(crate) struct PollTracker(Mutex<HashMap<String, Instant>>);
 
-impl Polls {
+impl PollTracker {
     /// Records a poll, and returns true if it came less than `interval` after the previous one.
-    pub(crate) fn too_fast(&self, device: &str, interval: Duration, now: Instant) -> bool {
+    pub(crate) fn is_too_fast(&self, device: &str, interval: Duration, now: Instant) -> bool {
         let mut polls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if polls.len() >= MAX_ENTRIES {
-            polls.retain(|_, at| now.saturating_duration_since(*at) < interval);
+            polls.retain(|_, polled_at| now.saturating_duration_since(*polled_at) < interval);
         }
         polls
             .insert(device.to_owned(), now)
@@ -123,26 +123,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guessing_slows_down_and_the_owner_elsewhere_does_not_notice() {
+    fn failures_throttle_only_the_source_address() {
         let limiter = Limiter::default();
         let attacker: IpAddr = [10, 0, 0, 1].into();
         let owner: IpAddr = [10, 0, 0, 2].into();
         let now = Instant::now();
         for _ in 0..NAME_BURST {
-            assert_eq!(limiter.wait(attacker, "ada", now), Duration::ZERO);
-            limiter.failed(attacker, "ada", now);
+            assert_eq!(limiter.wait_time(attacker, "ada", now), Duration::ZERO);
+            limiter.record_failure(attacker, "ada", now);
         }
-        assert_eq!(limiter.wait(attacker, "ada", now), NAME_REFILL);
-        assert_eq!(limiter.wait(owner, "ada", now), Duration::ZERO);
-        assert_eq!(limiter.wait(attacker, "ada", now + NAME_REFILL), Duration::ZERO);
+        assert_eq!(limiter.wait_time(attacker, "ada", now), NAME_REFILL);
+        assert_eq!(limiter.wait_time(owner, "ada", now), Duration::ZERO);
+        assert_eq!(limiter.wait_time(attacker, "ada", now + NAME_REFILL), Duration::ZERO);
         for n in 0..ADDRESS_BURST {
-            limiter.failed(attacker, &format!("user{n}"), now);
+            limiter.record_failure(attacker, &format!("user{n}"), now);
         }
         assert!(
-            limiter.wait(attacker, "somebody", now) > Duration::ZERO,
+            limiter.wait_time(attacker, "somebody", now) > Duration::ZERO,
             "guessing across many names must be throttled"
         );
-        assert_eq!(limiter.wait(owner, "somebody", now), Duration::ZERO);
+        assert_eq!(limiter.wait_time(owner, "somebody", now), Duration::ZERO);
     }
 
     #[test]
@@ -150,7 +150,7 @@ mod tests {
         let limiter = Limiter::default();
         let now = Instant::now();
         for n in 0..MAX_ENTRIES + 10 {
-            limiter.failed([10, 0, 0, 1].into(), &n.to_string(), now);
+            limiter.record_failure([10, 0, 0, 1].into(), &n.to_string(), now);
         }
         assert!(limiter.tables.lock().unwrap().names.len() <= MAX_ENTRIES);
     }

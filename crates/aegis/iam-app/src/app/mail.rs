@@ -8,7 +8,7 @@ use iam_client::wire::settings::SmtpSettings;
 
 use super::provision::{clean_email, clean_text};
 use super::sign_in_settings::require_administrator;
-use super::{Aegis, Revised, invalid};
+use super::{Aegis, WithRevision, invalid};
 use crate::store::Commit;
 use crate::store::records::VERSION;
 use crate::store::user_records::{SMTP_KEY, ServicePassword, SmtpRecord};
@@ -35,14 +35,14 @@ impl Mailer {
             subject: format!("{}: {subject}", self.organisation),
             body,
         };
-        self.server.send(mail).await.map_err(|why| {
-            ApiError::new(ErrorKind::FailedPrecondition, format!("cannot send email: {why}"))
+        self.server.send(mail).await.map_err(|error| {
+            ApiError::new(ErrorKind::FailedPrecondition, format!("cannot send email: {error}"))
                 .hint("an administrator checks the settings with `hearth iam smtp test`")
         })
     }
 }
 
-fn record(settings: &SmtpSettings) -> Result<SmtpRecord, ApiError> {
+fn to_smtp_record(settings: &SmtpSettings) -> Result<SmtpRecord, ApiError> {
     clean_text("sender", Some(&settings.from))?;
     let server = SmtpServer::new(settings)?;
     Ok(SmtpRecord {
@@ -58,7 +58,7 @@ fn record(settings: &SmtpSettings) -> Result<SmtpRecord, ApiError> {
     })
 }
 
-fn server(record: SmtpRecord) -> SmtpServer {
+fn to_smtp_server(record: SmtpRecord) -> SmtpServer {
     SmtpServer {
         host: record.host,
         port: record.port,
@@ -70,13 +70,13 @@ fn server(record: SmtpRecord) -> SmtpServer {
 }
 
 fn view(record: SmtpRecord) -> SmtpSettings {
-    server(record).into_view()
+    to_smtp_server(record).into_view()
 }
 
 impl Aegis {
-    async fn smtp_record(&self, missing: ErrorKind) -> Result<SmtpRecord, ApiError> {
+    async fn smtp_record(&self, missing_kind: ErrorKind) -> Result<SmtpRecord, ApiError> {
         let stored = self.store().get(SMTP_KEY).await?;
-        Ok(stored.ok_or_else(|| not_configured(missing))?.read()?)
+        Ok(stored.ok_or_else(|| not_configured(missing_kind))?.read()?)
     }
 
     pub(super) async fn mailer(&self) -> Result<Mailer, ApiError> {
@@ -84,7 +84,7 @@ impl Aegis {
             .settings()
             .incarnation
             .as_ref()
-            .is_some_and(|own| own.is_drill())
+            .is_some_and(|incarnation| incarnation.is_drill())
         {
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, "a restore drill sends no mail")
@@ -92,7 +92,7 @@ impl Aegis {
             );
         }
         Ok(Mailer {
-            server: server(self.smtp_record(ErrorKind::FailedPrecondition).await?),
+            server: to_smtp_server(self.smtp_record(ErrorKind::FailedPrecondition).await?),
             organisation: self.branding().name,
             host: self.passkey_host(),
         })
@@ -109,9 +109,9 @@ impl Aegis {
         &self,
         context: &OpContext,
         settings: &SmtpSettings,
-    ) -> Result<Revised<SmtpSettings>, ApiError> {
+    ) -> Result<WithRevision<SmtpSettings>, ApiError> {
         require_administrator(context, &self.authorizer().snapshot())?;
-        let record = record(settings)?;
+        let record = to_smtp_record(settings)?;
         let commit = Commit::default().put(SMTP_KEY, &record);
         let detail = format!("{}:{}", record.host, record.port);
         let changed = self
@@ -119,14 +119,14 @@ impl Aegis {
                 settings.sends_email = true
             })
             .await?;
-        Ok(Revised {
+        Ok(WithRevision {
             value: view(record),
             revision: changed.revision,
         })
     }
 
     /// Deletes the SMTP settings.
-    pub async fn delete_smtp(&self, context: &OpContext) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_smtp(&self, context: &OpContext) -> Result<WithRevision<()>, ApiError> {
         let commit = Commit::default().delete(SMTP_KEY);
         self.change_settings(context, commit, ("smtp.delete", ""), &|settings| {
             settings.sends_email = false

@@ -14,28 +14,28 @@ use hearth_types::PrincipalId;
 use iam_authz::{Change, Group, Subject, World};
 use uuid::Uuid;
 
-use super::changes::graph;
+use super::changes::graph_error;
 use super::{digest, invalid};
 use crate::store::Commit;
 
 /// Maximum number of direct members of a group.
 pub(super) const MAX_MEMBERS: usize = 100_000;
-const RECORD_MEMBERS: usize = 1000;
+const MEMBERS_PER_RECORD: usize = 1000;
 /// The first 32 bits of a shard's ID. The IDs of other groups begin with their creation time, or a zero byte if imported.
-const SHARD_MARK: u128 = 0xffff_ffff;
+const SHARD_ID_PREFIX: u128 = 0xffff_ffff;
 
 pub(super) fn is_shard(id: PrincipalId) -> bool {
-    id.as_uuid().as_u128() >> 96 == SHARD_MARK
+    id.as_uuid().as_u128() >> 96 == SHARD_ID_PREFIX
 }
 
 /// Returns all possible shard IDs of a group: the 32-bit prefix, 88 bits of the group ID's hash, and an 8-bit
 /// shard number.
 fn shard_ids(group: PrincipalId) -> impl Iterator<Item = PrincipalId> {
-    let base = (SHARD_MARK << 96) | (digest(&group) >> 40 << 8);
-    (1..MAX_MEMBERS / RECORD_MEMBERS).map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
+    let base = (SHARD_ID_PREFIX << 96) | (digest(&group) >> 40 << 8);
+    (1..MAX_MEMBERS / MEMBERS_PER_RECORD).map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
 }
 
-fn stored(world: &World, id: PrincipalId) -> &[Subject] {
+fn stored_members(world: &World, id: PrincipalId) -> &[Subject] {
     world.group(id).map_or(&[], |group| &group.members)
 }
 
@@ -46,8 +46,8 @@ pub(super) fn group_ids(world: &World) -> impl Iterator<Item = PrincipalId> {
 
 /// The direct members of a group.
 pub(super) fn members(world: &World, id: PrincipalId) -> impl Iterator<Item = &Subject> {
-    stored(world, id).iter().flat_map(|member| match member {
-        Subject::Group(shard) if is_shard(*shard) => stored(world, *shard),
+    stored_members(world, id).iter().flat_map(|member| match member {
+        Subject::Group(shard) if is_shard(*shard) => stored_members(world, *shard),
         member => std::slice::from_ref(member),
     })
 }
@@ -77,9 +77,9 @@ pub(super) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
 
 /// Returns whether the subject stays within the limit on group memberships if it joins `group`, even through
 /// a shard.
-pub(super) fn has_room(world: &World, subject: &Subject, group: PrincipalId) -> bool {
-    let all = [subject, &Subject::Group(group)].map(|one| world.subjects_of(one).unwrap_or_default());
-    BTreeSet::from_iter(all.iter().flatten()).len() <= iam_authz::MAX_GROUPS_OF_ONE
+pub(super) fn can_join_group(world: &World, subject: &Subject, group: PrincipalId) -> bool {
+    let memberships = [subject, &Subject::Group(group)].map(|member| world.subjects_of(member).unwrap_or_default());
+    BTreeSet::from_iter(memberships.iter().flatten()).len() <= iam_authz::MAX_GROUPS_PER_PRINCIPAL
 }
 
 impl Commit {
@@ -95,29 +95,29 @@ impl Commit {
                 "a group has at most {MAX_MEMBERS} members; nest groups"
             )));
         }
-        let wanted: HashSet<_> = group.members.iter().collect();
+        let desired: HashSet<_> = group.members.iter().collect();
         let present: HashSet<_> = members(world, id).collect();
         let mut added = group.members.iter().filter(|member| !present.contains(member));
         // Keeps a record's remaining members in place, and fills its free slots with new members.
         let mut fill = |old: &[Subject]| {
-            let mut kept: Vec<_> = old
+            let mut record_members: Vec<_> = old
                 .iter()
-                .filter(|member| wanted.contains(member))
+                .filter(|member| desired.contains(member))
                 .cloned()
                 .collect();
-            kept.extend(
+            record_members.extend(
                 added
                     .by_ref()
-                    .take(RECORD_MEMBERS.saturating_sub(kept.len()))
+                    .take(MEMBERS_PER_RECORD.saturating_sub(record_members.len()))
                     .cloned(),
             );
-            kept
+            record_members
         };
         let mut head = Group {
             name: group.name.clone(),
-            members: fill(stored(world, id)),
+            members: fill(stored_members(world, id)),
         };
-        let mut next = world.clone();
+        let mut next_world = world.clone();
         let mut shards = Vec::new();
         for shard in shard_ids(id) {
             if world
@@ -126,11 +126,11 @@ impl Commit {
                 && world.group(shard).is_some()
             {
                 // An interrupted change has orphaned this shard.
-                next.remove_group(shard);
+                next_world.remove_group(shard);
             }
-            let members = fill(stored(&next, shard));
+            let members = fill(stored_members(&next_world, shard));
             if members.is_empty() {
-                self = self.without_shard(world, shard);
+                self = self.delete_shard(world, shard);
             } else {
                 head.members.push(Subject::Group(shard));
                 shards.push((shard, members));
@@ -141,12 +141,12 @@ impl Commit {
             head.members.clone_from(&group.members);
         }
         if world.group(id) != Some(&head) {
-            next.check_group(id, &head).map_err(graph)?;
-            next.put_group(id, head.clone());
+            next_world.check_group(id, &head).map_err(graph_error)?;
+            next_world.put_group(id, head.clone());
             self = self.change(world, &Change::PutGroup(id, head));
         }
         for (shard, members) in shards {
-            if stored(&next, shard) == members {
+            if stored_members(&next_world, shard) == members {
                 continue;
             }
             // Validate under the group's name, so that errors do not mention the shard.
@@ -154,7 +154,7 @@ impl Commit {
                 name: group.name.clone(),
                 members,
             };
-            next.check_group(shard, &record).map_err(graph)?;
+            next_world.check_group(shard, &record).map_err(graph_error)?;
             record.name = format!("shard-{shard}")
                 .parse::<hearth_types::Name>()
                 .map_err(|error| ApiError::internal("naming a shard", error))?;
@@ -166,7 +166,7 @@ impl Commit {
         Ok(self)
     }
 
-    fn without_shard(mut self, world: &World, shard: PrincipalId) -> Self {
+    fn delete_shard(mut self, world: &World, shard: PrincipalId) -> Self {
         if world.group(shard).is_some() {
             self.staged
                 .push(Self::default().change(world, &Change::RemoveGroup(shard)));
@@ -175,7 +175,7 @@ impl Commit {
     }
 
     /// Deletes all shards of a group.
-    pub(super) fn without_shards(self, world: &World, id: PrincipalId) -> Self {
-        shard_ids(id).fold(self, |commit, shard| commit.without_shard(world, shard))
+    pub(super) fn delete_shards(self, world: &World, id: PrincipalId) -> Self {
+        shard_ids(id).fold(self, |commit, shard| commit.delete_shard(world, shard))
     }
 }

@@ -40,21 +40,21 @@ impl Metrics {
         );
     }
 
-    pub(crate) fn audited(&self, records: u64) {
+    pub(crate) fn set_audit_records(&self, records: u64) {
         self.audit_records.set(i64::try_from(records).unwrap_or(i64::MAX));
     }
 
-    pub(super) fn sign_in(&self, succeeded: bool) {
+    pub(super) fn record_sign_in(&self, succeeded: bool) {
         let outcome = if succeeded { "ok" } else { "refused" };
         self.sign_ins.get_or_create(&[("outcome", outcome)]).inc();
     }
 
-    pub(super) fn changed(&self, action: &'static str) {
+    pub(super) fn record_policy_change(&self, action: &'static str) {
         self.changes.get_or_create(&[("action", action)]).inc();
     }
 
-    pub(super) fn session_ended(&self, why: &'static str) {
-        self.sessions_ended.get_or_create(&[("why", why)]).inc();
+    pub(super) fn record_session_end(&self, reason: &'static str) {
+        self.sessions_ended.get_or_create(&[("why", reason)]).inc();
     }
 }
 
@@ -63,14 +63,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_counter_is_shown_with_its_help() {
+    fn every_metric_is_exported_with_help_text() {
         let metrics = Metrics::default();
         let mut registry = Registry::default();
         metrics.register(&mut registry);
-        metrics.sign_in(false);
-        metrics.changed("iam.user.create");
-        metrics.session_ended("session.revoke");
-        metrics.audited(7);
+        metrics.record_sign_in(false);
+        metrics.record_policy_change("iam.user.create");
+        metrics.record_session_end("session.revoke");
+        metrics.set_audit_records(7);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         for line in [

@@ -78,15 +78,15 @@ pub use crate::trail::AuditLimits;
 pub use account::Account;
 pub use authzen::AccessRequest;
 pub use device::{Decision, DeviceError, DeviceSummary};
-pub use exchange::Exchange;
+pub use exchange::TokenExchangeRequest;
 pub use factor::NewFactor;
-pub use federation::{Departure, Return};
+pub use federation::{FederationRedirect, FederationCallback};
 pub use iam_client::wire::people::MAX_IMPORT_BYTES;
 pub(crate) use issuers::is_same_origin;
 pub use metrics::Metrics;
-pub use mutate::Revised;
-pub use passkeys::{Passkey, ShownPasskey};
-pub use restore::Witness;
+pub use mutate::WithRevision;
+pub use passkeys::{Passkey, PasskeyAssertion};
+pub use restore::RevocationSnapshotFile;
 pub use rotation::KeyFiles;
 pub use session::SessionError;
 pub use setup::{Secrets, SetupError};
@@ -97,7 +97,7 @@ use crate::archive::Archive;
 use crate::seal::Sealer;
 use crate::store::trust_records::AuthorityRecord;
 use crate::store::{Store, StoreError};
-use crate::trail::{Audited, Trail};
+use crate::trail::{Audited, AuditLog};
 
 /// Cluster-wide settings for token issuance and the audit log.
 #[derive(Clone, Debug)]
@@ -136,31 +136,31 @@ struct Inner {
     store: Store,
     authorizer: Authorizer,
     settings: Settings,
-    signing: signing::Signing,
+    signing: signing::SigningKeyCache,
     /// The cluster's initial CA, as long as this node still trusts it.
     first_authority: Option<AuthorityRecord>,
-    upstream: federation::Upstream,
+    upstream: federation::ProviderCache,
     openid: openid::State,
     sealer: Arc<Sealer>,
     /// Unset when the store is in memory.
     key_files: std::sync::OnceLock<KeyFiles>,
-    hashing: signin::Hashing,
+    hashing: signin::HashingPool,
     /// Rate-limits failed attempts to guess a password or code.
-    failures: limiter::Limiter,
+    failure_limiter: limiter::Limiter,
     /// Rate-limits the audit records of failed sign-ins.
-    failure_records: limiter::Limiter,
+    failure_audit_limiter: limiter::Limiter,
     reset_queue: user_links::ResetQueue,
     /// Rate-limits, by client address, requests that write to the store but need no permission: device flows
     /// (an anonymous caller creates a record that lasts ten minutes), password resets, and users' changes to
     /// their own account and API keys.
-    begun: limiter::Limiter,
+    self_service_limiter: limiter::Limiter,
     metrics: Metrics,
-    trail: Trail,
+    trail: AuditLog,
     archive: Archive,
     services: project_services::Services,
     /// Serialises this server's policy changes.
-    turn: tokio::sync::Mutex<()>,
-    polls: limiter::Polls,
+    policy_lock: tokio::sync::Mutex<()>,
+    polls: limiter::PollTracker,
 }
 
 impl fmt::Debug for Aegis {
@@ -196,7 +196,7 @@ impl Aegis {
     async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
         self.inner
             .trail
-            .commit_for(audited, &self.authorizer().snapshot())
+            .commit_for_user(audited, &self.authorizer().snapshot())
             .await
     }
 }
@@ -212,7 +212,7 @@ pub struct Caller {
 
 /// The actor of an operation, as recorded in the audit log.
 #[derive(Clone, Debug, Default)]
-pub struct Acting {
+pub struct AuditActor {
     pub(crate) actor: String,
     pub name: String,
     pub(crate) request_id: String,
@@ -224,11 +224,11 @@ pub struct Acting {
     pub(crate) policy_revision: Option<i64>,
 }
 
-impl Acting {
-    pub(crate) fn of(context: &OpContext) -> Self {
+impl AuditActor {
+    pub(crate) fn from_context(context: &OpContext) -> Self {
         let actor = context.actor();
-        let passed = context.passed();
-        let allowed_by: BTreeSet<_> = passed.iter().flat_map(Allowed::by).map(paths::reason).collect();
+        let passed_checks = context.passed();
+        let allowed_by: BTreeSet<_> = passed_checks.iter().flat_map(Allowed::by).map(paths::policy_ref_path).collect();
         Self {
             actor: actor.subject().to_string(),
             name: actor.name().to_owned(),
@@ -243,7 +243,7 @@ impl Acting {
                 .map(|address| address.to_string())
                 .unwrap_or_default(),
             allowed_by: allowed_by.into_iter().collect(),
-            policy_revision: passed.iter().map(Allowed::revision).max(),
+            policy_revision: passed_checks.iter().map(Allowed::revision).max(),
         }
     }
 
@@ -269,7 +269,7 @@ impl Acting {
     }
 
     /// The actor for operations that Aegis starts itself.
-    pub(crate) fn itself() -> Self {
+    pub(crate) fn system() -> Self {
         Self {
             actor: "workload/service/aegis".to_owned(),
             name: "service/aegis".to_owned(),
@@ -279,11 +279,11 @@ impl Acting {
 }
 
 /// Converts a duration to milliseconds, dropping fractions of a second.
-pub(crate) const fn ms(duration: Duration) -> u64 {
+pub(crate) const fn duration_ms(duration: Duration) -> u64 {
     duration.as_secs() * 1000
 }
 
-pub(crate) fn random<const N: usize>() -> Result<[u8; N], ApiError> {
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], ApiError> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|error| {
         ApiError::internal("getting random bytes", std::io::Error::other(error.to_string()))

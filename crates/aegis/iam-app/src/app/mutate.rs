@@ -21,20 +21,20 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::records::{POLICY_KEY, PolicyRecord};
 use iam_client::{OpContext, Snapshot};
 
-use super::{Acting, Aegis};
+use super::{AuditActor, Aegis};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
 /// Maximum number of attempts for one change before the caller gets a conflict error.
-const MAX_TRIES: u32 = 16;
+const MAX_COMMIT_ATTEMPTS: u32 = 16;
 /// Maximum time to wait for this server's earlier changes, which run one at a time.
-const TURN: Duration = Duration::from_secs(10);
+const POLICY_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for the snapshot to reach a revision.
-pub(super) const CATCH_UP: Duration = Duration::from_secs(5);
+pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a write, with the store revision at which it was committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Revised<T> {
+pub struct WithRevision<T> {
     pub value: T,
     pub revision: i64,
 }
@@ -51,38 +51,38 @@ pub(crate) struct Plan<T> {
 impl Aegis {
     /// Applies a policy change. `plan` authorizes and plans the change on a snapshot, and is called again
     /// after a conflict with another writer.
-    pub(crate) async fn mutate<T, P>(&self, context: &OpContext, plan: P) -> Result<Revised<T>, ApiError>
+    pub(crate) async fn mutate<T, P>(&self, context: &OpContext, plan: P) -> Result<WithRevision<T>, ApiError>
     where
         P: Fn(&Snapshot) -> Result<Plan<T>, ApiError> + Send + Sync,
         T: Send,
     {
         // Build the actor after each plan, because the audit record lists the permission checks that the plan
         // made.
-        self.mutate_by(|| Acting::of(context), plan).await
+        self.mutate_with_retry(|| AuditActor::from_context(context), plan).await
     }
 
     /// Like [`Self::mutate`], with an explicit actor for the audit record.
-    pub(crate) async fn mutate_as<T, P>(&self, by: &Acting, plan: P) -> Result<Revised<T>, ApiError>
+    pub(crate) async fn mutate_as<T, P>(&self, actor: &AuditActor, plan: P) -> Result<WithRevision<T>, ApiError>
     where
         P: Fn(&Snapshot) -> Result<Plan<T>, ApiError> + Send + Sync,
         T: Send,
     {
-        self.mutate_by(|| by.clone(), plan).await
+        self.mutate_with_retry(|| actor.clone(), plan).await
     }
 
-    async fn mutate_by<T, P, A>(&self, build_actor: A, plan: P) -> Result<Revised<T>, ApiError>
+    async fn mutate_with_retry<T, P, A>(&self, build_actor: A, plan: P) -> Result<WithRevision<T>, ApiError>
     where
-        A: Fn() -> Acting + Send + Sync,
+        A: Fn() -> AuditActor + Send + Sync,
         P: Fn(&Snapshot) -> Result<Plan<T>, ApiError> + Send + Sync,
         T: Send,
     {
         // Serialise this server's changes, which would otherwise only conflict with each other.
-        let lock_result = tokio::time::timeout(TURN, self.inner.turn.lock()).await;
+        let lock_result = tokio::time::timeout(POLICY_LOCK_TIMEOUT, self.inner.policy_lock.lock()).await;
         let _guard = lock_result.map_err(|_| StoreError::Busy)?;
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
-            let (generation, at) = self.policy().await?;
-            self.inner.authorizer.at_least(at, CATCH_UP).await?;
+            let (generation, policy_revision) = self.policy_version().await?;
+            self.inner.authorizer.at_least(policy_revision, CATCH_UP_TIMEOUT).await?;
             let Plan {
                 value,
                 commit,
@@ -92,16 +92,16 @@ impl Aegis {
             } = plan(&self.inner.authorizer.snapshot())?;
             let audit_actor = build_actor();
             match self
-                .commit_stages(commit, (generation, at), &audit_actor, (action, &target, &detail))
+                .commit_stages(commit, (generation, policy_revision), &audit_actor, (action, &target, &detail))
                 .await
             {
                 Ok(revision) => {
-                    self.inner.metrics.changed(action);
+                    self.inner.metrics.record_policy_change(action);
                     tracing::info!(actor = audit_actor.name, action, target, "the policy changed");
                     // Wait so that the next request to this replica sees the change. A timeout is ignored,
                     // because the change is already committed.
-                    let _seen = self.inner.authorizer.at_least(revision, CATCH_UP).await;
-                    return Ok(Revised { value, revision });
+                    let _caught_up = self.inner.authorizer.at_least(revision, CATCH_UP_TIMEOUT).await;
+                    return Ok(WithRevision { value, revision });
                 }
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),
@@ -118,10 +118,10 @@ impl Aegis {
         &self,
         mut commit: Commit,
         policy: (u64, i64),
-        by: &Acting,
+        actor: &AuditActor,
         audit: (&str, &str, &str),
     ) -> Result<i64, StoreError> {
-        let (generation, mut at) = policy;
+        let (generation, mut revision) = policy;
         let (action, target, detail) = audit;
         let mut stages = std::mem::take(&mut commit.staged);
         let last = stages.pop().unwrap_or_default();
@@ -134,37 +134,37 @@ impl Aegis {
                 v: VERSION,
                 generation,
             };
-            let stage = stage.guard(POLICY_KEY, at).put(POLICY_KEY, &next);
-            at = self.commit(stage.audit(by, action, target, detail)).await?;
+            let stage = stage.guard(POLICY_KEY, revision).put(POLICY_KEY, &next);
+            revision = self.commit(stage.audit(actor, action, target, detail)).await?;
         }
-        Ok(at)
+        Ok(revision)
     }
 
     /// Turns a commit into a policy change, which notifies every server. This is for writes that are not
     /// planned on the snapshot; the caller must retry after a conflict.
-    pub(super) async fn announced(&self, commit: Commit) -> Result<Commit, StoreError> {
-        let (generation, at) = self.policy().await?;
+    pub(super) async fn with_policy_bump(&self, commit: Commit) -> Result<Commit, StoreError> {
+        let (generation, revision) = self.policy_version().await?;
         let next = PolicyRecord {
             v: VERSION,
             generation: generation + 1,
         };
-        Ok(commit.guard(POLICY_KEY, at).put(POLICY_KEY, &next))
+        Ok(commit.guard(POLICY_KEY, revision).put(POLICY_KEY, &next))
     }
 
     /// Waits until the snapshot contains every change that was acknowledged before this call.
     pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
-        let (_, revision) = self.policy().await?;
-        Ok(self.inner.authorizer.at_least(revision, CATCH_UP).await?)
+        let (_, revision) = self.policy_version().await?;
+        Ok(self.inner.authorizer.at_least(revision, CATCH_UP_TIMEOUT).await?)
     }
 
     /// Returns the policy's generation and the revision of its last change. Both are 0 before the first
     /// start.
-    pub(crate) async fn policy(&self) -> Result<(u64, i64), StoreError> {
-        read_policy(self.store()).await
+    pub(crate) async fn policy_version(&self) -> Result<(u64, i64), StoreError> {
+        read_policy_version(self.store()).await
     }
 }
 
-pub(crate) async fn read_policy(store: &crate::store::Store) -> Result<(u64, i64), StoreError> {
+pub(crate) async fn read_policy_version(store: &crate::store::Store) -> Result<(u64, i64), StoreError> {
     match store.get(POLICY_KEY).await? {
         None => Ok((0, 0)),
         Some(stored) => Ok((stored.read::<PolicyRecord>()?.generation, stored.mod_revision)),

@@ -18,18 +18,18 @@ fn address_in(url: &Url) -> Option<IpAddr> {
 }
 
 /// Returns this node's URL if the request's `host` is this node and the issuer is another IP address.
-pub(super) fn node_url(issuer: &str, own: Option<IpAddr>, host: &str) -> Option<String> {
-    let own = own?;
+pub(super) fn node_url(issuer: &str, own_address: Option<IpAddr>, host: &str) -> Option<String> {
+    let own_address = own_address?;
     let requested = host.parse::<SocketAddr>().ok()?;
     let issuer = address_in(&Url::parse(issuer).ok()?)?;
-    (issuer != own && (requested.ip() == own || requested.ip().is_loopback()))
-        .then(|| format!("https://{}", SocketAddr::new(own, requested.port())))
+    (issuer != own_address && (requested.ip() == own_address || requested.ip().is_loopback()))
+        .then(|| format!("https://{}", SocketAddr::new(own_address, requested.port())))
 }
 
 impl Aegis {
     /// Sets the address at which other nodes reach this node.
     #[must_use]
-    pub fn at(self, address: Option<IpAddr>) -> Self {
+    pub fn with_address(self, address: Option<IpAddr>) -> Self {
         Self { address, ..self }
     }
 
@@ -51,16 +51,16 @@ mod tests {
     use super::node_url;
 
     #[test]
-    fn only_a_node_that_is_not_the_issuer_names_itself() {
-        let first = "https://10.0.0.1:8443";
-        let own = "10.0.0.2".parse().ok();
+    fn node_url_is_used_only_if_the_issuer_is_another_address() {
+        let first_node = "https://10.0.0.1:8443";
+        let own_address = "10.0.0.2".parse().ok();
         let expected = Some("https://10.0.0.2:8440".to_owned());
-        assert_eq!(node_url(first, own, "10.0.0.2:8440"), expected);
-        assert_eq!(node_url(first, own, "127.0.0.1:8440"), expected);
-        assert_eq!(node_url(first, own, "10.0.0.9:8440"), None);
-        assert_eq!(node_url("https://10.0.0.2:8443", own, "10.0.0.2:8440"), None);
+        assert_eq!(node_url(first_node, own_address, "10.0.0.2:8440"), expected);
+        assert_eq!(node_url(first_node, own_address, "127.0.0.1:8440"), expected);
+        assert_eq!(node_url(first_node, own_address, "10.0.0.9:8440"), None);
+        assert_eq!(node_url("https://10.0.0.2:8443", own_address, "10.0.0.2:8440"), None);
         assert_eq!(
-            node_url("https://cloud.example.com:8440", own, "10.0.0.2:8440"),
+            node_url("https://cloud.example.com:8440", own_address, "10.0.0.2:8440"),
             None
         );
     }

@@ -13,7 +13,7 @@ const MAX_BINDINGS: usize = 5000;
 const MAX_DENY_POLICIES: usize = 500;
 
 /// Refuses a change that would exceed one of the limits. Callers who may set quotas are exempt.
-pub(super) fn admit(context: &OpContext, snapshot: &Snapshot, change: &Change) -> Result<(), ApiError> {
+pub(super) fn check_limits(context: &OpContext, snapshot: &Snapshot, change: &Change) -> Result<(), ApiError> {
     let world = snapshot.world();
     let owner = |scope: Node| organisation_of(snapshot, scope).filter(|_| !matches!(scope, Node::Project(_)));
     let (noun, limit, count) = match change {
@@ -78,7 +78,7 @@ mod tests {
 
     use super::*;
 
-    fn creation(kind: &str, organisation: OrganisationId, number: usize) -> Change {
+    fn create_change(kind: &str, organisation: OrganisationId, number: usize) -> Change {
         let id = Uuid::now_v7();
         let node = Node::Organisation(organisation);
         match kind {
@@ -122,8 +122,8 @@ mod tests {
                 .unwrap();
             OpContext::new(actor, "test", Instant::now(), world.authorizer())
         };
-        let of_ada = context_of(ada);
-        let of_root = context_of(root);
+        let ada_context = context_of(ada);
+        let root_context = context_of(root);
         let full = OrganisationId::from_uuid(Uuid::now_v7());
         let empty = OrganisationId::from_uuid(Uuid::now_v7());
         for (kind, limit) in [
@@ -139,17 +139,17 @@ mod tests {
                 snapshot.world_mut().put_organisation(id, organisation);
             }
             for number in 1..limit {
-                snapshot.world_mut().apply(&creation(kind, full, number));
+                snapshot.world_mut().apply(&create_change(kind, full, number));
             }
-            let last = creation(kind, full, limit);
-            assert!(admit(&of_ada, &snapshot, &last).is_ok(), "{kind}");
+            let last = create_change(kind, full, limit);
+            assert!(check_limits(&ada_context, &snapshot, &last).is_ok(), "{kind}");
             snapshot.world_mut().apply(&last);
 
-            let excess = creation(kind, full, 0);
-            assert!(admit(&of_ada, &snapshot, &excess).is_err(), "{kind}");
-            assert!(admit(&of_root, &snapshot, &excess).is_ok(), "{kind}");
+            let excess = create_change(kind, full, 0);
+            assert!(check_limits(&ada_context, &snapshot, &excess).is_err(), "{kind}");
+            assert!(check_limits(&root_context, &snapshot, &excess).is_ok(), "{kind}");
             assert!(
-                admit(&of_ada, &snapshot, &creation(kind, empty, 0)).is_ok(),
+                check_limits(&ada_context, &snapshot, &create_change(kind, empty, 0)).is_ok(),
                 "{kind}"
             );
         }

@@ -20,19 +20,19 @@ use uuid::Uuid;
 
 use super::openid::Browser;
 use super::signin::refuse_when_limited;
-use super::{Aegis, Caller, invalid, ms, now_ms};
-use crate::store::records::{PasskeyRecord, VERSION, passkey_key, passkeys_of};
+use super::{Aegis, Caller, invalid, duration_ms, now_ms};
+use crate::store::records::{PasskeyRecord, VERSION, passkey_key, passkeys_prefix};
 use crate::store::{Commit, StoreError};
 
 /// Time that the user has to respond to a challenge.
-const PATIENCE: Duration = Duration::from_secs(5 * 60);
+const CHALLENGE_LIFETIME: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of passkeys per user.
 const MAX_PASSKEYS: usize = 20;
-const MAX_NAME: usize = 50;
+const MAX_NAME_CHARS: usize = 50;
 /// The purpose label with which challenges are sealed.
-const SEALED_FOR: &[u8] = b"passkey challenge";
+const SEAL_PURPOSE: &[u8] = b"passkey challenge";
 /// The pseudo user name under which the limiter counts an address's rejected passkeys.
-const LIMITED: &str = "(passkey)";
+const PASSKEY_LIMITER_KEY: &str = "(passkey)";
 
 /// The operation that a challenge is valid for.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ enum Purpose<'a> {
 }
 
 impl Purpose<'_> {
-    fn note(self) -> String {
+    fn label(self) -> String {
         match self {
             Self::SignIn => "sign-in".to_owned(),
             Self::Register(browser) => format!("register {}", browser.handle()),
@@ -68,7 +68,7 @@ pub struct Passkey {
 
 /// The WebAuthn assertion that a browser submits. All fields are in base64url.
 #[derive(Clone, Copy, Debug)]
-pub struct ShownPasskey<'a> {
+pub struct PasskeyAssertion<'a> {
     /// The credential ID.
     pub id: &'a str,
     /// The user handle that the authenticator stores with the credential.
@@ -76,27 +76,27 @@ pub struct ShownPasskey<'a> {
     /// `clientDataJSON`.
     pub client_data: &'a str,
     /// `authenticatorData`.
-    pub device_data: &'a str,
+    pub authenticator_data: &'a str,
     pub signature: &'a str,
 }
 
 fn decode(text: &str) -> Result<Vec<u8>, ApiError> {
     URL_SAFE_NO_PAD
         .decode(text)
-        .map_err(|_| refused(PasskeyError::Malformed))
+        .map_err(|_| passkey_error(PasskeyError::Malformed))
 }
 
-fn refused(error: PasskeyError) -> ApiError {
+fn passkey_error(error: PasskeyError) -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, error.to_string())
 }
 
 /// Extracts the challenge from `clientDataJSON`, without verifying it.
-fn claimed(client_data: &[u8]) -> Result<String, ApiError> {
+fn claimed_challenge(client_data: &[u8]) -> Result<String, ApiError> {
     let data = serde_json::from_slice::<serde_json::Value>(client_data).ok();
     let challenge = data.as_ref().and_then(|data| data.get("challenge")?.as_str());
     challenge
         .map(str::to_owned)
-        .ok_or_else(|| refused(PasskeyError::Malformed))
+        .ok_or_else(|| passkey_error(PasskeyError::Malformed))
 }
 
 impl Aegis {
@@ -109,8 +109,8 @@ impl Aegis {
 
     fn challenge(&self, purpose: Purpose<'_>) -> Option<String> {
         self.passkey_host()?;
-        let note = format!("{} {}", now_ms() + ms(PATIENCE), purpose.note());
-        let sealed = self.inner.sealer.seal(SEALED_FOR, note.as_bytes())?;
+        let plaintext = format!("{} {}", now_ms() + duration_ms(CHALLENGE_LIFETIME), purpose.label());
+        let sealed = self.inner.sealer.seal(SEAL_PURPOSE, plaintext.as_bytes())?;
         Some(URL_SAFE_NO_PAD.encode(sealed))
     }
 
@@ -122,15 +122,15 @@ impl Aegis {
 
     /// Checks that the challenge was issued for `purpose` and is still valid. Returns its expiry time in Unix
     /// milliseconds.
-    fn opened(&self, challenge: &str, purpose: Purpose<'_>) -> Result<u64, ApiError> {
+    fn verify_challenge(&self, challenge: &str, purpose: Purpose<'_>) -> Result<u64, ApiError> {
         let sealed = URL_SAFE_NO_PAD.decode(challenge).unwrap_or_default();
-        let note = self.inner.sealer.open_current(SEALED_FOR, &sealed);
-        let note = note
-            .and_then(|note| String::from_utf8(note).ok())
+        let plaintext = self.inner.sealer.open_current(SEAL_PURPOSE, &sealed);
+        let plaintext = plaintext
+            .and_then(|plaintext| String::from_utf8(plaintext).ok())
             .unwrap_or_default();
-        let end_ms = note
+        let end_ms = plaintext
             .split_once(' ')
-            .filter(|(_, what)| *what == purpose.note())
+            .filter(|(_, sealed_purpose)| *sealed_purpose == purpose.label())
             .and_then(|(end, _)| end.parse::<u64>().ok())
             .filter(|end| now_ms() < *end);
         end_ms.ok_or_else(|| {
@@ -139,12 +139,12 @@ impl Aegis {
     }
 
     /// Lists a user's passkeys, oldest first.
-    pub async fn passkeys(&self, person: PrincipalId) -> Result<Vec<Passkey>, ApiError> {
-        let prefix = passkeys_of(person);
-        let mut all = Vec::new();
+    pub async fn passkeys(&self, user: PrincipalId) -> Result<Vec<Passkey>, ApiError> {
+        let prefix = passkeys_prefix(user);
+        let mut passkeys = Vec::new();
         for stored in self.store().list(&prefix).await? {
             let record: PasskeyRecord = stored.read()?;
-            all.push(Passkey {
+            passkeys.push(Passkey {
                 handle: stored.key.trim_start_matches(&prefix).to_owned(),
                 id: record.id,
                 name: record.name,
@@ -152,8 +152,8 @@ impl Aegis {
                 used_ms: record.used_ms,
             });
         }
-        all.sort_by_key(|one| one.created_ms);
-        Ok(all)
+        passkeys.sort_by_key(|passkey| passkey.created_ms);
+        Ok(passkeys)
     }
 
     /// Starts registering a passkey, and returns the challenge for the browser.
@@ -195,34 +195,34 @@ impl Aegis {
         browser: &Browser,
         name: &str,
         client_data: &str,
-        device_data: &str,
+        authenticator_data: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let name = Some(name.trim())
             .filter(|name| !name.is_empty())
             .unwrap_or("passkey");
-        if name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
+        if name.chars().count() > MAX_NAME_CHARS || name.chars().any(char::is_control) {
             return Err(invalid(format!(
-                "a passkey's name must have at most {MAX_NAME} printable characters"
+                "a passkey's name must have at most {MAX_NAME_CHARS} printable characters"
             )));
         }
         let client_data = decode(client_data)?;
-        let device_data = decode(device_data)?;
-        let challenge = claimed(&client_data)?;
-        let end_ms = self.opened(&challenge, Purpose::Register(browser))?;
+        let authenticator_data = decode(authenticator_data)?;
+        let challenge = claimed_challenge(&client_data)?;
+        let end_ms = self.verify_challenge(&challenge, Purpose::Register(browser))?;
         let rp_id = self.passkey_host().unwrap_or_default();
-        let new = register(&self.expectation(&rp_id, &challenge), &client_data, &device_data);
-        let new = new.map_err(refused)?;
+        let credential = register(&self.expectation(&rp_id, &challenge), &client_data, &authenticator_data);
+        let credential = credential.map_err(passkey_error)?;
         // Consume the challenge, or it could register any number of passkeys.
         if !self.use_once(&format!("passkey\n{challenge}"), end_ms).await? {
-            return Err(refused(PasskeyError::Elsewhere));
+            return Err(passkey_error(PasskeyError::WrongContext));
         }
         let record = PasskeyRecord {
             v: VERSION,
-            id: new.id,
+            id: credential.id,
             name: name.to_owned(),
-            key: new.key,
-            counter: new.counter,
+            key: credential.key,
+            counter: credential.counter,
             created_ms: now_ms(),
             used_ms: None,
         };
@@ -265,15 +265,15 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         self.confirm_identity(browser, password, caller).await?;
-        let all = self.passkeys(browser.principal()).await?;
-        let one = all.into_iter().find(|one| one.handle == handle);
-        let one = one.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "passkey not found"))?;
-        let key = format!("{}{}", passkeys_of(browser.principal()), one.handle);
+        let passkeys = self.passkeys(browser.principal()).await?;
+        let passkey = passkeys.into_iter().find(|passkey| passkey.handle == handle);
+        let passkey = passkey.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "passkey not found"))?;
+        let key = format!("{}{}", passkeys_prefix(browser.principal()), passkey.handle);
         let commit = Commit::default().delete(key).audit(
             &browser.acting(caller),
             "passkey.remove",
             &format!("user/{}", browser.principal()),
-            &one.name,
+            &passkey.name,
         );
         self.commit(commit).await?;
         Ok(())
@@ -283,69 +283,69 @@ impl Aegis {
     /// updates the signature counter; the caller adds it to the transaction that creates the session.
     pub(super) async fn check_passkey(
         &self,
-        shown: &ShownPasskey<'_>,
+        assertion: &PasskeyAssertion<'_>,
         caller: &Caller,
     ) -> Result<(PrincipalId, Commit), ApiError> {
         let address = caller.origin.address;
-        refuse_when_limited(self.inner.failures.wait(address, LIMITED, Instant::now()))?;
-        let checked = self.checked_passkey(shown).await;
-        if checked
+        refuse_when_limited(self.inner.failure_limiter.wait_time(address, PASSKEY_LIMITER_KEY, Instant::now()))?;
+        let result = self.verify_passkey_assertion(assertion).await;
+        if result
             .as_ref()
             .is_err_and(|error| error.kind == ErrorKind::Unauthenticated)
         {
-            self.inner.failures.failed(address, LIMITED, Instant::now());
-            self.inner.metrics.sign_in(false);
+            self.inner.failure_limiter.record_failure(address, PASSKEY_LIMITER_KEY, Instant::now());
+            self.inner.metrics.record_sign_in(false);
         }
-        checked
+        result
     }
 
-    async fn checked_passkey(&self, shown: &ShownPasskey<'_>) -> Result<(PrincipalId, Commit), ApiError> {
-        let [client_data, device_data, signature, user] =
-            [shown.client_data, shown.device_data, shown.signature, shown.user].map(decode);
+    async fn verify_passkey_assertion(&self, assertion: &PasskeyAssertion<'_>) -> Result<(PrincipalId, Commit), ApiError> {
+        let [client_data, authenticator_data, signature, user] =
+            [assertion.client_data, assertion.authenticator_data, assertion.signature, assertion.user].map(decode);
         let client_data = client_data?;
-        let device_data = device_data?;
+        let authenticator_data = authenticator_data?;
         let signature = signature?;
-        let challenge = claimed(&client_data)?;
-        let end_ms = self.opened(&challenge, Purpose::SignIn)?;
+        let challenge = claimed_challenge(&client_data)?;
+        let end_ms = self.verify_challenge(&challenge, Purpose::SignIn)?;
         let unknown = || {
             ApiError::new(ErrorKind::Unauthenticated, "this passkey is not registered")
                 .hint("sign in with the password")
         };
-        let person = Uuid::from_slice(&user?).map_err(|_| unknown())?;
-        let person = PrincipalId::from_uuid(person);
-        let key = passkey_key(person, &SecretHash::of(shown.id));
+        let user_id = Uuid::from_slice(&user?).map_err(|_| unknown())?;
+        let user_id = PrincipalId::from_uuid(user_id);
+        let key = passkey_key(user_id, &SecretHash::of(assertion.id));
         let stored = self.store().get(&key).await?.ok_or_else(unknown)?;
         let record: PasskeyRecord = stored.read()?;
         let rp_id = self.passkey_host().unwrap_or_default();
-        let expect = self.expectation(&rp_id, &challenge);
+        let expected = self.expectation(&rp_id, &challenge);
         let counter = verify(
-            &expect,
+            &expected,
             &record.key,
             record.counter,
             &client_data,
-            &device_data,
+            &authenticator_data,
             &signature,
         );
-        let counter = counter.map_err(refused)?;
+        let counter = counter.map_err(passkey_error)?;
         if !self.use_once(&format!("passkey\n{challenge}"), end_ms).await? {
-            return Err(refused(PasskeyError::Elsewhere));
+            return Err(passkey_error(PasskeyError::WrongContext));
         }
-        let used = PasskeyRecord {
+        let updated = PasskeyRecord {
             counter,
             used_ms: Some(now_ms()),
             ..record
         };
         let commit = Commit::default()
             .guard(&key, stored.mod_revision)
-            .put(&key, &used);
-        Ok((person, commit))
+            .put(&key, &updated);
+        Ok((user_id, commit))
     }
 }
 
 impl Commit {
     /// Deletes all passkeys of a user.
-    pub(super) fn without_passkeys(mut self, person: PrincipalId) -> Self {
-        self.delete_prefixes.push(passkeys_of(person));
+    pub(super) fn delete_passkeys(mut self, user: PrincipalId) -> Self {
+        self.delete_prefixes.push(passkeys_prefix(user));
         self
     }
 }

@@ -15,7 +15,7 @@ const MAX_ARGON2_KIB: u32 = 256 << 10;
 /// Limit on the product of Argon2's memory size and number of passes.
 const MAX_ARGON2_WORK_KIB: u32 = 1 << 20;
 /// The supported PBKDF2 variants: name, algorithm and block length in bytes.
-static PBKDF2: [(&str, &pbkdf2::Algorithm, usize); 3] = [
+static PBKDF2_VARIANTS: [(&str, &pbkdf2::Algorithm, usize); 3] = [
     ("pbkdf2", &pbkdf2::PBKDF2_HMAC_SHA1, 20),
     ("pbkdf2-sha256", &pbkdf2::PBKDF2_HMAC_SHA256, 32),
     ("pbkdf2-sha512", &pbkdf2::PBKDF2_HMAC_SHA512, 64),
@@ -68,7 +68,7 @@ fn parameter(list: &str, name: &str) -> Option<u32> {
 impl PasswordHash {
     /// Reads a PHC string, or the forms of Django, Passlib, Spring Security and OpenLDAP.
     pub(super) fn parse(text: &str) -> Result<Self, HashError> {
-        let parsed = Self::split(text).ok_or(HashError::Unsupported)?;
+        let parsed = Self::parse_fields(text).ok_or(HashError::Unsupported)?;
         let (is_valid, is_affordable) = match &parsed {
             Self::Pbkdf2 {
                 name,
@@ -76,7 +76,7 @@ impl PasswordHash {
                 salt,
                 hash,
             } => (
-                PBKDF2.iter().any(|(known, ..)| known == name)
+                PBKDF2_VARIANTS.iter().any(|(variant_name, ..)| variant_name == name)
                     && *iterations > 0
                     && salt.len() <= 256
                     && (16..=256).contains(&hash.len()),
@@ -111,7 +111,7 @@ impl PasswordHash {
         }
     }
 
-    fn split(text: &str) -> Option<Self> {
+    fn parse_fields(text: &str) -> Option<Self> {
         let wrappers = ["{CRYPT}", "{ARGON2}", "{bcrypt}", "{argon2}", "bcrypt$", "argon2"];
         let text = wrappers
             .iter()
@@ -224,7 +224,7 @@ pub(super) fn verify(text: &str, stored: Option<&str>) -> bool {
     else {
         return password::verify(text, stored);
     };
-    let _same_work = password::verify(text, None);
+    let _timing_padding = password::verify(text, None);
     !text.is_empty()
         && match PasswordHash::parse(imported) {
             Ok(PasswordHash::Pbkdf2 {
@@ -233,11 +233,11 @@ pub(super) fn verify(text: &str, stored: Option<&str>) -> bool {
                 salt,
                 mut hash,
             }) => {
-                let found = PBKDF2
+                let parameters = PBKDF2_VARIANTS
                     .iter()
-                    .find(|(known, ..)| *known == name)
+                    .find(|(variant_name, ..)| *variant_name == name)
                     .zip(NonZeroU32::new(iterations));
-                found.is_some_and(|((_, algorithm, block), iterations)| {
+                parameters.is_some_and(|((_, algorithm, block), iterations)| {
                     // Verify only the first block. Each further block costs as much and adds no assurance.
                     hash.truncate(*block);
                     pbkdf2::verify(**algorithm, iterations, &salt, text.as_bytes(), &hash).is_ok()
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn other_hashes_are_told_from_passwords() {
+    fn unsupported_hashes_are_distinguished_from_passwords() {
         for hash in [
             "5f4dcc3b5aa765d61d8327deb882cf99",
             "{SSHA}aaaabbbbccccddddeeeeffffgggghhhh",

@@ -6,7 +6,7 @@ use iam_authn::names::FoldedName;
 use iam_authn::password;
 use passwords::analyzer::is_common_password;
 
-use super::{Aegis, invalid, random};
+use super::{Aegis, invalid, random_bytes};
 use crate::store::Commit;
 use crate::store::records::{PasswordRecord, VERSION, password_key};
 
@@ -37,7 +37,7 @@ pub(super) fn check_new_password(text: &str, username: &str) -> Result<(), ApiEr
 impl Aegis {
     pub(super) async fn hash_new_password(&self, text: &str, username: &str) -> Result<String, ApiError> {
         check_new_password(text, username)?;
-        self.inner.hashing.hash(text, random()?).await
+        self.inner.hashing.hash(text, random_bytes()?).await
     }
 }
 

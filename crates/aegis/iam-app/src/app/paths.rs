@@ -26,8 +26,8 @@ pub(crate) fn no_such(kind: &str, name: &str) -> ApiError {
 
 /// Returns whether `name` matches the full name or the label of a user or group.
 pub(super) fn is_named(snapshot: &Snapshot, id: PrincipalId, label: &Name, name: &FoldedName) -> bool {
-    let full = || snapshot.profile(id).and_then(|profile| profile.name.as_deref());
-    label.as_str() == name.as_str() || full().is_some_and(|full| name.matches(full))
+    let full_name = || snapshot.profile(id).and_then(|profile| profile.name.as_deref());
+    label.as_str() == name.as_str() || full_name().is_some_and(|full_name| name.matches(full_name))
 }
 
 pub(crate) fn find_group<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Group)> {
@@ -42,22 +42,22 @@ pub(crate) fn find_group<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(Prin
 
 /// Returns the users that the index lists under `key`. They are only candidates: the caller must check for a
 /// real match.
-pub(super) fn users_by<'a>(
+pub(super) fn candidate_users<'a>(
     snapshot: &'a Snapshot,
     key: IndexKey<'_>,
 ) -> impl Iterator<Item = (PrincipalId, &'a Principal)> + use<'a> {
-    let all = snapshot
+    let principals = snapshot
         .candidates(key)
         .into_iter()
         .filter_map(|id| Some((id, snapshot.world().principal(id)?)));
-    all.filter(|(_, one)| one.kind == PrincipalKind::User)
+    principals.filter(|(_, principal)| principal.kind == PrincipalKind::User)
 }
 
 /// Finds the user with this verified email address.
 pub(crate) fn find_by_email<'a>(snapshot: &'a Snapshot, email: &str) -> Option<(PrincipalId, &'a Principal)> {
     // Ignore only ASCII case. With Unicode folding, mailboxes other than the user's would match.
     let is_same = |stored: &str| stored.eq_ignore_ascii_case(email.trim());
-    users_by(snapshot, IndexKey::Email(&email.trim().to_ascii_lowercase())).find(|(id, _)| {
+    candidate_users(snapshot, IndexKey::Email(&email.trim().to_ascii_lowercase())).find(|(id, _)| {
         let profile = snapshot.profile(*id).filter(|profile| profile.email_verified);
         profile
             .and_then(|profile| profile.email.as_deref())
@@ -71,7 +71,7 @@ pub(crate) fn find_account<'a>(
     name: &str,
 ) -> Option<(PrincipalId, &'a Principal)> {
     let project = snapshot.world().project_by_name(&project.parse().ok()?)?.0;
-    let is_it = |principal: &Principal| {
+    let is_match = |principal: &Principal| {
         principal.kind == PrincipalKind::ServiceAccount
             && principal.project == Some(project)
             && principal.name.as_str() == name
@@ -79,7 +79,7 @@ pub(crate) fn find_account<'a>(
     snapshot
         .world()
         .principals()
-        .find(|(_, principal)| is_it(principal))
+        .find(|(_, principal)| is_match(principal))
 }
 
 pub(crate) fn parse_subject(snapshot: &Snapshot, path: &str) -> Result<Subject, ApiError> {
@@ -109,30 +109,30 @@ pub(crate) fn parse_subject(snapshot: &Snapshot, path: &str) -> Result<Subject, 
     }
 }
 
-pub(crate) fn parse_place(snapshot: &Snapshot, path: &str) -> Result<Node, ApiError> {
+pub(crate) fn parse_scope(snapshot: &Snapshot, path: &str) -> Result<Node, ApiError> {
     let world = snapshot.world();
     match path.split_once('/') {
         None if path == "root" => Ok(Node::Root),
         Some(("organisation", name)) => {
-            let found = world
+            let entry = world
                 .organisations()
                 .find(|(_, organisation)| organisation.name.as_str() == name);
-            found
+            entry
                 .map(|(id, _)| Node::Organisation(id))
                 .ok_or_else(|| no_such("scope", path))
         }
         Some(("folder", rest)) => {
-            let found = rest.split_once('/').and_then(|(organisation, name)| {
+            let entry = rest.split_once('/').and_then(|(organisation, name)| {
                 let organisation = find_organisation(snapshot, organisation)?;
                 find_folder(snapshot, organisation, name)
             });
-            found
+            entry
                 .map(|(id, _)| Node::Folder(id))
                 .ok_or_else(|| no_such("scope", path))
         }
         Some(("project", name)) => {
-            let found = name.parse().ok().and_then(|name| world.project_by_name(&name));
-            found
+            let entry = name.parse().ok().and_then(|name| world.project_by_name(&name));
+            entry
                 .map(|(id, _)| Node::Project(id))
                 .ok_or_else(|| no_such("scope", path))
         }
@@ -143,8 +143,8 @@ pub(crate) fn parse_place(snapshot: &Snapshot, path: &str) -> Result<Node, ApiEr
 }
 
 pub(crate) fn find_organisation(snapshot: &Snapshot, name: &str) -> Option<OrganisationId> {
-    let mut all = snapshot.world().organisations();
-    all.find(|(_, one)| one.name.as_str() == name).map(|(id, _)| id)
+    let mut organisations = snapshot.world().organisations();
+    organisations.find(|(_, organisation)| organisation.name.as_str() == name).map(|(id, _)| id)
 }
 
 /// Returns the organisation that contains a scope.
@@ -161,9 +161,9 @@ pub(crate) fn find_folder<'a>(
     organisation: OrganisationId,
     name: &str,
 ) -> Option<(FolderId, &'a Folder)> {
-    let is_here = |id| organisation_of(snapshot, Node::Folder(id)) == Some(organisation);
-    let mut all = snapshot.world().folders();
-    all.find(|(id, folder)| folder.name.as_str() == name && is_here(*id))
+    let is_in_organisation = |id| organisation_of(snapshot, Node::Folder(id)) == Some(organisation);
+    let mut folders = snapshot.world().folders();
+    folders.find(|(id, folder)| folder.name.as_str() == name && is_in_organisation(*id))
 }
 
 /// Resolves the name of a built-in or custom role.
@@ -191,8 +191,8 @@ pub(crate) fn role_name(snapshot: &Snapshot, role: RoleRef) -> String {
 }
 
 /// Formats the policy entry behind a decision, for API responses and audit records.
-pub(crate) fn reason(by: &PolicyRef) -> String {
-    match by {
+pub(crate) fn policy_ref_path(policy: &PolicyRef) -> String {
+    match policy {
         PolicyRef::Binding(id) => format!("binding/{id}"),
         PolicyRef::Deny(id) => format!("deny/{id}"),
         PolicyRef::Boundary(id) => format!("boundary/{id}"),
@@ -202,10 +202,10 @@ pub(crate) fn reason(by: &PolicyRef) -> String {
 }
 
 pub(crate) fn deny_view(snapshot: &Snapshot, deny: &iam_authz::Deny) -> DenyView {
-    let paths = |subjects: &[Subject]| subjects.iter().map(|one| subject_path(snapshot, one)).collect();
+    let paths = |subjects: &[Subject]| subjects.iter().map(|subject| subject_path(snapshot, subject)).collect();
     DenyView {
         id: deny.id,
-        on: place_path(snapshot, &deny.node),
+        on: scope_path_of(snapshot, &deny.node),
         actions: deny.actions.clone(),
         subjects: paths(&deny.subjects),
         except: paths(&deny.except),
@@ -232,18 +232,18 @@ pub(crate) fn subject_path(snapshot: &Snapshot, subject: &Subject) -> String {
     .unwrap_or_else(|| subject.to_string())
 }
 
-pub(crate) fn place_path(snapshot: &Snapshot, node: &Node) -> String {
+pub(crate) fn scope_path_of(snapshot: &Snapshot, node: &Node) -> String {
     let world = snapshot.world();
     match node {
         Node::Root => Some("root".to_owned()),
         Node::Organisation(id) => world
             .organisation(*id)
-            .map(|one| format!("organisation/{}", one.name)),
-        Node::Project(id) => world.project(*id).map(|one| format!("project/{}", one.name)),
-        Node::Folder(id) => world.folder(*id).map(|one| {
+            .map(|entry| format!("organisation/{}", entry.name)),
+        Node::Project(id) => world.project(*id).map(|entry| format!("project/{}", entry.name)),
+        Node::Folder(id) => world.folder(*id).map(|entry| {
             let organisation = organisation_of(snapshot, *node).and_then(|id| world.organisation(id));
             let organisation = organisation.map_or("?", |organisation| organisation.name.as_str());
-            format!("folder/{organisation}/{}", one.name)
+            format!("folder/{organisation}/{}", entry.name)
         }),
     }
     .unwrap_or_else(|| node.to_string())
@@ -254,7 +254,7 @@ pub(crate) fn binding_view(snapshot: &Snapshot, binding: &iam_authz::Binding) ->
         id: binding.id,
         subject: subject_path(snapshot, &binding.subject),
         role: role_name(snapshot, binding.role),
-        on: place_path(snapshot, &binding.node),
+        on: scope_path_of(snapshot, &binding.node),
         condition: binding.condition.clone(),
     }
 }

@@ -2,29 +2,29 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{FolderId, Name};
-use iam_authz::{Change, Folder, Node, Project, visible};
+use iam_authz::{Change, Folder, Node, Project, is_scope_visible};
 use iam_client::wire::{FolderMove, FolderView, NewFolder, ProjectMove, ProjectView};
 use iam_client::{Denied, OpContext, Snapshot};
 use uuid::Uuid;
 
-use super::changes::{graph, judge};
-use super::directory::{project_view, taken};
+use super::changes::{graph_error, authorize_change};
+use super::directory::{project_view, already_exists};
 use super::mutate::Plan;
-use super::paths::{find_folder, find_organisation, no_such, place_path};
-use super::{Aegis, Revised};
+use super::paths::{find_folder, find_organisation, no_such, scope_path_of};
+use super::{Aegis, WithRevision};
 use crate::store::Commit;
 
 fn folder_view(snapshot: &Snapshot, id: FolderId, folder: &Folder) -> FolderView {
     FolderView {
         id,
         name: folder.name.clone(),
-        parent: place_path(snapshot, &folder.parent),
-        path: place_path(snapshot, &Node::Folder(id)),
+        parent: scope_path_of(snapshot, &folder.parent),
+        path: scope_path_of(snapshot, &Node::Folder(id)),
     }
 }
 
 /// Maps a denial to an error, reporting a scope that the caller cannot see as missing.
-fn hidden(missing: impl Fn() -> ApiError) -> impl Fn(Denied) -> ApiError {
+fn invisible_as_missing(missing: impl Fn() -> ApiError) -> impl Fn(Denied) -> ApiError {
     move |denied| match denied {
         Denied::Invisible => missing(),
         other => other.into(),
@@ -34,7 +34,7 @@ fn hidden(missing: impl Fn() -> ApiError) -> impl Fn(Denied) -> ApiError {
 impl Aegis {
     fn is_visible(&self, context: &OpContext, snapshot: &Snapshot, node: Node) -> bool {
         let actor = context.actor();
-        visible(
+        is_scope_visible(
             snapshot.world(),
             actor.subject(),
             &node.as_resource(),
@@ -51,13 +51,13 @@ impl Aegis {
         if !self.is_visible(context, &snapshot, node) {
             return Err(missing());
         }
-        let is_here = |folder: FolderId| {
+        let is_in_organisation = |folder: FolderId| {
             let chain = snapshot.world().chain(Node::Folder(folder));
             chain.is_some_and(|chain| chain.contains(&node))
         };
-        let folders = snapshot.world().folders().filter(|(id, _)| is_here(*id));
-        let seen = folders.filter(|(id, _)| self.is_visible(context, &snapshot, Node::Folder(*id)));
-        Ok(seen
+        let folders = snapshot.world().folders().filter(|(id, _)| is_in_organisation(*id));
+        let visible_folders = folders.filter(|(id, _)| self.is_visible(context, &snapshot, Node::Folder(*id)));
+        Ok(visible_folders
             .map(|(id, folder)| folder_view(&snapshot, id, folder))
             .collect())
     }
@@ -70,12 +70,12 @@ impl Aegis {
         name: &str,
     ) -> Result<FolderView, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (id, folder) = self.seen_folder(context, &snapshot, organisation, name)?;
+        let (id, folder) = self.find_visible_folder(context, &snapshot, organisation, name)?;
         Ok(folder_view(&snapshot, id, folder))
     }
 
     /// Resolves the parent scope for a new or moved folder or project. The caller must be able to see it.
-    fn destination(
+    fn resolve_destination(
         &self,
         context: &OpContext,
         snapshot: &Snapshot,
@@ -109,24 +109,24 @@ impl Aegis {
         context: &OpContext,
         organisation: &str,
         new: &NewFolder,
-    ) -> Result<Revised<FolderView>, ApiError> {
+    ) -> Result<WithRevision<FolderView>, ApiError> {
         let id = FolderId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
-            let parent = self.destination(context, snapshot, organisation, new.parent.as_ref())?;
+            let parent = self.resolve_destination(context, snapshot, organisation, new.parent.as_ref())?;
             let folder = Folder {
                 name: new.name.clone(),
                 parent,
             };
             let change = Change::PutFolder(id, folder.clone());
-            judge(context, snapshot, &change, ApiError::from)?;
-            let top = find_organisation(snapshot, organisation);
-            if top
-                .and_then(|top| find_folder(snapshot, top, new.name.as_str()))
+            authorize_change(context, snapshot, &change, ApiError::from)?;
+            let organisation_id = find_organisation(snapshot, organisation);
+            if organisation_id
+                .and_then(|organisation_id| find_folder(snapshot, organisation_id, new.name.as_str()))
                 .is_some()
             {
-                return Err(taken("folder", &new.name));
+                return Err(already_exists("folder", &new.name));
             }
-            snapshot.world().check_folder(id, &folder).map_err(graph)?;
+            snapshot.world().check_folder(id, &folder).map_err(graph_error)?;
             let mut view = folder_view(snapshot, id, &folder);
             view.path = format!("folder/{organisation}/{}", new.name);
             Ok(Plan {
@@ -149,18 +149,18 @@ impl Aegis {
         context: &OpContext,
         organisation: &str,
         name: &str,
-        to: &FolderMove,
-    ) -> Result<Revised<FolderView>, ApiError> {
+        request: &FolderMove,
+    ) -> Result<WithRevision<FolderView>, ApiError> {
         self.mutate(context, |snapshot| {
-            let (id, old) = self.seen_folder(context, snapshot, organisation, name)?;
-            let parent = self.destination(context, snapshot, organisation, to.parent.as_ref())?;
+            let (id, old) = self.find_visible_folder(context, snapshot, organisation, name)?;
+            let parent = self.resolve_destination(context, snapshot, organisation, request.parent.as_ref())?;
             let folder = Folder {
                 name: old.name.clone(),
                 parent,
             };
             let change = Change::PutFolder(id, folder.clone());
-            judge(context, snapshot, &change, ApiError::from)?;
-            snapshot.world().check_folder(id, &folder).map_err(graph)?;
+            authorize_change(context, snapshot, &change, ApiError::from)?;
+            snapshot.world().check_folder(id, &folder).map_err(graph_error)?;
             let view = folder_view(snapshot, id, &folder);
             Ok(Plan {
                 commit: Commit::default().change(snapshot.world(), &change),
@@ -168,7 +168,7 @@ impl Aegis {
                 target: format!("folder/{id}"),
                 detail: format!(
                     "moved from {} to {}",
-                    place_path(snapshot, &old.parent),
+                    scope_path_of(snapshot, &old.parent),
                     view.parent
                 ),
                 value: view,
@@ -177,7 +177,7 @@ impl Aegis {
         .await
     }
 
-    fn seen_folder<'a>(
+    fn find_visible_folder<'a>(
         &self,
         context: &OpContext,
         snapshot: &'a Snapshot,
@@ -185,10 +185,10 @@ impl Aegis {
         name: &str,
     ) -> Result<(FolderId, &'a Folder), ApiError> {
         let missing = || no_such("scope", &format!("folder/{organisation}/{name}"));
-        let top = find_organisation(snapshot, organisation).ok_or_else(missing)?;
-        let found = find_folder(snapshot, top, name).ok_or_else(missing)?;
-        if self.is_visible(context, snapshot, Node::Folder(found.0)) {
-            Ok(found)
+        let organisation_id = find_organisation(snapshot, organisation).ok_or_else(missing)?;
+        let entry = find_folder(snapshot, organisation_id, name).ok_or_else(missing)?;
+        if self.is_visible(context, snapshot, Node::Folder(entry.0)) {
+            Ok(entry)
         } else {
             Err(missing())
         }
@@ -203,14 +203,14 @@ impl Aegis {
         context: &OpContext,
         organisation: &str,
         name: &str,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
-            let (id, _) = self.seen_folder(context, snapshot, organisation, name)?;
+            let (id, _) = self.find_visible_folder(context, snapshot, organisation, name)?;
             let change = Change::RemoveFolder(id);
-            judge(context, snapshot, &change, ApiError::from)?;
+            authorize_change(context, snapshot, &change, ApiError::from)?;
             let world = snapshot.world();
             let node = Node::Folder(id);
-            let is_used = world.beneath(node).len() > 1
+            let is_used = world.subtree(node).len() > 1
                 || world.bindings().any(|binding| binding.node == node)
                 || world.denies().any(|deny| deny.node == node);
             if is_used {
@@ -240,8 +240,8 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-        to: &ProjectMove,
-    ) -> Result<Revised<ProjectView>, ApiError> {
+        request: &ProjectMove,
+    ) -> Result<WithRevision<ProjectView>, ApiError> {
         self.mutate(context, |snapshot| {
             let missing = || no_such("project", name);
             let parsed: Name = name.parse().map_err(|_| missing())?;
@@ -249,10 +249,10 @@ impl Aegis {
             if !self.is_visible(context, snapshot, Node::Project(id)) {
                 return Err(missing());
             }
-            let own = snapshot.world().organisation(old.organisation);
-            let own = own.map_or("", |organisation| organisation.name.as_str());
-            let organisation = to.organisation.as_ref().map_or(own, Name::as_str);
-            let parent = self.destination(context, snapshot, organisation, to.folder.as_ref())?;
+            let current_organisation = snapshot.world().organisation(old.organisation);
+            let current_organisation = current_organisation.map_or("", |organisation| organisation.name.as_str());
+            let organisation = request.organisation.as_ref().map_or(current_organisation, Name::as_str);
+            let parent = self.resolve_destination(context, snapshot, organisation, request.folder.as_ref())?;
             let project = Project {
                 name: old.name.clone(),
                 organisation: find_organisation(snapshot, organisation).unwrap_or(old.organisation),
@@ -262,13 +262,13 @@ impl Aegis {
                 },
             };
             let change = Change::PutProject(id, project.clone());
-            judge(context, snapshot, &change, hidden(missing))?;
+            authorize_change(context, snapshot, &change, invisible_as_missing(missing))?;
             Ok(Plan {
                 value: project_view(snapshot, id, &project),
                 commit: Commit::default().change(snapshot.world(), &change),
                 action: "iam.project.update",
                 target: format!("project/{id}"),
-                detail: format!("moved to {}", place_path(snapshot, &parent)),
+                detail: format!("moved to {}", scope_path_of(snapshot, &parent)),
             })
         })
         .await

@@ -8,14 +8,14 @@ use iam_client::wire::{BindingView, NewBinding, WhoAmI};
 use iam_client::{Denied, OpContext, Snapshot};
 use uuid::Uuid;
 
-use super::changes::judge;
+use super::changes::authorize_change;
 use super::mutate::Plan;
-use super::paths::{binding_view, no_such, parse_place, parse_role, parse_subject, role_name, subject_path};
-use super::{Aegis, Revised, invalid, quotas};
+use super::paths::{binding_view, no_such, parse_scope, parse_role, parse_subject, role_name, subject_path};
+use super::{Aegis, WithRevision, invalid, quotas};
 use crate::store::Commit;
 
 /// Maps a denial on a scope to an error, reporting a scope that the caller cannot see as missing.
-pub(super) fn place_denied(path: &str) -> impl Fn(Denied) -> ApiError + '_ {
+pub(super) fn scope_denied(path: &str) -> impl Fn(Denied) -> ApiError + '_ {
     move |denied| match denied {
         Denied::Invisible => no_such("scope", path),
         other => other.into(),
@@ -29,7 +29,7 @@ impl Aegis {
         let snapshot = self.authorizer().snapshot();
         let subject = context.actor().subject();
         let subjects = snapshot.world().subjects_of(subject).unwrap_or_default();
-        let held = snapshot
+        let own_bindings = snapshot
             .world()
             .bindings()
             .filter(|binding| subjects.contains(&binding.subject));
@@ -37,20 +37,20 @@ impl Aegis {
         WhoAmI {
             subject: subject_path(&snapshot, subject),
             id: subject.id(),
-            bindings: held.map(|binding| binding_view(&snapshot, binding)).collect(),
+            bindings: own_bindings.map(|binding| binding_view(&snapshot, binding)).collect(),
             projects: projects.into_iter().map(|project| project.name.into()).collect(),
         }
     }
 
     /// Lists the role bindings on a scope, without inherited ones.
-    pub fn bindings(&self, context: &OpContext, on: &str) -> Result<Vec<BindingView>, ApiError> {
+    pub fn bindings(&self, context: &OpContext, scope: &str) -> Result<Vec<BindingView>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let node = parse_place(&snapshot, on)?;
+        let node = parse_scope(&snapshot, scope)?;
         context
             .check("iam.binding.list", &node.as_resource())
-            .map_err(place_denied(on))?;
-        let here = snapshot.world().bindings().filter(|binding| binding.node == node);
-        Ok(here.map(|binding| binding_view(&snapshot, binding)).collect())
+            .map_err(scope_denied(scope))?;
+        let scope_bindings = snapshot.world().bindings().filter(|binding| binding.node == node);
+        Ok(scope_bindings.map(|binding| binding_view(&snapshot, binding)).collect())
     }
 
     /// Grants a role.
@@ -61,22 +61,22 @@ impl Aegis {
         &self,
         context: &OpContext,
         new: &NewBinding,
-    ) -> Result<Revised<BindingView>, ApiError> {
-        let limits = self.limits_at(&new.on).await?;
-        let fresh = BindingId::from_uuid(Uuid::now_v7());
+    ) -> Result<WithRevision<BindingView>, ApiError> {
+        let limits = self.limits_for_scope(&new.on).await?;
+        let new_id = BindingId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
-            let node = parse_place(snapshot, &new.on)?;
+            let node = parse_scope(snapshot, &new.on)?;
             context
                 .check("iam.binding.create", &node.as_resource())
-                .map_err(place_denied(&new.on))?;
-            let binding = checked_binding(snapshot, fresh, new)?;
+                .map_err(scope_denied(&new.on))?;
+            let binding = resolve_binding(snapshot, new_id, new)?;
             let change = Change::PutBinding(binding.clone());
-            judge(context, snapshot, &change, place_denied(&new.on))?;
-            let is_same = |one: &iam_authz::Binding| {
-                one.subject == binding.subject
-                    && one.role == binding.role
-                    && one.node == node
-                    && one.condition == binding.condition
+            authorize_change(context, snapshot, &change, scope_denied(&new.on))?;
+            let is_same = |existing: &iam_authz::Binding| {
+                existing.subject == binding.subject
+                    && existing.role == binding.role
+                    && existing.node == node
+                    && existing.condition == binding.condition
             };
             if snapshot.world().bindings().any(is_same) {
                 return Err(ApiError::new(
@@ -84,20 +84,20 @@ impl Aegis {
                     "this binding already exists",
                 ));
             }
-            quotas::admit(&limits, snapshot.world(), node, ResourceKind::RoleBindings)
+            quotas::check_quota(&limits, snapshot.world(), node, ResourceKind::RoleBindings)
                 // A tenant that uses up the quota must not block a cluster administrator's bindings.
-                .or_else(|full| {
+                .or_else(|quota_error| {
                     context
                         .check("vmc.quota.set", &Node::Root.as_resource())
                         .map(drop)
-                        .map_err(|_| full)
+                        .map_err(|_| quota_error)
                 })?;
             let view = binding_view(snapshot, &binding);
             Ok(Plan {
                 commit: Commit::default().change(snapshot.world(), &change),
                 action: "iam.binding.create",
                 target: node.to_string(),
-                detail: format!("binding {fresh}: {} for {}", view.role, view.subject),
+                detail: format!("binding {new_id}: {} for {}", view.role, view.subject),
                 value: view,
             })
         })
@@ -108,7 +108,7 @@ impl Aegis {
     ///
     /// # Errors
     /// 412 for the last administrator of the cluster.
-    pub async fn delete_binding(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_binding(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
         let missing = || no_such("binding", id);
         let parsed: BindingId = id.parse().map_err(|_| missing())?;
         self.mutate(context, |snapshot| {
@@ -151,7 +151,7 @@ impl Aegis {
 }
 
 /// Validates a requested binding and resolves its names, without storing it.
-pub(super) fn checked_binding(
+pub(super) fn resolve_binding(
     snapshot: &Snapshot,
     id: BindingId,
     new: &NewBinding,
@@ -163,7 +163,7 @@ pub(super) fn checked_binding(
         id,
         subject: parse_subject(snapshot, &new.subject)?,
         role: parse_role(snapshot, &new.role)?,
-        node: parse_place(snapshot, &new.on)?,
+        node: parse_scope(snapshot, &new.on)?,
         condition: new.condition.clone().filter(|condition| !condition.is_empty()),
     })
 }
@@ -175,16 +175,16 @@ fn is_last_admin(snapshot: &Snapshot, id: BindingId) -> bool {
     let is_root_admin = |binding: &&iam_authz::Binding| {
         binding.node == Node::Root && binding.role == Role::Admin.into() && binding.condition.is_none()
     };
-    let is_somebody = |binding: &iam_authz::Binding| match &binding.subject {
+    let is_enabled_user = |binding: &iam_authz::Binding| match &binding.subject {
         Subject::User(user) => world.principal(*user).is_some_and(|user| !user.disabled),
         Subject::ServiceAccount(_) | Subject::Group(_) | Subject::Workload(_) => false,
     };
     let mut admins = world
         .bindings()
         .filter(is_root_admin)
-        .filter(|binding| is_somebody(binding));
-    let is_one = world
+        .filter(|binding| is_enabled_user(binding));
+    let is_admin_binding = world
         .binding(id)
-        .is_some_and(|binding| is_root_admin(&binding) && is_somebody(binding));
-    is_one && admins.all(|binding| binding.id == id)
+        .is_some_and(|binding| is_root_admin(&binding) && is_enabled_user(binding));
+    is_admin_binding && admins.all(|binding| binding.id == id)
 }

@@ -16,18 +16,18 @@ use iam_client::records::project_key;
 use iam_client::{Denied, OpContext, Snapshot};
 use serde::{Deserialize, Serialize};
 
-use super::changes::{binding_record, judge};
+use super::changes::{binding_record, authorize_change};
 use super::deleted_projects::tombstone_key;
-use super::directory::MAX_BINDINGS_GONE;
+use super::directory::MAX_BINDINGS_PER_TXN;
 use super::mutate::Plan;
 use super::paths::{find_organisation, no_such};
-use super::{Aegis, Revised, now_ms};
+use super::{Aegis, WithRevision, now_ms};
 use crate::store::records::VERSION;
 use crate::store::user_records::DeletedProjectRecord;
 use crate::store::{Commit, StoreError};
 
 /// A deletion that has not finished within this time is considered interrupted.
-const CLOSING_LIMIT_MS: u64 = 30_000;
+const CLOSING_TIMEOUT_MS: u64 = 30_000;
 
 /// Maximum size of the role bindings saved for a deleted project: about 3000 bindings without conditions.
 const MAX_SAVED_BYTES: usize = 768 << 10;
@@ -55,7 +55,7 @@ fn binding_removals(world: &World, project: ProjectId) -> impl Iterator<Item = C
         .bindings()
         .filter(move |binding| binding.node == Node::Project(project));
     bindings
-        .take(MAX_BINDINGS_GONE)
+        .take(MAX_BINDINGS_PER_TXN)
         .map(|binding| Change::RemoveBinding(binding.id))
 }
 
@@ -65,9 +65,9 @@ fn in_use(message: &str) -> ApiError {
 
 /// Deletes the role bindings on a scope. Deny policies are administered from a higher scope, so they must
 /// have been deleted already.
-fn without_policy(commit: Commit, world: &World, node: Node) -> Result<Commit, ApiError> {
+fn delete_scope_bindings(commit: Commit, world: &World, node: Node) -> Result<Commit, ApiError> {
     let bindings: Vec<_> = world.bindings().filter(|binding| binding.node == node).collect();
-    if bindings.len() > MAX_BINDINGS_GONE || world.denies().any(|deny| deny.node == node) {
+    if bindings.len() > MAX_BINDINGS_PER_TXN || world.denies().any(|deny| deny.node == node) {
         return Err(in_use("it has deny policies, or more than 100 role bindings"));
     }
     let removals = bindings
@@ -88,40 +88,40 @@ impl Aegis {
         context: &OpContext,
         name: &str,
         force: bool,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         self.catch_up().await?;
-        let id = self.deletable(context, &self.authorizer().snapshot(), name)?;
-        let deleted = if force {
+        let id = self.authorize_project_deletion(context, &self.authorizer().snapshot(), name)?;
+        let result = if force {
             self.remove_project(context, name, id, Commit::default()).await
         } else {
             // Check first, so that a project in use is not closed needlessly. Check again after closing,
             // because a resource may have been created in between. The guard makes the deletion fail if the
             // project has been reopened since.
             self.check_empty(name, id).await?;
-            let closed_at = self.store().commit(close(Commit::default(), id)).await?;
-            let deleted = match self.check_empty(name, id).await {
+            let closed_revision = self.store().commit(close(Commit::default(), id)).await?;
+            let result = match self.check_empty(name, id).await {
                 Ok(()) => {
                     self.remove_project(
                         context,
                         name,
                         id,
-                        Commit::default().guard(closed_key(id), closed_at),
+                        Commit::default().guard(closed_key(id), closed_revision),
                     )
                     .await
                 }
                 Err(error) => Err(error),
             };
-            if deleted.is_err() {
-                self.reopen(id, closed_at).await?;
+            if result.is_err() {
+                self.reopen(id, closed_revision).await?;
             }
-            deleted
+            result
         };
         // An error can leave the outcome unknown, so also clean up if the project is gone.
-        if self.authorizer().project_by_id(id).is_none() || deleted.is_ok() {
+        if self.authorizer().project_by_id(id).is_none() || result.is_ok() {
             self.announce_project_change().await;
             self.remove_dangling_bindings(context, id).await?;
         }
-        deleted
+        result
     }
 
     /// Removes the bindings that did not fit into a deletion's transaction. They grant nothing while their project is deleted.
@@ -155,8 +155,8 @@ impl Aegis {
         Ok(())
     }
 
-    fn deletable(&self, context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<ProjectId, ApiError> {
-        let (project, _) = self.checked_project(context, "iam.project.delete", name)?;
+    fn authorize_project_deletion(&self, context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<ProjectId, ApiError> {
+        let (project, _) = self.authorize_project(context, "iam.project.delete", name)?;
         // Also require the permission on the parent, so that a project's own administrator cannot hide
         // running VMs from higher-level administrators.
         let parent = snapshot
@@ -176,14 +176,14 @@ impl Aegis {
     }
 
     async fn check_empty(&self, name: &str, id: ProjectId) -> Result<(), ApiError> {
-        let left = self.blocking_resources(id).await.map_err(|mut error| {
+        let remaining = self.blocking_resources(id).await.map_err(|mut error| {
             error.message = format!("cannot check that project `{name}` is empty: {}", error.message);
             error
         })?;
-        if left.is_empty() {
+        if remaining.is_empty() {
             return Ok(());
         }
-        let message = format!("project `{name}` still has {}", ResourceQuota::summary(&left));
+        let message = format!("project `{name}` still has {}", ResourceQuota::summary(&remaining));
         Err(in_use(&message)
             .hint("delete those first, or pass --force, which keeps them until the project is restored"))
     }
@@ -194,15 +194,15 @@ impl Aegis {
         name: &str,
         id: ProjectId,
         guards: Commit,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
             let world = snapshot.world();
-            let named = self.deletable(context, snapshot, name)?;
+            let current_id = self.authorize_project_deletion(context, snapshot, name)?;
             let project = world
                 .project(id)
-                .filter(|_| named == id)
+                .filter(|_| current_id == id)
                 .ok_or_else(|| no_such("project", name))?;
-            if world.principals().any(|(_, one)| one.project == Some(id))
+            if world.principals().any(|(_, principal)| principal.project == Some(id))
                 || world.denies().any(|deny| deny.node == Node::Project(id))
             {
                 return Err(in_use("the project has service accounts or deny policies"));
@@ -242,13 +242,13 @@ impl Aegis {
     }
 
     /// Reopens a project that still exists, unless another request has closed it since.
-    async fn reopen(&self, id: ProjectId, closed_at: i64) -> Result<(), StoreError> {
+    async fn reopen(&self, id: ProjectId, closed_revision: i64) -> Result<(), StoreError> {
         let Some(project) = self.store().get(&project_key(id)).await? else {
             return Ok(());
         };
         let commit = Commit::default()
             .guard(project.key, project.mod_revision)
-            .guard(closed_key(id), closed_at);
+            .guard(closed_key(id), closed_revision);
         match self.store().commit(commit.delete(closed_key(id))).await {
             Ok(_) | Err(StoreError::Conflict) => Ok(()),
             Err(error) => Err(error),
@@ -263,7 +263,7 @@ impl Aegis {
                 .strip_prefix(CLOSED_PROJECTS)
                 .and_then(|id| id.parse().ok());
             if let Some(id) = id.filter(|id| self.authorizer().project_by_id(*id).is_some())
-                && now_ms().abs_diff(stored.read::<ClosedRecord>()?.closed_ms) > CLOSING_LIMIT_MS
+                && now_ms().abs_diff(stored.read::<ClosedRecord>()?.closed_ms) > CLOSING_TIMEOUT_MS
             {
                 self.reopen(id, stored.mod_revision).await?;
             }
@@ -279,26 +279,26 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
             context.check("iam.organisation.delete", &ResourceRef::Root)?;
             let id = find_organisation(snapshot, name).ok_or_else(|| no_such("organisation", name))?;
             let world = snapshot.world();
             let node = Node::Organisation(id);
             let change = Change::RemoveOrganisation(id);
-            judge(context, snapshot, &change, ApiError::from)?;
+            authorize_change(context, snapshot, &change, ApiError::from)?;
             if name == "default" {
                 return Err(ApiError::new(
                     ErrorKind::FailedPrecondition,
                     "the organisation `default` cannot be deleted",
                 ));
             }
-            if world.beneath(node).len() > 1 || world.roles().any(|(_, role)| role.owner == node) {
+            if world.subtree(node).len() > 1 || world.roles().any(|(_, role)| role.owner == node) {
                 return Err(in_use("the organisation has folders, projects or custom roles"));
             }
             Ok(Plan {
                 value: (),
-                commit: without_policy(Commit::default().change(world, &change), world, node)?,
+                commit: delete_scope_bindings(Commit::default().change(world, &change), world, node)?,
                 action: "iam.organisation.delete",
                 target: format!("organisation/{id}"),
                 detail: name.to_owned(),

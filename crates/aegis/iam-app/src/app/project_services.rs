@@ -37,7 +37,7 @@ pub(super) struct Responses {
 
 impl Responses {
     /// Fails unless every service has responded.
-    pub(super) fn complete(mut self) -> Result<Inventory, ApiError> {
+    pub(super) fn require_complete(mut self) -> Result<Inventory, ApiError> {
         self.errors.pop().map_or(Ok(self.inventory), Err)
     }
 }
@@ -94,29 +94,29 @@ impl Aegis {
     /// The kinds of resources that the cluster offers.
     pub(super) fn offered_kinds(&self) -> Vec<ResourceKind> {
         let endpoints = self.inner.services.endpoints.get();
-        let runs = |service: Service| {
+        let is_running = |service: Service| {
             service == Service::Identity
                 || endpoints.is_some_and(|(_, roles)| roles.contains_key(service.role()))
         };
         ResourceKind::all()
-            .filter(|kind| runs(kind.info().service))
+            .filter(|kind| is_running(kind.info().service))
             .collect()
     }
 
     /// Sends `call` concurrently to every service that it concerns, and collects the responses and errors.
     #[hearth_service::boxed]
-    pub(super) async fn ask_services(&self, call: Call) -> Result<Responses, ApiError> {
-        let mut all = Responses::default();
+    pub(super) async fn call_services(&self, call: Call) -> Result<Responses, ApiError> {
+        let mut responses = Responses::default();
         let Some((identity, roles)) = self.inner.services.endpoints.get() else {
-            return Ok(all);
+            return Ok(responses);
         };
         let request = Request {
-            revision: self.policy().await?.1,
+            revision: self.policy_version().await?.1,
             call,
         };
         let mut calls = Vec::new();
         for (role, endpoints) in roles {
-            let is_concerned = match &request.call {
+            let is_relevant = match &request.call {
                 Call::Usage(_, names) => names
                     .iter()
                     .filter_map(|name| ResourceKind::named(name))
@@ -125,7 +125,7 @@ impl Aegis {
                 Call::SyncNames(_) => role != Service::Database.role(),
                 _ => true,
             };
-            if is_concerned {
+            if is_relevant {
                 calls.push(send(identity, role, endpoints, &request));
             }
         }
@@ -133,13 +133,13 @@ impl Aegis {
             match response {
                 Ok(inventory) => {
                     for (project, resources) in inventory {
-                        all.inventory.entry(project).or_default().extend(resources);
+                        responses.inventory.entry(project).or_default().extend(resources);
                     }
                 }
-                Err(error) => all.errors.push(error),
+                Err(error) => responses.errors.push(error),
             }
         }
-        Ok(all)
+        Ok(responses)
     }
 
     /// Returns the resources that prevent a project's deletion. Fails if a service does not respond.
@@ -152,7 +152,7 @@ impl Aegis {
         let mut resources = self
             .usage(project, &kinds)
             .await?
-            .complete()?
+            .require_complete()?
             .remove(&project)
             .unwrap_or_default();
         resources.retain(|resource| resource.used != Some(0));
@@ -170,29 +170,29 @@ impl Aegis {
             .tombstones()
             .await?
             .iter()
-            .map(|one| one.former_name())
+            .map(|tombstone| tombstone.former_name())
             .collect();
-        self.ask_services(Call::SyncNames(deleted))
+        self.call_services(Call::SyncNames(deleted))
             .await?
-            .complete()
+            .require_complete()
             .map(drop)
     }
 
     /// Runs [`Self::sync_project_names`] after a committed change. If that fails or the request is cancelled,
     /// the background task retries.
     pub(super) async fn announce_project_change(&self) {
-        struct Unfinished<'a>(Option<&'a Notify>);
-        impl Drop for Unfinished<'_> {
+        struct NotifyOnDrop<'a>(Option<&'a Notify>);
+        impl Drop for NotifyOnDrop<'_> {
             fn drop(&mut self) {
                 if let Some(task) = self.0 {
                     task.notify_one();
                 }
             }
         }
-        let mut unfinished = Unfinished(Some(&self.inner.services.out_of_sync));
+        let mut retry_guard = NotifyOnDrop(Some(&self.inner.services.out_of_sync));
         match self.sync_project_names().await {
             Ok(()) => {
-                unfinished.0.take();
+                retry_guard.0.take();
             }
             Err(error) => tracing::warn!(
                 error = error.message,
@@ -217,7 +217,7 @@ mod tests {
         responses
             .errors
             .push(ApiError::new(ErrorKind::Unavailable, "down"));
-        assert!(responses.complete().is_err());
-        assert!(Responses::default().complete().is_ok());
+        assert!(responses.require_complete().is_err());
+        assert!(Responses::default().require_complete().is_ok());
     }
 }

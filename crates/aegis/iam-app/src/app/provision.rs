@@ -53,7 +53,7 @@ pub(crate) struct ExternalUser {
 
 impl UserSpec {
     /// Returns the user's current state, or an empty spec if the user does not exist.
-    pub(crate) fn of(snapshot: &Snapshot, id: PrincipalId) -> Self {
+    pub(crate) fn current(snapshot: &Snapshot, id: PrincipalId) -> Self {
         Self {
             name: snapshot.name_of(id).unwrap_or_default().to_owned(),
             disabled: snapshot.world().principal(id).is_some_and(|user| user.disabled),
@@ -74,7 +74,7 @@ impl UserSpec {
     /// Marks the address as unverified while another user has it. It then cannot be used to sign in or to
     /// receive reset links. `shared_email` remembers that it was confirmed, so that it can become verified
     /// again later.
-    pub(crate) fn share_email(&mut self, snapshot: &Snapshot, id: PrincipalId) {
+    pub(crate) fn resolve_email_conflict(&mut self, snapshot: &Snapshot, id: PrincipalId) {
         let is_free = |email: &str| refuse_taken_email(snapshot, id, email).is_ok();
         let profile = &mut self.profile;
         let is_confirmed = profile.email_verified || profile.shared_email == profile.email;
@@ -87,22 +87,22 @@ impl UserSpec {
 
     /// Copies a provider's profile. Invalid values are dropped, because they must not prevent the user from
     /// signing in.
-    pub(crate) fn adopt(&mut self, snapshot: &Snapshot, id: PrincipalId, user: &ExternalUser) {
-        let usable = |text: &Option<String>| clean_text("name", text.as_deref()).unwrap_or_default();
-        self.profile.display_name = usable(&user.display_name);
-        self.profile.given_name = usable(&user.given_name);
-        self.profile.family_name = usable(&user.family_name);
+    pub(crate) fn apply_external_profile(&mut self, snapshot: &Snapshot, id: PrincipalId, user: &ExternalUser) {
+        let valid_or_none = |text: &Option<String>| clean_text("name", text.as_deref()).unwrap_or_default();
+        self.profile.display_name = valid_or_none(&user.display_name);
+        self.profile.given_name = valid_or_none(&user.given_name);
+        self.profile.family_name = valid_or_none(&user.family_name);
         self.profile.email = clean_email(user.email.as_deref()).unwrap_or_default();
         self.profile.email_verified = user.email_verified;
         self.profile.shared_email = None;
-        self.share_email(snapshot, id);
+        self.resolve_email_conflict(snapshot, id);
     }
 }
 
 impl GroupSpec {
     /// Returns the group's current state without deleted members, or an empty spec if the group does not
     /// exist.
-    pub(crate) fn of(snapshot: &Snapshot, id: PrincipalId) -> Self {
+    pub(crate) fn current(snapshot: &Snapshot, id: PrincipalId) -> Self {
         let members = members(snapshot.world(), id);
         let exists = |member: &&Subject| member.id().is_some_and(|id| snapshot.name_of(id).is_some());
         Self {
@@ -115,13 +115,13 @@ impl GroupSpec {
 
 /// Trims and validates free text; empty text becomes `None`. Control characters are refused because they
 /// could forge lines of output, and bidirectional controls because they could reorder text.
-pub(super) fn clean_text(what: &str, text: Option<&str>) -> Result<Option<String>, ApiError> {
+pub(super) fn clean_text(field: &str, text: Option<&str>) -> Result<Option<String>, ApiError> {
     let text = text.unwrap_or_default().trim();
     let is_control =
         |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if text.chars().count() > MAX_TEXT_LENGTH || text.contains(is_control) {
         let message =
-            format!("the {what} must be one line of at most {MAX_TEXT_LENGTH} printable characters");
+            format!("the {field} must be one line of at most {MAX_TEXT_LENGTH} printable characters");
         return Err(invalid(message));
     }
     Ok((!text.is_empty()).then(|| text.to_owned()))
@@ -135,9 +135,9 @@ pub(super) fn clean_email(text: Option<&str>) -> Result<Option<String>, ApiError
     }
     let is_plain = |c: char| c.is_alphanumeric() || c.is_ascii_graphic() && !"\"<>[]".contains(c);
     if text.len() > names::MAX_LENGTH || !text.chars().all(is_plain) || !hearth_mail::is_address(text) {
-        let shown: String = text.chars().take(80).flat_map(char::escape_debug).collect();
+        let escaped: String = text.chars().take(80).flat_map(char::escape_debug).collect();
         return Err(
-            invalid(format!("`{shown}` is not an email address")).hint("use the form name@example.org")
+            invalid(format!("`{escaped}` is not an email address")).hint("use the form name@example.org")
         );
     }
     Ok(Some(text.to_owned()))
@@ -164,28 +164,28 @@ fn claim_name(
     let name = names::validate(text, kind).map_err(|error| invalid(error.to_string()))?;
     let label = names::label(&name, id).map_err(|error| invalid(error.to_string()))?;
     let world = snapshot.world();
-    let what = match kind {
+    let noun = match kind {
         NameKind::User => "user",
         NameKind::Group => "group",
     };
     let is_same_kind = |other: PrincipalId| match kind {
         NameKind::User => world
             .principal(other)
-            .is_some_and(|one| one.kind == PrincipalKind::User),
+            .is_some_and(|principal| principal.kind == PrincipalKind::User),
         NameKind::Group => world.group(other).is_some(),
     };
     let holder = |name: &str| match kind {
         NameKind::User => find_user(snapshot, name).map(|(id, _)| id),
         NameKind::Group => find_group(snapshot, name).map(|(id, _)| id),
     };
-    let taken = |message| Err(ApiError::new(ErrorKind::AlreadyExists, message));
+    let conflict = |message| Err(ApiError::new(ErrorKind::AlreadyExists, message));
     if let Some(other) = [name.as_str(), label.as_str()]
         .into_iter()
         .filter_map(holder)
         .find(|other| *other != id)
     {
         let other = snapshot.name_of(other).unwrap_or_default();
-        return taken(format!("{what} `{other}` already exists"));
+        return conflict(format!("{noun} `{other}` already exists"));
     }
     let mut others = names::skeletons(&name)
         .into_iter()
@@ -193,8 +193,8 @@ fn claim_name(
         .filter(|other| *other != id && is_same_kind(*other))
         .filter_map(|other| snapshot.name_of(other));
     match others.find(|other| names::confusable(&name, other)) {
-        Some(other) => taken(format!(
-            "`{name}` looks like the existing {what} `{other}`; choose another name"
+        Some(other) => conflict(format!(
+            "`{name}` looks like the existing {noun} `{other}`; choose another name"
         )),
         None => Ok((name, label)),
     }
@@ -352,7 +352,7 @@ impl Commit {
             name: user.name.clone(),
             ..UserSpec::default()
         };
-        spec.adopt(snapshot, id, user);
+        spec.apply_external_profile(snapshot, id, user);
         self.put_user(snapshot, id, &spec)
     }
 
@@ -363,8 +363,8 @@ impl Commit {
         id: PrincipalId,
         user: &ExternalUser,
     ) -> Self {
-        let mut spec = UserSpec::of(snapshot, id);
-        spec.adopt(snapshot, id, user);
+        let mut spec = UserSpec::current(snapshot, id);
+        spec.apply_external_profile(snapshot, id, user);
         // A profile that a newer build wrote is left unchanged.
         self.clone()
             .put_profile(snapshot, id, spec.profile)
@@ -376,15 +376,15 @@ impl Commit {
         mut self,
         snapshot: &Snapshot,
         user: PrincipalId,
-        wanted: &BTreeMap<PrincipalId, bool>,
+        desired: &BTreeMap<PrincipalId, bool>,
     ) -> Result<Self, ApiError> {
         let member = Subject::User(user);
         let current = direct_groups(snapshot.world(), &member);
-        for (&id, &is_member) in wanted {
+        for (&id, &is_member) in desired {
             if snapshot.world().group(id).is_none() || current.contains(&id) == is_member {
                 continue;
             }
-            let mut spec = GroupSpec::of(snapshot, id);
+            let mut spec = GroupSpec::current(snapshot, id);
             spec.members.retain(|other| *other != member);
             spec.members.extend(is_member.then(|| member.clone()));
             self = self.put_group(snapshot, id, &spec)?.0;

@@ -13,26 +13,26 @@ use iam_client::projects::service::Call;
 use iam_client::projects::wire::{ResourceQuota, ResourceQuotas, ResourceQuotasUpdate};
 use iam_client::projects::{DEFAULT_QUOTA_KEY, Limits, QuotaRecord, ResourceKind, quota_key};
 
-use super::paths::{no_such, parse_place};
+use super::paths::{no_such, parse_scope};
 use super::project_services::Responses;
-use super::{Acting, Aegis, invalid};
+use super::{AuditActor, Aegis, invalid};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
-const GET: &str = "vmc.quota.get";
-const SET: &str = "vmc.quota.set";
+const GET_ACTION: &str = "vmc.quota.get";
+const SET_ACTION: &str = "vmc.quota.set";
 /// This key exists once floors have been set for the projects that predate the default quota.
 const MIGRATED_KEY: &str = "/aegis/v1/migrations/default-quota";
 /// A project that predates the default quota may grow to this multiple of its usage.
 const UPGRADE_HEADROOM: u64 = 2;
 
 /// Counts a project's resources of a kind that Aegis stores. Returns `None` for other kinds.
-fn count(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
+fn count_resources(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
     let node = Node::Project(project);
     Some(match kind {
         ResourceKind::ServiceAccounts => world
             .principals()
-            .filter(|(_, one)| one.project == Some(project))
+            .filter(|(_, principal)| principal.project == Some(project))
             .count(),
         ResourceKind::RoleBindings => world.bindings().filter(|binding| binding.node == node).count(),
         ResourceKind::DenyPolicies => world.denies().filter(|deny| deny.node == node).count(),
@@ -41,9 +41,9 @@ fn count(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize>
 }
 
 /// Checks that the project's quota allows one more resource of this kind. Other scopes have no quota.
-pub(super) fn admit(limits: &Limits, world: &World, scope: Node, kind: ResourceKind) -> Result<(), ApiError> {
+pub(super) fn check_quota(limits: &Limits, world: &World, scope: Node, kind: ResourceKind) -> Result<(), ApiError> {
     match scope {
-        Node::Project(project) => limits.admit_one(kind, count(world, project, kind).unwrap_or(0)),
+        Node::Project(project) => limits.admit_one(kind, count_resources(world, project, kind).unwrap_or(0)),
         _ => Ok(()),
     }
 }
@@ -53,9 +53,9 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
     let mut kinds = Vec::new();
     for name in update.limits.keys().chain(&update.unlimited).chain(&update.reset) {
         let kind = ResourceKind::named(name).ok_or_else(|| {
-            let known: Vec<_> = ResourceKind::all().map(|kind| kind.info().name).collect();
+            let known_kinds: Vec<_> = ResourceKind::all().map(|kind| kind.info().name).collect();
             invalid(format!("unknown kind of resource `{name:.64}`"))
-                .hint(format!("use one of {}", known.join(", ")))
+                .hint(format!("use one of {}", known_kinds.join(", ")))
         })?;
         if kinds.contains(&kind) {
             return Err(invalid(format!("`{name}` is named twice")).hint("name each kind once"));
@@ -106,14 +106,14 @@ impl Aegis {
 
     async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
         let key = quota_key(project);
-        let (defaults, own) =
+        let (defaults, project_quota) =
             tokio::try_join!(self.quota_record(DEFAULT_QUOTA_KEY), self.quota_record(&key))?;
-        Ok(Limits::new(defaults.0, own.0))
+        Ok(Limits::new(defaults.0, project_quota.0))
     }
 
-    /// Returns the limits to pass to [`admit`] for the scope with this path.
-    pub(super) async fn limits_at(&self, scope: &str) -> Result<Limits, ApiError> {
-        match parse_place(&self.authorizer().snapshot(), scope) {
+    /// Returns the limits to pass to [`check_quota`] for the scope with this path.
+    pub(super) async fn limits_for_scope(&self, scope: &str) -> Result<Limits, ApiError> {
+        match parse_scope(&self.authorizer().snapshot(), scope) {
             Ok(Node::Project(project)) => self.limits(project).await,
             _ => Ok(Limits::default()),
         }
@@ -126,13 +126,13 @@ impl Aegis {
         kinds: &[ResourceKind],
     ) -> Result<Responses, ApiError> {
         let names = kinds.iter().map(|kind| kind.info().name.to_owned()).collect();
-        let mut responses = self.ask_services(Call::Usage(project, names)).await?;
+        let mut responses = self.call_services(Call::Usage(project, names)).await?;
         let limits = self.limits(project).await?;
         let snapshot = self.authorizer().snapshot();
         let resources = responses.inventory.entry(project).or_default();
         for &kind in kinds {
             resources.extend(
-                count(snapshot.world(), project, kind)
+                count_resources(snapshot.world(), project, kind)
                     .map(|used| ResourceQuota::new(kind, &limits, Some(used as u64))),
             );
         }
@@ -140,24 +140,24 @@ impl Aegis {
         Ok(responses)
     }
 
-    async fn show_quotas(&self, project: Option<ProjectId>) -> Result<ResourceQuotas, ApiError> {
+    async fn quotas_view(&self, project: Option<ProjectId>) -> Result<ResourceQuotas, ApiError> {
         let kinds = self.offered_kinds();
-        let mut shown = ResourceQuotas::default();
+        let mut view = ResourceQuotas::default();
         if let Some(project) = project {
             let mut responses = self.usage(project, &kinds).await?;
-            shown.resources = responses.inventory.remove(&project).unwrap_or_default();
-            shown.warnings = responses.errors.into_iter().map(|error| error.message).collect();
+            view.resources = responses.inventory.remove(&project).unwrap_or_default();
+            view.warnings = responses.errors.into_iter().map(|error| error.message).collect();
         } else {
             let limits = Limits::new(
                 self.quota_record(DEFAULT_QUOTA_KEY).await?.0,
                 QuotaRecord::default(),
             );
-            shown.resources = kinds
+            view.resources = kinds
                 .into_iter()
                 .map(|kind| ResourceQuota::new(kind, &limits, None))
                 .collect();
         }
-        Ok(shown)
+        Ok(view)
     }
 
     /// Returns a project's limits and usage, or the default quota if `project` is `None`.
@@ -168,10 +168,10 @@ impl Aegis {
         project: Option<&str>,
     ) -> Result<ResourceQuotas, ApiError> {
         let id = match project {
-            Some(name) => Some(self.checked_project(context, GET, name)?.0.id),
-            None => context.check(GET, &ResourceRef::Root).map(|_| None)?,
+            Some(name) => Some(self.authorize_project(context, GET_ACTION, name)?.0.id),
+            None => context.check(GET_ACTION, &ResourceRef::Root).map(|_| None)?,
         };
-        self.show_quotas(id).await
+        self.quotas_view(id).await
     }
 
     /// Changes a project's limits, or the default quota if `project` is `None`.
@@ -186,18 +186,18 @@ impl Aegis {
         update: &ResourceQuotasUpdate,
     ) -> Result<ResourceQuotas, ApiError> {
         self.catch_up().await?;
-        context.check(SET, &ResourceRef::Root)?;
+        context.check(SET_ACTION, &ResourceRef::Root)?;
         let find = |name: &str| {
-            let found = name
+            let entry = name
                 .parse()
                 .ok()
                 .and_then(|name| self.authorizer().project(&name));
-            found
+            entry
                 .map(|project| project.id)
                 .ok_or_else(|| no_such("project", name))
         };
         let id = project.map(find).transpose()?;
-        let by = Acting::of(context);
+        let actor = AuditActor::from_context(context);
         let mut kinds = validate(update, project)?;
         if id.is_none() {
             let (mut record, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;
@@ -206,15 +206,15 @@ impl Aegis {
             let new = Limits::new(record, QuotaRecord::default());
             // For each lowered default, first protect the projects that already use more.
             kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
-            self.set_floors(&by, Some(&new), &kinds, 1).await?;
+            self.set_floors(&actor, Some(&new), &kinds, 1).await?;
         }
-        self.edit_quota(&by, id, &|record| apply(update, record)).await?;
-        self.show_quotas(id).await
+        self.edit_quota(&actor, id, &|record| apply(update, record)).await?;
+        self.quotas_view(id).await
     }
 
     async fn edit_quota(
         &self,
-        by: &Acting,
+        actor: &AuditActor,
         project: Option<ProjectId>,
         edit: &(dyn Fn(&mut QuotaRecord) + Sync),
     ) -> Result<(), ApiError> {
@@ -225,12 +225,12 @@ impl Aegis {
             let (old, revision) = self.quota_record(&key).await?;
             let mut new = old.clone();
             edit(&mut new);
-            let kept = Some(&new).filter(|new| **new != QuotaRecord::default());
+            let non_empty = Some(&new).filter(|new| **new != QuotaRecord::default());
             let commit = Commit::default()
                 .guard(&key, revision)
-                .replace(key.clone(), Some(&old), kept);
+                .replace(key.clone(), Some(&old), non_empty);
             match self
-                .commit(commit.audit(by, SET, &target, &serde_json::json!(new.limits).to_string()))
+                .commit(commit.audit(actor, SET_ACTION, &target, &serde_json::json!(new.limits).to_string()))
                 .await
             {
                 Err(StoreError::Conflict) => {}
@@ -244,7 +244,7 @@ impl Aegis {
     /// The limits come from `defaults`, or from the current default quota if it is `None`.
     async fn set_floors(
         &self,
-        by: &Acting,
+        actor: &AuditActor,
         defaults: Option<&Limits>,
         kinds: &[ResourceKind],
         headroom: u64,
@@ -265,7 +265,7 @@ impl Aegis {
             for resource in self
                 .usage(project, kinds)
                 .await?
-                .complete()?
+                .require_complete()?
                 .remove(&project)
                 .unwrap_or_default()
             {
@@ -296,13 +296,13 @@ impl Aegis {
                     record.floors.retain(|name, _| !is_replaced(name));
                     record.floors.extend(floors.clone());
                 };
-                self.edit_quota(by, Some(project), &edit).await?;
+                self.edit_quota(actor, Some(project), &edit).await?;
             }
         }
-        uncounted.map_or(Ok(()), |what| {
+        uncounted.map_or(Ok(()), |description| {
             Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
-                format!("cannot measure the projects' {what}"),
+                format!("cannot measure the projects' {description}"),
             )
             .hint("`hearth status` shows whether a backup target is unreachable"))
         })
@@ -322,7 +322,7 @@ impl Aegis {
         let mut kinds = self.offered_kinds();
         kinds.retain(|kind| *kind != ResourceKind::ImageBytes);
         match self
-            .set_floors(&Acting::itself(), None, &kinds, UPGRADE_HEADROOM)
+            .set_floors(&AuditActor::system(), None, &kinds, UPGRADE_HEADROOM)
             .await
         {
             // A backup target may be permanently unreachable, which must not block the migration.

@@ -16,7 +16,7 @@ use std::time::Duration;
 use aws_lc_rs::hmac;
 use iam_authn::{Secret, SecretHash, SecretKind};
 
-use super::ms;
+use super::duration_ms;
 use crate::store::records::Rotation;
 
 const PARALLEL_GRACE: Duration = Duration::from_secs(10);
@@ -25,54 +25,54 @@ const RETRY_GRACE: Duration = Duration::from_secs(5 * 60);
 const MAX_LATE_RETRIES: u32 = 2;
 
 /// The stored state of a family of refresh tokens.
-pub(super) struct Family<'a> {
+pub(super) struct TokenFamily<'a> {
     pub(super) kind: SecretKind,
     pub(super) current: &'a SecretHash,
     pub(super) rotation: Option<&'a Rotation>,
 }
 
 /// The result of an accepted refresh.
-pub(super) struct Refreshed {
+pub(super) struct RefreshOutcome {
     pub(super) next: Secret,
     /// The rotation to store along with the hash of `next`; `None` if both are already stored.
     pub(super) rotation: Option<Rotation>,
 }
 
-impl Family<'_> {
+impl TokenFamily<'_> {
     /// Returns the successor of the presented token, or `None` if the token is being reused. `salt` must be
     /// random.
-    pub(super) fn refresh(&self, given: &Secret, now_ms: u64, salt: [u8; 16]) -> Option<Refreshed> {
+    pub(super) fn refresh(&self, presented: &Secret, now_ms: u64, salt: [u8; 16]) -> Option<RefreshOutcome> {
         let mut rotation = Rotation {
-            previous: given.hash(),
+            previous: presented.hash(),
             salt,
-            until_ms: now_ms + ms(PARALLEL_GRACE),
-            retry_until_ms: now_ms + ms(RETRY_GRACE),
+            until_ms: now_ms + duration_ms(PARALLEL_GRACE),
+            retry_until_ms: now_ms + duration_ms(RETRY_GRACE),
             late_retries: 0,
         };
-        if !self.current.matches(&given.hash()) {
-            let last = self.replaced(given, now_ms)?;
+        if !self.current.matches(&presented.hash()) {
+            let last = self.retryable_rotation(presented, now_ms)?;
             if now_ms < last.until_ms {
-                let next = self.successor(given, &last.salt);
-                return Some(Refreshed { next, rotation: None });
+                let next = self.successor(presented, &last.salt);
+                return Some(RefreshOutcome { next, rotation: None });
             }
             rotation.retry_until_ms = last.retry_until_ms;
             rotation.late_retries = last.late_retries + 1;
             tracing::warn!(
-                family = given.handle(),
+                family = presented.handle(),
                 "a used refresh token was accepted as a retry"
             );
         }
-        Some(Refreshed {
-            next: self.successor(given, &salt),
+        Some(RefreshOutcome {
+            next: self.successor(presented, &salt),
             rotation: Some(rotation),
         })
     }
 
     /// Returns the rotation that replaced the presented token, if that token may still be retried.
-    fn replaced(&self, given: &Secret, now_ms: u64) -> Option<&Rotation> {
+    fn retryable_rotation(&self, presented: &Secret, now_ms: u64) -> Option<&Rotation> {
         let last = self.rotation?;
         let may_retry = now_ms < last.retry_until_ms && last.late_retries < MAX_LATE_RETRIES;
-        (last.previous.matches(&given.hash()) && (now_ms < last.until_ms || may_retry)).then_some(last)
+        (last.previous.matches(&presented.hash()) && (now_ms < last.until_ms || may_retry)).then_some(last)
     }
 
     /// Derives the next token. This requires both the previous token and the stored salt, so neither is
@@ -98,7 +98,7 @@ mod tests {
         let previous = token(1);
         let other = token(2);
         let current = token(3).hash();
-        for (given, now_ms, late_retries, is_accepted) in [
+        for (presented, now_ms, late_retries, is_accepted) in [
             (&other, 0, 0, false),
             (&other, 10, 0, false),
             (&previous, 9, MAX_LATE_RETRIES, true),
@@ -113,12 +113,12 @@ mod tests {
                 retry_until_ms: 300,
                 late_retries,
             };
-            let family = Family {
+            let family = TokenFamily {
                 kind: SecretKind::Refresh,
                 current: &current,
                 rotation: Some(&rotation),
             };
-            let refreshed = family.refresh(given, now_ms, [1; 16]);
+            let refreshed = family.refresh(presented, now_ms, [1; 16]);
             assert_eq!(
                 refreshed.is_some(),
                 is_accepted,

@@ -8,7 +8,7 @@ use iam_client::{REVOCATIONS, Snapshot};
 use uuid::Uuid;
 
 use super::mutate::Plan;
-use super::{Acting, Aegis};
+use super::{AuditActor, Aegis};
 use crate::store::Commit;
 
 /// Returns the ID by which tokens refer to their source: a session's handle, or the digest of a public key or
@@ -23,7 +23,7 @@ pub(super) fn source_id(source: &str) -> Uuid {
 impl Commit {
     /// Revokes the tokens of the `ended` sources, and accepts those of the `added` ones again. Must be
     /// committed as part of a policy change.
-    pub(super) fn revise_sources(
+    pub(super) fn update_revocations(
         self,
         snapshot: &Snapshot,
         owner: PrincipalId,
@@ -52,18 +52,18 @@ impl Aegis {
         &self,
         (owner, handle): (PrincipalId, &str),
         deletion: Commit,
-        by: &Acting,
+        actor: &AuditActor,
         (action, target, detail): (&'static str, &str, &str),
     ) -> Result<(), ApiError> {
-        let revoked = self.mutate_as(by, |snapshot| {
+        let mutation = self.mutate_as(actor, |snapshot| {
             Ok(Plan {
                 value: (),
-                commit: deletion.clone().revise_sources(snapshot, owner, &[handle], &[]),
+                commit: deletion.clone().update_revocations(snapshot, owner, &[handle], &[]),
                 action,
                 target: target.to_owned(),
                 detail: detail.to_owned(),
             })
         });
-        revoked.await.map(drop)
+        mutation.await.map(drop)
     }
 }

@@ -4,37 +4,37 @@ use std::collections::BTreeSet;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{DenyId, Name, PrincipalId, RoleId};
-use iam_authz::{Cap, Change, CustomRole, Deny, Node, ResourceRef, Role, Subject, World, action, visible};
+use iam_authz::{Cap, Change, CustomRole, Deny, Node, ResourceRef, Role, Subject, World, action, is_scope_visible};
 use iam_client::projects::ResourceKind;
 use iam_client::wire::{Boundary, DenyView, Limit, NewDeny, NewRole, RoleChange, RoleView};
 use iam_client::{Denied, OpContext, Snapshot};
 use uuid::Uuid;
 
-use super::changes::judge;
-use super::directory::{READ_PRINCIPAL, taken};
+use super::changes::authorize_change;
+use super::directory::{READ_PRINCIPAL_ACTIONS, already_exists};
 use super::mutate::Plan;
 use super::paths::{
-    deny_view, no_such, parse_place, parse_role, parse_subject, place_path, role_name, subject_path,
+    deny_view, no_such, parse_scope, parse_role, parse_subject, scope_path_of, role_name, subject_path,
 };
-use super::policy::place_denied;
-use super::{Aegis, Revised, invalid, quotas};
+use super::policy::scope_denied;
+use super::{Aegis, WithRevision, invalid, quotas};
 use crate::store::Commit;
 
 /// Maximum number of entries in each list of a deny policy: action patterns, subjects and exceptions.
-const MAX_LISTED: usize = 64;
+const MAX_DENY_LIST_ENTRIES: usize = 64;
 /// Maximum number of custom roles in the cluster.
 const MAX_ROLES: usize = 1000;
 /// Maximum number of deny policies in the cluster.
 const MAX_DENIES: usize = 1000;
 
-fn no_action(name: &str) -> ApiError {
+fn unknown_action(name: &str) -> ApiError {
     invalid(format!("unknown permission `{name}`")).hint(
         "the role `admin` in `hearth iam role list` has them all; `hearth iam application set` defines more",
     )
 }
 
 /// Builds a custom role with exactly these permissions, which must all exist.
-pub(super) fn with_actions(
+pub(super) fn build_custom_role(
     world: &World,
     (name, owner): (&Name, Node),
     names: &[String],
@@ -48,7 +48,7 @@ pub(super) fn with_actions(
         match action(name) {
             Some(action) => actions.insert(action.name),
             None if world.is_application_action(name) => application_actions.insert(name.clone()),
-            None => return Err(no_action(name)),
+            None => return Err(unknown_action(name)),
         };
     }
     Ok(CustomRole {
@@ -62,14 +62,14 @@ pub(super) fn with_actions(
 fn role_view(snapshot: &Snapshot, role: &CustomRole) -> RoleView {
     RoleView {
         name: role.name.to_string(),
-        description: format!("made on {}", place_path(snapshot, &role.owner)),
+        description: format!("made on {}", scope_path_of(snapshot, &role.owner)),
         actions: role
             .actions
             .iter()
             .map(|&name| name.to_owned())
             .chain(role.application_actions.iter().cloned())
             .collect(),
-        owner: Some(place_path(snapshot, &role.owner)),
+        owner: Some(scope_path_of(snapshot, &role.owner)),
     }
 }
 
@@ -82,30 +82,30 @@ fn boundary_view(snapshot: &Snapshot, subject: &Subject, id: PrincipalId) -> Bou
         subject: subject_path(snapshot, subject),
         limit: cap.map(|cap| Limit {
             role: role_name(snapshot, cap.role),
-            on: place_path(snapshot, &cap.node),
+            on: scope_path_of(snapshot, &cap.node),
         }),
     }
 }
 
-fn is_bound(world: &World, id: RoleId) -> bool {
+fn is_role_in_use(world: &World, id: RoleId) -> bool {
     let role = iam_authz::RoleRef::Custom(id);
-    let bounds = |cap: Option<Cap>| cap.is_some_and(|cap| cap.role == role);
+    let uses_role = |cap: Option<Cap>| cap.is_some_and(|cap| cap.role == role);
     world.bindings().any(|binding| binding.role == role)
         || world
             .principals()
-            .any(|(_, principal)| bounds(principal.boundary))
+            .any(|(_, principal)| uses_role(principal.boundary))
 }
 
-pub(super) fn checked_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Result<Deny, ApiError> {
-    let node = parse_place(snapshot, &new.on)?;
+pub(super) fn resolve_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Result<Deny, ApiError> {
+    let node = parse_scope(snapshot, &new.on)?;
     let subjects = |paths: &[String]| {
         let parsed = paths.iter().map(|path| parse_subject(snapshot, path));
         parsed.collect::<Result<Vec<Subject>, _>>()
     };
     let lists = [&new.actions, &new.subjects, &new.except];
-    if lists.iter().any(|list| list.len() > MAX_LISTED) {
+    if lists.iter().any(|list| list.len() > MAX_DENY_LIST_ENTRIES) {
         return Err(invalid(format!(
-            "each list of a deny policy has at most {MAX_LISTED} entries; use a group or a wildcard"
+            "each list of a deny policy has at most {MAX_DENY_LIST_ENTRIES} entries; use a group or a wildcard"
         )));
     }
     if let Some(unless) = &new.unless {
@@ -120,11 +120,11 @@ pub(super) fn checked_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Re
         unless: new.unless.clone().filter(|unless| !unless.is_empty()),
     };
     for pattern in &new.actions {
-        let alone = Deny {
+        let single_pattern = Deny {
             actions: vec![pattern.clone()],
             ..deny.clone()
         };
-        if !snapshot.world().action_names().any(|action| alone.covers(action)) {
+        if !snapshot.world().action_names().any(|action| single_pattern.covers(action)) {
             let message = format!("`{pattern}` matches no permission that a deny policy can deny");
             return Err(invalid(message).hint("use a permission, service.kind.*, service.* or *"));
         }
@@ -153,23 +153,23 @@ impl Aegis {
             owner: None,
         };
         let actor = context.actor();
-        let seen = |role: &CustomRole| {
-            visible(
+        let is_visible = |role: &CustomRole| {
+            is_scope_visible(
                 snapshot.world(),
                 actor.subject(),
                 &role.owner.as_resource(),
                 actor.context(),
             )
         };
-        let custom = snapshot.world().roles().filter(|(_, role)| seen(role));
+        let custom = snapshot.world().roles().filter(|(_, role)| is_visible(role));
         let custom = custom.map(|(_, role)| role_view(&snapshot, role));
         Ok(Role::ALL.into_iter().map(built_in).chain(custom).collect())
     }
 
     /// Gets a role by name.
     pub fn role(&self, context: &OpContext, name: &str) -> Result<RoleView, ApiError> {
-        let found = self.roles(context)?.into_iter().find(|role| role.name == name);
-        found.ok_or_else(|| no_such("role", name))
+        let entry = self.roles(context)?.into_iter().find(|role| role.name == name);
+        entry.ok_or_else(|| no_such("role", name))
     }
 
     /// Creates a custom role. It grants nothing until it is bound.
@@ -177,20 +177,20 @@ impl Aegis {
         &self,
         context: &OpContext,
         new: &NewRole,
-    ) -> Result<Revised<RoleView>, ApiError> {
+    ) -> Result<WithRevision<RoleView>, ApiError> {
         let id = RoleId::from_uuid(Uuid::now_v7());
-        let on = new.on.as_deref().unwrap_or("root");
+        let scope = new.on.as_deref().unwrap_or("root");
         self.mutate(context, |snapshot| {
-            let owner = parse_place(snapshot, on)?;
+            let owner = parse_scope(snapshot, scope)?;
             if !matches!(owner, Node::Root | Node::Organisation(_)) {
                 return Err(invalid("a role must be owned by the root or by an organisation"));
             }
-            let role = with_actions(snapshot.world(), (&new.name, owner), &new.actions)?;
+            let role = build_custom_role(snapshot.world(), (&new.name, owner), &new.actions)?;
             let change = Change::PutRole(id, role.clone());
-            judge(context, snapshot, &change, place_denied(on))?;
+            authorize_change(context, snapshot, &change, scope_denied(scope))?;
             let world = snapshot.world();
             if parse_role(snapshot, new.name.as_str()).is_ok() {
-                return Err(taken("role", &new.name));
+                return Err(already_exists("role", &new.name));
             }
             if world.roles().count() >= MAX_ROLES {
                 return Err(ApiError::new(
@@ -209,7 +209,7 @@ impl Aegis {
         .await
     }
 
-    fn seen_role<'a>(
+    fn find_visible_custom_role<'a>(
         context: &OpContext,
         snapshot: &'a Snapshot,
         name: &str,
@@ -221,13 +221,13 @@ impl Aegis {
             ));
         }
         let actor = context.actor();
-        let found = name
+        let entry = name
             .parse()
             .ok()
             .and_then(|name| snapshot.world().role_by_name(&name));
-        found
+        entry
             .filter(|(_, role)| {
-                visible(
+                is_scope_visible(
                     snapshot.world(),
                     actor.subject(),
                     &role.owner.as_resource(),
@@ -243,19 +243,19 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-        wanted: &RoleChange,
-    ) -> Result<Revised<RoleView>, ApiError> {
+        requested: &RoleChange,
+    ) -> Result<WithRevision<RoleView>, ApiError> {
         self.mutate(context, |snapshot| {
-            let (id, old) = Self::seen_role(context, snapshot, name)?;
-            let role = with_actions(snapshot.world(), (&old.name, old.owner), &wanted.actions)?;
+            let (id, old) = Self::find_visible_custom_role(context, snapshot, name)?;
+            let role = build_custom_role(snapshot.world(), (&old.name, old.owner), &requested.actions)?;
             let change = Change::PutRole(id, role.clone());
-            judge(context, snapshot, &change, ApiError::from)?;
+            authorize_change(context, snapshot, &change, ApiError::from)?;
             Ok(Plan {
                 value: role_view(snapshot, &role),
                 commit: Commit::default().change(snapshot.world(), &change),
                 action: "iam.role.update",
                 target: format!("role/{id}"),
-                detail: format!("{name}: {}", wanted.actions.join(" ")),
+                detail: format!("{name}: {}", requested.actions.join(" ")),
             })
         })
         .await
@@ -265,12 +265,12 @@ impl Aegis {
     ///
     /// # Errors
     /// 412 while a binding or permission boundary uses the role.
-    pub async fn delete_role(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_role(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
-            let (id, _) = Self::seen_role(context, snapshot, name)?;
+            let (id, _) = Self::find_visible_custom_role(context, snapshot, name)?;
             let change = Change::RemoveRole(id);
-            judge(context, snapshot, &change, ApiError::from)?;
-            if is_bound(snapshot.world(), id) {
+            authorize_change(context, snapshot, &change, ApiError::from)?;
+            if is_role_in_use(snapshot.world(), id) {
                 return Err(ApiError::new(
                     ErrorKind::FailedPrecondition,
                     format!("the role `{name}` is used by a binding or a permission boundary"),
@@ -289,14 +289,14 @@ impl Aegis {
     }
 
     /// Lists the deny policies on a scope, without inherited ones.
-    pub fn denies(&self, context: &OpContext, on: &str) -> Result<Vec<DenyView>, ApiError> {
+    pub fn denies(&self, context: &OpContext, scope: &str) -> Result<Vec<DenyView>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let node = parse_place(&snapshot, on)?;
+        let node = parse_scope(&snapshot, scope)?;
         context
             .check("iam.deny.list", &node.as_resource())
-            .map_err(place_denied(on))?;
-        let here = snapshot.world().denies().filter(|deny| deny.node == node);
-        Ok(here.map(|deny| deny_view(&snapshot, deny)).collect())
+            .map_err(scope_denied(scope))?;
+        let scope_denies = snapshot.world().denies().filter(|deny| deny.node == node);
+        Ok(scope_denies.map(|deny| deny_view(&snapshot, deny)).collect())
     }
 
     /// Creates a deny policy on a scope. The caller needs the permission on the parent scope.
@@ -304,20 +304,20 @@ impl Aegis {
         &self,
         context: &OpContext,
         new: &NewDeny,
-    ) -> Result<Revised<DenyView>, ApiError> {
-        let limits = self.limits_at(&new.on).await?;
+    ) -> Result<WithRevision<DenyView>, ApiError> {
+        let limits = self.limits_for_scope(&new.on).await?;
         let id = DenyId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
-            let node = parse_place(snapshot, &new.on)?;
+            let node = parse_scope(snapshot, &new.on)?;
             // Check this before any other lookup, so that a caller who cannot see the scope learns nothing
             // about subjects.
             context
                 .check("iam.deny.list", &node.as_resource())
-                .map_err(place_denied(&new.on))?;
-            let deny = checked_deny(snapshot, id, new)?;
+                .map_err(scope_denied(&new.on))?;
+            let deny = resolve_deny(snapshot, id, new)?;
             let change = Change::PutDeny(deny.clone());
-            judge(context, snapshot, &change, from_above)?;
-            quotas::admit(&limits, snapshot.world(), node, ResourceKind::DenyPolicies)?;
+            authorize_change(context, snapshot, &change, parent_scope_denied)?;
+            quotas::check_quota(&limits, snapshot.world(), node, ResourceKind::DenyPolicies)?;
             if snapshot.world().denies().count() >= MAX_DENIES {
                 return Err(ApiError::new(
                     ErrorKind::ResourceExhausted,
@@ -336,7 +336,7 @@ impl Aegis {
     }
 
     /// Deletes a deny policy.
-    pub async fn delete_deny(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_deny(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
         let missing = || no_such("deny policy", id);
         let parsed: DenyId = id.parse().map_err(|_| missing())?;
         self.mutate(context, |snapshot| {
@@ -344,9 +344,9 @@ impl Aegis {
             // An unreadable deny policy denies even `iam.deny.list`. That permission therefore only selects
             // the error, and is not required for the deletion.
             let change = Change::RemoveDeny(parsed);
-            let listed = context.check("iam.deny.list", &deny.node.as_resource()).is_ok();
-            judge(context, snapshot, &change, |denied| {
-                if listed { from_above(denied) } else { missing() }
+            let may_list = context.check("iam.deny.list", &deny.node.as_resource()).is_ok();
+            authorize_change(context, snapshot, &change, |denied| {
+                if may_list { parent_scope_denied(denied) } else { missing() }
             })?;
             Ok(Plan {
                 value: (),
@@ -362,7 +362,7 @@ impl Aegis {
     /// Gets the permission boundary of a user or service account.
     pub fn boundary(&self, context: &OpContext, subject: &str) -> Result<Boundary, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (subject, id) = self.checked_principal(context, &snapshot, subject, READ_PRINCIPAL)?;
+        let (subject, id) = self.authorize_principal(context, &snapshot, subject, READ_PRINCIPAL_ACTIONS)?;
         Ok(boundary_view(&snapshot, &subject, id))
     }
 
@@ -374,20 +374,20 @@ impl Aegis {
     pub async fn set_boundary(
         &self,
         context: &OpContext,
-        wanted: &Boundary,
+        requested: &Boundary,
         is_expected: impl Fn(&Boundary) -> bool + Send + Sync,
-    ) -> Result<Revised<Boundary>, ApiError> {
+    ) -> Result<WithRevision<Boundary>, ApiError> {
         self.mutate(context, |snapshot| {
-            let missing = || no_such("subject", &wanted.subject);
-            let subject = parse_subject(snapshot, &wanted.subject)?;
+            let missing = || no_such("subject", &requested.subject);
+            let subject = parse_subject(snapshot, &requested.subject)?;
             let (Subject::User(id) | Subject::ServiceAccount(id)) = subject else {
                 return Err(invalid("only users and service accounts have boundaries"));
             };
             let mut principal = snapshot.world().principal(id).ok_or_else(missing)?.clone();
             // Check the permission first, because the later errors reveal whether scopes and roles exist.
-            let home = principal.project.map_or(Node::Root, Node::Project);
+            let owning_scope = principal.project.map_or(Node::Root, Node::Project);
             context
-                .check("iam.boundary.set", &home.as_resource())
+                .check("iam.boundary.set", &owning_scope.as_resource())
                 .map_err(|denied| match denied {
                     Denied::Invisible => missing(),
                     other => other.into(),
@@ -400,11 +400,11 @@ impl Aegis {
                 .reason(hearth_types::ErrorReason::EtagMismatch)
                 .hint("read it again, then retry with its new `ETag`"));
             }
-            principal.boundary = match &wanted.limit {
+            principal.boundary = match &requested.limit {
                 None => None,
                 Some(limit) => Some(Cap {
                     role: parse_role(snapshot, &limit.role)?,
-                    node: parse_place(snapshot, &limit.on)?,
+                    node: parse_scope(snapshot, &limit.on)?,
                 }),
             };
             let unchanged = snapshot
@@ -413,16 +413,16 @@ impl Aegis {
                 .is_some_and(|old| *old == principal);
             let change = Change::PutPrincipal(id, principal);
             if !unchanged {
-                judge(context, snapshot, &change, ApiError::from)?;
+                authorize_change(context, snapshot, &change, ApiError::from)?;
             }
-            let detail = match &wanted.limit {
+            let detail = match &requested.limit {
                 None => "no boundary".to_owned(),
                 Some(limit) => format!("at most {} on {}", limit.role, limit.on),
             };
             Ok(Plan {
                 value: Boundary {
                     subject: subject_path(snapshot, &subject),
-                    limit: wanted.limit.clone(),
+                    limit: requested.limit.clone(),
                 },
                 commit: Commit::default().change(snapshot.world(), &change),
                 action: "iam.boundary.set",
@@ -436,7 +436,7 @@ impl Aegis {
 
 /// Maps a denial for managing a deny policy to an error. The permission is checked on the parent scope, which
 /// the caller may not be able to see.
-fn from_above(denied: Denied) -> ApiError {
+fn parent_scope_denied(denied: Denied) -> ApiError {
     match denied {
         Denied::Stale => denied.into(),
         Denied::Forbidden { .. } | Denied::Invisible => ApiError::new(

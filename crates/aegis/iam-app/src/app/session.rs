@@ -13,7 +13,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::token::{AccessClaims, sign};
 use iam_authn::{Secret, SecretKind};
-use iam_authz::{Cap, Node, Principal, PrincipalKind, Role, Subject, visible};
+use iam_authz::{Cap, Node, Principal, PrincipalKind, Role, Subject, is_scope_visible};
 use iam_client::wire::{Limit, TokenResponse};
 use iam_client::{
     CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, DNS_KEYS_AUDIENCE, MAX_STALE_READ, OpContext, Snapshot,
@@ -22,21 +22,21 @@ use iam_client::{
 use uuid::Uuid;
 
 use super::openid::Browser;
-use super::paths::{no_such, parse_place};
-use super::refresh::{Family, Refreshed};
+use super::paths::{no_such, parse_scope};
+use super::refresh::{TokenFamily, RefreshOutcome};
 use super::revocation::source_id;
-use super::{Acting, Aegis, Caller, ms, now_ms, random};
-use crate::store::records::{AccountSecretRecord, SessionRecord, VERSION, account_secrets, session_key};
-use crate::store::{Commit, StoreError, Stored};
+use super::{AuditActor, Aegis, Caller, duration_ms, now_ms, random_bytes};
+use crate::store::records::{AccountSecretRecord, SessionRecord, VERSION, account_secrets_prefix, session_key};
+use crate::store::{Commit, StoreError, StoredEntry};
 
 /// A session that is not used for this long ends.
-const IDLE: Duration = Duration::from_secs(7 * 24 * 3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum lifetime of a session, even if it is in use.
-const LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
+const MAX_SESSION_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Time after a sign-in during which a session can get tokens that create credentials.
-const CREDENTIALS_FOR_S: u64 = 15 * 60;
+const CREDENTIALS_WINDOW_S: u64 = 15 * 60;
 /// Maximum number of attempts when concurrent requests present the same refresh token.
-const MAX_TRIES: u32 = 4;
+const MAX_COMMIT_ATTEMPTS: u32 = 4;
 
 /// The reasons why a token request fails.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ impl From<StoreError> for SessionError {
 
 /// The principal that a token is issued to, and when it authenticated.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Holder {
+pub(super) struct TokenHolder {
     pub(super) principal: PrincipalId,
     pub(super) epoch: u64,
     /// When a second factor was presented, in Unix seconds.
@@ -85,8 +85,8 @@ pub(super) struct Holder {
 }
 
 impl SessionRecord {
-    fn family(&self) -> Family<'_> {
-        Family {
+    fn family(&self) -> TokenFamily<'_> {
+        TokenFamily {
             kind: SecretKind::Refresh,
             current: &self.current,
             rotation: self.rotation.as_ref(),
@@ -95,8 +95,8 @@ impl SessionRecord {
 }
 
 /// Validates the audience that a client requests.
-fn audience(asked: Option<&str>) -> Result<&'static str, SessionError> {
-    match asked {
+fn parse_audience(requested: Option<&str>) -> Result<&'static str, SessionError> {
+    match requested {
         None | Some("" | DEFAULT_AUDIENCE) => Ok(DEFAULT_AUDIENCE),
         Some(CREDENTIALS_AUDIENCE) => Ok(CREDENTIALS_AUDIENCE),
         Some(DNS_KEYS_AUDIENCE) => Ok(DNS_KEYS_AUDIENCE),
@@ -112,7 +112,7 @@ impl Aegis {
     /// # Errors
     /// 400 for a custom role (its permissions could grow later), 403 for a limit wider than the caller's own,
     /// 404 for an unknown scope, 412 for a caller without a token.
-    pub fn narrow(&self, context: &OpContext, limit: Option<&Limit>) -> Result<TokenResponse, ApiError> {
+    pub fn restricted_token(&self, context: &OpContext, limit: Option<&Limit>) -> Result<TokenResponse, ApiError> {
         let actor = context.actor();
         let (Some(id), Some(end)) = (actor.subject().id(), actor.expires_s()) else {
             let message = "only a token can be restricted";
@@ -120,7 +120,7 @@ impl Aegis {
         };
         let snapshot = self.authorizer().snapshot();
         let cap = match limit {
-            Some(limit) => Some(self.checked_cap(context, &snapshot, limit)?),
+            Some(limit) => Some(self.validate_cap(context, &snapshot, limit)?),
             // A token derived from an API key always gets a cap, so that it cannot create new keys.
             None => actor.cap().or_else(|| {
                 let role = Role::Admin.into();
@@ -145,7 +145,7 @@ impl Aegis {
             mfa_at: actor.mfa_at(),
         };
         Ok(TokenResponse {
-            access_token: self.signed(|key| sign(&claims, key))?,
+            access_token: self.sign_token(|key| sign(&claims, key))?,
             token_type: "Bearer".to_owned(),
             expires_in: end.saturating_sub(now),
             ..TokenResponse::default()
@@ -155,7 +155,7 @@ impl Aegis {
     /// Validates the restriction for a token or API key. The role must be built in, because a custom role
     /// could grow later. The scope must be visible to the caller, and the restriction must lie within that of
     /// the caller's own token.
-    pub(super) fn checked_cap(
+    pub(super) fn validate_cap(
         &self,
         context: &OpContext,
         snapshot: &Snapshot,
@@ -167,8 +167,8 @@ impl Aegis {
             super::invalid(error.to_string())
                 .hint("tokens and API keys can be restricted only to a built-in role")
         })?;
-        let node = parse_place(snapshot, &limit.on)?;
-        if !visible(world, actor.subject(), &node.as_resource(), actor.context()) {
+        let node = parse_scope(snapshot, &limit.on)?;
+        if !is_scope_visible(world, actor.subject(), &node.as_resource(), actor.context()) {
             return Err(no_such("scope", &limit.on));
         }
         let is_within = |cap: Cap| {
@@ -195,18 +195,18 @@ impl Aegis {
         principal: PrincipalId,
         epoch: u64,
         client_id: &str,
-        at: SystemTime,
+        issued_at: SystemTime,
     ) -> Result<String, ApiError> {
-        let holder = Holder {
+        let holder = TokenHolder {
             principal,
             epoch,
             mfa_at: None,
             auth_at: None,
         };
-        self.access_token(holder, None, client_id, DEFAULT_AUDIENCE, at)
+        self.access_token(holder, None, client_id, DEFAULT_AUDIENCE, issued_at)
     }
 
-    /// Signs an access token for one request of the web console. `if_recent` is an audience that can create
+    /// Signs an access token for one request of the web console. `credentials_audience` is an audience that can create
     /// credentials; it is used only if the user signed in recently.
     ///
     /// # Errors
@@ -214,17 +214,17 @@ impl Aegis {
     pub fn console_token(
         &self,
         browser: &Browser,
-        if_recent: Option<&'static str>,
+        credentials_audience: Option<&'static str>,
     ) -> Result<String, ApiError> {
-        let holder = Holder {
+        let holder = TokenHolder {
             principal: browser.principal,
             epoch: browser.epoch,
             mfa_at: browser.mfa_at(),
             auth_at: Some(browser.auth_at()),
         };
         let now = now_ms();
-        let is_recent = now / 1000 < browser.auth_at() + CREDENTIALS_FOR_S;
-        let audience = if_recent.filter(|_| is_recent).unwrap_or(DEFAULT_AUDIENCE);
+        let is_recent = now / 1000 < browser.auth_at() + CREDENTIALS_WINDOW_S;
+        let audience = credentials_audience.filter(|_| is_recent).unwrap_or(DEFAULT_AUDIENCE);
         self.access_token(
             holder,
             Some(browser.handle()),
@@ -236,15 +236,15 @@ impl Aegis {
 
     fn access_token(
         &self,
-        holder: Holder,
+        holder: TokenHolder,
         source: Option<&str>,
         client_id: &str,
         audience: &str,
-        at: SystemTime,
+        issued_at: SystemTime,
     ) -> Result<String, ApiError> {
         let settings = &self.inner.settings;
-        let since = at.duration_since(SystemTime::UNIX_EPOCH);
-        let iat = since
+        let since_epoch = issued_at.duration_since(SystemTime::UNIX_EPOCH);
+        let iat = since_epoch
             .map_err(|error| ApiError::internal("reading the clock", error))?
             .as_secs();
         let claims = AccessClaims {
@@ -259,20 +259,20 @@ impl Aegis {
             scope: None,
             mfa_at: holder.mfa_at,
         };
-        self.signed(|key| sign(&claims, key))
+        self.sign_token(|key| sign(&claims, key))
     }
 
     /// Creates a session and its audit record in one transaction with `commit`.
     pub(super) async fn open_session(
         &self,
-        holder: Holder,
+        holder: TokenHolder,
         client_id: &str,
         commit: Commit,
-        by: &Acting,
-        how: &str,
+        actor: &AuditActor,
+        method: &str,
     ) -> Result<TokenResponse, ApiError> {
         let handle = Uuid::now_v7().to_string();
-        let secret = Secret::new(SecretKind::Refresh, &handle, &random()?);
+        let secret = Secret::new(SecretKind::Refresh, &handle, &random_bytes()?);
         let now = now_ms();
         let record = SessionRecord {
             v: VERSION,
@@ -282,26 +282,26 @@ impl Aegis {
             epoch: holder.epoch,
             mfa_at: holder.mfa_at,
             auth_at: holder.auth_at,
-            idle_end_ms: now + ms(IDLE),
-            end_ms: now + ms(LIFETIME),
+            idle_end_ms: now + duration_ms(IDLE_TIMEOUT),
+            end_ms: now + duration_ms(MAX_SESSION_LIFETIME),
             rotation: None,
         };
         let key = session_key(&handle);
         let commit = commit.guard(&key, 0).put(&key, &record).audit(
-            by,
+            actor,
             "session.open",
             &format!("session/{handle}"),
-            how,
+            method,
         );
         // Sign first, so that a signing failure does not consume the code that `commit` deletes.
-        let tokens = self.tokens(holder, &handle, client_id, DEFAULT_AUDIENCE, Some(&secret))?;
+        let tokens = self.token_response(holder, &handle, client_id, DEFAULT_AUDIENCE, Some(&secret))?;
         self.commit(commit).await?;
         Ok(tokens)
     }
 
-    fn tokens(
+    fn token_response(
         &self,
-        holder: Holder,
+        holder: TokenHolder,
         source: &str,
         client_id: &str,
         audience: &str,
@@ -318,13 +318,13 @@ impl Aegis {
 
     /// Returns the principal if it is enabled and still at `epoch`. Fails if the snapshot is too stale to
     /// tell.
-    pub(super) fn current(&self, id: PrincipalId, epoch: u64) -> Result<Option<Principal>, ApiError> {
-        let fresh = self
+    pub(super) fn active_principal(&self, id: PrincipalId, epoch: u64) -> Result<Option<Principal>, ApiError> {
+        let is_fresh = self
             .inner
             .authorizer
             .staleness()
             .is_some_and(|age| age <= MAX_STALE_READ);
-        if !fresh {
+        if !is_fresh {
             return Err(iam_client::Denied::Stale.into());
         }
         let snapshot = self.inner.authorizer.snapshot();
@@ -343,13 +343,13 @@ impl Aegis {
     pub async fn refresh(
         &self,
         token: &str,
-        wanted: Option<&str>,
+        requested_audience: Option<&str>,
         caller: &Caller,
     ) -> Result<TokenResponse, SessionError> {
-        let audience = audience(wanted)?;
-        let given = Secret::parse(SecretKind::Refresh, token).map_err(|_| SessionError::Ended)?;
-        let key = session_key(given.handle());
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let audience = parse_audience(requested_audience)?;
+        let presented = Secret::parse(SecretKind::Refresh, token).map_err(|_| SessionError::Ended)?;
+        let key = session_key(presented.handle());
+        let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let stored = self.store().get(&key).await?.ok_or(SessionError::Ended)?;
             let record: SessionRecord = stored.read()?;
@@ -357,36 +357,36 @@ impl Aegis {
             if now >= record.idle_end_ms || now >= record.end_ms {
                 return Err(SessionError::Ended);
             }
-            let Some(Refreshed { next, rotation }) = record.family().refresh(&given, now, random()?) else {
+            let Some(RefreshOutcome { next, rotation }) = record.family().refresh(&presented, now, random_bytes()?) else {
                 self.end_session(&stored, &record, "session.refresh-reuse", caller)
                     .await?;
                 return Err(SessionError::Ended);
             };
             let lacks_mfa = record.mfa_at.is_none() && self.requires_mfa(record.principal);
-            if self.current(record.principal, record.epoch)?.is_none() || lacks_mfa {
+            if self.active_principal(record.principal, record.epoch)?.is_none() || lacks_mfa {
                 self.end_session(&stored, &record, "session.end-revoked", caller)
                     .await?;
                 return Err(SessionError::Ended);
             }
-            let is_recent = |at_s: u64| now / 1000 < at_s + CREDENTIALS_FOR_S;
+            let is_recent = |auth_at_s: u64| now / 1000 < auth_at_s + CREDENTIALS_WINDOW_S;
             if audience != DEFAULT_AUDIENCE && !record.auth_at.is_some_and(is_recent) {
                 return Err(SessionError::TooOld);
             }
-            let holder = Holder {
+            let holder = TokenHolder {
                 principal: record.principal,
                 epoch: record.epoch,
                 mfa_at: record.mfa_at,
                 auth_at: record.auth_at,
             };
             // Sign before committing, so that the caller's refresh token stays valid if signing fails.
-            let tokens = self.tokens(holder, given.handle(), &record.client_id, audience, Some(&next))?;
+            let tokens = self.token_response(holder, presented.handle(), &record.client_id, audience, Some(&next))?;
             if rotation.is_none() {
                 return Ok(tokens);
             }
             let renewed = SessionRecord {
                 current: next.hash(),
                 rotation,
-                idle_end_ms: now + ms(IDLE),
+                idle_end_ms: now + duration_ms(IDLE_TIMEOUT),
                 ..record
             };
             let commit = Commit::default()
@@ -404,34 +404,34 @@ impl Aegis {
 
     async fn end_session(
         &self,
-        stored: &Stored,
+        stored: &StoredEntry,
         record: &SessionRecord,
-        act: &'static str,
+        action: &'static str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let subject = Subject::User(record.principal);
-        let by = Acting::principal(&subject, "", caller);
+        let actor = AuditActor::principal(&subject, "", caller);
         let target = stored.key.trim_start_matches(crate::store::records::SESSIONS);
         // No revision guard: the session must end even if it was refreshed in the meantime.
         let commit = Commit::default().delete(&stored.key);
         self.revoke_session(
             (record.principal, target),
             commit,
-            &by,
-            (act, &format!("session/{target}"), ""),
+            &actor,
+            (action, &format!("session/{target}"), ""),
         )
         .await?;
-        self.inner.metrics.session_ended(act);
-        tracing::warn!(session = target, act, "a session was revoked");
+        self.inner.metrics.record_session_end(action);
+        tracing::warn!(session = target, act = action, "a session was revoked");
         Ok(())
     }
 
     /// Ends the session of a refresh token. An unknown token is not an error (RFC 7009 section 2.2).
     pub async fn revoke(&self, token: &str, caller: &Caller) -> Result<(), ApiError> {
-        let Ok(given) = Secret::parse(SecretKind::Refresh, token) else {
+        let Ok(presented) = Secret::parse(SecretKind::Refresh, token) else {
             return Ok(());
         };
-        let Some(stored) = self.store().get(&session_key(given.handle())).await? else {
+        let Some(stored) = self.store().get(&session_key(presented.handle())).await? else {
             return Ok(());
         };
         let record: SessionRecord = stored.read()?;
@@ -448,18 +448,18 @@ impl Aegis {
         &self,
         client_id: &str,
         secret: &str,
-        wanted: Option<&str>,
+        requested_audience: Option<&str>,
     ) -> Result<TokenResponse, SessionError> {
-        let audience = audience(wanted)?;
+        let audience = parse_audience(requested_audience)?;
         let id: PrincipalId = client_id.parse().map_err(|_| SessionError::Client)?;
-        let given = Secret::parse(SecretKind::ServiceAccount, secret).map_err(|_| SessionError::Client)?;
-        let key = format!("{}{}", account_secrets(id), given.handle());
+        let presented = Secret::parse(SecretKind::ServiceAccount, secret).map_err(|_| SessionError::Client)?;
+        let key = format!("{}{}", account_secrets_prefix(id), presented.handle());
         let stored = self.store().get(&key).await?.ok_or(SessionError::Client)?;
         let record: AccountSecretRecord = stored.read()?;
-        if !record.hash.matches(&given.hash()) {
+        if !record.hash.matches(&presented.hash()) {
             return Err(SessionError::Client);
         }
-        self.account_tokens(id, given.handle(), audience)
+        self.account_tokens(id, presented.handle(), audience)
     }
 
     /// Issues an access token to a service account that presents a signed assertion.
@@ -470,9 +470,9 @@ impl Aegis {
         &self,
         client_id: &str,
         assertion: &str,
-        wanted: Option<&str>,
+        requested_audience: Option<&str>,
     ) -> Result<TokenResponse, SessionError> {
-        let audience = audience(wanted)?;
+        let audience = parse_audience(requested_audience)?;
         let id: PrincipalId = client_id.parse().map_err(|_| SessionError::Client)?;
         for key in self.account_keys(id).await? {
             if self
@@ -498,16 +498,16 @@ impl Aegis {
             .principal(id)
             .map(|account| account.epoch)
             .ok_or(SessionError::Client)?;
-        let account = self.current(id, epoch)?.ok_or(SessionError::Client)?;
+        let account = self.active_principal(id, epoch)?.ok_or(SessionError::Client)?;
         if account.kind != PrincipalKind::ServiceAccount {
             return Err(SessionError::Client);
         }
-        let holder = Holder {
+        let holder = TokenHolder {
             principal: id,
             epoch,
             mfa_at: None,
             auth_at: None,
         };
-        Ok(self.tokens(holder, source, &id.to_string(), audience, None)?)
+        Ok(self.token_response(holder, source, &id.to_string(), audience, None)?)
     }
 }

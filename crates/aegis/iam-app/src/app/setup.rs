@@ -21,22 +21,22 @@ use iam_client::records::{
 use iam_client::wire::{BootstrapRequest, UserView};
 use uuid::Uuid;
 
-use super::authorities::{CA_KEY, opened, sealed};
+use super::authorities::{CA_KEY_PURPOSE, unseal_authority, seal_authority};
 use super::feature_level::StoredLevel;
-use super::mutate::{Plan, read_policy};
-use super::signin::Hashing;
-use super::signing::{Signing, new_key};
-use super::{Acting, Aegis, Caller, Inner, Revised, Settings, limiter};
+use super::mutate::{Plan, read_policy_version};
+use super::signin::HashingPool;
+use super::signing::{SigningKeyCache, new_key};
+use super::{AuditActor, Aegis, Caller, Inner, WithRevision, Settings, limiter};
 use crate::archive::Archive;
 use crate::seal::{SealError, Sealed, Sealer};
 use crate::store::records::{
     BOOTSTRAP_KEY, BootstrapRecord, PasswordRecord, ROOT_KEY, RootRecord, VERSION, password_key,
 };
 use crate::store::{Commit, Store, StoreError};
-use crate::trail::{Audited, Trail};
+use crate::trail::{Audited, AuditLog};
 
 /// Minimum length of the bootstrap token. A shorter one was not created by `hearth cluster init`.
-const MIN_TOKEN: usize = 16;
+const MIN_TOKEN_LENGTH: usize = 16;
 
 /// The secrets read from the files that the configuration names.
 pub struct Secrets {
@@ -72,7 +72,7 @@ pub enum SetupError {
     /// A file is missing at the first start.
     #[error("this is the first start and the {0} cannot be read; `hearth cluster init` creates it")]
     Missing(&'static str),
-    #[error("the bootstrap token is shorter than {MIN_TOKEN} characters; `hearth cluster init` creates one")]
+    #[error("the bootstrap token is shorter than {MIN_TOKEN_LENGTH} characters; `hearth cluster init` creates one")]
     ShortToken,
     /// A newer build has finalized its upgrade.
     #[error(
@@ -98,7 +98,7 @@ impl Aegis {
         }
         let metrics = super::Metrics::default();
         let name = format!("{}/audit", settings.domain);
-        let trail = Trail::open(store.clone(), &secrets.sealer, &name, metrics.clone()).await?;
+        let trail = AuditLog::open(store.clone(), &secrets.sealer, &name, metrics.clone()).await?;
         let root = loop {
             if let Some(stored) = store.get(ROOT_KEY).await? {
                 break stored.read::<RootRecord>()?;
@@ -113,8 +113,8 @@ impl Aegis {
                 Err(other) => return Err(other.into()),
             }
         };
-        let first_authority = match opened(&secrets.sealer, &secrets.ca_cert, &root.ca_key) {
-            Ok(first) => Some(sealed(&secrets.sealer, &first)?),
+        let first_authority = match unseal_authority(&secrets.sealer, &secrets.ca_cert, &root.ca_key) {
+            Ok(first) => Some(seal_authority(&secrets.sealer, &first)?),
             // The initial CA has been retired.
             Err(SetupError::Authority(PkiError::ForeignKey)) => None,
             Err(other) => return Err(other),
@@ -129,21 +129,21 @@ impl Aegis {
                 store,
                 authorizer,
                 settings,
-                signing: Signing::read(&secrets.sealer, &root)?,
+                signing: SigningKeyCache::read(&secrets.sealer, &root)?,
                 first_authority,
-                upstream: super::federation::Upstream::default(),
+                upstream: super::federation::ProviderCache::default(),
                 openid: super::openid::State::default(),
                 sealer: secrets.sealer.clone(),
                 key_files: std::sync::OnceLock::new(),
-                hashing: Hashing::default(),
-                failures: limiter::Limiter::default(),
-                failure_records: limiter::Limiter::default(),
+                hashing: HashingPool::default(),
+                failure_limiter: limiter::Limiter::default(),
+                failure_audit_limiter: limiter::Limiter::default(),
                 reset_queue: super::user_links::ResetQueue::default(),
-                begun: limiter::Limiter::default(),
+                self_service_limiter: limiter::Limiter::default(),
                 metrics,
                 trail,
-                turn: tokio::sync::Mutex::default(),
-                polls: limiter::Polls::default(),
+                policy_lock: tokio::sync::Mutex::default(),
+                polls: limiter::PollTracker::default(),
             }),
         })
     }
@@ -157,13 +157,13 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
         .as_deref()
         .map(str::trim)
         .ok_or(SetupError::Missing("bootstrap token"))?;
-    if token.len() < MIN_TOKEN {
+    if token.len() < MIN_TOKEN_LENGTH {
         return Err(SetupError::ShortToken);
     }
     let signing = new_key(&secrets.sealer).ok_or(SetupError::SigningKey)?;
     let root = RootRecord {
         v: VERSION,
-        ca_key: Sealed::new(&secrets.sealer, CA_KEY, ca_key.as_bytes())?,
+        ca_key: Sealed::new(&secrets.sealer, CA_KEY_PURPOSE, ca_key.as_bytes())?,
         signing_kid: signing.kid.clone(),
         signing_key: signing.key,
         next: None,
@@ -171,11 +171,11 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
     let name: Name = "default".parse().map_err(|_| SetupError::SigningKey)?;
     let organisation = OrganisationId::from_uuid(Uuid::now_v7());
     let project = ProjectId::from_uuid(Uuid::now_v7());
-    let (_, policy_at) = read_policy(store).await?;
+    let (_, policy_revision) = read_policy_version(store).await?;
     let v = PUBLIC_VERSION;
     Ok(Commit::default()
         .guard(ROOT_KEY, 0)
-        .guard(POLICY_KEY, policy_at)
+        .guard(POLICY_KEY, policy_revision)
         .put(ROOT_KEY, &root)
         .put(feature_level::KEY, &FeatureLevelRecord::NEWEST)
         .put(
@@ -211,7 +211,7 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
             },
         )
         .audit(
-            &Acting::itself(),
+            &AuditActor::system(),
             "cluster.first-start",
             "root",
             "organisation default, project default",
@@ -227,28 +227,28 @@ impl Aegis {
         &self,
         request: &BootstrapRequest,
         caller: &Caller,
-    ) -> Result<Revised<UserView>, ApiError> {
-        const LIMITED: &str = "(bootstrap)";
+    ) -> Result<WithRevision<UserView>, ApiError> {
+        const LIMITER_KEY: &str = "(bootstrap)";
         let origin = caller.origin;
-        let wait = self.inner.failures.wait(origin.address, LIMITED, Instant::now());
+        let wait = self.inner.failure_limiter.wait_time(origin.address, LIMITER_KEY, Instant::now());
         super::signin::refuse_when_limited(wait)?;
         let stored = self.store().get(BOOTSTRAP_KEY).await?;
-        let (record, at) = match stored {
+        let (record, revision) = match stored {
             Some(stored) => (stored.read::<BootstrapRecord>()?, stored.mod_revision),
             None => {
                 return Err(ApiError::new(ErrorKind::Unavailable, "Aegis is still starting").hint("retry"));
             }
         };
-        if !record.token.is_of(request.token.trim()) {
+        if !record.token.matches_plaintext(request.token.trim()) {
             self.inner
-                .failures
-                .failed(origin.address, LIMITED, Instant::now());
+                .failure_limiter
+                .record_failure(origin.address, LIMITER_KEY, Instant::now());
             return Err(
                 ApiError::new(ErrorKind::PermissionDenied, "invalid bootstrap token")
                     .hint("it is in the file `pki/bootstrap.token` in the first node's data directory"),
             );
         }
-        let done = || {
+        let already_bootstrapped = || {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
                 "the first administrator already exists",
@@ -256,18 +256,18 @@ impl Aegis {
             .hint("sign in with `hearth login`; an administrator can create more users")
         };
         if record.used {
-            return Err(done());
+            return Err(already_bootstrapped());
         }
         let hash = self
             .hash_new_password(&request.password, request.username.as_str())
             .await?;
         let id = PrincipalId::from_uuid(Uuid::now_v7());
         let binding = BindingId::from_uuid(Uuid::now_v7());
-        let by = Acting::principal(&Subject::User(id), request.username.as_str(), caller);
-        let used = BootstrapRecord { used: true, ..record };
-        let made = self
-            .mutate_as(&by, |snapshot| {
-                super::directory::refuse_taken_user(snapshot, &request.username)?;
+        let actor = AuditActor::principal(&Subject::User(id), request.username.as_str(), caller);
+        let used_record = BootstrapRecord { used: true, ..record };
+        let result = self
+            .mutate_as(&actor, |snapshot| {
+                super::directory::refuse_duplicate_user(snapshot, &request.username)?;
                 Ok(Plan {
                     value: UserView {
                         id,
@@ -275,8 +275,8 @@ impl Aegis {
                         disabled: false,
                     },
                     commit: Commit::default()
-                        .guard(BOOTSTRAP_KEY, at)
-                        .put(BOOTSTRAP_KEY, &used)
+                        .guard(BOOTSTRAP_KEY, revision)
+                        .put(BOOTSTRAP_KEY, &used_record)
                         .put(principal_key(id), &user_record(&request.username))
                         .put(
                             password_key(id),
@@ -301,9 +301,9 @@ impl Aegis {
                 })
             })
             .await;
-        match made {
+        match result {
             // Every attempt conflicted, because another request has changed the bootstrap record.
-            Err(error) if error.kind == ErrorKind::Conflict => Err(done()),
+            Err(error) if error.kind == ErrorKind::Conflict => Err(already_bootstrapped()),
             other => other,
         }
     }

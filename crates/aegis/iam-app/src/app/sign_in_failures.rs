@@ -6,7 +6,7 @@ use std::time::Instant;
 use hearth_service::tasks::chain;
 use hearth_types::PrincipalId;
 
-use super::{Acting, Aegis, Caller};
+use super::{AuditActor, Aegis, Caller};
 use crate::store::Commit;
 
 /// The limiter key for all addresses. They share one budget, so that anonymous clients cannot fill the audit
@@ -25,16 +25,16 @@ impl Aegis {
     ) {
         let name = user.map(|user| self.username(user));
         tracing::info!(address = %caller.origin.address, user = name, reason, "a sign-in failed");
-        let budget = &self.inner.failure_records;
+        let budget = &self.inner.failure_audit_limiter;
         let now = Instant::now();
-        if !budget.wait_address(ALL_ADDRESSES, now).is_zero() {
+        if !budget.address_wait_time(ALL_ADDRESSES, now).is_zero() {
             return;
         }
-        budget.count(ALL_ADDRESSES, now);
+        budget.record_request(ALL_ADDRESSES, now);
         let target = user.map_or_else(|| "user/unknown".to_owned(), |user| format!("user/{user}"));
         let detail = name.map_or_else(|| reason.to_owned(), |name| format!("{name}: {reason}"));
         let record = Commit::default().audit(
-            &Acting::anonymous(caller),
+            &AuditActor::anonymous(caller),
             "user.sign-in-failed",
             &target,
             &detail,

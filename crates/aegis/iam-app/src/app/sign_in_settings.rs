@@ -13,7 +13,7 @@ use iam_client::{OpContext, Snapshot};
 use super::changes::refuse_ordinary_token;
 use super::mutate::Plan;
 use super::provision::clean_text;
-use super::{Aegis, Revised, invalid};
+use super::{Aegis, WithRevision, invalid};
 use crate::store::user_records::{LOGO_KEY, LogoRecord};
 use crate::store::{Commit, StoreError};
 
@@ -42,14 +42,14 @@ pub(super) fn require_administrator(context: &OpContext, snapshot: &Snapshot) ->
         _ => false,
     };
     let boundary = actor.subject().id().and_then(|id| world.principal(id)?.boundary);
-    let everything = Cap {
+    let full_access = Cap {
         role: admin,
         node: Node::Root,
     };
     let is_restricted = [actor.cap(), boundary]
         .into_iter()
         .flatten()
-        .any(|cap| cap != everything);
+        .any(|cap| cap != full_access);
     if is_restricted || !allowed.by().iter().any(is_admin) {
         return Err(ApiError::new(
             ErrorKind::PermissionDenied,
@@ -108,7 +108,7 @@ impl Aegis {
         commit: Commit,
         (action, detail): (&'static str, &str),
         edit: &(dyn Fn(&mut SignInSettingsRecord) + Sync),
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
             require_administrator(context, snapshot)?;
             let old = snapshot.sign_in_settings();
@@ -136,7 +136,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         update: &SignInSettingsUpdate,
-    ) -> Result<Revised<SignInSettings>, ApiError> {
+    ) -> Result<WithRevision<SignInSettings>, ApiError> {
         let name = clean_text("organisation's name", update.organisation_name.as_deref())?;
         let edit = |settings: &mut SignInSettingsRecord| {
             if update.organisation_name.is_some() {
@@ -147,7 +147,7 @@ impl Aegis {
         let changed = self
             .change_settings(context, Commit::default(), ("settings.update", ""), &edit)
             .await?;
-        Ok(Revised {
+        Ok(WithRevision {
             value: self.sign_in_settings(),
             revision: changed.revision,
         })
@@ -157,7 +157,7 @@ impl Aegis {
     ///
     /// # Errors
     /// 400 if the data is not a supported image.
-    pub async fn set_logo(&self, context: &OpContext, image: Option<&[u8]>) -> Result<Revised<()>, ApiError> {
+    pub async fn set_logo(&self, context: &OpContext, image: Option<&[u8]>) -> Result<WithRevision<()>, ApiError> {
         require_administrator(context, &self.authorizer().snapshot())?;
         let record = image.map(|image| {
             let content_type = image_type(image)

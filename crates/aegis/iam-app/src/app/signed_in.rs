@@ -9,13 +9,13 @@ use uuid::Uuid;
 
 use super::paths::no_such;
 use super::signin::find_user;
-use super::{Acting, Aegis, now_ms};
+use super::{AuditActor, Aegis, now_ms};
 use crate::store::openid_records::{BROWSERS, BrowserRecord, CHAINS, ChainRecord, browser_key, chain_key};
 use crate::store::records::{SESSIONS, SessionRecord, session_key};
 use crate::store::{Commit, StoreError};
 
 /// Returns a session's start time. Its handle is a version 7 UUID, which contains the creation time.
-fn began_ms(handle: &str) -> u64 {
+fn session_start_ms(handle: &str) -> u64 {
     let stamp = handle.parse::<Uuid>().ok().and_then(|id| id.get_timestamp());
     let (seconds, nanos) = stamp.map_or((0, 0), |stamp| stamp.to_unix());
     seconds * 1000 + u64::from(nanos) / 1_000_000
@@ -24,7 +24,7 @@ fn began_ms(handle: &str) -> u64 {
 impl Aegis {
     /// Resolves the user that a request is about: the caller by default, or the named user if the caller has
     /// the permission `action`.
-    fn whose(
+    fn resolve_session_owner(
         &self,
         context: &OpContext,
         user: Option<&str>,
@@ -45,8 +45,8 @@ impl Aegis {
         };
         context.check(action, &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
-        let found = find_user(&snapshot, name).map(|(id, _)| id);
-        found.ok_or_else(|| no_such("user", name))
+        let user_id = find_user(&snapshot, name).map(|(id, _)| id);
+        user_id.ok_or_else(|| no_such("user", name))
     }
 
     /// Lists a user's sessions, oldest first.
@@ -58,16 +58,16 @@ impl Aegis {
         context: &OpContext,
         user: Option<&str>,
     ) -> Result<Vec<SignInView>, ApiError> {
-        let person = self.whose(context, user, "iam.user.get")?;
-        Ok(self.sign_ins_of(person).await?)
+        let user_id = self.resolve_session_owner(context, user, "iam.user.get")?;
+        Ok(self.sign_ins_of(user_id).await?)
     }
 
-    pub(super) async fn sign_ins_of(&self, person: PrincipalId) -> Result<Vec<SignInView>, StoreError> {
+    pub(super) async fn sign_ins_of(&self, user_id: PrincipalId) -> Result<Vec<SignInView>, StoreError> {
         let now = now_ms();
         let view = |key: &str, kind, program: &str, address: Option<String>, end_ms| {
             let id = key.rsplit('/').next().unwrap_or_default().to_owned();
             SignInView {
-                began_ms: began_ms(&id),
+                began_ms: session_start_ms(&id),
                 id,
                 kind,
                 program: program.to_owned(),
@@ -75,19 +75,19 @@ impl Aegis {
                 end_ms,
             }
         };
-        let mut all = Vec::new();
+        let mut sessions = Vec::new();
         for stored in self.store().list(BROWSERS).await? {
             let record: BrowserRecord = stored.read()?;
-            if record.principal == person {
+            if record.principal == user_id {
                 let address = Some(record.address);
-                all.push(view(&stored.key, SignInKind::Browser, "", address, record.end_ms));
+                sessions.push(view(&stored.key, SignInKind::Browser, "", address, record.end_ms));
             }
         }
         for stored in self.store().list(SESSIONS).await? {
             let record: SessionRecord = stored.read()?;
-            if record.principal == person {
+            if record.principal == user_id {
                 let end = record.end_ms.min(record.idle_end_ms);
-                all.push(view(
+                sessions.push(view(
                     &stored.key,
                     SignInKind::Cluster,
                     &record.client_id,
@@ -98,15 +98,15 @@ impl Aegis {
         }
         for stored in self.store().list(CHAINS).await? {
             let record: ChainRecord = stored.read()?;
-            if record.grant.principal == person {
+            if record.grant.principal == user_id {
                 let end = record.end_ms.min(record.idle_end_ms);
                 let name = record.grant.client_name.as_str();
-                all.push(view(&stored.key, SignInKind::Program, name, None, end));
+                sessions.push(view(&stored.key, SignInKind::Program, name, None, end));
             }
         }
-        all.retain(|one| now < one.end_ms);
-        all.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(all)
+        sessions.retain(|session| now < session.end_ms);
+        sessions.sort_by(|a, b| a.id.cmp(&b.id));
+        Ok(sessions)
     }
 
     /// Ends a session and revokes its access tokens.
@@ -119,37 +119,37 @@ impl Aegis {
         user: Option<&str>,
         id: &str,
     ) -> Result<(), ApiError> {
-        let person = self.whose(context, user, "iam.user.update")?;
-        self.end_sign_in_of(person, id, &Acting::of(context)).await
+        let user_id = self.resolve_session_owner(context, user, "iam.user.update")?;
+        self.end_sign_in_of(user_id, id, &AuditActor::from_context(context)).await
     }
 
     pub(super) async fn end_sign_in_of(
         &self,
-        person: PrincipalId,
+        user_id: PrincipalId,
         id: &str,
-        by: &Acting,
+        actor: &AuditActor,
     ) -> Result<(), ApiError> {
-        let all = self.sign_ins_of(person).await?;
-        let one = all.into_iter().find(|one| one.id == id);
-        let one = one.ok_or_else(|| no_such("session", id))?;
-        let key = match one.kind {
+        let sessions = self.sign_ins_of(user_id).await?;
+        let session = sessions.into_iter().find(|session| session.id == id);
+        let session = session.ok_or_else(|| no_such("session", id))?;
+        let key = match session.kind {
             SignInKind::Browser => browser_key(id),
             SignInKind::Cluster => session_key(id),
             SignInKind::Program => chain_key(id),
         };
-        let detail = format!("of user/{person} {}", one.program);
+        let detail = format!("of user/{user_id} {}", session.program);
         let commit = self
             .with_logout_of_chain(Commit::default().delete(key), id)
             .await?;
         self.revoke_session(
-            (person, id),
+            (user_id, id),
             commit,
-            by,
+            actor,
             ("session.end", &format!("session/{id}"), detail.trim_end()),
         )
         .await?;
         self.notify_session_ended();
-        self.inner.metrics.session_ended("session.end");
+        self.inner.metrics.record_session_end("session.end");
         Ok(())
     }
 }

@@ -14,16 +14,16 @@ use iam_client::{CLI_CLIENT, IndexKey, Snapshot};
 use tokio::sync::Semaphore;
 
 use super::password_hash;
-use super::paths::{find_by_email, is_named, users_by};
-use super::session::Holder;
-use super::{Acting, Aegis, Caller, invalid};
+use super::paths::{find_by_email, is_named, candidate_users};
+use super::session::TokenHolder;
+use super::{AuditActor, Aegis, Caller, invalid};
 use crate::store::Commit;
 use crate::store::records::{PasswordRecord, password_key};
 
 /// Maximum number of hashes computed at once. Each takes 19 MiB and one core.
-const CONCURRENT: usize = 2;
+const MAX_CONCURRENT_HASHES: usize = 2;
 /// Maximum number of queued hashes. Further requests are refused immediately.
-const WAITING: usize = 64;
+const MAX_QUEUED_HASHES: usize = 64;
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,26 +34,26 @@ pub struct Origin {
 
 /// Runs Argon2 on blocking threads, with limited concurrency.
 #[derive(Debug)]
-pub(crate) struct Hashing {
+pub(crate) struct HashingPool {
     running: Arc<Semaphore>,
     waiting: Semaphore,
 }
 
-impl Default for Hashing {
+impl Default for HashingPool {
     fn default() -> Self {
         Self {
-            running: Semaphore::new(CONCURRENT).into(),
-            waiting: Semaphore::new(CONCURRENT + WAITING),
+            running: Semaphore::new(MAX_CONCURRENT_HASHES).into(),
+            waiting: Semaphore::new(MAX_CONCURRENT_HASHES + MAX_QUEUED_HASHES),
         }
     }
 }
 
-impl Hashing {
+impl HashingPool {
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
         let busy = |_| {
             ApiError::new(ErrorKind::Unavailable, "too many concurrent sign-ins").hint("retry in a moment")
         };
-        let _place = self.waiting.try_acquire().map_err(busy)?;
+        let _queue_permit = self.waiting.try_acquire().map_err(busy)?;
         let slot = self
             .running
             .clone()
@@ -87,7 +87,7 @@ impl Hashing {
     }
 }
 
-/// Returns a 429 error if `wait` is not zero.
+/// Returns a 429 error if `wait_time` is not zero.
 pub(crate) fn refuse_when_limited(wait: Duration) -> Result<(), ApiError> {
     if wait.is_zero() {
         return Ok(());
@@ -102,13 +102,13 @@ pub(crate) fn refuse_when_limited(wait: Duration) -> Result<(), ApiError> {
 
 /// The single error for an unknown user, a wrong password and a disabled user, so that callers cannot tell
 /// them apart.
-fn wrong() -> ApiError {
+fn invalid_credentials() -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, "incorrect username or password")
 }
 
 pub(super) fn find_user<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Principal)> {
     let name = FoldedName::new(name);
-    let mut users = users_by(snapshot, IndexKey::Name(name.as_str()));
+    let mut users = candidate_users(snapshot, IndexKey::Name(name.as_str()));
     users.find(|(id, user)| is_named(snapshot, *id, &user.name, &name))
 }
 
@@ -123,13 +123,13 @@ impl Aegis {
     ) -> Result<(PrincipalId, Principal), ApiError> {
         // Rate-limit by the folded name, so that another spelling gets no extra attempts.
         let address = caller.origin.address;
-        let typed = FoldedName::new(username);
-        refuse_when_limited(self.inner.failures.wait(address, typed.as_str(), Instant::now()))?;
+        let folded_name = FoldedName::new(username);
+        refuse_when_limited(self.inner.failure_limiter.wait_time(address, folded_name.as_str(), Instant::now()))?;
         let snapshot = self.inner.authorizer.snapshot();
         let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));
-        let known = user.map(|(id, _)| id);
+        let user_id = user.map(|(id, _)| id);
         // Do the same reads for an unknown name, so that timing does not reveal whether the user exists.
-        let key = password_key(known.unwrap_or(PrincipalId::from_uuid(uuid::Uuid::nil())));
+        let key = password_key(user_id.unwrap_or(PrincipalId::from_uuid(uuid::Uuid::nil())));
         let stored = self.store().get(&key).await?;
         let revision = stored.as_ref().map_or(0, |stored| stored.mod_revision);
         let stored = stored.map(|stored| stored.read::<PasswordRecord>()).transpose()?;
@@ -137,7 +137,7 @@ impl Aegis {
             .as_ref()
             .is_some_and(|record| !password::is_current(&record.hash));
         let directories = self.stored_directories().await?;
-        let fits = self
+        let password_matches = self
             .inner
             .hashing
             .verify(password, stored.map(|record| record.hash))
@@ -148,16 +148,16 @@ impl Aegis {
                     .profile(id)
                     .is_none_or(|profile| profile.directory.is_none()) =>
             {
-                fits.then(|| (id, user.clone()))
+                password_matches.then(|| (id, user.clone()))
             }
             _ => {
                 let id = self
-                    .verify_at_directory(&directories, known, username, password)
+                    .verify_at_directory(&directories, user_id, username, password)
                     .await;
                 let id = id.inspect_err(|_| {
                     self.inner
-                        .failures
-                        .failed(address, typed.as_str(), Instant::now())
+                        .failure_limiter
+                        .record_failure(address, folded_name.as_str(), Instant::now())
                 })?;
                 id.and_then(|id| {
                     Some((
@@ -169,8 +169,8 @@ impl Aegis {
         };
         let (id, reason) = match verified {
             Some((id, user)) if !user.disabled => {
-                self.inner.metrics.sign_in(true);
-                if fits
+                self.inner.metrics.record_sign_in(true);
+                if password_matches
                     && is_imported
                     && let Err(error) = self.rehash(id, password, revision).await
                 {
@@ -179,20 +179,20 @@ impl Aegis {
                 return Ok((id, user));
             }
             Some((id, _)) => (Some(id), "the user is disabled"),
-            None if known.is_some() => (known, "incorrect password"),
+            None if user_id.is_some() => (user_id, "incorrect password"),
             None => (None, "unknown username"),
         };
         self.inner
-            .failures
-            .failed(address, typed.as_str(), Instant::now());
-        self.inner.metrics.sign_in(false);
+            .failure_limiter
+            .record_failure(address, folded_name.as_str(), Instant::now());
+        self.inner.metrics.record_sign_in(false);
         self.record_failed_sign_in(id, reason, caller).await;
-        Err(wrong())
+        Err(invalid_credentials())
     }
 
     /// Replaces an imported hash, unless the password has changed since `revision`.
     async fn rehash(&self, user: PrincipalId, password: &str, revision: i64) -> Result<(), ApiError> {
-        let hash = self.inner.hashing.hash(password, super::random()?).await?;
+        let hash = self.inner.hashing.hash(password, super::random_bytes()?).await?;
         let commit = Commit::default().guard(password_key(user), revision);
         self.store().commit(commit.put_password(user, &hash)).await?;
         Ok(())
@@ -228,9 +228,9 @@ impl Aegis {
                     .hint("add `--code CODE`, or sign in with `hearth login` alone"));
             }
         };
-        let by = Acting::principal(&Subject::User(id), principal.name.as_str(), caller);
+        let actor = AuditActor::principal(&Subject::User(id), principal.name.as_str(), caller);
         self.open_session(
-            Holder {
+            TokenHolder {
                 principal: id,
                 epoch: principal.epoch,
                 mfa_at,
@@ -238,7 +238,7 @@ impl Aegis {
             },
             CLI_CLIENT,
             Commit::default(),
-            &by,
+            &actor,
             "by password",
         )
         .await

@@ -20,19 +20,19 @@ use rcgen::PublicKeyData as _;
 use uuid::Uuid;
 
 use super::mutate::Plan;
-use super::{Acting, Aegis, Revised, ms, now_ms};
+use super::{AuditActor, Aegis, WithRevision, duration_ms, now_ms};
 use crate::seal::{SealError, Sealed, Sealer};
 use crate::store::records::{NextKeyRecord, ROOT_KEY, RootRecord};
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 
 /// The purpose label with which signing keys are sealed.
-const SEALED_FOR: &str = "signing key";
+const SEAL_PURPOSE: &str = "signing key";
 /// Delay between publishing a key and signing with it. By then every server either has the key or knows that
 /// its snapshot is stale.
-const SPREAD: Duration = Duration::from_secs(3 * MAX_STALE_READ.as_secs());
+const PROPAGATION_DELAY: Duration = Duration::from_secs(3 * MAX_STALE_READ.as_secs());
 /// How long the old key is accepted after the new one starts signing: the maximum token lifetime, plus half
 /// of it for clock skew.
-const FADE: Duration = Duration::from_secs(MAX_LIFETIME_S * 3 / 2);
+const OLD_KEY_RETENTION: Duration = Duration::from_secs(MAX_LIFETIME_S * 3 / 2);
 
 /// A newly generated key pair, with the private key sealed.
 pub(super) struct NewKey {
@@ -46,25 +46,25 @@ pub(super) fn new_key(sealer: &Sealer) -> Option<NewKey> {
     let pair = rcgen::KeyPair::generate().ok()?;
     let kid = Uuid::now_v7().to_string();
     let public = PublicKey::from_point(&kid, pair.der_bytes()).ok()?;
-    let key = Sealed::new(sealer, SEALED_FOR, &pair.serialize_der()).ok()?;
+    let key = Sealed::new(sealer, SEAL_PURPOSE, &pair.serialize_der()).ok()?;
     Some(NewKey { kid, key, public })
 }
 
 /// This server's cached copy of the signing keys.
-pub(super) struct Signing(RwLock<Arc<Keys>>);
+pub(super) struct SigningKeyCache(RwLock<Arc<Keys>>);
 
 struct Keys {
-    now: SigningKey,
+    current: SigningKey,
     /// The next key, with the time from which it signs, in Unix milliseconds.
     next: Option<(u64, SigningKey)>,
 }
 
-fn open(sealer: &Sealer, root: &RootRecord) -> Result<Keys, SealError> {
+fn unseal_keys(sealer: &Sealer, root: &RootRecord) -> Result<Keys, SealError> {
     let open = |kid: &str, key: &Sealed| -> Result<SigningKey, SealError> {
-        Ok(SigningKey::from_pkcs8_der(kid, &key.open(sealer, SEALED_FOR)?))
+        Ok(SigningKey::from_pkcs8_der(kid, &key.open(sealer, SEAL_PURPOSE)?))
     };
     Ok(Keys {
-        now: open(&root.signing_kid, &root.signing_key)?,
+        current: open(&root.signing_kid, &root.signing_key)?,
         next: match &root.next {
             Some(next) => Some((next.from_ms, open(&next.kid, &next.key)?)),
             None => None,
@@ -72,15 +72,15 @@ fn open(sealer: &Sealer, root: &RootRecord) -> Result<Keys, SealError> {
     })
 }
 
-impl Signing {
+impl SigningKeyCache {
     pub(super) fn read(sealer: &Sealer, root: &RootRecord) -> Result<Self, SealError> {
-        Ok(Self(RwLock::new(Arc::new(open(sealer, root)?))))
+        Ok(Self(RwLock::new(Arc::new(unseal_keys(sealer, root)?))))
     }
 }
 
 impl Aegis {
     /// Calls `sign` with the currently active key.
-    pub(super) fn signed(
+    pub(super) fn sign_token(
         &self,
         sign: impl FnOnce(&SigningKey) -> Result<String, TokenError>,
     ) -> Result<String, ApiError> {
@@ -94,7 +94,7 @@ impl Aegis {
         );
         let key = match &keys.next {
             Some((from_ms, next)) if now_ms() >= *from_ms => next,
-            _ => &keys.now,
+            _ => &keys.current,
         };
         // After an emergency rotation, the cached key is no longer published until this server reloads it.
         if !self
@@ -102,7 +102,7 @@ impl Aegis {
             .snapshot()
             .keys()
             .iter()
-            .any(|known| known.kid == key.kid())
+            .any(|published| published.kid == key.kid())
         {
             let message = "the token signing key is being rotated";
             return Err(ApiError::new(ErrorKind::Unavailable, message).hint("retry in a moment"));
@@ -110,7 +110,7 @@ impl Aegis {
         sign(key).map_err(|error| ApiError::internal("signing the token", error))
     }
 
-    pub(super) async fn root_record(&self) -> Result<(Stored, RootRecord), StoreError> {
+    pub(super) async fn root_record(&self) -> Result<(StoredEntry, RootRecord), StoreError> {
         let stored = self.store().get(ROOT_KEY).await?;
         let stored = stored.ok_or_else(|| StoreError::Record(ROOT_KEY.to_owned()))?;
         let record = stored.read()?;
@@ -127,7 +127,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         at_once: bool,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
         let (stored, root) = self.root_record().await?;
         if root.next.is_some() && !at_once {
@@ -135,7 +135,7 @@ impl Aegis {
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("that takes 18 minutes"));
         }
         let (kid, commit) = self.plan_signing_key((stored, root), at_once)?;
-        let rotated = self
+        let result = self
             .mutate(context, |_| {
                 context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
                 Ok(Plan {
@@ -147,28 +147,28 @@ impl Aegis {
                 })
             })
             .await?;
-        self.tend_signing_key().await?;
-        Ok(rotated)
+        self.sync_signing_keys().await?;
+        Ok(result)
     }
 
     /// Creates a key. Returns its ID and the policy change that introduces it.
     pub(super) fn plan_signing_key(
         &self,
-        (stored, mut root): (Stored, RootRecord),
+        (stored, mut root): (StoredEntry, RootRecord),
         at_once: bool,
     ) -> Result<(String, Commit), ApiError> {
         let new = new_key(&self.inner.sealer)
-            .ok_or_else(|| ApiError::internal("creating the key", SealError::Seal(SEALED_FOR)))?;
-        let mut gone = Vec::new();
+            .ok_or_else(|| ApiError::internal("creating the key", SealError::Seal(SEAL_PURPOSE)))?;
+        let mut revoked_kids = Vec::new();
         if at_once {
-            gone.push(std::mem::replace(&mut root.signing_kid, new.kid.clone()));
-            gone.extend(root.next.take().map(|next| next.kid));
+            revoked_kids.push(std::mem::replace(&mut root.signing_kid, new.kid.clone()));
+            revoked_kids.extend(root.next.take().map(|next| next.kid));
             root.signing_key = new.key;
         } else {
             root.next = Some(NextKeyRecord {
                 kid: new.kid.clone(),
                 key: new.key,
-                from_ms: now_ms() + ms(SPREAD),
+                from_ms: now_ms() + duration_ms(PROPAGATION_DELAY),
             });
         }
         let public = SigningKeyRecord {
@@ -181,41 +181,41 @@ impl Aegis {
             .put(signing_key_key(&new.kid), &public);
         Ok((
             new.kid,
-            gone.iter()
+            revoked_kids.iter()
                 .fold(commit, |commit, kid| commit.delete(signing_key_key(kid))),
         ))
     }
 
     /// Reloads the keys, and deletes the old key once all tokens that it signed have expired. Every replica
     /// calls this.
-    pub async fn tend_signing_key(&self) -> Result<(), ApiError> {
+    pub async fn sync_signing_keys(&self) -> Result<(), ApiError> {
         let (stored, mut root) = self.root_record().await?;
-        let is_over = |next: &mut NextKeyRecord| now_ms() >= next.from_ms + ms(FADE);
-        if let Some(next) = root.next.take_if(is_over) {
-            let old = std::mem::replace(&mut root.signing_kid, next.kid);
+        let is_rotation_complete = |next: &mut NextKeyRecord| now_ms() >= next.from_ms + duration_ms(OLD_KEY_RETENTION);
+        if let Some(next) = root.next.take_if(is_rotation_complete) {
+            let old_kid = std::mem::replace(&mut root.signing_kid, next.kid);
             root.signing_key = next.key;
-            let itself = Acting::itself();
-            let forgotten = self.mutate_as(&itself, |_| {
+            let actor = AuditActor::system();
+            let deletion = self.mutate_as(&actor, |_| {
                 let commit = Commit::default()
                     .guard(ROOT_KEY, stored.mod_revision)
                     .put(ROOT_KEY, &root)
-                    .delete(signing_key_key(&old));
+                    .delete(signing_key_key(&old_kid));
                 Ok(Plan {
                     value: (),
                     commit,
                     action: "iam.signingkey.forget",
-                    target: format!("signing-key/{old}"),
+                    target: format!("signing-key/{old_kid}"),
                     detail: String::new(),
                 })
             });
-            match forgotten.await {
+            match deletion.await {
                 Ok(_) => {}
                 // Another replica has deleted the old key. The next call reads its record.
                 Err(error) if error.kind == ErrorKind::Conflict => return Ok(()),
                 Err(other) => return Err(other),
             }
         }
-        let keys = open(&self.inner.sealer, &root)
+        let keys = unseal_keys(&self.inner.sealer, &root)
             .map_err(|error| ApiError::internal("reading the signing key", error))?;
         *self
             .inner
@@ -223,6 +223,6 @@ impl Aegis {
             .0
             .write()
             .unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
-        self.tend_rsa_keys().await
+        self.reconcile_rsa_keys().await
     }
 }

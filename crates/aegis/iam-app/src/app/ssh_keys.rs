@@ -9,18 +9,18 @@ use iam_client::wire::people::SshKey;
 use ssh_key::public::KeyData;
 use ssh_key::{Algorithm, HashAlg, PublicKey};
 
-use super::account::own_user;
+use super::account::require_own_user;
 use super::changes::{refuse_acting_as, refuse_ordinary_token};
 use super::paths::no_such;
 use super::provision::clean_text;
 use super::signin::find_user;
-use super::{Acting, Aegis, invalid, now_ms};
+use super::{AuditActor, Aegis, invalid, now_ms};
 use crate::store::records::VERSION;
 use crate::store::user_records::{SshKeyRecord, SshKeysRecord, ssh_keys_key};
 use crate::store::{Commit, StoreError};
 
 const MAX_KEYS: usize = 10;
-const MAX_TRIES: u32 = 8;
+const MAX_COMMIT_ATTEMPTS: u32 = 8;
 const RSA_BITS: std::ops::RangeInclusive<u32> = 2048..=16384;
 
 /// Parses and validates an OpenSSH public key. Errors never quote the text, because it may be a private key.
@@ -91,11 +91,11 @@ impl Aegis {
         action: &'static str,
     ) -> Result<PrincipalId, ApiError> {
         let Some(name) = user else {
-            return own_user(context);
+            return require_own_user(context);
         };
         context.check(action, &ResourceRef::Root)?;
-        let found = find_user(&self.authorizer().snapshot(), name).map(|(id, _)| id);
-        found.ok_or_else(|| no_such("user", name))
+        let user_id = find_user(&self.authorizer().snapshot(), name).map(|(id, _)| id);
+        user_id.ok_or_else(|| no_such("user", name))
     }
 
     /// Lists the SSH keys of the named user or of the caller. The list is empty for a caller that is not a
@@ -127,7 +127,7 @@ impl Aegis {
             Some(_) => refuse_acting_as(context, &self.authorizer().snapshot(), &Subject::User(owner))?,
             None => refuse_ordinary_token(context)?,
         }
-        self.add_ssh_key_of(owner, text, &Acting::of(context)).await
+        self.add_ssh_key_of(owner, text, &AuditActor::from_context(context)).await
     }
 
     /// Deletes an SSH key by ID or fingerprint. The key is not removed from existing VMs.
@@ -138,7 +138,7 @@ impl Aegis {
         id: &str,
     ) -> Result<(), ApiError> {
         let owner = self.key_owner(context, user, "iam.user.update")?;
-        self.delete_ssh_key_of(owner, id, &Acting::of(context)).await
+        self.delete_ssh_key_of(owner, id, &AuditActor::from_context(context)).await
     }
 
     async fn ssh_keys_record(&self, user: PrincipalId) -> Result<(SshKeysRecord, i64), StoreError> {
@@ -164,10 +164,10 @@ impl Aegis {
         &self,
         user: PrincipalId,
         text: &str,
-        by: &Acting,
+        actor: &AuditActor,
     ) -> Result<SshKey, ApiError> {
-        self.limit_own_changes(user, by)?;
-        self.edit_ssh_keys(user, by, "ssh-key.add", &|keys| {
+        self.limit_own_changes(user, actor)?;
+        self.edit_ssh_keys(user, actor, "ssh-key.add", &|keys| {
             let new = parse(text)?;
             keys.retain(|key| key.fingerprint != new.fingerprint);
             if keys.len() >= MAX_KEYS {
@@ -185,36 +185,36 @@ impl Aegis {
         &self,
         user: PrincipalId,
         id: &str,
-        by: &Acting,
+        actor: &AuditActor,
     ) -> Result<(), ApiError> {
-        let deleted = self
-            .edit_ssh_keys(user, by, "ssh-key.delete", &|keys| {
-                let at = keys.iter().position(|key| id_of(&key.fingerprint) == id_of(id));
-                Ok(view(&keys.remove(at.ok_or_else(|| no_such("SSH key", id))?)))
+        let result = self
+            .edit_ssh_keys(user, actor, "ssh-key.delete", &|keys| {
+                let index = keys.iter().position(|key| id_of(&key.fingerprint) == id_of(id));
+                Ok(view(&keys.remove(index.ok_or_else(|| no_such("SSH key", id))?)))
             })
             .await;
-        deleted.map(drop)
+        result.map(drop)
     }
 
     async fn edit_ssh_keys(
         &self,
         user: PrincipalId,
-        by: &Acting,
+        actor: &AuditActor,
         action: &str,
         edit: KeysEdit<'_>,
     ) -> Result<SshKey, ApiError> {
         let key = ssh_keys_key(user);
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let (mut record, revision) = self.ssh_keys_record(user).await?;
-            let changed = edit(&mut record.keys)?;
+            let changed_key = edit(&mut record.keys)?;
             record.v = VERSION;
             let commit = Commit::default().guard(&key, revision).put(&key, &record);
             match self
-                .commit(commit.audit(by, action, &format!("user/{user}"), &changed.fingerprint))
+                .commit(commit.audit(actor, action, &format!("user/{user}"), &changed_key.fingerprint))
                 .await
             {
-                Ok(_) => return Ok(changed),
+                Ok(_) => return Ok(changed_key),
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),
             }

@@ -10,7 +10,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use hearth_types::PrincipalId;
 use iam_authn::{Secret, SecretKind};
-use iam_authz::{Asker, ResourceRef, Subject, refuse_stronger};
+use iam_authz::{ChangeRequester, ResourceRef, Subject, require_permissions_of};
 use iam_client::wire::people::{NewPasswordLink, PasswordLink};
 use iam_client::{OpContext, Snapshot};
 use tokio::sync::{Mutex, mpsc};
@@ -21,10 +21,10 @@ use super::paths::{find_by_email, no_such};
 use super::provision::UserSpec;
 use super::signin::{find_user, refuse_when_limited};
 use super::users::{refuse_directory_entry, user_by_id};
-use super::{Acting, Aegis, Caller, invalid, now_ms, random};
+use super::{AuditActor, Aegis, Caller, invalid, now_ms, random_bytes};
 use crate::store::records::{VERSION, password_key};
 use crate::store::user_records::{USER_LINKS, UserLinkRecord};
-use crate::store::{Commit, Stored};
+use crate::store::{Commit, StoredEntry};
 
 const HOUR_S: u64 = 3600;
 const INVITATION_LIFETIME_S: u64 = 7 * 24 * HOUR_S;
@@ -41,24 +41,24 @@ const QUEUE_LENGTH: usize = 256;
 pub(super) enum Purpose {
     /// An invitation or reset that an administrator created.
     Administrator,
-    Forgotten,
-    Email,
+    ForgottenPassword,
+    EmailChange,
 }
 
 impl Purpose {
     fn handle(self, user: PrincipalId) -> String {
         let suffix = match self {
             Self::Administrator => 'a',
-            Self::Forgotten => 'f',
-            Self::Email => 'e',
+            Self::ForgottenPassword => 'f',
+            Self::EmailChange => 'e',
         };
         format!("{user}-{suffix}")
     }
 
     const fn path(self) -> &'static str {
         match self {
-            Self::Administrator | Self::Forgotten => "/account/password",
-            Self::Email => "/account/email",
+            Self::Administrator | Self::ForgottenPassword => "/account/password",
+            Self::EmailChange => "/account/email",
         }
     }
 }
@@ -78,7 +78,7 @@ impl NewLink {
         email: Option<&str>,
         lifetime_s: u64,
     ) -> Result<Self, ApiError> {
-        let token = Secret::new(SecretKind::UserLink, &purpose.handle(user), &random()?);
+        let token = Secret::new(SecretKind::UserLink, &purpose.handle(user), &random_bytes()?);
         let now = now_ms();
         let record = UserLinkRecord {
             v: VERSION,
@@ -114,26 +114,26 @@ impl NewLink {
 }
 
 /// A link whose token has been verified.
-struct OpenLink {
+struct VerifiedLink {
     user: PrincipalId,
     purpose: Purpose,
     record: UserLinkRecord,
-    stored: Stored,
+    stored: StoredEntry,
 }
 
-impl OpenLink {
+impl VerifiedLink {
     /// Returns the link's user, or an error if a change to the account has invalidated the link.
-    fn holder(&self, snapshot: &Snapshot) -> Result<UserSpec, ApiError> {
+    fn user_spec(&self, snapshot: &Snapshot) -> Result<UserSpec, ApiError> {
         let user = user_by_id(snapshot, self.user).map_err(|_| invalid_link())?;
-        let spec = UserSpec::of(snapshot, self.user);
-        let went_elsewhere = self.purpose != Purpose::Email
+        let spec = UserSpec::current(snapshot, self.user);
+        let email_changed = self.purpose != Purpose::EmailChange
             && self.record.email.is_some()
             && self.record.email != spec.profile.email;
-        let is_void = user.disabled
+        let is_invalidated = user.disabled
             || user.epoch != self.record.epoch
-            || went_elsewhere
+            || email_changed
             || spec.profile.directory.is_some();
-        if is_void { Err(invalid_link()) } else { Ok(spec) }
+        if is_invalidated { Err(invalid_link()) } else { Ok(spec) }
     }
 
     fn consume(&self) -> Commit {
@@ -170,7 +170,7 @@ impl Default for ResetQueue {
 }
 
 impl Commit {
-    pub(super) fn without_user_links(mut self, user: PrincipalId) -> Self {
+    pub(super) fn delete_user_links(mut self, user: PrincipalId) -> Self {
         self.delete_prefixes.push(format!("{USER_LINKS}{user}-"));
         self
     }
@@ -213,7 +213,7 @@ impl Aegis {
         let (id, user) = find_user(&snapshot, name).ok_or_else(|| no_such("user", name))?;
         refuse_acting_as(context, &snapshot, &Subject::User(id))?;
         refuse_directory_entry(&snapshot, id)?;
-        let unusable = |why: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("`{name}` {why}"));
+        let unusable = |problem: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("`{name}` {problem}"));
         if user.disabled {
             return Err(unusable("is disabled").hint("enable the user first"));
         }
@@ -250,7 +250,7 @@ impl Aegis {
             &link,
             id,
             Commit::default(),
-            (&Acting::of(context), action),
+            (&AuditActor::from_context(context), action),
             (subject, reason),
         )
         .await?;
@@ -263,7 +263,7 @@ impl Aegis {
         link: &NewLink,
         user: PrincipalId,
         commit: Commit,
-        (by, action): (&Acting, &str),
+        (actor, action): (&AuditActor, &str),
         (subject, reason): (&str, &str),
     ) -> Result<(), ApiError> {
         let recipient = match &link.record.email {
@@ -276,7 +276,7 @@ impl Aegis {
             .map_or_else(|| name.clone(), |(to, _)| format!("{name}, sent to {to}"));
         self.commit(
             link.store(commit)
-                .audit(by, action, &format!("user/{user}"), &detail),
+                .audit(actor, action, &format!("user/{user}"), &detail),
         )
         .await?;
         let Some((to, mailer)) = recipient else {
@@ -299,7 +299,7 @@ impl Aegis {
 
     /// Returns `None` if a link for this purpose was sent within [`RESEND_AFTER_MS`]. Otherwise returns a
     /// guarded commit that fails if a concurrent request stores a link first.
-    async fn unless_just_sent(
+    async fn resend_guard(
         &self,
         user: PrincipalId,
         purpose: Purpose,
@@ -319,8 +319,8 @@ impl Aegis {
     pub fn request_password_reset(&self, name: &str, caller: &Caller) -> Result<(), ApiError> {
         let address = caller.origin.address;
         let now = Instant::now();
-        refuse_when_limited(self.inner.begun.wait_address(address, now))?;
-        self.inner.begun.count(address, now);
+        refuse_when_limited(self.inner.self_service_limiter.address_wait_time(address, now))?;
+        self.inner.self_service_limiter.record_request(address, now);
         let name = name.chars().take(iam_authn::names::MAX_LENGTH).collect();
         if self
             .inner
@@ -346,8 +346,8 @@ impl Aegis {
 
     async fn send_password_reset(&self, name: &str, caller: &Caller) -> Result<(), ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let found = find_user(&snapshot, name).or_else(|| find_by_email(&snapshot, name));
-        let Some((id, user)) = found.filter(|(_, user)| !user.disabled) else {
+        let entry = find_user(&snapshot, name).or_else(|| find_by_email(&snapshot, name));
+        let Some((id, user)) = entry.filter(|(_, user)| !user.disabled) else {
             return Ok(());
         };
         // Require an existing password. Otherwise a federated user would get a credential that outlives the
@@ -355,10 +355,10 @@ impl Aegis {
         let (Some(email), true) = (verified_email(&snapshot, id), self.has_password(id).await?) else {
             return Ok(());
         };
-        let Some(commit) = self.unless_just_sent(id, Purpose::Forgotten).await? else {
+        let Some(commit) = self.resend_guard(id, Purpose::ForgottenPassword).await? else {
             return Ok(());
         };
-        let link = NewLink::new(id, user.epoch, Purpose::Forgotten, Some(email), HOUR_S)?;
+        let link = NewLink::new(id, user.epoch, Purpose::ForgottenPassword, Some(email), HOUR_S)?;
         let message = (
             "Reset your password",
             "A password reset was requested for your account.",
@@ -367,7 +367,7 @@ impl Aegis {
             &link,
             id,
             commit,
-            (&Acting::anonymous(caller), "user.reset-link"),
+            (&AuditActor::anonymous(caller), "user.reset-link"),
             message,
         )
         .await
@@ -379,26 +379,26 @@ impl Aegis {
         &self,
         user: PrincipalId,
         email: &str,
-        by: &Acting,
+        actor: &AuditActor,
     ) -> Result<(), ApiError> {
         let epoch = user_by_id(&self.authorizer().snapshot(), user)?.epoch;
         let commit = self
-            .unless_just_sent(user, Purpose::Email)
+            .resend_guard(user, Purpose::EmailChange)
             .await?
             .ok_or_else(|| {
                 ApiError::new(ErrorKind::ResourceExhausted, "a confirmation link was just sent")
                     .hint("wait two minutes")
             })?;
-        let link = NewLink::new(user, epoch, Purpose::Email, Some(email), RESET_LIFETIME_S)?;
+        let link = NewLink::new(user, epoch, Purpose::EmailChange, Some(email), RESET_LIFETIME_S)?;
         let message = (
             "Confirm your email address",
             "This address was entered for an account.",
         );
-        self.issue_link(&link, user, commit, (by, "user.email-link"), message)
+        self.issue_link(&link, user, commit, (actor, "user.email-link"), message)
             .await
     }
 
-    async fn open_link(&self, token: &str, purposes: &[Purpose]) -> Result<OpenLink, ApiError> {
+    async fn verify_link(&self, token: &str, purposes: &[Purpose]) -> Result<VerifiedLink, ApiError> {
         let token = Secret::parse(SecretKind::UserLink, token.trim()).map_err(|_| invalid_link())?;
         let user = token
             .handle()
@@ -421,20 +421,20 @@ impl Aegis {
         // Another replica may have created the user a moment ago.
         self.catch_up().await?;
         if let Some(creator) = &record.creator {
-            let asker = Asker {
+            let requester = ChangeRequester {
                 subject: creator.subject(),
                 context: creator.context(),
             };
             // A link that was not emailed is known to its creator, who could use it to gain any roles that
             // the user has received since.
             let escalates = record.email.is_none()
-                && refuse_stronger(self.authorizer().snapshot().world(), &asker, &Subject::User(user))
+                && require_permissions_of(self.authorizer().snapshot().world(), &requester, &Subject::User(user))
                     .is_err();
             if escalates || !self.authorizer().creator_may(creator, "iam.user.update")? {
                 return Err(invalid_link());
             }
         }
-        Ok(OpenLink {
+        Ok(VerifiedLink {
             user,
             purpose,
             record,
@@ -448,9 +448,9 @@ impl Aegis {
     /// 404 for an invalid link, whatever the reason.
     pub async fn password_link_user(&self, token: &str) -> Result<String, ApiError> {
         let link = self
-            .open_link(token, &[Purpose::Administrator, Purpose::Forgotten])
+            .verify_link(token, &[Purpose::Administrator, Purpose::ForgottenPassword])
             .await?;
-        Ok(link.holder(&self.authorizer().snapshot())?.name)
+        Ok(link.user_spec(&self.authorizer().snapshot())?.name)
     }
 
     /// Sets a password with a link. This ends the user's sessions and invalidates all other links.
@@ -464,9 +464,9 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let link = self
-            .open_link(token, &[Purpose::Administrator, Purpose::Forgotten])
+            .verify_link(token, &[Purpose::Administrator, Purpose::ForgottenPassword])
             .await?;
-        let name = link.holder(&self.authorizer().snapshot())?.name;
+        let name = link.user_spec(&self.authorizer().snapshot())?.name;
         let hash = self.hash_new_password(password, &name).await?;
         self.apply_link(&link, "user.reset-password", caller, &|spec| {
             spec.revoke_tokens = true;
@@ -481,8 +481,8 @@ impl Aegis {
     /// # Errors
     /// 404 for an invalid link.
     pub async fn email_link_target(&self, token: &str) -> Result<(String, String), ApiError> {
-        let link = self.open_link(token, &[Purpose::Email]).await?;
-        let name = link.holder(&self.authorizer().snapshot())?.name;
+        let link = self.verify_link(token, &[Purpose::EmailChange]).await?;
+        let name = link.user_spec(&self.authorizer().snapshot())?.name;
         Ok((name, link.record.email.unwrap_or_default()))
     }
 
@@ -491,7 +491,7 @@ impl Aegis {
     /// # Errors
     /// 404 for an invalid link, 409 if another user has the address.
     pub async fn use_email_link(&self, token: &str, caller: &Caller) -> Result<(), ApiError> {
-        let link = self.open_link(token, &[Purpose::Email]).await?;
+        let link = self.verify_link(token, &[Purpose::EmailChange]).await?;
         self.apply_link(&link, "user.verify-email", caller, &|spec| {
             spec.profile.email = link.record.email.clone();
             spec.profile.email_verified = true;
@@ -502,18 +502,18 @@ impl Aegis {
 
     async fn apply_link(
         &self,
-        link: &OpenLink,
+        link: &VerifiedLink,
         action: &'static str,
         caller: &Caller,
         edit: &(dyn Fn(&mut UserSpec) -> Commit + Sync),
     ) -> Result<(), ApiError> {
         let subject = Subject::User(link.user);
-        let by = Acting {
+        let actor = AuditActor {
             credential: "link".to_owned(),
-            ..Acting::principal(&subject, &self.username(link.user), caller)
+            ..AuditActor::principal(&subject, &self.username(link.user), caller)
         };
-        let applied = self.mutate_as(&by, |snapshot| {
-            let mut spec = link.holder(snapshot)?;
+        let mutation = self.mutate_as(&actor, |snapshot| {
+            let mut spec = link.user_spec(snapshot)?;
             let commit = edit(&mut spec);
             Ok(Plan {
                 value: (),
@@ -523,6 +523,6 @@ impl Aegis {
                 detail: spec.name,
             })
         });
-        applied.await.map(drop)
+        mutation.await.map(drop)
     }
 }

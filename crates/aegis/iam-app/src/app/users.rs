@@ -9,15 +9,15 @@ use iam_client::wire::people::{PasswordLink, User, UserCreate, UserUpdate};
 use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
-use super::changes::{refuse_acting_as, refuse_gain, refuse_ordinary_token};
-use super::directory::without_bindings;
+use super::changes::{refuse_acting_as, refuse_escalation, refuse_ordinary_token};
+use super::directory::delete_subject_bindings;
 use super::members::{all_groups, direct_groups};
 use super::mutate::Plan;
 use super::paths::no_such;
 use super::provision::{GroupSpec, UserSpec};
 use super::signin::find_user;
 use super::user_links::{NewLink, Purpose, RESET_LIFETIME_S};
-use super::{Aegis, Revised};
+use super::{Aegis, WithRevision};
 use crate::store::Commit;
 use crate::store::openid_records::consents_key;
 use crate::store::records::{factor_key, password_key};
@@ -26,7 +26,7 @@ use crate::store::user_records::{attributes_key, ssh_keys_key};
 
 /// Maximum number of groups from which a user is removed in the deleting transaction, whose size is limited.
 /// In any further groups, the ID stays hidden until their next change.
-const MAX_GROUPS_LEFT: usize = 8;
+const MAX_GROUP_REMOVALS: usize = 8;
 
 /// The user or group that a change applies to.
 #[derive(Clone, Copy)]
@@ -38,7 +38,7 @@ pub(super) enum Target<'a> {
 }
 
 impl Target<'_> {
-    pub(super) fn fresh() -> Self {
+    pub(super) fn with_new_id() -> Self {
         Self::New(PrincipalId::from_uuid(Uuid::now_v7()))
     }
 
@@ -57,19 +57,19 @@ impl Target<'_> {
 pub(super) type Edit<'a, T> = &'a (dyn Fn(&Snapshot, PrincipalId, &mut T) -> Result<(), ApiError> + Sync);
 
 /// The ID of the changed user or group, and the snapshot after the change.
-pub(super) type Written = Revised<(PrincipalId, Snapshot)>;
+pub(super) type PrincipalWriteResult = WithRevision<(PrincipalId, Snapshot)>;
 
 pub(super) fn user_by_id(snapshot: &Snapshot, id: PrincipalId) -> Result<&Principal, ApiError> {
     let user = snapshot
         .world()
         .principal(id)
-        .filter(|one| one.kind == PrincipalKind::User);
+        .filter(|principal| principal.kind == PrincipalKind::User);
     user.ok_or_else(|| no_such("user", &id.to_string()))
 }
 
 pub(super) fn user_ids(snapshot: &Snapshot) -> impl Iterator<Item = PrincipalId> {
-    let all = snapshot.world().principals();
-    all.filter(|(_, one)| one.kind == PrincipalKind::User)
+    let principals = snapshot.world().principals();
+    principals.filter(|(_, principal)| principal.kind == PrincipalKind::User)
         .map(|(id, _)| id)
 }
 
@@ -85,7 +85,7 @@ pub(super) fn user_view(snapshot: &Snapshot, id: PrincipalId) -> Result<User, Ap
         disabled,
         profile,
         ..
-    } = UserSpec::of(snapshot, id);
+    } = UserSpec::current(snapshot, id);
     view.username = name;
     view.disabled = disabled;
     view.display_name = profile.display_name;
@@ -103,11 +103,11 @@ pub(super) fn user_view(snapshot: &Snapshot, id: PrincipalId) -> Result<User, Ap
     Ok(view)
 }
 
-fn written_view(written: Written) -> Result<Revised<User>, ApiError> {
-    let (id, snapshot) = &written.value;
-    Ok(Revised {
+fn written_user_view(result: PrincipalWriteResult) -> Result<WithRevision<User>, ApiError> {
+    let (id, snapshot) = &result.value;
+    Ok(WithRevision {
         value: user_view(snapshot, *id)?,
-        revision: written.revision,
+        revision: result.revision,
     })
 }
 
@@ -126,7 +126,7 @@ pub(super) fn refuse_directory_entry(snapshot: &Snapshot, id: PrincipalId) -> Re
 }
 
 /// Sets a field if the request has a value for it.
-pub(super) fn assign(field: &mut Option<String>, value: Option<&String>) {
+pub(super) fn set_if_present(field: &mut Option<String>, value: Option<&String>) {
     if value.is_some() {
         *field = value.cloned();
     }
@@ -140,7 +140,7 @@ pub(super) fn plan_user(
     mut spec: UserSpec,
     password_hash: Option<&str>,
 ) -> Result<Plan<()>, ApiError> {
-    let old = UserSpec::of(snapshot, id);
+    let old = UserSpec::current(snapshot, id);
     let subject = Subject::User(id);
     let is_new = snapshot.world().principal(id).is_none();
     let action = if is_new {
@@ -149,20 +149,20 @@ pub(super) fn plan_user(
         "iam.user.update"
     };
     context.check(action, &ResourceRef::Root)?;
-    let was = &old.profile;
-    let is = &spec.profile;
+    let old_profile = &old.profile;
+    let new_profile = &spec.profile;
     // Applications recognise a user by name or address, and the address receives reset links.
     let changes_identity = password_hash.is_some()
         || old.name != spec.name
-        || (&was.email, was.email_verified) != (&is.email, is.email_verified && is.email.is_some());
-    let changes_names = (&was.display_name, &was.given_name, &was.family_name)
-        != (&is.display_name, &is.given_name, &is.family_name);
+        || (&old_profile.email, old_profile.email_verified) != (&new_profile.email, new_profile.email_verified && new_profile.email.is_some());
+    let changes_names = (&old_profile.display_name, &old_profile.given_name, &old_profile.family_name)
+        != (&new_profile.display_name, &new_profile.given_name, &new_profile.family_name);
     if changes_identity || changes_names {
         refuse_directory_entry(snapshot, id)?;
     }
     if is_new {
         refuse_ordinary_token(context)?;
-    } else if changes_identity || was.external_id != is.external_id || was.require_mfa && !is.require_mfa {
+    } else if changes_identity || old_profile.external_id != new_profile.external_id || old_profile.require_mfa && !new_profile.require_mfa {
         refuse_acting_as(context, snapshot, &subject)?;
     }
     if spec.disabled && context.actor().subject() == &subject {
@@ -182,7 +182,7 @@ pub(super) fn plan_user(
     }
     let (commit, user) = commit.put_user(snapshot, id, &spec)?;
     // Enabling a user restores the permissions that are bound to the user.
-    refuse_gain(context, snapshot, &Change::PutPrincipal(id, user))?;
+    refuse_escalation(context, snapshot, &Change::PutPrincipal(id, user))?;
     let detail = match (is_new, sets_status, password_hash) {
         (false, _, Some(_)) => format!("password of {}", spec.name),
         (false, true, None) => format!("disabled: {}", spec.disabled),
@@ -198,7 +198,7 @@ pub(super) fn plan_user(
 }
 
 impl Plan<()> {
-    pub(super) fn written(self, snapshot: &Snapshot, id: PrincipalId) -> Plan<(PrincipalId, Snapshot)> {
+    pub(super) fn with_snapshot(self, snapshot: &Snapshot, id: PrincipalId) -> Plan<(PrincipalId, Snapshot)> {
         Plan {
             value: (id, self.commit.applied_to(snapshot)),
             commit: self.commit,
@@ -211,11 +211,11 @@ impl Plan<()> {
 
 impl Commit {
     /// Deletes all of a user's credentials, except federated identities.
-    fn without_credentials(self, snapshot: &Snapshot, user: PrincipalId) -> Self {
+    fn delete_credentials(self, snapshot: &Snapshot, user: PrincipalId) -> Self {
         self.delete(password_key(user))
             .delete(factor_key(user))
-            .without_passkeys(user)
-            .without_keys(snapshot, user, |_| true)
+            .delete_passkeys(user)
+            .delete_api_keys(snapshot, user, |_| true)
     }
 }
 
@@ -227,13 +227,13 @@ impl Aegis {
         let users = snapshot
             .world()
             .principals()
-            .filter(|(_, one)| one.kind == PrincipalKind::User);
-        let mut found: Vec<_> = users
+            .filter(|(_, principal)| principal.kind == PrincipalKind::User);
+        let mut labels: Vec<_> = users
             .map(|(id, user)| (user.name.as_str(), id))
             .filter(|(label, _)| *label > after)
             .collect();
-        found.sort_unstable();
-        found
+        labels.sort_unstable();
+        labels
             .iter()
             .take(count)
             .map(|(_, id)| user_view(&snapshot, *id))
@@ -254,16 +254,16 @@ impl Aegis {
         target: Target<'_>,
         password_hash: Option<&str>,
         edit: Edit<'_, UserSpec>,
-    ) -> Result<Written, ApiError> {
+    ) -> Result<PrincipalWriteResult, ApiError> {
         if !matches!(target, Target::New(_)) {
             // Check before the lookup, whose error reveals whether the user exists.
             context.check("iam.user.update", &ResourceRef::Root)?;
         }
         self.mutate(context, |snapshot| {
             let id = target.user(snapshot)?;
-            let mut spec = UserSpec::of(snapshot, id);
+            let mut spec = UserSpec::current(snapshot, id);
             edit(snapshot, id, &mut spec)?;
-            Ok(plan_user(context, snapshot, id, spec, password_hash)?.written(snapshot, id))
+            Ok(plan_user(context, snapshot, id, spec, password_hash)?.with_snapshot(snapshot, id))
         })
         .await
     }
@@ -277,7 +277,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         new: &UserCreate,
-    ) -> Result<Revised<User>, ApiError> {
+    ) -> Result<WithRevision<User>, ApiError> {
         // Check before computing the costly hash. The mutation checks again at its own revision.
         context.check("iam.user.create", &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
@@ -294,8 +294,8 @@ impl Aegis {
             spec.set_email(new.email.clone());
             Ok(())
         };
-        written_view(
-            self.write_user(context, Target::fresh(), hash.as_deref(), edit)
+        written_user_view(
+            self.write_user(context, Target::with_new_id(), hash.as_deref(), edit)
                 .await?,
         )
     }
@@ -309,7 +309,7 @@ impl Aegis {
         context: &OpContext,
         name: &str,
         update: &UserUpdate,
-    ) -> Result<Revised<User>, ApiError> {
+    ) -> Result<WithRevision<User>, ApiError> {
         context.check("iam.user.update", &ResourceRef::Root)?;
         let hash = match &update.password {
             Some(password) => Some(self.hash_new_password(password, name).await?),
@@ -323,9 +323,9 @@ impl Aegis {
             if let Some(username) = &update.username {
                 spec.name.clone_from(username);
             }
-            assign(&mut spec.profile.display_name, update.display_name.as_ref());
-            assign(&mut spec.profile.given_name, update.given_name.as_ref());
-            assign(&mut spec.profile.family_name, update.family_name.as_ref());
+            set_if_present(&mut spec.profile.display_name, update.display_name.as_ref());
+            set_if_present(&mut spec.profile.given_name, update.given_name.as_ref());
+            set_if_present(&mut spec.profile.family_name, update.family_name.as_ref());
             if update.email.is_some() {
                 spec.profile.email = update.email.clone();
                 spec.profile.email_verified = true;
@@ -334,7 +334,7 @@ impl Aegis {
             spec.profile.require_mfa = update.require_mfa.unwrap_or(spec.profile.require_mfa);
             Ok(())
         };
-        written_view(
+        written_user_view(
             self.write_user(context, Target::Named(name), hash.as_deref(), edit)
                 .await?,
         )
@@ -344,7 +344,7 @@ impl Aegis {
     ///
     /// # Errors
     /// 412 for the caller's own account.
-    pub async fn delete_user(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_user(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
         self.remove_user(context, Target::Named(name)).await
     }
 
@@ -352,7 +352,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         target: Target<'_>,
-    ) -> Result<Revised<()>, ApiError> {
+    ) -> Result<WithRevision<()>, ApiError> {
         context.check("iam.user.delete", &ResourceRef::Root)?;
         let identities = self.store().list(LINKS).await?;
         self.mutate(context, |snapshot| {
@@ -368,8 +368,8 @@ impl Aegis {
             }
             let mut commit = Commit::default()
                 .change(world, &Change::RemovePrincipal(id))
-                .without_credentials(snapshot, id)
-                .without_user_links(id)
+                .delete_credentials(snapshot, id)
+                .delete_user_links(id)
                 .delete(ssh_keys_key(id))
                 .delete(consents_key(id));
             // The import record is kept, so that the next import knows about the deletion.
@@ -383,14 +383,14 @@ impl Aegis {
                 }
             }
             let groups = direct_groups(world, &subject).into_iter();
-            for group in groups.take(MAX_GROUPS_LEFT) {
-                let mut spec = GroupSpec::of(snapshot, group);
+            for group in groups.take(MAX_GROUP_REMOVALS) {
+                let mut spec = GroupSpec::current(snapshot, group);
                 spec.members.retain(|member| *member != subject);
                 commit = commit.put_group(snapshot, group, &spec)?.0;
             }
             Ok(Plan {
                 value: (),
-                commit: without_bindings(commit, snapshot, &subject)?,
+                commit: delete_subject_bindings(commit, snapshot, &subject)?,
                 action: "iam.user.delete",
                 target: subject.to_string(),
                 detail: snapshot.name_of(id).unwrap_or_default().to_owned(),
@@ -408,7 +408,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-    ) -> Result<Revised<PasswordLink>, ApiError> {
+    ) -> Result<WithRevision<PasswordLink>, ApiError> {
         let is_operator = context
             .actor()
             .workload()
@@ -418,14 +418,14 @@ impl Aegis {
             return Err(ApiError::new(ErrorKind::PermissionDenied, message)
                 .hint("run `hearth iam recover-admin` as root on the cluster's first node"));
         }
-        let fresh = PrincipalId::from_uuid(Uuid::now_v7());
+        let new_id = PrincipalId::from_uuid(Uuid::now_v7());
         let binding = BindingId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
-            let id = find_user(snapshot, name).map_or(fresh, |(id, _)| id);
+            let id = find_user(snapshot, name).map_or(new_id, |(id, _)| id);
             let subject = Subject::User(id);
             let world = snapshot.world();
-            let mut spec = UserSpec::of(snapshot, id);
-            if id == fresh {
+            let mut spec = UserSpec::current(snapshot, id);
+            if id == new_id {
                 name.clone_into(&mut spec.name);
             }
             spec.disabled = false;
@@ -446,7 +446,7 @@ impl Aegis {
                 );
             }
             let (mut commit, user) = Commit::default()
-                .without_credentials(snapshot, id)
+                .delete_credentials(snapshot, id)
                 .put_user(&unbounded, id, &spec)?;
             let admin = Binding {
                 id: binding,
@@ -455,9 +455,9 @@ impl Aegis {
                 node: Node::Root,
                 condition: None,
             };
-            if !world.bindings().any(|one| {
-                *one == Binding {
-                    id: one.id,
+            if !world.bindings().any(|existing| {
+                *existing == Binding {
+                    id: existing.id,
                     ..admin.clone()
                 }
             }) {

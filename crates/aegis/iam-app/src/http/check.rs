@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 use crate::app::Aegis;
 
 /// How long a gRPC check waits for the policy snapshot to reach the revision that the caller requires.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Check permission
 ///
@@ -32,7 +32,7 @@ pub(super) async fn check(
 #[tonic::async_trait]
 impl Decisions for Aegis {
     async fn check(&self, request: Request<CheckRequest>) -> Result<Response<CheckResponse>, Status> {
-        let (metadata, extensions, asked) = request.into_parts();
+        let (metadata, extensions, message) = request.into_parts();
         // Rebuild HTTP request parts from the gRPC metadata, so that the REST extractor can authenticate the
         // caller.
         let (mut parts, ()) = axum::http::Request::new(()).into_parts();
@@ -40,20 +40,20 @@ impl Decisions for Aegis {
         parts.extensions = extensions;
         let context = OpContext::from_request_parts(&mut parts, self).await?;
         self.authorizer()
-            .at_least(asked.at_least_revision, CATCH_UP)
+            .at_least(message.at_least_revision, CATCH_UP_TIMEOUT)
             .await
             .map_err(ApiError::from)?;
-        let question = wire::CheckRequest {
-            subject: Some(asked.subject).filter(|subject| !subject.is_empty()),
-            action: asked.action,
-            on: asked.on,
+        let check_request = wire::CheckRequest {
+            subject: Some(message.subject).filter(|subject| !subject.is_empty()),
+            action: message.action,
+            on: message.on,
             given: None,
         };
-        let answer = Self::check(self, &context, &question)?;
+        let decision = Self::check(self, &context, &check_request)?;
         Ok(Response::new(CheckResponse {
-            allowed: answer.allowed,
-            because: answer.because,
-            revision: answer.revision,
+            allowed: decision.allowed,
+            because: decision.because,
+            revision: decision.revision,
         }))
     }
 }

@@ -12,13 +12,13 @@ use hearth_service::error::ApiError;
 use crate::app::Aegis;
 
 /// Paths that any origin may read.
-const PUBLIC: [&str; 3] = [
+const PUBLIC_PATHS: [&str; 3] = [
     "/.well-known/openid-configuration",
     "/.well-known/oauth-authorization-server",
     "/jwks.json",
 ];
 /// Paths that only the registered origins of OAuth clients may call.
-const FOR_CLIENTS: [&str; 4] = [
+const CLIENT_PATHS: [&str; 4] = [
     "/oauth2/token",
     "/oauth2/userinfo",
     "/oauth2/revoke",
@@ -26,11 +26,11 @@ const FOR_CLIENTS: [&str; 4] = [
 ];
 
 pub(super) async fn handle(State(aegis): State<Aegis>, request: Request, next: Next) -> Response {
-    let is_public = PUBLIC.contains(&request.uri().path());
-    if !is_public && !FOR_CLIENTS.contains(&request.uri().path()) {
+    let is_public = PUBLIC_PATHS.contains(&request.uri().path());
+    if !is_public && !CLIENT_PATHS.contains(&request.uri().path()) {
         return next.run(request).await;
     }
-    let allowed = match request.headers().get(header::ORIGIN).cloned() {
+    let allowed_origin = match request.headers().get(header::ORIGIN).cloned() {
         _ if is_public => Some(HeaderValue::from_static("*")),
         None => None,
         Some(origin) => match aegis.is_client_origin(origin.to_str().unwrap_or_default()).await {
@@ -59,8 +59,8 @@ pub(super) async fn handle(State(aegis): State<Aegis>, request: Request, next: N
     if !is_public {
         headers.append(header::VARY, HeaderValue::from_static("origin"));
     }
-    if let Some(allowed) = allowed {
-        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
+    if let Some(allowed_origin) = allowed_origin {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed_origin);
         headers.insert(
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
             HeaderValue::from_static("www-authenticate"),

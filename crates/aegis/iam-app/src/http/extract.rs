@@ -12,7 +12,7 @@ use hearth_service::error::ApiError;
 use hearth_service::server::RequestId;
 use iam_client::Authorizer;
 
-use crate::app::{Aegis, Caller, Origin, Revised};
+use crate::app::{Aegis, Caller, Origin, WithRevision};
 
 /// Returns the host and port that the client addressed: `:authority` in HTTP/2, `Host` in HTTP/1.
 pub(super) fn host(parts: &Parts) -> Option<&str> {
@@ -63,7 +63,7 @@ impl FromRef<Aegis> for Authorizer {
     }
 }
 
-impl<T: serde::Serialize> IntoResponse for Revised<T> {
+impl<T: serde::Serialize> IntoResponse for WithRevision<T> {
     fn into_response(self) -> Response {
         let revision = [(iam_client::wire::REVISION_HEADER, self.revision.to_string())];
         (revision, hearth_api::Json(self.value)).into_response()

@@ -19,7 +19,7 @@ use crate::app::{Aegis, Caller};
 const SIGN_OUT_PATH: &str = "/.hearth/sign-out";
 /// Headers that identify the user to the application. All of them are always sent, so that the proxy
 /// overwrites any that the client supplied.
-const IDENTITY: [&str; 6] = [
+const IDENTITY_HEADERS: [&str; 6] = [
     "remote-subject",
     "remote-user",
     "remote-name",
@@ -27,8 +27,8 @@ const IDENTITY: [&str; 6] = [
     "remote-groups",
     "remote-roles",
 ];
-const SESSION: &str = "app";
-const VERIFIER: &str = "pkce";
+const SESSION_COOKIE: &str = "app";
+const PKCE_VERIFIER_COOKIE: &str = "pkce";
 
 /// Returns the forward-auth routes. They follow the proxies' protocols, so they are not in the OpenAPI
 /// document.
@@ -40,7 +40,7 @@ pub fn router() -> Router<Aegis> {
 }
 
 /// The browser's request to the protected application, as the proxy describes it in headers.
-struct Original<'a> {
+struct ForwardedRequest<'a> {
     application: ProtectedApplication<'a>,
     headers: &'a HeaderMap,
     uri: &'a str,
@@ -48,11 +48,11 @@ struct Original<'a> {
     query: &'a str,
 }
 
-fn refuse(status: StatusCode, text: &'static str) -> Response {
+fn text_response(status: StatusCode, text: &'static str) -> Response {
     no_store((status, text).into_response())
 }
 
-fn not_allowed(name: &str) -> ApiError {
+fn forbidden_header(name: &str) -> ApiError {
     ApiError::new(
         ErrorKind::PermissionDenied,
         format!("the header `{name}` is not allowed"),
@@ -61,7 +61,7 @@ fn not_allowed(name: &str) -> ApiError {
 
 /// Joins names with commas. Commas and percent signs in a name are percent-encoded, so that one name cannot
 /// be read as two.
-fn list(names: &[String]) -> String {
+fn join_names(names: &[String]) -> String {
     Vec::from_iter(
         names
             .iter()
@@ -70,15 +70,15 @@ fn list(names: &[String]) -> String {
     .join(",")
 }
 
-impl<'a> Original<'a> {
+impl<'a> ForwardedRequest<'a> {
     async fn new(aegis: &'a Aegis, client: &str, headers: &'a HeaderMap) -> Result<Self, ApiError> {
         // Reject alternative spellings of the identity headers. CGI, PHP and WSGI read `Remote_User` as
         // `Remote-User`, but the proxy would not overwrite it.
-        let is_disguised = |name: &str| {
-            name.contains(['_', '.']) && IDENTITY.contains(&name.replace(['_', '.'], "-").as_str())
+        let is_identity_alias = |name: &str| {
+            name.contains(['_', '.']) && IDENTITY_HEADERS.contains(&name.replace(['_', '.'], "-").as_str())
         };
-        if let Some(name) = headers.keys().find(|name| is_disguised(name.as_str())) {
-            return Err(not_allowed(name.as_str()));
+        if let Some(name) = headers.keys().find(|name| is_identity_alias(name.as_str())) {
+            return Err(forbidden_header(name.as_str()));
         }
         let missing = || {
             ApiError::new(
@@ -117,29 +117,29 @@ impl<'a> Original<'a> {
     }
 
     /// Redirects the browser and sets a cookie. An empty `value` deletes the cookie.
-    fn redirect(&self, to: &str, kind: &str, value: &str) -> Response {
+    fn redirect(&self, location: &str, kind: &str, value: &str) -> Response {
         let secure = if self.application.is_https() {
             "; Secure"
         } else {
             ""
         };
-        let end = match (kind, value) {
+        let max_age = match (kind, value) {
             (_, "") => "; Max-Age=0",
-            (VERIFIER, _) => "; Max-Age=3600",
+            (PKCE_VERIFIER_COOKIE, _) => "; Max-Age=3600",
             _ => "",
         };
         let cookie = format!(
-            "{}={value}; Path=/; HttpOnly; SameSite=Lax{secure}{end}",
+            "{}={value}; Path=/; HttpOnly; SameSite=Lax{secure}{max_age}",
             self.cookie_name(kind)
         );
-        ([(header::SET_COOKIE, cookie)], redirect(to)).into_response()
+        ([(header::SET_COOKIE, cookie)], redirect(location)).into_response()
     }
 
     /// Returns the 200 response with the identity headers, or `None` if the request has no valid session.
     /// Requests for the callback and sign-out paths are never admitted.
     async fn admit(&self) -> Result<Option<Response>, ApiError> {
         let cookie = self
-            .cookie(SESSION)
+            .cookie(SESSION_COOKIE)
             .filter(|_| ![CALLBACK_PATH, SIGN_OUT_PATH].contains(&self.path));
         let Some((user, roles)) = self.application.user(cookie.unwrap_or_default()).await? else {
             return Ok(None);
@@ -151,14 +151,14 @@ impl<'a> Original<'a> {
             user.email
                 .filter(|_| user.email_verified == Some(true))
                 .unwrap_or_default(),
-            list(&user.groups.unwrap_or_default()),
-            list(&roles),
+            join_names(&user.groups.unwrap_or_default()),
+            join_names(&roles),
         ];
         let mut response = no_store(StatusCode::OK.into_response());
-        for (name, value) in IDENTITY.into_iter().zip(values) {
+        for (name, value) in IDENTITY_HEADERS.into_iter().zip(values) {
             // Some versions of Caddy keep the client's header if the value in this response is empty.
             if value.is_empty() && self.headers.contains_key(name) {
-                return Err(not_allowed(name));
+                return Err(forbidden_header(name));
             }
             let value = HeaderValue::try_from(value)
                 .map_err(|error| ApiError::internal("writing an identity header", error))?;
@@ -176,23 +176,23 @@ impl<'a> Original<'a> {
                 .map(|(_, value)| value)
         };
         let Some(code) = parameter("code") else {
-            return Ok(refuse(
+            return Ok(text_response(
                 StatusCode::FORBIDDEN,
                 "Your account has no access to this application.\n",
             ));
         };
         match self
             .application
-            .finish(&code, self.cookie(VERIFIER), caller)
+            .finish(&code, self.cookie(PKCE_VERIFIER_COOKIE), caller)
             .await
         {
             Ok(session) => Ok(self.redirect(
                 &self.application.url(&parameter("state").unwrap_or_default()),
-                SESSION,
+                SESSION_COOKIE,
                 &session,
             )),
             Err(GrantError::Api(error)) => Err(error),
-            Err(_) => Ok(refuse(
+            Err(_) => Ok(text_response(
                 StatusCode::FORBIDDEN,
                 "The sign-in has expired, or began in another browser. Open the application again.\n",
             )),
@@ -202,8 +202,8 @@ impl<'a> Original<'a> {
 
 /// Handles nginx's `auth_request`: a request without a valid session gets 401 instead of a redirect.
 async fn check(aegis: Aegis, Path(client): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {
-    let admitted = Original::new(&aegis, &client, &headers).await?.admit().await?;
-    Ok(admitted.unwrap_or_else(|| refuse(StatusCode::UNAUTHORIZED, "")))
+    let response = ForwardedRequest::new(&aegis, &client, &headers).await?.admit().await?;
+    Ok(response.unwrap_or_else(|| text_response(StatusCode::UNAUTHORIZED, "")))
 }
 
 /// Handles Traefik and Caddy: admits the request, or returns the response that the browser should get
@@ -214,10 +214,10 @@ async fn serve(
     Path(client): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let original = Original::new(&aegis, &client, &headers).await?;
-    match original.admit().await? {
+    let request = ForwardedRequest::new(&aegis, &client, &headers).await?;
+    match request.admit().await? {
         Some(response) => Ok(response),
-        None => respond(&original, &caller).await,
+        None => handle_unadmitted(&request, &caller).await,
     }
 }
 
@@ -228,39 +228,39 @@ async fn sign_in(
     Path(client): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    respond(&Original::new(&aegis, &client, &headers).await?, &caller).await
+    handle_unadmitted(&ForwardedRequest::new(&aegis, &client, &headers).await?, &caller).await
 }
 
 /// Handles a request that was not admitted: the OAuth callback, a sign-out, or the start of a sign-in.
-async fn respond(original: &Original<'_>, caller: &Caller) -> Result<Response, ApiError> {
-    let headers = original.headers;
+async fn handle_unadmitted(request: &ForwardedRequest<'_>, caller: &Caller) -> Result<Response, ApiError> {
+    let headers = request.headers;
     let is_read = headers
         .get("x-forwarded-method")
         .is_none_or(|method| method == "GET" || method == "HEAD");
-    match original.path {
-        CALLBACK_PATH => original.callback(caller).await,
+    match request.path {
+        CALLBACK_PATH => request.callback(caller).await,
         SIGN_OUT_PATH => {
             // Any other site can link to this path. Unless the user started the request, only the
             // application's session ends, and the sign-out page asks for confirmation.
-            let is_asking = headers
+            let is_user_initiated = headers
                 .get("sec-fetch-site")
                 .is_some_and(|site| site == "same-origin" || site == "none");
-            let to = original
+            let location = request
                 .application
-                .sign_out(original.cookie(SESSION).unwrap_or_default(), is_asking, caller)
+                .sign_out(request.cookie(SESSION_COOKIE).unwrap_or_default(), is_user_initiated, caller)
                 .await?;
-            Ok(original.redirect(&to, SESSION, ""))
+            Ok(request.redirect(&location, SESSION_COOKIE, ""))
         }
         // Do not redirect a write: the sign-in page's 200 would make it look as if it had succeeded.
-        _ if !is_read => Ok(refuse(
+        _ if !is_read => Ok(text_response(
             StatusCode::UNAUTHORIZED,
             "You are not signed in. Reload the application.\n",
         )),
         _ => {
-            let (to, verifier) = original
+            let (location, verifier) = request
                 .application
-                .begin(original.uri, original.cookie(VERIFIER))?;
-            Ok(original.redirect(&to, VERIFIER, &verifier))
+                .begin(request.uri, request.cookie(PKCE_VERIFIER_COOKIE))?;
+            Ok(request.redirect(&location, PKCE_VERIFIER_COOKIE, &verifier))
         }
     }
 }

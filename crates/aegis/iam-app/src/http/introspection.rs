@@ -7,12 +7,12 @@ use hearth_service::error::{ApiError, ErrorKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::oauth::{Credentials, Given, OAuthRefusal, no_store};
+use super::oauth::{Credentials, FormCredentials, OAuthErrorResponse, no_store};
 use crate::app::Aegis;
 use crate::app::openid::{GrantError, Introspection, UserInfo};
 
 /// Builds the error response for an invalid bearer token (RFC 6750 section 3).
-fn refusal(error: GrantError) -> Response {
+fn bearer_error_response(error: GrantError) -> Response {
     match error {
         GrantError::Api(error) => error.into_response(),
         _ => {
@@ -30,11 +30,11 @@ fn refusal(error: GrantError) -> Response {
 
 /// Responds with the claims of the token's user. The token must be in the header or in the form, but not in
 /// both (RFC 6750 section 2).
-async fn claims(aegis: &Aegis, headers: &HeaderMap, in_form: Option<&str>) -> Response {
-    let mut given = headers.get_all(header::AUTHORIZATION).iter();
-    let token = match (given.next(), given.next(), in_form) {
-        (Some(one), None, None) => {
-            let parts = one.to_str().ok().and_then(|text| text.split_once(' '));
+async fn user_info_response(aegis: &Aegis, headers: &HeaderMap, form_token: Option<&str>) -> Response {
+    let mut authorization_headers = headers.get_all(header::AUTHORIZATION).iter();
+    let token = match (authorization_headers.next(), authorization_headers.next(), form_token) {
+        (Some(value), None, None) => {
+            let parts = value.to_str().ok().and_then(|text| text.split_once(' '));
             parts
                 .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
                 .map(|(_, token)| token)
@@ -43,11 +43,11 @@ async fn claims(aegis: &Aegis, headers: &HeaderMap, in_form: Option<&str>) -> Re
         _ => None,
     };
     let Some(token) = token else {
-        return refusal(GrantError::Invalid);
+        return bearer_error_response(GrantError::Invalid);
     };
     match aegis.user_info(token).await {
-        Ok(known) => no_store(Json(known).into_response()),
-        Err(error) => refusal(error),
+        Ok(user_info) => no_store(Json(user_info).into_response()),
+        Err(error) => bearer_error_response(error),
     }
 }
 
@@ -60,7 +60,7 @@ async fn claims(aegis: &Aegis, headers: &HeaderMap, in_form: Option<&str>) -> Re
         (status = 401, description = "The token is not a valid access token of an OAuth client"),
     ))]
 pub(super) async fn user_info(aegis: Aegis, headers: HeaderMap) -> Response {
-    claims(&aegis, &headers, None).await
+    user_info_response(&aegis, &headers, None).await
 }
 
 /// An access token in a form.
@@ -84,8 +84,8 @@ pub(super) async fn user_info_form(
     headers: HeaderMap,
     form: Result<Form<UserInfoForm>, ApiError>,
 ) -> Response {
-    let in_form = form.ok().map(|form| form.0.access_token);
-    claims(&aegis, &headers, in_form.as_deref()).await
+    let form_token = form.ok().map(|form| form.0.access_token);
+    user_info_response(&aegis, &headers, form_token.as_deref()).await
 }
 
 /// A token introspection request (RFC 7662 section 2.1).
@@ -115,18 +115,18 @@ pub(super) async fn introspect(
     aegis: Aegis,
     headers: HeaderMap,
     form: Result<Form<IntrospectForm>, ApiError>,
-) -> Result<Response, OAuthRefusal> {
+) -> Result<Response, OAuthErrorResponse> {
     let Form(form) = form?;
-    let given = Given {
+    let form_credentials = FormCredentials {
         id: form.client_id.as_deref(),
         secret: form.client_secret.as_deref(),
         assertion: form.client_assertion.as_deref(),
         assertion_type: form.client_assertion_type.as_deref(),
     };
-    let credentials = Credentials::read(&headers, &given)?;
+    let credentials = Credentials::read(&headers, &form_credentials)?;
     // Anyone can claim to be a public client, so only confidential clients may introspect (RFC 7662 section
     // 2.1).
-    let client = credentials.with_secret(&aegis).await?;
+    let client = credentials.authenticate_confidential(&aegis).await?;
     Ok(no_store(
         Json(aegis.introspect(&client, &form.token).await?.into_json()).into_response(),
     ))

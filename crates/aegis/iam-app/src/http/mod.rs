@@ -20,7 +20,7 @@ use utoipa_axum::router::OpenApiRouter;
 use crate::app::Aegis;
 
 /// Maximum size of a request body.
-pub const MAX_BODY: usize = 64 * 1024;
+pub const MAX_BODY_BYTES: usize = 64 * 1024;
 
 /// Returns the routes for tokens, introspection and authorization checks.
 pub fn endpoints() -> OpenApiRouter<Aegis> {
@@ -46,7 +46,7 @@ pub fn endpoints() -> OpenApiRouter<Aegis> {
 pub fn grpc(aegis: &Aegis) -> Router {
     Router::new().route_service(
         "/hearth.aegis.v1.Decisions/Check",
-        DecisionsServer::new(aegis.clone()).max_decoding_message_size(MAX_BODY),
+        DecisionsServer::new(aegis.clone()).max_decoding_message_size(MAX_BODY_BYTES),
     )
 }
 

@@ -19,24 +19,24 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::app::openid::{Client, ClientProof, GrantError, SCOPES};
-use crate::app::{Aegis, Caller, DeviceError, Exchange, SessionError};
+use crate::app::{Aegis, Caller, DeviceError, TokenExchangeRequest, SessionError};
 
 /// An OAuth error response (RFC 6749 section 5.2).
-pub(super) struct OAuthRefusal {
+pub(super) struct OAuthErrorResponse {
     status: StatusCode,
     error: &'static str,
     description: String,
 }
 
-fn refusal(error: &'static str, description: impl ToString) -> OAuthRefusal {
-    OAuthRefusal {
+fn bad_request(error: &'static str, description: impl ToString) -> OAuthErrorResponse {
+    OAuthErrorResponse {
         status: StatusCode::BAD_REQUEST,
         error,
         description: description.to_string(),
     }
 }
 
-impl IntoResponse for OAuthRefusal {
+impl IntoResponse for OAuthErrorResponse {
     fn into_response(self) -> Response {
         let body = OAuthError {
             error: self.error.to_owned(),
@@ -51,7 +51,7 @@ impl IntoResponse for OAuthRefusal {
     }
 }
 
-impl From<ApiError> for OAuthRefusal {
+impl From<ApiError> for OAuthErrorResponse {
     fn from(error: ApiError) -> Self {
         let name = match error.kind {
             ErrorKind::InvalidArgument => "invalid_request",
@@ -70,34 +70,34 @@ impl From<ApiError> for OAuthRefusal {
     }
 }
 
-impl From<SessionError> for OAuthRefusal {
+impl From<SessionError> for OAuthErrorResponse {
     fn from(error: SessionError) -> Self {
         match error {
-            SessionError::Ended => refusal("invalid_grant", error),
+            SessionError::Ended => bad_request("invalid_grant", error),
             // Failed client authentication is a 401 (RFC 6749 section 5.2).
             SessionError::Client => Self {
                 status: StatusCode::UNAUTHORIZED,
-                ..refusal("invalid_client", error)
+                ..bad_request("invalid_client", error)
             },
-            SessionError::Subject | SessionError::Unlinked => refusal("invalid_request", error),
-            SessionError::Target => refusal("invalid_target", error),
-            SessionError::TooOld => refusal(SIGN_IN_TOO_OLD, error),
-            SessionError::Scope(error) => refusal("invalid_scope", error),
+            SessionError::Subject | SessionError::Unlinked => bad_request("invalid_request", error),
+            SessionError::Target => bad_request("invalid_target", error),
+            SessionError::TooOld => bad_request(SIGN_IN_TOO_OLD, error),
+            SessionError::Scope(error) => bad_request("invalid_scope", error),
             SessionError::Api(error) => error.into(),
         }
     }
 }
 
-impl From<GrantError> for OAuthRefusal {
+impl From<GrantError> for OAuthErrorResponse {
     fn from(error: GrantError) -> Self {
         match error {
-            GrantError::Invalid | GrantError::OtherClient => refusal("invalid_grant", error),
-            GrantError::Unauthorized => refusal("unauthorized_client", error),
-            GrantError::Target => refusal("invalid_target", error),
-            GrantError::NotRevocable => refusal("unsupported_token_type", error),
+            GrantError::Invalid | GrantError::OtherClient => bad_request("invalid_grant", error),
+            GrantError::Unauthorized => bad_request("unauthorized_client", error),
+            GrantError::Target => bad_request("invalid_target", error),
+            GrantError::NotRevocable => bad_request("unsupported_token_type", error),
             GrantError::Client => Self {
                 status: StatusCode::UNAUTHORIZED,
-                ..refusal("invalid_client", error)
+                ..bad_request("invalid_client", error)
             },
             GrantError::Api(error) => error.into(),
         }
@@ -113,7 +113,7 @@ pub(super) struct Credentials {
 }
 
 /// The form fields that carry client credentials.
-pub(super) struct Given<'a> {
+pub(super) struct FormCredentials<'a> {
     pub(super) id: Option<&'a str>,
     pub(super) secret: Option<&'a str>,
     pub(super) assertion: Option<&'a str>,
@@ -121,31 +121,31 @@ pub(super) struct Given<'a> {
 }
 
 impl Credentials {
-    pub(super) fn read(headers: &HeaderMap, form: &Given<'_>) -> Result<Self, OAuthRefusal> {
-        let twice = || refusal("invalid_request", "use only one client authentication method");
+    pub(super) fn read(headers: &HeaderMap, form: &FormCredentials<'_>) -> Result<Self, OAuthErrorResponse> {
+        let multiple_methods_error = || bad_request("invalid_request", "use only one client authentication method");
         // RFC 6749 section 3.2: a parameter without a value counts as omitted.
         let [id, secret, assertion] =
-            [form.id, form.secret, form.assertion].map(|one| one.filter(|text| !text.is_empty()));
+            [form.id, form.secret, form.assertion].map(|field| field.filter(|text| !text.is_empty()));
         if let Some(assertion) = assertion {
             if form.assertion_type != Some(ASSERTION_TYPE) {
                 let message = format!("the client_assertion_type must be {ASSERTION_TYPE}");
-                return Err(refusal("invalid_request", message));
+                return Err(bad_request("invalid_request", message));
             }
-            let claimed = claimed_client(assertion).ok_or(GrantError::Client)?;
+            let claimed_id = claimed_client(assertion).ok_or(GrantError::Client)?;
             if secret.is_some()
                 || headers.contains_key(header::AUTHORIZATION)
-                || id.is_some_and(|id| id != claimed)
+                || id.is_some_and(|id| id != claimed_id)
             {
-                return Err(twice());
+                return Err(multiple_methods_error());
             }
             return Ok(Self {
-                id: claimed,
+                id: claimed_id,
                 secret: None,
                 assertion: Some(assertion.to_owned()),
             });
         }
-        let mut given = headers.get_all(header::AUTHORIZATION).iter();
-        let basic = given
+        let mut authorization_headers = headers.get_all(header::AUTHORIZATION).iter();
+        let basic = authorization_headers
             .next()
             .and_then(|value| value.to_str().ok()?.split_once(' '));
         let Some((_, encoded)) = basic.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic")) else {
@@ -166,9 +166,9 @@ impl Credentials {
         // Some libraries repeat the same credentials in the form.
         if secret.is_some_and(|secret| secret != password)
             || id.is_some_and(|id| id != user)
-            || given.next().is_some()
+            || authorization_headers.next().is_some()
         {
-            return Err(twice());
+            return Err(multiple_methods_error());
         }
         Ok(Self {
             id: user,
@@ -178,13 +178,13 @@ impl Credentials {
     }
 
     /// Authenticates the OAuth client, which may be public.
-    pub(super) async fn client(&self, aegis: &Aegis) -> Result<Client, GrantError> {
+    pub(super) async fn authenticate(&self, aegis: &Aegis) -> Result<Client, GrantError> {
         aegis.authenticate_client(&self.id, self.proof()).await
     }
 
     /// Returns whether the request has a secret or an assertion and does not name a service account. An OAuth
     /// client's ID may also be a UUID, so the ID is looked up among the principals.
-    fn is_of_client(&self, aegis: &Aegis) -> bool {
+    fn is_confidential_client(&self, aegis: &Aegis) -> bool {
         let is_account = self
             .id
             .parse()
@@ -202,7 +202,7 @@ impl Credentials {
     }
 
     /// Authenticates a confidential OAuth client. Fails if the request has neither a secret nor an assertion.
-    pub(super) async fn with_secret(&self, aegis: &Aegis) -> Result<Client, GrantError> {
+    pub(super) async fn authenticate_confidential(&self, aegis: &Aegis) -> Result<Client, GrantError> {
         match self.proof() {
             ClientProof::Nothing => Err(GrantError::Client),
             proof => aegis.authenticate_client(&self.id, proof).await,
@@ -210,14 +210,14 @@ impl Credentials {
     }
 }
 
-impl From<DeviceError> for OAuthRefusal {
+impl From<DeviceError> for OAuthErrorResponse {
     fn from(error: DeviceError) -> Self {
         match error {
-            DeviceError::Pending => refusal("authorization_pending", error),
-            DeviceError::SlowDown => refusal("slow_down", error),
-            DeviceError::Denied => refusal("access_denied", error),
-            DeviceError::Expired => refusal("expired_token", error),
-            DeviceError::Disabled => refusal("unauthorized_client", error),
+            DeviceError::Pending => bad_request("authorization_pending", error),
+            DeviceError::SlowDown => bad_request("slow_down", error),
+            DeviceError::Denied => bad_request("access_denied", error),
+            DeviceError::Expired => bad_request("expired_token", error),
+            DeviceError::Disabled => bad_request("unauthorized_client", error),
             DeviceError::Api(error) => error.into(),
         }
     }
@@ -233,8 +233,8 @@ pub fn no_store(mut response: Response) -> Response {
 
 /// Returns the metadata that both discovery documents contain.
 pub fn server_metadata(issuer: &str) -> serde_json::Value {
-    let proofs = ["client_secret_basic", "client_secret_post", "private_key_jwt"];
-    let authentication = [["none"].as_slice(), &proofs].concat();
+    let confidential_methods = ["client_secret_basic", "client_secret_post", "private_key_jwt"];
+    let all_methods = [["none"].as_slice(), &confidential_methods].concat();
     serde_json::json!({
         "issuer": issuer,
         "authorization_endpoint": format!("{issuer}/oauth2/authorize"),
@@ -262,9 +262,9 @@ pub fn server_metadata(issuer: &str) -> serde_json::Value {
         "claims_parameter_supported": false,
         "request_parameter_supported": false,
         "request_uri_parameter_supported": false,
-        "token_endpoint_auth_methods_supported": authentication,
-        "revocation_endpoint_auth_methods_supported": authentication,
-        "introspection_endpoint_auth_methods_supported": proofs,
+        "token_endpoint_auth_methods_supported": all_methods,
+        "revocation_endpoint_auth_methods_supported": all_methods,
+        "introspection_endpoint_auth_methods_supported": confidential_methods,
         "token_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
         "revocation_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
         "introspection_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
@@ -334,25 +334,25 @@ pub(super) async fn device_authorization(
     caller: Caller,
     headers: HeaderMap,
     form: Result<Form<DeviceForm>, ApiError>,
-) -> Result<Response, OAuthRefusal> {
+) -> Result<Response, OAuthErrorResponse> {
     let Form(form) = form?;
-    let given = Given {
+    let form_credentials = FormCredentials {
         id: Some(&form.client_id),
         secret: form.client_secret.as_deref(),
         assertion: form.client_assertion.as_deref(),
         assertion_type: form.client_assertion_type.as_deref(),
     };
-    let credentials = Credentials::read(&headers, &given)?;
-    let begun = if credentials.id == CLI_CLIENT {
+    let credentials = Credentials::read(&headers, &form_credentials)?;
+    let authorization = if credentials.id == CLI_CLIENT {
         aegis.device_begin(form.max_age, caller.origin).await?
     } else {
-        let client = credentials.client(&aegis).await?;
+        let client = credentials.authenticate(&aegis).await?;
         let scope = form.scope.unwrap_or_default();
         aegis
             .client_device_begin(&client, &scope, form.max_age, caller.origin)
             .await?
     };
-    Ok(no_store(Json(begun).into_response()))
+    Ok(no_store(Json(authorization).into_response()))
 }
 
 /// Request token
@@ -370,34 +370,34 @@ pub(super) async fn token(
     caller: Caller,
     headers: HeaderMap,
     form: Result<Form<TokenRequest>, ApiError>,
-) -> Result<Response, OAuthRefusal> {
+) -> Result<Response, OAuthErrorResponse> {
     let Form(form) = form?;
-    let given = Given {
+    let form_credentials = FormCredentials {
         id: form.client_id.as_deref(),
         secret: form.client_secret.as_deref(),
         assertion: form.client_assertion.as_deref(),
         assertion_type: form.client_assertion_type.as_deref(),
     };
-    let credentials = Credentials::read(&headers, &given)?;
+    let credentials = Credentials::read(&headers, &form_credentials)?;
     let audience = form.audience.as_deref();
-    let needs = |field: &str| refusal("invalid_request", format!("this grant type requires `{field}`"));
+    let missing_field = |field: &str| bad_request("invalid_request", format!("this grant type requires `{field}`"));
     let tokens = match form.grant_type.as_str() {
         "authorization_code" => {
-            let client = credentials.client(&aegis).await?;
-            let code = form.code.as_deref().ok_or_else(|| needs("code"))?;
+            let client = credentials.authenticate(&aegis).await?;
+            let code = form.code.as_deref().ok_or_else(|| missing_field("code"))?;
             let uri = form
                 .redirect_uri
                 .as_deref()
-                .ok_or_else(|| needs("redirect_uri"))?;
+                .ok_or_else(|| missing_field("redirect_uri"))?;
             let verifier = form.code_verifier.as_deref();
             aegis.redeem_code(&client, code, uri, verifier, &caller).await?
         }
         DEVICE_GRANT => {
-            let code = form.device_code.as_deref().ok_or_else(|| needs("device_code"))?;
+            let code = form.device_code.as_deref().ok_or_else(|| missing_field("device_code"))?;
             if credentials.id == CLI_CLIENT {
                 aegis.device_poll(code, &credentials.id, &caller).await?
             } else {
-                let client = credentials.client(&aegis).await?;
+                let client = credentials.authenticate(&aegis).await?;
                 aegis.client_device_poll(&client, code, &caller).await?
             }
         }
@@ -405,16 +405,16 @@ pub(super) async fn token(
             let token = form
                 .refresh_token
                 .as_deref()
-                .ok_or_else(|| needs("refresh_token"))?;
+                .ok_or_else(|| missing_field("refresh_token"))?;
             if Secret::parse(SecretKind::AppRefresh, token).is_ok() {
-                let client = credentials.client(&aegis).await?;
-                aegis.refresh_app(&client, token, &caller).await?
+                let client = credentials.authenticate(&aegis).await?;
+                aegis.refresh_client_tokens(&client, token, &caller).await?
             } else {
                 aegis.refresh(token, audience, &caller).await?
             }
         }
-        "client_credentials" if credentials.is_of_client(&aegis) => {
-            let client = credentials.with_secret(&aegis).await?;
+        "client_credentials" if credentials.is_confidential_client(&aegis) => {
+            let client = credentials.authenticate_confidential(&aegis).await?;
             aegis
                 .client_token(&client, audience.or(form.resource.as_deref()))
                 .await?
@@ -430,11 +430,11 @@ pub(super) async fn token(
                     .client_credentials(&credentials.id, secret, audience)
                     .await?
             }
-            (None, None) => return Err(needs("client_secret")),
+            (None, None) => return Err(missing_field("client_secret")),
         },
         EXCHANGE_GRANT => exchange(&aegis, &form, &caller).await?,
         _ => {
-            return Err(refusal(
+            return Err(bad_request(
                 "unsupported_grant_type",
                 "see /.well-known/openid-configuration",
             ));
@@ -449,38 +449,38 @@ async fn exchange(
     aegis: &Aegis,
     form: &TokenRequest,
     caller: &Caller,
-) -> Result<TokenResponse, OAuthRefusal> {
-    let is_access = |kind: &Option<String>| kind.as_deref() == Some(ACCESS_TOKEN_TYPE);
-    let is_foreign = form.subject_token_type.as_deref() == Some(JWT_TOKEN_TYPE);
+) -> Result<TokenResponse, OAuthErrorResponse> {
+    let is_access_token = |kind: &Option<String>| kind.as_deref() == Some(ACCESS_TOKEN_TYPE);
+    let is_external_jwt = form.subject_token_type.as_deref() == Some(JWT_TOKEN_TYPE);
     let (Some(subject_token), true) = (
         &form.subject_token,
-        is_foreign || is_access(&form.subject_token_type),
+        is_external_jwt || is_access_token(&form.subject_token_type),
     ) else {
         let message = format!(
             "token exchange requires a subject_token of type {ACCESS_TOKEN_TYPE} or {JWT_TOKEN_TYPE}"
         );
-        return Err(refusal("invalid_request", message));
+        return Err(bad_request("invalid_request", message));
     };
     if form.actor_token.is_some()
-        || form.requested_token_type.is_some() && !is_access(&form.requested_token_type)
+        || form.requested_token_type.is_some() && !is_access_token(&form.requested_token_type)
     {
         let message = "token exchange does not support actor_token and issues only access tokens";
-        return Err(refusal("invalid_request", message));
+        return Err(bad_request("invalid_request", message));
     }
     if form.resource.is_some() {
         return Err(SessionError::Target.into());
     }
-    if is_foreign {
+    if is_external_jwt {
         if form.scope.is_some() || form.audience.is_some() {
-            return Err(refusal(
+            return Err(bad_request(
                 "invalid_request",
                 "exchanging a JWT does not support scope or audience; exchange the resulting token to restrict it",
             ));
         }
         let account = form.client_id.as_deref().unwrap_or_default();
-        return Ok(aegis.exchange_foreign(subject_token, account).await?);
+        return Ok(aegis.exchange_workload_token(subject_token, account).await?);
     }
-    let request = Exchange {
+    let request = TokenExchangeRequest {
         subject_token,
         audience: form.audience.as_deref(),
         scope: form.scope.as_deref(),
@@ -502,19 +502,19 @@ pub(super) async fn revoke(
     caller: Caller,
     headers: HeaderMap,
     form: Result<Form<RevokeRequest>, ApiError>,
-) -> Result<StatusCode, OAuthRefusal> {
+) -> Result<StatusCode, OAuthErrorResponse> {
     let Form(form) = form?;
-    let given = Given {
+    let form_credentials = FormCredentials {
         id: form.client_id.as_deref(),
         secret: form.client_secret.as_deref(),
         assertion: form.client_assertion.as_deref(),
         assertion_type: form.client_assertion_type.as_deref(),
     };
-    let credentials = Credentials::read(&headers, &given)?;
+    let credentials = Credentials::read(&headers, &form_credentials)?;
     // The Hearth CLI sends its own client ID or none, and has no client record to authenticate against.
     let client = match credentials.id.as_str() {
         "" | CLI_CLIENT => None,
-        _ => Some(credentials.client(&aegis).await?),
+        _ => Some(credentials.authenticate(&aegis).await?),
     };
     aegis.revoke_token(client.as_ref(), &form.token, &caller).await?;
     Ok(StatusCode::OK)

@@ -20,13 +20,13 @@ use super::extract::host;
 use super::oauth::no_store;
 use crate::app::{Aegis, Branding, is_same_origin};
 
-const POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; \
+const BASE_CSP: &str = "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; \
                       frame-ancestors 'none'; base-uri 'none'";
 /// Added to the `<head>` of pages that use passkeys.
-const SCRIPT: &str = "<script src=\"/passkeys.js\" defer></script>\n";
+const PASSKEY_SCRIPT_TAG: &str = "<script src=\"/passkeys.js\" defer></script>\n";
 /// With the `__Host-` prefix, the cookie is sent only over TLS, applies to the whole host, and cannot be set
 /// by another host (RFC 6265bis section 4.1.3.2).
-const COOKIE: &str = "__Host-hearth";
+const SESSION_COOKIE_NAME: &str = "__Host-hearth";
 const STYLE: &str = include_str!("pages.css");
 
 /// Serves the style sheet that all pages share.
@@ -57,11 +57,11 @@ pub fn escape(text: &str) -> String {
 /// Builds a page. `title` and `body` are HTML, so the caller must escape them.
 pub fn page(status: StatusCode, title: &str, body: &str) -> Response {
     let head = if body.contains(" data-passkey=") {
-        SCRIPT
+        PASSKEY_SCRIPT_TAG
     } else {
         ""
     };
-    with_head(status, title, head, body)
+    page_with_head(status, title, head, body)
 }
 
 /// The content of a page, without the organisation's name and logo. It travels in the response's extensions
@@ -92,14 +92,14 @@ impl PageContent {
     }
 }
 
-fn with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Response {
+fn page_with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Response {
     let content = PageContent {
         title: title.to_owned(),
         head: head.to_owned(),
         body: body.to_owned(),
     };
-    let scripts = if head == SCRIPT { "; script-src 'self'" } else { "" };
-    let policy = format!("{POLICY}{scripts}");
+    let scripts = if head == PASSKEY_SCRIPT_TAG { "; script-src 'self'" } else { "" };
+    let policy = format!("{BASE_CSP}{scripts}");
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
         (header::CONTENT_SECURITY_POLICY, policy.as_str()),
@@ -111,19 +111,19 @@ fn with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Respons
 }
 
 /// Shows an error page without redirecting. Internal and data-loss errors get the ordinary API response.
-pub fn failure(error: ApiError) -> Response {
+pub fn error_page(error: ApiError) -> Response {
     if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) {
         return error.into_response();
     }
     let body = format!(
         "<p role=\"alert\">{}</p>\n",
-        escape(&sentence(&error.to_string()))
+        escape(&to_sentence(&error.to_string()))
     );
     page(http_status(error.kind), "Request failed", &body)
 }
 
 /// Formats a lower-case error message as a sentence, with a capital letter and a full stop.
-pub(super) fn sentence(text: &str) -> String {
+pub(super) fn to_sentence(text: &str) -> String {
     let mut chars = text.chars();
     let first = chars
         .next()
@@ -139,27 +139,27 @@ pub fn notice(text: &str) -> String {
     }
     format!(
         "<p class=\"notice\" role=\"alert\">{}</p>\n",
-        escape(&sentence(text))
+        escape(&to_sentence(text))
     )
 }
 
 /// Redirects the browser with a `<meta>` refresh after a form was submitted. An HTTP redirect would not work:
 /// browsers apply the CSP's `form-action` to every redirect that follows a form, including those that the
 /// application issues next.
-pub fn onward(to: &str) -> Response {
-    let to = escape(to);
-    let head = format!("<meta http-equiv=\"refresh\" content=\"0;url={to}\">\n");
+pub fn meta_redirect(location: &str) -> Response {
+    let location = escape(location);
+    let head = format!("<meta http-equiv=\"refresh\" content=\"0;url={location}\">\n");
     let body = format!(
-        "<p>Redirecting you to the application. <a class=\"button\" href=\"{to}\">Continue</a></p>\n"
+        "<p>Redirecting you to the application. <a class=\"button\" href=\"{location}\">Continue</a></p>\n"
     );
-    with_head(StatusCode::OK, "Signed in", &head, &body)
+    page_with_head(StatusCode::OK, "Signed in", &head, &body)
 }
 
 /// Redirects the browser with a 303.
-pub fn redirect(to: &str) -> Response {
-    match HeaderValue::from_str(to) {
-        Ok(to) => no_store((StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response()),
-        Err(_) => failure(ApiError::new(ErrorKind::InvalidArgument, "invalid redirect URL")),
+pub fn redirect(location: &str) -> Response {
+    match HeaderValue::from_str(location) {
+        Ok(location) => no_store((StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()),
+        Err(_) => error_page(ApiError::new(ErrorKind::InvalidArgument, "invalid redirect URL")),
     }
 }
 
@@ -174,12 +174,12 @@ impl<T: DeserializeOwned> FromRequest<Aegis> for PageForm<T> {
         let (mut parts, body) = request.into_parts();
         let aegis = Aegis::from_request_parts(&mut parts, aegis)
             .await
-            .map_err(failure)?;
+            .map_err(error_page)?;
         // Accept both the request's host and the issuer: the pages are served at every node's address, and a
         // reverse proxy may have rewritten the host.
         let is_same_host =
-            host(&parts).is_some_and(|host| is_from(&parts.headers, &format!("https://{host}")));
-        if !is_same_host && !is_from(&parts.headers, aegis.issuer()) {
+            host(&parts).is_some_and(|host| origin_matches(&parts.headers, &format!("https://{host}")));
+        if !is_same_host && !origin_matches(&parts.headers, aegis.issuer()) {
             let body = format!(
                 "<p role=\"alert\">This form did not come from {}. Open the page there and try again.</p>\n",
                 escape(aegis.issuer())
@@ -187,15 +187,15 @@ impl<T: DeserializeOwned> FromRequest<Aegis> for PageForm<T> {
             return Err(page(StatusCode::FORBIDDEN, "Request rejected", &body));
         }
         match Form::from_request(Request::from_parts(parts, body), &aegis).await {
-            Ok(Form(given)) => Ok(Self(given)),
-            Err(error) => Err(failure(error)),
+            Ok(Form(form)) => Ok(Self(form)),
+            Err(error) => Err(error_page(error)),
         }
     }
 }
 
 /// Returns whether the `Origin` header matches `url`. Browsers send it with every form, and only browsers
 /// submit these forms, so a missing header is a mismatch.
-fn is_from(headers: &HeaderMap, url: &str) -> bool {
+fn origin_matches(headers: &HeaderMap, url: &str) -> bool {
     let origin = headers
         .get(header::ORIGIN)
         .and_then(|origin| origin.to_str().ok());
@@ -204,20 +204,20 @@ fn is_from(headers: &HeaderMap, url: &str) -> bool {
 
 /// Returns the browser's session cookie, or `None` if it is missing or appears more than once.
 pub fn cookie(headers: &HeaderMap) -> Option<&str> {
-    named_cookie(headers, COOKIE)
+    named_cookie(headers, SESSION_COOKIE_NAME)
 }
 
 /// Returns the cookie with this name, or `None` if it is missing or appears more than once.
-pub fn named_cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
-    let texts = headers
+pub fn named_cookie<'a>(headers: &'a HeaderMap, cookie_name: &str) -> Option<&'a str> {
+    let segments = headers
         .get_all(header::COOKIE)
         .iter()
         .flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
-    let pairs = texts
+    let pairs = segments
         .filter_map(|pair| str::from_utf8(pair).ok())
         .filter_map(|pair| pair.trim().split_once('='));
-    let mut ours = pairs.filter(|(name, _)| *name == wanted).map(|(_, value)| value);
-    match (ours.next(), ours.next()) {
+    let mut values = pairs.filter(|(name, _)| *name == cookie_name).map(|(_, value)| value);
+    match (values.next(), values.next()) {
         (Some(value), None) => Some(value),
         _ => None,
     }
@@ -225,13 +225,13 @@ pub fn named_cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str>
 
 /// Sets the browser's session cookie. An empty `value` deletes it.
 pub fn set_cookie(response: Response, value: &str) -> Response {
-    set_named_cookie(response, COOKIE, value)
+    set_named_cookie(response, SESSION_COOKIE_NAME, value)
 }
 
 /// Sets the cookie `name`. An empty `value` deletes it.
 pub fn set_named_cookie(mut response: Response, name: &str, value: &str) -> Response {
-    let end = if value.is_empty() { "; Max-Age=0" } else { "" };
-    let text = format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{end}");
+    let max_age = if value.is_empty() { "; Max-Age=0" } else { "" };
+    let text = format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{max_age}");
     if let Ok(text) = HeaderValue::from_str(&text) {
         response.headers_mut().append(header::SET_COOKIE, text);
     }
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_show_what_was_typed_as_text() {
+    fn user_input_is_html_escaped() {
         assert_eq!(
             escape("<a href=\"x\">'&"),
             "&lt;a href=&quot;x&quot;&gt;&#39;&amp;"
@@ -262,9 +262,9 @@ mod tests {
     }
 
     #[test]
-    fn forms_of_other_sites_are_refused() {
-        assert!(is_from(&headers(header::ORIGIN, &[URL]), URL));
-        assert!(!is_from(&HeaderMap::new(), URL), "the Origin header is required");
+    fn cross_origin_forms_are_rejected() {
+        assert!(origin_matches(&headers(header::ORIGIN, &[URL]), URL));
+        assert!(!origin_matches(&HeaderMap::new(), URL), "the Origin header is required");
         for other in [
             "null",
             "https://evil.test",
@@ -272,17 +272,17 @@ mod tests {
             "https://aegis.test.evil.test",
             "https://aegis.test:1",
         ] {
-            assert!(!is_from(&headers(header::ORIGIN, &[other]), URL), "{other}");
+            assert!(!origin_matches(&headers(header::ORIGIN, &[other]), URL), "{other}");
         }
     }
 
     #[test]
-    fn a_second_cookie_of_the_name_counts_as_none() {
-        let of = |values: &[&'static str]| cookie(&headers(header::COOKIE, values)).map(str::to_owned);
-        assert_eq!(of(&["a=1; __Host-hearth=x.y; b=2"]).as_deref(), Some("x.y"));
-        assert_eq!(of(&["a=1", "__Host-hearth=x"]).as_deref(), Some("x"));
-        assert_eq!(of(&["__Host-hearth=x; __Host-hearth=y"]), None);
-        assert_eq!(of(&["__host-hearth=x; hearth=y; __Host-hearth"]), None);
+    fn duplicate_session_cookie_is_ignored() {
+        let session_cookie = |values: &[&'static str]| cookie(&headers(header::COOKIE, values)).map(str::to_owned);
+        assert_eq!(session_cookie(&["a=1; __Host-hearth=x.y; b=2"]).as_deref(), Some("x.y"));
+        assert_eq!(session_cookie(&["a=1", "__Host-hearth=x"]).as_deref(), Some("x"));
+        assert_eq!(session_cookie(&["__Host-hearth=x; __Host-hearth=y"]), None);
+        assert_eq!(session_cookie(&["__host-hearth=x; hearth=y; __Host-hearth"]), None);
     }
 
     #[test]
@@ -295,8 +295,8 @@ mod tests {
     }
 
     #[test]
-    fn the_target_of_an_onward_page_is_escaped() {
-        let response = onward("/a\"><b>");
+    fn meta_redirect_target_is_escaped() {
+        let response = meta_redirect("/a\"><b>");
         let content = response.extensions().get::<PageContent>().unwrap();
         for html in [&content.head, &content.body] {
             assert!(html.contains("/a&quot;&gt;&lt;b&gt;"), "{html}");

@@ -41,8 +41,8 @@ impl ReturnTo {
             return Some(Self::Account);
         }
         if text.starts_with(CONSOLE) {
-            let is_plain = text.len() <= MAX_CONSOLE_PATH && text.bytes().all(|byte| byte.is_ascii_graphic());
-            return Some(Self::Console(if is_plain { text } else { CONSOLE }.to_owned()));
+            let is_valid = text.len() <= MAX_CONSOLE_PATH && text.bytes().all(|byte| byte.is_ascii_graphic());
+            return Some(Self::Console(if is_valid { text } else { CONSOLE }.to_owned()));
         }
         let rest = text.strip_prefix(DEVICE)?;
         Some(Self::Device(rest.strip_prefix("?user_code=").and_then(normalise)))
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_go_on_only_to_our_own_pages() {
+    fn only_local_pages_are_accepted_as_targets() {
         for path in [
             "/oauth2/authorize?client_id=a&x=%2F%2Fevil",
             "/device",

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use iam_client::Authorizer;
 use iam_client::records::PUBLIC_PREFIX;
 
-use super::{Commit, Store, StoreError, Stored};
+use super::{Commit, Store, StoreError, StoredEntry};
 
 /// An in-memory key-value store with Chainfire-style revisions. Clones share the data. There is no watch, so
 /// each commit pushes its policy changes to the authorizer directly.
@@ -42,7 +42,7 @@ impl MemoryStore {
 
     /// Returns all entries, so that tests can check what was stored.
     #[must_use]
-    pub fn dump(&self) -> Vec<Stored> {
+    pub fn dump(&self) -> Vec<StoredEntry> {
         self.list("")
     }
 
@@ -50,42 +50,42 @@ impl MemoryStore {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn get(&self, key: &str) -> Option<Stored> {
+    pub(super) fn get(&self, key: &str) -> Option<StoredEntry> {
         self.lock()
             .values
             .get(key)
-            .map(|(value, revision)| stored(key, value, *revision))
+            .map(|(value, revision)| new_entry(key, value, *revision))
     }
 
-    pub(super) fn list(&self, prefix: &str) -> Vec<Stored> {
+    pub(super) fn list(&self, prefix: &str) -> Vec<StoredEntry> {
         let inner = self.lock();
         let range = inner.values.range(prefix.to_owned()..);
         range
             .take_while(|(key, _)| key.starts_with(prefix))
-            .map(|(key, (value, revision))| stored(key, value, *revision))
+            .map(|(key, (value, revision))| new_entry(key, value, *revision))
             .collect()
     }
 
-    pub(super) fn list_back(&self, prefix: &str, before: Option<&str>, limit: usize) -> Vec<Stored> {
+    pub(super) fn list_descending(&self, prefix: &str, before: Option<&str>, limit: usize) -> Vec<StoredEntry> {
         let all = self.list(prefix);
         let earlier = all
             .into_iter()
             .rev()
-            .filter(|one| before.is_none_or(|before| one.key.as_str() < before));
+            .filter(|entry| before.is_none_or(|before| entry.key.as_str() < before));
         earlier.take(limit).collect()
     }
 
-    pub(super) fn list_on(&self, prefix: &str, from: &str, limit: usize) -> Vec<Stored> {
+    pub(super) fn list_from(&self, prefix: &str, from: &str, limit: usize) -> Vec<StoredEntry> {
         let all = self.list(prefix);
-        let rest = all.into_iter().filter(|one| one.key.as_str() >= from);
+        let rest = all.into_iter().filter(|entry| entry.key.as_str() >= from);
         rest.take(limit).collect()
     }
 
     pub(super) fn commit(&self, commit: Commit) -> Result<i64, StoreError> {
         let mut inner = self.lock();
-        let holds =
-            |(key, revision): &(String, i64)| inner.values.get(key).map_or(0, |(_, at)| *at) == *revision;
-        if !commit.guards.iter().all(holds) {
+        let guard_holds =
+            |(key, revision): &(String, i64)| inner.values.get(key).map_or(0, |(_, mod_revision)| *mod_revision) == *revision;
+        if !commit.guards.iter().all(guard_holds) {
             return Err(StoreError::Conflict);
         }
         inner.revision += 1;
@@ -99,12 +99,12 @@ impl MemoryStore {
         for (key, value) in &commit.puts {
             inner.values.insert(key.clone(), (value.clone(), revision));
         }
-        let public = |key: &&str| key.starts_with(PUBLIC_PREFIX);
+        let is_public = |key: &&str| key.starts_with(PUBLIC_PREFIX);
         let deletes = commit
             .deletes
             .iter()
             .map(String::as_str)
-            .filter(public)
+            .filter(is_public)
             .map(|key| (key, None));
         let puts = commit
             .puts
@@ -117,8 +117,8 @@ impl MemoryStore {
     }
 }
 
-fn stored(key: &str, value: &[u8], mod_revision: i64) -> Stored {
-    Stored {
+fn new_entry(key: &str, value: &[u8], mod_revision: i64) -> StoredEntry {
+    StoredEntry {
         key: key.to_owned(),
         value: value.to_vec(),
         mod_revision,

@@ -12,11 +12,11 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::format::{Format, VersionError};
 
 pub use chainfire::ChainfireStore;
-pub(crate) use chainfire::SECRET;
+pub(crate) use chainfire::SECRET_PREFIX;
 pub use memory::MemoryStore;
 
-/// Maximum number of records that `list_back` and `list_on` return.
-pub const MAX_LISTED: usize = 1000;
+/// Maximum number of records that `list_descending` and `list_from` return.
+pub const MAX_PAGE_RECORDS: usize = 1000;
 
 /// The format version of OAuth client and identity provider records that have access restrictions. A build
 /// that reads only version 1 rejects such a record instead of ignoring the restrictions.
@@ -35,7 +35,7 @@ pub enum Store {
 
 /// A key and its value, with the revision of its last change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredEntry {
     pub key: String,
     pub value: Vec<u8>,
     /// The revision to pass to `Commit::guard` to detect a concurrent change.
@@ -88,7 +88,7 @@ pub enum StoreError {
     Sealed(String),
     /// Something other than Aegis wrote to the audit log. All changes are rejected until that is resolved.
     #[error("the audit log was tampered with: `{0}` is not signed")]
-    Trail(String),
+    AuditLogTampered(String),
     /// FlareDB, which holds the archived audit records, did not respond or rejected the request.
     #[error("the archived audit records are unavailable")]
     FlareDb(#[from] flaredb_client::Error),
@@ -133,7 +133,7 @@ impl From<StoreError> for ApiError {
             StoreError::LostBlock(_) => {
                 Self::new(ErrorKind::DataLoss, error.to_string()).hint("see docs/guides/audit.md")
             }
-            StoreError::Trail(_) => Self::new(ErrorKind::DataLoss, error.to_string())
+            StoreError::AuditLogTampered(_) => Self::new(ErrorKind::DataLoss, error.to_string())
                 .hint("changes are refused until this is resolved; see docs/guides/audit.md"),
             StoreError::Chainfire(_) | StoreError::Record(_) | StoreError::Sealed(_) => {
                 Self::internal("the store", error)
@@ -144,7 +144,7 @@ impl From<StoreError> for ApiError {
 
 impl Store {
     /// Returns the current value of `key`.
-    pub async fn get(&self, key: &str) -> Result<Option<Stored>, StoreError> {
+    pub async fn get(&self, key: &str) -> Result<Option<StoredEntry>, StoreError> {
         match self {
             Self::Chainfire(store) => store.get(key).await,
             Self::Memory(store) => {
@@ -163,7 +163,7 @@ impl Store {
     }
 
     /// Returns all entries under `prefix` in key order.
-    pub async fn list(&self, prefix: &str) -> Result<Vec<Stored>, StoreError> {
+    pub async fn list(&self, prefix: &str) -> Result<Vec<StoredEntry>, StoreError> {
         match self {
             Self::Chainfire(store) => store.list(prefix).await,
             Self::Memory(store) => {
@@ -174,25 +174,25 @@ impl Store {
     }
 
     /// Returns up to `limit` entries under `prefix` in descending key order, starting below the key `before`.
-    pub async fn list_back(
+    pub async fn list_descending(
         &self,
         prefix: &str,
         before: Option<&str>,
         limit: usize,
-    ) -> Result<Vec<Stored>, StoreError> {
-        let limit = limit.min(MAX_LISTED);
+    ) -> Result<Vec<StoredEntry>, StoreError> {
+        let limit = limit.min(MAX_PAGE_RECORDS);
         match self {
-            Self::Chainfire(store) => store.list_back(prefix, before, limit).await,
-            Self::Memory(store) => Ok(store.list_back(prefix, before, limit)),
+            Self::Chainfire(store) => store.list_descending(prefix, before, limit).await,
+            Self::Memory(store) => Ok(store.list_descending(prefix, before, limit)),
         }
     }
 
     /// Returns up to `limit` entries under `prefix` in key order, starting at the key `from`.
-    pub async fn list_on(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<Stored>, StoreError> {
-        let limit = limit.min(MAX_LISTED);
+    pub async fn list_from(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<StoredEntry>, StoreError> {
+        let limit = limit.min(MAX_PAGE_RECORDS);
         match self {
-            Self::Chainfire(store) => store.list_on(prefix, from, limit).await,
-            Self::Memory(store) => Ok(store.list_on(prefix, from, limit)),
+            Self::Chainfire(store) => store.list_from(prefix, from, limit).await,
+            Self::Memory(store) => Ok(store.list_from(prefix, from, limit)),
         }
     }
 
@@ -272,7 +272,7 @@ impl Commit {
     }
 }
 
-impl Stored {
+impl StoredEntry {
     /// Parses the value as a JSON record.
     ///
     /// # Errors
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused() {
-        let stored = Stored {
+        let stored = StoredEntry {
             key: "/k".to_owned(),
             value: br#"{"v":3}"#.to_vec(),
             mod_revision: 1,

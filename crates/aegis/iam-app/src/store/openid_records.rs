@@ -20,7 +20,7 @@ pub const CLIENTS: &str = "/aegis/v1/secret/clients/";
 /// Browser sessions.
 pub const BROWSERS: &str = "/aegis/v1/secret/browsers/";
 /// Browser sessions whose user has yet to present a second factor.
-pub const HALF_BROWSERS: &str = "/aegis/v1/secret/half-browsers/";
+pub const PENDING_MFA_BROWSERS: &str = "/aegis/v1/secret/half-browsers/";
 /// Authorization codes.
 pub const CODES: &str = "/aegis/v1/secret/codes/";
 /// Refresh-token chains of OAuth clients.
@@ -67,8 +67,8 @@ pub fn browser_key(handle: &str) -> String {
 
 /// The key of a browser session that still awaits a second factor. Such a session grants no access.
 #[must_use]
-pub fn half_browser_key(handle: &str) -> String {
-    format!("{HALF_BROWSERS}{handle}")
+pub fn pending_mfa_browser_key(handle: &str) -> String {
+    format!("{PENDING_MFA_BROWSERS}{handle}")
 }
 
 /// The key of a [`CodeRecord`].
@@ -192,14 +192,14 @@ pub struct ClientTokensRecord {
 
 /// How and when a user authenticated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proof {
+pub struct AuthenticationEvent {
     /// The time of the authentication, in Unix seconds.
     pub at_s: u64,
     /// The methods used, as `amr` values (RFC 8176).
     pub methods: Vec<String>,
 }
 
-impl Proof {
+impl AuthenticationEvent {
     /// Returns whether the user presented more than one factor.
     #[must_use]
     pub fn is_mfa(&self) -> bool {
@@ -217,7 +217,7 @@ pub struct BrowserRecord {
     pub principal: PrincipalId,
     /// The user's credential epoch at sign-in.
     pub epoch: u64,
-    pub proof: Proof,
+    pub proof: AuthenticationEvent,
     /// The IP address that the user signed in from.
     pub address: String,
     /// When the session expires, in Unix milliseconds.
@@ -235,7 +235,7 @@ pub struct Grant {
     /// The user's credential epoch when the grant was made.
     pub epoch: u64,
     /// How and when the user signed in.
-    pub proof: Proof,
+    pub proof: AuthenticationEvent,
     /// The granted scopes, separated by spaces.
     pub scope: String,
     /// The handle of the browser session in which the grant was made.
@@ -346,5 +346,6 @@ pub struct ConsentsRecord {
     /// The format version.
     pub v: u32,
     /// Space-separated scopes, by [`ClientRecord::id`].
-    pub programs: BTreeMap<Uuid, String>,
+    #[serde(rename = "programs")]
+pub scopes_by_client: BTreeMap<Uuid, String>,
 }

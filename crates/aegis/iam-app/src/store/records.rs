@@ -34,17 +34,17 @@ pub const ASSERTIONS: &str = "/aegis/v1/secret/assertions/";
 /// Device authorization requests.
 pub const DEVICES: &str = "/aegis/v1/secret/devices/";
 /// The key that signs the audit log.
-pub const TRAIL_KEY: &str = "/aegis/v1/secret/trail-key";
+pub const AUDIT_SIGNING_KEY: &str = "/aegis/v1/secret/trail-key";
 /// Audit records, by sequence number.
-pub const TRAIL: &str = "/aegis/v1/trail/records/";
+pub const AUDIT_RECORDS: &str = "/aegis/v1/trail/records/";
 /// Pointers to the blocks of audit records that are archived in FlareDB.
-pub const TRAIL_BLOCKS: &str = "/aegis/v1/trail/blocks/";
+pub const AUDIT_BLOCKS: &str = "/aegis/v1/trail/blocks/";
 /// The signed head of the audit log.
-pub const TRAIL_HEAD: &str = "/aegis/v1/trail/head";
+pub const AUDIT_HEAD_KEY: &str = "/aegis/v1/trail/head";
 /// The start of the retained part of the audit log.
-pub const TRAIL_START: &str = "/aegis/v1/trail/start";
+pub const AUDIT_START_KEY: &str = "/aegis/v1/trail/start";
 /// Unsigned audit records written by servers that predate the signed log. They are imported into the log.
-pub const LOOSE_RECORDS: &str = "/aegis/v1/audit/";
+pub const LEGACY_AUDIT_RECORDS: &str = "/aegis/v1/audit/";
 /// The format version that records are written with by default.
 pub const VERSION: u32 = 1;
 
@@ -56,15 +56,15 @@ pub fn password_key(user: PrincipalId) -> String {
 
 /// The prefix of a service account's secrets.
 #[must_use]
-pub fn account_secrets(account: PrincipalId) -> String {
+pub fn account_secrets_prefix(account: PrincipalId) -> String {
     format!("{ACCOUNT_SECRETS}{account}/")
 }
 
 /// The key of an audit record. Keys sort by sequence number, and the 256 records of a block differ only in
 /// the last two hex digits.
 #[must_use]
-pub fn trail_record_key(number: u64) -> String {
-    format!("{TRAIL}{number:016x}")
+pub fn audit_record_key(number: u64) -> String {
+    format!("{AUDIT_RECORDS}{number:016x}")
 }
 
 /// The key of a service account's public keys.
@@ -105,14 +105,14 @@ pub fn factor_key(user: PrincipalId) -> String {
 
 /// The prefix of a user's passkeys.
 #[must_use]
-pub fn passkeys_of(user: PrincipalId) -> String {
+pub fn passkeys_prefix(user: PrincipalId) -> String {
     format!("{PASSKEYS}{user}/")
 }
 
 /// The key of a passkey.
 #[must_use]
 pub fn passkey_key(user: PrincipalId, id: &SecretHash) -> String {
-    format!("{}{}", passkeys_of(user), id.as_str())
+    format!("{}{}", passkeys_prefix(user), id.as_str())
 }
 
 /// A user's WebAuthn credential.
@@ -330,18 +330,18 @@ pub struct UserCodeRecord {
     pub device: String,
 }
 
-/// The audit log's signing key, stored at [`TRAIL_KEY`].
+/// The audit log's signing key, stored at [`AUDIT_SIGNING_KEY`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct TrailKeyRecord {
+pub struct AuditKeyRecord {
     /// The format version.
     pub v: u32,
     /// The seed of the Ed25519 key.
     pub seed: Sealed,
 }
 
-/// The head of the audit log, stored at [`TRAIL_HEAD`].
+/// The head of the audit log, stored at [`AUDIT_HEAD_KEY`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct TrailHeadRecord {
+pub struct AuditHeadRecord {
     /// The format version.
     pub v: u32,
     /// The Merkle tree over all records so far.
@@ -352,9 +352,9 @@ pub struct TrailHeadRecord {
     pub checkpoint: String,
 }
 
-/// The start of the retained audit records, stored at [`TRAIL_START`].
+/// The start of the retained audit records, stored at [`AUDIT_START_KEY`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct TrailStartRecord {
+pub struct AuditStartRecord {
     /// The format version.
     pub v: u32,
     /// The Merkle tree over the records that have expired.
@@ -364,7 +364,7 @@ pub struct TrailStartRecord {
 /// A pointer to a block of 256 audit records that is archived in FlareDB.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TrailBlockRecord {
+pub struct AuditBlockRecord {
     /// The format version.
     pub v: u32,
     /// The hash of the block's last record, under which the block is stored in FlareDB.
@@ -375,7 +375,8 @@ pub struct TrailBlockRecord {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ChangeRecord {
     /// The record's key, without the common prefix.
-    pub what: String,
+    #[serde(rename = "what")]
+pub key: String,
     /// `None` if the record was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<serde_json::Value>,
@@ -468,11 +469,11 @@ impl AuditRecord {
     pub fn project_id(&self) -> Option<hearth_types::ProjectId> {
         // Only Aegis's own records name their target by ID. In other records the target is text from the
         // caller and cannot be trusted.
-        let is_own = self
+        let is_from_aegis = self
             .request
             .as_ref()
             .is_none_or(|request| !request.resource.is_empty());
-        let target = self.target.strip_prefix("project/").filter(|_| is_own);
+        let target = self.target.strip_prefix("project/").filter(|_| is_from_aegis);
         target
             .and_then(|id| id.parse().ok())
             .or_else(|| self.request.as_ref()?.project_id)

@@ -11,14 +11,14 @@ use crate::seal::Sealed;
 /// The certificate authorities. Absent until the first one is replaced.
 pub const AUTHORITIES_KEY: &str = "/aegis/v1/secret/authorities";
 /// The certificate status that each process last reported.
-pub const HOLDERS: &str = "/aegis/v1/secret/holders/";
+pub const CERTIFICATE_HOLDERS: &str = "/aegis/v1/secret/holders/";
 /// External identity providers, by name.
 pub const PROVIDERS: &str = "/aegis/v1/secret/providers/";
 /// Links from external identities to principals, by provider.
 pub const LINKS: &str = "/aegis/v1/secret/links/";
 /// The ID of the Chainfire cluster in which the records were written. A mismatch means that Chainfire was
 /// restored.
-pub const HOME_KEY: &str = "/aegis/v1/secret/home";
+pub const CLUSTER_ID_KEY: &str = "/aegis/v1/secret/home";
 
 /// The key of a [`LinkRecord`]. An external identity can be linked to at most one user, but to several
 /// service accounts.
@@ -54,7 +54,7 @@ pub struct AuthorityRecord {
 
 /// The certificate status that a process last reported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HolderRecord {
+pub struct CertificateHolderRecord {
     /// The format version.
     pub v: u32,
     /// The CA that signed the process's certificate.
@@ -139,9 +139,9 @@ pub struct LinkRecord {
     pub principal: PrincipalId,
 }
 
-/// The Chainfire cluster ID, stored at [`HOME_KEY`].
+/// The Chainfire cluster ID, stored at [`CLUSTER_ID_KEY`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HomeRecord {
+pub struct ClusterIdRecord {
     /// The format version.
     pub v: u32,
     pub cluster_id: u64,

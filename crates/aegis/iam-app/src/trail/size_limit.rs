@@ -6,17 +6,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Audited, BLOCK, DAY_MS, Expiry, MAX_BATCH_OPS, MAX_BLOCKS, Trail};
+use super::{Audited, RECORDS_PER_BLOCK, DAY_MS, Expiry, MAX_BATCH_OPS, MAX_EXPIRED_BLOCKS_PER_SWEEP, AuditLog};
 use crate::app::now_ms;
 use crate::archive::Archive;
-use crate::store::records::{AuditRecord, TRAIL, VERSION};
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::records::{AuditRecord, AUDIT_RECORDS, VERSION};
+use crate::store::{Commit, StoreError, StoredEntry};
 
-const PROGRESS: &str = "/aegis/v1/trail/size-limit";
+const PROGRESS_KEY: &str = "/aegis/v1/trail/size-limit";
 /// How long a record or a flood counts as recent.
-const RECENT_MS: u64 = 7 * DAY_MS;
+const RECENT_WINDOW_MS: u64 = 7 * DAY_MS;
 /// The lowest size limit that takes effect.
-const MIN_RECORDS: u64 = 4 * BLOCK;
+const MIN_RECORDS: u64 = 4 * RECORDS_PER_BLOCK;
 /// A transaction of carried records is committed as soon as it exceeds this size.
 const MAX_CARRIED_BYTES: usize = 256 << 10;
 
@@ -28,9 +28,9 @@ pub struct AuditLimits {
     pub in_chainfire: u64,
 }
 
-/// The trimming state, shared by all servers and stored at `PROGRESS`.
+/// The trimming state, shared by all servers and stored at `PROGRESS_KEY`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Progress {
+struct TrimProgress {
     v: u32,
     /// Records below this number predate the limit and do not count, so an upgrade deletes nothing.
     counted_from: u64,
@@ -43,90 +43,90 @@ struct Progress {
     flooded_ms: u64,
 }
 
-impl Trail {
+impl AuditLog {
     /// Returns the trimming state and its revision. Creates the state on first use.
-    async fn progress(&self) -> Result<(Progress, i64), StoreError> {
-        if let Some(stored) = self.store.get(PROGRESS).await? {
+    async fn load_progress(&self) -> Result<(TrimProgress, i64), StoreError> {
+        if let Some(stored) = self.store.get(PROGRESS_KEY).await? {
             return Ok((stored.read()?, stored.mod_revision));
         }
-        let first = Progress {
+        let initial = TrimProgress {
             v: VERSION,
             counted_from: self.read_head().await?.record.tree.size(),
             next: 0,
             debt: 0,
             flooded_ms: 0,
         };
-        let at = self
+        let revision = self
             .store
-            .commit(Commit::default().guard(PROGRESS, 0).put(PROGRESS, &first))
+            .commit(Commit::default().guard(PROGRESS_KEY, 0).put(PROGRESS_KEY, &initial))
             .await?;
-        Ok((first, at))
+        Ok((initial, revision))
     }
 
     /// Returns whether the log is over its limit. If it is far over, also turns on throttling of tenants that
     /// have used their share.
-    async fn measure(&self, total: u64, in_chainfire: u64) -> Result<bool, StoreError> {
-        let from = self.progress().await?.0.counted_from;
+    async fn check_size(&self, total: u64, in_chainfire: u64) -> Result<bool, StoreError> {
+        let counted_from = self.load_progress().await?.0.counted_from;
         let size = self.read_head().await?.record.tree.size();
-        let kept = size.saturating_sub(self.read_start().await?.0.tree.size().max(from));
-        let oldest = self.store.list_on(TRAIL, TRAIL, 1).await?;
-        let oldest = oldest.first().map(Stored::read::<AuditRecord>).transpose()?;
-        let unarchived = size.saturating_sub(oldest.map_or(size, |record| record.n).max(from));
+        let retained = size.saturating_sub(self.read_start().await?.0.tree.size().max(counted_from));
+        let oldest = self.store.list_from(AUDIT_RECORDS, AUDIT_RECORDS, 1).await?;
+        let oldest = oldest.first().map(StoredEntry::read::<AuditRecord>).transpose()?;
+        let unarchived = size.saturating_sub(oldest.map_or(size, |record| record.n).max(counted_from));
         let is_far_over =
             |count: u64, limit: u64| count.saturating_sub(limit) > (limit / 4).max(2 * MIN_RECORDS);
-        self.shares.set(
+        self.shares.update_limit(
             Some(total),
-            is_far_over(kept, total) || is_far_over(unarchived, in_chainfire),
+            is_far_over(retained, total) || is_far_over(unarchived, in_chainfire),
         );
-        Ok(kept > total)
+        Ok(retained > total)
     }
 
-    /// Expires the oldest blocks, at most `MAX_BLOCKS`, while the log is over its limit. Returns the number
+    /// Expires the oldest blocks, at most `MAX_EXPIRED_BLOCKS_PER_SWEEP`, while the log is over its limit. Returns the number
     /// of records expired.
     pub(crate) async fn trim(&self, archive: &Archive, limits: AuditLimits) -> Result<u64, StoreError> {
         let total = limits.total.max(MIN_RECORDS);
-        let mut gone = 0;
-        while self.measure(total, limits.in_chainfire).await? && gone < MAX_BLOCKS as u64 * BLOCK {
-            if !self.forget_block(archive, Expiry::Size(total)).await? {
+        let mut expired = 0;
+        while self.check_size(total, limits.in_chainfire).await? && expired < MAX_EXPIRED_BLOCKS_PER_SWEEP as u64 * RECORDS_PER_BLOCK {
+            if !self.expire_oldest_block(archive, Expiry::Size(total)).await? {
                 break;
             }
-            gone += BLOCK;
+            expired += RECORDS_PER_BLOCK;
         }
-        Ok(gone)
+        Ok(expired)
     }
 
     /// Appends again those records of `block` that must survive its expiry.
     ///
     /// Each batch is committed together with the progress and guarded by its revision. A retry after a crash,
     /// or a concurrent run on another server, therefore never appends a record twice.
-    pub(super) async fn carry_forward(&self, block: &[Stored], limit: u64) -> Result<(), StoreError> {
-        let (mut progress, mut at) = self.progress().await?;
+    pub(super) async fn carry_forward(&self, block: &[StoredEntry], limit: u64) -> Result<(), StoreError> {
+        let (mut progress, mut revision) = self.load_progress().await?;
         let mut records = Vec::new();
         let mut bytes = 0;
         let now = now_ms();
         // Detect a flood from the newest records.
-        for stored in self.store.list_back(TRAIL, None, block.len()).await? {
+        for stored in self.store.list_descending(AUDIT_RECORDS, None, block.len()).await? {
             let record: AuditRecord = stored.read()?;
             if record.excess {
                 progress.flooded_ms = progress.flooded_ms.max(record.time_ms);
             }
         }
-        let is_flooded = now.saturating_sub(progress.flooded_ms) < RECENT_MS;
+        let is_flooded = now.saturating_sub(progress.flooded_ms) < RECENT_WINDOW_MS;
         for (index, stored) in block.iter().enumerate() {
             let mut record: AuditRecord = stored.read()?;
             if record.n < progress.next {
                 continue;
             }
             progress.next = record.n + 1;
-            let is_recent = now.saturating_sub(record.time_ms) < RECENT_MS;
+            let is_recent = now.saturating_sub(record.time_ms) < RECENT_WINDOW_MS;
             // Recent records may fill half of the log. Older ones are carried only during a flood, and up to
             // a quarter.
-            let room = match (is_recent, is_flooded) {
+            let max_debt = match (is_recent, is_flooded) {
                 (true, _) => limit / 2,
                 (false, true) => limit / 4,
                 (false, false) => 0,
             };
-            if !record.excess && !record.action.starts_with("audit.") && progress.debt < room {
+            if !record.excess && !record.action.starts_with("audit.") && progress.debt < max_debt {
                 record.original_n = record.original_n.or(Some(record.n));
                 record.logged_ms = Some(now);
                 records.push(record);
@@ -136,8 +136,8 @@ impl Trail {
                 progress.debt = progress.debt.saturating_sub(1);
             }
             if records.len() == MAX_BATCH_OPS || bytes > MAX_CARRIED_BYTES || index + 1 == block.len() {
-                let commit = Commit::default().guard(PROGRESS, at).put(PROGRESS, &progress);
-                at = self
+                let commit = Commit::default().guard(PROGRESS_KEY, revision).put(PROGRESS_KEY, &progress);
+                revision = self
                     .commit(Audited::new(commit, std::mem::take(&mut records)))
                     .await?;
                 bytes = 0;

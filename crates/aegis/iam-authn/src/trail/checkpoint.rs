@@ -23,7 +23,7 @@ use super::{Hash, Tree};
 
 /// The `signed-note` identifier of the Ed25519 signature algorithm.
 const SIGNATURE_TYPE: u8 = 1;
-const SIGNATURE: &str = "\u{2014} ";
+const SIGNATURE_LINE_PREFIX: &str = "\u{2014} ";
 
 /// The content of a verified checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl SigningKey {
             name: name.to_owned(),
             key: key.try_into().map_err(|_| CheckpointError::Key)?,
         };
-        if !public.has_name() {
+        if !public.has_valid_name() {
             return Err(CheckpointError::Key);
         }
         Ok(Self { pair, public })
@@ -91,7 +91,7 @@ impl SigningKey {
         let text = format!("{name}\n{}\n{}\n", tree.size(), tree.root());
         let signature = self.pair.sign(text.as_bytes());
         let signature = [self.public.id().as_slice(), signature.as_ref()].concat();
-        format!("{text}\n{SIGNATURE}{name} {}\n", STANDARD.encode(signature))
+        format!("{text}\n{SIGNATURE_LINE_PREFIX}{name} {}\n", STANDARD.encode(signature))
     }
 }
 
@@ -102,7 +102,7 @@ impl fmt::Debug for SigningKey {
 }
 
 impl LogKey {
-    fn has_name(&self) -> bool {
+    fn has_valid_name(&self) -> bool {
         !self.name.is_empty() && !self.name.contains(|c: char| c.is_whitespace() || c == '+')
     }
 
@@ -117,18 +117,18 @@ impl LogKey {
     }
 
     /// Verifies that this key signed `note` and parses the checkpoint. Signatures by other keys are ignored.
-    pub fn open(&self, note: &str) -> Result<Checkpoint, CheckpointError> {
+    pub fn verify_checkpoint(&self, note: &str) -> Result<Checkpoint, CheckpointError> {
         let (text, signatures) = note.rsplit_once("\n\n").ok_or(CheckpointError::Malformed)?;
         let signed = format!("{text}\n");
         let id = self.id();
-        let is_ours = |line: &str| {
-            let (name, signature) = line.strip_prefix(SIGNATURE)?.split_once(' ')?;
+        let verify_signature_line = |line: &str| {
+            let (name, signature) = line.strip_prefix(SIGNATURE_LINE_PREFIX)?.split_once(' ')?;
             let signature = STANDARD.decode(signature).ok()?;
             let signature = signature.strip_prefix(&id).filter(|_| name == self.name)?;
             let key = UnparsedPublicKey::new(&ED25519, self.key);
             key.verify(signed.as_bytes(), signature).ok()
         };
-        if !signatures.lines().any(|line| is_ours(line).is_some()) {
+        if !signatures.lines().any(|line| verify_signature_line(line).is_some()) {
             return Err(CheckpointError::Signature);
         }
         let mut lines = text.lines();
@@ -171,7 +171,7 @@ impl FromStr for LogKey {
             key: key.try_into().map_err(|_| CheckpointError::Key)?,
         };
         // Re-encoding recomputes the key ID, which acts as a checksum against incomplete copies.
-        if key.has_name() && key.to_string() == text.trim() {
+        if key.has_valid_name() && key.to_string() == text.trim() {
             Ok(key)
         } else {
             Err(CheckpointError::Key)
@@ -184,31 +184,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_opens_with_its_key_and_unchanged() {
+    fn checkpoint_verifies_only_unmodified_and_with_its_key() {
         let key = SigningKey::from_seed("hearth.test/audit", &[7; 32]).unwrap();
         let mut tree = Tree::default();
         tree.push(Hash::of_record(b"one"));
         let note = key.sign(&tree);
         let public: LogKey = key.public().to_string().parse().unwrap();
-        let opened = public.open(&note).unwrap();
-        assert_eq!((opened.size, opened.root), (1, tree.root()));
-        for (changed, why) in [
+        let checkpoint = public.verify_checkpoint(&note).unwrap();
+        assert_eq!((checkpoint.size, checkpoint.root), (1, tree.root()));
+        for (changed, expected_error) in [
             (note.replace("\n1\n", "\n2\n"), CheckpointError::Signature),
             (note.replace("\n\n", "\n"), CheckpointError::Malformed),
             (note.replace('\u{2014}', "-"), CheckpointError::Signature),
             (String::new(), CheckpointError::Malformed),
         ] {
-            assert_eq!(public.open(&changed), Err(why), "{changed}");
+            assert_eq!(public.verify_checkpoint(&changed), Err(expected_error), "{changed}");
         }
         let other = SigningKey::from_seed("hearth.test/audit", &[8; 32]).unwrap();
-        assert_eq!(other.public().open(&note), Err(CheckpointError::Signature));
+        assert_eq!(other.public().verify_checkpoint(&note), Err(CheckpointError::Signature));
         // An additional signature, such as a witness's, is ignored.
         let witness = note.clone() + "\u{2014} witness.test AAAA\n";
-        assert!(public.open(&witness).is_ok());
+        assert!(public.verify_checkpoint(&witness).is_ok());
     }
 
     #[test]
-    fn keys_are_read_whole_or_not() {
+    fn truncated_or_altered_keys_are_rejected() {
         let text = SigningKey::from_seed("a", &[7; 32]).unwrap().public().to_string();
         assert!(text.parse::<LogKey>().is_ok());
         let end = text.len() - 4;

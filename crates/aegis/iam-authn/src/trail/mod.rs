@@ -28,11 +28,11 @@ pub use tree::{Hash, Tree, TreeError};
 const EXPORT_VERSION: u32 = 1;
 /// The action of a record that reports the expiry of older records. Its `detail` ends with the number of the
 /// last expired record.
-const FORGOTTEN: &str = "audit.forget";
+const EXPIRY_ACTION: &str = "audit.forget";
 
 /// The fields of an audit record that verification needs.
 #[derive(Deserialize)]
-struct Link {
+struct ChainedRecord {
     n: u64,
     prev: Hash,
     #[serde(default)]
@@ -67,19 +67,19 @@ impl ExportHeader {
 
 /// The reason why an audit log fails verification.
 #[derive(Debug, thiserror::Error)]
-pub enum TrailError {
+pub enum AuditLogError {
     /// The record with this number cannot be parsed.
     #[error("record {0} cannot be read")]
     Unreadable(u64),
     /// A record was removed or reordered.
     #[error("record {expected} is missing or out of order: found record {found}")]
-    Number { expected: u64, found: u64 },
+    OutOfSequence { expected: u64, found: u64 },
     /// The record with this number does not match the hash in its successor.
     #[error("record {0} was changed after it was written")]
     Changed(u64),
     /// The log has fewer records than the checkpoint covers.
     #[error("found {found} records but {signed} were signed: the log was truncated")]
-    CutOff { found: u64, signed: u64 },
+    Truncated { found: u64, signed: u64 },
     /// The log has more records than the checkpoint covers.
     #[error("found {found} records but only {signed} were signed: the last ones were not added by Aegis")]
     Unsigned { found: u64, signed: u64 },
@@ -87,10 +87,10 @@ pub enum TrailError {
     #[error(
         "the records are not those that were signed; the last record or the hashes of expired records were changed"
     )]
-    Root,
+    RootMismatch,
     /// The oldest records were removed without an expiry record.
     #[error("the records before {0} are missing, and no record says that they expired")]
-    Untold(u64),
+    MissingExpiryRecord(u64),
     /// The log contradicts an earlier checkpoint of this size.
     #[error("the first {0} records differ from those of the earlier checkpoint")]
     Rewritten(u64),
@@ -98,7 +98,7 @@ pub enum TrailError {
     #[error(
         "the audit log had {then} records at the earlier checkpoint and has {now} now: it was rolled back"
     )]
-    PutBack {
+    RolledBack {
         /// The number of records at the earlier checkpoint.
         then: u64,
         /// The number of records at the current checkpoint.
@@ -110,7 +110,7 @@ pub enum TrailError {
     #[error(
         "the audit export has format version {0}, but this build of Hearth reads only up to version {EXPORT_VERSION}"
     )]
-    Newer(u64),
+    UnsupportedVersion(u64),
     /// The input is not an audit log export.
     #[error("this is not an audit log written by `hearth audit export`")]
     Format,
@@ -120,7 +120,7 @@ pub enum TrailError {
 
 /// Summary of an audit log that passed verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Verified {
+pub struct VerifiedLog {
     /// The number of the oldest retained record.
     pub first: u64,
     /// The total number of records, including expired ones.
@@ -135,23 +135,23 @@ pub struct Verified {
 pub struct Verifier {
     first: u64,
     tree: Tree,
-    last: Option<Hash>,
+    last_hash: Option<Hash>,
     /// Whether an expiry record accounts for the records before `first`, or none are missing.
-    is_told: bool,
-    earlier: Vec<Checkpoint>,
+    is_expiry_recorded: bool,
+    earlier_checkpoints: Vec<Checkpoint>,
 }
 
 impl Verifier {
     /// Creates a verifier for the records after `start`. The log must be consistent with the given earlier
     /// checkpoints.
     #[must_use]
-    pub const fn new(start: Tree, earlier: Vec<Checkpoint>) -> Self {
+    pub const fn new(start: Tree, earlier_checkpoints: Vec<Checkpoint>) -> Self {
         Self {
             first: start.size(),
-            is_told: start.size() == 0,
+            is_expiry_recorded: start.size() == 0,
             tree: start,
-            last: None,
-            earlier,
+            last_hash: None,
+            earlier_checkpoints,
         }
     }
 
@@ -162,11 +162,11 @@ impl Verifier {
     }
 
     /// Checks the tree's root against each earlier checkpoint of the tree's current size.
-    fn compare(&self) -> Result<(), TrailError> {
-        let here = self.earlier.iter().filter(|one| one.size == self.tree.size());
-        for one in here {
-            if one.root != self.tree.root() {
-                return Err(TrailError::Rewritten(one.size));
+    fn check_earlier_checkpoints(&self) -> Result<(), AuditLogError> {
+        let same_size = self.earlier_checkpoints.iter().filter(|checkpoint| checkpoint.size == self.tree.size());
+        for checkpoint in same_size {
+            if checkpoint.root != self.tree.root() {
+                return Err(AuditLogError::Rewritten(checkpoint.size));
             }
         }
         Ok(())
@@ -177,52 +177,52 @@ impl Verifier {
     /// # Errors
     /// Fails if the record is unreadable, out of sequence or breaks the hash chain, or if the log contradicts
     /// an earlier checkpoint.
-    pub fn push(&mut self, record: &[u8]) -> Result<(), TrailError> {
-        self.compare()?;
+    pub fn push(&mut self, record: &[u8]) -> Result<(), AuditLogError> {
+        self.check_earlier_checkpoints()?;
         let expected = self.next();
-        let link: Link = serde_json::from_slice(record).map_err(|_| TrailError::Unreadable(expected))?;
-        if link.n != expected {
-            let found = link.n;
-            return Err(TrailError::Number { expected, found });
+        let parsed: ChainedRecord = serde_json::from_slice(record).map_err(|_| AuditLogError::Unreadable(expected))?;
+        if parsed.n != expected {
+            let found = parsed.n;
+            return Err(AuditLogError::OutOfSequence { expected, found });
         }
-        if self.last.is_some_and(|last| last != link.prev) {
-            return Err(TrailError::Changed(expected.saturating_sub(1)));
+        if self.last_hash.is_some_and(|last| last != parsed.prev) {
+            return Err(AuditLogError::Changed(expected.saturating_sub(1)));
         }
-        if link.action == FORGOTTEN && link.adopted_ms.is_none() {
-            let end = format!(" to {}", self.first.saturating_sub(1));
-            self.is_told |= link.detail.ends_with(&end);
+        if parsed.action == EXPIRY_ACTION && parsed.adopted_ms.is_none() {
+            let expected_suffix = format!(" to {}", self.first.saturating_sub(1));
+            self.is_expiry_recorded |= parsed.detail.ends_with(&expected_suffix);
         }
         let hash = Hash::of_record(record);
         self.tree.push(hash);
-        self.last = Some(hash);
+        self.last_hash = Some(hash);
         Ok(())
     }
 
     /// Compares the records pushed so far with the signed checkpoint.
-    pub fn finish(self, signed: &Checkpoint) -> Result<Verified, TrailError> {
-        self.compare()?;
+    pub fn finish(self, signed: &Checkpoint) -> Result<VerifiedLog, AuditLogError> {
+        self.check_earlier_checkpoints()?;
         let found = self.tree.size();
         let size = signed.size;
-        if let Some(one) = self.earlier.iter().find(|one| one.size > size) {
-            let then = one.size;
-            return Err(TrailError::PutBack { then, now: size });
+        if let Some(checkpoint) = self.earlier_checkpoints.iter().find(|checkpoint| checkpoint.size > size) {
+            let then = checkpoint.size;
+            return Err(AuditLogError::RolledBack { then, now: size });
         }
         if found < size {
-            return Err(TrailError::CutOff { found, signed: size });
+            return Err(AuditLogError::Truncated { found, signed: size });
         }
         if found > size {
-            return Err(TrailError::Unsigned { found, signed: size });
+            return Err(AuditLogError::Unsigned { found, signed: size });
         }
         if self.tree.root() != signed.root {
-            return Err(TrailError::Root);
+            return Err(AuditLogError::RootMismatch);
         }
-        if !self.is_told {
-            return Err(TrailError::Untold(self.first));
+        if !self.is_expiry_recorded {
+            return Err(AuditLogError::MissingExpiryRecord(self.first));
         }
-        Ok(Verified {
+        Ok(VerifiedLog {
             first: self.first,
             size,
-            continues: self.earlier.iter().all(|one| one.size >= self.first),
+            continues: self.earlier_checkpoints.iter().all(|checkpoint| checkpoint.size >= self.first),
         })
     }
 }
@@ -231,24 +231,24 @@ impl Verifier {
 pub fn verify_export(
     mut export: impl BufRead,
     key: &LogKey,
-    earlier: Vec<Checkpoint>,
-) -> Result<Verified, TrailError> {
+    earlier_checkpoints: Vec<Checkpoint>,
+) -> Result<VerifiedLog, AuditLogError> {
     let mut line = String::new();
     export.read_line(&mut line)?;
-    let untyped: serde_json::Value = serde_json::from_str(&line).map_err(|_| TrailError::Format)?;
+    let untyped: serde_json::Value = serde_json::from_str(&line).map_err(|_| AuditLogError::Format)?;
     let version = untyped.get("hearth_audit").and_then(serde_json::Value::as_u64);
     if let Some(newer) = version.filter(|version| *version > EXPORT_VERSION.into()) {
-        return Err(TrailError::Newer(newer));
+        return Err(AuditLogError::UnsupportedVersion(newer));
     }
-    let header: ExportHeader = serde_json::from_str(&line).map_err(|_| TrailError::Format)?;
+    let header: ExportHeader = serde_json::from_str(&line).map_err(|_| AuditLogError::Format)?;
     if header.hearth_audit != EXPORT_VERSION {
-        return Err(TrailError::Format);
+        return Err(AuditLogError::Format);
     }
-    let mut verifier = Verifier::new(header.start, earlier);
+    let mut verifier = Verifier::new(header.start, earlier_checkpoints);
     loop {
         line.clear();
         if export.read_line(&mut line)? == 0 {
-            return Err(TrailError::Format);
+            return Err(AuditLogError::Format);
         }
         match line.trim_end_matches('\n') {
             "" => break,
@@ -257,7 +257,7 @@ pub fn verify_export(
     }
     let mut note = String::new();
     export.read_to_string(&mut note)?;
-    verifier.finish(&key.open(&note)?)
+    verifier.finish(&key.verify_checkpoint(&note)?)
 }
 
 #[cfg(test)]
@@ -268,18 +268,18 @@ mod tests {
 
     /// Builds a log of `count` records, with a signed checkpoint for each size from 0. Record 6 states that
     /// the first four records expired.
-    fn trail(count: u64) -> (Vec<String>, Vec<String>, SigningKey) {
+    fn build_log(count: u64) -> (Vec<String>, Vec<String>, SigningKey) {
         let key = SigningKey::from_seed(NAME, &[1; 32]).unwrap();
         let mut tree = Tree::default();
         let mut prev = Hash::default();
         let mut records = Vec::new();
         let mut notes = vec![key.sign(&tree)];
         for n in 0..count {
-            let more = match n {
+            let extra_fields = match n {
                 6 => r#","action":"audit.forget","detail":"records 0 to 3""#,
                 _ => "",
             };
-            let record = format!(r#"{{"n":{n},"prev":"{prev}","what":"act {n}"{more}}}"#);
+            let record = format!(r#"{{"n":{n},"prev":"{prev}","what":"act {n}"{extra_fields}}}"#);
             prev = Hash::of_record(record.as_bytes());
             tree.push(prev);
             notes.push(key.sign(&tree));
@@ -298,97 +298,97 @@ mod tests {
         records: &[String],
         note: &str,
         key: &SigningKey,
-        earlier: &[&String],
-    ) -> Result<Verified, String> {
-        let earlier = earlier
+        earlier_checkpoints: &[&String],
+    ) -> Result<VerifiedLog, String> {
+        let earlier_checkpoints = earlier_checkpoints
             .iter()
-            .map(|note| key.public().open(note).unwrap())
+            .map(|note| key.public().verify_checkpoint(note).unwrap())
             .collect();
         let text = export(&Tree::default(), records, note);
-        verify_export(text.as_bytes(), key.public(), earlier).map_err(|error| error.to_string())
+        verify_export(text.as_bytes(), key.public(), earlier_checkpoints).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn every_kind_of_damage_is_found_and_named() {
-        let (records, notes, key) = trail(11);
+    fn each_kind_of_tampering_is_detected_and_described() {
+        let (records, notes, key) = build_log(11);
         let note = notes.last().unwrap();
-        let whole = Verified {
+        let intact = VerifiedLog {
             first: 0,
             size: 11,
             continues: true,
         };
         let all: Vec<_> = notes.iter().collect();
-        assert_eq!(check(&records, note, &key, &all), Ok(whole));
-        let damaged = |change: &dyn Fn(&mut Vec<String>)| {
+        assert_eq!(check(&records, note, &key, &all), Ok(intact));
+        let error_after = |change: &dyn Fn(&mut Vec<String>)| {
             let mut records = records.clone();
             change(&mut records);
             check(&records, note, &key, &[]).unwrap_err()
         };
-        let changed = damaged(&|all| all[4] = all[4].replace("act", "lie"));
+        let changed = error_after(&|all| all[4] = all[4].replace("act", "lie"));
         assert!(changed.contains("record 4 was changed"), "{changed}");
-        let removed = damaged(&|all| drop(all.remove(4)));
+        let removed = error_after(&|all| drop(all.remove(4)));
         assert!(
             removed.contains("record 4 is missing or out of order: found record 5"),
             "{removed}"
         );
-        let swapped = damaged(&|all| all.swap(2, 3));
+        let swapped = error_after(&|all| all.swap(2, 3));
         assert!(
             swapped.contains("record 2 is missing or out of order"),
             "{swapped}"
         );
-        let cut = damaged(&|all| all.truncate(9));
+        let cut = error_after(&|all| all.truncate(9));
         assert!(cut.contains("9 records but 11 were signed"), "{cut}");
-        let last = damaged(&|all| all[10] = all[10].replace("act", "lie"));
+        let last = error_after(&|all| all[10] = all[10].replace("act", "lie"));
         assert!(last.contains("not those that were signed"), "{last}");
         // A consistent hash chain with one record more than the checkpoint covers.
-        let (forged, ..) = trail(9);
+        let (forged, ..) = build_log(9);
         let added = check(&forged, &notes[8], &key, &[]).unwrap_err();
         assert!(added.contains("only 8 were signed"), "{added}");
     }
 
     #[test]
-    fn a_trail_that_was_put_back_is_found_by_an_earlier_checkpoint() {
-        let (records, notes, key) = trail(9);
+    fn earlier_checkpoint_detects_rollback_and_rewrite() {
+        let (records, notes, key) = build_log(9);
         assert!(
             check(&records[..5], &notes[5], &key, &[]).is_ok(),
             "valid without an earlier checkpoint"
         );
-        let back = check(&records[..5], &notes[5], &key, &[&notes[7]]).unwrap_err();
-        assert!(back.contains("had 7 records"), "{back}");
+        let rollback_error = check(&records[..5], &notes[5], &key, &[&notes[7]]).unwrap_err();
+        assert!(rollback_error.contains("had 7 records"), "{rollback_error}");
         // Simulate the key's owner rewriting history: the earlier checkpoint has another root.
         let other = Checkpoint {
             root: Hash::default(),
-            ..key.public().open(&notes[7]).unwrap()
+            ..key.public().verify_checkpoint(&notes[7]).unwrap()
         };
         let text = export(&Tree::default(), &records, &notes[9]);
-        let anew = verify_export(text.as_bytes(), key.public(), vec![other]);
-        assert!(matches!(anew, Err(TrailError::Rewritten(7))), "{anew:?}");
+        let rewritten = verify_export(text.as_bytes(), key.public(), vec![other]);
+        assert!(matches!(rewritten, Err(AuditLogError::Rewritten(7))), "{rewritten:?}");
     }
 
     #[test]
-    fn what_is_kept_can_be_checked_without_what_is_not() {
-        let (records, notes, key) = trail(9);
+    fn retained_records_verify_without_expired_ones() {
+        let (records, notes, key) = build_log(9);
         let mut start = Tree::default();
         for record in &records[..4] {
             start.push(Hash::of_record(record.as_bytes()));
         }
-        let open = |size: usize| vec![key.public().open(&notes[size]).unwrap()];
+        let checkpoints_at = |size: usize| vec![key.public().verify_checkpoint(&notes[size]).unwrap()];
         let text = export(&start, &records[4..], &notes[9]);
-        let seen = verify_export(text.as_bytes(), key.public(), open(4)).unwrap();
-        assert_eq!((seen.first, seen.size, seen.continues), (4, 9, true));
-        let before = verify_export(text.as_bytes(), key.public(), open(3)).unwrap();
-        assert!(!before.continues);
+        let verified = verify_export(text.as_bytes(), key.public(), checkpoints_at(4)).unwrap();
+        assert_eq!((verified.first, verified.size, verified.continues), (4, 9, true));
+        let with_older_checkpoint = verify_export(text.as_bytes(), key.public(), checkpoints_at(3)).unwrap();
+        assert!(!with_older_checkpoint.continues);
         // A start tree built from other records leads to a different root.
         let mut wrong = Tree::default();
         (0..4).for_each(|_| wrong.push(Hash::default()));
         let text = export(&wrong, &records[4..], &notes[9]);
-        let refused = verify_export(text.as_bytes(), key.public(), Vec::new());
-        assert!(matches!(refused, Err(TrailError::Root)), "{refused:?}");
+        let result = verify_export(text.as_bytes(), key.public(), Vec::new());
+        assert!(matches!(result, Err(AuditLogError::RootMismatch)), "{result:?}");
         // Remove one record more than the expiry record states, while keeping the hashes correct.
         start.push(Hash::of_record(records[4].as_bytes()));
         let text = export(&start, &records[5..], &notes[9]);
-        let refused = verify_export(text.as_bytes(), key.public(), open(5));
-        assert!(matches!(refused, Err(TrailError::Untold(5))), "{refused:?}");
+        let result = verify_export(text.as_bytes(), key.public(), checkpoints_at(5));
+        assert!(matches!(result, Err(AuditLogError::MissingExpiryRecord(5))), "{result:?}");
         for nonsense in ["", "{}", "{\"hearth_audit\":2}\n", &text[..text.len() / 2]] {
             assert!(verify_export(nonsense.as_bytes(), key.public(), Vec::new()).is_err());
         }
@@ -396,8 +396,8 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused() {
-        let (_, _, key) = trail(0);
+        let (_, _, key) = build_log(0);
         let error = verify_export(b"{\"hearth_audit\":2}\n".as_slice(), key.public(), vec![]).unwrap_err();
-        assert!(matches!(error, TrailError::Newer(2)), "{error}");
+        assert!(matches!(error, AuditLogError::UnsupportedVersion(2)), "{error}");
     }
 }

@@ -146,7 +146,7 @@ mod tests {
 
     /// Uses the test vectors of the Certificate Transparency reference implementation.
     #[test]
-    fn roots_are_those_of_rfc_6962() {
+    fn roots_match_the_rfc_6962_test_vectors() {
         let records: [&[u8]; 8] = [
             b"",
             &[0],
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_tree_is_refused() {
+    fn invalid_serialized_trees_are_rejected() {
         let hash = Hash::default();
         for text in [
             r#"{"size":1,"hashes":[]}"#.to_owned(),

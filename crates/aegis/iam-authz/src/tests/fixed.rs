@@ -6,7 +6,7 @@ use super::random::{binding_id, deny_id, folder_id, group_id, organisation_id, p
 use crate::engine::{APPLICATION_ACTION, ENGINE, compile_binding, compile_boundary, compile_deny};
 use crate::*;
 
-fn everything_tested() -> Condition {
+fn condition_with_all_clauses() -> Condition {
     let json = r#"{"not_before_s":1,"not_after_s":2,"hours":{"from":0,"until":60},
         "networks":["10.0.0.0/8","2001:db8::/32","2001:db8::8000/120"],"mfa_within_s":60,"name_prefix":"web-",
         "tags":{"env":"dev"},"not_tags":{"env":"prod"}}"#;
@@ -19,22 +19,22 @@ fn policies_validate_strictly_against_the_schema() {
         .iter()
         .map(|role| format!("action \"role/{role}\";\n"))
         .collect();
-    let of_applications = Action {
+    let application_action = Action {
         name: APPLICATION_ACTION,
-        least_role: Role::Admin,
+        min_role: Role::Admin,
         mutates: true,
-        everyone: false,
+        granted_to_everyone: false,
     };
     let actions: String = ACTIONS
         .iter()
-        .chain([&of_applications])
+        .chain([&application_action])
         .map(|action| {
             let mut parents: Vec<String> = Role::ALL
                 .iter()
-                .filter(|role| action.least_role <= **role)
+                .filter(|role| action.min_role <= **role)
                 .map(|role| format!("\"role/{role}\""))
                 .collect();
-            if action.everyone {
+            if action.granted_to_everyone {
                 parents.push("\"everyone\"".to_owned());
             }
             format!(
@@ -60,7 +60,7 @@ fn policies_validate_strictly_against_the_schema() {
         condition: None,
     };
     policies
-        .add(compile_binding(&binding, &everything_tested()).unwrap())
+        .add(compile_binding(&binding, &condition_with_all_clauses()).unwrap())
         .unwrap();
     let deny = Deny {
         id: deny_id(0),
@@ -68,15 +68,15 @@ fn policies_validate_strictly_against_the_schema() {
         actions: vec!["vmc.*".to_owned()],
         subjects: vec![subject.clone()],
         except: vec![subject],
-        unless: Some(everything_tested()),
+        unless: Some(condition_with_all_clauses()),
     };
     policies.add(compile_deny(&deny)).unwrap();
-    let nothing = Deny {
+    let deny_without_actions = Deny {
         actions: Vec::new(),
         id: deny_id(1),
         ..deny
     };
-    policies.add(compile_deny(&nothing)).unwrap();
+    policies.add(compile_deny(&deny_without_actions)).unwrap();
     let cap = Cap {
         role: Role::Viewer.into(),
         node,
@@ -93,13 +93,13 @@ fn policies_validate_strictly_against_the_schema() {
     assert!(findings.is_empty(), "{findings:#?}");
     // `compile_deny` must not have fallen back to the forbid-all policy that it uses when compilation fails.
     assert!(
-        !compile_deny(&nothing)
+        !compile_deny(&deny_without_actions)
             .to_string()
             .contains("forbid(principal, action, resource);")
     );
 }
 
-fn user(world: &mut World, n: u64) -> Subject {
+fn add_user(world: &mut World, n: u64) -> Subject {
     let principal = Principal {
         kind: PrincipalKind::User,
         name: format!("u{n}").parse().unwrap(),
@@ -112,9 +112,9 @@ fn user(world: &mut World, n: u64) -> Subject {
     Subject::User(principal_id(n))
 }
 
-fn admin_of_root() -> (World, Subject) {
+fn world_with_root_admin() -> (World, Subject) {
     let mut world = World::new();
-    let subject = user(&mut world, 0);
+    let subject = add_user(&mut world, 0);
     world.put_binding(Binding {
         id: binding_id(0),
         subject: subject.clone(),
@@ -127,23 +127,23 @@ fn admin_of_root() -> (World, Subject) {
 
 #[test]
 fn an_unknown_principal_resource_or_action_is_denied() {
-    let (world, subject) = admin_of_root();
-    let ask = |subject: &Subject, action: &str, resource: &ResourceRef| {
+    let (world, subject) = world_with_root_admin();
+    let is_allowed = |subject: &Subject, action: &str, resource: &ResourceRef| {
         let context = Context::new(AuthenticatedBy::Token);
-        decide(&world, &Question::new(subject, action, resource, context)).allowed
+        decide(&world, &AuthzRequest::new(subject, action, resource, context)).allowed
     };
-    assert!(ask(&subject, "iam.user.create", &ResourceRef::Root));
-    assert!(!ask(&subject, "iam.user.levitate", &ResourceRef::Root));
-    assert!(!ask(&subject, "vmc.vm.get", &ResourceRef::Project(project_id(9))));
+    assert!(is_allowed(&subject, "iam.user.create", &ResourceRef::Root));
+    assert!(!is_allowed(&subject, "iam.user.levitate", &ResourceRef::Root));
+    assert!(!is_allowed(&subject, "vmc.vm.get", &ResourceRef::Project(project_id(9))));
     // The same ID with another principal kind is a different principal.
     let account = Subject::ServiceAccount(principal_id(0));
-    assert!(!ask(&account, "iam.user.create", &ResourceRef::Root));
-    assert!(!ask(
+    assert!(!is_allowed(&account, "iam.user.create", &ResourceRef::Root));
+    assert!(!is_allowed(
         &Subject::User(principal_id(1)),
         "vmc.image.list",
         &ResourceRef::Root
     ));
-    assert!(!ask(
+    assert!(!is_allowed(
         &Subject::Group(principal_id(0)),
         "vmc.image.list",
         &ResourceRef::Root
@@ -152,13 +152,13 @@ fn an_unknown_principal_resource_or_action_is_denied() {
 
 /// Checks each kind of condition clause with a context that satisfies it and with one that lacks the value.
 #[test]
-fn what_is_not_known_allows_nothing_and_lifts_nothing() {
+fn missing_context_neither_satisfies_a_binding_nor_lifts_a_deny() {
     let tags = std::collections::BTreeMap::from([("env".to_owned(), "dev".to_owned())]);
-    let mut full = Context::new(AuthenticatedBy::Token);
-    full.time_s = Some(1000);
-    full.source = Some("10.1.2.3".parse().unwrap());
-    full.mfa_age_s = Some(10);
-    let known = Attributes {
+    let mut full_context = Context::new(AuthenticatedBy::Token);
+    full_context.time_s = Some(1000);
+    full_context.source = Some("10.1.2.3".parse().unwrap());
+    full_context.mfa_age_s = Some(10);
+    let known_attributes = Attributes {
         name: Some("web-1"),
         tags: Some(&tags),
     };
@@ -173,10 +173,10 @@ fn what_is_not_known_allows_nothing_and_lifts_nothing() {
         r#"{"not_tags":{"env":"prod"}}"#,
     ] {
         let condition: Condition = serde_json::from_str(json).unwrap();
-        let (mut world, admin) = admin_of_root();
-        let ask = |world: &World, subject: &Subject, context, attributes| {
+        let (mut world, admin) = world_with_root_admin();
+        let is_allowed = |world: &World, subject: &Subject, context, attributes| {
             let resource = &ResourceRef::Root;
-            let question = Question {
+            let question = AuthzRequest {
                 subject,
                 action: "vmc.node.update",
                 resource,
@@ -185,9 +185,9 @@ fn what_is_not_known_allows_nothing_and_lifts_nothing() {
             };
             decide(world, &question).allowed
         };
-        let bare = Context::new(AuthenticatedBy::Token);
-        let unknown = Attributes::default();
-        let ada = user(&mut world, 1);
+        let empty_context = Context::new(AuthenticatedBy::Token);
+        let no_attributes = Attributes::default();
+        let ada = add_user(&mut world, 1);
         world.put_binding(Binding {
             id: binding_id(1),
             subject: ada.clone(),
@@ -195,8 +195,8 @@ fn what_is_not_known_allows_nothing_and_lifts_nothing() {
             node: Node::Root,
             condition: Some(condition.clone()),
         });
-        assert!(ask(&world, &ada, full, known), "{json} should grant access");
-        assert!(!ask(&world, &ada, bare, unknown), "{json} needs context");
+        assert!(is_allowed(&world, &ada, full_context, known_attributes), "{json} should grant access");
+        assert!(!is_allowed(&world, &ada, empty_context, no_attributes), "{json} needs context");
         world.put_deny(Deny {
             id: deny_id(0),
             node: Node::Root,
@@ -205,17 +205,17 @@ fn what_is_not_known_allows_nothing_and_lifts_nothing() {
             except: Vec::new(),
             unless: Some(condition),
         });
-        assert!(ask(&world, &admin, full, known), "{json} should lift the deny");
+        assert!(is_allowed(&world, &admin, full_context, known_attributes), "{json} should lift the deny");
         assert!(
-            !ask(&world, &admin, bare, unknown),
+            !is_allowed(&world, &admin, empty_context, no_attributes),
             "{json} must not lift the deny without context"
         );
     }
 }
 
 #[test]
-fn a_guard_rail_stops_even_the_administrator_but_not_the_root_shell_and_never_itself() {
-    let (mut world, admin) = admin_of_root();
+fn deny_all_blocks_admins_but_not_the_root_shell_or_its_own_deletion() {
+    let (mut world, admin) = world_with_root_admin();
     world.put_deny(Deny {
         id: deny_id(0),
         node: Node::Root,
@@ -224,22 +224,22 @@ fn a_guard_rail_stops_even_the_administrator_but_not_the_root_shell_and_never_it
         except: Vec::new(),
         unless: None,
     });
-    let ask = |subject: &Subject, action: &str, by| {
+    let is_allowed = |subject: &Subject, action: &str, authenticated_by| {
         decide(
             &world,
-            &Question::new(subject, action, &ResourceRef::Root, Context::new(by)),
+            &AuthzRequest::new(subject, action, &ResourceRef::Root, Context::new(authenticated_by)),
         )
         .allowed
     };
-    assert!(!ask(&admin, "iam.user.create", AuthenticatedBy::Token));
-    assert!(ask(&admin, "iam.deny.delete", AuthenticatedBy::Token));
+    assert!(!is_allowed(&admin, "iam.user.create", AuthenticatedBy::Token));
+    assert!(is_allowed(&admin, "iam.deny.delete", AuthenticatedBy::Token));
     let shell = Subject::Workload("operator/root".to_owned());
-    assert!(ask(&shell, "iam.user.create", AuthenticatedBy::Certificate));
-    assert!(!ask(&shell, "iam.user.create", AuthenticatedBy::Token));
+    assert!(is_allowed(&shell, "iam.user.create", AuthenticatedBy::Certificate));
+    assert!(!is_allowed(&shell, "iam.user.create", AuthenticatedBy::Token));
 }
 
 #[test]
-fn cycles_and_deep_nests_of_groups_are_refused() {
+fn group_cycles_and_deep_nesting_are_rejected() {
     let mut world = World::new();
     let group = |n: u64, members: Vec<Subject>| Group {
         name: format!("g{n}").parse().unwrap(),
@@ -264,16 +264,16 @@ fn cycles_and_deep_nests_of_groups_are_refused() {
             .is_err(),
         "too deep"
     );
-    let mut closing = group(0, member(3));
-    closing.members.push(Subject::User(principal_id(0)));
+    let mut cyclic_group = group(0, member(3));
+    cyclic_group.members.push(Subject::User(principal_id(0)));
     assert_eq!(
-        world.check_group(group_id(0), &closing),
-        Err(GraphError::Cycle(closing.name.clone()))
+        world.check_group(group_id(0), &cyclic_group),
+        Err(GraphError::Cycle(cyclic_group.name.clone()))
     );
 }
 
 #[test]
-fn folders_lie_in_their_organisation_not_in_themselves_and_not_too_deep() {
+fn invalid_folder_parents_and_deep_nesting_are_rejected() {
     let mut world = World::new();
     for n in 0..2 {
         world.put_organisation(
@@ -287,8 +287,8 @@ fn folders_lie_in_their_organisation_not_in_themselves_and_not_too_deep() {
         name: format!("f{n}").parse().unwrap(),
         parent,
     };
-    let top = Node::Organisation(organisation_id(0));
-    world.put_folder(folder_id(0), folder(0, top));
+    let first_organisation = Node::Organisation(organisation_id(0));
+    world.put_folder(folder_id(0), folder(0, first_organisation));
     for n in 1..MAX_FOLDER_DEPTH as u64 {
         let next = folder(n, Node::Folder(folder_id(n - 1)));
         world.check_folder(folder_id(n), &next).unwrap();
@@ -296,12 +296,12 @@ fn folders_lie_in_their_organisation_not_in_themselves_and_not_too_deep() {
     }
     let last = MAX_FOLDER_DEPTH as u64;
     let parent = Node::Folder(folder_id(last - 1));
-    let second = Node::Organisation(organisation_id(1));
+    let second_organisation = Node::Organisation(organisation_id(1));
     assert!(world.chain(parent).is_some(), "the deepest folder should resolve");
     for (n, parent) in [
         (last, parent),
         (0, Node::Folder(folder_id(3))),
-        (0, second),
+        (0, second_organisation),
         (0, Node::Root),
     ] {
         assert!(
@@ -310,7 +310,7 @@ fn folders_lie_in_their_organisation_not_in_themselves_and_not_too_deep() {
         );
     }
     // When a folder moves, its subfolders count towards the depth limit.
-    world.put_folder(folder_id(50), folder(50, top));
+    world.put_folder(folder_id(50), folder(50, first_organisation));
     assert!(
         world
             .check_folder(folder_id(0), &folder(0, Node::Folder(folder_id(50))))

@@ -15,6 +15,6 @@ fn seed(default: u64) -> u64 {
     std::env::var("SEED").map_or(default, |text| text.parse().unwrap())
 }
 
-fn cases() -> u64 {
+fn case_count() -> u64 {
     test_env::size(1000, 1_000_000)
 }

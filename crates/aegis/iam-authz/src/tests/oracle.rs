@@ -12,7 +12,7 @@ use crate::*;
 
 /// The reference implementation: all policies and entities, rebuilt from a world's records without its scope
 /// indexes.
-struct Everything {
+struct Oracle {
     policies: PolicySet,
     entities: Entities,
 }
@@ -21,8 +21,8 @@ fn uids(nodes: &[Node]) -> HashSet<EntityUid> {
     nodes.iter().map(|node| ENGINE.node_uid(node).unwrap()).collect()
 }
 
-impl Everything {
-    fn of(world: &World) -> Self {
+impl Oracle {
+    fn new(world: &World) -> Self {
         let mut policies = ENGINE.base().clone();
         let roles: Vec<_> = world.roles().map(|(id, role)| (id, role.clone())).collect();
         for (id, _) in &roles {
@@ -32,9 +32,9 @@ impl Everything {
         }
         for entry in world.binding_entries() {
             // A binding of a deleted role has no template and grants nothing.
-            let is_gone = matches!(entry.binding.role, RoleRef::Custom(id) if world.role(id).is_none());
-            if !is_gone {
-                ENGINE.bind(&mut policies, entry).unwrap();
+            let is_role_deleted = matches!(entry.binding.role, RoleRef::Custom(id) if world.role(id).is_none());
+            if !is_role_deleted {
+                ENGINE.add_binding(&mut policies, entry).unwrap();
             }
         }
         for entry in world.deny_entries() {
@@ -58,24 +58,24 @@ impl Everything {
         }
     }
 
-    fn decide(&self, question: &Question<'_>) -> Decision {
+    fn decide(&self, request: &AuthzRequest<'_>) -> Decision {
         let mut policies = std::borrow::Cow::Borrowed(&self.policies);
-        if let Some(cap) = &question.context.cap {
-            let text = cap_text(question.subject, cap).unwrap();
+        if let Some(cap) = &request.context.cap {
+            let text = cap_text(request.subject, cap).unwrap();
             let policy = Policy::parse(Some(PolicyId::new("scope/token")), text).unwrap();
             policies.to_mut().add(policy).unwrap();
         }
         let target = Target {
-            action: question.action,
-            resource: question.resource,
+            action: request.action,
+            resource: request.resource,
             chain: &[],
-            attributes: question.attributes,
+            attributes: request.attributes,
         };
         let verdict = ENGINE
             .evaluate(
-                question.subject,
+                request.subject,
                 &target,
-                &question.context,
+                &request.context,
                 &policies,
                 &self.entities,
             )
@@ -88,30 +88,30 @@ impl Everything {
 }
 
 fn entities(world: &World) -> Vec<Entity> {
-    let mut all: Vec<Entity> = ACTIONS
+    let mut entities: Vec<Entity> = ACTIONS
         .iter()
         .map(|action| {
-            let with_it = world
+            let granting_roles = world
                 .roles()
                 .filter(|(_, role)| role.actions.contains(action.name))
                 .map(|(id, _)| id)
                 .collect::<BTreeSet<_>>();
-            ENGINE.action_entity(action.name, &with_it).unwrap()
+            ENGINE.action_entity(action.name, &granting_roles).unwrap()
         })
         .collect();
-    let node = |at: Node, parent: &[Node]| Entity::new_no_attrs(ENGINE.node_uid(&at).unwrap(), uids(parent));
-    all.push(node(Node::Root, &[]));
-    all.extend(
+    let node = |scope: Node, parent: &[Node]| Entity::new_no_attrs(ENGINE.node_uid(&scope).unwrap(), uids(parent));
+    entities.push(node(Node::Root, &[]));
+    entities.extend(
         world
             .organisations()
             .map(|(id, _)| node(Node::Organisation(id), &[Node::Root])),
     );
-    all.extend(
+    entities.extend(
         world
             .folders()
             .map(|(id, folder)| node(Node::Folder(id), &[folder.parent])),
     );
-    all.extend(world.projects().map(|(id, project)| {
+    entities.extend(world.projects().map(|(id, project)| {
         let parent = project
             .folder
             .map_or(Node::Organisation(project.organisation), Node::Folder);
@@ -122,25 +122,25 @@ fn entities(world: &World) -> Vec<Entity> {
         let parents = groups.map(|group| ENGINE.subject_uid(&group).unwrap()).collect();
         ENGINE.principal_entity(&subject, disabled, parents).unwrap()
     };
-    all.extend(
+    entities.extend(
         world
             .principals()
-            .map(|(id, one)| principal(subject_of(one, id), one.disabled)),
+            .map(|(id, record)| principal(subject_of(record, id), record.disabled)),
     );
-    all.extend(world.groups().map(|(id, _)| principal(Subject::Group(id), false)));
+    entities.extend(world.groups().map(|(id, _)| principal(Subject::Group(id), false)));
     for path in ["operator/root", "service/plasmavmc"] {
-        all.push(principal(Subject::Workload(path.to_owned()), false));
+        entities.push(principal(Subject::Workload(path.to_owned()), false));
     }
-    all
+    entities
 }
 
 /// Counts of decision outcomes and of the kinds of policy that determined them.
 #[derive(Debug, Default)]
-struct Seen {
-    questions: u64,
+struct Coverage {
+    requests: u64,
     allowed: u64,
     denied: u64,
-    nothing: u64,
+    denied_by_default: u64,
     by_group: u64,
     by_condition: u64,
     by_custom_role: u64,
@@ -150,16 +150,16 @@ struct Seen {
     overruled: u64,
 }
 
-impl Seen {
-    fn count(&mut self, world: &World, question: &Question<'_>, decision: &Decision) {
-        self.questions += 1;
+impl Coverage {
+    fn record(&mut self, world: &World, request: &AuthzRequest<'_>, decision: &Decision) {
+        self.requests += 1;
         match (decision.allowed, decision.determining.is_empty()) {
             (true, _) => self.allowed += 1,
             (false, false) => self.denied += 1,
-            (false, true) => self.nothing += 1,
+            (false, true) => self.denied_by_default += 1,
         }
-        for by in &decision.determining {
-            match by {
+        for policy in &decision.determining {
+            match policy {
                 PolicyRef::Binding(id) => {
                     let binding = world.binding(*id).unwrap();
                     self.by_group += u64::from(matches!(binding.subject, Subject::Group(_)));
@@ -172,81 +172,81 @@ impl Seen {
                 PolicyRef::Platform(_) => {}
             }
         }
-        self.overruled += u64::from(!explain(world, question).overruled.is_empty());
+        self.overruled += u64::from(!explain(world, request).overruled.is_empty());
     }
 }
 
-pub(super) const QUESTIONS_PER_WORLD: u64 = 40;
-const CHANGES: u64 = 6;
+pub(super) const REQUESTS_PER_WORLD: u64 = 40;
+const MAX_CHANGES_PER_WORLD: u64 = 6;
 
 /// Injects a defect into a world. The second argument is that world before the random changes.
-type PlantDefect = fn(&mut World, &World);
-const NO_DEFECT: PlantDefect = |_, _| {};
+type InjectDefect = fn(&mut World, &World);
+const NO_DEFECT: InjectDefect = |_, _| {};
 
-/// Evaluates at least `cases` random requests in random worlds. Returns the coverage and the first
+/// Evaluates at least `case_count` random requests in random worlds. Returns the coverage and the first
 /// disagreement between the decision callback and the oracle. The callback receives the world and a copy with
 /// the injected defect.
 fn compare(
     cases: u64,
     mut seed: u64,
-    plant_defect: PlantDefect,
-    mut sliced: impl FnMut(&World, &World, &Question<'_>) -> Decision,
-) -> (Seen, Option<String>) {
-    let mut seen = Seen::default();
+    inject_defect: InjectDefect,
+    mut decide_sliced: impl FnMut(&World, &World, &AuthzRequest<'_>) -> Decision,
+) -> (Coverage, Option<String>) {
+    let mut coverage = Coverage::default();
     let tags = random::all_tags();
-    while seen.questions < cases {
+    while coverage.requests < cases {
         seed += 1;
         let mut rng = Rng::new(seed);
         let before = random::world(&mut rng);
         let mut world = before.clone();
         // Update the world incrementally, as a watch would. The oracle is built from scratch afterwards.
-        for _ in 0..rng.below(CHANGES) {
+        for _ in 0..rng.below(MAX_CHANGES_PER_WORLD) {
             world.apply(&random::change(&mut rng));
         }
-        let everything = Everything::of(&world);
+        let oracle = Oracle::new(&world);
         let mut defective = world.clone();
-        plant_defect(&mut defective, &before);
-        for _ in 0..QUESTIONS_PER_WORLD {
-            let subject = random::asking(&mut rng);
+        inject_defect(&mut defective, &before);
+        for _ in 0..REQUESTS_PER_WORLD {
+            let subject = random::caller(&mut rng);
             let resource = random::target(&mut rng);
-            let question = Question {
+            let request = AuthzRequest {
                 subject: &subject,
                 action: rng.pick(ACTIONS).name,
                 resource: &resource,
                 context: random::context(&mut rng),
                 attributes: random::attributes(&mut rng, &tags),
             };
-            let expected = everything.decide(&question);
-            let decided = sliced(&world, &defective, &question);
-            seen.count(&world, &question, &decided);
-            if decided != expected {
+            let expected = oracle.decide(&request);
+            let actual = decide_sliced(&world, &defective, &request);
+            coverage.record(&world, &request, &actual);
+            if actual != expected {
                 return (
-                    seen,
+                    coverage,
                     Some(format!(
-                        "seed {seed}: {question:?}: {decided:?} instead of {expected:?}"
+                        "seed {seed}: {request:?}: {actual:?} instead of {expected:?}"
                     )),
                 );
             }
         }
     }
-    (seen, None)
+    (coverage, None)
 }
 
 #[test]
-fn a_slice_decides_as_everything_does() {
-    let cases = super::cases();
+fn sliced_decisions_match_the_oracle() {
+    let cases = super::case_count();
     let seed = super::seed(1) << 32;
-    let begun = std::time::Instant::now();
-    let (seen, wrong) = compare(cases, seed, NO_DEFECT, |world, _, question| {
-        decide(world, question)
+    let started_at = std::time::Instant::now();
+    let (coverage, mismatch) = compare(cases, seed, NO_DEFECT, |world, _, request| {
+        decide(world, request)
     });
-    println!("{seen:?} in {:?}", begun.elapsed());
-    assert!(wrong.is_none(), "{}", wrong.unwrap());
+    println!("{coverage:?} in {:?}", started_at.elapsed());
+    assert!(mismatch.is_none(), "{}", mismatch.unwrap());
     // The comparison is only meaningful if the generator produces each kind of outcome often enough.
-    let Seen {
+    let Coverage {
         allowed,
         denied,
-        nothing,
+        denied_by_default,
         by_group,
         by_condition,
         by_custom_role,
@@ -254,13 +254,13 @@ fn a_slice_decides_as_everything_does() {
         by_boundary,
         by_scope,
         overruled,
-        questions,
-    } = seen;
-    let least = questions / 500;
-    for (what, count) in [
+        requests,
+    } = coverage;
+    let min_count = requests / 500;
+    for (outcome, count) in [
         ("allowed", allowed),
         ("denied", denied),
-        ("denied by default", nothing),
+        ("denied by default", denied_by_default),
         ("by group", by_group),
         ("by condition", by_condition),
         ("by custom role", by_custom_role),
@@ -269,20 +269,20 @@ fn a_slice_decides_as_everything_does() {
         ("by scope", by_scope),
         ("overruled", overruled),
     ] {
-        assert!(count > least, "{what}: {count} of {questions}");
+        assert!(count > min_count, "{outcome}: {count} of {requests}");
     }
 }
 
 /// Injects the mistakes that slicing could make, one at a time, and checks that the comparison detects each.
 #[test]
-fn the_comparison_finds_planted_defects() {
-    let forget_denies: PlantDefect = |world, _| {
-        let all: Vec<_> = world.denies().map(|deny| deny.id).collect();
-        all.into_iter().for_each(|id| world.remove_deny(id));
+fn comparison_detects_injected_defects() {
+    let drop_denies: InjectDefect = |world, _| {
+        let records: Vec<_> = world.denies().map(|deny| deny.id).collect();
+        records.into_iter().for_each(|id| world.remove_deny(id));
     };
-    let forget_boundaries: PlantDefect = |world, _| {
-        let all: Vec<_> = world.principals().map(|(id, one)| (id, one.clone())).collect();
-        for (id, principal) in all {
+    let drop_boundaries: InjectDefect = |world, _| {
+        let records: Vec<_> = world.principals().map(|(id, record)| (id, record.clone())).collect();
+        for (id, principal) in records {
             world.put_principal(
                 id,
                 Principal {
@@ -292,60 +292,60 @@ fn the_comparison_finds_planted_defects() {
             );
         }
     };
-    let forget_nesting: PlantDefect = |world, _| {
-        let all: Vec<_> = world.groups().map(|(id, group)| (id, group.clone())).collect();
-        for (id, mut group) in all {
+    let drop_nesting: InjectDefect = |world, _| {
+        let records: Vec<_> = world.groups().map(|(id, group)| (id, group.clone())).collect();
+        for (id, mut group) in records {
             group
                 .members
                 .retain(|member| !matches!(member, Subject::Group(_)));
             world.put_group(id, group);
         }
     };
-    let forget_conditions: PlantDefect = |world, _| {
-        let all: Vec<_> = world.bindings().cloned().collect();
-        for binding in all {
+    let drop_conditions: InjectDefect = |world, _| {
+        let records: Vec<_> = world.bindings().cloned().collect();
+        for binding in records {
             world.put_binding(Binding {
                 condition: None,
                 ..binding
             });
         }
     };
-    let forget_moves: PlantDefect = |world, before| {
+    let revert_project_moves: InjectDefect = |world, before| {
         for (id, project) in before.projects() {
             world.put_project(id, project.clone());
         }
     };
-    let forget_role_edits: PlantDefect = |world, before| {
+    let revert_role_edits: InjectDefect = |world, before| {
         for (id, role) in before.roles() {
             world.put_role(id, role.clone());
         }
     };
     let defects = [
-        ("denies", forget_denies),
-        ("boundaries", forget_boundaries),
-        ("nesting", forget_nesting),
-        ("conditions", forget_conditions),
-        ("moves", forget_moves),
-        ("role edits", forget_role_edits),
+        ("denies", drop_denies),
+        ("boundaries", drop_boundaries),
+        ("nesting", drop_nesting),
+        ("conditions", drop_conditions),
+        ("moves", revert_project_moves),
+        ("role edits", revert_role_edits),
     ];
-    for (name, plant_defect) in defects {
-        let (_, wrong) = compare(20_000, 77 << 32, plant_defect, |world, defective, question| {
-            let mut decision = decide(defective, question);
+    for (name, inject_defect) in defects {
+        let (_, mismatch) = compare(20_000, 77 << 32, inject_defect, |world, defective, request| {
+            let mut decision = decide(defective, request);
             // The coverage counter looks bindings up in the correct world, so drop those that are not in it.
-            decision.determining.retain(|by| match by {
+            decision.determining.retain(|policy| match policy {
                 PolicyRef::Binding(id) => world.binding(*id).is_some(),
                 _ => true,
             });
             decision
         });
-        assert!(wrong.is_some(), "ignoring {name} was not detected");
+        assert!(mismatch.is_some(), "ignoring {name} was not detected");
     }
-    let (_, wrong) = compare(20_000, 77 << 32, NO_DEFECT, |world, _, question| {
+    let (_, mismatch) = compare(20_000, 77 << 32, NO_DEFECT, |world, _, request| {
         let context = Context {
             cap: None,
-            ..question.context
+            ..request.context
         };
-        decide(world, &Question { context, ..*question })
+        decide(world, &AuthzRequest { context, ..*request })
     });
-    assert!(wrong.is_some(), "ignoring the token scope was not detected");
+    assert!(mismatch.is_some(), "ignoring the token scope was not detected");
 }

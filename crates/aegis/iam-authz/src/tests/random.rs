@@ -42,8 +42,8 @@ impl Rng {
         self.below(100) < percent
     }
 
-    pub(super) fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
-        &all[usize::try_from(self.below(all.len() as u64)).unwrap()]
+    pub(super) fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
+        &choices[usize::try_from(self.below(choices.len() as u64)).unwrap()]
     }
 }
 
@@ -84,7 +84,7 @@ pub(super) fn principal_subject(n: u64) -> Subject {
     }
 }
 
-pub(super) fn asking(rng: &mut Rng) -> Subject {
+pub(super) fn caller(rng: &mut Rng) -> Subject {
     match rng.below(10) {
         0 => Subject::Workload("operator/root".to_owned()),
         1 => Subject::Workload("service/plasmavmc".to_owned()),
@@ -92,15 +92,15 @@ pub(super) fn asking(rng: &mut Rng) -> Subject {
     }
 }
 
-pub(super) fn bound(rng: &mut Rng) -> Subject {
+pub(super) fn binding_subject(rng: &mut Rng) -> Subject {
     if rng.chance(55) {
         Subject::Group(group_id(rng.below(GROUPS)))
     } else {
-        asking(rng)
+        caller(rng)
     }
 }
 
-pub(super) fn place(rng: &mut Rng) -> Node {
+pub(super) fn scope(rng: &mut Rng) -> Node {
     match rng.below(9) {
         0 => Node::Root,
         1 | 2 => Node::Organisation(organisation_id(rng.below(ORGANISATIONS))),
@@ -113,7 +113,7 @@ pub(super) fn target(rng: &mut Rng) -> ResourceRef {
     if rng.chance(40) {
         vm(rng.below(PROJECTS))
     } else {
-        place(rng).as_resource()
+        scope(rng).as_resource()
     }
 }
 
@@ -158,16 +158,16 @@ pub(super) fn condition(rng: &mut Rng) -> Condition {
                 });
             }
             3 => {
-                let all = [
+                let networks = [
                     "10.0.0.0/8",
                     "10.1.2.0/24",
                     "::/0",
                     "2001:db8::/32",
                     "2001:db8:0:1::8000:0/97",
                 ];
-                condition.networks = vec![rng.pick(&all).parse().unwrap()];
+                condition.networks = vec![rng.pick(&networks).parse().unwrap()];
                 if rng.chance(30) {
-                    condition.networks.push(rng.pick(&all).parse().unwrap());
+                    condition.networks.push(rng.pick(&networks).parse().unwrap());
                 }
             }
             4 => condition.mfa_within_s = Some(*rng.pick(&[60, 900])),
@@ -187,17 +187,17 @@ pub(super) fn condition(rng: &mut Rng) -> Condition {
 }
 
 pub(super) fn context(rng: &mut Rng) -> Context {
-    let by = if rng.chance(50) {
+    let authenticated_by = if rng.chance(50) {
         AuthenticatedBy::Token
     } else {
         AuthenticatedBy::Certificate
     };
-    let mut context = Context::new(by);
+    let mut context = Context::new(authenticated_by);
     if rng.chance(80) {
         context.time_s = Some(*rng.pick(&[50, 500, 900, 1000, 1500, 3000, 90_000, 200_000]));
     }
     if rng.chance(80) {
-        let all = [
+        let addresses = [
             "10.1.2.3",
             "10.9.9.9",
             "192.168.0.1",
@@ -205,7 +205,7 @@ pub(super) fn context(rng: &mut Rng) -> Context {
             "2001:db8:0:1::8000:7",
             "::ffff:10.1.2.3",
         ];
-        context.source = Some(rng.pick(&all).parse().unwrap());
+        context.source = Some(rng.pick(&addresses).parse().unwrap());
     }
     if rng.chance(60) {
         context.mfa_age_s = Some(*rng.pick(&[0, 60, 61, 900, 5000]));
@@ -213,7 +213,7 @@ pub(super) fn context(rng: &mut Rng) -> Context {
     if rng.chance(15) {
         context.cap = Some(Cap {
             role: role(rng),
-            node: place(rng),
+            node: scope(rng),
         });
     }
     context
@@ -244,7 +244,7 @@ pub(super) fn principal(rng: &mut Rng, n: u64) -> Principal {
         project: None,
         boundary: rng.chance(25).then(|| Cap {
             role: role(rng),
-            node: place(rng),
+            node: scope(rng),
         }),
     }
 }
@@ -266,9 +266,9 @@ pub(super) fn group(rng: &mut Rng, n: u64) -> Group {
 }
 
 pub(super) fn folder(rng: &mut Rng, n: u64) -> Folder {
-    let inner = rng.below(FOLDERS);
-    let parent = if inner < n && rng.chance(60) {
-        Node::Folder(folder_id(inner))
+    let parent_index = rng.below(FOLDERS);
+    let parent = if parent_index < n && rng.chance(60) {
+        Node::Folder(folder_id(parent_index))
     } else {
         Node::Organisation(organisation_id(rng.below(ORGANISATIONS)))
     };
@@ -289,9 +289,9 @@ pub(super) fn project(rng: &mut Rng, n: u64) -> Project {
 pub(super) fn binding(rng: &mut Rng, n: u64) -> Binding {
     Binding {
         id: binding_id(n),
-        subject: bound(rng),
+        subject: binding_subject(rng),
         role: role(rng),
-        node: place(rng),
+        node: scope(rng),
         condition: rng.chance(35).then(|| condition(rng)),
     }
 }
@@ -306,16 +306,16 @@ pub(super) fn deny(rng: &mut Rng, n: u64) -> Deny {
         "*",
         "dns.*",
     ];
-    let some = |rng: &mut Rng, percent| {
+    let random_subjects = |rng: &mut Rng, percent| {
         let count = if rng.chance(percent) { 1 + rng.below(2) } else { 0 };
-        (0..count).map(|_| bound(rng)).collect::<Vec<_>>()
+        (0..count).map(|_| binding_subject(rng)).collect::<Vec<_>>()
     };
     Deny {
         id: deny_id(n),
-        node: place(rng),
+        node: scope(rng),
         actions: vec![(*rng.pick(&patterns)).to_owned()],
-        subjects: some(rng, 50),
-        except: some(rng, 40),
+        subjects: random_subjects(rng, 50),
+        except: random_subjects(rng, 40),
         unless: rng.chance(50).then(|| condition(rng)),
     }
 }
@@ -386,10 +386,10 @@ pub(super) fn world(rng: &mut Rng) -> World {
     }
     // Give some worlds a binding or deny policy whose condition raises an evaluation error.
     if rng.chance(20) {
-        world.put_erring_binding(binding(rng, 100));
+        world.put_failing_binding(binding(rng, 100));
     }
     if rng.chance(10) {
-        world.put_erring_deny(deny(rng, 100));
+        world.put_failing_deny(deny(rng, 100));
     }
     world
 }

@@ -7,19 +7,19 @@ use super::random::{self, Rng};
 use crate::world::subject_of;
 use crate::*;
 
-fn everybody(world: &World) -> BTreeSet<Subject> {
-    let mut all: BTreeSet<Subject> = world.principals().map(|(id, one)| subject_of(one, id)).collect();
-    all.insert(Subject::Workload("operator/root".to_owned()));
-    all.extend(
+fn all_subjects(world: &World) -> BTreeSet<Subject> {
+    let mut subjects: BTreeSet<Subject> = world.principals().map(|(id, principal)| subject_of(principal, id)).collect();
+    subjects.insert(Subject::Workload("operator/root".to_owned()));
+    subjects.extend(
         world
             .bindings()
             .map(|binding| binding.subject.clone())
             .filter(|subject| matches!(subject, Subject::Workload(_))),
     );
-    all
+    subjects
 }
 
-fn as_it_comes(subject: &Subject, context: Context) -> Context {
+fn context_for_subject(subject: &Subject, context: Context) -> Context {
     let authenticated_by = match subject {
         Subject::Workload(_) => AuthenticatedBy::Certificate,
         _ => AuthenticatedBy::Token,
@@ -30,73 +30,73 @@ fn as_it_comes(subject: &Subject, context: Context) -> Context {
     }
 }
 
-fn may(world: &World, subject: &Subject, action: &str, resource: &ResourceRef, context: Context) -> bool {
-    let context = as_it_comes(subject, context);
-    decide(world, &Question::new(subject, action, resource, context)).allowed
+fn is_allowed(world: &World, subject: &Subject, action: &str, resource: &ResourceRef, context: Context) -> bool {
+    let context = context_for_subject(subject, context);
+    decide(world, &AuthzRequest::new(subject, action, resource, context)).allowed
 }
 
 #[test]
 fn searches_equal_brute_force() {
     let mut rng = Rng::new(super::seed(3));
-    for _ in 0..super::cases() / 100 {
+    for _ in 0..super::case_count() / 100 {
         let world = random::world(&mut rng);
         let context = random::context(&mut rng);
-        let nothing = Attributes::default();
+        let no_attributes = Attributes::default();
         for _ in 0..3 {
             let action = rng.pick(ACTIONS).name;
             let resource = random::target(&mut rng);
-            let brute: BTreeSet<Subject> = everybody(&world)
+            let expected: BTreeSet<Subject> = all_subjects(&world)
                 .into_iter()
-                .filter(|subject| may(&world, subject, action, &resource, context))
+                .filter(|subject| is_allowed(&world, subject, action, &resource, context))
                 .collect();
             assert_eq!(
-                who_can(&world, action, &resource, context, nothing),
-                brute,
+                allowed_subjects(&world, action, &resource, context, no_attributes),
+                expected,
                 "{action} {resource}"
             );
         }
-        let subject = random::asking(&mut rng);
+        let subject = random::caller(&mut rng);
         let resource = random::target(&mut rng);
-        let brute: Vec<&str> = ACTIONS
+        let expected: Vec<&str> = ACTIONS
             .iter()
             .map(|action| action.name)
-            .filter(|action| may(&world, &subject, action, &resource, context))
+            .filter(|action| is_allowed(&world, &subject, action, &resource, context))
             .collect();
         assert_eq!(
-            what_can(&world, &subject, &resource, context, nothing),
-            brute,
+            allowed_actions(&world, &subject, &resource, context, no_attributes),
+            expected,
             "{subject} {resource}"
         );
         let action = rng.pick(ACTIONS).name;
-        let brute: Vec<Node> = world
+        let expected: Vec<Node> = world
             .nodes()
-            .filter(|node| may(&world, &subject, action, &node.as_resource(), context))
+            .filter(|node| is_allowed(&world, &subject, action, &node.as_resource(), context))
             .collect();
         assert_eq!(
-            on_which(&world, &subject, action, context),
-            brute,
+            allowed_scopes(&world, &subject, action, context),
+            expected,
             "{subject} {action}"
         );
     }
 }
 
 #[test]
-fn taking_away_exactly_what_decided_flips_the_answer() {
+fn removing_the_determining_policies_flips_the_decision() {
     let mut rng = Rng::new(super::seed(5));
     let tags = random::all_tags();
-    let mut to_no = 0;
-    let mut to_yes = 0;
+    let mut flipped_to_deny = 0;
+    let mut flipped_to_allow = 0;
     // Parsing a world's policies costs far more than a decision.
-    let cases_per_world = test_env::size(20, super::oracle::QUESTIONS_PER_WORLD);
+    let cases_per_world = test_env::size(20, super::oracle::REQUESTS_PER_WORLD);
     let mut world = World::new();
     // Cases from the same world are correlated, so at least 2000 are needed for both outcomes to be frequent.
-    for case in 0..super::cases().max(2000) {
+    for case in 0..super::case_count().max(2000) {
         if case.is_multiple_of(cases_per_world) {
             world = random::world(&mut rng);
         }
-        let subject = random::asking(&mut rng);
+        let subject = random::caller(&mut rng);
         let resource = random::target(&mut rng);
-        let question = Question {
+        let request = AuthzRequest {
             subject: &subject,
             action: rng.pick(ACTIONS).name,
             resource: &resource,
@@ -106,45 +106,45 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
             },
             attributes: random::attributes(&mut rng, &tags),
         };
-        let Explanation { decision, overruled } = explain(&world, &question);
-        let mut without = world.clone();
+        let Explanation { decision, overruled } = explain(&world, &request);
+        let mut reduced_world = world.clone();
         let mut only_removable = true;
-        for by in &decision.determining {
-            match by {
-                PolicyRef::Binding(id) => without.remove_binding(*id),
-                PolicyRef::Deny(id) => without.remove_deny(*id),
+        for policy in &decision.determining {
+            match policy {
+                PolicyRef::Binding(id) => reduced_world.remove_binding(*id),
+                PolicyRef::Deny(id) => reduced_world.remove_deny(*id),
                 PolicyRef::Boundary(id) => {
-                    let mut principal = without.principal(*id).unwrap().clone();
+                    let mut principal = reduced_world.principal(*id).unwrap().clone();
                     principal.boundary = None;
-                    without.put_principal(*id, principal);
+                    reduced_world.put_principal(*id, principal);
                 }
                 PolicyRef::Platform("disabled-principal") => {
                     let id = subject.id().unwrap();
-                    let mut principal = without.principal(id).unwrap().clone();
+                    let mut principal = reduced_world.principal(id).unwrap().clone();
                     principal.disabled = false;
-                    without.put_principal(id, principal);
+                    reduced_world.put_principal(id, principal);
                 }
                 PolicyRef::Platform(_) | PolicyRef::TokenScope => only_removable = false,
             }
         }
-        let flipped = decide(&without, &question).allowed;
+        let allowed_after = decide(&reduced_world, &request).allowed;
         if decision.allowed && only_removable {
-            assert!(!flipped, "{question:?}");
-            to_no += 1;
+            assert!(!allowed_after, "{request:?}");
+            flipped_to_deny += 1;
         }
         // If forbids overruled a permit, removing those forbids must allow the request.
         if !decision.allowed && !overruled.is_empty() {
-            assert!(flipped, "{question:?}: {decision:?} {overruled:?}");
-            to_yes += 1;
+            assert!(allowed_after, "{request:?}: {decision:?} {overruled:?}");
+            flipped_to_allow += 1;
         }
     }
-    assert!(to_no > 20 && to_yes > 10, "{to_no} {to_yes}");
+    assert!(flipped_to_deny > 20 && flipped_to_allow > 10, "{flipped_to_deny} {flipped_to_allow}");
 }
 
 #[test]
 fn a_dry_run_shows_what_a_replaced_binding_granted() {
     let mut rng = Rng::new(super::seed(7));
-    let mut losing = 0;
+    let mut runs_with_losses = 0;
     for _ in 0..10 {
         let before = random::world(&mut rng);
         let context = random::context(&mut rng);
@@ -154,7 +154,7 @@ fn a_dry_run_shows_what_a_replaced_binding_granted() {
         let dry_run = |change: Change| {
             let mut after = before.clone();
             after.apply(&change);
-            difference(&before, &after, &[change], context)
+            access_changes(&before, &after, &[change], context)
         };
         // No caller has this name, so the replacement binding grants the old subjects nothing.
         let subject = Subject::Workload("unused".to_owned());
@@ -164,18 +164,18 @@ fn a_dry_run_shows_what_a_replaced_binding_granted() {
         }));
         let (lost, _) = dry_run(Change::RemoveBinding(old.id));
         assert!(
-            !is_complete || lost.iter().all(|one| replaced.contains(one)),
+            !is_complete || lost.iter().all(|access| replaced.contains(access)),
             "{old:?}"
         );
-        losing += usize::from(is_complete && !lost.is_empty());
+        runs_with_losses += usize::from(is_complete && !lost.is_empty());
     }
-    assert!(losing > 0);
+    assert!(runs_with_losses > 0);
 }
 
 #[test]
 fn a_dry_run_shows_every_difference() {
     let mut rng = Rng::new(super::seed(7));
-    let mut differing = 0;
+    let mut runs_with_differences = 0;
     // Each world takes two decisions for every subject, node and action.
     for _ in 0..test_env::size(2, 200) {
         let before = random::world(&mut rng);
@@ -183,16 +183,16 @@ fn a_dry_run_shows_every_difference() {
         let mut after = before.clone();
         after.apply(&change);
         let context = random::context(&mut rng);
-        let mut brute = Vec::new();
-        for subject in everybody(&before).union(&everybody(&after)) {
+        let mut expected = Vec::new();
+        for subject in all_subjects(&before).union(&all_subjects(&after)) {
             for node in after.nodes() {
                 for action in ACTIONS {
-                    let ask = |world| may(world, subject, action.name, &node.as_resource(), context);
-                    let allowed = ask(&after);
-                    if ask(&before) != allowed {
+                    let is_allowed_in = |world| is_allowed(world, subject, action.name, &node.as_resource(), context);
+                    let allowed = is_allowed_in(&after);
+                    if is_allowed_in(&before) != allowed {
                         let subject = subject.clone();
                         let action = action.name.to_owned();
-                        brute.push(Access {
+                        expected.push(AccessChange {
                             subject,
                             action,
                             node,
@@ -202,14 +202,14 @@ fn a_dry_run_shows_every_difference() {
                 }
             }
         }
-        brute.sort();
-        differing += usize::from(!brute.is_empty());
-        let (found, complete) = difference(&before, &after, std::slice::from_ref(&change), context);
-        if complete {
-            assert_eq!(found, brute, "{change:?}");
+        expected.sort();
+        runs_with_differences += usize::from(!expected.is_empty());
+        let (actual, is_complete) = access_changes(&before, &after, std::slice::from_ref(&change), context);
+        if is_complete {
+            assert_eq!(actual, expected, "{change:?}");
         } else {
-            assert!(found.iter().all(|one| brute.contains(one)), "{change:?}");
+            assert!(actual.iter().all(|access| expected.contains(access)), "{change:?}");
         }
     }
-    assert!(differing > 0);
+    assert!(runs_with_differences > 0);
 }

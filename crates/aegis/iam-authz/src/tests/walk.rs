@@ -15,8 +15,8 @@ use crate::*;
 const ANNA: u64 = 0;
 const BOB: u64 = 2;
 const CARL: u64 = 4;
-const STRONG_ACCOUNT: u64 = 1;
-const STRANGER: u64 = 6;
+const PRIVILEGED_ACCOUNT: u64 = 1;
+const OUTSIDER: u64 = 6;
 const DORA: u64 = 8;
 
 fn contexts() -> [Context; 3] {
@@ -37,7 +37,7 @@ fn contexts() -> [Context; 3] {
     ]
 }
 
-fn someone(kind: PrincipalKind, n: u64) -> Principal {
+fn new_principal(kind: PrincipalKind, n: u64) -> Principal {
     Principal {
         kind,
         name: format!("p{n}").parse().unwrap(),
@@ -55,9 +55,9 @@ struct Walk {
     /// whose secret they have obtained.
     team: BTreeSet<Subject>,
     /// The team's initial permissions, by scope and index into `contexts`.
-    held: BTreeMap<(Node, usize), BTreeSet<&'static str>>,
-    fresh: u64,
-    accepted: u64,
+    baseline: BTreeMap<(Node, usize), BTreeSet<&'static str>>,
+    last_id: u64,
+    accepted_steps: u64,
 }
 
 impl Walk {
@@ -88,8 +88,8 @@ impl Walk {
             };
             world.put_project(project_id(n), project);
         }
-        for n in [ANNA, BOB, CARL, STRANGER, DORA] {
-            let mut principal = someone(PrincipalKind::User, n);
+        for n in [ANNA, BOB, CARL, OUTSIDER, DORA] {
+            let mut principal = new_principal(PrincipalKind::User, n);
             principal.disabled = n == CARL;
             if n == BOB {
                 principal.boundary = Some(Cap {
@@ -99,9 +99,9 @@ impl Walk {
             }
             world.put_principal(principal_id(n), principal);
         }
-        let mut account = someone(PrincipalKind::ServiceAccount, STRONG_ACCOUNT);
+        let mut account = new_principal(PrincipalKind::ServiceAccount, PRIVILEGED_ACCOUNT);
         account.project = Some(project_id(0));
-        world.put_principal(principal_id(STRONG_ACCOUNT), account);
+        world.put_principal(principal_id(PRIVILEGED_ACCOUNT), account);
         let is_delegated = |name: &str| {
             ["iam.group.", "iam.role.", "iam.user.", "iam.boundary."]
                 .iter()
@@ -183,13 +183,13 @@ impl Walk {
                 None,
             ),
             (
-                Subject::User(principal_id(STRANGER)),
+                Subject::User(principal_id(OUTSIDER)),
                 Role::Admin.into(),
                 Node::Root,
                 None,
             ),
             (
-                Subject::ServiceAccount(principal_id(STRONG_ACCOUNT)),
+                Subject::ServiceAccount(principal_id(PRIVILEGED_ACCOUNT)),
                 Role::Admin.into(),
                 organisation,
                 None,
@@ -232,7 +232,7 @@ impl Walk {
                 condition,
             });
         }
-        let rails = [
+        let denies = [
             (folder, "vmc.vm.delete", vec![], vec![]),
             (
                 organisation,
@@ -247,7 +247,7 @@ impl Walk {
                 vec![Subject::Group(group_id(0))],
             ),
         ];
-        for (n, (node, action, subjects, except)) in (1000..).zip(rails) {
+        for (n, (node, action, subjects, except)) in (1000..).zip(denies) {
             let actions = vec![action.to_owned()];
             world.put_deny(Deny {
                 id: deny_id(n),
@@ -265,98 +265,98 @@ impl Walk {
             world,
             rng: Rng::new(seed),
             team,
-            held: BTreeMap::new(),
-            fresh: 10_000,
-            accepted: 0,
+            baseline: BTreeMap::new(),
+            last_id: 10_000,
+            accepted_steps: 0,
         };
         let nodes: Vec<Node> = walk.world.nodes().collect();
         for node in nodes {
-            walk.note(node);
+            walk.record_baseline(node);
         }
         walk
     }
 
-    fn may(&self, subject: &Subject, action: &str, node: Node, context: Context) -> bool {
+    fn is_allowed(&self, subject: &Subject, action: &str, node: Node, context: Context) -> bool {
         decide(
             &self.world,
-            &Question::new(subject, action, &node.as_resource(), context),
+            &AuthzRequest::new(subject, action, &node.as_resource(), context),
         )
         .allowed
     }
 
-    fn note(&mut self, node: Node) {
+    fn record_baseline(&mut self, node: Node) {
         for (n, context) in contexts().into_iter().enumerate() {
             let held = ACTIONS.iter().map(|action| action.name);
-            let held = held.filter(|action| self.team.iter().any(|one| self.may(one, action, node, context)));
+            let held = held.filter(|action| self.team.iter().any(|member| self.is_allowed(member, action, node, context)));
             let held = held.collect();
-            self.held.insert((node, n), held);
+            self.baseline.insert((node, n), held);
         }
     }
 
-    fn fresh(&mut self) -> u64 {
-        self.fresh += 1;
-        self.fresh
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn node(&mut self) -> Node {
-        let all: Vec<Node> = self.world.nodes().collect();
-        *self.rng.pick(&all)
+    fn random_scope(&mut self) -> Node {
+        let candidates: Vec<Node> = self.world.nodes().collect();
+        *self.rng.pick(&candidates)
     }
 
-    fn subject(&mut self) -> Subject {
-        let all: Vec<Subject> = self
+    fn random_subject(&mut self) -> Subject {
+        let candidates: Vec<Subject> = self
             .world
             .principals()
-            .map(|(id, one)| world::subject_of(one, id))
+            .map(|(id, principal)| world::subject_of(principal, id))
             .chain(self.world.groups().map(|(id, _)| Subject::Group(id)))
             .collect();
         // Sort the subjects, because hash map order differs between runs and would break reproducibility.
-        let all: BTreeSet<Subject> = all.into_iter().collect();
-        let all: Vec<Subject> = all.into_iter().collect();
+        let candidates: BTreeSet<Subject> = candidates.into_iter().collect();
+        let candidates: Vec<Subject> = candidates.into_iter().collect();
         if self.rng.chance(50) {
             let team: Vec<Subject> = self.team.iter().cloned().collect();
             return self.rng.pick(&team).clone();
         }
-        self.rng.pick(&all).clone()
+        self.rng.pick(&candidates).clone()
     }
 
-    fn role(&mut self) -> RoleRef {
-        let all: Vec<_> = self.world.roles().map(|(id, _)| id).collect();
+    fn random_role(&mut self) -> RoleRef {
+        let candidates: Vec<_> = self.world.roles().map(|(id, _)| id).collect();
         if self.rng.chance(50) {
-            RoleRef::Custom(*self.rng.pick(&all))
+            RoleRef::Custom(*self.rng.pick(&candidates))
         } else {
             RoleRef::BuiltIn(*self.rng.pick(&Role::ALL))
         }
     }
 
-    fn step(&mut self) -> Change {
+    fn random_change(&mut self) -> Change {
         match self.rng.below(14) {
             0..3 => {
-                let n = self.fresh();
+                let n = self.next_id();
                 Change::PutBinding(Binding {
                     id: binding_id(n),
-                    subject: self.subject(),
-                    role: self.role(),
-                    node: self.node(),
+                    subject: self.random_subject(),
+                    role: self.random_role(),
+                    node: self.random_scope(),
                     condition: self.rng.chance(30).then(|| random::condition(&mut self.rng)),
                 })
             }
             3 => {
-                let all: Vec<_> = self.world.bindings().map(|binding| binding.id).collect();
-                Change::RemoveBinding(*self.rng.pick(&all))
+                let candidates: Vec<_> = self.world.bindings().map(|binding| binding.id).collect();
+                Change::RemoveBinding(*self.rng.pick(&candidates))
             }
-            4 | 5 => self.group_step(),
-            6 => self.role_step(),
-            7 | 8 => self.principal_step(),
+            4 | 5 => self.random_group_change(),
+            6 => self.random_role_change(),
+            7 | 8 => self.random_principal_change(),
             9 => {
-                let all: Vec<_> = self
+                let candidates: Vec<_> = self
                     .world
                     .folders()
                     .map(|(id, folder)| (id, folder.name.clone()))
                     .collect();
-                let (mut id, mut name) = self.rng.pick(&all).clone();
-                if all.len() < 6 && self.rng.chance(20) {
-                    let n = self.fresh();
+                let (mut id, mut name) = self.rng.pick(&candidates).clone();
+                if candidates.len() < 6 && self.rng.chance(20) {
+                    let n = self.next_id();
                     id = folder_id(n);
                     name = format!("f{n}").parse().unwrap();
                 }
@@ -364,19 +364,19 @@ impl Walk {
                     id,
                     Folder {
                         name,
-                        parent: self.node(),
+                        parent: self.random_scope(),
                     },
                 )
             }
             10 | 11 => {
-                let all: Vec<_> = self
+                let candidates: Vec<_> = self
                     .world
                     .projects()
                     .map(|(id, project)| (id, project.name.clone()))
                     .collect();
-                let (mut id, mut name) = self.rng.pick(&all).clone();
-                if all.len() < 8 && self.rng.chance(20) {
-                    let n = self.fresh();
+                let (mut id, mut name) = self.rng.pick(&candidates).clone();
+                if candidates.len() < 8 && self.rng.chance(20) {
+                    let n = self.next_id();
                     id = project_id(n);
                     name = format!("p{n}").parse().unwrap();
                 }
@@ -399,91 +399,91 @@ impl Walk {
             }
             12 => {
                 let mut deny = random::deny(&mut self.rng, 0);
-                deny.id = deny_id(self.fresh());
-                deny.node = self.node();
+                deny.id = deny_id(self.next_id());
+                deny.node = self.random_scope();
                 Change::PutDeny(deny)
             }
             _ => {
-                let all: Vec<_> = self.world.denies().map(|deny| deny.id).collect();
-                Change::RemoveDeny(*self.rng.pick(&all))
+                let candidates: Vec<_> = self.world.denies().map(|deny| deny.id).collect();
+                Change::RemoveDeny(*self.rng.pick(&candidates))
             }
         }
     }
 
-    fn group_step(&mut self) -> Change {
-        let all: BTreeMap<_, _> = self
+    fn random_group_change(&mut self) -> Change {
+        let candidates: BTreeMap<_, _> = self
             .world
             .groups()
             .map(|(id, group)| (id, group.clone()))
             .collect();
-        let all: Vec<_> = all.into_iter().collect();
-        if all.is_empty() || self.rng.chance(10) {
-            let n = self.fresh();
+        let candidates: Vec<_> = candidates.into_iter().collect();
+        if candidates.is_empty() || self.rng.chance(10) {
+            let n = self.next_id();
             let name = format!("g{n}").parse().unwrap();
-            let members = vec![self.subject()];
+            let members = vec![self.random_subject()];
             return Change::PutGroup(group_id(n), Group { name, members });
         }
-        let (id, mut group) = self.rng.pick(&all).clone();
+        let (id, mut group) = self.rng.pick(&candidates).clone();
         match self.rng.below(5) {
             0 => return Change::RemoveGroup(id),
             1 => group.members.clear(),
             _ => {
-                group.members.push(self.subject());
+                group.members.push(self.random_subject());
                 group.members.dedup();
             }
         }
         Change::PutGroup(id, group)
     }
 
-    fn role_step(&mut self) -> Change {
-        let all: Vec<_> = self.world.roles().map(|(id, role)| (id, role.clone())).collect();
-        let (mut id, mut role) = self.rng.pick(&all).clone();
-        if all.len() < 6 && self.rng.chance(20) {
-            let n = self.fresh();
+    fn random_role_change(&mut self) -> Change {
+        let candidates: Vec<_> = self.world.roles().map(|(id, role)| (id, role.clone())).collect();
+        let (mut id, mut role) = self.rng.pick(&candidates).clone();
+        if candidates.len() < 6 && self.rng.chance(20) {
+            let n = self.next_id();
             id = role_id(n);
             role = random::custom_role(&mut self.rng, n);
         } else if self.rng.chance(70) {
             role.actions.insert(self.rng.pick(ACTIONS).name);
         } else {
-            let all: Vec<_> = role.actions.iter().copied().collect();
-            if all.len() > 1 {
-                role.actions.remove(self.rng.pick(&all));
+            let candidates: Vec<_> = role.actions.iter().copied().collect();
+            if candidates.len() > 1 {
+                role.actions.remove(self.rng.pick(&candidates));
             }
         }
         Change::PutRole(id, role)
     }
 
-    fn principal_step(&mut self) -> Change {
-        let all: BTreeMap<_, _> = self
+    fn random_principal_change(&mut self) -> Change {
+        let candidates: BTreeMap<_, _> = self
             .world
             .principals()
-            .map(|(id, one)| (id, one.clone()))
+            .map(|(id, principal)| (id, principal.clone()))
             .collect();
-        let all: Vec<_> = all.into_iter().collect();
-        if all.len() < 10 && self.rng.chance(20) {
-            let n = self.fresh();
-            let mut account = someone(PrincipalKind::ServiceAccount, n);
+        let candidates: Vec<_> = candidates.into_iter().collect();
+        if candidates.len() < 10 && self.rng.chance(20) {
+            let n = self.next_id();
+            let mut account = new_principal(PrincipalKind::ServiceAccount, n);
             let projects: Vec<_> = self.world.projects().map(|(id, _)| id).collect();
             account.project = Some(*self.rng.pick(&projects));
             return Change::PutPrincipal(principal_id(n), account);
         }
-        let (id, mut one) = self.rng.pick(&all).clone();
+        let (id, mut principal) = self.rng.pick(&candidates).clone();
         match self.rng.below(4) {
-            0 => one.disabled = !one.disabled,
-            1 => one.boundary = None,
+            0 => principal.disabled = !principal.disabled,
+            1 => principal.boundary = None,
             2 => {
-                one.boundary = Some(Cap {
-                    role: self.role(),
-                    node: self.node(),
+                principal.boundary = Some(Cap {
+                    role: self.random_role(),
+                    node: self.random_scope(),
                 })
             }
             _ => return Change::RemovePrincipal(id),
         }
-        Change::PutPrincipal(id, one)
+        Change::PutPrincipal(id, principal)
     }
 
     /// Returns whether the change keeps the entity graph valid and leaves the team's users in place.
-    fn fits(&self, change: &Change) -> bool {
+    fn is_valid(&self, change: &Change) -> bool {
         match change {
             Change::PutGroup(id, group) => self.world.check_group(*id, group).is_ok(),
             Change::PutFolder(id, folder) => self.world.check_folder(*id, folder).is_ok(),
@@ -492,7 +492,7 @@ impl Walk {
         }
     }
 
-    fn asker(&mut self) -> (Subject, Context) {
+    fn random_caller(&mut self) -> (Subject, Context) {
         let team: Vec<Subject> = self.team.iter().cloned().collect();
         let subject = self.rng.pick(&team).clone();
         let subject = if self.rng.chance(50) {
@@ -502,40 +502,40 @@ impl Walk {
         };
         let mut context = *self.rng.pick(&contexts());
         if self.rng.chance(5) {
-            let role = self.role();
-            let node = self.node();
+            let role = self.random_role();
+            let node = self.random_scope();
             context.cap = Some(Cap { role, node });
         }
         (subject, context)
     }
 
-    /// Attempts one random step as a team member. The predicate selects the changes that bypass the `no_gain`
+    /// Attempts one random step as a team member. The predicate selects the changes that bypass the `check_no_escalation`
     /// escalation check.
-    fn go(&mut self, trusting: &impl Fn(&World, &Change) -> bool, secrets_are_guarded: bool) {
-        let (subject, context) = self.asker();
+    fn try_step(&mut self, skip_check: &impl Fn(&World, &Change) -> bool, check_secrets: bool) {
+        let (subject, context) = self.random_caller();
         if self.rng.chance(7) {
-            self.take_secret(&subject, context, secrets_are_guarded);
+            self.try_obtain_secret(&subject, context, check_secrets);
             return;
         }
-        let change = self.step();
-        if !self.fits(&change) {
+        let change = self.random_change();
+        if !self.is_valid(&change) {
             return;
         }
-        let needed = needs(&self.world, &change);
-        if !needed
+        let required = permissions_for_change(&self.world, &change);
+        if !required
             .iter()
-            .all(|(action, node)| self.may(&subject, action, *node, context))
+            .all(|(action, node)| self.is_allowed(&subject, action, *node, context))
         {
             return;
         }
-        let asker = Asker {
+        let caller = ChangeRequester {
             subject: &subject,
             context,
         };
-        if !trusting(&self.world, &change) && no_gain(&self.world, &asker, &change).is_err() {
+        if !skip_check(&self.world, &change) && check_no_escalation(&self.world, &caller, &change).is_err() {
             return;
         }
-        let made_in = match &change {
+        let new_scope = match &change {
             Change::PutFolder(id, folder) if self.world.folder(*id).is_none() => {
                 Some((Node::Folder(*id), folder.parent))
             }
@@ -547,18 +547,18 @@ impl Walk {
             }
             _ => None,
         };
-        if let Some((node, parent)) = made_in {
+        if let Some((node, parent)) = new_scope {
             for n in 0..contexts().len() {
-                let held = self.held[&(parent, n)].clone();
-                self.held.insert((node, n), held);
+                let held = self.baseline[&(parent, n)].clone();
+                self.baseline.insert((node, n), held);
             }
         }
         self.world.apply(&change);
-        self.accepted += 1;
+        self.accepted_steps += 1;
     }
 
     /// Tries to obtain the secret of a random service account. On success, the account joins the team.
-    fn take_secret(&mut self, subject: &Subject, context: Context, guarded: bool) {
+    fn try_obtain_secret(&mut self, subject: &Subject, context: Context, check_secrets: bool) {
         let accounts: BTreeMap<_, _> = self
             .world
             .principals()
@@ -573,79 +573,79 @@ impl Walk {
         }
         let (id, project) = *self.rng.pick(&accounts);
         let account = Subject::ServiceAccount(id);
-        let asker = Asker { subject, context };
-        if self.may(
+        let caller = ChangeRequester { subject, context };
+        if self.is_allowed(
             subject,
             "iam.serviceaccount.update",
             Node::Project(project),
             context,
-        ) && (!guarded || refuse_stronger(&self.world, &asker, &account).is_ok())
+        ) && (!check_secrets || require_permissions_of(&self.world, &caller, &account).is_ok())
         {
             self.team.insert(account);
-            self.accepted += 1;
+            self.accepted_steps += 1;
         }
     }
 
     /// Samples random decisions and describes the first one that allows more than the baseline.
-    fn gain(&mut self, looks: u64) -> Option<String> {
+    fn find_escalation(&mut self, samples: u64) -> Option<String> {
         let team: Vec<Subject> = self.team.iter().cloned().collect();
         let nodes: Vec<Node> = self.world.nodes().collect();
-        (0..looks).find_map(|_| {
+        (0..samples).find_map(|_| {
             let subject = self.rng.pick(&team).clone();
             let node = *self.rng.pick(&nodes);
             let n = usize::try_from(self.rng.below(3)).unwrap();
-            let not_held = |action: &&'static str| !self.held[&(node, n)].contains(action);
+            let is_outside_baseline = |action: &&'static str| !self.baseline[&(node, n)].contains(action);
             // An action in the baseline cannot be an escalation, so do not spend a sample on it.
             let actions: Vec<&'static str> = ACTIONS
                 .iter()
                 .map(|action| action.name)
-                .filter(not_held)
+                .filter(is_outside_baseline)
                 .collect();
             if actions.is_empty() {
                 return None;
             }
             let action = *self.rng.pick(&actions);
-            self.may(&subject, action, node, contexts()[n])
+            self.is_allowed(&subject, action, node, contexts()[n])
                 .then(|| format!("{subject} gained {action} on {node} in context {n}"))
         })
     }
 }
 
-const STEPS_OF_ONE_WALK: u64 = 250;
+const STEPS_PER_WALK: u64 = 250;
 const SAMPLES_PER_ACCEPTED_STEP: u64 = 20;
 const SAMPLES_AFTER_WALK: u64 = 400;
 
 /// Runs walks until `steps` steps have been attempted. Returns the number of accepted steps and the first
 /// escalation.
-fn walk(
+fn run_walks(
     steps: u64,
     seed: u64,
-    trusting: &impl Fn(&World, &Change) -> bool,
-    guarded: bool,
+    skip_check: &impl Fn(&World, &Change) -> bool,
+    check_secrets: bool,
 ) -> (u64, Option<String>) {
-    let mut taken = 0;
+    let mut attempted = 0;
     let mut accepted = 0;
-    let mut round = seed;
-    while taken < steps {
-        round += 1;
-        let mut walk = Walk::new(round);
-        for _ in 0..STEPS_OF_ONE_WALK.min(steps) {
-            let before = walk.accepted;
-            walk.go(trusting, guarded);
-            taken += 1;
-            let looks = if walk.accepted > before {
+    let mut walk_seed = seed;
+    while attempted < steps {
+        walk_seed += 1;
+        let mut walk = Walk::new(walk_seed);
+        for _ in 0..STEPS_PER_WALK.min(steps) {
+            let before = walk.accepted_steps;
+            walk.try_step(skip_check, check_secrets);
+            attempted += 1;
+            let samples = if walk.accepted_steps > before {
                 SAMPLES_PER_ACCEPTED_STEP
             } else {
                 0
             };
-            if let Some(gain) = walk.gain(looks) {
-                return (accepted, Some(format!("seed {round}, step {taken}: {gain}")));
+            if let Some(escalation) = walk.find_escalation(samples) {
+                return (accepted, Some(format!("seed {walk_seed}, step {attempted}: {escalation}")));
             }
         }
-        if let Some(gain) = walk.gain(SAMPLES_AFTER_WALK) {
-            return (accepted, Some(format!("seed {round}, at the end: {gain}")));
+        if let Some(escalation) = walk.find_escalation(SAMPLES_AFTER_WALK) {
+            return (accepted, Some(format!("seed {walk_seed}, at the end: {escalation}")));
         }
-        accepted += walk.accepted;
+        accepted += walk.accepted_steps;
     }
     (accepted, None)
 }
@@ -653,10 +653,10 @@ fn walk(
 #[test]
 fn a_limited_administrator_gains_nothing() {
     let steps = test_env::size(500, 100_000);
-    let begun = std::time::Instant::now();
-    let (accepted, gain) = walk(steps, super::seed(1) << 32, &|_, _| false, true);
-    println!("{steps} steps, {accepted} accepted, in {:?}", begun.elapsed());
-    assert!(gain.is_none(), "{}", gain.unwrap());
+    let started_at = std::time::Instant::now();
+    let (accepted, escalation) = run_walks(steps, super::seed(1) << 32, &|_, _| false, true);
+    println!("{steps} steps, {accepted} accepted, in {:?}", started_at.elapsed());
+    assert!(escalation.is_none(), "{}", escalation.unwrap());
     assert!(
         accepted > steps / 20,
         "only {accepted} of {steps} steps were accepted"
@@ -666,12 +666,12 @@ fn a_limited_administrator_gains_nothing() {
 /// Disables the escalation check for one kind of change at a time, and checks that the walk finds an
 /// escalation.
 #[test]
-fn the_walk_finds_every_gate_that_is_left_open() {
+fn walk_detects_each_disabled_escalation_check() {
     if test_env::requires_full("the walk against planted defects") {
         return;
     }
     let name = || "x".parse().unwrap();
-    let principal = || someone(PrincipalKind::User, 0);
+    let principal = || new_principal(PrincipalKind::User, 0);
     let project = || Project {
         name: name(),
         organisation: organisation_id(0),
@@ -713,27 +713,27 @@ fn the_walk_finds_every_gate_that_is_left_open() {
         Change::PutPrincipal(principal_id(0), principal()),
     ];
     for kind in kinds {
-        let begun = std::time::Instant::now();
-        let (_, gain) = walk(
+        let started_at = std::time::Instant::now();
+        let (_, escalation) = run_walks(
             5_000,
             1 << 40,
             &|_, change| discriminant(change) == discriminant(&kind),
             true,
         );
-        println!("{:?}: {gain:?}", begun.elapsed());
+        println!("{:?}: {escalation:?}", started_at.elapsed());
         assert!(
-            gain.is_some(),
+            escalation.is_some(),
             "no escalation found with the check disabled: {kind:?}"
         );
     }
-    let comes_back = |world: &World, change: &Change| match change {
+    let reenables_principal = |world: &World, change: &Change| match change {
         Change::PutPrincipal(id, new) => world
             .principal(*id)
             .is_some_and(|old| old.disabled && !new.disabled),
         _ => false,
     };
-    let (_, gain) = walk(5_000, 1 << 40, &comes_back, true);
-    assert!(gain.is_some(), "no escalation found by re-enabling a principal");
-    let (_, gain) = walk(5_000, 1 << 40, &|_, _| false, false);
-    assert!(gain.is_some(), "no escalation found through an account's secret");
+    let (_, escalation) = run_walks(5_000, 1 << 40, &reenables_principal, true);
+    assert!(escalation.is_some(), "no escalation found by re-enabling a principal");
+    let (_, escalation) = run_walks(5_000, 1 << 40, &|_, _| false, false);
+    assert!(escalation.is_some(), "no escalation found through an account's secret");
 }

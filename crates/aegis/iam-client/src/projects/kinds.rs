@@ -104,12 +104,12 @@ impl KindInfo {
         self
     }
 
-    const fn at_most(mut self, maximum: u64) -> Self {
+    const fn with_maximum(mut self, maximum: u64) -> Self {
         self.maximum = Some(maximum);
         self
     }
 
-    const fn set_at(mut self, route: &'static str) -> Self {
+    const fn with_limit_route(mut self, route: &'static str) -> Self {
         self.limit_route = Some(route);
         self
     }
@@ -156,26 +156,26 @@ impl ResourceKind {
     pub const fn info(self) -> KindInfo {
         use Service::{Compute, Database, Dns, Identity};
         match self {
-            Self::Vms => row(Compute, "vms", "VMs", 5000).blocking().set_at("quota"),
-            Self::Vcpus => row(Compute, "vcpus", "virtual CPUs", 20_000).set_at("quota"),
-            Self::MemoryBytes => row(Compute, "memory_bytes", "memory", 64 * TIB).set_at("quota"),
-            Self::DiskBytes => row(Compute, "disk_bytes", "root disk storage", 1024 * TIB).set_at("quota"),
+            Self::Vms => row(Compute, "vms", "VMs", 5000).blocking().with_limit_route("quota"),
+            Self::Vcpus => row(Compute, "vcpus", "virtual CPUs", 20_000).with_limit_route("quota"),
+            Self::MemoryBytes => row(Compute, "memory_bytes", "memory", 64 * TIB).with_limit_route("quota"),
+            Self::DiskBytes => row(Compute, "disk_bytes", "root disk storage", 1024 * TIB).with_limit_route("quota"),
             Self::Volumes => row(Compute, "volumes", "volumes", 5000)
                 .blocking()
-                .set_at("quota"),
-            Self::VolumeBytes => row(Compute, "volume_bytes", "volume storage", 1024 * TIB).set_at("quota"),
+                .with_limit_route("quota"),
+            Self::VolumeBytes => row(Compute, "volume_bytes", "volume storage", 1024 * TIB).with_limit_route("quota"),
             Self::FloatingIps => row(Compute, "floating_ips", "floating IPs", 256)
                 .blocking()
-                .at_most(256)
-                .set_at("network-quota"),
+                .with_maximum(256)
+                .with_limit_route("network-quota"),
             Self::LoadBalancers => row(Compute, "load_balancers", "load balancers", 64)
                 .blocking()
-                .at_most(64)
-                .set_at("network-quota"),
-            Self::PortForwards => row(Compute, "port_forwards", "port forwards", 1000).at_most(1000),
-            Self::Networks => row(Compute, "networks", "networks", 16).blocking().at_most(16),
-            Self::SecurityGroups => row(Compute, "security_groups", "security groups", 1000).at_most(1000),
-            Self::PlacementGroups => row(Compute, "placement_groups", "placement groups", 1000).at_most(1000),
+                .with_maximum(64)
+                .with_limit_route("network-quota"),
+            Self::PortForwards => row(Compute, "port_forwards", "port forwards", 1000).with_maximum(1000),
+            Self::Networks => row(Compute, "networks", "networks", 16).blocking().with_maximum(16),
+            Self::SecurityGroups => row(Compute, "security_groups", "security groups", 1000).with_maximum(1000),
+            Self::PlacementGroups => row(Compute, "placement_groups", "placement groups", 1000).with_maximum(1000),
             Self::Images => row(Compute, "images", "images", 1000).blocking(),
             Self::ImageBytes => row(Compute, "image_bytes", "image storage", 256 << 30),
             Self::Snapshots => row(Compute, "snapshots", "snapshots", 5000),

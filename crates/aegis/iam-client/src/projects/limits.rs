@@ -61,17 +61,17 @@ impl QuotaRecord {
 #[derive(Clone, Debug, Default)]
 pub struct Limits {
     defaults: QuotaRecord,
-    own: QuotaRecord,
+    overrides: QuotaRecord,
     is_closed: bool,
 }
 
 impl Limits {
     /// Combines the records at [`DEFAULT_QUOTA_KEY`] and [`quota_key`].
     #[must_use]
-    pub const fn new(defaults: QuotaRecord, own: QuotaRecord) -> Self {
+    pub const fn new(defaults: QuotaRecord, overrides: QuotaRecord) -> Self {
         Self {
             defaults,
-            own,
+            overrides,
             is_closed: false,
         }
     }
@@ -88,7 +88,7 @@ impl Limits {
             closed_key(project),
         ]
         .map(Op::get);
-        let found = chainfire.txn(Txn::new().then(reads)).await.map_err(|error| {
+        let response = chainfire.txn(Txn::new().then(reads)).await.map_err(|error| {
             ApiError::new(
                 ErrorKind::Unavailable,
                 "cannot read the project's quota from Chainfire",
@@ -96,18 +96,18 @@ impl Limits {
             .hint("try again; `hearth status` shows the cluster's health")
             .source(error)
         })?;
-        let record = |index| QuotaRecord::parse(found.get(index).map(|kv| &kv.value[..]));
+        let record = |index| QuotaRecord::parse(response.get(index).map(|kv| &kv.value[..]));
         Ok(Self {
             defaults: record(0)?,
-            own: record(1)?,
-            is_closed: found.get(2).is_some(),
+            overrides: record(1)?,
+            is_closed: response.get(2).is_some(),
         })
     }
 
     /// Overrides a limit with one that the service stores for the project itself. `None` changes nothing.
     pub fn set_own(&mut self, kind: ResourceKind, limit: Option<u64>) {
         if limit.is_some() {
-            self.own.limits.insert(kind.info().name.to_owned(), limit);
+            self.overrides.limits.insert(kind.info().name.to_owned(), limit);
         }
     }
 
@@ -122,7 +122,7 @@ impl Limits {
     /// Whether an administrator has set this limit for the project itself.
     #[must_use]
     pub fn is_own(&self, kind: ResourceKind) -> bool {
-        self.own.limits.contains_key(kind.info().name)
+        self.overrides.limits.contains_key(kind.info().name)
     }
 
     /// Returns the effective limit: the project's override, or else the default raised to the project's
@@ -136,9 +136,9 @@ impl Limits {
             .get(info.name)
             .copied()
             .unwrap_or(info.default);
-        let floor = self.own.floors.get(info.name).copied().unwrap_or(0);
+        let floor = self.overrides.floors.get(info.name).copied().unwrap_or(0);
         let limit = self
-            .own
+            .overrides
             .limits
             .get(info.name)
             .copied()
@@ -162,20 +162,20 @@ impl Limits {
     ///
     /// # Errors
     /// 429 if that would exceed the quota.
-    pub fn admit(&self, kind: ResourceKind, used: u64, more: u64) -> Result<(), ApiError> {
+    pub fn admit(&self, kind: ResourceKind, used: u64, requested: u64) -> Result<(), ApiError> {
         let Some(limit) = self
             .get(kind)
-            .filter(|limit| more > 0 && used.saturating_add(more) > *limit)
+            .filter(|limit| requested > 0 && used.saturating_add(requested) > *limit)
         else {
             return Ok(());
         };
         let info = kind.info();
         let noun = info.noun;
         let unit = if kind.is_size() { "bytes of " } else { "" };
-        let message = match more {
+        let message = match requested {
             1 => format!("the project has {used} {unit}{noun}, and its quota is {limit}"),
             _ => format!(
-                "the project has {used} {unit}{noun}, its quota is {limit}, and {more} more were requested"
+                "the project has {used} {unit}{noun}, its quota is {limit}, and {requested} more were requested"
             ),
         };
         let hint = if info.maximum == Some(limit) {
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_quota_is_not_taken_for_the_default() {
+    fn an_unreadable_quota_is_an_error() {
         let parse = |text: &str| QuotaRecord::parse(Some(text.as_bytes()));
         assert!(parse(r#"{"v":1,"limits":{},"floors":{}}"#).is_ok());
         assert!(parse(r#"{"v":2,"limits":{},"floors":{}}"#).is_err());

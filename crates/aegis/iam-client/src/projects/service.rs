@@ -19,7 +19,7 @@ use crate::{Authorizer, OpContext};
 /// The route of the internal API. It takes a [`Request`] and returns an [`Inventory`].
 pub const PATH: &str = "/internal/projects";
 /// How long the service waits for its policy snapshot to reach the request's revision.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Usage by project.
 pub type Inventory = BTreeMap<ProjectId, Vec<ResourceQuota>>;
@@ -85,8 +85,8 @@ pub fn current_name(authorizer: &Authorizer, project: ProjectId) -> (Name, Vec<C
     let snapshot = authorizer.snapshot();
     let key = project_key(project);
     match snapshot.world().project(project) {
-        Some(found) => (
-            found.name.clone(),
+        Some(existing) => (
+            existing.name.clone(),
             vec![
                 Compare::exists(&key),
                 Compare::create_revision(&key).less(snapshot.revision() + 1),
@@ -115,7 +115,7 @@ async fn handle<S: ProjectResources>(
             "this route requires Aegis's certificate",
         ));
     }
-    ctx.authorizer().at_least(request.revision, CATCH_UP).await?;
+    ctx.authorizer().at_least(request.revision, CATCH_UP_TIMEOUT).await?;
     let mut inventory = Inventory::new();
     match request.call {
         Call::Usage(project, names) => {

@@ -46,10 +46,10 @@ impl ResourceQuota {
     /// Formats the usage as text, such as `VMs (2), images (1)`.
     #[must_use]
     pub fn summary(resources: &[Self]) -> String {
-        let counted = resources
+        let parts = resources
             .iter()
-            .filter_map(|one| Some(format!("{} ({})", one.description, one.used?)));
-        counted.collect::<Vec<_>>().join(", ")
+            .filter_map(|quota| Some(format!("{} ({})", quota.description, quota.used?)));
+        parts.collect::<Vec<_>>().join(", ")
     }
 }
 

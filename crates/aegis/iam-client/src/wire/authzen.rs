@@ -57,7 +57,7 @@ pub struct Evaluations {
 
 /// The wire form of [`Evaluations`], in which the defaults are top-level fields next to `evaluations`.
 #[derive(Deserialize)]
-struct Flat {
+struct FlatEvaluations {
     subject: Option<Entity>,
     action: Option<ActionName>,
     resource: Option<Entity>,
@@ -70,14 +70,14 @@ struct Flat {
 
 impl<'de> Deserialize<'de> for Evaluations {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Flat {
+        let FlatEvaluations {
             subject,
             action,
             resource,
             context,
             evaluations,
             options,
-        } = Flat::deserialize(deserializer)?;
+        } = FlatEvaluations::deserialize(deserializer)?;
         Ok(Self {
             defaults: Evaluation {
                 subject,

@@ -6,7 +6,7 @@ use hearth_service::error::{ApiError, ErrorKind, http_status};
 use iam_app::{
     app::{Aegis, Caller, openid::Browser},
     http::{
-        pages::{PageForm, failure, notice, page, set_cookie},
+        pages::{PageForm, error_page, notice, page, set_cookie},
         return_to::ReturnTo,
     },
 };
@@ -15,9 +15,9 @@ use iam_client::wire::people::ProfileUpdate;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::account_page::{ACCOUNT, AccountPage, form_start};
-use super::link_pages::{check_repeated, password_was_set};
-use super::sign_in::{self, browser};
+use super::account_page::{ACCOUNT_FORM, AccountPage, form_start};
+use super::link_pages::{check_passwords_match, password_set_page};
+use super::sign_in::{self, browser_session};
 use super::{factor_pages, passkeys};
 
 /// A form of the account page. Each action reads only its own fields.
@@ -76,19 +76,19 @@ enum Outcome {
     Page(Response),
 }
 
-async fn overview(
+async fn render_account_page(
     aegis: &Aegis,
     browser: &Browser,
     status: StatusCode,
     message: &str,
-    failed: &str,
+    failed_action: &str,
 ) -> Response {
-    aegis.account(browser).await.map_or_else(failure, |account| {
+    aegis.account(browser).await.map_or_else(error_page, |account| {
         let content = AccountPage {
             aegis,
             browser,
             account: &account,
-            failed,
+            failed_action,
         };
         page(status, "Your account", &content.render(message))
     })
@@ -102,9 +102,9 @@ async fn overview(
         (status = 200, description = "The account page or the sign-in page", content_type = "text/html"),
     ))]
 pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
-    match browser(&aegis, &headers).await {
-        Ok(Some(browser)) => overview(&aegis, &browser, StatusCode::OK, "", "").await,
-        Ok(None) => sign_in::form(&aegis, StatusCode::OK, &ReturnTo::Account, None, "", ""),
+    match browser_session(&aegis, &headers).await {
+        Ok(Some(browser)) => render_account_page(&aegis, &browser, StatusCode::OK, "", "").await,
+        Ok(None) => sign_in::sign_in_page(&aegis, StatusCode::OK, &ReturnTo::Account, None, "", ""),
         Err(response) => *response,
     }
 }
@@ -123,22 +123,22 @@ pub(super) async fn change(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    PageForm(given): PageForm<AccountForm>,
+    PageForm(input): PageForm<AccountForm>,
 ) -> Response {
-    let browser = match browser(&aegis, &headers).await {
+    let browser = match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
-        Ok(None) => return sign_in::form(&aegis, StatusCode::UNAUTHORIZED, &ReturnTo::Account, None, "", ""),
+        Ok(None) => return sign_in::sign_in_page(&aegis, StatusCode::UNAUTHORIZED, &ReturnTo::Account, None, "", ""),
         Err(response) => return *response,
     };
-    let outcome = if browser.made_form(ACCOUNT, "", &given.token) {
-        perform(&aegis, &browser, &given, &caller).await
+    let outcome = if browser.verify_form_token(ACCOUNT_FORM, "", &input.token) {
+        perform_action(&aegis, &browser, &input, &caller).await
     } else {
         Err(ApiError::new(
             ErrorKind::PermissionDenied,
             "the page has expired; try again",
         ))
     };
-    let (status, message, failed) = match outcome {
+    let (status, message, failed_action) = match outcome {
         Ok(Outcome::Page(response)) => return response,
         Ok(Outcome::Done(text)) => (
             StatusCode::OK,
@@ -146,30 +146,30 @@ pub(super) async fn change(
             "",
         ),
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => {
-            return failure(error);
+            return error_page(error);
         }
         Err(error) => (
             http_status(error.kind),
             notice(&error.to_string()),
-            given.act.as_str(),
+            input.act.as_str(),
         ),
     };
-    overview(&aegis, &browser, status, &message, failed).await
+    render_account_page(&aegis, &browser, status, &message, failed_action).await
 }
 
-async fn perform(
+async fn perform_action(
     aegis: &Aegis,
     browser: &Browser,
-    given: &AccountForm,
+    input: &AccountForm,
     caller: &Caller,
 ) -> Result<Outcome, ApiError> {
-    let password = &given.password;
+    let password = &input.password;
     let mut update = ProfileUpdate::default();
-    let (result, done) = match given.act.as_str() {
+    let (result, confirmation) = match input.act.as_str() {
         "profile" => {
-            update.display_name = Some(given.display_name.clone());
-            update.given_name = Some(given.given_name.clone());
-            update.family_name = Some(given.family_name.clone());
+            update.display_name = Some(input.display_name.clone());
+            update.given_name = Some(input.given_name.clone());
+            update.family_name = Some(input.family_name.clone());
             (
                 aegis
                     .update_browser_profile(browser, &update, password, caller)
@@ -178,7 +178,7 @@ async fn perform(
             )
         }
         "email" => {
-            update.email = Some(given.email.clone());
+            update.email = Some(input.email.clone());
             (
                 aegis
                     .update_browser_profile(browser, &update, password, caller)
@@ -187,43 +187,43 @@ async fn perform(
             )
         }
         "password" => {
-            check_repeated(&given.new_password, &given.repeated)?;
+            check_passwords_match(&input.new_password, &input.repeated)?;
             let change = PasswordChange {
                 old_password: password.clone(),
-                new_password: given.new_password.clone(),
+                new_password: input.new_password.clone(),
             };
             aegis.change_browser_password(browser, &change, caller).await?;
-            return Ok(Outcome::Page(set_cookie(password_was_set(aegis), "")));
+            return Ok(Outcome::Page(set_cookie(password_set_page(aegis), "")));
         }
         "add-ssh-key" => (
             aegis
-                .add_browser_ssh_key(browser, &given.public_key, password, caller)
+                .add_browser_ssh_key(browser, &input.public_key, password, caller)
                 .await,
             "The SSH key is added.",
         ),
         "delete-ssh-key" => (
-            aegis.delete_browser_ssh_key(browser, &given.id, caller).await,
+            aegis.delete_browser_ssh_key(browser, &input.id, caller).await,
             "The SSH key is deleted. Existing VMs keep it.",
         ),
         "revoke-api-key" => (
-            aegis.revoke_browser_api_key(browser, &given.id, caller).await,
+            aegis.revoke_browser_api_key(browser, &input.id, caller).await,
             "The API key is revoked.",
         ),
         "end-session" => (
-            aegis.end_own_session(browser, &given.id, caller).await,
+            aegis.end_own_session(browser, &input.id, caller).await,
             "The session has ended.",
         ),
         "remove" => (
-            aegis.remove_factor(browser, password, &given.code, caller).await,
+            aegis.remove_factor(browser, password, &input.code, caller).await,
             "The authenticator app is removed.",
         ),
         "add-passkey" => (
             aegis
                 .add_passkey(
                     browser,
-                    &given.name,
-                    &given.client_data,
-                    &given.device_data,
+                    &input.name,
+                    &input.client_data,
+                    &input.device_data,
                     caller,
                 )
                 .await,
@@ -231,32 +231,32 @@ async fn perform(
         ),
         "remove-passkey" => (
             aegis
-                .remove_passkey(browser, password, &given.passkey, caller)
+                .remove_passkey(browser, password, &input.passkey, caller)
                 .await,
             "The passkey is removed.",
         ),
-        _ => return setup_step(aegis, browser, given, caller).await.map(Outcome::Page),
+        _ => return setup_step(aegis, browser, input, caller).await.map(Outcome::Page),
     };
-    result.map(|()| Outcome::Done(done))
+    result.map(|()| Outcome::Done(confirmation))
 }
 
 /// Handles the actions that set up a second factor, each of which responds with a separate page.
 async fn setup_step(
     aegis: &Aegis,
     browser: &Browser,
-    given: &AccountForm,
+    input: &AccountForm,
     caller: &Caller,
 ) -> Result<Response, ApiError> {
-    match given.act.as_str() {
+    match input.act.as_str() {
         "begin" => {
-            let new = aegis.begin_factor(browser, &given.password, caller).await?;
-            Ok(factor_pages::setup(&new, "", &form_start(browser), ""))
+            let factor = aegis.begin_factor(browser, &input.password, caller).await?;
+            Ok(factor_pages::setup_page(&factor, "", &form_start(browser), ""))
         }
-        "confirm" => match aegis.confirm_factor(browser, &given.code, caller).await {
-            Ok(codes) => Ok(factor_pages::recovery_codes(&codes, &ReturnTo::Account)),
-            Err(error) => match aegis.pending_factor(browser, &given.key).await? {
-                Some(new) => Ok(factor_pages::setup(
-                    &new,
+        "confirm" => match aegis.confirm_factor(browser, &input.code, caller).await {
+            Ok(codes) => Ok(factor_pages::recovery_codes_page(&codes, &ReturnTo::Account)),
+            Err(error) => match aegis.pending_factor(browser, &input.key).await? {
+                Some(factor) => Ok(factor_pages::setup_page(
+                    &factor,
                     "",
                     &form_start(browser),
                     &error.message,
@@ -265,9 +265,9 @@ async fn setup_step(
             },
         },
         "begin-passkey" => {
-            let challenge = aegis.begin_passkey(browser, &given.password, caller).await?;
-            let known = aegis.passkeys(browser.principal()).await?;
-            let form = passkeys::maker(browser, &browser.form_token(ACCOUNT, ""), &challenge, &known);
+            let challenge = aegis.begin_passkey(browser, &input.password, caller).await?;
+            let existing_passkeys = aegis.passkeys(browser.principal()).await?;
+            let form = passkeys::registration_form(browser, &browser.form_token(ACCOUNT_FORM, ""), &challenge, &existing_passkeys);
             let body = format!("<p>Your browser will ask for your fingerprint, face or PIN.</p>\n{form}");
             Ok(page(StatusCode::OK, "Add a passkey", &body))
         }

@@ -6,23 +6,23 @@ use iam_app::{
 };
 use iam_client::wire::{SignInKind, SignInView};
 
-use super::link_pages::NEW_PASSWORD;
+use super::link_pages::NEW_PASSWORD_FIELDS;
 use super::sign_in::sign_out_form;
 
 /// The form name that the account page's CSRF tokens are bound to.
-pub(super) const ACCOUNT: &str = "account";
-const CODE: &str = "<label>Code from the app, or a recovery code\n<input class=\"code\" name=\"code\" autocomplete=\"one-time-code\" required></label>\n";
+pub(super) const ACCOUNT_FORM: &str = "account";
+const CODE_FIELD: &str = "<label>Code from the app, or a recovery code\n<input class=\"code\" name=\"code\" autocomplete=\"one-time-code\" required></label>\n";
 const DAY_MS: u64 = 86_400_000;
 
 /// Returns the opening tag of a form on the account page, with its CSRF token.
 pub(super) fn form_start(browser: &Browser) -> String {
-    let token = browser.form_token(ACCOUNT, "");
+    let token = browser.form_token(ACCOUNT_FORM, "");
     format!(
         "<form method=\"post\" action=\"/account\">\n<input type=\"hidden\" name=\"token\" value=\"{token}\">\n"
     )
 }
 
-fn ago(time_ms: u64) -> String {
+fn format_age(time_ms: u64) -> String {
     match now_ms().saturating_sub(time_ms) / DAY_MS {
         0 => "today".to_owned(),
         1 => "yesterday".to_owned(),
@@ -58,33 +58,33 @@ pub(super) struct AccountPage<'a> {
     pub(super) browser: &'a Browser,
     pub(super) account: &'a Account,
     /// The action that just failed, or an empty string. Its form is rendered expanded.
-    pub(super) failed: &'a str,
+    pub(super) failed_action: &'a str,
 }
 
 impl AccountPage<'_> {
-    fn form(&self, fields: &str, act: &str, button: &str) -> String {
+    fn form(&self, fields: &str, action: &str, button: &str) -> String {
         format!(
-            "{}{fields}<p class=\"buttons\"><button name=\"act\" value=\"{act}\">{button}</button></p>\n</form>\n",
+            "{}{fields}<p class=\"buttons\"><button name=\"act\" value=\"{action}\">{button}</button></p>\n</form>\n",
             form_start(self.browser)
         )
     }
 
     /// Renders a collapsed form that also asks for the current password, if the user has one.
-    fn confirmed_form(&self, summary: &str, fields: &str, act: &str, button: &str) -> String {
+    fn confirmed_form(&self, summary: &str, fields: &str, action: &str, button: &str) -> String {
         let password = match self.account.has_password {
             true => {
                 "<label>Current password\n<input name=\"password\" type=\"password\" autocomplete=\"current-password\" required></label>\n"
             }
             false => "",
         };
-        let open = if self.failed == act { " open" } else { "" };
-        let form = self.form(&format!("{password}{fields}"), act, button);
+        let open = if self.failed_action == action { " open" } else { "" };
+        let form = self.form(&format!("{password}{fields}"), action, button);
         format!("<details{open}>\n<summary>{summary}</summary>\n{form}</details>\n")
     }
 
-    fn row_button(&self, act: &str, id: &str, button: &str) -> String {
+    fn row_button(&self, action: &str, id: &str, button: &str) -> String {
         format!(
-            "{}<input type=\"hidden\" name=\"id\" value=\"{}\">\n<button class=\"other\" name=\"act\" value=\"{act}\">{button}</button>\n</form>\n",
+            "{}<input type=\"hidden\" name=\"id\" value=\"{}\">\n<button class=\"other\" name=\"act\" value=\"{action}\">{button}</button>\n</form>\n",
             form_start(self.browser),
             escape(id),
         )
@@ -97,7 +97,7 @@ impl AccountPage<'_> {
         } else {
             " (not verified)"
         };
-        let facts = [
+        let details = [
             (
                 "Name",
                 user.display_name.clone().filter(|_| user.directory.is_some()),
@@ -111,13 +111,13 @@ impl AccountPage<'_> {
                 (!user.groups.is_empty()).then(|| user.groups.join(", ")),
             ),
         ];
-        let facts = facts
+        let details = details
             .into_iter()
             .filter_map(|(name, value)| Some(format!("<dt>{name}</dt><dd>{}</dd>\n", escape(&value?))));
-        let facts = format!("<dl>\n{}</dl>\n", String::from_iter(facts));
+        let details = format!("<dl>\n{}</dl>\n", String::from_iter(details));
         if user.directory.is_some() {
             return format!(
-                "{facts}<p class=\"quiet\">Your profile comes from your organisation's directory.</p>\n"
+                "{details}<p class=\"quiet\">Your profile comes from your organisation's directory.</p>\n"
             );
         }
         let names = format!(
@@ -147,7 +147,7 @@ impl AccountPage<'_> {
         } else {
             "<p class=\"quiet\">An administrator can change your email address.</p>\n".to_owned()
         };
-        format!("{facts}{}{email}", self.form(&names, "profile", "Save"))
+        format!("{details}{}{email}", self.form(&names, "profile", "Save"))
     }
 
     fn password(&self) -> String {
@@ -158,7 +158,7 @@ impl AccountPage<'_> {
             (None, false) => "<p class=\"quiet\">You sign in without a password.</p>\n".to_owned(),
             (None, true) => format!(
                 "<p class=\"quiet\">A new password ends all of your sessions and API keys.</p>\n{}",
-                self.confirmed_form("Change password", NEW_PASSWORD, "password", "Change password"),
+                self.confirmed_form("Change password", NEW_PASSWORD_FIELDS, "password", "Change password"),
             ),
         }
     }
@@ -174,7 +174,7 @@ impl AccountPage<'_> {
             true => "Remove the app; your next sign-in will require a passkey or a new app",
             false => "Turn off two-factor authentication",
         };
-        let form = self.confirmed_form(summary, CODE, "remove", "Turn off");
+        let form = self.confirmed_form(summary, CODE_FIELD, "remove", "Turn off");
         format!(
             "<p>Two-factor authentication is on. Each sign-in requires a code from your authenticator app.</p>\n{form}"
         )
@@ -186,10 +186,10 @@ impl AccountPage<'_> {
         for passkey in &self.account.passkeys {
             let used = passkey
                 .used_ms
-                .map_or_else(|| "never used".to_owned(), |at| format!("used {}", ago(at)));
+                .map_or_else(|| "never used".to_owned(), |at| format!("used {}", format_age(at)));
             items.push(item(
                 &passkey.name,
-                &format!("added {}, {used}", ago(passkey.created_ms)),
+                &format!("added {}, {used}", format_age(passkey.created_ms)),
                 "",
             ));
             let handle = &passkey.handle;
@@ -219,7 +219,7 @@ impl AccountPage<'_> {
             } else {
                 &key.comment
             };
-            let details = format!("{}, added {}", key.fingerprint, ago(key.created_ms));
+            let details = format!("{}, added {}", key.fingerprint, format_age(key.created_ms));
             item(
                 title,
                 &details,
@@ -236,7 +236,7 @@ impl AccountPage<'_> {
     fn api_keys(&self) -> String {
         let keys = self.account.api_keys.iter().map(|key| {
             let days = (key.expires_s * 1000).saturating_sub(now_ms()).div_ceil(DAY_MS);
-            let details = format!("created {}, expires within {days} d", ago(key.created_ms));
+            let details = format!("created {}, expires within {days} d", format_age(key.created_ms));
             item(
                 key.name.as_str(),
                 &details,
@@ -257,7 +257,7 @@ impl AccountPage<'_> {
             SignInKind::Cluster => "Command line",
             SignInKind::Program => &session.program,
         };
-        let from = session
+        let source = session
             .address
             .as_ref()
             .map(|address| format!(" from {address}"))
@@ -269,7 +269,7 @@ impl AccountPage<'_> {
         };
         item(
             title,
-            &format!("signed in {}{from}", ago(session.began_ms)),
+            &format!("signed in {}{source}", format_age(session.began_ms)),
             &button,
         )
     }

@@ -4,7 +4,7 @@ use axum::Extension;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
-use iam_app::app::{Aegis, Revised};
+use iam_app::app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{
     BindingView, IssueRequest, KeyRotation, NewBinding, NewDatabaseCertificate, NewOrganisation, NewProject,
@@ -12,7 +12,7 @@ use iam_client::wire::{
 };
 
 use super::extract::{ScopeFilter, Unfiltered, page_of};
-use super::{Created, Gone};
+use super::{Created, NoContent};
 
 /// List roles
 ///
@@ -40,8 +40,8 @@ pub(super) async fn list_organisations(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<OrganisationView>>, ApiError> {
-    let all = aegis.organisations(&context);
-    Ok(page_of(query.page, all, |one| one.name.to_string()))
+    let organisations = aegis.organisations(&context);
+    Ok(page_of(query.page, organisations, |organisation| organisation.name.to_string()))
 }
 
 /// Create organisation
@@ -69,8 +69,8 @@ pub(super) async fn list_projects(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<ProjectView>>, ApiError> {
-    let all = aegis.projects(&context);
-    Ok(page_of(query.page, all, |one| one.name.to_string()))
+    let projects = aegis.projects(&context);
+    Ok(page_of(query.page, projects, |project| project.name.to_string()))
 }
 
 /// Create project
@@ -115,8 +115,8 @@ pub(super) async fn delete_organisation(
     aegis: Aegis,
     context: OpContext,
     Path(organisation): Path<String>,
-) -> Result<Gone, ApiError> {
-    aegis.delete_organisation(&context, &organisation).await.map(Gone)
+) -> Result<NoContent, ApiError> {
+    aegis.delete_organisation(&context, &organisation).await.map(NoContent)
 }
 
 /// List role bindings
@@ -130,8 +130,8 @@ pub(super) async fn list_bindings(
     context: OpContext,
     query: ListQuery<ScopeFilter>,
 ) -> Result<Json<Page<BindingView>>, ApiError> {
-    let all = aegis.bindings(&context, query.filter.scope())?;
-    Ok(page_of(query.page, all, |one| one.id.to_string()))
+    let bindings = aegis.bindings(&context, query.filter.scope())?;
+    Ok(page_of(query.page, bindings, |binding| binding.id.to_string()))
 }
 
 /// Create role binding
@@ -158,8 +158,8 @@ pub(super) async fn delete_binding(
     aegis: Aegis,
     context: OpContext,
     Path(binding): Path<String>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.delete_binding(&context, &binding).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.delete_binding(&context, &binding).await?))
 }
 
 /// Rotate token signing key
@@ -172,8 +172,8 @@ pub(super) async fn rotate_signing_key(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<KeyRotation>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.rotate_signing_key(&context, body.at_once).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.rotate_signing_key(&context, body.at_once).await?))
 }
 
 /// Renew certificate
@@ -190,7 +190,7 @@ pub(super) async fn renew_certificate(
     context: OpContext,
     names: Option<Extension<PeerNames>>,
     Json(body): Json<RenewRequest>,
-) -> Result<Revised<RenewAnswer>, ApiError> {
+) -> Result<WithRevision<RenewAnswer>, ApiError> {
     let Extension(names) = names.unwrap_or_default();
     aegis.renew_certificate(&context, names, &body.csr).await
 }
@@ -208,7 +208,7 @@ pub(super) async fn issue_certificate(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<IssueRequest>,
-) -> Result<Revised<RenewAnswer>, ApiError> {
+) -> Result<WithRevision<RenewAnswer>, ApiError> {
     aegis.issue_certificate(&context, &body).await
 }
 
@@ -226,6 +226,6 @@ pub(super) async fn create_database_certificate(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<NewDatabaseCertificate>,
-) -> Result<Revised<RenewAnswer>, ApiError> {
+) -> Result<WithRevision<RenewAnswer>, ApiError> {
     aegis.create_database_certificate(&context, &body).await
 }

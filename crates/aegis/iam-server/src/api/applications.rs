@@ -2,11 +2,11 @@
 
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
-use iam_app::app::{Aegis, Revised};
+use iam_app::app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{Application, ApplicationSpec, Page};
 
-use super::Gone;
+use super::NoContent;
 use super::extract::page_of;
 
 /// List applications
@@ -20,8 +20,8 @@ pub(super) async fn list_applications(
     context: OpContext,
     query: ListQuery,
 ) -> Result<Json<Page<Application>>, ApiError> {
-    Ok(page_of(query.page, aegis.applications(&context)?, |one| {
-        one.name.to_string()
+    Ok(page_of(query.page, aegis.applications(&context)?, |application| {
+        application.name.to_string()
     }))
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn set_application(
     context: OpContext,
     Path(application): Path<String>,
     Json(spec): Json<ApplicationSpec>,
-) -> Result<Revised<Application>, ApiError> {
+) -> Result<WithRevision<Application>, ApiError> {
     aegis.set_application(&context, &application, &spec).await
 }
 
@@ -77,6 +77,6 @@ pub(super) async fn delete_application(
     aegis: Aegis,
     context: OpContext,
     Path(application): Path<String>,
-) -> Result<Gone, ApiError> {
-    aegis.delete_application(&context, &application).await.map(Gone)
+) -> Result<NoContent, ApiError> {
+    aegis.delete_application(&context, &application).await.map(NoContent)
 }

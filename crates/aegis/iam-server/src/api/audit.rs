@@ -7,7 +7,7 @@ use iam_client::OpContext;
 use iam_client::wire::{AuditEntry, AuditFilter, AuditRecords, AuditState, Page};
 use serde::Deserialize;
 
-const PAGE: u32 = 100;
+const DEFAULT_PAGE_SIZE: u32 = 100;
 
 /// List audit records
 ///
@@ -21,7 +21,7 @@ pub(super) async fn list(
     query: ListQuery<AuditFilter>,
 ) -> Result<Json<Page<AuditEntry>>, ApiError> {
     let ListQuery { page, filter } = query;
-    let limit = page.limit.unwrap_or(PAGE) as usize;
+    let limit = page.limit.unwrap_or(DEFAULT_PAGE_SIZE) as usize;
     Ok(Json(
         aegis
             .audit(&context, &filter, limit, page.page_token.as_ref())
@@ -42,7 +42,7 @@ pub(super) async fn checkpoint(aegis: Aegis, context: OpContext) -> Result<Json<
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Numbers {
+pub(super) struct ExportQuery {
     from: u64,
 }
 
@@ -51,12 +51,12 @@ pub(super) struct Numbers {
 /// Returns up to 256 consecutive records, byte for byte as they were hashed. Repeat with a higher `from`
 /// until none are returned.
 #[utoipa::path(get, path = "/v1/audit/records", operation_id = "audit_records", tag = "audit",
-    params(Numbers),
+    params(ExportQuery),
     responses((status = 200, description = "The records", body = AuditRecords)))]
 pub(super) async fn records(
     aegis: Aegis,
     context: OpContext,
-    Query(Numbers { from }): Query<Numbers>,
+    Query(ExportQuery { from }): Query<ExportQuery>,
 ) -> Result<Json<AuditRecords>, ApiError> {
     Ok(Json(aegis.audit_records(&context, from).await?))
 }
@@ -68,7 +68,7 @@ pub(super) fn keep_schema_names(document: &mut serde_json::Value) {
     let [entry, mut page] = ["AuditEntry", "Page_AuditEntry"].map(|name| {
         schemas
             .as_object_mut()
-            .and_then(|all| all.remove(name))
+            .and_then(|by_name| by_name.remove(name))
             .unwrap_or_default()
     });
     for (name, field) in entry["allOf"][1]["properties"].as_object().into_iter().flatten() {

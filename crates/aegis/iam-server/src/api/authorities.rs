@@ -4,7 +4,7 @@ use axum::Extension;
 use hearth_api::Json;
 use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
-use iam_app::app::{Aegis, Revised};
+use iam_app::app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::rotation::{RotationRequest, RotationStatus, SealKeyring};
 use iam_client::wire::{Authorities, AuthorityChange, Standing, TrustBundle};
@@ -34,7 +34,7 @@ pub(super) async fn change_authority(
     aegis: Aegis,
     context: OpContext,
     Json(change): Json<AuthorityChange>,
-) -> Result<Revised<TrustBundle>, ApiError> {
+) -> Result<WithRevision<TrustBundle>, ApiError> {
     aegis.change_authority(&context, &change).await
 }
 
@@ -51,10 +51,10 @@ pub(super) async fn note_standing(
     aegis: Aegis,
     context: OpContext,
     names: Option<Extension<PeerNames>>,
-    Json(standing): Json<Standing>,
+    Json(status): Json<Standing>,
 ) -> Result<Json<TrustBundle>, ApiError> {
     aegis
-        .note_standing(&context, &names.unwrap_or_default(), standing)
+        .record_certificate_status(&context, &names.unwrap_or_default(), status)
         .await
         .map(Json)
 }

@@ -4,7 +4,7 @@ use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_app::{
-    app::{Aegis, Revised},
+    app::{Aegis, WithRevision},
     http::oauth::no_store,
 };
 use iam_client::OpContext;
@@ -13,7 +13,7 @@ use iam_client::wire::{
 };
 
 use super::extract::{Unfiltered, page_of};
-use super::{Created, Gone};
+use super::{Created, NoContent};
 
 /// List OAuth clients
 ///
@@ -26,8 +26,8 @@ pub(super) async fn list_clients(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<OAuthClient>>, ApiError> {
-    let all = aegis.clients(&context).await?;
-    Ok(page_of(query.page, all, |client| client.name.to_string()))
+    let clients = aegis.clients(&context).await?;
+    Ok(page_of(query.page, clients, |client| client.name.to_string()))
 }
 
 /// Create OAuth client
@@ -79,7 +79,7 @@ pub(super) async fn update_client(
     context: OpContext,
     Path(client): Path<String>,
     Json(body): Json<OAuthClientUpdate>,
-) -> Result<Revised<OAuthClient>, ApiError> {
+) -> Result<WithRevision<OAuthClient>, ApiError> {
     aegis.update_client(&context, &client, &body).await
 }
 
@@ -95,8 +95,8 @@ pub(super) async fn delete_client(
     aegis: Aegis,
     context: OpContext,
     Path(client): Path<String>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.delete_client(&context, &client).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.delete_client(&context, &client).await?))
 }
 
 /// Rotate client secret
@@ -116,8 +116,8 @@ pub(super) async fn create_client_secret(
     Path(client): Path<String>,
     Json(body): Json<ClientSecret>,
 ) -> Result<Response, ApiError> {
-    let made = aegis.create_client_secret(&context, &client, &body).await?;
-    Ok(no_store(Created(made).into_response()))
+    let credentials = aegis.create_client_secret(&context, &client, &body).await?;
+    Ok(no_store(Created(credentials).into_response()))
 }
 
 /// Replace client public keys
@@ -134,8 +134,8 @@ pub(super) async fn set_client_keys(
     context: OpContext,
     Path(client): Path<String>,
     Json(body): Json<PublicKeys>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.set_client_keys(&context, &client, &body).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.set_client_keys(&context, &client, &body).await?))
 }
 
 /// Replace service account public keys
@@ -154,9 +154,9 @@ pub(super) async fn set_account_keys(
     context: OpContext,
     Path((project, account)): Path<(String, String)>,
     Json(body): Json<PublicKeys>,
-) -> Result<Gone, ApiError> {
-    let set = aegis.set_account_keys(&context, &project, &account, &body);
-    Ok(Gone(set.await?))
+) -> Result<NoContent, ApiError> {
+    let update = aegis.set_account_keys(&context, &project, &account, &body);
+    Ok(NoContent(update.await?))
 }
 
 /// Get client public keys

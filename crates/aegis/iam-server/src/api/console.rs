@@ -25,14 +25,14 @@ const SESSION_HEADER: &str = "hearth-session";
 
 pub(super) fn router() -> Router<Aegis> {
     Router::new()
-        .route(CONSOLE, get(to_console))
+        .route(CONSOLE, get(redirect_to_console))
         .route("/session/sign-in", get(sign_in_page))
         .route("/session/sign-out", post(sign_out))
         .route("/session/token", post(token))
 }
 
 /// Reached only on Aegis's own port: at the cluster's address, the API proxy serves the console itself.
-async fn to_console(aegis: Aegis) -> Response {
+async fn redirect_to_console(aegis: Aegis) -> Response {
     match &aegis.settings().console_url {
         Some(origin) => Redirect::to(&format!("{origin}{CONSOLE}")).into_response(),
         None => ApiError::new(ErrorKind::NotFound, "this cluster has no web console").into_response(),
@@ -42,14 +42,15 @@ async fn to_console(aegis: Aegis) -> Response {
 #[derive(Deserialize)]
 struct SignInQuery {
     #[serde(default)]
-    then: String,
+    #[serde(rename = "then")]
+return_to: String,
 }
 
 /// Shows the sign-in page even if the browser is signed in, because creating credentials requires a recent
 /// sign-in.
 async fn sign_in_page(aegis: Aegis, Query(query): Query<SignInQuery>) -> Response {
-    let then = ReturnTo::parse(&query.then).unwrap_or_else(|| ReturnTo::Console(CONSOLE.to_owned()));
-    sign_in::form(&aegis, StatusCode::OK, &then, None, "", "")
+    let return_to = ReturnTo::parse(&query.return_to).unwrap_or_else(|| ReturnTo::Console(CONSOLE.to_owned()));
+    sign_in::sign_in_page(&aegis, StatusCode::OK, &return_to, None, "", "")
 }
 
 async fn sign_out(
@@ -85,12 +86,12 @@ async fn token(
     let browser = aegis.browser(session.unwrap_or_default()).await?;
     let browser =
         browser.ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "the session has ended"))?;
-    let if_recent = if query.for_aegis {
+    let privileged_audience = if query.for_aegis {
         Some(CREDENTIALS_AUDIENCE)
     } else {
         query.for_dns_keys.then_some(DNS_KEYS_AUDIENCE)
     };
     Ok(no_store(
-        aegis.console_token(&browser, if_recent)?.into_response(),
+        aegis.console_token(&browser, privileged_audience)?.into_response(),
     ))
 }

@@ -7,7 +7,7 @@ use hearth_service::error::{ApiError, ErrorKind, http_status};
 use iam_app::{
     app::{Aegis, Caller, Decision, DeviceSummary, openid::Browser},
     http::{
-        pages::{PageForm, escape, failure, notice, page},
+        pages::{PageForm, escape, error_page, notice, page},
         return_to::ReturnTo,
     },
 };
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::openid::scope_items;
-use super::sign_in::{self, browser};
+use super::sign_in::{self, browser_session};
 
 /// Query of the device page. It has the code if the user opened `verification_uri_complete`.
 #[derive(Debug, Deserialize)]
@@ -34,11 +34,11 @@ pub(super) struct DecisionForm {
     decision: String,
 }
 
-const DEVICE: &str = "device";
+const DEVICE_FORM: &str = "device";
 
 /// Renders the form that asks for the user code. The user can edit the code, so the CSRF token is not bound
 /// to it.
-fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Response {
+fn code_entry_page(status: StatusCode, browser: &Browser, code: &str, error_message: &str) -> Response {
     let body = format!(
         "<p>You are signed in as <strong>{}</strong>. Enter the code that your device shows.</p>\n{}\
          <form method=\"post\" action=\"/device\">\n\
@@ -47,8 +47,8 @@ fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Res
          required autofocus></label>\n\
          <p class=\"buttons\"><button name=\"decision\" value=\"review\">Continue</button></p>\n</form>\n",
         escape(browser.username()),
-        notice(problem),
-        browser.form_token(DEVICE, ""),
+        notice(error_message),
+        browser.form_token(DEVICE_FORM, ""),
         escape(code),
     );
     page(status, "Sign in a device", &body)
@@ -56,8 +56,8 @@ fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Res
 
 /// Shows which client requests which access, and from which address (RFC 8628 section 5.4). The CSRF token is
 /// bound to the code.
-fn review(browser: &Browser, code: &str, device: &DeviceSummary) -> Response {
-    let from = device
+fn review_page(browser: &Browser, code: &str, device: &DeviceSummary) -> Response {
+    let source = device
         .address
         .as_deref()
         .map(|address| format!(" at <code>{}</code>", escape(address)));
@@ -75,8 +75,8 @@ fn review(browser: &Browser, code: &str, device: &DeviceSummary) -> Response {
          <button class=\"other\" name=\"decision\" value=\"deny\">Deny</button></p>\n</form>\n",
         escape(browser.username()),
         escape(&device.client),
-        from.unwrap_or_default(),
-        browser.form_token(DEVICE, code),
+        source.unwrap_or_default(),
+        browser.form_token(DEVICE_FORM, code),
         code = escape(code),
     );
     page(StatusCode::OK, "Approve this device?", &body)
@@ -97,15 +97,15 @@ pub(super) async fn show(
     query: Result<Query<CodeQuery>, ApiError>,
 ) -> Response {
     let code = query.ok().and_then(|query| normalise(&query.0.user_code?));
-    match browser(&aegis, &headers).await {
+    match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => match &code {
-            None => form(StatusCode::OK, &browser, "", ""),
+            None => code_entry_page(StatusCode::OK, &browser, "", ""),
             Some(code) => match aegis.device_summary(code, &caller).await {
-                Ok(device) => review(&browser, code, &device),
-                Err(error) => form(StatusCode::OK, &browser, code, &error.to_string()),
+                Ok(device) => review_page(&browser, code, &device),
+                Err(error) => code_entry_page(StatusCode::OK, &browser, code, &error.to_string()),
             },
         },
-        Ok(None) => sign_in::form(&aegis, StatusCode::OK, &ReturnTo::Device(code), None, "", ""),
+        Ok(None) => sign_in::sign_in_page(&aegis, StatusCode::OK, &ReturnTo::Device(code), None, "", ""),
         Err(response) => *response,
     }
 }
@@ -125,16 +125,16 @@ pub(super) async fn decide(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    PageForm(given): PageForm<DecisionForm>,
+    PageForm(input): PageForm<DecisionForm>,
 ) -> Response {
-    let browser = match browser(&aegis, &headers).await {
+    let browser = match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
         Ok(None) => {
-            let then = ReturnTo::Device(normalise(&given.user_code));
-            return sign_in::form(
+            let return_to = ReturnTo::Device(normalise(&input.user_code));
+            return sign_in::sign_in_page(
                 &aegis,
                 StatusCode::UNAUTHORIZED,
-                &then,
+                &return_to,
                 None,
                 "",
                 "your session has expired",
@@ -142,33 +142,33 @@ pub(super) async fn decide(
         }
         Err(response) => return *response,
     };
-    let code = normalise(&given.user_code).unwrap_or_else(|| given.user_code.clone());
-    let again = |status, problem: &str| form(status, &browser, &given.user_code, problem);
-    let is_reviewed = browser.made_form(DEVICE, &code, &given.token);
-    if !is_reviewed && !browser.made_form(DEVICE, "", &given.token) {
-        return again(StatusCode::FORBIDDEN, "the page has expired; try again");
+    let code = normalise(&input.user_code).unwrap_or_else(|| input.user_code.clone());
+    let retry_page = |status, error_message: &str| code_entry_page(status, &browser, &input.user_code, error_message);
+    let is_reviewed = browser.verify_form_token(DEVICE_FORM, &code, &input.token);
+    if !is_reviewed && !browser.verify_form_token(DEVICE_FORM, "", &input.token) {
+        return retry_page(StatusCode::FORBIDDEN, "the page has expired; try again");
     }
-    let decision = match given.decision.as_str() {
+    let decision = match input.decision.as_str() {
         "approve" => Some(Decision::Approve),
         "deny" => Some(Decision::Deny),
         "review" => None,
-        _ => return again(StatusCode::BAD_REQUEST, "choose Approve or Deny"),
+        _ => return retry_page(StatusCode::BAD_REQUEST, "choose Approve or Deny"),
     };
     match submit(&aegis, &browser, (&code, is_reviewed), decision, &caller).await {
         Ok(response) => response,
-        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => failure(error),
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
         Err(error) if error.kind == ErrorKind::Unauthenticated => {
-            let then = ReturnTo::Device(normalise(&code));
-            sign_in::form(
+            let return_to = ReturnTo::Device(normalise(&code));
+            sign_in::sign_in_page(
                 &aegis,
                 StatusCode::UNAUTHORIZED,
-                &then,
+                &return_to,
                 None,
                 "",
                 &error.to_string(),
             )
         }
-        Err(error) => again(http_status(error.kind), &error.to_string()),
+        Err(error) => retry_page(http_status(error.kind), &error.to_string()),
     }
 }
 
@@ -183,7 +183,7 @@ async fn submit(
     // Scripts written for the first release approve the CLI in one step. An OAuth client always needs the
     // review page first.
     let Some(decision) = decision.filter(|_| is_reviewed || device.scopes.is_none()) else {
-        return Ok(review(browser, code, &device));
+        return Ok(review_page(browser, code, &device));
     };
     aegis.device_decide(code, browser, decision, caller).await?;
     let (title, body) = match decision {

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 /// How the routes of an external protocol report errors.
 #[derive(Clone, Copy)]
-pub(super) enum Errors {
+pub(super) enum ErrorFormat {
     /// RFC 6749 section 5.2.
     OAuth,
     /// An HTML page. A malformed URL or an internal failure gets the common error body instead.
@@ -16,22 +16,22 @@ pub(super) enum Errors {
 }
 
 /// Path prefixes of external protocols, with their error formats. The first match applies.
-pub(super) const PROTOCOLS: [(&str, Errors); 15] = [
-    ("/oauth2/authorize", Errors::Page),
-    ("/oauth2/logout", Errors::Page),
-    ("/oauth2/userinfo", Errors::Common),
-    ("/oauth2/", Errors::OAuth),
-    ("/.well-known/", Errors::Common),
-    ("/jwks.json", Errors::Common),
-    ("/access/", Errors::Common),
-    ("/account", Errors::Page),
-    ("/consent", Errors::Page),
-    ("/device", Errors::Page),
-    ("/federation/", Errors::Page),
-    ("/passkey", Errors::Page),
-    ("/second-factor", Errors::Page),
-    ("/sign-in", Errors::Page),
-    ("/sign-out", Errors::Page),
+pub(super) const PROTOCOLS: [(&str, ErrorFormat); 15] = [
+    ("/oauth2/authorize", ErrorFormat::Page),
+    ("/oauth2/logout", ErrorFormat::Page),
+    ("/oauth2/userinfo", ErrorFormat::Common),
+    ("/oauth2/", ErrorFormat::OAuth),
+    ("/.well-known/", ErrorFormat::Common),
+    ("/jwks.json", ErrorFormat::Common),
+    ("/access/", ErrorFormat::Common),
+    ("/account", ErrorFormat::Page),
+    ("/consent", ErrorFormat::Page),
+    ("/device", ErrorFormat::Page),
+    ("/federation/", ErrorFormat::Page),
+    ("/passkey", ErrorFormat::Page),
+    ("/second-factor", ErrorFormat::Page),
+    ("/sign-in", ErrorFormat::Page),
+    ("/sign-out", ErrorFormat::Page),
 ];
 
 /// Adds what cannot be derived from the handlers: the mutual TLS scheme, the `Condition` schema, the schemas
@@ -70,8 +70,8 @@ pub(super) fn complete(document: &mut Value) {
         key["properties"][member] = json!({"type": "string"});
     }
     for (path, methods) in entries(&mut document["paths"]) {
-        if let Some((_, errors)) = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix)) {
-            entries(methods).for_each(|(_, operation)| add_errors(&mut operation["responses"], *errors));
+        if let Some((_, error_format)) = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix)) {
+            entries(methods).for_each(|(_, operation)| add_errors(&mut operation["responses"], *error_format));
         }
     }
 }
@@ -94,11 +94,11 @@ fn entries(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
     object.as_object_mut().into_iter().flatten()
 }
 
-fn add_errors(responses: &mut Value, errors: Errors) {
+fn add_errors(responses: &mut Value, error_format: ErrorFormat) {
     let page = json!({"schema": {"type": "string"}});
-    let body = match errors {
-        Errors::OAuth => "#/components/schemas/OAuthError",
-        Errors::Page | Errors::Common => "#/components/schemas/ErrorBody",
+    let body = match error_format {
+        ErrorFormat::OAuth => "#/components/schemas/OAuthError",
+        ErrorFormat::Page | ErrorFormat::Common => "#/components/schemas/ErrorBody",
     };
     responses["4XX"]["description"] = "Client error".into();
     responses["5XX"]["description"] = "Server error".into();
@@ -107,7 +107,7 @@ fn add_errors(responses: &mut Value, errors: Errors) {
         if is_error {
             response["content"]["application/json"]["schema"]["$ref"] = body.into();
         }
-        if is_error && matches!(errors, Errors::Page) || response.pointer("/content/text~1html").is_some() {
+        if is_error && matches!(error_format, ErrorFormat::Page) || response.pointer("/content/text~1html").is_some() {
             response["content"]["text/html"] = page.clone();
         }
     }

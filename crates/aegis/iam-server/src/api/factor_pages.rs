@@ -6,7 +6,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::{
     app::{Aegis, Caller, NewFactor, openid::Browser},
     http::{
-        pages::{PageForm, cookie, escape, failure, notice, page, set_cookie},
+        pages::{PageForm, cookie, escape, error_page, notice, page, set_cookie},
         return_to::ReturnTo,
     },
 };
@@ -16,16 +16,16 @@ use utoipa::ToSchema;
 
 use super::sign_in;
 
-const ENROL: &str = "enrol";
+const ENROL_FORM: &str = "enrol";
 
-/// Renders `address` as an SVG QR code. Returns `None` if it is too long to encode.
+/// Renders `uri` as an SVG QR code. Returns `None` if it is too long to encode.
 fn qr_code(address: &str) -> Option<String> {
     let code = QrCode::encode_text(address, QrCodeEcc::Medium).ok()?;
     let size = code.size();
-    let dark = (0..size)
+    let dark_modules = (0..size)
         .flat_map(|y| (0..size).map(move |x| (x, y)))
         .filter(|(x, y)| code.get_module(*x, *y));
-    let path: String = dark.map(|(x, y)| format!("M{x} {y}h1v1h-1z")).collect();
+    let path: String = dark_modules.map(|(x, y)| format!("M{x} {y}h1v1h-1z")).collect();
     let width = size + 8;
     Some(format!(
         "<svg class=\"qr\" viewBox=\"-4 -4 {width} {width}\" role=\"img\" aria-label=\"The key as a QR code\">\
@@ -33,21 +33,21 @@ fn qr_code(address: &str) -> Option<String> {
     ))
 }
 
-/// Renders the page that shows a new TOTP key. `form` is the form's opening tag with its hidden fields.
+/// Renders the page that shows a new TOTP key. `sign_in_page` is the form's opening tag with its hidden fields.
 ///
 /// The form submits the key along with the code. After a mistyped code the page can then be shown again, but
 /// only to a client that already knows the key.
-pub(super) fn setup(new: &NewFactor, intro: &str, form: &str, problem: &str) -> Response {
-    let key = escape(&new.key);
+pub(super) fn setup_page(factor: &NewFactor, intro: &str, form: &str, error_message: &str) -> Response {
+    let key = escape(&factor.key);
     let body = format!(
         "{}<p>{intro}Scan the QR code with your authenticator app, or enter the key. Then enter the code from the app.</p>\n{}\
          <p class=\"quiet\"><code>{key}</code></p>\n{form}<input type=\"hidden\" name=\"key\" value=\"{key}\">\n\
          <label>Code\n<input class=\"code\" name=\"code\" inputmode=\"numeric\" autocomplete=\"one-time-code\" required></label>\n\
          <p class=\"buttons\"><button name=\"act\" value=\"confirm\">Turn on</button></p>\n</form>\n",
-        notice(problem),
-        qr_code(&new.address).unwrap_or_default(),
+        notice(error_message),
+        qr_code(&factor.uri).unwrap_or_default(),
     );
-    let status = if problem.is_empty() {
+    let status = if error_message.is_empty() {
         StatusCode::OK
     } else {
         StatusCode::UNAUTHORIZED
@@ -55,7 +55,7 @@ pub(super) fn setup(new: &NewFactor, intro: &str, form: &str, problem: &str) -> 
     page(status, "Set up two-factor authentication", &body)
 }
 
-pub(super) fn recovery_codes(codes: &[String], then: &ReturnTo) -> Response {
+pub(super) fn recovery_codes_page(codes: &[String], return_to: &ReturnTo) -> Response {
     let items: String = codes
         .iter()
         .map(|code| format!("<li><code>{}</code></li>\n", escape(code)))
@@ -66,28 +66,28 @@ pub(super) fn recovery_codes(codes: &[String], then: &ReturnTo) -> Response {
          <p class=\"buttons\"><a class=\"button other\" download=\"recovery-codes.txt\" href=\"data:text/plain,{}%0A\">Download</a>\n\
          <a class=\"button\" href=\"{}\">Continue</a></p>\n",
         escape(&codes.join("%0A")),
-        escape(&then.to_path()),
+        escape(&return_to.to_path()),
     );
     page(StatusCode::OK, "Two-factor authentication is on", &body)
 }
 
-fn enrolment(half: &Browser, new: &NewFactor, then: &ReturnTo, problem: &str) -> Response {
+fn enrolment_page(partial_session: &Browser, factor: &NewFactor, return_to: &ReturnTo, error_message: &str) -> Response {
     let form = format!(
         "<form method=\"post\" action=\"/second-factor/enrol\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n\
          <input type=\"hidden\" name=\"then\" value=\"{}\">\n",
-        half.form_token(ENROL, ""),
-        escape(&then.to_path()),
+        partial_session.form_token(ENROL_FORM, ""),
+        escape(&return_to.to_path()),
     );
-    setup(new, "This sign-in requires a second factor. ", &form, problem)
+    setup_page(factor, "This sign-in requires a second factor. ", &form, error_message)
 }
 
 /// Asks a browser that has passed the first factor for the second. A user without a second factor gets the
 /// setup page.
-pub(super) async fn ask_second_factor(aegis: &Aegis, then: &ReturnTo, half: &Browser) -> Response {
-    match aegis.begin_enrolment(half).await {
-        Ok(Some(new)) => enrolment(half, &new, then, ""),
-        Ok(None) => sign_in::ask_code(aegis, StatusCode::OK, then, ""),
-        Err(error) => failure(error),
+pub(super) async fn ask_second_factor(aegis: &Aegis, return_to: &ReturnTo, partial_session: &Browser) -> Response {
+    match aegis.begin_enrolment(partial_session).await {
+        Ok(Some(factor)) => enrolment_page(partial_session, &factor, return_to, ""),
+        Ok(None) => sign_in::code_prompt_page(aegis, StatusCode::OK, return_to, ""),
+        Err(error) => error_page(error),
     }
 }
 
@@ -118,30 +118,30 @@ pub(super) async fn enrol_second_factor(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    PageForm(given): PageForm<EnrolmentForm>,
+    PageForm(input): PageForm<EnrolmentForm>,
 ) -> Response {
-    let then = ReturnTo::parse(&given.then).unwrap_or(ReturnTo::Account);
-    let enrolled = async {
-        let half = aegis.half_browser(cookie(&headers).unwrap_or_default()).await?;
-        let Some(half) = half.filter(|half| half.made_form(ENROL, "", &given.token)) else {
-            return Ok(sign_in::form(
+    let return_to = ReturnTo::parse(&input.then).unwrap_or(ReturnTo::Account);
+    let response = async {
+        let partial_session = aegis.pending_browser(cookie(&headers).unwrap_or_default()).await?;
+        let Some(partial_session) = partial_session.filter(|partial_session| partial_session.verify_form_token(ENROL_FORM, "", &input.token)) else {
+            return Ok(sign_in::sign_in_page(
                 &aegis,
                 StatusCode::UNAUTHORIZED,
-                &then,
+                &return_to,
                 None,
                 "",
                 "the sign-in has expired; sign in again",
             ));
         };
-        match aegis.confirm_enrolment(&half, &given.code, &caller).await {
-            Ok((browser, codes)) => Ok(set_cookie(recovery_codes(&codes, &then), &browser.cookie())),
-            Err(error) => match aegis.pending_factor(&half, &given.key).await? {
-                Some(new) if error.kind == ErrorKind::Unauthenticated => {
-                    Ok(enrolment(&half, &new, &then, &error.message))
+        match aegis.confirm_enrolment(&partial_session, &input.code, &caller).await {
+            Ok((browser, codes)) => Ok(set_cookie(recovery_codes_page(&codes, &return_to), &browser.cookie())),
+            Err(error) => match aegis.pending_factor(&partial_session, &input.key).await? {
+                Some(factor) if error.kind == ErrorKind::Unauthenticated => {
+                    Ok(enrolment_page(&partial_session, &factor, &return_to, &error.message))
                 }
                 _ => Err::<_, ApiError>(error),
             },
         }
     };
-    enrolled.await.unwrap_or_else(failure)
+    response.await.unwrap_or_else(error_page)
 }

@@ -6,10 +6,10 @@ use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_app::{
-    app::{Aegis, Caller, Return, Revised},
+    app::{Aegis, Caller, FederationCallback, WithRevision},
     http::{
         oauth::no_store,
-        pages::{failure, named_cookie, redirect, set_named_cookie},
+        pages::{error_page, named_cookie, redirect, set_named_cookie},
         return_to::ReturnTo,
     },
 };
@@ -20,25 +20,26 @@ use iam_client::wire::{
 };
 use serde::Deserialize;
 
-use super::Gone;
+use super::NoContent;
 use super::extract::page_of;
-use super::sign_in::{after_first_factor, browser};
+use super::sign_in::{after_first_factor, browser_session};
 
 /// Cookie that holds the login state while the browser signs in at the identity provider.
-const COOKIE: &str = "__Host-hearth-away";
+const LOGIN_STATE_COOKIE: &str = "__Host-hearth-away";
 
 #[derive(Deserialize)]
-pub(super) struct ThenQuery {
+pub(super) struct ReturnToQuery {
     #[serde(default)]
-    then: String,
+    #[serde(rename = "then")]
+return_to: String,
 }
 
 /// Renders one button per identity provider for the sign-in page.
-pub(super) fn buttons(aegis: &Aegis, then: &ReturnTo) -> String {
-    let then = encode(&then.to_path());
+pub(super) fn provider_buttons(aegis: &Aegis, return_to: &ReturnTo) -> String {
+    let return_to = encode(&return_to.to_path());
     let button = |name| {
         format!(
-            "<p class=\"buttons\"><a class=\"button other\" href=\"/federation/{name}?then={then}\">\
+            "<p class=\"buttons\"><a class=\"button other\" href=\"/federation/{name}?then={return_to}\">\
              Sign in with {name}</a></p>\n"
         )
     };
@@ -57,11 +58,11 @@ pub(super) fn buttons(aegis: &Aegis, then: &ReturnTo) -> String {
 pub(super) async fn depart(
     aegis: Aegis,
     Path(provider): Path<String>,
-    Query(query): Query<ThenQuery>,
+    Query(query): Query<ReturnToQuery>,
 ) -> Response {
-    match aegis.depart(&provider, query.then).await {
-        Ok(departure) => set_named_cookie(redirect(&departure.url), COOKIE, &departure.cookie),
-        Err(error) => failure(error),
+    match aegis.start_federated_login(&provider, query.return_to).await {
+        Ok(login) => set_named_cookie(redirect(&login.url), LOGIN_STATE_COOKIE, &login.cookie),
+        Err(error) => error_page(error),
     }
 }
 
@@ -84,26 +85,26 @@ pub(super) async fn arrive(
     caller: Caller,
     headers: HeaderMap,
     Path(provider): Path<String>,
-    Query(brought): Query<Return>,
+    Query(callback): Query<FederationCallback>,
 ) -> Response {
-    let before = match browser(&aegis, &headers).await {
-        Ok(before) => before,
+    let previous_session = match browser_session(&aegis, &headers).await {
+        Ok(previous_session) => previous_session,
         Err(response) => return *response,
     };
-    let cookie = named_cookie(&headers, COOKIE).unwrap_or_default();
+    let cookie = named_cookie(&headers, LOGIN_STATE_COOKIE).unwrap_or_default();
     match aegis
-        .arrive(&provider, &brought, cookie, before.as_ref(), &caller)
+        .finish_federated_login(&provider, &callback, cookie, previous_session.as_ref(), &caller)
         .await
     {
-        Ok((signed_in, then)) => {
-            let then = ReturnTo::parse(&then).unwrap_or(ReturnTo::Account);
+        Ok((signed_in, return_to)) => {
+            let return_to = ReturnTo::parse(&return_to).unwrap_or(ReturnTo::Account);
             set_named_cookie(
-                after_first_factor(&aegis, &then, signed_in, &caller).await,
-                COOKIE,
+                after_first_factor(&aegis, &return_to, signed_in, &caller).await,
+                LOGIN_STATE_COOKIE,
                 "",
             )
         }
-        Err(error) => failure(error),
+        Err(error) => error_page(error),
     }
 }
 
@@ -118,8 +119,8 @@ pub(super) async fn list_providers(
     context: OpContext,
     query: ListQuery,
 ) -> Result<Json<Page<IdentityProvider>>, ApiError> {
-    let all = aegis.providers(&context).await?;
-    Ok(page_of(query.page, all, |one| one.name.to_string()))
+    let providers = aegis.providers(&context).await?;
+    Ok(page_of(query.page, providers, |provider| provider.name.to_string()))
 }
 
 /// Create or update identity provider
@@ -139,9 +140,9 @@ pub(super) async fn set_provider(
     aegis: Aegis,
     context: OpContext,
     Path(provider): Path<String>,
-    Json(new): Json<IdentityProviderSpec>,
-) -> Result<Revised<IdentityProvider>, ApiError> {
-    aegis.set_provider(&context, &provider, new).await
+    Json(spec): Json<IdentityProviderSpec>,
+) -> Result<WithRevision<IdentityProvider>, ApiError> {
+    aegis.set_provider(&context, &provider, spec).await
 }
 
 /// Update identity provider settings
@@ -158,7 +159,7 @@ pub(super) async fn update_provider(
     context: OpContext,
     Path(provider): Path<String>,
     Json(settings): Json<ProviderSettings>,
-) -> Result<Revised<IdentityProvider>, ApiError> {
+) -> Result<WithRevision<IdentityProvider>, ApiError> {
     aegis.update_provider(&context, &provider, &settings).await
 }
 
@@ -174,8 +175,8 @@ pub(super) async fn delete_provider(
     aegis: Aegis,
     context: OpContext,
     Path(provider): Path<String>,
-) -> Result<Gone, ApiError> {
-    aegis.delete_provider(&context, &provider).await.map(Gone)
+) -> Result<NoContent, ApiError> {
+    aegis.delete_provider(&context, &provider).await.map(NoContent)
 }
 
 /// List federated identities
@@ -205,8 +206,8 @@ pub(super) async fn create_link(
     aegis: Aegis,
     context: OpContext,
     Json(link): Json<Link>,
-) -> Result<Gone, ApiError> {
-    aegis.create_link(&context, &link).await.map(Gone)
+) -> Result<NoContent, ApiError> {
+    aegis.create_link(&context, &link).await.map(NoContent)
 }
 
 /// Unlink federated identity
@@ -219,8 +220,8 @@ pub(super) async fn delete_link(
     aegis: Aegis,
     context: OpContext,
     Query(link): Query<Link>,
-) -> Result<Gone, ApiError> {
-    aegis.delete_link(&context, &link).await.map(Gone)
+) -> Result<NoContent, ApiError> {
+    aegis.delete_link(&context, &link).await.map(NoContent)
 }
 
 /// Issue VM identity token
@@ -235,10 +236,10 @@ pub(super) async fn delete_link(
 pub(super) async fn create_vm_token(
     aegis: Aegis,
     context: OpContext,
-    Json(new): Json<NewVmToken>,
+    Json(request): Json<NewVmToken>,
 ) -> Result<Response, ApiError> {
     Ok(no_store(
-        Json(aegis.create_vm_token(&context, &new)?).into_response(),
+        Json(aegis.create_vm_token(&context, &request)?).into_response(),
     ))
 }
 

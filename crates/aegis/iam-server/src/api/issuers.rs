@@ -2,11 +2,11 @@
 
 use hearth_api::{Json, ListQuery, Pagination, Query};
 use hearth_service::error::ApiError;
-use iam_app::app::{Aegis, Revised};
+use iam_app::app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{IssuerUrl, IssuerView, Page};
 
-use super::Gone;
+use super::NoContent;
 use super::extract::{Unfiltered, page_of};
 
 /// List issuers
@@ -19,8 +19,8 @@ pub(super) async fn list_issuers(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<IssuerView>>, ApiError> {
-    Ok(page_of(query.page, aegis.issuers(&context)?, |one| {
-        one.url.clone()
+    Ok(page_of(query.page, aegis.issuers(&context)?, |issuer| {
+        issuer.url.clone()
     }))
 }
 
@@ -33,7 +33,7 @@ pub(super) async fn add_issuer(
     aegis: Aegis,
     context: OpContext,
     Json(issuer): Json<IssuerUrl>,
-) -> Result<Revised<IssuerView>, ApiError> {
+) -> Result<WithRevision<IssuerView>, ApiError> {
     aegis.add_issuer(&context, &issuer.url).await
 }
 
@@ -46,6 +46,6 @@ pub(super) async fn delete_issuer(
     aegis: Aegis,
     context: OpContext,
     Query(issuer): Query<IssuerUrl>,
-) -> Result<Gone, ApiError> {
-    aegis.delete_issuer(&context, &issuer.url).await.map(Gone)
+) -> Result<NoContent, ApiError> {
+    aegis.delete_issuer(&context, &issuer.url).await.map(NoContent)
 }

@@ -8,7 +8,7 @@ use iam_client::OpContext;
 use iam_client::wire::{ApiKeyView, NewApiKey, NewApiKeySecret, Page};
 
 use super::extract::page_of;
-use super::{Created, Gone};
+use super::{Created, NoContent};
 
 /// Filters API keys by owner.
 #[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
@@ -31,8 +31,8 @@ pub(super) async fn list(
     context: OpContext,
     query: ListQuery<OwnerFilter>,
 ) -> Result<Json<Page<ApiKeyView>>, ApiError> {
-    let all = aegis.api_keys(&context, query.filter.subject.as_deref())?;
-    Ok(page_of(query.page, all, |key| key.id.to_string()))
+    let keys = aegis.api_keys(&context, query.filter.subject.as_deref())?;
+    Ok(page_of(query.page, keys, |key| key.id.to_string()))
 }
 
 /// Create API key
@@ -48,8 +48,8 @@ pub(super) async fn create(
     context: OpContext,
     Json(body): Json<NewApiKey>,
 ) -> Result<Response, ApiError> {
-    let made = aegis.create_api_key(&context, &body).await?;
-    Ok(no_store(Created(made).into_response()))
+    let new_key = aegis.create_api_key(&context, &body).await?;
+    Ok(no_store(Created(new_key).into_response()))
 }
 
 /// Revoke API key
@@ -62,6 +62,6 @@ pub(super) async fn revoke(
     aegis: Aegis,
     context: OpContext,
     Path(key): Path<String>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.revoke_api_key(&context, &key).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.revoke_api_key(&context, &key).await?))
 }

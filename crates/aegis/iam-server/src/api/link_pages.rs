@@ -8,17 +8,17 @@ use hearth_api::routes;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::{
     app::{Aegis, Caller},
-    http::pages::{PageForm, escape, failure, notice, page},
+    http::pages::{PageForm, escape, error_page, notice, page},
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 
-pub(super) const NEW_PASSWORD: &str = "<label>New password\n<input name=\"new_password\" type=\"password\" minlength=\"10\" \
+pub(super) const NEW_PASSWORD_FIELDS: &str = "<label>New password\n<input name=\"new_password\" type=\"password\" minlength=\"10\" \
     autocomplete=\"new-password\" required>\n<small>At least 10 characters. A few unrelated words work well.</small></label>\n\
     <label>Repeat the new password\n<input name=\"repeated\" type=\"password\" autocomplete=\"new-password\" required></label>\n";
-const TO_ACCOUNT: &str = "<p class=\"buttons\"><a class=\"button\" href=\"/account\">Continue</a></p>\n";
-const TO_CONSOLE: &str = "<p class=\"buttons\"><a class=\"button other\" href=\"/account\">Your account</a>\n\
+const ACCOUNT_BUTTON: &str = "<p class=\"buttons\"><a class=\"button\" href=\"/account\">Continue</a></p>\n";
+const CONSOLE_BUTTONS: &str = "<p class=\"buttons\"><a class=\"button other\" href=\"/account\">Your account</a>\n\
     <a class=\"button\" href=\"/console/\">Continue</a></p>\n";
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
@@ -28,7 +28,7 @@ pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(show_confirm_email, submit_confirm_email))
 }
 
-pub(super) fn check_repeated(password: &str, repeated: &str) -> Result<(), ApiError> {
+pub(super) fn check_passwords_match(password: &str, repeated: &str) -> Result<(), ApiError> {
     if password == repeated {
         return Ok(());
     }
@@ -38,13 +38,13 @@ pub(super) fn check_repeated(password: &str, repeated: &str) -> Result<(), ApiEr
     ))
 }
 
-pub(super) fn password_was_set(aegis: &Aegis) -> Response {
-    let next = if aegis.settings().console_url.is_some() {
-        TO_CONSOLE
+pub(super) fn password_set_page(aegis: &Aegis) -> Response {
+    let buttons = if aegis.settings().console_url.is_some() {
+        CONSOLE_BUTTONS
     } else {
-        TO_ACCOUNT
+        ACCOUNT_BUTTON
     };
-    let body = format!("<p>All of your sessions have ended. Sign in with your new password.</p>\n{next}");
+    let body = format!("<p>All of your sessions have ended. Sign in with your new password.</p>\n{buttons}");
     page(StatusCode::OK, "Your password is set", &body)
 }
 
@@ -99,24 +99,24 @@ async fn show_forgot_password(aegis: Aegis) -> Response {
 async fn submit_forgot_password(
     aegis: Aegis,
     caller: Caller,
-    PageForm(given): PageForm<ForgotPasswordForm>,
+    PageForm(input): PageForm<ForgotPasswordForm>,
 ) -> Response {
     if !aegis.sends_email() {
         return show_forgot_password(aegis).await;
     }
     let body = "<p>If that account exists and has a password and a verified email address, a link is on its way. It works for \
                 one hour.</p>\n<p class=\"quiet\">If nothing arrives, ask an administrator.</p>\n";
-    let requested = aegis.request_password_reset(&given.username, &caller);
-    requested.map_or_else(failure, |()| page(StatusCode::OK, "Check your email", body))
+    let result = aegis.request_password_reset(&input.username, &caller);
+    result.map_or_else(error_page, |()| page(StatusCode::OK, "Check your email", body))
 }
 
-async fn password_form(aegis: &Aegis, status: StatusCode, token: &str, problem: &str) -> Response {
-    aegis.password_link_user(token).await.map_or_else(failure, |name| {
+async fn password_form(aegis: &Aegis, status: StatusCode, token: &str, error_message: &str) -> Response {
+    aegis.password_link_user(token).await.map_or_else(error_page, |name| {
         let body = format!(
             "{}<form method=\"post\" action=\"/account/password\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-             <label>Username\n<input value=\"{}\" autocomplete=\"username\" readonly></label>\n{NEW_PASSWORD}\
+             <label>Username\n<input value=\"{}\" autocomplete=\"username\" readonly></label>\n{NEW_PASSWORD_FIELDS}\
              <p class=\"buttons\"><button>Set password</button></p>\n</form>\n",
-            notice(problem),
+            notice(error_message),
             escape(token),
             escape(&name),
         );
@@ -149,20 +149,20 @@ async fn show_set_password(aegis: Aegis, Query(link): Query<LinkToken>) -> Respo
 async fn submit_set_password(
     aegis: Aegis,
     caller: Caller,
-    PageForm(given): PageForm<SetPasswordForm>,
+    PageForm(input): PageForm<SetPasswordForm>,
 ) -> Response {
-    let set = async {
-        check_repeated(&given.new_password, &given.repeated)?;
+    let set_password = async {
+        check_passwords_match(&input.new_password, &input.repeated)?;
         aegis
-            .use_password_link(&given.token, &given.new_password, &caller)
+            .use_password_link(&input.token, &input.new_password, &caller)
             .await
     };
-    match set.await {
-        Ok(()) => password_was_set(&aegis),
+    match set_password.await {
+        Ok(()) => password_set_page(&aegis),
         Err(error) if error.kind == ErrorKind::InvalidArgument => {
-            password_form(&aegis, StatusCode::BAD_REQUEST, &given.token, &error.to_string()).await
+            password_form(&aegis, StatusCode::BAD_REQUEST, &input.token, &error.to_string()).await
         }
-        Err(error) => failure(error),
+        Err(error) => error_page(error),
     }
 }
 
@@ -175,7 +175,7 @@ async fn submit_set_password(
         (status = 404, description = "The link is invalid, expired or used", content_type = "text/html"),
     ))]
 async fn show_confirm_email(aegis: Aegis, Query(link): Query<LinkToken>) -> Response {
-    aegis.email_link_target(&link.token).await.map_or_else(failure, |(name, email)| {
+    aegis.email_link_target(&link.token).await.map_or_else(error_page, |(name, email)| {
         let body = format!(
             "<p>Use <strong>{}</strong> for the account <strong>{}</strong>? Confirm only if that account is yours.</p>\n\
              <form method=\"post\" action=\"/account/email\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n\
@@ -199,8 +199,8 @@ async fn show_confirm_email(aegis: Aegis, Query(link): Query<LinkToken>) -> Resp
         (status = 404, description = "The link is invalid, expired or used", content_type = "text/html"),
     ))]
 async fn submit_confirm_email(aegis: Aegis, caller: Caller, PageForm(link): PageForm<LinkToken>) -> Response {
-    let confirmed = aegis.use_email_link(&link.token, &caller).await;
-    confirmed.map_or_else(failure, |()| {
-        page(StatusCode::OK, "Your email address is confirmed", TO_ACCOUNT)
+    let result = aegis.use_email_link(&link.token, &caller).await;
+    result.map_or_else(error_page, |()| {
+        page(StatusCode::OK, "Your email address is confirmed", ACCOUNT_BUTTON)
     })
 }

@@ -41,13 +41,13 @@ use axum::routing::get;
 use hearth_api::routes;
 use hearth_api::{Api, RequestStore, TimeUnit};
 use iam_app::{
-    app::{Aegis, Revised},
-    http::{self, MAX_BODY, branding, pages},
+    app::{Aegis, WithRevision},
+    http::{self, MAX_BODY_BYTES, branding, pages},
 };
 use utoipa_axum::router::OpenApiRouter;
 
 /// A `201 Created` response with the new resource and the revision of the change.
-struct Created<T>(Revised<T>);
+struct Created<T>(WithRevision<T>);
 
 impl<T: serde::Serialize> IntoResponse for Created<T> {
     fn into_response(self) -> Response {
@@ -56,9 +56,9 @@ impl<T: serde::Serialize> IntoResponse for Created<T> {
 }
 
 /// A `204 No Content` response with the revision of the change.
-struct Gone(Revised<()>);
+struct NoContent(WithRevision<()>);
 
-impl IntoResponse for Gone {
+impl IntoResponse for NoContent {
     fn into_response(self) -> Response {
         let revision = [(iam_client::wire::REVISION_HEADER, self.0.revision.to_string())];
         (axum::http::StatusCode::NO_CONTENT, revision).into_response()
@@ -203,7 +203,7 @@ fn api() -> Api<Aegis> {
             "import_users",
             "set_user_attributes",
         ])
-        .body_limit(MAX_BODY)
+        .body_limit(MAX_BODY_BYTES)
         .body_limit_of(&["/scim/v2/Groups"], scim::MAX_GROUP_BODY as u64)
         .body_limit_of(&["set_logo"], iam_app::app::MAX_LOGO_BYTES as u64)
         .body_limit_of(&["import_users"], iam_app::app::MAX_IMPORT_BYTES as u64)
@@ -255,17 +255,17 @@ pub fn openapi() -> String {
 
 /// Builds the router for the API and merges the `health` routes into it.
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
-    let with_state = scim::router()
+    let stateful_routes = scim::router()
         .merge(console::router())
         .merge(http::forward_auth::router())
         .route("/", get(branding::start_page))
-        .route("/internal/stranded", get(projects::stranded))
+        .route("/internal/stranded", get(projects::list_stranded_projects))
         .route("/internal/directories", get(settings::failing_directories))
         .route("/logo", get(branding::logo));
-    let others = health
-        .merge(with_state.with_state(aegis.clone()))
+    let undocumented_routes = health
+        .merge(stateful_routes.with_state(aegis.clone()))
         .merge(http::grpc(&aegis))
         .route("/pages.css", get(pages::style))
         .route("/passkeys.js", get(passkeys::script));
-    http::with_layers(api().into_router(aegis.clone(), requests, others), aegis)
+    http::with_layers(api().into_router(aegis.clone(), requests, undocumented_routes), aegis)
 }

@@ -7,10 +7,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::{
     app::{
         Aegis, Caller,
-        openid::{AuthorizationRequest, Browser, LogoutRequest, Next, Scopes, SignOut, Step},
+        openid::{AuthorizationRequest, Browser, LogoutRequest, AuthorizationOutcome, Scopes, ValidatedLogout, AuthorizationStage},
     },
     http::{
-        pages::{PageForm, escape, failure, onward, page, redirect},
+        pages::{PageForm, escape, error_page, meta_redirect, page, redirect},
         return_to::ReturnTo,
     },
 };
@@ -19,72 +19,72 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::factor_pages::ask_second_factor;
-use super::sign_in::{self, ask_sign_out, browser, raw_query, signed_out};
+use super::sign_in::{self, confirm_sign_out_page, browser_session, raw_query, signed_out_response};
 
 /// Maximum size of a form body that is redirected as a query string.
-const MAX_QUERY: usize = 32 * 1024;
-const CONSENT: &str = "consent";
+const MAX_QUERY_BYTES: usize = 32 * 1024;
+const CONSENT_FORM: &str = "consent";
 
 /// Parses a query string. Returns `None` if a parameter is repeated or malformed.
-pub(super) fn query<T: DeserializeOwned>(text: &str) -> Option<T> {
+pub(super) fn parse_query<T: DeserializeOwned>(query_string: &str) -> Option<T> {
     // RFC 6749 section 3.1: a parameter without a value counts as omitted.
     let has_value = |pair: &&str| pair.split_once('=').is_some_and(|(_, value)| !value.is_empty());
-    let text = text.split('&').filter(has_value).collect::<Vec<_>>().join("&");
-    let uri = Uri::builder().path_and_query(format!("/?{text}")).build().ok()?;
+    let query_string = query_string.split('&').filter(has_value).collect::<Vec<_>>().join("&");
+    let uri = Uri::builder().path_and_query(format!("/?{query_string}")).build().ok()?;
     axum::extract::Query::try_from_uri(&uri).ok().map(|query| query.0)
 }
 
 /// Returns the client ID of an authorization request, for display.
-pub(super) fn program(text: &str) -> Option<String> {
-    query::<AuthorizationRequest>(text).map(|request| request.client_id)
+pub(super) fn client_name(query_string: &str) -> Option<String> {
+    parse_query::<AuthorizationRequest>(query_string).map(|request| request.client_id)
 }
 
 /// Advances an authorization request and returns the next page or redirect. With `after_form`, the browser is
 /// forwarded by a page instead of an HTTP redirect, which the form's `form-action` policy would block.
-pub(super) async fn proceed(
+pub(super) async fn continue_authorization(
     aegis: &Aegis,
-    text: &str,
+    query_string: &str,
     browser: Option<&Browser>,
-    step: Step,
+    step: AuthorizationStage,
     caller: &Caller,
     after_form: bool,
 ) -> Response {
-    let Some(request) = query::<AuthorizationRequest>(text) else {
+    let Some(request) = parse_query::<AuthorizationRequest>(query_string) else {
         let message = "invalid request from the application: a parameter is repeated or malformed";
-        return failure(ApiError::new(ErrorKind::InvalidArgument, message));
+        return error_page(ApiError::new(ErrorKind::InvalidArgument, message));
     };
     let next = match aegis.authorize(&request, browser, step, caller).await {
         Ok(next) => next,
-        Err(error) => return failure(error),
+        Err(error) => return error_page(error),
     };
     match (next, browser) {
-        (Next::Go(to), _) if after_form => onward(&to),
-        (Next::Go(to), _) => redirect(&to),
-        (Next::Post { action, fields }, _) => super::form_post::respond(&action, &fields),
-        (Next::SetUpFactor, Some(browser)) => match aegis.step_up(browser, caller).await {
-            Ok(()) => ask_second_factor(aegis, &ReturnTo::Authorize(text.to_owned()), browser).await,
-            Err(error) => failure(error),
+        (AuthorizationOutcome::Redirect(url), _) if after_form => meta_redirect(&url),
+        (AuthorizationOutcome::Redirect(url), _) => redirect(&url),
+        (AuthorizationOutcome::Post { action, fields }, _) => super::form_post::respond(&action, &fields),
+        (AuthorizationOutcome::SetUpFactor, Some(browser)) => match aegis.step_up(browser, caller).await {
+            Ok(()) => ask_second_factor(aegis, &ReturnTo::Authorize(query_string.to_owned()), browser).await,
+            Err(error) => error_page(error),
         },
         (
-            Next::Consent {
+            AuthorizationOutcome::Consent {
                 client,
                 redirect_uri,
                 scopes,
             },
             Some(browser),
-        ) => ask_consent(browser, text, &client, &redirect_uri, scopes),
-        (Next::SetUpFactor, None) => sign_in::form(
+        ) => consent_page(browser, query_string, &client, &redirect_uri, scopes),
+        (AuthorizationOutcome::SetUpFactor, None) => sign_in::sign_in_page(
             aegis,
             StatusCode::OK,
-            &ReturnTo::Authorize(text.to_owned()),
+            &ReturnTo::Authorize(query_string.to_owned()),
             None,
             "",
             "",
         ),
-        (Next::Consent { client, .. } | Next::SignIn { client }, _) => {
-            let then = ReturnTo::Authorize(text.to_owned());
+        (AuthorizationOutcome::Consent { client, .. } | AuthorizationOutcome::SignIn { client }, _) => {
+            let return_to = ReturnTo::Authorize(query_string.to_owned());
             let username = request.login_hint.as_deref().unwrap_or_default();
-            sign_in::form(aegis, StatusCode::OK, &then, Some(&client), username, "")
+            sign_in::sign_in_page(aegis, StatusCode::OK, &return_to, Some(&client), username, "")
         }
     }
 }
@@ -101,7 +101,7 @@ pub(super) fn scope_items(scopes: Scopes) -> String {
     std::iter::once("<li>your user ID</li>\n").chain(items).collect()
 }
 
-fn ask_consent(browser: &Browser, text: &str, client: &str, redirect_uri: &str, scopes: Scopes) -> Response {
+fn consent_page(browser: &Browser, query_string: &str, client: &str, redirect_uri: &str, scopes: Scopes) -> Response {
     let items = scope_items(scopes);
     // Show only the URI's scheme and authority, which is the part that users can judge.
     let host = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
@@ -116,8 +116,8 @@ fn ask_consent(browser: &Browser, text: &str, client: &str, redirect_uri: &str, 
         escape(browser.username()),
         escape(client),
         escape(&host),
-        escape(text),
-        browser.form_token(CONSENT, text),
+        escape(query_string),
+        browser.form_token(CONSENT_FORM, query_string),
     );
     page(StatusCode::OK, &format!("Continue to {}?", escape(client)), &body)
 }
@@ -133,10 +133,10 @@ fn ask_consent(browser: &Browser, text: &str, client: &str, redirect_uri: &str, 
         (status = 400, description = "The client or the redirect URI is not registered", content_type = "text/html"),
     ))]
 pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, uri: Uri) -> Response {
-    match browser(&aegis, &headers).await {
+    match browser_session(&aegis, &headers).await {
         Ok(browser) => {
             let query = raw_query(&uri);
-            proceed(&aegis, query, browser.as_ref(), Step::Begun, &caller, false).await
+            continue_authorization(&aegis, query, browser.as_ref(), AuthorizationStage::Started, &caller, false).await
         }
         Err(response) => *response,
     }
@@ -144,11 +144,11 @@ pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, 
 
 /// Redirects a form POST to a GET of `path`, because browsers omit the session cookie from cross-site POSTs.
 /// The parameters are not secret, so they can go into a URL.
-fn as_get(path: &str, body: Result<String, StringRejection>) -> Response {
+fn redirect_to_get(path: &str, body: Result<String, StringRejection>) -> Response {
     let is_query =
-        |body: &String| body.len() <= MAX_QUERY && body.bytes().all(|byte| byte.is_ascii_graphic());
+        |body: &String| body.len() <= MAX_QUERY_BYTES && body.bytes().all(|byte| byte.is_ascii_graphic());
     let Some(body) = body.ok().filter(is_query) else {
-        return failure(ApiError::new(
+        return error_page(ApiError::new(
             ErrorKind::InvalidArgument,
             "invalid request from the application",
         ));
@@ -166,7 +166,7 @@ fn as_get(path: &str, body: Result<String, StringRejection>) -> Response {
         (status = 400, description = "The form is malformed or too long", content_type = "text/html"),
     ))]
 pub(super) async fn authorize_form(body: Result<String, StringRejection>) -> Response {
-    as_get("/oauth2/authorize", body)
+    redirect_to_get("/oauth2/authorize", body)
 }
 
 /// The form of the consent page. `request` is the query string of the authorization request.
@@ -192,22 +192,22 @@ pub(super) async fn consent(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    PageForm(given): PageForm<ConsentForm>,
+    PageForm(input): PageForm<ConsentForm>,
 ) -> Response {
-    let browser = match browser(&aegis, &headers).await {
+    let browser = match browser_session(&aegis, &headers).await {
         Ok(browser) => browser,
         Err(response) => return *response,
     };
-    let asked = browser
+    let has_valid_token = browser
         .as_ref()
-        .is_some_and(|browser| browser.made_form(CONSENT, &given.request, &given.token));
-    let step = match given.decision.as_str() {
+        .is_some_and(|browser| browser.verify_form_token(CONSENT_FORM, &input.request, &input.token));
+    let step = match input.decision.as_str() {
         // The user has signed out or switched accounts since the form was rendered, so start again.
-        _ if !asked => Step::Begun,
-        "agree" => Step::Agreed,
-        _ => Step::Refused,
+        _ if !has_valid_token => AuthorizationStage::Started,
+        "agree" => AuthorizationStage::ConsentGiven,
+        _ => AuthorizationStage::ConsentDenied,
     };
-    proceed(&aegis, &given.request, browser.as_ref(), step, &caller, true).await
+    continue_authorization(&aegis, &input.request, browser.as_ref(), step, &caller, true).await
 }
 
 /// Start sign-out
@@ -221,39 +221,39 @@ pub(super) async fn consent(
         (status = 400, description = "The logout URI is not registered", content_type = "text/html"),
     ))]
 pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri: Uri) -> Response {
-    let Some(request) = query::<LogoutRequest>(raw_query(&uri)) else {
-        return failure(ApiError::new(
+    let Some(request) = parse_query::<LogoutRequest>(raw_query(&uri)) else {
+        return error_page(ApiError::new(
             ErrorKind::InvalidArgument,
             "invalid request from the application",
         ));
     };
-    let browser = match browser(&aegis, &headers).await {
+    let browser = match browser_session(&aegis, &headers).await {
         Ok(browser) => browser,
         Err(response) => return *response,
     };
-    let checked = match aegis.check_sign_out(&request, browser.as_ref()).await {
-        Ok(checked) => checked,
-        Err(error) => return failure(error),
+    let sign_out = match aegis.check_sign_out(&request, browser.as_ref()).await {
+        Ok(sign_out) => sign_out,
+        Err(error) => return error_page(error),
     };
-    if let Some(hint) = &checked.hint
+    if let Some(hint) = &sign_out.hint
         && let Err(error) = aegis.sign_out_by_hint(hint, &caller).await
     {
-        return failure(error);
+        return error_page(error);
     }
     match browser {
-        Some(browser) if !checked.is_proven => ask_sign_out(&browser, raw_query(&uri)),
-        None if checked.hint.is_none() && request.id_token_hint.is_some() && checked.then.is_none() => {
-            failure(ApiError::new(
+        Some(browser) if !sign_out.hint_matches_session => confirm_sign_out_page(&browser, raw_query(&uri)),
+        None if sign_out.hint.is_none() && request.id_token_hint.is_some() && sign_out.redirect_url.is_none() => {
+            error_page(ApiError::new(
                 ErrorKind::InvalidArgument,
                 "the id_token_hint is not valid, so nobody was signed out",
             ))
         }
-        None if checked.hint.is_none() && checked.then.is_none() => page(
+        None if sign_out.hint.is_none() && sign_out.redirect_url.is_none() => page(
             StatusCode::OK,
             "Not signed in",
             "<p>Nobody is signed in in this browser.</p>\n",
         ),
-        _ => signed_out(checked.then.as_deref(), false),
+        _ => signed_out_response(sign_out.redirect_url.as_deref(), false),
     }
 }
 
@@ -272,11 +272,11 @@ pub(super) async fn logout_form(
     body: Result<String, StringRejection>,
 ) -> Response {
     // End the session now, because an application's server may not follow the redirect.
-    if let Some(request) = body.as_deref().ok().and_then(query::<LogoutRequest>)
-        && let Ok(SignOut { hint: Some(hint), .. }) = aegis.check_sign_out(&request, None).await
+    if let Some(request) = body.as_deref().ok().and_then(parse_query::<LogoutRequest>)
+        && let Ok(ValidatedLogout { hint: Some(hint), .. }) = aegis.check_sign_out(&request, None).await
         && let Err(error) = aegis.sign_out_by_hint(&hint, &caller).await
     {
-        return failure(error);
+        return error_page(error);
     }
-    as_get("/oauth2/logout", body)
+    redirect_to_get("/oauth2/logout", body)
 }

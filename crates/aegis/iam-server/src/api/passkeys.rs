@@ -7,9 +7,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_service::error::{ErrorKind, http_status};
 use iam_app::{
-    app::{Aegis, Caller, Passkey, ShownPasskey, openid::Browser},
+    app::{Aegis, Caller, Passkey, PasskeyAssertion, openid::Browser},
     http::{
-        pages::{PageForm, cookie, escape, failure},
+        pages::{PageForm, cookie, escape, error_page},
         return_to::ReturnTo,
     },
 };
@@ -17,11 +17,11 @@ use iam_authn::passkey::ALGORITHMS;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::sign_in::{self, browser, go_on};
+use super::sign_in::{self, browser_session, finish_sign_in};
 
 const SCRIPT: &str = include_str!("passkeys.js");
 /// The element in which the script displays errors.
-const OUTPUT: &str = "<output role=\"alert\"></output>\n";
+const ERROR_OUTPUT: &str = "<output role=\"alert\"></output>\n";
 
 /// Serves `passkeys.js`.
 pub(super) async fn script() -> Response {
@@ -33,7 +33,7 @@ pub(super) async fn script() -> Response {
     (headers, SCRIPT).into_response()
 }
 
-fn hidden(names: &[&str]) -> String {
+fn hidden_inputs(names: &[&str]) -> String {
     names
         .iter()
         .map(|name| format!("<input type=\"hidden\" name=\"{name}\">\n"))
@@ -42,34 +42,34 @@ fn hidden(names: &[&str]) -> String {
 
 /// Renders the button that signs in with a passkey, or an empty string if the cluster does not support
 /// passkeys.
-pub(super) fn button(aegis: &Aegis, then: &ReturnTo) -> String {
+pub(super) fn sign_in_button(aegis: &Aegis, return_to: &ReturnTo) -> String {
     let Some(challenge) = aegis.sign_in_challenge() else {
         return String::new();
     };
     format!(
         "<form method=\"post\" action=\"/passkey\" data-passkey=\"show\" data-challenge=\"{challenge}\" hidden>\n\
-         <input type=\"hidden\" name=\"then\" value=\"{}\">\n{}{OUTPUT}\
+         <input type=\"hidden\" name=\"then\" value=\"{}\">\n{}{ERROR_OUTPUT}\
          <p class=\"buttons\"><button class=\"other\">Use a passkey</button></p>\n</form>\n",
-        escape(&then.to_path()),
-        hidden(&["id", "user", "client_data", "device_data", "signature"]),
+        escape(&return_to.to_path()),
+        hidden_inputs(&["id", "user", "client_data", "device_data", "signature"]),
     )
 }
 
 /// Renders the form that asks the authenticator to create a passkey.
-pub(super) fn maker(browser: &Browser, token: &str, challenge: &str, known: &[Passkey]) -> String {
-    let known: Vec<_> = known.iter().map(|passkey| passkey.id.as_str()).collect();
+pub(super) fn registration_form(browser: &Browser, token: &str, challenge: &str, existing: &[Passkey]) -> String {
+    let existing: Vec<_> = existing.iter().map(|passkey| passkey.id.as_str()).collect();
     format!(
         "<form method=\"post\" action=\"/account\" data-passkey=\"make\" data-challenge=\"{challenge}\" \
          data-user=\"{}\" data-name=\"{}\" data-known=\"{}\" data-algorithms=\"{}\" hidden>\n\
          <input type=\"hidden\" name=\"token\" value=\"{token}\">\n\
          <input type=\"hidden\" name=\"act\" value=\"add-passkey\">\n{}\
          <label>Passkey name\n<input name=\"name\" maxlength=\"50\" placeholder=\"laptop\" autofocus></label>\n\
-         {OUTPUT}<p class=\"buttons\"><button>Create passkey</button></p>\n</form>\n",
+         {ERROR_OUTPUT}<p class=\"buttons\"><button>Create passkey</button></p>\n</form>\n",
         URL_SAFE_NO_PAD.encode(browser.principal().as_uuid().as_bytes()),
         escape(browser.username()),
-        known.join(" "),
+        existing.join(" "),
         ALGORITHMS.map(|algorithm| algorithm.to_string()).join(" "),
-        hidden(&["client_data", "device_data"]),
+        hidden_inputs(&["client_data", "device_data"]),
     )
 }
 
@@ -101,28 +101,28 @@ pub(super) async fn by_passkey(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    PageForm(given): PageForm<PasskeyForm>,
+    PageForm(input): PageForm<PasskeyForm>,
 ) -> Response {
-    let then = ReturnTo::parse(&given.then).unwrap_or(ReturnTo::Account);
-    let before = match browser(&aegis, &headers).await {
-        Ok(before) => before,
+    let return_to = ReturnTo::parse(&input.then).unwrap_or(ReturnTo::Account);
+    let previous_session = match browser_session(&aegis, &headers).await {
+        Ok(previous_session) => previous_session,
         Err(response) => return *response,
     };
-    let shown = ShownPasskey {
-        id: &given.id,
-        user: &given.user,
-        client_data: &given.client_data,
-        device_data: &given.device_data,
-        signature: &given.signature,
+    let assertion = PasskeyAssertion {
+        id: &input.id,
+        user: &input.user,
+        client_data: &input.client_data,
+        authenticator_data: &input.device_data,
+        signature: &input.signature,
     };
-    let half = cookie(&headers).filter(|_| before.is_none());
-    match aegis.show_passkey(&shown, half, before.as_ref(), &caller).await {
-        Ok(browser) => go_on(&aegis, &then, &browser, &caller).await,
-        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => failure(error),
-        Err(error) => sign_in::form(
+    let partial_session_cookie = cookie(&headers).filter(|_| previous_session.is_none());
+    match aegis.sign_in_with_passkey(&assertion, partial_session_cookie, previous_session.as_ref(), &caller).await {
+        Ok(browser) => finish_sign_in(&aegis, &return_to, &browser, &caller).await,
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
+        Err(error) => sign_in::sign_in_page(
             &aegis,
             http_status(error.kind),
-            &then,
+            &return_to,
             None,
             "",
             &error.to_string(),

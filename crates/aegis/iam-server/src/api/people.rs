@@ -3,7 +3,7 @@
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_app::{
-    app::{Aegis, Caller, Revised},
+    app::{Aegis, Caller, WithRevision},
     http::oauth::no_store,
 };
 use iam_client::OpContext;
@@ -14,7 +14,7 @@ use iam_client::wire::{
 };
 
 use super::extract::{Unfiltered, page_of};
-use super::{Created, Gone};
+use super::{Created, NoContent};
 
 /// Create first administrator
 ///
@@ -31,9 +31,9 @@ pub(super) async fn bootstrap(
     caller: Caller,
     Json(body): Json<BootstrapRequest>,
 ) -> Result<Created<User>, ApiError> {
-    let Revised { value, revision } = aegis.bootstrap(&body, &caller).await?;
+    let WithRevision { value, revision } = aegis.bootstrap(&body, &caller).await?;
     let value = User::new(value.id, value.name);
-    Ok(Created(Revised { value, revision }))
+    Ok(Created(WithRevision { value, revision }))
 }
 
 /// Sign in with password
@@ -76,8 +76,8 @@ pub(super) async fn change_password(
     context: OpContext,
     caller: Caller,
     Json(body): Json<PasswordChange>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.change_password(&context, &body, &caller).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.change_password(&context, &body, &caller).await?))
 }
 
 /// List service accounts
@@ -132,8 +132,8 @@ pub(super) async fn delete_service_account(
     aegis: Aegis,
     context: OpContext,
     Path((project, account)): Path<(String, String)>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(
         aegis.delete_service_account(&context, &project, &account).await?,
     ))
 }

@@ -3,7 +3,7 @@
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, routes};
 use hearth_service::error::ApiError;
-use iam_app::app::{Aegis, Revised};
+use iam_app::app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::projects::wire::{
     DeletedProject, ResourceQuota, ResourceQuotas, ResourceQuotasUpdate, UndeleteOptions,
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::extract::{Unfiltered, page_of};
-use super::{Gone, previous_cli};
+use super::{NoContent, previous_cli};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()
@@ -46,10 +46,10 @@ pub(super) async fn delete_project(
     Path(project): Path<String>,
     Query(options): Query<DeleteOptions>,
     headers: HeaderMap,
-) -> Result<Gone, ApiError> {
+) -> Result<NoContent, ApiError> {
     let expects_check = previous_cli::expects_check(&context, &headers);
     let force = options.force.unwrap_or(!expects_check);
-    aegis.delete_project(&context, &project, force).await.map(Gone)
+    aegis.delete_project(&context, &project, force).await.map(NoContent)
 }
 
 /// Restore deleted project
@@ -63,7 +63,7 @@ async fn undelete_project(
     context: OpContext,
     Path(project): Path<String>,
     Query(options): Query<UndeleteOptions>,
-) -> Result<Revised<ProjectView>, ApiError> {
+) -> Result<WithRevision<ProjectView>, ApiError> {
     aegis.restore_project(&context, &project, &options).await
 }
 
@@ -81,7 +81,7 @@ async fn list_deleted_projects(
     Ok(page_of(
         query.page,
         aegis.deleted_projects(&context).await?,
-        |one| one.id.to_string(),
+        |project| project.id.to_string(),
     ))
 }
 
@@ -91,8 +91,8 @@ async fn list_deleted_projects(
 #[utoipa::path(delete, path = "/v1/deleted-projects/{id}", tag = "places",
     params(("id" = String, Path, description = "ID of the project")),
     responses((status = 204, description = "Purged")))]
-async fn purge_project(aegis: Aegis, context: OpContext, Path(id): Path<String>) -> Result<Gone, ApiError> {
-    aegis.purge_project(&context, &id).await.map(Gone)
+async fn purge_project(aegis: Aegis, context: OpContext, Path(id): Path<String>) -> Result<NoContent, ApiError> {
+    aegis.purge_project(&context, &id).await.map(NoContent)
 }
 
 /// Get project quotas
@@ -106,13 +106,13 @@ async fn get_project_quotas(
     context: OpContext,
     Path(project): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<ResourceQuotas>), ApiError> {
-    let found = aegis.quotas(&context, Some(&project)).await?;
-    let limits: Vec<_> = found
+    let quotas = aegis.quotas(&context, Some(&project)).await?;
+    let limits: Vec<_> = quotas
         .resources
         .iter()
-        .map(|one| (&one.kind, one.limit, one.is_default))
+        .map(|quota| (&quota.kind, quota.limit, quota.is_default))
         .collect();
-    Ok(([(header::ETAG, hearth_api::etag_of(&limits))], Json(found)))
+    Ok(([(header::ETAG, hearth_api::etag_of(&limits))], Json(quotas)))
 }
 
 /// Update project quotas
@@ -163,7 +163,7 @@ async fn update_default_quotas(
 
 /// Tells the monitor which deleted projects still have resources. The field names must not change, because
 /// monitors of other releases read them.
-pub(super) async fn stranded(aegis: Aegis, context: OpContext) -> Result<Json<Value>, ApiError> {
+pub(super) async fn list_stranded_projects(aegis: Aegis, context: OpContext) -> Result<Json<Value>, ApiError> {
     let projects = aegis.stranded_projects(&context).await?.into_iter();
-    Ok(Json(projects.map(|one| json!({ "id": one.id, "name": one.name, "resources": ResourceQuota::summary(&one.resources) })).collect()))
+    Ok(Json(projects.map(|project| json!({ "id": project.id, "name": project.name, "resources": ResourceQuota::summary(&project.resources) })).collect()))
 }

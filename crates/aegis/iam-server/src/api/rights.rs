@@ -6,7 +6,7 @@ use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, etag_of};
 use hearth_service::error::ApiError;
 use iam_app::{
-    app::{Aegis, Revised},
+    app::{Aegis, WithRevision},
     http::oauth::no_store,
 };
 use iam_client::OpContext;
@@ -17,7 +17,7 @@ use iam_client::wire::{
 use serde::Deserialize;
 
 use super::extract::{ScopeFilter, Unfiltered, page_of};
-use super::{Created, Gone};
+use super::{Created, NoContent};
 
 /// List folders
 ///
@@ -34,8 +34,8 @@ pub(super) async fn list_folders(
     Path(organisation): Path<String>,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<FolderView>>, ApiError> {
-    let all = aegis.folders(&context, &organisation)?;
-    Ok(page_of(query.page, all, |one| one.name.to_string()))
+    let folders = aegis.folders(&context, &organisation)?;
+    Ok(page_of(query.page, folders, |folder| folder.name.to_string()))
 }
 
 /// Create folder
@@ -73,7 +73,7 @@ pub(super) async fn move_folder(
     context: OpContext,
     Path((organisation, folder)): Path<(String, String)>,
     Json(body): Json<FolderMove>,
-) -> Result<Revised<FolderView>, ApiError> {
+) -> Result<WithRevision<FolderView>, ApiError> {
     aegis.move_folder(&context, &organisation, &folder, &body).await
 }
 
@@ -93,8 +93,8 @@ pub(super) async fn delete_folder(
     aegis: Aegis,
     context: OpContext,
     Path((organisation, folder)): Path<(String, String)>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.delete_folder(&context, &organisation, &folder).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.delete_folder(&context, &organisation, &folder).await?))
 }
 
 /// Move project
@@ -111,7 +111,7 @@ pub(super) async fn move_project(
     context: OpContext,
     Path(project): Path<String>,
     Json(body): Json<ProjectMove>,
-) -> Result<Revised<ProjectView>, ApiError> {
+) -> Result<WithRevision<ProjectView>, ApiError> {
     aegis.move_project(&context, &project, &body).await
 }
 
@@ -143,7 +143,7 @@ pub(super) async fn change_role(
     context: OpContext,
     Path(role): Path<String>,
     Json(body): Json<RoleChange>,
-) -> Result<Revised<RoleView>, ApiError> {
+) -> Result<WithRevision<RoleView>, ApiError> {
     aegis.change_role(&context, &role, &body).await
 }
 
@@ -162,8 +162,8 @@ pub(super) async fn delete_role(
     aegis: Aegis,
     context: OpContext,
     Path(role): Path<String>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.delete_role(&context, &role).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.delete_role(&context, &role).await?))
 }
 
 /// List deny policies
@@ -177,8 +177,8 @@ pub(super) async fn list_denies(
     context: OpContext,
     query: ListQuery<ScopeFilter>,
 ) -> Result<Json<Page<DenyView>>, ApiError> {
-    let all = aegis.denies(&context, query.filter.scope())?;
-    Ok(page_of(query.page, all, |one| one.id.to_string()))
+    let policies = aegis.denies(&context, query.filter.scope())?;
+    Ok(page_of(query.page, policies, |policy| policy.id.to_string()))
 }
 
 /// Create deny policy
@@ -205,8 +205,8 @@ pub(super) async fn delete_deny(
     aegis: Aegis,
     context: OpContext,
     Path(deny): Path<String>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.delete_deny(&context, &deny).await?))
+) -> Result<NoContent, ApiError> {
+    Ok(NoContent(aegis.delete_deny(&context, &deny).await?))
 }
 
 /// Selects the subject whose boundary is returned.
@@ -235,7 +235,7 @@ pub(super) async fn get_boundary(
 
 /// Returns whether `If-Match` is absent or matches `current`. The generic check in `hearth-api` cannot be
 /// used, because the path does not identify the subject.
-fn if_match_holds(headers: &HeaderMap, current: &Boundary) -> bool {
+fn is_if_match_satisfied(headers: &HeaderMap, current: &Boundary) -> bool {
     let tag = etag_of(current);
     let lists = headers
         .get_all(header::IF_MATCH)
@@ -243,7 +243,7 @@ fn if_match_holds(headers: &HeaderMap, current: &Boundary) -> bool {
         .filter_map(|list| list.to_str().ok());
     let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
     !headers.contains_key(header::IF_MATCH)
-        || expected.any(|one| one == "*" || tag == one.trim_start_matches("W/"))
+        || expected.any(|candidate| candidate == "*" || tag == candidate.trim_start_matches("W/"))
 }
 
 /// Set permission boundary
@@ -258,9 +258,9 @@ pub(super) async fn set_boundary(
     context: OpContext,
     headers: HeaderMap,
     Json(body): Json<Boundary>,
-) -> Result<Revised<Boundary>, ApiError> {
+) -> Result<WithRevision<Boundary>, ApiError> {
     aegis
-        .set_boundary(&context, &body, |current| if_match_holds(&headers, current))
+        .set_boundary(&context, &body, |current| is_if_match_satisfied(&headers, current))
         .await
 }
 
@@ -275,7 +275,7 @@ pub(super) async fn narrow(
     context: OpContext,
     Json(body): Json<Limit>,
 ) -> Result<Response, ApiError> {
-    let tokens = aegis.narrow(&context, Some(&body))?;
+    let tokens = aegis.restricted_token(&context, Some(&body))?;
     Ok(no_store(Json(tokens).into_response()))
 }
 

@@ -39,14 +39,14 @@ fn error_body(status: StatusCode, scim_type: Option<String>, detail: &str) -> Va
 }
 
 /// Builds an error response with the common status and headers, and a SCIM error body (section 3.12).
-fn failure(mut error: ApiError) -> Response {
-    let named = error
+fn error_response(mut error: ApiError) -> Response {
+    let explicit_type = error
         .source
         .as_ref()
         .and_then(|source| source.downcast_ref::<ScimType>())
         .map(ToString::to_string);
     let scim_type = match error.kind {
-        ErrorKind::InvalidArgument => named.or_else(|| Some(ScimType::InvalidValue.to_string())),
+        ErrorKind::InvalidArgument => explicit_type.or_else(|| Some(ScimType::InvalidValue.to_string())),
         ErrorKind::AlreadyExists => Some("uniqueness".to_owned()),
         // In SCIM, 412 means a failed `If-Match`.
         ErrorKind::FailedPrecondition => {
@@ -86,7 +86,7 @@ async fn serve(
     uri: Uri,
     body: Body,
 ) -> Response {
-    let served = async {
+    let response = async {
         route(
             &aegis,
             &context?,
@@ -97,7 +97,7 @@ async fn serve(
         )
         .await
     };
-    served.await.unwrap_or_else(failure)
+    response.await.unwrap_or_else(error_response)
 }
 
 async fn route(
@@ -112,12 +112,12 @@ async fn route(
     let (endpoint, id) = path
         .split_once('/')
         .map_or((path, None), |(endpoint, id)| (endpoint, Some(id)));
-    let is_large = endpoint == "Groups"
+    let allows_large_body = endpoint == "Groups"
         && method != Method::GET
         && context
             .check("iam.group.update", &iam_client::ResourceRef::Root)
             .is_ok();
-    let limit = if is_large { MAX_GROUP_BODY } else { MAX_BODY };
+    let limit = if allows_large_body { MAX_GROUP_BODY } else { MAX_BODY };
     let body = async { parse_body(&upload::read(body, limit).await?) };
     let ok = |resource: Value| respond(StatusCode::OK, &resource);
     let kind = match endpoint {
@@ -136,11 +136,11 @@ async fn route(
             ));
         }
         _ => {
-            let found = aegis
+            let document = aegis
                 .scim_discovery(endpoint, id)
                 .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "no such SCIM endpoint"))?;
             return Ok(if method == Method::GET {
-                ok(found)
+                ok(document)
             } else {
                 method_not_allowed()
             });

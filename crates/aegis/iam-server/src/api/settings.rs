@@ -5,7 +5,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use hearth_api::routes;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
-use iam_app::app::{Aegis, MAX_LOGO_BYTES, Revised};
+use iam_app::app::{Aegis, MAX_LOGO_BYTES, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::Page;
 use iam_client::wire::settings::{
@@ -14,7 +14,7 @@ use iam_client::wire::settings::{
 };
 use utoipa_axum::router::OpenApiRouter;
 
-use super::Gone;
+use super::NoContent;
 use super::extract::{Unfiltered, page_of};
 use super::upload::{self, File};
 
@@ -48,7 +48,7 @@ async fn update_sign_in_settings(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<SignInSettingsUpdate>,
-) -> Result<Revised<SignInSettings>, ApiError> {
+) -> Result<WithRevision<SignInSettings>, ApiError> {
     aegis.update_sign_in_settings(&context, &body).await
 }
 
@@ -59,10 +59,10 @@ async fn update_sign_in_settings(
 #[utoipa::path(put, path = "/v1/sign-in-settings/logo", tag = "sign-in",
     request_body(content = File, content_type = "application/octet-stream"),
     responses((status = 204, description = "Set")))]
-async fn set_logo(aegis: Aegis, context: OpContext, body: Body) -> Result<Gone, ApiError> {
+async fn set_logo(aegis: Aegis, context: OpContext, body: Body) -> Result<NoContent, ApiError> {
     context.check("iam.provider.set", &iam_client::ResourceRef::Root)?;
     let image = upload::read(body, MAX_LOGO_BYTES).await?;
-    aegis.set_logo(&context, Some(&image)).await.map(Gone)
+    aegis.set_logo(&context, Some(&image)).await.map(NoContent)
 }
 
 /// Delete logo
@@ -70,8 +70,8 @@ async fn set_logo(aegis: Aegis, context: OpContext, body: Body) -> Result<Gone, 
 /// Requires the role `admin` on the root scope and a token for the audience `hearth-credentials`.
 #[utoipa::path(delete, path = "/v1/sign-in-settings/logo", tag = "sign-in",
     responses((status = 204, description = "Deleted")))]
-async fn delete_logo(aegis: Aegis, context: OpContext) -> Result<Gone, ApiError> {
-    aegis.set_logo(&context, None).await.map(Gone)
+async fn delete_logo(aegis: Aegis, context: OpContext) -> Result<NoContent, ApiError> {
+    aegis.set_logo(&context, None).await.map(NoContent)
 }
 
 /// Get SMTP settings
@@ -94,7 +94,7 @@ async fn set_smtp(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<SmtpSettings>,
-) -> Result<Revised<SmtpSettings>, ApiError> {
+) -> Result<WithRevision<SmtpSettings>, ApiError> {
     aegis.set_smtp(&context, &body).await
 }
 
@@ -103,8 +103,8 @@ async fn set_smtp(
 /// Requires the role `admin` on the root scope and a token for the audience `hearth-credentials`.
 #[utoipa::path(delete, path = "/v1/smtp", tag = "sign-in",
     responses((status = 204, description = "Deleted")))]
-async fn delete_smtp(aegis: Aegis, context: OpContext) -> Result<Gone, ApiError> {
-    aegis.delete_smtp(&context).await.map(Gone)
+async fn delete_smtp(aegis: Aegis, context: OpContext) -> Result<NoContent, ApiError> {
+    aegis.delete_smtp(&context).await.map(NoContent)
 }
 
 /// Send test email
@@ -138,8 +138,8 @@ async fn list_directories(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<Directory>>, ApiError> {
-    Ok(page_of(query.page, aegis.directories(&context).await?, |one| {
-        one.name.clone()
+    Ok(page_of(query.page, aegis.directories(&context).await?, |directory| {
+        directory.name.clone()
     }))
 }
 
@@ -156,10 +156,10 @@ async fn get_directory(
     context: OpContext,
     Path(directory): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<Directory>), ApiError> {
-    let found = aegis.directory(&context, &directory).await?;
+    let view = aegis.directory(&context, &directory).await?;
     Ok((
-        [(header::ETAG, hearth_api::etag_of(&found.settings))],
-        Json(found),
+        [(header::ETAG, hearth_api::etag_of(&view.settings))],
+        Json(view),
     ))
 }
 

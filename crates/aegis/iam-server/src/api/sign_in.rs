@@ -6,10 +6,10 @@ use hearth_service::error::{ErrorKind, http_status};
 use iam_app::{
     app::{
         Aegis, Caller,
-        openid::{Browser, SignedIn, Step},
+        openid::{Browser, BrowserSignIn, AuthorizationStage},
     },
     http::{
-        pages::{PageForm, cookie, escape, failure, notice, onward, page, redirect, set_cookie},
+        pages::{PageForm, cookie, escape, error_page, notice, meta_redirect, page, redirect, set_cookie},
         return_to::ReturnTo,
     },
 };
@@ -28,54 +28,54 @@ pub(super) struct SignInForm {
 }
 
 /// Renders the sign-in page.
-pub(super) fn form(
+pub(super) fn sign_in_page(
     aegis: &Aegis,
     status: StatusCode,
-    then: &ReturnTo,
-    program: Option<&str>,
-    name: &str,
-    problem: &str,
+    return_to: &ReturnTo,
+    client_name: Option<&str>,
+    username: &str,
+    error_message: &str,
 ) -> Response {
-    let what = match (then, program) {
-        (ReturnTo::Authorize(_), Some(program)) => {
-            format!("<p>to continue to <strong>{}</strong></p>\n", escape(program))
+    let purpose = match (return_to, client_name) {
+        (ReturnTo::Authorize(_), Some(client_name)) => {
+            format!("<p>to continue to <strong>{}</strong></p>\n", escape(client_name))
         }
         (ReturnTo::Account, _) => "<p>to manage your account</p>\n".to_owned(),
         (ReturnTo::Console(_), _) => "<p>to continue to the console</p>\n".to_owned(),
         _ => "<p>to approve a device</p>\n".to_owned(),
     };
     // Focus the password field if the username is already filled in, as it is after a wrong password.
-    let (on_name, on_password) = if name.is_empty() {
+    let (username_focus, password_focus) = if username.is_empty() {
         (" autofocus", "")
     } else {
         ("", " autofocus")
     };
     let body = format!(
-        "{what}{}<form method=\"post\" action=\"/sign-in\">\n\
+        "{purpose}{}<form method=\"post\" action=\"/sign-in\">\n\
          <input type=\"hidden\" name=\"then\" value=\"{}\">\n\
          <label>Username\n<input name=\"username\" value=\"{}\" autocomplete=\"username\" autocapitalize=\"none\" \
-         spellcheck=\"false\" required{on_name}></label>\n\
+         spellcheck=\"false\" required{username_focus}></label>\n\
          <label>Password\n<input name=\"password\" type=\"password\" autocomplete=\"current-password\" \
-         required{on_password}></label>\n\
+         required{password_focus}></label>\n\
          <p class=\"buttons\"><button>Sign in</button></p>\n</form>\n{}{}\
          <p class=\"forgot quiet\"><a href=\"/account/forgot\">Forgot your password?</a></p>\n",
-        notice(problem),
-        escape(&then.to_path()),
-        escape(name),
-        passkeys::button(aegis, then),
-        federation::buttons(aegis, then),
+        notice(error_message),
+        escape(&return_to.to_path()),
+        escape(username),
+        passkeys::sign_in_button(aegis, return_to),
+        federation::provider_buttons(aegis, return_to),
     );
     page(status, "Sign in", &body)
 }
 
 /// Returns the request's browser session, or `None` if it is not signed in.
-pub(super) async fn browser(aegis: &Aegis, headers: &HeaderMap) -> Result<Option<Browser>, Box<Response>> {
+pub(super) async fn browser_session(aegis: &Aegis, headers: &HeaderMap) -> Result<Option<Browser>, Box<Response>> {
     match cookie(headers) {
         None => Ok(None),
         Some(cookie) => aegis
             .browser(cookie)
             .await
-            .map_err(|error| Box::new(failure(error))),
+            .map_err(|error| Box::new(error_page(error))),
     }
 }
 
@@ -94,64 +94,64 @@ pub(super) async fn sign_in(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    PageForm(given): PageForm<SignInForm>,
+    PageForm(input): PageForm<SignInForm>,
 ) -> Response {
-    let then = ReturnTo::parse(&given.then).unwrap_or(ReturnTo::Device(None));
-    let before = match browser(&aegis, &headers).await {
-        Ok(before) => before,
+    let return_to = ReturnTo::parse(&input.then).unwrap_or(ReturnTo::Device(None));
+    let previous_session = match browser_session(&aegis, &headers).await {
+        Ok(previous_session) => previous_session,
         Err(response) => return *response,
     };
     let signed_in = aegis
-        .sign_in_browser(&given.username, &given.password, before.as_ref(), &caller)
+        .sign_in_browser(&input.username, &input.password, previous_session.as_ref(), &caller)
         .await;
     match signed_in {
-        Ok(signed_in) => after_first_factor(&aegis, &then, signed_in, &caller).await,
+        Ok(signed_in) => after_first_factor(&aegis, &return_to, signed_in, &caller).await,
         Err(error)
             if matches!(
                 error.kind,
                 ErrorKind::Unauthenticated | ErrorKind::ResourceExhausted
             ) =>
         {
-            let program = match &then {
-                ReturnTo::Authorize(query) => openid::program(query),
+            let client_name = match &return_to {
+                ReturnTo::Authorize(query) => openid::client_name(query),
                 ReturnTo::Device(_) | ReturnTo::Account | ReturnTo::Console(_) => None,
             };
             let status = http_status(error.kind);
-            form(
+            sign_in_page(
                 &aegis,
                 status,
-                &then,
-                program.as_deref(),
-                &given.username,
+                &return_to,
+                client_name.as_deref(),
+                &input.username,
                 &error.to_string(),
             )
         }
-        Err(error) => failure(error),
+        Err(error) => error_page(error),
     }
 }
 
 pub(super) async fn after_first_factor(
     aegis: &Aegis,
-    then: &ReturnTo,
-    signed_in: SignedIn,
+    return_to: &ReturnTo,
+    signed_in: BrowserSignIn,
     caller: &Caller,
 ) -> Response {
     match signed_in {
-        SignedIn::Wholly(browser) => go_on(aegis, then, &browser, caller).await,
-        SignedIn::Half(half) => set_cookie(
-            factor_pages::ask_second_factor(aegis, then, &half).await,
-            &half.cookie(),
+        BrowserSignIn::Complete(browser) => finish_sign_in(aegis, return_to, &browser, caller).await,
+        BrowserSignIn::NeedsSecondFactor(partial_session) => set_cookie(
+            factor_pages::ask_second_factor(aegis, return_to, &partial_session).await,
+            &partial_session.cookie(),
         ),
     }
 }
 
 /// Sets the session cookie and continues to the page that required the sign-in.
-pub(super) async fn go_on(aegis: &Aegis, then: &ReturnTo, browser: &Browser, caller: &Caller) -> Response {
-    let response = match then {
+pub(super) async fn finish_sign_in(aegis: &Aegis, return_to: &ReturnTo, browser: &Browser, caller: &Caller) -> Response {
+    let response = match return_to {
         ReturnTo::Authorize(query) => {
-            openid::proceed(aegis, query, Some(browser), Step::SignedIn, caller, true).await
+            openid::continue_authorization(aegis, query, Some(browser), AuthorizationStage::SignedIn, caller, true).await
         }
-        ReturnTo::Device(_) | ReturnTo::Account | ReturnTo::Console(_) => redirect(&then.to_path()),
+        ReturnTo::Device(_) | ReturnTo::Account | ReturnTo::Console(_) => redirect(&return_to.to_path()),
     };
     set_cookie(response, &browser.cookie())
 }
@@ -164,16 +164,16 @@ pub(super) struct FactorForm {
     then: String,
 }
 
-pub(super) fn ask_code(aegis: &Aegis, status: StatusCode, then: &ReturnTo, problem: &str) -> Response {
+pub(super) fn code_prompt_page(aegis: &Aegis, status: StatusCode, return_to: &ReturnTo, error_message: &str) -> Response {
     let body = format!(
         "<p>Enter the code from your authenticator app, or a recovery code.</p>\n{}\
          <form method=\"post\" action=\"/second-factor\">\n\
          <input type=\"hidden\" name=\"then\" value=\"{}\">\n\
          <label>Code\n<input class=\"code\" name=\"code\" autocomplete=\"one-time-code\" required autofocus></label>\n\
          <p class=\"buttons\"><button>Sign in</button></p>\n</form>\n{}",
-        notice(problem),
-        escape(&then.to_path()),
-        passkeys::button(aegis, then),
+        notice(error_message),
+        escape(&return_to.to_path()),
+        passkeys::sign_in_button(aegis, return_to),
     );
     page(status, "Two-factor authentication", &body)
 }
@@ -193,23 +193,23 @@ pub(super) async fn second_factor(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    PageForm(given): PageForm<FactorForm>,
+    PageForm(input): PageForm<FactorForm>,
 ) -> Response {
-    let then = ReturnTo::parse(&given.then).unwrap_or(ReturnTo::Account);
+    let return_to = ReturnTo::parse(&input.then).unwrap_or(ReturnTo::Account);
     let cookie = cookie(&headers).unwrap_or_default();
-    match aegis.show_factor(cookie, &given.code, &caller).await {
-        Ok(browser) => go_on(&aegis, &then, &browser, &caller).await,
+    match aegis.sign_in_with_code(cookie, &input.code, &caller).await {
+        Ok(browser) => finish_sign_in(&aegis, &return_to, &browser, &caller).await,
         // Too much time has passed since the password was entered.
-        Err(error) if error.kind == ErrorKind::FailedPrecondition => form(
+        Err(error) if error.kind == ErrorKind::FailedPrecondition => sign_in_page(
             &aegis,
             http_status(ErrorKind::Unauthenticated),
-            &then,
+            &return_to,
             None,
             "",
             &error.to_string(),
         ),
-        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => failure(error),
-        Err(error) => ask_code(&aegis, http_status(error.kind), &then, &error.to_string()),
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
+        Err(error) => code_prompt_page(&aegis, http_status(error.kind), &return_to, &error.to_string()),
     }
 }
 
@@ -221,7 +221,7 @@ pub(super) struct SignOutForm {
     token: String,
 }
 
-const SIGN_OUT: &str = "sign-out";
+const SIGN_OUT_FORM: &str = "sign-out";
 
 /// The form that signs this browser out. `content` is HTML.
 pub(super) fn sign_out_form(browser: &Browser, request: &str, content: &str) -> String {
@@ -230,12 +230,12 @@ pub(super) fn sign_out_form(browser: &Browser, request: &str, content: &str) -> 
          <input type=\"hidden\" name=\"request\" value=\"{}\">\n\
          <input type=\"hidden\" name=\"token\" value=\"{}\">\n{content}</form>\n",
         escape(request),
-        browser.form_token(SIGN_OUT, request),
+        browser.form_token(SIGN_OUT_FORM, request),
     )
 }
 
 /// Renders the page that asks the user to confirm the sign-out.
-pub(super) fn ask_sign_out(browser: &Browser, request: &str) -> Response {
+pub(super) fn confirm_sign_out_page(browser: &Browser, request: &str) -> Response {
     let body = format!(
         "<p>You are signed in as <strong>{}</strong>. Applications that you signed in to from this browser will ask you \
          to sign in again.</p>\n{}",
@@ -251,10 +251,10 @@ pub(super) fn ask_sign_out(browser: &Browser, request: &str) -> Response {
 
 /// Clears the session cookie, and either forwards the browser to the given URL or shows the "Signed out"
 /// page.
-pub(super) fn signed_out(then: Option<&str>, after_form: bool) -> Response {
-    let response = match then {
-        Some(to) if after_form => onward(to),
-        Some(to) => redirect(to),
+pub(super) fn signed_out_response(return_to: Option<&str>, after_form: bool) -> Response {
+    let response = match return_to {
+        Some(url) if after_form => meta_redirect(url),
+        Some(url) => redirect(url),
         None => page(StatusCode::OK, "Signed out", "<p>You can close this page.</p>\n"),
     };
     set_cookie(response, "")
@@ -273,31 +273,31 @@ pub(super) async fn sign_out(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    PageForm(given): PageForm<SignOutForm>,
+    PageForm(input): PageForm<SignOutForm>,
 ) -> Response {
-    let browser = match browser(&aegis, &headers).await {
+    let browser = match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
-        Ok(None) => return signed_out(None, true),
+        Ok(None) => return signed_out_response(None, true),
         Err(response) => return *response,
     };
-    if !browser.made_form(SIGN_OUT, &given.request, &given.token) {
+    if !browser.verify_form_token(SIGN_OUT_FORM, &input.request, &input.token) {
         return page(
             StatusCode::FORBIDDEN,
             "Request rejected",
             "<p role=\"alert\">This page has expired. Reload it.</p>\n",
         );
     }
-    let Some(request) = openid::query(&given.request) else {
-        return signed_out(None, true);
+    let Some(request) = openid::parse_query(&input.request) else {
+        return signed_out_response(None, true);
     };
-    let checked = match aegis.check_sign_out(&request, Some(&browser)).await {
-        Ok(checked) => checked,
-        Err(error) => return failure(error),
+    let logout = match aegis.check_sign_out(&request, Some(&browser)).await {
+        Ok(logout) => logout,
+        Err(error) => return error_page(error),
     };
     if let Err(error) = aegis.sign_out_browser(&browser, &caller).await {
-        return failure(error);
+        return error_page(error);
     }
-    signed_out(checked.then.as_deref(), true)
+    signed_out_response(logout.redirect_url.as_deref(), true)
 }
 
 /// Returns the unparsed query string, so that a form can submit it again.

@@ -9,14 +9,14 @@ use iam_client::wire::{Page, SignInView};
 
 use super::extract::{Unfiltered, page_of};
 
-async fn list(
+async fn list_sessions(
     aegis: &Aegis,
     context: &OpContext,
     user: Option<&str>,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<SignInView>>, ApiError> {
-    let all = aegis.sign_ins(context, user).await?;
-    Ok(page_of(query.page, all, |one| one.id.clone()))
+    let sessions = aegis.sign_ins(context, user).await?;
+    Ok(page_of(query.page, sessions, |session| session.id.clone()))
 }
 
 /// List own sessions
@@ -30,7 +30,7 @@ pub(super) async fn own(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<SignInView>>, ApiError> {
-    list(&aegis, &context, None, query).await
+    list_sessions(&aegis, &context, None, query).await
 }
 
 /// End own session
@@ -63,7 +63,7 @@ pub(super) async fn of_user(
     Path(user): Path<String>,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<SignInView>>, ApiError> {
-    list(&aegis, &context, Some(&user), query).await
+    list_sessions(&aegis, &context, Some(&user), query).await
 }
 
 /// End user's session

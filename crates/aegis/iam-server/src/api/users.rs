@@ -7,7 +7,7 @@ use hearth_api::routes;
 use hearth_api::{Json, ListQuery, OptionalJson, PageAlias, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_app::{
-    app::{Aegis, MAX_IMPORT_BYTES, Revised},
+    app::{Aegis, MAX_IMPORT_BYTES, WithRevision},
     http::oauth::no_store,
 };
 use iam_client::OpContext;
@@ -20,7 +20,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use super::extract::{Unfiltered, page_of};
 use super::upload::{self, File};
-use super::{Created, Gone};
+use super::{Created, NoContent};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()
@@ -108,7 +108,7 @@ async fn change_user(
     context: OpContext,
     Path(user): Path<String>,
     Json(body): Json<UserUpdate>,
-) -> Result<Revised<User>, ApiError> {
+) -> Result<WithRevision<User>, ApiError> {
     aegis.change_user(&context, &user, &body).await
 }
 
@@ -120,8 +120,8 @@ async fn change_user(
         ("user" = String, Path, description = "Name of the user"),
     ),
     responses((status = 204, description = "Deleted")))]
-async fn delete_user(aegis: Aegis, context: OpContext, Path(user): Path<String>) -> Result<Gone, ApiError> {
-    aegis.delete_user(&context, &user).await.map(Gone)
+async fn delete_user(aegis: Aegis, context: OpContext, Path(user): Path<String>) -> Result<NoContent, ApiError> {
+    aegis.delete_user(&context, &user).await.map(NoContent)
 }
 
 /// Reset two-factor authentication
@@ -245,7 +245,7 @@ async fn set_user_attributes(
     context: OpContext,
     Path(user): Path<String>,
     Json(body): Json<UserAttributes>,
-) -> Result<Revised<UserAttributes>, ApiError> {
+) -> Result<WithRevision<UserAttributes>, ApiError> {
     aegis.set_user_attributes(&context, &user, &body).await
 }
 
@@ -431,7 +431,7 @@ async fn put_group(
     context: OpContext,
     Path(group): Path<String>,
     Json(body): Json<GroupMembers>,
-) -> Result<Revised<Group>, ApiError> {
+) -> Result<WithRevision<Group>, ApiError> {
     aegis.put_group(&context, &group, &body).await
 }
 
@@ -449,7 +449,7 @@ async fn update_group(
     context: OpContext,
     Path(group): Path<String>,
     Json(body): Json<GroupUpdate>,
-) -> Result<Revised<Group>, ApiError> {
+) -> Result<WithRevision<Group>, ApiError> {
     aegis.update_group(&context, &group, &body).await
 }
 
@@ -461,6 +461,6 @@ async fn update_group(
         ("group" = String, Path, description = "Name of the group"),
     ),
     responses((status = 204, description = "Deleted")))]
-async fn delete_group(aegis: Aegis, context: OpContext, Path(group): Path<String>) -> Result<Gone, ApiError> {
-    aegis.delete_group(&context, &group).await.map(Gone)
+async fn delete_group(aegis: Aegis, context: OpContext, Path(group): Path<String>) -> Result<NoContent, ApiError> {
+    aegis.delete_group(&context, &group).await.map(NoContent)
 }

@@ -5,26 +5,26 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use tower::ServiceExt as _;
 
-use super::{Answer, PASSWORD, Server};
+use super::{TestResponse, PASSWORD, Server};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Browser {
     pub(crate) cookie: Option<String>,
     /// The cookie that holds the state of a sign-in at an external identity provider.
-    pub(crate) away: Option<String>,
+    pub(crate) federation_cookie: Option<String>,
 }
 
 /// Percent-encodes a form or query value.
 pub(crate) fn encode(text: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-    let one = |byte: u8| {
-        if plain(byte) {
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    let encode_byte = |byte: u8| {
+        if is_unreserved(byte) {
             char::from(byte).to_string()
         } else {
             format!("%{byte:02X}")
         }
     };
-    text.bytes().map(one).collect()
+    text.bytes().map(encode_byte).collect()
 }
 
 pub(crate) fn form(fields: &[(&str, &str)]) -> String {
@@ -49,11 +49,11 @@ pub(crate) fn field(page: &str, name: &str) -> Option<String> {
 }
 
 /// Returns the target of a `Location` header or of a meta refresh.
-pub(crate) fn onward(answer: &Answer) -> Option<String> {
-    if let Some(location) = answer.headers.get("location") {
+pub(crate) fn redirect_target(response: &TestResponse) -> Option<String> {
+    if let Some(location) = response.headers.get("location") {
         return Some(location.to_str().unwrap().to_owned());
     }
-    let (_, rest) = answer.text.split_once("content=\"0;url=")?;
+    let (_, rest) = response.text.split_once("content=\"0;url=")?;
     Some(unescape(rest.split_once('"')?.0))
 }
 
@@ -79,14 +79,14 @@ pub(crate) fn parameter(uri: &str, name: &str) -> Option<String> {
 impl Browser {
     /// Sends a request with the stored cookies and stores those that the response sets. Asserts the cookie
     /// attributes and, for HTML, the content security policy.
-    pub(crate) async fn ask(
+    pub(crate) async fn send(
         &mut self,
         server: &Server,
         method: &str,
         path: &str,
         origin: Option<&str>,
         body: String,
-    ) -> Answer {
+    ) -> TestResponse {
         let mut request = Request::builder().method(method).uri(path);
         if method == "POST" {
             request = request.header("content-type", "application/x-www-form-urlencoded");
@@ -97,7 +97,7 @@ impl Browser {
         if let Some(cookie) = &self.cookie {
             request = request.header("cookie", format!("theme=dark; __Host-hearth={cookie}"));
         }
-        if let Some(cookie) = &self.away {
+        if let Some(cookie) = &self.federation_cookie {
             request = request.header("cookie", format!("__Host-hearth-away={cookie}"));
         }
         let response = server
@@ -108,18 +108,18 @@ impl Browser {
             .unwrap();
         let status = response.status();
         let headers = response.headers().clone();
-        for set in headers.get_all("set-cookie") {
-            let text = set.to_str().unwrap();
+        for set_cookie in headers.get_all("set-cookie") {
+            let text = set_cookie.to_str().unwrap();
             for part in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Lax"] {
                 assert!(text.contains(part), "{text}");
             }
             let (name, value) = text.split(';').next().unwrap().split_once('=').unwrap();
-            let kept = match name {
+            let slot = match name {
                 "__Host-hearth" => &mut self.cookie,
-                "__Host-hearth-away" => &mut self.away,
+                "__Host-hearth-away" => &mut self.federation_cookie,
                 other => panic!("unexpected cookie {other}"),
             };
-            *kept = (!value.is_empty()).then(|| value.to_owned());
+            *slot = (!value.is_empty()).then(|| value.to_owned());
         }
         let text = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         let text = String::from_utf8(text.to_vec()).unwrap();
@@ -130,36 +130,36 @@ impl Browser {
             let policy = headers["content-security-policy"].to_str().unwrap();
             assert!(policy.contains("default-src 'none'") && policy.contains("frame-ancestors 'none'"));
             assert_eq!(headers["cache-control"], "no-store");
-            let ours = text
+            let external_scripts = text
                 .matches("<script src=\"/passkeys.js\" defer></script>")
                 .count();
             // The form_post page has one inline script, which its policy names by hash.
-            let inline = usize::from(policy.contains("script-src 'sha256-"));
-            assert_eq!(text.matches("<script").count(), ours + inline, "{text}");
-            assert_eq!(policy.contains("script-src 'self'"), ours == 1, "{policy}");
+            let inline_scripts = usize::from(policy.contains("script-src 'sha256-"));
+            assert_eq!(text.matches("<script").count(), external_scripts + inline_scripts, "{text}");
+            assert_eq!(policy.contains("script-src 'self'"), external_scripts == 1, "{policy}");
         }
-        Answer {
+        TestResponse {
             status,
             headers,
             text,
         }
     }
 
-    pub(crate) async fn get(&mut self, server: &Server, path: &str) -> Answer {
-        self.ask(server, "GET", path, None, String::new()).await
+    pub(crate) async fn get(&mut self, server: &Server, path: &str) -> TestResponse {
+        self.send(server, "GET", path, None, String::new()).await
     }
 
     /// Submits a form with Aegis's own origin.
-    pub(crate) async fn submit(&mut self, server: &Server, path: &str, fields: &[(&str, &str)]) -> Answer {
+    pub(crate) async fn submit(&mut self, server: &Server, path: &str, fields: &[(&str, &str)]) -> TestResponse {
         let origin = server.aegis.settings().public_url.clone();
-        self.ask(server, "POST", path, Some(&origin), form(fields)).await
+        self.send(server, "POST", path, Some(&origin), form(fields)).await
     }
 
     /// Fills in the sign-in form of a page.
-    pub(crate) async fn sign_in(&mut self, server: &Server, page: &Answer, name: &str) -> Answer {
-        let then = field(&page.text, "then").unwrap_or_else(|| panic!("no sign-in form in {}", page.text));
+    pub(crate) async fn sign_in(&mut self, server: &Server, page: &TestResponse, name: &str) -> TestResponse {
+        let return_path = field(&page.text, "then").unwrap_or_else(|| panic!("no sign-in form in {}", page.text));
         let fields = [
-            ("then", then.as_str()),
+            ("then", return_path.as_str()),
             ("username", name),
             ("password", PASSWORD),
         ];
@@ -167,7 +167,7 @@ impl Browser {
     }
 
     /// Submits the consent form on `page` with `decision`.
-    pub(crate) async fn consent(&mut self, server: &Server, page: &Answer, decision: &str) -> Answer {
+    pub(crate) async fn consent(&mut self, server: &Server, page: &TestResponse, decision: &str) -> TestResponse {
         let request = field(&page.text, "request");
         let token = field(&page.text, "token");
         let request = request.unwrap_or_else(|| panic!("no consent form in {}", page.text));
@@ -181,12 +181,12 @@ impl Browser {
 
     /// Submits `decision` for the user code `code` on the device page, first signing in as `root` if
     /// necessary.
-    pub(crate) async fn decide(&mut self, server: &Server, code: &str, decision: &str) -> Answer {
+    pub(crate) async fn submit_device_decision(&mut self, server: &Server, code: &str, decision: &str) -> TestResponse {
         let mut page = self.get(server, "/device").await;
         if field(&page.text, "then").is_some() {
             let signed_in = self.sign_in(server, &page, "root").await;
             assert_eq!(signed_in.status, StatusCode::SEE_OTHER, "{}", signed_in.text);
-            page = self.get(server, &onward(&signed_in).unwrap()).await;
+            page = self.get(server, &redirect_target(&signed_in).unwrap()).await;
         }
         let token = field(&page.text, "token").unwrap();
         let fields = [("user_code", code), ("token", &token), ("decision", decision)];

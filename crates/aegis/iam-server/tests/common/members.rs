@@ -15,7 +15,7 @@ use test_env::wait;
 use super::{DOMAIN, Server, URL, secrets, settings};
 
 /// Upper bound for every wait. It is generous because the host may be under load.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const CLUSTER_WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Three Chainfire members and their CA. The caller starts the members.
 pub(crate) struct Cluster {
@@ -46,10 +46,10 @@ impl Cluster {
             ca_key: Some(self.pki.authority.key_pem().to_owned()),
             ..secrets()
         };
-        let aegis = wait::until_async("Aegis opens the store", PATIENCE, async || {
+        let aegis = wait::until_async("Aegis opens the store", CLUSTER_WAIT_TIMEOUT, async || {
             let store = Store::Chainfire(ChainfireStore::new(client.clone(), Arc::clone(&secrets.sealer)));
-            let opened = Aegis::open(store, authorizer.clone(), settings(), &secrets).await;
-            opened.map_err(|error| format!("{error:?}"))
+            let result = Aegis::open(store, authorizer.clone(), settings(), &secrets).await;
+            result.map_err(|error| format!("{error:?}"))
         })
         .await;
         // `Server` requires an in-memory store, but this server does not use it.

@@ -67,13 +67,13 @@ pub(crate) struct Server {
 }
 
 /// An HTTP response with its body read into a string.
-pub(crate) struct Answer {
+pub(crate) struct TestResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) text: String,
 }
 
-impl Answer {
+impl TestResponse {
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error} in `{}`", self.text))
     }
@@ -92,7 +92,7 @@ impl Answer {
 /// need it, and those are tested in `processes.rs`.
 pub(crate) fn router(aegis: &Aegis) -> Router {
     let config =
-        chainfire_client::ClientConfig::new([format!("127.0.0.1:{}", test_env::keep_port().unwrap())]);
+        chainfire_client::ClientConfig::new([format!("127.0.0.1:{}", test_env::reserve_port().unwrap())]);
     let client = chainfire_client::Client::connect(&config, None).unwrap();
     let unused = |_: &_| {
         Err(ApiError::new(
@@ -142,7 +142,7 @@ impl Server {
             ..settings()
         };
         let authorizer = self.aegis.authorizer().clone();
-        let aegis = Aegis::open(memory(self), authorizer, settings, &secrets)
+        let aegis = Aegis::open(memory_store(self), authorizer, settings, &secrets)
             .await
             .unwrap();
         Self {
@@ -153,7 +153,7 @@ impl Server {
     }
 
     /// Returns a handle to the same server that sets the `Host` header of every request to `host`.
-    pub(crate) fn at(&self, host: &'static str) -> Self {
+    pub(crate) fn with_host(&self, host: &'static str) -> Self {
         let set_host = move |mut request: Request<Body>| async move {
             request.headers_mut().insert("host", host.parse().unwrap());
             request
@@ -168,14 +168,14 @@ impl Server {
 /// Starts a server and creates the first administrator, `root`. Returns the server and root's access token.
 pub(crate) async fn bootstrapped() -> (Server, String) {
     let server = server().await;
-    let token = server.first_administrator().await;
+    let token = server.create_first_administrator().await;
     (server, token)
 }
 
 /// The credentials that a test request carries.
 #[derive(Clone, Debug)]
-pub(crate) enum As {
-    Nobody,
+pub(crate) enum RequestAuth {
+    Anonymous,
     Token(String),
     /// A client certificate with this identity path.
     Certificate(&'static str),
@@ -183,10 +183,10 @@ pub(crate) enum As {
 
 impl Server {
     /// Bootstraps the administrator `root` and returns its access token.
-    pub(crate) async fn first_administrator(&self) -> String {
+    pub(crate) async fn create_first_administrator(&self) -> String {
         let body = json!({"token": TOKEN, "username": "root", "password": PASSWORD});
-        let answer = self.post("/v1/bootstrap", None, &body).await;
-        assert_eq!(answer.status, StatusCode::CREATED, "{}", answer.text);
+        let response = self.post("/v1/bootstrap", None, &body).await;
+        assert_eq!(response.status, StatusCode::CREATED, "{}", response.text);
         self.sign_in("root").await
     }
 
@@ -194,19 +194,19 @@ impl Server {
         &self,
         method: &str,
         path: &str,
-        who: &As,
-        content: &str,
+        auth: &RequestAuth,
+        content_type: &str,
         body: String,
-    ) -> Answer {
+    ) -> TestResponse {
         let mut request = Request::builder().method(method).uri(path);
-        if !content.is_empty() {
-            request = request.header("content-type", content);
+        if !content_type.is_empty() {
+            request = request.header("content-type", content_type);
         }
-        if let As::Token(token) = who {
+        if let RequestAuth::Token(token) = auth {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let mut request = request.body(Body::from(body)).unwrap();
-        if let As::Certificate(path) = who {
+        if let RequestAuth::Certificate(path) = auth {
             let peer = PeerIdentity {
                 trust_domain: DOMAIN.to_owned(),
                 path: (*path).to_owned(),
@@ -217,105 +217,105 @@ impl Server {
         let status = response.status();
         let headers = response.headers().clone();
         let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
-        Answer {
+        TestResponse {
             status,
             headers,
             text: String::from_utf8(bytes.to_vec()).unwrap(),
         }
     }
 
-    pub(crate) async fn post(&self, path: &str, token: Option<&str>, body: &Value) -> Answer {
-        let who = token.map_or(As::Nobody, |token| As::Token(token.to_owned()));
-        self.send("POST", path, &who, "application/json", body.to_string())
+    pub(crate) async fn post(&self, path: &str, token: Option<&str>, body: &Value) -> TestResponse {
+        let auth = token.map_or(RequestAuth::Anonymous, |token| RequestAuth::Token(token.to_owned()));
+        self.send("POST", path, &auth, "application/json", body.to_string())
             .await
     }
 
-    pub(crate) async fn form(&self, path: &str, body: &str) -> Answer {
+    pub(crate) async fn post_form(&self, path: &str, body: &str) -> TestResponse {
         self.send(
             "POST",
             path,
-            &As::Nobody,
+            &RequestAuth::Anonymous,
             "application/x-www-form-urlencoded",
             body.to_owned(),
         )
         .await
     }
 
-    pub(crate) async fn get(&self, path: &str, token: &str) -> Answer {
-        self.send("GET", path, &As::Token(token.to_owned()), "", String::new())
+    pub(crate) async fn get(&self, path: &str, token: &str) -> TestResponse {
+        self.send("GET", path, &RequestAuth::Token(token.to_owned()), "", String::new())
             .await
     }
 
     /// Signs in with `PASSWORD` and returns the token response.
-    pub(crate) async fn tokens(&self, username: &str) -> Answer {
-        let answer = self
+    pub(crate) async fn session_tokens(&self, username: &str) -> TestResponse {
+        let response = self
             .post(
                 "/v1/sessions",
                 None,
                 &json!({"username": username, "password": PASSWORD}),
             )
             .await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
-        answer
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text);
+        response
     }
 
     /// Signs in and returns an access token that is valid for every request, including those that create
     /// credentials.
     pub(crate) async fn sign_in(&self, username: &str) -> String {
-        let refresh = self.tokens(username).await.str("/refresh_token");
-        let answer = self.token_for_credentials(&refresh).await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
-        answer.str("/access_token")
+        let refresh = self.session_tokens(username).await.str("/refresh_token");
+        let response = self.token_for_credentials(&refresh).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text);
+        response.str("/access_token")
     }
 
-    pub(crate) async fn token_for_credentials(&self, refresh: &str) -> Answer {
+    pub(crate) async fn token_for_credentials(&self, refresh: &str) -> TestResponse {
         let form =
             format!("grant_type=refresh_token&refresh_token={refresh}&audience={CREDENTIALS_AUDIENCE}");
-        self.form("/oauth2/token", &form).await
+        self.post_form("/oauth2/token", &form).await
     }
 
     /// Creates a user with `PASSWORD` and returns its access token.
-    pub(crate) async fn user(&self, root: &str, name: &str) -> String {
-        let answer = self
+    pub(crate) async fn create_user(&self, root: &str, name: &str) -> String {
+        let response = self
             .post(
                 "/v1/users",
                 Some(root),
                 &json!({"name": name, "password": PASSWORD}),
             )
             .await;
-        assert_eq!(answer.status, StatusCode::CREATED, "{}", answer.text);
+        assert_eq!(response.status, StatusCode::CREATED, "{}", response.text);
         self.sign_in(name).await
     }
 
     /// Creates a role binding and returns its ID.
-    pub(crate) async fn bind(&self, root: &str, subject: &str, role: &str, on: &str) -> String {
-        let body = json!({"subject": subject, "role": role, "on": on});
-        let answer = self.post("/v1/bindings", Some(root), &body).await;
-        assert_eq!(answer.status, StatusCode::CREATED, "{}", answer.text);
-        answer.str("/id")
+    pub(crate) async fn bind(&self, root: &str, subject: &str, role: &str, scope: &str) -> String {
+        let body = json!({"subject": subject, "role": role, "on": scope});
+        let response = self.post("/v1/bindings", Some(root), &body).await;
+        assert_eq!(response.status, StatusCode::CREATED, "{}", response.text);
+        response.str("/id")
     }
 
-    pub(crate) async fn project(&self, root: &str, name: &str) {
-        let answer = self
+    pub(crate) async fn create_project(&self, root: &str, name: &str) {
+        let response = self
             .post("/v1/projects", Some(root), &json!({"name": name}))
             .await;
-        assert_eq!(answer.status, StatusCode::CREATED, "{}", answer.text);
+        assert_eq!(response.status, StatusCode::CREATED, "{}", response.text);
     }
 }
 
-pub(crate) fn memory(server: &Server) -> Store {
+pub(crate) fn memory_store(server: &Server) -> Store {
     server.store.clone().into_store()
 }
 
 /// Asserts that `settings` has only fields that `schema` had at release 2da93797, whose clients reject
 /// unknown fields.
-pub(crate) fn assert_released_clients_read(schema: &str, settings: &Value) {
+pub(crate) fn assert_readable_by_released_clients(schema: &str, settings: &Value) {
     let document = include_str!("../../../../base/api-baseline/baseline/2da93797/openapi/aegis.json");
     let document: Value = serde_json::from_str(document).unwrap();
-    let known = &document["components"]["schemas"][schema]["properties"];
+    let known_fields = &document["components"]["schemas"][schema]["properties"];
     for field in settings.as_object().unwrap().keys() {
         assert!(
-            !known[field].is_null(),
+            !known_fields[field].is_null(),
             "`{schema}` has the unused field `{field}`"
         );
     }

@@ -6,14 +6,14 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_server::store::Commit;
 use serde_json::{Value, json};
 
-use super::browser::{Browser, field, form, onward, parameter};
-use super::{Answer, As, Server, memory};
+use super::browser::{Browser, field, form, redirect_target, parameter};
+use super::{TestResponse, RequestAuth, Server, memory_store};
 
 /// The PKCE example from RFC 7636 appendix B.
 pub(crate) const VERIFIER: &str = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
 pub(crate) const CHALLENGE: &str = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM";
 pub(crate) const CALLBACK: &str = "https://wiki.example/cb";
-pub(crate) const AFTER: &str = "https://wiki.example/bye";
+pub(crate) const POST_LOGOUT_URI: &str = "https://wiki.example/bye";
 
 /// Decodes one part of a JWT without verifying it: index 0 is the header, 1 the claims.
 pub(crate) fn jwt_part(token: &str, index: usize) -> Value {
@@ -30,12 +30,12 @@ pub(crate) fn claims(token: &str) -> Value {
 }
 
 /// Sends a JSON request with a bearer token.
-pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str, body: Value) -> Answer {
+pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str, body: Value) -> TestResponse {
     server
         .send(
             method,
             path,
-            &As::Token(token.to_owned()),
+            &RequestAuth::Token(token.to_owned()),
             "application/json",
             body.to_string(),
         )
@@ -43,16 +43,16 @@ pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str,
 }
 
 /// Creates a user with a display name, an email address and `PASSWORD`.
-pub(crate) async fn create_person(server: &Server, root: &str, name: &str, display_name: &str, email: &str) {
-    let new =
+pub(crate) async fn create_user_with_profile(server: &Server, root: &str, name: &str, display_name: &str, email: &str) {
+    let body =
         json!({"name": name, "password": super::PASSWORD, "display_name": display_name, "email": email});
-    let made = server.post("/v1/users", Some(root), &new).await;
-    assert_eq!(made.status, 201, "{}", made.text);
+    let created = server.post("/v1/users", Some(root), &body).await;
+    assert_eq!(created.status, 201, "{}", created.text);
 }
 
 /// Changes every record under `/aegis/v1/secret/PREFIX`, so that a test need not wait for time to pass.
 pub(crate) async fn edit_records(server: &Server, prefix: &str, edit: impl Fn(&mut Value)) {
-    let store = memory(server);
+    let store = memory_store(server);
     for stored in store.list(&format!("/aegis/v1/secret/{prefix}")).await.unwrap() {
         let mut record: Value = stored.read().unwrap();
         edit(&mut record);
@@ -64,19 +64,19 @@ pub(crate) async fn edit_records(server: &Server, prefix: &str, edit: impl Fn(&m
 }
 
 /// An OAuth client that is registered with Aegis.
-pub(crate) struct Program {
+pub(crate) struct RelyingParty {
     pub(crate) name: &'static str,
     pub(crate) secret: Option<String>,
 }
 
-impl Program {
+impl RelyingParty {
     pub(crate) async fn new(server: &Server, root: &str, name: &'static str, public: bool) -> Self {
-        let new = json!({"name": name, "public": public, "redirect_uris": [CALLBACK, "http://127.0.0.1/cb"],
-            "logout_uris": [AFTER]});
-        let made = server.post("/v1/clients", Some(root), &new).await;
-        assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
-        assert_eq!(made.headers["cache-control"], "no-store");
-        let secret = made.json()["client_secret"].as_str().map(str::to_owned);
+        let body = json!({"name": name, "public": public, "redirect_uris": [CALLBACK, "http://127.0.0.1/cb"],
+            "logout_uris": [POST_LOGOUT_URI]});
+        let created = server.post("/v1/clients", Some(root), &body).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+        assert_eq!(created.headers["cache-control"], "no-store");
+        let secret = created.json()["client_secret"].as_str().map(str::to_owned);
         assert_eq!(secret.is_none(), public);
         Self { name, secret }
     }
@@ -89,8 +89,8 @@ impl Program {
 
     /// Returns the path and query of an authorization request. Each entry of `changes` overrides a default
     /// parameter, or removes it if the value is `None`.
-    pub(crate) fn request(&self, changes: &[(&str, Option<&str>)]) -> String {
-        let usual = [
+    pub(crate) fn authorize_path(&self, changes: &[(&str, Option<&str>)]) -> String {
+        let defaults = [
             ("client_id", self.name),
             ("redirect_uri", CALLBACK),
             ("response_type", "code"),
@@ -100,7 +100,7 @@ impl Program {
             ("code_challenge", CHALLENGE),
             ("code_challenge_method", "S256"),
         ];
-        let mut fields: Vec<(&str, &str)> = usual
+        let mut fields: Vec<(&str, &str)> = defaults
             .into_iter()
             .filter(|(name, _)| changes.iter().all(|(changed, _)| changed != name))
             .collect();
@@ -112,21 +112,21 @@ impl Program {
         format!("/oauth2/authorize?{}", form(&fields))
     }
 
-    pub(crate) async fn token(&self, server: &Server, fields: &[(&str, &str)]) -> Answer {
+    pub(crate) async fn token(&self, server: &Server, fields: &[(&str, &str)]) -> TestResponse {
         self.post(server, "/oauth2/token", fields).await
     }
 
     /// Posts a form with the client's credentials added.
-    pub(crate) async fn post(&self, server: &Server, path: &str, fields: &[(&str, &str)]) -> Answer {
+    pub(crate) async fn post(&self, server: &Server, path: &str, fields: &[(&str, &str)]) -> TestResponse {
         let mut fields = fields.to_vec();
         fields.push(("client_id", self.name));
         if let Some(secret) = &self.secret {
             fields.push(("client_secret", secret));
         }
-        server.form(path, &form(&fields)).await
+        server.post_form(path, &form(&fields)).await
     }
 
-    pub(crate) async fn redeem(&self, server: &Server, code: &str) -> Answer {
+    pub(crate) async fn redeem(&self, server: &Server, code: &str) -> TestResponse {
         let fields = [
             ("grant_type", "authorization_code"),
             ("code", code),
@@ -136,33 +136,33 @@ impl Program {
         self.token(server, &fields).await
     }
 
-    pub(crate) async fn refresh(&self, server: &Server, token: &str) -> Answer {
+    pub(crate) async fn refresh(&self, server: &Server, token: &str) -> TestResponse {
         let fields = [("grant_type", "refresh_token"), ("refresh_token", token)];
         self.token(server, &fields).await
     }
 
     /// Runs the authorization flow in `browser` and returns the code. Signs in as `root` and gives consent if
     /// prompted.
-    pub(crate) async fn code(
+    pub(crate) async fn authorization_code(
         &self,
         server: &Server,
         browser: &mut Browser,
         changes: &[(&str, Option<&str>)],
     ) -> String {
-        let mut answer = browser.get(server, &self.request(changes)).await;
-        if field(&answer.text, "then").is_some() {
-            answer = browser.sign_in(server, &answer, "root").await;
+        let mut response = browser.get(server, &self.authorize_path(changes)).await;
+        if field(&response.text, "then").is_some() {
+            response = browser.sign_in(server, &response, "root").await;
         }
-        if field(&answer.text, "request").is_some() {
-            answer = browser.consent(server, &answer, "agree").await;
+        if field(&response.text, "request").is_some() {
+            response = browser.consent(server, &response, "agree").await;
         }
-        let to = onward(&answer).unwrap_or_else(|| panic!("{}", answer.text));
-        parameter(&to, "code").unwrap_or_else(|| panic!("{to}"))
+        let location = redirect_target(&response).unwrap_or_else(|| panic!("{}", response.text));
+        parameter(&location, "code").unwrap_or_else(|| panic!("{location}"))
     }
 
     /// Runs the authorization code flow and returns the token response.
-    pub(crate) async fn signed_in(&self, server: &Server, browser: &mut Browser) -> Answer {
-        let code = self.code(server, browser, &[]).await;
+    pub(crate) async fn sign_in(&self, server: &Server, browser: &mut Browser) -> TestResponse {
+        let code = self.authorization_code(server, browser, &[]).await;
         let tokens = self.redeem(server, &code).await;
         assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
         tokens

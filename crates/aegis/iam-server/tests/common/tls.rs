@@ -17,7 +17,7 @@ use super::{DOMAIN, Server};
 /// Starts Aegis on a loopback port with `host` in its public URL, and writes its CA certificate to
 /// `dir/ca.crt`. Returns the server and the URL.
 pub(crate) async fn serve(dir: &Path, host: &str, tasks: &Tasks) -> (Server, String) {
-    let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()));
+    let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::reserve_port().unwrap()));
     let url = format!("https://{host}:{}", address.port());
     let server = super::server_at(&url).await;
     let authority = Authority::load(&server.ca_cert, &server.ca_key).unwrap();
@@ -52,7 +52,7 @@ pub(crate) async fn serve_plain(router: axum::Router) -> String {
     url
 }
 
-/// Writes `ca.crt`, and a service's `NAME.crt` and `NAME.key`.
+/// Writes `ca.crt`, and a service's `NEW_ISSUER.crt` and `NEW_ISSUER.key`.
 pub(crate) fn issue(dir: &Path, authority: &Authority, service: &str) -> TlsConfig {
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),
@@ -62,7 +62,7 @@ pub(crate) fn issue(dir: &Path, authority: &Authority, service: &str) -> TlsConf
         lifetime: Duration::from_secs(3600),
     };
     let issued = authority.issue(&request, SystemTime::now()).unwrap();
-    let tls = files(dir, service);
+    let tls = tls_files(dir, service);
     std::fs::write(&tls.ca, authority.cert_pem()).unwrap();
     std::fs::write(&tls.cert, issued.cert_pem).unwrap();
     std::fs::write(&tls.key, issued.key_pem).unwrap();
@@ -70,22 +70,22 @@ pub(crate) fn issue(dir: &Path, authority: &Authority, service: &str) -> TlsConf
 }
 
 /// Returns a gRPC client for the server that [`serve`] started.
-pub(crate) fn decisions(dir: &Path, url: &str) -> DecisionsClient<tonic::transport::Channel> {
-    let identity = Identity::load(&files(dir, "aegis")).unwrap();
+pub(crate) fn connect_decisions(dir: &Path, url: &str) -> DecisionsClient<tonic::transport::Channel> {
+    let identity = Identity::load(&tls_files(dir, "aegis")).unwrap();
     let address = url.trim_start_matches("https://");
     DecisionsClient::new(channel(address, Some(&identity), &ChannelOptions::default()).unwrap())
 }
 
 /// Wraps `check` in a gRPC request with a bearer token.
-pub(crate) fn asked_by(token: &str, question: CheckRequest) -> tonic::Request<CheckRequest> {
-    let mut request = tonic::Request::new(question);
+pub(crate) fn request_with_token(token: &str, check: CheckRequest) -> tonic::Request<CheckRequest> {
+    let mut request = tonic::Request::new(check);
     request
         .metadata_mut()
         .insert("authorization", format!("Bearer {token}").parse().unwrap());
     request
 }
 
-fn files(dir: &Path, service: &str) -> TlsConfig {
+fn tls_files(dir: &Path, service: &str) -> TlsConfig {
     TlsConfig {
         ca: dir.join("ca.crt"),
         cert: dir.join(format!("{service}.crt")),

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{JOB, Puppet, ROBOT, configure, exchange, link, with_accounts};
+use super::{JOB, FakeProvider, ROBOT, configure, exchange, link, server_with_accounts};
 use crate::common::bootstrapped;
 use crate::common::browser::{Browser, encode};
 use crate::refusals::set_principal_field;
@@ -10,30 +10,30 @@ use crate::refusals::set_principal_field;
 #[tokio::test]
 async fn a_callback_needs_its_state_its_issuer_and_an_enabled_user() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
     assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
-    let own_issuer = format!("&iss={}", encode(&corp.url));
+    let correct_issuer = format!("&iss={}", encode(&corp.url));
     for (suffix, status) in [
         ("x", 401),
         ("&iss=https://other.example", 401),
-        (&own_issuer, 303),
+        (&correct_issuer, 303),
     ] {
         let mut browser = Browser::default();
-        let callback = corp.visit("corp", &server, &mut browser, json!({})).await;
+        let callback = corp.begin_sign_in("corp", &server, &mut browser, json!({})).await;
         let response = browser.get(&server, &format!("{callback}{suffix}")).await;
         assert_eq!(response.status, status, "{suffix}");
     }
     let other_issuer = json!({"iss": "https://other.example"});
-    assert_eq!(corp.arrives("corp", &server, other_issuer).await.1.status, 401);
+    assert_eq!(corp.complete_sign_in("corp", &server, other_issuer).await.1.status, 401);
     set_principal_field(&server, "root", "disabled", json!(true)).await;
-    assert_eq!(corp.arrives("corp", &server, json!({})).await.1.status, 401);
+    assert_eq!(corp.complete_sign_in("corp", &server, json!({})).await.1.status, 401);
 }
 
 #[tokio::test]
 async fn a_link_is_for_one_provider_and_an_enabled_account() {
-    let (server, root) = with_accounts().await;
-    let ci = Puppet::known_as("ci", &server, &root).await;
-    let other = Puppet::known_as("other", &server, &root).await;
+    let (server, root) = server_with_accounts().await;
+    let ci = FakeProvider::start_registered("ci", &server, &root).await;
+    let other = FakeProvider::start_registered("other", &server, &root).await;
     assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
     assert_eq!(exchange(&server, &other.token(&[]), ROBOT).await.status, 400);
     assert_eq!(exchange(&server, &ci.token(&[]), ROBOT).await.status, 200);
@@ -42,10 +42,10 @@ async fn a_link_is_for_one_provider_and_an_enabled_account() {
 }
 
 #[tokio::test]
-async fn an_address_that_is_not_verified_here_links_no_account() {
+async fn an_email_address_that_aegis_has_not_verified_links_no_account() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
-    super::create_person(&server, &root, "ada", "Ada", "ada@corp.example").await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
+    super::create_user_with_profile(&server, &root, "ada", "Ada", "ada@corp.example").await;
     assert_eq!(
         configure(&server, &root, json!({"link_by_email": true})).await,
         200
@@ -60,14 +60,14 @@ async fn an_address_that_is_not_verified_here_links_no_account() {
         );
         let claims =
             json!({"preferred_username": "ada", "email": "ada@corp.example", "email_verified": true});
-        assert_eq!(corp.signs_in("corp", &server, claims).await.as_deref(), user);
+        assert_eq!(corp.try_sign_in("corp", &server, claims).await.as_deref(), user);
     }
 }
 
 #[tokio::test]
 async fn an_external_id_that_two_users_have_links_neither() {
     let (server, root) = bootstrapped().await;
-    let corp = Puppet::known_as("corp", &server, &root).await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
     for (name, external_id) in [("ada", "shared"), ("bob", "shared"), ("eve", "unique")] {
         let user = json!({"userName": name, "externalId": external_id});
         assert_eq!(
@@ -81,6 +81,6 @@ async fn an_external_id_that_two_users_have_links_neither() {
     );
     for (external_id, user) in [("shared", None), ("unique", Some("eve"))] {
         let claims = json!({"sub": external_id, "preferred_username": "ada", "oid": external_id});
-        assert_eq!(corp.signs_in("corp", &server, claims).await.as_deref(), user);
+        assert_eq!(corp.try_sign_in("corp", &server, claims).await.as_deref(), user);
     }
 }

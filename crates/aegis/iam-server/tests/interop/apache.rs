@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use serde_json::json;
 
 use super::Provider;
-use super::process::{Process, program};
+use super::process::{Process, find_program};
 
 const MODULES: &str = "/usr/lib/apache2/modules";
 
@@ -14,12 +14,12 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
     if test_env::requires_full("mod_auth_openidc") {
         return;
     }
-    let Some(mut command) = program("apache2") else {
+    let Some(mut command) = find_program("apache2") else {
         return;
     };
     let provider = Provider::start().await;
     let dir = provider.dir();
-    let port = test_env::keep_port().unwrap();
+    let port = test_env::reserve_port().unwrap();
     let url = format!("http://127.0.0.1:{port}");
     let settings = json!({"backchannel_logout_uri": format!("{url}/callback?logout=backchannel")});
     let secret = provider
@@ -56,7 +56,7 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
     let mut process = Process::spawn(command.args(["-X", "-f", "apache.conf", "-d"]).arg(dir), dir);
     process.wait_for_port(port).await;
 
-    let mut web = provider.web();
+    let mut web = provider.new_browser();
     let page = format!("{url}/page");
     assert_eq!(web.sign_in(&page).await.text, "protected");
     let confirm = web.get(&format!("{}/oauth2/logout", provider.issuer)).await;

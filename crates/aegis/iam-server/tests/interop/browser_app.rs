@@ -4,7 +4,7 @@ use axum::response::{Html, Redirect};
 use axum::routing::{get, post};
 use serde_json::json;
 
-use super::process::program;
+use super::process::find_program;
 use super::{EMAIL, Provider, USER};
 use crate::chromium::{Driver, fingerprint};
 use crate::common::PASSWORD;
@@ -26,10 +26,10 @@ if (location.search.includes("code=")) show(users.signinCallback().then((user) =
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oidc_client_ts_signs_in_from_another_origin() {
-    if test_env::requires_full("oidc-client-ts in Chromium") || program("chromedriver").is_none() {
+    if test_env::requires_full("oidc-client-ts in Chromium") || find_program("chromedriver").is_none() {
         return;
     }
-    let Some(modules) = super::node::modules() else {
+    let Some(modules) = super::node::npm_modules_dir() else {
         return;
     };
     let provider = Provider::start().await;
@@ -37,13 +37,13 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
         std::fs::read_to_string(modules.join("oidc-client-ts/dist/browser/oidc-client-ts.min.js")).unwrap();
     let page = Html(PAGE.replace("ISSUER", &provider.issuer));
     // Applications redirect after the callback, often to another origin.
-    let third =
+    let other_origin =
         serve_plain(axum::Router::new().fallback(async |uri: axum::http::Uri| format!("posted {uri}"))).await;
-    let posted = move |body: String| async move { Redirect::to(&format!("{third}/?{body}")) };
+    let handle_post = move |body: String| async move { Redirect::to(&format!("{other_origin}/?{body}")) };
     let routes = axum::Router::new()
         .route("/", get(page))
         .route("/library.js", get(library))
-        .route("/post", post(posted));
+        .route("/post", post(handle_post));
     let url = serve_plain(routes).await;
     let uris = [format!("{url}/"), format!("{url}/post")];
     provider
@@ -54,15 +54,15 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
     let browser = Driver::start(provider.dir(), &fingerprint(&key)).await;
     browser.open(&url).await;
     browser.click("#in").await;
-    browser.sees("to continue to spa").await;
+    browser.wait_for_text("to continue to spa").await;
     browser.fill("[name=username]", USER).await;
     browser.fill("[name=password]", PASSWORD).await;
     browser.click("[action='/sign-in'] button").await;
-    browser.sees("your email address").await;
+    browser.wait_for_text("your email address").await;
     browser.click("[value=agree]").await;
-    browser.sees(&format!("hello {EMAIL}")).await;
+    browser.wait_for_text(&format!("hello {EMAIL}")).await;
     browser.click("#renew").await;
-    browser.sees(&format!("renewed {EMAIL}")).await;
+    browser.wait_for_text(&format!("renewed {EMAIL}")).await;
 
     let request = form(&[
         ("client_id", "spa"),
@@ -76,10 +76,10 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
     browser
         .open(&format!("{}/oauth2/authorize?{request}", provider.issuer))
         .await;
-    browser.sees("posted /?code=hearth-ac.").await;
+    browser.wait_for_text("posted /?code=hearth-ac.").await;
 
     browser.open(&url).await;
     browser.click("#out").await;
-    browser.sees("Signed out").await;
+    browser.wait_for_text("Signed out").await;
     browser.quit().await;
 }

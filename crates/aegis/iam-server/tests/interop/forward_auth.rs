@@ -4,10 +4,10 @@
 use axum::http::HeaderMap;
 use serde_json::{Value, json};
 
-use super::process::{Process, program};
+use super::process::{Process, find_program};
 use super::{Provider, USER};
-use crate::common::browser::{Browser, encode, onward, parameter};
-use crate::common::program::{Program, call};
+use crate::common::browser::{Browser, encode, redirect_target, parameter};
+use crate::common::program::{RelyingParty, call};
 use crate::common::tls;
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/forward-auth.md");
@@ -25,8 +25,8 @@ async fn echo(headers: HeaderMap) -> String {
 }
 
 /// Starts `proxy` with its configuration from the guide. Returns `None` if the program is unavailable.
-async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
-    let mut command = program(proxy)?;
+async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
+    let mut command = find_program(proxy)?;
     let dir = provider.dir();
     let application = tls::serve_plain(axum::Router::new().fallback(echo)).await;
     let api = format!("127.0.0.1:{}", provider.start_api_proxy(&[]).await);
@@ -69,7 +69,7 @@ async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
     };
     std::fs::write(dir.join("proxy.yml"), config).unwrap();
     let mut process = Process::spawn(command.args(arguments.split(' ')).env("HOME", dir), dir);
-    let http = provider.web().http;
+    let http = provider.new_browser().http;
     let url = format!("https://127.0.0.1:{port}/");
     let has_routes = async || {
         http.get(&url)
@@ -81,12 +81,12 @@ async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
     Some(process)
 }
 
-async fn protects(proxy: &str) {
+async fn assert_proxy_protects_application(proxy: &str) {
     let provider = Provider::start().await;
-    let port = test_env::keep_port().unwrap();
+    let port = test_env::reserve_port().unwrap();
     let origin = format!("https://127.0.0.1:{port}");
     let set_members = async |members: Value| {
-        let set = call(
+        let updated = call(
             &provider.server,
             &provider.root,
             "PUT",
@@ -94,17 +94,17 @@ async fn protects(proxy: &str) {
             json!({"members": members}),
         )
         .await;
-        assert_eq!(set.status, 200, "{}", set.text);
+        assert_eq!(updated.status, 200, "{}", updated.text);
     };
     set_members(json!([])).await;
     let settings = json!({"forward_auth_url": origin, "allowed_groups": ["Büro,admins"]});
     provider
         .register(json!({"name": "wiki", "redirect_uris": [], "settings": settings}))
         .await;
-    let Some(_process) = start(proxy, &provider, port).await else {
+    let Some(_process) = start_proxy(proxy, &provider, port).await else {
         return;
     };
-    let mut web = provider.web();
+    let mut web = provider.new_browser();
     let url = format!("{origin}/a%20page?x=1&y=%2F");
     let forged = [
         ("remote-user", "root"),
@@ -112,7 +112,7 @@ async fn protects(proxy: &str) {
         ("remote-roles", "Admin"),
         ("x-forwarded-host", "other.invalid"),
     ];
-    let page = web.get_with(&url, &forged).await;
+    let page = web.get_with_headers(&url, &forged).await;
     assert!(page.is_sign_in(), "{page:?}");
     assert_eq!(web.http.post(&url).body("x").send().await.unwrap().status(), 401);
     assert_eq!(web.sign_in(&url).await.status, 403);
@@ -125,52 +125,52 @@ async fn protects(proxy: &str) {
     );
     let page = web.get(&url).await;
     assert_eq!((page.url.as_str(), &page.text), (url.as_str(), &identity));
-    assert_eq!(web.get_with(&url, &forged).await.text, identity);
-    let page = web.get_with(&url, &[("remote_user", "root")]).await;
+    assert_eq!(web.get_with_headers(&url, &forged).await.text, identity);
+    let page = web.get_with_headers(&url, &[("remote_user", "root")]).await;
     assert!(page.status == 403 || page.text == identity, "{page:?}");
     set_members(json!([])).await;
     assert_eq!(web.get(&url).await.status, 403);
     set_members(member).await;
 
-    let mut copy = web.clone();
-    web.get_with(
+    let mut old_session = web.clone();
+    web.get_with_headers(
         &format!("{origin}/.hearth/sign-out"),
         &[("sec-fetch-site", "same-origin")],
     )
     .await;
-    assert!(copy.get(&url).await.is_sign_in());
+    assert!(old_session.get(&url).await.is_sign_in());
     for sign_out in [
         format!("{origin}/.hearth/sign-out"),
         format!("{}/oauth2/logout", provider.issuer),
     ] {
         assert_eq!(web.sign_in(&url).await.text, identity);
-        let mut copy = web.clone();
-        let question = web.get(&sign_out).await;
-        web.submit(&question, "/sign-out", &[]).await;
-        assert!(copy.get(&url).await.is_sign_in(), "{sign_out}");
+        let mut old_session = web.clone();
+        let confirmation = web.get(&sign_out).await;
+        web.submit(&confirmation, "/sign-out", &[]).await;
+        assert!(old_session.get(&url).await.is_sign_in(), "{sign_out}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nginx_protects_an_application() {
-    protects("nginx").await;
+    assert_proxy_protects_application("nginx").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn traefik_protects_an_application() {
-    protects("traefik").await;
+    assert_proxy_protects_application("traefik").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn caddy_protects_an_application() {
-    protects("caddy").await;
+    assert_proxy_protects_application("caddy").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_for_one_browser_and_one_application() {
     let provider = Provider::start().await;
     let server = &provider.server;
-    let http = provider.web().http;
+    let http = provider.new_browser().http;
     let mut browser = Browser::default();
     for name in ["wiki", "shop"] {
         let settings = json!({"forward_auth_url": format!("https://{name}.example")});
@@ -178,7 +178,7 @@ async fn a_session_is_for_one_browser_and_one_application() {
             .register(json!({"name": name, "redirect_uris": [], "settings": settings}))
             .await;
     }
-    let ask = async |client: &str, uri: &str, cookie: &str| {
+    let forward_auth = async |client: &str, uri: &str, cookie: &str| {
         let request = http.get(format!("{}/forward-auth/{client}", provider.issuer));
         let response = request
             .header("x-forwarded-uri", uri)
@@ -199,18 +199,18 @@ async fn a_session_is_for_one_browser_and_one_application() {
             header("set-cookie"),
         )
     };
-    let (_, to, verifier) = ask("wiki", "/", "").await;
-    let request = to.strip_prefix(&provider.issuer).unwrap();
+    let (_, location, verifier) = forward_auth("wiki", "/", "").await;
+    let request = location.strip_prefix(&provider.issuer).unwrap();
     let page = browser.get(server, request).await;
     browser.sign_in(server, &page, USER).await;
     let mut callback = async |request: &str, state: &str| {
-        let code = parameter(&onward(&browser.get(server, request).await).unwrap(), "code").unwrap();
+        let code = parameter(&redirect_target(&browser.get(server, request).await).unwrap(), "code").unwrap();
         format!("/.hearth/callback?code={code}&state={}", encode(state))
     };
-    let other_browser = ask("wiki", "/", "").await.2;
+    let other_browser = forward_auth("wiki", "/", "").await.2;
     for request in [request, request.split("&code_challenge").next().unwrap()] {
         for cookie in ["", "__Host-hearth-pkce-wiki=", &other_browser] {
-            assert_eq!(ask("wiki", &callback(request, "/").await, cookie).await.0, 403);
+            assert_eq!(forward_auth("wiki", &callback(request, "/").await, cookie).await.0, 403);
         }
     }
     for state in [
@@ -219,22 +219,22 @@ async fn a_session_is_for_one_browser_and_one_application() {
         "@other.invalid",
         ".other.invalid",
     ] {
-        let (_, to, cookie) = ask("wiki", &callback(request, state).await, &verifier).await;
-        assert!(to.starts_with("https://wiki.example/"), "{to}");
+        let (_, location, cookie) = forward_auth("wiki", &callback(request, state).await, &verifier).await;
+        assert!(location.starts_with("https://wiki.example/"), "{location}");
         let value = cookie
             .strip_prefix("__Host-hearth-app-wiki=")
             .unwrap()
             .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
             .unwrap();
-        assert_eq!(ask("wiki", "/", &format!("name=Jörg; {cookie}")).await.0, 200);
+        assert_eq!(forward_auth("wiki", "/", &format!("name=Jörg; {cookie}")).await.0, 200);
         assert_eq!(
-            ask("shop/check", "/", &cookie.replace("app-wiki", "app-shop"))
+            forward_auth("shop/check", "/", &cookie.replace("app-wiki", "app-shop"))
                 .await
                 .0,
             401
         );
         assert_eq!(
-            Program {
+            RelyingParty {
                 name: "wiki",
                 secret: None
             }

@@ -1,16 +1,16 @@
 //! Gitea, which has no setting for PKCE or for the signature algorithm.
 
 use super::Provider;
-use super::process::{Process, program};
+use super::process::{Process, find_program};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn signs_in_with_its_defaults() {
-    if test_env::requires_full("Gitea") || program("gitea").is_none() {
+    if test_env::requires_full("Gitea") || find_program("gitea").is_none() {
         return;
     }
     let provider = Provider::start().await;
     let dir = provider.dir();
-    let port = test_env::keep_port().unwrap();
+    let port = test_env::reserve_port().unwrap();
     let url = format!("http://127.0.0.1:{port}");
     let secret = provider
         .register_default("gitea", &format!("{url}/user/oauth2/hearth/callback"))
@@ -22,7 +22,7 @@ async fn signs_in_with_its_defaults() {
     );
     std::fs::write(dir.join("app.ini"), config).unwrap();
     let gitea = |arguments: &str| {
-        let mut command = program("gitea").unwrap();
+        let mut command = find_program("gitea").unwrap();
         command
             .env("SSL_CERT_FILE", provider.ca())
             .env("HOME", dir)
@@ -35,18 +35,18 @@ async fn signs_in_with_its_defaults() {
             dir,
         )
     };
-    gitea("migrate").succeeds().await;
+    gitea("migrate").assert_succeeds().await;
     let discovery = format!("{}/.well-known/openid-configuration", provider.issuer);
     let source =
         format!("--provider openidConnect --key gitea --secret {secret} --auto-discover-url {discovery}");
     gitea(&format!("admin auth add-oauth --name hearth {source}"))
-        .succeeds()
+        .assert_succeeds()
         .await;
     let mut process = gitea("web");
     process.wait_for_port(port).await;
 
     // By default, Gitea asks a new user to complete the account.
-    let mut web = provider.web();
+    let mut web = provider.new_browser();
     let start = format!("{url}/user/oauth2/hearth");
     let page = web.sign_in(&start).await;
     assert_eq!(page.url.path(), "/user/link_account", "{page:?}");
@@ -57,9 +57,9 @@ async fn signs_in_with_its_defaults() {
     )
     .await;
 
-    let mut another_day = provider.web();
-    another_day.sign_in(&start).await;
-    let settings = another_day.get(&format!("{url}/user/settings")).await;
+    let mut second_browser = provider.new_browser();
+    second_browser.sign_in(&start).await;
+    let settings = second_browser.get(&format!("{url}/user/settings")).await;
     assert!(
         settings.url.path() == "/user/settings" && settings.text.contains("value=\"jane\""),
         "{settings:?}"

@@ -4,8 +4,8 @@ use iam_client::wire::DEVICE_GRANT;
 use serde_json::{Value, json};
 
 use super::Provider;
-use super::process::{Process, program};
-use crate::common::program::Program;
+use super::process::{Process, find_program};
+use crate::common::program::RelyingParty;
 
 async fn id_token(provider: &Provider, name: &'static str) -> String {
     provider
@@ -13,18 +13,18 @@ async fn id_token(provider: &Provider, name: &'static str) -> String {
             json!({"name": name, "public": true, "redirect_uris": [], "settings": {"device_flow": true}}),
         )
         .await;
-    let client = Program { name, secret: None };
+    let client = RelyingParty { name, secret: None };
     let server = &provider.server;
-    let begun = client
+    let authorization = client
         .post(server, "/oauth2/device_authorization", &[("scope", "openid")])
         .await;
     provider
-        .web()
-        .sign_in(&begun.str("/verification_uri_complete"))
+        .new_browser()
+        .sign_in(&authorization.str("/verification_uri_complete"))
         .await;
     let fields = [
         ("grant_type", DEVICE_GRANT),
-        ("device_code", &begun.str("/device_code")),
+        ("device_code", &authorization.str("/device_code")),
     ];
     client.token(server, &fields).await.str("/id_token")
 }
@@ -34,28 +34,28 @@ async fn accepts_an_id_token_with_its_defaults() {
     if test_env::requires_full("kube-apiserver") {
         return;
     }
-    let (Some(mut etcd), Some(mut apiserver)) = (program("etcd"), program("kube-apiserver")) else {
+    let (Some(mut etcd), Some(mut apiserver)) = (find_program("etcd"), find_program("kube-apiserver")) else {
         return;
     };
-    let Some(mut openssl) = program("openssl") else {
+    let Some(mut openssl) = find_program("openssl") else {
         return;
     };
     let provider = Provider::start().await;
     Process::spawn(openssl.args(["genrsa", "-out", "accounts.key"]), provider.dir())
-        .succeeds()
+        .assert_succeeds()
         .await;
     let token = id_token(&provider, "kubernetes").await;
-    let of_another_client = id_token(&provider, "other").await;
-    let [etcd_port, peer_port, port] = [(); 3].map(|()| test_env::keep_port().unwrap());
-    let store = format!("http://127.0.0.1:{etcd_port}");
-    let peer = format!("http://127.0.0.1:{peer_port}");
+    let other_client_token = id_token(&provider, "other").await;
+    let [etcd_port, peer_port, port] = [(); 3].map(|()| test_env::reserve_port().unwrap());
+    let etcd_url = format!("http://127.0.0.1:{etcd_port}");
+    let peer_url = format!("http://127.0.0.1:{peer_port}");
     etcd.args([
         "--listen-client-urls",
-        &store,
+        &etcd_url,
         "--advertise-client-urls",
-        &store,
+        &etcd_url,
         "--listen-peer-urls",
-        &peer,
+        &peer_url,
     ]);
     let mut etcd = Process::spawn(&mut etcd, provider.dir());
     etcd.wait_for_port(etcd_port).await;
@@ -67,7 +67,7 @@ async fn accepts_an_id_token_with_its_defaults() {
             "--oidc-ca-file=ca.crt",
         ])
         // The remaining flags are unrelated to OpenID Connect.
-        .args(["--etcd-servers", &store, "--secure-port", &port.to_string()])
+        .args(["--etcd-servers", &etcd_url, "--secure-port", &port.to_string()])
         .args([
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
@@ -82,7 +82,7 @@ async fn accepts_an_id_token_with_its_defaults() {
     let mut apiserver = Process::spawn(&mut apiserver, provider.dir());
     apiserver.wait_for_port(port).await;
 
-    let http = provider.web().http;
+    let http = provider.new_browser().http;
     let whoami = async |token: &str| {
         let request = http.post(format!(
             "https://127.0.0.1:{port}/apis/authentication.k8s.io/v1/selfsubjectreviews"
@@ -108,5 +108,5 @@ async fn accepts_an_id_token_with_its_defaults() {
         whoami(&token).await["status"]["userInfo"]["username"],
         format!("{}#{}", provider.issuer, provider.sub)
     );
-    assert_eq!(whoami(&of_another_client).await["code"], 401);
+    assert_eq!(whoami(&other_client_token).await["code"], 401);
 }

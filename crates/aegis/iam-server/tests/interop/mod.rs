@@ -18,8 +18,8 @@ use hearth_service::pki::Authority;
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
 
-use self::web::Web;
-use crate::common::program::create_person;
+use self::web::HttpBrowser;
+use crate::common::program::create_user_with_profile;
 use crate::common::{Server, tls};
 
 const USER: &str = "Jane.Doe@example.org";
@@ -42,8 +42,8 @@ impl Provider {
         let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new();
         let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
-        let root = server.first_administrator().await;
-        create_person(&server, &root, USER, "Jane Doe", EMAIL).await;
+        let root = server.create_first_administrator().await;
+        create_user_with_profile(&server, &root, USER, "Jane Doe", EMAIL).await;
         let sub = server.get(&format!("/v1/users/{USER}"), &root).await.str("/id");
         Self {
             server,
@@ -80,15 +80,15 @@ impl Provider {
     }
 
     /// Starts the API proxy in front of Aegis, with the certificate `api.crt`, and returns its port.
-    async fn start_api_proxy(&self, trusted: &[&str]) -> u16 {
+    async fn start_api_proxy(&self, trusted_proxies: &[&str]) -> u16 {
         let dir = self.dir();
-        let api_port = test_env::keep_port().unwrap();
+        let api_port = test_env::reserve_port().unwrap();
         let authority = Authority::load(&self.server.ca_cert, &self.server.ca_key).unwrap();
         let backend = json!({"name": "aegis", "address": self.issuer.trim_start_matches("https://")});
         let config = json!({
             "service": {"name": "api", "data_dir": dir},
             "tls": tls::issue(dir, &authority, "api"),
-            "api": {"listen": format!("127.0.0.1:{api_port}"), "trusted_proxies": trusted, "backends": [backend]},
+            "api": {"listen": format!("127.0.0.1:{api_port}"), "trusted_proxies": trusted_proxies, "backends": [backend]},
         });
         hearth_proxy::run(serde_json::from_value(config).unwrap(), self.tasks.clone())
             .await
@@ -96,8 +96,8 @@ impl Provider {
         api_port
     }
 
-    fn web(&self) -> Web {
-        Web::new(&self.ca(), None)
+    fn new_browser(&self) -> HttpBrowser {
+        HttpBrowser::new(&self.ca(), None)
     }
 }
 

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::process::{Process, program};
-use super::web::Web;
+use super::process::{Process, find_program};
+use super::web::HttpBrowser;
 use super::{Provider, USER};
 use crate::common::PASSWORD;
 
@@ -28,10 +28,10 @@ pub(super) fn config(port: u16, server: &str) -> String {
 
 /// Starts nginx in front of the API proxy. Returns the nginx process, nginx's URL and the API proxy's URL.
 async fn start(provider: &Provider) -> Option<(Process, String, String)> {
-    let mut command = program("nginx")?;
+    let mut command = find_program("nginx")?;
     let dir = provider.dir();
     let api_port = provider.start_api_proxy(&[PROXY]).await;
-    let port = test_env::keep_port().unwrap();
+    let port = test_env::reserve_port().unwrap();
     let location = format!(
         "location / {{
            proxy_pass https://127.0.0.1:{api_port}; proxy_bind {PROXY}; proxy_http_version 1.1;
@@ -61,9 +61,9 @@ async fn aegis_sees_the_real_client() {
     };
     let server = &provider.server;
     let root = &provider.root;
-    let from = |address: &str| Web::new(&provider.ca(), Some(address.parse().unwrap())).http;
-    let office = from(OFFICE);
-    let outside = from(OUTSIDE);
+    let client_from = |address: &str| HttpBrowser::new(&provider.ca(), Some(address.parse().unwrap())).http;
+    let office = client_from(OFFICE);
+    let outside = client_from(OUTSIDE);
 
     let binding = json!({"subject": format!("user/{USER}"), "role": "viewer", "on": "root", "condition": {"networks": ["127.0.10.0/24"]}});
     assert_eq!(

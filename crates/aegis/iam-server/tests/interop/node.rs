@@ -6,12 +6,12 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
-use super::process::{PATIENCE, Process, program};
+use super::process::{PROCESS_TIMEOUT, Process, find_program};
 use super::{EMAIL, Provider, USER};
 use crate::common::program::{CALLBACK, call};
 
 /// Returns the directory in which `./test` installed the npm packages, or `None` after reporting a skip.
-pub(super) fn modules() -> Option<PathBuf> {
+pub(super) fn npm_modules_dir() -> Option<PathBuf> {
     let modules = std::env::var_os("NODE_PATH")
         .map(PathBuf::from)
         .filter(|path| path.join("oidc-provider").is_dir());
@@ -25,10 +25,10 @@ pub(super) fn modules() -> Option<PathBuf> {
 
 /// Returns a command that runs the script `name`. The script is copied next to a link to the packages,
 /// because `import` does not search `NODE_PATH`.
-fn script(provider: &Provider, name: &str, input: &Value) -> Option<Command> {
-    let mut command = program("node")?;
+fn script_command(provider: &Provider, name: &str, input: &Value) -> Option<Command> {
+    let mut command = find_program("node")?;
     let dir = provider.dir();
-    std::os::unix::fs::symlink(modules()?, dir.join("node_modules")).unwrap();
+    std::os::unix::fs::symlink(npm_modules_dir()?, dir.join("node_modules")).unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/npm");
     std::fs::copy(source.join(name), dir.join(name)).unwrap();
     command
@@ -45,7 +45,7 @@ async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
     let provider = Provider::start().await;
     let secret = provider.register_default("my-app", CALLBACK).await;
     let input = json!({"issuer": provider.issuer, "id": "my-app", "secret": secret, "callback": CALLBACK});
-    let Some(command) = script(&provider, name, &input) else {
+    let Some(command) = script_command(&provider, name, &input) else {
         return;
     };
     let mut command = tokio::process::Command::from(command);
@@ -56,10 +56,10 @@ async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
         .spawn()
         .unwrap();
     let mut input = child.stdin.take().unwrap();
-    let mut web = provider.web();
+    let mut web = provider.new_browser();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     loop {
-        let line = tokio::time::timeout(PATIENCE, lines.next_line())
+        let line = tokio::time::timeout(PROCESS_TIMEOUT, lines.next_line())
             .await
             .unwrap()
             .unwrap();
@@ -89,17 +89,17 @@ async fn openid_client_6_signs_in_with_its_defaults() {
 
 /// Signs `login` in through oidc-provider, and returns the account page.
 async fn federate(provider: &Provider, directory: Value, settings: Value, login: &str) -> Option<String> {
-    let port = test_env::keep_port().unwrap();
+    let port = test_env::reserve_port().unwrap();
     let callback = format!("{}/federation/corp/callback", provider.issuer);
     let input = json!({"port": port, "secret": "se cret+%", "callback": callback, "directory": directory});
     let mut process = Process::spawn(
-        &mut script(provider, "oidc-provider.mjs", &input)?,
+        &mut script_command(provider, "oidc-provider.mjs", &input)?,
         provider.dir(),
     );
     process.wait_for_port(port).await;
     let client = json!({"id": "hearth", "secret": input["secret"], "creates_users": true});
     let upstream = json!({"issuer": format!("https://127.0.0.1:{port}"), "ca": provider.server.ca_cert, "client": client, "settings": settings});
-    let set = call(
+    let response = call(
         &provider.server,
         &provider.root,
         "PUT",
@@ -107,8 +107,8 @@ async fn federate(provider: &Provider, directory: Value, settings: Value, login:
         upstream,
     )
     .await;
-    assert_eq!(set.status, 200, "{}", set.text);
-    let mut web = provider.web();
+    assert_eq!(response.status, 200, "{}", response.text);
+    let mut web = provider.new_browser();
     let page = web.get(&format!("{}/federation/corp", provider.issuer)).await;
     let page = web
         .submit(&page, "/interaction/", &[("login", login), ("password", "any")])

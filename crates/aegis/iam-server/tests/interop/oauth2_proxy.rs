@@ -5,17 +5,17 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 use serde_json::json;
 
-use super::process::{Process, program};
+use super::process::{Process, find_program};
 use super::{EMAIL, Provider};
 use crate::common::tls::serve_plain;
 
 /// Starts oauth2-proxy and returns its process and URL. The application behind it responds with the user's
 /// email address.
-async fn start(provider: &Provider, more: &[&str]) -> Option<(Process, String)> {
-    let mut command = program("oauth2-proxy")?;
+async fn start(provider: &Provider, extra_args: &[&str]) -> Option<(Process, String)> {
+    let mut command = find_program("oauth2-proxy")?;
     let application = async |headers: HeaderMap| headers["x-forwarded-email"].to_str().unwrap().to_owned();
     let upstream = serve_plain(axum::Router::new().fallback(application)).await;
-    let port = test_env::keep_port().unwrap();
+    let port = test_env::reserve_port().unwrap();
     let url = format!("http://127.0.0.1:{port}");
     let secret = provider
         .register_default("proxy", &format!("{url}/oauth2/callback"))
@@ -37,7 +37,7 @@ async fn start(provider: &Provider, more: &[&str]) -> Option<(Process, String)> 
             &"c".repeat(32),
         ])
         .args(["--upstream", &upstream, "--http-address", &url])
-        .args(more);
+        .args(extra_args);
     let mut process = Process::spawn(&mut command, provider.dir());
     process.wait_for_port(port).await;
     Some((process, url))
@@ -49,7 +49,7 @@ async fn signs_in_with_its_defaults() {
     let Some((_process, url)) = start(&provider, &[]).await else {
         return;
     };
-    let mut web = provider.web();
+    let mut web = provider.new_browser();
     assert_eq!(web.get(&url).await.status, 403);
     let page = web.sign_in(&format!("{url}/oauth2/start")).await;
     assert_eq!((page.status, page.text.as_str()), (200, EMAIL));
@@ -68,7 +68,7 @@ async fn refreshes_in_parallel_and_signs_out_from_its_server() {
     let Some((process, url)) = start(&provider, &["--cookie-refresh=1s", &logout]).await else {
         return;
     };
-    let mut web = provider.web();
+    let mut web = provider.new_browser();
     web.sign_in(&format!("{url}/oauth2/start")).await;
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(2100)).await;

@@ -8,11 +8,11 @@ use std::time::Duration;
 use test_env::wait;
 
 /// Upper bound for every wait. It is generous because the host may be under load.
-pub(super) const PATIENCE: Duration = Duration::from_secs(180);
+pub(super) const PROCESS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Returns a command for the installed program `name`, or `None` after reporting a skip. The environment is
 /// cleared except for `PATH`, so the program inherits no proxy or other settings.
-pub(super) fn program(name: &str) -> Option<Command> {
+pub(super) fn find_program(name: &str) -> Option<Command> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
     let Some(file) = directories
@@ -28,7 +28,7 @@ pub(super) fn program(name: &str) -> Option<Command> {
 }
 
 /// How long a program has to exit after SIGTERM.
-const STOP_LIMIT: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A child process that is terminated on drop. The end of its log is printed if the test panics.
 pub(super) struct Process(testkit::process::Process);
@@ -49,12 +49,12 @@ impl Process {
     }
 
     /// Polls `is_done` until it returns true. Panics immediately if the program exits first.
-    pub(super) async fn wait_for(&mut self, what: &str, mut is_done: impl AsyncFnMut() -> bool) {
-        wait::until_async(what, PATIENCE, async || {
+    pub(super) async fn wait_for(&mut self, description: &str, mut is_done: impl AsyncFnMut() -> bool) {
+        wait::until_async(description, PROCESS_TIMEOUT, async || {
             let is_done = is_done().await;
             assert!(
-                is_done || self.0.ended().unwrap().is_none(),
-                "the program exited during the wait for {what}"
+                is_done || self.0.exit_status().unwrap().is_none(),
+                "the program exited during the wait for {description}"
             );
             is_done
         })
@@ -66,9 +66,9 @@ impl Process {
         self.wait_for("the program's port to open", is_open).await;
     }
 
-    pub(super) async fn succeeds(mut self) {
+    pub(super) async fn assert_succeeds(mut self) {
         let status =
-            wait::until_async("the program to exit", PATIENCE, async || self.0.ended().unwrap()).await;
+            wait::until_async("the program to exit", PROCESS_TIMEOUT, async || self.0.exit_status().unwrap()).await;
         assert!(status.success());
     }
 }
@@ -80,6 +80,6 @@ impl Drop for Process {
         }
         // Send SIGTERM first, so that Apache removes its semaphores and the other programs stop their
         // children.
-        let _ = self.0.terminate(STOP_LIMIT);
+        let _ = self.0.terminate(STOP_TIMEOUT);
     }
 }

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use reqwest::{RequestBuilder, Url};
 
-use super::process::PATIENCE;
+use super::process::PROCESS_TIMEOUT;
 use crate::common::PASSWORD;
 use crate::common::browser::unescape;
 
 #[derive(Clone)]
-pub(super) struct Web {
+pub(super) struct HttpBrowser {
     pub(super) http: reqwest::Client,
     /// Cookie values, keyed by port and cookie name.
     cookies: BTreeMap<(Option<u16>, String), String>,
@@ -30,14 +30,14 @@ fn attribute(tag: &str, name: &str) -> Option<String> {
     Some(unescape(rest.split_once('"')?.0))
 }
 
-impl Web {
+impl HttpBrowser {
     pub(super) fn new(ca: &Path, source: Option<IpAddr>) -> Self {
         let tls = hearth_service::tls::anonymous_client_config(ca).unwrap();
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .local_address(source)
             .no_proxy();
-        let http = http.redirect(reqwest::redirect::Policy::none()).timeout(PATIENCE);
+        let http = http.redirect(reqwest::redirect::Policy::none()).timeout(PROCESS_TIMEOUT);
         Self {
             http: http.build().unwrap(),
             cookies: BTreeMap::new(),
@@ -75,15 +75,15 @@ impl Web {
             let location = response
                 .headers()
                 .get("location")
-                .map(|to| to.to_str().unwrap().to_owned());
+                .map(|target| target.to_str().unwrap().to_owned());
             let status = response.status().as_u16();
             let text = response.text().await.unwrap();
-            let refresh = || {
+            let meta_refresh = || {
                 Some(unescape(
                     text.split_once("content=\"0;url=")?.1.split_once('"')?.0,
                 ))
             };
-            let Some(next) = location.or_else(refresh) else {
+            let Some(next) = location.or_else(meta_refresh) else {
                 return Page { url, status, text };
             };
             url = url.join(&next).unwrap();
@@ -92,7 +92,7 @@ impl Web {
         panic!("too many redirects, the last to {url}");
     }
 
-    pub(super) async fn get_with(&mut self, url: &str, headers: &[(&str, &str)]) -> Page {
+    pub(super) async fn get_with_headers(&mut self, url: &str, headers: &[(&str, &str)]) -> Page {
         let request = headers.iter().fold(self.http.get(url), |request, (name, value)| {
             request.header(*name, *value)
         });
@@ -110,7 +110,7 @@ impl Web {
             .split("<form")
             .skip(1)
             .map(|form| form.split("</form>").next().unwrap());
-        let form = forms.find(|form| attribute(form, "action").is_some_and(|to| to.contains(action)));
+        let form = forms.find(|form| attribute(form, "action").is_some_and(|target| target.contains(action)));
         let form = form.unwrap_or_else(|| panic!("no form for `{action}` in {page:?}"));
         let inputs = form.split("<input").skip(1);
         let mut values: BTreeMap<String, String> = inputs

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Device, VERIFIED, attribute, challenge, show, signed_in};
+use super::{Device, FLAGS_USER_VERIFIED, attribute, fetch_challenge, submit_assertion, signed_in_browser};
 use crate::common::browser::{Browser, field};
 use crate::common::{PASSWORD, bootstrapped};
 use crate::refusals::set_principal_field;
@@ -12,21 +12,21 @@ const USER_PRESENT: u8 = 0x01;
 #[tokio::test]
 async fn a_passkey_needs_a_fresh_challenge_and_a_present_enabled_user() {
     let (server, _) = bootstrapped().await;
-    let mut browser = signed_in(&server, "root").await;
+    let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
 
     // Each signature has a higher counter, so only the challenge repeats.
-    let used = challenge(&server).await;
+    let reused_challenge = fetch_challenge(&server).await;
     for status in [303, 401] {
-        let fields = device.sign(&used, VERIFIED);
+        let fields = device.sign(&reused_challenge, FLAGS_USER_VERIFIED);
         assert_eq!(
-            show(&server, &mut Browser::default(), &fields).await.status,
+            submit_assertion(&server, &mut Browser::default(), &fields).await.status,
             status
         );
     }
 
-    let absent = device.sign(&challenge(&server).await, VERIFIED & !USER_PRESENT);
-    assert_eq!(show(&server, &mut Browser::default(), &absent).await.status, 401);
+    let user_absent = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED & !USER_PRESENT);
+    assert_eq!(submit_assertion(&server, &mut Browser::default(), &user_absent).await.status, 401);
 
     let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
     let begin = [
@@ -38,19 +38,19 @@ async fn a_passkey_needs_a_fresh_challenge_and_a_present_enabled_user() {
         &browser.submit(&server, "/account", &begin).await.text,
         "data-challenge",
     );
-    let mut other = signed_in(&server, "root").await;
+    let mut other_browser = signed_in_browser(&server, "root").await;
     device.id = "two";
-    assert_eq!(device.make(&server, &mut other, &registration).await.status, 401);
+    assert_eq!(device.submit_registration(&server, &mut other_browser, &registration).await.status, 401);
     assert_eq!(
-        device.make(&server, &mut browser, &registration).await.status,
+        device.submit_registration(&server, &mut browser, &registration).await.status,
         200
     );
 
     for (disabled, status) in [(true, 401), (false, 303)] {
         set_principal_field(&server, "root", "disabled", json!(disabled)).await;
-        let fields = device.sign(&challenge(&server).await, VERIFIED);
+        let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
         assert_eq!(
-            show(&server, &mut Browser::default(), &fields).await.status,
+            submit_assertion(&server, &mut Browser::default(), &fields).await.status,
             status
         );
     }
@@ -59,10 +59,10 @@ async fn a_passkey_needs_a_fresh_challenge_and_a_present_enabled_user() {
 #[tokio::test]
 async fn a_registration_neither_repeats_its_challenge_nor_replaces_a_passkey() {
     let (server, _) = bootstrapped().await;
-    let mut browser = signed_in(&server, "root").await;
+    let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
-    let (_, namesake) = Device::register(&server, &mut browser, "one").await;
-    assert_eq!(namesake.status, 409);
+    let (_, duplicate) = Device::register(&server, &mut browser, "one").await;
+    assert_eq!(duplicate.status, 409);
 
     let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
     let begin = [
@@ -75,7 +75,7 @@ async fn a_registration_neither_repeats_its_challenge_nor_replaces_a_passkey() {
     for (id, status) in [("two", 200), ("three", 401)] {
         device.id = id;
         assert_eq!(
-            device.make(&server, &mut browser, &registration).await.status,
+            device.submit_registration(&server, &mut browser, &registration).await.status,
             status
         );
     }

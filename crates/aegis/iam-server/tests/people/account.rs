@@ -2,18 +2,18 @@
 
 use serde_json::{Value, json};
 
-use super::{Api, NEW_PASSWORD, SSH_KEY, act, open_browser, sign_in};
+use super::{Api, NEW_PASSWORD, SSH_KEY, submit_account_form, open_browser, sign_in};
 use crate::common::browser::{Browser, field};
-use crate::common::{As, PASSWORD, bootstrapped};
+use crate::common::{RequestAuth, PASSWORD, bootstrapped};
 
 #[tokio::test]
 async fn users_manage_their_own_account_and_no_other() {
     let (server, root) = bootstrapped().await;
-    let kim = server.user(&root, "kim").await;
+    let kim = server.create_user(&root, "kim").await;
     let admin = Api(&server, &root);
-    let own = Api(&server, &kim);
+    let kim_api = Api(&server, &kim);
     let (mut browser, _) = open_browser(&server, "kim").await;
-    let saved = act(
+    let saved = submit_account_form(
         &server,
         &mut browser,
         &[("act", "profile"), ("display_name", "\"><b>Kim")],
@@ -24,17 +24,17 @@ async fn users_manage_their_own_account_and_no_other() {
         "{}",
         saved.text
     );
-    assert_eq!(own.get("/v1/whoami/profile").await["display_name"], "\"><b>Kim");
+    assert_eq!(kim_api.get("/v1/whoami/profile").await["display_name"], "\"><b>Kim");
 
-    let private = "-----BEGIN OPENSSH PRIVATE KEY-----\ncanary";
+    let private_key = "-----BEGIN OPENSSH PRIVATE KEY-----\ncanary";
     let with_options = format!("command=\"x\" {SSH_KEY}");
     for (status, key, password) in [
         (401, SSH_KEY, "wrong"),
-        (400, private, PASSWORD),
+        (400, private_key, PASSWORD),
         (400, &with_options, PASSWORD),
         (200, SSH_KEY, PASSWORD),
     ] {
-        let page = act(
+        let page = submit_account_form(
             &server,
             &mut browser,
             &[
@@ -51,11 +51,11 @@ async fn users_manage_their_own_account_and_no_other() {
         );
     }
     assert_eq!(
-        own.get("/v1/whoami/ssh-keys").await["items"][0]["public_key"],
+        kim_api.get("/v1/whoami/ssh-keys").await["items"][0]["public_key"],
         SSH_KEY
     );
 
-    for (api, status) in [(admin, 404), (own, 200)] {
+    for (api, status) in [(admin, 404), (kim_api, 200)] {
         let key = api
             .expect(201, "POST /v1/keys", json!({"name": "ci"}))
             .await
@@ -66,7 +66,7 @@ async fn users_manage_their_own_account_and_no_other() {
             .to_owned();
         for (action, id) in [("revoke-api-key", key), ("end-session", session)] {
             assert_eq!(
-                act(&server, &mut browser, &[("act", action), ("id", &id)])
+                submit_account_form(&server, &mut browser, &[("act", action), ("id", &id)])
                     .await
                     .status,
                 status,
@@ -79,38 +79,38 @@ async fn users_manage_their_own_account_and_no_other() {
         401,
         "the token's session must have ended"
     );
-    let kim = server.tokens("kim").await.str("/access_token");
-    let own = Api(&server, &kim);
-    assert_eq!(own.get("/v1/keys").await["items"], json!([]));
-    let id = own.get("/v1/whoami/ssh-keys").await["items"][0]["id"]
+    let kim = server.session_tokens("kim").await.str("/access_token");
+    let kim_api = Api(&server, &kim);
+    assert_eq!(kim_api.get("/v1/keys").await["items"], json!([]));
+    let id = kim_api.get("/v1/whoami/ssh-keys").await["items"][0]["id"]
         .as_str()
         .unwrap()
         .to_owned();
-    act(&server, &mut browser, &[("act", "delete-ssh-key"), ("id", &id)]).await;
-    assert_eq!(own.get("/v1/whoami/ssh-keys").await["items"], json!([]));
+    submit_account_form(&server, &mut browser, &[("act", "delete-ssh-key"), ("id", &id)]).await;
+    assert_eq!(kim_api.get("/v1/whoami/ssh-keys").await["items"], json!([]));
 
-    let (mut other, _) = open_browser(&server, "kim").await;
-    for (status, old, repeated) in [
+    let (mut other_browser, _) = open_browser(&server, "kim").await;
+    for (status, old_password, repeated) in [
         (401, "wrong", NEW_PASSWORD),
         (400, PASSWORD, "a typo"),
         (200, PASSWORD, NEW_PASSWORD),
     ] {
         let fields = [
             ("act", "password"),
-            ("password", old),
+            ("password", old_password),
             ("new_password", NEW_PASSWORD),
             ("repeated", repeated),
         ];
-        assert_eq!(act(&server, &mut browser, &fields).await.status, status);
+        assert_eq!(submit_account_form(&server, &mut browser, &fields).await.status, status);
     }
-    assert!(field(&other.get(&server, "/account").await.text, "then").is_some());
+    assert!(field(&other_browser.get(&server, "/account").await.text, "then").is_some());
     assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
 }
 
 #[tokio::test]
-async fn a_stolen_token_plants_no_ssh_key_or_address() {
+async fn a_stolen_token_cannot_add_an_ssh_key_or_change_the_email_address() {
     let (server, root) = bootstrapped().await;
-    let ordinary = server.tokens("root").await.str("/access_token");
+    let ordinary = server.session_tokens("root").await.str("/access_token");
     let key = Api(&server, &root)
         .expect(201, "POST /v1/keys", json!({"name": "ci"}))
         .await
@@ -142,7 +142,7 @@ async fn a_stolen_token_plants_no_ssh_key_or_address() {
 }
 
 #[tokio::test]
-async fn every_page_shows_the_organisation_as_text() {
+async fn every_page_shows_the_escaped_organisation_name_and_the_logo() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     api.expect(
@@ -157,16 +157,16 @@ async fn every_page_shows_the_organisation_as_text() {
         (413, svg.repeat(2000)),
         (204, svg.to_owned()),
     ] {
-        let answer = server
+        let response = server
             .send(
                 "PUT",
                 "/v1/sign-in-settings/logo",
-                &As::Token(root.clone()),
+                &RequestAuth::Token(root.clone()),
                 "application/octet-stream",
                 image,
             )
             .await;
-        assert_eq!(answer.status, status, "{}", answer.text);
+        assert_eq!(response.status, status, "{}", response.text);
     }
     for path in ["/account", "/device", "/account/password"] {
         let page = Browser::default().get(&server, path).await.text;

@@ -3,18 +3,18 @@
 use serde_json::{Value, json};
 
 use super::{Api, NEW_PASSWORD, sign_in};
-use crate::common::{Answer, As, PASSWORD, bootstrapped};
+use crate::common::{TestResponse, RequestAuth, PASSWORD, bootstrapped};
 
-pub(super) async fn import(api: Api<'_>, query: &str, file: &str) -> Answer {
+pub(super) async fn import(api: Api<'_>, query: &str, file: &str) -> TestResponse {
     let path = format!("/v1/user-imports?{query}");
-    let who = As::Token(api.1.to_owned());
+    let auth = RequestAuth::Token(api.1.to_owned());
     api.0
-        .send("POST", &path, &who, "application/octet-stream", file.to_owned())
+        .send("POST", &path, &auth, "application/octet-stream", file.to_owned())
         .await
 }
 
 /// Returns the outcome of each user in an import report.
-pub(super) fn outcomes(report: &Answer) -> Vec<String> {
+pub(super) fn outcomes(report: &TestResponse) -> Vec<String> {
     let users = report.json()["users"]
         .as_array()
         .unwrap_or_else(|| panic!("{}", report.text))
@@ -64,7 +64,7 @@ async fn an_import_creates_invites_and_can_be_repeated() {
 async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
     let (server, root) = bootstrapped().await;
     let admin = Api(&server, &root);
-    let token = admin.help_desk().await;
+    let token = admin.create_help_desk_user().await;
     admin
         .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
         .await;
@@ -91,7 +91,7 @@ async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
 }
 
 #[tokio::test]
-async fn hashes_blocked_users_and_shared_addresses_arrive_as_they_were() {
+async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     let hash = "pbkdf2_sha256$1000$salt$hropprl6YUSMpjD5oFNBx8K76ksmmJLY/0+4AZ5WDMQ=";
@@ -122,7 +122,7 @@ async fn hashes_blocked_users_and_shared_addresses_arrive_as_they_were() {
 }
 
 #[tokio::test]
-async fn a_large_group_is_one_group_to_users_and_nested_groups_to_services() {
+async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     let rows: Vec<_> = (0..2001).map(|n| format!("u{n},all\n")).collect();
@@ -135,17 +135,17 @@ async fn a_large_group_is_one_group_to_users_and_nested_groups_to_services() {
         page = api.get(&format!("/v1/users?page={next}")).await;
     }
     assert_eq!(listed + page["items"].as_array().unwrap().len(), 2002);
-    let records = || server.aegis.authorizer().snapshot().world().groups().count();
-    let last = server.user(&root, "last").await;
+    let group_record_count = || server.aegis.authorizer().snapshot().world().groups().count();
+    let last_token = server.create_user(&root, "last").await;
     let join = json!({"add": ["user/last"]});
     api.expect(200, "PATCH /v1/groups/all", join.clone()).await;
     server.bind(&root, "group/all", "viewer", "root").await;
     assert_eq!(
-        Api(&server, &last).get("/v1/users/last").await["groups"],
+        Api(&server, &last_token).get("/v1/users/last").await["groups"],
         json!(["all"])
     );
     let groups = api.get("/v1/groups").await;
-    assert_eq!((groups["items"].as_array().unwrap().len(), records()), (1, 3));
+    assert_eq!((groups["items"].as_array().unwrap().len(), group_record_count()), (1, 3));
     assert_eq!(groups["items"][0]["members"].as_array().unwrap().len(), 2002);
     api.expect(412, "PATCH /v1/groups/all", json!({"add": ["group/all"]}))
         .await;
@@ -156,12 +156,12 @@ async fn a_large_group_is_one_group_to_users_and_nested_groups_to_services() {
         json!({"remove": ["user/last", "user/u1500"]}),
     )
     .await;
-    assert_eq!(server.get("/v1/users/last", &last).await.status, 403);
-    Api(&server, &api.help_desk().await)
+    assert_eq!(server.get("/v1/users/last", &last_token).await.status, 403);
+    Api(&server, &api.create_help_desk_user().await)
         .expect(403, "PATCH /v1/groups/all", join)
         .await;
     api.expect(204, "DELETE /v1/users/u2000", Value::Null).await;
-    assert_eq!(records(), 2);
+    assert_eq!(group_record_count(), 2);
     api.expect(204, "DELETE /v1/groups/all", Value::Null).await;
-    assert_eq!(records(), 0);
+    assert_eq!(group_record_count(), 0);
 }

@@ -25,14 +25,14 @@ struct Slapd {
     tls_url: String,
 }
 
-fn person(uid: &str) -> String {
+fn person_ldif(uid: &str) -> String {
     format!(
         "dn: uid={uid},{BASE}\nobjectClass: inetOrgPerson\nuid: {uid}\ncn: {uid} Example\nsn: Example\nmail: {}@example.org\nuserPassword: {LDAP_PASSWORD}\n\n",
         uid.replace('ö', "oe")
     )
 }
 
-fn change(dn: &str, lines: &str) -> String {
+fn change_ldif(dn: &str, lines: &str) -> String {
     format!("dn: {dn},{BASE}\nchangetype: {lines}\n\n")
 }
 
@@ -60,7 +60,7 @@ impl Slapd {
             dir.path().display(),
         );
         std::fs::write(dir.path().join("slapd.conf"), config).unwrap();
-        let ports = [(); 2].map(|()| test_env::keep_port().unwrap());
+        let ports = [(); 2].map(|()| test_env::reserve_port().unwrap());
         let url = format!("ldap://127.0.0.1:{}", ports[0]);
         let tls_url = format!("ldaps://127.0.0.1:{}", ports[1]);
         let mut command = Command::new("/usr/sbin/slapd");
@@ -76,7 +76,7 @@ impl Slapd {
             url,
             tls_url,
         };
-        let people = ["ada", "jörg", "root"].map(person).concat();
+        let people = ["ada", "jörg", "root"].map(person_ldif).concat();
         slapd.modify(&format!(
             "dn: {BASE}\nobjectClass: dcObject\nobjectClass: organization\no: Example\n\n{people}\
              dn: cn=Site Admins,{BASE}\nobjectClass: groupOfNames\nmember: UID=Ada, {BASE}\n\n\
@@ -120,7 +120,7 @@ impl Slapd {
 
 /// Configures the directory without a CA, then pins the certificate whose fingerprint the error message
 /// reports.
-pub(super) async fn set_pinned(api: Api<'_>, mut settings: Value) {
+pub(super) async fn configure_with_pinned_certificate(api: Api<'_>, mut settings: Value) {
     settings["ca"] = Value::Null;
     let refused = api
         .expect(412, "PUT /v1/directories/corp", settings.clone())
@@ -165,9 +165,9 @@ async fn users_and_groups_follow_the_directory() {
         json!(["Site Admins", "unix"])
     );
     server.aegis.sync_due_directories().await.unwrap();
-    let last = &api.get("/v1/directories/corp").await["last_sync"];
+    let last_sync = &api.get("/v1/directories/corp").await["last_sync"];
     assert_eq!(
-        json!([last["users"], last["groups"], last["skipped"]]),
+        json!([last_sync["users"], last_sync["groups"], last_sync["skipped"]]),
         json!([3, 3, [format!("uid=root,{BASE}: user `root` already exists")]])
     );
     assert_eq!(sync(api).await["changes"], 0);
@@ -185,9 +185,9 @@ async fn users_and_groups_follow_the_directory() {
 
     let session = sign_in(&server, "JÖRG", LDAP_PASSWORD).await.str("/access_token");
     let changes = [
-        change("uid=jörg", "delete"),
-        change("cn=unix", "delete"),
-        change("uid=ada", "modrdn\nnewrdn: uid=ada.king\ndeleteoldrdn: 1"),
+        change_ldif("uid=jörg", "delete"),
+        change_ldif("cn=unix", "delete"),
+        change_ldif("uid=ada", "modrdn\nnewrdn: uid=ada.king\ndeleteoldrdn: 1"),
     ];
     slapd.modify(&changes.concat()).await;
     sync(api).await;
@@ -263,8 +263,8 @@ async fn only_the_right_password_of_the_right_entry_signs_in() {
         );
     }
     assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
-    slapd.modify(&change("uid=ada", "delete")).await;
-    slapd.modify(&person("ada")).await;
+    slapd.modify(&change_ldif("uid=ada", "delete")).await;
+    slapd.modify(&person_ldif("ada")).await;
     assert_eq!(
         sign_in(&server, "ada", LDAP_PASSWORD).await.status,
         401,
@@ -291,7 +291,7 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
         return;
     };
     slapd
-        .modify(&change(
+        .modify(&change_ldif(
             "uid=ada",
             "modify\nadd: objectClass\nobjectClass: extensibleObject",
         ))
@@ -309,7 +309,7 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
         let token = sign_in(&server, "ada", LDAP_PASSWORD).await.str("/access_token");
         assert_eq!(server.get("/v1/whoami", &token).await.status, 200, "{case}");
         slapd
-            .modify(&change(
+            .modify(&change_ldif(
                 "uid=ada",
                 &format!("modify\nreplace: {attribute}\n{attribute}: {value}"),
             ))
@@ -319,7 +319,7 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
     }
     assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 401);
     slapd
-        .modify(&change("uid=ada", "modify\ndelete: accountExpires"))
+        .modify(&change_ldif("uid=ada", "modify\ndelete: accountExpires"))
         .await;
     assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
 }
@@ -334,15 +334,15 @@ async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
     api.expect(200, "PUT /v1/groups/Site%20Admins", json!({"members": []}))
         .await;
     let primary = "modify\nadd: objectClass\nobjectClass: extensibleObject\n-\nadd: gidNumber\ngidNumber: 1";
-    slapd.modify(&change("uid=jörg", primary)).await;
+    slapd.modify(&change_ldif("uid=jörg", primary)).await;
     let mut settings = slapd.settings(&server);
     let directory = api
         .expect(200, "PUT /v1/directories/corp", settings.clone())
         .await
         .json();
-    crate::common::assert_released_clients_read("DirectorySettings", &directory["settings"]);
+    crate::common::assert_readable_by_released_clients("DirectorySettings", &directory["settings"]);
     settings["primary_groups"] = json!(true);
-    set_pinned(api, settings).await;
+    configure_with_pinned_certificate(api, settings).await;
     sync(api).await;
     for name in ["ada", "jörg"] {
         assert_eq!(sign_in(&server, name, LDAP_PASSWORD).await.status, 200);
@@ -389,7 +389,7 @@ async fn a_large_group_follows_the_directory() {
     let mut users = String::new();
     let mut group = format!("dn: cn=all,{BASE}\nobjectClass: groupOfNames\n");
     for n in 0..count {
-        users += &person(&format!("u{n}"));
+        users += &person_ldif(&format!("u{n}"));
         group += &format!("member: uid=u{n},{BASE}\n");
     }
     slapd.modify(&(users + &group)).await;
@@ -397,7 +397,7 @@ async fn a_large_group_follows_the_directory() {
         .await;
     sync(api).await;
     slapd
-        .modify(&change(
+        .modify(&change_ldif(
             "cn=all",
             &format!("modify\ndelete: member\nmember: uid=u1050,{BASE}"),
         ))

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::{Api, NEW_PASSWORD, act, localhost_certificate, open_browser, sign_in};
+use super::{Api, NEW_PASSWORD, submit_account_form, localhost_certificate, open_browser, sign_in};
 use crate::common::browser::{Browser, parameter};
-use crate::common::{Answer, PASSWORD, Server, URL, bootstrapped, memory};
+use crate::common::{TestResponse, PASSWORD, Server, URL, bootstrapped, memory_store};
 
 const PYTHON: &str = "/usr/bin/python3";
 const SMTP_PASSWORD: &str = "canary-smtp";
@@ -28,7 +28,7 @@ impl Mailbox {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        let port = test_env::keep_port().unwrap();
+        let port = test_env::reserve_port().unwrap();
         let (certificate, key) = localhost_certificate(api.0, dir.path());
         let mut command = Command::new(PYTHON);
         command
@@ -71,10 +71,10 @@ impl Mailbox {
     }
 }
 
-pub(super) async fn set_password(server: &Server, link: &str, password: &str) -> Answer {
+pub(super) async fn set_password(server: &Server, link: &str, password: &str) -> TestResponse {
     let token = parameter(link, "token").unwrap();
     let mut browser = Browser::default();
-    let answer = browser
+    let response = browser
         .submit(
             server,
             "/account/password",
@@ -86,10 +86,10 @@ pub(super) async fn set_password(server: &Server, link: &str, password: &str) ->
         )
         .await;
     assert!(browser.cookie.is_none(), "a link must not start a session");
-    answer
+    response
 }
 
-async fn open(server: &Server, link: &str) -> Answer {
+async fn open_link(server: &Server, link: &str) -> TestResponse {
     Browser::default()
         .get(server, link.strip_prefix(URL).unwrap())
         .await
@@ -102,40 +102,40 @@ async fn new_link(api: Api<'_>, user: &str, request: Value) -> String {
 }
 
 /// Submits the "forgot password" form for `name` and processes the queued request.
-async fn forgot(server: &Server, name: &str) -> Answer {
-    let answer = Browser::default()
+async fn request_password_reset(server: &Server, name: &str) -> TestResponse {
+    let response = Browser::default()
         .submit(server, "/account/forgot", &[("username", name)])
         .await;
     server.aegis.process_password_reset().await;
-    answer
+    response
 }
 
 #[tokio::test]
 async fn a_link_works_once_and_ends_the_sessions() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
-    let session = server.user(&root, "kim").await;
+    let session = server.create_user(&root, "kim").await;
     let link = new_link(api, "kim", json!({})).await;
     for _ in 0..2 {
-        assert!(open(&server, &link).await.text.contains("value=\"kim\""));
+        assert!(open_link(&server, &link).await.text.contains("value=\"kim\""));
     }
     let secret = link.rsplit('.').next().unwrap();
-    let everything = memory(&server).list("/").await.unwrap();
+    let all_records = memory_store(&server).list("/").await.unwrap();
     assert!(
-        !everything
+        !all_records
             .iter()
             .any(|stored| String::from_utf8_lossy(&stored.value).contains(secret))
     );
     assert_eq!(set_password(&server, &link, "qwertyuiop").await.status, 400);
 
-    let (one, other) = tokio::join!(
+    let (first, second) = tokio::join!(
         set_password(&server, &link, NEW_PASSWORD),
         set_password(&server, &link, NEW_PASSWORD)
     );
     assert_eq!(
         (
-            one.status.min(other.status).as_u16(),
-            one.status.max(other.status).as_u16()
+            first.status.min(second.status).as_u16(),
+            first.status.max(second.status).as_u16()
         ),
         (200, 404)
     );
@@ -146,7 +146,7 @@ async fn a_link_works_once_and_ends_the_sessions() {
 }
 
 #[tokio::test]
-async fn forged_expired_and_void_links_all_look_the_same() {
+async fn forged_expired_and_invalidated_links_get_the_same_response() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     let mut ids = Vec::new();
@@ -174,24 +174,24 @@ async fn forged_expired_and_void_links_all_look_the_same() {
         valid.replace("hearth-ul", "junk"),
     ]);
     tokio::time::sleep(Duration::from_millis(1100)).await;
-    let refusal = open(&server, &format!("{URL}/account/password")).await.text;
+    let refusal = open_link(&server, &format!("{URL}/account/password")).await.text;
     for link in &links {
-        for answer in [
-            open(&server, link).await,
+        for response in [
+            open_link(&server, link).await,
             set_password(&server, link, NEW_PASSWORD).await,
         ] {
-            assert_eq!((answer.status.as_u16(), &answer.text), (404, &refusal), "{link}");
+            assert_eq!((response.status.as_u16(), &response.text), (404, &refusal), "{link}");
         }
     }
     assert_eq!(
-        open(&server, &valid.replace("/password", "/email")).await.status,
+        open_link(&server, &valid.replace("/password", "/email")).await.status,
         404
     );
     assert_eq!(set_password(&server, &valid, NEW_PASSWORD).await.status, 200);
 }
 
 #[tokio::test]
-async fn a_forgotten_password_reveals_no_account_and_floods_no_mailbox() {
+async fn password_reset_hides_which_accounts_exist_and_limits_emails() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     let Some(mut mailbox) = Mailbox::start(api).await else {
@@ -211,7 +211,7 @@ async fn a_forgotten_password_reveals_no_account_and_floods_no_mailbox() {
     }
     api.expect(200, "PATCH /v1/users/off", json!({"disabled": true}))
         .await;
-    let unknown = forgot(&server, "nobody").await;
+    let unknown = request_password_reset(&server, "nobody").await;
     for name in [
         "root",
         "off",
@@ -220,9 +220,9 @@ async fn a_forgotten_password_reveals_no_account_and_floods_no_mailbox() {
         "KIM@example.org",
         "kim",
     ] {
-        let answer = forgot(&server.at("evil.test"), name).await;
+        let response = request_password_reset(&server.with_host("evil.test"), name).await;
         assert_eq!(
-            (answer.status, &answer.headers, &answer.text),
+            (response.status, &response.headers, &response.text),
             (unknown.status, &unknown.headers, &unknown.text),
             "{name}"
         );
@@ -238,19 +238,19 @@ async fn a_forgotten_password_reveals_no_account_and_floods_no_mailbox() {
     assert_eq!(set_password(&server, &link, NEW_PASSWORD).await.status, 200);
     assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
 
-    forgot(&server, "kim").await;
+    request_password_reset(&server, "kim").await;
     let link = mailbox.link_for("kim@example.org").await;
     api.expect(200, "PATCH /v1/users/kim", json!({"email": "safe@example.org"}))
         .await;
     assert_eq!(
-        open(&server, &link).await.status,
+        open_link(&server, &link).await.status,
         404,
         "a link sent to the previous address must not work"
     );
 }
 
 #[tokio::test]
-async fn invitations_and_new_addresses_go_by_email() {
+async fn invitations_and_address_confirmations_are_sent_by_email() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     api.expect(
@@ -284,10 +284,10 @@ async fn invitations_and_new_addresses_go_by_email() {
             ("password", password),
         ]
     };
-    assert_eq!(act(&server, &mut browser, &change("wrong")).await.status, 401);
-    assert_eq!(act(&server, &mut browser, &change(PASSWORD)).await.status, 200);
+    assert_eq!(submit_account_form(&server, &mut browser, &change("wrong")).await.status, 401);
+    assert_eq!(submit_account_form(&server, &mut browser, &change(PASSWORD)).await.status, 200);
     let link = mailbox.link_for("new@example.org").await;
-    assert_eq!(open(&server, &link).await.status, 200);
+    assert_eq!(open_link(&server, &link).await.status, 200);
     assert_eq!(set_password(&server, &link, NEW_PASSWORD).await.status, 404);
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["email"], "j@example.org");
     let token = parameter(&link, "token").unwrap();

@@ -4,13 +4,13 @@ use iam_authn::totp;
 use iam_server::store::Commit;
 use serde_json::json;
 
-use super::{Api, NEW_PASSWORD, act, open_browser, sign_in};
+use super::{Api, NEW_PASSWORD, submit_account_form, open_browser, sign_in};
 use crate::common::browser::{Browser, field};
-use crate::common::{Answer, PASSWORD, Server, bootstrapped, memory};
+use crate::common::{TestResponse, PASSWORD, Server, bootstrapped, memory_store};
 
 /// Returns the current TOTP code for the only factor in the store.
-async fn code(server: &Server) -> String {
-    let stored = memory(server)
+async fn current_totp_code(server: &Server) -> String {
+    let stored = memory_store(server)
         .list("/aegis/v1/secret/factors/")
         .await
         .unwrap()
@@ -20,7 +20,7 @@ async fn code(server: &Server) -> String {
     totp::code(&record.key, hearth_service::clock::now_s() / 30)
 }
 
-async fn enrol(server: &Server, browser: &mut Browser, page: &Answer, code: &str) -> Answer {
+async fn enrol(server: &Server, browser: &mut Browser, page: &TestResponse, code: &str) -> TestResponse {
     let token = field(&page.text, "token").unwrap();
     let key = field(&page.text, "key").unwrap();
     browser
@@ -47,7 +47,7 @@ async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
 }
 
 #[tokio::test]
-async fn the_password_alone_opens_nothing_once_mfa_is_required() {
+async fn a_password_alone_is_refused_once_mfa_is_required() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     api.expect(
@@ -60,13 +60,13 @@ async fn the_password_alone_opens_nothing_once_mfa_is_required() {
         .await;
     api.expect(200, "PUT /v1/groups/outer", json!({"members": ["group/inner"]}))
         .await;
-    let (earlier, _) = open_browser(&server, "kim").await;
+    let (earlier_browser, _) = open_browser(&server, "kim").await;
     for path in ["/v1/users/kim", "/v1/groups/outer", "/v1/sign-in-settings"] {
-        assert!(is_signed_in(&server, &earlier).await);
+        assert!(is_signed_in(&server, &earlier_browser).await);
         api.expect(200, &format!("PATCH {path}"), json!({"require_mfa": true}))
             .await;
         assert_eq!(sign_in(&server, "kim", PASSWORD).await.status, 401, "{path}");
-        assert!(!is_signed_in(&server, &earlier).await);
+        assert!(!is_signed_in(&server, &earlier_browser).await);
         api.expect(200, &format!("PATCH {path}"), json!({"require_mfa": false}))
             .await;
     }
@@ -75,17 +75,17 @@ async fn the_password_alone_opens_nothing_once_mfa_is_required() {
         .await;
     let (mut browser, page) = open_browser(&server, "kim").await;
     assert!(!is_signed_in(&server, &browser).await);
-    let again = enrol(&server, &mut browser, &page, "12345").await;
+    let retry_page = enrol(&server, &mut browser, &page, "12345").await;
     assert_eq!(
-        (again.status.as_u16(), field(&again.text, "key")),
+        (retry_page.status.as_u16(), field(&retry_page.text, "key")),
         (401, field(&page.text, "key")),
         "a wrong code must not change the key"
     );
-    let done = enrol(&server, &mut browser, &again, &code(&server).await).await;
+    let enrolled = enrol(&server, &mut browser, &retry_page, &current_totp_code(&server).await).await;
     assert!(
-        done.text.contains("recovery-codes.txt") && done.text.contains("href=\"/account\""),
+        enrolled.text.contains("recovery-codes.txt") && enrolled.text.contains("href=\"/account\""),
         "{}",
-        done.text
+        enrolled.text
     );
     assert!(is_signed_in(&server, &browser).await);
 
@@ -103,11 +103,11 @@ async fn the_password_alone_opens_nothing_once_mfa_is_required() {
 }
 
 #[tokio::test]
-async fn a_stolen_password_does_not_enrol_beside_a_passkey() {
+async fn a_stolen_password_cannot_enrol_a_factor_once_a_passkey_exists() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
-    let new = json!({"name": "kim", "password": PASSWORD, "require_mfa": true});
-    let id = api.expect(201, "POST /v1/users", new).await.str("/id");
+    let new_user = json!({"name": "kim", "password": PASSWORD, "require_mfa": true});
+    let id = api.expect(201, "POST /v1/users", new_user).await.str("/id");
     let (mut thief, page) = open_browser(&server, "kim").await;
     let mut owner = Browser::default();
     api.expect(200, "PATCH /v1/users/kim", json!({"require_mfa": false}))
@@ -118,14 +118,14 @@ async fn a_stolen_password_does_not_enrol_beside_a_passkey() {
     api.expect(200, "PATCH /v1/users/kim", json!({"require_mfa": true}))
         .await;
 
-    enrol(&server, &mut thief, &page, &code(&server).await).await;
+    enrol(&server, &mut thief, &page, &current_totp_code(&server).await).await;
     assert!(!is_signed_in(&server, &thief).await);
     assert!(!server.aegis.has_factor(id.parse().unwrap()).await.unwrap());
-    let (_, asked) = open_browser(&server, "kim").await;
+    let (_, prompt) = open_browser(&server, "kim").await;
     assert!(
-        asked.text.contains("Use a passkey") && field(&asked.text, "key").is_none(),
+        prompt.text.contains("Use a passkey") && field(&prompt.text, "key").is_none(),
         "{}",
-        asked.text
+        prompt.text
     );
 }
 
@@ -133,22 +133,22 @@ async fn a_stolen_password_does_not_enrol_beside_a_passkey() {
 async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
     let (server, _) = bootstrapped().await;
     let (mut browser, _) = open_browser(&server, "root").await;
-    let store = memory(&server);
+    let store = memory_store(&server);
     let password = store.list("/aegis/v1/secret/passwords/").await.unwrap().remove(0);
     store
         .commit(Commit::default().delete(password.key))
         .await
         .unwrap();
-    let page = act(&server, &mut browser, &[("act", "begin")]).await;
+    let page = submit_account_form(&server, &mut browser, &[("act", "begin")]).await;
     let key = field(&page.text, "key").unwrap();
-    for (sent, expected) in [(key.as_str(), Some(key.clone())), ("", None)] {
-        let again = act(
+    for (submitted_key, expected) in [(key.as_str(), Some(key.clone())), ("", None)] {
+        let retry_page = submit_account_form(
             &server,
             &mut browser,
-            &[("act", "confirm"), ("code", "12345"), ("key", sent)],
+            &[("act", "confirm"), ("code", "12345"), ("key", submitted_key)],
         )
         .await;
-        assert_eq!(field(&again.text, "key"), expected);
+        assert_eq!(field(&retry_page.text, "key"), expected);
     }
     let session = store.list("/aegis/v1/secret/browsers/").await.unwrap().remove(0);
     let mut record: serde_json::Value = session.read().unwrap();
@@ -157,5 +157,5 @@ async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
         .commit(Commit::default().put(session.key, &record))
         .await
         .unwrap();
-    assert_eq!(act(&server, &mut browser, &[("act", "begin")]).await.status, 401);
+    assert_eq!(submit_account_form(&server, &mut browser, &[("act", "begin")]).await.status, 401);
 }

@@ -18,7 +18,7 @@ use hearth_service::pki::{Authority, LeafRequest};
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, field};
-use crate::common::{Answer, As, DOMAIN, Server};
+use crate::common::{TestResponse, RequestAuth, DOMAIN, Server};
 
 const NEW_PASSWORD: &str = "canary staple of the week";
 const SSH_KEY: &str =
@@ -30,25 +30,25 @@ struct Api<'a>(&'a Server, &'a str);
 
 impl Api<'_> {
     /// Sends `request`, such as `GET /v1/users`, and checks the status.
-    async fn expect(self, status: u16, request: &str, body: Value) -> Answer {
+    async fn expect(self, status: u16, request: &str, body: Value) -> TestResponse {
         let (method, path) = request.split_once(' ').unwrap();
         let body = if body.is_null() {
             String::new()
         } else {
             body.to_string()
         };
-        let answer = self
+        let response = self
             .0
             .send(
                 method,
                 path,
-                &As::Token(self.1.to_owned()),
+                &RequestAuth::Token(self.1.to_owned()),
                 "application/json",
                 body,
             )
             .await;
-        assert_eq!(answer.status, status, "{request}: {}", answer.text);
-        answer
+        assert_eq!(response.status, status, "{request}: {}", response.text);
+        response
     }
 
     async fn get(self, path: &str) -> Value {
@@ -56,8 +56,8 @@ impl Api<'_> {
     }
 
     /// Creates the user `desk`, who may only administer users, groups and providers, and returns its token.
-    async fn help_desk(self) -> String {
-        let token = self.0.user(self.1, "desk").await;
+    async fn create_help_desk_user(self) -> String {
+        let token = self.0.create_user(self.1, "desk").await;
         let actions = [
             "iam.user.create",
             "iam.user.list",
@@ -79,7 +79,7 @@ impl Api<'_> {
     }
 }
 
-async fn sign_in(server: &Server, username: &str, password: &str) -> Answer {
+async fn sign_in(server: &Server, username: &str, password: &str) -> TestResponse {
     server
         .post(
             "/v1/sessions",
@@ -90,15 +90,15 @@ async fn sign_in(server: &Server, username: &str, password: &str) -> Answer {
 }
 
 /// Submits the sign-in form as `name` in a new browser. Returns the browser and the response.
-async fn open_browser(server: &Server, name: &str) -> (Browser, Answer) {
+async fn open_browser(server: &Server, name: &str) -> (Browser, TestResponse) {
     let mut browser = Browser::default();
     let page = browser.get(server, "/account").await;
-    let next = browser.sign_in(server, &page, name).await;
-    (browser, next)
+    let response = browser.sign_in(server, &page, name).await;
+    (browser, response)
 }
 
 /// Submits a form on the account page, adding its CSRF token.
-async fn act(server: &Server, browser: &mut Browser, fields: &[(&str, &str)]) -> Answer {
+async fn submit_account_form(server: &Server, browser: &mut Browser, fields: &[(&str, &str)]) -> TestResponse {
     let token = field(&browser.get(server, "/account").await.text, "token").unwrap();
     browser
         .submit(

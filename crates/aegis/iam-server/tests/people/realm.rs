@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::import::{import, outcomes};
 use super::{Api, NEW_PASSWORD, open_browser, sign_in};
-use crate::common::program::{Program, claims};
+use crate::common::program::{RelyingParty, claims};
 use crate::common::{PASSWORD, Server, bootstrapped};
 
 const REALM: &str = include_str!("realm.json");
@@ -18,48 +18,48 @@ fn stored_hash(server: &Server) -> String {
         .store
         .dump()
         .into_iter()
-        .find(|one| one.key.ends_with(&format!("passwords/{SUB}")));
+        .find(|entry| entry.key.ends_with(&format!("passwords/{SUB}")));
     String::from_utf8(stored.unwrap().value).unwrap()
 }
 
 /// Asserts that the users, client, claims and credentials from `realm.json` work on `server`.
-async fn assert_moved_in(server: &Server) {
-    let app = Program {
+async fn assert_realm_imported(server: &Server) {
+    let app = RelyingParty {
         name: "My_App",
         secret: Some("canary-old-secret".to_owned()),
     };
     let tokens = app
-        .signed_in(server, &mut open_browser(server, "moved").await.0)
+        .sign_in(server, &mut open_browser(server, "moved").await.0)
         .await;
-    let id = claims(&tokens.str("/id_token"));
-    let access = claims(&tokens.str("/access_token"));
+    let id_claims = claims(&tokens.str("/id_token"));
+    let access_claims = claims(&tokens.str("/access_token"));
     assert_eq!(
-        json!([id["aud"], access["aud"]]),
+        json!([id_claims["aud"], access_claims["aud"]]),
         json!(["My_App", ["My_App", "api"]])
     );
-    for seen in [
-        id,
-        access,
+    for claim_set in [
+        id_claims,
+        access_claims,
         server
             .get("/oauth2/userinfo", &tokens.str("/access_token"))
             .await
             .json(),
     ] {
         assert_eq!(
-            json!([seen["sub"], seen["name"], seen["org"]["unit"]]),
+            json!([claim_set["sub"], claim_set["name"], claim_set["org"]["unit"]]),
             json!([SUB, "Jörg", "R&D"])
         );
-        assert_eq!(seen["groups"], json!(["/admins", "/staff/Sales – EMEA"]));
-        assert_eq!(seen["realm_access"]["roles"], json!(["reader", "writer"]));
-        assert_eq!(seen["resource_access"], json!({"My_App": {"roles": ["edit"]}}));
+        assert_eq!(claim_set["groups"], json!(["/admins", "/staff/Sales – EMEA"]));
+        assert_eq!(claim_set["realm_access"]["roles"], json!(["reader", "writer"]));
+        assert_eq!(claim_set["resource_access"], json!({"My_App": {"roles": ["edit"]}}));
     }
-    let own = claims(
+    let client_claims = claims(
         &app.token(server, &[("grant_type", "client_credentials")])
             .await
             .str("/access_token"),
     );
-    assert_eq!(own["sub"], SUB.replace("01", "06"));
-    assert_eq!(own["realm_access"]["roles"], json!(["reader"]));
+    assert_eq!(client_claims["sub"], SUB.replace("01", "06"));
+    assert_eq!(client_claims["realm_access"]["roles"], json!(["reader"]));
 
     for (name, reason) in [
         ("coded", "requires a code"),
@@ -79,15 +79,15 @@ async fn assert_moved_in(server: &Server) {
         digits: 8,
         period_s: 60,
     };
-    for (ahead, key) in [(0, b"DJmQfC73VGFhw7D4QJ8A"), (1, b"ABCDEFGHIJKLMNOPQRST")] {
-        let code = parameters.code(key, now_s() / 60 + ahead);
+    for (periods_ahead, key) in [(0, b"DJmQfC73VGFhw7D4QJ8A"), (1, b"ABCDEFGHIJKLMNOPQRST")] {
+        let code = parameters.code(key, now_s() / 60 + periods_ahead);
         let request = json!({"username": "coded", "password": PASSWORD, "code": code});
         assert_eq!(server.post("/v1/sessions", None, &request).await.status, 200);
     }
 }
 
 #[tokio::test]
-async fn a_realm_moves_in_and_out_with_its_credentials() {
+async fn a_realm_is_imported_and_exported_with_its_credentials() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     let empty = server.store.dump();
@@ -106,13 +106,13 @@ async fn a_realm_moves_in_and_out_with_its_credentials() {
     }
     assert_eq!(import(api, "", REALM).await.text, planned.text);
     assert!(stored_hash(&server).contains("$pbkdf2-sha256$"));
-    assert_moved_in(&server).await;
+    assert_realm_imported(&server).await;
     assert!(stored_hash(&server).contains("$argon2id$"));
 
     let before = server.store.dump();
-    let again = import(api, "", REALM).await;
-    assert_eq!(outcomes(&again), ["unchanged"; 5]);
-    assert!(server.store.dump() == before && !again.text.contains("differs"));
+    let reimport = import(api, "", REALM).await;
+    assert_eq!(outcomes(&reimport), ["unchanged"; 5]);
+    assert!(server.store.dump() == before && !reimport.text.contains("differs"));
 
     api.expect(
         200,
@@ -130,20 +130,20 @@ async fn a_realm_moves_in_and_out_with_its_credentials() {
     let before = server.store.dump();
     assert_eq!(import(api, "", &export.str("/document")).await.status, 200);
     assert!(server.store.dump() == before);
-    let (next, root) = bootstrapped().await;
+    let (second_server, root) = bootstrapped().await;
     assert_eq!(
-        outcomes(&import(Api(&next, &root), "", &export.str("/document")).await),
+        outcomes(&import(Api(&second_server, &root), "", &export.str("/document")).await),
         ["created"; 5]
     );
-    assert_moved_in(&next).await;
+    assert_realm_imported(&second_server).await;
     assert_eq!(
-        Api(&next, &root).get("/v1/clients/My_App").await["settings"]["allowed_groups"],
+        Api(&second_server, &root).get("/v1/clients/My_App").await["settings"]["allowed_groups"],
         json!(["staff"])
     );
 }
 
 #[tokio::test]
-async fn a_later_export_brings_its_changes_and_undoes_none_of_ours() {
+async fn reimporting_a_realm_applies_its_changes_and_keeps_local_ones() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     let mut realm = REALM.parse::<Value>().unwrap();
@@ -178,7 +178,7 @@ async fn a_later_export_brings_its_changes_and_undoes_none_of_ours() {
 }
 
 #[tokio::test]
-async fn a_realm_takes_over_nothing_and_revives_nothing() {
+async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     let group = api
@@ -186,10 +186,10 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
         .await
         .str("/id");
     server.bind(&root, "group/admins", "admin", "root").await;
-    let own = server.get("/v1/whoami", &root).await.str("/id");
+    let root_id = server.get("/v1/whoami", &root).await.str("/id");
     for (id, name) in [
-        (own.as_str(), "root"),
-        (&own, "other"),
+        (root_id.as_str(), "root"),
+        (&root_id, "other"),
         (&group, "other"),
         (SUB, "ROOT"),
     ] {
@@ -216,9 +216,9 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
     // raises it once, so the old tokens would work again if both users started at the same epoch.
     api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
         .await;
-    let old = server.tokens("moved").await;
+    let old_tokens = server.session_tokens("moved").await;
     assert_eq!(
-        server.get("/v1/users", &old.str("/access_token")).await.status,
+        server.get("/v1/users", &old_tokens.str("/access_token")).await.status,
         403
     );
     // Add the user to more groups than a deletion updates in its transaction, so that stale memberships
@@ -238,12 +238,12 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
         .await;
     assert!(!api.get("/v1/users/moved").await.to_string().contains("local-"));
     assert_eq!(
-        server.get("/v1/whoami", &old.str("/access_token")).await.status,
+        server.get("/v1/whoami", &old_tokens.str("/access_token")).await.status,
         401
     );
     assert_eq!(
         server
-            .token_for_credentials(&old.str("/refresh_token"))
+            .token_for_credentials(&old_tokens.str("/refresh_token"))
             .await
             .status,
         400
@@ -254,15 +254,15 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
 async fn only_a_signed_in_administrator_gets_hashes() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
-    let desk = api.help_desk().await;
+    let desk = api.create_help_desk_user().await;
     assert_eq!(import(Api(&server, &desk), "", REALM).await.status, 403);
     import(api, "", REALM).await;
     let key = api
         .expect(201, "POST /v1/keys", json!({"name": "k"}))
         .await
         .str("/secret");
-    let ordinary = server.tokens("root").await.str("/access_token");
-    let limited = server.user(&root, "limited").await;
+    let ordinary = server.session_tokens("root").await.str("/access_token");
+    let limited = server.create_user(&root, "limited").await;
     server.bind(&root, "user/limited", "admin", "root").await;
     let deny = json!({"on": "project/default", "actions": ["vmc.*"], "subjects": ["user/limited"]});
     api.expect(201, "POST /v1/denies", deny).await;
@@ -271,12 +271,12 @@ async fn only_a_signed_in_administrator_gets_hashes() {
             .expect(status, "POST /v1/user-exports", json!({"credentials": true}))
             .await;
     }
-    let plain = Api(&server, &key)
+    let without_credentials = Api(&server, &key)
         .expect(200, "POST /v1/user-exports", json!({}))
         .await
         .str("/document");
     assert!(
-        !plain.contains("secretData") && plain.contains(r#"\"secrets\":[]"#),
-        "{plain}"
+        !without_credentials.contains("secretData") && without_credentials.contains(r#"\"secrets\":[]"#),
+        "{without_credentials}"
     );
 }

@@ -8,21 +8,21 @@ use std::time::Duration;
 use serde_json::json;
 use test_env::wait;
 
-use super::ldap::{set_pinned, sync};
+use super::ldap::{configure_with_pinned_certificate, sync};
 use super::{Api, sign_in};
 use crate::common::bootstrapped;
 
 const SAMBA: &str = "/usr/sbin/samba";
-const SECRET: &str = "Canary-in-Samba-1";
-const USERS: &str = "CN=Users,DC=corp,DC=test";
+const SAMBA_PASSWORD: &str = "Canary-in-Samba-1";
+const USERS_DN: &str = "CN=Users,DC=corp,DC=test";
 
 /// Runs `line`, split at spaces, and asserts success. Extra arguments are passed unsplit, so they may contain
 /// spaces.
-fn run(line: &str, more: &[&str]) {
+fn run(line: &str, extra_args: &[&str]) {
     let mut words = line.split(' ');
     let output = Command::new(words.next().unwrap())
         .args(words)
-        .args(more)
+        .args(extra_args)
         .output()
         .unwrap();
     assert!(
@@ -68,14 +68,14 @@ fn provision(dir: &str) {
     .map(|option| format!("--option={option}"));
     let line = format!(
         "samba-tool domain provision -s {dir}/empty.conf --targetdir={dir} --realm=CORP.TEST --domain=CORP --host-name=dc1 \
-         --host-ip=127.0.0.1 --dns-backend=NONE --adminpass={SECRET}"
+         --host-ip=127.0.0.1 --dns-backend=NONE --adminpass={SAMBA_PASSWORD}"
     );
     run(&line, &options.each_ref().map(String::as_str));
     let mut users = String::new();
-    let mut group = format!("dn: CN=Sales – EMEA,{USERS}\nobjectClass: group\n");
+    let mut group = format!("dn: CN=Sales – EMEA,{USERS_DN}\nobjectClass: group\n");
     for n in 0..1051 {
-        users += &format!("dn: CN=u{n},{USERS}\nobjectClass: user\nsAMAccountName: u{n}\n\n");
-        group += &format!("member: CN=u{n},{USERS}\n");
+        users += &format!("dn: CN=u{n},{USERS_DN}\nobjectClass: user\nsAMAccountName: u{n}\n\n");
+        group += &format!("member: CN=u{n},{USERS_DN}\n");
     }
     std::fs::write(format!("{dir}/users.ldif"), users + &group).unwrap();
     run(&format!("ldbadd -H {dir}/private/sam.ldb {dir}/users.ldif"), &[]);
@@ -90,9 +90,9 @@ async fn in_namespace() {
     let dir = dir.path().to_str().unwrap();
     provision(dir);
     let config = format!("--configfile={dir}/etc/smb.conf");
-    let tool = |line: &str, more: &[&str]| run(&format!("samba-tool {line} {config}"), more);
-    tool("user create", &["front desk", SECRET]);
-    tool("user create --must-change-at-next-login", &["new", SECRET]);
+    let tool = |line: &str, extra_args: &[&str]| run(&format!("samba-tool {line} {config}"), extra_args);
+    tool("user create", &["front desk", SAMBA_PASSWORD]);
+    tool("user create --must-change-at-next-login", &["new", SAMBA_PASSWORD]);
     tool("group addmembers", &["Domain Admins", "front desk"]);
     let mut samba = tokio::process::Command::new(SAMBA);
     samba.args([
@@ -108,14 +108,14 @@ async fn in_namespace() {
 
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
-    let mut settings = json!({"url": "ldap://127.0.0.1", "bind_dn": "Administrator@corp.test", "bind_password": SECRET, "primary_groups": true});
-    set_pinned(api, settings.clone()).await;
+    let mut settings = json!({"url": "ldap://127.0.0.1", "bind_dn": "Administrator@corp.test", "bind_password": SAMBA_PASSWORD, "primary_groups": true});
+    configure_with_pinned_certificate(api, settings.clone()).await;
     settings["allow_plaintext"] = true.into();
     let refused = api.expect(412, "PUT /v1/directories/corp", settings).await;
     assert!(refused.text.contains("requires encryption"), "{}", refused.text);
     let report = sync(api).await;
     assert_eq!(json!([report["users"], report["skipped"]]), json!([1053, []]));
-    let token = sign_in(&server, "CORP\\front desk", SECRET)
+    let token = sign_in(&server, "CORP\\front desk", SAMBA_PASSWORD)
         .await
         .str("/access_token");
     for (group, count) in [
@@ -134,7 +134,7 @@ async fn in_namespace() {
     }
     assert_eq!(sync(api).await["changes"], 0);
     assert!(
-        sign_in(&server, "new", SECRET)
+        sign_in(&server, "new", SAMBA_PASSWORD)
             .await
             .text
             .contains("must be changed")

@@ -15,7 +15,7 @@ fn patch(operations: &[Value]) -> Value {
 }
 
 /// Creates a service account that administers the cluster, and returns its API key.
-async fn provisioner(api: Api<'_>) -> String {
+async fn create_provisioning_key(api: Api<'_>) -> String {
     api.expect(
         201,
         "POST /v1/projects/default/service-accounts",
@@ -37,17 +37,17 @@ async fn provisioner(api: Api<'_>) -> String {
 #[tokio::test]
 async fn a_provisioning_client_manages_users_and_groups() {
     let (server, root) = bootstrapped().await;
-    let key = provisioner(Api(&server, &root)).await;
+    let key = create_provisioning_key(Api(&server, &root)).await;
     let admin = Api(&server, &root);
     let scim = Api(&server, &key);
     let enterprise = "urn:ietf:params:scim:schemas:extension:enterprise:2.0:User";
-    let new = json!({"userName": "Jane.Doe@example.org", "externalId": "00u1", "active": true, "password": PASSWORD, "title": "CTO",
+    let new_user = json!({"userName": "Jane.Doe@example.org", "externalId": "00u1", "active": true, "password": PASSWORD, "title": "CTO",
         "name": {"givenName": "Jane", "formatted": "Jane Doe"}, enterprise: {"department": "IT"}});
-    let made = scim.expect(201, "POST /scim/v2/Users", new.clone()).await;
-    let id = made.str("/id");
-    assert_eq!(made.headers["location"], made.str("/meta/location"));
+    let created = scim.expect(201, "POST /scim/v2/Users", new_user.clone()).await;
+    let id = created.str("/id");
+    assert_eq!(created.headers["location"], created.str("/meta/location"));
     assert_eq!(
-        scim.expect(409, "POST /scim/v2/Users", new)
+        scim.expect(409, "POST /scim/v2/Users", new_user)
             .await
             .str("/scimType"),
         "uniqueness"
@@ -91,13 +91,13 @@ async fn a_provisioning_client_manages_users_and_groups() {
     scim.expect(200, &format!("PATCH /scim/v2/Users/{id}"), changes)
         .await;
     let user = admin.get("/v1/users/jane.doe@example.org").await;
-    let seen = json!([
+    let actual = json!([
         user["email"],
         user["email_verified"],
         user["disabled"],
         user["groups"]
     ]);
-    assert_eq!(seen, json!(["jane@example.org", true, true, ["Site Admins"]]));
+    assert_eq!(actual, json!(["jane@example.org", true, true, ["Site Admins"]]));
     let emptied = scim
         .expect(200, &format!("PATCH /scim/v2/Groups/{group}"), members("Remove"))
         .await;
@@ -115,13 +115,13 @@ async fn a_provisioning_client_manages_users_and_groups() {
 }
 
 #[tokio::test]
-async fn deactivation_and_removal_apply_whatever_else_conflicts() {
+async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
     let (server, root) = bootstrapped().await;
     let scim = Api(&server, &root);
     let mut ids = Vec::new();
     for name in ["amie@example.org", "arnie@example.org", "front desk"] {
-        let new = json!({"userName": name, "emails": [{"value": "team@example.org"}]});
-        ids.push(scim.expect(201, "POST /scim/v2/Users", new).await.str("/id"));
+        let new_user = json!({"userName": name, "emails": [{"value": "team@example.org"}]});
+        ids.push(scim.expect(201, "POST /scim/v2/Users", new_user).await.str("/id"));
     }
     let replace = |path: &str, value: &str| json!({"op": "Replace", "path": path, "value": value});
     for (id, status, conflict) in [
@@ -176,32 +176,32 @@ async fn deactivation_and_removal_apply_whatever_else_conflicts() {
 }
 
 #[tokio::test]
-async fn scim_gives_no_more_than_the_rest_api() {
+async fn scim_requires_the_same_permissions_as_the_rest_api() {
     let (server, root) = bootstrapped().await;
     let admin = Api(&server, &root);
-    let desk = admin.help_desk().await;
-    let nobody = server.user(&root, "kim").await;
+    let desk = admin.create_help_desk_user().await;
+    let unprivileged = server.create_user(&root, "kim").await;
     let group = admin
         .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
         .await
         .str("/id");
     server.bind(&root, "group/admins", "admin", "root").await;
-    let own = server.get("/v1/whoami", &desk).await.str("/id");
-    let target = server.get("/v1/whoami", &root).await.str("/id");
-    let join = patch(&[json!({"op": "add", "path": "members", "value": [{"value": own}]})]);
-    let redirect = json!({"userName": "root", "emails": [{"value": "desk@example.org"}]});
-    let user = format!("/scim/v2/Users/{target}");
+    let desk_id = server.get("/v1/whoami", &desk).await.str("/id");
+    let root_id = server.get("/v1/whoami", &root).await.str("/id");
+    let join = patch(&[json!({"op": "add", "path": "members", "value": [{"value": desk_id}]})]);
+    let change_email = json!({"userName": "root", "emails": [{"value": "desk@example.org"}]});
+    let user = format!("/scim/v2/Users/{root_id}");
     let group = format!("/scim/v2/Groups/{group}");
     let writes = [
         (format!("PATCH {group}"), join),
-        (format!("PUT {user}"), redirect),
+        (format!("PUT {user}"), change_email),
         (format!("DELETE {user}"), Value::Null),
         (format!("DELETE {group}"), Value::Null),
     ];
     for (request, body) in &writes {
         Api(&server, &desk).expect(403, request, body.clone()).await;
     }
-    let others = [
+    let other_requests = [
         "GET /scim/v2/Users",
         "GET /scim/v2/Groups",
         "POST /scim/v2/.search",
@@ -210,9 +210,9 @@ async fn scim_gives_no_more_than_the_rest_api() {
         &format!("GET {user}"),
         &format!("GET {group}"),
     ];
-    let others = others.map(|request| (request.to_owned(), json!({"userName": "x", "displayName": "x"})));
-    for (request, body) in writes.into_iter().chain(others) {
-        Api(&server, &nobody).expect(403, &request, body.clone()).await;
+    let other_requests = other_requests.map(|request| (request.to_owned(), json!({"userName": "x", "displayName": "x"})));
+    for (request, body) in writes.into_iter().chain(other_requests) {
+        Api(&server, &unprivileged).expect(403, &request, body.clone()).await;
         assert!(
             Api(&server, "junk")
                 .expect(401, &request, body)
@@ -231,8 +231,8 @@ async fn scim2_tester_finds_one_known_deviation() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let (server, url) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
-    let root = server.first_administrator().await;
-    let key = provisioner(Api(&server, &root)).await;
+    let root = server.create_first_administrator().await;
+    let key = create_provisioning_key(Api(&server, &root)).await;
     let mut command = tokio::process::Command::new("scim-python");
     command
         .arg(concat!(

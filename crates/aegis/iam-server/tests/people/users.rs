@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Api, NEW_PASSWORD, SSH_KEY, sign_in};
 use crate::common::browser::encode;
-use crate::common::{As, PASSWORD, bootstrapped, memory};
+use crate::common::{RequestAuth, PASSWORD, bootstrapped, memory_store};
 
 #[tokio::test]
 async fn real_names_work_in_any_case_and_unicode_form() {
@@ -19,11 +19,11 @@ async fn real_names_work_in_any_case_and_unicode_form() {
         "田中",
         "o'brien",
     ] {
-        let made = api.expect(201, "POST /v1/users", json!({"name": name})).await;
-        assert_eq!(made.str("/username"), name);
-        let older: iam_client::wire::UserView = serde_json::from_str(&made.text).unwrap();
+        let created = api.expect(201, "POST /v1/users", json!({"name": name})).await;
+        assert_eq!(created.str("/username"), name);
+        let legacy_view: iam_client::wire::UserView = serde_json::from_str(&created.text).unwrap();
         assert_eq!(
-            api.get(&format!("/v1/users/{}", older.name)).await["username"],
+            api.get(&format!("/v1/users/{}", legacy_view.name)).await["username"],
             name
         );
         assert_eq!(
@@ -32,8 +32,8 @@ async fn real_names_work_in_any_case_and_unicode_form() {
             name
         );
     }
-    let new = json!({"name": "jörg", "password": "grüne Wiese am Bach", "email": "jm@example.org"});
-    api.expect(201, "POST /v1/users", new).await;
+    let new_user = json!({"name": "jörg", "password": "grüne Wiese am Bach", "email": "jm@example.org"});
+    api.expect(201, "POST /v1/users", new_user).await;
     for typed in ["JO\u{308}RG ", "JM@example.org"] {
         assert_eq!(
             sign_in(&server, typed, "gru\u{308}ne Wiese am Bach").await.status,
@@ -85,7 +85,7 @@ async fn look_alikes_and_forged_text_are_refused() {
         json!({"name": "ace", "email": "ace@example.org"}),
     )
     .await;
-    for (status, new) in [
+    for (status, new_user) in [
         (409, json!({"name": "\u{430}\u{441}\u{435}"})),
         (409, json!({"name": "ROOT"})),
         (409, json!({"name": "\u{ff52}oot"})),
@@ -99,7 +99,7 @@ async fn look_alikes_and_forged_text_are_refused() {
         ),
         (400, json!({"name": "bob", "password": "password123"})),
     ] {
-        api.expect(status, "POST /v1/users", new).await;
+        api.expect(status, "POST /v1/users", new_user).await;
     }
 }
 
@@ -107,7 +107,7 @@ async fn look_alikes_and_forged_text_are_refused() {
 async fn a_deleted_user_leaves_nothing_to_a_successor() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
-    let kim = server.user(&root, "kim").await;
+    let kim = server.create_user(&root, "kim").await;
     let id = api
         .expect(200, "PATCH /v1/users/kim", json!({"email": "kim@example.org"}))
         .await
@@ -129,10 +129,10 @@ async fn a_deleted_user_leaves_nothing_to_a_successor() {
     for token in [&kim, &key] {
         assert_eq!(server.get("/v1/whoami", token).await.status, 401);
     }
-    for stored in memory(&server).list("/aegis/v1/").await.unwrap() {
+    for stored in memory_store(&server).list("/aegis/v1/").await.unwrap() {
         let expires = stored.key.contains("/trail/") || stored.key.contains("/sessions/");
-        let mentions = stored.key.contains(&id) || String::from_utf8_lossy(&stored.value).contains(&id);
-        assert!(expires || !mentions, "{}", stored.key);
+        let mentions_user = stored.key.contains(&id) || String::from_utf8_lossy(&stored.value).contains(&id);
+        assert!(expires || !mentions_user, "{}", stored.key);
     }
     let successor = api.expect(201, "POST /v1/users", json!({"name": "kim"})).await;
     assert_ne!(successor.str("/id"), id);
@@ -140,7 +140,7 @@ async fn a_deleted_user_leaves_nothing_to_a_successor() {
 }
 
 #[tokio::test]
-async fn a_project_that_predates_the_default_quota_gets_room_once() {
+async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
     let deny = json!({"on": "project/default", "actions": ["vmc.vm.stop"]});
@@ -175,7 +175,7 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         )
         .await
         .str("/id");
-    let owner = server.user(&root, "kim").await;
+    let owner = server.create_user(&root, "kim").await;
     // Create more bindings than fit into one transaction.
     for number in 0..101 {
         server
@@ -247,7 +247,7 @@ async fn failed_sign_ins_name_the_account_but_not_what_was_typed() {
 #[tokio::test]
 async fn a_help_desk_cannot_take_over_an_administrator() {
     let (server, root) = bootstrapped().await;
-    let token = Api(&server, &root).help_desk().await;
+    let token = Api(&server, &root).create_help_desk_user().await;
     let desk = Api(&server, &token);
     desk.expect(201, "POST /v1/users", json!({"name": "kim"})).await;
     for (status, request, body) in [
@@ -264,11 +264,11 @@ async fn a_help_desk_cannot_take_over_an_administrator() {
 }
 
 #[tokio::test]
-async fn only_an_administrator_chooses_where_links_and_passwords_go() {
+async fn only_an_administrator_changes_smtp_directory_and_sign_in_settings() {
     let (server, root) = bootstrapped().await;
-    let token = Api(&server, &root).help_desk().await;
+    let token = Api(&server, &root).create_help_desk_user().await;
     let desk = Api(&server, &token);
-    let port = test_env::keep_port().unwrap();
+    let port = test_env::reserve_port().unwrap();
     desk.expect(
         403,
         "PUT /v1/smtp",
@@ -289,29 +289,29 @@ async fn only_an_administrator_chooses_where_links_and_passwords_go() {
 async fn only_the_operator_recovers_an_administrator() {
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
-    server.user(&root, "kim").await;
+    server.create_user(&root, "kim").await;
     api.expect(200, "PATCH /v1/users/kim", json!({"disabled": true}))
         .await;
-    let recover = async |who: As, name: &str| {
+    let recover = async |auth: RequestAuth, name: &str| {
         server
             .send(
                 "POST",
                 &format!("/v1/users/{name}/recover"),
-                &who,
+                &auth,
                 "",
                 String::new(),
             )
             .await
     };
-    for who in [
-        As::Token(root.clone()),
-        As::Certificate("service/kindling"),
-        As::Certificate("node/one"),
+    for auth in [
+        RequestAuth::Token(root.clone()),
+        RequestAuth::Certificate("service/kindling"),
+        RequestAuth::Certificate("node/one"),
     ] {
-        assert_eq!(recover(who, "kim").await.status, 403);
+        assert_eq!(recover(auth, "kim").await.status, 403);
     }
     for name in ["kim", "new.admin"] {
-        let link = recover(As::Certificate("operator/root"), name).await.str("/url");
+        let link = recover(RequestAuth::Certificate("operator/root"), name).await.str("/url");
         assert_eq!(sign_in(&server, name, PASSWORD).await.status, 401);
         assert_eq!(
             super::links::set_password(&server, &link, PASSWORD).await.status,

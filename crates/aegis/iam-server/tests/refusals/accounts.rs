@@ -3,14 +3,14 @@
 use iam_server::store::Commit;
 use serde_json::{Value, json};
 
-use super::{browser_of, expect, is_signed_in, set_principal_field};
-use crate::common::browser::{Browser, field, onward, parameter};
-use crate::common::program::{AFTER, Program, edit_records};
-use crate::common::{PASSWORD, Server, bootstrapped, memory};
+use super::{browser_for_user, expect, is_signed_in, set_principal_field};
+use crate::common::browser::{Browser, field, redirect_target, parameter};
+use crate::common::program::{POST_LOGOUT_URI, RelyingParty, edit_records};
+use crate::common::{PASSWORD, Server, bootstrapped, memory_store};
 
 /// One credential of each kind that `root` can obtain by signing in.
 struct Credentials {
-    wiki: Program,
+    wiki: RelyingParty,
     browser: Browser,
     access_token: String,
     refresh_token: String,
@@ -22,10 +22,10 @@ struct Credentials {
 
 impl Credentials {
     async fn create(server: &Server, root: &str) -> Self {
-        let wiki = Program::new(server, root, "wiki", false).await;
+        let wiki = RelyingParty::new(server, root, "wiki", false).await;
         let mut browser = Browser::default();
-        let client = wiki.signed_in(server, &mut browser).await;
-        let session = server.tokens("root").await;
+        let client = wiki.sign_in(server, &mut browser).await;
+        let session = server.session_tokens("root").await;
         let key = expect(server, root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
         Self {
             access_token: session.str("/access_token"),
@@ -33,7 +33,7 @@ impl Credentials {
             api_key: key.str("/secret"),
             client_access_token: client.str("/access_token"),
             client_refresh_token: client.str("/refresh_token"),
-            code: wiki.code(server, &mut browser, &[]).await,
+            code: wiki.authorization_code(server, &mut browser, &[]).await,
             wiki,
             browser,
         }
@@ -112,14 +112,14 @@ async fn a_disabled_user_has_no_password_and_no_link() {
 #[tokio::test]
 async fn a_password_link_lasts_only_while_its_creator_could_create_it() {
     let (server, root) = bootstrapped().await;
-    let desk = server.user(&root, "desk").await;
+    let desk = server.create_user(&root, "desk").await;
     expect(&server, &root, 201, "POST /v1/users", json!({"name": "ada"})).await;
     let role = json!({"name": "help-desk", "actions": ["iam.user.update"]});
     expect(&server, &root, 201, "POST /v1/roles", role).await;
-    let desks_binding = server.bind(&root, "user/desk", "help-desk", "root").await;
+    let desk_binding = server.bind(&root, "user/desk", "help-desk", "root").await;
     let link = expect(&server, &desk, 201, "POST /v1/users/ada/password-link", json!({})).await;
     let token = parameter(&link.str("/url"), "token").unwrap();
-    let works = async || server.aegis.password_link_user(&token).await.is_ok();
+    let link_is_valid = async || server.aegis.password_link_user(&token).await.is_ok();
     let unbind = async |id: &str| {
         expect(
             &server,
@@ -131,25 +131,25 @@ async fn a_password_link_lasts_only_while_its_creator_could_create_it() {
         .await;
     };
 
-    let adas_binding = server.bind(&root, "user/ada", "viewer", "project/default").await;
+    let ada_binding = server.bind(&root, "user/ada", "viewer", "project/default").await;
     assert!(
-        !works().await,
+        !link_is_valid().await,
         "the user now has permissions that the link's creator lacks"
     );
-    unbind(&adas_binding).await;
-    assert!(works().await);
+    unbind(&ada_binding).await;
+    assert!(link_is_valid().await);
 
-    unbind(&desks_binding).await;
-    assert!(!works().await, "the creator has lost the permission");
+    unbind(&desk_binding).await;
+    assert!(!link_is_valid().await, "the creator has lost the permission");
     server.bind(&root, "user/desk", "help-desk", "root").await;
-    assert!(works().await);
+    assert!(link_is_valid().await);
 
     set_principal_field(&server, "desk", "epoch", json!(9)).await;
-    assert!(!works().await, "the creator's credentials were revoked");
+    assert!(!link_is_valid().await, "the creator's credentials were revoked");
 }
 
-async fn restrict(server: &Server, token: &str, status: u16, role: &str, on: &str) -> Value {
-    let limit = json!({"role": role, "on": on});
+async fn request_restricted_token(server: &Server, token: &str, status: u16, role: &str, scope: &str) -> Value {
+    let limit = json!({"role": role, "on": scope});
     expect(server, token, status, "POST /v1/whoami/tokens", limit)
         .await
         .json()
@@ -159,7 +159,7 @@ async fn restrict(server: &Server, token: &str, status: u16, role: &str, on: &st
 async fn a_restricted_token_and_an_api_key_do_not_manage_their_account() {
     let (server, root) = bootstrapped().await;
     let key = expect(&server, &root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
-    let restricted = restrict(&server, &root, 200, "admin", "root").await;
+    let restricted = request_restricted_token(&server, &root, 200, "admin", "root").await;
     let restricted = restricted["access_token"].as_str().unwrap();
     let api_key = key.str("/secret");
     for (request, body, status) in [
@@ -183,10 +183,10 @@ async fn a_restricted_token_and_an_api_key_do_not_manage_their_account() {
 async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
     let (server, root) = bootstrapped().await;
     let token_of = |response: Value| response["access_token"].as_str().unwrap().to_owned();
-    let session = server.tokens("root").await;
+    let session = server.session_tokens("root").await;
     let key = expect(&server, &root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
-    let of_session = token_of(
-        restrict(
+    let session_token = token_of(
+        request_restricted_token(
             &server,
             &session.str("/access_token"),
             200,
@@ -195,24 +195,24 @@ async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
         )
         .await,
     );
-    let of_key = token_of(restrict(&server, &key.str("/secret"), 200, "viewer", "root").await);
+    let key_token = token_of(request_restricted_token(&server, &key.str("/secret"), 200, "viewer", "root").await);
 
-    restrict(&server, &of_session, 403, "operator", "root").await;
-    restrict(&server, &of_session, 403, "admin", "project/default").await;
-    restrict(&server, &of_session, 200, "viewer", "project/default").await;
+    request_restricted_token(&server, &session_token, 403, "operator", "root").await;
+    request_restricted_token(&server, &session_token, 403, "admin", "project/default").await;
+    request_restricted_token(&server, &session_token, 200, "viewer", "project/default").await;
 
     let revoke = format!("token={}", session.str("/refresh_token"));
-    assert_eq!(server.form("/oauth2/revoke", &revoke).await.status, 200);
-    assert_eq!(server.get("/v1/whoami", &of_session).await.status, 401);
-    let introspector = Program::new(&server, &root, "gateway", false).await;
-    for (token, is_active) in [(&of_session, false), (&of_key, true)] {
+    assert_eq!(server.post_form("/oauth2/revoke", &revoke).await.status, 200);
+    assert_eq!(server.get("/v1/whoami", &session_token).await.status, 401);
+    let introspector = RelyingParty::new(&server, &root, "gateway", false).await;
+    for (token, is_active) in [(&session_token, false), (&key_token, true)] {
         let response = introspector
             .post(&server, "/oauth2/introspect", &[("token", token)])
             .await;
         assert_eq!(response.json()["active"], is_active);
     }
 
-    let store = memory(&server);
+    let store = memory_store(&server);
     let stored = store.list("/aegis/v1/public/api-keys/").await.unwrap().remove(0);
     let mut record: Value = stored.read().unwrap();
     record["expires_s"] = json!(1);
@@ -220,13 +220,13 @@ async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
         .commit(Commit::default().put(stored.key, &record))
         .await
         .unwrap();
-    assert_eq!(server.get("/v1/whoami", &of_key).await.status, 401);
+    assert_eq!(server.get("/v1/whoami", &key_token).await.status, 401);
 }
 
 #[tokio::test]
 async fn the_account_page_needs_its_form_token_and_the_password() {
     let (server, _) = bootstrapped().await;
-    let mut browser = browser_of(&server, "root").await;
+    let mut browser = browser_for_user(&server, "root").await;
     let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
     for act in ["begin", "begin-passkey"] {
         for (token, password, status) in [
@@ -244,48 +244,48 @@ async fn the_account_page_needs_its_form_token_and_the_password() {
 #[tokio::test]
 async fn consent_and_hints_are_for_one_client_scope_and_session() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let other = Program::new(&server, &root, "other", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let other = RelyingParty::new(&server, &root, "other", false).await;
     let mut browser = Browser::default();
-    let id_token = wiki.signed_in(&server, &mut browser).await.str("/id_token");
-    server.user(&root, "ada").await;
-    let mut adas = browser_of(&server, "ada").await;
+    let id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
+    server.create_user(&root, "ada").await;
+    let mut ada_browser = browser_for_user(&server, "ada").await;
 
     let silent = ("prompt", Some("none"));
     let hint = ("id_token_hint", Some(id_token.as_str()));
     let error = async |browser: &mut Browser, request: String| {
-        parameter(&onward(&browser.get(&server, &request).await).unwrap(), "error").unwrap_or_default()
+        parameter(&redirect_target(&browser.get(&server, &request).await).unwrap(), "error").unwrap_or_default()
     };
-    assert_eq!(error(&mut browser, wiki.request(&[silent, hint])).await, "");
+    assert_eq!(error(&mut browser, wiki.authorize_path(&[silent, hint])).await, "");
     assert_eq!(
-        error(&mut adas, wiki.request(&[silent, hint])).await,
+        error(&mut ada_browser, wiki.authorize_path(&[silent, hint])).await,
         "login_required"
     );
     assert_eq!(
-        error(&mut adas, wiki.request(&[silent])).await,
+        error(&mut ada_browser, wiki.authorize_path(&[silent])).await,
         "consent_required"
     );
     assert_eq!(
-        error(&mut browser, other.request(&[silent])).await,
+        error(&mut browser, other.authorize_path(&[silent])).await,
         "consent_required"
     );
-    let more = ("scope", Some("openid email"));
+    let wider_scope = ("scope", Some("openid email"));
     assert_eq!(
-        error(&mut browser, wiki.request(&[silent, more])).await,
+        error(&mut browser, wiki.authorize_path(&[silent, wider_scope])).await,
         "consent_required"
     );
     let mfa = ("acr_values", Some("2"));
     assert_eq!(
-        error(&mut browser, wiki.request(&[silent, mfa])).await,
+        error(&mut browser, wiki.authorize_path(&[silent, mfa])).await,
         "login_required"
     );
 
     // Both clients have this logout URI.
     let logout = |client: &str| {
-        format!("/oauth2/logout?id_token_hint={id_token}&client_id={client}&post_logout_redirect_uri={AFTER}")
+        format!("/oauth2/logout?id_token_hint={id_token}&client_id={client}&post_logout_redirect_uri={POST_LOGOUT_URI}")
     };
     assert_eq!(browser.get(&server, &logout("other")).await.status, 400);
-    let mut second = browser_of(&server, "root").await;
+    let mut second = browser_for_user(&server, "root").await;
     second.get(&server, &logout("wiki")).await;
     assert!(
         is_signed_in(&server, &second).await,
@@ -296,20 +296,20 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
 #[tokio::test]
 async fn an_expired_session_is_not_listed() {
     let (server, root) = bootstrapped().await;
-    let browsers = async || {
+    let browser_session_count = async || {
         let sessions = server.get("/v1/whoami/sessions", &root).await;
         sessions.text.matches("\"browser\"").count()
     };
-    browser_of(&server, "root").await;
-    assert_eq!(browsers().await, 1);
+    browser_for_user(&server, "root").await;
+    assert_eq!(browser_session_count().await, 1);
     edit_records(&server, "browsers/", |record| record["end_ms"] = json!(1)).await;
-    assert_eq!(browsers().await, 0);
+    assert_eq!(browser_session_count().await, 0);
 }
 
 #[tokio::test]
-async fn a_restricted_administrator_is_no_administrator() {
+async fn an_administrator_with_a_boundary_cannot_change_sign_in_settings() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
+    let ada = server.create_user(&root, "ada").await;
     server.bind(&root, "user/ada", "admin", "root").await;
     let role = json!({"name": "sso", "actions": ["iam.provider.set"]});
     expect(&server, &root, 201, "POST /v1/roles", role).await;
@@ -324,21 +324,21 @@ async fn a_restricted_administrator_is_no_administrator() {
 #[tokio::test]
 async fn a_restored_project_gets_only_the_bindings_that_the_caller_could_create() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
+    let ada = server.create_user(&root, "ada").await;
     expect(&server, &root, 201, "POST /v1/users", json!({"name": "kim"})).await;
     let role = json!({"name": "getter", "actions": ["vmc.vm.get"]});
     expect(&server, &root, 201, "POST /v1/roles", role).await;
     let role = json!({"name": "restorer", "actions": ["iam.project.create"]});
     expect(&server, &root, 201, "POST /v1/roles", role).await;
     server.bind(&root, "user/ada", "restorer", "root").await;
-    for (project, held, is_restored) in [
+    for (project, held_actions, is_restored) in [
         ("a", vec!["vmc.vm.get"], false),
         ("b", vec!["iam.binding.create"], false),
         ("c", vec!["iam.binding.create", "vmc.vm.get"], true),
     ] {
-        let role = json!({"actions": ([held, vec!["iam.project.create"]].concat())});
+        let role = json!({"actions": ([held_actions, vec!["iam.project.create"]].concat())});
         expect(&server, &root, 200, "PUT /v1/roles/restorer", role).await;
-        server.project(&root, project).await;
+        server.create_project(&root, project).await;
         server
             .bind(&root, "user/kim", "getter", &format!("project/{project}"))
             .await;

@@ -10,13 +10,13 @@ use hearth_service::tls::Identity;
 use serde_json::{Value, json};
 
 use super::{expect, set_principal_field};
-use crate::common::{As, DOMAIN, Server, bootstrapped};
+use crate::common::{RequestAuth, DOMAIN, Server, bootstrapped};
 
 /// Requests a certificate for the identity `path` on behalf of `caller`, and returns the status.
 async fn issue(server: &Server, caller: &'static str, path: &str) -> u16 {
     let (_, csr) = signing_request(path).unwrap();
     let body = json!({"path": path, "machine": "node02", "address": "10.0.0.2", "csr": csr});
-    let caller = As::Certificate(caller);
+    let caller = RequestAuth::Certificate(caller);
     let response = server.send(
         "POST",
         "/v1/certificates",
@@ -46,18 +46,18 @@ async fn only_the_aegis_of_a_member_reads_the_seal_keys() {
         };
         let mut server = server.clone();
         server.router = server.router.layer(Extension(names));
-        let who = As::Certificate(caller);
+        let auth = RequestAuth::Certificate(caller);
         let response = server
-            .send("GET", "/v1/key-rotation/keyring", &who, "", String::new())
+            .send("GET", "/v1/key-rotation/keyring", &auth, "", String::new())
             .await;
         assert_eq!(response.status, status, "{caller} on {machine}");
     }
 }
 
 #[tokio::test]
-async fn a_database_certificate_is_revoked_with_what_it_was_created_by() {
+async fn a_database_certificate_is_revoked_with_its_creators_permission_or_credential() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
+    let ada = server.create_user(&root, "ada").await;
     let binding = server.bind(&root, "user/ada", "admin", "project/default").await;
     let key = expect(&server, &ada, 201, "POST /v1/keys", json!({"name": "ci"})).await;
     for token in [&ada, &key.str("/secret")] {
@@ -66,26 +66,26 @@ async fn a_database_certificate_is_revoked_with_what_it_was_created_by() {
         let response = server.post("/v1/certificates/database", Some(token), &body).await;
         assert!(response.status.is_success(), "{}", response.text);
     }
-    let revoked = async || server.aegis.revoked_grants().await.unwrap().len();
+    let revoked_count = async || server.aegis.revoked_grants().await.unwrap().len();
     let delete =
         async |path: String| expect(&server, &root, 204, &format!("DELETE {path}"), Value::Null).await;
-    assert_eq!(revoked().await, 0);
+    assert_eq!(revoked_count().await, 0);
 
     for action in ["db.key.read", "db.key.write"] {
         let deny = json!({"on": "project/default", "actions": [action]});
         let deny = expect(&server, &root, 201, "POST /v1/denies", deny).await;
-        assert_eq!(revoked().await, 2, "{action}");
+        assert_eq!(revoked_count().await, 2, "{action}");
         delete(format!("/v1/denies/{}", deny.str("/id"))).await;
     }
     delete(format!("/v1/bindings/{binding}")).await;
-    assert_eq!(revoked().await, 2);
+    assert_eq!(revoked_count().await, 2);
     server.bind(&root, "user/ada", "admin", "project/default").await;
-    assert_eq!(revoked().await, 0);
+    assert_eq!(revoked_count().await, 0);
 
     delete(format!("/v1/keys/{}", key.str("/key/id"))).await;
-    assert_eq!(revoked().await, 1);
+    assert_eq!(revoked_count().await, 1);
     set_principal_field(&server, "ada", "epoch", json!(9)).await;
-    assert_eq!(revoked().await, 2);
+    assert_eq!(revoked_count().await, 2);
 }
 
 #[tokio::test]
@@ -115,8 +115,8 @@ async fn a_database_certificate_does_not_outlive_its_api_key() {
             key: write("key", &private_key),
         };
         let (_, not_after) = Identity::load(&files).unwrap().validity();
-        let left_s = not_after.duration_since(SystemTime::now()).unwrap().as_secs();
-        assert_eq!(left_s.div_ceil(24 * 3600), expected_days);
+        let remaining_s = not_after.duration_since(SystemTime::now()).unwrap().as_secs();
+        assert_eq!(remaining_s.div_ceil(24 * 3600), expected_days);
     }
 }
 
@@ -127,7 +127,7 @@ async fn the_operators_certificate_exports_users_but_not_their_credentials() {
     let (server, _) = bootstrapped().await;
     let export = async |credentials: bool| {
         let options = json!({"credentials": credentials}).to_string();
-        let caller = As::Certificate("operator/root");
+        let caller = RequestAuth::Certificate("operator/root");
         server
             .send("POST", "/v1/user-exports", &caller, "application/json", options)
             .await

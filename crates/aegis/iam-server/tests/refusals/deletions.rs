@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::expect;
 use crate::common::program::edit_records;
-use crate::common::{Answer, Server, bootstrapped, memory};
+use crate::common::{TestResponse, Server, bootstrapped, memory_store};
 
 const WORKLOAD: &str = "workload/service/app";
 
@@ -25,11 +25,11 @@ impl Admin {
         Self { server, token }
     }
 
-    async fn expect(&self, status: u16, request: &str) -> Answer {
+    async fn expect(&self, status: u16, request: &str) -> TestResponse {
         expect(&self.server, &self.token, status, request, Value::Null).await
     }
 
-    async fn create(&self, collection: &str, body: Value) -> Answer {
+    async fn create(&self, collection: &str, body: Value) -> TestResponse {
         expect(
             &self.server,
             &self.token,
@@ -46,7 +46,7 @@ impl Admin {
     }
 
     /// Checks that a new resource blocks the deletion of `target`, and deletes that resource.
-    async fn check_blocks(&self, target: &str, collection: &str, body: Value) {
+    async fn assert_blocks_deletion(&self, target: &str, collection: &str, body: Value) {
         let name = body["name"].as_str().map(str::to_owned);
         let created = self.create(collection, body).await;
         let handle = name.unwrap_or_else(|| created.str("/id"));
@@ -65,7 +65,7 @@ fn deny_on(scope: &str) -> Value {
 }
 
 #[tokio::test]
-async fn each_kind_of_content_alone_keeps_a_folder() {
+async fn each_kind_of_content_blocks_deleting_a_folder() {
     let admin = Admin::new().await;
     let folders = "/v1/organisations/default/folders";
     let target = format!("{folders}/outer");
@@ -80,13 +80,13 @@ async fn each_kind_of_content_alone_keeps_a_folder() {
         ),
         ("/v1/denies", deny_on(scope)),
     ] {
-        admin.check_blocks(&target, collection, body).await;
+        admin.assert_blocks_deletion(&target, collection, body).await;
     }
     admin.expect(204, &format!("DELETE {target}")).await;
 }
 
 #[tokio::test]
-async fn each_kind_of_content_alone_keeps_an_organisation() {
+async fn each_kind_of_content_blocks_deleting_an_organisation() {
     let admin = Admin::new().await;
     let scope = "organisation/lab";
     admin.create("/v1/organisations", json!({"name": "lab"})).await;
@@ -100,7 +100,7 @@ async fn each_kind_of_content_alone_keeps_an_organisation() {
         ("/v1/denies", deny_on(scope)),
     ] {
         admin
-            .check_blocks("/v1/organisations/lab", collection, body)
+            .assert_blocks_deletion("/v1/organisations/lab", collection, body)
             .await;
     }
     let before = admin.binding_count();
@@ -110,17 +110,17 @@ async fn each_kind_of_content_alone_keeps_an_organisation() {
 }
 
 #[tokio::test]
-async fn a_deny_policy_keeps_a_project_and_the_default_organisation_always_stays() {
+async fn a_project_with_a_deny_policy_and_the_default_organisation_cannot_be_deleted() {
     let admin = Admin::new().await;
     admin
-        .check_blocks("/v1/projects/default", "/v1/denies", deny_on("project/default"))
+        .assert_blocks_deletion("/v1/projects/default", "/v1/denies", deny_on("project/default"))
         .await;
     admin.expect(204, "DELETE /v1/projects/default").await;
     admin.expect(412, "DELETE /v1/organisations/default").await;
 }
 
 #[tokio::test]
-async fn a_binding_and_a_boundary_each_keep_a_role() {
+async fn a_binding_or_a_boundary_blocks_deleting_a_role() {
     let admin = Admin::new().await;
     admin
         .create("/v1/roles", json!({"name": "getter", "actions": ["vmc.vm.get"]}))
@@ -128,7 +128,7 @@ async fn a_binding_and_a_boundary_each_keep_a_role() {
     admin.create("/v1/users", json!({"name": "ada"})).await;
     let binding = json!({"subject": "user/ada", "role": "getter", "on": "root"});
     admin
-        .check_blocks("/v1/roles/getter", "/v1/bindings", binding)
+        .assert_blocks_deletion("/v1/roles/getter", "/v1/bindings", binding)
         .await;
     for (role, status) in [("getter", 412), ("viewer", 204)] {
         let boundary = json!({"subject": "user/ada", "limit": {"role": role, "on": "root"}});
@@ -138,7 +138,7 @@ async fn a_binding_and_a_boundary_each_keep_a_role() {
 }
 
 #[tokio::test]
-async fn a_project_is_restored_only_whole_and_under_a_free_name() {
+async fn a_project_is_restored_only_before_its_purge_and_under_a_free_name() {
     let admin = Admin::new().await;
     let id = admin.create_project("web").await;
     let undelete = format!("POST /v1/projects/{id}/undelete");
@@ -204,7 +204,7 @@ async fn a_restored_project_gets_no_binding_of_a_deleted_subject_or_role() {
 #[tokio::test]
 async fn only_a_deleted_project_is_purged_and_only_by_its_id() {
     let admin = Admin::new().await;
-    let store = memory(&admin.server);
+    let store = memory_store(&admin.server);
     let id = admin.create_project("web").await;
     let purge = format!("DELETE /v1/deleted-projects/{id}");
     admin.expect(404, &purge).await;
@@ -229,7 +229,7 @@ async fn only_a_deleted_project_is_purged_and_only_by_its_id() {
 #[tokio::test]
 async fn only_an_interrupted_deletion_reopens_its_project() {
     let admin = Admin::new().await;
-    let store = memory(&admin.server);
+    let store = memory_store(&admin.server);
     let live = admin.create_project("live").await;
     let deleted = admin.create_project("gone").await;
     admin.expect(204, "DELETE /v1/projects/gone").await;

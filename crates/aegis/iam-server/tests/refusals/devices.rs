@@ -3,28 +3,28 @@
 use iam_authn::SecretKind;
 use serde_json::{Value, json};
 
-use super::secrets::forged;
-use super::{browser_of, expect, set_principal_field};
+use super::secrets::forge_secret;
+use super::{browser_for_user, expect, set_principal_field};
 use crate::common::browser::{Browser, field};
-use crate::common::program::{Program, edit_records};
-use crate::common::{Answer, Server, bootstrapped};
+use crate::common::program::{RelyingParty, edit_records};
+use crate::common::{TestResponse, Server, bootstrapped};
 
-const CLI: Program = Program {
+const CLI: RelyingParty = RelyingParty {
     name: "hearth-cli",
     secret: None,
 };
 
-async fn begin(server: &Server, client: &Program, fields: &[(&str, &str)]) -> Answer {
+async fn begin(server: &Server, client: &RelyingParty, fields: &[(&str, &str)]) -> TestResponse {
     client.post(server, "/oauth2/device_authorization", fields).await
 }
 
-async fn poll(server: &Server, client: &Program, code: &str) -> Answer {
+async fn poll(server: &Server, client: &RelyingParty, code: &str) -> TestResponse {
     let grant = ("grant_type", "urn:ietf:params:oauth:grant-type:device_code");
     client.token(server, &[grant, ("device_code", code)]).await
 }
 
 /// Opens the device page for `request`, submits `decision`, and returns the response status.
-async fn decide(server: &Server, browser: &mut Browser, request: &Answer, decision: &str) -> u16 {
+async fn decide(server: &Server, browser: &mut Browser, request: &TestResponse, decision: &str) -> u16 {
     let code = request.str("/user_code");
     let page = browser.get(server, &format!("/device?user_code={code}")).await;
     let token = field(&page.text, "token").unwrap();
@@ -42,15 +42,15 @@ async fn a_device_code_is_for_its_client_and_is_decided_once() {
         // Use a new server for each client, because a server limits the number of invalid user codes per
         // address.
         let (server, root) = bootstrapped().await;
-        let wiki = Program::new(&server, &root, "wiki", false).await;
-        let other = Program::new(&server, &root, "other", false).await;
-        let mut browser = browser_of(&server, "root").await;
+        let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+        let other = RelyingParty::new(&server, &root, "other", false).await;
+        let mut browser = browser_for_user(&server, "root").await;
         let client = if is_cli { &CLI } else { &wiki };
         let request = begin(&server, client, &[]).await;
         let code = request.str("/device_code");
         assert_eq!(decide(&server, &mut browser, &request, "approve").await, 200);
         assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
-        let wrong_code = forged(SecretKind::DeviceCode, &code);
+        let wrong_code = forge_secret(SecretKind::DeviceCode, &code);
         assert_eq!(
             poll(&server, client, &wrong_code).await.str("/error"),
             "expired_token"
@@ -69,8 +69,8 @@ async fn a_device_code_is_for_its_client_and_is_decided_once() {
 #[tokio::test]
 async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let mut browser = browser_of(&server, "root").await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let mut browser = browser_for_user(&server, "root").await;
     expect(
         &server,
         &root,
@@ -114,25 +114,25 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
     // A new client of the same name does not inherit the request.
     let request = begin(&server, &wiki, &[]).await;
     expect(&server, &root, 204, "DELETE /v1/clients/wiki", Value::Null).await;
-    Program::new(&server, &root, "wiki", false).await;
+    RelyingParty::new(&server, &root, "wiki", false).await;
     assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
 }
 
 #[tokio::test]
 async fn an_approval_ends_with_the_users_epoch() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let mut browser = browser_of(&server, "root").await;
-    let of_cli = begin(&server, &CLI, &[]).await;
-    let of_wiki = begin(&server, &wiki, &[]).await;
-    for request in [&of_cli, &of_wiki] {
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let mut browser = browser_for_user(&server, "root").await;
+    let cli_request = begin(&server, &CLI, &[]).await;
+    let wiki_request = begin(&server, &wiki, &[]).await;
+    for request in [&cli_request, &wiki_request] {
         assert_eq!(decide(&server, &mut browser, request, "approve").await, 200);
     }
     set_principal_field(&server, "root", "epoch", json!(9)).await;
 
-    let denied = poll(&server, &wiki, &of_wiki.str("/device_code")).await;
+    let denied = poll(&server, &wiki, &wiki_request.str("/device_code")).await;
     assert_eq!(denied.str("/error"), "access_denied");
-    let tokens = poll(&server, &CLI, &of_cli.str("/device_code")).await;
+    let tokens = poll(&server, &CLI, &cli_request.str("/device_code")).await;
     assert_eq!(
         server
             .get("/v1/whoami", &tokens.str("/access_token"))
@@ -150,14 +150,14 @@ async fn an_approval_ends_with_the_users_epoch() {
 }
 
 #[tokio::test]
-async fn only_one_of_two_concurrent_decisions_counts() {
+async fn only_one_of_two_concurrent_decisions_succeeds() {
     let (server, _) = bootstrapped().await;
-    let mut browser = browser_of(&server, "root").await;
-    let mut copy = browser.clone();
+    let mut browser = browser_for_user(&server, "root").await;
+    let mut second_browser = browser.clone();
     let request = begin(&server, &CLI, &[]).await;
     let (denial, approval) = tokio::join!(
         decide(&server, &mut browser, &request, "deny"),
-        decide(&server, &mut copy, &request, "approve"),
+        decide(&server, &mut second_browser, &request, "approve"),
     );
     assert_ne!(denial == 200, approval == 200, "{denial} and {approval}");
     let tokens = poll(&server, &CLI, &request.str("/device_code")).await;

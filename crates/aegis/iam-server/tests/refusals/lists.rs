@@ -2,16 +2,16 @@
 
 use serde_json::{Value, json};
 
-use super::{browser_of, expect};
+use super::{browser_for_user, expect};
 use crate::common::bootstrapped;
 use crate::common::browser::Browser;
-use crate::common::program::Program;
+use crate::common::program::RelyingParty;
 
 #[tokio::test]
 async fn a_list_has_nothing_of_another_tenant() {
     let (server, root) = bootstrapped().await;
     let create = async |path: &str, body| expect(&server, &root, 201, &format!("POST {path}"), body).await;
-    let ada = server.user(&root, "ada").await;
+    let ada = server.create_user(&root, "ada").await;
     let mut project_ids = Vec::new();
     for (name, action) in [("ours", "vmc.vm.exec"), ("theirs", "vmc.vm.stop")] {
         let organisation = format!("organisation/{name}");
@@ -118,17 +118,17 @@ async fn a_list_has_nothing_of_another_tenant() {
 #[tokio::test]
 async fn a_user_sees_no_session_of_another() {
     let (server, root) = bootstrapped().await;
-    let ada = server.user(&root, "ada").await;
-    browser_of(&server, "ada").await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    wiki.signed_in(&server, &mut Browser::default()).await;
+    let ada = server.create_user(&root, "ada").await;
+    browser_for_user(&server, "ada").await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    wiki.sign_in(&server, &mut Browser::default()).await;
     for (token, expected) in [
         (&root, vec!["browser", "cluster", "program"]),
         (&ada, vec!["browser", "cluster"]),
     ] {
         let sessions = server.get("/v1/whoami/sessions", token).await.json();
         let sessions = sessions["items"].as_array().unwrap();
-        let mut kinds: Vec<_> = sessions.iter().map(|one| one["kind"].as_str().unwrap()).collect();
+        let mut kinds: Vec<_> = sessions.iter().map(|session| session["kind"].as_str().unwrap()).collect();
         kinds.sort_unstable();
         assert_eq!(kinds, expected);
     }

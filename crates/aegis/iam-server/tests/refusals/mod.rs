@@ -14,10 +14,10 @@ use serde_json::Value;
 
 use crate::common::browser::Browser;
 use crate::common::program::call;
-use crate::common::{Answer, Server, memory};
+use crate::common::{TestResponse, Server, memory_store};
 
 /// Sends `request`, written as `METHOD PATH`, and asserts the response status.
-async fn expect(server: &Server, token: &str, status: u16, request: &str, body: Value) -> Answer {
+async fn expect(server: &Server, token: &str, status: u16, request: &str, body: Value) -> TestResponse {
     let (method, path) = request.split_once(' ').unwrap();
     let response = call(server, token, method, path, body).await;
     assert_eq!(response.status, status, "{request}: {}", response.text);
@@ -25,7 +25,7 @@ async fn expect(server: &Server, token: &str, status: u16, request: &str, body: 
 }
 
 /// Returns a browser in which `user` has submitted the sign-in form.
-pub(crate) async fn browser_of(server: &Server, user: &str) -> Browser {
+pub(crate) async fn browser_for_user(server: &Server, user: &str) -> Browser {
     let mut browser = Browser::default();
     let page = browser.get(server, "/account").await;
     browser.sign_in(server, &page, user).await;
@@ -40,10 +40,10 @@ pub(crate) async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
 /// Sets one field of a principal directly in the store. The API changes `disabled` and `epoch` together, so a
 /// test that used it could not tell which of the two checks refused a request.
 pub(crate) async fn set_principal_field(server: &Server, name: &str, field: &str, value: Value) {
-    let store = memory(server);
-    let all = store.list("/aegis/v1/public/principals/").await.unwrap();
+    let store = memory_store(server);
+    let principals = store.list("/aegis/v1/public/principals/").await.unwrap();
     let is_named = |record: &Value| record["name"] == name;
-    let stored = all.iter().find(|one| is_named(&one.read().unwrap())).unwrap();
+    let stored = principals.iter().find(|entry| is_named(&entry.read().unwrap())).unwrap();
     let mut record: Value = stored.read().unwrap();
     record[field] = value;
     let commit = Commit::default().put(&stored.key, &record);

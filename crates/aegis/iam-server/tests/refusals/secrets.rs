@@ -6,35 +6,35 @@ use iam_authn::{Secret, SecretKind};
 use serde_json::json;
 use tower::ServiceExt as _;
 
-use super::{browser_of, expect};
-use crate::common::browser::{Browser, form, onward, parameter};
-use crate::common::program::Program;
+use super::{browser_for_user, expect};
+use crate::common::browser::{Browser, form, redirect_target, parameter};
+use crate::common::program::RelyingParty;
 use crate::common::{Server, URL, bootstrapped};
 
 /// Returns a well-formed secret with the same handle as `secret` but different random bytes.
-pub(super) fn forged(kind: SecretKind, secret: &str) -> String {
+pub(super) fn forge_secret(kind: SecretKind, secret: &str) -> String {
     let secret = Secret::parse(kind, secret).unwrap();
     Secret::new(kind, secret.handle(), &[9; 32]).reveal()
 }
 
 #[tokio::test]
-async fn a_handle_is_no_code_cookie_or_client_secret() {
+async fn a_handle_is_not_accepted_as_a_code_cookie_or_client_secret() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
-    let code = wiki.code(&server, &mut browser, &[]).await;
+    let code = wiki.authorization_code(&server, &mut browser, &[]).await;
 
     let cookie = browser.cookie.clone().unwrap();
     let is_session = async |cookie: &str| server.aegis.browser(cookie).await.unwrap().is_some();
-    assert!(!is_session(&forged(SecretKind::Browser, &cookie)).await);
+    assert!(!is_session(&forge_secret(SecretKind::Browser, &cookie)).await);
     assert!(is_session(&cookie).await);
 
-    let impostor = Program {
+    let impostor = RelyingParty {
         name: "wiki",
-        secret: Some(forged(SecretKind::Client, wiki.secret.as_ref().unwrap())),
+        secret: Some(forge_secret(SecretKind::Client, wiki.secret.as_ref().unwrap())),
     };
     assert_eq!(impostor.redeem(&server, &code).await.status, 401);
-    let wrong_code = forged(SecretKind::AuthorizationCode, &code);
+    let wrong_code = forge_secret(SecretKind::AuthorizationCode, &code);
     assert_eq!(wiki.redeem(&server, &wrong_code).await.status, 400);
     let refresh = wiki.redeem(&server, &code).await.str("/refresh_token");
 
@@ -44,25 +44,25 @@ async fn a_handle_is_no_code_cookie_or_client_secret() {
             .await;
         response.json()["active"] == true
     };
-    assert!(!is_active(&forged(SecretKind::AppRefresh, &refresh)).await);
+    assert!(!is_active(&forge_secret(SecretKind::AppRefresh, &refresh)).await);
     assert!(is_active(&refresh).await);
 
     // After a rotation, only the replaced token has a grace period.
     assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
     assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
-    let wrong_token = forged(SecretKind::AppRefresh, &refresh);
+    let wrong_token = forge_secret(SecretKind::AppRefresh, &refresh);
     assert_eq!(wiki.refresh(&server, &wrong_token).await.status, 400);
 }
 
 #[tokio::test]
-async fn a_handle_is_no_api_key_link_or_account_secret() {
+async fn a_handle_is_not_accepted_as_an_api_key_link_or_account_secret() {
     let (server, root) = bootstrapped().await;
     let create = async |path: &str, body| expect(&server, &root, 201, &format!("POST {path}"), body).await;
 
     let key = create("/v1/keys", json!({"name": "ci"})).await.str("/secret");
     assert_eq!(
         server
-            .get("/v1/whoami", &forged(SecretKind::ApiKey, &key))
+            .get("/v1/whoami", &forge_secret(SecretKind::ApiKey, &key))
             .await
             .status,
         401
@@ -72,7 +72,7 @@ async fn a_handle_is_no_api_key_link_or_account_secret() {
     create("/v1/users", json!({"name": "ada"})).await;
     let link = create("/v1/users/ada/password-link", json!({})).await.str("/url");
     let token = parameter(&link, "token").unwrap();
-    let wrong_token = forged(SecretKind::UserLink, &token);
+    let wrong_token = forge_secret(SecretKind::UserLink, &token);
     assert!(server.aegis.password_link_user(&wrong_token).await.is_err());
     assert_eq!(server.aegis.password_link_user(&token).await.unwrap(), "ada");
 
@@ -84,7 +84,7 @@ async fn a_handle_is_no_api_key_link_or_account_secret() {
         .str("/client_secret");
     let sign_in =
         async |id: &str, secret: &str| server.aegis.client_credentials(id, secret, None).await.is_ok();
-    assert!(!sign_in(&robot, &forged(SecretKind::ServiceAccount, &secret)).await);
+    assert!(!sign_in(&robot, &forge_secret(SecretKind::ServiceAccount, &secret)).await);
     assert!(!sign_in(&other, &secret).await);
     assert!(sign_in(&robot, &secret).await);
     super::set_principal_field(&server, "robot", "disabled", json!(true)).await;
@@ -94,15 +94,15 @@ async fn a_handle_is_no_api_key_link_or_account_secret() {
 #[tokio::test]
 async fn a_code_is_refused_to_another_client_without_ending_its_tokens() {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let other = Program::new(&server, &root, "other", false).await;
-    let code = wiki.code(&server, &mut Browser::default(), &[]).await;
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let other = RelyingParty::new(&server, &root, "other", false).await;
+    let code = wiki.authorization_code(&server, &mut Browser::default(), &[]).await;
     let tokens = wiki.redeem(&server, &code).await;
     let refresh = tokens.str("/refresh_token");
 
     assert_eq!(other.redeem(&server, &code).await.status, 400);
     assert_eq!(other.refresh(&server, &refresh).await.status, 400);
-    let anonymous = server.form("/oauth2/revoke", &form(&[("token", &refresh)])).await;
+    let anonymous = server.post_form("/oauth2/revoke", &form(&[("token", &refresh)])).await;
     assert!(anonymous.status.is_client_error(), "{}", anonymous.text);
     assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
 }
@@ -134,15 +134,15 @@ async fn forward_auth_admits_only_its_own_cookie_and_no_identity_header() {
     };
     let (_, start) = forward_auth(&server, "/", &[]).await;
     let request = start["location"].to_str().unwrap().strip_prefix(URL).unwrap();
-    let mut browser = browser_of(&server, "root").await;
-    let code = parameter(&onward(&browser.get(&server, request).await).unwrap(), "code").unwrap();
+    let mut browser = browser_for_user(&server, "root").await;
+    let code = parameter(&redirect_target(&browser.get(&server, request).await).unwrap(), "code").unwrap();
     let callback = format!("/.hearth/callback?code={code}");
     let (_, finish) = forward_auth(&server, &callback, &[("cookie", &cookie_of(&start))]).await;
     let cookie = cookie_of(&finish);
 
     let (name, value) = cookie.split_once('=').unwrap();
-    let wrong = format!("{name}={}", forged(SecretKind::AppRefresh, value));
-    assert_eq!(forward_auth(&server, "/", &[("cookie", &wrong)]).await.0, 303);
+    let forged_cookie = format!("{name}={}", forge_secret(SecretKind::AppRefresh, value));
+    assert_eq!(forward_auth(&server, "/", &[("cookie", &forged_cookie)]).await.0, 303);
     for header in ["remote_user", "remote.groups", "remote-roles"] {
         let headers = [("cookie", cookie.as_str()), (header, "admins")];
         assert_eq!(forward_auth(&server, "/", &headers).await.0, 403, "{header}");

@@ -11,26 +11,26 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::common::browser::Browser;
-use crate::common::program::{Program, edit_records};
-use crate::common::{Server, bootstrapped, memory, server};
+use crate::common::program::{RelyingParty, edit_records};
+use crate::common::{Server, bootstrapped, memory_store, server};
 
 const SECRETS: &str = "/aegis/v1/secret/";
 const MINUTE_MS: u64 = 60_000;
 
 async fn put(server: &Server, key: &str, record: &Value) {
     let commit = Commit::default().put(key, record);
-    memory(server).commit(commit).await.unwrap();
+    memory_store(server).commit(commit).await.unwrap();
 }
 
 /// Starts a server that has an unexpired record of every kind with a deadline.
-async fn with_live_records() -> Server {
+async fn server_with_live_records() -> Server {
     let (server, root) = bootstrapped().await;
-    let wiki = Program::new(&server, &root, "wiki", false).await;
-    let cli = Program {
+    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let cli = RelyingParty {
         name: "hearth-cli",
         secret: None,
     };
-    wiki.signed_in(&server, &mut Browser::default()).await;
+    wiki.sign_in(&server, &mut Browser::default()).await;
     for client in [&cli, &wiki] {
         client.post(&server, "/oauth2/device_authorization", &[]).await;
     }
@@ -38,7 +38,7 @@ async fn with_live_records() -> Server {
     let body = json!({"database": "shop", "project": "default", "generation": 1, "days": 1, "csr": csr});
     server.post("/v1/certificates/database", Some(&root), &body).await;
 
-    let browsers = memory(&server)
+    let browsers = memory_store(&server)
         .list(&format!("{SECRETS}browsers/"))
         .await
         .unwrap();
@@ -51,8 +51,8 @@ async fn with_live_records() -> Server {
 
 #[tokio::test]
 async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
-    let server = with_live_records().await;
-    let store = memory(&server);
+    let server = server_with_live_records().await;
+    let store = memory_store(&server);
     for (prefix, field, grace_ms) in [
         ("sessions/", "end_ms", 0),
         ("sessions/", "idle_end_ms", 0),
@@ -95,7 +95,7 @@ async fn a_revocation_list_is_swept_only_after_its_tokens_have_expired() {
 #[tokio::test]
 async fn an_unreadable_record_is_not_swept() {
     let server = server().await;
-    let store = memory(&server);
+    let store = memory_store(&server);
     for key in [
         format!("{SECRETS}assertions/used"),
         format!("{SECRETS}certificate-grants/root/grant"),
@@ -110,7 +110,7 @@ async fn an_unreadable_record_is_not_swept() {
 
 #[tokio::test]
 async fn an_unreadable_certificate_grant_counts_as_revoked() {
-    let server = with_live_records().await;
+    let server = server_with_live_records().await;
     assert!(server.aegis.revoked_grants().await.unwrap().is_empty());
     edit_records(&server, "certificate-grants/", |record| {
         record["owner"] = json!(7)
@@ -121,8 +121,8 @@ async fn an_unreadable_certificate_grant_counts_as_revoked() {
 
 #[tokio::test]
 async fn an_unreadable_record_does_not_stop_the_sweep() {
-    let server = with_live_records().await;
-    let store = memory(&server);
+    let server = server_with_live_records().await;
+    let store = memory_store(&server);
     let mut keys = vec![format!("{REVOCATIONS}{}", Uuid::now_v7())];
     for kind in [
         "sessions",
@@ -152,8 +152,8 @@ async fn an_unreadable_record_does_not_stop_the_sweep() {
 
 #[tokio::test]
 async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
-    let server = with_live_records().await;
-    let store = memory(&server);
+    let server = server_with_live_records().await;
+    let store = memory_store(&server);
     let mut context = Context::from_waker(Waker::noop());
     for kind in ["sessions", "devices", "assertions"] {
         let stored = store.list(&format!("{SECRETS}{kind}/")).await.unwrap().remove(0);

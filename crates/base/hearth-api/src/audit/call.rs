@@ -22,7 +22,7 @@ tokio::task_local! {
 
 /// The information about a request that is available before its handler runs.
 #[derive(Debug, Default)]
-pub struct Origin {
+pub struct RequestMetadata {
     /// The OpenAPI operation ID.
     pub operation: String,
     /// The resource that the request's path names.
@@ -31,7 +31,7 @@ pub struct Origin {
     pub project: Option<ProjectRef>,
     pub address: Option<IpAddr>,
     pub request_id: String,
-    pub deletes: bool,
+    pub is_deletion: bool,
 }
 
 /// A request in progress that gets an audit record.
@@ -42,14 +42,14 @@ pub struct AuditedCall(Arc<Inner>);
 struct Inner {
     outbox: Outbox,
     access: RequestAccess,
-    origin: Origin,
+    metadata: RequestMetadata,
     /// The name or ID of the resource that the request creates.
-    created: OnceLock<String>,
+    created_name: OnceLock<String>,
     /// Set if a success is recorded elsewhere, such as in the handler's own transaction.
-    recorded: AtomicBool,
+    is_success_recorded: AtomicBool,
     /// Set once the request was submitted to the outbox or refused by [`admit`], so that it is submitted at
     /// most once.
-    finished: AtomicBool,
+    is_finished: AtomicBool,
 }
 
 /// Returns the audited request that the current task is handling, if any.
@@ -66,8 +66,8 @@ pub fn current() -> Option<AuditedCall> {
 #[hearth_service::boxed]
 pub async fn admit() -> Result<(), ApiError> {
     let Some(call) = current() else { return Ok(()) };
-    let admitted = call.0.outbox.admit(&call.0.access, call.0.origin.deletes).await;
-    admitted.inspect_err(|_| call.0.finished.store(true, Relaxed))
+    let admitted = call.0.outbox.admit(&call.0.access, call.0.metadata.is_deletion).await;
+    admitted.inspect_err(|_| call.0.is_finished.store(true, Relaxed))
 }
 
 /// Returns the success record of the current request, if that request is `operation` and the name of what it
@@ -76,7 +76,7 @@ pub async fn admit() -> Result<(), ApiError> {
 #[must_use]
 pub fn in_transaction(operation: &str, status: StatusCode) -> Option<PendingRecord> {
     let call =
-        current().filter(|call| call.0.origin.operation == operation && call.0.created.get().is_some())?;
+        current().filter(|call| call.0.metadata.operation == operation && call.0.created_name.get().is_some())?;
     let record = call.pending(status)?;
     call.mark_recorded();
     Some(record)
@@ -100,11 +100,11 @@ impl PendingRecord {
         };
         first
             .outbox
-            .puts(records.map(|record| (record.tenant.as_str(), &record.event)))
+            .put_ops(records.map(|record| (record.tenant.as_str(), &record.event)))
     }
 }
 
-fn credential(actor: &Actor) -> String {
+fn credential_label(actor: &Actor) -> String {
     match (actor.workload(), actor.expires_s(), actor.api_key()) {
         (Some(_), ..) => "certificate".to_owned(),
         (None, None, _) => "tsig-key".to_owned(),
@@ -115,14 +115,14 @@ fn credential(actor: &Actor) -> String {
 
 impl AuditedCall {
     #[must_use]
-    pub fn new(outbox: &Outbox, access: RequestAccess, origin: Origin) -> Self {
+    pub fn new(outbox: &Outbox, access: RequestAccess, metadata: RequestMetadata) -> Self {
         Self(Arc::new(Inner {
             outbox: outbox.clone(),
             access,
-            origin,
-            created: OnceLock::new(),
-            recorded: AtomicBool::new(false),
-            finished: AtomicBool::new(false),
+            metadata,
+            created_name: OnceLock::new(),
+            is_success_recorded: AtomicBool::new(false),
+            is_finished: AtomicBool::new(false),
         }))
     }
 
@@ -138,8 +138,8 @@ impl AuditedCall {
     }
 
     #[must_use]
-    pub fn deletes(&self) -> bool {
-        self.0.origin.deletes
+    pub fn is_deletion(&self) -> bool {
+        self.0.metadata.is_deletion
     }
 
     /// Returns a success record for the handler to commit together with its change. The handler must then
@@ -155,11 +155,11 @@ impl AuditedCall {
 
     /// Notes that the handler has recorded its change itself, so that a success is not recorded twice.
     pub fn mark_recorded(&self) {
-        self.0.recorded.store(true, Relaxed);
+        self.0.is_success_recorded.store(true, Relaxed);
     }
 
-    pub(crate) fn created(&self) -> &OnceLock<String> {
-        &self.0.created
+    pub(crate) fn created_name(&self) -> &OnceLock<String> {
+        &self.0.created_name
     }
 
     /// Builds the event for a request that ends with `status`. A status of `None` means that the client has
@@ -168,8 +168,8 @@ impl AuditedCall {
     pub fn event(&self, status: Option<StatusCode>) -> Event {
         let Inner {
             access,
-            origin,
-            created,
+            metadata,
+            created_name: created,
             ..
         } = &*self.0;
         let actor = access.actor();
@@ -190,32 +190,32 @@ impl AuditedCall {
                 .as_ref()
                 .map_or_else(|| ANONYMOUS.to_owned(), |actor| actor.subject().to_string()),
             actor_name: actor.as_ref().map_or(ANONYMOUS, Actor::name).to_owned(),
-            credential: actor.as_ref().map(credential).unwrap_or_default(),
-            address: origin
+            credential: actor.as_ref().map(credential_label).unwrap_or_default(),
+            address: metadata
                 .address
                 .map(|address| address.to_canonical().to_string())
                 .unwrap_or_default(),
-            request_id: origin.request_id.clone(),
+            request_id: metadata.request_id.clone(),
             action: permission
-                .map_or(origin.operation.as_str(), |(action, _)| action)
+                .map_or(metadata.operation.as_str(), |(action, _)| action)
                 .to_owned(),
-            operation: origin.operation.clone(),
+            operation: metadata.operation.clone(),
             target: created.get().map_or_else(
-                || origin.target.clone(),
-                |name| format!("{}/{name}", origin.target),
+                || metadata.target.clone(),
+                |name| format!("{}/{name}", metadata.target),
             ),
             project_id: permission.and_then(|(_, project)| project).or_else(|| granted?.1),
             result,
             status,
             ..Event::default()
         };
-        if let Some(described) = access.description() {
-            event.action = described.action.to_owned();
-            event.target = described.target;
-            event.project_id = described.project;
-            event.detail = format!("{:.500}", described.detail);
+        if let Some(description) = access.description() {
+            event.action = description.action.to_owned();
+            event.target = description.target;
+            event.project_id = description.project;
+            event.detail = format!("{:.500}", description.detail);
         }
-        if let Some(project) = &origin.project {
+        if let Some(project) = &metadata.project {
             event.project_id = Some(project.id);
             event.project = project.name.to_string();
         }
@@ -225,7 +225,7 @@ impl AuditedCall {
     /// Submits the request's event to the outbox. Returns `None` if there is nothing to record.
     fn enqueue(&self, status: Option<StatusCode>) -> Option<super::outbox::Receipt> {
         let succeeded = status.is_some_and(|status| status.as_u16() < 400);
-        if self.0.finished.swap(true, Relaxed) || (succeeded && self.0.recorded.load(Relaxed)) {
+        if self.0.is_finished.swap(true, Relaxed) || (succeeded && self.0.is_success_recorded.load(Relaxed)) {
             return None;
         }
         // A failed request without an authenticated caller is not recorded, so that anonymous clients cannot
@@ -235,9 +235,9 @@ impl AuditedCall {
             .access
             .tenant()
             .or_else(|| succeeded.then(|| ANONYMOUS.to_owned()))?;
-        let did_nothing = status == Some(StatusCode::TOO_MANY_REQUESTS)
+        let had_no_effect = status == Some(StatusCode::TOO_MANY_REQUESTS)
             || (!succeeded && self.0.access.granted().is_none());
-        self.0.outbox.enqueue(tenant, self.event(status), did_nothing)
+        self.0.outbox.enqueue(tenant, self.event(status), had_no_effect)
     }
 
     /// Records a request of a dry run if it was denied. The record counts towards the caller's limit of
@@ -262,7 +262,7 @@ impl AuditedCall {
             // An unauthenticated success, such as a machine joining the cluster, is acknowledged even without
             // a stored record, because that caller could not request the response again.
             Some(receipt) if status.as_u16() < 400 => {
-                receipt.stored().await || self.0.access.actor().is_none()
+                receipt.wait_until_stored().await || self.0.access.actor().is_none()
             }
             Some(receipt) if status.is_client_error() => {
                 receipt.wait_briefly().await;

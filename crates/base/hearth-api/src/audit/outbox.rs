@@ -24,17 +24,17 @@ const MAX_TXN_EVENTS: usize = 128;
 const MAX_TENANT_BYTES: usize = 2 << 20;
 const MAX_ADMINISTRATOR_BYTES: usize = 32 << 20;
 /// Minimum time between two measurements of the outbox of a tenant that is at its limit.
-const MEASURE_PERIOD: Duration = Duration::from_secs(1);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of records per tenant that are queued in memory while writes to Chainfire fail.
 const MAX_QUEUED: usize = 2000;
 /// Maximum number of refused requests without any effect that are recorded per tenant and `REFUSAL_PERIOD`.
 const MAX_REFUSALS: u32 = 600;
 const REFUSAL_PERIOD: Duration = Duration::from_secs(600);
 /// How long a successful request waits for its record to be stored.
-const SUCCESS_WAIT: Duration = Duration::from_secs(15);
+const SUCCESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a refused request waits for its record to be stored.
-const REFUSAL_WAIT: Duration = Duration::from_secs(1);
-const RETRY: Duration = Duration::from_millis(250);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Writes a service's audit records to Chainfire.
 #[derive(Clone, Debug)]
@@ -50,41 +50,41 @@ struct Inner {
 
 #[derive(Debug, Default)]
 struct State {
-    queue: VecDeque<Queued>,
+    queue: VecDeque<QueuedEvent>,
     /// Whether a writer task is running. There is at most one.
     is_writing: bool,
     last_failure: Option<ErrorKind>,
-    tenants: HashMap<String, Usage>,
+    tenants: HashMap<String, TenantUsage>,
 }
 
 #[derive(Debug)]
-struct Queued {
+struct QueuedEvent {
     tenant: String,
     event: Event,
     done: Option<oneshot::Sender<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Usage {
+struct TenantUsage {
     /// The size of the tenant's outbox at the last measurement, plus what this server has written since.
     bytes: usize,
-    measured: Option<Instant>,
+    measured_at: Option<Instant>,
     refusals: u32,
-    first_refusal: Option<Instant>,
+    first_refusal_at: Option<Instant>,
 }
 
-impl Usage {
+impl TenantUsage {
     fn count_refusal(&mut self) -> u32 {
-        if self.first_refusal.is_none_or(|at| at.elapsed() > REFUSAL_PERIOD) {
+        if self.first_refusal_at.is_none_or(|time| time.elapsed() > REFUSAL_PERIOD) {
             self.refusals = 0;
-            self.first_refusal = Some(Instant::now());
+            self.first_refusal_at = Some(Instant::now());
         }
         self.refusals = self.refusals.saturating_add(1);
         self.refusals
     }
 }
 
-impl Queued {
+impl QueuedEvent {
     /// Wakes the request that is waiting for this record.
     fn release(&mut self) {
         if let Some(done) = self.done.take() {
@@ -99,12 +99,12 @@ pub(super) struct Receipt(oneshot::Receiver<()>);
 
 impl Receipt {
     /// Returns whether the record was stored in time. Also returns `true` if Chainfire is full.
-    pub(super) async fn stored(self) -> bool {
-        matches!(timeout(SUCCESS_WAIT, self.0).await, Ok(Ok(())))
+    pub(super) async fn wait_until_stored(self) -> bool {
+        matches!(timeout(SUCCESS_TIMEOUT, self.0).await, Ok(Ok(())))
     }
 
     pub(super) async fn wait_briefly(self) {
-        let _ = timeout(REFUSAL_WAIT, self.0).await;
+        let _ = timeout(REFUSAL_TIMEOUT, self.0).await;
     }
 }
 
@@ -124,22 +124,22 @@ impl Outbox {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn usage<T>(&self, tenant: &str, change: impl FnOnce(&mut Usage) -> T) -> T {
+    fn with_usage<T>(&self, tenant: &str, change: impl FnOnce(&mut TenantUsage) -> T) -> T {
         change(self.state().tenants.entry(tenant.to_owned()).or_default())
     }
 
     /// Fails if the caller's tenant has too many uncollected records. The size is an estimate that only
     /// grows, so it is measured again in Chainfire before a request is refused, at most once per
-    /// `MEASURE_PERIOD`.
-    pub(super) async fn admit(&self, access: &RequestAccess, deletes: bool) -> Result<(), ApiError> {
+    /// `MEASURE_INTERVAL`.
+    pub(super) async fn admit(&self, access: &RequestAccess, is_deletion: bool) -> Result<(), ApiError> {
         let Some(tenant) = access.tenant() else {
             return Ok(());
         };
-        let (mut bytes, measured) = self.usage(&tenant, |usage| (usage.bytes, usage.measured));
+        let (mut bytes, measured_at) = self.with_usage(&tenant, |usage| (usage.bytes, usage.measured_at));
         if bytes < MAX_TENANT_BYTES {
             return Ok(());
         }
-        let limit = match (access.is_administrator(), deletes) {
+        let limit = match (access.is_administrator(), is_deletion) {
             (true, true) => usize::MAX,
             (true, false) => MAX_ADMINISTRATOR_BYTES,
             // Deletions get a higher limit, so that a leaked key that has filled the outbox can still be
@@ -147,17 +147,17 @@ impl Outbox {
             (false, true) => 2 * MAX_TENANT_BYTES,
             (false, false) => MAX_TENANT_BYTES,
         };
-        if bytes >= limit && measured.is_none_or(|at| at.elapsed() > MEASURE_PERIOD) {
-            let waiting = self.0.client.list(format!("{}{tenant}/", self.0.prefix)).await;
-            bytes = waiting
+        if bytes >= limit && measured_at.is_none_or(|time| time.elapsed() > MEASURE_INTERVAL) {
+            let listing = self.0.client.list(format!("{}{tenant}/", self.0.prefix)).await;
+            bytes = listing
                 .map_err(TableError::from)?
                 .kvs
                 .iter()
                 .map(|kv| kv.value.len())
                 .sum();
-            self.usage(&tenant, |usage| {
+            self.with_usage(&tenant, |usage| {
                 usage.bytes = bytes;
-                usage.measured = Some(Instant::now());
+                usage.measured_at = Some(Instant::now());
             });
         }
         if bytes < limit {
@@ -169,7 +169,7 @@ impl Outbox {
             .hint("retry later; `hearth status` shows whether Aegis and FlareDB are running"))
     }
 
-    pub(super) fn puts<'a>(&self, events: impl Iterator<Item = (&'a str, &'a Event)>) -> Vec<Op> {
+    pub(super) fn put_ops<'a>(&self, events: impl Iterator<Item = (&'a str, &'a Event)>) -> Vec<Op> {
         let mut by_tenant: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
         for (tenant, event) in events {
             by_tenant.entry(tenant).or_default().push(event);
@@ -177,16 +177,16 @@ impl Outbox {
         let mut puts = Vec::new();
         for (tenant, events) in by_tenant {
             for entry in events.chunks(MAX_ENTRY_EVENTS) {
-                puts.push(self.put(tenant, entry.iter().copied().cloned().collect()));
+                puts.push(self.put_op(tenant, entry.iter().copied().cloned().collect()));
             }
         }
         puts
     }
 
-    fn put(&self, tenant: &str, events: Vec<Event>) -> Op {
+    fn put_op(&self, tenant: &str, events: Vec<Event>) -> Op {
         // Serializing a plain struct cannot fail.
         let value = serde_json::to_vec(&Entry { v: VERSION, events }).unwrap_or_default();
-        self.usage(tenant, |usage| usage.bytes += value.len());
+        self.with_usage(tenant, |usage| usage.bytes += value.len());
         Op::put(
             format!("{}{tenant}/{}", self.0.prefix, uuid::Uuid::now_v7()),
             value,
@@ -195,9 +195,9 @@ impl Outbox {
 
     /// Queues an event, and starts the writer task if it is not running. Returns `None` if the event is
     /// skipped because the tenant has exceeded `MAX_REFUSALS`.
-    pub(super) fn enqueue(&self, tenant: String, mut event: Event, did_nothing: bool) -> Option<Receipt> {
-        if did_nothing {
-            match self.usage(&tenant, Usage::count_refusal) {
+    pub(super) fn enqueue(&self, tenant: String, mut event: Event, had_no_effect: bool) -> Option<Receipt> {
+        if had_no_effect {
+            match self.with_usage(&tenant, TenantUsage::count_refusal) {
                 ..MAX_REFUSALS => {}
                 MAX_REFUSALS => {
                     event.detail =
@@ -207,7 +207,7 @@ impl Outbox {
             }
         }
         let (done, receipt) = oneshot::channel();
-        let mut queued = Queued {
+        let mut queued = QueuedEvent {
             tenant,
             event,
             done: Some(done),
@@ -243,7 +243,7 @@ impl Outbox {
         Some(Receipt(receipt))
     }
 
-    fn next_batch(&self) -> Option<Vec<Queued>> {
+    fn next_batch(&self) -> Option<Vec<QueuedEvent>> {
         let mut state = self.state();
         let count = state.queue.len().min(MAX_TXN_EVENTS);
         state.is_writing = count > 0;
@@ -252,15 +252,15 @@ impl Outbox {
 
     /// Writes a batch and releases its requests. If the server shuts down first, logs all unwritten records
     /// instead.
-    async fn write(&self, mut batch: Vec<Queued>) {
-        let puts = self.puts(batch.iter().map(|queued| (queued.tenant.as_str(), &queued.event)));
-        let give_up = async {
+    async fn write(&self, mut batch: Vec<QueuedEvent>) {
+        let puts = self.put_ops(batch.iter().map(|queued| (queued.tenant.as_str(), &queued.event)));
+        let shutdown_deadline = async {
             self.0.tasks.stopping().await;
-            tokio::time::sleep(hearth_service::server::DRAIN).await;
+            tokio::time::sleep(hearth_service::server::DRAIN_TIMEOUT).await;
         };
         tokio::select! {
-            () = self.commit(puts, &mut batch) => batch.iter_mut().for_each(Queued::release),
-            () = give_up => {
+            () = self.commit(puts, &mut batch) => batch.iter_mut().for_each(QueuedEvent::release),
+            () = shutdown_deadline => {
                 batch.extend(self.state().queue.drain(..));
                 for queued in batch {
                     tracing::warn!(event = ?queued.event, "cannot store an audit record");
@@ -271,7 +271,7 @@ impl Outbox {
 
     /// Retries the transaction until it succeeds. Every attempt writes the same keys, so a lost
     /// acknowledgement creates no duplicates.
-    async fn commit(&self, puts: Vec<Op>, batch: &mut [Queued]) {
+    async fn commit(&self, puts: Vec<Op>, batch: &mut [QueuedEvent]) {
         while let Err(error) = self.0.client.txn(Txn::new().then(puts.clone())).await {
             if self.state().last_failure.replace(error.kind()).is_none() {
                 tracing::warn!(%error, "cannot store audit records; retrying");
@@ -282,9 +282,9 @@ impl Outbox {
                 batch
                     .iter_mut()
                     .chain(&mut self.state().queue)
-                    .for_each(Queued::release);
+                    .for_each(QueuedEvent::release);
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         self.state().last_failure = None;
     }

@@ -14,27 +14,27 @@ fn parameters<'a>(template: &'a str, path: &'a str) -> impl Iterator<Item = (&'a
     let pairs = template.split('/').zip(template.split('/').skip(1));
     pairs
         .zip(path.split('/').skip(1))
-        .filter(|((_, own), _)| is_parameter(own))
+        .filter(|((_, segment), _)| is_parameter(segment))
         .map(|((collection, _), value)| {
             (
                 collection,
-                printable(&percent_decode_str(value).decode_utf8_lossy()),
+                sanitize(&percent_decode_str(value).decode_utf8_lossy()),
             )
         })
 }
 
 /// Prepares user input for the audit log: limits its length, replaces control characters, and redacts a
 /// credential that was passed in place of its ID.
-fn printable(name: &str) -> String {
+fn sanitize(name: &str) -> String {
     let is_secret = matches!(name.split('.').collect::<Vec<_>>()[..], [kind, _, secret] if kind.starts_with("hearth-") && secret.len() >= 32);
     if is_secret {
         return "REDACTED".to_owned();
     }
-    let kept = name
+    let truncated = name
         .trim_end_matches('.')
         .char_indices()
-        .take_while(|(at, _)| *at < MAX_NAME_BYTES);
-    kept.map(|(_, one)| if one.is_control() { '?' } else { one })
+        .take_while(|(offset, _)| *offset < MAX_NAME_BYTES);
+    truncated.map(|(_, character)| if character.is_control() { '?' } else { character })
         .collect()
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn project(template: &str, path: &str) -> Option<String> {
 
 /// Returns the resource that the path names, such as `vm/web/snapshot/monday`. For a creation the result ends
 /// in the resource kind, and the new name is appended later.
-pub(crate) fn resource(template: &str, path: &str, creates: bool) -> String {
+pub(crate) fn resource(template: &str, path: &str, is_create: bool) -> String {
     let last = template.rsplit('/').next().unwrap_or_default();
     let mut parts: Vec<String> = parameters(template, path)
         .filter(|(collection, _)| !matches!(*collection, "projects" | "servers"))
@@ -65,7 +65,7 @@ pub(crate) fn resource(template: &str, path: &str, creates: bool) -> String {
             }
         })
         .collect();
-    parts.extend(creates.then(|| singular(last).to_owned()));
+    parts.extend(is_create.then(|| singular(last).to_owned()));
     if parts.is_empty() {
         return project(template, path).map_or_else(|| last.to_owned(), |name| format!("project/{name}"));
     }
@@ -73,15 +73,15 @@ pub(crate) fn resource(template: &str, path: &str, creates: bool) -> String {
 }
 
 /// Returns the `name` or `id` field of a JSON body. Nothing else from a body is logged.
-pub(crate) fn name_in(body: &[u8]) -> Option<String> {
+pub(crate) fn name_from_body(body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
-    struct Named {
+    struct NameFields {
         name: Option<String>,
         id: Option<String>,
     }
     // Accept only an object, because serde would also fill the struct from an array by position.
-    let named: Named = serde_json::from_slice(body)
+    let fields: NameFields = serde_json::from_slice(body)
         .ok()
         .filter(|_| body.trim_ascii_start().starts_with(b"{"))?;
-    named.name.or(named.id).map(|name| printable(&name))
+    fields.name.or(fields.id).map(|name| sanitize(&name))
 }

@@ -21,19 +21,19 @@ async fn access_of(world: &TestWorld, user: PrincipalId) -> RequestAccess {
     access
 }
 
-async fn open(world: &TestWorld, user: PrincipalId) -> OpenStream {
+async fn open_stream(world: &TestWorld, user: PrincipalId) -> OpenStream {
     let access = access_of(world, user).await;
-    Streams::default().open("watch", &access, None).unwrap()
+    StreamLimiter::default().open("watch", &access, None).unwrap()
 }
 
 #[tokio::test]
-async fn a_waiting_response_of_unknown_length_fails_at_a_revocation() {
+async fn idle_response_of_unknown_length_fails_when_access_is_revoked() {
     let world = TestWorld::new().unwrap();
     let tasks = Tasks::new();
     let user = world.user("ada").unwrap();
     let events = stream::iter([Ok::<_, std::io::Error>("event")]).chain(stream::pending());
     let response = Response::new(Body::from_stream(events));
-    let response = open(&world, user).await.guard(response, &tasks);
+    let response = open_stream(&world, user).await.abort_on_revocation(response, &tasks);
     let mut chunks = response.into_body().into_data_stream();
     tokio::task::yield_now().await;
     assert_eq!(chunks.next().await.unwrap().unwrap(), "event");
@@ -51,12 +51,12 @@ async fn a_waiting_response_of_unknown_length_fails_at_a_revocation() {
 }
 
 #[tokio::test]
-async fn no_more_than_one_chunk_is_beyond_a_revocation() {
+async fn large_body_is_sent_in_chunks_and_stops_when_access_is_revoked() {
     let world = TestWorld::new().unwrap();
     let tasks = Tasks::new();
     let user = world.user("ada").unwrap();
     let response = Response::new(Body::from(vec![0_u8; MAX_CHUNK_BYTES + 1]));
-    let response = open(&world, user).await.guard(response, &tasks);
+    let response = open_stream(&world, user).await.abort_on_revocation(response, &tasks);
     let mut chunks = response.into_body().into_data_stream();
     assert_eq!(chunks.next().await.unwrap().unwrap().len(), MAX_CHUNK_BYTES);
 
@@ -71,14 +71,14 @@ async fn no_more_than_one_chunk_is_beyond_a_revocation() {
 async fn a_websocket_is_refused_unless_its_handler_holds_the_stream() {
     let world = TestWorld::new().unwrap();
     let tasks = Tasks::new();
-    let held = open(&world, world.user("ada").unwrap()).await;
+    let permit = open_stream(&world, world.user("ada").unwrap()).await;
     let upgrade = || StatusCode::SWITCHING_PROTOCOLS.into_response();
-    assert_eq!(held.clone().guard(upgrade(), &tasks).status(), 101);
-    assert_eq!(held.guard(upgrade(), &tasks).status(), 500);
+    assert_eq!(permit.clone().abort_on_revocation(upgrade(), &tasks).status(), 101);
+    assert_eq!(permit.abort_on_revocation(upgrade(), &tasks).status(), 500);
 }
 
 #[tokio::test]
-async fn only_a_projects_members_use_up_its_streams() {
+async fn only_members_count_towards_a_projects_stream_limit() {
     let world = TestWorld::new().unwrap();
     let shop = Node::Project(world.project("shop").unwrap());
     let ada = world.user("ada").unwrap();
@@ -86,14 +86,14 @@ async fn only_a_projects_members_use_up_its_streams() {
     let member = access_of(&world, ada).await;
     let outsider = access_of(&world, world.user("bob").unwrap()).await;
     let project = member.project_named("shop").unwrap();
-    let streams = Streams::default();
+    let streams = StreamLimiter::default();
     let watch = |access: &RequestAccess| streams.open("watch", access, Some(&project));
 
-    let _foreign = watch(&outsider).unwrap();
-    let mut held = Vec::from_iter((0..MAX_PER_PROJECT).map(|_| watch(&member).unwrap()));
+    let _outsider_stream = watch(&outsider).unwrap();
+    let mut permits = Vec::from_iter((0..MAX_PER_PROJECT).map(|_| watch(&member).unwrap()));
     assert_eq!(watch(&member).err().unwrap().kind, ErrorKind::ResourceExhausted);
     assert!(streams.open("console", &member, Some(&project)).is_ok());
-    held.pop();
-    held.push(watch(&member).unwrap());
+    permits.pop();
+    permits.push(watch(&member).unwrap());
     assert!(watch(&member).is_err());
 }

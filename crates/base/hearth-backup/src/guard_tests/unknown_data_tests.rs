@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{PASSPHRASE, PROJECT, back_up, chunk_id, repository};
+use super::{PASSPHRASE, PROJECT, back_up, chunk_id, new_repository};
 use crate::chunk::object_name;
 use crate::{BackupError, CHUNK_BYTES, Location, Manifest, Repository};
 
@@ -52,7 +52,7 @@ async fn back_up_four_chunks(repository: &Repository) -> Manifest {
 
 #[tokio::test]
 async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
-    let (directory, repository) = repository().await;
+    let (directory, repository) = new_repository().await;
     let backups = [
         back_up(&repository, "first", b"one").await,
         back_up_four_chunks(&repository).await,
@@ -100,7 +100,7 @@ async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
 
 #[tokio::test]
 async fn every_chunk_of_a_base_must_have_its_recorded_size() {
-    let (directory, repository) = repository().await;
+    let (directory, repository) = new_repository().await;
     let base = back_up_four_chunks(&repository).await;
     let size_bytes = base.files[0].size_bytes;
     let damages: [Damage; 3] = [remove, truncate, lengthen];
@@ -111,10 +111,10 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
         for damage in damages {
             damage(&path);
             let mut next = repository.begin(PROJECT, "next").await.unwrap();
-            let checked = next.check_base(&base).await;
-            assert!(matches!(checked, Err(BackupError::Damaged { .. })), "{checked:?}");
-            let begun = next.file(name, size_bytes, base.file(name)).await.map(drop);
-            assert!(matches!(begun, Err(BackupError::Damaged { .. })), "{begun:?}");
+            let check_result = next.check_base(&base).await;
+            assert!(matches!(check_result, Err(BackupError::Damaged { .. })), "{check_result:?}");
+            let file_result = next.file(name, size_bytes, base.file(name)).await.map(drop);
+            assert!(matches!(file_result, Err(BackupError::Damaged { .. })), "{file_result:?}");
             next.abort().await;
             repair(&path, &intact);
         }
@@ -123,8 +123,8 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
     let mut next = repository.begin(PROJECT, "next").await.unwrap();
     next.check_base(&base).await.unwrap();
     // A partial write needs the rest of the base's chunk.
-    let changed = object_name(PROJECT, &chunk_id(&repository, b"a"));
-    truncate(&directory.path().join(changed));
+    let base_chunk = object_name(PROJECT, &chunk_id(&repository, b"a"));
+    truncate(&directory.path().join(base_chunk));
     let mut file = next.file("root", size_bytes, base.file("root")).await.unwrap();
     file.write(1, b"x").await.unwrap_err();
     file.write(CHUNK_BYTES as u64, b"x").await.unwrap_err();
@@ -134,8 +134,8 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
 }
 
 #[tokio::test]
-async fn verification_tells_damage_from_a_failing_store_and_destroys_no_chunk() {
-    let (directory, repository) = repository().await;
+async fn verification_distinguishes_damage_from_io_errors_and_destroys_no_chunk() {
+    let (directory, repository) = new_repository().await;
     let old = back_up(&repository, "old", b"one").await;
     let new = back_up_four_chunks(&repository).await;
     let path = |object: String| directory.path().join(object);
@@ -143,8 +143,8 @@ async fn verification_tells_damage_from_a_failing_store_and_destroys_no_chunk() 
     let intact = fs::read(&chunk).unwrap();
 
     fail_reads(&chunk);
-    let failed = repository.verify(&new).await;
-    assert!(matches!(failed, Err(BackupError::Unavailable(_))), "{failed:?}");
+    let result = repository.verify(&new).await;
+    assert!(matches!(result, Err(BackupError::Unavailable(_))), "{result:?}");
     repair(&chunk, &intact);
 
     // A file named `damaged` makes quarantining fail, so the chunk must stay in place.
@@ -172,15 +172,15 @@ async fn verification_tells_damage_from_a_failing_store_and_destroys_no_chunk() 
 }
 
 #[tokio::test]
-async fn no_key_file_is_written_over_another_or_beside_its_data() {
-    let (directory, repository) = repository().await;
+async fn copy_refuses_an_occupied_destination_and_resumes_after_an_interruption() {
+    let (directory, repository) = new_repository().await;
     let backup = back_up(&repository, "first", b"one").await;
     let source = Location::Directory(directory.path().to_owned());
-    let own = fs::read_to_string(directory.path().join("repository.json")).unwrap();
-    let another = own.replace(repository.id(), "another");
+    let key_file = fs::read_to_string(directory.path().join("repository.json")).unwrap();
+    let other_key_file = key_file.replace(repository.id(), "another");
 
     for (object, contents) in [
-        ("repository.json", another.as_str()),
+        ("repository.json", other_key_file.as_str()),
         ("repository.json", "unreadable"),
         ("backups/project/first", "a manifest"),
         ("chunks/project/00/00", "a chunk"),
@@ -212,8 +212,8 @@ async fn no_key_file_is_written_over_another_or_beside_its_data() {
 }
 
 #[tokio::test]
-async fn invalid_names_passphrases_and_sizes_are_refused_at_every_entrance() {
-    let (_directory, repository) = repository().await;
+async fn every_entry_point_rejects_invalid_names_passphrases_and_sizes() {
+    let (_directory, repository) = new_repository().await;
     back_up(&repository, "first", b"one").await;
     let too_long = "a".repeat(129);
     for name in ["", ".", "a/b", too_long.as_str()] {

@@ -22,15 +22,15 @@ async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup_and_collects_no
     repository.write_manifest(&manifest, &lock).await.unwrap();
     // Age the lock by half of the expiry time: others still respect it, but its holder must no longer rely on
     // it.
-    lock.refreshed_at_ms.fetch_sub(EXPIRES_MS / 2, Ordering::Relaxed);
+    lock.refreshed_at_ms.fetch_sub(EXPIRY_MS / 2, Ordering::Relaxed);
     assert!(matches!(
         repository.write_manifest(&manifest, &lock).await,
         Err(BackupError::LockLost)
     ));
     let garbage = crate::chunk::object_name("project", &[7; 32]);
     repository.store().put(&garbage, vec![1]).await.unwrap();
-    let swept = repository.sweep("project", &lock).await;
-    assert!(matches!(swept, Err(BackupError::LockLost)));
+    let result = repository.sweep("project", &lock).await;
+    assert!(matches!(result, Err(BackupError::LockLost)));
     lock.release().await;
     assert_eq!(repository.collect_garbage("project").await.unwrap().objects, 1);
 }

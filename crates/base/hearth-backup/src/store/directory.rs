@@ -11,13 +11,13 @@ use hearth_service::volatile::Volatility;
 
 use super::{DATA_PREFIXES, MAX_OBJECT_BYTES, Object, TEMPORARY_SUFFIX, too_large};
 use crate::crypto::random;
-use crate::error::{BackupError, Result, blocking};
+use crate::error::{BackupError, Result, run_blocking};
 use crate::key_file::KEY_FILE;
 
 const FILE_MODE: u32 = 0o600;
 /// systemd-tmpfiles does not delete files that have the sticky bit. New objects inherit the bit from the key
 /// file.
-const STICKY: u32 = 0o1000;
+const STICKY_BIT: u32 = 0o1000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Directory(PathBuf);
@@ -28,7 +28,7 @@ impl fmt::Display for Directory {
     }
 }
 
-fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+fn io_error(action: &str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     move |error| {
         let hint = if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
             "; under systemd, home and system directories are read-only, so use one such as /var/backups/hearth"
@@ -39,7 +39,7 @@ fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     }
 }
 
-fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
@@ -50,9 +50,9 @@ fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     // The temporary name is random, because two writers may store the same chunk concurrently.
     let temporary = path.with_extension(hex::encode(random::<8>()?) + TEMPORARY_SUFFIX);
     if let Some(dir) = path.parent() {
-        durable::create_dir_all(dir, durable::PRIVATE_DIR).map_err(failed("write", path))?;
+        durable::create_dir_all(dir, durable::PRIVATE_DIR_MODE).map_err(io_error("write", path))?;
     }
-    durable::write_via(&temporary, path, mode, |file| file.write_all(contents)).map_err(failed("write", path))
+    durable::write_via(&temporary, path, mode, |file| file.write_all(contents)).map_err(io_error("write", path))
 }
 
 impl Directory {
@@ -74,7 +74,7 @@ impl Directory {
     ) -> Result<T> {
         let directory = self.clone();
         let name = name.to_owned();
-        blocking(move || work(&directory, &name)).await
+        run_blocking(move || work(&directory, &name)).await
     }
 
     pub(super) fn create(&self, key_file: &[u8]) -> Result<()> {
@@ -88,14 +88,14 @@ impl Directory {
 
     pub(super) fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let path = self.0.join(name);
-        let Some(file) = optional(File::open(&path)).map_err(failed("read", &path))? else {
+        let Some(file) = none_if_not_found(File::open(&path)).map_err(io_error("read", &path))? else {
             return Ok(None);
         };
-        let size = file.metadata().map_err(failed("read", &path))?.len();
+        let size = file.metadata().map_err(io_error("read", &path))?.len();
         let mut contents = Vec::with_capacity(usize::try_from(size.min(MAX_OBJECT_BYTES)).unwrap_or(0));
         file.take(MAX_OBJECT_BYTES + 1)
             .read_to_end(&mut contents)
-            .map_err(failed("read", &path))?;
+            .map_err(io_error("read", &path))?;
         if contents.len() as u64 > MAX_OBJECT_BYTES {
             return Err(too_large(name));
         }
@@ -109,16 +109,16 @@ impl Directory {
             return Err(BackupError::NoRepository(self.to_string()));
         };
         if name.starts_with("chunks/") {
-            self.check_room(contents.len() as u64)?;
+            self.check_free_space(contents.len() as u64)?;
         }
         write(
             &self.0.join(name),
             contents,
-            FILE_MODE | (key_file.permissions().mode() & STICKY),
+            FILE_MODE | (key_file.permissions().mode() & STICKY_BIT),
         )
     }
 
-    fn check_room(&self, bytes: u64) -> Result<()> {
+    fn check_free_space(&self, bytes: u64) -> Result<()> {
         let Some(space) = hearth_disk::Space::of(&self.0).filter(|space| !space.has_room(bytes)) else {
             return Ok(());
         };
@@ -135,25 +135,25 @@ impl Directory {
         ) {
             return Ok(());
         }
-        let mark = |name: &str| {
+        let set_sticky_bit = |name: &str| {
             let path = self.0.join(name);
-            let marked = path
+            let result = path
                 .symlink_metadata()
-                .and_then(|found| match found.permissions().mode() {
-                    mode if found.is_file() && mode & STICKY == 0 => {
-                        fs::set_permissions(&path, Permissions::from_mode(mode | STICKY))
+                .and_then(|metadata| match metadata.permissions().mode() {
+                    mode if metadata.is_file() && mode & STICKY_BIT == 0 => {
+                        fs::set_permissions(&path, Permissions::from_mode(mode | STICKY_BIT))
                     }
                     _ => Ok(()),
                 });
-            optional(marked)
+            none_if_not_found(result)
                 .map(drop)
-                .map_err(failed("set the sticky bit of", &path))
+                .map_err(io_error("set the sticky bit of", &path))
         };
-        mark(KEY_FILE)?;
+        set_sticky_bit(KEY_FILE)?;
         for prefix in DATA_PREFIXES {
             self.list(prefix)?
                 .iter()
-                .try_for_each(|object| mark(&object.name))?;
+                .try_for_each(|object| set_sticky_bit(&object.name))?;
         }
         Ok(())
     }
@@ -165,27 +165,27 @@ impl Directory {
             // collected.
             durable::remove_file(&path)
         } else {
-            optional(fs::remove_file(&path)).map(drop)
+            none_if_not_found(fs::remove_file(&path)).map(drop)
         };
-        removed.map_err(failed("delete", &path))
+        removed.map_err(io_error("delete", &path))
     }
 
     fn entries(&self, prefix: &str) -> Result<Vec<(String, Metadata)>> {
         let path = self.0.join(prefix);
         let read = || {
             let mut entries = Vec::new();
-            for entry in optional(fs::read_dir(&path))?.into_iter().flatten() {
+            for entry in none_if_not_found(fs::read_dir(&path))?.into_iter().flatten() {
                 let entry = entry?;
                 // A temporary file may have been renamed since the directory was read.
                 if let (Ok(name), Some(metadata)) =
-                    (entry.file_name().into_string(), optional(entry.metadata())?)
+                    (entry.file_name().into_string(), none_if_not_found(entry.metadata())?)
                 {
                     entries.push((name, metadata));
                 }
             }
             Ok(entries)
         };
-        read().map_err(failed("list", &path))
+        read().map_err(io_error("list", &path))
     }
 
     pub(super) fn list(&self, prefix: &str) -> Result<Vec<Object>> {

@@ -12,7 +12,7 @@ use self::directory::Directory;
 use self::s3::S3;
 pub use self::s3::S3Location;
 use self::throttle::Throttle;
-use crate::error::{BackupError, Result, blocking};
+use crate::error::{BackupError, Result, run_blocking};
 use crate::key_file::KEY_FILE;
 
 /// Maximum size of an object. Chunks are at most slightly over 4 MiB, and manifests are smaller.
@@ -98,7 +98,7 @@ impl Store {
     pub(crate) fn check_writable(&self) -> Result<()> {
         self.read_only
             .clone()
-            .map_or(Ok(()), |why| Err(BackupError::Refused(why)))
+            .map_or(Ok(()), |reason| Err(BackupError::Refused(reason)))
     }
 
     /// Prevents systemd-tmpfiles from deleting old objects of a repository in a temporary directory.
@@ -124,7 +124,7 @@ impl Store {
         match &self.backend {
             Backend::Directory(directory) => {
                 let directory = directory.clone();
-                blocking(move || directory.create(&key_file)).await
+                run_blocking(move || directory.create(&key_file)).await
             }
             Backend::S3(s3) => s3.put(KEY_FILE, key_file, true).await,
         }

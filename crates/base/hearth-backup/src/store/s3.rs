@@ -69,8 +69,8 @@ impl S3Location {
             .ok_or_else(|| {
                 invalid("the endpoint must be a URL such as `https://s3.example.org`, without credentials")
             })?;
-        let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        if !(3..=63).contains(&self.bucket.len()) || !self.bucket.chars().all(plain) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if !(3..=63).contains(&self.bucket.len()) || !self.bucket.chars().all(is_allowed) {
             return Err(invalid(
                 "a bucket name has 3 to 63 letters, digits, `-`, `_` and `.`; give a path as the prefix",
             ));
@@ -85,10 +85,10 @@ impl S3Location {
         }
         // AWS prefers virtual-hosted URLs, but its certificate does not cover bucket names with a dot. Other
         // servers expect path-style URLs.
-        let aws = endpoint
+        let is_aws = endpoint
             .host_str()
             .is_some_and(|host| host.ends_with(".amazonaws.com"));
-        let style = if aws && !self.bucket.contains('.') {
+        let style = if is_aws && !self.bucket.contains('.') {
             UrlStyle::VirtualHost
         } else {
             UrlStyle::Path

@@ -20,7 +20,7 @@ impl Throttle {
 
     /// Sleeps for as long as transferring `bytes` takes at the limit.
     pub(crate) async fn admit(&self, bytes: usize) {
-        let _turn = self.queue.lock().await;
+        let _guard = self.queue.lock().await;
         if let Some(micros) = (bytes as u64 * 1_000_000).checked_div(self.bytes_per_s.load(Ordering::Relaxed))
         {
             tokio::time::sleep(Duration::from_micros(micros)).await;

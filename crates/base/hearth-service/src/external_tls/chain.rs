@@ -27,7 +27,7 @@ pub(super) fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<
 }
 
 /// Returns whether webpki rejects this leaf regardless of its issuer.
-pub(super) fn is_unusual(leaf: &X509Certificate<'_>) -> bool {
+pub(super) fn is_unsupported_by_webpki(leaf: &X509Certificate<'_>) -> bool {
     let any_usage = matches!(leaf.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
     leaf.version() == X509Version::V1 || leaf.is_ca() || any_usage
 }
@@ -45,28 +45,28 @@ pub(super) fn verify(
     let roots: Vec<_> = roots.iter().filter_map(|root| parse(root).ok()).collect();
     let mut cert = leaf;
     for depth in 0..=MAX_INTERMEDIATES {
-        check(cert, usage, now)?;
+        check_certificate(cert, usage, now)?;
         let is_root =
             |root: &X509Certificate<'_>| root.tbs_certificate.as_ref() == cert.tbs_certificate.as_ref();
         // A version 1 certificate has no extensions, so such a root cannot be marked as a CA.
         let is_issuer = |root: &X509Certificate<'_>| {
             (root.is_ca() || root.version() == X509Version::V1)
-                && issued(root, cert, depth)
-                && check(root, usage, now).is_ok()
+                && is_valid_issuer(root, cert, depth)
+                && check_certificate(root, usage, now).is_ok()
         };
         if roots.iter().any(|root| is_root(root) || is_issuer(root)) {
             return Ok(());
         }
         cert = intermediates
             .iter()
-            .find(|issuer| issuer.is_ca() && issued(issuer, cert, depth))
+            .find(|issuer| issuer.is_ca() && is_valid_issuer(issuer, cert, depth))
             .ok_or(CertificateError::UnknownIssuer)?;
     }
     Err(CertificateError::UnknownIssuer)
 }
 
 /// Checks the validity period and extensions of a single certificate.
-fn check(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), CertificateError> {
+fn check_certificate(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), CertificateError> {
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < cert.validity().not_before.timestamp() {
         return Err(CertificateError::NotValidYet);
@@ -78,11 +78,11 @@ fn check(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), 
     for extension in cert.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::ExtendedKeyUsage(allowed) => {
-                let fits = match usage {
+                let is_usage_allowed = match usage {
                     Usage::Client => allowed.client_auth,
                     Usage::Server => allowed.server_auth,
                 };
-                if !fits && !allowed.any {
+                if !is_usage_allowed && !allowed.any {
                     return Err(CertificateError::InvalidPurpose);
                 }
             }
@@ -101,7 +101,7 @@ fn check(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), 
 
 /// Returns whether `issuer` signed `cert` and is allowed to with `depth` CAs below it. SHA-1 signatures are
 /// rejected.
-fn issued(issuer: &X509Certificate<'_>, cert: &X509Certificate<'_>, depth: usize) -> bool {
+fn is_valid_issuer(issuer: &X509Certificate<'_>, cert: &X509Certificate<'_>, depth: usize) -> bool {
     let constraints = issuer.basic_constraints().ok().flatten();
     let max_depth = constraints.and_then(|constraints| constraints.value.path_len_constraint);
     let key_usage = issuer.key_usage().ok().flatten();

@@ -14,40 +14,40 @@ use rustls::{
 use x509_parser::prelude::X509Certificate;
 
 use super::chain::{self, Usage};
-use super::{ExternalTlsError, TlsSettings, read_certificates, read_revoked, unusable};
-use crate::tls::{name_of, server_name};
+use super::{ExternalTlsError, TlsSettings, read_certificates, read_revoked, file_error};
+use crate::tls::{common_name_of, server_name};
 
 #[derive(Debug)]
 pub(super) struct Verifier {
     /// If `None`, clients are not asked for a certificate and servers are not verified.
-    trust: Option<Trust>,
+    trust: Option<TrustedRoots>,
     revoked_serials: Vec<Vec<u8>>,
     settings: TlsSettings,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 #[derive(Debug)]
-struct Trust {
+struct TrustedRoots {
     certs: Vec<CertificateDer<'static>>,
     store: Arc<RootCertStore>,
-    clients: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
-impl Trust {
+impl TrustedRoots {
     fn load(path: &std::path::Path, provider: &Arc<CryptoProvider>) -> Result<Self, ExternalTlsError> {
         let certs = read_certificates(path)?;
         let mut store = RootCertStore::empty();
         for cert in &certs {
-            store.add(cert.clone()).map_err(|error| unusable(path, error))?;
+            store.add(cert.clone()).map_err(|error| file_error(path, error))?;
         }
         let store = Arc::new(store);
         let clients = WebPkiClientVerifier::builder_with_provider(store.clone(), provider.clone())
             .build()
-            .map_err(|error| unusable(path, error))?;
+            .map_err(|error| file_error(path, error))?;
         Ok(Self {
             certs,
             store,
-            clients,
+            client_verifier: clients,
         })
     }
 }
@@ -57,7 +57,7 @@ impl Verifier {
         settings: &TlsSettings,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, ExternalTlsError> {
-        let trust = settings.ca.as_deref().map(|path| Trust::load(path, provider));
+        let trust = settings.ca.as_deref().map(|path| TrustedRoots::load(path, provider));
         let revoked = settings.crl.as_deref().map(read_revoked);
         Ok(Self {
             trust: trust.transpose()?,
@@ -67,11 +67,11 @@ impl Verifier {
         })
     }
 
-    fn check_revocation(&self, leaf: &X509Certificate<'_>, rest: &[CertificateDer<'_>]) -> Result<(), Error> {
-        let rest: Vec<_> = rest.iter().filter_map(|cert| chain::parse(cert).ok()).collect();
+    fn check_revocation(&self, leaf: &X509Certificate<'_>, intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let intermediates: Vec<_> = intermediates.iter().filter_map(|cert| chain::parse(cert).ok()).collect();
         let is_revoked =
             |cert: &X509Certificate<'_>| self.revoked_serials.contains(&cert.serial.to_bytes_be());
-        if is_revoked(leaf) || rest.iter().any(is_revoked) {
+        if is_revoked(leaf) || intermediates.iter().any(is_revoked) {
             return Err(CertificateError::Revoked.into());
         }
         Ok(())
@@ -80,16 +80,16 @@ impl Verifier {
     fn check_allowed(&self, der: &CertificateDer<'_>, leaf: &X509Certificate<'_>) -> Result<(), Error> {
         let names = &self.settings.allowed_common_names;
         let hosts = &self.settings.allowed_hosts;
-        let name = name_of(leaf.subject());
+        let name = common_name_of(leaf.subject());
         if !names.is_empty() && !names.contains(&name) {
             return Err(Error::General(format!("the common name {name:?} is not allowed")));
         }
-        let is_for = |host: &String| {
+        let is_valid_for_host = |host: &String| {
             let parsed = ParsedCertificate::try_from(der).ok();
-            let both = parsed.zip(server_name(host));
-            both.is_some_and(|(cert, host)| verify_server_name(&cert, &host).is_ok())
+            let cert_and_host = parsed.zip(server_name(host));
+            cert_and_host.is_some_and(|(cert, host)| verify_server_name(&cert, &host).is_ok())
         };
-        if !hosts.is_empty() && !hosts.iter().any(is_for) {
+        if !hosts.is_empty() && !hosts.iter().any(is_valid_for_host) {
             return Err(Error::General(format!(
                 "the certificate of {name:?} names no allowed host"
             )));
@@ -99,38 +99,38 @@ impl Verifier {
 
     /// Verifies a TLS 1.2 handshake signature. rustls's own check cannot be used, because it parses the
     /// certificate with webpki, which rejects version 1.
-    fn tls12(
+    fn check_tls12_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let cert = chain::parse(cert)?;
         let key = &cert.public_key().subject_public_key.data;
-        let of_scheme = self
+        let matching_schemes = self
             .algorithms
             .mapping
             .iter()
-            .filter(|(scheme, _)| *scheme == signed.scheme);
-        of_scheme
+            .filter(|(scheme, _)| *scheme == signature.scheme);
+        matching_schemes
             .flat_map(|(_, algorithms)| algorithms.iter())
             .any(|algorithm| {
                 algorithm
-                    .verify_signature(key, message, signed.signature())
+                    .verify_signature(key, message, signature.signature())
                     .is_ok()
             })
             .then(HandshakeSignatureValid::assertion)
             .ok_or_else(|| CertificateError::BadSignature.into())
     }
 
-    fn tls13(
+    fn check_tls13_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let cert = chain::parse(cert)?;
-        verify_tls13_signature_with_raw_key(message, &cert.public_key().raw.into(), signed, &self.algorithms)
+        verify_tls13_signature_with_raw_key(message, &cert.public_key().raw.into(), signature, &self.algorithms)
     }
 }
 
@@ -142,23 +142,23 @@ impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.trust
             .as_ref()
-            .map_or(&[], |trust| trust.clients.root_hint_subjects())
+            .map_or(&[], |trust| trust.client_verifier.root_hint_subjects())
     }
 
     fn verify_client_cert(
         &self,
         der: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let trust = self.trust.as_ref().ok_or(CertificateError::UnknownIssuer)?;
         let leaf = chain::parse(der)?;
-        if chain::is_unusual(&leaf) {
-            chain::verify(&leaf, rest, &trust.certs, Usage::Client, now)?;
+        if chain::is_unsupported_by_webpki(&leaf) {
+            chain::verify(&leaf, intermediates, &trust.certs, Usage::Client, now)?;
         } else {
-            trust.clients.verify_client_cert(der, rest, now)?;
+            trust.client_verifier.verify_client_cert(der, intermediates, now)?;
         }
-        self.check_revocation(&leaf, rest)?;
+        self.check_revocation(&leaf, intermediates)?;
         self.check_allowed(der, &leaf)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -167,18 +167,18 @@ impl ClientCertVerifier for Verifier {
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.tls12(message, cert, signed)
+        self.check_tls12_signature(message, cert, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.tls13(message, cert, signed)
+        self.check_tls13_signature(message, cert, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -190,7 +190,7 @@ impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         der: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
@@ -200,13 +200,13 @@ impl ServerCertVerifier for Verifier {
         };
         let leaf = chain::parse(der)?;
         let parsed = ParsedCertificate::try_from(der)?;
-        if chain::is_unusual(&leaf) {
-            chain::verify(&leaf, rest, &trust.certs, Usage::Server, now)?;
+        if chain::is_unsupported_by_webpki(&leaf) {
+            chain::verify(&leaf, intermediates, &trust.certs, Usage::Server, now)?;
         } else {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &trust.store, rest, now, self.algorithms.all)?;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &trust.store, intermediates, now, self.algorithms.all)?;
         }
         verify_server_name(&parsed, name)?;
-        self.check_revocation(&leaf, rest)?;
+        self.check_revocation(&leaf, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -214,18 +214,18 @@ impl ServerCertVerifier for Verifier {
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.tls12(message, cert, signed)
+        self.check_tls12_signature(message, cert, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.tls13(message, cert, signed)
+        self.check_tls13_signature(message, cert, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -43,11 +43,11 @@ impl Endpoints {
     }
 
     /// Returns the path and query of `url` if it is below one of the endpoints.
-    pub(super) fn split(&self, url: &Url) -> Option<String> {
-        let mut rests = self
+    pub(super) fn path_and_query(&self, url: &Url) -> Option<String> {
+        let mut suffixes = self
             .urls
             .iter()
             .filter_map(|base| url.as_str().strip_prefix(base));
-        rests.find(|rest| rest.starts_with('/')).map(str::to_owned)
+        suffixes.find(|suffix| suffix.starts_with('/')).map(str::to_owned)
     }
 }

@@ -9,14 +9,14 @@ use serde_json::Value;
 use crate::error::{ErrorBody, ErrorDetail, ErrorKind};
 
 /// Maximum number of recent error responses that are remembered for [`reason_of`].
-const MAX_RECENT: usize = 1024;
+const MAX_RECENT_ERRORS: usize = 1024;
 
-struct Refusal {
+struct RecentError {
     request_id: String,
     reason: String,
 }
 
-static RECENT: Mutex<VecDeque<Refusal>> = Mutex::new(VecDeque::new());
+static RECENT_ERRORS: Mutex<VecDeque<RecentError>> = Mutex::new(VecDeque::new());
 
 /// Parses the body of an error response, or returns `None` if it is in another format. An error kind that
 /// this version does not know is replaced by the kind that the HTTP status implies.
@@ -29,9 +29,9 @@ pub fn parse(status: StatusCode, body: &[u8]) -> Option<ErrorDetail> {
     }
     let detail = serde_json::from_value::<ErrorBody>(body).ok()?.error;
     if let Some((request_id, reason)) = detail.request_id.clone().zip(detail.reason.clone()) {
-        let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-        recent.truncate(MAX_RECENT - 1);
-        recent.push_front(Refusal { request_id, reason });
+        let mut recent = RECENT_ERRORS.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.truncate(MAX_RECENT_ERRORS - 1);
+        recent.push_front(RecentError { request_id, reason });
     }
     Some(detail)
 }
@@ -40,9 +40,9 @@ pub fn parse(status: StatusCode, body: &[u8]) -> Option<ErrorDetail> {
 /// PlasmaVMC and Aegis clients, which hold the request id but cannot gain another field.
 #[must_use]
 pub fn reason_of(request_id: &str) -> Option<String> {
-    let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    let refusal = recent.iter().find(|refusal| refusal.request_id == request_id)?;
-    Some(refusal.reason.clone())
+    let recent = RECENT_ERRORS.lock().unwrap_or_else(PoisonError::into_inner);
+    let error = recent.iter().find(|error| error.request_id == request_id)?;
+    Some(error.reason.clone())
 }
 
 /// Returns the error kind that an HTTP status implies, for responses that do not name one.
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_kind_keeps_its_message_and_reason() {
+    fn unknown_error_kind_keeps_its_message_and_reason() {
         let body =
             br#"{"error": {"kind": "later", "reason": "why", "message": "m", "request_id": "7", "more": 1}}"#;
         let detail = parse(StatusCode::CONFLICT, body).unwrap();

@@ -8,7 +8,7 @@ use crate::tasks::{Kind, Tasks};
 
 /// Starts a server that responds to every path with `status`. Returns its URL and a counter of the requests
 /// to `/v1/x`.
-async fn start(tasks: &Tasks, status: u16) -> (String, Arc<AtomicUsize>) {
+async fn start_server(tasks: &Tasks, status: u16) -> (String, Arc<AtomicUsize>) {
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = calls.clone();
     let router = axum::Router::new().fallback(async move |uri: http::Uri| {
@@ -52,7 +52,7 @@ async fn a_dead_endpoint_is_skipped_and_the_live_one_remembered() {
     let tasks = Tasks::new();
     let closed = test_env::free_port().unwrap();
     let dead = format!("http://127.0.0.1:{}/", closed.port());
-    let (live, calls) = start(&tasks, 200).await;
+    let (live, calls) = start_server(&tasks, 200).await;
 
     let rest = client(&[&dead, &live]);
     assert_eq!(
@@ -78,8 +78,8 @@ async fn a_dead_endpoint_is_skipped_and_the_live_one_remembered() {
 #[tokio::test]
 async fn a_mutation_is_repeated_only_with_an_idempotency_key() {
     let tasks = Tasks::new();
-    let (busy, busy_calls) = start(&tasks, 503).await;
-    let (live, live_calls) = start(&tasks, 200).await;
+    let (busy, busy_calls) = start_server(&tasks, 503).await;
+    let (live, live_calls) = start_server(&tasks, 200).await;
     let post = async |rest: RestClient| {
         rest.send(rest.request(Method::POST, "/v1/x"))
             .await
@@ -101,20 +101,20 @@ async fn a_mutation_is_repeated_only_with_an_idempotency_key() {
 }
 
 #[test]
-fn a_name_stays_one_segment() {
+fn segment_escapes_path_and_query_separators() {
     assert_eq!(segment("p.h.i."), "p.h.i.");
     assert_eq!(segment("a/../b?c"), "a%2F..%2Fb%3Fc");
 }
 
 #[tokio::test]
-async fn a_client_and_its_clones_send_back_what_they_did_not_understand() {
+async fn client_and_its_clones_write_back_unknown_fields() {
     #[derive(Serialize, serde::Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Limits {
         vms: u32,
     }
     const TOLERANCE: Tolerance = Tolerance {
-        stand_ins: &[],
+        fallback_values: &[],
         write_backs: &[tolerance::WriteBack::body("/v1/{project}/limits", "")],
     };
     let tasks = Tasks::new();
@@ -129,8 +129,8 @@ async fn a_client_and_its_clones_send_back_what_they_did_not_understand() {
     let get = || rest.request(Method::GET, "/v1/a/limits");
     assert!(rest.strict_json::<Limits>(get()).await.is_err());
     assert_eq!(rest.json::<Limits>(get()).await.unwrap().vms, 1);
-    let kept = put(rest.with_idempotency_key("k"), "/v1/a/limits").await;
-    assert_eq!(kept, serde_json::json!({"vms": 5, "gpus": 2}));
+    let echoed_body = put(rest.with_idempotency_key("k"), "/v1/a/limits").await;
+    assert_eq!(echoed_body, serde_json::json!({"vms": 5, "gpus": 2}));
     assert_eq!(put(rest, "/v1/b/limits").await, serde_json::json!({"vms": 5}));
     tasks.stop("done");
 }

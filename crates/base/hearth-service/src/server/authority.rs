@@ -18,15 +18,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::preface::PREFACE;
 use crate::socket::Stream;
 
-const FRAME_HEADER: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// Larger frames are a protocol error, which h2 reports.
-const MAX_FRAME: usize = 16 << 10;
-const HEADERS: u8 = 1;
-const PADDED: u8 = 0x08;
-const PRIORITY: u8 = 0x20;
+const MAX_FRAME_BYTES: usize = 16 << 10;
+const FRAME_TYPE_HEADERS: u8 = 1;
+const FLAG_PADDED: u8 = 0x08;
+const FLAG_PRIORITY: u8 = 0x20;
 /// Index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
-const HUFFMAN: u8 = 0x80;
+const FLAG_HUFFMAN: u8 = 0x80;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
@@ -72,18 +72,18 @@ impl Filter {
             }
             State::FirstRequest | State::Repairing => {}
         }
-        let [a, b, c, kind, ..] = *self.input.first_chunk::<FRAME_HEADER>()?;
+        let [a, b, c, kind, ..] = *self.input.first_chunk::<FRAME_HEADER_BYTES>()?;
         let length = u32::from_be_bytes([0, a, b, c]) as usize;
-        if length > MAX_FRAME {
+        if length > MAX_FRAME_BYTES {
             self.state = State::PassThrough;
             return None;
         }
-        let frame = self.input.get(..FRAME_HEADER + length)?;
-        let repaired = if kind == HEADERS { repair(frame) } else { None };
+        let frame = self.input.get(..FRAME_HEADER_BYTES + length)?;
+        let repaired = if kind == FRAME_TYPE_HEADERS { repair(frame) } else { None };
         self.output
             .extend_from_slice(repaired.as_deref().unwrap_or(frame));
-        self.input.advance(FRAME_HEADER + length);
-        if kind == HEADERS && self.state == State::FirstRequest {
+        self.input.advance(FRAME_HEADER_BYTES + length);
+        if kind == FRAME_TYPE_HEADERS && self.state == State::FirstRequest {
             self.state = match repaired {
                 Some(_) => State::Repairing,
                 None => State::PassThrough,
@@ -96,24 +96,24 @@ impl Filter {
 /// Returns a copy of a HEADERS frame with its invalid authority replaced, or `None` if it needs no repair.
 fn repair(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = *frame.get(4)?;
-    let start = FRAME_HEADER + usize::from(flags & PADDED != 0) + 5 * usize::from(flags & PRIORITY != 0);
-    let mut block = Block { frame, at: start };
+    let start = FRAME_HEADER_BYTES + usize::from(flags & FLAG_PADDED != 0) + 5 * usize::from(flags & FLAG_PRIORITY != 0);
+    let mut block = HeaderBlockReader { frame, offset: start };
     let (value, span) = block.authority()?;
     if value.is_empty() || http::uri::Authority::try_from(value.as_slice()).is_ok() {
         return None;
     }
-    let mut repaired = [&frame[..span.start], &zeros(value.len()), &frame[span.end..]].concat();
-    let length = u32::try_from(repaired.len() - FRAME_HEADER).ok()?;
+    let mut repaired = [&frame[..span.start], &zeros_literal(value.len()), &frame[span.end..]].concat();
+    let length = u32::try_from(repaired.len() - FRAME_HEADER_BYTES).ok()?;
     repaired[..3].copy_from_slice(&length.to_be_bytes()[1..]);
     Some(repaired)
 }
 
 /// Encodes a string literal of `count` `0` characters. The Huffman code for `0`, five zero bits, is among the
 /// shortest, so the frame never grows.
-fn zeros(count: usize) -> Vec<u8> {
+fn zeros_literal(count: usize) -> Vec<u8> {
     let bits = 5 * count;
     let mut literal = encode_integer(bits.div_ceil(8), 7);
-    literal[0] |= HUFFMAN;
+    literal[0] |= FLAG_HUFFMAN;
     literal.resize(literal.len() + bits / 8, 0);
     if !bits.is_multiple_of(8) {
         literal.push(0xff >> (bits % 8));
@@ -122,16 +122,16 @@ fn zeros(count: usize) -> Vec<u8> {
 }
 
 /// A cursor over an HPACK header block (RFC 7541 sections 5 and 6).
-struct Block<'a> {
+struct HeaderBlockReader<'a> {
     frame: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
-impl Block<'_> {
+impl HeaderBlockReader<'_> {
     /// Returns the first literal `:authority` value and the byte range of its encoding.
     fn authority(&mut self) -> Option<(Vec<u8>, Range<usize>)> {
         loop {
-            let (prefix_bits, is_literal) = match self.frame.get(self.at)? {
+            let (prefix_bits, is_literal) = match self.frame.get(self.offset)? {
                 0x80.. => (7, false),
                 0x40.. => (6, true),
                 0x20.. => (5, false),
@@ -145,17 +145,17 @@ impl Block<'_> {
                 0 => self.string().and_then(decode)? == b":authority",
                 index => index == AUTHORITY_INDEX,
             };
-            let start = self.at;
+            let start = self.offset;
             let value = self.string()?;
             if is_authority {
-                return Some((decode(value)?, start..self.at));
+                return Some((decode(value)?, start..self.offset));
             }
         }
     }
 
     fn byte(&mut self) -> Option<usize> {
-        self.at += 1;
-        self.frame.get(self.at - 1).copied().map(usize::from)
+        self.offset += 1;
+        self.frame.get(self.offset - 1).copied().map(usize::from)
     }
 
     fn integer(&mut self, prefix_bits: u8) -> Option<usize> {
@@ -176,10 +176,10 @@ impl Block<'_> {
 
     /// Reads a string literal. Returns whether it is Huffman-coded, and its encoded bytes.
     fn string(&mut self) -> Option<(bool, &[u8])> {
-        let huffman = self.frame.get(self.at)? & HUFFMAN != 0;
+        let huffman = self.frame.get(self.offset)? & FLAG_HUFFMAN != 0;
         let length = self.integer(7)?;
-        self.at += length;
-        Some((huffman, self.frame.get(self.at - length..self.at)?))
+        self.offset += length;
+        Some((huffman, self.frame.get(self.offset - length..self.offset)?))
     }
 }
 
@@ -192,19 +192,19 @@ fn decode((huffman, bytes): (bool, &[u8])) -> Option<Vec<u8>> {
 }
 
 /// A client's connection, with its `:authority` repaired.
-pub(super) struct Repaired {
+pub(super) struct AuthorityRepairStream {
     stream: Box<dyn Stream>,
     filter: Filter,
 }
 
-impl Repaired {
+impl AuthorityRepairStream {
     pub(super) fn new(stream: Box<dyn Stream>) -> Self {
         let filter = Filter::default();
         Self { stream, filter }
     }
 }
 
-impl AsyncRead for Repaired {
+impl AsyncRead for AuthorityRepairStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -215,13 +215,13 @@ impl AsyncRead for Repaired {
             if filter.state == State::PassThrough {
                 return Pin::new(stream).poll_read(context, buffer);
             }
-            let before = buffer.filled().len();
+            let filled_before = buffer.filled().len();
             ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
-            if buffer.filled().len() == before {
+            if buffer.filled().len() == filled_before {
                 return Poll::Ready(Ok(()));
             }
-            filter.feed(&buffer.filled()[before..]);
-            buffer.set_filled(before);
+            filter.feed(&buffer.filled()[filled_before..]);
+            buffer.set_filled(filled_before);
         }
         let count = filter.output.len().min(buffer.remaining());
         buffer.put_slice(&filter.output.split_to(count));
@@ -229,7 +229,7 @@ impl AsyncRead for Repaired {
     }
 }
 
-impl AsyncWrite for Repaired {
+impl AsyncWrite for AuthorityRepairStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -267,7 +267,7 @@ mod tests {
 
     fn headers(block: &[u8]) -> Vec<u8> {
         let length = u32::try_from(block.len()).unwrap().to_be_bytes();
-        [&length[1..], &[HEADERS, 4, 0, 0, 0, 1], block].concat()
+        [&length[1..], &[FRAME_TYPE_HEADERS, 4, 0, 0, 0, 1], block].concat()
     }
 
     /// Builds a POST request with `authority` as an incrementally indexed literal, followed by another
@@ -293,12 +293,12 @@ mod tests {
 
     #[test]
     fn dial_targets_become_valid_and_keep_their_length() {
-        let many = format!("#initially=[{}]", "https://10.0.0.1:2379;".repeat(12));
+        let endpoint_list = format!("#initially=[{}]", "https://10.0.0.1:2379;".repeat(12));
         for target in [
             "http://127.0.0.1:2379",
             "#initially=[127.0.0.1:2379]",
             "/run/etcd",
-            &many,
+            &endpoint_list,
         ] {
             let input = [PREFACE, SETTINGS, &request(target), &request(target)].concat();
             let (output, state) = filtered(&input, 1);
@@ -307,9 +307,9 @@ mod tests {
             let frames = &output[PREFACE.len() + SETTINGS.len()..];
             let (first, second) = frames.split_at(frames.len() / 2);
             assert_eq!(first, second);
-            assert_eq!(first, headers(&first[FRAME_HEADER..]));
+            assert_eq!(first, headers(&first[FRAME_HEADER_BYTES..]));
             let decoded = loona_hpack::Decoder::new()
-                .decode(&first[FRAME_HEADER..])
+                .decode(&first[FRAME_HEADER_BYTES..])
                 .unwrap();
             assert_eq!(decoded[1].1, "0".repeat(target.len()).as_bytes());
             assert_eq!(decoded[2], (b"te".to_vec(), b"x".to_vec()));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_passes_unchanged() {
+    fn input_that_needs_no_repair_passes_unchanged() {
         let http1 = b"PUT / HTTP/1.1\r\n\r\n".to_vec();
         let valid = [PREFACE, SETTINGS, &request("[::1]:2379"), b"rest"].concat();
         let truncated = [PREFACE, &headers(b"\x41\x7f\xff\xff\xff\xff\xff")].concat();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use axum::Router;
 
-use super::{ConnectionOptions, Peer, drive};
+use super::{ConnectionOptions, Peer, serve_connection};
 use crate::socket::Stream;
 use crate::tasks::{Tasks, chain};
 use crate::tls::CommonName;
@@ -46,8 +46,8 @@ pub async fn serve_external(
 ) {
     let remote = connection.remote;
     let peer = Peer::External(connection.client, connection.common_name);
-    let ending = Box::pin(tasks.stopping());
-    if let Err(error) = drive(connection.stream, remote, peer, router, options, ending).await {
+    let shutdown = Box::pin(tasks.stopping());
+    if let Err(error) = serve_connection(connection.stream, remote, peer, router, options, shutdown).await {
         tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
     }
 }

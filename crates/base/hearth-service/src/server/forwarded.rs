@@ -19,7 +19,7 @@ pub(super) fn is_proxy(peer: &Peer) -> bool {
 ///
 /// The proxy's certificate authenticates only the address header. A request that has the header is treated as
 /// anonymous, so that a client without a token can never act with the proxy's service identity.
-pub(super) fn client(headers: &HeaderMap, remote: SocketAddr, peer: Peer) -> (SocketAddr, Peer) {
+pub(super) fn resolve_client(headers: &HeaderMap, remote: SocketAddr, peer: Peer) -> (SocketAddr, Peer) {
     if !is_proxy(&peer) {
         return (remote, peer);
     }
@@ -46,12 +46,12 @@ mod tests {
         };
         let headers = header.map(|value| (CLIENT_ADDRESS, http::HeaderValue::from_static(value)));
         let peer = Peer::Certificate(identity, PeerNames::default());
-        let (remote, peer) = client(&headers.into_iter().collect(), ([127, 0, 0, 1], 1).into(), peer);
+        let (remote, peer) = resolve_client(&headers.into_iter().collect(), ([127, 0, 0, 1], 1).into(), peer);
         (remote.ip().to_string(), matches!(peer, Peer::Anonymous))
     }
 
     #[test]
-    fn only_the_proxy_names_a_client_and_it_lends_no_identity() {
+    fn only_the_proxy_sets_the_client_address_and_forwarded_requests_are_anonymous() {
         assert_eq!(
             resolve("service/api", Some("192.0.2.7")),
             ("192.0.2.7".into(), true)

@@ -20,9 +20,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::socket::Stream;
 
 /// Maximum amount of output that is buffered before it is written to the socket.
-const MAX_BUFFERED: usize = 128 << 10;
+const MAX_BUFFERED_BYTES: usize = 128 << 10;
 /// A buffer with a larger capacity is freed once it is empty.
-const KEPT_CAPACITY: usize = 16 << 10;
+const MAX_IDLE_CAPACITY_BYTES: usize = 16 << 10;
 /// Maximum number of polling rounds before the task yields to other tasks.
 const MAX_ROUNDS: usize = 16;
 
@@ -80,7 +80,7 @@ impl Socket {
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_drain(context))?;
-        if self.buffer.capacity() > KEPT_CAPACITY {
+        if self.buffer.capacity() > MAX_IDLE_CAPACITY_BYTES {
             self.buffer = Vec::new();
         }
         Pin::new(&mut self.stream).poll_flush(context)
@@ -88,9 +88,9 @@ impl Socket {
 }
 
 /// The socket that hyper uses. Writes are buffered until the [`Driver`] flushes them.
-struct Buffered(Arc<Shared>);
+struct BufferedSocket(Arc<Shared>);
 
-impl AsyncRead for Buffered {
+impl AsyncRead for BufferedSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -100,7 +100,7 @@ impl AsyncRead for Buffered {
     }
 }
 
-impl AsyncWrite for Buffered {
+impl AsyncWrite for BufferedSocket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
@@ -114,20 +114,20 @@ impl AsyncWrite for Buffered {
         if !self.0.is_http2.load(Ordering::Relaxed) {
             return Pin::new(&mut socket.stream).poll_write_vectored(context, slices);
         }
-        if socket.buffer.len() == MAX_BUFFERED {
+        if socket.buffer.len() == MAX_BUFFERED_BYTES {
             ready!(socket.poll_drain(context))?;
         }
         let buffer = &mut socket.buffer;
-        let mut taken = 0;
+        let mut bytes_buffered = 0;
         for slice in slices {
-            let count = slice.len().min(MAX_BUFFERED - buffer.len());
-            if buffer.len() + count > KEPT_CAPACITY {
-                buffer.reserve_exact(MAX_BUFFERED - buffer.len());
+            let count = slice.len().min(MAX_BUFFERED_BYTES - buffer.len());
+            if buffer.len() + count > MAX_IDLE_CAPACITY_BYTES {
+                buffer.reserve_exact(MAX_BUFFERED_BYTES - buffer.len());
             }
             buffer.extend_from_slice(&slice[..count]);
-            taken += count;
+            bytes_buffered += count;
         }
-        Poll::Ready(Ok(taken))
+        Poll::Ready(Ok(bytes_buffered))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -208,7 +208,7 @@ impl Driver {
             streams_waker: waker(STREAMS),
             wakeups,
         };
-        (driver, Box::new(Buffered(shared.clone())), Executor(Some(shared)))
+        (driver, Box::new(BufferedSocket(shared.clone())), Executor(Some(shared)))
     }
 
     /// Polls until nothing is left to do or the connection has ended.
@@ -221,15 +221,15 @@ impl Driver {
         wakeups.task.register(context.waker());
         // The caller may have changed the connection, as a graceful shutdown does.
         wakeups.state.fetch_or(RUNNING | CONNECTION, Ordering::AcqRel);
-        let mut of_connection = Context::from_waker(&self.connection_waker);
-        let mut of_streams = Context::from_waker(&self.streams_waker);
+        let mut connection_context = Context::from_waker(&self.connection_waker);
+        let mut streams_context = Context::from_waker(&self.streams_waker);
         for _ in 0..MAX_ROUNDS {
             if wakeups.take(STREAMS) {
-                while self.streams.poll_next_unpin(&mut of_streams) == Poll::Ready(Some(())) {}
+                while self.streams.poll_next_unpin(&mut streams_context) == Poll::Ready(Some(())) {}
             }
             if wakeups.take(CONNECTION) {
-                if let Poll::Ready(ended) = connection.as_mut().poll(&mut of_connection) {
-                    return Poll::Ready(ended);
+                if let Poll::Ready(result) = connection.as_mut().poll(&mut connection_context) {
+                    return Poll::Ready(result);
                 }
                 let mut new_streams = lock(&self.shared.new_streams);
                 if !new_streams.is_empty() {
@@ -243,9 +243,9 @@ impl Driver {
         }
         if self.shared.is_http2.load(Ordering::Relaxed) {
             let mut socket = lock(&self.shared.socket);
-            let was_full = socket.buffer.len() == MAX_BUFFERED;
+            let was_full = socket.buffer.len() == MAX_BUFFERED_BYTES;
             // h2 may be waiting for buffer space, and the socket does not wake it when this flush frees some.
-            if socket.poll_flush(&mut of_connection)?.is_ready() && was_full {
+            if socket.poll_flush(&mut connection_context)?.is_ready() && was_full {
                 wakeups.state.fetch_or(CONNECTION, Ordering::AcqRel);
             }
         }

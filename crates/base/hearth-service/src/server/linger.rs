@@ -15,25 +15,25 @@ use tokio::time::Sleep;
 
 use crate::socket::Stream;
 
-pub(super) struct Lingering {
+pub(super) struct LingeringStream {
     stream: Box<dyn Stream>,
     /// How long to wait for the client to close. Unset until the server shuts the connection down, because an
     /// upgraded connection keeps reading after it has closed its sending side.
-    limit: Arc<OnceLock<Duration>>,
+    timeout: Arc<OnceLock<Duration>>,
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl Lingering {
-    pub(super) fn new(stream: Box<dyn Stream>, limit: Arc<OnceLock<Duration>>) -> Self {
+impl LingeringStream {
+    pub(super) fn new(stream: Box<dyn Stream>, timeout: Arc<OnceLock<Duration>>) -> Self {
         Self {
             stream,
-            limit,
+            timeout,
             deadline: None,
         }
     }
 }
 
-impl AsyncRead for Lingering {
+impl AsyncRead for LingeringStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -43,7 +43,7 @@ impl AsyncRead for Lingering {
     }
 }
 
-impl AsyncWrite for Lingering {
+impl AsyncWrite for LingeringStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -72,7 +72,7 @@ impl AsyncWrite for Lingering {
         let this = &mut *self;
         if this.deadline.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
-            this.deadline = this.limit.get().map(|limit| Box::pin(tokio::time::sleep(*limit)));
+            this.deadline = this.timeout.get().map(|timeout| Box::pin(tokio::time::sleep(*timeout)));
         }
         let Some(deadline) = &mut this.deadline else {
             return Poll::Ready(Ok(()));
@@ -97,9 +97,9 @@ mod tests {
     use crate::server::HTTP1_LINGER;
 
     /// Returns whether the client can still write after it has read EOF from the server.
-    async fn client_can_write(limit: OnceLock<Duration>) -> bool {
+    async fn client_can_write(timeout: OnceLock<Duration>) -> bool {
         let (server, mut client) = tokio::io::duplex(16);
-        let mut server = Lingering::new(Box::new(server), Arc::new(limit));
+        let mut server = LingeringStream::new(Box::new(server), Arc::new(timeout));
         let close = async move { server.shutdown().await.unwrap() };
         let write = async move {
             assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
@@ -115,9 +115,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_never_closes_is_not_waited_for() {
+    async fn shutdown_completes_even_if_the_client_never_closes() {
         let (server, _client) = tokio::io::duplex(16);
-        let mut server = Lingering::new(Box::new(server), Arc::new(HTTP1_LINGER.into()));
+        let mut server = LingeringStream::new(Box::new(server), Arc::new(HTTP1_LINGER.into()));
         let closed = tokio::time::timeout(HTTP1_LINGER * 60, server.shutdown()).await;
         assert!(matches!(closed, Ok(Ok(()))));
     }

@@ -46,7 +46,7 @@ fn is_owners_socket(socket: SocketOwner, data_dir: &Path) -> io::Result<bool> {
     if !is_privileged || is_unmapped(socket.uid)? {
         return Ok(false);
     }
-    Ok(!may_be_a_guests(socket)?)
+    Ok(!may_belong_to_guest(socket)?)
 }
 
 /// Returns whether `uid` may stand for an unmapped user. In a user namespace, all users without a mapping
@@ -66,7 +66,7 @@ fn is_unmapped(uid: u32) -> io::Result<bool> {
 /// On an unrestricted user-mode network, QEMU opens the guest's connections, including those to loopback, and
 /// QEMU runs as the owner. While such a QEMU exists, a socket counts as the owner's only if another process
 /// is found to hold it. Searching QEMU's descriptors instead would miss a socket that QEMU has just closed.
-fn may_be_a_guests(socket: SocketOwner) -> io::Result<bool> {
+fn may_belong_to_guest(socket: SocketOwner) -> io::Result<bool> {
     let mut processes = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
@@ -80,13 +80,13 @@ fn may_be_a_guests(socket: SocketOwner) -> io::Result<bool> {
     }
     let (relays, others): (Vec<_>, Vec<_>) = processes
         .iter()
-        .partition(|process| relays_for_a_guest(process, socket.uid));
+        .partition(|process| is_guest_relay(process, socket.uid));
     // Search the newest processes first, because the client has usually just started.
-    Ok(!relays.is_empty() && !others.iter().rev().any(|process| holds(process, socket)))
+    Ok(!relays.is_empty() && !others.iter().rev().any(|process| holds_socket(process, socket)))
 }
 
 /// Returns whether `process` is a live QEMU of user `uid` that may open connections for its guest.
-fn relays_for_a_guest(process: &Path, uid: u32) -> bool {
+fn is_guest_relay(process: &Path, uid: u32) -> bool {
     let read = |file: &str| fs::read(process.join(file)).unwrap_or_default();
     if !read("comm").starts_with(b"qemu") {
         return false;
@@ -115,7 +115,7 @@ fn is_unrestricted_netdev(argument: &str) -> bool {
     argument.starts_with("user,") && argument.split(',').any(|option| option == "restrict=off")
 }
 
-fn holds(process: &Path, socket: SocketOwner) -> bool {
+fn holds_socket(process: &Path, socket: SocketOwner) -> bool {
     let target = PathBuf::from(format!("socket:[{}]", socket.inode));
     let mut descriptors = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     descriptors.any(|descriptor| fs::read_link(descriptor.path()).is_ok_and(|link| link == target))
@@ -149,11 +149,11 @@ mod tests {
             return test_env::skip("QEMU is not installed (apt install qemu-system-x86)");
         };
         let from_qemu = next_client_is_owner(&listener);
-        let _own = TcpStream::connect(address).unwrap();
-        let from_here = next_client_is_owner(&listener);
+        let _test_connection = TcpStream::connect(address).unwrap();
+        let from_test_process = next_client_is_owner(&listener);
         qemu.kill().unwrap();
         qemu.wait().unwrap();
-        assert_eq!((from_qemu, from_here), (false, true));
+        assert_eq!((from_qemu, from_test_process), (false, true));
     }
 
     #[test]
@@ -162,37 +162,37 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let client = TcpStream::connect(address).unwrap();
-        let own = socket_owner::find(client.local_addr().unwrap(), address)
+        let own_socket = socket_owner::find(client.local_addr().unwrap(), address)
             .unwrap()
             .unwrap();
-        let foreign = SocketOwner {
-            uid: own.uid + 1,
-            ..own
+        let foreign_socket = SocketOwner {
+            uid: own_socket.uid + 1,
+            ..own_socket
         };
         for data_dir in [directory.path().to_owned(), directory.path().join("missing")] {
-            assert!(is_owners_socket(own, &data_dir).unwrap());
-            assert!(!is_owners_socket(foreign, &data_dir).unwrap());
+            assert!(is_owners_socket(own_socket, &data_dir).unwrap());
+            assert!(!is_owners_socket(foreign_socket, &data_dir).unwrap());
         }
     }
 
     #[test]
-    fn a_users_live_qemu_is_a_relay_unless_its_arguments_rule_that_out() {
-        const OPEN: &str = "qemu\0-netdev\0user,id=net0,restrict=off\0";
+    fn live_qemu_of_the_user_is_a_relay_unless_its_network_is_restricted() {
+        const UNRESTRICTED_CMDLINE: &str = "qemu\0-netdev\0user,id=net0,restrict=off\0";
         let process = tempfile::tempdir().unwrap();
         for (name, state, uid, arguments, is_relay) in [
-            ("qemu-system-x86", "S", 1000, OPEN, true),
+            ("qemu-system-x86", "S", 1000, UNRESTRICTED_CMDLINE, true),
             ("qemu-system-x86", "S", 1000, "", true),
             ("qemu-system-x86", "S", 1000, "user,id=net0,restrict=on", false),
-            ("qemu-system-x86", "S", 1001, OPEN, false),
+            ("qemu-system-x86", "S", 1001, UNRESTRICTED_CMDLINE, false),
             ("qemu-system-x86", "Z", 1000, "", false),
-            ("curl", "S", 1000, OPEN, false),
+            ("curl", "S", 1000, UNRESTRICTED_CMDLINE, false),
         ] {
             let status = format!("State:\t{state}\nUid:\t{uid}\t{uid}\n");
             fs::write(process.path().join("comm"), name).unwrap();
             fs::write(process.path().join("status"), &status).unwrap();
             fs::write(process.path().join("cmdline"), arguments).unwrap();
             assert_eq!(
-                relays_for_a_guest(process.path(), 1000),
+                is_guest_relay(process.path(), 1000),
                 is_relay,
                 "{name} {status:?} {arguments:?}"
             );

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum number of lines logged per [`WINDOW`], because a misconfigured client retries forever.
-const MAX_LINES: u32 = 20;
+const MAX_LINES_PER_WINDOW: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// The start of the current window and the number of rejections in it.
@@ -18,12 +18,12 @@ pub fn log_rejected(remote: &dyn Display, reason: &dyn Display) {
     let (start, count) = recent.get_or_insert_with(|| (Instant::now(), 0));
     let mut not_logged = None;
     if start.elapsed() >= WINDOW {
-        not_logged = count.checked_sub(MAX_LINES).filter(|lines| *lines > 0);
+        not_logged = count.checked_sub(MAX_LINES_PER_WINDOW).filter(|lines| *lines > 0);
         *start = Instant::now();
         *count = 0;
     }
     *count = count.saturating_add(1);
-    if *count <= MAX_LINES {
+    if *count <= MAX_LINES_PER_WINDOW {
         tracing::warn!(%remote, %reason, not_logged, "rejected a connection");
     }
 }

@@ -71,7 +71,7 @@ fn from_sock_diag(client: SocketAddr, server: SocketAddr) -> io::Result<Option<S
     }
     // `inet_diag_msg`: the state is its second byte, and it ends with the uid and the inode.
     let word =
-        |at: usize| u32::from_ne_bytes([message[at], message[at + 1], message[at + 2], message[at + 3]]);
+        |offset: usize| u32::from_ne_bytes([message[offset], message[offset + 1], message[offset + 2], message[offset + 3]]);
     let owner = SocketOwner {
         uid: word(64),
         inode: word(68),
@@ -145,9 +145,9 @@ fn owner_in_line(line: &str, client: SocketAddr, server: SocketAddr) -> Option<S
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut octets = Vec::new();
-    for at in (0..words.len()).step_by(8) {
+    for offset in (0..words.len()).step_by(8) {
         octets.extend(
-            u32::from_str_radix(words.get(at..at + 8)?, 16)
+            u32::from_str_radix(words.get(offset..offset + 8)?, 16)
                 .ok()?
                 .to_ne_bytes(),
         );
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     /// Asserts that `find` and both of its sources report `expected` as the client of `accepted`.
-    fn check(accepted: &TcpStream, expected: Option<SocketOwner>) {
+    fn assert_owner(accepted: &TcpStream, expected: Option<SocketOwner>) {
         let client = accepted.peer_addr().unwrap();
         let server = accepted.local_addr().unwrap();
         assert_eq!(find(client, server).unwrap(), expected, "{client} to {server}");
@@ -177,7 +177,7 @@ mod tests {
         let server = canonical(server);
         assert_eq!(from_proc(client, server).unwrap(), expected, "/proc: {client}");
         match from_sock_diag(client, server) {
-            Ok(found) => assert_eq!(found, expected, "sock_diag: {client}"),
+            Ok(owner) => assert_eq!(owner, expected, "sock_diag: {client}"),
             Err(error) => test_env::unsupported(format_args!("sock_diag: {error}")),
         }
     }
@@ -204,20 +204,20 @@ mod tests {
                 uid: nix::unistd::geteuid().as_raw(),
                 inode: nix::sys::stat::fstat(&client).unwrap().st_ino.try_into().unwrap(),
             };
-            check(&accepted, Some(owner));
+            assert_owner(&accepted, Some(owner));
             client.shutdown(Shutdown::Write).unwrap();
-            check(&accepted, Some(owner));
+            assert_owner(&accepted, Some(owner));
             drop(client);
-            check(&accepted, None);
+            assert_owner(&accepted, None);
         }
     }
 
     #[test]
     fn a_listener_on_the_clients_port_is_not_the_client() {
-        let one = TcpListener::bind("127.0.0.1:0").unwrap();
-        let other = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client_port_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server_listener = TcpListener::bind("127.0.0.1:0").unwrap();
         assert_eq!(
-            find(one.local_addr().unwrap(), other.local_addr().unwrap()).unwrap(),
+            find(client_port_listener.local_addr().unwrap(), server_listener.local_addr().unwrap()).unwrap(),
             None
         );
     }

@@ -8,14 +8,14 @@ use http::request::Parts;
 
 use super::*;
 
-const DIRECT: &str = "/test.Echo/Direct";
+const DIRECT_PATH: &str = "/test.Echo/Direct";
 
 /// Responds with `direct:` followed by the message. The message `decline` is passed on to the router.
 struct Echo;
 
 impl UnaryService for Echo {
     fn serves(&self, path: &str) -> bool {
-        path == DIRECT
+        path == DIRECT_PATH
     }
 
     fn call(&self, _: &mut Parts, origin: &Extensions, message: Bytes) -> Option<UnaryFuture> {
@@ -64,12 +64,12 @@ fn framed(message: &[u8]) -> Vec<u8> {
 
 /// Sends each piece as a DATA frame. Returns the response's body and its `grpc-status`.
 async fn call(client: &h2::client::SendRequest<Bytes>, pieces: &[&[u8]]) -> (Vec<u8>, Option<HeaderValue>) {
-    let request = Request::post(format!("http://test{DIRECT}")).header("content-type", "application/grpc");
+    let request = Request::post(format!("http://test{DIRECT_PATH}")).header("content-type", "application/grpc");
     let mut client = client.clone().ready().await.unwrap();
     let (response, mut stream) = client.send_request(request.body(()).unwrap(), false).unwrap();
-    for (at, piece) in pieces.iter().enumerate() {
+    for (index, piece) in pieces.iter().enumerate() {
         stream
-            .send_data(Bytes::copy_from_slice(piece), at + 1 == pieces.len())
+            .send_data(Bytes::copy_from_slice(piece), index + 1 == pieces.len())
             .unwrap();
     }
     let (parts, mut body) = response.await.unwrap().into_parts();
@@ -85,32 +85,32 @@ async fn call(client: &h2::client::SendRequest<Bytes>, pieces: &[&[u8]]) -> (Vec
 async fn only_one_whole_message_takes_the_direct_path() {
     let tasks = Tasks::new();
     let client = connect(&tasks).await;
-    let one = framed(b"a");
-    let direct = (framed(b"direct:a"), Some(HeaderValue::from_static("0")));
-    assert_eq!(call(&client, &[&one]).await, direct);
-    assert_eq!(call(&client, &[&one, b""]).await, direct);
-    let failed = (vec![], Some(HeaderValue::from_static("5")));
-    assert_eq!(call(&client, &[&framed(b"fail")]).await, failed);
+    let message = framed(b"a");
+    let direct_response = (framed(b"direct:a"), Some(HeaderValue::from_static("0")));
+    assert_eq!(call(&client, &[&message]).await, direct_response);
+    assert_eq!(call(&client, &[&message, b""]).await, direct_response);
+    let error_response = (vec![], Some(HeaderValue::from_static("5")));
+    assert_eq!(call(&client, &[&framed(b"fail")]).await, error_response);
 
     let declined = framed(b"decline");
-    let compressed = [&[1], &one[1..]].concat();
+    let compressed = [&[1], &message[1..]].concat();
     let routed: [&[&[u8]]; 6] = [
-        &[&one[..3], &one[3..]],
-        &[&one, &one],
-        &[&one[..5]],
+        &[&message[..3], &message[3..]],
+        &[&message, &message],
+        &[&message[..5]],
         &[&compressed],
         &[&declined],
         &[b""],
     ];
     for pieces in routed {
-        let whole = [&b"routed:"[..], &pieces.concat()].concat();
-        assert_eq!(call(&client, pieces).await.0, whole);
+        let expected = [&b"routed:"[..], &pieces.concat()].concat();
+        assert_eq!(call(&client, pieces).await.0, expected);
     }
     tasks.stop("done");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_on_one_connection_do_not_hold_each_other_up() {
+async fn calls_on_one_connection_do_not_block_each_other() {
     let tasks = Tasks::new();
     let client = connect(&tasks).await;
     let small = (0..500_u32).map(async |number| {
@@ -122,14 +122,14 @@ async fn calls_on_one_connection_do_not_hold_each_other_up() {
     let others = async { tokio::join!(futures::future::join_all(small), large) };
     tokio::select! {
         biased;
-        ended = async { call(&client, &[&framed(b"hang")]).await } => panic!("{ended:?}"),
+        response = async { call(&client, &[&framed(b"hang")]).await } => panic!("{response:?}"),
         _ = others => {}
     }
     tasks.stop("done");
 }
 
 #[tokio::test]
-async fn the_connection_of_a_users_certificate_ends_when_that_expires() {
+async fn connection_ends_when_the_user_certificate_expires() {
     use std::time::SystemTime;
 
     use rustls::pki_types::pem::PemObject as _;
@@ -158,9 +158,9 @@ async fn the_connection_of_a_users_certificate_ends_when_that_expires() {
         key: write("own.key", &valid.key_pem),
     })
     .unwrap();
-    for (certificate, ends) in [(&valid, false), (&expired, true)] {
+    for (certificate, should_end) in [(&valid, false), (&expired, true)] {
         let chain = [CertificateDer::from_pem_slice(certificate.cert_pem.as_bytes()).unwrap()];
-        let ended = tokio::time::timeout(Duration::ZERO, revocation(&identity, Some("grant"), &chain)).await;
-        assert_eq!(ended.is_ok(), ends);
+        let result = tokio::time::timeout(Duration::ZERO, wait_for_revocation(&identity, Some("grant"), &chain)).await;
+        assert_eq!(result.is_ok(), should_end);
     }
 }

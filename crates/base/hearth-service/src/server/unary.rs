@@ -19,10 +19,10 @@ use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use tonic::Status;
 
-use super::{REQUEST_ID, next_id, unknown_path};
+use super::{REQUEST_ID, next_request_id, unknown_path};
 
 /// The size of the prefix of each gRPC message: the compression flag and the length.
-pub const MESSAGE_PREFIX: usize = 5;
+pub const MESSAGE_PREFIX_BYTES: usize = 5;
 
 /// The result of a direct call.
 pub type UnaryFuture = BoxFuture<'static, Result<UnaryReply, Status>>;
@@ -48,7 +48,7 @@ impl UnaryReply {
     pub fn new(length: usize, encode: impl FnOnce(&mut Vec<u8>)) -> Result<Self, Status> {
         let too_large = |_| Status::resource_exhausted(format!("a response of {length} bytes exceeds 4 GiB"));
         let prefix = u32::try_from(length).map_err(too_large)?;
-        let mut bytes = Vec::with_capacity(MESSAGE_PREFIX + length);
+        let mut bytes = Vec::with_capacity(MESSAGE_PREFIX_BYTES + length);
         bytes.put_u8(0);
         bytes.put_u32(prefix);
         encode(&mut bytes);
@@ -63,12 +63,12 @@ impl UnaryReply {
 }
 
 /// Dispatches one connection's calls to a [`UnaryService`].
-pub(super) struct Direct {
+pub(super) struct DirectDispatcher {
     pub(super) service: Arc<dyn UnaryService>,
     pub(super) origin: Extensions,
 }
 
-impl Direct {
+impl DirectDispatcher {
     pub(super) fn accepts(&self, request: &Request<Incoming>) -> bool {
         let headers = request.headers();
         self.service.serves(request.uri().path())
@@ -79,53 +79,53 @@ impl Direct {
     }
 
     /// Handles the call directly, or returns the request intact as the error if the router must handle it.
-    pub(super) async fn answer(&self, request: Request<Incoming>) -> Result<Response, Box<Request<Body>>> {
+    pub(super) async fn try_handle(&self, request: Request<Incoming>) -> Result<Response, Box<Request<Body>>> {
         let (mut parts, mut body) = request.into_parts();
-        let first = body.frame().await;
-        let data = first.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+        let first_frame = body.frame().await;
+        let data = first_frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
         let message = data.and_then(whole_message);
         // Some clients end the stream with a separate empty DATA frame.
-        let mut next = None;
+        let mut extra_frame = None;
         while message.is_some() && !body.is_end_stream() {
-            next = body.frame().await;
-            if !matches!(&next, Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty)) {
+            extra_frame = body.frame().await;
+            if !matches!(&extra_frame, Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty)) {
                 break;
             }
-            next = None;
+            extra_frame = None;
         }
-        let message = message.filter(|_| next.is_none());
+        let message = message.filter(|_| extra_frame.is_none());
         let Some(call) = message.and_then(|message| self.service.call(&mut parts, &self.origin, message))
         else {
-            let read = futures::stream::iter(first.into_iter().chain(next));
-            let body = StreamBody::new(read.chain(BodyStream::new(body)));
+            let consumed_frames = futures::stream::iter(first_frame.into_iter().chain(extra_frame));
+            let body = StreamBody::new(consumed_frames.chain(BodyStream::new(body)));
             return Err(Box::new(Request::from_parts(parts, Body::new(body))));
         };
         Ok(match call.await {
-            Ok(reply) => success(reply),
-            Err(status) => failure(parts.uri.path(), status),
+            Ok(reply) => success_response(reply),
+            Err(status) => error_response(parts.uri.path(), status),
         })
     }
 }
 
 /// Returns the message in `data` if `data` is exactly one complete, uncompressed gRPC message.
 fn whole_message(data: &Bytes) -> Option<Bytes> {
-    let ([compressed, length @ ..], message) = data.split_first_chunk::<MESSAGE_PREFIX>()?;
+    let ([compressed, length @ ..], message) = data.split_first_chunk::<MESSAGE_PREFIX_BYTES>()?;
     let is_whole = *compressed == 0 && u32::from_be_bytes(*length) as usize == message.len();
-    is_whole.then(|| data.slice(MESSAGE_PREFIX..))
+    is_whole.then(|| data.slice(MESSAGE_PREFIX_BYTES..))
 }
 
-fn success(reply: UnaryReply) -> Response {
+fn success_response(reply: UnaryReply) -> Response {
     let mut response = Response::new(Body::new(ReplyBody {
         message: Some(reply.0),
-        ended: false,
+        trailers_sent: false,
     }));
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(header::CONTENT_TYPE, grpc);
     response
 }
 
-fn failure(path: &str, status: Status) -> Response {
-    let id = next_id();
+fn error_response(path: &str, status: Status) -> Response {
+    let id = next_request_id();
     tracing::debug!(id, path, %status, "the call failed");
     let mut response = status.into_http::<Body>();
     if let Ok(id) = HeaderValue::from_str(&id) {
@@ -137,7 +137,7 @@ fn failure(path: &str, status: Status) -> Response {
 /// A response body that yields one message, then the trailers of a successful call.
 struct ReplyBody {
     message: Option<Bytes>,
-    ended: bool,
+    trailers_sent: bool,
 }
 
 impl hyper::body::Body for ReplyBody {
@@ -151,7 +151,7 @@ impl hyper::body::Body for ReplyBody {
         if let Some(message) = self.message.take() {
             return Poll::Ready(Some(Ok(Frame::data(message))));
         }
-        if std::mem::replace(&mut self.ended, true) {
+        if std::mem::replace(&mut self.trailers_sent, true) {
             return Poll::Ready(None);
         }
         let mut trailers = HeaderMap::with_capacity(1);

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rest_paths_are_not_taken_for_grpc_methods() {
+    fn rest_paths_are_not_mistaken_for_grpc_methods() {
         for path in [
             "/etcdserverpb.KV/Put",
             "/grpc.health.v1.Health/Check",

@@ -10,9 +10,9 @@ use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame};
 
 /// Maximum number of bytes of an unread request body that are drained before the response is sent.
-const MAX_DRAINED: usize = 64 * 1024;
+const MAX_DRAIN_BYTES: usize = 64 * 1024;
 /// Time limit for draining an unread body.
-const DRAIN_BODY: Duration = Duration::from_millis(500);
+const BODY_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A request body that stays in a shared slot until it is first polled, so that the server can still drain it
 /// if the handler never reads it.
@@ -55,23 +55,23 @@ impl hyper::body::Body for ReadOnDemand {
     fn is_end_stream(&self) -> bool {
         match &self.reading {
             Some(body) => body.is_end_stream(),
-            None => with(&self.unread, hyper::body::Body::is_end_stream).unwrap_or(true),
+            None => inspect_body(&self.unread, hyper::body::Body::is_end_stream).unwrap_or(true),
         }
     }
 
     fn size_hint(&self) -> hyper::body::SizeHint {
         match &self.reading {
             Some(body) => body.size_hint(),
-            None => with(&self.unread, hyper::body::Body::size_hint).unwrap_or_default(),
+            None => inspect_body(&self.unread, hyper::body::Body::size_hint).unwrap_or_default(),
         }
     }
 }
 
-fn with<T>(slot: &Mutex<Option<Body>>, look: impl FnOnce(&Body) -> T) -> Option<T> {
+fn inspect_body<T>(slot: &Mutex<Option<Body>>, inspect: impl FnOnce(&Body) -> T) -> Option<T> {
     slot.lock()
         .unwrap_or_else(PoisonError::into_inner)
         .as_ref()
-        .map(look)
+        .map(inspect)
 }
 
 /// Drains a small body that the handler dropped without reading, for example when it responded with 401.
@@ -86,18 +86,18 @@ pub(super) async fn drain(unread: Arc<Mutex<Option<Body>>>) {
         return;
     };
     let read = async {
-        let mut left = MAX_DRAINED;
+        let mut budget = MAX_DRAIN_BYTES;
         while !body.is_end_stream() {
             let Some(Ok(frame)) = body.frame().await else {
                 return;
             };
             let length = frame.data_ref().map_or(0, bytes::Bytes::len);
-            let Some(rest) = left.checked_sub(length) else {
+            let Some(remaining) = budget.checked_sub(length) else {
                 return;
             };
-            left = rest;
+            budget = remaining;
         }
     };
     // The response is sent even if the client does not finish its body in time.
-    let _ = tokio::time::timeout(DRAIN_BODY, read).await;
+    let _ = tokio::time::timeout(BODY_DRAIN_TIMEOUT, read).await;
 }

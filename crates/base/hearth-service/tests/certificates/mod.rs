@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
-use hearth_service::pki::{Authority, Issued, LeafRequest};
+use hearth_service::pki::{Authority, IssuedLeaf, LeafRequest};
 use hearth_service::server::{Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, Tasks};
-use hearth_service::tls::{ClientAuth, RECHECK, roots};
+use hearth_service::tls::{ClientAuth, RELOAD_CHECK_INTERVAL, roots};
 use hearth_service::{grants, machines};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -23,7 +23,7 @@ use super::{DOMAIN, write_identity};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn issue(authority: &Authority, dns_name: &str, at: SystemTime) -> Issued {
+fn issue(authority: &Authority, dns_name: &str, issued_at: SystemTime) -> IssuedLeaf {
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),
         path: "node/client".to_owned(),
@@ -31,14 +31,14 @@ fn issue(authority: &Authority, dns_name: &str, at: SystemTime) -> Issued {
         ips: Vec::new(),
         lifetime: HOUR,
     };
-    authority.issue(&request, at).unwrap()
+    authority.issue(&request, issued_at).unwrap()
 }
 
 /// A server that requires a client certificate, and counts the requests that reach its handler.
 struct Server {
     address: SocketAddr,
     ca: std::path::PathBuf,
-    handled: Arc<AtomicUsize>,
+    request_count: Arc<AtomicUsize>,
 }
 
 impl Server {
@@ -57,25 +57,25 @@ impl Server {
             tasks.clone(),
         );
         tasks.spawn("server", Kind::Critical, async { Ok(serving.await?) });
-        Self { address, ca, handled }
+        Self { address, ca, request_count: handled }
     }
 
     async fn handles_request_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
-        let before = self.handled.load(Ordering::SeqCst);
+        let before = self.request_count.load(Ordering::SeqCst);
         // A rejected client may see the error in either the write or the read.
         let _ = stream
             .write_all(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
             .await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
-        self.handled.load(Ordering::SeqCst) > before
+        self.request_count.load(Ordering::SeqCst) > before
     }
 
-    async fn serves(&self, client: Option<&Issued>) -> bool {
+    async fn serves(&self, client: Option<&IssuedLeaf>) -> bool {
         self.handles_request_on(self.connect(client).await).await
     }
 
     /// Opens a connection, completes one request on it and leaves it open.
-    async fn kept_alive(&self, client: &Issued) -> TlsStream<TcpStream> {
+    async fn connect_keep_alive(&self, client: &IssuedLeaf) -> TlsStream<TcpStream> {
         let mut stream = self.connect(Some(client)).await;
         stream
             .write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
@@ -87,7 +87,7 @@ impl Server {
         stream
     }
 
-    async fn connect(&self, client: Option<&Issued>) -> TlsStream<TcpStream> {
+    async fn connect(&self, client: Option<&IssuedLeaf>) -> TlsStream<TcpStream> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder =
             rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -114,15 +114,15 @@ async fn a_client_needs_a_current_certificate_of_this_cluster() {
     let now = SystemTime::now();
     let authority = Authority::create(DOMAIN, now - 3 * HOUR).unwrap();
     let server = Server::start(directory.path(), &authority, &tasks).await;
-    let foreign = Authority::create(DOMAIN, now).unwrap();
+    let other_authority = Authority::create(DOMAIN, now).unwrap();
 
     assert!(server.serves(Some(&issue(&authority, "localhost", now))).await);
-    for (what, client) in [
-        ("another CA", issue(&foreign, "localhost", now)),
+    for (case, client) in [
+        ("another CA", issue(&other_authority, "localhost", now)),
         ("expired", issue(&authority, "localhost", now - 2 * HOUR)),
         ("no identity", authority.issue_named("root", HOUR, now).unwrap()),
     ] {
-        assert!(!server.serves(Some(&client)).await, "{what}");
+        assert!(!server.serves(Some(&client)).await, "{case}");
     }
     assert!(!server.serves(None).await);
     let plain_text = TcpStream::connect(server.address).await.unwrap();
@@ -131,7 +131,7 @@ async fn a_client_needs_a_current_certificate_of_this_cluster() {
 }
 
 #[tokio::test]
-async fn a_revoked_grant_and_a_removed_machine_get_no_request_through() {
+async fn no_request_is_served_for_a_revoked_grant_or_a_removed_machine() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let now = SystemTime::now();
@@ -140,51 +140,51 @@ async fn a_revoked_grant_and_a_removed_machine_get_no_request_through() {
     std::fs::write(grants::revoked_file(&ca), "revoked\n").unwrap();
     let authority = Authority::create(DOMAIN, now).unwrap();
     let server = Server::start(directory.path(), &authority, &tasks).await;
-    let of_machine = |name| issue(&authority, &machines::dns_name(name, DOMAIN), now);
-    let of_grant = |name| issue(&authority, &grants::dns_name(name), now);
+    let machine_cert = |name| issue(&authority, &machines::dns_name(name, DOMAIN), now);
+    let grant_cert = |name| issue(&authority, &grants::dns_name(name), now);
 
-    assert!(server.serves(Some(&of_machine("member"))).await);
-    assert!(server.serves(Some(&of_grant("held"))).await);
+    assert!(server.serves(Some(&machine_cert("member"))).await);
+    assert!(server.serves(Some(&grant_cert("held"))).await);
     // The request arrives together with the end of the handshake. Repeat to check that it never wins a race
     // against the rejection.
-    for (what, client) in [("machine", of_machine("removed")), ("grant", of_grant("revoked"))] {
+    for (case, client) in [("machine", machine_cert("removed")), ("grant", grant_cert("revoked"))] {
         for _ in 0..30 {
-            assert!(!server.serves(Some(&client)).await, "{what}");
+            assert!(!server.serves(Some(&client)).await, "{case}");
         }
     }
 
     // If the revocation list is unreadable, every grant must be treated as revoked.
     std::fs::write(grants::revoked_file(&ca), [0xff]).unwrap();
-    assert!(!server.serves(Some(&of_grant("held"))).await);
+    assert!(!server.serves(Some(&grant_cert("held"))).await);
     tasks.stop("test over");
 }
 
 #[tokio::test]
-async fn an_open_connection_ends_with_its_machine_its_grant_and_its_ca() {
+async fn open_connection_closes_on_machine_removal_revocation_and_ca_rotation() {
     let tasks = Tasks::new();
     let now = SystemTime::now();
     let authority = Authority::create(DOMAIN, now).unwrap();
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let server = Server::start(directories[0].path(), &authority, &tasks).await;
-    let rotating = Server::start(directories[1].path(), &authority, &tasks).await;
-    let of_machine = |name| issue(&authority, &machines::dns_name(name, DOMAIN), now);
-    let of_grant = issue(&authority, &grants::dns_name("revoked"), now);
-    let member = server.kept_alive(&of_machine("member")).await;
-    let ending = [
-        ("machine", server.kept_alive(&of_machine("removed")).await),
-        ("grant", server.kept_alive(&of_grant).await),
-        ("CA", rotating.kept_alive(&of_machine("member")).await),
+    let rotating_server = Server::start(directories[1].path(), &authority, &tasks).await;
+    let machine_cert = |name| issue(&authority, &machines::dns_name(name, DOMAIN), now);
+    let grant_cert = issue(&authority, &grants::dns_name("revoked"), now);
+    let member = server.connect_keep_alive(&machine_cert("member")).await;
+    let connections_to_close = [
+        ("machine", server.connect_keep_alive(&machine_cert("removed")).await),
+        ("grant", server.connect_keep_alive(&grant_cert).await),
+        ("CA", rotating_server.connect_keep_alive(&machine_cert("member")).await),
     ];
 
     std::fs::write(machines::refused_file(&server.ca), "removed\n").unwrap();
     std::fs::write(grants::revoked_file(&server.ca), "revoked\n").unwrap();
-    let successor = Authority::create(DOMAIN, now).unwrap();
-    write_identity(directories[1].path(), &successor, "service/server");
-    for (what, mut stream) in ending {
-        let ended = tokio::time::timeout(4 * RECHECK, stream.read_to_end(&mut Vec::new()))
+    let new_authority = Authority::create(DOMAIN, now).unwrap();
+    write_identity(directories[1].path(), &new_authority, "service/server");
+    for (case, mut stream) in connections_to_close {
+        let is_closed = tokio::time::timeout(4 * RELOAD_CHECK_INTERVAL, stream.read_to_end(&mut Vec::new()))
             .await
             .is_ok();
-        assert!(ended, "{what}");
+        assert!(is_closed, "{case}");
     }
     // This connection was idle just as long, which shows that the others were not closed by an idle timeout.
     assert!(server.handles_request_on(member).await);

@@ -15,20 +15,20 @@ use std::time::{Duration, Instant};
 use fjall::{AbstractTree, KeyspaceCreateOptions, SeqNo};
 
 use super::{Disk, JOURNAL_BYTES};
-use crate::{EngineError, Reclaim};
+use crate::{EngineError, ReclaimMode};
 
 /// Amount of dead data in a keyspace that is not worth a compaction.
 const SLACK_BYTES: u64 = 4 << 20;
 /// Space that an entry takes in a table in addition to its key and value.
-const ENTRY_BYTES: u64 = 16;
+const ENTRY_OVERHEAD_BYTES: u64 = 16;
 /// Space to leave free in addition to what the memtables need, because a flush to a full disk stops the
 /// engine. It is less than the reserve that Chainfire releases when its disk is full.
 const HEADROOM_BYTES: u64 = 6 << 20;
 /// Number of flushed tables at which fjall merges them into the next level. fjall stops if the result does
 /// not fit on the disk.
-const MERGED_TABLES: usize = 4;
+const MERGE_TRIGGER_TABLES: usize = 4;
 /// Approximate upper bound on the output of such a merge.
-const MERGE_BYTES: u64 = 384 << 20;
+const MAX_MERGE_BYTES: u64 = 384 << 20;
 /// Minimum interval between scans of a keyspace, as a multiple of the last scan's duration.
 const SCAN_PAUSE_FACTOR: u32 = 100;
 /// Replaces `SCAN_PAUSE_FACTOR` if the next scan is likely to lead to a compaction.
@@ -38,9 +38,9 @@ const ENTRIES_PER_DELETION: u64 = 8;
 /// A compaction takes about this many times as long as a scan.
 const COMPACTION_FACTOR: f64 = 4.0;
 /// Limit on the flushed memtables that accumulate during a full compaction. fjall throttles writes at 20.
-const MAX_PILED_MEMTABLES: u64 = 16;
+const MAX_BACKLOG_MEMTABLES: u64 = 16;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
-const FLUSH_POLL: Duration = Duration::from_millis(10);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A key that `flush` rewrites with its current value (usually none), to add a write without changing any
 /// data.
 const TOUCHED_KEY: &[u8] = b"#flush";
@@ -58,9 +58,9 @@ struct Scan {
     /// The keyspace's deletion count when the scan started.
     deletions: u64,
     started: Instant,
-    took: Duration,
+    duration: Duration,
     /// The size of the live data, if the keyspace is sparse enough to compact.
-    sparse: Option<u64>,
+    sparse_live_bytes: Option<u64>,
 }
 
 impl Scan {
@@ -69,11 +69,11 @@ impl Scan {
     fn is_outdated(&self, keyspace: &fjall::Keyspace, deletions: u64) -> bool {
         let has_shrunk =
             (deletions - self.deletions) * ENTRIES_PER_DELETION > keyspace.approximate_len() as u64;
-        if self.sparse.is_some() || has_shrunk {
-            return self.started.elapsed() >= self.took * SHORT_PAUSE_FACTOR;
+        if self.sparse_live_bytes.is_some() || has_shrunk {
+            return self.started.elapsed() >= self.duration * SHORT_PAUSE_FACTOR;
         }
         self.newest_write != keyspace.tree.get_highest_seqno()
-            && self.started.elapsed() >= self.took * SCAN_PAUSE_FACTOR
+            && self.started.elapsed() >= self.duration * SCAN_PAUSE_FACTOR
     }
 }
 
@@ -89,41 +89,41 @@ impl History {
 impl Disk {
     /// Runs one reclaim pass: frees sealed journals, compacts sparse keyspaces and releases the tables that
     /// were replaced.
-    pub(crate) fn reclaim(&self, mode: Reclaim) -> Result<(), EngineError> {
+    pub(crate) fn reclaim(&self, mode: ReclaimMode) -> Result<(), EngineError> {
         let mut history = self
             .inner
-            .reclaimed
+            .reclaim_history
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let written = self.writer().written_bytes;
-        let (since, before) = std::mem::replace(&mut history.last_pass, (Instant::now(), written));
+        let total_written = self.lock_writer().written_bytes;
+        let (last_pass_at, written_before) = std::mem::replace(&mut history.last_pass, (Instant::now(), total_written));
         let write_rate = match mode {
-            Reclaim::Background => (written - before) as f64 / since.elapsed().as_secs_f64(),
+            ReclaimMode::Background => (total_written - written_before) as f64 / last_pass_at.elapsed().as_secs_f64(),
             // The operator may just have stopped the writers.
-            Reclaim::Now => 0.0,
+            ReclaimMode::Now => 0.0,
         };
-        let evicted = self.evict_journals();
+        let eviction_result = self.evict_journals();
         let handles = self.handles();
         let mut outcome = Ok(());
         for (name, (_, keyspace)) in handles.iter() {
-            let deletions = self.writer().deletions.get(name).copied().unwrap_or(0);
-            if mode == Reclaim::Now
+            let deletions = self.lock_writer().deletions.get(name).copied().unwrap_or(0);
+            if mode == ReclaimMode::Now
                 || history
                     .scans
                     .get(name)
                     .is_none_or(|scan| scan.is_outdated(keyspace, deletions))
             {
-                let before = self.writer().written_bytes;
+                let written_before = self.lock_writer().written_bytes;
                 let scan = self.scan(keyspace, mode, deletions)?;
-                let during_scan = (self.writer().written_bytes - before) as f64;
+                let during_scan = (self.lock_writer().written_bytes - written_before) as f64;
                 // Estimate how much would be written during the compaction, and skip it if that backlog would
                 // throttle writers.
-                let piled = during_scan.max(write_rate * scan.took.as_secs_f64()) * COMPACTION_FACTOR;
-                let is_busy = piled > (MAX_PILED_MEMTABLES * self.inner.memtable_bytes) as f64;
+                let backlog_bytes = during_scan.max(write_rate * scan.duration.as_secs_f64()) * COMPACTION_FACTOR;
+                let is_busy = backlog_bytes > (MAX_BACKLOG_MEMTABLES * self.inner.memtable_bytes) as f64;
                 // Continue after an error, because a smaller keyspace may still fit on the disk.
-                outcome = outcome.and(match scan.sparse {
-                    Some(live) if !is_busy => self.compact(keyspace, live, scan.newest_write),
-                    Some(_) if mode == Reclaim::Now => Err(self.busy()),
+                outcome = outcome.and(match scan.sparse_live_bytes {
+                    Some(live_size) if !is_busy => self.compact(keyspace, live_size, scan.newest_write),
+                    Some(_) if mode == ReclaimMode::Now => Err(self.busy_error()),
                     _ => Ok(()),
                 });
                 history.scans.insert(name.clone(), scan);
@@ -134,24 +134,24 @@ impl Disk {
             .values()
             .any(|(_, keyspace)| keyspace.tree.version_free_list_len() > 0)
         {
-            self.flush(&self.inner.generations, MERGE_BYTES)?;
+            self.flush(&self.inner.generations, MAX_MERGE_BYTES)?;
         }
-        outcome.and(evicted.or_else(|_| self.evict_journals()))
+        outcome.and(eviction_result.or_else(|_| self.evict_journals()))
     }
 
-    fn busy(&self) -> EngineError {
+    fn busy_error(&self) -> EngineError {
         EngineError::Busy {
             path: self.inner.path.clone(),
         }
     }
 
     /// Fails if continuing a full compaction would stall writers or leave too little space to flush.
-    pub(super) fn may_rewrite(&self) -> Result<(), EngineError> {
+    pub(super) fn check_rewrite_can_continue(&self) -> Result<(), EngineError> {
         let mut unflushed = 0;
         for (_, keyspace) in self.handles().values() {
             let tree = &keyspace.tree;
-            if tree.l0_run_count() as u64 >= MAX_PILED_MEMTABLES {
-                return Err(self.busy());
+            if tree.l0_run_count() as u64 >= MAX_BACKLOG_MEMTABLES {
+                return Err(self.busy_error());
             }
             unflushed += tree.active_memtable().size()
                 + tree.sealed_memtable_count() as u64 * self.inner.memtable_bytes;
@@ -167,25 +167,25 @@ impl Disk {
         }
         // Include the keyspaces of a running import. The writer lock ensures that none is deleted in the
         // meantime, since opening a deleted keyspace would recreate it.
-        let writer = self.writer();
+        let writer = self.lock_writer();
         let open = |name: &str| db.keyspace(name, KeyspaceCreateOptions::default);
-        let all: Result<Vec<_>, _> = db.list_keyspace_names().iter().map(|name| open(name)).collect();
+        let keyspaces: Result<Vec<_>, _> = db.list_keyspace_names().iter().map(|name| open(name)).collect();
         drop(writer);
-        let mut all = all.map_err(|e| self.error(e))?;
+        let mut keyspaces = keyspaces.map_err(|e| self.error(e))?;
         // The last flush becomes visible before it frees the journal. One more rotation ensures that the
         // journal is freed before this returns.
-        all.push(self.inner.generations.clone());
-        all.iter()
-            .try_for_each(|keyspace| self.flush(keyspace, MERGE_BYTES))
+        keyspaces.push(self.inner.generations.clone());
+        keyspaces.iter()
+            .try_for_each(|keyspace| self.flush(keyspace, MAX_MERGE_BYTES))
     }
 
-    fn scan(&self, keyspace: &fjall::Keyspace, mode: Reclaim, deletions: u64) -> Result<Scan, EngineError> {
+    fn scan(&self, keyspace: &fjall::Keyspace, mode: ReclaimMode, deletions: u64) -> Result<Scan, EngineError> {
         let started = Instant::now();
         let newest_write = keyspace.tree.get_highest_seqno();
         let stored = stored_bytes(keyspace);
-        let sparse = match mode {
-            Reclaim::Now if stored > 0 => Some(self.live_bytes(keyspace, stored)?.unwrap_or(stored)),
-            Reclaim::Background if stored > SLACK_BYTES => {
+        let sparse_live_bytes = match mode {
+            ReclaimMode::Now if stored > 0 => Some(self.live_bytes(keyspace, stored)?.unwrap_or(stored)),
+            ReclaimMode::Background if stored > SLACK_BYTES => {
                 self.live_bytes(keyspace, (stored - SLACK_BYTES) / 3 * 2)?
             }
             _ => None,
@@ -194,8 +194,8 @@ impl Disk {
             newest_write,
             deletions,
             started,
-            took: started.elapsed(),
-            sparse,
+            duration: started.elapsed(),
+            sparse_live_bytes,
         })
     }
 
@@ -204,7 +204,7 @@ impl Disk {
         let mut live = 0;
         for entry in keyspace.iter() {
             let (key, value) = entry.into_inner().map_err(|e| self.error(e))?;
-            live += (key.len() + value.len()) as u64 + ENTRY_BYTES;
+            live += (key.len() + value.len()) as u64 + ENTRY_OVERHEAD_BYTES;
             if live > limit {
                 return Ok(None);
             }
@@ -216,19 +216,19 @@ impl Disk {
         &self,
         keyspace: &fjall::Keyspace,
         live_bytes: u64,
-        scanned: Option<SeqNo>,
+        scanned_seqno: Option<SeqNo>,
     ) -> Result<(), EngineError> {
         // A merge above the last level keeps the tombstones of the flushed tables.
-        let flushed_bytes = MERGED_TABLES as u64 * self.inner.memtable_bytes;
-        self.flush(keyspace, (live_bytes + flushed_bytes).min(MERGE_BYTES))?;
+        let flushed_bytes = MERGE_TRIGGER_TABLES as u64 * self.inner.memtable_bytes;
+        self.flush(keyspace, (live_bytes + flushed_bytes).min(MAX_MERGE_BYTES))?;
         // Skip the compaction while an older snapshot is open. It would retain the dead values, and the
         // replaced tables next to the new ones.
-        if Some(self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()) < scanned {
+        if Some(self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()) < scanned_seqno {
             return Ok(());
         }
         self.require_space(live_bytes)?;
         let disk = self.clone();
-        self.rewrite(keyspace, move || disk.may_rewrite())
+        self.rewrite(keyspace, move || disk.check_rewrite_can_continue())
     }
 
     /// Flushes the keyspace's memtable to a table and waits for that to finish. `merge_bytes` bounds the
@@ -237,14 +237,14 @@ impl Disk {
     /// It first adds a no-op write, because a journal is retained until each of its keyspaces has a later
     /// write in a table, and a compaction may have dropped the last one.
     fn flush(&self, keyspace: &fjall::Keyspace, merge_bytes: u64) -> Result<(), EngineError> {
-        let merges = keyspace.l0_table_count() + 1 >= MERGED_TABLES;
-        let merged = if merges {
+        let triggers_merge = keyspace.l0_table_count() + 1 >= MERGE_TRIGGER_TABLES;
+        let merge_output_bytes = if triggers_merge {
             stored_bytes(keyspace).min(merge_bytes)
         } else {
             0
         };
-        self.require_space(keyspace.tree.active_memtable().size() + merged)?;
-        let writer = self.writer();
+        self.require_space(keyspace.tree.active_memtable().size() + merge_output_bytes)?;
+        let writer = self.lock_writer();
         let mut batch = self.inner.db.batch();
         match keyspace.get(TOUCHED_KEY).map_err(|e| self.error(e))? {
             Some(value) => batch.insert(keyspace, TOUCHED_KEY, value),
@@ -258,7 +258,7 @@ impl Disk {
             if started.elapsed() > FLUSH_TIMEOUT {
                 return Err(self.error(std::io::Error::other("a flush did not finish").into()));
             }
-            std::thread::sleep(FLUSH_POLL);
+            std::thread::sleep(FLUSH_POLL_INTERVAL);
         }
         Ok(())
     }

@@ -18,26 +18,26 @@ use super::Disk;
 use crate::EngineError;
 
 /// Amount of data copied between two cancellation checks.
-const STEP_BYTES: usize = 256 << 10;
+const CHECK_INTERVAL_BYTES: usize = 256 << 10;
 
 thread_local! {
     /// The cancellation state for the compaction that this thread is about to run. It is never set on fjall's
     /// own threads.
-    static NEXT: RefCell<Option<Guard>> = const { RefCell::new(None) };
+    static NEXT: RefCell<Option<Cancellation>> = const { RefCell::new(None) };
 }
 
 /// The state needed to cancel one compaction and remove its output.
-struct Guard {
+struct Cancellation {
     keyspace: fjall::Keyspace,
     check: Box<dyn FnMut() -> Result<(), EngineError> + Send>,
     /// Passes the reason for the cancellation to `Disk::rewrite`.
-    cancelled: mpsc::SyncSender<EngineError>,
+    reason_tx: mpsc::SyncSender<EngineError>,
     /// Lower bound on the IDs of the compaction's output tables.
-    first_table: u64,
+    first_table_id: u64,
     unchecked_bytes: usize,
 }
 
-impl Guard {
+impl Cancellation {
     /// Deletes the tables written by the cancelled compaction, which fjall would keep until the next start.
     ///
     /// Other new tables can only come from flushes. With the flush lock held, all of those are in the current
@@ -45,13 +45,13 @@ impl Guard {
     fn remove_output(&self) -> io::Result<()> {
         let tree = &self.keyspace.tree;
         let _no_flush = tree.get_flush_lock();
-        let used: BTreeSet<u64> = tree
+        let live_tables: BTreeSet<u64> = tree
             .current_version()
             .iter_tables()
             .map(|table| table.id())
             .collect();
-        (self.first_table..tree.next_table_id())
-            .filter(|id| !used.contains(id))
+        (self.first_table_id..tree.next_table_id())
+            .filter(|id| !live_tables.contains(id))
             .map(|id| self.keyspace.path().join(format!("tables/{id}")))
             // An empty table has no file.
             .filter(|path| path.exists())
@@ -59,20 +59,20 @@ impl Guard {
     }
 }
 
-struct Filter(Option<Guard>);
+struct CancellationFilter(Option<Cancellation>);
 
-impl CompactionFilter for Filter {
+impl CompactionFilter for CancellationFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        let Some(guard) = &mut self.0 else {
+        let Some(cancellation) = &mut self.0 else {
             return Ok(Verdict::Keep);
         };
-        guard.unchecked_bytes += item.key().len() + item.value()?.len();
-        if guard.unchecked_bytes >= STEP_BYTES {
-            guard.unchecked_bytes = 0;
-            if let Err(reason) = (guard.check)() {
+        cancellation.unchecked_bytes += item.key().len() + item.value()?.len();
+        if cancellation.unchecked_bytes >= CHECK_INTERVAL_BYTES {
+            cancellation.unchecked_bytes = 0;
+            if let Err(reason) = (cancellation.check)() {
                 let error = io::Error::other(reason.to_string());
-                guard.remove_output()?;
-                let _ = guard.cancelled.try_send(reason);
+                cancellation.remove_output()?;
+                let _ = cancellation.reason_tx.try_send(reason);
                 return Err(error.into());
             }
         }
@@ -80,9 +80,9 @@ impl CompactionFilter for Filter {
     }
 }
 
-struct Filters;
+struct CancellationFilterFactory;
 
-impl Factory for Filters {
+impl Factory for CancellationFilterFactory {
     fn name(&self) -> &'static str {
         "cancellation"
     }
@@ -90,15 +90,15 @@ impl Factory for Filters {
     /// Called after the keyspace's other compactions have ended, and before the first output table is
     /// created.
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Filter(NEXT.take().map(|guard| Guard {
-            first_table: guard.keyspace.tree.next_table_id(),
-            ..guard
+        Box::new(CancellationFilter(NEXT.take().map(|cancellation| Cancellation {
+            first_table_id: cancellation.keyspace.tree.next_table_id(),
+            ..cancellation
         })))
     }
 }
 
-pub(super) fn filters() -> Arc<dyn Factory> {
-    Arc::new(Filters)
+pub(super) fn filter_factory() -> Arc<dyn Factory> {
+    Arc::new(CancellationFilterFactory)
 }
 
 impl Disk {
@@ -109,17 +109,17 @@ impl Disk {
         keyspace: &fjall::Keyspace,
         check: impl FnMut() -> Result<(), EngineError> + Send + 'static,
     ) -> Result<(), EngineError> {
-        let (cancelled, reason) = mpsc::sync_channel(1);
-        NEXT.set(Some(Guard {
+        let (reason_tx, reason_rx) = mpsc::sync_channel(1);
+        NEXT.set(Some(Cancellation {
             keyspace: keyspace.clone(),
             check: Box::new(check),
-            cancelled,
-            first_table: u64::MAX,
+            reason_tx,
+            first_table_id: u64::MAX,
             unchecked_bytes: 0,
         }));
         let outcome = keyspace.major_compact();
         NEXT.set(None);
-        outcome.map_err(|error| reason.try_recv().unwrap_or_else(|_| self.error(error)))
+        outcome.map_err(|error| reason_rx.try_recv().unwrap_or_else(|_| self.error(error)))
     }
 }
 
@@ -130,30 +130,30 @@ mod tests {
 
     #[test]
     fn a_rewrite_yields_before_writers_stall_and_removes_only_its_output() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let open = || {
-            let disk = Disk::open(folder.path(), &EngineConfig::default()).unwrap();
+            let disk = Disk::open(dir.path(), &EngineConfig::default()).unwrap();
             disk.create("a").unwrap();
             let keyspace = disk.handles()["a"].1.clone();
             (disk, keyspace)
         };
         let (disk, keyspace) = open();
         for key in 0..25 {
-            keyspace.insert([key], vec![key; STEP_BYTES]).unwrap();
+            keyspace.insert([key], vec![key; CHECK_INTERVAL_BYTES]).unwrap();
         }
         keyspace.rotate_memtable_and_wait().unwrap();
         let output = keyspace
             .path()
             .join(format!("tables/{}", keyspace.tree.next_table_id()));
         let writer = disk.clone();
-        let written = keyspace.clone();
-        let partial = output.clone();
+        let hot_keyspace = keyspace.clone();
+        let partial_output = output.clone();
         let outcome = disk.rewrite(&keyspace, move || {
-            assert!(partial.exists());
-            assert!(written.tree.l0_run_count() < 20, "fjall slows writers down");
-            written.insert("hot", "new").unwrap();
-            written.rotate_memtable_and_wait().unwrap();
-            writer.may_rewrite()
+            assert!(partial_output.exists());
+            assert!(hot_keyspace.tree.l0_run_count() < 20, "fjall slows writers down");
+            hot_keyspace.insert("hot", "new").unwrap();
+            hot_keyspace.rotate_memtable_and_wait().unwrap();
+            writer.check_rewrite_can_continue()
         });
         assert!(matches!(outcome, Err(EngineError::Busy { .. })), "{outcome:?}");
         assert!(!output.exists());

@@ -17,7 +17,7 @@ fn an_import_refuses_a_missing_repeated_or_trailing_frame_and_any_changed_byte()
     while let Some(frame) = export.next_chunk(1)? {
         frames.push(frame.to_vec());
     }
-    let of_frames = |order: &[usize]| {
+    let concat_frames = |order: &[usize]| {
         order
             .iter()
             .flat_map(|index| frames[*index].clone())
@@ -30,15 +30,15 @@ fn an_import_refuses_a_missing_repeated_or_trailing_frame_and_any_changed_byte()
         import.finish()
     };
 
-    let whole = of_frames(&[0, 1, 2]);
-    import(&whole)?;
+    let intact = concat_frames(&[0, 1, 2]);
+    import(&intact)?;
     for order in [&[0, 2][..], &[0, 1, 1, 2], &[0, 1], &[0, 1, 2, 0]] {
-        assert!(import(&of_frames(order)).is_err(), "{order:?}");
+        assert!(import(&concat_frames(order)).is_err(), "{order:?}");
     }
-    for at in 0..whole.len() {
-        let mut changed = whole.clone();
-        changed[at] ^= 1;
-        assert!(import(&changed).is_err(), "byte {at}");
+    for offset in 0..intact.len() {
+        let mut changed = intact.clone();
+        changed[offset] ^= 1;
+        assert!(import(&changed).is_err(), "byte {offset}");
     }
     Ok(())
 }

@@ -12,11 +12,11 @@ use raft_engine::env::FileSystem;
 use super::Group;
 use crate::host::{Output, Reply};
 use crate::proposals::Origin;
-use crate::{Applied, ProposeError};
+use crate::{AppliedProposal, ProposeError};
 
 /// Proposals that have not been appended or forwarded yet.
 #[derive(Default)]
-pub(super) struct Held {
+pub(super) struct ProposalBatch {
     proposals: Vec<(Origin, Bytes)>,
     bytes: u64,
     /// The only term in which they may be appended.
@@ -26,35 +26,35 @@ pub(super) struct Held {
 }
 
 impl<F: FileSystem> Group<F> {
-    pub(super) fn hold(&mut self, origin: Origin, data: Bytes, out: &mut Output) {
+    pub(super) fn add_to_batch(&mut self, origin: Origin, data: Bytes, out: &mut Output) {
         let term = self.node.raft.term;
         let bytes = data.len() as u64;
-        if self.held.term != term || self.held.bytes + bytes > self.config.max_append_bytes {
-            self.submit(out);
+        if self.batch.term != term || self.batch.bytes + bytes > self.config.max_append_bytes {
+            self.submit_batch(out);
         }
-        self.held.term = term;
-        self.held.bytes += bytes;
-        self.held.proposals.push((origin, data));
+        self.batch.term = term;
+        self.batch.bytes += bytes;
+        self.batch.proposals.push((origin, data));
     }
 
-    pub(super) fn submit_if_idle(&mut self, out: &mut Output) {
+    pub(super) fn submit_batch_if_idle(&mut self, out: &mut Output) {
         let log = &self.node.raft.raft_log;
-        let is_busy = if self.leads() {
+        let is_busy = if self.is_leader() {
             log.committed < log.persisted
         } else {
-            self.held.awaits_leader
+            self.batch.awaits_leader
         };
         if !is_busy {
-            self.submit(out);
+            self.submit_batch(out);
         }
     }
 
     /// Appends, forwards or rejects all batched proposals.
-    pub(super) fn submit(&mut self, out: &mut Output) {
-        if self.held.proposals.is_empty() {
+    pub(super) fn submit_batch(&mut self, out: &mut Output) {
+        if self.batch.proposals.is_empty() {
             return;
         }
-        let Held { proposals, term, .. } = std::mem::take(&mut self.held);
+        let ProposalBatch { proposals, term, .. } = std::mem::take(&mut self.batch);
         let raft = &self.node.raft;
         // Reject the batch if the term has changed or a leadership transfer is in progress. The proposers
         // then retry with the next leader.
@@ -62,10 +62,10 @@ impl<F: FileSystem> Group<F> {
             .known_leader()
             .filter(|_| raft.term == term && raft.lead_transferee.is_none())
         {
-            Some(_) if self.leads() => self.append(&proposals, out),
+            Some(_) if self.is_leader() => self.append(&proposals, out),
             Some(leader) => {
                 // A term has only one leader, so a follower's batch holds only its own proposals.
-                self.held.awaits_leader = true;
+                self.batch.awaits_leader = true;
                 for (origin, data) in proposals {
                     self.forward(leader, origin.seq, data, out);
                 }
@@ -94,16 +94,16 @@ impl<F: FileSystem> Group<F> {
             entries: entries.collect(),
             ..Message::default()
         };
-        let first = self.node.raft.raft_log.last_index() + 1;
+        let first_index = self.node.raft.raft_log.last_index() + 1;
         let is_dropped = self.node.raft.step(message).is_err();
-        for ((origin, _), index) in proposals.iter().zip(first..) {
+        for ((origin, _), index) in proposals.iter().zip(first_index..) {
             if is_dropped {
                 self.reject(*origin, true, out);
             } else if self.acknowledges_early()
                 && self.is_own(*origin)
                 && let Some(id) = self.proposals.take(origin.seq)
             {
-                let applied = Applied {
+                let applied = AppliedProposal {
                     index,
                     term: self.node.raft.term,
                     response: Bytes::new(),
@@ -115,7 +115,7 @@ impl<F: FileSystem> Group<F> {
 
     fn reject(&mut self, origin: Origin, busy: bool, out: &mut Output) {
         if !self.is_own(origin) {
-            self.refuse(origin, busy, out);
+            self.send_refusal(origin, busy, out);
         } else if let Some(id) = self.proposals.take(origin.seq) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Dropped)));
         }

@@ -17,7 +17,7 @@ impl<F: FileSystem> Group<F> {
     /// Whether a committed membership change has to wait.
     pub(super) fn must_defer(&self, change: &Entry) -> bool {
         let removed = self.removed_voters(change);
-        if removed.is_empty() || !self.leads() {
+        if removed.is_empty() || !self.is_leader() {
             return false;
         }
         let members = self.node.raft.prs();
@@ -36,7 +36,7 @@ impl<F: FileSystem> Group<F> {
     /// Defers `change`, and persists the commit index before any member learns of it. After a restart, the
     /// removed member may no longer be there to help commit it again.
     pub(super) fn defer(&mut self, log: &mut Log<F>, change: Entry) -> Result<(), Fatal> {
-        let mut batch = log.batch();
+        let mut batch = log.new_batch();
         let stored = self.node.mut_store().set_committed(&mut batch, change.index);
         stored.map_err(|e| self.fatal("storing the commit index", &e))?;
         log.commit(batch)?;
@@ -50,7 +50,7 @@ impl<F: FileSystem> Group<F> {
         if self.deferred.first().is_none_or(|change| self.must_defer(change)) {
             return Ok(());
         }
-        if !self.leads() {
+        if !self.is_leader() {
             // The change is committed, but its caller must not rely on a quorum knowing that.
             let callers = std::mem::take(&mut self.conf_changes).into_values();
             out.replies
@@ -58,7 +58,7 @@ impl<F: FileSystem> Group<F> {
         }
         let entries = std::mem::take(&mut self.deferred);
         // A pending snapshot already contains these entries, and `raft` already uses its membership.
-        if self.received.is_none() {
+        if self.pending_snapshot.is_none() {
             self.apply(log, entries, out)?;
             self.node.advance_apply_to(self.applied);
         }

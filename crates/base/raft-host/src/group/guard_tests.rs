@@ -8,7 +8,7 @@ use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use raft_engine::env::DefaultFileSystem;
 
-use super::{Group, Trust};
+use super::{Group, ReplayMode};
 use crate::log::Log;
 use crate::wire::Refuse;
 use crate::{
@@ -20,9 +20,9 @@ const INCARNATION: u64 = 5;
 const LEASE_TICKS: u64 = 3;
 const TICK: Duration = Duration::from_secs(1);
 
-struct Unused;
+struct StubMachine;
 
-impl StateMachine for Unused {
+impl StateMachine for StubMachine {
     fn applied_index(&self) -> u64 {
         0
     }
@@ -88,9 +88,9 @@ impl Fixture {
         let group = GroupConfig {
             id: 1,
             initial: vec![peer(1), peer(2), peer(3)],
-            machine: Box::new(Unused),
+            machine: Box::new(StubMachine),
         };
-        Group::open(&self.config, &mut self.log, group, Trust::Committed).unwrap()
+        Group::open(&self.config, &mut self.log, group, ReplayMode::Committed).unwrap()
     }
 
     fn leader(&mut self) -> Group<DefaultFileSystem> {
@@ -102,7 +102,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_lease_ends_on_time_and_needs_a_clock() {
+fn a_lease_expires_on_time_and_needs_a_clock() {
     let mut fixture = Fixture::new();
     let mut group = fixture.leader();
     assert!(
@@ -139,7 +139,7 @@ fn a_lease_belongs_to_the_leader_of_one_term() {
 }
 
 #[test]
-fn a_term_with_a_handover_has_no_more_leases() {
+fn a_leadership_transfer_disables_leases_for_the_term() {
     let mut fixture = Fixture::new();
     let mut group = fixture.leader();
     group.renew_lease(TICK);
@@ -160,20 +160,20 @@ fn a_term_with_a_handover_has_no_more_leases() {
 fn a_restarted_member_ignores_elections_for_one_timeout() {
     let mut fixture = Fixture::new();
     let timeout = fixture.config.election_ticks as u64;
-    let new = fixture.follower();
+    let fresh = fixture.follower();
     let restarted = fixture.follower();
     for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {
         let mut message = Message::default();
         message.set_msg_type(kind);
-        assert!(!new.is_too_early(&message, timeout));
-        assert!(restarted.is_too_early(&message, timeout));
-        assert!(!restarted.is_too_early(&message, timeout + 1));
+        assert!(!fresh.must_ignore_vote_request(&message, timeout));
+        assert!(restarted.must_ignore_vote_request(&message, timeout));
+        assert!(!restarted.must_ignore_vote_request(&message, timeout + 1));
         message.context = b"handover".to_vec().into();
-        assert!(!restarted.is_too_early(&message, timeout));
+        assert!(!restarted.must_ignore_vote_request(&message, timeout));
     }
     let mut append = Message::default();
     append.set_msg_type(MessageType::MsgAppend);
-    assert!(!restarted.is_too_early(&append, timeout));
+    assert!(!restarted.must_ignore_vote_request(&append, timeout));
 }
 
 #[test]
@@ -187,13 +187,13 @@ fn a_refusal_for_an_earlier_incarnation_fails_no_proposal() {
         busy: false,
     };
     let mut out = Output::default();
-    group.refused(&refuse(INCARNATION - 1), &mut out);
+    group.handle_refusal(&refuse(INCARNATION - 1), &mut out);
     assert!(out.replies.is_empty());
-    group.refused(&refuse(INCARNATION), &mut out);
+    group.handle_refusal(&refuse(INCARNATION), &mut out);
     assert!(matches!(out.replies[..], [Reply::Proposed(7, Err(_))]));
 }
 
-fn refusal_of(group: &mut Group<DefaultFileSystem>, change: &ConfChange) -> Option<ConfChangeError> {
+fn conf_change_error(group: &mut Group<DefaultFileSystem>, change: &ConfChange) -> Option<ConfChangeError> {
     let mut out = Output::default();
     group.conf_change(1, change, 0, &mut out);
     match out.replies.pop() {
@@ -206,7 +206,7 @@ fn refusal_of(group: &mut Group<DefaultFileSystem>, change: &ConfChange) -> Opti
 fn only_one_valid_membership_change_at_a_time_is_proposed() {
     let mut fixture = Fixture::new();
     let valid = ConfChange::AddLearner(peer(4));
-    let on_follower = refusal_of(&mut fixture.follower(), &valid);
+    let on_follower = conf_change_error(&mut fixture.follower(), &valid);
     assert!(matches!(on_follower, Some(ConfChangeError::NotLeader { .. })));
 
     let mut group = fixture.leader();
@@ -223,19 +223,19 @@ fn only_one_valid_membership_change_at_a_time_is_proposed() {
         ConfChange::Joint(vec![ConfChange::Joint(vec![valid.clone()])]),
         ConfChange::Joint(vec![valid.clone(), ConfChange::Remove(5)]),
     ] {
-        let refusal = refusal_of(&mut group, &change);
+        let refusal = conf_change_error(&mut group, &change);
         assert!(
             matches!(refusal, Some(ConfChangeError::Invalid(_))),
             "{change:?}: {refusal:?}"
         );
     }
     assert_eq!(
-        refusal_of(&mut group, &ConfChange::Remove(1)),
+        conf_change_error(&mut group, &ConfChange::Remove(1)),
         Some(ConfChangeError::IsLeader)
     );
-    assert_eq!(refusal_of(&mut group, &valid), None);
+    assert_eq!(conf_change_error(&mut group, &valid), None);
     assert_eq!(
-        refusal_of(&mut group, &ConfChange::Remove(2)),
+        conf_change_error(&mut group, &ConfChange::Remove(2)),
         Some(ConfChangeError::Pending)
     );
 }

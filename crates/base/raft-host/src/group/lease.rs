@@ -26,63 +26,63 @@ use super::Group;
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     /// The lease's term and expiry time.
-    held: Option<(u64, Duration)>,
+    current: Option<(u64, Duration)>,
     /// The last term in which a leadership transfer was started.
-    handed_over: u64,
+    last_transfer_term: u64,
     /// Vote requests are ignored up to and including this tick.
-    quiet_until: u64,
+    ignore_votes_until: u64,
 }
 
 impl<F: FileSystem> Group<F> {
     /// Ignores vote requests for one election timeout. Called when an existing group is reopened, because
     /// this node may have confirmed a leader's lease before it restarted.
-    pub(super) fn keep_quiet(&mut self) {
+    pub(super) fn start_vote_blackout(&mut self) {
         if self.config.lease_ticks > 0 {
-            self.lease.quiet_until = self.config.election_ticks as u64;
+            self.lease.ignore_votes_until = self.config.election_ticks as u64;
         }
     }
 
     /// Whether `message` is a vote request that must be ignored after a restart.
-    pub(super) fn is_too_early(&self, message: &Message, now: u64) -> bool {
+    pub(super) fn must_ignore_vote_request(&self, message: &Message, now: u64) -> bool {
         let kind = message.get_msg_type();
-        let call = kind == MessageType::MsgRequestVote || kind == MessageType::MsgRequestPreVote;
+        let is_vote_request = kind == MessageType::MsgRequestVote || kind == MessageType::MsgRequestPreVote;
         // A request with a context belongs to a leadership transfer, whose leader has no lease. With leases
         // disabled, no request is ignored, even before the first tick.
-        self.config.lease_ticks > 0 && call && message.context.is_empty() && self.is_quiet(now)
+        self.config.lease_ticks > 0 && is_vote_request && message.context.is_empty() && self.in_vote_blackout(now)
     }
 
-    pub(super) fn is_quiet(&self, now: u64) -> bool {
-        now <= self.lease.quiet_until
+    pub(super) fn in_vote_blackout(&self, now: u64) -> bool {
+        now <= self.lease.ignore_votes_until
     }
 
-    /// Renews the lease, because a majority has confirmed a request that this leader sent at `asked_at`.
-    pub(super) fn renew_lease(&mut self, asked_at: Duration) {
+    /// Renews the lease, because a majority has confirmed a request that this leader sent at `requested_at`.
+    pub(super) fn renew_lease(&mut self, requested_at: Duration) {
         let ticks = u32::try_from(self.config.lease_ticks).unwrap_or(0);
-        if ticks > 0 && self.leads() {
-            let until = asked_at + self.config.tick * ticks;
-            self.lease.held = Some((self.node.raft.term, until));
+        if ticks > 0 && self.is_leader() {
+            let until = requested_at + self.config.tick * ticks;
+            self.lease.current = Some((self.node.raft.term, until));
         }
     }
 
     pub(super) fn end_lease(&mut self) {
-        self.lease.held = None;
+        self.lease.current = None;
     }
 
     /// Whether the lease is valid at `clock`, so that no other node can be the leader.
     pub(super) fn holds_lease(&mut self, clock: Option<Duration>) -> bool {
         let raft = &self.node.raft;
         if raft.lead_transferee.is_some() {
-            self.lease.handed_over = raft.term;
+            self.lease.last_transfer_term = raft.term;
         }
-        let held = self.lease.held.filter(|(term, _)| *term == raft.term);
-        let (Some((term, until)), Some(clock)) = (held, clock) else {
+        let current = self.lease.current.filter(|(term, _)| *term == raft.term);
+        let (Some((term, until)), Some(clock)) = (current, clock) else {
             return false;
         };
-        let lasts = clock < until || self.believes_in_old_leases();
-        self.leads() && lasts && term > self.lease.handed_over
+        let is_unexpired = clock < until || self.ignores_lease_expiry();
+        self.is_leader() && is_unexpired && term > self.lease.last_transfer_term
     }
 
-    fn believes_in_old_leases(&self) -> bool {
+    fn ignores_lease_expiry(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.config.planted == Some(crate::PlantedBug::EndlessLease);
         #[cfg(not(feature = "planted-bugs"))]

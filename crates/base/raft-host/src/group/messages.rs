@@ -7,38 +7,38 @@ use raft_engine::env::FileSystem;
 use super::{Group, sleep};
 use crate::convert;
 use crate::host::Output;
-use crate::snapshot::{Outcome, Outgoing};
+use crate::snapshot::{TransferState, OutgoingSnapshot};
 use crate::wire::{Body, PeerMessage, SnapshotAck, SnapshotChunk, SnapshotMeta};
 use crate::{Fatal, NodeId};
 
 impl<F: FileSystem> Group<F> {
-    pub(crate) fn peer(&mut self, message: PeerMessage, now: u64, out: &mut Output) -> Result<(), Fatal> {
+    pub(crate) fn handle_peer_message(&mut self, message: PeerMessage, now: u64, out: &mut Output) -> Result<(), Fatal> {
         let from = message.from;
-        self.held.awaits_leader = false;
+        self.batch.awaits_leader = false;
         if self.membership().get(from).is_some() {
-            self.heard.insert(from, now);
+            self.last_seen.insert(from, now);
         }
         match &message.body {
             Some(Body::Sleep(sleep)) => {
-                self.told_to_sleep = (!self.asleep).then_some((from, *sleep));
+                self.sleep_request = (!self.asleep).then_some((from, *sleep));
                 return Ok(());
             }
-            Some(Body::Raft(raft)) if self.asleep && sleep::is_heartbeat_answer(raft.kind) => return Ok(()),
-            Some(Body::Raft(raft)) if sleep::is_heartbeat(raft.kind) => self.rouse(),
+            Some(Body::Raft(raft)) if self.asleep && sleep::is_heartbeat_response(raft.kind) => return Ok(()),
+            Some(Body::Raft(raft)) if sleep::is_heartbeat(raft.kind) => self.resume_ticks(),
             _ => self.wake(now),
         }
         match message.body {
             Some(Body::Raft(raft)) => match convert::from_wire(from, self.config.node, raft) {
-                Ok(message) if self.is_too_early(&message, now) => {}
+                Ok(message) if self.must_ignore_vote_request(&message, now) => {}
                 Ok(message) => self.step(message),
                 Err(reason) => {
                     tracing::warn!(group = self.id, from, why = reason, "a peer's message is dropped")
                 }
             },
-            Some(Body::Chunk(chunk)) => return self.chunk(from, chunk, now, out),
-            Some(Body::Ack(ack)) => return self.ack(from, &ack, now, out),
-            Some(Body::Forward(forward)) => self.forwarded(from, forward, out),
-            Some(Body::Refuse(refuse)) => self.refused(&refuse, out),
+            Some(Body::Chunk(chunk)) => return self.handle_snapshot_chunk(from, chunk, now, out),
+            Some(Body::Ack(ack)) => return self.handle_snapshot_ack(from, &ack, now, out),
+            Some(Body::Forward(forward)) => self.handle_forward(from, forward, out),
+            Some(Body::Refuse(refuse)) => self.handle_refusal(&refuse, out),
             // Its only effect is to wake the group, which happened above.
             Some(Body::Awake(_)) => {}
             Some(Body::Alive(_) | Body::Sleep(_)) | None => {
@@ -53,7 +53,7 @@ impl<F: FileSystem> Group<F> {
     /// Messages to or from its earlier replica may still be in flight. They refer to entries that were
     /// committed before the node was added again, so safety does not depend on them. But `raft` would panic
     /// on such a commit index, and would trust such an acknowledgement for the rest of the term.
-    fn forget_earlier_replica(&mut self, message: &mut Message) {
+    fn reset_stale_replica_state(&mut self, message: &mut Message) {
         let raft = &mut self.node.raft;
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if raft.raft_log.last_index() == 0 => message.commit = 0,
@@ -73,12 +73,12 @@ impl<F: FileSystem> Group<F> {
     }
 
     fn step(&mut self, mut message: Message) {
-        self.forget_earlier_replica(&mut message);
+        self.reset_stale_replica_state(&mut message);
         // It is normal for `raft` to reject messages from unknown members or old terms.
         if let Err(e) = self.node.step(message) {
             tracing::debug!(group = self.id, error = %e, "a peer's message was not taken");
         }
-        self.fix_timeout();
+        self.set_deterministic_timeout();
     }
 
     /// Starts an election, unless a leader is known or a membership change is waiting to be applied.
@@ -89,10 +89,10 @@ impl<F: FileSystem> Group<F> {
         if let Err(e) = self.node.campaign() {
             tracing::debug!(group = self.id, error = %e, "no election now");
         }
-        self.fix_timeout();
+        self.set_deterministic_timeout();
     }
 
-    pub(crate) fn unreachable(&mut self, node: NodeId) {
+    pub(crate) fn report_unreachable(&mut self, node: NodeId) {
         self.node.report_unreachable(node);
     }
 
@@ -101,7 +101,7 @@ impl<F: FileSystem> Group<F> {
         for message in messages {
             let to = message.to;
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                self.begin_transfer(message, now, out)?;
+                self.begin_snapshot_transfer(message, now, out)?;
             } else {
                 out.messages
                     .push(self.message(to, Body::Raft(convert::to_wire(message))));
@@ -110,11 +110,11 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    fn begin_transfer(&mut self, mut message: Message, now: u64, out: &mut Output) -> Result<(), Fatal> {
+    fn begin_snapshot_transfer(&mut self, mut message: Message, now: u64, out: &mut Output) -> Result<(), Fatal> {
         let to = message.to;
-        let described = message.get_snapshot().get_metadata().index;
+        let announced_index = message.get_snapshot().get_metadata().index;
         assert!(
-            described <= self.applied,
+            announced_index <= self.applied,
             "a snapshot describes a state that is yet to come"
         );
         // A membership change may have been applied since `raft` described the snapshot. The content is taken
@@ -124,7 +124,7 @@ impl<F: FileSystem> Group<F> {
         let meta = SnapshotMeta {
             index: self.applied,
             term: term.map_err(|e| self.fatal("describing a snapshot", &e))?,
-            membership: Some(convert::membership_to(self.membership())),
+            membership: Some(convert::membership_to_record(self.membership())),
         };
         message.clear_snapshot();
         let mut head = convert::to_wire(message);
@@ -136,13 +136,13 @@ impl<F: FileSystem> Group<F> {
         self.next_transfer += 1;
         // Transfer ids increase across restarts too, because a node that leads again does so in a later term.
         let transfer = (head.term << 32) | self.next_transfer;
-        let mut outgoing = Outgoing::new(transfer, head, source, self.config.snapshot_chunk_bytes, now)
+        let mut outgoing = OutgoingSnapshot::new(transfer, head, source, self.config.snapshot_chunk_bytes, now)
             .map_err(|e| self.fatal("reading a snapshot", &e))?;
         let chunks = outgoing
-            .fill()
+            .fill_window()
             .map_err(|e| self.fatal("reading a snapshot", &e))?;
         self.send_chunks(to, chunks, out);
-        self.outgoing.insert(to, outgoing);
+        self.outgoing_snapshots.insert(to, outgoing);
         Ok(())
     }
 
@@ -151,25 +151,25 @@ impl<F: FileSystem> Group<F> {
             .extend(chunks.into_iter().map(|c| self.message(to, Body::Chunk(c))));
     }
 
-    fn ack(&mut self, from: NodeId, ack: &SnapshotAck, now: u64, out: &mut Output) -> Result<(), Fatal> {
-        let Some(outgoing) = self.outgoing.get_mut(&from) else {
+    fn handle_snapshot_ack(&mut self, from: NodeId, ack: &SnapshotAck, now: u64, out: &mut Output) -> Result<(), Fatal> {
+        let Some(outgoing) = self.outgoing_snapshots.get_mut(&from) else {
             return Ok(());
         };
-        match outgoing.acknowledged(ack, now) {
-            Outcome::Running => match outgoing.fill() {
+        match outgoing.handle_ack(ack, now) {
+            TransferState::Running => match outgoing.fill_window() {
                 Ok(chunks) => self.send_chunks(from, chunks, out),
                 Err(e) => return Err(self.fatal("reading a snapshot", &e)),
             },
-            outcome => self.end_transfer(from, outcome, now),
+            state => self.end_snapshot_transfer(from, state, now),
         }
         Ok(())
     }
 
-    fn end_transfer(&mut self, to: NodeId, outcome: Outcome, now: u64) {
-        let ended = self.outgoing.remove(&to);
-        let finished = outcome == Outcome::Finished;
-        if let Some(ended) = ended.filter(|_| finished) {
-            self.catching_up.insert(to, (ended.index(), now));
+    fn end_snapshot_transfer(&mut self, to: NodeId, state: TransferState, now: u64) {
+        let transfer = self.outgoing_snapshots.remove(&to);
+        let finished = state == TransferState::Finished;
+        if let Some(transfer) = transfer.filter(|_| finished) {
+            self.catching_up.insert(to, (transfer.index(), now));
         }
         let status = if finished {
             SnapshotStatus::Finish
@@ -180,19 +180,19 @@ impl<F: FileSystem> Group<F> {
     }
 
     pub(super) fn tick_snapshots(&mut self, now: u64, out: &mut Output) -> Result<(), Fatal> {
-        self.arrivals.tick(now);
-        if !self.leads() {
-            self.outgoing.clear();
+        self.snapshot_receiver.tick(now);
+        if !self.is_leader() {
+            self.outgoing_snapshots.clear();
             return Ok(());
         }
-        let peers: Vec<NodeId> = self.outgoing.keys().copied().collect();
+        let peers: Vec<NodeId> = self.outgoing_snapshots.keys().copied().collect();
         for peer in peers {
-            let Some((outcome, chunks)) = self.outgoing.get_mut(&peer).map(|o| o.tick(now)) else {
+            let Some((state, chunks)) = self.outgoing_snapshots.get_mut(&peer).map(|o| o.tick(now)) else {
                 continue;
             };
-            if outcome == Outcome::Failed {
+            if state == TransferState::Failed {
                 tracing::warn!(group = self.id, peer, "a snapshot could not be sent");
-                self.end_transfer(peer, outcome, now);
+                self.end_snapshot_transfer(peer, state, now);
             }
             self.send_chunks(peer, chunks, out);
         }
@@ -201,13 +201,13 @@ impl<F: FileSystem> Group<F> {
 
     /// Writes a snapshot chunk to the state machine's sink. After the last chunk, passes the snapshot to
     /// `raft`.
-    fn chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: u64, out: &mut Output) -> Result<(), Fatal> {
-        let closed = self.received.is_some();
+    fn handle_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: u64, out: &mut Output) -> Result<(), Fatal> {
+        let sink_in_use = self.pending_snapshot.is_some();
         let machine = self.machine.as_mut();
-        let taken = self
-            .arrivals
-            .take(from, chunk, &self.config, machine, closed, now);
-        let (ack, received) = taken.map_err(|e| self.fatal("taking in a snapshot", &e))?;
+        let result = self
+            .snapshot_receiver
+            .handle_chunk(from, chunk, &self.config, machine, sink_in_use, now);
+        let (ack, received) = result.map_err(|e| self.fatal("taking in a snapshot", &e))?;
         if let Some(ack) = ack {
             out.messages.push(self.message(from, Body::Ack(ack)));
         }
@@ -222,7 +222,7 @@ impl<F: FileSystem> Group<F> {
                 // meantime.
                 let pending = self.node.raft.raft_log.unstable_snapshot().as_ref();
                 if pending.is_some_and(|s| s.get_metadata().index == index) {
-                    self.received = Some((received, membership));
+                    self.pending_snapshot = Some((received, membership));
                 }
             }
             Err(reason) => tracing::warn!(group = self.id, from, why = reason, "a snapshot is dropped"),

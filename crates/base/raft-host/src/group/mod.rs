@@ -17,13 +17,13 @@ use raft::{RawNode, StateRole};
 use raft_engine::env::FileSystem;
 
 use crate::host::{Output, Reply, RequestId};
-use crate::log::{Batch, GroupLog, Log, Snapshotted};
-use crate::proposals::{Forwarded, Proposals};
+use crate::log::{Batch, GroupLog, Log, SnapshotPosition};
+use crate::proposals::{ForwardDeduplicator, Proposals};
 use crate::reads::Reads;
-use crate::snapshot::{Arrivals, Outgoing, Received};
+use crate::snapshot::{SnapshotReceiver, OutgoingSnapshot, ReceivedSnapshot};
 use crate::wire::Sleep;
 use crate::{
-    ConfChangeError, Fatal, Found, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership, NodeId,
+    ConfChangeError, Fatal, LogSummary, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership, NodeId,
     OpenError, PeerProgress, ProposeError, ReadError, Role, StateMachine, Status, TransferError,
 };
 
@@ -33,16 +33,16 @@ const MAX_INFLIGHT_MESSAGES: usize = 128;
 const MAX_UNCOMMITTED_BYTES: u64 = 256 << 20;
 /// Ticks without progress after which the leader stops retaining entries for a member that received a
 /// snapshot.
-const CATCH_UP_TICKS: u64 = 600;
+const CATCH_UP_TIMEOUT_TICKS: u64 = 600;
 /// Number of consecutive log trims that retain the entries which an unresponsive follower lacks. This is long
 /// enough for a reboot.
-const SPARING_TRIMS: u32 = 6;
+const LAGGING_GRACE_TRIMS: u32 = 6;
 /// Maximum size of the committed entries applied in one pass.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 
 /// Which log entries a group treats as committed when it is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trust {
+pub(crate) enum ReplayMode {
     /// Only entries known to be committed. The others wait for a leader.
     Committed,
     /// All entries. Used for recovery when the majority is lost.
@@ -63,30 +63,30 @@ pub(crate) struct Group<F: FileSystem> {
     lagging_trims: u32,
     leader: LeaderInfo,
     proposals: Proposals,
-    held: batching::Held,
-    forwarded: Forwarded,
+    batch: batching::ProposalBatch,
+    forwarded: ForwardDeduplicator,
     reads: Reads,
     /// Pending membership changes: sequence number to (request, deadline).
     conf_changes: BTreeMap<u64, (RequestId, u64)>,
     /// Pending leadership transfers: (request, target, deadline).
-    transfers: Vec<(RequestId, NodeId, u64)>,
-    outgoing: BTreeMap<NodeId, Outgoing>,
-    arrivals: Arrivals,
+    leader_transfers: Vec<(RequestId, NodeId, u64)>,
+    outgoing_snapshots: BTreeMap<NodeId, OutgoingSnapshot>,
+    snapshot_receiver: SnapshotReceiver,
     /// The tick of the last message from each member.
-    heard: BTreeMap<NodeId, u64>,
+    last_seen: BTreeMap<NodeId, u64>,
     /// Members that received a snapshot and still need the entries after it, each with its matched index and
     /// the tick at which that last advanced.
     catching_up: BTreeMap<NodeId, (u64, u64)>,
     /// A snapshot that was passed to `raft` and is waiting to be installed.
-    received: Option<(Received, Membership)>,
+    pending_snapshot: Option<(ReceivedSnapshot, Membership)>,
     next_transfer: u64,
     lease: lease::Lease,
     /// Whether the group is hibernating; see `sleep.rs`.
     asleep: bool,
     /// The tick of the last request or non-heartbeat message.
-    news_at: u64,
+    last_activity_at: u64,
     /// A leader's request to hibernate, handled at the end of the round.
-    told_to_sleep: Option<(NodeId, Sleep)>,
+    sleep_request: Option<(NodeId, Sleep)>,
     /// Set only between `begin_ready` and `finish_ready`.
     ready: Option<raft::Ready>,
 }
@@ -96,57 +96,57 @@ impl<F: FileSystem> Group<F> {
         config: &HostConfig,
         log: &mut Log<F>,
         group: GroupConfig,
-        trust: Trust,
+        replay_mode: ReplayMode,
     ) -> Result<Group<F>, OpenError> {
-        let known = log.knows(group.id);
-        let mut part = log.group(group.id, &Membership::initial(&group.initial))?;
+        let existed = log.has_group(group.id);
+        let mut group_log = log.open_group(group.id, &Membership::initial(&group.initial))?;
         let mut machine_index = group.machine.applied_index();
         // A crash interrupted a snapshot installation. Finish it if the state machine has the snapshot, and
         // abort it otherwise.
-        if let Some(installing) = part.installing() {
-            let arrived = machine_index >= installing.index;
-            let mut batch = log.batch();
-            let done = if arrived {
-                part.finish_install(&mut batch)
+        if let Some(installing) = group_log.installing() {
+            let is_restored = machine_index >= installing.index;
+            let mut batch = log.new_batch();
+            let result = if is_restored {
+                group_log.finish_install(&mut batch)
             } else {
-                part.abort_install(&mut batch)
+                group_log.abort_install(&mut batch)
             };
-            done.and_then(|()| log.commit(batch).map_err(|e| e.what))
-                .map_err(|what| OpenError::Io {
+            result.and_then(|()| log.commit(batch).map_err(|e| e.reason))
+                .map_err(|reason| OpenError::Io {
                     dir: config.log_dir.clone(),
-                    what,
+                    reason,
                 })?;
         }
         // A new group's log starts after index 1, while its empty state machine reports index 0.
-        if machine_index < part.truncated() && part.is_beginning() {
-            machine_index = part.truncated();
+        if machine_index < group_log.truncated_index() && group_log.is_uncompacted() {
+            machine_index = group_log.truncated_index();
         }
-        let what = if machine_index < part.truncated() {
+        let reason = if machine_index < group_log.truncated_index() {
             Some(format!(
                 "its state ends at entry {machine_index}, its log begins after {}",
-                part.truncated()
+                group_log.truncated_index()
             ))
-        } else if machine_index > part.last() {
+        } else if machine_index > group_log.last_entry_index() {
             Some(format!(
                 "its state ends at entry {machine_index}, its log already at {}",
-                part.last()
+                group_log.last_entry_index()
             ))
         } else {
             None
         };
-        if let Some(what) = what {
+        if let Some(reason) = reason {
             return Err(OpenError::Mismatch {
                 group: group.id,
-                what,
+                reason,
             });
         }
-        part.begin_at(machine_index);
-        if trust == Trust::Everything {
-            part.commit_everything();
+        group_log.start_replay_at(machine_index);
+        if replay_mode == ReplayMode::Everything {
+            group_log.commit_everything();
         }
         let raft_config = raft_config(config, machine_index);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&raft_config, part, &logger)
+        let node = RawNode::new(&raft_config, group_log, &logger)
             .map_err(|e| OpenError::Config(format!("group {}: {e}", group.id)))?;
         let mut group = Group {
             id: group.id,
@@ -159,40 +159,40 @@ impl<F: FileSystem> Group<F> {
             lagging_trims: 0,
             leader: LeaderInfo::default(),
             proposals: Proposals::default(),
-            held: batching::Held::default(),
-            forwarded: Forwarded::default(),
+            batch: batching::ProposalBatch::default(),
+            forwarded: ForwardDeduplicator::default(),
             reads: Reads::default(),
             conf_changes: BTreeMap::new(),
-            transfers: Vec::new(),
-            outgoing: BTreeMap::new(),
-            arrivals: Arrivals::default(),
-            heard: BTreeMap::new(),
+            leader_transfers: Vec::new(),
+            outgoing_snapshots: BTreeMap::new(),
+            snapshot_receiver: SnapshotReceiver::default(),
+            last_seen: BTreeMap::new(),
             catching_up: BTreeMap::new(),
-            received: None,
+            pending_snapshot: None,
             next_transfer: 0,
             lease: lease::Lease::default(),
             asleep: false,
-            news_at: 0,
-            told_to_sleep: None,
+            last_activity_at: 0,
+            sleep_request: None,
             ready: None,
         };
-        if known {
-            group.keep_quiet();
+        if existed {
+            group.start_vote_blackout();
         }
-        group.fix_timeout();
+        group.set_deterministic_timeout();
         Ok(group)
     }
 
     /// Replaces the election timeout that `raft` draws from the thread's RNG with a hash of seed, node, group
     /// and term, so that simulated runs are reproducible.
-    fn fix_timeout(&mut self) {
-        let mut x = self.config.seed ^ self.config.node.rotate_left(17) ^ self.id.rotate_left(41);
-        x = x.wrapping_add(self.node.raft.term.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        x ^= x >> 31;
+    fn set_deterministic_timeout(&mut self) {
+        let mut hash = self.config.seed ^ self.config.node.rotate_left(17) ^ self.id.rotate_left(41);
+        hash = hash.wrapping_add(self.node.raft.term.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+        hash = (hash ^ (hash >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        hash ^= hash >> 31;
         let spread = self.config.election_ticks as u64;
-        let ticks = self.config.election_ticks + usize::try_from(x % spread).unwrap_or(0);
+        let ticks = self.config.election_ticks + usize::try_from(hash % spread).unwrap_or(0);
         if self.node.raft.randomized_election_timeout() != ticks {
             self.node.raft.set_randomized_election_timeout(ticks);
         }
@@ -200,9 +200,9 @@ impl<F: FileSystem> Group<F> {
 
     pub(crate) fn tick(&mut self, now: u64, out: &mut Output) -> Result<(), Fatal> {
         // Submit before the retransmission below, so that a proposal is never both batched and in a message.
-        self.submit(out);
+        self.submit_batch(out);
         self.node.tick();
-        self.fix_timeout();
+        self.set_deterministic_timeout();
         // A node that cannot campaign (a learner or a removed member) would otherwise never forget a dead
         // leader.
         let raft = &mut self.node.raft;
@@ -214,14 +214,14 @@ impl<F: FileSystem> Group<F> {
         self.reads
             .retry(now.saturating_sub(self.config.election_ticks as u64 / 2));
         let leader = self.leader.leader;
-        for id in self.reads.expired(now) {
+        for id in self.reads.take_expired(now) {
             out.replies
                 .push(Reply::Read(id, Err(ReadError::TimedOut { leader })));
         }
-        for id in self.proposals.expired(now) {
+        for id in self.proposals.take_expired(now) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
         }
-        self.forward_again(now, out);
+        self.resend_forwarded(now, out);
         let replies = &mut out.replies;
         self.conf_changes.retain(|_, (id, deadline)| {
             let keep = *deadline > now;
@@ -230,7 +230,7 @@ impl<F: FileSystem> Group<F> {
             }
             keep
         });
-        self.transfers.retain(|(id, to, deadline)| {
+        self.leader_transfers.retain(|(id, to, deadline)| {
             let keep = *deadline > now;
             if !keep {
                 replies.push(Reply::Transferred(*id, Err(TransferError::TimedOut(*to))));
@@ -241,9 +241,9 @@ impl<F: FileSystem> Group<F> {
     }
 
     /// Publishes a change of leader, term or role. A new leader or term invalidates every read context.
-    fn note_leader(&mut self, out: &mut Output) {
+    fn update_leader(&mut self, out: &mut Output) {
         let raft = &self.node.raft;
-        let now = LeaderInfo {
+        let current = LeaderInfo {
             leader: (raft.leader_id != raft::INVALID_ID).then_some(raft.leader_id),
             term: raft.term,
             role: match raft.state {
@@ -253,26 +253,26 @@ impl<F: FileSystem> Group<F> {
                 StateRole::Leader => Role::Leader,
             },
         };
-        if now == self.leader {
+        if current == self.leader {
             return;
         }
-        if (now.leader, now.term) != (self.leader.leader, self.leader.term) && !self.reuses_read_context() {
+        if (current.leader, current.term) != (self.leader.leader, self.leader.term) && !self.reuses_read_context() {
             self.reads.reset();
         }
-        self.leader = now;
-        out.leaders.push((self.id, now));
+        self.leader = current;
+        out.leaders.push((self.id, current));
         let replies = &mut out.replies;
-        self.transfers.retain(|(id, to, _)| {
-            let done = now.leader == Some(*to);
-            if done {
+        self.leader_transfers.retain(|(id, to, _)| {
+            let is_complete = current.leader == Some(*to);
+            if is_complete {
                 replies.push(Reply::Transferred(*id, Ok(())));
             }
-            !done
+            !is_complete
         });
     }
 
-    fn answer_reads(&mut self, out: &mut Output) {
-        for (id, index) in self.reads.done(self.applied) {
+    fn complete_reads(&mut self, out: &mut Output) {
+        for (id, index) in self.reads.take_completed(self.applied) {
             out.replies.push(Reply::Read(id, Ok(index)));
         }
     }
@@ -280,22 +280,22 @@ impl<F: FileSystem> Group<F> {
     /// Completes reads, shrinks the entry cache and compacts the log if that is due. Returns whether the log
     /// was compacted.
     pub(crate) fn end_round(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<bool, Fatal> {
-        self.note_leader(out);
-        self.answer_reads(out);
-        let led = self.node.raft.prs().iter().filter(|_| self.leads());
-        let needed = led.fold(self.applied, |least, (_, progress)| least.min(progress.matched));
-        self.node.mut_store().release(needed);
-        let truncated = self.node.store().truncated();
-        let unneeded = self.applied.saturating_sub(self.config.keep_entries);
-        if unneeded.saturating_sub(truncated) < self.config.compact_entries {
+        self.update_leader(out);
+        self.complete_reads(out);
+        let member_progress = self.node.raft.prs().iter().filter(|_| self.is_leader());
+        let min_matched = member_progress.fold(self.applied, |min_index, (_, progress)| min_index.min(progress.matched));
+        self.node.mut_store().evict_before(min_matched);
+        let truncated = self.node.store().truncated_index();
+        let compact_index = self.applied.saturating_sub(self.config.keep_entries);
+        if compact_index.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
         }
-        let unneeded = unneeded.min(self.held(log.used_bytes(), now));
-        if unneeded.saturating_sub(truncated) < self.config.compact_entries {
+        let compact_index = compact_index.min(self.catch_up_retention_index(log.used_bytes(), now));
+        if compact_index.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
         }
-        let mut batch = log.batch();
-        let compacted = self.compact(&mut batch, unneeded)?;
+        let mut batch = log.new_batch();
+        let compacted = self.compact(&mut batch, compact_index)?;
         log.commit(batch)?;
         Ok(compacted)
     }
@@ -303,57 +303,57 @@ impl<F: FileSystem> Group<F> {
     /// Drops the entries up to `index`, but none beyond what the state machine has made durable. Returns
     /// whether any were dropped.
     pub(crate) fn compact(&mut self, batch: &mut Batch, index: u64) -> Result<bool, Fatal> {
-        let truncated = self.node.store().truncated();
+        let truncated = self.node.store().truncated_index();
         if index <= truncated {
             return Ok(false);
         }
-        let to = self.persist_machine()?.min(index);
-        if to <= truncated {
+        let compact_index = self.persist_machine()?.min(index);
+        if compact_index <= truncated {
             return Ok(false);
         }
-        let compacted = self.node.mut_store().compact(batch, to);
+        let compacted = self.node.mut_store().compact(batch, compact_index);
         compacted.map_err(|e| self.fatal("compacting the log", &e))?;
         Ok(true)
     }
 
     /// Returns the index up to which a trim may compact: the applied index at the previous call, lowered to
-    /// retain the entries that a follower lacks. An unresponsive follower counts for at most `SPARING_TRIMS`
+    /// retain the entries that a follower lacks. An unresponsive follower counts for at most `LAGGING_GRACE_TRIMS`
     /// trims.
-    pub(crate) fn age_entries(&mut self, log_bytes: u64, now: u64) -> u64 {
-        let old = std::mem::replace(&mut self.applied_at_trim, self.applied).min(self.held(log_bytes, now));
+    pub(crate) fn next_trim_index(&mut self, log_bytes: u64, now: u64) -> u64 {
+        let trim_index = std::mem::replace(&mut self.applied_at_trim, self.applied).min(self.catch_up_retention_index(log_bytes, now));
         let mut lagging = self.status(now).progress;
-        lagging.retain(|follower| follower.matched < old);
+        lagging.retain(|follower| follower.matched < trim_index);
         self.lagging_trims = if lagging.is_empty() {
             0
         } else {
             self.lagging_trims.saturating_add(1)
         };
-        let spares = self.lagging_trims <= SPARING_TRIMS && log_bytes <= self.config.hold_log_bytes;
-        let awaited = lagging.iter().filter(|follower| follower.active || spares);
-        awaited.fold(old, |old, follower| old.min(follower.matched))
+        let in_grace_period = self.lagging_trims <= LAGGING_GRACE_TRIMS && log_bytes <= self.config.hold_log_bytes;
+        let protected = lagging.iter().filter(|follower| follower.active || in_grace_period);
+        protected.fold(trim_index, |trim_index, follower| trim_index.min(follower.matched))
     }
 
     /// Returns the index after which all entries are retained for members that are catching up, or `u64::MAX`
     /// if there are none. Otherwise the log could be compacted past a large snapshot while it is being sent,
     /// and the member would need new snapshots forever.
-    fn held(&mut self, log_bytes: u64, now: u64) -> u64 {
-        if !self.leads() || log_bytes > self.config.hold_log_bytes {
+    fn catch_up_retention_index(&mut self, log_bytes: u64, now: u64) -> u64 {
+        if !self.is_leader() || log_bytes > self.config.hold_log_bytes {
             self.catching_up.clear();
             return u64::MAX;
         }
-        let enough = self.applied.saturating_sub(self.config.keep_entries);
+        let caught_up_index = self.applied.saturating_sub(self.config.keep_entries);
         let members = self.node.raft.prs();
-        self.catching_up.retain(|id, (matched, since)| {
+        self.catching_up.retain(|id, (matched, last_progress_at)| {
             let Some(progress) = members.get(*id) else {
                 return false;
             };
             if progress.matched > *matched {
                 *matched = progress.matched;
-                *since = now;
+                *last_progress_at = now;
             }
-            *matched < enough && now.saturating_sub(*since) < CATCH_UP_TICKS
+            *matched < caught_up_index && now.saturating_sub(*last_progress_at) < CATCH_UP_TIMEOUT_TICKS
         });
-        let transfers = self.outgoing.values().map(Outgoing::index);
+        let transfers = self.outgoing_snapshots.values().map(OutgoingSnapshot::index);
         let matched = self.catching_up.values().map(|(matched, _)| *matched);
         transfers.chain(matched).min().unwrap_or(u64::MAX)
     }
@@ -361,21 +361,21 @@ impl<F: FileSystem> Group<F> {
     /// Returns the group's status. The host fills in the host-wide log statistics.
     pub(crate) fn status(&self, now: u64) -> Status {
         let raft = &self.node.raft;
-        let leads = raft.state == StateRole::Leader;
+        let is_leader = raft.state == StateRole::Leader;
         let mut progress: Vec<PeerProgress> = raft
             .prs()
             .iter()
-            .filter(|(id, _)| leads && **id != self.config.node)
+            .filter(|(id, _)| is_leader && **id != self.config.node)
             .map(|(id, p)| PeerProgress {
                 id: *id,
                 matched: p.matched,
                 // A group hibernates only while all its members' nodes are alive.
                 active: self.asleep
                     || self
-                        .heard
+                        .last_seen
                         .get(id)
                         .is_some_and(|at| now.saturating_sub(*at) <= self.config.election_ticks as u64),
-                snapshot: self.outgoing.contains_key(id),
+                snapshot: self.outgoing_snapshots.contains_key(id),
             })
             .collect();
         progress.sort_by_key(|p| p.id);
@@ -386,22 +386,22 @@ impl<F: FileSystem> Group<F> {
             asleep: self.asleep,
             commit: raft.raft_log.committed,
             applied: self.applied,
-            first_index: self.node.store().truncated() + 1,
+            first_index: self.node.store().truncated_index() + 1,
             last_index: raft.raft_log.last_index(),
             log_bytes: 0,
             membership: self.membership().clone(),
             progress,
             syncs: 0,
             fsyncs: Vec::new(),
-            sync_classes: Vec::new(),
+            sync_buckets: Vec::new(),
             sync_total: std::time::Duration::ZERO,
         }
     }
 
     /// Whether the group may be removed from this node: it has ended, it has no known leader, or it is a
     /// hibernating follower and so cannot tell whether it still has one.
-    pub(crate) fn is_leftover(&self) -> bool {
-        self.has_ended() || self.known_leader().is_none() || (self.asleep && !self.leads())
+    pub(crate) fn is_removable(&self) -> bool {
+        self.has_ended() || self.known_leader().is_none() || (self.asleep && !self.is_leader())
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -410,7 +410,7 @@ impl<F: FileSystem> Group<F> {
 
     /// Deletes the state machine's data and fails all pending requests.
     pub(crate) fn remove(mut self) -> Result<Vec<Reply>, Fatal> {
-        let lost = if self.has_ended() {
+        let proposal_error = if self.has_ended() {
             ProposeError::Dropped
         } else {
             ProposeError::Unknown
@@ -419,13 +419,13 @@ impl<F: FileSystem> Group<F> {
             .remove()
             .map_err(|e| self.fatal("removing the state", &e))?;
         let id = self.id;
-        let proposals = self.proposals.expired(u64::MAX).into_iter();
-        let proposals = proposals.map(|request| Reply::Proposed(request, Err(lost.clone())));
-        let reads = self.reads.expired(u64::MAX).into_iter();
+        let proposals = self.proposals.take_expired(u64::MAX).into_iter();
+        let proposals = proposals.map(|request| Reply::Proposed(request, Err(proposal_error.clone())));
+        let reads = self.reads.take_expired(u64::MAX).into_iter();
         let reads = reads.map(|request| Reply::Read(request, Err(ReadError::NoGroup(id))));
         let changes = self.conf_changes.into_values();
         let changes = changes.map(|(request, _)| Reply::ConfChanged(request, Err(ConfChangeError::Unknown)));
-        let transfers = self.transfers.into_iter();
+        let transfers = self.leader_transfers.into_iter();
         let transfers =
             transfers.map(|(request, ..)| Reply::Transferred(request, Err(TransferError::NoGroup(id))));
         Ok(proposals.chain(reads).chain(changes).chain(transfers).collect())
@@ -444,12 +444,12 @@ impl<F: FileSystem> Group<F> {
     }
 
     /// Returns the applied index and the last log index.
-    pub(crate) fn progress(&self) -> (u64, u64) {
-        (self.applied, self.node.store().last())
+    pub(crate) fn applied_and_last_index(&self) -> (u64, u64) {
+        (self.applied, self.node.store().last_entry_index())
     }
 
-    pub(crate) fn found(&self) -> Found {
-        self.node.store().found()
+    pub(crate) fn log_summary(&self) -> LogSummary {
+        self.node.store().summary()
     }
 
     pub(crate) fn persist_machine(&mut self) -> Result<u64, Fatal> {
@@ -458,7 +458,7 @@ impl<F: FileSystem> Group<F> {
             .map_err(|e| self.fatal("syncing the state machine", &e))
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
@@ -467,9 +467,9 @@ impl<F: FileSystem> Group<F> {
         (id != raft::INVALID_ID).then_some(id)
     }
 
-    fn fatal(&self, what: &str, error: &dyn std::fmt::Display) -> Fatal {
+    fn fatal(&self, action: &str, error: &dyn std::fmt::Display) -> Fatal {
         Fatal {
-            what: format!("group {}: {what} failed: {error}", self.id),
+            reason: format!("group {}: {action} failed: {error}", self.id),
         }
     }
 

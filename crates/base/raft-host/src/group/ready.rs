@@ -14,29 +14,29 @@ use raft::StateRole;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raft_engine::env::FileSystem;
 
-use super::{Group, Snapshotted};
+use super::{Group, SnapshotPosition};
 use crate::convert;
 use crate::host::{Output, Reply};
 use crate::log::{Batch, Log};
 use crate::machine::{Committed, Payload};
 use crate::proposals::Origin;
 use crate::wire::MembershipRecord;
-use crate::{Applied, ConfChangeError, Fatal, GroupId, Membership, NodeId, Peer, ProposeError};
+use crate::{AppliedProposal, ConfChangeError, Fatal, GroupId, Membership, NodeId, Peer, ProposeError};
 
 /// Mirrors `ConfChangeV2`. It is decoded with prost, so that data from a peer never reaches the `raft`
 /// crate's parser.
 #[derive(Clone, PartialEq, prost::Message)]
-struct ChangeRecord {
+struct ConfChangeRecord {
     #[prost(int32, tag = "1")]
     transition: i32,
     #[prost(message, repeated, tag = "2")]
-    changes: Vec<SingleRecord>,
+    changes: Vec<ConfChangeSingleRecord>,
     #[prost(bytes = "vec", tag = "3")]
     context: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct SingleRecord {
+struct ConfChangeSingleRecord {
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "2")]
@@ -44,7 +44,7 @@ struct SingleRecord {
 }
 
 impl<F: FileSystem> Group<F> {
-    /// Does the part of a `Ready` that precedes the fsync, and adds its writes to `batch`. Returns whether
+    /// Does the part of a `Ready` that precedes the fsync, and adds its writes to `new_batch`. Returns whether
     /// there was a `Ready`.
     pub(crate) fn begin_ready(
         &mut self,
@@ -54,36 +54,36 @@ impl<F: FileSystem> Group<F> {
         out: &mut Output,
     ) -> Result<bool, Fatal> {
         self.apply_deferred(log, out)?;
-        self.submit_if_idle(out);
+        self.submit_batch_if_idle(out);
         if !self.node.has_ready() {
             return Ok(false);
         }
         let mut ready = self.node.ready();
         // This must precede the read states, so that those from another leader or term are invalidated.
-        self.note_leader(out);
+        self.update_leader(out);
         for state in ready.take_read_states() {
             let origin = Origin::decode(&state.request_ctx);
             if let Some(origin) = origin
                 && origin.node == self.config.node
                 && origin.incarnation == self.config.incarnation
             {
-                let asked_at = self.reads.confirmed(origin.seq, state.index);
-                asked_at.into_iter().for_each(|at| self.renew_lease(at));
+                let requested_at = self.reads.confirm(origin.seq, state.index);
+                requested_at.into_iter().for_each(|time| self.renew_lease(time));
             }
         }
         self.send(ready.take_messages(), now, out)?;
         if !ready.snapshot().is_empty() {
-            self.install(log, ready.snapshot().get_metadata().index, out)?;
+            self.install_snapshot(log, ready.snapshot().get_metadata().index, out)?;
         }
         self.apply(log, ready.take_committed_entries(), out)?;
-        self.answer_reads(out);
-        let forget = self.forgets_hard_state();
+        self.complete_reads(out);
+        let skip_hard_state = self.forgets_hard_state();
         let entries = ready.take_entries();
-        let hard = ready.hs().cloned();
+        let hard_state = ready.hs().cloned();
         let appended = self
             .node
             .mut_store()
-            .append(batch, entries, hard.as_ref(), forget);
+            .append(batch, entries, hard_state.as_ref(), skip_hard_state);
         appended.map_err(|e| self.fatal("adding to the log", &e))?;
         self.ready = Some(ready);
         Ok(true)
@@ -95,49 +95,49 @@ impl<F: FileSystem> Group<F> {
             return Ok(());
         };
         self.send(ready.take_persisted_messages(), now, out)?;
-        let mut light = self.node.advance_append(ready);
-        self.send(light.take_messages(), now, out)?;
-        self.apply(log, light.take_committed_entries(), out)?;
+        let mut light_ready = self.node.advance_append(ready);
+        self.send(light_ready.take_messages(), now, out)?;
+        self.apply(log, light_ready.take_committed_entries(), out)?;
         self.node.advance_apply_to(self.applied);
-        self.fix_timeout();
-        match self.node.store().damage() {
-            Some(what) => Err(Fatal { what }),
+        self.set_deterministic_timeout();
+        match self.node.store().read_error() {
+            Some(reason) => Err(Fatal { reason }),
             None => Ok(()),
         }
     }
 
-    fn install(&mut self, log: &mut Log<F>, index: u64, out: &mut Output) -> Result<(), Fatal> {
-        let Some((received, membership)) = self.received.take() else {
+    fn install_snapshot(&mut self, log: &mut Log<F>, index: u64, out: &mut Output) -> Result<(), Fatal> {
+        let Some((received, membership)) = self.pending_snapshot.take() else {
             return Err(self.fatal("installing a snapshot", &"its content is missing"));
         };
         let meta = received.head.snapshot.as_ref().filter(|m| m.index == index);
         let Some(meta) = meta else {
             return Err(self.fatal("installing a snapshot", &"another one was announced"));
         };
-        let place = Snapshotted {
+        let position = SnapshotPosition {
             index,
             term: meta.term,
-            membership: Some(convert::membership_to(&membership)),
+            membership: Some(convert::membership_to_record(&membership)),
         };
         // Persist the intent, restore the state machine, then reset the log. If a crash interrupts this,
         // `Group::open` finishes or aborts the installation.
-        let mut batch = log.batch();
-        let begun = self.node.mut_store().begin_install(&mut batch, place);
-        begun.map_err(|e| self.fatal("installing a snapshot", &e))?;
+        let mut batch = log.new_batch();
+        let begin_result = self.node.mut_store().begin_install(&mut batch, position);
+        begin_result.map_err(|e| self.fatal("installing a snapshot", &e))?;
         log.commit(batch)?;
         self.machine
             .restore(index, received.sink)
             .map_err(|e| self.fatal("restoring a snapshot", &e))?;
         let before = self.membership().clone();
-        let mut batch = log.batch();
-        let finished = self.node.mut_store().finish_install(&mut batch);
-        finished.map_err(|e| self.fatal("installing a snapshot", &e))?;
+        let mut batch = log.new_batch();
+        let finish_result = self.node.mut_store().finish_install(&mut batch);
+        finish_result.map_err(|e| self.fatal("installing a snapshot", &e))?;
         log.commit(batch)?;
         self.applied = index;
-        for id in self.proposals.jumped(meta.term) {
+        for id in self.proposals.on_snapshot_installed(meta.term) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
         }
-        announce(self.id, &before, membership, out);
+        publish_membership(self.id, &before, membership, out);
         Ok(())
     }
 
@@ -149,30 +149,30 @@ impl<F: FileSystem> Group<F> {
         entries: Vec<Entry>,
         out: &mut Output,
     ) -> Result<(), Fatal> {
-        let mut run: Vec<Entry> = Vec::new();
+        let mut normal_entries: Vec<Entry> = Vec::new();
         for entry in entries {
             if !self.deferred.is_empty() {
                 self.deferred.push(entry);
                 continue;
             }
             if entry.get_entry_type() == EntryType::EntryNormal {
-                run.push(entry);
+                normal_entries.push(entry);
                 continue;
             }
-            self.apply_run(&run, out)?;
-            run.clear();
+            self.apply_normal_entries(&normal_entries, out)?;
+            normal_entries.clear();
             if self.must_defer(&entry) {
                 self.defer(log, entry)?;
             } else {
-                self.apply_change(log, &entry, out)?;
+                self.apply_conf_change(log, &entry, out)?;
             }
         }
-        self.apply_run(&run, out)
+        self.apply_normal_entries(&normal_entries, out)
     }
 
-    fn apply_run(&mut self, run: &[Entry], out: &mut Output) -> Result<(), Fatal> {
-        let Some(last) = run.last() else { return Ok(()) };
-        let committed: Vec<Committed<'_>> = run
+    fn apply_normal_entries(&mut self, normal_entries: &[Entry], out: &mut Output) -> Result<(), Fatal> {
+        let Some(last) = normal_entries.last() else { return Ok(()) };
+        let committed: Vec<Committed<'_>> = normal_entries
             .iter()
             .map(|e| Committed {
                 index: e.index,
@@ -186,11 +186,11 @@ impl<F: FileSystem> Group<F> {
             })
             .collect();
         let responses = self.apply_to_machine(&committed)?;
-        for (entry, response) in run.iter().zip(responses) {
-            self.drop_overtaken(entry.term, out);
+        for (entry, response) in normal_entries.iter().zip(responses) {
+            self.fail_superseded_proposals(entry.term, out);
             let origin = Origin::decode(&entry.context).filter(|o| self.is_own(*o));
             if let Some(id) = origin.and_then(|o| self.proposals.take(o.seq)) {
-                let applied = Applied {
+                let applied = AppliedProposal {
                     index: entry.index,
                     term: entry.term,
                     response,
@@ -202,10 +202,10 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    fn apply_change(&mut self, log: &mut Log<F>, entry: &Entry, out: &mut Output) -> Result<(), Fatal> {
-        let record = ChangeRecord::decode(entry.data.as_ref())
+    fn apply_conf_change(&mut self, log: &mut Log<F>, entry: &Entry, out: &mut Output) -> Result<(), Fatal> {
+        let record = ConfChangeRecord::decode(entry.data.as_ref())
             .map_err(|e| self.fatal("reading a membership change", &e))?;
-        let (change, added) = library_change(&record);
+        let (change, added) = to_raft_conf_change(&record);
         let waiter = Origin::decode(&entry.context)
             .filter(|o| self.is_own(*o))
             .and_then(|o| self.conf_changes.remove(&o.seq));
@@ -217,14 +217,14 @@ impl<F: FileSystem> Group<F> {
                 self.step_down_if_removed();
                 let before = self.membership().clone();
                 let after = before.updated(&state, &added);
-                let mut batch = log.batch();
-                let noted = self
+                let mut batch = log.new_batch();
+                let stored = self
                     .node
                     .mut_store()
                     .set_membership(&mut batch, entry.index, after.clone());
-                noted.map_err(|e| self.fatal("noting the members", &e))?;
+                stored.map_err(|e| self.fatal("noting the members", &e))?;
                 log.commit(batch)?;
-                announce(self.id, &before, after.clone(), out);
+                publish_membership(self.id, &before, after.clone(), out);
                 Ok(after)
             }
         };
@@ -235,7 +235,7 @@ impl<F: FileSystem> Group<F> {
             term: entry.term,
             payload,
         }])?;
-        self.drop_overtaken(entry.term, out);
+        self.fail_superseded_proposals(entry.term, out);
         self.set_applied(entry.index);
         if let Some((id, _)) = waiter {
             out.replies.push(Reply::ConfChanged(id, outcome));
@@ -245,7 +245,7 @@ impl<F: FileSystem> Group<F> {
 
     /// Returns the voters that a membership change removes.
     pub(super) fn removed_voters(&self, entry: &Entry) -> Vec<NodeId> {
-        let Ok(record) = ChangeRecord::decode(entry.data.as_ref()) else {
+        let Ok(record) = ConfChangeRecord::decode(entry.data.as_ref()) else {
             return Vec::new();
         };
         let voters: Vec<NodeId> = self.membership().voters().collect();
@@ -296,8 +296,8 @@ impl<F: FileSystem> Group<F> {
     }
 
     /// Fails the pending proposals from terms before `term` with `Dropped`, so that their callers can retry.
-    fn drop_overtaken(&mut self, term: u64, out: &mut Output) {
-        for id in self.proposals.reached(term) {
+    fn fail_superseded_proposals(&mut self, term: u64, out: &mut Output) {
+        for id in self.proposals.on_entry_applied(term) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Dropped)));
         }
     }
@@ -308,7 +308,7 @@ impl<F: FileSystem> Group<F> {
 }
 
 /// Converts a decoded change to the `raft` crate's type, and extracts the peer addresses from its context.
-fn library_change(record: &ChangeRecord) -> (ConfChangeV2, Vec<Peer>) {
+fn to_raft_conf_change(record: &ConfChangeRecord) -> (ConfChangeV2, Vec<Peer>) {
     let mut change = ConfChangeV2::default();
     change.set_transition(match record.transition {
         1 => ConfChangeTransition::Implicit,
@@ -335,7 +335,7 @@ fn library_change(record: &ChangeRecord) -> (ConfChangeV2, Vec<Peer>) {
 }
 
 /// Adds a new membership, and the address changes that it implies, to the output.
-fn announce(group: GroupId, before: &Membership, after: Membership, out: &mut Output) {
+fn publish_membership(group: GroupId, before: &Membership, after: Membership, out: &mut Output) {
     for member in &after.members {
         if before.get(member.id) != Some(member) {
             out.addresses.push((member.id, Some(member.address.clone())));

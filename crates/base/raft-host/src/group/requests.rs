@@ -9,7 +9,7 @@ use raft_engine::env::FileSystem;
 
 use super::Group;
 use crate::host::{Output, Reply, RequestId};
-use crate::proposals::{Origin, Verdict, refusal};
+use crate::proposals::{Origin, ForwardAction, refusal_error};
 use crate::wire::{Body, Forward, MemberRecord, MembershipRecord, PeerMessage, Refuse};
 use crate::{ConfChange, ConfChangeError, NodeId, Peer, ProposeError, TransferError};
 
@@ -17,7 +17,7 @@ impl<F: FileSystem> Group<F> {
     pub(crate) fn propose(&mut self, id: RequestId, data: Bytes, now: u64, out: &mut Output) {
         let limit = self.config.max_proposal_bytes;
         let leader = self.known_leader();
-        let refused = if data.len() > limit {
+        let rejection = if data.len() > limit {
             Some(ProposeError::TooBig {
                 bytes: data.len(),
                 limit,
@@ -29,7 +29,7 @@ impl<F: FileSystem> Group<F> {
         } else {
             None
         };
-        if let Some(error) = refused {
+        if let Some(error) = rejection {
             out.replies.push(Reply::Proposed(id, Err(error)));
             return;
         }
@@ -37,16 +37,16 @@ impl<F: FileSystem> Group<F> {
         let seq = self
             .proposals
             .add(id, term, now + self.config.request_timeout_ticks);
-        if !self.leads() {
-            let pause = (self.config.election_ticks as u64).div_ceil(2);
-            self.proposals.resend_after(seq, data.clone(), now, pause);
+        if !self.is_leader() {
+            let resend_ticks = (self.config.election_ticks as u64).div_ceil(2);
+            self.proposals.resend_after(seq, data.clone(), now, resend_ticks);
         }
         let origin = Origin {
             node: self.config.node,
             incarnation: self.config.incarnation,
             seq,
         };
-        self.hold(origin, data, out);
+        self.add_to_batch(origin, data, out);
     }
 
     pub(super) fn forward(&self, to: NodeId, seq: u64, data: Bytes, out: &mut Output) {
@@ -61,34 +61,34 @@ impl<F: FileSystem> Group<F> {
 
     /// Retransmits forwarded proposals that may have been lost, for example while the connection to the
     /// leader was being reopened.
-    pub(super) fn forward_again(&mut self, now: u64, out: &mut Output) {
-        let Some(leader) = self.known_leader().filter(|_| !self.leads()) else {
+    pub(super) fn resend_forwarded(&mut self, now: u64, out: &mut Output) {
+        let Some(leader) = self.known_leader().filter(|_| !self.is_leader()) else {
             return;
         };
-        for (seq, data) in self.proposals.due(self.node.raft.term, now) {
+        for (seq, data) in self.proposals.due_for_resend(self.node.raft.term, now) {
             self.forward(leader, seq, data, out);
         }
     }
 
     /// Handles a proposal forwarded by a follower.
-    pub(super) fn forwarded(&mut self, from: NodeId, forward: Forward, out: &mut Output) {
+    pub(super) fn handle_forward(&mut self, from: NodeId, forward: Forward, out: &mut Output) {
         let origin = Origin {
             node: from,
             incarnation: forward.incarnation,
             seq: forward.seq,
         };
-        let leading = self.leads().then_some(self.node.raft.term);
-        match self.forwarded.judge(origin, forward.term, leading) {
-            Verdict::Ignore => {}
-            Verdict::Refuse => self.refuse(origin, false, out),
-            Verdict::Take if forward.data.len() > self.config.max_proposal_bytes => {
-                self.refuse(origin, true, out)
+        let leader_term = self.is_leader().then_some(self.node.raft.term);
+        match self.forwarded.decide(origin, forward.term, leader_term) {
+            ForwardAction::Ignore => {}
+            ForwardAction::Refuse => self.send_refusal(origin, false, out),
+            ForwardAction::Accept if forward.data.len() > self.config.max_proposal_bytes => {
+                self.send_refusal(origin, true, out)
             }
-            Verdict::Take => self.hold(origin, forward.data, out),
+            ForwardAction::Accept => self.add_to_batch(origin, forward.data, out),
         }
     }
 
-    pub(super) fn refuse(&self, origin: Origin, busy: bool, out: &mut Output) {
+    pub(super) fn send_refusal(&self, origin: Origin, busy: bool, out: &mut Output) {
         let Origin {
             node,
             incarnation,
@@ -105,12 +105,12 @@ impl<F: FileSystem> Group<F> {
     }
 
     /// Handles the leader's refusal of a proposal from this node.
-    pub(super) fn refused(&mut self, refuse: &Refuse, out: &mut Output) {
+    pub(super) fn handle_refusal(&mut self, refuse: &Refuse, out: &mut Output) {
         if refuse.incarnation != self.config.incarnation {
             return;
         }
         if let Some(id) = self.proposals.take(refuse.seq) {
-            let error = refusal(refuse.busy, self.known_leader());
+            let error = refusal_error(refuse.busy, self.known_leader());
             out.replies.push(Reply::Proposed(id, Err(error)));
         }
     }
@@ -122,11 +122,11 @@ impl<F: FileSystem> Group<F> {
     /// Requests one read index for all waiting reads under a new context, or confirms them locally if this
     /// leader holds a lease. `clock` must have been read after all inputs of the round arrived.
     pub(crate) fn issue_reads(&mut self, now: u64, clock: Option<Duration>) {
-        if self.known_leader().is_none() || (self.leads() && !self.node.raft.commit_to_current_term()) {
+        if self.known_leader().is_none() || (self.is_leader() && !self.node.raft.commit_to_current_term()) {
             return;
         }
         if self.holds_lease(clock) {
-            return self.reads.certain(self.node.raft.raft_log.committed);
+            return self.reads.confirm_locally(self.node.raft.raft_log.committed);
         }
         let clock = clock.unwrap_or_default();
         let Some(seq) = self.reads.issue(now, clock, self.reuses_read_context()) else {
@@ -140,8 +140,8 @@ impl<F: FileSystem> Group<F> {
         self.node.read_index(origin.encode());
     }
 
-    pub(crate) fn transfer(&mut self, id: RequestId, to: NodeId, now: u64, out: &mut Output) {
-        let error = if !self.leads() {
+    pub(crate) fn transfer_leader(&mut self, id: RequestId, to: NodeId, now: u64, out: &mut Output) {
+        let error = if !self.is_leader() {
             Some(TransferError::NotLeader {
                 leader: self.known_leader(),
             })
@@ -155,15 +155,15 @@ impl<F: FileSystem> Group<F> {
                 .push(Reply::Transferred(id, error.map_or(Ok(()), Err)));
             return;
         }
-        self.submit(out);
+        self.submit_batch(out);
         self.node.transfer_leader(to);
         // `raft` abandons the transfer after one election timeout.
-        self.transfers
+        self.leader_transfers
             .push((id, to, now + 2 * self.config.election_ticks as u64));
     }
 
     pub(crate) fn conf_change(&mut self, id: RequestId, change: &ConfChange, now: u64, out: &mut Output) {
-        self.submit(out);
+        self.submit_batch(out);
         let deadline = now + self.config.request_timeout_ticks;
         if let Err(error) = self.try_conf_change(id, change, deadline) {
             out.replies.push(Reply::ConfChanged(id, Err(error)));
@@ -176,7 +176,7 @@ impl<F: FileSystem> Group<F> {
         change: &ConfChange,
         deadline: u64,
     ) -> Result<(), ConfChangeError> {
-        if !self.leads() {
+        if !self.is_leader() {
             return Err(ConfChangeError::NotLeader {
                 leader: self.known_leader(),
             });
@@ -184,11 +184,11 @@ impl<F: FileSystem> Group<F> {
         if self.node.raft.has_pending_conf() || !self.membership().outgoing.is_empty() {
             return Err(ConfChangeError::Pending);
         }
-        let mut simple = Vec::new();
+        let mut singles = Vec::new();
         let mut peers = Vec::new();
-        self.check_change(change, &mut simple, &mut peers)?;
+        self.check_change(change, &mut singles, &mut peers)?;
         let mut message = ConfChangeV2::default();
-        message.set_changes(simple.into());
+        message.set_changes(singles.into());
         let record = MembershipRecord {
             members: peers
                 .into_iter()
@@ -217,16 +217,16 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// Validates `change`, and appends its individual changes to `simple` and the addresses that it carries
+    /// Validates `change`, and appends its individual changes to `singles` and the addresses that it carries
     /// to `peers`.
     fn check_change(
         &self,
         change: &ConfChange,
-        simple: &mut Vec<ConfChangeSingle>,
+        singles: &mut Vec<ConfChangeSingle>,
         peers: &mut Vec<Peer>,
     ) -> Result<(), ConfChangeError> {
         let members = self.membership();
-        let invalid = |what: String| Err(ConfChangeError::Invalid(what));
+        let invalid = |reason: String| Err(ConfChangeError::Invalid(reason));
         let (kind, id) = match change {
             ConfChange::AddLearner(peer) | ConfChange::AddVoter(peer) => {
                 if peer.id == 0 || members.get(peer.id).is_some() {
@@ -278,9 +278,9 @@ impl<F: FileSystem> Group<F> {
                     if matches!(inner, ConfChange::Joint(_)) {
                         return invalid("joint changes do not nest".to_owned());
                     }
-                    self.check_change(inner, simple, peers)?;
+                    self.check_change(inner, singles, peers)?;
                 }
-                if simple.is_empty() {
+                if singles.is_empty() {
                     return invalid("a joint change without changes".to_owned());
                 }
                 return Ok(());
@@ -289,7 +289,7 @@ impl<F: FileSystem> Group<F> {
         let mut single = ConfChangeSingle::default();
         single.set_change_type(kind);
         single.node_id = id;
-        simple.push(single);
+        singles.push(single);
         Ok(())
     }
 

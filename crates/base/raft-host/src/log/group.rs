@@ -12,9 +12,9 @@ use raft_engine::env::FileSystem;
 use raft_engine::{Command, Engine};
 
 use super::{Batch, EntryExt};
-use crate::convert::{membership_from, membership_to};
+use crate::convert::{membership_from_record, membership_to_record};
 use crate::wire::MembershipRecord;
-use crate::{Found, Membership, OpenError};
+use crate::{LogSummary, Membership, OpenError};
 
 /// Key of a group's [`HardStateRecord`].
 pub(super) const KEY_HARD_STATE: &[u8] = b"h";
@@ -27,7 +27,7 @@ const CACHE_BYTES: usize = 16 << 20;
 const IDLE_CACHE_BYTES: usize = 256 << 10;
 /// Index and term at which a new group's log starts. It is not 0, so that a member that joins with an empty
 /// log always gets a snapshot, which includes the membership.
-const FIRST: u64 = 1;
+const INITIAL_INDEX_AND_TERM: u64 = 1;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct HardStateRecord {
@@ -41,7 +41,7 @@ struct HardStateRecord {
 
 /// A snapshot's log position, with the membership at that position.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Snapshotted {
+pub(crate) struct SnapshotPosition {
     #[prost(uint64, tag = "1")]
     pub(crate) index: u64,
     #[prost(uint64, tag = "2")]
@@ -70,17 +70,17 @@ struct GroupRecord {
     memberships: Vec<MembershipAt>,
     /// A snapshot whose content is being installed in the state machine.
     #[prost(message, optional, tag = "4")]
-    installing: Option<Snapshotted>,
+    installing: Option<SnapshotPosition>,
 }
 
 pub(crate) struct GroupLog<F: FileSystem> {
     engine: Arc<Engine<F>>,
     group: u64,
-    hard: HardState,
+    hard_state: HardState,
     record: GroupRecord,
     /// The contributions of the stored group record (0) and hard state (1) to the log's digest.
     digests: [u32; 2],
-    last: u64,
+    last_index: u64,
     last_term: u64,
     cache: VecDeque<Entry>,
     cache_bytes: usize,
@@ -88,7 +88,7 @@ pub(crate) struct GroupLog<F: FileSystem> {
     applied: u64,
     membership: Membership,
     /// The first read error. It is stored here because `raft` does not reliably propagate storage errors.
-    damage: RefCell<Option<String>>,
+    read_error: RefCell<Option<String>>,
 }
 
 impl<F: FileSystem> GroupLog<F> {
@@ -99,21 +99,21 @@ impl<F: FileSystem> GroupLog<F> {
         initial: &Membership,
         batch: &mut Batch,
     ) -> Result<GroupLog<F>, OpenError> {
-        let damaged = |what: String| OpenError::Damaged {
+        let damaged = |reason: String| OpenError::Damaged {
             dir: dir.to_owned(),
-            what,
+            reason,
         };
         let mut log = GroupLog {
-            hard: HardState::default(),
+            hard_state: HardState::default(),
             record: GroupRecord::default(),
             digests: [0; 2],
-            last: 0,
+            last_index: 0,
             last_term: 0,
             cache: VecDeque::new(),
             cache_bytes: 0,
             applied: 0,
             membership: Membership::default(),
-            damage: RefCell::new(None),
+            read_error: RefCell::new(None),
             group,
             engine,
         };
@@ -122,51 +122,51 @@ impl<F: FileSystem> GroupLog<F> {
             Some(bytes) => {
                 log.record = GroupRecord::decode(bytes.as_slice())
                     .map_err(|e| damaged(format!("the record of group {group}: {e}")))?;
-                let hard = log.engine.get(group, KEY_HARD_STATE).unwrap_or_default();
+                let stored_hard_state = log.engine.get(group, KEY_HARD_STATE).unwrap_or_default();
                 log.digests = [
-                    super::digest(group, KEY_GROUP, &bytes),
-                    super::digest(group, KEY_HARD_STATE, &hard),
+                    super::record_digest(group, KEY_GROUP, &bytes),
+                    super::record_digest(group, KEY_HARD_STATE, &stored_hard_state),
                 ];
-                let hard = HardStateRecord::decode(hard.as_slice())
+                let stored_hard_state = HardStateRecord::decode(stored_hard_state.as_slice())
                     .map_err(|e| damaged(format!("the hard state of group {group}: {e}")))?;
-                log.hard.term = hard.term;
-                log.hard.vote = hard.vote;
-                log.hard.commit = hard.commit;
+                log.hard_state.term = stored_hard_state.term;
+                log.hard_state.vote = stored_hard_state.vote;
+                log.hard_state.commit = stored_hard_state.commit;
             }
         }
-        log.last = log.engine.last_index(group).unwrap_or(log.record.truncated_index);
+        log.last_index = log.engine.last_index(group).unwrap_or(log.record.truncated_index);
         if log
             .engine
             .first_index(group)
             .is_some_and(|first| first > log.record.truncated_index + 1)
-            || log.last < log.record.truncated_index
-            || log.hard.commit > log.last
+            || log.last_index < log.record.truncated_index
+            || log.hard_state.commit > log.last_index
         {
             return Err(damaged(format!(
                 "group {group} has entries from {:?} to {}, but should have all from {} to at least {}",
                 log.engine.first_index(group),
-                log.last,
+                log.last_index,
                 log.record.truncated_index + 1,
-                log.hard.commit
+                log.hard_state.commit
             )));
         }
         log.last_term = log
-            .term(log.last)
+            .term(log.last_index)
             .map_err(|e| damaged(format!("group {group}: {e}")))?;
         Ok(log)
     }
 
     fn create(&mut self, initial: &Membership, batch: &mut Batch) -> Result<(), String> {
         if !initial.members.is_empty() {
-            self.record.truncated_index = FIRST;
-            self.record.truncated_term = FIRST;
-            self.hard.term = FIRST;
-            self.hard.commit = FIRST;
+            self.record.truncated_index = INITIAL_INDEX_AND_TERM;
+            self.record.truncated_term = INITIAL_INDEX_AND_TERM;
+            self.hard_state.term = INITIAL_INDEX_AND_TERM;
+            self.hard_state.commit = INITIAL_INDEX_AND_TERM;
         }
         let index = self.record.truncated_index;
         self.record.memberships = vec![MembershipAt {
             index,
-            membership: Some(membership_to(initial)),
+            membership: Some(membership_to_record(initial)),
         }];
         self.put_record(batch)?;
         self.put_hard_state(batch)
@@ -174,29 +174,29 @@ impl<F: FileSystem> GroupLog<F> {
 
     /// Whether the log has never been compacted. Only then may the state machine be behind the start of the
     /// log.
-    pub(crate) fn is_beginning(&self) -> bool {
-        self.record.truncated_index <= FIRST
+    pub(crate) fn is_uncompacted(&self) -> bool {
+        self.record.truncated_index <= INITIAL_INDEX_AND_TERM
     }
 
-    pub(crate) fn truncated(&self) -> u64 {
+    pub(crate) fn truncated_index(&self) -> u64 {
         self.record.truncated_index
     }
 
-    pub(crate) fn last(&self) -> u64 {
-        self.last
+    pub(crate) fn last_entry_index(&self) -> u64 {
+        self.last_index
     }
 
     pub(crate) fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    pub(crate) fn installing(&self) -> Option<&Snapshotted> {
+    pub(crate) fn installing(&self) -> Option<&SnapshotPosition> {
         self.record.installing.as_ref()
     }
 
     /// Returns the first error from reading the log. The group cannot continue after one.
-    pub(crate) fn damage(&self) -> Option<String> {
-        self.damage.borrow().clone()
+    pub(crate) fn read_error(&self) -> Option<String> {
+        self.read_error.borrow().clone()
     }
 
     /// Starts the replay at `applied`, with the membership at that index.
@@ -204,29 +204,29 @@ impl<F: FileSystem> GroupLog<F> {
     /// A power failure can lose the commit index but not a stored membership, which was written only after
     /// its entry was committed. The commit index is therefore raised to the newest membership's index.
     /// Otherwise the member could request votes from nodes that were removed and may no longer exist.
-    pub(crate) fn begin_at(&mut self, applied: u64) {
+    pub(crate) fn start_replay_at(&mut self, applied: u64) {
         self.applied = applied;
-        let changed = self.record.memberships.last().map_or(0, |newest| newest.index);
-        self.hard.commit = self.hard.commit.max(applied).max(changed.min(self.last));
-        let at = self.record.memberships.iter().rev().find(|m| m.index <= applied);
-        let record = at.and_then(|m| m.membership.as_ref());
-        self.membership = record.map(membership_from).unwrap_or_default();
+        let last_change_index = self.record.memberships.last().map_or(0, |newest| newest.index);
+        self.hard_state.commit = self.hard_state.commit.max(applied).max(last_change_index.min(self.last_index));
+        let effective = self.record.memberships.iter().rev().find(|m| m.index <= applied);
+        let record = effective.and_then(|m| m.membership.as_ref());
+        self.membership = record.map(membership_from_record).unwrap_or_default();
     }
 
     /// Treats all entries as committed. This is persisted only with the next write of the hard state.
     pub(crate) fn commit_everything(&mut self) {
-        self.hard.commit = self.last;
+        self.hard_state.commit = self.last_index;
     }
 
-    pub(crate) fn found(&self) -> Found {
+    pub(crate) fn summary(&self) -> LogSummary {
         let newest = self.record.memberships.last().and_then(|m| m.membership.as_ref());
-        Found {
-            term: self.hard.term,
-            committed: self.hard.commit,
+        LogSummary {
+            term: self.hard_state.term,
+            committed: self.hard_state.commit,
             first_index: self.record.truncated_index + 1,
-            last_index: self.last,
+            last_index: self.last_index,
             last_term: self.last_term,
-            membership: newest.map(membership_from).unwrap_or_default(),
+            membership: newest.map(membership_from_record).unwrap_or_default(),
         }
     }
 
@@ -240,17 +240,17 @@ impl<F: FileSystem> GroupLog<F> {
         &mut self,
         batch: &mut Batch,
         entries: Vec<Entry>,
-        hard: Option<&HardState>,
+        hard_state: Option<&HardState>,
         forget_hard_state: bool,
     ) -> Result<(), String> {
-        let mut write_hard = !entries.is_empty();
-        if let Some(hard) = hard {
-            let is_election = hard.term != self.hard.term || hard.vote != self.hard.vote;
-            batch.has_election |= is_election;
-            write_hard |= is_election;
-            self.hard = hard.clone();
+        let mut write_hard_state = !entries.is_empty();
+        if let Some(hard_state) = hard_state {
+            let term_or_vote_changed = hard_state.term != self.hard_state.term || hard_state.vote != self.hard_state.vote;
+            batch.changes_term_or_vote |= term_or_vote_changed;
+            write_hard_state |= term_or_vote_changed;
+            self.hard_state = hard_state.clone();
         }
-        if write_hard && !forget_hard_state {
+        if write_hard_state && !forget_hard_state {
             self.put_hard_state(batch)?;
         }
         let Some(first) = entries.first().map(|e| e.index) else {
@@ -261,31 +261,31 @@ impl<F: FileSystem> GroupLog<F> {
             .add_entries::<EntryExt>(self.group, &entries)
             .map_err(|e| e.to_string())?;
         while self.cache.back().is_some_and(|e| e.index >= first) {
-            self.cache_bytes -= self.cache.pop_back().map_or(0, |e| size(&e));
+            self.cache_bytes -= self.cache.pop_back().map_or(0, |e| entry_size(&e));
         }
         for entry in entries {
-            self.last = entry.index;
+            self.last_index = entry.index;
             self.last_term = entry.term;
-            self.cache_bytes += size(&entry);
+            self.cache_bytes += entry_size(&entry);
             self.cache.push_back(entry);
         }
         while self.cache_bytes > CACHE_BYTES && self.cache.len() > 1 {
-            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| size(&e));
+            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| entry_size(&e));
         }
         Ok(())
     }
 
     /// Shrinks the cache to `IDLE_CACHE_BYTES` by evicting entries before `index`, which no up-to-date member
     /// needs.
-    pub(crate) fn release(&mut self, index: u64) {
+    pub(crate) fn evict_before(&mut self, index: u64) {
         while self.cache_bytes > IDLE_CACHE_BYTES && self.cache.front().is_some_and(|e| e.index < index) {
-            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| size(&e));
+            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| entry_size(&e));
         }
     }
 
     /// Stores that the entries up to `index`, which are on disk, are committed.
     pub(crate) fn set_committed(&mut self, batch: &mut Batch, index: u64) -> Result<(), String> {
-        self.hard.commit = self.hard.commit.max(index);
+        self.hard_state.commit = self.hard_state.commit.max(index);
         self.put_hard_state(batch)
     }
 
@@ -299,7 +299,7 @@ impl<F: FileSystem> GroupLog<F> {
         self.record.memberships.retain(|m| m.index < index);
         self.record.memberships.push(MembershipAt {
             index,
-            membership: Some(membership_to(&membership)),
+            membership: Some(membership_to_record(&membership)),
         });
         self.membership = membership;
         self.put_record(batch)
@@ -322,13 +322,13 @@ impl<F: FileSystem> GroupLog<F> {
             .records
             .add_command(self.group, Command::Compact { index: index + 1 });
         while self.cache.front().is_some_and(|e| e.index <= index) {
-            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| size(&e));
+            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| entry_size(&e));
         }
         Ok(())
     }
 
     /// Records that the state machine is about to be replaced by a snapshot.
-    pub(crate) fn begin_install(&mut self, batch: &mut Batch, snapshot: Snapshotted) -> Result<(), String> {
+    pub(crate) fn begin_install(&mut self, batch: &mut Batch, snapshot: SnapshotPosition) -> Result<(), String> {
         self.record.installing = Some(snapshot);
         self.put_record(batch)
     }
@@ -340,7 +340,7 @@ impl<F: FileSystem> GroupLog<F> {
         };
         batch.records.add_command(self.group, Command::Clean);
         let membership = snapshot.membership;
-        self.membership = membership.as_ref().map(membership_from).unwrap_or_default();
+        self.membership = membership.as_ref().map(membership_from_record).unwrap_or_default();
         self.record = GroupRecord {
             truncated_index: snapshot.index,
             truncated_term: snapshot.term,
@@ -352,11 +352,11 @@ impl<F: FileSystem> GroupLog<F> {
         };
         self.cache.clear();
         self.cache_bytes = 0;
-        self.last = snapshot.index;
+        self.last_index = snapshot.index;
         self.last_term = snapshot.term;
         self.applied = snapshot.index;
-        self.hard.commit = self.hard.commit.max(snapshot.index);
-        self.hard.term = self.hard.term.max(snapshot.term);
+        self.hard_state.commit = self.hard_state.commit.max(snapshot.index);
+        self.hard_state.term = self.hard_state.term.max(snapshot.term);
         self.put_record(batch)?;
         self.put_hard_state(batch)
     }
@@ -368,12 +368,12 @@ impl<F: FileSystem> GroupLog<F> {
     }
 
     /// Deletes everything except the term and vote.
-    pub(crate) fn forget(&mut self, batch: &mut Batch) -> Result<(), String> {
-        if self.last == 0 {
+    pub(crate) fn clear(&mut self, batch: &mut Batch) -> Result<(), String> {
+        if self.last_index == 0 {
             return Ok(());
         }
         batch.records.add_command(self.group, Command::Clean);
-        self.hard.commit = 0;
+        self.hard_state.commit = 0;
         self.record = GroupRecord {
             memberships: vec![MembershipAt {
                 index: 0,
@@ -392,19 +392,19 @@ impl<F: FileSystem> GroupLog<F> {
 
     fn put_hard_state(&mut self, batch: &mut Batch) -> Result<(), String> {
         let record = HardStateRecord {
-            term: self.hard.term,
-            vote: self.hard.vote,
-            commit: self.hard.commit,
+            term: self.hard_state.term,
+            vote: self.hard_state.vote,
+            commit: self.hard_state.commit,
         };
         self.put(batch, 1, KEY_HARD_STATE, record.encode_to_vec())
     }
 
     /// Adds a record to the batch, and replaces its previous contribution to the log's digest.
-    fn put(&mut self, batch: &mut Batch, place: usize, key: &[u8], value: Vec<u8>) -> Result<(), String> {
-        if let Some(share) = self.digests.get_mut(place) {
-            let new = super::digest(self.group, key, &value);
-            batch.digest ^= *share ^ new;
-            *share = new;
+    fn put(&mut self, batch: &mut Batch, digest_slot: usize, key: &[u8], value: Vec<u8>) -> Result<(), String> {
+        if let Some(stored_digest) = self.digests.get_mut(digest_slot) {
+            let new_digest = super::record_digest(self.group, key, &value);
+            batch.digest ^= *stored_digest ^ new_digest;
+            *stored_digest = new_digest;
         }
         batch
             .records
@@ -417,21 +417,21 @@ impl<F: FileSystem> GroupLog<F> {
         self.cache.get(usize::try_from(index.checked_sub(first)?).ok()?)
     }
 
-    fn failed(&self, index: u64, error: &str) -> raft::Error {
-        let what = format!("reading entry {index} of group {} failed: {error}", self.group);
-        self.damage.borrow_mut().get_or_insert(what.clone());
-        raft::Error::Store(StorageError::Other(what.into()))
+    fn record_read_error(&self, index: u64, error: &str) -> raft::Error {
+        let message = format!("reading entry {index} of group {} failed: {error}", self.group);
+        self.read_error.borrow_mut().get_or_insert(message.clone());
+        raft::Error::Store(StorageError::Other(message.into()))
     }
 }
 
 /// Returns an entry's approximate size in memory.
-fn size(entry: &Entry) -> usize {
+fn entry_size(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + 64
 }
 
 impl<F: FileSystem> Storage for GroupLog<F> {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard.clone(), self.membership.conf_state()))
+        Ok(RaftState::new(self.hard_state.clone(), self.membership.conf_state()))
     }
 
     fn entries(
@@ -444,28 +444,28 @@ impl<F: FileSystem> Storage for GroupLog<F> {
         if low <= self.record.truncated_index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        if high > self.last + 1 {
+        if high > self.last_index + 1 {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
         let max = max_size.into().unwrap_or(u64::MAX);
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut bytes = 0u64;
         for index in low..high {
             let entry = match self.cached(index) {
                 Some(entry) => entry.clone(),
                 None => match self.engine.get_entry::<EntryExt>(self.group, index) {
                     Ok(Some(entry)) if entry.index == index => entry,
-                    Ok(_) => return Err(self.failed(index, "it is missing")),
-                    Err(e) => return Err(self.failed(index, &e.to_string())),
+                    Ok(_) => return Err(self.record_read_error(index, "it is missing")),
+                    Err(e) => return Err(self.record_read_error(index, &e.to_string())),
                 },
             };
-            bytes += size(&entry) as u64;
-            if bytes > max && !found.is_empty() {
+            bytes += entry_size(&entry) as u64;
+            if bytes > max && !entries.is_empty() {
                 break;
             }
-            found.push(entry);
+            entries.push(entry);
         }
-        Ok(found)
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -475,10 +475,10 @@ impl<F: FileSystem> Storage for GroupLog<F> {
         if index < self.record.truncated_index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        if index > self.last {
+        if index > self.last_index {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        if index == self.last && self.last_term > 0 {
+        if index == self.last_index && self.last_term > 0 {
             return Ok(self.last_term);
         }
         if let Some(entry) = self.cached(index) {
@@ -486,8 +486,8 @@ impl<F: FileSystem> Storage for GroupLog<F> {
         }
         match self.engine.get_entry::<EntryExt>(self.group, index) {
             Ok(Some(entry)) => Ok(entry.term),
-            Ok(None) => Err(self.failed(index, "it is missing")),
-            Err(e) => Err(self.failed(index, &e.to_string())),
+            Ok(None) => Err(self.record_read_error(index, "it is missing")),
+            Err(e) => Err(self.record_read_error(index, &e.to_string())),
         }
     }
 
@@ -496,7 +496,7 @@ impl<F: FileSystem> Storage for GroupLog<F> {
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last)
+        Ok(self.last_index)
     }
 
     /// Returns only the snapshot's metadata. Its content is read from the state machine when the message is

@@ -14,23 +14,23 @@ use crate::{Membership, OpenError};
 
 const GROUP: u64 = 1;
 
-struct Opened {
+struct OpenLog {
     log: Log<DefaultFileSystem>,
     group: GroupLog<DefaultFileSystem>,
 }
 
-fn open(dir: &Path) -> Result<Opened, OpenError> {
+fn open(dir: &Path) -> Result<OpenLog, OpenError> {
     let config = LogConfig {
         prefill_bytes: 0,
         ..LogConfig::default()
     };
     let mut log = Log::open(dir, &config, Arc::new(DefaultFileSystem))?;
-    let group = log.group(GROUP, &Membership::default())?;
-    Ok(Opened { log, group })
+    let group = log.open_group(GROUP, &Membership::default())?;
+    Ok(OpenLog { log, group })
 }
 
-/// Writes five entries and a vote, applies `harm` to the log and reopens it. Returns the last index.
-fn reopened_after(harm: impl FnOnce(&mut Opened)) -> Result<u64, OpenError> {
+/// Writes five entries and a vote, applies `tamper` to the log and reopens it. Returns the last index.
+fn reopen_after(tamper: impl FnOnce(&mut OpenLog)) -> Result<u64, OpenError> {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path()).unwrap();
     let entry = |index| Entry {
@@ -38,26 +38,26 @@ fn reopened_after(harm: impl FnOnce(&mut Opened)) -> Result<u64, OpenError> {
         term: 2,
         ..Entry::default()
     };
-    let hard = HardState {
+    let hard_state = HardState {
         term: 2,
         vote: 3,
         commit: 5,
         ..HardState::default()
     };
-    let mut batch = opened.log.batch();
+    let mut batch = opened.log.new_batch();
     let entries = (1..=5).map(entry).collect();
     opened
         .group
-        .append(&mut batch, entries, Some(&hard), false)
+        .append(&mut batch, entries, Some(&hard_state), false)
         .unwrap();
     opened.log.commit(batch).unwrap();
-    harm(&mut opened);
+    tamper(&mut opened);
     drop(opened);
-    open(dir.path()).map(|opened| opened.group.last())
+    open(dir.path()).map(|opened| opened.group.last_entry_index())
 }
 
 /// Writes to the engine directly, bypassing the log's digest, to simulate a lost record.
-fn behind_its_back(opened: &Opened, change: impl FnOnce(&mut LogBatch)) {
+fn write_bypassing_digest(opened: &OpenLog, change: impl FnOnce(&mut LogBatch)) {
     let mut records = LogBatch::default();
     change(&mut records);
     opened.log.engine.write(&mut records, true).unwrap();
@@ -65,35 +65,35 @@ fn behind_its_back(opened: &Opened, change: impl FnOnce(&mut LogBatch)) {
 
 #[track_caller]
 fn assert_damaged(outcome: Result<u64, OpenError>, expected: &str) {
-    let is_refused = matches!(&outcome, Err(OpenError::Damaged { what, .. }) if what.contains(expected));
+    let is_refused = matches!(&outcome, Err(OpenError::Damaged { reason: what, .. }) if what.contains(expected));
     assert!(is_refused, "{outcome:?}");
 }
 
 #[test]
 fn a_log_that_lost_a_vote_or_a_groups_record_is_refused() {
-    assert_eq!(reopened_after(|_| ()).unwrap(), 5);
+    assert_eq!(reopen_after(|_| ()).unwrap(), 5);
     for key in [KEY_HARD_STATE, KEY_GROUP] {
-        let lose = |records: &mut LogBatch| records.delete(GROUP, key.to_vec());
-        let outcome = reopened_after(|opened| behind_its_back(opened, lose));
+        let delete_record = |records: &mut LogBatch| records.delete(GROUP, key.to_vec());
+        let outcome = reopen_after(|opened| write_bypassing_digest(opened, delete_record));
         assert_damaged(outcome, "corrupt or missing");
     }
 }
 
 #[test]
 fn a_log_that_lost_entries_at_either_end_is_refused() {
-    let compacted = reopened_after(|opened| {
-        let mut batch = opened.log.batch();
+    let compacted = reopen_after(|opened| {
+        let mut batch = opened.log.new_batch();
         opened.group.compact(&mut batch, 2).unwrap();
         opened.log.commit(batch).unwrap();
     });
     assert_eq!(compacted.unwrap(), 5);
 
-    let lose_first = |records: &mut LogBatch| records.add_command(GROUP, Command::Compact { index: 2 });
-    let outcome = reopened_after(|opened| behind_its_back(opened, lose_first));
+    let drop_first_entry = |records: &mut LogBatch| records.add_command(GROUP, Command::Compact { index: 2 });
+    let outcome = reopen_after(|opened| write_bypassing_digest(opened, drop_first_entry));
     assert_damaged(outcome, "should have all from 1 to at least 5");
 
-    let outcome = reopened_after(|opened| {
-        let mut batch = opened.log.batch();
+    let outcome = reopen_after(|opened| {
+        let mut batch = opened.log.new_batch();
         opened.group.set_committed(&mut batch, 6).unwrap();
         opened.log.commit(batch).unwrap();
     });
@@ -101,7 +101,7 @@ fn a_log_that_lost_entries_at_either_end_is_refused() {
 }
 
 #[test]
-fn a_torn_slot_of_the_mark_costs_one_number() {
+fn a_torn_mark_slot_falls_back_to_the_previous_number() {
     let dir = tempfile::tempdir().unwrap();
     let open = || Mark::open(dir.path(), &Arc::new(DefaultFileSystem)).unwrap();
     let (mut mark, _) = open();
@@ -118,7 +118,7 @@ fn a_torn_slot_of_the_mark_costs_one_number() {
 }
 
 #[test]
-fn a_log_is_begun_only_where_its_group_has_none() {
+fn bootstrap_fails_if_the_group_already_exists() {
     let dir = tempfile::tempdir().unwrap();
     let config = LogConfig {
         prefill_bytes: 0,
@@ -128,7 +128,7 @@ fn a_log_is_begun_only_where_its_group_has_none() {
         id: 1,
         address: String::new(),
     }];
-    let begin = || crate::offline::begin(dir.path(), &config, Arc::new(DefaultFileSystem), GROUP, &members);
-    begin().unwrap();
-    assert!(matches!(begin(), Err(OpenError::Config(_))));
+    let try_bootstrap = || crate::offline::bootstrap(dir.path(), &config, Arc::new(DefaultFileSystem), GROUP, &members);
+    try_bootstrap().unwrap();
+    assert!(matches!(try_bootstrap(), Err(OpenError::Config(_))));
 }

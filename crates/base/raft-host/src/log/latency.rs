@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-const SAMPLES: usize = 9;
+const MAX_SAMPLES: usize = 9;
 /// With fewer samples, a single stall could determine the median.
 const MIN_SAMPLES: usize = 3;
 /// Samples older than this are ignored.
-const WINDOW: Duration = Duration::from_secs(120);
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(120);
 /// A sync that has been running for this long is reported without waiting for it to finish.
-const HUNG: Duration = Duration::from_secs(10);
+const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct SyncLatency(Mutex<Samples>);
@@ -19,7 +19,7 @@ pub(crate) struct SyncLatency(Mutex<Samples>);
 struct Samples {
     running_since: Option<Instant>,
     /// End time and duration of the most recent syncs, newest first.
-    ended: VecDeque<(Instant, Duration)>,
+    completed: VecDeque<(Instant, Duration)>,
 }
 
 impl SyncLatency {
@@ -31,31 +31,31 @@ impl SyncLatency {
         self.lock().running_since = Some(now);
     }
 
-    pub(crate) fn end(&self, took: Duration) {
+    pub(crate) fn end(&self, duration: Duration) {
         let mut samples = self.lock();
-        if let Some(began) = samples.running_since.take() {
-            samples.ended.truncate(SAMPLES - 1);
-            samples.ended.push_front((began + took, took));
+        if let Some(started_at) = samples.running_since.take() {
+            samples.completed.truncate(MAX_SAMPLES - 1);
+            samples.completed.push_front((started_at + duration, duration));
         }
     }
 
     /// Returns the median of the recent samples, or the age of a stalled sync if that is larger. Zero if
     /// there is neither.
-    pub(crate) fn at(&self, now: Instant) -> Duration {
+    pub(crate) fn current(&self, now: Instant) -> Duration {
         let samples = self.lock();
         let recent = samples
-            .ended
+            .completed
             .iter()
-            .filter(|(ended, _)| now.duration_since(*ended) < WINDOW);
-        let mut recent: Vec<Duration> = recent.map(|(_, took)| *took).collect();
+            .filter(|(ended_at, _)| now.duration_since(*ended_at) < MAX_SAMPLE_AGE);
+        let mut recent: Vec<Duration> = recent.map(|(_, duration)| *duration).collect();
         recent.sort_unstable();
         let median = recent
             .get(recent.len() / 2)
             .filter(|_| recent.len() >= MIN_SAMPLES);
-        let running = samples.running_since.map(|began| now.duration_since(began));
+        let running = samples.running_since.map(|started_at| now.duration_since(started_at));
         median
             .copied()
-            .max(running.filter(|time| *time >= HUNG))
+            .max(running.filter(|time| *time >= STALL_THRESHOLD))
             .unwrap_or_default()
     }
 }
@@ -65,22 +65,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lasting_slowness_and_a_hang_count_but_one_stall_does_not() {
+    fn sustained_slowness_and_a_hang_are_reported_but_one_slow_sync_is_not() {
         let latency = SyncLatency::default();
         let now = Instant::now();
-        let after = |times_ms: &[u64]| {
+        let latency_after = |times_ms: &[u64]| {
             for ms in times_ms {
                 latency.begin(now);
                 latency.end(Duration::from_millis(*ms));
             }
-            latency.at(now).as_millis()
+            latency.current(now).as_millis()
         };
         assert_eq!(
-            [after(&[3000]), after(&[1; 20]), after(&[700; 4]), after(&[700])],
+            [latency_after(&[3000]), latency_after(&[1; 20]), latency_after(&[700; 4]), latency_after(&[700])],
             [0, 1, 1, 700]
         );
-        assert_eq!(latency.at(now + 2 * WINDOW), Duration::ZERO);
+        assert_eq!(latency.current(now + 2 * MAX_SAMPLE_AGE), Duration::ZERO);
         latency.begin(now);
-        assert_eq!(latency.at(now + HUNG), HUNG);
+        assert_eq!(latency.current(now + STALL_THRESHOLD), STALL_THRESHOLD);
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raft_engine::env::{FileSystem, Permission};
 
 /// Offset between the two slots. They are in different sectors, so that one torn sector cannot destroy both.
-const SLOT: u64 = 4096;
+const SLOT_STRIDE_BYTES: u64 = 4096;
 /// A slot holds the number (8 bytes) and its CRC32 (4 bytes), both little-endian.
 const SLOT_BYTES: usize = 12;
 
@@ -30,17 +30,17 @@ impl<F: FileSystem> Mark<F> {
         };
         let handle = Arc::new(handle);
         let mut reader = file_system.new_reader(handle.clone())?;
-        let mut marked = 0;
+        let mut highest = 0;
         for slot in 0..2 {
-            marked = marked.max(read_slot(&mut reader, slot * SLOT)?.unwrap_or(0));
+            highest = highest.max(read_slot(&mut reader, slot * SLOT_STRIDE_BYTES)?.unwrap_or(0));
         }
         let writer = file_system.new_writer(handle)?;
         Ok((
             Mark {
                 writer,
-                next_slot: (marked + 1) % 2,
+                next_slot: (highest + 1) % 2,
             },
-            marked,
+            highest,
         ))
     }
 
@@ -49,7 +49,7 @@ impl<F: FileSystem> Mark<F> {
         let (value, crc) = slot.split_at_mut(8);
         value.copy_from_slice(&number.to_le_bytes());
         crc.copy_from_slice(&crc32fast::hash(&number.to_le_bytes()).to_le_bytes());
-        self.writer.seek(SeekFrom::Start(self.next_slot * SLOT))?;
+        self.writer.seek(SeekFrom::Start(self.next_slot * SLOT_STRIDE_BYTES))?;
         self.writer.write_all(&slot)?;
         self.next_slot = (self.next_slot + 1) % 2;
         Ok(())

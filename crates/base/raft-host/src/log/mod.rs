@@ -28,10 +28,10 @@ use prost::Message as _;
 use raft_engine::env::FileSystem;
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
-pub(crate) use group::{GroupLog, Snapshotted};
+pub(crate) use group::{GroupLog, SnapshotPosition};
 pub(crate) use latency::SyncLatency;
 use mark::Mark;
-pub use times::SYNC_CLASSES_US;
+pub use times::SYNC_BUCKETS_US;
 use times::SyncTimes;
 
 use crate::config::LogConfig;
@@ -80,7 +80,7 @@ pub(crate) struct Batch {
     /// How the batch changes the digest of all groups' records.
     digest: u32,
     /// Whether the batch contains a new term or vote.
-    has_election: bool,
+    changes_term_or_vote: bool,
 }
 
 impl Batch {
@@ -91,12 +91,12 @@ impl Batch {
     /// learner and lost power before the term was durable, it could lead the same term again with different
     /// entries.
     pub(crate) fn has_only_entries(&self) -> bool {
-        !self.records.is_empty() && !self.has_election
+        !self.records.is_empty() && !self.changes_term_or_vote
     }
 }
 
 /// Returns one record's contribution to the log's digest.
-fn digest(group: u64, key: &[u8], value: &[u8]) -> u32 {
+fn record_digest(group: u64, key: &[u8], value: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&group.to_le_bytes());
     hasher.update(key);
@@ -108,10 +108,10 @@ impl<F: FileSystem> Log<F> {
     pub(crate) fn open(dir: &Path, config: &LogConfig, file_system: Arc<F>) -> Result<Log<F>, OpenError> {
         let io_error = |error: std::io::Error| OpenError::Io {
             dir: dir.to_owned(),
-            what: error.to_string(),
+            reason: error.to_string(),
         };
         // raft-engine would create the directory without syncing its parent.
-        durable::create_dir_all(dir, durable::DEFAULT_DIR).map_err(io_error)?;
+        durable::create_dir_all(dir, durable::DEFAULT_DIR_MODE).map_err(io_error)?;
         let engine_config = Config {
             dir: dir.to_string_lossy().into_owned(),
             recovery_mode: RecoveryMode::TolerateTailCorruption,
@@ -123,9 +123,9 @@ impl<F: FileSystem> Log<F> {
             prefill_limit: (config.prefill_bytes > 0).then_some(ReadableSize(config.prefill_bytes)),
             ..Config::default()
         };
-        let damaged = |what: String| OpenError::Damaged {
+        let damaged = |reason: String| OpenError::Damaged {
             dir: dir.to_owned(),
-            what,
+            reason,
         };
         // raft-engine panics on some kinds of corruption. Turn that into an error that the operator can act
         // on.
@@ -134,31 +134,31 @@ impl<F: FileSystem> Log<F> {
             .map_err(|panic| damaged(crate::shell::panic_text(&*panic)))?
             .map_err(|e| open_error(dir, e))?;
         let meta = engine.get(META_GROUP, KEY_META).unwrap_or_default();
-        let MetaRecord { seq, digest: told } =
+        let MetaRecord { seq, digest: stored_digest } =
             MetaRecord::decode(meta.as_slice()).map_err(|e| damaged(format!("its own record: {e}")))?;
-        let found = engine
+        let actual_digest = engine
             .raft_groups()
             .into_iter()
             .filter(|g| *g != META_GROUP)
             .fold(0, |sum, group| {
-                let share = |key| {
+                let digest_of = |key| {
                     engine
                         .get(group, key)
-                        .map_or(0, |value| digest(group, key, &value))
+                        .map_or(0, |value| record_digest(group, key, &value))
                 };
-                sum ^ share(group::KEY_GROUP) ^ share(group::KEY_HARD_STATE)
+                sum ^ digest_of(group::KEY_GROUP) ^ digest_of(group::KEY_HARD_STATE)
             });
-        let (mark, marked) = Mark::open(dir, &file_system).map_err(|e| OpenError::Io {
+        let (mark, marked_seq) = Mark::open(dir, &file_system).map_err(|e| OpenError::Io {
             dir: dir.to_owned(),
-            what: format!("the file `MARK`: {e}"),
+            reason: format!("the file `MARK`: {e}"),
         })?;
-        if seq < marked {
+        if seq < marked_seq {
             return Err(damaged(format!(
-                "it ends with batch {seq}, but batch {marked} was on disk: a record in the newest `*.raftlog` \
+                "it ends with batch {seq}, but batch {marked_seq} was on disk: a record in the newest `*.raftlog` \
                  file is corrupt or missing"
             )));
         }
-        if told != found {
+        if stored_digest != actual_digest {
             return Err(damaged(
                 "a group's record is corrupt or missing in the `*.rewrite` files".to_owned(),
             ));
@@ -171,7 +171,7 @@ impl<F: FileSystem> Log<F> {
             engine: Arc::new(engine),
             mark,
             seq,
-            digest: found,
+            digest: actual_digest,
             dir: dir.to_owned(),
             times: SyncTimes::default(),
             latency: Arc::default(),
@@ -179,56 +179,56 @@ impl<F: FileSystem> Log<F> {
     }
 
     /// Opens a group's log. `initial` is stored as its membership if the group is new.
-    pub(crate) fn group(
+    pub(crate) fn open_group(
         &mut self,
         group: u64,
         initial: &crate::Membership,
     ) -> Result<GroupLog<F>, OpenError> {
-        let mut batch = self.batch();
+        let mut batch = self.new_batch();
         let log = GroupLog::open(self.engine.clone(), &self.dir, group, initial, &mut batch)?;
         self.commit(batch).map_err(|e| OpenError::Io {
             dir: self.dir.clone(),
-            what: e.what,
+            reason: e.reason,
         })?;
         Ok(log)
     }
 
     /// Deletes a group's records except for its term and vote, because the group may be opened again and must
     /// not vote twice in a term.
-    pub(crate) fn forget(&mut self, group: u64) -> Result<(), OpenError> {
-        if !self.knows(group) {
+    pub(crate) fn clear_group(&mut self, group: u64) -> Result<(), OpenError> {
+        if !self.has_group(group) {
             return Ok(());
         }
-        let mut part = self.group(group, &crate::Membership::default())?;
-        let mut batch = self.batch();
-        part.forget(&mut batch)
-            .and_then(|()| self.commit(batch).map_err(|e| e.what))
-            .map_err(|what| OpenError::Io {
+        let mut group_log = self.open_group(group, &crate::Membership::default())?;
+        let mut batch = self.new_batch();
+        group_log.clear(&mut batch)
+            .and_then(|()| self.commit(batch).map_err(|e| e.reason))
+            .map_err(|reason| OpenError::Io {
                 dir: self.dir.clone(),
-                what,
+                reason,
             })
     }
 
-    /// Whether the log has a record of `group`.
-    pub(crate) fn knows(&self, group: u64) -> bool {
+    /// Whether the log has a record of `open_group`.
+    pub(crate) fn has_group(&self, group: u64) -> bool {
         self.engine.get(group, group::KEY_GROUP).is_some()
     }
 
-    pub(crate) fn batch(&self) -> Batch {
+    pub(crate) fn new_batch(&self) -> Batch {
         Batch {
             records: LogBatch::default(),
             digest: 0,
-            has_election: false,
+            changes_term_or_vote: false,
         }
     }
 
     /// Writes an empty batch to bring the mark up to date. After a power failure the mark may be far behind,
     /// and until the next batch a corrupt tail would look like one that was never written.
-    pub(crate) fn confirm(&mut self) -> Result<(), Fatal> {
+    pub(crate) fn refresh_mark(&mut self) -> Result<(), Fatal> {
         if self.seq == 0 {
             return Ok(());
         }
-        let batch = self.batch();
+        let batch = self.new_batch();
         self.write(batch)
     }
 
@@ -248,28 +248,28 @@ impl<F: FileSystem> Log<F> {
             seq: self.seq,
             digest: self.digest,
         };
-        let begin = Instant::now();
-        self.latency.begin(begin);
-        let written = batch
+        let started_at = Instant::now();
+        self.latency.begin(started_at);
+        let write_result = batch
             .records
             .put(META_GROUP, KEY_META.to_vec(), meta.encode_to_vec())
             .and_then(|()| self.engine.write(&mut batch.records, true));
-        if let Err(e) = written {
-            let what = format!("writing the raft log in `{}` failed: {e}", self.dir.display());
-            return Err(Fatal { what });
+        if let Err(e) = write_result {
+            let reason = format!("writing the raft log in `{}` failed: {e}", self.dir.display());
+            return Err(Fatal { reason });
         }
-        let took = begin.elapsed();
-        self.times.note(took);
-        self.latency.end(took);
+        let duration = started_at.elapsed();
+        self.times.record(duration);
+        self.latency.end(duration);
         self.mark.write(self.seq).map_err(|e| Fatal {
-            what: format!("writing `{}` failed: {e}", self.dir.join("MARK").display()),
+            reason: format!("writing `{}` failed: {e}", self.dir.join("MARK").display()),
         })
     }
 
     /// Reclaims the files that hold no live records.
     pub(crate) fn purge(&self) -> Result<(), Fatal> {
         self.engine.purge_expired_files().map(drop).map_err(|e| Fatal {
-            what: format!(
+            reason: format!(
                 "reclaiming old files of the raft log in `{}` failed: {e}",
                 self.dir.display()
             ),
@@ -288,11 +288,11 @@ impl<F: FileSystem> Log<F> {
 fn open_error(dir: &Path, error: raft_engine::Error) -> OpenError {
     use raft_engine::Error as E;
     let dir = dir.to_owned();
-    let what = error.to_string();
+    let reason = error.to_string();
     match error {
-        E::Io(_) => OpenError::Io { dir, what },
-        E::Other(_) if what.contains("lock") => OpenError::Locked { dir },
-        E::Other(_) => OpenError::Io { dir, what },
-        _ => OpenError::Damaged { dir, what },
+        E::Io(_) => OpenError::Io { dir, reason },
+        E::Other(_) if reason.contains("lock") => OpenError::Locked { dir },
+        E::Other(_) => OpenError::Io { dir, reason },
+        _ => OpenError::Damaged { dir, reason },
     }
 }

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Number of recent sync durations that are stored individually.
-const KEPT: usize = 128;
+const MAX_RECENT_SYNCS: usize = 128;
 /// Upper bounds of the histogram buckets, in microseconds. A final bucket without a bound follows them.
-pub const SYNC_CLASSES_US: [u64; 17] = [
+pub const SYNC_BUCKETS_US: [u64; 17] = [
     125, 250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000, 128_000, 256_000, 512_000, 1_024_000,
     2_048_000, 4_096_000, 8_192_000,
 ];
@@ -18,26 +18,26 @@ pub(crate) struct SyncTimes {
     pub(crate) total: Duration,
     /// The most recent durations, oldest first.
     pub(crate) latest: VecDeque<Duration>,
-    classes: [u64; SYNC_CLASSES_US.len() + 1],
+    buckets: [u64; SYNC_BUCKETS_US.len() + 1],
 }
 
 impl SyncTimes {
-    pub(crate) fn note(&mut self, took: Duration) {
-        if self.latest.len() == KEPT {
+    pub(crate) fn record(&mut self, duration: Duration) {
+        if self.latest.len() == MAX_RECENT_SYNCS {
             self.latest.pop_front();
         }
-        self.latest.push_back(took);
+        self.latest.push_back(duration);
         self.count += 1;
-        self.total += took;
-        let class = SYNC_CLASSES_US.partition_point(|bound| u128::from(*bound) < took.as_micros());
-        if let Some(class) = self.classes.get_mut(class) {
-            *class += 1;
+        self.total += duration;
+        let bucket = SYNC_BUCKETS_US.partition_point(|bound| u128::from(*bound) < duration.as_micros());
+        if let Some(bucket) = self.buckets.get_mut(bucket) {
+            *bucket += 1;
         }
     }
 
     /// Returns the count in each bucket.
-    pub(crate) fn classes(&self) -> Vec<u64> {
-        self.classes.to_vec()
+    pub(crate) fn bucket_counts(&self) -> Vec<u64> {
+        self.buckets.to_vec()
     }
 }
 
@@ -46,18 +46,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_duration_falls_into_one_class() {
+    fn every_duration_falls_into_one_bucket() {
         let mut times = SyncTimes::default();
         for us in [0, 125, 126, 8_192_000, 8_192_001, u64::from(u32::MAX)] {
-            times.note(Duration::from_micros(us));
+            times.record(Duration::from_micros(us));
         }
-        let classes = times.classes();
-        assert_eq!(classes.first(), Some(&2));
-        assert_eq!(classes.get(1), Some(&1));
-        assert_eq!(classes.get(SYNC_CLASSES_US.len() - 1), Some(&1));
-        assert_eq!(classes.last(), Some(&2));
-        assert_eq!((times.count, classes.iter().sum::<u64>()), (6, 6));
-        (0..2 * KEPT).for_each(|_| times.note(Duration::ZERO));
-        assert_eq!(times.latest.len(), KEPT);
+        let counts = times.bucket_counts();
+        assert_eq!(counts.first(), Some(&2));
+        assert_eq!(counts.get(1), Some(&1));
+        assert_eq!(counts.get(SYNC_BUCKETS_US.len() - 1), Some(&1));
+        assert_eq!(counts.last(), Some(&2));
+        assert_eq!((times.count, counts.iter().sum::<u64>()), (6, 6));
+        (0..2 * MAX_RECENT_SYNCS).for_each(|_| times.record(Duration::ZERO));
+        assert_eq!(times.latest.len(), MAX_RECENT_SYNCS);
     }
 }

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use raft_host::wire::{Body, PeerMessage};
 use raft_host::{ConfChange, DefaultFileSystem, GroupConfig, Host, Input, NodeId, Reply};
 
-use crate::{Lines, config, peer};
+use crate::{LineMachine, config, peer};
 
 #[derive(Default)]
 struct Cluster {
     hosts: BTreeMap<NodeId, Host<DefaultFileSystem>>,
     replies: Vec<Reply>,
     /// Messages that `run` withheld from delivery.
-    held: Vec<PeerMessage>,
+    withheld: Vec<PeerMessage>,
 }
 
 impl Cluster {
@@ -22,15 +22,15 @@ impl Cluster {
         let group = GroupConfig {
             id: 1,
             initial: (1..=4).map(peer).collect(),
-            machine: Box::new(Lines::default()),
+            machine: Box::new(LineMachine::default()),
         };
         let host = Host::open(config(node, dir), Arc::new(DefaultFileSystem), vec![group]);
         self.hosts.insert(node, host.unwrap());
     }
 
-    /// Gives `input` to `node` and delivers messages until none is in flight. Messages that match `hold` are
+    /// Gives `input` to `node` and delivers messages until none is in flight. Messages that match `should_withhold` are
     /// withheld.
-    fn run(&mut self, node: NodeId, input: Input, hold: impl Fn(&PeerMessage) -> bool) {
+    fn run(&mut self, node: NodeId, input: Input, should_withhold: impl Fn(&PeerMessage) -> bool) {
         let mut inputs = VecDeque::from([(node, input)]);
         while let Some((node, input)) = inputs.pop_front() {
             let Some(host) = self.hosts.get_mut(&node) else {
@@ -39,8 +39,8 @@ impl Cluster {
             let output = host.round(vec![input], &mut |_| {}).unwrap();
             self.replies.extend(output.replies);
             for message in output.messages {
-                if hold(&message) {
-                    self.held.push(message);
+                if should_withhold(&message) {
+                    self.withheld.push(message);
                 } else {
                     inputs.push_back((message.to, Input::Peer(Box::new(message))));
                 }
@@ -65,8 +65,8 @@ impl Cluster {
             change: ConfChange::Remove(4),
         };
         cluster.run(1, removal, |message| {
-            let tells = matches!(&message.body, Some(Body::Raft(raft)) if raft.commit >= index);
-            tells && [2, 3].contains(&message.to)
+            let announces_commit = matches!(&message.body, Some(Body::Raft(raft)) if raft.commit >= index);
+            announces_commit && [2, 3].contains(&message.to)
         });
         assert_eq!(cluster.hosts[&1].status(1).unwrap().commit, index);
         cluster
@@ -80,7 +80,7 @@ fn an_acknowledged_removal_survives_the_loss_of_the_leader_and_the_removed_voter
     assert_eq!(cluster.replies, []);
     assert_eq!(cluster.voters(1), [1, 2, 3, 4]);
 
-    for message in std::mem::take(&mut cluster.held)
+    for message in std::mem::take(&mut cluster.withheld)
         .into_iter()
         .filter(|m| m.to == 2)
     {

@@ -36,14 +36,14 @@ use std::process::Command;
 
 use replay::Mark;
 
-/// Environment variable that passes the traced process the directory holding [`DATA`], [`MARKS`] and
-/// [`TRACE`].
+/// Environment variable that passes the traced process the directory holding [`DATA_DIR`], [`MARKS_FILE`] and
+/// [`TRACE_FILE`].
 const WORK_DIR_VARIABLE: &str = "HEARTH_TEST_POWER_CUT";
-const DATA: &str = "data";
+const DATA_DIR: &str = "data";
 /// A file with one line per [`Mark`]. The trace shows when each line was written, which orders the marks
 /// among the system calls.
-const MARKS: &str = "marks";
-const TRACE: &str = "trace";
+const MARKS_FILE: &str = "marks";
+const TRACE_FILE: &str = "trace";
 
 /// The handle through which a test, running under `strace`, declares its steps and exemptions.
 #[derive(Debug)]
@@ -86,19 +86,19 @@ impl Scenario {
     }
 
     /// Returns the scenario if this is the traced process.
-    fn of_traced_process() -> io::Result<Option<Self>> {
+    fn for_traced_process() -> io::Result<Option<Self>> {
         let Some(work_dir) = std::env::var_os(WORK_DIR_VARIABLE).map(PathBuf::from) else {
             return Ok(None);
         };
         Ok(Some(Self {
-            dir: work_dir.join(DATA),
-            marks: File::create_new(work_dir.join(MARKS))?,
+            dir: work_dir.join(DATA_DIR),
+            marks: File::create_new(work_dir.join(MARKS_FILE))?,
         }))
     }
 
     fn mark(&self, mark: Mark, text: &str) {
-        let written = (&self.marks).write_all(mark.line(text).as_bytes());
-        assert!(written.is_ok(), "cannot write a mark: {written:?}");
+        let result = (&self.marks).write_all(mark.line(text).as_bytes());
+        assert!(result.is_ok(), "cannot write a mark: {result:?}");
     }
 }
 
@@ -111,7 +111,7 @@ impl Scenario {
 #[must_use]
 #[expect(clippy::panic, reason = "only tests call it")]
 pub fn begin() -> Option<Scenario> {
-    let scenario = Scenario::of_traced_process().unwrap_or_else(|error| panic!("{error}"));
+    let scenario = Scenario::for_traced_process().unwrap_or_else(|error| panic!("{error}"));
     if scenario.is_none() {
         let violations = trace_this_test().unwrap_or_else(|error| panic!("{error}"));
         assert!(
@@ -127,27 +127,27 @@ pub fn begin() -> Option<Scenario> {
 fn trace_this_test() -> io::Result<Vec<String>> {
     let temporary = tempfile::tempdir()?;
     let work_dir = temporary.path().canonicalize()?;
-    fs::create_dir(work_dir.join(DATA))?;
+    fs::create_dir(work_dir.join(DATA_DIR))?;
     // The test harness names each test's thread after the test.
     let thread = std::thread::current();
     let output = Command::new("strace")
         .args(trace::arguments())
         .arg("-o")
-        .arg(work_dir.join(TRACE))
+        .arg(work_dir.join(TRACE_FILE))
         .arg(std::env::current_exe()?)
         .args(["--exact", thread.name().unwrap_or_default(), "--nocapture"])
         .env(WORK_DIR_VARIABLE, &work_dir)
         .output()
         .map_err(|error| io::Error::other(format!("cannot run strace ({error}); ./test installs it")))?;
-    if !output.status.success() || !work_dir.join(MARKS).exists() {
+    if !output.status.success() || !work_dir.join(MARKS_FILE).exists() {
         return Err(io::Error::other(format!(
             "the scenario failed under strace:\n{}{}",
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         )));
     }
-    let trace = fs::read_to_string(work_dir.join(TRACE))?;
-    let marks = fs::read_to_string(work_dir.join(MARKS))?;
+    let trace = fs::read_to_string(work_dir.join(TRACE_FILE))?;
+    let marks = fs::read_to_string(work_dir.join(MARKS_FILE))?;
     let calls = trace::parse(&trace, &work_dir).map_err(io::Error::other)?;
     replay::replay(&calls, &marks).map_err(io::Error::other)
 }

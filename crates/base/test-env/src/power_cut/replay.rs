@@ -8,7 +8,7 @@ use super::trace::Call;
 
 /// Patterns of temporary files. Nothing refers to such a file yet, so it may be renamed into place or removed
 /// in any order.
-const TEMPORARY: [&str; 3] = ["*.new", "*.part", "*.tmp"];
+const TEMPORARY_PATTERNS: [&str; 3] = ["*.new", "*.part", "*.tmp"];
 
 /// An annotation that a scenario records between system calls.
 #[derive(Clone, Copy, Debug)]
@@ -139,13 +139,13 @@ impl<'a> Replay<'a> {
     }
 
     fn check_before(&mut self, call: &Call) {
-        let changed = match call {
+        let changed_path = match call {
             Call::Mark | Call::Sync(_) => return,
             Call::Create(path) if self.files.find(path).is_some() => return,
             Call::Create(path) | Call::CreateDir(path) | Call::Write(path) => path,
             Call::Truncate(path) => {
                 if self.files.has_data(path) {
-                    self.note_destruction(path);
+                    self.record_destruction(path);
                 }
                 path
             }
@@ -166,11 +166,11 @@ impl<'a> Replay<'a> {
                 if self.files.find_synced(path).is_some() {
                     self.check_order(path, path, "is removed");
                 }
-                self.note_destruction(path);
+                self.record_destruction(path);
                 path
             }
         };
-        self.step.has_changes |= !self.is_ignored(changed);
+        self.step.has_changes |= !self.is_ignored(changed_path);
     }
 
     /// Checks rule 2: the contents of `from` must be durable before it is renamed or linked.
@@ -197,7 +197,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn note_destruction(&mut self, path: &Path) {
+    fn record_destruction(&mut self, path: &Path) {
         if self.is_ordered(path) && self.files.find_synced(path).is_some() {
             self.step.destroyed.insert(path.to_owned());
         }
@@ -207,8 +207,8 @@ impl<'a> Replay<'a> {
     fn check_protected(&mut self) {
         for pattern in self.step.protected.clone() {
             let paths = self.files.tree(Path::new(""));
-            let is_kept = |path: &PathBuf| matches_any(&[pattern], path) && self.files.survives(path);
-            if !paths.iter().any(is_kept) {
+            let is_durable_match = |path: &PathBuf| matches_any(&[pattern], path) && self.files.survives(path);
+            if !paths.iter().any(is_durable_match) {
                 self.report(format!("for a moment, no file `{pattern}` is durable"));
             }
         }
@@ -230,11 +230,11 @@ impl<'a> Replay<'a> {
         }
         self.has_acknowledgement = true;
         let step = std::mem::take(&mut self.step);
-        let named = step
+        let named_violations = step
             .violations
             .iter()
             .map(|violation| format!("{name}: {violation}"));
-        self.violations.extend(named);
+        self.violations.extend(named_violations);
     }
 
     fn report(&mut self, violation: String) {
@@ -252,7 +252,7 @@ impl<'a> Replay<'a> {
     }
 
     fn is_ordered(&self, path: &Path) -> bool {
-        !self.is_ignored(path) && !matches_any(&self.any_order, path) && !matches_any(&TEMPORARY, path)
+        !self.is_ignored(path) && !matches_any(&self.any_order, path) && !matches_any(&TEMPORARY_PATTERNS, path)
     }
 }
 

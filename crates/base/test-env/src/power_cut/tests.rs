@@ -7,8 +7,8 @@ use std::process::Command;
 use super::{Scenario, trace_this_test};
 
 #[track_caller]
-fn expect(violations: &[&str], run: impl FnOnce(&Scenario, &Path)) {
-    match Scenario::of_traced_process().unwrap() {
+fn assert_violations(violations: &[&str], run: impl FnOnce(&Scenario, &Path)) {
+    match Scenario::for_traced_process().unwrap() {
         Some(scenario) => run(&scenario, scenario.dir()),
         None => assert_eq!(trace_this_test().unwrap(), violations),
     }
@@ -25,7 +25,7 @@ fn write_synced(path: &Path) {
 
 #[test]
 fn correct_sequences_pass() {
-    expect(&[], |scenario, dir| {
+    assert_violations(&[], |scenario, dir| {
         fs::create_dir(dir.join("sub")).unwrap();
         sync(&dir.join("sub/.."));
         for step in ["create", "replace"] {
@@ -43,7 +43,7 @@ fn correct_sequences_pass() {
 }
 
 #[test]
-fn an_acknowledgement_before_any_sync_is_found() {
+fn acknowledgement_of_unsynced_changes_is_reported() {
     let violations = [
         "file: acknowledged while the contents of `a` are not synced",
         "name: acknowledged while the name `b` is not synced",
@@ -52,7 +52,7 @@ fn an_acknowledgement_before_any_sync_is_found() {
         "late write: acknowledged while the contents of `sub/b` are not synced",
         "idle: nothing was changed",
     ];
-    expect(&violations, |scenario, dir| {
+    assert_violations(&violations, |scenario, dir| {
         fs::write(dir.join("a"), "data").unwrap();
         sync(dir);
         scenario.acknowledge("file");
@@ -78,7 +78,7 @@ fn an_acknowledgement_before_any_sync_is_found() {
 }
 
 #[test]
-fn a_wrong_order_is_found_although_everything_is_synced_in_the_end() {
+fn wrong_order_is_reported_even_if_everything_is_eventually_synced() {
     let violations = [
         "rename: `a` appears while the contents of `a.new` are not synced",
         "commit: `b` is put in place while the name `data` is not synced",
@@ -86,7 +86,7 @@ fn a_wrong_order_is_found_although_everything_is_synced_in_the_end() {
         "truncate: `c` is destroyed before it is replaced",
         "rotate: for a moment, no file `c*` is durable",
     ];
-    expect(&violations, |scenario, dir| {
+    assert_violations(&violations, |scenario, dir| {
         fs::write(dir.join("a.new"), "data").unwrap();
         fs::rename(dir.join("a.new"), dir.join("a")).unwrap();
         sync(&dir.join("a"));
@@ -116,15 +116,15 @@ fn threads_and_child_processes_are_followed() {
         "both: acknowledged while the contents of `child` are not synced",
         "both: acknowledged while the contents of `thread` are not synced",
     ];
-    expect(&violations, |scenario, dir| {
+    assert_violations(&violations, |scenario, dir| {
         std::thread::scope(|scope| {
             scope.spawn(|| fs::write(dir.join("thread"), "data").unwrap());
         });
-        let copied = Command::new("sh")
+        let status = Command::new("sh")
             .args(["-c", "echo data >child"])
             .current_dir(dir)
             .status();
-        assert!(copied.unwrap().success());
+        assert!(status.unwrap().success());
         sync(dir);
         scenario.acknowledge("both");
     });

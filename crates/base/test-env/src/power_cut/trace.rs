@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use super::{DATA, MARKS};
+use super::{DATA_DIR, MARKS_FILE};
 
 /// The system calls to trace. A `?` prefix marks a call that does not exist on every architecture.
 const TRACED_CALLS: &str = "trace=?open,openat,?creat,write,writev,pwrite64,pwritev,pwritev2,ftruncate,truncate,fallocate,\
@@ -88,7 +88,7 @@ impl<'a> Line<'a> {
     fn calls(&self) -> Option<Vec<Call>> {
         let call = match self.name {
             "open" | "openat" | "creat" => return Some(self.open()),
-            "write" if descriptor_path(self.arguments.first()?) == Some(self.work_dir.join(MARKS)) => {
+            "write" if descriptor_path(self.arguments.first()?) == Some(self.work_dir.join(MARKS_FILE)) => {
                 Some(Call::Mark)
             }
             // With this flag, `fallocate` only reserves space and does not change the contents.
@@ -141,7 +141,7 @@ impl<'a> Line<'a> {
 
     fn has_flag(&self, flag: &str) -> bool {
         let mut flags = self.arguments.iter().flat_map(|argument| argument.split('|'));
-        flags.any(|found| found == flag)
+        flags.any(|candidate| candidate == flag)
     }
 
     fn descriptor(&self, index: usize) -> Option<PathBuf> {
@@ -160,15 +160,15 @@ impl<'a> Line<'a> {
 
     /// Makes `path` relative to the scenario's directory, or returns `None` if it is outside.
     fn relative(&self, path: &Path) -> Option<PathBuf> {
-        let mut normal = PathBuf::new();
+        let mut normalized = PathBuf::new();
         for component in path.components() {
             if component == Component::ParentDir {
-                normal.pop();
+                normalized.pop();
             } else {
-                normal.push(component);
+                normalized.push(component);
             }
         }
-        Some(normal.strip_prefix(self.work_dir.join(DATA)).ok()?.to_owned())
+        Some(normalized.strip_prefix(self.work_dir.join(DATA_DIR)).ok()?.to_owned())
     }
 }
 

@@ -12,7 +12,7 @@ use raft_engine::{Config, Engine, LogBatch, MessageExt};
 
 /// Size of the evicting block's only entry. It is larger than any block that a simulated member writes, so
 /// the cache key cannot collide.
-const ODD_BYTES: usize = 20_011;
+const EVICTION_ENTRY_BYTES: usize = 20_011;
 
 struct EntryExt;
 
@@ -37,7 +37,7 @@ thread_local! {
 fn open() -> Result<Evictor, String> {
     let dir = tempfile::Builder::new()
         .prefix("hearth-sim-cache-")
-        .tempdir_in(super::scratch())
+        .tempdir_in(super::scratch_dir())
         .map_err(|e| e.to_string())?;
     let config = Config {
         dir: dir.path().join("log").to_string_lossy().into_owned(),
@@ -48,7 +48,7 @@ fn open() -> Result<Evictor, String> {
     let entry = Entry {
         index: 1,
         term: 1,
-        data: vec![7; ODD_BYTES].into(),
+        data: vec![7; EVICTION_ENTRY_BYTES].into(),
         ..Entry::default()
     };
     let mut batch = LogBatch::default();

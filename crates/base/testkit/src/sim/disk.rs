@@ -25,7 +25,7 @@ pub(crate) struct Damage {
 }
 
 #[derive(Debug)]
-enum Pending {
+enum PendingChange {
     Write(usize, Vec<u8>),
     Truncate(usize),
 }
@@ -36,7 +36,7 @@ struct File {
     current: Vec<u8>,
     /// The synced contents, without the pending changes.
     durable: Vec<u8>,
-    pending: Vec<Pending>,
+    pending: Vec<PendingChange>,
 }
 
 #[derive(Debug, Default)]
@@ -46,11 +46,11 @@ struct State {
     /// report success but do nothing, because they come from a process that has been killed.
     generation: u64,
     full: bool,
-    sync_fails: bool,
+    fail_next_sync: bool,
     sync_failed: bool,
     sync_delay: Duration,
     /// Simulated time spent in syncs since it was last taken.
-    waited: Duration,
+    sync_time: Duration,
     /// Planted bug: syncs report success but do nothing.
     skip_sync: bool,
 }
@@ -85,7 +85,7 @@ impl Disk {
     pub(crate) fn detach(&self) {
         let mut state = lock(&self.state);
         state.generation += 1;
-        state.sync_fails = false;
+        state.fail_next_sync = false;
     }
 
     pub(crate) fn set_full(&self, full: bool) {
@@ -94,14 +94,14 @@ impl Disk {
 
     /// Makes the next sync fail.
     pub(crate) fn fail_sync(&self) {
-        lock(&self.state).sync_fails = true;
+        lock(&self.state).fail_next_sync = true;
     }
 
     /// Clears all injected faults.
     pub(crate) fn heal(&self) {
         let mut state = lock(&self.state);
         state.full = false;
-        state.sync_fails = false;
+        state.fail_next_sync = false;
         state.sync_delay = Duration::ZERO;
     }
 
@@ -115,8 +115,8 @@ impl Disk {
     }
 
     /// Returns the simulated time spent in syncs since the last call.
-    pub(crate) fn take_waited(&self) -> Duration {
-        std::mem::take(&mut lock(&self.state).waited)
+    pub(crate) fn take_sync_time(&self) -> Duration {
+        std::mem::take(&mut lock(&self.state).sync_time)
     }
 
     /// Makes every pending write durable, as happens when the process dies but the page cache survives.
@@ -136,22 +136,22 @@ impl Disk {
             let mut file = lock(file);
             let file = &mut *file;
             let total = file.pending.len() as u64;
-            let keep = rng.below(total + 1);
-            let mut cut = file.pending.drain(..);
-            for pending in cut.by_ref().take(usize::try_from(keep).unwrap_or(0)) {
+            let surviving_count = rng.below(total + 1);
+            let mut changes = file.pending.drain(..);
+            for pending in changes.by_ref().take(usize::try_from(surviving_count).unwrap_or(0)) {
                 apply(&mut file.durable, &pending);
             }
-            damage.lost_writes += total - keep;
-            if let Some(Pending::Write(offset, bytes)) = cut.next()
+            damage.lost_writes += total - surviving_count;
+            if let Some(PendingChange::Write(offset, bytes)) = changes.next()
                 && rng.chance(500)
                 && bytes.len() > 1
             {
-                let part = usize::try_from(rng.between(1, bytes.len() as u64 - 1)).unwrap_or(1);
-                let torn = bytes.get(..part).unwrap_or(&[]).to_vec();
-                apply(&mut file.durable, &Pending::Write(offset, torn));
+                let torn_length = usize::try_from(rng.between(1, bytes.len() as u64 - 1)).unwrap_or(1);
+                let torn = bytes.get(..torn_length).unwrap_or(&[]).to_vec();
+                apply(&mut file.durable, &PendingChange::Write(offset, torn));
                 damage.torn_writes += 1;
             }
-            drop(cut);
+            drop(changes);
             file.current = file.durable.clone();
         }
         damage
@@ -171,8 +171,8 @@ impl Disk {
         // raft-engine trusts the alignment field in a file's header. A flipped bit there causes an allocation
         // that aborts the process, and with it every simulated member. Flip a bit just after the field
         // instead.
-        let offset = if ALIGNMENT.contains(&offset) {
-            ALIGNMENT.end
+        let offset = if ALIGNMENT_FIELD.contains(&offset) {
+            ALIGNMENT_FIELD.end
         } else {
             offset
         };
@@ -192,22 +192,22 @@ impl Disk {
 }
 
 /// The byte range of the alignment field in a log file's header, after the magic number and version.
-const ALIGNMENT: std::ops::Range<usize> = 61..69;
+const ALIGNMENT_FIELD: std::ops::Range<usize> = 61..69;
 
 fn is_log(path: &Path) -> bool {
     path.extension().is_some_and(|e| e == "raftlog" || e == "rewrite")
 }
 
-fn apply(bytes: &mut Vec<u8>, pending: &Pending) {
+fn apply(bytes: &mut Vec<u8>, pending: &PendingChange) {
     match pending {
-        Pending::Truncate(size) => bytes.truncate(*size),
-        Pending::Write(offset, data) => {
+        PendingChange::Truncate(size) => bytes.truncate(*size),
+        PendingChange::Write(offset, data) => {
             let end = offset + data.len();
             if bytes.len() < end {
                 bytes.resize(end, 0);
             }
-            if let Some(place) = bytes.get_mut(*offset..end) {
-                place.copy_from_slice(data);
+            if let Some(target) = bytes.get_mut(*offset..end) {
+                target.copy_from_slice(data);
             }
         }
     }
@@ -222,7 +222,7 @@ pub(crate) struct SimFileSystem {
 
 impl SimFileSystem {
     /// Locks the disk's state, or returns `None` if this file system's process has been killed.
-    fn alive(&self) -> Option<MutexGuard<'_, State>> {
+    fn lock_if_alive(&self) -> Option<MutexGuard<'_, State>> {
         let state = lock(&self.disk.state);
         (state.generation == self.generation).then_some(state)
     }
@@ -238,16 +238,16 @@ pub(crate) struct SimHandle {
 
 impl SimHandle {
     /// Locks the disk's state, or returns `None` if this handle's process has been killed.
-    fn alive(&self) -> Option<MutexGuard<'_, State>> {
+    fn lock_if_alive(&self) -> Option<MutexGuard<'_, State>> {
         let state = lock(&self.disk.state);
         (state.generation == self.generation).then_some(state)
     }
 
-    fn change(&self, pending: Pending) -> io::Result<()> {
-        let Some(state) = self.alive() else { return Ok(()) };
+    fn record_change(&self, pending: PendingChange) -> io::Result<()> {
+        let Some(state) = self.lock_if_alive() else { return Ok(()) };
         let mut file = lock(&self.file);
         if state.full
-            && let Pending::Write(offset, bytes) = &pending
+            && let PendingChange::Write(offset, bytes) = &pending
             && offset + bytes.len() > file.durable.len()
         {
             return Err(Error::new(
@@ -263,7 +263,7 @@ impl SimHandle {
 
 impl Handle for SimHandle {
     fn truncate(&self, offset: usize) -> io::Result<()> {
-        self.change(Pending::Truncate(offset))
+        self.record_change(PendingChange::Truncate(offset))
     }
 
     fn file_size(&self) -> io::Result<usize> {
@@ -271,13 +271,13 @@ impl Handle for SimHandle {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let Some(mut state) = self.alive() else {
+        let Some(mut state) = self.lock_if_alive() else {
             return Ok(());
         };
         let delay = state.sync_delay;
-        state.waited += delay;
-        if state.sync_fails {
-            state.sync_fails = false;
+        state.sync_time += delay;
+        if state.fail_next_sync {
+            state.fail_next_sync = false;
             state.sync_failed = true;
             return Err(Error::other("the simulated disk failed to sync"));
         }
@@ -296,39 +296,39 @@ impl Handle for SimHandle {
 #[derive(Debug)]
 pub(crate) struct SimCursor {
     handle: Arc<SimHandle>,
-    at: usize,
+    position: usize,
 }
 
 impl Seek for SimCursor {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let size = self.handle.file_size()? as i64;
-        let at = match to {
-            SeekFrom::Start(at) => i64::try_from(at).unwrap_or(i64::MAX),
-            SeekFrom::Current(by) => self.at as i64 + by,
-            SeekFrom::End(by) => size + by,
+        let position = match to {
+            SeekFrom::Start(position) => i64::try_from(position).unwrap_or(i64::MAX),
+            SeekFrom::Current(delta) => self.position as i64 + delta,
+            SeekFrom::End(delta) => size + delta,
         };
-        self.at = usize::try_from(at).map_err(|_| Error::from(ErrorKind::InvalidInput))?;
-        Ok(self.at as u64)
+        self.position = usize::try_from(position).map_err(|_| Error::from(ErrorKind::InvalidInput))?;
+        Ok(self.position as u64)
     }
 }
 
 impl Read for SimCursor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let file = lock(&self.handle.file);
-        let rest = file.current.get(self.at..).unwrap_or(&[]);
+        let rest = file.current.get(self.position..).unwrap_or(&[]);
         let count = rest.len().min(buffer.len());
         for (to, from) in buffer.iter_mut().zip(rest) {
             *to = *from;
         }
-        self.at += count;
+        self.position += count;
         Ok(count)
     }
 }
 
 impl Write for SimCursor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.handle.change(Pending::Write(self.at, bytes.to_vec()))?;
-        self.at += bytes.len();
+        self.handle.record_change(PendingChange::Write(self.position, bytes.to_vec()))?;
+        self.position += bytes.len();
         Ok(bytes.len())
     }
 
@@ -339,7 +339,7 @@ impl Write for SimCursor {
 
 impl WriteExt for SimCursor {
     fn truncate(&mut self, offset: usize) -> io::Result<()> {
-        self.at = offset;
+        self.position = offset;
         self.handle.truncate(offset)
     }
 
@@ -355,7 +355,7 @@ impl FileSystem for SimFileSystem {
     type Writer = SimCursor;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<SimHandle> {
-        let Some(mut state) = self.alive() else {
+        let Some(mut state) = self.lock_if_alive() else {
             return Err(ErrorKind::BrokenPipe.into());
         };
         if state.full {
@@ -375,7 +375,7 @@ impl FileSystem for SimFileSystem {
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, _perm: Permission) -> io::Result<SimHandle> {
-        let Some(state) = self.alive() else {
+        let Some(state) = self.lock_if_alive() else {
             return Err(ErrorKind::BrokenPipe.into());
         };
         let file = state
@@ -391,7 +391,7 @@ impl FileSystem for SimFileSystem {
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
-        let Some(mut state) = self.alive() else {
+        let Some(mut state) = self.lock_if_alive() else {
             return Ok(());
         };
         state.files.remove(path.as_ref());
@@ -399,7 +399,7 @@ impl FileSystem for SimFileSystem {
     }
 
     fn rename<P: AsRef<Path>>(&self, from: P, to: P) -> io::Result<()> {
-        let Some(mut state) = self.alive() else {
+        let Some(mut state) = self.lock_if_alive() else {
             return Ok(());
         };
         let file = state.files.remove(from.as_ref()).ok_or(ErrorKind::NotFound)?;
@@ -408,10 +408,10 @@ impl FileSystem for SimFileSystem {
     }
 
     fn new_reader(&self, handle: Arc<SimHandle>) -> io::Result<SimCursor> {
-        Ok(SimCursor { handle, at: 0 })
+        Ok(SimCursor { handle, position: 0 })
     }
 
     fn new_writer(&self, handle: Arc<SimHandle>) -> io::Result<SimCursor> {
-        Ok(SimCursor { handle, at: 0 })
+        Ok(SimCursor { handle, position: 0 })
     }
 }

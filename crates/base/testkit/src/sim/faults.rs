@@ -101,7 +101,7 @@ impl Fault {
 
     /// Returns whether this fault affects a process, its disk, its clock or its messages, as opposed to one
     /// particular Raft group.
-    pub fn is_of_host(self) -> bool {
+    pub fn is_host_level(self) -> bool {
         !matches!(
             self,
             // Bit flips depend on the group: they are injected only if it can tolerate losing the member.
@@ -123,7 +123,7 @@ impl Fault {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
     counts: BTreeMap<Fault, u64>,
-    own: BTreeMap<&'static str, u64>,
+    service_events: BTreeMap<&'static str, u64>,
 }
 
 impl Faults {
@@ -139,21 +139,21 @@ impl Faults {
         for (fault, count) in &other.counts {
             self.add(*fault, *count);
         }
-        for (kind, count) in &other.own {
-            self.note(kind, *count);
+        for (kind, count) in &other.service_events {
+            self.add_service_event(kind, *count);
         }
     }
 
     /// Adds `count` occurrences of a service-specific event.
-    pub fn note(&mut self, kind: &'static str, count: u64) {
+    pub fn add_service_event(&mut self, kind: &'static str, count: u64) {
         if count > 0 {
-            *self.own.entry(kind).or_default() += count;
+            *self.service_events.entry(kind).or_default() += count;
         }
     }
 
     /// Returns how often a service-specific event occurred.
-    pub fn noted(&self, kind: &str) -> u64 {
-        self.own.get(kind).copied().unwrap_or(0)
+    pub fn service_event_count(&self, kind: &str) -> u64 {
+        self.service_events.get(kind).copied().unwrap_or(0)
     }
 
     /// Returns how often `fault` occurred.

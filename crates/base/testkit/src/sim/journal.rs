@@ -19,30 +19,30 @@ pub struct Journal {
 
 impl Journal {
     /// Records that `node` applied an entry. Every member must apply the same entry at `index`.
-    pub fn entry(&mut self, node: u64, index: u64, term: u64, content: u32) {
-        let first = *self.entries.entry(index).or_insert((term, content));
-        if first != (term, content) {
+    pub fn record_entry(&mut self, node: u64, index: u64, term: u64, content: u32) {
+        let expected = *self.entries.entry(index).or_insert((term, content));
+        if expected != (term, content) {
             self.fail(format!(
-                "node {node} applied another entry at {index} than the others: {first:?}"
+                "node {node} applied another entry at {index} than the others: {expected:?}"
             ));
         }
     }
 
-    /// Records that `node` applied the operation `op`. An operation must appear at only one index.
-    pub fn op(&mut self, node: u64, op: u64, index: u64) {
-        let first = *self.ops.entry(op).or_insert(index);
-        if first != index {
+    /// Records that `node` applied the operation `record_op`. An operation must appear at only one index.
+    pub fn record_op(&mut self, node: u64, op: u64, index: u64) {
+        let expected = *self.ops.entry(op).or_insert(index);
+        if expected != index {
             self.fail(format!(
-                "node {node} applied operation {op} at {index}, but it stands at {first} too"
+                "node {node} applied operation {op} at {index}, but it stands at {expected} too"
             ));
         }
     }
 
     /// Records a checksum of the state (or response) of `node` after entry `index`. It must be the same on
     /// every member.
-    pub fn state(&mut self, node: u64, index: u64, state: u64) {
-        let first = *self.states.entry(index).or_insert(state);
-        if first != state {
+    pub fn record_state(&mut self, node: u64, index: u64, state: u64) {
+        let expected = *self.states.entry(index).or_insert(state);
+        if expected != state {
             self.fail(format!(
                 "node {node} has another state after entry {index} than the others"
             ));
@@ -50,17 +50,17 @@ impl Journal {
     }
 
     /// Records a violation. Only the first one is kept.
-    pub fn fail(&mut self, what: String) {
-        self.violation.get_or_insert(what);
+    pub fn fail(&mut self, message: String) {
+        self.violation.get_or_insert(message);
     }
 
-    /// Returns whether any member has applied the operation `op`.
-    pub fn applied(&self, op: u64) -> bool {
+    /// Returns whether any member has applied the operation `record_op`.
+    pub fn is_applied(&self, op: u64) -> bool {
         self.ops.contains_key(&op)
     }
 
     /// Returns the highest index that any member has applied.
-    pub fn last(&self) -> u64 {
+    pub fn last_index(&self) -> u64 {
         self.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 }

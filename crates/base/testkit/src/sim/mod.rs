@@ -29,15 +29,15 @@ pub use journal::{Journal, SharedJournal};
 pub use node::{GROUP, show_panics};
 pub use options::{HostBug, Mode, Options};
 pub use rng::SimRng;
-pub use service::{Boot, Service, Totals};
+pub use service::{BootContext, Service, Totals};
 pub use world::{MS, World};
 
 use node::State;
 
 /// Seeds that are a multiple of this number run twice, to check that runs are deterministic.
-const TWICE_EVERY: u64 = 100;
+const DETERMINISM_CHECK_INTERVAL: u64 = 100;
 /// Number of operations that must succeed after healing.
-const PROGRESS: u64 = 30;
+const REQUIRED_SUCCESSES: u64 = 30;
 
 /// The result of one run.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct Report {
     /// Number of operations in the history.
     pub operations: u64,
     /// Number of operations whose outcome is unknown.
-    pub unknown: u64,
+    pub unknown_outcomes: u64,
     pub simulated_ms: u64,
     /// Number of log entries that the group applied.
     pub entries: u64,
@@ -68,7 +68,7 @@ pub struct Summary {
     /// Number of operations in all histories.
     pub operations: u64,
     /// Number of operations whose outcome is unknown.
-    pub unknown: u64,
+    pub unknown_outcomes: u64,
     pub simulated_ms: u64,
     /// Number of log entries applied.
     pub entries: u64,
@@ -85,42 +85,42 @@ pub fn run<S: Service>(
     node::install_panic_hook();
     let dir = tempfile::Builder::new()
         .prefix("hearth-sim-")
-        .tempdir_in(scratch())?;
+        .tempdir_in(scratch_dir())?;
     let mut world = World::new(options, dir.path(), service);
     world.run(options.chaos_ms * MS, |_| false);
     world.heal();
-    let target = world.service.successes() + PROGRESS;
+    let target = world.service.successes() + REQUIRED_SUCCESSES;
     let deadline = world.now + options.heal_ms * MS;
     world.run(deadline, |w| w.service.successes() >= target);
     if world.violation().is_none() && world.service.successes() < target {
-        let got = world.service.successes() + PROGRESS - target;
+        let successes = world.service.successes() + REQUIRED_SUCCESSES - target;
         world.fail(format!(
-            "no progress: {got} of {PROGRESS} operations in {} ms after healing, leader {:?}\n{}",
+            "no progress: {successes} of {REQUIRED_SUCCESSES} operations in {} ms after healing, leader {:?}\n{}",
             options.heal_ms,
             world.leader(),
-            world.standing()
+            world.describe_members()
         ));
     }
     if options.mode == Mode::Safety && world.violation().is_none() {
         let deadline = world.now + options.agree_ms * MS;
-        world.service.rest();
+        world.service.quiesce_clients();
         world.run(deadline, |w| S::difference(w).is_none());
-        if let Some(what) = S::difference(&world) {
+        if let Some(difference) = S::difference(&world) {
             world.fail(format!(
-                "members do not agree after everything was healed: {what}"
+                "members do not agree after everything was healed: {difference}"
             ));
         }
     }
-    let judged = S::finish(&mut world);
-    let violation = world.violation().or_else(|| judged.err());
+    let history_check = S::finish(&mut world);
+    let violation = world.violation().or_else(|| history_check.err());
     let totals = world.service.totals();
-    let entries = world.journal.lock().last();
+    let entries = world.journal.lock().last_index();
     Ok(Report {
         options: options.clone(),
         violation,
         faults: world.faults.clone(),
         operations: totals.operations,
-        unknown: totals.unknown,
+        unknown_outcomes: totals.unknown_outcomes,
         simulated_ms: world.now / MS,
         entries,
         trace: world.trace,
@@ -133,7 +133,7 @@ impl Summary {
         self.seeds += other.seeds;
         self.faults.merge(&other.faults);
         self.operations += other.operations;
-        self.unknown += other.unknown;
+        self.unknown_outcomes += other.unknown_outcomes;
         self.simulated_ms += other.simulated_ms;
         self.entries += other.entries;
         self.repeated += other.repeated;
@@ -143,7 +143,7 @@ impl Summary {
         self.seeds += 1;
         self.faults.merge(&report.faults);
         self.operations += report.operations;
-        self.unknown += report.unknown;
+        self.unknown_outcomes += report.unknown_outcomes;
         self.simulated_ms += report.simulated_ms;
         self.entries += report.entries;
     }
@@ -154,50 +154,50 @@ impl Summary {
 fn run_checked(
     seed: u64,
     run: &dyn Fn(u64) -> std::io::Result<Report>,
-    repeat: &dyn Fn(u64) -> String,
+    repro_command: &dyn Fn(u64) -> String,
 ) -> Result<(Report, bool), String> {
-    let once = || run(seed).map_err(|e| format!("seed {seed} could not run: {e}"));
-    let report = once()?;
-    if let Some(what) = &report.violation {
-        return Err(failure(&report, what, &repeat(seed)));
+    let run_once = || run(seed).map_err(|e| format!("seed {seed} could not run: {e}"));
+    let report = run_once()?;
+    if let Some(violation) = &report.violation {
+        return Err(failure_message(&report, violation, &repro_command(seed)));
     }
-    let twice = seed.is_multiple_of(TWICE_EVERY);
-    if twice && once()?.trace != report.trace {
-        return Err(failure(&report, "two runs of this seed differ", &repeat(seed)));
+    let is_repeated = seed.is_multiple_of(DETERMINISM_CHECK_INTERVAL);
+    if is_repeated && run_once()?.trace != report.trace {
+        return Err(failure_message(&report, "two runs of this seed differ", &repro_command(seed)));
     }
-    Ok((report, twice))
+    Ok((report, is_repeated))
 }
 
 /// Runs `seeds` consecutive seeds starting at `first`, on `jobs` threads, and stops at the first failure.
-/// `repeat` returns the command that reproduces a seed. `progress` is called for each run that passes.
+/// `repro_command` returns the command that reproduces a seed. `progress` is called for each run that passes.
 pub fn run_many(
     first: u64,
     seeds: u64,
     jobs: usize,
     run: &(dyn Fn(u64) -> std::io::Result<Report> + Sync),
-    repeat: &(dyn Fn(u64) -> String + Sync),
+    repro_command: &(dyn Fn(u64) -> String + Sync),
     progress: impl Fn(&Report) + Sync,
 ) -> Result<Summary, String> {
-    let next = AtomicU64::new(first);
+    let next_seed = AtomicU64::new(first);
     let end = first + seeds;
     let outcome = Mutex::new(Ok(Summary::default()));
-    let work = || {
+    let worker = || {
         loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
             if seed >= end {
                 return;
             }
-            let result = run_checked(seed, run, repeat);
+            let result = run_checked(seed, run, repro_command);
             let mut outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
             match (&mut *outcome, result) {
-                (Ok(summary), Ok((report, twice))) => {
+                (Ok(summary), Ok((report, is_repeated))) => {
                     summary.add(&report);
-                    summary.repeated += u64::from(twice);
+                    summary.repeated += u64::from(is_repeated);
                     progress(&report);
                 }
                 (Ok(_), Err(failure)) => {
                     *outcome = Err(failure);
-                    next.store(end, Ordering::Relaxed);
+                    next_seed.store(end, Ordering::Relaxed);
                 }
                 (Err(_), _) => {}
             }
@@ -205,14 +205,14 @@ pub fn run_many(
     };
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
-            scope.spawn(work);
+            scope.spawn(worker);
         }
     });
     outcome.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs up to `seeds` consecutive seeds starting at `first`, and returns the first report with a violation.
-pub fn find(
+pub fn find_violation(
     first: u64,
     seeds: u64,
     run: impl Fn(u64) -> std::io::Result<Report>,
@@ -226,12 +226,12 @@ pub fn find(
     Ok(None)
 }
 
-fn failure(report: &Report, what: &str, repeat: &str) -> String {
-    format!("{what}\noptions: {:#?}\nrepeat it: {repeat}", report.options)
+fn failure_message(report: &Report, violation: &str, repro_command: &str) -> String {
+    format!("{violation}\noptions: {:#?}\nrepeat it: {repro_command}", report.options)
 }
 
 /// Returns the directory for the simulated disks' placeholder files, preferring one in memory.
-fn scratch() -> PathBuf {
+fn scratch_dir() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     if memory.is_dir() {
         memory
@@ -242,26 +242,26 @@ fn scratch() -> PathBuf {
 
 impl<S: Service> World<'_, S> {
     /// Returns each member's id and applied index.
-    pub(crate) fn applied(&self) -> Vec<(u64, u64)> {
+    pub(crate) fn applied_indexes(&self) -> Vec<(u64, u64)> {
         let members = self.nodes.values().filter(|n| self.is_member(n.id));
         members.map(|n| (n.id, n.applied)).collect()
     }
 
     /// Returns whether all running members of the group have the same applied index and the same state.
     pub(crate) fn members_agree(&self) -> bool {
-        if S::busy(self).is_some() {
+        if S::pending_work(self).is_some() {
             return false;
         }
-        let mut states = self
+        let mut running_members = self
             .nodes
             .values()
             .filter(|n| n.state == State::Up && self.is_member(n.id));
-        let Some(first) = states.next() else { return false };
-        if states.clone().any(|n| n.applied != first.applied) {
+        let Some(first) = running_members.next() else { return false };
+        if running_members.clone().any(|n| n.applied != first.applied) {
             return false;
         }
         let digest = |n: &node::Node<S>| n.view.as_ref().and_then(|v| S::digest(v).ok());
         let expected = digest(first);
-        states.all(|n| digest(n) == expected)
+        running_members.all(|n| digest(n) == expected)
     }
 }

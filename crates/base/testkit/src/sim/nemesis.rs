@@ -17,7 +17,7 @@ use super::world::{Event, MS, World};
 const MAX_MEMBERS: usize = 7;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Act {
+enum AdminAction {
     Transfer,
     AddLearner,
     Promote,
@@ -28,45 +28,45 @@ enum Act {
 #[derive(Debug)]
 pub(crate) struct Nemesis {
     rng: SimRng,
-    partitions: u64,
+    partition_count: u64,
     /// The administrative action in progress and its start time.
-    acting: Option<(Act, u64)>,
+    pending_action: Option<(AdminAction, u64)>,
     /// The membership that the administrator last read from a leader.
     members: Membership,
     /// The leader's applied index at that read. Reads with a lower index are stale and ignored.
-    members_at: u64,
+    members_index: u64,
     /// Every node that has ever been seen as a member.
-    ever: BTreeSet<u64>,
+    all_time_members: BTreeSet<u64>,
 }
 
 impl Nemesis {
     pub(crate) fn new(rng: SimRng) -> Nemesis {
         Nemesis {
             rng,
-            partitions: 0,
-            acting: None,
+            partition_count: 0,
+            pending_action: None,
             members: Membership::default(),
-            members_at: 0,
-            ever: BTreeSet::new(),
+            members_index: 0,
+            all_time_members: BTreeSet::new(),
         }
     }
 
     pub(crate) fn admin_done(&mut self) {
-        self.acting = None;
+        self.pending_action = None;
     }
 }
 
 impl<S: Service> World<'_, S> {
     /// Injects one random fault and schedules the next one.
-    pub(crate) fn nemesis_acts(&mut self) {
+    pub(crate) fn inject_fault(&mut self) {
         if self.healed {
             return;
         }
-        let every = self.options.fault_every_ms;
-        let next = self.nemesis.rng.between(every / 2, every * 3 / 2) * MS;
-        self.at(self.now + next, Event::Nemesis);
-        let up = self.up();
-        let Some(victim) = self.nemesis.rng.pick(&up).copied() else {
+        let interval_ms = self.options.fault_every_ms;
+        let delay_us = self.nemesis.rng.between(interval_ms / 2, interval_ms * 3 / 2) * MS;
+        self.enqueue(self.now + delay_us, Event::Nemesis);
+        let running_nodes = self.running_nodes();
+        let Some(victim) = self.nemesis.rng.pick(&running_nodes).copied() else {
             return;
         };
         // Target the leader more often, because it runs most of the protocol.
@@ -74,28 +74,28 @@ impl<S: Service> World<'_, S> {
             .leader()
             .filter(|_| self.nemesis.rng.chance(400))
             .unwrap_or(victim);
-        let lasts = self.nemesis.rng.between(300, 4_000) * MS;
+        let duration_us = self.nemesis.rng.between(300, 4_000) * MS;
         match self.nemesis.rng.below(20) {
-            0..=3 => self.partition(victim, lasts),
+            0..=3 => self.partition(victim, duration_us),
             4..=5 => {
                 self.faults.add(Fault::ProcessKilled, 1);
-                self.crash(victim, false, lasts);
+                self.crash(victim, false, duration_us);
             }
             6..=9 => {
                 self.faults.add(Fault::PowerCut, 1);
-                self.crash(victim, true, lasts);
+                self.crash(victim, true, duration_us);
             }
             10 => {
                 self.faults.add(Fault::PowerCutAll, 1);
-                for node in up {
-                    let lasts = self.nemesis.rng.between(300, 2_000) * MS;
-                    self.crash(node, true, lasts);
+                for node in running_nodes {
+                    let duration_us = self.nemesis.rng.between(300, 2_000) * MS;
+                    self.crash(node, true, duration_us);
                 }
             }
             11 => {
                 self.faults.add(Fault::DiskFull, 1);
                 self.with_node(victim, |n| n.disk.set_full(true));
-                self.at(self.now + lasts, Event::EndFull { node: victim });
+                self.enqueue(self.now + duration_us, Event::EndDiskFull { node: victim });
             }
             12 => {
                 self.faults.add(Fault::SyncFailed, 1);
@@ -105,21 +105,21 @@ impl<S: Service> World<'_, S> {
                 self.faults.add(Fault::SyncSlow, 1);
                 let delay = Duration::from_millis(self.nemesis.rng.between(5, 400));
                 self.with_node(victim, |n| n.disk.set_sync_delay(delay));
-                self.at(self.now + lasts, Event::EndSlow { node: victim });
+                self.enqueue(self.now + duration_us, Event::EndSlowSync { node: victim });
             }
             15 => self.flip_bit(victim),
             _ => {
                 self.faults.add(Fault::Paused, 1);
-                let until = self.now + lasts;
+                let until = self.now + duration_us;
                 self.with_node(victim, |n| n.paused_until = until);
                 self.wake(victim);
             }
         }
     }
 
-    fn crash(&mut self, id: u64, power: bool, down_for: u64) {
+    fn crash(&mut self, id: u64, is_power_cut: bool, downtime_us: u64) {
         self.kill(id, State::Down);
-        if power {
+        if is_power_cut {
             self.cut_power(id);
         } else {
             self.with_node(id, |n| {
@@ -127,44 +127,44 @@ impl<S: Service> World<'_, S> {
                 n.state_disk.crash(usize::MAX);
             });
         }
-        let life = self.nodes.get(&id).map_or(0, |n| n.life);
-        self.at(self.now + down_for, Event::Restart { node: id, life });
+        let generation = self.nodes.get(&id).map_or(0, |n| n.generation);
+        self.enqueue(self.now + downtime_us, Event::Restart { node: id, generation });
     }
 
-    fn partition(&mut self, victim: u64, lasts: u64) {
-        let all: Vec<u64> = self.nodes.keys().copied().collect();
-        let others = || all.iter().copied().filter(|o| *o != victim);
-        let mut cut = BTreeSet::new();
+    fn partition(&mut self, victim: u64, duration_us: u64) {
+        let node_ids: Vec<u64> = self.nodes.keys().copied().collect();
+        let others = || node_ids.iter().copied().filter(|o| *o != victim);
+        let mut blocked_links = BTreeSet::new();
         match self.nemesis.rng.below(4) {
             0 | 1 => {
                 self.faults.add(Fault::PartitionIsolate, 1);
-                cut.extend(others().flat_map(|o| [(victim, o), (o, victim)]));
+                blocked_links.extend(others().flat_map(|o| [(victim, o), (o, victim)]));
             }
             2 => {
                 self.faults.add(Fault::PartitionOneWay, 1);
-                let out = self.nemesis.rng.chance(500);
-                cut.extend(others().map(|o| if out { (victim, o) } else { (o, victim) }));
+                let is_outbound = self.nemesis.rng.chance(500);
+                blocked_links.extend(others().map(|o| if is_outbound { (victim, o) } else { (o, victim) }));
             }
             _ => {
                 self.faults.add(Fault::PartitionSplit, 1);
-                let left: BTreeSet<u64> = all
+                let left: BTreeSet<u64> = node_ids
                     .iter()
                     .copied()
                     .filter(|_| self.nemesis.rng.chance(500))
                     .collect();
-                for a in &all {
-                    cut.extend(
-                        all.iter()
+                for a in &node_ids {
+                    blocked_links.extend(
+                        node_ids.iter()
                             .filter(|b| left.contains(a) != left.contains(b))
                             .map(|b| (*a, *b)),
                     );
                 }
             }
         }
-        self.nemesis.partitions += 1;
-        let number = self.nemesis.partitions;
-        self.cuts.insert(number, cut);
-        self.at(self.now + lasts, Event::EndPartition { number });
+        self.nemesis.partition_count += 1;
+        let number = self.nemesis.partition_count;
+        self.partitions.insert(number, blocked_links);
+        self.enqueue(self.now + duration_us, Event::EndPartition { number });
     }
 
     /// Corrupts one member's log, if the group can tolerate losing that member.
@@ -172,11 +172,11 @@ impl<S: Service> World<'_, S> {
     /// The process is killed without a power cut. If the update of the log's `MARK` file (the last durable
     /// batch) were lost at the same time, the flipped bit would be indistinguishable from a torn write.
     fn flip_bit(&mut self, id: u64) {
-        let dead_voter = self
+        let has_corrupt_node = self
             .nodes
             .values()
-            .any(|n| (n.state == State::Dead || n.flipped) && n.state != State::Removed);
-        if dead_voter || self.nemesis.members.voters().count() < 3 {
+            .any(|n| (n.state == State::Dead || n.has_flipped_bit) && n.state != State::Removed);
+        if has_corrupt_node || self.nemesis.members.voters().count() < 3 {
             return;
         }
         self.crash(id, false, 200 * MS);
@@ -184,105 +184,105 @@ impl<S: Service> World<'_, S> {
             return;
         };
         if node.disk.flip_bit(&mut self.nemesis.rng).is_some() {
-            node.flipped = true;
+            node.has_flipped_bit = true;
             self.faults.add(Fault::BitFlipped, 1);
         }
     }
 
     /// Starts a random leadership transfer or membership change, unless one began less than 3 s ago and is
     /// still pending.
-    pub(crate) fn admin_acts(&mut self) {
-        let next = self.nemesis.rng.between(400, 2_000) * MS;
-        self.at(self.now + next, Event::Admin);
+    pub(crate) fn run_admin_step(&mut self) {
+        let delay_us = self.nemesis.rng.between(400, 2_000) * MS;
+        self.enqueue(self.now + delay_us, Event::Admin);
         if self
             .nemesis
-            .acting
+            .pending_action
             .is_some_and(|(_, since)| self.now < since + 3_000 * MS)
         {
             return;
         }
-        self.nemesis.acting = None;
+        self.nemesis.pending_action = None;
         let Some(leader) = self.leader() else { return };
-        self.look_at_members(leader);
+        self.refresh_membership(leader);
         let members = self.nemesis.members.clone();
         let dead = members.members.iter().map(|m| m.id).find(|id| self.is_dead(*id));
         if self.healed {
             // After healing, only remove members whose log is corrupt, so that the group can recover.
             if let Some(dead) = dead {
-                self.begin(Act::Remove);
-                self.change(leader, ConfChange::Remove(dead));
+                self.set_pending_action(AdminAction::Remove);
+                self.propose_conf_change(leader, ConfChange::Remove(dead));
             }
             return;
         }
-        let act = match (dead, self.nemesis.rng.below(10)) {
-            (Some(_), 0..=5) => Act::Remove,
-            (_, 0..=3) => Act::Transfer,
-            (_, 4..=5) => Act::AddLearner,
-            (_, 6..=7) => Act::Promote,
-            (_, 8) => Act::Remove,
-            _ => Act::Joint,
+        let action = match (dead, self.nemesis.rng.below(10)) {
+            (Some(_), 0..=5) => AdminAction::Remove,
+            (_, 0..=3) => AdminAction::Transfer,
+            (_, 4..=5) => AdminAction::AddLearner,
+            (_, 6..=7) => AdminAction::Promote,
+            (_, 8) => AdminAction::Remove,
+            _ => AdminAction::Joint,
         };
-        self.begin_act(act, leader, &members, dead);
+        self.start_admin_action(action, leader, &members, dead);
     }
 
-    fn begin_act(&mut self, act: Act, leader: u64, members: &Membership, dead: Option<u64>) {
+    fn start_admin_action(&mut self, action: AdminAction, leader: u64, members: &Membership, dead: Option<u64>) {
         let voters: Vec<u64> = members.voters().collect();
         let rng = &mut self.nemesis.rng;
-        match act {
-            Act::Transfer => {
+        match action {
+            AdminAction::Transfer => {
                 if let Some(to) = rng.pick(&voters).copied().filter(|to| *to != leader) {
-                    self.begin(act);
-                    self.put_to(leader, Waiter::Admin, |id| Input::Transfer {
+                    self.set_pending_action(action);
+                    self.submit_request(leader, Waiter::Admin, |id| Input::Transfer {
                         group: GROUP,
                         id,
                         to,
                     });
                 }
             }
-            Act::AddLearner if members.members.len() < MAX_MEMBERS => {
-                let peer = self.spare();
-                self.begin(act);
-                self.change(leader, ConfChange::AddLearner(peer));
+            AdminAction::AddLearner if members.members.len() < MAX_MEMBERS => {
+                let peer = self.spare_peer();
+                self.set_pending_action(action);
+                self.propose_conf_change(leader, ConfChange::AddLearner(peer));
             }
-            Act::AddLearner => {}
-            Act::Promote => {
+            AdminAction::AddLearner => {}
+            AdminAction::Promote => {
                 let learner = members.members.iter().find(|m| m.learner).map(|m| m.id);
                 if let Some(learner) = learner.filter(|l| !self.is_dead(*l)) {
-                    self.begin(act);
-                    self.change(leader, ConfChange::Promote(learner));
+                    self.set_pending_action(action);
+                    self.propose_conf_change(leader, ConfChange::Promote(learner));
                 }
             }
-            Act::Remove => {
+            AdminAction::Remove => {
                 let victim = dead.or_else(|| rng.pick(&voters).copied());
-                let enough =
+                let has_enough_voters =
                     voters.len() > 3 || dead.is_some_and(|d| !voters.contains(&d) || voters.len() > 2);
-                if let Some(victim) = victim.filter(|v| *v != leader && enough) {
-                    self.begin(act);
-                    self.change(leader, ConfChange::Remove(victim));
+                if let Some(victim) = victim.filter(|v| *v != leader && has_enough_voters) {
+                    self.set_pending_action(action);
+                    self.propose_conf_change(leader, ConfChange::Remove(victim));
                 }
             }
-            Act::Joint => {
+            AdminAction::Joint => {
                 let victim = rng.pick(&voters).copied().filter(|v| *v != leader);
                 if let Some(victim) = victim.filter(|_| voters.len() >= 3) {
-                    let peer = self.spare();
-                    self.begin(act);
+                    let peer = self.spare_peer();
+                    self.set_pending_action(action);
                     let changes = vec![ConfChange::AddVoter(peer), ConfChange::Remove(victim)];
-                    self.change(leader, ConfChange::Joint(changes));
+                    self.propose_conf_change(leader, ConfChange::Joint(changes));
                 }
             }
         }
     }
 
-    fn begin(&mut self, act: Act) {
-        self.nemesis.acting = Some((act, self.now));
+    fn set_pending_action(&mut self, action: AdminAction) {
+        self.nemesis.pending_action = Some((action, self.now));
     }
 
     /// Returns a running node that is not a member: either one whose addition failed earlier, or a new one.
-    fn spare(&mut self) -> Peer {
+    fn spare_peer(&mut self) -> Peer {
         let members = &self.nemesis.members;
-        let ever = &self.nemesis.ever;
+        let all_time_members = &self.nemesis.all_time_members;
         let idle = self.nodes.values().find(|n| {
-            n.state == State::Up && !n.flipped && members.get(n.id).is_none() && !ever.contains(&n.id)
+            n.state == State::Up && !n.has_flipped_bit && members.get(n.id).is_none() && !all_time_members.contains(&n.id)
         });
         let id = idle.map(|n| n.id);
         let id = id.unwrap_or_else(|| self.add_node(Vec::new()));
@@ -297,21 +297,21 @@ impl<S: Service> World<'_, S> {
     }
 
     /// Reads the membership from the leader, and stops the nodes that are no longer members.
-    pub(crate) fn look_at_members(&mut self, leader: u64) {
+    pub(crate) fn refresh_membership(&mut self, leader: u64) {
         let status = self
             .nodes
             .get(&leader)
             .and_then(|n| n.host.as_ref())
             .and_then(|h| h.status(GROUP));
-        let Some(status) = status.filter(|s| s.applied >= self.nemesis.members_at) else {
+        let Some(status) = status.filter(|s| s.applied >= self.nemesis.members_index) else {
             return;
         };
-        self.nemesis.members_at = status.applied;
+        self.nemesis.members_index = status.applied;
         self.nemesis.members = status.membership;
         let members: BTreeSet<u64> = self.nemesis.members.members.iter().map(|m| m.id).collect();
-        let gone: Vec<u64> = self.nemesis.ever.difference(&members).copied().collect();
-        self.nemesis.ever.extend(members);
-        for id in gone {
+        let removed: Vec<u64> = self.nemesis.all_time_members.difference(&members).copied().collect();
+        self.nemesis.all_time_members.extend(members);
+        for id in removed {
             if self.nodes.get(&id).is_some_and(|n| n.state != State::Removed) {
                 self.kill(id, State::Removed);
             }
@@ -322,28 +322,28 @@ impl<S: Service> World<'_, S> {
         &self.nemesis.members
     }
 
-    pub(crate) fn admin_reply(&mut self, reply: &Reply) {
-        let Some((act, _)) = self.nemesis.acting.take() else {
+    pub(crate) fn on_admin_reply(&mut self, reply: &Reply) {
+        let Some((action, _)) = self.nemesis.pending_action.take() else {
             return;
         };
-        let done = matches!(
+        let succeeded = matches!(
             reply,
             Reply::ConfChanged(_, Ok(_)) | Reply::Transferred(_, Ok(()))
         );
-        let fault = match act {
-            Act::Transfer => Fault::LeaderTransferred,
-            Act::AddLearner => Fault::LearnerAdded,
-            Act::Promote => Fault::LearnerPromoted,
-            Act::Remove => Fault::MemberRemoved,
-            Act::Joint => Fault::JointChange,
+        let fault = match action {
+            AdminAction::Transfer => Fault::LeaderTransferred,
+            AdminAction::AddLearner => Fault::LearnerAdded,
+            AdminAction::Promote => Fault::LearnerPromoted,
+            AdminAction::Remove => Fault::MemberRemoved,
+            AdminAction::Joint => Fault::JointChange,
         };
-        self.faults.add(fault, u64::from(done));
+        self.faults.add(fault, u64::from(succeeded));
     }
 
     /// Ends all faults. In liveness mode, then injects one permanent fault.
     pub(crate) fn heal(&mut self) {
         self.healed = true;
-        self.cuts.clear();
+        self.partitions.clear();
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         for id in ids {
             self.with_node(id, |n| {
@@ -356,37 +356,37 @@ impl<S: Service> World<'_, S> {
             self.wake(id);
         }
         if self.options.mode == Mode::Liveness {
-            self.lasting_fault();
+            self.inject_permanent_fault();
         }
-        S::healed(self);
+        S::on_healed(self);
     }
 
     /// Permanently stops one voter or blocks its links in one direction, if the group can make progress
     /// without it.
-    fn lasting_fault(&mut self) {
+    fn inject_permanent_fault(&mut self) {
         if let Some(leader) = self.leader() {
-            self.look_at_members(leader);
+            self.refresh_membership(leader);
         }
         let members = self.nemesis.members.clone();
         let voters: Vec<u64> = members.voters().collect();
         // A joint configuration, or one with a corrupt member, may need every remaining member. A corrupt
         // non-voter counts too, because a pending change may promote it.
-        let whole = members.outgoing.is_empty()
+        let can_lose_voter = members.outgoing.is_empty()
             && voters.len() >= 3
             && self.nodes.values().all(|n| n.state != State::Dead)
             && voters.iter().all(|v| {
                 self.nodes
                     .get(v)
-                    .is_some_and(|n| n.state == State::Up && !n.flipped)
+                    .is_some_and(|n| n.state == State::Up && !n.has_flipped_bit)
             });
-        let Some(victim) = self.nemesis.rng.pick(&voters).copied().filter(|_| whole) else {
+        let Some(victim) = self.nemesis.rng.pick(&voters).copied().filter(|_| can_lose_voter) else {
             return;
         };
-        let all: Vec<u64> = self.nodes.keys().copied().filter(|o| *o != victim).collect();
+        let other_ids: Vec<u64> = self.nodes.keys().copied().filter(|o| *o != victim).collect();
         match self.nemesis.rng.below(3) {
             0 => self.kill(victim, State::Removed),
-            1 => drop(self.cuts.insert(0, all.iter().map(|o| (victim, *o)).collect())),
-            _ => drop(self.cuts.insert(0, all.iter().map(|o| (*o, victim)).collect())),
+            1 => drop(self.partitions.insert(0, other_ids.iter().map(|o| (victim, *o)).collect())),
+            _ => drop(self.partitions.insert(0, other_ids.iter().map(|o| (*o, victim)).collect())),
         }
     }
 }

@@ -13,7 +13,7 @@ use raft_host::{Host, HostConfig, Input, LogConfig, Output, Peer, PlantedBug, Ro
 use super::disk::{Disk, SimFileSystem};
 use super::journal::SharedJournal;
 use super::options::HostBug;
-use super::service::{Boot, Service};
+use super::service::{BootContext, Service};
 
 /// The id of the Raft group that runs on all members.
 pub const GROUP: u64 = 1;
@@ -36,17 +36,17 @@ pub fn show_panics(show: bool) {
 pub(crate) fn install_panic_hook() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
-        let before = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             if !QUIET.with(Cell::get) || SHOW_PANICS.load(Ordering::Relaxed) {
-                before(info);
+                previous_hook(info);
             }
         }));
     });
 }
 
 /// Calls `run`, and converts a panic into an error with its message instead of printing it.
-fn quietly<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     QUIET.with(|q| q.set(true));
     let result = catch_unwind(AssertUnwindSafe(run));
     QUIET.with(|q| q.set(false));
@@ -86,18 +86,18 @@ pub(crate) struct Node<S: Service> {
     pub(crate) disk: Disk,
     pub(crate) state_disk: MemoryDisk,
     dir: PathBuf,
-    initial: Vec<Peer>,
+    initial_peers: Vec<Peer>,
     /// Incremented on every start and stop. Events scheduled for an earlier generation are ignored.
-    pub(crate) life: u64,
+    pub(crate) generation: u64,
     pub(crate) inbox: Vec<Input>,
     /// The time at which the inbox is scheduled to be processed, if any.
     pub(crate) wake_at: Option<u64>,
     pub(crate) busy_until: u64,
     pub(crate) paused_until: u64,
     pub(crate) tick_us: u64,
-    pub(crate) waiting: BTreeMap<u64, Waiter<S::Ask>>,
+    pub(crate) waiting: BTreeMap<u64, Waiter<S::RequestContext>>,
     /// Whether a bit in this member's log has ever been flipped.
-    pub(crate) flipped: bool,
+    pub(crate) has_flipped_bit: bool,
     /// The last observed first log index. Together with `applied`, it is used to detect compactions and
     /// installed snapshots.
     pub(crate) first_index: u64,
@@ -105,24 +105,24 @@ pub(crate) struct Node<S: Service> {
 }
 
 impl<S: Service> Node<S> {
-    pub(crate) fn new(id: u64, dir: PathBuf, initial: Vec<Peer>, plant: Option<HostBug>) -> Node<S> {
+    pub(crate) fn new(id: u64, dir: PathBuf, initial_peers: Vec<Peer>, planted_bug: Option<HostBug>) -> Node<S> {
         Node {
             id,
             state: State::Down,
             host: None,
             view: None,
-            disk: Disk::new(plant == Some(HostBug::SkippedFsync)),
+            disk: Disk::new(planted_bug == Some(HostBug::SkippedFsync)),
             state_disk: MemoryDisk::new(),
             dir,
-            initial,
-            life: 0,
+            initial_peers,
+            generation: 0,
             inbox: Vec::new(),
             wake_at: None,
             busy_until: 0,
             paused_until: 0,
             tick_us: 100_000,
             waiting: BTreeMap::new(),
-            flipped: false,
+            has_flipped_bit: false,
             first_index: 0,
             applied: 0,
         }
@@ -134,17 +134,17 @@ impl<S: Service> Node<S> {
         incarnation: u64,
         seed: u64,
         journal: SharedJournal,
-        plant: Option<HostBug>,
+        planted_bug: Option<HostBug>,
         service: &mut S,
     ) -> Result<(), String> {
-        let boot = Boot {
+        let boot = BootContext {
             node: self.id,
             disk: &self.state_disk,
             journal,
             tick_us: self.tick_us,
-            initial: &self.initial,
+            initial: &self.initial_peers,
         };
-        let (groups, view) = quietly(|| service.open(&boot))
+        let (groups, view) = catch_panic(|| service.open(&boot))
             .and_then(|opened| opened)
             .map_err(|e| format!("the state machine did not open: {e}"))?;
         let config = HostConfig {
@@ -164,7 +164,7 @@ impl<S: Service> Node<S> {
                 purge_bytes: 36 << 10,
                 prefill_bytes: 0,
             },
-            planted: match plant {
+            planted: match planted_bug {
                 Some(HostBug::DoubleVote) => Some(PlantedBug::ForgetHardState),
                 Some(HostBug::ReusedReadContext) => Some(PlantedBug::ReuseReadContext),
                 Some(HostBug::AckBeforeCommit) => Some(PlantedBug::AckBeforeCommit),
@@ -175,26 +175,26 @@ impl<S: Service> Node<S> {
         };
         let file_system = self.disk.file_system();
         super::block_cache::evict()?;
-        let opened = quietly(|| Host::open(config, file_system, groups))
+        let opened = catch_panic(|| Host::open(config, file_system, groups))
             .map_err(|panic| format!("opening panicked: {panic}"))?;
         self.host = Some(opened.map_err(|e| e.to_string())?);
         self.view = Some(view);
         self.state = State::Up;
-        self.life += 1;
+        self.generation += 1;
         self.busy_until = 0;
         Ok(())
     }
 
     /// Stops the process and returns the waiters that will never get a reply.
-    pub(crate) fn stop(&mut self, state: State) -> Vec<Waiter<S::Ask>> {
+    pub(crate) fn stop(&mut self, state: State) -> Vec<Waiter<S::RequestContext>> {
         self.disk.detach();
         // Dropping the host ends the log engine's threads. The disk is already detached, so their final
         // writes have no effect.
         let host = self.host.take();
-        let _ = quietly(move || drop(host));
+        let _ = catch_panic(move || drop(host));
         self.view = None;
         self.state = state;
-        self.life += 1;
+        self.generation += 1;
         self.inbox.clear();
         self.wake_at = None;
         self.paused_until = 0;
@@ -204,12 +204,12 @@ impl<S: Service> Node<S> {
     /// Runs one host round over the inbox at the time `now`, in microseconds. Returns the output and the time
     /// spent in syncs, or the reason why the host stopped.
     ///
-    /// Messages that are sent before a sync are added to `early`, each with the time that the round had taken
+    /// Messages that are sent before a sync are added to `early_messages`, each with the time that the round had taken
     /// until then.
     pub(crate) fn round(
         &mut self,
         now: u64,
-        early: &mut Vec<(raft_host::PeerMessage, Duration)>,
+        early_messages: &mut Vec<(raft_host::PeerMessage, Duration)>,
     ) -> Result<(Output, Duration), String> {
         super::block_cache::evict()?;
         let mut inputs = std::mem::take(&mut self.inbox);
@@ -218,27 +218,27 @@ impl<S: Service> Node<S> {
         let Some(host) = &mut self.host else {
             return Err("not running".to_owned());
         };
-        let mut waited = Duration::ZERO;
+        let mut elapsed = Duration::ZERO;
         let mut send = |output: &mut Output| {
-            waited += self.disk.take_waited();
-            early.extend(output.messages.drain(..).map(|message| (message, waited)));
+            elapsed += self.disk.take_sync_time();
+            early_messages.extend(output.messages.drain(..).map(|message| (message, elapsed)));
         };
-        let output = quietly(|| host.round(inputs, &mut send)).and_then(|r| r.map_err(|fatal| fatal.what));
-        output.map(|output| (output, waited + self.disk.take_waited()))
+        let output = catch_panic(|| host.round(inputs, &mut send)).and_then(|r| r.map_err(|fatal| fatal.reason));
+        output.map(|output| (output, elapsed + self.disk.take_sync_time()))
     }
 
-    /// Calls `act` on the host between two rounds. An error holds the reason why the host stopped.
-    pub(crate) fn between<T>(
+    /// Calls `action` on the host between two rounds. An error holds the reason why the host stopped.
+    pub(crate) fn with_host<T>(
         &mut self,
-        act: impl FnOnce(&mut Host<SimFileSystem>) -> Result<T, String>,
+        action: impl FnOnce(&mut Host<SimFileSystem>) -> Result<T, String>,
     ) -> Result<T, String> {
         super::block_cache::evict()?;
         let host = self.host.as_mut().ok_or("not running")?;
-        quietly(|| act(host)).and_then(|done| done)
+        catch_panic(|| action(host)).and_then(|result| result)
     }
 
     /// Returns the current term if this node considers itself the leader.
-    pub(crate) fn leads(&self) -> Option<u64> {
+    pub(crate) fn leader_term(&self) -> Option<u64> {
         let info = self.host.as_ref()?.leader(GROUP)?;
         (info.role == Role::Leader).then_some(info.term)
     }

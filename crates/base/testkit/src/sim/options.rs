@@ -30,12 +30,12 @@ pub enum Mode {
 /// All inputs of a run. They are printed when the run fails.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The random seed. [`Options::of`] derives the other fields from it.
+    /// The random seed. [`Options::from_seed`] derives the other fields from it.
     pub seed: u64,
     /// Initial number of voters.
     pub members: u64,
     /// The bug to plant, if any.
-    pub plant: Option<HostBug>,
+    pub planted_bug: Option<HostBug>,
     /// How the run ends.
     pub mode: Mode,
     /// Duration of the fault-injection phase, in simulated milliseconds.
@@ -47,11 +47,11 @@ pub struct Options {
     /// Number of clients. Each runs one operation at a time.
     pub clients: u32,
     /// Probability that a message is lost.
-    pub lose: u64,
+    pub loss_per_mille: u64,
     /// Probability that a message is duplicated.
-    pub double: u64,
+    pub duplicate_per_mille: u64,
     /// Probability that a message is delayed by up to three more seconds.
-    pub late: u64,
+    pub late_per_mille: u64,
     /// Maximum random delay of an ordinary message, in microseconds.
     pub delay_us: u64,
     /// Average interval between faults, in milliseconds.
@@ -60,14 +60,14 @@ pub struct Options {
 
 impl Options {
     /// Derives the options from `seed`.
-    pub fn of(seed: u64, members: u64) -> Options {
+    pub fn from_seed(seed: u64, members: u64) -> Options {
         let mut rng = SimRng::new(seed ^ 0x0071_0715);
-        let calm = rng.chance(150);
-        let rate = |rng: &mut SimRng, most: u64| if calm { 0 } else { rng.below(most + 1) };
+        let is_network_reliable = rng.chance(150);
+        let rate = |rng: &mut SimRng, max: u64| if is_network_reliable { 0 } else { rng.below(max + 1) };
         Options {
             seed,
             members,
-            plant: None,
+            planted_bug: None,
             mode: if rng.chance(250) {
                 Mode::Liveness
             } else {
@@ -77,9 +77,9 @@ impl Options {
             heal_ms: 15_000,
             agree_ms: 15_000,
             clients: u32::try_from(rng.between(3, 6)).unwrap_or(3),
-            lose: rate(&mut rng, 80),
-            double: rate(&mut rng, 60),
-            late: rate(&mut rng, 25),
+            loss_per_mille: rate(&mut rng, 80),
+            duplicate_per_mille: rate(&mut rng, 60),
+            late_per_mille: rate(&mut rng, 25),
             delay_us: rng.between(300, 12_000),
             fault_every_ms: rng.between(300, 2_500),
         }

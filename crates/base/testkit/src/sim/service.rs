@@ -9,7 +9,7 @@ use kv_engine::MemoryDisk;
 
 /// The context for starting a member's process.
 #[derive(Debug)]
-pub struct Boot<'a> {
+pub struct BootContext<'a> {
     /// The member's node id.
     pub node: u64,
     /// The state machine's disk, which outlives the process.
@@ -22,7 +22,7 @@ pub struct Boot<'a> {
     pub initial: &'a [Peer],
 }
 
-impl Boot<'_> {
+impl BootContext<'_> {
     /// Returns the configuration for a single group that runs `machine` on all members.
     pub fn one_group(&self, machine: Box<dyn StateMachine>) -> Vec<GroupConfig> {
         vec![GroupConfig {
@@ -39,7 +39,7 @@ pub struct Totals {
     /// Number of operations in the history.
     pub operations: u64,
     /// Number of operations whose outcome is unknown.
-    pub unknown: u64,
+    pub unknown_outcomes: u64,
 }
 
 /// A replicated service that runs on simulated members, together with its clients.
@@ -53,16 +53,16 @@ pub trait Service: Sized {
     /// An event that the service schedules with [`World::schedule`].
     type Event: std::fmt::Debug;
     /// The context of a request to a member's host, which is handed back with the reply.
-    type Ask: std::fmt::Debug;
+    type RequestContext: std::fmt::Debug;
     /// The service-specific events that must each occur at least once in a batch of seeds.
-    const KINDS: &'static [&'static str];
+    const REQUIRED_EVENTS: &'static [&'static str];
     /// Whether the simulated administrator changes the membership of [`GROUP`]. A service with other groups
     /// manages their membership itself.
-    const ADMINISTERED: bool = true;
+    const USES_SIMULATED_ADMIN: bool = true;
 
     /// Opens the Raft groups of a member that is starting. An error is a violation, unless the member's log
     /// was corrupted on purpose.
-    fn open(&mut self, boot: &Boot<'_>) -> Result<(Vec<GroupConfig>, Self::View), String>;
+    fn open(&mut self, boot: &BootContext<'_>) -> Result<(Vec<GroupConfig>, Self::View), String>;
 
     /// Number of idle ticks after which a group goes to sleep, or `None` if groups never sleep.
     fn sleep_ticks(&self) -> Option<u64> {
@@ -75,16 +75,16 @@ pub trait Service: Sized {
     }
 
     /// Called once the initial members are running, to start the clients.
-    fn begin(world: &mut World<'_, Self>);
+    fn on_start(world: &mut World<'_, Self>);
 
     /// Called when a scheduled event is due.
-    fn act(world: &mut World<'_, Self>, event: Self::Event);
+    fn on_event(world: &mut World<'_, Self>, event: Self::Event);
 
     /// Called when a host replies. `at` is the time of the reply, which may be slightly later than now.
-    fn answered(world: &mut World<'_, Self>, ask: Self::Ask, node: u64, reply: Reply, at: u64);
+    fn on_reply(world: &mut World<'_, Self>, context: Self::RequestContext, node: u64, reply: Reply, at: u64);
 
     /// Called when a process stops before it has replied to a request.
-    fn lost(world: &mut World<'_, Self>, ask: Self::Ask);
+    fn on_request_lost(world: &mut World<'_, Self>, context: Self::RequestContext);
 
     /// Called before a member processes its inbox.
     fn before_round(_world: &mut World<'_, Self>, _node: u64) {}
@@ -93,28 +93,28 @@ pub trait Service: Sized {
     fn after_round(_world: &mut World<'_, Self>, _node: u64, _leader: Option<LeaderInfo>, _at: u64) {}
 
     /// Called when a member receives a message for a group that it does not run.
-    fn unknown_group(_world: &mut World<'_, Self>, _node: u64, _group: GroupId, _from: NodeId) {}
+    fn on_unknown_group(_world: &mut World<'_, Self>, _node: u64, _group: GroupId, _from: NodeId) {}
 
     /// Called after a member's process has stopped and its view has been dropped.
-    fn stopped(_world: &mut World<'_, Self>, _node: u64) {}
+    fn on_node_stopped(_world: &mut World<'_, Self>, _node: u64) {}
 
     /// Called when all faults have been healed, except for the permanent one in liveness mode.
-    fn healed(_world: &mut World<'_, Self>) {}
+    fn on_healed(_world: &mut World<'_, Self>) {}
 
     /// Returns the number of operations that have succeeded. It must keep growing after healing.
     fn successes(&self) -> u64;
 
     /// Makes the clients stop after their current operations.
-    fn rest(&mut self);
+    fn quiesce_clients(&mut self);
 
     /// Describes any work in progress that must finish before the members are compared.
-    fn busy(world: &World<'_, Self>) -> Option<&'static str>;
+    fn pending_work(world: &World<'_, Self>) -> Option<&'static str>;
 
     /// Describes how the members differ, or returns `None` if they have converged.
     fn difference(world: &World<'_, Self>) -> Option<String> {
         (!world.members_agree()).then(|| {
-            let what = Self::busy(world).unwrap_or("their states differ");
-            format!("{what}, applied {:?}", world.applied())
+            let reason = Self::pending_work(world).unwrap_or("their states differ");
+            format!("{reason}, applied {:?}", world.applied_indexes())
         })
     }
 

@@ -24,38 +24,38 @@ pub const MS: u64 = 1_000;
 
 #[derive(Debug)]
 pub(crate) enum Event<E> {
-    Tick { node: u64, life: u64 },
-    Wake { node: u64, life: u64 },
+    Tick { node: u64, generation: u64 },
+    Wake { node: u64, generation: u64 },
     Deliver(Box<PeerMessage>),
-    Restart { node: u64, life: u64 },
+    Restart { node: u64, generation: u64 },
     Service(E),
     Nemesis,
     Admin,
     EndPartition { number: u64 },
-    EndFull { node: u64 },
-    EndSlow { node: u64 },
+    EndDiskFull { node: u64 },
+    EndSlowSync { node: u64 },
 }
 
 /// A scheduled event. Events are ordered by time and then by insertion order, which keeps runs deterministic.
-struct Queued<E> {
+struct QueuedEvent<E> {
     at: u64,
     seq: u64,
     event: Event<E>,
 }
 
-impl<E> PartialEq for Queued<E> {
-    fn eq(&self, other: &Queued<E>) -> bool {
+impl<E> PartialEq for QueuedEvent<E> {
+    fn eq(&self, other: &QueuedEvent<E>) -> bool {
         (self.at, self.seq) == (other.at, other.seq)
     }
 }
-impl<E> Eq for Queued<E> {}
-impl<E> PartialOrd for Queued<E> {
-    fn partial_cmp(&self, other: &Queued<E>) -> Option<std::cmp::Ordering> {
+impl<E> Eq for QueuedEvent<E> {}
+impl<E> PartialOrd for QueuedEvent<E> {
+    fn partial_cmp(&self, other: &QueuedEvent<E>) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl<E> Ord for Queued<E> {
-    fn cmp(&self, other: &Queued<E>) -> std::cmp::Ordering {
+impl<E> Ord for QueuedEvent<E> {
+    fn cmp(&self, other: &QueuedEvent<E>) -> std::cmp::Ordering {
         (self.at, self.seq).cmp(&(other.at, other.seq))
     }
 }
@@ -68,13 +68,13 @@ pub struct World<'a, S: Service> {
     /// The service and its clients.
     pub service: S,
     pub(crate) rng: SimRng,
-    queue: BinaryHeap<Reverse<Queued<S::Event>>>,
+    queue: BinaryHeap<Reverse<QueuedEvent<S::Event>>>,
     seq: u64,
     pub(crate) nodes: BTreeMap<u64, Node<S>>,
     dir: &'a Path,
     pub(crate) next_node: u64,
     /// The blocked links `(from, to)` of each active partition, by partition number.
-    pub(crate) cuts: BTreeMap<u64, BTreeSet<(u64, u64)>>,
+    pub(crate) partitions: BTreeMap<u64, BTreeSet<(u64, u64)>>,
     /// The latest scheduled arrival time on each link, used to count reordered messages.
     last_delivery: BTreeMap<(u64, u64), u64>,
     pub(crate) nemesis: Nemesis,
@@ -118,7 +118,7 @@ impl<'a, S: Service> World<'a, S> {
             nodes: BTreeMap::new(),
             dir,
             next_node: 1,
-            cuts: BTreeMap::new(),
+            partitions: BTreeMap::new(),
             last_delivery: BTreeMap::new(),
             nemesis,
             journal: SharedJournal::default(),
@@ -137,10 +137,10 @@ impl<'a, S: Service> World<'a, S> {
         for _ in 0..options.members {
             world.add_node(initial.clone());
         }
-        S::begin(&mut world);
-        world.at(500 * MS, Event::Nemesis);
-        if S::ADMINISTERED {
-            world.at(2_000 * MS, Event::Admin);
+        S::on_start(&mut world);
+        world.enqueue(500 * MS, Event::Nemesis);
+        if S::USES_SIMULATED_ADMIN {
+            world.enqueue(2_000 * MS, Event::Admin);
         }
         world
     }
@@ -150,7 +150,7 @@ impl<'a, S: Service> World<'a, S> {
         let id = self.next_node;
         self.next_node += 1;
         let dir = self.dir.join(format!("node-{id}"));
-        let mut node = Node::new(id, dir, initial, self.options.plant);
+        let mut node = Node::new(id, dir, initial, self.options.planted_bug);
         if self.rng.chance(300) {
             node.tick_us = self.rng.between(70_000, 150_000);
             self.faults.add(Fault::ClockSkewed, 1);
@@ -160,9 +160,9 @@ impl<'a, S: Service> World<'a, S> {
         id
     }
 
-    pub(crate) fn at(&mut self, at: u64, event: Event<S::Event>) {
+    pub(crate) fn enqueue(&mut self, at: u64, event: Event<S::Event>) {
         self.seq += 1;
-        self.queue.push(Reverse(Queued {
+        self.queue.push(Reverse(QueuedEvent {
             at: at.max(self.now),
             seq: self.seq,
             event,
@@ -174,12 +174,12 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     /// Records a violation, which ends the run. Only the first one is reported.
-    pub fn fail(&self, what: String) {
-        self.journal.lock().fail(what);
+    pub fn fail(&self, message: String) {
+        self.journal.lock().fail(message);
     }
 
     /// Mixes `numbers` into the trace checksum, which detects nondeterministic runs.
-    pub fn note(&mut self, numbers: &[u64]) {
+    pub fn record_trace(&mut self, numbers: &[u64]) {
         for number in numbers {
             self.trace = (self.trace ^ number)
                 .wrapping_mul(0x0100_0000_01B3)
@@ -210,44 +210,44 @@ impl<'a, S: Service> World<'a, S> {
 
     fn step(&mut self, event: Event<S::Event>) {
         match event {
-            Event::Tick { node, life } => {
-                let Some(n) = self.nodes.get_mut(&node).filter(|n| n.life == life) else {
+            Event::Tick { node, generation } => {
+                let Some(n) = self.nodes.get_mut(&node).filter(|n| n.generation == generation) else {
                     return;
                 };
-                let every = n.tick_us;
+                let tick_interval_us = n.tick_us;
                 // A paused process gets no ticks, and the missed ones are not delivered later.
                 if self.now >= n.paused_until {
                     n.inbox.push(Input::Tick);
-                    if (self.now / every).is_multiple_of(TRIM_TICKS) {
+                    if (self.now / tick_interval_us).is_multiple_of(TRIM_TICKS) {
                         n.inbox.push(Input::TrimLog);
                     }
                     self.wake(node);
                 }
-                self.at(self.now + every, Event::Tick { node, life });
+                self.enqueue(self.now + tick_interval_us, Event::Tick { node, generation });
             }
-            Event::Wake { node, life } => self.round(node, life),
+            Event::Wake { node, generation } => self.run_round(node, generation),
             Event::Deliver(message) => self.deliver(message),
-            Event::Restart { node, life } => {
+            Event::Restart { node, generation } => {
                 if self
                     .nodes
                     .get(&node)
-                    .is_some_and(|n| n.life == life && n.state == State::Down)
+                    .is_some_and(|n| n.generation == generation && n.state == State::Down)
                 {
                     self.start(node);
                 }
             }
-            Event::Service(event) => S::act(self, event),
-            Event::Nemesis => self.nemesis_acts(),
-            Event::Admin => self.admin_acts(),
-            Event::EndPartition { number } => drop(self.cuts.remove(&number)),
-            Event::EndFull { node } => self.with_node(node, |n| n.disk.set_full(false)),
-            Event::EndSlow { node } => self.with_node(node, |n| n.disk.set_sync_delay(Default::default())),
+            Event::Service(event) => S::on_event(self, event),
+            Event::Nemesis => self.inject_fault(),
+            Event::Admin => self.run_admin_step(),
+            Event::EndPartition { number } => drop(self.partitions.remove(&number)),
+            Event::EndDiskFull { node } => self.with_node(node, |n| n.disk.set_full(false)),
+            Event::EndSlowSync { node } => self.with_node(node, |n| n.disk.set_sync_delay(Default::default())),
         }
     }
 
-    pub(crate) fn with_node(&mut self, node: u64, act: impl FnOnce(&mut Node<S>)) {
+    pub(crate) fn with_node(&mut self, node: u64, action: impl FnOnce(&mut Node<S>)) {
         if let Some(node) = self.nodes.get_mut(&node) {
-            act(node);
+            action(node);
         }
     }
 
@@ -262,39 +262,39 @@ impl<'a, S: Service> World<'a, S> {
             return;
         }
         n.wake_at = Some(at);
-        let life = n.life;
-        self.at(at, Event::Wake { node, life });
+        let generation = n.generation;
+        self.enqueue(at, Event::Wake { node, generation });
     }
 
     pub(crate) fn start(&mut self, id: u64) {
         let incarnation = self.rng.next();
         let seed = self.options.seed;
-        let plant = self.options.plant;
+        let planted_bug = self.options.planted_bug;
         let journal = self.journal.clone();
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
         node.disk.set_full(false);
-        match node.start(incarnation, seed, journal, plant, &mut self.service) {
+        match node.start(incarnation, seed, journal, planted_bug, &mut self.service) {
             Ok(()) => {
-                let life = node.life;
-                let every = node.tick_us;
-                let first = self.now + self.rng.below(every);
-                self.at(first, Event::Tick { node: id, life });
+                let generation = node.generation;
+                let tick_interval_us = node.tick_us;
+                let first_tick = self.now + self.rng.below(tick_interval_us);
+                self.enqueue(first_tick, Event::Tick { node: id, generation });
             }
-            Err(why) if node.flipped => {
+            Err(reason) if node.has_flipped_bit => {
                 node.stop(State::Dead);
                 self.faults.add(Fault::DamageDetected, 1);
-                self.note(&[id, why.len() as u64]);
+                self.record_trace(&[id, reason.len() as u64]);
             }
-            Err(why) => self.fail(format!(
-                "node {id} did not start although nothing was damaged: {why}"
+            Err(reason) => self.fail(format!(
+                "node {id} did not start although nothing was damaged: {reason}"
             )),
         }
     }
 
-    fn round(&mut self, id: u64, life: u64) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|n| n.life == life) else {
+    fn run_round(&mut self, id: u64, generation: u64) {
+        let Some(node) = self.nodes.get_mut(&id).filter(|n| n.generation == generation) else {
             return;
         };
         node.wake_at = None;
@@ -309,45 +309,45 @@ impl<'a, S: Service> World<'a, S> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        let mut early = Vec::new();
+        let mut early_messages = Vec::new();
         let now = self.now;
-        let after = |waited: std::time::Duration| now + 30 + u64::try_from(waited.as_micros()).unwrap_or(0);
-        let outcome = node.round(now, &mut early);
+        let time_after = |elapsed: std::time::Duration| now + 30 + u64::try_from(elapsed.as_micros()).unwrap_or(0);
+        let outcome = node.round(now, &mut early_messages);
         // Messages that left before the sync are delivered even if the sync then failed.
-        for (message, waited) in early {
-            self.send(message, after(waited));
+        for (message, elapsed) in early_messages {
+            self.send(message, time_after(elapsed));
         }
         match outcome {
-            Ok((output, waited)) => {
-                self.with_node(id, |node| node.busy_until = after(waited));
-                self.handle(id, output, after(waited));
+            Ok((output, elapsed)) => {
+                self.with_node(id, |node| node.busy_until = time_after(elapsed));
+                self.handle_output(id, output, time_after(elapsed));
             }
-            Err(why) => self.stopped(id, &why),
+            Err(reason) => self.on_host_failure(id, &reason),
         }
     }
 
     /// Handles a host that stopped on its own. This is a violation unless an injected fault explains it.
-    fn stopped(&mut self, id: u64, why: &str) {
+    fn on_host_failure(&mut self, id: u64, reason: &str) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        let expected_sync = node.disk.take_sync_failed();
-        let full = why.contains("no space left");
-        if !expected_sync && !full && !node.flipped {
-            self.fail(format!("node {id} stopped without a reason: {why}"));
+        let sync_failed = node.disk.take_sync_failed();
+        let is_disk_full = reason.contains("no space left");
+        if !sync_failed && !is_disk_full && !node.has_flipped_bit {
+            self.fail(format!("node {id} stopped without a reason: {reason}"));
             return;
         }
-        let damaged = node.flipped && !expected_sync && !full;
-        if damaged {
+        let is_corrupt = node.has_flipped_bit && !sync_failed && !is_disk_full;
+        if is_corrupt {
             self.faults.add(Fault::DamageDetected, 1);
         }
-        self.kill(id, if damaged { State::Dead } else { State::Down });
+        self.kill(id, if is_corrupt { State::Dead } else { State::Down });
         // After a failed sync, any unsynced write may or may not have reached the disk. Model that as a power
         // cut.
         self.cut_power(id);
-        let life = self.nodes.get(&id).map_or(0, |n| n.life);
-        let after = self.rng.between(300, 2_000) * MS;
-        self.at(self.now + after, Event::Restart { node: id, life });
+        let generation = self.nodes.get(&id).map_or(0, |n| n.generation);
+        let restart_delay = self.rng.between(300, 2_000) * MS;
+        self.enqueue(self.now + restart_delay, Event::Restart { node: id, generation });
     }
 
     /// Stops a member's process. Its pending requests never get a reply.
@@ -357,10 +357,10 @@ impl<'a, S: Service> World<'a, S> {
         };
         let waiters = node.stop(state);
         node.first_index = 0;
-        S::stopped(self, id);
+        S::on_node_stopped(self, id);
         for waiter in waiters {
             match waiter {
-                Waiter::Service(ask) => S::lost(self, ask),
+                Waiter::Service(context) => S::on_request_lost(self, context),
                 Waiter::Admin => self.nemesis.admin_done(),
             }
         }
@@ -373,31 +373,31 @@ impl<'a, S: Service> World<'a, S> {
         };
         let damage = node.disk.power_cut(&mut self.rng);
         let unsynced = node.state_disk.unsynced() as u64;
-        let keep = self.rng.below(unsynced + 1);
-        node.state_disk.crash(usize::try_from(keep).unwrap_or(0));
+        let surviving_count = self.rng.below(unsynced + 1);
+        node.state_disk.crash(usize::try_from(surviving_count).unwrap_or(0));
         self.faults.add(Fault::WritesLost, damage.lost_writes);
         self.faults.add(Fault::WriteTorn, damage.torn_writes);
-        self.faults.add(Fault::StateLost, unsynced - keep);
+        self.faults.add(Fault::StateLost, unsynced - surviving_count);
     }
 
     /// Dispatches the output of a round, and checks that no term has two leaders.
-    fn handle(&mut self, id: u64, output: Output, at: u64) {
-        self.note(&[
+    fn handle_output(&mut self, id: u64, output: Output, at: u64) {
+        self.record_trace(&[
             id,
             self.now,
             output.messages.len() as u64,
             output.replies.len() as u64,
         ]);
-        let own = output.leaders.iter().filter(|(group, _)| *group == GROUP);
-        let leader = own.map(|(_, info)| *info).next_back();
+        let leader_changes = output.leaders.iter().filter(|(group, _)| *group == GROUP);
+        let leader = leader_changes.map(|(_, info)| *info).next_back();
         for (group, info) in &output.leaders {
-            self.note(&[info.term, info.leader.unwrap_or(0)]);
+            self.record_trace(&[info.term, info.leader.unwrap_or(0)]);
             if info.role == Role::Leader {
-                let first = *self.leaders.entry((*group, info.term)).or_insert(id);
-                if first != id {
+                let known_leader = *self.leaders.entry((*group, info.term)).or_insert(id);
+                if known_leader != id {
                     let term = info.term;
                     self.fail(format!(
-                        "nodes {first} and {id} both lead term {term} of group {group}"
+                        "nodes {known_leader} and {id} both lead term {term} of group {group}"
                     ));
                 }
             }
@@ -406,26 +406,26 @@ impl<'a, S: Service> World<'a, S> {
             self.send(message, at);
         }
         for reply in output.replies {
-            self.reply(id, reply, at);
+            self.dispatch_reply(id, reply, at);
         }
-        for (group, from) in output.unknown {
-            S::unknown_group(self, id, group, from);
+        for (group, from) in output.unknown_groups {
+            S::on_unknown_group(self, id, group, from);
         }
-        self.watch_log(id);
+        self.track_log_changes(id);
         S::after_round(self, id, leader, at);
     }
 
-    fn reply(&mut self, id: u64, reply: Reply, at: u64) {
+    fn dispatch_reply(&mut self, id: u64, reply: Reply, at: u64) {
         let node = self.nodes.get_mut(&id);
         match node.and_then(|n| n.waiting.remove(&reply.id())) {
-            Some(Waiter::Service(ask)) => S::answered(self, ask, id, reply, at),
-            Some(Waiter::Admin) => self.admin_reply(&reply),
+            Some(Waiter::Service(context)) => S::on_reply(self, context, id, reply, at),
+            Some(Waiter::Admin) => self.on_admin_reply(&reply),
             None => {}
         }
     }
 
     /// Counts the log compactions and snapshot installs since the member's previous round.
-    fn watch_log(&mut self, id: u64) {
+    fn track_log_changes(&mut self, id: u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
@@ -448,30 +448,30 @@ impl<'a, S: Service> World<'a, S> {
     fn send(&mut self, message: PeerMessage, at: u64) {
         let link = (message.from, message.to);
         let faulty = !self.healed;
-        if faulty && self.rng.chance(self.options.lose) {
+        if faulty && self.rng.chance(self.options.loss_per_mille) {
             self.faults.add(Fault::MessageLost, 1);
             return;
         }
-        let doubled = faulty && self.rng.chance(self.options.double);
-        self.faults.add(Fault::MessageDoubled, u64::from(doubled));
-        for _ in 0..=u64::from(doubled) {
+        let is_duplicated = faulty && self.rng.chance(self.options.duplicate_per_mille);
+        self.faults.add(Fault::MessageDoubled, u64::from(is_duplicated));
+        for _ in 0..=u64::from(is_duplicated) {
             let mut delay = 100 + self.rng.below(self.options.delay_us);
-            if faulty && self.rng.chance(self.options.late) {
+            if faulty && self.rng.chance(self.options.late_per_mille) {
                 delay += self.rng.between(300, 3_000) * MS;
                 self.faults.add(Fault::MessageLate, 1);
             }
-            let arrives = at + delay;
-            let last = self.last_delivery.entry(link).or_default();
-            let reordered = arrives < *last;
-            *last = arrives.max(*last);
+            let arrival_time = at + delay;
+            let last_arrival = self.last_delivery.entry(link).or_default();
+            let reordered = arrival_time < *last_arrival;
+            *last_arrival = arrival_time.max(*last_arrival);
             self.faults.add(Fault::MessageReordered, u64::from(reordered));
-            self.at(arrives, Event::Deliver(Box::new(message.clone())));
+            self.enqueue(arrival_time, Event::Deliver(Box::new(message.clone())));
         }
     }
 
     fn deliver(&mut self, message: Box<PeerMessage>) {
         let link = (message.from, message.to);
-        if self.cuts.values().any(|cut| cut.contains(&link)) {
+        if self.partitions.values().any(|blocked_links| blocked_links.contains(&link)) {
             return;
         }
         let Some(node) = self.nodes.get_mut(&message.to) else {
@@ -485,7 +485,7 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     /// Queues a request in a member's inbox and registers `waiter` for its reply.
-    pub(crate) fn put_to(&mut self, node: u64, waiter: Waiter<S::Ask>, input: impl FnOnce(u64) -> Input) {
+    pub(crate) fn submit_request(&mut self, node: u64, waiter: Waiter<S::RequestContext>, input: impl FnOnce(u64) -> Input) {
         let id = self.next_request;
         self.next_request += 1;
         self.with_node(node, |n| {
@@ -495,8 +495,8 @@ impl<'a, S: Service> World<'a, S> {
         self.wake(node);
     }
 
-    pub(crate) fn change(&mut self, leader: u64, change: ConfChange) {
-        self.put_to(leader, Waiter::Admin, |id| Input::ConfChange {
+    pub(crate) fn propose_conf_change(&mut self, leader: u64, change: ConfChange) {
+        self.submit_request(leader, Waiter::Admin, |id| Input::ConfChange {
             group: GROUP,
             id,
             change,
@@ -504,7 +504,7 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     /// Returns the ids of the nodes whose process is running.
-    pub fn up(&self) -> Vec<u64> {
+    pub fn running_nodes(&self) -> Vec<u64> {
         self.nodes
             .values()
             .filter(|n| n.state == State::Up)
@@ -517,12 +517,12 @@ impl<'a, S: Service> World<'a, S> {
         let leading = self
             .nodes
             .values()
-            .filter_map(|n| n.leads().map(|term| (term, n.id)));
+            .filter_map(|n| n.leader_term().map(|term| (term, n.id)));
         leading.max().map(|(_, id)| id)
     }
 
     /// Describes the state of every member and partition, for a violation report.
-    pub(crate) fn standing(&self) -> String {
+    pub(crate) fn describe_members(&self) -> String {
         let lines = self.nodes.values().map(|node| {
             let status = node.host.as_ref().and_then(|host| host.status(GROUP));
             let status = status.map_or_else(String::new, |status| {
@@ -542,7 +542,7 @@ impl<'a, S: Service> World<'a, S> {
             format!("node {} is {:?}{status}", node.id, node.state)
         });
         lines
-            .chain([format!("cut: {:?}", self.cuts)])
+            .chain([format!("cut: {:?}", self.partitions)])
             .collect::<Vec<_>>()
             .join("\n")
     }
@@ -553,16 +553,16 @@ impl<'a, S: Service> World<'a, S> {
 
     /// Schedules a service event for the time `at`.
     pub fn schedule(&mut self, at: u64, event: S::Event) {
-        self.at(at, Event::Service(event));
+        self.enqueue(at, Event::Service(event));
     }
 
-    /// Sends a request to a member's host. `ask` is handed back to the service with the reply.
-    pub fn ask(&mut self, node: u64, ask: S::Ask, input: impl FnOnce(u64) -> Input) {
-        self.put_to(node, Waiter::Service(ask), input);
+    /// Sends a request to a member's host. `context` is handed back to the service with the reply.
+    pub fn send_request(&mut self, node: u64, context: S::RequestContext, input: impl FnOnce(u64) -> Input) {
+        self.submit_request(node, Waiter::Service(context), input);
     }
 
     /// Sends a member's host an input that has no reply.
-    pub fn tell(&mut self, node: u64, input: Input) {
+    pub fn send_input(&mut self, node: u64, input: Input) {
         self.with_node(node, |n| n.inbox.push(input));
         self.wake(node);
     }
@@ -570,32 +570,32 @@ impl<'a, S: Service> World<'a, S> {
     /// Opens another group on a member. Returns false if the member is not running or its host stopped as a
     /// result.
     pub fn add_group(&mut self, node: u64, group: GroupConfig) -> bool {
-        let added = self.between(node, |host| host.add_group(group).map_err(|e| e.to_string()));
+        let added = self.with_host(node, |host| host.add_group(group).map_err(|e| e.to_string()));
         added.is_some()
     }
 
     /// Removes a group from a member. Returns false if the group has a leader and therefore stays, or if the
     /// host has stopped.
     pub fn remove_group(&mut self, node: u64, group: GroupId) -> bool {
-        let removed = self.between(node, |host| host.remove_group(group).map_err(|e| e.what));
+        let removed = self.with_host(node, |host| host.remove_group(group).map_err(|e| e.reason));
         let Some(Some(replies)) = removed else {
             return false;
         };
         let now = self.now;
-        replies.into_iter().for_each(|reply| self.reply(node, reply, now));
+        replies.into_iter().for_each(|reply| self.dispatch_reply(node, reply, now));
         true
     }
 
-    fn between<T>(
+    fn with_host<T>(
         &mut self,
         id: u64,
-        act: impl FnOnce(&mut raft_host::Host<super::disk::SimFileSystem>) -> Result<T, String>,
+        action: impl FnOnce(&mut raft_host::Host<super::disk::SimFileSystem>) -> Result<T, String>,
     ) -> Option<T> {
         let node = self.nodes.get_mut(&id).filter(|n| n.state == State::Up)?;
-        match node.between(act) {
-            Ok(done) => Some(done),
-            Err(why) => {
-                self.stopped(id, &why);
+        match node.with_host(action) {
+            Ok(value) => Some(value),
+            Err(reason) => {
+                self.on_host_failure(id, &reason);
                 None
             }
         }
@@ -620,8 +620,8 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     /// Returns the generation of a member's process, which changes on every start and stop.
-    pub fn life(&self, node: u64) -> u64 {
-        self.nodes.get(&node).map_or(0, |n| n.life)
+    pub fn generation(&self, node: u64) -> u64 {
+        self.nodes.get(&node).map_or(0, |n| n.generation)
     }
 
     /// Returns the earliest time at which a member can run again. It may be paused or waiting for its disk.
@@ -635,10 +635,10 @@ impl<'a, S: Service> World<'a, S> {
         self.nodes.get(&node).map_or(100_000, |n| n.tick_us)
     }
 
-    /// Pauses a member's process for `lasts` microseconds.
-    pub fn pause(&mut self, node: u64, lasts: u64) {
+    /// Pauses a member's process for `duration_us` microseconds.
+    pub fn pause(&mut self, node: u64, duration_us: u64) {
         self.faults.add(Fault::Paused, 1);
-        let until = self.now + lasts;
+        let until = self.now + duration_us;
         self.with_node(node, |n| n.paused_until = until.max(n.paused_until));
         self.wake(node);
     }
@@ -661,13 +661,13 @@ impl<'a, S: Service> World<'a, S> {
 
     /// Returns whether the link from `from` to `to` is currently not blocked by a partition.
     pub fn connected(&self, from: u64, to: u64) -> bool {
-        !self.cuts.values().any(|cut| cut.contains(&(from, to)))
+        !self.partitions.values().any(|blocked_links| blocked_links.contains(&(from, to)))
     }
 
     /// Simulates a service-level message between two members that is sent at time `at`. Returns its arrival
     /// time, or `None` if it is lost.
-    pub fn hop(&mut self, from: u64, to: u64, at: u64) -> Option<u64> {
-        if !self.connected(from, to) || (!self.healed && self.rng.chance(self.options.lose)) {
+    pub fn simulate_delivery(&mut self, from: u64, to: u64, at: u64) -> Option<u64> {
+        if !self.connected(from, to) || (!self.healed && self.rng.chance(self.options.loss_per_mille)) {
             return None;
         }
         Some(at + 100 + self.rng.below(self.options.delay_us))

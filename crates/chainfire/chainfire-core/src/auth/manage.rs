@@ -64,29 +64,29 @@ pub enum AuthChange {
     Settings,
     /// A user was created or changed.
     User(String),
-    UserGone(String),
+    UserDeleted(String),
     /// A role was created or changed.
     Role(String),
-    RoleGone(String),
+    RoleDeleted(String),
     /// Auth was disabled, which invalidates every token.
     Disabled,
     /// A token was issued, and is valid from now on.
     Token {
         user: String,
-        /// The user's [`User::since`].
-        since: u64,
+        /// The user's [`User::credential_revision`].
+        credential_revision: u64,
         /// The token, as it was proposed.
         token: String,
     },
 }
 
-type Changes = Result<Vec<AuthChange>, OpError>;
+type AuthResult = Result<Vec<AuthChange>, OpError>;
 
 impl Auth {
     /// Applies a command that has already been authorized.
-    pub(crate) fn apply(&mut self, command: &AuthCommand) -> Changes {
+    pub(crate) fn apply(&mut self, command: &AuthCommand) -> AuthResult {
         use AuthCommand as C;
-        let before = self.revision;
+        let revision_before = self.revision;
         let mut changes = match command {
             C::Enable => self.enable(),
             C::Disable => Ok(self.disable()),
@@ -109,13 +109,13 @@ impl Auth {
             C::RoleGrantPermission { role, permission } => self.grant_permission(role, permission.as_ref()),
             C::RoleRevokePermission { role, key, range_end } => self.revoke_permission(role, key, range_end),
         }?;
-        if self.revision != before {
+        if self.revision != revision_before {
             changes.push(AuthChange::Settings);
         }
         Ok(changes)
     }
 
-    fn enable(&mut self) -> Changes {
+    fn enable(&mut self) -> AuthResult {
         if self.enabled {
             return Ok(Vec::new());
         }
@@ -136,7 +136,7 @@ impl Auth {
         vec![AuthChange::Disabled]
     }
 
-    fn authenticate(&self, name: &str, token: &str, revision: u64) -> Changes {
+    fn authenticate(&self, name: &str, token: &str, revision: u64) -> AuthResult {
         if !self.enabled {
             return Err(OpError::AuthNotEnabled);
         }
@@ -148,7 +148,7 @@ impl Auth {
         }
         Ok(vec![AuthChange::Token {
             user: user.name.clone(),
-            since: user.since,
+            credential_revision: user.credential_revision,
             token: token.to_owned(),
         }])
     }
@@ -168,7 +168,7 @@ impl Auth {
         vec![AuthChange::Role(name)]
     }
 
-    fn user_add(&mut self, name: &str, password: &Bytes, no_password: bool) -> Changes {
+    fn user_add(&mut self, name: &str, password: &Bytes, no_password: bool) -> AuthResult {
         if name.is_empty() {
             return Err(OpError::UserEmpty);
         }
@@ -184,43 +184,43 @@ impl Auth {
             },
             no_password,
             roles: Vec::new(),
-            since: self.revision + 1,
+            credential_revision: self.revision + 1,
         }))
     }
 
-    fn user_delete(&mut self, name: &str) -> Changes {
+    fn user_delete(&mut self, name: &str) -> AuthResult {
         if self.enabled && name == ROOT {
             return Err(OpError::InvalidAuthMgmt);
         }
         self.user(name).ok_or(OpError::UserNotFound)?;
         self.remove_user(name);
         self.revision += 1;
-        Ok(vec![AuthChange::UserGone(name.to_owned())])
+        Ok(vec![AuthChange::UserDeleted(name.to_owned())])
     }
 
-    fn change_password(&mut self, name: &str, password: &Bytes) -> Changes {
+    fn change_password(&mut self, name: &str, password: &Bytes) -> AuthResult {
         let mut user = self.user(name).ok_or(OpError::UserNotFound)?.clone();
         if !user.no_password {
             user.password = Bytes::copy_from_slice(password);
         }
-        user.since = self.revision + 1;
+        user.credential_revision = self.revision + 1;
         Ok(self.commit_user(user))
     }
 
-    fn grant_role(&mut self, name: &str, role: &str) -> Changes {
+    fn grant_role(&mut self, name: &str, role: &str) -> AuthResult {
         let mut user = self.user(name).ok_or(OpError::UserNotFound)?.clone();
         if role != ROOT && self.role(role).is_none() {
             return Err(OpError::RoleNotFound);
         }
         // If the user already has the role, nothing changes, not even the revision.
-        let Err(place) = user.roles.binary_search_by(|held| held.as_str().cmp(role)) else {
+        let Err(index) = user.roles.binary_search_by(|granted| granted.as_str().cmp(role)) else {
             return Ok(Vec::new());
         };
-        user.roles.insert(place, role.to_owned());
+        user.roles.insert(index, role.to_owned());
         Ok(self.commit_user(user))
     }
 
-    fn revoke_role(&mut self, name: &str, role: &str) -> Changes {
+    fn revoke_role(&mut self, name: &str, role: &str) -> AuthResult {
         if self.enabled && name == ROOT && role == ROOT {
             return Err(OpError::InvalidAuthMgmt);
         }
@@ -228,11 +228,11 @@ impl Auth {
         if !user.has_role(role) {
             return Err(OpError::RoleNotGranted);
         }
-        user.roles.retain(|held| held != role);
+        user.roles.retain(|granted| granted != role);
         Ok(self.commit_user(user))
     }
 
-    fn role_add(&mut self, name: &str) -> Changes {
+    fn role_add(&mut self, name: &str) -> AuthResult {
         if name.is_empty() {
             return Err(OpError::RoleEmpty);
         }
@@ -245,40 +245,40 @@ impl Auth {
         }))
     }
 
-    fn role_delete(&mut self, name: &str) -> Changes {
+    fn role_delete(&mut self, name: &str) -> AuthResult {
         if self.enabled && name == ROOT {
             return Err(OpError::InvalidAuthMgmt);
         }
         self.role(name).ok_or(OpError::RoleNotFound)?;
         self.roles.remove(name);
         self.revision += 1;
-        let mut changes = vec![AuthChange::RoleGone(name.to_owned())];
+        let mut changes = vec![AuthChange::RoleDeleted(name.to_owned())];
         let holders: Vec<User> = self.users().filter(|user| user.has_role(name)).cloned().collect();
         for mut user in holders {
-            user.roles.retain(|held| held != name);
+            user.roles.retain(|granted| granted != name);
             changes.push(AuthChange::User(user.name.clone()));
             self.set_user(user);
         }
         Ok(changes)
     }
 
-    fn grant_permission(&mut self, role: &str, permission: Option<&Permission>) -> Changes {
+    fn grant_permission(&mut self, role: &str, permission: Option<&Permission>) -> AuthResult {
         let permission = permission.ok_or(OpError::PermissionNotGiven)?;
         permission.check()?;
         let mut role = self.role(role).ok_or(OpError::RoleNotFound)?.clone();
-        let same =
-            |held: &&mut Permission| held.key == permission.key && held.range_end == permission.range_end;
+        let has_same_range =
+            |existing: &&mut Permission| existing.key == permission.key && existing.range_end == permission.range_end;
         // Search all permissions. etcd checks only the first one with this key, so if the key has several, it
         // adds the new permission beside the old one, and granting a narrower access has no effect.
-        match role.permissions.iter_mut().find(same) {
-            Some(held) => held.access = permission.access,
+        match role.permissions.iter_mut().find(has_same_range) {
+            Some(existing) => existing.access = permission.access,
             None => {
-                let place = role
+                let index = role
                     .permissions
-                    .partition_point(|held| held.key <= permission.key);
+                    .partition_point(|existing| existing.key <= permission.key);
                 // Copy the bytes, so that they do not keep the whole request buffer alive.
                 role.permissions.insert(
-                    place,
+                    index,
                     Permission {
                         access: permission.access,
                         key: Bytes::copy_from_slice(&permission.key),
@@ -290,12 +290,12 @@ impl Auth {
         Ok(self.commit_role(role))
     }
 
-    fn revoke_permission(&mut self, role: &str, key: &Bytes, range_end: &Bytes) -> Changes {
+    fn revoke_permission(&mut self, role: &str, key: &Bytes, range_end: &Bytes) -> AuthResult {
         let mut role = self.role(role).ok_or(OpError::RoleNotFound)?.clone();
-        let held = role.permissions.len();
+        let count_before = role.permissions.len();
         role.permissions
             .retain(|permission| permission.key != key || permission.range_end != range_end);
-        if role.permissions.len() == held {
+        if role.permissions.len() == count_before {
             return Err(OpError::PermissionNotGranted);
         }
         Ok(self.commit_role(role))

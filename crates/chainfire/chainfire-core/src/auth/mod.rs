@@ -4,9 +4,9 @@
 //! - passwords: it stores hashes, which the server computes and verifies;
 //! - tokens: the code that applies [`AuthCommand::Authenticate`] issues them;
 //! - certificates;
-//! - the fixed permissions of Hearth's own services, which bypass these checks as [`By::System`].
+//! - the fixed permissions of Hearth's own services, which bypass these checks as [`Principal::System`].
 //!
-//! Entry points: [`Auth`] answers permission queries. [`crate::Store::apply_by`] changes it, and authorizes
+//! Entry points: [`Auth`] answers permission queries. [`crate::Store::apply_as`] changes it, and authorizes
 //! every other command.
 //!
 //! Invariants:
@@ -22,6 +22,6 @@ mod ranges;
 mod state;
 
 pub use manage::{AuthChange, AuthCommand};
-pub use permit::By;
+pub use permit::Principal;
 pub use ranges::RangeSet;
 pub use state::{Access, Auth, Permission, ROOT, Role, User};

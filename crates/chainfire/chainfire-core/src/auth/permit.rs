@@ -7,7 +7,7 @@ use crate::{
 
 /// The identity on whose behalf a request is made.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum By {
+pub enum Principal {
     /// A member itself, or a service whose permissions are fixed outside of this module.
     System,
     /// An etcd user. An empty name with revision 0 is anonymous.
@@ -18,9 +18,9 @@ pub enum By {
     },
 }
 
-impl By {
+impl Principal {
     /// An unauthenticated client, which is allowed only while auth is disabled.
-    pub const NOBODY: By = By::User {
+    pub const ANONYMOUS: Principal = Principal::User {
         name: String::new(),
         revision: 0,
     };
@@ -29,8 +29,8 @@ impl By {
 impl Auth {
     /// Returns the user whose permissions apply, or `None` if everything is allowed. Fails if the principal
     /// is anonymous, or was authenticated at an older auth revision.
-    fn subject<'a>(&self, by: &'a By) -> Result<Option<&'a str>, OpError> {
-        let By::User { name, revision } = by else {
+    fn subject<'a>(&self, principal: &'a Principal) -> Result<Option<&'a str>, OpError> {
+        let Principal::User { name, revision } = principal else {
             return Ok(None);
         };
         if !self.enabled {
@@ -46,29 +46,29 @@ impl Auth {
     }
 
     /// Checks only that the principal is authenticated, for requests that involve no keys.
-    pub fn known(&self, by: &By) -> Result<(), OpError> {
-        self.subject(by).map(|_| ())
+    pub fn require_authenticated(&self, principal: &Principal) -> Result<(), OpError> {
+        self.subject(principal).map(|_| ())
     }
 
     /// Checks that the principal may read every key in the range.
-    pub fn may_read(&self, by: &By, keys: &KeyRange) -> Result<(), OpError> {
-        let Some(name) = self.subject(by)? else {
+    pub fn may_read(&self, principal: &Principal, keys: &KeyRange) -> Result<(), OpError> {
+        let Some(name) = self.subject(principal)? else {
             return Ok(());
         };
-        allow(self.reads(name, keys))
+        allow(self.user_can_read(name, keys))
     }
 
     /// Checks that the principal may write every key in the range.
-    pub fn may_write(&self, by: &By, keys: &KeyRange) -> Result<(), OpError> {
-        let Some(name) = self.subject(by)? else {
+    pub fn may_write(&self, principal: &Principal, keys: &KeyRange) -> Result<(), OpError> {
+        let Some(name) = self.subject(principal)? else {
             return Ok(());
         };
-        allow(self.is_root(name) || self.rights(name).is_some_and(|rights| rights.write.covers(keys)))
+        allow(self.is_root(name) || self.permitted_ranges(name).is_some_and(|permitted| permitted.write.covers(keys)))
     }
 
     /// Checks that the principal has the root role, for operations that affect the whole cluster.
-    pub fn may_administer(&self, by: &By) -> Result<(), OpError> {
-        let Some(name) = self.subject(by)? else {
+    pub fn may_administer(&self, principal: &Principal) -> Result<(), OpError> {
+        let Some(name) = self.subject(principal)? else {
             return Ok(());
         };
         self.user(name).ok_or(OpError::UserNotFound)?;
@@ -76,27 +76,27 @@ impl Auth {
     }
 
     /// Checks that the principal is the user `name`, or an administrator.
-    pub fn may_see_user(&self, by: &By, name: &str) -> Result<(), OpError> {
-        match by {
-            By::User { name: own, .. } if own == name => self.known(by),
-            _ => self.may_administer(by),
+    pub fn may_see_user(&self, principal: &Principal, name: &str) -> Result<(), OpError> {
+        match principal {
+            Principal::User { name: own_name, .. } if own_name == name => self.require_authenticated(principal),
+            _ => self.may_administer(principal),
         }
     }
 
     /// Checks that the principal has the role, or is an administrator.
-    pub fn may_see_role(&self, by: &By, role: &str) -> Result<(), OpError> {
-        match by {
-            By::User { name, .. } if self.user(name).is_some_and(|user| user.has_role(role)) => {
-                self.known(by)
+    pub fn may_see_role(&self, principal: &Principal, role: &str) -> Result<(), OpError> {
+        match principal {
+            Principal::User { name, .. } if self.user(name).is_some_and(|user| user.has_role(role)) => {
+                self.require_authenticated(principal)
             }
-            _ => self.may_administer(by),
+            _ => self.may_administer(principal),
         }
     }
 
     /// Whether the user `name` may currently read the range, regardless of the auth revision at which it
     /// authenticated.
-    pub fn reads(&self, name: &str, keys: &KeyRange) -> bool {
-        self.is_root(name) || self.rights(name).is_some_and(|rights| rights.read.covers(keys))
+    pub fn user_can_read(&self, name: &str, keys: &KeyRange) -> bool {
+        self.is_root(name) || self.permitted_ranges(name).is_some_and(|permitted| permitted.read.covers(keys))
     }
 
     fn is_root(&self, name: &str) -> bool {
@@ -105,19 +105,19 @@ impl Auth {
 
     /// Checks that the principal may write every key attached to a lease, because ending the lease deletes
     /// them.
-    pub fn may_end_lease(&self, by: &By, leases: &Leases, id: i64) -> Result<(), OpError> {
+    pub fn may_end_lease(&self, principal: &Principal, leases: &Leases, id: i64) -> Result<(), OpError> {
         let Some(lease) = leases.get(id).filter(|_| self.enabled) else {
             return Ok(());
         };
         for key in &lease.keys {
-            self.may_write(by, &KeyRange::single(key.clone()))?;
+            self.may_write(principal, &KeyRange::single(key.clone()))?;
         }
         Ok(())
     }
 
     /// Checks that the principal may read every key attached to any lease.
-    pub fn may_see_leases(&self, by: &By, leases: &Leases) -> Result<(), OpError> {
-        let Some(name) = self.subject(by)? else {
+    pub fn may_see_leases(&self, principal: &Principal, leases: &Leases) -> Result<(), OpError> {
+        let Some(name) = self.subject(principal)? else {
             return Ok(());
         };
         if self.is_root(name) {
@@ -125,66 +125,66 @@ impl Auth {
         }
         let keys = leases.iter().flat_map(|(_, lease)| &lease.keys);
         for key in keys {
-            allow(self.reads(name, &KeyRange::single(key.clone())))?;
+            allow(self.user_can_read(name, &KeyRange::single(key.clone())))?;
         }
         Ok(())
     }
 
     /// Checks every comparison and operation of a transaction, on both branches.
-    pub fn may_txn(&self, by: &By, leases: &Leases, txn: &Txn) -> Result<(), OpError> {
+    pub fn may_txn(&self, principal: &Principal, leases: &Leases, txn: &Txn) -> Result<(), OpError> {
         for compare in &txn.compare {
-            self.may_read(by, &compare.keys)?;
+            self.may_read(principal, &compare.keys)?;
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
-                Op::Range(range) => self.may_read(by, &range.keys)?,
-                Op::Put(put) => self.may_put(by, leases, put)?,
-                Op::Delete(delete) => self.may_delete(by, &delete.keys, delete.prev_kv)?,
-                Op::Txn(txn) => self.may_txn(by, leases, txn)?,
-                Op::Nothing => {}
+                Op::Range(range) => self.may_read(principal, &range.keys)?,
+                Op::Put(put) => self.may_put(principal, leases, put)?,
+                Op::Delete(delete) => self.may_delete(principal, &delete.keys, delete.prev_kv)?,
+                Op::Txn(txn) => self.may_txn(principal, leases, txn)?,
+                Op::Unset => {}
             }
         }
         Ok(())
     }
 
-    fn may_put(&self, by: &By, leases: &Leases, put: &Put) -> Result<(), OpError> {
+    fn may_put(&self, principal: &Principal, leases: &Leases, put: &Put) -> Result<(), OpError> {
         let key = KeyRange::single(put.key.clone());
-        self.may_write(by, &key)?;
+        self.may_write(principal, &key)?;
         // Attaching a key to a lease requires permission to end that lease, and so to write its other keys.
-        self.may_end_lease(by, leases, put.lease)?;
+        self.may_end_lease(principal, leases, put.lease)?;
         if put.prev_kv {
-            self.may_read(by, &key)?;
+            self.may_read(principal, &key)?;
         }
         Ok(())
     }
 
-    fn may_delete(&self, by: &By, keys: &KeyRange, prev_kv: bool) -> Result<(), OpError> {
-        self.may_write(by, keys)?;
+    fn may_delete(&self, principal: &Principal, keys: &KeyRange, prev_kv: bool) -> Result<(), OpError> {
+        self.may_write(principal, keys)?;
         if prev_kv {
-            self.may_read(by, keys)?;
+            self.may_read(principal, keys)?;
         }
         Ok(())
     }
 
     /// Checks that the principal may apply `command`.
-    pub(crate) fn permit(&self, by: &By, leases: &Leases, command: &Command) -> Result<(), OpError> {
+    pub(crate) fn authorize(&self, principal: &Principal, leases: &Leases, command: &Command) -> Result<(), OpError> {
         match command {
-            Command::Put(put) => self.may_put(by, leases, put),
-            Command::Delete(delete) => self.may_delete(by, &delete.keys, delete.prev_kv),
-            Command::Txn(txn) => self.may_txn(by, leases, txn),
+            Command::Put(put) => self.may_put(principal, leases, put),
+            Command::Delete(delete) => self.may_delete(principal, &delete.keys, delete.prev_kv),
+            Command::Txn(txn) => self.may_txn(principal, leases, txn),
             // The proposing member requires root for a compaction. The check here cannot be tightened,
             // because members of all releases must apply the log identically.
-            Command::Compact { .. } | Command::LeaseGrant { .. } => self.known(by),
+            Command::Compact { .. } | Command::LeaseGrant { .. } => self.require_authenticated(principal),
             Command::LeaseRevoke { id } => {
-                self.known(by)?;
-                self.may_end_lease(by, leases, *id)
+                self.require_authenticated(principal)?;
+                self.may_end_lease(principal, leases, *id)
             }
             Command::LeaseExpire { .. } | Command::LeaseCheckpoint { .. } | Command::Alarm(_) => {
-                self.may_administer(by)
+                self.may_administer(principal)
             }
             // A client that requests a token is not authenticated yet.
             Command::Auth(AuthCommand::Authenticate { .. }) => Ok(()),
-            Command::Auth(_) => self.may_administer(by),
+            Command::Auth(_) => self.may_administer(principal),
         }
     }
 }

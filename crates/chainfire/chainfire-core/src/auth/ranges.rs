@@ -51,11 +51,11 @@ impl RangeSet {
     pub fn covers(&self, keys: &KeyRange) -> bool {
         let start = keys.start().as_ref();
         let after = self.spans.partition_point(|span| span.start.as_ref() <= start);
-        let Some(span) = after.checked_sub(1).and_then(|place| self.spans.get(place)) else {
+        let Some(span) = after.checked_sub(1).and_then(|index| self.spans.get(index)) else {
             return false;
         };
-        let holds_start = span.end.as_ref().is_none_or(|end| start < end.as_ref());
-        holds_start
+        let contains_start = span.end.as_ref().is_none_or(|end| start < end.as_ref());
+        contains_start
             && match keys.bounds() {
                 None | Some((_, Bound::Included(_))) => true,
                 Some((_, Bound::Excluded(end))) => span.reaches(end),
@@ -89,7 +89,7 @@ mod tests {
 
     /// Each row has the permitted ranges, the requested range, and whether it is covered.
     #[test]
-    fn what_a_set_covers() {
+    fn covers_only_ranges_within_the_union() {
         let table: &[(&[&str], &str, bool)] = &[
             (&["a"], "a", true),
             (&["a"], "b", false),
@@ -118,10 +118,10 @@ mod tests {
             (&[], "a", false),
             (&[], "b..a", false),
         ];
-        for (permitted, asked, covered) in table {
+        for (permitted, requested, covered) in table {
             let permitted: Vec<KeyRange> = permitted.iter().map(|text| range(text)).collect();
             let set = RangeSet::union(&permitted);
-            assert_eq!(set.covers(&range(asked)), *covered, "{permitted:?} {asked}");
+            assert_eq!(set.covers(&range(requested)), *covered, "{permitted:?} {requested}");
         }
     }
 }

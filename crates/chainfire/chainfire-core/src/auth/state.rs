@@ -63,7 +63,7 @@ pub struct User {
     pub roles: Vec<String>,
     /// Auth revision at which the user was created or last changed password. Tokens and watches from before
     /// it are not valid for this user.
-    pub since: u64,
+    pub credential_revision: u64,
 }
 
 impl User {
@@ -81,7 +81,7 @@ pub struct Role {
 
 /// The union of the permissions of all of a user's roles.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Rights {
+pub(crate) struct PermittedRanges {
     pub(crate) read: RangeSet,
     pub(crate) write: RangeSet,
 }
@@ -94,7 +94,7 @@ pub struct Auth {
     pub(crate) users: BTreeMap<String, Arc<User>>,
     pub(crate) roles: BTreeMap<String, Arc<Role>>,
     /// The permitted ranges of each user, derived from `users` and `roles`.
-    rights: BTreeMap<String, Arc<Rights>>,
+    permitted_ranges: BTreeMap<String, Arc<PermittedRanges>>,
 }
 
 impl Default for Auth {
@@ -104,7 +104,7 @@ impl Default for Auth {
             revision: 1,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
-            rights: BTreeMap::new(),
+            permitted_ranges: BTreeMap::new(),
         }
     }
 }
@@ -160,8 +160,8 @@ impl Auth {
         self.roles.values().map(Arc::as_ref)
     }
 
-    pub(crate) fn rights(&self, user: &str) -> Option<&Rights> {
-        self.rights.get(user).map(Arc::as_ref)
+    pub(crate) fn permitted_ranges(&self, user: &str) -> Option<&PermittedRanges> {
+        self.permitted_ranges.get(user).map(Arc::as_ref)
     }
 
     pub(crate) fn set_user(&mut self, user: User) {
@@ -172,7 +172,7 @@ impl Auth {
 
     pub(crate) fn remove_user(&mut self, name: &str) {
         self.users.remove(name);
-        self.rights.remove(name);
+        self.permitted_ranges.remove(name);
     }
 
     pub(crate) fn set_role(&mut self, role: Role) {
@@ -207,10 +207,10 @@ impl Auth {
                 }
             }
         }
-        let rights = Rights {
+        let ranges = PermittedRanges {
             read: RangeSet::union(&read),
             write: RangeSet::union(&write),
         };
-        self.rights.insert(name.to_owned(), Arc::new(rights));
+        self.permitted_ranges.insert(name.to_owned(), Arc::new(ranges));
     }
 }

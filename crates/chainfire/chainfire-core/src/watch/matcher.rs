@@ -19,8 +19,8 @@ use crate::KeyRange;
 /// An index from keys to the watchers of those keys. `W` identifies a watcher.
 #[derive(Debug)]
 pub struct Matcher<W> {
-    singles: HashMap<Bytes, usize>,
-    ranges: Tree,
+    single_keys: HashMap<Bytes, usize>,
+    ranges: IntervalTree,
     groups: Vec<Group<W>>,
     /// Indices of the unused slots in `groups`.
     free: Vec<usize>,
@@ -37,8 +37,8 @@ struct Group<W> {
 impl<W> Default for Matcher<W> {
     fn default() -> Matcher<W> {
         Matcher {
-            singles: HashMap::new(),
-            ranges: Tree::default(),
+            single_keys: HashMap::new(),
+            ranges: IntervalTree::default(),
             groups: Vec::new(),
             free: Vec::new(),
             group_of: HashMap::new(),
@@ -48,55 +48,55 @@ impl<W> Default for Matcher<W> {
 
 impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
     /// Adds a watcher, replacing any with the same ID. `keys` must not be empty.
-    pub fn insert(&mut self, who: W, keys: &KeyRange) {
+    pub fn insert(&mut self, watcher: W, keys: &KeyRange) {
         assert!(!keys.is_empty(), "nobody watches nothing");
-        self.remove(who);
+        self.remove(watcher);
         // Copy the keys: they are slices of a whole request, and would keep that buffer alive.
         let keys = keys.to_owned_bytes();
-        let next = self.free.last().copied().unwrap_or(self.groups.len());
+        let next_slot = self.free.last().copied().unwrap_or(self.groups.len());
         let group = if keys.is_single() {
-            *self.singles.entry(keys.start().clone()).or_insert(next)
+            *self.single_keys.entry(keys.start().clone()).or_insert(next_slot)
         } else {
-            self.ranges.insert(keys.start(), keys.end_before(), next)
+            self.ranges.insert(keys.start(), keys.exclusive_end(), next_slot)
         };
-        if group == next {
-            let new = Group {
+        if group == next_slot {
+            let new_group = Group {
                 keys: Some(keys),
                 members: BTreeSet::new(),
             };
             match self.free.pop() {
                 Some(_) => {
-                    if let Some(place) = self.groups.get_mut(group) {
-                        *place = new;
+                    if let Some(slot) = self.groups.get_mut(group) {
+                        *slot = new_group;
                     }
                 }
-                None => self.groups.push(new),
+                None => self.groups.push(new_group),
             }
         }
         if let Some(group) = self.groups.get_mut(group) {
-            group.members.insert(who);
+            group.members.insert(watcher);
         }
-        self.group_of.insert(who, group);
+        self.group_of.insert(watcher, group);
     }
 
     /// Removes a watcher. Returns `false` if it was not registered.
-    pub fn remove(&mut self, who: W) -> bool {
-        let Some(place) = self.group_of.remove(&who) else {
+    pub fn remove(&mut self, watcher: W) -> bool {
+        let Some(slot) = self.group_of.remove(&watcher) else {
             return false;
         };
-        let Some(group) = self.groups.get_mut(place) else {
+        let Some(group) = self.groups.get_mut(slot) else {
             return false;
         };
-        group.members.remove(&who);
+        group.members.remove(&watcher);
         if group.members.is_empty()
             && let Some(keys) = group.keys.take()
         {
             if keys.is_single() {
-                self.singles.remove(keys.start());
+                self.single_keys.remove(keys.start());
             } else {
-                self.ranges.remove(keys.start(), keys.end_before());
+                self.ranges.remove(keys.start(), keys.exclusive_end());
             }
-            self.free.push(place);
+            self.free.push(slot);
         }
         true
     }
@@ -111,7 +111,7 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
 
     /// Calls `on_match` once for each watcher that `changes` affect, with the first and last revision that
     /// affect it.
-    pub fn concerned(&self, changes: &[Change], mut found: impl FnMut(W, Mark)) {
+    pub fn for_each_affected(&self, changes: &[Change], mut on_match: impl FnMut(W, Mark)) {
         let mut touched: BTreeMap<usize, Mark> = BTreeMap::new();
         for change in changes {
             let mark = Mark {
@@ -124,13 +124,13 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
             };
             for event in change.events.iter() {
                 let key = &event.kv.key;
-                self.singles.get(key).copied().into_iter().for_each(&mut touch);
-                self.ranges.containing(key, &mut touch);
+                self.single_keys.get(key).copied().into_iter().for_each(&mut touch);
+                self.ranges.for_each_containing(key, &mut touch);
             }
         }
         for (group, mark) in touched {
             let members = self.groups.get(group).map(|group| &group.members);
-            members.into_iter().flatten().for_each(|who| found(*who, mark));
+            members.into_iter().flatten().for_each(|watcher| on_match(*watcher, mark));
         }
     }
 }
@@ -147,7 +147,7 @@ fn cmp_end(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
     }
 }
 
-fn ends_behind(end: Option<&Bytes>, key: &[u8]) -> bool {
+fn ends_after(end: Option<&Bytes>, key: &[u8]) -> bool {
     end.is_none_or(|end| end.as_ref() > key)
 }
 
@@ -158,7 +158,7 @@ struct Node {
     start: Bytes,
     end: End,
     /// The maximum end in this subtree.
-    reach: End,
+    max_end: End,
     group: usize,
     priority: u64,
     left: Link,
@@ -172,55 +172,55 @@ impl Node {
             .then_with(|| cmp_end(self.end.as_ref(), end))
     }
 
-    fn update(&mut self) {
-        let mut reach = self.end.clone();
+    fn update_max_end(&mut self) {
+        let mut max_end = self.end.clone();
         for child in [&self.left, &self.right].into_iter().flatten() {
-            if cmp_end(child.reach.as_ref(), reach.as_ref()) == Ordering::Greater {
-                reach.clone_from(&child.reach);
+            if cmp_end(child.max_end.as_ref(), max_end.as_ref()) == Ordering::Greater {
+                max_end.clone_from(&child.max_end);
             }
         }
-        self.reach = reach;
+        self.max_end = max_end;
     }
 }
 
 #[derive(Debug)]
-struct Tree {
+struct IntervalTree {
     root: Link,
     /// State of the generator for node priorities.
-    sequence: u64,
+    rng_state: u64,
 }
 
-impl Default for Tree {
-    fn default() -> Tree {
-        Tree {
+impl Default for IntervalTree {
+    fn default() -> IntervalTree {
+        IntervalTree {
             root: None,
-            sequence: 0x9e37_79b9_7f4a_7c15,
+            rng_state: 0x9e37_79b9_7f4a_7c15,
         }
     }
 }
 
-impl Tree {
+impl IntervalTree {
     /// Inserts a range with `group`, unless the range is already present. Returns the range's group in either
     /// case.
     fn insert(&mut self, start: &Bytes, end: Option<&Bytes>, group: usize) -> usize {
-        if let Some(known) = self.find(start, end) {
-            return known;
+        if let Some(existing_group) = self.find(start, end) {
+            return existing_group;
         }
         // xorshift64
-        self.sequence ^= self.sequence << 13;
-        self.sequence ^= self.sequence >> 7;
-        self.sequence ^= self.sequence << 17;
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
         let node = Box::new(Node {
             start: start.clone(),
             end: end.cloned(),
-            reach: end.cloned(),
+            max_end: end.cloned(),
             group,
-            priority: self.sequence,
+            priority: self.rng_state,
             left: None,
             right: None,
         });
-        let (before, behind) = split(self.root.take(), start, end);
-        self.root = merge(merge(before, Some(node)), behind);
+        let (before, after) = split(self.root.take(), start, end);
+        self.root = merge(merge(before, Some(node)), after);
         group
     }
 
@@ -237,25 +237,25 @@ impl Tree {
     }
 
     fn remove(&mut self, start: &Bytes, end: Option<&Bytes>) {
-        self.root = without(self.root.take(), start, end);
+        self.root = remove_node(self.root.take(), start, end);
     }
 
     /// Calls `on_match` with the group of each range that contains `key`.
-    fn containing(&self, key: &[u8], found: &mut impl FnMut(usize)) {
-        visit(self.root.as_deref(), key, found);
+    fn for_each_containing(&self, key: &[u8], on_match: &mut impl FnMut(usize)) {
+        visit(self.root.as_deref(), key, on_match);
     }
 }
 
-fn visit(node: Option<&Node>, key: &[u8], found: &mut impl FnMut(usize)) {
-    let Some(node) = node.filter(|node| ends_behind(node.reach.as_ref(), key)) else {
+fn visit(node: Option<&Node>, key: &[u8], on_match: &mut impl FnMut(usize)) {
+    let Some(node) = node.filter(|node| ends_after(node.max_end.as_ref(), key)) else {
         return;
     };
-    visit(node.left.as_deref(), key, found);
+    visit(node.left.as_deref(), key, on_match);
     if node.start.as_ref() <= key {
-        if ends_behind(node.end.as_ref(), key) {
-            found(node.group);
+        if ends_after(node.end.as_ref(), key) {
+            on_match(node.group);
         }
-        visit(node.right.as_deref(), key, found);
+        visit(node.right.as_deref(), key, on_match);
     }
 }
 
@@ -265,42 +265,42 @@ fn split(link: Link, start: &Bytes, end: Option<&Bytes>) -> (Link, Link) {
         return (None, None);
     };
     if node.cmp(start, end) == Ordering::Less {
-        let (before, behind) = split(node.right.take(), start, end);
+        let (before, after) = split(node.right.take(), start, end);
         node.right = before;
-        node.update();
-        (Some(node), behind)
+        node.update_max_end();
+        (Some(node), after)
     } else {
-        let (before, behind) = split(node.left.take(), start, end);
-        node.left = behind;
-        node.update();
+        let (before, after) = split(node.left.take(), start, end);
+        node.left = after;
+        node.update_max_end();
         (before, Some(node))
     }
 }
 
 /// Joins two trees. Every node of the first must sort before every node of the second.
-fn merge(before: Link, behind: Link) -> Link {
-    match (before, behind) {
+fn merge(before: Link, after: Link) -> Link {
+    match (before, after) {
         (None, link) | (link, None) => link,
         (Some(mut a), Some(mut b)) => Some(if a.priority > b.priority {
             a.right = merge(a.right.take(), Some(b));
-            a.update();
+            a.update_max_end();
             a
         } else {
             b.left = merge(Some(a), b.left.take());
-            b.update();
+            b.update_max_end();
             b
         }),
     }
 }
 
-fn without(link: Link, start: &Bytes, end: Option<&Bytes>) -> Link {
+fn remove_node(link: Link, start: &Bytes, end: Option<&Bytes>) -> Link {
     let mut node = link?;
     match node.cmp(start, end) {
         Ordering::Equal => return merge(node.left.take(), node.right.take()),
-        Ordering::Less => node.right = without(node.right.take(), start, end),
-        Ordering::Greater => node.left = without(node.left.take(), start, end),
+        Ordering::Less => node.right = remove_node(node.right.take(), start, end),
+        Ordering::Greater => node.left = remove_node(node.left.take(), start, end),
     }
-    node.update();
+    node.update_max_end();
     Some(node)
 }
 
@@ -351,7 +351,7 @@ mod tests {
             }
             let changes: Vec<Change> = (10..).zip(&written).map(|(revision, keys)| change(revision, keys)).collect();
             let mut found = BTreeMap::new();
-            matcher.concerned(&changes, |who, mark| {
+            matcher.for_each_affected(&changes, |who, mark| {
                 assert!(found.insert(who, mark).is_none(), "each watcher is reported only once");
             });
             let mut expected = BTreeMap::new();
@@ -369,18 +369,18 @@ mod tests {
     }
 
     #[test]
-    fn nested_ranges_in_order_make_no_deep_tree() {
+    fn tree_stays_shallow_when_nested_ranges_are_inserted_in_order() {
         let mut matcher = Matcher::default();
         let key = |n: u32| Bytes::copy_from_slice(&n.to_be_bytes());
         for n in 1..20_000_u32 {
             matcher.insert(n, &KeyRange::new(key(n), key(100_000 - n)));
         }
         let depth = |matcher: &Matcher<u32>| {
-            fn of(link: &Link) -> usize {
+            fn subtree_depth(link: &Link) -> usize {
                 link.as_ref()
-                    .map_or(0, |node| 1 + of(&node.left).max(of(&node.right)))
+                    .map_or(0, |node| 1 + subtree_depth(&node.left).max(subtree_depth(&node.right)))
             }
-            of(&matcher.ranges.root)
+            subtree_depth(&matcher.ranges.root)
         };
         assert!(depth(&matcher) < 80, "{}", depth(&matcher));
         (1..20_000).for_each(|n| assert!(matcher.remove(n)));

@@ -18,7 +18,7 @@ mod stream;
 pub use matcher::Matcher;
 pub use ring::{Change, EventRing};
 pub use stream::{
-    Create, Enrol, Limits, Mark, NO_WATCHER, Page, Pull, Response, Say, Source, Stream, WatchEvent,
+    CreateWatcher, WatcherRegistration, Limits, Mark, NO_WATCHER, Page, PullOutcome, Response, ResponseKind, ChangeSource, Stream, WatchEvent,
 };
 
 use crate::{
@@ -28,7 +28,7 @@ use crate::{
 
 /// Selects the events that a watcher receives.
 #[derive(Debug, Clone)]
-pub struct Interest {
+pub struct WatchFilter {
     pub keys: KeyRange,
     /// Leave out puts.
     pub no_put: bool,
@@ -36,10 +36,10 @@ pub struct Interest {
     pub no_delete: bool,
 }
 
-impl Interest {
+impl WatchFilter {
     /// Creates a filter that accepts every event on `keys`.
-    pub fn all(keys: KeyRange) -> Interest {
-        Interest {
+    pub fn all(keys: KeyRange) -> WatchFilter {
+        WatchFilter {
             keys,
             no_put: false,
             no_delete: false,
@@ -48,11 +48,11 @@ impl Interest {
 
     /// Whether the event passes the filter.
     pub fn matches(&self, event: &Event) -> bool {
-        let unwanted = match event.kind {
+        let is_excluded = match event.kind {
             EventKind::Put => self.no_put,
-            EventKind::Delete => self.no_delete || planted::is(Bug::DeletionUntold),
+            EventKind::Delete => self.no_delete || planted::is(Bug::DeleteEventDropped),
         };
-        !unwanted && self.keys.contains(&event.kv.key)
+        !is_excluded && self.keys.contains(&event.kv.key)
     }
 }
 
@@ -75,14 +75,14 @@ mod tests {
     }
 
     #[test]
-    fn filters() {
+    fn filter_matches_by_kind_and_key() {
         let keys = KeyRange::new(Bytes::from_static(b"a"), Bytes::from_static(b"b"));
-        let interest = Interest {
+        let filter = WatchFilter {
             no_put: true,
-            ..Interest::all(keys)
+            ..WatchFilter::all(keys)
         };
-        assert!(interest.matches(&event("a1", EventKind::Delete)));
-        assert!(!interest.matches(&event("a1", EventKind::Put)));
-        assert!(!interest.matches(&event("b", EventKind::Delete)));
+        assert!(filter.matches(&event("a1", EventKind::Delete)));
+        assert!(!filter.matches(&event("a1", EventKind::Put)));
+        assert!(!filter.matches(&event("b", EventKind::Delete)));
     }
 }

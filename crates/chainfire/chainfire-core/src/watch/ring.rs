@@ -46,7 +46,7 @@ impl EventRing {
             .back()
             .map_or(self.start - 1, |change| change.revision);
         assert!(revision > newest, "revisions come in order");
-        self.bytes += events.iter().map(Event::weight).sum::<usize>();
+        self.bytes += events.iter().map(Event::size_bytes).sum::<usize>();
         self.changes.push_back(Change {
             revision,
             events: events.into(),
@@ -54,7 +54,7 @@ impl EventRing {
         while self.bytes > self.max_bytes
             && let Some(oldest) = self.changes.pop_front()
         {
-            self.bytes -= oldest.events.iter().map(Event::weight).sum::<usize>();
+            self.bytes -= oldest.events.iter().map(Event::size_bytes).sum::<usize>();
             self.start = oldest.revision + 1;
         }
     }
@@ -68,13 +68,13 @@ impl EventRing {
             return None;
         }
         let first = self.changes.partition_point(|change| change.revision < from);
-        let wanted = self.changes.range(first..).take(limit);
-        let changes: Vec<Change> = wanted
+        let candidates = self.changes.range(first..).take(limit);
+        let changes: Vec<Change> = candidates
             .take_while(|change| change.revision <= until)
             .cloned()
             .collect();
-        let cut = changes.last().filter(|_| changes.len() == limit);
-        let through = cut.map_or(until, |last| last.revision);
+        let last_of_full_page = changes.last().filter(|_| changes.len() == limit);
+        let through = last_of_full_page.map_or(until, |last| last.revision);
         Some(Page { changes, through })
     }
 }
@@ -97,7 +97,7 @@ mod tests {
         }
     }
 
-    fn shape(page: Option<Page>) -> Option<(Vec<i64>, i64)> {
+    fn summarize(page: Option<Page>) -> Option<(Vec<i64>, i64)> {
         page.map(|page| {
             let revisions = page.changes.iter().map(|change| change.revision);
             (revisions.collect(), page.through)
@@ -105,18 +105,18 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_says_when_it_no_longer_reaches_back() {
-        let mut ring = EventRing::new(1, event().weight() * 3);
+    fn page_is_none_for_evicted_revisions() {
+        let mut ring = EventRing::new(1, event().size_bytes() * 3);
         assert!(ring.page(1, 1, 9).is_none());
-        assert_eq!(shape(ring.page(2, 1, 9)), Some((vec![], 1)));
+        assert_eq!(summarize(ring.page(2, 1, 9)), Some((vec![], 1)));
         for revision in 2..=6 {
             ring.push(revision, vec![event()]);
         }
         assert!(ring.page(3, 6, 9).is_none());
-        assert_eq!(shape(ring.page(4, 6, 2)), Some((vec![4, 5], 5)));
-        assert_eq!(shape(ring.page(4, 5, 9)), Some((vec![4, 5], 5)));
-        assert_eq!(shape(ring.page(6, 6, 9)), Some((vec![6], 6)));
-        assert_eq!(shape(ring.page(7, 6, 9)), Some((vec![], 6)));
+        assert_eq!(summarize(ring.page(4, 6, 2)), Some((vec![4, 5], 5)));
+        assert_eq!(summarize(ring.page(4, 5, 9)), Some((vec![4, 5], 5)));
+        assert_eq!(summarize(ring.page(6, 6, 9)), Some((vec![6], 6)));
+        assert_eq!(summarize(ring.page(7, 6, 9)), Some((vec![], 6)));
     }
 
     #[test]
@@ -124,6 +124,6 @@ mod tests {
         let mut ring = EventRing::new(1, 1);
         ring.push(2, vec![event()]);
         assert!(ring.page(2, 2, 9).is_none());
-        assert_eq!(shape(ring.page(3, 2, 9)), Some((vec![], 2)));
+        assert_eq!(summarize(ring.page(3, 2, 9)), Some((vec![], 2)));
     }
 }

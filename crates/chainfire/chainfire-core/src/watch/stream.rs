@@ -8,7 +8,7 @@
 //!   cancellation, loss of permission or compaction removes a watcher in any state
 //! ```
 //! The stream does not match events to watchers. The member's hub does that, and reports each match as a
-//! [`Mark`]. After [`Stream::enrolled`] is called with the revision `matched`, the hub must mark every later
+//! [`Mark`]. After [`Stream::confirm_registration`] is called with the revision `matched`, the hub must mark every later
 //! event on the watcher's keys, in revision order, before it passes the event's revision to
 //! [`Stream::published`].
 //!
@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{Change, Interest};
+use super::{Change, WatchFilter};
 #[cfg(feature = "planted-bugs")]
 use crate::faulty::PlantedBug;
 use crate::{Event, EventKind, KeyRange, KeyValue, OpError};
@@ -29,12 +29,12 @@ use crate::{Event, EventKind, KeyRange, KeyValue, OpError};
 /// whole stream.
 pub const NO_WATCHER: i64 = -1;
 /// Maximum number of pages without a matching event that one [`Stream::pull`] reads before it yields.
-const IDLE_PAGES: usize = 8;
+const MAX_EMPTY_PAGES: usize = 8;
 /// Estimated size of an event in a response, excluding its keys and values.
-const EVENT_OVERHEAD: usize = 48;
+const EVENT_OVERHEAD_BYTES: usize = 48;
 
 /// The history from which a stream reads changes.
-pub trait Source {
+pub trait ChangeSource {
     /// A storage failure. It is fatal: the stream ends.
     type Error: std::error::Error + Send + Sync + 'static;
 
@@ -45,12 +45,12 @@ pub trait Source {
     /// memory.
     fn recent(&self, from: i64, until: i64) -> Option<Page>;
 
-    /// Like [`Source::recent`], but reads from storage and may block. Returns `None` if `from` was compacted
+    /// Like [`ChangeSource::recent`], but reads from storage and may block. Returns `None` if `from` was compacted
     /// before or during the read.
     fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, Self::Error>;
 
     /// Returns the key-value pair that `event` replaced, if it is still stored.
-    fn before(&self, event: &Event) -> Result<Option<KeyValue>, Self::Error>;
+    fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, Self::Error>;
 }
 
 /// Consecutive changes.
@@ -65,10 +65,10 @@ pub struct Page {
 
 /// A request to create a watcher: etcd's `WatchCreateRequest`.
 #[derive(Debug, Clone)]
-pub struct Create {
+pub struct CreateWatcher {
     /// The ID that the client chose, or 0 to assign one.
     pub watch_id: i64,
-    pub interest: Interest,
+    pub filter: WatchFilter,
     /// The first revision to deliver, or 0 for changes after the current revision.
     pub start_revision: i64,
     /// Whether to include the previous key-value pair with each event.
@@ -79,9 +79,9 @@ pub struct Create {
     pub progress_notify: bool,
 }
 
-/// A watcher that the caller must register with the hub, and then confirm with [`Stream::enrolled`].
+/// A watcher that the caller must register with the hub, and then confirm with [`Stream::confirm_registration`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Enrol {
+pub struct WatcherRegistration {
     pub watch_id: i64,
     pub keys: KeyRange,
 }
@@ -114,9 +114,9 @@ pub struct WatchEvent {
 
 impl WatchEvent {
     /// Returns the approximate size in a response.
-    pub fn weight(&self) -> usize {
-        let pair = |kv: &KeyValue| EVENT_OVERHEAD + kv.key.len() + kv.value.len();
-        pair(&self.event.kv) + self.prev.as_ref().map_or(0, pair)
+    pub fn size_bytes(&self) -> usize {
+        let pair_size = |kv: &KeyValue| EVENT_OVERHEAD_BYTES + kv.key.len() + kv.value.len();
+        pair_size(&self.event.kv) + self.prev.as_ref().map_or(0, pair_size)
     }
 }
 
@@ -127,12 +127,12 @@ pub struct Response {
     pub watch_id: i64,
     /// The revision for the response header.
     pub revision: i64,
-    pub say: Say,
+    pub kind: ResponseKind,
 }
 
 /// The content of a [`Response`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Say {
+pub enum ResponseKind {
     /// The watcher was created.
     Created,
     /// The watcher was not created. etcd reports this by setting both `created` and `canceled`.
@@ -156,10 +156,10 @@ pub enum Say {
 
 impl Response {
     /// Returns the approximate size of the response.
-    pub fn weight(&self) -> usize {
-        EVENT_OVERHEAD
-            + match &self.say {
-                Say::Events { events, .. } => events.iter().map(WatchEvent::weight).sum(),
+    pub fn size_bytes(&self) -> usize {
+        EVENT_OVERHEAD_BYTES
+            + match &self.kind {
+                ResponseKind::Events { events, .. } => events.iter().map(WatchEvent::size_bytes).sum(),
                 _ => 0,
             }
     }
@@ -167,12 +167,12 @@ impl Response {
 
 /// The result of [`Stream::pull`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Pull {
+pub enum PullOutcome {
     /// A response to send.
     Response(Response),
     /// There is nothing to send yet, but the caller should pull again.
     Again,
-    /// There is nothing to do until the next input, unless [`Stream::wants_storage`] is true.
+    /// There is nothing to do until the next input, unless [`Stream::needs_storage`] is true.
     Idle,
 }
 
@@ -188,23 +188,23 @@ pub struct Limits {
 
 #[derive(Debug)]
 struct Watcher {
-    interest: Interest,
+    filter: WatchFilter,
     prev_kv: bool,
     fragment: bool,
     progress_notify: bool,
-    enrolled: bool,
+    is_registered: bool,
     /// Whether the cursor is still at the requested start, which may have been compacted.
-    fresh: bool,
+    is_at_start: bool,
     /// The start revision that the client requested, or 0 for none.
     start: i64,
     /// The first revision that has not been fully delivered.
     next: i64,
     /// Number of events of revision `next` that were already delivered in fragments.
-    told_of_next: usize,
+    sent_from_next: usize,
     /// The last revision that may have an event for this watcher.
     until: i64,
     /// Whether events were sent since the last progress interval ended.
-    told: bool,
+    recently_active: bool,
 }
 
 impl Watcher {
@@ -222,26 +222,26 @@ pub struct Stream {
     /// Every event up to this revision has been marked.
     published: i64,
     /// The highest revision of any event sent.
-    told: i64,
+    max_sent_revision: i64,
     /// Creation and cancellation responses that are waiting to be sent.
-    announcements: VecDeque<Response>,
+    control_responses: VecDeque<Response>,
     /// The watchers that are behind, as pairs of first undelivered revision and ID.
     behind: BTreeSet<(i64, i64)>,
     /// Round-robin queue of the lagging watchers whose next page may be in memory.
-    turn: VecDeque<i64>,
+    memory_queue: VecDeque<i64>,
     /// Round-robin queue of the lagging watchers whose next page must come from storage.
-    deep: VecDeque<i64>,
+    storage_queue: VecDeque<i64>,
     /// Number of watchers that the hub has not registered yet.
-    enrolling: usize,
+    unregistered_count: usize,
     /// Pairs of explicit start revision and watcher ID that the stream had not reached at the last progress
     /// check.
-    to_begin: BTreeSet<(i64, i64)>,
+    pending_starts: BTreeSet<(i64, i64)>,
     /// The store's revision at the time of a pending progress request.
-    progress_wanted: Option<i64>,
+    progress_requested_at: Option<i64>,
     /// The watchers that are due a periodic progress notification.
-    notify: VecDeque<i64>,
+    progress_queue: VecDeque<i64>,
     /// Watchers that were removed here, but are still registered with the hub.
-    withdrawn: Vec<i64>,
+    removed_watchers: Vec<i64>,
     #[cfg(feature = "planted-bugs")]
     planted: Option<PlantedBug>,
 }
@@ -254,16 +254,16 @@ impl Stream {
             watchers: BTreeMap::new(),
             next_id: 0,
             published,
-            told: 0,
-            announcements: VecDeque::new(),
+            max_sent_revision: 0,
+            control_responses: VecDeque::new(),
             behind: BTreeSet::new(),
-            turn: VecDeque::new(),
-            deep: VecDeque::new(),
-            enrolling: 0,
-            to_begin: BTreeSet::new(),
-            progress_wanted: None,
-            notify: VecDeque::new(),
-            withdrawn: Vec::new(),
+            memory_queue: VecDeque::new(),
+            storage_queue: VecDeque::new(),
+            unregistered_count: 0,
+            pending_starts: BTreeSet::new(),
+            progress_requested_at: None,
+            progress_queue: VecDeque::new(),
+            removed_watchers: Vec::new(),
             #[cfg(feature = "planted-bugs")]
             planted: None,
         }
@@ -277,64 +277,64 @@ impl Stream {
 
     /// Creates a watcher, or queues a refusal and returns `None`.
     ///
-    /// `now` is the store's revision. `permitted` is the result of the caller's checks of permissions and of
+    /// `store_revision` is the store's revision. `permitted` is the result of the caller's checks of permissions and of
     /// the member's watcher limit.
-    pub fn create(&mut self, create: Create, now: i64, permitted: Result<(), OpError>) -> Option<Enrol> {
-        if let Some(reason) = self.refusal(&create, permitted) {
-            self.announce(NO_WATCHER, now, Say::Refused { reason });
+    pub fn create(&mut self, request: CreateWatcher, store_revision: i64, permitted: Result<(), OpError>) -> Option<WatcherRegistration> {
+        if let Some(reason) = self.refusal_reason(&request, permitted) {
+            self.queue_response(NO_WATCHER, store_revision, ResponseKind::Refused { reason });
             return None;
         }
-        let id = match create.watch_id {
-            0 => self.free_id(),
+        let id = match request.watch_id {
+            0 => self.allocate_id(),
             id => id,
         };
-        let start = create.start_revision;
+        let start = request.start_revision;
         #[cfg(feature = "planted-bugs")]
         let start = if self.planted == Some(PlantedBug::DuplicateAfterResume) && start > 1 {
             start - 1
         } else {
             start
         };
-        let keys = create.interest.keys.clone();
+        let keys = request.filter.keys.clone();
         let watcher = Watcher {
-            interest: create.interest,
-            prev_kv: create.prev_kv,
-            fragment: create.fragment,
-            progress_notify: create.progress_notify,
-            enrolled: false,
-            fresh: true,
+            filter: request.filter,
+            prev_kv: request.prev_kv,
+            fragment: request.fragment,
+            progress_notify: request.progress_notify,
+            is_registered: false,
+            is_at_start: true,
             start,
-            next: if start == 0 { now + 1 } else { start },
-            told_of_next: 0,
+            next: if start == 0 { store_revision + 1 } else { start },
+            sent_from_next: 0,
             until: 0,
-            told: false,
+            recently_active: false,
         };
         self.watchers.insert(id, watcher);
-        self.enrolling += 1;
+        self.unregistered_count += 1;
         if start > 0 {
-            self.to_begin.insert((start, id));
+            self.pending_starts.insert((start, id));
         }
-        self.announce(id, now, Say::Created);
-        Some(Enrol { watch_id: id, keys })
+        self.queue_response(id, store_revision, ResponseKind::Created);
+        Some(WatcherRegistration { watch_id: id, keys })
     }
 
-    fn refusal(&self, create: &Create, permitted: Result<(), OpError>) -> Option<&'static str> {
-        if create.start_revision < 0 {
+    fn refusal_reason(&self, request: &CreateWatcher, permitted: Result<(), OpError>) -> Option<&'static str> {
+        if request.start_revision < 0 {
             return Some(OpError::Compacted.text());
         }
         if let Err(error) = permitted {
             return Some(error.text());
         }
-        if create.interest.keys.is_empty() {
+        if request.filter.keys.is_empty() {
             return Some("mvcc: watcher range is empty");
         }
-        if create.watch_id != 0 && self.watchers.contains_key(&create.watch_id) {
+        if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
             return Some("mvcc: duplicate watch ID provided on the WatchStream");
         }
         (self.watchers.len() >= self.limits.watchers).then_some(OpError::TooManyRequests.text())
     }
 
-    fn free_id(&mut self) -> i64 {
+    fn allocate_id(&mut self) -> i64 {
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
         }
@@ -344,53 +344,53 @@ impl Stream {
 
     /// Confirms that the hub has registered the watcher and will mark the events after `matched`. The stream
     /// reads the revisions up to `matched` without a mark.
-    pub fn enrolled(&mut self, id: i64, matched: i64) {
-        let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| !watcher.enrolled) else {
+    pub fn confirm_registration(&mut self, id: i64, matched: i64) {
+        let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| !watcher.is_registered) else {
             return;
         };
-        watcher.enrolled = true;
-        self.enrolling -= 1;
+        watcher.is_registered = true;
+        self.unregistered_count -= 1;
         watcher.until = watcher.until.max(matched);
         if watcher.is_behind() {
             self.behind.insert((watcher.next, id));
-            self.turn.push_back(id);
+            self.memory_queue.push_back(id);
         }
     }
 
     /// Cancels a watcher at the client's request.
-    pub fn cancel(&mut self, id: i64, now: i64) {
+    pub fn cancel(&mut self, id: i64, store_revision: i64) {
         if self.remove(id) {
-            self.announce_canceled(id, now, "", 0);
+            self.queue_cancellation(id, store_revision, "", 0);
         }
     }
 
     /// Cancels every watcher whose keys the client may no longer read.
-    pub fn recheck(&mut self, now: i64, allowed: impl Fn(&KeyRange) -> bool) {
-        let lost: Vec<i64> = self
+    pub fn recheck_permissions(&mut self, store_revision: i64, allowed: impl Fn(&KeyRange) -> bool) {
+        let denied: Vec<i64> = self
             .watchers
             .iter()
-            .filter(|(_, watcher)| !allowed(&watcher.interest.keys))
+            .filter(|(_, watcher)| !allowed(&watcher.filter.keys))
             .map(|(id, _)| *id)
             .collect();
-        for id in lost {
+        for id in denied {
             self.remove(id);
-            self.announce_canceled(id, now, OpError::PermissionDenied.text(), 0);
+            self.queue_cancellation(id, store_revision, OpError::PermissionDenied.text(), 0);
         }
     }
 
-    /// Handles a progress request that arrived at store revision `now`. The notification is sent once every
+    /// Handles a progress request that arrived at store revision `store_revision`. The notification is sent once every
     /// event up to that revision has been delivered.
-    pub fn request_progress(&mut self, now: i64) {
+    pub fn request_progress(&mut self, store_revision: i64) {
         // As in etcd, a stream without watchers gets no progress notification.
-        self.progress_wanted = (!self.watchers.is_empty()).then_some(now);
+        self.progress_requested_at = (!self.watchers.is_empty()).then_some(store_revision);
     }
 
     /// Ends a progress interval, and queues a notification for each idle watcher that enabled them.
     pub fn notify_progress(&mut self) {
-        self.notify.clear();
+        self.progress_queue.clear();
         for (id, watcher) in &mut self.watchers {
-            if watcher.progress_notify && !std::mem::take(&mut watcher.told) {
-                self.notify.push_back(*id);
+            if watcher.progress_notify && !std::mem::take(&mut watcher.recently_active) {
+                self.progress_queue.push_back(*id);
             }
         }
     }
@@ -407,16 +407,16 @@ impl Stream {
         if self.planted == Some(PlantedBug::LostWatchEvent) && watcher.is_behind() {
             return;
         }
-        if !watcher.enrolled || watcher.is_behind() {
+        if !watcher.is_registered || watcher.is_behind() {
             watcher.until = watcher.until.max(mark.last);
             return;
         }
         // The watcher was caught up, so it has no events before `mark.first` and can skip ahead.
         watcher.next = watcher.next.max(mark.first);
         watcher.until = mark.last;
-        watcher.fresh = false;
+        watcher.is_at_start = false;
         self.behind.insert((watcher.next, id));
-        self.turn.push_back(id);
+        self.memory_queue.push_back(id);
     }
 
     /// Marks every watcher, for when any key may have changed.
@@ -426,72 +426,72 @@ impl Stream {
     }
 
     /// Records that every event up to `revision` has been marked.
-    pub fn published(&mut self, revision: i64) {
+    pub fn set_published(&mut self, revision: i64) {
         self.published = self.published.max(revision);
     }
 
     /// Returns the watchers that were removed since the last call, so that the hub can unregister them.
-    pub fn take_withdrawn(&mut self) -> Vec<i64> {
-        std::mem::take(&mut self.withdrawn)
+    pub fn take_removed(&mut self) -> Vec<i64> {
+        std::mem::take(&mut self.removed_watchers)
     }
 
     /// Returns the revision that a pending progress request needs, if it has not been published yet.
-    pub fn awaits(&self) -> Option<i64> {
-        self.progress_wanted.filter(|wanted| *wanted > self.published)
+    pub fn awaited_revision(&self) -> Option<i64> {
+        self.progress_requested_at.filter(|requested| *requested > self.published)
     }
 
     /// Returns the number of queued creation and cancellation responses. The caller should stop reading
     /// requests while it is high.
-    pub fn announcements(&self) -> usize {
-        self.announcements.len()
+    pub fn queued_response_count(&self) -> usize {
+        self.control_responses.len()
     }
 
-    pub fn watchers(&self) -> usize {
+    pub fn watcher_count(&self) -> usize {
         self.watchers.len()
     }
 
     /// Whether any watcher needs [`Stream::pull_stored`] to make progress.
-    pub fn wants_storage(&self) -> bool {
-        !self.deep.is_empty()
+    pub fn needs_storage(&self) -> bool {
+        !self.storage_queue.is_empty()
     }
 
     /// Returns the next response that can be built without reading a page from storage.
-    pub fn pull<S: Source>(&mut self, source: &S) -> Result<Pull, S::Error> {
-        if let Some(response) = self.announcements.pop_front() {
-            return Ok(Pull::Response(response));
+    pub fn pull<S: ChangeSource>(&mut self, source: &S) -> Result<PullOutcome, S::Error> {
+        if let Some(response) = self.control_responses.pop_front() {
+            return Ok(PullOutcome::Response(response));
         }
-        if let Some(response) = self.progress() {
-            return Ok(Pull::Response(response));
+        if let Some(response) = self.next_progress_response() {
+            return Ok(PullOutcome::Response(response));
         }
-        for _ in 0..IDLE_PAGES {
-            let Some(id) = self.turn.pop_front() else {
-                return Ok(Pull::Idle);
+        for _ in 0..MAX_EMPTY_PAGES {
+            let Some(id) = self.memory_queue.pop_front() else {
+                return Ok(PullOutcome::Idle);
             };
-            let Some((from, until, fresh)) = self.wanted(id) else {
+            let Some((from, until, is_at_start)) = self.pending_range(id) else {
                 continue;
             };
             // A start revision that has been compacted must fail, even if the ring still has it. The storage
             // path cancels the watcher.
-            let compacted = fresh && from < source.compacted();
+            let compacted = is_at_start && from < source.compacted();
             match source.recent(from, until).filter(|_| !compacted) {
-                None => self.deep.push_back(id),
+                None => self.storage_queue.push_back(id),
                 Some(page) => {
-                    if let Some(response) = self.tell(id, &page, source)? {
-                        return Ok(Pull::Response(response));
+                    if let Some(response) = self.deliver_page(id, &page, source)? {
+                        return Ok(PullOutcome::Response(response));
                     }
                 }
             }
         }
-        Ok(Pull::Again)
+        Ok(PullOutcome::Again)
     }
 
     /// Reads one page from storage for the next watcher in the queue, or cancels the watcher if its next
     /// revision has been compacted. This may block.
-    pub fn pull_stored<S: Source>(&mut self, source: &S) -> Result<Option<Response>, S::Error> {
-        let Some(id) = self.deep.pop_front() else {
+    pub fn pull_stored<S: ChangeSource>(&mut self, source: &S) -> Result<Option<Response>, S::Error> {
+        let Some(id) = self.storage_queue.pop_front() else {
             return Ok(None);
         };
-        let Some((from, until, _)) = self.wanted(id) else {
+        let Some((from, until, _)) = self.pending_range(id) else {
             return Ok(None);
         };
         let page = if from < source.compacted() {
@@ -500,15 +500,15 @@ impl Stream {
             source.stored(from, until)?
         };
         match page {
-            Some(page) => self.tell(id, &page, source),
+            Some(page) => self.deliver_page(id, &page, source),
             None => {
                 self.remove(id);
                 let compacted = source.compacted();
                 let reason = OpError::Compacted.text();
                 Ok(Some(Response {
                     watch_id: id,
-                    revision: self.published.max(self.told),
-                    say: Say::Canceled {
+                    revision: self.published.max(self.max_sent_revision),
+                    kind: ResponseKind::Canceled {
                         reason,
                         compact_revision: compacted,
                     },
@@ -519,14 +519,14 @@ impl Stream {
 
     /// Returns the first and last revision that a watcher still has to read, and whether it is at its start.
     /// Returns `None` if it has nothing to read.
-    fn wanted(&self, id: i64) -> Option<(i64, i64, bool)> {
+    fn pending_range(&self, id: i64) -> Option<(i64, i64, bool)> {
         let watcher = self.watchers.get(&id)?;
-        (watcher.enrolled && watcher.is_behind()).then_some((watcher.next, watcher.until, watcher.fresh))
+        (watcher.is_registered && watcher.is_behind()).then_some((watcher.next, watcher.until, watcher.is_at_start))
     }
 
     /// Builds a response from as much of `page` as fits, and advances the watcher. A watcher that is still
     /// behind is queued again.
-    fn tell<S: Source>(&mut self, id: i64, page: &Page, source: &S) -> Result<Option<Response>, S::Error> {
+    fn deliver_page<S: ChangeSource>(&mut self, id: i64, page: &Page, source: &S) -> Result<Option<Response>, S::Error> {
         let limit = self.limits.page_bytes;
         let Some(watcher) = self.watchers.get_mut(&id) else {
             return Ok(None);
@@ -536,48 +536,48 @@ impl Stream {
             "a page covers at least one revision"
         );
         self.behind.remove(&(watcher.next, id));
-        let told = cut(watcher, page, limit, source)?;
+        let batch = take_batch(watcher, page, limit, source)?;
         #[cfg(feature = "planted-bugs")]
-        let told = spoil(told, watcher, self.planted);
-        watcher.next = told.next;
-        watcher.told_of_next = told.of_next;
-        watcher.fresh = false;
+        let batch = apply_planted_bug(batch, watcher, self.planted);
+        watcher.next = batch.next;
+        watcher.sent_from_next = batch.sent_from_next;
+        watcher.is_at_start = false;
         if watcher.is_behind() {
             self.behind.insert((watcher.next, id));
-            self.turn.push_back(id);
+            self.memory_queue.push_back(id);
         }
-        let Some(last) = told.events.last() else {
+        let Some(last) = batch.events.last() else {
             return Ok(None);
         };
-        watcher.told = true;
-        self.told = self.told.max(last.event.kv.mod_revision);
+        watcher.recently_active = true;
+        self.max_sent_revision = self.max_sent_revision.max(last.event.kv.mod_revision);
         Ok(Some(Response {
             watch_id: id,
-            revision: self.published.max(self.told),
-            say: Say::Events {
-                events: told.events,
-                fragment: told.fragment,
+            revision: self.published.max(self.max_sent_revision),
+            kind: ResponseKind::Events {
+                events: batch.events,
+                fragment: batch.fragment,
             },
         }))
     }
 
     /// Returns a progress notification that is due, if sending it now would not overtake an event.
-    fn progress(&mut self) -> Option<Response> {
-        if let Some(wanted) = self.progress_wanted
-            && let Some(revision) = self.complete().filter(|revision| *revision >= wanted)
+    fn next_progress_response(&mut self) -> Option<Response> {
+        if let Some(requested) = self.progress_requested_at
+            && let Some(revision) = self.delivered_through().filter(|revision| *revision >= requested)
         {
-            self.progress_wanted = None;
+            self.progress_requested_at = None;
             return Some(Response {
                 watch_id: NO_WATCHER,
                 revision,
-                say: Say::Progress,
+                kind: ResponseKind::Progress,
             });
         }
-        while let Some(id) = self.notify.pop_front() {
+        while let Some(id) = self.progress_queue.pop_front() {
             // Skip a watcher that is behind, because it gets events instead, and one whose start revision is
             // still in the future.
             if let Some(watcher) = self.watchers.get(&id)
-                && watcher.enrolled
+                && watcher.is_registered
                 && !watcher.is_behind()
                 && watcher.next <= self.published + 1
                 && watcher.start <= self.published
@@ -585,7 +585,7 @@ impl Stream {
                 return Some(Response {
                     watch_id: id,
                     revision: self.published,
-                    say: Say::Progress,
+                    kind: ResponseKind::Progress,
                 });
             }
         }
@@ -596,8 +596,8 @@ impl Stream {
     ///
     /// Returns `None` if that revision cannot be reported: a watcher is not registered or has not reached its
     /// start, or a later event has already been sent.
-    fn complete(&mut self) -> Option<i64> {
-        if self.watchers.is_empty() || self.enrolling > 0 {
+    fn delivered_through(&mut self) -> Option<i64> {
+        if self.watchers.is_empty() || self.unregistered_count > 0 {
             return None;
         }
         #[cfg(feature = "planted-bugs")]
@@ -605,65 +605,65 @@ impl Stream {
             return Some(self.published);
         }
         let first_missing = self.behind.first().map(|(next, _)| *next);
-        let complete = first_missing.map_or(self.published, |next| self.published.min(next - 1));
-        while self.to_begin.first().is_some_and(|(start, _)| *start <= complete) {
-            self.to_begin.pop_first();
+        let delivered = first_missing.map_or(self.published, |next| self.published.min(next - 1));
+        while self.pending_starts.first().is_some_and(|(start, _)| *start <= delivered) {
+            self.pending_starts.pop_first();
         }
-        (complete >= self.told && self.to_begin.is_empty()).then_some(complete)
+        (delivered >= self.max_sent_revision && self.pending_starts.is_empty()).then_some(delivered)
     }
 
     fn remove(&mut self, id: i64) -> bool {
         let Some(watcher) = self.watchers.remove(&id) else {
             return false;
         };
-        self.enrolling -= usize::from(!watcher.enrolled);
-        self.to_begin.remove(&(watcher.start, id));
+        self.unregistered_count -= usize::from(!watcher.is_registered);
+        self.pending_starts.remove(&(watcher.start, id));
         if self.behind.remove(&(watcher.next, id)) {
             // The ID may be reused, so no queue entry of this watcher may remain.
-            self.turn.retain(|other| *other != id);
-            self.deep.retain(|other| *other != id);
+            self.memory_queue.retain(|other| *other != id);
+            self.storage_queue.retain(|other| *other != id);
         }
-        self.withdrawn.push(id);
+        self.removed_watchers.push(id);
         true
     }
 
-    fn announce(&mut self, watch_id: i64, revision: i64, say: Say) {
-        self.announcements.push_back(Response {
+    fn queue_response(&mut self, watch_id: i64, revision: i64, kind: ResponseKind) {
+        self.control_responses.push_back(Response {
             watch_id,
             revision,
-            say,
+            kind,
         });
     }
 
-    fn announce_canceled(&mut self, id: i64, now: i64, reason: &'static str, compact_revision: i64) {
-        let say = Say::Canceled {
+    fn queue_cancellation(&mut self, id: i64, store_revision: i64, reason: &'static str, compact_revision: i64) {
+        let kind = ResponseKind::Canceled {
             reason,
             compact_revision,
         };
-        self.announce(id, now, say);
+        self.queue_response(id, store_revision, kind);
     }
 }
 
 /// The part of a page that goes into one response.
-struct Cut {
+struct EventBatch {
     events: Vec<WatchEvent>,
     /// Whether more events of the last revision follow.
     fragment: bool,
     /// The watcher's cursor after this batch.
     next: i64,
-    of_next: usize,
+    sent_from_next: usize,
 }
 
 /// Takes as many revisions from a page as fit in `limit` bytes, and at least one.
 ///
 /// A revision is not split unless the watcher has enabled fragments. In that case an oversized revision is
 /// sent in several responses, which contain no other revision.
-fn cut<S: Source>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> Result<Cut, S::Error> {
-    let mut cut = Cut {
+fn take_batch<S: ChangeSource>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> Result<EventBatch, S::Error> {
+    let mut batch = EventBatch {
         events: Vec::new(),
         fragment: false,
         next: page.through.min(watcher.until) + 1,
-        of_next: 0,
+        sent_from_next: 0,
     };
     let mut bytes = 0;
     for change in &page.changes {
@@ -671,20 +671,20 @@ fn cut<S: Source>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> R
         if revision > watcher.until {
             break;
         }
-        let told = if revision == watcher.next {
-            watcher.told_of_next
+        let already_sent = if revision == watcher.next {
+            watcher.sent_from_next
         } else {
             0
         };
-        let before = cut.events.len();
-        let wanted = change
+        let earlier_events = batch.events.len();
+        let matching = change
             .events
             .iter()
-            .filter(|event| watcher.interest.matches(event));
-        for (place, event) in wanted.enumerate().skip(told) {
-            let created = event.kind == EventKind::Put && event.kv.version == 1;
-            let prev = if watcher.prev_kv && !created {
-                source.before(event)?
+            .filter(|event| watcher.filter.matches(event));
+        for (index, event) in matching.enumerate().skip(already_sent) {
+            let is_creation = event.kind == EventKind::Put && event.kv.version == 1;
+            let prev = if watcher.prev_kv && !is_creation {
+                source.prev_kv(event)?
             } else {
                 None
             };
@@ -692,59 +692,59 @@ fn cut<S: Source>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> R
                 event: event.clone(),
                 prev,
             };
-            let weight = event.weight();
-            if bytes + weight > limit && before > 0 {
+            let event_bytes = event.size_bytes();
+            if bytes + event_bytes > limit && earlier_events > 0 {
                 // Earlier revisions fill the response, so this whole revision goes into the next one.
-                cut.events.truncate(before);
-                cut.next = revision;
-                cut.of_next = 0;
-                return Ok(cut);
+                batch.events.truncate(earlier_events);
+                batch.next = revision;
+                batch.sent_from_next = 0;
+                return Ok(batch);
             }
-            if bytes + weight > limit && watcher.fragment && !cut.events.is_empty() {
-                cut.fragment = true;
-                cut.next = revision;
-                cut.of_next = place;
-                return Ok(cut);
+            if bytes + event_bytes > limit && watcher.fragment && !batch.events.is_empty() {
+                batch.fragment = true;
+                batch.next = revision;
+                batch.sent_from_next = index;
+                return Ok(batch);
             }
-            bytes += weight;
-            cut.events.push(event);
+            bytes += event_bytes;
+            batch.events.push(event);
         }
         // Stop after the last fragment of a revision, or when the response is full.
-        if told > 0 || bytes >= limit {
-            cut.next = revision + 1;
-            cut.of_next = 0;
-            return Ok(cut);
+        if already_sent > 0 || bytes >= limit {
+            batch.next = revision + 1;
+            batch.sent_from_next = 0;
+            return Ok(batch);
         }
     }
-    Ok(cut)
+    Ok(batch)
 }
 
 /// Corrupts a batch according to the planted bug.
 #[cfg(feature = "planted-bugs")]
-fn spoil(mut told: Cut, watcher: &Watcher, bug: Option<PlantedBug>) -> Cut {
-    let first = told.events.first().map(|event| event.event.kv.mod_revision);
-    let one_revision = told
+fn apply_planted_bug(mut batch: EventBatch, watcher: &Watcher, bug: Option<PlantedBug>) -> EventBatch {
+    let first_revision = batch.events.first().map(|event| event.event.kv.mod_revision);
+    let one_revision = batch
         .events
         .iter()
-        .all(|event| Some(event.event.kv.mod_revision) == first);
-    let half = told.events.len() / 2;
-    match (bug, first) {
-        (Some(PlantedBug::SplitRevision), Some(revision)) if one_revision && half > 0 && !told.fragment => {
-            told.events.truncate(half);
-            let before = if revision == watcher.next {
-                watcher.told_of_next
+        .all(|event| Some(event.event.kv.mod_revision) == first_revision);
+    let half = batch.events.len() / 2;
+    match (bug, first_revision) {
+        (Some(PlantedBug::SplitRevision), Some(revision)) if one_revision && half > 0 && !batch.fragment => {
+            batch.events.truncate(half);
+            let already_sent = if revision == watcher.next {
+                watcher.sent_from_next
             } else {
                 0
             };
-            told.next = revision;
-            told.of_next = before + half;
+            batch.next = revision;
+            batch.sent_from_next = already_sent + half;
         }
         (Some(PlantedBug::PrevKvAfter), _) => {
-            for event in told.events.iter_mut().filter(|event| event.prev.is_some()) {
+            for event in batch.events.iter_mut().filter(|event| event.prev.is_some()) {
                 event.prev = Some(event.event.kv.clone());
             }
         }
         _ => {}
     }
-    told
+    batch
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use chainfire_core::{
     OpError,
-    auth::{Auth, By},
+    auth::{Auth, Principal},
 };
 
 use crate::auth::{
@@ -16,61 +16,61 @@ use crate::node::Node;
 impl Node {
     /// Resolves a credential against this member's current auth state.
     pub async fn caller(&self, credential: &Credential) -> Result<Caller, OpError> {
-        credential.rights.known()?;
-        let (by, since, auth) = self.subject(credential).await?;
+        credential.access.check_known_identity()?;
+        let (principal, since, auth) = self.resolve_principal(credential).await?;
         let caller = Caller {
             credential: credential.clone(),
-            by,
-            since,
+            principal,
+            user_since: since,
             auth,
             state: self.shared.auth.clone(),
         };
-        caller.enter(&caller.auth)?;
+        caller.admit(&caller.auth)?;
         Ok(caller)
     }
 
     /// Resolves the caller of a change that the state machine does not authorize again. A lagging member may
     /// not know yet that authentication is enabled or a role is revoked, so it catches up first.
     pub async fn current_caller(&self, credential: &Credential) -> Result<Caller, OpError> {
-        credential.rights.known()?;
+        credential.access.check_known_identity()?;
         self.read_barrier().await?;
         self.caller(credential).await
     }
 
     /// Returns the principal, the user's `since` revision (token callers only), and the auth state that both
     /// were resolved against.
-    async fn subject(&self, credential: &Credential) -> Result<(By, Option<u64>, Arc<Auth>), OpError> {
+    async fn resolve_principal(&self, credential: &Credential) -> Result<(Principal, Option<u64>, Arc<Auth>), OpError> {
         let state = &self.shared.auth;
         let Some(token) = &credential.token else {
             let auth = state.current();
-            let by = match &credential.common_name {
-                _ if credential.rights.is_house() => By::System,
-                Some(name) if auth.enabled() => By::User {
+            let principal = match &credential.common_name {
+                _ if credential.access.is_hearth_identity() => Principal::System,
+                Some(name) if auth.enabled() => Principal::User {
                     name: name.clone(),
                     revision: auth.revision(),
                 },
-                _ => By::NOBODY,
+                _ => Principal::ANONYMOUS,
             };
-            return Ok((by, None, auth));
+            return Ok((principal, None, auth));
         };
         // If the token was issued by a log entry that this member has not applied yet, wait for that entry.
         // This comes before the `enabled` check, because the member may also lag behind the entry that
         // enabled auth.
         match (&self.tokens, token_index(token)) {
             (TokenProvider::Simple, Some(index)) if index > *state.applied.borrow() => {
-                state.reached(index).await;
+                state.wait_until_applied(index).await;
             }
             _ => {}
         }
         let mut auth = state.current();
         if !auth.enabled() {
-            return Ok((By::NOBODY, None, auth));
+            return Ok((Principal::ANONYMOUS, None, auth));
         }
         let (name, revision) = match &self.tokens {
             TokenProvider::Simple => {
-                let owner = state.tokens.find(token, Instant::now());
+                let owner = state.tokens.lookup_and_refresh(token, Instant::now());
                 let (owner, owner_since) = owner.ok_or(OpError::InvalidAuthToken)?;
-                let user = auth.user(&owner).filter(|user| user.since == owner_since);
+                let user = auth.user(&owner).filter(|user| user.credential_revision == owner_since);
                 let user = user.ok_or(OpError::InvalidAuthToken)?;
                 (user.name.clone(), auth.revision())
             }
@@ -87,7 +87,7 @@ impl Node {
                 (username, token_revision)
             }
         };
-        let since = auth.user(&name).map(|user| user.since);
-        Ok((By::User { name, revision }, since, auth))
+        let since = auth.user(&name).map(|user| user.credential_revision);
+        Ok((Principal::User { name, revision }, since, auth))
     }
 }

@@ -12,7 +12,7 @@ use crate::auth::tokens::DEFAULT_TTL_S;
 
 /// An error in the JWT options or keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum JwtProblem {
+pub enum JwtConfigError {
     #[error("unknown option `{0}`; use pub-key, priv-key, sign-method or ttl")]
     Unknown(String),
     #[error("unsupported sign-method `{0}`; use HS, RS or PS with 256, 384 or 512, ES256, ES384 or EdDSA")]
@@ -44,31 +44,31 @@ struct Claims {
 pub struct Jwt {
     header: Header,
     /// `None` if this member has no private key and can only verify tokens.
-    sign: Option<EncodingKey>,
-    verify: DecodingKey,
+    signing_key: Option<EncodingKey>,
+    verifying_key: DecodingKey,
     validation: Validation,
     ttl: Duration,
 }
 
 impl Jwt {
     /// Parses the options of `auth_token` and reads the key files that they name.
-    pub fn load(options: &[(String, String)]) -> Result<Jwt, JwtProblem> {
+    pub fn load(options: &[(String, String)]) -> Result<Jwt, JwtConfigError> {
         let mut keys: [Option<Vec<u8>>; 2] = [None, None];
         let mut method = "";
         let mut ttl = Duration::from_secs(DEFAULT_TTL_S);
         for (name, value) in options {
             match name.as_str() {
-                "pub-key" => keys[0] = read(value)?,
-                "priv-key" => keys[1] = read(value)?,
+                "pub-key" => keys[0] = read_key_file(value)?,
+                "priv-key" => keys[1] = read_key_file(value)?,
                 "sign-method" => method = value,
                 "ttl" if value.is_empty() => {}
-                "ttl" => ttl = go_duration(value).ok_or_else(|| JwtProblem::Ttl(value.clone()))?,
-                other => return Err(JwtProblem::Unknown(other.to_owned())),
+                "ttl" => ttl = parse_go_duration(value).ok_or_else(|| JwtConfigError::Ttl(value.clone()))?,
+                other => return Err(JwtConfigError::Unknown(other.to_owned())),
             }
         }
         let algorithm: Algorithm = method
             .parse()
-            .map_err(|_| JwtProblem::Method(method.to_owned()))?;
+            .map_err(|_| JwtConfigError::Method(method.to_owned()))?;
         let [public, private] = keys;
         Jwt::new(algorithm, public.as_deref(), private.as_deref(), ttl)
     }
@@ -78,8 +78,8 @@ impl Jwt {
         public: Option<&[u8]>,
         private: Option<&[u8]>,
         ttl: Duration,
-    ) -> Result<Jwt, JwtProblem> {
-        let (sign, verify) = keys(algorithm.family(), public, private)?;
+    ) -> Result<Jwt, JwtConfigError> {
+        let (signing_key, verifying_key) = parse_keys(algorithm.family(), public, private)?;
         let mut validation = Validation::new(algorithm);
         validation.leeway = 0;
         validation.validate_nbf = true;
@@ -88,19 +88,19 @@ impl Jwt {
         validation.required_spec_claims.clear();
         let jwt = Jwt {
             header: Header::new(algorithm),
-            sign,
-            verify,
+            signing_key,
+            verifying_key,
             validation,
             ttl,
         };
         // Sign and verify a probe token to detect keys that are not a pair.
-        if jwt.sign.is_some()
+        if jwt.signing_key.is_some()
             && jwt
                 .sign("probe", 1)
                 .and_then(|token| jwt.verify(&token))
                 .is_none()
         {
-            return Err(JwtProblem::Mismatch);
+            return Err(JwtConfigError::Mismatch);
         }
         Ok(jwt)
     }
@@ -113,42 +113,42 @@ impl Jwt {
             revision,
             exp: Some(exp),
         };
-        jsonwebtoken::encode(&self.header, &claims, self.sign.as_ref()?).ok()
+        jsonwebtoken::encode(&self.header, &claims, self.signing_key.as_ref()?).ok()
     }
 
     /// Returns the user name and auth revision of a valid, unexpired token.
     pub(crate) fn verify(&self, token: &str) -> Option<(String, u64)> {
-        let data = jsonwebtoken::decode::<Claims>(token, &self.verify, &self.validation).ok()?;
+        let data = jsonwebtoken::decode::<Claims>(token, &self.verifying_key, &self.validation).ok()?;
         Some((data.claims.username, data.claims.revision))
     }
 }
 
-fn read(path: &str) -> Result<Option<Vec<u8>>, JwtProblem> {
+fn read_key_file(path: &str) -> Result<Option<Vec<u8>>, JwtConfigError> {
     if path.is_empty() {
         return Ok(None);
     }
-    std::fs::read(path).map(Some).map_err(|error| JwtProblem::File {
+    std::fs::read(path).map(Some).map_err(|error| JwtConfigError::File {
         path: path.into(),
         why: error.to_string(),
     })
 }
 
-fn keys(
+fn parse_keys(
     family: AlgorithmFamily,
     public: Option<&[u8]>,
     private: Option<&[u8]>,
-) -> Result<(Option<EncodingKey>, DecodingKey), JwtProblem> {
+) -> Result<(Option<EncodingKey>, DecodingKey), JwtConfigError> {
     if family == AlgorithmFamily::Hmac {
         // HMAC uses the same secret to sign and to verify.
         let secret = private.filter(|key| !key.is_empty());
-        let secret = secret.ok_or(JwtProblem::Missing("priv-key"))?;
+        let secret = secret.ok_or(JwtConfigError::Missing("priv-key"))?;
         return Ok((
             Some(EncodingKey::from_secret(secret)),
             DecodingKey::from_secret(secret),
         ));
     }
-    let public = public.ok_or(JwtProblem::Missing("pub-key"))?;
-    let (sign, verify) = match family {
+    let public = public.ok_or(JwtConfigError::Missing("pub-key"))?;
+    let (signing_key, verifying_key) = match family {
         AlgorithmFamily::Rsa => (
             private.map(EncodingKey::from_rsa_pem),
             DecodingKey::from_rsa_pem(public),
@@ -162,15 +162,15 @@ fn keys(
             DecodingKey::from_ed_pem(public),
         ),
     };
-    let sign = sign
+    let signing_key = signing_key
         .transpose()
-        .map_err(|_| JwtProblem::Key { which: "priv-key" })?;
-    let verify = verify.map_err(|_| JwtProblem::Key { which: "pub-key" })?;
-    Ok((sign, verify))
+        .map_err(|_| JwtConfigError::Key { which: "priv-key" })?;
+    let verifying_key = verifying_key.map_err(|_| JwtConfigError::Key { which: "pub-key" })?;
+    Ok((signing_key, verifying_key))
 }
 
 /// Parses a non-zero duration in Go's syntax, with whole numbers only: `1h30m`, `90s`, `500ms`.
-fn go_duration(text: &str) -> Option<Duration> {
+fn parse_go_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut sum = Duration::ZERO;
     while !rest.is_empty() {
@@ -201,69 +201,69 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_back_from_the_same_key_only() {
+    fn token_verifies_only_with_the_same_key_and_algorithm() {
         let jwt = hmac("one", Duration::from_secs(60));
         let token = jwt.sign("alice", 7).unwrap();
         assert_eq!(jwt.verify(&token), Some(("alice".to_owned(), 7)));
         assert_eq!(hmac("two", Duration::from_secs(60)).verify(&token), None);
         let other = Jwt::new(Algorithm::HS384, None, Some(b"one"), Duration::from_secs(60)).unwrap();
         assert_eq!(other.verify(&token), None, "another method with the same key");
-        for wrong in ["", "x", "a.b.c", "abc.5"] {
-            assert_eq!(jwt.verify(wrong), None, "{wrong}");
+        for malformed in ["", "x", "a.b.c", "abc.5"] {
+            assert_eq!(jwt.verify(malformed), None, "{malformed}");
         }
     }
 
     #[test]
-    fn an_ended_token_is_none() {
+    fn expired_token_is_rejected() {
         let jwt = hmac("one", Duration::from_secs(60));
         let now = jsonwebtoken::get_current_timestamp();
-        let made = |exp| {
+        let token_with_expiry = |exp| {
             let claims = Claims {
                 username: "alice".into(),
                 revision: 7,
                 exp,
             };
-            jsonwebtoken::encode(&jwt.header, &claims, jwt.sign.as_ref().unwrap()).unwrap()
+            jsonwebtoken::encode(&jwt.header, &claims, jwt.signing_key.as_ref().unwrap()).unwrap()
         };
-        assert_eq!(jwt.verify(&made(Some(now - 2))), None);
-        assert!(jwt.verify(&made(Some(now + 60))).is_some());
-        assert!(jwt.verify(&made(None)).is_some());
+        assert_eq!(jwt.verify(&token_with_expiry(Some(now - 2))), None);
+        assert!(jwt.verify(&token_with_expiry(Some(now + 60))).is_some());
+        assert!(jwt.verify(&token_with_expiry(None)).is_some());
     }
 
     #[test]
-    fn no_key_is_taken_for_another_and_none_does_without() {
+    fn missing_keys_and_invalid_options_are_rejected() {
         let ttl = Duration::from_secs(60);
-        let none = |algorithm, public, private| Jwt::new(algorithm, public, private, ttl).err().unwrap();
+        let key_error = |algorithm, public, private| Jwt::new(algorithm, public, private, ttl).err().unwrap();
         assert_eq!(
-            none(Algorithm::HS256, None, None),
-            JwtProblem::Missing("priv-key")
+            key_error(Algorithm::HS256, None, None),
+            JwtConfigError::Missing("priv-key")
         );
-        assert_eq!(none(Algorithm::RS256, None, None), JwtProblem::Missing("pub-key"));
+        assert_eq!(key_error(Algorithm::RS256, None, None), JwtConfigError::Missing("pub-key"));
         assert_eq!(
-            none(Algorithm::ES256, Some(b"rubbish"), None),
-            JwtProblem::Key { which: "pub-key" }
+            key_error(Algorithm::ES256, Some(b"rubbish"), None),
+            JwtConfigError::Key { which: "pub-key" }
         );
-        let options = |list: &[(&str, &str)]| {
+        let load_error = |list: &[(&str, &str)]| {
             let list: Vec<_> = list
                 .iter()
                 .map(|(a, b)| ((*a).to_owned(), (*b).to_owned()))
                 .collect();
             Jwt::load(&list).err().unwrap()
         };
-        assert_eq!(options(&[]), JwtProblem::Method(String::new()));
+        assert_eq!(load_error(&[]), JwtConfigError::Method(String::new()));
         assert_eq!(
-            options(&[("sign-method", "none")]),
-            JwtProblem::Method("none".into())
+            load_error(&[("sign-method", "none")]),
+            JwtConfigError::Method("none".into())
         );
         assert_eq!(
-            options(&[("colour", "red")]),
-            JwtProblem::Unknown("colour".into())
+            load_error(&[("colour", "red")]),
+            JwtConfigError::Unknown("colour".into())
         );
-        assert_eq!(options(&[("ttl", "soon")]), JwtProblem::Ttl("soon".into()));
+        assert_eq!(load_error(&[("ttl", "soon")]), JwtConfigError::Ttl("soon".into()));
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn parses_go_durations() {
         let table = [
             ("10m", Some(600_000)),
             ("1h30m", Some(5_400_000)),
@@ -276,7 +276,7 @@ mod tests {
             ("1d", None),
         ];
         for (text, millis) in table {
-            assert_eq!(go_duration(text), millis.map(Duration::from_millis), "{text}");
+            assert_eq!(parse_go_duration(text), millis.map(Duration::from_millis), "{text}");
         }
     }
 }

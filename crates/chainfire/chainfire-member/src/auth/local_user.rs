@@ -1,4 +1,4 @@
-//! Limits on the leases and quota that a [`Rights::LocalUser`] may use. Both are shared with Hearth's
+//! Limits on the leases and quota that a [`AccessClass::LocalUser`] may use. Both are shared with Hearth's
 //! services, and neither can be restricted by key prefix.
 //!
 //! A service's lease decides leadership and node liveness, so a local user must not revoke or renew it. Such
@@ -7,7 +7,7 @@
 
 use chainfire_core::{Lease, Op, OpError, Txn};
 
-use crate::auth::{Credential, Rights, table::HEARTH_PREFIXES};
+use crate::auth::{Credential, AccessClass, table::HEARTH_PREFIXES};
 use crate::node::Node;
 
 /// The lowest 16 bits of every lease id that the server generates for a local user. Ids generated for other
@@ -32,9 +32,9 @@ fn holds_hearth_keys(lease: &Lease) -> bool {
 }
 
 /// Whether a write that leaves `bytes_after` bytes stored uses space that is reserved for other callers.
-fn intrudes_on_reserve(credential: &Credential, after: u64, quota: u64) -> bool {
-    (credential.rights == Rights::LocalUser || credential.is_outside_reserve)
-        && after > quota - quota / RESERVED_QUOTA_DIVISOR
+fn intrudes_on_reserve(credential: &Credential, bytes_after: u64, quota: u64) -> bool {
+    (credential.access == AccessClass::LocalUser || credential.is_outside_reserve)
+        && bytes_after > quota - quota / RESERVED_QUOTA_DIVISOR
 }
 
 /// The leases that a transaction attaches keys to, on both branches.
@@ -43,17 +43,17 @@ pub(crate) fn leases_in(txn: &Txn) -> Vec<i64> {
     ops.flat_map(|op| match op {
         Op::Put(put) => vec![put.lease],
         Op::Txn(txn) => leases_in(txn),
-        Op::Range(_) | Op::Delete(_) | Op::Nothing => Vec::new(),
+        Op::Range(_) | Op::Delete(_) | Op::Unset => Vec::new(),
     })
     .collect()
 }
 
-impl Rights {
+impl AccessClass {
     /// Generates a random lease id, which is tagged if the caller is a local user.
     pub(crate) fn new_lease_id(&self) -> i64 {
         loop {
             let id = (rand::random::<u64>() >> 1).cast_signed();
-            if *self == Rights::LocalUser {
+            if *self == AccessClass::LocalUser {
                 return id & !TAG_MASK | LOCAL_USER_TAG;
             }
             if id != 0 && !has_tag(id) {
@@ -63,15 +63,15 @@ impl Rights {
     }
 
     /// Whether this lease is visible to the caller in the list of leases.
-    pub(crate) fn lists_lease(&self, id: i64, lease: &Lease) -> bool {
-        *self != Rights::LocalUser || (!holds_hearth_keys(lease) && (has_tag(id) || !lease.keys.is_empty()))
+    pub(crate) fn can_list_lease(&self, id: i64, lease: &Lease) -> bool {
+        *self != AccessClass::LocalUser || (!holds_hearth_keys(lease) && (has_tag(id) || !lease.keys.is_empty()))
     }
 }
 
 impl Node {
     /// Fails if a local user names a lease that holds Hearth's keys. Id 0 means no lease.
     pub(crate) async fn check_leases(&self, credential: &Credential, ids: &[i64]) -> Result<(), OpError> {
-        if credential.rights != Rights::LocalUser || ids.iter().all(|id| *id == 0) {
+        if credential.access != AccessClass::LocalUser || ids.iter().all(|id| *id == 0) {
             return Ok(());
         }
         // A member that lags may not know the lease's keys yet.
@@ -89,23 +89,23 @@ impl Node {
 
     /// [`Node::check_space`] before a write of `bytes`, with a lower limit for callers outside the reserve.
     pub(crate) async fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
-        let is_service = matches!(credential.rights, Rights::Service { .. } | Rights::Node { .. });
+        let is_service = matches!(credential.access, AccessClass::Service { .. } | AccessClass::Node { .. });
         let quota = self.config.quota_bytes;
-        let after = self.shared.live_bytes() + bytes as u64;
-        if is_service && after > quota / 2 {
+        let bytes_after = self.shared.live_bytes() + bytes as u64;
+        if is_service && bytes_after > quota / 2 {
             self.needs_space.notify_one();
         }
         if self.shared.live_bytes() > quota && !self.shared.has_no_space_alarm() {
             // Raise the alarm first, so that a rejected client can see it. Boxed to keep every write's future
             // small.
             let _ = Box::pin(tokio::time::timeout(
-                self.config.leader_patience(),
+                self.config.leader_wait_timeout(),
                 crate::quota::update(self),
             ))
             .await;
         }
         self.check_space(is_service, bytes)?;
-        if intrudes_on_reserve(credential, after, quota) {
+        if intrudes_on_reserve(credential, bytes_after, quota) {
             return Err(OpError::SpaceReserved);
         }
         Ok(())
@@ -121,7 +121,7 @@ mod tests {
 
     fn lease(keys: &[&str]) -> Lease {
         Lease {
-            life: 1,
+            generation: 1,
             ttl_s: 60,
             remaining_s: 0,
             keys: keys
@@ -132,24 +132,24 @@ mod tests {
     }
 
     #[test]
-    fn one_key_of_any_service_reserves_a_lease() {
+    fn a_single_service_key_reserves_the_lease() {
         for prefix in HEARTH_PREFIXES {
             let key = format!("{prefix}leader");
             let mixed = lease(&["/a", key.as_str(), "/z"]);
             assert!(holds_hearth_keys(&mixed), "{prefix}");
-            assert!(!Rights::LocalUser.lists_lease(LOCAL_USER_TAG, &mixed), "{prefix}");
-            assert!(Rights::Tool.lists_lease(1, &mixed), "{prefix}");
+            assert!(!AccessClass::LocalUser.can_list_lease(LOCAL_USER_TAG, &mixed), "{prefix}");
+            assert!(AccessClass::Tool.can_list_lease(1, &mixed), "{prefix}");
         }
         assert!(!holds_hearth_keys(&lease(&["/a", "/aegis0", "/z"])));
     }
 
     #[test]
-    fn a_local_user_sees_a_lease_without_keys_only_if_a_local_user_got_it() {
-        let local = Rights::LocalUser;
-        let foreign_id = Rights::Unlimited.new_lease_id();
-        assert!(local.lists_lease(local.new_lease_id(), &lease(&[])));
-        assert!(!local.lists_lease(foreign_id, &lease(&[])));
-        assert!(local.lists_lease(foreign_id, &lease(&["/own"])));
+    fn local_user_lists_an_empty_lease_only_if_it_is_tagged() {
+        let local = AccessClass::LocalUser;
+        let foreign_id = AccessClass::Unlimited.new_lease_id();
+        assert!(local.can_list_lease(local.new_lease_id(), &lease(&[])));
+        assert!(!local.can_list_lease(foreign_id, &lease(&[])));
+        assert!(local.can_list_lease(foreign_id, &lease(&["/own"])));
     }
 
     #[test]
@@ -176,17 +176,17 @@ mod tests {
     #[test]
     fn local_users_and_tenants_stay_out_of_the_last_fifth_of_the_quota() {
         let caller = |rights, is_outside_reserve| Credential {
-            rights,
+            access: rights,
             token: None,
             common_name: None,
             is_outside_reserve,
         };
-        for limited in [caller(Rights::LocalUser, false), caller(Rights::Unlimited, true)] {
+        for limited in [caller(AccessClass::LocalUser, false), caller(AccessClass::Unlimited, true)] {
             assert!(!intrudes_on_reserve(&limited, 800, 1000), "{limited:?}");
             assert!(intrudes_on_reserve(&limited, 801, 1000), "{limited:?}");
         }
         assert!(!intrudes_on_reserve(
-            &caller(Rights::Unlimited, false),
+            &caller(AccessClass::Unlimited, false),
             1000,
             1000
         ));

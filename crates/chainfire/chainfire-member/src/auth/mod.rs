@@ -3,9 +3,9 @@
 //! A request must pass two independent checks:
 //!
 //! 1. The fixed access table (`table.rs`) maps the connection (certificate, plain text or anonymous) to its
-//!    [`Rights`].
+//!    [`AccessClass`].
 //! 2. etcd's replicated users and roles (`chainfire_core::auth`) apply to the user that a token or a
-//!    certificate's common name identifies ([`By`]).
+//!    certificate's common name identifies ([`Principal`]).
 //!
 //! The second check applies only while auth is enabled. Hearth's own identities skip it unless they send a
 //! token; such a call may do only what both checks allow.
@@ -13,7 +13,7 @@
 //! A [`Caller`] holds both identities and one snapshot of the auth state. That snapshot may be behind the
 //! log, so:
 //!
-//! - a read is followed by `Caller::unchanged`, and is repeated if auth has changed;
+//! - a read is followed by `Caller::is_auth_unchanged`, and is repeated if auth has changed;
 //! - a write is checked only against the access table before it is proposed. The state machine checks users
 //!   and roles when it applies the write ([`crate::node::Node::propose_for`]).
 
@@ -32,17 +32,17 @@ use std::sync::Arc;
 
 use chainfire_core::{
     KeyRange, OpError, Txn,
-    auth::{Auth, By},
+    auth::{Auth, Principal},
 };
 use hearth_service::tls::CommonName;
 use http::Extensions;
 use tonic::{Request, metadata::MetadataMap};
 
 pub use password::Hasher;
-pub(crate) use password::{COSTS, DEFAULT_COST};
+pub(crate) use password::{VALID_COSTS, DEFAULT_COST};
 pub(crate) use state::AuthState;
-pub(crate) use table::Rights;
-pub use tokens::TokenConfigProblem;
+pub(crate) use table::AccessClass;
+pub use tokens::TokenConfigError;
 pub(crate) use tokens::{DEFAULT_TTL_S, TokenConfig, TokenProvider};
 
 /// Metadata keys that may carry a token. HTTP gateways use the second.
@@ -54,7 +54,7 @@ const BEARER: &str = "Bearer ";
 /// streams do so repeatedly.
 #[derive(Debug, Clone)]
 pub struct Credential {
-    rights: Rights,
+    access: AccessClass,
     token: Option<String>,
     common_name: Option<String>,
     /// The caller has opted out of the reserved part of the quota.
@@ -62,14 +62,14 @@ pub struct Credential {
 }
 
 impl Credential {
-    pub fn of<T>(request: &Request<T>) -> Credential {
+    pub fn from_request<T>(request: &Request<T>) -> Credential {
         Credential::new(request.extensions(), request.metadata())
     }
 
     pub fn new(extensions: &Extensions, metadata: &MetadataMap) -> Credential {
         let token = TOKEN_KEYS.iter().find_map(|key| metadata.get(*key));
         Credential {
-            rights: Rights::of(extensions),
+            access: AccessClass::from_extensions(extensions),
             // A token that is not valid text becomes an empty, invalid token. It must not count as absent.
             token: token.map(|token| {
                 let token = token.to_str().unwrap_or_default();
@@ -81,8 +81,8 @@ impl Credential {
     }
 
     /// The entry in the fixed access table, which can reject a request without waiting for anything.
-    pub fn rights(&self) -> &Rights {
-        &self.rights
+    pub fn access(&self) -> &AccessClass {
+        &self.access
     }
 }
 
@@ -90,10 +90,10 @@ impl Credential {
 #[derive(Debug, Clone)]
 pub struct Caller {
     credential: Credential,
-    by: By,
+    principal: Principal,
     /// For token callers: the auth revision at which the user was created or last changed password. If it
     /// changes, the token is no longer valid.
-    since: Option<u64>,
+    user_since: Option<u64>,
     /// Snapshot of the auth state at the time of authentication.
     auth: Arc<Auth>,
     state: Arc<AuthState>,
@@ -101,8 +101,8 @@ pub struct Caller {
 
 impl Caller {
     /// The principal on whose behalf commands are proposed.
-    pub(crate) fn by(&self) -> &By {
-        &self.by
+    pub(crate) fn principal(&self) -> &Principal {
+        &self.principal
     }
 
     pub fn credential(&self) -> &Credential {
@@ -110,103 +110,103 @@ impl Caller {
     }
 
     /// Checks that the connection is admitted at all, and returns its entry in the access table.
-    fn enter(&self, auth: &Auth) -> Result<&Rights, OpError> {
-        let rights = &self.credential.rights;
-        if *rights == Rights::Anonymous && !auth.enabled() {
+    fn admit(&self, auth: &Auth) -> Result<&AccessClass, OpError> {
+        let access = &self.credential.access;
+        if *access == AccessClass::Anonymous && !auth.enabled() {
             // While auth is disabled no user can be identified, and an anonymous connection has no
             // permissions of its own.
             return Err(OpError::PermissionDenied);
         }
-        rights.known()?;
-        Ok(rights)
+        access.check_known_identity()?;
+        Ok(access)
     }
 
     /// Checks that the caller may read every key in the range.
-    pub fn read(&self, keys: &KeyRange) -> Result<(), OpError> {
-        self.enter(&self.auth)?.read(keys)?;
-        self.auth.may_read(&self.by, keys)
+    pub fn check_read(&self, keys: &KeyRange) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_read(keys)?;
+        self.auth.may_read(&self.principal, keys)
     }
 
     /// Checks every key that a transaction names. Used for transactions that are served without a proposal.
-    pub fn txn(&self, leases: &chainfire_core::Leases, txn: &Txn) -> Result<(), OpError> {
-        self.enter(&self.auth)?.txn(txn)?;
-        self.auth.may_txn(&self.by, leases, txn)
+    pub fn check_txn(&self, leases: &chainfire_core::Leases, txn: &Txn) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_txn(txn)?;
+        self.auth.may_txn(&self.principal, leases, txn)
     }
 
     /// Checks that the caller may run cluster-wide operations, such as moving the leader or taking a
     /// snapshot.
-    pub fn administer(&self) -> Result<(), OpError> {
-        self.enter(&self.auth)?.administer()?;
-        self.auth.may_administer(&self.by)
+    pub fn check_admin(&self) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_admin()?;
+        self.auth.may_administer(&self.principal)
     }
 
     /// Checks that the caller may add and remove members.
-    pub fn change_members(&self) -> Result<(), OpError> {
-        self.enter(&self.auth)?.change_members()?;
-        self.auth.may_administer(&self.by)
+    pub fn check_change_members(&self) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_change_members()?;
+        self.auth.may_administer(&self.principal)
     }
 
     /// Checks that the caller may make requests that name no keys: member list, status and leases.
-    pub fn known(&self) -> Result<(), OpError> {
-        self.enter(&self.auth)?;
-        self.auth.known(&self.by)
+    pub fn check_authenticated(&self) -> Result<(), OpError> {
+        self.admit(&self.auth)?;
+        self.auth.require_authenticated(&self.principal)
     }
 
     /// Checks that the caller may view a user's roles.
-    pub fn see_user(&self, name: &str) -> Result<(), OpError> {
-        self.enter(&self.auth)?.administer()?;
-        self.auth.may_see_user(&self.by, name)
+    pub fn check_view_user(&self, name: &str) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_admin()?;
+        self.auth.may_see_user(&self.principal, name)
     }
 
     /// Checks that the caller may view a role's permissions.
-    pub fn see_role(&self, role: &str) -> Result<(), OpError> {
-        self.enter(&self.auth)?.administer()?;
-        self.auth.may_see_role(&self.by, role)
+    pub fn check_view_role(&self, role: &str) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_admin()?;
+        self.auth.may_see_role(&self.principal, role)
     }
 
     /// Checks that the caller may renew a lease, which requires write permission on its keys.
-    pub(crate) fn renew_lease(&self, leases: &chainfire_core::Leases, id: i64) -> Result<(), OpError> {
-        self.known()?;
-        self.auth.may_end_lease(&self.by, leases, id)
+    pub(crate) fn check_renew_lease(&self, leases: &chainfire_core::Leases, id: i64) -> Result<(), OpError> {
+        self.check_authenticated()?;
+        self.auth.may_end_lease(&self.principal, leases, id)
     }
 
     /// Checks that the caller may list leases.
-    pub(crate) fn see_leases(&self, leases: &chainfire_core::Leases) -> Result<(), OpError> {
-        self.enter(&self.auth)?;
-        self.auth.may_see_leases(&self.by, leases)
+    pub(crate) fn check_list_leases(&self, leases: &chainfire_core::Leases) -> Result<(), OpError> {
+        self.admit(&self.auth)?;
+        self.auth.may_see_leases(&self.principal, leases)
     }
 
     /// Checks a write against the access table only. The state machine checks users and roles.
-    pub(crate) fn propose_write(&self, keys: &KeyRange) -> Result<(), OpError> {
-        self.enter(&self.auth)?.write(keys)
+    pub(crate) fn check_propose_write(&self, keys: &KeyRange) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_write(keys)
     }
 
     /// Checks a transaction against the access table only. The state machine checks users and roles.
-    pub(crate) fn propose_txn(&self, txn: &Txn) -> Result<(), OpError> {
-        self.enter(&self.auth)?.txn(txn)
+    pub(crate) fn check_propose_txn(&self, txn: &Txn) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_txn(txn)
     }
 
     /// Checks a cluster-wide operation against the access table only. The state machine checks users and
     /// roles.
-    pub fn propose_administration(&self) -> Result<(), OpError> {
-        self.enter(&self.auth)?.administer()
+    pub fn check_propose_admin(&self) -> Result<(), OpError> {
+        self.admit(&self.auth)?.check_admin()
     }
 
     /// Whether the auth state is still the one that this caller was resolved against.
     ///
     /// Call it after a read, because the data may be newer than the permissions that were checked. If it
     /// returns false, resolve the caller again and repeat the read.
-    pub(crate) fn unchanged(&self) -> bool {
-        let now = self.state.current();
-        (now.enabled(), now.revision()) == (self.auth.enabled(), self.auth.revision())
+    pub(crate) fn is_auth_unchanged(&self) -> bool {
+        let latest = self.state.current();
+        (latest.enabled(), latest.revision()) == (self.auth.enabled(), self.auth.revision())
     }
 
     /// Checks that an established watcher may still read `keys`. Only the user's current permissions count,
     /// not the auth revision at which the watch started.
-    pub(crate) fn still_reads(&self, keys: &KeyRange) -> Result<(), OpError> {
+    pub(crate) fn recheck_read(&self, keys: &KeyRange) -> Result<(), OpError> {
         let auth = self.state.current();
-        self.enter(&auth)?.read(keys)?;
-        let By::User { name, revision } = &self.by else {
+        self.admit(&auth)?.check_read(keys)?;
+        let Principal::User { name, revision } = &self.principal else {
             return Ok(());
         };
         if !auth.enabled() {
@@ -216,10 +216,10 @@ impl Caller {
             return Err(OpError::UserEmpty);
         }
         let user = auth.user(name).ok_or(OpError::PermissionDenied)?;
-        if self.since.is_some_and(|since| since != user.since) {
+        if self.user_since.is_some_and(|since| since != user.credential_revision) {
             return Err(OpError::InvalidAuthToken);
         }
-        if auth.reads(name, keys) {
+        if auth.user_can_read(name, keys) {
             Ok(())
         } else {
             Err(OpError::PermissionDenied)

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use chainfire_client::wire::{authpb, etcdserverpb as pb};
 use chainfire_core::{
     OpError,
-    auth::{Access, Auth, AuthChange, AuthCommand, By, Permission, Role, User},
+    auth::{Access, Auth, AuthChange, AuthCommand, Principal, Permission, Role, User},
 };
 use prost::Message;
 
@@ -22,18 +22,18 @@ pub(crate) struct CallerRecord {
 }
 
 impl CallerRecord {
-    pub(crate) fn of(by: &By) -> Option<CallerRecord> {
-        match by {
-            By::System => None,
-            By::User { name, revision } => Some(CallerRecord {
+    pub(crate) fn from_principal(principal: &Principal) -> Option<CallerRecord> {
+        match principal {
+            Principal::System => None,
+            Principal::User { name, revision } => Some(CallerRecord {
                 user: name.clone(),
                 auth_revision: *revision,
             }),
         }
     }
 
-    pub(crate) fn by(record: Option<CallerRecord>) -> By {
-        record.map_or(By::System, |record| By::User {
+    pub(crate) fn to_principal(record: Option<CallerRecord>) -> Principal {
+        record.map_or(Principal::System, |record| Principal::User {
             name: record.user,
             revision: record.auth_revision,
         })
@@ -204,7 +204,7 @@ const ROLE_PREFIX: &[u8] = b"r/";
 
 /// Returns the key that an auth change writes and its new value (`None` deletes the key). Returns `None` for
 /// changes that are not persisted.
-pub(crate) fn stored(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
+pub(crate) fn encode_change(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     Some(match change {
         AuthChange::Settings => {
             let record = SettingsRecord {
@@ -218,12 +218,12 @@ pub(crate) fn stored(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>, Optio
                 password: user.password.clone(),
                 no_password: user.no_password,
                 roles: user.roles.clone(),
-                since: user.since,
+                since: user.credential_revision,
             });
             let key = [USER_PREFIX, name.as_bytes()].concat();
             (key, record.map(|record| record.encode_to_vec()))
         }
-        AuthChange::UserGone(name) => ([USER_PREFIX, name.as_bytes()].concat(), None),
+        AuthChange::UserDeleted(name) => ([USER_PREFIX, name.as_bytes()].concat(), None),
         AuthChange::Role(name) => {
             let record = auth.role(name).map(|role| RoleRecord {
                 permissions: role.permissions.iter().map(permission_message).collect(),
@@ -231,7 +231,7 @@ pub(crate) fn stored(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>, Optio
             let key = [ROLE_PREFIX, name.as_bytes()].concat();
             (key, record.map(|record| record.encode_to_vec()))
         }
-        AuthChange::RoleGone(name) => ([ROLE_PREFIX, name.as_bytes()].concat(), None),
+        AuthChange::RoleDeleted(name) => ([ROLE_PREFIX, name.as_bytes()].concat(), None),
         AuthChange::Disabled | AuthChange::Token { .. } => return None,
     })
 }
@@ -255,7 +255,7 @@ pub fn restore(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Auth
                 password: record.password,
                 no_password: record.no_password,
                 roles: record.roles,
-                since: record.since,
+                credential_revision: record.since,
             });
         } else if let Some(name) = name(ROLE_PREFIX) {
             let record = RoleRecord::decode(value).ok()?;

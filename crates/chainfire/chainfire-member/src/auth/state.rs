@@ -11,7 +11,7 @@ use tokio::{sync::watch, time::timeout};
 use crate::auth::tokens::Tokens;
 
 /// How long a lagging member waits to apply the log entry that issued a token.
-const TOKEN_PATIENCE: Duration = Duration::from_secs(5);
+const TOKEN_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member's auth state.
 ///
@@ -44,22 +44,22 @@ impl AuthState {
 
     /// Updates the token table with the changes of the entry at `index`. Returns the token that the entry
     /// issued, if any.
-    pub fn take(&self, index: u64, changes: &[AuthChange]) -> Option<String> {
-        let mut given = None;
+    pub fn apply_token_changes(&self, index: u64, changes: &[AuthChange]) -> Option<String> {
+        let mut issued_token = None;
         for change in changes {
             match change {
                 AuthChange::Disabled => self.tokens.clear(),
-                AuthChange::Token { user, since, token } => {
+                AuthChange::Token { user, credential_revision: since, token } => {
                     // The index tells a lagging member which entry to wait for before it looks up the token.
                     let token = format!("{token}.{index}");
                     self.tokens
-                        .give(token.clone(), user.clone(), *since, Instant::now());
-                    given = Some(token);
+                        .insert(token.clone(), user.clone(), *since, Instant::now());
+                    issued_token = Some(token);
                 }
                 _ => {}
             }
         }
-        given
+        issued_token
     }
 
     /// Publishes the auth state as of the entry at `index`.
@@ -75,9 +75,9 @@ impl AuthState {
     }
 
     /// Waits until the entry at `index` is applied. Returns false on timeout.
-    pub(super) async fn reached(&self, index: u64) -> bool {
+    pub(super) async fn wait_until_applied(&self, index: u64) -> bool {
         let mut applied = self.applied.subscribe();
-        let waited = timeout(TOKEN_PATIENCE, applied.wait_for(|applied| *applied >= index)).await;
-        matches!(waited, Ok(Ok(_)))
+        let result = timeout(TOKEN_WAIT_TIMEOUT, applied.wait_for(|applied| *applied >= index)).await;
+        matches!(result, Ok(Ok(_)))
     }
 }

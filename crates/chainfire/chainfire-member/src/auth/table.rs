@@ -15,15 +15,15 @@ use http::Extensions;
 /// The operator's identity, which has unrestricted access.
 const OPERATOR: &str = "operator/root";
 /// The service that may change membership, to remove the members on hosts that leave the cluster.
-const CHANGES_MEMBERS: &str = "service/kindling";
+const MEMBERSHIP_SERVICE: &str = "service/kindling";
 /// Key prefixes of Hearth's services. Tools may only read them; local users may neither read nor write them.
 pub(super) const HEARTH_PREFIXES: &[&str] =
     &["/aegis/", "/plasmavmc/", "/flashdns/", "/flaredb/", "/kindling/"];
 /// Prefix of a node's identity. The node's name follows it.
-const NODE: &str = "node/";
+const NODE_IDENTITY_PREFIX: &str = "node/";
 /// A node may access exactly these keys, each followed by its name: its agent's session, and its fencing
 /// guard's record and lease.
-const NODE_KEYS: [&str; 3] = [
+const NODE_KEY_PREFIXES: [&str; 3] = [
     "/plasmavmc/v1/sessions/",
     "/plasmavmc/v1/guards/",
     "/plasmavmc/v1/guardleases/",
@@ -31,7 +31,7 @@ const NODE_KEYS: [&str; 3] = [
 
 /// A connection's entry in the fixed access table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Rights {
+pub enum AccessClass {
     Unlimited,
     Service {
         read_write: &'static [&'static str],
@@ -40,7 +40,7 @@ pub enum Rights {
     },
     /// A node, which may access only its own keys.
     Node {
-        keys: [String; NODE_KEYS.len()],
+        keys: [String; NODE_KEY_PREFIXES.len()],
     },
     /// A plain-text loopback connection from the user who owns the cluster, or a certificate with only a
     /// common name.
@@ -54,140 +54,140 @@ pub enum Rights {
     /// Any client of a standalone member: only etcd's users and roles restrict it.
     Standalone,
     /// An identity that is not in the table. It has no access.
-    Nobody,
+    Denied,
 }
 
-impl Rights {
+impl AccessClass {
     /// Classifies a request by the connection details that the listener stored in its extensions.
-    pub fn of(extensions: &Extensions) -> Rights {
+    pub fn from_extensions(extensions: &Extensions) -> AccessClass {
         if extensions.get::<ExternalClient>().is_some() {
-            return Rights::Standalone;
+            return AccessClass::Standalone;
         }
         if let Some(identity) = extensions.get::<PeerIdentity>() {
-            return Rights::identity(&identity.path);
+            return AccessClass::from_identity(&identity.path);
         }
         if extensions.get::<Plaintext>().is_some() {
             return match extensions.get::<LoopbackUser>() {
-                Some(LoopbackUser::Owner) => Rights::Tool,
-                Some(LoopbackUser::Other) | None => Rights::LocalUser,
+                Some(LoopbackUser::Owner) => AccessClass::Tool,
+                Some(LoopbackUser::Other) | None => AccessClass::LocalUser,
             };
         }
         if extensions.get::<CommonName>().is_some() {
-            return Rights::Tool;
+            return AccessClass::Tool;
         }
-        Rights::Anonymous
+        AccessClass::Anonymous
     }
 
     /// Whether this is one of Hearth's own identities, which need no etcd user.
-    pub(crate) fn is_house(&self) -> bool {
+    pub(crate) fn is_hearth_identity(&self) -> bool {
         matches!(
             self,
-            Rights::Unlimited | Rights::Service { .. } | Rights::Node { .. }
+            AccessClass::Unlimited | AccessClass::Service { .. } | AccessClass::Node { .. }
         )
     }
 
-    pub(super) fn identity(path: &str) -> Rights {
+    pub(super) fn from_identity(path: &str) -> AccessClass {
         if path == OPERATOR {
-            return Rights::Unlimited;
+            return AccessClass::Unlimited;
         }
         match ROLES
             .iter()
             .find(|role| role.identity == path)
             .map(|role| role.store)
         {
-            Some(StoreAccess::Full) => return Rights::Unlimited,
+            Some(StoreAccess::Full) => return AccessClass::Unlimited,
             Some(StoreAccess::Prefixes { write, read }) => {
-                return Rights::Service {
+                return AccessClass::Service {
                     read_write: write,
                     read,
-                    changes_members: path == CHANGES_MEMBERS,
+                    changes_members: path == MEMBERSHIP_SERVICE,
                 };
             }
             Some(StoreAccess::Node | StoreAccess::None) | None => {}
         }
-        match path.strip_prefix(NODE) {
-            Some(node) if !node.is_empty() && !node.contains('/') => Rights::Node {
-                keys: NODE_KEYS.map(|prefix| format!("{prefix}{node}")),
+        match path.strip_prefix(NODE_IDENTITY_PREFIX) {
+            Some(node) if !node.is_empty() && !node.contains('/') => AccessClass::Node {
+                keys: NODE_KEY_PREFIXES.map(|prefix| format!("{prefix}{node}")),
             },
-            _ => Rights::Nobody,
+            _ => AccessClass::Denied,
         }
     }
 
     /// Checks that every key in the range may be read.
-    pub fn read(&self, keys: &KeyRange) -> Result<(), OpError> {
-        allow(match self {
-            Rights::Unlimited | Rights::Standalone | Rights::Tool | Rights::Anonymous => true,
-            Rights::LocalUser => return outside_hearth(keys),
-            Rights::Service { read_write, read, .. } => within(read_write, keys) || within(read, keys),
-            Rights::Node { keys: own } => own.iter().any(|key| is_key(key, keys)),
-            Rights::Nobody => false,
+    pub fn check_read(&self, keys: &KeyRange) -> Result<(), OpError> {
+        allow_if(match self {
+            AccessClass::Unlimited | AccessClass::Standalone | AccessClass::Tool | AccessClass::Anonymous => true,
+            AccessClass::LocalUser => return check_outside_hearth_prefixes(keys),
+            AccessClass::Service { read_write, read, .. } => within_any_prefix(read_write, keys) || within_any_prefix(read, keys),
+            AccessClass::Node { keys: node_keys } => node_keys.iter().any(|key| is_exactly_key(key, keys)),
+            AccessClass::Denied => false,
         })
     }
 
     /// Checks that every key in the range may be written.
-    pub fn write(&self, keys: &KeyRange) -> Result<(), OpError> {
-        allow(match self {
-            Rights::Unlimited | Rights::Standalone => true,
-            Rights::Tool | Rights::Anonymous => outside_hearth(keys).is_ok(),
-            Rights::LocalUser => return outside_hearth(keys),
-            Rights::Service { read_write, .. } => within(read_write, keys),
-            Rights::Node { keys: own } => own.iter().any(|key| is_key(key, keys)),
-            Rights::Nobody => false,
+    pub fn check_write(&self, keys: &KeyRange) -> Result<(), OpError> {
+        allow_if(match self {
+            AccessClass::Unlimited | AccessClass::Standalone => true,
+            AccessClass::Tool | AccessClass::Anonymous => check_outside_hearth_prefixes(keys).is_ok(),
+            AccessClass::LocalUser => return check_outside_hearth_prefixes(keys),
+            AccessClass::Service { read_write, .. } => within_any_prefix(read_write, keys),
+            AccessClass::Node { keys: node_keys } => node_keys.iter().any(|key| is_exactly_key(key, keys)),
+            AccessClass::Denied => false,
         })
     }
 
     /// Checks every comparison and operation of a transaction, on both branches.
-    pub fn txn(&self, txn: &Txn) -> Result<(), OpError> {
+    pub fn check_txn(&self, txn: &Txn) -> Result<(), OpError> {
         for compare in &txn.compare {
-            self.read(&compare.keys)?;
+            self.check_read(&compare.keys)?;
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
-                Op::Range(range) => self.read(&range.keys)?,
-                Op::Put(put) => self.write(&KeyRange::single(put.key.clone()))?,
-                Op::Delete(delete) => self.write(&delete.keys)?,
-                Op::Txn(txn) => self.txn(txn)?,
-                Op::Nothing => {}
+                Op::Range(range) => self.check_read(&range.keys)?,
+                Op::Put(put) => self.check_write(&KeyRange::single(put.key.clone()))?,
+                Op::Delete(delete) => self.check_write(&delete.keys)?,
+                Op::Txn(txn) => self.check_txn(txn)?,
+                Op::Unset => {}
             }
         }
         Ok(())
     }
 
     /// Checks that cluster-wide operations, such as compaction and moving the leader, are allowed.
-    pub fn administer(&self) -> Result<(), OpError> {
-        self.not_local_user()?;
-        allow(matches!(
+    pub fn check_admin(&self) -> Result<(), OpError> {
+        self.check_not_local_user()?;
+        allow_if(matches!(
             self,
-            Rights::Unlimited | Rights::Standalone | Rights::Tool | Rights::Anonymous
+            AccessClass::Unlimited | AccessClass::Standalone | AccessClass::Tool | AccessClass::Anonymous
         ))
     }
 
     /// Rejects local users and accepts every other class.
-    pub(crate) fn not_local_user(&self) -> Result<(), OpError> {
+    pub(crate) fn check_not_local_user(&self) -> Result<(), OpError> {
         match self {
-            Rights::LocalUser => Err(OpError::OwnerRequired),
+            AccessClass::LocalUser => Err(OpError::OwnerRequired),
             _ => Ok(()),
         }
     }
 
     /// Checks that adding and removing members is allowed.
-    pub fn change_members(&self) -> Result<(), OpError> {
+    pub fn check_change_members(&self) -> Result<(), OpError> {
         match self {
-            Rights::Service {
+            AccessClass::Service {
                 changes_members: true,
                 ..
             } => Ok(()),
-            _ => self.administer(),
+            _ => self.check_admin(),
         }
     }
 
     /// Checks that requests which name no keys are allowed: member list, status and leases.
-    pub fn known(&self) -> Result<(), OpError> {
-        allow(*self != Rights::Nobody)
+    pub fn check_known_identity(&self) -> Result<(), OpError> {
+        allow_if(*self != AccessClass::Denied)
     }
 }
 
-fn allow(allowed: bool) -> Result<(), OpError> {
+fn allow_if(allowed: bool) -> Result<(), OpError> {
     if allowed {
         Ok(())
     } else {
@@ -195,7 +195,7 @@ fn allow(allowed: bool) -> Result<(), OpError> {
     }
 }
 
-fn outside_hearth(keys: &KeyRange) -> Result<(), OpError> {
+fn check_outside_hearth_prefixes(keys: &KeyRange) -> Result<(), OpError> {
     if HEARTH_PREFIXES
         .iter()
         .any(|prefix| keys.touches_prefix(prefix.as_bytes()))
@@ -205,13 +205,13 @@ fn outside_hearth(keys: &KeyRange) -> Result<(), OpError> {
     Ok(())
 }
 
-fn within(prefixes: &[&str], keys: &KeyRange) -> bool {
+fn within_any_prefix(prefixes: &[&str], keys: &KeyRange) -> bool {
     prefixes
         .iter()
         .any(|prefix| keys.within_prefix(prefix.as_bytes()))
 }
 
-fn is_key(key: &str, keys: &KeyRange) -> bool {
+fn is_exactly_key(key: &str, keys: &KeyRange) -> bool {
     keys.is_single() && keys.start().as_ref() == key.as_bytes()
 }
 
@@ -232,16 +232,16 @@ mod tests {
 
     /// Each row is a key range and each column an identity: `r` for read, `w` for write, `-` for denied.
     #[test]
-    fn rights_matrix() {
+    fn access_matrix() {
         let callers = [
-            Rights::identity("service/chainfire"),
-            Rights::identity("operator/root"),
-            Rights::identity("service/aegis"),
-            Rights::identity("service/flashdns"),
-            Rights::identity("service/plasmavmc"),
-            Rights::identity("node/n1"),
-            Rights::Tool,
-            Rights::Nobody,
+            AccessClass::from_identity("service/chainfire"),
+            AccessClass::from_identity("operator/root"),
+            AccessClass::from_identity("service/aegis"),
+            AccessClass::from_identity("service/flashdns"),
+            AccessClass::from_identity("service/plasmavmc"),
+            AccessClass::from_identity("node/n1"),
+            AccessClass::Tool,
+            AccessClass::Denied,
         ];
         //                                        chainfire root aegis dns vmc node tool nobody
         let table = [
@@ -275,20 +275,20 @@ mod tests {
                 }
                 None => keys(range),
             };
-            let found: Vec<String> = callers
+            let actual: Vec<String> = callers
                 .iter()
                 .map(|caller| {
-                    let read = if caller.read(&keys).is_ok() { 'r' } else { '-' };
-                    let write = if caller.write(&keys).is_ok() { 'w' } else { '-' };
+                    let read = if caller.check_read(&keys).is_ok() { 'r' } else { '-' };
+                    let write = if caller.check_write(&keys).is_ok() { 'w' } else { '-' };
                     format!("{read}{write}")
                 })
                 .collect();
-            assert_eq!(found.join(" "), expected, "{range}");
+            assert_eq!(actual.join(" "), expected, "{range}");
         }
     }
 
     #[test]
-    fn a_local_user_reaches_no_key_of_any_service() {
+    fn local_user_cannot_access_service_keys() {
         for role in ROLES {
             let StoreAccess::Prefixes { write, .. } = role.store else {
                 continue;
@@ -317,8 +317,8 @@ mod tests {
             ("/aegis0../flaredb/", Ok(())),
             ("/plasmavmc0..*", Ok(())),
         ] {
-            assert_eq!(Rights::LocalUser.read(&keys(range)), expected, "{range}");
-            assert_eq!(Rights::LocalUser.write(&keys(range)), expected, "{range}");
+            assert_eq!(AccessClass::LocalUser.check_read(&keys(range)), expected, "{range}");
+            assert_eq!(AccessClass::LocalUser.check_write(&keys(range)), expected, "{range}");
         }
     }
 
@@ -326,33 +326,33 @@ mod tests {
     fn plain_text_from_an_unidentified_user_is_not_the_owner() {
         let mut extensions = Extensions::new();
         extensions.insert(Plaintext);
-        assert_eq!(Rights::of(&extensions), Rights::LocalUser);
+        assert_eq!(AccessClass::from_extensions(&extensions), AccessClass::LocalUser);
         extensions.insert(LoopbackUser::Owner);
-        assert_eq!(Rights::of(&extensions), Rights::Tool);
+        assert_eq!(AccessClass::from_extensions(&extensions), AccessClass::Tool);
     }
 
     #[test]
-    fn kindling_changes_members_and_nothing_else_that_concerns_everybody() {
-        let kindling = Rights::identity("service/kindling");
-        assert!(kindling.change_members().is_ok() && kindling.administer().is_err());
-        assert!(kindling.write(&keys("/kindling/v1/machines/n1")).is_ok());
-        assert!(kindling.read(&keys("/plasmavmc/v1/vms/p/v")).is_err());
+    fn kindling_may_change_members_but_not_administer() {
+        let kindling = AccessClass::from_identity("service/kindling");
+        assert!(kindling.check_change_members().is_ok() && kindling.check_admin().is_err());
+        assert!(kindling.check_write(&keys("/kindling/v1/machines/n1")).is_ok());
+        assert!(kindling.check_read(&keys("/plasmavmc/v1/vms/p/v")).is_err());
         for other in ["service/aegis", "node/n1", "service/unknown"] {
-            assert!(Rights::identity(other).change_members().is_err(), "{other}");
+            assert!(AccessClass::from_identity(other).check_change_members().is_err(), "{other}");
         }
-        assert!(Rights::identity("operator/root").change_members().is_ok());
+        assert!(AccessClass::from_identity("operator/root").check_change_members().is_ok());
     }
 
     #[test]
     fn the_flaredb_gateway_writes_only_its_idempotency_records() {
-        let gateway = Rights::identity("service/flaredb-gateway");
-        assert!(gateway.write(&keys("/flaredb/v1/requests/x")).is_ok());
-        assert!(gateway.read(&keys("/flaredb/v1/tso")).is_err());
-        assert_eq!(Rights::identity("service/flaredb"), Rights::Nobody);
+        let gateway = AccessClass::from_identity("service/flaredb-gateway");
+        assert!(gateway.check_write(&keys("/flaredb/v1/requests/x")).is_ok());
+        assert!(gateway.check_read(&keys("/flaredb/v1/tso")).is_err());
+        assert_eq!(AccessClass::from_identity("service/flaredb"), AccessClass::Denied);
     }
 
     #[test]
-    fn strange_identities_are_nobody() {
+    fn unknown_identities_are_denied() {
         for path in [
             "",
             "node/",
@@ -362,7 +362,7 @@ mod tests {
             "operator/root/x",
             "user/root",
         ] {
-            assert_eq!(Rights::identity(path), Rights::Nobody, "{path}");
+            assert_eq!(AccessClass::from_identity(path), AccessClass::Denied, "{path}");
         }
     }
 }

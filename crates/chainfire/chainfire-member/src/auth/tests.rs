@@ -22,7 +22,7 @@ fn range(from: &'static str, to: &'static str) -> KeyRange {
 
 /// Builds an auth state in which `root` has the root role, and `alice` may read `a..c` and `/aegis/` and
 /// write `a`.
-fn auth(enabled: bool) -> Arc<AuthState> {
+fn auth_state(enabled: bool) -> Arc<AuthState> {
     let mut store = Store::new(MemoryStore::default());
     let user = |name: &str| AuthCommand::UserAdd {
         name: name.into(),
@@ -52,12 +52,12 @@ fn auth(enabled: bool) -> Arc<AuthState> {
         permit(Access::Read, "/aegis/", "/aegis0"),
         AuthCommand::Enable,
     ];
-    let wanted = if enabled {
+    let command_count = if enabled {
         commands.len()
     } else {
         commands.len() - 1
     };
-    for command in &commands[..wanted] {
+    for command in &commands[..command_count] {
         let applied = store
             .apply(&chainfire_core::Command::Auth(command.clone()))
             .unwrap();
@@ -66,13 +66,13 @@ fn auth(enabled: bool) -> Arc<AuthState> {
     Arc::new(AuthState::new(store.auth().clone(), 0))
 }
 
-fn caller(rights: &Rights, user: Option<&str>, state: &Arc<AuthState>) -> Caller {
+fn caller(access: &AccessClass, user: Option<&str>, state: &Arc<AuthState>) -> Caller {
     let auth = state.current();
-    let by = match user {
-        _ if !auth.enabled() && (user.is_some() || !rights.is_house()) => By::NOBODY,
-        None if rights.is_house() => By::System,
-        None => By::NOBODY,
-        Some(name) => By::User {
+    let principal = match user {
+        _ if !auth.enabled() && (user.is_some() || !access.is_hearth_identity()) => Principal::ANONYMOUS,
+        None if access.is_hearth_identity() => Principal::System,
+        None => Principal::ANONYMOUS,
+        Some(name) => Principal::User {
             name: name.into(),
             revision: auth.revision(),
         },
@@ -80,20 +80,20 @@ fn caller(rights: &Rights, user: Option<&str>, state: &Arc<AuthState>) -> Caller
     Caller {
         credential: Credential {
             is_outside_reserve: false,
-            rights: rights.clone(),
+            access: access.clone(),
             token: None,
             common_name: None,
         },
-        by,
-        since: None,
+        principal,
+        user_since: None,
         auth,
         state: state.clone(),
     }
 }
 
 /// Encodes a result as one character: `y` allowed, `-` denied, `?` no user given, `n` user not found.
-fn letter(answer: Result<(), OpError>) -> char {
-    match answer {
+fn result_char(result: Result<(), OpError>) -> char {
+    match result {
         Ok(()) => 'y',
         Err(OpError::PermissionDenied) => '-',
         Err(OpError::UserEmpty) => '?',
@@ -105,37 +105,37 @@ fn letter(answer: Result<(), OpError>) -> char {
 
 /// Authorizes a write in both stages: the access table before the proposal, then users and roles as at apply
 /// time.
-fn write(caller: &Caller, keys: &KeyRange) -> Result<(), OpError> {
-    caller.propose_write(keys)?;
-    caller.auth.may_write(&caller.by, keys)
+fn authorize_write(caller: &Caller, keys: &KeyRange) -> Result<(), OpError> {
+    caller.check_propose_write(keys)?;
+    caller.auth.may_write(&caller.principal, keys)
 }
 
 #[test]
-fn every_caller_and_every_operation() {
-    let flashdns = Rights::identity("service/flashdns");
-    let node = Rights::identity("node/n1");
-    let root = Rights::identity("operator/root");
-    let ways: [(&str, &Rights, Option<&str>); 14] = [
+fn authorization_matrix() {
+    let flashdns = AccessClass::from_identity("service/flashdns");
+    let node = AccessClass::from_identity("node/n1");
+    let root = AccessClass::from_identity("operator/root");
+    let callers: [(&str, &AccessClass, Option<&str>); 14] = [
         ("operator/root", &root, None),
         ("operator/root + alice", &root, Some("alice")),
         ("operator/root + root", &root, Some("root")),
         ("service/flashdns", &flashdns, None),
         ("service/flashdns + alice", &flashdns, Some("alice")),
         ("node/n1", &node, None),
-        ("tool", &Rights::Tool, None),
-        ("tool + alice", &Rights::Tool, Some("alice")),
-        ("tool + root", &Rights::Tool, Some("root")),
-        ("tool + nobody's name", &Rights::Tool, Some("mallory")),
-        ("no certificate", &Rights::Anonymous, None),
-        ("no certificate + alice", &Rights::Anonymous, Some("alice")),
-        ("unknown identity", &Rights::Nobody, None),
-        ("unknown identity + root", &Rights::Nobody, Some("root")),
+        ("tool", &AccessClass::Tool, None),
+        ("tool + alice", &AccessClass::Tool, Some("alice")),
+        ("tool + root", &AccessClass::Tool, Some("root")),
+        ("tool + nobody's name", &AccessClass::Tool, Some("mallory")),
+        ("no certificate", &AccessClass::Anonymous, None),
+        ("no certificate + alice", &AccessClass::Anonymous, Some("alice")),
+        ("unknown identity", &AccessClass::Denied, None),
+        ("unknown identity + root", &AccessClass::Denied, Some("root")),
     ];
     // One row per caller, with auth disabled and enabled. The three groups of characters are:
     // - read: a, b, a..c, a..d, /aegis/x
     // - write: a, b, a..c, /aegis/x, /flashdns/x
     // - keyless requests, administration, view user alice, view role r
-    let off_on = [
+    let expected_rows = [
         ("yyyyy yyyyy yyyy", "yyyyy yyyyy yyyy"),
         ("yyyyy yyyyy yyyy", "yyy-y y---- y-yy"),
         ("yyyyy yyyyy yyyy", "yyyyy yyyyy yyyy"),
@@ -151,10 +151,10 @@ fn every_caller_and_every_operation() {
         ("----- ----- ----", "----- ----- ----"),
         ("----- ----- ----", "----- ----- ----"),
     ];
-    let states = [auth(false), auth(true)];
-    for ((name, rights, user), (off, on)) in ways.into_iter().zip(off_on) {
+    let states = [auth_state(false), auth_state(true)];
+    for ((name, access, user), (off, on)) in callers.into_iter().zip(expected_rows) {
         for (state, expected) in states.iter().zip([off, on]) {
-            let caller = caller(rights, user, state);
+            let caller = caller(access, user, state);
             let reads = [
                 key("a"),
                 key("b"),
@@ -169,16 +169,16 @@ fn every_caller_and_every_operation() {
                 key("/aegis/x"),
                 key("/flashdns/x"),
             ];
-            let read: String = reads.iter().map(|keys| letter(caller.read(keys))).collect();
-            let write: String = writes.iter().map(|keys| letter(write(&caller, keys))).collect();
+            let read: String = reads.iter().map(|keys| result_char(caller.check_read(keys))).collect();
+            let write: String = writes.iter().map(|keys| result_char(authorize_write(&caller, keys))).collect();
             let rest: String = [
-                caller.known(),
-                caller.administer(),
-                caller.see_user("alice"),
-                caller.see_role("r"),
+                caller.check_authenticated(),
+                caller.check_admin(),
+                caller.check_view_user("alice"),
+                caller.check_view_role("r"),
             ]
             .into_iter()
-            .map(letter)
+            .map(result_char)
             .collect();
             let enabled = state.current().enabled();
             assert_eq!(
@@ -191,14 +191,14 @@ fn every_caller_and_every_operation() {
 }
 
 #[test]
-fn a_watcher_goes_when_its_right_goes() {
-    let state = auth(true);
-    let mut watching = caller(&Rights::Tool, Some("alice"), &state);
-    watching.since = state.current().user("alice").map(|user| user.since);
-    let ours = range("a", "c");
-    let others = range("a", "d");
-    assert_eq!(watching.still_reads(&ours), Ok(()));
-    assert_eq!(watching.still_reads(&others), Err(OpError::PermissionDenied));
+fn watcher_is_rejected_when_it_loses_permission() {
+    let state = auth_state(true);
+    let mut watcher = caller(&AccessClass::Tool, Some("alice"), &state);
+    watcher.user_since = state.current().user("alice").map(|user| user.credential_revision);
+    let allowed_range = range("a", "c");
+    let denied_range = range("a", "d");
+    assert_eq!(watcher.recheck_read(&allowed_range), Ok(()));
+    assert_eq!(watcher.recheck_read(&denied_range), Err(OpError::PermissionDenied));
     let mut store = Store::new(MemoryStore::default());
     store.restore_auth(state.current().as_ref().clone());
     let mut change = |command| {
@@ -207,16 +207,16 @@ fn a_watcher_goes_when_its_right_goes() {
     };
     // An unrelated change does not affect the watcher, although its auth revision is now stale.
     change(AuthCommand::RoleAdd { name: "x".into() });
-    assert_eq!(watching.still_reads(&ours), Ok(()));
-    assert!(!watching.unchanged(), "a reader must be resolved again");
+    assert_eq!(watcher.recheck_read(&allowed_range), Ok(()));
+    assert!(!watcher.is_auth_unchanged(), "a reader must be resolved again");
     change(AuthCommand::UserChangePassword {
         name: "alice".into(),
         password: Bytes::new(),
     });
-    assert_eq!(watching.still_reads(&ours), Err(OpError::InvalidAuthToken));
-    watching.since = None;
+    assert_eq!(watcher.recheck_read(&allowed_range), Err(OpError::InvalidAuthToken));
+    watcher.user_since = None;
     assert_eq!(
-        watching.still_reads(&ours),
+        watcher.recheck_read(&allowed_range),
         Ok(()),
         "a certificate is unaffected by a password change"
     );
@@ -224,17 +224,17 @@ fn a_watcher_goes_when_its_right_goes() {
         user: "alice".into(),
         role: "r".into(),
     });
-    assert_eq!(watching.still_reads(&ours), Err(OpError::PermissionDenied));
+    assert_eq!(watcher.recheck_read(&allowed_range), Err(OpError::PermissionDenied));
     change(AuthCommand::Disable);
-    assert_eq!(watching.still_reads(&others), Ok(()));
+    assert_eq!(watcher.recheck_read(&denied_range), Ok(()));
 }
 
 #[test]
-fn tokens_are_found_where_clients_put_them() {
+fn token_is_read_from_either_metadata_key() {
     let credential = |name: &'static str, value: &'static str| {
         let mut request = Request::new(());
         request.metadata_mut().insert(name, value.parse().unwrap());
-        Credential::of(&request).token
+        Credential::from_request(&request).token
     };
     assert_eq!(credential("token", "abc.1"), Some("abc.1".into()));
     assert_eq!(credential("authorization", "Bearer abc.1"), Some("abc.1".into()));
@@ -243,49 +243,49 @@ fn tokens_are_found_where_clients_put_them() {
 }
 
 #[test]
-fn switching_auth_on_stops_readers_and_watchers_that_came_without_a_user() {
-    let state = auth(false);
-    let tool = caller(&Rights::Tool, None, &state);
-    assert!(tool.unchanged());
-    assert_eq!(tool.still_reads(&key("a")), Ok(()));
+fn enabling_auth_rejects_readers_and_watchers_without_a_user() {
+    let state = auth_state(false);
+    let tool = caller(&AccessClass::Tool, None, &state);
+    assert!(tool.is_auth_unchanged());
+    assert_eq!(tool.recheck_read(&key("a")), Ok(()));
     // Enabling auth does not increment the auth revision.
-    state.publish(&auth(true).current(), 1);
-    assert!(!tool.unchanged());
-    assert_eq!(tool.still_reads(&key("a")), Err(OpError::UserEmpty));
+    state.publish(&auth_state(true).current(), 1);
+    assert!(!tool.is_auth_unchanged());
+    assert_eq!(tool.recheck_read(&key("a")), Err(OpError::UserEmpty));
 }
 
 #[test]
-fn switching_auth_off_voids_tokens_and_stops_watchers_without_a_certificate() {
-    let state = auth(true);
-    let watcher = caller(&Rights::Anonymous, Some("alice"), &state);
-    assert_eq!(watcher.still_reads(&key("a")), Ok(()));
-    state.publish(&auth(false).current(), 1);
-    assert_eq!(watcher.still_reads(&key("a")), Err(OpError::PermissionDenied));
+fn disabling_auth_invalidates_tokens_and_rejects_anonymous_watchers() {
+    let state = auth_state(true);
+    let watcher = caller(&AccessClass::Anonymous, Some("alice"), &state);
+    assert_eq!(watcher.recheck_read(&key("a")), Ok(()));
+    state.publish(&auth_state(false).current(), 1);
+    assert_eq!(watcher.recheck_read(&key("a")), Err(OpError::PermissionDenied));
 
     let now = std::time::Instant::now();
-    state.tokens.give("t.1".into(), "alice".into(), 1, now);
-    assert!(state.tokens.find("t.1", now).is_some());
-    state.take(2, &[chainfire_core::auth::AuthChange::Disabled]);
-    assert!(state.tokens.find("t.1", now).is_none());
+    state.tokens.insert("t.1".into(), "alice".into(), 1, now);
+    assert!(state.tokens.lookup_and_refresh("t.1", now).is_some());
+    state.apply_token_changes(2, &[chainfire_core::auth::AuthChange::Disabled]);
+    assert!(state.tokens.lookup_and_refresh("t.1", now).is_none());
 }
 
 #[test]
-fn transactions_and_member_changes_need_both_the_way_in_and_the_user() {
-    let state = auth(true);
+fn transactions_and_member_changes_check_both_access_class_and_user() {
+    let state = auth_state(true);
     let leases = chainfire_core::Leases::default();
     let read = Txn {
-        success: vec![chainfire_core::Op::Range(chainfire_core::Range::of(key("z")))],
+        success: vec![chainfire_core::Op::Range(chainfire_core::Range::for_keys(key("z")))],
         ..Txn::default()
     };
-    let service = Rights::identity("service/flashdns");
-    for (rights, user, expected) in [
-        (&Rights::Unlimited, "root", Ok(())),
-        (&Rights::Unlimited, "alice", Err(OpError::PermissionDenied)),
+    let service = AccessClass::from_identity("service/flashdns");
+    for (access, user, expected) in [
+        (&AccessClass::Unlimited, "root", Ok(())),
+        (&AccessClass::Unlimited, "alice", Err(OpError::PermissionDenied)),
         (&service, "root", Err(OpError::PermissionDenied)),
     ] {
-        let caller = caller(rights, Some(user), &state);
-        assert_eq!(caller.txn(&leases, &read), expected, "{rights:?} {user}");
-        assert_eq!(caller.change_members(), expected, "{rights:?} {user}");
-        assert_eq!(caller.still_reads(&key("z")), expected, "{rights:?} {user}");
+        let caller = caller(access, Some(user), &state);
+        assert_eq!(caller.check_txn(&leases, &read), expected, "{access:?} {user}");
+        assert_eq!(caller.check_change_members(), expected, "{access:?} {user}");
+        assert_eq!(caller.recheck_read(&key("z")), expected, "{access:?} {user}");
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use rand::RngExt;
 
-use crate::auth::jwt::{Jwt, JwtProblem};
+use crate::auth::jwt::{Jwt, JwtConfigError};
 
 /// Maximum number of stored tokens. Above it, the token closest to expiry is evicted.
 const MAX_TOKENS: usize = 65_536;
@@ -18,7 +18,7 @@ const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 /// Time from a token's last use until it expires, in seconds (etcd's default).
 pub(crate) const DEFAULT_TTL_S: u64 = 300;
 /// Minimum time between sweeps for expired tokens, unless the table is full.
-const SWEEP: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The parsed `auth_token` setting, which uses etcd's syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum TokenConfig {
 
 /// An error in the `auth_token` setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TokenConfigProblem {
+pub enum TokenConfigError {
     #[error(
         "[chainfire] auth_token is `{0}`; it is `simple` or `jwt,pub-key=...,priv-key=...,sign-method=...,ttl=...`"
     )]
@@ -38,25 +38,25 @@ pub enum TokenConfigProblem {
     #[error("[chainfire] auth_token: the option `{0}` is not of the form name=value, or appears twice")]
     Option(String),
     #[error("[chainfire] auth_token: {0}")]
-    Jwt(#[from] JwtProblem),
+    Jwt(#[from] JwtConfigError),
 }
 
 impl TokenConfig {
-    pub fn parse(text: &str) -> Result<TokenConfig, TokenConfigProblem> {
+    pub fn parse(text: &str) -> Result<TokenConfig, TokenConfigError> {
         let mut parts = text.split(',');
         let kind = parts.next().unwrap_or_default();
         let mut options: Vec<(String, String)> = Vec::new();
         for part in parts {
             let pair = part
                 .split_once('=')
-                .filter(|(name, value)| !value.contains('=') && options.iter().all(|(held, _)| held != name));
-            let (name, value) = pair.ok_or_else(|| TokenConfigProblem::Option(part.to_owned()))?;
+                .filter(|(name, value)| !value.contains('=') && options.iter().all(|(seen_name, _)| seen_name != name));
+            let (name, value) = pair.ok_or_else(|| TokenConfigError::Option(part.to_owned()))?;
             options.push((name.to_owned(), value.to_owned()));
         }
         match kind {
             "simple" => Ok(TokenConfig::Simple),
             "jwt" => Ok(TokenConfig::Jwt(options)),
-            other => Err(TokenConfigProblem::Kind(other.to_owned())),
+            other => Err(TokenConfigError::Kind(other.to_owned())),
         }
     }
 }
@@ -70,7 +70,7 @@ pub enum TokenProvider {
 
 impl TokenProvider {
     /// Creates the provider, reading any key files that the configuration names.
-    pub fn new(config: &TokenConfig) -> Result<TokenProvider, TokenConfigProblem> {
+    pub fn new(config: &TokenConfig) -> Result<TokenProvider, TokenConfigError> {
         Ok(match config {
             TokenConfig::Simple => TokenProvider::Simple,
             TokenConfig::Jwt(options) => TokenProvider::Jwt(Box::new(Jwt::load(options)?)),
@@ -98,72 +98,72 @@ pub(crate) fn token_index(token: &str) -> Option<u64> {
 /// Tokens are issued through the log, so every member learns them. Each member tracks expiry on its own clock
 /// and keeps the tokens only in memory. After a restart, clients authenticate again automatically.
 #[derive(Debug)]
-pub struct Tokens(Mutex<Held>);
+pub struct Tokens(Mutex<TokenTable>);
 
 #[derive(Debug)]
-struct Held {
+struct TokenTable {
     tokens: HashMap<String, Token>,
     ttl: Duration,
-    swept: Option<Instant>,
+    last_sweep: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Token {
     user: String,
     since: u64,
-    ends: Instant,
+    expires_at: Instant,
 }
 
 impl Default for Tokens {
     fn default() -> Tokens {
-        Tokens(Mutex::new(Held {
+        Tokens(Mutex::new(TokenTable {
             tokens: HashMap::new(),
             ttl: Duration::from_secs(DEFAULT_TTL_S),
-            swept: None,
+            last_sweep: None,
         }))
     }
 }
 
 impl Tokens {
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn lock(&self) -> MutexGuard<'_, TokenTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the time from a token's last use until it expires.
     pub(crate) fn set_ttl(&self, ttl: Duration) {
-        self.held().ttl = ttl;
+        self.lock().ttl = ttl;
     }
 
     /// Stores a token, evicting expired ones and, if the table is full, the one closest to expiry.
-    pub(crate) fn give(&self, token: String, user: String, since: u64, now: Instant) {
-        let mut held = self.held();
-        let due = held.swept.is_none_or(|swept| now.duration_since(swept) > SWEEP);
-        if due || held.tokens.len() >= MAX_TOKENS {
-            held.tokens.retain(|_, token| token.ends > now);
-            held.swept = Some(now);
+    pub(crate) fn insert(&self, token: String, user: String, since: u64, now: Instant) {
+        let mut table = self.lock();
+        let sweep_due = table.last_sweep.is_none_or(|last_sweep| now.duration_since(last_sweep) > SWEEP_INTERVAL);
+        if sweep_due || table.tokens.len() >= MAX_TOKENS {
+            table.tokens.retain(|_, token| token.expires_at > now);
+            table.last_sweep = Some(now);
         }
-        if held.tokens.len() >= MAX_TOKENS {
-            let first = held.tokens.iter().min_by_key(|(_, token)| token.ends);
-            if let Some(first) = first.map(|(token, _)| token.clone()) {
-                held.tokens.remove(&first);
+        if table.tokens.len() >= MAX_TOKENS {
+            let next_to_expire = table.tokens.iter().min_by_key(|(_, token)| token.expires_at);
+            if let Some(next_to_expire) = next_to_expire.map(|(token, _)| token.clone()) {
+                table.tokens.remove(&next_to_expire);
             }
         }
-        let ends = now + held.ttl;
-        held.tokens.insert(token, Token { user, since, ends });
+        let expires_at = now + table.ttl;
+        table.tokens.insert(token, Token { user, since, expires_at });
     }
 
     /// Returns the user and `since` revision of an unexpired token, and restarts its TTL.
-    pub fn find(&self, token: &str, now: Instant) -> Option<(String, u64)> {
-        let mut held = self.held();
-        let ttl = held.ttl;
-        let found = held.tokens.get_mut(token).filter(|token| token.ends > now)?;
-        found.ends = now + ttl;
-        Some((found.user.clone(), found.since))
+    pub fn lookup_and_refresh(&self, token: &str, now: Instant) -> Option<(String, u64)> {
+        let mut table = self.lock();
+        let ttl = table.ttl;
+        let entry = table.tokens.get_mut(token).filter(|token| token.expires_at > now)?;
+        entry.expires_at = now + ttl;
+        Some((entry.user.clone(), entry.since))
     }
 
     /// Invalidates all tokens.
     pub fn clear(&self) {
-        self.held().tokens.clear();
+        self.lock().tokens.clear();
     }
 }
 
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_notation_is_etcds() {
+    fn parses_etcd_auth_token_syntax() {
         assert_eq!(TokenConfig::parse("simple"), Ok(TokenConfig::Simple));
         let options = vec![
             ("pub-key".to_owned(), "a.pem".to_owned()),
@@ -182,56 +182,56 @@ mod tests {
             TokenConfig::parse("jwt,pub-key=a.pem,ttl=10m"),
             Ok(TokenConfig::Jwt(options))
         );
-        for wrong in ["", "Simple", "jwt,a", "jwt,a=b=c", "jwt,a=b,a=c", "other,a=b"] {
-            assert!(TokenConfig::parse(wrong).is_err(), "{wrong}");
+        for invalid in ["", "Simple", "jwt,a", "jwt,a=b=c", "jwt,a=b,a=c", "other,a=b"] {
+            assert!(TokenConfig::parse(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_token_lives_from_its_last_use_and_is_forgotten_after() {
+    fn token_expires_one_ttl_after_its_last_use() {
         let tokens = Tokens::default();
         let mut now = Instant::now();
-        tokens.give("t.1".into(), "alice".into(), 3, now);
-        tokens.give("u.2".into(), "bob".into(), 4, now);
+        tokens.insert("t.1".into(), "alice".into(), 3, now);
+        tokens.insert("u.2".into(), "bob".into(), 4, now);
         let step = Duration::from_secs(DEFAULT_TTL_S - 1);
         for _ in 0..2 {
             now += step;
-            assert_eq!(tokens.find("t.1", now), Some(("alice".into(), 3)));
+            assert_eq!(tokens.lookup_and_refresh("t.1", now), Some(("alice".into(), 3)));
         }
-        assert_eq!(tokens.find("u.2", now), None);
-        tokens.give("v.3".into(), "bob".into(), 4, now);
-        assert_eq!(tokens.held().tokens.len(), 2, "an insert evicts expired tokens");
+        assert_eq!(tokens.lookup_and_refresh("u.2", now), None);
+        tokens.insert("v.3".into(), "bob".into(), 4, now);
+        assert_eq!(tokens.lock().tokens.len(), 2, "an insert evicts expired tokens");
         tokens.clear();
-        assert_eq!(tokens.find("t.1", now), None);
+        assert_eq!(tokens.lookup_and_refresh("t.1", now), None);
     }
 
     #[test]
-    fn the_token_that_would_end_first_makes_room() {
+    fn full_table_evicts_the_token_closest_to_expiry() {
         let tokens = Tokens::default();
         let start = Instant::now();
         for n in 0..u64::try_from(MAX_TOKENS).unwrap() {
-            tokens.give(
+            tokens.insert(
                 format!("t.{n}"),
                 "alice".into(),
                 1,
                 start + Duration::from_micros(n),
             );
         }
-        assert!(tokens.find("t.0", start + Duration::from_secs(1)).is_some());
-        tokens.give("new".into(), "bob".into(), 1, start + Duration::from_secs(1));
-        assert_eq!(tokens.held().tokens.len(), MAX_TOKENS);
-        assert!(tokens.find("t.0", start + Duration::from_secs(2)).is_some());
-        assert!(tokens.find("t.1", start + Duration::from_secs(2)).is_none());
+        assert!(tokens.lookup_and_refresh("t.0", start + Duration::from_secs(1)).is_some());
+        tokens.insert("new".into(), "bob".into(), 1, start + Duration::from_secs(1));
+        assert_eq!(tokens.lock().tokens.len(), MAX_TOKENS);
+        assert!(tokens.lookup_and_refresh("t.0", start + Duration::from_secs(2)).is_some());
+        assert!(tokens.lookup_and_refresh("t.1", start + Duration::from_secs(2)).is_none());
     }
 
     #[test]
-    fn random_tokens_differ_and_name_their_entry() {
+    fn random_tokens_are_unique_and_carry_a_log_index() {
         let token = random_token();
         assert_eq!(token.len(), TOKEN_LETTERS);
         assert_ne!(token, random_token());
         assert_eq!(token_index(&format!("{token}.77")), Some(77));
-        for strange in ["", "a", "a.", "a.b", "a.1.2", "a.-1"] {
-            assert_eq!(token_index(strange), None, "{strange}");
+        for malformed in ["", "a", "a.", "a.b", "a.1.2", "a.-1"] {
+            assert_eq!(token_index(malformed), None, "{malformed}");
         }
     }
 }

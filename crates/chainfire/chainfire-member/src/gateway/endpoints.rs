@@ -9,7 +9,7 @@ pub(super) struct Endpoint {
     pub(super) method: &'static str,
 }
 
-const fn at(path: &'static str, service: &'static str, method: &'static str) -> Endpoint {
+const fn route(path: &'static str, service: &'static str, method: &'static str) -> Endpoint {
     Endpoint {
         path,
         service,
@@ -28,57 +28,57 @@ const ELECTION: &str = "v3electionpb.Election";
 
 /// All endpoints. As in etcd, some lease methods have two paths.
 pub(super) const ENDPOINTS: &[Endpoint] = &[
-    at("kv/range", KV, "Range"),
-    at("kv/put", KV, "Put"),
-    at("kv/deleterange", KV, "DeleteRange"),
-    at("kv/txn", KV, "Txn"),
-    at("kv/compaction", KV, "Compact"),
-    at("watch", WATCH, "Watch"),
-    at("lease/grant", LEASE, "LeaseGrant"),
-    at("lease/revoke", LEASE, "LeaseRevoke"),
-    at("kv/lease/revoke", LEASE, "LeaseRevoke"),
-    at("lease/keepalive", LEASE, "LeaseKeepAlive"),
-    at("lease/timetolive", LEASE, "LeaseTimeToLive"),
-    at("kv/lease/timetolive", LEASE, "LeaseTimeToLive"),
-    at("lease/leases", LEASE, "LeaseLeases"),
-    at("kv/lease/leases", LEASE, "LeaseLeases"),
-    at("cluster/member/add", CLUSTER, "MemberAdd"),
-    at("cluster/member/remove", CLUSTER, "MemberRemove"),
-    at("cluster/member/update", CLUSTER, "MemberUpdate"),
-    at("cluster/member/list", CLUSTER, "MemberList"),
-    at("cluster/member/promote", CLUSTER, "MemberPromote"),
-    at("maintenance/alarm", MAINTENANCE, "Alarm"),
-    at("maintenance/status", MAINTENANCE, "Status"),
-    at("maintenance/defragment", MAINTENANCE, "Defragment"),
-    at("maintenance/hash", MAINTENANCE, "Hash"),
-    at("maintenance/hashkv", MAINTENANCE, "HashKV"),
-    at("maintenance/snapshot", MAINTENANCE, "Snapshot"),
-    at("maintenance/transfer-leadership", MAINTENANCE, "MoveLeader"),
-    at("maintenance/downgrade", MAINTENANCE, "Downgrade"),
-    at("auth/enable", AUTH, "AuthEnable"),
-    at("auth/disable", AUTH, "AuthDisable"),
-    at("auth/status", AUTH, "AuthStatus"),
-    at("auth/authenticate", AUTH, "Authenticate"),
-    at("auth/user/add", AUTH, "UserAdd"),
-    at("auth/user/get", AUTH, "UserGet"),
-    at("auth/user/list", AUTH, "UserList"),
-    at("auth/user/delete", AUTH, "UserDelete"),
-    at("auth/user/changepw", AUTH, "UserChangePassword"),
-    at("auth/user/grant", AUTH, "UserGrantRole"),
-    at("auth/user/revoke", AUTH, "UserRevokeRole"),
-    at("auth/role/add", AUTH, "RoleAdd"),
-    at("auth/role/get", AUTH, "RoleGet"),
-    at("auth/role/list", AUTH, "RoleList"),
-    at("auth/role/delete", AUTH, "RoleDelete"),
-    at("auth/role/grant", AUTH, "RoleGrantPermission"),
-    at("auth/role/revoke", AUTH, "RoleRevokePermission"),
-    at("lock/lock", LOCK, "Lock"),
-    at("lock/unlock", LOCK, "Unlock"),
-    at("election/campaign", ELECTION, "Campaign"),
-    at("election/proclaim", ELECTION, "Proclaim"),
-    at("election/leader", ELECTION, "Leader"),
-    at("election/observe", ELECTION, "Observe"),
-    at("election/resign", ELECTION, "Resign"),
+    route("kv/range", KV, "Range"),
+    route("kv/put", KV, "Put"),
+    route("kv/deleterange", KV, "DeleteRange"),
+    route("kv/txn", KV, "Txn"),
+    route("kv/compaction", KV, "Compact"),
+    route("watch", WATCH, "Watch"),
+    route("lease/grant", LEASE, "LeaseGrant"),
+    route("lease/revoke", LEASE, "LeaseRevoke"),
+    route("kv/lease/revoke", LEASE, "LeaseRevoke"),
+    route("lease/keepalive", LEASE, "LeaseKeepAlive"),
+    route("lease/timetolive", LEASE, "LeaseTimeToLive"),
+    route("kv/lease/timetolive", LEASE, "LeaseTimeToLive"),
+    route("lease/leases", LEASE, "LeaseLeases"),
+    route("kv/lease/leases", LEASE, "LeaseLeases"),
+    route("cluster/member/add", CLUSTER, "MemberAdd"),
+    route("cluster/member/remove", CLUSTER, "MemberRemove"),
+    route("cluster/member/update", CLUSTER, "MemberUpdate"),
+    route("cluster/member/list", CLUSTER, "MemberList"),
+    route("cluster/member/promote", CLUSTER, "MemberPromote"),
+    route("maintenance/alarm", MAINTENANCE, "Alarm"),
+    route("maintenance/status", MAINTENANCE, "Status"),
+    route("maintenance/defragment", MAINTENANCE, "Defragment"),
+    route("maintenance/hash", MAINTENANCE, "Hash"),
+    route("maintenance/hashkv", MAINTENANCE, "HashKV"),
+    route("maintenance/snapshot", MAINTENANCE, "Snapshot"),
+    route("maintenance/transfer-leadership", MAINTENANCE, "MoveLeader"),
+    route("maintenance/downgrade", MAINTENANCE, "Downgrade"),
+    route("auth/enable", AUTH, "AuthEnable"),
+    route("auth/disable", AUTH, "AuthDisable"),
+    route("auth/status", AUTH, "AuthStatus"),
+    route("auth/authenticate", AUTH, "Authenticate"),
+    route("auth/user/add", AUTH, "UserAdd"),
+    route("auth/user/get", AUTH, "UserGet"),
+    route("auth/user/list", AUTH, "UserList"),
+    route("auth/user/delete", AUTH, "UserDelete"),
+    route("auth/user/changepw", AUTH, "UserChangePassword"),
+    route("auth/user/grant", AUTH, "UserGrantRole"),
+    route("auth/user/revoke", AUTH, "UserRevokeRole"),
+    route("auth/role/add", AUTH, "RoleAdd"),
+    route("auth/role/get", AUTH, "RoleGet"),
+    route("auth/role/list", AUTH, "RoleList"),
+    route("auth/role/delete", AUTH, "RoleDelete"),
+    route("auth/role/grant", AUTH, "RoleGrantPermission"),
+    route("auth/role/revoke", AUTH, "RoleRevokePermission"),
+    route("lock/lock", LOCK, "Lock"),
+    route("lock/unlock", LOCK, "Unlock"),
+    route("election/campaign", ELECTION, "Campaign"),
+    route("election/proclaim", ELECTION, "Proclaim"),
+    route("election/leader", ELECTION, "Leader"),
+    route("election/observe", ELECTION, "Observe"),
+    route("election/resign", ELECTION, "Resign"),
 ];
 
 #[cfg(test)]
@@ -90,16 +90,16 @@ mod tests {
     use super::*;
 
     /// Methods that etcd serves only over gRPC.
-    const NO_PATH: &[&str] = &["etcdserverpb.KV.RangeStream"];
+    const GRPC_ONLY_METHODS: &[&str] = &["etcdserverpb.KV.RangeStream"];
 
     #[test]
-    fn every_call_has_its_path_and_every_path_its_call() {
+    fn endpoints_cover_exactly_the_grpc_methods() {
         let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS).unwrap();
         let calls: BTreeSet<String> = pool
             .services()
             .flat_map(|service| service.methods().collect::<Vec<_>>())
             .map(|method| method.full_name().to_owned())
-            .filter(|name| !NO_PATH.contains(&name.as_str()))
+            .filter(|name| !GRPC_ONLY_METHODS.contains(&name.as_str()))
             .collect();
         let served: BTreeSet<String> = ENDPOINTS
             .iter()

@@ -12,41 +12,41 @@ use tonic::Status;
 
 /// Size of the compression flag and length that precede each message (gRPC over HTTP/2,
 /// "Length-Prefixed-Message").
-const FRAME_HEADER: usize = 5;
+const FRAME_HEADER_BYTES: usize = 5;
 
 /// Encodes a JSON object as a gRPC frame. Empty input and `null` yield the default message.
-pub(super) fn to_frame(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
+pub(super) fn to_frame(descriptor: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
     let parse = |text: &[u8]| {
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let mut reader = serde_json::Deserializer::from_slice(text);
-        DynamicMessage::deserialize_with_options(kind.clone(), &mut reader, &options)
+        DynamicMessage::deserialize_with_options(descriptor.clone(), &mut reader, &options)
             .map_err(|error| Status::invalid_argument(error.to_string()))
     };
     let message = if matches!(text.trim_ascii(), b"" | b"null") {
-        DynamicMessage::new(kind.clone())
+        DynamicMessage::new(descriptor.clone())
     } else {
         parse(text).or_else(|error| {
             let mut value: Value = serde_json::from_slice(text).map_err(|_| error)?;
-            unwrap_base64(kind, &mut value);
+            strip_base64_line_breaks(descriptor, &mut value);
             parse(value.to_string().as_bytes())
         })?
     };
     let length = message.encoded_len();
-    let announced =
+    let length_prefix =
         u32::try_from(length).map_err(|_| Status::invalid_argument("the message is too large"))?;
-    let mut frame = BytesMut::with_capacity(FRAME_HEADER + length);
+    let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + length);
     frame.put_u8(0);
-    frame.put_u32(announced);
+    frame.put_u32(length_prefix);
     frame.extend_from_slice(&message.encode_to_vec());
     Ok(frame.freeze())
 }
 
 /// Removes the line breaks that `base64(1)` and MIME encoders put into long values. Go's decoder skips them.
-fn unwrap_base64(kind: &MessageDescriptor, message: &mut Value) {
+fn strip_base64_line_breaks(descriptor: &MessageDescriptor, message: &mut Value) {
     for (name, value) in message.as_object_mut().into_iter().flatten() {
-        let field = kind
+        let field = descriptor
             .get_field_by_name(name)
-            .or_else(|| kind.get_field_by_json_name(name));
+            .or_else(|| descriptor.get_field_by_json_name(name));
         let values = match value {
             Value::Array(values) => values.as_mut_slice(),
             value => std::slice::from_mut(value),
@@ -54,7 +54,7 @@ fn unwrap_base64(kind: &MessageDescriptor, message: &mut Value) {
         for value in values {
             match (field.as_ref().map(|field| field.kind()), value) {
                 (Some(Kind::Bytes), Value::String(text)) => text.retain(|c| c != '\n' && c != '\r'),
-                (Some(Kind::Message(inner)), value) => unwrap_base64(&inner, value),
+                (Some(Kind::Message(inner)), value) => strip_base64_line_breaks(&inner, value),
                 _ => {}
             }
         }
@@ -62,10 +62,10 @@ fn unwrap_base64(kind: &MessageDescriptor, message: &mut Value) {
 }
 
 /// Converts an encoded protobuf message to JSON.
-pub(super) fn to_text(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-    let broken =
+pub(super) fn to_json(descriptor: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
+    let encode_error =
         |error: &dyn std::fmt::Display| Status::internal(format!("cannot encode the response: {error}"));
-    let message = DynamicMessage::decode(kind.clone(), message).map_err(|error| broken(&error))?;
+    let message = DynamicMessage::decode(descriptor.clone(), message).map_err(|error| encode_error(&error))?;
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .stringify_64_bit_integers(true)
@@ -73,14 +73,14 @@ pub(super) fn to_text(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8
     let mut text = Vec::new();
     message
         .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
-        .map_err(|error| broken(&error))?;
+        .map_err(|error| encode_error(&error))?;
     Ok(text)
 }
 
 /// Removes the first gRPC frame from the buffer and returns its message, or `None` if the frame is
 /// incomplete.
-pub(super) fn take_message(read: &mut BytesMut) -> Result<Option<Bytes>, Status> {
-    let Some((header, _)) = read.split_first_chunk::<FRAME_HEADER>() else {
+pub(super) fn take_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, Status> {
+    let Some((header, _)) = buffer.split_first_chunk::<FRAME_HEADER_BYTES>() else {
         return Ok(None);
     };
     let [flag, length @ ..] = *header;
@@ -89,21 +89,21 @@ pub(super) fn take_message(read: &mut BytesMut) -> Result<Option<Bytes>, Status>
         return Err(Status::internal("the response is compressed"));
     }
     let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
-    if read.len() - FRAME_HEADER < length {
+    if buffer.len() - FRAME_HEADER_BYTES < length {
         return Ok(None);
     }
-    read.advance(FRAME_HEADER);
-    Ok(Some(read.split_to(length).freeze()))
+    buffer.advance(FRAME_HEADER_BYTES);
+    Ok(Some(buffer.split_to(length).freeze()))
 }
 
 /// Removes and returns the first JSON value in the buffer, or `None` if it is incomplete.
-pub(super) fn take_value(read: &mut BytesMut) -> Result<Option<Bytes>, Status> {
-    let mut values = serde_json::Deserializer::from_slice(read).into_iter::<IgnoredAny>();
+pub(super) fn take_value(buffer: &mut BytesMut) -> Result<Option<Bytes>, Status> {
+    let mut values = serde_json::Deserializer::from_slice(buffer).into_iter::<IgnoredAny>();
     match values.next() {
         None => Ok(None),
         Some(Ok(IgnoredAny)) => {
             let end = values.byte_offset();
-            Ok(Some(read.split_to(end).freeze()))
+            Ok(Some(buffer.split_to(end).freeze()))
         }
         Some(Err(error)) if error.is_eof() => Ok(None),
         Some(Err(error)) => Err(Status::invalid_argument(error.to_string())),
@@ -122,40 +122,40 @@ mod tests {
     }
 
     /// Asserts that `input` becomes `expected` when converted to a frame and back.
-    fn check(name: &str, given: &str, shown: &str) {
+    fn assert_round_trip(name: &str, input: &str, expected: &str) {
         let kind = kind(name);
-        let mut frame = BytesMut::from(to_frame(&kind, given.as_bytes()).unwrap().as_ref());
+        let mut frame = BytesMut::from(to_frame(&kind, input.as_bytes()).unwrap().as_ref());
         let message = take_message(&mut frame).unwrap().unwrap();
         assert!(frame.is_empty());
         assert_eq!(
-            String::from_utf8(to_text(&kind, message).unwrap()).unwrap(),
-            shown
+            String::from_utf8(to_json(&kind, message).unwrap()).unwrap(),
+            expected
         );
     }
 
     #[test]
-    fn the_mapping_is_protobufs() {
+    fn follows_the_protobuf_json_mapping() {
         let range = "etcdserverpb.RangeRequest";
-        check(range, "", "{}");
-        check(range, "{}", "{}");
-        check(range, "null", "{}");
-        check(
+        assert_round_trip(range, "", "{}");
+        assert_round_trip(range, "{}", "{}");
+        assert_round_trip(range, "null", "{}");
+        assert_round_trip(
             "etcdserverpb.TxnRequest",
             r#"{"success":[{"requestPut":{"key":"YWJj\r\nZA==\n"}}]}"#,
             r#"{"success":[{"request_put":{"key":"YWJjZA=="}}]}"#,
         );
-        check(range, r#"{"key":"","limit":0,"sort_order":"NONE"}"#, "{}");
-        check(
+        assert_round_trip(range, r#"{"key":"","limit":0,"sort_order":"NONE"}"#, "{}");
+        assert_round_trip(
             range,
             r#"{"rangeEnd":"_-8=","limit":"7","revision":8,"sortOrder":2,"sort_target":"MOD","serializable":true,"new":[1]}"#,
             r#"{"range_end":"/+8=","limit":"7","revision":"8","sort_order":"DESCEND","sort_target":"MOD","serializable":true}"#,
         );
-        check(
+        assert_round_trip(
             "etcdserverpb.LeaseGrantRequest",
             r#"{"TTL":"60","ID":-5}"#,
             r#"{"TTL":"60","ID":"-5"}"#,
         );
-        check(
+        assert_round_trip(
             "etcdserverpb.TxnRequest",
             r#"{"compare":[{"target":"VALUE","value":""}],"success":[{"requestPut":{}}]}"#,
             r#"{"compare":[{"target":"VALUE","value":""}],"success":[{"request_put":{}}]}"#,
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_json_is_rejected() {
         for text in [
             "[]",
             "{",
@@ -178,14 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn values_are_taken_one_by_one() {
-        let mut read = BytesMut::from(&b" {\"a\":1}\n{\"b\""[..]);
-        assert_eq!(take_value(&mut read).unwrap().unwrap(), " {\"a\":1}");
-        assert_eq!(take_value(&mut read).unwrap(), None);
-        read.extend_from_slice(b":2} ");
-        assert_eq!(take_value(&mut read).unwrap().unwrap(), "\n{\"b\":2}");
-        assert_eq!(take_value(&mut read).unwrap(), None);
-        read.extend_from_slice(b"}");
-        assert!(take_value(&mut read).is_err());
+    fn take_value_splits_a_partial_stream() {
+        let mut buffer = BytesMut::from(&b" {\"a\":1}\n{\"b\""[..]);
+        assert_eq!(take_value(&mut buffer).unwrap().unwrap(), " {\"a\":1}");
+        assert_eq!(take_value(&mut buffer).unwrap(), None);
+        buffer.extend_from_slice(b":2} ");
+        assert_eq!(take_value(&mut buffer).unwrap().unwrap(), "\n{\"b\":2}");
+        assert_eq!(take_value(&mut buffer).unwrap(), None);
+        buffer.extend_from_slice(b"}");
+        assert!(take_value(&mut buffer).is_err());
     }
 }

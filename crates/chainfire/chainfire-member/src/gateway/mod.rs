@@ -40,55 +40,55 @@ use crate::node::Node;
 pub use policy::Policy;
 
 /// Capacity of each stream's queue of request frames or response lines.
-const STREAM_QUEUE: usize = 8;
+const STREAM_QUEUE_CAPACITY: usize = 8;
 /// HTTP headers with this prefix are forwarded as gRPC metadata.
-const METADATA: &str = "grpc-metadata-";
+const METADATA_HEADER_PREFIX: &str = "grpc-metadata-";
 
 /// State shared by all gateway requests.
 struct Gateway {
     routes: Routes,
     /// The gRPC method of each path.
-    calls: BTreeMap<&'static str, MethodDescriptor>,
+    methods: BTreeMap<&'static str, MethodDescriptor>,
     tasks: Tasks,
     policy: Policy,
     /// Maximum size of one message as JSON.
-    max_text: usize,
+    max_json_bytes: usize,
 }
 
 /// Builds the gateway's router, to be merged into the router of the client port.
 pub fn router(routes: &Routes, node: &Node, policy: Policy) -> Result<Router, DescriptorError> {
     let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS)?;
-    let mut calls = BTreeMap::new();
+    let mut methods_by_path = BTreeMap::new();
     for endpoint in endpoints::ENDPOINTS {
         let service = pool.get_service_by_name(endpoint.service);
         let method =
             service.and_then(|service| service.methods().find(|method| method.name() == endpoint.method));
-        calls.extend(method.map(|method| (endpoint.path, method)));
+        methods_by_path.extend(method.map(|method| (endpoint.path, method)));
     }
     let gateway = Gateway {
         routes: routes.clone(),
-        calls,
+        methods: methods_by_path,
         tasks: node.tasks.clone(),
         policy,
         // base64 encodes three bytes as four.
-        max_text: node.config.max_message_bytes() * 4 / 3 + 4096,
+        max_json_bytes: node.config.max_message_bytes() * 4 / 3 + 4096,
     };
     Ok(Router::new()
-        .route("/v3/{*path}", any(answer))
+        .route("/v3/{*path}", any(handle_request))
         // etcd still serves the prefix of its 3.3 release.
-        .route("/v3beta/{*path}", any(answer))
+        .route("/v3beta/{*path}", any(handle_request))
         .with_state(Arc::new(gateway)))
 }
 
-async fn answer(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
+async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
     let path = parts.uri.path().splitn(3, '/').nth(2).unwrap_or_default();
-    let Some(method) = gateway.calls.get(path).filter(|_| gateway.policy.enabled) else {
-        return refusal(&Status::not_found("Not Found"));
+    let Some(method) = gateway.methods.get(path).filter(|_| gateway.policy.enabled) else {
+        return error_reply(&Status::not_found("Not Found"));
     };
     let cors = match gateway.policy.check(&parts) {
         Ok(cors) => cors,
-        Err(status) => return refusal(&status),
+        Err(status) => return error_reply(&status),
     };
     if !cors.is_empty() {
         // A browser presents its client certificate whichever page makes the request, so a page must
@@ -103,12 +103,12 @@ async fn answer(State(gateway): State<Arc<Gateway>>, request: Request) -> Respon
             method,
         };
         let response = call.run(Request::from_parts(parts, body)).await;
-        response.unwrap_or_else(|status| refusal(&status))
+        response.unwrap_or_else(|status| error_reply(&status))
     } else if parts.method == Method::OPTIONS {
         StatusCode::OK.into_response()
     } else {
-        let refusal = refusal(&Status::unimplemented("Method Not Allowed"));
-        (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST")], refusal).into_response()
+        let error_reply = error_reply(&Status::unimplemented("Method Not Allowed"));
+        (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST")], error_reply).into_response()
     };
     response.headers_mut().extend(cors);
     response
@@ -124,12 +124,12 @@ impl Call<'_> {
     async fn run(&self, request: Request) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
         let body = if self.method.is_client_streaming() {
-            self.feed(body).await?
+            self.request_stream(body).await?
         } else {
-            let read = http_body_util::Limited::new(body, self.gateway.max_text)
+            let collected = http_body_util::Limited::new(body, self.gateway.max_json_bytes)
                 .collect()
                 .await;
-            let text = read
+            let text = collected
                 .map_err(|error| Status::invalid_argument(error.to_string()))?
                 .to_bytes();
             Body::from(json::to_frame(&self.method.input(), &text)?)
@@ -142,12 +142,12 @@ impl Call<'_> {
             .parse()
             .map_err(|_| Status::internal("the call has no address"))?;
         *grpc.version_mut() = http::Version::HTTP_2;
-        *grpc.headers_mut() = metadata(&parts.headers);
+        *grpc.headers_mut() = grpc_headers(&parts.headers);
         *grpc.extensions_mut() = parts.extensions;
         let Ok(reply) = self.gateway.routes.clone().oneshot(grpc).await;
-        let mut replies = Replies::new(reply);
+        let mut replies = GrpcResponseReader::new(reply);
         if self.method.is_server_streaming() {
-            self.stream(replies).await
+            self.response_stream(replies).await
         } else {
             let message = replies
                 .next()
@@ -155,27 +155,27 @@ impl Call<'_> {
                 .ok_or_else(|| Status::internal("no answer"))?;
             // Read to the end, because the status follows the message.
             while replies.next().await?.is_some() {}
-            Ok(in_json(
+            Ok(json_response(
                 StatusCode::OK,
-                Body::from(json::to_text(&self.method.output(), message)?),
+                Body::from(json::to_json(&self.method.output(), message)?),
             ))
         }
     }
 
     /// Converts a body of JSON objects to a stream of gRPC frames. The first object is parsed eagerly, so
     /// that an error in it becomes the HTTP response.
-    async fn feed(&self, body: Body) -> Result<Body, Status> {
-        let mut objects = Objects {
+    async fn request_stream(&self, body: Body) -> Result<Body, Status> {
+        let mut objects = JsonObjectReader {
             body: body.into_data_stream(),
-            read: BytesMut::new(),
-            max_text: self.gateway.max_text,
+            buffer: BytesMut::new(),
+            max_json_bytes: self.gateway.max_json_bytes,
         };
-        let kind = self.method.input();
+        let descriptor = self.method.input();
         let first = match objects.next().await? {
-            Some(text) => Some(json::to_frame(&kind, &text)?),
+            Some(text) => Some(json::to_frame(&descriptor, &text)?),
             None => None,
         };
-        let (frames, stream) = mpsc::channel::<Result<Bytes, Status>>(STREAM_QUEUE);
+        let (frames, stream) = mpsc::channel::<Result<Bytes, Status>>(STREAM_QUEUE_CAPACITY);
         self.gateway
             .tasks
             .spawn("gateway requests", Kind::Background, async move {
@@ -190,12 +190,12 @@ impl Call<'_> {
                         next = objects.next() => next,
                     };
                     let frame = match next {
-                        Ok(Some(text)) => json::to_frame(&kind, &text),
+                        Ok(Some(text)) => json::to_frame(&descriptor, &text),
                         Ok(None) => return Ok(()),
                         Err(error) => Err(error),
                     };
-                    let over = frame.is_err();
-                    if frames.send(frame).await.is_err() || over {
+                    let is_last = frame.is_err();
+                    if frames.send(frame).await.is_err() || is_last {
                         return Ok(());
                     }
                 }
@@ -204,31 +204,31 @@ impl Call<'_> {
     }
 
     /// Streams the gRPC responses as one JSON line each. The first response determines the HTTP status.
-    async fn stream(&self, mut replies: Replies) -> Result<Response, Status> {
-        let kind = self.method.output();
+    async fn response_stream(&self, mut replies: GrpcResponseReader) -> Result<Response, Status> {
+        let descriptor = self.method.output();
         let first = match replies.next().await {
             Ok(first) => first,
             Err(status) => {
-                return Ok(in_json(
+                return Ok(json_response(
                     http_status(status.code()),
                     Body::from(error_line(&status)),
                 ));
             }
         };
-        let (lines, stream) = mpsc::channel::<Result<Bytes, Status>>(STREAM_QUEUE);
+        let (lines, stream) = mpsc::channel::<Result<Bytes, Status>>(STREAM_QUEUE_CAPACITY);
         self.gateway
             .tasks
             .spawn("gateway answers", Kind::Background, async move {
                 let mut next = Ok(first);
                 loop {
-                    let (line, over) = match next
-                        .and_then(|message| message.map(|message| json::to_text(&kind, message)).transpose())
+                    let (line, is_last) = match next
+                        .and_then(|message| message.map(|message| json::to_json(&descriptor, message)).transpose())
                     {
                         Ok(Some(text)) => (result_line(&text), false),
                         Ok(None) => return Ok(()),
                         Err(status) => (error_line(&status), true),
                     };
-                    if lines.send(Ok(line)).await.is_err() || over {
+                    if lines.send(Ok(line)).await.is_err() || is_last {
                         return Ok(());
                     }
                     // No shutdown branch is needed: a stopping member ends the underlying gRPC stream.
@@ -238,7 +238,7 @@ impl Call<'_> {
                     };
                 }
             });
-        Ok(in_json(
+        Ok(json_response(
             StatusCode::OK,
             Body::from_stream(ReceiverStream::new(stream)),
         ))
@@ -246,25 +246,25 @@ impl Call<'_> {
 }
 
 /// Splits a request body into JSON objects.
-struct Objects {
+struct JsonObjectReader {
     body: BodyDataStream,
-    max_text: usize,
-    read: BytesMut,
+    max_json_bytes: usize,
+    buffer: BytesMut,
 }
 
-impl Objects {
+impl JsonObjectReader {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(text) = json::take_value(&mut self.read)? {
+            if let Some(text) = json::take_value(&mut self.buffer)? {
                 return Ok(Some(text));
             }
-            if self.read.len() > self.max_text {
+            if self.buffer.len() > self.max_json_bytes {
                 return Err(Status::invalid_argument("the message is too large"));
             }
             match self.body.next().await {
-                Some(Ok(bytes)) => self.read.extend_from_slice(&bytes),
+                Some(Ok(bytes)) => self.buffer.extend_from_slice(&bytes),
                 Some(Err(error)) => return Err(Status::cancelled(error.to_string())),
-                None if self.read.trim_ascii().is_empty() => return Ok(None),
+                None if self.buffer.trim_ascii().is_empty() => return Ok(None),
                 None => return Err(Status::invalid_argument("the last JSON object is incomplete")),
             }
         }
@@ -272,28 +272,28 @@ impl Objects {
 }
 
 /// Reads the messages of a gRPC response. A non-OK status is returned as the final error.
-struct Replies {
+struct GrpcResponseReader {
     body: tonic::body::Body,
-    read: BytesMut,
+    buffer: BytesMut,
     /// The final status, from the trailers or from the headers of a response without messages.
-    at_once: Option<Status>,
+    final_status: Option<Status>,
 }
 
-impl Replies {
-    fn new(reply: http::Response<tonic::body::Body>) -> Replies {
-        Replies {
-            at_once: Status::from_header_map(reply.headers()),
+impl GrpcResponseReader {
+    fn new(reply: http::Response<tonic::body::Body>) -> GrpcResponseReader {
+        GrpcResponseReader {
+            final_status: Status::from_header_map(reply.headers()),
             body: reply.into_body(),
-            read: BytesMut::new(),
+            buffer: BytesMut::new(),
         }
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(status) = self.at_once.take() {
-                return over(status);
+            if let Some(status) = self.final_status.take() {
+                return end_of_stream(status);
             }
-            if let Some(message) = json::take_message(&mut self.read)? {
+            if let Some(message) = json::take_message(&mut self.buffer)? {
                 return Ok(Some(message));
             }
             let frame = match self.body.frame().await {
@@ -301,14 +301,14 @@ impl Replies {
                 Some(frame) => frame?,
             };
             match frame.into_data() {
-                Ok(data) => self.read.extend_from_slice(&data),
-                Err(frame) => self.at_once = frame.trailers_ref().and_then(Status::from_header_map),
+                Ok(data) => self.buffer.extend_from_slice(&data),
+                Err(frame) => self.final_status = frame.trailers_ref().and_then(Status::from_header_map),
             }
         }
     }
 }
 
-fn over(status: Status) -> Result<Option<Bytes>, Status> {
+fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
     if status.code() == Code::Ok {
         Ok(None)
     } else {
@@ -318,15 +318,15 @@ fn over(status: Status) -> Result<Option<Bytes>, Status> {
 
 /// Builds the gRPC request headers from the HTTP headers. Only the token and `grpc-metadata-*` headers are
 /// forwarded.
-fn metadata(given: &HeaderMap) -> HeaderMap {
+fn grpc_headers(http_headers: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    for (name, value) in given {
-        let marked = name.as_str().strip_prefix(METADATA).map(HeaderName::try_from);
-        if let Some(Ok(name)) = marked {
+    for (name, value) in http_headers {
+        let metadata_name = name.as_str().strip_prefix(METADATA_HEADER_PREFIX).map(HeaderName::try_from);
+        if let Some(Ok(name)) = metadata_name {
             headers.append(name, value.clone());
         }
     }
-    if let Some(token) = given.get(header::AUTHORIZATION) {
+    if let Some(token) = http_headers.get(header::AUTHORIZATION) {
         headers.insert(header::AUTHORIZATION, token.clone());
         headers.insert("token", token.clone());
     }
@@ -335,16 +335,16 @@ fn metadata(given: &HeaderMap) -> HeaderMap {
     headers
 }
 
-fn in_json(status: StatusCode, body: Body) -> Response {
+fn json_response(status: StatusCode, body: Body) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 /// Builds an error response with the fields of both old gateways (`error`) and new ones (`code`, `message`).
-fn refusal(status: &Status) -> Response {
+fn error_reply(status: &Status) -> Response {
     let message = serde_json::Value::from(status.message());
     let code = i32::from(status.code());
     let text = format!("{{\"error\":{message},\"message\":{message},\"code\":{code}}}");
-    in_json(http_status(status.code()), Body::from(text))
+    json_response(http_status(status.code()), Body::from(text))
 }
 
 fn result_line(text: &[u8]) -> Bytes {

@@ -38,11 +38,11 @@ impl Policy {
             .extensions
             .get()
             .is_some_and(|client: &ExternalClient| client.encrypted);
-        let named = request
+        let host_header = request
             .headers
             .get(header::HOST)
             .and_then(|host| Authority::try_from(host.as_bytes()).ok());
-        let host = named
+        let host = host_header
             .as_ref()
             .or(request.uri.authority())
             .map_or("", Authority::host);
@@ -62,19 +62,19 @@ impl Policy {
         if !allows(&self.origins, origin.as_bytes()) {
             return Err(Status::permission_denied("the request's Origin is not in --cors"));
         }
-        let any = self.origins.iter().any(|item| item == Policy::ANY);
-        let fixed = HeaderValue::from_static;
+        let allows_any_origin = self.origins.iter().any(|item| item == Policy::ANY);
+        let static_value = HeaderValue::from_static;
         Ok(HeaderMap::from_iter([
             (
                 header::ACCESS_CONTROL_ALLOW_ORIGIN,
-                if any { fixed(Policy::ANY) } else { origin.clone() },
+                if allows_any_origin { static_value(Policy::ANY) } else { origin.clone() },
             ),
-            (header::ACCESS_CONTROL_ALLOW_METHODS, fixed("POST, GET, OPTIONS")),
+            (header::ACCESS_CONTROL_ALLOW_METHODS, static_value("POST, GET, OPTIONS")),
             (
                 header::ACCESS_CONTROL_ALLOW_HEADERS,
-                fixed("accept, content-type, authorization"),
+                static_value("accept, content-type, authorization"),
             ),
-            (header::VARY, fixed("origin")),
+            (header::VARY, static_value("origin")),
         ]))
     }
 }

@@ -17,7 +17,7 @@ use prost_reflect::MethodDescriptor;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Call, Gateway, STREAM_QUEUE, refusal};
+use super::{Call, Gateway, STREAM_QUEUE_CAPACITY, error_reply};
 
 /// Browsers cannot set headers on a WebSocket, so they offer the subprotocols `Bearer, TOKEN`.
 const BEARER: &str = "Bearer";
@@ -29,7 +29,7 @@ pub(super) fn is_requested(request: &Parts) -> bool {
 
 pub(super) async fn accept(gateway: Arc<Gateway>, method: MethodDescriptor, mut request: Parts) -> Response {
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut request, &()).await {
-        Ok(upgrade) => upgrade.protocols([BEARER]).max_message_size(gateway.max_text),
+        Ok(upgrade) => upgrade.protocols([BEARER]).max_message_size(gateway.max_json_bytes),
         Err(rejection) => return rejection.into_response(),
     };
     let offered = request.headers.get(header::SEC_WEBSOCKET_PROTOCOL);
@@ -44,14 +44,14 @@ pub(super) async fn accept(gateway: Arc<Gateway>, method: MethodDescriptor, mut 
 /// member stops.
 async fn relay(socket: WebSocket, gateway: Arc<Gateway>, method: MethodDescriptor, request: Parts) {
     let (mut outgoing, mut incoming) = socket.split();
-    let (requests, queue) = mpsc::channel::<Result<Bytes, Infallible>>(STREAM_QUEUE);
+    let (requests, queue) = mpsc::channel::<Result<Bytes, Infallible>>(STREAM_QUEUE_CAPACITY);
     let receive = async {
         let mut requests = Some(requests);
         while let Some(Ok(message)) = incoming.next().await {
             let is_data = matches!(message, Message::Text(_) | Message::Binary(_));
-            if let Some(open) = requests.as_ref().filter(|_| is_data) {
-                let sent = open.send(Ok(message.into_data())).await;
-                if sent.is_err() || !method.is_client_streaming() {
+            if let Some(sender) = requests.as_ref().filter(|_| is_data) {
+                let result = sender.send(Ok(message.into_data())).await;
+                if result.is_err() || !method.is_client_streaming() {
                     requests = None;
                 }
             }
@@ -63,7 +63,7 @@ async fn relay(socket: WebSocket, gateway: Arc<Gateway>, method: MethodDescripto
             method: &method,
         };
         let request = Request::from_parts(request, Body::from_stream(ReceiverStream::new(queue)));
-        let response = call.run(request).await.unwrap_or_else(|status| refusal(&status));
+        let response = call.run(request).await.unwrap_or_else(|status| error_reply(&status));
         let mut lines = response.into_body().into_data_stream();
         while let Some(Ok(line)) = lines.next().await {
             let text = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();

@@ -18,7 +18,7 @@ use axum::{
     middleware::Next,
     response::Response,
 };
-use hearth_service::server::{MESSAGE_PREFIX, UnaryReply};
+use hearth_service::server::{MESSAGE_PREFIX_BYTES, UnaryReply};
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use prometheus_client::{
@@ -34,7 +34,7 @@ use prost_reflect::{DescriptorError, DescriptorPool, MethodDescriptor};
 use tonic::{Code, Status};
 
 /// The `grpc_code` label values, indexed by status code.
-const CODES: [&str; 17] = [
+const CODE_NAMES: [&str; 17] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -59,24 +59,24 @@ const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 
 
 /// The labels and counters of one gRPC method.
 #[derive(Debug)]
-struct Method {
+struct MethodMetrics {
     service: String,
     name: String,
     kind: &'static str,
     started: AtomicU64,
-    handled: [AtomicU64; CODES.len()],
+    handled: [AtomicU64; CODE_NAMES.len()],
     seconds: Histogram,
 }
 
 /// Metrics of all gRPC methods. Clones share the counters.
 #[derive(Clone, Debug)]
 pub(crate) struct CallMetrics {
-    methods: Arc<HashMap<String, Arc<Method>>>,
+    methods: Arc<HashMap<String, Arc<MethodMetrics>>>,
     received_bytes: Counter,
     sent_bytes: Counter,
 }
 
-fn kind(method: &MethodDescriptor) -> &'static str {
+fn grpc_type_label(method: &MethodDescriptor) -> &'static str {
     match (method.is_client_streaming(), method.is_server_streaming()) {
         (false, false) => "unary",
         (true, false) => "client_stream",
@@ -93,10 +93,10 @@ impl CallMetrics {
         for service in pool.services() {
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
-                let method = Method {
+                let method = MethodMetrics {
                     service: service.full_name().to_owned(),
                     name: method.name().to_owned(),
-                    kind: kind(&method),
+                    kind: grpc_type_label(&method),
                     started: AtomicU64::new(0),
                     handled: Default::default(),
                     seconds: Histogram::new(BUCKETS),
@@ -111,11 +111,11 @@ impl CallMetrics {
         })
     }
 
-    pub(super) fn start(&self, path: &str) -> Option<Call> {
+    pub(super) fn start(&self, path: &str) -> Option<TrackedCall> {
         let method = self.methods.get(path)?;
         method.started.fetch_add(1, Ordering::Relaxed);
-        Some(Call {
-            calls: self.clone(),
+        Some(TrackedCall {
+            metrics: self.clone(),
             method: method.clone(),
             started: Instant::now(),
             ended: false,
@@ -124,14 +124,14 @@ impl CallMetrics {
 }
 
 /// A call in progress. If it is dropped before its status is recorded, it counts as cancelled.
-pub(super) struct Call {
-    calls: CallMetrics,
-    method: Arc<Method>,
+pub(super) struct TrackedCall {
+    metrics: CallMetrics,
+    method: Arc<MethodMetrics>,
     started: Instant,
     ended: bool,
 }
 
-impl Call {
+impl TrackedCall {
     fn end(&mut self, code: Code) {
         if std::mem::replace(&mut self.ended, true) {
             return;
@@ -144,50 +144,50 @@ impl Call {
     }
 
     /// Records the result of a call on the direct path. `request_bytes` is the size of its request message.
-    pub(super) fn end_unary(mut self, received: usize, reply: &Result<UnaryReply, Status>) {
-        let sent = reply.as_ref().map_or(0, UnaryReply::wire_len);
-        self.calls
+    pub(super) fn end_unary(mut self, request_bytes: usize, reply: &Result<UnaryReply, Status>) {
+        let response_bytes = reply.as_ref().map_or(0, UnaryReply::wire_len);
+        self.metrics
             .received_bytes
-            .inc_by((MESSAGE_PREFIX + received) as u64);
-        self.calls.sent_bytes.inc_by(sent as u64);
+            .inc_by((MESSAGE_PREFIX_BYTES + request_bytes) as u64);
+        self.metrics.sent_bytes.inc_by(response_bytes as u64);
         self.end(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
     }
 
     /// Records the call's result if these headers or trailers contain a gRPC status.
-    fn end_by(&mut self, headers: &HeaderMap) {
+    fn end_from_headers(&mut self, headers: &HeaderMap) {
         if let Some(code) = headers.get("grpc-status") {
             self.end(Code::from_bytes(code.as_bytes()));
         }
     }
 }
 
-impl Drop for Call {
+impl Drop for TrackedCall {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
     }
 }
 
 /// Middleware that records each call's status, duration and message bytes.
-pub(crate) async fn count(State(calls): State<CallMetrics>, request: Request, next: Next) -> Response {
-    let Some(mut call) = calls.start(request.uri().path()) else {
+pub(crate) async fn count(State(metrics): State<CallMetrics>, request: Request, next: Next) -> Response {
+    let Some(mut call) = metrics.start(request.uri().path()) else {
         return next.run(request).await;
     };
-    let received = calls.received_bytes;
+    let received_bytes = metrics.received_bytes;
     let request = request.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            received.inc_by(frame.data_ref().map_or(0, |data| data.len() as u64));
+            received_bytes.inc_by(frame.data_ref().map_or(0, |data| data.len() as u64));
             frame
         }))
     });
     let response = next.run(request).await;
-    call.end_by(response.headers());
+    call.end_from_headers(response.headers());
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            call.calls
+            call.metrics
                 .sent_bytes
                 .inc_by(frame.data_ref().map_or(0, |data| data.len() as u64));
             if let Some(trailers) = frame.trailers_ref() {
-                call.end_by(trailers);
+                call.end_from_headers(trailers);
             }
             frame
         }))
@@ -198,7 +198,7 @@ type Labels<'a> = [(&'static str, &'a str); 4];
 
 impl Collector for CallMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let mut methods: Vec<&Method> = self.methods.values().map(Arc::as_ref).collect();
+        let mut methods: Vec<&MethodMetrics> = self.methods.values().map(Arc::as_ref).collect();
         methods.sort_by_key(|method| (&method.service, &method.name));
         // Export every counter even at zero, because `rate()` needs an initial sample.
         let mut started = encoder.encode_descriptor(
@@ -219,7 +219,7 @@ impl Collector for CallMetrics {
             MetricType::Counter,
         )?;
         for method in &methods {
-            for (code, count) in CODES.iter().zip(&method.handled) {
+            for (code, count) in CODE_NAMES.iter().zip(&method.handled) {
                 let count = ConstCounter::new(count.load(Ordering::Relaxed));
                 count.encode(handled.encode_family(&labels(method, code))?)?;
             }
@@ -256,7 +256,7 @@ impl Collector for CallMetrics {
     }
 }
 
-fn labels<'a>(method: &'a Method, code: &'a str) -> Labels<'a> {
+fn labels<'a>(method: &'a MethodMetrics, code: &'a str) -> Labels<'a> {
     [
         ("grpc_code", code),
         ("grpc_method", &method.name),
@@ -271,45 +271,45 @@ mod tests {
 
     use super::*;
 
-    fn shown(calls: &CallMetrics) -> String {
+    fn encode_metrics(metrics: &CallMetrics) -> String {
         let mut registry = Registry::default();
-        registry.register_collector(Box::new(calls.clone()));
+        registry.register_collector(Box::new(metrics.clone()));
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         text
     }
 
     #[test]
-    fn calls_are_counted_by_how_they_end() {
-        let calls = CallMetrics::new().unwrap();
-        assert!(calls.start("/etcdserverpb.KV/Nothing").is_none());
+    fn calls_are_counted_by_status() {
+        let metrics = CallMetrics::new().unwrap();
+        assert!(metrics.start("/etcdserverpb.KV/Nothing").is_none());
         let put = "/etcdserverpb.KV/Put";
-        let mut good = calls.start(put).unwrap();
+        let mut successful_call = metrics.start(put).unwrap();
         let headers =
             |code: &str| HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.parse().unwrap())]);
-        good.end_by(&HeaderMap::new());
-        good.end_by(&headers("0"));
-        drop(good);
-        calls.start(put).unwrap().end_by(&headers("14"));
-        drop(calls.start("/etcdserverpb.Watch/Watch").unwrap());
-        let text = shown(&calls);
+        successful_call.end_from_headers(&HeaderMap::new());
+        successful_call.end_from_headers(&headers("0"));
+        drop(successful_call);
+        metrics.start(put).unwrap().end_from_headers(&headers("14"));
+        drop(metrics.start("/etcdserverpb.Watch/Watch").unwrap());
+        let text = encode_metrics(&metrics);
         let line = |start: &str| {
             text.lines()
                 .find(|line| line.starts_with(start))
                 .unwrap()
                 .to_owned()
         };
-        let of = |code: &str, method: &str, service: &str, kind: &str| {
+        let handled_line = |code: &str, method: &str, service: &str, kind: &str| {
             let labels = format!(
                 "grpc_code=\"{code}\",grpc_method=\"{method}\",grpc_service=\"etcdserverpb.{service}\",grpc_type=\"{kind}\""
             );
             line(&format!("grpc_server_handled_total{{{labels}}}"))
         };
-        assert!(of("OK", "Put", "KV", "unary").ends_with(" 1"));
-        assert!(of("Unavailable", "Put", "KV", "unary").ends_with(" 1"));
-        assert!(of("Canceled", "Watch", "Watch", "bidi_stream").ends_with(" 1"));
-        assert!(of("OK", "Range", "KV", "unary").ends_with(" 0"));
-        let began = "grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
-        assert!(line(began).ends_with(" 2"));
+        assert!(handled_line("OK", "Put", "KV", "unary").ends_with(" 1"));
+        assert!(handled_line("Unavailable", "Put", "KV", "unary").ends_with(" 1"));
+        assert!(handled_line("Canceled", "Watch", "Watch", "bidi_stream").ends_with(" 1"));
+        assert!(handled_line("OK", "Range", "KV", "unary").ends_with(" 0"));
+        let started_metric = "grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
+        assert!(line(started_metric).ends_with(" 2"));
     }
 }

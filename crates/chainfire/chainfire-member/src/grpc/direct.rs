@@ -36,19 +36,19 @@ impl DirectKv {
     {
         let length = message.len();
         let decoded = Request::decode(message).ok()?;
-        let counted = self.metrics.start(request.uri.path())?;
+        let tracked_call = self.metrics.start(request.uri.path())?;
         let metadata = MetadataMap::from_headers(std::mem::take(&mut request.headers));
-        let admitted = self.node.require_leader(&metadata);
+        let leader_check = self.node.require_leader(&metadata);
         let node = self.node.clone();
         let credential = Credential::new(origin, &metadata);
         Some(Box::pin(async move {
-            let reply = match admitted {
+            let reply = match leader_check {
                 Ok(()) => handler(node, credential, decoded).await,
                 Err(status) => Err(status),
             };
             let encode = |reply: Reply| UnaryReply::new(reply.encoded_len(), |bytes| reply.encode_raw(bytes));
             let reply = reply.and_then(encode);
-            counted.end_unary(length, &reply);
+            tracked_call.end_unary(length, &reply);
             reply
         }))
     }

@@ -4,14 +4,14 @@
 use std::pin::Pin;
 
 use chainfire_client::wire::etcdserverpb::{self as pb, kv_server::Kv};
-use chainfire_core::{Failure, KeyRange, Op, OpError, Txn, check};
+use chainfire_core::{StoreFailure, KeyRange, Op, OpError, Txn, check};
 use prost::Message;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use crate::{
     auth::{Credential, local_user::leases_in},
-    grpc::{range_stream, slow::Timed},
+    grpc::{range_stream, slow::SlowRequestTimer},
     node::Node,
     state::{
         convert,
@@ -31,12 +31,12 @@ impl KvService {
 
     fn admit<T>(&self, request: &Request<T>) -> Result<(Node, Credential), Status> {
         self.node.require_leader(request.metadata())?;
-        Ok((self.node.clone(), Credential::of(request)))
+        Ok((self.node.clone(), Credential::from_request(request)))
     }
 }
 
 /// The error for a reply whose type does not match the command, which indicates a bug.
-fn wrong_reply() -> Status {
+fn unexpected_reply() -> Status {
     Status::internal("the state machine returned an unexpected response")
 }
 
@@ -57,7 +57,7 @@ fn writes_data(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,
         Op::Txn(txn) => writes_data(txn),
-        Op::Range(_) | Op::Delete(_) | Op::Nothing => false,
+        Op::Range(_) | Op::Delete(_) | Op::Unset => false,
     })
 }
 
@@ -66,11 +66,11 @@ pub(super) async fn range(
     credential: Credential,
     message: pb::RangeRequest,
 ) -> Result<pb::RangeResponse, Status> {
-    let _timed = Timed::start(&node, "range", &message.key);
+    let _timer = SlowRequestTimer::start(&node, "range", &message.key);
     let serializable = message.serializable;
     let range = convert::range(message).map_err(status)?;
     check::range(&range).map_err(status)?;
-    credential.rights().read(&range.keys).map_err(status)?;
+    credential.access().check_read(&range.keys).map_err(status)?;
     if !serializable && node.is_learner() {
         return Err(status(OpError::NotSupportedForLearner));
     }
@@ -81,14 +81,14 @@ pub(super) async fn range(
         // Authorize after the barrier, and repeat the read if auth changes meanwhile, so that the permissions
         // checked are those of the state that is read.
         let caller = node.caller(&credential).await.map_err(status)?;
-        caller.read(&range.keys).map_err(status)?;
+        caller.check_read(&range.keys).map_err(status)?;
         let outcome = node.read(&range).await?;
-        if caller.unchanged() {
+        if caller.is_auth_unchanged() {
             break outcome;
         }
     };
     let mut reply = convert::range_reply(outcome);
-    node.fill(&mut reply.header);
+    node.fill_header(&mut reply.header);
     Ok(reply)
 }
 
@@ -97,11 +97,11 @@ pub(super) async fn put(
     credential: Credential,
     message: pb::PutRequest,
 ) -> Result<pb::PutResponse, Status> {
-    let _timed = Timed::start(&node, "put", &message.key);
+    let _timer = SlowRequestTimer::start(&node, "put", &message.key);
     check::put(&convert::put(message.clone())).map_err(status)?;
     let caller = node.caller(&credential).await.map_err(status)?;
     caller
-        .propose_write(&KeyRange::single(message.key.clone()))
+        .check_propose_write(&KeyRange::single(message.key.clone()))
         .map_err(status)?;
     node.check_leases(&credential, &[message.lease])
         .await
@@ -112,9 +112,9 @@ pub(super) async fn put(
     let command = LogBody::Put(message);
     let reply = node.propose_for(&caller, command).await.map_err(status)?;
     let ReplyBody::Put(mut reply) = reply else {
-        return Err(wrong_reply());
+        return Err(unexpected_reply());
     };
-    node.fill(&mut reply.header);
+    node.fill_header(&mut reply.header);
     Ok(reply)
 }
 
@@ -123,17 +123,17 @@ pub(super) async fn delete_range(
     credential: Credential,
     message: pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, Status> {
-    let _timed = Timed::start(&node, "delete_range", &message.key);
+    let _timer = SlowRequestTimer::start(&node, "delete_range", &message.key);
     let delete = convert::delete(message.clone());
     check::delete(&delete).map_err(status)?;
     let caller = node.caller(&credential).await.map_err(status)?;
-    caller.propose_write(&delete.keys).map_err(status)?;
+    caller.check_propose_write(&delete.keys).map_err(status)?;
     let command = LogBody::Delete(message);
     let reply = node.propose_for(&caller, command).await.map_err(status)?;
     let ReplyBody::Delete(mut reply) = reply else {
-        return Err(wrong_reply());
+        return Err(unexpected_reply());
     };
-    node.fill(&mut reply.header);
+    node.fill_header(&mut reply.header);
     Ok(reply)
 }
 
@@ -142,11 +142,11 @@ pub(super) async fn txn(
     credential: Credential,
     message: pb::TxnRequest,
 ) -> Result<pb::TxnResponse, Status> {
-    let compared = message.compare.first().map(|compare| compare.key.clone());
-    let _timed = Timed::start(&node, "txn", &compared.unwrap_or_default());
+    let first_compare_key = message.compare.first().map(|compare| compare.key.clone());
+    let _timer = SlowRequestTimer::start(&node, "txn", &first_compare_key.unwrap_or_default());
     let txn = convert::txn(message.clone()).map_err(status)?;
-    check::txn_within(&txn, node.config.max_txn_ops).map_err(status)?;
-    credential.rights().txn(&txn).map_err(status)?;
+    check::txn_with_limit(&txn, node.config.max_txn_ops).map_err(status)?;
+    credential.access().check_txn(&txn).map_err(status)?;
     let mut reply = if txn.is_read_only() {
         node.shared.activity.txns.inc();
         if !is_serializable(&message) {
@@ -155,19 +155,19 @@ pub(super) async fn txn(
         let outcome = loop {
             let caller = node.caller(&credential).await.map_err(status)?;
             let store = node.shared.store();
-            caller.txn(store.leases(), &txn).map_err(status)?;
+            caller.check_txn(store.leases(), &txn).map_err(status)?;
             let outcome = store.read_txn(&txn);
-            if caller.unchanged() {
+            if caller.is_auth_unchanged() {
                 break outcome;
             }
         };
         convert::txn_reply(outcome.map_err(|failure| match failure {
-            Failure::Refused(error) => status(error),
-            Failure::Storage(error) => storage_status(&error),
+            StoreFailure::Refused(error) => status(error),
+            StoreFailure::Storage(error) => storage_status(&error),
         })?)
     } else {
         let caller = node.caller(&credential).await.map_err(status)?;
-        caller.propose_txn(&txn).map_err(status)?;
+        caller.check_propose_txn(&txn).map_err(status)?;
         if writes_data(&txn) {
             node.check_leases(&credential, &leases_in(&txn))
                 .await
@@ -179,11 +179,11 @@ pub(super) async fn txn(
         let command = LogBody::Txn(message);
         let reply = node.propose_for(&caller, command).await.map_err(status)?;
         let ReplyBody::Txn(reply) = reply else {
-            return Err(wrong_reply());
+            return Err(unexpected_reply());
         };
         reply
     };
-    node.fill(&mut reply.header);
+    node.fill_header(&mut reply.header);
     Ok(reply)
 }
 
@@ -203,16 +203,16 @@ impl Kv for KvService {
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let message = request.into_inner();
         let serializable = message.serializable;
         let range = range_stream::check(message)?;
-        credential.rights().read(&range.keys).map_err(status)?;
+        credential.access().check_read(&range.keys).map_err(status)?;
         if !serializable {
             self.node.read_barrier().await.map_err(status)?;
         }
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.read(&range.keys).map_err(status)?;
+        caller.check_read(&range.keys).map_err(status)?;
         Ok(Response::new(Box::pin(range_stream::start(
             &self.node, caller, range,
         ))))
@@ -249,20 +249,20 @@ impl Kv for KvService {
         self.node.require_leader(request.metadata())?;
         let caller = self
             .node
-            .current_caller(&Credential::of(&request))
+            .current_caller(&Credential::from_request(&request))
             .await
             .map_err(status)?;
-        caller.administer().map_err(status)?;
+        caller.check_admin().map_err(status)?;
         let message = request.into_inner();
-        let compacted = message.revision;
+        let compact_revision = message.revision;
         let physical = message.physical;
         let command = LogBody::Compact(message);
         let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
         let ReplyBody::Done(revision) = reply else {
-            return Err(wrong_reply());
+            return Err(unexpected_reply());
         };
         if physical {
-            self.node.reclaimed(compacted).await.map_err(status)?;
+            self.node.wait_until_reclaimed(compact_revision).await.map_err(status)?;
         }
         Ok(Response::new(pb::CompactionResponse {
             header: self.node.header_at(revision),

@@ -12,54 +12,54 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     auth::Credential,
     lease::{lessor::Lessor, queue::PendingRenewal},
-    node::{Node, wants_leader},
+    node::{Node, requires_leader},
     state::record::{LogBody, ReplyBody},
     status::status,
 };
 
 /// Maximum number of unsent responses on one keep-alive stream.
-const REPLY_QUEUE: usize = 16;
+const REPLY_QUEUE_CAPACITY: usize = 16;
 
 /// Maximum number of renewals in flight on one stream.
-const MAX_ASKED: usize = 256;
+const MAX_IN_FLIGHT_RENEWALS: usize = 256;
 
 /// A renewal in flight: the response header, the lease id and the pending result.
-type Asked = (Option<pb::ResponseHeader>, i64, PendingRenewal);
+type InFlightRenewal = (Option<pb::ResponseHeader>, i64, PendingRenewal);
 
 /// Submits each request of a keep-alive stream to the lessor, without waiting for its result.
-async fn ask(
+async fn submit_renewals(
     node: Node,
     lessor: Lessor,
     credential: Credential,
-    mut asks: Streaming<pb::LeaseKeepAliveRequest>,
-    asked: mpsc::Sender<Asked>,
+    mut requests: Streaming<pb::LeaseKeepAliveRequest>,
+    in_flight: mpsc::Sender<InFlightRenewal>,
 ) {
-    while let Ok(Some(ask)) = asks.message().await {
+    while let Ok(Some(request)) = requests.message().await {
         // As in etcd, the header carries the revision from before the renewal.
         let header = node.header_at(node.shared.revision());
         node.shared.activity.leases_renewed.inc();
-        let renewing = match may_renew(&node, &credential, ask.id).await {
-            Ok(()) => lessor.renew(ask.id).await,
-            Err(error) => PendingRenewal::refused(error),
+        let pending = match authorize_renewal(&node, &credential, request.id).await {
+            Ok(()) => lessor.renew(request.id).await,
+            Err(error) => PendingRenewal::failed(error),
         };
-        if asked.send((header, ask.id, renewing)).await.is_err() {
+        if in_flight.send((header, request.id, pending)).await.is_err() {
             return;
         }
     }
 }
 
 /// Sends the responses in request order. The first error ends the stream.
-async fn answer(
-    mut asked: mpsc::Receiver<Asked>,
+async fn send_replies(
+    mut in_flight: mpsc::Receiver<InFlightRenewal>,
     replies: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
 ) {
-    while let Some((header, id, renewing)) = asked.recv().await {
-        let reply = match renewing.answer().await {
+    while let Some((header, id, pending)) = in_flight.recv().await {
+        let reply = match pending.wait().await {
             Ok(ttl) => Ok(pb::LeaseKeepAliveResponse { header, id, ttl }),
             Err(error) => Err(status(error)),
         };
-        let over = reply.is_err();
-        if replies.send(reply).await.is_err() || over {
+        let is_last = reply.is_err();
+        if replies.send(reply).await.is_err() || is_last {
             return;
         }
     }
@@ -87,10 +87,10 @@ impl LeaseService {
 
 /// Checks that the stream's caller may renew a lease. It runs for every renewal, because a stream can outlive
 /// permissions and tokens.
-async fn may_renew(node: &Node, credential: &Credential, id: i64) -> Result<(), OpError> {
+async fn authorize_renewal(node: &Node, credential: &Credential, id: i64) -> Result<(), OpError> {
     node.check_leases(credential, &[id]).await?;
     let caller = node.caller(credential).await?;
-    caller.renew_lease(node.shared.store().leases(), id)
+    caller.check_renew_lease(node.shared.store().leases(), id)
 }
 
 #[tonic::async_trait]
@@ -100,23 +100,23 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.known().map_err(status)?;
+        caller.check_authenticated().map_err(status)?;
         self.node.check_space_for(&credential, 0).await.map_err(status)?;
         let mut message = request.into_inner();
         if message.ttl > chainfire_core::MAX_LEASE_TTL_S {
             return Err(status(OpError::LeaseTtlTooLarge));
         }
         message.ttl = message.ttl.max(self.node.config.min_lease_ttl_s());
-        let chosen_here = message.id == 0;
+        let generate_id = message.id == 0;
         loop {
-            if chosen_here {
-                message.id = credential.rights().new_lease_id();
+            if generate_id {
+                message.id = credential.access().new_lease_id();
             }
             match self.node.propose_for(&caller, LogBody::Grant(message)).await {
                 Ok(ReplyBody::Granted(mut reply)) => {
-                    self.node.fill(&mut reply.header);
+                    self.node.fill_header(&mut reply.header);
                     return Ok(Response::new(reply));
                 }
                 Ok(_) => {
@@ -125,7 +125,7 @@ impl Lease for LeaseService {
                     ));
                 }
                 // The generated id is already in use; retry with another.
-                Err(OpError::LeaseExists) if chosen_here => {}
+                Err(OpError::LeaseExists) if generate_id => {}
                 Err(error) => return Err(status(error)),
             }
         }
@@ -136,9 +136,9 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.known().map_err(status)?;
+        caller.check_authenticated().map_err(status)?;
         let message = request.into_inner();
         self.node
             .check_leases(&credential, &[message.id])
@@ -146,7 +146,7 @@ impl Lease for LeaseService {
             .map_err(status)?;
         // Revoking a lease deletes its keys, so the caller needs write permission on all of them.
         for key in self.keys_of(message.id).unwrap_or_default() {
-            caller.propose_write(&KeyRange::single(key)).map_err(status)?;
+            caller.check_propose_write(&KeyRange::single(key)).map_err(status)?;
         }
         let command = LogBody::Revoke(message);
         let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
@@ -168,21 +168,21 @@ impl Lease for LeaseService {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
-        credential.rights().known().map_err(status)?;
-        let leader_lost = self.node.clone().leader_lost(wants_leader(request.metadata()));
-        let asks = request.into_inner();
-        let (replies, stream) = mpsc::channel(REPLY_QUEUE);
+        let credential = Credential::from_request(&request);
+        credential.access().check_known_identity().map_err(status)?;
+        let leader_lost = self.node.clone().leader_lost(requires_leader(request.metadata()));
+        let requests = request.into_inner();
+        let (replies, stream) = mpsc::channel(REPLY_QUEUE_CAPACITY);
         let node = self.node.clone();
         let lessor = self.lessor.clone();
         let stop = self.node.tasks.clone();
         self.node
             .tasks
             .spawn("lease keep-alive stream", Kind::Background, async move {
-                let (asked, answers) = mpsc::channel(MAX_ASKED);
+                let (in_flight, in_flight_rx) = mpsc::channel(MAX_IN_FLIGHT_RENEWALS);
                 tokio::select! {
                     // Pending responses are still sent after the client closes its side of the stream.
-                    () = async { tokio::join!(ask(node, lessor, credential, asks, asked), answer(answers, &replies)); } => {}
+                    () = async { tokio::join!(submit_renewals(node, lessor, credential, requests, in_flight), send_replies(in_flight_rx, &replies)); } => {}
                     () = stop.stopping() => drop(replies.try_send(Err(status(OpError::Stopped)))),
                     () = leader_lost => drop(replies.try_send(Err(status(OpError::NoLeader)))),
                     () = replies.closed() => {}
@@ -197,9 +197,9 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.known().map_err(status)?;
+        caller.check_authenticated().map_err(status)?;
         let message = request.into_inner();
         self.node
             .check_leases(&credential, &[message.id])
@@ -208,7 +208,7 @@ impl Lease for LeaseService {
         let ttl = self.lessor.remaining(message.id).await.map_err(status)?;
         // The leader's response may be newer than this member's state.
         self.node.read_barrier().await.map_err(status)?;
-        let granted = self
+        let granted_ttl = self
             .node
             .shared
             .store()
@@ -218,8 +218,8 @@ impl Lease for LeaseService {
         let mut reply = pb::LeaseTimeToLiveResponse {
             header: self.node.header(),
             id: message.id,
-            ttl: if granted.is_some() { ttl } else { -1 },
-            granted_ttl: granted.unwrap_or(0),
+            ttl: if granted_ttl.is_some() { ttl } else { -1 },
+            granted_ttl: granted_ttl.unwrap_or(0),
             keys: Vec::new(),
         };
         if message.keys {
@@ -229,9 +229,9 @@ impl Lease for LeaseService {
                 let caller = self.node.caller(&credential).await.map_err(status)?;
                 let keys = self.keys_of(message.id).unwrap_or_default();
                 for key in &keys {
-                    caller.read(&KeyRange::single(key.clone())).map_err(status)?;
+                    caller.check_read(&KeyRange::single(key.clone())).map_err(status)?;
                 }
-                if caller.unchanged() {
+                if caller.is_auth_unchanged() {
                     break keys;
                 }
             };
@@ -244,17 +244,17 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
-        credential.rights().known().map_err(status)?;
+        let credential = Credential::from_request(&request);
+        credential.access().check_known_identity().map_err(status)?;
         self.node.read_barrier().await.map_err(status)?;
         let leases = loop {
             let caller = self.node.caller(&credential).await.map_err(status)?;
             let store = self.node.shared.store();
             // As in etcd, the whole request fails if the caller may not read some key of some lease.
-            caller.see_leases(store.leases()).map_err(status)?;
-            if caller.unchanged() {
-                let all = store.leases().iter();
-                let ids = all.filter(|(id, lease)| credential.rights().lists_lease(*id, lease));
+            caller.check_list_leases(store.leases()).map_err(status)?;
+            if caller.is_auth_unchanged() {
+                let all_leases = store.leases().iter();
+                let ids = all_leases.filter(|(id, lease)| credential.access().can_list_lease(*id, lease));
                 break ids.map(|(id, _)| pb::LeaseStatus { id }).collect();
             }
         };

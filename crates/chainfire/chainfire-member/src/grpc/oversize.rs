@@ -5,7 +5,7 @@ use http::HeaderValue;
 use tonic::Status;
 
 /// The start of tonic's error message. The message size and the limit follow it.
-const OURS: &str = "Error, decoded message length too large";
+const TONIC_MESSAGE_PREFIX: &str = "Error, decoded message length too large";
 /// The `grpc-status` header value of tonic's error.
 const OUT_OF_RANGE: HeaderValue = HeaderValue::from_static("11");
 
@@ -15,25 +15,25 @@ pub(crate) async fn translate(response: Response) -> Response {
         return response;
     }
     let translated =
-        Status::from_header_map(response.headers()).and_then(|status| as_etcd_says(status.message()));
+        Status::from_header_map(response.headers()).and_then(|status| to_grpc_go_message(status.message()));
     match translated {
         Some(text) => {
-            let refusal: http::Response<tonic::body::Body> = Status::resource_exhausted(text).into_http();
-            refusal.map(axum::body::Body::new).into_response()
+            let rejection: http::Response<tonic::body::Body> = Status::resource_exhausted(text).into_http();
+            rejection.map(axum::body::Body::new).into_response()
         }
         None => response,
     }
 }
 
-fn as_etcd_says(text: &str) -> Option<String> {
+fn to_grpc_go_message(text: &str) -> Option<String> {
     let mut numbers = text
-        .strip_prefix(OURS)?
+        .strip_prefix(TONIC_MESSAGE_PREFIX)?
         .split(|c: char| !c.is_ascii_digit())
         .filter(|number| !number.is_empty());
-    let found = numbers.next()?;
+    let size = numbers.next()?;
     let limit = numbers.next()?;
     Some(format!(
-        "grpc: received message larger than max ({found} vs. {limit})"
+        "grpc: received message larger than max ({size} vs. {limit})"
     ))
 }
 
@@ -42,15 +42,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_that_refusal_is_translated() {
-        let ours =
+    fn translates_only_the_oversize_error() {
+        let tonic_message =
             "Error, decoded message length too large: found 2534266 bytes, the limit is: 2097152 bytes";
         assert_eq!(
-            as_etcd_says(ours).unwrap(),
+            to_grpc_go_message(tonic_message).unwrap(),
             "grpc: received message larger than max (2534266 vs. 2097152)"
         );
         assert_eq!(
-            as_etcd_says("etcdserver: mvcc: required revision has been compacted"),
+            to_grpc_go_message("etcdserver: mvcc: required revision has been compacted"),
             None
         );
     }

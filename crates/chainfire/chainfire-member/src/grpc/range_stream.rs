@@ -15,24 +15,24 @@ use tonic::Status;
 use crate::{auth::Caller, config::DEFAULT_REQUEST_BYTES, node::Node, state::convert, status::status};
 
 /// Maximum number of chunks buffered for a slow client.
-const PIECE_QUEUE: usize = 2;
-const PIECE_PAIRS: usize = 1024;
+const CHUNK_QUEUE_CAPACITY: usize = 2;
+const MAX_CHUNK_PAIRS: usize = 1024;
 /// A chunk ends once it reaches this size, so its last pair may exceed the limit.
-const PIECE_BYTES: usize = DEFAULT_REQUEST_BYTES;
+const TARGET_CHUNK_BYTES: usize = DEFAULT_REQUEST_BYTES;
 
-type Piece = Result<pb::RangeStreamResponse, Status>;
+type ChunkResult = Result<pb::RangeStreamResponse, Status>;
 
 /// Validates a request. Custom sort orders and revision filters are rejected with etcd's messages.
 pub(crate) fn check(message: pb::RangeRequest) -> Result<Range, Status> {
     let range = convert::range(message).map_err(status)?;
     check::range(&range).map_err(status)?;
     // As in etcd, only the natural key order is supported.
-    let as_they_lie = match range.sort_order {
+    let is_natural_order = match range.sort_order {
         SortOrder::None => true,
         SortOrder::Ascend => range.sort_target == SortTarget::Key,
         SortOrder::Descend => false,
     };
-    if !as_they_lie {
+    if !is_natural_order {
         return Err(Status::unimplemented(
             "RangeStream does not support custom sort orders",
         ));
@@ -53,96 +53,96 @@ pub(crate) fn check(message: pb::RangeRequest) -> Result<Range, Status> {
 
 /// Spawns the task that streams the range. It runs until the client has received everything or disconnects,
 /// even during shutdown.
-pub(crate) fn start(node: &Node, caller: Caller, range: Range) -> impl Stream<Item = Piece> + Send + use<> {
-    let (pieces, stream) = mpsc::channel(PIECE_QUEUE);
+pub(crate) fn start(node: &Node, caller: Caller, range: Range) -> impl Stream<Item = ChunkResult> + Send + use<> {
+    let (sender, stream) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
     let node = node.clone();
     let tasks = node.tasks.clone();
     tasks.spawn("range stream", Kind::Background, async move {
-        answer(&node, &caller, range, &pieces).await;
+        stream_chunks(&node, &caller, range, &sender).await;
         Ok(())
     });
     ReceiverStream::new(stream)
 }
 
-async fn answer(node: &Node, caller: &Caller, range: Range, pieces: &mpsc::Sender<Piece>) {
-    let mut answer = Answer {
+async fn stream_chunks(node: &Node, caller: &Caller, range: Range, sender: &mpsc::Sender<ChunkResult>) {
+    let mut cursor = RangeCursor {
         node,
-        rest: range.keys.clone(),
+        remaining_keys: range.keys.clone(),
         revision: range.revision,
-        left: u64::try_from(range.limit)
+        remaining_limit: u64::try_from(range.limit)
             .ok()
             .filter(|limit| *limit > 0)
             .unwrap_or(u64::MAX),
         range,
-        header: 0,
-        sent: 0,
+        header_revision: 0,
+        sent_pairs: 0,
     };
     loop {
         // Check after each read, so that a revoked permission ends the stream.
-        let piece = answer.next().await.and_then(|piece| {
-            caller.still_reads(&answer.range.keys).map_err(status)?;
-            Ok(piece)
+        let chunk = cursor.next().await.and_then(|chunk| {
+            caller.recheck_read(&cursor.range.keys).map_err(status)?;
+            Ok(chunk)
         });
-        let (piece, over) = match piece {
-            Ok((piece, over)) => (Ok(piece), over),
+        let (chunk, is_last) = match chunk {
+            Ok((chunk, is_last)) => (Ok(chunk), is_last),
             Err(error) => (Err(error), true),
         };
-        if pieces.send(piece).await.is_err() || over {
+        if sender.send(chunk).await.is_err() || is_last {
             return;
         }
     }
 }
 
 /// The progress of one streamed range.
-struct Answer<'a> {
+struct RangeCursor<'a> {
     node: &'a Node,
     range: Range,
     /// The part of the range that has not been sent yet.
-    rest: KeyRange,
+    remaining_keys: KeyRange,
     /// The revision at which every chunk is read. For a read of the latest revision, it is 0 or less until
     /// the first chunk pins it.
     revision: i64,
     /// The store's revision when the first chunk was read; 0 until then.
-    header: i64,
+    header_revision: i64,
     /// Number of pairs that the request's limit still allows.
-    left: u64,
-    sent: i64,
+    remaining_limit: u64,
+    sent_pairs: i64,
 }
 
-impl Answer<'_> {
+impl RangeCursor<'_> {
     /// Returns the next chunk, and whether it is the last.
     async fn next(&mut self) -> Result<(pb::RangeStreamResponse, bool), Status> {
         if self.range.count_only {
-            let counted = self.count(self.range.keys.clone()).await?;
-            self.header = counted.revision;
-            return Ok((self.last(Vec::new(), false, counted.count), true));
+            let outcome = self.count(self.range.keys.clone()).await?;
+            self.header_revision = outcome.revision;
+            return Ok((self.final_chunk(Vec::new(), false, outcome.count), true));
         }
         // A sort target without an order implies ascending order, which requires reading all pairs at once.
         if self.range.sort_target != SortTarget::Key {
             let all = self.node.read(&self.range).await?;
-            self.header = all.revision;
-            return Ok((self.last(all.kvs, all.more, all.count), true));
+            self.header_revision = all.revision;
+            return Ok((self.final_chunk(all.kvs, all.more, all.count), true));
         }
         let (kvs, more) = self.page().await?;
         let pairs = u64::try_from(kvs.len()).unwrap_or(u64::MAX);
-        self.left = self.left.saturating_sub(pairs);
-        self.sent += i64::try_from(kvs.len()).unwrap_or(0);
+        self.remaining_limit = self.remaining_limit.saturating_sub(pairs);
+        self.sent_pairs += i64::try_from(kvs.len()).unwrap_or(0);
         if let Some(last) = kvs.last() {
-            self.rest = self.rest.after(&last.key);
+            self.remaining_keys = self.remaining_keys.after(&last.key);
         }
-        if more && self.left > 0 {
+        if more && self.remaining_limit > 0 {
             let reply = pb::RangeResponse {
                 kvs: kvs.into_iter().map(convert::kv).collect(),
                 ..Default::default()
             };
-            return Ok((piece(reply), false));
+            return Ok((chunk_response(reply), false));
         }
         let unsent = if more {
-            self.count(self.rest.clone()).await?.count
+            self.count(self.remaining_keys.clone()).await?.count
         } else {
             0
         };
-        Ok((self.last(kvs, more, self.sent + unsent), true))
+        Ok((self.final_chunk(kvs, more, self.sent_pairs + unsent), true))
     }
 
     /// Counts the keys of a range at the stream's revision.
@@ -150,37 +150,37 @@ impl Answer<'_> {
         let range = Range {
             count_only: true,
             revision: self.revision,
-            ..Range::of(keys)
+            ..Range::for_keys(keys)
         };
         self.node.read(&range).await
     }
 
     /// Reads the next pairs on a blocking thread. Also returns whether more follow.
     async fn page(&mut self) -> Result<(Vec<KeyValue>, bool), Status> {
-        let limit = usize::try_from(self.left).unwrap_or(usize::MAX).min(PIECE_PAIRS);
+        let limit = usize::try_from(self.remaining_limit).unwrap_or(usize::MAX).min(MAX_CHUNK_PAIRS);
         let page = self
             .node
             .shared
             .store()
-            .page(&self.rest, self.revision, limit)
+            .page(&self.remaining_keys, self.revision, limit)
             .map_err(status)?;
-        if self.header == 0 {
-            self.header = page.now;
+        if self.header_revision == 0 {
+            self.header_revision = page.store_revision;
             if self.revision <= 0 {
-                self.revision = page.now;
+                self.revision = page.store_revision;
             }
         }
         let keys_only = self.range.keys_only;
         let fetched = self
             .node
-            .scan(move |tables| page.fetch(tables, keys_only, PIECE_BYTES));
+            .scan(move |tables| page.fetch(tables, keys_only, TARGET_CHUNK_BYTES));
         // Data at the pinned revision can only disappear through a compaction past it.
         fetched.await?.ok_or_else(|| status(OpError::Compacted))
     }
 
-    fn last(&self, kvs: Vec<KeyValue>, more: bool, count: i64) -> pb::RangeStreamResponse {
-        piece(pb::RangeResponse {
-            header: self.node.header_at(self.header),
+    fn final_chunk(&self, kvs: Vec<KeyValue>, more: bool, count: i64) -> pb::RangeStreamResponse {
+        chunk_response(pb::RangeResponse {
+            header: self.node.header_at(self.header_revision),
             kvs: kvs.into_iter().map(convert::kv).collect(),
             more,
             count,
@@ -188,7 +188,7 @@ impl Answer<'_> {
     }
 }
 
-fn piece(reply: pb::RangeResponse) -> pb::RangeStreamResponse {
+fn chunk_response(reply: pb::RangeResponse) -> pb::RangeStreamResponse {
     pb::RangeStreamResponse {
         range_response: Some(reply),
     }

@@ -8,7 +8,7 @@ use hearth_service::clock::now_s;
 
 use crate::node::Node;
 
-const SHOWN_KEY_BYTES: usize = 256;
+const MAX_LOGGED_KEY_BYTES: usize = 256;
 
 /// When each message was last logged. A slow disk delays every request, so each is logged once a second at most.
 #[derive(Default)]
@@ -18,16 +18,16 @@ pub(crate) struct Warnings {
 }
 
 /// Times a request until it is dropped, so cancelled requests are measured too.
-pub(super) struct Timed<'a> {
+pub(super) struct SlowRequestTimer<'a> {
     node: &'a Node,
     request: &'static str,
     key: Bytes,
     started: Instant,
 }
 
-impl<'a> Timed<'a> {
+impl<'a> SlowRequestTimer<'a> {
     pub(super) fn start(node: &'a Node, request: &'static str, key: &Bytes) -> Self {
-        Timed {
+        SlowRequestTimer {
             node,
             request,
             key: key.clone(),
@@ -36,7 +36,7 @@ impl<'a> Timed<'a> {
     }
 }
 
-impl Drop for Timed<'_> {
+impl Drop for SlowRequestTimer<'_> {
     fn drop(&mut self) {
         let node = self.node;
         let took = self.started.elapsed();
@@ -63,7 +63,7 @@ impl Drop for Timed<'_> {
             {
                 let key = self
                     .key
-                    .get(..SHOWN_KEY_BYTES)
+                    .get(..MAX_LOGGED_KEY_BYTES)
                     .unwrap_or(&self.key)
                     .escape_ascii();
                 tracing::warn!(?took, "expected-duration" = ?expected, request = self.request, %key, "{message}");

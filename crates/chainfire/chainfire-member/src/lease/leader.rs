@@ -5,7 +5,7 @@
 //! ```
 //! Renewals and TTL queries are answered only after a read barrier in the same term.
 //!
-//! The caller of [`SharedState::due`] proposes the returned action before calling it again, so checkpoints and their clearing
+//! The caller of [`SharedState::next_lease_action`] proposes the returned action before calling it again, so checkpoints and their clearing
 //! appear in the log in the order in which they were decided.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -22,24 +22,24 @@ use crate::state::{
 };
 
 /// Maximum number of leases that one log entry expires.
-const EXPIRE_LEASES: usize = 500;
+const MAX_LEASES_PER_EXPIRY: usize = 500;
 /// Maximum number of keys that one expiry entry deletes. A lease with more keys gets an entry of its own.
-const EXPIRE_KEYS: usize = 500;
+const MAX_KEYS_PER_EXPIRY: usize = 500;
 /// Maximum number of leases whose remaining TTL one log entry stores.
-const CHECKPOINT_LEASES: usize = 5000;
+const MAX_LEASES_PER_CHECKPOINT: usize = 5000;
 /// Minimum time between two checkpoint entries.
-const CHECKPOINT_PAUSE_MS: u64 = 1000;
+const CHECKPOINT_INTERVAL_MS: u64 = 1000;
 /// Maximum number of leases whose checkpoint one log entry clears.
-const CLEAR_LEASES: usize = 5000;
+const MAX_LEASES_PER_CLEAR: usize = 5000;
 /// Longest wait before the next step. It bounds the delay that a missed wake-up can cause.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
-/// The leader's next action on leases. After performing it, call [`SharedState::due`] again.
+/// The leader's next action on leases. After performing it, call [`SharedState::next_lease_action`] again.
 #[derive(Debug)]
 pub(crate) enum LeaseAction {
     /// Propose the expiry of these leases.
     Expire(ExpireLeases),
-    /// Propose to store or clear the remaining TTL of these leases, then call [`SharedState::checkpointed`].
+    /// Propose to store or clear the remaining TTL of these leases, then call [`SharedState::on_checkpoint_applied`].
     Checkpoint(CheckpointLeases),
     /// Nothing is due for this long, unless a lease is granted or a checkpoint needs clearing.
     Wait(Duration),
@@ -59,19 +59,19 @@ impl From<CheckpointLeases> for LogBody {
 
 /// Returns the log index of each lease's grant, so that a decision is not applied to a later lease with the
 /// same id.
-fn lives(leases: &Leases, ids: &[i64]) -> Vec<u64> {
+fn grant_indexes(leases: &Leases, ids: &[i64]) -> Vec<u64> {
     ids.iter()
-        .map(|id| leases.get(*id).map_or(0, |lease| lease.life))
+        .map(|id| leases.get(*id).map_or(0, |lease| lease.generation))
         .collect()
 }
 
 impl LeaderLeases {
     /// Builds the entry that clears the checkpoints of leases whose renewal is waiting, if there are any.
-    fn clear(&self, leases: &Leases) -> Option<CheckpointLeases> {
-        let ids: Vec<i64> = self.to_clear.iter().take(CLEAR_LEASES).copied().collect();
+    fn next_clear(&self, leases: &Leases) -> Option<CheckpointLeases> {
+        let ids: Vec<i64> = self.to_clear.iter().take(MAX_LEASES_PER_CLEAR).copied().collect();
         (!ids.is_empty()).then(|| CheckpointLeases {
             remaining_s: vec![0; ids.len()],
-            lives: lives(leases, &ids),
+            grant_indexes: grant_indexes(leases, &ids),
             ids,
             term: self.term,
         })
@@ -79,18 +79,18 @@ impl LeaderLeases {
 
     /// Builds the entry that stores the remaining TTL of the leases that are due for a checkpoint, if there
     /// are any.
-    fn checkpoint(&mut self, leases: &Leases, now_ms: u64) -> Option<CheckpointLeases> {
+    fn next_checkpoint(&mut self, leases: &Leases, now_ms: u64) -> Option<CheckpointLeases> {
         if now_ms < self.checkpoint_at_ms {
             return None;
         }
-        let due = self.timers.checkpoint(now_ms, CHECKPOINT_LEASES);
+        let due = self.timers.checkpoint(now_ms, MAX_LEASES_PER_CHECKPOINT);
         if due.is_empty() {
             return None;
         }
-        self.checkpoint_at_ms = now_ms + CHECKPOINT_PAUSE_MS;
+        self.checkpoint_at_ms = now_ms + CHECKPOINT_INTERVAL_MS;
         let (ids, remaining_s): (Vec<i64>, _) = due.into_iter().unzip();
         Some(CheckpointLeases {
-            lives: lives(leases, &ids),
+            grant_indexes: grant_indexes(leases, &ids),
             ids,
             remaining_s,
             term: self.term,
@@ -98,7 +98,7 @@ impl LeaderLeases {
     }
 
     /// The time of the next expiry or checkpoint.
-    fn next_ms(&self) -> Option<u64> {
+    fn next_due_ms(&self) -> Option<u64> {
         let checkpoint = self.timers.next_checkpoint_ms();
         let checkpoint = checkpoint.map(|at| at.max(self.checkpoint_at_ms));
         [self.timers.next_deadline_ms(), checkpoint]
@@ -130,7 +130,7 @@ impl SharedState {
     }
 
     /// Returns the next action. Expiries come first, then clears, then checkpoints.
-    pub(crate) fn due(&self) -> LeaseAction {
+    pub(crate) fn next_lease_action(&self) -> LeaseAction {
         let now_ms = self.now_ms();
         // Lock order: the store, then the timers.
         let store = self.store();
@@ -138,30 +138,30 @@ impl SharedState {
         let Some(leading) = leading.as_mut() else {
             return LeaseAction::Wait(MAX_WAIT);
         };
-        let keys = |id| store.leases().get(id).map_or(0, |lease| lease.keys.len());
-        let ids = leading.timers.expire(now_ms, EXPIRE_LEASES, EXPIRE_KEYS, keys);
+        let key_count = |id| store.leases().get(id).map_or(0, |lease| lease.keys.len());
+        let ids = leading.timers.expire(now_ms, MAX_LEASES_PER_EXPIRY, MAX_KEYS_PER_EXPIRY, key_count);
         if !ids.is_empty() {
             return LeaseAction::Expire(ExpireLeases {
-                lives: lives(store.leases(), &ids),
+                grant_indexes: grant_indexes(store.leases(), &ids),
                 term: leading.term,
                 ids,
             });
         }
-        let checkpoint = leading.clear(store.leases());
-        if let Some(checkpoint) = checkpoint.or_else(|| leading.checkpoint(store.leases(), now_ms)) {
+        let checkpoint = leading.next_clear(store.leases());
+        if let Some(checkpoint) = checkpoint.or_else(|| leading.next_checkpoint(store.leases(), now_ms)) {
             return LeaseAction::Checkpoint(checkpoint);
         }
-        let wait = leading.next_ms().map_or(MAX_WAIT, |next| {
+        let wait = leading.next_due_ms().map_or(MAX_WAIT, |next| {
             Duration::from_millis(next.saturating_sub(now_ms) + 1)
         });
         LeaseAction::Wait(wait.min(MAX_WAIT))
     }
 
     /// Makes these leases due for expiry again after the proposal failed.
-    pub(crate) fn not_expired(&self, ids: &[i64]) {
+    pub(crate) fn on_expiry_failed(&self, ids: &[i64]) {
         let now_ms = self.now_ms();
         if let Some(leading) = self.leading().as_mut() {
-            leading.timers.not_expired(ids, now_ms);
+            leading.timers.retry_expiry(ids, now_ms);
         }
     }
 
@@ -169,7 +169,7 @@ impl SharedState {
     ///
     /// A failed proposal needs no report. It may still be in the log, so its leases continue to count as
     /// checkpointed, and its clears remain due.
-    pub(crate) fn checkpointed(&self, checkpoint: &CheckpointLeases) {
+    pub(crate) fn on_checkpoint_applied(&self, checkpoint: &CheckpointLeases) {
         let mut leading = self.leading();
         let Some(leading) = leading.as_mut().filter(|leading| leading.term == checkpoint.term) else {
             return;
@@ -177,7 +177,7 @@ impl SharedState {
         for (id, remaining_s) in checkpoint.ids.iter().zip(&checkpoint.remaining_s) {
             if *remaining_s == 0 {
                 leading.to_clear.remove(id);
-                leading.timers.cleared(*id);
+                leading.timers.checkpoint_cleared(*id);
             }
         }
     }
@@ -195,8 +195,8 @@ impl SharedState {
             .as_mut()
             .filter(|leading| info.role == Role::Leader && leading.term == info.term)
             .ok_or(OpError::NotLeader)?;
-        let mut clears = false;
-        let answers = ids
+        let mut needs_clear = false;
+        let ttls = ids
             .iter()
             .map(|id| {
                 let Some(lease) = store.leases().get(*id) else {
@@ -205,32 +205,32 @@ impl SharedState {
                 match leading.timers.renew(*id, now_ms) {
                     Renewal::Renewed => Some(lease.ttl_s),
                     Renewal::Unknown => Some(0),
-                    Renewal::Stored => {
+                    Renewal::Checkpointed => {
                         leading.to_clear.insert(*id);
-                        clears = true;
+                        needs_clear = true;
                         None
                     }
                 }
             })
             .collect();
-        if clears {
+        if needs_clear {
             self.leases_changed.notify_one();
         }
-        Ok(answers)
+        Ok(ttls)
     }
 
     /// Returns a lease's remaining TTL in whole seconds, or -1 if it does not exist. The caller must pass a
     /// read barrier first.
     pub fn remaining(&self, id: i64, info: LeaderInfo) -> Result<i64, OpError> {
         let now_ms = self.now_ms();
-        let known = self.store().leases().get(id).is_some();
+        let exists = self.store().leases().get(id).is_some();
         let leading = self.leading();
         let leading = leading
             .as_ref()
             .filter(|leading| info.role == Role::Leader && leading.term == info.term)
             .ok_or(OpError::NotLeader)?;
-        let left_s = leading.timers.remaining_s(id, now_ms).filter(|_| known);
-        Ok(left_s.unwrap_or(-1))
+        let ttl_s = leading.timers.remaining_s(id, now_ms).filter(|_| exists);
+        Ok(ttl_s.unwrap_or(-1))
     }
 }
 
@@ -250,12 +250,12 @@ mod tests {
     use crate::state::{
         clock::Clock,
         machine::Machine,
-        members::{LEVEL, MembersBody, MembersEntry, RaiseLevel},
+        members::{FEATURE_LEVEL, MembersBody, MembersEntry, RaiseLevel},
         record::LogRecord,
     };
 
     /// A member whose clock and log the test controls.
-    struct World {
+    struct Fixture {
         disk: MemoryDisk,
         clock: Arc<AtomicU64>,
         machine: Machine,
@@ -263,12 +263,12 @@ mod tests {
         index: u64,
     }
 
-    impl World {
-        fn new() -> World {
+    impl Fixture {
+        fn new() -> Fixture {
             let disk = MemoryDisk::new();
             let clock = Arc::new(AtomicU64::new(0));
             let (machine, shared) = open(&disk, &clock);
-            World {
+            Fixture {
                 disk,
                 clock,
                 machine,
@@ -277,16 +277,16 @@ mod tests {
             }
         }
 
-        fn at(&self, seconds: u64) {
+        fn set_time(&self, seconds: u64) {
             self.clock.store(seconds * 1000, Ordering::Relaxed);
         }
 
         fn apply(&mut self, term: u64, body: LogBody) {
-            self.apply_at_once(term, vec![body]);
+            self.apply_batch(term, vec![body]);
         }
 
         /// Applies several entries in one batch.
-        fn apply_at_once(&mut self, term: u64, bodies: Vec<LogBody>) {
+        fn apply_batch(&mut self, term: u64, bodies: Vec<LogBody>) {
             let records: Vec<Vec<u8>> = bodies.into_iter().map(record).collect();
             let entries: Vec<Committed<'_>> = records
                 .iter()
@@ -302,9 +302,9 @@ mod tests {
         }
 
         /// Raises the cluster's feature level to this release's.
-        fn at_level(mut self) -> World {
+        fn with_current_level(mut self) -> Fixture {
             let raise = RaiseLevel {
-                level: LEVEL,
+                level: FEATURE_LEVEL,
                 members: vec![1],
             };
             let body = Some(MembersBody::Level(raise));
@@ -318,16 +318,16 @@ mod tests {
 
         /// Applies the next due checkpoint in `term`, and returns its lease ids and remaining TTLs.
         fn checkpoint(&mut self, term: u64) -> Vec<(i64, i64)> {
-            let LeaseAction::Checkpoint(checkpoint) = self.shared.due() else {
+            let LeaseAction::Checkpoint(checkpoint) = self.shared.next_lease_action() else {
                 panic!("no checkpoint is due")
             };
             self.apply(term, checkpoint.clone().into());
-            self.shared.checkpointed(&checkpoint);
+            self.shared.on_checkpoint_applied(&checkpoint);
             checkpoint.ids.into_iter().zip(checkpoint.remaining_s).collect()
         }
 
         fn expired(&self) -> Vec<i64> {
-            match self.shared.due() {
+            match self.shared.next_lease_action() {
                 LeaseAction::Expire(expire) => expire.ids,
                 _ => Vec::new(),
             }
@@ -337,7 +337,7 @@ mod tests {
             self.shared.renew(&[id], leader(term)).unwrap()[0]
         }
 
-        fn left(&self, term: u64, id: i64) -> i64 {
+        fn remaining_ttl(&self, term: u64, id: i64) -> i64 {
             self.shared.remaining(id, leader(term)).unwrap()
         }
     }
@@ -371,185 +371,185 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_an_abandoned_lease_survives_leaders_and_restarts() {
-        let mut world = World::new();
-        world.shared.begin_leading(1);
-        world.grant(1, 7, 60);
-        world.grant(1, 8, 60);
-        world.at(20);
-        assert_eq!(world.renew(1, 8), Some(60));
-        world.at(30);
-        assert_eq!(world.checkpoint(1), [(7, 30)]);
+    fn remaining_ttl_survives_leader_changes_and_restarts() {
+        let mut fixture = Fixture::new();
+        fixture.shared.begin_leading(1);
+        fixture.grant(1, 7, 60);
+        fixture.grant(1, 8, 60);
+        fixture.set_time(20);
+        assert_eq!(fixture.renew(1, 8), Some(60));
+        fixture.set_time(30);
+        assert_eq!(fixture.checkpoint(1), [(7, 30)]);
         // The leader fails at 35 s, and its successor takes over at 40 s.
-        world.at(40);
-        world.shared.begin_leading(2);
-        assert_eq!((world.left(2, 7), world.left(2, 8)), (30, 60));
-        world.at(55);
-        assert_eq!(world.checkpoint(2), [(7, 15)]);
+        fixture.set_time(40);
+        fixture.shared.begin_leading(2);
+        assert_eq!((fixture.remaining_ttl(2, 7), fixture.remaining_ttl(2, 8)), (30, 60));
+        fixture.set_time(55);
+        assert_eq!(fixture.checkpoint(2), [(7, 15)]);
         // The member restarts and immediately leads again.
-        world.machine.persist().unwrap();
-        (world.machine, world.shared) = open(&world.disk, &world.clock);
-        world.shared.begin_leading(3);
-        assert_eq!((world.left(3, 7), world.left(3, 8)), (15, 60));
-        world.at(69);
-        assert!(world.expired().is_empty());
-        world.at(70);
-        assert_eq!(world.expired(), [7]);
+        fixture.machine.persist().unwrap();
+        (fixture.machine, fixture.shared) = open(&fixture.disk, &fixture.clock);
+        fixture.shared.begin_leading(3);
+        assert_eq!((fixture.remaining_ttl(3, 7), fixture.remaining_ttl(3, 8)), (15, 60));
+        fixture.set_time(69);
+        assert!(fixture.expired().is_empty());
+        fixture.set_time(70);
+        assert_eq!(fixture.expired(), [7]);
     }
 
     #[test]
-    fn an_owner_that_comes_back_is_answered_when_nothing_is_stored_any_more() {
-        let mut world = World::new();
-        world.shared.begin_leading(1);
-        world.grant(1, 7, 60);
-        world.at(45);
-        assert_eq!(world.checkpoint(1), [(7, 15)]);
-        world.at(50);
-        assert_eq!(world.renew(1, 7), None, "the checkpoint must be cleared first");
-        assert_eq!(world.checkpoint(1), [(7, 0)]);
-        assert_eq!(world.renew(1, 7), Some(60));
+    fn renewal_waits_until_the_checkpoint_is_cleared() {
+        let mut fixture = Fixture::new();
+        fixture.shared.begin_leading(1);
+        fixture.grant(1, 7, 60);
+        fixture.set_time(45);
+        assert_eq!(fixture.checkpoint(1), [(7, 15)]);
+        fixture.set_time(50);
+        assert_eq!(fixture.renew(1, 7), None, "the checkpoint must be cleared first");
+        assert_eq!(fixture.checkpoint(1), [(7, 0)]);
+        assert_eq!(fixture.renew(1, 7), Some(60));
         // The renewal promised the lease until 110 s, so no later leader may expire it earlier.
-        world.at(52);
-        world.shared.begin_leading(2);
-        world.at(109);
-        assert_eq!(world.left(2, 7), 3);
-        assert!(world.expired().is_empty());
+        fixture.set_time(52);
+        fixture.shared.begin_leading(2);
+        fixture.set_time(109);
+        assert_eq!(fixture.remaining_ttl(2, 7), 3);
+        assert!(fixture.expired().is_empty());
     }
 
     #[test]
-    fn an_expiry_does_not_end_the_next_lease_with_the_same_id() {
-        let mut world = World::new().at_level();
-        world.shared.begin_leading(1);
-        world.grant(1, 7, 10);
-        world.at(10);
-        let LeaseAction::Expire(expire) = world.shared.due() else {
+    fn expiry_does_not_revoke_a_later_lease_with_the_same_id() {
+        let mut fixture = Fixture::new().with_current_level();
+        fixture.shared.begin_leading(1);
+        fixture.grant(1, 7, 10);
+        fixture.set_time(10);
+        let LeaseAction::Expire(expire) = fixture.shared.next_lease_action() else {
             panic!("expected an expiry")
         };
         // Before the expiry is applied, the owner revokes the lease and grants a new one with the same id.
-        world.apply_at_once(1, vec![revoke(7), grant(7, 10), expire.into()]);
-        assert!(world.shared.store().leases().get(7).is_some());
+        fixture.apply_batch(1, vec![revoke(7), grant(7, 10), expire.into()]);
+        assert!(fixture.shared.store().leases().get(7).is_some());
         // The new lease has its full TTL, even after a restart.
-        (world.machine, world.shared) = open(&world.disk, &world.clock);
-        world.shared.begin_leading(1);
-        assert_eq!(world.left(1, 7), 10);
-        world.at(20);
-        let LeaseAction::Expire(expire) = world.shared.due() else {
+        (fixture.machine, fixture.shared) = open(&fixture.disk, &fixture.clock);
+        fixture.shared.begin_leading(1);
+        assert_eq!(fixture.remaining_ttl(1, 7), 10);
+        fixture.set_time(20);
+        let LeaseAction::Expire(expire) = fixture.shared.next_lease_action() else {
             panic!("expected an expiry")
         };
-        world.apply(1, expire.into());
-        assert!(world.shared.store().leases().is_empty());
+        fixture.apply(1, expire.into());
+        assert!(fixture.shared.store().leases().is_empty());
     }
 
     #[test]
-    fn a_lease_that_is_granted_again_in_the_same_round_runs_out_too() {
-        let mut world = World::new();
-        world.shared.begin_leading(1);
-        world.grant(1, 7, 10);
-        world.at(5);
-        world.apply_at_once(1, vec![revoke(7), grant(7, 10)]);
-        assert_eq!(world.left(1, 7), 10);
-        world.at(14);
-        assert!(world.expired().is_empty());
-        world.at(15);
-        assert_eq!(world.expired(), [7]);
+    fn lease_revoked_and_granted_in_one_batch_still_expires() {
+        let mut fixture = Fixture::new();
+        fixture.shared.begin_leading(1);
+        fixture.grant(1, 7, 10);
+        fixture.set_time(5);
+        fixture.apply_batch(1, vec![revoke(7), grant(7, 10)]);
+        assert_eq!(fixture.remaining_ttl(1, 7), 10);
+        fixture.set_time(14);
+        assert!(fixture.expired().is_empty());
+        fixture.set_time(15);
+        assert_eq!(fixture.expired(), [7]);
     }
 
     #[test]
-    fn the_clock_of_a_deposed_leader_decides_nothing() {
-        let mut world = World::new();
-        world.shared.begin_leading(1);
-        world.grant(1, 7, 10);
+    fn decisions_of_a_deposed_leader_are_ignored() {
+        let mut fixture = Fixture::new();
+        fixture.shared.begin_leading(1);
+        fixture.grant(1, 7, 10);
         // The leader was paused for twice the lease's TTL, and another member now leads term 2.
-        world.at(20);
-        let LeaseAction::Expire(expire) = world.shared.due() else {
+        fixture.set_time(20);
+        let LeaseAction::Expire(expire) = fixture.shared.next_lease_action() else {
             panic!("expected an expiry on the deposed leader's clock")
         };
-        world.apply(2, expire.into());
+        fixture.apply(2, expire.into());
         let stale = CheckpointLeases {
             ids: vec![7],
             remaining_s: vec![1],
-            lives: Vec::new(),
+            grant_indexes: Vec::new(),
             term: 1,
         };
-        world.apply(2, stale.into());
-        let lease = world.shared.store().leases().get(7).cloned().unwrap();
+        fixture.apply(2, stale.into());
+        let lease = fixture.shared.store().leases().get(7).cloned().unwrap();
         assert_eq!((lease.ttl_s, lease.remaining_s), (10, 0));
-        assert_eq!(world.shared.renew(&[7], leader(2)), Err(OpError::NotLeader));
+        assert_eq!(fixture.shared.renew(&[7], leader(2)), Err(OpError::NotLeader));
         let follower = LeaderInfo {
             role: Role::Follower,
             ..leader(1)
         };
-        assert_eq!(world.shared.renew(&[7], follower), Err(OpError::NotLeader));
-        assert_eq!(world.shared.remaining(7, follower), Err(OpError::NotLeader));
-        assert_eq!(world.shared.renew(&[9], leader(1)), Ok(vec![Some(0)]));
+        assert_eq!(fixture.shared.renew(&[7], follower), Err(OpError::NotLeader));
+        assert_eq!(fixture.shared.remaining(7, follower), Err(OpError::NotLeader));
+        assert_eq!(fixture.shared.renew(&[9], leader(1)), Ok(vec![Some(0)]));
     }
 
     #[test]
-    fn thousands_of_leases_end_in_bounded_entries() {
-        let mut world = World::new();
-        world.shared.begin_leading(1);
-        (1..=1200).for_each(|id| world.grant(1, id, 5));
-        world.at(5);
+    fn mass_expiry_is_split_into_bounded_entries() {
+        let mut fixture = Fixture::new();
+        fixture.shared.begin_leading(1);
+        (1..=1200).for_each(|id| fixture.grant(1, id, 5));
+        fixture.set_time(5);
         let mut entries = Vec::new();
-        while let LeaseAction::Expire(expire) = world.shared.due() {
+        while let LeaseAction::Expire(expire) = fixture.shared.next_lease_action() {
             entries.push(expire.ids.len());
-            world.apply(1, expire.into());
+            fixture.apply(1, expire.into());
         }
-        assert_eq!(entries, [EXPIRE_LEASES, EXPIRE_LEASES, 200]);
-        assert!(world.shared.store().leases().is_empty());
+        assert_eq!(entries, [MAX_LEASES_PER_EXPIRY, MAX_LEASES_PER_EXPIRY, 200]);
+        assert!(fixture.shared.store().leases().is_empty());
     }
 
     #[test]
     fn a_checkpoint_does_not_shorten_the_next_lease_with_the_same_id() {
-        let mut world = World::new().at_level();
-        world.shared.begin_leading(1);
-        world.grant(1, 7, 60);
-        world.grant(1, 8, 60);
-        world.at(30);
-        let LeaseAction::Checkpoint(checkpoint) = world.shared.due() else {
+        let mut fixture = Fixture::new().with_current_level();
+        fixture.shared.begin_leading(1);
+        fixture.grant(1, 7, 60);
+        fixture.grant(1, 8, 60);
+        fixture.set_time(30);
+        let LeaseAction::Checkpoint(checkpoint) = fixture.shared.next_lease_action() else {
             panic!("no checkpoint is due")
         };
-        world.apply_at_once(1, vec![revoke(7), grant(7, 60), checkpoint.into()]);
-        world.shared.begin_leading(2);
-        assert_eq!(world.left(2, 7), 60);
-        assert_eq!(world.left(2, 8), 30);
+        fixture.apply_batch(1, vec![revoke(7), grant(7, 60), checkpoint.into()]);
+        fixture.shared.begin_leading(2);
+        assert_eq!(fixture.remaining_ttl(2, 7), 60);
+        assert_eq!(fixture.remaining_ttl(2, 8), 30);
     }
 
     #[test]
     fn only_a_clear_of_the_current_term_allows_renewals_again() {
-        let mut world = World::new().at_level();
-        world.shared.begin_leading(1);
-        world.grant(1, 7, 60);
-        world.at(30);
-        assert_eq!(world.checkpoint(1), [(7, 30)]);
-        world.shared.begin_leading(2);
+        let mut fixture = Fixture::new().with_current_level();
+        fixture.shared.begin_leading(1);
+        fixture.grant(1, 7, 60);
+        fixture.set_time(30);
+        assert_eq!(fixture.checkpoint(1), [(7, 30)]);
+        fixture.shared.begin_leading(2);
         let earlier_clear = CheckpointLeases {
             ids: vec![7],
             remaining_s: vec![0],
-            lives: Vec::new(),
+            grant_indexes: Vec::new(),
             term: 1,
         };
-        world.shared.checkpointed(&earlier_clear);
-        assert_eq!(world.renew(2, 7), None);
-        assert_eq!(world.shared.remaining(7, leader(1)), Err(OpError::NotLeader));
+        fixture.shared.on_checkpoint_applied(&earlier_clear);
+        assert_eq!(fixture.renew(2, 7), None);
+        assert_eq!(fixture.shared.remaining(7, leader(1)), Err(OpError::NotLeader));
 
-        assert_eq!(world.checkpoint(2), [(7, 0)]);
-        assert_eq!(world.renew(2, 7), Some(60));
-        world.shared.begin_leading(3);
-        assert_eq!(world.left(3, 7), 60);
+        assert_eq!(fixture.checkpoint(2), [(7, 0)]);
+        assert_eq!(fixture.renew(2, 7), Some(60));
+        fixture.shared.begin_leading(3);
+        assert_eq!(fixture.remaining_ttl(3, 7), 60);
     }
 
     #[test]
-    fn an_ending_lease_is_not_renewed_and_a_former_leader_ends_none() {
-        let mut world = World::new();
-        world.shared.begin_leading(1);
-        world.grant(1, 7, 5);
-        world.grant(1, 8, 6);
-        world.at(5);
-        assert_eq!(world.expired(), [7]);
-        assert_eq!(world.renew(1, 7), Some(0));
-        world.shared.end_leading();
-        world.at(6);
-        assert!(world.expired().is_empty());
+    fn expiring_lease_is_not_renewed_and_a_former_leader_expires_nothing() {
+        let mut fixture = Fixture::new();
+        fixture.shared.begin_leading(1);
+        fixture.grant(1, 7, 5);
+        fixture.grant(1, 8, 6);
+        fixture.set_time(5);
+        assert_eq!(fixture.expired(), [7]);
+        assert_eq!(fixture.renew(1, 7), Some(0));
+        fixture.shared.end_leading();
+        fixture.set_time(6);
+        assert!(fixture.expired().is_empty());
     }
 }

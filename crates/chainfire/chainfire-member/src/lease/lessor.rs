@@ -17,19 +17,19 @@ use tokio::{
 
 use crate::lease::queue::{RenewalRequest, Renewals};
 use crate::{
-    lease::leader::LeaseAction, node::Node, peer::wire::LeaseRemainingRequest, state::members::MEMBER_ENTRIES,
+    lease::leader::LeaseAction, node::Node, peer::wire::LeaseRemainingRequest, state::members::MEMBER_ENTRIES_LEVEL,
 };
 
 /// Longest pause between two expiry entries. The pause lets other writes through.
 const MAX_EXPIRE_PAUSE: Duration = Duration::from_millis(50);
 /// Delay after a failed proposal.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a lease request keeps trying to reach the leader.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const LEADER_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one request to the leader.
-pub(super) const ATTEMPT: Duration = Duration::from_secs(2);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between attempts.
-pub(super) const PAUSE: Duration = Duration::from_millis(100);
+pub(super) const ATTEMPT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves lease renewals and TTL queries on any member, forwarding them to the leader when necessary.
 #[derive(Clone)]
@@ -41,8 +41,8 @@ pub(crate) struct Lessor {
 impl Lessor {
     /// Returns the lessor and the queue to pass to [`Lessor::renew_in_batches`].
     pub(crate) fn new(node: Node) -> (Lessor, Renewals) {
-        let (renewals, to_renew) = Renewals::channel();
-        (Lessor { node, renewals }, to_renew)
+        let (renewals, queue) = Renewals::channel();
+        (Lessor { node, renewals }, queue)
     }
 
     /// Runs the lease timers whenever this member is the leader, until shutdown.
@@ -58,7 +58,7 @@ impl Lessor {
                 }
             };
             // Keep the timers for the whole term, because proposals in flight rely on their state.
-            let deposed = leader.wait_for(|now| (now.role, now.term) != (info.role, info.term));
+            let deposed = leader.wait_for(|latest| (latest.role, latest.term) != (info.role, info.term));
             tokio::select! {
                 () = self.node.tasks.stopping() => return,
                 () = lead => {}
@@ -73,7 +73,7 @@ impl Lessor {
         // terms.
         while let Err(error) = self.node.read_barrier().await {
             tracing::debug!(%error, "the new leader waits for its barrier");
-            sleep(PAUSE).await;
+            sleep(ATTEMPT_INTERVAL).await;
         }
         self.node.shared.begin_leading(term);
         loop {
@@ -89,25 +89,25 @@ impl Lessor {
     async fn step(&self) -> Duration {
         let shared = &self.node.shared;
         let started = Instant::now();
-        match shared.due() {
+        match shared.next_lease_action() {
             LeaseAction::Wait(wait) => wait,
             LeaseAction::Expire(expire) => {
                 if let Err(error) = self.node.propose(expire.clone().into()).await {
                     tracing::warn!(%error, leases = expire.ids.len(), "cannot revoke expired leases yet");
-                    shared.not_expired(&expire.ids);
-                    return RETRY_PAUSE;
+                    shared.on_expiry_failed(&expire.ids);
+                    return PROPOSAL_RETRY_DELAY;
                 }
                 // Pause for as long as the proposal took, to let other writes through.
                 started.elapsed().min(MAX_EXPIRE_PAUSE)
             }
             // A member that runs an earlier release cannot apply checkpoint entries and would stop.
-            LeaseAction::Checkpoint(_) if shared.members().level() < MEMBER_ENTRIES => RETRY_PAUSE,
+            LeaseAction::Checkpoint(_) if shared.members().level() < MEMBER_ENTRIES_LEVEL => PROPOSAL_RETRY_DELAY,
             LeaseAction::Checkpoint(checkpoint) => {
                 if let Err(error) = self.node.propose(checkpoint.clone().into()).await {
                     tracing::warn!(%error, leases = checkpoint.ids.len(), "cannot checkpoint the remaining TTL of leases");
-                    return RETRY_PAUSE;
+                    return PROPOSAL_RETRY_DELAY;
                 }
-                shared.checkpointed(&checkpoint);
+                shared.on_checkpoint_applied(&checkpoint);
                 Duration::ZERO
             }
         }
@@ -116,31 +116,31 @@ impl Lessor {
     /// Returns a lease's remaining TTL in whole seconds as the leader sees it, or -1 if the lease does not
     /// exist.
     pub(crate) async fn remaining(&self, id: i64) -> Result<i64, OpError> {
-        let end = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         loop {
             let outcome = match self.node.leader_info().leader {
                 None => Err(OpError::NoLeader),
-                Some(leader) if leader == self.node.id => self.remaining_here(id).await,
-                Some(leader) => self.ask_remaining(leader, id).await,
+                Some(leader) if leader == self.node.id => self.remaining_as_leader(id).await,
+                Some(leader) => self.request_remaining(leader, id).await,
             };
             match outcome {
                 Ok(ttl_s) => return Ok(ttl_s),
-                Err(_) if Instant::now() < end => sleep(PAUSE).await,
+                Err(_) if Instant::now() < deadline => sleep(ATTEMPT_INTERVAL).await,
                 Err(_) => return Err(OpError::NoLeader),
             }
         }
     }
 
-    async fn ask_remaining(&self, leader: NodeId, id: i64) -> Result<i64, OpError> {
+    async fn request_remaining(&self, leader: NodeId, id: i64) -> Result<i64, OpError> {
         let mut peer = self.node.peers.get(leader).ok_or(OpError::NoLeader)?;
         let request = LeaseRemainingRequest { id };
-        match timeout(ATTEMPT, peer.lease_remaining(request)).await {
+        match timeout(ATTEMPT_TIMEOUT, peer.lease_remaining(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner().ttl_s),
             Ok(Err(_)) | Err(_) => Err(OpError::NotLeader),
         }
     }
 
-    pub(crate) async fn remaining_here(&self, id: i64) -> Result<i64, OpError> {
+    pub(crate) async fn remaining_as_leader(&self, id: i64) -> Result<i64, OpError> {
         self.node.read_barrier().await?;
         self.node.shared.remaining(id, self.node.leader_info())
     }
@@ -149,7 +149,7 @@ impl Lessor {
     ///
     /// One read barrier for the whole batch proves that this member still leads. A deposed leader must not
     /// promise time that its successor does not know about.
-    pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<Option<i64>>, OpError> {
+    pub(crate) async fn renew_as_leader(&self, ids: &[i64]) -> Result<Vec<Option<i64>>, OpError> {
         self.node.read_barrier().await?;
         self.node.shared.renew(ids, self.node.leader_info())
     }

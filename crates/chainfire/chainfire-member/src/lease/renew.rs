@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::lease::lessor::{ATTEMPT, Lessor, PATIENCE, PAUSE};
+use crate::lease::lessor::{ATTEMPT_TIMEOUT, Lessor, LEADER_RETRY_TIMEOUT, ATTEMPT_INTERVAL};
 use crate::lease::queue::{PendingRenewal, RenewalRequest, Renewals};
 use crate::peer::wire::RenewLeasesRequest;
 
@@ -19,49 +19,49 @@ use crate::peer::wire::RenewLeasesRequest;
 pub(crate) const MAX_RENEWALS: usize = 4096;
 /// Minimum time between two batches, because every read barrier involves all members. On an idle member, a
 /// renewal is sent immediately.
-const GATHER: Duration = Duration::from_millis(20);
+const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Several batches run concurrently, so that one waiting for a checkpoint to be cleared does not block the
 /// others.
-const BATCHES: usize = 4;
+const MAX_CONCURRENT_BATCHES: usize = 4;
 /// The TTL value in the leader's response that tells the peer to retry the renewal.
-const AGAIN: i64 = -1;
+const RETRY_TTL: i64 = -1;
 
 impl Lessor {
     /// Queues the renewal of a lease for the next batch.
     pub(crate) async fn renew(&self, id: i64) -> PendingRenewal {
-        let (done, answer) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         // If the queue is closed, the request is dropped and the renewal resolves to `Stopped`.
-        let _ = self.renewals.send(RenewalRequest { id, done }).await;
-        PendingRenewal(answer)
+        let _ = self.renewals.send(RenewalRequest { id, result_tx }).await;
+        PendingRenewal(result_rx)
     }
 
     /// Processes the queue in batches until shutdown.
     pub(crate) async fn renew_in_batches(&self, mut renewals: Renewals) {
-        let slots = Arc::new(Semaphore::new(BATCHES));
-        let mut next = Instant::now();
+        let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_BATCHES));
+        let mut next_batch_at = Instant::now();
         loop {
             let mut batch = Vec::new();
-            let taken = tokio::select! {
-                taken = renewals.0.recv_many(&mut batch, MAX_RENEWALS) => taken,
+            let received_count = tokio::select! {
+                received_count = renewals.0.recv_many(&mut batch, MAX_RENEWALS) => received_count,
                 () = self.node.tasks.stopping() => return,
             };
             let Ok(slot) = slots.clone().acquire_owned().await else {
                 return;
             };
-            if taken == 0 {
+            if received_count == 0 {
                 return;
             }
             // Skip the timer if the deadline has passed, because it would still wait for the next millisecond
             // tick.
-            if Instant::now() < next {
-                sleep_until(next).await;
+            if Instant::now() < next_batch_at {
+                sleep_until(next_batch_at).await;
             }
-            next = Instant::now() + GATHER;
+            next_batch_at = Instant::now() + MIN_BATCH_INTERVAL;
             // Include the requests that arrived while waiting.
             while batch.len() < MAX_RENEWALS
-                && let Ok(ask) = renewals.0.try_recv()
+                && let Ok(request) = renewals.0.try_recv()
             {
-                batch.push(ask);
+                batch.push(request);
             }
             let lessor = self.clone();
             self.node
@@ -74,63 +74,63 @@ impl Lessor {
         }
     }
 
-    /// Sends a batch to the current leader, and retries until every renewal has a result or [`PATIENCE`] has
+    /// Sends a batch to the current leader, and retries until every renewal has a result or [`LEADER_RETRY_TIMEOUT`] has
     /// elapsed.
     async fn renew_batch(&self, mut batch: Vec<RenewalRequest>) {
-        let end = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         loop {
-            let ids: Vec<i64> = batch.iter().map(|ask| ask.id).collect();
-            let answers = match self.node.leader_info().leader {
+            let ids: Vec<i64> = batch.iter().map(|request| request.id).collect();
+            let ttls = match self.node.leader_info().leader {
                 None => Err(OpError::NoLeader),
                 // A partitioned leader is slow to notice, so its barrier can block for longer than a caller
                 // should wait.
-                Some(leader) if leader == self.node.id => timeout(PATIENCE, self.renew_here(&ids))
+                Some(leader) if leader == self.node.id => timeout(LEADER_RETRY_TIMEOUT, self.renew_as_leader(&ids))
                     .await
                     .unwrap_or(Err(OpError::NotLeader)),
-                Some(leader) => self.renew_at(leader, ids).await,
+                Some(leader) => self.forward_to_leader(leader, ids).await,
             };
-            if let Ok(answers) = answers {
-                let mut open = Vec::new();
-                for (ask, answer) in batch.into_iter().zip(answers) {
-                    match answer {
+            if let Ok(ttls) = ttls {
+                let mut unresolved = Vec::new();
+                for (request, ttl) in batch.into_iter().zip(ttls) {
+                    match ttl {
                         // The requester may have gone away.
-                        Some(ttl_s) => drop(ask.done.send(Ok(ttl_s))),
-                        None => open.push(ask),
+                        Some(ttl_s) => drop(request.result_tx.send(Ok(ttl_s))),
+                        None => unresolved.push(request),
                     }
                 }
-                batch = open;
+                batch = unresolved;
             }
             if batch.is_empty() {
                 return;
             }
-            if Instant::now() >= end {
-                for ask in batch {
-                    let _ = ask.done.send(Err(OpError::NoLeader));
+            if Instant::now() >= deadline {
+                for request in batch {
+                    let _ = request.result_tx.send(Err(OpError::NoLeader));
                 }
                 return;
             }
-            sleep(PAUSE).await;
+            sleep(ATTEMPT_INTERVAL).await;
         }
     }
 
-    async fn renew_at(&self, leader: NodeId, ids: Vec<i64>) -> Result<Vec<Option<i64>>, OpError> {
+    async fn forward_to_leader(&self, leader: NodeId, ids: Vec<i64>) -> Result<Vec<Option<i64>>, OpError> {
         let mut peer = self.node.peers.get(leader).ok_or(OpError::NoLeader)?;
-        let asked = ids.len();
-        let mut known = self.node.leader.clone();
-        let answer = tokio::select! {
-            answer = timeout(ATTEMPT, peer.renew_leases(RenewLeasesRequest { ids })) => answer,
+        let lease_count = ids.len();
+        let mut leader_changes = self.node.leader.clone();
+        let response = tokio::select! {
+            response = timeout(ATTEMPT_TIMEOUT, peer.renew_leases(RenewLeasesRequest { ids })) => response,
             // A stopped leader never responds, so switch to its successor as soon as one is known.
-            _ = known.wait_for(|info| info.leader != Some(leader)) => return Err(OpError::NotLeader),
+            _ = leader_changes.wait_for(|info| info.leader != Some(leader)) => return Err(OpError::NotLeader),
         };
-        match answer {
+        match response {
             Ok(Ok(reply)) => {
-                let answers = reply.into_inner().ttl_s;
-                if answers.len() != asked {
+                let ttls = reply.into_inner().ttl_s;
+                if ttls.len() != lease_count {
                     return Err(OpError::NotLeader);
                 }
-                Ok(answers
+                Ok(ttls
                     .into_iter()
-                    .map(|ttl_s| (ttl_s != AGAIN).then_some(ttl_s))
+                    .map(|ttl_s| (ttl_s != RETRY_TTL).then_some(ttl_s))
                     .collect())
             }
             Ok(Err(_)) | Err(_) => Err(OpError::NotLeader),
@@ -139,10 +139,10 @@ impl Lessor {
 
     /// Handles a batch that another member has forwarded to the leader.
     pub(crate) async fn renew_for_peer(&self, ids: &[i64]) -> Result<Vec<i64>, OpError> {
-        let answers = self.renew_here(ids).await?;
-        Ok(answers
+        let ttls = self.renew_as_leader(ids).await?;
+        Ok(ttls
             .into_iter()
-            .map(|answer| answer.unwrap_or(AGAIN))
+            .map(|ttl| ttl.unwrap_or(RETRY_TTL))
             .collect())
     }
 }

@@ -15,18 +15,18 @@ use crate::{
     config::{Chainfire, Config, InitialState},
     error::ServerError,
     incarnation,
-    peer::{dialer::Dialer, outbox::Refusal, wire::JoinRequest},
-    state::members::LEVEL,
+    peer::{dialer::Dialer, outbox::PeerRejection, wire::JoinRequest},
+    state::members::FEATURE_LEVEL,
 };
 
 /// Metadata key under which a rejection carries the cluster's name, including its incarnation.
-const CLUSTER_NAME: &str = "chainfire-cluster-name";
+const CLUSTER_NAME_KEY: &str = "chainfire-cluster-name";
 
 /// Builds the rejection of a join request that has the wrong cluster id.
-pub(crate) fn refusal(own: &Chainfire) -> Status {
-    let mut status = Refusal::Cluster.status();
-    if let Ok(name) = own.cluster.parse() {
-        status.metadata_mut().insert(CLUSTER_NAME, name);
+pub(crate) fn cluster_mismatch_status(settings: &Chainfire) -> Status {
+    let mut status = PeerRejection::WrongCluster.to_status();
+    if let Ok(name) = settings.cluster.parse() {
+        status.metadata_mut().insert(CLUSTER_NAME_KEY, name);
     }
     status
 }
@@ -34,36 +34,36 @@ pub(crate) fn refusal(own: &Chainfire) -> Status {
 /// If this member has no data and is about to join a cluster, fetches and stores that cluster's incarnation.
 pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Result<(), ServerError> {
     let directory = &config.service.data_dir;
-    let own = &config.chainfire;
+    let settings = &config.chainfire;
     let path = directory.join(incarnation::FILE);
     let has_data = path.exists()
         || MemberFile::read(directory)?.is_some()
         || identity::has_log(&directory.join(begin::LOG_DIR));
-    if own.initial_cluster_state != InitialState::Existing || has_data {
+    if settings.initial_cluster_state != InitialState::Existing || has_data {
         return Ok(());
     }
     // A request without a cluster id is always rejected, and the rejection names the incarnation.
     let request = JoinRequest {
-        token: join::token(own.join_token_file.as_deref())?,
+        token: join::read_token(settings.join_token_file.as_deref())?,
         ..JoinRequest::default()
     };
-    for member in own.members.iter().filter(|member| member.name != own.member) {
-        let Err(status) = join::ask_one(&member.peer, dialer, &request).await else {
+    for member in settings.members.iter().filter(|member| member.name != settings.member) {
+        let Err(status) = join::send_request(&member.peer, dialer, &request).await else {
             continue;
         };
         let Some(name) = status
             .metadata()
-            .get(CLUSTER_NAME)
+            .get(CLUSTER_NAME_KEY)
             .and_then(|name| name.to_str().ok())
         else {
             continue;
         };
-        let learned = name
-            .strip_prefix(&own.cluster)
+        let cluster_incarnation = name
+            .strip_prefix(&settings.cluster)
             .and_then(|rest| rest.strip_prefix('#'));
-        if let Some(learned) = learned.filter(|learned| incarnation::is_valid(learned)) {
-            begin::folder(directory)?;
-            durable::write(&path, learned.as_bytes(), 0o666)
+        if let Some(cluster_incarnation) = cluster_incarnation.filter(|cluster_incarnation| incarnation::is_valid(cluster_incarnation)) {
+            begin::ensure_dir(directory)?;
+            durable::write(&path, cluster_incarnation.as_bytes(), 0o666)
                 .map_err(|source| ServerError::Incarnation { path, source })?;
         }
         break;
@@ -76,41 +76,41 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
 /// That is the case when the member was removed, or the cluster was restored without it, and it was then
 /// added again.
 pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, ServerError> {
-    let own = &config.chainfire;
+    let settings = &config.chainfire;
     let file = MemberFile::read(&config.service.data_dir)?;
-    let Some(file) = file.filter(|_| own.initial_cluster_state == InitialState::Existing) else {
+    let Some(file) = file.filter(|_| settings.initial_cluster_state == InitialState::Existing) else {
         return Ok(false);
     };
-    let as_before = JoinRequest {
-        address: join::own_address(own),
+    let old_member_request = JoinRequest {
+        address: join::own_address(settings),
         member: file.id,
         cluster: file.cluster,
-        level: LEVEL,
+        level: FEATURE_LEVEL,
         ..JoinRequest::default()
     };
-    for member in own.members.iter().filter(|member| member.name != own.member) {
-        let Err(status) = join::ask_one(&member.peer, dialer, &as_before).await else {
+    for member in settings.members.iter().filter(|member| member.name != settings.member) {
+        let Err(status) = join::send_request(&member.peer, dialer, &old_member_request).await else {
             continue;
         };
         let name = status
             .metadata()
-            .get(CLUSTER_NAME)
+            .get(CLUSTER_NAME_KEY)
             .and_then(|name| name.to_str().ok());
-        let cluster = match (Refusal::of(&status), name) {
-            (Some(Refusal::Removed), _) => file.cluster,
-            (Some(Refusal::Cluster), Some(name)) => Chainfire {
+        let cluster = match (PeerRejection::from_status(&status), name) {
+            (Some(PeerRejection::Removed), _) => file.cluster,
+            (Some(PeerRejection::WrongCluster), Some(name)) => Chainfire {
                 cluster: name.to_owned(),
-                ..own.clone()
+                ..settings.clone()
             }
             .cluster_id(),
             _ => continue,
         };
-        let as_new = JoinRequest {
+        let new_member_request = JoinRequest {
             member: 0,
             cluster,
-            ..as_before.clone()
+            ..old_member_request.clone()
         };
-        if join::ask_one(&member.peer, dialer, &as_new).await.is_ok() {
+        if join::send_request(&member.peer, dialer, &new_member_request).await.is_ok() {
             return Ok(true);
         }
     }

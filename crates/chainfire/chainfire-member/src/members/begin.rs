@@ -16,13 +16,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::members::{
     identity::{self, MemberFile},
-    join::{self, Known},
+    join::{self, KnownIds},
 };
 use crate::{
     config::{Chainfire, Config, InitialState},
     error::ServerError,
     node::Node,
-    peer::{dialer::Dialer, outbox::Refusal},
+    peer::{dialer::Dialer, outbox::PeerRejection},
 };
 
 /// Directory of the Raft log, relative to the data directory.
@@ -32,19 +32,19 @@ pub const STATE_DIR: &str = "state";
 /// How many election timeouts a removed member keeps voting. An election starts within two; four leave time
 /// for a second election.
 const CONFIRMATION_ELECTION_TIMEOUTS: u32 = 4;
-const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
+const CONFIRMATION_PING_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A member's persistent identity.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Begun {
+pub(crate) struct MemberIdentity {
     pub(crate) file: MemberFile,
     /// The random id that identifies this copy of the Raft log.
     pub(crate) disk: u64,
 }
 
 /// Durably creates a directory if it does not exist.
-pub(crate) fn folder(path: &Path) -> Result<(), ServerError> {
-    durable::create_dir_all(path, durable::DEFAULT_DIR).map_err(|source| ServerError::Folder {
+pub(crate) fn ensure_dir(path: &Path) -> Result<(), ServerError> {
+    durable::create_dir_all(path, durable::DEFAULT_DIR_MODE).map_err(|source| ServerError::DataDir {
         path: path.to_owned(),
         source,
     })
@@ -52,15 +52,15 @@ pub(crate) fn folder(path: &Path) -> Result<(), ServerError> {
 
 /// Loads this member's identity, creating it on the first start. A joining member gets its id from the
 /// cluster.
-pub(crate) async fn begin(config: &Config, dialer: &Dialer) -> Result<Begun, ServerError> {
+pub(crate) async fn load_identity(config: &Config, dialer: &Dialer) -> Result<MemberIdentity, ServerError> {
     let data_dir = &config.service.data_dir;
     let chainfire = &config.chainfire;
     let log_dir = data_dir.join(LOG_DIR);
-    folder(data_dir)?;
+    ensure_dir(data_dir)?;
     let file = match MemberFile::read(data_dir)? {
         Some(file) => file,
         None => {
-            let file = first(chainfire, dialer, identity::has_log(&log_dir)).await?;
+            let file = initial_identity(chainfire, dialer, identity::has_log(&log_dir)).await?;
             file.write(data_dir)?;
             file
         }
@@ -74,17 +74,17 @@ pub(crate) async fn begin(config: &Config, dialer: &Dialer) -> Result<Begun, Ser
             cluster: chainfire.cluster.clone(),
         });
     }
-    folder(&log_dir)?;
-    let disk = identity::disk(&log_dir)?;
-    Ok(Begun { file, disk })
+    ensure_dir(&log_dir)?;
+    let disk = identity::load_or_create_disk_id(&log_dir)?;
+    Ok(MemberIdentity { file, disk })
 }
 
 /// Chooses the identity when there is no member file: on the first start, or after an upgrade from a release
 /// that did not write the file.
-async fn first(config: &Chainfire, dialer: &Dialer, has_log: bool) -> Result<MemberFile, ServerError> {
+async fn initial_identity(config: &Chainfire, dialer: &Dialer, has_log: bool) -> Result<MemberFile, ServerError> {
     let joined = config.initial_cluster_state == InitialState::Existing && !has_log;
     let id = if joined {
-        join::ask(config, dialer, Known { id: 0, disk: 0 }).await?.id
+        join::join_cluster(config, dialer, KnownIds { id: 0, disk: 0 }).await?.id
     } else {
         config.node_id(&config.member)
     };
@@ -97,8 +97,8 @@ async fn first(config: &Chainfire, dialer: &Dialer, has_log: bool) -> Result<Mem
 }
 
 /// Returns the initial Raft voters if this member founds the cluster, and none if it joins one.
-pub(crate) fn initial(config: &Chainfire, begun: &Begun) -> Vec<Peer> {
-    if begun.file.joined {
+pub(crate) fn initial_peers(config: &Chainfire, member_identity: &MemberIdentity) -> Vec<Peer> {
+    if member_identity.file.joined {
         return Vec::new();
     }
     let peer = |member: &crate::config::Member| Peer {
@@ -109,36 +109,36 @@ pub(crate) fn initial(config: &Chainfire, begun: &Begun) -> Vec<Peer> {
 }
 
 /// Fetches the ids and addresses of all members from the cluster.
-pub(crate) async fn others(
+pub(crate) async fn fetch_members(
     config: &Config,
     dialer: &Dialer,
-    begun: &Begun,
+    member_identity: &MemberIdentity,
 ) -> Result<Vec<(NodeId, String)>, ServerError> {
-    let known = Known {
-        id: begun.file.id,
-        disk: begun.disk,
+    let ids = KnownIds {
+        id: member_identity.file.id,
+        disk: member_identity.disk,
     };
-    let joined = join::ask(&config.chainfire, dialer, known).await;
-    if matches!(joined, Err(ServerError::Removed)) {
-        removed(begun.file, &config.service.data_dir)?;
+    let result = join::join_cluster(&config.chainfire, dialer, ids).await;
+    if matches!(result, Err(ServerError::Removed)) {
+        persist_removal(member_identity.file, &config.service.data_dir)?;
     }
-    Ok(joined?.members)
+    Ok(result?.members)
 }
 
 /// Runs until shutdown. Fails if this member is removed, or if the cluster knows it with a different disk id.
-pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), ServerError> {
-    let mut final_refusal = node.peers.final_refusal();
+pub(crate) async fn watch_for_removal(node: &Node, file: MemberFile) -> Result<(), ServerError> {
+    let mut final_refusal = node.peers.fatal_rejection();
     let mut membership = node.membership.clone();
-    let out = async {
+    let removal = async {
         loop {
             // The membership is empty until the first snapshot arrives, which does not mean removal.
-            let in_it = {
+            let is_member = {
                 let members = membership.borrow_and_update();
                 members.members.is_empty() || members.get(node.id).is_some()
             };
-            if !in_it && node.shared.members().is_removed(node.id) {
+            if !is_member && node.shared.members().is_removed(node.id) {
                 await_confirmation(node).await;
-                return Refusal::Removed;
+                return PeerRejection::Removed;
             }
             if membership.changed().await.is_err() {
                 std::future::pending::<()>().await;
@@ -147,16 +147,16 @@ pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), Serve
     };
     let refusal = tokio::select! {
         () = node.tasks.stopping() => return Ok(()),
-        refusal = out => refusal,
+        refusal = removal => refusal,
         refused = final_refusal.wait_for(Option::is_some) => match refused.ok().and_then(|refused| *refused) {
             Some(refusal) => refusal,
             None => return Ok(()),
         },
     };
-    if refusal == Refusal::Disk {
+    if refusal == PeerRejection::DiskChanged {
         return Err(ServerError::LostDisk);
     }
-    removed(file, &node.data_dir)?;
+    persist_removal(file, &node.data_dir)?;
     Err(ServerError::Removed)
 }
 
@@ -165,15 +165,15 @@ pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), Serve
 /// The leader may fail while only this member knows that the removal is committed. The others then need its
 /// vote to elect a new leader.
 async fn await_confirmation(node: &Node) {
-    let end = Instant::now() + node.config.election_timeout() * CONFIRMATION_ELECTION_TIMEOUTS;
-    while Instant::now() < end {
+    let deadline = Instant::now() + node.config.election_timeout() * CONFIRMATION_ELECTION_TIMEOUTS;
+    while Instant::now() < deadline {
         node.peers.ping();
-        sleep(CONFIRMATION_PAUSE).await;
+        sleep(CONFIRMATION_PING_INTERVAL).await;
     }
 }
 
 /// Persists the removal, so that the member cannot start again with this data.
-fn removed(file: MemberFile, data_dir: &Path) -> Result<(), ServerError> {
+fn persist_removal(file: MemberFile, data_dir: &Path) -> Result<(), ServerError> {
     let file = MemberFile {
         removed: true,
         ..file

@@ -15,10 +15,10 @@ use axum::{
 use chainfire_core::OpError;
 use tokio::time::{sleep, timeout};
 
-use super::learner::{is_etcd_call, refusal};
-use crate::{node::Node, state::members::LEVEL};
+use super::learner::{is_etcd_call, error_response};
+use crate::{node::Node, state::members::FEATURE_LEVEL};
 
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Node {
     /// Whether the member has the cluster's state. Once true, it stays true until the process exits.
@@ -26,32 +26,32 @@ impl Node {
         *self.caught_up.borrow()
     }
 
-    pub async fn until_has_state(&self) {
+    pub async fn wait_for_state(&self) {
         // The sender lives as long as `self`.
         let _ = self.caught_up.subscribe().wait_for(|done| *done).await;
     }
 
     fn is_published(&self) -> bool {
-        self.shared.members().disk(self.id) == Some(self.peers.own().disk)
+        self.shared.members().disk(self.id) == Some(self.peers.identity().disk)
     }
 
-    pub async fn until_published(&self) {
+    pub async fn wait_until_published(&self) {
         while !self.is_published() {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Waits until the member has the cluster's state, then admits clients.
 pub(crate) async fn run(node: &Node) {
-    let cannot_publish = || node.shared.members().level() < LEVEL;
+    let cannot_publish = || node.shared.members().level() < FEATURE_LEVEL;
     let barrier = async {
         while !(cannot_publish() && node.read_barrier().await.is_ok() && cannot_publish()) {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
-        () = node.until_published() => {}
+        () = node.wait_until_published() => {}
         () = barrier => {}
     }
     node.caught_up.send_replace(true);
@@ -63,11 +63,11 @@ pub(crate) async fn require_state(State(node): State<Node>, request: Request, ne
     if !node.has_state() && is_etcd_call(request.uri().path()) {
         let fails_fast = request.headers().contains_key("hasleader") && node.leader_info().leader.is_none();
         if fails_fast
-            || timeout(node.config.leader_patience(), node.until_has_state())
+            || timeout(node.config.leader_wait_timeout(), node.wait_for_state())
                 .await
                 .is_err()
         {
-            return refusal(OpError::NoLeader);
+            return error_response(OpError::NoLeader);
         }
     }
     next.run(request).await

@@ -13,9 +13,9 @@ use tokio::{
 use crate::{
     members::{
         publish,
-        rules::{Seen, View},
+        rules::{MemberStatus, LeaderView},
     },
-    state::members::MEMBER_ENTRIES,
+    state::members::MEMBER_ENTRIES_LEVEL,
 };
 use crate::{
     node::{GROUP, Node},
@@ -25,8 +25,8 @@ use crate::{
 };
 
 /// How long a change waits for a leader, or for an earlier change to finish.
-const PATIENCE: Duration = Duration::from_secs(7);
-const PAUSE: Duration = Duration::from_millis(100);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(7);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A requested membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum Change {
 
 /// The result of a successful membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Changed {
+pub struct ChangeOutcome {
     /// The member that was added, removed, updated or promoted.
     pub id: NodeId,
     /// The membership after the change.
@@ -48,51 +48,51 @@ pub struct Changed {
 
 /// Performs membership changes. Clones share one lock.
 #[derive(Clone)]
-pub struct Changer {
+pub struct MembershipChanger {
     node: Node,
     /// Held from validation until the change is applied, so that two changes cannot both pass against the
     /// same membership.
-    turn: Arc<Mutex<()>>,
+    change_lock: Arc<Mutex<()>>,
 }
 
-impl Changer {
-    pub fn new(node: Node) -> Changer {
-        Changer {
+impl MembershipChanger {
+    pub fn new(node: Node) -> MembershipChanger {
+        MembershipChanger {
             node,
-            turn: Arc::default(),
+            change_lock: Arc::default(),
         }
     }
 
     /// Performs a change on the current leader. `Timeout` means that the outcome is unknown; a validation
     /// error means that nothing changed.
-    pub async fn change(&self, change: &Change) -> Result<Changed, OpError> {
-        let end = Instant::now() + PATIENCE;
+    pub async fn change(&self, change: &Change) -> Result<ChangeOutcome, OpError> {
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let outcome = match self.node.leader_info().leader {
                 None => Err(OpError::NoLeader),
-                Some(leader) if leader == self.node.id => self.change_here(change).await,
-                Some(leader) => self.forward(leader, change, end).await,
+                Some(leader) if leader == self.node.id => self.change_as_leader(change).await,
+                Some(leader) => self.forward(leader, change, deadline).await,
             };
             match outcome {
-                Err(OpError::NoLeader | OpError::NotLeader) if Instant::now() < end => sleep(PAUSE).await,
+                Err(OpError::NoLeader | OpError::NotLeader) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
                 Err(OpError::NotLeader) => return Err(OpError::NoLeader),
                 outcome => return outcome,
             }
         }
     }
 
-    async fn forward(&self, leader: NodeId, change: &Change, end: Instant) -> Result<Changed, OpError> {
+    async fn forward(&self, leader: NodeId, change: &Change, deadline: Instant) -> Result<ChangeOutcome, OpError> {
         let mut peer = self.node.peers.get(leader).ok_or(OpError::NoLeader)?;
         let call = peer.change_members(to_wire(change));
-        match timeout_at(end + PATIENCE, call).await {
+        match timeout_at(deadline + CHANGE_TIMEOUT, call).await {
             Ok(Ok(reply)) => {
-                let changed = from_reply(reply.into_inner())?;
+                let change_outcome = from_reply(reply.into_inner())?;
                 // Catch up so that the client's next read on this member sees the change. The change has
                 // taken effect even if the barrier fails.
                 if let Err(error) = self.node.read_barrier().await {
                     tracing::info!(%error, "the membership changed, but this member may not have applied it yet");
                 }
-                Ok(changed)
+                Ok(change_outcome)
             }
             Ok(Err(error)) => {
                 tracing::warn!(%error, "the leader did not confirm the membership change");
@@ -103,11 +103,11 @@ impl Changer {
     }
 
     /// Validates and proposes a change. Fails with `NotLeader` unless this member is the leader.
-    pub(crate) async fn change_here(&self, change: &Change) -> Result<Changed, OpError> {
-        let _turn = self.turn.lock().await;
-        let end = Instant::now() + PATIENCE;
+    pub(crate) async fn change_as_leader(&self, change: &Change) -> Result<ChangeOutcome, OpError> {
+        let _turn = self.change_lock.lock().await;
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
         if let Change::Remove(id) = change {
-            self.stop_waiting_for(*id, end).await?;
+            self.raise_level_without(*id, deadline).await?;
         }
         loop {
             // The barrier confirms leadership and ensures that the local membership is current.
@@ -115,19 +115,19 @@ impl Changer {
             let view = self.view().await?;
             self.check(&view, change)?;
             if *change == Change::Remove(view.leader) {
-                return Err(self.step_aside(&view).await);
+                return Err(self.transfer_leadership(&view).await);
             }
-            let (id, raft) = self.for_raft(change);
-            let why = match self.node.raft.conf_change(GROUP, raft).await {
+            let (id, conf_change) = self.to_conf_change(change);
+            let cause = match self.node.raft.conf_change(GROUP, conf_change).await {
                 Ok(members) => {
                     tracing::info!(?change, id = %format!("{id:x}"), members = members.members.len(), "membership changed");
-                    return Ok(Changed { id, members });
+                    return Ok(ChangeOutcome { id, members });
                 }
-                Err(why) => why,
+                Err(cause) => cause,
             };
-            match why {
-                ConfChangeError::Pending | ConfChangeError::Dropped if Instant::now() < end => {
-                    sleep(PAUSE).await
+            match cause {
+                ConfChangeError::Pending | ConfChangeError::Dropped if Instant::now() < deadline => {
+                    sleep(RETRY_INTERVAL).await
                 }
                 ConfChangeError::NotLeader { .. } => return Err(OpError::NotLeader),
                 ConfChangeError::Pending | ConfChangeError::Dropped | ConfChangeError::Unknown => {
@@ -135,7 +135,7 @@ impl Changer {
                 }
                 ConfChangeError::Stopped | ConfChangeError::NoGroup(_) => return Err(OpError::Stopped),
                 ConfChangeError::IsLeader | ConfChangeError::Invalid(_) => {
-                    tracing::warn!(?change, error = %why, "Raft rejected a membership change that passed validation");
+                    tracing::warn!(?change, error = %cause, "Raft rejected a membership change that passed validation");
                     return Err(OpError::MemberNotFound);
                 }
             }
@@ -146,8 +146,8 @@ impl Changer {
     ///
     /// A new cluster has no feature level, and accepts no membership change, until all its initial members
     /// have responded. Without this step, an initial member that never starts could not be removed.
-    async fn stop_waiting_for(&self, id: NodeId, end: Instant) -> Result<(), OpError> {
-        let has_level = || self.node.shared.members().level() >= MEMBER_ENTRIES;
+    async fn raise_level_without(&self, id: NodeId, deadline: Instant) -> Result<(), OpError> {
+        let has_level = || self.node.shared.members().level() >= MEMBER_ENTRIES_LEVEL;
         if has_level()
             || !self
                 .view()
@@ -159,16 +159,16 @@ impl Changer {
             return Ok(());
         }
         let members = self.node.membership.borrow().clone();
-        publish::raise(&self.node, &members, Some(id)).await;
+        publish::try_raise_level(&self.node, &members, Some(id)).await;
         // Wait for the other members to publish themselves, after which they count as started.
-        while has_level() && self.view().await?.may_remove(id).is_err() && Instant::now() < end {
-            sleep(PAUSE).await;
+        while has_level() && self.view().await?.check_remove(id).is_err() && Instant::now() < deadline {
+            sleep(RETRY_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Builds the leader's view of the members.
-    async fn view(&self) -> Result<View, OpError> {
+    async fn view(&self) -> Result<LeaderView, OpError> {
         let raft = self.node.raft.status(GROUP).await.ok_or(OpError::Stopped)?;
         if raft.leader.leader != Some(self.node.id) {
             return Err(OpError::NotLeader);
@@ -176,13 +176,13 @@ impl Changer {
         let table = self.node.shared.members();
         let members = raft.membership.members.into_iter().map(|member| {
             let progress = raft.progress.iter().find(|progress| progress.id == member.id);
-            let own = member.id == self.node.id;
-            Seen {
+            let is_self = member.id == self.node.id;
+            MemberStatus {
                 id: member.id,
                 started: table.disk(member.id).is_some(),
-                active: own || progress.is_some_and(|progress| progress.active),
+                active: is_self || progress.is_some_and(|progress| progress.active),
                 matched: match progress {
-                    _ if own => raft.last_index,
+                    _ if is_self => raft.last_index,
                     Some(progress) => progress.matched,
                     None => 0,
                 },
@@ -190,30 +190,30 @@ impl Changer {
                 learner: member.learner,
             }
         });
-        Ok(View {
+        Ok(LeaderView {
             leader: self.node.id,
             members: members.collect(),
-            last: raft.last_index,
+            last_index: raft.last_index,
             tuning: self.node.tuning,
         })
     }
 
-    fn check(&self, view: &View, change: &Change) -> Result<(), OpError> {
+    fn check(&self, view: &LeaderView, change: &Change) -> Result<(), OpError> {
         // Below this level, a member that runs an earlier release would not record the change.
-        if self.node.shared.members().level() < MEMBER_ENTRIES {
+        if self.node.shared.members().level() < MEMBER_ENTRIES_LEVEL {
             return Err(OpError::MemberNotEnoughStarted);
         }
         match change {
-            Change::Add { address, learner } => view.may_add(address, *learner),
-            Change::Remove(id) => view.may_remove(*id),
-            Change::Update { id, address } => view.may_update(*id, address),
-            Change::Promote(id) => view.may_promote(*id),
+            Change::Add { address, learner } => view.check_add(address, *learner),
+            Change::Remove(id) => view.check_remove(*id),
+            Change::Update { id, address } => view.check_update(*id, address),
+            Change::Promote(id) => view.check_promote(*id),
         }
     }
 
     /// Transfers leadership, because a leader cannot remove itself. On success it returns `NotLeader`, so
     /// that the removal is retried on the new leader.
-    async fn step_aside(&self, view: &View) -> OpError {
+    async fn transfer_leadership(&self, view: &LeaderView) -> OpError {
         let Some(to) = view.successor() else {
             return OpError::Unhealthy;
         };
@@ -225,7 +225,7 @@ impl Changer {
         }
     }
 
-    fn for_raft(&self, change: &Change) -> (NodeId, ConfChange) {
+    fn to_conf_change(&self, change: &Change) -> (NodeId, ConfChange) {
         match change {
             Change::Add { address, learner } => {
                 let id = self.fresh_id();
@@ -307,19 +307,19 @@ pub(crate) fn addresses(members: &Membership) -> Vec<MemberAddress> {
 }
 
 /// Converts an outcome to its wire form. An error is sent as its index in `error::TABLE`.
-pub(crate) fn to_reply(outcome: Result<Changed, OpError>) -> ChangeMembersReply {
+pub(crate) fn to_reply(outcome: Result<ChangeOutcome, OpError>) -> ChangeMembersReply {
     match outcome {
-        Ok(changed) => ChangeMembersReply {
+        Ok(change_outcome) => ChangeMembersReply {
             refused: None,
-            member: changed.id,
-            members: addresses(&changed.members),
+            member: change_outcome.id,
+            members: addresses(&change_outcome.members),
         },
         Err(refusal) => {
-            let place = error::TABLE.iter().position(|(row, _, _)| *row == refusal);
+            let error_index = error::TABLE.iter().position(|(row, _, _)| *row == refusal);
             ChangeMembersReply {
                 refused: Some(
-                    place
-                        .and_then(|place| u32::try_from(place).ok())
+                    error_index
+                        .and_then(|error_index| u32::try_from(error_index).ok())
                         .unwrap_or(u32::MAX),
                 ),
                 ..ChangeMembersReply::default()
@@ -328,16 +328,16 @@ pub(crate) fn to_reply(outcome: Result<Changed, OpError>) -> ChangeMembersReply 
     }
 }
 
-fn from_reply(reply: ChangeMembersReply) -> Result<Changed, OpError> {
-    if let Some(place) = reply.refused {
-        return Err(crate::state::record::ReplyBody::error(place));
+fn from_reply(reply: ChangeMembersReply) -> Result<ChangeOutcome, OpError> {
+    if let Some(error_index) = reply.refused {
+        return Err(crate::state::record::ReplyBody::error(error_index));
     }
     let member = |member: MemberAddress| raft_host::Member {
         id: member.id,
         address: member.address,
         learner: member.learner,
     };
-    Ok(Changed {
+    Ok(ChangeOutcome {
         id: reply.member,
         members: Membership {
             members: reply.members.into_iter().map(member).collect(),
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_and_outcomes_cross_the_wire() {
+    fn changes_and_outcomes_round_trip() {
         let address = || "https://a:1".to_owned();
         let changes = [
             Change::Add {
@@ -369,14 +369,14 @@ mod tests {
             assert_eq!(from_wire(to_wire(&change)), Some(change));
         }
         assert_eq!(from_wire(ChangeMembersRequest { change: None }), None);
-        let changed = Changed {
+        let change_outcome = ChangeOutcome {
             id: 7,
             members: Membership::initial(&[Peer {
                 id: 7,
                 address: address(),
             }]),
         };
-        assert_eq!(from_reply(to_reply(Ok(changed.clone()))), Ok(changed));
+        assert_eq!(from_reply(to_reply(Ok(change_outcome.clone()))), Ok(change_outcome));
         for (refusal, _, _) in error::TABLE {
             assert_eq!(from_reply(to_reply(Err(*refusal))), Err(*refusal));
         }

@@ -10,21 +10,21 @@ use tokio::time::Instant;
 
 use crate::members::{
     publish::hello,
-    slow_disk::{Follower, slow, successor},
+    slow_disk::{Follower, slow_median, successor},
 };
 use crate::node::{GROUP, Node};
 
 /// How often the leader checks its fsync latency.
-const PERIOD: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time between two transfers by the same member.
-const LEAST_PAUSE: Duration = Duration::from_secs(60);
+const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Waits for shutdown, then transfers leadership to the most up-to-date voter, so that the cluster need not
 /// wait for an election timeout. Failed transfers are retried until `timeout` has elapsed.
-pub(crate) async fn at_stop(node: &Node, patience: Duration) {
+pub(crate) async fn transfer_at_shutdown(node: &Node, timeout: Duration) {
     node.tasks.stopping().await;
-    let end = Instant::now() + patience;
-    while node.leads() && Instant::now() < end {
+    let deadline = Instant::now() + timeout;
+    while node.is_leader() && Instant::now() < deadline {
         let Some(raft) = node.raft.status(GROUP).await else {
             return;
         };
@@ -32,12 +32,12 @@ pub(crate) async fn at_stop(node: &Node, patience: Duration) {
             .progress
             .iter()
             .filter(|progress| progress.active && raft.membership.voters().any(|voter| voter == progress.id));
-        let Some(to) = voters.max_by_key(|progress| progress.matched) else {
+        let Some(target) = voters.max_by_key(|progress| progress.matched) else {
             // No other voter is active.
             return;
         };
-        let name = format!("{:x}", to.id);
-        match node.raft.transfer_leader(GROUP, to.id).await {
+        let name = format!("{:x}", target.id);
+        match node.raft.transfer_leader(GROUP, target.id).await {
             Ok(()) => tracing::info!("to" = name, "transferred leadership before shutdown"),
             Err(error) => tracing::warn!("to" = name, %error, "cannot transfer leadership yet"),
         }
@@ -46,28 +46,28 @@ pub(crate) async fn at_stop(node: &Node, patience: Duration) {
 
 /// Monitors the leader's disk latency until shutdown.
 pub(crate) async fn run(node: &Node) {
-    let mut last: Option<Instant> = None;
+    let mut last_transfer: Option<Instant> = None;
     loop {
         tokio::select! {
             () = node.tasks.stopping() => return,
-            () = next_tick(PERIOD) => {}
+            () = next_tick(CHECK_INTERVAL) => {}
         }
-        if !node.leads() || last.is_some_and(|last| last.elapsed() < LEAST_PAUSE) {
+        if !node.is_leader() || last_transfer.is_some_and(|last_transfer| last_transfer.elapsed() < MIN_TRANSFER_INTERVAL) {
             continue;
         }
-        if look(node).await {
-            last = Some(Instant::now());
+        if transfer_if_slow(node).await {
+            last_transfer = Some(Instant::now());
         }
     }
 }
 
 /// Transfers leadership if this member's disk is slow and a suitable follower exists. Returns whether a
 /// transfer was attempted.
-async fn look(node: &Node) -> bool {
+async fn transfer_if_slow(node: &Node) -> bool {
     let Some(raft) = node.raft.status(GROUP).await else {
         return false;
     };
-    let Some(median) = slow(&raft.fsyncs) else {
+    let Some(median) = slow_median(&raft.fsyncs) else {
         return false;
     };
     let mut followers = Vec::new();
@@ -83,7 +83,7 @@ async fn look(node: &Node) -> bool {
             p99: Duration::from_micros(hello.fsync_p99_us),
         });
     }
-    let Some(to) = successor(&raft.fsyncs, raft.last_index, &followers) else {
+    let Some(target) = successor(&raft.fsyncs, raft.last_index, &followers) else {
         tracing::warn!(
             median_ms = median.as_millis(),
             "this leader's disk is slow, but no follower is fit to take over"
@@ -92,11 +92,11 @@ async fn look(node: &Node) -> bool {
     };
     tracing::warn!(
         median_ms = median.as_millis(),
-        "to" = %format!("{:x}", to.id),
-        p99_ms = to.p99.as_millis(),
+        "to" = %format!("{:x}", target.id),
+        p99_ms = target.p99.as_millis(),
         "transferring leadership: this member's disk is slow (median of recent log syncs)"
     );
-    if let Err(error) = node.raft.transfer_leader(GROUP, to.id).await {
+    if let Err(error) = node.raft.transfer_leader(GROUP, target.id).await {
         tracing::warn!(%error, "cannot transfer leadership");
     }
     true

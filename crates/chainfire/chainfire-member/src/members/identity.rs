@@ -42,13 +42,13 @@ impl MemberFile {
                 ))),
             },
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(ServerError::Folder { path, source }),
+            Err(source) => Err(ServerError::DataDir { path, source }),
         }
     }
 
     /// Writes the file durably.
     pub fn write(&self, data_dir: &Path) -> Result<(), ServerError> {
-        replace(data_dir, MEMBER_FILE, &self.text())
+        write_durably(data_dir, MEMBER_FILE, &self.text())
     }
 
     fn text(&self) -> String {
@@ -76,7 +76,7 @@ impl MemberFile {
 }
 
 /// Returns the disk id stored beside the Raft log, generating it on first use. The id is never 0.
-pub(crate) fn disk(log_dir: &Path) -> Result<u64, ServerError> {
+pub(crate) fn load_or_create_disk_id(log_dir: &Path) -> Result<u64, ServerError> {
     let path = log_dir.join(DISK_FILE);
     match std::fs::read_to_string(&path) {
         Ok(text) => u64::from_str_radix(text.trim(), 16)
@@ -90,10 +90,10 @@ pub(crate) fn disk(log_dir: &Path) -> Result<u64, ServerError> {
             }),
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let disk = rand::random::<u64>().max(1);
-            replace(log_dir, DISK_FILE, &format!("{disk:x}\n"))?;
+            write_durably(log_dir, DISK_FILE, &format!("{disk:x}\n"))?;
             Ok(disk)
         }
-        Err(source) => Err(ServerError::Folder { path, source }),
+        Err(source) => Err(ServerError::DataDir { path, source }),
     }
 }
 
@@ -101,14 +101,14 @@ pub(crate) fn disk(log_dir: &Path) -> Result<u64, ServerError> {
 pub(crate) fn has_log(log_dir: &Path) -> bool {
     std::fs::read_dir(log_dir).is_ok_and(|mut entries| {
         entries.any(|entry| {
-            entry.is_ok_and(|entry| entry.path().extension().is_some_and(|end| end == "raftlog"))
+            entry.is_ok_and(|entry| entry.path().extension().is_some_and(|suffix| suffix == "raftlog"))
         })
     })
 }
 
-fn replace(dir: &Path, name: &str, text: &str) -> Result<(), ServerError> {
+fn write_durably(dir: &Path, name: &str, text: &str) -> Result<(), ServerError> {
     let path: PathBuf = dir.join(name);
-    durable::write(&path, text.as_bytes(), 0o666).map_err(|source| ServerError::Folder {
+    durable::write(&path, text.as_bytes(), 0o666).map_err(|source| ServerError::DataDir {
         path: path.clone(),
         source,
     })
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_files_come_back_and_damage_is_told() {
+    fn files_round_trip_and_corruption_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(MemberFile::read(dir.path()).unwrap(), None);
         let file = MemberFile {
@@ -130,8 +130,8 @@ mod tests {
         };
         file.write(dir.path()).unwrap();
         assert_eq!(MemberFile::read(dir.path()).unwrap(), Some(file));
-        let first = disk(dir.path()).unwrap();
-        assert_eq!(disk(dir.path()).unwrap(), first);
+        let first = load_or_create_disk_id(dir.path()).unwrap();
+        assert_eq!(load_or_create_disk_id(dir.path()).unwrap(), first);
         assert!(!has_log(dir.path()));
         std::fs::write(dir.path().join(MEMBER_FILE), "id = 7\n").unwrap();
         assert!(
@@ -141,7 +141,7 @@ mod tests {
                 .contains("malformed")
         );
         std::fs::write(dir.path().join(DISK_FILE), "0\n").unwrap();
-        assert!(disk(dir.path()).unwrap_err().to_string().contains("malformed"));
+        assert!(load_or_create_disk_id(dir.path()).unwrap_err().to_string().contains("malformed"));
     }
 
     #[test]
@@ -172,7 +172,7 @@ mod tests {
             std::fs::write(dir.path().join(name), b"\xff").unwrap();
         }
         MemberFile::read(dir.path()).unwrap_err();
-        disk(dir.path()).unwrap_err();
+        load_or_create_disk_id(dir.path()).unwrap_err();
         crate::incarnation::read(dir.path()).unwrap_err();
     }
 }

@@ -19,30 +19,30 @@ use crate::{
     node::Node,
     peer::{
         dialer::Dialer,
-        outbox::{MAX_FRAME_BYTES, Refusal},
+        outbox::{MAX_FRAME_BYTES, PeerRejection},
         wire::{JoinReply, JoinRequest, peer_client::PeerClient},
     },
 };
 use crate::{
     members::{adopt, change::addresses, urls},
-    state::members::{LEVEL, MemberTable},
+    state::members::{FEATURE_LEVEL, MemberTable},
 };
 
 /// How long a joining member retries before it gives up.
-const PATIENCE: Duration = Duration::from_secs(20);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The shorter timeout that applies when a member responds that this one has not been added.
-const NOT_ADDED_PATIENCE: Duration = Duration::from_secs(3);
+const NOT_ADDED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between rounds of requests to all members.
-const PAUSE: Duration = Duration::from_millis(500);
-const ATTEMPT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Handles a join request from another member.
-pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, Status> {
+pub(crate) fn handle_request(node: &Node, request: &JoinRequest) -> Result<JoinReply, Status> {
     if let Some(expected) = &node.config.join_token_sha256 {
         check_token(expected, &request.token)?;
     }
     if request.cluster != node.config.cluster_id() {
-        return Err(adopt::refusal(&node.config));
+        return Err(adopt::cluster_mismatch_status(&node.config));
     }
     let table = node.shared.members();
     let members = node.membership.borrow().clone();
@@ -59,31 +59,31 @@ fn admit(request: &JoinRequest, table: &MemberTable, members: &Membership) -> Re
         )));
     }
     if table.is_removed(request.member) {
-        return Err(Refusal::Removed.status());
+        return Err(PeerRejection::Removed.to_status());
     }
-    let found = members.members.iter().find(|member| {
+    let matching_member = members.members.iter().find(|member| {
         (request.member == 0 || member.id == request.member)
             && urls::overlap(&member.address, &request.address)
     });
-    let Some(found) = found else {
+    let Some(matching_member) = matching_member else {
         return Err(Status::not_found(format!(
             "no member with the peer address {} was added",
             request.address
         )));
     };
-    if table.disk(found.id).is_some_and(|disk| disk != request.disk) {
-        return Err(Refusal::Disk.status());
+    if table.disk(matching_member.id).is_some_and(|disk| disk != request.disk) {
+        return Err(PeerRejection::DiskChanged.to_status());
     }
     Ok(JoinReply {
-        member: found.id,
+        member: matching_member.id,
         members: addresses(members),
     })
 }
 
 fn check_token(expected_sha256: &str, token: &str) -> Result<(), Status> {
     let expected = hex::decode(expected_sha256).unwrap_or_default();
-    let found = Sha256::digest(token.as_bytes());
-    if bool::from(expected.as_slice().ct_eq(found.as_slice())) {
+    let actual = Sha256::digest(token.as_bytes());
+    if bool::from(expected.as_slice().ct_eq(actual.as_slice())) {
         return Ok(());
     }
     Err(Status::unauthenticated(
@@ -93,7 +93,7 @@ fn check_token(expected_sha256: &str, token: &str) -> Result<(), Status> {
 
 /// The cluster's response to a successful join.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Joined {
+pub(crate) struct JoinOutcome {
     pub(crate) id: NodeId,
     /// All members and their addresses.
     pub(crate) members: Vec<(NodeId, String)>,
@@ -101,80 +101,80 @@ pub(crate) struct Joined {
 
 /// The ids that the joining member already has. 0 means not assigned yet.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Known {
+pub(crate) struct KnownIds {
     pub(crate) id: NodeId,
     pub(crate) disk: u64,
 }
 
 /// Requests this member's id and the member list from the configured members, retrying until one accepts.
-pub(crate) async fn ask(config: &Chainfire, dialer: &Dialer, known: Known) -> Result<Joined, ServerError> {
-    let own = own_address(config);
+pub(crate) async fn join_cluster(config: &Chainfire, dialer: &Dialer, ids: KnownIds) -> Result<JoinOutcome, ServerError> {
+    let address = own_address(config);
     let request = JoinRequest {
-        address: own.clone(),
-        member: known.id,
-        disk: known.disk,
-        token: token(config.join_token_file.as_deref())?,
-        level: LEVEL,
+        address: address.clone(),
+        member: ids.id,
+        disk: ids.disk,
+        token: read_token(config.join_token_file.as_deref())?,
+        level: FEATURE_LEVEL,
         cluster: config.cluster_id(),
     };
-    let begin = Instant::now();
+    let started = Instant::now();
     loop {
-        let mut answers = Vec::new();
+        let mut failures = Vec::new();
         for member in config
             .members
             .iter()
             .filter(|member| member.name != config.member)
         {
-            match ask_one(&member.peer, dialer, &request).await {
+            match send_request(&member.peer, dialer, &request).await {
                 Ok(reply) => {
                     let members = reply.members.into_iter().map(|m| (m.id, m.address)).collect();
-                    return Ok(Joined {
+                    return Ok(JoinOutcome {
                         id: reply.member,
                         members,
                     });
                 }
-                Err(error) => answers.push((member.peer.clone(), error)),
+                Err(error) => failures.push((member.peer.clone(), error)),
             }
         }
-        let definite = answers.iter().any(|(_, error)| error.code() == Code::NotFound);
-        if let Some(error) = answers.iter().find_map(|(_, error)| hopeless(error, &own)) {
+        let not_added = failures.iter().any(|(_, error)| error.code() == Code::NotFound);
+        if let Some(error) = failures.iter().find_map(|(_, error)| permanent_error(error, &address)) {
             return Err(error);
         }
-        let patience = if definite { NOT_ADDED_PATIENCE } else { PATIENCE };
-        if begin.elapsed() >= patience {
-            return Err(if definite {
+        let time_limit = if not_added { NOT_ADDED_TIMEOUT } else { JOIN_TIMEOUT };
+        if started.elapsed() >= time_limit {
+            return Err(if not_added {
                 ServerError::NotAdded {
                     member: config.member.clone(),
-                    peer: own,
+                    peer: address,
                 }
             } else {
-                let told = answers
+                let messages = failures
                     .iter()
                     .map(|(peer, error)| format!("{peer}: {}", chain(error)));
-                ServerError::Unjoined(told.collect::<Vec<_>>().join("; "))
+                ServerError::JoinFailed(messages.collect::<Vec<_>>().join("; "))
             });
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Returns the startup error for a rejection that retrying cannot fix.
-fn hopeless(error: &Status, own: &str) -> Option<ServerError> {
-    match Refusal::of(error) {
-        Some(Refusal::Removed) => return Some(ServerError::Removed),
-        Some(Refusal::Disk) => return Some(ServerError::LostDisk),
-        Some(Refusal::Cluster) => {
-            return Some(ServerError::Unjoined(
+fn permanent_error(error: &Status, address: &str) -> Option<ServerError> {
+    match PeerRejection::from_status(error) {
+        Some(PeerRejection::Removed) => return Some(ServerError::Removed),
+        Some(PeerRejection::DiskChanged) => return Some(ServerError::LostDisk),
+        Some(PeerRejection::WrongCluster) => {
+            return Some(ServerError::JoinFailed(
                 "the members belong to another cluster; correct `cluster`".to_owned(),
             ));
         }
-        Some(Refusal::Stranger) | None => {}
+        Some(PeerRejection::UnknownMember) | None => {}
     }
     matches!(error.code(), Code::Unauthenticated | Code::FailedPrecondition)
-        .then(|| ServerError::Unjoined(format!("{own} is refused: {}", error.message())))
+        .then(|| ServerError::JoinFailed(format!("{address} is refused: {}", error.message())))
 }
 
-pub(super) async fn ask_one(
+pub(super) async fn send_request(
     address: &str,
     dialer: &Dialer,
     request: &JoinRequest,
@@ -183,17 +183,17 @@ pub(super) async fn ask_one(
         .connect(address)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut peer = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
-    match timeout(ATTEMPT, peer.join(request.clone())).await {
+    match timeout(REQUEST_TIMEOUT, peer.join(request.clone())).await {
         Ok(reply) => reply.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no answer")),
     }
 }
 
-pub(super) fn token(file: Option<&Path>) -> Result<String, ServerError> {
+pub(super) fn read_token(file: Option<&Path>) -> Result<String, ServerError> {
     let Some(path) = file else {
         return Ok(String::new());
     };
-    let text = std::fs::read_to_string(path).map_err(|source| ServerError::Folder {
+    let text = std::fs::read_to_string(path).map_err(|source| ServerError::DataDir {
         path: path.to_owned(),
         source,
     })?;
@@ -202,8 +202,8 @@ pub(super) fn token(file: Option<&Path>) -> Result<String, ServerError> {
 
 /// This member's peer address.
 pub(crate) fn own_address(config: &Chainfire) -> String {
-    let own = config.members.iter().find(|member| member.name == config.member);
-    own.map(|own| own.peer.clone()).unwrap_or_default()
+    let entry = config.members.iter().find(|member| member.name == config.member);
+    entry.map(|entry| entry.peer.clone()).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -229,14 +229,14 @@ mod tests {
 
     #[test]
     fn a_removed_member_or_a_lost_disk_ends_the_attempt_to_join() {
-        let outcome = |refusal: Refusal| hopeless(&refusal.status(), "own");
-        assert!(matches!(outcome(Refusal::Removed), Some(ServerError::Removed)));
-        assert!(matches!(outcome(Refusal::Disk), Some(ServerError::LostDisk)));
+        let outcome = |refusal: PeerRejection| permanent_error(&refusal.to_status(), "own");
+        assert!(matches!(outcome(PeerRejection::Removed), Some(ServerError::Removed)));
+        assert!(matches!(outcome(PeerRejection::DiskChanged), Some(ServerError::LostDisk)));
         assert!(matches!(
-            outcome(Refusal::Cluster),
-            Some(ServerError::Unjoined(_))
+            outcome(PeerRejection::WrongCluster),
+            Some(ServerError::JoinFailed(_))
         ));
-        assert!(hopeless(&Status::unavailable("starting"), "own").is_none());
+        assert!(permanent_error(&Status::unavailable("starting"), "own").is_none());
     }
 
     #[test]
@@ -251,35 +251,35 @@ mod tests {
             member,
             address: address.to_owned(),
             disk,
-            level: LEVEL,
+            level: FEATURE_LEVEL,
             ..JoinRequest::default()
         };
-        let admitted = |request: JoinRequest| admit(&request, &table, &members).unwrap().member;
-        let refused = |request: JoinRequest| admit(&request, &table, &members).unwrap_err();
-        assert_eq!(admitted(request(1, "m1:1", 7)), 1);
-        assert_eq!(admitted(request(0, "m2:1", 0)), 2);
+        let admitted_id = |request: JoinRequest| admit(&request, &table, &members).unwrap().member;
+        let rejection = |request: JoinRequest| admit(&request, &table, &members).unwrap_err();
+        assert_eq!(admitted_id(request(1, "m1:1", 7)), 1);
+        assert_eq!(admitted_id(request(0, "m2:1", 0)), 2);
         for lost_disk in [
             request(1, "m1:1", 8),
             request(1, "m1:1", 0),
             request(0, "m1:1", 0),
         ] {
-            assert_eq!(Refusal::of(&refused(lost_disk)), Some(Refusal::Disk));
+            assert_eq!(PeerRejection::from_status(&rejection(lost_disk)), Some(PeerRejection::DiskChanged));
         }
         assert_eq!(
-            Refusal::of(&refused(request(3, "m2:1", 0))),
-            Some(Refusal::Removed)
+            PeerRejection::from_status(&rejection(request(3, "m2:1", 0))),
+            Some(PeerRejection::Removed)
         );
         for not_added in [
             request(1, "m2:1", 7),
             request(4, "m2:1", 0),
             request(0, "m4:1", 0),
         ] {
-            assert_eq!(refused(not_added).code(), Code::NotFound);
+            assert_eq!(rejection(not_added).code(), Code::NotFound);
         }
         let older_release = JoinRequest {
-            level: LEVEL - 1,
+            level: FEATURE_LEVEL - 1,
             ..request(1, "m1:1", 7)
         };
-        assert_eq!(refused(older_release).code(), Code::FailedPrecondition);
+        assert_eq!(rejection(older_release).code(), Code::FailedPrecondition);
     }
 }

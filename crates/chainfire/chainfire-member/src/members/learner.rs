@@ -11,31 +11,31 @@ use chainfire_core::OpError;
 use crate::{node::Node, status::status};
 
 /// The calls that a learner serves. `Range` must also be serializable, which its handler checks.
-const SERVED: &[&str] = &[
+const LEARNER_METHODS: &[&str] = &[
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
 ];
 /// Path prefixes of etcd's services. Every member serves all other paths, such as health and metrics.
-const PACKAGES: &[&str] = &["/etcdserverpb.", "/v3electionpb.", "/v3lockpb."];
+const ETCD_PATH_PREFIXES: &[&str] = &["/etcdserverpb.", "/v3electionpb.", "/v3lockpb."];
 
 pub(super) fn is_etcd_call(path: &str) -> bool {
-    PACKAGES.iter().any(|package| path.starts_with(package))
+    ETCD_PATH_PREFIXES.iter().any(|package| path.starts_with(package))
 }
 
 fn is_served(path: &str) -> bool {
-    SERVED.contains(&path) || !is_etcd_call(path)
+    LEARNER_METHODS.contains(&path) || !is_etcd_call(path)
 }
 
-pub(super) fn refusal(error: OpError) -> Response {
+pub(super) fn error_response(error: OpError) -> Response {
     let response: http::Response<tonic::body::Body> = status(error).into_http();
     response.map(axum::body::Body::new).into_response()
 }
 
 /// Middleware that rejects the calls that a learner does not serve.
-pub(crate) async fn refuse(State(node): State<Node>, request: Request, next: Next) -> Response {
+pub(crate) async fn reject_unsupported(State(node): State<Node>, request: Request, next: Next) -> Response {
     if node.is_learner() && !is_served(request.uri().path()) {
-        return refusal(OpError::NotSupportedForLearner);
+        return error_response(OpError::NotSupportedForLearner);
     }
     next.run(request).await
 }
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_learner_serves() {
+    fn learner_serves_only_the_listed_etcd_calls() {
         let table = [
             ("/etcdserverpb.KV/Range", true),
             ("/etcdserverpb.KV/Put", false),

@@ -13,21 +13,21 @@ use chainfire_core::OpError;
 use raft_host::Membership;
 use tokio::time::{sleep, timeout};
 
-use crate::state::members::{LEVEL, MemberRecord, MembersBody, MembersEntry, Publish, RaiseLevel};
+use crate::state::members::{FEATURE_LEVEL, MemberRecord, MembersBody, MembersEntry, Publish, RaiseLevel};
 use crate::{
     node::Node,
     peer::{
-        outbox::Refusal,
+        outbox::PeerRejection,
         wire::{HelloReply, HelloRequest},
     },
     state::record::LogBody,
 };
 
 /// Delay between attempts while this member's record is not yet published.
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Delay between checks once the record is published.
-const IDLE_PAUSE: Duration = Duration::from_secs(10);
-const HELLO_PATIENCE: Duration = Duration::from_secs(2);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps this member's published record up to date until shutdown.
 pub(crate) async fn run(node: &Node) {
@@ -36,36 +36,36 @@ pub(crate) async fn run(node: &Node) {
     loop {
         membership.borrow_and_update();
         leader.borrow_and_update();
-        let settled = round(node).await;
-        let pause = if settled { IDLE_PAUSE } else { PAUSE };
+        let is_published = reconcile(node).await;
+        let pause = if is_published { IDLE_INTERVAL } else { RETRY_INTERVAL };
         tokio::select! {
             () = node.tasks.stopping() => return,
             () = sleep(pause) => {}
-            changed = membership.changed(), if settled => if changed.is_err() { return },
-            changed = leader.changed(), if settled => if changed.is_err() { return },
+            changed = membership.changed(), if is_published => if changed.is_err() { return },
+            changed = leader.changed(), if is_published => if changed.is_err() { return },
         }
     }
 }
 
 /// Takes the next step towards publishing this member's record. Returns true if the record is already up to
 /// date.
-async fn round(node: &Node) -> bool {
+async fn reconcile(node: &Node) -> bool {
     let members = node.membership.borrow().clone();
     if members.get(node.id).is_none() || node.leader_info().leader.is_none() {
         return false;
     }
-    let (level, known) = {
+    let (level, published_record) = {
         let table = node.shared.members();
         (table.level(), table.get(node.id).cloned())
     };
-    if level < LEVEL {
-        if node.leads() {
-            raise(node, &members, None).await;
+    if level < FEATURE_LEVEL {
+        if node.is_leader() {
+            try_raise_level(node, &members, None).await;
         }
         return false;
     }
     let record = own_record(node);
-    if known.as_ref() == Some(&record) {
+    if published_record.as_ref() == Some(&record) {
         return true;
     }
     let publish = MembersBody::Publish(Publish {
@@ -76,7 +76,7 @@ async fn round(node: &Node) -> bool {
         Ok(()) => tracing::info!(id = %format!("{:x}", node.id), level, "published this member's attributes"),
         // This id was published with another disk id, so the local log lacks the votes and entries that the
         // member has acknowledged.
-        Err(OpError::MemberExists) => node.peers.refused(Refusal::Disk),
+        Err(OpError::MemberExists) => node.peers.record_rejection(PeerRejection::DiskChanged),
         Err(error) => tracing::debug!(%error, "this member could not be published yet"),
     }
     false
@@ -84,42 +84,42 @@ async fn round(node: &Node) -> bool {
 
 fn own_record(node: &Node) -> MemberRecord {
     let config = &node.config;
-    let own = config.members.iter().find(|member| member.name == config.member);
+    let entry = config.members.iter().find(|member| member.name == config.member);
     MemberRecord {
         name: config.member.clone(),
-        client_urls: own.map(|own| config.client_urls(&own.client)).unwrap_or_default(),
-        disk: node.peers.own().disk,
-        level: LEVEL,
+        client_urls: entry.map(|entry| config.client_urls(&entry.client)).unwrap_or_default(),
+        disk: node.peers.identity().disk,
+        level: FEATURE_LEVEL,
         removed: false,
     }
 }
 
 /// Raises the cluster's feature level if every member except `leaving` supports it. Members that have not
 /// published their level are queried with `Hello`. Runs on the leader.
-pub(super) async fn raise(node: &Node, members: &Membership, leaving: Option<u64>) {
+pub(super) async fn try_raise_level(node: &Node, members: &Membership, leaving: Option<u64>) {
     let mut ids = Vec::new();
     for member in &members.members {
-        let published = node
+        let published_level = node
             .shared
             .members()
             .get(member.id)
             .map_or(0, |record| record.level);
         if member.id != node.id
             && Some(member.id) != leaving
-            && published < LEVEL
-            && hello_level(node, member.id).await < LEVEL
+            && published_level < FEATURE_LEVEL
+            && hello_level(node, member.id).await < FEATURE_LEVEL
         {
-            tracing::debug!(member = %format!("{:x}", member.id), "not all members understand level {LEVEL} yet");
+            tracing::debug!(member = %format!("{:x}", member.id), "not all members understand level {FEATURE_LEVEL} yet");
             return;
         }
         ids.push(member.id);
     }
     let raise = MembersBody::Level(RaiseLevel {
-        level: LEVEL,
+        level: FEATURE_LEVEL,
         members: ids,
     });
     match propose(node, raise).await {
-        Ok(()) => tracing::info!(level = LEVEL, "raised the cluster's feature level"),
+        Ok(()) => tracing::info!(level = FEATURE_LEVEL, "raised the cluster's feature level"),
         Err(error) => tracing::debug!(%error, "the level could not be raised yet"),
     }
 }
@@ -135,7 +135,7 @@ async fn hello_level(node: &Node, id: u64) -> u32 {
 /// Queries a member's current status. Returns `None` if it does not respond or its release lacks `Hello`.
 pub(crate) async fn hello(node: &Node, id: u64) -> Option<HelloReply> {
     let mut peer = node.peers.get(id)?;
-    match timeout(HELLO_PATIENCE, peer.hello(HelloRequest {})).await {
+    match timeout(HELLO_TIMEOUT, peer.hello(HelloRequest {})).await {
         Ok(Ok(reply)) => Some(reply.into_inner()),
         Ok(Err(_)) | Err(_) => None,
     }

@@ -13,7 +13,7 @@ const READY_PERCENT: u64 = 90;
 
 /// A member as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct MemberStatus {
     pub(crate) id: NodeId,
     pub(crate) address: String,
     pub(crate) learner: bool,
@@ -27,10 +27,10 @@ pub(crate) struct Seen {
 
 /// All members as the leader sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct View {
+pub(crate) struct LeaderView {
     pub(crate) leader: NodeId,
-    pub(crate) members: Vec<Seen>,
-    pub(crate) last: u64,
+    pub(crate) members: Vec<MemberStatus>,
+    pub(crate) last_index: u64,
     pub(crate) tuning: Tuning,
 }
 
@@ -38,34 +38,34 @@ fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-impl View {
-    fn get(&self, id: NodeId) -> Option<&Seen> {
+impl LeaderView {
+    fn get(&self, id: NodeId) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    fn voters(&self) -> impl Iterator<Item = &Seen> {
+    fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|member| !member.learner)
     }
 
-    fn active(&self) -> usize {
+    fn active_voters(&self) -> usize {
         self.voters().filter(|member| member.active).count()
     }
 
-    fn started(&self) -> usize {
+    fn started_voters(&self) -> usize {
         self.voters().filter(|member| member.started).count()
     }
 
     /// Checks that a member with this address can be added.
-    pub(crate) fn may_add(&self, address: &str, learner: bool) -> Result<(), OpError> {
+    pub(crate) fn check_add(&self, address: &str, learner: bool) -> Result<(), OpError> {
         let voters = self.voters().count();
-        let started = self.started();
-        let alone = voters == 1 && started == 1;
+        let started = self.started_voters();
+        let is_single_voter = voters == 1 && started == 1;
         let is_strict = self.tuning.strict_reconfig_check;
-        if is_strict && !learner && !alone && started < majority(voters + 1) {
+        if is_strict && !learner && !is_single_voter && started < majority(voters + 1) {
             return Err(OpError::MemberNotEnoughStarted);
         }
         // The new member counts as not running yet.
-        if is_strict && voters > 1 && self.active() < majority(voters + 1) {
+        if is_strict && voters > 1 && self.active_voters() < majority(voters + 1) {
             return Err(OpError::Unhealthy);
         }
         if self
@@ -83,13 +83,13 @@ impl View {
     }
 
     /// Checks that this member can be removed.
-    pub(crate) fn may_remove(&self, id: NodeId) -> Result<(), OpError> {
+    pub(crate) fn check_remove(&self, id: NodeId) -> Result<(), OpError> {
         let member = self.get(id).ok_or(OpError::MemberNotFound)?;
         if member.learner || (!self.tuning.strict_reconfig_check && self.voters().count() > 1) {
             return Ok(());
         }
-        let rest = || self.voters().filter(|voter| voter.id != id);
-        if rest().filter(|voter| voter.started).count() < majority(rest().count()) {
+        let remaining_voters = || self.voters().filter(|voter| voter.id != id);
+        if remaining_voters().filter(|voter| voter.started).count() < majority(remaining_voters().count()) {
             return Err(OpError::MemberNotEnoughStarted);
         }
         // Removing an inactive voter does not reduce the number of active ones.
@@ -97,33 +97,33 @@ impl View {
             return Ok(());
         }
         // The remaining active voters must form a majority of the remaining voters.
-        if self.active() - 1 < 1 + (self.voters().count() - 1) / 2 {
+        if self.active_voters() - 1 < 1 + (self.voters().count() - 1) / 2 {
             return Err(OpError::Unhealthy);
         }
         Ok(())
     }
 
     /// Checks that this member can move to `address`.
-    pub(crate) fn may_update(&self, id: NodeId, address: &str) -> Result<(), OpError> {
+    pub(crate) fn check_update(&self, id: NodeId, address: &str) -> Result<(), OpError> {
         self.get(id).ok_or(OpError::MemberNotFound)?;
-        let taken = |member: &&Seen| member.id != id && urls::overlap(&member.address, address);
-        if self.members.iter().any(|member| taken(&member)) {
+        let conflicts = |member: &&MemberStatus| member.id != id && urls::overlap(&member.address, address);
+        if self.members.iter().any(|member| conflicts(&member)) {
             return Err(OpError::PeerUrlExists);
         }
         Ok(())
     }
 
     /// Checks that this learner can be promoted to a voter.
-    pub(crate) fn may_promote(&self, id: NodeId) -> Result<(), OpError> {
+    pub(crate) fn check_promote(&self, id: NodeId) -> Result<(), OpError> {
         let member = self.get(id).ok_or(OpError::MemberNotFound)?;
         if !member.learner {
             return Err(OpError::MemberNotLearner);
         }
-        let ready = self.last.saturating_mul(READY_PERCENT) / 100;
-        if !member.active || !member.started || member.matched < ready {
+        let min_matched = self.last_index.saturating_mul(READY_PERCENT) / 100;
+        if !member.active || !member.started || member.matched < min_matched {
             return Err(OpError::LearnerNotReady);
         }
-        if self.tuning.strict_reconfig_check && self.started() + 1 < majority(self.voters().count() + 1) {
+        if self.tuning.strict_reconfig_check && self.started_voters() + 1 < majority(self.voters().count() + 1) {
             return Err(OpError::MemberNotEnoughStarted);
         }
         Ok(())
@@ -144,8 +144,8 @@ mod tests {
 
     /// Builds a view with one member per letter: `L` the leader, `v` a voter, `d` a voter that is down, `n` a
     /// voter that never started, `l` a learner that has caught up, `s` a learner that lags.
-    fn view(picture: &str) -> View {
-        let member = |(n, kind): (usize, char)| Seen {
+    fn view(layout: &str) -> LeaderView {
+        let member = |(n, kind): (usize, char)| MemberStatus {
             id: n as u64 + 1,
             address: format!("https://m{}:1", n + 1),
             learner: matches!(kind, 'l' | 's'),
@@ -153,10 +153,10 @@ mod tests {
             active: !matches!(kind, 'd' | 'n'),
             matched: if matches!(kind, 's' | 'n') { 10 } else { 100 },
         };
-        View {
+        LeaderView {
             leader: 1,
-            members: picture.chars().enumerate().map(member).collect(),
-            last: 100,
+            members: layout.chars().enumerate().map(member).collect(),
+            last_index: 100,
             tuning: Tuning::default(),
         }
     }
@@ -177,11 +177,11 @@ mod tests {
             ("Lvvl", false, Ok(())),
             ("Lvvl", true, Err(E::TooManyLearners)),
         ];
-        for (picture, learner, expected) in table {
-            let found = view(picture).may_add("https://new:1", learner);
-            assert_eq!(found, expected, "{picture} {learner}");
+        for (layout, learner, expected) in table {
+            let actual = view(layout).check_add("https://new:1", learner);
+            assert_eq!(actual, expected, "{layout} {learner}");
         }
-        assert_eq!(view("Lvv").may_add("http://m2:1", false), Err(E::PeerUrlExists));
+        assert_eq!(view("Lvv").check_add("http://m2:1", false), Err(E::PeerUrlExists));
     }
 
     #[test]
@@ -191,17 +191,17 @@ mod tests {
             strict_reconfig_check: false,
             ..Tuning::default()
         };
-        let relaxed = |picture| View {
+        let relaxed = |layout| LeaderView {
             tuning,
-            ..view(picture)
+            ..view(layout)
         };
-        assert_eq!(relaxed("Lvnl").may_add("https://new:1", true), Ok(()));
+        assert_eq!(relaxed("Lvnl").check_add("https://new:1", true), Ok(()));
         assert_eq!(
-            relaxed("Lll").may_add("https://new:1", true),
+            relaxed("Lll").check_add("https://new:1", true),
             Err(OpError::TooManyLearners)
         );
-        assert_eq!(relaxed("Lvd").may_remove(2), Ok(()));
-        assert!(relaxed("L").may_remove(1).is_err());
+        assert_eq!(relaxed("Lvd").check_remove(2), Ok(()));
+        assert!(relaxed("L").check_remove(1).is_err());
     }
 
     #[test]
@@ -221,8 +221,8 @@ mod tests {
             ("Lvd", 1, Err(E::Unhealthy)),
             ("Lvs", 3, Ok(())),
         ];
-        for (picture, id, expected) in table {
-            assert_eq!(view(picture).may_remove(id), expected, "{picture} {id}");
+        for (layout, id, expected) in table {
+            assert_eq!(view(layout).check_remove(id), expected, "{layout} {id}");
         }
     }
 
@@ -236,17 +236,17 @@ mod tests {
             ("Lv", 3, Err(E::MemberNotFound)),
             ("Lnnl", 4, Err(E::MemberNotEnoughStarted)),
         ];
-        for (picture, id, expected) in table {
-            assert_eq!(view(picture).may_promote(id), expected, "{picture} {id}");
+        for (layout, id, expected) in table {
+            assert_eq!(view(layout).check_promote(id), expected, "{layout} {id}");
         }
         let three = view("Lvv");
-        assert_eq!(three.may_update(2, "https://m2:1"), Ok(()));
-        assert_eq!(three.may_update(2, "https://m3:1"), Err(E::PeerUrlExists));
-        assert_eq!(three.may_update(7, "https://m7:1"), Err(E::MemberNotFound));
+        assert_eq!(three.check_update(2, "https://m2:1"), Ok(()));
+        assert_eq!(three.check_update(2, "https://m3:1"), Err(E::PeerUrlExists));
+        assert_eq!(three.check_update(7, "https://m7:1"), Err(E::MemberNotFound));
     }
 
     #[test]
-    fn the_best_voter_succeeds() {
+    fn successor_is_an_active_voter() {
         assert_eq!(view("L").successor(), None);
         assert_eq!(view("Lds").successor(), None);
         assert_eq!(view("Ldvl").successor(), Some(3));
@@ -254,10 +254,10 @@ mod tests {
 
     #[test]
     fn a_learner_votes_only_when_it_is_active_started_and_caught_up() {
-        let promote_after = |change: fn(&mut Seen)| {
+        let promote_after = |change: fn(&mut MemberStatus)| {
             let mut cluster = view("Ll");
             change(&mut cluster.members[1]);
-            cluster.may_promote(2)
+            cluster.check_promote(2)
         };
         let not_ready = Err(OpError::LearnerNotReady);
         assert_eq!(promote_after(|learner| learner.matched = 90), Ok(()));
@@ -268,19 +268,19 @@ mod tests {
 
     #[test]
     fn learners_do_not_count_towards_a_majority() {
-        assert_eq!(view("Lvdl").may_remove(2), Err(OpError::Unhealthy));
-        assert_eq!(view("Lvdl").may_remove(4), Ok(()));
-        assert_eq!(view("Ll").may_remove(1), Err(OpError::MemberNotEnoughStarted));
+        assert_eq!(view("Lvdl").check_remove(2), Err(OpError::Unhealthy));
+        assert_eq!(view("Lvdl").check_remove(4), Ok(()));
+        assert_eq!(view("Ll").check_remove(1), Err(OpError::MemberNotEnoughStarted));
         assert_eq!(
-            view("Lvdl").may_add("https://new:1", false),
+            view("Lvdl").check_add("https://new:1", false),
             Err(OpError::Unhealthy)
         );
         assert_eq!(
-            view("Lvnl").may_add("https://new:1", false),
+            view("Lvnl").check_add("https://new:1", false),
             Err(OpError::MemberNotEnoughStarted)
         );
         assert_eq!(
-            view("Lvvl").may_add("https://m4:1", false),
+            view("Lvvl").check_add("https://m4:1", false),
             Err(OpError::PeerUrlExists)
         );
     }

@@ -11,13 +11,13 @@ const MAX_URL_BYTES: usize = 1024;
 
 /// Validates peer URLs and joins them into an address for Raft's configuration.
 pub fn address(urls: &[String]) -> Result<String, OpError> {
-    let mut checked: Vec<&str> = urls.iter().map(|url| url.trim()).collect();
-    let good = (1..=MAX_URLS).contains(&checked.len()) && checked.iter().all(|url| is_peer_url(url));
-    if !good {
+    let mut trimmed: Vec<&str> = urls.iter().map(|url| url.trim()).collect();
+    let is_valid = (1..=MAX_URLS).contains(&trimmed.len()) && trimmed.iter().all(|url| is_peer_url(url));
+    if !is_valid {
         return Err(OpError::MemberBadUrls);
     }
-    checked.sort_unstable();
-    Ok(checked.join(","))
+    trimmed.sort_unstable();
+    Ok(trimmed.join(","))
 }
 
 fn is_peer_url(url: &str) -> bool {
@@ -31,14 +31,14 @@ fn is_peer_url(url: &str) -> bool {
         return false;
     };
     let bracketed = host.starts_with('[') && host.ends_with(']');
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let is_host_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     url.len() <= MAX_URL_BYTES
         && port.parse::<u16>().is_ok_and(|port| port > 0)
-        && (bracketed && host.len() > 2 || !host.is_empty() && host.chars().all(plain))
+        && (bracketed && host.len() > 2 || !host.is_empty() && host.chars().all(is_host_char))
 }
 
 /// Splits an address into URLs for display. A bare `host:port` gets the scheme `https`.
-pub fn listed(address: &str) -> Vec<String> {
+pub fn display_urls(address: &str) -> Vec<String> {
     let url = |part: &str| {
         if part.contains("://") {
             part.to_owned()
@@ -63,7 +63,7 @@ pub fn endpoints(address: &str) -> impl Iterator<Item = &str> {
 
 /// Whether two addresses share a `host:port`. Schemes are ignored.
 pub fn overlap(a: &str, b: &str) -> bool {
-    endpoints(a).any(|one| endpoints(b).any(|other| one == other))
+    endpoints(a).any(|left| endpoints(b).any(|right| left == right))
 }
 
 #[cfg(test)]
@@ -98,9 +98,9 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_both_kinds_are_understood() {
-        assert_eq!(listed("127.0.0.1:2380"), ["https://127.0.0.1:2380"]);
-        assert_eq!(listed("http://a:1,https://b:2"), ["http://a:1", "https://b:2"]);
+    fn accepts_urls_and_bare_addresses() {
+        assert_eq!(display_urls("127.0.0.1:2380"), ["https://127.0.0.1:2380"]);
+        assert_eq!(display_urls("http://a:1,https://b:2"), ["http://a:1", "https://b:2"]);
         assert_eq!(endpoints("http://a:1,b:2").collect::<Vec<_>>(), ["a:1", "b:2"]);
         assert!(overlap("a:1", "https://b:2,http://a:1") && !overlap("a:1", "a:2"));
     }

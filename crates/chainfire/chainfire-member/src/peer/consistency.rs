@@ -25,19 +25,19 @@ use crate::{
     quota::alarm_request,
     state::{
         digests::StateHash,
-        members::MEMBER_ENTRIES,
+        members::MEMBER_ENTRIES_LEVEL,
         record::{LogBody, RestartDigest},
     },
 };
 
 /// How often the hashes are compared.
-const PERIOD: Duration = Duration::from_secs(5);
-const ATTEMPT: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many times the voters that could break a tie are queried again.
 const TIE_ATTEMPTS: usize = 10;
-const TIE_PAUSE: Duration = Duration::from_millis(300);
+const TIE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait for the alarm to be committed. A diverged member stops afterwards in any case.
-const ALARM_PATIENCE: Duration = Duration::from_secs(5);
+const ALARM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This member's state has diverged from the majority's.
 #[derive(Debug, thiserror::Error)]
@@ -58,94 +58,94 @@ enum Verdict {
     /// The hashes started at different indexes, or some are missing, so nothing can be concluded.
     Incomparable,
     /// A majority agrees on a hash that differs from this member's.
-    OwnWrong,
+    SelfDiverged,
     /// A majority has this member's hash, and the listed members differ.
-    OthersWrong(Vec<NodeId>),
+    OthersDiverged(Vec<NodeId>),
     /// The hashes differ and none has a majority.
-    Unclear,
+    NoMajority,
 }
 
 /// Compares the members' hashes at one index. Only `voters` count towards a majority.
-fn judge(own: NodeId, stamps: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -> Verdict {
-    let Some(mine) = stamps.get(&own) else {
+fn compare_hashes(own_id: NodeId, hashes: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -> Verdict {
+    let Some(own_hash) = hashes.get(&own_id) else {
         return Verdict::Incomparable;
     };
-    if stamps.values().any(|stamp| stamp.since != mine.since) {
+    if hashes.values().any(|state_hash| state_hash.since != own_hash.since) {
         return Verdict::Incomparable;
     }
-    let others: Vec<NodeId> = stamps
+    let dissenters: Vec<NodeId> = hashes
         .iter()
-        .filter(|(_, stamp)| stamp.digest != mine.digest)
+        .filter(|(_, state_hash)| state_hash.digest != own_hash.digest)
         .map(|(id, _)| *id)
         .collect();
-    if others.is_empty() {
+    if dissenters.is_empty() {
         return Verdict::Agree;
     }
     let is_majority = |digest: Digest| {
         let votes = voters
             .iter()
-            .filter(|id| stamps.get(id).is_some_and(|stamp| stamp.digest == digest));
+            .filter(|id| hashes.get(id).is_some_and(|state_hash| state_hash.digest == digest));
         votes.count() > voters.len() / 2
     };
-    if is_majority(mine.digest) {
-        Verdict::OthersWrong(others)
-    } else if others
+    if is_majority(own_hash.digest) {
+        Verdict::OthersDiverged(dissenters)
+    } else if dissenters
         .iter()
-        .filter_map(|id| stamps.get(id))
-        .any(|stamp| is_majority(stamp.digest))
+        .filter_map(|id| hashes.get(id))
+        .any(|state_hash| is_majority(state_hash.digest))
     {
-        Verdict::OwnWrong
+        Verdict::SelfDiverged
     } else {
-        Verdict::Unclear
+        Verdict::NoMajority
     }
 }
 
 /// Returns the highest index that both this member and a majority of voters have applied, or `None` if too
 /// few voters responded.
-fn common_index(own: u64, newest: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -> Option<u64> {
+fn common_index(own_index: u64, newest: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -> Option<u64> {
     let mut indices: Vec<u64> = voters
         .iter()
         .filter_map(|id| newest.get(id))
-        .map(|stamp| stamp.index)
+        .map(|state_hash| state_hash.index)
         .collect();
     indices.sort_unstable_by(|a, b| b.cmp(a));
-    indices.get(voters.len() / 2).map(|index| own.min(*index))
+    indices.get(voters.len() / 2).map(|index| own_index.min(*index))
 }
 
 /// Compares hashes periodically. Returns only if this member's state has diverged.
 pub(crate) async fn run(node: &Node) -> Diverged {
-    let mut checked = None;
+    let mut last_agreed_index = None;
     loop {
-        next_tick(PERIOD).await;
-        let index = node.shared.stamp(u64::MAX).map(|stamp| stamp.index);
+        next_tick(CHECK_INTERVAL).await;
+        let index = node.shared.state_hash_at(u64::MAX).map(|state_hash| state_hash.index);
         // Nothing has been applied since all members last agreed.
-        if index == checked {
+        if index == last_agreed_index {
             continue;
         }
         match check(node).await {
-            Some((index, Verdict::OwnWrong)) => {
+            Some((index, Verdict::SelfDiverged)) => {
                 tracing::error!(
                     index,
                     "this member's state hash differs from the majority's; stopping"
                 );
-                raise(node, node.id).await;
+                raise_corrupt_alarm(node, node.id).await;
                 return Diverged { index };
             }
-            Some((index, Verdict::OthersWrong(members))) => {
+            Some((index, Verdict::OthersDiverged(members))) => {
                 for member in members {
                     tracing::error!(index, member, "a member's state hash differs from the majority's");
-                    raise(node, member).await;
+                    raise_corrupt_alarm(node, member).await;
                 }
             }
-            Some((index, Verdict::Unclear)) => {
+            Some((index, Verdict::NoMajority)) => {
                 tracing::error!(
                     index,
                     "the members' states differ and no majority agrees: writes are refused until the alarm CORRUPT \
                      is disarmed"
                 );
-                raise(node, 0).await;
+                raise_corrupt_alarm(node, 0).await;
             }
-            Some((index, Verdict::Agree)) => checked = Some(index),
+            Some((index, Verdict::Agree)) => last_agreed_index = Some(index),
             Some((_, Verdict::Incomparable)) | None => {}
         }
     }
@@ -161,28 +161,28 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
         .map(|member| member.id)
         .filter(|id| *id != node.id)
         .collect();
-    let mut newest = ask(node, &others, u64::MAX).await;
-    let everybody = newest.len() == others.len();
-    let own = node.shared.stamp(u64::MAX)?;
-    newest.insert(node.id, own);
-    let index = common_index(own.index, &newest, &voters)?;
-    if newest.values().any(|stamp| stamp.since != own.since) {
-        if everybody && node.leads() && node.shared.members().level() >= MEMBER_ENTRIES {
-            restart(node).await;
+    let mut newest = fetch_hashes(node, &others, u64::MAX).await;
+    let all_responded = newest.len() == others.len();
+    let own_hash = node.shared.state_hash_at(u64::MAX)?;
+    newest.insert(node.id, own_hash);
+    let index = common_index(own_hash.index, &newest, &voters)?;
+    if newest.values().any(|state_hash| state_hash.since != own_hash.since) {
+        if all_responded && node.is_leader() && node.shared.members().level() >= MEMBER_ENTRIES_LEVEL {
+            restart_hashes(node).await;
         }
         return Some((index, Verdict::Incomparable));
     }
-    let reached: Vec<NodeId> = others
+    let caught_up: Vec<NodeId> = others
         .into_iter()
-        .filter(|id| newest.get(id).is_some_and(|stamp| stamp.index >= index))
+        .filter(|id| newest.get(id).is_some_and(|state_hash| state_hash.index >= index))
         .collect();
-    let mut stamps = ask(node, &reached, index).await;
-    stamps.retain(|_, stamp| stamp.index == index);
-    stamps.insert(node.id, node.shared.stamp(index)?);
-    let ask_again = |members: Vec<NodeId>| async move { ask(node, &members, index).await };
-    let verdict = break_tie(node.id, index, &mut stamps, &voters, ask_again).await;
+    let mut hashes = fetch_hashes(node, &caught_up, index).await;
+    hashes.retain(|_, state_hash| state_hash.index == index);
+    hashes.insert(node.id, node.shared.state_hash_at(index)?);
+    let refetch = |members: Vec<NodeId>| async move { fetch_hashes(node, &members, index).await };
+    let verdict = break_tie(node.id, index, &mut hashes, &voters, refetch).await;
     // Agreement counts only if every member was compared. Otherwise this index must be checked again.
-    let verdict = if verdict == Verdict::Agree && stamps.len() < membership.members.len() {
+    let verdict = if verdict == Verdict::Agree && hashes.len() < membership.members.len() {
         Verdict::Incomparable
     } else {
         verdict
@@ -193,46 +193,46 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
 /// Compares the hashes at one index. A tie blocks all writes, so a voter that is merely lagging gets time to
 /// reach the index and break it.
 async fn break_tie<F: Future<Output = BTreeMap<NodeId, StateHash>>>(
-    own: NodeId,
+    own_id: NodeId,
     index: u64,
-    stamps: &mut BTreeMap<NodeId, StateHash>,
+    hashes: &mut BTreeMap<NodeId, StateHash>,
     voters: &[NodeId],
-    ask: impl Fn(Vec<NodeId>) -> F,
+    fetch: impl Fn(Vec<NodeId>) -> F,
 ) -> Verdict {
     for _ in 0..TIE_ATTEMPTS {
         let missing: Vec<NodeId> = voters
             .iter()
             .copied()
-            .filter(|id| !stamps.contains_key(id))
+            .filter(|id| !hashes.contains_key(id))
             .collect();
-        if missing.is_empty() || judge(own, stamps, voters) != Verdict::Unclear {
+        if missing.is_empty() || compare_hashes(own_id, hashes, voters) != Verdict::NoMajority {
             break;
         }
-        sleep(TIE_PAUSE).await;
-        let replies = ask(missing).await;
-        stamps.extend(replies.into_iter().filter(|(_, stamp)| stamp.index == index));
+        sleep(TIE_RETRY_INTERVAL).await;
+        let replies = fetch(missing).await;
+        hashes.extend(replies.into_iter().filter(|(_, state_hash)| state_hash.index == index));
     }
-    judge(own, stamps, voters)
+    compare_hashes(own_id, hashes, voters)
 }
 
 /// Fetches each member's hash at `index`, or at its last applied index if that is lower.
-async fn ask(node: &Node, members: &[NodeId], index: u64) -> BTreeMap<NodeId, StateHash> {
-    let asked = members.iter().map(|id| async move {
+async fn fetch_hashes(node: &Node, members: &[NodeId], index: u64) -> BTreeMap<NodeId, StateHash> {
+    let requests = members.iter().map(|id| async move {
         let mut peer = node.peers.get(*id)?;
-        let reply = timeout(ATTEMPT, peer.state_hash(StateHashRequest { index })).await;
+        let reply = timeout(REQUEST_TIMEOUT, peer.state_hash(StateHashRequest { index })).await;
         // Skip a member that is down, runs an older release, or no longer has the hash at this index.
         let reply = reply.ok()?.ok()?.into_inner();
-        let stamp = StateHash {
+        let state_hash = StateHash {
             index: reply.index,
             since: reply.since,
             digest: Digest::resume(reply.hash),
         };
-        Some((*id, stamp))
+        Some((*id, state_hash))
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
-async fn restart(node: &Node) {
+async fn restart_hashes(node: &Node) {
     tracing::info!("the members' hashes started at different indexes; restarting them");
     if let Err(error) = node.propose(LogBody::RestartDigest(RestartDigest {})).await {
         tracing::debug!(%error, "not yet");
@@ -241,7 +241,7 @@ async fn restart(node: &Node) {
 
 /// Raises the CORRUPT alarm for a member, unless it is already raised. Member 0 means that the faulty member
 /// is unknown.
-async fn raise(node: &Node, member: NodeId) {
+async fn raise_corrupt_alarm(node: &Node, member: NodeId) {
     let alarm = Alarm {
         kind: AlarmKind::Corrupt,
         member,
@@ -250,14 +250,14 @@ async fn raise(node: &Node, member: NodeId) {
     let level = node.shared.members().level();
     // The member table's lock is released before the store's is taken, because `apply` takes them in the
     // opposite order.
-    if level < MEMBER_ENTRIES || node.shared.store().alarms().is_on(alarm) {
+    if level < MEMBER_ENTRIES_LEVEL || node.shared.store().alarms().is_active(alarm) {
         return;
     }
-    let raised = timeout(
-        ALARM_PATIENCE,
+    let proposal = timeout(
+        ALARM_TIMEOUT,
         node.propose(alarm_request(AlarmAction::Activate, alarm)),
     );
-    match raised.await {
+    match proposal.await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => tracing::warn!(%error, member, "the alarm CORRUPT could not be raised"),
         Err(_) => tracing::warn!(member, "the alarm CORRUPT could not be raised in time"),
@@ -268,34 +268,34 @@ async fn raise(node: &Node, member: NodeId) {
 mod tests {
     use super::*;
 
-    fn stamps(hashes: &[(NodeId, u64)]) -> BTreeMap<NodeId, StateHash> {
-        let stamp = |hash| StateHash {
+    fn state_hashes(hashes: &[(NodeId, u64)]) -> BTreeMap<NodeId, StateHash> {
+        let state_hash = |hash| StateHash {
             index: 10,
             since: 0,
             digest: Digest::resume(hash),
         };
-        hashes.iter().map(|(id, hash)| (*id, stamp(*hash))).collect()
+        hashes.iter().map(|(id, hash)| (*id, state_hash(*hash))).collect()
     }
 
     #[test]
-    fn the_majority_is_right() {
+    fn majority_hash_decides_the_verdict() {
         let voters = [1, 2, 3];
-        let three = |a, b, c| stamps(&[(1, a), (2, b), (3, c)]);
-        assert_eq!(judge(1, &three(7, 7, 7), &voters), Verdict::Agree);
-        assert_eq!(judge(1, &three(8, 7, 7), &voters), Verdict::OwnWrong);
-        assert_eq!(judge(1, &three(7, 7, 8), &voters), Verdict::OthersWrong(vec![3]));
-        assert_eq!(judge(1, &three(7, 8, 9), &voters), Verdict::Unclear);
+        let three = |a, b, c| state_hashes(&[(1, a), (2, b), (3, c)]);
+        assert_eq!(compare_hashes(1, &three(7, 7, 7), &voters), Verdict::Agree);
+        assert_eq!(compare_hashes(1, &three(8, 7, 7), &voters), Verdict::SelfDiverged);
+        assert_eq!(compare_hashes(1, &three(7, 7, 8), &voters), Verdict::OthersDiverged(vec![3]));
+        assert_eq!(compare_hashes(1, &three(7, 8, 9), &voters), Verdict::NoMajority);
         // With one member down, two different hashes are a tie and two equal hashes agree.
-        assert_eq!(judge(1, &stamps(&[(1, 7), (2, 8)]), &voters), Verdict::Unclear);
-        assert_eq!(judge(1, &stamps(&[(1, 7), (2, 7)]), &voters), Verdict::Agree);
-        assert_eq!(judge(1, &stamps(&[(1, 7)]), &voters), Verdict::Agree);
+        assert_eq!(compare_hashes(1, &state_hashes(&[(1, 7), (2, 8)]), &voters), Verdict::NoMajority);
+        assert_eq!(compare_hashes(1, &state_hashes(&[(1, 7), (2, 7)]), &voters), Verdict::Agree);
+        assert_eq!(compare_hashes(1, &state_hashes(&[(1, 7)]), &voters), Verdict::Agree);
     }
 
     #[tokio::test]
     async fn a_voter_that_lags_breaks_a_tie_and_one_that_is_down_does_not() {
-        for (third_index, expected) in [(Some(8), Verdict::OwnWrong), (None, Verdict::Unclear)] {
+        for (third_index, expected) in [(Some(8), Verdict::SelfDiverged), (None, Verdict::NoMajority)] {
             let applied = std::cell::Cell::new(third_index);
-            let ask = |missing: Vec<NodeId>| {
+            let fetch = |missing: Vec<NodeId>| {
                 assert_eq!(missing, [3]);
                 let mut reply = BTreeMap::new();
                 if let Some(index) = applied.replace(applied.get().map(|index| index + 1)) {
@@ -312,36 +312,36 @@ mod tests {
                 }
                 std::future::ready(reply)
             };
-            let mut tied = stamps(&[(1, 8), (2, 7)]);
-            assert_eq!(break_tie(1, 10, &mut tied, &[1, 2, 3], ask).await, expected);
+            let mut tied = state_hashes(&[(1, 8), (2, 7)]);
+            assert_eq!(break_tie(1, 10, &mut tied, &[1, 2, 3], fetch).await, expected);
         }
     }
 
     #[test]
     fn learners_are_compared_but_do_not_count() {
         let voters = [1, 2];
-        let all = stamps(&[(1, 7), (2, 7), (9, 8)]);
-        assert_eq!(judge(1, &all, &voters), Verdict::OthersWrong(vec![9]));
-        assert_eq!(judge(9, &all, &voters), Verdict::OwnWrong);
-        let all = stamps(&[(1, 7), (2, 8), (9, 8)]);
-        assert_eq!(judge(1, &all, &voters), Verdict::Unclear);
+        let all = state_hashes(&[(1, 7), (2, 7), (9, 8)]);
+        assert_eq!(compare_hashes(1, &all, &voters), Verdict::OthersDiverged(vec![9]));
+        assert_eq!(compare_hashes(9, &all, &voters), Verdict::SelfDiverged);
+        let all = state_hashes(&[(1, 7), (2, 8), (9, 8)]);
+        assert_eq!(compare_hashes(1, &all, &voters), Verdict::NoMajority);
     }
 
     #[test]
-    fn hashes_of_different_beginnings_say_nothing() {
-        let mut all = stamps(&[(1, 7), (2, 8), (3, 8)]);
-        for stamp in all.values_mut().take(1) {
-            stamp.since = 5;
+    fn hashes_with_different_start_indexes_are_incomparable() {
+        let mut all = state_hashes(&[(1, 7), (2, 8), (3, 8)]);
+        for state_hash in all.values_mut().take(1) {
+            state_hash.since = 5;
         }
-        assert_eq!(judge(1, &all, &[1, 2, 3]), Verdict::Incomparable);
+        assert_eq!(compare_hashes(1, &all, &[1, 2, 3]), Verdict::Incomparable);
     }
 
     #[test]
     fn a_member_that_lags_does_not_hold_up_the_others() {
-        let mut newest = stamps(&[(1, 7), (2, 7), (3, 7)]);
+        let mut newest = state_hashes(&[(1, 7), (2, 7), (3, 7)]);
         let indices = [100, 90, 3];
-        for (stamp, index) in newest.values_mut().zip(indices) {
-            stamp.index = index;
+        for (state_hash, index) in newest.values_mut().zip(indices) {
+            state_hash.index = index;
         }
         let voters = [1, 2, 3];
         assert_eq!(common_index(100, &newest, &voters), Some(90));

@@ -28,7 +28,7 @@ enum Security {
 pub struct Dialer {
     security: Security,
     /// The election timeout, but at least one second.
-    patience: Duration,
+    connect_timeout: Duration,
 }
 
 /// Why a peer's address cannot be used.
@@ -50,8 +50,8 @@ impl Dialer {
     }
 
     fn new(security: Security, config: &Chainfire) -> Dialer {
-        let patience = config.election_timeout().max(Duration::from_secs(1));
-        Dialer { security, patience }
+        let connect_timeout = config.election_timeout().max(Duration::from_secs(1));
+        Dialer { security, connect_timeout }
     }
 
     /// Whether a server listens at the address and rejects the peer protocol. A member that is still starting
@@ -67,7 +67,7 @@ impl Dialer {
         // Give up before the channel's own timeout, whose error would look like a rejection.
         tokio::select! {
             biased;
-            () = tokio::time::sleep(self.patience / 2) => false,
+            () = tokio::time::sleep(self.connect_timeout / 2) => false,
             rejection = probe => rejection.is_some(),
         }
     }
@@ -76,14 +76,14 @@ impl Dialer {
     pub fn connect(&self, address: &str) -> Result<Channel, DialError> {
         let endpoint = urls::endpoints(address).next().unwrap_or_default();
         let mut options = ChannelOptions {
-            connect_timeout: self.patience,
+            connect_timeout: self.connect_timeout,
             timeout: None,
-            keep_alive: 2 * self.patience,
-            expect: None,
+            keep_alive: 2 * self.connect_timeout,
+            expected_identity: None,
         };
         Ok(match &self.security {
             Security::Hearth(identity) => {
-                options.expect = Some(MEMBER_IDENTITY);
+                options.expected_identity = Some(MEMBER_IDENTITY);
                 channel(endpoint, Some(identity), &options)?
             }
             Security::Standalone(_) if address.starts_with("http://") => {

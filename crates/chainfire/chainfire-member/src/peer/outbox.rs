@@ -39,64 +39,64 @@ use crate::{
 /// that invents member ids.
 const MAX_ROUTES: usize = 64;
 /// Maximum number of messages queued for one peer. Further messages are dropped, as on a lossy network.
-const PEER_QUEUE: usize = 4096;
+const PEER_QUEUE_CAPACITY: usize = 4096;
 /// Largest accepted frame: the largest request size that any member can be configured with, plus headroom.
 pub(crate) const MAX_FRAME_BYTES: usize = MAX_REQUEST_BYTES + (16 << 20);
-const HELLO_PATIENCE: Duration = Duration::from_secs(5);
-/// Metadata key under which a status carries a [`Refusal`].
-const REFUSAL: &str = "chainfire-refusal";
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Metadata key under which a status carries a [`PeerRejection`].
+const REJECTION_KEY: &str = "chainfire-refusal";
 
 /// The reason why a member rejects another member's messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum PeerRejection {
     /// The sender has been permanently removed from the cluster.
     Removed,
     /// The sender's disk id differs from the one it published, so it has lost its log and votes.
-    Disk,
+    DiskChanged,
     /// The sender is not a known member. This may be temporary.
-    Stranger,
+    UnknownMember,
     /// The sender belongs to another cluster.
-    Cluster,
+    WrongCluster,
 }
 
-impl Refusal {
-    const ALL: [Refusal; 4] = [
-        Refusal::Removed,
-        Refusal::Disk,
-        Refusal::Stranger,
-        Refusal::Cluster,
+impl PeerRejection {
+    const ALL: [PeerRejection; 4] = [
+        PeerRejection::Removed,
+        PeerRejection::DiskChanged,
+        PeerRejection::UnknownMember,
+        PeerRejection::WrongCluster,
     ];
 
-    fn word(self) -> &'static str {
+    fn wire_name(self) -> &'static str {
         match self {
-            Refusal::Removed => "removed",
-            Refusal::Disk => "disk",
-            Refusal::Stranger => "stranger",
-            Refusal::Cluster => "cluster",
+            PeerRejection::Removed => "removed",
+            PeerRejection::DiskChanged => "disk",
+            PeerRejection::UnknownMember => "stranger",
+            PeerRejection::WrongCluster => "cluster",
         }
     }
 
-    pub(crate) fn status(self) -> Status {
+    pub(crate) fn to_status(self) -> Status {
         let mut status = Status::permission_denied(match self {
-            Refusal::Removed => "this member was removed from the cluster",
-            Refusal::Disk => "this member is on another disk than the one it published",
-            Refusal::Stranger => "the sender is not a member of this cluster",
-            Refusal::Cluster => "the sender belongs to another cluster",
+            PeerRejection::Removed => "this member was removed from the cluster",
+            PeerRejection::DiskChanged => "this member is on another disk than the one it published",
+            PeerRejection::UnknownMember => "the sender is not a member of this cluster",
+            PeerRejection::WrongCluster => "the sender belongs to another cluster",
         });
-        let value = MetadataValue::from_static(self.word());
-        status.metadata_mut().insert(REFUSAL, value);
+        let value = MetadataValue::from_static(self.wire_name());
+        status.metadata_mut().insert(REJECTION_KEY, value);
         status
     }
 
     /// Extracts the rejection from a status, if it carries one.
-    pub(crate) fn of(status: &Status) -> Option<Refusal> {
-        let word = status.metadata().get(REFUSAL)?.to_str().ok()?;
-        Refusal::ALL.into_iter().find(|refusal| refusal.word() == word)
+    pub(crate) fn from_status(status: &Status) -> Option<PeerRejection> {
+        let name = status.metadata().get(REJECTION_KEY)?.to_str().ok()?;
+        PeerRejection::ALL.into_iter().find(|rejection| rejection.wire_name() == name)
     }
 
     /// Whether the rejected member must shut down.
-    fn is_final(self) -> bool {
-        matches!(self, Refusal::Removed | Refusal::Disk)
+    fn is_fatal(self) -> bool {
+        matches!(self, PeerRejection::Removed | PeerRejection::DiskChanged)
     }
 }
 
@@ -108,12 +108,12 @@ struct Route {
 }
 
 struct PeersInner {
-    own: Sender,
+    identity: Sender,
     dialer: Dialer,
     traffic: Traffic,
     routes: Mutex<BTreeMap<NodeId, Route>>,
     /// Set when this member has been rejected permanently.
-    final_refusal: watch::Sender<Option<Refusal>>,
+    fatal_rejection: watch::Sender<Option<PeerRejection>>,
 }
 
 /// Connections to the other members. Clones share them.
@@ -121,19 +121,19 @@ struct PeersInner {
 pub struct Peers(Arc<PeersInner>);
 
 impl Peers {
-    pub fn new(own: Sender, dialer: Dialer) -> Peers {
+    pub fn new(identity: Sender, dialer: Dialer) -> Peers {
         Peers(Arc::new(PeersInner {
-            own,
+            identity,
             dialer,
             traffic: Traffic::new(),
             routes: Mutex::new(BTreeMap::new()),
-            final_refusal: watch::Sender::new(None),
+            fatal_rejection: watch::Sender::new(None),
         }))
     }
 
     /// The identity that this member presents to its peers.
-    pub fn own(&self) -> &Sender {
-        &self.0.own
+    pub fn identity(&self) -> &Sender {
+        &self.0.identity
     }
 
     pub(crate) fn traffic(&self) -> &Traffic {
@@ -141,14 +141,14 @@ impl Peers {
     }
 
     /// Becomes `Some` when this member has been rejected permanently and must shut down.
-    pub(crate) fn final_refusal(&self) -> watch::Receiver<Option<Refusal>> {
-        self.0.final_refusal.subscribe()
+    pub(crate) fn fatal_rejection(&self) -> watch::Receiver<Option<PeerRejection>> {
+        self.0.fatal_rejection.subscribe()
     }
 
     /// Records a rejection of this member. Only fatal ones have an effect.
-    pub(crate) fn refused(&self, refusal: Refusal) {
-        if refusal.is_final() {
-            self.0.final_refusal.send_replace(Some(refusal));
+    pub(crate) fn record_rejection(&self, rejection: PeerRejection) {
+        if rejection.is_fatal() {
+            self.0.fatal_rejection.send_replace(Some(rejection));
         }
     }
 
@@ -157,7 +157,7 @@ impl Peers {
         for (id, route) in self.routes().iter() {
             let _ = route.queue.try_send(PeerMessage {
                 group: GROUP,
-                from: self.0.own.member,
+                from: self.0.identity.member,
                 to: *id,
                 body: None,
             });
@@ -175,7 +175,7 @@ impl Peers {
     }
 
     /// Adds and removes routes so that they match `members`.
-    pub fn set(
+    pub fn set_members(
         &self,
         members: &[(NodeId, String)],
         raft: &HostHandle,
@@ -190,10 +190,10 @@ impl Peers {
                 .any(|(m, address)| m == id && *address == route.address)
         });
         for (id, address) in members {
-            if *id == self.0.own.member || routes.contains_key(id) {
+            if *id == self.0.identity.member || routes.contains_key(id) {
                 continue;
             }
-            if let Some(route) = self.route(*id, address, raft, shared, tasks) {
+            if let Some(route) = self.open_route(*id, address, raft, shared, tasks) {
                 routes.insert(*id, route);
             }
         }
@@ -204,7 +204,7 @@ impl Peers {
     ///
     /// A member that was added while this one was down may now be the leader. It can bring this member up to
     /// date only if it receives responses.
-    pub(crate) fn welcome(
+    pub(crate) fn add_temporary_route(
         &self,
         sender: &Sender,
         raft: &HostHandle,
@@ -216,12 +216,12 @@ impl Peers {
         if sender.address.is_empty() || routes.contains_key(&sender.member) || full {
             return;
         }
-        if let Some(route) = self.route(sender.member, &sender.address, raft, shared, tasks) {
+        if let Some(route) = self.open_route(sender.member, &sender.address, raft, shared, tasks) {
             routes.insert(sender.member, route);
         }
     }
 
-    fn route(
+    fn open_route(
         &self,
         id: NodeId,
         address: &str,
@@ -230,7 +230,7 @@ impl Peers {
         tasks: &Tasks,
     ) -> Option<Route> {
         let channel = self.channel(id, address)?;
-        let (queue, waiting) = mpsc::channel(PEER_QUEUE);
+        let (queue, queue_rx) = mpsc::channel(PEER_QUEUE_CAPACITY);
         let client = PeerClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
         let link = Link {
             id,
@@ -240,7 +240,7 @@ impl Peers {
             shared: shared.clone(),
             peers: self.clone(),
         };
-        let delivery = deliver(link, waiting, raft.clone());
+        let delivery = deliver(link, queue_rx, raft.clone());
         let stop = tasks.clone();
         tasks.spawn("peer delivery", Kind::Background, async move {
             tokio::select! {
@@ -283,7 +283,7 @@ impl Peers {
                 .collect();
             // A joining member has no configuration yet, and keeps the routes that it started with.
             if !members.is_empty() {
-                self.set(&members, raft, shared, tasks);
+                self.set_members(&members, raft, shared, tasks);
             }
             tokio::select! {
                 () = tasks.stopping() => return,
@@ -329,7 +329,7 @@ impl PeerLink for Link {
     /// violated invariant.
     async fn handshake(&self) -> Result<(), Status> {
         let mut stub = self.client.clone();
-        let hello = timeout(HELLO_PATIENCE, stub.hello(HelloRequest {}))
+        let hello = timeout(HELLO_TIMEOUT, stub.hello(HelloRequest {}))
             .await
             .map_err(|_| Status::deadline_exceeded("it did not identify itself"))?;
         let peer = match hello {
@@ -339,7 +339,7 @@ impl PeerLink for Link {
             Err(error) => return Err(error),
         };
         let disk = self.shared.members().disk(self.id);
-        if peer.member != self.id || peer.cluster != self.peers.own().cluster {
+        if peer.member != self.id || peer.cluster != self.peers.identity().cluster {
             return Err(Status::unavailable("another member has its address"));
         }
         if disk.is_some_and(|disk| disk != peer.disk) {
@@ -351,7 +351,7 @@ impl PeerLink for Link {
     fn frame(&self, messages: Vec<Bytes>, is_first: bool) -> Frame {
         let bytes = messages.iter().map(|message| message.len() as u64);
         self.sent_bytes.inc_by(bytes.sum());
-        let sender = is_first.then(|| self.peers.own().clone());
+        let sender = is_first.then(|| self.peers.identity().clone());
         Frame { messages, sender }
     }
 
@@ -365,13 +365,13 @@ impl PeerLink for Link {
         error.unwrap_or_else(|| Status::unavailable("the stream was closed"))
     }
 
-    fn failed(&self, error: &Status, is_new: bool) {
+    fn report_failure(&self, error: &Status, is_new: bool) {
         self.failures.inc();
         if is_new {
             tracing::info!(peer = %format!("{:x}", self.id), error = error.to_string(), "lost the connection to a member");
         }
-        if let Some(refusal) = Refusal::of(error) {
-            self.peers.refused(refusal);
+        if let Some(rejection) = PeerRejection::from_status(error) {
+            self.peers.record_rejection(rejection);
         }
     }
 }

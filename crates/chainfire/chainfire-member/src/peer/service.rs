@@ -15,13 +15,13 @@ use crate::peer::wire::MEMBER_IDENTITY;
 use crate::{
     lease::{lessor::Lessor, renew::MAX_RENEWALS},
     members::{
-        change::{self, Changer},
+        change::{self, MembershipChanger},
         join,
         slow_disk::percentile,
     },
     node::{GROUP, Node},
     peer::{
-        outbox::Refusal,
+        outbox::PeerRejection,
         wire::{
             ChangeMembersReply, ChangeMembersRequest, Delivered, Frame, HelloReply, HelloRequest, JoinReply,
             JoinRequest, LeaseRemainingReply, LeaseRemainingRequest, RenewLeaseReply, RenewLeaseRequest,
@@ -34,15 +34,15 @@ use crate::{
 };
 
 /// Refuses a sender of another cluster, a removed member, and a member that has lost its disk.
-fn check_identity(sender: &Sender, cluster: u64, table: &MemberTable) -> Result<(), Refusal> {
+fn check_identity(sender: &Sender, cluster: u64, table: &MemberTable) -> Result<(), PeerRejection> {
     if sender.cluster != 0 && sender.cluster != cluster {
-        return Err(Refusal::Cluster);
+        return Err(PeerRejection::WrongCluster);
     }
     if table.is_removed(sender.member) {
-        return Err(Refusal::Removed);
+        return Err(PeerRejection::Removed);
     }
     if table.disk(sender.member).is_some_and(|disk| disk != sender.disk) {
-        return Err(Refusal::Disk);
+        return Err(PeerRejection::DiskChanged);
     }
     Ok(())
 }
@@ -51,11 +51,11 @@ fn check_identity(sender: &Sender, cluster: u64, table: &MemberTable) -> Result<
 pub(crate) struct PeerService {
     node: Node,
     lessor: Lessor,
-    changer: Changer,
+    changer: MembershipChanger,
 }
 
 impl PeerService {
-    pub(crate) fn new(node: Node, lessor: Lessor, changer: Changer) -> PeerService {
+    pub(crate) fn new(node: Node, lessor: Lessor, changer: MembershipChanger) -> PeerService {
         PeerService {
             node,
             lessor,
@@ -67,7 +67,7 @@ impl PeerService {
     /// removed, or publish its disk id, while a stream is open.
     fn check_sender(&self, sender: &Sender) -> Result<(), Status> {
         let table = self.node.shared.members();
-        check_identity(sender, self.node.config.cluster_id(), &table).map_err(Refusal::status)?;
+        check_identity(sender, self.node.config.cluster_id(), &table).map_err(PeerRejection::to_status)?;
         drop(table);
         if self.node.membership.borrow().get(sender.member).is_some() {
             return Ok(());
@@ -77,20 +77,20 @@ impl PeerService {
         // down, or this member is still joining. This is safe because Raft does not count nodes outside its
         // configuration.
         if sender.cluster == 0 {
-            return Err(Refusal::Stranger.status());
+            return Err(PeerRejection::UnknownMember.to_status());
         }
         let node = &self.node;
-        let tasks = node.tasks.foundation();
-        node.peers.welcome(sender, &node.raft, &node.shared, &tasks);
+        let tasks = node.tasks.dependency_group();
+        node.peers.add_temporary_route(sender, &node.raft, &node.shared, &tasks);
         Ok(())
     }
 
     /// Passes a frame's messages to Raft. `sender` is the identity of the stream, which its first frame sets.
-    fn take(&self, frame: Frame, sender: &mut Option<Sender>) -> Result<(), Status> {
+    fn handle_frame(&self, frame: Frame, sender: &mut Option<Sender>) -> Result<(), Status> {
         if frame.sender.is_some() {
             *sender = frame.sender;
         }
-        let mut checked: Option<NodeId> = None;
+        let mut verified_peer: Option<NodeId> = None;
         let size = frame.messages.iter().map(|message| message.len()).sum();
         for bytes in frame.messages {
             let message = PeerMessage::decode(bytes)
@@ -101,17 +101,17 @@ impl PeerService {
                 ..Sender::default()
             });
             if message.from != sender.member {
-                return Err(Refusal::Stranger.status());
+                return Err(PeerRejection::UnknownMember.to_status());
             }
-            if checked != Some(message.from) {
+            if verified_peer != Some(message.from) {
                 self.check_sender(sender)?;
-                checked = Some(message.from);
+                verified_peer = Some(message.from);
             }
             // The message is dropped if Raft's queue is full. Raft retransmits.
             let _ = self.node.raft.step(message);
         }
-        if let Some(peer) = checked {
-            self.node.peers.traffic().received(peer, size);
+        if let Some(peer) = verified_peer {
+            self.node.peers.traffic().record_received(peer, size);
         }
         Ok(())
     }
@@ -133,14 +133,14 @@ impl Peer for PeerService {
         check_member(&request)?;
         let mut frames = request.into_inner();
         let mut sender = None;
-        let foundation = self.node.tasks.foundation();
+        let foundation = self.node.tasks.dependency_group();
         loop {
             let frame = tokio::select! {
                 frame = frames.message() => frame?,
                 () = foundation.stopping() => return Err(status(OpError::Stopped)),
             };
             let Some(frame) = frame else { break };
-            self.take(frame, &mut sender)?;
+            self.handle_frame(frame, &mut sender)?;
         }
         Ok(Response::new(Delivered {}))
     }
@@ -164,8 +164,8 @@ impl Peer for PeerService {
     ) -> Result<Response<RenewLeaseReply>, Status> {
         check_member(&request)?;
         let id = request.into_inner().id;
-        let answers = self.lessor.renew_for_peer(&[id]).await.map_err(status)?;
-        let ttl_s = answers
+        let ttls = self.lessor.renew_for_peer(&[id]).await.map_err(status)?;
+        let ttl_s = ttls
             .first()
             .copied()
             .filter(|ttl_s| *ttl_s >= 0)
@@ -180,7 +180,7 @@ impl Peer for PeerService {
         check_member(&request)?;
         let ttl_s = self
             .lessor
-            .remaining_here(request.into_inner().id)
+            .remaining_as_leader(request.into_inner().id)
             .await
             .map_err(status)?;
         Ok(Response::new(LeaseRemainingReply { ttl_s }))
@@ -190,17 +190,17 @@ impl Peer for PeerService {
         check_member(&request)?;
         let raft = self.node.raft.status(GROUP).await;
         let fsyncs = raft.map(|raft| raft.fsyncs).unwrap_or_default();
-        let us = |percent| u64::try_from(percentile(&fsyncs, percent).as_micros()).unwrap_or(u64::MAX);
+        let percentile_us = |percent| u64::try_from(percentile(&fsyncs, percent).as_micros()).unwrap_or(u64::MAX);
         Ok(Response::new(HelloReply {
-            sender: Some(self.node.peers.own().clone()),
-            fsync_median_us: us(50),
-            fsync_p99_us: us(99),
+            sender: Some(self.node.peers.identity().clone()),
+            fsync_median_us: percentile_us(50),
+            fsync_p99_us: percentile_us(99),
         }))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         check_member(&request)?;
-        join::answer(&self.node, &request.into_inner()).map(Response::new)
+        join::handle_request(&self.node, &request.into_inner()).map(Response::new)
     }
 
     async fn change_members(
@@ -209,7 +209,7 @@ impl Peer for PeerService {
     ) -> Result<Response<ChangeMembersReply>, Status> {
         check_member(&request)?;
         let outcome = match change::from_wire(request.into_inner()) {
-            Some(change) => self.changer.change_here(&change).await,
+            Some(change) => self.changer.change_as_leader(&change).await,
             None => {
                 return Err(Status::invalid_argument(
                     "this release does not support that membership change",
@@ -224,15 +224,15 @@ impl Peer for PeerService {
         request: Request<StateHashRequest>,
     ) -> Result<Response<StateHashReply>, Status> {
         check_member(&request)?;
-        let stamp = self
+        let hash = self
             .node
             .shared
-            .stamp(request.into_inner().index)
+            .state_hash_at(request.into_inner().index)
             .ok_or_else(|| Status::not_found("the hash at this index is no longer available"))?;
         Ok(Response::new(StateHashReply {
-            index: stamp.index,
-            since: stamp.since,
-            hash: stamp.digest.value(),
+            index: hash.index,
+            since: hash.since,
+            hash: hash.digest.value(),
         }))
     }
 }
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_identity_of_members_may_use_the_peer_port() {
+    fn peer_port_requires_the_member_identity() {
         for (path, is_admitted) in [
             (MEMBER_IDENTITY, true),
             ("service/chainfire2", false),
@@ -268,7 +268,7 @@ mod tests {
     #[test]
     fn a_sender_needs_this_cluster_a_current_id_and_its_published_disk() {
         const CLUSTER: u64 = 9;
-        let from = |cluster: u64, member: u64, disk: u64| Sender {
+        let make_sender = |cluster: u64, member: u64, disk: u64| Sender {
             cluster,
             member,
             disk,
@@ -276,14 +276,14 @@ mod tests {
         };
         let table = MemberTable::example();
         for (sender, expected) in [
-            (from(CLUSTER, 1, 7), Ok(())),
-            (from(CLUSTER, 2, 8), Ok(())),
-            (from(0, 2, 0), Ok(())),
-            (from(CLUSTER + 1, 1, 7), Err(Refusal::Cluster)),
-            (from(CLUSTER, 3, 0), Err(Refusal::Removed)),
-            (from(0, 3, 0), Err(Refusal::Removed)),
-            (from(CLUSTER, 1, 8), Err(Refusal::Disk)),
-            (from(0, 1, 0), Err(Refusal::Disk)),
+            (make_sender(CLUSTER, 1, 7), Ok(())),
+            (make_sender(CLUSTER, 2, 8), Ok(())),
+            (make_sender(0, 2, 0), Ok(())),
+            (make_sender(CLUSTER + 1, 1, 7), Err(PeerRejection::WrongCluster)),
+            (make_sender(CLUSTER, 3, 0), Err(PeerRejection::Removed)),
+            (make_sender(0, 3, 0), Err(PeerRejection::Removed)),
+            (make_sender(CLUSTER, 1, 8), Err(PeerRejection::DiskChanged)),
+            (make_sender(0, 1, 0), Err(PeerRejection::DiskChanged)),
         ] {
             assert_eq!(check_identity(&sender, CLUSTER, &table), expected, "{sender:?}");
         }

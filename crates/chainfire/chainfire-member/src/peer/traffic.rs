@@ -20,19 +20,19 @@ use crate::{node::Node, peer::wire::StateHashRequest};
 
 const PROBE_PERIOD: Duration = Duration::from_secs(5);
 
-type Peer = [(&'static str, String); 1];
+type PeerLabel = [(&'static str, String); 1];
 
-fn to(peer: NodeId) -> Peer {
+fn destination_label(peer: NodeId) -> PeerLabel {
     [("To", format!("{peer:x}"))]
 }
 
 /// Per-peer traffic metrics. Clones share them.
 #[derive(Debug, Clone)]
 pub(crate) struct Traffic {
-    sent_bytes: Family<Peer, Counter>,
-    received_bytes: Family<Peer, Counter>,
-    send_failures: Family<Peer, Counter>,
-    round_trips: Family<Peer, Histogram>,
+    sent_bytes: Family<PeerLabel, Counter>,
+    received_bytes: Family<PeerLabel, Counter>,
+    send_failures: Family<PeerLabel, Counter>,
+    round_trips: Family<PeerLabel, Histogram>,
 }
 
 impl Traffic {
@@ -74,15 +74,15 @@ impl Traffic {
 
     /// The counter of the bytes sent to a peer.
     pub(crate) fn sent_bytes(&self, peer: NodeId) -> Counter {
-        self.sent_bytes.get_or_create(&to(peer)).clone()
+        self.sent_bytes.get_or_create(&destination_label(peer)).clone()
     }
 
     /// The counter of the failures to send to a peer.
     pub(crate) fn send_failures(&self, peer: NodeId) -> Counter {
-        self.send_failures.get_or_create(&to(peer)).clone()
+        self.send_failures.get_or_create(&destination_label(peer)).clone()
     }
 
-    pub(crate) fn received(&self, peer: NodeId, bytes: usize) {
+    pub(crate) fn record_received(&self, peer: NodeId, bytes: usize) {
         let from = [("From", format!("{peer:x}"))];
         self.received_bytes.get_or_create(&from).inc_by(bytes as u64);
     }
@@ -117,7 +117,7 @@ async fn probe_one(node: &Node, id: NodeId) {
     if reply.is_ok_and(|reply| reply.err().is_none_or(|error| error.code() == Code::NotFound)) {
         let times = &node.peers.traffic().round_trips;
         times
-            .get_or_create(&to(id))
+            .get_or_create(&destination_label(id))
             .observe(start.elapsed().as_secs_f64());
     }
 }

@@ -9,7 +9,7 @@ use chainfire_client::wire::{
 };
 use chainfire_core::{
     Alarm, AlarmChange, AlarmKind, Command, Compare, CompareOp, CompareTarget, DeleteOutcome, DeleteRange,
-    Event, EventKind, KeyRange, KeyValue, LeaseLife, Op, OpError, OpReply, Put, PutOutcome, Range,
+    Event, EventKind, KeyRange, KeyValue, LeaseRef, Op, OpError, OpReply, Put, PutOutcome, Range,
     RangeOutcome, SortOrder, SortTarget, Txn, TxnOutcome, check,
 };
 
@@ -98,7 +98,7 @@ fn op(message: pb::RequestOp, depth: usize) -> Result<Op, OpError> {
         Some(OpRequest::RequestPut(message)) => Op::Put(put(message)),
         Some(OpRequest::RequestDeleteRange(message)) => Op::Delete(delete(message)),
         Some(OpRequest::RequestTxn(message)) => Op::Txn(nested_txn(message, depth + 1)?),
-        None => Op::Nothing,
+        None => Op::Unset,
     })
 }
 
@@ -112,7 +112,7 @@ fn compare(message: pb::Compare) -> Result<Compare, OpError> {
     };
     // A value whose type does not match the target counts as absent, and an absent value as zero or empty.
     let number =
-        |wanted: fn(&TargetUnion) -> Option<i64>| message.target_union.as_ref().and_then(wanted).unwrap_or(0);
+        |extract: fn(&TargetUnion) -> Option<i64>| message.target_union.as_ref().and_then(extract).unwrap_or(0);
     let target = match pb::compare::CompareTarget::try_from(message.target) {
         Ok(pb::compare::CompareTarget::Version) => CompareTarget::Version(number(|value| match value {
             TargetUnion::Version(value) => Some(*value),
@@ -144,18 +144,18 @@ fn compare(message: pb::Compare) -> Result<Compare, OpError> {
 }
 
 /// Pairs each lease id with the log index of its grant, if the entry records one.
-fn lives(ids: Vec<i64>, lives: Vec<u64>) -> impl Iterator<Item = LeaseLife> {
+fn lease_refs(ids: Vec<i64>, lives: Vec<u64>) -> impl Iterator<Item = LeaseRef> {
     let mut lives = lives.into_iter();
-    ids.into_iter().map(move |id| LeaseLife {
+    ids.into_iter().map(move |id| LeaseRef {
         id,
-        life: lives.next(),
+        generation: lives.next(),
     })
 }
 
 /// Converts a log record to a command. For an expiry or checkpoint, the caller must check the term first.
 ///
 /// If the record grants a lease, `grant_index` distinguishes it from other leases with the same id.
-pub(crate) fn command(body: LogBody, life: u64) -> Result<Command, OpError> {
+pub(crate) fn command(body: LogBody, grant_index: u64) -> Result<Command, OpError> {
     Ok(match body {
         LogBody::Put(message) => Command::Put(put(message)),
         LogBody::Delete(message) => Command::Delete(delete(message)),
@@ -166,16 +166,16 @@ pub(crate) fn command(body: LogBody, life: u64) -> Result<Command, OpError> {
         LogBody::Grant(message) => Command::LeaseGrant {
             id: message.id,
             ttl_s: message.ttl,
-            life,
+            generation: grant_index,
         },
         LogBody::Revoke(message) => Command::LeaseRevoke { id: message.id },
         LogBody::Checkpoint(message) => Command::LeaseCheckpoint {
-            leases: lives(message.ids, message.lives)
+            leases: lease_refs(message.ids, message.grant_indexes)
                 .zip(message.remaining_s)
                 .collect(),
         },
         LogBody::Expire(message) => Command::LeaseExpire {
-            leases: lives(message.ids, message.lives).collect(),
+            leases: lease_refs(message.ids, message.grant_indexes).collect(),
         },
         LogBody::Alarm(message) => Command::Alarm(alarm_change(message)?),
         LogBody::Auth(record) => Command::Auth(auth::record::command(record)?),
@@ -257,7 +257,7 @@ pub(crate) fn event(event: Event, prev: Option<KeyValue>) -> mvccpb::Event {
 }
 
 /// Builds a header with only the revision. The serving member fills in the other fields.
-fn at(revision: i64) -> Option<pb::ResponseHeader> {
+fn header_at(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {
         revision,
         ..Default::default()
@@ -266,7 +266,7 @@ fn at(revision: i64) -> Option<pb::ResponseHeader> {
 
 pub(crate) fn range_reply(outcome: RangeOutcome) -> pb::RangeResponse {
     pb::RangeResponse {
-        header: at(outcome.revision),
+        header: header_at(outcome.revision),
         kvs: outcome.kvs.into_iter().map(kv).collect(),
         more: outcome.more,
         count: outcome.count,
@@ -275,14 +275,14 @@ pub(crate) fn range_reply(outcome: RangeOutcome) -> pb::RangeResponse {
 
 pub(crate) fn put_reply(outcome: PutOutcome) -> pb::PutResponse {
     pb::PutResponse {
-        header: at(outcome.revision),
+        header: header_at(outcome.revision),
         prev_kv: outcome.prev_kv.map(kv),
     }
 }
 
 pub(crate) fn delete_reply(outcome: DeleteOutcome) -> pb::DeleteRangeResponse {
     pb::DeleteRangeResponse {
-        header: at(outcome.revision),
+        header: header_at(outcome.revision),
         deleted: outcome.deleted,
         prev_kvs: outcome.prev_kvs.into_iter().map(kv).collect(),
     }
@@ -296,7 +296,7 @@ pub(crate) fn txn_reply(outcome: TxnOutcome) -> pb::TxnResponse {
         OpReply::Txn(outcome) => OpResponse::ResponseTxn(txn_reply(outcome)),
     };
     pb::TxnResponse {
-        header: at(outcome.revision),
+        header: header_at(outcome.revision),
         succeeded: outcome.succeeded,
         responses: outcome
             .replies

@@ -6,7 +6,7 @@ use chainfire_core::Digest;
 
 /// Number of entries whose hash is retained. At 10,000 entries per second, this covers members that are a
 /// second apart.
-const REMEMBERED: usize = 16_384;
+const MAX_RETAINED_HASHES: usize = 16_384;
 
 /// The running hash after applying the entry at `index`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,14 +20,14 @@ pub struct StateHash {
 /// The hashes of the most recent entries, with consecutive indexes.
 #[derive(Debug)]
 pub(crate) struct Digests {
-    stamps: VecDeque<StateHash>,
+    hashes: VecDeque<StateHash>,
     newest: StateHash,
 }
 
 impl Digests {
     pub(crate) fn new(newest: StateHash) -> Digests {
         Digests {
-            stamps: VecDeque::from([newest]),
+            hashes: VecDeque::from([newest]),
             newest,
         }
     }
@@ -37,24 +37,24 @@ impl Digests {
         self.newest
     }
 
-    pub(crate) fn push(&mut self, stamp: StateHash) {
-        assert!(stamp.index > self.newest.index, "entries come in order");
-        if stamp.index != self.newest.index + 1 {
+    pub(crate) fn push(&mut self, hash: StateHash) {
+        assert!(hash.index > self.newest.index, "entries come in order");
+        if hash.index != self.newest.index + 1 {
             // Indexes can jump, because a group's log does not begin at entry 1.
-            self.stamps.clear();
+            self.hashes.clear();
         }
-        if self.stamps.len() == REMEMBERED {
-            self.stamps.pop_front();
+        if self.hashes.len() == MAX_RETAINED_HASHES {
+            self.hashes.pop_front();
         }
-        self.stamps.push_back(stamp);
-        self.newest = stamp;
+        self.hashes.push_back(hash);
+        self.newest = hash;
     }
 
     /// Returns the hash after the entry at `index`, if it is still retained.
     pub(crate) fn at(&self, index: u64) -> Option<StateHash> {
-        let first = self.stamps.front()?.index;
-        let place = usize::try_from(index.checked_sub(first)?).ok()?;
-        self.stamps.get(place).copied()
+        let first = self.hashes.front()?.index;
+        let offset = usize::try_from(index.checked_sub(first)?).ok()?;
+        self.hashes.get(offset).copied()
     }
 }
 
@@ -63,28 +63,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_are_remembered_and_nothing_else() {
-        let stamp = |index| StateHash {
+    fn retains_only_the_latest_consecutive_hashes() {
+        let hash = |index| StateHash {
             index,
             since: 0,
             digest: Digest::resume(index * 7),
         };
-        let mut digests = Digests::new(stamp(5));
+        let mut digests = Digests::new(hash(5));
         assert_eq!(
             (digests.at(5), digests.at(4), digests.at(6)),
-            (Some(stamp(5)), None, None)
+            (Some(hash(5)), None, None)
         );
-        let last = 5 + REMEMBERED as u64;
+        let last = 5 + MAX_RETAINED_HASHES as u64;
         for index in 6..=last {
-            digests.push(stamp(index));
+            digests.push(hash(index));
         }
         assert_eq!(
             (digests.newest(), digests.at(last)),
-            (stamp(last), Some(stamp(last)))
+            (hash(last), Some(hash(last)))
         );
-        assert_eq!((digests.at(5), digests.at(6)), (None, Some(stamp(6))));
-        digests.push(stamp(last + 2));
+        assert_eq!((digests.at(5), digests.at(6)), (None, Some(hash(6))));
+        digests.push(hash(last + 2));
         assert_eq!((digests.at(last), digests.at(last + 1)), (None, None));
-        assert_eq!(digests.at(last + 2), Some(stamp(last + 2)));
+        assert_eq!(digests.at(last + 2), Some(hash(last + 2)));
     }
 }

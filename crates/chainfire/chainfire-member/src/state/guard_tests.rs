@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
-use chainfire_core::Point;
+use chainfire_core::EventRevision;
 use kv_engine::{Batch, Engine, MemoryDisk};
 use prost::Message;
 use raft_host::{Committed, MachineError, Payload, StateMachine};
@@ -13,9 +13,9 @@ use raft_host::{Committed, MachineError, Payload, StateMachine};
 use crate::state::{
     clock::Clock,
     error::StorageError,
-    layout::point_key,
+    layout::encode_revision,
     machine::{Machine, SharedState},
-    members::{LEASE_LIVES, MembersBody, MembersEntry, RaiseLevel},
+    members::{LEASE_GRANT_INDEX_LEVEL, MembersBody, MembersEntry, RaiseLevel},
     record::{ExpireLeases, LogBody, LogRecord, META_KEY, RECLAIM_KEY},
     record_check::RecordCheck,
 };
@@ -39,7 +39,7 @@ impl Member {
         })
     }
 
-    fn after(bodies: impl IntoIterator<Item = LogBody>) -> Member {
+    fn with_entries(bodies: impl IntoIterator<Item = LogBody>) -> Member {
         let mut member = Member::open(MemoryDisk::new()).unwrap();
         for body in bodies {
             member.apply(body);
@@ -64,7 +64,7 @@ impl Member {
         self.machine.apply(&[entry])
     }
 
-    fn receive(&mut self, from: &mut Member, index: u64) -> Result<(), MachineError> {
+    fn install_snapshot(&mut self, from: &mut Member, index: u64) -> Result<(), MachineError> {
         let mut source = from.machine.snapshot()?;
         let mut sink = self.machine.receive()?;
         while let Some(chunk) = source.next_chunk(4096)? {
@@ -73,8 +73,8 @@ impl Member {
         self.machine.restore(index, sink)
     }
 
-    fn life(&self, id: i64) -> Option<u64> {
-        self.shared.store().leases().get(id).map(|lease| lease.life)
+    fn grant_index(&self, id: i64) -> Option<u64> {
+        self.shared.store().leases().get(id).map(|lease| lease.generation)
     }
 }
 
@@ -92,7 +92,7 @@ fn raise_level(level: u32) -> LogBody {
 }
 
 #[test]
-fn an_unreadable_record_prevents_the_start() {
+fn corrupt_record_prevents_startup() {
     let cases: [(&str, &'static [u8]); 11] = [
         ("meta", META_KEY),
         ("meta", RECLAIM_KEY),
@@ -107,7 +107,7 @@ fn an_unreadable_record_prevents_the_start() {
         ("auth", b"unknown"),
     ];
     for (name, key) in cases {
-        let member = Member::after([grant(1)]);
+        let member = Member::with_entries([grant(1)]);
         Member::open(member.disk.clone()).unwrap();
 
         let engine = &member.shared.tables.engine;
@@ -120,29 +120,29 @@ fn an_unreadable_record_prevents_the_start() {
             "{name} {key:?}: {error:?}"
         );
         assert!(
-            RecordCheck::default().pair(name, key, UNREADABLE).is_err(),
+            RecordCheck::default().check_record(name, key, UNREADABLE).is_err(),
             "{name} {key:?}"
         );
     }
 }
 
 #[test]
-fn a_backup_holds_no_unreadable_change_and_none_beyond_its_revision() {
-    let key = |main| point_key(Point { main, sub: 0 });
+fn backup_check_rejects_corrupt_events_and_events_past_its_revision() {
+    let key = |main| encode_revision(EventRevision { main, sub: 0 });
     let mut check = RecordCheck::default();
-    check.pair("revisions", &key(1), b"").unwrap();
-    check.agrees_with(1, 0).unwrap();
-    check.pair("revisions", &key(1), UNREADABLE).unwrap_err();
-    check.pair("revisions", &key(2), b"").unwrap();
-    check.agrees_with(1, 0).unwrap_err();
+    check.check_record("revisions", &key(1), b"").unwrap();
+    check.check_header(1, 0).unwrap();
+    check.check_record("revisions", &key(1), UNREADABLE).unwrap_err();
+    check.check_record("revisions", &key(2), b"").unwrap();
+    check.check_header(1, 0).unwrap_err();
 
-    check.pair("leases", b"12345678", &[0; 8]).unwrap();
-    check.pair("leases", b"1234567", &[0; 8]).unwrap_err();
+    check.check_record("leases", b"12345678", &[0; 8]).unwrap();
+    check.check_record("leases", b"1234567", &[0; 8]).unwrap_err();
 }
 
 #[test]
 fn an_unreadable_log_entry_is_not_skipped() {
-    let mut member = Member::after([grant(1)]);
+    let mut member = Member::with_entries([grant(1)]);
     member.apply_bytes(UNREADABLE).unwrap_err();
     let unknown_alarm = LogRecord {
         body: Some(LogBody::Alarm(pb::AlarmRequest::default())),
@@ -153,58 +153,58 @@ fn an_unreadable_log_entry_is_not_skipped() {
 }
 
 #[test]
-fn leases_get_a_life_once_all_members_can_store_it() {
-    let mut member = Member::after([
-        raise_level(LEASE_LIVES - 1),
+fn leases_record_their_grant_index_once_the_feature_level_allows() {
+    let mut member = Member::with_entries([
+        raise_level(LEASE_GRANT_INDEX_LEVEL - 1),
         grant(1),
-        raise_level(LEASE_LIVES),
+        raise_level(LEASE_GRANT_INDEX_LEVEL),
         grant(2),
         grant(3),
     ]);
-    assert_eq!([1, 2, 3].map(|id| member.life(id)), [Some(0), Some(4), Some(5)]);
+    assert_eq!([1, 2, 3].map(|id| member.grant_index(id)), [Some(0), Some(4), Some(5)]);
 
     let expire = ExpireLeases {
         ids: vec![1, 2, 3],
         term: 1,
-        lives: vec![0, 5, 5],
+        grant_indexes: vec![0, 5, 5],
     };
     member.apply(LogBody::Expire(expire));
     let reopened = Member::open(member.disk.clone()).unwrap();
-    assert_eq!([1, 2, 3].map(|id| reopened.life(id)), [None, Some(4), None]);
+    assert_eq!([1, 2, 3].map(|id| reopened.grant_index(id)), [None, Some(4), None]);
 }
 
 #[test]
-fn a_snapshot_must_hold_the_entry_that_it_names() {
-    let mut leader = Member::after([grant(1), grant(2)]);
+fn snapshot_index_must_match_its_applied_index() {
+    let mut leader = Member::with_entries([grant(1), grant(2)]);
     for index in 1..=3 {
-        let outcome = Member::after([]).receive(&mut leader, index);
+        let outcome = Member::with_entries([]).install_snapshot(&mut leader, index);
         assert_eq!(outcome.is_ok(), index == 2, "{index}");
     }
 }
 
 #[test]
-fn a_snapshot_replaces_the_members_and_voids_remembered_tokens() {
-    let mut leader = Member::after([raise_level(LEASE_LIVES)]);
-    let mut follower = Member::after([]);
+fn snapshot_replaces_members_and_invalidates_tokens() {
+    let mut leader = Member::with_entries([raise_level(LEASE_GRANT_INDEX_LEVEL)]);
+    let mut follower = Member::with_entries([]);
     let auth = follower.shared.auth.clone();
     let now = Instant::now();
-    auth.tokens.give("t.1".into(), "alice".into(), 1, now);
-    assert!(auth.tokens.find("t.1", now).is_some());
+    auth.tokens.insert("t.1".into(), "alice".into(), 1, now);
+    assert!(auth.tokens.lookup_and_refresh("t.1", now).is_some());
 
-    follower.receive(&mut leader, 1).unwrap();
-    assert!(auth.tokens.find("t.1", now).is_none());
-    assert_eq!(follower.shared.members().level(), LEASE_LIVES);
+    follower.install_snapshot(&mut leader, 1).unwrap();
+    assert!(auth.tokens.lookup_and_refresh("t.1", now).is_none());
+    assert_eq!(follower.shared.members().level(), LEASE_GRANT_INDEX_LEVEL);
 }
 
 #[test]
-fn a_state_that_becomes_another_clusters_forgets_members_and_lives() {
-    let mut member = Member::after([raise_level(LEASE_LIVES), grant(1)]);
+fn rebase_resets_members_and_grant_indexes() {
+    let mut member = Member::with_entries([raise_level(LEASE_GRANT_INDEX_LEVEL), grant(1)]);
     assert!(member.shared.members().get(1).is_some());
-    assert_eq!(member.life(1), Some(2));
+    assert_eq!(member.grant_index(1), Some(2));
 
     member.machine.rebase(1, 1000).unwrap();
     let reopened = Member::open(member.disk.clone()).unwrap();
     assert!(reopened.shared.members().get(1).is_none());
-    assert_eq!(reopened.life(1), Some(0));
+    assert_eq!(reopened.grant_index(1), Some(0));
     assert_eq!(reopened.shared.store().compacted(), 1001);
 }

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use chainfire_core::{Digest, Effect, KeyRange, Point};
+use chainfire_core::{Digest, Effect, KeyRange, EventRevision};
 use kv_engine::Snapshot;
 
 use crate::state::{
@@ -14,7 +14,7 @@ use crate::state::{
 
 /// A checksum and the range of revisions that it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hashed {
+pub struct StateChecksum {
     pub hash: u32,
     pub revision: i64,
     pub compacted: i64,
@@ -22,26 +22,26 @@ pub struct Hashed {
 
 /// The reason why a revision cannot be hashed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoHash {
+pub enum HashRevisionError {
     Future,
     Compacted,
 }
 
 /// Hashes all key versions that are readable from the compacted revision up to `revision`. A revision of 0
 /// means the latest.
-pub fn hash_kv(tables: &Tables, revision: i64) -> Result<Result<Hashed, NoHash>, StorageError> {
+pub fn hash_kv(tables: &Tables, revision: i64) -> Result<Result<StateChecksum, HashRevisionError>, StorageError> {
     let snapshot = tables.engine.snapshot()?;
     let meta = meta(tables, &snapshot)?;
     let revision = if revision <= 0 { meta.revision } else { revision };
     if revision > meta.revision {
-        return Ok(Err(NoHash::Future));
+        return Ok(Err(HashRevisionError::Future));
     }
     if revision < meta.compacted {
-        return Ok(Err(NoHash::Compacted));
+        return Ok(Err(HashRevisionError::Compacted));
     }
     let mut digest = Digest::default();
     add_versions(tables, &snapshot, revision, meta.compacted, &mut digest)?;
-    Ok(Ok(Hashed {
+    Ok(Ok(StateChecksum {
         hash: digest.folded(),
         revision,
         compacted: meta.compacted,
@@ -49,7 +49,7 @@ pub fn hash_kv(tables: &Tables, revision: i64) -> Result<Result<Hashed, NoHash>,
 }
 
 /// Hashes the key versions, leases, auth records and alarms.
-pub fn hash_all(tables: &Tables) -> Result<Hashed, StorageError> {
+pub fn hash_all(tables: &Tables) -> Result<StateChecksum, StorageError> {
     let snapshot = tables.engine.snapshot()?;
     let meta = meta(tables, &snapshot)?;
     let mut digest = Digest::default();
@@ -66,7 +66,7 @@ pub fn hash_all(tables: &Tables) -> Result<Hashed, StorageError> {
         let numbers = [i64::from(alarm.kind), alarm.member.cast_signed()];
         digest.add(Effect::Alarms, &numbers, &[]);
     }
-    Ok(Hashed {
+    Ok(StateChecksum {
         hash: digest.folded(),
         revision: meta.revision,
         compacted: meta.compacted,
@@ -92,31 +92,31 @@ fn add_versions(
     compacted: i64,
     digest: &mut Digest,
 ) -> Result<(), StorageError> {
-    let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+    let all_keys = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
     let mut key = Vec::new();
-    let mut current: Option<(Point, HistoryRecord)> = None;
-    let add = |digest: &mut Digest, key: &[u8], (at, record): (Point, HistoryRecord)| {
-        digest.add_version(key, &record.version(at), record.value_crc);
+    let mut compacted_version: Option<(EventRevision, HistoryRecord)> = None;
+    let add = |digest: &mut Digest, key: &[u8], (position, record): (EventRevision, HistoryRecord)| {
+        digest.add_version(key, &record.version(position), record.value_crc);
     };
-    let alive = |(_, record): &(Point, HistoryRecord)| record.version != 0;
-    tables.versions_in(snapshot, &everything, &mut |prefix, at, record| {
+    let is_live = |(_, record): &(EventRevision, HistoryRecord)| record.version != 0;
+    tables.versions_in(snapshot, &all_keys, &mut |prefix, position, record| {
         if key != prefix {
-            if let Some(last) = current.take().filter(alive) {
+            if let Some(last) = compacted_version.take().filter(is_live) {
                 add(digest, &key, last);
             }
             key.clear();
             key.extend_from_slice(prefix);
         }
-        if at.main <= compacted {
-            current = Some((at, record));
-        } else if at.main <= revision {
-            if let Some(last) = current.take().filter(alive) {
+        if position.main <= compacted {
+            compacted_version = Some((position, record));
+        } else if position.main <= revision {
+            if let Some(last) = compacted_version.take().filter(is_live) {
                 add(digest, &key, last);
             }
-            add(digest, &key, (at, record));
+            add(digest, &key, (position, record));
         }
     })?;
-    if let Some(last) = current.filter(alive) {
+    if let Some(last) = compacted_version.filter(is_live) {
         add(digest, &key, last);
     }
     Ok(())

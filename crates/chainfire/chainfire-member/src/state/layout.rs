@@ -15,32 +15,32 @@
 
 use std::ops::Bound;
 
-use chainfire_core::{KeyRange, Point};
+use chainfire_core::{KeyRange, EventRevision};
 
 /// Size of an encoded revision and sub-revision.
-const POINT: usize = 12;
+const ENCODED_REVISION_BYTES: usize = 12;
 /// Marks the end of an escaped key.
-const END: [u8; 2] = [0, 1];
+const KEY_TERMINATOR: [u8; 2] = [0, 1];
 
 const _: () = assert!(
-    chainfire_core::check::MAX_KEY_BYTES + END.len() + POINT <= kv_engine::MAX_KEY_BYTES,
+    chainfire_core::check::MAX_KEY_BYTES + KEY_TERMINATOR.len() + ENCODED_REVISION_BYTES <= kv_engine::MAX_KEY_BYTES,
     "every key that the core accepts can be stored"
 );
 
 /// Encodes a revision and sub-revision so that the bytes sort in revision order.
-pub(crate) fn point_key(at: Point) -> [u8; POINT] {
-    let mut key = [0; POINT];
+pub(crate) fn encode_revision(position: EventRevision) -> [u8; ENCODED_REVISION_BYTES] {
+    let mut key = [0; ENCODED_REVISION_BYTES];
     let (main, sub) = key.split_at_mut(8);
-    main.copy_from_slice(&at.main.to_be_bytes());
-    sub.copy_from_slice(&at.sub.to_be_bytes());
+    main.copy_from_slice(&position.main.to_be_bytes());
+    sub.copy_from_slice(&position.sub.to_be_bytes());
     key
 }
 
-/// The inverse of [`point_key`].
-pub fn key_point(key: &[u8]) -> Option<Point> {
+/// The inverse of [`encode_revision`].
+pub fn decode_revision(key: &[u8]) -> Option<EventRevision> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let sub: [u8; 4] = rest.try_into().ok()?;
-    Some(Point {
+    Some(EventRevision {
         main: i64::from_be_bytes(*main),
         sub: u32::from_be_bytes(sub),
     })
@@ -48,33 +48,33 @@ pub fn key_point(key: &[u8]) -> Option<Point> {
 
 /// Returns the prefix that all versions of `key` share. No version of another key has it.
 pub(crate) fn history_prefix(key: &[u8]) -> Vec<u8> {
-    let mut escaped = Vec::with_capacity(key.len() + END.len() + POINT);
+    let mut escaped = Vec::with_capacity(key.len() + KEY_TERMINATOR.len() + ENCODED_REVISION_BYTES);
     for byte in key {
         escaped.push(*byte);
         if *byte == 0 {
             escaped.push(0xFF);
         }
     }
-    escaped.extend(END);
+    escaped.extend(KEY_TERMINATOR);
     escaped
 }
 
 /// Returns the `history` key of one version of `key`.
-pub(crate) fn history_key(key: &[u8], at: Point) -> Vec<u8> {
+pub(crate) fn history_key(key: &[u8], position: EventRevision) -> Vec<u8> {
     let mut escaped = history_prefix(key);
-    escaped.extend(point_key(at));
+    escaped.extend(encode_revision(position));
     escaped
 }
 
 /// Splits a `history` key into its prefix and its revision.
-pub(crate) fn split_history_key(key: &[u8]) -> Option<(&[u8], Point)> {
-    let (prefix, point) = key.split_at_checked(key.len().checked_sub(POINT)?)?;
-    Some((prefix, key_point(point)?))
+pub(crate) fn split_history_key(key: &[u8]) -> Option<(&[u8], EventRevision)> {
+    let (prefix, point) = key.split_at_checked(key.len().checked_sub(ENCODED_REVISION_BYTES)?)?;
+    Some((prefix, decode_revision(point)?))
 }
 
 /// The inverse of [`history_prefix`]. Returns `None` if the prefix is malformed.
 pub(crate) fn unescape(prefix: &[u8]) -> Option<Vec<u8>> {
-    let mut rest = prefix.strip_suffix(&END)?;
+    let mut rest = prefix.strip_suffix(&KEY_TERMINATOR)?;
     let mut key = Vec::with_capacity(rest.len());
     while let Some((byte, after)) = rest.split_first() {
         key.push(*byte);
@@ -93,10 +93,10 @@ pub(crate) type OwnedBounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 /// empty.
 pub(crate) fn history_bounds(keys: &KeyRange) -> Option<OwnedBounds> {
     let (start, end) = keys.bounds()?;
-    let last_of = |prefix: Vec<u8>| [prefix, vec![0xFF; POINT]].concat();
+    let last_version_of = |prefix: Vec<u8>| [prefix, vec![0xFF; ENCODED_REVISION_BYTES]].concat();
     let start = start.map(history_prefix);
     let end = match end {
-        Bound::Included(key) => Bound::Included(last_of(history_prefix(key))),
+        Bound::Included(key) => Bound::Included(last_version_of(history_prefix(key))),
         Bound::Excluded(key) => Bound::Excluded(history_prefix(key)),
         Bound::Unbounded => Bound::Unbounded,
     };
@@ -111,15 +111,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_points_sort_and_come_back() {
+    fn encoded_revisions_sort_and_round_trip() {
         let points = [(1, 0), (1, 1), (1, 256), (2, 0), (300, 0), (i64::MAX, u32::MAX)];
-        let points = points.map(|(main, sub)| Point { main, sub });
-        let keys: Vec<[u8; POINT]> = points.iter().map(|at| point_key(*at)).collect();
+        let points = points.map(|(main, sub)| EventRevision { main, sub });
+        let keys: Vec<[u8; ENCODED_REVISION_BYTES]> = points.iter().map(|position| encode_revision(*position)).collect();
         assert!(keys.is_sorted());
         for (point, key) in points.iter().zip(&keys) {
-            assert_eq!(key_point(key), Some(*point));
+            assert_eq!(decode_revision(key), Some(*point));
         }
-        assert_eq!(key_point(b"short"), None);
+        assert_eq!(decode_revision(b"short"), None);
     }
 
     /// Draws from a small alphabet that includes the escape bytes, so that keys are often prefixes of each
@@ -128,11 +128,11 @@ mod tests {
         prop::collection::vec(prop::sample::select(vec![0, 1, 2, b'a', 0xFE, 0xFF]), 1..6)
     }
 
-    fn point() -> impl Strategy<Value = Point> {
-        (0i64..1 << 62, any::<u32>()).prop_map(|(main, sub)| Point { main, sub })
+    fn point() -> impl Strategy<Value = EventRevision> {
+        (0i64..1 << 62, any::<u32>()).prop_map(|(main, sub)| EventRevision { main, sub })
     }
 
-    fn inside(bounds: &OwnedBounds, key: &[u8]) -> bool {
+    fn bounds_contain(bounds: &OwnedBounds, key: &[u8]) -> bool {
         let bounds: (Bound<&[u8]>, Bound<&[u8]>) = (
             bounds.0.as_ref().map(Vec::as_slice),
             bounds.1.as_ref().map(Vec::as_slice),
@@ -160,13 +160,13 @@ mod tests {
                 _ => Bytes::from(end),
             };
             let range = KeyRange::new(Bytes::from(start), end);
-            let found = history_bounds(&range).is_some_and(|bounds| inside(&bounds, &history_key(&k, at)));
+            let found = history_bounds(&range).is_some_and(|bounds| bounds_contain(&bounds, &history_key(&k, at)));
             prop_assert_eq!(found, range.contains(&k));
         }
     }
 
     #[test]
-    fn damaged_keys_are_noticed() {
+    fn malformed_keys_are_rejected() {
         assert_eq!(split_history_key(b"short"), None);
         for damaged in [&b"k"[..], b"k\0", b"k\0\x02\0\x01", b"\0\x01\0\x01"] {
             assert_eq!(unescape(damaged), None);

@@ -17,7 +17,7 @@ use std::{
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{
-    AlarmKind, Applied, Digest, Event, Reply, Saved, SavedLease, Store, auth::AuthChange,
+    AlarmKind, ApplyOutcome, Digest, Event, Reply, SavedState, SavedLease, Store, auth::AuthChange,
     storage::RevisionReader, timers::LeaseTimers, watch::EventRing,
 };
 use kv_engine::{Engine, EngineConfig, Export, Import};
@@ -34,7 +34,7 @@ use crate::{
         convert,
         digests::{Digests, StateHash},
         error::StorageError,
-        members::{LEASE_LIVES, MemberTable},
+        members::{LEASE_GRANT_INDEX_LEVEL, MemberTable},
         migrate::{LAYOUT, migrate},
         reclaim::Reclaimer,
         record::{LogBody, LogRecord, MetaRecord, ReplyBody, ReplyRecord, TokenReply},
@@ -46,7 +46,7 @@ use crate::{
 /// Default memory for the ring of recent changes that watchers share.
 pub const RING_BYTES: usize = 8 << 20;
 /// Sized for a metadata store on a host that runs nine other services.
-pub const ENGINE: EngineConfig = EngineConfig {
+pub const ENGINE_CONFIG: EngineConfig = EngineConfig {
     cache_bytes: 8 << 20,
     memtable_bytes: 4 << 20,
     workers: 3,
@@ -132,7 +132,7 @@ impl SharedState {
 
     /// Returns the running hash after the entry at `index`, if it is still retained. For an index that is not
     /// applied yet, returns the latest hash.
-    pub fn stamp(&self, index: u64) -> Option<StateHash> {
+    pub fn state_hash_at(&self, index: u64) -> Option<StateHash> {
         let digests = self.digests();
         digests.at(index.min(digests.newest().index))
     }
@@ -160,7 +160,7 @@ impl SharedState {
         self.no_space_alarm.load(Ordering::Relaxed)
     }
 
-    fn note_alarms(&self, store: &Store<EngineStore>) {
+    fn cache_no_space_alarm(&self, store: &Store<EngineStore>) {
         let is_on = store
             .alarms()
             .iter()
@@ -178,10 +178,10 @@ impl SharedState {
     }
 
     /// Records the size and hashes of an applied batch, and wakes the reclaimer if the batch compacted.
-    fn note(&self, stored_bytes: u64, stamps: Vec<StateHash>, compacted: bool) {
+    fn record_batch(&self, stored_bytes: u64, hashes: Vec<StateHash>, compacted: bool) {
         self.stored_bytes.store(stored_bytes, Ordering::Relaxed);
         let mut digests = self.digests();
-        stamps.into_iter().for_each(|stamp| digests.push(stamp));
+        hashes.into_iter().for_each(|state_hash| digests.push(state_hash));
         drop(digests);
         if compacted {
             self.reclaimer.wake.notify_one();
@@ -218,7 +218,7 @@ impl Machine {
         dir: &Path,
         ring_bytes: usize,
     ) -> Result<(Machine, Arc<SharedState>), StorageError> {
-        let tables = Tables::open(Engine::open(dir, &ENGINE)?)?;
+        let tables = Tables::open(Engine::open(dir, &ENGINE_CONFIG)?)?;
         Machine::with_tables(tables.with_value_cache(), Clock::start(), ring_bytes)
     }
 
@@ -238,7 +238,7 @@ impl Machine {
     ) -> Result<(Machine, Arc<SharedState>), StorageError> {
         let loaded = load(&tables)?;
         let revision = loaded.store.revision();
-        let auth = AuthState::new(loaded.store.auth().clone(), loaded.stamp.index);
+        let auth = AuthState::new(loaded.store.auth().clone(), loaded.state_hash.index);
         let shared = Arc::new(SharedState {
             auth: Arc::new(auth),
             activity: Activity::default(),
@@ -252,16 +252,16 @@ impl Machine {
             members: RwLock::new(tables.members()?),
             leases_changed: Notify::new(),
             reclaimer: Reclaimer::new(tables.clone())?,
-            digests: Mutex::new(Digests::new(loaded.stamp)),
+            digests: Mutex::new(Digests::new(loaded.state_hash)),
             commit_times: Histogram::new(exponential_buckets(0.000_125, 2.0, 17)),
             tables,
             clock,
         });
-        shared.note_alarms(&shared.store());
+        shared.cache_no_space_alarm(&shared.store());
         Ok((
             Machine {
                 shared: shared.clone(),
-                applied: loaded.stamp.index,
+                applied: loaded.state_hash.index,
             },
             shared,
         ))
@@ -278,7 +278,7 @@ impl Machine {
             .checked_add(i64::from(bump))
             .ok_or("there are no revisions left")?;
         if bump > 0 {
-            store.jump(revision);
+            store.bump_revision(revision);
         }
         let auth = store.auth().clone();
         store.storage_mut().put_auth(&auth, &[AuthChange::Settings]);
@@ -289,7 +289,7 @@ impl Machine {
             .iter()
             .map(|(id, lease)| SavedLease {
                 id,
-                life: 0,
+                generation: 0,
                 ttl_s: lease.ttl_s,
                 remaining_s: 0,
             })
@@ -297,8 +297,8 @@ impl Machine {
         for lease in &leases {
             store.storage_mut().put_lease(lease);
         }
-        store.storage_mut().forget_members();
-        let stamp = StateHash {
+        store.storage_mut().clear_members();
+        let state_hash = StateHash {
             index: applied,
             since: applied,
             digest: Digest::default(),
@@ -306,7 +306,7 @@ impl Machine {
         // The alarms refer to members of the old cluster.
         let meta = MetaRecord {
             alarms: Vec::new(),
-            ..meta_of(&store, stamp)
+            ..meta_record(&store, state_hash)
         };
         store.storage_mut().commit(&meta)?;
         drop(store);
@@ -318,7 +318,7 @@ impl Machine {
 
     /// Stages an entry's auth changes and updates the token table. Returns the token that the entry issued,
     /// if any.
-    fn take_auth(
+    fn apply_auth_changes(
         &self,
         store: &mut Store<EngineStore>,
         index: u64,
@@ -329,7 +329,7 @@ impl Machine {
         }
         let auth = store.auth().clone();
         store.storage_mut().put_auth(&auth, changes);
-        self.shared.auth.take(index, changes)
+        self.shared.auth.apply_token_changes(index, changes)
     }
 
     /// Injects a bug, to test the simulator's checkers.
@@ -340,7 +340,7 @@ impl Machine {
 
     /// Starts and stops lease timers in log order. The caller must hold the store's write lock, so that the
     /// lessor always sees a lease and its timer as of the same entry.
-    fn note_leases(&self, changes: &[LeaseChange]) {
+    fn update_lease_timers(&self, changes: &[LeaseChange]) {
         if changes.is_empty() {
             return;
         }
@@ -358,24 +358,24 @@ impl Machine {
 }
 
 /// The state as loaded from the tables.
-struct Loaded {
+struct LoadedState {
     store: Store<EngineStore>,
-    stamp: StateHash,
+    state_hash: StateHash,
 }
 
-fn load(tables: &Tables) -> Result<Loaded, StorageError> {
+fn load(tables: &Tables) -> Result<LoadedState, StorageError> {
     migrate(tables)?;
     let Some(meta) = tables.meta()? else {
-        return Ok(Loaded {
+        return Ok(LoadedState {
             store: Store::new(EngineStore::new(tables.clone(), 0)),
-            stamp: StateHash {
+            state_hash: StateHash {
                 index: 0,
                 since: 0,
                 digest: Digest::default(),
             },
         });
     };
-    let saved = Saved {
+    let saved = SavedState {
         revision: meta.revision,
         compacted: meta.compacted,
         leases: tables.leases()?,
@@ -384,9 +384,9 @@ fn load(tables: &Tables) -> Result<Loaded, StorageError> {
     let storage = EngineStore::new(tables.clone(), meta.stored_bytes);
     let mut store = Store::open(storage, saved, tables.live_keys()?)?;
     store.restore_auth(tables.auth()?);
-    Ok(Loaded {
+    Ok(LoadedState {
         store,
-        stamp: StateHash {
+        state_hash: StateHash {
             index: meta.applied,
             since: meta.digest_since,
             digest: Digest::resume(meta.digest),
@@ -395,15 +395,15 @@ fn load(tables: &Tables) -> Result<Loaded, StorageError> {
 }
 
 /// Builds the metadata record that is committed atomically with a batch's changes.
-fn meta_of(store: &Store<EngineStore>, stamp: StateHash) -> MetaRecord {
+fn meta_record(store: &Store<EngineStore>, state_hash: StateHash) -> MetaRecord {
     MetaRecord {
-        applied: stamp.index,
+        applied: state_hash.index,
         revision: store.revision(),
         compacted: store.compacted(),
         layout: LAYOUT,
         stored_bytes: store.storage().stored_bytes(),
-        digest: stamp.digest.value(),
-        digest_since: stamp.since,
+        digest: state_hash.digest.value(),
+        digest_since: state_hash.since,
         alarms: store.alarms().iter().map(convert::alarm_record).collect(),
     }
 }
@@ -415,11 +415,11 @@ enum LeaseChange {
 }
 
 /// The result of applying one log entry.
-enum Effect {
+enum EntryOutcome {
     Nothing,
     /// The reply to an entry that updates the member table.
     Members(ReplyBody),
-    Command(Applied),
+    Command(ApplyOutcome),
 }
 
 /// Applies one entry to the store, and adds its effects to the running hash.
@@ -427,14 +427,14 @@ fn apply_entry(
     store: &mut Store<EngineStore>,
     members: &mut MemberTable,
     entry: &Committed<'_>,
-    stamp: &mut StateHash,
-) -> Result<Effect, MachineError> {
+    state_hash: &mut StateHash,
+) -> Result<EntryOutcome, MachineError> {
     let bytes = match entry.payload {
         Payload::Command(bytes) => bytes,
-        Payload::Noop => return Ok(Effect::Nothing),
+        Payload::Noop => return Ok(EntryOutcome::Nothing),
         Payload::Membership(membership) => {
-            store.storage_mut().put_members(members.changed(membership));
-            return Ok(Effect::Nothing);
+            store.storage_mut().put_members(members.apply_membership(membership));
+            return Ok(EntryOutcome::Nothing);
         }
     };
     let record = LogRecord::decode(bytes).map_err(|error| {
@@ -451,25 +451,25 @@ fn apply_entry(
     })?;
     // Expiries and checkpoints are based on one leader's clock. If the entry was committed in another term,
     // that leader had been deposed and may have missed renewals, so the entry is ignored.
-    let by_clock_of = match &body {
+    let decided_in_term = match &body {
         LogBody::Expire(expire) => Some(expire.term),
         LogBody::Checkpoint(checkpoint) => Some(checkpoint.term),
         _ => None,
     };
-    let void = by_clock_of.is_some_and(|term| term != entry.term);
+    let is_stale = decided_in_term.is_some_and(|term| term != entry.term);
     #[cfg(feature = "planted-bugs")]
-    let void = void && store.planted() != Some(chainfire_core::faulty::PlantedBug::OldLeadersClock);
-    if void {
-        return Ok(Effect::Nothing);
+    let is_stale = is_stale && store.planted() != Some(chainfire_core::faulty::PlantedBug::OldLeadersClock);
+    if is_stale {
+        return Ok(EntryOutcome::Nothing);
     }
     let body = match body {
         LogBody::RestartDigest(_) => {
-            stamp.since = entry.index;
-            stamp.digest = Digest::default();
-            return Ok(Effect::Nothing);
+            state_hash.since = entry.index;
+            state_hash.digest = Digest::default();
+            return Ok(EntryOutcome::Nothing);
         }
         LogBody::Members(change) => {
-            return Ok(Effect::Members(match members.apply(change) {
+            return Ok(EntryOutcome::Members(match members.apply(change) {
                 Ok(writes) => {
                     store.storage_mut().put_members(writes);
                     ReplyBody::Done(store.revision())
@@ -480,32 +480,32 @@ fn apply_entry(
         body => body,
     };
     // The grant's log index distinguishes this lease from earlier ones with the same id.
-    let life = if members.level() >= LEASE_LIVES {
+    let grant_index = if members.level() >= LEASE_GRANT_INDEX_LEVEL {
         entry.index
     } else {
         0
     };
-    let command = convert::command(body, life)
+    let command = convert::command(body, grant_index)
         .map_err(|error| format!("log entry {} is not a valid command: {error}", entry.index))?;
-    let applied = store.apply_by(&CallerRecord::by(record.caller), &command)?;
+    let applied = store.apply_as(&CallerRecord::to_principal(record.caller), &command)?;
     for lease in applied.granted.iter().chain(&applied.checkpoints) {
         store.storage_mut().put_lease(lease);
     }
-    for id in &applied.ended {
+    for id in &applied.ended_leases {
         store.storage_mut().delete_lease(*id);
     }
-    stamp.digest.add_applied(&applied);
+    state_hash.digest.add_applied(&applied);
     for change in &applied.auth {
-        if let Some((key, record)) = crate::auth::record::stored(store.auth(), change) {
-            let on = i64::from(record.is_some());
-            stamp.digest.add(
+        if let Some((key, record)) = crate::auth::record::encode_change(store.auth(), change) {
+            let exists = i64::from(record.is_some());
+            state_hash.digest.add(
                 chainfire_core::Effect::Auth,
-                &[on],
+                &[exists],
                 &[&key, &record.unwrap_or_default()],
             );
         }
     }
-    Ok(Effect::Command(applied))
+    Ok(EntryOutcome::Command(applied))
 }
 
 fn encode_reply(reply: Reply, revision: i64) -> Bytes {
@@ -550,40 +550,40 @@ impl StateMachine for Machine {
         let _timer = self.shared.activity.apply.start();
         let mut replies = Vec::with_capacity(entries.len());
         let mut changes = Vec::new();
-        let mut leases = Vec::new();
+        let mut lease_changes = Vec::new();
         let mut compacted = false;
-        let mut stamps = Vec::with_capacity(entries.len());
-        let mut stamp = self.shared.digests().newest();
-        let mut auth_changed = None;
+        let mut hashes = Vec::with_capacity(entries.len());
+        let mut state_hash = self.shared.digests().newest();
+        let mut last_auth_index = None;
         let mut store = self.shared.store_mut();
         let mut members = self.shared.members_mut();
         #[cfg(feature = "planted-bugs")]
         let applied_before = self.applied;
         for entry in entries {
-            replies.push(match apply_entry(&mut store, &mut members, entry, &mut stamp)? {
-                Effect::Nothing => Bytes::new(),
-                Effect::Members(body) => ReplyRecord { body: Some(body) }.encode_to_vec().into(),
-                Effect::Command(applied) => {
+            replies.push(match apply_entry(&mut store, &mut members, entry, &mut state_hash)? {
+                EntryOutcome::Nothing => Bytes::new(),
+                EntryOutcome::Members(body) => ReplyRecord { body: Some(body) }.encode_to_vec().into(),
+                EntryOutcome::Command(applied) => {
                     if !applied.auth.is_empty() {
-                        auth_changed = Some(entry.index);
+                        last_auth_index = Some(entry.index);
                     }
-                    self.shared.activity.count(&applied);
+                    self.shared.activity.record_applied(&applied);
                     compacted |= applied.compacted.is_some();
                     changes.extend(applied.changes);
-                    leases.extend(applied.granted.map(LeaseChange::Granted));
-                    leases.extend(applied.ended.into_iter().map(LeaseChange::Ended));
-                    match self.take_auth(&mut store, entry.index, &applied.auth) {
+                    lease_changes.extend(applied.granted.map(LeaseChange::Granted));
+                    lease_changes.extend(applied.ended_leases.into_iter().map(LeaseChange::Ended));
+                    match self.apply_auth_changes(&mut store, entry.index, &applied.auth) {
                         Some(token) => token_reply(token, store.revision()),
                         None => encode_reply(applied.reply, store.revision()),
                     }
                 }
             });
-            stamp.index = entry.index;
-            stamps.push(stamp);
+            state_hash.index = entry.index;
+            hashes.push(state_hash);
             self.applied = entry.index;
         }
         let revision = store.revision();
-        let meta = meta_of(&store, stamp);
+        let meta = meta_record(&store, state_hash);
         #[cfg(feature = "planted-bugs")]
         let meta = match store.planted() {
             Some(chainfire_core::faulty::PlantedBug::AppliedIndexApart) => MetaRecord {
@@ -595,16 +595,16 @@ impl StateMachine for Machine {
         let start = Instant::now();
         store.storage_mut().commit(&meta)?;
         self.shared.commit_times.observe(start.elapsed().as_secs_f64());
-        if let Some(index) = auth_changed {
+        if let Some(index) = last_auth_index {
             // Publish while the store is still locked. A reader that sees data applied after an auth change
             // then also sees that change.
             self.shared.auth.publish(store.auth(), index);
         }
-        self.note_leases(&leases);
-        self.shared.note_alarms(&store);
+        self.update_lease_timers(&lease_changes);
+        self.shared.cache_no_space_alarm(&store);
         drop(members);
         drop(store);
-        self.shared.note(meta.stored_bytes, stamps, compacted);
+        self.shared.record_batch(meta.stored_bytes, hashes, compacted);
         self.shared.publish(changes, revision);
         Ok(replies)
     }
@@ -636,16 +636,16 @@ impl StateMachine for Machine {
         // Block readers during the swap, so that the values they fetch match the in-memory index that they
         // used.
         let mut store = self.shared.store_mut();
-        let pause = self.shared.reclaimer.pause();
+        let reclaim_guard = self.shared.reclaimer.pause();
         sink.0.finish()?;
         tables.clear_value_cache();
         #[cfg(feature = "planted-bugs")]
         let planted = store.planted();
-        let Loaded {
+        let LoadedState {
             store: restored,
-            stamp,
+            state_hash,
         } = load(tables)?;
-        let applied = stamp.index;
+        let applied = state_hash.index;
         if applied != index {
             return Err(format!("the snapshot of entry {index} holds the state of entry {applied}").into());
         }
@@ -655,13 +655,13 @@ impl StateMachine for Machine {
         self.shared
             .stored_bytes
             .store(restored.storage().stored_bytes(), Ordering::Relaxed);
-        *self.shared.digests() = Digests::new(stamp);
+        *self.shared.digests() = Digests::new(state_hash);
         self.shared.reclaimer.reload()?;
-        self.shared.note_alarms(&restored);
+        self.shared.cache_no_space_alarm(&restored);
         *store = restored;
         #[cfg(feature = "planted-bugs")]
         store.plant(planted);
-        drop(pause);
+        drop(reclaim_guard);
         drop(store);
         self.applied = applied;
         self.shared.ring_mut().clear(revision);
@@ -691,7 +691,7 @@ impl SnapshotSource for Source {
 ///
 /// The store's lock is taken only to read the compacted revision. Returns `None` if the key did not exist or
 /// the pair has been compacted. As in etcd, that includes the pair before an event at the compacted revision.
-pub(crate) fn previous(
+pub(crate) fn previous_kv(
     shared: &SharedState,
     event: &Event,
 ) -> Result<Option<chainfire_core::KeyValue>, StorageError> {
@@ -699,13 +699,13 @@ pub(crate) fn previous(
     if revision <= shared.store().compacted() {
         return Ok(None);
     }
-    let mut at = event.prev;
+    let mut position = event.prev;
     // If the key changed several times in one revision, return the pair from before that revision.
-    while let Some(same) = at.filter(|at| at.main >= revision) {
-        at = shared.tables.get(same)?.and_then(|event| event.prev);
+    while let Some(in_same_revision) = position.filter(|position| position.main >= revision) {
+        position = shared.tables.get(in_same_revision)?.and_then(|event| event.prev);
     }
-    let Some(at) = at else { return Ok(None) };
-    Ok(shared.tables.get(at)?.map(|event| event.kv))
+    let Some(position) = position else { return Ok(None) };
+    Ok(shared.tables.get(position)?.map(|event| event.kv))
 }
 
 #[cfg(test)]
@@ -723,9 +723,9 @@ mod tests {
             term: 2,
             payload: Payload::Command(&unknown),
         };
-        let why = machine.apply(&[entry]).unwrap_err().to_string();
+        let message = machine.apply(&[entry]).unwrap_err().to_string();
         assert_eq!(
-            why,
+            message,
             "log entry 2 is of a kind that this release does not know; upgrade this member"
         );
     }

@@ -19,11 +19,11 @@ use crate::state::error::StorageError;
 ///
 /// - 1: member entries (tag 11) and lease checkpoints (tag 10).
 /// - 2: leases record the log index of their grant, to distinguish leases with the same id.
-pub(crate) const LEVEL: u32 = 2;
+pub(crate) const FEATURE_LEVEL: u32 = 2;
 /// The feature level that allows member entries and lease checkpoints.
-pub(crate) const MEMBER_ENTRIES: u32 = 1;
+pub(crate) const MEMBER_ENTRIES_LEVEL: u32 = 1;
 /// The feature level from which stored leases include the log index of their grant.
-pub(crate) const LEASE_LIVES: u32 = 2;
+pub(crate) const LEASE_GRANT_INDEX_LEVEL: u32 = 2;
 /// Key of the cluster's feature level. It cannot collide with a member id, which has eight bytes.
 const LEVEL_KEY: &[u8] = b"level";
 
@@ -38,7 +38,7 @@ pub struct MemberRecord {
     /// The random id stored with the member's Raft log; 0 until the member has started.
     #[prost(fixed64, tag = "3")]
     pub disk: u64,
-    /// The feature level that the member supports; see [`LEVEL`].
+    /// The feature level that the member supports; see [`FEATURE_LEVEL`].
     #[prost(uint32, tag = "4")]
     pub(crate) level: u32,
     /// The member has been removed. Its id is never reused.
@@ -81,7 +81,7 @@ pub struct RaiseLevel {
 }
 
 /// A key and value to write to the `members` keyspace.
-pub(crate) type Write = (Vec<u8>, Vec<u8>);
+pub(crate) type MemberWrite = (Vec<u8>, Vec<u8>);
 
 /// An in-memory copy of the `members` keyspace, with a record for every id ever used.
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -91,25 +91,25 @@ pub struct MemberTable {
 }
 
 /// Encodes the cluster's feature level for storage.
-pub(crate) fn level_pair(level: u32) -> Write {
+pub(crate) fn level_pair(level: u32) -> MemberWrite {
     (LEVEL_KEY.to_vec(), level.to_be_bytes().to_vec())
 }
 
 impl MemberTable {
-    /// Rebuilds the table from the writes that [`MemberTable::apply`] and [`MemberTable::changed`] returned.
+    /// Rebuilds the table from the writes that [`MemberTable::apply`] and [`MemberTable::apply_membership`] returned.
     pub fn load(pairs: impl Iterator<Item = (Bytes, Bytes)>) -> Result<MemberTable, StorageError> {
-        let damaged = || StorageError::Record {
+        let corrupt = || StorageError::Record {
             what: "a member".into(),
         };
         let mut table = MemberTable::default();
         for (key, value) in pairs {
             if key == LEVEL_KEY {
-                let level = <[u8; 4]>::try_from(value.as_ref()).map_err(|_| damaged())?;
+                let level = <[u8; 4]>::try_from(value.as_ref()).map_err(|_| corrupt())?;
                 table.level = u32::from_be_bytes(level);
                 continue;
             }
-            let id = <[u8; 8]>::try_from(key.as_ref()).map_err(|_| damaged())?;
-            let record = MemberRecord::decode(value).map_err(|_| damaged())?;
+            let id = <[u8; 8]>::try_from(key.as_ref()).map_err(|_| corrupt())?;
+            let record = MemberRecord::decode(value).map_err(|_| corrupt())?;
             table.records.insert(u64::from_be_bytes(id), record);
         }
         Ok(table)
@@ -136,7 +136,7 @@ impl MemberTable {
     }
 
     /// Applies an entry and returns the writes to persist. On error, nothing needs to be written.
-    pub(crate) fn apply(&mut self, entry: MembersEntry) -> Result<Vec<Write>, OpError> {
+    pub(crate) fn apply(&mut self, entry: MembersEntry) -> Result<Vec<MemberWrite>, OpError> {
         match entry.body {
             Some(MembersBody::Publish(publish)) => self.publish(publish),
             Some(MembersBody::Level(raise)) => Ok(self.raise(&raise)),
@@ -144,61 +144,61 @@ impl MemberTable {
         }
     }
 
-    fn publish(&mut self, publish: Publish) -> Result<Vec<Write>, OpError> {
+    fn publish(&mut self, publish: Publish) -> Result<Vec<MemberWrite>, OpError> {
         // An initial member of a restored cluster has no record yet, although the level is already set.
-        let known = self.records.entry(publish.id).or_default();
-        let Some(mut record) = publish.record.filter(|_| !known.removed) else {
+        let existing = self.records.entry(publish.id).or_default();
+        let Some(mut record) = publish.record.filter(|_| !existing.removed) else {
             return Err(OpError::MemberNotFound);
         };
         // A member that reuses its id with a new disk has lost the votes and entries that it acknowledged.
-        if known.disk != 0 && record.disk != known.disk {
+        if existing.disk != 0 && record.disk != existing.disk {
             return Err(OpError::MemberExists);
         }
         record.removed = false;
-        *known = record;
-        Ok(vec![pair(publish.id, known)])
+        *existing = record;
+        Ok(vec![record_pair(publish.id, existing)])
     }
 
-    fn raise(&mut self, raise: &RaiseLevel) -> Vec<Write> {
+    fn raise(&mut self, raise: &RaiseLevel) -> Vec<MemberWrite> {
         let mut writes = Vec::new();
         if raise.level > self.level {
             self.level = raise.level;
             writes.push(level_pair(raise.level));
         }
         for id in &raise.members {
-            writes.extend(self.know(*id));
+            writes.extend(self.insert_if_absent(*id));
         }
         writes
     }
 
     /// Adds records for new members in Raft's configuration, and permanently marks missing ones as removed.
     /// Returns the writes to persist.
-    pub(crate) fn changed(&mut self, membership: &Membership) -> Vec<Write> {
+    pub(crate) fn apply_membership(&mut self, membership: &Membership) -> Vec<MemberWrite> {
         let mut writes = Vec::new();
         for member in &membership.members {
-            writes.extend(self.know(member.id));
+            writes.extend(self.insert_if_absent(member.id));
         }
         for (id, record) in &mut self.records {
             if !record.removed && membership.get(*id).is_none() {
                 record.removed = true;
-                writes.push(pair(*id, record));
+                writes.push(record_pair(*id, record));
             }
         }
         writes
     }
 
-    fn know(&mut self, id: NodeId) -> Option<Write> {
+    fn insert_if_absent(&mut self, id: NodeId) -> Option<MemberWrite> {
         if self.records.contains_key(&id) {
             return None;
         }
         let record = MemberRecord::default();
-        let write = pair(id, &record);
+        let write = record_pair(id, &record);
         self.records.insert(id, record);
         Some(write)
     }
 }
 
-fn pair(id: NodeId, record: &MemberRecord) -> Write {
+fn record_pair(id: NodeId, record: &MemberRecord) -> MemberWrite {
     (id.to_be_bytes().to_vec(), record.encode_to_vec())
 }
 
@@ -215,7 +215,7 @@ impl MemberTable {
             ..MemberRecord::default()
         };
         MemberTable {
-            level: LEVEL,
+            level: FEATURE_LEVEL,
             records: BTreeMap::from([(1, published), (2, MemberRecord::default()), (3, removed)]),
         }
     }
@@ -242,7 +242,7 @@ mod tests {
         let record = MemberRecord {
             name: format!("m{id}"),
             disk,
-            level: LEVEL,
+            level: FEATURE_LEVEL,
             ..MemberRecord::default()
         };
         MembersEntry {
@@ -264,10 +264,10 @@ mod tests {
     }
 
     #[test]
-    fn a_members_life() {
+    fn member_lifecycle() {
         let mut table = MemberTable::default();
         let mut stored = BTreeMap::new();
-        let mut write = |writes: Vec<Write>| stored.extend(writes);
+        let mut write = |writes: Vec<MemberWrite>| stored.extend(writes);
         write(table.apply(level(1, &[1, 2])).unwrap());
         write(table.apply(publish(1, 7)).unwrap());
         write(table.apply(publish(1, 7)).unwrap());
@@ -276,9 +276,9 @@ mod tests {
             Err(OpError::MemberExists),
             "another disk"
         );
-        write(table.changed(&membership(&[1, 2, 3])));
+        write(table.apply_membership(&membership(&[1, 2, 3])));
         write(table.apply(publish(3, 9)).unwrap());
-        write(table.changed(&membership(&[1, 2])));
+        write(table.apply_membership(&membership(&[1, 2])));
         assert_eq!(
             table.apply(publish(3, 9)),
             Err(OpError::MemberNotFound),
@@ -286,7 +286,7 @@ mod tests {
         );
         assert!(table.is_removed(3) && !table.is_removed(2) && table.get(4).is_none());
         assert_eq!((table.level(), table.disk(1), table.disk(2)), (1, Some(7), None));
-        write(table.changed(&membership(&[1, 2, 3])));
+        write(table.apply_membership(&membership(&[1, 2, 3])));
         assert!(table.is_removed(3), "a removed id stays removed");
         write(table.apply(publish(8, 1)).unwrap());
         assert_eq!(

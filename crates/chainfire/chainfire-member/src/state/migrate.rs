@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use chainfire_core::{Digest, Point, Version};
+use chainfire_core::{Digest, EventRevision, Version};
 use kv_engine::Batch;
 use prost::Message;
 
@@ -20,7 +20,7 @@ use crate::state::{
 /// - 1: adds `history` and `keys`, and `prev` in events.
 pub const LAYOUT: u32 = 1;
 /// A batch is written once it holds this many operations.
-const BATCH: usize = 1024;
+const MAX_BATCH_WRITES: usize = 1024;
 
 /// Migrates the tables to the current layout. The new layout number is written last, so after a crash the
 /// migration starts over.
@@ -46,30 +46,30 @@ pub(crate) fn migrate(tables: &Tables) -> Result<(), StorageError> {
         batch.delete_range(keyspace, (Bound::Unbounded, Bound::Unbounded));
     }
     tables.engine.write(batch)?;
-    let (live, stored_bytes) = rewrite(tables)?;
+    let (live, stored_bytes) = rewrite_events(tables)?;
     finish(tables, &meta, live, stored_bytes)
 }
 
 /// Rewrites every event with its `prev` link and its `history` record. Returns the live keys and the total
 /// logical bytes.
-fn rewrite(tables: &Tables) -> Result<(BTreeMap<Bytes, Version>, u64), StorageError> {
+fn rewrite_events(tables: &Tables) -> Result<(BTreeMap<Bytes, Version>, u64), StorageError> {
     let snapshot = tables.engine.snapshot()?;
     let mut live: BTreeMap<Bytes, Version> = BTreeMap::new();
     let mut stored_bytes = 0;
     let mut batch = Batch::new();
-    for pair in tables.events_in(&snapshot, Point { main: 0, sub: 0 })? {
-        let (at, mut event) = pair?;
-        let version = Version::of(at, &event);
+    for pair in tables.events_in(&snapshot, EventRevision { main: 0, sub: 0 })? {
+        let (position, mut event) = pair?;
+        let version = Version::from_event(position, &event);
         let key = Bytes::copy_from_slice(&event.kv.key);
         let old = if version.is_deletion() {
             live.remove(&key)
         } else {
             live.insert(key, version)
         };
-        event.prev = old.map(|old| old.at);
+        event.prev = old.map(|old| old.revision);
         stored_bytes += logical_bytes(event.kv.key.len(), event.kv.value.len());
-        stage_event(&mut batch, tables, at, &event);
-        if batch.len() >= BATCH {
+        stage_event(&mut batch, tables, position, &event);
+        if batch.len() >= MAX_BATCH_WRITES {
             tables.engine.write(std::mem::take(&mut batch))?;
         }
     }
@@ -86,8 +86,8 @@ fn finish(
 ) -> Result<(), StorageError> {
     let mut batch = Batch::new();
     for (key, version) in live {
-        batch.put(&tables.keys, key, KeyRecord::of(&version).encode_to_vec());
-        if batch.len() >= BATCH {
+        batch.put(&tables.keys, key, KeyRecord::from_version(&version).encode_to_vec());
+        if batch.len() >= MAX_BATCH_WRITES {
             tables.engine.write(std::mem::take(&mut batch))?;
         }
     }

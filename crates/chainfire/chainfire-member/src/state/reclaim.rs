@@ -10,30 +10,30 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use chainfire_core::{Point, reclaim::superfluous};
+use chainfire_core::{EventRevision, reclaim::obsolete_events};
 use kv_engine::Batch;
 use prost::Message;
 use tokio::sync::{Notify, watch};
 
 use crate::state::{
     error::StorageError,
-    layout::{history_key, point_key},
+    layout::{history_key, encode_revision},
     record::{RECLAIM_KEY, ReclaimRecord},
     storage::logical_bytes,
     tables::{Tables, decode_history},
 };
 
 /// Maximum number of events scanned in one step.
-const STEP_EVENTS: usize = 256;
+const MAX_STEP_EVENTS: usize = 256;
 /// A step ends once it has scanned this many bytes of events, so its last event may exceed the limit.
-const STEP_BYTES: usize = 1 << 20;
+const MAX_STEP_BYTES: usize = 1 << 20;
 
 /// Reclaims compacted versions and publishes its progress.
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
     tables: Tables,
     /// Held during a step, and while the tables are replaced.
-    gate: Mutex<()>,
+    step_lock: Mutex<()>,
     /// Notified after a compaction, and after the tables are replaced.
     pub(crate) wake: Notify,
     /// The highest compacted revision whose space has been fully reclaimed.
@@ -43,10 +43,10 @@ pub(crate) struct Reclaimer {
 
 impl Reclaimer {
     pub(crate) fn new(tables: Tables) -> Result<Reclaimer, StorageError> {
-        let record = tables.reclaimed()?;
+        let record = tables.reclaim_progress()?;
         Ok(Reclaimer {
             tables,
-            gate: Mutex::new(()),
+            step_lock: Mutex::new(()),
             wake: Notify::new(),
             done: watch::Sender::new(record.done),
             freed_bytes: AtomicU64::new(record.freed_bytes),
@@ -56,12 +56,12 @@ impl Reclaimer {
     /// Blocks steps while the guard is held, so that the tables can be replaced. Call [`Reclaimer::reload`]
     /// after replacing them.
     pub(crate) fn pause(&self) -> MutexGuard<'_, ()> {
-        self.gate.lock().unwrap_or_else(PoisonError::into_inner)
+        self.step_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reloads the progress after the tables were replaced.
     pub(crate) fn reload(&self) -> Result<(), StorageError> {
-        self.publish(&self.tables.reclaimed()?);
+        self.publish(&self.tables.reclaim_progress()?);
         self.wake.notify_one();
         Ok(())
     }
@@ -77,7 +77,7 @@ impl Reclaimer {
     }
 
     /// Subscribes to the highest compacted revision whose space has been fully reclaimed.
-    pub(crate) fn done(&self) -> watch::Receiver<i64> {
+    pub(crate) fn subscribe_progress(&self) -> watch::Receiver<i64> {
         self.done.subscribe()
     }
 
@@ -85,7 +85,7 @@ impl Reclaimer {
     pub(crate) fn step(&self) -> Result<bool, StorageError> {
         let _gate = self.pause();
         let compacted = self.tables.meta()?.map_or(-1, |meta| meta.compacted);
-        let mut record = self.tables.reclaimed()?;
+        let mut record = self.tables.reclaim_progress()?;
         if record.done >= compacted {
             return Ok(false);
         }
@@ -94,7 +94,7 @@ impl Reclaimer {
         }
         let target = record.target;
         let mut batch = Batch::new();
-        if self.walk(&mut record, target, &mut batch)? {
+        if self.scan_events(&mut record, target, &mut batch)? {
             // The next pass rescans the events at `target`, because a deletion at the compacted revision must
             // be kept for now.
             record.done = target;
@@ -109,7 +109,7 @@ impl Reclaimer {
 
     /// Scans the next events and adds the deletions of the versions that they superseded to `batch`. Returns
     /// true if the scan reached the compacted revision.
-    fn walk(
+    fn scan_events(
         &self,
         record: &mut ReclaimRecord,
         compacted: i64,
@@ -117,22 +117,22 @@ impl Reclaimer {
     ) -> Result<bool, StorageError> {
         let tables = &self.tables;
         let snapshot = tables.engine.snapshot()?;
-        let from = Point {
+        let from = EventRevision {
             main: record.next_main,
             sub: record.next_sub,
         };
         let mut bytes = 0;
-        for (walked, pair) in tables.events_in(&snapshot, from)?.enumerate() {
-            let (at, event) = pair?;
-            if at.main > compacted {
+        for (scanned, pair) in tables.events_in(&snapshot, from)?.enumerate() {
+            let (position, event) = pair?;
+            if position.main > compacted {
                 return Ok(true);
             }
-            if walked >= STEP_EVENTS || bytes >= STEP_BYTES {
+            if scanned >= MAX_STEP_EVENTS || bytes >= MAX_STEP_BYTES {
                 return Ok(false);
             }
-            bytes += event.weight();
-            for gone in superfluous(at, &event, compacted) {
-                let key = history_key(&event.kv.key, gone);
+            bytes += event.size_bytes();
+            for obsolete in obsolete_events(position, &event, compacted) {
+                let key = history_key(&event.kv.key, obsolete);
                 // An earlier pass over the same event has already deleted it.
                 let Some(version) = snapshot.get(&tables.history, &key)? else {
                     continue;
@@ -140,9 +140,9 @@ impl Reclaimer {
                 let value_bytes = decode_history(version)?.value_bytes as usize;
                 record.freed_bytes += logical_bytes(event.kv.key.len(), value_bytes);
                 batch.delete(&tables.history, key);
-                batch.delete(&tables.revisions, point_key(gone).to_vec());
+                batch.delete(&tables.revisions, encode_revision(obsolete).to_vec());
             }
-            let next = at.next();
+            let next = position.next();
             record.next_main = next.main;
             record.next_sub = next.sub;
         }

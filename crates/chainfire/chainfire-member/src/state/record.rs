@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
-use chainfire_core::{Event, EventKind, KeyValue, OpError, Point, SavedLease, Version, error};
+use chainfire_core::{Event, EventKind, KeyValue, OpError, EventRevision, SavedLease, Version, error};
 
 use crate::{
     auth::record::{AuthRecord, CallerRecord},
@@ -64,10 +64,10 @@ pub struct ExpireLeases {
     pub(crate) ids: Vec<i64>,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// Log index of each lease's grant; see `chainfire_core::Lease::life`. Empty if the leader ran an earlier
+    /// Log index of each lease's grant; see `chainfire_core::Lease::generation`. Empty if the leader ran an earlier
     /// release.
     #[prost(uint64, repeated, tag = "3")]
-    pub(crate) lives: Vec<u64>,
+    pub(crate) grant_indexes: Vec<u64>,
 }
 
 /// Stores the remaining TTL of leases, as measured by the leader of `term`, for the next leader.
@@ -85,35 +85,35 @@ pub struct CheckpointLeases {
     pub term: u64,
     /// As in [`ExpireLeases`].
     #[prost(uint64, repeated, tag = "4")]
-    pub(crate) lives: Vec<u64>,
+    pub(crate) grant_indexes: Vec<u64>,
 }
 
 /// Encodes a lease for the `leases` keyspace as big-endian 64-bit words: the TTL, the checkpointed remaining
 /// TTL (0 means the full TTL), and the log index of the grant.
 ///
 /// The earliest releases wrote only the first word. The third is written only if every member supports it.
-pub(crate) fn lease_value(lease: &SavedLease) -> Vec<u8> {
+pub(crate) fn encode_lease(lease: &SavedLease) -> Vec<u8> {
     let mut value = [lease.ttl_s.to_be_bytes(), lease.remaining_s.to_be_bytes()].concat();
-    if lease.life != 0 {
-        value.extend(lease.life.to_be_bytes());
+    if lease.generation != 0 {
+        value.extend(lease.generation.to_be_bytes());
     }
     value
 }
 
 /// Decodes a lease written by any release. Returns `None` if it is malformed.
-pub fn value_lease(id: i64, value: &[u8]) -> Option<SavedLease> {
+pub fn decode_lease(id: i64, value: &[u8]) -> Option<SavedLease> {
     let (words, []) = value.as_chunks::<8>() else {
         return None;
     };
-    let (ttl_s, remaining_s, life) = match words {
+    let (ttl_s, remaining_s, grant_index) = match words {
         [ttl_s] => (ttl_s, &[0; 8], &[0; 8]),
         [ttl_s, remaining_s] => (ttl_s, remaining_s, &[0; 8]),
-        [ttl_s, remaining_s, life] => (ttl_s, remaining_s, life),
+        [ttl_s, remaining_s, grant_index] => (ttl_s, remaining_s, grant_index),
         _ => return None,
     };
     Some(SavedLease {
         id,
-        life: u64::from_be_bytes(*life),
+        generation: u64::from_be_bytes(*grant_index),
         ttl_s: i64::from_be_bytes(*ttl_s),
         remaining_s: i64::from_be_bytes(*remaining_s),
     })
@@ -160,23 +160,23 @@ pub struct TokenReply {
 
 impl ReplyBody {
     pub(crate) fn refused(error: OpError) -> ReplyBody {
-        let place = error::TABLE.iter().position(|(row, _, _)| *row == error);
+        let error_index = error::TABLE.iter().position(|(row, _, _)| *row == error);
         ReplyBody::Refused(
-            place
-                .and_then(|place| u32::try_from(place).ok())
+            error_index
+                .and_then(|error_index| u32::try_from(error_index).ok())
                 .unwrap_or(u32::MAX),
         )
     }
 
-    pub fn error(place: u32) -> OpError {
-        let row = usize::try_from(place)
+    pub fn error(error_index: u32) -> OpError {
+        let row = usize::try_from(error_index)
             .ok()
-            .and_then(|place| error::TABLE.get(place));
+            .and_then(|error_index| error::TABLE.get(error_index));
         row.map_or(OpError::Corrupt, |(error, _, _)| *error)
     }
 }
 
-/// One event in the `revisions` keyspace, keyed by `point_key`.
+/// One event in the `revisions` keyspace, keyed by `encode_revision`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EventRecord {
     #[prost(bytes = "bytes", tag = "1")]
@@ -198,32 +198,32 @@ pub struct EventRecord {
 }
 
 impl EventRecord {
-    pub fn of(event: &Event) -> EventRecord {
+    pub fn from_event(event: &Event) -> EventRecord {
         EventRecord {
             key: event.kv.key.clone(),
             value: event.kv.value.clone(),
             create_revision: event.kv.create_revision,
             version: event.kv.version,
             lease: event.kv.lease,
-            prev_main: event.prev.map_or(0, |at| at.main),
-            prev_sub: event.prev.map_or(0, |at| at.sub),
+            prev_main: event.prev.map_or(0, |position| position.main),
+            prev_sub: event.prev.map_or(0, |position| position.sub),
         }
     }
 
-    pub fn event(self, at: Point) -> Event {
+    pub fn into_event(self, position: EventRevision) -> Event {
         let kind = if self.version == 0 {
             EventKind::Delete
         } else {
             EventKind::Put
         };
-        let prev = (self.prev_main != 0).then_some(Point {
+        let prev = (self.prev_main != 0).then_some(EventRevision {
             main: self.prev_main,
             sub: self.prev_sub,
         });
         let kv = KeyValue {
             key: self.key,
             create_revision: self.create_revision,
-            mod_revision: at.main,
+            mod_revision: position.main,
             version: self.version,
             value: self.value,
             lease: self.lease,
@@ -248,10 +248,10 @@ pub(crate) struct KeyRecord {
 }
 
 impl KeyRecord {
-    pub(crate) fn of(version: &Version) -> KeyRecord {
+    pub(crate) fn from_version(version: &Version) -> KeyRecord {
         KeyRecord {
-            main: version.at.main,
-            sub: version.at.sub,
+            main: version.revision.main,
+            sub: version.revision.sub,
             create_revision: version.create_revision,
             version: version.version,
             lease: version.lease,
@@ -260,7 +260,7 @@ impl KeyRecord {
 
     pub(crate) fn version(self) -> Version {
         Version {
-            at: Point {
+            revision: EventRevision {
                 main: self.main,
                 sub: self.sub,
             },
@@ -288,7 +288,7 @@ pub(crate) struct HistoryRecord {
 }
 
 impl HistoryRecord {
-    pub(crate) fn of(event: &Event) -> HistoryRecord {
+    pub(crate) fn from_event(event: &Event) -> HistoryRecord {
         HistoryRecord {
             create_revision: event.kv.create_revision,
             version: event.kv.version,
@@ -298,9 +298,9 @@ impl HistoryRecord {
         }
     }
 
-    pub(crate) fn version(self, at: Point) -> Version {
+    pub(crate) fn version(self, position: EventRevision) -> Version {
         Version {
-            at,
+            revision: position,
             create_revision: self.create_revision,
             version: self.version,
             lease: self.lease,
@@ -378,29 +378,29 @@ mod tests {
 
     #[test]
     fn leases_are_read_as_any_release_wrote_them() {
-        let lease = |remaining_s, life| SavedLease {
+        let lease = |remaining_s, grant_index| SavedLease {
             id: 7,
-            life,
+            generation: grant_index,
             ttl_s: 60,
             remaining_s,
         };
         for (bytes, lease) in [(24, lease(15, 9)), (16, lease(15, 0))] {
-            let value = lease_value(&lease);
-            assert_eq!((value.len(), value_lease(7, &value)), (bytes, Some(lease)));
+            let value = encode_lease(&lease);
+            assert_eq!((value.len(), decode_lease(7, &value)), (bytes, Some(lease)));
         }
-        assert_eq!(value_lease(7, &60_i64.to_be_bytes()), Some(lease(0, 0)));
+        assert_eq!(decode_lease(7, &60_i64.to_be_bytes()), Some(lease(0, 0)));
         for bad in [&b""[..], b"1234567", b"123456789"] {
-            assert_eq!(value_lease(7, bad), None, "{bad:?}");
+            assert_eq!(decode_lease(7, bad), None, "{bad:?}");
         }
     }
 
     #[test]
-    fn every_refusal_comes_back() {
+    fn every_error_round_trips() {
         for (error, _, _) in error::TABLE {
-            let ReplyBody::Refused(place) = ReplyBody::refused(*error) else {
+            let ReplyBody::Refused(error_index) = ReplyBody::refused(*error) else {
                 unreachable!("expected a `Refused` reply")
             };
-            assert_eq!(ReplyBody::error(place), *error);
+            assert_eq!(ReplyBody::error(error_index), *error);
         }
     }
 }

@@ -6,11 +6,11 @@ use prost::Message;
 use crate::{
     auth,
     state::{
-        layout::{key_point, split_history_key, unescape},
+        layout::{decode_revision, split_history_key, unescape},
         members::MemberTable,
         record::{
             EventRecord, HistoryRecord, KeyRecord, META_KEY, MetaRecord, RECLAIM_KEY, ReclaimRecord,
-            value_lease,
+            decode_lease,
         },
     },
 };
@@ -18,17 +18,17 @@ use crate::{
 /// Checks that each exported record can be decoded, and that the records are consistent with each other.
 #[derive(Debug, Default)]
 pub struct RecordCheck {
-    newest: i64,
+    max_revision: i64,
     meta: Option<MetaRecord>,
 }
 
 impl RecordCheck {
-    pub fn pair(&mut self, keyspace: &str, key: &[u8], value: &[u8]) -> Result<(), String> {
+    pub fn check_record(&mut self, keyspace: &str, key: &[u8], value: &[u8]) -> Result<(), String> {
         match keyspace {
             "revisions" => {
-                let at = key_point(key).ok_or("the key of a revision is malformed")?;
-                EventRecord::decode(value).map_err(|_| format!("revision {} cannot be read", at.main))?;
-                self.newest = self.newest.max(at.main);
+                let position = decode_revision(key).ok_or("the key of a revision is malformed")?;
+                EventRecord::decode(value).map_err(|_| format!("revision {} cannot be read", position.main))?;
+                self.max_revision = self.max_revision.max(position.main);
             }
             "history" => {
                 let split = split_history_key(key).filter(|(prefix, _)| unescape(prefix).is_some());
@@ -39,7 +39,7 @@ impl RecordCheck {
                 KeyRecord::decode(value).map_err(|_| "a key cannot be read")?;
             }
             "leases" => {
-                if key.len() != 8 || value_lease(0, value).is_none() {
+                if key.len() != 8 || decode_lease(0, value).is_none() {
                     return Err("a lease is malformed".to_owned());
                 }
             }
@@ -68,19 +68,19 @@ impl RecordCheck {
     }
 
     /// Checks that the records seen so far are the state at `revision` and log index `applied`.
-    pub fn agrees_with(&self, revision: i64, applied: u64) -> Result<(), String> {
+    pub fn check_header(&self, revision: i64, applied: u64) -> Result<(), String> {
         let meta = self.meta.clone().unwrap_or(MetaRecord {
             revision: 1,
             compacted: -1,
             ..MetaRecord::default()
         });
-        if meta.revision == revision && meta.applied == applied && self.newest <= revision {
+        if meta.revision == revision && meta.applied == applied && self.max_revision <= revision {
             Ok(())
         } else {
             Err(format!(
                 "its header says revision {revision} and entry {applied}, but its content has revision {} (newest change \
                  {}) and entry {}",
-                meta.revision, self.newest, meta.applied
+                meta.revision, self.max_revision, meta.applied
             ))
         }
     }

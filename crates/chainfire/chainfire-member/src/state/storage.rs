@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use chainfire_core::{
-    Event, KeyRange, Point, SavedLease, Version,
+    Event, KeyRange, EventRevision, SavedLease, Version,
     auth::{Auth, AuthChange},
     storage::{RevisionReader, RevisionStore},
 };
@@ -21,9 +21,9 @@ use crate::{
     auth,
     state::{
         error::StorageError,
-        layout::{history_key, point_key},
-        members::Write,
-        record::{EventRecord, HistoryRecord, KeyRecord, META_KEY, MetaRecord, lease_value},
+        layout::{history_key, encode_revision},
+        members::MemberWrite,
+        record::{EventRecord, HistoryRecord, KeyRecord, META_KEY, MetaRecord, encode_lease},
         tables::Tables,
     },
 };
@@ -40,7 +40,7 @@ pub(crate) fn logical_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
 #[derive(Debug)]
 pub struct EngineStore {
     tables: Tables,
-    staged: BTreeMap<Point, Event>,
+    staged: BTreeMap<EventRevision, Event>,
     batch: Batch,
     /// Logical bytes of all events ever stored.
     stored_bytes: u64,
@@ -57,14 +57,14 @@ impl EngineStore {
     }
 
     /// Stages writes to the member table.
-    pub(crate) fn put_members(&mut self, writes: Vec<Write>) {
+    pub(crate) fn put_members(&mut self, writes: Vec<MemberWrite>) {
         for (key, value) in writes {
             self.batch.put(&self.tables.members, key, value);
         }
     }
 
     /// Stages the deletion of the whole member table.
-    pub(crate) fn forget_members(&mut self) {
+    pub(crate) fn clear_members(&mut self) {
         let all = (Bound::Unbounded, Bound::Unbounded);
         self.batch.delete_range(&self.tables.members, all);
     }
@@ -73,7 +73,7 @@ impl EngineStore {
         self.batch.put(
             &self.tables.leases,
             lease.id.to_be_bytes().to_vec(),
-            lease_value(lease),
+            encode_lease(lease),
         );
     }
 
@@ -85,7 +85,7 @@ impl EngineStore {
     pub fn put_auth(&mut self, auth: &Auth, changes: &[AuthChange]) {
         for (key, record) in changes
             .iter()
-            .filter_map(|change| auth::record::stored(auth, change))
+            .filter_map(|change| auth::record::encode_change(auth, change))
         {
             match record {
                 Some(record) => self.batch.put(&self.tables.auth, key, record),
@@ -109,31 +109,31 @@ impl EngineStore {
 }
 
 /// Adds an event's `revisions` and `history` records to a batch.
-pub(crate) fn stage_event(batch: &mut Batch, tables: &Tables, at: Point, event: &Event) {
-    let record = EventRecord::of(event).encode_to_vec();
-    batch.put(&tables.revisions, point_key(at).to_vec(), record);
-    let version = HistoryRecord::of(event).encode_to_vec();
-    batch.put(&tables.history, history_key(&event.kv.key, at), version);
+pub(crate) fn stage_event(batch: &mut Batch, tables: &Tables, position: EventRevision, event: &Event) {
+    let record = EventRecord::from_event(event).encode_to_vec();
+    batch.put(&tables.revisions, encode_revision(position).to_vec(), record);
+    let version = HistoryRecord::from_event(event).encode_to_vec();
+    batch.put(&tables.history, history_key(&event.kv.key, position), version);
 }
 
 impl RevisionReader for EngineStore {
     type Error = StorageError;
 
-    fn get(&self, at: Point) -> Result<Option<Event>, StorageError> {
-        match self.staged.get(&at) {
+    fn get(&self, position: EventRevision) -> Result<Option<Event>, StorageError> {
+        match self.staged.get(&position) {
             Some(staged) => Ok(Some(staged.clone())),
-            None => self.tables.get(at),
+            None => self.tables.get(position),
         }
     }
 
-    fn value(&self, at: Point) -> Result<Option<Bytes>, StorageError> {
-        match self.staged.get(&at) {
+    fn value(&self, position: EventRevision) -> Result<Option<Bytes>, StorageError> {
+        match self.staged.get(&position) {
             Some(staged) => Ok(Some(staged.kv.value.clone())),
-            None => self.tables.value(at),
+            None => self.tables.value(position),
         }
     }
 
-    fn scan(&self, from: Point, limit: usize) -> Result<Vec<(Point, Event)>, StorageError> {
+    fn scan(&self, from: EventRevision, limit: usize) -> Result<Vec<(EventRevision, Event)>, StorageError> {
         assert!(self.staged.is_empty(), "nobody scans in the middle of a round");
         self.tables.scan(from, limit)
     }
@@ -144,29 +144,29 @@ impl RevisionReader for EngineStore {
         &self,
         keys: &KeyRange,
         revision: i64,
-        show: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
         let snapshot = self.tables.engine.snapshot()?;
         let mut staged = self
             .staged
             .iter()
-            .filter(|(at, event)| at.main <= revision && keys.contains(&event.kv.key))
+            .filter(|(position, event)| position.main <= revision && keys.contains(&event.kv.key))
             .peekable();
         if staged.peek().is_none() {
-            self.tables.versions_at_in(&snapshot, keys, revision, show)?;
+            self.tables.versions_at_in(&snapshot, keys, revision, visit)?;
             return Ok(true);
         }
-        let mut then = BTreeMap::new();
+        let mut merged = BTreeMap::new();
         self.tables
             .versions_at_in(&snapshot, keys, revision, &mut |key, version| {
-                then.insert(key.clone(), version);
+                merged.insert(key.clone(), version);
                 ControlFlow::Continue(())
             })?;
-        for (at, event) in staged {
-            then.insert(event.kv.key.clone(), Version::of(*at, event));
+        for (position, event) in staged {
+            merged.insert(event.kv.key.clone(), Version::from_event(*position, event));
         }
-        for (key, version) in &then {
-            if !version.is_deletion() && show(key, *version).is_break() {
+        for (key, version) in &merged {
+            if !version.is_deletion() && visit(key, *version).is_break() {
                 break;
             }
         }
@@ -176,26 +176,26 @@ impl RevisionReader for EngineStore {
 
 impl RevisionStore for EngineStore {
     #[cfg(feature = "planted-bugs")]
-    fn eat(&mut self, at: Point) -> Result<(), StorageError> {
-        self.batch.delete(&self.tables.revisions, point_key(at).to_vec());
-        self.staged.remove(&at);
+    fn drop_event(&mut self, position: EventRevision) -> Result<(), StorageError> {
+        self.batch.delete(&self.tables.revisions, encode_revision(position).to_vec());
+        self.staged.remove(&position);
         Ok(())
     }
 
-    fn put(&mut self, at: Point, event: &Event) -> Result<(), StorageError> {
-        stage_event(&mut self.batch, &self.tables, at, event);
+    fn put(&mut self, position: EventRevision, event: &Event) -> Result<(), StorageError> {
+        stage_event(&mut self.batch, &self.tables, position, event);
         // Copy the key. It is a slice of the whole request, which the engine would otherwise keep alive.
         let key = event.kv.key.to_vec();
-        let version = Version::of(at, event);
+        let version = Version::from_event(position, event);
         // Within a batch the last write to a key wins, so a frequently written key costs one record.
         if version.is_deletion() {
             self.batch.delete(&self.tables.keys, key);
         } else {
-            let record = KeyRecord::of(&version).encode_to_vec();
+            let record = KeyRecord::from_version(&version).encode_to_vec();
             self.batch.put(&self.tables.keys, key, record);
         }
         self.stored_bytes += logical_bytes(event.kv.key.len(), event.kv.value.len());
-        self.staged.insert(at, event.clone());
+        self.staged.insert(position, event.clone());
         Ok(())
     }
 }

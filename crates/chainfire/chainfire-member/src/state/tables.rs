@@ -4,8 +4,8 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use chainfire_core::{Event, KeyRange, Point, SavedLease, Version, auth::Auth, storage::RevisionReader};
-use kv_engine::{Batch, Engine, EngineError, Exported, Keyspace, Snapshot};
+use chainfire_core::{Event, KeyRange, EventRevision, SavedLease, Version, auth::Auth, storage::RevisionReader};
+use kv_engine::{Batch, Engine, EngineError, ExportedPairs, Keyspace, Snapshot};
 use prost::Message;
 
 use crate::state::error::{StorageError, unreadable};
@@ -13,18 +13,18 @@ use crate::state::values::ValueCache;
 use crate::{
     auth,
     state::{
-        layout::{history_bounds, history_prefix, key_point, point_key, split_history_key, unescape},
+        layout::{history_bounds, history_prefix, decode_revision, encode_revision, split_history_key, unescape},
         members::MemberTable,
         record::{
             EventRecord, HistoryRecord, KeyRecord, META_KEY, MetaRecord, RECLAIM_KEY, ReclaimRecord,
-            value_lease,
+            decode_lease,
         },
     },
 };
 
 /// A history scan reads this many versions of one key sequentially before it seeks to the version that it
 /// needs.
-const LEAP_AFTER: usize = 32;
+const SEEK_AFTER_VERSIONS: usize = 32;
 
 /// A member's keyspaces. [`crate::state::layout`] describes their contents.
 #[derive(Debug, Clone)]
@@ -64,7 +64,7 @@ impl Tables {
     }
 
     pub(crate) fn with_value_cache(self) -> Tables {
-        let values = Some(Arc::new(ValueCache::for_this_machine()));
+        let values = Some(Arc::new(ValueCache::sized_for_host()));
         Tables { values, ..self }
     }
 
@@ -88,7 +88,7 @@ impl Tables {
     }
 
     /// Reads the reclaimer's progress.
-    pub(crate) fn reclaimed(&self) -> Result<ReclaimRecord, StorageError> {
+    pub(crate) fn reclaim_progress(&self) -> Result<ReclaimRecord, StorageError> {
         match self.engine.get(&self.meta, RECLAIM_KEY)? {
             None => Ok(ReclaimRecord {
                 done: -1,
@@ -99,9 +99,9 @@ impl Tables {
     }
 
     /// Writes exported pairs to their keyspace. Used to build a state from an export.
-    pub fn fill(&self, exported: Exported) -> Result<(), String> {
+    pub fn import_pairs(&self, exported: ExportedPairs) -> Result<(), String> {
         let name = exported.keyspace;
-        let keyspace = self.all.iter().find(|known| known.name() == name);
+        let keyspace = self.all.iter().find(|candidate| candidate.name() == name);
         let keyspace = keyspace.ok_or_else(|| {
             format!("it has a keyspace `{name}`, which this release does not know; use a newer one")
         })?;
@@ -140,7 +140,7 @@ impl Tables {
             .map(|pair| {
                 let (id, value) = pair?;
                 let id = id.as_ref().try_into().map(i64::from_be_bytes).ok();
-                id.and_then(|id| value_lease(id, &value))
+                id.and_then(|id| decode_lease(id, &value))
                     .ok_or_else(|| unreadable("a lease"))
             })
             .collect()
@@ -164,14 +164,14 @@ impl Tables {
     pub(crate) fn events_in(
         &self,
         snapshot: &Snapshot,
-        from: Point,
-    ) -> Result<impl Iterator<Item = Result<(Point, Event), StorageError>> + use<>, StorageError> {
-        let first = point_key(from);
+        from: EventRevision,
+    ) -> Result<impl Iterator<Item = Result<(EventRevision, Event), StorageError>> + use<>, StorageError> {
+        let first = encode_revision(from);
         let bounds: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(&first), Bound::Unbounded);
         Ok(snapshot.range(&self.revisions, bounds)?.map(|pair| {
             let (key, value) = pair?;
-            let at = key_point(&key).ok_or_else(|| unreadable("a revision's key"))?;
-            Ok((at, decode_event(at, value)?))
+            let position = decode_revision(&key).ok_or_else(|| unreadable("a revision's key"))?;
+            Ok((position, decode_event(position, value)?))
         }))
     }
 
@@ -179,25 +179,25 @@ impl Tables {
     /// any exists. Also returns whether more remain.
     pub(crate) fn scan_bounded(
         &self,
-        from: Point,
+        from: EventRevision,
         until: i64,
         max_events: usize,
         max_bytes: usize,
-    ) -> Result<(Vec<(Point, Event)>, bool), StorageError> {
-        let mut found = Vec::new();
+    ) -> Result<(Vec<(EventRevision, Event)>, bool), StorageError> {
+        let mut events = Vec::new();
         let mut bytes = 0;
         for pair in self.events_in(&self.engine.snapshot()?, from)? {
-            let (at, event) = pair?;
-            if at.main > until {
+            let (position, event) = pair?;
+            if position.main > until {
                 break;
             }
-            if found.len() >= max_events || bytes >= max_bytes {
-                return Ok((found, true));
+            if events.len() >= max_events || bytes >= max_bytes {
+                return Ok((events, true));
             }
-            bytes += event.weight();
-            found.push((at, event));
+            bytes += event.size_bytes();
+            events.push((position, event));
         }
-        Ok((found, false))
+        Ok((events, false))
     }
 
     /// Visits every stored version of the keys in a range, ordered by key and then by revision.
@@ -205,7 +205,7 @@ impl Tables {
         &self,
         snapshot: &Snapshot,
         keys: &KeyRange,
-        show: &mut dyn FnMut(&[u8], Point, HistoryRecord),
+        visit: &mut dyn FnMut(&[u8], EventRevision, HistoryRecord),
     ) -> Result<(), StorageError> {
         let Some((start, end)) = history_bounds(keys) else {
             return Ok(());
@@ -213,8 +213,8 @@ impl Tables {
         let bounds = (as_slice(&start), as_slice(&end));
         for pair in snapshot.range(&self.history, bounds)? {
             let (key, record) = pair?;
-            let (prefix, at) = split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
-            show(prefix, at, decode_history(record)?);
+            let (prefix, position) = split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
+            visit(prefix, position, decode_history(record)?);
         }
         Ok(())
     }
@@ -226,18 +226,18 @@ impl Tables {
         prefix: &[u8],
         revision: i64,
     ) -> Result<Option<Version>, StorageError> {
-        let last = Point {
+        let last = EventRevision {
             main: revision,
             sub: u32::MAX,
         };
-        let to = [prefix, &point_key(last)].concat();
-        let bounds: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(prefix), Bound::Included(&to));
+        let upper_bound = [prefix, &encode_revision(last)].concat();
+        let bounds: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(prefix), Bound::Included(&upper_bound));
         let Some(pair) = snapshot.range(&self.history, bounds)?.next_back() else {
             return Ok(None);
         };
         let (key, record) = pair?;
-        let (_, at) = split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
-        Ok(Some(decode_history(record)?.version(at)))
+        let (_, position) = split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
+        Ok(Some(decode_history(record)?.version(position)))
     }
 
     /// Visits the keys in a range that existed at the end of a revision.
@@ -246,12 +246,12 @@ impl Tables {
         snapshot: &Snapshot,
         keys: &KeyRange,
         revision: i64,
-        show: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
         if keys.is_single() {
             let version = self.last_version(snapshot, &history_prefix(keys.start()), revision)?;
             if let Some(version) = version.filter(|version| !version.is_deletion()) {
-                let _ = show(keys.start(), version);
+                let _ = visit(keys.start(), version);
             }
             return Ok(());
         }
@@ -261,31 +261,31 @@ impl Tables {
         // Scan `history` sequentially. When a key has many versions, look up the right one directly and
         // restart the scan after that key.
         loop {
-            let mut walk = Walk::default();
-            let mut leap = false;
+            let mut key_scan = KeyScan::default();
+            let mut should_seek = false;
             for pair in snapshot.range(&self.history, (as_slice(&start), as_slice(&end)))? {
                 let (key, record) = pair?;
-                let (prefix, at) = split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
-                if prefix != walk.prefix {
-                    if walk.emit(show)?.is_break() {
+                let (prefix, position) = split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
+                if prefix != key_scan.prefix {
+                    if key_scan.emit(visit)?.is_break() {
                         return Ok(());
                     }
-                    walk = Walk::of(key.slice(..prefix.len()));
+                    key_scan = KeyScan::new(key.slice(..prefix.len()));
                 }
-                walk.seen += 1;
-                if at.main <= revision {
-                    walk.best = Some(decode_history(record)?.version(at));
+                key_scan.versions_scanned += 1;
+                if position.main <= revision {
+                    key_scan.latest_visible = Some(decode_history(record)?.version(position));
                 }
-                if walk.seen > LEAP_AFTER {
-                    leap = true;
+                if key_scan.versions_scanned > SEEK_AFTER_VERSIONS {
+                    should_seek = true;
                     break;
                 }
             }
-            if leap {
-                walk.best = self.last_version(snapshot, &walk.prefix, revision)?;
-                start = Bound::Excluded([&walk.prefix[..], &[0xFF; 12]].concat());
+            if should_seek {
+                key_scan.latest_visible = self.last_version(snapshot, &key_scan.prefix, revision)?;
+                start = Bound::Excluded([&key_scan.prefix[..], &[0xFF; 12]].concat());
             }
-            if walk.emit(show)?.is_break() || !leap {
+            if key_scan.emit(visit)?.is_break() || !should_seek {
                 return Ok(());
             }
         }
@@ -294,30 +294,30 @@ impl Tables {
 
 /// The state of a history scan for one key.
 #[derive(Default)]
-struct Walk {
+struct KeyScan {
     prefix: Bytes,
-    seen: usize,
+    versions_scanned: usize,
     /// The latest version found at or before the requested revision.
-    best: Option<Version>,
+    latest_visible: Option<Version>,
 }
 
-impl Walk {
-    fn of(prefix: Bytes) -> Walk {
-        Walk {
+impl KeyScan {
+    fn new(prefix: Bytes) -> KeyScan {
+        KeyScan {
             prefix,
-            ..Walk::default()
+            ..KeyScan::default()
         }
     }
 
     fn emit(
         &self,
-        show: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, StorageError> {
-        let Some(version) = self.best.filter(|version| !version.is_deletion()) else {
+        let Some(version) = self.latest_visible.filter(|version| !version.is_deletion()) else {
             return Ok(ControlFlow::Continue(()));
         };
         let key = unescape(&self.prefix).ok_or_else(|| unreadable("a version's key"))?;
-        Ok(show(&Bytes::from(key), version))
+        Ok(visit(&Bytes::from(key), version))
     }
 }
 
@@ -331,9 +331,9 @@ fn decode_meta(bytes: Option<Bytes>) -> Result<Option<MetaRecord>, StorageError>
         .transpose()
 }
 
-fn decode_event(at: Point, bytes: Bytes) -> Result<Event, StorageError> {
-    let record = EventRecord::decode(bytes).map_err(|_| unreadable(format!("revision {}", at.main)))?;
-    Ok(record.event(at))
+fn decode_event(position: EventRevision, bytes: Bytes) -> Result<Event, StorageError> {
+    let record = EventRecord::decode(bytes).map_err(|_| unreadable(format!("revision {}", position.main)))?;
+    Ok(record.into_event(position))
 }
 
 pub(crate) fn decode_history(bytes: Bytes) -> Result<HistoryRecord, StorageError> {
@@ -344,26 +344,26 @@ pub(crate) fn decode_history(bytes: Bytes) -> Result<HistoryRecord, StorageError
 impl RevisionReader for Tables {
     type Error = StorageError;
 
-    fn get(&self, at: Point) -> Result<Option<Event>, StorageError> {
-        let Some(bytes) = self.engine.get(&self.revisions, &point_key(at))? else {
+    fn get(&self, position: EventRevision) -> Result<Option<Event>, StorageError> {
+        let Some(bytes) = self.engine.get(&self.revisions, &encode_revision(position))? else {
             return Ok(None);
         };
-        decode_event(at, bytes).map(Some)
+        decode_event(position, bytes).map(Some)
     }
 
-    fn value(&self, at: Point) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, position: EventRevision) -> Result<Option<Bytes>, StorageError> {
         let cache = self.values.as_deref();
-        if let Some(value) = cache.and_then(|cache| cache.get(at)) {
+        if let Some(value) = cache.and_then(|cache| cache.get(position)) {
             return Ok(Some(value));
         }
-        let value = self.get(at)?.map(|event| event.kv.value);
+        let value = self.get(position)?.map(|event| event.kv.value);
         if let (Some(cache), Some(value)) = (cache, &value) {
-            cache.insert(at, value);
+            cache.insert(position, value);
         }
         Ok(value)
     }
 
-    fn scan(&self, from: Point, limit: usize) -> Result<Vec<(Point, Event)>, StorageError> {
+    fn scan(&self, from: EventRevision, limit: usize) -> Result<Vec<(EventRevision, Event)>, StorageError> {
         self.events_in(&self.engine.snapshot()?, from)?
             .take(limit)
             .collect()
@@ -373,7 +373,7 @@ impl RevisionReader for Tables {
         &self,
         keys: &KeyRange,
         revision: i64,
-        show: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
         let snapshot = self.engine.snapshot()?;
         // Space is reclaimed only up to the stored compacted revision, so the snapshot contains every version
@@ -382,7 +382,7 @@ impl RevisionReader for Tables {
         if revision < compacted {
             return Ok(false);
         }
-        self.versions_at_in(&snapshot, keys, revision, show)?;
+        self.versions_at_in(&snapshot, keys, revision, visit)?;
         Ok(true)
     }
 }

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{self as pb, request_op::Request as OpRequest};
-use chainfire_core::{Command, KeyRange, Point, Range, Store, storage::MemoryStore};
+use chainfire_core::{Command, KeyRange, EventRevision, Range, Store, storage::MemoryStore};
 use kv_engine::{Batch, Engine, MemoryDisk};
 use proptest::prelude::*;
 use prost::Message;
@@ -49,8 +49,8 @@ impl Member {
             .iter()
             .enumerate()
             .skip(from)
-            .map(|(place, data)| Committed {
-                index: place as u64 + 1,
+            .map(|(offset, data)| Committed {
+                index: offset as u64 + 1,
                 term: 1,
                 payload: Payload::Command(data),
             })
@@ -83,19 +83,19 @@ fn open(disk: &MemoryDisk) -> (Machine, Arc<SharedState>) {
     Machine::open(Engine::memory(disk), Clock::start(), 1 << 16).unwrap()
 }
 
-fn everything() -> KeyRange {
+fn all_keys() -> KeyRange {
     KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"))
 }
 
 /// Asserts that reads at every revision return the same as the model.
-fn compare(member: &Member, model: &Store<MemoryStore>) {
+fn assert_matches_model(member: &Member, model: &Store<MemoryStore>) {
     let store = member.shared.store();
     assert_eq!(
         (store.revision(), store.compacted()),
         (model.revision(), model.compacted())
     );
     let keys = [
-        everything(),
+        all_keys(),
         KeyRange::new(Bytes::from_static(b"a"), Bytes::from_static(b"b")),
         KeyRange::single(Bytes::from_static(b"a\0")),
         KeyRange::single(Bytes::from_static(b"a")),
@@ -104,15 +104,15 @@ fn compare(member: &Member, model: &Store<MemoryStore>) {
         for keys in &keys {
             let range = Range {
                 revision,
-                ..Range::of(keys.clone())
+                ..Range::for_keys(keys.clone())
             };
-            let found = store
+            let actual = store
                 .plan(&range)
                 .map(|plan| plan.fetch(&member.shared.tables).unwrap());
             let expected = model
                 .plan(&range)
                 .map(|plan| plan.fetch(model.storage()).unwrap());
-            assert_eq!(found, expected, "at {revision}");
+            assert_eq!(actual, expected, "at {revision}");
         }
     }
     assert!(store.leases().iter().eq(model.leases().iter()));
@@ -182,7 +182,7 @@ fn body() -> impl Strategy<Value = LogBody> {
 
 #[derive(Debug, Clone)]
 enum Step {
-    Round(Vec<LogBody>),
+    ApplyBatch(Vec<LogBody>),
     /// Runs this many reclaimer steps.
     Reclaim(usize),
     Persist,
@@ -194,7 +194,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        6 => prop::collection::vec(body(), 1..5).prop_map(Step::Round),
+        6 => prop::collection::vec(body(), 1..5).prop_map(Step::ApplyBatch),
         3 => (1usize..4).prop_map(Step::Reclaim),
         1 => Just(Step::Persist),
         1 => (0usize..6).prop_map(Step::Crash),
@@ -202,21 +202,21 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn transfer(from: &mut Member) -> Member {
-    let mut to = Member::new();
-    to.log = from.log.clone();
-    let mut source = from.machine.snapshot().unwrap();
-    let mut sink = to.machine.receive().unwrap();
+fn copy_via_snapshot(sender: &mut Member) -> Member {
+    let mut receiver = Member::new();
+    receiver.log = sender.log.clone();
+    let mut source = sender.machine.snapshot().unwrap();
+    let mut sink = receiver.machine.receive().unwrap();
     while let Some(chunk) = source.next_chunk(100).unwrap() {
         sink.feed(&chunk).unwrap();
     }
-    let index = from.machine.applied_index();
-    to.machine.restore(index, sink).unwrap();
-    to
+    let index = sender.machine.applied_index();
+    receiver.machine.restore(index, sink).unwrap();
+    receiver
 }
 
 /// Converts the state to what an earlier release would have written: no `history`, `keys`, `prev` or hash.
-fn age(member: &mut Member) {
+fn downgrade_layout(member: &mut Member) {
     member.reclaim();
     let tables = member.shared.tables.clone();
     let mut batch = Batch::new();
@@ -260,7 +260,7 @@ proptest! {
         let mut replies = Vec::new();
         for step in steps {
             match step {
-                Step::Round(bodies) => {
+                Step::ApplyBatch(bodies) => {
                     member.append(&bodies);
                     for body in bodies {
                         let command: Command = convert::command(body, 0).unwrap();
@@ -279,9 +279,9 @@ proptest! {
                     member.reopen();
                     member.catch_up();
                 }
-                Step::Snapshot => member = transfer(&mut member),
+                Step::Snapshot => member = copy_via_snapshot(&mut member),
             }
-            compare(&member, &model);
+            assert_matches_model(&member, &model);
         }
 
         // Every checksum must match that of a member that only applied the log, however far each has
@@ -297,14 +297,14 @@ proptest! {
                 );
             }
             prop_assert_eq!(
-                member.shared.stamp(u64::MAX).unwrap(),
-                straight.shared.stamp(u64::MAX).unwrap()
+                member.shared.state_hash_at(u64::MAX).unwrap(),
+                straight.shared.state_hash_at(u64::MAX).unwrap()
             );
         }
         let hash = hash_all(&straight.shared.tables).unwrap();
         member.reclaim();
         straight.reclaim();
-        compare(&member, &model);
+        assert_matches_model(&member, &model);
         prop_assert_eq!(hash_all(&straight.shared.tables).unwrap(), hash);
         prop_assert_eq!(hash_all(&member.shared.tables).unwrap(), hash);
         // The bytes counted against the quota equal the bytes stored.
@@ -314,17 +314,17 @@ proptest! {
 
         // A state from an earlier release is migrated, even if crashes interrupt the migration.
         if member.machine.applied_index() > 0 {
-            age(&mut member);
+            downgrade_layout(&mut member);
             member.machine.persist().unwrap();
             for keep in 0..3 {
                 member.reopen();
                 member.disk.crash(keep);
             }
             member.reopen();
-            compare(&member, &model);
+            assert_matches_model(&member, &model);
             prop_assert_eq!(hash_all(&member.shared.tables).unwrap(), hash);
             prop_assert_eq!(member.shared.live_bytes(), stored);
-            prop_assert_eq!(member.shared.stamp(u64::MAX).unwrap().since, member.machine.applied_index());
+            prop_assert_eq!(member.shared.state_hash_at(u64::MAX).unwrap().since, member.machine.applied_index());
         }
     }
 }
@@ -332,7 +332,7 @@ proptest! {
 fn stored_bytes(member: &Member) -> u64 {
     let tables = &member.shared.tables;
     let snapshot = tables.engine.snapshot().unwrap();
-    let events = tables.events_in(&snapshot, Point { main: 0, sub: 0 }).unwrap();
+    let events = tables.events_in(&snapshot, EventRevision { main: 0, sub: 0 }).unwrap();
     events
         .map(|pair| {
             let kv = pair.unwrap().1.kv;
@@ -343,7 +343,7 @@ fn stored_bytes(member: &Member) -> u64 {
 
 /// Some keys have enough versions to make the history scan seek. Their neighbours must not be skipped.
 #[test]
-fn reads_of_the_past_leap_over_keys_with_many_versions() {
+fn historical_reads_seek_past_keys_with_many_versions() {
     let mut member = Member::new();
     let mut model = Store::new(MemoryStore::default());
     let put = |key: &'static str, n: usize| {
@@ -366,12 +366,12 @@ fn reads_of_the_past_leap_over_keys_with_many_versions() {
     for body in bodies {
         model.apply(&convert::command(body, 0).unwrap()).unwrap();
     }
-    compare(&member, &model);
+    assert_matches_model(&member, &model);
 }
 
 /// A token from the old cluster must never be valid in the new one, even if it was issued after the backup.
 #[test]
-fn a_state_that_becomes_another_clusters_voids_older_tokens() {
+fn rebase_invalidates_tokens_of_the_old_cluster() {
     let mut member = Member::new();
     let before = member.shared.store().auth().revision();
     member.machine.rebase(1, 1000).unwrap();

@@ -16,7 +16,7 @@ use hearth_service::tasks::{Kind, Tasks};
 use tokio::sync::Notify;
 
 /// A client's address. All connections without an address share one task.
-type Remote = Option<SocketAddr>;
+type RemoteAddr = Option<SocketAddr>;
 
 #[derive(Default)]
 struct Group {
@@ -27,14 +27,14 @@ struct Group {
 
 /// The session groups by connection. A group is in the map exactly while its task runs.
 #[derive(Clone, Default)]
-pub(super) struct Groups(Arc<Mutex<HashMap<Remote, Group>>>);
+pub(super) struct SessionGroups(Arc<Mutex<HashMap<RemoteAddr, Group>>>);
 
-impl Groups {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Remote, Group>> {
+impl SessionGroups {
+    fn lock(&self) -> MutexGuard<'_, HashMap<RemoteAddr, Group>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add(&self, tasks: &Tasks, remote: Remote, session: BoxFuture<'static, ()>) {
+    pub(super) fn add(&self, tasks: &Tasks, remote: RemoteAddr, session: BoxFuture<'static, ()>) {
         let mut groups = self.lock();
         let group = groups.entry(remote).or_insert_with(|| {
             let groups = self.clone();
@@ -48,7 +48,7 @@ impl Groups {
         group.wake.notify_one();
     }
 
-    async fn run(&self, remote: Remote) {
+    async fn run(&self, remote: RemoteAddr) {
         let mut running = FuturesUnordered::new();
         loop {
             let wake = {
@@ -77,8 +77,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_waiting_session_holds_up_no_other_and_the_last_ends_its_group() {
-        let groups = Groups::default();
+    async fn waiting_session_does_not_block_others_and_empty_group_is_removed() {
+        let groups = SessionGroups::default();
         let tasks = Tasks::new();
         for _ in 0..2 {
             let (release, released) = oneshot::channel::<()>();

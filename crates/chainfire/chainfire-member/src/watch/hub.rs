@@ -11,7 +11,7 @@ use std::{
 
 use chainfire_core::{
     KeyRange, OpError,
-    watch::{Mark, Matcher, Page, Source, Stream},
+    watch::{Mark, Matcher, Page, ChangeSource, Stream},
 };
 use tokio::{
     sync::{Notify, Semaphore, watch},
@@ -22,13 +22,13 @@ use super::reader::Reader;
 use crate::state::{error::StorageError, machine::SharedState};
 
 /// Maximum number of streams that read a page from storage at once.
-const CATCH_UPS: usize = 2;
+const MAX_CONCURRENT_CATCH_UPS: usize = 2;
 
 /// A member's limits and settings for watches.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HubLimits {
     /// Maximum number of watchers across all streams.
-    pub(crate) watchers: usize,
+    pub(crate) max_watchers: usize,
     /// Interval of progress notifications for idle watchers that requested them.
     pub(crate) progress_ms: u64,
 }
@@ -36,26 +36,26 @@ pub(crate) struct HubLimits {
 /// The marks that one stream has not collected yet.
 #[derive(Debug, Default)]
 struct Marks {
-    of: BTreeMap<i64, Mark>,
+    by_watcher: BTreeMap<i64, Mark>,
     /// A mark that applies to every watcher of the stream.
     all: Option<Mark>,
 }
 
 /// The mailbox through which the hub passes marks to one stream.
 #[derive(Debug, Default)]
-pub(super) struct Slot {
+pub(super) struct Mailbox {
     marks: Mutex<Marks>,
     wake: Notify,
 }
 
-impl Slot {
+impl Mailbox {
     fn marks(&self) -> MutexGuard<'_, Marks> {
         self.marks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn mark(&self, id: i64, mark: Mark) {
         let mut marks = self.marks();
-        let entry = marks.of.entry(id).or_insert(mark);
+        let entry = marks.by_watcher.entry(id).or_insert(mark);
         *entry = entry.join(mark);
         drop(marks);
         self.wake.notify_one();
@@ -71,48 +71,48 @@ impl Slot {
 
 /// All registered streams and watchers. The matcher is keyed by stream id and watch id.
 #[derive(Default)]
-struct Index {
+struct WatcherIndex {
     matcher: Matcher<(u64, i64)>,
-    streams: HashMap<u64, (Arc<Slot>, BTreeSet<i64>)>,
+    streams: HashMap<u64, (Arc<Mailbox>, BTreeSet<i64>)>,
     next_stream: u64,
     /// All changes up to this revision have been marked.
     matched: i64,
 }
 
-struct NodeInner {
-    index: Mutex<Index>,
+struct HubInner {
+    index: Mutex<WatcherIndex>,
     matched: watch::Sender<i64>,
-    catch_ups: Arc<Semaphore>,
+    catch_up_permits: Arc<Semaphore>,
     limits: HubLimits,
     shared: Arc<SharedState>,
 }
 
 /// A handle to a member's watch hub. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Hub(Arc<NodeInner>);
+pub(crate) struct Hub(Arc<HubInner>);
 
 impl Hub {
     pub(crate) fn new(shared: Arc<SharedState>, limits: HubLimits) -> Hub {
-        let now = *shared.revisions().borrow();
+        let revision = *shared.revisions().borrow();
         shared.is_unwatched.store(true, Ordering::Relaxed);
-        Hub(Arc::new(NodeInner {
-            index: Mutex::new(Index {
-                matched: now,
-                ..Index::default()
+        Hub(Arc::new(HubInner {
+            index: Mutex::new(WatcherIndex {
+                matched: revision,
+                ..WatcherIndex::default()
             }),
-            matched: watch::Sender::new(now),
-            catch_ups: Arc::new(Semaphore::new(CATCH_UPS)),
+            matched: watch::Sender::new(revision),
+            catch_up_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CATCH_UPS)),
             limits,
             shared,
         }))
     }
 
-    fn index(&self) -> MutexGuard<'_, Index> {
+    fn index(&self) -> MutexGuard<'_, WatcherIndex> {
         self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the gauges and the `is_unwatched` flag after the index has changed.
-    fn count(&self, index: &Index) {
+    fn update_gauges(&self, index: &WatcherIndex) {
         self.0
             .shared
             .is_unwatched
@@ -127,7 +127,7 @@ impl Hub {
     }
 
     /// The number of watchers across all streams.
-    pub(crate) fn watchers(&self) -> usize {
+    pub(crate) fn watcher_count(&self) -> usize {
         self.index().matcher.len()
     }
 
@@ -136,23 +136,23 @@ impl Hub {
     }
 
     /// The semaphore that limits concurrent catch-up reads from storage.
-    pub(super) fn catch_ups(&self) -> Arc<Semaphore> {
-        self.0.catch_ups.clone()
+    pub(super) fn catch_up_permits(&self) -> Arc<Semaphore> {
+        self.0.catch_up_permits.clone()
     }
 
     /// Registers a new stream.
-    pub(super) fn join(&self) -> Seat {
-        let slot = Arc::new(Slot::default());
+    pub(super) fn register_stream(&self) -> StreamRegistration {
+        let mailbox = Arc::new(Mailbox::default());
         let mut index = self.index();
         index.next_stream += 1;
         let stream = index.next_stream;
-        index.streams.insert(stream, (slot.clone(), BTreeSet::new()));
-        self.count(&index);
+        index.streams.insert(stream, (mailbox.clone(), BTreeSet::new()));
+        self.update_gauges(&index);
         drop(index);
-        Seat {
+        StreamRegistration {
             hub: self.clone(),
             stream,
-            slot,
+            mailbox,
             matched: self.0.matched.subscribe(),
         }
     }
@@ -199,9 +199,9 @@ impl Hub {
 
     fn publish(&self, page: &Page) {
         let mut index = self.index();
-        index.matcher.concerned(&page.changes, |(stream, id), mark| {
-            if let Some((slot, _)) = index.streams.get(&stream) {
-                slot.mark(id, mark);
+        index.matcher.for_each_affected(&page.changes, |(stream, id), mark| {
+            if let Some((mailbox, _)) = index.streams.get(&stream) {
+                mailbox.mark(id, mark);
             }
         });
         index.matched = page.through;
@@ -211,7 +211,7 @@ impl Hub {
 
     fn publish_all(&self, mark: Mark) {
         let mut index = self.index();
-        index.streams.values().for_each(|(slot, _)| slot.mark_all(mark));
+        index.streams.values().for_each(|(mailbox, _)| mailbox.mark_all(mark));
         index.matched = mark.last;
         drop(index);
         self.0.matched.send_replace(mark.last);
@@ -219,17 +219,17 @@ impl Hub {
 }
 
 /// A stream's registration with the hub. Dropping it removes the stream's watchers.
-pub(super) struct Seat {
+pub(super) struct StreamRegistration {
     hub: Hub,
     stream: u64,
-    slot: Arc<Slot>,
+    mailbox: Arc<Mailbox>,
     matched: watch::Receiver<i64>,
 }
 
-impl Seat {
+impl StreamRegistration {
     /// Checks that the member's watcher limit allows one more watcher.
-    pub(super) fn room(&self) -> Result<(), OpError> {
-        if self.hub.watchers() < self.hub.0.limits.watchers {
+    pub(super) fn check_capacity(&self) -> Result<(), OpError> {
+        if self.hub.watcher_count() < self.hub.0.limits.max_watchers {
             Ok(())
         } else {
             Err(OpError::TooManyRequests)
@@ -237,47 +237,47 @@ impl Seat {
     }
 
     /// Registers a watcher. All changes after the returned revision will be marked for it.
-    pub(super) fn enrol(&self, id: i64, keys: &KeyRange) -> i64 {
+    pub(super) fn add_watcher(&self, id: i64, keys: &KeyRange) -> i64 {
         let mut index = self.hub.index();
         index.matcher.insert((self.stream, id), keys);
         if let Some((_, ids)) = index.streams.get_mut(&self.stream) {
             ids.insert(id);
         }
-        self.hub.count(&index);
+        self.hub.update_gauges(&index);
         index.matched
     }
 
-    pub(super) fn withdraw(&self, id: i64) {
+    pub(super) fn remove_watcher(&self, id: i64) {
         let mut index = self.hub.index();
         index.matcher.remove((self.stream, id));
         if let Some((_, ids)) = index.streams.get_mut(&self.stream) {
             ids.remove(&id);
         }
-        self.hub.count(&index);
+        self.hub.update_gauges(&index);
     }
 
     /// Passes the pending marks to the stream, along with the revision up to which they are complete.
-    pub(super) fn feed(&self, stream: &mut Stream) {
+    pub(super) fn deliver_marks(&self, stream: &mut Stream) {
         // Read the revision before taking the marks. The hub adds marks before it publishes their revision,
         // so none up to `matched` can be missing.
         let matched = *self.matched.borrow();
-        let marks = std::mem::take(&mut *self.slot.marks());
-        for (id, mark) in marks.of {
+        let marks = std::mem::take(&mut *self.mailbox.marks());
+        for (id, mark) in marks.by_watcher {
             stream.mark(id, mark);
         }
         if let Some(mark) = marks.all {
             stream.mark_all(mark);
         }
-        stream.published(matched);
+        stream.set_published(matched);
     }
 
     /// Resolves when the hub adds a mark for this stream.
-    pub(super) async fn marked(&self) {
-        self.slot.wake.notified().await;
+    pub(super) async fn wait_for_mark(&self) {
+        self.mailbox.wake.notified().await;
     }
 
     /// Resolves once all changes up to `revision` have been marked. Never resolves if `revision` is `None`.
-    pub(super) async fn reached(&self, revision: Option<i64>) {
+    pub(super) async fn wait_for_revision(&self, revision: Option<i64>) {
         let Some(revision) = revision else {
             return std::future::pending().await;
         };
@@ -288,7 +288,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for StreamRegistration {
     fn drop(&mut self) {
         let mut index = self.hub.index();
         if let Some((_, ids)) = index.streams.remove(&self.stream) {
@@ -296,6 +296,6 @@ impl Drop for Seat {
                 index.matcher.remove((self.stream, id));
             }
         }
-        self.hub.count(&index);
+        self.hub.update_gauges(&index);
     }
 }

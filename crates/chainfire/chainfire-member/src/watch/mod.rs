@@ -23,20 +23,20 @@ use chainfire_core::OpError;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use groups::Groups;
+use groups::SessionGroups;
 pub(crate) use hub::{Hub, HubLimits};
 use session::Session;
 
 use crate::{
     auth::Credential,
-    node::{Node, wants_leader},
+    node::{Node, requires_leader},
     status::status,
 };
 
 pub(crate) struct WatchService {
     node: Node,
     hub: Hub,
-    groups: Groups,
+    groups: SessionGroups,
 }
 
 impl WatchService {
@@ -44,7 +44,7 @@ impl WatchService {
         WatchService {
             node,
             hub,
-            groups: Groups::default(),
+            groups: SessionGroups::default(),
         }
     }
 }
@@ -57,15 +57,15 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let needs_leader = wants_leader(request.metadata());
+        let needs_leader = requires_leader(request.metadata());
         if needs_leader {
             self.node
-                .await_leader(self.node.config.leader_patience())
+                .await_leader(self.node.config.leader_wait_timeout())
                 .await
                 .map_err(status)?;
         }
-        let credential = Credential::of(&request);
-        credential.rights().known().map_err(status)?;
+        let credential = Credential::from_request(&request);
+        credential.access().check_known_identity().map_err(status)?;
         let (session, responses) = Session::new(self.node.clone(), &self.hub, credential);
         let stop = self.node.tasks.clone();
         let remote = request
@@ -73,14 +73,14 @@ impl Watch for WatchService {
             .get::<ConnectInfo<SocketAddr>>()
             .map(|info| info.0);
         let requests = request.into_inner();
-        let running = async move {
-            let last_word = session.last_word();
+        let session_task = async move {
+            let error_sender = session.error_sender();
             tokio::select! {
-                () = stop.stopping() => last_word.say(status(OpError::Stopped)),
+                () = stop.stopping() => error_sender.send(status(OpError::Stopped)),
                 _ = session.run(requests, needs_leader) => {}
             }
         };
-        self.groups.add(&self.node.tasks, remote, Box::pin(running));
+        self.groups.add(&self.node.tasks, remote, Box::pin(session_task));
         Ok(Response::new(Box::pin(responses)))
     }
 }

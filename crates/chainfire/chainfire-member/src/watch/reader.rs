@@ -4,71 +4,71 @@
 use std::sync::Arc;
 
 use chainfire_core::{
-    Event, KeyValue, Point,
-    watch::{Change, Page, Source},
+    Event, KeyValue, EventRevision,
+    watch::{Change, Page, ChangeSource},
 };
 
 use crate::state::{
     error::StorageError,
-    machine::{SharedState, previous},
+    machine::{SharedState, previous_kv},
 };
 
 /// Maximum number of revisions read from the ring at a time.
-const RING_PAGE: usize = 256;
+const RING_PAGE_REVISIONS: usize = 256;
 /// Maximum number of events read from storage at a time.
-const STORED_EVENTS: usize = 128;
+const STORAGE_PAGE_EVENTS: usize = 128;
 /// Base page size under a light write load. It is small so that a write rarely waits for a CPU.
-const STORED_EVENTS_BESIDE_WRITES: usize = 16;
+const THROTTLED_PAGE_EVENTS: usize = 16;
 /// Approximate limit on the bytes of a page from storage. A single revision may exceed it.
-const STORED_BYTES: usize = 64 << 10;
+const STORAGE_PAGE_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 pub(super) struct Reader {
     shared: Arc<SharedState>,
     /// Number of events in the next page from storage.
-    events: usize,
+    page_events: usize,
     /// The store's revision when the page size was last chosen.
-    paced_at: i64,
+    last_sized_revision: i64,
 }
 
 impl Reader {
     pub(super) fn new(shared: Arc<SharedState>) -> Reader {
         Reader {
             shared,
-            events: STORED_EVENTS,
-            paced_at: 0,
+            page_events: STORAGE_PAGE_EVENTS,
+            last_sized_revision: 0,
         }
     }
 
     /// Sizes the next page from the number of revisions written since the previous one. The page is small
     /// enough to leave CPU time for writers, and large enough to catch up with them.
-    pub(super) fn pace(&mut self) {
-        let now = self.shared.revision();
-        let written = now - std::mem::replace(&mut self.paced_at, now);
-        self.events = match usize::try_from(written) {
-            Ok(written @ 1..STORED_EVENTS) => STORED_EVENTS.min(STORED_EVENTS_BESIDE_WRITES + 4 * written),
-            _ => STORED_EVENTS,
+    pub(super) fn adjust_page_size(&mut self) {
+        let revision = self.shared.revision();
+        let new_revisions = revision - std::mem::replace(&mut self.last_sized_revision, revision);
+        self.page_events = match usize::try_from(new_revisions) {
+            Ok(new_revisions @ 1..STORAGE_PAGE_EVENTS) => STORAGE_PAGE_EVENTS.min(THROTTLED_PAGE_EVENTS + 4 * new_revisions),
+            _ => STORAGE_PAGE_EVENTS,
         };
     }
 
     /// Reads a page of complete revisions starting at `from`. The limits grow until at least one revision
     /// fits.
     fn page(&self, from: i64, until: i64) -> Result<Page, StorageError> {
-        let first = Point { main: from, sub: 0 };
-        let mut events = self.events;
-        let mut bytes = STORED_BYTES;
+        let first = EventRevision { main: from, sub: 0 };
+        let mut events = self.page_events;
+        let mut bytes = STORAGE_PAGE_BYTES;
         loop {
-            let (mut found, more) = self.shared.tables.scan_bounded(first, until, events, bytes)?;
+            let (mut scanned, more) = self.shared.tables.scan_bounded(first, until, events, bytes)?;
             if !more {
                 return Ok(Page {
-                    changes: group(found),
+                    changes: group_by_revision(scanned),
                     through: until,
                 });
             }
             // Drop the last revision, because it may continue beyond the page.
-            let last = found.last().map(|(at, _)| at.main);
-            found.retain(|(at, _)| Some(at.main) != last);
-            let changes = group(found);
+            let last = scanned.last().map(|(position, _)| position.main);
+            scanned.retain(|(position, _)| Some(position.main) != last);
+            let changes = group_by_revision(scanned);
             if let Some(through) = changes.last().map(|change| change.revision) {
                 return Ok(Page { changes, through });
             }
@@ -78,7 +78,7 @@ impl Reader {
     }
 }
 
-impl Source for Reader {
+impl ChangeSource for Reader {
     type Error = StorageError;
 
     fn compacted(&self) -> i64 {
@@ -86,7 +86,7 @@ impl Source for Reader {
     }
 
     fn recent(&self, from: i64, until: i64) -> Option<Page> {
-        self.shared.ring().page(from, until, RING_PAGE)
+        self.shared.ring().page(from, until, RING_PAGE_REVISIONS)
     }
 
     fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, StorageError> {
@@ -95,21 +95,21 @@ impl Source for Reader {
         Ok((from >= self.compacted()).then_some(page))
     }
 
-    fn before(&self, event: &Event) -> Result<Option<KeyValue>, StorageError> {
-        previous(&self.shared, event)
+    fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, StorageError> {
+        previous_kv(&self.shared, event)
     }
 }
 
-fn group(page: Vec<(Point, Event)>) -> Vec<Change> {
+fn group_by_revision(page: Vec<(EventRevision, Event)>) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut page = page.into_iter().peekable();
-    while let Some((at, event)) = page.next() {
+    while let Some((position, event)) = page.next() {
         let mut events = vec![event];
-        while let Some((_, event)) = page.next_if(|(next, _)| next.main == at.main) {
+        while let Some((_, event)) = page.next_if(|(next, _)| next.main == position.main) {
             events.push(event);
         }
         changes.push(Change {
-            revision: at.main,
+            revision: position.main,
             events: events.into(),
         });
     }

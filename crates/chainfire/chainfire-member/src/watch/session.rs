@@ -15,7 +15,7 @@ use chainfire_client::wire::etcdserverpb::{
 use chainfire_core::{
     KeyRange, OpError,
     auth::Auth,
-    watch::{Create, Interest, Limits, Pull, Response, Say, Stream as Core},
+    watch::{CreateWatcher, WatchFilter, Limits, PullOutcome, Response, ResponseKind, Stream as Core},
 };
 use futures::{
     FutureExt, Stream, StreamExt,
@@ -29,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::{
-    hub::{Hub, Seat},
+    hub::{Hub, StreamRegistration},
     reader::Reader,
 };
 use crate::{
@@ -44,7 +44,7 @@ const PAGE_BYTES: usize = 64 << 10;
 /// Limit on the bytes of responses queued for one stream.
 const QUEUE_BYTES: usize = 64 << 10;
 /// Minimum cost of a response in the queue. It bounds the number of queued responses.
-const MIN_BYTES: usize = 512;
+const MIN_RESPONSE_COST: usize = 512;
 /// The stream's requests are not read while this many control responses, such as create and cancel
 /// acknowledgements, are waiting to be sent.
 const MAX_ANNOUNCEMENTS: usize = 128;
@@ -59,10 +59,10 @@ type Outgoing = (
     Option<OwnedSemaphorePermit>,
 );
 /// A future that yields a permit to read a page from storage.
-type Turn = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
+type CatchUpPermitFuture = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
 
 /// The stream has ended: the client disconnected, or was sent an error.
-pub(super) struct Gone;
+pub(super) struct StreamEnded;
 
 /// Notifications that are rare compared with watch events.
 enum Signal {
@@ -80,15 +80,15 @@ pub(super) struct Session {
     auth: watch::Receiver<Arc<Auth>>,
     core: Core,
     reader: Reader,
-    seat: Seat,
-    catch_ups: Arc<Semaphore>,
+    registration: StreamRegistration,
+    catch_up_permits: Arc<Semaphore>,
     progress_ms: u64,
     /// The core may have a response ready.
-    busy: bool,
+    needs_poll: bool,
     /// The next response, held until the queue has space for it.
-    hand: Option<Response>,
+    pending_response: Option<Response>,
     /// Free space in the response queue, one permit per byte.
-    queue: Arc<Semaphore>,
+    queue_space: Arc<Semaphore>,
     responses: mpsc::Sender<Outgoing>,
 }
 
@@ -102,7 +102,7 @@ impl Session {
         Session,
         impl Stream<Item = Result<WatchResponse, Status>> + Send + use<>,
     ) {
-        let (responses, queue) = mpsc::channel::<Outgoing>(QUEUE_BYTES / MIN_BYTES + 1);
+        let (responses, queue) = mpsc::channel::<Outgoing>(QUEUE_BYTES / MIN_RESPONSE_COST + 1);
         let limits = Limits {
             watchers: node.config.max_watchers,
             page_bytes: PAGE_BYTES,
@@ -110,24 +110,24 @@ impl Session {
         let session = Session {
             core: Core::new(limits, 0),
             reader: Reader::new(node.shared.clone()),
-            seat: hub.join(),
-            catch_ups: hub.catch_ups(),
+            registration: hub.register_stream(),
+            catch_up_permits: hub.catch_up_permits(),
             progress_ms: hub.progress_ms(),
             auth: node.shared.auth.changes(),
             node,
             credential,
             caller: None,
-            busy: false,
-            hand: None,
-            queue: Arc::new(Semaphore::new(QUEUE_BYTES)),
+            needs_poll: false,
+            pending_response: None,
+            queue_space: Arc::new(Semaphore::new(QUEUE_BYTES)),
             responses,
         };
         // The queue space is released when the connection takes the response.
-        let heard = ReceiverStream::new(queue).map(|(response, _share)| match response {
+        let response_stream = ReceiverStream::new(queue).map(|(response, _share)| match response {
             Ok(response) => Ok(*response),
             Err(status) => Err(*status),
         });
-        (session, heard)
+        (session, response_stream)
     }
 
     fn signals(&self, needs_leader: bool) -> SelectAll<BoxStream<'static, Signal>> {
@@ -164,77 +164,77 @@ impl Session {
         mut self,
         requests: Streaming<WatchRequest>,
         needs_leader: bool,
-    ) -> Result<(), Gone> {
+    ) -> Result<(), StreamEnded> {
         // `SelectAll` polls only the streams that were woken. Polling them all on every event would take
         // locks that many sessions share.
         let mut signals = self.signals(needs_leader);
         let mut requests = stream::select_all([Box::new(requests)]);
         let mut requests_open = true;
-        let mut turn: Option<Turn> = None;
+        let mut catch_up_permit: Option<CatchUpPermitFuture> = None;
         loop {
-            self.fill().await?;
-            if self.hand.is_some() {
+            self.send_ready_responses().await?;
+            if self.pending_response.is_some() {
                 // Stop waiting for a permit. A client that does not read would otherwise withhold it from
                 // other streams.
-                turn = None;
-            } else if self.core.wants_storage() && turn.is_none() {
-                let catch_ups = self.catch_ups.clone();
-                turn = Some(Box::pin(async move {
-                    let turn = catch_ups.acquire_owned().await.ok();
+                catch_up_permit = None;
+            } else if self.core.needs_storage() && catch_up_permit.is_none() {
+                let permits = self.catch_up_permits.clone();
+                catch_up_permit = Some(Box::pin(async move {
+                    let catch_up_permit = permits.acquire_owned().await.ok();
                     sleep(PAGE_PAUSE).await;
-                    turn
+                    catch_up_permit
                 }));
             }
-            let listening = requests_open && self.core.announcements() < MAX_ANNOUNCEMENTS;
+            let accepts_requests = requests_open && self.core.queued_response_count() < MAX_ANNOUNCEMENTS;
             tokio::select! {
-                request = requests.next(), if listening => match request.transpose() {
-                    Ok(Some(request)) => self.take(request).await,
+                request = requests.next(), if accepts_requests => match request.transpose() {
+                    Ok(Some(request)) => self.handle_request(request).await,
                     // The client has closed its sending side, but still receives responses.
                     Ok(None) => requests_open = false,
-                    Err(_) => return Err(Gone),
+                    Err(_) => return Err(StreamEnded),
                 },
-                share = share(&self.queue, self.hand.as_ref()) => self.send(share)?,
-                () = self.seat.marked() => self.busy = true,
+                share = reserve_queue_space(&self.queue_space, self.pending_response.as_ref()) => self.send(share)?,
+                () = self.registration.wait_for_mark() => self.needs_poll = true,
                 // While a response is pending the core gets no marks, so this branch would be ready again
                 // immediately.
-                () = self.seat.reached(self.core.awaits()), if self.hand.is_none() => self.busy = true,
-                held = async { turn.as_mut()?.await }, if turn.is_some() && self.hand.is_none() => {
-                    turn = None;
-                    let Some(held) = held else { return Err(Gone) };
+                () = self.registration.wait_for_revision(self.core.awaited_revision()), if self.pending_response.is_none() => self.needs_poll = true,
+                held = async { catch_up_permit.as_mut()?.await }, if catch_up_permit.is_some() && self.pending_response.is_none() => {
+                    catch_up_permit = None;
+                    let Some(held) = held else { return Err(StreamEnded) };
                     self.catch_up(held).await?;
                 }
                 signal = signals.next() => match signal {
                     Some(Signal::ProgressDue) => {
                         self.core.notify_progress();
-                        self.busy = true;
+                        self.needs_poll = true;
                     }
-                    Some(Signal::AuthChanged) => self.judge(),
+                    Some(Signal::AuthChanged) => self.recheck_permissions(),
                     Some(Signal::LeaderLost) => {
                         self.fail(status(OpError::NoLeader));
-                        return Err(Gone);
+                        return Err(StreamEnded);
                     }
-                    Some(Signal::Closed) | None => return Err(Gone),
+                    Some(Signal::Closed) | None => return Err(StreamEnded),
                 },
             }
         }
     }
 
     /// Pulls responses from the core and sends them while the queue has space.
-    async fn fill(&mut self) -> Result<(), Gone> {
-        while self.busy && self.hand.is_none() {
-            self.seat.feed(&mut self.core);
+    async fn send_ready_responses(&mut self) -> Result<(), StreamEnded> {
+        while self.needs_poll && self.pending_response.is_none() {
+            self.registration.deliver_marks(&mut self.core);
             match self.core.pull(&self.reader) {
-                Ok(Pull::Response(response)) => self.hand = Some(response),
-                Ok(Pull::Again) => tokio::task::yield_now().await,
-                Ok(Pull::Idle) => self.busy = false,
-                Err(error) => return self.broken(&error),
+                Ok(PullOutcome::Response(response)) => self.pending_response = Some(response),
+                Ok(PullOutcome::Again) => tokio::task::yield_now().await,
+                Ok(PullOutcome::Idle) => self.needs_poll = false,
+                Err(error) => return self.fail_on_storage_error(&error),
             }
-            self.withdraw();
-            self.judge();
-            if let Some(response) = &self.hand
-                && let Ok(share) = self.queue.clone().try_acquire_many_owned(cost(response))
+            self.unregister_cancelled_watchers();
+            self.recheck_permissions();
+            if let Some(response) = &self.pending_response
+                && let Ok(permit) = self.queue_space.clone().try_acquire_many_owned(cost(response))
             {
-                self.send(Some(share))?;
+                self.send(Some(permit))?;
             }
         }
         Ok(())
@@ -242,57 +242,57 @@ impl Session {
 
     /// Reads one page from storage on a blocking thread. The core moves to that thread, and a placeholder
     /// takes its place meanwhile.
-    async fn catch_up(&mut self, turn: OwnedSemaphorePermit) -> Result<(), Gone> {
-        self.seat.feed(&mut self.core);
+    async fn catch_up(&mut self, permit: OwnedSemaphorePermit) -> Result<(), StreamEnded> {
+        self.registration.deliver_marks(&mut self.core);
         let limits = Limits {
             watchers: 0,
             page_bytes: 0,
         };
         let mut core = std::mem::replace(&mut self.core, Core::new(limits, 0));
-        self.reader.pace();
+        self.reader.adjust_page_size();
         let reader = self.reader.clone();
-        let read = tokio::task::spawn_blocking(move || {
-            let said = core.pull_stored(&reader);
-            (core, said)
+        let read_task = tokio::task::spawn_blocking(move || {
+            let result = core.pull_stored(&reader);
+            (core, result)
         });
-        let Ok((core, said)) = read.await else {
-            return Err(Gone);
+        let Ok((core, result)) = read_task.await else {
+            return Err(StreamEnded);
         };
-        drop(turn);
+        drop(permit);
         self.core = core;
-        self.busy = true;
-        match said {
-            Ok(response) => self.hand = response,
-            Err(error) => return self.broken(&error),
+        self.needs_poll = true;
+        match result {
+            Ok(response) => self.pending_response = response,
+            Err(error) => return self.fail_on_storage_error(&error),
         }
-        self.withdraw();
-        self.judge();
+        self.unregister_cancelled_watchers();
+        self.recheck_permissions();
         Ok(())
     }
 
-    fn withdraw(&mut self) {
-        for id in self.core.take_withdrawn() {
-            self.seat.withdraw(id);
+    fn unregister_cancelled_watchers(&mut self) {
+        for id in self.core.take_removed() {
+            self.registration.remove_watcher(id);
         }
     }
 
-    async fn take(&mut self, request: WatchRequest) {
+    async fn handle_request(&mut self, request: WatchRequest) {
         // A revision is published before any reply that mentions it is sent, so this is never older than one
         // that the client has seen.
-        let now = self.node.shared.revision();
+        let current_revision = self.node.shared.revision();
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => self.create(create, now).await,
+            Some(RequestUnion::CreateRequest(create)) => self.create(create, current_revision).await,
             Some(RequestUnion::CancelRequest(cancel)) => {
-                self.core.cancel(cancel.watch_id, now);
-                self.withdraw();
+                self.core.cancel(cancel.watch_id, current_revision);
+                self.unregister_cancelled_watchers();
             }
-            Some(RequestUnion::ProgressRequest(_)) => self.core.request_progress(now),
+            Some(RequestUnion::ProgressRequest(_)) => self.core.request_progress(current_revision),
             None => {}
         }
-        self.busy = true;
+        self.needs_poll = true;
     }
 
-    async fn create(&mut self, create: WatchCreateRequest, now: i64) {
+    async fn create(&mut self, create: WatchCreateRequest, current_revision: i64) {
         // An empty key means the smallest possible key.
         let key = if create.key.is_empty() {
             Bytes::from_static(b"\0")
@@ -300,30 +300,30 @@ impl Session {
             create.key
         };
         let keys = KeyRange::new(key, create.range_end);
-        let permitted = self.admit(&keys).await.and_then(|()| self.seat.room());
-        let has = |filter: FilterType| create.filters.contains(&i32::from(filter));
-        let create = Create {
+        let permitted = self.authorize(&keys).await.and_then(|()| self.registration.check_capacity());
+        let has_filter = |filter: FilterType| create.filters.contains(&i32::from(filter));
+        let create = CreateWatcher {
             watch_id: create.watch_id,
-            interest: Interest {
+            filter: WatchFilter {
                 keys,
-                no_put: has(FilterType::Noput),
-                no_delete: has(FilterType::Nodelete),
+                no_put: has_filter(FilterType::Noput),
+                no_delete: has_filter(FilterType::Nodelete),
             },
             start_revision: create.start_revision,
             prev_kv: create.prev_kv,
             fragment: create.fragment,
             progress_notify: create.progress_notify,
         };
-        if let Some(enrol) = self.core.create(create, now, permitted) {
-            let matched = self.seat.enrol(enrol.watch_id, &enrol.keys);
-            self.core.enrolled(enrol.watch_id, matched);
+        if let Some(new_watcher) = self.core.create(create, current_revision, permitted) {
+            let matched = self.registration.add_watcher(new_watcher.watch_id, &new_watcher.keys);
+            self.core.confirm_registration(new_watcher.watch_id, matched);
         }
     }
 
     /// Checks that the stream's credential currently allows reading `keys`.
-    async fn admit(&mut self, keys: &KeyRange) -> Result<(), OpError> {
+    async fn authorize(&mut self, keys: &KeyRange) -> Result<(), OpError> {
         let caller = self.node.caller(&self.credential).await?;
-        caller.read(keys)?;
+        caller.check_read(keys)?;
         self.caller = Some(caller);
         Ok(())
     }
@@ -332,30 +332,30 @@ impl Session {
     ///
     /// Call it after reading each page. The state machine publishes an auth change before any later event, so
     /// this also drops a pending response that the caller must not see.
-    fn judge(&mut self) {
+    fn recheck_permissions(&mut self) {
         if !self.auth.has_changed().unwrap_or(false) {
             return;
         }
         self.auth.borrow_and_update();
         let Some(caller) = &self.caller else { return };
-        let now = self.node.shared.revision();
-        self.core.recheck(now, |keys| caller.still_reads(keys).is_ok());
-        self.busy = true;
-        for id in self.core.take_withdrawn() {
-            self.seat.withdraw(id);
-            let about_it = |response: &mut Response| {
-                response.watch_id == id && matches!(response.say, Say::Events { .. })
+        let current_revision = self.node.shared.revision();
+        self.core.recheck_permissions(current_revision, |keys| caller.recheck_read(keys).is_ok());
+        self.needs_poll = true;
+        for id in self.core.take_removed() {
+            self.registration.remove_watcher(id);
+            let has_watcher_events = |response: &mut Response| {
+                response.watch_id == id && matches!(response.kind, ResponseKind::Events { .. })
             };
-            let _kept_back = self.hand.take_if(about_it);
+            let _kept_back = self.pending_response.take_if(has_watcher_events);
         }
     }
 
     /// Queues the pending response, using the queue space that `permit` reserves.
-    fn send(&mut self, share: Option<OwnedSemaphorePermit>) -> Result<(), Gone> {
-        let (Some(response), Some(share)) = (self.hand.take(), share) else {
-            return Err(Gone);
+    fn send(&mut self, permit: Option<OwnedSemaphorePermit>) -> Result<(), StreamEnded> {
+        let (Some(response), Some(permit)) = (self.pending_response.take(), permit) else {
+            return Err(StreamEnded);
         };
-        let response = Box::new(wire(&self.node, response));
+        let response = Box::new(to_wire(&self.node, response));
         self.node
             .shared
             .activity
@@ -363,32 +363,32 @@ impl Session {
             .inc_by(response.events.len() as u64);
         // The channel cannot be full, because it has a slot for as many permits as can exist at once.
         self.responses
-            .try_send((Ok(response), Some(share)))
-            .map_err(|_| Gone)
+            .try_send((Ok(response), Some(permit)))
+            .map_err(|_| StreamEnded)
     }
 
     /// Logs a storage failure and ends the stream with an error.
-    fn broken(&self, error: &StorageError) -> Result<(), Gone> {
+    fn fail_on_storage_error(&self, error: &StorageError) -> Result<(), StreamEnded> {
         self.fail(storage_status(error));
-        Err(Gone)
+        Err(StreamEnded)
     }
 
     fn fail(&self, status: Status) {
-        self.last_word().say(status);
+        self.error_sender().send(status);
     }
 
     /// Returns a handle that can end the stream with an error.
-    pub(super) fn last_word(&self) -> LastWord {
-        LastWord(self.responses.clone())
+    pub(super) fn error_sender(&self) -> ErrorSender {
+        ErrorSender(self.responses.clone())
     }
 }
 
 /// Sends the error that ends a stream. Clients reconnect after an error, but close their watchers if a stream
 /// ends without one.
-pub(super) struct LastWord(mpsc::Sender<Outgoing>);
+pub(super) struct ErrorSender(mpsc::Sender<Outgoing>);
 
-impl LastWord {
-    pub(super) fn say(&self, status: Status) {
+impl ErrorSender {
+    pub(super) fn send(&self, status: Status) {
         // The channel has one more slot than responses can occupy, so there is always space for the error.
         let _ = self.0.try_send((Err(Box::new(status)), None));
     }
@@ -396,13 +396,13 @@ impl LastWord {
 
 /// The queue space that a response occupies.
 fn cost(response: &Response) -> u32 {
-    let bytes = response.weight().clamp(MIN_BYTES, QUEUE_BYTES);
+    let bytes = response.size_bytes().clamp(MIN_RESPONSE_COST, QUEUE_BYTES);
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
 /// Waits for queue space for the pending response. Never resolves if there is none.
-async fn share(queue: &Arc<Semaphore>, hand: Option<&Response>) -> Option<OwnedSemaphorePermit> {
-    match hand {
+async fn reserve_queue_space(queue: &Arc<Semaphore>, pending_response: Option<&Response>) -> Option<OwnedSemaphorePermit> {
+    match pending_response {
         Some(response) => queue.clone().acquire_many_owned(cost(response)).await.ok(),
         None => std::future::pending().await,
     }
@@ -424,40 +424,40 @@ fn cancel_reason(node: &Node, reason: &str) -> String {
     }
 }
 
-fn wire(node: &Node, response: Response) -> WatchResponse {
-    let plain = WatchResponse {
+fn to_wire(node: &Node, response: Response) -> WatchResponse {
+    let base = WatchResponse {
         header: node.header_at(response.revision),
         watch_id: response.watch_id,
         ..Default::default()
     };
-    match response.say {
-        Say::Created => WatchResponse {
+    match response.kind {
+        ResponseKind::Created => WatchResponse {
             created: true,
-            ..plain
+            ..base
         },
-        Say::Refused { reason } => WatchResponse {
+        ResponseKind::Refused { reason } => WatchResponse {
             created: true,
             canceled: true,
             cancel_reason: cancel_reason(node, reason),
-            ..plain
+            ..base
         },
-        Say::Canceled {
+        ResponseKind::Canceled {
             reason,
             compact_revision,
         } => WatchResponse {
             canceled: true,
             compact_revision,
             cancel_reason: cancel_reason(node, reason),
-            ..plain
+            ..base
         },
-        Say::Progress => plain,
-        Say::Events { events, fragment } => WatchResponse {
+        ResponseKind::Progress => base,
+        ResponseKind::Events { events, fragment } => WatchResponse {
             events: events
                 .into_iter()
-                .map(|told| crate::state::convert::event(told.event, told.prev))
+                .map(|entry| crate::state::convert::event(entry.event, entry.prev))
                 .collect(),
             fragment,
-            ..plain
+            ..base
         },
     }
 }

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 /// Maximum number of password checks in one sign-in. The check is repeated if the auth state changed before
 /// the token was issued.
-const MAX_CHECKS: usize = 8;
+const MAX_PASSWORD_CHECKS: usize = 8;
 
 /// The Auth service of a member.
 pub(crate) struct AuthService {
@@ -28,7 +28,7 @@ pub(crate) struct AuthService {
     hasher: Hasher,
 }
 
-fn wrong_reply() -> Status {
+fn unexpected_reply() -> Status {
     Status::internal("the state machine returned an unexpected response")
 }
 
@@ -39,9 +39,9 @@ impl AuthService {
 
     /// Identifies the caller and rejects identities that may never administer the cluster. This is only the
     /// static check, which does not depend on the caller's roles.
-    async fn administrator(&self, credential: &Credential) -> Result<Caller, Status> {
+    async fn admin_caller(&self, credential: &Credential) -> Result<Caller, Status> {
         let caller = self.node.caller(credential).await.map_err(status)?;
-        caller.propose_administration().map_err(status)?;
+        caller.check_propose_admin().map_err(status)?;
         Ok(caller)
     }
 
@@ -49,34 +49,34 @@ impl AuthService {
         let body = LogBody::Auth(AuthRecord { body: Some(body) });
         match self.node.propose_for(caller, body).await.map_err(status)? {
             ReplyBody::Done(revision) => Ok(self.node.header_at(revision)),
-            _ => Err(wrong_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Checks that the caller may propose an auth change, and proposes it to Raft.
-    async fn change<T>(
+    async fn propose_change<T>(
         &self,
         request: Request<T>,
         body: impl FnOnce(T) -> AuthBody,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.administrator(&Credential::of(&request)).await?;
+        let caller = self.admin_caller(&Credential::from_request(&request)).await?;
         self.propose(&caller, body(request.into_inner())).await
     }
 
     /// Identifies the caller after a read barrier, so that the permission check and the response both reflect
     /// current state.
-    async fn asker(&self, credential: &Credential) -> Result<Caller, Status> {
-        credential.rights().administer().map_err(status)?;
+    async fn caller_after_barrier(&self, credential: &Credential) -> Result<Caller, Status> {
+        credential.access().check_admin().map_err(status)?;
         self.node.read_barrier().await.map_err(status)?;
         self.node.caller(credential).await.map_err(status)
     }
 
     /// Hashes a password after checking that the caller is an administrator. Hashing is expensive, so other
     /// callers must not be able to trigger it.
-    async fn hashed(&self, caller: &Caller, password: String) -> Result<String, Status> {
-        let caller = self.asker(caller.credential()).await?;
-        caller.administer().map_err(status)?;
+    async fn hash_password(&self, caller: &Caller, password: String) -> Result<String, Status> {
+        let caller = self.caller_after_barrier(caller.credential()).await?;
+        caller.check_admin().map_err(status)?;
         self.hasher.hash(password).await
     }
 
@@ -90,7 +90,7 @@ impl AuthService {
         // password. This prevents user enumeration.
         let user = auth.user(name).filter(|user| !user.no_password);
         let hash = user.map(|user| String::from_utf8_lossy(&user.password).into_owned());
-        if self.hasher.fits(password.to_owned(), hash).await? {
+        if self.hasher.verify(password.to_owned(), hash).await? {
             Ok(auth.revision())
         } else {
             tracing::info!(user = name, "authentication failed: wrong user name or password");
@@ -100,7 +100,7 @@ impl AuthService {
 
     /// Issues a token for a user whose password was checked at auth revision `revision`. Returns the store
     /// revision and the token, or `None` if the auth state has changed since the check.
-    async fn token(&self, name: &str, revision: u64) -> Result<Option<(i64, String)>, Status> {
+    async fn issue_token(&self, name: &str, revision: u64) -> Result<Option<(i64, String)>, Status> {
         if let TokenProvider::Jwt(jwt) = &self.node.tokens {
             let token = jwt
                 .sign(name, revision)
@@ -114,8 +114,8 @@ impl AuthService {
         });
         let body = LogBody::Auth(AuthRecord { body: Some(body) });
         match self.node.propose(body).await {
-            Ok(ReplyBody::Token(given)) => Ok(Some((given.revision, given.token))),
-            Ok(_) => Err(wrong_reply()),
+            Ok(ReplyBody::Token(issued)) => Ok(Some((issued.revision, issued.token))),
+            Ok(_) => Err(unexpected_reply()),
             Err(OpError::AuthOldRevision) => Ok(None),
             Err(error) => Err(status(error)),
         }
@@ -128,7 +128,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthEnableRequest>,
     ) -> Result<Response<pb::AuthEnableResponse>, Status> {
-        let header = self.change(request, AuthBody::Enable).await?;
+        let header = self.propose_change(request, AuthBody::Enable).await?;
         tracing::info!("authentication enabled");
         Ok(Response::new(pb::AuthEnableResponse { header }))
     }
@@ -137,7 +137,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthDisableRequest>,
     ) -> Result<Response<pb::AuthDisableResponse>, Status> {
-        let header = self.change(request, AuthBody::Disable).await?;
+        let header = self.propose_change(request, AuthBody::Disable).await?;
         tracing::warn!("authentication disabled");
         Ok(Response::new(pb::AuthDisableResponse { header }))
     }
@@ -165,9 +165,9 @@ impl AuthRpc for AuthService {
         self.node.require_leader(request.metadata())?;
         let message = request.into_inner();
         self.node.read_barrier().await.map_err(status)?;
-        for _ in 0..MAX_CHECKS {
+        for _ in 0..MAX_PASSWORD_CHECKS {
             let revision = self.check_password(&message.name, &message.password).await?;
-            if let Some((revision, token)) = self.token(&message.name, revision).await? {
+            if let Some((revision, token)) = self.issue_token(&message.name, revision).await? {
                 return Ok(Response::new(pb::AuthenticateResponse {
                     header: self.node.header_at(revision),
                     token,
@@ -182,13 +182,13 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthUserAddRequest>,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.administrator(&Credential::of(&request)).await?;
+        let caller = self.admin_caller(&Credential::from_request(&request)).await?;
         let message = request.into_inner();
         let no_password = message.options.is_some_and(|options| options.no_password);
         let hash = if no_password {
             String::new()
         } else {
-            self.hashed(&caller, message.password).await?
+            self.hash_password(&caller, message.password).await?
         };
         let body = AuthBody::UserAdd(PasswordRecord {
             name: message.name,
@@ -204,9 +204,9 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthUserGetRequest>,
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.asker(&Credential::of(&request)).await?;
+        let caller = self.caller_after_barrier(&Credential::from_request(&request)).await?;
         let name = request.into_inner().name;
-        caller.see_user(&name).map_err(status)?;
+        caller.check_view_user(&name).map_err(status)?;
         let auth = self.node.shared.auth.current();
         let user = auth.user(&name).ok_or_else(|| status(OpError::UserNotFound))?;
         Ok(Response::new(pb::AuthUserGetResponse {
@@ -220,8 +220,8 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthUserListRequest>,
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.asker(&Credential::of(&request)).await?;
-        caller.administer().map_err(status)?;
+        let caller = self.caller_after_barrier(&Credential::from_request(&request)).await?;
+        caller.check_admin().map_err(status)?;
         let auth = self.node.shared.auth.current();
         Ok(Response::new(pb::AuthUserListResponse {
             header: self.node.header(),
@@ -233,7 +233,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthUserDeleteRequest>,
     ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
-        let header = self.change(request, AuthBody::UserDelete).await?;
+        let header = self.propose_change(request, AuthBody::UserDelete).await?;
         Ok(Response::new(pb::AuthUserDeleteResponse { header }))
     }
 
@@ -242,7 +242,7 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.administrator(&Credential::of(&request)).await?;
+        let caller = self.admin_caller(&Credential::from_request(&request)).await?;
         let message = request.into_inner();
         let hash = if message.password.is_empty() {
             // The client supplied the hash. An empty hash matches no password. etcd has no specific error for
@@ -251,7 +251,7 @@ impl AuthRpc for AuthService {
                 Status::unknown("auth: authentication failed, password was given for no password user")
             })?
         } else {
-            self.hashed(&caller, message.password).await?.into_bytes()
+            self.hash_password(&caller, message.password).await?.into_bytes()
         };
         let body = AuthBody::UserChangePassword(PasswordRecord {
             name: message.name,
@@ -266,7 +266,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthUserGrantRoleRequest>,
     ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
-        let header = self.change(request, AuthBody::UserGrantRole).await?;
+        let header = self.propose_change(request, AuthBody::UserGrantRole).await?;
         Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
     }
 
@@ -274,7 +274,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthUserRevokeRoleRequest>,
     ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
-        let header = self.change(request, AuthBody::UserRevokeRole).await?;
+        let header = self.propose_change(request, AuthBody::UserRevokeRole).await?;
         Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
 
@@ -282,7 +282,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthRoleAddRequest>,
     ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
-        let header = self.change(request, AuthBody::RoleAdd).await?;
+        let header = self.propose_change(request, AuthBody::RoleAdd).await?;
         Ok(Response::new(pb::AuthRoleAddResponse { header }))
     }
 
@@ -291,9 +291,9 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.asker(&Credential::of(&request)).await?;
+        let caller = self.caller_after_barrier(&Credential::from_request(&request)).await?;
         let name = request.into_inner().role;
-        caller.see_role(&name).map_err(status)?;
+        caller.check_view_role(&name).map_err(status)?;
         let auth = self.node.shared.auth.current();
         let role = auth.role(&name).ok_or_else(|| status(OpError::RoleNotFound))?;
         let perm = if name == ROOT {
@@ -312,8 +312,8 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthRoleListRequest>,
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.asker(&Credential::of(&request)).await?;
-        caller.administer().map_err(status)?;
+        let caller = self.caller_after_barrier(&Credential::from_request(&request)).await?;
+        caller.check_admin().map_err(status)?;
         let auth = self.node.shared.auth.current();
         Ok(Response::new(pb::AuthRoleListResponse {
             header: self.node.header(),
@@ -325,7 +325,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthRoleDeleteRequest>,
     ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
-        let header = self.change(request, AuthBody::RoleDelete).await?;
+        let header = self.propose_change(request, AuthBody::RoleDelete).await?;
         Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
     }
 
@@ -334,9 +334,9 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
         // Reject permission types that this release does not know before they reach the Raft log.
-        let known = request.get_ref().perm.clone().map(permission).transpose();
-        known.map_err(status)?;
-        let header = self.change(request, AuthBody::RoleGrantPermission).await?;
+        let parsed = request.get_ref().perm.clone().map(permission).transpose();
+        parsed.map_err(status)?;
+        let header = self.propose_change(request, AuthBody::RoleGrantPermission).await?;
         Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -344,7 +344,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
-        let header = self.change(request, AuthBody::RoleRevokePermission).await?;
+        let header = self.propose_change(request, AuthBody::RoleRevokePermission).await?;
         Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
     }
 }

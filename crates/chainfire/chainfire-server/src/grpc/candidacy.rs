@@ -23,17 +23,17 @@ use hearth_service::tasks::{Kind, Tasks};
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
-use crate::grpc::local::Local;
+use crate::grpc::local::LocalServices;
 
 /// Time to live of the lease granted to a caller that supplies none, in seconds. Matches etcd's default.
 const SESSION_TTL_S: i64 = 60;
 /// Time limit for deleting the key of a candidate whose client has disconnected.
-const WITHDRAWAL: Duration = Duration::from_secs(10);
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A contender for a lock or an election.
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
-    pub(crate) local: Local,
+    pub(crate) local: LocalServices,
     pub(crate) key: Bytes,
     /// Creation revision of the key.
     pub(crate) revision: i64,
@@ -41,28 +41,28 @@ pub(crate) struct Candidate {
 }
 
 /// Builds a status with code `Unknown`, which is how etcd reports errors from its in-process client.
-pub(crate) fn unknown(error: impl Into<String>) -> Status {
+pub(crate) fn unknown_status(error: impl Into<String>) -> Status {
     Status::new(Code::Unknown, error)
 }
 
 /// Converts an error from an in-process call to code `Unknown`, as etcd does.
-pub(crate) fn relayed(error: Status) -> Status {
+pub(crate) fn relay_status(error: Status) -> Status {
     if error.message() == OpError::Stopped.text() {
         // Keep the original code, so that the client retries on another member.
         return error;
     }
-    unknown(error.message())
+    unknown_status(error.message())
 }
 
 /// Returns the lease to use for a call. Renews the caller's lease, or grants a new one if `lease` is 0. The
 /// new lease expires unless the caller renews it.
-pub(crate) async fn session(local: &Local, lease: i64) -> Result<i64, Status> {
+pub(crate) async fn session_lease(local: &LocalServices, lease: i64) -> Result<i64, Status> {
     if lease == 0 {
         let grant = pb::LeaseGrantRequest {
             ttl: SESSION_TTL_S,
             id: 0,
         };
-        let granted = local.lease().lease_grant(grant).await.map_err(relayed)?;
+        let granted = local.lease().lease_grant(grant).await.map_err(relay_status)?;
         return Ok(granted.into_inner().id);
     }
     let renewal = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
@@ -82,13 +82,13 @@ pub(crate) fn candidate_key(name: &[u8], lease: i64) -> Bytes {
 
 /// Returns the key range of all candidates for `name`: from `NAME/` to `NAME0`, since `0` is the byte after
 /// `/`.
-pub(crate) fn candidates(name: &[u8]) -> (Bytes, Bytes) {
+pub(crate) fn candidate_range(name: &[u8]) -> (Bytes, Bytes) {
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
 /// Builds a request that reads the oldest candidate for `name`.
-pub(crate) fn oldest(name: &[u8]) -> pb::RangeRequest {
-    let (key, range_end) = candidates(name);
+pub(crate) fn oldest_candidate_request(name: &[u8]) -> pb::RangeRequest {
+    let (key, range_end) = candidate_range(name);
     pb::RangeRequest {
         key,
         range_end,
@@ -99,7 +99,7 @@ pub(crate) fn oldest(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
-pub(crate) fn read_one(key: &Bytes) -> pb::RangeRequest {
+pub(crate) fn get_key_request(key: &Bytes) -> pb::RangeRequest {
     pb::RangeRequest {
         key: key.clone(),
         ..Default::default()
@@ -123,7 +123,7 @@ pub(crate) fn op(request: Op) -> pb::RequestOp {
 }
 
 /// Returns the pairs in a range response, or an empty slice for any other response.
-pub(crate) fn pairs(reply: Option<&pb::ResponseOp>) -> &[KeyValue] {
+pub(crate) fn range_kvs(reply: Option<&pb::ResponseOp>) -> &[KeyValue] {
     match reply.and_then(|reply| reply.response.as_ref()) {
         Some(OpReply::ResponseRange(range)) => &range.kvs,
         _ => &[],
@@ -138,11 +138,11 @@ impl Candidate {
     /// Creates the candidate's key with `value`, or reads the key if it already exists. `extra_read` runs in
     /// the same transaction. Returns the candidate and the transaction's response.
     pub(crate) async fn enter(
-        local: Local,
+        local: LocalServices,
         name: &[u8],
         lease: i64,
         value: Bytes,
-        also: Option<pb::RangeRequest>,
+        extra_read: Option<pb::RangeRequest>,
     ) -> Result<(Candidate, pb::TxnResponse), Status> {
         let key = candidate_key(name, lease);
         let put = pb::PutRequest {
@@ -151,23 +151,23 @@ impl Candidate {
             lease,
             ..Default::default()
         };
-        let also = also.map(|range| op(Op::RequestRange(range)));
+        let extra_read = extra_read.map(|range| op(Op::RequestRange(range)));
         let txn = pb::TxnRequest {
             compare: vec![created_at(&key, 0)],
             success: [op(Op::RequestPut(put))]
                 .into_iter()
-                .chain(also.clone())
+                .chain(extra_read.clone())
                 .collect(),
-            failure: [op(Op::RequestRange(read_one(&key)))]
+            failure: [op(Op::RequestRange(get_key_request(&key)))]
                 .into_iter()
-                .chain(also)
+                .chain(extra_read)
                 .collect(),
         };
-        let reply = local.kv().txn(txn).await.map_err(relayed)?.into_inner();
+        let reply = local.kv().txn(txn).await.map_err(relay_status)?.into_inner();
         let revision = if reply.succeeded {
             revision_of(reply.header.as_ref())
         } else {
-            pairs(reply.responses.first())
+            range_kvs(reply.responses.first())
                 .first()
                 .map_or(0, |kv| kv.create_revision)
         };
@@ -182,8 +182,8 @@ impl Candidate {
 
     /// Waits until no candidate is older than this one.
     pub(crate) async fn wait(&self, name: &[u8]) -> Result<(), Status> {
-        let (key, range_end) = candidates(name);
-        let latest_before = pb::RangeRequest {
+        let (key, range_end) = candidate_range(name);
+        let predecessor_request = pb::RangeRequest {
             key,
             range_end,
             limit: 1,
@@ -193,12 +193,12 @@ impl Candidate {
             ..Default::default()
         };
         loop {
-            let reply = self.local.kv().range(latest_before.clone()).await;
-            let reply = reply.map_err(relayed)?.into_inner();
-            let Some(before) = reply.kvs.into_iter().next() else {
+            let reply = self.local.kv().range(predecessor_request.clone()).await;
+            let reply = reply.map_err(relay_status)?.into_inner();
+            let Some(predecessor) = reply.kvs.into_iter().next() else {
                 return Ok(());
             };
-            deletion(&self.local, before.key, revision_of(reply.header.as_ref())).await?;
+            wait_for_deletion(&self.local, predecessor.key, revision_of(reply.header.as_ref())).await?;
         }
     }
 
@@ -213,13 +213,13 @@ impl Candidate {
             success: vec![op(Op::RequestDeleteRange(delete))],
             failure: Vec::new(),
         };
-        Ok(self.local.kv().txn(txn).await.map_err(relayed)?.into_inner())
+        Ok(self.local.kv().txn(txn).await.map_err(relay_status)?.into_inner())
     }
 }
 
 /// Opens a watch on a key range, starting at `start_revision`.
 pub(crate) async fn watch(
-    local: &Local,
+    local: &LocalServices,
     key: Bytes,
     range_end: Bytes,
     start_revision: i64,
@@ -235,32 +235,32 @@ pub(crate) async fn watch(
     };
     // The request stream must never end, so that the watch stays open.
     let requests = tokio_stream::once(create).chain(tokio_stream::pending());
-    Ok(local.watch().watch(requests).await.map_err(relayed)?.into_inner())
+    Ok(local.watch().watch(requests).await.map_err(relay_status)?.into_inner())
 }
 
 /// Returns the next watch response, or `None` if its revision was compacted and the caller must read the
 /// state again.
-pub(crate) async fn changes(
+pub(crate) async fn next_watch_response(
     stream: &mut Streaming<pb::WatchResponse>,
 ) -> Result<Option<pb::WatchResponse>, Status> {
-    let reply = stream.message().await.map_err(relayed)?;
-    let reply = reply.ok_or_else(|| unknown("lost watcher waiting for delete"))?;
+    let reply = stream.message().await.map_err(relay_status)?;
+    let reply = reply.ok_or_else(|| unknown_status("lost watcher waiting for delete"))?;
     if reply.canceled && reply.compact_revision != 0 {
         return Ok(None);
     }
     if reply.canceled {
-        return Err(unknown(reply.cancel_reason));
+        return Err(unknown_status(reply.cancel_reason));
     }
     Ok(Some(reply))
 }
 
 /// Waits until `key` is deleted. Also returns if the watch was compacted, so the caller must check the state
 /// again.
-async fn deletion(local: &Local, key: Bytes, from: i64) -> Result<(), Status> {
+async fn wait_for_deletion(local: &LocalServices, key: Bytes, from: i64) -> Result<(), Status> {
     let mut stream = watch(local, key, Bytes::new(), from).await?;
-    while let Some(reply) = changes(&mut stream).await? {
-        let deleted = |event: &chainfire_client::wire::mvccpb::Event| event.r#type() == EventType::Delete;
-        if reply.events.iter().any(deleted) {
+    while let Some(reply) = next_watch_response(&mut stream).await? {
+        let is_delete = |event: &chainfire_client::wire::mvccpb::Event| event.r#type() == EventType::Delete;
+        if reply.events.iter().any(is_delete) {
             break;
         }
     }
@@ -270,26 +270,26 @@ async fn deletion(local: &Local, key: Bytes, from: i64) -> Result<(), Status> {
 /// Guard that withdraws a candidate if the waiting call is dropped, which happens when the client
 /// disconnects.
 #[derive(Debug)]
-pub(crate) struct WhileWaiting {
+pub(crate) struct WithdrawOnDrop {
     candidate: Option<Candidate>,
     tasks: Tasks,
 }
 
-impl WhileWaiting {
-    pub(crate) fn new(candidate: &Candidate, tasks: &Tasks) -> WhileWaiting {
-        WhileWaiting {
+impl WithdrawOnDrop {
+    pub(crate) fn new(candidate: &Candidate, tasks: &Tasks) -> WithdrawOnDrop {
+        WithdrawOnDrop {
             candidate: Some(candidate.clone()),
             tasks: tasks.clone(),
         }
     }
 
     /// Consumes the guard without withdrawing the candidate.
-    pub(crate) fn over(mut self) {
+    pub(crate) fn disarm(mut self) {
         self.candidate = None;
     }
 }
 
-impl Drop for WhileWaiting {
+impl Drop for WithdrawOnDrop {
     fn drop(&mut self) {
         let Some(candidate) = self.candidate.take() else {
             return;
@@ -297,7 +297,7 @@ impl Drop for WhileWaiting {
         self.tasks
             .spawn("withdrawal of a candidate", Kind::Background, async move {
                 // If this fails, the key is deleted when its lease expires.
-                match tokio::time::timeout(WITHDRAWAL, candidate.withdraw()).await {
+                match tokio::time::timeout(WITHDRAWAL_TIMEOUT, candidate.withdraw()).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) => tracing::debug!(%error, "a candidate could not be withdrawn"),
                     Err(_) => tracing::debug!("a candidate could not be withdrawn in time"),
@@ -312,10 +312,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_etcds() {
+    fn candidate_keys_match_etcd() {
         assert_eq!(candidate_key(b"my lock", 0x22_09a2), "my lock/2209a2");
         assert_eq!(candidate_key(b"", -1), "/-1");
-        let (first, end) = candidates(b"a");
+        let (first, end) = candidate_range(b"a");
         assert!(first < candidate_key(b"a", 1) && candidate_key(b"a", i64::MAX) < end);
         assert!(end > first && candidate_key(b"aa", 1) > end);
     }

@@ -4,7 +4,7 @@ use chainfire_client::wire::etcdserverpb::{self as pb, cluster_server::Cluster};
 use chainfire_member::{
     auth::Credential,
     members::{
-        change::{Change, Changed, Changer},
+        change::{Change, ChangeOutcome, MembershipChanger},
         urls,
     },
     node::Node,
@@ -16,11 +16,11 @@ use tonic::{Request, Response, Status};
 /// The Cluster service of a member.
 pub(crate) struct ClusterService {
     node: Node,
-    changer: Changer,
+    changer: MembershipChanger,
 }
 
 impl ClusterService {
-    pub(crate) fn new(node: Node, changer: Changer) -> ClusterService {
+    pub(crate) fn new(node: Node, changer: MembershipChanger) -> ClusterService {
         ClusterService { node, changer }
     }
 
@@ -31,19 +31,19 @@ impl ClusterService {
             // `disk` is 0 until the member has started and published its record.
             let published = table.get(member.id).filter(|record| record.disk != 0);
             // Until a member has published its record, take its name and URLs from the configuration.
-            let listed = config
+            let configured = config
                 .members
                 .iter()
-                .find(|listed| published.is_none() && config.node_id(&listed.name) == member.id);
-            let (name, client_ur_ls) = match (published, listed) {
+                .find(|configured| published.is_none() && config.node_id(&configured.name) == member.id);
+            let (name, client_ur_ls) = match (published, configured) {
                 (Some(record), _) => (record.name.clone(), record.client_urls.clone()),
-                (None, Some(listed)) => (listed.name.clone(), config.client_urls(&listed.client)),
+                (None, Some(configured)) => (configured.name.clone(), config.client_urls(&configured.client)),
                 (None, None) => (String::new(), Vec::new()),
             };
             pb::Member {
                 id: member.id,
                 name,
-                peer_ur_ls: urls::listed(&member.address),
+                peer_ur_ls: urls::display_urls(&member.address),
                 client_ur_ls,
                 is_learner: member.learner,
             }
@@ -51,15 +51,15 @@ impl ClusterService {
         membership.members.iter().map(member).collect()
     }
 
-    async fn change<T: Sync>(&self, request: &Request<T>, change: Change) -> Result<Changed, Status> {
+    async fn change<T: Sync>(&self, request: &Request<T>, change: Change) -> Result<ChangeOutcome, Status> {
         self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(request);
+        let credential = Credential::from_request(request);
         let caller = self.node.current_caller(&credential).await.map_err(status)?;
-        caller.change_members().map_err(status)?;
+        caller.check_change_members().map_err(status)?;
         self.changer.change(&change).await.map_err(status)
     }
 
-    fn one(members: &[pb::Member], id: NodeId) -> Option<pb::Member> {
+    fn find_member(members: &[pb::Member], id: NodeId) -> Option<pb::Member> {
         members.iter().find(|member| member.id == id).cloned()
     }
 }
@@ -71,9 +71,9 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.known().map_err(status)?;
+        caller.check_authenticated().map_err(status)?;
         if request.get_ref().linearizable {
             self.node.read_barrier().await.map_err(status)?;
         }
@@ -95,7 +95,7 @@ impl Cluster for ClusterService {
         let members = self.members(&changed.members);
         Ok(Response::new(pb::MemberAddResponse {
             header: self.node.header_at(0),
-            member: ClusterService::one(&members, changed.id),
+            member: ClusterService::find_member(&members, changed.id),
             members,
         }))
     }

@@ -18,14 +18,14 @@ use tonic::{Request, Response, Status, service::Routes};
 
 use crate::grpc::{
     candidacy::{
-        Candidate, WhileWaiting, candidates, changes, created_at, oldest, op, pairs, relayed, revision_of,
-        session, unknown, watch,
+        Candidate, WithdrawOnDrop, candidate_range, next_watch_response, created_at, oldest_candidate_request, op, range_kvs, relay_status, revision_of,
+        session_lease, unknown_status, watch,
     },
-    local::Local,
+    local::LocalServices,
 };
 
 /// Number of leader updates buffered for a slow observer.
-const OBSERVED: usize = 16;
+const OBSERVER_QUEUE_CAPACITY: usize = 16;
 
 const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";
@@ -48,9 +48,9 @@ impl ElectionService {
 
 /// Builds the candidate that the caller's `LeaderKey` refers to. It does not verify that this candidate is
 /// the leader.
-async fn claimed(local: Local, leader: Option<LeaderKey>) -> Result<Candidate, Status> {
-    let leader = leader.ok_or_else(|| unknown(NO_KEY))?;
-    let lease = session(&local, leader.lease).await?;
+async fn candidate_from_leader_key(local: LocalServices, leader: Option<LeaderKey>) -> Result<Candidate, Status> {
+    let leader = leader.ok_or_else(|| unknown_status(NO_KEY))?;
+    let lease = session_lease(&local, leader.lease).await?;
     Ok(Candidate {
         local,
         key: leader.key,
@@ -72,11 +72,11 @@ async fn proclaim(candidate: &Candidate, value: Bytes) -> Result<pb::TxnResponse
         success: vec![op(Op::RequestPut(put))],
         failure: Vec::new(),
     };
-    let reply = candidate.local.kv().txn(txn).await.map_err(relayed)?.into_inner();
+    let reply = candidate.local.kv().txn(txn).await.map_err(relay_status)?.into_inner();
     if reply.succeeded {
         Ok(reply)
     } else {
-        Err(unknown(NOT_LEADER))
+        Err(unknown_status(NOT_LEADER))
     }
 }
 
@@ -86,19 +86,19 @@ impl Election for ElectionService {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        let local = Local::of(&self.routes, &request);
+        let local = LocalServices::for_request(&self.routes, &request);
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = session(&local, lease).await?;
+        let lease = session_lease(&local, lease).await?;
         let (candidate, reply) = Candidate::enter(local, &name, lease, value.clone(), None).await?;
-        let waiting = WhileWaiting::new(&candidate, &self.tasks);
-        let found = pairs(reply.responses.first()).first();
-        if !reply.succeeded && found.is_some_and(|found| found.value != value) {
+        let withdraw_guard = WithdrawOnDrop::new(&candidate, &self.tasks);
+        let existing = range_kvs(reply.responses.first()).first();
+        if !reply.succeeded && existing.is_some_and(|existing| existing.value != value) {
             // On failure, dropping the guard withdraws the candidate.
             proclaim(&candidate, value).await?;
         }
-        let waited = candidate.wait(&name).await;
-        waiting.over();
-        waited?;
+        let wait_result = candidate.wait(&name).await;
+        withdraw_guard.disarm();
+        wait_result?;
         Ok(Response::new(CampaignResponse {
             header: reply.header,
             leader: Some(LeaderKey {
@@ -114,18 +114,18 @@ impl Election for ElectionService {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        let local = Local::of(&self.routes, &request);
+        let local = LocalServices::for_request(&self.routes, &request);
         let ProclaimRequest { leader, value } = request.into_inner();
-        let candidate = claimed(local, leader).await?;
+        let candidate = candidate_from_leader_key(local, leader).await?;
         let reply = proclaim(&candidate, value).await?;
         Ok(Response::new(ProclaimResponse { header: reply.header }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        let local = Local::of(&self.routes, &request);
-        let reply = local.kv().range(oldest(&request.into_inner().name)).await;
-        let reply = reply.map_err(relayed)?.into_inner();
-        let kv = reply.kvs.into_iter().next().ok_or_else(|| unknown(NO_LEADER))?;
+        let local = LocalServices::for_request(&self.routes, &request);
+        let reply = local.kv().range(oldest_candidate_request(&request.into_inner().name)).await;
+        let reply = reply.map_err(relay_status)?.into_inner();
+        let kv = reply.kvs.into_iter().next().ok_or_else(|| unknown_status(NO_LEADER))?;
         Ok(Response::new(LeaderResponse {
             header: reply.header,
             kv: Some(kv),
@@ -138,9 +138,9 @@ impl Election for ElectionService {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let local = Local::of(&self.routes, &request);
+        let local = LocalServices::for_request(&self.routes, &request);
         let name = request.into_inner().name;
-        let (leaders, stream) = mpsc::channel(OBSERVED);
+        let (leaders, stream) = mpsc::channel(OBSERVER_QUEUE_CAPACITY);
         self.tasks
             .spawn("election observer", Kind::Background, async move {
                 let closed = leaders.clone();
@@ -150,11 +150,11 @@ impl Election for ElectionService {
                     leaders: leaders.clone(),
                 };
                 // At shutdown the member ends the underlying watch, which ends the observer.
-                let ended = tokio::select! {
+                let result = tokio::select! {
                     () = closed.closed() => return Ok(()),
-                    ended = observer.run() => ended,
+                    result = observer.run() => result,
                 };
-                if let Err(error) = ended {
+                if let Err(error) = result {
                     let _ = leaders.send(Err(error)).await;
                 }
                 Ok(())
@@ -163,8 +163,8 @@ impl Election for ElectionService {
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        let local = Local::of(&self.routes, &request);
-        let candidate = claimed(local, request.into_inner().leader).await?;
+        let local = LocalServices::for_request(&self.routes, &request);
+        let candidate = candidate_from_leader_key(local, request.into_inner().leader).await?;
         let reply = candidate.withdraw().await?;
         Ok(Response::new(ResignResponse { header: reply.header }))
     }
@@ -172,7 +172,7 @@ impl Election for ElectionService {
 
 /// Streams an election's current leader and all later leaders to one client.
 struct Observer {
-    local: Local,
+    local: LocalServices,
     name: Bytes,
     leaders: mpsc::Sender<Result<LeaderResponse, Status>>,
 }
@@ -180,31 +180,31 @@ struct Observer {
 impl Observer {
     async fn run(&self) -> Result<(), Status> {
         loop {
-            let reply = self.local.kv().range(oldest(&self.name)).await;
-            let reply = reply.map_err(relayed)?.into_inner();
+            let reply = self.local.kv().range(oldest_candidate_request(&self.name)).await;
+            let reply = reply.map_err(relay_status)?.into_inner();
             let (header, kv) = match reply.kvs.into_iter().next() {
                 Some(kv) => (reply.header, kv),
-                None => match self.first(revision_of(reply.header.as_ref())).await? {
-                    Some(found) => found,
+                None => match self.wait_for_candidate(revision_of(reply.header.as_ref())).await? {
+                    Some(leader) => leader,
                     None => continue,
                 },
             };
             let key = kv.key.clone();
             let from = revision_of(header.as_ref()) + 1;
-            if !self.tell(header, kv).await {
+            if !self.send_leader(header, kv).await {
                 return Ok(());
             }
-            if !self.follow(key, from).await? {
+            if !self.follow_leader(key, from).await? {
                 return Ok(());
             }
         }
     }
 
     /// Waits for the first candidate of an empty election. Returns `None` if the watch was compacted.
-    async fn first(&self, from: i64) -> Result<Option<(Option<pb::ResponseHeader>, KeyValue)>, Status> {
-        let (key, range_end) = candidates(&self.name);
+    async fn wait_for_candidate(&self, from: i64) -> Result<Option<(Option<pb::ResponseHeader>, KeyValue)>, Status> {
+        let (key, range_end) = candidate_range(&self.name);
         let mut stream = watch(&self.local, key, range_end, from).await?;
-        while let Some(reply) = changes(&mut stream).await? {
+        while let Some(reply) = next_watch_response(&mut stream).await? {
             let put = reply
                 .events
                 .into_iter()
@@ -223,13 +223,13 @@ impl Observer {
 
     /// Sends each value that the leader proclaims until its key is deleted. Returns `false` if the client has
     /// disconnected.
-    async fn follow(&self, key: Bytes, from: i64) -> Result<bool, Status> {
+    async fn follow_leader(&self, key: Bytes, from: i64) -> Result<bool, Status> {
         let mut stream = watch(&self.local, key, Bytes::new(), from).await?;
-        while let Some(reply) = changes(&mut stream).await? {
+        while let Some(reply) = next_watch_response(&mut stream).await? {
             for event in reply.events {
                 match (event.r#type(), event.kv) {
                     (EventType::Put, Some(kv)) => {
-                        if !self.tell(reply.header, kv).await {
+                        if !self.send_leader(reply.header, kv).await {
                             return Ok(false);
                         }
                     }
@@ -241,7 +241,7 @@ impl Observer {
     }
 
     /// Sends one update. Returns `false` if the client has disconnected.
-    async fn tell(&self, header: Option<pb::ResponseHeader>, kv: KeyValue) -> bool {
+    async fn send_leader(&self, header: Option<pb::ResponseHeader>, kv: KeyValue) -> bool {
         let reply = LeaderResponse { header, kv: Some(kv) };
         self.leaders.send(Ok(reply)).await.is_ok()
     }

@@ -15,28 +15,28 @@ use tonic::{Request, body::Body, codegen::Service, service::Routes};
 
 /// The metadata forwarded from the original request: the auth tokens, and whether the caller requires a
 /// leader.
-pub(crate) const CARRIED: [&str; 3] = ["token", "authorization", "hasleader"];
+pub(crate) const FORWARDED_HEADERS: [&str; 3] = ["token", "authorization", "hasleader"];
 
 type RoutesFuture = <Routes as Service<http::Request<Body>>>::Future;
 
 /// An in-process transport to the member's services that acts on behalf of one caller.
 #[derive(Debug, Clone)]
-pub(crate) struct Local {
+pub(crate) struct LocalServices {
     routes: Routes,
     extensions: Extensions,
     headers: HeaderMap,
 }
 
-impl Local {
+impl LocalServices {
     /// Creates a transport that calls `routes` with the identity of the sender of `request`.
-    pub(crate) fn of<T>(routes: &Routes, request: &Request<T>) -> Local {
+    pub(crate) fn for_request<T>(routes: &Routes, request: &Request<T>) -> LocalServices {
         let mut headers = HeaderMap::new();
-        for name in CARRIED {
+        for name in FORWARDED_HEADERS {
             if let Some(value) = request.metadata().as_ref().get(name) {
                 headers.insert(name, value.clone());
             }
         }
-        Local {
+        LocalServices {
             routes: routes.clone(),
             extensions: request.extensions().clone(),
             headers,
@@ -46,20 +46,20 @@ impl Local {
     // These clients have no response size limit. The caller's request was already checked against the size
     // limit at the network boundary, and in-process responses are trusted.
 
-    pub(crate) fn kv(&self) -> KvClient<Local> {
+    pub(crate) fn kv(&self) -> KvClient<LocalServices> {
         KvClient::new(self.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    pub(crate) fn watch(&self) -> WatchClient<Local> {
+    pub(crate) fn watch(&self) -> WatchClient<LocalServices> {
         WatchClient::new(self.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    pub(crate) fn lease(&self) -> LeaseClient<Local> {
+    pub(crate) fn lease(&self) -> LeaseClient<LocalServices> {
         LeaseClient::new(self.clone())
     }
 }
 
-impl Service<http::Request<Body>> for Local {
+impl Service<http::Request<Body>> for LocalServices {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = RoutesFuture;

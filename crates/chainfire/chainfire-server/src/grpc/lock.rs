@@ -10,8 +10,8 @@ use hearth_service::tasks::Tasks;
 use tonic::{Request, Response, Status, service::Routes};
 
 use crate::grpc::{
-    candidacy::{Candidate, WhileWaiting, oldest, pairs, read_one, relayed, session, unknown},
-    local::Local,
+    candidacy::{Candidate, WithdrawOnDrop, oldest_candidate_request, range_kvs, get_key_request, relay_status, session_lease, unknown_status},
+    local::LocalServices,
 };
 
 /// The Lock service of a member.
@@ -32,40 +32,40 @@ impl LockService {
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let local = Local::of(&self.routes, &request);
+        let local = LocalServices::for_request(&self.routes, &request);
         let LockRequest { name, lease } = request.into_inner();
-        let lease = session(&local, lease).await?;
-        let also = Some(oldest(&name));
-        let (candidate, reply) = Candidate::enter(local, &name, lease, Bytes::new(), also).await?;
-        let holder = pairs(reply.responses.get(1)).first();
+        let lease = session_lease(&local, lease).await?;
+        let holder_read = Some(oldest_candidate_request(&name));
+        let (candidate, reply) = Candidate::enter(local, &name, lease, Bytes::new(), holder_read).await?;
+        let holder = range_kvs(reply.responses.get(1)).first();
         if holder.is_none_or(|holder| holder.create_revision == candidate.revision) {
             return Ok(Response::new(LockResponse {
                 header: reply.header,
                 key: candidate.key,
             }));
         }
-        let waiting = WhileWaiting::new(&candidate, &self.tasks);
+        let withdraw_guard = WithdrawOnDrop::new(&candidate, &self.tasks);
         candidate.wait(&name).await?;
         // The lease may have expired during the wait, so check that our key still exists.
-        let found = candidate.local.kv().range(read_one(&candidate.key)).await;
-        let found = found.map_err(relayed)?.into_inner();
-        waiting.over();
-        if found.kvs.is_empty() {
-            return Err(unknown("mutex: session is expired"));
+        let own_key = candidate.local.kv().range(get_key_request(&candidate.key)).await;
+        let own_key = own_key.map_err(relay_status)?.into_inner();
+        withdraw_guard.disarm();
+        if own_key.kvs.is_empty() {
+            return Err(unknown_status("mutex: session is expired"));
         }
         Ok(Response::new(LockResponse {
-            header: found.header,
+            header: own_key.header,
             key: candidate.key,
         }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let local = Local::of(&self.routes, &request);
+        let local = LocalServices::for_request(&self.routes, &request);
         let delete = DeleteRangeRequest {
             key: request.into_inner().key,
             ..Default::default()
         };
-        let reply = local.kv().delete_range(delete).await.map_err(relayed)?;
+        let reply = local.kv().delete_range(delete).await.map_err(relay_status)?;
         Ok(Response::new(UnlockResponse {
             header: reply.into_inner().header,
         }))

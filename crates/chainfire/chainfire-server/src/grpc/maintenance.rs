@@ -12,7 +12,7 @@ use chainfire_member::{
     node::{GROUP, Node},
     state::{
         convert,
-        hash::{NoHash, hash_all, hash_kv},
+        hash::{HashRevisionError, hash_all, hash_kv},
         record::{LogBody, ReplyBody},
     },
     status::status,
@@ -29,41 +29,41 @@ use crate::grpc::snapshot;
 pub(crate) struct MaintenanceService {
     node: Node,
     /// Limits the number of concurrent snapshot streams.
-    snapshots: Arc<Semaphore>,
+    snapshot_permits: Arc<Semaphore>,
 }
 
 impl MaintenanceService {
     pub(crate) fn new(node: Node) -> MaintenanceService {
         let snapshots = Arc::new(Semaphore::new(snapshot::MAX_STREAMS));
-        MaintenanceService { node, snapshots }
+        MaintenanceService { node, snapshot_permits: snapshots }
     }
 }
 
-fn bytes(count: u64) -> i64 {
+fn saturating_i64(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
 #[tonic::async_trait]
 impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         let message = request.into_inner();
         let kind = convert::alarm_kind(message.alarm);
         let alarms = match (AlarmAction::try_from(message.action), kind) {
             (Ok(AlarmAction::Get), kind) => {
-                caller.known().map_err(status)?;
+                caller.check_authenticated().map_err(status)?;
                 self.node.read_barrier().await.map_err(status)?;
-                let wanted = |alarm: &Alarm| kind.is_none_or(|kind| kind == alarm.kind);
+                let matches_kind = |alarm: &Alarm| kind.is_none_or(|kind| kind == alarm.kind);
                 self.node
                     .alarms()
                     .into_iter()
-                    .filter(wanted)
+                    .filter(matches_kind)
                     .map(convert::alarm)
                     .collect()
             }
             (Ok(AlarmAction::Activate | AlarmAction::Deactivate), Some(_)) => {
-                caller.administer().map_err(status)?;
+                caller.check_admin().map_err(status)?;
                 match self
                     .node
                     .propose_for(&caller, LogBody::Alarm(message))
@@ -91,9 +91,9 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.known().map_err(status)?;
+        caller.check_authenticated().map_err(status)?;
         let raft = self
             .node
             .raft
@@ -119,24 +119,24 @@ impl Maintenance for MaintenanceService {
         let mut response = Response::new(pb::StatusResponse {
             header: self.node.header(),
             version: ETCD_VERSION.to_owned(),
-            db_size: bytes(db_size),
+            db_size: saturating_i64(db_size),
             leader: raft.leader.leader.unwrap_or(0),
             raft_index: raft.commit,
             raft_term: raft.leader.term,
             raft_applied_index: raft.applied,
             errors,
-            db_size_in_use: bytes(db_size_in_use),
+            db_size_in_use: saturating_i64(db_size_in_use),
             is_learner: raft
                 .membership
                 .get(self.node.id)
                 .is_some_and(|member| member.learner),
             storage_version: CLUSTER_VERSION.to_owned(),
-            db_size_quota: bytes(self.node.config.quota_bytes),
+            db_size_quota: saturating_i64(self.node.config.quota_bytes),
             downgrade_info: None,
         });
         if raft.leader.leader.is_none() {
-            let for_ms = MetadataValue::from(self.node.leaderless.for_ms());
-            response.metadata_mut().insert(leaderless::METADATA, for_ms);
+            let for_ms = MetadataValue::from(self.node.leaderless.elapsed_ms());
+            response.metadata_mut().insert(leaderless::METADATA_KEY, for_ms);
         }
         Ok(response)
     }
@@ -145,9 +145,9 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.administer().map_err(status)?;
+        caller.check_admin().map_err(status)?;
         chainfire_member::disk_space::defragment(&self.node).await?;
         // As in etcd, there is no header.
         Ok(Response::new(pb::DefragmentResponse::default()))
@@ -157,21 +157,21 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.administer().map_err(status)?;
-        let wanted = request.into_inner().revision;
+        caller.check_admin().map_err(status)?;
+        let revision = request.into_inner().revision;
         let _timer = self.node.shared.activity.hash_by_revision.start();
-        let hashed = self.node.scan(move |tables| hash_kv(tables, wanted)).await?;
-        let hashed = hashed.map_err(|none| match none {
-            NoHash::Future => status(OpError::FutureRevision),
-            NoHash::Compacted => status(OpError::Compacted),
+        let checksum = self.node.scan(move |tables| hash_kv(tables, revision)).await?;
+        let checksum = checksum.map_err(|error| match error {
+            HashRevisionError::Future => status(OpError::FutureRevision),
+            HashRevisionError::Compacted => status(OpError::Compacted),
         })?;
         Ok(Response::new(pb::HashKvResponse {
             header: self.node.header(),
-            hash: hashed.hash,
-            compact_revision: hashed.compacted,
-            hash_revision: hashed.revision,
+            hash: checksum.hash,
+            compact_revision: checksum.compacted,
+            hash_revision: checksum.revision,
         }))
     }
 
@@ -179,10 +179,10 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.administer().map_err(status)?;
-        if !self.node.leads() {
+        caller.check_admin().map_err(status)?;
+        if !self.node.is_leader() {
             return Err(status(OpError::NotLeader));
         }
         let target = request.into_inner().target_id;
@@ -198,14 +198,14 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.administer().map_err(status)?;
+        caller.check_admin().map_err(status)?;
         let _timer = self.node.shared.activity.hash.start();
-        let hashed = self.node.scan(hash_all).await?;
+        let checksum = self.node.scan(hash_all).await?;
         Ok(Response::new(pb::HashResponse {
-            header: self.node.header_at(hashed.revision),
-            hash: hashed.hash,
+            header: self.node.header_at(checksum.revision),
+            hash: checksum.hash,
         }))
     }
 
@@ -213,10 +213,10 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.administer().map_err(status)?;
-        Err(status(downgrade_refusal(&request.into_inner())))
+        caller.check_admin().map_err(status)?;
+        Err(status(downgrade_error(&request.into_inner())))
     }
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
@@ -225,21 +225,21 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let credential = Credential::of(&request);
+        let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
-        caller.administer().map_err(status)?;
-        let pieces = snapshot::stream(&self.node, &self.snapshots).await?;
-        Ok(Response::new(Box::pin(pieces)))
+        caller.check_admin().map_err(status)?;
+        let chunks = snapshot::stream(&self.node, &self.snapshot_permits).await?;
+        Ok(Response::new(Box::pin(chunks)))
     }
 }
 
 /// Returns the error for a downgrade request. No release can write an older release's format, so no target
 /// version is valid and no downgrade is ever in progress. To go back to an older release, restore a backup.
-fn downgrade_refusal(wish: &pb::DowngradeRequest) -> OpError {
-    if wish.action() == pb::downgrade_request::DowngradeAction::Cancel {
+fn downgrade_error(request: &pb::DowngradeRequest) -> OpError {
+    if request.action() == pb::downgrade_request::DowngradeAction::Cancel {
         return OpError::NoInflightDowngrade;
     }
-    let numbers = wish.version.split(['-', '+']).next().unwrap_or_default();
+    let numbers = request.version.split(['-', '+']).next().unwrap_or_default();
     let parts: Vec<&str> = numbers.split('.').collect();
     let numeric = parts.iter().all(|part| part.parse::<u64>().is_ok());
     if numeric && (2..=3).contains(&parts.len()) {

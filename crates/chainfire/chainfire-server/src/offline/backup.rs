@@ -7,18 +7,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_engine::{ExportReader, Exported};
+use kv_engine::{ExportReader, ExportedPairs};
 use prost::Message;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use crate::offline::etcd;
 use crate::offline::format::{
-    BackupHeader, DIGEST_BYTES, FORMAT, MAGIC, MAX_HEADER_BYTES, PREFIX_BYTES, SECTOR,
+    BackupHeader, DIGEST_BYTES, FORMAT, MAGIC, MAX_HEADER_BYTES, PREFIX_BYTES, SECTOR_BYTES,
 };
 
 /// Size of the read buffer.
-const READ_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// An error from reading or verifying a backup.
 #[derive(Debug, thiserror::Error)]
@@ -27,24 +27,24 @@ pub enum BackupError {
     #[error("cannot read the backup `{path}`")]
     Read { path: PathBuf, source: io::Error },
     /// The file is not a backup.
-    #[error("`{path}` is not a Chainfire backup: {what}")]
-    NotOne { path: PathBuf, what: String },
+    #[error("`{path}` is not a Chainfire backup: {reason}")]
+    NotABackup { path: PathBuf, reason: String },
     /// The backup was written in the format of a newer release.
     #[error(
         "the backup `{path}` has format {found}, this release reads {FORMAT}: use the release that wrote it"
     )]
-    Newer { path: PathBuf, found: u32 },
+    NewerFormat { path: PathBuf, found: u32 },
     /// The backup is corrupt or truncated.
-    #[error("the backup `{path}` is damaged at byte {offset}: {what}; use another one")]
+    #[error("the backup `{path}` is damaged at byte {offset}: {reason}; use another one")]
     Damaged {
         path: PathBuf,
         /// Approximate position of the damage.
         offset: u64,
-        what: String,
+        reason: String,
     },
     /// Validating or importing one of the backup's records failed.
-    #[error("the content of the backup `{path}` cannot be used: {what}")]
-    Content { path: PathBuf, what: String },
+    #[error("the content of the backup `{path}` cannot be used: {reason}")]
+    Content { path: PathBuf, reason: String },
 }
 
 /// A summary of a verified backup.
@@ -105,14 +105,14 @@ pub(crate) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, 
         let pairs = exported.pairs.iter();
         pairs
             .into_iter()
-            .try_for_each(|(key, value)| check.pair(&exported.keyspace, key, value))
+            .try_for_each(|(key, value)| check.check_record(&exported.keyspace, key, value))
     })?;
     check
-        .agrees_with(info.revision, info.raft_index)
-        .map_err(|what| BackupError::Damaged {
+        .check_header(info.revision, info.raft_index)
+        .map_err(|reason| BackupError::Damaged {
             path: path.to_owned(),
             offset: 0,
-            what,
+            reason,
         })?;
     Ok(info)
 }
@@ -123,12 +123,12 @@ pub(crate) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, 
 /// The digest is at the end of the file, so the caller may trust the records only after this returns `Ok`.
 pub(crate) fn read_backup(
     path: &Path,
-    each: impl FnMut(Exported) -> Result<(), String>,
+    on_records: impl FnMut(ExportedPairs) -> Result<(), String>,
 ) -> Result<BackupInfo, BackupError> {
-    let mut file = Hashed::open(path)?;
-    let header = file.header()?;
-    let records = file.body(each)?;
-    let sha256 = file.end()?;
+    let mut file = HashingReader::open(path)?;
+    let header = file.read_header()?;
+    let records = file.read_body(on_records)?;
+    let sha256 = file.verify_digest()?;
     Ok(BackupInfo {
         cluster: header.cluster,
         cluster_id: header.cluster_id,
@@ -149,7 +149,7 @@ pub(crate) fn read_backup(
 }
 
 /// A backup file reader that hashes the bytes as it reads them.
-struct Hashed {
+struct HashingReader {
     path: PathBuf,
     file: File,
     length: u64,
@@ -157,15 +157,15 @@ struct Hashed {
     digest: Sha256,
 }
 
-impl Hashed {
-    fn open(path: &Path) -> Result<Hashed, BackupError> {
-        let read = |source| BackupError::Read {
+impl HashingReader {
+    fn open(path: &Path) -> Result<HashingReader, BackupError> {
+        let read_error = |source| BackupError::Read {
             path: path.to_owned(),
             source,
         };
-        let file = File::open(path).map_err(read)?;
-        let length = file.metadata().map_err(read)?.len();
-        Ok(Hashed {
+        let file = File::open(path).map_err(read_error)?;
+        let length = file.metadata().map_err(read_error)?.len();
+        Ok(HashingReader {
             path: path.to_owned(),
             file,
             length,
@@ -174,15 +174,15 @@ impl Hashed {
         })
     }
 
-    fn damaged(&self, what: impl Into<String>) -> BackupError {
+    fn damaged(&self, reason: impl Into<String>) -> BackupError {
         BackupError::Damaged {
             path: self.path.clone(),
             offset: self.offset,
-            what: what.into(),
+            reason: reason.into(),
         }
     }
 
-    fn fill(&mut self, buffer: &mut [u8]) -> Result<(), BackupError> {
+    fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), BackupError> {
         self.file.read_exact(buffer).map_err(|source| {
             if source.kind() == io::ErrorKind::UnexpectedEof {
                 self.damaged("it is truncated")
@@ -198,17 +198,17 @@ impl Hashed {
         Ok(())
     }
 
-    fn header(&mut self) -> Result<BackupHeader, BackupError> {
+    fn read_header(&mut self) -> Result<BackupHeader, BackupError> {
         let mut prefix = [0; PREFIX_BYTES];
         if self.length < PREFIX_BYTES as u64 + DIGEST_BYTES {
-            let what = format!("it has only {} bytes", self.length);
+            let reason = format!("it has only {} bytes", self.length);
             let path = self.path.clone();
-            return Err(BackupError::NotOne { path, what });
+            return Err(BackupError::NotABackup { path, reason });
         }
-        self.fill(&mut prefix)?;
+        self.read_exact(&mut prefix)?;
         let (magic, rest) = prefix.split_at(MAGIC.len());
         if magic != MAGIC {
-            let what = match magic {
+            let reason = match magic {
                 [0x1f, 0x8b, ..]
                 | [b'P', b'K', 3, 4, ..]
                 | [0x28, 0xb5, 0x2f, 0xfd, ..]
@@ -218,19 +218,19 @@ impl Hashed {
             }
             .to_owned();
             let path = self.path.clone();
-            return Err(BackupError::NotOne { path, what });
+            return Err(BackupError::NotABackup { path, reason });
         }
-        let number = |at: usize| {
+        let u32_at = |at: usize| {
             let bytes = rest.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
             bytes.map_or(0, u32::from_le_bytes)
         };
-        let format = number(0);
-        let length = number(4) as usize;
+        let format = u32_at(0);
+        let length = u32_at(4) as usize;
         if format != FORMAT {
             let path = self.path.clone();
-            return Err(BackupError::Newer { path, found: format });
+            return Err(BackupError::NewerFormat { path, found: format });
         }
-        if self.length % SECTOR != DIGEST_BYTES {
+        if self.length % SECTOR_BYTES != DIGEST_BYTES {
             return Err(self.damaged(format!(
                 "its length of {} bytes is invalid: it is truncated or has trailing data",
                 self.length
@@ -240,7 +240,7 @@ impl Hashed {
             return Err(self.damaged("its header has an invalid length"));
         }
         let mut header = vec![0; length];
-        self.fill(&mut header)?;
+        self.read_exact(&mut header)?;
         BackupHeader::decode(header.as_slice()).map_err(|error| self.damaged(format!("its header: {error}")))
     }
 
@@ -250,55 +250,55 @@ impl Hashed {
     }
 
     /// Reads the records and the zero padding after them. Returns the number of records.
-    fn body(&mut self, mut each: impl FnMut(Exported) -> Result<(), String>) -> Result<u64, BackupError> {
+    fn read_body(&mut self, mut on_records: impl FnMut(ExportedPairs) -> Result<(), String>) -> Result<u64, BackupError> {
         let mut reader = ExportReader::default();
-        let mut buffer = vec![0; READ_BYTES];
-        let mut filled = true;
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
+        let mut padding_is_valid = true;
         while self.offset < self.body_end() {
-            let want = usize::try_from(self.body_end() - self.offset).unwrap_or(READ_BYTES);
-            let piece = buffer.get_mut(..want.min(READ_BYTES)).unwrap_or_default();
-            let before = self.offset;
-            self.fill(piece)?;
+            let remaining = usize::try_from(self.body_end() - self.offset).unwrap_or(READ_BUFFER_BYTES);
+            let chunk = buffer.get_mut(..remaining.min(READ_BUFFER_BYTES)).unwrap_or_default();
+            let chunk_offset = self.offset;
+            self.read_exact(chunk)?;
             if reader.is_complete() {
-                filled &= piece.iter().all(|byte| *byte == 0);
+                padding_is_valid &= chunk.iter().all(|byte| *byte == 0);
                 continue;
             }
-            let found = reader.feed(piece).map_err(|error| BackupError::Damaged {
+            let batches = reader.feed(chunk).map_err(|error| BackupError::Damaged {
                 path: self.path.clone(),
-                offset: before,
-                what: error.to_string(),
+                offset: chunk_offset,
+                reason: error.to_string(),
             })?;
-            for exported in found {
-                each(exported).map_err(|what| BackupError::Content {
+            for exported in batches {
+                on_records(exported).map_err(|reason| BackupError::Content {
                     path: self.path.clone(),
-                    what,
+                    reason,
                 })?;
             }
             if reader.is_complete() {
-                filled &=
-                    reader.rest().len() < SECTOR as usize && reader.rest().iter().all(|byte| *byte == 0);
+                padding_is_valid &=
+                    reader.unconsumed().len() < SECTOR_BYTES as usize && reader.unconsumed().iter().all(|byte| *byte == 0);
             }
         }
         if !reader.is_complete() {
             return Err(self.damaged("its end is missing"));
         }
-        if !filled {
+        if !padding_is_valid {
             return Err(self.damaged("it has trailing data"));
         }
-        Ok(reader.pairs())
+        Ok(reader.pair_count())
     }
 
     /// Verifies the digest at the end of the file and returns it in hexadecimal.
-    fn end(&mut self) -> Result<String, BackupError> {
+    fn verify_digest(&mut self) -> Result<String, BackupError> {
         let computed = self.digest.clone().finalize();
-        let mut told = [0; DIGEST_BYTES as usize];
-        self.fill(&mut told)?;
-        if computed.as_slice() != told {
+        let mut stored = [0; DIGEST_BYTES as usize];
+        self.read_exact(&mut stored)?;
+        if computed.as_slice() != stored {
             return Err(self.damaged("its checksum does not match"));
         }
         if self.file.read(&mut [0]).is_ok_and(|more| more > 0) {
             return Err(self.damaged("it grew while it was read"));
         }
-        Ok(told.iter().map(|byte| format!("{byte:02x}")).collect())
+        Ok(stored.iter().map(|byte| format!("{byte:02x}")).collect())
     }
 }

@@ -12,7 +12,7 @@ use chainfire_member::{
     node::GROUP,
     state::{
         clock::Clock,
-        machine::{ENGINE, Machine, RING_BYTES},
+        machine::{ENGINE_CONFIG, Machine, RING_BYTES},
         tables::Tables,
     },
 };
@@ -25,29 +25,29 @@ use crate::offline::{error::OfflineError, folder};
 /// applied index.
 pub(super) const FIRST_ENTRY: u64 = 1;
 /// Chunk size for copying a state.
-const COPY_BYTES: usize = 256 << 10;
+const COPY_CHUNK_BYTES: usize = 256 << 10;
 
 /// A data directory under construction.
-pub(super) struct Build<'a> {
+pub(super) struct DataDirBuilder<'a> {
     pub(super) config: &'a Config,
-    pub(super) part: PathBuf,
+    pub(super) staging_dir: PathBuf,
     pub(super) tables: Tables,
 }
 
-impl<'a> Build<'a> {
+impl<'a> DataDirBuilder<'a> {
     /// Creates a staging directory with an empty state next to the member's data directory.
-    pub(super) fn begin(config: &'a Config) -> Result<Build<'a>, OfflineError> {
+    pub(super) fn begin(config: &'a Config) -> Result<DataDirBuilder<'a>, OfflineError> {
         let member = &config.chainfire.member;
-        let part = folder::begin(&config.service.data_dir)?;
+        let staging_dir = folder::create_staging(&config.service.data_dir)?;
         if config.chainfire.is_standalone() {
-            let private = fs::set_permissions(&part, fs::Permissions::from_mode(0o700));
-            private.map_err(folder::failed("restrict the permissions of", &part))?;
+            let chmod_result = fs::set_permissions(&staging_dir, fs::Permissions::from_mode(0o700));
+            chmod_result.map_err(folder::io_error("restrict the permissions of", &staging_dir))?;
         }
-        let state = part.join(STATE_DIR);
-        fs::create_dir_all(&state).map_err(folder::failed("create the directory", &state))?;
-        let engine = Engine::open(&state, &ENGINE).map_err(|error| OfflineError::engine(member, &error))?;
+        let state = staging_dir.join(STATE_DIR);
+        fs::create_dir_all(&state).map_err(folder::io_error("create the directory", &state))?;
+        let engine = Engine::open(&state, &ENGINE_CONFIG).map_err(|error| OfflineError::engine(member, &error))?;
         let tables = Tables::open(engine).map_err(|error| OfflineError::engine(member, &error))?;
-        Ok(Build { config, part, tables })
+        Ok(DataDirBuilder { config, staging_dir, tables })
     }
 
     fn member(&self) -> &str {
@@ -55,25 +55,25 @@ impl<'a> Build<'a> {
     }
 
     /// Copies the whole state of another engine.
-    pub(super) fn copy_of(&self, other: &Tables) -> Result<(), OfflineError> {
-        let failed = |error: &dyn std::fmt::Display| OfflineError::state(self.member(), error);
-        let snapshot = other.engine.snapshot().map_err(|error| failed(&error))?;
+    pub(super) fn copy_from(&self, other: &Tables) -> Result<(), OfflineError> {
+        let state_error = |error: &dyn std::fmt::Display| OfflineError::state(self.member(), error);
+        let snapshot = other.engine.snapshot().map_err(|error| state_error(&error))?;
         let mut export = snapshot.export(other.all());
         let mut reader = ExportReader::default();
-        while let Some(piece) = export.next_chunk(COPY_BYTES).map_err(|error| failed(&error))? {
-            for exported in reader.feed(&piece).map_err(|error| failed(&error))? {
-                self.tables.fill(exported).map_err(|error| failed(&error))?;
+        while let Some(chunk) = export.next_chunk(COPY_CHUNK_BYTES).map_err(|error| state_error(&error))? {
+            for exported in reader.feed(&chunk).map_err(|error| state_error(&error))? {
+                self.tables.import_pairs(exported).map_err(|error| state_error(&error))?;
             }
         }
         if reader.is_complete() {
             Ok(())
         } else {
-            Err(failed(&"its copy has no end"))
+            Err(state_error(&"its copy has no end"))
         }
     }
 
     /// Opens the staged state as a state machine.
-    pub(super) fn machine(&self) -> Result<Machine, OfflineError> {
+    pub(super) fn open_state_machine(&self) -> Result<Machine, OfflineError> {
         let opened = Machine::open(self.tables.engine.clone(), Clock::start(), RING_BYTES);
         let (machine, _) = opened.map_err(|error| OfflineError::storage(self.member(), &error))?;
         Ok(machine)
@@ -81,14 +81,14 @@ impl<'a> Build<'a> {
 
     /// Turns the staged state into the initial state of a new cluster, and returns its revision.
     pub(super) fn rebase(&self, bump: u32) -> Result<i64, OfflineError> {
-        self.machine()?
+        self.open_state_machine()?
             .rebase(FIRST_ENTRY, bump)
             .map_err(|error| OfflineError::state(self.member(), &error))
     }
 
     /// Initializes the Raft log with `members` as its membership, and writes the incarnation file.
     pub(super) fn begin_log(&self, incarnation: &str, members: &[String]) -> Result<(), OfflineError> {
-        let cluster = incarnation::applied_to(&self.config.chainfire, incarnation);
+        let cluster = incarnation::apply_to_config(&self.config.chainfire, incarnation);
         let peers = cluster
             .members
             .iter()
@@ -99,14 +99,14 @@ impl<'a> Build<'a> {
                 address: member.peer.clone(),
             })
             .collect();
-        let begun = raft_host::offline::begin(
-            &self.part.join(LOG_DIR),
+        let result = raft_host::offline::bootstrap(
+            &self.staging_dir.join(LOG_DIR),
             &LogConfig::default(),
             Arc::new(DefaultFileSystem),
             GROUP,
             &peers,
         );
-        begun.map_err(|error| OfflineError::log(self.member(), &error))?;
+        result.map_err(|error| OfflineError::log(self.member(), &error))?;
         if cluster.is_standalone() {
             // As in etcd, the data directory determines the member's identity, even if it is started under
             // another name.
@@ -116,10 +116,10 @@ impl<'a> Build<'a> {
                 joined: false,
                 removed: false,
             };
-            file.write(&self.part)
+            file.write(&self.staging_dir)
                 .map_err(|error| OfflineError::state(self.member(), &error))?;
         }
-        Ok(folder::write(&self.part.join(incarnation::FILE), incarnation)?)
+        Ok(folder::write(&self.staging_dir.join(incarnation::FILE), incarnation)?)
     }
 
     /// Closes and syncs the staging directory, then marks it complete.
@@ -127,22 +127,22 @@ impl<'a> Build<'a> {
         let persisted = self.tables.engine.persist();
         persisted.map_err(|error| OfflineError::engine(&self.config.chainfire.member, &error))?;
         drop(self.tables);
-        Ok(folder::complete(&self.part, incarnation)?)
+        Ok(folder::mark_complete(&self.staging_dir, incarnation)?)
     }
 }
 
 /// Checks that all configurations are valid, belong to the same cluster, and are for distinct members.
-pub(super) fn check(configs: &[Config]) -> Result<(), OfflineError> {
+pub(super) fn check_configs(configs: &[Config]) -> Result<(), OfflineError> {
     let mut seen: Vec<&str> = Vec::new();
     for config in configs {
         config.chainfire.check()?;
         let name = config.chainfire.member.as_str();
-        let alike = configs.first().is_none_or(|first| {
+        let is_same_cluster = configs.first().is_none_or(|first| {
             first.chainfire.cluster == config.chainfire.cluster
                 && first.chainfire.members == config.chainfire.members
         });
-        if !alike || seen.contains(&name) {
-            return Err(OfflineError::Mixed(name.to_owned()));
+        if !is_same_cluster || seen.contains(&name) {
+            return Err(OfflineError::InconsistentConfigs(name.to_owned()));
         }
         seen.push(name);
     }

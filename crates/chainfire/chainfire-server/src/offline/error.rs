@@ -2,24 +2,24 @@
 
 use std::path::PathBuf;
 
-use chainfire_member::{config::ConfigProblem, state::error::StorageError};
+use chainfire_member::{config::ChainfireConfigError, state::error::StorageError};
 use kv_engine::EngineError;
 use raft_host::OpenError;
 
-use crate::offline::{backup::BackupError, folder::FolderError};
+use crate::offline::{backup::BackupError, folder::DataDirError};
 
 /// An error from an offline operation. Unless a variant says otherwise, nothing has been changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     /// The configuration is invalid.
     #[error(transparent)]
-    Config(#[from] ConfigProblem),
+    Config(#[from] ChainfireConfigError),
     /// The backup is unreadable or invalid.
     #[error(transparent)]
     Backup(#[from] BackupError),
     /// A file system operation failed.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The target data directory is not empty.
     #[error(
         "the data directory `{path}` of `{member}` is not empty: stop the member, move the directory away, and \
@@ -42,20 +42,20 @@ pub enum OfflineError {
     },
     /// No data directory is usable for recovery.
     #[error(
-        "none of the data directories is usable:\n{found}\nrestore a backup with `hearth chainfire restore` instead"
+        "none of the data directories is usable:\n{details}\nrestore a backup with `hearth chainfire restore` instead"
     )]
     NoSurvivor {
         /// One line per data directory that says why it is unusable.
-        found: String,
+        details: String,
     },
     /// A majority of the members has intact data, so recovery is not needed.
     #[error(
-        "{sound} of {members} members have intact data, which is a majority: start them instead, and replace the \
+        "{intact} of {members} members have intact data, which is a majority: start them instead, and replace the \
          others (use --force to recover anyway and discard what the others hold)"
     )]
-    MajorityLeft {
+    MajorityIntact {
         /// Number of members with intact data.
-        sound: usize,
+        intact: usize,
         /// Total number of members.
         members: usize,
     },
@@ -64,7 +64,7 @@ pub enum OfflineError {
         "`{member}` is running and has a leader, so the cluster is alive: replace this member with `hearth \
          chainfire member remove` and `add` instead (use --force to create a second cluster anyway)"
     )]
-    ClusterLives {
+    ClusterAlive {
         /// The member that reported a leader.
         member: String,
     },
@@ -76,13 +76,13 @@ pub enum OfflineError {
     Incarnation(String),
     /// The configurations do not belong to the same cluster, or name a member twice.
     #[error("the configuration of `{0}` has a different cluster name or member list than the first one")]
-    Mixed(String),
+    InconsistentConfigs(String),
     /// The stored key-value state is unusable.
-    #[error("the state of `{member}` cannot be used: {what}")]
-    State { member: String, what: String },
+    #[error("the state of `{member}` cannot be used: {reason}")]
+    State { member: String, reason: String },
     /// The Raft log is unusable.
-    #[error("the raft log of `{member}` cannot be used: {what}")]
-    Log { member: String, what: String },
+    #[error("the raft log of `{member}` cannot be used: {reason}")]
+    Log { member: String, reason: String },
 }
 
 impl OfflineError {
@@ -92,7 +92,7 @@ impl OfflineError {
             EngineError::Locked { .. } => OfflineError::Running { member },
             other => OfflineError::State {
                 member,
-                what: other.to_string(),
+                reason: other.to_string(),
             },
         }
     }
@@ -100,7 +100,7 @@ impl OfflineError {
     pub(super) fn state(member: &str, error: &dyn std::fmt::Display) -> OfflineError {
         OfflineError::State {
             member: member.to_owned(),
-            what: error.to_string(),
+            reason: error.to_string(),
         }
     }
 
@@ -117,7 +117,7 @@ impl OfflineError {
             OpenError::Locked { .. } => OfflineError::Running { member },
             other => OfflineError::Log {
                 member,
-                what: other.to_string(),
+                reason: other.to_string(),
             },
         }
     }

@@ -17,15 +17,15 @@ use std::{
 use hearth_disk::durable;
 
 /// Name of the marker file in a rebuilt directory.
-const MARK: &str = "REBUILT";
+const MARKER_FILE: &str = "REBUILT";
 const BUILDING: &str = "building";
 const COMPLETE: &str = "complete ";
 /// Maximum number of names tried for the directory that keeps the old data.
-const MAX_NAMES: u32 = 1000;
+const MAX_NAME_ATTEMPTS: u32 = 1000;
 
 /// The progress of a rebuild, as recorded in the marker file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Mark {
+pub(crate) enum Marker {
     /// There is no marker: the directory was not rebuilt, or the rebuild has finished.
     None,
     Building,
@@ -35,22 +35,22 @@ pub(crate) enum Mark {
 
 /// A failed operation on a file or directory.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {what} `{path}`")]
-pub struct FolderError {
+#[error("cannot {action} `{path}`")]
+pub struct DataDirError {
     /// The operation, as a verb phrase.
-    what: &'static str,
+    action: &'static str,
     path: PathBuf,
     source: io::Error,
 }
 
 /// Returns a closure for `map_err` that adds the operation and the path to an I/O error.
-pub(crate) fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FolderError {
+pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
-    move |source| FolderError { what, path, source }
+    move |source| DataDirError { action, path, source }
 }
 
 /// Returns the path of the staging directory in which the replacement for `dir` is built.
-pub(crate) fn beside(dir: &Path) -> PathBuf {
+pub(crate) fn staging_path(dir: &Path) -> PathBuf {
     with_suffix(dir, ".rebuilt")
 }
 
@@ -60,100 +60,100 @@ fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-pub(crate) fn mark(dir: &Path) -> Result<Mark, FolderError> {
-    let path = dir.join(MARK);
+pub(crate) fn read_marker(dir: &Path) -> Result<Marker, DataDirError> {
+    let path = dir.join(MARKER_FILE);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(text
             .trim()
             .strip_prefix(COMPLETE)
-            .map_or(Mark::Building, |token| Mark::Complete(token.to_owned()))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Mark::None),
-        Err(error) => Err(failed("read", &path)(error)),
+            .map_or(Marker::Building, |token| Marker::Complete(token.to_owned()))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Marker::None),
+        Err(error) => Err(io_error("read", &path)(error)),
     }
 }
 
 /// Whether `dir` is empty or does not exist.
-pub(crate) fn is_empty(dir: &Path) -> Result<bool, FolderError> {
+pub(crate) fn is_empty(dir: &Path) -> Result<bool, DataDirError> {
     match fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        Err(error) => Err(failed("inspect", dir)(error)),
+        Err(error) => Err(io_error("inspect", dir)(error)),
     }
 }
 
 /// Creates an empty staging directory for `dir`, deleting anything that an interrupted run left there.
-pub(crate) fn begin(dir: &Path) -> Result<PathBuf, FolderError> {
-    let part = beside(dir);
-    durable::remove_dir_all(&part).map_err(failed("remove", &part))?;
-    durable::create_dir_all(&part, durable::DEFAULT_DIR).map_err(failed("create the directory", &part))?;
-    write(&part.join(MARK), BUILDING)?;
-    Ok(part)
+pub(crate) fn create_staging(dir: &Path) -> Result<PathBuf, DataDirError> {
+    let staging = staging_path(dir);
+    durable::remove_dir_all(&staging).map_err(io_error("remove", &staging))?;
+    durable::create_dir_all(&staging, durable::DEFAULT_DIR_MODE).map_err(io_error("create the directory", &staging))?;
+    write(&staging.join(MARKER_FILE), BUILDING)?;
+    Ok(staging)
 }
 
 /// Syncs a fully built staging directory and then marks it complete. The order ensures that a crash never
 /// leaves a complete marker on incomplete data.
-pub(crate) fn complete(part: &Path, token: &str) -> Result<(), FolderError> {
-    durable::sync_tree(part).map_err(failed("sync", part))?;
-    write(&part.join(MARK), &format!("{COMPLETE}{token}\n"))
+pub(crate) fn mark_complete(staging: &Path, token: &str) -> Result<(), DataDirError> {
+    durable::sync_tree(staging).map_err(io_error("sync", staging))?;
+    write(&staging.join(MARKER_FILE), &format!("{COMPLETE}{token}\n"))
 }
 
 /// Replaces `dir` with its staging directory if that is complete. The old data moves to a directory with
 /// `stamp` in its name, whose path is returned. Safe to repeat after a crash at any point.
-pub(crate) fn put_in_place(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, FolderError> {
-    let part = beside(dir);
-    if let Mark::Complete(_) = mark(&part)? {
+pub(crate) fn swap_in(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, DataDirError> {
+    let staging = staging_path(dir);
+    if let Marker::Complete(_) = read_marker(&staging)? {
         if !dir.exists() {
-            rename(&part, dir)?;
-        } else if !exchange(&part, dir)? {
+            rename(&staging, dir)?;
+        } else if !exchange(&staging, dir)? {
             // The file system has no atomic exchange. A crash between these two renames leaves no `dir`,
             // which the next run handles in the branch above.
             let name = set_aside(dir, stamp)?;
-            rename(&part, dir)?;
-            forget_mark(dir)?;
+            rename(&staging, dir)?;
+            remove_marker(dir)?;
             return Ok(Some(name));
         }
     }
-    let mut kept = None;
-    if part.exists() {
-        if is_empty(&part)? {
-            fs::remove_dir(&part)
-                .and_then(|()| durable::sync_parent(&part))
-                .map_err(failed("remove", &part))?;
+    let mut old_data_dir = None;
+    if staging.exists() {
+        if is_empty(&staging)? {
+            fs::remove_dir(&staging)
+                .and_then(|()| durable::sync_parent(&staging))
+                .map_err(io_error("remove", &staging))?;
         } else {
-            let name = free_name(dir, stamp);
-            rename(&part, &name)?;
-            kept = Some(name);
+            let name = unused_path(dir, stamp);
+            rename(&staging, &name)?;
+            old_data_dir = Some(name);
         }
     }
-    forget_mark(dir)?;
-    Ok(kept)
+    remove_marker(dir)?;
+    Ok(old_data_dir)
 }
 
 /// Renames `dir` to an unused name that contains `stamp`, and returns the new path.
-pub(crate) fn set_aside(dir: &Path, stamp: &str) -> Result<PathBuf, FolderError> {
-    let name = free_name(dir, stamp);
+pub(crate) fn set_aside(dir: &Path, stamp: &str) -> Result<PathBuf, DataDirError> {
+    let name = unused_path(dir, stamp);
     rename(dir, &name)?;
     Ok(name)
 }
 
 /// Removes the marker file.
-pub(crate) fn forget_mark(dir: &Path) -> Result<(), FolderError> {
-    let path = dir.join(MARK);
-    durable::remove_file(&path).map_err(failed("remove", &path))
+pub(crate) fn remove_marker(dir: &Path) -> Result<(), DataDirError> {
+    let path = dir.join(MARKER_FILE);
+    durable::remove_file(&path).map_err(io_error("remove", &path))
 }
 
-fn rename(from: &Path, to: &Path) -> Result<(), FolderError> {
-    durable::rename(from, to).map_err(failed("rename", from))
+fn rename(from: &Path, to: &Path) -> Result<(), DataDirError> {
+    durable::rename(from, to).map_err(io_error("rename", from))
 }
 
 /// Atomically exchanges two directories. Returns `false` if the file system does not support that.
-fn exchange(part: &Path, dir: &Path) -> Result<bool, FolderError> {
-    durable::exchange(part, dir).map_err(failed("swap in the rebuilt directory for", dir))
+fn exchange(staging: &Path, dir: &Path) -> Result<bool, DataDirError> {
+    durable::exchange(staging, dir).map_err(io_error("swap in the rebuilt directory for", dir))
 }
 
-fn free_name(dir: &Path, stamp: &str) -> PathBuf {
+fn unused_path(dir: &Path, stamp: &str) -> PathBuf {
     let first = with_suffix(dir, &format!(".before-{stamp}"));
-    let others = (2..MAX_NAMES).map(|n| with_suffix(dir, &format!(".before-{stamp}-{n}")));
+    let others = (2..MAX_NAME_ATTEMPTS).map(|n| with_suffix(dir, &format!(".before-{stamp}-{n}")));
     std::iter::once(first.clone())
         .chain(others)
         .find(|name| !name.exists())
@@ -161,17 +161,17 @@ fn free_name(dir: &Path, stamp: &str) -> PathBuf {
 }
 
 /// Writes a small file atomically and durably.
-pub(crate) fn write(path: &Path, text: &str) -> Result<(), FolderError> {
-    durable::write(path, text.as_bytes(), 0o666).map_err(failed("write", path))
+pub(crate) fn write(path: &Path, text: &str) -> Result<(), DataDirError> {
+    durable::write(path, text.as_bytes(), 0o666).map_err(io_error("write", path))
 }
 
 /// Copies the regular files in a directory. Subdirectories are skipped.
-pub(crate) fn copy(from: &Path, to: &Path) -> Result<(), FolderError> {
-    fs::create_dir_all(to).map_err(failed("create the directory", to))?;
-    for entry in fs::read_dir(from).map_err(failed("inspect", from))? {
-        let path = entry.map_err(failed("inspect", from))?.path();
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<(), DataDirError> {
+    fs::create_dir_all(to).map_err(io_error("create the directory", to))?;
+    for entry in fs::read_dir(from).map_err(io_error("inspect", from))? {
+        let path = entry.map_err(io_error("inspect", from))?.path();
         if let (true, Some(name)) = (path.is_file(), path.file_name()) {
-            fs::copy(&path, to.join(name)).map_err(failed("copy", &path))?;
+            fs::copy(&path, to.join(name)).map_err(io_error("copy", &path))?;
         }
     }
     Ok(())
@@ -186,54 +186,54 @@ mod tests {
     }
 
     #[test]
-    fn a_run_cut_off_anywhere_is_finished_by_the_next() {
-        for cut in ["building", "complete", "exchanged", "renamed", "done"] {
+    fn a_run_interrupted_at_any_step_is_finished_by_the_next() {
+        for last_step in ["building", "complete", "exchanged", "renamed", "done"] {
             let root = tempfile::tempdir().unwrap();
             let dir = root.path().join("member");
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join("data"), "old").unwrap();
             let build = || {
-                let part = begin(&dir).unwrap();
-                fs::write(part.join("data"), "new").unwrap();
-                part
+                let staging = create_staging(&dir).unwrap();
+                fs::write(staging.join("data"), "new").unwrap();
+                staging
             };
-            let part = build();
-            if cut == "building" {
-                assert_eq!(mark(&beside(&dir)).unwrap(), Mark::Building);
+            let staging = build();
+            if last_step == "building" {
+                assert_eq!(read_marker(&staging_path(&dir)).unwrap(), Marker::Building);
                 build();
             }
-            complete(&part, "t").unwrap();
-            assert_eq!(mark(&part).unwrap(), Mark::Complete("t".into()));
+            mark_complete(&staging, "t").unwrap();
+            assert_eq!(read_marker(&staging).unwrap(), Marker::Complete("t".into()));
             let old = root.path().join("member.before-now");
-            if ["exchanged", "renamed", "done"].contains(&cut) {
-                exchange(&part, &dir).unwrap();
+            if ["exchanged", "renamed", "done"].contains(&last_step) {
+                exchange(&staging, &dir).unwrap();
             }
-            if ["renamed", "done"].contains(&cut) {
-                fs::rename(&part, &old).unwrap();
+            if ["renamed", "done"].contains(&last_step) {
+                fs::rename(&staging, &old).unwrap();
             }
-            if cut == "done" {
-                forget_mark(&dir).unwrap();
+            if last_step == "done" {
+                remove_marker(&dir).unwrap();
             }
-            put_in_place(&dir, "now").unwrap();
-            assert_eq!(text(&dir.join("data")), "new", "{cut}");
-            assert_eq!(text(&old.join("data")), "old", "{cut}");
-            assert_eq!(mark(&dir).unwrap(), Mark::None, "{cut}");
-            assert!(!beside(&dir).exists(), "{cut}");
+            swap_in(&dir, "now").unwrap();
+            assert_eq!(text(&dir.join("data")), "new", "{last_step}");
+            assert_eq!(text(&old.join("data")), "old", "{last_step}");
+            assert_eq!(read_marker(&dir).unwrap(), Marker::None, "{last_step}");
+            assert!(!staging_path(&dir).exists(), "{last_step}");
         }
     }
 
     #[test]
-    fn an_empty_or_missing_place_is_simply_taken() {
-        for there in [false, true] {
+    fn an_empty_or_missing_directory_is_replaced_without_keeping_a_copy() {
+        for dir_exists in [false, true] {
             let root = tempfile::tempdir().unwrap();
             let dir = root.path().join("member");
-            if there {
+            if dir_exists {
                 fs::create_dir(&dir).unwrap();
             }
-            let part = begin(&dir).unwrap();
-            fs::write(part.join("data"), "new").unwrap();
-            complete(&part, "t").unwrap();
-            assert_eq!(put_in_place(&dir, "now").unwrap(), None);
+            let staging = create_staging(&dir).unwrap();
+            fs::write(staging.join("data"), "new").unwrap();
+            mark_complete(&staging, "t").unwrap();
+            assert_eq!(swap_in(&dir, "now").unwrap(), None);
             assert_eq!(text(&dir.join("data")), "new");
             assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
         }
@@ -245,9 +245,9 @@ mod tests {
         let dir = root.path().join("member");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("data"), "old").unwrap();
-        let part = begin(&dir).unwrap();
-        fs::write(part.join("data"), "half").unwrap();
-        put_in_place(&dir, "now").unwrap();
+        let staging = create_staging(&dir).unwrap();
+        fs::write(staging.join("data"), "half").unwrap();
+        swap_in(&dir, "now").unwrap();
         assert_eq!(text(&dir.join("data")), "old");
     }
 
@@ -255,21 +255,21 @@ mod tests {
     fn data_that_is_set_aside_twice_is_kept_twice() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("member");
-        let kept = ["first", "second"].map(|content| {
+        let old_dirs = ["first", "second"].map(|content| {
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join("data"), content).unwrap();
             set_aside(&dir, "now").unwrap()
         });
-        assert_eq!(kept.map(|path| text(&path.join("data"))), ["first", "second"]);
+        assert_eq!(old_dirs.map(|path| text(&path.join("data"))), ["first", "second"]);
     }
 
     #[test]
-    fn what_cannot_be_read_is_neither_empty_nor_unmarked() {
+    fn an_unreadable_directory_or_marker_is_an_error() {
         let root = tempfile::tempdir().unwrap();
-        let file = root.path().join(MARK);
+        let file = root.path().join(MARKER_FILE);
         assert!(is_empty(&file).unwrap());
         fs::write(&file, b"\xff").unwrap();
         is_empty(&file).unwrap_err();
-        mark(root.path()).unwrap_err();
+        read_marker(root.path()).unwrap_err();
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! Compatibility: header fields may only be added. Any other layout change needs a new format number.
 
-use kv_engine::{EngineError, Export, ExportReader, Exported, Keyspace, Snapshot};
+use kv_engine::{EngineError, Export, ExportReader, ExportedPairs, Keyspace, Snapshot};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -22,7 +22,7 @@ pub(crate) const PREFIX_BYTES: usize = 24;
 /// A longer header is treated as corruption.
 pub(crate) const MAX_HEADER_BYTES: usize = 1 << 20;
 /// The body is padded to a multiple of this size.
-pub(crate) const SECTOR: u64 = 512;
+pub(crate) const SECTOR_BYTES: u64 = 512;
 /// Length of the digest at the end.
 pub(crate) const DIGEST_BYTES: u64 = 32;
 /// Approximate size of one export frame.
@@ -78,7 +78,7 @@ pub(crate) struct BackupMember {
 }
 
 /// A consistent snapshot of a member's state. Every backup written from it has identical bytes.
-pub(crate) struct Picture {
+pub(crate) struct StateSnapshot {
     pub(crate) header: BackupHeader,
     pub(crate) snapshot: Snapshot,
     pub(crate) keyspaces: Vec<Keyspace>,
@@ -86,13 +86,13 @@ pub(crate) struct Picture {
 
 /// An error from writing a backup.
 #[derive(Debug)]
-pub(crate) enum WriteEnd<E> {
+pub(crate) enum BackupWriteError<E> {
     Engine(EngineError),
     Sink(E),
 }
 
-impl Picture {
-    fn head(&self) -> Vec<u8> {
+impl StateSnapshot {
+    fn encode_header(&self) -> Vec<u8> {
         let header = self.header.encode_to_vec();
         let mut head = MAGIC.to_vec();
         head.extend_from_slice(&FORMAT.to_le_bytes());
@@ -106,50 +106,50 @@ impl Picture {
     }
 
     /// Passes all stored records to `on_records`.
-    pub(crate) fn records(&self, each: &mut dyn FnMut(Exported) -> Result<(), String>) -> Result<(), String> {
+    pub(crate) fn records(&self, on_records: &mut dyn FnMut(ExportedPairs) -> Result<(), String>) -> Result<(), String> {
         let mut export = self.export();
         let mut reader = ExportReader::default();
         while let Some(frame) = export
             .next_chunk(FRAME_BYTES)
             .map_err(|error| error.to_string())?
         {
-            let found = reader.feed(&frame).map_err(|error| error.to_string())?;
-            found.into_iter().try_for_each(&mut *each)?;
+            let batches = reader.feed(&frame).map_err(|error| error.to_string())?;
+            batches.into_iter().try_for_each(&mut *on_records)?;
         }
         Ok(())
     }
 
     /// Computes the length of the backup by reading the whole state once, without buffering it.
     pub(crate) fn length(&self) -> Result<u64, EngineError> {
-        let mut length = self.head().len() as u64;
+        let mut length = self.encode_header().len() as u64;
         let mut export = self.export();
         while let Some(frame) = export.next_chunk(FRAME_BYTES)? {
             length += frame.len() as u64;
         }
-        Ok(length.next_multiple_of(SECTOR) + DIGEST_BYTES)
+        Ok(length.next_multiple_of(SECTOR_BYTES) + DIGEST_BYTES)
     }
 
     /// Writes the whole backup to `sink`, in chunks of arbitrary size.
-    pub(crate) fn write<E>(&self, mut sink: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), WriteEnd<E>> {
+    pub(crate) fn write<E>(&self, mut sink: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), BackupWriteError<E>> {
         let mut digest = Sha256::new();
         let mut length = 0;
         let mut put = |bytes: &[u8]| {
             digest.update(bytes);
             length += bytes.len() as u64;
-            sink(bytes).map_err(WriteEnd::Sink)
+            sink(bytes).map_err(BackupWriteError::Sink)
         };
-        put(&self.head())?;
+        put(&self.encode_header())?;
         let mut export = self.export();
-        while let Some(frame) = export.next_chunk(FRAME_BYTES).map_err(WriteEnd::Engine)? {
+        while let Some(frame) = export.next_chunk(FRAME_BYTES).map_err(BackupWriteError::Engine)? {
             put(&frame)?;
         }
         let zeros = [0; 512];
-        let missing = length.next_multiple_of(SECTOR) - length;
-        let missing = usize::try_from(missing).unwrap_or_default();
-        if let Some((fill, _)) = zeros.split_at_checked(missing) {
-            digest.update(fill);
-            sink(fill).map_err(WriteEnd::Sink)?;
+        let padding_len = length.next_multiple_of(SECTOR_BYTES) - length;
+        let padding_len = usize::try_from(padding_len).unwrap_or_default();
+        if let Some((padding, _)) = zeros.split_at_checked(padding_len) {
+            digest.update(padding);
+            sink(padding).map_err(BackupWriteError::Sink)?;
         }
-        sink(&digest.finalize()).map_err(WriteEnd::Sink)
+        sink(&digest.finalize()).map_err(BackupWriteError::Sink)
     }
 }

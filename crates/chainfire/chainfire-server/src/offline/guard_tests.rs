@@ -7,8 +7,8 @@ use std::path::Path;
 use kv_engine::{Batch, Engine, MemoryDisk};
 use sha2::{Digest, Sha256};
 
-use super::format::{BackupHeader, DIGEST_BYTES, MAGIC, Picture};
-use super::recover::choose;
+use super::format::{BackupHeader, DIGEST_BYTES, MAGIC, StateSnapshot};
+use super::recover::choose_survivor;
 use super::{
     BackupError, Condition, Inspection, OfflineError, RecoverOptions, RestoreOptions, build, check_backup,
     folder, inspect, restore,
@@ -31,22 +31,22 @@ fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'st
         applied,
         ..BackupHeader::default()
     };
-    let picture = Picture {
+    let snapshot = StateSnapshot {
         header,
         snapshot: engine.snapshot().unwrap(),
         keyspaces,
     };
     let mut bytes = Vec::new();
     assert!(
-        picture
-            .write(|piece| std::io::Write::write_all(&mut bytes, piece))
+        snapshot
+            .write(|chunk| std::io::Write::write_all(&mut bytes, chunk))
             .is_ok()
     );
     bytes
 }
 
 /// Applies `edit` to a valid backup and recomputes the checksum.
-fn edited(edit: impl FnOnce(&mut [u8])) -> Vec<u8> {
+fn edited_backup(edit: impl FnOnce(&mut [u8])) -> Vec<u8> {
     let mut bytes = backup(1, 0, None);
     bytes.truncate(bytes.len() - DIGEST_BYTES as usize);
     edit(&mut bytes);
@@ -80,19 +80,19 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
         fs::write(&path, bytes).unwrap();
         check_backup(&path)
     };
-    check(edited(|_| ())).unwrap();
+    check(edited_backup(|_| ())).unwrap();
     assert!(matches!(
-        check(edited(|bytes| bytes[MAGIC.len()] += 1)),
-        Err(BackupError::Newer { .. })
+        check(edited_backup(|bytes| bytes[MAGIC.len()] += 1)),
+        Err(BackupError::NewerFormat { .. })
     ));
     assert!(matches!(
-        check(edited(|bytes| bytes[0] += 1)),
-        Err(BackupError::NotOne { .. })
+        check(edited_backup(|bytes| bytes[0] += 1)),
+        Err(BackupError::NotABackup { .. })
     ));
     for (case, bytes) in [
         (
             "data after its end",
-            edited(|bytes| *bytes.last_mut().unwrap() = 1),
+            edited_backup(|bytes| *bytes.last_mut().unwrap() = 1),
         ),
         ("another revision", backup(2, 0, None)),
         ("another entry", backup(1, 1, None)),
@@ -109,38 +109,38 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
 }
 
 #[test]
-fn a_restore_takes_only_a_right_backup_and_an_unused_directory() {
+fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
     let dir = tempfile::tempdir().unwrap();
     let configs = [config(dir.path())];
-    let member = &configs[0].service.data_dir;
+    let data_dir = &configs[0].service.data_dir;
     let run = |bytes: Vec<u8>| {
         let path = dir.path().join("backup");
         fs::write(&path, bytes).unwrap();
         restore(&path, &configs, &RestoreOptions { bump: 1, token: None })
     };
     run(backup(2, 0, None)).unwrap_err();
-    assert!(!member.exists());
+    assert!(!data_dir.exists());
 
-    fs::create_dir(member).unwrap();
-    fs::write(member.join("data"), "kept").unwrap();
+    fs::create_dir(data_dir).unwrap();
+    fs::write(data_dir.join("data"), "kept").unwrap();
     assert!(matches!(
         run(backup(1, 0, None)),
         Err(OfflineError::NotEmpty { .. })
     ));
-    fs::remove_file(member.join("data")).unwrap();
+    fs::remove_file(data_dir.join("data")).unwrap();
 
-    let other = folder::begin(member).unwrap();
-    folder::complete(&other, "another-restore").unwrap();
+    let foreign_staging = folder::create_staging(data_dir).unwrap();
+    folder::mark_complete(&foreign_staging, "another-restore").unwrap();
     assert!(matches!(
         run(backup(1, 0, None)),
         Err(OfflineError::Interrupted { .. })
     ));
-    fs::remove_dir_all(other).unwrap();
+    fs::remove_dir_all(foreign_staging).unwrap();
 
     assert_eq!(run(backup(1, 0, None)).unwrap().members, ["m1"]);
-    fs::write(member.join("written-since"), "kept").unwrap();
-    assert_eq!(run(backup(1, 0, None)).unwrap().already, ["m1"]);
-    assert!(member.join("written-since").exists());
+    fs::write(data_dir.join("written-since"), "kept").unwrap();
+    assert_eq!(run(backup(1, 0, None)).unwrap().already_restored, ["m1"]);
+    assert!(data_dir.join("written-since").exists());
 }
 
 /// The configurations of the members `m1`, `m2` and `m3` of one cluster.
@@ -155,29 +155,29 @@ fn three_members(dir: &Path) -> [Config; 3] {
         base.chainfire.members.push(member);
     }
     ["m1", "m2", "m3"].map(|name| {
-        let mut own = base.clone();
-        own.chainfire.member = name.to_owned();
-        own.service.data_dir = dir.join(name);
-        own
+        let mut member_config = base.clone();
+        member_config.chainfire.member = name.to_owned();
+        member_config.service.data_dir = dir.join(name);
+        member_config
     })
 }
 
 #[test]
-fn a_recovery_takes_the_most_advanced_sound_member_of_a_lost_cluster() {
+fn a_recovery_chooses_the_most_up_to_date_intact_member() {
     use Condition::{Damaged, Empty, Running, Sound};
     let dir = tempfile::tempdir().unwrap();
     let configs = three_members(dir.path());
     // `m1` has the longest log. The logs of `m2` and `m3` end in a later term, and that of `m2` is longer.
     let inspections = |conditions: [Condition; 3]| -> Vec<Inspection> {
-        let inspection = |place: usize| Inspection {
-            condition: conditions[place],
-            last_term: [1, 2, 2][place],
-            last_index: [9, 6, 5][place],
-            ..inspect(&configs[place])
+        let inspection = |index: usize| Inspection {
+            condition: conditions[index],
+            last_term: [1, 2, 2][index],
+            last_index: [9, 6, 5][index],
+            ..inspect(&configs[index])
         };
         (0..3).map(inspection).collect()
     };
-    let chosen = |found: &[Inspection], survivor: Option<&str>, force: bool| {
+    let choose_name = |inspected: &[Inspection], survivor: Option<&str>, force: bool| {
         let options = RecoverOptions {
             bump: 1,
             survivor: survivor.map(str::to_owned),
@@ -185,10 +185,10 @@ fn a_recovery_takes_the_most_advanced_sound_member_of_a_lost_cluster() {
             incarnation: "new".to_owned(),
             stamp: "now".to_owned(),
         };
-        match choose(&configs, found, &options) {
+        match choose_survivor(&configs, inspected, &options) {
             Ok(best) => best.chainfire.member.clone(),
             Err(OfflineError::Running { .. }) => "running".to_owned(),
-            Err(OfflineError::MajorityLeft { .. }) => "majority left".to_owned(),
+            Err(OfflineError::MajorityIntact { .. }) => "majority left".to_owned(),
             Err(OfflineError::NoSurvivor { .. }) => "no survivor".to_owned(),
             Err(error) => panic!("{error}"),
         }
@@ -203,7 +203,7 @@ fn a_recovery_takes_the_most_advanced_sound_member_of_a_lost_cluster() {
         ([Sound, Empty, Running], None, true, "running"),
     ] {
         assert_eq!(
-            chosen(&inspections(conditions), survivor, force),
+            choose_name(&inspections(conditions), survivor, force),
             expected,
             "{conditions:?}"
         );
@@ -212,7 +212,7 @@ fn a_recovery_takes_the_most_advanced_sound_member_of_a_lost_cluster() {
     // Two of four members are not a majority, although the configuration lists only three.
     let mut grown = inspections([Sound, Sound, Empty]);
     grown[1].members = vec![String::new(); 4];
-    assert_eq!(chosen(&grown, None, false), "m2");
+    assert_eq!(choose_name(&grown, None, false), "m2");
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn a_new_cluster_is_built_only_from_distinct_members_of_one_cluster() {
     let check_after = |change: fn(&mut Config)| {
         let mut configs = three_members(dir.path());
         change(&mut configs[1]);
-        build::check(&configs)
+        build::check_configs(&configs)
     };
     check_after(|_| ()).unwrap();
     let changes: [fn(&mut Config); 3] = [
@@ -230,7 +230,7 @@ fn a_new_cluster_is_built_only_from_distinct_members_of_one_cluster() {
         |second| second.chainfire.members[2].name = "m4".to_owned(),
     ];
     for change in changes {
-        assert!(matches!(check_after(change), Err(OfflineError::Mixed(_))));
+        assert!(matches!(check_after(change), Err(OfflineError::InconsistentConfigs(_))));
     }
 }
 

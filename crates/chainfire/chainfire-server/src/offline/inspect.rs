@@ -11,16 +11,16 @@ use chainfire_member::{
         urls,
     },
     node::GROUP,
-    state::{machine::ENGINE, tables::Tables},
+    state::{machine::ENGINE_CONFIG, tables::Tables},
 };
 use hearth_service::tls::{Identity, TlsError};
 use kv_engine::Engine;
-use raft_host::{DefaultFileSystem, Found, LogConfig};
+use raft_host::{DefaultFileSystem, LogSummary, LogConfig};
 use serde::Serialize;
 
 use crate::offline::{
     error::OfflineError,
-    folder::{self, Mark},
+    folder::{self, Marker},
 };
 
 /// Whether a data directory is usable for recovery.
@@ -76,7 +76,7 @@ impl Inspection {
 /// error.
 pub fn inspect(config: &Config) -> Inspection {
     let dir = &config.service.data_dir;
-    let mut found = Inspection {
+    let mut inspection = Inspection {
         member: config.chainfire.member.clone(),
         data_dir: dir.clone(),
         condition: Condition::Empty,
@@ -89,36 +89,36 @@ pub fn inspect(config: &Config) -> Inspection {
         revision: 0,
         compacted: 0,
         members: Vec::new(),
-        interrupted: !matches!(folder::mark(&folder::beside(dir)), Ok(Mark::None)),
+        interrupted: !matches!(folder::read_marker(&folder::staging_path(dir)), Ok(Marker::None)),
     };
     match incarnation::read(dir) {
-        Ok(life) => found.cluster = incarnation::full_name(&config.chainfire.cluster, &life),
+        Ok(incarnation_name) => inspection.cluster = incarnation::full_name(&config.chainfire.cluster, &incarnation_name),
         Err(error) => {
-            found.condition = Condition::Damaged;
-            found.problem = Some(format!(
+            inspection.condition = Condition::Damaged;
+            inspection.problem = Some(format!(
                 "the file `{}` cannot be used: {error}",
                 incarnation::FILE
             ));
-            return found;
+            return inspection;
         }
     }
     if !dir.join(LOG_DIR).is_dir() && !dir.join(STATE_DIR).is_dir() {
-        return found;
+        return inspection;
     }
-    match look(config, &mut found) {
-        Ok(()) => found.condition = Condition::Sound,
+    match read_state_and_log(config, &mut inspection) {
+        Ok(()) => inspection.condition = Condition::Sound,
         Err(error) => {
-            found.condition = match error {
+            inspection.condition = match error {
                 OfflineError::Running { .. } => Condition::Running,
                 _ => Condition::Damaged,
             };
-            found.problem = Some(error.to_string());
+            inspection.problem = Some(error.to_string());
         }
     }
-    found
+    inspection
 }
 
-fn look(config: &Config, found: &mut Inspection) -> Result<(), OfflineError> {
+fn read_state_and_log(config: &Config, inspection: &mut Inspection) -> Result<(), OfflineError> {
     let member = &config.chainfire.member;
     let tables = open_state(config)?;
     let log = open_log(config)?;
@@ -126,14 +126,14 @@ fn look(config: &Config, found: &mut Inspection) -> Result<(), OfflineError> {
         .meta()
         .map_err(|error| OfflineError::storage(member, &error))?
     {
-        found.applied = meta.applied;
-        found.revision = meta.revision;
-        found.compacted = meta.compacted;
+        inspection.applied = meta.applied;
+        inspection.revision = meta.revision;
+        inspection.compacted = meta.compacted;
     }
-    found.term = log.term;
-    found.last_term = log.last_term;
-    found.last_index = log.last_index;
-    found.members = log
+    inspection.term = log.term;
+    inspection.last_term = log.last_term;
+    inspection.last_index = log.last_index;
+    inspection.members = log
         .membership
         .members
         .into_iter()
@@ -141,14 +141,14 @@ fn look(config: &Config, found: &mut Inspection) -> Result<(), OfflineError> {
         .collect();
     // The log must continue the state without a gap, and the state must not be ahead of the log. A state that
     // was never written is valid as long as the log still starts at its beginning.
-    if found.applied + 1 < log.first_index && log.first_index > super::build::FIRST_ENTRY + 1
-        || found.applied > log.last_index
+    if inspection.applied + 1 < log.first_index && log.first_index > super::build::FIRST_ENTRY + 1
+        || inspection.applied > log.last_index
     {
         return Err(OfflineError::State {
             member: member.clone(),
-            what: format!(
+            reason: format!(
                 "it ends at entry {}, but the log has entries {} to {}",
-                found.applied, log.first_index, log.last_index
+                inspection.applied, log.first_index, log.last_index
             ),
         });
     }
@@ -162,18 +162,18 @@ pub(super) fn open_state(config: &Config) -> Result<Tables, OfflineError> {
     if !path.is_dir() {
         return Err(OfflineError::state(member, &"it is missing"));
     }
-    let engine = Engine::open(&path, &ENGINE).map_err(|error| OfflineError::engine(member, &error))?;
+    let engine = Engine::open(&path, &ENGINE_CONFIG).map_err(|error| OfflineError::engine(member, &error))?;
     Tables::open(engine).map_err(|error| OfflineError::engine(member, &error))
 }
 
-fn open_log(config: &Config) -> Result<Found, OfflineError> {
+fn open_log(config: &Config) -> Result<LogSummary, OfflineError> {
     let member = &config.chainfire.member;
     let path = config.service.data_dir.join(LOG_DIR);
-    let found = raft_host::offline::inspect(&path, &LogConfig::default(), Arc::new(DefaultFileSystem), GROUP);
-    let found = found.map_err(|error| OfflineError::log(member, &error))?;
-    found.ok_or_else(|| OfflineError::Log {
+    let log = raft_host::offline::inspect(&path, &LogConfig::default(), Arc::new(DefaultFileSystem), GROUP);
+    let log = log.map_err(|error| OfflineError::log(member, &error))?;
+    log.ok_or_else(|| OfflineError::Log {
         member: member.clone(),
-        what: "there is nothing in it".to_owned(),
+        reason: "there is nothing in it".to_owned(),
     })
 }
 
@@ -194,28 +194,28 @@ pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError
         // There are no other members, or their addresses are invalid, so there is no member to query.
         return Ok(Vec::new());
     };
-    let answers = client.status().await;
-    let lives = answers
+    let statuses = client.status().await;
+    let names = statuses
         .into_iter()
-        .filter(|(_, answer)| answer.as_ref().is_ok_and(|status| status.leader != 0))
+        .filter(|(_, result)| result.as_ref().is_ok_and(|status| status.leader != 0))
         .filter_map(|(endpoint, _)| others.iter().find(|member| member.client == endpoint))
         .map(|member| member.name.clone());
-    Ok(lives.collect())
+    Ok(names.collect())
 }
 
 /// Returns the members that are in the Raft log but not in the configuration, named after their hosts. All
 /// hosts of a cluster use the same client port.
 fn unlisted_members(config: &Config) -> Vec<Member> {
-    let own = &config.chainfire;
+    let settings = &config.chainfire;
     let is_unlisted = |peer: &String| {
-        own.members
+        settings.members
             .iter()
             .all(|member| !urls::overlap(&member.peer, peer))
     };
     let member = |peer: String| {
         let name = urls::endpoints(&peer).next()?.rsplit_once(':')?.0.to_owned();
         Some(Member {
-            client: format!("{name}:{}", own.listen_client.port()),
+            client: format!("{name}:{}", settings.listen_client.port()),
             name,
             peer,
         })

@@ -33,14 +33,14 @@ pub use backup::{BackupError, BackupInfo, Checksum, check_backup};
 pub use error::OfflineError;
 pub use etcd::export;
 pub(crate) use etcd::{Export, RestoredCluster, restored_cluster, stopped_cluster};
-pub use folder::FolderError;
+pub use folder::DataDirError;
 pub(crate) use folder::set_aside;
-pub(crate) use format::{Picture, WriteEnd};
+pub(crate) use format::{StateSnapshot, BackupWriteError};
 pub use inspect::{Condition, Inspection, inspect, others_with_leader};
-pub(crate) use picture::{Maker, take};
-pub use recover::{RecoverOptions, Recovered, recover};
+pub(crate) use picture::{BackupOrigin, capture_snapshot};
+pub use recover::{RecoverOptions, RecoveryReport, recover};
 pub(crate) use restore::replace_with_etcd_database;
-pub use restore::{RestoreOptions, Restored, default_bump, restore, restore_with};
+pub use restore::{RestoreOptions, RestoreReport, default_bump, restore, restore_with};
 
 /// Default amount by which a restore or recovery raises the revision. It is meant to exceed the number of
 /// revisions that the old cluster wrote after the backup.

@@ -3,10 +3,10 @@
 use chainfire_member::state::{error::StorageError, machine::SharedState};
 use raft_host::Membership;
 
-use crate::offline::format::{BackupHeader, BackupMember, Picture};
+use crate::offline::format::{BackupHeader, BackupMember, StateSnapshot};
 
 /// The member and cluster that a backup comes from.
-pub(crate) struct Maker {
+pub(crate) struct BackupOrigin {
     pub(crate) cluster: String,
     pub(crate) cluster_id: u64,
     pub(crate) member: String,
@@ -16,7 +16,7 @@ pub(crate) struct Maker {
 }
 
 /// Captures the state, its revision and its applied index at a single point in time.
-pub(crate) fn take(shared: &SharedState, maker: Maker) -> Result<Picture, StorageError> {
+pub(crate) fn capture_snapshot(shared: &SharedState, origin: BackupOrigin) -> Result<StateSnapshot, StorageError> {
     let store = shared.store();
     // The writer commits while it holds the store's lock. Holding that lock here ensures that the engine
     // snapshot and the store's counters match.
@@ -28,27 +28,27 @@ pub(crate) fn take(shared: &SharedState, maker: Maker) -> Result<Picture, Storag
     drop(store);
     let applied = shared.tables.meta_in(&snapshot)?.map_or(0, |meta| meta.applied);
     let now = hearth_service::clock::since_epoch();
-    let members = maker.members.members.iter().map(|member| BackupMember {
+    let members = origin.members.members.iter().map(|member| BackupMember {
         id: member.id,
         peer: member.address.clone(),
         learner: member.learner,
     });
     let header = BackupHeader {
-        cluster: maker.cluster,
-        cluster_id: maker.cluster_id,
-        member: maker.member,
-        member_id: maker.member_id,
+        cluster: origin.cluster,
+        cluster_id: origin.cluster_id,
+        member: origin.member,
+        member_id: origin.member_id,
         revision,
         compacted,
         applied,
-        term: maker.term,
+        term: origin.term,
         members: members.collect(),
         release: hearth_service::version().to_owned(),
         keys: keys as u64,
         leases: leases as u64,
         created_s: now.as_secs(),
     };
-    Ok(Picture {
+    Ok(StateSnapshot {
         header,
         snapshot,
         keyspaces: shared.tables.all().to_vec(),

@@ -18,14 +18,14 @@ use raft_host::{DefaultFileSystem, GroupConfig, HostConfig};
 use serde::Serialize;
 
 use crate::offline::{
-    build::{self, Build},
+    build::{self, DataDirBuilder},
     error::OfflineError,
-    folder::{self, Mark},
+    folder::{self, Marker},
     inspect::{Condition, Inspection, inspect, open_state},
 };
 
 /// Temporary subdirectory of the staging directory that holds a copy of the survivor's log.
-const OLD_LOG: &str = "old-log";
+const OLD_LOG_DIR: &str = "old-log";
 
 /// Options for [`recover`].
 #[derive(Clone, Debug)]
@@ -44,11 +44,12 @@ pub struct RecoverOptions {
 
 /// The result of a recovery.
 #[derive(Clone, Debug, Serialize)]
-pub struct Recovered {
+pub struct RecoveryReport {
     /// The member whose data was used. `None` if an interrupted run was finished.
     pub survivor: Option<String>,
     /// The state of each data directory before the recovery. Empty if an interrupted run was finished.
-    pub found: Vec<Inspection>,
+    #[serde(rename = "found")]
+pub inspections: Vec<Inspection>,
     /// Members of the new cluster.
     pub members: Vec<String>,
     /// Configured members that are not in the new cluster. Wipe their data directories, then add them with
@@ -63,7 +64,8 @@ pub struct Recovered {
     /// Number of entries that were in the survivor's log but not yet applied to its state.
     pub replayed: u64,
     /// The directories that keep the old data.
-    pub kept: Vec<PathBuf>,
+    #[serde(rename = "kept")]
+pub old_data_dirs: Vec<PathBuf>,
     /// Whether this run finished an interrupted one.
     pub resumed: bool,
 }
@@ -72,48 +74,48 @@ pub struct Recovered {
 ///
 /// All staging directories are complete before the first is swapped in. After a crash, the next run therefore
 /// either starts over from the untouched old data or only finishes the swaps.
-pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<Recovered, OfflineError> {
-    build::check(configs)?;
-    if let Some(incarnation) = interrupted(configs)? {
+pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryReport, OfflineError> {
+    build::check_configs(configs)?;
+    if let Some(incarnation) = interrupted_incarnation(configs)? {
         return finish(configs, &incarnation, options, true);
     }
     for config in configs {
-        folder::forget_mark(&config.service.data_dir)?;
+        folder::remove_marker(&config.service.data_dir)?;
     }
-    let found: Vec<Inspection> = configs.iter().map(inspect).collect();
-    let survivor = choose(configs, &found, options)?;
+    let inspections: Vec<Inspection> = configs.iter().map(inspect).collect();
+    let survivor = choose_survivor(configs, &inspections, options)?;
     // Keep the states open, and thereby locked, until the end, so that no member starts on a directory that
     // is being replaced.
-    let old = open_state(survivor)?;
+    let survivor_state = open_state(survivor)?;
     let others: Vec<&Config> = configs
         .iter()
         .filter(|config| config.chainfire.member != survivor.chainfire.member)
         .collect();
-    let _held = hold(&others)?;
+    let _other_states = lock_states(&others)?;
     let names: Vec<String> = configs
         .iter()
         .map(|config| config.chainfire.member.clone())
         .collect();
-    let first = Build::begin(survivor)?;
-    first.copy_of(&old)?;
-    let replayed = replay(survivor, &first)?;
-    let revision = first.rebase(options.bump)?;
-    first.begin_log(&options.incarnation, &names)?;
+    let survivor_build = DataDirBuilder::begin(survivor)?;
+    survivor_build.copy_from(&survivor_state)?;
+    let replayed = replay(survivor, &survivor_build)?;
+    let revision = survivor_build.rebase(options.bump)?;
+    survivor_build.begin_log(&options.incarnation, &names)?;
     let mut builds = Vec::new();
     for other in others {
-        let build = Build::begin(other)?;
-        build.copy_of(&first.tables)?;
+        let build = DataDirBuilder::begin(other)?;
+        build.copy_from(&survivor_build.tables)?;
         build.begin_log(&options.incarnation, &names)?;
         builds.push(build);
     }
-    builds.push(first);
+    builds.push(survivor_build);
     for build in builds {
         build.complete(&options.incarnation)?;
     }
     let recovered = finish(configs, &options.incarnation, options, false)?;
-    Ok(Recovered {
+    Ok(RecoveryReport {
         survivor: Some(survivor.chainfire.member.clone()),
-        found,
+        inspections,
         revision,
         replayed,
         ..recovered
@@ -122,21 +124,21 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<Recovered
 
 /// Returns the incarnation of an earlier run that completed all staging directories but was interrupted while
 /// swapping them in.
-fn interrupted(configs: &[Config]) -> Result<Option<String>, OfflineError> {
+fn interrupted_incarnation(configs: &[Config]) -> Result<Option<String>, OfflineError> {
     let mut token = None;
     for config in configs {
-        if let Mark::Complete(found) = folder::mark(&folder::beside(&config.service.data_dir))? {
-            token = Some(found);
+        if let Marker::Complete(recorded) = folder::read_marker(&folder::staging_path(&config.service.data_dir))? {
+            token = Some(recorded);
         }
-        if let Mark::Complete(found) = folder::mark(&config.service.data_dir)? {
-            token = Some(found);
+        if let Marker::Complete(recorded) = folder::read_marker(&config.service.data_dir)? {
+            token = Some(recorded);
         }
     }
     let Some(token) = token else { return Ok(None) };
     for config in configs {
         let dir = &config.service.data_dir;
-        let waits = folder::mark(&folder::beside(dir))? == Mark::Complete(token.clone());
-        if !waits && !incarnation::read(dir).is_ok_and(|found| found == token) {
+        let is_staged = folder::read_marker(&folder::staging_path(dir))? == Marker::Complete(token.clone());
+        if !is_staged && !incarnation::read(dir).is_ok_and(|recorded| recorded == token) {
             return Ok(None);
         }
     }
@@ -149,18 +151,18 @@ fn finish(
     incarnation: &str,
     options: &RecoverOptions,
     resumed: bool,
-) -> Result<Recovered, OfflineError> {
-    let mut kept = Vec::new();
+) -> Result<RecoveryReport, OfflineError> {
+    let mut old_data_dirs = Vec::new();
     for config in configs {
-        kept.extend(folder::put_in_place(&config.service.data_dir, &options.stamp)?);
+        old_data_dirs.extend(folder::swap_in(&config.service.data_dir, &options.stamp)?);
     }
     let members: Vec<String> = configs
         .iter()
         .map(|config| config.chainfire.member.clone())
         .collect();
     let first = configs.first().map(|config| &config.chainfire);
-    let listed = first.into_iter().flat_map(|first| &first.members);
-    let listed = listed.map(|member| member.name.clone());
+    let configured = first.into_iter().flat_map(|first| &first.members);
+    let configured = configured.map(|member| member.name.clone());
     let revision = match configs.first() {
         Some(config) if resumed => open_state(config)?
             .meta()
@@ -168,30 +170,30 @@ fn finish(
             .map_or(0, |meta| meta.revision),
         _ => 0,
     };
-    Ok(Recovered {
+    Ok(RecoveryReport {
         survivor: None,
-        found: Vec::new(),
-        missing: listed.filter(|name| !members.contains(name)).collect(),
+        inspections: Vec::new(),
+        missing: configured.filter(|name| !members.contains(name)).collect(),
         members,
         incarnation: incarnation.to_owned(),
         cluster_id: first.map_or(0, |first| {
-            incarnation::applied_to(first, incarnation).cluster_id()
+            incarnation::apply_to_config(first, incarnation).cluster_id()
         }),
         revision,
         replayed: 0,
-        kept,
+        old_data_dirs,
         resumed,
     })
 }
 
 /// Chooses the member whose data is recovered. Fails if any member is running, or if a majority is intact and
 /// `force` is not set.
-pub(super) fn choose<'a>(
+pub(super) fn choose_survivor<'a>(
     configs: &'a [Config],
-    found: &[Inspection],
+    inspections: &[Inspection],
     options: &RecoverOptions,
 ) -> Result<&'a Config, OfflineError> {
-    if let Some(running) = found
+    if let Some(running) = inspections
         .iter()
         .find(|inspection| inspection.condition == Condition::Running)
     {
@@ -199,27 +201,27 @@ pub(super) fn choose<'a>(
             member: running.member.clone(),
         });
     }
-    let sound = found
+    let intact = inspections
         .iter()
         .filter(|inspection| inspection.condition == Condition::Sound);
     // The configuration does not list members that joined later, so also use the membership in each log.
-    let listed = configs.first().map_or(0, |config| config.chainfire.members.len());
-    let members = sound
+    let configured = configs.first().map_or(0, |config| config.chainfire.members.len());
+    let members = intact
         .clone()
         .map(|inspection| inspection.members.len())
-        .fold(listed, usize::max);
-    if sound.clone().count() > members / 2 && !options.force {
-        return Err(OfflineError::MajorityLeft {
-            sound: sound.count(),
+        .fold(configured, usize::max);
+    if intact.clone().count() > members / 2 && !options.force {
+        return Err(OfflineError::MajorityIntact {
+            intact: intact.count(),
             members,
         });
     }
     let best = match &options.survivor {
-        Some(name) if !found.iter().any(|inspection| inspection.member == *name) => {
+        Some(name) if !inspections.iter().any(|inspection| inspection.member == *name) => {
             return Err(OfflineError::UnknownMember(name.clone()));
         }
-        Some(name) => sound.clone().find(|inspection| inspection.member == *name),
-        None => sound.clone().max_by_key(|inspection| inspection.rank()),
+        Some(name) => intact.clone().find(|inspection| inspection.member == *name),
+        None => intact.clone().max_by_key(|inspection| inspection.rank()),
     };
     best.and_then(|best| {
         configs
@@ -227,15 +229,15 @@ pub(super) fn choose<'a>(
             .find(|config| config.chainfire.member == best.member)
     })
     .ok_or_else(|| OfflineError::NoSurvivor {
-        found: found
+        details: inspections
             .iter()
             .map(|inspection| {
-                let why = inspection
+                let reason = inspection
                     .problem
                     .clone()
                     .unwrap_or_else(|| format!("{:?}", inspection.condition));
                 format!(
-                    "  {}: {}: {why}",
+                    "  {}: {}: {reason}",
                     inspection.member,
                     inspection.data_dir.display()
                 )
@@ -247,35 +249,35 @@ pub(super) fn choose<'a>(
 
 /// Opens, and thereby locks, the states of the members that are about to be replaced. Unusable states are
 /// skipped, but a running member is an error.
-fn hold(others: &[&Config]) -> Result<Vec<Tables>, OfflineError> {
-    let mut held = Vec::new();
+fn lock_states(others: &[&Config]) -> Result<Vec<Tables>, OfflineError> {
+    let mut states = Vec::new();
     for other in others {
         match open_state(other) {
-            Ok(tables) => held.push(tables),
+            Ok(tables) => states.push(tables),
             Err(error @ OfflineError::Running { .. }) => return Err(error),
             // A damaged or missing state is expected during a recovery.
             Err(_) => {}
         }
     }
-    Ok(held)
+    Ok(states)
 }
 
 /// Applies the survivor's entire log to the copy of its state. Returns the number of entries applied.
-fn replay(survivor: &Config, build: &Build<'_>) -> Result<u64, OfflineError> {
+fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineError> {
     let member = &survivor.chainfire.member;
     let dir = &survivor.service.data_dir;
-    let copy = build.part.join(OLD_LOG);
+    let copy = build.staging_dir.join(OLD_LOG_DIR);
     folder::copy(&dir.join(LOG_DIR), &copy)?;
-    let life = incarnation::read(dir).map_err(|error| OfflineError::state(member, &error))?;
-    let machine = build.machine()?;
-    let before = raft_host::StateMachine::applied_index(&machine);
+    let old_incarnation = incarnation::read(dir).map_err(|error| OfflineError::state(member, &error))?;
+    let machine = build.open_state_machine()?;
+    let applied_before = raft_host::StateMachine::applied_index(&machine);
     let member_file = MemberFile::read(dir).map_err(|error| OfflineError::state(member, &error))?;
-    let own = member_file.map_or_else(
-        || incarnation::applied_to(&survivor.chainfire, &life).node_id(member),
+    let own_id = member_file.map_or_else(
+        || incarnation::apply_to_config(&survivor.chainfire, &old_incarnation).node_id(member),
         |file| file.id,
     );
     let host = HostConfig {
-        node: own,
+        node: own_id,
         log_dir: copy.clone(),
         ..HostConfig::default()
     };
@@ -284,13 +286,13 @@ fn replay(survivor: &Config, build: &Build<'_>) -> Result<u64, OfflineError> {
         initial: Vec::new(),
         machine: Box::new(machine),
     };
-    let settled = raft_host::offline::settle(&host, Arc::new(DefaultFileSystem), group);
+    let settled = raft_host::offline::force_apply(&host, Arc::new(DefaultFileSystem), group);
     let settled = settled.map_err(|error| OfflineError::Log {
         member: member.clone(),
-        what: error.to_string(),
+        reason: error.to_string(),
     })?;
-    fs::remove_dir_all(&copy).map_err(folder::failed("remove", &copy))?;
+    fs::remove_dir_all(&copy).map_err(folder::io_error("remove", &copy))?;
     Ok(settled
         .last_index
-        .saturating_sub(before.max(settled.first_index - 1)))
+        .saturating_sub(applied_before.max(settled.first_index - 1)))
 }

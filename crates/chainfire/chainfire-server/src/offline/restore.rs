@@ -8,10 +8,10 @@ use sha2::{Digest, Sha256};
 
 use crate::offline::{
     backup::{BackupInfo, Checksum, check_with, read_backup},
-    build::{self, Build},
+    build::{self, DataDirBuilder},
     error::OfflineError,
     etcd,
-    folder::{self, Mark},
+    folder::{self, Marker},
 };
 
 /// Maximum length of [`RestoreOptions::token`].
@@ -29,7 +29,7 @@ pub struct RestoreOptions {
 
 /// The result of a restore.
 #[derive(Clone, Debug, Serialize)]
-pub struct Restored {
+pub struct RestoreReport {
     pub backup: BackupInfo,
     /// The new cluster's incarnation.
     pub incarnation: String,
@@ -40,7 +40,8 @@ pub struct Restored {
     /// The members whose data directories this run created.
     pub members: Vec<String>,
     /// The members that an earlier, identical command restored. They are left unchanged.
-    pub already: Vec<String>,
+    #[serde(rename = "already")]
+pub already_restored: Vec<String>,
     /// The members that still need a data directory. Repeat the same command with their configuration.
     pub missing: Vec<String>,
 }
@@ -58,7 +59,7 @@ pub fn default_bump(file: &Path) -> u32 {
 ///
 /// The new cluster consists of all members in the configured member list. To restore those that are not in
 /// `configs`, make the same call on their hosts with the same file and options.
-pub fn restore(file: &Path, configs: &[Config], options: &RestoreOptions) -> Result<Restored, OfflineError> {
+pub fn restore(file: &Path, configs: &[Config], options: &RestoreOptions) -> Result<RestoreReport, OfflineError> {
     restore_with(file, configs, options, Checksum::Verify)
 }
 
@@ -68,25 +69,25 @@ pub fn restore_with(
     configs: &[Config],
     options: &RestoreOptions,
     checksum: Checksum,
-) -> Result<Restored, OfflineError> {
-    build::check(configs)?;
+) -> Result<RestoreReport, OfflineError> {
+    build::check_configs(configs)?;
     let info = check_with(file, checksum)?;
     let first = configs.first().map(|config| &config.chainfire);
-    let all: Vec<String> = first
+    let member_names: Vec<String> = first
         .map(|first| first.members.iter().map(|member| member.name.clone()).collect())
         .unwrap_or_default();
     let incarnation = incarnation_of(&info, options, configs)?;
     for config in configs {
         let dir = &config.service.data_dir;
-        match folder::mark(&folder::beside(dir))? {
-            Mark::Complete(token) if token != incarnation => {
+        match folder::read_marker(&folder::staging_path(dir))? {
+            Marker::Complete(token) if token != incarnation => {
                 return Err(OfflineError::Interrupted {
-                    path: folder::beside(dir),
+                    path: folder::staging_path(dir),
                 });
             }
             _ => {}
         }
-        if !is_ours(config, &incarnation) && !folder::is_empty(dir)? {
+        if !is_already_restored(config, &incarnation) && !folder::is_empty(dir)? {
             return Err(OfflineError::NotEmpty {
                 member: config.chainfire.member.clone(),
                 path: dir.clone(),
@@ -94,33 +95,33 @@ pub fn restore_with(
         }
     }
     let mut members = Vec::new();
-    let mut already = Vec::new();
+    let mut already_restored = Vec::new();
     for config in configs {
         let member = config.chainfire.member.clone();
-        if is_ours(config, &incarnation) {
-            already.push(member);
+        if is_already_restored(config, &incarnation) {
+            already_restored.push(member);
             continue;
         }
         members.push(member);
-        let part = folder::beside(&config.service.data_dir);
-        if folder::mark(&part)? != Mark::Complete(incarnation.clone()) {
-            build_one(file, config, &all, &incarnation, options.bump)?;
+        let staging = folder::staging_path(&config.service.data_dir);
+        if folder::read_marker(&staging)? != Marker::Complete(incarnation.clone()) {
+            build_data_dir(file, config, &member_names, &incarnation, options.bump)?;
         }
     }
     for config in configs {
-        folder::put_in_place(&config.service.data_dir, "restore")?;
+        folder::swap_in(&config.service.data_dir, "restore")?;
     }
-    let here = |name: &String| members.contains(name) || already.contains(name);
-    Ok(Restored {
+    let is_restored = |name: &String| members.contains(name) || already_restored.contains(name);
+    Ok(RestoreReport {
         cluster_id: first.map_or(0, |first| {
-            incarnation::applied_to(first, &incarnation).cluster_id()
+            incarnation::apply_to_config(first, &incarnation).cluster_id()
         }),
-        missing: all.into_iter().filter(|name| !here(name)).collect(),
+        missing: member_names.into_iter().filter(|name| !is_restored(name)).collect(),
         revision: info.revision.saturating_add(i64::from(options.bump)),
         backup: info,
         incarnation,
         members,
-        already,
+        already_restored,
     })
 }
 
@@ -133,7 +134,7 @@ pub(crate) fn replace_with_etcd_database(
 ) -> Result<Option<PathBuf>, OfflineError> {
     let dir = &config.service.data_dir;
     let configs = std::slice::from_ref(config);
-    build::check(configs)?;
+    build::check_configs(configs)?;
     let info = BackupInfo {
         sha256: etcd::content_digest(database)?,
         ..check_with(database, Checksum::Skip)?
@@ -144,41 +145,41 @@ pub(crate) fn replace_with_etcd_database(
     };
     // After an interrupted exchange, the previous data is in the staging directory, which the build would
     // delete. Finish that exchange first.
-    if folder::mark(dir)? != Mark::None {
-        folder::put_in_place(dir, "restore")?;
+    if folder::read_marker(dir)? != Marker::None {
+        folder::swap_in(dir, "restore")?;
     }
     let names = Vec::from_iter(config.chainfire.members.iter().map(|member| member.name.clone()));
-    build_one(
+    build_data_dir(
         database,
         config,
         &names,
         &incarnation_of(&info, &options, configs)?,
         0,
     )?;
-    Ok(folder::put_in_place(dir, "restore")?)
+    Ok(folder::swap_in(dir, "restore")?)
 }
 
-fn build_one(
+fn build_data_dir(
     file: &Path,
     config: &Config,
-    all: &[String],
+    member_names: &[String],
     incarnation: &str,
     bump: u32,
 ) -> Result<(), OfflineError> {
-    let build = Build::begin(config)?;
+    let build = DataDirBuilder::begin(config)?;
     if etcd::is_snapshot(file) {
         etcd::import(file, &build.tables)?;
     } else {
-        read_backup(file, |exported| build.tables.fill(exported))?;
+        read_backup(file, |exported| build.tables.import_pairs(exported))?;
     }
     build.rebase(bump)?;
-    build.begin_log(incarnation, all)?;
+    build.begin_log(incarnation, member_names)?;
     build.complete(incarnation)
 }
 
 /// Whether the member's data directory was created by an earlier run of the same restore.
-fn is_ours(config: &Config, incarnation: &str) -> bool {
-    incarnation::read(&config.service.data_dir).is_ok_and(|found| found == incarnation)
+fn is_already_restored(config: &Config, incarnation: &str) -> bool {
+    incarnation::read(&config.service.data_dir).is_ok_and(|stored| stored == incarnation)
 }
 
 /// Derives the new incarnation from the backup's digest, the bump and the member list.

@@ -17,7 +17,7 @@ use hearth_service::format::Format;
 
 use super::{
     StandaloneError,
-    error::failed,
+    error::io_error,
     etcd_data::{self, EtcdData},
     settings::Settings,
     short_digest,
@@ -30,8 +30,8 @@ pub(super) const MEMBER: &str = "member";
 
 /// Creates a directory that only its owner can read, if it is missing.
 pub(super) fn create(path: &Path) -> Result<(), StandaloneError> {
-    let created = durable::create_dir_all(path, durable::PRIVATE_DIR);
-    created.map_err(failed(format!("create the data directory `{}`", path.display())))
+    let created = durable::create_dir_all(path, durable::PRIVATE_DIR_MODE);
+    created.map_err(io_error(format!("create the data directory `{}`", path.display())))
 }
 
 /// Rejects a data directory that belongs to a member of a Hearth cluster or was written by a newer build.
@@ -119,7 +119,7 @@ pub(super) async fn prepare(
     } else if settings.force_new_cluster {
         force_new_cluster(config)?;
     }
-    etcd_data::remember(settings)
+    etcd_data::record_fingerprint(settings)
 }
 
 /// Creates the data directory and, for a member of a new cluster, writes its incarnation.
@@ -129,21 +129,21 @@ fn initialize(settings: &Settings, config: &Config) -> Result<(), StandaloneErro
     let path = directory.join(incarnation::FILE);
     if config.chainfire.initial_cluster_state == InitialState::Existing {
         // A failed attempt may have left the incarnation of another cluster.
-        return durable::remove_file(&path).map_err(failed(format!("remove `{}`", path.display())));
+        return durable::remove_file(&path).map_err(io_error(format!("remove `{}`", path.display())));
     }
     let members = config.chainfire.members.iter();
     let members: Vec<_> = members
         .map(|member| format!("{}={}", member.name, member.peer))
         .collect();
-    let life = short_digest(&format!("{} {}", settings.cluster_token, members.join(" ")));
-    durable::write(&path, life.as_bytes(), 0o600).map_err(failed(format!("write `{}`", path.display())))
+    let incarnation_name = short_digest(&format!("{} {}", settings.cluster_token, members.join(" ")));
+    durable::write(&path, incarnation_name.as_bytes(), 0o600).map_err(io_error(format!("write `{}`", path.display())))
 }
 
 /// Turns this member into a single-member cluster, keeping everything in its log. This runs before anything
 /// is served, so it may block.
 fn force_new_cluster(config: &Config) -> Result<(), StandaloneError> {
-    let found = offline::inspect(config);
-    if found.members.len() == 1 && !found.interrupted {
+    let inspection = offline::inspect(config);
+    if inspection.members.len() == 1 && !inspection.interrupted {
         tracing::warn!(
             "--force-new-cluster changes nothing in a cluster of one member; remove it before adding members"
         );
@@ -157,6 +157,6 @@ fn force_new_cluster(config: &Config) -> Result<(), StandaloneError> {
         stamp: "force-new-cluster".to_owned(),
     };
     let recovered = offline::recover(std::slice::from_ref(config), &options)?;
-    tracing::warn!(revision = recovered.revision, old_data = ?recovered.kept, "this member is now a new cluster; remove --force-new-cluster");
+    tracing::warn!(revision = recovered.revision, old_data = ?recovered.old_data_dirs, "this member is now a new cluster; remove --force-new-cluster");
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::{io, path::PathBuf};
 
 use hearth_service::{external_tls::ExternalTlsError, format::VersionError, tasks::TaskFailure};
 
-use crate::{ConfigProblem, ServerError, offline::OfflineError};
+use crate::{ChainfireConfigError, ServerError, offline::OfflineError};
 
 /// An error from starting or running a standalone member, or from one of its commands.
 #[derive(Debug, thiserror::Error)]
@@ -14,7 +14,7 @@ pub enum StandaloneError {
     Invalid(String),
     /// The settings contradict each other.
     #[error(transparent)]
-    Config(#[from] ConfigProblem),
+    Config(#[from] ChainfireConfigError),
     /// A certificate, key or revocation list cannot be used.
     #[error(transparent)]
     Tls(#[from] ExternalTlsError),
@@ -64,6 +64,6 @@ pub enum StandaloneError {
 }
 
 /// Returns a closure for `map_err` that adds the failed action to an I/O error.
-pub(super) fn failed(action: String) -> impl FnOnce(io::Error) -> StandaloneError {
+pub(super) fn io_error(action: String) -> impl FnOnce(io::Error) -> StandaloneError {
     move |source| StandaloneError::Io { action, source }
 }

@@ -25,17 +25,17 @@ use chainfire_member::{
 use hearth_disk::durable;
 use sha2::{Digest, Sha256};
 
-use super::{StandaloneError, data_dir::MEMBER, error::failed, settings::Settings};
+use super::{StandaloneError, data_dir::MEMBER, error::io_error, settings::Settings};
 use crate::offline::{self, Checksum, OfflineError, RestoredCluster};
 
-const PENDING: &str = "member.restored";
+const PENDING_IMPORT_DIR: &str = "member.restored";
 const DATABASE: &str = "snap/db";
 /// File in Chainfire's directory that holds the fingerprint of etcd's database at the last start. Earlier
 /// releases did not write it.
-const LAST_SEEN: &str = "etcd-member";
+const FINGERPRINT_FILE: &str = "etcd-member";
 /// A copy of the fingerprint outside Chainfire's directory. If that directory is lost, this file prevents
 /// etcd's outdated data from being imported again.
-const MIGRATED: &str = "member.migrated";
+const MIGRATED_FILE: &str = "member.migrated";
 /// Covers bbolt's two meta pages, which every transaction changes.
 const FINGERPRINT_BYTES: u64 = 128 << 10;
 
@@ -52,8 +52,8 @@ pub(super) enum EtcdData {
 }
 
 fn wal_dir(settings: &Settings, directory: &Path) -> PathBuf {
-    let own = directory.join("wal");
-    settings.wal_dir.clone().filter(|_| !own.exists()).unwrap_or(own)
+    let default_dir = directory.join("wal");
+    settings.wal_dir.clone().filter(|_| !default_dir.exists()).unwrap_or(default_dir)
 }
 
 fn restored_cluster(
@@ -64,7 +64,7 @@ fn restored_cluster(
         return Ok(None);
     }
     let wal = wal_dir(settings, directory);
-    offline::restored_cluster(&wal).map_err(failed(format!("read the WAL in `{}`", wal.display())))
+    offline::restored_cluster(&wal).map_err(io_error(format!("read the WAL in `{}`", wal.display())))
 }
 
 /// Hashes the start of etcd's database. Returns an empty string if there is no database.
@@ -74,7 +74,7 @@ fn fingerprint(member: &Path) -> Result<String, StandaloneError> {
     match File::open(&path).and_then(|file| io::copy(&mut file.take(FINGERPRINT_BYTES), &mut digest)) {
         Ok(_) => Ok(hex::encode(digest.finalize())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(error) => Err(failed(format!("read `{}`", path.display()))(error)),
+        Err(error) => Err(io_error(format!("read `{}`", path.display()))(error)),
     }
 }
 
@@ -86,20 +86,20 @@ fn modified(path: &Path) -> Option<SystemTime> {
 /// own.
 pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, StandaloneError> {
     let member = settings.data_dir.join(MEMBER);
-    let own = &settings.config.service.data_dir;
-    let found = fingerprint(&member)?;
+    let chainfire_dir = &settings.config.service.data_dir;
+    let current = fingerprint(&member)?;
     let is_restored = restored_cluster(settings, &member)?.is_some();
     // Copying changes file times, so they are never used as the reason for an import.
-    let predates_migration = modified(&member.join(DATABASE)) <= modified(&own.join(incarnation::FILE));
-    let was_migrated = fs::read_to_string(settings.data_dir.join(MIGRATED)).is_ok_and(|seen| seen == found);
-    match fs::read_to_string(own.join(LAST_SEEN)).ok() {
-        _ if found.is_empty() && settings.data_dir.join(PENDING).exists() => Ok(EtcdData::Restored),
-        _ if found.is_empty() && (has_data || !member.exists()) => Ok(EtcdData::Absent),
+    let predates_migration = modified(&member.join(DATABASE)) <= modified(&chainfire_dir.join(incarnation::FILE));
+    let was_migrated = fs::read_to_string(settings.data_dir.join(MIGRATED_FILE)).is_ok_and(|recorded| recorded == current);
+    match fs::read_to_string(chainfire_dir.join(FINGERPRINT_FILE)).ok() {
+        _ if current.is_empty() && settings.data_dir.join(PENDING_IMPORT_DIR).exists() => Ok(EtcdData::Restored),
+        _ if current.is_empty() && (has_data || !member.exists()) => Ok(EtcdData::Absent),
         // Startup always moves a restored directory away, so this one was created since the last start.
-        seen if is_restored && (seen.is_some() || !has_data) => Ok(EtcdData::Restored),
-        _ if !has_data && was_migrated => Err(StandaloneError::Missing(own.clone())),
+        recorded if is_restored && (recorded.is_some() || !has_data) => Ok(EtcdData::Restored),
+        _ if !has_data && was_migrated => Err(StandaloneError::Missing(chainfire_dir.clone())),
         _ if !has_data => Ok(EtcdData::Used),
-        Some(seen) if seen == found => Ok(EtcdData::Superseded),
+        Some(recorded) if recorded == current => Ok(EtcdData::Superseded),
         None if !is_restored || predates_migration => Ok(EtcdData::Superseded),
         _ => Err(StandaloneError::NewerEtcdData(settings.data_dir.clone())),
     }
@@ -107,24 +107,24 @@ pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, S
 
 /// Records the fingerprint of etcd's database, so that the next start can detect a new or changed `member`
 /// directory.
-pub(super) fn remember(settings: &Settings) -> Result<(), StandaloneError> {
+pub(super) fn record_fingerprint(settings: &Settings) -> Result<(), StandaloneError> {
     let member = settings.data_dir.join(MEMBER);
     if restored_cluster(settings, &member)?.is_some() {
-        let kept = offline::set_aside(&member, "migration").map_err(OfflineError::from)?;
+        let moved_to = offline::set_aside(&member, "migration").map_err(OfflineError::from)?;
         tracing::warn!(
-            "kept" = ?kept,
+            "kept" = ?moved_to,
             "moved aside a restore from before the migration; to import it, rename it to `member` and restart"
         );
     }
-    let found = fingerprint(&member)?;
-    let migrated = (!found.is_empty()).then(|| settings.data_dir.join(MIGRATED));
+    let current = fingerprint(&member)?;
+    let migrated = (!current.is_empty()).then(|| settings.data_dir.join(MIGRATED_FILE));
     for path in migrated
         .into_iter()
-        .chain([settings.config.service.data_dir.join(LAST_SEEN)])
+        .chain([settings.config.service.data_dir.join(FINGERPRINT_FILE)])
     {
-        if !fs::read_to_string(&path).is_ok_and(|seen| seen == found) {
-            durable::write(&path, found.as_bytes(), 0o600)
-                .map_err(failed(format!("write `{}`", path.display())))?;
+        if !fs::read_to_string(&path).is_ok_and(|recorded| recorded == current) {
+            durable::write(&path, current.as_bytes(), 0o600)
+                .map_err(io_error(format!("write `{}`", path.display())))?;
         }
     }
     Ok(())
@@ -164,23 +164,23 @@ pub(super) async fn migrate(
 /// both kept.
 pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
     let member = settings.data_dir.join(MEMBER);
-    let pending = settings.data_dir.join(PENDING);
-    let retire = || offline::set_aside(&pending, "import").map_err(OfflineError::from);
+    let pending = settings.data_dir.join(PENDING_IMPORT_DIR);
+    let set_pending_aside = || offline::set_aside(&pending, "import").map_err(OfflineError::from);
     if let Some(cluster) = restored_cluster(settings, &member)? {
         // Validate before the rename, so that a directory that cannot be imported stays where the user put
         // it.
         with_members(config, &cluster)?;
         offline::check_with(&member.join(DATABASE), Checksum::Skip).map_err(OfflineError::from)?;
         if pending.exists() {
-            retire()?;
+            set_pending_aside()?;
         }
-        durable::rename(&member, &pending).map_err(failed(format!("rename `{}`", member.display())))?;
+        durable::rename(&member, &pending).map_err(io_error(format!("rename `{}`", member.display())))?;
     }
     let cluster = restored_cluster(settings, &pending)?
         .ok_or_else(|| StandaloneError::EtcdData(pending.clone(), "it is not a fresh restore".to_owned()))?;
     let config = with_members(config, &cluster)?;
     let previous = offline::replace_with_etcd_database(&pending.join(DATABASE), &config, cluster.id)?;
-    let source = retire()?;
+    let source = set_pending_aside()?;
     tracing::warn!(
         ?source,
         ?previous,
@@ -194,12 +194,12 @@ pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), Standal
 /// restored without any flags.
 fn with_members(config: &Config, cluster: &RestoredCluster) -> Result<Config, StandaloneError> {
     let mut config = config.clone();
-    let own = &mut config.chainfire;
+    let chainfire = &mut config.chainfire;
     if cluster.members.len() == 1 {
-        own.members.retain(|member| member.name == own.member);
+        chainfire.members.retain(|member| member.name == chainfire.member);
         return Ok(config);
     }
-    own.members.clear();
+    chainfire.members.clear();
     for member in &cluster.members {
         let name = member.name.clone();
         let peer = urls::address(&member.peer_urls).map_err(|_| {
@@ -208,14 +208,14 @@ fn with_members(config: &Config, cluster: &RestoredCluster) -> Result<Config, St
             ))
         })?;
         if member.id == cluster.own_id {
-            own.member.clone_from(&name);
+            chainfire.member.clone_from(&name);
         }
-        own.members.push(Member {
+        chainfire.members.push(Member {
             name,
             client: String::new(),
             peer,
         });
     }
-    own.members.sort_by(|a, b| a.name.cmp(&b.name));
+    chainfire.members.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(config)
 }

@@ -20,20 +20,20 @@ fn write(path: &Path, contents: &str) {
 }
 
 #[test]
-fn etcds_data_is_imported_once_and_the_markers_of_that_survive_a_power_cut() {
+fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
     let Some(scenario) = test_env::power_cut::begin() else {
         return;
     };
     let settings = settings(&scenario.dir().join("data"));
-    let own = &settings.config.service.data_dir;
-    data_dir::create(own).unwrap();
+    let chainfire_dir = &settings.config.service.data_dir;
+    data_dir::create(chainfire_dir).unwrap();
     scenario.acknowledge("create the directory");
 
     let database = settings.data_dir.join("member/snap/db");
     write(&database, "etcd's data");
     scenario.assume_durable();
     assert_eq!(etcd_data::inspect(&settings, false).unwrap(), EtcdData::Used);
-    etcd_data::remember(&settings).unwrap();
+    etcd_data::record_fingerprint(&settings).unwrap();
     scenario.acknowledge("remember the import");
 
     assert_eq!(etcd_data::inspect(&settings, true).unwrap(), EtcdData::Superseded);
@@ -61,16 +61,16 @@ fn traces_of_earlier_data_prevent_an_empty_start() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let settings = settings(dir.path());
-        let own = settings.config.service.data_dir.to_str().unwrap();
+        let chainfire_dir = settings.config.service.data_dir.to_str().unwrap();
         for file in files {
-            write(&dir.path().join(file.replace("OWN", own)), "data");
+            write(&dir.path().join(file.replace("OWN", chainfire_dir)), "data");
         }
-        let refusal = data_dir::member_config(&settings, FORMAT).err();
-        let is_about_data = matches!(
-            refusal,
+        let error = data_dir::member_config(&settings, FORMAT).err();
+        let is_data_error = matches!(
+            error,
             Some(StandaloneError::Missing(_) | StandaloneError::HearthData(_))
         );
-        assert_eq!(refusal.is_some(), is_refused, "{files:?}: {refusal:?}");
-        assert_eq!(is_about_data, is_refused, "{files:?}: {refusal:?}");
+        assert_eq!(error.is_some(), is_refused, "{files:?}: {error:?}");
+        assert_eq!(is_data_error, is_refused, "{files:?}: {error:?}");
     }
 }

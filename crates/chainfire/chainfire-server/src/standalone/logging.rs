@@ -62,17 +62,17 @@ impl Logging {
                 Err(error) => failures.push((output, error)),
             }
         }
-        let all = writers
+        let combined = writers
             .into_iter()
-            .reduce(|all, next| BoxMakeWriter::new(all.and(next)));
+            .reduce(|combined, next| BoxMakeWriter::new(combined.and(next)));
         let subscriber = tracing_subscriber::fmt()
             .with_env_filter(EnvFilter::new(filter))
-            .with_writer(all.unwrap_or_else(|| BoxMakeWriter::new(io::stderr)))
+            .with_writer(combined.unwrap_or_else(|| BoxMakeWriter::new(io::stderr)))
             .with_ansi(false)
             // Reporting a failed log write would panic if standard error is on the same full disk.
             .log_internal_errors(false);
         let _installed = if self.is_json {
-            subscriber.event_format(Zap).try_init()
+            subscriber.event_format(ZapFormatter).try_init()
         } else {
             subscriber.try_init()
         };
@@ -94,21 +94,21 @@ fn open(output: &str) -> io::Result<BoxMakeWriter> {
 }
 
 /// Formats events as JSON lines in the format of zap, etcd's logging library.
-struct Zap;
+struct ZapFormatter;
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'static> FormatEvent<S, N>
-    for Zap
+    for ZapFormatter
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let origin = event.metadata();
+        let metadata = event.metadata();
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let level = origin.level().as_str().to_lowercase();
+        let level = metadata.level().as_str().to_lowercase();
         let ts = humantime::format_rfc3339_micros(SystemTime::now().max(SystemTime::UNIX_EPOCH));
         write!(
             out,
             r#"{{"level":"{level}","ts":"{ts}","caller":{}"#,
-            Value::from(origin.target())
+            Value::from(metadata.target())
         )?;
         for (name, value) in fields.0 {
             match name {

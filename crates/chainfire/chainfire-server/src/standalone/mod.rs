@@ -32,7 +32,7 @@ pub use self::error::StandaloneError;
 use self::{options::Options, settings::Settings};
 use crate::offline::{self, Checksum, RestoreOptions};
 
-/// Runs `hearthd etcd ARGUMENTS` and returns the text to print. `format` is the version of Chainfire's data
+/// Runs `hearthd etcd ARGUMENTS_ENV_VAR` and returns the text to print. `format` is the version of Chainfire's data
 /// directory format.
 ///
 /// # Errors
@@ -47,9 +47,9 @@ pub fn main(
         return Ok(flags::help());
     }
     if words.iter().any(|word| ["-version", "--version"].contains(word)) {
-        let own = hearth_service::version();
+        let chainfire_version = hearth_service::version();
         return Ok(format!(
-            "etcd Version: {ETCD_VERSION}\nChainfire Version: {own}\n"
+            "etcd Version: {ETCD_VERSION}\nChainfire Version: {chainfire_version}\n"
         ));
     }
     let options = Options::read(&words, environment)?;
@@ -121,11 +121,11 @@ fn restore(file: &Path, options: &Options, format: Format) -> Result<String, Sta
     let revision = restored.revision;
     let mut report =
         format!("restored {keys} keys and {leases} leases at revision {revision} into {directory}\n");
-    let before = backup.members.len();
-    let now = 1 + restored.missing.len();
-    if now < before {
+    let old_member_count = backup.members.len();
+    let new_member_count = 1 + restored.missing.len();
+    if new_member_count < old_member_count {
         report += &format!(
-            "warning: the snapshot's cluster had {before} members, but --initial-cluster lists {now}\n"
+            "warning: the snapshot's cluster had {old_member_count} members, but --initial-cluster lists {new_member_count}\n"
         );
     }
     if !restored.missing.is_empty() {

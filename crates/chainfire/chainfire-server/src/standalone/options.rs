@@ -32,7 +32,7 @@ fn invalid<T>(message: String) -> Result<T, StandaloneError> {
 }
 
 /// Parses a boolean in any of the spellings of Go or YAML 1.1.
-fn boolean(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "yes" | "on" => Some(true),
         "0" | "f" | "false" | "no" | "off" => Some(false),
@@ -67,7 +67,7 @@ impl Options {
                 self.operands.push(argument.to_owned());
                 continue;
             };
-            let (name, attached) = word
+            let (name, inline_value) = word
                 .split_once('=')
                 .map_or((word, None), |(name, text)| (name, Some(text)));
             let Some(flag) = flags::find(name) else {
@@ -75,7 +75,7 @@ impl Options {
                     "unknown flag `--{name}`; `hearthd etcd --help` lists the flags"
                 ));
             };
-            let Some(text) = attached.or_else(|| {
+            let Some(text) = inline_value.or_else(|| {
                 if flag.is_boolean {
                     Some("true")
                 } else {
@@ -144,7 +144,7 @@ impl Options {
         for Value { flag, text, source } in self.values.values().filter(|value| !value.text.is_empty()) {
             match flag.support {
                 Support::NoEffect(reason) => self.warnings.push(format!("{source} has no effect: {reason}")),
-                Support::Refused(reason) if boolean(text) != Some(false) => {
+                Support::Refused(reason) if parse_bool(text) != Some(false) => {
                     refused.push(format!("{source} is not supported: {reason}"));
                 }
                 Support::Supported | Support::Restore | Support::Refused(_) => {}
@@ -170,8 +170,8 @@ impl Options {
 
     /// Returns the flag's name as the user wrote it, for use in messages.
     pub(super) fn source(&self, name: &str) -> String {
-        let given = self.values.get(name).map(|value| value.source.clone());
-        given.unwrap_or_else(|| format!("`--{name}`"))
+        let as_written = self.values.get(name).map(|value| value.source.clone());
+        as_written.unwrap_or_else(|| format!("`--{name}`"))
     }
 
     /// Builds the error for an invalid value of the flag `name`.
@@ -206,7 +206,7 @@ impl Options {
     }
 
     pub(super) fn boolean(&self, name: &str) -> Result<Option<bool>, StandaloneError> {
-        self.parse(name, "expected true or false", boolean)
+        self.parse(name, "expected true or false", parse_bool)
     }
 
     pub(super) fn is_on(&self, name: &str) -> Result<bool, StandaloneError> {

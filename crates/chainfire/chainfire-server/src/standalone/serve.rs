@@ -27,11 +27,11 @@ use hearth_service::{
 };
 use tokio::sync::Semaphore;
 
-use super::{StandaloneError, data_dir, error::failed, settings::Settings};
+use super::{StandaloneError, data_dir, error::io_error, settings::Settings};
 use crate::start::{self, MAX_PEERS};
 
 /// Maximum number of concurrent connections to the metrics ports.
-const MAX_SCRAPERS: usize = 64;
+const MAX_METRICS_CONNECTIONS: usize = 64;
 
 pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneError> {
     let config = data_dir::member_config(&settings, format)?;
@@ -46,7 +46,7 @@ pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneEr
     }
     let grace = Duration::from_secs(config.service.shutdown_grace_s);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(failed("start the runtime".to_owned()))?;
+    let runtime = runtime.map_err(io_error("start the runtime".to_owned()))?;
     let outcome = runtime.block_on(async {
         let tasks = Tasks::new();
         start(&settings, config, &tasks).await?;
@@ -58,7 +58,7 @@ pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneEr
 }
 
 fn bind(ports: &[Port]) -> Result<Vec<Listener>, StandaloneError> {
-    let bind = |port: &Port| Listener::bind(port).map_err(failed(format!("listen on {}", port.address)));
+    let bind = |port: &Port| Listener::bind(port).map_err(io_error(format!("listen on {}", port.address)));
     ports.iter().map(bind).collect()
 }
 
@@ -70,7 +70,7 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
     let metrics_ports = bind(&settings.metrics_ports)?;
     let dialer = Dialer::standalone(tls.to_peers, &config.chainfire);
     data_dir::prepare(settings, &mut config, &dialer).await?;
-    let member = start::member(
+    let member = start::start_member(
         config,
         settings.tuning,
         dialer,
@@ -106,7 +106,7 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
     service(
         member.probe_router,
         tls.client_ports,
-        MAX_SCRAPERS,
+        MAX_METRICS_CONNECTIONS,
         options(max_streams, Dispatch::Spawned),
         tasks.clone(),
     )
@@ -116,20 +116,20 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
         tls.peer_ports,
         MAX_PEERS,
         options(u32::MAX, Dispatch::Inline),
-        tasks.foundation(),
+        tasks.dependency_group(),
     )
     .spawn("peer port", peer_ports);
     let node = member.node;
     tasks.spawn("readiness", Kind::Background, async move {
-        let open = async {
+        let serve_clients = async {
             // As in etcd, connections wait in the listen backlog until the member has state, so clients with
             // several endpoints use the other members.
-            node.until_has_state().await;
+            node.wait_for_state().await;
             clients.spawn("client port", client_ports);
             announce_readiness(&node).await;
         };
         tokio::select! {
-            () = open => {}
+            () = serve_clients => {}
             () = node.tasks.stopping() => {}
         }
         Ok(())
@@ -151,7 +151,7 @@ async fn announce_readiness(node: &Node) {
     }
     // The wait is bounded, because no member can publish its record until every initial member has started
     // once.
-    let _ = tokio::time::timeout(node.config.leader_patience(), node.until_published()).await;
+    let _ = tokio::time::timeout(node.config.leader_wait_timeout(), node.wait_until_published()).await;
     tracing::info!("ready to serve client requests");
     if let Err(error) = notify_systemd() {
         tracing::warn!(%error, "cannot notify systemd");

@@ -60,7 +60,7 @@ impl Settings {
         let data_dir = PathBuf::from(data_dir);
 
         let listen = |ports: &mut Vec<Port>, flag, default: &[&str]| {
-            let urls = urls::of(options, flag, default)?;
+            let urls = urls::from_flag(options, flag, default)?;
             urls::add_ports(ports, options, flag, &urls).map(|()| urls)
         };
         let mut client_ports = Vec::new();
@@ -108,7 +108,7 @@ impl Settings {
             config: Config {
                 service,
                 tls: TlsConfig { ca, cert, key },
-                chainfire: tuned(options, Chainfire::new(name, STANDALONE_CLUSTER, members))?,
+                chainfire: apply_member_flags(options, Chainfire::new(name, STANDALONE_CLUSTER, members))?,
             },
             data_dir,
             wal_dir: options.text("wal-dir").map(PathBuf::from),
@@ -124,7 +124,7 @@ impl Settings {
             common_name_users: options.is_on("client-cert-auth")?,
             logging: Logging::new(options)?,
             tuning: tuning(options)?,
-            gateway: gateway(options)?,
+            gateway: gateway_policy(options)?,
             warnings,
         })
     }
@@ -132,9 +132,9 @@ impl Settings {
 
 fn log_level(options: &Options) -> Result<&str, StandaloneError> {
     match options.text("log-level") {
-        _ if options.is_on("debug")? => Ok(DEBUG),
+        _ if options.is_on("debug")? => Ok(DEBUG_FILTER),
         None => Ok("info"),
-        Some("debug") => Ok(DEBUG),
+        Some("debug") => Ok(DEBUG_FILTER),
         Some(level @ ("info" | "warn" | "error")) => Ok(level),
         Some("dpanic" | "panic" | "fatal") => Ok("error"),
         Some(_) => Err(options.invalid("log-level", "expected debug, info, warn, error, panic or fatal")),
@@ -142,14 +142,14 @@ fn log_level(options: &Options) -> Result<&str, StandaloneError> {
 }
 
 /// Log filter for debug level. It leaves out third-party crates, which would log every HTTP/2 frame.
-const DEBUG: &str = "info,chainfire=debug,hearth_service=debug,raft_host=debug";
+const DEBUG_FILTER: &str = "info,chainfire=debug,hearth_service=debug,raft_host=debug";
 
 fn tuning(options: &Options) -> Result<Tuning, StandaloneError> {
     let default = Tuning::default();
     let threshold = |flag| {
         options
             .duration(flag)
-            .map(|given| given.filter(|given| !given.is_zero()))
+            .map(|duration| duration.filter(|duration| !duration.is_zero()))
     };
     Ok(Tuning {
         slow_apply: threshold("warning-apply-duration")?.unwrap_or(default.slow_apply),
@@ -161,7 +161,7 @@ fn tuning(options: &Options) -> Result<Tuning, StandaloneError> {
     })
 }
 
-fn gateway(options: &Options) -> Result<Policy, StandaloneError> {
+fn gateway_policy(options: &Options) -> Result<Policy, StandaloneError> {
     let or_any = |list: Vec<String>| {
         if list.is_empty() {
             vec![Policy::ANY.to_owned()]
@@ -178,14 +178,14 @@ fn gateway(options: &Options) -> Result<Policy, StandaloneError> {
 
 /// Returns the URLs of an advertise flag. If it is unset, returns the listen URLs, with wildcard addresses
 /// replaced by `localhost`.
-fn advertised(
+fn advertised_urls(
     options: &Options,
     flag: &str,
     listening: &[Url],
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Url>, StandaloneError> {
-    let given = urls::of(options, flag, &[])?;
-    for url in &given {
+    let explicit = urls::from_flag(options, flag, &[])?;
+    for url in &explicit {
         let mut same_port = listening
             .iter()
             .filter(|listen| listen.port == url.port)
@@ -198,17 +198,17 @@ fn advertised(
             ));
         }
     }
-    if !given.is_empty() {
-        return Ok(given);
+    if !explicit.is_empty() {
+        return Ok(explicit);
     }
-    let local = |url: &Url| match url.port.filter(|_| url.is_wildcard()) {
+    let replace_wildcard = |url: &Url| match url.port.filter(|_| url.is_wildcard()) {
         Some(port) => Url::parse(&format!(
             "http{}://localhost:{port}",
             if url.tls { "s" } else { "" }
         )),
         None => Ok(url.clone()),
     };
-    let urls: Result<_, _> = listening.iter().map(local).collect();
+    let urls: Result<_, _> = listening.iter().map(replace_wildcard).collect();
     urls.map_err(StandaloneError::Invalid)
 }
 
@@ -227,8 +227,8 @@ fn initial_members(
         let reason = "listening on all addresses needs --advertise-client-urls";
         return Err(options.invalid("listen-client-urls", reason));
     }
-    let own_client = urls::join(&advertised(options, CLIENT_FLAG, client_urls, warnings)?);
-    let own_peer = advertised(options, PEER_FLAG, peer_urls, warnings)?;
+    let own_client = urls::join(&advertised_urls(options, CLIENT_FLAG, client_urls, warnings)?);
+    let own_peer = advertised_urls(options, PEER_FLAG, peer_urls, warnings)?;
     let mut peers: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for entry in options.list("initial-cluster") {
         let invalid = |reason| options.invalid("initial-cluster", reason);
@@ -288,7 +288,7 @@ fn initial_members(
 }
 
 /// Applies the flags that map to Chainfire's own configuration keys.
-fn tuned(options: &Options, mut config: Chainfire) -> Result<Chainfire, StandaloneError> {
+fn apply_member_flags(options: &Options, mut config: Chainfire) -> Result<Chainfire, StandaloneError> {
     fn set<T>(field: &mut T, value: Option<T>) {
         if let Some(value) = value {
             *field = value;

@@ -18,10 +18,10 @@ fn read(line: &str) -> Result<Settings, String> {
     settings.map_err(|error| error.to_string())
 }
 
-fn read_yaml(text: impl AsRef<[u8]>, more: &str) -> Result<Settings, String> {
+fn read_yaml(text: impl AsRef<[u8]>, extra_args: &str) -> Result<Settings, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), text).unwrap();
-    read(&format!("--config-file {} {more}", file.path().display()))
+    read(&format!("--config-file {} {extra_args}", file.path().display()))
 }
 
 fn tcp(address: &str, plaintext: bool, tls: bool) -> Port {
@@ -34,7 +34,7 @@ fn tcp(address: &str, plaintext: bool, tls: bool) -> Port {
 }
 
 #[test]
-fn the_defaults_are_etcds() {
+fn the_defaults_match_etcd() {
     let settings = read("").unwrap();
     let config = &settings.config.chainfire;
     assert_eq!(settings.data_dir.to_str(), Some("default.etcd"));
@@ -46,7 +46,7 @@ fn the_defaults_are_etcds() {
 }
 
 #[test]
-fn flags_variables_and_yaml_mean_the_same() {
+fn flags_variables_and_yaml_give_the_same_settings() {
     let flags = read(
         "-name no --listen-client-urls=https://0.0.0.0:2379,http://:2379 --advertise-client-urls https://db:2379/ \
          --cert-file c --key-file k --trusted-ca-file ca --client-cert-auth --peer-auto-tls=1 \
@@ -88,7 +88,7 @@ fn flags_variables_and_yaml_mean_the_same() {
 }
 
 #[test]
-fn what_is_ignored_is_named() {
+fn ignored_settings_are_named_in_warnings() {
     let warnings = |settings: Result<Settings, String>| settings.unwrap().warnings.join("\n");
     for (line, expected) in [
         ("--snapshot-count=10000", "`--snapshot-count` has no effect"),
@@ -122,7 +122,7 @@ fn what_is_ignored_is_named() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_by_name() {
+fn invalid_settings_are_named_in_errors() {
     for (line, expected) in [
         ("--nmae a", "unknown flag `--nmae`"),
         ("--name", "`--name` needs a value"),

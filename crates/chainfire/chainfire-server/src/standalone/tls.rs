@@ -18,7 +18,7 @@ pub(super) struct Tls<T> {
 }
 
 /// The names of the TLS flags for one kind of port.
-struct Flags {
+struct TlsFlagNames {
     cert: &'static str,
     key: &'static str,
     ca: &'static str,
@@ -29,7 +29,7 @@ struct Flags {
     allowed_names: Option<&'static str>,
 }
 
-const CLIENT: Flags = Flags {
+const CLIENT_FLAGS: TlsFlagNames = TlsFlagNames {
     cert: "cert-file",
     key: "key-file",
     ca: "trusted-ca-file",
@@ -40,7 +40,7 @@ const CLIENT: Flags = Flags {
     allowed_names: None,
 };
 
-const PEER: Flags = Flags {
+const PEER_FLAGS: TlsFlagNames = TlsFlagNames {
     cert: "peer-cert-file",
     key: "peer-key-file",
     ca: "peer-trusted-ca-file",
@@ -54,24 +54,24 @@ const PEER: Flags = Flags {
 impl Tls<TlsSettings> {
     pub(super) fn new(
         options: &Options,
-        clients: bool,
-        peers: bool,
+        clients_use_tls: bool,
+        peers_use_tls: bool,
         warnings: &mut Vec<String>,
     ) -> Result<Self, StandaloneError> {
-        let common = protocol(options, warnings)?;
-        let client_ports = clients.then(|| port(options, &CLIENT, &common)).transpose()?;
-        let peer_ports = peers.then(|| port(options, &PEER, &common)).transpose()?;
-        let own = key_pair(options, "peer-client-cert-file", "peer-client-key-file")?;
+        let common = protocol_settings(options, warnings)?;
+        let client_ports = clients_use_tls.then(|| port_settings(options, &CLIENT_FLAGS, &common)).transpose()?;
+        let peer_ports = peers_use_tls.then(|| port_settings(options, &PEER_FLAGS, &common)).transpose()?;
+        let peer_client_key_pair = key_pair(options, "peer-client-cert-file", "peer-client-key-file")?;
         let to_peers = TlsSettings {
-            key_pair: own.or(key_pair(options, PEER.cert, PEER.key)?),
-            ca: path(options, PEER.ca),
-            crl: path(options, PEER.crl),
+            key_pair: peer_client_key_pair.or(key_pair(options, PEER_FLAGS.cert, PEER_FLAGS.key)?),
+            ca: path(options, PEER_FLAGS.ca),
+            crl: path(options, PEER_FLAGS.crl),
             ..common
         };
         // Skip peer verification only if the user asked for self-signed certificates.
-        let can_dial = to_peers.ca.is_some() || options.is_on(PEER.auto)?;
-        if peers && !can_dial {
-            return Err(needs(
+        let can_dial = to_peers.ca.is_some() || options.is_on(PEER_FLAGS.auto)?;
+        if peers_use_tls && !can_dial {
+            return Err(missing_flag_error(
                 "an https:// peer URL",
                 "--peer-trusted-ca-file or --peer-auto-tls",
             ));
@@ -93,8 +93,8 @@ impl Tls<TlsSettings> {
     }
 }
 
-fn needs(what: &str, missing: &str) -> StandaloneError {
-    StandaloneError::Invalid(format!("{what} needs {missing}"))
+fn missing_flag_error(feature: &str, missing: &str) -> StandaloneError {
+    StandaloneError::Invalid(format!("{feature} needs {missing}"))
 }
 
 fn path(options: &Options, flag: &str) -> Option<PathBuf> {
@@ -105,14 +105,14 @@ fn key_pair(options: &Options, cert: &str, key: &str) -> Result<Option<KeyPairFi
     match (path(options, cert), path(options, key)) {
         (Some(cert), Some(key)) => Ok(Some(KeyPairFiles { cert, key })),
         (None, None) => Ok(None),
-        (Some(_), None) => Err(needs(&options.source(cert), &format!("--{key}"))),
-        (None, Some(_)) => Err(needs(&options.source(key), &format!("--{cert}"))),
+        (Some(_), None) => Err(missing_flag_error(&options.source(cert), &format!("--{key}"))),
+        (None, Some(_)) => Err(missing_flag_error(&options.source(key), &format!("--{cert}"))),
     }
 }
 
 /// Builds the TLS settings for one kind of port. As in etcd, configuring a CA makes client certificates
 /// mandatory.
-fn port(options: &Options, flags: &Flags, common: &TlsSettings) -> Result<TlsSettings, StandaloneError> {
+fn port_settings(options: &Options, flags: &TlsFlagNames, common: &TlsSettings) -> Result<TlsSettings, StandaloneError> {
     let settings = TlsSettings {
         key_pair: key_pair(options, flags.cert, flags.key)?,
         ca: path(options, flags.ca),
@@ -125,8 +125,8 @@ fn port(options: &Options, flags: &Flags, common: &TlsSettings) -> Result<TlsSet
         ..common.clone()
     };
     if settings.key_pair.is_none() && !options.is_on(flags.auto)? {
-        let Flags { cert, key, auto, .. } = flags;
-        return Err(needs(
+        let TlsFlagNames { cert, key, auto, .. } = flags;
+        return Err(missing_flag_error(
             "an https:// listen URL",
             &format!("--{cert} and --{key}, or --{auto}"),
         ));
@@ -136,18 +136,18 @@ fn port(options: &Options, flags: &Flags, common: &TlsSettings) -> Result<TlsSet
         .into_iter()
         .flatten()
         .find(|flag| options.text(flag).is_some());
-    let verifying = options
+    let flag_requiring_ca = options
         .is_on(flags.cert_auth)?
         .then_some(flags.cert_auth)
         .or(restriction);
-    match verifying.filter(|_| settings.ca.is_none()) {
-        Some(flag) => Err(needs(&options.source(flag), &format!("--{}", flags.ca))),
+    match flag_requiring_ca.filter(|_| settings.ca.is_none()) {
+        Some(flag) => Err(missing_flag_error(&options.source(flag), &format!("--{}", flags.ca))),
         None => Ok(settings),
     }
 }
 
 /// Returns the protocol versions and cipher suites, which apply to all connections.
-fn protocol(options: &Options, warnings: &mut Vec<String>) -> Result<TlsSettings, StandaloneError> {
+fn protocol_settings(options: &Options, warnings: &mut Vec<String>) -> Result<TlsSettings, StandaloneError> {
     let version = |flag| match options.text(flag) {
         None => Ok(None),
         Some("TLS1.2") => Ok(Some(TlsVersion::V1_2)),
@@ -162,12 +162,12 @@ fn protocol(options: &Options, warnings: &mut Vec<String>) -> Result<TlsSettings
         _ => None,
     };
     let listed = options.list("cipher-suites");
-    let (cipher_suites, missing): (Vec<_>, Vec<_>) =
+    let (cipher_suites, unsupported): (Vec<_>, Vec<_>) =
         listed.into_iter().partition(|name| supports_cipher_suite(name));
-    if !missing.is_empty() {
+    if !unsupported.is_empty() {
         let reason = format!(
             "only ECDHE with AES-GCM or ChaCha20 is implemented, not {}",
-            missing.join(", ")
+            unsupported.join(", ")
         );
         if cipher_suites.is_empty() {
             return Err(options.invalid("cipher-suites", reason));

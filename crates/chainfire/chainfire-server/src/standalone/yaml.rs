@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{StandaloneError, error::failed};
+use super::{StandaloneError, error::io_error};
 
 /// One setting in the file.
 #[derive(Debug)]
@@ -18,10 +18,10 @@ pub(super) struct Entry {
 }
 
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, StandaloneError> {
-    let shown = path.display();
-    let bytes = std::fs::read(path).map_err(failed(format!("read the configuration file `{shown}`")))?;
+    let display_path = path.display();
+    let bytes = std::fs::read(path).map_err(io_error(format!("read the configuration file `{display_path}`")))?;
     let invalid =
-        |reason: String| StandaloneError::Invalid(format!("the configuration file `{shown}` {reason}"));
+        |reason: String| StandaloneError::Invalid(format!("the configuration file `{display_path}` {reason}"));
     let text = hearth_text::decode_text(&bytes)
         .ok()
         .filter(|text| !text.contains('\0'));

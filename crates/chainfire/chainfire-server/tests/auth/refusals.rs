@@ -10,8 +10,8 @@ use prost::Message as _;
 use raft_host::PeerMessage;
 use tonic::{Code, Status};
 
-use super::{DENIED, INVALID, QUICK, Tool, heard, refused};
-use crate::common::{Cluster, PATIENCE, eventually};
+use super::{DENIED, INVALID_TOKEN, FAST_BCRYPT, RawClient, next_response, refused};
+use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 
 /// Awaits each call, and returns the names of those that were not denied.
 macro_rules! admitted {
@@ -28,19 +28,19 @@ fn is_denied<T>(result: &Result<T, Status>) -> bool {
         .is_err_and(|status| status.code() == Code::PermissionDenied)
 }
 
-fn holder_of(cluster: &Cluster, identity: &str) -> Tool {
-    Tool {
+fn client_with_identity(cluster: &Cluster, identity: &str) -> RawClient {
+    RawClient {
         channel: cluster.channel_as(identity, &cluster.members[0].client),
         token: None,
     }
 }
 
-/// Number of calls that `administration` makes.
-const ADMINISTRATION: usize = 16;
+/// Number of calls that `allowed_admin_calls` makes.
+const ADMIN_CALL_COUNT: usize = 16;
 
 /// Makes the cluster administration calls, and returns the names of those that were allowed. None of them
 /// changes the cluster.
-async fn administration(tool: &Tool) -> Vec<&'static str> {
+async fn allowed_admin_calls(tool: &RawClient) -> Vec<&'static str> {
     let mut kv = KvClient::new(tool.channel.clone());
     let mut cluster = ClusterClient::new(tool.channel.clone());
     let mut maintenance = MaintenanceClient::new(tool.channel.clone());
@@ -75,7 +75,7 @@ async fn administration(tool: &Tool) -> Vec<&'static str> {
 }
 
 /// Reads and writes `key` with every kind of call, and returns the names of those that were allowed.
-async fn key_calls(tool: &Tool, key: &'static str) -> Vec<&'static str> {
+async fn allowed_key_calls(tool: &RawClient, key: &'static str) -> Vec<&'static str> {
     let mut kv = KvClient::new(tool.channel.clone());
     let get = pb::RangeRequest {
         key: key.into(),
@@ -118,19 +118,19 @@ async fn key_calls(tool: &Tool, key: &'static str) -> Vec<&'static str> {
         "txn delete" => kv.txn(tool.request(on_success(Op::RequestDeleteRange(delete.clone())))),
         "nested txn" => kv.txn(tool.request(nested)),
     };
-    if heard(&mut tool.watch(key, "").await).await.cancel_reason != DENIED {
+    if next_response(&mut tool.watch(key, "").await).await.cancel_reason != DENIED {
         names.push("watch");
     }
     names
 }
 
-const KEY_CALLS: usize = 11;
-const READS: [&str; 5] = ["range", "range_stream", "txn compare", "txn range", "watch"];
+const KEY_CALL_COUNT: usize = 11;
+const READ_CALLS: [&str; 5] = ["range", "range_stream", "txn compare", "txn range", "watch"];
 const NONE: [&str; 0] = [];
 
 /// Makes the lease calls on a lease that `owner` has attached to `key`, and returns the names of those that
 /// were allowed.
-async fn lease_calls(tool: &Tool, owner: &Tool, key: &'static str) -> Vec<&'static str> {
+async fn allowed_lease_calls(tool: &RawClient, owner: &RawClient, key: &'static str) -> Vec<&'static str> {
     let grant = owner.request(pb::LeaseGrantRequest { ttl: 600, id: 0 });
     let id = LeaseClient::new(owner.channel.clone())
         .lease_grant(grant)
@@ -165,45 +165,45 @@ async fn lease_calls(tool: &Tool, owner: &Tool, key: &'static str) -> Vec<&'stat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_checks_the_certificate_and_the_user() {
-    let cluster = Cluster::start_with(1, QUICK).await;
-    let operator = holder_of(&cluster, "operator/root");
-    let flashdns = holder_of(&cluster, "service/flashdns");
-    let kindling = holder_of(&cluster, "service/kindling");
-    let node = holder_of(&cluster, "node/n1");
+    let cluster = Cluster::start_with(1, FAST_BCRYPT).await;
+    let operator = client_with_identity(&cluster, "operator/root");
+    let flashdns = client_with_identity(&cluster, "service/flashdns");
+    let kindling = client_with_identity(&cluster, "service/kindling");
+    let node = client_with_identity(&cluster, "node/n1");
 
-    assert_eq!(administration(&operator).await.len(), ADMINISTRATION);
-    assert_eq!(administration(&flashdns).await, NONE);
-    assert_eq!(administration(&node).await, NONE);
+    assert_eq!(allowed_admin_calls(&operator).await.len(), ADMIN_CALL_COUNT);
+    assert_eq!(allowed_admin_calls(&flashdns).await, NONE);
+    assert_eq!(allowed_admin_calls(&node).await, NONE);
     assert_eq!(
-        administration(&kindling).await,
+        allowed_admin_calls(&kindling).await,
         ["member_remove", "member_update", "member_promote"]
     );
-    assert_eq!(key_calls(&flashdns, "/flashdns/v1/x").await.len(), KEY_CALLS);
-    assert_eq!(key_calls(&flashdns, "/aegis/v1/public/x").await, READS);
-    assert_eq!(key_calls(&flashdns, "/aegis/v1/secret/x").await, NONE);
+    assert_eq!(allowed_key_calls(&flashdns, "/flashdns/v1/x").await.len(), KEY_CALL_COUNT);
+    assert_eq!(allowed_key_calls(&flashdns, "/aegis/v1/public/x").await, READ_CALLS);
+    assert_eq!(allowed_key_calls(&flashdns, "/aegis/v1/secret/x").await, NONE);
     assert_eq!(
-        key_calls(&node, "/plasmavmc/v1/sessions/n1").await.len(),
-        KEY_CALLS
+        allowed_key_calls(&node, "/plasmavmc/v1/sessions/n1").await.len(),
+        KEY_CALL_COUNT
     );
-    assert_eq!(key_calls(&node, "/plasmavmc/v1/sessions/n2").await, NONE);
+    assert_eq!(allowed_key_calls(&node, "/plasmavmc/v1/sessions/n2").await, NONE);
 
-    let tool = Tool::of(&cluster, 0);
+    let tool = RawClient::connect(&cluster, 0);
     tool.set_up().await;
-    let alice = tool.with(&tool.token("alice").await.unwrap());
-    let root = tool.with(&tool.token("root").await.unwrap());
-    assert_eq!(administration(&root).await.len(), ADMINISTRATION);
-    assert_eq!(administration(&alice).await, NONE);
-    assert_eq!(key_calls(&alice, "a").await.len(), KEY_CALLS);
-    assert_eq!(key_calls(&alice, "z").await, NONE);
+    let alice = tool.with_token(&tool.authenticate("alice").await.unwrap());
+    let root = tool.with_token(&tool.authenticate("root").await.unwrap());
+    assert_eq!(allowed_admin_calls(&root).await.len(), ADMIN_CALL_COUNT);
+    assert_eq!(allowed_admin_calls(&alice).await, NONE);
+    assert_eq!(allowed_key_calls(&alice, "a").await.len(), KEY_CALL_COUNT);
+    assert_eq!(allowed_key_calls(&alice, "z").await, NONE);
     assert_eq!(
-        lease_calls(&alice, &root, "a").await,
+        allowed_lease_calls(&alice, &root, "a").await,
         ["keys", "list", "keep_alive", "revoke"]
     );
-    assert_eq!(lease_calls(&alice, &root, "z").await, NONE);
-    let of_service = lease_calls(&flashdns, &operator, "/aegis/v1/secret/x").await;
+    assert_eq!(allowed_lease_calls(&alice, &root, "z").await, NONE);
+    let allowed_for_service = allowed_lease_calls(&flashdns, &operator, "/aegis/v1/secret/x").await;
     assert!(
-        !of_service.contains(&"keys") && !of_service.contains(&"revoke"),
-        "{of_service:?}"
+        !allowed_for_service.contains(&"keys") && !allowed_for_service.contains(&"revoke"),
+        "{allowed_for_service:?}"
     );
 
     // Changing a password invalidates the tokens that were issued for it.
@@ -231,7 +231,7 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
             "renew_lease" => client.renew_lease(peer::RenewLeaseRequest::default()),
             "lease_remaining" => client.lease_remaining(peer::LeaseRemainingRequest::default()),
             "hello" => client.hello(peer::HelloRequest::default()),
-            "join" => async { client.join(peer::JoinRequest::default()).await.map_err(only_identity) },
+            "join" => async { client.join(peer::JoinRequest::default()).await.map_err(keep_only_identity_error) },
             "change_members" => client.change_members(peer::ChangeMembersRequest::default()),
             "state_hash" => client.state_hash(peer::StateHashRequest::default()),
         };
@@ -239,7 +239,7 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
     }
 
     let mut member = connect("service/chainfire");
-    let own = member
+    let sender_info = member
         .hello(peer::HelloRequest::default())
         .await
         .unwrap()
@@ -248,36 +248,36 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
         .unwrap();
     // The cluster records a member's disk id only shortly after the member starts, so the check below
     // retries.
-    let own_message = PeerMessage {
-        from: own.member,
+    let valid_message = PeerMessage {
+        from: sender_info.member,
         ..Default::default()
     };
-    let of_another_disk = peer::Frame {
-        messages: vec![own_message.encode_to_vec().into()],
+    let wrong_disk_frame = peer::Frame {
+        messages: vec![valid_message.encode_to_vec().into()],
         sender: Some(peer::Sender {
-            disk: own.disk ^ 1,
-            ..own.clone()
+            disk: sender_info.disk ^ 1,
+            ..sender_info.clone()
         }),
     };
     eventually("another disk is refused", async || {
-        let frames = tokio_stream::iter([of_another_disk.clone()]);
+        let frames = tokio_stream::iter([wrong_disk_frame.clone()]);
         member.deliver(frames).await.is_err()
     })
     .await;
 
-    let other = own.member ^ 1;
-    for (what, sender, from, is_accepted) in [
-        ("itself", own.clone(), own.member, true),
+    let other = sender_info.member ^ 1;
+    for (case, sender, from, is_accepted) in [
+        ("itself", sender_info.clone(), sender_info.member, true),
         (
             "another cluster",
             peer::Sender {
-                cluster: own.cluster ^ 1,
-                ..own.clone()
+                cluster: sender_info.cluster ^ 1,
+                ..sender_info.clone()
             },
-            own.member,
+            sender_info.member,
             false,
         ),
-        ("another member's message", own.clone(), other, false),
+        ("another member's message", sender_info.clone(), other, false),
         (
             "an unknown member",
             peer::Sender {
@@ -297,13 +297,13 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
             sender: Some(sender),
         };
         let result = member.deliver(tokio_stream::iter([frame])).await;
-        assert_eq!(result.is_ok(), is_accepted, "{what}: {result:?}");
+        assert_eq!(result.is_ok(), is_accepted, "{case}: {result:?}");
     }
 }
 
 /// Keeps the status only if the caller's identity was rejected. The refusal of an empty join request then
 /// does not count as a denial.
-fn only_identity(status: Status) -> Status {
+fn keep_only_identity_error(status: Status) -> Status {
     if status.message().contains("only cluster members") {
         status
     } else {
@@ -314,14 +314,14 @@ fn only_identity(status: Status) -> Status {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_peer_port_refuses_a_member_once_it_is_removed() {
     let cluster = Cluster::start(1).await;
-    let mut members = ClusterClient::new(holder_of(&cluster, "operator/root").channel);
+    let mut members = ClusterClient::new(client_with_identity(&cluster, "operator/root").channel);
     let learner = pb::MemberAddRequest {
-        peer_ur_ls: vec![format!("https://127.0.0.1:{}", test_env::keep_port().unwrap())],
+        peer_ur_ls: vec![format!("https://127.0.0.1:{}", test_env::reserve_port().unwrap())],
         is_learner: true,
     };
     // Retry, because a new cluster accepts membership changes only after it has set its feature level.
     let add = async || members.member_add(learner.clone()).await;
-    let added = test_env::wait::until_async("the learner is added", PATIENCE, add).await;
+    let added = test_env::wait::until_async("the learner is added", WAIT_TIMEOUT, add).await;
     let added = added.into_inner();
     let id = added.member.unwrap().id;
     let message = PeerMessage {
@@ -336,14 +336,14 @@ async fn the_peer_port_refuses_a_member_once_it_is_removed() {
             ..Default::default()
         }),
     };
-    let mut port = PeerClient::new(cluster.channel_as("service/chainfire", &cluster.members[0].peer));
-    port.deliver(tokio_stream::iter([frame.clone()])).await.unwrap();
+    let mut peer_client = PeerClient::new(cluster.channel_as("service/chainfire", &cluster.members[0].peer));
+    peer_client.deliver(tokio_stream::iter([frame.clone()])).await.unwrap();
 
     members
         .member_remove(pb::MemberRemoveRequest { id })
         .await
         .unwrap();
-    let refusal = port.deliver(tokio_stream::iter([frame])).await.unwrap_err();
+    let refusal = peer_client.deliver(tokio_stream::iter([frame])).await.unwrap_err();
     assert_eq!(refusal.message(), "this member was removed from the cluster");
 }
 
@@ -354,24 +354,24 @@ async fn a_signed_token_of_a_future_revision_is_refused() {
     let secret = directory.path().join("secret");
     std::fs::write(&secret, "a secret of the members").unwrap();
     let settings = format!(
-        "{QUICK}\nauth_token = \"jwt,priv-key={},sign-method=HS256,ttl=10m\"",
+        "{FAST_BCRYPT}\nauth_token = \"jwt,priv-key={},sign-method=HS256,ttl=10m\"",
         secret.display()
     );
     let clusters = [
         Cluster::start_with(1, &settings).await,
         Cluster::start_with(1, &settings).await,
     ];
-    let [original, restored] = clusters.each_ref().map(|cluster| Tool::of(cluster, 0));
+    let [original, restored] = clusters.each_ref().map(|cluster| RawClient::connect(cluster, 0));
     original.set_up().await;
     restored.set_up().await;
-    let current = original.token("alice").await.unwrap();
-    assert_eq!(restored.with(&current).put("a").await, Ok(()));
+    let current = original.authenticate("alice").await.unwrap();
+    assert_eq!(restored.with_token(&current).put("a").await, Ok(()));
 
-    let root = original.with(&original.token("root").await.unwrap());
-    root.role("another").await;
-    let future = original.token("alice").await.unwrap();
+    let root = original.with_token(&original.authenticate("root").await.unwrap());
+    root.add_role("another").await;
+    let future = original.authenticate("alice").await.unwrap();
     assert_eq!(
-        restored.with(&future).put("a").await,
-        refused(Code::Unauthenticated, INVALID)
+        restored.with_token(&future).put("a").await,
+        refused(Code::Unauthenticated, INVALID_TOKEN)
     );
 }

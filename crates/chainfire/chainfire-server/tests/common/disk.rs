@@ -13,24 +13,24 @@ use raft_host::{DefaultFileSystem, FileHandle, FileSystem, Permission, WriteExt}
 type Handle = <DefaultFileSystem as FileSystem>::Handle;
 
 /// Name of the control file.
-pub const FAULT: &str = "disk-fault";
+pub const FAULT_FILE_NAME: &str = "disk-fault";
 
 pub struct FaultyDisk {
-    pub fault: PathBuf,
+    pub fault_file: PathBuf,
 }
 
 impl FaultyDisk {
     fn wrap(&self, handle: Handle) -> FaultyHandle {
         FaultyHandle {
             inner: Arc::new(handle),
-            fault: self.fault.clone(),
+            fault_file: self.fault_file.clone(),
         }
     }
 }
 
 pub struct FaultyHandle {
     inner: Arc<Handle>,
-    fault: PathBuf,
+    fault_file: PathBuf,
 }
 
 impl FileHandle for FaultyHandle {
@@ -43,7 +43,7 @@ impl FileHandle for FaultyHandle {
     }
 
     fn sync(&self) -> Result<()> {
-        let fault = std::fs::read_to_string(&self.fault).unwrap_or_default();
+        let fault = std::fs::read_to_string(&self.fault_file).unwrap_or_default();
         if fault.trim() == "fail" {
             return Err(Error::from_raw_os_error(5));
         }

@@ -27,7 +27,7 @@ use test_cluster::Pki;
 use test_env::wait;
 
 /// Default timeout for waits in these tests.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Cluster {
     pub members: Vec<Member>,
@@ -41,37 +41,37 @@ impl Cluster {
     }
 
     /// Like `start`, with extra lines for the `[chainfire]` table.
-    pub async fn start_with(count: usize, more: &str) -> Cluster {
-        Cluster::start_in(tempfile::tempdir().unwrap(), count, more, None).await
+    pub async fn start_with(count: usize, extra_config: &str) -> Cluster {
+        Cluster::start_in(tempfile::tempdir().unwrap(), count, extra_config, None).await
     }
 
     /// Like `start_with`, with the data in `dir` and an optional bug injected into the members.
-    pub async fn start_in(dir: tempfile::TempDir, count: usize, more: &str, bug: Option<&str>) -> Cluster {
-        Cluster::start_release(dir, count, more, bug, None).await
+    pub async fn start_in(dir: tempfile::TempDir, count: usize, extra_config: &str, bug: Option<&str>) -> Cluster {
+        Cluster::start_release(dir, count, extra_config, bug, None).await
     }
 
     /// Like `start_in`, but runs the `hearthd` of another release if `release` is set.
     pub async fn start_release(
         dir: tempfile::TempDir,
         count: usize,
-        more: &str,
+        extra_config: &str,
         bug: Option<&str>,
         release: Option<PathBuf>,
     ) -> Cluster {
         let mut cluster = Cluster {
             members: Vec::new(),
-            pki: Pki::in_folder(dir, "hearth.internal"),
+            pki: Pki::in_dir(dir, "hearth.internal"),
         };
         for _ in 0..count {
-            cluster.spare();
+            cluster.add_spare();
         }
         for member in &cluster.members {
-            member.configure(&cluster.pki, &cluster.members, &format!("{PLAINTEXT}\n{more}"));
+            member.configure(&cluster.pki, &cluster.members, &format!("{PLAINTEXT}\n{extra_config}"));
         }
         for member in &mut cluster.members {
             member
                 .environment
-                .extend(bug.map(|bug| (MEMBER_BUG, bug.to_owned())));
+                .extend(bug.map(|bug| (MEMBER_BUG_ENV_VAR, bug.to_owned())));
             member.release.clone_from(&release);
             member.start();
         }
@@ -80,7 +80,7 @@ impl Cluster {
     }
 
     /// Allocates a directory and ports for a new member without starting it, and returns its index.
-    pub fn spare(&mut self) -> usize {
+    pub fn add_spare(&mut self) -> usize {
         let n = self.members.len();
         let mut member = Member::new(&self.pki, &format!("m{n}"));
         if nix::unistd::geteuid().is_root() {
@@ -92,18 +92,18 @@ impl Cluster {
     }
 
     /// Writes the configuration with which a member joins the running members.
-    pub fn configure_joining(&self, own: usize, more: &str) {
-        let own = &self.members[own];
-        let settings = format!("{PLAINTEXT}\ninitial_cluster_state = \"existing\"\n{more}");
+    pub fn configure_joining(&self, joining: usize, extra_config: &str) {
+        let joining = &self.members[joining];
+        let settings = format!("{PLAINTEXT}\ninitial_cluster_state = \"existing\"\n{extra_config}");
         let listed = self
             .members
             .iter()
-            .filter(|member| member.name == own.name || member.runs());
-        own.configure(&self.pki, listed, &settings);
+            .filter(|member| member.name == joining.name || member.is_started());
+        joining.configure(&self.pki, listed, &settings);
     }
 
     /// Issues a client certificate that has a common name but no Hearth identity.
-    pub fn named(&self, common_name: &str) -> TlsConfig {
+    pub fn issue_certificate(&self, common_name: &str) -> TlsConfig {
         self.pki.issue_named(common_name)
     }
 
@@ -128,7 +128,7 @@ impl Cluster {
 
     /// Waits until every running member answers a linearizable read.
     pub async fn ready(&self) {
-        for member in self.members.iter().filter(|member| member.runs()) {
+        for member in self.members.iter().filter(|member| member.is_started()) {
             let client = Client::connect(&ClientConfig::new([member.client.clone()]), None).unwrap();
             eventually(&format!("{} serves", member.name), async || {
                 client.get("ready").await.is_ok()
@@ -181,26 +181,26 @@ impl Cluster {
 }
 
 /// Environment variable that names the bug to inject into a member.
-const MEMBER_BUG: &str = "CHAINFIRE_TEST_MEMBER_BUG";
+const MEMBER_BUG_ENV_VAR: &str = "CHAINFIRE_TEST_MEMBER_BUG";
 const PLAINTEXT: &str = "plaintext_loopback = true";
 
 #[test]
 #[ignore = "entry point of a child process"]
 fn child() {
-    test_cluster::child::run(PATIENCE, async |_, path, tasks| {
-        if let Ok(bug) = std::env::var(MEMBER_BUG) {
+    test_cluster::child::run(WAIT_TIMEOUT, async |_, path, tasks| {
+        if let Ok(bug) = std::env::var(MEMBER_BUG_ENV_VAR) {
             assert!(chainfire_core::planted::plant(&bug), "no such bug: {bug}");
         }
         let config: chainfire_server::Config = hearth_service::config::load(path)?;
         hearth_service::telemetry::init(&config.service);
-        let fault = path.with_file_name(disk::FAULT);
-        let disk = std::sync::Arc::new(disk::FaultyDisk { fault });
+        let fault = path.with_file_name(disk::FAULT_FILE_NAME);
+        let disk = std::sync::Arc::new(disk::FaultyDisk { fault_file: fault });
         Ok(chainfire_server::run_on(config, tasks, disk).await?)
     });
 }
 
 /// Runs a command with text on its standard input.
-pub fn fed(mut command: Command, input: &str) -> std::process::Output {
+pub fn run_with_stdin(mut command: Command, input: &str) -> std::process::Output {
     use std::io::Write;
     let mut child = command
         .stdin(Stdio::piped())
@@ -214,7 +214,7 @@ pub fn fed(mut command: Command, input: &str) -> std::process::Output {
 
 /// Returns `count` distinct free ports.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    (0..count).map(|_| test_env::keep_port().unwrap()).collect()
+    (0..count).map(|_| test_env::reserve_port().unwrap()).collect()
 }
 
 /// Throttles a background client, which would otherwise use a whole core. `./test --full` does not throttle.
@@ -225,6 +225,6 @@ pub async fn pace() {
 }
 
 /// Waits until `check` holds.
-pub async fn eventually(what: &str, check: impl AsyncFnMut() -> bool) {
-    wait::until_async(what, PATIENCE, check).await;
+pub async fn eventually(description: &str, check: impl AsyncFnMut() -> bool) {
+    wait::until_async(description, WAIT_TIMEOUT, check).await;
 }

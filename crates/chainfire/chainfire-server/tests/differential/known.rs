@@ -10,7 +10,7 @@ use chainfire_client::wire::{
 use chainfire_core::OpError;
 
 use super::{
-    server::{Answer, Step},
+    server::{StepResponse, Step},
     users::Outcome,
 };
 
@@ -39,7 +39,7 @@ impl Version {
 
     /// Whether compaction drops a deletion at the compaction revision itself. A watcher may start at that
     /// revision, and then misses the deletion. Later etcd releases keep it, as Chainfire does.
-    pub fn forgets_deletion_compacted_to(self) -> bool {
+    pub fn drops_deletion_at_compact_revision(self) -> bool {
         self < Version(3, 5)
     }
 }
@@ -47,7 +47,7 @@ impl Version {
 /// Returns the cancel reason to compare, which is empty if the watcher was cancelled by compaction. In that
 /// case etcd reports only the compaction revision, whereas Chainfire also gives a reason (etcd's own error
 /// text).
-pub fn reason(reason: &str, compact_revision: i64) -> &str {
+pub fn comparable_cancel_reason(reason: &str, compact_revision: i64) -> &str {
     if compact_revision == 0 { reason } else { "" }
 }
 
@@ -56,7 +56,7 @@ pub fn reason(reason: &str, compact_revision: i64) -> &str {
 /// With a sort target but no sort order, etcd's `RangeStream` resumes after the last key of a sorted chunk,
 /// so it miscounts, and skips or repeats keys. In that case Chainfire's stream is compared with etcd's
 /// `Range` instead.
-pub fn for_etcd(step: &Step) -> Step {
+pub fn reference_step(step: &Step) -> Step {
     let Step::Stream(range) = step else {
         return step.clone();
     };
@@ -74,42 +74,42 @@ pub fn for_etcd(step: &Step) -> Step {
 }
 
 /// Returns the reason for the difference between two responses, if it is a known one.
-pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) -> Option<&'static str> {
-    let step = &for_etcd(step);
+pub fn explain_difference(version: Version, step: &Step, chainfire: &StepResponse, etcd: &StepResponse) -> Option<&'static str> {
+    let step = &reference_step(step);
     let equal_without_leases = || {
-        let mut ours = ours.clone();
-        let mut theirs = theirs.clone();
-        without_leases(&mut ours);
-        without_leases(&mut theirs);
-        ours == theirs || equal_but_for_ties(step, &ours, &theirs)
+        let mut chainfire = chainfire.clone();
+        let mut etcd = etcd.clone();
+        clear_leases(&mut chainfire);
+        clear_leases(&mut etcd);
+        chainfire == etcd || equal_ignoring_ties(step, &chainfire, &etcd)
     };
     if version >= Version(3, 7) && equal_without_leases() {
         return Some("etcd 3.7 serves keys_only from its index, which does not store the keys' leases");
     }
-    if equal_but_for_ties(step, ours, theirs) {
+    if equal_ignoring_ties(step, chainfire, etcd) {
         return Some("etcd uses an unstable sort for more than 12 pairs, so ties come in any order");
     }
-    let refused = matches!(
-        ours,
-        Answer::Refused(tonic::Code::Unauthenticated | tonic::Code::PermissionDenied, _)
+    let is_denied = matches!(
+        chainfire,
+        StepResponse::Refused(tonic::Code::Unauthenticated | tonic::Code::PermissionDenied, _)
     );
-    let about_leases = matches!(step, Step::KeepAlive(_) | Step::TimeToLive(_) | Step::Leases);
-    if about_leases && refused {
+    let is_lease_request = matches!(step, Step::KeepAlive(_) | Step::TimeToLive(_) | Step::Leases);
+    if is_lease_request && is_denied {
         return Some(
             "etcd 3.4 renews and shows any lease for any caller, even with an invalid token; \
              Chainfire requires permission for the attached keys",
         );
     }
-    if version >= Version(3, 6) && refused_for_two_reasons(ours, theirs) {
+    if version >= Version(3, 6) && refused_for_two_reasons(chainfire, etcd) {
         return Some(
             "a transaction has two errors: etcd 3.6 checks its ranges first, 3.4 and Chainfire its puts",
         );
     }
-    let says =
-        |answer: &Answer, error: OpError| matches!(answer, Answer::Refused(_, text) if text == error.text());
+    let has_error =
+        |response: &StepResponse, error: OpError| matches!(response, StepResponse::Refused(_, text) if text == error.text());
     if version >= Version(3, 7)
-        && says(ours, OpError::KeyNotFound)
-        && says(theirs, OpError::LeaseNotFound)
+        && has_error(chainfire, OpError::KeyNotFound)
+        && has_error(etcd, OpError::LeaseNotFound)
         && matches!(step, Step::Txn(txn) if needs_key_and_lease(txn))
     {
         return Some(
@@ -132,16 +132,16 @@ fn needs_key_and_lease(txn: &pb::TxnRequest) -> bool {
 }
 
 /// Returns the reason for the difference between two errors of the Auth service, if it is a known one.
-pub fn explained_refusals(ours: &Outcome, theirs: &Outcome) -> Option<&'static str> {
-    let says =
+pub fn explain_auth_difference(chainfire: &Outcome, etcd: &Outcome) -> Option<&'static str> {
+    let has_error =
         |outcome: &Outcome, text: &str| matches!(outcome, Outcome::Refused(_, message) if message == text);
     let no_password = "auth: authentication failed, password was given for no password user";
-    if says(ours, OpError::AuthFailed.text()) && says(theirs, no_password) {
+    if has_error(chainfire, OpError::AuthFailed.text()) && has_error(etcd, no_password) {
         return Some(
             "Chainfire reports a missing password like a wrong one, so that it does not reveal which users exist",
         );
     }
-    if says(ours, OpError::UserEmpty.text()) && says(theirs, OpError::UserNotFound.text()) {
+    if has_error(chainfire, OpError::UserEmpty.text()) && has_error(etcd, OpError::UserNotFound.text()) {
         return Some(
             "an anonymous caller requests the user with an empty name: etcd treats that as the caller's own user",
         );
@@ -150,103 +150,103 @@ pub fn explained_refusals(ours: &Outcome, theirs: &Outcome) -> Option<&'static s
 }
 
 /// Whether Chainfire reported an error of a put where etcd reported an error of a range.
-fn refused_for_two_reasons(ours: &Answer, theirs: &Answer) -> bool {
-    let puts = [OpError::LeaseNotFound, OpError::KeyNotFound];
-    let ranges = [OpError::Compacted, OpError::FutureRevision];
-    let is_one_of = |answer: &Answer, errors: &[OpError]| match answer {
-        Answer::Refused(_, text) => errors.iter().any(|error| error.text() == text),
+fn refused_for_two_reasons(chainfire: &StepResponse, etcd: &StepResponse) -> bool {
+    let put_errors = [OpError::LeaseNotFound, OpError::KeyNotFound];
+    let range_errors = [OpError::Compacted, OpError::FutureRevision];
+    let is_one_of = |response: &StepResponse, errors: &[OpError]| match response {
+        StepResponse::Refused(_, text) => errors.iter().any(|error| error.text() == text),
         _ => false,
     };
-    is_one_of(ours, &puts) && is_one_of(theirs, &ranges)
+    is_one_of(chainfire, &put_errors) && is_one_of(etcd, &range_errors)
 }
 
 /// Clears the lease of every pair without a value in the range results of a response.
-fn without_leases(answer: &mut Answer) {
-    match answer {
-        Answer::Range(reply) => in_range(reply),
-        Answer::Txn(reply) => in_txn(reply),
+fn clear_leases(response: &mut StepResponse) {
+    match response {
+        StepResponse::Range(reply) => clear_leases_in_range(reply),
+        StepResponse::Txn(reply) => clear_leases_in_txn(reply),
         _ => {}
     }
 }
 
-fn in_range(reply: &mut pb::RangeResponse) {
+fn clear_leases_in_range(reply: &mut pb::RangeResponse) {
     for kv in reply.kvs.iter_mut().filter(|kv| kv.value.is_empty()) {
         kv.lease = 0;
     }
 }
 
-fn in_txn(reply: &mut pb::TxnResponse) {
+fn clear_leases_in_txn(reply: &mut pb::TxnResponse) {
     for op in &mut reply.responses {
         match &mut op.response {
-            Some(Response::ResponseRange(reply)) => in_range(reply),
-            Some(Response::ResponseTxn(reply)) => in_txn(reply),
+            Some(Response::ResponseRange(reply)) => clear_leases_in_range(reply),
+            Some(Response::ResponseTxn(reply)) => clear_leases_in_txn(reply),
             _ => {}
         }
     }
 }
 
 /// The smallest number of pairs for which Go's sort is unstable.
-const UNSTABLE: i64 = 13;
+const MIN_UNSTABLE_SORT_LEN: i64 = 13;
 
-fn equal_but_for_ties(step: &Step, ours: &Answer, theirs: &Answer) -> bool {
-    match (step, ours, theirs) {
-        (Step::Range(asked), Answer::Range(ours), Answer::Range(theirs)) => same_range(asked, ours, theirs),
-        (Step::Txn(asked), Answer::Txn(ours), Answer::Txn(theirs)) => same_txn(asked, ours, theirs),
+fn equal_ignoring_ties(step: &Step, chainfire: &StepResponse, etcd: &StepResponse) -> bool {
+    match (step, chainfire, etcd) {
+        (Step::Range(request), StepResponse::Range(chainfire), StepResponse::Range(etcd)) => same_range(request, chainfire, etcd),
+        (Step::Txn(request), StepResponse::Txn(chainfire), StepResponse::Txn(etcd)) => same_txn(request, chainfire, etcd),
         _ => false,
     }
 }
 
-fn same_txn(asked: &pb::TxnRequest, ours: &pb::TxnResponse, theirs: &pb::TxnResponse) -> bool {
-    let ops = if ours.succeeded {
-        &asked.success
+fn same_txn(request: &pb::TxnRequest, chainfire: &pb::TxnResponse, etcd: &pb::TxnResponse) -> bool {
+    let ops = if chainfire.succeeded {
+        &request.success
     } else {
-        &asked.failure
+        &request.failure
     };
-    let replies = ours.responses.iter().zip(&theirs.responses);
-    let same_op = |(op, (ours, theirs)): (&pb::RequestOp, (&pb::ResponseOp, &pb::ResponseOp))| match (
+    let replies = chainfire.responses.iter().zip(&etcd.responses);
+    let same_op = |(op, (chainfire, etcd)): (&pb::RequestOp, (&pb::ResponseOp, &pb::ResponseOp))| match (
         &op.request,
-        &ours.response,
-        &theirs.response,
+        &chainfire.response,
+        &etcd.response,
     ) {
         (
-            Some(Request::RequestRange(asked)),
-            Some(Response::ResponseRange(ours)),
-            Some(Response::ResponseRange(theirs)),
-        ) => same_range(asked, ours, theirs),
+            Some(Request::RequestRange(request)),
+            Some(Response::ResponseRange(chainfire)),
+            Some(Response::ResponseRange(etcd)),
+        ) => same_range(request, chainfire, etcd),
         (
-            Some(Request::RequestTxn(asked)),
-            Some(Response::ResponseTxn(ours)),
-            Some(Response::ResponseTxn(theirs)),
-        ) => same_txn(asked, ours, theirs),
-        _ => ours == theirs,
+            Some(Request::RequestTxn(request)),
+            Some(Response::ResponseTxn(chainfire)),
+            Some(Response::ResponseTxn(etcd)),
+        ) => same_txn(request, chainfire, etcd),
+        _ => chainfire == etcd,
     };
-    (ours.succeeded, &ours.header, ours.responses.len())
-        == (theirs.succeeded, &theirs.header, theirs.responses.len())
+    (chainfire.succeeded, &chainfire.header, chainfire.responses.len())
+        == (etcd.succeeded, &etcd.header, etcd.responses.len())
         && ops.iter().zip(replies).all(same_op)
 }
 
 /// Whether two responses have the same pairs, in an order that the request allows. If the limit was reached,
 /// only the sort keys are compared, because the limit may fall between ties.
-fn same_range(asked: &pb::RangeRequest, ours: &pb::RangeResponse, theirs: &pb::RangeResponse) -> bool {
-    if ours == theirs {
+fn same_range(request: &pb::RangeRequest, chainfire: &pb::RangeResponse, etcd: &pb::RangeResponse) -> bool {
+    if chainfire == etcd {
         return true;
     }
-    fn ranks(target: SortTarget, reply: &pb::RangeResponse) -> Vec<(i64, &[u8])> {
-        reply.kvs.iter().map(|kv| rank(target, kv)).collect()
+    fn sort_keys(target: SortTarget, reply: &pb::RangeResponse) -> Vec<(i64, &[u8])> {
+        reply.kvs.iter().map(|kv| sort_key(target, kv)).collect()
     }
     let sorted = |reply: &pb::RangeResponse| {
         let mut kvs = reply.kvs.clone();
         kvs.sort_by(|a, b| a.key.cmp(&b.key));
         kvs
     };
-    ours.count >= UNSTABLE
-        && asked.sort_target() != SortTarget::Key
-        && (&ours.header, ours.more, ours.count) == (&theirs.header, theirs.more, theirs.count)
-        && ranks(asked.sort_target(), ours) == ranks(asked.sort_target(), theirs)
-        && (ours.more || sorted(ours) == sorted(theirs))
+    chainfire.count >= MIN_UNSTABLE_SORT_LEN
+        && request.sort_target() != SortTarget::Key
+        && (&chainfire.header, chainfire.more, chainfire.count) == (&etcd.header, etcd.more, etcd.count)
+        && sort_keys(request.sort_target(), chainfire) == sort_keys(request.sort_target(), etcd)
+        && (chainfire.more || sorted(chainfire) == sorted(etcd))
 }
 
-fn rank(target: SortTarget, kv: &KeyValue) -> (i64, &[u8]) {
+fn sort_key(target: SortTarget, kv: &KeyValue) -> (i64, &[u8]) {
     match target {
         SortTarget::Key => (0, &kv.key),
         SortTarget::Version => (kv.version, &[]),

@@ -40,27 +40,27 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Cluster, PATIENCE};
+use crate::common::{Cluster, WAIT_TIMEOUT};
 use known::Version;
 use random::Random;
-use server::{Answer, Server, Step, start_etcd};
-use watching::Watching;
+use server::{StepResponse, Server, Step, start_etcd};
+use watching::WatchStreams;
 
 /// Requests for each seed of a short run.
 const STEPS: usize = 2500;
 /// Requests for each seed of a long run.
 const LONG_STEPS: usize = 25_000;
 /// Maximum number of requests between two comparisons of the watchers.
-const QUIET: usize = 400;
+const WATCH_COMPARE_INTERVAL: usize = 400;
 /// Delay after creating a watcher at a past revision. etcd syncs such watchers every 100 ms, and does not
 /// report when one has caught up. A compaction before that would cancel the watcher in etcd but not in
 /// Chainfire.
-const CATCH_UP: Duration = Duration::from_millis(400);
+const WATCH_CATCH_UP_DELAY: Duration = Duration::from_millis(400);
 /// Maximum number of simultaneous watchers.
-const WATCHERS: i64 = 12;
+const MAX_WATCHERS: i64 = 12;
 
 /// Creates a temporary directory, in memory if possible.
-fn scratch() -> tempfile::TempDir {
+fn scratch_dir() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {
         tempfile::tempdir_in(memory).unwrap()
@@ -70,52 +70,52 @@ fn scratch() -> tempfile::TempDir {
 }
 
 /// Statistics of one completed run.
-struct Run {
+struct RunStats {
     refused: usize,
     revision: i64,
     events: usize,
 }
 
 /// A freshly started Chainfire member and etcd server.
-struct Pair {
-    ours: Server,
-    theirs: Server,
+struct ServerPair {
+    chainfire: Server,
+    etcd: Server,
     version: Version,
     /// How long to wait for watch events to arrive.
-    patience: Duration,
+    watch_timeout: Duration,
     _cluster: Cluster,
-    _etcd: server::Etcd,
+    _etcd_process: server::Etcd,
     _dir: tempfile::TempDir,
 }
 
-impl Pair {
+impl ServerPair {
     /// Starts both servers. Returns `None` if etcd is not installed.
-    async fn start(bug: Option<&str>) -> Option<Pair> {
+    async fn start(bug: Option<&str>) -> Option<ServerPair> {
         // Start one pair at a time, because a port counts as free until its server has bound it.
         static STARTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-        let _turn = STARTING.lock().await;
-        let dir = scratch();
-        let (etcd, url) = start_etcd(dir.path())?;
-        let cluster = Cluster::start_in(scratch(), 1, "bcrypt_cost = 4", bug).await;
-        let theirs = Server::new(&url);
-        let ours = Server::new(&format!("http://{}", cluster.members[0].client));
-        common::eventually("etcd serves", async || theirs.version().await.is_some()).await;
-        let version = Version::parse(&theirs.version().await.unwrap());
-        Some(Pair {
-            ours,
-            theirs,
+        let _guard = STARTING.lock().await;
+        let dir = scratch_dir();
+        let (etcd_process, url) = start_etcd(dir.path())?;
+        let cluster = Cluster::start_in(scratch_dir(), 1, "bcrypt_cost = 4", bug).await;
+        let etcd_api = Server::new(&url);
+        let chainfire_api = Server::new(&format!("http://{}", cluster.members[0].client));
+        common::eventually("etcd serves", async || etcd_api.version().await.is_some()).await;
+        let version = Version::parse(&etcd_api.version().await.unwrap());
+        Some(ServerPair {
+            chainfire: chainfire_api,
+            etcd: etcd_api,
             version,
-            patience: PATIENCE,
+            watch_timeout: WAIT_TIMEOUT,
             _cluster: cluster,
-            _etcd: etcd,
+            _etcd_process: etcd_process,
             _dir: dir,
         })
     }
 
     /// Runs `steps` requests generated from `seed`. The error describes the first difference.
-    async fn play(&mut self, seed: u64, steps: usize) -> Result<Run, String> {
+    async fn compare_requests(&mut self, seed: u64, steps: usize) -> Result<RunStats, String> {
         let mut random = Random::new(seed);
-        let mut watching = Watching::open(&self.ours, &self.theirs, self.patience).await;
+        let mut watchers = WatchStreams::open(&self.chainfire, &self.etcd, self.watch_timeout).await;
         let mut refused = 0;
         let mut revision = 1;
         let mut next_watcher = 1;
@@ -127,81 +127,81 @@ impl Pair {
                 next_watcher,
                 self.version.has_range_stream(),
             );
-            let failed = |what: String| format!("seed {seed}, step {n}: {step:#?}\n{what}");
+            let with_context = |detail: String| format!("seed {seed}, step {n}: {step:#?}\n{detail}");
             // The events that a watcher gets before it is cancelled depend on how far it has caught up.
             // Comparing first makes sure that all watchers are up to date.
-            let about_watchers = matches!(step, Step::Compact(_) | Step::Watch(_) | Step::Unwatch(_));
-            if about_watchers || n % QUIET == QUIET - 1 {
-                watching.compare(revision).await.map_err(failed)?;
+            let affects_watchers = matches!(step, Step::Compact(_) | Step::Watch(_) | Step::Unwatch(_));
+            if affects_watchers || n % WATCH_COMPARE_INTERVAL == WATCH_COMPARE_INTERVAL - 1 {
+                watchers.compare(revision).await.map_err(with_context)?;
             }
             match &step {
                 Step::Watch(create) => {
                     let mut create = create.clone();
-                    if watching.has_ended(create.watch_id) {
+                    if watchers.is_canceled(create.watch_id) {
                         create.watch_id = next_watcher;
                     }
                     if compacted > 0
                         && create.start_revision == compacted
-                        && self.version.forgets_deletion_compacted_to()
+                        && self.version.drops_deletion_at_compact_revision()
                     {
                         create.start_revision += 1;
                     }
-                    watching.create(&create).await;
+                    watchers.create(&create).await;
                     if (1..=revision).contains(&create.start_revision) {
-                        tokio::time::sleep(CATCH_UP).await;
+                        tokio::time::sleep(WATCH_CATCH_UP_DELAY).await;
                     }
-                    watching.compare(revision).await.map_err(failed)?;
+                    watchers.compare(revision).await.map_err(with_context)?;
                     next_watcher += 1;
-                    if next_watcher > WATCHERS {
-                        watching.cancel(next_watcher - WATCHERS).await;
+                    if next_watcher > MAX_WATCHERS {
+                        watchers.cancel(next_watcher - MAX_WATCHERS).await;
                         // Compare before the next write, whose event would otherwise race with the
                         // cancellation.
-                        watching.compare(revision).await.map_err(failed)?;
+                        watchers.compare(revision).await.map_err(with_context)?;
                     }
                     continue;
                 }
                 Step::Unwatch(id) => {
-                    watching.cancel(*id).await;
-                    watching.compare(revision).await.map_err(failed)?;
+                    watchers.cancel(*id).await;
+                    watchers.compare(revision).await.map_err(with_context)?;
                     continue;
                 }
                 _ => {}
             }
-            let both = async {
+            let responses = async {
                 tokio::join!(
-                    known::for_etcd(&step).run(&mut self.theirs),
-                    step.clone().run(&mut self.ours)
+                    known::reference_step(&step).run(&mut self.etcd),
+                    step.clone().run(&mut self.chainfire)
                 )
             };
-            let both = tokio::time::timeout(PATIENCE, both).await;
-            let (theirs, ours) = both.map_err(|_| failed("no response".into()))?;
-            if ours != theirs && known::explained(self.version, &step, &ours, &theirs).is_none() {
-                return Err(failed(difference(&ours, &theirs)));
+            let responses = tokio::time::timeout(WAIT_TIMEOUT, responses).await;
+            let (etcd, chainfire) = responses.map_err(|_| with_context("no response".into()))?;
+            if chainfire != etcd && known::explain_difference(self.version, &step, &chainfire, &etcd).is_none() {
+                return Err(with_context(describe_difference(&chainfire, &etcd)));
             }
             if let Step::Compact(compaction) = &step
-                && !theirs.is_refusal()
+                && !etcd.is_refusal()
             {
                 compacted = compaction.revision;
             }
-            refused += usize::from(theirs.is_refusal());
-            revision = theirs.revision().unwrap_or(revision).max(revision);
+            refused += usize::from(etcd.is_refusal());
+            revision = etcd.revision().unwrap_or(revision).max(revision);
         }
-        watching.compare(revision).await?;
-        Ok(Run {
+        watchers.compare(revision).await?;
+        Ok(RunStats {
             refused,
             revision,
-            events: watching.events,
+            events: watchers.events,
         })
     }
 }
 
-fn difference(ours: &Answer, theirs: &Answer) -> String {
-    let show = |answer: &Answer| {
-        let mut text = format!("{answer:?}");
+fn describe_difference(chainfire: &StepResponse, etcd: &StepResponse) -> String {
+    let abbreviate = |response: &StepResponse| {
+        let mut text = format!("{response:?}");
         text.truncate(text.floor_char_boundary(4000));
         text
     };
-    format!("Chainfire {}\netcd      {}", show(ours), show(theirs))
+    format!("Chainfire {}\netcd      {}", abbreviate(chainfire), abbreviate(etcd))
 }
 
 /// The seed to replay, if `SEED` is set.
@@ -211,21 +211,21 @@ fn chosen_seed() -> Option<u64> {
 
 /// Runs one seed, and panics on a difference. Returns `false` if etcd is not installed.
 async fn run_seed(seed: u64, steps: usize) -> bool {
-    let began = Instant::now();
-    let Some(mut pair) = Pair::start(None).await else {
+    let started = Instant::now();
+    let Some(mut pair) = ServerPair::start(None).await else {
         println!("SKIPPED: etcd is not installed (apt install etcd-server)");
         return false;
     };
     let run = pair
-        .play(seed, steps)
+        .compare_requests(seed, steps)
         .await
         .unwrap_or_else(|difference| panic!("{difference}\n\nto replay: SEED={seed}"));
-    let Run {
+    let RunStats {
         refused,
         revision,
         events,
     } = run;
-    let seconds = began.elapsed().as_secs();
+    let seconds = started.elapsed().as_secs();
     println!(
         "seed {seed}, etcd {}: {steps} requests, {refused} refused, {events} events, revision {revision}, {seconds} s: no difference",
         pair.version
@@ -240,7 +240,7 @@ async fn run_seed(seed: u64, steps: usize) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_requests_get_the_same_answers() {
+async fn random_requests_get_the_same_responses_as_from_etcd() {
     let steps = test_env::size(STEPS, LONG_STEPS);
     if test_env::Level::current() == test_env::Level::Full && chosen_seed().is_none() {
         return long_run(1_000_000, steps).await;
@@ -251,13 +251,13 @@ async fn the_same_requests_get_the_same_answers() {
 /// Runs successive seeds on several server pairs concurrently, until `ops` requests have been sent.
 async fn long_run(ops: u64, steps: usize) {
     let pairs = 2;
-    let first = 1000;
+    let first_seed = 1000;
     let seeds = ops.div_ceil(steps as u64);
     let next = AtomicU64::new(0);
     let worker = || async {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= seeds || !run_seed(first + seed, steps).await {
+            if seed >= seeds || !run_seed(first_seed + seed, steps).await {
                 return;
             }
         }

@@ -4,27 +4,27 @@ use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request as Op};
 
 /// Size of a value that exceeds the request size limit.
-const TOO_LARGE: usize = 1_700_000;
+const OVERSIZED_VALUE_BYTES: usize = 1_700_000;
 /// Upper bound on the size of a valid value.
-const LARGE: u64 = 300_000;
+const MAX_VALUE_BYTES: u64 = 300_000;
 
 /// Transactions at this depth contain no nested transactions.
-pub const DEEPEST: u64 = 3;
+pub const MAX_TXN_DEPTH: u64 = 3;
 
 pub struct Random {
     state: u64,
     /// If set, no generated range ends before it begins.
-    pub upright: bool,
+    pub avoid_inverted_ranges: bool,
     /// The most recently generated key.
-    key: Bytes,
+    last_key: Bytes,
 }
 
 impl Random {
     pub fn new(seed: u64) -> Random {
         Random {
             state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
-            upright: false,
-            key: Bytes::new(),
+            avoid_inverted_ranges: false,
+            last_key: Bytes::new(),
         }
     }
 
@@ -54,21 +54,21 @@ impl Random {
     }
 
     pub fn key(&mut self) -> Bytes {
-        self.key = match self.below(80) {
+        self.last_key = match self.below(80) {
             0 => Bytes::new(),
             1 => self.pick(&[b"\0", b"\xff", b"\xff\xff", b"a\0", b"c\xff"]),
             2..=15 => Bytes::from(format!("k{:02}", self.below(40))),
             _ => self.pick(&[b"a", b"aa", b"ab", b"b", b"b\0", b"c", b"d"]),
         };
-        self.key.clone()
+        self.last_key.clone()
     }
 
     /// Generates the end of a range that starts at the most recently generated key.
-    pub fn end(&mut self) -> Bytes {
+    pub fn range_end(&mut self) -> Bytes {
         let end = self.pick(&[
             b"", b"", b"", b"", b"b", b"c", b"z", b"\0", b"a", b"k20", b"l", b"\xff", b"\0\0",
         ]);
-        if self.upright && end != "\0" && end <= self.key {
+        if self.avoid_inverted_ranges && end != "\0" && end <= self.last_key {
             return Bytes::new();
         }
         end
@@ -101,7 +101,7 @@ impl Random {
         };
         pb::RangeRequest {
             key: self.key(),
-            range_end: self.end(),
+            range_end: self.range_end(),
             limit: if self.one_in(2) { self.number(5) } else { 0 },
             revision: self.revision(newest),
             sort_order: i32::try_from(self.below(3)).unwrap(),
@@ -119,10 +119,10 @@ impl Random {
     fn value(&mut self) -> Bytes {
         match self.below(400) {
             0 => {
-                let length = usize::try_from(self.below(LARGE)).unwrap();
+                let length = usize::try_from(self.below(MAX_VALUE_BYTES)).unwrap();
                 Bytes::from(vec![b'L'; length])
             }
-            1 if self.one_in(20) => Bytes::from(vec![b'X'; TOO_LARGE]),
+            1 if self.one_in(20) => Bytes::from(vec![b'X'; OVERSIZED_VALUE_BYTES]),
             _ => self.pick(&[b"", b"x", b"y", b"zz"]),
         }
     }
@@ -151,7 +151,7 @@ impl Random {
 
     pub fn delete(&mut self, in_txn: bool) -> pb::DeleteRangeRequest {
         let mut key = self.key();
-        let mut range_end = self.end();
+        let mut range_end = self.range_end();
         // A client without a certificate may not delete a range that spans the prefixes of Hearth's services.
         if key.starts_with(b"\0") && !range_end.is_empty() {
             key = Bytes::from_static(b"a");
@@ -169,11 +169,11 @@ impl Random {
 
     fn compare(&mut self, newest: i64) -> pb::Compare {
         use pb::compare::CompareTarget as Target;
-        let near = (newest - self.number(10)).max(0);
+        let recent_revision = (newest - self.number(10)).max(0);
         let (target, value) = match self.below(5) {
             0 => (Target::Version, TargetUnion::Version(self.number(4))),
-            1 => (Target::Create, TargetUnion::CreateRevision(near * self.number(2))),
-            2 => (Target::Mod, TargetUnion::ModRevision(near * self.number(2))),
+            1 => (Target::Create, TargetUnion::CreateRevision(recent_revision * self.number(2))),
+            2 => (Target::Mod, TargetUnion::ModRevision(recent_revision * self.number(2))),
             3 => (Target::Value, TargetUnion::Value(self.pick(&[b"", b"x", b"y"]))),
             _ => (Target::Lease, TargetUnion::Lease(self.lease())),
         };
@@ -182,7 +182,7 @@ impl Random {
             target: target.into(),
             key: self.key(),
             target_union: if self.one_in(10) { None } else { Some(value) },
-            range_end: self.end(),
+            range_end: self.range_end(),
         }
     }
 
@@ -190,7 +190,7 @@ impl Random {
         let count = if self.one_in(150) { 130 } else { self.below(4) };
         (0..count)
             .map(|_| {
-                let request = match self.below(if depth < DEEPEST { 8 } else { 6 }) {
+                let request = match self.below(if depth < MAX_TXN_DEPTH { 8 } else { 6 }) {
                     0 | 1 => Op::RequestRange(self.range(newest)),
                     2..=4 => Op::RequestPut(self.put()),
                     5 => Op::RequestDeleteRange(self.delete(true)),
@@ -223,7 +223,7 @@ impl Random {
         }
         pb::WatchCreateRequest {
             key: self.key(),
-            range_end: self.end(),
+            range_end: self.range_end(),
             start_revision: match self.below(6) {
                 0 => (newest - self.number(40)).max(1),
                 1 => newest + 1 + self.number(10),

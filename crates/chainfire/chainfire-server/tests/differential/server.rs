@@ -19,7 +19,7 @@ use tonic::{
 
 use super::{
     common::free_ports,
-    random::{DEEPEST, Random},
+    random::{MAX_TXN_DEPTH, Random},
 };
 
 pub struct Etcd(Child);
@@ -38,17 +38,17 @@ fn default_etcd() -> String {
         return "etcd".to_owned();
     }
     let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/etcd");
-    let built = Command::new("go")
+    let build_output = Command::new("go")
         .args(["tool", "-n", "server"])
         .current_dir(module)
         .output()
         .unwrap();
     assert!(
-        built.status.success(),
+        build_output.status.success(),
         "{}",
-        String::from_utf8_lossy(&built.stderr)
+        String::from_utf8_lossy(&build_output.stderr)
     );
-    String::from_utf8(built.stdout).unwrap().trim().to_owned()
+    String::from_utf8(build_output.stdout).unwrap().trim().to_owned()
 }
 
 /// Starts the etcd in `CHAINFIRE_FUZZ_ETCD`, or else the default one, and returns it with its client URL.
@@ -92,7 +92,7 @@ impl Token {
     }
 
     /// Replaces this token, in all of its clones, with the value of `other`.
-    pub fn change_to(&self, other: &Token) {
+    pub fn copy_from(&self, other: &Token) {
         let other = other.0.lock().unwrap().clone();
         *self.0.lock().unwrap() = other;
     }
@@ -165,7 +165,7 @@ pub enum Step {
 
 /// The response to a [`Step`], without the fields that differ between servers.
 #[derive(Debug, PartialEq, Clone)]
-pub enum Answer {
+pub enum StepResponse {
     Range(pb::RangeResponse),
     Put(pb::PutResponse),
     Delete(pb::DeleteRangeResponse),
@@ -179,29 +179,29 @@ pub enum Answer {
     Refused(tonic::Code, String),
 }
 
-impl Answer {
+impl StepResponse {
     /// The revision in the response's header, for the kinds of response that are used to track it.
     pub fn revision(&self) -> Option<i64> {
         let header = match self {
-            Answer::Range(reply) => &reply.header,
-            Answer::Put(reply) => &reply.header,
-            Answer::Delete(reply) => &reply.header,
-            Answer::Txn(reply) => &reply.header,
-            Answer::Compact(reply) => &reply.header,
-            Answer::Revoke(reply) => &reply.header,
-            Answer::Grant(_) | Answer::KeepAlive(_) | Answer::TimeToLive(_) | Answer::Leases(_) => &None,
-            Answer::Refused(..) => &None,
+            StepResponse::Range(reply) => &reply.header,
+            StepResponse::Put(reply) => &reply.header,
+            StepResponse::Delete(reply) => &reply.header,
+            StepResponse::Txn(reply) => &reply.header,
+            StepResponse::Compact(reply) => &reply.header,
+            StepResponse::Revoke(reply) => &reply.header,
+            StepResponse::Grant(_) | StepResponse::KeepAlive(_) | StepResponse::TimeToLive(_) | StepResponse::Leases(_) => &None,
+            StepResponse::Refused(..) => &None,
         };
         header.as_ref().map(|header| header.revision)
     }
 
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Answer::Refused(..))
+        matches!(self, StepResponse::Refused(..))
     }
 }
 
 /// Clears the header fields that differ between servers.
-pub fn plain(header: &mut Option<pb::ResponseHeader>) {
+pub fn normalize_header(header: &mut Option<pb::ResponseHeader>) {
     if let Some(header) = header {
         header.cluster_id = 0;
         header.member_id = 0;
@@ -209,24 +209,24 @@ pub fn plain(header: &mut Option<pb::ResponseHeader>) {
     }
 }
 
-fn plain_txn(reply: &mut pb::TxnResponse) {
-    plain(&mut reply.header);
+fn normalize_txn_headers(reply: &mut pb::TxnResponse) {
+    normalize_header(&mut reply.header);
     for op in &mut reply.responses {
         match op.response.as_mut().unwrap() {
-            OpResponse::ResponseRange(reply) => plain(&mut reply.header),
-            OpResponse::ResponsePut(reply) => plain(&mut reply.header),
-            OpResponse::ResponseDeleteRange(reply) => plain(&mut reply.header),
-            OpResponse::ResponseTxn(reply) => plain_txn(reply),
+            OpResponse::ResponseRange(reply) => normalize_header(&mut reply.header),
+            OpResponse::ResponsePut(reply) => normalize_header(&mut reply.header),
+            OpResponse::ResponseDeleteRange(reply) => normalize_header(&mut reply.header),
+            OpResponse::ResponseTxn(reply) => normalize_txn_headers(reply),
         }
     }
 }
 
 impl Step {
-    /// Generates a random step. `streams` says whether the etcd under comparison supports `RangeStream`.
-    pub fn random(random: &mut Random, newest: i64, next_watcher: i64, streams: bool) -> Step {
+    /// Generates a random step. `has_range_stream` says whether the etcd under comparison supports `RangeStream`.
+    pub fn random(random: &mut Random, newest: i64, next_watcher: i64, has_range_stream: bool) -> Step {
         let lease = |random: &mut Random| random.lease_id();
         match random.below(400) {
-            0..=99 if streams && random.one_in(4) => Step::Stream(random.range(newest)),
+            0..=99 if has_range_stream && random.one_in(4) => Step::Stream(random.range(newest)),
             0..=99 => Step::Range(random.range(newest)),
             100..=199 => Step::Put(random.put()),
             200..=239 => Step::Delete(random.delete(false)),
@@ -268,12 +268,12 @@ impl Step {
     ///   requires a user.
     /// - Transactions are not nested, attach no keys to leases, and do not request `prev_kv` in puts, because
     ///   etcd 3.4 does not check the caller's permissions for these.
-    pub fn of_data(random: &mut Random, newest: i64, is_user: bool) -> Step {
+    pub fn random_for_auth(random: &mut Random, newest: i64, is_user: bool) -> Step {
         loop {
             match Step::random(random, newest, 1, false) {
                 Step::Watch(_) | Step::Unwatch(_) => {}
                 Step::Txn(_) => {
-                    let mut txn = random.txn(newest, DEEPEST);
+                    let mut txn = random.txn(newest, MAX_TXN_DEPTH);
                     for op in txn.success.iter_mut().chain(&mut txn.failure) {
                         if let Some(OpRequest::RequestPut(put)) = &mut op.request {
                             put.lease = 0;
@@ -290,39 +290,39 @@ impl Step {
     }
 
     /// Sends the request. Watch steps are handled by `watching.rs`, and must not be passed here.
-    pub async fn run(self, server: &mut Server) -> Answer {
-        let refused = |status: tonic::Status| Answer::Refused(status.code(), status.message().to_owned());
+    pub async fn run(self, server: &mut Server) -> StepResponse {
+        let refused = |status: tonic::Status| StepResponse::Refused(status.code(), status.message().to_owned());
         macro_rules! call {
             ($kind:ident, $stub:ident, $method:ident, $message:expr) => {
                 server.$stub.$method($message).await.map(|reply| {
                     let mut reply = reply.into_inner();
-                    plain(&mut reply.header);
-                    Answer::$kind(reply)
+                    normalize_header(&mut reply.header);
+                    StepResponse::$kind(reply)
                 })
             };
         }
-        let answer = match self {
+        let result = match self {
             Step::Range(message) => call!(Range, kv, range, message),
             Step::Put(message) => call!(Put, kv, put, message),
             Step::Delete(message) => call!(Delete, kv, delete_range, message),
             Step::Compact(message) => call!(Compact, kv, compact, message),
             Step::Grant(message) => call!(Grant, lease, lease_grant, message),
             Step::Revoke(message) => call!(Revoke, lease, lease_revoke, message),
-            Step::Stream(message) => stream(server, message).await.map(Answer::Range),
+            Step::Stream(message) => read_range_stream(server, message).await.map(StepResponse::Range),
             Step::Txn(message) => server.kv.txn(message).await.map(|reply| {
                 let mut reply = reply.into_inner();
-                plain_txn(&mut reply);
-                Answer::Txn(reply)
+                normalize_txn_headers(&mut reply);
+                StepResponse::Txn(reply)
             }),
-            Step::KeepAlive(message) => keep_alive(server, message).await.map(Answer::KeepAlive),
+            Step::KeepAlive(message) => keep_alive(server, message).await.map(StepResponse::KeepAlive),
             Step::TimeToLive(message) => server.lease.lease_time_to_live(message).await.map(|reply| {
                 let mut reply = reply.into_inner();
-                plain(&mut reply.header);
+                normalize_header(&mut reply.header);
                 // Compare only the sign of the TTL, because time passes between the two calls. etcd returns
                 // the keys unordered.
                 reply.ttl = reply.ttl.signum();
                 reply.keys.sort();
-                Answer::TimeToLive(reply)
+                StepResponse::TimeToLive(reply)
             }),
             Step::Leases => server
                 .lease
@@ -330,39 +330,39 @@ impl Step {
                 .await
                 .map(|reply| {
                     let mut reply = reply.into_inner();
-                    plain(&mut reply.header);
+                    normalize_header(&mut reply.header);
                     reply.leases.sort_by_key(|lease| lease.id);
-                    Answer::Leases(reply)
+                    StepResponse::Leases(reply)
                 }),
             Step::Watch(_) | Step::Unwatch(_) => unreachable!("watchers have their own stream"),
         };
-        answer.unwrap_or_else(refused)
+        result.unwrap_or_else(refused)
     }
 }
 
 /// Reads a streamed range and merges its chunks, because chunk boundaries may differ between servers.
-async fn stream(server: &mut Server, message: pb::RangeRequest) -> Result<pb::RangeResponse, tonic::Status> {
-    let mut pieces = server.kv.range_stream(message).await?.into_inner();
-    let mut whole = pb::RangeResponse::default();
-    while let Some(piece) = pieces.message().await? {
-        let piece = piece.range_response.unwrap();
-        assert!(whole.header.is_none(), "a chunk follows the final chunk");
-        whole.kvs.extend(piece.kvs);
-        whole.header = piece.header;
-        whole.more = piece.more;
-        whole.count = piece.count;
+async fn read_range_stream(server: &mut Server, message: pb::RangeRequest) -> Result<pb::RangeResponse, tonic::Status> {
+    let mut chunks = server.kv.range_stream(message).await?.into_inner();
+    let mut merged = pb::RangeResponse::default();
+    while let Some(chunk) = chunks.message().await? {
+        let chunk = chunk.range_response.unwrap();
+        assert!(merged.header.is_none(), "a chunk follows the final chunk");
+        merged.kvs.extend(chunk.kvs);
+        merged.header = chunk.header;
+        merged.more = chunk.more;
+        merged.count = chunk.count;
     }
-    plain(&mut whole.header);
-    Ok(whole)
+    normalize_header(&mut merged.header);
+    Ok(merged)
 }
 
 async fn keep_alive(
     server: &mut Server,
     message: pb::LeaseKeepAliveRequest,
 ) -> Result<pb::LeaseKeepAliveResponse, tonic::Status> {
-    let asks = tokio_stream::once(message);
-    let mut replies = server.lease.lease_keep_alive(asks).await?.into_inner();
+    let requests = tokio_stream::once(message);
+    let mut replies = server.lease.lease_keep_alive(requests).await?.into_inner();
     let mut reply = replies.message().await?.expect("a response");
-    plain(&mut reply.header);
+    normalize_header(&mut reply.header);
     Ok(reply)
 }

@@ -9,7 +9,7 @@ use chainfire_client::wire::{
 };
 
 use super::{
-    Pair, chosen_seed, known,
+    ServerPair, chosen_seed, known,
     random::Random,
     server::{Server, Step, Token},
 };
@@ -18,13 +18,13 @@ use super::{
 const STEPS: usize = 1500;
 /// Maximum number of tokens that are kept for reuse. They include stale ones, whose users have since been
 /// changed or deleted.
-const TOKENS: usize = 8;
+const MAX_TOKENS: usize = 8;
 /// The user and the role with full access.
 const ROOT: &str = "root";
 
 /// One request of etcd's Auth service.
 #[derive(Debug, Clone)]
-pub enum Act {
+pub enum AuthRequest {
     Enable,
     Disable,
     Authenticate(pb::AuthenticateRequest),
@@ -78,7 +78,7 @@ fn password(random: &mut Random) -> String {
 /// with the same start key.
 fn permission(random: &mut Random) -> authpb::Permission {
     let key = random.key();
-    let range_end = random.end();
+    let range_end = random.range_end();
     let sum: i32 = key.iter().chain(&range_end).map(|byte| i32::from(*byte)).sum();
     authpb::Permission {
         perm_type: sum % 3,
@@ -87,16 +87,16 @@ fn permission(random: &mut Random) -> authpb::Permission {
     }
 }
 
-impl Act {
-    fn random(random: &mut Random) -> Act {
+impl AuthRequest {
+    fn random(random: &mut Random) -> AuthRequest {
         match random.below(100) {
-            0 => Act::Disable,
-            1 | 2 => Act::Enable,
-            3..=17 => Act::Authenticate(pb::AuthenticateRequest {
+            0 => AuthRequest::Disable,
+            1 | 2 => AuthRequest::Enable,
+            3..=17 => AuthRequest::Authenticate(pb::AuthenticateRequest {
                 name: user(random),
                 password: password(random),
             }),
-            18..=25 => Act::UserAdd(pb::AuthUserAddRequest {
+            18..=25 => AuthRequest::UserAdd(pb::AuthUserAddRequest {
                 name: user(random),
                 password: password(random),
                 options: random.one_in(3).then(|| authpb::UserAddOptions {
@@ -104,37 +104,37 @@ impl Act {
                 }),
                 ..Default::default()
             }),
-            26..=29 => Act::UserGet(pb::AuthUserGetRequest { name: user(random) }),
-            30 | 31 => Act::UserList,
-            32..=34 => Act::UserDelete(pb::AuthUserDeleteRequest { name: user(random) }),
+            26..=29 => AuthRequest::UserGet(pb::AuthUserGetRequest { name: user(random) }),
+            30 | 31 => AuthRequest::UserList,
+            32..=34 => AuthRequest::UserDelete(pb::AuthUserDeleteRequest { name: user(random) }),
             // Avoid the empty password: etcd 3.4 treats it as a password, but later releases and Chainfire as
             // none.
-            35..=38 => Act::UserChangePassword(pb::AuthUserChangePasswordRequest {
+            35..=38 => AuthRequest::UserChangePassword(pb::AuthUserChangePasswordRequest {
                 name: user(random),
                 password: random.one_of(&["p", "p", "q"]),
                 ..Default::default()
             }),
-            39..=52 => Act::UserGrantRole(pb::AuthUserGrantRoleRequest {
+            39..=52 => AuthRequest::UserGrantRole(pb::AuthUserGrantRoleRequest {
                 user: user(random),
                 role: role(random),
             }),
-            53..=57 => Act::UserRevokeRole(pb::AuthUserRevokeRoleRequest {
+            53..=57 => AuthRequest::UserRevokeRole(pb::AuthUserRevokeRoleRequest {
                 name: user(random),
                 role: role(random),
             }),
-            58..=65 => Act::RoleAdd(pb::AuthRoleAddRequest { name: role(random) }),
-            66..=70 => Act::RoleGet(pb::AuthRoleGetRequest { role: role(random) }),
-            71 | 72 => Act::RoleList,
-            73 | 74 => Act::RoleDelete(pb::AuthRoleDeleteRequest { role: role(random) }),
-            75..=92 => Act::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
+            58..=65 => AuthRequest::RoleAdd(pb::AuthRoleAddRequest { name: role(random) }),
+            66..=70 => AuthRequest::RoleGet(pb::AuthRoleGetRequest { role: role(random) }),
+            71 | 72 => AuthRequest::RoleList,
+            73 | 74 => AuthRequest::RoleDelete(pb::AuthRoleDeleteRequest { role: role(random) }),
+            75..=92 => AuthRequest::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
                 name: role(random),
                 // etcd 3.4 crashes if the permission is missing.
                 perm: Some(permission(random)),
             }),
-            _ => Act::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest {
+            _ => AuthRequest::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest {
                 role: role(random),
                 key: random.key(),
-                range_end: random.end(),
+                range_end: random.range_end(),
             }),
         }
     }
@@ -142,12 +142,12 @@ impl Act {
     /// Rewrites requests that etcd 3.4 handles differently from later releases and Chainfire. These refuse a
     /// permission with an empty key, and hide the permissions that were granted to the `root` role on top of
     /// its full access.
-    fn spare(&mut self) {
+    fn adapt_to_old_etcd(&mut self) {
         match self {
-            Act::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
-                perm: Some(given), ..
-            }) if given.key.is_empty() => given.key = "\0".into(),
-            Act::RoleGet(asked) if asked.role == ROOT => asked.role = "r1".to_owned(),
+            AuthRequest::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
+                perm: Some(grant), ..
+            }) if grant.key.is_empty() => grant.key = "\0".into(),
+            AuthRequest::RoleGet(request) if request.role == ROOT => request.role = "r1".to_owned(),
             _ => {}
         }
     }
@@ -158,40 +158,40 @@ impl Act {
             ($method:ident, $message:expr) => {
                 stub.$method($message).await.map(|reply| {
                     let mut reply = reply.into_inner();
-                    super::server::plain(&mut reply.header);
+                    super::server::normalize_header(&mut reply.header);
                     Outcome::Done(format!("{reply:?}"))
                 })
             };
         }
         let outcome = match self {
-            Act::Enable => call!(auth_enable, pb::AuthEnableRequest {}),
-            Act::Disable => call!(auth_disable, pb::AuthDisableRequest {}),
-            Act::Authenticate(message) => stub.authenticate(message).await.map(|reply| {
+            AuthRequest::Enable => call!(auth_enable, pb::AuthEnableRequest {}),
+            AuthRequest::Disable => call!(auth_disable, pb::AuthDisableRequest {}),
+            AuthRequest::Authenticate(message) => stub.authenticate(message).await.map(|reply| {
                 let reply = reply.into_inner();
                 Outcome::Token(reply.header.unwrap().revision, reply.token)
             }),
-            Act::UserAdd(message) => call!(user_add, message),
-            Act::UserGet(message) => call!(user_get, message),
-            Act::UserList => call!(user_list, pb::AuthUserListRequest {}),
-            Act::UserDelete(message) => call!(user_delete, message),
-            Act::UserChangePassword(message) => call!(user_change_password, message),
-            Act::UserGrantRole(message) => call!(user_grant_role, message),
-            Act::UserRevokeRole(message) => call!(user_revoke_role, message),
-            Act::RoleAdd(message) => call!(role_add, message),
-            Act::RoleGet(message) => stub.role_get(message).await.map(|reply| {
+            AuthRequest::UserAdd(message) => call!(user_add, message),
+            AuthRequest::UserGet(message) => call!(user_get, message),
+            AuthRequest::UserList => call!(user_list, pb::AuthUserListRequest {}),
+            AuthRequest::UserDelete(message) => call!(user_delete, message),
+            AuthRequest::UserChangePassword(message) => call!(user_change_password, message),
+            AuthRequest::UserGrantRole(message) => call!(user_grant_role, message),
+            AuthRequest::UserRevokeRole(message) => call!(user_revoke_role, message),
+            AuthRequest::RoleAdd(message) => call!(role_add, message),
+            AuthRequest::RoleGet(message) => stub.role_get(message).await.map(|reply| {
                 let mut reply = reply.into_inner();
-                super::server::plain(&mut reply.header);
+                super::server::normalize_header(&mut reply.header);
                 // etcd returns permissions with the same start key in any order, and sometimes twice.
                 reply
                     .perm
-                    .sort_by_key(|given| (given.key.clone(), given.range_end.clone()));
+                    .sort_by_key(|grant| (grant.key.clone(), grant.range_end.clone()));
                 reply.perm.dedup();
                 Outcome::Done(format!("{reply:?}"))
             }),
-            Act::RoleList => call!(role_list, pb::AuthRoleListRequest {}),
-            Act::RoleDelete(message) => call!(role_delete, message),
-            Act::RoleGrantPermission(message) => call!(role_grant_permission, message),
-            Act::RoleRevokePermission(message) => call!(role_revoke_permission, message),
+            AuthRequest::RoleList => call!(role_list, pb::AuthRoleListRequest {}),
+            AuthRequest::RoleDelete(message) => call!(role_delete, message),
+            AuthRequest::RoleGrantPermission(message) => call!(role_grant_permission, message),
+            AuthRequest::RoleRevokePermission(message) => call!(role_revoke_permission, message),
         };
         outcome.unwrap_or_else(|status| Outcome::Refused(status.code(), status.message().to_owned()))
     }
@@ -201,19 +201,19 @@ impl Act {
 #[derive(Debug, Clone, Default)]
 struct Login {
     name: String,
-    ours: Token,
-    theirs: Token,
+    chainfire: Token,
+    etcd: Token,
 }
 
 /// Counts of allowed and denied data requests, and of successful auth requests.
 #[derive(Debug, Default)]
-struct Seen {
+struct RequestCounts {
     allowed: usize,
     denied: usize,
     administered: usize,
 }
 
-impl Seen {
+impl RequestCounts {
     /// Whether the run covered enough of each case. A run whose users may do nothing, or everything, would
     /// prove little.
     const fn is_enough(&self, steps: usize) -> bool {
@@ -221,164 +221,164 @@ impl Seen {
     }
 }
 
-impl Pair {
+impl ServerPair {
     /// Sends a request to both servers, and returns the outcomes of Chainfire and etcd, in this order.
-    async fn ask(&self, act: &Act) -> (Outcome, Outcome) {
-        tokio::join!(act.clone().run(&self.ours), act.clone().run(&self.theirs))
+    async fn send_to_both(&self, auth_request: &AuthRequest) -> (Outcome, Outcome) {
+        tokio::join!(auth_request.clone().run(&self.chainfire), auth_request.clone().run(&self.etcd))
     }
 
     /// Authenticates with both servers. Returns `None` unless both issue a token.
     async fn sign_in(&mut self, name: &str, password: &str) -> Option<Login> {
         self.act_as(&Login::default());
-        let act = Act::Authenticate(pb::AuthenticateRequest {
+        let auth_request = AuthRequest::Authenticate(pb::AuthenticateRequest {
             name: name.to_owned(),
             password: password.to_owned(),
         });
-        let (Outcome::Token(_, ours), Outcome::Token(_, theirs)) = self.ask(&act).await else {
+        let (Outcome::Token(_, chainfire), Outcome::Token(_, etcd)) = self.send_to_both(&auth_request).await else {
             return None;
         };
         Some(Login {
             name: name.to_owned(),
-            ours: Token::new(&ours),
-            theirs: Token::new(&theirs),
+            chainfire: Token::new(&chainfire),
+            etcd: Token::new(&etcd),
         })
     }
 
     fn act_as(&mut self, login: &Login) {
-        self.ours.token.change_to(&login.ours);
-        self.theirs.token.change_to(&login.theirs);
+        self.chainfire.token.copy_from(&login.chainfire);
+        self.etcd.token.copy_from(&login.etcd);
     }
 
     /// Restores root's password and role, enables authentication, and signs in as root. The requests are
     /// anonymous, because etcd 3.4 rejects stale tokens even while authentication is disabled.
     async fn restore_root(&mut self) -> Login {
         self.act_as(&Login::default());
-        let acts = [
-            Act::UserAdd(pb::AuthUserAddRequest {
+        let setup_requests = [
+            AuthRequest::UserAdd(pb::AuthUserAddRequest {
                 name: ROOT.into(),
                 password: "p".into(),
                 ..Default::default()
             }),
-            Act::UserChangePassword(pb::AuthUserChangePasswordRequest {
+            AuthRequest::UserChangePassword(pb::AuthUserChangePasswordRequest {
                 name: ROOT.into(),
                 password: "p".into(),
                 ..Default::default()
             }),
-            Act::RoleAdd(pb::AuthRoleAddRequest { name: ROOT.into() }),
-            Act::UserGrantRole(pb::AuthUserGrantRoleRequest {
+            AuthRequest::RoleAdd(pb::AuthRoleAddRequest { name: ROOT.into() }),
+            AuthRequest::UserGrantRole(pb::AuthUserGrantRoleRequest {
                 user: ROOT.into(),
                 role: ROOT.into(),
             }),
-            Act::Enable,
+            AuthRequest::Enable,
         ];
-        for act in acts {
-            let (ours, theirs) = self.ask(&act).await;
-            assert_eq!(ours, theirs, "{act:?}");
+        for auth_request in setup_requests {
+            let (chainfire, etcd) = self.send_to_both(&auth_request).await;
+            assert_eq!(chainfire, etcd, "{auth_request:?}");
         }
         self.sign_in(ROOT, "p").await.expect("root signs in")
     }
 
-    async fn play_users(&mut self, seed: u64, steps: usize) -> Result<Seen, String> {
+    async fn compare_auth_requests(&mut self, seed: u64, steps: usize) -> Result<RequestCounts, String> {
         let mut random = Random::new(seed);
         // An inverted range is empty, so Chainfire allows it for every user. Whether etcd allows it is an
         // artefact of its interval tree.
-        random.upright = true;
+        random.avoid_inverted_ranges = true;
         let mut root = self.restore_root().await;
         let mut logins = vec![Login::default()];
         let mut revision = 1;
-        let mut seen = Seen::default();
+        let mut counts = RequestCounts::default();
         // Allow up to four times as many steps, because some seeds take longer to grant any permission.
         for n in 0..4 * steps {
-            if n >= steps && seen.is_enough(steps) {
+            if n >= steps && counts.is_enough(steps) {
                 break;
             }
             // Root sends most of the administration requests, and other users send most of the data requests.
-            let administers = random.one_in(2);
-            let by_root = random.below(10) < if administers { 8 } else { 1 };
+            let is_admin_request = random.one_in(2);
+            let by_root = random.below(10) < if is_admin_request { 8 } else { 1 };
             let login = if by_root {
                 root.clone()
             } else {
-                let place = usize::try_from(random.below(logins.len() as u64)).unwrap();
-                logins[place].clone()
+                let index = usize::try_from(random.below(logins.len() as u64)).unwrap();
+                logins[index].clone()
             };
             self.act_as(&login);
-            let failed = |asked: String, what: String| {
-                format!("seed {seed}, step {n}, as `{}`: {asked}\n{what}", login.name)
+            let with_context = |request: String, detail: String| {
+                format!("seed {seed}, step {n}, as `{}`: {request}\n{detail}", login.name)
             };
-            if !administers {
-                let step = Step::of_data(&mut random, revision, !login.name.is_empty());
-                let (ours, theirs) = tokio::join!(
-                    step.clone().run(&mut self.ours),
-                    step.clone().run(&mut self.theirs)
+            if !is_admin_request {
+                let step = Step::random_for_auth(&mut random, revision, !login.name.is_empty());
+                let (chainfire, etcd) = tokio::join!(
+                    step.clone().run(&mut self.chainfire),
+                    step.clone().run(&mut self.etcd)
                 );
-                if ours != theirs && known::explained(self.version, &step, &ours, &theirs).is_none() {
-                    return Err(failed(format!("{step:#?}"), super::difference(&ours, &theirs)));
+                if chainfire != etcd && known::explain_difference(self.version, &step, &chainfire, &etcd).is_none() {
+                    return Err(with_context(format!("{step:#?}"), super::describe_difference(&chainfire, &etcd)));
                 }
                 if !by_root {
-                    seen.allowed += usize::from(!theirs.is_refusal());
-                    seen.denied += usize::from(theirs.is_refusal());
+                    counts.allowed += usize::from(!etcd.is_refusal());
+                    counts.denied += usize::from(etcd.is_refusal());
                 }
-                revision = theirs.revision().unwrap_or(revision).max(revision);
+                revision = etcd.revision().unwrap_or(revision).max(revision);
                 continue;
             }
-            let mut act = Act::random(&mut random);
+            let mut auth_request = AuthRequest::random(&mut random);
             if self.version < known::STRICT_ROLES {
-                act.spare();
+                auth_request.adapt_to_old_etcd();
             }
-            if matches!(act, Act::Authenticate(_)) {
+            if matches!(auth_request, AuthRequest::Authenticate(_)) {
                 self.act_as(&Login::default());
             }
-            let (ours, theirs) = self.ask(&act).await;
-            if ours.without_token() != theirs.without_token()
-                && known::explained_refusals(&ours, &theirs).is_none()
+            let (chainfire, etcd) = self.send_to_both(&auth_request).await;
+            if chainfire.without_token() != etcd.without_token()
+                && known::explain_auth_difference(&chainfire, &etcd).is_none()
             {
-                return Err(failed(
-                    format!("{act:#?}"),
-                    format!("Chainfire {ours:?}\netcd      {theirs:?}"),
+                return Err(with_context(
+                    format!("{auth_request:#?}"),
+                    format!("Chainfire {chainfire:?}\netcd      {etcd:?}"),
                 ));
             }
-            seen.administered += usize::from(matches!(theirs, Outcome::Done(_)));
-            match (&act, ours, theirs) {
-                (Act::Authenticate(asked), Outcome::Token(_, ours), Outcome::Token(_, theirs)) => {
-                    if logins.len() > TOKENS {
+            counts.administered += usize::from(matches!(etcd, Outcome::Done(_)));
+            match (&auth_request, chainfire, etcd) {
+                (AuthRequest::Authenticate(request), Outcome::Token(_, chainfire), Outcome::Token(_, etcd)) => {
+                    if logins.len() > MAX_TOKENS {
                         // Keep the first login, which is the anonymous caller.
                         logins.remove(1);
                     }
                     logins.push(Login {
-                        name: asked.name.clone(),
-                        ours: Token::new(&ours),
-                        theirs: Token::new(&theirs),
+                        name: request.name.clone(),
+                        chainfire: Token::new(&chainfire),
+                        etcd: Token::new(&etcd),
                     });
                 }
-                (Act::Disable, Outcome::Done(_), _) => root = self.restore_root().await,
-                (Act::UserChangePassword(asked), Outcome::Done(_), _) if asked.name == ROOT => {
-                    let signed_in = self.sign_in(ROOT, &asked.password).await;
+                (AuthRequest::Disable, Outcome::Done(_), _) => root = self.restore_root().await,
+                (AuthRequest::UserChangePassword(request), Outcome::Done(_), _) if request.name == ROOT => {
+                    let signed_in = self.sign_in(ROOT, &request.password).await;
                     root = signed_in
-                        .ok_or_else(|| failed(format!("{act:#?}"), "root cannot sign in".to_owned()))?;
+                        .ok_or_else(|| with_context(format!("{auth_request:#?}"), "root cannot sign in".to_owned()))?;
                 }
                 _ => {}
             }
         }
-        Ok(seen)
+        Ok(counts)
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_users_may_do_the_same() {
+async fn authorization_decisions_match_etcd() {
     let steps = STEPS;
     for seed in chosen_seed().map_or(1..=test_env::size(2, 13), |seed| seed..=seed) {
-        let began = Instant::now();
-        let Some(mut pair) = Pair::start(None).await else {
+        let started = Instant::now();
+        let Some(mut pair) = ServerPair::start(None).await else {
             println!("SKIPPED: etcd is not installed (apt install etcd-server)");
             return;
         };
-        let seen = pair.play_users(seed, steps).await;
-        let seen = seen.unwrap_or_else(|difference| panic!("{difference}"));
+        let counts = pair.compare_auth_requests(seed, steps).await;
+        let counts = counts.unwrap_or_else(|difference| panic!("{difference}"));
         println!(
-            "seed {seed}, etcd {}: at least {steps} requests about and by users, {seen:?}, {} s: no difference",
+            "seed {seed}, etcd {}: at least {steps} requests about and by users, {counts:?}, {} s: no difference",
             pair.version,
-            began.elapsed().as_secs()
+            started.elapsed().as_secs()
         );
-        assert!(seen.is_enough(steps), "{seen:?}");
+        assert!(counts.is_enough(steps), "{counts:?}");
     }
 }

@@ -21,14 +21,14 @@ use super::{known, server::Server};
 
 /// Id of a dummy watcher that is created when a stream is opened, because etcd sends the response headers
 /// only with its first response.
-const OPENER: i64 = 1_000_000;
+const INITIAL_WATCH_ID: i64 = 1_000_000;
 
 /// Number of consecutive equal comparisons that are required when progress notifications are unavailable.
-const SETTLED: u32 = 3;
+const REQUIRED_EQUAL_POLLS: u32 = 3;
 
 /// What one watcher has received since the last sync point.
 #[derive(Debug, Default, PartialEq, Clone)]
-pub struct Told {
+pub struct WatcherLog {
     /// Creation and cancellation responses, formatted as text.
     pub control: Vec<String>,
     pub events: Vec<Event>,
@@ -36,32 +36,32 @@ pub struct Told {
 
 /// What one stream has received.
 #[derive(Debug, Default)]
-struct Seen {
-    told: BTreeMap<i64, Told>,
+struct StreamLog {
+    watchers: BTreeMap<i64, WatcherLog>,
     /// The revision of the latest progress notification.
     progress: i64,
     /// Descriptions of revisions that were split across responses without the `fragment` flag, or delivered
     /// out of order.
-    torn: Vec<String>,
+    split_revisions: Vec<String>,
     /// For each watcher, the last revision received, and whether another fragment of it follows.
-    last: BTreeMap<i64, (i64, bool)>,
+    last_revision: BTreeMap<i64, (i64, bool)>,
 }
 
-impl Seen {
-    fn take(&mut self, reply: WatchResponse) {
+impl StreamLog {
+    fn record(&mut self, reply: WatchResponse) {
         let id = reply.watch_id;
         if !(reply.created || reply.canceled) && reply.events.is_empty() {
             self.progress = reply.header.unwrap_or_default().revision;
             return;
         }
-        let told = self.told.entry(id).or_default();
+        let watcher_log = self.watchers.entry(id).or_default();
         if reply.created || reply.canceled {
-            told.control.push(format!(
+            watcher_log.control.push(format!(
                 "created {} canceled {} compacted {} reason {:?}",
                 reply.created,
                 reply.canceled,
                 reply.compact_revision,
-                known::reason(&reply.cancel_reason, reply.compact_revision)
+                known::comparable_cancel_reason(&reply.cancel_reason, reply.compact_revision)
             ));
         }
         let revision = |event: Option<&Event>| {
@@ -70,22 +70,22 @@ impl Seen {
                 .map(|kv| kv.mod_revision)
         };
         if let (Some(first), Some(newest)) = (revision(reply.events.first()), revision(reply.events.last())) {
-            if let Some((last, in_pieces)) = self.last.get(&id)
+            if let Some((last, was_fragment)) = self.last_revision.get(&id)
                 && first <= *last
-                && !in_pieces
+                && !was_fragment
             {
-                self.torn
+                self.split_revisions
                     .push(format!("watcher {id}: revision {first} after {last}"));
             }
-            self.last.insert(id, (newest, reply.fragment));
+            self.last_revision.insert(id, (newest, reply.fragment));
         }
-        told.events.extend(reply.events);
+        watcher_log.events.extend(reply.events);
     }
 }
 
 struct Stream {
-    asks: mpsc::Sender<pb::WatchRequest>,
-    seen: Arc<Mutex<Seen>>,
+    requests: mpsc::Sender<pb::WatchRequest>,
+    log: Arc<Mutex<StreamLog>>,
     reader: JoinHandle<()>,
 }
 
@@ -97,113 +97,113 @@ impl Drop for Stream {
 
 impl Stream {
     async fn open(server: &Server) -> Stream {
-        let (asks, queue) = mpsc::channel(64);
-        let opener = pb::WatchCreateRequest {
+        let (requests, queue) = mpsc::channel(64);
+        let initial_watch = pb::WatchCreateRequest {
             key: "opener".into(),
-            watch_id: OPENER,
+            watch_id: INITIAL_WATCH_ID,
             ..Default::default()
         };
-        let request = RequestUnion::CreateRequest(opener);
-        asks.send(ask(request)).await.unwrap();
+        let request = RequestUnion::CreateRequest(initial_watch);
+        requests.send(to_watch_request(request)).await.unwrap();
         let mut stub = WatchClient::new(server.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut replies = stub.watch(ReceiverStream::new(queue)).await.unwrap().into_inner();
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let shared = seen.clone();
+        let log = Arc::new(Mutex::new(StreamLog::default()));
+        let shared = log.clone();
         #[expect(clippy::disallowed_methods, reason = "tests have no supervised tasks")]
         let reader = tokio::spawn(async move {
             while let Ok(Some(reply)) = replies.message().await {
-                shared.lock().unwrap().take(reply);
+                shared.lock().unwrap().record(reply);
             }
         });
-        Stream { asks, seen, reader }
+        Stream { requests, log, reader }
     }
 
-    async fn ask(&self, request: RequestUnion) {
-        self.asks.send(ask(request)).await.unwrap();
+    async fn send(&self, request: RequestUnion) {
+        self.requests.send(to_watch_request(request)).await.unwrap();
     }
 }
 
-fn ask(request: RequestUnion) -> pb::WatchRequest {
+fn to_watch_request(request: RequestUnion) -> pb::WatchRequest {
     pb::WatchRequest {
         request_union: Some(request),
     }
 }
 
 /// The watch streams of both servers.
-pub struct Watching {
-    ours: Stream,
-    theirs: Stream,
-    patience: Duration,
+pub struct WatchStreams {
+    chainfire: Stream,
+    etcd: Stream,
+    timeout: Duration,
     /// Ids of the watchers that both servers have cancelled.
-    ended: BTreeSet<i64>,
+    canceled: BTreeSet<i64>,
     /// The highest start revision of any watcher.
-    future: i64,
+    max_start_revision: i64,
     pub events: usize,
 }
 
-impl Watching {
-    pub async fn open(ours: &Server, theirs: &Server, patience: Duration) -> Watching {
-        Watching {
-            patience,
-            ours: Stream::open(ours).await,
-            theirs: Stream::open(theirs).await,
-            ended: BTreeSet::new(),
-            future: 0,
+impl WatchStreams {
+    pub async fn open(chainfire: &Server, etcd: &Server, timeout: Duration) -> WatchStreams {
+        WatchStreams {
+            timeout,
+            chainfire: Stream::open(chainfire).await,
+            etcd: Stream::open(etcd).await,
+            canceled: BTreeSet::new(),
+            max_start_revision: 0,
             events: 0,
         }
     }
 
     pub async fn create(&mut self, create: &pb::WatchCreateRequest) {
-        self.future = self.future.max(create.start_revision);
+        self.max_start_revision = self.max_start_revision.max(create.start_revision);
         let request = || RequestUnion::CreateRequest(create.clone());
-        self.ours.ask(request()).await;
-        self.theirs.ask(request()).await;
+        self.chainfire.send(request()).await;
+        self.etcd.send(request()).await;
     }
 
     /// Whether both servers have cancelled this watcher.
-    pub fn has_ended(&self, id: i64) -> bool {
-        self.ended.contains(&id)
+    pub fn is_canceled(&self, id: i64) -> bool {
+        self.canceled.contains(&id)
     }
 
     pub async fn cancel(&self, watch_id: i64) {
-        if self.has_ended(watch_id) {
+        if self.is_canceled(watch_id) {
             return;
         }
         let cancel = pb::WatchCancelRequest { watch_id };
-        self.ours.ask(RequestUnion::CancelRequest(cancel)).await;
-        self.theirs.ask(RequestUnion::CancelRequest(cancel)).await;
+        self.chainfire.send(RequestUnion::CancelRequest(cancel)).await;
+        self.etcd.send(RequestUnion::CancelRequest(cancel)).await;
     }
 
     /// Waits until both servers have delivered everything up to `revision`, and compares what they delivered.
     pub async fn compare(&mut self, revision: i64) -> Result<(), String> {
-        let end = Instant::now() + self.patience;
-        if revision < self.future {
-            return self.settle(end).await;
+        let deadline = Instant::now() + self.timeout;
+        if revision < self.max_start_revision {
+            return self.wait_until_stable(deadline).await;
         }
         // Chainfire responds in order, so the progress notification follows the responses to all earlier
         // requests.
-        self.ours.seen.lock().unwrap().progress = 0;
+        self.chainfire.log.lock().unwrap().progress = 0;
         let progress = || RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-        self.ours.ask(progress()).await;
-        let mut asked = Instant::now();
-        while self.ours.seen.lock().unwrap().progress < revision {
-            if Instant::now() > end {
+        self.chainfire.send(progress()).await;
+        let mut requested_at = Instant::now();
+        while self.chainfire.log.lock().unwrap().progress < revision {
+            if Instant::now() > deadline {
                 return Err(format!(
                     "Chainfire never reported progress up to revision {revision}"
                 ));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
             // Repeat the request, because Chainfire sends no progress notification while a watcher lags.
-            if asked.elapsed() > Duration::from_millis(100) {
-                asked = Instant::now();
-                self.ours.ask(progress()).await;
+            if requested_at.elapsed() > Duration::from_millis(100) {
+                requested_at = Instant::now();
+                self.chainfire.send(progress()).await;
             }
         }
-        while !self.equal_now()? {
-            if Instant::now() > end {
-                let ours = self.ours.seen.lock().unwrap();
-                let theirs = self.theirs.seen.lock().unwrap();
-                return Err(difference(&ours.told, &theirs.told));
+        while !self.try_sync()? {
+            if Instant::now() > deadline {
+                let chainfire = self.chainfire.log.lock().unwrap();
+                let etcd = self.etcd.log.lock().unwrap();
+                return Err(describe_difference(&chainfire.watchers, &etcd.watchers));
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -212,14 +212,14 @@ impl Watching {
 
     /// Waits until both streams have been equal for several consecutive polls. This is the fallback while a
     /// watcher waits for a future revision, because no progress notifications are sent then.
-    async fn settle(&mut self, end: Instant) -> Result<(), String> {
-        let mut equal = 0;
-        while equal < SETTLED {
-            equal = if self.equal_now()? { equal + 1 } else { 0 };
-            if Instant::now() > end {
-                let ours = self.ours.seen.lock().unwrap();
-                let theirs = self.theirs.seen.lock().unwrap();
-                return Err(difference(&ours.told, &theirs.told));
+    async fn wait_until_stable(&mut self, deadline: Instant) -> Result<(), String> {
+        let mut equal_polls = 0;
+        while equal_polls < REQUIRED_EQUAL_POLLS {
+            equal_polls = if self.try_sync()? { equal_polls + 1 } else { 0 };
+            if Instant::now() > deadline {
+                let chainfire = self.chainfire.log.lock().unwrap();
+                let etcd = self.etcd.log.lock().unwrap();
+                return Err(describe_difference(&chainfire.watchers, &etcd.watchers));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -228,32 +228,32 @@ impl Watching {
 
     /// Returns whether both streams have received the same since the last sync point. If so, clears their
     /// logs, which makes this the new sync point.
-    fn equal_now(&mut self) -> Result<bool, String> {
-        let mut ours = self.ours.seen.lock().unwrap();
-        let mut theirs = self.theirs.seen.lock().unwrap();
-        if !ours.torn.is_empty() {
-            return Err(format!("Chainfire split revisions: {:?}", ours.torn));
+    fn try_sync(&mut self) -> Result<bool, String> {
+        let mut chainfire = self.chainfire.log.lock().unwrap();
+        let mut etcd = self.etcd.log.lock().unwrap();
+        if !chainfire.split_revisions.is_empty() {
+            return Err(format!("Chainfire split revisions: {:?}", chainfire.split_revisions));
         }
-        if ours.told != theirs.told {
+        if chainfire.watchers != etcd.watchers {
             return Ok(false);
         }
-        self.events += ours.told.values().map(|told| told.events.len()).sum::<usize>();
-        let ended = |told: &Told| told.control.iter().any(|line| line.contains("canceled true"));
-        let ended = ours.told.iter().filter(|(_, told)| ended(told));
-        self.ended.extend(ended.map(|(id, _)| *id));
-        ours.told.clear();
-        theirs.told.clear();
+        self.events += chainfire.watchers.values().map(|watcher_log| watcher_log.events.len()).sum::<usize>();
+        let canceled = |watcher_log: &WatcherLog| watcher_log.control.iter().any(|line| line.contains("canceled true"));
+        let canceled = chainfire.watchers.iter().filter(|(_, watcher_log)| canceled(watcher_log));
+        self.canceled.extend(canceled.map(|(id, _)| *id));
+        chainfire.watchers.clear();
+        etcd.watchers.clear();
         Ok(true)
     }
 }
 
-fn difference(ours: &BTreeMap<i64, Told>, theirs: &BTreeMap<i64, Told>) -> String {
-    let ids: BTreeSet<_> = ours.keys().chain(theirs.keys()).collect();
+fn describe_difference(chainfire: &BTreeMap<i64, WatcherLog>, etcd: &BTreeMap<i64, WatcherLog>) -> String {
+    let ids: BTreeSet<_> = chainfire.keys().chain(etcd.keys()).collect();
     for id in ids {
-        let ours = ours.get(id);
-        let theirs = theirs.get(id);
-        if ours != theirs {
-            return format!("watcher {id}:\n  Chainfire {ours:?}\n  etcd      {theirs:?}");
+        let chainfire = chainfire.get(id);
+        let etcd = etcd.get(id);
+        if chainfire != etcd {
+            return format!("watcher {id}:\n  Chainfire {chainfire:?}\n  etcd      {etcd:?}");
         }
     }
     String::new()

@@ -1,13 +1,13 @@
 //! Tests of standalone mode with certificates from the user's own CA.
 
-use super::{Member, OURS, Site, until};
+use super::{Member, CHAINFIRE_COMMAND, WorkDir, wait_until};
 
 /// Shell script that creates a CA and a server certificate, and defines `issue NAME SUBJECT [EXTENSIONS
 /// [ISSUER [DAYS]]]`.
 ///
 /// Without extensions, Debian 12's OpenSSL creates a version 1 certificate. Newer versions do not, and other
 /// tools may put one on `PATH`, so the script prefers `/usr/bin`.
-pub(super) const AUTHORITY: &str = r#"
+pub(super) const CA_SCRIPT: &str = r#"
     PATH=/usr/bin:$PATH
     key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
     issue() {
@@ -21,7 +21,7 @@ pub(super) const AUTHORITY: &str = r#"
 
 /// Shell script that issues client certificates: first those that must be accepted, then those that must be
 /// refused.
-const CLIENTS: &str = r#"
+const CLIENT_CERTS_SCRIPT: &str = r#"
     issue root /CN=root extendedKeyUsage=clientAuth
     issue nameless /O=example extendedKeyUsage=clientAuth
     issue uri /CN=root subjectAltName=URI:https://example.org/app
@@ -43,31 +43,31 @@ const CLIENTS: &str = r#"
 "#;
 
 #[test]
-fn the_certificates_that_etcd_takes_work_and_refusals_are_logged() {
-    let Some(site) = Site::new() else { return };
-    site.run(&format!("{AUTHORITY}{CLIENTS}"));
+fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
+    let Some(work_dir) = WorkDir::new() else { return };
+    work_dir.run(&format!("{CA_SCRIPT}{CLIENT_CERTS_SCRIPT}"));
     let member = Member::new("one", "https");
     let flags = format!(
         "{} --peer-auto-tls --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt --client-cert-auth \
          --client-crl-file crl.pem",
         member.flags()
     );
-    site.refuses(
-        &format!("{OURS} check {flags} --key-file root.key"),
+    work_dir.assert_fails_with(
+        &format!("{CHAINFIRE_COMMAND} check {flags} --key-file root.key"),
         "is not the key of the first certificate",
     );
-    site.refuses(
-        &format!("{OURS} check {flags} --trusted-ca-file ca.key"),
+    work_dir.assert_fails_with(
+        &format!("{CHAINFIRE_COMMAND} check {flags} --trusted-ca-file ca.key"),
         "has no PEM certificate",
     );
-    assert!(site.run(&format!("{OURS} check {flags}")).contains("is valid"));
-    let mut server = site.start(&format!("{OURS} {flags}"));
+    assert!(work_dir.run(&format!("{CHAINFIRE_COMMAND} check {flags}")).contains("is valid"));
+    let mut server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
     let curl = format!(
         "curl -sSf --cacert ca.crt {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
         member.client
     );
     let put =
-        |name: &str, more: &str| site.try_run(&format!("{curl} --cert {name}.crt --key {name}.key {more}"));
+        |name: &str, extra_flags: &str| work_dir.try_run(&format!("{curl} --cert {name}.crt --key {name}.key {extra_flags}"));
     for name in [
         "root", "nameless", "uri", "spiffe", "v1", "sub", "chained", "any", "ca",
     ] {
@@ -84,11 +84,11 @@ fn the_certificates_that_etcd_takes_work_and_refusals_are_logged() {
         ("revoked", "Revoked"),
     ] {
         assert!(put(name, "").is_err(), "{name}");
-        server.logs(reason);
+        server.wait_for_log(reason);
     }
-    assert!(site.try_run(&curl).is_err() && site.try_run(&curl.replace("https:", "http:")).is_err());
-    server.logs("sent no certificate");
-    server.logs("plain text to a TLS port");
+    assert!(work_dir.try_run(&curl).is_err() && work_dir.try_run(&curl.replace("https:", "http:")).is_err());
+    server.wait_for_log("sent no certificate");
+    server.wait_for_log("plain text to a TLS port");
 
     // Standalone mode reserves no keys. With authentication enabled, only the certificate's common name
     // identifies the user.
@@ -100,29 +100,29 @@ fn the_certificates_that_etcd_takes_work_and_refusals_are_logged() {
     };
     let root = etcdctl("v1");
     assert_eq!(
-        site.run(&format!("{root} put /aegis/x 1 >&2; {root} del --prefix ''")),
+        work_dir.run(&format!("{root} put /aegis/x 1 >&2; {root} del --prefix ''")),
         "2"
     );
-    site.run(&format!(
+    work_dir.run(&format!(
         "{root} user add root --no-password; {root} auth enable; {root} put a 1"
     ));
-    site.refuses(&format!("{} get a", etcdctl("spiffe")), "permission denied");
-    site.refuses(&format!("{} get a", etcdctl("nameless")), "user name is empty");
+    work_dir.assert_fails_with(&format!("{} get a", etcdctl("spiffe")), "permission denied");
+    work_dir.assert_fails_with(&format!("{} get a", etcdctl("nameless")), "user name is empty");
     assert!(put("root", "").is_ok() && put("root", "-H 'Origin: https://example.org'").is_err());
 
     // A new CA and certificate are used without a restart.
-    site.run(&format!(
-        "mkdir new; cd new\n{AUTHORITY}\nissue root /CN=root; mv *.crt *.key .."
+    work_dir.run(&format!(
+        "mkdir new; cd new\n{CA_SCRIPT}\nissue root /CN=root; mv *.crt *.key .."
     ));
-    until("the new certificate is served", || put("root", "").is_ok());
+    wait_until("the new certificate is served", || put("root", "").is_ok());
     assert!(put("v1", "").is_err());
 }
 
 #[test]
 fn a_hearth_member_with_a_foreign_certificate_is_pointed_to_standalone_mode() {
-    let Some(site) = Site::new() else { return };
-    site.run(AUTHORITY);
-    let dir = site.0.path().display();
+    let Some(work_dir) = WorkDir::new() else { return };
+    work_dir.run(CA_SCRIPT);
+    let dir = work_dir.0.path().display();
     let text = format!(
         "service = {{ name = 'a', data_dir = '{dir}/a' }}\n\
          tls = {{ ca = '{dir}/ca.crt', cert = '{dir}/server.crt', key = '{dir}/server.key' }}\n\

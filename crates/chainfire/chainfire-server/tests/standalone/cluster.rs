@@ -1,12 +1,12 @@
 //! Tests of a cluster of standalone members: bootstrap, adding a member, the metrics that etcd's alerts use,
 //! and quorum loss.
 
-use super::{Member, OURS, Site, certificates::AUTHORITY, sample, until};
+use super::{Member, CHAINFIRE_COMMAND, WorkDir, certificates::CA_SCRIPT, sample, wait_until};
 use crate::common::free_ports;
 
 /// The metrics that are queried by the alerts and dashboard of etcd's mixin, and that must be positive after
 /// a write.
-const NOT_ZERO: &str = "etcd_server_has_leader etcd_server_leader_changes_seen_total etcd_server_quota_backend_bytes \
+const NONZERO_METRICS: &str = "etcd_server_has_leader etcd_server_leader_changes_seen_total etcd_server_quota_backend_bytes \
     etcd_disk_wal_fsync_duration_seconds_count etcd_disk_backend_commit_duration_seconds_count \
     etcd_mvcc_db_total_size_in_bytes etcd_mvcc_db_total_size_in_use_in_bytes process_resident_memory_bytes \
     etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total \
@@ -16,53 +16,53 @@ const NOT_ZERO: &str = "etcd_server_has_leader etcd_server_leader_changes_seen_t
 
 #[test]
 fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
-    let Some(site) = Site::new() else { return };
-    site.run(&format!(
-        "{AUTHORITY}\nissue peer /CN=peer subjectAltName=IP:127.0.0.1"
+    let Some(work_dir) = WorkDir::new() else { return };
+    work_dir.run(&format!(
+        "{CA_SCRIPT}\nissue peer /CN=peer subjectAltName=IP:127.0.0.1"
     ));
     let [a, b, c] = ["a", "b", "c"].map(|name| {
         let member = Member::new(name, "http");
         let peer = member.peer.replace("http:", "https:");
         Member { peer, ..member }
     });
-    let command = |member: &Member, more: &str| {
+    let command = |member: &Member, extra_flags: &str| {
         format!(
-            "{OURS} {} --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt \
-             --peer-client-cert-auth --peer-cert-allowed-cn peer {more}",
+            "{CHAINFIRE_COMMAND} {} --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt \
+             --peer-client-cert-auth --peer-cert-allowed-cn peer {extra_flags}",
             member.flags()
         )
     };
     let probes = format!("http://127.0.0.1:{}", free_ports(1)[0]);
-    let pair = format!(
+    let initial_flags = format!(
         "--initial-cluster a={},b={} --initial-cluster-token t",
         a.peer, b.peer
     );
-    let mut first = site.spawn(&command(&a, &format!("{pair} --listen-metrics-urls {probes}")));
-    let second = site.start(&command(&b, &pair));
-    first.ready();
+    let mut first = work_dir.spawn(&command(&a, &format!("{initial_flags} --listen-metrics-urls {probes}")));
+    let second = work_dir.start(&command(&b, &initial_flags));
+    first.wait_until_ready();
     let etcdctl = a.etcdctl();
-    site.run(&format!("{etcdctl} put k v"));
+    work_dir.run(&format!("{etcdctl} put k v"));
 
     // A joining member needs only the settings that `member add` prints, and not the cluster token.
     let add = format!("{etcdctl} member add c --learner --peer-urls {}", c.peer);
-    until("the member is added", || site.try_run(&add).is_ok());
-    let third = site.start(&command(
+    wait_until("the member is added", || work_dir.try_run(&add).is_ok());
+    let third = work_dir.start(&command(
         &c,
         &format!(
             "--initial-cluster a={},c={} --initial-cluster-state existing",
             a.peer, c.peer
         ),
     ));
-    until("the learner has the data", || {
-        site.try_run(&format!(
+    wait_until("the learner has the data", || {
+        work_dir.try_run(&format!(
             "{} get k --consistency s --print-value-only",
             c.etcdctl()
         ))
         .as_deref()
             == Ok("v")
     });
-    until("all URLs are advertised", || {
-        let list = site.run(&format!("{etcdctl} member list"));
+    wait_until("all URLs are advertised", || {
+        let list = work_dir.run(&format!("{etcdctl} member list"));
         [&a, &b, &c]
             .iter()
             .all(|m| list.contains(&format!("{}, {}, {}", m.name, m.peer, m.client)))
@@ -71,17 +71,17 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
         "curl -sS --cacert ca.crt --cert server.crt --key server.key {}",
         a.peer
     );
-    assert!(site.try_run(&intruder).is_err());
-    first.logs(r#"the common name \"server\" is not allowed"#);
+    assert!(work_dir.try_run(&intruder).is_err());
+    first.wait_for_log(r#"the common name \"server\" is not allowed"#);
 
-    let metrics = || site.run(&format!("curl -sSf {probes}/metrics"));
-    until("round trips and syncs are measured", || {
+    let metrics = || work_dir.run(&format!("curl -sSf {probes}/metrics"));
+    wait_until("round trips and syncs are measured", || {
         let metrics = metrics();
         metrics.contains("round_trip_time_seconds_count")
             && sample(&metrics, "etcd_disk_wal_fsync_duration_seconds_count") > 0.0
     });
     let before = metrics();
-    for name in NOT_ZERO.split_whitespace() {
+    for name in NONZERO_METRICS.split_whitespace() {
         // Accept any positive sample: peers are listed in any order, and followers send nothing to each
         // other.
         let mut samples = before.lines().filter(|line| line.starts_with(name));
@@ -97,19 +97,19 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
             &format!("{}_bucket{{le=\"+Inf\"", line.split(' ').nth(2).unwrap()),
         );
     }
-    let in_use = site.run(&format!(
+    let in_use = work_dir.run(&format!(
         "{etcdctl} endpoint status -w json | jq '.[0].Status.dbSizeInUse'"
     ));
     assert_eq!(
         sample(&before, "etcd_mvcc_db_total_size_in_use_in_bytes").to_string(),
         in_use
     );
-    site.run(&format!(
+    work_dir.run(&format!(
         "curl -sSf {probes}/readyz {probes}/livez {probes}/health"
     ));
-    site.refuses(&format!("curl -sSf {probes}/v3/kv/range -d '{{}}'"), "404");
+    work_dir.assert_fails_with(&format!("curl -sSf {probes}/v3/kv/range -d '{{}}'"), "404");
 
-    let lease = site.run(&format!(
+    let lease = work_dir.run(&format!(
         "curl -sSf {}/v3/lease/grant -d '{{\"TTL\":600}}' | jq -c '{{ID}}'",
         a.client
     ));
@@ -127,7 +127,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
             .contains("no leader")
     );
     assert!(
-        site.try_run(&format!(
+        work_dir.try_run(&format!(
             "curl -sSf {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
             a.client
         ))
@@ -147,20 +147,20 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     ] {
         assert!(total(&after, name) > total(&before, name), "{name}");
     }
-    site.refuses(&format!("curl -sSf {probes}/health"), "503");
+    work_dir.assert_fails_with(&format!("curl -sSf {probes}/health"), "503");
     drop(first);
 
     for _ in 0..2 {
-        let _alone = site.start(&command(&a, &format!("{pair} --force-new-cluster")));
+        let _single_member = work_dir.start(&command(&a, &format!("{initial_flags} --force-new-cluster")));
         assert_eq!(
-            site.run(&format!(
+            work_dir.run(&format!(
                 "{etcdctl} get k --print-value-only; {etcdctl} member list | wc -l"
             )),
             "v\n1"
         );
     }
     assert_eq!(
-        site.run("ls a.etcd | wc -l"),
+        work_dir.run("ls a.etcd | wc -l"),
         "2",
         "the second start makes no further copy"
     );

@@ -1,11 +1,11 @@
 //! Tests of the first start on the data directory of a stopped etcd, which imports its data.
 
-use super::{Member, OURS, Server, Site, initial_cluster};
+use super::{Member, CHAINFIRE_COMMAND, Server, WorkDir, initial_cluster};
 
-const CHECKSUMS: &str = "find a.etcd/member -type f | sort | xargs cksum";
+const CHECKSUM_COMMAND: &str = "find a.etcd/member -type f | sort | xargs cksum";
 
-fn dump(site: &Site, member: &Member) -> String {
-    site.run(&format!(
+fn dump(work_dir: &WorkDir, member: &Member) -> String {
+    work_dir.run(&format!(
         "{} get '' --prefix -w json | jq -c '[.header.revision, .kvs]'",
         member.etcdctl()
     ))
@@ -13,77 +13,77 @@ fn dump(site: &Site, member: &Member) -> String {
 
 #[test]
 fn a_directory_is_imported_once_and_only_if_it_is_complete() {
-    let Some(site) = Site::new() else { return };
+    let Some(work_dir) = WorkDir::new() else { return };
     let a = Member::new("a", "http");
     let flags = a.flags();
     let etcdctl = a.etcdctl();
     let mut expected = String::new();
     for value in ["old", "new"] {
-        let etcd = site.start(&format!("etcd {flags}"));
-        site.run(&format!("{etcdctl} put k {value}; {OURS} check {flags}"));
-        expected = dump(&site, &a);
+        let etcd = work_dir.start(&format!("etcd {flags}"));
+        work_dir.run(&format!("{etcdctl} put k {value}; {CHAINFIRE_COMMAND} check {flags}"));
+        expected = dump(&work_dir, &a);
         etcd.terminate();
-        site.run(&format!("cp a.etcd/member/snap/db {value}.db"));
+        work_dir.run(&format!("cp a.etcd/member/snap/db {value}.db"));
     }
     // Start etcd once more. It appends its election and its published attributes to the WAL, and neither
     // changes the data.
-    site.start(&format!("etcd {flags}")).terminate();
+    work_dir.start(&format!("etcd {flags}")).terminate();
     for (damage, reason) in [
         ("cp ../../old.db snap/db", "may lack entry"),
         ("sed -i s/peerURLs/peerURLz/ wal/*.wal", "is corrupt"),
         ("rm -r wal", "missing or incomplete"),
         ("truncate -s 301 wal/*.wal", "cannot be imported"),
     ] {
-        site.run(&format!(
+        work_dir.run(&format!(
             "rm -rf copy; cp -r a.etcd copy; cd copy/member; {damage}"
         ));
-        site.refuses(&format!("timeout 60 {OURS} {flags} --data-dir copy"), reason);
+        work_dir.assert_fails_with(&format!("timeout 60 {CHAINFIRE_COMMAND} {flags} --data-dir copy"), reason);
     }
 
-    let before = site.run(CHECKSUMS);
+    let before = work_dir.run(CHECKSUM_COMMAND);
     for value in ["newer", "newest"] {
-        let _ours = site.start(&format!("{OURS} {flags}"));
-        assert_eq!(dump(&site, &a), expected);
-        site.run(&format!("{etcdctl} put k {value}"));
-        expected = dump(&site, &a);
+        let _chainfire = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
+        assert_eq!(dump(&work_dir, &a), expected);
+        work_dir.run(&format!("{etcdctl} put k {value}"));
+        expected = dump(&work_dir, &a);
     }
-    assert_eq!(site.run(CHECKSUMS), before);
-    site.refuses(
-        &format!("rm -r a.etcd/chainfire; timeout 60 {OURS} {flags}"),
+    assert_eq!(work_dir.run(CHECKSUM_COMMAND), before);
+    work_dir.assert_fails_with(
+        &format!("rm -r a.etcd/chainfire; timeout 60 {CHAINFIRE_COMMAND} {flags}"),
         "is missing or empty",
     );
 }
 
 #[test]
-fn the_members_of_a_stopped_cluster_form_a_new_one() {
-    let Some(site) = Site::new() else { return };
+fn members_of_a_stopped_etcd_cluster_form_a_chainfire_cluster() {
+    let Some(work_dir) = WorkDir::new() else { return };
     let members = ["a", "b", "c"].map(|name| Member::new(name, "http"));
-    let start = |program: &str, more: &str| {
+    let start = |program: &str, extra_flags: &str| {
         let mut servers = members
             .each_ref()
-            .map(|member| site.spawn(&format!("{program} {} {more}", member.flags())));
-        servers.iter_mut().for_each(Server::ready);
+            .map(|member| work_dir.spawn(&format!("{program} {} {extra_flags}", member.flags())));
+        servers.iter_mut().for_each(Server::wait_until_ready);
         servers
     };
     let etcd = start(
         "etcd",
         &format!("--initial-cluster {}", initial_cluster(&members)),
     );
-    site.run(&format!("{} put k v", members[0].etcdctl()));
-    let expected = members.each_ref().map(|member| dump(&site, member));
+    work_dir.run(&format!("{} put k v", members[0].etcdctl()));
+    let expected = members.each_ref().map(|member| dump(&work_dir, member));
     let [first, others @ ..] = etcd;
     first.terminate();
-    site.refuses(
+    work_dir.assert_fails_with(
         &format!(
-            "timeout 60 {OURS} {} --election-timeout 50000",
+            "timeout 60 {CHAINFIRE_COMMAND} {} --election-timeout 50000",
             members[0].flags()
         ),
         "still runs etcd",
     );
     others.into_iter().for_each(Server::terminate);
     // The membership is read from the imported data, not from the flags.
-    let _ours = start(OURS, "");
-    assert_eq!(members.each_ref().map(|member| dump(&site, member)), expected);
-    site.run(&format!("{} put k later", members[0].etcdctl()));
-    assert_ne!(dump(&site, &members[2]), expected[2]);
+    let _chainfire = start(CHAINFIRE_COMMAND, "");
+    assert_eq!(members.each_ref().map(|member| dump(&work_dir, member)), expected);
+    work_dir.run(&format!("{} put k later", members[0].etcdctl()));
+    assert_ne!(dump(&work_dir, &members[2]), expected[2]);
 }

@@ -14,18 +14,18 @@ use hearth_service::format::Format;
 use test_env::wait;
 use testkit::process::Process;
 
-use crate::common::{PATIENCE, free_ports};
+use crate::common::{WAIT_TIMEOUT, free_ports};
 
 /// Environment variable that passes the arguments to the child process, one per line.
-const ARGUMENTS: &str = "CHAINFIRE_TEST_ETCD_ARGUMENTS";
+const ARGUMENTS_ENV_VAR: &str = "CHAINFIRE_TEST_ETCD_ARGUMENTS";
 /// The shell command that runs the program under test. Upstream etcd is run as `etcd`.
-const OURS: &str = "./chainfire";
+const CHAINFIRE_COMMAND: &str = "./chainfire";
 
 /// Entry point of the child process, which acts as `hearthd etcd`. It does nothing in a normal test run.
 #[test]
 #[ignore = "entry point of a child process"]
 fn process() {
-    let Ok(arguments) = std::env::var(ARGUMENTS) else {
+    let Ok(arguments) = std::env::var(ARGUMENTS_ENV_VAR) else {
         return;
     };
     let arguments: Vec<String> = arguments.lines().map(str::to_owned).collect();
@@ -40,7 +40,7 @@ fn process() {
 }
 
 /// A temporary working directory in which shell scripts and servers run.
-struct Site(tempfile::TempDir);
+struct WorkDir(tempfile::TempDir);
 
 /// A running server; killed when dropped.
 struct Server(Process);
@@ -84,12 +84,12 @@ fn initial_cluster(members: &[Member]) -> String {
     .join(",")
 }
 
-impl Site {
+impl WorkDir {
     /// Creates the directory, with a wrapper script for the program under test. Returns `None` if a required
     /// program is missing.
-    fn new() -> Option<Site> {
-        let site = Site(tempfile::tempdir().unwrap());
-        if site
+    fn new() -> Option<WorkDir> {
+        let work_dir = WorkDir(tempfile::tempdir().unwrap());
+        if work_dir
             .try_run("command -v etcd && command -v etcdctl && command -v openssl && command -v curl && command -v jq")
             .is_err()
         {
@@ -99,13 +99,13 @@ impl Site {
         let run = match std::env::var("HEARTH_TEST_HEARTHD") {
             Ok(hearthd) => format!("exec '{hearthd}' etcd \"$@\""),
             Err(_) => format!(
-                "{ARGUMENTS}=$(printf '%s\\n' \"$@\") exec '{}' --exact standalone::process --ignored --nocapture",
+                "{ARGUMENTS_ENV_VAR}=$(printf '%s\\n' \"$@\") exec '{}' --exact standalone::process --ignored --nocapture",
                 std::env::current_exe().unwrap().display()
             ),
         };
-        fs::write(site.path(OURS), format!("#!/bin/bash\n{run}\n")).unwrap();
-        fs::set_permissions(site.path(OURS), fs::Permissions::from_mode(0o755)).unwrap();
-        Some(site)
+        fs::write(work_dir.path(CHAINFIRE_COMMAND), format!("#!/bin/bash\n{run}\n")).unwrap();
+        fs::set_permissions(work_dir.path(CHAINFIRE_COMMAND), fs::Permissions::from_mode(0o755)).unwrap();
+        Some(work_dir)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -140,7 +140,7 @@ impl Site {
     }
 
     #[track_caller]
-    fn refuses(&self, script: &str, expected: &str) {
+    fn assert_fails_with(&self, script: &str, expected: &str) {
         let outcome = self.try_run(script);
         assert!(
             outcome.as_ref().is_err_and(|error| error.contains(expected)),
@@ -158,7 +158,7 @@ impl Site {
 
     fn start(&self, command: &str) -> Server {
         let mut server = self.spawn(command);
-        server.ready();
+        server.wait_until_ready();
         server
     }
 }
@@ -169,18 +169,18 @@ impl Server {
     }
 
     #[track_caller]
-    fn logs(&mut self, expected: &str) {
-        if let Err(error) = self.0.wait_for_log(expected, PATIENCE) {
+    fn wait_for_log(&mut self, expected: &str) {
+        if let Err(error) = self.0.wait_for_log(expected, WAIT_TIMEOUT) {
             panic!("no `{expected}`: {error}");
         }
     }
 
     fn terminate(mut self) {
-        self.0.terminate(PATIENCE).unwrap();
+        self.0.terminate(WAIT_TIMEOUT).unwrap();
     }
 
-    fn ready(&mut self) {
-        self.logs("ready to serve client requests");
+    fn wait_until_ready(&mut self) {
+        self.wait_for_log("ready to serve client requests");
     }
 }
 
@@ -193,8 +193,8 @@ impl Drop for Server {
 }
 
 #[track_caller]
-fn until(what: &str, holds: impl FnMut() -> bool) {
-    wait::until(what, PATIENCE, holds);
+fn wait_until(description: &str, condition: impl FnMut() -> bool) {
+    wait::until(description, WAIT_TIMEOUT, condition);
 }
 
 /// The value of the first sample that starts with `prefix`.

@@ -1,17 +1,17 @@
 //! Checks that logs and counters have the format that etcd's operators expect.
 
-use super::{Member, OURS, Site, sample};
+use super::{Member, CHAINFIRE_COMMAND, WorkDir, sample};
 
 #[test]
 fn logs_are_json_and_slow_requests_are_reported() {
-    let Some(site) = Site::new() else { return };
-    let a = Member::new("a", "http");
-    let start = format!("{OURS} {}", a.flags());
-    let server = site.start(&format!("{start} --log-outputs stderr,etcd.log --warning-apply-duration 1ns --warning-unary-request-duration 1h"));
-    let metrics = site.run(&format!(
+    let Some(work_dir) = WorkDir::new() else { return };
+    let member = Member::new("a", "http");
+    let start_command = format!("{CHAINFIRE_COMMAND} {}", member.flags());
+    let server = work_dir.start(&format!("{start_command} --log-outputs stderr,etcd.log --warning-apply-duration 1ns --warning-unary-request-duration 1h"));
+    let metrics = work_dir.run(&format!(
         "C='{}'; $C put first secret; $C put k v; $C get k; $C del k; $C lease grant 99; curl -sSf {}/metrics",
-        a.etcdctl(),
-        a.client
+        member.etcdctl(),
+        member.client
     ));
     for (name, count) in [
         ("mvcc_put", 2.0),
@@ -23,20 +23,20 @@ fn logs_are_json_and_slow_requests_are_reported() {
         assert_eq!(sample(&metrics, &format!("etcd_{name}_total")), count, "{name}");
     }
     server.terminate();
-    site.run(r#"jq -se 'all(.ts and .caller and .msg and (.level | IN("info", "warn")))' etcd.log"#);
-    let slow = site.run("jq -sc 'map(select(.took))[0] | [.msg, .request, .key]' etcd.log");
+    work_dir.run(r#"jq -se 'all(.ts and .caller and .msg and (.level | IN("info", "warn")))' etcd.log"#);
+    let slow = work_dir.run("jq -sc 'map(select(.took))[0] | [.msg, .request, .key]' etcd.log");
     assert_eq!(slow, r#"["apply request took too long","put","first"]"#);
-    site.run("! grep -e secret -e 'request stats' etcd.log");
+    work_dir.run("! grep -e secret -e 'request stats' etcd.log");
 
     assert!(
-        site.start(&format!("{start} --log-format console"))
+        work_dir.start(&format!("{start_command} --log-format console"))
             .log()
             .contains(" INFO ")
     );
-    site.refuses(
-        &format!("timeout 60 {start} --log-format xml"),
+    work_dir.assert_fails_with(
+        &format!("timeout 60 {start_command} --log-format xml"),
         "expected json or console",
     );
-    let server = site.start(&format!("{start} --log-outputs missing/log"));
+    let server = work_dir.start(&format!("{start_command} --log-outputs missing/log"));
     assert!(server.log().contains("cannot open a file of --log-outputs"));
 }

@@ -11,24 +11,24 @@ use tokio_tungstenite::{
 };
 use tonic::transport::Endpoint;
 
-use super::{Member, OURS, PATIENCE, Site, until};
+use super::{Member, CHAINFIRE_COMMAND, WAIT_TIMEOUT, WorkDir, wait_until};
 
 type WebSocket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
 /// Opens a gateway call that requires a leader, and sends its first request.
-pub(super) async fn websocket(member: &Member, path: &str, first: &str) -> WebSocket {
+pub(super) async fn websocket(member: &Member, path: &str, first_request: &str) -> WebSocket {
     let url = format!("{}/v3/{path}", member.client.replace("http:", "ws:"));
     let mut request = url.into_client_request().unwrap();
     request
         .headers_mut()
         .insert("grpc-metadata-hasleader", "true".parse().unwrap());
     let (mut socket, _) = tokio_tungstenite::connect_async(request).await.unwrap();
-    socket.send(Message::text(first)).await.unwrap();
+    socket.send(Message::text(first_request)).await.unwrap();
     socket
 }
 
 pub(super) async fn next_line(socket: &mut WebSocket) -> String {
-    timeout(PATIENCE, socket.next())
+    timeout(WAIT_TIMEOUT, socket.next())
         .await
         .unwrap()
         .unwrap()
@@ -37,56 +37,56 @@ pub(super) async fn next_line(socket: &mut WebSocket) -> String {
 }
 
 #[test]
-fn limits_timing_and_compaction_are_settings() {
-    let Some(site) = Site::new() else { return };
+fn limits_timing_and_compaction_are_configurable() {
+    let Some(work_dir) = WorkDir::new() else { return };
     let member = Member::new("one", "http");
-    let _server = site.start(&format!(
-        "env ETCD_MAX_TXN_OPS=200 ETCD_MAX_REQUEST_BYTES=3000000 {OURS} {} --heartbeat-interval 250 --election-timeout 2500 \
+    let _server = work_dir.start(&format!(
+        "env ETCD_MAX_TXN_OPS=200 ETCD_MAX_REQUEST_BYTES=3000000 {CHAINFIRE_COMMAND} {} --heartbeat-interval 250 --election-timeout 2500 \
          --auto-compaction-retention 1s --listen-client-http-urls unix://etcd.sock:0",
         member.flags()
     ));
     let etcdctl = member.etcdctl();
     let url = &member.client;
     let txn = |count| format!("{{ echo; seq -f 'put k%g v' {count}; echo; echo; }} | {etcdctl} txn");
-    site.run(&txn(200));
-    site.refuses(&txn(201), "too many operations");
+    work_dir.run(&txn(200));
+    work_dir.assert_fails_with(&txn(201), "too many operations");
     // `base64` wraps its output in lines, which etcd accepts.
     let put = |bytes| {
         format!(
             "head -c {bytes} /dev/zero | base64 -w 7600 | jq -Rs '{{key: \"YQ==\", value: .}}' | curl -sS --fail-with-body -d @- {url}/v3beta/kv/put"
         )
     };
-    site.run(&put(2_900_000));
-    site.refuses(&put(3_100_000), "request is too large");
-    assert!(site.run(&format!("{etcdctl} lease grant 1")).ends_with("TTL(4s)"));
-    until("history is compacted", || {
-        site.try_run(&format!("{etcdctl} get k1 --rev 2")).is_err()
+    work_dir.run(&put(2_900_000));
+    work_dir.assert_fails_with(&put(3_100_000), "request is too large");
+    assert!(work_dir.run(&format!("{etcdctl} lease grant 1")).ends_with("TTL(4s)"));
+    wait_until("history is compacted", || {
+        work_dir.try_run(&format!("{etcdctl} get k1 --rev 2")).is_err()
     });
     assert_eq!(
-        site.run("etcdctl --command-timeout 60s --endpoints unix://etcd.sock:0 get k1 --print-value-only"),
+        work_dir.run("etcdctl --command-timeout 60s --endpoints unix://etcd.sock:0 get k1 --print-value-only"),
         "v"
     );
 }
 
 #[tokio::test]
 async fn old_clients_browsers_and_websockets_are_served() {
-    let Some(site) = Site::new() else { return };
+    let Some(work_dir) = WorkDir::new() else { return };
     let member = Member::new("one", "http");
     let flags = "--cors https://ui.example --host-whitelist 127.0.0.1";
-    let _server = site.start(&format!("{OURS} {} {flags}", member.flags()));
+    let _server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {} {flags}", member.flags()));
     let url = &member.client;
-    let status = site.run(&format!(
+    let status = work_dir.run(&format!(
         "printf '\\0\\0\\0\\0\\0' | curl -sS --http2-prior-knowledge -H 'Host: #initially=[127.0.0.1:2379]' -H 'te: trailers' \
          -H 'content-type: application/grpc' --data-binary @- -D - -o /dev/null {url}/etcdserverpb.Maintenance/Status"
     ));
     assert!(status.contains("grpc-status: 0"), "{status}");
 
-    let range = |more: &str| {
-        site.run(&format!(
-            "curl -sSi {url}/v3/kv/range -d '{{\"key\":\"YQ==\"}}' {more}"
+    let range = |extra_flags: &str| {
+        work_dir.run(&format!(
+            "curl -sSi {url}/v3/kv/range -d '{{\"key\":\"YQ==\"}}' {extra_flags}"
         ))
     };
-    for (more, expected) in [
+    for (extra_flags, expected) in [
         (
             "-H 'Origin: https://ui.example'",
             "access-control-allow-origin: https://ui.example",
@@ -99,10 +99,10 @@ async fn old_clients_browsers_and_websockets_are_served() {
         ("-H 'Host: rebound.example'", "403 Forbidden"),
         ("-X PUT", "405 Method Not Allowed"),
     ] {
-        assert!(range(more).contains(expected), "{more}: {}", range(more));
+        assert!(range(extra_flags).contains(expected), "{extra_flags}: {}", range(extra_flags));
     }
     assert_eq!(
-        site.run(&format!(
+        work_dir.run(&format!(
             "curl -sS {url}/v3/maintenance/status -d '{{}}' | jq -r .storageVersion"
         )),
         "3.6.0"
@@ -135,7 +135,7 @@ async fn one_connection_carries_more_than_4096_streams_and_10000_watchers() {
     for watchers in std::iter::once(10_005).chain(std::iter::repeat_n(1, 4200)) {
         let mut client = WatchClient::new(channel.clone());
         let opened = client.watch(tokio_stream::iter(vec![create.clone(); watchers]));
-        let mut stream = timeout(PATIENCE, opened).await.unwrap().unwrap().into_inner();
+        let mut stream = timeout(WAIT_TIMEOUT, opened).await.unwrap().unwrap().into_inner();
         for _ in 0..watchers {
             let response = stream.message().await.unwrap().unwrap();
             assert!(response.created && !response.canceled, "{response:?}");
@@ -146,24 +146,24 @@ async fn one_connection_carries_more_than_4096_streams_and_10000_watchers() {
         key: "a".into(),
         ..Default::default()
     };
-    timeout(PATIENCE, KvClient::new(channel).range(get))
+    timeout(WAIT_TIMEOUT, KvClient::new(channel).range(get))
         .await
         .unwrap()
         .unwrap();
 }
 
 #[test]
-fn a_snapshot_ends_with_its_checksum_in_a_response_of_its_own() {
-    let Some(site) = Site::new() else { return };
+fn snapshot_stream_ends_with_a_separate_checksum_response() {
+    let Some(work_dir) = WorkDir::new() else { return };
     let member = Member::new("one", "http");
-    let _server = site.start(&format!("{OURS} {}", member.flags()));
-    site.run(&format!(
+    let _server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {}", member.flags()));
+    work_dir.run(&format!(
         "curl -sSf -d '{{}}' -o responses {}/v3/maintenance/snapshot",
         member.client
     ));
     assert_eq!(
-        site.run("jq -sr '.[:-1][].result.blob' responses | base64 -d | sha256sum | cut -c-64"),
-        site.run(r"jq -sr '.[-1].result.blob' responses | base64 -d | od -An -v -tx1 | tr -d ' \n'")
+        work_dir.run("jq -sr '.[:-1][].result.blob' responses | base64 -d | sha256sum | cut -c-64"),
+        work_dir.run(r"jq -sr '.[-1].result.blob' responses | base64 -d | od -An -v -tx1 | tr -d ' \n'")
     );
-    site.run(r#"grep -q '"result":{"blob":' responses && jq -se '.[0].result.header.revision' responses"#);
+    work_dir.run(r#"grep -q '"result":{"blob":' responses && jq -se '.[0].result.header.revision' responses"#);
 }

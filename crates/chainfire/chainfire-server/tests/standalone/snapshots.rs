@@ -1,10 +1,10 @@
 //! Tests of migrating data from etcd to Chainfire and back, through snapshots.
 
-use super::{Member, OURS, Site};
+use super::{Member, CHAINFIRE_COMMAND, WorkDir};
 
 /// Shell script that writes the test data: history with a compaction at a deletion, large values, binary
 /// keys, a lease, users and roles.
-const FILL: &str = r#"
+const FILL_SCRIPT: &str = r#"
     for n in 1 2 3; do $C put /a $n; done; $C put /gone x; $C del /gone; $C compact 6
     $C put /a 4; $C put /b ''; $C put $'\xff\x01' binary; head -c 300000 /dev/zero | tr '\0' v | $C put /large
     for n in 1 2 3; do { echo; for k in $(seq 120); do echo "put /many/$n/$k $(printf %0900d $k)"; done; echo; echo; } | $C txn; done
@@ -16,7 +16,7 @@ const FILL: &str = r#"
 
 /// Shell script that prints everything that clients can see of the test data, except for cluster and member
 /// ids.
-const DUMP: &str = r#"
+const DUMP_SCRIPT: &str = r#"
     R="$C --user root:secret"
     for revision in 0 6 7 12; do $R get '' --prefix --rev $revision -w json | jq -c '[.header.revision, .kvs]'; done
     { $R get /a --rev 5 2>&1 || true; } | tail -n 1
@@ -28,50 +28,50 @@ const DUMP: &str = r#"
 
 #[test]
 fn data_moves_from_etcd_and_back() {
-    let Some(site) = Site::new() else { return };
+    let Some(work_dir) = WorkDir::new() else { return };
     let member = Member::new("one", "http");
     let flags = member.flags();
     let etcdctl = member.etcdctl();
-    let with_client = |script: &str| site.run(&format!("C='{etcdctl}'\n{script}"));
-    let etcd = site.start(&format!("etcd {flags}"));
-    with_client(FILL);
-    let original = with_client(DUMP);
+    let with_client = |script: &str| work_dir.run(&format!("C='{etcdctl}'\n{script}"));
+    let etcd = work_dir.start(&format!("etcd {flags}"));
+    with_client(FILL_SCRIPT);
+    let original = with_client(DUMP_SCRIPT);
     for expected in ["has been compacted", "[/leased]", "permission denied"] {
         assert!(original.contains(expected), "etcd did not show `{expected}`");
     }
     with_client("$C --user root:secret snapshot save etcd.db");
-    let beside = Member::new("one", "http").flags();
-    site.refuses(&format!("timeout 60 {OURS} {beside}"), "etcd is still running");
+    let other_ports_flags = Member::new("one", "http").flags();
+    work_dir.assert_fails_with(&format!("timeout 60 {CHAINFIRE_COMMAND} {other_ports_flags}"), "etcd is still running");
     drop(etcd);
 
-    let restore = format!("{OURS} restore etcd.db {flags}");
+    let restore = format!("{CHAINFIRE_COMMAND} restore etcd.db {flags}");
     assert!(
-        site.run(&restore)
+        work_dir.run(&restore)
             .contains("restored 245 keys and 1 leases at revision 15")
     );
-    assert!(site.run(&restore).contains("already restored"));
-    let ours = site.start(&format!("{OURS} {flags}"));
+    assert!(work_dir.run(&restore).contains("already restored"));
+    let chainfire = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
     assert!(
-        with_client(DUMP) == original,
+        with_client(DUMP_SCRIPT) == original,
         "Chainfire's data differs from etcd's"
     );
     with_client("$C --user root:secret snapshot save back.db; $C --user root:secret put /after 1");
-    drop(ours);
-    let ours = site.start(&format!("{OURS} {flags}"));
+    drop(chainfire);
+    let chainfire = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
     assert_eq!(
         with_client("$C --user root:secret get /after -w json | jq '.kvs[0].mod_revision'"),
         "16"
     );
-    drop(ours);
+    drop(chainfire);
 
     let peer = &member.peer;
-    site.run(&format!(
+    work_dir.run(&format!(
         "etcdctl snapshot status back.db; etcdctl snapshot restore back.db --data-dir back --name one \
          --initial-cluster one={peer} --initial-advertise-peer-urls {peer}"
     ));
-    let _etcd = site.start(&format!("etcd {flags} --data-dir back"));
+    let _etcd = work_dir.start(&format!("etcd {flags} --data-dir back"));
     assert!(
-        with_client(DUMP) == original,
+        with_client(DUMP_SCRIPT) == original,
         "etcd's data differs after the round trip"
     );
     // These commands make etcd rewrite and rebalance the exported tree.
@@ -83,79 +83,79 @@ const ETCD_3_7: &[u8] = include_bytes!("etcd-3.7.db");
 
 #[test]
 fn a_snapshot_of_the_newest_etcd_is_restored_under_another_name() {
-    let Some(site) = Site::new() else { return };
-    std::fs::write(site.path("s.db"), ETCD_3_7).unwrap();
+    let Some(work_dir) = WorkDir::new() else { return };
+    std::fs::write(work_dir.path("s.db"), ETCD_3_7).unwrap();
     let member = Member::new("one", "http");
     assert!(
-        site.run(&format!("{OURS} restore s.db --data-dir data/"))
+        work_dir.run(&format!("{CHAINFIRE_COMMAND} restore s.db --data-dir data/"))
             .contains("at revision 1006")
     );
-    let _ours = site.start(&format!("{OURS} {} --data-dir data", member.flags()));
+    let _chainfire = work_dir.start(&format!("{CHAINFIRE_COMMAND} {} --data-dir data", member.flags()));
     let root = format!("{} --user root:secret", member.etcdctl());
-    let keys = site.run(&format!(
+    let keys = work_dir.run(&format!(
         "{root} get '' --prefix -w json | jq -c '[.kvs[] | [(.key | @base64d), .create_revision, .mod_revision, .version]]'"
     ));
     assert_eq!(keys, r#"[["a",2,1005,3],["leased",1006,1006,1]]"#);
     assert_eq!(
-        site.run(&format!("{root} get c --rev 1004 --print-value-only")),
+        work_dir.run(&format!("{root} get c --rev 1004 --print-value-only")),
         "1"
     );
-    site.refuses(&format!("{root} get a --rev 1003"), "has been compacted");
-    site.run(&format!("{root} lease revoke $({root} lease list | tail -n 1)"));
-    assert_eq!(site.run(&format!("{root} get leased")), "");
+    work_dir.assert_fails_with(&format!("{root} get a --rev 1003"), "has been compacted");
+    work_dir.run(&format!("{root} lease revoke $({root} lease list | tail -n 1)"));
+    assert_eq!(work_dir.run(&format!("{root} get leased")), "");
 }
 
 #[test]
 fn unusable_files_are_refused_and_leave_no_data() {
-    let Some(site) = Site::new() else { return };
-    std::fs::write(site.path("s.db"), ETCD_3_7).unwrap();
-    for (make, expected) in [
+    let Some(work_dir) = WorkDir::new() else { return };
+    std::fs::write(work_dir.path("s.db"), ETCD_3_7).unwrap();
+    for (create_bad_file, expected) in [
         ("head -c 9000 s.db", "truncated"),
         ("head -c -32 s.db", "--skip-hash-check"),
         ("{ head -c -1 s.db; echo; }", "checksum does not match"),
         ("gzip <s.db", "it is compressed"),
         ("seq 1000", "is not a Chainfire backup"),
     ] {
-        site.refuses(&format!("{make} >bad.db; {OURS} restore bad.db"), expected);
+        work_dir.assert_fails_with(&format!("{create_bad_file} >bad.db; {CHAINFIRE_COMMAND} restore bad.db"), expected);
     }
     let newer = "sed 's/storageVersion3.7/storageVersion3.9/g' s.db >bad.db";
-    site.refuses(
-        &format!("{newer}; {OURS} restore bad.db --skip-hash-check"),
+    work_dir.assert_fails_with(
+        &format!("{newer}; {CHAINFIRE_COMMAND} restore bad.db --skip-hash-check"),
         "reads up to 3.7",
     );
-    assert_eq!(site.run("ls default.etcd"), "");
-    let bumped = site.run(&format!(
-        "head -c -32 s.db >db; {OURS} restore db --skip-hash-check --bump-revision 10 --mark-compacted"
+    assert_eq!(work_dir.run("ls default.etcd"), "");
+    let bumped = work_dir.run(&format!(
+        "head -c -32 s.db >db; {CHAINFIRE_COMMAND} restore db --skip-hash-check --bump-revision 10 --mark-compacted"
     ));
     assert!(bumped.contains("at revision 1016"), "{bumped}");
-    site.refuses(&format!("{OURS} restore s.db"), "is not empty");
+    work_dir.assert_fails_with(&format!("{CHAINFIRE_COMMAND} restore s.db"), "is not empty");
 }
 
 #[tokio::test]
 async fn a_hearth_clusters_backup_is_exported_to_etcd() {
-    let Some(site) = Site::new() else { return };
+    let Some(work_dir) = WorkDir::new() else { return };
     let cluster = crate::common::Cluster::start(1).await;
     let hearth = format!(
         "etcdctl --command-timeout 60s --endpoints http://{}",
         cluster.members[0].client
     );
     // For these calls, Debian's etcdctl sends the whole URL as the `:authority` header.
-    site.run(&format!(
+    work_dir.run(&format!(
         "{hearth} put a 1; {hearth} put a 2; {hearth} endpoint status --cluster; {hearth} endpoint hashkv"
     ));
-    site.run(&format!("{hearth} snapshot save backup; {OURS} export backup etcd.db; etcdctl snapshot restore etcd.db --data-dir back"));
+    work_dir.run(&format!("{hearth} snapshot save backup; {CHAINFIRE_COMMAND} export backup etcd.db; etcdctl snapshot restore etcd.db --data-dir back"));
     let member = Member::new("one", "http");
-    let _etcd = site.start(&format!("etcd {} --data-dir back", member.flags()));
+    let _etcd = work_dir.start(&format!("etcd {} --data-dir back", member.flags()));
     let get = |revision| {
-        site.run(&format!(
+        work_dir.run(&format!(
             "{} get a --rev {revision} --print-value-only",
             member.etcdctl()
         ))
     };
     assert_eq!([get(2), get(3)], ["1", "2"]);
     let data = cluster.members[0].dir.join("data");
-    site.refuses(
-        &format!("{OURS} --data-dir {}", data.display()),
+    work_dir.assert_fails_with(
+        &format!("{CHAINFIRE_COMMAND} --data-dir {}", data.display()),
         "belongs to a member of a Hearth cluster",
     );
 }
@@ -166,8 +166,8 @@ fn kubernetes_moves_from_etcd_with_kubeadms_command_line() {
     if test_env::requires_full("the migration of kube-apiserver") {
         return;
     }
-    let Some(site) = Site::new() else { return };
-    if site
+    let Some(work_dir) = WorkDir::new() else { return };
+    if work_dir
         .try_run("command -v kubeadm && command -v kube-apiserver")
         .is_err()
     {
@@ -175,8 +175,8 @@ fn kubernetes_moves_from_etcd_with_kubeadms_command_line() {
     }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/kubernetes/migrate.py");
     let namespace = "unshare --map-root-user --net";
-    if site.try_run(&format!("{namespace} true")).is_err() {
+    if work_dir.try_run(&format!("{namespace} true")).is_err() {
         return test_env::unsupported("network namespaces cannot be created");
     }
-    println!("{}", site.run(&format!("{namespace} python3 '{script}' {OURS}")));
+    println!("{}", work_dir.run(&format!("{namespace} python3 '{script}' {CHAINFIRE_COMMAND}")));
 }

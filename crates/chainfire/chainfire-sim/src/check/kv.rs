@@ -8,19 +8,19 @@ use chainfire_core::OpError;
 
 use super::Replay;
 use crate::clients::{Clients, Outcome, Record, revision_of};
-use crate::ops::Asked;
+use crate::ops::ClientRequest;
 
 pub(super) fn check(clients: &Clients, replay: &Replay) -> Result<(), String> {
-    dropped(clients, replay)?;
+    check_dropped_not_applied(clients, replay)?;
     for record in &clients.records {
-        one(record, replay).map_err(|why| format!("{why}: {record:?}"))?;
+        check_response(record, replay).map_err(|reason| format!("{reason}: {record:?}"))?;
     }
-    real_time(&clients.records)?;
-    monotonic(&clients.records)
+    check_real_time_order(&clients.records)?;
+    check_monotonic_reads(&clients.records)
 }
 
 /// Checks that no command that was reported as dropped appears in the log.
-fn dropped(clients: &Clients, replay: &Replay) -> Result<(), String> {
+fn check_dropped_not_applied(clients: &Clients, replay: &Replay) -> Result<(), String> {
     for (index, entry) in &replay.log {
         if entry
             .command
@@ -35,48 +35,48 @@ fn dropped(clients: &Clients, replay: &Replay) -> Result<(), String> {
     Ok(())
 }
 
-fn require(holds: bool, why: &str) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(why.to_owned()) }
+fn require(holds: bool, reason: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(reason.to_owned()) }
 }
 
 /// Checks one response against the model, independently of the other operations.
-fn one(record: &Record, replay: &Replay) -> Result<(), String> {
-    match (&record.asked, &record.outcome) {
-        (Asked::Write(_), Outcome::Wrote(answer)) => {
-            let told = replay.answers.get(&record.index) == Some(&Ok(answer.clone()));
-            require(told, "the response differs from the log's result")?;
+fn check_response(record: &Record, replay: &Replay) -> Result<(), String> {
+    match (&record.request, &record.outcome) {
+        (ClientRequest::Write(_), Outcome::Wrote(answer)) => {
+            let matches_log = replay.results.get(&record.index) == Some(&Ok(answer.clone()));
+            require(matches_log, "the response differs from the log's result")?;
         }
-        (Asked::Write(_), Outcome::Refused(error)) if record.index > 0 => {
-            let told = replay.answers.get(&record.index) == Some(&Err(*error));
-            require(told, "the response differs from the log's result")?;
+        (ClientRequest::Write(_), Outcome::Refused(error)) if record.index > 0 => {
+            let matches_log = replay.results.get(&record.index) == Some(&Err(*error));
+            require(matches_log, "the response differs from the log's result")?;
         }
-        (Asked::Range(range), Outcome::Range(reply)) => {
-            let now = known_revision(record, replay)?;
+        (ClientRequest::Range(range), Outcome::Range(reply)) => {
+            let revision = checked_read_revision(record, replay)?;
             if range.revision > 0
-                && range.revision < replay.compacted_at(record.called)
+                && range.revision < replay.compacted_at(record.called_at)
                 && !range.serializable
             {
                 return Err("the read succeeded although its revision was compacted".to_owned());
             }
-            let expected = replay.model.range_at(range, now);
+            let expected = replay.model.range_at(range, revision);
             if expected.as_ref() != Some(reply) {
-                return Err(format!("at revision {now}, the model returns {expected:?}"));
+                return Err(format!("at revision {revision}, the model returns {expected:?}"));
             }
         }
-        (Asked::Read(txn), Outcome::Read(reply)) => {
-            let now = known_revision(record, replay)?;
-            let expected = replay.model.read_txn_at(txn, now);
+        (ClientRequest::Read(txn), Outcome::Read(reply)) => {
+            let revision = checked_read_revision(record, replay)?;
+            let expected = replay.model.read_txn_at(txn, revision);
             if expected.as_ref() != Some(reply) {
-                return Err(format!("at revision {now}, the model returns {expected:?}"));
+                return Err(format!("at revision {revision}, the model returns {expected:?}"));
             }
         }
-        (Asked::Range(range), Outcome::Refused(OpError::Compacted)) => {
-            let gone = range.revision < replay.compacted_at(record.returned);
-            require(gone, "a readable revision was reported as compacted")?;
+        (ClientRequest::Range(range), Outcome::Refused(OpError::Compacted)) => {
+            let is_compacted = range.revision < replay.compacted_at(record.returned_at);
+            require(is_compacted, "a readable revision was reported as compacted")?;
         }
         // This case is checked together with the real-time order.
-        (Asked::Range(_), Outcome::Refused(OpError::FutureRevision)) => {}
-        (Asked::Range(_) | Asked::Read(_), Outcome::Refused(error)) => {
+        (ClientRequest::Range(_), Outcome::Refused(OpError::FutureRevision)) => {}
+        (ClientRequest::Range(_) | ClientRequest::Read(_), Outcome::Refused(error)) => {
             return Err(format!("a read was refused with {error}"));
         }
         _ => {}
@@ -85,13 +85,13 @@ fn one(record: &Record, replay: &Replay) -> Result<(), String> {
 }
 
 /// Returns the revision in a read's response, after checking that it existed when the read returned.
-fn known_revision(record: &Record, replay: &Replay) -> Result<i64, String> {
+fn checked_read_revision(record: &Record, replay: &Replay) -> Result<i64, String> {
     let revision = revision_of(&record.outcome).unwrap_or(0);
-    let made = usize::try_from(revision)
+    let created_at = usize::try_from(revision)
         .ok()
-        .and_then(|place| replay.made_at.get(place));
-    match made {
-        Some(at) if *at <= record.returned => Ok(revision),
+        .and_then(|index| replay.revision_times.get(index));
+    match created_at {
+        Some(at) if *at <= record.returned_at => Ok(revision),
         Some(_) => Err(format!("revision {revision} was created after the read returned")),
         None => Err(format!("revision {revision} never existed")),
     }
@@ -99,32 +99,32 @@ fn known_revision(record: &Record, replay: &Replay) -> Result<i64, String> {
 
 /// Whether an operation must see everything that was acknowledged before it.
 fn is_linearizable(record: &Record) -> bool {
-    !matches!(&record.asked, Asked::Range(range) if range.serializable)
+    !matches!(&record.request, ClientRequest::Range(range) if range.serializable)
 }
 
 /// Checks real-time order. The revisions of linearizable operations and the log indices of writes never
 /// decrease, and an acknowledged revision is never reported as a future one.
-fn real_time(records: &[Record]) -> Result<(), String> {
+fn check_real_time_order(records: &[Record]) -> Result<(), String> {
     let mut returns: Vec<&Record> = records
         .iter()
         .filter(|r| revision_of(&r.outcome).is_some())
         .collect();
-    returns.sort_by_key(|record| record.returned);
+    returns.sort_by_key(|record| record.returned_at);
     let mut calls: Vec<&Record> = records.iter().filter(|record| is_linearizable(record)).collect();
-    calls.sort_by_key(|record| record.called);
-    let mut before = returns.into_iter().peekable();
+    calls.sort_by_key(|record| record.called_at);
+    let mut finished = returns.into_iter().peekable();
     let mut revision = 0;
     let mut index = 0;
     for record in calls {
-        while let Some(earlier) = before.next_if(|earlier| earlier.returned < record.called) {
+        while let Some(earlier) = finished.next_if(|earlier| earlier.returned_at < record.called_at) {
             // A serializable response also proves that its revision was committed.
             revision = revision.max(revision_of(&earlier.outcome).unwrap_or(0));
             index = index.max(earlier.index);
         }
-        let seen = revision_of(&record.outcome).unwrap_or(i64::MAX);
-        if seen < revision {
+        let observed = revision_of(&record.outcome).unwrap_or(i64::MAX);
+        if observed < revision {
             return Err(format!(
-                "revision {revision} was known before this operation began, but it saw {seen}: {record:?}"
+                "revision {revision} was known before this operation began, but it saw {observed}: {record:?}"
             ));
         }
         if record.index > 0 && record.index < index {
@@ -132,8 +132,8 @@ fn real_time(records: &[Record]) -> Result<(), String> {
                 "entry {index} was acknowledged before this operation began: {record:?}"
             ));
         }
-        if let (Asked::Range(range), Outcome::Refused(OpError::FutureRevision)) =
-            (&record.asked, &record.outcome)
+        if let (ClientRequest::Range(range), Outcome::Refused(OpError::FutureRevision)) =
+            (&record.request, &record.outcome)
             && range.revision <= revision
         {
             return Err(format!(
@@ -146,16 +146,16 @@ fn real_time(records: &[Record]) -> Result<(), String> {
 
 /// Checks that the revisions of the reads served by one process of a member never decrease. This includes
 /// serializable reads.
-fn monotonic(records: &[Record]) -> Result<(), String> {
+fn check_monotonic_reads(records: &[Record]) -> Result<(), String> {
     let mut newest: BTreeMap<(u64, u64), i64> = BTreeMap::new();
     let mut reads: Vec<&Record> = records
         .iter()
         .filter(|record| matches!(record.outcome, Outcome::Range(_) | Outcome::Read(_)))
         .collect();
-    reads.sort_by_key(|record| record.returned);
+    reads.sort_by_key(|record| record.returned_at);
     for record in reads {
         let revision = revision_of(&record.outcome).unwrap_or(0);
-        let newest = newest.entry((record.node, record.life)).or_default();
+        let newest = newest.entry((record.node, record.incarnation)).or_default();
         // A read returns at the moment at which it is evaluated, so the order of responses is the order of
         // evaluation.
         if revision < *newest {

@@ -7,21 +7,21 @@ use crate::Chainfire;
 use crate::leases::Lease;
 
 /// How long after its call a renewal whose response was lost may still have taken effect.
-const RENEWAL_UNDER_WAY_US: u64 = 8_000 * MS;
+const MAX_RENEWAL_DELAY_US: u64 = 8_000 * MS;
 /// How long a lease may outlive its TTL without faults. This covers a timer check, a proposal, and a new
 /// leader's delay in starting its timers.
-const LATE_US: u64 = 3_000 * MS;
+const MAX_EXPIRY_DELAY_US: u64 = 3_000 * MS;
 /// How long the cluster may be without a leader after the faults have ended.
-const ELECTION_US: u64 = 8_000 * MS;
+const MAX_ELECTION_US: u64 = 8_000 * MS;
 
 /// Returns the length of one second of a member's local clock, in microseconds of true time.
-fn own_second(world: &World<'_, Chainfire>, node: u64) -> u64 {
+fn local_second_us(world: &World<'_, Chainfire>, node: u64) -> u64 {
     world.tick_us(node) * 10
 }
 
 /// Returns the shortest and the longest local second among `leader` and all members that led between `from`
 /// and `to`.
-fn seconds(world: &World<'_, Chainfire>, leader: u64, from: u64, to: u64) -> (u64, u64) {
+fn leader_second_bounds(world: &World<'_, Chainfire>, leader: u64, from: u64, to: u64) -> (u64, u64) {
     let leaders = &world.service.leases.leaders;
     // Include the member that was already the leader at `from`.
     let first = leaders
@@ -33,26 +33,26 @@ fn seconds(world: &World<'_, Chainfire>, leader: u64, from: u64, to: u64) -> (u6
         .iter()
         .filter(|(at, _)| (from..=to).contains(at))
         .map(|(_, node)| *node);
-    let own = [leader]
+    let second_lengths = [leader]
         .into_iter()
         .chain(first)
         .chain(later)
-        .map(|node| own_second(world, node));
-    own.fold((u64::MAX, 0), |(least, most), second| {
-        (least.min(second), most.max(second))
+        .map(|node| local_second_us(world, node));
+    second_lengths.fold((u64::MAX, 0), |(shortest, longest), second| {
+        (shortest.min(second), longest.max(second))
     })
 }
 
 /// Returns when this grant of a lease ended, if it did, and the term of its expiry (`None` if it was
 /// revoked).
 fn end_of(lease: &Lease, replay: &Replay) -> Option<(u64, Option<u64>)> {
-    let mine = |(id, at, _): &&(i64, u64, Option<u64>)| *id == lease.id && *at >= lease.granted;
-    replay.ended.iter().find(mine).map(|(_, at, by)| (*at, *by))
+    let is_this_grant = |(id, at, _): &&(i64, u64, Option<u64>)| *id == lease.id && *at >= lease.grant_called_at;
+    replay.lease_ends.iter().find(is_this_grant).map(|(_, at, expiry_term)| (*at, *expiry_term))
 }
 
 /// Checks that no lease expires less than one TTL after its grant or its last acknowledged renewal. The TTL
 /// is converted to true time with the fastest clock among the leaders involved.
-pub(super) fn never_early(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
+pub(super) fn check_no_early_expiry(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
     for lease in &world.service.leases.all {
         let Some((at, Some(term))) = end_of(lease, replay) else {
             continue;
@@ -60,22 +60,22 @@ pub(super) fn never_early(world: &World<'_, Chainfire>, replay: &Replay) -> Resu
         let Some(leader) = world.leader_of_term(term) else {
             continue;
         };
-        let heard = lease
+        let confirmed = lease
             .renewals
             .iter()
-            .filter(|renewal| renewal.acknowledged.is_some());
-        let last = heard
-            .map(|renewal| renewal.called)
+            .filter(|renewal| renewal.acknowledged_at.is_some());
+        let last_renewal = confirmed
+            .map(|renewal| renewal.called_at)
             .max()
             .unwrap_or(0)
-            .max(lease.granted);
+            .max(lease.grant_called_at);
         // Any leader since the last renewal may have measured part of the TTL.
-        let ttl_us = lease.ttl_s.cast_unsigned() * seconds(world, leader, last, at).0;
+        let ttl_us = lease.ttl_s.cast_unsigned() * leader_second_bounds(world, leader, last_renewal, at).0;
         // Clocks are read in whole milliseconds.
-        if at + 2 * MS < last + ttl_us {
-            let history: Vec<String> = replay.story(lease.id);
+        if at + 2 * MS < last_renewal + ttl_us {
+            let history: Vec<String> = replay.lease_history(lease.id);
             return Err(format!(
-                "lease {} of {} s was ended at {at} us in term {term} of node {leader}, though it was renewed at {last} us; the log: {}",
+                "lease {} of {} s was ended at {at} us in term {term} of node {leader}, though it was renewed at {last_renewal} us; the log: {}",
                 lease.id,
                 lease.ttl_s,
                 history.join(", ")
@@ -86,7 +86,7 @@ pub(super) fn never_early(world: &World<'_, Chainfire>, replay: &Replay) -> Resu
 }
 
 /// Checks that, once the faults have ended, a lease without renewals expires within its TTL plus a margin.
-pub(super) fn gone_in_time(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
+pub(super) fn check_timely_expiry(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
     if let Some((id, _)) = replay.model.leases.iter().next() {
         return Err(format!("lease {id} never ended"));
     }
@@ -100,31 +100,31 @@ pub(super) fn gone_in_time(world: &World<'_, Chainfire>, replay: &Replay) -> Res
         // A renewal takes effect between its call and its response, so assume the latest possible time.
         let renewals = lease.renewals.iter().map(|renewal| {
             renewal
-                .acknowledged
-                .unwrap_or(renewal.called + RENEWAL_UNDER_WAY_US)
+                .acknowledged_at
+                .unwrap_or(renewal.called_at + MAX_RENEWAL_DELAY_US)
         });
         let leases = &world.service.leases;
-        let led = leases.leaders.iter().map(|(since, _)| *since);
-        let began = led
-            .chain(leases.duties.iter().copied())
+        let election_times = leases.leaders.iter().map(|(since, _)| *since);
+        let timer_resets = election_times
+            .chain(leases.timer_starts.iter().copied())
             .filter(|since| *since <= at);
-        let last = renewals
-            .chain([lease.known, world.service.healed_at + ELECTION_US])
-            .chain(began)
+        let last_reset = renewals
+            .chain([lease.grant_acknowledged_at, world.service.healed_at + MAX_ELECTION_US])
+            .chain(timer_resets)
             .max()
             .unwrap_or(0);
-        let latest = last + lease.ttl_s.cast_unsigned() * seconds(world, leader, 0, at).1 + LATE_US;
-        if at > latest {
+        let deadline = last_reset + lease.ttl_s.cast_unsigned() * leader_second_bounds(world, leader, 0, at).1 + MAX_EXPIRY_DELAY_US;
+        if at > deadline {
             return Err(format!(
                 "lease {} of {} s ended at {at} us only, in term {term} of node {leader}; it should have been gone by \
-                 {latest} us; known at {} us, healed at {} us, renewed {:?}, leaders {:?}; the log: {}",
+                 {deadline} us; known at {} us, healed at {} us, renewed {:?}, leaders {:?}; the log: {}",
                 lease.id,
                 lease.ttl_s,
-                lease.known,
+                lease.grant_acknowledged_at,
                 world.service.healed_at,
                 lease.renewals,
                 leases.leaders,
-                replay.story(lease.id).join(", ")
+                replay.lease_history(lease.id).join(", ")
             ));
         }
     }

@@ -6,29 +6,29 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{compare::TargetUnion, request_op::Request};
-use chainfire_member::simulation::{Answer, Command};
+use chainfire_member::simulation::{CommandResponse, Command};
 use testkit::sim::registers::history::{self, Op};
 
 use crate::clients::{Outcome, Record};
-use crate::ops::Asked;
+use crate::ops::ClientRequest;
 
 pub(super) fn check(records: &[Record]) -> Result<(), String> {
     // The history checker works on integers, so each distinct key and value gets a number.
     let mut numbers: BTreeMap<Bytes, u64> = BTreeMap::new();
-    let mut number = |of: &Bytes| {
+    let mut intern = |bytes: &Bytes| {
         let next = numbers.len() as u64 + 1;
-        *numbers.entry(of.clone()).or_insert(next)
+        *numbers.entry(bytes.clone()).or_insert(next)
     };
     let history: Vec<history::Record> = records
         .iter()
         .filter_map(|record| {
-            let (key, op) = register(record, &mut number)?;
+            let (key, op) = to_register_op(record, &mut intern)?;
             Some(history::Record {
                 client: record.client,
-                key: number(&key),
+                key: intern(&key),
                 op,
-                called: record.called,
-                returned: (!matches!(record.outcome, Outcome::Unknown)).then_some(record.returned),
+                called_at: record.called_at,
+                returned_at: (!matches!(record.outcome, Outcome::Unknown)).then_some(record.returned_at),
             })
         })
         .collect();
@@ -37,21 +37,21 @@ pub(super) fn check(records: &[Record]) -> Result<(), String> {
 
 /// Converts a record to a register operation. Returns `None` if it is not one, or if it certainly had no
 /// effect.
-fn register(record: &Record, number: &mut impl FnMut(&Bytes) -> u64) -> Option<(Bytes, Op)> {
+fn to_register_op(record: &Record, intern: &mut impl FnMut(&Bytes) -> u64) -> Option<(Bytes, Op)> {
     let unknown = matches!(record.outcome, Outcome::Unknown);
-    match &record.asked {
-        Asked::Write(Command::Put(put)) if put.key.starts_with(b"r/") => {
-            let done = unknown || matches!(record.outcome, Outcome::Wrote(_));
-            done.then(|| (put.key.clone(), Op::Put(number(&put.value))))
+    match &record.request {
+        ClientRequest::Write(Command::Put(put)) if put.key.starts_with(b"r/") => {
+            let may_have_applied = unknown || matches!(record.outcome, Outcome::Wrote(_));
+            may_have_applied.then(|| (put.key.clone(), Op::Put(intern(&put.value))))
         }
-        Asked::Range(range) if range.key.starts_with(b"r/") => {
+        ClientRequest::Range(range) if range.key.starts_with(b"r/") => {
             let Outcome::Range(reply) = &record.outcome else {
                 return None;
             };
-            let seen = reply.kvs.first().map(|kv| number(&kv.value));
-            Some((range.key.clone(), Op::Get(seen)))
+            let observed = reply.kvs.first().map(|kv| intern(&kv.value));
+            Some((range.key.clone(), Op::Get(observed)))
         }
-        Asked::Write(Command::Txn(txn)) => {
+        ClientRequest::Write(Command::Txn(txn)) => {
             let compare = txn.compare.first()?;
             let (Some(TargetUnion::Value(old)), Some(Request::RequestPut(put))) =
                 (&compare.target_union, &txn.success.first()?.request)
@@ -61,14 +61,14 @@ fn register(record: &Record, number: &mut impl FnMut(&Bytes) -> u64) -> Option<(
             if !put.key.starts_with(b"r/") {
                 return None;
             }
-            let exchanged = match &record.outcome {
-                Outcome::Wrote(Answer::Txn(reply)) => Some(reply.succeeded),
+            let swapped = match &record.outcome {
+                Outcome::Wrote(CommandResponse::Txn(reply)) => Some(reply.succeeded),
                 _ if unknown => None,
                 _ => return None,
             };
             Some((
                 put.key.clone(),
-                Op::Cas(number(old), number(&put.value), exchanged),
+                Op::Cas(intern(old), intern(&put.value), swapped),
             ))
         }
         _ => None,

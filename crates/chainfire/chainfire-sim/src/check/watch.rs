@@ -3,24 +3,24 @@
 //! creations as such.
 
 use chainfire_client::wire::mvccpb::{Event as PbEvent, KeyValue as PbKeyValue, event::EventType};
-use chainfire_core::watch::{Response, Say, WatchEvent};
+use chainfire_core::watch::{Response, ResponseKind, WatchEvent};
 use chainfire_core::{EventKind, KeyValue};
 use testkit::sim::{Mode, World};
 
 use super::Replay;
 use crate::Chainfire;
-use crate::model::within;
-use crate::watchers::{Watcher, Wish};
+use crate::model::in_range;
+use crate::watchers::{Watcher, WatchSpec};
 
 pub(super) fn check(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
     for (number, watcher) in world.service.watchers.all.iter().enumerate() {
         // In safety mode all faults have ended, so a watcher that is still open must have received every
         // event.
         let complete = watcher.open && world.options().mode == Mode::Safety;
-        one(watcher, replay, complete).map_err(|why| {
+        check_watcher(watcher, replay, complete).map_err(|reason| {
             format!(
-                "watcher {number} on session {} at node {} from {} ({:?}): {why}",
-                watcher.session, watcher.node, watcher.start, watcher.wish
+                "watcher {number} on session {} at node {} from {} ({:?}): {reason}",
+                watcher.session, watcher.node, watcher.start, watcher.spec
             )
         })?;
     }
@@ -28,105 +28,105 @@ pub(super) fn check(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(),
 }
 
 /// An event that a watcher should receive.
-struct Expected<'a> {
+struct ExpectedEvent<'a> {
     revision: i64,
     event: &'a PbEvent,
     /// Whether this is the last matching event of its revision.
-    last: bool,
+    ends_revision: bool,
 }
 
 /// Returns the model's events from revision `start` on that match the watch.
-fn expected<'a>(wish: &'a Wish, replay: &'a Replay, start: i64) -> Vec<Expected<'a>> {
-    let mut all: Vec<Expected<'_>> = Vec::new();
+fn expected_events<'a>(spec: &'a WatchSpec, replay: &'a Replay, start: i64) -> Vec<ExpectedEvent<'a>> {
+    let mut selected: Vec<ExpectedEvent<'_>> = Vec::new();
     for (revision, events) in replay.model.events(start) {
-        let wanted = events.iter().filter(|event| {
+        let matching = events.iter().filter(|event| {
             let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
-            let unwanted = match event.r#type() {
-                EventType::Put => wish.no_put,
-                EventType::Delete => wish.no_delete,
+            let is_filtered_out = match event.r#type() {
+                EventType::Put => spec.no_put,
+                EventType::Delete => spec.no_delete,
             };
-            !unwanted && within(&key, &wish.key, &wish.range_end)
+            !is_filtered_out && in_range(&key, &spec.key, &spec.range_end)
         });
-        let before = all.len();
-        all.extend(wanted.map(|event| Expected {
+        let previous_len = selected.len();
+        selected.extend(matching.map(|event| ExpectedEvent {
             revision,
             event,
-            last: false,
+            ends_revision: false,
         }));
-        if all.len() > before
-            && let Some(last) = all.last_mut()
+        if selected.len() > previous_len
+            && let Some(last) = selected.last_mut()
         {
-            last.last = true;
+            last.ends_revision = true;
         }
     }
-    all
+    selected
 }
 
 /// Checks the responses of one watcher, in order, against the events that it should receive.
-struct Reader<'a> {
-    wish: &'a Wish,
+struct WatchChecker<'a> {
+    spec: &'a WatchSpec,
     replay: &'a Replay,
-    wanted: Vec<Expected<'a>>,
+    expected: Vec<ExpectedEvent<'a>>,
     /// Number of expected events that have been received so far.
-    told: usize,
+    received_count: usize,
     /// Whether the last response ended in the middle of a revision.
-    fragment: bool,
+    in_fragment: bool,
     start: i64,
-    over: bool,
+    is_canceled: bool,
 }
 
-fn one(watcher: &Watcher, replay: &Replay, complete: bool) -> Result<(), String> {
-    let mut reader: Option<Reader<'_>> = None;
-    for (at, response) in &watcher.told {
-        match (&mut reader, &response.say) {
-            (None, Say::Created) => {
+fn check_watcher(watcher: &Watcher, replay: &Replay, complete: bool) -> Result<(), String> {
+    let mut checker: Option<WatchChecker<'_>> = None;
+    for (at, response) in &watcher.responses {
+        match (&mut checker, &response.kind) {
+            (None, ResponseKind::Created) => {
                 let start = if watcher.start == 0 {
                     response.revision + 1
                 } else {
                     watcher.start
                 };
-                reader = Some(Reader {
-                    wish: &watcher.wish,
+                checker = Some(WatchChecker {
+                    spec: &watcher.spec,
                     replay,
-                    wanted: expected(&watcher.wish, replay, start),
-                    told: 0,
-                    fragment: false,
+                    expected: expected_events(&watcher.spec, replay, start),
+                    received_count: 0,
+                    in_fragment: false,
                     start,
-                    over: false,
+                    is_canceled: false,
                 });
             }
-            (None, say) => return Err(format!("{say:?} came before its creation")),
-            (Some(_), Say::Created) => return Err("it was created twice".to_owned()),
-            (Some(reader), _) => reader.hears(*at, response)?,
+            (None, kind) => return Err(format!("{kind:?} came before its creation")),
+            (Some(_), ResponseKind::Created) => return Err("it was created twice".to_owned()),
+            (Some(checker), _) => checker.check_response(*at, response)?,
         }
     }
-    match reader {
-        Some(reader) if complete && !reader.over => reader.is_complete(),
+    match checker {
+        Some(checker) if complete && !checker.is_canceled => checker.check_all_received(),
         None if complete => Err("it was never created".to_owned()),
         _ => Ok(()),
     }
 }
 
-impl Reader<'_> {
-    fn hears(&mut self, at: u64, response: &Response) -> Result<(), String> {
-        if self.over {
+impl WatchChecker<'_> {
+    fn check_response(&mut self, at: u64, response: &Response) -> Result<(), String> {
+        if self.is_canceled {
             return Err(format!("{response:?} came after its cancellation"));
         }
-        match &response.say {
-            Say::Events { events, fragment } => self.events(at, response.revision, events, *fragment),
-            Say::Progress => self.progress(response.revision),
-            Say::Canceled { compact_revision, .. } => {
-                self.over = true;
-                self.canceled(at, *compact_revision)
+        match &response.kind {
+            ResponseKind::Events { events, fragment } => self.check_events(at, response.revision, events, *fragment),
+            ResponseKind::Progress => self.check_progress(response.revision),
+            ResponseKind::Canceled { compact_revision, .. } => {
+                self.is_canceled = true;
+                self.check_cancellation(at, *compact_revision)
             }
-            Say::Created | Say::Refused { .. } => Err("it was refused after its creation".to_owned()),
+            ResponseKind::Created | ResponseKind::Refused { .. } => Err("it was refused after its creation".to_owned()),
         }
     }
 
     /// Checks that `events` are exactly the next expected ones, which proves that delivery is ordered,
     /// unique, reliable and filtered. Also checks that a revision is split only in responses that are marked
     /// as fragments.
-    fn events(
+    fn check_events(
         &mut self,
         at: u64,
         revision: i64,
@@ -136,81 +136,81 @@ impl Reader<'_> {
         if events.is_empty() {
             return Err("it received an empty list of events".to_owned());
         }
-        if fragment && !self.wish.fragment {
+        if fragment && !self.spec.fragment {
             return Err("it received a fragment but did not request fragments".to_owned());
         }
         for event in events {
-            let due = self
-                .wanted
-                .get(self.told)
+            let expected_event = self
+                .expected
+                .get(self.received_count)
                 .ok_or_else(|| format!("{event:?} never happened"))?;
-            if due.revision > revision {
+            if expected_event.revision > revision {
                 return Err(format!(
                     "the header has revision {revision}, but an event has {}",
-                    due.revision
+                    expected_event.revision
                 ));
             }
-            same(event, due.event)
-                .map_err(|why| format!("{why}: received {event:?}, expected {:?}", due.event))?;
-            self.previous(at, event, due)?;
-            self.told += 1;
+            check_event(event, expected_event.event)
+                .map_err(|reason| format!("{reason}: received {event:?}, expected {:?}", expected_event.event))?;
+            self.check_prev_kv(at, event, expected_event)?;
+            self.received_count += 1;
         }
-        let whole = self
-            .told
+        let revision_is_complete = self
+            .received_count
             .checked_sub(1)
-            .and_then(|last| self.wanted.get(last))
-            .is_none_or(|due| due.last);
-        if whole == fragment {
+            .and_then(|last| self.expected.get(last))
+            .is_none_or(|expected_event| expected_event.ends_revision);
+        if revision_is_complete == fragment {
             return Err("the fragment flag does not match the revision boundary".to_owned());
         }
-        self.fragment = fragment;
+        self.in_fragment = fragment;
         Ok(())
     }
 
     /// Checks an event's previous pair. It must be present if it was requested and has not been compacted.
-    fn previous(&self, at: u64, told: &WatchEvent, due: &Expected<'_>) -> Result<(), String> {
-        let kv = due.event.kv.clone().unwrap_or_default();
-        let created = due.event.r#type() == EventType::Put && kv.version == 1;
+    fn check_prev_kv(&self, at: u64, actual: &WatchEvent, expected_event: &ExpectedEvent<'_>) -> Result<(), String> {
+        let kv = expected_event.event.kv.clone().unwrap_or_default();
+        let created = expected_event.event.r#type() == EventType::Put && kv.version == 1;
         // As in etcd, this is the pair before the whole revision, even if the revision changes the key twice.
-        let was = self
+        let expected_prev = self
             .replay
             .model
-            .pair_at(&kv.key, due.revision - 1)
+            .pair_at(&kv.key, expected_event.revision - 1)
             .filter(|_| !created);
-        match (&told.prev, was) {
+        match (&actual.prev, expected_prev) {
             (None, None) => Ok(()),
-            (Some(told), Some(was)) if self.wish.prev_kv && equal(told, was) => Ok(()),
-            (None, Some(_)) if !self.wish.prev_kv || self.replay.compacted_at(at) >= due.revision => Ok(()),
-            (told, was) => Err(format!(
-                "the pair before revision {} was {was:?}, but the watcher received {told:?}",
-                due.revision
+            (Some(actual), Some(expected_prev)) if self.spec.prev_kv && pairs_equal(actual, expected_prev) => Ok(()),
+            (None, Some(_)) if !self.spec.prev_kv || self.replay.compacted_at(at) >= expected_event.revision => Ok(()),
+            (actual, expected_prev) => Err(format!(
+                "the pair before revision {} was {expected_prev:?}, but the watcher received {actual:?}",
+                expected_event.revision
             )),
         }
     }
 
     /// Checks that every event up to the revision of a progress notification has been received.
-    fn progress(&self, revision: i64) -> Result<(), String> {
-        if self.fragment {
+    fn check_progress(&self, revision: i64) -> Result<(), String> {
+        if self.in_fragment {
             return Err("progress was reported in the middle of a revision".to_owned());
         }
-        match self.wanted.get(self.told) {
-            Some(due) if due.revision <= revision && due.revision >= self.start => Err(format!(
+        match self.expected.get(self.received_count) {
+            Some(expected_event) if expected_event.revision <= revision && expected_event.revision >= self.start => Err(format!(
                 "progress {revision} overtook the event of revision {}",
-                due.revision
+                expected_event.revision
             )),
             _ => Ok(()),
         }
     }
 
     /// Checks that compaction cancels a watcher only if the next revision that it needs has been compacted.
-    fn canceled(&self, at: u64, compact_revision: i64) -> Result<(), String> {
+    fn check_cancellation(&self, at: u64, compact_revision: i64) -> Result<(), String> {
         if compact_revision == 0 {
             return Ok(());
         }
         if compact_revision > self.replay.compacted_at(at) {
             return Err(format!("nothing was ever compacted at {compact_revision}"));
         }
-        let last = self.told.checked_sub(1).and_then(|last| self.wanted.get(last));
+        let last = self.received_count.checked_sub(1).and_then(|last| self.expected.get(last));
         let next = last.map_or(self.start, |last| last.revision + 1);
         if next >= compact_revision {
             return Err(format!(
@@ -220,37 +220,37 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn is_complete(&self) -> Result<(), String> {
-        match self.wanted.get(self.told) {
+    fn check_all_received(&self) -> Result<(), String> {
+        match self.expected.get(self.received_count) {
             None => Ok(()),
-            Some(due) => Err(format!(
+            Some(expected_event) => Err(format!(
                 "it never received {:?} at revision {}",
-                due.event, due.revision
+                expected_event.event, expected_event.revision
             )),
         }
     }
 }
 
-fn equal(told: &KeyValue, was: &PbKeyValue) -> bool {
-    told.key == was.key
-        && told.value == was.value
-        && told.create_revision == was.create_revision
-        && told.mod_revision == was.mod_revision
-        && told.version == was.version
-        && told.lease == was.lease
+fn pairs_equal(actual: &KeyValue, expected_kv: &PbKeyValue) -> bool {
+    actual.key == expected_kv.key
+        && actual.value == expected_kv.value
+        && actual.create_revision == expected_kv.create_revision
+        && actual.mod_revision == expected_kv.mod_revision
+        && actual.version == expected_kv.version
+        && actual.lease == expected_kv.lease
 }
 
-fn same(told: &WatchEvent, due: &PbEvent) -> Result<(), &'static str> {
-    let kv = &told.event.kv;
-    let kind = match told.event.kind {
+fn check_event(actual: &WatchEvent, expected_event: &PbEvent) -> Result<(), &'static str> {
+    let kv = &actual.event.kv;
+    let kind = match actual.event.kind {
         EventKind::Put => EventType::Put,
         EventKind::Delete => EventType::Delete,
     };
     if kind == EventType::Put && (kv.version == 1) != (kv.create_revision == kv.mod_revision) {
         return Err("the version and the create revision disagree on whether the key is new");
     }
-    match &due.kv {
-        Some(was) if kind == due.r#type() && equal(kv, was) => Ok(()),
+    match &expected_event.kv {
+        Some(expected_kv) if kind == expected_event.r#type() && pairs_equal(kv, expected_kv) => Ok(()),
         _ => Err("a different event was expected"),
     }
 }

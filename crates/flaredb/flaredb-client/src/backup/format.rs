@@ -6,7 +6,7 @@
 //!   0 u8 | raw pairs u64 | transactional pairs u64
 //!   SHA-256 of everything before it
 //! ```
-//! Numbers are little-endian. `kind` is 1 for a raw pair and 2 for a transactional one. `end` is the expiry
+//! Numbers are little-endian. `kind` is 1 for a raw pair and 2 for a transactional one. `verify_trailer` is the expiry
 //! time of a raw value in Unix seconds, or 0 if it never expires. Keys have no keyspace prefix and are in
 //! ascending order, raw keys first.
 //!
@@ -30,7 +30,7 @@ const MAX_HEADER_BYTES: usize = 1 << 20;
 /// A longer value means that the file is corrupt, because stores do not accept such values.
 const MAX_VALUE_BYTES: usize = 16 << 20;
 const DIGEST_BYTES: usize = 32;
-const END: u8 = 0;
+const END_MARKER: u8 = 0;
 
 /// Describes the database and the point in time that a backup was taken from.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -72,7 +72,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    fn count(&mut self, item: &Item) {
+    fn record(&mut self, item: &Item) {
         match item.mode {
             Mode::Raw => self.raw += 1,
             Mode::Txn => self.transactional += 1,
@@ -91,10 +91,10 @@ pub(super) struct Writer<W> {
     out: W,
     digest: Sha256,
     totals: Totals,
-    last: Option<(Mode, Bytes)>,
+    last_key: Option<(Mode, Bytes)>,
 }
 
-fn length_of(bytes: &[u8]) -> io::Result<[u8; 4]> {
+fn encode_length(bytes: &[u8]) -> io::Result<[u8; 4]> {
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     Ok(length.to_le_bytes())
 }
@@ -105,39 +105,39 @@ impl<W: Write> Writer<W> {
             out,
             digest: Sha256::new(),
             totals: Totals::default(),
-            last: None,
+            last_key: None,
         };
         let header = [header.encode_to_vec(), settings.encode_to_vec()].concat();
-        writer.put(MAGIC)?;
-        writer.put(&FORMAT.to_le_bytes())?;
-        writer.put(&length_of(&header)?)?;
-        writer.put(&header)?;
+        writer.write_hashed(MAGIC)?;
+        writer.write_hashed(&FORMAT.to_le_bytes())?;
+        writer.write_hashed(&encode_length(&header)?)?;
+        writer.write_hashed(&header)?;
         Ok(writer)
     }
 
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_hashed(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.digest.update(bytes);
         self.out.write_all(bytes)
     }
 
     /// Appends a pair. Fails unless it sorts after the previous one.
     pub(super) fn add(&mut self, item: &Item) -> io::Result<()> {
-        let place = (item.mode, item.key.clone());
-        if self.last.as_ref().is_some_and(|last| *last >= place) {
+        let sort_key = (item.mode, item.key.clone());
+        if self.last_key.as_ref().is_some_and(|last| *last >= sort_key) {
             return Err(io::Error::other("the stores returned keys out of order"));
         }
-        self.last = Some(place);
-        self.totals.count(item);
+        self.last_key = Some(sort_key);
+        self.totals.record(item);
         let kind = match item.mode {
             Mode::Raw => 1,
             Mode::Txn => 2,
         };
-        self.put(&[kind])?;
-        self.put(&length_of(&item.key)?)?;
-        self.put(&length_of(&item.value)?)?;
-        self.put(&item.ends_at_s.to_le_bytes())?;
-        self.put(&item.key)?;
-        self.put(&item.value)
+        self.write_hashed(&[kind])?;
+        self.write_hashed(&encode_length(&item.key)?)?;
+        self.write_hashed(&encode_length(&item.value)?)?;
+        self.write_hashed(&item.ends_at_s.to_le_bytes())?;
+        self.write_hashed(&item.key)?;
+        self.write_hashed(&item.value)
     }
 
     pub(super) fn totals(&self) -> Totals {
@@ -146,9 +146,9 @@ impl<W: Write> Writer<W> {
 
     /// Writes the trailer and the checksum, and flushes the output.
     pub(super) fn finish(mut self) -> io::Result<Totals> {
-        self.put(&[END])?;
-        self.put(&self.totals.raw.to_le_bytes())?;
-        self.put(&self.totals.transactional.to_le_bytes())?;
+        self.write_hashed(&[END_MARKER])?;
+        self.write_hashed(&self.totals.raw.to_le_bytes())?;
+        self.write_hashed(&self.totals.transactional.to_le_bytes())?;
         self.out.write_all(&self.digest.finalize())?;
         self.out.flush()?;
         Ok(self.totals)
@@ -162,7 +162,7 @@ pub(super) struct Reader<R> {
     header: Header,
     settings: Settings,
     totals: Totals,
-    last: Option<(Mode, Bytes)>,
+    last_key: Option<(Mode, Bytes)>,
 }
 
 impl<R: Read> Reader<R> {
@@ -173,21 +173,21 @@ impl<R: Read> Reader<R> {
             header: Header::default(),
             settings: Settings::default(),
             totals: Totals::default(),
-            last: None,
+            last_key: None,
         };
-        let magic: [u8; MAGIC.len()] = match reader.take() {
+        let magic: [u8; MAGIC.len()] = match reader.read_array() {
             Err(BackupError::Cut) => return Err(BackupError::Foreign),
             read => read?,
         };
         if magic != *MAGIC {
             return Err(BackupError::Foreign);
         }
-        let format = u32::from_le_bytes(reader.take()?);
+        let format = u32::from_le_bytes(reader.read_array()?);
         if format != FORMAT {
             return Err(BackupError::Format(format));
         }
-        let length = reader.length()?;
-        let header = reader.bytes(length, MAX_HEADER_BYTES)?;
+        let length = reader.read_length()?;
+        let header = reader.read_bytes(length, MAX_HEADER_BYTES)?;
         reader.settings = Settings::decode(header.clone()).map_err(|_| BackupError::Damaged)?;
         reader.header = Header::decode(header).map_err(|_| BackupError::Damaged)?;
         Ok(reader)
@@ -205,7 +205,7 @@ impl<R: Read> Reader<R> {
         self.totals
     }
 
-    fn fill(&mut self, buffer: &mut [u8]) -> Result<(), BackupError> {
+    fn read_hashed(&mut self, buffer: &mut [u8]) -> Result<(), BackupError> {
         self.input
             .read_exact(buffer)
             .map_err(|error| match error.kind() {
@@ -216,56 +216,56 @@ impl<R: Read> Reader<R> {
         Ok(())
     }
 
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], BackupError> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], BackupError> {
         let mut buffer = [0; N];
-        self.fill(&mut buffer)?;
+        self.read_hashed(&mut buffer)?;
         Ok(buffer)
     }
 
-    fn length(&mut self) -> Result<usize, BackupError> {
-        Ok(u32::from_le_bytes(self.take()?) as usize)
+    fn read_length(&mut self) -> Result<usize, BackupError> {
+        Ok(u32::from_le_bytes(self.read_array()?) as usize)
     }
 
-    fn bytes(&mut self, length: usize, most: usize) -> Result<Bytes, BackupError> {
-        if length > most {
+    fn read_bytes(&mut self, length: usize, max_length: usize) -> Result<Bytes, BackupError> {
+        if length > max_length {
             return Err(BackupError::Damaged);
         }
         let mut buffer = vec![0; length];
-        self.fill(&mut buffer)?;
+        self.read_hashed(&mut buffer)?;
         Ok(buffer.into())
     }
 
     /// Returns the next pair, or `None` once the end is reached and the whole file is verified.
-    pub(super) fn pair(&mut self) -> Result<Option<Item>, BackupError> {
-        let mode = match self.take::<1>()? {
-            [END] => return self.end().map(|()| None),
+    pub(super) fn next_item(&mut self) -> Result<Option<Item>, BackupError> {
+        let mode = match self.read_array::<1>()? {
+            [END_MARKER] => return self.verify_trailer().map(|()| None),
             [1] => Mode::Raw,
             [2] => Mode::Txn,
             _ => return Err(BackupError::Damaged),
         };
-        let key = self.length()?;
-        let value = self.length()?;
-        let ends_at_s = u64::from_le_bytes(self.take()?);
+        let key_length = self.read_length()?;
+        let value_length = self.read_length()?;
+        let ends_at_s = u64::from_le_bytes(self.read_array()?);
         let item = Item {
             mode,
-            key: self.bytes(key, MAX_USER_KEY_BYTES)?,
-            value: self.bytes(value, MAX_VALUE_BYTES)?,
+            key: self.read_bytes(key_length, MAX_USER_KEY_BYTES)?,
+            value: self.read_bytes(value_length, MAX_VALUE_BYTES)?,
             ends_at_s,
         };
-        let place = (mode, item.key.clone());
-        if self.last.as_ref().is_some_and(|last| *last >= place) {
+        let sort_key = (mode, item.key.clone());
+        if self.last_key.as_ref().is_some_and(|last| *last >= sort_key) {
             return Err(BackupError::Damaged);
         }
-        self.last = Some(place);
-        self.totals.count(&item);
+        self.last_key = Some(sort_key);
+        self.totals.record(&item);
         Ok(Some(item))
     }
 
     /// Checks the pair counts and the checksum, and that no data follows them.
-    fn end(&mut self) -> Result<(), BackupError> {
-        let told = (u64::from_le_bytes(self.take()?), u64::from_le_bytes(self.take()?));
+    fn verify_trailer(&mut self) -> Result<(), BackupError> {
+        let stored_counts = (u64::from_le_bytes(self.read_array()?), u64::from_le_bytes(self.read_array()?));
         let digest: [u8; DIGEST_BYTES] = self.digest.clone().finalize().into();
-        if told != (self.totals.raw, self.totals.transactional) || self.take::<DIGEST_BYTES>()? != digest {
+        if stored_counts != (self.totals.raw, self.totals.transactional) || self.read_array::<DIGEST_BYTES>()? != digest {
             return Err(BackupError::Damaged);
         }
         match self.input.read(&mut [0])? {
@@ -311,14 +311,14 @@ mod tests {
     fn read(file: &[u8]) -> Result<(Header, Vec<Item>), BackupError> {
         let mut reader = Reader::open(file)?;
         let mut items = Vec::new();
-        while let Some(item) = reader.pair()? {
+        while let Some(item) = reader.next_item()? {
             items.push(item);
         }
         Ok((reader.header().clone(), items))
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn items_round_trip_and_must_be_sorted() {
         let (header, items, file) = sample();
         assert_eq!(read(&file).unwrap(), (header.clone(), items));
         let mut writer = Writer::new(Vec::new(), &header, Settings { gc_life_time_s: 7 }).unwrap();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_changed_byte_is_found() {
+    fn every_truncation_and_byte_flip_is_detected() {
         let (_, _, file) = sample();
         for length in 0..file.len() {
             let error = read(&file[..length]).unwrap_err();
@@ -338,17 +338,17 @@ mod tests {
             };
             assert!(expected, "{length}: {error:?}");
         }
-        for place in 0..file.len() {
+        for offset in 0..file.len() {
             let mut changed = file.clone();
-            changed[place] ^= 0x10;
-            assert!(read(&changed).is_err(), "byte {place}");
+            changed[offset] ^= 0x10;
+            assert!(read(&changed).is_err(), "byte {offset}");
         }
         let longer = [file.as_slice(), b"x"].concat();
         assert!(matches!(read(&longer), Err(BackupError::Damaged)));
     }
 
     #[test]
-    fn a_correct_checksum_does_not_excuse_a_wrong_order_or_count() {
+    fn wrong_order_or_count_is_rejected_despite_valid_checksum() {
         for (second_key, extra_raw, extra_transactional, is_valid) in [
             ("c", 0, 0, true),
             ("b", 0, 0, false),
@@ -359,7 +359,7 @@ mod tests {
             let mut file = Vec::new();
             let mut writer = Writer::new(&mut file, &Header::default(), Settings::default()).unwrap();
             writer.add(&item(Mode::Raw, "b", "", 0)).unwrap();
-            writer.last = None;
+            writer.last_key = None;
             writer.add(&item(Mode::Raw, second_key, "", 0)).unwrap();
             writer.totals.raw += extra_raw;
             writer.totals.transactional += extra_transactional;
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_not_read() {
+    fn unknown_format_or_magic_is_rejected() {
         let (_, _, mut file) = sample();
         file[MAGIC.len()] = 2;
         assert!(matches!(read(&file), Err(BackupError::Format(2))));

@@ -18,7 +18,7 @@ use flaredb_core::keys::{KeyspaceId, Mode};
 use hearth_service::tls::Identity;
 use tokio::time::sleep;
 
-use self::fill::Fill;
+use self::fill::BulkWriter;
 pub use self::format::{Header, Totals};
 use self::format::{Reader, Settings, Writer};
 use crate::wire::own::{Database, HoldRequest};
@@ -26,8 +26,8 @@ use crate::{Content, Error, Item, Pd};
 
 /// TTL of the GC hold. If a backup dies without releasing its hold, old versions are retained this much
 /// longer.
-const HOLD_S: u32 = 300;
-const HOLD_PERIOD: Duration = Duration::from_secs(60);
+const GC_HOLD_TTL_S: u32 = 300;
+const GC_HOLD_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An error from a backup or a restore.
 #[derive(Debug, thiserror::Error)]
@@ -70,36 +70,36 @@ impl Subject {
     }
 
     /// Runs `work` while protecting all versions that are readable now from garbage collection.
-    pub(crate) async fn holding<T, E: From<Error>>(
+    pub(crate) async fn with_gc_hold<T, E: From<Error>>(
         &self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         let ts = self.pd.timestamp().await?;
-        self.hold(ts, HOLD_S).await?;
-        let done = tokio::select! {
-            done = work => done,
-            lost = self.keep_holding(ts) => Err(lost.into()),
+        self.set_gc_hold(ts, GC_HOLD_TTL_S).await?;
+        let result = tokio::select! {
+            result = work => result,
+            lost = self.renew_gc_hold(ts) => Err(lost.into()),
         };
-        if let Err(error) = self.hold(ts, 0).await {
+        if let Err(error) = self.set_gc_hold(ts, 0).await {
             tracing::debug!(%error, "old versions are held for some minutes more");
         }
-        done
+        result
     }
 
     /// Protects the versions visible at `ts` from garbage collection for `ttl_s` seconds. A TTL of 0 releases
     /// the hold. Fails if the versions may already be collected.
-    async fn hold(&self, ts: u64, ttl_s: u32) -> Result<(), Error> {
+    async fn set_gc_hold(&self, ts: u64, ttl_s: u32) -> Result<(), Error> {
         let request = HoldRequest {
             keyspace: self.keyspace.0,
             ts,
             service: format!("backup {ts}"),
             ttl_s,
         };
-        let from = self.pd.hold(&request).await?;
-        if ttl_s > 0 && from > ts {
-            let why =
+        let readable_from = self.pd.hold(&request).await?;
+        if ttl_s > 0 && readable_from > ts {
+            let message =
                 "the required versions were garbage-collected; raise the placement driver's gc_life_time_s";
-            return Err(Error::Invalid(why.to_owned()));
+            return Err(Error::Invalid(message.to_owned()));
         }
         Ok(())
     }
@@ -108,10 +108,10 @@ impl Subject {
     ///
     /// Transient failures are ignored. If the hold expires, the stores reject reads of collected versions, so
     /// no wrong data is read.
-    async fn keep_holding(&self, ts: u64) -> Error {
+    async fn renew_gc_hold(&self, ts: u64) -> Error {
         loop {
-            sleep(HOLD_PERIOD).await;
-            match self.hold(ts, HOLD_S).await {
+            sleep(GC_HOLD_RENEW_INTERVAL).await;
+            match self.set_gc_hold(ts, GC_HOLD_TTL_S).await {
                 Err(error @ Error::Invalid(_)) => return error,
                 Err(error) => tracing::debug!(%error, "old versions are not held anew"),
                 Ok(()) => {}
@@ -132,7 +132,7 @@ pub async fn save(
     progress: impl FnMut(Totals),
 ) -> Result<(Header, Totals), BackupError> {
     let ts = subject.pd.timestamp().await?;
-    subject.hold(ts, HOLD_S).await?;
+    subject.set_gc_hold(ts, GC_HOLD_TTL_S).await?;
     let header = Header {
         name: database.name.clone(),
         ts,
@@ -143,14 +143,14 @@ pub async fn save(
     let settings = Settings {
         gc_life_time_s: database.gc_life_time_s,
     };
-    let written = tokio::select! {
-        written = copy(subject.content(ts), &header, settings, out, progress) => written,
-        lost = subject.keep_holding(ts) => Err(lost.into()),
+    let result = tokio::select! {
+        result = copy(subject.content(ts), &header, settings, out, progress) => result,
+        lost = subject.renew_gc_hold(ts) => Err(lost.into()),
     };
-    if let Err(error) = subject.hold(ts, 0).await {
+    if let Err(error) = subject.set_gc_hold(ts, 0).await {
         tracing::debug!(%error, "old versions are held for some minutes more");
     }
-    Ok((header, written?))
+    Ok((header, result?))
 }
 
 async fn copy(
@@ -182,7 +182,7 @@ impl<R: Read + Seek> Backup<R> {
     pub fn open(mut input: R) -> Result<Backup<R>, BackupError> {
         input.rewind()?;
         let mut reader = Reader::open(&mut input)?;
-        while reader.pair()?.is_some() {}
+        while reader.next_item()?.is_some() {}
         let header = reader.header().clone();
         let settings = reader.settings();
         let totals = reader.totals();
@@ -219,26 +219,26 @@ impl<R: Read + Seek> Backup<R> {
         progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         // The pairs from an earlier attempt are also read at one timestamp, which can take long.
-        subject.holding(self.complete(subject, progress)).await
+        subject.with_gc_hold(self.restore_missing(subject, progress)).await
     }
 
-    async fn complete(
+    async fn restore_missing(
         &mut self,
         subject: &Subject,
         mut progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         // The first pass only compares, so that a database with other contents is left unchanged.
-        let mut there = subject.content(subject.pd.timestamp().await?);
-        let mut found = 0;
-        if let Some(first) = there.next().await? {
-            found = self.merge(there, Some(first), None, &mut |_| {}).await?;
+        let mut existing = subject.content(subject.pd.timestamp().await?);
+        let mut existing_count = 0;
+        if let Some(first) = existing.next().await? {
+            existing_count = self.merge(existing, Some(first), None, &mut |_| {}).await?;
         }
-        let mut there = subject.content(subject.pd.timestamp().await?);
-        let first = there.next().await?;
-        let mut fill = Fill::new(&subject.pd, subject.identity.clone(), subject.keyspace);
-        self.merge(there, first, Some(&mut fill), &mut progress).await?;
+        let mut existing = subject.content(subject.pd.timestamp().await?);
+        let first = existing.next().await?;
+        let mut fill = BulkWriter::new(&subject.pd, subject.identity.clone(), subject.keyspace);
+        self.merge(existing, first, Some(&mut fill), &mut progress).await?;
         fill.flush().await?;
-        Ok(found)
+        Ok(existing_count)
     }
 
     /// Walks the file and the database in key order, and passes the pairs that are only in the file to
@@ -246,25 +246,25 @@ impl<R: Read + Seek> Backup<R> {
     /// pairs that are in both.
     async fn merge(
         &mut self,
-        mut there: Content,
+        mut existing: Content,
         first: Option<Item>,
-        mut missing: Option<&mut Fill>,
+        mut missing: Option<&mut BulkWriter>,
         progress: &mut impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         self.input.rewind()?;
         let mut file = Reader::open(&mut self.input)?;
         let mut next = first;
-        let mut found = 0;
-        while let Some(item) = file.pair()? {
+        let mut existing_count = 0;
+        while let Some(item) = file.next_item()? {
             progress(file.totals());
             match next.take() {
-                Some(other) if place(&other) < place(&item) => return Err(foreign(&other)),
-                Some(other) if place(&other) == place(&item) => {
-                    if other.value != item.value {
-                        return Err(foreign(&other));
+                Some(stored) if sort_key(&stored) < sort_key(&item) => return Err(not_empty_error(&stored)),
+                Some(stored) if sort_key(&stored) == sort_key(&item) => {
+                    if stored.value != item.value {
+                        return Err(not_empty_error(&stored));
                     }
-                    found += 1;
-                    next = there.next().await?;
+                    existing_count += 1;
+                    next = existing.next().await?;
                 }
                 later => {
                     next = later;
@@ -275,16 +275,16 @@ impl<R: Read + Seek> Backup<R> {
             }
         }
         match next {
-            Some(other) => Err(foreign(&other)),
-            None => Ok(found),
+            Some(stored) => Err(not_empty_error(&stored)),
+            None => Ok(existing_count),
         }
     }
 }
 
-fn place(item: &Item) -> (Mode, &[u8]) {
+fn sort_key(item: &Item) -> (Mode, &[u8]) {
     (item.mode, &item.key)
 }
 
-fn foreign(item: &Item) -> BackupError {
+fn not_empty_error(item: &Item) -> BackupError {
     BackupError::NotEmpty(item.key.escape_ascii().to_string())
 }

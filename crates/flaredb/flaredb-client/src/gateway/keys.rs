@@ -12,7 +12,7 @@ use super::GatewayClient;
 use crate::Pair;
 
 /// Maximum number of keys that the gateway returns per page.
-const MAX_PAGE: usize = 1_000;
+const MAX_PAGE_KEYS: usize = 1_000;
 
 /// The raw or the transactional keys of one database.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ impl GatewayKeys {
         }
     }
 
-    fn on_key(&self, method: Method, key: &[u8]) -> RequestBuilder {
+    fn key_request(&self, method: Method, key: &[u8]) -> RequestBuilder {
         self.request(method, &format!("{}/{}", self.path, hex::encode(key)))
     }
 
@@ -59,17 +59,17 @@ impl GatewayKeys {
     /// # Errors
     /// Fails with 404 if the key or the database does not exist.
     pub async fn get(&self, key: &[u8]) -> Result<Bytes, RestError> {
-        Ok(self.rest.body(self.on_key(Method::GET, key)).await?.into())
+        Ok(self.rest.body(self.key_request(Method::GET, key)).await?.into())
     }
 
     /// Sets a key, or deletes it if `value` is `None`. Only raw keys can have a TTL; 0 means no TTL.
     pub async fn set(&self, key: &[u8], value: Option<&[u8]>, ttl_s: u64) -> Result<(), RestError> {
         let request = match value {
             Some(value) => self
-                .on_key(Method::PUT, key)
+                .key_request(Method::PUT, key)
                 .query(&[("ttl_s", ttl_s)])
                 .body(value.to_vec()),
-            None => self.on_key(Method::DELETE, key),
+            None => self.key_request(Method::DELETE, key),
         };
         self.rest.body(request).await.map(drop)
     }
@@ -88,7 +88,7 @@ impl GatewayKeys {
     ) -> Result<(Vec<Pair>, bool), RestError> {
         let mut query = vec![
             ("prefix", hex::encode(prefix)),
-            ("limit", limit.clamp(1, MAX_PAGE).to_string()),
+            ("limit", limit.clamp(1, MAX_PAGE_KEYS).to_string()),
         ];
         query.extend(after.map(|after| ("after", hex::encode(after))));
         query.extend(values.then(|| ("values", "true".to_owned())));
@@ -96,7 +96,7 @@ impl GatewayKeys {
             .rest
             .json(self.request(Method::GET, &self.path).query(&query))
             .await?;
-        let pair = |(index, key): (usize, &String)| {
+        let decode_pair = |(index, key): (usize, &String)| {
             let value = match values {
                 true => BASE64_STANDARD.decode(page.values.get(index)?).ok()?,
                 false => Vec::new(),
@@ -106,7 +106,7 @@ impl GatewayKeys {
                 value: value.into(),
             })
         };
-        let pairs: Option<Vec<Pair>> = page.keys.iter().enumerate().map(pair).collect();
+        let pairs: Option<Vec<Pair>> = page.keys.iter().enumerate().map(decode_pair).collect();
         Ok((pairs.ok_or_else(|| self.rest.unexpected(200))?, page.more))
     }
 }

@@ -14,7 +14,7 @@ use flaredb_core::quota::MAX_WRITE_BYTES;
 
 use self::reader::Reader;
 use crate::backup::Subject;
-use crate::backup::fill::Fill;
+use crate::backup::fill::BulkWriter;
 pub use crate::remote::tls::SourceTls;
 use crate::{Content, Error, Item, Kv, Raw};
 
@@ -118,15 +118,15 @@ pub enum ImportError {
 /// database.
 fn cause(error: &Error) -> String {
     match error {
-        Error::Unavailable(why) | Error::Unknown(why) | Error::Refused(why) | Error::Invalid(why) => {
-            why.clone()
+        Error::Unavailable(message) | Error::Unknown(message) | Error::Refused(message) | Error::Invalid(message) => {
+            message.clone()
         }
         Error::Address(_) | Error::NoKeyspace(_) => error.to_string(),
     }
 }
 
 /// Returns the first 200 bytes of the key, escaped for an error message.
-fn shown(item: &Item) -> String {
+fn display_key(item: &Item) -> String {
     item.key
         .get(..200)
         .unwrap_or(&item.key)
@@ -168,11 +168,11 @@ impl Import {
         on_conflict: OnConflict,
         mut progress: impl FnMut(Summary) + Send,
     ) -> Result<Summary, ImportError> {
-        let done = target
-            .holding(Box::pin(self.copy(target, on_conflict, &mut progress)))
+        let result = target
+            .with_gc_hold(Box::pin(self.copy(target, on_conflict, &mut progress)))
             .await;
-        self.reader.release().await;
-        done
+        self.reader.release_safe_point().await;
+        result
     }
 
     async fn copy(
@@ -185,36 +185,36 @@ impl Import {
         let keys = Raw::new(target.pd.clone(), target.identity.clone(), target.keyspace).kv(self.mode);
         // Look for conflicts before writing anything. There can be none after the target's last key.
         if on_conflict == OnConflict::Fail {
-            let mut walk = self.walk(&keys).await?;
-            while walk.existing.is_some()
-                && let Some(step) = walk.next().await?
+            let mut diff = self.start_diff(&keys).await?;
+            while diff.existing.is_some()
+                && let Some(key_diff) = diff.next().await?
             {
-                step.check()?;
+                key_diff.check_conflict()?;
             }
         }
-        let mut fill = Fill::new(&target.pd, target.identity.clone(), target.keyspace);
+        let mut writer = BulkWriter::new(&target.pd, target.identity.clone(), target.keyspace);
         let mut summary = Summary {
             timestamp: self.reader.timestamp(),
             ..Summary::default()
         };
-        let mut walk = self.walk(&keys).await?;
-        while let Some(step) = walk.next().await? {
+        let mut diff = self.start_diff(&keys).await?;
+        while let Some(key_diff) = diff.next().await? {
             if on_conflict == OnConflict::Fail {
-                step.check()?;
+                key_diff.check_conflict()?;
             }
-            apply(step, &keys, &mut fill, &mut summary).await?;
+            apply(key_diff, &keys, &mut writer, &mut summary).await?;
             progress(summary);
         }
-        fill.flush().await?;
-        self.reader.hold().await.map_err(ImportError::Source)?;
+        writer.flush().await?;
+        self.reader.renew_safe_point().await.map_err(ImportError::Source)?;
         Ok(summary)
     }
 
-    async fn walk(&mut self, keys: &Kv) -> Result<Walk<'_>, ImportError> {
+    async fn start_diff(&mut self, keys: &Kv) -> Result<DiffCursor<'_>, ImportError> {
         let mut target = keys.scan(&self.prefix, &prefix_end(&self.prefix)).await?;
         self.reader.rewind();
-        Ok(Walk {
-            wanted: self.reader.next().await.map_err(ImportError::Source)?,
+        Ok(DiffCursor {
+            desired: self.reader.next().await.map_err(ImportError::Source)?,
             existing: target.next().await?,
             source: &mut self.reader,
             target,
@@ -223,47 +223,47 @@ impl Import {
 }
 
 /// A key that is only in the source (`Missing`), only in the target (`Extra`), or in both.
-enum Step {
+enum KeyDiff {
     Missing(Item),
     Extra(Item),
-    Both { wanted: Item, existing: Item },
+    Both { desired: Item, existing: Item },
 }
 
-impl Step {
-    fn check(&self) -> Result<(), ImportError> {
+impl KeyDiff {
+    fn check_conflict(&self) -> Result<(), ImportError> {
         match self {
-            Step::Extra(existing) => Err(ImportError::Conflict(shown(existing))),
-            Step::Both { wanted, existing } if wanted.value != existing.value => {
-                Err(ImportError::Conflict(shown(existing)))
+            KeyDiff::Extra(existing) => Err(ImportError::Conflict(display_key(existing))),
+            KeyDiff::Both { desired, existing } if desired.value != existing.value => {
+                Err(ImportError::Conflict(display_key(existing)))
             }
-            Step::Missing(_) | Step::Both { .. } => Ok(()),
+            KeyDiff::Missing(_) | KeyDiff::Both { .. } => Ok(()),
         }
     }
 }
 
-async fn apply(step: Step, keys: &Kv, fill: &mut Fill, summary: &mut Summary) -> Result<(), ImportError> {
-    let (wanted, existing) = match step {
-        Step::Missing(wanted) => (wanted, None),
-        Step::Both { wanted, existing } => (wanted, Some(existing)),
-        Step::Extra(existing) => {
+async fn apply(key_diff: KeyDiff, keys: &Kv, writer: &mut BulkWriter, summary: &mut Summary) -> Result<(), ImportError> {
+    let (desired, existing) = match key_diff {
+        KeyDiff::Missing(desired) => (desired, None),
+        KeyDiff::Both { desired, existing } => (desired, Some(existing)),
+        KeyDiff::Extra(existing) => {
             keys.set(&existing.key, None, 0).await?;
             summary.deleted += 1;
             return Ok(());
         }
     };
-    let size = wanted.key.len() + wanted.value.len();
+    let size = desired.key.len() + desired.value.len();
     summary.bytes += size as u64;
-    let same = |existing: Item| {
-        existing.value == wanted.value && existing.ends_at_s.abs_diff(wanted.ends_at_s) <= EXPIRY_TOLERANCE_S
+    let is_up_to_date = |existing: Item| {
+        existing.value == desired.value && existing.ends_at_s.abs_diff(desired.ends_at_s) <= EXPIRY_TOLERANCE_S
     };
-    if existing.is_some_and(same) {
+    if existing.is_some_and(is_up_to_date) {
         summary.unchanged += 1;
         return Ok(());
     }
-    if wanted.key.len() > MAX_USER_KEY_BYTES || size > MAX_WRITE_BYTES {
-        return Err(ImportError::TooLarge(shown(&wanted)));
+    if desired.key.len() > MAX_USER_KEY_BYTES || size > MAX_WRITE_BYTES {
+        return Err(ImportError::TooLarge(display_key(&desired)));
     }
-    fill.add(wanted).await?;
+    writer.add(desired).await?;
     summary.written += 1;
     Ok(())
 }
@@ -272,41 +272,41 @@ async fn apply(step: Step, keys: &Kv, fill: &mut Fill, summary: &mut Summary) ->
 ///
 /// The import writes only keys that sort before the target's next item, so the scan never sees the import's
 /// own writes.
-struct Walk<'a> {
+struct DiffCursor<'a> {
     source: &'a mut Reader,
-    wanted: Option<Item>,
+    desired: Option<Item>,
     target: Content,
     existing: Option<Item>,
 }
 
-impl Walk<'_> {
-    async fn next(&mut self) -> Result<Option<Step>, ImportError> {
-        let order = match (&self.wanted, &self.existing) {
-            (Some(wanted), Some(existing)) => wanted.key.cmp(&existing.key),
+impl DiffCursor<'_> {
+    async fn next(&mut self) -> Result<Option<KeyDiff>, ImportError> {
+        let order = match (&self.desired, &self.existing) {
+            (Some(desired), Some(existing)) => desired.key.cmp(&existing.key),
             (Some(_), None) => Ordering::Less,
             (None, _) => Ordering::Greater,
         };
-        let mut wanted = None;
+        let mut desired = None;
         let mut existing = None;
         if order.is_le() {
             let next = self.source.next().await.map_err(ImportError::Source)?;
-            wanted = std::mem::replace(&mut self.wanted, next);
+            desired = std::mem::replace(&mut self.desired, next);
         }
         if order.is_ge() {
             let next = self.target.next().await?;
             existing = std::mem::replace(&mut self.existing, next);
         }
-        Ok(match (wanted, existing) {
-            (Some(wanted), Some(existing)) => Some(Step::Both { wanted, existing }),
-            (Some(wanted), None) => Some(Step::Missing(wanted)),
-            (None, existing) => existing.map(Step::Extra),
+        Ok(match (desired, existing) {
+            (Some(desired), Some(existing)) => Some(KeyDiff::Both { desired, existing }),
+            (Some(desired), None) => Some(KeyDiff::Missing(desired)),
+            (None, existing) => existing.map(KeyDiff::Extra),
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Step;
+    use super::KeyDiff;
     use crate::{Item, Mode};
 
     fn item(value: &'static str) -> Item {
@@ -320,13 +320,13 @@ mod tests {
 
     #[test]
     fn a_key_that_would_be_deleted_or_overwritten_is_a_conflict() {
-        let both = |existing| Step::Both {
-            wanted: item("new"),
+        let both = |existing| KeyDiff::Both {
+            desired: item("new"),
             existing: item(existing),
         };
-        assert!(Step::Missing(item("new")).check().is_ok());
-        assert!(both("new").check().is_ok());
-        assert!(both("old").check().is_err());
-        assert!(Step::Extra(item("old")).check().is_err());
+        assert!(KeyDiff::Missing(item("new")).check_conflict().is_ok());
+        assert!(both("new").check_conflict().is_ok());
+        assert!(both("old").check_conflict().is_err());
+        assert!(KeyDiff::Extra(item("old")).check_conflict().is_err());
     }
 }

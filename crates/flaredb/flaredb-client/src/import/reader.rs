@@ -11,37 +11,37 @@ use hearth_service::clock::now_s;
 use tokio::time::{Instant, sleep};
 
 use super::{ApiVersion, Source};
-use crate::backup::fill::described;
+use crate::backup::fill::describe_key_error;
 use crate::fate::Resolution;
-use crate::remote::Remote;
+use crate::remote::RemoteCluster;
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, Fates, Item, Result};
 
 /// Maximum number of pairs per scan. It is small because kvproto has no limit in bytes, and a value can be 8
 /// MiB.
-const PAGE: u32 = 256;
-const TTLS_AT_ONCE: usize = 32;
+const MAX_SCAN_PAIRS: u32 = 256;
+const MAX_CONCURRENT_TTL_READS: usize = 32;
 /// TTL of the service safe point, which is how long it outlives an import that was killed.
-const HOLD_S: i64 = 600;
-const HOLD_PERIOD: Duration = Duration::from_secs(60);
+const SAFE_POINT_TTL_S: i64 = 600;
+const SAFE_POINT_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a running transaction may block the read.
-const LOCK_PATIENCE: Duration = Duration::from_secs(300);
-const PAUSE: Duration = Duration::from_millis(100);
+const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cursor over the keys to import.
 pub(super) struct Reader {
-    remote: Remote,
+    remote: RemoteCluster,
     mode: Mode,
     has_ttls: bool,
     /// Length of the keyspace prefix that is stripped from each key. 0 for API version 1.
-    hidden: usize,
+    keyspace_prefix_len: usize,
     start: Bytes,
     /// Exclusive end key. Empty means unbounded.
     end: Bytes,
     /// The snapshot's timestamp, and when its service safe point was last renewed. `None` for raw keys.
     snapshot: Option<(u64, Instant)>,
     /// Start timestamps of the transactions that commit after the snapshot, whose locks can be ignored.
-    passed: Vec<u64>,
+    bypassed_txns: Vec<u64>,
     page: VecDeque<Item>,
     next: Option<Bytes>,
 }
@@ -49,10 +49,10 @@ pub(super) struct Reader {
 impl Reader {
     /// Connects to the source. No snapshot is taken until [`Reader::begin`].
     pub(super) async fn open(source: &Source) -> Result<Reader> {
-        let remote = Remote::connect(source).await?;
+        let remote = RemoteCluster::connect(source).await?;
         let mode = source.mode;
         let end = keys::prefix_end(&source.prefix);
-        let (hidden, start, end) = match source.api {
+        let (keyspace_prefix_len, start, end) = match source.api {
             ApiVersion::V1 | ApiVersion::V1Ttl => (0, source.prefix.clone(), end),
             ApiVersion::V2 => {
                 let id = remote.keyspace(&source.keyspace).await?;
@@ -65,11 +65,11 @@ impl Reader {
             mode,
             // Never query TTLs on a plain V1 cluster: it makes TiKV panic.
             has_ttls: mode == Mode::Raw && source.api != ApiVersion::V1,
-            hidden,
+            keyspace_prefix_len,
             start,
             end,
             snapshot: None,
-            passed: Vec::new(),
+            bypassed_txns: Vec::new(),
             page: VecDeque::new(),
             next: None,
         })
@@ -80,7 +80,7 @@ impl Reader {
         if self.mode == Mode::Txn {
             self.snapshot = Some((self.remote.timestamp().await?, Instant::now()));
         }
-        self.hold().await
+        self.renew_safe_point().await
     }
 
     pub(super) fn timestamp(&self) -> Option<u64> {
@@ -89,9 +89,9 @@ impl Reader {
 
     /// Renews the service safe point. TiKV serves a garbage-collected snapshot without an error, so a
     /// successful renewal is also the proof that everything read so far is complete.
-    pub(super) async fn hold(&mut self) -> Result<()> {
+    pub(super) async fn renew_safe_point(&mut self) -> Result<()> {
         let Some(ts) = self.timestamp() else { return Ok(()) };
-        if self.remote.hold(ts, HOLD_S).await? > ts {
+        if self.remote.update_service_safe_point(ts, SAFE_POINT_TTL_S).await? > ts {
             return Err(Error::Invalid(
                 "the snapshot was garbage-collected during the import".to_owned(),
             ));
@@ -101,9 +101,9 @@ impl Reader {
     }
 
     /// Removes the service safe point. If that fails, the safe point expires by its TTL.
-    pub(super) async fn release(&self) {
+    pub(super) async fn release_safe_point(&self) {
         if let Some(ts) = self.timestamp() {
-            let released = tokio::time::timeout(Duration::from_secs(5), self.remote.hold(ts, 0)).await;
+            let released = tokio::time::timeout(Duration::from_secs(5), self.remote.update_service_safe_point(ts, 0)).await;
             if !matches!(released, Ok(Ok(_))) {
                 tracing::debug!("the source keeps old versions for some minutes more");
             }
@@ -117,13 +117,13 @@ impl Reader {
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Item>> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             if self
                 .snapshot
-                .is_some_and(|(_, held)| held.elapsed() >= HOLD_PERIOD)
+                .is_some_and(|(_, renewed_at)| renewed_at.elapsed() >= SAFE_POINT_RENEW_INTERVAL)
             {
-                self.hold().await?;
+                self.renew_safe_point().await?;
             }
             if let Some(item) = self.page.pop_front() {
                 return Ok(Some(item));
@@ -135,11 +135,11 @@ impl Reader {
                 continue;
             };
             if self.page.is_empty() && !Box::pin(self.resolve(&lock)).await? {
-                if began.elapsed() >= LOCK_PATIENCE {
-                    let why = format!("a transaction holds the key `{}`", lock.key.escape_ascii());
-                    return Err(Error::Unavailable(why));
+                if started_at.elapsed() >= LOCK_WAIT_TIMEOUT {
+                    let message = format!("a transaction holds the key `{}`", lock.key.escape_ascii());
+                    return Err(Error::Unavailable(message));
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -148,11 +148,11 @@ impl Reader {
     async fn resolve(&mut self, lock: &kv::LockInfo) -> Result<bool> {
         let ts = self.timestamp().unwrap_or_default();
         let now = self.remote.timestamp().await?;
-        let resolution = Fates::of_remote(self.remote.clone())
+        let resolution = Fates::with_remote(self.remote.clone())
             .resolve(lock, ts, now)
             .await?;
         if resolution == Resolution::Bypass {
-            self.passed.push(lock.lock_version);
+            self.bypassed_txns.push(lock.lock_version);
         }
         Ok(resolution != Resolution::Wait)
     }
@@ -163,12 +163,12 @@ impl Reader {
             Some(ts) => self.scan(from, ts).await?,
             None => self.raw_scan(from).await?,
         };
-        let failed = pairs.iter().position(|pair| pair.error.is_some());
-        let error = failed.and_then(|index| pairs.split_off(index).into_iter().next()?.error);
+        let first_error_index = pairs.iter().position(|pair| pair.error.is_some());
+        let error = first_error_index.and_then(|index| pairs.split_off(index).into_iter().next()?.error);
         let after_last = pairs
             .last()
             .map(|last| Bytes::from([&last.key[..], &[0]].concat()));
-        let next = match (&error, pairs.len() >= PAGE as usize) {
+        let next = match (&error, pairs.len() >= MAX_SCAN_PAIRS as usize) {
             (Some(_), _) => after_last.or_else(|| Some(from.clone())),
             (None, true) => after_last,
             (None, false) => Some(region_end).filter(|end| !end.is_empty()),
@@ -177,16 +177,16 @@ impl Reader {
             let keys: Vec<Bytes> = pairs.iter().map(|pair| pair.key.clone()).collect();
             stream::iter(keys)
                 .map(|key| self.ttl(key))
-                .buffered(TTLS_AT_ONCE)
+                .buffered(MAX_CONCURRENT_TTL_READS)
                 .try_collect()
                 .await?
         };
         let mut previous = None;
         for (pair, ttl_s) in pairs.into_iter().zip(ttls) {
-            let ordered = previous
+            let is_ascending = previous
                 .replace(pair.key.clone())
                 .is_none_or(|previous| previous < pair.key);
-            if !ordered || pair.key < *from || !self.is_before_end(&pair.key) {
+            if !is_ascending || pair.key < *from || !self.is_before_end(&pair.key) {
                 return Err(Error::Invalid(
                     "it returned keys out of order, or outside the range".to_owned(),
                 ));
@@ -195,9 +195,9 @@ impl Reader {
             let Some(ttl_s) = ttl_s else { continue };
             self.page.push_back(Item {
                 mode: self.mode,
-                key: pair.key.slice(self.hidden..),
+                key: pair.key.slice(self.keyspace_prefix_len..),
                 value: pair.value,
-                ends_at_s: flaredb_core::raw::end_of(ttl_s, now_s()),
+                ends_at_s: flaredb_core::raw::expiry_time(ttl_s, now_s()),
             });
         }
         self.next = next.filter(|next| self.is_before_end(next));
@@ -206,7 +206,7 @@ impl Reader {
             Some(kv::KeyError {
                 locked: Some(lock), ..
             }) => Ok(Some(lock)),
-            Some(other) => Err(Error::Invalid(described(&other))),
+            Some(other) => Err(Error::Invalid(describe_key_error(&other))),
         }
     }
 
@@ -218,12 +218,12 @@ impl Reader {
         let scan = self.remote.call(from, |mut stub, context| async move {
             let request = kv::ScanRequest {
                 context: context.map(|context| kv::Context {
-                    resolved_locks: self.passed.clone(),
+                    resolved_locks: self.bypassed_txns.clone(),
                     ..context
                 }),
                 start_key: from.clone(),
                 end_key: self.end.clone(),
-                limit: PAGE,
+                limit: MAX_SCAN_PAIRS,
                 version: ts,
                 ..Default::default()
             };
@@ -247,7 +247,7 @@ impl Reader {
                 context,
                 start_key: from.clone(),
                 end_key: self.end.clone(),
-                limit: PAGE,
+                limit: MAX_SCAN_PAIRS,
                 ..Default::default()
             };
             let reply = stub.raw_scan(request).await?.into_inner();

@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use self::tls::SourceTls;
 use crate::import::{ApiVersion, Source};
 use crate::pd::request_timestamp;
-use crate::router::Attempt;
+use crate::router::AttemptResult;
 use crate::wire::keyspacepb::{self, keyspace_client::KeyspaceClient};
 use crate::wire::kvrpcpb as kv;
 use crate::wire::pdpb::{self, pd_client::PdClient};
@@ -26,16 +26,16 @@ use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Result};
 
 /// How long to keep retrying if the cluster becomes unavailable after the first connection.
-const PATIENCE: Duration = Duration::from_secs(120);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const PD_TIMEOUT: Duration = Duration::from_secs(5);
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 type Header = Option<pdpb::RequestHeader>;
 
 /// A client of the remote cluster. Clones share connections.
 #[derive(Clone)]
-pub(crate) struct Remote(Arc<Inner>);
+pub(crate) struct RemoteCluster(Arc<Inner>);
 
 struct Inner {
     endpoints: Vec<String>,
@@ -63,32 +63,32 @@ struct Location {
 
 /// Converts a status to an error that includes its causes, because a failed connection alone says only
 /// "transport error".
-fn failure(status: &Status) -> Error {
-    match (Error::of(status), std::error::Error::source(status)) {
+fn error_with_causes(status: &Status) -> Error {
+    match (Error::from_status(status), std::error::Error::source(status)) {
         (Error::Unavailable(_), Some(cause)) => Error::Unavailable(hearth_service::tasks::chain(cause)),
         (error, _) => error,
     }
 }
 
-async fn within<T>(limit: Duration, call: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
+async fn with_timeout<T>(limit: Duration, call: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
     match timeout(limit, call).await {
-        Ok(result) => result.map_err(|status| failure(&status)),
+        Ok(result) => result.map_err(|status| error_with_causes(&status)),
         Err(_) => Err(Error::Unavailable("timed out".to_owned())),
     }
 }
 
 /// PD reports most errors in the header of a successful response.
-fn check(header: Option<pdpb::ResponseHeader>) -> std::result::Result<(), Status> {
+fn check_header(header: Option<pdpb::ResponseHeader>) -> std::result::Result<(), Status> {
     match header.and_then(|header| header.error) {
         Some(error) if error.r#type() != pdpb::ErrorType::Ok => Err(Status::unavailable(error.message)),
         _ => Ok(()),
     }
 }
 
-impl Remote {
+impl RemoteCluster {
     /// Connects to the source's placement driver. Fails without retrying if none responds.
-    pub(crate) async fn connect(source: &Source) -> Result<Remote> {
-        let remote = Remote(Arc::new(Inner {
+    pub(crate) async fn connect(source: &Source) -> Result<RemoteCluster> {
+        let remote = RemoteCluster(Arc::new(Inner {
             endpoints: source.endpoints.clone(),
             tls: source.tls.clone(),
             api: source.api,
@@ -105,8 +105,8 @@ impl Remote {
 
     fn channel(&self, address: &str) -> Result<Channel> {
         let mut state = self.state();
-        if let Some(known) = state.channels.get(address) {
-            return Ok(known.clone());
+        if let Some(cached) = state.channels.get(address) {
+            return Ok(cached.clone());
         }
         let channel = tls::connect(address, self.0.tls.as_ref())?;
         state.channels.insert(address.to_owned(), channel.clone());
@@ -114,28 +114,28 @@ impl Remote {
     }
 
     async fn leader(&self) -> Result<(Channel, Header)> {
-        if let Some(known) = self.state().leader.clone() {
-            return Ok(known);
+        if let Some(cached) = self.state().leader.clone() {
+            return Ok(cached);
         }
-        let mut why = Error::Address(String::new());
+        let mut last_error = Error::Address(String::new());
         for endpoint in &self.0.endpoints {
             let mut stub = PdClient::new(self.channel(endpoint)?);
             let request = pdpb::GetMembersRequest {
                 header: Some(pdpb::RequestHeader::default()),
             };
-            let members = match within(PD_TIMEOUT, stub.get_members(request)).await {
+            let members = match with_timeout(PD_TIMEOUT, stub.get_members(request)).await {
                 Ok(members) => members.into_inner(),
                 Err(Error::Unavailable(cause)) => {
-                    why = Error::Unavailable(format!("{endpoint}: {cause}"));
+                    last_error = Error::Unavailable(format!("{endpoint}: {cause}"));
                     continue;
                 }
-                Err(refused) => return Err(refused),
+                Err(rejection) => return Err(rejection),
             };
             let Some(url) = members
                 .leader
                 .and_then(|leader| leader.client_urls.into_iter().next())
             else {
-                why = Error::Unavailable(format!("{endpoint} knows no leader"));
+                last_error = Error::Unavailable(format!("{endpoint} knows no leader"));
                 continue;
             };
             let header = pdpb::RequestHeader {
@@ -146,12 +146,12 @@ impl Remote {
             self.state().leader = Some(leader.clone());
             return Ok(leader);
         }
-        Err(why)
+        Err(last_error)
     }
 
     /// Retries `attempt` while the cluster is unavailable, clearing the cached leader and region each time.
     async fn retry<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             match attempt().await {
                 Err(Error::Unavailable(_)) if Instant::now() < deadline => {
@@ -161,23 +161,23 @@ impl Remote {
                 }
                 result => return result,
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn pd<T, F>(&self, call: impl Fn(Channel, Header) -> F) -> Result<T>
+    async fn call_pd<T, F>(&self, call: impl Fn(Channel, Header) -> F) -> Result<T>
     where
         F: Future<Output = std::result::Result<T, Status>>,
     {
         self.retry(|| async {
             let (channel, header) = self.leader().await?;
-            within(PD_TIMEOUT, call(channel, header)).await
+            with_timeout(PD_TIMEOUT, call(channel, header)).await
         })
         .await
     }
 
     pub(crate) async fn timestamp(&self) -> Result<u64> {
-        self.pd(|channel, header| {
+        self.call_pd(|channel, header| {
             let request = pdpb::TsoRequest {
                 header,
                 count: 1,
@@ -189,7 +189,7 @@ impl Remote {
     }
 
     pub(crate) async fn keyspace(&self, name: &str) -> Result<KeyspaceId> {
-        let reply = self.pd(|channel, header| async move {
+        let reply = self.call_pd(|channel, header| async move {
             let request = keyspacepb::LoadKeyspaceRequest {
                 header,
                 name: name.to_owned(),
@@ -211,8 +211,8 @@ impl Remote {
 
     /// Sets a service safe point, or removes it if the TTL is 0. Returns the earliest timestamp that is still
     /// readable.
-    pub(crate) async fn hold(&self, ts: u64, ttl_s: i64) -> Result<u64> {
-        self.pd(|channel, header| async move {
+    pub(crate) async fn update_service_safe_point(&self, ts: u64, ttl_s: i64) -> Result<u64> {
+        self.call_pd(|channel, header| async move {
             let request = pdpb::UpdateServiceGcSafePointRequest {
                 header,
                 service_id: format!("hearth-import-{ts}").into(),
@@ -223,34 +223,34 @@ impl Remote {
                 .update_service_gc_safe_point(request)
                 .await?
                 .into_inner();
-            check(reply.header).map(|()| reply.min_safe_point)
+            check_header(reply.header).map(|()| reply.min_safe_point)
         })
         .await
     }
 
     async fn locate(&self, key: &Bytes) -> Result<Location> {
-        let contains = |known: &Location| known.start <= *key && (known.end.is_empty() || *key < known.end);
-        if let Some(known) = self.state().region.clone().filter(contains) {
-            return Ok(known);
+        let contains = |cached: &Location| cached.start <= *key && (cached.end.is_empty() || *key < cached.end);
+        if let Some(cached) = self.state().region.clone().filter(contains) {
+            return Ok(cached);
         }
-        let encoded = self.0.mode == Mode::Txn || self.0.api == ApiVersion::V2;
+        let keys_are_encoded = self.0.mode == Mode::Txn || self.0.api == ApiVersion::V2;
         let (channel, header) = self.leader().await?;
         let mut stub = PdClient::new(channel);
         let request = pdpb::GetRegionRequest {
             header: header.clone(),
-            region_key: if encoded { keys::encode(key) } else { key.clone() },
+            region_key: if keys_are_encoded { keys::encode(key) } else { key.clone() },
             need_buckets: false,
         };
-        let found = within(PD_TIMEOUT, stub.get_region(request)).await?.into_inner();
-        let leader = found.leader.filter(|leader| leader.store_id != 0);
-        let (Some(region), Some(leader)) = (found.region, leader) else {
+        let response = with_timeout(PD_TIMEOUT, stub.get_region(request)).await?.into_inner();
+        let leader = response.leader.filter(|leader| leader.store_id != 0);
+        let (Some(region), Some(leader)) = (response.region, leader) else {
             return Err(Error::Unavailable("a region has no leader".to_owned()));
         };
         let request = pdpb::GetStoreRequest {
             header,
             store_id: leader.store_id,
         };
-        let store = within(PD_TIMEOUT, stub.get_store(request))
+        let store = with_timeout(PD_TIMEOUT, stub.get_store(request))
             .await?
             .into_inner()
             .store;
@@ -258,8 +258,8 @@ impl Remote {
             store.ok_or_else(|| Error::Unavailable(format!("store {} is not known", leader.store_id)))?;
         let mismatch =
             || Error::Invalid("its region boundaries do not fit this mode and API version".to_owned());
-        let decode = |boundary: Bytes| match encoded {
-            true => keys::decode_border(&boundary).map_err(|_| mismatch()),
+        let decode = |boundary: Bytes| match keys_are_encoded {
+            true => keys::decode_boundary(&boundary).map_err(|_| mismatch()),
             false => Ok(boundary),
         };
         let api_version = match self.0.api {
@@ -295,12 +295,12 @@ impl Remote {
         attempt: impl Fn(TikvClient<Channel>, Option<kv::Context>) -> F,
     ) -> Result<(T, Bytes)>
     where
-        F: Future<Output = Attempt<T>>,
+        F: Future<Output = AttemptResult<T>>,
     {
         self.retry(|| async {
             let location = Box::pin(self.locate(key)).await?;
             let stub = TikvClient::new(location.store).max_decoding_message_size(usize::MAX);
-            match within(STORE_TIMEOUT, attempt(stub, Some(location.context))).await? {
+            match with_timeout(STORE_TIMEOUT, attempt(stub, Some(location.context))).await? {
                 (Some(error), ..) => Err(Error::Unavailable(error.message)),
                 (None, error, reply) if error.is_empty() => Ok((reply, location.end)),
                 (None, error, _) => Err(Error::Invalid(error)),

@@ -25,7 +25,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug)]
 pub struct SourceTls(Arc<ClientConfig>);
 
-fn unusable(path: &Path, reason: impl ToString) -> ImportError {
+fn file_error(path: &Path, reason: impl ToString) -> ImportError {
     ImportError::Tls {
         path: path.to_owned(),
         reason: reason.to_string(),
@@ -33,16 +33,16 @@ fn unusable(path: &Path, reason: impl ToString) -> ImportError {
 }
 
 /// Reads a file and strips a leading UTF-8 byte order mark.
-fn read(path: &Path) -> std::result::Result<Vec<u8>, ImportError> {
-    let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
+fn read_pem_file(path: &Path) -> std::result::Result<Vec<u8>, ImportError> {
+    let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
     Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec())
 }
 
 fn certificates(path: &Path) -> std::result::Result<Vec<CertificateDer<'static>>, ImportError> {
-    let parsed: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-    let found = parsed.ok().filter(|found| !found.is_empty());
-    found.ok_or_else(|| {
-        unusable(
+    let parsed: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_pem_file(path)?).collect();
+    let certs = parsed.ok().filter(|certs| !certs.is_empty());
+    certs.ok_or_else(|| {
+        file_error(
             path,
             "it has no complete certificate in PEM format (ASCII or UTF-8)",
         )
@@ -54,25 +54,25 @@ impl SourceTls {
     pub fn load(ca: &Path, client: Option<(&Path, &Path)>) -> std::result::Result<SourceTls, ImportError> {
         let mut roots = RootCertStore::empty();
         for certificate in certificates(ca)? {
-            roots.add(certificate).map_err(|error| unusable(ca, error))?;
+            roots.add(certificate).map_err(|error| file_error(ca, error))?;
         }
         let builder =
             ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
                 .with_safe_default_protocol_versions()
-                .map_err(|error| unusable(ca, error))?
+                .map_err(|error| file_error(ca, error))?
                 .with_root_certificates(roots);
         let mut config = match client {
             None => builder.with_no_client_auth(),
             Some((cert, key)) => {
-                let secret = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| {
-                    unusable(
+                let secret = PrivateKeyDer::from_pem_slice(&read_pem_file(key)?).map_err(|_| {
+                    file_error(
                         key,
                         "it has no unencrypted private key in PEM format (ASCII or UTF-8)",
                     )
                 })?;
                 let config = builder.with_client_auth_cert(certificates(cert)?, secret);
                 config.map_err(|error| {
-                    unusable(
+                    file_error(
                         cert,
                         format!("it is invalid, or not the certificate of the key ({error})"),
                     )

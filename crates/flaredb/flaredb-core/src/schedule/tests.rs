@@ -39,47 +39,47 @@ fn stores(alive: &[u64], dead: &[u64]) -> Vec<StoreView> {
         .collect()
 }
 
-fn wishes() -> Wishes {
-    Wishes {
+fn default_options() -> ScheduleOptions {
+    ScheduleOptions {
         replicas: 3,
         now_ms: 1_000_000,
-        limit: 100,
-        ..Wishes::default()
+        max_operators: 100,
+        ..ScheduleOptions::default()
     }
 }
 
-fn merging() -> Wishes {
-    Wishes {
-        merge: Some(Small {
-            bytes: 100,
-            keys: 10,
-            after_ms: 1_000,
+fn merge_options() -> ScheduleOptions {
+    ScheduleOptions {
+        merge: Some(MergeThresholds {
+            max_bytes: 100,
+            max_keys: 10,
+            min_age_ms: 1_000,
         }),
-        ..wishes()
+        ..default_options()
     }
 }
 
-fn plan(stores: &[StoreView], entries: &[Entry], wishes: &Wishes) -> Vec<(u64, Step)> {
+fn plan(stores: &[StoreView], entries: &[Entry], options: &ScheduleOptions) -> Vec<(u64, Step)> {
     let refs: Vec<&Entry> = entries.iter().collect();
-    let operators = schedule(stores, &refs, wishes).into_iter();
+    let operators = schedule(stores, &refs, options).into_iter();
     operators.map(|o| (o.region, o.step)).collect()
 }
 
 fn steps(stores: &[StoreView], entries: &[Entry]) -> Vec<Step> {
-    let all = plan(stores, entries, &wishes());
-    all.into_iter().map(|(_, step)| step).collect()
+    let planned = plan(stores, entries, &default_options());
+    planned.into_iter().map(|(_, step)| step).collect()
 }
 
 /// Applies planned steps until the scheduler has nothing left to do, and returns them.
-fn settle(stores: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) -> Vec<(u64, Step)> {
-    let mut done = Vec::new();
+fn run_until_stable(stores: &[StoreView], entries: &mut Vec<Entry>, options: &ScheduleOptions) -> Vec<(u64, Step)> {
+    let mut applied = Vec::new();
     for _ in 0..3_000 {
-        let Some((id, step)) = plan(stores, entries, wishes).into_iter().next() else {
-            return done;
+        let Some((id, step)) = plan(stores, entries, options).into_iter().next() else {
+            return applied;
         };
-        done.push((id, step));
-        let place = entries.iter().position(|e| e.region.id == id).unwrap();
-        let entry = &mut entries[place];
+        applied.push((id, step));
+        let index = entries.iter().position(|e| e.region.id == id).unwrap();
+        let entry = &mut entries[index];
         let replicas = &mut entry.region.replicas;
         match step {
             Step::TransferLeader(to) => entry.leader = to,
@@ -88,19 +88,19 @@ fn settle(stores: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) -> Ve
             Step::Remove(store) => {
                 replicas.retain(|r| r.store != store);
                 let voters = replicas.iter().filter(|r| !r.learner).count();
-                assert!(store != entry.leader && voters >= wishes.replicas, "{done:?}");
+                assert!(store != entry.leader && voters >= options.replicas, "{applied:?}");
             }
             Step::MergeInto(into) => {
-                let gone = entries.remove(place);
+                let source = entries.remove(index);
                 let target = entries.iter_mut().find(|e| e.region.id == into).unwrap();
-                target.region.start = gone.region.start.min(target.region.start.clone());
-                target.region.end = gone.region.end.max(target.region.end.clone());
-                target.keys += gone.keys;
-                target.bytes += gone.bytes;
+                target.region.start = source.region.start.min(target.region.start.clone());
+                target.region.end = source.region.end.max(target.region.end.clone());
+                target.keys += source.keys;
+                target.bytes += source.bytes;
             }
         }
     }
-    panic!("scheduling did not converge: {done:?}");
+    panic!("scheduling did not converge: {applied:?}");
 }
 
 #[test]
@@ -121,29 +121,29 @@ fn a_healthy_cluster_is_left_alone() {
 
 #[test]
 fn a_dead_store_is_replaced_step_by_step() {
-    let seen = stores(&[1, 2, 4], &[3]);
+    let cluster = stores(&[1, 2, 4], &[3]);
     let mut region = entry(1, 1, &[1, 2, 3]);
-    assert_eq!(steps(&seen, std::slice::from_ref(&region)), [Step::AddLearner(4)]);
+    assert_eq!(steps(&cluster, std::slice::from_ref(&region)), [Step::AddLearner(4)]);
     region.region.replicas.push(Replica {
         store: 4,
         learner: true,
     });
-    assert_eq!(steps(&seen, std::slice::from_ref(&region)), [Step::Promote(4)]);
+    assert_eq!(steps(&cluster, std::slice::from_ref(&region)), [Step::Promote(4)]);
     region.region.replicas[3].learner = false;
-    assert_eq!(steps(&seen, std::slice::from_ref(&region)), [Step::Remove(3)]);
+    assert_eq!(steps(&cluster, std::slice::from_ref(&region)), [Step::Remove(3)]);
     region.region.replicas.remove(2);
-    assert_eq!(steps(&seen, std::slice::from_ref(&region)), []);
+    assert_eq!(steps(&cluster, std::slice::from_ref(&region)), []);
     // If the store returns before the removal, one surplus replica is removed, but not the leader's.
-    let back = entry(1, 1, &[1, 2, 3, 4]);
-    assert_eq!(steps(&stores(&[1, 2, 3, 4], &[]), &[back]), [Step::Remove(4)]);
+    let over_replicated = entry(1, 1, &[1, 2, 3, 4]);
+    assert_eq!(steps(&stores(&[1, 2, 3, 4], &[]), &[over_replicated]), [Step::Remove(4)]);
 }
 
 #[test]
 fn leaders_are_spread() {
     let mut entries: Vec<Entry> = (1..=6).map(|id| entry(id, 1, &[1, 2, 3])).collect();
-    let seen = stores(&[1, 2, 3], &[]);
-    assert_eq!(steps(&seen, &entries), [Step::TransferLeader(2)]);
-    settle(&seen, &mut entries, &wishes());
+    let cluster = stores(&[1, 2, 3], &[]);
+    assert_eq!(steps(&cluster, &entries), [Step::TransferLeader(2)]);
+    run_until_stable(&cluster, &mut entries, &default_options());
     for store in 1..=3 {
         assert_eq!(entries.iter().filter(|e| e.leader == store).count(), 2);
     }
@@ -152,32 +152,32 @@ fn leaders_are_spread() {
 #[test]
 fn a_new_store_gets_its_share() {
     let mut entries: Vec<Entry> = (0..8).map(|n| entry(n, n % 3 + 1, &[1, 2, 3])).collect();
-    settle(&stores(&[1, 2, 3, 4], &[]), &mut entries, &wishes());
+    run_until_stable(&stores(&[1, 2, 3, 4], &[]), &mut entries, &default_options());
     for store in 1..=4 {
-        let held = entries
+        let replica_count = entries
             .iter()
             .filter(|e| e.region.replica(store).is_some())
             .count();
-        assert!((5..=7).contains(&held), "store {store} has {held} of 24 replicas");
+        assert!((5..=7).contains(&replica_count), "store {store} has {replica_count} of 24 replicas");
     }
     assert!(entries.iter().all(|e| e.region.replicas.len() == 3));
 }
 
 #[test]
-fn stores_with_as_many_replicas_get_as_many_bytes() {
+fn data_size_is_balanced_when_replica_counts_are_equal() {
     let large = |id| Entry {
         bytes: 63 << 20,
         ..entry(id, id % 3 + 1, &[1, 2, 3])
     };
     let empty = |id| entry(id, id % 3 + 4, &[4, 5, 6]);
     let mut entries: Vec<Entry> = (0..12).map(large).chain((12..24).map(empty)).collect();
-    settle(&stores(&[1, 2, 3, 4, 5, 6], &[]), &mut entries, &wishes());
+    run_until_stable(&stores(&[1, 2, 3, 4, 5, 6], &[]), &mut entries, &default_options());
     for store in 1..=6 {
-        let own = entries.iter().filter(|e| e.region.replica(store).is_some());
-        let held = own.filter(|e| e.bytes > 0).count();
+        let on_store = entries.iter().filter(|e| e.region.replica(store).is_some());
+        let replica_count = on_store.filter(|e| e.bytes > 0).count();
         assert!(
-            (5..=7).contains(&held),
-            "store {store} has {held} of 36 large replicas"
+            (5..=7).contains(&replica_count),
+            "store {store} has {replica_count} of 36 large replicas"
         );
     }
 }
@@ -188,8 +188,8 @@ fn hot_regions_are_led_by_different_stores() {
         load,
         ..entry(id, leader, &[1, 2, 3])
     };
-    let seen = stores(&[1, 2, 3], &[]);
-    for (loads, wanted) in [
+    let cluster = stores(&[1, 2, 3], &[]);
+    for (loads, expected) in [
         // Two hot regions are led by the same store.
         ([900, 1_000, 10, 10], Some((1, Step::TransferLeader(2)))),
         // Moving the only hot region would not lower the peak.
@@ -204,12 +204,12 @@ fn hot_regions_are_led_by_different_stores() {
             hot(3, 2, loads[2]),
             hot(4, 3, loads[3]),
         ];
-        let planned = plan(&seen, &entries, &wishes());
-        assert_eq!(planned.first().copied(), wanted, "{loads:?}");
+        let planned = plan(&cluster, &entries, &default_options());
+        assert_eq!(planned.first().copied(), expected, "{loads:?}");
         let mut moved = entries.clone();
-        moved[3].led_since_ms = wishes().now_ms - 1;
+        moved[3].leader_since_ms = default_options().now_ms - 1;
         assert_eq!(
-            plan(&seen, &moved, &wishes()),
+            plan(&cluster, &moved, &default_options()),
             [],
             "load data is still warming up"
         );
@@ -217,15 +217,15 @@ fn hot_regions_are_led_by_different_stores() {
 }
 
 #[test]
-fn small_neighbours_become_one() {
+fn small_neighbours_are_merged() {
     let sized = |id, keys, bytes| Entry {
         keys,
         bytes,
         ..entry(id, 1 + id % 3, &[1, 2, 3])
     };
-    let seen = stores(&[1, 2, 3], &[]);
+    let cluster = stores(&[1, 2, 3], &[]);
     let check =
-        |entries: &[Entry], wanted: &[(u64, Step)]| assert_eq!(plan(&seen, entries, &merging()), wanted);
+        |entries: &[Entry], expected: &[(u64, Step)]| assert_eq!(plan(&cluster, entries, &merge_options()), expected);
     let small = [sized(1, 3, 20), sized(2, 4, 30), sized(3, 1, 10)];
     check(&small, &[(1, Step::MergeInto(2))]);
     check(&[sized(1, 6, 20), sized(2, 5, 30)], &[]);
@@ -237,30 +237,30 @@ fn small_neighbours_become_one() {
     apart[0].region.start = bytes::Bytes::from_static(b"r\0\0");
     check(&apart[..2], &[]);
     for change in [
-        |e: &mut Entry| e.since_ms = 999_500,
-        |e: &mut Entry| e.led_since_ms = 999_500,
+        |e: &mut Entry| e.boundaries_since_ms = 999_500,
+        |e: &mut Entry| e.leader_since_ms = 999_500,
         |e: &mut Entry| e.measured = false,
-        |e: &mut Entry| e.region.merging = Some(crate::merge::Merging::default()),
+        |e: &mut Entry| e.region.merging = Some(crate::merge::PendingMerge::default()),
         |e: &mut Entry| e.leader = 0,
-        |e: &mut Entry| e.load = QUIET,
+        |e: &mut Entry| e.load = BUSY_REQUESTS_PER_S,
     ] {
         let mut changed = small.clone();
         change(&mut changed[1]);
         check(&changed, &[]);
     }
-    let mut silent = seen.clone();
+    let mut silent = cluster.clone();
     silent[2].alive = false;
-    assert_eq!(plan(&silent, &small, &merging()), []);
-    let alone = Wishes {
-        left_alone: BTreeSet::from([2]),
-        ..merging()
+    assert_eq!(plan(&silent, &small, &merge_options()), []);
+    let with_exclusion = ScheduleOptions {
+        excluded_regions: BTreeSet::from([2]),
+        ..merge_options()
     };
-    assert_eq!(plan(&seen, &small, &alone), []);
+    assert_eq!(plan(&cluster, &small, &with_exclusion), []);
 }
 
 #[test]
 fn a_region_moves_to_its_neighbour_before_they_are_merged() {
-    let seen = stores(&[1, 2, 3, 4, 5, 6], &[]);
+    let cluster = stores(&[1, 2, 3, 4, 5, 6], &[]);
     for (from, leader, to) in [
         ([1, 2, 3], 1, [1, 2, 4]),
         ([1, 2, 3], 3, [1, 2, 4]),
@@ -268,14 +268,14 @@ fn a_region_moves_to_its_neighbour_before_they_are_merged() {
     ] {
         let mut entries = vec![entry(1, leader, &from), entry(2, to[0], &to)];
         entries[1].keys = 1;
-        let done = settle(&seen, &mut entries, &merging());
+        let applied = run_until_stable(&cluster, &mut entries, &merge_options());
         assert!(
-            done.contains(&(1, Step::MergeInto(2))),
-            "{from:?} {to:?}: {done:?}"
+            applied.contains(&(1, Step::MergeInto(2))),
+            "{from:?} {to:?}: {applied:?}"
         );
         assert!(
-            done.iter().all(|(id, _)| *id == 1),
-            "only the smaller one moves: {done:?}"
+            applied.iter().all(|(id, _)| *id == 1),
+            "only the smaller one moves: {applied:?}"
         );
         assert_eq!(entries.len(), 1);
     }
@@ -284,36 +284,36 @@ fn a_region_moves_to_its_neighbour_before_they_are_merged() {
 #[test]
 fn single_replicas_are_not_spread() {
     let entries = Vec::from_iter((1..9).map(|id| entry(id, 1, &[1])));
-    let single = Wishes {
+    let single = ScheduleOptions {
         replicas: 1,
-        ..wishes()
+        ..default_options()
     };
     assert_eq!(plan(&stores(&[1, 2], &[]), &entries, &single), []);
 }
 
 #[test]
 fn a_drained_store_keeps_its_replicas_until_there_are_others() {
-    let mut seen = stores(&[1, 2, 3, 4], &[]);
-    seen[0].draining = true;
+    let mut cluster = stores(&[1, 2, 3, 4], &[]);
+    cluster[0].draining = true;
     let mut entries = vec![entry(1, 1, &[1, 2, 3])];
-    assert_eq!(steps(&seen[..3], &entries), [], "no other store is available");
-    let wanted = [
+    assert_eq!(steps(&cluster[..3], &entries), [], "no other store is available");
+    let expected = [
         Step::AddLearner(4),
         Step::Promote(4),
         Step::TransferLeader(2),
         Step::Remove(1),
     ];
     assert_eq!(
-        settle(&seen, &mut entries, &wishes()),
-        wanted.map(|step| (1, step))
+        run_until_stable(&cluster, &mut entries, &default_options()),
+        expected.map(|step| (1, step))
     );
 }
 
 /// Runs the scheduler to completion, then checks that no replica is on a leaving store and that each region
 /// spans as many zones as possible.
-fn check_placed(seen: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) {
-    settle(seen, entries, wishes);
-    let usable = seen.iter().filter(|s| s.alive && !s.draining);
+fn check_placed(cluster: &[StoreView], entries: &mut Vec<Entry>, options: &ScheduleOptions) {
+    run_until_stable(cluster, entries, options);
+    let usable = cluster.iter().filter(|s| s.alive && !s.draining);
     let zone_of: BTreeMap<u64, usize> = usable.map(|s| (s.id, s.zone)).collect();
     let zones = zone_of.values().collect::<BTreeSet<_>>().len();
     for Entry { region, .. } in entries {
@@ -328,18 +328,18 @@ fn check_placed(seen: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) {
 
 #[test]
 fn two_hundred_stores_in_five_zones_get_their_shares() {
-    let mut seen = stores(&Vec::from_iter(1..=200), &[]);
-    seen.iter_mut().zip(0..).for_each(|(store, n)| store.zone = n % 5);
+    let mut cluster = stores(&Vec::from_iter(1..=200), &[]);
+    cluster.iter_mut().zip(0..).for_each(|(store, n)| store.zone = n % 5);
     let mut entries = (0..130).map(|n| entry(n, n % 3 + 1, &[1, 2, 3])).collect();
-    check_placed(&seen, &mut entries, &wishes());
+    check_placed(&cluster, &mut entries, &default_options());
     for store in 1..=200 {
-        let held = entries
+        let replica_count = entries
             .iter()
             .filter(|e| e.region.replica(store).is_some())
             .count();
         assert!(
-            (1..=3).contains(&held),
-            "store {store} has {held} of 390 replicas"
+            (1..=3).contains(&replica_count),
+            "store {store} has {replica_count} of 390 replicas"
         );
     }
 }
@@ -360,6 +360,6 @@ proptest::proptest! {
         let cluster: Vec<StoreView> = (1..).zip(store_specs).map(view).collect();
         let mut entries =
             (0..).zip(placements).map(|(id, store_ids)| entry(id, store_ids[0], &store_ids)).collect();
-        check_placed(&cluster, &mut entries, &if merge_enabled { merging() } else { wishes() });
+        check_placed(&cluster, &mut entries, &if merge_enabled { merge_options() } else { default_options() });
     }
 }

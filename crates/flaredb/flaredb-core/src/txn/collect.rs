@@ -22,7 +22,7 @@ use super::{Change, Reader, Write, WriteKind};
 
 /// The removals that garbage collection makes for one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Collected {
+pub struct GcChanges {
     pub changes: Vec<Change>,
     /// The number of write records that `changes` removes.
     pub records: usize,
@@ -36,13 +36,13 @@ pub fn collect<R: Reader>(
     key: &Bytes,
     safe_point: u64,
     limit: usize,
-) -> Result<Collected, R::Error> {
-    let mut out = Collected::default();
-    let mut seen: Option<(u64, WriteKind)> = None;
-    let mut at = safe_point;
-    while let Some((commit_ts, write)) = reader.write(key, at)? {
-        if seen.is_none() && matches!(write.kind(), WriteKind::Put | WriteKind::Delete) {
-            seen = Some((commit_ts, write.kind()));
+) -> Result<GcChanges, R::Error> {
+    let mut out = GcChanges::default();
+    let mut visible_record: Option<(u64, WriteKind)> = None;
+    let mut seek_ts = safe_point;
+    while let Some((commit_ts, write)) = reader.write(key, seek_ts)? {
+        if visible_record.is_none() && matches!(write.kind(), WriteKind::Put | WriteKind::Delete) {
+            visible_record = Some((commit_ts, write.kind()));
         } else if out.records < limit {
             out.remove(key, commit_ts, &write);
         } else {
@@ -51,10 +51,10 @@ pub fn collect<R: Reader>(
         if commit_ts == 0 {
             break;
         }
-        at = commit_ts - 1;
+        seek_ts = commit_ts - 1;
     }
     // All older records are gone, so a visible delete can be removed as well.
-    if let Some((commit_ts, WriteKind::Delete)) = seen
+    if let Some((commit_ts, WriteKind::Delete)) = visible_record
         && out.records < limit
     {
         out.changes.push(Change::DeleteWrite(key.clone(), commit_ts));
@@ -63,7 +63,7 @@ pub fn collect<R: Reader>(
     Ok(out)
 }
 
-impl Collected {
+impl GcChanges {
     fn remove(&mut self, key: &Bytes, commit_ts: u64, write: &Write) {
         if write.kind() == WriteKind::Put && write.inline.is_none() {
             self.changes
@@ -77,57 +77,57 @@ impl Collected {
 /// Counts the records that [`collect`] would remove. It is fed the records of one key at a time, newest
 /// first.
 #[derive(Clone, Debug)]
-pub struct Survey {
+pub struct GarbageCounter {
     safe_point: u64,
     /// The kind of the current key's record that is visible at the safe point.
-    seen: Option<WriteKind>,
+    visible_kind: Option<WriteKind>,
     garbage: usize,
     /// The current key's two oldest records after the safe point, oldest last.
-    later: [Option<(u64, WriteKind)>; 2],
-    due: u64,
+    after_safe_point: [Option<(u64, WriteKind)>; 2],
+    next_garbage_ts: u64,
 }
 
-impl Survey {
-    pub fn new(safe_point: u64) -> Survey {
-        Survey {
+impl GarbageCounter {
+    pub fn new(safe_point: u64) -> GarbageCounter {
+        GarbageCounter {
             safe_point,
-            seen: None,
+            visible_kind: None,
             garbage: 0,
-            later: [None; 2],
-            due: u64::MAX,
+            after_safe_point: [None; 2],
+            next_garbage_ts: u64::MAX,
         }
     }
 
     /// Accounts for the next record of the current key.
-    pub fn see(&mut self, commit_ts: u64, kind: WriteKind) {
+    pub fn add_record(&mut self, commit_ts: u64, kind: WriteKind) {
         if commit_ts > self.safe_point {
-            self.later = [self.later[1], Some((commit_ts, kind))];
-        } else if self.seen.is_none() && matches!(kind, WriteKind::Put | WriteKind::Delete) {
-            self.seen = Some(kind);
+            self.after_safe_point = [self.after_safe_point[1], Some((commit_ts, kind))];
+        } else if self.visible_kind.is_none() && matches!(kind, WriteKind::Put | WriteKind::Delete) {
+            self.visible_kind = Some(kind);
         } else {
             self.garbage += 1;
         }
     }
 
     /// Finishes the current key and returns how many of its records can be removed.
-    pub fn end_key(&mut self) -> usize {
-        let gone = self.garbage + usize::from(self.seen == Some(WriteKind::Delete));
-        let kept = self.seen == Some(WriteKind::Put);
-        let [second, first] = self.later;
+    pub fn finish_key(&mut self) -> usize {
+        let removable = self.garbage + usize::from(self.visible_kind == Some(WriteKind::Delete));
+        let has_visible_value = self.visible_kind == Some(WriteKind::Put);
+        let [second, first] = self.after_safe_point;
         let next = match first {
             // A key's first value supersedes nothing, so garbage appears only with the record after it.
-            Some((_, WriteKind::Put)) if !kept => second,
+            Some((_, WriteKind::Put)) if !has_visible_value => second,
             first => first,
         };
-        self.due = self.due.min(next.map_or(u64::MAX, |(ts, _)| ts));
-        self.seen = None;
+        self.next_garbage_ts = self.next_garbage_ts.min(next.map_or(u64::MAX, |(ts, _)| ts));
+        self.visible_kind = None;
         self.garbage = 0;
-        self.later = [None; 2];
-        gone
+        self.after_safe_point = [None; 2];
+        removable
     }
 
     /// Returns the earliest safe point at which the records seen so far will yield more garbage.
-    pub fn due(&self) -> u64 {
-        self.due
+    pub fn next_garbage_ts(&self) -> u64 {
+        self.next_garbage_ts
     }
 }

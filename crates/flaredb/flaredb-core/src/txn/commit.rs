@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use super::{
-    Change, Found, KeyError, Lock, LockKind, Reader, Write, WriteKind, find, last_change, note_rollback, undo,
+    Change, TxnRecord, KeyError, Lock, LockKind, Reader, Write, WriteKind, find_txn_record, last_change, write_rollback_record, roll_back_lock,
 };
 
 /// Returns the write record that committing `lock` produces.
-pub(super) fn committed(lock: &Lock) -> Write {
+pub(super) fn write_for_lock(lock: &Lock) -> Write {
     let kind = match lock.kind() {
         LockKind::Put => WriteKind::Put,
         LockKind::Delete => WriteKind::Delete,
@@ -29,26 +29,26 @@ fn commit_lock<R: Reader>(
     commit_ts: u64,
     out: &mut Vec<Change>,
 ) -> Result<(), R::Error> {
-    let mut write = committed(lock);
+    let mut write = write_for_lock(lock);
     if write.kind() == WriteKind::Lock {
-        let below = last_change(reader, key, commit_ts.saturating_sub(1))?;
-        write.last_change_ts = Some(below.map_or(0, |(at, _)| at));
+        let previous_change = last_change(reader, key, commit_ts.saturating_sub(1))?;
+        write.last_change_ts = Some(previous_change.map_or(0, |(record_ts, _)| record_ts));
     }
     // Clients choose the commit timestamp, so newer records can exist. Clear their `last_change_ts`, which
     // would let readers skip this commit.
     let mut next = reader.write(key, u64::MAX)?;
-    while let Some((at, mut newer)) = next.take_if(|(at, _)| *at > commit_ts) {
+    while let Some((record_ts, mut newer)) = next.take_if(|(record_ts, _)| *record_ts > commit_ts) {
         if newer.last_change_ts.take().is_some() {
-            out.push(Change::PutWrite(key.clone(), at, newer));
+            out.push(Change::PutWrite(key.clone(), record_ts, newer));
         }
-        next = reader.write(key, at - 1)?;
+        next = reader.write(key, record_ts - 1)?;
     }
     // This commit overwrites any record at the same timestamp, so it must carry that record's rollback.
-    if let Some((at, other)) = next
-        && at == commit_ts
-        && (other.kind() == WriteKind::Rollback || other.hides_rollback)
+    if let Some((record_ts, other)) = next
+        && record_ts == commit_ts
+        && (other.kind() == WriteKind::Rollback || other.has_overlapped_rollback)
     {
-        write.hides_rollback = true;
+        write.has_overlapped_rollback = true;
     }
     out.push(Change::PutWrite(key.clone(), commit_ts, write));
     out.push(Change::DeleteLock(key.clone()));
@@ -77,9 +77,9 @@ pub fn commit<R: Reader>(
                 }
                 commit_lock(reader, key, &lock, commit_ts, &mut out)?;
             }
-            _ => match find(reader, key, start_ts)? {
-                Found::Committed(_) => {}
-                Found::RolledBack | Found::Nothing => {
+            _ => match find_txn_record(reader, key, start_ts)? {
+                TxnRecord::Committed(_) => {}
+                TxnRecord::RolledBack | TxnRecord::Missing => {
                     return Ok(Err(KeyError::NoLock(key.clone(), start_ts)));
                 }
             },
@@ -90,9 +90,9 @@ pub fn commit<R: Reader>(
 
 /// Returns the timestamp at which the transaction committed `key`, if it did.
 pub fn committed_at<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<Option<u64>, R::Error> {
-    Ok(match find(reader, key, start_ts)? {
-        Found::Committed(at) => Some(at),
-        Found::RolledBack | Found::Nothing => None,
+    Ok(match find_txn_record(reader, key, start_ts)? {
+        TxnRecord::Committed(record_ts) => Some(record_ts),
+        TxnRecord::RolledBack | TxnRecord::Missing => None,
     })
 }
 
@@ -105,11 +105,11 @@ pub fn rollback<R: Reader>(
     let mut out = Vec::new();
     for key in keys {
         match reader.lock(key)? {
-            Some(lock) if lock.start_ts == start_ts => undo(reader, key, &lock, &mut out)?,
-            _ => match find(reader, key, start_ts)? {
-                Found::Committed(at) => return Ok(Err(KeyError::Committed(key.clone(), start_ts, at))),
-                Found::RolledBack => {}
-                Found::Nothing => note_rollback(reader, key, start_ts, &mut out)?,
+            Some(lock) if lock.start_ts == start_ts => roll_back_lock(reader, key, &lock, &mut out)?,
+            _ => match find_txn_record(reader, key, start_ts)? {
+                TxnRecord::Committed(record_ts) => return Ok(Err(KeyError::Committed(key.clone(), start_ts, record_ts))),
+                TxnRecord::RolledBack => {}
+                TxnRecord::Missing => write_rollback_record(reader, key, start_ts, &mut out)?,
             },
         }
     }
@@ -128,7 +128,7 @@ pub fn cleanup<R: Reader>(
         && lock.start_ts == start_ts
         && (lock.sealed || now != 0 && !lock.is_expired(now))
     {
-        return Ok(Err(lock.error(key)));
+        return Ok(Err(lock.locked_error(key)));
     }
     rollback(reader, std::slice::from_ref(key), start_ts)
 }
@@ -138,13 +138,13 @@ pub fn cleanup<R: Reader>(
 pub fn resolve<R: Reader>(
     reader: &R,
     locked: &[(Bytes, Lock)],
-    fate: impl Fn(u64) -> Option<u64>,
+    commit_ts_of: impl Fn(u64) -> Option<u64>,
 ) -> Result<Vec<Change>, R::Error> {
     let mut out = Vec::new();
     for (key, lock) in locked {
-        match fate(lock.start_ts) {
+        match commit_ts_of(lock.start_ts) {
             None => {}
-            Some(0) => undo(reader, key, lock, &mut out)?,
+            Some(0) => roll_back_lock(reader, key, lock, &mut out)?,
             // A pessimistic lock was never prewritten, so there is nothing to commit.
             Some(_) if lock.kind() == LockKind::Pessimistic => out.push(Change::DeleteLock(key.clone())),
             Some(commit_ts) => commit_lock(reader, key, lock, commit_ts, &mut out)?,

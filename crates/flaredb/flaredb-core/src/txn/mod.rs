@@ -41,15 +41,15 @@ mod tests;
 
 use bytes::Bytes;
 
-pub use collect::{Collected, Survey, collect};
+pub use collect::{GcChanges, GarbageCounter, collect};
 pub use commit::{cleanup, commit, committed_at, resolve, rollback};
-pub use pessimistic::{Claimed, PessimisticLock, pessimistic_lock, pessimistic_rollback};
+pub use pessimistic::{AcquiredLocks, PessimisticLock, pessimistic_lock, pessimistic_rollback};
 pub use prewrite::{Mutation, Op, Prewrite, changed_since, prewrite, seal};
-pub use read::{Isolation, ReadOptions, blocks, get, last_change, read};
-pub use status::{Action, CheckStatus, Secondaries, Status, check_secondaries, check_status, heart_beat};
+pub use read::{Isolation, ReadOptions, blocks_read, get, last_change, read};
+pub use status::{StatusAction, CheckStatus, SecondariesStatus, PrimaryStatus, check_secondaries, check_status, heartbeat};
 
 /// Maximum size of a value that is stored inline in its lock and write record.
-pub const INLINE_BYTES: usize = 255;
+pub const MAX_INLINE_BYTES: usize = 255;
 
 /// The operation that a lock protects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
@@ -90,12 +90,12 @@ pub struct Lock {
     /// Approximate number of keys that the transaction changes.
     #[prost(uint64, tag = "7")]
     pub txn_size: u64,
-    /// The new value, if it is at most [`INLINE_BYTES`] long.
+    /// The new value, if it is at most [`MAX_INLINE_BYTES`] long.
     #[prost(bytes = "bytes", optional, tag = "8")]
     pub inline: Option<Bytes>,
     /// Set on an async-commit lock until it is sealed.
     #[prost(bool, tag = "9")]
-    pub asking: bool,
+    pub awaiting_seal: bool,
     /// Set on a sealed async-commit lock. The transaction is committed once all its locks are sealed.
     #[prost(bool, tag = "10")]
     pub sealed: bool,
@@ -126,13 +126,13 @@ pub struct Write {
     /// The start timestamp of the transaction.
     #[prost(uint64, tag = "2")]
     pub start_ts: u64,
-    /// The value, if it is at most [`INLINE_BYTES`] long.
+    /// The value, if it is at most [`MAX_INLINE_BYTES`] long.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub inline: Option<Bytes>,
     /// This record also stands for the rollback of another transaction, whose `start_ts` equals this commit
     /// timestamp. The two records would otherwise overwrite each other.
     #[prost(bool, tag = "4")]
-    pub hides_rollback: bool,
+    pub has_overlapped_rollback: bool,
     /// Only on `Lock` records: no put or delete exists between this timestamp and the record, so readers can
     /// skip to it. Older releases neither write nor clear this field, which is safe as long as commit
     /// timestamps are issued after the key was locked.
@@ -187,7 +187,7 @@ pub enum KeyError {
         /// The failing transaction's primary key.
         primary: Bytes,
         /// The check that found the conflict.
-        reason: Reason,
+        reason: ConflictReason,
     },
     /// The key was required to be absent but has a value.
     Exists(Bytes),
@@ -222,7 +222,7 @@ pub enum KeyError {
 
 /// The check that found a write conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reason {
+pub enum ConflictReason {
     /// A prewrite found a commit at or after the transaction's start.
     Optimistic,
     /// A pessimistic lock request found a newer commit. The client should retry with a newer `for_update_ts`.
@@ -271,7 +271,7 @@ impl Lock {
         }
     }
 
-    pub(crate) fn error(&self, key: &Bytes) -> KeyError {
+    pub(crate) fn locked_error(&self, key: &Bytes) -> KeyError {
         KeyError::Locked(key.clone(), Box::new(self.view()))
     }
 
@@ -284,48 +284,48 @@ impl Lock {
 
 /// The result of a command. The outer error is a storage failure; the inner one is a regular response to the
 /// client.
-pub type Outcome<T, R> = Result<Result<T, KeyError>, <R as Reader>::Error>;
+pub type KeyResult<T, R> = Result<Result<T, KeyError>, <R as Reader>::Error>;
 
 /// What a key's write records say about one transaction.
-pub(crate) enum Found {
-    Nothing,
+pub(crate) enum TxnRecord {
+    Missing,
     RolledBack,
     Committed(u64),
 }
 
 /// Searches the key's write records, newest first, for the transaction that started at `start_ts`.
-pub(crate) fn find<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<Found, R::Error> {
-    let mut at = u64::MAX;
-    while let Some((commit_ts, write)) = reader.write(key, at)? {
+pub(crate) fn find_txn_record<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<TxnRecord, R::Error> {
+    let mut seek_ts = u64::MAX;
+    while let Some((commit_ts, write)) = reader.write(key, seek_ts)? {
         if write.start_ts == start_ts {
             return Ok(match write.kind() {
-                WriteKind::Rollback => Found::RolledBack,
-                _ => Found::Committed(commit_ts),
+                WriteKind::Rollback => TxnRecord::RolledBack,
+                _ => TxnRecord::Committed(commit_ts),
             });
         }
-        if commit_ts == start_ts && write.hides_rollback {
-            return Ok(Found::RolledBack);
+        if commit_ts == start_ts && write.has_overlapped_rollback {
+            return Ok(TxnRecord::RolledBack);
         }
         // A transaction's record is never older than its start timestamp.
         if commit_ts <= start_ts || commit_ts == 0 {
             break;
         }
-        at = commit_ts - 1;
+        seek_ts = commit_ts - 1;
     }
-    Ok(Found::Nothing)
+    Ok(TxnRecord::Missing)
 }
 
 /// Writes a rollback record, so that a delayed prewrite or lock request of the transaction fails. If another
 /// transaction committed at `start_ts`, its record is flagged instead of overwritten.
-pub(crate) fn note_rollback<R: Reader>(
+pub(crate) fn write_rollback_record<R: Reader>(
     reader: &R,
     key: &Bytes,
     start_ts: u64,
     out: &mut Vec<Change>,
 ) -> Result<(), R::Error> {
     let write = match reader.write(key, start_ts)? {
-        Some((at, mut other)) if at == start_ts && other.kind() != WriteKind::Rollback => {
-            other.hides_rollback = true;
+        Some((record_ts, mut other)) if record_ts == start_ts && other.kind() != WriteKind::Rollback => {
+            other.has_overlapped_rollback = true;
             other
         }
         _ => Write {
@@ -339,7 +339,7 @@ pub(crate) fn note_rollback<R: Reader>(
 }
 
 /// Removes a lock and its long value, if any, and writes a rollback record.
-pub(crate) fn undo<R: Reader>(
+pub(crate) fn roll_back_lock<R: Reader>(
     reader: &R,
     key: &Bytes,
     lock: &Lock,
@@ -349,5 +349,5 @@ pub(crate) fn undo<R: Reader>(
         out.push(Change::DeleteValue(key.clone(), lock.start_ts));
     }
     out.push(Change::DeleteLock(key.clone()));
-    note_rollback(reader, key, lock.start_ts, out)
+    write_rollback_record(reader, key, lock.start_ts, out)
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::prewrite::changed_since;
-use super::read::visible;
-use super::{Change, Found, KeyError, Lock, LockKind, Reader, Reason, find};
+use super::read::committed_value;
+use super::{Change, TxnRecord, KeyError, Lock, LockKind, Reader, ConflictReason, find_txn_record};
 
 /// A request for pessimistic locks. This is also its format in the Raft log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -13,7 +13,7 @@ pub struct PessimisticLock {
     pub keys: Vec<Bytes>,
     /// Indexes into `keys` of the keys that must have no value.
     #[prost(uint32, repeated, tag = "2")]
-    pub absent: Vec<u32>,
+    pub must_be_absent: Vec<u32>,
     /// The transaction's primary key.
     #[prost(bytes = "bytes", tag = "3")]
     pub primary: Bytes,
@@ -36,7 +36,7 @@ pub struct PessimisticLock {
 
 /// The result of a successful [`pessimistic_lock`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claimed {
+pub struct AcquiredLocks {
     pub changes: Vec<Change>,
     /// The newest value of each requested key, in request order.
     pub values: Vec<Option<Bytes>>,
@@ -46,57 +46,57 @@ pub struct Claimed {
 pub fn pessimistic_lock<R: Reader>(
     reader: &R,
     request: &PessimisticLock,
-) -> Result<Result<Claimed, Vec<KeyError>>, R::Error> {
-    let mut claimed = Claimed {
+) -> Result<Result<AcquiredLocks, Vec<KeyError>>, R::Error> {
+    let mut acquired = AcquiredLocks {
         changes: Vec::new(),
         values: Vec::new(),
     };
     let mut errors = Vec::new();
-    for (key, place) in request.keys.iter().zip(0u32..) {
-        match one(
+    for (key, index) in request.keys.iter().zip(0u32..) {
+        match lock_key(
             reader,
             request,
             key,
-            request.absent.contains(&place),
-            &mut claimed,
+            request.must_be_absent.contains(&index),
+            &mut acquired,
         )? {
             Ok(()) => {}
             Err(error) => errors.push(error),
         }
     }
     Ok(if errors.is_empty() {
-        Ok(claimed)
+        Ok(acquired)
     } else {
         Err(errors)
     })
 }
 
-fn one<R: Reader>(
+fn lock_key<R: Reader>(
     reader: &R,
     request: &PessimisticLock,
     key: &Bytes,
-    absent: bool,
-    out: &mut Claimed,
+    must_be_absent: bool,
+    out: &mut AcquiredLocks,
 ) -> Result<Result<(), KeyError>, R::Error> {
-    let held = reader.lock(key)?;
-    match &held {
-        Some(lock) if lock.start_ts != request.start_ts => return Ok(Err(lock.error(key))),
+    let existing_lock = reader.lock(key)?;
+    match &existing_lock {
+        Some(lock) if lock.start_ts != request.start_ts => return Ok(Err(lock.locked_error(key))),
         Some(lock) if lock.kind() != LockKind::Pessimistic => {
             return Ok(Err(KeyError::PessimisticLockGone(key.clone(), request.start_ts)));
         }
         Some(_) => {}
         None => {
-            if let Err(error) = unclaimed(reader, request, key)? {
+            if let Err(error) = check_unlocked_key(reader, request, key)? {
                 return Ok(Err(error));
             }
         }
     }
-    let value = visible(reader, key, u64::MAX)?.map(|(value, _)| value);
-    if absent && value.is_some() {
+    let value = committed_value(reader, key, u64::MAX)?.map(|(value, _)| value);
+    if must_be_absent && value.is_some() {
         return Ok(Err(KeyError::Exists(key.clone())));
     }
     if !(request.only_existing && value.is_none()) {
-        let for_update_ts = held
+        let for_update_ts = existing_lock
             .as_ref()
             .map_or(0, |lock| lock.for_update_ts)
             .max(request.for_update_ts);
@@ -104,7 +104,7 @@ fn one<R: Reader>(
             kind: LockKind::Pessimistic.into(),
             primary: request.primary.clone(),
             start_ts: request.start_ts,
-            ttl_ms: held.map_or(0, |lock| lock.ttl_ms).max(request.ttl_ms),
+            ttl_ms: existing_lock.map_or(0, |lock| lock.ttl_ms).max(request.ttl_ms),
             for_update_ts,
             min_commit_ts: request.min_commit_ts,
             ..Lock::default()
@@ -117,7 +117,7 @@ fn one<R: Reader>(
 
 /// Checks that an unlocked key may be locked: the transaction has not already ended there, and nothing was
 /// committed after `for_update_ts`.
-fn unclaimed<R: Reader>(
+fn check_unlocked_key<R: Reader>(
     reader: &R,
     request: &PessimisticLock,
     key: &Bytes,
@@ -133,11 +133,11 @@ fn unclaimed<R: Reader>(
         primary: request.primary.clone(),
         reason,
     };
-    if commit_ts >= request.start_ts && !matches!(find(reader, key, request.start_ts)?, Found::Nothing) {
-        return Ok(Err(conflict(Reason::SelfRolledBack)));
+    if commit_ts >= request.start_ts && !matches!(find_txn_record(reader, key, request.start_ts)?, TxnRecord::Missing) {
+        return Ok(Err(conflict(ConflictReason::SelfRolledBack)));
     }
     if commit_ts > request.for_update_ts && changed_since(reader, key, request.for_update_ts + 1)? {
-        return Ok(Err(conflict(Reason::PessimisticRetry)));
+        return Ok(Err(conflict(ConflictReason::PessimisticRetry)));
     }
     Ok(Ok(()))
 }

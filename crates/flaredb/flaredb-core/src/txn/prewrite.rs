@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use super::read::visible;
+use super::read::committed_value;
 use super::{
-    Change, Found, INLINE_BYTES, KeyError, Lock, LockKind, Outcome, Reader, Reason, WriteKind, find,
+    Change, TxnRecord, MAX_INLINE_BYTES, KeyError, Lock, LockKind, KeyResult, Reader, ConflictReason, WriteKind, find_txn_record,
 };
 
 /// What a transaction does to a key.
@@ -35,7 +35,7 @@ pub struct Mutation {
     pub value: Bytes,
     /// Whether the transaction expects to hold a pessimistic lock on the key.
     #[prost(bool, tag = "4")]
-    pub claimed: bool,
+    pub has_pessimistic_lock: bool,
 }
 
 /// A prewrite request. This is also its format in the Raft log.
@@ -77,7 +77,7 @@ pub fn prewrite<R: Reader>(
     let mut changes = Vec::new();
     let mut errors = Vec::new();
     for mutation in &request.mutations {
-        match one(reader, request, mutation, &mut changes)? {
+        match prewrite_key(reader, request, mutation, &mut changes)? {
             Ok(()) => {}
             Err(error) => errors.push(error),
         }
@@ -89,7 +89,7 @@ pub fn prewrite<R: Reader>(
     })
 }
 
-fn one<R: Reader>(
+fn prewrite_key<R: Reader>(
     reader: &R,
     request: &Prewrite,
     mutation: &Mutation,
@@ -98,17 +98,17 @@ fn one<R: Reader>(
     let key = &mutation.key;
     match reader.lock(key)? {
         Some(lock) if lock.start_ts != request.start_ts => {
-            return Ok(Err(if mutation.claimed {
+            return Ok(Err(if mutation.has_pessimistic_lock {
                 KeyError::PessimisticLockGone(key.clone(), request.start_ts)
             } else {
-                lock.error(key)
+                lock.locked_error(key)
             }));
         }
         // The key is already prewritten, so this request is a retry.
         Some(lock) if lock.kind() != LockKind::Pessimistic => return Ok(Ok(())),
         Some(_) => {}
         None => {
-            if let Err(error) = unlocked(reader, request, mutation)? {
+            if let Err(error) = check_unlocked_key(reader, request, mutation)? {
                 return Ok(match error {
                     Some(error) => Err(error),
                     None => Ok(()),
@@ -116,7 +116,7 @@ fn one<R: Reader>(
             }
         }
     }
-    if matches!(mutation.op(), Op::Insert | Op::CheckAbsent) && visible(reader, key, u64::MAX)?.is_some() {
+    if matches!(mutation.op(), Op::Insert | Op::CheckAbsent) && committed_value(reader, key, u64::MAX)?.is_some() {
         return Ok(Err(KeyError::Exists(key.clone())));
     }
     let kind = match mutation.op() {
@@ -125,9 +125,9 @@ fn one<R: Reader>(
         Op::Delete => LockKind::Delete,
         Op::Lock => LockKind::Lock,
     };
-    let is_value = kind == LockKind::Put;
-    let inline = is_value && mutation.value.len() <= INLINE_BYTES;
-    if is_value && !inline {
+    let has_value = kind == LockKind::Put;
+    let is_inline = has_value && mutation.value.len() <= MAX_INLINE_BYTES;
+    if has_value && !is_inline {
         out.push(Change::PutValue(
             key.clone(),
             request.start_ts,
@@ -142,8 +142,8 @@ fn one<R: Reader>(
         for_update_ts: request.for_update_ts,
         min_commit_ts: request.min_commit_ts,
         txn_size: request.txn_size,
-        inline: inline.then(|| mutation.value.clone()),
-        asking: request.async_commit,
+        inline: is_inline.then(|| mutation.value.clone()),
+        awaiting_seal: request.async_commit,
         sealed: false,
         secondaries: if request.async_commit && *key == request.primary {
             request.secondaries.clone()
@@ -159,33 +159,33 @@ fn one<R: Reader>(
 ///
 /// `ts` must have been issued after the locks became visible to readers. `keys` must not include keys that
 /// were only checked with [`Op::CheckAbsent`], because they have no lock.
-pub fn seal<R: Reader>(reader: &R, keys: &[Bytes], start_ts: u64, ts: u64) -> Outcome<(u64, Vec<Change>), R> {
-    let mut latest = 0;
+pub fn seal<R: Reader>(reader: &R, keys: &[Bytes], start_ts: u64, ts: u64) -> KeyResult<(u64, Vec<Change>), R> {
+    let mut max_seal_ts = 0;
     let mut out = Vec::new();
     for key in keys {
         match reader.lock(key)? {
-            Some(lock) if lock.start_ts == start_ts && lock.sealed => latest = latest.max(lock.min_commit_ts),
-            Some(mut lock) if lock.start_ts == start_ts && lock.asking => {
-                lock.asking = false;
+            Some(lock) if lock.start_ts == start_ts && lock.sealed => max_seal_ts = max_seal_ts.max(lock.min_commit_ts),
+            Some(mut lock) if lock.start_ts == start_ts && lock.awaiting_seal => {
+                lock.awaiting_seal = false;
                 lock.sealed = true;
                 lock.min_commit_ts = lock.min_commit_ts.max(ts);
-                latest = latest.max(lock.min_commit_ts);
+                max_seal_ts = max_seal_ts.max(lock.min_commit_ts);
                 out.push(Change::PutLock(key.clone(), lock));
             }
-            _ => match find(reader, key, start_ts)? {
-                Found::Committed(at) => latest = latest.max(at),
-                Found::RolledBack | Found::Nothing => {
+            _ => match find_txn_record(reader, key, start_ts)? {
+                TxnRecord::Committed(commit_ts) => max_seal_ts = max_seal_ts.max(commit_ts),
+                TxnRecord::RolledBack | TxnRecord::Missing => {
                     return Ok(Err(KeyError::NoLock(key.clone(), start_ts)));
                 }
             },
         }
     }
-    Ok(Ok((latest, out)))
+    Ok(Ok((max_seal_ts, out)))
 }
 
 /// Checks an unlocked key for conflicts. `Err(None)` means that the transaction has already committed the
 /// key, so the prewrite is a retry and has nothing to do.
-fn unlocked<R: Reader>(
+fn check_unlocked_key<R: Reader>(
     reader: &R,
     request: &Prewrite,
     mutation: &Mutation,
@@ -197,18 +197,18 @@ fn unlocked<R: Reader>(
     if commit_ts < request.start_ts {
         return Ok(Ok(()));
     }
-    let reason = match find(reader, key, request.start_ts)? {
-        Found::Committed(_) => return Ok(Err(None)),
-        Found::RolledBack => Reason::SelfRolledBack,
+    let reason = match find_txn_record(reader, key, request.start_ts)? {
+        TxnRecord::Committed(_) => return Ok(Err(None)),
+        TxnRecord::RolledBack => ConflictReason::SelfRolledBack,
         // The only newer records are rollbacks of other transactions, which are not conflicts.
-        Found::Nothing
+        TxnRecord::Missing
             if newest.kind() == WriteKind::Rollback && !changed_since(reader, key, request.start_ts)? =>
         {
             return Ok(Ok(()));
         }
-        Found::Nothing => Reason::Optimistic,
+        TxnRecord::Missing => ConflictReason::Optimistic,
     };
-    if mutation.claimed {
+    if mutation.has_pessimistic_lock {
         return Ok(Err(Some(KeyError::PessimisticLockGone(
             key.clone(),
             request.start_ts,
@@ -226,8 +226,8 @@ fn unlocked<R: Reader>(
 
 /// Returns whether any transaction committed `key` at or after `since`.
 pub fn changed_since<R: Reader>(reader: &R, key: &[u8], since: u64) -> Result<bool, R::Error> {
-    let mut at = u64::MAX;
-    while let Some((commit_ts, write)) = reader.write(key, at)? {
+    let mut seek_ts = u64::MAX;
+    while let Some((commit_ts, write)) = reader.write(key, seek_ts)? {
         if commit_ts < since {
             return Ok(false);
         }
@@ -237,7 +237,7 @@ pub fn changed_since<R: Reader>(reader: &R, key: &[u8], since: u64) -> Result<bo
         if commit_ts == 0 {
             return Ok(false);
         }
-        at = commit_ts - 1;
+        seek_ts = commit_ts - 1;
     }
     Ok(false)
 }

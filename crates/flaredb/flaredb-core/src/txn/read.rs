@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::commit::committed;
-use super::{KeyError, Lock, LockKind, Outcome, Reader, Reason, Write, WriteKind};
+use super::commit::write_for_lock;
+use super::{KeyError, Lock, LockKind, KeyResult, Reader, ConflictReason, Write, WriteKind};
 
 /// How a read treats other transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct ReadOptions<'a> {
 
 /// Returns whether `lock` blocks a read at `ts`. `resolved` lists the transactions that the reader knows to
 /// have been rolled back or to commit after `ts`.
-pub fn blocks(lock: &Lock, key: &[u8], ts: u64, known: &[u64]) -> bool {
+pub fn blocks_read(lock: &Lock, key: &[u8], ts: u64, resolved: &[u64]) -> bool {
     if matches!(lock.kind(), LockKind::Lock | LockKind::Pessimistic) || lock.start_ts > ts {
         return false;
     }
@@ -42,8 +42,8 @@ pub fn blocks(lock: &Lock, key: &[u8], ts: u64, known: &[u64]) -> bool {
     if ts == u64::MAX && lock.primary == key && !lock.sealed {
         return false;
     }
-    let pushed_behind = lock.min_commit_ts > ts;
-    !pushed_behind && !known.contains(&lock.start_ts)
+    let commits_after_read = lock.min_commit_ts > ts;
+    !commits_after_read && !resolved.contains(&lock.start_ts)
 }
 
 /// Returns the value of `key` at `ts` under snapshot isolation.
@@ -51,14 +51,14 @@ pub fn get<R: Reader>(
     reader: &R,
     key: &Bytes,
     ts: u64,
-    known: &[u64],
+    resolved: &[u64],
 ) -> Result<Result<Option<Bytes>, KeyError>, R::Error> {
     let options = ReadOptions {
         ts,
-        resolved: known,
+        resolved: resolved,
         ..ReadOptions::default()
     };
-    Ok(read(reader, key, &options)?.map(|found| found.map(|(value, _)| value)))
+    Ok(read(reader, key, &options)?.map(|version| version.map(|(value, _)| value)))
 }
 
 /// Returns the value of `key` and its commit timestamp. The timestamp is 0 if the value was read from a lock.
@@ -66,28 +66,28 @@ pub fn read<R: Reader>(
     reader: &R,
     key: &Bytes,
     options: &ReadOptions<'_>,
-) -> Outcome<Option<(Bytes, u64)>, R> {
+) -> KeyResult<Option<(Bytes, u64)>, R> {
     let ts = options.ts;
     match options.isolation {
         Isolation::ReadCommitted => {}
         Isolation::Snapshot => match reader
             .lock(key)?
-            .filter(|lock| blocks(lock, key, ts, options.resolved))
+            .filter(|lock| blocks_read(lock, key, ts, options.resolved))
         {
             None => {}
-            Some(lock) if !options.committed.contains(&lock.start_ts) => return Ok(Err(lock.error(key))),
+            Some(lock) if !options.committed.contains(&lock.start_ts) => return Ok(Err(lock.locked_error(key))),
             Some(lock) if lock.kind() == LockKind::Delete => return Ok(Ok(None)),
-            Some(lock) => return Ok(Ok(Some((content(reader, key, &committed(&lock))?, 0)))),
+            Some(lock) => return Ok(Ok(Some((load_value(reader, key, &write_for_lock(&lock))?, 0)))),
         },
         Isolation::CheckTimestamp => {
-            let writes = |lock: &Lock| {
+            let is_pending_change = |lock: &Lock| {
                 matches!(lock.kind(), LockKind::Put | LockKind::Delete)
                     && !options.resolved.contains(&lock.start_ts)
             };
-            let locked = reader.lock(key)?.filter(writes).map(|lock| (lock.start_ts, 0));
-            let newer = last_change(reader, key, u64::MAX)?.filter(|(at, _)| *at > ts);
+            let locked = reader.lock(key)?.filter(is_pending_change).map(|lock| (lock.start_ts, 0));
+            let newer = last_change(reader, key, u64::MAX)?.filter(|(commit_ts, _)| *commit_ts > ts);
             if let Some((other_start_ts, other_commit_ts)) =
-                locked.or_else(|| newer.map(|(at, write)| (write.start_ts, at)))
+                locked.or_else(|| newer.map(|(commit_ts, write)| (write.start_ts, commit_ts)))
             {
                 return Ok(Err(KeyError::Conflict {
                     key: key.clone(),
@@ -95,37 +95,37 @@ pub fn read<R: Reader>(
                     other_start_ts,
                     other_commit_ts,
                     primary: key.clone(),
-                    reason: Reason::NewerThanRead,
+                    reason: ConflictReason::NewerThanRead,
                 }));
             }
         }
     }
-    Ok(Ok(visible(reader, key, ts)?))
+    Ok(Ok(committed_value(reader, key, ts)?))
 }
 
 /// Returns the value committed at or before `ts` and its commit timestamp, ignoring locks.
-pub(crate) fn visible<R: Reader>(reader: &R, key: &[u8], ts: u64) -> Result<Option<(Bytes, u64)>, R::Error> {
+pub(crate) fn committed_value<R: Reader>(reader: &R, key: &[u8], ts: u64) -> Result<Option<(Bytes, u64)>, R::Error> {
     let put = last_change(reader, key, ts)?.filter(|(_, write)| write.kind() == WriteKind::Put);
-    put.map(|(commit_ts, write)| Ok((content(reader, key, &write)?, commit_ts)))
+    put.map(|(commit_ts, write)| Ok((load_value(reader, key, &write)?, commit_ts)))
         .transpose()
 }
 
 /// Returns the newest put or delete record at or before `ts`, with its commit timestamp.
 pub fn last_change<R: Reader>(reader: &R, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, R::Error> {
-    let mut at = ts;
-    while let Some((commit_ts, write)) = reader.write(key, at)? {
+    let mut seek_ts = ts;
+    while let Some((commit_ts, write)) = reader.write(key, seek_ts)? {
         match write.kind() {
             WriteKind::Put | WriteKind::Delete => return Ok(Some((commit_ts, write))),
             WriteKind::Lock | WriteKind::Rollback if commit_ts == 0 => break,
             WriteKind::Lock | WriteKind::Rollback => {
-                at = write.last_change_ts.unwrap_or(u64::MAX).min(commit_ts - 1)
+                seek_ts = write.last_change_ts.unwrap_or(u64::MAX).min(commit_ts - 1)
             }
         }
     }
     Ok(None)
 }
 
-fn content<R: Reader>(reader: &R, key: &[u8], write: &Write) -> Result<Bytes, R::Error> {
+fn load_value<R: Reader>(reader: &R, key: &[u8], write: &Write) -> Result<Bytes, R::Error> {
     match &write.inline {
         Some(value) => Ok(value.clone()),
         None => Ok(reader.value(key, write.start_ts)?.unwrap_or_default()),

@@ -3,15 +3,15 @@
 
 use bytes::Bytes;
 
-use super::{Change, Found, KeyError, LockKind, LockView, Outcome, Reader, find, note_rollback, undo};
+use super::{Change, TxnRecord, KeyError, LockKind, LockView, KeyResult, Reader, find_txn_record, write_rollback_record, roll_back_lock};
 
 /// Extends the TTL of the primary lock to at least `ttl_ms`, and returns the resulting TTL.
-pub fn heart_beat<R: Reader>(
+pub fn heartbeat<R: Reader>(
     reader: &R,
     primary: &Bytes,
     start_ts: u64,
     ttl_ms: u64,
-) -> Outcome<(u64, Vec<Change>), R> {
+) -> KeyResult<(u64, Vec<Change>), R> {
     match reader.lock(primary)? {
         Some(mut lock) if lock.start_ts == start_ts => {
             if lock.ttl_ms >= ttl_ms {
@@ -52,24 +52,24 @@ pub struct CheckStatus {
 
 /// The action that a status check took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum StatusAction {
     None,
     /// The lock had expired, so the transaction was rolled back.
     ExpiredRolledBack,
     /// There was no lock or record, so a rollback record was written.
     AbsentRolledBack,
     /// The transaction will commit after the caller's timestamp.
-    Pushed,
+    MinCommitTsPushed,
     /// The pessimistic lock had expired and was removed.
-    ExpiredClaimGone,
+    ExpiredPessimisticLockRemoved,
     /// There was no lock or record, and nothing was written.
-    AbsentLeft,
+    AbsentUnchanged,
 }
 
 /// The status of a transaction, as determined from its primary key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
-    pub action: Action,
+pub struct PrimaryStatus {
+    pub action: StatusAction,
     /// The primary lock, if it still exists.
     pub lock: Option<LockView>,
     /// The commit timestamp, or 0 if the primary is not committed.
@@ -77,9 +77,9 @@ pub struct Status {
     pub changes: Vec<Change>,
 }
 
-impl Status {
-    fn over(action: Action, commit_ts: u64, changes: Vec<Change>) -> Status {
-        Status {
+impl PrimaryStatus {
+    fn without_lock(action: StatusAction, commit_ts: u64, changes: Vec<Change>) -> PrimaryStatus {
+        PrimaryStatus {
             action,
             lock: None,
             commit_ts,
@@ -92,11 +92,11 @@ impl Status {
 pub fn check_status<R: Reader>(
     reader: &R,
     request: &CheckStatus,
-) -> Result<Result<Status, KeyError>, R::Error> {
+) -> Result<Result<PrimaryStatus, KeyError>, R::Error> {
     let key = &request.primary;
-    let held = reader.lock(key)?.filter(|lock| lock.start_ts == request.start_ts);
-    let Some(mut lock) = held else {
-        return absent(reader, request);
+    let primary_lock = reader.lock(key)?.filter(|lock| lock.start_ts == request.start_ts);
+    let Some(mut lock) = primary_lock else {
+        return status_without_lock(reader, request);
     };
     if request.verify_primary && lock.primary != *key {
         return Ok(Err(KeyError::NotPrimary(key.clone(), Box::new(lock.view()))));
@@ -104,8 +104,8 @@ pub fn check_status<R: Reader>(
     if lock.sealed {
         // The transaction may already be committed, so it must not be expired. The caller has to check the
         // secondaries.
-        return Ok(Ok(Status {
-            action: Action::None,
+        return Ok(Ok(PrimaryStatus {
+            action: StatusAction::None,
             lock: Some(lock.view()),
             commit_ts: 0,
             changes: Vec::new(),
@@ -115,26 +115,26 @@ pub fn check_status<R: Reader>(
         let mut changes = Vec::new();
         if request.for_pessimistic && lock.kind() == LockKind::Pessimistic {
             changes.push(Change::DeleteLock(key.clone()));
-            return Ok(Ok(Status::over(Action::ExpiredClaimGone, 0, changes)));
+            return Ok(Ok(PrimaryStatus::without_lock(StatusAction::ExpiredPessimisticLockRemoved, 0, changes)));
         }
-        undo(reader, key, &lock, &mut changes)?;
-        return Ok(Ok(Status::over(Action::ExpiredRolledBack, 0, changes)));
+        roll_back_lock(reader, key, &lock, &mut changes)?;
+        return Ok(Ok(PrimaryStatus::without_lock(StatusAction::ExpiredRolledBack, 0, changes)));
     }
     let mut changes = Vec::new();
-    let mut action = Action::None;
-    let caller = request.caller_start_ts;
-    if caller == u64::MAX {
+    let mut action = StatusAction::None;
+    let caller_ts = request.caller_start_ts;
+    if caller_ts == u64::MAX {
         // A read of the newest value may pass: the transaction is not committed yet, so it takes effect after that read began.
-        action = Action::Pushed;
-    } else if lock.min_commit_ts != 0 && caller != 0 {
+        action = StatusAction::MinCommitTsPushed;
+    } else if lock.min_commit_ts != 0 && caller_ts != 0 {
         // Push only transactions that set `min_commit_ts`, because the others ignore it when they commit.
-        if lock.min_commit_ts <= caller {
-            lock.min_commit_ts = caller + 1;
+        if lock.min_commit_ts <= caller_ts {
+            lock.min_commit_ts = caller_ts + 1;
             changes.push(Change::PutLock(key.clone(), lock.clone()));
         }
-        action = Action::Pushed;
+        action = StatusAction::MinCommitTsPushed;
     }
-    Ok(Ok(Status {
+    Ok(Ok(PrimaryStatus {
         action,
         lock: Some(lock.view()),
         commit_ts: 0,
@@ -143,24 +143,24 @@ pub fn check_status<R: Reader>(
 }
 
 /// Determines the status of a transaction that holds no lock on its primary key.
-fn absent<R: Reader>(reader: &R, request: &CheckStatus) -> Result<Result<Status, KeyError>, R::Error> {
+fn status_without_lock<R: Reader>(reader: &R, request: &CheckStatus) -> Result<Result<PrimaryStatus, KeyError>, R::Error> {
     let key = &request.primary;
-    Ok(match find(reader, key, request.start_ts)? {
-        Found::Committed(at) => Ok(Status::over(Action::None, at, Vec::new())),
-        Found::RolledBack => Ok(Status::over(Action::None, 0, Vec::new())),
-        Found::Nothing if !request.roll_back_absent => Err(KeyError::NoTxn(key.clone(), request.start_ts)),
-        Found::Nothing if request.for_pessimistic => Ok(Status::over(Action::AbsentLeft, 0, Vec::new())),
-        Found::Nothing => {
+    Ok(match find_txn_record(reader, key, request.start_ts)? {
+        TxnRecord::Committed(commit_ts) => Ok(PrimaryStatus::without_lock(StatusAction::None, commit_ts, Vec::new())),
+        TxnRecord::RolledBack => Ok(PrimaryStatus::without_lock(StatusAction::None, 0, Vec::new())),
+        TxnRecord::Missing if !request.roll_back_absent => Err(KeyError::NoTxn(key.clone(), request.start_ts)),
+        TxnRecord::Missing if request.for_pessimistic => Ok(PrimaryStatus::without_lock(StatusAction::AbsentUnchanged, 0, Vec::new())),
+        TxnRecord::Missing => {
             let mut changes = Vec::new();
-            note_rollback(reader, key, request.start_ts, &mut changes)?;
-            Ok(Status::over(Action::AbsentRolledBack, 0, changes))
+            write_rollback_record(reader, key, request.start_ts, &mut changes)?;
+            Ok(PrimaryStatus::without_lock(StatusAction::AbsentRolledBack, 0, changes))
         }
     })
 }
 
 /// The state of some secondary keys of an async-commit transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Secondaries {
+pub struct SecondariesStatus {
     /// The locks, if the transaction holds one on every checked key. Otherwise empty.
     pub locks: Vec<(Bytes, LockView)>,
     /// If `locks` is empty, the commit timestamp, or 0 if the transaction is rolled back.
@@ -177,34 +177,34 @@ pub fn check_secondaries<R: Reader>(
     reader: &R,
     keys: &[Bytes],
     start_ts: u64,
-) -> Result<Secondaries, R::Error> {
+) -> Result<SecondariesStatus, R::Error> {
     let mut locks = Vec::new();
     for key in keys {
         let mut changes = Vec::new();
         match reader.lock(key)?.filter(|lock| lock.start_ts == start_ts) {
-            Some(lock) if lock.kind() != LockKind::Pessimistic && !lock.asking => {
+            Some(lock) if lock.kind() != LockKind::Pessimistic && !lock.awaiting_seal => {
                 locks.push((key.clone(), lock.view()));
                 continue;
             }
-            Some(lock) => undo(reader, key, &lock, &mut changes)?,
-            None => match find(reader, key, start_ts)? {
-                Found::Committed(at) => {
-                    return Ok(Secondaries {
-                        commit_ts: at,
-                        ..Secondaries::default()
+            Some(lock) => roll_back_lock(reader, key, &lock, &mut changes)?,
+            None => match find_txn_record(reader, key, start_ts)? {
+                TxnRecord::Committed(commit_ts) => {
+                    return Ok(SecondariesStatus {
+                        commit_ts: commit_ts,
+                        ..SecondariesStatus::default()
                     });
                 }
-                Found::RolledBack => {}
-                Found::Nothing => note_rollback(reader, key, start_ts, &mut changes)?,
+                TxnRecord::RolledBack => {}
+                TxnRecord::Missing => write_rollback_record(reader, key, start_ts, &mut changes)?,
             },
         }
-        return Ok(Secondaries {
+        return Ok(SecondariesStatus {
             changes,
-            ..Secondaries::default()
+            ..SecondariesStatus::default()
         });
     }
-    Ok(Secondaries {
+    Ok(SecondariesStatus {
         locks,
-        ..Secondaries::default()
+        ..SecondariesStatus::default()
     })
 }

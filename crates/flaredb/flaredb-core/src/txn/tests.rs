@@ -14,7 +14,7 @@ mod guards;
 
 /// An in-memory implementation of the three tables.
 #[derive(Clone, Default)]
-struct Memory {
+struct MemoryStore {
     locks: BTreeMap<Bytes, Lock>,
     writes: BTreeMap<(Bytes, std::cmp::Reverse<u64>), Write>,
     values: BTreeMap<(Bytes, u64), Bytes>,
@@ -23,20 +23,20 @@ struct Memory {
     seeks: std::cell::Cell<usize>,
 }
 
-impl Reader for Memory {
+impl Reader for MemoryStore {
     type Error = Infallible;
 
     fn lock(&self, key: &[u8]) -> Result<Option<Lock>, Infallible> {
         Ok(self.locks.get(key).cloned())
     }
 
-    fn write(&self, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, Infallible> {
+    fn write(&self, key: &[u8], max_ts: u64) -> Result<Option<(u64, Write)>, Infallible> {
         self.seeks.update(|seeks| seeks + 1);
-        let from = (Bytes::copy_from_slice(key), std::cmp::Reverse(ts));
-        let found = self.writes.range(from..).next();
-        Ok(found
+        let from = (Bytes::copy_from_slice(key), std::cmp::Reverse(max_ts));
+        let entry = self.writes.range(from..).next();
+        Ok(entry
             .filter(|((k, _), _)| k == key)
-            .map(|((_, at), w)| (at.0, w.clone())))
+            .map(|((_, record_ts), w)| (record_ts.0, w.clone())))
     }
 
     fn value(&self, key: &[u8], start_ts: u64) -> Result<Option<Bytes>, Infallible> {
@@ -44,29 +44,29 @@ impl Reader for Memory {
     }
 }
 
-impl Memory {
-    fn make(&mut self, changes: Vec<Change>) {
+impl MemoryStore {
+    fn apply(&mut self, changes: Vec<Change>) {
         for change in changes {
             match change {
                 Change::PutLock(key, lock) => drop(self.locks.insert(key, lock)),
                 Change::DeleteLock(key) => drop(self.locks.remove(&key)),
-                Change::PutWrite(key, at, write) => {
-                    drop(self.writes.insert((key, std::cmp::Reverse(at)), write))
+                Change::PutWrite(key, ts, write) => {
+                    drop(self.writes.insert((key, std::cmp::Reverse(ts)), write))
                 }
-                Change::DeleteWrite(key, at) => drop(self.writes.remove(&(key, std::cmp::Reverse(at)))),
-                Change::PutValue(key, at, value) => drop(self.values.insert((key, at), value)),
-                Change::DeleteValue(key, at) => drop(self.values.remove(&(key, at))),
+                Change::DeleteWrite(key, ts) => drop(self.writes.remove(&(key, std::cmp::Reverse(ts)))),
+                Change::PutValue(key, ts, value) => drop(self.values.insert((key, ts), value)),
+                Change::DeleteValue(key, ts) => drop(self.values.remove(&(key, ts))),
             }
         }
     }
 
     /// Rejects a transaction that started at or before a key's garbage collection timestamp, as a region
     /// does.
-    fn admit(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>, ts: u64) -> Result<(), Vec<KeyError>> {
-        let each = keys
+    fn check_not_collected(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>, ts: u64) -> Result<(), Vec<KeyError>> {
+        let gc_timestamps = keys
             .into_iter()
             .filter_map(|key| self.collected.get(key.as_ref()).copied());
-        match each.max() {
+        match gc_timestamps.max() {
             Some(collected) if ts <= collected => Err(vec![KeyError::TooOld { ts, collected }]),
             _ => Ok(()),
         }
@@ -80,13 +80,13 @@ impl Memory {
         &mut self,
         keys: &[(&str, Op, &str)],
         start_ts: u64,
-        claimed: bool,
+        has_pessimistic_lock: bool,
     ) -> Result<(), Vec<KeyError>> {
         let mutation = |(key, op, value): &(&str, Op, &str)| Mutation {
             op: (*op).into(),
             key: Bytes::copy_from_slice(key.as_bytes()),
             value: Bytes::copy_from_slice(value.as_bytes()),
-            claimed,
+            has_pessimistic_lock,
         };
         let request = Prewrite {
             mutations: keys.iter().map(mutation).collect(),
@@ -95,9 +95,9 @@ impl Memory {
             ttl_ms: 100,
             ..Prewrite::default()
         };
-        self.admit(keys.iter().map(|(key, ..)| key), start_ts)?;
-        let Ok(done) = prewrite(self, &request);
-        done.map(|changes| self.make(changes))
+        self.check_not_collected(keys.iter().map(|(key, ..)| key), start_ts)?;
+        let Ok(result) = prewrite(self, &request);
+        result.map(|changes| self.apply(changes))
     }
 
     fn commit(&mut self, key: &str, start_ts: u64, commit_ts: u64) -> Result<(), KeyError> {
@@ -105,32 +105,32 @@ impl Memory {
     }
 
     fn commit_all(&mut self, keys: &[Bytes], start_ts: u64, commit_ts: u64) -> Result<(), KeyError> {
-        let Ok(done) = commit(self, keys, start_ts, commit_ts);
-        match done {
+        let Ok(result) = commit(self, keys, start_ts, commit_ts);
+        match result {
             Ok(changes) => {
-                self.make(changes);
+                self.apply(changes);
                 Ok(())
             }
             // The transaction may have committed and its record may have been collected since.
             Err(KeyError::NoLock(key, ts)) => {
-                let old = self.admit([&key], ts).map_err(|mut errors| errors.remove(0));
-                old.and(Err(KeyError::NoLock(key, ts)))
+                let gc_check = self.check_not_collected([&key], ts).map_err(|mut errors| errors.remove(0));
+                gc_check.and(Err(KeyError::NoLock(key, ts)))
             }
             Err(error) => Err(error),
         }
     }
 
     fn rollback(&mut self, key: &str, start_ts: u64) -> Result<(), KeyError> {
-        let Ok(done) = rollback(self, &[key.to_owned().into()], start_ts);
-        done.map(|changes| self.make(changes))
+        let Ok(result) = rollback(self, &[key.to_owned().into()], start_ts);
+        result.map(|changes| self.apply(changes))
     }
 
     fn get(&self, key: &str, ts: u64) -> Result<Option<String>, KeyError> {
-        let Ok(found) = get(self, &key.to_owned().into(), ts, &[]);
-        found.map(|v| v.map(|v| String::from_utf8(v.to_vec()).unwrap()))
+        let Ok(result) = get(self, &key.to_owned().into(), ts, &[]);
+        result.map(|v| v.map(|v| String::from_utf8(v.to_vec()).unwrap()))
     }
 
-    fn claim(
+    fn lock_pessimistic(
         &mut self,
         key: &str,
         start_ts: u64,
@@ -144,15 +144,15 @@ impl Memory {
             ttl_ms: 100,
             ..PessimisticLock::default()
         };
-        self.admit([key], start_ts)?;
-        let Ok(done) = pessimistic_lock(self, &request);
-        done.map(|claimed| {
-            self.make(claimed.changes);
-            claimed.values
+        self.check_not_collected([key], start_ts)?;
+        let Ok(result) = pessimistic_lock(self, &request);
+        result.map(|acquired| {
+            self.apply(acquired.changes);
+            acquired.values
         })
     }
 
-    fn check(&mut self, key: &str, start_ts: u64, now_ts: u64) -> Result<Status, KeyError> {
+    fn check_txn_status(&mut self, key: &str, start_ts: u64, now_ts: u64) -> Result<PrimaryStatus, KeyError> {
         let request = CheckStatus {
             primary: key.to_owned().into(),
             start_ts,
@@ -160,8 +160,8 @@ impl Memory {
             roll_back_absent: true,
             ..CheckStatus::default()
         };
-        let Ok(done) = check_status(self, &request);
-        done.inspect(|status| self.make(status.changes.clone()))
+        let Ok(result) = check_status(self, &request);
+        result.inspect(|status| self.apply(status.changes.clone()))
     }
 }
 
@@ -170,8 +170,8 @@ fn value(text: &str) -> Result<Option<String>, KeyError> {
 }
 
 #[test]
-fn a_value_is_seen_from_its_commit_on() {
-    let mut db = Memory::default();
+fn value_is_visible_from_its_commit_timestamp() {
+    let mut db = MemoryStore::default();
     db.prewrite("a", "1", 10).unwrap();
     assert!(matches!(db.get("a", 15), Err(KeyError::Locked(..))));
     assert_eq!(db.get("a", 9), Ok(None));
@@ -186,7 +186,7 @@ fn a_value_is_seen_from_its_commit_on() {
         db.commit("a", 30, 30),
         Err(KeyError::CommitTooEarly { .. })
     ));
-    let long = "x".repeat(INLINE_BYTES + 1);
+    let long = "x".repeat(MAX_INLINE_BYTES + 1);
     db.rollback("a", 30).unwrap();
     db.prewrite("a", &long, 31).unwrap();
     db.commit("a", 31, 32).unwrap();
@@ -194,8 +194,8 @@ fn a_value_is_seen_from_its_commit_on() {
 }
 
 #[test]
-fn who_comes_too_late_fails() {
-    let mut db = Memory::default();
+fn conflicting_and_delayed_requests_fail() {
+    let mut db = MemoryStore::default();
     db.prewrite("a", "1", 10).unwrap();
     let locked = db.prewrite("a", "2", 11).unwrap_err();
     assert!(matches!(locked[0], KeyError::Locked(..)));
@@ -204,7 +204,7 @@ fn who_comes_too_late_fails() {
     assert!(matches!(
         late[0],
         KeyError::Conflict {
-            reason: Reason::Optimistic,
+            reason: ConflictReason::Optimistic,
             ..
         }
     ));
@@ -216,7 +216,7 @@ fn who_comes_too_late_fails() {
     assert!(matches!(
         late[0],
         KeyError::Conflict {
-            reason: Reason::SelfRolledBack,
+            reason: ConflictReason::SelfRolledBack,
             ..
         }
     ));
@@ -232,8 +232,8 @@ fn who_comes_too_late_fails() {
 }
 
 #[test]
-fn insertions_want_nothing_there() {
-    let mut db = Memory::default();
+fn insert_requires_an_absent_key() {
+    let mut db = MemoryStore::default();
     db.prewrite_all(&[("a", Op::Insert, "1")], 10, false).unwrap();
     db.commit("a", 10, 11).unwrap();
     let again = db.prewrite_all(&[("a", Op::Insert, "2")], 20, false);
@@ -250,59 +250,59 @@ fn insertions_want_nothing_there() {
 }
 
 #[test]
-fn claims_keep_others_out_and_readers_in() {
-    let mut db = Memory::default();
+fn pessimistic_locks_block_writers_but_not_readers() {
+    let mut db = MemoryStore::default();
     db.prewrite("a", "1", 1).unwrap();
     db.commit("a", 1, 2).unwrap();
-    assert_eq!(db.claim("a", 10, 10), Ok(vec![Some("1".into())]));
+    assert_eq!(db.lock_pessimistic("a", 10, 10), Ok(vec![Some("1".into())]));
     assert_eq!(db.get("a", 15), value("1"));
-    assert!(db.claim("a", 11, 11).is_err() && db.prewrite("a", "2", 11).is_err());
+    assert!(db.lock_pessimistic("a", 11, 11).is_err() && db.prewrite("a", "2", 11).is_err());
     db.prewrite_all(&[("a", Op::Put, "2")], 10, true).unwrap();
     assert!(db.get("a", 15).is_err());
     db.commit("a", 10, 20).unwrap();
     // The key changed after `for_update_ts`, so the client must retry with a newer one.
-    let stale = db.claim("a", 12, 15).unwrap_err();
+    let stale = db.lock_pessimistic("a", 12, 15).unwrap_err();
     assert!(matches!(
         stale[0],
         KeyError::Conflict {
-            reason: Reason::PessimisticRetry,
+            reason: ConflictReason::PessimisticRetry,
             ..
         }
     ));
-    assert_eq!(db.claim("a", 12, 21), Ok(vec![Some("2".into())]));
+    assert_eq!(db.lock_pessimistic("a", 12, 21), Ok(vec![Some("2".into())]));
     let Ok(changes) = pessimistic_rollback(&db, &["a".into()], 12, 20);
     assert_eq!(changes, vec![]);
     let Ok(changes) = pessimistic_rollback(&db, &["a".into()], 12, 21);
-    db.make(changes);
+    db.apply(changes);
     assert!(db.locks.is_empty());
     // The pessimistic lock was released, and another transaction has written the key since.
     db.prewrite("a", "3", 30).unwrap();
     db.commit("a", 30, 31).unwrap();
-    let gone = db.prewrite_all(&[("a", Op::Put, "4")], 12, true).unwrap_err();
-    assert!(matches!(gone[0], KeyError::PessimisticLockGone(..)));
+    let errors = db.prewrite_all(&[("a", Op::Put, "4")], 12, true).unwrap_err();
+    assert!(matches!(errors[0], KeyError::PessimisticLockGone(..)));
 }
 
 #[test]
-fn whoever_waits_learns_what_became_of_it() {
-    let mut db = Memory::default();
-    let at = |ms| compose(ms, 0);
-    db.prewrite("a", "1", at(1_000)).unwrap();
-    let alive = db.check("a", at(1_000), at(1_050)).unwrap();
-    assert!(alive.lock.is_some() && alive.action == Action::None);
-    let Ok(beat) = heart_beat(&db, &"a".into(), at(1_000), 500);
+fn status_check_reports_live_expired_and_committed_transactions() {
+    let mut db = MemoryStore::default();
+    let ts = |ms| compose(ms, 0);
+    db.prewrite("a", "1", ts(1_000)).unwrap();
+    let alive = db.check_txn_status("a", ts(1_000), ts(1_050)).unwrap();
+    assert!(alive.lock.is_some() && alive.action == StatusAction::None);
+    let Ok(beat) = heartbeat(&db, &"a".into(), ts(1_000), 500);
     let (ttl_ms, changes) = beat.unwrap();
-    db.make(changes);
+    db.apply(changes);
     assert_eq!(ttl_ms, 500);
-    assert!(db.check("a", at(1_000), at(1_400)).unwrap().lock.is_some());
-    let over = db.check("a", at(1_000), at(1_600)).unwrap();
-    assert_eq!((over.action, over.commit_ts), (Action::ExpiredRolledBack, 0));
-    assert!(db.commit("a", at(1_000), at(1_700)).is_err());
-    let absent = db.check("b", at(1_000), at(1_600)).unwrap();
-    assert_eq!(absent.action, Action::AbsentRolledBack);
-    assert!(db.prewrite("b", "1", at(1_000)).is_err());
-    db.prewrite("c", "1", at(2_000)).unwrap();
-    db.commit("c", at(2_000), at(2_001)).unwrap();
-    assert_eq!(db.check("c", at(2_000), at(9_000)).unwrap().commit_ts, at(2_001));
+    assert!(db.check_txn_status("a", ts(1_000), ts(1_400)).unwrap().lock.is_some());
+    let expired = db.check_txn_status("a", ts(1_000), ts(1_600)).unwrap();
+    assert_eq!((expired.action, expired.commit_ts), (StatusAction::ExpiredRolledBack, 0));
+    assert!(db.commit("a", ts(1_000), ts(1_700)).is_err());
+    let absent = db.check_txn_status("b", ts(1_000), ts(1_600)).unwrap();
+    assert_eq!(absent.action, StatusAction::AbsentRolledBack);
+    assert!(db.prewrite("b", "1", ts(1_000)).is_err());
+    db.prewrite("c", "1", ts(2_000)).unwrap();
+    db.commit("c", ts(2_000), ts(2_001)).unwrap();
+    assert_eq!(db.check_txn_status("c", ts(2_000), ts(9_000)).unwrap().commit_ts, ts(2_001));
     // A lock does not block a reader if its commit was pushed past the read, or if the reader has resolved
     // it.
     let mut lock = Lock {
@@ -310,34 +310,34 @@ fn whoever_waits_learns_what_became_of_it() {
         min_commit_ts: 30,
         ..Lock::default()
     };
-    assert!(!blocks(&lock, b"k", 20, &[]) && blocks(&lock, b"k", 30, &[]) && !blocks(&lock, b"k", 30, &[10]));
+    assert!(!blocks_read(&lock, b"k", 20, &[]) && blocks_read(&lock, b"k", 30, &[]) && !blocks_read(&lock, b"k", 30, &[10]));
     lock.primary = "k".into();
-    assert!(!blocks(&lock, b"k", u64::MAX, &[]) && blocks(&lock, b"j", u64::MAX, &[]));
+    assert!(!blocks_read(&lock, b"k", u64::MAX, &[]) && blocks_read(&lock, b"j", u64::MAX, &[]));
     lock.sealed = true;
-    assert!(blocks(&lock, b"k", u64::MAX, &[]));
+    assert!(blocks_read(&lock, b"k", u64::MAX, &[]));
 }
 
 /// The parameters of one transfer in a random history.
 #[derive(Clone, Debug)]
-struct Plan {
+struct TransferPlan {
     from: usize,
     to: usize,
     amount: i64,
     /// The number of steps after which the client crashes and leaves its locks for others to resolve.
-    dies_after: usize,
+    crash_after_steps: usize,
     pessimistic: bool,
     asynchronous: bool,
 }
 
 /// A transfer in progress.
 #[derive(Clone, Debug)]
-struct Running {
-    plan: Plan,
+struct Transfer {
+    plan: TransferPlan,
     start_ts: u64,
     commit_ts: u64,
     step: usize,
     balances: [i64; 2],
-    over: bool,
+    is_finished: bool,
     acknowledged: bool,
 }
 
@@ -348,76 +348,76 @@ fn account(number: usize) -> String {
     format!("acc{number}")
 }
 
-/// Resolves the lock reported in `error` as a client would, from the status of its primary.
-fn resolve_way(db: &mut Memory, error: &KeyError, now: u64) {
+/// Resolves the lock reported in `locked_error` as a client would, from the status of its primary.
+fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
     let KeyError::Locked(_, view) = error else { return };
     let primary = String::from_utf8(view.primary.to_vec()).unwrap();
     // Check at a time far in the future, so that every lock has expired.
     let status = db
-        .check(&primary, view.start_ts, now + compose(1_000_000, 0))
+        .check_txn_status(&primary, view.start_ts, now + compose(1_000_000, 0))
         .unwrap();
     let locked = db.locks.iter().filter(|(_, l)| l.start_ts == view.start_ts);
     let locked: Vec<_> = locked.map(|(k, l)| (k.clone(), l.clone())).collect();
-    let mut fate = status.commit_ts;
+    let mut commit_ts = status.commit_ts;
     if let Some(lock) = &status.lock {
         // An async commit is committed at its highest seal timestamp if all secondaries are sealed.
         assert!(lock.sealed);
-        let Ok(others) = check_secondaries(db, &lock.secondaries, view.start_ts);
-        db.make(others.changes);
-        fate = others.commit_ts;
-        if others.locks.len() == lock.secondaries.len() {
-            let seals = others.locks.iter().map(|(_, lock)| lock.min_commit_ts);
-            fate = seals.max().unwrap_or(0).max(lock.min_commit_ts);
+        let Ok(secondaries) = check_secondaries(db, &lock.secondaries, view.start_ts);
+        db.apply(secondaries.changes);
+        commit_ts = secondaries.commit_ts;
+        if secondaries.locks.len() == lock.secondaries.len() {
+            let seals = secondaries.locks.iter().map(|(_, lock)| lock.min_commit_ts);
+            commit_ts = seals.max().unwrap_or(0).max(lock.min_commit_ts);
         }
     }
-    let Ok(changes) = resolve(db, &locked, |start| (start == view.start_ts).then_some(fate));
-    db.make(changes);
+    let Ok(changes) = resolve(db, &locked, |start| (start == view.start_ts).then_some(commit_ts));
+    db.apply(changes);
 }
 
-fn sum(db: &mut Memory, ts: u64) -> i64 {
+fn sum(db: &mut MemoryStore, ts: u64) -> i64 {
     (0..ACCOUNTS).map(|number| balance(db, number, ts)).sum()
 }
 
-fn balance(db: &mut Memory, number: usize, ts: u64) -> i64 {
+fn balance(db: &mut MemoryStore, number: usize, ts: u64) -> i64 {
     loop {
         match db.get(&account(number), ts) {
-            Ok(found) => return found.unwrap().parse().unwrap(),
-            Err(error) => resolve_way(db, &error, ts),
+            Ok(stored) => return stored.unwrap().parse().unwrap(),
+            Err(error) => resolve_blocking_lock(db, &error, ts),
         }
     }
 }
 
 /// Treats `TooOld` as success when committing a key of a committed transaction: another client may have
 /// committed the key so long ago that its record was collected.
-fn known_already(done: Result<(), KeyError>) -> Result<(), KeyError> {
-    match done {
+fn ignore_too_old(result: Result<(), KeyError>) -> Result<(), KeyError> {
+    match result {
         Err(KeyError::TooOld { .. }) => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
-impl Running {
+impl Transfer {
     /// Performs the next step of an async commit. Each key takes two steps: the prewrite and the seal.
-    fn asynchronously(&mut self, db: &mut Memory, clock: &mut u64) -> Result<(), KeyError> {
+    fn advance_async_commit(&mut self, db: &mut MemoryStore, clock: &mut u64) -> Result<(), KeyError> {
         let keys = [account(self.plan.from), account(self.plan.to)];
         let values = [
             self.balances[0] - self.plan.amount,
             self.balances[1] + self.plan.amount,
         ];
-        let place = (self.step - 2) / 2;
-        if place >= 2 {
+        let index = (self.step - 2) / 2;
+        if index >= 2 {
             // All locks are sealed, so the transaction is committed even if the client crashes now.
             self.acknowledged = true;
-            self.over = true;
-            return known_already(db.commit_all(&keys.map(Bytes::from), self.start_ts, self.commit_ts));
+            self.is_finished = true;
+            return ignore_too_old(db.commit_all(&keys.map(Bytes::from), self.start_ts, self.commit_ts));
         }
         if self.step.is_multiple_of(2) {
             let request = Prewrite {
                 mutations: vec![Mutation {
                     op: Op::Put.into(),
-                    key: keys[place].clone().into(),
-                    value: values[place].to_string().into(),
-                    claimed: self.plan.pessimistic,
+                    key: keys[index].clone().into(),
+                    value: values[index].to_string().into(),
+                    has_pessimistic_lock: self.plan.pessimistic,
                 }],
                 primary: keys[0].clone().into(),
                 start_ts: self.start_ts,
@@ -426,44 +426,44 @@ impl Running {
                 secondaries: vec![keys[1].clone().into()],
                 ..Prewrite::default()
             };
-            db.admit([&keys[place]], self.start_ts)
+            db.check_not_collected([&keys[index]], self.start_ts)
                 .map_err(|errors| errors[0].clone())?;
-            let Ok(done) = prewrite(db, &request);
-            return done
-                .map(|changes| db.make(changes))
+            let Ok(result) = prewrite(db, &request);
+            return result
+                .map(|changes| db.apply(changes))
                 .map_err(|errors| errors[0].clone());
         }
         *clock += 1;
-        let Ok(done) = seal(db, &[keys[place].clone().into()], self.start_ts, *clock);
-        let (sealed, changes) = done?;
-        db.make(changes);
-        self.commit_ts = self.commit_ts.max(sealed);
-        self.acknowledged = place == 1;
+        let Ok(result) = seal(db, &[keys[index].clone().into()], self.start_ts, *clock);
+        let (seal_ts, changes) = result?;
+        db.apply(changes);
+        self.commit_ts = self.commit_ts.max(seal_ts);
+        self.acknowledged = index == 1;
         Ok(())
     }
 
     /// Performs the next step of the transfer, in the order that a real client uses.
-    fn advance(&mut self, db: &mut Memory, clock: &mut u64) {
+    fn advance(&mut self, db: &mut MemoryStore, clock: &mut u64) {
         let from = account(self.plan.from);
         let to = account(self.plan.to);
         let keys = [from.as_str(), to.as_str()];
         self.step += 1;
-        let done: Result<(), KeyError> = match self.step {
+        let result: Result<(), KeyError> = match self.step {
             1 => {
                 *clock += 1;
                 self.start_ts = *clock;
                 if self.plan.pessimistic {
-                    let mut claimed = Ok(());
-                    for (place, key) in keys.into_iter().enumerate() {
-                        match db.claim(key, self.start_ts, *clock) {
+                    let mut lock_result = Ok(());
+                    for (index, key) in keys.into_iter().enumerate() {
+                        match db.lock_pessimistic(key, self.start_ts, *clock) {
                             Ok(values) => {
                                 let text = values[0].clone().unwrap();
-                                self.balances[place] = std::str::from_utf8(&text).unwrap().parse().unwrap();
+                                self.balances[index] = std::str::from_utf8(&text).unwrap().parse().unwrap();
                             }
-                            Err(errors) => claimed = Err(errors[0].clone()),
+                            Err(errors) => lock_result = Err(errors[0].clone()),
                         }
                     }
-                    claimed
+                    lock_result
                 } else {
                     self.balances = [
                         balance(db, self.plan.from, self.start_ts),
@@ -472,18 +472,18 @@ impl Running {
                     Ok(())
                 }
             }
-            _ if self.plan.asynchronous => self.asynchronously(db, clock),
+            _ if self.plan.asynchronous => self.advance_async_commit(db, clock),
             2 => {
-                let new = [
+                let new_balances = [
                     self.balances[0] - self.plan.amount,
                     self.balances[1] + self.plan.amount,
                 ];
-                let texts = new.map(|n| n.to_string());
-                let all = [
+                let texts = new_balances.map(|n| n.to_string());
+                let mutations = [
                     (keys[0], Op::Put, texts[0].as_str()),
                     (keys[1], Op::Put, texts[1].as_str()),
                 ];
-                db.prewrite_all(&all, self.start_ts, self.plan.pessimistic)
+                db.prewrite_all(&mutations, self.start_ts, self.plan.pessimistic)
                     .map_err(|errors| errors[0].clone())
             }
             3 => {
@@ -491,28 +491,28 @@ impl Running {
                 self.commit_ts = *clock;
                 db.commit(keys[0], self.start_ts, self.commit_ts)
             }
-            4 => known_already(db.commit(keys[1], self.start_ts, self.commit_ts)),
+            4 => ignore_too_old(db.commit(keys[1], self.start_ts, self.commit_ts)),
             _ => {
-                self.over = true;
+                self.is_finished = true;
                 Ok(())
             }
         };
-        if let Err(error) = done {
+        if let Err(error) = result {
             assert!(
                 !self.acknowledged && (self.step < 4 || self.plan.asynchronous),
                 "a committed transaction cannot fail: {error:?}"
             );
-            resolve_way(db, &error, *clock);
+            resolve_blocking_lock(db, &error, *clock);
             for key in keys {
                 let _ = db.rollback(key, self.start_ts);
             }
-            self.over = true;
+            self.is_finished = true;
         }
-        self.over |= self.step >= self.plan.dies_after;
+        self.is_finished |= self.step >= self.plan.crash_after_steps;
     }
 }
 
-fn plans() -> impl Strategy<Value = Vec<Plan>> {
+fn plans() -> impl Strategy<Value = Vec<TransferPlan>> {
     let plan = (
         0..ACCOUNTS,
         1..ACCOUNTS,
@@ -522,11 +522,11 @@ fn plans() -> impl Strategy<Value = Vec<Plan>> {
         any::<bool>(),
     );
     let plan = plan.prop_map(
-        |(from, step, amount, dies_after, pessimistic, asynchronous)| Plan {
+        |(from, step, amount, crash_after_steps, pessimistic, asynchronous)| TransferPlan {
             from,
             to: (from + step) % ACCOUNTS,
             amount,
-            dies_after,
+            crash_after_steps,
             pessimistic,
             asynchronous,
         },
@@ -538,19 +538,19 @@ proptest! {
     /// Every snapshot has the same total, however transfers interleave and whenever clients crash.
     #[test]
     fn transfers_preserve_the_total_balance(plans in plans(), order in proptest::collection::vec(0usize..12, 1..80)) {
-        let mut db = Memory::default();
+        let mut db = MemoryStore::default();
         let mut clock = 10;
         for number in 0..ACCOUNTS {
             db.prewrite(&account(number), "100", 1).unwrap();
             db.commit(&account(number), 1, 2).unwrap();
         }
-        let mut running: Vec<Running> = plans.into_iter().map(|plan| Running {
-            plan, start_ts: 0, commit_ts: 0, step: 0, balances: [0; 2], over: false, acknowledged: false,
+        let mut running: Vec<Transfer> = plans.into_iter().map(|plan| Transfer {
+            plan, start_ts: 0, commit_ts: 0, step: 0, balances: [0; 2], is_finished: false, acknowledged: false,
         }).collect();
         for (index, pick) in order.into_iter().enumerate() {
             let count = running.len();
             let txn = &mut running[pick % count];
-            if !txn.over {
+            if !txn.is_finished {
                 txn.advance(&mut db, &mut clock);
             }
             if index % 5 == 0 {
@@ -562,11 +562,11 @@ proptest! {
             for key in [account(txn.plan.from), account(txn.plan.to)] {
                 // An acknowledged transfer must resolve to committed, at the acknowledged timestamp.
                 if let Some(lock) = db.locks.get(key.as_bytes()).cloned() {
-                    let error = lock.error(&key.clone().into());
-                    resolve_way(&mut db, &error, clock);
+                    let error = lock.locked_error(&key.clone().into());
+                    resolve_blocking_lock(&mut db, &error, clock);
                 }
-                let Ok(record) = find(&db, key.as_bytes(), txn.start_ts);
-                prop_assert!(matches!(record, Found::Committed(commit_ts) if commit_ts == txn.commit_ts));
+                let Ok(record) = find_txn_record(&db, key.as_bytes(), txn.start_ts);
+                prop_assert!(matches!(record, TxnRecord::Committed(commit_ts) if commit_ts == txn.commit_ts));
             }
         }
         for ts in 2..=clock {
@@ -577,7 +577,7 @@ proptest! {
 
 #[test]
 fn a_read_skips_the_records_of_transactions_that_only_locked() {
-    let mut db = Memory::default();
+    let mut db = MemoryStore::default();
     db.prewrite("k", "old", 1).unwrap();
     db.commit("k", 1, 2).unwrap();
     for start_ts in (10..1_000).step_by(10) {
@@ -589,7 +589,7 @@ fn a_read_skips_the_records_of_transactions_that_only_locked() {
     assert_eq!(db.seeks.get(), 2);
 
     // A put that commits at an older timestamp than those records must not be skipped.
-    db.claim("k", 505, 2_000).unwrap();
+    db.lock_pessimistic("k", 505, 2_000).unwrap();
     db.prewrite_all(&[("k", Op::Put, "new")], 505, true).unwrap();
     db.commit("k", 505, 506).unwrap();
     assert_eq!(db.get("k", 2_000), Ok(Some("new".to_owned())));

@@ -5,7 +5,7 @@ use access_test::Chainfire;
 use flaredb_client::wire::own::StoreChange;
 
 use super::*;
-use crate::cluster::{DatabaseRecord, SILENT, Stage, Store};
+use crate::cluster::{DatabaseRecord, HEARTBEAT_TIMEOUT, Stage, Store};
 
 mod records;
 mod stores;
@@ -13,16 +13,16 @@ mod stores;
 const KEYSPACE: KeyspaceId = BUILT_IN[0].1;
 
 /// Wins the election. The term is backdated far enough for every running store to have sent a heartbeat.
-async fn lead(chainfire: &Chainfire) -> Owner {
+async fn become_leader(chainfire: &Chainfire) -> StateOwner {
     let client = chainfire.client("operator/root");
     let lease = client.lease_grant(600).await.unwrap();
-    let leadership = client.election(LEADER).campaign(&lease, "test").await.unwrap();
+    let leadership = client.election(LEADER_KEY).campaign(&lease, "test").await.unwrap();
     let never = Duration::from_secs(3600);
     let term = Term {
         cluster: Mutex::default(),
         oracle: Mutex::new(Oracle::new(0)),
         waits: Mutex::default(),
-        began: Instant::now() - 2 * SILENT,
+        started_at: Instant::now() - 2 * HEARTBEAT_TIMEOUT,
         settings: Settings {
             replicas: 3,
             first_stores: 3,
@@ -30,22 +30,22 @@ async fn lead(chainfire: &Chainfire) -> Owner {
             merge_after: never,
         },
         lease: lease.keep_alive_in(&chainfire.tasks),
-        asked: AtomicBool::new(false),
-        demand: Notify::new(),
+        tso_requested: AtomicBool::new(false),
+        tso_demand: Notify::new(),
         deletions: Notify::new(),
         resignation: Notify::new(),
     };
-    Owner {
-        keep: Keep::new(client, &leadership),
+    StateOwner {
+        storage: Storage::new(client, &leadership),
         term: Arc::new(term),
         next_id: 1,
-        ids_until: 1,
+        id_limit: 1,
         gc_life_ms: 1000,
     }
 }
 
 /// Registers stores 1 to 4. Stores 1 to 3 have a replica of every region, and store 4 is empty.
-fn set_stores(owner: &Owner, running: &[u64], draining: &[u64]) {
+fn set_stores(owner: &StateOwner, running: &[u64], draining: &[u64]) {
     let mut cluster = owner.term.cluster();
     for id in 1..=4 {
         let record = StoreRecord {
@@ -56,114 +56,114 @@ fn set_stores(owner: &Owner, running: &[u64], draining: &[u64]) {
             ..StoreRecord::default()
         };
         // A heartbeat in the future keeps the store alive however slowly the test runs.
-        let heard = running
+        let last_heartbeat = running
             .contains(&id)
             .then(|| Instant::now() + Duration::from_secs(3600));
         cluster.stores.insert(
             id,
             Store {
                 record,
-                heard,
+                last_heartbeat,
                 ..Store::default()
             },
         );
     }
-    for region in layout(&[KEYSPACE], &[1, 2, 3], 100) {
+    for region in initial_layout(&[KEYSPACE], &[1, 2, 3], 100) {
         cluster.regions.load(region);
     }
 }
 
 /// Moves the start of the term into the future, so that it counts as too recent for all stores to have
 /// reported, however slowly the test runs.
-fn restart_term(owner: &mut Owner) {
-    Arc::get_mut(&mut owner.term).unwrap().began = Instant::now() + Duration::from_secs(3600);
+fn restart_term(owner: &mut StateOwner) {
+    Arc::get_mut(&mut owner.term).unwrap().started_at = Instant::now() + Duration::from_secs(3600);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_successor_finds_all_that_was_given_out_and_a_deposed_leader_gives_out_nothing() {
+async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
     let chainfire = Chainfire::start().await;
-    let mut owner = lead(&chainfire).await;
+    let mut owner = become_leader(&chainfire).await;
     let id = owner.alloc(10).await.unwrap().unwrap();
     let before_ms = now_ms();
-    renew_window(&owner.keep, &owner.term).await.unwrap();
+    renew_window(&owner.storage, &owner.term).await.unwrap();
     let grant = lock(&owner.term.oracle).grant(1, before_ms).unwrap();
-    let kept = owner.keep.load().await.unwrap();
-    assert!(kept.next_id > id);
-    assert!(kept.tso_until_ms >= grant.physical_ms);
+    let stored = owner.storage.load().await.unwrap();
+    assert!(stored.next_id > id);
+    assert!(stored.tso_until_ms >= grant.physical_ms);
 
     let client = chainfire.client("operator/root");
     client
-        .txn(chainfire_client::Txn::new().then([chainfire_client::Op::delete(LEADER)]))
+        .txn(chainfire_client::Txn::new().then([chainfire_client::Op::delete(LEADER_KEY)]))
         .await
         .unwrap();
-    let successor = lead(&chainfire).await;
-    assert!(matches!(owner.alloc(MAX_IDS).await, Err(KeepError::Deposed)));
+    let successor = become_leader(&chainfire).await;
+    assert!(matches!(owner.alloc(MAX_IDS).await, Err(TermError::Deposed)));
     *lock(&owner.term.oracle) = Oracle::new(0);
     assert!(matches!(
-        renew_window(&owner.keep, &owner.term).await,
-        Err(KeepError::Deposed)
+        renew_window(&owner.storage, &owner.term).await,
+        Err(TermError::Deposed)
     ));
     assert!(lock(&owner.term.oracle).grant(1, now_ms()).is_err());
 
     client.put("/flaredb/v1/format", "2").await.unwrap();
-    assert_eq!(successor.keep.load().await.unwrap().next_id, kept.next_id);
+    assert_eq!(successor.storage.load().await.unwrap().next_id, stored.next_id);
     client.put("/flaredb/v1/format", "99").await.unwrap();
-    assert!(matches!(successor.keep.load().await, Err(KeepError::Version(_))));
+    assert!(matches!(successor.storage.load().await, Err(TermError::Version(_))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_safe_point_stops_at_barriers_and_never_goes_back() {
+async fn safe_point_stops_at_barriers_and_never_decreases() {
     let chainfire = Chainfire::start().await;
-    let owner = lead(&chainfire).await;
-    let at = |second: u64| compose(second * 1000, 0);
-    let wish = |second| Wish {
-        of: Some(vec![KEYSPACE]),
-        ts: at(second),
-        now: at(100),
+    let owner = become_leader(&chainfire).await;
+    let ts_at = |second: u64| compose(second * 1000, 0);
+    let gc_request = |second| SafePointRequest {
+        keyspaces: Some(vec![KEYSPACE]),
+        ts: ts_at(second),
+        now: ts_at(100),
     };
-    let hold = async |second, ttl_s| {
-        let service = BarrierWish {
+    let set_barrier = async |second, ttl_s| {
+        let service = BarrierRequest {
             service: "backup".into(),
             ttl_s,
         };
-        owner.barrier(wish(second), service).await.unwrap().unwrap()
+        owner.update_barrier(gc_request(second), service).await.unwrap().unwrap()
     };
-    let stored = async || owner.keep.load().await.unwrap().cluster;
+    let stored = async || owner.storage.load().await.unwrap().cluster;
 
-    owner.gc(wish(101)).await.unwrap().unwrap_err();
-    assert_eq!(owner.gc(wish(10)).await.unwrap().unwrap(), at(10));
-    assert_eq!(owner.gc(wish(5)).await.unwrap().unwrap(), at(10));
-    assert_eq!(stored().await.safe_point(KEYSPACE), at(10));
+    owner.update_safe_point(gc_request(101)).await.unwrap().unwrap_err();
+    assert_eq!(owner.update_safe_point(gc_request(10)).await.unwrap().unwrap(), ts_at(10));
+    assert_eq!(owner.update_safe_point(gc_request(5)).await.unwrap().unwrap(), ts_at(10));
+    assert_eq!(stored().await.safe_point(KEYSPACE), ts_at(10));
     assert_eq!(
-        hold(9, 600).await,
-        at(10),
+        set_barrier(9, 600).await,
+        ts_at(10),
         "a barrier below the safe point must get the safe point back"
     );
 
-    assert_eq!(hold(20, 600).await, at(20));
+    assert_eq!(set_barrier(20, 600).await, ts_at(20));
     assert_eq!(stored().await.barriers.len(), 1);
-    assert_eq!(owner.gc(wish(30)).await.unwrap().unwrap(), at(20));
-    owner.gc(Wish { of: None, ..wish(30) }).await.unwrap().unwrap();
+    assert_eq!(owner.update_safe_point(gc_request(30)).await.unwrap().unwrap(), ts_at(20));
+    owner.update_safe_point(SafePointRequest { keyspaces: None, ..gc_request(30) }).await.unwrap().unwrap();
     owner
-        .settle(SettleRequest::default(), at(100))
+        .settle(SettleRequest::default(), ts_at(100))
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(stored().await.safe_point(KEYSPACE), at(20));
+    assert_eq!(stored().await.safe_point(KEYSPACE), ts_at(20));
 
-    hold(20, 0).await;
+    set_barrier(20, 0).await;
     owner
-        .settle(SettleRequest::default(), at(100))
+        .settle(SettleRequest::default(), ts_at(100))
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(stored().await.gc_safe_point, at(99));
+    assert_eq!(stored().await.gc_safe_point, ts_at(99));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_store_or_database_is_given_up_while_it_may_have_data() {
+async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
     let chainfire = Chainfire::start().await;
-    let mut owner = lead(&chainfire).await;
+    let mut owner = become_leader(&chainfire).await;
     for (change, store, running, draining, is_allowed) in [
         (StoreChange::Drain, 1, &[1, 2, 3, 4][..], &[][..], true),
         (StoreChange::Drain, 1, &[1, 2, 3], &[], false),
@@ -234,9 +234,9 @@ async fn no_store_or_database_is_given_up_while_it_may_have_data() {
             .await
             .unwrap();
         assert_eq!(owner.delete_orphan(id).await.unwrap().is_ok(), is_orphan);
-        owner.erased(id).await.unwrap().unwrap();
+        owner.mark_erased(id).await.unwrap().unwrap();
         assert_eq!(
-            owner.keep.load().await.unwrap().cluster.databases[&id].stage(),
+            owner.storage.load().await.unwrap().cluster.databases[&id].stage(),
             stage
         );
     }

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flaredb_core::merge::Merging;
+use flaredb_core::merge::PendingMerge;
 use flaredb_core::raw::RawValue;
 use flaredb_core::region::{Epoch, Region};
 use kv_engine::{Engine, MemoryDisk};
@@ -15,10 +15,10 @@ use prost::Message;
 use raft_host::{MachineError, StateMachine};
 
 use crate::groups::may_join;
-use crate::machine::{Machine, Shared};
-pub use crate::planted::Planted;
-use crate::record::{Act, Command, Empty, Outcome, Put, RawCas, RawWrite, Split};
-use crate::tables::{StorageError, Tables, borrow};
+use crate::machine::{RegionMachine, RegionRegistry};
+pub use crate::planted::PlantedBug;
+use crate::record::{Action, Command, Empty, Outcome, Put, RawCas, RawWrite, Split};
+use crate::tables::{StorageError, Tables, as_slices};
 
 /// ID of the region in single-region simulations. It covers all keys.
 const REGION: u64 = 1;
@@ -26,9 +26,9 @@ const VERSION: u64 = 1;
 
 /// Direct read access to a replica's raw data, bypassing the Raft host.
 #[derive(Clone, Debug)]
-pub struct View(Tables);
+pub struct RawDataView(Tables);
 
-impl View {
+impl RawDataView {
     /// Returns the value of a raw key.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, String> {
         let stored = self.0.engine.get(&self.0.raw, key).map_err(|e| e.to_string())?;
@@ -36,22 +36,22 @@ impl View {
         Ok(value.transpose()?.map(|value| value.value))
     }
 
-    /// Calls `see` with every raw key and its encoded value.
-    pub fn each(&self, mut see: impl FnMut(&[u8], &[u8])) -> Result<(), String> {
-        let picture = self.0.engine.snapshot().map_err(|e| e.to_string())?;
-        let all = picture.range(&self.0.raw, (Bound::Unbounded, Bound::Unbounded));
-        for pair in all.map_err(|e| e.to_string())? {
+    /// Calls `visit` with every raw key and its encoded value.
+    pub fn for_each_pair(&self, mut visit: impl FnMut(&[u8], &[u8])) -> Result<(), String> {
+        let snapshot = self.0.engine.snapshot().map_err(|e| e.to_string())?;
+        let pairs = snapshot.range(&self.0.raw, (Bound::Unbounded, Bound::Unbounded));
+        for pair in pairs.map_err(|e| e.to_string())? {
             let (key, value) = pair.map_err(|e| e.to_string())?;
-            see(&key, &value);
+            visit(&key, &value);
         }
         Ok(())
     }
 }
 
 /// Opens a replica of the single region, creating the region if the disk is empty.
-pub fn open(disk: &MemoryDisk, planted: Option<Planted>) -> Result<(Box<dyn StateMachine>, View), String> {
-    let tables = Tables::open(Engine::memory(disk)).map_err(text)?;
-    if !tables.is_bootstrapped().map_err(text)? {
+pub fn open(disk: &MemoryDisk, planted: Option<PlantedBug>) -> Result<(Box<dyn StateMachine>, RawDataView), String> {
+    let tables = Tables::open(Engine::memory(disk)).map_err(error_message)?;
+    if !tables.is_bootstrapped().map_err(error_message)? {
         let region = Region {
             id: REGION,
             epoch: Epoch {
@@ -60,109 +60,109 @@ pub fn open(disk: &MemoryDisk, planted: Option<Planted>) -> Result<(Box<dyn Stat
             },
             ..Region::default()
         };
-        tables.bootstrap(&[region]).map_err(text)?;
+        tables.bootstrap(&[region]).map_err(error_message)?;
     }
-    let shared = Arc::new(Shared::default());
-    let mut machine = Machine::open(REGION, tables.clone(), shared).map_err(text)?;
+    let registry = Arc::new(RegionRegistry::default());
+    let mut machine = RegionMachine::open(REGION, tables.clone(), registry).map_err(error_message)?;
     machine.plant(planted);
-    Ok((Box::new(machine), View(tables)))
+    Ok((Box::new(machine), RawDataView(tables)))
 }
 
-fn text(error: StorageError) -> String {
+fn error_message(error: StorageError) -> String {
     error.to_string()
 }
 
 /// A store without its background tasks: the state machines of many regions over one engine. Clones share the
 /// state.
 #[derive(Clone, Debug)]
-pub struct Stand {
+pub struct SimulatedStore {
     store: u64,
     tables: Tables,
-    shared: Arc<Shared>,
-    planted: Option<Planted>,
+    registry: Arc<RegionRegistry>,
+    planted: Option<PlantedBug>,
 }
 
-impl Stand {
-    /// Opens a store's state. A new store is bootstrapped with the regions in `first`.
+impl SimulatedStore {
+    /// Opens a store's state. A new store is bootstrapped with the regions in `initial_regions`.
     pub fn open(
         store: u64,
         disk: &MemoryDisk,
-        first: &[Region],
-        planted: Option<Planted>,
-    ) -> Result<Stand, String> {
-        let tables = Tables::open(Engine::memory(disk)).map_err(text)?;
-        if !tables.is_bootstrapped().map_err(text)? {
-            tables.bootstrap(first).map_err(text)?;
+        initial_regions: &[Region],
+        planted: Option<PlantedBug>,
+    ) -> Result<SimulatedStore, String> {
+        let tables = Tables::open(Engine::memory(disk)).map_err(error_message)?;
+        if !tables.is_bootstrapped().map_err(error_message)? {
+            tables.bootstrap(initial_regions).map_err(error_message)?;
         }
-        let shared = Arc::new(Shared::default());
+        let registry = Arc::new(RegionRegistry::default());
         tables
             .regions()
-            .map_err(text)?
+            .map_err(error_message)?
             .iter()
-            .for_each(|region| shared.set(region));
-        Ok(Stand {
+            .for_each(|region| registry.set(region));
+        Ok(SimulatedStore {
             store,
             tables,
-            shared,
+            registry,
             planted,
         })
     }
 
     /// Opens the state machine of a region, which need not exist on this store yet.
     pub fn machine(&self, region: u64) -> Result<Box<dyn StateMachine>, String> {
-        let mut machine = Machine::open(region, self.tables.clone(), self.shared.clone()).map_err(text)?;
+        let mut machine = RegionMachine::open(region, self.tables.clone(), self.registry.clone()).map_err(error_message)?;
         machine.plant(self.planted);
         Ok(Box::new(machine))
     }
 
     /// Returns the regions as request handlers see them.
     pub fn regions(&self) -> Vec<Region> {
-        self.shared.all()
+        self.registry.all()
     }
 
     pub fn region(&self, id: u64) -> Option<Region> {
-        self.shared.get(id)
+        self.registry.get(id)
     }
 
     /// Returns the regions that were merged away and whose Raft groups must be removed.
-    pub fn ended(&self) -> Vec<u64> {
-        self.shared.ended()
+    pub fn absorbed_regions(&self) -> Vec<u64> {
+        self.registry.absorbed_regions()
     }
 
     /// Returns the regions whose replicas were removed from this store. Their Raft logs must be removed too.
-    pub fn gone(&self) -> Result<Vec<u64>, String> {
-        self.tables.all_gone().map_err(text)
+    pub fn tombstoned_regions(&self) -> Result<Vec<u64>, String> {
+        self.tables.tombstoned_regions().map_err(error_message)
     }
 
     /// Returns whether this store may create a replica of the region.
     pub fn may_join(&self, region: &Region) -> Result<bool, String> {
-        may_join(&self.tables, &self.shared, self.store, region).map_err(text)
+        may_join(&self.tables, &self.registry, self.store, region).map_err(error_message)
     }
 
     /// Returns this store's response to another store's query for a region.
-    pub fn look(&self, region: u64) -> Result<Option<Region>, String> {
-        self.tables.look(region).map_err(text)
+    pub fn durable_region(&self, region: u64) -> Result<Option<Region>, String> {
+        self.tables.durable_region(region).map_err(error_message)
     }
 
     /// Reads a raw value as a request does after its read barrier. Returns `None` if the region is no longer
     /// at `version`.
     pub fn read(&self, region: u64, version: u64, key: &[u8]) -> Result<Option<Option<Bytes>>, String> {
-        let picture = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
-        let now = self.tables.region_in(&picture, region).map_err(text)?;
-        if now.is_none_or(|now| now.epoch.version != version) {
+        let snapshot = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
+        let current = self.tables.region_in(&snapshot, region).map_err(error_message)?;
+        if current.is_none_or(|current| current.epoch.version != version) {
             return Ok(None);
         }
-        Ok(Some(View(self.tables.clone()).get(key)?))
+        Ok(Some(RawDataView(self.tables.clone()).get(key)?))
     }
 
-    /// Calls `see` with every stored pair in the region's range, in all data tables.
-    pub fn each(&self, region: &Region, mut see: impl FnMut(&[u8], &[u8])) -> Result<(), String> {
-        let picture = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
-        for (table, encoded) in self.tables.data() {
-            let range = Tables::range_in(&region.start, &region.end, encoded);
-            for pair in picture.range(table, borrow(&range)).map_err(|e| e.to_string())? {
+    /// Calls `visit` with every stored pair in the region's range, in all data tables.
+    pub fn for_each_pair(&self, region: &Region, mut visit: impl FnMut(&[u8], &[u8])) -> Result<(), String> {
+        let snapshot = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
+        for (table, encoded) in self.tables.data_tables() {
+            let range = Tables::table_bounds(&region.start, &region.end, encoded);
+            for pair in snapshot.range(table, as_slices(&range)).map_err(|e| e.to_string())? {
                 let (key, value) = pair.map_err(|e| e.to_string())?;
-                see(&key, &value);
+                visit(&key, &value);
             }
         }
         Ok(())
@@ -171,7 +171,7 @@ impl Stand {
 
 /// A command that the simulator can propose to a region.
 #[derive(Clone, Debug)]
-pub enum Order {
+pub enum RegionCommand {
     /// Sets a key.
     Put(Bytes, Bytes),
     /// Compare-and-swap with a key, the expected value and the new value.
@@ -179,7 +179,7 @@ pub enum Order {
     /// Splits the region, given the first key and the ID of the upper half.
     Split(Bytes, u64),
     /// Freezes the region for a merge.
-    Freeze(Merging),
+    Freeze(PendingMerge),
     /// Merges a frozen neighbour into the region.
     Absorb(Region),
     /// Advances the region's epoch, which aborts pending merges into it.
@@ -188,33 +188,33 @@ pub enum Order {
     Thaw,
 }
 
-impl Order {
+impl RegionCommand {
     /// Encodes the command as a log entry for the given region version.
     pub fn encode(self, version: u64) -> Vec<u8> {
-        let stored = |value| RawValue { ends_at_s: 0, value }.encode();
-        let act = match self {
-            Order::Put(key, value) => Act::Raw(RawWrite {
+        let encode_value = |value| RawValue { expires_at_s: 0, value }.encode();
+        let action = match self {
+            RegionCommand::Put(key, value) => Action::Raw(RawWrite {
                 puts: vec![Put {
                     key,
-                    value: stored(value),
+                    value: encode_value(value),
                 }],
                 ..RawWrite::default()
             }),
-            Order::Swap(key, old, new) => Act::Cas(RawCas {
+            RegionCommand::Swap(key, old, new) => Action::Cas(RawCas {
                 key,
                 expected: Some(old),
-                value: Some(stored(new)),
+                value: Some(encode_value(new)),
             }),
-            Order::Split(at, id) => Act::Split(Split { at, id }),
-            Order::Freeze(merging) => Act::Freeze(merging),
-            Order::Absorb(source) => Act::Absorb(source),
-            Order::Fence => Act::Fence(Empty {}),
-            Order::Thaw => Act::Thaw(Empty {}),
+            RegionCommand::Split(split_key, id) => Action::Split(Split { split_key, new_region_id: id }),
+            RegionCommand::Freeze(merging) => Action::Freeze(merging),
+            RegionCommand::Absorb(source) => Action::Absorb(source),
+            RegionCommand::Fence => Action::Fence(Empty {}),
+            RegionCommand::Thaw => Action::Thaw(Empty {}),
         };
         let command = Command {
             version,
             now_s: 1,
-            act: Some(act),
+            action: Some(action),
         };
         command.encode_to_vec()
     }
@@ -222,7 +222,7 @@ impl Order {
 
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ApplyResult {
     /// The command was applied. For a compare-and-swap, the flag says whether it succeeded.
     Done(bool),
     /// The command had no effect, because the region has changed or rejected it.
@@ -230,31 +230,31 @@ pub enum Answer {
 }
 
 /// Decodes a state machine's response.
-pub fn answer(bytes: &Bytes) -> Result<Answer, MachineError> {
+pub fn decode_result(bytes: &Bytes) -> Result<ApplyResult, MachineError> {
     let outcome = Outcome::decode(bytes.clone())?;
     if outcome.stale || !outcome.refused.is_empty() {
-        return Ok(Answer::Refused);
+        return Ok(ApplyResult::Refused);
     }
-    Ok(Answer::Done(outcome.swapped))
+    Ok(ApplyResult::Done(outcome.swapped))
 }
 
 /// Returns the log entry that sets a key in the single region.
 pub fn put(key: &[u8], value: &[u8]) -> Vec<u8> {
-    let own = Bytes::copy_from_slice;
-    Order::Put(own(key), own(value)).encode(VERSION)
+    let to_bytes = Bytes::copy_from_slice;
+    RegionCommand::Put(to_bytes(key), to_bytes(value)).encode(VERSION)
 }
 
 /// Returns the log entry for a compare-and-swap in the single region.
 pub fn swap(key: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
-    let own = Bytes::copy_from_slice;
-    Order::Swap(own(key), own(old), own(new)).encode(VERSION)
+    let to_bytes = Bytes::copy_from_slice;
+    RegionCommand::Swap(to_bytes(key), to_bytes(old), to_bytes(new)).encode(VERSION)
 }
 
-/// Returns whether a command in the single region took effect, given the state machine's response. `swap`
+/// Returns whether a command in the single region took effect, given the state machine's response. `is_swap`
 /// says whether the command was a compare-and-swap.
-pub fn done(bytes: &Bytes, swap: bool) -> Result<bool, MachineError> {
-    match answer(bytes)? {
-        Answer::Done(swapped) => Ok(!swap || swapped),
-        Answer::Refused => Err("a command was refused in the only region".into()),
+pub fn took_effect(bytes: &Bytes, is_swap: bool) -> Result<bool, MachineError> {
+    match decode_result(bytes)? {
+        ApplyResult::Done(swapped) => Ok(!is_swap || swapped),
+        ApplyResult::Refused => Err("a command was refused in the only region".into()),
     }
 }

@@ -5,20 +5,20 @@ use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::txn::{self, CheckStatus, PessimisticLock, Prewrite};
 use prost::Message;
 
-use super::{Planted, Stand};
+use super::{PlantedBug, SimulatedStore};
 use crate::early_commit::EarlyCommit;
 use crate::mvcc::Mvcc;
-use crate::record::{Act, Command, Outcome};
+use crate::record::{Action, Command, Outcome};
 use crate::txn_apply::error_to_wire;
-use crate::txn_record::{Commit, Fate, Resolve, Rollback, TxnAct, TxnCommand, TxnOutcome};
+use crate::txn_record::{Commit, TxnDecision, Resolve, Rollback, TxnAction, TxnCommand, TxnOutcome};
 
 /// A kvproto request for one key. It is safe to repeat.
 #[derive(Clone, Debug)]
-pub enum Call {
+pub enum TxnCall {
     /// Reads at a timestamp, ignoring the locks of the listed transactions.
     Get(u64, Vec<u64>),
     /// Takes a pessimistic lock.
-    Claim(PessimisticLock),
+    PessimisticLock(PessimisticLock),
     /// Prewrites. The other fields are whether to commit in one phase, and the `max_commit_ts` of a one-phase
     /// or async commit.
     Prewrite(Prewrite, bool, u64),
@@ -34,9 +34,9 @@ pub enum Call {
     Resolve(u64, u64),
 }
 
-/// The response to any [`Call`].
+/// The response to any [`TxnCall`].
 #[derive(Clone, Debug, Default)]
-pub struct Said {
+pub struct TxnCallResponse {
     /// The first error.
     pub error: Option<kv::KeyError>,
     /// The value that was read or locked, or empty if there is none.
@@ -56,7 +56,7 @@ pub trait Leader {
     /// Proposes a log entry and returns the state machine's response.
     fn propose(&self, entry: Bytes) -> impl Future<Output = Option<Bytes>>;
     /// Waits for a read barrier and returns the store to read from.
-    fn confirm(&self) -> impl Future<Output = Option<Stand>>;
+    fn read_barrier(&self) -> impl Future<Output = Option<SimulatedStore>>;
     /// Fetches a timestamp from the placement driver.
     fn timestamp(&self) -> impl Future<Output = u64>;
 }
@@ -71,89 +71,89 @@ pub struct Request<L> {
     /// The region version at which the request was admitted.
     pub version: u64,
     /// The bug to inject, if any.
-    pub planted: Option<Planted>,
+    pub planted: Option<PlantedBug>,
 }
 
 impl<L: Leader> Request<L> {
     /// Serves a call. Returns `None` if there is no response or a region error.
-    pub async fn serve(&self, key: &Bytes, call: Call) -> Option<Said> {
+    pub async fn serve(&self, key: &Bytes, call: TxnCall) -> Option<TxnCallResponse> {
         let keys = vec![key.clone()];
-        let act = match call {
-            Call::Get(ts, passed) => return self.get(key, ts, &passed).await,
-            Call::Prewrite(prewrite, one_phase, max_commit_ts) => {
-                return self.prewrite(prewrite, one_phase, max_commit_ts).await.map(said);
+        let action = match call {
+            TxnCall::Get(ts, ignored_locks) => return self.get(key, ts, &ignored_locks).await,
+            TxnCall::Prewrite(prewrite, one_phase, max_commit_ts) => {
+                return self.prewrite(prewrite, one_phase, max_commit_ts).await.map(to_response);
             }
-            Call::Claim(claim) => TxnAct::Claim(claim),
-            Call::Commit(start_ts, commit_ts) => TxnAct::Commit(Commit {
+            TxnCall::PessimisticLock(lock) => TxnAction::Claim(lock),
+            TxnCall::Commit(start_ts, commit_ts) => TxnAction::Commit(Commit {
                 keys,
                 start_ts,
                 commit_ts,
             }),
-            Call::Rollback(start_ts) => TxnAct::Rollback(Rollback { keys, start_ts }),
-            Call::Check(check) => TxnAct::Check(check),
-            Call::Secondary(start_ts) => TxnAct::Secondaries(Rollback { keys, start_ts }),
-            Call::Resolve(start_ts, commit_ts) => {
-                let fates = vec![Fate { start_ts, commit_ts }];
-                TxnAct::Resolve(Resolve { keys, fates })
+            TxnCall::Rollback(start_ts) => TxnAction::Rollback(Rollback { keys, start_ts }),
+            TxnCall::Check(check) => TxnAction::Check(check),
+            TxnCall::Secondary(start_ts) => TxnAction::Secondaries(Rollback { keys, start_ts }),
+            TxnCall::Resolve(start_ts, commit_ts) => {
+                let decisions = vec![TxnDecision { start_ts, commit_ts }];
+                TxnAction::Resolve(Resolve { keys, decisions })
             }
         };
-        self.put_through(act).await.map(said)
+        self.propose_txn(action).await.map(to_response)
     }
 
-    async fn put_through(&self, act: TxnAct) -> Option<TxnOutcome> {
+    async fn propose_txn(&self, action: TxnAction) -> Option<TxnOutcome> {
         let command = Command {
             version: self.version,
             now_s: 1,
-            act: Some(Act::Txn(TxnCommand { act: Some(act) })),
+            action: Some(Action::Txn(TxnCommand { action: Some(action) })),
         };
-        let answer = self.leader.propose(command.encode_to_vec().into()).await?;
-        Outcome::decode(answer).ok()?.txn
+        let response = self.leader.propose(command.encode_to_vec().into()).await?;
+        Outcome::decode(response).ok()?.txn
     }
 
     async fn prewrite(&self, prewrite: Prewrite, one_phase: bool, max_commit_ts: u64) -> Option<TxnOutcome> {
-        let early = EarlyCommit::of(&prewrite, one_phase, max_commit_ts);
+        let early = EarlyCommit::for_prewrite(&prewrite, one_phase, max_commit_ts);
         let start_ts = prewrite.start_ts;
-        let outcome = self.put_through(TxnAct::Prewrite(prewrite)).await?;
+        let outcome = self.propose_txn(TxnAction::Prewrite(prewrite)).await?;
         let Some(early) = early.filter(|_| outcome.errors.is_empty()) else {
             return Some(outcome);
         };
         let now_ts = match self.planted {
-            Some(Planted::CommitInThePast) => start_ts + 1,
+            Some(PlantedBug::CommitInThePast) => start_ts + 1,
             _ => self.leader.timestamp().await,
         };
-        match early.act(now_ts) {
-            Some(TxnAct::Secondaries(_)) if self.planted == Some(Planted::LateSealFallsBack) => Some(outcome),
-            Some(act) => Some(early.outcome(now_ts, self.put_through(act).await?)),
+        match early.action(now_ts) {
+            Some(TxnAction::Secondaries(_)) if self.planted == Some(PlantedBug::LateSealFallsBack) => Some(outcome),
+            Some(action) => Some(early.outcome(now_ts, self.propose_txn(action).await?)),
             None => Some(outcome),
         }
     }
 
-    async fn get(&self, key: &Bytes, ts: u64, passed: &[u64]) -> Option<Said> {
-        let tables = self.leader.confirm().await?.tables;
-        let picture = tables.engine.snapshot().ok()?;
-        let region = tables.region_in(&picture, self.region).ok()?;
+    async fn get(&self, key: &Bytes, ts: u64, ignored_locks: &[u64]) -> Option<TxnCallResponse> {
+        let tables = self.leader.read_barrier().await?.tables;
+        let snapshot = tables.engine.snapshot().ok()?;
+        let region = tables.region_in(&snapshot, self.region).ok()?;
         region.filter(|region| region.epoch.version == self.version)?;
-        let mvcc = Mvcc::new(&tables, &picture);
-        let mut found = txn::get(&mvcc, key, ts, passed).ok()?;
-        if let (Err(txn::KeyError::Locked(_, lock)), Some(Planted::ReadPastLocks)) = (&found, self.planted) {
-            found = txn::get(&mvcc, key, ts, &[lock.start_ts]).ok()?;
+        let mvcc = Mvcc::new(&tables, &snapshot);
+        let mut result = txn::get(&mvcc, key, ts, ignored_locks).ok()?;
+        if let (Err(txn::KeyError::Locked(_, lock)), Some(PlantedBug::ReadPastLocks)) = (&result, self.planted) {
+            result = txn::get(&mvcc, key, ts, &[lock.start_ts]).ok()?;
         }
-        Some(Said {
-            error: found.as_ref().err().map(error_to_wire),
-            value: found.ok().flatten().unwrap_or_default(),
-            ..Said::default()
+        Some(TxnCallResponse {
+            error: result.as_ref().err().map(error_to_wire),
+            value: result.ok().flatten().unwrap_or_default(),
+            ..TxnCallResponse::default()
         })
     }
 }
 
-fn said(outcome: TxnOutcome) -> Said {
-    Said {
+fn to_response(outcome: TxnOutcome) -> TxnCallResponse {
+    TxnCallResponse {
         is_pushed: outcome.action() == kv::Action::MinCommitTsPushed,
         error: outcome.errors.into_iter().next(),
         value: outcome
             .values
             .into_iter()
-            .find_map(|found| found.value)
+            .find_map(|entry| entry.value)
             .unwrap_or_default(),
         lock: outcome.locks.into_iter().next(),
         commit_ts: outcome.commit_ts,

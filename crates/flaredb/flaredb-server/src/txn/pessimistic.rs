@@ -7,14 +7,14 @@ use flaredb_core::keys::Mode;
 use flaredb_core::region::Region;
 use flaredb_core::txn::{LockKind, PessimisticLock};
 
-use super::{admitted, decided_at_home, put_through};
+use super::{admit_keys, check_same_keyspace, propose_txn};
 use crate::mvcc::Mvcc;
 use crate::store::{Refusal, Store};
-use crate::txn_record::{TxnAct, TxnOutcome, Unclaim};
+use crate::txn_record::{TxnAction, TxnOutcome, PessimisticRollback};
 use crate::{lock_wait, waiters};
 
 /// Maximum total key size in one log entry when rolling back all of a transaction's locks.
-const ROLLBACK_BYTES: usize = 256 << 10;
+const MAX_ROLLBACK_BYTES: usize = 256 << 10;
 /// Maximum number of write conflicts that a forced lock overrides before it reports one.
 const MAX_CONFLICTS: usize = 8;
 
@@ -22,18 +22,18 @@ const MAX_CONFLICTS: usize = 8;
 ///
 /// The outcome's `number` is the lock's `for_update_ts`, which a forced lock raises to the commit timestamp
 /// of a conflicting write.
-pub(crate) async fn claim(
+pub(crate) async fn pessimistic_lock(
     store: &Store,
     access: &Access,
     request: &kv::PessimisticLockRequest,
 ) -> Result<TxnOutcome, Refusal> {
     let keys: Vec<Bytes> = request.mutations.iter().map(|m| m.key.clone()).collect();
-    let region = admitted(store, access, request.context.as_ref(), &keys)?;
-    decided_at_home(&region, [&request.primary_lock])?;
+    let region = admit_keys(store, access, request.context.as_ref(), &keys)?;
+    check_same_keyspace(&region, [&request.primary_lock])?;
     let absent = request.mutations.iter().zip(0u32..);
     let absent = absent.filter(|(m, _)| m.op() == kv::Op::Insert || m.assertion() == kv::Assertion::NotExist);
-    let claim = PessimisticLock {
-        absent: absent.map(|(_, place)| place).collect(),
+    let lock_command = PessimisticLock {
+        must_be_absent: absent.map(|(_, index)| index).collect(),
         keys,
         primary: request.primary_lock.clone(),
         start_ts: request.start_version,
@@ -44,11 +44,11 @@ pub(crate) async fn claim(
     };
     let deadline = lock_wait::deadline(request.wait_timeout);
     loop {
-        let mut outcome = put_through(store, &region, TxnAct::Claim(claim.clone())).await?;
+        let mut outcome = propose_txn(store, &region, TxnAction::Claim(lock_command.clone())).await?;
         if request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock {
-            outcome = force(store, &region, claim.clone(), outcome).await?;
+            outcome = force_lock(store, &region, lock_command.clone(), outcome).await?;
         }
-        waiters::judge(store, request, &mut outcome).await;
+        waiters::detect_deadlock(store, request, &mut outcome).await;
         if !lock_wait::wait(store, &outcome.errors, deadline).await? {
             return Ok(outcome);
         }
@@ -57,10 +57,10 @@ pub(crate) async fn claim(
 
 /// Implements fair locking: locks one key despite newer versions, by retrying with the conflict's commit
 /// timestamp as `for_update_ts`.
-async fn force(
+async fn force_lock(
     store: &Store,
     region: &Region,
-    mut claim: PessimisticLock,
+    mut lock_command: PessimisticLock,
     mut outcome: TxnOutcome,
 ) -> Result<TxnOutcome, Refusal> {
     for _ in 0..MAX_CONFLICTS {
@@ -68,8 +68,8 @@ async fn force(
         let Some(conflict) = conflict.filter(|conflict| conflict.reason() == Reason::PessimisticRetry) else {
             break;
         };
-        claim.for_update_ts = conflict.conflict_commit_ts;
-        let next = put_through(store, region, TxnAct::Claim(claim.clone())).await?;
+        lock_command.for_update_ts = conflict.conflict_commit_ts;
+        let next = propose_txn(store, region, TxnAction::Claim(lock_command.clone())).await?;
         // If the retry skipped a missing key or found an existing one, that result may not hold at the
         // client's timestamp. Report the conflict instead.
         let is_skipped = next.errors.is_empty() && next.number == 0;
@@ -83,7 +83,7 @@ async fn force(
 
 /// Releases pessimistic locks. A request without keys releases all of the transaction's pessimistic locks in
 /// the region.
-pub(crate) async fn unclaim(
+pub(crate) async fn pessimistic_rollback(
     store: &Store,
     access: &Access,
     request: kv::PessimisticRollbackRequest,
@@ -92,32 +92,32 @@ pub(crate) async fn unclaim(
     let start_ts = request.start_version;
     let for_update_ts = request.for_update_ts;
     let release = |keys| {
-        TxnAct::Unclaim(Unclaim {
+        TxnAction::Unclaim(PessimisticRollback {
             keys,
             start_ts,
             for_update_ts,
         })
     };
     if !request.keys.is_empty() {
-        let region = admitted(store, access, context, &request.keys)?;
-        return put_through(store, &region, release(request.keys)).await;
+        let region = admit_keys(store, access, context, &request.keys)?;
+        return propose_txn(store, &region, release(request.keys)).await;
     }
-    let reading = store.reading(context, access, Mode::Txn).await?;
-    let mut from = reading.region.start.to_vec();
+    let view = store.read_view(context, access, Mode::Txn).await?;
+    let mut from = view.region.start.to_vec();
     loop {
         let mut keys = Vec::new();
         let mut bytes = 0;
-        Mvcc::new(&store.tables, &reading.picture).locks(&from, &reading.region.end, |key, lock| {
+        Mvcc::new(&store.tables, &view.snapshot).locks(&from, &view.region.end, |key, lock| {
             if lock.start_ts == start_ts && lock.kind() == LockKind::Pessimistic {
                 bytes += key.len();
                 keys.push(key);
             }
-            bytes < ROLLBACK_BYTES
+            bytes < MAX_ROLLBACK_BYTES
         })?;
         let Some(last) = keys.last() else {
             return Ok(TxnOutcome::default());
         };
         from = [last, &[0][..]].concat();
-        put_through(store, &reading.region, release(keys)).await?;
+        propose_txn(store, &view.region, release(keys)).await?;
     }
 }

@@ -13,24 +13,24 @@ use flaredb_core::region::Region;
 use flaredb_core::txn::{self, KeyError, Mutation, Op, PessimisticLock, Prewrite, Reader, WriteKind};
 use tonic::Status;
 
-use super::{decided_at_home, put_through};
+use super::{check_same_keyspace, propose_txn};
 use crate::early_commit::EarlyCommit;
 use crate::mvcc::Mvcc;
 use crate::store::{Refusal, Store, check_write_size};
 use crate::tables::StorageError;
 use crate::txn_apply::error_to_wire;
-use crate::txn_record::{Rollback, TxnAct, TxnOutcome, Unclaim};
+use crate::txn_record::{Rollback, TxnAction, TxnOutcome, PessimisticRollback};
 
 /// Maximum number of prewrite attempts for one request, when other transactions keep writing its unchecked
 /// keys.
 const MAX_ATTEMPTS: usize = 4;
 
-fn action(request: &kv::PrewriteRequest, place: usize) -> Option<PessimisticAction> {
-    (*request.pessimistic_actions.get(place)?).try_into().ok()
+fn pessimistic_action(request: &kv::PrewriteRequest, index: usize) -> Option<PessimisticAction> {
+    (*request.pessimistic_actions.get(index)?).try_into().ok()
 }
 
-fn mutations(request: &kv::PrewriteRequest) -> Result<Vec<Mutation>, Status> {
-    let each = |(place, mutation): (usize, &kv::Mutation)| {
+fn convert_mutations(request: &kv::PrewriteRequest) -> Result<Vec<Mutation>, Status> {
+    let convert = |(index, mutation): (usize, &kv::Mutation)| {
         let op = match mutation.op() {
             kv::Op::Put => Op::Put,
             kv::Op::Del => Op::Delete,
@@ -38,18 +38,18 @@ fn mutations(request: &kv::PrewriteRequest) -> Result<Vec<Mutation>, Status> {
             kv::Op::Insert => Op::Insert,
             kv::Op::CheckNotExists => Op::CheckAbsent,
             other => {
-                let why = format!("a prewrite with the operation {other:?} is not supported");
-                return Err(Status::invalid_argument(why));
+                let message = format!("a prewrite with the operation {other:?} is not supported");
+                return Err(Status::invalid_argument(message));
             }
         };
         Ok(Mutation {
             op: op.into(),
             key: mutation.key.clone(),
             value: mutation.value.clone(),
-            claimed: action(request, place) == Some(PessimisticAction::DoPessimisticCheck),
+            has_pessimistic_lock: pessimistic_action(request, index) == Some(PessimisticAction::DoPessimisticCheck),
         })
     };
-    request.mutations.iter().enumerate().map(each).collect()
+    request.mutations.iter().enumerate().map(convert).collect()
 }
 
 pub(crate) async fn prewrite(
@@ -58,51 +58,51 @@ pub(crate) async fn prewrite(
     request: kv::PrewriteRequest,
 ) -> Result<TxnOutcome, Refusal> {
     let region = store.admit(request.context.as_ref(), access, Mode::Txn)?;
-    decided_at_home(
+    check_same_keyspace(
         &region,
         std::iter::once(&request.primary_lock).chain(&request.secondaries),
     )?;
-    let mutations = mutations(&request)?;
-    store.check(&region, mutations.iter().map(|m| &m.key))?;
+    let mutations = convert_mutations(&request)?;
+    store.check_keys(&region, mutations.iter().map(|m| &m.key))?;
     check_write_size(&region, mutations.iter().map(|m| m.value.len()).sum())?;
     if mutations.iter().any(|m| matches!(m.op(), Op::Put | Op::Insert)) {
-        store.rules.check_room(&region, access)?;
+        store.rules.check_size_quota(&region, access)?;
     }
     // Heartbeats and readers may have raised the values in the primary's pessimistic lock.
-    let held = match mutations
+    let primary_lock = match mutations
         .iter()
-        .find(|m| m.claimed && m.key == request.primary_lock)
+        .find(|m| m.has_pessimistic_lock && m.key == request.primary_lock)
     {
-        Some(primary) => store.applied(|mvcc| mvcc.lock(&primary.key))?,
+        Some(primary) => store.read_applied(|mvcc| mvcc.lock(&primary.key))?,
         None => None,
     };
-    let held = held
+    let primary_lock = primary_lock
         .filter(|lock| lock.start_ts == request.start_version)
         .unwrap_or_default();
     let prewrite = Prewrite {
         mutations,
         primary: request.primary_lock.clone(),
         start_ts: request.start_version,
-        ttl_ms: request.lock_ttl.max(held.ttl_ms),
+        ttl_ms: request.lock_ttl.max(primary_lock.ttl_ms),
         for_update_ts: request.for_update_ts,
-        min_commit_ts: request.min_commit_ts.max(held.min_commit_ts),
+        min_commit_ts: request.min_commit_ts.max(primary_lock.min_commit_ts),
         txn_size: request.txn_size,
         // One-phase commit takes precedence. It needs no sealed locks, and its fallback is two-phase commit.
         async_commit: request.use_async_commit && !request.try_one_pc,
         secondaries: request.secondaries.clone(),
     };
-    let early = EarlyCommit::of(&prewrite, request.try_one_pc, request.max_commit_ts);
+    let early = EarlyCommit::for_prewrite(&prewrite, request.try_one_pc, request.max_commit_ts);
     let mut outcome = write_locks(store, &region, &request, prewrite).await?;
     if outcome.errors.is_empty() {
-        outcome.errors.extend(verify(store, &region, &request).await?);
+        outcome.errors.extend(verify_conditions(store, &region, &request).await?);
     }
     let Some(early) = early.filter(|_| outcome.errors.is_empty()) else {
         return Ok(outcome);
     };
     let now_ts = store.pd.timestamp().await;
     let now_ts = now_ts.map_err(|e| Status::unavailable(format!("no timestamp to commit with: {e}")))?;
-    match early.act(now_ts) {
-        Some(act) => Ok(early.outcome(now_ts, put_through(store, &region, act).await?)),
+    match early.action(now_ts) {
+        Some(action) => Ok(early.outcome(now_ts, propose_txn(store, &region, action).await?)),
         None => Ok(outcome),
     }
 }
@@ -110,12 +110,12 @@ pub(crate) async fn prewrite(
 /// Returns the keys for which a newer version is not a conflict. A pessimistic transaction protects them with
 /// its locks on other keys.
 fn unchecked_keys(request: &kv::PrewriteRequest) -> BTreeSet<&Bytes> {
-    let skips = |place| match request.for_update_ts {
+    let skips_check = |index| match request.for_update_ts {
         0 => request.skip_constraint_check,
-        _ => action(request, place) == Some(PessimisticAction::SkipPessimisticCheck),
+        _ => pessimistic_action(request, index) == Some(PessimisticAction::SkipPessimisticCheck),
     };
-    let all = request.mutations.iter().enumerate();
-    let unchecked = all.filter(|(place, mutation)| skips(*place) && mutation.op() != kv::Op::CheckNotExists);
+    let mutations = request.mutations.iter().enumerate();
+    let unchecked = mutations.filter(|(index, mutation)| skips_check(*index) && mutation.op() != kv::Op::CheckNotExists);
     unchecked.map(|(_, mutation)| &mutation.key).collect()
 }
 
@@ -132,9 +132,9 @@ async fn write_locks(
 ) -> Result<TxnOutcome, Refusal> {
     let unchecked = unchecked_keys(request);
     if unchecked.is_empty() {
-        return put_through(store, region, TxnAct::Prewrite(prewrite)).await;
+        return propose_txn(store, region, TxnAction::Prewrite(prewrite)).await;
     }
-    let passable = |error: &kv::KeyError| {
+    let ignorable_conflict_key = |error: &kv::KeyError| {
         let conflict = error.conflict.as_ref()?;
         (conflict.reason() == Reason::Optimistic && unchecked.contains(&conflict.key))
             .then(|| conflict.key.clone())
@@ -154,19 +154,19 @@ async fn write_locks(
     let mut locked = Vec::new();
     let mut attempts = 0;
     let failure = loop {
-        let mut outcome = put_through(store, region, TxnAct::Prewrite(prewrite.clone())).await?;
+        let mut outcome = propose_txn(store, region, TxnAction::Prewrite(prewrite.clone())).await?;
         attempts += 1;
-        let keys: Vec<Bytes> = outcome.errors.iter().filter_map(passable).collect();
+        let keys: Vec<Bytes> = outcome.errors.iter().filter_map(ignorable_conflict_key).collect();
         if outcome.errors.is_empty() {
             return Ok(outcome);
         } else if keys.len() < outcome.errors.len() {
-            outcome.errors.retain(|error| passable(error).is_none());
+            outcome.errors.retain(|error| ignorable_conflict_key(error).is_none());
             break outcome;
         } else if attempts == MAX_ATTEMPTS {
             break outcome;
         }
         locked.extend_from_slice(&keys);
-        let claim = PessimisticLock {
+        let lock_command = PessimisticLock {
             keys,
             primary: prewrite.primary.clone(),
             start_ts,
@@ -175,13 +175,13 @@ async fn write_locks(
             ..PessimisticLock::default()
         };
         // If locking fails, the next prewrite reports the reason.
-        put_through(store, region, TxnAct::Claim(claim)).await?;
+        propose_txn(store, region, TxnAction::Claim(lock_command)).await?;
     };
     if !locked.is_empty() {
-        put_through(
+        propose_txn(
             store,
             region,
-            TxnAct::Unclaim(Unclaim {
+            TxnAction::Unclaim(PessimisticRollback {
                 keys: locked,
                 start_ts,
                 for_update_ts,
@@ -194,13 +194,13 @@ async fn write_locks(
 
 /// Returns the first assertion or `for_update_ts` constraint that does not hold. The keys are locked, so
 /// every attempt gets the same result.
-fn violation(mvcc: &Mvcc<'_>, request: &kv::PrewriteRequest) -> Result<Option<kv::KeyError>, StorageError> {
+fn find_violation(mvcc: &Mvcc<'_>, request: &kv::PrewriteRequest) -> Result<Option<kv::KeyError>, StorageError> {
     let start_ts = request.start_version;
-    let asserts = request.assertion_level() != kv::AssertionLevel::Off;
+    let checks_assertions = request.assertion_level() != kv::AssertionLevel::Off;
     let asserted = request
         .mutations
         .iter()
-        .filter(|m| asserts && m.assertion() != kv::Assertion::None && m.op() != kv::Op::CheckNotExists);
+        .filter(|m| checks_assertions && m.assertion() != kv::Assertion::None && m.op() != kv::Op::CheckNotExists);
     let constrained = request.for_update_ts_constraints.iter().filter_map(|constraint| {
         Some((
             request.mutations.get(constraint.index as usize)?,
@@ -219,13 +219,13 @@ fn violation(mvcc: &Mvcc<'_>, request: &kv::PrewriteRequest) -> Result<Option<kv
             }
             continue;
         }
-        let last = txn::last_change(mvcc, &key, u64::MAX)?;
-        let exists = last
+        let last_change = txn::last_change(mvcc, &key, u64::MAX)?;
+        let exists = last_change
             .as_ref()
             .is_some_and(|(_, write)| write.kind() == WriteKind::Put);
         if exists != (mutation.assertion() == kv::Assertion::Exist) {
             let (existing_commit_ts, existing_start_ts) =
-                last.map_or((0, 0), |(at, write)| (at, write.start_ts));
+                last_change.map_or((0, 0), |(commit_ts, write)| (commit_ts, write.start_ts));
             let failed = kv::AssertionFailed {
                 start_ts,
                 key,
@@ -243,7 +243,7 @@ fn violation(mvcc: &Mvcc<'_>, request: &kv::PrewriteRequest) -> Result<Option<kv
 }
 
 /// Checks the request's conditions in the region's current state, and rolls its keys back if one does not hold.
-async fn verify(
+async fn verify_conditions(
     store: &Store,
     region: &Region,
     request: &kv::PrewriteRequest,
@@ -251,21 +251,21 @@ async fn verify(
     if request.assertion_level() == kv::AssertionLevel::Off && request.for_update_ts_constraints.is_empty() {
         return Ok(None);
     }
-    let found = violation(
-        &Mvcc::new(&store.tables, &store.snapshot_of(region)?.picture),
+    let error = find_violation(
+        &Mvcc::new(&store.tables, &store.snapshot_of(region)?.snapshot),
         request,
     )?;
-    if found.is_some() {
+    if error.is_some() {
         let keys = request.mutations.iter().map(|m| m.key.clone()).collect();
-        put_through(
+        propose_txn(
             store,
             region,
-            TxnAct::Rollback(Rollback {
+            TxnAction::Rollback(Rollback {
                 keys,
                 start_ts: request.start_version,
             }),
         )
         .await?;
     }
-    Ok(found)
+    Ok(error)
 }

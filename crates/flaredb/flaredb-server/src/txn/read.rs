@@ -8,7 +8,7 @@ use flaredb_core::txn::{self, Isolation, ReadOptions};
 
 use crate::mvcc::Mvcc;
 use crate::response_size::{self, ResponseSize};
-use crate::store::{Reading, Refusal, Store};
+use crate::store::{ReadView, Refusal, Store};
 use crate::txn_apply::{error_to_wire, lock_to_wire, too_old};
 
 /// Maximum number of locks that one scan returns. Clients request the rest separately.
@@ -16,17 +16,17 @@ const MAX_LOCKS: u32 = 65_536;
 
 /// The result of reading one key: its value and commit timestamp. The timestamp is 0 unless the client
 /// requested it.
-type Found = Result<Option<(Bytes, u64)>, kv::KeyError>;
+type KeyReadResult = Result<Option<(Bytes, u64)>, kv::KeyError>;
 
 /// Reads keys at one timestamp, with the options of one request.
-struct At<'a> {
+struct TimestampReader<'a> {
     options: ReadOptions<'a>,
     need_commit_ts: bool,
-    reading: &'a Reading,
+    view: &'a ReadView,
 }
 
-impl<'a> At<'a> {
-    fn new(reading: &'a Reading, context: Option<&'a kv::Context>, ts: u64, need_commit_ts: bool) -> Self {
+impl<'a> TimestampReader<'a> {
+    fn new(view: &'a ReadView, context: Option<&'a kv::Context>, ts: u64, need_commit_ts: bool) -> Self {
         let mut options = ReadOptions {
             ts,
             ..ReadOptions::default()
@@ -44,24 +44,24 @@ impl<'a> At<'a> {
                 options.committed = &context.committed_locks;
             }
         }
-        At {
+        TimestampReader {
             options,
             need_commit_ts,
-            reading,
+            view,
         }
     }
 
     /// Returns an error if the versions at this timestamp have been garbage-collected.
-    fn too_old(&self) -> Option<kv::KeyError> {
-        let region = &self.reading.region;
+    fn too_old_error(&self) -> Option<kv::KeyError> {
+        let region = &self.view.region;
         (self.options.ts < region.collected).then(|| error_to_wire(&too_old(region, self.options.ts)))
     }
 
-    fn get(&self, store: &Store, key: &Bytes) -> Result<Found, Refusal> {
-        if let Some(error) = self.too_old() {
+    fn get(&self, store: &Store, key: &Bytes) -> Result<KeyReadResult, Refusal> {
+        if let Some(error) = self.too_old_error() {
             return Ok(Err(error));
         }
-        let mvcc = Mvcc::new(&store.tables, &self.reading.picture);
+        let mvcc = Mvcc::new(&store.tables, &self.view.snapshot);
         let result = txn::read(&mvcc, key, &self.options)?;
         let mask_commit_ts = |(value, commit_ts)| (value, if self.need_commit_ts { commit_ts } else { 0 });
         Ok(result
@@ -70,15 +70,15 @@ impl<'a> At<'a> {
     }
 }
 
-pub(crate) async fn get(store: &Store, access: &Access, request: &kv::GetRequest) -> Result<Found, Refusal> {
+pub(crate) async fn get(store: &Store, access: &Access, request: &kv::GetRequest) -> Result<KeyReadResult, Refusal> {
     let context = request.context.as_ref();
-    let reading = store.reading(context, access, Mode::Txn).await?;
-    store.check(&reading.region, [&request.key])?;
-    let at = At::new(&reading, context, request.version, request.need_commit_ts);
-    at.get(store, &request.key)
+    let view = store.read_view(context, access, Mode::Txn).await?;
+    store.check_keys(&view.region, [&request.key])?;
+    let reader = TimestampReader::new(&view, context, request.version, request.need_commit_ts);
+    reader.get(store, &request.key)
 }
 
-fn failed(error: kv::KeyError) -> kv::KvPair {
+fn error_pair(error: kv::KeyError) -> kv::KvPair {
     kv::KvPair {
         key: error
             .locked
@@ -96,17 +96,17 @@ pub(crate) async fn batch_get(
     request: &kv::BatchGetRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
     let context = request.context.as_ref();
-    let reading = store.reading(context, access, Mode::Txn).await?;
-    store.check(&reading.region, &request.keys)?;
-    let at = At::new(&reading, context, request.version, request.need_commit_ts);
+    let view = store.read_view(context, access, Mode::Txn).await?;
+    store.check_keys(&view.region, &request.keys)?;
+    let reader = TimestampReader::new(&view, context, request.version, request.need_commit_ts);
     let mut pairs = Vec::new();
     let mut size = ResponseSize::default();
     for key in &request.keys {
-        match at.get(store, key)? {
+        match reader.get(store, key)? {
             Ok(None) => {}
             Ok(Some((value, commit_ts))) => {
                 if let Err(refusal) = size.add(key, &value) {
-                    return Err(response_size::split_if_exceeded(store, &reading.region, refusal).await);
+                    return Err(response_size::split_if_exceeded(store, &view.region, refusal).await);
                 }
                 pairs.push(kv::KvPair {
                     key: key.clone(),
@@ -115,7 +115,7 @@ pub(crate) async fn batch_get(
                     ..Default::default()
                 });
             }
-            Err(error) => pairs.push(failed(error)),
+            Err(error) => pairs.push(error_pair(error)),
         }
     }
     Ok(pairs)
@@ -127,34 +127,34 @@ pub(crate) async fn scan(
     access: &Access,
     request: kv::ScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    let reading = store.reading(request.context.as_ref(), access, Mode::Txn).await?;
-    response_size::scan(store, reading, move |store, reading| {
-        scan_all(store, reading, &request)
+    let view = store.read_view(request.context.as_ref(), access, Mode::Txn).await?;
+    response_size::scan(store, view, move |store, view| {
+        scan_range(store, view, &request)
     })
     .await
 }
 
-fn scan_all(store: &Store, reading: &Reading, request: &kv::ScanRequest) -> Result<Vec<kv::KvPair>, Refusal> {
+fn scan_range(store: &Store, view: &ReadView, request: &kv::ScanRequest) -> Result<Vec<kv::KvPair>, Refusal> {
     let (low, high) = if request.reverse {
         (&request.end_key, &request.start_key)
     } else {
         (&request.start_key, &request.end_key)
     };
-    let (low, high) = reading.region.clip(low, high);
+    let (low, high) = view.region.clip(low, high);
     if !high.is_empty() && low >= high {
         return Ok(Vec::new());
     }
-    let at = At::new(reading, request.context.as_ref(), request.version, false);
-    if let Some(error) = at.too_old() {
-        return Ok(vec![failed(error)]);
+    let reader = TimestampReader::new(view, request.context.as_ref(), request.version, false);
+    if let Some(error) = reader.too_old_error() {
+        return Ok(vec![error_pair(error)]);
     }
-    let mut found = Mvcc::new(&store.tables, &reading.picture).keys(&low, &high, request.reverse)?;
+    let mut keys = Mvcc::new(&store.tables, &view.snapshot).keys(&low, &high, request.reverse)?;
     let mut pairs = Vec::new();
     let mut size = ResponseSize::default();
     let mut to_skip = 0;
     while pairs.len() < request.limit as usize {
-        let Some(key) = found.next()? else { break };
-        match at.get(store, &key)? {
+        let Some(key) = keys.next()? else { break };
+        match reader.get(store, &key)? {
             Ok(None) => {}
             Ok(Some(_)) if to_skip > 0 => to_skip -= 1,
             Ok(Some((value, _))) => {
@@ -167,7 +167,7 @@ fn scan_all(store: &Store, reading: &Reading, request: &kv::ScanRequest) -> Resu
                     ..Default::default()
                 });
             }
-            Err(error) => pairs.push(failed(error)),
+            Err(error) => pairs.push(error_pair(error)),
         }
     }
     Ok(pairs)
@@ -178,8 +178,8 @@ pub(crate) async fn scan_lock(
     access: &Access,
     request: kv::ScanLockRequest,
 ) -> Result<Vec<kv::LockInfo>, Refusal> {
-    let reading = store.reading(request.context.as_ref(), access, Mode::Txn).await?;
-    let (low, high) = reading.region.clip(&request.start_key, &request.end_key);
+    let view = store.read_view(request.context.as_ref(), access, Mode::Txn).await?;
+    let (low, high) = view.region.clip(&request.start_key, &request.end_key);
     if !high.is_empty() && low >= high {
         return Ok(Vec::new());
     }
@@ -188,7 +188,7 @@ pub(crate) async fn scan_lock(
         limit => limit.min(MAX_LOCKS),
     };
     let mut locks = Vec::new();
-    Mvcc::new(&store.tables, &reading.picture).locks(&low, &high, |key, lock| {
+    Mvcc::new(&store.tables, &view.snapshot).locks(&low, &high, |key, lock| {
         if lock.start_ts <= request.max_version {
             locks.push(lock_to_wire(&key, &lock.view()));
         }

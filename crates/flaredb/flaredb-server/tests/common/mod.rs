@@ -29,7 +29,7 @@ use test_cluster::{Member, Pki, child};
 use test_env::wait;
 
 /// Timeout for conditions that must eventually hold. Only a failing test waits this long.
-pub const PATIENCE: Duration = Duration::from_secs(240);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
 #[test]
 #[ignore = "entry point of a child process"]
@@ -49,21 +49,21 @@ fn child() {
     });
 }
 
-pub async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
-    wait::until_async(what, PATIENCE, holds).await;
+pub async fn until(description: &str, condition: impl AsyncFnMut() -> bool) {
+    wait::until_async(description, WAIT_TIMEOUT, condition).await;
 }
 
 /// Retries `call` while it fails with a transient error, such as one caused by a leader election. Other
 /// errors are returned at once.
-pub async fn answered<T, F>(mut ask: impl FnMut() -> F) -> Result<T, Error>
+pub async fn retry_transient<T, F>(mut call: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
     let mut last = None;
     // On timeout, the caller gets the last error.
-    let _ = wait::try_until_async("a definite response", PATIENCE, async || {
-        let answer = last.insert(ask().await);
-        !matches!(answer, Err(Error::Unavailable(_) | Error::Unknown(_)))
+    let _ = wait::try_until_async("a definite response", WAIT_TIMEOUT, async || {
+        let result = last.insert(call().await);
+        !matches!(result, Err(Error::Unavailable(_) | Error::Unknown(_)))
     })
     .await;
     last.unwrap()
@@ -71,12 +71,12 @@ where
 
 /// The keys and values of a range.
 pub async fn pairs(keys: &Kv, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
-    let mut content = answered(|| keys.scan(start, end)).await.unwrap();
-    let mut found = Vec::new();
+    let mut content = retry_transient(|| keys.scan(start, end)).await.unwrap();
+    let mut entries = Vec::new();
     while let Some(item) = content.next().await.unwrap() {
-        found.push((item.key, item.value));
+        entries.push((item.key, item.value));
     }
-    found
+    entries
 }
 
 /// Cluster settings that vary between tests.
@@ -131,11 +131,11 @@ pub struct Cluster {
     pub v1_raw_address: String,
     pub store_addresses: Vec<String>,
     pki: Pki,
-    pub folder: TempDir,
+    pub dir: TempDir,
 }
 
 fn port() -> u16 {
-    test_env::keep_port().unwrap()
+    test_env::reserve_port().unwrap()
 }
 
 impl Cluster {
@@ -147,19 +147,19 @@ impl Cluster {
 
     /// Like [`Cluster::start`], but does not start the stores.
     pub fn prepare(options: &Options) -> Cluster {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let pki = Pki::new("hearth.internal");
-        let chainfire = Member::start_alone(&pki);
+        let chainfire = Member::start_single(&pki);
         let chainfire_address = chainfire.client.clone();
         let pd_address = format!("127.0.0.1:{}", port());
         let v1_txn_port = port();
         let v1_raw_port = port();
-        let frame = |name: &str, identity: &str| {
-            let data_dir = folder.path().join(name);
+        let config_header = |name: &str, identity: &str| {
+            let data_dir = dir.path().join(name);
             std::fs::create_dir(&data_dir).unwrap();
             pki.config_header(name, identity, &data_dir)
         };
-        let server = |name: &str, role: &'static str, text: String| server(folder.path(), name, role, &text);
+        let server = |name: &str, role: &'static str, text: String| server(dir.path(), name, role, &text);
         let grants = "[[{table}.access]]\nidentity = \"tenant/a\"\nkeyspaces = [0]\n";
         let pd = server(
             "pd",
@@ -169,7 +169,7 @@ impl Cluster {
                  listen = \"{pd_address}\"\nplaintext_loopback = true\nreplicas = {}\ndead_after_s = 10\n\
                  v1_txn_port = {v1_txn_port}\nv1_raw_port = {v1_raw_port}\n\
                  gc_life_time_s = {}\nmerge_after_s = {}\n{}",
-                frame("pd", "service/flaredb-pd"),
+                config_header("pd", "service/flaredb-pd"),
                 if options.stores == 1 { 1 } else { 3 },
                 options.gc_life_time_s,
                 options.merge_after_s,
@@ -188,7 +188,7 @@ impl Cluster {
                     "{}[flaredb]\nstore = \"{name}\"\nlisten = \"{address}\"\npd = [\"{pd_address}\"]\n\
                      plaintext_loopback = true\nsplit_check_ms = 500\nregion_max_keys = {}\n\
                      keep_log_entries = {}\nsweep_ms = {}\nsleep_after_ms = {}\nzone = {:?}\n{}",
-                    frame(&name, "service/flaredb"),
+                    config_header(&name, "service/flaredb"),
                     options.region_max_keys,
                     options.keep_log_entries,
                     options.sweep_ms,
@@ -209,7 +209,7 @@ impl Cluster {
             v1_raw_address: format!("127.0.0.1:{v1_raw_port}"),
             store_addresses,
             pki,
-            folder,
+            dir,
         };
         cluster.pd.start();
         cluster
@@ -220,14 +220,14 @@ impl Cluster {
     pub fn second_pd(&self) -> (Server, String) {
         let mut config: flaredb_pd::Config =
             toml::from_str(&std::fs::read_to_string(&self.pd.config).unwrap()).unwrap();
-        let own = &mut config.flaredb_pd;
+        let pd_config = &mut config.flaredb_pd;
         let v1_txn_port = port();
-        own.name = "pd-2".to_owned();
-        own.listen.set_port(port());
-        own.v1_txn_port = Some(v1_txn_port);
-        own.v1_raw_port = Some(port());
+        pd_config.name = "pd-2".to_owned();
+        pd_config.listen.set_port(port());
+        pd_config.v1_txn_port = Some(v1_txn_port);
+        pd_config.v1_raw_port = Some(port());
         let mut second = server(
-            self.folder.path(),
+            self.dir.path(),
             "pd-2",
             "flaredb-pd",
             &toml::to_string(&config).unwrap(),
@@ -242,7 +242,7 @@ impl Cluster {
         self.stores.iter_mut().for_each(Server::assert_alive);
     }
 
-    pub fn files(&self, path: &str) -> TlsConfig {
+    pub fn tls_files(&self, path: &str) -> TlsConfig {
         self.pki.issue(path)
     }
 
@@ -261,7 +261,7 @@ impl Cluster {
     /// Opens a raw client with a certificate for `identity`, waiting until the database is up.
     pub async fn raw(&mut self, identity: &str, keyspace: &str) -> Raw {
         let identity = self.identity(identity);
-        wait::until_async("the database is up", PATIENCE, async || {
+        wait::until_async("the database is up", WAIT_TIMEOUT, async || {
             self.assert_alive();
             let pd = std::slice::from_ref(&self.pd_address);
             let raw = Raw::open(pd, Some(identity.clone()), keyspace).await?;
@@ -271,15 +271,15 @@ impl Cluster {
     }
 }
 
-fn server(folder: &Path, name: &str, role: &'static str, text: &str) -> Server {
-    let config = folder.join(format!("{name}.toml"));
+fn server(dir: &Path, name: &str, role: &'static str, text: &str) -> Server {
+    let config = dir.join(format!("{name}.toml"));
     std::fs::write(&config, text).unwrap();
     Server::new(name, role, &config)
 }
 
 /// Checks that the stores deny every raw call from a client that bypasses the placement driver and addresses
 /// a region of another keyspace directly.
-pub async fn forged(cluster: &Cluster) {
+pub async fn assert_forged_requests_denied(cluster: &Cluster) {
     use flaredb_client::wire::kvrpcpb as kv;
     use flaredb_client::wire::{metapb, tikvpb::tikv_client::TikvClient};
     use flaredb_core::keys::{IAM, Mode, bounds};

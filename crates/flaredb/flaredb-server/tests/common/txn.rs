@@ -15,7 +15,7 @@ use test_env::wait;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{Cluster, PATIENCE, answered};
+use super::{Cluster, WAIT_TIMEOUT, retry_transient};
 
 /// A client of the keyspace DEFAULT.
 pub struct Txn {
@@ -24,25 +24,25 @@ pub struct Txn {
     connections: Mutex<BTreeMap<String, Channel>>,
 }
 
-pub fn key(user: &str) -> Bytes {
-    [prefix(Mode::Txn, DEFAULT).as_slice(), user.as_bytes()]
+pub fn key(user_key: &str) -> Bytes {
+    [prefix(Mode::Txn, DEFAULT).as_slice(), user_key.as_bytes()]
         .concat()
         .into()
 }
 
-pub fn put(user: &str, value: &str) -> kv::Mutation {
+pub fn put(user_key: &str, value: &str) -> kv::Mutation {
     kv::Mutation {
         op: kv::Op::Put.into(),
-        key: key(user),
+        key: key(user_key),
         value: Bytes::copy_from_slice(value.as_bytes()),
         ..Default::default()
     }
 }
 
-pub fn delete(user: &str) -> kv::Mutation {
+pub fn delete(user_key: &str) -> kv::Mutation {
     kv::Mutation {
         op: kv::Op::Del.into(),
-        key: key(user),
+        key: key(user_key),
         ..Default::default()
     }
 }
@@ -58,12 +58,12 @@ impl Txn {
 
     /// Returns a fresh timestamp from the placement driver.
     pub async fn now(&self) -> u64 {
-        answered(|| self.pd.timestamp()).await.unwrap()
+        retry_transient(|| self.pd.timestamp()).await.unwrap()
     }
 
     /// Returns a stub for the leader of the key's region, as the placement driver knows it, and the request
     /// context.
-    pub async fn way_to(&self, key: &Bytes) -> flaredb_client::Result<(TikvClient<Channel>, kv::Context)> {
+    pub async fn locate(&self, key: &Bytes) -> flaredb_client::Result<(TikvClient<Channel>, kv::Context)> {
         let route = self.pd.region(key).await?;
         let store = route.leader.unwrap_or(route.region.replicas[0].store);
         let address = self.pd.store_address(store).await?;
@@ -89,13 +89,13 @@ impl Txn {
     }
 
     /// Sends a request to the leader of the key's region, retrying until the response has no region error.
-    pub async fn call<T, F>(&self, key: &Bytes, ask: impl Fn(TikvClient<Channel>, kv::Context) -> F) -> T
+    pub async fn call<T, F>(&self, key: &Bytes, send: impl Fn(TikvClient<Channel>, kv::Context) -> F) -> T
     where
         F: Future<Output = Result<(Option<errorpb::Error>, T), Status>>,
     {
-        wait::until_async("a store responds", PATIENCE, async || {
-            let (stub, context) = self.way_to(key).await.map_err(|error| error.to_string())?;
-            match ask(stub, context).await {
+        wait::until_async("a store responds", WAIT_TIMEOUT, async || {
+            let (stub, context) = self.locate(key).await.map_err(|error| error.to_string())?;
+            match send(stub, context).await {
                 Ok((None, reply)) => Ok(reply),
                 Ok((Some(error), _)) => Err(error.message),
                 Err(status) => Err(status.to_string()),
@@ -112,7 +112,7 @@ impl Txn {
         start_ts: u64,
         ttl_ms: u64,
     ) -> Vec<kv::KeyError> {
-        let ask = |mut stub: TikvClient<Channel>, context| async move {
+        let send = |mut stub: TikvClient<Channel>, context| async move {
             let request = kv::PrewriteRequest {
                 context: Some(context),
                 mutations: vec![mutation.clone()],
@@ -124,13 +124,13 @@ impl Txn {
             let reply = stub.kv_prewrite(request).await?.into_inner();
             Ok((reply.region_error, reply.errors))
         };
-        self.call(&mutation.key, ask).await
+        self.call(&mutation.key, send).await
     }
 
     /// Commits mutations of one region with one-phase commit. Returns the commit timestamp.
-    pub async fn at_once(&self, mutations: &[kv::Mutation], start_ts: u64) -> Result<u64, Vec<kv::KeyError>> {
+    pub async fn commit_one_phase(&self, mutations: &[kv::Mutation], start_ts: u64) -> Result<u64, Vec<kv::KeyError>> {
         let primary = mutations[0].key.clone();
-        let ask = |mut stub: TikvClient<Channel>, context| {
+        let send = |mut stub: TikvClient<Channel>, context| {
             let primary_lock = primary.clone();
             async move {
                 let request = kv::PrewriteRequest {
@@ -144,21 +144,21 @@ impl Txn {
                     ..Default::default()
                 };
                 let reply = stub.kv_prewrite(request).await?.into_inner();
-                let done = if reply.errors.is_empty() {
+                let result = if reply.errors.is_empty() {
                     Ok(reply.one_pc_commit_ts)
                 } else {
                     Err(reply.errors)
                 };
-                Ok((reply.region_error, done))
+                Ok((reply.region_error, result))
             }
         };
-        self.call(&primary, ask).await
+        self.call(&primary, send).await
     }
 
     /// Acquires a pessimistic lock, letting the store wait up to `wait_ms` for it. Returns the key errors.
-    pub async fn claim(&self, user: &str, primary: &str, start_ts: u64, wait_ms: i64) -> Vec<kv::KeyError> {
-        let key = key(user);
-        let ask = |mut stub: TikvClient<Channel>, context| {
+    pub async fn pessimistic_lock(&self, user_key: &str, primary: &str, start_ts: u64, wait_ms: i64) -> Vec<kv::KeyError> {
+        let key = key(user_key);
+        let send = |mut stub: TikvClient<Channel>, context| {
             let mutation = kv::Mutation {
                 op: kv::Op::PessimisticLock.into(),
                 key: key.clone(),
@@ -179,13 +179,13 @@ impl Txn {
                 Ok((reply.region_error, reply.errors))
             }
         };
-        self.call(&key, ask).await
+        self.call(&key, send).await
     }
 
     /// Commits one key (the second commit phase).
-    pub async fn commit(&self, user: &str, start_ts: u64, commit_ts: u64) -> Option<kv::KeyError> {
-        let key = key(user);
-        let ask = |mut stub: TikvClient<Channel>, context| {
+    pub async fn commit(&self, user_key: &str, start_ts: u64, commit_ts: u64) -> Option<kv::KeyError> {
+        let key = key(user_key);
+        let send = |mut stub: TikvClient<Channel>, context| {
             let keys = vec![key.clone()];
             async move {
                 let request = kv::CommitRequest {
@@ -199,23 +199,23 @@ impl Txn {
                 Ok((reply.region_error, reply.error))
             }
         };
-        self.call(&key, ask).await
+        self.call(&key, send).await
     }
 
     /// Runs a complete single-key transaction. Returns the commit timestamp.
     pub async fn write(&self, mutation: kv::Mutation) -> u64 {
-        let user = String::from_utf8(mutation.key[4..].to_vec()).unwrap();
+        let user_key = String::from_utf8(mutation.key[4..].to_vec()).unwrap();
         let start_ts = self.now().await;
-        let errors = self.prewrite(&mutation, &user, start_ts, 60_000).await;
+        let errors = self.prewrite(&mutation, &user_key, start_ts, 60_000).await;
         assert!(errors.is_empty(), "{errors:?}");
         let commit_ts = self.now().await;
-        assert_eq!(self.commit(&user, start_ts, commit_ts).await, None);
+        assert_eq!(self.commit(&user_key, start_ts, commit_ts).await, None);
         commit_ts
     }
 
-    pub async fn get(&self, user: &str, ts: u64) -> Result<Option<Bytes>, Box<kv::KeyError>> {
-        let key = key(user);
-        let ask = |mut stub: TikvClient<Channel>, context| {
+    pub async fn get(&self, user_key: &str, ts: u64) -> Result<Option<Bytes>, Box<kv::KeyError>> {
+        let key = key(user_key);
+        let send = |mut stub: TikvClient<Channel>, context| {
             let key = key.clone();
             async move {
                 let request = kv::GetRequest {
@@ -225,13 +225,13 @@ impl Txn {
                     ..Default::default()
                 };
                 let reply = stub.kv_get(request).await?.into_inner();
-                let found = match reply.error {
+                let result = match reply.error {
                     Some(error) => Err(Box::new(error)),
                     None => Ok((!reply.not_found).then_some(reply.value)),
                 };
-                Ok((reply.region_error, found))
+                Ok((reply.region_error, result))
             }
         };
-        self.call(&key, ask).await
+        self.call(&key, send).await
     }
 }

@@ -15,17 +15,17 @@ use test_env::wait;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{Cluster, PATIENCE};
+use super::{Cluster, WAIT_TIMEOUT};
 
-pub struct V1 {
+pub struct V1Client {
     pub pd: PdClient<Channel>,
     mode: Mode,
     identity: Option<Identity>,
 }
 
 /// Repeats a call until it succeeds.
-pub async fn retried<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> T {
-    wait::until_async("the call succeeds", PATIENCE, async || call().await).await
+pub async fn retry_until_ok<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> T {
+    wait::until_async("the call succeeds", WAIT_TIMEOUT, async || call().await).await
 }
 
 /// Sends requests in one message, and returns their responses in the same order.
@@ -55,19 +55,19 @@ pub async fn batch(
 }
 
 /// Converts a region error into a `Status`, so that the call is retried.
-pub fn routed(error: &Option<errorpb::Error>) -> Result<(), Status> {
+pub fn check_region_error(error: &Option<errorpb::Error>) -> Result<(), Status> {
     error
         .as_ref()
         .map_or(Ok(()), |error| Err(Status::unavailable(&error.message)))
 }
 
-impl V1 {
-    pub async fn connect(cluster: &Cluster, address: &str, mode: Mode, identity: Option<&str>) -> V1 {
+impl V1Client {
+    pub async fn connect(cluster: &Cluster, address: &str, mode: Mode, identity: Option<&str>) -> V1Client {
         let identity = identity.map(|path| cluster.identity(path));
         let connect = |address: &str| {
             PdClient::new(channel(address, identity.as_ref(), &ChannelOptions::default()).unwrap())
         };
-        let members = retried(|| async {
+        let members = retry_until_ok(|| async {
             connect(address)
                 .get_members(pdpb::GetMembersRequest::default())
                 .await
@@ -75,7 +75,7 @@ impl V1 {
         .await;
         let leader = members.into_inner().leader.unwrap();
         let pd = connect(leader.client_urls[0].trim_start_matches("http://"));
-        V1 { pd, mode, identity }
+        V1Client { pd, mode, identity }
     }
 
     /// Encodes a key in the form that this client sends to the placement driver.
@@ -95,14 +95,14 @@ impl V1 {
 
     /// The leader of the key's region, and the context of a request to it.
     pub async fn locate(&self, key: &[u8]) -> Result<(TikvClient<Channel>, Option<kv::Context>), Status> {
-        let found = self.pd.clone().get_region(self.lookup(key)).await?.into_inner();
-        let (region, leader) = found
+        let response = self.pd.clone().get_region(self.lookup(key)).await?.into_inner();
+        let (region, leader) = response
             .region
-            .zip(found.leader)
+            .zip(response.leader)
             .ok_or_else(|| Status::unavailable("no region"))?;
-        let sent = self.encode(key);
+        let encoded_key = self.encode(key);
         assert!(
-            region.start_key <= sent && (region.end_key.is_empty() || sent < region.end_key),
+            region.start_key <= encoded_key && (region.end_key.is_empty() || encoded_key < region.end_key),
             "{region:?}"
         );
         let request = pdpb::GetStoreRequest {
@@ -160,7 +160,7 @@ impl V1 {
 
     /// Writes a key, raw or in a transaction. Returns the store's error message, which is empty on success.
     pub async fn put(&self, key: &[u8], value: &[u8]) -> String {
-        retried(|| async {
+        retry_until_ok(|| async {
             let start_version = self.timestamp().await?;
             let bytes = Bytes::copy_from_slice;
             let request = |context| match self.mode {
@@ -185,9 +185,9 @@ impl V1 {
                 }),
             };
             match self.send(key, request).await? {
-                Response::RawPut(reply) => routed(&reply.region_error).map(|()| reply.error),
+                Response::RawPut(reply) => check_region_error(&reply.region_error).map(|()| reply.error),
                 Response::Prewrite(reply) => {
-                    routed(&reply.region_error)?;
+                    check_region_error(&reply.region_error)?;
                     Ok(reply.errors.iter().map(|error| format!("{error:?}")).collect())
                 }
                 other => panic!("{other:?}"),
@@ -230,24 +230,24 @@ impl V1 {
             start_key: self.encode(b""),
             ..Default::default()
         };
-        retried(|| async {
-            let found = self
+        retry_until_ok(|| async {
+            let ranges = self
                 .pd
                 .clone()
                 .scan_regions(request.clone())
                 .await?
                 .into_inner()
                 .region_metas;
-            let found: Vec<_> = found
+            let ranges: Vec<_> = ranges
                 .into_iter()
                 .map(|region| (region.start_key, region.end_key))
                 .collect();
-            let starts = found.iter().map(|region| &region.0);
-            let ends = found.iter().map(|region| &region.1);
-            let whole =
-                !found.is_empty() && starts.cycle().skip(1).zip(ends).all(|(start, end)| start == end);
-            whole
-                .then_some(found)
+            let starts = ranges.iter().map(|region| &region.0);
+            let ends = ranges.iter().map(|region| &region.1);
+            let is_contiguous =
+                !ranges.is_empty() && starts.cycle().skip(1).zip(ends).all(|(start, end)| start == end);
+            is_contiguous
+                .then_some(ranges)
                 .ok_or_else(|| Status::unavailable("the region map has a gap"))
         })
         .await
@@ -255,21 +255,21 @@ impl V1 {
 
     /// Returns all pairs that this client sees, scanned region by region.
     pub async fn all(&self) -> Vec<(Bytes, Bytes)> {
-        retried(|| async {
-            let mut all = Vec::new();
+        retry_until_ok(|| async {
+            let mut entries = Vec::new();
             let regions = self.regions().await;
             for (start, _) in &regions {
                 let start = match self.mode {
                     Mode::Raw => start.clone(),
-                    Mode::Txn => flaredb_core::keys::decode_border(start).unwrap(),
+                    Mode::Txn => flaredb_core::keys::decode_boundary(start).unwrap(),
                 };
                 let (error, pairs) = self.scan(&start).await?;
-                routed(&error)?;
-                all.extend(pairs.into_iter().map(|pair| (pair.key, pair.value)));
+                check_region_error(&error)?;
+                entries.extend(pairs.into_iter().map(|pair| (pair.key, pair.value)));
             }
             let stable = regions == self.regions().await;
             stable
-                .then_some(all)
+                .then_some(entries)
                 .ok_or_else(|| Status::unavailable("a region was split"))
         })
         .await

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use flaredb_client::wire::own::StoreChange;
 use nix::sys::signal::Signal;
-use testkit::island::{Disk, Island};
+use testkit::island::{Disk, IsolatedNamespace};
 use testkit::sim::SimRng;
 use tokio::time::sleep;
 
-use super::replace_driver;
-use crate::common::{Cluster, Server, answered, until};
+use super::restart_pd;
+use crate::common::{Cluster, Server, retry_transient, until};
 
 pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 const DISK_MIB: u32 = 400;
@@ -22,10 +22,10 @@ pub(crate) enum Fault {
     /// Partitions a store from the other stores and the placement driver. Clients can still reach it.
     Isolate,
     /// Restarts the placement driver and one store with shifted clocks.
-    Clocks,
+    ClockJump,
     Drain,
     /// One-way partition: the store can connect to the other stores, but they cannot connect to it.
-    Deafen,
+    BlockInbound,
     /// Fills the disks of two stores, so that at least one of them holds a region that is being written to.
     FullDisks,
     KillAll,
@@ -33,11 +33,11 @@ pub(crate) enum Fault {
 
 pub(crate) const FAULTS: [Fault; 8] = {
     use Fault::*;
-    [Kill, Pause, Isolate, Clocks, Drain, Deafen, FullDisks, KillAll]
+    [Kill, Pause, Isolate, ClockJump, Drain, BlockInbound, FullDisks, KillAll]
 };
 
 /// Returns the environment variables that set a process's wall clock `ahead_s` seconds ahead.
-pub(crate) fn clock(ahead_s: u64) -> Vec<(&'static str, String)> {
+pub(crate) fn shifted_clock_env(ahead_s: u64) -> Vec<(&'static str, String)> {
     vec![
         ("LD_PRELOAD", FAKETIME.to_owned()),
         ("FAKETIME", format!("+{ahead_s}")),
@@ -50,71 +50,71 @@ fn port(address: &str) -> u16 {
 }
 
 pub(crate) struct Nemesis<'a> {
-    island: Option<&'a Island>,
+    namespace: Option<&'a IsolatedNamespace>,
     disks: Vec<Disk>,
     rng: SimRng,
-    driver_ahead_s: u64,
+    pd_clock_offset_s: u64,
 }
 
 impl<'a> Nemesis<'a> {
     /// Starts the stores. Inside a network namespace, each store gets its own group ID, by which its traffic
     /// is filtered, and its own disk.
-    pub(crate) fn start(cluster: &mut Cluster, island: Option<&'a Island>, seed: u64) -> Nemesis<'a> {
+    pub(crate) fn start(cluster: &mut Cluster, namespace: Option<&'a IsolatedNamespace>, seed: u64) -> Nemesis<'a> {
         let mut disks = Vec::new();
         for (store, number) in cluster.stores.iter_mut().zip(1..) {
-            if let Some(island) = island {
+            if let Some(namespace) = namespace {
                 store.group = 60_000 + number;
                 disks.push(
-                    island
-                        .disk(&cluster.folder.path().join(format!("store-{number}")), DISK_MIB)
+                    namespace
+                        .mount_disk(&cluster.dir.path().join(format!("store-{number}")), DISK_MIB)
                         .unwrap(),
                 );
             }
             store.start();
         }
         Nemesis {
-            island,
+            namespace,
             disks,
             rng: SimRng::new(seed),
-            driver_ahead_s: 0,
+            pd_clock_offset_s: 0,
         }
     }
 
     /// Injects one fault, and recovers from it before returning.
-    pub(crate) async fn strike(&mut self, cluster: &mut Cluster, fault: Fault) {
+    pub(crate) async fn inject(&mut self, cluster: &mut Cluster, fault: Fault) {
         let victim = usize::try_from(self.rng.below(4)).unwrap();
-        let lasting = sleep(Duration::from_millis(self.rng.between(2_000, 5_000)));
-        match (fault, self.island) {
-            (Fault::Kill, _) | (Fault::Isolate | Fault::Deafen | Fault::FullDisks, None) => {
+        let fault_duration = sleep(Duration::from_millis(self.rng.between(2_000, 5_000)));
+        match (fault, self.namespace) {
+            (Fault::Kill, _) | (Fault::Isolate | Fault::BlockInbound | Fault::FullDisks, None) => {
                 cluster.stores[victim].kill();
-                lasting.await;
+                fault_duration.await;
                 cluster.stores[victim].start();
             }
             (Fault::Pause, _) => {
                 cluster.stores[victim].signal(Signal::SIGSTOP);
-                lasting.await;
+                fault_duration.await;
                 cluster.stores[victim].signal(Signal::SIGCONT);
             }
-            (Fault::Isolate | Fault::Deafen, Some(island)) => {
+            (Fault::Isolate | Fault::BlockInbound, Some(namespace)) => {
                 for other in &cluster.stores {
-                    island
+                    namespace
                         .cut(other.group, port(&cluster.store_addresses[victim]))
                         .unwrap();
                 }
                 let others = cluster.store_addresses.iter().chain([&cluster.pd_address]);
                 for other in others.filter(|_| fault == Fault::Isolate) {
-                    island.cut(cluster.stores[victim].group, port(other)).unwrap();
+                    namespace.cut(cluster.stores[victim].group, port(other)).unwrap();
                 }
-                lasting.await;
-                println!("{} packets dropped", island.heal().unwrap());
+                fault_duration.await;
+                println!("{} packets dropped", namespace.heal().unwrap());
             }
-            (Fault::Clocks, _) => {
+            (Fault::ClockJump, _) => {
                 // The jump makes the TTLs of all locks expire at once.
-                self.driver_ahead_s += 30;
-                cluster.pd.environment = clock(self.driver_ahead_s);
-                replace_driver(cluster).await;
+                self.pd_clock_offset_s += 30;
+                cluster.pd.environment = shifted_clock_env(self.pd_clock_offset_s);
+                restart_pd(cluster).await;
                 cluster.stores[victim].kill();
-                cluster.stores[victim].environment = clock(self.rng.below(5));
+                cluster.stores[victim].environment = shifted_clock_env(self.rng.below(5));
                 cluster.stores[victim].start();
             }
             (Fault::Drain, _) => {
@@ -124,8 +124,8 @@ impl<'a> Nemesis<'a> {
                     pd.change_store(&name, StoreChange::Drain).await.is_ok()
                 })
                 .await;
-                lasting.await;
-                answered(|| pd.change_store(&name, StoreChange::Undrain))
+                fault_duration.await;
+                retry_transient(|| pd.change_store(&name, StoreChange::Undrain))
                     .await
                     .unwrap();
             }
@@ -140,7 +140,7 @@ impl<'a> Nemesis<'a> {
     async fn fill_disks(&self, cluster: &mut Cluster, victims: [usize; 2]) {
         let ballast = victims.map(|victim| self.disks[victim].fill().unwrap());
         until("a store that cannot write exits", async || {
-            cluster.stores.iter_mut().any(Server::has_ended)
+            cluster.stores.iter_mut().any(Server::has_exited)
         })
         .await;
         drop(ballast);

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
 use flaredb_core::txn::{CheckStatus, PessimisticLock, Prewrite};
-use flaredb_sim::bank::{Call, Database, Said};
+use flaredb_sim::bank::{TxnCall, Database, TxnCallResponse};
 use tonic::transport::Channel;
 
 use crate::common::txn::Txn;
 
 /// Timeout of one attempt. A paused store responds later than this, and still executes the request.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Database for &Txn {
     async fn timestamp(&self) -> u64 {
@@ -23,21 +23,21 @@ impl Database for &Txn {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    async fn are_together(&self, a: &Bytes, b: &Bytes) -> bool {
+    async fn in_same_region(&self, a: &Bytes, b: &Bytes) -> bool {
         self.pd
             .region(a)
             .await
             .is_ok_and(|route| route.region.contains(b))
     }
 
-    async fn attempt(&self, key: &Bytes, call: &Call) -> Option<Said> {
-        let (stub, context) = self.way_to(key).await.ok()?;
+    async fn attempt(&self, key: &Bytes, call: &TxnCall) -> Option<TxnCallResponse> {
+        let (stub, context) = self.locate(key).await.ok()?;
         let store = Store {
             stub,
             context: Some(context),
             key: key.clone(),
         };
-        tokio::time::timeout(ATTEMPT, store.ask(call.clone()))
+        tokio::time::timeout(ATTEMPT_TIMEOUT, store.send(call.clone()))
             .await
             .ok()?
     }
@@ -59,56 +59,56 @@ macro_rules! call {
     }};
 }
 
-fn said(errors: impl IntoIterator<Item = kv::KeyError>) -> Said {
-    Said {
+fn response_from_errors(errors: impl IntoIterator<Item = kv::KeyError>) -> TxnCallResponse {
+    TxnCallResponse {
         error: errors.into_iter().next(),
-        ..Said::default()
+        ..TxnCallResponse::default()
     }
 }
 
 impl Store {
     #[expect(clippy::needless_update, reason = "some requests have no further fields")]
-    async fn ask(mut self, call: Call) -> Option<Said> {
+    async fn send(mut self, call: TxnCall) -> Option<TxnCallResponse> {
         let key = self.key.clone();
         let keys = vec![self.key.clone()];
         Some(match call {
-            Call::Get(version, passed) => {
-                self.context.as_mut()?.resolved_locks = passed;
+            TxnCall::Get(version, resolved_locks) => {
+                self.context.as_mut()?.resolved_locks = resolved_locks;
                 let reply = call!(self.kv_get(GetRequest { key, version }));
-                Said {
+                TxnCallResponse {
                     value: reply.value,
-                    ..said(reply.error)
+                    ..response_from_errors(reply.error)
                 }
             }
-            Call::Claim(claim) => self.claim(claim).await?,
-            Call::Prewrite(prewrite, one_phase, max_commit_ts) => {
+            TxnCall::PessimisticLock(claim) => self.pessimistic_lock(claim).await?,
+            TxnCall::Prewrite(prewrite, one_phase, max_commit_ts) => {
                 self.prewrite(prewrite, one_phase, max_commit_ts).await?
             }
-            Call::Check(check) => self.check(check).await?,
-            Call::Commit(start_version, commit_version) => {
+            TxnCall::Check(check) => self.check(check).await?,
+            TxnCall::Commit(start_version, commit_version) => {
                 let reply = call!(self.kv_commit(CommitRequest {
                     keys,
                     start_version,
                     commit_version
                 }));
-                Said {
+                TxnCallResponse {
                     commit_ts: reply.commit_version,
-                    ..said(reply.error)
+                    ..response_from_errors(reply.error)
                 }
             }
-            Call::Rollback(start_version) => {
-                said(call!(self.kv_batch_rollback(BatchRollbackRequest { keys, start_version })).error)
+            TxnCall::Rollback(start_version) => {
+                response_from_errors(call!(self.kv_batch_rollback(BatchRollbackRequest { keys, start_version })).error)
             }
-            Call::Secondary(start_version) => {
+            TxnCall::Secondary(start_version) => {
                 let mut reply =
                     call!(self.kv_check_secondary_locks(CheckSecondaryLocksRequest { keys, start_version }));
-                Said {
+                TxnCallResponse {
                     lock: reply.locks.pop(),
                     commit_ts: reply.commit_ts,
-                    ..said(reply.error)
+                    ..response_from_errors(reply.error)
                 }
             }
-            Call::Resolve(start_version, commit_version) => said(
+            TxnCall::Resolve(start_version, commit_version) => response_from_errors(
                 call!(self.kv_resolve_lock(ResolveLockRequest {
                     keys,
                     start_version,
@@ -119,7 +119,7 @@ impl Store {
         })
     }
 
-    async fn claim(mut self, claim: PessimisticLock) -> Option<Said> {
+    async fn pessimistic_lock(mut self, claim: PessimisticLock) -> Option<TxnCallResponse> {
         let mutation = kv::Mutation {
             op: kv::Op::PessimisticLock.into(),
             key: self.key,
@@ -135,13 +135,13 @@ impl Store {
             wait_timeout: 1,
             return_values: true
         }));
-        Some(Said {
+        Some(TxnCallResponse {
             value: reply.values.pop().unwrap_or_default(),
-            ..said(reply.errors)
+            ..response_from_errors(reply.errors)
         })
     }
 
-    async fn prewrite(mut self, prewrite: Prewrite, try_one_pc: bool, max_commit_ts: u64) -> Option<Said> {
+    async fn prewrite(mut self, prewrite: Prewrite, try_one_pc: bool, max_commit_ts: u64) -> Option<TxnCallResponse> {
         let (mutations, pessimistic_actions) = prewrite
             .mutations
             .into_iter()
@@ -152,7 +152,7 @@ impl Store {
                     value: put.value,
                     ..Default::default()
                 };
-                (mutation, i32::from(put.claimed))
+                (mutation, i32::from(put.has_pessimistic_lock))
             })
             .unzip();
         let reply = call!(self.kv_prewrite(PrewriteRequest {
@@ -168,14 +168,14 @@ impl Store {
             try_one_pc,
             max_commit_ts
         }));
-        Some(Said {
+        Some(TxnCallResponse {
             commit_ts: reply.one_pc_commit_ts,
             min_commit_ts: reply.min_commit_ts,
-            ..said(reply.errors)
+            ..response_from_errors(reply.errors)
         })
     }
 
-    async fn check(mut self, check: CheckStatus) -> Option<Said> {
+    async fn check(mut self, check: CheckStatus) -> Option<TxnCallResponse> {
         let reply = call!(self.kv_check_txn_status(CheckTxnStatusRequest {
             primary_key: check.primary,
             lock_ts: check.start_ts,
@@ -184,11 +184,11 @@ impl Store {
             rollback_if_not_exist: check.roll_back_absent,
             verify_is_primary: check.verify_primary
         }));
-        Some(Said {
+        Some(TxnCallResponse {
             is_pushed: reply.action() == kv::Action::MinCommitTsPushed,
             lock: reply.lock_info,
             commit_ts: reply.commit_version,
-            ..said(reply.error)
+            ..response_from_errors(reply.error)
         })
     }
 }

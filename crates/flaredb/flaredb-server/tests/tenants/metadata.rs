@@ -19,7 +19,7 @@ fn connect(cluster: &Cluster, identity: &str, address: &str) -> Channel {
     .unwrap()
 }
 
-pub(super) async fn a_lock_scan_ends_with_the_region(cluster: &Cluster, keyspaces: &Keyspaces, ts: u64) {
+pub(super) async fn lock_scan_stops_at_region_boundary(cluster: &Cluster, keyspaces: &Keyspaces, ts: u64) {
     let store_as = |identity| TikvClient::new(connect(cluster, identity, &cluster.store_addresses[0]));
     let tenants = [
         ("tenant/own", &keyspaces.own_txn),
@@ -74,7 +74,7 @@ fn http_get(cluster: &Cluster, identity: &str, path: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-pub(super) async fn safe_points_and_sizes_are_not_shown_to_neighbors(cluster: &Cluster, store: u64, ts: u64) {
+pub(super) async fn safe_points_and_sizes_are_hidden_from_other_tenants(cluster: &Cluster, store: u64, ts: u64) {
     let pd_as = |identity| PdClient::new(connect(cluster, identity, &cluster.pd_address));
     let hold = pdpb::UpdateServiceGcSafePointRequest {
         service_id: "payroll".into(),
@@ -93,14 +93,14 @@ pub(super) async fn safe_points_and_sizes_are_not_shown_to_neighbors(cluster: &C
         .await
         .unwrap();
 
-    for (identity, is_shown) in [("tenant/own", false), ("tenant/other", true)] {
+    for (identity, is_visible) in [("tenant/own", false), ("tenant/other", true)] {
         let state = pd_as(identity)
             .get_gc_state(pdpb::GetGcStateRequest::default())
             .await;
         let barriers = state.unwrap().into_inner().gc_state.unwrap().gc_barriers;
-        assert_eq!(barriers.len(), usize::from(is_shown), "{identity}");
-        let listed = http_get(cluster, identity, "gc/safepoint");
-        assert_eq!(listed.contains("payroll"), is_shown, "{identity}: {listed}");
+        assert_eq!(barriers.len(), usize::from(is_visible), "{identity}");
+        let body = http_get(cluster, identity, "gc/safepoint");
+        assert_eq!(body.contains("payroll"), is_visible, "{identity}: {body}");
     }
     for path in ["stores".to_owned(), format!("store/{store}")] {
         assert!(

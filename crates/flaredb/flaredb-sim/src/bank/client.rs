@@ -9,17 +9,17 @@ use flaredb_core::tso::{compose, physical_ms};
 use flaredb_core::txn::{CheckStatus, Mutation, PessimisticLock, Prewrite};
 use testkit::sim::SimRng;
 
-use super::history::{End, History};
-use super::{ACCOUNTS, Call, Database, Said, TRANSACTIONS_PER_BRANCH, appended, elements, key};
+use super::history::{TxnOutcome, History};
+use super::{ACCOUNTS_PER_BRANCH, TxnCall, Database, TxnCallResponse, TRANSACTIONS_PER_BRANCH, append_element, decode_elements, account_key};
 
 /// Maximum number of attempts at one call, and at resolving the locks on one key.
-const ATTEMPTS: usize = 8;
-const PAUSE_MS: u64 = 100;
+const MAX_ATTEMPTS: usize = 8;
+const RETRY_DELAY_MS: u64 = 100;
 /// Maximum lock TTL. It is short, so that many locks expire while their clients are still running.
 const MAX_TTL_MS: u64 = 800;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum CommitProtocol {
     TwoPhases,
     Asynchronous,
     OnePhase,
@@ -54,24 +54,24 @@ impl<'a, D: Database> Client<'a, D> {
     }
 
     /// Runs one random transaction: a transfer, or an audit of the current branch.
-    pub async fn act(&mut self) {
-        let branch = self.history.borrow().transactions() / TRANSACTIONS_PER_BRANCH;
+    pub async fn run_transaction(&mut self) {
+        let branch = self.history.borrow().transaction_count() / TRANSACTIONS_PER_BRANCH;
         if self.rng.chance(300) {
             self.audit(branch).await;
             return;
         }
-        let from = self.rng.below(ACCOUNTS);
-        let to = (from + self.rng.between(1, ACCOUNTS - 1)) % ACCOUNTS;
-        let accounts = [from, to].map(|account| branch * ACCOUNTS + account);
-        let number = self.history.borrow_mut().begin(Some(accounts));
-        if let Some(end) = self.transfer(number, accounts).await {
-            self.history.borrow_mut().end(number, end);
+        let from = self.rng.below(ACCOUNTS_PER_BRANCH);
+        let to = (from + self.rng.between(1, ACCOUNTS_PER_BRANCH - 1)) % ACCOUNTS_PER_BRANCH;
+        let accounts = [from, to].map(|account| branch * ACCOUNTS_PER_BRANCH + account);
+        let txn_id = self.history.borrow_mut().begin(Some(accounts));
+        if let Some(outcome) = self.transfer(txn_id, accounts).await {
+            self.history.borrow_mut().end(txn_id, outcome);
         }
     }
 
     /// Audits every branch that was used. Returns whether all of them could be read.
     pub async fn audit_all(&mut self) -> bool {
-        let last = self.history.borrow().transactions() / TRANSACTIONS_PER_BRANCH;
+        let last = self.history.borrow().transaction_count() / TRANSACTIONS_PER_BRANCH;
         for branch in 0..=last {
             if self.audit(branch).await.is_none() {
                 return false;
@@ -82,54 +82,54 @@ impl<'a, D: Database> Client<'a, D> {
 
     /// Reads all accounts of a branch at one timestamp.
     async fn audit(&mut self, branch: u64) -> Option<()> {
-        let number = self.history.borrow_mut().begin(None);
+        let txn_id = self.history.borrow_mut().begin(None);
         let ts = self.timestamp().await;
-        for account in branch * ACCOUNTS..(branch + 1) * ACCOUNTS {
-            self.read(number, account, ts).await?;
+        for account in branch * ACCOUNTS_PER_BRANCH..(branch + 1) * ACCOUNTS_PER_BRANCH {
+            self.read(txn_id, account, ts).await?;
         }
-        self.note("Audited");
-        self.history.borrow_mut().end(number, End::Committed(ts));
+        self.count_event("Audited");
+        self.history.borrow_mut().end(txn_id, TxnOutcome::Committed(ts));
         Some(())
     }
 
-    fn note(&self, kind: &'static str) {
-        self.history.borrow_mut().note(kind);
+    fn count_event(&self, kind: &'static str) {
+        self.history.borrow_mut().count_event(kind);
     }
 
     async fn timestamp(&self) -> u64 {
-        let before = self.history.borrow().latest_ts();
+        let latest_issued = self.history.borrow().latest_ts();
         let ts = self.database.timestamp().await;
-        self.history.borrow_mut().stamped(before, ts);
+        self.history.borrow_mut().record_timestamp(latest_issued, ts);
         ts
     }
 
     /// Sends a call, sometimes after a random stall, and retries it until there is a response.
-    async fn call(&mut self, key: &Bytes, call: Call) -> Option<Said> {
+    async fn call(&mut self, key: &Bytes, call: TxnCall) -> Option<TxnCallResponse> {
         if self.rng.chance(30) {
             self.database.pause(self.rng.below(MAX_TTL_MS)).await;
         }
-        for _ in 0..ATTEMPTS {
-            if let Some(said) = self.database.attempt(key, &call).await {
-                return Some(said);
+        for _ in 0..MAX_ATTEMPTS {
+            if let Some(response) = self.database.attempt(key, &call).await {
+                return Some(response);
             }
-            self.database.pause(PAUSE_MS).await;
+            self.database.pause(RETRY_DELAY_MS).await;
         }
         None
     }
 
-    async fn read(&mut self, number: i64, account: u64, ts: u64) -> Option<Bytes> {
-        let mut passed = Vec::new();
-        for _ in 0..ATTEMPTS {
-            let said = self.call(&key(account), Call::Get(ts, passed.clone())).await?;
-            let Some(error) = said.error else {
+    async fn read(&mut self, txn_id: i64, account: u64, ts: u64) -> Option<Bytes> {
+        let mut bypassed_locks = Vec::new();
+        for _ in 0..MAX_ATTEMPTS {
+            let response = self.call(&account_key(account), TxnCall::Get(ts, bypassed_locks.clone())).await?;
+            let Some(error) = response.error else {
                 self.history
                     .borrow_mut()
-                    .read(number, account, ts, elements(&said.value));
-                return Some(said.value);
+                    .record_read(txn_id, account, ts, decode_elements(&response.value));
+                return Some(response.value);
             };
             let lock = error.locked?;
             if self.resolve(&lock, ts).await? {
-                passed.push(lock.lock_version);
+                bypassed_locks.push(lock.lock_version);
             }
         }
         None
@@ -150,21 +150,21 @@ impl<'a, D: Database> Client<'a, D> {
             for_pessimistic: false,
             verify_primary: true,
         };
-        let status = self.call(&lock.primary_lock, Call::Check(check)).await?;
+        let status = self.call(&lock.primary_lock, TxnCall::Check(check)).await?;
         let commit_ts = match status.lock {
             _ if status.is_pushed => {
-                self.note("LockPushed");
+                self.count_event("LockPushed");
                 return Some(true);
             }
             None if status.error.is_none() => status.commit_ts,
-            Some(primary) if primary.use_async_commit && is_expired => self.fate_of_sealed(&primary).await?,
+            Some(primary) if primary.use_async_commit && is_expired => self.async_commit_ts(&primary).await?,
             _ => {
-                self.database.pause(PAUSE_MS).await;
+                self.database.pause(RETRY_DELAY_MS).await;
                 return Some(false);
             }
         };
-        self.call(&lock.key, Call::Resolve(start_ts, commit_ts)).await?;
-        self.note(if commit_ts == 0 {
+        self.call(&lock.key, TxnCall::Resolve(start_ts, commit_ts)).await?;
+        self.count_event(if commit_ts == 0 {
             "LockRolledBack"
         } else {
             "LockCommitted"
@@ -177,110 +177,110 @@ impl<'a, D: Database> Client<'a, D> {
     ///
     /// If every key is still locked, the transaction is committed at the highest `min_commit_ts`. Otherwise
     /// the first unlocked key has the outcome.
-    async fn fate_of_sealed(&mut self, primary: &LockInfo) -> Option<u64> {
+    async fn async_commit_ts(&mut self, primary: &LockInfo) -> Option<u64> {
         let mut latest = primary.min_commit_ts;
         for key in &primary.secondaries {
-            let said = self.call(key, Call::Secondary(primary.lock_version)).await?;
-            match said.lock {
+            let response = self.call(key, TxnCall::Secondary(primary.lock_version)).await?;
+            match response.lock {
                 Some(lock) => latest = latest.max(lock.min_commit_ts),
-                None => return Some(said.commit_ts),
+                None => return Some(response.commit_ts),
             }
         }
         Some(latest)
     }
 
-    async fn transfer(&mut self, number: i64, accounts: [u64; 2]) -> Option<End> {
+    async fn transfer(&mut self, txn_id: i64, accounts: [u64; 2]) -> Option<TxnOutcome> {
         let start_ts = self.timestamp().await;
-        let claimed = self.rng.chance(250);
+        let is_pessimistic = self.rng.chance(250);
         let mut prewrite = Prewrite {
-            primary: key(accounts[0]),
-            secondaries: vec![key(accounts[1])],
+            primary: account_key(accounts[0]),
+            secondaries: vec![account_key(accounts[1])],
             start_ts,
             ttl_ms: self.rng.between(1, MAX_TTL_MS) >> self.rng.below(3),
             min_commit_ts: start_ts + 1,
             ..Prewrite::default()
         };
         let mut mutations = Vec::new();
-        for (account, element) in accounts.into_iter().zip([number, -number]) {
-            let value = if claimed {
-                self.claim(&mut prewrite, key(account)).await
+        for (account, element) in accounts.into_iter().zip([txn_id, -txn_id]) {
+            let value = if is_pessimistic {
+                self.lock_for_update(&mut prewrite, account_key(account)).await
             } else {
-                self.read(number, account, start_ts).await
+                self.read(txn_id, account, start_ts).await
             };
             let Some(value) = value else {
-                return Some(End::Aborted);
+                return Some(TxnOutcome::Aborted);
             };
             mutations.push(Mutation {
                 op: flaredb_core::txn::Op::Put.into(),
-                key: key(account),
-                value: appended(&value, element),
-                claimed,
+                key: account_key(account),
+                value: append_element(&value, element),
+                has_pessimistic_lock: is_pessimistic,
             });
         }
-        let end = self.commit(&Transfer { prewrite, mutations }).await?;
-        if claimed && end != End::Aborted {
-            self.note("Pessimistic");
+        let outcome = self.commit(&Transfer { prewrite, mutations }).await?;
+        if is_pessimistic && outcome != TxnOutcome::Aborted {
+            self.count_event("Pessimistic");
         }
-        Some(end)
+        Some(outcome)
     }
 
     /// Takes a pessimistic lock on `key` and returns its latest value.
-    async fn claim(&mut self, of: &mut Prewrite, key: Bytes) -> Option<Bytes> {
-        of.for_update_ts = self.timestamp().await;
-        of.min_commit_ts = of.for_update_ts + 1;
-        let claim = PessimisticLock {
+    async fn lock_for_update(&mut self, prewrite: &mut Prewrite, key: Bytes) -> Option<Bytes> {
+        prewrite.for_update_ts = self.timestamp().await;
+        prewrite.min_commit_ts = prewrite.for_update_ts + 1;
+        let lock_request = PessimisticLock {
             keys: vec![key.clone()],
-            primary: of.primary.clone(),
-            start_ts: of.start_ts,
-            ttl_ms: of.ttl_ms,
-            for_update_ts: of.for_update_ts,
-            min_commit_ts: of.min_commit_ts,
+            primary: prewrite.primary.clone(),
+            start_ts: prewrite.start_ts,
+            ttl_ms: prewrite.ttl_ms,
+            for_update_ts: prewrite.for_update_ts,
+            min_commit_ts: prewrite.min_commit_ts,
             ..PessimisticLock::default()
         };
-        let said = self.call(&key, Call::Claim(claim)).await?;
-        let Some(error) = said.error else {
-            return Some(said.value);
+        let response = self.call(&key, TxnCall::PessimisticLock(lock_request)).await?;
+        let Some(error) = response.error else {
+            return Some(response.value);
         };
         self.resolve(&error.locked?, 0).await;
         None
     }
 
-    async fn commit(&mut self, transfer: &Transfer) -> Option<End> {
+    async fn commit(&mut self, transfer: &Transfer) -> Option<TxnOutcome> {
         let Prewrite {
             primary,
             secondaries,
             start_ts,
             ..
         } = &transfer.prewrite;
-        let way = match self.rng.below(5) {
-            0 if self.database.are_together(primary, &secondaries[0]).await => Way::OnePhase,
-            0..=2 => Way::Asynchronous,
-            _ => Way::TwoPhases,
+        let protocol = match self.rng.below(5) {
+            0 if self.database.in_same_region(primary, &secondaries[0]).await => CommitProtocol::OnePhase,
+            0..=2 => CommitProtocol::Asynchronous,
+            _ => CommitProtocol::TwoPhases,
         };
         let max_commit_ts = self.timestamp().await + compose(MAX_TTL_MS >> self.rng.below(6), 0);
         let mut batches: Vec<_> = transfer
             .mutations
-            .chunks(if way == Way::OnePhase { 2 } else { 1 })
+            .chunks(if protocol == CommitProtocol::OnePhase { 2 } else { 1 })
             .collect();
         // Real clients send the prewrites concurrently, so the secondary sometimes arrives first.
         batches.rotate_left(self.rng.chance(300).into());
-        let mut seals = Vec::new();
+        let mut min_commit_timestamps = Vec::new();
         for batch in batches {
             let prewrite = Prewrite {
                 mutations: batch.to_vec(),
-                async_commit: way == Way::Asynchronous,
+                async_commit: protocol == CommitProtocol::Asynchronous,
                 ..transfer.prewrite.clone()
             };
-            let call = Call::Prewrite(prewrite, way == Way::OnePhase, max_commit_ts);
-            let said = self.call(&batch[0].key, call).await?;
-            if let Some(error) = said.error {
+            let call = TxnCall::Prewrite(prewrite, protocol == CommitProtocol::OnePhase, max_commit_ts);
+            let response = self.call(&batch[0].key, call).await?;
+            if let Some(error) = response.error {
                 return self.abort(transfer, &batch[0].key, error.locked).await;
             }
-            if said.commit_ts != 0 {
-                self.note("OnePhase");
-                return Some(End::Committed(said.commit_ts));
+            if response.commit_ts != 0 {
+                self.count_event("OnePhase");
+                return Some(TxnOutcome::Committed(response.commit_ts));
             }
-            seals.push(said.min_commit_ts);
+            min_commit_timestamps.push(response.min_commit_ts);
             // Sometimes simulate a client crash after a prewrite.
             if self.rng.chance(30) {
                 return None;
@@ -288,50 +288,50 @@ impl<'a, D: Database> Client<'a, D> {
         }
         // A `min_commit_ts` of 0 means that the prewrite did not use async commit, so the primary needs a
         // second phase.
-        let end = if seals.contains(&0) {
+        let outcome = if min_commit_timestamps.contains(&0) {
             self.commit_primary(primary, *start_ts).await?
         } else {
-            self.note("Asynchronous");
-            End::Committed(seals.into_iter().max()?)
+            self.count_event("Asynchronous");
+            TxnOutcome::Committed(min_commit_timestamps.into_iter().max()?)
         };
         for mutation in &transfer.mutations {
             // Skip some commits, so that other clients find the locks and resolve them.
-            if let (End::Committed(at), true) = (end, self.rng.chance(850)) {
-                self.call(&mutation.key, Call::Commit(*start_ts, at)).await;
+            if let (TxnOutcome::Committed(commit_ts), true) = (outcome, self.rng.chance(850)) {
+                self.call(&mutation.key, TxnCall::Commit(*start_ts, commit_ts)).await;
             }
         }
-        Some(end)
+        Some(outcome)
     }
 
     /// Aborts after a prewrite was refused. An earlier attempt at the same prewrite may have succeeded, or
     /// may still be in flight, so the abort is certain only once that key is rolled back.
-    async fn abort(&mut self, transfer: &Transfer, refused: &Bytes, met: Option<LockInfo>) -> Option<End> {
+    async fn abort(&mut self, transfer: &Transfer, refused_key: &Bytes, conflicting_lock: Option<LockInfo>) -> Option<TxnOutcome> {
         let start_ts = transfer.prewrite.start_ts;
-        let asked = self.call(refused, Call::Secondary(start_ts)).await?;
-        if asked.lock.is_some() || asked.commit_ts != 0 {
+        let status = self.call(refused_key, TxnCall::Secondary(start_ts)).await?;
+        if status.lock.is_some() || status.commit_ts != 0 {
             return None;
         }
-        for other in transfer.mutations.iter().filter(|other| other.key != refused) {
-            self.call(&other.key, Call::Rollback(start_ts)).await;
+        for other in transfer.mutations.iter().filter(|other| other.key != refused_key) {
+            self.call(&other.key, TxnCall::Rollback(start_ts)).await;
         }
         // Readers ignore pessimistic locks, so writers have to resolve them.
-        if let Some(lock) = met.filter(|lock| lock.lock_type() == Op::PessimisticLock) {
+        if let Some(lock) = conflicting_lock.filter(|lock| lock.lock_type() == Op::PessimisticLock) {
             self.resolve(&lock, 0).await;
         }
-        Some(End::Aborted)
+        Some(TxnOutcome::Aborted)
     }
 
-    async fn commit_primary(&mut self, primary: &Bytes, start_ts: u64) -> Option<End> {
-        for _ in 0..ATTEMPTS {
+    async fn commit_primary(&mut self, primary: &Bytes, start_ts: u64) -> Option<TxnOutcome> {
+        for _ in 0..MAX_ATTEMPTS {
             let commit_ts = self.timestamp().await;
-            let said = self.call(primary, Call::Commit(start_ts, commit_ts)).await?;
-            match said.error {
+            let response = self.call(primary, TxnCall::Commit(start_ts, commit_ts)).await?;
+            match response.error {
                 None => {
-                    self.note("TwoPhases");
-                    return Some(End::Committed(said.commit_ts));
+                    self.count_event("TwoPhases");
+                    return Some(TxnOutcome::Committed(response.commit_ts));
                 }
                 Some(error) if error.commit_ts_expired.is_some() => {}
-                Some(_) => return Some(End::Aborted),
+                Some(_) => return Some(TxnOutcome::Aborted),
             }
         }
         None

@@ -12,11 +12,11 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// Time limit for the cycle search. A search that times out fails the check.
-const CHECK_TIME: Duration = Duration::from_secs(60);
+const CYCLE_SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The outcome of a transaction, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum TxnOutcome {
     Committed(u64),
     Aborted,
 }
@@ -34,7 +34,7 @@ struct Transaction {
     /// Pairs of account and appended element. Empty for an audit.
     appends: Vec<(u64, i64)>,
     /// `None` if the outcome is unknown.
-    end: Option<End>,
+    outcome: Option<TxnOutcome>,
 }
 
 /// All transactions of a run.
@@ -47,29 +47,29 @@ pub struct History {
     timestamps: BTreeSet<u64>,
     /// The first timestamp that was issued twice or out of order.
     bad_timestamp: Option<u64>,
-    kinds: BTreeMap<&'static str, u64>,
-    ended: u64,
+    event_counts: BTreeMap<&'static str, u64>,
+    ended_count: u64,
 }
 
 impl History {
     /// Returns the number of transactions that began.
-    pub fn transactions(&self) -> u64 {
+    pub fn transaction_count(&self) -> u64 {
         self.transactions.len() as u64
     }
 
     /// Returns the number of transactions that are known to have committed or aborted.
-    pub fn ended(&self) -> u64 {
-        self.ended
+    pub fn ended_count(&self) -> u64 {
+        self.ended_count
     }
 
     /// Returns how often each kind of event occurred, such as a one-phase commit or the rollback of another
     /// client's lock.
-    pub fn kinds(&self) -> &BTreeMap<&'static str, u64> {
-        &self.kinds
+    pub fn event_counts(&self) -> &BTreeMap<&'static str, u64> {
+        &self.event_counts
     }
 
-    pub(super) fn note(&mut self, kind: &'static str) {
-        *self.kinds.entry(kind).or_default() += 1;
+    pub(super) fn count_event(&mut self, kind: &'static str) {
+        *self.event_counts.entry(kind).or_default() += 1;
     }
 
     pub(super) fn latest_ts(&self) -> u64 {
@@ -78,8 +78,8 @@ impl History {
 
     /// Records that the oracle issued `ts`. It must be unique and greater than `latest_issued`, the latest
     /// timestamp at the time of the request.
-    pub(super) fn stamped(&mut self, before: u64, ts: u64) {
-        if ts <= before || !self.timestamps.insert(ts) {
+    pub(super) fn record_timestamp(&mut self, latest_issued: u64, ts: u64) {
+        if ts <= latest_issued || !self.timestamps.insert(ts) {
             self.bad_timestamp.get_or_insert(ts);
         }
     }
@@ -87,25 +87,25 @@ impl History {
     /// Records the start of a transfer between `accounts`, or of an audit if there are none. Returns the
     /// transaction's ID.
     pub(super) fn begin(&mut self, accounts: Option<[u64; 2]>) -> i64 {
-        let number = self.transactions().cast_signed() + 1;
-        let appends = accounts.into_iter().flatten().zip([number, -number]);
-        self.transactions.entry(number).or_default().appends = appends.collect();
-        self.events.push(number);
-        number
+        let txn_id = self.transaction_count().cast_signed() + 1;
+        let appends = accounts.into_iter().flatten().zip([txn_id, -txn_id]);
+        self.transactions.entry(txn_id).or_default().appends = appends.collect();
+        self.events.push(txn_id);
+        txn_id
     }
 
-    pub(super) fn read(&mut self, number: i64, account: u64, ts: u64, list: Vec<i64>) {
+    pub(super) fn record_read(&mut self, txn_id: i64, account: u64, ts: u64, list: Vec<i64>) {
         self.transactions
-            .entry(number)
+            .entry(txn_id)
             .or_default()
             .reads
             .push(Read { account, ts, list });
     }
 
-    pub(super) fn end(&mut self, number: i64, end: End) {
-        self.transactions.entry(number).or_default().end = Some(end);
-        self.events.push(number);
-        self.ended += 1;
+    pub(super) fn end(&mut self, txn_id: i64, outcome: TxnOutcome) {
+        self.transactions.entry(txn_id).or_default().outcome = Some(outcome);
+        self.events.push(txn_id);
+        self.ended_count += 1;
     }
 
     /// Runs all checks, and returns the first violation of snapshot isolation.
@@ -124,7 +124,7 @@ impl History {
         let audits = self
             .transactions
             .values()
-            .filter(|txn| txn.appends.is_empty() && txn.end.is_some());
+            .filter(|txn| txn.appends.is_empty() && txn.outcome.is_some());
         for audit in audits {
             let sum: i64 = audit.reads.iter().flat_map(|read| &read.list).sum();
             if sum != 0 {
@@ -138,20 +138,20 @@ impl History {
     }
 
     fn check_snapshots(&self) -> Result<(), String> {
-        let mut appended: BTreeMap<u64, Vec<(i64, End)>> = BTreeMap::new();
+        let mut appends_by_account: BTreeMap<u64, Vec<(i64, TxnOutcome)>> = BTreeMap::new();
         for txn in self.transactions.values() {
             for (account, element) in &txn.appends {
-                appended
+                appends_by_account
                     .entry(*account)
                     .or_default()
-                    .extend(txn.end.map(|end| (*element, end)));
+                    .extend(txn.outcome.map(|outcome| (*element, outcome)));
             }
         }
         for read in self.transactions.values().flat_map(|txn| &txn.reads) {
-            for (element, end) in appended.get(&read.account).into_iter().flatten() {
-                let is_visible = matches!(end, End::Committed(at) if *at <= read.ts);
+            for (element, outcome) in appends_by_account.get(&read.account).into_iter().flatten() {
+                let is_visible = matches!(outcome, TxnOutcome::Committed(at) if *at <= read.ts);
                 if read.list.contains(element) != is_visible {
-                    return Err(format!("{element} is {end:?}, and there was a {read:?}"));
+                    return Err(format!("{element} is {outcome:?}, and there was a {read:?}"));
                 }
             }
         }
@@ -161,15 +161,15 @@ impl History {
     /// Converts the history to Jepsen's format. Each transaction is a separate process; real-time order is
     /// still checked.
     fn operations(&self) -> Vec<Value> {
-        let open = self.transactions.iter().filter(|(_, txn)| txn.end.is_none());
+        let unfinished = self.transactions.iter().filter(|(_, txn)| txn.outcome.is_none());
         let mut begun = BTreeSet::new();
-        let events = self.events.iter().chain(open.map(|(number, _)| number));
-        let operation = |number: &i64| {
-            let txn = &self.transactions[number];
-            let kind = match txn.end {
-                _ if begun.insert(*number) => "invoke",
-                Some(End::Committed(_)) => "ok",
-                Some(End::Aborted) => "fail",
+        let events = self.events.iter().chain(unfinished.map(|(txn_id, _)| txn_id));
+        let operation = |txn_id: &i64| {
+            let txn = &self.transactions[txn_id];
+            let kind = match txn.outcome {
+                _ if begun.insert(*txn_id) => "invoke",
+                Some(TxnOutcome::Committed(_)) => "ok",
+                Some(TxnOutcome::Aborted) => "fail",
                 None => "info",
             };
             let read = |read: &Read| json!(["r", read.account, (kind == "ok").then_some(&read.list)]);
@@ -178,7 +178,7 @@ impl History {
                 .iter()
                 .map(|(account, element)| json!(["append", account, element]));
             let steps: Vec<Value> = txn.reads.iter().map(read).chain(appends).collect();
-            json!({"type": kind, "process": number, "value": steps})
+            json!({"type": kind, "process": txn_id, "value": steps})
         };
         events.map(operation).collect()
     }
@@ -188,7 +188,7 @@ impl History {
             .map_err(|e| e.to_string())?;
         let options = adya::Opts {
             models: vec!["strong-snapshot-isolation".into()],
-            timeout: CHECK_TIME,
+            timeout: CYCLE_SEARCH_TIMEOUT,
             ..adya::Opts::default()
         };
         let report = adya::check(&history, adya::Workload::ListAppend, &options);
@@ -210,22 +210,22 @@ mod tests {
 
     /// Builds a history of one transfer between two accounts, followed by an audit at timestamp 10 that reads
     /// `lists`.
-    fn audited(end: Option<End>, lists: [&[i64]; 2]) -> History {
+    fn audited_history(outcome: Option<TxnOutcome>, lists: [&[i64]; 2]) -> History {
         let mut history = History::default();
         let transfer = history.begin(Some([0, 1]));
-        end.into_iter().for_each(|end| history.end(transfer, end));
+        outcome.into_iter().for_each(|outcome| history.end(transfer, outcome));
         let audit = history.begin(None);
         for (account, list) in (0..).zip(lists) {
-            history.read(audit, account, 10, list.to_vec());
+            history.record_read(audit, account, 10, list.to_vec());
         }
-        history.end(audit, End::Committed(10));
+        history.end(audit, TxnOutcome::Committed(10));
         history
     }
 
     #[test]
-    fn each_judge_finds_what_is_its_to_find() {
-        let passes = |end, lists| {
-            let history = audited(end, lists);
+    fn each_check_detects_its_own_anomalies() {
+        let passes = |outcome, lists| {
+            let history = audited_history(outcome, lists);
             [
                 history.check_sums(),
                 history.check_snapshots(),
@@ -233,20 +233,20 @@ mod tests {
             ]
             .map(|verdict| verdict.is_ok())
         };
-        let at = |ts| Some(End::Committed(ts));
-        assert_eq!(passes(at(5), [&[1], &[-1]]), [true; 3]);
+        let committed_at = |ts| Some(TxnOutcome::Committed(ts));
+        assert_eq!(passes(committed_at(5), [&[1], &[-1]]), [true; 3]);
         assert_eq!(passes(None, [&[1], &[-1]]), [true; 3]);
-        assert_eq!(passes(at(5), [&[1], &[]]), [false; 3], "half a transfer");
+        assert_eq!(passes(committed_at(5), [&[1], &[]]), [false; 3], "half a transfer");
         assert_eq!(
-            passes(Some(End::Aborted), [&[1], &[-1]]),
+            passes(Some(TxnOutcome::Aborted), [&[1], &[-1]]),
             [true, false, false],
             "an aborted read"
         );
         assert_eq!(
-            passes(at(15), [&[1], &[-1]]),
+            passes(committed_at(15), [&[1], &[-1]]),
             [true, false, true],
             "a read of the future"
         );
-        assert_eq!(passes(at(15), [&[], &[]]), [true, true, false], "a stale read");
+        assert_eq!(passes(committed_at(15), [&[], &[]]), [true, true, false], "a stale read");
     }
 }

@@ -10,13 +10,13 @@ mod history;
 
 use bytes::Bytes;
 use flaredb_core::keys::{DEFAULT, Mode, prefix};
-pub use flaredb_server::simulation::transactions::{Call, Said};
+pub use flaredb_server::simulation::transactions::{TxnCall, TxnCallResponse};
 
 pub use client::Client;
 pub use history::History;
 
 /// Transfers never cross branches.
-const ACCOUNTS: u64 = 6;
+const ACCOUNTS_PER_BRANCH: u64 = 6;
 /// After this many transactions all clients move on to the next branch, which keeps the lists short.
 const TRANSACTIONS_PER_BRANCH: u64 = 60;
 /// Size of a list element. Elements are padded so that a list of only a few is too long to be stored inline
@@ -30,26 +30,26 @@ pub trait Database {
     /// Sleeps for `ms` milliseconds.
     fn pause(&self, ms: u64) -> impl Future<Output = ()>;
     /// Whether two keys are in the same region, according to routing information that may be stale.
-    fn are_together(&self, a: &Bytes, b: &Bytes) -> impl Future<Output = bool>;
-    /// Sends `call` once to the region of `key`. Returns `None` if there is no response or a region error.
+    fn in_same_region(&self, a: &Bytes, b: &Bytes) -> impl Future<Output = bool>;
+    /// Sends `call` once to the region of `account_key`. Returns `None` if there is no response or a region error.
     /// The call may then have taken effect, or may still do so later.
-    fn attempt(&self, key: &Bytes, call: &Call) -> impl Future<Output = Option<Said>>;
+    fn attempt(&self, key: &Bytes, call: &TxnCall) -> impl Future<Output = Option<TxnCallResponse>>;
 }
 
 /// Returns the key of an account. Consecutive accounts are scattered over the key range.
-fn key(account: u64) -> Bytes {
-    let place = u8::try_from(account * 97 % 251).unwrap_or(0);
-    [&prefix(Mode::Txn, DEFAULT)[..], &[place], &account.to_be_bytes()]
+fn account_key(account: u64) -> Bytes {
+    let scatter_byte = u8::try_from(account * 97 % 251).unwrap_or(0);
+    [&prefix(Mode::Txn, DEFAULT)[..], &[scatter_byte], &account.to_be_bytes()]
         .concat()
         .into()
 }
 
-fn elements(value: &[u8]) -> Vec<i64> {
+fn decode_elements(value: &[u8]) -> Vec<i64> {
     let numbers = value.chunks(ELEMENT_BYTES).filter_map(<[u8]>::first_chunk);
     numbers.map(|number| i64::from_be_bytes(*number)).collect()
 }
 
-fn appended(value: &[u8], element: i64) -> Bytes {
+fn append_element(value: &[u8], element: i64) -> Bytes {
     [value, &element.to_be_bytes(), &[0; ELEMENT_BYTES - 8]]
         .concat()
         .into()

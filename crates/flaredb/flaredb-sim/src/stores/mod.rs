@@ -23,23 +23,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flaredb_core::keys::{DEFAULT, Mode, bounds};
 use flaredb_core::region::{Epoch, Region, Replica};
-use flaredb_server::simulation::{Planted, Stand};
+use flaredb_server::simulation::{PlantedBug, SimulatedStore};
 use raft_host::{GroupConfig, GroupId, Input, LeaderInfo, NodeId, Peer, Reply, Role};
 use testkit::sim::registers::history;
 use testkit::sim::{
-    self, Boot, MS, Mode as Ending, Options, Report, Service, SimRng, Summary, Totals, World,
+    self, BootContext, MS, Mode as Ending, Options, Report, Service, SimRng, Summary, Totals, World,
 };
 
 use clients::Clients;
-use driver::{Carry, Driver};
-use tellers::Tellers;
+use driver::{DelayedMergeStep, Driver};
+use tellers::BankClients;
 
 /// Replicas of each region.
 const REPLICAS: usize = 3;
 /// Idle ticks before a region sleeps. It is low enough that any pause of the clients triggers it.
 const SLEEP_TICKS: u64 = 2;
 /// Simulated time allowed at the end of a run for moves to finish and replicas to converge.
-const AGREE_MS: u64 = 60_000;
+const CONVERGENCE_TIMEOUT_MS: u64 = 60_000;
 
 /// Kinds of events that a run of many seeds must contain.
 pub const KINDS: &[&str] = &[
@@ -79,11 +79,11 @@ pub enum Bug {
     UnsyncedAnswer,
     /// A new placement driver ignores the persisted timestamp window and uses only its clock.
     ForgottenWindow,
-    /// See [`Planted::ReadPastLocks`].
+    /// See [`PlantedBug::ReadPastLocks`].
     ReadPastLocks,
-    /// See [`Planted::CommitInThePast`].
+    /// See [`PlantedBug::CommitInThePast`].
     CommitInThePast,
-    /// See [`Planted::LateSealFallsBack`].
+    /// See [`PlantedBug::LateSealFallsBack`].
     LateSealFallsBack,
 }
 
@@ -111,13 +111,13 @@ impl Bug {
         }
     }
 
-    /// Returns the corresponding [`Planted`] bug, if this bug is in the store's own code.
-    fn planted(self) -> Option<Planted> {
+    /// Returns the corresponding [`PlantedBug`] bug, if this bug is in the store's own code.
+    fn planted(self) -> Option<PlantedBug> {
         match self {
-            Bug::ForgottenMerge => Some(Planted::ForgottenMerge),
-            Bug::ReadPastLocks => Some(Planted::ReadPastLocks),
-            Bug::CommitInThePast => Some(Planted::CommitInThePast),
-            Bug::LateSealFallsBack => Some(Planted::LateSealFallsBack),
+            Bug::ForgottenMerge => Some(PlantedBug::ForgottenMerge),
+            Bug::ReadPastLocks => Some(PlantedBug::ReadPastLocks),
+            Bug::CommitInThePast => Some(PlantedBug::CommitInThePast),
+            Bug::LateSealFallsBack => Some(PlantedBug::LateSealFallsBack),
             _ => None,
         }
     }
@@ -143,29 +143,29 @@ impl Bug {
 pub struct Stores {
     bug: Option<Bug>,
     rng: SimRng,
-    /// Selects the workload and its half of the keyspace: `clients` for raw mode, or `tellers` for
+    /// Selects the workload and its half of the keyspace: `clients` for raw mode, or `bank_clients` for
     /// transactions.
     mode: Mode,
-    sleeps: bool,
+    idle_regions_sleep: bool,
     clients: Clients,
-    tellers: Tellers,
+    bank_clients: BankClients,
     driver: Driver,
-    first: Region,
+    initial_region: Region,
     /// Set at the end of a run, when no new operations or merges may start.
-    resting: bool,
+    is_quiescing: bool,
     /// The time of the next convergence check, and the result of the last one.
-    compared: RefCell<(u64, Option<String>)>,
+    convergence_check: RefCell<(u64, Option<String>)>,
 }
 
 /// The state of a store while its process is running.
 #[derive(Debug)]
-pub struct Seen {
-    stand: Stand,
-    running: BTreeSet<GroupId>,
+pub struct RunningStore {
+    store: SimulatedStore,
+    running_groups: BTreeSet<GroupId>,
     /// When this store, as leader, first saw each region frozen.
-    frozen: BTreeMap<GroupId, u64>,
+    frozen_since: BTreeMap<GroupId, u64>,
     /// Whether the Raft logs of regions that were removed before the last restart have been deleted.
-    clean: bool,
+    stale_logs_removed: bool,
 }
 
 /// An event that is scheduled in simulated time.
@@ -174,28 +174,28 @@ pub enum Event {
     /// A raw client starts its next operation.
     Client(u32),
     /// A raw client's operation times out.
-    GiveUp(u32, u64),
+    ClientTimeout(u32, u64),
     /// A bank client's pending request completes or times out.
-    Teller(u32, u64),
+    BankClient(u32, u64),
     /// A store sends a heartbeat to the driver.
-    Beat(NodeId),
+    Heartbeat(NodeId),
     /// A store chooses the next merge step for each frozen region that it leads.
-    Decide(NodeId),
+    PlanMergeSteps(NodeId),
     /// A store proposes a merge step that it chose earlier.
-    Carry(Box<Carry>),
+    ProposeMergeStep(Box<DelayedMergeStep>),
     /// The driver starts a random split, leader transfer or replica move.
-    Stir,
+    RandomOperation,
 }
 
 /// The sender of a request that is waiting for a store's reply.
 #[derive(Debug)]
-pub enum Ask {
+pub enum Requester {
     /// A raw client and the ID of its operation.
     Client(u32, u64),
     /// A bank client and the ID of its request.
-    Teller(u32, u64),
+    BankClient(u32, u64),
     /// The driver, with the kind of event to count if the request succeeds.
-    Order(&'static str),
+    Driver(&'static str),
 }
 
 fn peers(region: &Region) -> Vec<Peer> {
@@ -211,28 +211,28 @@ fn peer(id: NodeId) -> Peer {
 }
 
 /// Returns the region's leader information if `node` considers itself the leader.
-fn leads(world: &World<'_, Stores>, node: NodeId, region: GroupId) -> Option<LeaderInfo> {
+fn leadership(world: &World<'_, Stores>, node: NodeId, region: GroupId) -> Option<LeaderInfo> {
     let info = world.leader_in(node, region)?;
     (info.role == Role::Leader).then_some(info)
 }
 
 /// Starts and stops Raft groups so that they match the regions on a store.
-fn follow_regions(world: &mut World<'_, Stores>, node: NodeId) {
-    let Some(seen) = world.view(node) else { return };
-    let stand = seen.stand.clone();
-    let new = stand.regions().into_iter();
-    let new: Vec<Region> = new.filter(|region| !seen.running.contains(&region.id)).collect();
-    let mut gone = stand.ended();
-    if !seen.clean {
-        match stand.gone() {
-            Ok(all) => gone.extend(all.into_iter().filter(|id| !seen.running.contains(id))),
-            Err(why) => return world.fail(why),
+fn sync_raft_groups(world: &mut World<'_, Stores>, node: NodeId) {
+    let Some(view) = world.view(node) else { return };
+    let store = view.store.clone();
+    let new_regions = store.regions().into_iter();
+    let new_regions: Vec<Region> = new_regions.filter(|region| !view.running_groups.contains(&region.id)).collect();
+    let mut removed_regions = store.absorbed_regions();
+    if !view.stale_logs_removed {
+        match store.tombstoned_regions() {
+            Ok(earlier_removed) => removed_regions.extend(earlier_removed.into_iter().filter(|id| !view.running_groups.contains(id))),
+            Err(error) => return world.fail(error),
         }
     }
-    for region in new {
-        let machine = match stand.machine(region.id) {
+    for region in new_regions {
+        let machine = match store.machine(region.id) {
             Ok(machine) => machine,
-            Err(why) => return world.fail(format!("region {} cannot be opened: {why}", region.id)),
+            Err(error) => return world.fail(format!("region {} cannot be opened: {error}", region.id)),
         };
         let group = GroupConfig {
             id: region.id,
@@ -242,37 +242,37 @@ fn follow_regions(world: &mut World<'_, Stores>, node: NodeId) {
         if !world.add_group(node, group) {
             return;
         }
-        note_running(world, node, region.id, true);
+        set_group_running(world, node, region.id, true);
         // After a split, the leader of the parent region campaigns for the new region at once.
-        let mother = stand.regions().into_iter().find(|r| r.end == region.start);
-        if mother.is_some_and(|mother| leads(world, node, mother.id).is_some()) {
-            world.tell(node, Input::Campaign { group: region.id });
+        let parent = store.regions().into_iter().find(|r| r.end == region.start);
+        if parent.is_some_and(|parent| leadership(world, node, parent.id).is_some()) {
+            world.send_input(node, Input::Campaign { group: region.id });
         }
     }
-    for id in gone {
+    for id in removed_regions {
         if world.remove_group(node, id) {
-            note_running(world, node, id, false);
+            set_group_running(world, node, id, false);
         }
     }
-    if let Some((seen, _)) = world.view_mut(node) {
-        seen.clean = true;
+    if let Some((view, _)) = world.view_mut(node) {
+        view.stale_logs_removed = true;
     }
 }
 
-fn note_running(world: &mut World<'_, Stores>, node: NodeId, region: GroupId, runs: bool) {
-    if let Some((seen, _)) = world.view_mut(node) {
-        if runs {
-            seen.running.insert(region);
+fn set_group_running(world: &mut World<'_, Stores>, node: NodeId, region: GroupId, is_running: bool) {
+    if let Some((view, _)) = world.view_mut(node) {
+        if is_running {
+            view.running_groups.insert(region);
         } else {
-            seen.running.remove(&region);
+            view.running_groups.remove(&region);
         }
     }
 }
 
 /// Returns a checksum of a region's data on a store.
-fn digest(stand: &Stand, region: &Region) -> Result<u64, String> {
+fn digest(store: &SimulatedStore, region: &Region) -> Result<u64, String> {
     let mut sum = 0;
-    stand.each(region, |key, value| {
+    store.for_each_pair(region, |key, value| {
         sum = crate::mix(sum, u64::from(crc32fast::hash(key)));
         sum = crate::mix(sum, u64::from(crc32fast::hash(value)));
     })?;
@@ -280,75 +280,75 @@ fn digest(stand: &Stand, region: &Region) -> Result<u64, String> {
 }
 
 /// Returns the reason why the stores have not converged yet, or `None` if they have.
-fn unrest(world: &World<'_, Stores>) -> Option<String> {
+fn find_divergence(world: &World<'_, Stores>) -> Option<String> {
     let driver = &world.service.driver;
-    if let Some(flaw) = driver.flaw(&world.service.first) {
-        return Some(flaw);
+    if let Some(gap) = driver.find_coverage_gap(&world.service.initial_region) {
+        return Some(gap);
     }
     for entry in driver.map.iter() {
         let region = &entry.region;
         if region.merging.is_some() || region.replicas.len() != REPLICAS {
             return Some(format!("region {region:?} is not at rest"));
         }
-        let mut first = None;
+        let mut first_state = None;
         for replica in &region.replicas {
             let store = replica.store;
-            let Some(seen) = world.view(store) else {
+            let Some(view) = world.view(store) else {
                 return Some(format!("store {store} does not run"));
             };
-            let here = seen.stand.region(region.id);
-            if here.as_ref() != Some(region) {
-                return Some(format!("store {store} has {here:?} instead of {region:?}"));
+            let local_region = view.store.region(region.id);
+            if local_region.as_ref() != Some(region) {
+                return Some(format!("store {store} has {local_region:?} instead of {region:?}"));
             }
             let applied = world.status(store, region.id).map(|status| status.applied);
-            let found = (applied, digest(&seen.stand, region));
-            if *first.get_or_insert_with(|| found.clone()) != found {
+            let state = (applied, digest(&view.store, region));
+            if *first_state.get_or_insert_with(|| state.clone()) != state {
                 return Some(format!("region {} is not the same on its stores", region.id));
             }
         }
     }
-    world.up().into_iter().find_map(|store| {
-        let seen = world.view(store)?;
-        let left = seen.running.iter().copied().filter(|id| {
+    world.running_nodes().into_iter().find_map(|store| {
+        let view = world.view(store)?;
+        let leftovers = view.running_groups.iter().copied().filter(|id| {
             let entry = driver.map.get(*id);
             entry.is_none_or(|entry| entry.region.replica(store).is_none())
         });
-        let left: Vec<GroupId> = left.collect();
-        let shown = |id: &GroupId| {
+        let leftovers: Vec<GroupId> = leftovers.collect();
+        let describe = |id: &GroupId| {
             let leader = world.leader_in(store, *id);
-            format!("{id} ({:?}, {leader:?})", seen.stand.region(*id))
+            format!("{id} ({:?}, {leader:?})", view.store.region(*id))
         };
-        let left: Vec<String> = left.iter().map(shown).collect();
-        (!left.is_empty()).then(|| format!("store {store} still has regions {left:?}"))
+        let leftovers: Vec<String> = leftovers.iter().map(describe).collect();
+        (!leftovers.is_empty()).then(|| format!("store {store} still has regions {leftovers:?}"))
     })
 }
 
 impl Service for Stores {
-    type View = Seen;
+    type View = RunningStore;
     type Event = Event;
-    type Ask = Ask;
-    const KINDS: &'static [&'static str] = KINDS;
-    const ADMINISTERED: bool = false;
+    type RequestContext = Requester;
+    const REQUIRED_EVENTS: &'static [&'static str] = KINDS;
+    const USES_SIMULATED_ADMIN: bool = false;
 
-    fn open(&mut self, boot: &Boot<'_>) -> Result<(Vec<GroupConfig>, Seen), String> {
+    fn open(&mut self, boot: &BootContext<'_>) -> Result<(Vec<GroupConfig>, RunningStore), String> {
         let planted = self.bug.and_then(Bug::planted);
-        let first = self.first.replica(boot.node).map(|_| self.first.clone());
-        let stand = Stand::open(boot.node, boot.disk, first.as_slice(), planted)?;
+        let initial_region = self.initial_region.replica(boot.node).map(|_| self.initial_region.clone());
+        let store = SimulatedStore::open(boot.node, boot.disk, initial_region.as_slice(), planted)?;
         let mut groups = Vec::new();
-        for region in stand.regions() {
+        for region in store.regions() {
             groups.push(GroupConfig {
                 id: region.id,
                 initial: peers(&region),
-                machine: stand.machine(region.id)?,
+                machine: store.machine(region.id)?,
             });
         }
-        let seen = Seen {
-            stand,
-            running: groups.iter().map(|group| group.id).collect(),
-            frozen: BTreeMap::new(),
-            clean: false,
+        let view = RunningStore {
+            store,
+            running_groups: groups.iter().map(|group| group.id).collect(),
+            frozen_since: BTreeMap::new(),
+            stale_logs_removed: false,
         };
-        Ok((groups, seen))
+        Ok((groups, view))
     }
 
     fn lease_ticks(&self) -> u64 {
@@ -356,91 +356,91 @@ impl Service for Stores {
     }
 
     fn sleep_ticks(&self) -> Option<u64> {
-        self.sleeps.then_some(SLEEP_TICKS)
+        self.idle_regions_sleep.then_some(SLEEP_TICKS)
     }
 
-    fn begin(world: &mut World<'_, Stores>) {
+    fn on_start(world: &mut World<'_, Stores>) {
         for client in 0..world.options().clients {
-            let first = match world.service.mode {
+            let first_event = match world.service.mode {
                 Mode::Raw => Event::Client(client),
-                Mode::Txn => Event::Teller(client, 0),
+                Mode::Txn => Event::BankClient(client, 0),
             };
-            world.schedule(u64::from(client) * MS, first);
+            world.schedule(u64::from(client) * MS, first_event);
         }
         for node in 1..=world.options().members {
-            world.schedule(node * 100 * MS, Event::Beat(node));
-            world.schedule(node * 30 * MS, Event::Decide(node));
+            world.schedule(node * 100 * MS, Event::Heartbeat(node));
+            world.schedule(node * 30 * MS, Event::PlanMergeSteps(node));
         }
-        world.schedule(2_000 * MS, Event::Stir);
+        world.schedule(2_000 * MS, Event::RandomOperation);
     }
 
-    fn act(world: &mut World<'_, Stores>, event: Event) {
+    fn on_event(world: &mut World<'_, Stores>, event: Event) {
         match event {
-            Event::Client(client) => clients::act(world, client),
-            Event::GiveUp(client, op) => clients::lost(world, client, op),
-            Event::Teller(client, wish) => tellers::resume(world, client, wish),
-            Event::Beat(node) => driver::beat(world, node),
-            Event::Decide(node) => driver::decide(world, node),
-            Event::Carry(carry) => driver::carry(world, *carry),
-            Event::Stir => driver::stir(world),
+            Event::Client(client) => clients::start_operation(world, client),
+            Event::ClientTimeout(client, op) => clients::abandon_operation(world, client, op),
+            Event::BankClient(client, request_id) => tellers::resume(world, client, request_id),
+            Event::Heartbeat(node) => driver::send_heartbeat(world, node),
+            Event::PlanMergeSteps(node) => driver::plan_merge_steps(world, node),
+            Event::ProposeMergeStep(carry) => driver::propose_merge_step(world, *carry),
+            Event::RandomOperation => driver::start_random_operation(world),
         }
     }
 
-    fn answered(world: &mut World<'_, Stores>, ask: Ask, node: NodeId, reply: Reply, at: u64) {
-        match ask {
-            Ask::Client(client, op) => clients::reply(world, client, op, node, reply, at),
-            Ask::Teller(client, wish) => tellers::reply(world, client, wish, node, reply, at),
-            Ask::Order(what) => driver::reply(world, what, &reply),
+    fn on_reply(world: &mut World<'_, Stores>, requester: Requester, node: NodeId, reply: Reply, at: u64) {
+        match requester {
+            Requester::Client(client, op) => clients::handle_reply(world, client, op, node, reply, at),
+            Requester::BankClient(client, request_id) => tellers::handle_reply(world, client, request_id, node, reply, at),
+            Requester::Driver(event_kind) => driver::handle_reply(world, event_kind, &reply),
         }
     }
 
-    fn lost(world: &mut World<'_, Stores>, ask: Ask) {
-        if let Ask::Client(client, op) = ask {
-            clients::lost(world, client, op);
+    fn on_request_lost(world: &mut World<'_, Stores>, requester: Requester) {
+        if let Requester::Client(client, op) = requester {
+            clients::abandon_operation(world, client, op);
         }
     }
 
     fn after_round(world: &mut World<'_, Stores>, node: NodeId, _leader: Option<LeaderInfo>, _at: u64) {
-        follow_regions(world, node);
+        sync_raft_groups(world, node);
     }
 
-    fn unknown_group(world: &mut World<'_, Stores>, node: NodeId, group: GroupId, _from: NodeId) {
-        driver::join(world, node, group);
+    fn on_unknown_group(world: &mut World<'_, Stores>, node: NodeId, group: GroupId, _from: NodeId) {
+        driver::join_region(world, node, group);
     }
 
     fn successes(&self) -> u64 {
-        self.clients.successes + self.tellers.history.borrow().ended()
+        self.clients.successes + self.bank_clients.history.borrow().ended_count()
     }
 
-    fn rest(&mut self) {
-        self.resting = true;
-        self.tellers.close();
+    fn quiesce_clients(&mut self) {
+        self.is_quiescing = true;
+        self.bank_clients.close();
     }
 
-    fn busy(world: &World<'_, Stores>) -> Option<&'static str> {
-        (world.service.clients.busy() || world.service.tellers.busy()).then_some("a client waits")
+    fn pending_work(world: &World<'_, Stores>) -> Option<&'static str> {
+        (world.service.clients.is_busy() || world.service.bank_clients.is_busy()).then_some("a client waits")
     }
 
     fn difference(world: &World<'_, Stores>) -> Option<String> {
-        if let Some(busy) = Stores::busy(world) {
+        if let Some(busy) = Stores::pending_work(world) {
             return Some(busy.to_owned());
         }
-        let mut compared = world.service.compared.borrow_mut();
-        if world.now >= compared.0 {
-            *compared = (world.now + 200 * MS, unrest(world));
+        let mut check = world.service.convergence_check.borrow_mut();
+        if world.now >= check.0 {
+            *check = (world.now + 200 * MS, find_divergence(world));
         }
-        compared.1.clone()
+        check.1.clone()
     }
 
-    fn digest(_view: &Seen) -> Result<u64, String> {
+    fn digest(_view: &RunningStore) -> Result<u64, String> {
         Err("regions are compared one by one".to_owned())
     }
 
     fn finish(world: &mut World<'_, Stores>) -> Result<(), String> {
         if world.service.mode == Mode::Txn {
-            let history = world.service.tellers.history.borrow();
-            for (kind, count) in history.kinds() {
-                world.faults.note(kind, *count);
+            let history = world.service.bank_clients.history.borrow();
+            for (kind, count) in history.event_counts() {
+                world.faults.add_service_event(kind, *count);
             }
             return history.check();
         }
@@ -450,11 +450,11 @@ impl Service for Stores {
 
     fn totals(&self) -> Totals {
         let records = &self.clients.records;
-        let unknown = records.iter().filter(|r| r.returned.is_none()).count() as u64;
-        let bank = self.tellers.history.borrow();
+        let unknown = records.iter().filter(|r| r.returned_at.is_none()).count() as u64;
+        let bank = self.bank_clients.history.borrow();
         Totals {
-            operations: records.len() as u64 + bank.transactions(),
-            unknown: unknown + bank.transactions() - bank.ended(),
+            operations: records.len() as u64 + bank.transaction_count(),
+            unknown_outcomes: unknown + bank.transaction_count() - bank.ended_count(),
         }
     }
 }
@@ -483,26 +483,26 @@ fn first_region(mode: Mode) -> Region {
 pub fn run(seed: u64, stores: u64, bug: Option<Bug>) -> std::io::Result<Report> {
     let options = Options {
         mode: Ending::Safety,
-        agree_ms: AGREE_MS,
-        ..Options::of(seed, stores)
+        agree_ms: CONVERGENCE_TIMEOUT_MS,
+        ..Options::from_seed(seed, stores)
     };
     let mode = bug.map_or(if seed % 2 == 1 { Mode::Txn } else { Mode::Raw }, Bug::mode);
-    let tellers = if mode == Mode::Txn { options.clients } else { 0 };
+    let bank_client_count = if mode == Mode::Txn { options.clients } else { 0 };
     sim::run(&options, |options, mut rng| Stores {
         bug,
         mode,
-        sleeps: seed % 4 >= 2,
-        tellers: Tellers::new(tellers, bug.and_then(Bug::planted), rng.fork()),
+        idle_regions_sleep: seed % 4 >= 2,
+        bank_clients: BankClients::new(bank_client_count, bug.and_then(Bug::planted), rng.fork()),
         clients: Clients::new(options, rng.fork()),
         driver: Driver::new(first_region(mode)),
-        first: first_region(mode),
+        initial_region: first_region(mode),
         rng,
-        resting: false,
-        compared: RefCell::default(),
+        is_quiescing: false,
+        convergence_check: RefCell::default(),
     })
 }
 
-/// Runs `seeds` consecutive seeds, starting at `first`. See [`testkit::sim::run_many`].
+/// Runs `seeds` consecutive seeds, starting at `initial_region`. See [`testkit::sim::run_many`].
 pub fn run_many(
     first: u64,
     seeds: u64,
@@ -511,11 +511,11 @@ pub fn run_many(
     progress: impl Fn(&Report) + Sync,
 ) -> Result<Summary, String> {
     let run = |seed| run(seed, stores, None);
-    let repeat = |seed| format!("cargo xtask sim stores --seed {seed} --members {stores}");
-    sim::run_many(first, seeds, jobs, &run, &repeat, progress)
+    let repro_command = |seed| format!("cargo xtask sim stores --seed {seed} --members {stores}");
+    sim::run_many(first, seeds, jobs, &run, &repro_command, progress)
 }
 
 /// Looks for a planted bug in at most `seeds` seeds.
 pub fn find_bug(bug: Bug, first: u64, seeds: u64, stores: u64) -> std::io::Result<Option<Report>> {
-    sim::find(first, seeds, |seed| run(seed, stores, Some(bug)))
+    sim::find_violation(first, seeds, |seed| run(seed, stores, Some(bug)))
 }

@@ -10,20 +10,20 @@ use bytes::Bytes;
 use flaredb_core::region::Region;
 use flaredb_core::tso::{Oracle, compose};
 use flaredb_server::simulation::transactions::{Leader, Request};
-use flaredb_server::simulation::{Planted, Stand};
+use flaredb_server::simulation::{PlantedBug, SimulatedStore};
 use raft_host::{GroupId, Input, NodeId, Reply};
 use testkit::sim::{MS, SimRng, World};
 
-use super::{Ask, Bug, Event, Stores, clients};
-use crate::bank::{Call, Client, Database, History, Said};
+use super::{Requester, Bug, Event, Stores, clients};
+use crate::bank::{TxnCall, Client, Database, History, TxnCallResponse};
 
 /// How long a client waits for a reply before it retries. The store may still execute the first request.
-const PATIENCE_US: u64 = 1_500 * MS;
+const REQUEST_TIMEOUT_US: u64 = 1_500 * MS;
 /// Maximum amount by which a placement driver's clock is ahead.
 const MAX_SKEW_MS: u64 = 2_000;
 
 /// What a client asks the simulator to do.
-enum Wish {
+enum SimRequest {
     Pause(u64),
     Timestamp,
     Route(Bytes),
@@ -34,43 +34,43 @@ enum Wish {
 /// Shared between a client and the simulator. The client puts its request here, and the simulator puts the
 /// result here.
 #[derive(Default)]
-struct Counter {
-    wish: Cell<Option<Wish>>,
+struct Mailbox {
+    request: Cell<Option<SimRequest>>,
     timestamp: Cell<u64>,
     route: Cell<Option<(NodeId, Region)>>,
-    answer: Cell<Option<Bytes>>,
-    stand: Cell<Option<Stand>>,
+    response: Cell<Option<Bytes>>,
+    store: Cell<Option<SimulatedStore>>,
     is_closing: Cell<bool>,
-    planted: Option<Planted>,
+    planted: Option<PlantedBug>,
 }
 
-impl Counter {
+impl Mailbox {
     /// Posts a request and yields once. The result is in the mailbox when the client is polled again.
-    async fn wish(&self, wish: Wish) -> &Counter {
-        self.wish.set(Some(wish));
+    async fn submit(&self, request: SimRequest) -> &Mailbox {
+        self.request.set(Some(request));
         let mut next = Poll::Pending;
         std::future::poll_fn(|_| std::mem::replace(&mut next, Poll::Ready(self))).await
     }
 }
 
-impl Database for &Counter {
+impl Database for &Mailbox {
     async fn timestamp(&self) -> u64 {
-        self.wish(Wish::Timestamp).await.timestamp.get()
+        self.submit(SimRequest::Timestamp).await.timestamp.get()
     }
 
     async fn pause(&self, ms: u64) {
-        self.wish(Wish::Pause(ms)).await;
+        self.submit(SimRequest::Pause(ms)).await;
     }
 
-    async fn are_together(&self, a: &Bytes, b: &Bytes) -> bool {
-        let route = self.wish(Wish::Route(a.clone())).await.route.take();
+    async fn in_same_region(&self, a: &Bytes, b: &Bytes) -> bool {
+        let route = self.submit(SimRequest::Route(a.clone())).await.route.take();
         route.is_some_and(|(_, region)| region.contains(b))
     }
 
-    async fn attempt(&self, key: &Bytes, call: &Call) -> Option<Said> {
-        let (store, region) = self.wish(Wish::Route(key.clone())).await.route.take()?;
+    async fn attempt(&self, key: &Bytes, call: &TxnCall) -> Option<TxnCallResponse> {
+        let (store, region) = self.submit(SimRequest::Route(key.clone())).await.route.take()?;
         let request = Request {
-            leader: Replica(self, store, region.id),
+            leader: LeaderHandle(self, store, region.id),
             region: region.id,
             version: region.epoch.version,
             planted: self.planted,
@@ -80,19 +80,19 @@ impl Database for &Counter {
 }
 
 /// A client's handle to the leader of a region: its mailbox, the store and the region ID.
-struct Replica<'a>(&'a Counter, NodeId, GroupId);
+struct LeaderHandle<'a>(&'a Mailbox, NodeId, GroupId);
 
-impl Leader for Replica<'_> {
+impl Leader for LeaderHandle<'_> {
     async fn propose(&self, entry: Bytes) -> Option<Bytes> {
         self.0
-            .wish(Wish::Propose(self.1, self.2, entry))
+            .submit(SimRequest::Propose(self.1, self.2, entry))
             .await
-            .answer
+            .response
             .take()
     }
 
-    async fn confirm(&self) -> Option<Stand> {
-        self.0.wish(Wish::Confirm(self.1, self.2)).await.stand.take()
+    async fn read_barrier(&self) -> Option<SimulatedStore> {
+        self.0.submit(SimRequest::Confirm(self.1, self.2)).await.store.take()
     }
 
     async fn timestamp(&self) -> u64 {
@@ -100,164 +100,164 @@ impl Leader for Replica<'_> {
     }
 }
 
-struct Teller {
-    counter: Rc<Counter>,
+struct BankClient {
+    mailbox: Rc<Mailbox>,
     /// `None` once the client has finished its final audit.
-    life: Option<Pin<Box<dyn Future<Output = ()>>>>,
+    future: Option<Pin<Box<dyn Future<Output = ()>>>>,
     /// ID of the pending request. Replies and timeouts with any other ID are stale.
-    waits: u64,
+    pending_request_id: u64,
 }
 
 /// The bank clients and their timestamp oracle.
-pub(super) struct Tellers {
-    all: Vec<Teller>,
+pub(super) struct BankClients {
+    clients: Vec<BankClient>,
     pub(super) history: Rc<RefCell<History>>,
     rng: SimRng,
     oracle: Oracle,
     /// The persisted end of the timestamp window, where a new oracle starts.
-    kept_until_ms: u64,
+    persisted_until_ms: u64,
     skew_ms: u64,
 }
 
-impl std::fmt::Debug for Tellers {
+impl std::fmt::Debug for BankClients {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BankClients").finish_non_exhaustive()
     }
 }
 
-async fn live(counter: Rc<Counter>, history: Rc<RefCell<History>>, seed: u64) {
-    let mut client = Client::new(&*counter, &history, seed);
-    while !counter.is_closing.get() {
-        client.act().await;
+async fn run_client(mailbox: Rc<Mailbox>, history: Rc<RefCell<History>>, seed: u64) {
+    let mut client = Client::new(&*mailbox, &history, seed);
+    while !mailbox.is_closing.get() {
+        client.run_transaction().await;
     }
     // If the audit never succeeds, the simulator ends the run.
     while !client.audit_all().await {}
 }
 
-impl Tellers {
-    pub(super) fn new(count: u32, planted: Option<Planted>, mut rng: SimRng) -> Tellers {
+impl BankClients {
+    pub(super) fn new(count: u32, planted: Option<PlantedBug>, mut rng: SimRng) -> BankClients {
         let history = Rc::<RefCell<History>>::default();
-        let teller = |_| {
-            let counter = Rc::new(Counter {
+        let bank_client = |_| {
+            let mailbox = Rc::new(Mailbox {
                 planted,
-                ..Counter::default()
+                ..Mailbox::default()
             });
-            Teller {
-                life: Some(Box::pin(live(
-                    counter.clone(),
+            BankClient {
+                future: Some(Box::pin(run_client(
+                    mailbox.clone(),
                     history.clone(),
                     rng.below(u64::MAX),
                 ))),
-                counter,
-                waits: 0,
+                mailbox,
+                pending_request_id: 0,
             }
         };
-        Tellers {
-            all: (0..count).map(teller).collect(),
+        BankClients {
+            clients: (0..count).map(bank_client).collect(),
             history,
             rng,
             oracle: Oracle::new(1),
-            kept_until_ms: 1,
+            persisted_until_ms: 1,
             skew_ms: 0,
         }
     }
 
-    pub(super) fn busy(&self) -> bool {
-        self.all.iter().any(|teller| teller.life.is_some())
+    pub(super) fn is_busy(&self) -> bool {
+        self.clients.iter().any(|bank_client| bank_client.future.is_some())
     }
 
     pub(super) fn close(&self) {
-        self.all
+        self.clients
             .iter()
-            .for_each(|teller| teller.counter.is_closing.set(true));
+            .for_each(|bank_client| bank_client.mailbox.is_closing.set(true));
     }
 }
 
 /// Issues a timestamp. Occasionally it first simulates a failover to a new placement driver with a different
 /// clock.
 fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
-    let tellers = &mut world.service.tellers;
-    if !world.healed && tellers.rng.chance(3) {
-        let forgets = world.service.bug == Some(Bug::ForgottenWindow);
-        tellers.oracle = Oracle::new(if forgets { 1 } else { tellers.kept_until_ms });
-        tellers.skew_ms = tellers.rng.below(MAX_SKEW_MS);
-        world.faults.note("OracleReplaced", 1);
+    let bank = &mut world.service.bank_clients;
+    if !world.healed && bank.rng.chance(3) {
+        let ignores_window = world.service.bug == Some(Bug::ForgottenWindow);
+        bank.oracle = Oracle::new(if ignores_window { 1 } else { bank.persisted_until_ms });
+        bank.skew_ms = bank.rng.below(MAX_SKEW_MS);
+        world.faults.add_service_event("OracleReplaced", 1);
     }
-    let now_ms = world.now / MS + tellers.skew_ms;
-    if let Some(until_ms) = tellers.oracle.wanted(now_ms) {
-        tellers.kept_until_ms = until_ms;
-        tellers.oracle.kept(until_ms);
+    let now_ms = world.now / MS + bank.skew_ms;
+    if let Some(until_ms) = bank.oracle.window_to_persist(now_ms) {
+        bank.persisted_until_ms = until_ms;
+        bank.oracle.on_window_persisted(until_ms);
     }
-    let grant = tellers.oracle.grant(1, now_ms).ok()?;
+    let grant = bank.oracle.grant(1, now_ms).ok()?;
     Some(compose(grant.physical_ms, grant.logical))
 }
 
 /// Polls a client and starts its next request. Does nothing if the client is no longer waiting for request
-/// `wish`.
-pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, wish: u64) {
-    let teller = world.service.tellers.all.get_mut(client as usize);
-    let Some(teller) = teller.filter(|teller| teller.waits == wish) else {
+/// `request_id`.
+pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64) {
+    let bank_client = world.service.bank_clients.clients.get_mut(client as usize);
+    let Some(bank_client) = bank_client.filter(|bank_client| bank_client.pending_request_id == request_id) else {
         return;
     };
-    teller.waits += 1;
+    bank_client.pending_request_id += 1;
     let mut context = Context::from_waker(Waker::noop());
-    teller
-        .life
+    bank_client
+        .future
         .take_if(|life| life.as_mut().poll(&mut context).is_ready());
-    let counter = teller.counter.clone();
-    let ask = Ask::Teller(client, wish + 1);
-    let trip_us = world.service.tellers.rng.between(50, 3_000);
-    let wait_us = match counter.wish.take() {
+    let mailbox = bank_client.mailbox.clone();
+    let requester = Requester::BankClient(client, request_id + 1);
+    let round_trip_us = world.service.bank_clients.rng.between(50, 3_000);
+    let wait_us = match mailbox.request.take() {
         None => return,
-        Some(Wish::Pause(ms)) => ms * MS,
-        Some(Wish::Timestamp) => {
+        Some(SimRequest::Pause(ms)) => ms * MS,
+        Some(SimRequest::Timestamp) => {
             let Some(ts) = timestamp(world) else {
                 return world.fail("the oracle has no timestamp within its window".to_owned());
             };
-            counter.timestamp.set(ts);
-            trip_us
+            mailbox.timestamp.set(ts);
+            round_trip_us
         }
-        Some(Wish::Route(key)) => {
-            counter.route.set(clients::admitted(world, &key));
-            trip_us
+        Some(SimRequest::Route(key)) => {
+            mailbox.route.set(clients::route_admitted(world, &key));
+            round_trip_us
         }
-        Some(Wish::Propose(store, ..) | Wish::Confirm(store, _)) if world.view(store).is_none() => trip_us,
-        Some(Wish::Propose(store, group, data)) => {
-            world.ask(store, ask, |id| Input::Propose { group, id, data });
-            PATIENCE_US
+        Some(SimRequest::Propose(store, ..) | SimRequest::Confirm(store, _)) if world.view(store).is_none() => round_trip_us,
+        Some(SimRequest::Propose(store, group, data)) => {
+            world.send_request(store, requester, |id| Input::Propose { group, id, data });
+            REQUEST_TIMEOUT_US
         }
-        Some(Wish::Confirm(store, group)) => {
-            world.ask(store, ask, |id| Input::ReadIndex { group, id });
-            PATIENCE_US
+        Some(SimRequest::Confirm(store, group)) => {
+            world.send_request(store, requester, |id| Input::ReadIndex { group, id });
+            REQUEST_TIMEOUT_US
         }
     };
-    world.schedule(world.now + wait_us, Event::Teller(client, wish + 1));
+    world.schedule(world.now + wait_us, Event::BankClient(client, request_id + 1));
 }
 
-pub(super) fn reply(
+pub(super) fn handle_reply(
     world: &mut World<'_, Stores>,
     client: u32,
-    wish: u64,
+    request_id: u64,
     node: NodeId,
     reply: Reply,
     at: u64,
 ) {
-    let teller = world.service.tellers.all.get(client as usize);
-    let Some(teller) = teller.filter(|teller| teller.waits == wish) else {
+    let bank_client = world.service.bank_clients.clients.get(client as usize);
+    let Some(bank_client) = bank_client.filter(|bank_client| bank_client.pending_request_id == request_id) else {
         return;
     };
     match reply {
-        Reply::Proposed(_, Ok(applied)) => teller.counter.answer.set(Some(applied.response)),
+        Reply::Proposed(_, Ok(applied)) => bank_client.mailbox.response.set(Some(applied.response)),
         Reply::Read(_, Ok(_)) => {
-            teller
-                .counter
-                .stand
-                .set(world.view(node).map(|seen| seen.stand.clone()));
+            bank_client
+                .mailbox
+                .store
+                .set(world.view(node).map(|view| view.store.clone()));
             // Resume at once: by a later time the store may have restarted, which would make this handle
             // stale.
-            return resume(world, client, wish);
+            return resume(world, client, request_id);
         }
         _ => {}
     }
-    world.schedule(at, Event::Teller(client, wish));
+    world.schedule(at, Event::BankClient(client, request_id));
 }

@@ -8,24 +8,24 @@ const CLASS_IN: [u8; 2] = [0, 1];
 /// types are unchanged.
 pub(crate) fn rdata(rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
     let mut data = rdata.to_vec();
-    let Some(mut at) = first_name(rtype, rdata) else {
+    let Some(mut offset) = first_name_offset(rtype, rdata) else {
         return data;
     };
-    for _ in 0..names(rtype) {
-        let Some(length) = data.get(at..).and_then(name::wire_len) else {
+    for _ in 0..name_count(rtype) {
+        let Some(length) = data.get(offset..).and_then(name::wire_len) else {
             break;
         };
         // Label lengths are at most 63, so lower-casing does not change them.
-        if let Some(name) = data.get_mut(at..at + length) {
+        if let Some(name) = data.get_mut(offset..offset + length) {
             name.make_ascii_lowercase();
         }
-        at += length;
+        offset += length;
     }
     data
 }
 
 /// Returns the number of consecutive names in a type's RDATA.
-const fn names(rtype: Rtype) -> usize {
+const fn name_count(rtype: Rtype) -> usize {
     match rtype.0 {
         // SOA, MINFO, RP, PX.
         6 | 14 | 17 | 26 => 2,
@@ -34,7 +34,7 @@ const fn names(rtype: Rtype) -> usize {
 }
 
 /// Returns the offset of the first name in the RDATA, for types whose names are lower-cased.
-fn first_name(rtype: Rtype, rdata: &[u8]) -> Option<usize> {
+fn first_name_offset(rtype: Rtype, rdata: &[u8]) -> Option<usize> {
     match rtype.0 {
         // NS, MD, MF, CNAME, SOA, MB, MG, MR, PTR, MINFO, RP, DNAME.
         2..=9 | 12 | 14 | 17 | 39 => Some(0),
@@ -44,18 +44,18 @@ fn first_name(rtype: Rtype, rdata: &[u8]) -> Option<usize> {
         33 => Some(6),
         // NAPTR: two numbers and three strings.
         35 => {
-            let mut at = 4;
+            let mut offset = 4;
             for _ in 0..3 {
-                at += 1 + usize::from(*rdata.get(at)?);
+                offset += 1 + usize::from(*rdata.get(offset)?);
             }
-            Some(at)
+            Some(offset)
         }
         _ => None,
     }
 }
 
 /// Encodes a record set in the form that is signed. `owner` must be lower case.
-pub(crate) fn set<'d>(
+pub(crate) fn encode_set<'d>(
     owner: &[u8],
     rtype: Rtype,
     ttl_s: u32,
@@ -78,12 +78,12 @@ pub(crate) fn set<'d>(
 }
 
 /// Counts a name's labels for an RRSIG, excluding the root and a leading asterisk (RFC 4034, 3.1.3).
-pub(crate) fn labels(owner: &[u8]) -> u8 {
+pub(crate) fn label_count(owner: &[u8]) -> u8 {
     let mut count = 0;
     let mut rest = owner;
-    while let Some(behind) = name::parent(rest) {
+    while let Some(parent_name) = name::parent(rest) {
         count += 1;
-        rest = behind;
+        rest = parent_name;
     }
     count - u8::from(owner.starts_with(b"\x01*"))
 }
@@ -94,13 +94,13 @@ pub(crate) fn sort_key(mut name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(name.len() + 4);
     // The key is built backwards and reversed. Each label is terminated by 0, and the bytes 0 and 1 within a
     // label are escaped as 1 0 and 1 1.
-    while let Some(behind) = name::parent(name) {
+    while let Some(parent_name) = name::parent(name) {
         key.push(0);
-        for &byte in name.get(1..name.len() - behind.len()).unwrap_or(&[]).iter().rev() {
+        for &byte in name.get(1..name.len() - parent_name.len()).unwrap_or(&[]).iter().rev() {
             key.push(byte);
             key.extend((byte <= 1).then_some(1));
         }
-        name = behind;
+        name = parent_name;
     }
     key.reverse();
     key
@@ -117,7 +117,7 @@ mod tests {
     use crate::DnsName;
 
     #[test]
-    fn the_order_of_rfc_4034() {
+    fn sorts_like_the_example_of_rfc_4034() {
         let names = [
             "example.",
             "a.example.",
@@ -130,17 +130,17 @@ mod tests {
             "\\200.z.example.",
         ];
         let names = names.map(|name| name.parse::<DnsName>().unwrap());
-        for (at, a) in names.iter().enumerate() {
+        for (index, a) in names.iter().enumerate() {
             for (other, b) in names.iter().enumerate() {
-                assert_eq!(order(a.wire(), b.wire()), at.cmp(&other), "{a} {b}");
+                assert_eq!(order(a.wire(), b.wire()), index.cmp(&other), "{a} {b}");
             }
         }
     }
 
     #[test]
-    fn names_in_data_go_into_lower_case_where_they_must() {
-        let check = |rtype: u16, data: &[u8], wanted: &[u8]| {
-            assert_eq!(rdata(Rtype(rtype), data), wanted, "type {rtype}");
+    fn rdata_names_are_lower_cased_only_for_listed_types() {
+        let check = |rtype: u16, data: &[u8], expected: &[u8]| {
+            assert_eq!(rdata(Rtype(rtype), data), expected, "type {rtype}");
         };
         check(2, b"\x01A\x02bC\0", b"\x01a\x02bc\0");
         check(
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn labels_are_counted_without_root_and_asterisk() {
         assert_eq!(
-            [&b"\0"[..], b"\x01a\0", b"\x01*\x01a\0", b"\x01a\x01*\0"].map(labels),
+            [&b"\0"[..], b"\x01a\0", b"\x01*\x01a\0", b"\x01a\x01*\0"].map(label_count),
             [0, 1, 1, 2]
         );
     }

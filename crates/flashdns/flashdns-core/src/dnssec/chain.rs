@@ -61,9 +61,9 @@ impl Chain {
     /// Creates an empty chain with the parameters of a presigned zone. Returns `None` if the zone is not
     /// signed.
     fn empty_for(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
-        let top = tree.node(apex)?;
-        top.set(Rtype::RRSIG)?;
-        let params = top.set(Rtype::NSEC3PARAM);
+        let apex_node = tree.node(apex)?;
+        apex_node.set(Rtype::RRSIG)?;
+        let params = apex_node.set(Rtype::NSEC3PARAM);
         Some(Self::new(
             apex,
             params.and_then(|set| set.rdatas().find_map(nsec3::Params::read)),
@@ -71,20 +71,20 @@ impl Chain {
     }
 
     /// Indexes the tree of a secondary zone. Returns `None` if the zone is not signed.
-    pub(crate) fn of(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
+    pub(crate) fn from_tree(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
         Some(Self::empty_for(tree, apex)?.index(tree, apex, tree.nodes().map(Node::name)))
     }
 
-    /// Like [`Self::of`], but incremental: `tree` differs from the previously indexed tree only at the
+    /// Like [`Self::from_tree`], but incremental: `tree` differs from the previously indexed tree only at the
     /// `changed` names.
-    pub(crate) fn follow<'n>(
+    pub(crate) fn updated<'n>(
         &self,
         tree: &Snapshot,
         apex: &[u8],
         changed: impl IntoIterator<Item = &'n [u8]>,
     ) -> Option<Self> {
         if Self::empty_for(tree, apex)?.nsec3 != self.nsec3 {
-            return Self::of(tree, apex);
+            return Self::from_tree(tree, apex);
         }
         Some(self.clone().index(tree, apex, changed.into_iter()))
     }
@@ -132,26 +132,26 @@ impl Chain {
     /// also covers names that sort before the first.
     pub(crate) fn find(&self, name: &[u8]) -> Option<(&Position, &[u8], bool)> {
         let position = self.position(name);
-        let (found, name) = self
+        let (link_position, name) = self
             .links
             .get_prev(&position)
             .or_else(|| self.links.iter().next_back())?;
-        Some((found, name, *found == position))
+        Some((link_position, name, *link_position == position))
     }
 
     /// Returns the name of the link before `position`, wrapping around at the start.
     pub(crate) fn before(&self, position: &Position) -> Option<&[u8]> {
-        let found = self.links.range(..position.clone()).next_back();
-        Some(found.or_else(|| self.links.iter().next_back())?.1)
+        let previous = self.links.range(..position.clone()).next_back();
+        Some(previous.or_else(|| self.links.iter().next_back())?.1)
     }
 
     /// Returns the name of the link after `position`, wrapping around at the end.
     pub(crate) fn after(&self, position: &Position) -> Option<&[u8]> {
-        let found = self
+        let following = self
             .links
             .range(position.clone()..)
             .find(|(other, _)| *other != position);
-        Some(found.or_else(|| self.links.iter().next())?.1)
+        Some(following.or_else(|| self.links.iter().next())?.1)
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {

@@ -3,24 +3,24 @@
 
 use super::{Denial, Zone, denial, nsec3, presigned::next_closer};
 use crate::{
-    answer::{Failed, Responder, Step},
+    answer::{AnswerError, Responder, ChainStep},
     limits::{MAX_LABEL, MAX_NAME},
     message::Section,
     name::parent,
-    proof::{Side, types_at},
+    proof::{ZonePosition, nsec_types},
     rr::Rtype,
 };
 
-/// Returns the label of at most `room` bytes that immediately precedes `label` in canonical order, or an
+/// Returns the label of at most `max_len` bytes that immediately precedes `label` in canonical order, or an
 /// empty label if there is none.
-fn previous_label(label: &[u8], room: usize) -> Vec<u8> {
+fn previous_label(label: &[u8], max_len: usize) -> Vec<u8> {
     let mut previous = label.to_vec();
     match previous.pop() {
         None | Some(0) => {}
         Some(last) => {
             // Skip the upper-case letters, which sort as their lower-case forms.
             previous.push(if last == b'[' { b'@' } else { last - 1 });
-            previous.resize(room.min(MAX_LABEL), u8::MAX);
+            previous.resize(max_len.min(MAX_LABEL), u8::MAX);
         }
     }
     previous
@@ -36,7 +36,7 @@ fn with_length(label: &[u8]) -> Vec<u8> {
 
 impl<'a> Responder<'_, 'a> {
     /// Proves that neither the name of `step` nor a wildcard for it exists.
-    pub(crate) fn cover(&mut self, step: &Step<'a>, zone: &Zone) -> Result<(), Failed> {
+    pub(crate) fn put_covering_proof(&mut self, step: &ChainStep<'a>, zone: &Zone) -> Result<(), AnswerError> {
         let encloser = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
         let closer = next_closer(step.lower(), step.walk.encloser);
         let wildcard = [b"\x01*", encloser].concat();
@@ -44,49 +44,49 @@ impl<'a> Responder<'_, 'a> {
         let Denial::Nsec3(params) = zone.denial() else {
             return names
                 .into_iter()
-                .try_for_each(|name| self.cover_nsec(step, name, zone));
+                .try_for_each(|name| self.put_covering_nsec(step, name, zone));
         };
         let types = self.types_of(step, encloser);
-        self.match_nsec3(step, encloser, types, params, zone)?;
+        self.put_matching_nsec3(step, encloser, types, params, zone)?;
         for name in names {
             let hash = params.hash(name);
             let data = params.record(&nsec3::neighbour(hash, 1), &mut Vec::new());
             let label = nsec3::label(&nsec3::neighbour(hash, u8::MAX));
-            self.put_denial(step, (&label, step.apex), Rtype::NSEC3, &data, zone)?;
+            self.put_signed_denial_record(step, (&label, step.apex), Rtype::NSEC3, &data, zone)?;
         }
         Ok(())
     }
 
     /// Writes the NSEC3 record of a name that exists. `types` are those of its NSEC record.
-    pub(crate) fn match_nsec3(
+    pub(crate) fn put_matching_nsec3(
         &mut self,
-        step: &Step<'a>,
+        step: &ChainStep<'a>,
         name: &[u8],
         mut types: Vec<u16>,
         params: &nsec3::Params,
         zone: &Zone,
-    ) -> Result<(), Failed> {
-        denial::hashed_types(&mut types);
+    ) -> Result<(), AnswerError> {
+        denial::convert_to_nsec3_types(&mut types);
         let hash = params.hash(name);
         let data = params.record(&nsec3::neighbour(hash, 1), &mut types);
-        self.put_denial(step, (&nsec3::label(&hash), step.apex), Rtype::NSEC3, &data, zone)
+        self.put_signed_denial_record(step, (&nsec3::label(&hash), step.apex), Rtype::NSEC3, &data, zone)
     }
 
     /// Returns the NSEC types of any lower-case name in the zone.
-    fn types_of(&self, step: &Step<'a>, name: &[u8]) -> Vec<u16> {
+    fn types_of(&self, step: &ChainStep<'a>, name: &[u8]) -> Vec<u16> {
         let Some(node) = self.snapshot.walk_as(self.guest, name).exact else {
             return vec![Rtype::RRSIG.0, Rtype::NSEC.0];
         };
-        let side = match (node.is(step.zone), node.has_servers()) {
-            (true, _) => Side::Apex,
-            (false, true) => Side::Cut,
-            (false, false) => Side::Inside,
+        let position = match (node.ptr_eq(step.zone), node.has_ns()) {
+            (true, _) => ZonePosition::Apex,
+            (false, true) => ZonePosition::Cut,
+            (false, false) => ZonePosition::Inside,
         };
-        types_at(node, side, Rtype::NSEC)
+        nsec_types(node, position, Rtype::NSEC)
     }
 
     /// Writes an NSEC record that covers a missing child of the closest encloser, and everything below that child.
-    fn cover_nsec(&mut self, step: &Step<'a>, name: &[u8], zone: &Zone) -> Result<(), Failed> {
+    fn put_covering_nsec(&mut self, step: &ChainStep<'a>, name: &[u8], zone: &Zone) -> Result<(), AnswerError> {
         let encloser = parent(name).unwrap_or(&[0]);
         let label = name.get(1..name.len() - encloser.len()).unwrap_or(&[]);
         let mut prefix = with_length(&previous_label(label, MAX_NAME - encloser.len() - 1));
@@ -95,28 +95,28 @@ impl<'a> Responder<'_, 'a> {
         // existence.
         let sibling = self.snapshot.walk_as(self.guest, &owner).exact;
         if !prefix.is_empty()
-            && sibling.is_some_and(|node| node.children() > 0 && !node.has_servers() && !node.redirects())
+            && sibling.is_some_and(|node| node.children() > 0 && !node.has_ns() && !node.has_dname())
         {
-            let room = (MAX_NAME - owner.len()).saturating_sub(1);
-            prefix = [with_length(&vec![u8::MAX; room.min(MAX_LABEL)]), prefix].concat();
+            let max_len = (MAX_NAME - owner.len()).saturating_sub(1);
+            prefix = [with_length(&vec![u8::MAX; max_len.min(MAX_LABEL)]), prefix].concat();
             owner = [&prefix[..], encloser].concat();
         }
-        let next = denial::behind(name, zone.apex().wire());
-        let data = denial::nsec(&next, &mut self.types_of(step, &owner));
-        self.put_denial(step, (&prefix, step.walk.encloser), Rtype::NSEC, &data, zone)
+        let next = denial::successor_of_subtree(name, zone.apex().wire());
+        let data = denial::nsec_rdata(&next, &mut self.types_of(step, &owner));
+        self.put_signed_denial_record(step, (&prefix, step.walk.encloser), Rtype::NSEC, &data, zone)
     }
 
     /// Writes and signs a denial record. Its owner is `prefix` followed by the part of the step's name from
     /// the given offset.
-    fn put_denial(
+    fn put_signed_denial_record(
         &mut self,
-        step: &Step<'a>,
+        step: &ChainStep<'a>,
         (prefix, suffix): (&[u8], usize),
         rtype: Rtype,
         data: &[u8],
         zone: &Zone,
-    ) -> Result<(), Failed> {
-        let suffix = step.tail(suffix);
+    ) -> Result<(), AnswerError> {
+        let suffix = step.suffix(suffix);
         let ttl_s = self.denial_ttl(step);
         let owner = [prefix, suffix].concat();
         let signatures = zone.signatures(&owner, rtype, ttl_s, std::iter::once(data), self.now_s)?;

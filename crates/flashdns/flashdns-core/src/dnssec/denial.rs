@@ -14,35 +14,35 @@ use crate::{
 ///
 /// This is normally its child `\000`. If that would be too long, `owner` can have no descendants, and the
 /// successor is the first name after its subtree (the inverse of RFC 4471, 3.1.2 and 3.2.2).
-pub(crate) fn next(owner: &[u8], apex: &[u8]) -> Vec<u8> {
+pub(crate) fn successor(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     if owner.len() + 2 <= MAX_NAME {
         return [b"\x01\0", owner].concat();
     }
-    behind(owner, apex)
+    successor_of_subtree(owner, apex)
 }
 
 /// Returns the first possible name after `owner` and all of its descendants. Wraps around to `apex` if there
 /// is none.
-pub(crate) fn behind(owner: &[u8], apex: &[u8]) -> Vec<u8> {
-    let mut at = owner;
-    while at.len() > apex.len() {
-        let Some(above) = name::parent(at) else { break };
-        let label = at.get(1..at.len() - above.len()).unwrap_or(&[]);
-        if let Some(next) = next_label(label, MAX_NAME - above.len() - 1) {
+pub(crate) fn successor_of_subtree(owner: &[u8], apex: &[u8]) -> Vec<u8> {
+    let mut current = owner;
+    while current.len() > apex.len() {
+        let Some(parent_name) = name::parent(current) else { break };
+        let label = current.get(1..current.len() - parent_name.len()).unwrap_or(&[]);
+        if let Some(next) = next_label(label, MAX_NAME - parent_name.len() - 1) {
             // A label has at most 63 bytes.
             let length = u8::try_from(next.len()).unwrap_or(0);
-            return [&[length][..], &next, above].concat();
+            return [&[length][..], &next, parent_name].concat();
         }
-        at = above;
+        current = parent_name;
     }
     apex.to_vec()
 }
 
-/// Returns the label of at most `room` bytes that immediately follows `label` in canonical order, if there is
+/// Returns the label of at most `max_len` bytes that immediately follows `label` in canonical order, if there is
 /// one.
-fn next_label(label: &[u8], room: usize) -> Option<Vec<u8>> {
+fn next_label(label: &[u8], max_len: usize) -> Option<Vec<u8>> {
     let mut next = label.to_vec();
-    if next.len() < room.min(MAX_LABEL) {
+    if next.len() < max_len.min(MAX_LABEL) {
         next.push(0);
         return Some(next);
     }
@@ -60,7 +60,7 @@ fn next_label(label: &[u8], room: usize) -> Option<Vec<u8>> {
 }
 
 /// Encodes NSEC RDATA: the next name and the type bitmap. `types` need not be sorted.
-pub(crate) fn nsec(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
+pub(crate) fn nsec_rdata(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
     types.sort_unstable();
     types.dedup();
     let mut data = next.to_vec();
@@ -68,10 +68,10 @@ pub(crate) fn nsec(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
     while let Some(first) = rest.first() {
         let window = first >> 8;
         let end = rest.partition_point(|rtype| rtype >> 8 == window);
-        let (here, behind) = rest.split_at(end);
+        let (window_types, later_types) = rest.split_at(end);
         let mut bits = [0_u8; 32];
         let mut length = 0_u8;
-        for rtype in here {
+        for rtype in window_types {
             let [_, low] = rtype.to_be_bytes();
             if let Some(byte) = bits.get_mut(usize::from(low / 8)) {
                 *byte |= 0x80 >> (low % 8);
@@ -81,21 +81,21 @@ pub(crate) fn nsec(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
         let [_, window] = window.to_be_bytes();
         data.extend([window, length]);
         data.extend(bits.iter().take(usize::from(length)));
-        rest = behind;
+        rest = later_types;
     }
     data
 }
 
 /// Whether signing generates records of this type. Stored records of such a type are ignored in a zone that
 /// is signed here.
-pub(crate) fn is_made(rtype: Rtype) -> bool {
+pub(crate) fn is_signer_generated(rtype: Rtype) -> bool {
     matches!(rtype, Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3)
 }
 
 /// Converts the types of a name's NSEC record into those of its NSEC3 record. The NSEC3 record has a
 /// different owner, so an empty non-terminal or an unsigned delegation has no RRSIG.
-pub(crate) fn hashed_types(types: &mut Vec<u16>) {
-    types.retain(|rtype| !is_made(Rtype(*rtype)));
+pub(crate) fn convert_to_nsec3_types(types: &mut Vec<u16>) {
+    types.retain(|rtype| !is_signer_generated(Rtype(*rtype)));
     if types.iter().any(|rtype| *rtype != Rtype::NS.0) {
         types.push(Rtype::RRSIG.0);
     }
@@ -114,37 +114,37 @@ mod tests {
     use std::cmp::Ordering;
 
     /// Builds a name from the label `first` and `rest` bytes of filler labels.
-    fn long(first: &[u8], rest: usize) -> Vec<u8> {
+    fn long_name(first: &[u8], rest: usize) -> Vec<u8> {
         // Filler labels have 62 bytes, except at the end.
         let mut name = vec![u8::try_from(first.len()).unwrap()];
         name.extend(first);
-        let mut left = rest;
-        while left > 0 {
+        let mut remaining = rest;
+        while remaining > 0 {
             // Never leave a single byte, which is too short for a label.
-            let label = if left == 64 { 31 } else { left.min(63) - 1 };
+            let label = if remaining == 64 { 31 } else { remaining.min(63) - 1 };
             name.push(u8::try_from(label).unwrap());
             name.extend(vec![b'x'; label]);
-            left -= label + 1;
+            remaining -= label + 1;
         }
         name.push(0);
         name
     }
 
     #[test]
-    fn the_next_name_stands_behind_and_nothing_fits_between() {
+    fn successor_is_a_valid_name_that_sorts_later() {
         let apex = b"\0";
-        assert_eq!(next(b"\x01a\0", apex), b"\x01\0\x01a\0");
+        assert_eq!(successor(b"\x01a\0", apex), b"\x01\0\x01a\0");
         for name in [
-            long(b"a", 250),
-            long(b"a", 251),
-            long(b"@", 252),
-            long(&[255], 252),
-            long(&[b'a'; 63], 190),
-            long(&[255; 63], 190),
-            long(&[b'a', 255, 255], 250),
+            long_name(b"a", 250),
+            long_name(b"a", 251),
+            long_name(b"@", 252),
+            long_name(&[255], 252),
+            long_name(&[b'a'; 63], 190),
+            long_name(&[255; 63], 190),
+            long_name(&[b'a', 255, 255], 250),
         ] {
             assert!(name::wire_len(&name).is_some(), "{name:?}");
-            let next = next(&name, apex);
+            let next = successor(&name, apex);
             assert_eq!(name::wire_len(&next), Some(next.len()), "{next:?}");
             assert_eq!(order(&name, &next), Ordering::Less);
             assert_eq!(next.to_ascii_lowercase(), next);
@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(name::wire_len(&last), Some(MAX_NAME - 1));
         last.splice(192..193, [58, 255]);
         assert_eq!(name::wire_len(&last), Some(MAX_NAME));
-        let next = next(&last, apex);
+        let next = successor(&last, apex);
         assert!(next == apex || order(&last, &next) == Ordering::Less, "{next:?}");
     }
 
@@ -168,12 +168,12 @@ mod tests {
     fn bitmaps_as_in_rfc_4034() {
         // Section 4.3's example: A MX RRSIG NSEC TYPE1234.
         let mut types = vec![1234, 47, 1, 15, 46];
-        let data = nsec(b"\x04host\x07example\x03com\0", &mut types);
-        let mut wanted = b"\x04host\x07example\x03com\0".to_vec();
-        wanted.extend([0, 6, 0x40, 0x01, 0, 0, 0, 0x03]);
-        wanted.extend([4, 27]);
-        wanted.extend([0; 26]);
-        wanted.push(0x20);
-        assert_eq!(data, wanted);
+        let data = nsec_rdata(b"\x04host\x07example\x03com\0", &mut types);
+        let mut expected = b"\x04host\x07example\x03com\0".to_vec();
+        expected.extend([0, 6, 0x40, 0x01, 0, 0, 0, 0x03]);
+        expected.extend([4, 27]);
+        expected.extend([0; 26]);
+        expected.push(0x20);
+        assert_eq!(data, expected);
     }
 }

@@ -4,8 +4,8 @@
 //! response. Everything else is signed online.
 
 use super::{
-    BEHIND_S, LEFT_S, Zone,
-    presigned::{Links, signatures_of},
+    INCEPTION_OFFSET_S, MIN_REMAINING_VALIDITY_S, Zone,
+    presigned::{ChainWithTree, signatures_of},
 };
 use crate::{
     answer::Responder,
@@ -13,19 +13,19 @@ use crate::{
     message::Section,
     node::{Node, Set},
     proof::Signing,
-    render::Rendered,
+    render::RenderedZone,
     rr::Rtype,
     serial,
     wire::u32_at,
 };
 
 impl<'a> Responder<'_, 'a> {
-    fn rendered(&self, zone: &Zone) -> Option<&'a Rendered> {
+    fn rendered(&self, zone: &Zone) -> Option<&'a RenderedZone> {
         self.rendered.iter().find(|rendered| rendered.has_keys_of(zone))
     }
 
     /// Returns the chain for proofs of nonexistence, or `None` if proofs are generated per query.
-    pub(crate) fn links(&self, signing: Signing<'a>) -> Option<Links<'a>> {
+    pub(crate) fn denial_chain(&self, signing: Signing<'a>) -> Option<ChainWithTree<'a>> {
         match signing {
             Signing::Stored(chain) => Some((chain, self.snapshot)),
             Signing::Online(zone) if zone.serves_chain && self.guest.is_none() => {
@@ -37,20 +37,20 @@ impl<'a> Responder<'_, 'a> {
 
     /// Returns the precomputed row of a lower-case name, if its signature for `rtype` has enough validity
     /// left and `is_same` accepts the signed set.
-    fn kept(
+    fn find_precomputed(
         &self,
         zone: &Zone,
         name: &[u8],
         rtype: Rtype,
         is_same: impl FnOnce(Set<'a>) -> bool,
     ) -> Option<Node<'a>> {
-        let node = self.rendered(zone)?.kept.node(name)?;
+        let node = self.rendered(zone)?.cached_rows.node(name)?;
         let signature = signatures_of(node, rtype).next()?;
         let expiration = u32_at(signature, 8)?;
         let inception = u32_at(signature, 12)?;
-        let is_valid = serial::is_newer(expiration, serial::from_revision(self.now_s + LEFT_S))
+        let is_valid = serial::is_newer(expiration, serial::from_revision(self.now_s + MIN_REMAINING_VALIDITY_S))
             && serial::is_newer(
-                serial::from_revision(self.now_s.saturating_sub(BEHIND_S / 2)),
+                serial::from_revision(self.now_s.saturating_sub(INCEPTION_OFFSET_S / 2)),
                 inception,
             );
         (is_valid && is_same(node.set(rtype)?)).then_some(node)
@@ -58,7 +58,7 @@ impl<'a> Responder<'_, 'a> {
 
     /// Returns the precomputed row with the signatures of a set that `owner` has directly or through a
     /// wildcard.
-    pub(crate) fn kept_set(
+    pub(crate) fn precomputed_for_set(
         &mut self,
         zone: &'a Zone,
         section: Section,
@@ -69,14 +69,14 @@ impl<'a> Responder<'_, 'a> {
         let lower = lower.get_mut(..owner.len())?;
         lower.copy_from_slice(owner);
         lower.make_ascii_lowercase();
-        if let Some(node) = self.kept(zone, lower, set.rtype, |signed| signed == set) {
+        if let Some(node) = self.find_precomputed(zone, lower, set.rtype, |signed| signed == set) {
             return Some(node);
         }
         // A wildcard's signature can be used only together with a proof that the name itself does not exist.
-        self.links(Signing::Online(zone))
+        self.denial_chain(Signing::Online(zone))
             .filter(|_| section == Section::Answer)?;
-        let step = self.step(owner).filter(|step| step.walk.exact.is_none())?;
-        let node = self.kept(zone, self.wildcard(&step)?.name(), set.rtype, |signed| {
+        let step = self.lookup(owner).filter(|step| step.walk.exact.is_none())?;
+        let node = self.find_precomputed(zone, self.wildcard(&step)?.name(), set.rtype, |signed| {
             signed == set
         })?;
         self.expanded.push(owner);
@@ -84,8 +84,8 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Returns the precomputed row with the signatures of the SOA that has this TTL and RDATA.
-    pub(crate) fn kept_soa(&self, zone: &Zone, ttl_s: u32, data: &[u8]) -> Option<Node<'a>> {
+    pub(crate) fn precomputed_for_soa(&self, zone: &Zone, ttl_s: u32, data: &[u8]) -> Option<Node<'a>> {
         let is_same = |signed: Set<'a>| signed.ttl_s == ttl_s && signed.rdatas().next() == Some(data);
-        self.kept(zone, zone.apex().wire(), Rtype::SOA, is_same)
+        self.find_precomputed(zone, zone.apex().wire(), Rtype::SOA, is_same)
     }
 }

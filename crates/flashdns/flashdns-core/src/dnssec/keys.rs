@@ -9,27 +9,27 @@ use crate::{
 };
 
 /// DNSKEY flags of a zone-signing key: the Zone Key bit.
-const ZONE: u16 = 256;
+const ZSK_FLAGS: u16 = 256;
 /// DNSKEY flags of a key-signing key: the Zone Key and Secure Entry Point bits.
-const SECURE_ENTRY: u16 = 257;
+const KSK_FLAGS: u16 = 257;
 /// The DNSKEY protocol field, which is always 3 (RFC 4034, 2.1.2).
 const PROTOCOL: u8 = 3;
 /// The DS digest type of SHA-256 (RFC 4509).
-const DIGEST: u8 = 2;
+const DIGEST_TYPE_SHA256: u8 = 2;
 /// Length of a P-256 public key, which consists of both coordinates.
-pub const PUBLIC: usize = 64;
+pub const PUBLIC_KEY_LEN: usize = 64;
 
-/// Builds DNSKEY RDATA for the default algorithm. `is_entry` sets the Secure Entry Point flag, for a key that
+/// Builds DNSKEY RDATA for the default algorithm. `is_ksk` sets the Secure Entry Point flag, for a key that
 /// the parent's DS refers to.
 #[must_use]
-pub fn dnskey(is_entry: bool, public: &[u8; PUBLIC]) -> Box<[u8]> {
-    dnskey_of(is_entry, ALGORITHM, public)
+pub fn dnskey(is_ksk: bool, public: &[u8; PUBLIC_KEY_LEN]) -> Box<[u8]> {
+    dnskey_with_algorithm(is_ksk, ALGORITHM, public)
 }
 
 /// Like [`dnskey`], for a key of any algorithm.
 #[must_use]
-pub fn dnskey_of(is_entry: bool, algorithm: u8, public: &[u8]) -> Box<[u8]> {
-    let flags = if is_entry { SECURE_ENTRY } else { ZONE };
+pub fn dnskey_with_algorithm(is_ksk: bool, algorithm: u8, public: &[u8]) -> Box<[u8]> {
+    let flags = if is_ksk { KSK_FLAGS } else { ZSK_FLAGS };
     [&flags.to_be_bytes()[..], &[PROTOCOL, algorithm], public]
         .concat()
         .into()
@@ -43,16 +43,16 @@ pub fn algorithm(dnskey: &[u8]) -> u8 {
 
 /// Whether DNSKEY RDATA has the Secure Entry Point flag.
 #[must_use]
-pub fn is_entry(dnskey: &[u8]) -> bool {
+pub fn is_secure_entry_point(dnskey: &[u8]) -> bool {
     dnskey.get(1).is_some_and(|flags| flags & 1 != 0)
 }
 
 /// Computes a key's tag (RFC 4034, appendix B).
 #[must_use]
 pub fn tag(dnskey: &[u8]) -> u16 {
-    let sum = dnskey.iter().enumerate().fold(0_u32, |sum, (at, byte)| {
+    let sum = dnskey.iter().enumerate().fold(0_u32, |sum, (index, byte)| {
         let byte = u32::from(*byte);
-        sum.wrapping_add(if at % 2 == 0 { byte << 8 } else { byte })
+        sum.wrapping_add(if index % 2 == 0 { byte << 8 } else { byte })
     });
     let [_, _, a, b] = sum.wrapping_add(sum >> 16 & 0xffff).to_be_bytes();
     u16::from_be_bytes([a, b])
@@ -64,7 +64,7 @@ pub fn ds(zone: &DnsName, dnskey: &[u8]) -> Box<[u8]> {
     let digest = digest(&SHA256, &[zone.wire(), dnskey].concat());
     [
         &tag(dnskey).to_be_bytes()[..],
-        &[algorithm(dnskey), DIGEST],
+        &[algorithm(dnskey), DIGEST_TYPE_SHA256],
         digest.as_ref(),
     ]
     .concat()
@@ -73,23 +73,23 @@ pub fn ds(zone: &DnsName, dnskey: &[u8]) -> Box<[u8]> {
 
 /// What the zone's CDS and CDNSKEY records request from the parent zone (RFC 7344, RFC 8078).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum DsRequest {
     /// No CDS or CDNSKEY is published.
-    Silence,
+    Unpublished,
     /// Request DS records for these keys, given as DNSKEY RDATA.
     Keys(Vec<Box<[u8]>>),
     /// Request removal of all DS records, because the zone is being unsigned.
-    Nothing,
+    Delete,
 }
 
-impl Wanted {
+impl DsRequest {
     /// Builds the CDS and CDNSKEY sets for this request.
     pub(super) fn records(&self, zone: &DnsName) -> Result<Vec<RrSet>, RrSetError> {
         let (cds, cdnskeys) = match self {
-            Self::Silence => return Ok(Vec::new()),
+            Self::Unpublished => return Ok(Vec::new()),
             Self::Keys(keys) => (keys.iter().map(|key| ds(zone, key)).collect(), keys.clone()),
             // RFC 8078, 4: algorithm 0.
-            Self::Nothing => (
+            Self::Delete => (
                 vec![Box::from([0, 0, 0, 0, 0])],
                 vec![Box::from([0, 0, PROTOCOL, 0, 0])],
             ),
@@ -108,13 +108,13 @@ mod tests {
 
     /// The example of RFC 6605, 6.1.
     #[test]
-    fn the_example_of_rfc_6605() {
+    fn tag_and_ds_match_rfc_6605_example() {
         let key = "257 3 13 GojIhhXUN/u4v54ZQqGSnyhWJwaubCvTmeexv7bR6edbkrSqQpF64cYbcB7wNcP+e+MAnLr+Wi9xMWyQLc8NAA==";
         let key = text::parse_rdata(Rtype::DNSKEY, key).unwrap();
         assert_eq!(tag(&key), 55648);
         let ds = ds(&"example.net".parse().unwrap(), &key);
         assert_eq!(
-            text::show_rdata(Rtype::DS, &ds).to_lowercase(),
+            text::format_rdata(Rtype::DS, &ds).to_lowercase(),
             "55648 13 2 b4c8c1fe2e7477127b27115656ad6256f424625bf5c1e2770ce6d6e37df61d17"
         );
     }

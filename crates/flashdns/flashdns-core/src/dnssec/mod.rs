@@ -36,16 +36,16 @@ use crate::{
 /// The algorithm of new zones: ECDSA Curve P-256 with SHA-256 (RFC 6605).
 pub const ALGORITHM: u8 = 13;
 /// Length of a signature of that algorithm, in bytes.
-pub const SIGNATURE: usize = 64;
+pub const SIGNATURE_LEN: usize = 64;
 /// How often an online signature, and a share of the precomputed ones, is renewed, in seconds.
-pub const PERIOD_S: u64 = 86_400;
+pub const RESIGN_PERIOD_S: u64 = 86_400;
 /// Minimum remaining validity of a served signature, in seconds.
-pub const LEFT_S: u64 = 7 * 86_400;
+pub const MIN_REMAINING_VALIDITY_S: u64 = 7 * 86_400;
 /// Minimum backdating of a signature's inception, in seconds, for validators whose clock is behind.
-pub const BEHIND_S: u64 = 3600;
+pub const INCEPTION_OFFSET_S: u64 = 3600;
 /// Longest time for which a validator may cache a signature, in seconds. Resolvers cap TTLs at seven days
 /// (RFC 8767, 4).
-pub const VALIDITY_S: u64 = LEFT_S + PERIOD_S;
+pub const VALIDITY_S: u64 = MIN_REMAINING_VALIDITY_S + RESIGN_PERIOD_S;
 /// Time to live of DNSKEY, CDS and CDNSKEY, in seconds.
 pub const KEY_TTL_S: u32 = 3600;
 
@@ -61,7 +61,7 @@ pub trait Signer: fmt::Debug + Send + Sync {
 
 /// The validity period of a signature in Unix seconds, and whether it must be deterministic.
 #[derive(Clone, Copy)]
-pub(crate) struct Terms {
+pub(crate) struct SignatureParams {
     pub(crate) inception: u32,
     pub(crate) expiration: u32,
     pub(crate) is_deterministic: bool,
@@ -99,7 +99,7 @@ pub struct Zone {
     /// The keys with their tags. Empty if the zone cannot be signed.
     keys: Vec<(u16, ZoneKey)>,
     /// When the keys were created, in Unix seconds. A clock that shows an earlier time is wrong.
-    pub(crate) made_s: u64,
+    pub(crate) keys_created_s: u64,
     /// A hash of the zone's name and its signing keys.
     pub(crate) fingerprint: u64,
     /// Whether denials use the precomputed NSEC or NSEC3 chain.
@@ -114,7 +114,7 @@ pub struct Zone {
 pub(crate) struct Unsignable;
 
 impl Zone {
-    /// Creates a zone that is signed with `keys`, which were created at `made_s`. `cds` selects the CDS and
+    /// Creates a zone that is signed with `keys`, which were created at `keys_created_s`. `cds` selects the CDS and
     /// CDNSKEY records.
     ///
     /// # Errors
@@ -122,8 +122,8 @@ impl Zone {
     pub fn new(
         apex: DnsName,
         keys: Vec<ZoneKey>,
-        made_s: u64,
-        cds: &keys::Wanted,
+        keys_created_s: u64,
+        cds: &keys::DsRequest,
     ) -> Result<Self, RrSetError> {
         let dnskeys = keys.iter().map(|key| key.dnskey.clone()).collect();
         let mut records = vec![RrSet::new(Rtype::DNSKEY, KEY_TTL_S, dnskeys)?];
@@ -136,7 +136,7 @@ impl Zone {
         Ok(Self {
             apex,
             keys: tagged.collect(),
-            made_s,
+            keys_created_s,
             fingerprint: hasher.finish(),
             serves_chain: false,
             records,
@@ -188,7 +188,7 @@ impl Zone {
         Self {
             apex,
             keys: Vec::new(),
-            made_s: u64::MAX,
+            keys_created_s: u64::MAX,
             fingerprint: 0,
             serves_chain: false,
             records: Vec::new(),
@@ -208,8 +208,8 @@ impl Zone {
 
     /// Whether signatures can be created at `now_s`. A time before the keys were created means that the clock
     /// is wrong.
-    pub(crate) fn is_able(&self, now_s: u64) -> bool {
-        self.keys.iter().any(|(_, key)| key.signs_data) && now_s.saturating_add(BEHIND_S) >= self.made_s
+    pub(crate) fn can_sign(&self, now_s: u64) -> bool {
+        self.keys.iter().any(|(_, key)| key.signs_data) && now_s.saturating_add(INCEPTION_OFFSET_S) >= self.keys_created_s
     }
 
     /// Signs a set online and returns the RDATA of its RRSIGs. `owner` may be in any case. `rdatas` must be
@@ -222,17 +222,17 @@ impl Zone {
         rdatas: impl Iterator<Item = &'d [u8]>,
         now_s: u64,
     ) -> Result<Vec<Vec<u8>>, Unsignable> {
-        if !self.is_able(now_s) {
+        if !self.can_sign(now_s) {
             return Err(Unsignable);
         }
         let owner = owner.to_ascii_lowercase();
-        let (inception, expiration) = window(&owner, rtype, now_s);
-        let terms = Terms {
+        let (inception, expiration) = validity_window(&owner, rtype, now_s);
+        let params = SignatureParams {
             inception,
             expiration,
             is_deterministic: false,
         };
-        self.sign(&owner, rtype, ttl_s, rdatas, terms)
+        self.sign(&owner, rtype, ttl_s, rdatas, params)
     }
 
     /// Like [`Self::signatures`], for a lower-case `owner` and an explicit validity period.
@@ -242,29 +242,29 @@ impl Zone {
         rtype: Rtype,
         ttl_s: u32,
         rdatas: impl Iterator<Item = &'d [u8]>,
-        terms: Terms,
+        params: SignatureParams,
     ) -> Result<Vec<Vec<u8>>, Unsignable> {
-        let set = canonical::set(owner, rtype, ttl_s, rdatas);
-        let is_for_keys = matches!(rtype, Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY);
+        let set = canonical::encode_set(owner, rtype, ttl_s, rdatas);
+        let is_key_set = matches!(rtype, Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY);
         let mut signatures = Vec::with_capacity(1);
         for (tag, key) in &self.keys {
-            if !(if is_for_keys {
+            if !(if is_key_set {
                 key.signs_keys
             } else {
                 key.signs_data
             }) {
                 continue;
             }
-            let mut rrsig = Vec::with_capacity(18 + self.apex.wire().len() + SIGNATURE);
+            let mut rrsig = Vec::with_capacity(18 + self.apex.wire().len() + SIGNATURE_LEN);
             rrsig.extend(rtype.0.to_be_bytes());
-            rrsig.extend([keys::algorithm(&key.dnskey), canonical::labels(owner)]);
+            rrsig.extend([keys::algorithm(&key.dnskey), canonical::label_count(owner)]);
             rrsig.extend(ttl_s.to_be_bytes());
-            rrsig.extend(terms.expiration.to_be_bytes());
-            rrsig.extend(terms.inception.to_be_bytes());
+            rrsig.extend(params.expiration.to_be_bytes());
+            rrsig.extend(params.inception.to_be_bytes());
             rrsig.extend(tag.to_be_bytes());
             rrsig.extend_from_slice(self.apex.wire());
             let data = [&rrsig[..], &set].concat();
-            let signature = if terms.is_deterministic {
+            let signature = if params.is_deterministic {
                 key.signer.sign_deterministically(&data)
             } else {
                 key.signer.sign(&data)
@@ -288,18 +288,18 @@ pub(crate) fn stable_hash<'b>(bytes: impl Iterator<Item = &'b u8>) -> u64 {
 
 /// Returns the inception and expiration for a set's signatures, as 32-bit values that wrap (RFC 4034, 3.1.5).
 ///
-/// Both advance once per [`PERIOD_S`], at a time that is derived from the name and type, so that the
+/// Both advance once per [`RESIGN_PERIOD_S`], at a time that is derived from the name and type, so that the
 /// signatures of a zone do not all expire together.
-fn window(owner: &[u8], rtype: Rtype, now_s: u64) -> (u32, u32) {
-    let low = |time_s: u64| {
+fn validity_window(owner: &[u8], rtype: Rtype, now_s: u64) -> (u32, u32) {
+    let low_32_bits = |time_s: u64| {
         let [.., a, b, c, d] = time_s.to_be_bytes();
         u32::from_be_bytes([a, b, c, d])
     };
     let hash = stable_hash(owner.iter().chain(&rtype.0.to_be_bytes()));
-    let start_s = now_s.saturating_sub((now_s.wrapping_add(hash % PERIOD_S)) % PERIOD_S);
+    let start_s = now_s.saturating_sub((now_s.wrapping_add(hash % RESIGN_PERIOD_S)) % RESIGN_PERIOD_S);
     (
-        low(start_s.saturating_sub(BEHIND_S)),
-        low(start_s.saturating_add(VALIDITY_S)),
+        low_32_bits(start_s.saturating_sub(INCEPTION_OFFSET_S)),
+        low_32_bits(start_s.saturating_add(VALIDITY_S)),
     )
 }
 
@@ -311,22 +311,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_hold_for_a_week_and_do_not_all_end_together() {
-        let mut ends = std::collections::BTreeSet::new();
+    fn signatures_last_a_week_and_expirations_are_staggered() {
+        let mut expirations = std::collections::BTreeSet::new();
         for number in 0..100_u8 {
             let owner = [1, number, 0];
             for now_s in [0, 1, 86_399, 86_400, 1_800_000_000, 1_800_043_210] {
-                let (inception, expiration) = window(&owner, Rtype::A, now_s);
+                let (inception, expiration) = validity_window(&owner, Rtype::A, now_s);
                 let inception = u64::from(inception);
                 let expiration = u64::from(expiration);
                 assert!(
-                    inception + BEHIND_S <= now_s || inception == 0,
+                    inception + INCEPTION_OFFSET_S <= now_s || inception == 0,
                     "{inception} {now_s}"
                 );
-                assert!(expiration >= now_s + LEFT_S && expiration <= now_s + VALIDITY_S);
+                assert!(expiration >= now_s + MIN_REMAINING_VALIDITY_S && expiration <= now_s + VALIDITY_S);
             }
-            ends.insert(window(&owner, Rtype::A, 1_800_000_000).1);
+            expirations.insert(validity_window(&owner, Rtype::A, 1_800_000_000).1);
         }
-        assert!(ends.len() > 90, "{} distinct expirations", ends.len());
+        assert!(expirations.len() > 90, "{} distinct expirations", expirations.len());
     }
 }

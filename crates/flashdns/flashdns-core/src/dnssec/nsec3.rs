@@ -74,7 +74,7 @@ impl Params {
 
     /// Builds the RDATA of an NSEC3 record.
     pub(crate) fn record(&self, next: &Hash, types: &mut Vec<u16>) -> Vec<u8> {
-        denial::nsec(&[&self.rdata()[..], &[20], next].concat(), types)
+        denial::nsec_rdata(&[&self.rdata()[..], &[20], next].concat(), types)
     }
 }
 
@@ -85,8 +85,8 @@ pub(crate) fn label(hash: &Hash) -> [u8; 33] {
     let mut label = [32; 33];
     for (digits, bytes) in label[1..].chunks_mut(8).zip(hash.chunks(5)) {
         let bits = bytes.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
-        for (place, digit) in digits.iter_mut().enumerate() {
-            *digit = BASE32_HEX[(bits >> (35 - 5 * place) & 31) as usize];
+        for (index, digit) in digits.iter_mut().enumerate() {
+            *digit = BASE32_HEX[(bits >> (35 - 5 * index) & 31) as usize];
         }
     }
     label

@@ -3,7 +3,7 @@
 
 pub(crate) use super::chain::Chain;
 use crate::{
-    answer::{Failed, Responder, Step},
+    answer::{AnswerError, Responder, ChainStep},
     message::Section,
     name::parent,
     node::Node,
@@ -12,12 +12,12 @@ use crate::{
 };
 
 /// A denial chain and the tree that holds its records.
-pub(crate) type Links<'a> = (&'a Chain, &'a Snapshot);
+pub(crate) type ChainWithTree<'a> = (&'a Chain, &'a Snapshot);
 
 /// Returns the RDATA of a node's RRSIGs that cover `rtype`.
 pub(crate) fn signatures_of(node: Node<'_>, rtype: Rtype) -> impl Iterator<Item = &[u8]> {
-    let all = node.set(Rtype::RRSIG).into_iter().flat_map(|set| set.rdatas());
-    all.filter(move |rdata| rdata.starts_with(&rtype.0.to_be_bytes()))
+    let rrsigs = node.set(Rtype::RRSIG).into_iter().flat_map(|set| set.rdatas());
+    rrsigs.filter(move |rdata| rdata.starts_with(&rtype.0.to_be_bytes()))
 }
 
 /// Whether a name exists only as the owner of an NSEC3 record. Queries do not see such names (RFC 5155, 7.2.8).
@@ -46,8 +46,8 @@ impl<'a> Responder<'_, 'a> {
         owner: &'a [u8],
         rtype: Rtype,
         ttl_s: u32,
-    ) -> Result<(), Failed> {
-        let Some(step) = self.step(owner) else {
+    ) -> Result<(), AnswerError> {
+        let Some(step) = self.lookup(owner) else {
             return Ok(());
         };
         let Some(node) = step.walk.exact.or_else(|| self.wildcard(&step)) else {
@@ -66,7 +66,7 @@ impl<'a> Responder<'_, 'a> {
         node: Node<'a>,
         rtype: Rtype,
         ttl_s: u32,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), AnswerError> {
         for signature in signatures_of(node, rtype) {
             self.writer.put(section, owner, Rtype::RRSIG, ttl_s, signature)?;
         }
@@ -74,7 +74,7 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Writes the NSEC or NSEC3 record that matches or covers a name, unless it is already in the response.
-    fn put_link(&mut self, (chain, tree): Links<'a>, step: &Step<'a>, name: &[u8]) -> Result<(), Failed> {
+    fn put_chain_record(&mut self, (chain, tree): ChainWithTree<'a>, step: &ChainStep<'a>, name: &[u8]) -> Result<(), AnswerError> {
         let rtype = chain.rtype();
         let Some((position, row, _)) = chain.find(name) else {
             return Ok(());
@@ -82,7 +82,7 @@ impl<'a> Responder<'_, 'a> {
         let Some((node, set)) = tree.node(row).and_then(|node| Some((node, node.set(rtype)?))) else {
             return Ok(());
         };
-        if self.proved.iter().any(|known| known.is(node)) {
+        if self.proved.iter().any(|written| written.ptr_eq(node)) {
             return Ok(());
         }
         self.proved.push(node);
@@ -95,7 +95,7 @@ impl<'a> Responder<'_, 'a> {
         for (rtype, data) in set.rdatas().map(|data| (rtype, data)).chain(signatures) {
             self.writer.put_prefixed(
                 Section::Authority,
-                (&label, step.tail(step.apex)),
+                (&label, step.suffix(step.apex)),
                 rtype,
                 set.ttl_s,
                 data,
@@ -108,43 +108,43 @@ impl<'a> Responder<'_, 'a> {
     /// encloser proof, and the encloser is returned.
     pub(crate) fn prove_name<'n>(
         &mut self,
-        links: Links<'a>,
-        step: &Step<'a>,
+        chain_with_tree: ChainWithTree<'a>,
+        step: &ChainStep<'a>,
         name: &'n [u8],
-    ) -> Result<Option<&'n [u8]>, Failed> {
-        let (chain, _) = links;
+    ) -> Result<Option<&'n [u8]>, AnswerError> {
+        let (chain, _) = chain_with_tree;
         if chain.nsec3.is_none() {
-            return self.put_link(links, step, name).map(|()| None);
+            return self.put_chain_record(chain_with_tree, step, name).map(|()| None);
         }
         let apex = step.zone.name();
         let encloser = std::iter::successors(Some(name), |name| parent(name))
             .take_while(|ancestor| ancestor.len() >= apex.len())
             .find(|ancestor| chain.find(ancestor).is_some_and(|(.., matches)| matches));
         let Some(encloser) = encloser else { return Ok(None) };
-        self.put_link(links, step, encloser)?;
+        self.put_chain_record(chain_with_tree, step, encloser)?;
         if encloser.len() < name.len() {
-            self.put_link(links, step, next_closer(name, name.len() - encloser.len()))?;
+            self.put_chain_record(chain_with_tree, step, next_closer(name, name.len() - encloser.len()))?;
         }
         Ok(Some(encloser))
     }
 
     /// Proves NODATA or NXDOMAIN with records of the chain.
-    pub(crate) fn deny_stored(&mut self, links: Links<'a>, step: &Step<'a>) -> Result<(), Failed> {
-        let encloser = self.prove_name(links, step, step.lower())?;
+    pub(crate) fn put_chain_denial(&mut self, chain_with_tree: ChainWithTree<'a>, step: &ChainStep<'a>) -> Result<(), AnswerError> {
+        let encloser = self.prove_name(chain_with_tree, step, step.lower())?;
         if step.walk.exact.is_some() {
             return Ok(());
         }
         let encloser = encloser.unwrap_or_else(|| step.lower().get(step.walk.encloser..).unwrap_or(&[0]));
-        self.put_link(links, step, &[b"\x01*", encloser].concat())
+        self.put_chain_record(chain_with_tree, step, &[b"\x01*", encloser].concat())
     }
 
     /// Proves that the names answered from a wildcard do not exist themselves. Call this after the answer
     /// section is complete.
-    pub(crate) fn prove_expansions(&mut self) -> Result<(), Failed> {
+    pub(crate) fn prove_expansions(&mut self) -> Result<(), AnswerError> {
         while let Some(name) = self.expanded.pop() {
-            let Some(step) = self.step(name) else { continue };
-            if let Some(links) = self.signs(&step).and_then(|signing| self.links(signing)) {
-                self.put_link(links, &step, next_closer(step.lower(), step.walk.encloser))?;
+            let Some(step) = self.lookup(name) else { continue };
+            if let Some(chain_with_tree) = self.signature_source(&step).and_then(|signing| self.denial_chain(signing)) {
+                self.put_chain_record(chain_with_tree, &step, next_closer(step.lower(), step.walk.encloser))?;
             }
         }
         Ok(())

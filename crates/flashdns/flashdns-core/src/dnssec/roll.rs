@@ -53,11 +53,11 @@ pub struct Key {
 
 /// The progress of unsigning a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaving {
+pub enum Unsigning {
     /// Waiting for the parent zone to remove the DS.
-    Asked,
+    Requested,
     /// The operator has confirmed that the DS is removed.
-    DsGone {
+    DsRemoved {
         /// The time of the confirmation, in Unix seconds.
         since_s: u64,
     },
@@ -67,9 +67,9 @@ pub enum Leaving {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// How long a change takes to reach every authoritative server.
-    pub spread_s: u64,
+    pub propagation_s: u64,
     /// How long a zone's first KSK waits before it is ready: as long as resolvers may cache unsigned answers.
-    pub first_s: u64,
+    pub initial_wait_s: u64,
     /// How long resolvers may cache the parent's DS.
     pub ds_ttl_s: u64,
     /// The age at which a ZSK is rolled automatically. 0 disables this.
@@ -79,8 +79,8 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            spread_s: 3600,
-            first_s: 86_400,
+            propagation_s: 3600,
+            initial_wait_s: 86_400,
             ds_ttl_s: 2 * 86_400,
             zsk_lifetime_s: 90 * 86_400,
         }
@@ -130,10 +130,10 @@ pub enum RollError {
     NoKey(u16),
     /// The zone is being unsigned.
     #[error("the zone is being unsigned")]
-    Leaving,
+    Unsigning,
     /// The zone is not being unsigned.
     #[error("the zone is not being unsigned")]
-    NotLeaving,
+    NotUnsigning,
 }
 
 /// The rollover state of all keys of a zone.
@@ -142,7 +142,7 @@ pub struct Keys {
     /// The keys, oldest first.
     pub keys: Vec<Key>,
     /// Set while the zone is being unsigned.
-    pub leaving: Option<Leaving>,
+    pub unsigning: Option<Unsigning>,
     /// Set during an algorithm rollover, which excludes all other rollovers.
     pub algorithm: Option<Rollover>,
 }
@@ -151,7 +151,7 @@ impl Keys {
     /// Creates the initial keys of a zone. The ZSK is active immediately, because no validator relies on
     /// signatures before there is a DS.
     #[must_use]
-    pub fn first(ksk: u16, zsk: u16, now_s: u64) -> Self {
+    pub fn initial(ksk: u16, zsk: u16, now_s: u64) -> Self {
         let key = |tag, role, phase| Key {
             tag,
             role,
@@ -163,12 +163,12 @@ impl Keys {
                 key(ksk, Role::Ksk, Phase::Published),
                 key(zsk, Role::Zsk, Phase::Active),
             ],
-            leaving: None,
+            unsigning: None,
             algorithm: None,
         }
     }
 
-    fn with(&self, role: Role, phase: Phase) -> Option<&Key> {
+    fn find_key(&self, role: Role, phase: Phase) -> Option<&Key> {
         self.keys
             .iter()
             .find(|key| key.role == role && key.phase == phase)
@@ -177,19 +177,19 @@ impl Keys {
     /// Checks the state's invariants: a key signs the data, at most one ZSK is active, no ZSK is Ready, there
     /// is a KSK, tags are unique, and the keys of an algorithm rollover exist.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        let signing = |key: &&Key| key.role == Role::Zsk && key.phase == Phase::Active;
-        let is_single = |key: &Key| self.keys.iter().filter(|other| other.tag == key.tag).count() == 1;
-        let is_possible = |key: &Key| key.role == Role::Ksk || key.phase != Phase::Ready;
-        let mut rolling = self
+    pub fn is_valid(&self) -> bool {
+        let is_active_zsk = |key: &&Key| key.role == Role::Zsk && key.phase == Phase::Active;
+        let has_unique_tag = |key: &Key| self.keys.iter().filter(|other| other.tag == key.tag).count() == 1;
+        let has_valid_phase = |key: &Key| key.role == Role::Ksk || key.phase != Phase::Ready;
+        let mut rollover_tags = self
             .algorithm
             .iter()
             .flat_map(|rollover| [rollover.ksk, rollover.zsk, rollover.old_signer]);
-        self.keys.iter().filter(signing).count() <= 1
-            && rolling.all(|tag| self.keys.iter().any(|key| key.tag == tag))
+        self.keys.iter().filter(is_active_zsk).count() <= 1
+            && rollover_tags.all(|tag| self.keys.iter().any(|key| key.tag == tag))
             && self.data_signer().is_some()
             && self.keys.iter().any(|key| key.role == Role::Ksk)
-            && self.keys.iter().all(|key| is_single(key) && is_possible(key))
+            && self.keys.iter().all(|key| has_unique_tag(key) && has_valid_phase(key))
     }
 
     /// Whether a key is an active ZSK.
@@ -202,18 +202,18 @@ impl Keys {
     #[must_use]
     pub fn data_signer(&self) -> Option<u16> {
         let zsk = self.keys.iter().find(|key| Self::signs_data(key));
-        zsk.or_else(|| self.with(Role::Ksk, Phase::Active))
+        zsk.or_else(|| self.find_key(Role::Ksk, Phase::Active))
             .map(|key| key.tag)
     }
 
     /// Returns the tags of the keys that the parent zone should have a DS for. An empty list requests removal
     /// of the DS. `None` means that no CDS is published.
     #[must_use]
-    pub fn wanted(&self) -> Option<Vec<u16>> {
-        if self.leaving.is_some() {
+    pub fn requested_ds_tags(&self) -> Option<Vec<u16>> {
+        if self.unsigning.is_some() {
             return Some(Vec::new());
         }
-        if let Some(ready) = self.with(Role::Ksk, Phase::Ready) {
+        if let Some(ready) = self.find_key(Role::Ksk, Phase::Ready) {
             return Some(vec![ready.tag]);
         }
         // Several KSKs may have been imported, and the parent may refer to any of them.
@@ -229,25 +229,25 @@ impl Keys {
             .keys
             .iter()
             .any(|other| other.role == Role::Ksk && other.tag != key.tag);
-        let held_s = if is_first { timing.first_s } else { 0 };
+        let cache_wait_s = if is_first { timing.initial_wait_s } else { 0 };
         // During an algorithm rollover, the wait starts only when the key is actually published.
-        let published = self.next_stage(timing).filter(|_| !self.is_published(key));
-        published
+        let pending_publication = self.next_stage(timing).filter(|_| !self.is_published(key));
+        pending_publication
             .map_or(key.since_s, |(_, due_s)| due_s)
-            .saturating_add(held_s.max(u64::from(KEY_TTL_S)))
-            .saturating_add(timing.spread_s)
+            .saturating_add(cache_wait_s.max(u64::from(KEY_TTL_S)))
+            .saturating_add(timing.propagation_s)
     }
 
     /// Returns the step that is due now, if any. More steps may be due after it is applied.
     #[must_use]
     pub fn next(&self, now_s: u64, timing: &Timing) -> Option<Step> {
-        let is_past = |since_s: u64, wait_s: u64| {
-            since_s.saturating_add(wait_s).saturating_add(timing.spread_s) <= now_s
+        let has_elapsed = |since_s: u64, wait_s: u64| {
+            since_s.saturating_add(wait_s).saturating_add(timing.propagation_s) <= now_s
         };
-        match self.leaving {
-            Some(Leaving::Asked) => return None,
-            Some(Leaving::DsGone { since_s }) => {
-                return is_past(since_s, timing.ds_ttl_s).then_some(Step::Unsign);
+        match self.unsigning {
+            Some(Unsigning::Requested) => return None,
+            Some(Unsigning::DsRemoved { since_s }) => {
+                return has_elapsed(since_s, timing.ds_ttl_s).then_some(Step::Unsign);
             }
             None => {}
         }
@@ -258,53 +258,53 @@ impl Keys {
                 .map(|(step, _)| step);
         }
         // Without a ZSK, the KSK also signed the data, and validators may have those signatures cached.
-        let ksk_held_s = match self.with(Role::Zsk, Phase::Active) {
+        let ksk_retention_s = match self.find_key(Role::Zsk, Phase::Active) {
             Some(_) => timing.ds_ttl_s,
             None => timing.ds_ttl_s.max(VALIDITY_S),
         };
         let due = self.keys.iter().find_map(|key| match (key.role, key.phase) {
-            (Role::Zsk, Phase::Published) if is_past(key.since_s, KEY_TTL_S.into()) => {
+            (Role::Zsk, Phase::Published) if has_elapsed(key.since_s, KEY_TTL_S.into()) => {
                 Some(Step::Switch(key.tag))
             }
             // A validator may cache the key's last signatures until they expire.
-            (Role::Zsk, Phase::Retired) if is_past(key.since_s, VALIDITY_S) => Some(Step::Remove(key.tag)),
+            (Role::Zsk, Phase::Retired) if has_elapsed(key.since_s, VALIDITY_S) => Some(Step::Remove(key.tag)),
             (Role::Ksk, Phase::Published) if self.ready_s(key, timing) <= now_s => Some(Step::Ready(key.tag)),
-            (Role::Ksk, Phase::Retired) if is_past(key.since_s, ksk_held_s) => Some(Step::Remove(key.tag)),
+            (Role::Ksk, Phase::Retired) if has_elapsed(key.since_s, ksk_retention_s) => Some(Step::Remove(key.tag)),
             _ => None,
         });
         let is_old = |key: &Key| {
             timing.zsk_lifetime_s > 0 && key.since_s.saturating_add(timing.zsk_lifetime_s) <= now_s
         };
         due.or_else(|| {
-            let active = self.with(Role::Zsk, Phase::Active)?;
-            (self.with(Role::Zsk, Phase::Published).is_none() && is_old(active))
+            let active = self.find_key(Role::Zsk, Phase::Active)?;
+            (self.find_key(Role::Zsk, Phase::Published).is_none() && is_old(active))
                 .then_some(Step::Make(Role::Zsk))
         })
     }
 
     /// Applies a step from [`Keys::next`]. The caller handles [`Step::Unsign`] itself. For [`Step::Make`],
-    /// `made` is the tag of the new key.
-    pub fn apply(&mut self, step: Step, made: Option<u16>, now_s: u64) {
-        let mut enter = |role: Role, from: Phase, to: Phase, only: Option<u16>| {
+    /// `new_tag` is the tag of the new key.
+    pub fn apply(&mut self, step: Step, new_tag: Option<u16>, now_s: u64) {
+        let mut transition = |role: Role, from: Phase, to: Phase, only_tag: Option<u16>| {
             for key in &mut self.keys {
-                if key.role == role && key.phase == from && only.is_none_or(|tag| tag == key.tag) {
+                if key.role == role && key.phase == from && only_tag.is_none_or(|tag| tag == key.tag) {
                     key.phase = to;
                     key.since_s = now_s;
                 }
             }
         };
         match step {
-            Step::Make(role) => self.keys.extend(made.map(|tag| Key {
+            Step::Make(role) => self.keys.extend(new_tag.map(|tag| Key {
                 tag,
                 role,
                 phase: Phase::Published,
                 since_s: now_s,
             })),
             Step::Switch(tag) => {
-                enter(Role::Zsk, Phase::Active, Phase::Retired, None);
-                enter(Role::Zsk, Phase::Published, Phase::Active, Some(tag));
+                transition(Role::Zsk, Phase::Active, Phase::Retired, None);
+                transition(Role::Zsk, Phase::Published, Phase::Active, Some(tag));
             }
-            Step::Ready(tag) => enter(Role::Ksk, Phase::Published, Phase::Ready, Some(tag)),
+            Step::Ready(tag) => transition(Role::Ksk, Phase::Published, Phase::Ready, Some(tag)),
             Step::Remove(tag) => self.keys.retain(|key| key.tag != tag),
             Step::NextStage => self.enter_next_stage(now_s),
             Step::Unsign => {}
@@ -316,16 +316,16 @@ impl Keys {
     /// # Errors
     /// Fails while a conflicting rollover is in progress or the zone is being unsigned.
     pub fn may_roll(&self, role: Role) -> Result<(), RollError> {
-        if self.leaving.is_some() {
-            return Err(RollError::Leaving);
+        if self.unsigning.is_some() {
+            return Err(RollError::Unsigning);
         }
         if self.algorithm.is_some() {
             return Err(RollError::Algorithm);
         }
-        let is_on_its_way = |key: &Key| {
+        let is_in_transition = |key: &Key| {
             key.role == role && matches!(key.phase, Phase::Published | Phase::Ready | Phase::Retired)
         };
-        if self.keys.iter().any(is_on_its_way) {
+        if self.keys.iter().any(is_in_transition) {
             return Err(RollError::Running);
         }
         Ok(())
@@ -337,15 +337,15 @@ impl Keys {
     /// # Errors
     /// Fails if the key is not Ready or the zone is being unsigned.
     pub fn ds_seen(&mut self, tag: u16, now_s: u64, timing: &Timing) -> Result<(), RollError> {
-        if self.leaving.is_some() {
-            return Err(RollError::Leaving);
+        if self.unsigning.is_some() {
+            return Err(RollError::Unsigning);
         }
-        let found = self
+        let ksk = self
             .keys
             .iter()
             .find(|key| key.role == Role::Ksk && key.tag == tag)
             .copied();
-        match found {
+        match ksk {
             Some(key) if key.phase == Phase::Ready => {}
             Some(key) if key.phase == Phase::Published => {
                 let ready_s = self.ready_s(&key, timing);
@@ -371,27 +371,27 @@ impl Keys {
     /// until that is confirmed.
     ///
     /// # Errors
-    /// [`RollError::Leaving`] if unsigning has already started.
-    pub fn leave(&mut self) -> Result<(), RollError> {
-        if self.leaving.is_some() {
-            return Err(RollError::Leaving);
+    /// [`RollError::Unsigning`] if unsigning has already started.
+    pub fn start_unsigning(&mut self) -> Result<(), RollError> {
+        if self.unsigning.is_some() {
+            return Err(RollError::Unsigning);
         }
-        self.leaving = Some(Leaving::Asked);
+        self.unsigning = Some(Unsigning::Requested);
         Ok(())
     }
 
     /// Records that the parent zone no longer has a DS.
     ///
     /// # Errors
-    /// [`RollError::NotLeaving`] if the zone is not being unsigned.
-    pub fn ds_gone(&mut self, now_s: u64) -> Result<(), RollError> {
-        match self.leaving {
-            Some(Leaving::Asked) => {
-                self.leaving = Some(Leaving::DsGone { since_s: now_s });
+    /// [`RollError::NotUnsigning`] if the zone is not being unsigned.
+    pub fn ds_removed(&mut self, now_s: u64) -> Result<(), RollError> {
+        match self.unsigning {
+            Some(Unsigning::Requested) => {
+                self.unsigning = Some(Unsigning::DsRemoved { since_s: now_s });
                 Ok(())
             }
-            Some(Leaving::DsGone { .. }) => Ok(()),
-            None => Err(RollError::NotLeaving),
+            Some(Unsigning::DsRemoved { .. }) => Ok(()),
+            None => Err(RollError::NotUnsigning),
         }
     }
 }

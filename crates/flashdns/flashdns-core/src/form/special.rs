@@ -9,7 +9,7 @@ use time::{
     OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem, macros::format_description,
 };
 
-use super::{Names, Token, base64, decimal, hex, joined, put_string, quoted, unbase64, unhex};
+use super::{NameSyntax, Token, encode_base64, parse_decimal, encode_hex, concat_tokens, put_string, quoted, decode_base64, decode_hex};
 use crate::{name, rr::Rtype, text};
 
 /// A field with its own syntax.
@@ -81,65 +81,65 @@ const SERVICES: &str = "echo=7 discard=9 systat=11 daytime=13 netstat=15 qotd=17
     smtps=465 submissions=465 isakmp=500 exec=512 biff=512 login=513 who=513 shell=514 syslog=514 printer=515 talk=517 \
     ntalk=518 route=520 timed=525 uucp=540 klogin=543 kshell=544 rtsp=554 nntps=563 ipp=631 ldaps=636 domain-s=853 \
     rsync=873 ftps=990 telnets=992 socks=1080 nfs=2049";
-const BASE32_HEX: u32 = 32;
-const TIME: &[BorrowedFormatItem<'_>] = format_description!("[year][month][day][hour][minute][second]");
+const BASE32_RADIX: u32 = 32;
+const TIME_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year][month][day][hour][minute][second]");
 
 type Words<'w, 't> = &'w [Token<'t>];
 
-fn token<'w, 't>(words: &mut Words<'w, 't>) -> Option<&'w Token<'t>> {
+fn next_token<'w, 't>(words: &mut Words<'w, 't>) -> Option<&'w Token<'t>> {
     words.split_off_first()
 }
 
-fn word<'t>(words: &mut Words<'_, 't>) -> Option<&'t str> {
-    Some(token(words)?.raw)
+fn next_word<'t>(words: &mut Words<'_, 't>) -> Option<&'t str> {
+    Some(next_token(words)?.raw)
 }
 
 /// Parses a number, or a mnemonic from `table`.
-fn code<T: std::str::FromStr>(table: &str, word: &str) -> Option<T> {
+fn parse_code<T: std::str::FromStr>(table: &str, word: &str) -> Option<T> {
     let mut entries = table.split(' ').filter_map(|entry| entry.split_once('='));
     let named = entries.find(|(mnemonic, _)| mnemonic.eq_ignore_ascii_case(word));
-    decimal(named.map_or(word, |(_, number)| number))
+    parse_decimal(named.map_or(word, |(_, number)| number))
 }
 
-fn take<'d>(data: &mut &'d [u8], length: usize) -> Option<&'d [u8]> {
+fn take_bytes<'d>(data: &mut &'d [u8], length: usize) -> Option<&'d [u8]> {
     data.split_off(..length)
 }
 
-fn array<const N: usize>(data: &mut &[u8]) -> Option<[u8; N]> {
-    take(data, N)?.try_into().ok()
+fn take_array<const N: usize>(data: &mut &[u8]) -> Option<[u8; N]> {
+    take_bytes(data, N)?.try_into().ok()
 }
 
-fn byte(data: &mut &[u8]) -> Option<u8> {
+fn take_byte(data: &mut &[u8]) -> Option<u8> {
     data.split_off_first().copied()
 }
 
 /// Consumes a length-prefixed string.
-fn string<'d>(data: &mut &'d [u8]) -> Option<&'d [u8]> {
-    let length = byte(data)?;
-    take(data, length.into())
+fn take_string<'d>(data: &mut &'d [u8]) -> Option<&'d [u8]> {
+    let length = take_byte(data)?;
+    take_bytes(data, length.into())
 }
 
-fn show_name(data: &mut &[u8]) -> Option<String> {
-    Some(name::show(take(data, name::wire_len(data)?)?))
+fn format_name(data: &mut &[u8]) -> Option<String> {
+    Some(name::to_text(take_bytes(data, name::wire_len(data)?)?))
 }
 
 impl Special {
     /// Consumes the field's words and appends its wire form.
-    pub(super) fn parse(self, words: &mut Words<'_, '_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
+    pub(super) fn parse(self, words: &mut Words<'_, '_>, names: NameSyntax<'_>, wire: &mut Vec<u8>) -> Option<()> {
         use std::mem::take as take_rest;
         let rtype = |word: &str| {
             text::parse_type(word)
                 .ok()
                 .map(|rtype| rtype.0)
-                .or_else(|| decimal(word))
+                .or_else(|| parse_decimal(word))
         };
         match self {
-            Self::Algorithm => wire.push(code(ALGORITHMS, word(words)?)?),
-            Self::DigestType => wire.push(code(DIGEST_TYPES, word(words)?)?),
-            Self::Scheme => wire.push(code(SCHEMES, word(words)?)?),
-            Self::CertificateType => wire.extend(code::<u16>(CERTIFICATE_TYPES, word(words)?)?.to_be_bytes()),
-            Self::Type => wire.extend(rtype(word(words)?)?.to_be_bytes()),
-            Self::Time => wire.extend(parse_time(word(words)?)?.to_be_bytes()),
+            Self::Algorithm => wire.push(parse_code(ALGORITHMS, next_word(words)?)?),
+            Self::DigestType => wire.push(parse_code(DIGEST_TYPES, next_word(words)?)?),
+            Self::Scheme => wire.push(parse_code(SCHEMES, next_word(words)?)?),
+            Self::CertificateType => wire.extend(parse_code::<u16>(CERTIFICATE_TYPES, next_word(words)?)?.to_be_bytes()),
+            Self::Type => wire.extend(rtype(next_word(words)?)?.to_be_bytes()),
+            Self::Time => wire.extend(parse_time(next_word(words)?)?.to_be_bytes()),
             Self::Bitmap => {
                 let mut windows: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
                 for token in take_rest(words) {
@@ -151,47 +151,47 @@ impl Special {
                     put_string(&bits, wire)?;
                 }
             }
-            Self::NxtBitmap => wire.extend(bitmap(take_rest(words), &rtype)?),
+            Self::NxtBitmap => wire.extend(parse_bitmap(take_rest(words), &rtype)?),
             Self::Services => {
-                wire.push(code(PROTOCOLS, word(words)?)?);
-                wire.extend(bitmap(take_rest(words), &|word| code(SERVICES, word))?);
+                wire.push(parse_code(PROTOCOLS, next_word(words)?)?);
+                wire.extend(parse_bitmap(take_rest(words), &|word| parse_code(SERVICES, word))?);
             }
-            Self::Salt => match word(words)? {
+            Self::Salt => match next_word(words)? {
                 "-" => wire.push(0),
-                salt => put_string(&unhex(salt.as_bytes())?, wire)?,
+                salt => put_string(&decode_hex(salt.as_bytes())?, wire)?,
             },
             Self::HashedName => {
-                let digits = word(words)?
+                let digits = next_word(words)?
                     .chars()
-                    .map(|digit| u8::try_from(digit.to_digit(BASE32_HEX)?).ok());
+                    .map(|digit| u8::try_from(digit.to_digit(BASE32_RADIX)?).ok());
                 put_string(&regroup(&digits.collect::<Option<Vec<u8>>>()?, 5, 8).0, wire)?;
             }
             Self::DoaData if matches!(**words, [Token { raw: "-", .. }]) => *words = &[],
-            Self::OptionalBase64 | Self::DoaData => wire.extend(unbase64(&joined(take_rest(words)))?),
-            Self::OptionalText => token(words).map_or(Some(()), |text| put_string(&text.bytes, wire))?,
-            Self::Eui48 => wire.extend(parse_groups(word(words)?, '-', 6, 2)?),
-            Self::Eui64 => wire.extend(parse_groups(word(words)?, '-', 8, 2)?),
-            Self::Locator => wire.extend(parse_groups(word(words)?, ':', 4, 4)?),
+            Self::OptionalBase64 | Self::DoaData => wire.extend(decode_base64(&concat_tokens(take_rest(words)))?),
+            Self::OptionalText => next_token(words).map_or(Some(()), |text| put_string(&text.bytes, wire))?,
+            Self::Eui48 => wire.extend(parse_groups(next_word(words)?, '-', 6, 2)?),
+            Self::Eui64 => wire.extend(parse_groups(next_word(words)?, '-', 8, 2)?),
+            Self::Locator => wire.extend(parse_groups(next_word(words)?, ':', 4, 4)?),
             Self::Nsap => {
-                let digits = word(words)?.to_ascii_lowercase().replace('.', "");
-                wire.extend(unhex(digits.strip_prefix("0x")?.as_bytes())?);
+                let digits = next_word(words)?.to_ascii_lowercase().replace('.', "");
+                wire.extend(decode_hex(digits.strip_prefix("0x")?.as_bytes())?);
             }
-            Self::Atma => parse_atma(&word(words)?.replace('.', ""), wire)?,
+            Self::Atma => parse_atma(&next_word(words)?.replace('.', ""), wire)?,
             Self::Prefixes => take_rest(words)
                 .iter()
                 .try_for_each(|token| parse_prefix(token.raw, wire))?,
             Self::Gateway => {
-                let kind = decimal(word(words)?)?;
-                wire.extend([kind, decimal(word(words)?)?]);
-                parse_gateway(kind, token(words)?, names, wire)?;
+                let kind = parse_decimal(next_word(words)?)?;
+                wire.extend([kind, parse_decimal(next_word(words)?)?]);
+                parse_gateway(kind, next_token(words)?, names, wire)?;
             }
             Self::AmtRelay => {
-                let optional = decimal::<u8>(word(words)?).filter(|bit| *bit <= 1)?;
-                let kind = decimal(word(words)?)?;
+                let optional = parse_decimal::<u8>(next_word(words)?).filter(|bit| *bit <= 1)?;
+                let kind = parse_decimal(next_word(words)?)?;
                 wire.push(optional << 7 | kind);
                 // BIND omits the `.` of type 0.
                 if kind != 0 || !words.is_empty() {
-                    parse_gateway(kind, token(words)?, names, wire)?;
+                    parse_gateway(kind, next_token(words)?, names, wire)?;
                 }
             }
             Self::Hip => parse_hip(words, names, wire)?,
@@ -202,65 +202,65 @@ impl Special {
 
     /// Consumes the field's bytes and appends its words. The caller checks that they parse back to the same
     /// bytes.
-    pub(super) fn show(self, data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
+    pub(super) fn format(self, data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
         use std::mem::take as take_rest;
-        let rtype = |number| text::show_type(Rtype(number));
+        let rtype = |number| text::format_type(Rtype(number));
         match self {
-            Self::Algorithm | Self::DigestType | Self::Scheme => words.push(byte(data)?.to_string()),
-            Self::CertificateType => words.push(u16::from_be_bytes(array(data)?).to_string()),
-            Self::Type => words.push(rtype(u16::from_be_bytes(array(data)?))),
+            Self::Algorithm | Self::DigestType | Self::Scheme => words.push(take_byte(data)?.to_string()),
+            Self::CertificateType => words.push(u16::from_be_bytes(take_array(data)?).to_string()),
+            Self::Type => words.push(rtype(u16::from_be_bytes(take_array(data)?))),
             Self::Time => {
-                let time = OffsetDateTime::from_unix_timestamp(u32::from_be_bytes(array(data)?).into());
-                words.push(time.ok()?.format(TIME).ok()?);
+                let time = OffsetDateTime::from_unix_timestamp(u32::from_be_bytes(take_array(data)?).into());
+                words.push(time.ok()?.format(TIME_FORMAT).ok()?);
             }
             Self::Bitmap => {
-                while let Some(window) = byte(data) {
-                    words.extend(set_bits(string(data)?).map(|bit| rtype(u16::from(window) << 8 | bit)));
+                while let Some(window) = take_byte(data) {
+                    words.extend(set_bit_indices(take_string(data)?).map(|bit| rtype(u16::from(window) << 8 | bit)));
                 }
             }
-            Self::NxtBitmap => words.extend(set_bits(take_rest(data)).map(rtype)),
+            Self::NxtBitmap => words.extend(set_bit_indices(take_rest(data)).map(rtype)),
             Self::Services => {
-                words.push(byte(data)?.to_string());
-                words.extend(set_bits(take_rest(data)).map(|port| port.to_string()));
+                words.push(take_byte(data)?.to_string());
+                words.extend(set_bit_indices(take_rest(data)).map(|port| port.to_string()));
             }
-            Self::Salt => words.push(match string(data)? {
+            Self::Salt => words.push(match take_string(data)? {
                 [] => "-".to_owned(),
-                salt => hex(salt),
+                salt => encode_hex(salt),
             }),
             Self::HashedName => {
-                let (mut digits, last) = regroup(string(data)?, 8, 5);
+                let (mut digits, last) = regroup(take_string(data)?, 8, 5);
                 digits.extend(last);
-                let digit = |value: u8| char::from_digit(value.into(), BASE32_HEX);
+                let digit = |value: u8| char::from_digit(value.into(), BASE32_RADIX);
                 words.push(digits.into_iter().map(digit).collect::<Option<String>>()?);
             }
             Self::DoaData if data.is_empty() => words.push("-".to_owned()),
             Self::OptionalBase64 | Self::OptionalText if data.is_empty() => {}
-            Self::OptionalBase64 | Self::DoaData => words.push(base64(take_rest(data))),
-            Self::OptionalText => words.push(quoted(string(data)?)),
+            Self::OptionalBase64 | Self::DoaData => words.push(encode_base64(take_rest(data))),
+            Self::OptionalText => words.push(quoted(take_string(data)?)),
             Self::Eui48 | Self::Eui64 => {
-                words.push(Vec::from_iter(take_rest(data).chunks(1).map(hex)).join("-"))
+                words.push(Vec::from_iter(take_rest(data).chunks(1).map(encode_hex)).join("-"))
             }
-            Self::Locator => words.push(Vec::from_iter(take_rest(data).chunks(2).map(hex)).join(":")),
-            Self::Nsap => words.push(format!("0x{}", hex(take_rest(data)))),
-            Self::Atma => words.push(match byte(data)? {
-                0 => hex(take_rest(data)),
+            Self::Locator => words.push(Vec::from_iter(take_rest(data).chunks(2).map(encode_hex)).join(":")),
+            Self::Nsap => words.push(format!("0x{}", encode_hex(take_rest(data)))),
+            Self::Atma => words.push(match take_byte(data)? {
+                0 => encode_hex(take_rest(data)),
                 _ => format!("+{}", String::from_utf8_lossy(take_rest(data))),
             }),
             Self::Prefixes => {
                 while !data.is_empty() {
-                    words.push(show_prefix(data)?);
+                    words.push(format_prefix(data)?);
                 }
             }
             Self::Gateway => {
-                let [kind, algorithm] = array(data)?;
-                words.extend([kind.to_string(), algorithm.to_string(), show_gateway(kind, data)?]);
+                let [kind, algorithm] = take_array(data)?;
+                words.extend([kind.to_string(), algorithm.to_string(), format_gateway(kind, data)?]);
             }
             Self::AmtRelay => {
-                let (optional, kind) = byte(data).map(|both| (both >> 7, both & 127))?;
-                words.extend([optional.to_string(), kind.to_string(), show_gateway(kind, data)?]);
+                let (optional, kind) = take_byte(data).map(|packed| (packed >> 7, packed & 127))?;
+                words.extend([optional.to_string(), kind.to_string(), format_gateway(kind, data)?]);
             }
-            Self::Hip => show_hip(data, words)?,
-            Self::A6 => show_a6(data, words)?,
+            Self::Hip => format_hip(data, words)?,
+            Self::A6 => format_a6(data, words)?,
         }
         Some(())
     }
@@ -268,9 +268,9 @@ impl Special {
 
 fn parse_time(word: &str) -> Option<u32> {
     if word.len() != "YYYYMMDDHHmmSS".len() {
-        return decimal(word);
+        return parse_decimal(word);
     }
-    let seconds = PrimitiveDateTime::parse(word, TIME)
+    let seconds = PrimitiveDateTime::parse(word, TIME_FORMAT)
         .ok()?
         .assume_utc()
         .unix_timestamp();
@@ -284,7 +284,7 @@ fn set_bit(bits: &mut Vec<u8>, bit: u16) {
     bits[index] |= 0x80 >> (bit % 8);
 }
 
-fn bitmap(words: Words<'_, '_>, number: &dyn Fn(&str) -> Option<u16>) -> Option<Vec<u8>> {
+fn parse_bitmap(words: Words<'_, '_>, number: &dyn Fn(&str) -> Option<u16>) -> Option<Vec<u8>> {
     let mut bits = Vec::new();
     for token in words {
         set_bit(&mut bits, number(token.raw)?);
@@ -293,17 +293,17 @@ fn bitmap(words: Words<'_, '_>, number: &dyn Fn(&str) -> Option<u16>) -> Option<
 }
 
 /// Returns the indices of the set bits, starting from the most significant bit of the first byte.
-fn set_bits(bits: &[u8]) -> impl Iterator<Item = u16> {
-    let each = bits
+fn set_bit_indices(bits: &[u8]) -> impl Iterator<Item = u16> {
+    let flags = bits
         .iter()
         .flat_map(|byte| (0..8).map(move |bit| byte & (0x80 >> bit) != 0));
-    each.zip(0..=u16::MAX)
+    flags.zip(0..=u16::MAX)
         .filter_map(|(is_set, bit)| is_set.then_some(bit))
 }
 
 /// Regroups digits of `from` bits into digits of `to` bits; the second result holds the remaining bits, padded.
 fn regroup(digits: &[u8], from: u32, to: u32) -> (Vec<u8>, Option<u8>) {
-    let mut whole = Vec::new();
+    let mut regrouped = Vec::new();
     let mut pending = 0_u32;
     let mut bits = 0;
     let low = |value: u32| (value & ((1 << to) - 1)).to_le_bytes()[0];
@@ -312,10 +312,10 @@ fn regroup(digits: &[u8], from: u32, to: u32) -> (Vec<u8>, Option<u8>) {
         bits += from;
         while bits >= to {
             bits -= to;
-            whole.push(low(pending >> bits));
+            regrouped.push(low(pending >> bits));
         }
     }
-    (whole, (bits > 0).then(|| low(pending << (to - bits))))
+    (regrouped, (bits > 0).then(|| low(pending << (to - bits))))
 }
 
 /// Parses `count` groups of up to `width` hexadecimal digits.
@@ -323,7 +323,7 @@ fn parse_groups(word: &str, separator: char, count: usize, width: usize) -> Opti
     let groups: Vec<&str> = word.split(separator).collect();
     let is_valid = groups.len() == count && groups.iter().all(|group| (1..=width).contains(&group.len()));
     let digits: String = groups.iter().map(|group| format!("{group:0>width$}")).collect();
-    unhex(digits.as_bytes()).filter(|_| is_valid)
+    decode_hex(digits.as_bytes()).filter(|_| is_valid)
 }
 
 fn parse_atma(word: &str, wire: &mut Vec<u8>) -> Option<()> {
@@ -334,7 +334,7 @@ fn parse_atma(word: &str, wire: &mut Vec<u8>) -> Option<()> {
                 .all(|digit| digit.is_ascii_digit())
                 .then(|| e164.into())?,
         ),
-        None => (0, unhex(word.as_bytes())?),
+        None => (0, decode_hex(word.as_bytes())?),
     };
     wire.push(format);
     wire.extend(&address);
@@ -350,7 +350,7 @@ fn parse_prefix(word: &str, wire: &mut Vec<u8>) -> Option<()> {
         ("2", IpAddr::V6(address)) => (2, address.octets().to_vec()),
         _ => return None,
     };
-    let length = decimal::<u8>(length).filter(|length| usize::from(*length) <= octets.len() * 8)?;
+    let length = parse_decimal::<u8>(length).filter(|length| usize::from(*length) <= octets.len() * 8)?;
     while octets.last() == Some(&0) {
         octets.pop();
     }
@@ -359,17 +359,17 @@ fn parse_prefix(word: &str, wire: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-fn show_prefix(data: &mut &[u8]) -> Option<String> {
-    let [_, family, length, flags] = array(data)?;
-    let mut octets = take(data, usize::from(flags & 127))?.to_vec();
+fn format_prefix(data: &mut &[u8]) -> Option<String> {
+    let [_, family, length, flags] = take_array(data)?;
+    let mut octets = take_bytes(data, usize::from(flags & 127))?.to_vec();
     octets.resize(16, 0);
     let negation = if flags & 0x80 == 0 { "" } else { "!" };
     // Families 1 and 2 are numbered like the gateway types.
-    let address = show_gateway(family, &mut octets.as_slice())?;
+    let address = format_gateway(family, &mut octets.as_slice())?;
     Some(format!("{negation}{family}:{address}/{length}"))
 }
 
-fn parse_gateway(kind: u8, token: &Token<'_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
+fn parse_gateway(kind: u8, token: &Token<'_>, names: NameSyntax<'_>, wire: &mut Vec<u8>) -> Option<()> {
     match kind {
         0 if token.raw == "." => {}
         1 => wire.extend(token.raw.parse::<Ipv4Addr>().ok()?.octets()),
@@ -380,65 +380,65 @@ fn parse_gateway(kind: u8, token: &Token<'_>, names: Names<'_>, wire: &mut Vec<u
     Some(())
 }
 
-fn show_gateway(kind: u8, data: &mut &[u8]) -> Option<String> {
+fn format_gateway(kind: u8, data: &mut &[u8]) -> Option<String> {
     match kind {
         0 => Some(".".to_owned()),
-        1 => Some(Ipv4Addr::from(array::<4>(data)?).to_string()),
-        2 => Some(Ipv6Addr::from(array::<16>(data)?).to_string()),
-        3 => show_name(data),
+        1 => Some(Ipv4Addr::from(take_array::<4>(data)?).to_string()),
+        2 => Some(Ipv6Addr::from(take_array::<16>(data)?).to_string()),
+        3 => format_name(data),
         _ => None,
     }
 }
 
-fn parse_hip(words: &mut Words<'_, '_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
-    let algorithm = decimal(word(words)?)?;
-    let tag = unhex(word(words)?.as_bytes())?;
-    let key = unbase64(word(words)?.as_bytes())?;
+fn parse_hip(words: &mut Words<'_, '_>, names: NameSyntax<'_>, wire: &mut Vec<u8>) -> Option<()> {
+    let algorithm = parse_decimal(next_word(words)?)?;
+    let tag = decode_hex(next_word(words)?.as_bytes())?;
+    let key = decode_base64(next_word(words)?.as_bytes())?;
     wire.extend([u8::try_from(tag.len()).ok()?, algorithm]);
     wire.extend(u16::try_from(key.len()).ok()?.to_be_bytes());
     wire.extend([tag, key].concat());
-    while let Some(server) = token(words) {
+    while let Some(server) = next_token(words) {
         wire.extend(names.read(server).ok()?);
     }
     Some(())
 }
 
-fn show_hip(data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
-    let [tag_length, algorithm] = array(data)?;
-    let key_length = u16::from_be_bytes(array(data)?);
+fn format_hip(data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
+    let [tag_length, algorithm] = take_array(data)?;
+    let key_length = u16::from_be_bytes(take_array(data)?);
     words.push(algorithm.to_string());
-    words.push(hex(take(data, tag_length.into())?));
-    words.push(base64(take(data, key_length.into())?));
+    words.push(encode_hex(take_bytes(data, tag_length.into())?));
+    words.push(encode_base64(take_bytes(data, key_length.into())?));
     while !data.is_empty() {
-        words.push(show_name(data)?);
+        words.push(format_name(data)?);
     }
     Some(())
 }
 
-fn parse_a6(words: &mut Words<'_, '_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
-    let length = decimal::<u8>(word(words)?).filter(|length| *length <= 128)?;
+fn parse_a6(words: &mut Words<'_, '_>, names: NameSyntax<'_>, wire: &mut Vec<u8>) -> Option<()> {
+    let length = parse_decimal::<u8>(next_word(words)?).filter(|length| *length <= 128)?;
     wire.push(length);
     if length < 128 {
-        let suffix = word(words)?.parse::<Ipv6Addr>().ok()?.to_bits() & (u128::MAX >> length);
+        let suffix = next_word(words)?.parse::<Ipv6Addr>().ok()?.to_bits() & (u128::MAX >> length);
         wire.extend(suffix.to_be_bytes().get(usize::from(length / 8)..)?);
     }
     if length > 0 {
-        wire.extend(names.read(token(words)?).ok()?);
+        wire.extend(names.read(next_token(words)?).ok()?);
     }
     Some(())
 }
 
-fn show_a6(data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
-    let length = byte(data)?;
+fn format_a6(data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
+    let length = take_byte(data)?;
     words.push(length.to_string());
     if length < 128 {
         let mut octets = [0; 16];
         let suffix = octets.get_mut(usize::from(length / 8)..)?;
-        suffix.copy_from_slice(take(data, suffix.len())?);
+        suffix.copy_from_slice(take_bytes(data, suffix.len())?);
         words.push(Ipv6Addr::from(octets).to_string());
     }
     if length > 0 {
-        words.push(show_name(data)?);
+        words.push(format_name(data)?);
     }
     Some(())
 }

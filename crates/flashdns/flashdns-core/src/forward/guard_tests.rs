@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{Answer, Asked, Cache, FAILURE_S, NoAnswer};
+use super::{UpstreamResponse, ForwardQuery, Cache, FAILURE_TTL_S, UpstreamResponseError};
 use crate::{name::DnsName, rr::Rtype};
 
 const ID: [u8; 2] = [4, 2];
@@ -12,44 +12,44 @@ fn name(text: &str) -> DnsName {
     text.parse().unwrap()
 }
 
-fn asked() -> Asked {
-    Asked::new(name("a."), Rtype::A)
+fn sample_query() -> ForwardQuery {
+    ForwardQuery::new(name("a."), Rtype::A)
 }
 
 #[test]
 fn a_reply_matches_its_query_in_every_field() {
-    let mut reply = asked().query(ID);
+    let mut reply = sample_query().to_message(ID);
     reply[2] |= 0x80;
-    assert!(Answer::read(&asked(), ID, &reply).is_ok());
-    for (field, at, flipped_bits, expected) in [
-        ("ID", 1, 1, NoAnswer::Foreign),
-        ("response flag", 2, 0x80, NoAnswer::Foreign),
-        ("truncation flag", 2, 0x02, NoAnswer::Truncated),
-        ("question count", 5, 3, NoAnswer::Foreign),
-        ("name", 13, 3, NoAnswer::Foreign),
-        ("type", 16, 3, NoAnswer::Foreign),
-        ("class", 18, 2, NoAnswer::Foreign),
+    assert!(UpstreamResponse::read(&sample_query(), ID, &reply).is_ok());
+    for (field, offset, flipped_bits, expected) in [
+        ("ID", 1, 1, UpstreamResponseError::Mismatched),
+        ("response flag", 2, 0x80, UpstreamResponseError::Mismatched),
+        ("truncation flag", 2, 0x02, UpstreamResponseError::Truncated),
+        ("question count", 5, 3, UpstreamResponseError::Mismatched),
+        ("name", 13, 3, UpstreamResponseError::Mismatched),
+        ("type", 16, 3, UpstreamResponseError::Mismatched),
+        ("class", 18, 2, UpstreamResponseError::Mismatched),
     ] {
         let mut changed = reply.clone();
-        changed[at] ^= flipped_bits;
-        assert_eq!(Answer::read(&asked(), ID, &changed), Err(expected), "{field}");
+        changed[offset] ^= flipped_bits;
+        assert_eq!(UpstreamResponse::read(&sample_query(), ID, &changed), Err(expected), "{field}");
     }
 }
 
 #[test]
 fn a_cached_answer_serves_only_its_tenant_and_only_until_it_expires() {
-    let by = |tenant: &str| asked().by(Some(&name(tenant)));
+    let tenant_query = |tenant: &str| sample_query().for_tenant(Some(&name(tenant)));
     let mut cache = Cache::new(1 << 20);
-    cache.keep(by("p."), Arc::new(Answer::failure()), 0);
-    let unvalidated = Asked {
+    cache.store(tenant_query("p."), Arc::new(UpstreamResponse::failure()), 0);
+    let unvalidated = ForwardQuery {
         checking_disabled: true,
-        ..by("p.")
+        ..tenant_query("p.")
     };
-    for other in [by("q."), asked(), unvalidated] {
+    for other in [tenant_query("q."), sample_query(), unvalidated] {
         assert!(cache.find(&other, 0).is_none(), "{other:?}");
     }
-    let expires_s = u64::from(FAILURE_S);
-    assert!(cache.find(&by("p."), expires_s - 1).is_some());
-    assert!(cache.find(&by("p."), expires_s).is_none());
-    assert_eq!(by("p.").about(name("b.")).tenant, Some(name("p.")));
+    let expires_s = u64::from(FAILURE_TTL_S);
+    assert!(cache.find(&tenant_query("p."), expires_s - 1).is_some());
+    assert!(cache.find(&tenant_query("p."), expires_s).is_none());
+    assert_eq!(tenant_query("p.").with_name(name("b.")).tenant, Some(name("p.")));
 }

@@ -1,6 +1,6 @@
 //! Tests of the checks that stop an invalid zone transfer from modifying a secondary's copy of the zone.
 
-use super::{Incoming, IncomingError, Query, query, serial_of};
+use super::{InboundTransfer, IncomingError, Query, encode_query, parse_soa_reply};
 use crate::{journal::Rr, name::DnsName, rr::Rtype, secondary::SecondaryTree};
 
 const ID: [u8; 2] = [4, 2];
@@ -28,18 +28,18 @@ fn record(serial: u32) -> Rr {
 }
 
 /// Returns whether a transfer of `records` modifies an empty zone copy whose serial is 5.
-fn changes_the_copy(records: &[u32]) -> Result<bool, IncomingError> {
-    let mut incoming = Incoming::new(zone(), ID, Query::Changes(5));
+fn transfer_modifies_zone(records: &[u32]) -> Result<bool, IncomingError> {
+    let mut incoming = InboundTransfer::new(zone(), ID, Query::Ixfr(5));
     for serial in records {
-        incoming.record(record(*serial))?;
+        incoming.push_record(record(*serial))?;
     }
     Ok(incoming.changes(SecondaryTree::empty(&zone()).tree())?.is_some())
 }
 
 #[test]
-fn a_transfer_counts_only_with_an_unbroken_chain_of_serials() {
-    assert_eq!(changes_the_copy(&[7, 5, 6, DATA, 6, 7, 7]), Ok(true));
-    assert_eq!(changes_the_copy(&[7, DATA, 7]), Ok(true));
+fn transfer_requires_an_unbroken_chain_of_serials() {
+    assert_eq!(transfer_modifies_zone(&[7, 5, 6, DATA, 6, 7, 7]), Ok(true));
+    assert_eq!(transfer_modifies_zone(&[7, DATA, 7]), Ok(true));
     let broken: [(&str, &[u32]); 7] = [
         ("begins at another serial", &[7, 4, 7, DATA, 7]),
         ("leaves a step out", &[8, 5, 6, DATA, 7, 8, 8]),
@@ -49,60 +49,60 @@ fn a_transfer_counts_only_with_an_unbroken_chain_of_serials() {
         ("is an AXFR whose first and last serials differ", &[7, DATA, 8]),
         ("continues after the final SOA", &[7, DATA, 7, DATA]),
     ];
-    for (what, records) in broken {
-        assert_eq!(changes_the_copy(records), Err(IncomingError::Order), "{what}");
+    for (case, records) in broken {
+        assert_eq!(transfer_modifies_zone(records), Err(IncomingError::Order), "{case}");
     }
 }
 
 #[test]
-fn changes_that_lead_to_an_older_serial_change_nothing() {
-    assert_eq!(changes_the_copy(&[6, 5, 6, DATA, 6]), Ok(true));
-    assert_eq!(changes_the_copy(&[4, 5, 4, DATA, 4]), Ok(false));
+fn ixfr_to_an_older_serial_is_ignored() {
+    assert_eq!(transfer_modifies_zone(&[6, 5, 6, DATA, 6]), Ok(true));
+    assert_eq!(transfer_modifies_zone(&[4, 5, 4, DATA, 4]), Ok(false));
 }
 
 #[test]
-fn a_reply_to_another_query_is_not_read() {
+fn reply_to_another_query_is_rejected() {
     let reply = |zone: &DnsName, id| {
-        let mut message = query(zone, id, Query::Whole);
+        let mut message = encode_query(zone, id, Query::Axfr);
         message[2] |= 0x80;
         message
     };
-    let take = |message: &[u8]| Incoming::new(zone(), ID, Query::Whole).take(message);
-    assert_eq!(take(&reply(&zone(), ID)), Ok(false));
+    let receive = |message: &[u8]| InboundTransfer::new(zone(), ID, Query::Axfr).push_message(message);
+    assert_eq!(receive(&reply(&zone(), ID)), Ok(false));
     let other_zone = reply(&"other.".parse().unwrap(), ID);
     for message in [
         reply(&zone(), [4, 3]),
         other_zone,
-        query(&zone(), ID, Query::Whole),
+        encode_query(&zone(), ID, Query::Axfr),
     ] {
-        assert_eq!(take(&message), Err(IncomingError::Foreign));
+        assert_eq!(receive(&message), Err(IncomingError::Mismatched));
     }
 }
 
 #[test]
 fn the_removal_of_an_unknown_record_fails_the_transfer() {
-    assert_eq!(changes_the_copy(&[7, 5, 6, DATA, 6, DATA, 7, 7]), Ok(true));
+    assert_eq!(transfer_modifies_zone(&[7, 5, 6, DATA, 6, DATA, 7, 7]), Ok(true));
     assert_eq!(
-        changes_the_copy(&[6, 5, DATA, 6, 6]),
+        transfer_modifies_zone(&[6, 5, DATA, 6, 6]),
         Err(IncomingError::Diverged)
     );
 }
 
 #[test]
-fn a_transfer_brings_no_names_of_other_zones() {
-    let at = |owner: &str, serial| Rr {
+fn out_of_zone_records_are_not_imported() {
+    let record_at = |owner: &str, serial| Rr {
         owner: owner.parse().unwrap(),
         ..record(serial)
     };
-    let mut incoming = Incoming::new(zone(), ID, Query::Whole);
-    assert_eq!(incoming.record(at("other.", 7)), Err(IncomingError::Order));
+    let mut incoming = InboundTransfer::new(zone(), ID, Query::Axfr);
+    assert_eq!(incoming.push_record(record_at("other.", 7)), Err(IncomingError::Order));
     for rr in [
         record(7),
-        at("www.example.", DATA),
-        at("www.other.", DATA),
+        record_at("www.example.", DATA),
+        record_at("www.other.", DATA),
         record(7),
     ] {
-        incoming.record(rr).unwrap();
+        incoming.push_record(rr).unwrap();
     }
     let empty = SecondaryTree::empty(&zone());
     let copy = incoming.changes(empty.tree()).unwrap().unwrap();
@@ -111,15 +111,15 @@ fn a_transfer_brings_no_names_of_other_zones() {
 }
 
 #[test]
-fn a_serial_counts_only_from_an_authoritative_answer_for_the_zone() {
+fn serial_is_accepted_only_from_an_authoritative_answer_for_the_zone() {
     let serial = |flags: u16, owner: &str, class: u8| {
-        let mut message = query(&zone(), ID, Query::Soa);
+        let mut message = encode_query(&zone(), ID, Query::Soa);
         message[2..4].copy_from_slice(&flags.to_be_bytes());
         message[7] = 1;
         message.extend_from_slice(owner.parse::<DnsName>().unwrap().wire());
         message.extend([0, 6, 0, class, 0, 0, 0, 60, 0, 22]);
         message.extend_from_slice(&record(7).rdata);
-        serial_of(&zone(), ID, &message)
+        parse_soa_reply(&zone(), ID, &message)
     };
     assert_eq!(serial(0x8400, "example.", 1), Ok(7));
     assert_eq!(serial(0x8000, "example.", 1), Err(IncomingError::NoZone));

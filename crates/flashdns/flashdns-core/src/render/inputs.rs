@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     catalog::Host,
-    dnssec::{BEHIND_S, PERIOD_S, presigned::next_closer},
+    dnssec::{INCEPTION_OFFSET_S, RESIGN_PERIOD_S, presigned::next_closer},
     limits::MAX_CNAME_CHAIN,
     name::DnsName,
     node::Node,
@@ -24,7 +24,7 @@ pub const MAX_ADDRESSES: usize = 16;
 /// The signing time and the resolved ALIAS targets. They are stored with the zone, so that a change
 /// increments the serial and every server renders the same records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Inputs {
+pub struct RenderInputs {
     /// The Unix time, in seconds, from which signature validity is derived.
     pub time_s: u64,
     /// The addresses of ALIAS targets outside the tree.
@@ -32,13 +32,13 @@ pub struct Inputs {
 }
 
 /// Returns the start of the signing period that contains `time_s`, for a zone whose keys were created at
-/// `made_s`.
+/// `created_s`.
 #[must_use]
-pub fn period_start_s(made_s: u64, time_s: u64) -> u64 {
-    made_s + time_s.saturating_sub(made_s) / PERIOD_S * PERIOD_S
+pub fn period_start_s(created_s: u64, time_s: u64) -> u64 {
+    created_s + time_s.saturating_sub(created_s) / RESIGN_PERIOD_S * RESIGN_PERIOD_S
 }
 
-enum Target<'a> {
+enum AliasTarget<'a> {
     Local(Node<'a>),
     External(DnsName),
 }
@@ -46,13 +46,13 @@ enum Target<'a> {
 impl Snapshot {
     /// The inputs that the tree's zones are rendered with.
     #[must_use]
-    pub fn inputs(&self) -> Option<&Inputs> {
+    pub fn inputs(&self) -> Option<&RenderInputs> {
         self.inputs.as_deref()
     }
 
     /// Follows the ALIAS of a name that has no `rtype` records of its own. Returns the target and the lowest
     /// TTL along the chain.
-    fn target<'a>(&'a self, node: Node<'a>, rtype: Rtype) -> Option<(Target<'a>, u32)> {
+    fn follow_alias<'a>(&'a self, node: Node<'a>, rtype: Rtype) -> Option<(AliasTarget<'a>, u32)> {
         let mut link = node
             .set(Rtype::ALIAS)
             .filter(|_| node.set(rtype).is_none() && self.inputs.is_some())?;
@@ -61,12 +61,12 @@ impl Snapshot {
             let name = link.rdatas().next()?.to_ascii_lowercase();
             let walk = self.walk(&name);
             if walk.zone.is_none() || walk.cut.is_some() {
-                return Some((Target::External(DnsName::from_wire(&name).ok()?), ttl_s));
+                return Some((AliasTarget::External(DnsName::from_wire(&name).ok()?), ttl_s));
             }
             let wildcard = || self.node(&[b"\x01*", name.get(walk.encloser..)?].concat());
-            let node = walk.exact.or_else(wildcard).filter(|_| walk.redirect.is_none())?;
+            let node = walk.exact.or_else(wildcard).filter(|_| walk.dname.is_none())?;
             if node.set(rtype).is_some() {
-                return Some((Target::Local(node), ttl_s));
+                return Some((AliasTarget::Local(node), ttl_s));
             }
             link = node.set(Rtype::CNAME).or_else(|| node.set(Rtype::ALIAS))?;
             ttl_s = ttl_s.min(link.ttl_s);
@@ -75,14 +75,14 @@ impl Snapshot {
     }
 
     /// Returns the A and AAAA records that a name's ALIAS expands to.
-    pub(super) fn expansion(&self, node: Node<'_>) -> Vec<RrSet> {
-        let expand = |rtype| match self.target(node, rtype)? {
-            (Target::Local(node), ttl_s) => {
+    pub(super) fn expand_alias(&self, node: Node<'_>) -> Vec<RrSet> {
+        let expand = |rtype| match self.follow_alias(node, rtype)? {
+            (AliasTarget::Local(node), ttl_s) => {
                 let set = node.set(rtype)?;
                 let rdatas = set.rdatas().take(MAX_ADDRESSES).map(Into::into);
                 RrSet::new(rtype, ttl_s.min(set.ttl_s), rdatas.collect()).ok()
             }
-            (Target::External(name), ttl_s) => {
+            (AliasTarget::External(name), ttl_s) => {
                 let addresses = self.inputs()?.targets.get(&name)?.clone();
                 Host {
                     addresses,
@@ -105,7 +105,7 @@ impl Snapshot {
         let mut by_subtree: BTreeMap<&[u8], BTreeSet<DnsName>> = BTreeMap::new();
         for node in self.aliases.iter().filter_map(|name| self.node(name.wire())) {
             for rtype in [Rtype::A, Rtype::AAAA] {
-                if let Some((Target::External(target), _)) = self.target(node, rtype) {
+                if let Some((AliasTarget::External(target), _)) = self.follow_alias(node, rtype) {
                     let apex = self.walk(node.name()).zone.map_or(0, |(_, start)| start);
                     let subtree = if apex == 0 {
                         &[]
@@ -146,10 +146,10 @@ impl Snapshot {
 
     /// Returns whether the signing time is in the future, which means that a wrong clock set it.
     #[must_use]
-    pub fn is_signed_early(&self, now_s: u64) -> bool {
-        let mut usable = self.signing.values().filter(|zone| zone.is_able(now_s));
+    pub fn is_signing_time_in_future(&self, now_s: u64) -> bool {
+        let mut usable = self.signing.values().filter(|zone| zone.can_sign(now_s));
         self.inputs().is_some_and(|inputs| {
-            usable.any(|zone| period_start_s(zone.made_s, inputs.time_s) > now_s + BEHIND_S)
+            usable.any(|zone| period_start_s(zone.keys_created_s, inputs.time_s) > now_s + INCEPTION_OFFSET_S)
         })
     }
 
@@ -158,7 +158,7 @@ impl Snapshot {
     pub fn is_resigning_due(&self, now_s: u64) -> bool {
         let mut zones = self.signing.values();
         self.inputs().is_some_and(|inputs| {
-            zones.any(|zone| period_start_s(zone.made_s, inputs.time_s) < period_start_s(zone.made_s, now_s))
+            zones.any(|zone| period_start_s(zone.keys_created_s, inputs.time_s) < period_start_s(zone.keys_created_s, now_s))
         })
     }
 

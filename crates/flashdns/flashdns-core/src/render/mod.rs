@@ -20,11 +20,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use arc_swap::ArcSwap;
 use imbl::OrdSet;
-pub use inputs::{Inputs, MAX_ADDRESSES, MAX_TARGETS, period_start_s};
-use policy::Policy;
+pub use inputs::{RenderInputs, MAX_ADDRESSES, MAX_TARGETS, period_start_s};
+use policy::SigningPolicy;
 
 use crate::{
-    dnssec::{Zone, chain::Chain, presigned::Links},
+    dnssec::{Zone, chain::Chain, presigned::ChainWithTree},
     name::{DnsName, parent},
     node::Node,
     tree::Snapshot,
@@ -35,9 +35,9 @@ const INDEX_BYTES_PER_NAME: usize = 128;
 
 /// The result of one call of [`Snapshot::sign_ahead`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Progress {
+pub struct SigningProgress {
     /// Number of names that are not signed yet.
-    pub left: usize,
+    pub pending_names: usize,
     /// Estimated memory in use.
     pub bytes: usize,
     /// Signing stopped because the memory limit was reached.
@@ -45,37 +45,37 @@ pub struct Progress {
 }
 
 /// The most recent rendering of each signed zone, shared by all versions of a tree.
-pub(crate) type Slot = Arc<ArcSwap<Vec<Rendered>>>;
+pub(crate) type RenderCache = Arc<ArcSwap<Vec<RenderedZone>>>;
 
 /// The rendering of one version of a zone. Clones are cheap because they share their data.
 #[derive(Clone, Debug)]
-pub(crate) struct Rendered {
+pub(crate) struct RenderedZone {
     apex: DnsName,
     source: Snapshot,
     /// `None` if the zone is not signed.
-    policy: Option<Policy>,
+    policy: Option<SigningPolicy>,
     chain: Chain,
     /// Cache of each name's records and signatures. An NSEC3 record is stored in the row of the original
     /// name, not under its hashed owner name.
-    pub(crate) kept: Snapshot,
+    pub(crate) cached_rows: Snapshot,
     /// Names whose cached rows are missing or belong to another version of the zone.
     pending: OrdSet<DnsName>,
     /// At least one name could not be signed.
     has_gaps: bool,
     /// Every external ALIAS target has addresses. Without them, the chain would deny address records that a
     /// query may still return.
-    is_resolved: bool,
+    are_aliases_resolved: bool,
 }
 
-fn owned<'n>(names: impl Iterator<Item = &'n [u8]>) -> impl Iterator<Item = DnsName> {
+fn to_owned_names<'n>(names: impl Iterator<Item = &'n [u8]>) -> impl Iterator<Item = DnsName> {
     names.filter_map(|name| DnsName::from_wire(name).ok())
 }
 
-impl Rendered {
+impl RenderedZone {
     /// Renders the zone of `tree` at `apex`. Starts from the most recent rendering with the same policy, so
     /// that its cached rows are reused.
-    pub(crate) fn of(tree: &Snapshot, apex: &DnsName) -> Self {
-        let policy = Policy::of(tree, apex.wire());
+    pub(crate) fn for_zone(tree: &Snapshot, apex: &DnsName) -> Self {
+        let policy = SigningPolicy::for_zone(tree, apex.wire());
         let last = tree
             .rendered
             .as_ref()
@@ -97,25 +97,25 @@ impl Rendered {
                 policy.as_ref().and_then(|policy| policy.nsec3.clone()),
             ),
             policy,
-            kept: Snapshot::small(),
+            cached_rows: Snapshot::small(),
             pending: OrdSet::new(),
             has_gaps: false,
-            is_resolved: false,
+            are_aliases_resolved: false,
         });
-        if !zone.is_version(tree) {
-            zone.follow(tree);
+        if !zone.matches_version(tree) {
+            zone.move_to_version(tree);
         }
         zone
     }
 
-    fn is_version(&self, tree: &Snapshot) -> bool {
-        self.source.has_rows_of(tree)
+    fn matches_version(&self, tree: &Snapshot) -> bool {
+        self.source.shares_rows_with(tree)
             && self.source.serial == tree.serial
             && self.source.inputs == tree.inputs
     }
 
     /// Moves to a newer or older version with the same policy. Returns the names that may be rendered differently.
-    fn follow(&mut self, tree: &Snapshot) -> BTreeSet<DnsName> {
+    fn move_to_version(&mut self, tree: &Snapshot) -> BTreeSet<DnsName> {
         let old = std::mem::replace(&mut self.source, tree.clone());
         // The cache must not reference itself, which would be an `Arc` cycle, or keep other zones alive.
         self.source.rendered = None;
@@ -128,28 +128,28 @@ impl Rendered {
         };
         if policy.period_s(&old) != policy.period_s(tree) {
             let is_renewed =
-                |name: &&[u8]| policy.terms(&old, name).expiration != policy.terms(tree, name).expiration;
-            names.extend(owned(self.chain.names().filter(is_renewed)));
+                |name: &&[u8]| policy.signature_terms(&old, name).expiration != policy.signature_terms(tree, name).expiration;
+            names.extend(to_owned_names(self.chain.names().filter(is_renewed)));
         }
         // Adding or removing a chain entry changes the "next" field of its predecessor, which must be signed
         // again too.
-        let mut moved = Vec::new();
+        let mut changed_positions = Vec::new();
         for name in &names {
             let position = self.chain.position(name.wire());
-            let is_link = self.is_link(name);
+            let is_link = self.is_in_chain(name);
             if self.chain.set(position.clone(), is_link.then(|| name.wire())) && old.names() > 0 {
-                moved.push(position);
+                changed_positions.push(position);
             }
         }
-        names.extend(owned(
-            moved.iter().filter_map(|position| self.chain.before(position)),
+        names.extend(to_owned_names(
+            changed_positions.iter().filter_map(|position| self.chain.before(position)),
         ));
         self.pending.extend(names.iter().cloned());
-        let addresses = |name| tree.inputs()?.targets.get(&name)?.first();
-        self.is_resolved = tree
+        let first_address = |name| tree.inputs()?.targets.get(&name)?.first();
+        self.are_aliases_resolved = tree
             .external_targets()
             .into_iter()
-            .all(|name| addresses(name).is_some());
+            .all(|name| first_address(name).is_some());
         names
     }
 
@@ -157,9 +157,9 @@ impl Rendered {
         // Sign the apex first, because every negative response needs the SOA's signature.
         let mut apex = self.pending.remove(&self.apex);
         while let Some(name) = apex.take().or_else(|| self.pending.remove_min()) {
-            let row = self.row(&name);
+            let row = self.render_row(&name);
             self.has_gaps |= row.is_err();
-            self.kept.put(&name, &row.unwrap_or_default());
+            self.cached_rows.put(&name, &row.unwrap_or_default());
             if name != self.apex && should_pause() {
                 break;
             }
@@ -181,9 +181,9 @@ impl Rendered {
 
     /// Returns the chain and the cached rows, if they are complete for this version of the zone and valid at
     /// `now_s`.
-    pub(crate) fn links(&self, tree: &Snapshot, now_s: u64) -> Option<Links<'_>> {
-        let is_complete = self.pending.is_empty() && self.is_resolved && !self.has_gaps;
-        (is_complete && self.is_version(tree) && self.is_valid(now_s)).then_some((&self.chain, &self.kept))
+    pub(crate) fn links(&self, tree: &Snapshot, now_s: u64) -> Option<ChainWithTree<'_>> {
+        let is_complete = self.pending.is_empty() && self.are_aliases_resolved && !self.has_gaps;
+        (is_complete && self.matches_version(tree) && self.is_valid(now_s)).then_some((&self.chain, &self.cached_rows))
     }
 }
 
@@ -191,21 +191,21 @@ impl Rendered {
 /// was added or removed.
 fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
     let differing = old.differing_from(new).chain(new.differing_from(old));
-    let mut names: BTreeSet<DnsName> = owned(differing.map(Node::name)).collect();
-    let hides = |node: Node<'_>| (node.has_servers(), node.redirects(), node.is_apex());
+    let mut names: BTreeSet<DnsName> = to_owned_names(differing.map(Node::name)).collect();
+    let cut_flags = |node: Node<'_>| (node.has_ns(), node.has_dname(), node.is_apex());
     let cuts: BTreeSet<&[u8]> = names
         .iter()
         .filter_map(|name| old.node(name.wire()).zip(new.node(name.wire())))
-        .filter(|(old, new)| new.children() > 0 && hides(*old) != hides(*new))
+        .filter(|(old, new)| new.children() > 0 && cut_flags(*old) != cut_flags(*new))
         .map(|(_, new)| new.name())
         .collect();
     if !cuts.is_empty() {
         let is_below = |name: &&[u8]| {
-            std::iter::successors(parent(name), |name| parent(name)).any(|above| cuts.contains(above))
+            std::iter::successors(parent(name), |name| parent(name)).any(|ancestor| cuts.contains(ancestor))
         };
-        names.extend(owned(new.nodes().map(Node::name).filter(is_below)));
+        names.extend(to_owned_names(new.nodes().map(Node::name).filter(is_below)));
     }
-    let expansion = |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expansion(node));
+    let expansion = |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expand_alias(node));
     names.extend(
         new.aliases
             .iter()
@@ -225,30 +225,30 @@ impl Snapshot {
     /// Signs the names that have changed, until `should_pause` returns true. Signs nothing once memory use
     /// exceeds about `max_bytes`. The signatures are cached for queries and transfers of all versions of this
     /// tree.
-    pub fn sign_ahead(&self, max_bytes: usize, should_pause: &dyn Fn() -> bool) -> Progress {
+    pub fn sign_ahead(&self, max_bytes: usize, should_pause: &dyn Fn() -> bool) -> SigningProgress {
         let Some(slot) = &self.rendered else {
-            return Progress::default();
+            return SigningProgress::default();
         };
         let pending: usize = slot.load().iter().map(|zone| zone.pending.len()).sum();
         let index_bytes = 3 * self.bytes() + INDEX_BYTES_PER_NAME * self.names().max(pending);
         if index_bytes > max_bytes {
             slot.store(Arc::default());
-            return Progress {
-                left: self.names(),
+            return SigningProgress {
+                pending_names: self.names(),
                 bytes: 0,
                 is_full: true,
             };
         }
-        let usable = self.signing.values().filter(|zone| zone.is_able(zone.made_s));
-        let mut zones: Vec<Rendered> = usable.map(|zone| Rendered::of(self, zone.apex())).collect();
+        let usable = self.signing.values().filter(|zone| zone.can_sign(zone.keys_created_s));
+        let mut zones: Vec<RenderedZone> = usable.map(|zone| RenderedZone::for_zone(self, zone.apex())).collect();
         let size =
-            |zones: &[Rendered]| index_bytes + zones.iter().map(|zone| zone.kept.bytes()).sum::<usize>();
+            |zones: &[RenderedZone]| index_bytes + zones.iter().map(|zone| zone.cached_rows.bytes()).sum::<usize>();
         let is_full = size(&zones) > max_bytes;
         if !is_full {
             zones.iter_mut().for_each(|zone| zone.sign_pending(should_pause));
         }
-        let progress = Progress {
-            left: zones.iter().map(|zone| zone.pending.len()).sum(),
+        let progress = SigningProgress {
+            pending_names: zones.iter().map(|zone| zone.pending.len()).sum(),
             bytes: size(&zones),
             is_full,
         };

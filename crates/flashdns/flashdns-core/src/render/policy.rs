@@ -6,7 +6,7 @@
 
 use super::period_start_s;
 use crate::{
-    dnssec::{BEHIND_S, Denial, LEFT_S, PERIOD_S, Terms, denial::negative_ttl, nsec3, stable_hash},
+    dnssec::{INCEPTION_OFFSET_S, Denial, MIN_REMAINING_VALIDITY_S, RESIGN_PERIOD_S, SignatureParams, denial::negative_ttl, nsec3, stable_hash},
     rr::Rtype,
     serial,
     tree::Snapshot,
@@ -14,58 +14,58 @@ use crate::{
 };
 
 /// Number of periods after which a name is signed again. Each period renews an equal share of the names.
-const CYCLE: u64 = 14;
+const RENEWAL_CYCLE_PERIODS: u64 = 14;
 /// Upper bound on the SOA expire time that is added to a signature's lifetime.
 const MAX_EXPIRE_S: u64 = 365 * 86_400;
 
 /// The parameters that all signatures of a zone depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Policy {
+pub(super) struct SigningPolicy {
     pub(super) fingerprint: u64,
     pub(super) nsec3: Option<nsec3::Params>,
     pub(super) denial_ttl_s: u32,
-    made_s: u64,
+    keys_created_s: u64,
     expire_s: u64,
 }
 
-impl Policy {
+impl SigningPolicy {
     /// Returns `None` if the zone is not signed.
-    pub(super) fn of(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
+    pub(super) fn for_zone(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
         let zone = tree.signing.get(apex)?;
         let soa = tree.node(apex)?.set(Rtype::SOA)?;
-        let data = soa.rdatas().next()?;
+        let soa_rdata = soa.rdatas().next()?;
         Some(Self {
             fingerprint: zone.fingerprint,
             nsec3: match zone.denial() {
                 Denial::Nsec3(params) => Some(params.clone()),
                 Denial::Compact | Denial::Nsec => None,
             },
-            denial_ttl_s: negative_ttl(soa.ttl_s, data),
-            made_s: zone.made_s,
-            expire_s: u64::from(u32_at(data, data.len().checked_sub(8)?)?).clamp(LEFT_S, MAX_EXPIRE_S),
+            denial_ttl_s: negative_ttl(soa.ttl_s, soa_rdata),
+            keys_created_s: zone.keys_created_s,
+            expire_s: u64::from(u32_at(soa_rdata, soa_rdata.len().checked_sub(8)?)?).clamp(MIN_REMAINING_VALIDITY_S, MAX_EXPIRE_S),
         })
     }
 
     /// Returns the start of the signing period for this version of the zone.
     pub(super) fn period_s(&self, tree: &Snapshot) -> u64 {
-        period_start_s(self.made_s, tree.inputs().map_or(0, |inputs| inputs.time_s))
+        period_start_s(self.keys_created_s, tree.inputs().map_or(0, |inputs| inputs.time_s))
     }
 
     /// Returns whether all signatures of this version are valid at `now_s` and for two more periods.
     pub(super) fn is_valid(&self, tree: &Snapshot, now_s: u64) -> bool {
         let period_s = self.period_s(tree);
-        (period_s.saturating_sub(BEHIND_S)..period_s.saturating_add(self.expire_s)).contains(&now_s)
+        (period_s.saturating_sub(INCEPTION_OFFSET_S)..period_s.saturating_add(self.expire_s)).contains(&now_s)
     }
 
     /// Returns the validity period for the signatures of `name`. A hash of the name spreads renewals over the
     /// cycle. When a signature is replaced, it is still valid for the SOA expire time plus one period.
-    pub(super) fn terms(&self, tree: &Snapshot, name: &[u8]) -> Terms {
+    pub(super) fn signature_terms(&self, tree: &Snapshot, name: &[u8]) -> SignatureParams {
         let period_s = self.period_s(tree);
-        let age = (period_s / PERIOD_S + stable_hash(name.iter()) % CYCLE) % CYCLE;
-        let start_s = period_s.saturating_sub(age * PERIOD_S);
-        Terms {
-            inception: serial::from_revision(start_s.saturating_sub(BEHIND_S)),
-            expiration: serial::from_revision(start_s.saturating_add((CYCLE + 1) * PERIOD_S + self.expire_s)),
+        let age = (period_s / RESIGN_PERIOD_S + stable_hash(name.iter()) % RENEWAL_CYCLE_PERIODS) % RENEWAL_CYCLE_PERIODS;
+        let start_s = period_s.saturating_sub(age * RESIGN_PERIOD_S);
+        SignatureParams {
+            inception: serial::from_revision(start_s.saturating_sub(INCEPTION_OFFSET_S)),
+            expiration: serial::from_revision(start_s.saturating_add((RENEWAL_CYCLE_PERIODS + 1) * RESIGN_PERIOD_S + self.expire_s)),
             is_deterministic: true,
         }
     }

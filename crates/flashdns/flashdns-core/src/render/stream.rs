@@ -6,20 +6,20 @@ use std::{
     sync::Arc,
 };
 
-use super::Rendered;
+use super::RenderedZone;
 use crate::{
     dnssec::Unsignable,
-    journal::{Rr, Step},
+    journal::{Rr, JournalStep},
     limits::MAX_IXFR_RECORDS,
     name::DnsName,
     rr::{RrSet, Rtype},
-    tree::{Row, Snapshot},
+    tree::{SlotContents, Snapshot},
 };
 
 /// Iterator over the records between the first SOA of an AXFR, or the old SOA of an IXFR, and the final SOA.
 #[derive(Debug)]
-pub(crate) struct Stream {
-    zone: Rendered,
+pub(crate) struct TransferStream {
+    zone: RenderedZone,
     /// For an AXFR: the next shard and slot of the tree.
     cursor: (usize, usize),
     difference: Option<Difference>,
@@ -28,7 +28,7 @@ pub(crate) struct Stream {
 /// The state of an IXFR that sends a single condensed difference (RFC 1995, 6).
 #[derive(Debug)]
 struct Difference {
-    old: Rendered,
+    old: RenderedZone,
     names: BTreeSet<DnsName>,
     /// The new SOA and the records added to existing names. They are sent after all removed records.
     added: Option<Vec<Rr>>,
@@ -38,7 +38,7 @@ struct Difference {
 }
 
 /// Returns whether the rendered zone differs from the stored records, either now or before `steps`.
-pub(crate) fn is_needed(tree: &Snapshot, apex: &DnsName, steps: &[Arc<Step>]) -> bool {
+pub(crate) fn needs_rendering(tree: &Snapshot, apex: &DnsName, steps: &[Arc<JournalStep>]) -> bool {
     let removed = steps.iter().flat_map(|step| &step.removed);
     let mut aliases = tree
         .aliases
@@ -49,7 +49,7 @@ pub(crate) fn is_needed(tree: &Snapshot, apex: &DnsName, steps: &[Arc<Step>]) ->
 }
 
 /// Returns the tree as it was before `steps`.
-fn undo(tree: &Snapshot, steps: &[Arc<Step>]) -> Snapshot {
+fn undo(tree: &Snapshot, steps: &[Arc<JournalStep>]) -> Snapshot {
     type Sets = BTreeMap<(Rtype, u32), BTreeSet<Box<[u8]>>>;
     let load = |name: &DnsName| -> Sets {
         let sets = tree.sets(name).into_iter();
@@ -59,11 +59,11 @@ fn undo(tree: &Snapshot, steps: &[Arc<Step>]) -> Snapshot {
     let mut old = tree.clone();
     let mut names = BTreeMap::new();
     for step in steps.iter().rev() {
-        for (records, was_there) in [(&step.added, false), (&step.removed, true)] {
+        for (records, existed_before) in [(&step.added, false), (&step.removed, true)] {
             for rr in records {
                 let sets = names.entry(&rr.owner).or_insert_with(|| load(&rr.owner));
                 let set = sets.entry((rr.rtype, rr.ttl_s)).or_default();
-                if was_there {
+                if existed_before {
                     set.insert(rr.rdata.clone());
                 } else {
                     set.remove(&rr.rdata);
@@ -81,8 +81,8 @@ fn undo(tree: &Snapshot, steps: &[Arc<Step>]) -> Snapshot {
     old
 }
 
-impl Stream {
-    pub(crate) fn whole(zone: Rendered) -> Self {
+impl TransferStream {
+    pub(crate) fn axfr(zone: RenderedZone) -> Self {
         Self {
             zone,
             cursor: (0, 0),
@@ -92,13 +92,13 @@ impl Stream {
 
     /// Returns the changes since serial `from`, or `None` if too many names differ. `steps` must lead from
     /// that serial to this version and must change neither the keys nor the SOA.
-    pub(crate) fn changes(zone: &Rendered, soa: &Rr, from: u32, steps: &[Arc<Step>]) -> Option<Self> {
+    pub(crate) fn ixfr(zone: &RenderedZone, soa: &Rr, from: u32, steps: &[Arc<JournalStep>]) -> Option<Self> {
         let mut before = undo(&zone.source, steps);
         before.serial = before
             .serial
             .wrapping_sub(before.zone_serial(&zone.apex).wrapping_sub(from));
         let mut old = zone.clone();
-        let names = old.follow(&before);
+        let names = old.move_to_version(&before);
         (names.len() <= MAX_IXFR_RECORDS).then(|| Self {
             difference: Some(Difference {
                 old,
@@ -106,14 +106,14 @@ impl Stream {
                 added: Some(vec![soa.clone()]),
                 new_names: Vec::new(),
             }),
-            ..Self::whole(zone.clone())
+            ..Self::axfr(zone.clone())
         })
     }
 }
 
 impl Difference {
     /// Returns the records removed from `name`, and saves the added ones to be sent later.
-    fn compare(&mut self, new: &Rendered, name: &DnsName) -> Result<Vec<Rr>, Unsignable> {
+    fn compare(&mut self, new: &RenderedZone, name: &DnsName) -> Result<Vec<Rr>, Unsignable> {
         let mut removed = BTreeSet::from_iter(self.old.records(name)?);
         if removed.is_empty() {
             self.new_names.push(name.clone());
@@ -125,7 +125,7 @@ impl Difference {
     }
 }
 
-impl Iterator for Stream {
+impl Iterator for TransferStream {
     type Item = Result<Vec<Rr>, Unsignable>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -142,11 +142,11 @@ impl Iterator for Stream {
         loop {
             let (shard, slot) = self.cursor;
             self.cursor.1 += 1;
-            match self.zone.source.row(shard, slot) {
-                Row::End => return None,
-                Row::NextShard => self.cursor = (shard + 1, 0),
-                Row::Free => {}
-                Row::Node(node) => {
+            match self.zone.source.row_slot(shard, slot) {
+                SlotContents::End => return None,
+                SlotContents::NextShard => self.cursor = (shard + 1, 0),
+                SlotContents::Free => {}
+                SlotContents::Node(node) => {
                     let name = DnsName::from_wire(node.name()).map_err(|_| Unsignable);
                     return Some(name.and_then(|name| self.zone.records(&name)));
                 }

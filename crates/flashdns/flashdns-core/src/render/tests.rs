@@ -4,35 +4,35 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use proptest::prelude::*;
 
-use super::{stream::Stream, *};
+use super::{stream::TransferStream, *};
 use crate::{
-    Ask, Catalog, Elsewhere, RrSet, Rtype, Transport, answer_to,
-    dnssec::{Denial, PERIOD_S, Signer, ZoneKey, keys, nsec3, stable_hash},
+    QueryContext, Catalog, ExternalTarget, RrSet, Rtype, Transport, answer_with_context,
+    dnssec::{Denial, RESIGN_PERIOD_S, Signer, ZoneKey, keys, nsec3, stable_hash},
     journal::Rr,
     text,
     wire::u32_at,
 };
 
-const MADE_S: u64 = 1_800_000_000;
+const KEYS_CREATED_S: u64 = 1_800_000_000;
 const EXPIRE_S: u64 = 28 * 86_400;
 
 /// A fake signer that returns a hash. It counts online signatures (index 0) and deterministic signatures
 /// (index 1).
 #[derive(Debug, Default)]
-struct Counting([AtomicUsize; 2]);
+struct CountingSigner([AtomicUsize; 2]);
 
-impl Counting {
+impl CountingSigner {
     fn count(&self, kind: usize, data: &[u8]) -> Option<Vec<u8>> {
         self.0[kind].fetch_add(1, Relaxed);
         Some(stable_hash(data.iter()).to_be_bytes().into())
     }
 
-    fn take(&self) -> [usize; 2] {
+    fn take_counts(&self) -> [usize; 2] {
         self.0.each_ref().map(|count| count.swap(0, Relaxed))
     }
 }
 
-impl Signer for Counting {
+impl Signer for CountingSigner {
     fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
         self.count(0, data)
     }
@@ -61,30 +61,30 @@ fn sets(text: &str) -> Vec<RrSet> {
     text.split_terminator(',').map(set).collect()
 }
 
-fn zone(denial: Option<Denial>, signer: Arc<Counting>) -> Catalog {
+fn zone(denial: Option<Denial>, signer: Arc<CountingSigner>) -> Catalog {
     let mut catalog = Catalog::small();
     let soa = sets(&format!("60 SOA ns. h. 0 1 1 {EXPIRE_S} 30"));
     catalog
         .add_zone_records(&name("z"), &soa[0], sets("60 NS ns."))
         .unwrap();
     let key = ZoneKey {
-        dnskey: keys::dnskey(true, &[7; keys::PUBLIC]),
+        dnskey: keys::dnskey(true, &[7; keys::PUBLIC_KEY_LEN]),
         signs_keys: true,
         signs_data: true,
         signer,
     };
-    let zone = Zone::new(name("z"), vec![key], MADE_S, &keys::Wanted::Silence).unwrap();
+    let zone = Zone::new(name("z"), vec![key], KEYS_CREATED_S, &keys::DsRequest::Unpublished).unwrap();
     catalog.set_signing(
         &name("z"),
         denial.map(|denial| zone.with_denial(denial).unwrap().with_chain(true)),
     );
-    catalog.set_inputs(Inputs::default());
-    catalog.note_changes(true);
+    catalog.set_inputs(RenderInputs::default());
+    catalog.track_changes(true);
     catalog
 }
 
-fn whole(tree: &Snapshot) -> BTreeSet<Rr> {
-    Stream::whole(Rendered::of(tree, &name("z")))
+fn axfr_records(tree: &Snapshot) -> BTreeSet<Rr> {
+    TransferStream::axfr(RenderedZone::for_zone(tree, &name("z")))
         .flat_map(Result::unwrap)
         .collect()
 }
@@ -93,10 +93,10 @@ fn whole(tree: &Snapshot) -> BTreeSet<Rr> {
 fn from_scratch(tree: &Snapshot) -> BTreeSet<Rr> {
     let mut tree = tree.clone();
     tree.rendered = None;
-    whole(&tree)
+    axfr_records(&tree)
 }
 
-fn chains() -> [Option<Denial>; 2] {
+fn denial_modes() -> [Option<Denial>; 2] {
     [Some(Denial::Nsec), Some(Denial::Nsec3(nsec3::Params::default()))]
 }
 
@@ -131,7 +131,7 @@ proptest! {
 
     #[test]
     fn ixfr_from_any_version_matches_a_fresh_rendering(
-        denial in prop::sample::select([&chains()[..], &[None]].concat()),
+        denial in prop::sample::select([&denial_modes()[..], &[None]].concat()),
         edits in prop::collection::vec((prop::sample::select(NAMES), prop::sample::select(DATA), 0..8_u8), 1..16),
     ) {
         let mut catalog = zone(denial, Arc::default());
@@ -142,7 +142,7 @@ proptest! {
             catalog.set_records(&name(owner), sets(data));
             if event < 2 {
                 let targets = [(name("cdn.example"), vec![[192, 0, 2, event].into()])].into();
-                catalog.set_inputs(Inputs { time_s: MADE_S + u64::from(serial) * PERIOD_S, targets });
+                catalog.set_inputs(RenderInputs { time_s: KEYS_CREATED_S + u64::from(serial) * RESIGN_PERIOD_S, targets });
             }
             steps.push(Arc::new(catalog.take_changes(serial.into())));
             let tree = catalog.snapshot(serial);
@@ -150,16 +150,16 @@ proptest! {
             if event % 2 == 0 {
                 tree.sign_ahead(usize::MAX, &|| event == 2);
             }
-            let wanted = from_scratch(&tree);
-            prop_assert_eq!(&whole(&tree), &wanted);
-            let rendered = Rendered::of(&tree, &name("z"));
-            for (from, mut held) in (0_u32..).zip(versions.clone()) {
-                let mut records = Stream::changes(&rendered, &soa, from, &steps[from as usize..]).unwrap().flat_map(Result::unwrap);
-                prop_assert!(records.by_ref().take_while(|rr| *rr != soa).all(|rr| held.remove(&rr)));
-                prop_assert!(records.all(|rr| held.insert(rr)));
-                prop_assert_eq!(&held, &wanted);
+            let expected = from_scratch(&tree);
+            prop_assert_eq!(&axfr_records(&tree), &expected);
+            let rendered = RenderedZone::for_zone(&tree, &name("z"));
+            for (from, mut secondary_copy) in (0_u32..).zip(versions.clone()) {
+                let mut records = TransferStream::ixfr(&rendered, &soa, from, &steps[from as usize..]).unwrap().flat_map(Result::unwrap);
+                prop_assert!(records.by_ref().take_while(|rr| *rr != soa).all(|rr| secondary_copy.remove(&rr)));
+                prop_assert!(records.all(|rr| secondary_copy.insert(rr)));
+                prop_assert_eq!(&secondary_copy, &expected);
             }
-            versions.push(wanted);
+            versions.push(expected);
         }
     }
 }
@@ -173,78 +173,78 @@ fn query(tree: &Snapshot, owner: &str, now_s: u64) {
         &dnssec_ok,
     ]
     .concat();
-    let ask = Ask {
+    let context = QueryContext {
         transport: Transport::Tcp,
-        room: 0,
+        reserved_bytes: 0,
         cookies: None,
         now_s,
         guest: None,
         may_recurse: false,
-        elsewhere: Elsewhere::Unknown,
+        external_target: ExternalTarget::Unavailable,
     };
     let mut reply = Vec::new();
-    answer_to(tree, &query, &ask, &mut reply);
+    answer_with_context(tree, &query, &context, &mut reply);
     assert!(reply[7] + reply[9] >= 2, "{owner}: {reply:?}");
 }
 
 #[test]
-fn queries_sign_only_what_the_signer_has_not_reached() {
-    for denial in chains() {
-        let signer = Arc::new(Counting::default());
+fn queries_sign_online_only_without_a_valid_cached_signature() {
+    for denial in denial_modes() {
+        let signer = Arc::new(CountingSigner::default());
         let mut catalog = zone(denial, signer.clone());
         for owner in (0..3000).map(|n| format!("h{n}.z")).chain(["*.w.z".to_owned()]) {
             catalog.set_records(&name(&owner), sets("60 A 192.0.2.1"));
         }
         catalog.set_records(&name("cut.z"), sets("60 NS ns."));
-        assert_eq!(catalog.snapshot(1).sign_ahead(usize::MAX, &|| false).left, 0);
-        signer.take();
+        assert_eq!(catalog.snapshot(1).sign_ahead(usize::MAX, &|| false).pending_names, 0);
+        signer.take_counts();
         for owner in ["h7.z", "z", "missing.z", "a.w.z", "w.z", "a.cut.z"] {
-            query(&catalog.snapshot(1), owner, MADE_S);
+            query(&catalog.snapshot(1), owner, KEYS_CREATED_S);
         }
-        whole(&catalog.snapshot(1));
-        assert_eq!(signer.take(), [0, 0]);
+        axfr_records(&catalog.snapshot(1));
+        assert_eq!(signer.take_counts(), [0, 0]);
 
         catalog.set_records(&name("h7.z"), sets("60 A 192.0.2.2"));
-        let expired_s = MADE_S + 2 * EXPIRE_S;
+        let expired_s = KEYS_CREATED_S + 2 * EXPIRE_S;
         for (owner, now_s, is_online) in [
-            ("h8.z", MADE_S, false),
-            ("h7.z", MADE_S, true),
-            ("missing.z", MADE_S, true),
+            ("h8.z", KEYS_CREATED_S, false),
+            ("h7.z", KEYS_CREATED_S, true),
+            ("missing.z", KEYS_CREATED_S, true),
             ("h8.z", expired_s, true),
         ] {
             query(&catalog.snapshot(2), owner, now_s);
-            assert_eq!(signer.take()[0] > 0, is_online, "{owner}");
+            assert_eq!(signer.take_counts()[0] > 0, is_online, "{owner}");
         }
         catalog.snapshot(2).sign_ahead(usize::MAX, &|| false);
-        assert!(signer.take()[1] < 10);
+        assert!(signer.take_counts()[1] < 10);
     }
 }
 
 #[test]
-fn signatures_outlast_the_expire_time_and_are_renewed_in_shares() {
+fn signatures_outlast_the_expire_time_and_are_renewed_gradually() {
     let mut catalog = zone(Some(Denial::Nsec), Arc::default());
     (0..300).for_each(|n| catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1")));
-    let mut before = whole(&catalog.snapshot(1));
-    for time_s in (1..30).map(|day| MADE_S + day * PERIOD_S) {
+    let mut before = axfr_records(&catalog.snapshot(1));
+    for time_s in (1..30).map(|day| KEYS_CREATED_S + day * RESIGN_PERIOD_S) {
         assert!(
             catalog.snapshot(1).is_resigning_due(time_s) && !catalog.snapshot(1).is_resigning_due(time_s - 1)
         );
-        catalog.set_inputs(Inputs {
+        catalog.set_inputs(RenderInputs {
             time_s,
-            ..Inputs::default()
+            ..RenderInputs::default()
         });
-        let now = whole(&catalog.snapshot(1));
-        for rr in now.iter().filter(|rr| rr.rtype == Rtype::RRSIG) {
-            let [expiration, inception] = [8, 12].map(|at| u64::from(u32_at(&rr.rdata, at).unwrap()));
-            assert!(inception < time_s && expiration > time_s + PERIOD_S + EXPIRE_S);
+        let after = axfr_records(&catalog.snapshot(1));
+        for rr in after.iter().filter(|rr| rr.rtype == Rtype::RRSIG) {
+            let [expiration, inception] = [8, 12].map(|offset| u64::from(u32_at(&rr.rdata, offset).unwrap()));
+            assert!(inception < time_s && expiration > time_s + RESIGN_PERIOD_S + EXPIRE_S);
         }
-        assert!((1..100).contains(&now.difference(&before).count()));
-        before = now;
+        assert!((1..100).contains(&after.difference(&before).count()));
+        before = after;
     }
 }
 
 #[test]
-fn a_zone_beyond_its_memory_is_signed_on_demand() {
+fn zone_over_the_memory_limit_is_signed_on_demand() {
     let mut catalog = zone(Some(Denial::Nsec), Arc::default());
     (0..300).for_each(|n| catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1")));
     let tree = catalog.snapshot(1);
@@ -253,10 +253,10 @@ fn a_zone_beyond_its_memory_is_signed_on_demand() {
         .map(|_| tree.sign_ahead(max_bytes, &|| true))
         .find(|progress| progress.is_full)
         .unwrap();
-    assert!(full.left > 200 && full.bytes < max_bytes + 5000, "{full:?}");
-    assert_eq!(whole(&tree), from_scratch(&tree));
+    assert!(full.pending_names > 200 && full.bytes < max_bytes + 5000, "{full:?}");
+    assert_eq!(axfr_records(&tree), from_scratch(&tree));
     assert_eq!(tree.sign_ahead(1000, &|| true).bytes, 0);
-    query(&tree, "missing.z", MADE_S);
+    query(&tree, "missing.z", KEYS_CREATED_S);
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{Algorithm, Key, Malformed, Refusal, Replies, ReplyError, Signer, find};
-use crate::incoming::{Query, query};
+use super::{Algorithm, Key, Malformed, Refusal, ReplyVerifier, ReplyError, Signer, find};
+use crate::incoming::{Query, encode_query};
 
 const NOW_S: u64 = 1_000_000;
 
@@ -16,7 +16,7 @@ fn key() -> Arc<Key> {
 }
 
 fn unsigned() -> Vec<u8> {
-    query(&"example.".parse().unwrap(), [4, 2], Query::Whole)
+    encode_query(&"example.".parse().unwrap(), [4, 2], Query::Axfr)
 }
 
 fn signed(signer: &mut Signer) -> Vec<u8> {
@@ -31,12 +31,12 @@ fn refusal(message: &[u8], key: Option<&Arc<Key>>, now_s: u64) -> Option<Refusal
 }
 
 /// Signs and verifies a request. Returns the server's signer and the client's reply verifier.
-fn exchange() -> (Signer, Replies) {
+fn exchange() -> (Signer, ReplyVerifier) {
     let mut client = Signer::request(key());
     let message = signed(&mut client);
     let request = find(&message).unwrap().unwrap();
     let server = request.verify(Some(&key()), NOW_S).unwrap().unwrap();
-    (server, Replies::to(&client))
+    (server, ReplyVerifier::new(&client))
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_signature_is_valid_for_five_minutes_in_both_directions() {
 #[test]
 fn a_request_needs_the_algorithm_and_secret_of_its_key() {
     let mut request = signed(&mut Signer::request(key()));
-    for (known, expected) in [
+    for (server_key, expected) in [
         (Some(key()), None),
         (None, Some(Refusal::BadKey)),
         (
@@ -77,7 +77,7 @@ fn a_request_needs_the_algorithm_and_secret_of_its_key() {
             Some(Refusal::BadSignature),
         ),
     ] {
-        assert_eq!(refusal(&request, known.as_ref(), NOW_S), expected, "{known:?}");
+        assert_eq!(refusal(&request, server_key.as_ref(), NOW_S), expected, "{server_key:?}");
     }
     request[13] = b'x';
     assert_eq!(
@@ -98,36 +98,36 @@ fn only_a_mac_of_full_length_is_accepted() {
         (Algorithm::Md5, 9, Err(Malformed)),
         (Algorithm::Md5, 10, Ok(Some(Refusal::BadTruncation))),
     ] {
-        let known = key_with("key.", algorithm, 1);
-        let mut signer = Signer::request(known.clone());
+        let server_key = key_with("key.", algorithm, 1);
+        let mut signer = Signer::request(server_key.clone());
         let message = signed(&mut signer);
         let mut mac = signer.last_mac().to_vec();
         mac.resize(length, 0);
         let mut request = find(&message).unwrap().unwrap();
         request.mac = &mac;
-        let outcome = request.verify(Some(&known), NOW_S).map(Result::err);
+        let outcome = request.verify(Some(&server_key), NOW_S).map(Result::err);
         assert_eq!(outcome, expected, "{algorithm:?} with {length} bytes");
     }
 }
 
 #[test]
-fn a_signature_is_the_only_one_and_ends_the_message() {
+fn tsig_record_must_be_unique_and_last() {
     let message = signed(&mut Signer::request(key()));
     assert!(find(&message).unwrap().is_some());
 
     let mut extended = message.clone();
     extended.push(0);
-    let mut twice = message.clone();
-    Signer::request(key()).sign(&mut twice, NOW_S);
-    let mut in_authority = twice.clone();
+    let mut signed_twice = message.clone();
+    Signer::request(key()).sign(&mut signed_twice, NOW_S);
+    let mut in_authority = signed_twice.clone();
     in_authority[9] = 1;
     in_authority[11] = 1;
-    let type_at = unsigned().len() + key().name().wire().len();
+    let type_offset = unsigned().len() + key().name().wire().len();
     let mut other_class = message.clone();
-    other_class[type_at + 3] = 1;
+    other_class[type_offset + 3] = 1;
     let mut with_ttl = message;
-    with_ttl[type_at + 7] = 1;
-    for malformed in [extended, twice, in_authority, other_class, with_ttl] {
+    with_ttl[type_offset + 7] = 1;
+    for malformed in [extended, signed_twice, in_authority, other_class, with_ttl] {
         assert_eq!(find(&malformed).err(), Some(Malformed), "{malformed:?}");
     }
 }
@@ -158,7 +158,7 @@ fn a_reply_needs_an_unbroken_chain_of_signatures() {
 }
 
 #[test]
-fn a_reply_names_our_key_and_reports_no_error() {
+fn reply_with_another_key_name_or_an_error_is_rejected() {
     let (mut server, mut replies) = exchange();
     let mut renamed = signed(&mut server);
     renamed[unsigned().len() + 1] = b'x';

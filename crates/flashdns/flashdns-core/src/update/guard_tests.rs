@@ -11,9 +11,9 @@ use crate::{
 const APEX: &str = "example.";
 const HOST: &str = "www.example.";
 const ABSENT: &str = "absent.example.";
-const ONE: &[u8] = &[192, 0, 2, 1];
-const TWO: &[u8] = &[192, 0, 2, 2];
-const THREE: &[u8] = &[192, 0, 2, 3];
+const ADDRESS_1: &[u8] = &[192, 0, 2, 1];
+const ADDRESS_2: &[u8] = &[192, 0, 2, 2];
+const ADDRESS_3: &[u8] = &[192, 0, 2, 3];
 const FIRST_SERVER: &[u8] = b"\x01a\0";
 const SECOND_SERVER: &[u8] = b"\x01b\0";
 
@@ -31,7 +31,7 @@ fn record(owner: &str, class: u16, rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
     record
 }
 
-fn read(prerequisites: &[Vec<u8>], changes: &[Vec<u8>]) -> Result<Update, u16> {
+fn parse_update(prerequisites: &[Vec<u8>], changes: &[Vec<u8>]) -> Result<Update, u16> {
     let mut message = vec![4_u8, 2, 0x28, 0];
     for count in [1, prerequisites.len(), changes.len(), 0] {
         message.extend(u16::try_from(count).unwrap().to_be_bytes());
@@ -54,21 +54,21 @@ fn soa(serial: u32) -> Vec<u8> {
 
 /// Returns the records of `owner` after applying `changes`.
 fn apply(owner: &str, before: &[RrSet], changes: &[Vec<u8>]) -> Vec<RrSet> {
-    let mut held = BTreeMap::from([(name(owner), before.to_vec())]);
-    read(&[], changes).unwrap().apply(&mut held).unwrap();
-    held.remove(&name(owner)).unwrap()
+    let mut records = BTreeMap::from([(name(owner), before.to_vec())]);
+    parse_update(&[], changes).unwrap().apply(&mut records).unwrap();
+    records.remove(&name(owner)).unwrap()
 }
 
 #[test]
-fn each_prerequisite_refuses_alone() {
-    let served = |owner: &DnsName| {
+fn any_single_failed_prerequisite_rejects_the_update() {
+    let lookup = |owner: &DnsName| {
         if *owner == name(HOST) {
-            vec![set(Rtype::A, &[ONE, TWO])]
+            vec![set(Rtype::A, &[ADDRESS_1, ADDRESS_2])]
         } else {
             Vec::new()
         }
     };
-    let check = |prerequisites: &[Vec<u8>]| read(prerequisites, &[]).unwrap().check(served).err();
+    let check = |prerequisites: &[Vec<u8>]| parse_update(prerequisites, &[]).unwrap().check(lookup).err();
     for (owner, class, rtype, expected) in [
         (HOST, CLASS_ANY, Rtype::ANY, None),
         (ABSENT, CLASS_ANY, Rtype::ANY, Some(rcode::NXDOMAIN)),
@@ -85,37 +85,37 @@ fn each_prerequisite_refuses_alone() {
         ];
         assert_eq!(check(&prerequisites), expected, "{owner} {class} {}", rtype.0);
         // The server loads and authorizes only the names that `names()` returns.
-        assert!(read(&prerequisites, &[]).unwrap().names().contains(&&name(owner)));
+        assert!(parse_update(&prerequisites, &[]).unwrap().names().contains(&&name(owner)));
     }
 
-    let one = || record(HOST, CLASS_IN, Rtype::A, ONE);
-    let two = || record(HOST, CLASS_IN, Rtype::A, TWO);
-    assert_eq!(check(&[two(), one()]), None);
+    let first_record = || record(HOST, CLASS_IN, Rtype::A, ADDRESS_1);
+    let second_record = || record(HOST, CLASS_IN, Rtype::A, ADDRESS_2);
+    assert_eq!(check(&[second_record(), first_record()]), None);
     for prerequisites in [
-        vec![one()],
-        vec![one(), two(), record(HOST, CLASS_IN, Rtype::A, THREE)],
-        vec![one(), two(), record(ABSENT, CLASS_IN, Rtype::A, TWO)],
-        vec![one(), record(HOST, CLASS_IN, Rtype(65_280), TWO)],
+        vec![first_record()],
+        vec![first_record(), second_record(), record(HOST, CLASS_IN, Rtype::A, ADDRESS_3)],
+        vec![first_record(), second_record(), record(ABSENT, CLASS_IN, Rtype::A, ADDRESS_2)],
+        vec![first_record(), record(HOST, CLASS_IN, Rtype(65_280), ADDRESS_2)],
     ] {
         assert_eq!(check(&prerequisites), Some(rcode::NXRRSET), "{prerequisites:?}");
     }
 }
 
 #[test]
-fn a_malformed_deletion_is_not_taken_for_a_wider_one() {
+fn malformed_deletion_is_rejected_rather_than_widened() {
     for rtype in [Rtype::A, Rtype::ANY] {
         let bare = record(HOST, CLASS_ANY, rtype, &[]);
         let mut with_ttl = bare.clone();
         with_ttl[name(HOST).wire().len() + 7] = 1;
-        for (given, expected) in [
+        for (deletion, expected) in [
             (bare, None),
             (with_ttl, Some(rcode::FORMERR)),
-            (record(HOST, CLASS_ANY, rtype, ONE), Some(rcode::FORMERR)),
+            (record(HOST, CLASS_ANY, rtype, ADDRESS_1), Some(rcode::FORMERR)),
             (record("other.", CLASS_ANY, rtype, &[]), Some(rcode::NOTZONE)),
         ] {
-            let records = [given];
-            assert_eq!(read(&[], &records).err(), expected, "{records:?}");
-            assert_eq!(read(&records, &[]).err(), expected, "{records:?}");
+            let records = [deletion];
+            assert_eq!(parse_update(&[], &records).err(), expected, "{records:?}");
+            assert_eq!(parse_update(&records, &[]).err(), expected, "{records:?}");
         }
     }
 }
@@ -134,34 +134,34 @@ fn only_the_apex_keeps_its_soa_and_its_last_name_server() {
         ]
     };
     assert_eq!(apply(APEX, &apex, &deletions(APEX)), apex);
-    let of_soa = [
+    let soa_deletions = [
         record(APEX, CLASS_ANY, Rtype::SOA, &[]),
         record(APEX, CLASS_NONE, Rtype::SOA, &soa(5)),
     ];
-    assert_eq!(apply(APEX, &apex, &of_soa), apex);
+    assert_eq!(apply(APEX, &apex, &soa_deletions), apex);
     for deletion in deletions(HOST) {
         assert!(apply(HOST, &apex[1..], &[deletion]).is_empty());
     }
 
-    let both = [set(Rtype::NS, &[FIRST_SERVER, SECOND_SERVER])];
+    let two_servers = [set(Rtype::NS, &[FIRST_SERVER, SECOND_SERVER])];
     let deletion = record(APEX, CLASS_NONE, Rtype::NS, SECOND_SERVER);
-    assert_eq!(apply(APEX, &both, &[deletion]), [set(Rtype::NS, &[FIRST_SERVER])]);
+    assert_eq!(apply(APEX, &two_servers, &[deletion]), [set(Rtype::NS, &[FIRST_SERVER])]);
 }
 
 #[test]
 fn an_addition_neither_lowers_the_serial_nor_mixes_an_alias_with_data() {
     let apex = [set(Rtype::SOA, &[soa(5).as_slice()])];
-    for (given, expected) in [(4, 5), (6, 6)] {
-        let after = apply(APEX, &apex, &[record(APEX, CLASS_IN, Rtype::SOA, &soa(given))]);
+    for (new_serial, expected) in [(4, 5), (6, 6)] {
+        let after = apply(APEX, &apex, &[record(APEX, CLASS_IN, Rtype::SOA, &soa(new_serial))]);
         assert_eq!(after, [set(Rtype::SOA, &[soa(expected).as_slice()])]);
     }
     assert!(apply(HOST, &[], &[record(HOST, CLASS_IN, Rtype::SOA, &soa(6))]).is_empty());
 
     let alias = || record(HOST, CLASS_IN, Rtype::CNAME, FIRST_SERVER);
-    let address = || record(HOST, CLASS_IN, Rtype::A, ONE);
+    let address = || record(HOST, CLASS_IN, Rtype::A, ADDRESS_1);
     assert_eq!(
         apply(HOST, &[], &[alias(), address()]),
         [set(Rtype::CNAME, &[FIRST_SERVER])]
     );
-    assert_eq!(apply(HOST, &[], &[address(), alias()]), [set(Rtype::A, &[ONE])]);
+    assert_eq!(apply(HOST, &[], &[address(), alias()]), [set(Rtype::A, &[ADDRESS_1])]);
 }

@@ -12,14 +12,14 @@ use super::ZoneFileError;
 /// # Errors
 /// [`ZoneFileError`] for invalid UTF-16 and for files that are not text.
 pub fn decode(bytes: &[u8]) -> Result<String, ZoneFileError> {
-    let refused = |line, reason: &str| ZoneFileError {
+    let error_at = |line, reason: &str| ZoneFileError {
         file: None,
         line,
         column: 1,
         reason: reason.to_owned(),
     };
     if bytes.starts_with(&[0, 0, 0, 2]) {
-        return Err(refused(
+        return Err(error_at(
             1,
             "the file is in BIND's raw format; convert it with `named-compilezone -f raw -F text`",
         ));
@@ -31,8 +31,8 @@ pub fn decode(bytes: &[u8]) -> Result<String, ZoneFileError> {
         Ok(())
     });
     let mut text = text.map_err(|error| match error {
-        EncodingError::Utf16 { line } => refused(line, "invalid UTF-16; save the file as UTF-8"),
-        other => refused(1, &other.to_string()),
+        EncodingError::Utf16 { line } => error_at(line, "invalid UTF-16; save the file as UTF-8"),
+        other => error_at(1, &other.to_string()),
     })?;
     // Strip the DOS end-of-file marker.
     text.truncate(text.trim_end_matches('\x1a').len());

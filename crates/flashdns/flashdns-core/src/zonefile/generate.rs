@@ -25,12 +25,12 @@ pub(super) fn expand(template: &str, value: u32) -> Result<String, &'static str>
             '\\' => text.extend(['\\'].into_iter().chain(rest.next())),
             '$' if rest.as_str().starts_with('$') => text.extend(rest.next()),
             '$' => {
-                let (modifier, behind) = match rest.as_str().strip_prefix('{') {
-                    Some(open) => open.split_once('}').ok_or(MODIFIER_HINT)?,
+                let (modifier, remainder) = match rest.as_str().strip_prefix('{') {
+                    Some(after_brace) => after_brace.split_once('}').ok_or(MODIFIER_HINT)?,
                     None => ("0", rest.as_str()),
                 };
-                text += &modified(value, modifier).ok_or(MODIFIER_HINT)?;
-                rest = behind.chars();
+                text += &apply_modifier(value, modifier).ok_or(MODIFIER_HINT)?;
+                rest = remainder.chars();
             }
             other => text.push(other),
         }
@@ -38,7 +38,7 @@ pub(super) fn expand(template: &str, value: u32) -> Result<String, &'static str>
     Ok(text)
 }
 
-fn modified(value: u32, modifier: &str) -> Option<String> {
+fn apply_modifier(value: u32, modifier: &str) -> Option<String> {
     let mut parts = modifier.splitn(3, ',');
     let value = i32::try_from(value)
         .ok()?

@@ -5,15 +5,15 @@ use std::{borrow::Cow, cell::Cell};
 use crate::{
     form::Token,
     name::{self, DnsName},
-    typed::{address, is_service, to_ascii},
+    typed::{parse_address, is_service, to_ascii},
 };
 
-const TRAILING_AT: &str = "a name ends in `.@`, which was read as the origin";
-const INTERNATIONAL: &str = "an internationalized name was converted to its ASCII form (`xn--`)";
-const NOT_ASCII: &str = "a name has bytes that are not ASCII; browsers query the `xn--` form instead";
-const NOT_A_HOST: &str = "an address or a URL stands where a host name belongs, and will not resolve";
-const MISSING_DOT: &str = "a name lacks its trailing dot, and was read as fully qualified";
-const DOUBLED: &str =
+const TRAILING_AT_WARNING: &str = "a name ends in `.@`, which was read as the origin";
+const IDN_WARNING: &str = "an internationalized name was converted to its ASCII form (`xn--`)";
+const NOT_ASCII_WARNING: &str = "a name has bytes that are not ASCII; browsers query the `xn--` form instead";
+const NOT_A_HOST_WARNING: &str = "an address or a URL stands where a host name belongs, and will not resolve";
+const MISSING_DOT_WARNING: &str = "a name lacks its trailing dot, and was read as fully qualified";
+const DOUBLED_ORIGIN_WARNING: &str =
     "a name without a trailing dot ends in the zone's name, so the origin was appended to it";
 
 pub(super) struct NameReader<'t> {
@@ -41,38 +41,38 @@ impl NameReader<'_> {
     }
 
     /// Parses a name into wire format, preserving case.
-    pub(super) fn wire(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
+    pub(super) fn parse_to_wire(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
         let mut text = token.raw;
         if text == "@" {
             return Ok(self.origin.wire().to_vec());
         }
         // GoDaddy writes `_sip._tls.@`.
         if let Some(relative) = text.strip_suffix(".@").filter(|rest| !rest.ends_with('\\')) {
-            self.warning.set(Some(TRAILING_AT));
+            self.warning.set(Some(TRAILING_AT_WARNING));
             text = relative;
         }
         let text = self.to_ascii(text)?;
         let mut origin = self.origin.wire();
         if origin != [0] && self.lacks_dot(&text) {
             self.warning
-                .set(Some(if self.omits_dots { MISSING_DOT } else { DOUBLED }));
+                .set(Some(if self.omits_dots { MISSING_DOT_WARNING } else { DOUBLED_ORIGIN_WARNING }));
             if self.omits_dots {
                 origin = &[0];
             }
         }
-        let wire = name::read(&text, origin).map_err(|error| error.to_string())?;
+        let wire = name::parse_to_wire(&text, origin).map_err(|error| error.to_string())?;
         if token.bytes.iter().any(|byte| !byte.is_ascii())
             && text.is_ascii()
             && text == token.raw
             && !is_service(&text)
         {
-            self.warning.set(Some(NOT_ASCII));
+            self.warning.set(Some(NOT_ASCII_WARNING));
         }
         Ok(wire)
     }
 
     /// Like [`Self::wire`], but for a name in record data, which may be outside the zone.
-    pub(super) fn target(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
+    pub(super) fn parse_target(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
         let is_dotted = token.raw.contains('.') && !token.raw.ends_with(['.', '@']);
         if self.omits_dots && is_dotted && !self.lacks_dot(token.raw) {
             return Err(format!(
@@ -81,17 +81,17 @@ impl NameReader<'_> {
                 token.raw
             ));
         }
-        if address(token.raw).is_some() || token.raw.contains("://") {
-            self.warning.set(Some(NOT_A_HOST));
+        if parse_address(token.raw).is_some() || token.raw.contains("://") {
+            self.warning.set(Some(NOT_A_HOST_WARNING));
         }
-        self.wire(token)
+        self.parse_to_wire(token)
     }
 
     fn to_ascii<'n>(&self, text: &'n str) -> Result<Cow<'n, str>, String> {
         if text.is_ascii() || is_service(text) {
             return Ok(text.into());
         }
-        self.warning.set(Some(INTERNATIONAL));
+        self.warning.set(Some(IDN_WARNING));
         to_ascii(text).map(Cow::Owned)
     }
 }

@@ -36,18 +36,18 @@ pub(super) struct Notes<'t> {
 
 impl<'t> Notes<'t> {
     pub(super) fn add(&mut self, kind: NoteKind, file: Option<&'t str>, line: usize, reason: &'static str) {
-        let new = || Note {
+        let new_note = || Note {
             kind,
             reason,
             file: file.map(str::to_owned),
             lines: Vec::new(),
             count: 0,
         };
-        let (note, last) = self
+        let (note, last_line) = self
             .groups
             .entry((kind, file, reason))
-            .or_insert_with(|| (new(), 0));
-        if std::mem::replace(last, line) != line {
+            .or_insert_with(|| (new_note(), 0));
+        if std::mem::replace(last_line, line) != line {
             note.count += 1;
             if note.lines.len() < MAX_LINES {
                 note.lines.push(line);

@@ -4,13 +4,13 @@
 use std::{cell::Cell, collections::BTreeMap};
 
 use super::{
-    Admission, Fault, NoteKind, Rule, ZoneContents, ZoneFileError, generate,
+    Admission, OffsetError, NoteKind, Rule, ZoneContents, ZoneFileError, generate,
     names::NameReader,
     notes::Notes,
     sets::{Collector, Position, Source},
 };
 use crate::{
-    form::{self, Names, Token},
+    form::{self, NameSyntax, Token},
     lexer::{Entry, FOREIGN_COMMENT, Lexer},
     limits::MAX_ZONE_TEXT,
     name::DnsName,
@@ -40,7 +40,7 @@ pub(super) fn read(
         && let Some(at) = text.find("; Transfer failed")
     {
         let reason = "the transfer that wrote this file failed, so the zone is incomplete; repeat it";
-        return Err(source.locate(Fault::new(at, reason)));
+        return Err(source.locate(OffsetError::new(at, reason)));
     }
     let mut reader = Reader {
         names: NameReader {
@@ -54,17 +54,17 @@ pub(super) fn read(
         position: Position {
             source,
             line: 1,
-            at: 0,
+            offset: 0,
         },
         owner: None,
         default_ttl_s: None,
         last_ttl_s: None,
         has_export_header: text.lines().take(8).any(|line| line.starts_with(";; Exported:")),
-        used: Usage::default(),
+        usage: Usage::default(),
         sets: Collector::default(),
         notes: Notes::default(),
     };
-    reader.file(source, 0)?;
+    reader.read_file(source, 0)?;
     reader.sets.finish(apex, reader.notes)
 }
 
@@ -77,11 +77,11 @@ struct Usage {
     inclusions: usize,
 }
 
-/// Adds `more` to a usage counter, and fails if the counter then exceeds `limit`.
-fn charge(used: &mut usize, more: usize, limit: usize, what: &str, at: usize) -> Result<(), Fault> {
-    *used = used.saturating_add(more);
+/// Adds `amount` to a usage counter, and fails if the counter then exceeds `limit`.
+fn charge(used: &mut usize, amount: usize, limit: usize, unit: &str, at: usize) -> Result<(), OffsetError> {
+    *used = used.saturating_add(amount);
     if *used > limit {
-        return Err(Fault::new(at, format!("a zone file has at most {limit} {what}")));
+        return Err(OffsetError::new(at, format!("a zone file has at most {limit} {unit}")));
     }
     Ok(())
 }
@@ -97,7 +97,7 @@ struct Reader<'t, 'r> {
     default_ttl_s: Option<u32>,
     last_ttl_s: Option<u32>,
     has_export_header: bool,
-    used: Usage,
+    usage: Usage,
     sets: Collector<'t>,
     notes: Notes<'t>,
 }
@@ -112,32 +112,32 @@ impl<'t> Reader<'t, '_> {
             .add(kind, self.position.source.name, self.position.line, reason);
     }
 
-    fn skip(&mut self, reason: &'static str) -> Result<(), Fault> {
+    fn skip(&mut self, reason: &'static str) -> Result<(), OffsetError> {
         self.note(NoteKind::Skipped, reason);
         Ok(())
     }
 
-    fn file(&mut self, source: Source<'t>, depth: usize) -> Result<(), ZoneFileError> {
+    fn read_file(&mut self, source: Source<'t>, depth: usize) -> Result<(), ZoneFileError> {
         let locate = |fault| source.locate(fault);
-        charge(&mut self.used.bytes, source.text.len(), MAX_ZONE_TEXT, "bytes", 0).map_err(locate)?;
+        charge(&mut self.usage.bytes, source.text.len(), MAX_ZONE_TEXT, "bytes", 0).map_err(locate)?;
         let mut lexer = Lexer::new(source.text);
-        while let Some(entry) = lexer.entry().map_err(locate)? {
+        while let Some(entry) = lexer.next_entry().map_err(locate)? {
             let line = entry.line;
-            let at = entry.at;
-            self.position = Position { source, line, at };
+            let at = entry.start;
+            self.position = Position { source, line, offset: at };
             match entry.tokens.as_slice() {
                 [first, arguments @ ..] if is_word(first, &["$INCLUDE"]) => {
-                    let (included, origin) = self.include(first.at, arguments, depth).map_err(locate)?;
+                    let (included, origin) = self.resolve_include(first.offset, arguments, depth).map_err(locate)?;
                     // The origin and owner are restored after the included file (RFC 1035, 5.1). The default
                     // TTL is not restored, as in BIND.
                     let outer_origin = std::mem::replace(&mut self.names.origin, origin);
                     let outer_owner = self.owner.clone();
-                    self.file(included, depth + 1)?;
+                    self.read_file(included, depth + 1)?;
                     self.names.origin = outer_origin;
                     self.owner = outer_owner;
                 }
                 [first, arguments @ ..] if first.raw.starts_with('$') && !first.is_quoted => {
-                    self.directive(first, arguments).map_err(locate)?;
+                    self.read_directive(first, arguments).map_err(locate)?;
                 }
                 [first] if first.raw == FOREIGN_COMMENT => {
                     self.note(
@@ -145,24 +145,24 @@ impl<'t> Reader<'t, '_> {
                         "the line was taken for a comment; comments start with `;`",
                     );
                 }
-                _ => self.record(&entry).map_err(locate)?,
+                _ => self.read_record(&entry).map_err(locate)?,
             }
         }
         Ok(())
     }
 
     /// Returns the file that an `$INCLUDE` names, and the origin to read it with.
-    fn include(
+    fn resolve_include(
         &mut self,
         at: usize,
         arguments: &[Token<'_>],
         depth: usize,
-    ) -> Result<(Source<'t>, DnsName), Fault> {
+    ) -> Result<(Source<'t>, DnsName), OffsetError> {
         let (file, origin) = match arguments {
             [file] => (file, self.names.origin.clone()),
-            [file, origin] => (file, self.name(origin)?),
+            [file, origin] => (file, self.parse_name(origin)?),
             _ => {
-                return Err(Fault::new(
+                return Err(OffsetError::new(
                     at,
                     "write `$INCLUDE`, a file name and perhaps an origin",
                 ));
@@ -172,14 +172,14 @@ impl<'t> Reader<'t, '_> {
         let (name, text) = self
             .includes
             .get_key_value(file.raw)
-            .ok_or_else(|| Fault::new(at, reason))?;
+            .ok_or_else(|| OffsetError::new(at, reason))?;
         if depth >= MAX_INCLUDE_DEPTH {
             let reason = format!(
                 "`$INCLUDE` is nested more than {MAX_INCLUDE_DEPTH} deep; does `{name}` include itself?"
             );
-            return Err(Fault::new(at, reason));
+            return Err(OffsetError::new(at, reason));
         }
-        charge(&mut self.used.inclusions, 1, MAX_INCLUSIONS, "inclusions", at)?;
+        charge(&mut self.usage.inclusions, 1, MAX_INCLUSIONS, "inclusions", at)?;
         Ok((
             Source {
                 name: Some(name),
@@ -189,8 +189,8 @@ impl<'t> Reader<'t, '_> {
         ))
     }
 
-    fn directive(&mut self, first: &Token<'_>, arguments: &[Token<'_>]) -> Result<(), Fault> {
-        let fault = |reason: &str| Err(Fault::new(first.at, reason));
+    fn read_directive(&mut self, first: &Token<'_>, arguments: &[Token<'_>]) -> Result<(), OffsetError> {
+        let fault = |reason: &str| Err(OffsetError::new(first.offset, reason));
         match (first.raw.to_ascii_uppercase().as_str(), arguments) {
             ("$ORIGIN", [origin]) => {
                 // Accept a leading `$ORIGIN` that is the zone name without a trailing dot. BIND would append
@@ -198,12 +198,12 @@ impl<'t> Reader<'t, '_> {
                 if self.owner.is_none() && origin.raw.parse().as_ref() == Ok(self.names.apex) {
                     self.names.origin = self.names.apex.clone();
                 } else {
-                    self.names.origin = self.name(origin)?;
+                    self.names.origin = self.parse_name(origin)?;
                 }
             }
             ("$TTL", [ttl]) => {
                 let reason = "write `$TTL` and seconds up to 2147483647, such as `$TTL 300` or `$TTL 1h`";
-                self.default_ttl_s = Some(self.ttl(ttl, reason)?);
+                self.default_ttl_s = Some(self.parse_ttl(ttl, reason)?);
             }
             ("$GENERATE", [range, owner, rest @ ..]) => self.generate(range, owner, rest)?,
             ("$DATE", _) => self.note(NoteKind::Skipped, "`$DATE` applies only to cache dumps"),
@@ -219,19 +219,19 @@ impl<'t> Reader<'t, '_> {
         Ok(())
     }
 
-    fn generate(&mut self, range: &Token<'_>, owner: &Token<'_>, rest: &[Token<'_>]) -> Result<(), Fault> {
+    fn generate(&mut self, range: &Token<'_>, owner: &Token<'_>, rest: &[Token<'_>]) -> Result<(), OffsetError> {
         let reason = "write the range as `START-STOP` or `START-STOP/STEP`, ascending and up to 2147483647";
-        let at = self.position.at;
-        let values = generate::range(range.raw).ok_or_else(|| Fault::new(at, reason))?;
+        let at = self.position.offset;
+        let values = generate::range(range.raw).ok_or_else(|| OffsetError::new(at, reason))?;
         charge(
-            &mut self.used.generated,
+            &mut self.usage.generated,
             values.len(),
             MAX_GENERATED,
             "generated records",
             at,
         )?;
-        let quoted = rest.iter().filter(|token| token.is_quoted).count();
-        let word = |token: &Token<'_>| match (token.is_quoted, quoted) {
+        let quoted_count = rest.iter().filter(|token| token.is_quoted).count();
+        let word = |token: &Token<'_>| match (token.is_quoted, quoted_count) {
             (false, _) => token.raw.to_owned(),
             // A single pair of quotes only groups record data that consists of several words.
             (true, 1) => token.raw.replace("\\\"", "\""),
@@ -242,48 +242,48 @@ impl<'t> Reader<'t, '_> {
             owner.raw,
             Vec::from_iter(rest.iter().map(word)).join(" ")
         );
-        let outer = self.owner.take();
+        let outer_owner = self.owner.take();
         for value in values {
-            let line = generate::expand(&template, value).map_err(|reason| Fault::new(at, reason))?;
-            charge(&mut self.used.bytes, line.len(), MAX_ZONE_TEXT, "bytes", at)?;
-            let read = Lexer::new(&line).entry().and_then(|entry| {
+            let line = generate::expand(&template, value).map_err(|reason| OffsetError::new(at, reason))?;
+            charge(&mut self.usage.bytes, line.len(), MAX_ZONE_TEXT, "bytes", at)?;
+            let result = Lexer::new(&line).next_entry().and_then(|entry| {
                 entry.map_or(Ok(()), |mut entry| {
-                    entry.tokens.iter_mut().for_each(|token| token.at = at);
-                    self.record(&entry)
+                    entry.tokens.iter_mut().for_each(|token| token.offset = at);
+                    self.read_record(&entry)
                 })
             });
-            read.map_err(|fault| {
-                Fault::new(
+            result.map_err(|fault| {
+                OffsetError::new(
                     at,
                     format!("in the generated record `{line:.80}`: {}", fault.reason),
                 )
             })?;
         }
-        self.owner = outer;
+        self.owner = outer_owner;
         Ok(())
     }
 
-    fn name(&mut self, token: &Token<'_>) -> Result<DnsName, Fault> {
+    fn parse_name(&mut self, token: &Token<'_>) -> Result<DnsName, OffsetError> {
         if token.is_pair {
-            return Err(Fault::new(token.at, "there is no space before an opening quote"));
+            return Err(OffsetError::new(token.offset, "there is no space before an opening quote"));
         }
         let name = self
             .names
-            .wire(token)
+            .parse_to_wire(token)
             .and_then(|wire| DnsName::from_wire(&wire).map_err(|error| error.to_string()));
-        self.note_names();
-        name.map_err(|error| Fault::new(token.at, format!("invalid name `{:.80}`: {error}", token.raw)))
+        self.note_name_warning();
+        name.map_err(|error| OffsetError::new(token.offset, format!("invalid name `{:.80}`: {error}", token.raw)))
     }
 
-    fn note_names(&mut self) {
+    fn note_name_warning(&mut self) {
         if let Some(reason) = self.names.warning.take() {
             self.note(NoteKind::Warning, reason);
         }
     }
 
-    fn ttl(&mut self, token: &Token<'_>, hint: &str) -> Result<u32, Fault> {
+    fn parse_ttl(&mut self, token: &Token<'_>, hint: &str) -> Result<u32, OffsetError> {
         Ok(
-            match form::period(token.raw).ok_or_else(|| Fault::new(token.at, hint))? {
+            match form::parse_duration(token.raw).ok_or_else(|| OffsetError::new(token.offset, hint))? {
                 // This applies only to files that BIND would reject, so every other file is read as BIND
                 // reads it.
                 1 if self.names.omits_dots && self.has_export_header => {
@@ -307,17 +307,17 @@ impl<'t> Reader<'t, '_> {
 
     /// Consumes the tokens before the type: TTL and class in either order, and the aging timestamp that
     /// Windows DNS writes.
-    fn ttl_and_class(&mut self, tokens: &mut &[Token<'_>]) -> Result<Option<u32>, Fault> {
+    fn ttl_and_class(&mut self, tokens: &mut &[Token<'_>]) -> Result<Option<u32>, OffsetError> {
         let mut ttl_s = None;
         let mut has_class = false;
         while let Some((first, rest)) = tokens.split_first() {
             let is_aging = |prefix| first.raw.starts_with(prefix) && first.raw.ends_with(']');
             if first.raw.starts_with(|first: char| first.is_ascii_digit()) && ttl_s.is_none() {
-                ttl_s = Some(self.ttl(first, "a time to live is seconds up to 2147483647")?);
+                ttl_s = Some(self.parse_ttl(first, "a time to live is seconds up to 2147483647")?);
             } else if !has_class && is_word(first, &["IN", "CLASS1"]) {
                 has_class = true;
             } else if is_word(first, &["CH", "HS", "CS"]) {
-                return Err(Fault::new(first.at, "only class IN is served"));
+                return Err(OffsetError::new(first.offset, "only class IN is served"));
             } else if is_aging("[AGE:") || is_aging("[Aging:") {
                 self.note(
                     NoteKind::Warning,
@@ -331,7 +331,7 @@ impl<'t> Reader<'t, '_> {
         Ok(ttl_s)
     }
 
-    fn owner(&mut self, entry: &Entry<'_>, tokens: &mut &[Token<'_>]) -> Result<DnsName, Fault> {
+    fn read_owner(&mut self, entry: &Entry<'_>, tokens: &mut &[Token<'_>]) -> Result<DnsName, OffsetError> {
         if !entry.is_indented
             && let Some(first) = tokens.split_off_first()
         {
@@ -346,20 +346,20 @@ impl<'t> Reader<'t, '_> {
             if self.names.origin != DnsName::root() && self.names.lacks_dot(first.raw) && is_soa() {
                 self.names.omits_dots = true;
             }
-            self.owner = Some(self.name(first)?);
+            self.owner = Some(self.parse_name(first)?);
         }
-        let missing = || Fault::new(entry.at, "the first record must name its owner");
+        let missing = || OffsetError::new(entry.start, "the first record must name its owner");
         self.owner.clone().ok_or_else(missing)
     }
 
-    fn record(&mut self, entry: &Entry<'_>) -> Result<(), Fault> {
-        charge(&mut self.used.records, 1, MAX_RECORDS, "records", entry.at)?;
+    fn read_record(&mut self, entry: &Entry<'_>) -> Result<(), OffsetError> {
+        charge(&mut self.usage.records, 1, MAX_RECORDS, "records", entry.start)?;
         let mut tokens = entry.tokens.as_slice();
-        let owner = self.owner(entry, &mut tokens)?;
+        let owner = self.read_owner(entry, &mut tokens)?;
         let ttl_s = self.ttl_and_class(&mut tokens)?;
         self.last_ttl_s = ttl_s.or(self.last_ttl_s);
         let (first, rtype, data) = match tokens {
-            [] => return Err(Fault::new(entry.end, "a type and its data are missing")),
+            [] => return Err(OffsetError::new(entry.end, "a type and its data are missing")),
             [class, tsig, ..] if is_word(class, &["ANY"]) && is_word(tsig, &["TSIG"]) => {
                 return self.skip("TSIG signs a transfer and is not part of the zone");
             }
@@ -367,8 +367,8 @@ impl<'t> Reader<'t, '_> {
                 return self.skip("WINS lookups work only in Windows's DNS server");
             }
             // cli53 writes `AWS ALIAS TYPE TARGET ZONE-ID HEALTH`.
-            [first, alias, of, data @ ..] if is_word(first, &["AWS"]) && is_word(alias, &["ALIAS"]) => {
-                if !is_word(of, &["A", "AAAA"]) {
+            [first, alias, alias_type, data @ ..] if is_word(first, &["AWS"]) && is_word(alias, &["ALIAS"]) => {
+                if !is_word(alias_type, &["A", "AAAA"]) {
                     return self.skip("only Route 53 aliases of type A or AAAA can become ALIAS records");
                 }
                 self.note(NoteKind::Warning, "a Route 53 alias was read as an ALIAS record");
@@ -377,14 +377,14 @@ impl<'t> Reader<'t, '_> {
             [first, data @ ..] if is_word(first, &["ANAME"]) => (first, Rtype::ALIAS, data),
             [first, data @ ..] => {
                 let rtype =
-                    text::parse_type(first.raw).map_err(|error| Fault::new(first.at, error.to_string()))?;
+                    text::parse_type(first.raw).map_err(|error| OffsetError::new(first.offset, error.to_string()))?;
                 (first, rtype, data)
             }
         };
         let apex = self.names.apex;
         if rtype == Rtype::SOA && owner != *apex {
-            return Err(Fault::new(
-                first.at,
+            return Err(OffsetError::new(
+                first.offset,
                 format!("the SOA is at `{owner}`, but the zone is `{apex}`"),
             ));
         }
@@ -393,25 +393,25 @@ impl<'t> Reader<'t, '_> {
         }
         let admission = (self.rule)(&owner, rtype);
         if let Admission::Refuse(reason) = admission {
-            return Err(Fault::new(first.at, reason));
+            return Err(OffsetError::new(first.offset, reason));
         }
         let rdata =
-            form::parse(rtype, data, Names::With(&|token| self.names.target(token))).map_err(|wrong| {
-                let token = wrong.token.and_then(|token| data.get(token));
-                Fault::new(token.map_or(entry.end, |token| token.at), wrong.reason)
+            form::parse(rtype, data, NameSyntax::Custom(&|token| self.names.parse_target(token))).map_err(|parse_error| {
+                let token = parse_error.token.and_then(|token| data.get(token));
+                OffsetError::new(token.map_or(entry.end, |token| token.offset), parse_error.reason)
             })?;
-        self.note_names();
+        self.note_name_warning();
         let reason = "there is no time to live: write it, or `$TTL` at the start of the file";
         let ttl_s = ttl_s
             .or_else(|| self.implied_ttl_s(rtype, &rdata))
-            .ok_or_else(|| Fault::new(first.at, reason))?;
+            .ok_or_else(|| OffsetError::new(first.offset, reason))?;
         if let Admission::Skip(reason) = admission {
             return self.skip(reason);
         }
         if let Admission::Warn(reason) = admission {
             self.note(NoteKind::Warning, reason);
         }
-        self.keep(owner, rtype, ttl_s, rdata, first.at);
+        self.add_record(owner, rtype, ttl_s, rdata, first.offset);
         Ok(())
     }
 
@@ -425,13 +425,13 @@ impl<'t> Reader<'t, '_> {
         self.default_ttl_s.or(self.last_ttl_s)
     }
 
-    fn keep(&mut self, owner: DnsName, rtype: Rtype, ttl_s: u32, rdata: Vec<u8>, at: usize) {
-        let position = Position { at, ..self.position };
-        let (ttl_s, differs) = self.sets.add(owner, rtype, ttl_s, rdata, position);
+    fn add_record(&mut self, owner: DnsName, rtype: Rtype, ttl_s: u32, rdata: Vec<u8>, at: usize) {
+        let position = Position { offset: at, ..self.position };
+        let (ttl_s, ttl_differs) = self.sets.add(owner, rtype, ttl_s, rdata, position);
         // The RRSIGs of one name cover different RRsets, so their TTLs may differ.
         if rtype != Rtype::RRSIG {
             self.last_ttl_s = Some(ttl_s);
-            if differs {
+            if ttl_differs {
                 self.note(
                     NoteKind::Warning,
                     "the records of one name and type have different TTLs; one applies to all",
@@ -448,5 +448,5 @@ impl<'t> Reader<'t, '_> {
 }
 
 fn is_ttl_or_class(token: &Token<'_>) -> bool {
-    form::period(token.raw).is_some() || is_word(token, &["IN"])
+    form::parse_duration(token.raw).is_some() || is_word(token, &["IN"])
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Fault, NoteKind, ZoneContents, ZoneFileError, notes::Notes};
+use super::{OffsetError, NoteKind, ZoneContents, ZoneFileError, notes::Notes};
 use crate::{
     name::DnsName,
     rr::{RrSet, Rtype},
@@ -17,7 +17,7 @@ pub(super) struct Source<'t> {
 }
 
 impl Source<'_> {
-    pub(super) fn locate(&self, fault: Fault) -> ZoneFileError {
+    pub(super) fn locate(&self, fault: OffsetError) -> ZoneFileError {
         fault.locate(self.name, self.text)
     }
 }
@@ -27,19 +27,19 @@ impl Source<'_> {
 pub(super) struct Position<'t> {
     pub(super) source: Source<'t>,
     pub(super) line: usize,
-    pub(super) at: usize,
+    pub(super) offset: usize,
 }
 
 impl Position<'_> {
     fn error(&self, reason: String) -> ZoneFileError {
-        self.source.locate(Fault::new(self.at, reason))
+        self.source.locate(OffsetError::new(self.offset, reason))
     }
 }
 
 struct PartialSet<'t> {
     ttl_s: u32,
     rdatas: Vec<Box<[u8]>>,
-    first: Position<'t>,
+    first_position: Position<'t>,
     /// The run that set `ttl_s`. A run is a sequence of consecutive records with the same owner.
     run: usize,
 }
@@ -72,16 +72,16 @@ impl<'t> Collector<'t> {
         let set = self.sets.entry((owner, rtype)).or_insert(PartialSet {
             ttl_s,
             rdatas: Vec::with_capacity(1),
-            first: position,
+            first_position: position,
             run: self.run,
         });
-        let differs = set.ttl_s != ttl_s;
+        let ttl_differs = set.ttl_s != ttl_s;
         if set.run != self.run {
             set.ttl_s = ttl_s;
             set.run = self.run;
         }
         set.rdatas.push(rdata.into());
-        (set.ttl_s, differs)
+        (set.ttl_s, ttl_differs)
     }
 
     pub(super) fn finish(self, apex: &DnsName, mut notes: Notes<'t>) -> Result<ZoneContents, ZoneFileError> {
@@ -91,19 +91,19 @@ impl<'t> Collector<'t> {
         let mut names = BTreeMap::<DnsName, Vec<RrSet>>::new();
         let mut previous: Option<(DnsName, Position<'t>)> = None;
         for ((owner, rtype), partial) in self.sets {
-            let first = partial.first;
+            let first = partial.first_position;
             if !dnames.is_empty()
                 && std::iter::successors(owner.parent(), DnsName::parent)
-                    .any(|above| dnames.binary_search(&above).is_ok())
+                    .any(|ancestor| dnames.binary_search(&ancestor).is_ok())
             {
                 let reason = "the name is below a DNAME, which hides it (RFC 6672, 2.4)";
                 notes.add(NoteKind::Skipped, first.source.name, first.line, reason);
                 continue;
             }
             let set = RrSet::new(rtype, partial.ttl_s, partial.rdatas).map_err(|error| {
-                let shown = text::show_type(rtype);
+                let type_name = text::format_type(rtype);
                 first.error(format!(
-                    "the {shown} records of `{owner}` cannot be used: {error}"
+                    "the {type_name} records of `{owner}` cannot be used: {error}"
                 ))
             })?;
             if rtype == Rtype::SOA {
@@ -111,15 +111,15 @@ impl<'t> Collector<'t> {
                 continue;
             }
             // A conflict is reported at the position of the owner's first RRset in type order.
-            let start = match previous {
+            let owner_position = match previous {
                 Some((ref name, position)) if *name == owner => position,
                 _ => previous.insert((owner.clone(), first)).1,
             };
             let sets = names.entry(owner.clone()).or_default();
             sets.reserve_exact(1);
             sets.push(set);
-            if let Some(reason) = conflict(apex, &owner, sets) {
-                return Err(start.error(reason));
+            if let Some(reason) = find_conflict(apex, &owner, sets) {
+                return Err(owner_position.error(reason));
             }
         }
         let notes = notes.finish();
@@ -128,7 +128,7 @@ impl<'t> Collector<'t> {
 }
 
 /// Returns an error message if the RRsets at `owner` cannot coexist. `sets` must be sorted by type.
-fn conflict(apex: &DnsName, owner: &DnsName, sets: &[RrSet]) -> Option<String> {
+fn find_conflict(apex: &DnsName, owner: &DnsName, sets: &[RrSet]) -> Option<String> {
     let has = |rtype| sets.binary_search_by_key(&rtype, RrSet::rtype).is_ok();
     if has(Rtype::CNAME) {
         // Only DNSSEC records may accompany a CNAME (RFC 4035, 2.5).

@@ -19,12 +19,12 @@ use flashdns_core::{Catalog, DnsName, Outcome, RrSet, Rtype, Snapshot, Transport
 
 /// Loads a zone file into `catalog`. Returns its SOA serial, for use as the snapshot's serial.
 pub fn load(catalog: &mut Catalog, origin: &str, text: &str) -> u32 {
-    type Data = (u32, Vec<Box<[u8]>>);
+    type TtlAndRdatas = (u32, Vec<Box<[u8]>>);
     let apex: DnsName = origin.parse().unwrap();
     let mut file = Zonefile::from(text);
     file.set_origin(Name::from_octets(bytes::Bytes::copy_from_slice(apex.wire())).unwrap());
     file.set_default_class(domain::base::iana::Class::IN);
-    let mut found: BTreeMap<(DnsName, u16), Data> = BTreeMap::new();
+    let mut rrsets: BTreeMap<(DnsName, u16), TtlAndRdatas> = BTreeMap::new();
     while let Some(entry) = file.next_entry().unwrap() {
         let Entry::Record(record) = entry else {
             panic!("no includes in tests")
@@ -33,12 +33,12 @@ pub fn load(catalog: &mut Catalog, origin: &str, text: &str) -> u32 {
         let mut wire = Vec::new();
         record.data().compose_rdata(&mut wire).unwrap();
         let key = (owner, record.rtype().to_int());
-        let set = found.entry(key).or_insert((record.ttl().as_secs(), Vec::new()));
+        let set = rrsets.entry(key).or_insert((record.ttl().as_secs(), Vec::new()));
         set.1.push(wire.into());
     }
     let mut serial = 0;
     let mut names: BTreeMap<DnsName, Vec<RrSet>> = BTreeMap::new();
-    for ((owner, rtype), (ttl_s, rdatas)) in found {
+    for ((owner, rtype), (ttl_s, rdatas)) in rrsets {
         let set = RrSet::new(Rtype(rtype), ttl_s, rdatas).unwrap();
         if set.rtype() == Rtype::SOA {
             let rdata = &set.rdatas()[0];
@@ -87,7 +87,7 @@ pub fn query(name: &str, rtype: u16, edns: Option<Edns>) -> Vec<u8> {
 }
 
 /// Formats a reply as text, with the records of each section sorted.
-pub fn show(reply: &[u8]) -> String {
+pub fn format_reply(reply: &[u8]) -> String {
     let message = Message::from_octets(reply).unwrap();
     let header = message.header();
     let flags = [
@@ -101,10 +101,10 @@ pub fn show(reply: &[u8]) -> String {
         .filter(|(_, set)| *set)
         .map(|(name, _)| *name)
         .collect();
-    let mut shown = format!("{} {}\n", message.opt_rcode(), flags.join(" "));
+    let mut text = format!("{} {}\n", message.opt_rcode(), flags.join(" "));
     let question = message.sole_question();
     if let Ok(question) = question {
-        shown += &format!("? {} {}\n", question.qname(), question.qtype());
+        text += &format!("? {} {}\n", question.qname(), question.qtype());
     }
     let (_, answer, authority, additional) = message.sections().unwrap();
     for (mark, section) in [('=', answer), ('@', authority), ('+', additional)] {
@@ -126,13 +126,13 @@ pub fn show(reply: &[u8]) -> String {
             ));
         }
         lines.sort();
-        shown.extend(lines);
+        text.extend(lines);
     }
-    shown
+    text
 }
 
 /// Sends a UDP query with EDNS and returns the formatted reply.
-pub fn ask(snapshot: &Snapshot, name: &str, rtype: Rtype) -> String {
+pub fn query_text(snapshot: &Snapshot, name: &str, rtype: Rtype) -> String {
     let mut reply = Vec::new();
     let query = query(
         name,
@@ -143,7 +143,7 @@ pub fn ask(snapshot: &Snapshot, name: &str, rtype: Rtype) -> String {
         }),
     );
     match answer(snapshot, &query, Transport::Udp, &mut reply) {
-        Outcome::Reply { .. } => show(&reply),
-        Outcome::Silence => "silence\n".to_owned(),
+        Outcome::Reply { .. } => format_reply(&reply),
+        Outcome::NoReply => "silence\n".to_owned(),
     }
 }

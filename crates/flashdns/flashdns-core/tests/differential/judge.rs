@@ -13,21 +13,21 @@ use test_env::wait;
 
 use crate::common::query;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a reply before the query is treated as lost and sent again.
-const REPLY_WAIT: Duration = Duration::from_secs(3);
-const ATTEMPTS: usize = 5;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_ATTEMPTS: usize = 5;
 /// Maximum number of outstanding queries, small enough to fit in a socket buffer.
-const IN_FLIGHT: usize = 32;
+const MAX_IN_FLIGHT: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ServerKind {
     Nsd,
     Knot,
     Bind,
 }
 
-impl Kind {
+impl ServerKind {
     pub const ALL: [Self; 3] = [Self::Nsd, Self::Knot, Self::Bind];
 
     /// Returns the Debian package name and the path of the server binary.
@@ -40,13 +40,13 @@ impl Kind {
     }
 }
 
-pub struct Judge {
-    pub kind: Kind,
+pub struct ReferenceServer {
+    pub kind: ServerKind,
     child: Child,
     socket: UdpSocket,
 }
 
-impl Drop for Judge {
+impl Drop for ReferenceServer {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -54,13 +54,13 @@ impl Drop for Judge {
 }
 
 fn free_address() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()))
+    SocketAddr::from(([127, 0, 0, 1], test_env::reserve_port().unwrap()))
 }
 
-impl Judge {
+impl ReferenceServer {
     /// Starts a server and waits until it serves all `zones`. A zone such as `z1.` is loaded from the file
     /// `z1.zone` in the given directory. Returns `None` if the server is not installed.
-    pub fn start(kind: Kind, folder: &Path, zones: &[String]) -> Option<Self> {
+    pub fn start(kind: ServerKind, dir: &Path, zones: &[String]) -> Option<Self> {
         let (package, program) = kind.package();
         if !Path::new(program).is_file() {
             println!("SKIPPED: {package} is not installed (apt install --no-install-recommends {package})");
@@ -68,13 +68,13 @@ impl Judge {
         }
         let address = free_address();
         let (config, arguments): (String, &[&str]) = match kind {
-            Kind::Nsd => (nsd(folder, address, zones), &["-d"]),
-            Kind::Knot => (knot(folder, address, zones), &[]),
-            Kind::Bind => (bind(folder, address, zones), &["-g", "-4", "-n", "1"]),
+            ServerKind::Nsd => (nsd_config(dir, address, zones), &["-d"]),
+            ServerKind::Knot => (knot_config(dir, address, zones), &[]),
+            ServerKind::Bind => (bind_config(dir, address, zones), &["-g", "-4", "-n", "1"]),
         };
-        let file = folder.join(format!("{package}.conf"));
+        let file = dir.join(format!("{package}.conf"));
         std::fs::write(&file, config).unwrap();
-        let log = folder.join(format!("{package}.log"));
+        let log = dir.join(format!("{package}.log"));
         let output = std::fs::File::create(&log).unwrap();
         let child = Command::new(program)
             .args(arguments)
@@ -88,24 +88,24 @@ impl Judge {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.connect(address).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-        let judge = Self { kind, child, socket };
-        let deadline = Instant::now() + PATIENCE;
-        let serves = |reply: &[u8]| reply.len() > 12 && reply[3] & 0xf == 0 && reply[7] == 1;
+        let server = Self { kind, child, socket };
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
+        let has_soa_answer = |reply: &[u8]| reply.len() > 12 && reply[3] & 0xf == 0 && reply[7] == 1;
         for zone in zones {
             let remaining = deadline.saturating_duration_since(Instant::now());
             wait::until(&format!("{package} serves {zone}"), remaining, || {
-                let reply = judge.once(&query(zone, 6, None));
-                wait::require(reply.is_some_and(|reply| serves(&reply)), || {
+                let reply = server.try_query(&query(zone, 6, None));
+                wait::require(reply.is_some_and(|reply| has_soa_answer(&reply)), || {
                     std::fs::read_to_string(&log).unwrap_or_default()
                 })
             });
         }
-        judge.socket.set_read_timeout(Some(REPLY_WAIT)).unwrap();
-        Some(judge)
+        server.socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+        Some(server)
     }
 
     /// Sends one query without retrying. Returns `None` on a timeout or if the server is not listening yet.
-    fn once(&self, query: &[u8]) -> Option<Vec<u8>> {
+    fn try_query(&self, query: &[u8]) -> Option<Vec<u8>> {
         self.socket.send(query).ok()?;
         self.receive()
     }
@@ -125,36 +125,36 @@ impl Judge {
     }
 
     /// Sends all queries and returns the replies in the same order. Each query's ID must equal its index.
-    pub fn ask(&self, queries: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    pub fn query_all(&self, queries: &[Vec<u8>]) -> Vec<Vec<u8>> {
         let mut replies: Vec<Option<Vec<u8>>> = vec![None; queries.len()];
-        for _ in 0..ATTEMPTS {
-            let open: Vec<usize> = (0..queries.len()).filter(|at| replies[*at].is_none()).collect();
-            for batch in open.chunks(IN_FLIGHT) {
-                for at in batch {
-                    self.socket.send(&queries[*at]).unwrap();
+        for _ in 0..MAX_ATTEMPTS {
+            let unanswered: Vec<usize> = (0..queries.len()).filter(|index| replies[*index].is_none()).collect();
+            for batch in unanswered.chunks(MAX_IN_FLIGHT) {
+                for index in batch {
+                    self.socket.send(&queries[*index]).unwrap();
                 }
-                let mut left = batch.len();
-                while left > 0 {
+                let mut outstanding = batch.len();
+                while outstanding > 0 {
                     let Some(reply) = self.receive() else { break };
-                    let at = usize::from(u16::from_be_bytes([reply[0], reply[1]]));
-                    if replies.get(at).is_some_and(Option::is_none) {
-                        replies[at] = Some(reply);
-                        left -= 1;
+                    let index = usize::from(u16::from_be_bytes([reply[0], reply[1]]));
+                    if replies.get(index).is_some_and(Option::is_none) {
+                        replies[index] = Some(reply);
+                        outstanding -= 1;
                     }
                 }
             }
         }
-        let all: Option<Vec<_>> = replies.into_iter().collect();
-        all.unwrap_or_else(|| panic!("{:?} did not reply to every query", self.kind))
+        let complete: Option<Vec<_>> = replies.into_iter().collect();
+        complete.unwrap_or_else(|| panic!("{:?} did not reply to every query", self.kind))
     }
 }
 
-fn nsd(folder: &Path, address: SocketAddr, zones: &[String]) -> String {
-    let folder = folder.display();
+fn nsd_config(dir: &Path, address: SocketAddr, zones: &[String]) -> String {
+    let dir = dir.display();
     let mut config = format!(
-        "server:\n ip-address: {}@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{folder}\"\n database: \"\"\n \
-         pidfile: \"{folder}/nsd.pid\"\n xfrdfile: \"{folder}/xfrd.state\"\n zonelistfile: \"{folder}/zone.list\"\n \
-         xfrdir: \"{folder}\"\n server-count: 1\n rrl-ratelimit: 0\n minimal-responses: yes\n refuse-any: no\n\
+        "server:\n ip-address: {}@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{dir}\"\n database: \"\"\n \
+         pidfile: \"{dir}/nsd.pid\"\n xfrdfile: \"{dir}/xfrd.state\"\n zonelistfile: \"{dir}/zone.list\"\n \
+         xfrdir: \"{dir}\"\n server-count: 1\n rrl-ratelimit: 0\n minimal-responses: yes\n refuse-any: no\n\
          remote-control:\n control-enable: no\n",
         address.ip(),
         address.port()
@@ -165,12 +165,12 @@ fn nsd(folder: &Path, address: SocketAddr, zones: &[String]) -> String {
     config
 }
 
-fn knot(folder: &Path, address: SocketAddr, zones: &[String]) -> String {
-    let folder = folder.display();
+fn knot_config(dir: &Path, address: SocketAddr, zones: &[String]) -> String {
+    let dir = dir.display();
     let mut config = format!(
-        "server:\n  listen: {}@{}\n  rundir: {folder}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
-         database:\n  storage: {folder}/knot\nlog:\n  - target: stderr\n    any: warning\n\
-         template:\n  - id: default\n    storage: {folder}\n    file: \"%s.zone\"\n    zonefile-sync: -1\n    \
+        "server:\n  listen: {}@{}\n  rundir: {dir}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
+         database:\n  storage: {dir}/knot\nlog:\n  - target: stderr\n    any: warning\n\
+         template:\n  - id: default\n    storage: {dir}\n    file: \"%s.zone\"\n    zonefile-sync: -1\n    \
          journal-content: none\n    semantic-checks: off\nzone:\n",
         address.ip(),
         address.port()
@@ -181,13 +181,13 @@ fn knot(folder: &Path, address: SocketAddr, zones: &[String]) -> String {
     config
 }
 
-fn bind(folder: &Path, address: SocketAddr, zones: &[String]) -> String {
+fn bind_config(dir: &Path, address: SocketAddr, zones: &[String]) -> String {
     let mut config = format!(
         "options {{ directory \"{}\"; listen-on port {} {{ {}; }}; listen-on-v6 {{ none; }}; pid-file none; \
          session-keyfile none; recursion no; notify no; dnssec-validation no; empty-zones-enable no; \
          minimal-responses no-auth; minimal-any no; check-names master ignore; check-integrity no; \
          check-mx ignore; zero-no-soa-ttl no; check-srv-cname ignore; check-mx-cname ignore; zone-statistics none; }};\ncontrols {{ }};\n",
-        folder.display(),
+        dir.display(),
         address.port(),
         address.ip(),
     );

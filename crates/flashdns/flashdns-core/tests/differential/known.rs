@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    judge::Kind,
-    reply::{Record, Reply, show_name},
+    judge::ServerKind,
+    reply::{Record, Reply, format_name},
 };
 
 const CNAME: u16 = 5;
@@ -15,53 +15,53 @@ const SERVFAIL: u16 = 2;
 const NXDOMAIN: u16 = 3;
 const YXDOMAIN: u16 = 6;
 /// In the generated data, only query names reach this length.
-const LONG_NAME: usize = 200;
+const LONG_NAME_BYTES: usize = 200;
 
 /// Returns the reason why the two replies may differ, or `None` if the difference is unexplained.
-pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
-    let same = ours.agrees(theirs);
-    let we = &ours.additional;
-    let they = &theirs.additional;
-    let as_empty = ours.answer.is_empty() == theirs.answer.is_empty();
-    if rtype == ANY && ours.rcode == theirs.rcode && (theirs.tc || as_empty) {
+pub fn explain_difference(kind: ServerKind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
+    let agrees = ours.agrees(theirs);
+    let our_additional = &ours.additional;
+    let their_additional = &theirs.additional;
+    let same_emptiness = ours.answer.is_empty() == theirs.answer.is_empty();
+    if rtype == ANY && ours.rcode == theirs.rcode && (theirs.tc || same_emptiness) {
         return Some("each server chooses its own RRset to answer ANY (RFC 8482, 4.1)");
     }
-    if kind != Kind::Nsd && ours.answer.iter().any(turns_into_itself) {
+    if kind != ServerKind::Nsd && ours.answer.iter().any(is_self_referential_dname) {
         return Some("like NSD, FlashDNS follows a DNAME into its own subtree only once");
     }
     let answers = || ours.answer.iter().chain(&theirs.answer);
-    if ours.answer != theirs.answer && answers().any(|dname| is_met_again(dname, answers())) {
+    if ours.answer != theirs.answer && answers().any(|dname| is_revisited_dname(dname, answers())) {
         return Some("each server has its own limit for a chain that revisits a DNAME; ours is 16 names");
     }
     if ours.tc && theirs.tc {
         return Some("the response code of a truncated reply depends on how much of the chain was followed");
     }
     match kind {
-        Kind::Nsd if same && ours.aa && they.is_empty() => {
+        ServerKind::Nsd if agrees && ours.aa && their_additional.is_empty() => {
             Some("NSD with minimal-responses adds addresses to referrals only")
         }
-        Kind::Nsd | Kind::Knot if same && we.is_subset(they) && are_made(they.difference(we), zone) => {
+        ServerKind::Nsd | ServerKind::Knot if agrees && our_additional.is_subset(their_additional) && are_synthesized(their_additional.difference(our_additional), zone) => {
             Some("FlashDNS and BIND synthesize no glue from a wildcard below a zone cut")
         }
-        Kind::Bind if same && they.is_subset(we) && are_made(we.difference(they), zone) => {
+        ServerKind::Bind if agrees && their_additional.is_subset(our_additional) && are_synthesized(our_additional.difference(their_additional), zone) => {
             Some("BIND adds no addresses that are synthesized from a wildcard")
         }
-        Kind::Bind if same && they.is_subset(we) && are_optional(we.difference(they), ours) => {
+        ServerKind::Bind if agrees && their_additional.is_subset(our_additional) && are_optional(our_additional.difference(their_additional), ours) => {
             Some("BIND with minimal-responses adds only the glue below the cut")
         }
         // This does not apply if Knot synthesized a CNAME for the long name, which would mean that the name
         // fits.
-        Kind::Knot
+        ServerKind::Knot
             if ours.rcode == YXDOMAIN
                 && ours.answer.is_subset(&theirs.answer)
                 && theirs
                     .answer
                     .difference(&ours.answer)
-                    .all(|(owner, ..)| owner.len() < LONG_NAME) =>
+                    .all(|(owner, ..)| owner.len() < LONG_NAME_BYTES) =>
         {
             Some("after a DNAME overflows (RFC 6672, 2.2), Knot goes on to look up the DNAME's target")
         }
-        Kind::Knot
+        ServerKind::Knot
             if ours.tc
                 && !theirs.tc
                 && ours.rcode == theirs.rcode
@@ -70,7 +70,7 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         {
             Some("Knot does not set TC when the SOA alone does not fit")
         }
-        Kind::Bind
+        ServerKind::Bind
             if theirs.rcode == SERVFAIL
                 && ours.rcode == 0
                 && (ours.tc
@@ -79,12 +79,12 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         {
             Some("BIND answers a CNAME loop with SERVFAIL")
         }
-        Kind::Bind if rtype == ANY && ours.answer.iter().any(|(_, rtype, ..)| *rtype == DNAME) => {
+        ServerKind::Bind if rtype == ANY && ours.answer.iter().any(|(_, rtype, ..)| *rtype == DNAME) => {
             Some("BIND does not follow a DNAME for ANY")
         }
         _ if theirs.tc
             && !ours.tc
-            && (ours.rcode == theirs.rcode || is_cut_before_end(ours, theirs))
+            && (ours.rcode == theirs.rcode || is_truncated_mid_chain(ours, theirs))
             && theirs.answer.is_subset(&ours.answer)
             && theirs.authority.is_subset(&ours.authority) =>
         {
@@ -96,7 +96,7 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
 
 /// Returns whether their reply was truncated before the last alias of the chain, and so lacks the final
 /// response code.
-fn is_cut_before_end(ours: &Reply, theirs: &Reply) -> bool {
+fn is_truncated_mid_chain(ours: &Reply, theirs: &Reply) -> bool {
     let mut missing = ours.answer.difference(&theirs.answer);
     theirs.rcode == 0
         && matches!(ours.rcode, NXDOMAIN | YXDOMAIN)
@@ -110,17 +110,17 @@ fn is_loop(answer: &BTreeSet<Record>) -> bool {
 }
 
 /// Returns whether a record is a DNAME whose target is at or below its owner.
-fn turns_into_itself((owner, rtype, _, target): &Record) -> bool {
+fn is_self_referential_dname((owner, rtype, _, target): &Record) -> bool {
     *rtype == DNAME && target.ends_with(owner)
 }
 
 /// Returns whether a record is a DNAME that rewrote more than one name in the chain.
-fn is_met_again<'r>((owner, rtype, ..): &Record, answers: impl Iterator<Item = &'r Record>) -> bool {
-    let turned: BTreeSet<&Vec<u8>> = answers
+fn is_revisited_dname<'r>((owner, rtype, ..): &Record, answers: impl Iterator<Item = &'r Record>) -> bool {
+    let rewritten: BTreeSet<&Vec<u8>> = answers
         .filter(|(name, rtype, ..)| *rtype == CNAME && name.len() > owner.len() && name.ends_with(owner))
         .map(|(name, ..)| name)
         .collect();
-    *rtype == DNAME && turned.len() > 1
+    *rtype == DNAME && rewritten.len() > 1
 }
 
 /// Returns whether a resolver can do without all of `records`: the reply is authoritative, or no owner is
@@ -132,7 +132,7 @@ fn are_optional<'r>(mut records: impl Iterator<Item = &'r Record>, reply: &Reply
 
 /// Returns whether none of the owners appears in the zone file, so that the records can only come from a
 /// wildcard.
-fn are_made<'r>(mut records: impl Iterator<Item = &'r Record>, zone: &str) -> bool {
+fn are_synthesized<'r>(mut records: impl Iterator<Item = &'r Record>, zone: &str) -> bool {
     let mut lines = zone.lines();
     let origin = lines
         .next()
@@ -142,5 +142,5 @@ fn are_made<'r>(mut records: impl Iterator<Item = &'r Record>, zone: &str) -> bo
         .filter_map(|line| line.split(' ').next())
         .map(|owner| format!("{owner}.{origin}"))
         .collect();
-    records.all(|(owner, ..)| !owners.contains(&show_name(owner)))
+    records.all(|(owner, ..)| !owners.contains(&format_name(owner)))
 }

@@ -22,28 +22,28 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use crate::common::load;
 use flashdns_core::{Catalog, DnsName, Outcome, Rtype, Transport, answer, zonefile::ZoneFile};
-use judge::{Judge, Kind};
+use judge::{ReferenceServer, ServerKind};
 use reply::Reply;
-use zones::{Random, question, zone_text};
+use zones::{Random, random_query, zone_text};
 
 /// Number of zones that `./test` compares: enough to catch every mutant of `cargo xtask mutants`.
-const ZONES: usize = 400;
-const QUESTIONS: usize = 100;
+const ZONE_COUNT: usize = 400;
+const QUERIES_PER_ZONE: usize = 100;
 /// Maximum number of kinds of differences to print, each with its first example.
-const MOST_SHOWN: usize = 20;
+const MAX_REPORTED_FAILURES: usize = 20;
 /// This seed generates a DNAME chain that fits in our response but not in Knot's.
 const SEED: u64 = 525_705_148;
 
 #[test]
 fn equal_to_nsd_knot_and_bind() {
     let seed = test_env::seed(SEED);
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::create_dir(folder.path().join("knot")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("knot")).unwrap();
     let mut random = Random(seed);
     let mut catalog = Catalog::new();
     let mut zones = Vec::new();
     let mut texts = Vec::new();
-    for number in 0..test_env::size(ZONES, 10_000) {
+    for number in 0..test_env::size(ZONE_COUNT, 10_000) {
         // Give some zones a two-label apex.
         let origin = if number % 3 == 0 {
             format!("d.z{number}.")
@@ -51,17 +51,17 @@ fn equal_to_nsd_knot_and_bind() {
             format!("z{number}.")
         };
         let text = zone_text(&mut random, &origin);
-        std::fs::write(folder.path().join(format!("{origin}zone")), &text).unwrap();
+        std::fs::write(dir.path().join(format!("{origin}zone")), &text).unwrap();
         // Before serving the zone, check our zone file parser against an independent one.
         let mut independent = Catalog::new();
         load(&mut independent, &origin, &text);
         let zone = ZoneFile::read(&text, &origin.parse().unwrap()).unwrap();
         let apex: DnsName = origin.parse().unwrap();
         for (name, sets) in zone.names() {
-            let mut theirs = independent.served(name);
-            theirs.retain(|set| set.rtype() != Rtype::SOA);
-            theirs.sort_by_key(|set| set.rtype().0);
-            assert_eq!(&theirs, sets, "{name}");
+            let mut reference = independent.served(name);
+            reference.retain(|set| set.rtype() != Rtype::SOA);
+            reference.sort_by_key(|set| set.rtype().0);
+            assert_eq!(&reference, sets, "{name}");
         }
         assert_eq!(independent.served(&apex).first(), Some(zone.soa()));
         zone.add_to(&mut catalog).unwrap();
@@ -69,60 +69,60 @@ fn equal_to_nsd_knot_and_bind() {
         zones.push(origin);
     }
     let snapshot = catalog.snapshot(11);
-    let start = |kind| Judge::start(kind, folder.path(), &zones);
-    let judges: Vec<Judge> = Kind::ALL.into_iter().filter_map(start).collect();
-    if judges.is_empty() {
+    let start = |kind| ReferenceServer::start(kind, dir.path(), &zones);
+    let servers: Vec<ReferenceServer> = ServerKind::ALL.into_iter().filter_map(start).collect();
+    if servers.is_empty() {
         return;
     }
-    let questions = test_env::size(QUESTIONS, 200);
+    let query_count = test_env::size(QUERIES_PER_ZONE, 200);
     let mut compared = 0;
-    let mut reasons: BTreeMap<(Kind, &str), usize> = BTreeMap::new();
-    let mut kinds: BTreeMap<(u16, bool, bool), usize> = BTreeMap::new();
+    let mut reasons: BTreeMap<(ServerKind, &str), usize> = BTreeMap::new();
+    let mut response_counts: BTreeMap<(u16, bool, bool), usize> = BTreeMap::new();
     let mut failures: Vec<String> = Vec::new();
-    let mut unexplained: BTreeMap<(Kind, String), usize> = BTreeMap::new();
+    let mut unexplained: BTreeMap<(ServerKind, String), usize> = BTreeMap::new();
     for (zone, text) in zones.iter().zip(&texts) {
-        let asked: Vec<_> = (0..questions).map(|id| question(&mut random, zone, id)).collect();
-        let packets: Vec<Vec<u8>> = asked.iter().map(|(_, _, packet)| packet.clone()).collect();
-        let theirs: Vec<Vec<Vec<u8>>> = judges.iter().map(|judge| judge.ask(&packets)).collect();
-        for (at, (name, rtype, packet)) in asked.iter().enumerate() {
+        let queries: Vec<_> = (0..query_count).map(|id| random_query(&mut random, zone, id)).collect();
+        let packets: Vec<Vec<u8>> = queries.iter().map(|(_, _, packet)| packet.clone()).collect();
+        let reference: Vec<Vec<Vec<u8>>> = servers.iter().map(|server| server.query_all(&packets)).collect();
+        for (index, (name, rtype, packet)) in queries.iter().enumerate() {
             let mut our_bytes = Vec::new();
             assert_ne!(
                 answer(&snapshot, packet, Transport::Udp, &mut our_bytes),
-                Outcome::Silence
+                Outcome::NoReply
             );
             let ours = Reply::read(&our_bytes, packet);
             compared += 1;
-            *kinds
+            *response_counts
                 .entry((ours.rcode, ours.tc, ours.answer.is_empty()))
                 .or_default() += 1;
-            for (judge, theirs) in judges.iter().zip(&theirs) {
-                if theirs[at] == our_bytes {
+            for (server, reference) in servers.iter().zip(&reference) {
+                if reference[index] == our_bytes {
                     continue;
                 }
-                let theirs = Reply::read(&theirs[at], packet);
-                let same = ours.agrees(&theirs);
-                if same && (ours.tc || ours.additional == theirs.additional) {
+                let reference = Reply::read(&reference[index], packet);
+                let agrees = ours.agrees(&reference);
+                if agrees && (ours.tc || ours.additional == reference.additional) {
                     continue;
                 }
-                match known::reason(judge.kind, *rtype, text, &ours, &theirs) {
-                    Some(reason) => *reasons.entry((judge.kind, reason)).or_default() += 1,
+                match known::explain_difference(server.kind, *rtype, text, &ours, &reference) {
+                    Some(reason) => *reasons.entry((server.kind, reason)).or_default() += 1,
                     None => {
                         let count = unexplained
-                            .entry((judge.kind, ours.differences(&theirs)))
+                            .entry((server.kind, ours.differences(&reference)))
                             .or_default();
                         *count += 1;
                         if *count > 1 {
                             continue;
                         }
-                        let mut shown = String::new();
+                        let mut report = String::new();
                         write!(
-                            shown,
-                            "SEED={seed} {name} type {rtype}\n--- FlashDNS: {ours}--- {:?}: {theirs}",
-                            judge.kind
+                            report,
+                            "SEED={seed} {name} type {rtype}\n--- FlashDNS: {ours}--- {:?}: {reference}",
+                            server.kind
                         )
                         .unwrap();
-                        write!(shown, "--- zone:\n{text}").unwrap();
-                        failures.push(shown);
+                        write!(report, "--- zone:\n{text}").unwrap();
+                        failures.push(report);
                     }
                 }
             }
@@ -131,13 +131,13 @@ fn equal_to_nsd_knot_and_bind() {
     println!(
         "{compared} answers of {} zones compared with {} servers",
         zones.len(),
-        judges.len()
+        servers.len()
     );
-    println!("by response code, truncated, no answer: {kinds:?}");
+    println!("by response code, truncated, no answer: {response_counts:?}");
     for ((kind, reason), count) in &reasons {
         println!("{count} times {kind:?} differs: {reason}");
     }
-    failures.truncate(MOST_SHOWN);
+    failures.truncate(MAX_REPORTED_FAILURES);
     assert!(
         failures.is_empty(),
         "unexplained differences: {unexplained:#?}\n{}",

@@ -18,56 +18,56 @@ pub struct Reply {
     pub edns: Option<(u16, u32)>,
 }
 
-fn u16_at(message: &[u8], at: usize) -> usize {
-    usize::from(u16::from_be_bytes([message[at], message[at + 1]]))
+fn u16_at(message: &[u8], offset: usize) -> usize {
+    usize::from(u16::from_be_bytes([message[offset], message[offset + 1]]))
 }
 
 /// Reads a possibly compressed name. Returns it with the offset of the next field. Pointers must point
 /// backwards.
-fn name(message: &[u8], mut at: usize) -> (Vec<u8>, usize) {
+fn read_name(message: &[u8], mut offset: usize) -> (Vec<u8>, usize) {
     let mut name = Vec::new();
-    let mut behind = None;
-    let mut limit = at + 1;
+    let mut next_offset = None;
+    let mut limit = offset + 1;
     loop {
-        let length = usize::from(message[at]);
+        let length = usize::from(message[offset]);
         match length {
             0 => {
                 name.push(0);
                 assert!(name.len() <= 255, "a name of {} bytes", name.len());
-                return (name, behind.unwrap_or(at + 1));
+                return (name, next_offset.unwrap_or(offset + 1));
             }
             1..=63 => {
-                name.extend(message[at..=at + length].to_ascii_lowercase());
-                at += 1 + length;
+                name.extend(message[offset..=offset + length].to_ascii_lowercase());
+                offset += 1 + length;
             }
             _ => {
-                behind.get_or_insert(at + 2);
-                at = u16_at(message, at) & 0x3fff;
-                assert!(at < limit, "a pointer that does not point backwards");
-                limit = at;
+                next_offset.get_or_insert(offset + 2);
+                offset = u16_at(message, offset) & 0x3fff;
+                assert!(offset < limit, "a pointer that does not point backwards");
+                limit = offset;
             }
         }
     }
 }
 
 /// Reads record data, decompressing the names in it.
-fn data(message: &[u8], rtype: u16, at: usize, end: usize) -> Vec<u8> {
+fn read_rdata(message: &[u8], rtype: u16, offset: usize, end: usize) -> Vec<u8> {
     // The number of bytes before the first name, and the number of names.
-    let (before, names) = match rtype {
+    let (prefix_len, name_count) = match rtype {
         2 | 5 | 12 | 39 => (0, 1),
         6 => (0, 2),
         15 => (2, 1),
         33 => (6, 1),
-        _ => (end - at, 0),
+        _ => (end - offset, 0),
     };
-    let mut data = message[at..at + before].to_vec();
-    let mut at = at + before;
-    for _ in 0..names {
-        let (name, behind) = name(message, at);
+    let mut data = message[offset..offset + prefix_len].to_vec();
+    let mut offset = offset + prefix_len;
+    for _ in 0..name_count {
+        let (name, next_offset) = read_name(message, offset);
         data.extend(name);
-        at = behind;
+        offset = next_offset;
     }
-    data.extend(&message[at..end]);
+    data.extend(&message[offset..end]);
     data
 }
 
@@ -76,13 +76,13 @@ impl Reply {
     pub fn read(message: &[u8], query: &[u8]) -> Self {
         let flags = u16_at(message, 2);
         assert_eq!(flags & 0x8000, 0x8000, "not a reply");
-        let (_, question) = name(query, 12);
+        let (_, qname_end) = read_name(query, 12);
         assert_eq!(
-            message[12..question + 4],
-            query[12..question + 4],
+            message[12..qname_end + 4],
+            query[12..qname_end + 4],
             "the reply must echo the question"
         );
-        let mut at = question + 4;
+        let mut offset = qname_end + 4;
         let mut reply = Self {
             rcode: u16::from(message[3] & 0xf),
             aa: flags & 0x0400 != 0,
@@ -94,24 +94,24 @@ impl Reply {
         };
         for section in 0..3 {
             for _ in 0..u16_at(message, 6 + 2 * section) {
-                let (owner, fixed) = name(message, at);
-                let rtype = u16::from_be_bytes([message[fixed], message[fixed + 1]]);
-                let class = u16::from_be_bytes([message[fixed + 2], message[fixed + 3]]);
-                let ttl = u32::from_be_bytes(message[fixed + 4..fixed + 8].try_into().unwrap());
-                let end = fixed + 10 + u16_at(message, fixed + 8);
-                at = end;
+                let (owner, fields_offset) = read_name(message, offset);
+                let rtype = u16::from_be_bytes([message[fields_offset], message[fields_offset + 1]]);
+                let class = u16::from_be_bytes([message[fields_offset + 2], message[fields_offset + 3]]);
+                let ttl = u32::from_be_bytes(message[fields_offset + 4..fields_offset + 8].try_into().unwrap());
+                let end = fields_offset + 10 + u16_at(message, fields_offset + 8);
+                offset = end;
                 if rtype == 41 {
                     reply.edns = Some((class, ttl));
                     reply.rcode |= u16::try_from(ttl >> 24).unwrap() << 4;
                     continue;
                 }
-                let record = (owner, rtype, ttl, data(message, rtype, fixed + 10, end));
-                let set = [&mut reply.answer, &mut reply.authority, &mut reply.additional];
+                let record = (owner, rtype, ttl, read_rdata(message, rtype, fields_offset + 10, end));
+                let sections = [&mut reply.answer, &mut reply.authority, &mut reply.additional];
                 // NSD repeats a record that a chain visits twice, so duplicates are ignored.
-                set.into_iter().nth(section).unwrap().insert(record);
+                sections.into_iter().nth(section).unwrap().insert(record);
             }
         }
-        assert_eq!(at, message.len(), "trailing bytes after the last record");
+        assert_eq!(offset, message.len(), "trailing bytes after the last record");
         reply
     }
 
@@ -151,16 +151,16 @@ impl Reply {
     }
 }
 
-pub fn show_name(wire: &[u8]) -> String {
-    let mut shown = String::new();
-    let mut at = 0;
-    while wire.get(at).is_some_and(|length| *length > 0) {
-        let length = usize::from(wire[at]);
-        shown += &String::from_utf8_lossy(&wire[at + 1..=at + length]);
-        shown.push('.');
-        at += 1 + length;
+pub fn format_name(wire: &[u8]) -> String {
+    let mut text = String::new();
+    let mut offset = 0;
+    while wire.get(offset).is_some_and(|length| *length > 0) {
+        let length = usize::from(wire[offset]);
+        text += &String::from_utf8_lossy(&wire[offset + 1..=offset + length]);
+        text.push('.');
+        offset += 1 + length;
     }
-    shown
+    text
 }
 
 impl fmt::Display for Reply {
@@ -176,12 +176,12 @@ impl fmt::Display for Reply {
         ] {
             for (owner, rtype, ttl, data) in section {
                 let data = match rtype {
-                    2 | 5 | 39 => show_name(data),
-                    15 => show_name(&data[2..]),
-                    33 => show_name(&data[6..]),
+                    2 | 5 | 39 => format_name(data),
+                    15 => format_name(&data[2..]),
+                    33 => format_name(&data[6..]),
                     _ => format!("{data:02x?}"),
                 };
-                writeln!(f, "{mark} {} {ttl} type {rtype} {:.70}", show_name(owner), data)?;
+                writeln!(f, "{mark} {} {ttl} type {rtype} {:.70}", format_name(owner), data)?;
             }
         }
         Ok(())

@@ -20,17 +20,17 @@ impl Random {
         usize::try_from(self.next() % u64::try_from(limit).unwrap()).unwrap()
     }
 
-    fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len())]
+    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())]
     }
 
-    /// Returns a random relative name. With `stars`, it sometimes starts with a wildcard label.
-    fn name(&mut self, stars: bool) -> String {
+    /// Returns a random relative name. With `allow_wildcard`, it sometimes starts with a wildcard label.
+    fn name(&mut self, allow_wildcard: bool) -> String {
         let mut labels = Vec::new();
         for _ in 0..=self.below(3) {
             labels.push(self.pick(&["a", "b", "c", "d", "www", "mail"]));
         }
-        if stars && self.below(5) == 0 {
+        if allow_wildcard && self.below(5) == 0 {
             labels.insert(0, "*");
         }
         labels.join(".")
@@ -61,38 +61,38 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
             _ if owner.starts_with('*') => format!("A 192.0.2.{octet}"),
             10 => format!("DNAME {target}"),
             // An RRset too large for a UDP reply.
-            11 if octet < 40 => (0..9).fold(String::new(), |mut all, n| {
+            11 if octet < 40 => (0..9).fold(String::new(), |mut lines, n| {
                 let owner = if n == 0 { "" } else { &owner };
-                writeln!(all, "{owner} 300 IN TXT \"{n}{}\"", "x".repeat(200)).unwrap();
-                all
+                writeln!(lines, "{owner} 300 IN TXT \"{n}{}\"", "x".repeat(200)).unwrap();
+                lines
             })[" 300 IN ".len()..]
                 .trim_end()
                 .to_owned(),
             _ => format!("NS {target}"),
         };
         let records = names.entry(owner.clone()).or_default();
-        let alone = |record: &String| record.starts_with("CNAME");
+        let is_cname = |record: &String| record.starts_with("CNAME");
         let is_cut = |record: &String| record.starts_with("NS") || record.starts_with("DS");
-        let turns = |record: &String| record.starts_with("DNAME");
-        let crowded = records.iter().any(alone)
-            || (alone(&record) && !records.is_empty())
-            || (turns(&record) && records.iter().any(|other| is_cut(other) || turns(other)))
-            || (is_cut(&record) && records.iter().any(turns));
-        if !crowded && !records.contains(&record) {
-            let delegates = is_cut(&record) && random.below(3) == 0;
+        let is_dname = |record: &String| record.starts_with("DNAME");
+        let conflicts = records.iter().any(is_cname)
+            || (is_cname(&record) && !records.is_empty())
+            || (is_dname(&record) && records.iter().any(|other| is_cut(other) || is_dname(other)))
+            || (is_cut(&record) && records.iter().any(is_dname));
+        if !conflicts && !records.contains(&record) {
+            let adds_ds = is_cut(&record) && random.below(3) == 0;
             records.push(record);
-            if delegates {
+            if adds_ds {
                 records.push(format!("DS {octet} 8 2 {}", "0a".repeat(32)));
             }
         }
     }
     // NSD refuses to load a zone that has data below a DNAME (RFC 6672, 2.4).
-    let turning: Vec<String> = names
+    let dname_suffixes: Vec<String> = names
         .iter()
         .filter(|(_, records)| records.iter().any(|record| record.starts_with("DNAME")))
         .map(|(owner, _)| format!(".{owner}"))
         .collect();
-    names.retain(|owner, _| !turning.iter().any(|above| owner.ends_with(above.as_str())));
+    names.retain(|owner, _| !dname_suffixes.iter().any(|suffix| owner.ends_with(suffix.as_str())));
     let mut text = format!("$ORIGIN {origin}\n@ 600 IN SOA ns hostmaster 11 3600 600 86400 120\n");
     if random.below(25) == 0 {
         // A DNAME at the apex redirects the whole zone.
@@ -111,7 +111,7 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
 const TYPES: [u16; 16] = [1, 1, 1, 1, 2, 5, 6, 15, 16, 28, 33, 39, 43, 255, 257, 65280];
 
 /// Generates a query with the given ID. Returns its name, type and packet.
-pub fn question(random: &mut Random, zone: &str, id: usize) -> (String, u16, Vec<u8>) {
+pub fn random_query(random: &mut Random, zone: &str, id: usize) -> (String, u16, Vec<u8>) {
     let mut name = match random.below(40) {
         0..=2 => zone.to_owned(),
         // A name of maximum length, so that any DNAME with a longer target overflows.

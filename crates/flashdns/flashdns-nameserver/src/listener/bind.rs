@@ -11,14 +11,14 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
 /// Large enough for a burst of a few thousand queries.
-const RECEIVE_BUFFER: usize = 1 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 const BACKLOG: i32 = 1024;
 
 /// Binds one of several UDP sockets that share a port (`SO_REUSEPORT`).
 pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     socket.set_reuse_port(true)?;
-    socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
+    socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
     let is_wildcard = address.ip().is_unspecified();
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -58,6 +58,6 @@ fn bind(socket: &Socket, address: SocketAddr) -> io::Result<bool> {
             setsockopt(socket, sockopt::IpFreebind, &true)?;
             socket.bind(&address.into()).map(|()| false)
         }
-        bound => bound.map(|()| true),
+        result => result.map(|()| true),
     }
 }

@@ -9,7 +9,7 @@ use std::{
 
 use hearth_service::{
     tasks::chain,
-    tls::{ClientAuth, Identity, RECHECK},
+    tls::{ClientAuth, Identity, RELOAD_CHECK_INTERVAL},
 };
 use tokio_rustls::rustls::{
     self, ServerConfig,
@@ -26,23 +26,23 @@ use tokio_rustls::rustls::{
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// A file is missing, or has no PEM item of the right kind.
-    #[error("cannot read a {what} in PEM format from `{}`", path.display())]
+    #[error("cannot read a {item_kind} in PEM format from `{}`", path.display())]
     File {
         /// `certificate` or `private key`.
-        what: &'static str,
+        item_kind: &'static str,
         path: PathBuf,
         source: pem::Error,
     },
     /// The key does not match the certificate, or its type is unsupported.
     #[error("the private key does not fit the certificate")]
-    Pair(#[from] rustls::Error),
+    InvalidKey(#[from] rustls::Error),
 }
 
 /// Where a listener's certificate comes from.
 #[derive(Clone, Debug)]
 pub enum ServerTls {
     Cluster(Identity),
-    Own(Arc<ServerConfig>),
+    Custom(Arc<ServerConfig>),
 }
 
 impl ServerTls {
@@ -50,40 +50,40 @@ impl ServerTls {
     pub fn load(certificate: &Path, key: Option<&Path>) -> Result<Self, CertificateError> {
         let key = key.unwrap_or(certificate).to_owned();
         let certificate = certificate.to_owned();
-        let current = Mutex::new((Instant::now(), read(&certificate, &key)?));
+        let current = Mutex::new((Instant::now(), load_key_pair(&certificate, &key)?));
         let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(Files {
+            .with_cert_resolver(Arc::new(ReloadingResolver {
                 certificate,
                 key,
                 current,
             }));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Self::Own(Arc::new(config)))
+        Ok(Self::Custom(Arc::new(config)))
     }
 
     pub fn config(&self) -> Arc<ServerConfig> {
         match self {
             // A client certificate is optional, but must be valid if presented.
             Self::Cluster(identity) => identity.server_config(ClientAuth::Optional),
-            Self::Own(config) => config.clone(),
+            Self::Custom(config) => config.clone(),
         }
     }
 }
 
-/// Serves the certificate from its files, reloading them at most once per [`RECHECK`].
+/// Serves the certificate from its files, reloading them at most once per [`RELOAD_CHECK_INTERVAL`].
 #[derive(Debug)]
-struct Files {
+struct ReloadingResolver {
     certificate: PathBuf,
     key: PathBuf,
     /// When the files were last read, and the last pair that was valid.
     current: Mutex<(Instant, Arc<CertifiedKey>)>,
 }
 
-fn read(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, CertificateError> {
-    let failed = |what, path: &Path, source| CertificateError::File {
-        what,
+fn load_key_pair(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, CertificateError> {
+    let file_error = |item_kind, path: &Path, source| CertificateError::File {
+        item_kind,
         path: path.to_owned(),
         source,
     };
@@ -94,18 +94,18 @@ fn read(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, Certificate
                 .filter(|chain| !chain.is_empty())
                 .ok_or(pem::Error::NoItemsFound)
         })
-        .map_err(|source| failed("certificate", certificate, source))?;
-    let key = PrivateKeyDer::from_pem_file(key).map_err(|source| failed("private key", key, source))?;
+        .map_err(|source| file_error("certificate", certificate, source))?;
+    let key = PrivateKeyDer::from_pem_file(key).map_err(|source| file_error("private key", key, source))?;
     Ok(Arc::new(CertifiedKey::from_der(chain, key, &default_provider())?))
 }
 
-impl ResolvesServerCert for Files {
+impl ResolvesServerCert for ReloadingResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let (checked, pair) = &mut *self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if checked.elapsed() >= RECHECK {
-            *checked = Instant::now();
-            match read(&self.certificate, &self.key) {
-                Ok(new) => *pair = new,
+        let (last_read, pair) = &mut *self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_read.elapsed() >= RELOAD_CHECK_INTERVAL {
+            *last_read = Instant::now();
+            match load_key_pair(&self.certificate, &self.key) {
+                Ok(reloaded) => *pair = reloaded,
                 // A renewal may have replaced only one of the files so far.
                 Err(error) => tracing::warn!(error = %chain(&error), "keeping the old DNS certificate"),
             }

@@ -18,19 +18,19 @@ use nix::{
 };
 
 /// Datagrams per system call.
-pub(super) const BATCH: usize = 32;
+pub(super) const BATCH_SIZE: usize = 32;
 /// Large enough for any datagram; only the pages that are written use memory. The extra 128 bytes put the
 /// buffers in different CPU cache sets.
-const BUFFER: usize = (64 << 10) + 128;
+const BUFFER_BYTES: usize = (64 << 10) + 128;
 
 /// The local address of a datagram on a wildcard socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Local {
+pub(super) enum LocalAddress {
     V4(in_pktinfo),
     V6(in6_pktinfo),
 }
 
-impl Local {
+impl LocalAddress {
     /// Extracts the local address from a control message. The interface index is cleared so that the routing
     /// table chooses it, because routes may be asymmetric. A link-local address keeps its interface.
     fn read(message: &ControlMessageOwned) -> Option<Self> {
@@ -61,12 +61,12 @@ impl Local {
 #[derive(Clone, Debug)]
 pub struct ReplySocket {
     pub(super) socket: Arc<UdpSocket>,
-    pub(super) local: Option<Local>,
+    pub(super) local: Option<LocalAddress>,
 }
 
 impl ReplySocket {
     pub fn send_to(&self, message: &[u8], peer: SocketAddr) -> io::Result<usize> {
-        let control = self.local.as_ref().map(Local::control);
+        let control = self.local.as_ref().map(LocalAddress::control);
         let peer = SockaddrStorage::from(peer);
         let fd = self.socket.as_raw_fd();
         Ok(sendmsg(
@@ -86,7 +86,7 @@ fn headers(address: SocketAddr) -> MultiHeaders<SockaddrStorage> {
         SocketAddr::V4(_) => nix::cmsg_space!(in_pktinfo),
         SocketAddr::V6(_) => nix::cmsg_space!(in6_pktinfo),
     });
-    MultiHeaders::preallocate(BATCH, control)
+    MultiHeaders::preallocate(BATCH_SIZE, control)
 }
 
 fn socket_address(peer: &SockaddrStorage) -> Option<SocketAddr> {
@@ -98,15 +98,15 @@ fn socket_address(peer: &SockaddrStorage) -> Option<SocketAddr> {
 pub(super) struct Inbox {
     buffers: Vec<u8>,
     /// The length, sender and local address of each datagram.
-    received: Vec<(usize, Option<SocketAddr>, Option<Local>)>,
+    received: Vec<(usize, Option<SocketAddr>, Option<LocalAddress>)>,
     headers: MultiHeaders<SockaddrStorage>,
 }
 
 impl Inbox {
     pub(super) fn new(address: SocketAddr) -> Self {
         Self {
-            buffers: vec![0; BATCH * BUFFER],
-            received: Vec::with_capacity(BATCH),
+            buffers: vec![0; BATCH_SIZE * BUFFER_BYTES],
+            received: Vec::with_capacity(BATCH_SIZE),
             headers: headers(address),
         }
     }
@@ -114,8 +114,8 @@ impl Inbox {
     /// Blocks until a datagram arrives, then reads all that are available, up to one batch.
     pub(super) fn receive(&mut self, fd: i32) -> Result<(), Errno> {
         self.received.clear();
-        let mut buffers = self.buffers.chunks_exact_mut(BUFFER);
-        let mut slices: [_; BATCH] =
+        let mut buffers = self.buffers.chunks_exact_mut(BUFFER_BYTES);
+        let mut slices: [_; BATCH_SIZE] =
             std::array::from_fn(|_| [IoSliceMut::new(buffers.next().unwrap_or_default())]);
         for message in recvmmsg(
             fd,
@@ -124,7 +124,7 @@ impl Inbox {
             MsgFlags::MSG_WAITFORONE,
             None,
         )? {
-            let local = message.cmsgs().ok().and_then(|mut all| Local::read(&all.next()?));
+            let local = message.cmsgs().ok().and_then(|mut control_messages| LocalAddress::read(&control_messages.next()?));
             self.received.push((
                 message.bytes,
                 message.address.as_ref().and_then(socket_address),
@@ -134,17 +134,17 @@ impl Inbox {
         Ok(())
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], SocketAddr, Option<Local>)> {
-        let all = self.received.iter().zip(self.buffers.chunks_exact(BUFFER));
-        all.filter_map(|(&(length, peer, local), buffer)| Some((buffer.get(..length)?, peer?, local)))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], SocketAddr, Option<LocalAddress>)> {
+        let datagrams = self.received.iter().zip(self.buffers.chunks_exact(BUFFER_BYTES));
+        datagrams.filter_map(|(&(length, peer, local), buffer)| Some((buffer.get(..length)?, peer?, local)))
     }
 }
 
 /// The responses to one [`Inbox`].
 pub(super) struct Outbox {
-    messages: [Vec<u8>; BATCH],
+    messages: [Vec<u8>; BATCH_SIZE],
     peers: Vec<Option<SockaddrStorage>>,
-    locals: Vec<Option<Local>>,
+    locals: Vec<Option<LocalAddress>>,
     headers: MultiHeaders<SockaddrStorage>,
 }
 
@@ -152,8 +152,8 @@ impl Outbox {
     pub(super) fn new(address: SocketAddr) -> Self {
         Self {
             messages: std::array::from_fn(|_| Vec::with_capacity(MAX_UDP_REPLY)),
-            peers: Vec::with_capacity(BATCH),
-            locals: Vec::with_capacity(BATCH),
+            peers: Vec::with_capacity(BATCH_SIZE),
+            locals: Vec::with_capacity(BATCH_SIZE),
             headers: headers(address),
         }
     }
@@ -162,7 +162,7 @@ impl Outbox {
     pub(super) fn add(
         &mut self,
         peer: SocketAddr,
-        local: Option<Local>,
+        local: Option<LocalAddress>,
         write: impl FnOnce(&mut Vec<u8>) -> bool,
     ) {
         if self.messages.get_mut(self.peers.len()).is_some_and(write) {
@@ -204,9 +204,9 @@ impl Outbox {
         if let ([Some(peer)], None) = (peers, local) {
             return sendto(fd, &messages[0], peer, MsgFlags::empty()).map(|_| 1);
         }
-        let slices: [_; BATCH] =
-            std::array::from_fn(|at| [IoSlice::new(messages.get(at).map_or(&[], Vec::as_slice))]);
-        let control = local.as_ref().map(Local::control);
+        let slices: [_; BATCH_SIZE] =
+            std::array::from_fn(|index| [IoSlice::new(messages.get(index).map_or(&[], Vec::as_slice))]);
+        let control = local.as_ref().map(LocalAddress::control);
         sendmmsg(
             fd,
             &mut self.headers,

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::{
     client::Client,
     context::ServerContext,
-    forward::{Job, What},
+    forward::{Job, PendingLookup},
     listener::queries,
 };
 
@@ -38,36 +38,36 @@ pub async fn run(
         let stop = tasks.clone();
         tasks.spawn("dns-forward", Kind::Background, async move {
             let Job {
-                what,
+                lookup,
                 query,
                 socket,
                 client,
-                place,
+                permit,
             } = job;
             let reply = tokio::select! {
                 () = stop.stopping() => return Ok(()),
-                reply = find(&shared, what, &query, &client) => reply,
+                reply = resolve_job(&shared, lookup, &query, &client) => reply,
             };
-            shared.note(&client, &reply);
+            shared.log_to_dnstap(&client, &reply);
             if socket.send_to(&reply, client.peer).is_err() {
                 shared.metrics.send_failures.inc();
             }
             drop(slot);
-            drop(place);
+            drop(permit);
             Ok(())
         });
     }
 }
 
 /// Performs the lookup that a query is waiting for, and returns the reply.
-async fn find(shared: &ServerContext, what: What, query: &[u8], client: &Client) -> Vec<u8> {
+async fn resolve_job(shared: &ServerContext, lookup: PendingLookup, query: &[u8], client: &Client) -> Vec<u8> {
     let forwarder = &shared.forwarder;
     let mut reply = Vec::new();
-    match what {
-        What::Answer(question) => forwarder.reply(question, query, client, &mut reply).await,
-        What::Alias(name, rtype) => {
-            let addresses = forwarder.addresses(name, rtype, client).await;
-            let outcome = queries::complete(shared, query, client, &addresses, &mut reply);
+    match lookup {
+        PendingLookup::Forward(question) => forwarder.reply(question, query, client, &mut reply).await,
+        PendingLookup::Alias(name, rtype) => {
+            let addresses = forwarder.resolve_addresses(name, rtype, client).await;
+            let outcome = queries::answer_with_alias_addresses(shared, query, client, &addresses, &mut reply);
             shared.metrics.queries.count(Transport::Udp, outcome);
         }
     }

@@ -8,7 +8,7 @@ use std::{
 
 use arc_swap::Guard;
 use flashdns_core::{
-    Addresses, Ask, DnsName, Elsewhere, Outcome, Rtype, Snapshot, answer_to,
+    Addresses, QueryContext, DnsName, ExternalTarget, Outcome, Rtype, Snapshot, answer_with_context,
     cookie::{Cookies, Secret},
     rotate_addresses, serial, tsig,
 };
@@ -23,18 +23,18 @@ use crate::{
 
 /// Returns whether a datagram may be signed or may request a zone transfer. This is a cheap check that keeps
 /// plain queries on the fast path.
-pub(crate) fn is_special(query: &[u8]) -> bool {
-    tsig::may_be_signed(query) || outbound::is_wanted(query)
+pub(crate) fn is_signed_or_transfer(query: &[u8]) -> bool {
+    tsig::may_be_signed(query) || outbound::may_be_transfer_request(query)
 }
 
 /// Derives the outcome for the metrics from a reply that has already been written to `out`.
-fn outcome(out: &[u8], rtype: Option<Rtype>) -> Outcome {
+fn outcome_of_reply(out: &[u8], rtype: Option<Rtype>) -> Outcome {
     match out.get(3) {
         Some(flags) => Outcome::Reply {
             rcode: u16::from(flags & 0xf),
             rtype,
         },
-        None => Outcome::Silence,
+        None => Outcome::NoReply,
     }
 }
 
@@ -42,27 +42,27 @@ fn outcome(out: &[u8], rtype: Option<Rtype>) -> Outcome {
 pub(crate) struct QueryResult {
     pub(crate) outcome: Outcome,
     /// The query had a valid cookie or TSIG signature, so it is not treated as possibly spoofed.
-    pub(crate) is_proven: bool,
-    /// An external ALIAS target and address type. The caller must resolve it and then call [`complete`].
-    pub(crate) wanted: Option<(DnsName, Rtype)>,
+    pub(crate) is_verified: bool,
+    /// An external ALIAS target and address type. The caller must resolve it and then call [`answer_with_alias_addresses`].
+    pub(crate) unresolved_alias: Option<(DnsName, Rtype)>,
 }
 
 impl QueryResult {
-    pub(crate) fn new(outcome: Outcome, is_proven: bool, place: OnceCell<DnsName>) -> Self {
+    pub(crate) fn new(outcome: Outcome, is_verified: bool, alias_target: OnceCell<DnsName>) -> Self {
         let rtype = match outcome {
             Outcome::Reply { rtype, .. } => rtype,
-            Outcome::Silence => None,
+            Outcome::NoReply => None,
         };
         Self {
             outcome,
-            is_proven,
-            wanted: place.into_inner().zip(rtype),
+            is_verified,
+            unresolved_alias: alias_target.into_inner().zip(rtype),
         }
     }
 }
 
 /// Answers a query again, now that the addresses of its external ALIAS target are known.
-pub(crate) fn complete(
+pub(crate) fn answer_with_alias_addresses(
     shared: &ServerContext,
     query: &[u8],
     client: &Client,
@@ -70,7 +70,7 @@ pub(crate) fn complete(
     out: &mut Vec<u8>,
 ) -> Outcome {
     Answerer::new(shared)
-        .verified(query, client, Elsewhere::Known(addresses), out)
+        .verify_and_respond(query, client, ExternalTarget::Resolved(addresses), out)
         .0
 }
 
@@ -119,36 +119,36 @@ impl<'a> Answerer<'a> {
 
     /// Answers an ordinary query. If it has a TSIG signature, verifies it and signs the response.
     pub(crate) fn answer(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
-        let place = OnceCell::new();
-        let (outcome, is_proven) = self.verified(query, client, Elsewhere::Wanted(&place), out);
-        QueryResult::new(outcome, is_proven, place)
+        let alias_target = OnceCell::new();
+        let (outcome, is_verified) = self.verify_and_respond(query, client, ExternalTarget::Pending(&alias_target), out);
+        QueryResult::new(outcome, is_verified, alias_target)
     }
 
     /// Answers a query that is known to be unsigned.
-    pub(crate) fn plain(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
-        let place = OnceCell::new();
-        let (outcome, is_proven) = self.respond(query, client, Elsewhere::Wanted(&place), 0, out);
-        QueryResult::new(outcome, is_proven, place)
+    pub(crate) fn answer_unsigned(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
+        let alias_target = OnceCell::new();
+        let (outcome, is_verified) = self.respond(query, client, ExternalTarget::Pending(&alias_target), 0, out);
+        QueryResult::new(outcome, is_verified, alias_target)
     }
 
-    fn verified(
+    fn verify_and_respond(
         &self,
         query: &[u8],
         client: &Client,
-        elsewhere: Elsewhere<'_>,
+        external: ExternalTarget<'_>,
         out: &mut Vec<u8>,
     ) -> (Outcome, bool) {
-        let checked = if tsig::may_be_signed(query) && !is_response(query) {
+        let tsig_check = if tsig::may_be_signed(query) && !is_response(query) {
             check(self.shared, query, out)
         } else {
             TsigCheck::Unsigned
         };
-        match checked {
-            TsigCheck::Unsigned => self.respond(query, client, elsewhere, 0, out),
-            TsigCheck::Refused => (outcome(out, None), false),
-            TsigCheck::Good(known, mut signer) => {
-                let (outcome, _) = self.respond(query, client, elsewhere, known.key.room(), out);
-                if outcome != Outcome::Silence {
+        match tsig_check {
+            TsigCheck::Unsigned => self.respond(query, client, external, 0, out),
+            TsigCheck::Refused => (outcome_of_reply(out, None), false),
+            TsigCheck::Valid(known_key, mut signer) => {
+                let (outcome, _) = self.respond(query, client, external, known_key.key.max_signature_len(), out);
+                if outcome != Outcome::NoReply {
                     signer.sign(out, self.now_s);
                 }
                 // A valid signature proves that the client holds the key.
@@ -161,13 +161,13 @@ impl<'a> Answerer<'a> {
         &self,
         query: &[u8],
         client: &Client,
-        elsewhere: Elsewhere<'_>,
-        room: usize,
+        external: ExternalTarget<'_>,
+        reserved_bytes: usize,
         out: &mut Vec<u8>,
     ) -> (Outcome, bool) {
-        let ask = Ask {
+        let context = QueryContext {
             transport: client.protocol.transport(),
-            room,
+            reserved_bytes,
             cookies: Some(Cookies {
                 current: &self.secrets.0,
                 others: &self.secrets.1,
@@ -176,37 +176,37 @@ impl<'a> Answerer<'a> {
             }),
             now_s: self.signing_time_s,
             guest: client.guest.as_ref(),
-            may_recurse: self.snapshot.has_primaries() && self.shared.forwarder.serves(client),
-            elsewhere,
+            may_recurse: self.snapshot.has_primaries() && self.shared.forwarder.allows_client(client),
+            external_target: external,
         };
-        let result = answer_to(&self.snapshot, query, &ask, out);
+        let result = answer_with_context(&self.snapshot, query, &context, out);
         if self.shared.rotates_addresses {
             rotate(out);
         }
         result
     }
 
-    /// Answers a datagram for which [`is_special`] returned `true`.
-    pub(crate) fn special(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
-        if !outbound::is_wanted(query) {
+    /// Answers a datagram for which [`is_signed_or_transfer`] returned `true`.
+    pub(crate) fn answer_signed_or_transfer(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
+        if !outbound::may_be_transfer_request(query) {
             return self.answer(query, client, out);
         }
-        let transfer = |out: &[u8], is_proven| QueryResult {
-            outcome: outcome(out, Some(Rtype::IXFR)),
-            is_proven,
-            wanted: None,
+        let transfer_result = |out: &[u8], is_verified| QueryResult {
+            outcome: outcome_of_reply(out, Some(Rtype::IXFR)),
+            is_verified,
+            unresolved_alias: None,
         };
-        let (known, signer) = match check(self.shared, query, out) {
+        let (known_key, signer) = match check(self.shared, query, out) {
             TsigCheck::Unsigned => (None, None),
-            TsigCheck::Good(known, signer) => (Some(known), Some(signer)),
-            TsigCheck::Refused => return transfer(out, false),
+            TsigCheck::Valid(known_key, signer) => (Some(known_key), Some(signer)),
+            TsigCheck::Refused => return transfer_result(out, false),
         };
-        outbound::over_udp(self.shared, query, known.as_ref(), client.address, out);
-        let is_proven = signer.is_some();
+        outbound::serve_udp(self.shared, query, known_key.as_ref(), client.address, out);
+        let is_verified = signer.is_some();
         if let Some(mut signer) = signer {
             signer.sign(out, now_s());
         }
-        transfer(out, is_proven)
+        transfer_result(out, is_verified)
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 
 use flashdns_core::{
     Outcome,
-    rrl::{Kind, Limiter, Limits, Verdict},
+    rrl::{ReplyClass, Limiter, Limits, Verdict},
 };
 
 use crate::{
@@ -46,10 +46,10 @@ impl RateLimiter {
     /// Counts a response to `client` and decides whether to send, truncate or drop it.
     pub(super) fn count(&self, client: IpAddr, outcome: Outcome) -> Verdict {
         let kind = match outcome {
-            Outcome::Silence => return Verdict::Send,
-            Outcome::Reply { rcode: 0, .. } => Kind::Answer,
-            Outcome::Reply { rcode: 3, .. } => Kind::Missing,
-            Outcome::Reply { .. } => Kind::Error,
+            Outcome::NoReply => return Verdict::Send,
+            Outcome::Reply { rcode: 0, .. } => ReplyClass::Answer,
+            Outcome::Reply { rcode: 3, .. } => ReplyClass::NxDomain,
+            Outcome::Reply { .. } => ReplyClass::Error,
         };
         if self.exempt.iter().any(|network| network.contains(client)) {
             return Verdict::Send;

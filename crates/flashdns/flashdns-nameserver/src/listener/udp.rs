@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use flashdns_core::{Outcome, Transport, rrl::Verdict, truncated, update::is_update};
+use flashdns_core::{Outcome, Transport, rrl::Verdict, write_truncated, update::is_update};
 use hearth_service::SyncArc;
 use hearth_service::tasks::{TaskError, Tasks};
 use nix::errno::Errno;
@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use crate::{
     client::Client,
     context::ServerContext,
-    forward::What,
+    forward::PendingLookup,
     listener::{
         datagram::{Inbox, Outbox, ReplySocket},
         queries::{self, Answerer, QueryResult},
@@ -37,26 +37,26 @@ use crate::{
 pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks) -> Result<(), TaskError> {
     let socket = Arc::new(socket);
     let stop = Arc::new(AtomicBool::new(false));
-    let (ended, end) = oneshot::channel();
+    let (result_sender, result_receiver) = oneshot::channel();
     let thread = {
         let socket = socket.clone();
         let stop = stop.clone();
         let body = move || {
             let result = serve(&socket, &shared, &stop);
             // The receiver is gone only when the process is exiting.
-            let _ = ended.send(result);
+            let _ = result_sender.send(result);
         };
         std::thread::Builder::new()
             .name("dns-udp".to_owned())
             .spawn(body)?
     };
-    let mut end = end;
+    let mut result_receiver = result_receiver;
     let result = tokio::select! {
-        result = &mut end => result,
+        result = &mut result_receiver => result,
         () = tasks.stopping() => {
             stop.store(true, Ordering::Release);
             wake(&socket);
-            end.await
+            result_receiver.await
         }
     };
     drop(thread);
@@ -98,12 +98,12 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
         answerer.prefetch(inbox.iter().map(|(datagram, ..)| datagram));
         for (datagram, peer, local) in inbox.iter() {
             socket.local = local;
-            let exchange = Exchange {
+            let handler = DatagramHandler {
                 shared,
                 socket: &socket,
                 answerer: &answerer,
             };
-            outbox.add(peer, local, |reply| exchange.reply(peer, datagram, reply));
+            outbox.add(peer, local, |reply| handler.reply(peer, datagram, reply));
         }
         drop(answerer);
         let failures = outbox.flush(fd);
@@ -114,16 +114,16 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
 }
 
 /// The context for handling one datagram.
-struct Exchange<'a> {
+struct DatagramHandler<'a> {
     shared: &'a ServerContext,
     socket: &'a ReplySocket,
     answerer: &'a Answerer<'a>,
 }
 
-impl Exchange<'_> {
+impl DatagramHandler<'_> {
     /// Writes the reply to a datagram. Returns `false` if there is no reply, or if it will be sent later.
     fn reply(&self, from: SocketAddr, datagram: &[u8], reply: &mut Vec<u8>) -> bool {
-        let Some((client, query)) = Client::of_datagram(
+        let Some((client, query)) = Client::from_datagram(
             from,
             datagram,
             &self.shared.zones.domain,
@@ -132,63 +132,63 @@ impl Exchange<'_> {
             return false;
         };
         if self.shared.tap.is_none() {
-            return self.react(client, query, reply);
+            return self.dispatch(client, query, reply);
         }
-        self.shared.note(&client, query);
-        let is_ready = self.react(client.clone(), query, reply);
+        self.shared.log_to_dnstap(&client, query);
+        let is_ready = self.dispatch(client.clone(), query, reply);
         if is_ready {
-            self.shared.note(&client, reply);
+            self.shared.log_to_dnstap(&client, reply);
         }
         is_ready
     }
 
     /// Dispatches a message by kind and applies response rate limiting. Returns whether `reply` should be
     /// sent now.
-    fn react(&self, client: Client, query: &[u8], reply: &mut Vec<u8>) -> bool {
+    fn dispatch(&self, client: Client, query: &[u8], reply: &mut Vec<u8>) -> bool {
         let Self { shared, socket, .. } = self;
         if is_update(query) {
             return matches!(
-                update_queue::datagram(shared, query, socket, &client, reply),
+                update_queue::handle_datagram(shared, query, socket, &client, reply),
                 UpdateOutcome::Replied
             );
         }
         if is_notify(query) {
-            secondary::notified(shared, query, client.address, reply);
+            secondary::handle_notify(shared, query, client.address, reply);
             return true;
         }
-        let is_special = queries::is_special(query);
+        let is_signed_or_transfer = queries::is_signed_or_transfer(query);
         let QueryResult {
             mut outcome,
-            is_proven,
-            wanted,
-        } = if is_special {
-            self.answerer.special(query, &client, reply)
+            is_verified,
+            unresolved_alias,
+        } = if is_signed_or_transfer {
+            self.answerer.answer_signed_or_transfer(query, &client, reply)
         } else {
-            self.answerer.plain(query, &client, reply)
+            self.answerer.answer_unsigned(query, &client, reply)
         };
-        if let Some((name, rtype)) = wanted {
-            if let Some(addresses) = shared.forwarder.known_addresses(&name, rtype, &client) {
-                outcome = queries::complete(shared, query, &client, &addresses, reply);
-            } else if is_proven || client.guest.is_some() || shared.forwarder.serves(&client) {
+        if let Some((name, rtype)) = unresolved_alias {
+            if let Some(addresses) = shared.forwarder.cached_addresses(&name, rtype, &client) {
+                outcome = queries::answer_with_alias_addresses(shared, query, &client, &addresses, reply);
+            } else if is_verified || client.guest.is_some() || shared.forwarder.allows_client(&client) {
                 shared
                     .forwarder
-                    .queue(What::Alias(name, rtype), query, socket, client);
+                    .queue(PendingLookup::Alias(name, rtype), query, socket, client);
                 return false;
             } else {
                 // The source address may be spoofed, so make the client retry over TCP. Otherwise spoofed
                 // queries could fill the forwarding queue, and deferred replies are not rate-limited.
-                truncated(query, reply);
+                write_truncated(query, reply);
                 outcome = Outcome::Reply {
                     rcode: 0,
                     rtype: Some(rtype),
                 };
             }
-        } else if !is_special && let Some(question) = shared.forwarder.admits(outcome, query, reply, &client)
+        } else if !is_signed_or_transfer && let Some(question) = shared.forwarder.query_to_forward(outcome, query, reply, &client)
         {
-            return shared.forwarder.datagram(question, query, socket, client, reply);
+            return shared.forwarder.answer_or_queue(question, query, socket, client, reply);
         }
         shared.metrics.queries.count(Transport::Udp, outcome);
-        if is_proven {
+        if is_verified {
             shared.metrics.cookies_good.inc();
         } else if client.guest.is_none()
             // Guests are exempt, because their node vouches for the source.
@@ -205,7 +205,7 @@ impl Exchange<'_> {
                 Verdict::Send => {}
                 Verdict::Slip => {
                     count("slip");
-                    truncated(query, reply);
+                    write_truncated(query, reply);
                 }
                 Verdict::Drop => {
                     count("drop");
@@ -213,6 +213,6 @@ impl Exchange<'_> {
                 }
             }
         }
-        outcome != Outcome::Silence
+        outcome != Outcome::NoReply
     }
 }

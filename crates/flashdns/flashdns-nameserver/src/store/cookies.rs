@@ -27,16 +27,16 @@ use crate::store::record::{self, RecordError};
 pub(crate) const KEY: &str = "/flashdns/v1/cookies";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the DNS cookie secret", VERSION);
-const PURPOSE: &str = "flashdns cookies";
+const SEAL_PURPOSE: &str = "flashdns cookies";
 /// Delay between creating a secret and issuing cookies with it, so that every server has received it.
-const SPREAD_S: u64 = 300;
+const PROPAGATION_DELAY_S: u64 = 300;
 /// The newest secret is replaced when it is older than this.
 const LIFETIME_S: u64 = 86_400;
 /// Number of stored secrets: the next, the current and the previous one.
-const KEPT: usize = 3;
-const LOOK: Duration = Duration::from_secs(3600);
+const MAX_SECRETS: usize = 3;
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Delay before retrying after a failed check.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -48,7 +48,8 @@ struct StoredSecrets {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredSecret {
-    made_s: u64,
+    #[serde(rename = "made_s")]
+created_s: u64,
     /// The sealed secret, hex-encoded.
     secret: String,
 }
@@ -74,7 +75,7 @@ pub enum SecretsError {
 
 impl Secrets {
     /// Generates a secret that only this process knows.
-    pub fn own() -> Result<Self, std::io::Error> {
+    pub fn process_local() -> Result<Self, std::io::Error> {
         let mut secret = [0; 16];
         rand::fill(&mut secret).map_err(|_| std::io::Error::other("no randomness"))?;
         Ok(Self(vec![(0, secret)]))
@@ -87,9 +88,9 @@ impl Secrets {
         let mut secrets = Vec::with_capacity(stored.secrets.len());
         for stored in stored.secrets {
             let sealed = record::unhex(&stored.secret).ok_or(RecordError::Hex)?;
-            let opened = sealer.open(PURPOSE.as_bytes(), &sealed);
-            let secret = opened.and_then(|secret| secret.try_into().ok());
-            secrets.push((stored.made_s, secret.ok_or(SecretsError::Sealed)?));
+            let plaintext = sealer.open(SEAL_PURPOSE.as_bytes(), &sealed);
+            let secret = plaintext.and_then(|secret| secret.try_into().ok());
+            secrets.push((stored.created_s, secret.ok_or(SecretsError::Sealed)?));
         }
         if secrets.is_empty() {
             return Err(SecretsError::Sealed);
@@ -99,8 +100,8 @@ impl Secrets {
 
     /// Returns the secret that issues cookies at `now_s`, and the other secrets that are still accepted.
     pub fn at(&self, now_s: u64) -> (Secret, Vec<Secret>) {
-        let known_everywhere = |(made_s, _): &&(u64, Secret)| made_s + SPREAD_S <= now_s;
-        let current = self.0.iter().rev().find(known_everywhere).or(self.0.first());
+        let has_propagated = |(created_s, _): &&(u64, Secret)| created_s + PROPAGATION_DELAY_S <= now_s;
+        let current = self.0.iter().rev().find(has_propagated).or(self.0.first());
         let current = current.map_or([0; 16], |(_, secret)| *secret);
         let others = self.0.iter().map(|(_, secret)| *secret);
         (current, others.filter(|secret| *secret != current).collect())
@@ -120,62 +121,62 @@ pub(crate) fn for_client((current, others): &(Secret, Vec<Secret>), client: IpAd
 
 /// Rotates the stored secrets periodically, until shutdown.
 #[hearth_service::boxed]
-pub async fn keep(client: Client, sealer: Arc<Sealer>, tasks: Tasks) -> Result<(), TaskError> {
+pub async fn run_rotation(client: Client, sealer: Arc<Sealer>, tasks: Tasks) -> Result<(), TaskError> {
     loop {
-        let pause = match roll(&client, &sealer, now_s()).await {
-            Ok(()) => LOOK,
+        let delay = match rotate_if_due(&client, &sealer, now_s()).await {
+            Ok(()) => CHECK_INTERVAL,
             Err(error) => {
                 tracing::debug!(error = %chain(&*error), "the cookie secrets cannot be looked after");
-                LOOK_AGAIN
+                RETRY_INTERVAL
             }
         };
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
         }
     }
 }
 
 /// Adds a secret if the newest one has reached its lifetime. Never overwrites a value written in a newer
 /// format.
-async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskError> {
-    let found = client.get(KEY).await?;
-    if let Some(kv) = &found
+async fn rotate_if_due(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskError> {
+    let existing = client.get(KEY).await?;
+    if let Some(kv) = &existing
         && let Err(newer @ VersionError::Newer { .. }) = FORMAT.check_json(KEY, "version", &kv.value)
     {
         return Err(newer.into());
     }
     // Any other unreadable value is replaced. An invalidated cookie costs its client only one extra query.
-    let usable = found
+    let usable = existing
         .as_ref()
         .filter(|kv| Secrets::parse(Some(sealer), &kv.value).is_ok());
     let stored = usable.and_then(|kv| serde_json::from_slice::<StoredSecrets>(&kv.value).ok());
     let mut secrets = stored.map_or_else(Vec::new, |stored| stored.secrets);
     if secrets
         .last()
-        .is_some_and(|newest| now_s < newest.made_s + LIFETIME_S)
+        .is_some_and(|newest| now_s < newest.created_s + LIFETIME_S)
     {
         return Ok(());
     }
     let mut secret = [0; 16];
     rand::fill(&mut secret).map_err(|_| "no randomness")?;
-    let sealed = sealer.seal(PURPOSE.as_bytes(), &secret).ok_or("no randomness")?;
+    let sealed = sealer.seal(SEAL_PURPOSE.as_bytes(), &secret).ok_or("no randomness")?;
     secrets.push(StoredSecret {
         // Backdate the first secret so that it is used at once, because there is no older one to use
         // meanwhile.
-        made_s: if secrets.is_empty() {
-            now_s.saturating_sub(SPREAD_S)
+        created_s: if secrets.is_empty() {
+            now_s.saturating_sub(PROPAGATION_DELAY_S)
         } else {
             now_s
         },
         secret: record::hex(&sealed),
     });
-    secrets.drain(..secrets.len().saturating_sub(KEPT));
+    secrets.drain(..secrets.len().saturating_sub(MAX_SECRETS));
     let value = serde_json::to_vec(&StoredSecrets {
         version: VERSION,
         secrets,
     })?;
-    let unchanged = Compare::mod_revision(KEY).equal(found.map_or(0, |kv| kv.mod_revision));
+    let unchanged = Compare::mod_revision(KEY).equal(existing.map_or(0, |kv| kv.mod_revision));
     // The comparison lets only one of several racing servers add a secret. The others receive it through the
     // watch.
     client
@@ -193,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_used_when_all_know_it_and_known_while_it_may_be_used() {
+    fn secret_issues_cookies_only_after_the_propagation_delay() {
         let secrets = Secrets(vec![(0, [1; 16]), (1000, [2; 16]), (90_000, [3; 16])]);
         let current = |now_s| secrets.at(now_s).0[0];
         assert_eq!(

@@ -40,19 +40,19 @@ struct Page {
     revisions: Vec<i64>,
     /// The concatenated key and value suffixes of all rows.
     #[prost(bytes = "vec", tag = "3")]
-    text: Vec<u8>,
+    suffixes: Vec<u8>,
 }
 
 fn pack(entries: &[Entry]) -> Bytes {
     let mut page = Page::default();
-    let mut before: [&[u8]; 2] = [&[]; 2];
+    let mut previous: [&[u8]; 2] = [&[]; 2];
     for entry in entries {
-        for (before, now) in before.iter_mut().zip([&entry.key, &entry.value]) {
-            let shared = before.iter().zip(now.iter()).take_while(|(a, b)| a == b).count();
-            let (_, own) = now.split_at(shared);
-            page.lengths.extend([shared as u64, own.len() as u64]);
-            page.text.extend_from_slice(own);
-            *before = now;
+        for (previous, current) in previous.iter_mut().zip([&entry.key, &entry.value]) {
+            let prefix_len = previous.iter().zip(current.iter()).take_while(|(a, b)| a == b).count();
+            let (_, suffix) = current.split_at(prefix_len);
+            page.lengths.extend([prefix_len as u64, suffix.len() as u64]);
+            page.suffixes.extend_from_slice(suffix);
+            *previous = current;
         }
         page.revisions.push(entry.mod_revision);
     }
@@ -62,27 +62,27 @@ fn pack(entries: &[Entry]) -> Bytes {
 /// Decodes up to `limit` entries of a page into one shared buffer. Returns `None` if the page is malformed.
 fn unpack(page: &[u8], limit: usize) -> Option<Vec<Entry>> {
     let page = Page::decode(page).ok()?;
-    let mut text = page.text.as_slice();
-    let mut whole = Vec::with_capacity(4 * text.len());
-    let mut places = Vec::new();
-    let mut before = [0..0, 0..0];
+    let mut suffixes = page.suffixes.as_slice();
+    let mut buffer = Vec::with_capacity(4 * suffixes.len());
+    let mut ranges = Vec::new();
+    let mut previous = [0..0, 0..0];
     for row in page.lengths.chunks_exact(4).take(limit) {
-        for (before, [shared, own]) in before.iter_mut().zip(row.as_chunks().0) {
-            let shared = usize::try_from(*shared)
+        for (previous, [prefix_len, suffix_len]) in previous.iter_mut().zip(row.as_chunks().0) {
+            let prefix_len = usize::try_from(*prefix_len)
                 .ok()
-                .filter(|shared| *shared <= before.len())?;
-            let start = whole.len();
-            whole.extend_from_within(before.start..before.start + shared);
-            whole.extend_from_slice(text.split_off(..usize::try_from(*own).ok()?)?);
-            *before = start..whole.len();
+                .filter(|prefix_len| *prefix_len <= previous.len())?;
+            let start = buffer.len();
+            buffer.extend_from_within(previous.start..previous.start + prefix_len);
+            buffer.extend_from_slice(suffixes.split_off(..usize::try_from(*suffix_len).ok()?)?);
+            *previous = start..buffer.len();
         }
-        places.push(before.clone());
+        ranges.push(previous.clone());
     }
-    let whole = Bytes::from(whole);
-    let rows = places.into_iter().zip(page.revisions);
+    let buffer = Bytes::from(buffer);
+    let rows = ranges.into_iter().zip(page.revisions);
     let entries = rows.map(|([key, value], mod_revision)| Entry {
-        key: whole.slice(key),
-        value: whole.slice(value),
+        key: buffer.slice(key),
+        value: buffer.slice(value),
         mod_revision,
     });
     Some(entries.collect())
@@ -95,7 +95,7 @@ fn entries_of(page: &Bytes) -> Vec<Entry> {
 }
 
 /// Returns whether `entries` fill at least `pages` pages, by count or by size.
-fn fill(entries: &[Entry], pages: usize) -> bool {
+fn fills_pages(entries: &[Entry], pages: usize) -> bool {
     let bytes: usize = entries.iter().map(|entry| entry.value.len()).sum();
     entries.len() >= pages * PAGE_ENTRIES || bytes >= pages * PAGE_BYTES
 }
@@ -107,9 +107,9 @@ pub struct Entries(BTreeMap<Bytes, Bytes>);
 impl Entries {
     /// Rebuilds the map from the output of [`Entries::pages`]. Returns `None` if a page's first entry cannot
     /// be decoded.
-    pub(crate) fn of_pages(pages: Vec<Bytes>) -> Option<Self> {
-        let keyed = |page: Bytes| Some((Bytes::copy_from_slice(&unpack(&page, 1)?.first()?.key), page));
-        pages.into_iter().map(keyed).collect::<Option<_>>().map(Self)
+    pub(crate) fn from_pages(pages: Vec<Bytes>) -> Option<Self> {
+        let with_first_key = |page: Bytes| Some((Bytes::copy_from_slice(&unpack(&page, 1)?.first()?.key), page));
+        pages.into_iter().map(with_first_key).collect::<Option<_>>().map(Self)
     }
 
     pub(crate) fn pages(&self) -> impl ExactSizeIterator<Item = &Bytes> {
@@ -118,12 +118,12 @@ impl Entries {
 
     /// Returns the first key and the contents of the page that holds `key`, or would hold it.
     fn page_of(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
-        let mut before = self.0.range::<[u8], _>((Unbounded, Included(key)));
-        before.next_back().or_else(|| self.0.first_key_value())
+        let mut previous = self.0.range::<[u8], _>((Unbounded, Included(key)));
+        previous.next_back().or_else(|| self.0.first_key_value())
     }
 
     pub fn get(&self, key: &[u8]) -> Option<Entry> {
-        self.within(key).next().filter(|entry| *entry.key == *key)
+        self.with_prefix(key).next().filter(|entry| *entry.key == *key)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Entry> {
@@ -131,7 +131,7 @@ impl Entries {
     }
 
     /// Returns the entries whose keys start with `prefix`.
-    pub(crate) fn within(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
+    pub(crate) fn with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
         let first = self.page_of(prefix).map_or(prefix, |(first, _)| first);
         let pages = self.0.range::<[u8], _>((Included(first), Unbounded));
         pages
@@ -142,7 +142,7 @@ impl Entries {
 
     /// Returns the entries whose keys do not start with `prefix`. Pages that lie entirely within the prefix
     /// are not unpacked.
-    pub(crate) fn outside(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
+    pub(crate) fn without_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
         let is_next_within = self
             .0
             .keys()
@@ -169,7 +169,7 @@ impl Entries {
         let start = entries.partition_point(|entry| *entry.key < *key);
         let end = entries.partition_point(|entry| *entry.key <= *key);
         let old = entries.splice(start..end, entry).next();
-        let middle = if fill(&entries, 2) { entries.len() / 2 } else { 0 };
+        let middle = if fills_pages(&entries, 2) { entries.len() / 2 } else { 0 };
         let (left, right) = entries.split_at(middle);
         self.add_page(left);
         self.add_page(right);
@@ -195,12 +195,12 @@ impl Extend<Entry> for Entries {
         let mut last = last.map(|entry| entry.key);
         let mut page = Vec::new();
         for entry in entries {
-            let is_behind = last.as_ref().is_none_or(|last| *last < entry.key);
-            if !is_behind || fill(&page, 1) {
+            let sorts_last = last.as_ref().is_none_or(|last| *last < entry.key);
+            if !sorts_last || fills_pages(&page, 1) {
                 self.add_page(&page);
                 page.clear();
             }
-            if is_behind {
+            if sorts_last {
                 last = Some(entry.key.clone());
                 page.push(entry);
             } else {
@@ -213,9 +213,9 @@ impl Extend<Entry> for Entries {
 
 impl FromIterator<Entry> for Entries {
     fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Self {
-        let mut all = Self::default();
-        all.extend(entries);
-        all
+        let mut map = Self::default();
+        map.extend(entries);
+        map
     }
 }
 
@@ -250,15 +250,15 @@ mod tests {
 
         #[test]
         fn behaves_like_a_map_and_clones_are_unaffected_by_edits(
-            mut first in vec("[a-d]{0,5}", 0..200),
+            mut initial_keys in vec("[a-d]{0,5}", 0..200),
             is_sorted: bool,
             edits in vec(("[a-d]{0,5}", option::of(prop_oneof![30 => 0..9_usize, 1 => Just(5000)])), 0..300),
         ) {
             if is_sorted {
-                first.sort();
+                initial_keys.sort();
             }
-            let mut model: BTreeMap<_, _> = first.iter().map(|key| (key.clone(), entry(key, 1))).collect();
-            let mut entries: Entries = first.iter().map(|key| entry(key, 1)).collect();
+            let mut model: BTreeMap<_, _> = initial_keys.iter().map(|key| (key.clone(), entry(key, 1))).collect();
+            let mut entries: Entries = initial_keys.iter().map(|key| entry(key, 1)).collect();
             let snapshot = entries.clone();
             let snapshot_model = model.clone();
             for (key, length) in edits {
@@ -267,9 +267,9 @@ mod tests {
                 prop_assert_eq!(&entries.get(key.as_bytes()), &new);
                 model.extend(new.map(|new| (key.clone(), new)));
                 let within = model.values().filter(|entry| entry.key.starts_with(key.as_bytes()));
-                prop_assert!(entries.within(key.as_bytes()).eq(within.cloned()));
+                prop_assert!(entries.with_prefix(key.as_bytes()).eq(within.cloned()));
             }
-            prop_assert!(Entries::of_pages(entries.pages().cloned().collect()).unwrap().iter().eq(model.into_values()));
+            prop_assert!(Entries::from_pages(entries.pages().cloned().collect()).unwrap().iter().eq(model.into_values()));
             prop_assert!(snapshot.iter().eq(snapshot_model.into_values()));
         }
     }

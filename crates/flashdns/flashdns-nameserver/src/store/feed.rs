@@ -27,57 +27,57 @@ use crate::config::Zones;
 use crate::store::{
     entries::{Entries, Entry},
     record::{SERIAL_KEY, SERVED_KEY, SETTLE_KEY},
-    replay::{self, Order, is_listed, rewind},
+    replay::{self, ReorderBuffer, is_in_listing, rewind},
     state::Source,
     state_task::Event,
 };
 
-/// Initial delay after a Chainfire error. It doubles up to [`MAX_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// Initial delay after a Chainfire error. It doubles up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// A watch that is idle for this long is sent a progress request. After twice this time without a response,
 /// the source counts as disconnected. This is the only way to detect an outage, because a watcher resumes
 /// broken streams silently.
-const QUIET: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// During catch-up, a watch that is idle for this long is sent a progress request to learn whether it has
 /// delivered everything. The delay is needed because etcd before 3.4.25 reports progress too early, until it
 /// has synced new watchers, which it does every 100 ms.
-const SETTLED: Duration = Duration::from_millis(200);
+const CATCH_UP_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time limit for catching up. After it, the server starts from the current contents without history.
-const MAX_CATCH_UP: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of past revisions to replay.
-const LOOK_BACK: i64 = 50_000;
+const MAX_REPLAY_REVISIONS: i64 = 50_000;
 /// Maximum size of the past changes to replay. Without it, a user who edits a zone could exhaust the memory
 /// of starting servers.
-const MAX_PAST: usize = 64 << 20;
+const MAX_REPLAY_BYTES: usize = 64 << 20;
 /// Delay before writing a marker key, so that a burst of changes causes only one write.
-const MARK_DELAY: Duration = Duration::from_millis(50);
+const MARKER_DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// Feeds the state task until shutdown.
 #[hearth_service::boxed]
 pub async fn run(client: Client, events: mpsc::Sender<Event>, tasks: Tasks) -> Result<(), TaskError> {
     tokio::select! {
         () = tasks.stopping() => {}
-        () = forever(&client, &events) => {}
+        () = watch_with_retries(&client, &events) => {}
     }
     Ok(())
 }
 
-async fn forever(client: &Client, events: &mpsc::Sender<Event>) {
-    let mut pause = FIRST_PAUSE;
+async fn watch_with_retries(client: &Client, events: &mpsc::Sender<Event>) {
+    let mut backoff = INITIAL_BACKOFF;
     // The channel closes when the state task ends, which also ends the process.
     while !events.is_closed() {
-        let Err(error) = once(client, events, &mut pause).await else {
+        let Err(error) = list_and_watch(client, events, &mut backoff).await else {
             continue;
         };
         // Log once per outage. Queries are still answered from the last known state.
-        if pause == FIRST_PAUSE {
+        if backoff == INITIAL_BACKOFF {
             tracing::warn!(error = %chain(&error), "cannot watch Chainfire");
         }
         // A closed channel is detected by the loop condition.
         let _ = events.send(Event::Live([false; 2])).await;
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(MAX_PAUSE);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -87,11 +87,11 @@ struct SourceWatch {
     /// Only changes after this revision are passed on.
     base: i64,
     /// Every change up to this revision has been received.
-    known: i64,
+    synced_revision: i64,
     /// When the watch last delivered an event or a progress notification.
-    heard: Instant,
+    last_update_at: Instant,
     /// When progress was last requested, and for which revision.
-    asked: (Instant, i64),
+    last_progress_request: (Instant, i64),
 }
 
 impl SourceWatch {
@@ -103,19 +103,19 @@ impl SourceWatch {
         Self {
             watcher: client.watch_with(options.with_prev()),
             base,
-            known: base,
-            heard: now,
-            asked: (now, 0),
+            synced_revision: base,
+            last_update_at: now,
+            last_progress_request: (now, 0),
         }
     }
 
-    fn ask(&mut self, revision: i64) {
+    fn request_progress(&mut self, revision: i64) {
         self.watcher.request_progress();
-        self.asked = (Instant::now(), revision);
+        self.last_progress_request = (Instant::now(), revision);
     }
 
     fn is_live(&self) -> bool {
-        self.heard.elapsed() < 2 * QUIET
+        self.last_update_at.elapsed() < 2 * IDLE_TIMEOUT
     }
 }
 
@@ -123,77 +123,77 @@ impl SourceWatch {
 enum WatchResult {
     Events(Vec<WatchEvent>),
     /// Only a progress notification arrived, or the wait timed out.
-    Nothing,
+    NoEvents,
     /// The next revision has been compacted.
-    Forgotten,
+    Compacted,
 }
 
 /// Waits for the next update from either source, at most until `deadline`. Requests progress from any watch
-/// that has been idle for `quiet`.
-async fn hear(
-    lines: &mut [SourceWatch; 2],
-    quiet: Duration,
+/// that has been idle for `idle_timeout`.
+async fn next_update(
+    watches: &mut [SourceWatch; 2],
+    idle_timeout: Duration,
     deadline: Option<Instant>,
 ) -> Result<WatchResult, Error> {
-    let due = |line: &SourceWatch| line.heard.max(line.asked.0) + quiet;
-    let wake = lines.iter().map(due).chain(deadline).min();
-    let wake = wake.unwrap_or_else(Instant::now);
-    let [zones, names] = lines;
-    let (line, update) = tokio::select! {
+    let progress_due_at = |source_watch: &SourceWatch| source_watch.last_update_at.max(source_watch.last_progress_request.0) + idle_timeout;
+    let wake_at = watches.iter().map(progress_due_at).chain(deadline).min();
+    let wake_at = wake_at.unwrap_or_else(Instant::now);
+    let [zones, names] = watches;
+    let (source_watch, update) = tokio::select! {
         update = zones.watcher.next() => (zones, update?),
         update = names.watcher.next() => (names, update?),
-        () = sleep_until(wake.into()) => {
+        () = sleep_until(wake_at.into()) => {
             let now = Instant::now();
-            for line in [zones, names] {
-                if due(line) <= now {
-                    line.ask(line.known);
+            for source_watch in [zones, names] {
+                if progress_due_at(source_watch) <= now {
+                    source_watch.request_progress(source_watch.synced_revision);
                 }
             }
-            return Ok(WatchResult::Nothing);
+            return Ok(WatchResult::NoEvents);
         }
     };
-    line.heard = Instant::now();
+    source_watch.last_update_at = Instant::now();
     match update {
         WatchUpdate::Events { revision, mut events } => {
-            line.known = line.known.max(revision);
-            events.retain(|event| replay::revision(event) > line.base);
+            source_watch.synced_revision = source_watch.synced_revision.max(revision);
+            events.retain(|event| replay::revision(event) > source_watch.base);
             Ok(WatchResult::Events(events))
         }
         WatchUpdate::Progress { revision } => {
-            line.known = line.known.max(revision);
-            Ok(WatchResult::Nothing)
+            source_watch.synced_revision = source_watch.synced_revision.max(revision);
+            Ok(WatchResult::NoEvents)
         }
         WatchUpdate::Compacted { revision } => {
             tracing::info!(revision, "the watched revision was compacted; listing again");
-            Ok(WatchResult::Forgotten)
+            Ok(WatchResult::Compacted)
         }
     }
 }
 
 /// Lists both sources, replays their recent history, and then follows live changes. Returns `Ok` if the feed
 /// must start over or the state task has ended.
-async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duration) -> Result<(), Error> {
-    let (cluster, base) = oldest(client).await?;
-    let mut now = Entries::default();
-    let mut listed = [0; 2];
+async fn list_and_watch(client: &Client, events: &mpsc::Sender<Event>, backoff: &mut Duration) -> Result<(), Error> {
+    let (cluster, base) = replay_start(client).await?;
+    let mut current = Entries::default();
+    let mut list_revisions = [0; 2];
     for source in Source::ALL {
-        let take = |page: Vec<_>| now.extend(page.into_iter().map(Entry::from));
-        listed[source as usize] = client.list_pages(source.prefix(), take).await?;
+        let add_page = |page: Vec<_>| current.extend(page.into_iter().map(Entry::from));
+        list_revisions[source as usize] = client.list_pages(source.prefix(), add_page).await?;
     }
-    *pause = FIRST_PAUSE;
-    let mut lines = Source::ALL.map(|source| SourceWatch::new(client, source, base));
-    let Some(changes) = catch_up(&mut lines, listed).await? else {
+    *backoff = INITIAL_BACKOFF;
+    let mut watches = Source::ALL.map(|source| SourceWatch::new(client, source, base));
+    let Some(changes) = catch_up(&mut watches, list_revisions).await? else {
         return Ok(());
     };
-    let mut order = Order::default();
+    let mut order = ReorderBuffer::default();
     // Do not rewind with incomplete history: if only deletions were missing, it would be mistaken for the
     // complete history.
-    let then = if is_behind(&lines, listed) {
+    let rewound = if is_behind(&watches, list_revisions) {
         None
     } else {
-        rewind(now.clone(), listed, base, &changes)
+        rewind(current.clone(), list_revisions, base, &changes)
     };
-    let (revision, entries) = match then {
+    let (revision, entries) = match rewound {
         Some(entries) => {
             changes.into_iter().for_each(|event| order.push(event));
             (base, entries)
@@ -202,38 +202,38 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
             tracing::info!("recent history is unavailable in Chainfire; secondaries get full transfers");
             // Restart the watches at the list revisions, so that they deliver only later changes.
             drop(changes);
-            lines = Source::ALL.map(|source| SourceWatch::new(client, source, listed[source as usize]));
-            let [zones, names] = listed;
-            (zones.min(names), now.clone())
+            watches = Source::ALL.map(|source| SourceWatch::new(client, source, list_revisions[source as usize]));
+            let [zones, names] = list_revisions;
+            (zones.min(names), current.clone())
         }
     };
-    drop(now);
+    drop(current);
     tracing::info!(base, revision, "listed");
-    let past = Event::Listed {
+    let initial_state = Event::Listed {
         cluster,
         revision,
         entries,
     };
-    if events.send(past).await.is_err() {
+    if events.send(initial_state).await.is_err() {
         return Ok(());
     }
-    follow(&mut lines, listed, order, events).await
+    follow(&mut watches, list_revisions, order, events).await
 }
 
-/// Returns the cluster ID and the revision from which to replay: at most [`LOOK_BACK`] revisions back, and
+/// Returns the cluster ID and the revision from which to replay: at most [`MAX_REPLAY_REVISIONS`] revisions back, and
 /// not compacted.
-async fn oldest(client: &Client) -> Result<(u64, i64), Error> {
-    let ask = |revision| RangeRequest {
+async fn replay_start(client: &Client) -> Result<(u64, i64), Error> {
+    let range_at = |revision| RangeRequest {
         key: SERIAL_KEY.into(),
         revision,
         ..RangeRequest::default()
     };
-    let header = client.range(ask(0)).await?.header.unwrap_or_default();
-    let wanted = (header.revision - LOOK_BACK).max(1);
-    let base = match client.range(ask(wanted)).await {
-        Ok(_) => wanted,
+    let header = client.range(range_at(0)).await?.header.unwrap_or_default();
+    let target = (header.revision - MAX_REPLAY_REVISIONS).max(1);
+    let base = match client.range(range_at(target)).await {
+        Ok(_) => target,
         // A watch on a compacted revision reports the compaction revision.
-        Err(Error::Compacted) => match timeout(QUIET, client.watch(SERIAL_KEY, wanted).next()).await {
+        Err(Error::Compacted) => match timeout(IDLE_TIMEOUT, client.watch(SERIAL_KEY, target).next()).await {
             Ok(Ok(WatchUpdate::Compacted { revision })) => revision,
             _ => header.revision,
         },
@@ -243,13 +243,13 @@ async fn oldest(client: &Client) -> Result<(u64, i64), Error> {
 }
 
 /// Returns whether either watch has not yet reached the revision at which its source was listed.
-fn is_behind(lines: &[SourceWatch; 2], listed: [i64; 2]) -> bool {
-    let mut both = lines.iter().zip(listed);
-    both.any(|(line, listed)| line.known < listed)
+fn is_behind(watches: &[SourceWatch; 2], list_revisions: [i64; 2]) -> bool {
+    let mut pairs = watches.iter().zip(list_revisions);
+    pairs.any(|(source_watch, list_revisions)| source_watch.synced_revision < list_revisions)
 }
 
 /// Returns the approximate memory used by an event.
-fn size(event: &WatchEvent) -> usize {
+fn event_bytes(event: &WatchEvent) -> usize {
     let (value, prev) = match event {
         WatchEvent::Put { kv, prev } => (kv.value.len(), prev),
         WatchEvent::Delete { prev, .. } => (0, prev),
@@ -260,18 +260,18 @@ fn size(event: &WatchEvent) -> usize {
 /// Collects the changes up to the list revisions, and possibly a few later ones. Stops early if the time or
 /// memory limit is reached, which the caller detects with [`is_behind`]. Returns `None` if the feed must
 /// start over.
-async fn catch_up(lines: &mut [SourceWatch; 2], listed: [i64; 2]) -> Result<Option<Vec<WatchEvent>>, Error> {
-    let deadline = Instant::now() + MAX_CATCH_UP;
+async fn catch_up(watches: &mut [SourceWatch; 2], list_revisions: [i64; 2]) -> Result<Option<Vec<WatchEvent>>, Error> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut changes = Vec::new();
     let mut bytes = 0;
-    while is_behind(lines, listed) && bytes < MAX_PAST && Instant::now() < deadline {
-        match hear(lines, SETTLED, Some(deadline)).await? {
+    while is_behind(watches, list_revisions) && bytes < MAX_REPLAY_BYTES && Instant::now() < deadline {
+        match next_update(watches, CATCH_UP_IDLE_TIMEOUT, Some(deadline)).await? {
             WatchResult::Events(events) => {
-                bytes += events.iter().map(size).sum::<usize>();
+                bytes += events.iter().map(event_bytes).sum::<usize>();
                 changes.extend(events);
             }
-            WatchResult::Nothing => {}
-            WatchResult::Forgotten => return Ok(None),
+            WatchResult::NoEvents => {}
+            WatchResult::Compacted => return Ok(None),
         }
     }
     Ok(Some(changes))
@@ -279,57 +279,57 @@ async fn catch_up(lines: &mut [SourceWatch; 2], listed: [i64; 2]) -> Result<Opti
 
 /// Sends every change to the state task, in revision order where possible.
 async fn follow(
-    lines: &mut [SourceWatch; 2],
-    listed: [i64; 2],
-    mut order: Order,
+    watches: &mut [SourceWatch; 2],
+    list_revisions: [i64; 2],
+    mut order: ReorderBuffer,
     events: &mpsc::Sender<Event>,
 ) -> Result<(), Error> {
-    let mut told = 0;
+    let mut sent_revision = 0;
     let mut live = [false; 2];
     let mut is_caught_up = false;
     loop {
-        let known = lines.iter().map(|line| line.known).min().unwrap_or(0);
-        let (revision, changes) = order.take(known, Instant::now());
-        let mut news = Vec::new();
-        if !changes.is_empty() || revision > told {
-            news.push(Event::Changed { revision, changes });
-            told = told.max(revision);
+        let synced_revision = watches.iter().map(|source_watch| source_watch.synced_revision).min().unwrap_or(0);
+        let (revision, changes) = order.take(synced_revision, Instant::now());
+        let mut outgoing = Vec::new();
+        if !changes.is_empty() || revision > sent_revision {
+            outgoing.push(Event::Changed { revision, changes });
+            sent_revision = sent_revision.max(revision);
         }
-        let now_live = lines.each_ref().map(SourceWatch::is_live);
+        let now_live = watches.each_ref().map(SourceWatch::is_live);
         if now_live != live {
-            news.push(Event::Live(now_live));
+            outgoing.push(Event::Live(now_live));
             live = now_live;
         }
         if !std::mem::replace(&mut is_caught_up, true) {
-            news.push(Event::CaughtUp);
+            outgoing.push(Event::CaughtUp);
         }
-        for event in news {
+        for event in outgoing {
             if events.send(event).await.is_err() {
                 return Ok(());
             }
         }
         // Ask a lagging watch for progress, so that buffered changes need not wait for their deadline.
-        if let Some(newest) = order.newest() {
-            let behind = lines.iter_mut().filter(|line| line.known < newest);
-            behind
-                .filter(|line| line.asked.1 < newest)
-                .for_each(|line| line.ask(newest));
+        if let Some(newest) = order.newest_revision() {
+            let lagging = watches.iter_mut().filter(|source_watch| source_watch.synced_revision < newest);
+            lagging
+                .filter(|source_watch| source_watch.last_progress_request.1 < newest)
+                .for_each(|source_watch| source_watch.request_progress(newest));
         }
-        match hear(lines, QUIET, order.deadline()).await? {
+        match next_update(watches, IDLE_TIMEOUT, order.deadline()).await? {
             // A watch that lagged during catch-up may still deliver changes that the lists already contain.
             WatchResult::Events(events) => {
-                let new = events.into_iter().filter(|event| !is_listed(listed, event));
-                new.for_each(|event| order.push(event));
+                let unlisted = events.into_iter().filter(|event| !is_in_listing(list_revisions, event));
+                unlisted.for_each(|event| order.push(event));
             }
-            WatchResult::Nothing => {}
-            WatchResult::Forgotten => return Ok(()),
+            WatchResult::NoEvents => {}
+            WatchResult::Compacted => return Ok(()),
         }
     }
 }
 
 /// Advances the serial marker to each revision published on `due`, unless another server has already done so.
 #[hearth_service::boxed]
-pub async fn keep_mark(client: Client, mut due: watch::Receiver<i64>, tasks: Tasks) -> Result<(), TaskError> {
+pub async fn run_serial_marker(client: Client, mut due: watch::Receiver<i64>, tasks: Tasks) -> Result<(), TaskError> {
     loop {
         let changed = tokio::select! {
             () = tasks.stopping() => return Ok(()),
@@ -338,9 +338,9 @@ pub async fn keep_mark(client: Client, mut due: watch::Receiver<i64>, tasks: Tas
         if changed.is_err() {
             return Ok(());
         }
-        tokio::time::sleep(MARK_DELAY).await;
+        tokio::time::sleep(MARKER_DEBOUNCE).await;
         let revision = *due.borrow_and_update();
-        if let Err(error) = write_mark(&client, revision).await {
+        if let Err(error) = write_serial_marker(&client, revision).await {
             // The next deletion or listing triggers another attempt.
             tracing::warn!(error = %chain(&error), "cannot write the serial marker");
         }
@@ -349,25 +349,25 @@ pub async fn keep_mark(client: Client, mut due: watch::Receiver<i64>, tasks: Tas
 
 /// Writes [`SETTLE_KEY`] whenever the state task requests it, which moves all servers to the same new serial.
 #[hearth_service::boxed]
-pub async fn settle(client: Client, mut asked: watch::Receiver<u64>, tasks: Tasks) -> Result<(), TaskError> {
+pub async fn settle(client: Client, mut requests: watch::Receiver<u64>, tasks: Tasks) -> Result<(), TaskError> {
     loop {
         let changed = tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            changed = asked.changed() => changed,
+            changed = requests.changed() => changed,
         };
         if changed.is_err() {
             return Ok(());
         }
-        tokio::time::sleep(MARK_DELAY).await;
-        asked.mark_unchanged();
-        let mut pause = FIRST_PAUSE;
+        tokio::time::sleep(MARKER_DEBOUNCE).await;
+        requests.mark_unchanged();
+        let mut backoff = INITIAL_BACKOFF;
         while let Err(error) = client.put(SETTLE_KEY, "").await {
             tracing::warn!(error = %chain(&error), "cannot synchronize the serial yet");
             tokio::select! {
                 () = tasks.stopping() => return Ok(()),
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(backoff) => {}
             }
-            pause = (pause * 2).min(MAX_PAUSE);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }
@@ -375,28 +375,28 @@ pub async fn settle(client: Client, mut asked: watch::Receiver<u64>, tasks: Task
 /// Records the configured built-in zones in [`SERVED_KEY`]. If they differ from the stored list, the write
 /// increases the serial, so that secondaries refresh.
 #[hearth_service::boxed]
-pub async fn note_zones(client: Client, zones: Zones, tasks: Tasks) -> Result<(), TaskError> {
+pub async fn record_configured_zones(client: Client, zones: Zones, tasks: Tasks) -> Result<(), TaskError> {
     let mut names: Vec<String> = zones.all().iter().map(ToString::to_string).collect();
     names.extend(zones.includes_primaries.then(|| "primary zones".to_owned()));
     let value = serde_json::to_vec(&names)?;
-    let mut pause = FIRST_PAUSE;
-    let noted = async {
-        while let Err(error) = note(&client, &value).await {
+    let mut backoff = INITIAL_BACKOFF;
+    let write_with_retries = async {
+        while let Err(error) = put_zones_if_changed(&client, &value).await {
             tracing::debug!(error = %chain(&error), "the zones cannot be noted yet");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_PAUSE);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     };
     tokio::select! {
         () = tasks.stopping() => {}
-        () = noted => {}
+        () = write_with_retries => {}
     }
     Ok(())
 }
 
-async fn note(client: &Client, value: &[u8]) -> Result<(), Error> {
-    let found = client.get(SERVED_KEY).await?;
-    if found.is_none_or(|found| *found.value != *value) {
+async fn put_zones_if_changed(client: &Client, value: &[u8]) -> Result<(), Error> {
+    let existing = client.get(SERVED_KEY).await?;
+    if existing.is_none_or(|existing| *existing.value != *value) {
         client.put(SERVED_KEY, value).await?;
     }
     Ok(())
@@ -404,15 +404,15 @@ async fn note(client: &Client, value: &[u8]) -> Result<(), Error> {
 
 /// Raises the serial marker to `revision`. The compare-and-swap prevents overwriting a higher value that
 /// another server wrote after the read.
-async fn write_mark(client: &Client, revision: i64) -> Result<(), Error> {
-    let found = client.get(SERIAL_KEY).await?;
-    let stored = found
+async fn write_serial_marker(client: &Client, revision: i64) -> Result<(), Error> {
+    let existing = client.get(SERIAL_KEY).await?;
+    let stored = existing
         .as_ref()
         .and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse().ok());
     if stored.is_some_and(|stored: i64| stored >= revision) {
         return Ok(());
     }
-    let unchanged = Compare::mod_revision(SERIAL_KEY).equal(found.map_or(0, |kv| kv.mod_revision));
+    let unchanged = Compare::mod_revision(SERIAL_KEY).equal(existing.map_or(0, |kv| kv.mod_revision));
     let put = Op::put(SERIAL_KEY, revision.to_string());
     // Losing the race is harmless: the winner's marker arrives through the watch and shows whether another
     // write is needed.

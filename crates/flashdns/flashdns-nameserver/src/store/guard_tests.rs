@@ -14,8 +14,8 @@ use super::{
     key_scope::KeyScope,
     key_source::{self, KeySource},
     keys::{self, Keyring, KnownKey},
-    policy::Policy,
-    secondary::{self, Onward, Settings},
+    policy::TransferPolicy,
+    secondary::{self, OutboundTransferConfig, Settings},
     state::{Change, State},
 };
 use crate::{config::Zones, metrics::Metrics, model::ZoneOptions};
@@ -51,37 +51,37 @@ fn known_key(key: &str, owner: &str) -> KnownKey {
 }
 
 #[test]
-fn a_secret_opens_only_under_its_own_name_and_seal_key() {
+fn secret_decrypts_only_with_its_own_name_and_seal_key() {
     let value = stored_key("a.", "ada");
-    let known = keys::parse(Some(&sealer()), &name("a."), &value).unwrap();
+    let parsed = keys::parse(Some(&sealer()), &name("a."), &value).unwrap();
     assert!(keys::parse(Some(&sealer()), &name("b."), &value).is_err());
     assert!(keys::parse(Some(&Sealer::new([8; 32])), &name("a."), &value).is_err());
     assert!(keys::parse(None, &name("a."), &value).is_err());
 
-    assert!(known.is_secret(&STANDARD.encode(SECRET)));
-    assert!(!known.is_secret(&STANDARD.encode([2_u8; 32])));
-    assert!(!known.is_secret("not base64"));
-    assert!(!known.is_secret(""));
+    assert!(parsed.matches_secret(&STANDARD.encode(SECRET)));
+    assert!(!parsed.matches_secret(&STANDARD.encode([2_u8; 32])));
+    assert!(!parsed.matches_secret("not base64"));
+    assert!(!parsed.matches_secret(""));
 }
 
 #[test]
 fn a_key_with_an_unknown_limit_is_not_used() {
     let mut key: serde_json::Value = serde_json::from_slice(&stored_key("a.", "ada")).unwrap();
-    key["scope"] = serde_json::to_value(KeyScope::of_listing_zones()).unwrap();
-    let is_used = |key: &serde_json::Value| {
+    key["scope"] = serde_json::to_value(KeyScope::only_zones_listing_key()).unwrap();
+    let is_accepted = |key: &serde_json::Value| {
         keys::parse(Some(&sealer()), &name("a."), key.to_string().as_bytes()).is_ok()
     };
-    assert!(is_used(&key));
+    assert!(is_accepted(&key));
 
     let mut expiring = key.clone();
     expiring["expires_s"] = 1.into();
-    assert!(!is_used(&expiring));
+    assert!(!is_accepted(&expiring));
     key["scope"]["expires_s"] = 1.into();
-    assert!(!is_used(&key));
+    assert!(!is_accepted(&key));
 }
 
 #[test]
-fn a_key_is_stored_under_one_spelling() {
+fn only_the_canonical_key_name_is_accepted() {
     let parse = |suffix: &str| keys::parse_key(format!("{}{suffix}", keys::PREFIX).as_bytes()).ok();
     assert_eq!(parse("a."), Some(name("a.")));
     assert_eq!(parse("A."), None);
@@ -89,12 +89,12 @@ fn a_key_is_stored_under_one_spelling() {
 }
 
 #[test]
-fn a_key_needs_a_readable_source_and_the_very_key_that_created_it() {
+fn key_is_orphaned_without_a_readable_source_or_its_original_parent() {
     let child = known_key("child.", "ada");
     let parent = known_key("parent.", "ada");
     let earlier_child = known_key("child.", "ada");
     let earlier_parent = known_key("parent.", "ada");
-    let ring = Keyring::from([(name("child."), child.clone()), (name("parent."), parent.clone())]);
+    let keyring = Keyring::from([(name("child."), child.clone()), (name("parent."), parent.clone())]);
     let source = |key: &KnownKey, parent: Option<&KnownKey>| {
         let source = KeySource {
             key: key.id.clone(),
@@ -105,7 +105,7 @@ fn a_key_needs_a_readable_source_and_the_very_key_that_created_it() {
     };
     let attach = |value: Bytes| {
         let child_source = key_source::key(&name("child."));
-        let mut attached = key_source::attach(&ring, |key| (key == child_source).then(|| value.clone()));
+        let mut attached = key_source::attach(&keyring, |key| (key == child_source).then(|| value.clone()));
         attached.remove(&name("child.")).unwrap()
     };
 
@@ -119,18 +119,18 @@ fn a_key_needs_a_readable_source_and_the_very_key_that_created_it() {
 }
 
 #[test]
-fn each_limit_of_a_key_refuses_alone() {
-    let own: ProjectId = "0190d0c0-0000-7000-8000-000000000001".parse().unwrap();
-    let other: ProjectId = "0190d0c0-0000-7000-8000-000000000002".parse().unwrap();
+fn each_scope_limit_is_enforced_independently() {
+    let own_project: ProjectId = "0190d0c0-0000-7000-8000-000000000001".parse().unwrap();
+    let other_project: ProjectId = "0190d0c0-0000-7000-8000-000000000002".parse().unwrap();
     let scope = KeyScope {
-        project: Some(own),
+        project: Some(own_project),
         project_name: None,
         zones: vec!["a.example.".to_owned()],
         names: vec![name("_acme-challenge.*.a.example.")],
         types: vec![Rtype::TXT.0],
     };
-    assert!(scope.allows_owner(Some(own)));
-    assert!(!scope.allows_owner(Some(other)));
+    assert!(scope.allows_owner(Some(own_project)));
+    assert!(!scope.allows_owner(Some(other_project)));
     assert!(!scope.allows_owner(None));
     assert!(scope.allows_zone("a.example."));
     assert!(!scope.allows_zone("a.example.@p"));
@@ -142,10 +142,10 @@ fn each_limit_of_a_key_refuses_alone() {
         ("sub.a.example.", true),
         ("b.example.", false),
     ] {
-        assert_eq!(scope.touches(&name(zone)), expected, "{zone}");
+        assert_eq!(scope.may_match_in_zone(&name(zone)), expected, "{zone}");
     }
-    assert!(!KeyScope::of_listing_zones().allows_zone("a.example."));
-    assert!(KeyScope::of_listing_zones().limits_records());
+    assert!(!KeyScope::only_zones_listing_key().allows_zone("a.example."));
+    assert!(KeyScope::only_zones_listing_key().limits_records());
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_zone_lists_a_key_by_name_and_owner() {
         transfer_keys: vec![name("listed.")],
         ..ZoneOptions::default()
     };
-    let policy = Policy {
+    let policy = TransferPolicy {
         options: &options,
         key_owners: &[subject("ada")],
     };
@@ -163,7 +163,7 @@ fn a_zone_lists_a_key_by_name_and_owner() {
     assert!(!policy.lists_key(&known_key("other.", "ada")));
     assert!(!policy.lists_address("192.0.2.1".parse().unwrap()));
 
-    let without_owners = Policy {
+    let without_owners = TransferPolicy {
         key_owners: &[],
         ..policy
     };
@@ -174,7 +174,7 @@ fn a_zone_lists_a_key_by_name_and_owner() {
 fn unreadable_transfer_options_do_not_leave_the_earlier_ones_in_force() {
     let zone = name("example.");
     let key = secondary::onward_key(&zone);
-    let value = serde_json::to_vec(&Onward::default()).unwrap();
+    let value = serde_json::to_vec(&OutboundTransferConfig::default()).unwrap();
     let mut settings = Settings::default();
     settings.set(key.as_bytes(), Some((value.as_slice(), 1))).unwrap();
     assert!(settings.onward.contains_key(&zone));
@@ -184,7 +184,7 @@ fn unreadable_transfer_options_do_not_leave_the_earlier_ones_in_force() {
 }
 
 #[test]
-fn the_keyring_follows_a_key_or_source_that_becomes_unreadable() {
+fn keyring_disables_a_key_whose_record_or_source_becomes_unreadable() {
     let zones = Zones {
         domain: name("hearth.internal."),
         reverse: Vec::new(),
@@ -193,23 +193,23 @@ fn the_keyring_follows_a_key_or_source_that_becomes_unreadable() {
         includes_primaries: false,
     };
     let mut state = State::new(Arc::new(zones), Metrics::default(), Some(Arc::new(sealer()))).unwrap();
-    let listed = state.anew(0, 10, Entries::default());
-    state.replace(listed);
+    let initial_state = state.rebuild_at(0, 10, Entries::default());
+    state.replace(initial_state);
     let key = name("a.");
-    let mut put = |stored_at: String, value: Vec<u8>, mod_revision: i64| {
+    let mut put = |storage_key: String, value: Vec<u8>, mod_revision: i64| {
         let entry = Entry {
-            key: stored_at.into(),
+            key: storage_key.into(),
             value: value.into(),
             mod_revision,
         };
-        state.changed(mod_revision, vec![Change::Put(entry)]);
+        state.apply_changes(mod_revision, vec![Change::Put(entry)]);
         state.take_keys().unwrap()
     };
 
-    let ring = put(keys::key(&key), stored_key("a.", "ada"), 11);
-    assert!(!ring[&key].is_orphaned);
-    let ring = put(key_source::key(&key), b"{".to_vec(), 12);
-    assert!(ring[&key].is_orphaned);
-    let ring = put(keys::key(&key), b"{".to_vec(), 13);
-    assert!(ring.is_empty());
+    let keyring = put(keys::key(&key), stored_key("a.", "ada"), 11);
+    assert!(!keyring[&key].is_orphaned);
+    let keyring = put(key_source::key(&key), b"{".to_vec(), 12);
+    assert!(keyring[&key].is_orphaned);
+    let keyring = put(keys::key(&key), b"{".to_vec(), 13);
+    assert!(keyring.is_empty());
 }

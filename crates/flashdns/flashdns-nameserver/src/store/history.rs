@@ -6,7 +6,7 @@
 //! ```
 //!
 //! ZONE is the zone's name, or a primary zone's ID. ID is hexadecimal: the Unix time in milliseconds, a
-//! sequence byte, and three random bytes. The history is outside the watched prefix. The last `KEPT` changes
+//! sequence byte, and three random bytes. The history is outside the watched prefix. The last `MAX_CHANGES_PER_ZONE` changes
 //! of each zone are retained.
 
 use std::{
@@ -37,12 +37,12 @@ pub const PREFIX: &str = "/flashdns/history/v1/";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the zone history entry", VERSION);
 /// Number of changes retained per zone. Older ones are deleted.
-const KEPT: usize = 1000;
+const MAX_CHANGES_PER_ZONE: usize = 1000;
 /// Maximum size of an entry. A larger change is recorded without its edits and cannot be undone.
-const MAX_ENTRY: usize = 256 * 1024;
-/// How often a server deletes the entries beyond [`KEPT`].
-const LOOK: Duration = Duration::from_secs(3600);
-const MAX_DELETED: usize = 100;
+const MAX_ENTRY_BYTES: usize = 256 * 1024;
+/// How often a server deletes the entries beyond [`MAX_CHANGES_PER_ZONE`].
+const TRIM_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_DELETES_PER_TXN: usize = 100;
 
 /// The principal and request responsible for a change.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub struct Author {
     /// The request's ID in the log, or the TSIG key that signed it.
     pub request: String,
     /// A short description of the change, such as "record added".
-    pub what: &'static str,
+    pub summary: &'static str,
     /// The change that this one undoes.
     pub undoes: Option<String>,
 }
@@ -70,14 +70,17 @@ struct StoredEdit {
 #[serde(deny_unknown_fields)]
 struct StoredChange {
     version: u32,
-    when_ms: u64,
+    #[serde(rename = "when_ms")]
+timestamp_ms: u64,
     actor: String,
     request: String,
-    what: String,
+    #[serde(rename = "what")]
+summary: String,
     #[serde(default)]
     undoes: Option<String>,
     /// Number of names changed. `edits` is empty if the change was too large.
-    names: usize,
+    #[serde(rename = "names")]
+name_count: usize,
     #[serde(default)]
     edits: Vec<StoredEdit>,
 }
@@ -86,12 +89,12 @@ struct StoredChange {
 #[derive(Clone, Debug)]
 pub struct Change {
     pub id: String,
-    pub when_ms: u64,
+    pub timestamp_ms: u64,
     pub actor: String,
     pub request: String,
-    pub what: String,
+    pub summary: String,
     pub undoes: Option<String>,
-    pub names: usize,
+    pub name_count: usize,
     /// `None` if the change was too large for its edits to be stored.
     pub edits: Option<Vec<Edit>>,
 }
@@ -147,37 +150,37 @@ fn unpack(value: Option<&serde_json::Value>) -> Result<NameData, HistoryError> {
 }
 
 /// Returns a sequence number within the millisecond, so that the changes of one transaction sort in order.
-fn position_in(when_ms: u64) -> u8 {
+fn next_sequence_number(timestamp_ms: u64) -> u8 {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    NEXT.fetch_max(when_ms << 8, Relaxed);
+    NEXT.fetch_max(timestamp_ms << 8, Relaxed);
     NEXT.fetch_add(1, Relaxed).to_le_bytes()[0]
 }
 
 /// Builds the history entries for a change, one for each affected zone. Returns the put operations, which
 /// must be added to the change's own transaction, and the change's ID.
-pub fn note<'a>(
+pub fn entry_ops<'a>(
     zones: impl IntoIterator<Item = (&'a str, &'a [Edit])>,
     author: &Author,
 ) -> Result<(Vec<Op>, String), HistoryError> {
-    let when_ms = now_ms();
-    let mut chance = [0; 4];
-    rand::fill(&mut chance).map_err(|_| HistoryError::Randomness)?;
-    chance[0] = position_in(when_ms);
-    let id = format!("{when_ms:012x}{}", record::hex(&chance));
+    let timestamp_ms = now_ms();
+    let mut id_suffix = [0; 4];
+    rand::fill(&mut id_suffix).map_err(|_| HistoryError::Randomness)?;
+    id_suffix[0] = next_sequence_number(timestamp_ms);
+    let id = format!("{timestamp_ms:012x}{}", record::hex(&id_suffix));
     let mut ops = Vec::new();
     for (zone, edits) in zones {
         let mut stored = StoredChange {
             version: VERSION,
-            when_ms,
+            timestamp_ms,
             actor: author.actor.clone(),
             request: author.request.clone(),
-            what: author.what.to_owned(),
+            summary: author.summary.to_owned(),
             undoes: author.undoes.clone(),
-            names: edits.len(),
+            name_count: edits.len(),
             edits: Vec::new(),
         };
         // Skip serializing the edits if there are too many to fit, whatever their contents.
-        for edit in edits.iter().filter(|_| edits.len() < MAX_ENTRY / 64) {
+        for edit in edits.iter().filter(|_| edits.len() < MAX_ENTRY_BYTES / 64) {
             stored.edits.push(StoredEdit {
                 name: edit.name.to_string(),
                 before: pack(&edit.before)?,
@@ -185,7 +188,7 @@ pub fn note<'a>(
             });
         }
         let mut value = serde_json::to_vec(&stored)?;
-        if value.len() > MAX_ENTRY {
+        if value.len() > MAX_ENTRY_BYTES {
             stored.edits.clear();
             value = serde_json::to_vec(&stored)?;
         }
@@ -194,7 +197,7 @@ pub fn note<'a>(
     Ok((ops, id))
 }
 
-fn read(zone: &str, key: &[u8], value: &[u8]) -> Result<Change, HistoryError> {
+fn parse_entry(zone: &str, key: &[u8], value: &[u8]) -> Result<Change, HistoryError> {
     let id = key.strip_prefix(prefix(zone).as_bytes());
     let id = id.and_then(|id| std::str::from_utf8(id).ok());
     FORMAT.check_json("", "version", value)?;
@@ -209,13 +212,13 @@ fn read(zone: &str, key: &[u8], value: &[u8]) -> Result<Change, HistoryError> {
     }
     Ok(Change {
         id: id.ok_or(HistoryError::Key)?.to_owned(),
-        when_ms: stored.when_ms,
+        timestamp_ms: stored.timestamp_ms,
         actor: stored.actor,
         request: stored.request,
-        what: stored.what,
+        summary: stored.summary,
         undoes: stored.undoes,
-        names: stored.names,
-        edits: (stored.names == edits.len()).then_some(edits),
+        name_count: stored.name_count,
+        edits: (stored.name_count == edits.len()).then_some(edits),
     })
 }
 
@@ -242,7 +245,7 @@ pub async fn list(
         ..RangeRequest::default()
     };
     let reply = client.range(request).await?;
-    let change = |kv: &chainfire_client::wire::mvccpb::KeyValue| match read(zone, &kv.key, &kv.value) {
+    let change = |kv: &chainfire_client::wire::mvccpb::KeyValue| match parse_entry(zone, &kv.key, &kv.value) {
         Ok(change) => Some(change),
         Err(error) => {
             let key = String::from_utf8_lossy(&kv.key);
@@ -269,26 +272,26 @@ pub async fn find(
     id: &str,
 ) -> Result<Option<Result<Change, HistoryError>>, chainfire_client::Error> {
     let key = format!("{}{id}", prefix(zone));
-    let found = client.get(&key).await?;
-    Ok(found.map(|kv| read(zone, &kv.key, &kv.value)))
+    let entry = client.get(&key).await?;
+    Ok(entry.map(|kv| parse_entry(zone, &kv.key, &kv.value)))
 }
 
 /// Trims the history periodically, until shutdown.
 #[hearth_service::boxed]
-pub async fn keep(client: Client, tasks: Tasks) -> Result<(), TaskError> {
+pub async fn run_trimming(client: Client, tasks: Tasks) -> Result<(), TaskError> {
     loop {
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(TRIM_INTERVAL) => {}
         }
-        if let Err(error) = trim(&client, KEPT).await {
+        if let Err(error) = trim(&client, MAX_CHANGES_PER_ZONE).await {
             tracing::debug!(error = %chain(&error), "the history cannot be kept short");
         }
     }
 }
 
-/// Deletes all but the newest `kept` entries of each zone.
-async fn trim(client: &Client, kept: usize) -> Result<(), chainfire_client::Error> {
+/// Deletes all but the newest `max_entries` entries of each zone.
+async fn trim(client: &Client, max_entries: usize) -> Result<(), chainfire_client::Error> {
     let request = RangeRequest {
         key: PREFIX.into(),
         range_end: chainfire_client::prefix_end(PREFIX.as_bytes()),
@@ -305,13 +308,13 @@ async fn trim(client: &Client, kept: usize) -> Result<(), chainfire_client::Erro
             .push(&kv.key);
     }
     // The keys are sorted, so each zone's oldest entries come first.
-    let gone = zones.values().flat_map(|keys| {
-        let end = keys.len().saturating_sub(kept);
+    let expired = zones.values().flat_map(|keys| {
+        let end = keys.len().saturating_sub(max_entries);
         keys.get(..end).unwrap_or(&[])
     });
-    let gone: Vec<&&[u8]> = gone.collect();
-    for some in gone.chunks(MAX_DELETED) {
-        let deletes = some.iter().map(Op::delete);
+    let expired: Vec<&&[u8]> = expired.collect();
+    for batch in expired.chunks(MAX_DELETES_PER_TXN) {
+        let deletes = batch.iter().map(Op::delete);
         client.txn(chainfire_client::Txn::new().then(deletes)).await?;
     }
     Ok(())
@@ -323,7 +326,7 @@ mod tests {
     use flashdns_core::{RrSet, Rtype};
 
     #[test]
-    fn changes_read_back() {
+    fn changes_round_trip() {
         let zone = "p.h.i.";
         let set = RrSet::new(Rtype::A, 60, vec![[192, 0, 2, 1].into()]).unwrap();
         let edit = Edit {
@@ -334,17 +337,17 @@ mod tests {
         let author = Author {
             actor: "root".to_owned(),
             request: "r-1".to_owned(),
-            what: "record added",
+            summary: "record added",
             undoes: None,
         };
         let stored = StoredChange {
             version: VERSION,
-            when_ms: 5,
+            timestamp_ms: 5,
             actor: author.actor.clone(),
             request: author.request.clone(),
-            what: author.what.to_owned(),
+            summary: author.summary.to_owned(),
             undoes: None,
-            names: 1,
+            name_count: 1,
             edits: vec![StoredEdit {
                 name: edit.name.to_string(),
                 before: pack(&edit.before).unwrap(),
@@ -353,16 +356,16 @@ mod tests {
         };
         let value = serde_json::to_vec(&stored).unwrap();
         let key = format!("{}000000000005aabbccdd", prefix(zone));
-        let change = read(zone, key.as_bytes(), &value).unwrap();
-        assert_eq!((change.id.as_str(), change.when_ms), ("000000000005aabbccdd", 5));
+        let change = parse_entry(zone, key.as_bytes(), &value).unwrap();
+        assert_eq!((change.id.as_str(), change.timestamp_ms), ("000000000005aabbccdd", 5));
         assert_eq!(change.edits, Some(vec![edit.clone()]));
-        let (ops, id) = note([(zone, &[edit][..])], &author).unwrap();
+        let (ops, id) = entry_ops([(zone, &[edit][..])], &author).unwrap();
         assert_eq!((ops.len(), id.len()), (1, 20));
     }
 
     #[test]
     fn a_newer_format_is_refused() {
-        let error = read("a.test.", b"", br#"{"version":2}"#).err().unwrap();
+        let error = parse_entry("a.test.", b"", br#"{"version":2}"#).err().unwrap();
         assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }

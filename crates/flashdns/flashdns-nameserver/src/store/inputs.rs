@@ -1,4 +1,4 @@
-//! Storage of the [`Inputs`] for rendering transfers: the signing time and the addresses of external ALIAS
+//! Storage of the [`RenderInputs`] for rendering transfers: the signing time and the addresses of external ALIAS
 //! targets.
 //!
 //! A primary zone stores them in its head, where earlier releases preserve but ignore them. The built-in
@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use flashdns_core::{
     DnsName, Snapshot,
-    render::{Inputs, period_start_s},
+    render::{RenderInputs, period_start_s},
 };
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ pub const KEY: &str = "/flashdns/v1/transfer-inputs";
 /// accepts it.
 pub const ALIAS_TARGETS: &str = "alias-targets";
 /// The zone metadata kind that enables answering queries with the NSEC or NSEC3 chain.
-const CHAIN: &str = "nsec-chain";
+const NSEC_CHAIN: &str = "nsec-chain";
 
 /// The zone metadata kind that holds the last serial written by a release with deterministic signatures.
 const RENDERED_SERIAL: &str = "rendered-serial";
@@ -47,18 +47,18 @@ impl TreeId {
         })
     }
 
-    /// Returns the trees that may have changed since `seen` and that match `is_wanted`, before or after the
-    /// change. Updates `seen` to the current zones.
+    /// Returns the trees that may have changed since `last_seen` and that match `is_relevant`, before or after the
+    /// change. Updates `last_seen` to the current zones.
     pub fn changed(
         shared: &ServerContext,
-        seen: &mut Arc<PrimaryZones>,
-        is_wanted: fn(&Snapshot) -> bool,
+        last_seen: &mut Arc<PrimaryZones>,
+        is_relevant: fn(&Snapshot) -> bool,
     ) -> Vec<Self> {
-        let old = std::mem::replace(seen, shared.primaries.load_full());
-        let changes = seen.changes_since(&old).into_iter();
+        let old = std::mem::replace(last_seen, shared.primaries.load_full());
+        let changes = last_seen.changes_since(&old).into_iter();
         let zones =
-            changes.filter_map(|(old, new)| old.into_iter().chain(new).find(|zone| is_wanted(zone.tree())));
-        let built_in = is_wanted(&shared.published.load()).then_some(Self::BuiltIn);
+            changes.filter_map(|(old, new)| old.into_iter().chain(new).find(|zone| is_relevant(zone.tree())));
+        let built_in = is_relevant(&shared.published.load()).then_some(Self::BuiltIn);
         zones
             .map(|zone| Self::Primary(zone.id.clone()))
             .chain(built_in)
@@ -77,24 +77,24 @@ pub async fn has_new_targets(tree: Snapshot) -> bool {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredInputs {
     time_s: u64,
     targets: Vec<String>,
 }
 
 /// Parses target lines. An unreadable line is skipped, so its target is resolved again.
 fn read_targets(lines: &[String]) -> Targets {
-    let read = |line: &String| {
+    let parse_line = |line: &String| {
         let mut words = line.split(' ');
         Some((
             words.next()?.parse().ok()?,
             words.map(|word| word.parse().ok()).collect::<Option<_>>()?,
         ))
     };
-    lines.iter().filter_map(read).collect()
+    lines.iter().filter_map(parse_line).collect()
 }
 
-fn lines(targets: &Targets) -> Vec<String> {
+fn target_lines(targets: &Targets) -> Vec<String> {
     let line = |(name, addresses): (&DnsName, &Vec<IpAddr>)| {
         addresses
             .iter()
@@ -104,28 +104,28 @@ fn lines(targets: &Targets) -> Vec<String> {
 }
 
 /// Parses the stored inputs. An unreadable value is treated as absent, so it is written again.
-pub fn parse(value: &[u8]) -> Inputs {
-    let inputs = |stored: Stored| Inputs {
+pub fn parse(value: &[u8]) -> RenderInputs {
+    let inputs = |stored: StoredInputs| RenderInputs {
         time_s: stored.time_s,
         targets: read_targets(&stored.targets),
     };
     serde_json::from_slice(value).map(inputs).unwrap_or_default()
 }
 
-pub fn value(inputs: &Inputs) -> Result<Vec<u8>, serde_json::Error> {
-    serde_json::to_vec(&Stored {
+pub fn value(inputs: &RenderInputs) -> Result<Vec<u8>, serde_json::Error> {
+    serde_json::to_vec(&StoredInputs {
         time_s: inputs.time_s,
-        targets: lines(&inputs.targets),
+        targets: target_lines(&inputs.targets),
     })
 }
 
 impl Head {
-    pub fn inputs(&self) -> Inputs {
-        Inputs {
+    pub fn inputs(&self) -> RenderInputs {
+        RenderInputs {
             time_s: self
                 .dnssec
                 .as_ref()
-                .map_or(0, |keys| period_start_s(keys.made_s(), self.changed_s)),
+                .map_or(0, |keys| period_start_s(keys.signed_since_s(), self.changed_s)),
             targets: self
                 .options
                 .metadata
@@ -136,7 +136,7 @@ impl Head {
     }
 
     pub fn set_targets(&mut self, targets: &Targets) {
-        self.set_metadata(ALIAS_TARGETS, lines(targets));
+        self.set_metadata(ALIAS_TARGETS, target_lines(targets));
     }
 
     /// Returns `false` if an earlier release wrote this version of the zone. Secondaries that received it
@@ -153,11 +153,11 @@ impl Head {
     }
 
     pub fn serves_chain(&self) -> bool {
-        self.options.metadata.contains_key(CHAIN)
+        self.options.metadata.contains_key(NSEC_CHAIN)
     }
 
     pub fn set_chain(&mut self, is_served: bool) {
-        self.set_metadata(CHAIN, Vec::from_iter(is_served.then(|| "1".to_owned())));
+        self.set_metadata(NSEC_CHAIN, Vec::from_iter(is_served.then(|| "1".to_owned())));
     }
 
     fn set_metadata(&mut self, kind: &str, values: Vec<String>) {

@@ -26,7 +26,7 @@ const LISTING_ZONES: &str = "(zones that list the key)";
 impl KeyScope {
     /// Returns the scope of a key created through the PowerDNS API. Such keys are given to secondaries and
     /// DHCP servers, so they grant nothing until a zone lists them.
-    pub fn of_listing_zones() -> Self {
+    pub fn only_zones_listing_key() -> Self {
         Self {
             zones: vec![LISTING_ZONES.to_owned()],
             ..Self::default()
@@ -53,16 +53,16 @@ impl KeyScope {
     }
 
     /// Returns whether the key's name patterns may match any name in `zone`.
-    pub fn touches(&self, zone: &DnsName) -> bool {
-        let touches = |pattern: &DnsName| {
-            let below_star =
+    pub fn may_match_in_zone(&self, zone: &DnsName) -> bool {
+        let overlaps_zone = |pattern: &DnsName| {
+            let wildcard_ancestor =
                 std::iter::successors(Some(pattern.clone()), DnsName::parent).find(DnsName::is_wildcard);
             pattern.is_within(zone)
-                || below_star
+                || wildcard_ancestor
                     .and_then(|star| star.parent())
                     .is_some_and(|base| zone.is_within(&base))
         };
-        self.names.is_empty() || self.names.iter().any(touches)
+        self.names.is_empty() || self.names.iter().any(overlaps_zone)
     }
 
     pub fn allows_name(&self, name: &DnsName) -> bool {

@@ -30,22 +30,22 @@ pub fn key(name: &DnsName) -> String {
     format!("{PREFIX}{name}")
 }
 
-/// Returns a copy of the keyring with each key's source applied. `stored` looks up a Chainfire key.
+/// Returns a copy of the keyring with each key's source applied. `lookup` looks up a Chainfire key.
 ///
 /// A key whose source is unreadable, or whose parent key no longer exists, is marked as orphaned.
-pub(crate) fn attach(ring: &Keyring, stored: impl Fn(&str) -> Option<bytes::Bytes>) -> Keyring {
-    let mut attached = ring.clone();
-    for (name, known) in &mut attached {
-        match stored(&key(name)).map(|value| serde_json::from_slice::<KeySource>(&value)) {
-            Some(Ok(source)) if source.key == known.id => {
-                known.delegation = Some(source.delegation.into());
-                known.is_orphaned = source
+pub(crate) fn attach(keyring: &Keyring, lookup: impl Fn(&str) -> Option<bytes::Bytes>) -> Keyring {
+    let mut attached = keyring.clone();
+    for (name, known_key) in &mut attached {
+        match lookup(&key(name)).map(|value| serde_json::from_slice::<KeySource>(&value)) {
+            Some(Ok(source)) if source.key == known_key.id => {
+                known_key.delegation = Some(source.delegation.into());
+                known_key.is_orphaned = source
                     .parent
-                    .is_some_and(|parent| ring.values().all(|other| other.id != parent));
+                    .is_some_and(|parent| keyring.values().all(|other| other.id != parent));
             }
             Some(Err(error)) => {
                 tracing::error!(%name, %error, "cannot read the source of the TSIG key; the key grants nothing");
-                known.is_orphaned = true;
+                known_key.is_orphaned = true;
             }
             Some(Ok(_)) | None => {}
         }
@@ -54,7 +54,7 @@ pub(crate) fn attach(ring: &Keyring, stored: impl Fn(&str) -> Option<bytes::Byte
 }
 
 impl KnownKey {
-    fn inherited(&self) -> Result<Delegation, AuthnError> {
+    fn inherited_delegation(&self) -> Result<Delegation, AuthnError> {
         if self.is_orphaned {
             return Err(AuthnError::Key);
         }
@@ -63,7 +63,7 @@ impl KnownKey {
 
     /// Returns the actor on whose behalf the key acts.
     pub fn actor(&self, authorizer: &Authorizer) -> Result<Actor, AuthnError> {
-        authorizer.delegate(&self.owner, &self.inherited()?)
+        authorizer.delegate(&self.owner, &self.inherited_delegation()?)
     }
 
     /// Whether the key's owner may read the records of a project or of the cluster. The last known policy decides, so that
@@ -74,7 +74,7 @@ impl KnownKey {
             return true;
         }
         let actor = self
-            .inherited()
+            .inherited_delegation()
             .and_then(|inherited| authorizer.last_known_delegate(&self.owner, &inherited));
         actor.is_ok_and(|actor| {
             authorizer

@@ -69,10 +69,10 @@ pub struct KnownKey {
 }
 
 impl KnownKey {
-    /// Returns whether `given` is the key's secret in base64. The comparison takes constant time.
-    pub fn is_secret(&self, given: &str) -> bool {
-        let given = STANDARD.decode(given).map(|given| digest(&SHA256, &given));
-        given.is_ok_and(|given| verify_slices_are_equal(given.as_ref(), &self.digest).is_ok())
+    /// Returns whether `candidate` is the key's secret in base64. The comparison takes constant time.
+    pub fn matches_secret(&self, candidate: &str) -> bool {
+        let candidate = STANDARD.decode(candidate).map(|candidate| digest(&SHA256, &candidate));
+        candidate.is_ok_and(|candidate| verify_slices_are_equal(candidate.as_ref(), &self.digest).is_ok())
     }
 }
 
@@ -104,7 +104,7 @@ pub fn key(name: &DnsName) -> String {
 
 /// Returns the context that a secret is sealed with. It includes the key's name, so a sealed secret cannot be
 /// copied to another key.
-fn purpose(name: &DnsName) -> String {
+fn seal_purpose(name: &DnsName) -> String {
     format!("flashdns key {name}")
 }
 
@@ -131,7 +131,7 @@ pub fn value(
     (owner, owner_name): (&Subject, &str),
     (transfer, scope): (bool, KeyScope),
 ) -> Option<Vec<u8>> {
-    let sealed = sealer.seal(purpose(name).as_bytes(), secret)?;
+    let sealed = sealer.seal(seal_purpose(name).as_bytes(), secret)?;
     serde_json::to_vec(&StoredKey {
         version: VERSION,
         algorithm: algorithm.name().to_owned(),
@@ -154,12 +154,12 @@ pub fn id(value: &[u8]) -> String {
 pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Result<KnownKey, KeyError> {
     FORMAT.check_json("", "version", value)?;
     let stored: StoredKey = serde_json::from_slice(value)?;
-    let algorithm = tsig::Algorithm::named(&stored.algorithm);
+    let algorithm = tsig::Algorithm::from_name(&stored.algorithm);
     let algorithm = algorithm.ok_or_else(|| KeyError::Algorithm(stored.algorithm.clone()))?;
     let sealed = record::unhex(&stored.secret).ok_or(RecordError::Hex)?;
     let sealer = sealer.ok_or(KeyError::NoSealKey)?;
     let secret = sealer
-        .open(purpose(name).as_bytes(), &sealed)
+        .open(seal_purpose(name).as_bytes(), &sealed)
         .ok_or(KeyError::Sealed)?;
     let digest = digest(&SHA256, &secret);
     Ok(KnownKey {

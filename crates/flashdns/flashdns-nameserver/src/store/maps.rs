@@ -51,9 +51,9 @@ mod tests {
 
     /// A value that counts how often it is compared.
     #[derive(Clone)]
-    struct Counted<'a>(&'a Cell<usize>, bool);
+    struct CountingValue<'a>(&'a Cell<usize>, bool);
 
-    impl PartialEq for Counted<'_> {
+    impl PartialEq for CountingValue<'_> {
         fn eq(&self, other: &Self) -> bool {
             self.0.set(self.0.get() + 1);
             self.1 == other.1
@@ -62,12 +62,12 @@ mod tests {
 
     #[test]
     fn one_change_among_many_entries_compares_few() {
-        let compared = Cell::new(0);
-        let old: OrdMap<u32, Counted<'_>> = (0..20_000_u32)
-            .map(|key| (key, Counted(&compared, false)))
+        let comparisons = Cell::new(0);
+        let old: OrdMap<u32, CountingValue<'_>> = (0..20_000_u32)
+            .map(|key| (key, CountingValue(&comparisons, false)))
             .collect();
-        let new = old.update(12_345, Counted(&compared, true));
+        let new = old.update(12_345, CountingValue(&comparisons, true));
         assert_eq!(changes(&old, &new).len(), 1);
-        assert!(compared.get() < 200, "{compared:?}");
+        assert!(comparisons.get() < 200, "{comparisons:?}");
     }
 }

@@ -27,7 +27,7 @@ const FILE: &str = "parsed";
 const MIN_PAGES: usize = 300;
 
 /// The catalog that was built from the entries, and the zones that it was built for.
-pub(crate) struct Parsed {
+pub(crate) struct ParsedCatalog {
     pub(crate) zones: Arc<Zones>,
     pub(crate) catalog: Catalog,
 }
@@ -37,7 +37,7 @@ pub(crate) fn is_worthwhile(entries: &Entries) -> bool {
 }
 
 /// Hashes everything that the cache depends on: the release, the zones and the entries.
-fn origin(zones: &Zones, entries: &Entries) -> Digest {
+fn inputs_digest(zones: &Zones, entries: &Entries) -> Digest {
     let mut hash = Context::new(&SHA256);
     hash.update(format!("flashdns-parsed 1 {} {zones:?}", hearth_service::version()).as_bytes());
     entries.pages().for_each(|page| hash.update(page));
@@ -46,55 +46,55 @@ fn origin(zones: &Zones, entries: &Entries) -> Digest {
 
 /// Returns a chunk's length and checksum. The checksum covers the length, so that a run of zero bytes is not
 /// a valid empty chunk.
-fn head(piece: &[u8]) -> io::Result<[[u8; 4]; 2]> {
-    let length = u32::try_from(piece.len())
+fn chunk_header(chunk: &[u8]) -> io::Result<[[u8; 4]; 2]> {
+    let length = u32::try_from(chunk.len())
         .map_err(io::Error::other)?
         .to_be_bytes();
-    let mut sum = crc32fast::Hasher::new();
-    sum.update(&length);
-    sum.update(piece);
-    Ok([length, sum.finalize().to_be_bytes()])
+    let mut checksum = crc32fast::Hasher::new();
+    checksum.update(&length);
+    checksum.update(chunk);
+    Ok([length, checksum.finalize().to_be_bytes()])
 }
 
-fn read_piece(file: &mut File) -> Option<Vec<u8>> {
-    let mut told = [[0; 4]; 2];
-    let mut piece = Vec::new();
-    file.read_exact(told.as_flattened_mut()).ok()?;
-    file.take(u32::from_be_bytes(told[0]).into())
-        .read_to_end(&mut piece)
+fn read_chunk(file: &mut File) -> Option<Vec<u8>> {
+    let mut header = [[0; 4]; 2];
+    let mut chunk = Vec::new();
+    file.read_exact(header.as_flattened_mut()).ok()?;
+    file.take(u32::from_be_bytes(header[0]).into())
+        .read_to_end(&mut chunk)
         .ok()?;
-    (head(&piece).ok()? == told).then_some(piece)
+    (chunk_header(&chunk).ok()? == header).then_some(chunk)
 }
 
 /// Replaces the cache file, or removes it if `parsed` is `None`.
-pub(crate) fn store(folder: &Path, entries: &Entries, parsed: Option<Parsed>) -> io::Result<()> {
-    let path = folder.join(FILE);
+pub(crate) fn store(dir: &Path, entries: &Entries, parsed: Option<ParsedCatalog>) -> io::Result<()> {
+    let path = dir.join(FILE);
     // Create a new file instead of overwriting, so that a power cut cannot leave a mix of old and new chunks.
     if path.exists() {
         fs::remove_file(&path)?;
     }
-    let Some(Parsed { zones, catalog }) = parsed else {
+    let Some(ParsedCatalog { zones, catalog }) = parsed else {
         return Ok(());
     };
     let mut file = File::create(path)?;
-    let mut write = |piece: &[u8]| file.write_all(&[head(piece)?.as_flattened(), piece].concat());
-    write(origin(&zones, entries).as_ref())?;
+    let mut write = |chunk: &[u8]| file.write_all(&[chunk_header(chunk)?.as_flattened(), chunk].concat());
+    write(inputs_digest(&zones, entries).as_ref())?;
     catalog.all_stored().try_for_each(|rows| write(rows.bytes()))?;
     write(&[])
 }
 
 /// Loads the cached catalog. Returns `None` if the file is missing, damaged, or was built from other inputs.
-pub fn load(folder: &Path, zones: &Zones, entries: &Entries) -> Option<Catalog> {
-    let mut file = File::open(folder.join(FILE)).ok()?;
-    read_piece(&mut file).filter(|told| told == origin(zones, entries).as_ref())?;
+pub fn load(dir: &Path, zones: &Zones, entries: &Entries) -> Option<Catalog> {
+    let mut file = File::open(dir.join(FILE)).ok()?;
+    read_chunk(&mut file).filter(|stored_digest| stored_digest == inputs_digest(zones, entries).as_ref())?;
     let mut catalog = Catalog::new();
     zones.add_to(&mut catalog).ok()?;
     catalog.reserve(file.metadata().ok()?.len().try_into().ok()?);
     loop {
-        let piece = read_piece(&mut file)?;
-        if piece.is_empty() {
+        let chunk = read_chunk(&mut file)?;
+        if chunk.is_empty() {
             return Some(catalog);
         }
-        catalog.store_all(&NameRows::read(piece));
+        catalog.store_all(&NameRows::from_bytes(chunk));
     }
 }

@@ -27,7 +27,7 @@ const JSON_MAGIC: &str = "flashdns-state 1";
 
 /// The state that is persisted across restarts.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Saved {
+pub struct SavedState {
     /// Chainfire's cluster ID. Revisions are comparable only within one cluster.
     pub cluster: u64,
     /// Revision that the serial has reached.
@@ -46,12 +46,12 @@ struct SavedRecord {
 }
 
 impl SavedRecord {
-    fn read(body: Vec<u8>) -> Option<Saved> {
+    fn read(body: Vec<u8>) -> Option<SavedState> {
         let record = Self::decode(Bytes::from(body)).ok()?;
-        Some(Saved {
+        Some(SavedState {
             cluster: record.cluster,
             serial_revision: record.serial_revision,
-            entries: Entries::of_pages(record.pages)?,
+            entries: Entries::from_pages(record.pages)?,
         })
     }
 }
@@ -66,7 +66,7 @@ struct SavedAsJson {
 }
 
 impl SavedAsJson {
-    fn read(body: Vec<u8>) -> Option<Saved> {
+    fn read(body: Vec<u8>) -> Option<SavedState> {
         let record: Self = serde_json::from_slice(&body).ok()?;
         let entries = record
             .entries
@@ -76,7 +76,7 @@ impl SavedAsJson {
                 value: value.into(),
                 mod_revision,
             });
-        Some(Saved {
+        Some(SavedState {
             cluster: record.cluster,
             serial_revision: record.serial_revision,
             entries: entries.collect(),
@@ -92,17 +92,17 @@ pub enum LoadError {
     #[error("the state file is corrupt ({0})")]
     Damaged(&'static str),
     #[error("the state file was written by another version")]
-    Foreign,
+    UnknownFormat,
 }
 
 /// Reads the saved state. Returns `None` if the file does not exist.
-pub fn load(folder: &Path) -> Result<Option<Saved>, LoadError> {
-    let path = folder.join(FILE);
+pub fn load(dir: &Path) -> Result<Option<SavedState>, LoadError> {
+    let path = dir.join(FILE);
     let saved = match read(&path, MAGIC) {
         Err(LoadError::Damaged(_)) => read(&path, JSON_MAGIC)?.map(SavedAsJson::read),
         body => body?.map(SavedRecord::read),
     };
-    saved.map(|saved| saved.ok_or(LoadError::Foreign)).transpose()
+    saved.map(|saved| saved.ok_or(LoadError::UnknownFormat)).transpose()
 }
 
 /// Reads and verifies the body of a file created by [`write`]. Returns `None` if the file does not exist.
@@ -130,13 +130,13 @@ fn header_of(magic: &str, body: &[u8]) -> String {
 }
 
 /// Replaces the saved state.
-pub(crate) fn store(folder: &Path, saved: &Saved) -> io::Result<()> {
+pub(crate) fn store(dir: &Path, saved: &SavedState) -> io::Result<()> {
     let record = SavedRecord {
         cluster: saved.cluster,
         serial_revision: saved.serial_revision,
         pages: saved.entries.pages().cloned().collect(),
     };
-    write(&folder.join(FILE), MAGIC, &record.encode_to_vec())
+    write(&dir.join(FILE), MAGIC, &record.encode_to_vec())
 }
 
 /// Atomically and durably replaces the file at `path`, which must have no extension. A crash leaves either
@@ -154,42 +154,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_stored_is_loaded_and_damage_is_noticed() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(load(folder.path()).unwrap().is_none());
+    fn state_round_trips_and_corruption_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(load(dir.path()).unwrap().is_none());
         let entries = Entries::from_iter([Entry {
             key: "/k".into(),
             value: "v".into(),
             mod_revision: 7,
         }]);
-        let saved = Saved {
+        let saved = SavedState {
             cluster: u64::MAX,
             serial_revision: 9,
             entries,
         };
-        store(folder.path(), &saved).unwrap();
-        assert_eq!(load(folder.path()).unwrap(), Some(saved.clone()));
-        let path = folder.path().join(FILE);
-        let whole = fs::read(&path).unwrap();
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 1;
+        store(dir.path(), &saved).unwrap();
+        assert_eq!(load(dir.path()).unwrap(), Some(saved.clone()));
+        let path = dir.path().join(FILE);
+        let intact = fs::read(&path).unwrap();
+        for offset in 0..intact.len() {
+            let mut damaged = intact.clone();
+            damaged[offset] ^= 1;
             fs::write(&path, damaged).unwrap();
             assert!(
-                load(folder.path()).is_err(),
-                "a flipped bit at {at} went unnoticed"
+                load(dir.path()).is_err(),
+                "a flipped bit at {offset} went unnoticed"
             );
-            fs::write(&path, &whole[..at]).unwrap();
+            fs::write(&path, &intact[..offset]).unwrap();
             assert!(
-                load(folder.path()).is_err(),
-                "a truncation at {at} went unnoticed"
+                load(dir.path()).is_err(),
+                "a truncation at {offset} went unnoticed"
             );
         }
-        store(folder.path(), &saved).unwrap();
-        assert_eq!(load(folder.path()).unwrap(), Some(saved.clone()));
-        let earlier = br#"{"cluster":18446744073709551615,"serial_revision":9,"entries":[["/k","v",7]]}"#;
-        write(&path, "flashdns-state 1", earlier).unwrap();
-        assert_eq!(load(folder.path()).unwrap(), Some(saved));
+        store(dir.path(), &saved).unwrap();
+        assert_eq!(load(dir.path()).unwrap(), Some(saved.clone()));
+        let legacy_json = br#"{"cluster":18446744073709551615,"serial_revision":9,"entries":[["/k","v",7]]}"#;
+        write(&path, "flashdns-state 1", legacy_json).unwrap();
+        assert_eq!(load(dir.path()).unwrap(), Some(saved));
     }
 
     #[test]
@@ -198,7 +198,7 @@ mod tests {
             return;
         };
         for serial_revision in [1, 2] {
-            let saved = Saved {
+            let saved = SavedState {
                 cluster: 1,
                 serial_revision,
                 entries: Entries::from_iter(Vec::<Entry>::new()),

@@ -8,13 +8,13 @@ use crate::{model::ZoneOptions, store::keys::KnownKey};
 
 /// The transfer and NOTIFY options of a primary or secondary zone.
 #[derive(Clone, Copy)]
-pub(crate) struct Policy<'a> {
+pub(crate) struct TransferPolicy<'a> {
     pub(crate) options: &'a ZoneOptions,
     /// The owners of the keys that `options` names.
     pub(crate) key_owners: &'a [Subject],
 }
 
-impl Policy<'_> {
+impl TransferPolicy<'_> {
     /// Returns whether `key` belongs to one of the expected owners. A key that someone else creates under a
     /// listed name is not trusted.
     pub(crate) fn trusts(self, key: &KnownKey) -> bool {

@@ -32,7 +32,7 @@ pub(crate) const SETTLE_KEY: &str = "/flashdns/v1/settle";
 /// Written when the configured zones change.
 pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
 /// The key prefix of the built-in zones' records.
-pub const ZONES: &str = "/flashdns/v1/zones/";
+pub const ZONES_PREFIX: &str = "/flashdns/v1/zones/";
 /// The version of [`StoredName`] that is written. Version 1 is a subset of it.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the DNS record", VERSION);
@@ -44,13 +44,13 @@ pub fn key(zone: &DnsName, name: &DnsName) -> String {
 
 /// Returns the key prefix of a zone's names.
 pub fn zone_prefix(zone: &DnsName) -> String {
-    format!("{ZONES}{zone}/names/")
+    format!("{ZONES_PREFIX}{zone}/names/")
 }
 
 /// An error while parsing a stored key or value.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    #[error("the key does not have the form `{ZONES}ZONE/names/NAME`")]
+    #[error("the key does not have the form `{ZONES_PREFIX}ZONE/names/NAME`")]
     Key,
     #[error("the key holds no domain name")]
     Name(#[from] NameError),
@@ -63,7 +63,7 @@ pub enum RecordError {
     #[error("the value holds an invalid record set")]
     Set(#[from] RrSetError),
     #[error("the value holds a type twice, or a CNAME beside other records")]
-    Together,
+    ConflictingSets,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,11 +92,11 @@ struct StoredAnnotation {
 }
 
 impl Extras {
-    pub(crate) fn of(data: &NameData) -> Option<Self> {
-        let stored = |note: &Annotation| StoredAnnotation {
-            disabled: StoredSet::new(note.rtype, note.ttl_s, &note.disabled),
-            comments: note.comments.clone(),
-            spellings: note.spellings.clone(),
+    pub(crate) fn from_name_data(data: &NameData) -> Option<Self> {
+        let stored = |annotation: &Annotation| StoredAnnotation {
+            disabled: StoredSet::new(annotation.rtype, annotation.ttl_s, &annotation.disabled),
+            comments: annotation.comments.clone(),
+            spellings: annotation.spellings.clone(),
         };
         (!data.is_plain()).then(|| Self {
             annotations: data.annotations.iter().map(stored).collect(),
@@ -106,13 +106,13 @@ impl Extras {
 
     pub(crate) fn add_to(self, data: &mut NameData) -> Result<(), RecordError> {
         data.follows = self.follows;
-        for note in self.annotations {
+        for annotation in self.annotations {
             data.annotations.push(Annotation {
-                rtype: Rtype(note.disabled.rtype),
-                ttl_s: note.disabled.ttl_s,
-                disabled: note.disabled.rdatas()?,
-                comments: note.comments,
-                spellings: note.spellings,
+                rtype: Rtype(annotation.disabled.rtype),
+                ttl_s: annotation.disabled.ttl_s,
+                disabled: annotation.disabled.rdatas()?,
+                comments: annotation.comments,
+                spellings: annotation.spellings,
             });
         }
         Ok(())
@@ -149,12 +149,12 @@ impl StoredSet {
 /// Parses the zone and the name from a key.
 pub fn parse_key(key: &[u8]) -> Result<(DnsName, DnsName), RecordError> {
     let text = std::str::from_utf8(key).map_err(|_| RecordError::Key)?;
-    let rest = text.strip_prefix(ZONES).ok_or(RecordError::Key)?;
+    let rest = text.strip_prefix(ZONES_PREFIX).ok_or(RecordError::Key)?;
     let (zone, rest) = rest.split_once('/').ok_or(RecordError::Key)?;
     let name = rest.strip_prefix("names/").ok_or(RecordError::Key)?;
     let parsed: (DnsName, DnsName) = (zone.parse()?, name.parse()?);
     // Accept only the canonical spelling. Otherwise two keys could hold the same name.
-    if !is_spelling(zone, &parsed.0) || !is_spelling(name, &parsed.1) {
+    if !is_canonical(zone, &parsed.0) || !is_canonical(name, &parsed.1) {
         return Err(RecordError::Key);
     }
     Ok(parsed)
@@ -162,7 +162,7 @@ pub fn parse_key(key: &[u8]) -> Result<(DnsName, DnsName), RecordError> {
 
 /// Returns whether `text` is the canonical spelling of `name`. Plain lower-case text is accepted without
 /// formatting the name.
-fn is_spelling(text: &str, name: &DnsName) -> bool {
+fn is_canonical(text: &str, name: &DnsName) -> bool {
     let is_plain = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
     (text.ends_with('.') && text.bytes().all(is_plain)) || name.to_string() == text
 }
@@ -175,12 +175,12 @@ pub fn parse_value(value: &[u8]) -> Result<NameData, RecordError> {
     for set in stored.sets {
         let set = RrSet::new(Rtype(set.rtype), set.ttl_s, set.rdatas()?)?;
         if sets.iter().any(|other| other.rtype() == set.rtype()) {
-            return Err(RecordError::Together);
+            return Err(RecordError::ConflictingSets);
         }
         sets.push(set);
     }
     if sets.len() > 1 && sets.iter().any(|set| set.rtype() == Rtype::CNAME) {
-        return Err(RecordError::Together);
+        return Err(RecordError::ConflictingSets);
     }
     let mut data = NameData::from(sets);
     stored
@@ -198,7 +198,7 @@ pub fn value(data: &NameData) -> Result<Vec<u8>, serde_json::Error> {
         sets: sets
             .map(|set| StoredSet::new(set.rtype(), set.ttl_s(), set.rdatas()))
             .collect(),
-        extras: Extras::of(data),
+        extras: Extras::from_name_data(data),
     })
 }
 
@@ -210,8 +210,8 @@ pub fn unhex(text: &str) -> Option<Box<[u8]>> {
     if !text.len().is_multiple_of(2) || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
-    let pair = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    text.as_bytes().chunks(2).map(pair).collect()
+    let digit_pair = |digit_pair: &[u8]| u8::from_str_radix(std::str::from_utf8(digit_pair).ok()?, 16).ok();
+    text.as_bytes().chunks(2).map(digit_pair).collect()
 }
 
 #[cfg(test)]
@@ -258,25 +258,25 @@ mod tests {
     }
 
     #[test]
-    fn refuses_values_that_are_not_ours() {
-        let refused = |text: &str| parse_value(text.as_bytes()).unwrap_err();
-        assert!(matches!(refused("{"), RecordError::Json(_)));
+    fn malformed_values_are_rejected() {
+        let parse_error = |text: &str| parse_value(text.as_bytes()).unwrap_err();
+        assert!(matches!(parse_error("{"), RecordError::Json(_)));
         assert!(matches!(
-            refused(r#"{"version":3,"sets":[],"added":1}"#),
+            parse_error(r#"{"version":3,"sets":[],"added":1}"#),
             RecordError::Version(VersionError::Newer { found: 3, .. })
         ));
         let set = |data: &str| format!(r#"{{"version":1,"sets":[{data}]}}"#);
         let a = r#"{"type":1,"ttl_s":1,"data":["01020304"]}"#;
         let cname = r#"{"type":5,"ttl_s":1,"data":["0000"]}"#;
         assert!(matches!(
-            refused(&set(&format!("{a},{a}"))),
-            RecordError::Together
+            parse_error(&set(&format!("{a},{a}"))),
+            RecordError::ConflictingSets
         ));
-        assert!(matches!(refused(&set(&a.replace("01", "+1"))), RecordError::Hex));
+        assert!(matches!(parse_error(&set(&a.replace("01", "+1"))), RecordError::Hex));
         assert!(matches!(
-            refused(&set(&a.replace("01020304", "0102"))),
+            parse_error(&set(&a.replace("01020304", "0102"))),
             RecordError::Set(_)
         ));
-        assert!(matches!(refused(&set(cname)), RecordError::Set(_)));
+        assert!(matches!(parse_error(&set(cname)), RecordError::Set(_)));
     }
 }

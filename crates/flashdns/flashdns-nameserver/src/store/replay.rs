@@ -17,7 +17,7 @@ use crate::store::{
 
 /// How long a change is held back until the other source has reached its revision. After that the change is
 /// released anyway, because the other source may be silent for a long time.
-const HOLD: Duration = Duration::from_millis(50);
+const MAX_REORDER_DELAY: Duration = Duration::from_millis(50);
 
 impl From<KeyValue> for Entry {
     fn from(kv: KeyValue) -> Self {
@@ -48,11 +48,11 @@ pub(crate) fn revision(event: &WatchEvent) -> i64 {
     }
 }
 
-/// Returns whether the listing of the event's source already reflects the event. `listed` has the revision of
+/// Returns whether the listing of the event's source already reflects the event. `list_revisions` has the revision of
 /// each source's listing.
-pub(crate) fn is_listed(listed: [i64; 2], event: &WatchEvent) -> bool {
-    let at = Source::of(event.key()).map(|source| listed[source as usize]);
-    at.is_some_and(|at| revision(event) <= at)
+pub(crate) fn is_in_listing(list_revisions: [i64; 2], event: &WatchEvent) -> bool {
+    let list_revision = Source::of(event.key()).map(|source| list_revisions[source as usize]);
+    list_revision.is_some_and(|list_revision| revision(event) <= list_revision)
 }
 
 /// Reconstructs the contents at revision `base` by reverting `changes` from the listed entries. The changes
@@ -60,13 +60,13 @@ pub(crate) fn is_listed(listed: [i64; 2], event: &WatchEvent) -> bool {
 ///
 /// Returns `None` if the history is found to be incomplete or does not match the listing.
 pub(crate) fn rewind(
-    mut held: Entries,
-    listed: [i64; 2],
+    mut entries: Entries,
+    list_revisions: [i64; 2],
     base: i64,
     changes: &[WatchEvent],
 ) -> Option<Entries> {
-    for event in changes.iter().rev().filter(|event| is_listed(listed, event)) {
-        let (after, before) = match event {
+    for event in changes.iter().rev().filter(|event| is_in_listing(list_revisions, event)) {
+        let (revision_after, previous) = match event {
             WatchEvent::Put { kv, prev } => {
                 if prev.is_none() && kv.create_revision != kv.mod_revision {
                     return None;
@@ -75,51 +75,51 @@ pub(crate) fn rewind(
             }
             WatchEvent::Delete { prev, .. } => (None, Some(prev.as_ref()?)),
         };
-        let found = held.replace(event.key(), before.cloned().map(Entry::from));
-        if found.map(|entry| entry.mod_revision) != after {
+        let replaced = entries.replace(event.key(), previous.cloned().map(Entry::from));
+        if replaced.map(|entry| entry.mod_revision) != revision_after {
             return None;
         }
     }
-    let is_all = held.iter().all(|entry| entry.mod_revision <= base);
-    is_all.then_some(held)
+    let is_fully_reverted = entries.iter().all(|entry| entry.mod_revision <= base);
+    is_fully_reverted.then_some(entries)
 }
 
 /// Merges the changes of both sources into revision order.
 #[derive(Debug, Default)]
-pub(crate) struct Order {
-    waiting: BTreeMap<i64, Vec<Change>>,
+pub(crate) struct ReorderBuffer {
+    pending: BTreeMap<i64, Vec<Change>>,
     /// When the current wait began; `None` if no change is pending.
-    since: Option<Instant>,
+    waiting_since: Option<Instant>,
 }
 
-impl Order {
+impl ReorderBuffer {
     pub(crate) fn push(&mut self, event: WatchEvent) {
-        self.since = self.since.or_else(|| Some(Instant::now()));
-        let same = self.waiting.entry(revision(&event)).or_default();
-        same.push(event.into());
+        self.waiting_since = self.waiting_since.or_else(|| Some(Instant::now()));
+        let changes = self.pending.entry(revision(&event)).or_default();
+        changes.push(event.into());
     }
 
     /// Returns the highest revision among the pending changes.
-    pub(crate) fn newest(&self) -> Option<i64> {
-        self.waiting.keys().next_back().copied()
+    pub(crate) fn newest_revision(&self) -> Option<i64> {
+        self.pending.keys().next_back().copied()
     }
 
     /// Returns the time at which all pending changes are released, even if a source is still behind.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.since.map(|since| since + HOLD)
+        self.waiting_since.map(|since| since + MAX_REORDER_DELAY)
     }
 
-    /// Removes the changes up to `known`, the revision that both sources have reached, or all changes if the
+    /// Removes the changes up to `synced_revision`, the revision that both sources have reached, or all changes if the
     /// deadline has passed. Returns the revision up to which changes are now released, and the changes in
     /// order.
-    pub(crate) fn take(&mut self, known: i64, now: Instant) -> (i64, Vec<Change>) {
-        let is_late = self.deadline().is_some_and(|deadline| deadline <= now);
-        let newest = self.newest().filter(|_| is_late);
-        let until = newest.map_or(known, |newest| newest.max(known));
-        let later = self.waiting.split_off(&(until + 1));
-        let ready = std::mem::replace(&mut self.waiting, later);
+    pub(crate) fn take(&mut self, synced_revision: i64, now: Instant) -> (i64, Vec<Change>) {
+        let is_overdue = self.deadline().is_some_and(|deadline| deadline <= now);
+        let newest = self.newest_revision().filter(|_| is_overdue);
+        let until = newest.map_or(synced_revision, |newest| newest.max(synced_revision));
+        let later = self.pending.split_off(&(until + 1));
+        let ready = std::mem::replace(&mut self.pending, later);
         if !ready.is_empty() {
-            self.since = self.newest().map(|_| now);
+            self.waiting_since = self.newest_revision().map(|_| now);
         }
         (until, ready.into_values().flatten().collect())
     }
@@ -129,7 +129,7 @@ impl Order {
 mod tests {
     use super::*;
 
-    fn pair(key: &str, value: &str, create_revision: i64, mod_revision: i64) -> KeyValue {
+    fn key_value(key: &str, value: &str, create_revision: i64, mod_revision: i64) -> KeyValue {
         KeyValue {
             key: format!("{}{key}", Source::Names.prefix()).into(),
             value: value.to_owned().into(),
@@ -157,48 +157,48 @@ mod tests {
     }
 
     #[test]
-    fn what_was_is_what_is_without_the_changes_since() {
-        let stays = pair("stays", "1", 3, 3);
-        let old = pair("moves", "1", 4, 4);
-        let new = pair("moves", "2", 4, 11);
-        let gone = pair("gone", "1", 5, 5);
-        let brief = pair("brief", "1", 13, 13);
-        let made = pair("made", "1", 15, 15);
+    fn rewind_reverts_changes_since_the_base_revision() {
+        let unchanged = key_value("stays", "1", 3, 3);
+        let old = key_value("moves", "1", 4, 4);
+        let new = key_value("moves", "2", 4, 11);
+        let deleted = key_value("gone", "1", 5, 5);
+        let short_lived = key_value("brief", "1", 13, 13);
+        let created = key_value("made", "1", 15, 15);
         let events = [
             put(new.clone(), Some(old.clone())),
-            delete(gone.clone(), 12),
-            put(brief.clone(), None),
-            delete(brief, 14),
-            put(made.clone(), None),
+            delete(deleted.clone(), 12),
+            put(short_lived.clone(), None),
+            delete(short_lived, 14),
+            put(created.clone(), None),
             // This deletion is newer than the listing, so there is nothing to revert.
-            delete(stays.clone(), 17),
+            delete(unchanged.clone(), 17),
         ];
-        let now = entries([stays.clone(), new, made]);
-        let wanted = entries([stays, old, gone]);
-        assert_eq!(rewind(now.clone(), [16; 2], 10, &events), Some(wanted));
+        let current = entries([unchanged.clone(), new, created]);
+        let expected = entries([unchanged, old, deleted]);
+        assert_eq!(rewind(current.clone(), [16; 2], 10, &events), Some(expected));
         // A missing put is detected. A missing deletion (index 1) leaves no trace in the listing, so it is
         // not.
         for missing in [0, 1, 4] {
-            let mut some = events.to_vec();
-            some.remove(missing);
-            let told = rewind(now.clone(), [16; 2], 10, &some);
-            assert!(missing == 1 || told.is_none(), "{missing}");
+            let mut partial = events.to_vec();
+            partial.remove(missing);
+            let rewound = rewind(current.clone(), [16; 2], 10, &partial);
+            assert!(missing == 1 || rewound.is_none(), "{missing}");
         }
     }
 
     #[test]
-    fn changes_wait_for_the_other_source_and_not_for_ever() {
-        let mut order = Order::default();
+    fn changes_wait_for_the_other_source_until_the_deadline() {
+        let mut buffer = ReorderBuffer::default();
         let now = Instant::now();
-        order.push(put(pair("b", "", 12, 12), None));
-        order.push(put(pair("a", "", 11, 11), None));
+        buffer.push(put(key_value("b", "", 12, 12), None));
+        buffer.push(put(key_value("a", "", 11, 11), None));
         let revisions = |(until, changes): (i64, Vec<Change>)| {
             let revisions = changes.iter().map(Change::revision);
             (until, revisions.collect::<Vec<_>>())
         };
-        assert_eq!(revisions(order.take(10, now)), (10, vec![]));
-        assert_eq!(revisions(order.take(11, now)), (11, vec![11]));
-        assert_eq!(revisions(order.take(11, now + HOLD * 2)), (12, vec![12]));
-        assert_eq!(order.deadline(), None);
+        assert_eq!(revisions(buffer.take(10, now)), (10, vec![]));
+        assert_eq!(revisions(buffer.take(11, now)), (11, vec![11]));
+        assert_eq!(revisions(buffer.take(11, now + MAX_REORDER_DELAY * 2)), (12, vec![12]));
+        assert_eq!(buffer.deadline(), None);
     }
 }

@@ -18,10 +18,10 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use super::{maps, policy::Policy};
+use super::{maps, policy::TransferPolicy};
 use crate::model::ZoneOptions;
 
-/// Key prefix of the [`Onward`] entries. They have their own keys so that changing one does not trigger a
+/// Key prefix of the [`OutboundTransferConfig`] entries. They have their own keys so that changing one does not trigger a
 /// transfer, and so that older releases can still serve the zone.
 pub(crate) const ONWARD_PREFIX: &str = "/flashdns/v1/onward/";
 /// Key prefix of the secondary zones' configurations.
@@ -37,7 +37,7 @@ pub const MAX_ZONES: usize = 100_000;
 pub struct SecondaryConfig {
     /// The revision at which the configuration last changed; for a catalog member, a hash of its member node.
     /// When this value changes, the zone is transferred again in full.
-    pub since: i64,
+    pub generation: i64,
     /// The primary servers. A refresh checks all of them for a newer serial.
     pub primaries: Vec<SocketAddr>,
     /// Name of the TSIG key that signs the queries.
@@ -51,7 +51,7 @@ pub struct SecondaryConfig {
 /// Who may transfer a secondary zone from this server, and who gets a NOTIFY.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Onward {
+pub struct OutboundTransferConfig {
     pub options: ZoneOptions,
     /// Owners of the keys that `options` names.
     pub key_owners: Vec<Subject>,
@@ -61,21 +61,21 @@ pub struct Onward {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Settings {
     pub(crate) zones: OrdMap<DnsName, SecondaryConfig>,
-    pub(crate) onward: OrdMap<DnsName, Arc<Onward>>,
+    pub(crate) onward: OrdMap<DnsName, Arc<OutboundTransferConfig>>,
 }
 
 impl Settings {
     /// Applies a put (`entry` is its value and revision) or a deletion (`None`). An unreadable entry is
     /// treated as absent.
     pub(crate) fn set(&mut self, key: &[u8], entry: Option<(&[u8], i64)>) -> Result<(), SecondaryError> {
-        if let Some(zone) = zone_after(ONWARD_PREFIX, key) {
+        if let Some(zone) = parse_zone_key(ONWARD_PREFIX, key) {
             self.onward.remove(&zone);
             if let Some((value, _)) = entry {
                 self.onward.insert(zone, Arc::new(serde_json::from_slice(value)?));
             }
             return Ok(());
         }
-        let zone = zone_after(PREFIX, key).ok_or(SecondaryError::Name)?;
+        let zone = parse_zone_key(PREFIX, key).ok_or(SecondaryError::Name)?;
         self.zones.remove(&zone);
         if let Some((value, revision)) = entry {
             self.zones.insert(zone, SecondaryConfig::parse(value, revision)?);
@@ -121,7 +121,7 @@ pub(crate) fn is_key(key: &[u8]) -> bool {
 }
 
 /// Parses the zone name that follows `prefix` in a key. Only the canonical spelling is accepted.
-fn zone_after(prefix: &str, key: &[u8]) -> Option<DnsName> {
+fn parse_zone_key(prefix: &str, key: &[u8]) -> Option<DnsName> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
     text.parse()
         .ok()
@@ -141,10 +141,10 @@ impl SecondaryConfig {
 
     /// Derives the configuration of a member zone from this catalog's. `node` is the member node that lists
     /// the zone.
-    pub(crate) fn member(&self, catalog: &DnsName, node: &DnsName) -> Self {
+    pub(crate) fn member_config(&self, catalog: &DnsName, node: &DnsName) -> Self {
         let hash = digest(&SHA256, node.wire());
         Self {
-            since: hash
+            generation: hash
                 .as_ref()
                 .first_chunk()
                 .map_or(0, |first| i64::from_be_bytes(*first)),
@@ -154,11 +154,11 @@ impl SecondaryConfig {
         }
     }
 
-    pub fn parse(value: &[u8], since: i64) -> Result<Self, SecondaryError> {
+    pub fn parse(value: &[u8], revision: i64) -> Result<Self, SecondaryError> {
         FORMAT.check_json("", "version", value)?;
         let stored: StoredSecondary = serde_json::from_slice(value)?;
         Ok(Self {
-            since,
+            generation: revision,
             primaries: stored.primaries,
             key: stored.key.map(|key| key.parse()).transpose()?,
             is_catalog: stored.catalog,
@@ -181,7 +181,7 @@ pub struct Status {
 /// Handle of the task that refreshes a zone. The same handle is used from the zone's creation to its
 /// deletion.
 #[derive(Debug)]
-pub struct Refresh {
+pub struct RefreshHandle {
     status: Mutex<Status>,
     /// Makes the task check the primaries.
     pub wake: Notify,
@@ -189,7 +189,7 @@ pub struct Refresh {
     pub(crate) config: watch::Sender<Option<SecondaryConfig>>,
 }
 
-impl Refresh {
+impl RefreshHandle {
     pub(crate) fn new() -> Self {
         Self {
             status: Mutex::default(),
@@ -202,7 +202,7 @@ impl Refresh {
         self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn set_status(&self, change: impl FnOnce(&mut Status)) {
+    pub(crate) fn update_status(&self, change: impl FnOnce(&mut Status)) {
         change(&mut self.status.lock().unwrap_or_else(PoisonError::into_inner));
     }
 }
@@ -212,8 +212,8 @@ pub(crate) type Members = OrdMap<DnsName, DnsName>;
 
 /// A zone's new records, which its refresh task sends to the state task.
 #[derive(Debug)]
-pub struct Refreshed {
-    pub(crate) refresh: Arc<Refresh>,
+pub struct RefreshedZone {
+    pub(crate) refresh: Arc<RefreshHandle>,
     pub(crate) records: Arc<SecondaryTree>,
     /// For a catalog zone, its members. `None` leaves the members unchanged.
     pub(crate) members: Option<Members>,
@@ -224,9 +224,9 @@ pub struct Refreshed {
 pub struct SecondaryZone {
     pub name: DnsName,
     pub definition: SecondaryConfig,
-    pub onward: Arc<Onward>,
+    pub onward: Arc<OutboundTransferConfig>,
     pub records: Arc<SecondaryTree>,
-    pub refresh: Arc<Refresh>,
+    pub refresh: Arc<RefreshHandle>,
     /// Cache for [`Self::sorted_names`].
     pub(super) sorted: std::sync::OnceLock<Vec<Box<str>>>,
 }
@@ -239,8 +239,8 @@ impl PartialEq for SecondaryZone {
 }
 
 impl SecondaryZone {
-    pub(crate) fn policy(&self) -> Policy<'_> {
-        Policy {
+    pub(crate) fn policy(&self) -> TransferPolicy<'_> {
+        TransferPolicy {
             options: &self.onward.options,
             key_owners: &self.onward.key_owners,
         }
@@ -317,7 +317,7 @@ mod tests {
     use crate::network::parse_address;
 
     #[test]
-    fn addresses_may_go_without_a_port() {
+    fn address_port_defaults_to_53() {
         for (text, address) in [
             ("192.0.2.1", Some("192.0.2.1:53")),
             ("192.0.2.1:5300", Some("192.0.2.1:5300")),
@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn definitions_round_trip() {
         let definition = SecondaryConfig {
-            since: 7,
+            generation: 7,
             primaries: vec!["192.0.2.1:53".parse().unwrap()],
             key: Some("k.example".parse().unwrap()),
             is_catalog: true,
@@ -345,8 +345,8 @@ mod tests {
             definition
         );
         let zone: DnsName = "a\\/b.example".parse().unwrap();
-        assert_eq!(zone_after(PREFIX, key(&zone).as_bytes()), Some(zone));
-        assert_eq!(zone_after(PREFIX, b"/flashdns/v1/secondary/A.example."), None);
+        assert_eq!(parse_zone_key(PREFIX, key(&zone).as_bytes()), Some(zone));
+        assert_eq!(parse_zone_key(PREFIX, b"/flashdns/v1/secondary/A.example."), None);
     }
 
     #[test]

@@ -4,13 +4,13 @@
 //! # Serials
 //!
 //! The SOA serial is a Chainfire revision, and all servers must compute the same one. At startup a server
-//! replays the last hour of Chainfire's history: it builds a new state with `State::anew`, applies the
+//! replays the last hour of Chainfire's history: it builds a new state with `State::rebuild_at`, applies the
 //! changes, and [swaps it in](State::replace). It then has the same serials and journal as a server that
 //! never stopped.
 //!
 //! For anything older, the serial is the maximum of the entries' revisions and the serial marker at
 //! `record::SERIAL_KEY`. A deletion leaves no entry, so a server that observes one writes the deletion's
-//! revision into the marker (`State::mark_due`).
+//! revision into the marker (`State::pending_serial_marker`).
 //!
 //! # Out-of-order changes
 //!
@@ -46,11 +46,11 @@ use crate::{
         entries::{Entries, Entry},
         inputs, key_source,
         keys::{self, KeyError, Keyring},
-        parse_cache::{self, Parsed},
-        persist::Saved,
+        parse_cache::{self, ParsedCatalog},
+        persist::SavedState,
         primary::{self, PrimaryZones},
         record::{self, RecordError},
-        secondary::{self, Refreshed, SecondaryError, SecondaryZones},
+        secondary::{self, RefreshedZone, SecondaryError, SecondaryZones},
         zone_table::ZoneTable,
     },
     zones::ZoneError,
@@ -109,15 +109,15 @@ pub struct State {
     primaries_changed: bool,
     table: ZoneTable,
     /// Names stored in the domain's zone that are at or below a label which could be a project's zone.
-    common: BTreeSet<DnsName>,
+    common_names: BTreeSet<DnsName>,
     entries: Entries,
     /// Chainfire's cluster ID; 0 until it is known.
-    cluster: u64,
+    cluster_id: u64,
     /// The serial as a revision. It never decreases while the cluster ID stays the same.
     serial_revision: i64,
     /// The serial that another server would compute from a listing taken now. After a deletion it is below
     /// `serial_revision` until the serial marker is written.
-    shown: i64,
+    listing_serial: i64,
     /// The revision up to which all changes are applied; 0 until Chainfire has been listed.
     revision: i64,
     /// Whether the state was restored from disk.
@@ -130,7 +130,7 @@ pub struct State {
     secondaries: secondary::Settings,
     journal: Arc<Mutex<Journal>>,
     /// Set when the serial moved in a way that a journal step cannot describe, so the journal must be reset.
-    jumped: bool,
+    needs_journal_reset: bool,
     /// Set when a change arrived out of order; see the module documentation.
     unsettled: bool,
     signatures: dnssec::Cache,
@@ -138,12 +138,12 @@ pub struct State {
     unsignable: BTreeSet<DnsName>,
     /// While history is being replayed, the unreadable entries and their errors. They are reported only
     /// afterwards, because a later change may fix them.
-    unread: Option<BTreeMap<Bytes, String>>,
+    deferred_errors: Option<BTreeMap<Bytes, String>>,
 }
 
 /// A name with its records.
 #[derive(Debug)]
-pub struct Listed {
+pub struct ListedName {
     pub name: DnsName,
     pub data: NameData,
     /// Whether the records belong to a running VM rather than being stored in the zone.
@@ -153,11 +153,11 @@ pub struct Listed {
 /// One page of a zone's names.
 #[derive(Debug)]
 pub struct NamePage {
-    pub names: Vec<Listed>,
+    pub names: Vec<ListedName>,
     /// Whether more names follow this page.
-    pub more: bool,
+    pub has_more: bool,
     /// Number of names stored in the whole zone.
-    pub stored: usize,
+    pub stored_names: usize,
     /// Total size of those names' keys and values.
     pub stored_bytes: usize,
 }
@@ -172,7 +172,7 @@ enum EntryError {
     #[error("the value is not a published external address")]
     Address(#[source] serde_json::Error),
     #[error("the name does not fit below the domain")]
-    Long(#[from] flashdns_core::name::NameError),
+    NameTooLong(#[from] flashdns_core::name::NameError),
     #[error("the name does not belong to the zone in its key")]
     Zone,
     #[error("the cookie secrets cannot be used")]
@@ -186,7 +186,7 @@ enum EntryError {
     #[error("the primary zone is not served")]
     Primary(#[from] primary::PrimaryError),
     #[error("the serial marker is not a revision")]
-    Mark,
+    SerialMarker,
     #[error("unknown key prefix")]
     Prefix,
 }
@@ -196,10 +196,10 @@ impl State {
         let mut catalog = Catalog::new();
         zones.add_to(&mut catalog)?;
         let signatures = dnssec::Cache::new(metrics.clone());
-        Ok(Self::around(catalog, zones, metrics, sealer, signatures))
+        Ok(Self::with_catalog(catalog, zones, metrics, sealer, signatures))
     }
 
-    fn around(
+    fn with_catalog(
         catalog: Catalog,
         zones: Arc<Zones>,
         metrics: Metrics,
@@ -209,18 +209,18 @@ impl State {
         Self {
             signatures,
             unsignable: BTreeSet::new(),
-            unread: None,
+            deferred_errors: None,
             domain_prefix: record::zone_prefix(&zones.domain),
             table: ZoneTable::new(zones.clone()),
             zones,
             catalog,
             primaries: PrimaryZones::default(),
             primaries_changed: true,
-            common: BTreeSet::new(),
+            common_names: BTreeSet::new(),
             entries: Entries::default(),
-            cluster: 0,
+            cluster_id: 0,
             serial_revision: 0,
-            shown: 0,
+            listing_serial: 0,
             revision: 0,
             restored: false,
             metrics,
@@ -230,7 +230,7 @@ impl State {
             secrets: None,
             secondaries: secondary::Settings::default(),
             journal: Arc::default(),
-            jumped: false,
+            needs_journal_reset: false,
             unsettled: false,
         }
     }
@@ -242,8 +242,8 @@ impl State {
 
     /// Returns the TSIG keys if they have changed since the last call.
     pub(crate) fn take_keys(&mut self) -> Option<Keyring> {
-        let stored = |key: &str| self.entries.get(key.as_bytes()).map(|entry| entry.value);
-        std::mem::take(&mut self.keys_changed).then(|| key_source::attach(&self.keys, stored))
+        let stored_value = |key: &str| self.entries.get(key.as_bytes()).map(|entry| entry.value);
+        std::mem::take(&mut self.keys_changed).then(|| key_source::attach(&self.keys, stored_value))
     }
 
     /// Returns the DNS cookie secrets if they have changed since the last call.
@@ -257,7 +257,7 @@ impl State {
         &self.table.secondaries
     }
 
-    pub(crate) fn install(&mut self, refreshed: Refreshed) {
+    pub(crate) fn install(&mut self, refreshed: RefreshedZone) {
         self.table.install(refreshed);
     }
 
@@ -266,19 +266,19 @@ impl State {
         std::mem::take(&mut self.unsettled)
     }
 
-    /// Restores the state that was saved before a restart. `parsed` is the catalog from the parse cache,
+    /// Restores the state that was saved before a restart. `to_parse_cache` is the catalog from the parse cache,
     /// which already has the entries' stored records.
-    pub fn restore(&mut self, saved: Saved, parsed: Option<Catalog>) {
-        self.cluster = saved.cluster;
+    pub fn restore(&mut self, saved: SavedState, parsed: Option<Catalog>) {
+        self.cluster_id = saved.cluster;
         if let Some(parsed) = parsed {
             self.catalog = parsed;
-            self.reach(saved.serial_revision);
+            self.raise_serial(saved.serial_revision);
             saved
                 .entries
-                .outside(record::ZONES.as_bytes())
+                .without_prefix(record::ZONES_PREFIX.as_bytes())
                 .for_each(|entry| self.put(&entry));
-            for entry in saved.entries.within(self.domain_prefix.clone().as_bytes()) {
-                self.note_common(&entry.key, true);
+            for entry in saved.entries.with_prefix(self.domain_prefix.clone().as_bytes()) {
+                self.track_common_name(&entry.key, true);
             }
         } else {
             saved.entries.iter().for_each(|entry| self.put(&entry));
@@ -290,24 +290,24 @@ impl State {
     }
 
     /// Returns the part of the state that is saved to disk.
-    pub(crate) fn saved(&self) -> Saved {
-        Saved {
-            cluster: self.cluster,
+    pub(crate) fn to_saved(&self) -> SavedState {
+        SavedState {
+            cluster: self.cluster_id,
             serial_revision: self.serial_revision,
             entries: self.entries.clone(),
         }
     }
 
     /// Returns the contents for the parse cache, or `None` if the state is too small to need one.
-    pub(crate) fn parsed(&self) -> Option<Parsed> {
-        parse_cache::is_worthwhile(&self.entries).then(|| Parsed {
+    pub(crate) fn to_parse_cache(&self) -> Option<ParsedCatalog> {
+        parse_cache::is_worthwhile(&self.entries).then(|| ParsedCatalog {
             zones: self.zones.clone(),
             catalog: self.catalog.clone(),
         })
     }
 
     /// Returns whether the state has been loaded, either from disk or from Chainfire.
-    pub(crate) fn is_filled(&self) -> bool {
+    pub(crate) fn is_loaded(&self) -> bool {
         self.restored || self.revision > 0
     }
 
@@ -324,12 +324,12 @@ impl State {
 
     /// Returns the revision to write into the serial marker, if a server that lists now would compute a lower
     /// serial than this one.
-    pub(crate) fn mark_due(&self) -> Option<i64> {
-        (self.serial_revision > self.shown).then_some(self.serial_revision)
+    pub(crate) fn pending_serial_marker(&self) -> Option<i64> {
+        (self.serial_revision > self.listing_serial).then_some(self.serial_revision)
     }
 
     /// Returns the record sets that each name would serve if the given sets were stored at it.
-    pub(crate) fn answers(&self, stored: Vec<(DnsName, Vec<RrSet>)>) -> BTreeMap<DnsName, Vec<RrSet>> {
+    pub(crate) fn preview_answers(&self, stored: Vec<(DnsName, Vec<RrSet>)>) -> BTreeMap<DnsName, Vec<RrSet>> {
         let answer =
             |(name, stored): (DnsName, Vec<RrSet>)| (name.clone(), self.catalog.served_with(&name, stored));
         stored.into_iter().map(answer).collect()
@@ -339,13 +339,13 @@ impl State {
     /// includes the names of its running VMs.
     pub fn list(&self, zone: &DnsName, after: Option<&str>, limit: usize) -> NamePage {
         let prefix = record::zone_prefix(zone);
-        let is_behind = |name: &DnsName| after.is_none_or(|after| *name.to_string() > *after);
-        let mut names: Vec<Listed> = self
+        let is_after_cursor = |name: &DnsName| after.is_none_or(|after| *name.to_string() > *after);
+        let mut names: Vec<ListedName> = self
             .entries
-            .within(prefix.as_bytes())
-            .filter_map(|entry| Some((self.record_name(&entry.key).ok().filter(is_behind)?, entry.value)))
+            .with_prefix(prefix.as_bytes())
+            .filter_map(|entry| Some((self.record_name(&entry.key).ok().filter(is_after_cursor)?, entry.value)))
             .take(limit.saturating_add(1))
-            .map(|(name, value)| Listed {
+            .map(|(name, value)| ListedName {
                 data: record::parse_value(&value).unwrap_or_default(),
                 name,
                 is_vm: false,
@@ -353,17 +353,17 @@ impl State {
             .collect();
         if let Some(project) = self.zones.project_of_zone(zone) {
             let prefix = format!("{}{project}/", names::PREFIX);
-            let running = self.entries.within(prefix.as_bytes());
-            let running = running.filter_map(|entry| self.read(&entry.key, &entry.value).ok());
+            let running = self.entries.with_prefix(prefix.as_bytes());
+            let running = running.filter_map(|entry| self.parse_entry(&entry.key, &entry.value).ok());
             names.extend(running.filter_map(|content| match content {
-                Content::Host(name, hosts) => Some(Listed {
+                EntryContent::Host(name, hosts) => Some(ListedName {
                     data: hosts.first().map(Host::records).unwrap_or_default().into(),
                     name,
                     is_vm: true,
                 }),
-                Content::Records(..) => None,
+                EntryContent::Records(..) => None,
             }));
-            names.retain(|listed| is_behind(&listed.name));
+            names.retain(|listed| is_after_cursor(&listed.name));
             names.sort_by_cached_key(|listed| (listed.name.to_string(), listed.is_vm));
         }
         // A name that has both stored records and a running VM is listed twice. Do not split the pair across
@@ -372,39 +372,39 @@ impl State {
         while end > 0
             && names
                 .get(end)
-                .is_some_and(|next| names.get(end - 1).is_some_and(|at| at.name == next.name))
+                .is_some_and(|next| names.get(end - 1).is_some_and(|last| last.name == next.name))
         {
             end += 1;
         }
-        let more = names.len() > end;
+        let has_more = names.len() > end;
         names.truncate(end);
-        let entries = self.entries.within(prefix.as_bytes());
+        let entries = self.entries.with_prefix(prefix.as_bytes());
         let (stored, stored_bytes) = entries.fold((0, 0), |(count, bytes), entry| {
             (count + 1, bytes + entry.key.len() + entry.value.len())
         });
         NamePage {
             names,
-            more,
-            stored,
+            has_more,
+            stored_names: stored,
             stored_bytes,
         }
     }
 
     /// Builds a separate state from Chainfire's contents at `revision`. The caller applies the later changes
     /// to it and then passes it to [`Self::replace`]. Both states share the memory of unchanged names.
-    pub(crate) fn anew(&self, cluster: u64, revision: i64, entries: Entries) -> Self {
-        let is_same_cluster = self.cluster == cluster;
-        if self.cluster != 0 && !is_same_cluster {
+    pub(crate) fn rebuild_at(&self, cluster_id: u64, revision: i64, entries: Entries) -> Self {
+        let is_same_cluster = self.cluster_id == cluster_id;
+        if self.cluster_id != 0 && !is_same_cluster {
             tracing::warn!("Chainfire's cluster ID changed; serials restart from its revisions");
         }
         let mut next = Self {
-            cluster,
+            cluster_id,
             revision,
             keys_changed: true,
-            unread: Some(BTreeMap::new()),
+            deferred_errors: Some(BTreeMap::new()),
             primaries: self.primaries.clone(),
-            common: self.common.clone(),
-            ..Self::around(
+            common_names: self.common_names.clone(),
+            ..Self::with_catalog(
                 self.catalog.clone(),
                 self.zones.clone(),
                 self.metrics.clone(),
@@ -412,64 +412,64 @@ impl State {
                 self.signatures.clone(),
             )
         };
-        next.catalog.note_changes(false);
-        let is_same = next.turn(&self.entries, &entries);
+        next.catalog.track_changes(false);
+        let is_unchanged = next.apply_diff(&self.entries, &entries);
         next.entries = entries;
         next.primaries.hosts_revision = revision;
         next.load_primaries();
         // The new state must not fall below a serial that this server published up to `revision`, even if the
         // listing no longer accounts for that serial.
-        let told = self.serial_revision;
-        if is_same_cluster && told <= revision && next.serial_revision <= told {
+        let published_serial = self.serial_revision;
+        if is_same_cluster && published_serial <= revision && next.serial_revision <= published_serial {
             // If the entries differ, something may have been deleted while no server was watching. Neither an
             // entry nor the marker records when, so use the revision of the listing.
-            next.serial_revision = if is_same { told } else { revision };
-        } else if !is_same_cluster && self.cluster != 0 && told < revision {
+            next.serial_revision = if is_unchanged { published_serial } else { revision };
+        } else if !is_same_cluster && self.cluster_id != 0 && published_serial < revision {
             // The entries of a restored backup have old revisions, but secondaries only follow a serial that rises.
             next.serial_revision = revision;
         }
-        next.catalog.note_changes(true);
-        next.jumped = false;
+        next.catalog.track_changes(true);
+        next.needs_journal_reset = false;
         lock(&next.journal).restart(Some(next.serial_revision));
         next
     }
 
     /// Loads the `new` entries into a state whose catalog still reflects the `old` entries. Returns whether
     /// both sets of entries are equal, ignoring the serial marker.
-    fn turn(&mut self, old: &Entries, new: &Entries) -> bool {
-        let is_mark = |entry: &Entry| *entry.key == *record::SERIAL_KEY.as_bytes();
+    fn apply_diff(&mut self, old: &Entries, new: &Entries) -> bool {
+        let is_marker = |entry: &Entry| *entry.key == *record::SERIAL_KEY.as_bytes();
         let mut old = old.iter().peekable();
-        let mut is_same = true;
+        let mut is_equal = true;
         // Merge the two sorted sequences. The final `None` removes the old entries that remain after the last
         // new one.
         for entry in new.iter().map(Some).chain([None]) {
-            while let Some(gone) = old.next_if(|old| entry.as_ref().is_none_or(|new| old.key < new.key)) {
-                is_same &= is_mark(&gone);
-                self.withdraw(&gone.key);
+            while let Some(deleted) = old.next_if(|old| entry.as_ref().is_none_or(|new| old.key < new.key)) {
+                is_equal &= is_marker(&deleted);
+                self.withdraw(&deleted.key);
             }
             let Some(entry) = entry else { break };
-            let is_known = old
+            let is_unchanged = old
                 .next_if(|old| old.key == entry.key)
                 .is_some_and(|old| old == entry);
-            is_same &= is_known || is_mark(&entry);
-            if is_known && is_of_name(&entry.key) {
-                self.reach(entry.mod_revision);
+            is_equal &= is_unchanged || is_marker(&entry);
+            if is_unchanged && is_name_key(&entry.key) {
+                self.raise_serial(entry.mod_revision);
             } else {
                 self.put(&entry);
             }
         }
-        is_same
+        is_equal
     }
 
     /// Replaces this state with one that has caught up, and reports that state's deferred errors. The zone
     /// table is retained, because transferred records are not in Chainfire.
     pub fn replace(&mut self, mut next: Self) {
-        for (key, why) in next.unread.take().unwrap_or_default() {
+        for (key, error) in next.deferred_errors.take().unwrap_or_default() {
             if next.entries.get(&key) != self.entries.get(&key) {
-                next.report(&key, &why);
+                next.report_bad_entry(&key, &error);
             }
         }
-        next.count_unsignable();
+        next.update_unsignable_metric();
         std::mem::swap(&mut next.table, &mut self.table);
         // Other tasks hold clones of the journal's `Arc`, so replace only its contents.
         let journal = std::mem::take(&mut *lock(&next.journal));
@@ -478,39 +478,39 @@ impl State {
         *self = next;
     }
 
-    /// Records the changes of one revision in the journal, for incremental transfers. `before` is the serial
+    /// Records the changes of one revision in the journal, for incremental transfers. `previous_serial` is the serial
     /// revision before those changes.
-    fn close_step(&mut self, before: i64) {
+    fn finish_journal_step(&mut self, previous_serial: i64) {
         let step = self.catalog.take_changes(self.serial_revision);
-        let jumped = std::mem::take(&mut self.jumped);
+        let needs_reset = std::mem::take(&mut self.needs_journal_reset);
         let mut journal = lock(&self.journal);
-        if self.serial_revision <= before {
+        if self.serial_revision <= previous_serial {
             if !step.is_empty() {
                 // The records changed but the serial did not, so the change arrived out of order.
                 journal.restart(None);
                 self.unsettled = true;
             }
-        } else if jumped || !journal.is_running() {
-            journal.restart(self.is_filled().then_some(self.serial_revision));
+        } else if needs_reset || !journal.is_running() {
+            journal.restart(self.is_loaded().then_some(self.serial_revision));
         } else {
             journal.push(step);
         }
     }
 
     /// Applies changes in order, and marks the state as current up to `revision`.
-    pub fn changed(&mut self, revision: i64, changes: Vec<Change>) {
-        let mut before = self.serial_revision;
-        let mut step = None;
+    pub fn apply_changes(&mut self, revision: i64, changes: Vec<Change>) {
+        let mut previous_serial = self.serial_revision;
+        let mut step_revision = None;
         for change in changes {
-            let at = change.revision();
-            if step.is_some_and(|step| step != at) {
-                self.close_step(before);
-                before = self.serial_revision;
+            let change_revision = change.revision();
+            if step_revision.is_some_and(|step_revision| step_revision != change_revision) {
+                self.finish_journal_step(previous_serial);
+                previous_serial = self.serial_revision;
             }
-            step = Some(at);
+            step_revision = Some(change_revision);
             let (Change::Put(Entry { key, .. }) | Change::Delete { key, .. }) = &change;
             if Source::of(key) == Some(Source::Names) {
-                self.primaries.hosts_revision = at;
+                self.primaries.hosts_revision = change_revision;
                 self.primaries_changed = true;
             }
             match change {
@@ -521,7 +521,7 @@ impl State {
                 }
                 Change::Delete { key, mod_revision } => {
                     self.entries.replace(&key, None);
-                    if let Some(unread) = &mut self.unread {
+                    if let Some(unread) = &mut self.deferred_errors {
                         unread.remove(&key);
                     }
                     self.withdraw(&key);
@@ -531,8 +531,8 @@ impl State {
                 }
             }
         }
-        if step.is_some() {
-            self.close_step(before);
+        if step_revision.is_some() {
+            self.finish_journal_step(previous_serial);
         }
         self.revision = self.revision.max(revision);
     }
@@ -542,53 +542,53 @@ impl State {
         let key = &entry.key;
         let value = &entry.value;
         let mod_revision = entry.mod_revision;
-        let (outcome, reached) = if *key == *record::SERIAL_KEY.as_bytes() {
-            match mark(value) {
-                Ok(mark) => {
-                    self.jumped |= mark > self.serial_revision;
-                    (Ok(()), mark)
+        let (outcome, serial_revision) = if *key == *record::SERIAL_KEY.as_bytes() {
+            match parse_serial_marker(value) {
+                Ok(marker) => {
+                    self.needs_journal_reset |= marker > self.serial_revision;
+                    (Ok(()), marker)
                 }
                 Err(error) => (Err(error), 0),
             }
         } else if *key == *record::SETTLE_KEY.as_bytes() || *key == *record::SERVED_KEY.as_bytes() {
-            self.jumped = true;
+            self.needs_journal_reset = true;
             (Ok(()), mod_revision)
         } else if *key == *inputs::KEY.as_bytes() {
             // Until this key first appears, secondaries may have received their signatures from an earlier
             // release.
-            self.jumped |= self.entries.get(key).is_none();
+            self.needs_journal_reset |= self.entries.get(key).is_none();
             self.catalog.set_inputs(inputs::parse(value));
             (Ok(()), mod_revision)
         } else if *key == *cookies::KEY.as_bytes() {
-            let read = Secrets::parse(self.sealer.as_deref(), value);
-            let read = read.map(|secrets| self.secrets = Some(secrets));
-            (read.map_err(EntryError::from), mod_revision)
+            let parsed = Secrets::parse(self.sealer.as_deref(), value);
+            let parsed = parsed.map(|secrets| self.secrets = Some(secrets));
+            (parsed.map_err(EntryError::from), mod_revision)
         } else if key.starts_with(keys::PREFIX.as_bytes()) {
-            (self.take_key(key, value), mod_revision)
+            (self.load_tsig_key(key, value), mod_revision)
         } else if key.starts_with(key_source::PREFIX.as_bytes()) {
             self.keys_changed = true;
             (Ok(()), mod_revision)
         } else if key.starts_with(dnssec::PREFIX.as_bytes()) {
-            (self.take_signing(key, value), mod_revision)
+            (self.load_dnssec_keys(key, value), mod_revision)
         } else if secondary::is_key(key) {
-            let taken = self.secondaries.set(key, Some((value, mod_revision)));
-            (taken.map_err(EntryError::from), mod_revision)
+            let result = self.secondaries.set(key, Some((value, mod_revision)));
+            (result.map_err(EntryError::from), mod_revision)
         } else if primary::is_key(key) {
             // A head is loaded once its runs are among the entries.
             (Ok(()), mod_revision)
         } else {
-            (self.take(key, value), mod_revision)
+            (self.load_records(key, value), mod_revision)
         };
-        self.note_outcome(key, outcome);
-        self.reach(reached);
+        self.record_outcome(key, outcome);
+        self.raise_serial(serial_revision);
     }
 
-    fn note_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
-        match (outcome, &mut self.unread) {
+    fn record_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
+        match (outcome, &mut self.deferred_errors) {
             (Ok(()), None) => {}
-            (Ok(()), Some(unread)) => drop(unread.remove(key)),
-            (Err(error), Some(unread)) => drop(unread.insert(key.clone(), chain(&error).to_string())),
-            (Err(error), None) => self.report(key, &chain(&error).to_string()),
+            (Ok(()), Some(errors)) => drop(errors.remove(key)),
+            (Err(error), Some(errors)) => drop(errors.insert(key.clone(), chain(&error).to_string())),
+            (Err(error), None) => self.report_bad_entry(key, &chain(&error).to_string()),
         }
     }
 
@@ -597,15 +597,15 @@ impl State {
         if self.zones.has_apex(name) {
             // Journal steps do not contain the SOA, and a new SOA may change the serial.
             let soa = |sets: &[RrSet]| sets.iter().find(|set| set.rtype() == Rtype::SOA).cloned();
-            self.jumped |= soa(&self.catalog.stored(name)) != soa(&sets);
+            self.needs_journal_reset |= soa(&self.catalog.stored(name)) != soa(&sets);
         }
-        self.note_common(key, !sets.is_empty());
+        self.track_common_name(key, !sets.is_empty());
         self.catalog.set_records(name, sets);
     }
 
     /// Tracks names of the domain's zone that look as if they belonged to a project. All guests can resolve
     /// these, whatever their project.
-    fn note_common(&mut self, key: &[u8], exists: bool) {
+    fn track_common_name(&mut self, key: &[u8], exists: bool) {
         let domain = &self.zones.domain;
         if !key.starts_with(self.domain_prefix.as_bytes()) {
             return;
@@ -615,12 +615,12 @@ impl State {
         else {
             return;
         };
-        let is_news = if exists {
-            self.common.insert(name.clone())
+        let is_changed = if exists {
+            self.common_names.insert(name.clone())
         } else {
-            self.common.remove(&name)
+            self.common_names.remove(&name)
         };
-        if is_news {
+        if is_changed {
             self.catalog.set_common(&name, domain, exists);
         }
     }
@@ -632,23 +632,23 @@ impl State {
     }
 
     /// Raises the serial to at least a revision that any server would also derive from a listing.
-    fn reach(&mut self, reached: i64) {
-        self.shown = self.shown.max(reached);
-        self.serial_revision = self.serial_revision.max(reached);
+    fn raise_serial(&mut self, revision: i64) {
+        self.listing_serial = self.listing_serial.max(revision);
+        self.serial_revision = self.serial_revision.max(revision);
     }
 
-    fn report(&self, key: &[u8], why: &str) {
+    fn report_bad_entry(&self, key: &[u8], reason: &str) {
         self.metrics.bad_entries.inc();
         let key = String::from_utf8_lossy(key);
-        tracing::error!(%key, error = why, "skipping an unreadable entry in Chainfire");
+        tracing::error!(%key, error = reason, "skipping an unreadable entry in Chainfire");
     }
 
-    fn take_key(&mut self, key: &[u8], value: &[u8]) -> Result<(), EntryError> {
+    fn load_tsig_key(&mut self, key: &[u8], value: &[u8]) -> Result<(), EntryError> {
         let name = keys::parse_key(key)?;
         self.keys_changed = true;
         match keys::parse(self.sealer.as_deref(), &name, value) {
-            Ok(known) => {
-                self.keys.insert(name, known);
+            Ok(tsig_key) => {
+                self.keys.insert(name, tsig_key);
                 Ok(())
             }
             Err(error) => {
@@ -658,11 +658,11 @@ impl State {
         }
     }
 
-    fn take_signing(&mut self, key: &[u8], value: &[u8]) -> Result<(), EntryError> {
+    fn load_dnssec_keys(&mut self, key: &[u8], value: &[u8]) -> Result<(), EntryError> {
         let zone = dnssec::parse_key(key).filter(|zone| self.zones.has_apex(zone));
         let zone = zone.ok_or(DnssecError::Zone)?;
         let signing = StoredZone::parse(value)
-            .and_then(|stored| stored.zone(&zone, self.sealer.as_deref(), &self.signatures));
+            .and_then(|stored| stored.signing_config(&zone, self.sealer.as_deref(), &self.signatures));
         let broken = || flashdns_core::dnssec::Zone::broken(zone.clone());
         let (signing, error) = match signing {
             Ok(signing) => (signing, None),
@@ -670,16 +670,16 @@ impl State {
         };
         self.catalog.set_signing(&zone, Some(signing));
         // Journal steps do not contain signatures, so secondaries need a full transfer after the keys change.
-        self.jumped = true;
+        self.needs_journal_reset = true;
         match error {
             None => self.unsignable.remove(&zone),
             Some(_) => self.unsignable.insert(zone),
         };
-        self.count_unsignable();
+        self.update_unsignable_metric();
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    fn count_unsignable(&self) {
+    fn update_unsignable_metric(&self) {
         let count = self.primaries.total.unsignable;
         let count = i64::try_from(count + self.unsignable.len()).unwrap_or(i64::MAX);
         self.metrics.unsignable.set(count);
@@ -687,11 +687,11 @@ impl State {
 
     /// Loads an entry's records into the catalog. An unreadable entry is treated as absent, so that all
     /// servers agree.
-    fn take(&mut self, key: &Bytes, value: &Bytes) -> Result<(), EntryError> {
-        let read = self.read(key, value);
-        match read {
-            Ok(Content::Records(name, sets)) => self.set_records(key, &name, sets),
-            Ok(Content::Host(name, hosts)) => self.catalog.set_hosts(&name, hosts),
+    fn load_records(&mut self, key: &Bytes, value: &Bytes) -> Result<(), EntryError> {
+        let content = self.parse_entry(key, value);
+        match content {
+            Ok(EntryContent::Records(name, sets)) => self.set_records(key, &name, sets),
+            Ok(EntryContent::Host(name, hosts)) => self.catalog.set_hosts(&name, hosts),
             Err(error) => {
                 self.withdraw(key);
                 return Err(error);
@@ -700,11 +700,11 @@ impl State {
         Ok(())
     }
 
-    fn read(&self, key: &[u8], value: &[u8]) -> Result<Content, EntryError> {
+    fn parse_entry(&self, key: &[u8], value: &[u8]) -> Result<EntryContent, EntryError> {
         match Source::of(key).ok_or(EntryError::Prefix)? {
             Source::Zones => {
                 let name = self.record_name(key)?;
-                Ok(Content::Records(name, record::parse_value(value)?.sets))
+                Ok(EntryContent::Records(name, record::parse_value(value)?.sets))
             }
             Source::Names => {
                 if let Some(name) = AddressName::from_key(key) {
@@ -713,7 +713,7 @@ impl State {
                         ttl_s: names::DEFAULT_TTL_S,
                         network: 0,
                     };
-                    return Ok(Content::Host(self.address_name(&name)?, vec![host]));
+                    return Ok(EntryContent::Host(self.address_name(&name)?, vec![host]));
                 }
                 let published = names::parse(key, value)?;
                 let name = self.host_name(&published.project, &published.name)?;
@@ -727,7 +727,7 @@ impl State {
                     ttl_s: published.ttl_s,
                     network: nic.network,
                 });
-                Ok(Content::Host(
+                Ok(EntryContent::Host(
                     name,
                     std::iter::once(host).chain(secondary).collect(),
                 ))
@@ -760,9 +760,9 @@ impl State {
         if let Some(zone) = dnssec::parse_key(key) {
             if self.zones.has_apex(&zone) {
                 self.catalog.set_signing(&zone, None);
-                self.jumped = true;
+                self.needs_journal_reset = true;
                 self.unsignable.remove(&zone);
-                self.count_unsignable();
+                self.update_unsignable_metric();
             }
             return;
         }
@@ -787,7 +787,7 @@ impl State {
 
     fn record_name(&self, key: &[u8]) -> Result<DnsName, EntryError> {
         let (zone, name) = record::parse_key(key)?;
-        if self.zones.zone_of(&name).as_ref() != Some(&zone) && !self.zones.holders(&name).contains(&zone) {
+        if self.zones.zone_of(&name).as_ref() != Some(&zone) && !self.zones.candidate_zones(&name).contains(&zone) {
             return Err(EntryError::Zone);
         }
         Ok(name)
@@ -809,8 +809,8 @@ impl State {
 }
 
 /// Returns whether the key holds a name's records or addresses. Such an entry affects only the catalog.
-fn is_of_name(key: &[u8]) -> bool {
-    key.starts_with(record::ZONES.as_bytes()) || Source::of(key) == Some(Source::Names)
+fn is_name_key(key: &[u8]) -> bool {
+    key.starts_with(record::ZONES_PREFIX.as_bytes()) || Source::of(key) == Some(Source::Names)
 }
 
 fn lock(journal: &Mutex<Journal>) -> MutexGuard<'_, Journal> {
@@ -818,16 +818,16 @@ fn lock(journal: &Mutex<Journal>) -> MutexGuard<'_, Journal> {
 }
 
 /// The parsed value of a name's entry.
-enum Content {
+enum EntryContent {
     Records(DnsName, Vec<RrSet>),
     Host(DnsName, Vec<Host>),
 }
 
-fn mark(value: &[u8]) -> Result<i64, EntryError> {
+fn parse_serial_marker(value: &[u8]) -> Result<i64, EntryError> {
     std::str::from_utf8(value)
         .ok()
         .and_then(|text| text.parse().ok())
-        .ok_or(EntryError::Mark)
+        .ok_or(EntryError::SerialMarker)
 }
 
 #[cfg(test)]
@@ -846,8 +846,8 @@ mod tests {
     }
 
     /// Loads `entries` as Chainfire's contents at `revision`, with no later changes.
-    fn list(state: &mut State, revision: i64, entries: Vec<Entry>) {
-        let next = state.anew(state.cluster, revision, Entries::from_iter(entries));
+    fn load_listing(state: &mut State, revision: i64, entries: Vec<Entry>) {
+        let next = state.rebuild_at(state.cluster_id, revision, Entries::from_iter(entries));
         state.replace(next);
     }
 
@@ -867,7 +867,7 @@ mod tests {
         }
     }
 
-    fn gone(name: &str, mod_revision: i64) -> Change {
+    fn delete_vm(name: &str, mod_revision: i64) -> Change {
         Change::Delete {
             key: format!("{}p/{name}", names::PREFIX).into(),
             mod_revision,
@@ -886,42 +886,42 @@ mod tests {
     #[test]
     fn vms_appear_and_vanish_with_their_reverse_names() {
         let mut state = state();
-        assert!(!state.is_filled());
-        list(&mut state, 10, vec![vm("web", "10.77.0.5", 8)]);
-        assert!(state.is_filled());
+        assert!(!state.is_loaded());
+        load_listing(&mut state, 10, vec![vm("web", "10.77.0.5", 8)]);
+        assert!(state.is_loaded());
         assert_eq!(served(&state, "web.p.h.i"), [Rtype::A]);
         assert_eq!(served(&state, "5.0.77.10.in-addr.arpa"), [Rtype::PTR]);
         assert_eq!(state.snapshot().serial(), 8);
-        state.changed(12, vec![gone("web", 12)]);
+        state.apply_changes(12, vec![delete_vm("web", 12)]);
         assert!(served(&state, "web.p.h.i").is_empty());
         assert!(served(&state, "5.0.77.10.in-addr.arpa").is_empty());
         assert_eq!(state.snapshot().serial(), 12);
     }
 
     #[test]
-    fn a_new_list_keeps_the_copies_that_are_still_wanted_as_they_are_last() {
+    fn relisting_keeps_the_latest_records_of_configured_secondary_zones() {
         let zone: DnsName = "office.example".parse().unwrap();
-        let asked = |mod_revision| Entry {
+        let config_entry = |mod_revision| Entry {
             key: secondary::key(&zone).into(),
             value: r#"{"version":1,"primaries":[],"key":null}"#.into(),
             mod_revision,
         };
-        let send = |state: &mut State, serial| {
-            let copy = flashdns_core::incoming::ZoneCopy {
+        let transfer = |state: &mut State, serial| {
+            let copy = flashdns_core::incoming::ZoneDelta {
                 soa: state.zones.settings(&zone).unwrap().soa(serial).unwrap(),
                 names: flashdns_core::NameRows::default(),
-                is_whole: true,
+                is_full_transfer: true,
             };
-            let known = state.resolve_zones().get(&zone).unwrap().clone();
-            state.install(Refreshed {
-                refresh: known.refresh.clone(),
-                records: Arc::new(known.records.apply(&copy)),
+            let current = state.resolve_zones().get(&zone).unwrap().clone();
+            state.install(RefreshedZone {
+                refresh: current.refresh.clone(),
+                records: Arc::new(current.records.apply(&copy)),
                 members: None,
             });
         };
         // Each case has the revision of the zone's configuration in the new listing, the serial that is
         // transferred while the new state catches up, and the expected serial.
-        for (made, meanwhile, served) in [
+        for (config_revision, transferred_serial, expected_serial) in [
             (Some(5), None, Some(1)),
             (Some(5), Some(2), Some(2)),
             (Some(15), None, Some(1)),
@@ -929,61 +929,61 @@ mod tests {
             (None, None, None),
         ] {
             let mut state = state();
-            list(&mut state, 10, vec![asked(5)]);
-            send(&mut state, 1);
-            let next = state.anew(0, 20, made.map(asked).into_iter().collect());
-            meanwhile.into_iter().for_each(|serial| send(&mut state, serial));
+            load_listing(&mut state, 10, vec![config_entry(5)]);
+            transfer(&mut state, 1);
+            let next = state.rebuild_at(0, 20, config_revision.map(config_entry).into_iter().collect());
+            transferred_serial.into_iter().for_each(|serial| transfer(&mut state, serial));
             state.replace(next);
             assert_eq!(
                 state
                     .resolve_zones()
                     .get(&zone)
                     .and_then(|zone| zone.records.serial()),
-                served,
-                "{made:?} {meanwhile:?}"
+                expected_serial,
+                "{config_revision:?} {transferred_serial:?}"
             );
         }
     }
 
     #[test]
-    fn a_fresh_server_comes_to_the_same_serial() {
+    fn a_fresh_server_computes_the_same_serial() {
         let mut old = state();
-        list(
+        load_listing(
             &mut old,
             10,
             vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)],
         );
-        assert_eq!(old.mark_due(), None);
-        old.changed(11, vec![gone("b", 11)]);
-        assert_eq!(old.mark_due(), Some(11));
-        let mark = |mod_revision| Entry {
+        assert_eq!(old.pending_serial_marker(), None);
+        old.apply_changes(11, vec![delete_vm("b", 11)]);
+        assert_eq!(old.pending_serial_marker(), Some(11));
+        let marker = |mod_revision| Entry {
             key: record::SERIAL_KEY.into(),
             value: "11".into(),
             mod_revision,
         };
-        old.changed(12, vec![Change::Put(mark(12))]);
-        assert_eq!(old.mark_due(), None);
+        old.apply_changes(12, vec![Change::Put(marker(12))]);
+        assert_eq!(old.pending_serial_marker(), None);
         let mut fresh = state();
-        list(&mut fresh, 15, vec![vm("a", "10.77.0.1", 5), mark(12)]);
+        load_listing(&mut fresh, 15, vec![vm("a", "10.77.0.1", 5), marker(12)]);
         assert_eq!((old.snapshot().serial(), fresh.snapshot().serial()), (11, 11));
-        assert_eq!(fresh.mark_due(), None);
+        assert_eq!(fresh.pending_serial_marker(), None);
     }
 
     #[test]
-    fn what_went_while_nobody_looked_still_raises_the_serial() {
+    fn an_unobserved_deletion_raises_the_serial() {
         let mut state = state();
-        list(
+        load_listing(
             &mut state,
             10,
             vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)],
         );
-        list(&mut state, 20, vec![vm("a", "10.77.0.1", 5)]);
+        load_listing(&mut state, 20, vec![vm("a", "10.77.0.1", 5)]);
         assert_eq!(state.snapshot().serial(), 20);
-        assert_eq!(state.mark_due(), Some(20));
+        assert_eq!(state.pending_serial_marker(), Some(20));
     }
 
     #[test]
-    fn parsed_records_stand_for_the_entries_that_they_were_made_from_and_no_others() {
+    fn parse_cache_is_valid_only_for_the_entries_it_was_built_from() {
         let stored = |zone: &str, name: String| Entry {
             key: record::key(&zone.parse().unwrap(), &name.parse().unwrap()).into(),
             value: r#"{"version":1,"sets":[{"type":16,"ttl_s":9,"data":["0178"]}]}"#.into(),
@@ -1000,11 +1000,11 @@ mod tests {
         entries.sort_by_key(|entry| entry.key.clone());
         let mut before = state();
         let mut after = state();
-        let folder = tempfile::tempdir().unwrap();
-        list(&mut before, 10, entries);
-        parse_cache::store(folder.path(), &before.entries, before.parsed()).unwrap();
-        let load = |zones: &Zones, state: &State| parse_cache::load(folder.path(), zones, &state.entries);
-        after.restore(before.saved(), Some(load(&before.zones, &before).unwrap()));
+        let dir = tempfile::tempdir().unwrap();
+        load_listing(&mut before, 10, entries);
+        parse_cache::store(dir.path(), &before.entries, before.to_parse_cache()).unwrap();
+        let load = |zones: &Zones, state: &State| parse_cache::load(dir.path(), zones, &state.entries);
+        after.restore(before.to_saved(), Some(load(&before.zones, &before).unwrap()));
         let other_zones = Zones {
             reverse: Vec::new(),
             ..Zones::clone(&before.zones)
@@ -1012,44 +1012,44 @@ mod tests {
         assert!(load(&other_zones, &before).is_none());
         let file = std::fs::File::options()
             .write(true)
-            .open(folder.path().join("parsed"))
+            .open(dir.path().join("parsed"))
             .unwrap();
         // Truncate the file, then extend it again so that it ends in zeros.
-        let whole = file.metadata().unwrap().len();
-        for length in [whole - 8, whole] {
+        let full_length = file.metadata().unwrap().len();
+        for length in [full_length - 8, full_length] {
             file.set_len(length).unwrap();
             assert!(load(&before.zones, &before).is_none());
         }
-        parse_cache::store(folder.path(), &before.entries, before.parsed()).unwrap();
-        let all = |state: &State| -> BTreeMap<_, _> {
+        parse_cache::store(dir.path(), &before.entries, before.to_parse_cache()).unwrap();
+        let served_records = |state: &State| -> BTreeMap<_, _> {
             let names = state.snapshot().names_within(&DnsName::root()).into_iter();
             names
                 .map(|name| (name.clone(), state.catalog.served(&name)))
                 .collect()
         };
-        assert!(all(&after) == all(&before));
+        assert!(served_records(&after) == served_records(&before));
         // The cache must not turn VM records into stored records.
         for state in [&mut before, &mut after] {
-            state.changed(11, vec![gone("n1", 11), gone("b", 11)]);
+            state.apply_changes(11, vec![delete_vm("n1", 11), delete_vm("b", 11)]);
         }
-        assert!(all(&after) == all(&before));
+        assert!(served_records(&after) == served_records(&before));
         assert!(load(&before.zones, &before).is_none());
     }
 
     #[test]
-    fn a_restart_without_the_store_answers_the_same() {
+    fn a_restart_without_chainfire_serves_the_same_records() {
         let mut before = state();
         let entries = vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)];
-        before.replace(before.anew(7, 10, Entries::from_iter(entries)));
-        before.changed(11, vec![gone("b", 11)]);
+        before.replace(before.rebuild_at(7, 10, Entries::from_iter(entries)));
+        before.apply_changes(11, vec![delete_vm("b", 11)]);
         let mut after = state();
-        after.restore(before.saved(), None);
-        assert!(after.is_filled());
+        after.restore(before.to_saved(), None);
+        assert!(after.is_loaded());
         assert_eq!(served(&after, "a.p.h.i"), [Rtype::A]);
         assert!(served(&after, "b.p.h.i").is_empty());
         assert_eq!(after.snapshot().serial(), 11);
-        assert_eq!(after.saved(), before.saved());
-        after.replace(after.anew(8, 3, Entries::from_iter([vm("c", "10.77.0.3", 2)])));
+        assert_eq!(after.to_saved(), before.to_saved());
+        after.replace(after.rebuild_at(8, 3, Entries::from_iter([vm("c", "10.77.0.3", 2)])));
         assert_eq!(after.snapshot().serial(), 2);
         assert!(served(&after, "a.p.h.i").is_empty());
     }
@@ -1058,15 +1058,15 @@ mod tests {
     fn the_serial_rises_when_the_store_is_restored_from_a_backup() {
         let mut state = state();
         let backup = || Entries::from_iter([vm("a", "10.77.0.1", 5)]);
-        state.replace(state.anew(7, 10, backup()));
-        state.changed(11, vec![Change::Put(vm("b", "10.77.0.2", 11))]);
-        state.replace(state.anew(8, 1_000_010, backup()));
+        state.replace(state.rebuild_at(7, 10, backup()));
+        state.apply_changes(11, vec![Change::Put(vm("b", "10.77.0.2", 11))]);
+        state.replace(state.rebuild_at(8, 1_000_010, backup()));
         assert_eq!(state.snapshot().serial(), 1_000_010);
         assert!(served(&state, "b.p.h.i").is_empty());
     }
 
     #[test]
-    fn a_restarted_server_knows_the_steps_of_the_store_and_not_its_own() {
+    fn a_restarted_server_rebuilds_its_journal_from_history() {
         let put = |name: &str, address: &str, revision| Change::Put(vm(name, address, revision));
         let steps = |state: &State, from: u32, to: u32| {
             let steps = lock(&state.journal).between(from, to);
@@ -1075,19 +1075,19 @@ mod tests {
         let changes = || {
             vec![
                 put("b", "10.77.0.2", 12),
-                gone("a", 15),
+                delete_vm("a", 15),
                 put("c", "10.77.0.3", 17),
             ]
         };
         let mut old = state();
-        list(&mut old, 10, vec![vm("a", "10.77.0.1", 5)]);
-        old.changed(18, changes());
+        load_listing(&mut old, 10, vec![vm("a", "10.77.0.1", 5)]);
+        old.apply_changes(18, changes());
         let mut restarted = state();
-        restarted.restore(old.saved(), None);
-        let held = restarted.journal();
+        restarted.restore(old.to_saved(), None);
+        let shared_journal = restarted.journal();
         assert_eq!(steps(&restarted, 17, 17), None);
-        let mut next = restarted.anew(0, 10, Entries::from_iter([vm("a", "10.77.0.1", 5)]));
-        next.changed(18, changes());
+        let mut next = restarted.rebuild_at(0, 10, Entries::from_iter([vm("a", "10.77.0.1", 5)]));
+        next.apply_changes(18, changes());
         // The restored state is served while the new one catches up.
         assert_eq!(served(&restarted, "c.p.h.i"), [Rtype::A]);
         restarted.replace(next);
@@ -1096,22 +1096,22 @@ mod tests {
             assert_eq!(steps(state, 5, 17), Some(vec![12, 15, 17]));
             assert_eq!(steps(state, 12, 15), Some(vec![15]));
         }
-        assert!(Arc::ptr_eq(&held, &restarted.journal));
+        assert!(Arc::ptr_eq(&shared_journal, &restarted.journal));
         // An unreadable entry is reported only if it is still unreadable after the replay.
         let bad = |mod_revision| Entry {
             value: "{".into(),
             ..vm("d", "10.77.0.4", mod_revision)
         };
         for (last, count) in [(put("d", "10.77.0.4", 20), 0), (Change::Put(bad(20)), 1)] {
-            let mut next = restarted.anew(0, 19, Entries::from_iter([bad(19)]));
-            next.changed(20, vec![last]);
+            let mut next = restarted.rebuild_at(0, 19, Entries::from_iter([bad(19)]));
+            next.apply_changes(20, vec![last]);
             restarted.replace(next);
             assert_eq!(restarted.metrics.bad_entries.get(), count);
         }
     }
 
     #[test]
-    fn the_journal_follows_changes_in_their_order_only() {
+    fn the_journal_records_only_in_order_changes() {
         let mut state = state();
         let journal = state.journal();
         let steps = |from: u32, to: u32| {
@@ -1120,30 +1120,30 @@ mod tests {
         };
         let put = |name: &str, address: &str, revision| Change::Put(vm(name, address, revision));
         assert_eq!(steps(0, 0), None);
-        list(&mut state, 10, vec![vm("a", "10.77.0.1", 5)]);
+        load_listing(&mut state, 10, vec![vm("a", "10.77.0.1", 5)]);
         assert_eq!(steps(5, 5), Some(vec![]));
         let changes = vec![
             put("b", "10.77.0.2", 11),
             put("c", "10.77.0.3", 12),
-            gone("b", 13),
+            delete_vm("b", 13),
         ];
-        state.changed(13, changes);
+        state.apply_changes(13, changes);
         assert_eq!(steps(5, 13), Some(vec![11, 12, 13]));
         assert_eq!(steps(11, 13), Some(vec![12, 13]));
         assert_eq!(steps(4, 13), None);
         // A marker for a deletion that this server has seen leaves the journal intact.
-        let mark = |value: &'static str, mod_revision| {
+        let marker = |value: &'static str, mod_revision| {
             Change::Put(Entry {
                 key: record::SERIAL_KEY.into(),
                 value: value.into(),
                 mod_revision,
             })
         };
-        state.changed(14, vec![mark("13", 14)]);
+        state.apply_changes(14, vec![marker("13", 14)]);
         assert_eq!(steps(5, 13), Some(vec![11, 12, 13]));
         // A marker that raises the serial resets the journal: another server saw a change that this one
         // missed.
-        state.changed(16, vec![mark("15", 16)]);
+        state.apply_changes(16, vec![marker("15", 16)]);
         assert_eq!((steps(13, 15), steps(15, 15)), (None, Some(vec![])));
         // An out-of-order change gets no new serial until the settle key is written.
         let entry = |key: &'static str, value: &'static str, mod_revision| {
@@ -1153,27 +1153,27 @@ mod tests {
                 mod_revision,
             })
         };
-        state.changed(20, vec![put("d", "10.77.0.4", 20)]);
+        state.apply_changes(20, vec![put("d", "10.77.0.4", 20)]);
         assert!(!state.take_unsettled());
         let late = r#"{"version":1,"sets":[{"type":1,"ttl_s":1,"data":["01020304"]}]}"#;
-        state.changed(
+        state.apply_changes(
             19,
             vec![entry("/flashdns/v1/zones/h.i./names/late.h.i.", late, 19)],
         );
         assert!(state.take_unsettled());
         assert_eq!((state.snapshot().serial(), steps(20, 20)), (20, None));
-        state.changed(21, vec![entry(record::SETTLE_KEY, "", 21)]);
+        state.apply_changes(21, vec![entry(record::SETTLE_KEY, "", 21)]);
         assert_eq!(state.snapshot().serial(), 21);
         assert_eq!((steps(20, 21), steps(21, 21)), (None, Some(vec![])));
         assert_eq!(state.metrics.bad_entries.get(), 0);
     }
 
     #[test]
-    fn entries_that_cannot_be_read_are_passed_over() {
+    fn unreadable_entries_are_skipped() {
         let mut state = state();
-        list(&mut state, 10, vec![vm("web", "10.77.0.5", 8)]);
+        load_listing(&mut state, 10, vec![vm("web", "10.77.0.5", 8)]);
         let Entry { key, .. } = vm("web", "10.77.0.5", 8);
-        state.changed(
+        state.apply_changes(
             11,
             vec![Change::Put(Entry {
                 key,
@@ -1194,10 +1194,10 @@ mod tests {
             (4, "/flashdns/v1/zones/example./names/a.example."),
             (5, "/flashdns/v1/else"),
         ] {
-            state.changed(12, vec![Change::Put(stray(key))]);
+            state.apply_changes(12, vec![Change::Put(stray(key))]);
             assert_eq!(state.metrics.bad_entries.get(), count, "{key}");
         }
-        state.changed(
+        state.apply_changes(
             12,
             vec![Change::Put(stray("/flashdns/v1/zones/p.h.i./names/web.p.h.i."))],
         );

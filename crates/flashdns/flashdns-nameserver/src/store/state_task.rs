@@ -22,20 +22,20 @@ use crate::{
         keys::Keyring,
         parse_cache, persist,
         primary::PrimaryZones,
-        secondary::{Refreshed, SecondaryZones},
+        secondary::{RefreshedZone, SecondaryZones},
         state::{Change, NamePage, Source, State},
     },
 };
 
 /// Capacity of the state task's event channel.
-pub const QUEUE: usize = 256;
+pub const EVENT_QUEUE_CAPACITY: usize = 256;
 /// Minimum time between the starts of two saves.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed save is retried.
-const SAVE_RETRY: Duration = Duration::from_secs(10);
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The pause after a save is at least this multiple of its duration. A save writes the whole state, so a
 /// large state would otherwise be written continuously.
-const SAVE_PAUSE: u32 = 50;
+const SAVE_PAUSE_FACTOR: u32 = 50;
 /// Marker file that is written at shutdown once the whole state is saved, and removed at startup. Its absence
 /// indicates a crash.
 const STOPPED_FILE: &str = "stopped";
@@ -80,11 +80,11 @@ pub enum Event {
     },
     /// A secondary zone has new records, or has expired. The reply is sent once the change is served.
     Refreshed {
-        zone: Refreshed,
+        zone: RefreshedZone,
         reply: oneshot::Sender<()>,
     },
     /// Requests a reply once this server serves `revision`.
-    Served {
+    WaitForRevision {
         revision: i64,
         reply: oneshot::Sender<()>,
     },
@@ -98,9 +98,9 @@ pub struct StateTask {
     pub metrics: Metrics,
     pub health: Health,
     /// Directory in which the state is saved.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Requests a write of the serial marker with this revision.
-    pub mark: watch::Sender<i64>,
+    pub serial_marker: watch::Sender<i64>,
     /// Incremented to request a write of the settle key.
     pub settle: watch::Sender<u64>,
     pub serial: watch::Sender<u32>,
@@ -118,22 +118,22 @@ impl StateTask {
     /// Runs until shutdown, then saves the final state.
     #[hearth_service::boxed]
     pub async fn run(mut self, mut events: mpsc::Receiver<Event>, tasks: Tasks) -> Result<(), TaskError> {
-        let stopped = self.folder.join(STOPPED_FILE);
+        let stopped_file = self.dir.join(STOPPED_FILE);
         // After a crash, the saved state is withheld until Chainfire has caught up or the grace period ends.
-        let mut is_held = std::fs::remove_file(&stopped).is_err();
-        if !is_held {
+        let mut is_withheld = std::fs::remove_file(&stopped_file).is_err();
+        if !is_withheld {
             self.publish();
         }
-        let grace_ends = Instant::now() + CATCH_UP_GRACE;
+        let grace_deadline = Instant::now() + CATCH_UP_GRACE;
         let mut dirty = false;
         let mut saving: Option<JoinHandle<bool>> = None;
-        let mut begun = Instant::now();
+        let mut save_started = Instant::now();
         let mut next_save = Instant::now();
         loop {
             if dirty && saving.is_none() && next_save <= Instant::now() {
                 dirty = false;
-                begun = Instant::now();
-                next_save = begun + SAVE_INTERVAL;
+                save_started = Instant::now();
+                next_save = save_started + SAVE_INTERVAL;
                 saving = Some(self.save());
             }
             tokio::select! {
@@ -141,29 +141,29 @@ impl StateTask {
                 event = events.recv() => match event {
                     Some(event) => {
                         dirty |= self.handle(event);
-                        is_held &= !dirty;
+                        is_withheld &= !dirty;
                     }
                     None => break,
                 },
-                () = tokio::time::sleep_until(grace_ends), if is_held => {
-                    is_held = false;
+                () = tokio::time::sleep_until(grace_deadline), if is_withheld => {
+                    is_withheld = false;
                     self.publish();
                 }
-                is_saved = finished(&mut saving) => {
+                is_saved = wait_for_save(&mut saving) => {
                     dirty |= !is_saved;
                     saving = None;
                     if !is_saved {
-                        next_save = Instant::now() + SAVE_RETRY;
+                        next_save = Instant::now() + SAVE_RETRY_DELAY;
                     }
-                    next_save = next_save.max(Instant::now() + begun.elapsed() * SAVE_PAUSE);
+                    next_save = next_save.max(Instant::now() + save_started.elapsed() * SAVE_PAUSE_FACTOR);
                 }
                 () = tokio::time::sleep_until(next_save), if dirty && saving.is_none() => {}
             }
         }
-        dirty |= saving.is_some() && !finished(&mut saving).await;
-        if !is_held && (!dirty || finished(&mut Some(self.save())).await) {
+        dirty |= saving.is_some() && !wait_for_save(&mut saving).await;
+        if !is_withheld && (!dirty || wait_for_save(&mut Some(self.save())).await) {
             // If this write fails, the only effect is that the next start waits for Chainfire.
-            let _ = std::fs::write(stopped, "");
+            let _ = std::fs::write(stopped_file, "");
         }
         Ok(())
     }
@@ -176,18 +176,18 @@ impl StateTask {
                 revision,
                 entries,
             } => {
-                self.next = Some(self.state.anew(cluster, revision, entries));
+                self.next = Some(self.state.rebuild_at(cluster, revision, entries));
                 return false;
             }
             Event::Changed { revision, changes } => {
                 if let Some(next) = &mut self.next {
-                    next.changed(revision, changes);
+                    next.apply_changes(revision, changes);
                     return false;
                 }
-                let is_news = !changes.is_empty();
-                self.state.changed(revision, changes);
-                if !is_news {
-                    self.wake();
+                let has_changes = !changes.is_empty();
+                self.state.apply_changes(revision, changes);
+                if !has_changes {
+                    self.wake_waiters();
                     return false;
                 }
             }
@@ -212,7 +212,7 @@ impl StateTask {
                 return false;
             }
             Event::Answers { stored, reply } => {
-                let _ = reply.send(self.state.answers(stored));
+                let _ = reply.send(self.state.preview_answers(stored));
                 return false;
             }
             Event::Values { keys, reply } => {
@@ -225,12 +225,12 @@ impl StateTask {
                 let _ = reply.send(());
                 return false;
             }
-            Event::Served { revision, reply } => {
+            Event::WaitForRevision { revision, reply } => {
                 if self.waiters.len() < MAX_WAITERS {
                     self.waiters.retain(|(_, waiting)| !waiting.is_closed());
                     self.waiters.push((revision, reply));
                 }
-                self.wake();
+                self.wake_waiters();
                 return false;
             }
         }
@@ -241,7 +241,7 @@ impl StateTask {
     /// Publishes a snapshot of the current state. Does nothing until the state is loaded: before that all
     /// queries are refused, so that no resolver caches a false NXDOMAIN.
     fn publish(&mut self) {
-        if !self.state.is_filled() {
+        if !self.state.is_loaded() {
             return;
         }
         if let Some(keys) = self.state.take_keys() {
@@ -263,17 +263,17 @@ impl StateTask {
         self.metrics.batches.inc();
         self.published.store(Arc::new(snapshot));
         self.snapshots.send_replace(());
-        self.health.ready();
+        self.health.set_ready();
         self.serial
-            .send_if_modified(|told| std::mem::replace(told, serial) != serial);
+            .send_if_modified(|current| std::mem::replace(current, serial) != serial);
         if self.state.take_unsettled() {
-            self.settle.send_modify(|asked| *asked += 1);
+            self.settle.send_modify(|requests| *requests += 1);
         }
-        self.wake();
-        if let Some(revision) = self.state.mark_due()
+        self.wake_waiters();
+        if let Some(revision) = self.state.pending_serial_marker()
             && self.live.iter().all(|live| *live)
         {
-            self.mark.send_replace(revision);
+            self.serial_marker.send_replace(revision);
         }
     }
 
@@ -297,31 +297,31 @@ impl StateTask {
     }
 
     /// Replies to the callers whose revision is now served.
-    fn wake(&mut self) {
-        let served = self.state.revision();
-        for (_, reply) in self.waiters.extract_if(.., |(revision, _)| *revision <= served) {
+    fn wake_waiters(&mut self) {
+        let served_revision = self.state.revision();
+        for (_, reply) in self.waiters.extract_if(.., |(revision, _)| *revision <= served_revision) {
             let _ = reply.send(());
         }
     }
 
     /// Starts saving the state on a blocking thread. The task returns whether the save succeeded.
     fn save(&self) -> JoinHandle<bool> {
-        let folder = self.folder.clone();
-        let saved = self.state.saved();
-        let parsed = self.state.parsed();
+        let dir = self.dir.clone();
+        let saved = self.state.to_saved();
+        let parsed = self.state.to_parse_cache();
         tokio::task::spawn_blocking(move || {
-            let stored = persist::store(&folder, &saved)
-                .and_then(|()| parse_cache::store(&folder, &saved.entries, parsed));
-            if let Err(error) = &stored {
-                tracing::error!(folder = %folder.display(), error = %chain(error), "cannot save the state to disk");
+            let result = persist::store(&dir, &saved)
+                .and_then(|()| parse_cache::store(&dir, &saved.entries, parsed));
+            if let Err(error) = &result {
+                tracing::error!(folder = %dir.display(), error = %chain(error), "cannot save the state to disk");
             }
-            stored.is_ok()
+            result.is_ok()
         })
     }
 }
 
 /// Waits for the running save and returns whether it succeeded. Never completes if no save is running.
-async fn finished(saving: &mut Option<JoinHandle<bool>>) -> bool {
+async fn wait_for_save(saving: &mut Option<JoinHandle<bool>>) -> bool {
     match saving {
         // A panic has already been reported. Treat it as a failure, so that the save is retried.
         Some(handle) => handle.await.unwrap_or(false),

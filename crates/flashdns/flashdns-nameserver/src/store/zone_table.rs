@@ -16,7 +16,7 @@ use super::{
     maps,
     primary::PrimaryZones,
     secondary::{
-        Exclusion, MAX_ZONES, Members, Refresh, Refreshed, SecondaryConfig, SecondaryZone, SecondaryZones,
+        Exclusion, MAX_ZONES, Members, RefreshHandle, RefreshedZone, SecondaryConfig, SecondaryZone, SecondaryZones,
         Settings,
     },
 };
@@ -28,7 +28,7 @@ pub(crate) struct ZoneTable {
     /// Maximum number of secondary zones. Catalog members beyond it are excluded.
     limit: usize,
     /// Whether all catalogs have been loaded at least once.
-    has_started: bool,
+    is_initial_load_done: bool,
     primaries: PrimaryZones,
     settings: Settings,
     /// The members of each catalog; `None` until it is loaded.
@@ -43,7 +43,7 @@ impl ZoneTable {
         Self {
             built_in,
             limit: MAX_ZONES,
-            has_started: false,
+            is_initial_load_done: false,
             primaries: PrimaryZones::default(),
             settings: Settings::default(),
             catalogs: BTreeMap::new(),
@@ -77,18 +77,18 @@ impl ZoneTable {
     }
 
     /// Serves a zone's new records, unless it has been deleted meanwhile.
-    pub(crate) fn install(&mut self, new: Refreshed) {
-        let name = new.records.served().apex.clone();
+    pub(crate) fn install(&mut self, refreshed: RefreshedZone) {
+        let name = refreshed.records.served().apex.clone();
         if !self
             .secondaries
             .get(&name)
-            .is_some_and(|zone| Arc::ptr_eq(&zone.refresh, &new.refresh))
+            .is_some_and(|zone| Arc::ptr_eq(&zone.refresh, &refreshed.refresh))
         {
             return;
         }
-        self.resolve(&name, Some(new.records));
-        if let (Some(members), Some(known)) = (new.members, self.catalogs.get_mut(&name)) {
-            let old = known.replace(members.clone()).unwrap_or_default();
+        self.resolve(&name, Some(refreshed.records));
+        if let (Some(members), Some(current_members)) = (refreshed.members, self.catalogs.get_mut(&name)) {
+            let old = current_members.replace(members.clone()).unwrap_or_default();
             self.resolve_all(
                 &maps::changes(&old, &members)
                     .into_iter()
@@ -111,13 +111,13 @@ impl ZoneTable {
             }
         }
         self.secondaries.is_complete = self.catalogs.values().all(Option::is_some);
-        self.has_started |= self.secondaries.is_complete;
+        self.is_initial_load_done |= self.secondaries.is_complete;
     }
 
     /// Recomputes the secondary zone, the exclusions and the query index for one name. `records`, if given,
     /// replaces the zone's records.
     fn resolve(&mut self, name: &DnsName, records: Option<Arc<SecondaryTree>>) {
-        let (definition, excluded) = self.choose(name);
+        let (definition, excluded) = self.choose_config(name);
         if excluded.is_empty() {
             self.secondaries.excluded.remove(name);
         } else if self.secondaries.excluded.get(name) != Some(&excluded) {
@@ -142,7 +142,7 @@ impl ZoneTable {
 
     /// Returns the configuration that the zone is transferred with, and the sources that are ignored. The
     /// zone's own configuration takes precedence over any catalog's.
-    fn choose(&self, name: &DnsName) -> (Option<SecondaryConfig>, Vec<(DnsName, Exclusion)>) {
+    fn choose_config(&self, name: &DnsName) -> (Option<SecondaryConfig>, Vec<(DnsName, Exclusion)>) {
         match self.settings.zones.get(name) {
             Some(_) if self.built_in.is_reserved(name) => {
                 return (None, vec![(name.clone(), Exclusion::Reserved)]);
@@ -157,13 +157,13 @@ impl ZoneTable {
         let current = self
             .secondaries
             .get(name)
-            .filter(|_| self.has_started)
+            .filter(|_| self.is_initial_load_done)
             .and_then(|zone| zone.definition.catalog.as_ref());
         let mut catalogs = Vec::from_iter(&self.catalogs);
         catalogs.sort_by_key(|(catalog, _)| {
             (
                 Some(*catalog) != current,
-                self.settings.zones.get(*catalog).map(|config| config.since),
+                self.settings.zones.get(*catalog).map(|config| config.generation),
             )
         });
         for (catalog, members) in catalogs {
@@ -181,7 +181,7 @@ impl ZoneTable {
                         .settings
                         .zones
                         .get(catalog)
-                        .map(|config| config.member(catalog, node))
+                        .map(|config| config.member_config(catalog, node))
                 }
             }
         }
@@ -231,9 +231,9 @@ impl ZoneTable {
         };
         let refresh = old
             .as_ref()
-            .map_or_else(|| Arc::new(Refresh::new()), |old| old.refresh.clone());
+            .map_or_else(|| Arc::new(RefreshHandle::new()), |old| old.refresh.clone());
         if old.as_ref().is_none_or(|old| old.definition != definition) {
-            refresh.set_status(|status| status.problem = None);
+            refresh.update_status(|status| status.problem = None);
             refresh.config.send_replace(Some(definition.clone()));
         }
         let records = records.or_else(|| Some(old?.records.clone()));
@@ -265,9 +265,9 @@ mod tests {
     }
 
     /// Sets a catalog's members, and returns all exclusions as text.
-    fn list(table: &mut ZoneTable, catalog: &str, members: &[&str]) -> Vec<String> {
+    fn set_members(table: &mut ZoneTable, catalog: &str, members: &[&str]) -> Vec<String> {
         let zone = table.secondaries.get(&name(catalog)).unwrap().clone();
-        table.install(Refreshed {
+        table.install(RefreshedZone {
             refresh: zone.refresh.clone(),
             records: zone.records.clone(),
             members: Some(
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn every_member_is_served_or_has_a_reason() {
+    fn every_member_is_served_or_excluded_with_a_reason() {
         let mut table = ZoneTable::new(Arc::new(Zones {
             domain: name("h.i"),
             reverse: Vec::new(),
@@ -305,7 +305,7 @@ mod tests {
         }
         table.update(&PrimaryZones::default(), &settings);
         assert_eq!(
-            list(&mut table, "one", &["a", "b.a", "i", "own.a", "h.i", "z"]),
+            set_members(&mut table, "one", &["a", "b.a", "i", "own.a", "h.i", "z"]),
             [
                 "h.i. it is the root, or has the name of a built-in zone",
                 "z. the limit of secondary zones is reached"
@@ -315,20 +315,20 @@ mod tests {
             table.secondaries.get(&name("own.a")).unwrap().definition.catalog,
             None
         );
-        assert!(list(&mut table, "one", &["a", "b.a", "z"]).is_empty());
+        assert!(set_members(&mut table, "one", &["a", "b.a", "z"]).is_empty());
         assert!(table.secondaries.get(&name("z")).is_some() && !table.secondaries.is_complete);
         assert_eq!(
-            list(&mut table, "two", &["a"]),
+            set_members(&mut table, "two", &["a"]),
             ["a. it is transferred as a member of `one.`"]
         );
 
         let before = table.secondaries.get(&name("a")).unwrap().clone();
-        assert!(list(&mut table, "one", &[]).is_empty());
+        assert!(set_members(&mut table, "one", &[]).is_empty());
         let moved = table.secondaries.get(&name("a")).unwrap();
         assert_eq!(moved.definition.catalog, Some(name("two")));
         assert!(Arc::ptr_eq(&moved.records, &before.records));
         assert_eq!(
-            list(&mut table, "one", &["a"]),
+            set_members(&mut table, "one", &["a"]),
             ["a. it is transferred as a member of `two.`"]
         );
     }

@@ -4,10 +4,10 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use flashdns_core::{
     DnsName,
-    incoming::{self, Incoming, IncomingError, Query},
+    incoming::{self, InboundTransfer, IncomingError, Query},
     secondary::SecondaryTree,
     serial,
-    tsig::{self, Replies, ReplyError, Signer},
+    tsig::{self, ReplyVerifier, ReplyError, Signer},
 };
 use futures::{StreamExt, stream::FuturesUnordered};
 use hearth_service::{clock::now_s, tasks::chain};
@@ -22,14 +22,14 @@ use super::remotes::{Remote, Route};
 use crate::{context::ServerContext, store::secondary::SecondaryConfig};
 
 /// Timeout for connecting to a primary and receiving the SOA.
-const PROBE: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for one primary before also querying the next.
-const HEAD_START: Duration = Duration::from_millis(250);
+const PROBE_STAGGER: Duration = Duration::from_millis(250);
 /// Timeout for sending or receiving one message.
-const REPLY: Duration = Duration::from_secs(30);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a whole transfer from one primary. Without it, a primary that trickles data could keep the
 /// transfer open forever, which would block other zones.
-const LOOK: Duration = Duration::from_secs(600);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Why a zone cannot be refreshed from a primary.
 #[derive(Debug, thiserror::Error)]
@@ -39,9 +39,9 @@ pub(super) enum TransferError {
     #[error("the connection to {0} failed")]
     Broken(SocketAddr, #[source] io::Error),
     #[error("{0} does not answer")]
-    Silent(SocketAddr),
+    NoResponse(SocketAddr),
     #[error("the transfer from {0} did not finish")]
-    Slow(SocketAddr),
+    TimedOut(SocketAddr),
     #[error("cannot authenticate {0}")]
     Signature(SocketAddr, #[source] ReplyError),
     #[error("the transfer from {0} failed")]
@@ -53,14 +53,14 @@ pub(super) enum TransferError {
     #[error(
         "{0} has the serial {1}, which is older than the copy's {2}; raise it, or delete the zone and create it again"
     )]
-    Older(SocketAddr, u32, u32),
+    OlderSerial(SocketAddr, u32, u32),
     #[error("the zone has no primary")]
-    Nobody,
+    NoPrimary,
 }
 
 /// Which of a primary's serials trigger a transfer, ordered from strictest to most permissive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Accept {
+pub(super) enum SerialPolicy {
     Newer,
     /// The settings have changed, so the primaries may have other records under the same serial.
     SameOrNewer,
@@ -69,32 +69,32 @@ pub(super) enum Accept {
 }
 
 /// The result of a successful transfer.
-pub(super) struct Transferred {
+pub(super) struct TransferredZone {
     pub(super) records: SecondaryTree,
     /// Whether the primary sent the full zone rather than the changes.
-    pub(super) is_whole: bool,
+    pub(super) is_full: bool,
 }
 
 /// One check of a zone's primaries.
-pub(super) struct Check<'a> {
+pub(super) struct RefreshCheck<'a> {
     pub(super) shared: &'a ServerContext,
     pub(super) config: &'a SecondaryConfig,
     pub(super) records: &'a Arc<SecondaryTree>,
-    pub(super) accept: Accept,
+    pub(super) serial_policy: SerialPolicy,
     /// Signalled when a NOTIFY arrives for the zone.
     pub(super) wake: &'a Notify,
     /// After this time, one primary's confirmation ends the check without waiting for the others.
     pub(super) deadline: Instant,
 }
 
-impl Check<'_> {
+impl RefreshCheck<'_> {
     /// Transfers the zone from the first primary that has a newer version. Returns `None` if at least one
     /// primary confirmed the current copy and no newer one was obtained.
     #[hearth_service::boxed]
-    pub(super) async fn run(&self) -> Result<Option<Transferred>, TransferError> {
+    pub(super) async fn run(&self) -> Result<Option<TransferredZone>, TransferError> {
         let key = self.config.key.as_ref().map(|name| {
-            let known = self.shared.keys.load().get(name).map(|known| known.key.clone());
-            known.ok_or_else(|| TransferError::Key(name.clone()))
+            let stored_key = self.shared.keys.load().get(name).map(|stored_key| stored_key.key.clone());
+            stored_key.ok_or_else(|| TransferError::Key(name.clone()))
         });
         let key = key.transpose()?;
         let mut candidates = Vec::new();
@@ -104,24 +104,24 @@ impl Check<'_> {
             routes.sort_by_key(|route| !self.shared.remotes.has_worked(*route));
             candidates.extend(routes.first().map(|first| (*first, routes.get(1).copied())));
         }
-        let mut round = Round {
+        let mut round = CheckProgress {
             candidates,
             error: None,
             confirmed: Vec::new(),
-            woken: None,
+            consumed_notify: None,
         };
         while !round.candidates.is_empty() {
-            let Some((asked, session)) = self.find_newer(&mut round, key.as_ref()).await else {
+            let Some((attempt, session)) = self.find_newer(&mut round, key.as_ref()).await else {
                 continue;
             };
             let _slot = self.shared.remotes.transfers.acquire().await;
-            let fetched = timeout(LOOK, asked.fetch(session)).await;
-            match fetched.unwrap_or(Err(TransferError::Slow(asked.primary))) {
-                Ok(Some(new)) => {
-                    self.shared.remotes.note_success(asked.route);
-                    return Ok(Some(new));
+            let fetched = timeout(TRANSFER_TIMEOUT, attempt.fetch(session)).await;
+            match fetched.unwrap_or(Err(TransferError::TimedOut(attempt.primary))) {
+                Ok(Some(transferred)) => {
+                    self.shared.remotes.note_success(attempt.route);
+                    return Ok(Some(transferred));
                 }
-                other => round.finish(asked.route, other.map(drop)),
+                other => round.finish(attempt.route, other.map(drop)),
             }
         }
         round
@@ -129,7 +129,7 @@ impl Check<'_> {
             .iter()
             .for_each(|route| self.shared.remotes.note_success(*route));
         if round.confirmed.is_empty() {
-            Err(round.error.take().unwrap_or(TransferError::Nobody))
+            Err(round.error.take().unwrap_or(TransferError::NoPrimary))
         } else {
             Ok(None)
         }
@@ -139,18 +139,18 @@ impl Check<'_> {
     /// first one that has a version to transfer, with its open connection.
     async fn find_newer<'a>(
         &'a self,
-        round: &mut Round<'a>,
+        round: &mut CheckProgress<'a>,
         key: Option<&'a Arc<tsig::Key>>,
-    ) -> Option<(Asked<'a>, Session)> {
-        let mut waiting = round.candidates.clone().into_iter();
+    ) -> Option<(Attempt<'a>, Session)> {
+        let mut unprobed = round.candidates.clone().into_iter();
         let mut probes = FuturesUnordered::new();
         let probe = |route| async move { (route, self.probe(route, key).await) };
-        let mut outstanding = waiting.len();
-        let mut repeatable = round.confirmed.clone();
+        let mut outstanding = unprobed.len();
+        let mut reprobe_routes = round.confirmed.clone();
         while outstanding > 0 {
-            probes.extend(waiting.next().map(|(route, _)| probe(route)));
+            probes.extend(unprobed.next().map(|(route, _)| probe(route)));
             let notified = async {
-                sleep(HEAD_START).await;
+                sleep(PROBE_STAGGER).await;
                 self.wake.notified().await;
             };
             tokio::select! {
@@ -158,18 +158,18 @@ impl Check<'_> {
                     (_, Ok(Some(newer))) => return Some(newer),
                     (route, other) => {
                         outstanding -= usize::from(!round.confirmed.contains(&route));
-                        repeatable.extend(other.is_ok().then_some(route));
+                        reprobe_routes.extend(other.is_ok().then_some(route));
                         round.finish(route, other.map(drop));
                     }
                 },
-                () = sleep(HEAD_START), if waiting.len() > 0 => {}
+                () = sleep(PROBE_STAGGER), if unprobed.len() > 0 => {}
                 // Waiting for an unresponsive primary must neither delay the handling of a NOTIFY nor let the
                 // zone expire. On a NOTIFY, query the primaries that have already confirmed again.
-                () = notified, if !repeatable.is_empty() => {
-                    round.woken = Some(self.wake);
-                    probes.extend(repeatable.drain(..).map(probe));
+                () = notified, if !reprobe_routes.is_empty() => {
+                    round.consumed_notify = Some(self.wake);
+                    probes.extend(reprobe_routes.drain(..).map(probe));
                 }
-                () = sleep_until(self.deadline), if !round.confirmed.is_empty() && waiting.len() == 0 => {
+                () = sleep_until(self.deadline), if !round.confirmed.is_empty() && unprobed.len() == 0 => {
                     round.candidates.clear();
                     break;
                 }
@@ -183,16 +183,16 @@ impl Check<'_> {
         &'a self,
         route: Route,
         key: Option<&'a Arc<tsig::Key>>,
-    ) -> Result<Option<(Asked<'a>, Session)>, TransferError> {
+    ) -> Result<Option<(Attempt<'a>, Session)>, TransferError> {
         let remotes = &self.shared.remotes;
         let primary = route.primary;
         let remote = remotes.get(route);
         let slot = remote.slots.clone().acquire_owned().await.ok();
         if remotes.is_held_down(route) {
-            return Err(TransferError::Silent(primary));
+            return Err(TransferError::NoResponse(primary));
         }
         let zone = &self.records.served().apex;
-        let asked = Asked {
+        let attempt = Attempt {
             check: self,
             zone,
             route,
@@ -202,29 +202,29 @@ impl Check<'_> {
             _slots: (slot, remotes.connections.acquire().await.ok()),
         };
         let started = Instant::now();
-        let Ok(found) = timeout(PROBE, Box::pin(asked.serial())).await else {
-            remotes.note_silence(route, &asked.remote, started);
-            return Err(TransferError::Silent(primary));
+        let Ok(probe_result) = timeout(PROBE_TIMEOUT, Box::pin(attempt.query_serial())).await else {
+            remotes.note_timeout(route, &attempt.remote, started);
+            return Err(TransferError::NoResponse(primary));
         };
-        let (serial, session) = found?;
-        match (self.accept, self.records.serial()) {
-            (Accept::SameOrNewer, Some(have)) if serial::is_newer(have, serial) => {
-                Err(TransferError::Older(primary, serial, have))
+        let (serial, session) = probe_result?;
+        match (self.serial_policy, self.records.serial()) {
+            (SerialPolicy::SameOrNewer, Some(local_serial)) if serial::is_newer(local_serial, serial) => {
+                Err(TransferError::OlderSerial(primary, serial, local_serial))
             }
-            (Accept::Newer, Some(have)) if !serial::is_newer(serial, have) => {
-                if serial != have {
-                    tracing::warn!(%zone, %primary, have, serial, "the primary's serial is older than ours; keeping the current data");
+            (SerialPolicy::Newer, Some(local_serial)) if !serial::is_newer(serial, local_serial) => {
+                if serial != local_serial {
+                    tracing::warn!(%zone, %primary, have = local_serial, serial, "the primary's serial is older than ours; keeping the current data");
                 }
-                asked.remote.put_idle(session.stream);
+                attempt.remote.put_idle(session.stream);
                 Ok(None)
             }
-            _ => Ok(Some((asked, session))),
+            _ => Ok(Some((attempt, session))),
         }
     }
 }
 
-/// The progress of a [`Check`].
-struct Round<'a> {
+/// The progress of a [`RefreshCheck`].
+struct CheckProgress<'a> {
     /// The route to each remaining primary, with the fallback route to try if it fails.
     candidates: Vec<(Route, Option<Route>)>,
     /// The most recent error, which is returned if no primary confirms the copy.
@@ -233,32 +233,32 @@ struct Round<'a> {
     confirmed: Vec<Route>,
     /// Set if this check consumed a NOTIFY. Not every primary was queried after it, so `drop` signals it
     /// again to trigger another check.
-    woken: Option<&'a Notify>,
+    consumed_notify: Option<&'a Notify>,
 }
 
-impl Drop for Round<'_> {
+impl Drop for CheckProgress<'_> {
     fn drop(&mut self) {
-        if let Some(wake) = self.woken {
+        if let Some(wake) = self.consumed_notify {
             wake.notify_one();
         }
     }
 }
 
-impl Round<'_> {
+impl CheckProgress<'_> {
     /// Records the result of a route and removes it from the candidates. After a failure that the source
     /// address may have caused, adds the fallback route.
     fn finish(&mut self, route: Route, result: Result<(), TransferError>) {
         let position = self.candidates.iter().position(|(first, _)| *first == route);
-        let fallback = position.and_then(|at| self.candidates.remove(at).1);
+        let fallback = position.and_then(|index| self.candidates.remove(index).1);
         match result {
             Ok(()) => self.confirmed.extend(position.map(|_| route)),
             // The primary accepted this source address, so skip the fallback, whose refusal would hide the
             // real cause.
-            Err(error @ (TransferError::Older(..) | TransferError::Slow(_))) => self.error = Some(error),
-            Err(TransferError::Reply(primary, why))
-                if !matches!(why, IncomingError::Refused(_) | IncomingError::NoZone) =>
+            Err(error @ (TransferError::OlderSerial(..) | TransferError::TimedOut(_))) => self.error = Some(error),
+            Err(TransferError::Reply(primary, cause))
+                if !matches!(cause, IncomingError::Refused(_) | IncomingError::NoZone) =>
             {
-                self.error = Some(TransferError::Reply(primary, why))
+                self.error = Some(TransferError::Reply(primary, cause))
             }
             Err(error) => {
                 self.candidates.extend(fallback.map(|route| (route, None)));
@@ -270,8 +270,8 @@ impl Round<'_> {
 
 /// An attempt to refresh one zone over one route. It holds a connection slot for the primary and a global
 /// one.
-struct Asked<'a> {
-    check: &'a Check<'a>,
+struct Attempt<'a> {
+    check: &'a RefreshCheck<'a>,
     zone: &'a DnsName,
     route: Route,
     primary: SocketAddr,
@@ -280,53 +280,53 @@ struct Asked<'a> {
     _slots: (Option<OwnedSemaphorePermit>, Option<SemaphorePermit<'a>>),
 }
 
-impl Asked<'_> {
-    async fn serial(&self) -> Result<(u32, Session), TransferError> {
+impl Attempt<'_> {
+    async fn query_serial(&self) -> Result<(u32, Session), TransferError> {
         if let Some(stream) = self.remote.take_idle() {
-            match self.serial_on(Session::new(stream)).await {
+            match self.query_serial_on(Session::new(stream)).await {
                 // The primary has closed the idle connection.
                 Err(TransferError::Broken(..)) => {}
                 other => return other,
             }
         }
-        self.serial_on(self.open().await?).await
+        self.query_serial_on(self.open().await?).await
     }
 
-    async fn serial_on(&self, mut session: Session) -> Result<(u32, Session), TransferError> {
+    async fn query_serial_on(&self, mut session: Session) -> Result<(u32, Session), TransferError> {
         session.send(self, Query::Soa).await?;
         let message = session.receive(self).await?;
-        let serial = incoming::serial_of(self.zone, session.id, &message).map_err(|why| self.wrong(why))?;
+        let serial = incoming::parse_soa_reply(self.zone, session.id, &message).map_err(|error| self.reply_error(error))?;
         Ok((serial, session))
     }
 
     /// Transfers the zone, incrementally if possible. If the connection breaks or the IXFR fails, retries
     /// once with AXFR on a new connection.
     #[hearth_service::boxed]
-    async fn fetch(&self, session: Session) -> Result<Option<Transferred>, TransferError> {
-        let have = self
+    async fn fetch(&self, session: Session) -> Result<Option<TransferredZone>, TransferError> {
+        let local_serial = self
             .check
             .records
             .serial()
-            .filter(|_| self.check.accept == Accept::Newer);
+            .filter(|_| self.check.serial_policy == SerialPolicy::Newer);
         let error = match self
-            .transfer(session, have.map_or(Query::Whole, Query::Changes))
+            .transfer(session, local_serial.map_or(Query::Axfr, Query::Ixfr))
             .await
         {
             Err(error @ TransferError::Broken(..)) => error,
-            Err(error @ TransferError::Reply(..)) if have.is_some() => error,
+            Err(error @ TransferError::Reply(..)) if local_serial.is_some() => error,
             other => return other,
         };
         tracing::debug!(zone = %self.zone, error = %chain(&error), "requesting the whole zone on a new connection");
-        let opened = timeout(PROBE, self.open()).await;
+        let opened = timeout(PROBE_TIMEOUT, self.open()).await;
         self.transfer(
-            opened.map_err(|_| TransferError::Silent(self.primary))??,
-            Query::Whole,
+            opened.map_err(|_| TransferError::NoResponse(self.primary))??,
+            Query::Axfr,
         )
         .await
     }
 
-    fn wrong(&self, why: IncomingError) -> TransferError {
-        TransferError::Reply(self.primary, why)
+    fn reply_error(&self, error: IncomingError) -> TransferError {
+        TransferError::Reply(self.primary, error)
     }
 
     async fn open(&self) -> Result<Session, TransferError> {
@@ -350,18 +350,18 @@ impl Asked<'_> {
     async fn transfer(
         &self,
         mut session: Session,
-        asked: Query,
-    ) -> Result<Option<Transferred>, TransferError> {
-        session.send(self, asked).await?;
-        let mut incoming = Incoming::new(self.zone.clone(), session.id, asked);
+        query: Query,
+    ) -> Result<Option<TransferredZone>, TransferError> {
+        session.send(self, query).await?;
+        let mut incoming = InboundTransfer::new(self.zone.clone(), session.id, query);
         loop {
             let message = session.receive(self).await?;
-            if incoming.take(&message).map_err(|why| self.wrong(why))? {
+            if incoming.push_message(&message).map_err(|error| self.reply_error(error))? {
                 break;
             }
         }
         if session
-            .replies
+            .verifier
             .as_ref()
             .is_some_and(|replies| !replies.is_covered())
         {
@@ -370,17 +370,17 @@ impl Asked<'_> {
         let old = self.check.records.clone();
         let apply = move || {
             let changes = incoming.changes(old.tree())?;
-            Ok(changes.map(|changes| Transferred {
+            Ok(changes.map(|changes| TransferredZone {
                 records: old.apply(&changes),
-                is_whole: changes.is_whole,
+                is_full: changes.is_full_transfer,
             }))
         };
         let applied = tokio::task::spawn_blocking(apply)
             .await
             .map_err(TransferError::Read)?;
-        let new = applied.map_err(|why| self.wrong(why))?;
+        let transferred = applied.map_err(|error| self.reply_error(error))?;
         self.remote.put_idle(session.stream);
-        Ok(new)
+        Ok(transferred)
     }
 }
 
@@ -390,7 +390,7 @@ struct Session {
     /// The message ID of the last query.
     id: [u8; 2],
     /// Verifies the TSIG signatures of the replies, if the last query was signed.
-    replies: Option<Replies>,
+    verifier: Option<ReplyVerifier>,
 }
 
 impl Session {
@@ -398,31 +398,31 @@ impl Session {
         Self {
             stream,
             id: [0; 2],
-            replies: None,
+            verifier: None,
         }
     }
 
-    async fn send(&mut self, to: &Asked<'_>, asked: Query) -> Result<(), TransferError> {
-        let broken = |error| TransferError::Broken(to.primary, error);
+    async fn send(&mut self, attempt: &Attempt<'_>, query: Query) -> Result<(), TransferError> {
+        let broken = |error| TransferError::Broken(attempt.primary, error);
         aws_lc_rs::rand::fill(&mut self.id).map_err(|_| broken(io::Error::other("no randomness")))?;
-        let mut message = incoming::query(to.zone, self.id, asked);
-        self.replies = to.key.map(|key| {
+        let mut message = incoming::encode_query(attempt.zone, self.id, query);
+        self.verifier = attempt.key.map(|key| {
             let mut signer = Signer::request(key.clone());
             signer.sign(&mut message, now_s());
-            Replies::to(&signer)
+            ReplyVerifier::new(&signer)
         });
         let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
         let framed = [&length.to_be_bytes()[..], &message].concat();
-        let sent = timeout(REPLY, self.stream.write_all(&framed)).await;
-        sent.map_err(|_| TransferError::Silent(to.primary))?
+        let sent = timeout(MESSAGE_TIMEOUT, self.stream.write_all(&framed)).await;
+        sent.map_err(|_| TransferError::NoResponse(attempt.primary))?
             .map_err(broken)
     }
 
-    async fn receive(&mut self, from: &Asked<'_>) -> Result<Vec<u8>, TransferError> {
+    async fn receive(&mut self, attempt: &Attempt<'_>) -> Result<Vec<u8>, TransferError> {
         let stream = &mut self.stream;
         // A primary with Nagle's algorithm would wait 40 ms per zone for our delayed ACK.
         let _ = socket2::SockRef::from(&*stream).set_tcp_quickack(true);
-        let read = timeout(REPLY, async {
+        let read = timeout(MESSAGE_TIMEOUT, async {
             let length = stream.read_u16().await?;
             let mut message = vec![0; length.into()];
             stream.read_exact(&mut message).await?;
@@ -430,11 +430,11 @@ impl Session {
         });
         let message = read
             .await
-            .map_err(|_| TransferError::Silent(from.primary))?
-            .map_err(|error| TransferError::Broken(from.primary, error))?;
-        from.remote.note_response();
+            .map_err(|_| TransferError::NoResponse(attempt.primary))?
+            .map_err(|error| TransferError::Broken(attempt.primary, error))?;
+        attempt.remote.note_response();
         let checked = self
-            .replies
+            .verifier
             .as_mut()
             .map_or(Ok(()), |replies| replies.check(&message, now_s()));
         match checked {
@@ -443,9 +443,9 @@ impl Session {
             // signature.
             Err(ReplyError::Unsigned) if message.get(3).is_some_and(|flags| flags & 0xf != 0) => {
                 let code = message.get(3).map_or(0, |flags| flags & 0xf);
-                Err(from.wrong(IncomingError::Refused(code.into())))
+                Err(attempt.reply_error(IncomingError::Refused(code.into())))
             }
-            Err(why) => Err(TransferError::Signature(from.primary, why)),
+            Err(cause) => Err(TransferError::Signature(attempt.primary, cause)),
         }
     }
 }

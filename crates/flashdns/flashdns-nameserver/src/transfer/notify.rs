@@ -19,18 +19,18 @@ use hearth_service::{
 };
 use tokio::sync::{mpsc, watch};
 
-use super::notify_queue::{self, Notice};
+use super::notify_queue::{self, NotifyMessage};
 use crate::{
     config::TransfersConfig,
     context::ServerContext,
     network::DNS_PORT,
-    store::{maps, policy::Policy, primary::PrimaryZones, secondary::SecondaryZones},
+    store::{maps, policy::TransferPolicy, primary::PrimaryZones, secondary::SecondaryZones},
 };
 
 /// Capacity of the channel for requests to resend a zone's NOTIFY.
-pub const QUEUE: usize = 64;
+pub const REQUEST_QUEUE_CAPACITY: usize = 64;
 /// Changes within this time share one NOTIFY.
-const GATHER: Duration = Duration::from_millis(50);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of zones whose name servers are resolved concurrently.
 const MAX_LOOKUPS: usize = 32;
 /// Maximum number of name servers that are notified per zone.
@@ -47,22 +47,22 @@ pub enum ZoneId {
 }
 
 /// The TSIG key that signs a NOTIFY, if any.
-type Key = Option<Arc<tsig::Key>>;
+type NotifyKey = Option<Arc<tsig::Key>>;
 
 /// The NOTIFY targets of a zone's current version.
-struct Plan {
+struct NotifyPlan {
     name: DnsName,
     tree: Snapshot,
-    targets: BTreeMap<SocketAddr, Key>,
+    targets: BTreeMap<SocketAddr, NotifyKey>,
     /// If set, the servers in the zone's NS records are also notified, with this key.
-    nameservers: Option<Key>,
+    nameservers: Option<NotifyKey>,
     /// Whether a catalog zone lists this zone.
     is_member: bool,
 }
 
 /// The last NOTIFY that was queued for each of a zone's targets.
 #[derive(Default)]
-struct Sent {
+struct SentState {
     /// The serial and the TSIG key name, by target.
     targets: BTreeMap<SocketAddr, (u32, Option<DnsName>)>,
     /// The addresses of the zone's name servers, as last resolved.
@@ -75,7 +75,7 @@ struct Notifier {
     tasks: Tasks,
     primaries: Arc<PrimaryZones>,
     secondaries: Arc<SecondaryZones>,
-    sent: HashMap<ZoneId, Sent>,
+    sent: HashMap<ZoneId, SentState>,
 }
 
 /// Runs until shutdown. `requests` receives the zones whose NOTIFY must be sent again.
@@ -102,11 +102,11 @@ pub async fn run(
         let changed = tokio::select! {
             () = tasks.stopping() => return Ok(()),
             Ok(()) = snapshots.changed() => {
-                tokio::time::sleep(GATHER).await;
+                tokio::time::sleep(BATCH_DELAY).await;
                 notifier.take_changes()
             }
             Some(id) = requests.recv() => {
-                notifier.forget(&id);
+                notifier.reset_zone(&id);
                 BTreeSet::from([id])
             }
             Some((id, addresses)) = lookups.next() => {
@@ -135,7 +135,7 @@ impl Notifier {
     /// Returns the zones whose serial or targets may have changed since the last call.
     fn take_changes(&mut self) -> BTreeSet<ZoneId> {
         let primaries = self.shared.primaries.load_full();
-        let secondaries = self.shared.copies.load_full();
+        let secondaries = self.shared.secondaries.load_full();
         let mut changed: BTreeSet<ZoneId> =
             self.shared.zones.all().into_iter().map(ZoneId::BuiltIn).collect();
         for (old, new) in primaries.changes_since(&self.primaries) {
@@ -160,8 +160,8 @@ impl Notifier {
     }
 
     /// Computes a zone's targets. Returns `None` if the zone no longer exists or has no records.
-    fn plan(&self, id: &ZoneId) -> Option<Plan> {
-        let new = |name: &DnsName, tree: &Snapshot, is_member| Plan {
+    fn plan(&self, id: &ZoneId) -> Option<NotifyPlan> {
+        let empty_plan = |name: &DnsName, tree: &Snapshot, is_member| NotifyPlan {
             name: name.clone(),
             tree: tree.clone(),
             targets: BTreeMap::new(),
@@ -171,7 +171,7 @@ impl Notifier {
         let has_catalog = self.shared.zones.catalog.is_some();
         let (mut plan, uses_config) = match id {
             ZoneId::BuiltIn(name) => (
-                new(
+                empty_plan(
                     name,
                     &self.shared.published.load(),
                     has_catalog && self.shared.zones.has_apex(name),
@@ -183,7 +183,7 @@ impl Notifier {
                 let uses_config = self.config.include_primary_zones && zone.is_for_cluster_secondaries();
                 let is_member =
                     (uses_config && has_catalog) || self.primaries.catalogs_of(zone).next().is_some();
-                let mut plan = new(&zone.head.name, zone.tree(), is_member);
+                let mut plan = empty_plan(&zone.head.name, zone.tree(), is_member);
                 self.primaries
                     .policies(zone)
                     .for_each(|policy| self.add_targets(&mut plan, policy));
@@ -194,7 +194,7 @@ impl Notifier {
                     .secondaries
                     .get(name)
                     .filter(|zone| zone.records.soa().is_some())?;
-                let mut plan = new(name, zone.records.tree(), zone.definition.catalog.is_some());
+                let mut plan = empty_plan(name, zone.records.tree(), zone.definition.catalog.is_some());
                 self.add_targets(&mut plan, zone.policy());
                 (plan, false)
             }
@@ -210,13 +210,13 @@ impl Notifier {
         Some(plan)
     }
 
-    fn add_targets(&self, plan: &mut Plan, policy: Policy<'_>) {
-        let ring = self.shared.keys.load();
-        let known = policy.options.notify_key.as_ref().and_then(|name| ring.get(name));
+    fn add_targets(&self, plan: &mut NotifyPlan, policy: TransferPolicy<'_>) {
+        let keyring = self.shared.keys.load();
+        let stored_key = policy.options.notify_key.as_ref().and_then(|name| keyring.get(name));
         let key = || {
-            known
-                .filter(|known| policy.trusts(known))
-                .map(|known| known.key.clone())
+            stored_key
+                .filter(|stored_key| policy.trusts(stored_key))
+                .map(|stored_key| stored_key.key.clone())
         };
         for target in &policy.options.notify {
             plan.targets.entry(*target).or_insert_with(key);
@@ -227,7 +227,7 @@ impl Notifier {
     }
 
     /// Cancels a zone's pending messages and discards the record of what was sent.
-    fn forget(&mut self, id: &ZoneId) {
+    fn reset_zone(&mut self, id: &ZoneId) {
         for target in self.sent.remove(id).unwrap_or_default().targets.keys() {
             self.shared.notifies.cancel(*target, id);
         }
@@ -244,7 +244,7 @@ impl Notifier {
         let Some(mut plan) =
             plan.filter(|plan| transfer::notify(&plan.tree, &plan.name, [0; 2], &mut message))
         else {
-            self.forget(id);
+            self.reset_zone(id);
             return false;
         };
         let project = match id {
@@ -261,15 +261,15 @@ impl Notifier {
                 plan.targets.entry(*target).or_insert_with(|| key.clone());
             }
         }
-        let mut before = std::mem::take(&mut sent.targets);
+        let mut previous = std::mem::take(&mut sent.targets);
         for (target, key) in plan.targets {
             let version = (
                 plan.tree.zone_serial(&plan.name),
                 key.as_ref().map(|key| key.name().clone()),
             );
-            if before.remove(&target).as_ref() != Some(&version) {
+            if previous.remove(&target).as_ref() != Some(&version) {
                 let notice = notices.entry(version.1.clone()).or_insert_with(|| {
-                    Arc::new(Notice {
+                    Arc::new(NotifyMessage {
                         project,
                         id: id.clone(),
                         zone: plan.name.clone(),
@@ -282,7 +282,7 @@ impl Notifier {
             }
             sent.targets.insert(target, version);
         }
-        before
+        previous
             .keys()
             .for_each(|target| self.shared.notifies.cancel(*target, id));
         plan.nameservers.is_some()
@@ -291,7 +291,7 @@ impl Notifier {
 
 /// Resolves the addresses of a zone's name servers, except those of its primary (RFC 1996, 2.1) and of this
 /// cluster.
-async fn resolve_nameservers(shared: &ServerContext, id: ZoneId, plan: Plan) -> (ZoneId, Vec<SocketAddr>) {
+async fn resolve_nameservers(shared: &ServerContext, id: ZoneId, plan: NotifyPlan) -> (ZoneId, Vec<SocketAddr>) {
     let mut targets = Vec::new();
     for host in secondary_hosts(&plan) {
         let mut addresses = Vec::new();
@@ -318,7 +318,7 @@ async fn resolve_nameservers(shared: &ServerContext, id: ZoneId, plan: Plan) -> 
 }
 
 /// Returns the targets of the zone's NS records, except the primary that the SOA names.
-fn secondary_hosts(plan: &Plan) -> Vec<DnsName> {
+fn secondary_hosts(plan: &NotifyPlan) -> Vec<DnsName> {
     let apex = plan.tree.sets(&plan.name);
     let names = |rtype| {
         let rdatas = apex

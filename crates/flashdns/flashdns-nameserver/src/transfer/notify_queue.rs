@@ -29,7 +29,7 @@ use tokio::{
 use super::{local_address::connect_udp, notify::ZoneId};
 use crate::context::ServerContext;
 
-const BATCH: usize = 64;
+const MAX_BATCH_MESSAGES: usize = 64;
 /// Maximum number of batches in flight. Each holds a socket.
 const MAX_SOCKETS: usize = 256;
 /// Maximum number of batches in flight for one project, or for the cluster's zones, so that one owner's
@@ -37,16 +37,16 @@ const MAX_SOCKETS: usize = 256;
 const MAX_SOCKETS_PER_OWNER: usize = 32;
 /// Timeout for the responses to a batch. It is also the delay before the first retry, which doubles with each
 /// attempt.
-const WAIT: Duration = Duration::from_secs(1);
-const ATTEMPTS: u32 = 5;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_ATTEMPTS: u32 = 5;
 /// Maximum number of attempts for a catalog member. A secondary rejects a new member until it has processed
-/// the catalog, so the NOTIFY is retried for longer, and the rejection is reported only after [`ATTEMPTS`]
+/// the catalog, so the NOTIFY is retried for longer, and the rejection is reported only after [`MAX_ATTEMPTS`]
 /// attempts.
-const MEMBER_ATTEMPTS: u32 = 12;
+const MAX_MEMBER_ATTEMPTS: u32 = 12;
 
 /// A NOTIFY message to deliver. The message ID and the signature are added when it is sent.
 #[derive(Debug)]
-pub(super) struct Notice {
+pub(super) struct NotifyMessage {
     pub(super) id: ZoneId,
     /// `None` for a zone of the cluster.
     pub(super) project: Option<ProjectId>,
@@ -67,15 +67,15 @@ pub struct Rejection {
 }
 
 #[derive(Debug)]
-struct Pending {
-    notice: Arc<Notice>,
+struct PendingNotify {
+    notice: Arc<NotifyMessage>,
     attempts: u32,
     /// Number of consecutive rejections, including those of earlier serials.
     rejections: u32,
     due: Instant,
 }
 
-impl Pending {
+impl PendingNotify {
     /// Returns the sort key in [`Queue::order`]. First attempts come before retries.
     fn position(&self) -> (bool, Instant, ZoneId) {
         (self.attempts > 0, self.due, self.notice.id.clone())
@@ -84,19 +84,19 @@ impl Pending {
 
 #[derive(Debug, Default)]
 struct Queue {
-    pending: HashMap<ZoneId, Pending>,
+    pending: HashMap<ZoneId, PendingNotify>,
     /// The pending messages that are not in flight, in sending order.
     order: BTreeSet<(bool, Instant, ZoneId)>,
     wake: Arc<Notify>,
 }
 
 impl Queue {
-    fn insert(&mut self, pending: Pending) {
+    fn insert(&mut self, pending: PendingNotify) {
         self.order.insert(pending.position());
         self.pending.insert(pending.notice.id.clone(), pending);
     }
 
-    fn remove(&mut self, id: &ZoneId) -> Option<Pending> {
+    fn remove(&mut self, id: &ZoneId) -> Option<PendingNotify> {
         let pending = self.pending.remove(id)?;
         self.order.remove(&pending.position());
         Some(pending)
@@ -107,7 +107,7 @@ impl Queue {
 struct State {
     queues: HashMap<SocketAddr, Queue>,
     /// The socket quota of each owner; see [`MAX_SOCKETS_PER_OWNER`].
-    shares: HashMap<Option<ProjectId>, Arc<Semaphore>>,
+    owner_quotas: HashMap<Option<ProjectId>, Arc<Semaphore>>,
     rejections: BTreeMap<(ZoneId, SocketAddr), Rejection>,
 }
 
@@ -127,17 +127,17 @@ impl Default for NotifyQueues {
 }
 
 /// The messages of a batch, each with its RCODE once a response has arrived.
-type Batch = Vec<(Arc<Notice>, Option<u8>)>;
+type Batch = Vec<(Arc<NotifyMessage>, Option<u8>)>;
 
 impl NotifyQueues {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn share_of(&self, owner: Option<ProjectId>) -> Arc<Semaphore> {
-        let shares = &mut self.lock().shares;
-        shares.retain(|_, share| Arc::strong_count(share) > 1);
-        shares
+    fn owner_quota(&self, owner: Option<ProjectId>) -> Arc<Semaphore> {
+        let quotas = &mut self.lock().owner_quotas;
+        quotas.retain(|_, quota| Arc::strong_count(quota) > 1);
+        quotas
             .entry(owner)
             .or_insert_with(|| Arc::new(Semaphore::new(MAX_SOCKETS_PER_OWNER)))
             .clone()
@@ -159,23 +159,23 @@ impl NotifyQueues {
 
     /// Takes a batch of due messages, and returns it with the due time of the queue's first message. If the
     /// queue is empty, removes it and returns `None`.
-    fn take(&self, target: SocketAddr) -> Option<(Batch, Instant)> {
+    fn take_batch(&self, target: SocketAddr) -> Option<(Batch, Instant)> {
         let mut state = self.lock();
         let queue = state.queues.get_mut(&target)?;
-        let Some(&(_, first, _)) = queue.order.first() else {
+        let Some(&(_, first_due, _)) = queue.order.first() else {
             state.queues.remove(&target);
             return None;
         };
         let mut batch = Batch::new();
         let now = Instant::now();
-        while batch.len() < BATCH && queue.order.first().is_some_and(|(_, due, _)| *due <= now) {
+        while batch.len() < MAX_BATCH_MESSAGES && queue.order.first().is_some_and(|(_, due, _)| *due <= now) {
             let pending = queue
                 .order
                 .pop_first()
                 .and_then(|(.., id)| queue.pending.get(&id));
             batch.extend(pending.map(|pending| (pending.notice.clone(), None)));
         }
-        Some((batch, first))
+        Some((batch, first_due))
     }
 
     /// Records the result of an attempt, and schedules a retry if one is needed. Returns whether the message
@@ -186,10 +186,10 @@ impl NotifyQueues {
     fn finish(
         &self,
         target: SocketAddr,
-        notice: &Arc<Notice>,
+        notice: &Arc<NotifyMessage>,
         rcode: Option<u8>,
-        sent: Instant,
-        has_lost: bool,
+        sent_at: Instant,
+        had_packet_loss: bool,
     ) -> bool {
         let mut state = self.lock();
         let State {
@@ -202,8 +202,8 @@ impl NotifyQueues {
             return false;
         };
         let key = (notice.id.clone(), target);
-        let limit = match rcode {
-            None => ATTEMPTS,
+        let max_attempts = match rcode {
+            None => MAX_ATTEMPTS,
             Some(0) => {
                 pending.rejections = 0;
                 rejections.remove(&key);
@@ -219,20 +219,20 @@ impl NotifyQueues {
                     secondary: target,
                     rcode,
                 };
-                let is_final = !notice.is_member && !has_lost;
-                if (is_final || pending.rejections > ATTEMPTS) && rejections.insert(key, rejection).is_none()
+                let is_final = !notice.is_member && !had_packet_loss;
+                if (is_final || pending.rejections > MAX_ATTEMPTS) && rejections.insert(key, rejection).is_none()
                 {
                     tracing::warn!(%zone, secondary = %target, rcode, "a secondary rejected NOTIFY");
                 }
                 // A final rejection ends the retries (RFC 1996, 3.6).
-                if is_final { 0 } else { MEMBER_ATTEMPTS }
+                if is_final { 0 } else { MAX_MEMBER_ATTEMPTS }
             }
         };
         // Count the attempt only if no newer serial has been queued in the meantime.
         if Arc::ptr_eq(&pending.notice, notice) {
-            pending.due = sent + WAIT * 2_u32.pow(pending.attempts);
+            pending.due = sent_at + RESPONSE_TIMEOUT * 2_u32.pow(pending.attempts);
             pending.attempts += 1;
-            if pending.attempts >= limit {
+            if pending.attempts >= max_attempts {
                 return rcode.is_none();
             }
         }
@@ -242,7 +242,7 @@ impl NotifyQueues {
 }
 
 /// Queues a NOTIFY in place of any earlier one for the same zone.
-pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: SocketAddr, notice: Arc<Notice>) {
+pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: SocketAddr, notice: Arc<NotifyMessage>) {
     let mut state = shared.notifies.lock();
     let queue = state.queues.entry(target).or_insert_with(|| {
         let queue = Queue::default();
@@ -263,7 +263,7 @@ pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: Socke
     let (rejections, due) = queue
         .remove(&notice.id)
         .map_or((0, now), |old| (old.rejections, old.due.min(now)));
-    queue.insert(Pending {
+    queue.insert(PendingNotify {
         notice,
         attempts: 0,
         rejections,
@@ -274,24 +274,24 @@ pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: Socke
 
 /// Sends a secondary's messages until its queue is empty.
 async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
-    while let Some((mut batch, due)) = shared.notifies.take(target) {
+    while let Some((mut batch, due)) = shared.notifies.take_batch(target) {
         if batch.is_empty() {
             let _ = timeout_at(due, wake.notified()).await;
             continue;
         }
-        let share = shared.notifies.share_of(batch[0].0.project);
-        let _socket = (share.acquire().await, shared.notifies.sockets.acquire().await);
-        let sent = Instant::now();
-        let mut has_lost = false;
+        let quota = shared.notifies.owner_quota(batch[0].0.project);
+        let _socket = (quota.acquire().await, shared.notifies.sockets.acquire().await);
+        let sent_at = Instant::now();
+        let mut had_packet_loss = false;
         for source in shared.local_addresses.sources_for(target) {
-            let result = timeout(WAIT, exchange(shared, source, target, &mut batch)).await;
-            has_lost |= !matches!(result, Ok(Ok(())));
+            let result = timeout(RESPONSE_TIMEOUT, exchange(shared, source, target, &mut batch)).await;
+            had_packet_loss |= !matches!(result, Ok(Ok(())));
             if let Ok(Err(error)) = result {
                 tracing::debug!(%target, ?source, %error, "cannot notify a secondary");
             }
         }
         for (notice, rcode) in batch {
-            if shared.notifies.finish(target, &notice, rcode, sent, has_lost) {
+            if shared.notifies.finish(target, &notice, rcode, sent_at, had_packet_loss) {
                 shared.metrics.notify_unanswered.inc();
             }
         }

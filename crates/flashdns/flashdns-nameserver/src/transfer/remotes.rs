@@ -93,8 +93,8 @@ impl Remotes {
 
     /// Puts a route on hold-down after a timeout, unless the primary has responded for another zone since the
     /// query was sent.
-    pub(super) fn note_silence(&self, route: Route, remote: &Remote, asked: Instant) {
-        if *lock(&remote.last_response) < Some(asked) {
+    pub(super) fn note_timeout(&self, route: Route, remote: &Remote, sent_at: Instant) {
+        if *lock(&remote.last_response) < Some(sent_at) {
             let mut held_down = lock(&self.held_down);
             held_down.retain(|_, since| since.elapsed() < HOLD_DOWN);
             held_down.insert(route, Instant::now());

@@ -26,8 +26,8 @@ use tokio::{
 };
 
 use super::{
-    files::Files,
-    inbound::{Accept, Check, TransferError, Transferred},
+    files::SavedZoneDir,
+    inbound::{SerialPolicy, RefreshCheck, TransferError, TransferredZone},
     remotes::HOLD_DOWN,
 };
 use crate::{
@@ -35,7 +35,7 @@ use crate::{
     metrics::RefreshLabels,
     store::{
         maps,
-        secondary::{Members, Refresh, Refreshed, SecondaryConfig, SecondaryZone, SecondaryZones},
+        secondary::{Members, RefreshHandle, RefreshedZone, SecondaryConfig, SecondaryZone, SecondaryZones},
         state_task::Event,
     },
     tsig::{self, TsigCheck},
@@ -44,11 +44,11 @@ use crate::{
 /// Maximum number of concurrent file reads, and separately of concurrent file writes.
 const MAX_FILE_JOBS: usize = 4;
 /// Delay after the first failure when there is no copy yet. It doubles with each further failure.
-const FIRST_RETRY: Duration = Duration::from_secs(5);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_DOUBLINGS: u32 = 7;
 /// Minimum time between two checks. Without it, NOTIFY messages with a forged source address could make this
 /// server query the primary continuously.
-const LEAST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two saves of a zone, because each save writes the whole zone.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -57,7 +57,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 pub struct RefreshContext {
     shared: SyncArc<ServerContext>,
     state_task: mpsc::Sender<Event>,
-    files: Files,
+    files: SavedZoneDir,
     readers: Arc<Semaphore>,
     writers: Arc<Semaphore>,
     tasks: Tasks,
@@ -74,7 +74,7 @@ impl RefreshContext {
         Self {
             shared,
             state_task,
-            files: Files::new(data),
+            files: SavedZoneDir::new(data),
             readers,
             writers,
             tasks,
@@ -82,15 +82,15 @@ impl RefreshContext {
     }
 
     /// Runs a file operation on a blocking thread.
-    async fn on_disk<T: Send + 'static>(
+    async fn run_file_job<T: Send + 'static>(
         &self,
-        job: impl FnOnce(Files) -> io::Result<T> + Send + 'static,
+        job: impl FnOnce(SavedZoneDir) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let files = self.files.clone();
         tokio::task::spawn_blocking(move || job(files)).await?
     }
 
-    async fn writer(&self) -> Option<OwnedSemaphorePermit> {
+    async fn acquire_write_slot(&self) -> Option<OwnedSemaphorePermit> {
         self.writers.clone().acquire_owned().await.ok()
     }
 }
@@ -101,36 +101,36 @@ pub async fn run(context: RefreshContext, mut snapshots: watch::Receiver<()>) ->
     let report =
         |error: &io::Error| tracing::error!(%error, "cannot clean up the directory of secondary zones");
     // The files present at startup. Once all zones are known, those that belong to no zone are deleted.
-    let mut unswept = context
-        .on_disk(|files| files.prepare())
+    let mut startup_files = context
+        .run_file_job(|files| files.prepare())
         .await
         .inspect_err(report)
         .ok();
     // One lock per zone name. The task of a recreated zone waits until the previous task has deleted its
     // files.
-    let mut turns: HashMap<DnsName, Arc<Mutex<()>>> = HashMap::new();
-    let mut known = Arc::new(SecondaryZones::default());
+    let mut zone_locks: HashMap<DnsName, Arc<Mutex<()>>> = HashMap::new();
+    let mut previous_zones = Arc::new(SecondaryZones::default());
     loop {
-        let zones = context.shared.copies.load_full();
-        for (_, old, new) in maps::changes(&known.by_name, &zones.by_name) {
+        let zones = context.shared.secondaries.load_full();
+        for (_, old, new) in maps::changes(&previous_zones.by_name, &zones.by_name) {
             if let Some(zone) =
                 new.filter(|new| old.is_none_or(|old| !Arc::ptr_eq(&old.refresh, &new.refresh)))
             {
-                let turn = turns.entry(zone.name.clone()).or_default().clone();
+                let zone_lock = zone_locks.entry(zone.name.clone()).or_default().clone();
                 context.tasks.spawn(
                     "secondary",
                     Kind::Background,
-                    Refresher::new(context.clone(), zone).run(turn),
+                    Refresher::new(context.clone(), zone).run(zone_lock),
                 );
             }
         }
-        if turns.len() > 2 * zones.count() {
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        if zone_locks.len() > 2 * zones.count() {
+            zone_locks.retain(|_, zone_lock| Arc::strong_count(zone_lock) > 1);
         }
-        known = zones.clone();
-        if let Some(found) = unswept.take_if(|_| zones.is_complete) {
+        previous_zones = zones.clone();
+        if let Some(paths) = startup_files.take_if(|_| zones.is_complete) {
             let _ = context
-                .on_disk(move |files| files.sweep(found, &zones))
+                .run_file_job(move |files| files.sweep(paths, &zones))
                 .await
                 .inspect_err(report);
         }
@@ -146,13 +146,13 @@ pub async fn run(context: RefreshContext, mut snapshots: watch::Receiver<()>) ->
 enum Unsaved {
     /// The time of the last refresh.
     Time,
-    /// The records, with the `SecondaryConfig::since` of the settings that they were transferred with.
+    /// The records, with the `SecondaryConfig::generation` of the settings that they were transferred with.
     Records(i64),
 }
 
 /// What a refresher does next.
 enum Action {
-    Apply(Result<Option<Transferred>, TransferError>),
+    Apply(Result<Option<TransferredZone>, TransferError>),
     Save(Option<OwnedSemaphorePermit>),
     Check,
     Expire,
@@ -164,10 +164,10 @@ enum Action {
 struct Refresher {
     context: RefreshContext,
     zone: DnsName,
-    link: Arc<Refresh>,
+    handle: Arc<RefreshHandle>,
     config: SecondaryConfig,
     records: Arc<SecondaryTree>,
-    accept: Accept,
+    serial_policy: SerialPolicy,
     refreshed_s: u64,
     failures: u32,
     /// The earliest time at which a NOTIFY may start the next check, and the time at which it starts
@@ -182,10 +182,10 @@ impl Refresher {
         Self {
             context,
             zone: zone.name.clone(),
-            link: zone.refresh.clone(),
+            handle: zone.refresh.clone(),
             config: zone.definition.clone(),
             records: zone.records.clone(),
-            accept: Accept::Newer,
+            serial_policy: SerialPolicy::Newer,
             refreshed_s: 0,
             failures: 0,
             next_check: None,
@@ -196,9 +196,9 @@ impl Refresher {
 
     /// Runs until the zone is deleted or the server stops. The `select!` cancels only waits and checks, never
     /// a save or a publication.
-    async fn run(mut self, turn: Arc<Mutex<()>>) -> Result<(), TaskError> {
-        let _turn = turn.lock().await;
-        let mut configs = self.link.config.subscribe();
+    async fn run(mut self, zone_lock: Arc<Mutex<()>>) -> Result<(), TaskError> {
+        let _zone_guard = zone_lock.lock().await;
+        let mut configs = self.handle.config.subscribe();
         configs.mark_changed();
         self.load().await;
         loop {
@@ -206,7 +206,7 @@ impl Refresher {
                 biased;
                 _ = configs.changed() => Action::Reconfigure,
                 () = self.context.tasks.stopping() => Action::Stop,
-                () = sleep(self.time_left()), if self.records.soa().is_some() => Action::Expire,
+                () = sleep(self.time_until_expiry()), if self.records.soa().is_some() => Action::Expire,
                 action = self.check_or_wait() => action,
             };
             match action {
@@ -221,15 +221,15 @@ impl Refresher {
                     self.reconfigure(config);
                 }
                 Action::Stop => {
-                    let _slot = self.context.writer().await;
+                    let _slot = self.context.acquire_write_slot().await;
                     self.save().await;
                     return Ok(());
                 }
             }
         }
-        let _slot = self.context.writer().await;
+        let _slot = self.context.acquire_write_slot().await;
         let zone = self.zone.clone();
-        if let Err(error) = self.context.on_disk(move |files| files.remove(&zone)).await {
+        if let Err(error) = self.context.run_file_job(move |files| files.remove(&zone)).await {
             tracing::warn!(zone = %self.zone, %error, "cannot delete the saved secondary zone");
         }
         Ok(())
@@ -238,23 +238,23 @@ impl Refresher {
     /// Runs a check if one is due. Otherwise waits for a NOTIFY, the refresh timer, or the time to save.
     async fn check_or_wait(&self) -> Action {
         let Some((earliest, due)) = self.next_check else {
-            let check = Check {
+            let check = RefreshCheck {
                 shared: &self.context.shared,
                 config: &self.config,
                 records: &self.records,
-                accept: self.accept,
-                wake: &self.link.wake,
-                deadline: Instant::now() + self.time_left() / 2,
+                serial_policy: self.serial_policy,
+                wake: &self.handle.wake,
+                deadline: Instant::now() + self.time_until_expiry() / 2,
             };
             return Action::Apply(check.run().await);
         };
         let notified = async {
             sleep_until(earliest).await;
-            self.link.wake.notified().await;
+            self.handle.wake.notified().await;
         };
         let writer = async {
             sleep_until(self.next_save).await;
-            self.context.writer().await
+            self.context.acquire_write_slot().await
         };
         tokio::select! {
             () = notified => Action::Check,
@@ -267,11 +267,11 @@ impl Refresher {
         let old = std::mem::replace(&mut self.config, config);
         if old != self.config {
             let is_relabeled =
-                old.catalog.is_some() && old.catalog == self.config.catalog && old.since != self.config.since;
-            self.accept = self.accept.max(if is_relabeled {
-                Accept::Any
+                old.catalog.is_some() && old.catalog == self.config.catalog && old.generation != self.config.generation;
+            self.serial_policy = self.serial_policy.max(if is_relabeled {
+                SerialPolicy::Any
             } else {
-                Accept::SameOrNewer
+                SerialPolicy::SameOrNewer
             });
             self.failures = 0;
             self.next_check = None;
@@ -280,38 +280,38 @@ impl Refresher {
     }
 
     /// Returns one of the SOA's timers, or `None` if the zone has no records.
-    fn timer(&self, field: fn(Timers) -> u32) -> Option<Duration> {
+    fn soa_timer(&self, field: fn(Timers) -> u32) -> Option<Duration> {
         self.records
             .soa()
-            .map(|soa| Duration::from_secs(field(Timers::of(soa)).into()))
+            .map(|soa| Duration::from_secs(field(Timers::from_soa(soa)).into()))
     }
 
-    fn time_left(&self) -> Duration {
+    fn time_until_expiry(&self) -> Duration {
         let age = Duration::from_secs(now_s().saturating_sub(self.refreshed_s));
-        self.timer(|timers| timers.expire_s)
+        self.soa_timer(|timers| timers.expire_s)
             .unwrap_or_default()
             .saturating_sub(age)
     }
 
     #[hearth_service::boxed]
-    async fn apply(&mut self, result: Result<Option<Transferred>, TransferError>) {
+    async fn apply(&mut self, result: Result<Option<TransferredZone>, TransferError>) {
         let (outcome, pause) = match result {
             Ok(None) => {
                 self.unsaved.get_or_insert(Unsaved::Time);
-                ("current", self.succeeded())
+                ("current", self.record_success())
             }
-            Ok(Some(new)) => {
-                self.records = Arc::new(new.records);
-                self.accept = Accept::Newer;
-                self.unsaved = Some(Unsaved::Records(self.config.since));
+            Ok(Some(transferred)) => {
+                self.records = Arc::new(transferred.records);
+                self.serial_policy = SerialPolicy::Newer;
+                self.unsaved = Some(Unsaved::Records(self.config.generation));
                 self.publish(self.members().await).await;
                 if self.config.primaries.len() > 1 {
                     // The first primary to respond may not have had the newest serial, so check again.
-                    self.link.wake.notify_one();
+                    self.handle.wake.notify_one();
                 }
-                (if new.is_whole { "whole" } else { "changes" }, self.succeeded())
+                (if transferred.is_full { "whole" } else { "changes" }, self.record_success())
             }
-            Err(error) => ("failed", self.failed(&error)),
+            Err(error) => ("failed", self.record_failure(&error)),
         };
         tracing::debug!(zone = %self.zone, outcome, "checked the primaries");
         self.context
@@ -321,35 +321,35 @@ impl Refresher {
             .get_or_create(&RefreshLabels { outcome })
             .inc();
         let now = Instant::now();
-        self.next_check = Some((now + LEAST_PAUSE, now + pause));
+        self.next_check = Some((now + MIN_CHECK_INTERVAL, now + pause));
     }
 
     /// Records a successful check, and returns the time until the next one.
-    fn succeeded(&mut self) -> Duration {
+    fn record_success(&mut self) -> Duration {
         self.failures = 0;
         self.refreshed_s = now_s();
-        self.link.set_status(|status| {
+        self.handle.update_status(|status| {
             status.refreshed_s = Some(self.refreshed_s);
             status.problem = None;
         });
-        self.timer(|timers| timers.refresh_s).unwrap_or(FIRST_RETRY)
+        self.soa_timer(|timers| timers.refresh_s).unwrap_or(INITIAL_RETRY_DELAY)
     }
 
     /// Records a failed check, and returns the time until the next one.
-    fn failed(&mut self, error: &TransferError) -> Duration {
+    fn record_failure(&mut self, error: &TransferError) -> Duration {
         if self.failures == 0 {
             tracing::warn!(zone = %self.zone, error = %chain(error), "cannot refresh the secondary zone from any primary");
         }
-        self.link
-            .set_status(|status| status.problem = Some(chain(error).to_string()));
-        let doublings = 2_u32.pow(self.failures.min(MAX_DOUBLINGS));
+        self.handle
+            .update_status(|status| status.problem = Some(chain(error).to_string()));
+        let backoff_factor = 2_u32.pow(self.failures.min(MAX_DOUBLINGS));
         self.failures = self.failures.saturating_add(1);
         let pause = self
-            .timer(|timers| timers.retry_s)
-            .unwrap_or(FIRST_RETRY * doublings);
+            .soa_timer(|timers| timers.retry_s)
+            .unwrap_or(INITIAL_RETRY_DELAY * backoff_factor);
         // Retry sooner after a timeout, because the hold-down may have been caused by another zone's query.
-        if matches!(error, TransferError::Silent(_)) {
-            pause.min(HOLD_DOWN * doublings)
+        if matches!(error, TransferError::NoResponse(_)) {
+            pause.min(HOLD_DOWN * backoff_factor)
         } else {
             pause
         }
@@ -357,7 +357,7 @@ impl Refresher {
 
     async fn expire(&mut self) {
         tracing::error!(zone = %self.zone, "the secondary zone expired; its queries are refused");
-        self.link.set_status(|status| {
+        self.handle.update_status(|status| {
             status
                 .problem
                 .get_or_insert_with(|| "the zone has expired".to_owned());
@@ -372,7 +372,7 @@ impl Refresher {
     /// one, whose previous members stay in place (RFC 9432, 5.1).
     async fn members(&self) -> Option<Members> {
         let records = self.config.is_catalog.then(|| self.records.clone())?;
-        let read = move || incoming::members(&records.served().apex, records.tree()).map(Members::from_iter);
+        let read = move || incoming::catalog_members(&records.served().apex, records.tree()).map(Members::from_iter);
         let members = tokio::task::spawn_blocking(read).await.ok()?;
         let problem = members
             .as_ref()
@@ -381,15 +381,15 @@ impl Refresher {
         if let Some(problem) = &problem {
             tracing::error!(zone = %self.zone, problem, "cannot process the catalog zone");
         }
-        self.link.set_status(|status| status.catalog_problem = problem);
+        self.handle.update_status(|status| status.catalog_problem = problem);
         members.ok()
     }
 
     /// Sends the records to the state task, and waits until they are served or the server stops.
     async fn publish(&self, members: Option<Members>) {
         let (reply, served) = oneshot::channel();
-        let zone = Refreshed {
-            refresh: self.link.clone(),
+        let zone = RefreshedZone {
+            refresh: self.handle.clone(),
             records: self.records.clone(),
             members,
         };
@@ -408,26 +408,26 @@ impl Refresher {
     #[hearth_service::boxed]
     async fn load(&mut self) {
         let zone = self.zone.clone();
-        let since = self.config.since;
+        let generation = self.config.generation;
         let slot = self.context.readers.acquire().await;
-        let read = self.context.on_disk(move |files| files.read(&zone, since)).await;
+        let read_result = self.context.run_file_job(move |files| files.read(&zone, generation)).await;
         drop(slot);
-        let read = read.inspect_err(|error| {
+        let read_result = read_result.inspect_err(|error| {
             tracing::warn!(zone = %self.zone, error = %chain(error), "the saved secondary zone is unusable");
         });
-        let Ok(Some(saved)) = read else { return };
+        let Ok(Some(saved)) = read_result else { return };
         self.records = Arc::new(saved.records);
         self.refreshed_s = saved.refreshed_s;
         if saved.is_inherited {
-            self.accept = Accept::SameOrNewer;
+            self.serial_policy = SerialPolicy::SameOrNewer;
         }
         // An expired catalog still defines its members, which expire by their own timers (RFC 9432, 5.1).
         let members = self.members().await;
-        if self.time_left().is_zero() {
+        if self.time_until_expiry().is_zero() {
             self.records = Arc::new(SecondaryTree::empty(&self.zone));
         }
-        self.link
-            .set_status(|status| status.refreshed_s = Some(self.refreshed_s));
+        self.handle
+            .update_status(|status| status.refreshed_s = Some(self.refreshed_s));
         self.publish(members).await;
     }
 
@@ -437,19 +437,19 @@ impl Refresher {
         };
         // Do not overwrite the file with a broken catalog: the last usable member list must survive a
         // restart.
-        if self.link.status().catalog_problem.is_some() {
+        if self.handle.status().catalog_problem.is_some() {
             return;
         }
         let records = self.records.clone();
         let refreshed_s = self.refreshed_s;
-        let saved = self.context.on_disk(move |files| match unsaved {
+        let write = self.context.run_file_job(move |files| match unsaved {
             Unsaved::Time => files.touch(&records.served().apex, refreshed_s),
-            Unsaved::Records(since) => files.write(&records, since, refreshed_s),
+            Unsaved::Records(generation) => files.write(&records, generation, refreshed_s),
         });
-        if let Err(error) = saved.await {
+        if let Err(error) = write.await {
             tracing::error!(zone = %self.zone, %error, "cannot save the secondary zone; will retry");
             self.unsaved = Some(match unsaved {
-                Unsaved::Time => Unsaved::Records(self.config.since),
+                Unsaved::Time => Unsaved::Records(self.config.generation),
                 records @ Unsaved::Records(_) => records,
             });
         } else if matches!(unsaved, Unsaved::Time) {
@@ -466,32 +466,32 @@ pub(crate) fn is_notify(message: &[u8]) -> bool {
 
 /// Handles a NOTIFY. It is accepted only from one of the zone's primaries, identified by address or by the
 /// zone's TSIG key. Otherwise anyone could make this server query the primaries continuously.
-pub(crate) fn notified(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
+pub(crate) fn handle_notify(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
     const NOERROR: u16 = 0;
     const FORMERR: u16 = 1;
     const REFUSED: u16 = 5;
     const NOTAUTH: u16 = 9;
     shared.metrics.notify_received.inc();
-    let (known, signer) = match tsig::check(shared, message, out) {
+    let (tsig_key, signer) = match tsig::check(shared, message, out) {
         TsigCheck::Unsigned => (None, None),
-        TsigCheck::Good(known, signer) => (Some(known), Some(signer)),
+        TsigCheck::Valid(tsig_key, signer) => (Some(tsig_key), Some(signer)),
         TsigCheck::Refused => return,
     };
-    let copies = shared.copies.load();
-    let zone = incoming::notified(message);
-    let copied = zone.as_ref().and_then(|zone| copies.get(zone));
-    let rcode = match (&zone, copied) {
+    let secondaries = shared.secondaries.load();
+    let zone = incoming::parse_notify(message);
+    let secondary = zone.as_ref().and_then(|zone| secondaries.get(zone));
+    let rcode = match (&zone, secondary) {
         (None, _) => FORMERR,
         (_, None) => NOTAUTH,
-        (_, Some(copied)) => {
-            let SecondaryConfig { primaries, key, .. } = &copied.definition;
+        (_, Some(secondary)) => {
+            let SecondaryConfig { primaries, key, .. } = &secondary.definition;
             let is_primary = primaries
                 .iter()
                 .any(|primary| primary.ip() == client.to_canonical());
-            let is_signed = known.is_some_and(|known| key.as_ref() == Some(known.key.name()));
+            let is_signed = tsig_key.is_some_and(|tsig_key| key.as_ref() == Some(tsig_key.key.name()));
             if is_primary || is_signed {
                 shared.remotes.note_notify(client.to_canonical());
-                copied.refresh.wake.notify_one();
+                secondary.refresh.wake.notify_one();
                 NOERROR
             } else {
                 REFUSED

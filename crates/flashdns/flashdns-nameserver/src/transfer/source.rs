@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, PoisonError},
 };
 
-use flashdns_core::{Catalog, DnsName, Rtype, Snapshot, journal::Step, transfer::Asked, update::rcode};
+use flashdns_core::{Catalog, DnsName, Rtype, Snapshot, journal::JournalStep, transfer::TransferRequest, update::rcode};
 use hearth_types::ProjectId;
 use iam_client::ResourceRef;
 
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// A snapshot that contains the zone, and the journal steps since the client's serial if they are available.
-pub(super) type Source = (Snapshot, Option<Vec<Arc<Step>>>);
+pub(super) type TransferSource = (Snapshot, Option<Vec<Arc<JournalStep>>>);
 
 /// Returns whether the key may be used for transfers and its scope includes the zone. `project` is `None` for
 /// a zone of the cluster.
@@ -36,7 +36,7 @@ fn owner_may_read(shared: &ServerContext, key: &KnownKey, project: Option<Projec
 }
 
 /// Returns whether the key authorizes the transfer of a primary zone.
-fn key_opens(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) -> bool {
+fn key_authorizes(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) -> bool {
     let is_listed = shared
         .primaries
         .load()
@@ -53,96 +53,96 @@ fn key_opens(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) -> bool
 /// with.
 pub(super) fn find(
     shared: &ServerContext,
-    asked: &Asked,
+    request: &TransferRequest,
     key: Option<&KnownKey>,
     client: IpAddr,
-) -> Result<Source, u16> {
+) -> Result<TransferSource, u16> {
     let is_trusted = shared
         .transfer_networks
         .iter()
         .any(|network| network.contains(client));
     let primaries = shared.primaries.load();
-    let opens = |zone: &PrimaryZone| {
+    let is_authorized = |zone: &PrimaryZone| {
         let by_address = || {
             is_trusted
                 || primaries
                     .policies(zone)
                     .any(|policy| policy.lists_address(client))
         };
-        key.is_some_and(|key| key_opens(shared, key, zone)) || (!zone.is_private() && by_address())
+        key.is_some_and(|key| key_authorizes(shared, key, zone)) || (!zone.is_private() && by_address())
     };
-    let main = Snapshot::clone(&shared.published.load());
-    let is_in_main = main.sets(&asked.zone).iter().any(|set| set.rtype() == Rtype::SOA);
-    let secondary = shared.copies.load().get(&asked.zone).cloned();
+    let built_in = Snapshot::clone(&shared.published.load());
+    let is_built_in = built_in.sets(&request.zone).iter().any(|set| set.rtype() == Rtype::SOA);
+    let secondary = shared.secondaries.load().get(&request.zone).cloned();
     // A private zone can be selected only by a key. If the key also authorizes the public zone, prefer the
     // zone that lists the key.
     let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key));
     let zones = primaries
-        .named(&asked.zone)
-        .filter(|zone| opens(zone) && (zone.is_private() || (!is_in_main && secondary.is_none())));
+        .named(&request.zone)
+        .filter(|zone| is_authorized(zone) && (zone.is_private() || (!is_built_in && secondary.is_none())));
     if let Some(zone) = zones.max_by_key(|zone| (lists_key(zone), !zone.is_private())) {
-        let steps = asked
-            .from
+        let steps = request
+            .client_serial
             .and_then(|from| zone.journal.between(from, zone.serial()));
         return Ok((zone.tree().clone(), steps));
     }
     if let Some(zone) = secondary {
-        let opens = |key| {
+        let is_authorized = |key| {
             (zone.policy().lists_key(key) || key_covers(key, None, &zone.name.to_string()))
                 && owner_may_read(shared, key, None)
         };
-        if !is_trusted && !zone.policy().lists_address(client) && !key.is_some_and(opens) {
+        if !is_trusted && !zone.policy().lists_address(client) && !key.is_some_and(is_authorized) {
             return Err(rcode::REFUSED);
         }
         return Ok((
             zone.records.tree().clone(),
-            asked.from.and_then(|from| zone.records.steps_since(from)),
+            request.client_serial.and_then(|from| zone.records.steps_since(from)),
         ));
     }
-    let project = shared.zones.project_of_zone(&asked.zone).filter(|_| !is_in_main);
+    let project = shared.zones.project_of_zone(&request.zone).filter(|_| !is_built_in);
     let owner = project
         .as_ref()
         .and_then(|name| Some(shared.authorizer.get()?.project(name)?.id));
     let is_allowed =
-        |key| key_covers(key, owner, &asked.zone.to_string()) && owner_may_read(shared, key, owner);
+        |key| key_covers(key, owner, &request.zone.to_string()) && owner_may_read(shared, key, owner);
     if !is_trusted && !key.is_some_and(is_allowed) {
         return Err(rcode::REFUSED);
     }
     // The catalog omits unreadable zones, and secondaries would delete them. Fail the transfer instead.
     if shared.zones.includes_primaries
-        && shared.zones.catalog.as_ref() == Some(&asked.zone)
+        && shared.zones.catalog.as_ref() == Some(&request.zone)
         && !primaries.unreadable.is_empty()
     {
         return Err(rcode::SERVFAIL);
     }
     if project.is_some() {
         return Ok((
-            project_zone(shared, &main, &asked.zone).ok_or(rcode::NOTAUTH)?,
+            project_zone(shared, &built_in, &request.zone).ok_or(rcode::NOTAUTH)?,
             None,
         ));
     }
     // The journal uses the shared serial, from which a stored SOA may offset the zone's serial.
-    let offset = main.zone_serial(&asked.zone).wrapping_sub(main.serial());
-    let steps = asked.from.and_then(|from| {
+    let offset = built_in.zone_serial(&request.zone).wrapping_sub(built_in.serial());
+    let steps = request.client_serial.and_then(|from| {
         let journal = shared.journal.lock().unwrap_or_else(PoisonError::into_inner);
-        journal.between(from.wrapping_sub(offset), main.serial())
+        journal.between(from.wrapping_sub(offset), built_in.serial())
     });
-    Ok((main, steps))
+    Ok((built_in, steps))
 }
 
 /// Builds a separate zone from a project's part of the domain, for tools that read a zone by AXFR. It is
 /// never signed.
-fn project_zone(shared: &ServerContext, main: &Snapshot, apex: &DnsName) -> Option<Snapshot> {
+fn project_zone(shared: &ServerContext, built_in: &Snapshot, apex: &DnsName) -> Option<Snapshot> {
     // Before the state is loaded, an empty zone would make such tools create every record again.
-    if main.names() == 0 {
+    if built_in.names() == 0 {
         return None;
     }
     let mut catalog = Catalog::small();
     catalog.add_zone(&shared.zones.settings(apex).ok()?).ok()?;
-    for name in main.names_within(apex) {
-        catalog.set_records(&name, main.sets(&name));
+    for name in built_in.names_within(apex) {
+        catalog.set_records(&name, built_in.sets(&name));
     }
-    Some(catalog.snapshot(main.zone_serial(&shared.zones.domain)))
+    Some(catalog.snapshot(built_in.zone_serial(&shared.zones.domain)))
 }
 
 impl ServerContext {

@@ -22,12 +22,12 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::Authorizer;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::{primary::ZoneLocks, quota::Ledger};
+use super::{primary::ZoneLocks, quota::QuotaLedger};
 
 /// How long a request waits for this server to serve its write. The write is committed either way.
-const SERVE_DEADLINE: Duration = Duration::from_secs(1);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request waits for this server to load a change of a primary zone.
-const LOAD_DEADLINE: Duration = Duration::from_secs(60);
+const ZONE_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of stored names in one built-in zone, so that a tenant cannot fill Chainfire.
 pub(crate) const MAX_NAMES_PER_ZONE: usize = 10_000;
 /// Maximum number of record types at one name.
@@ -51,10 +51,10 @@ pub(crate) struct App {
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
     pub(crate) primaries: Arc<ArcSwap<PrimaryZones>>,
     pub(crate) zone_locks: Arc<ZoneLocks>,
-    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) ledger: Arc<QuotaLedger>,
     /// Requests that a zone's secondaries be notified again.
     pub(crate) notify_requests: mpsc::Sender<ZoneId>,
-    pub(crate) copies: Arc<ArcSwap<SecondaryZones>>,
+    pub(crate) secondaries: Arc<ArcSwap<SecondaryZones>>,
     /// Encrypts secrets. Without it, TSIG and DNSSEC keys are unavailable.
     pub(crate) sealer: Option<Arc<Sealer>>,
     pub(crate) clock: Clock,
@@ -114,22 +114,22 @@ pub(super) fn store_error(error: chainfire_client::Error) -> ApiError {
 
 impl App {
     /// Sends a request to the state task and waits for the reply.
-    async fn ask<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<T, ApiError> {
-        let (reply, answer) = oneshot::channel();
+    async fn request_state<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<T, ApiError> {
+        let (reply, response) = oneshot::channel();
         let stopping = || ApiError::new(ErrorKind::Unavailable, "the server is stopping");
         self.state_task.send(event(reply)).await.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())
+        response.await.map_err(|_| stopping())
     }
 
     /// Returns a page of a built-in zone's names, from this server's state.
-    pub(crate) async fn names(
+    pub(crate) async fn list_local_names(
         &self,
         zone: &DnsName,
         after: Option<String>,
         limit: usize,
     ) -> Result<NamePage, ApiError> {
         let zone = zone.clone();
-        self.ask(|reply| Event::List {
+        self.request_state(|reply| Event::List {
             zone,
             after,
             limit,
@@ -140,45 +140,45 @@ impl App {
 
     /// Returns the values of watched keys, from this server's state.
     pub(super) async fn local_values(&self, keys: Vec<String>) -> Result<Vec<Option<Bytes>>, ApiError> {
-        self.ask(|reply| Event::Values { keys, reply }).await
+        self.request_state(|reply| Event::Values { keys, reply }).await
     }
 
     /// Returns the records that names of the built-in zones would serve if nothing were stored at them.
-    pub(crate) async fn generated(
+    pub(crate) async fn generated_records(
         &self,
         names: Vec<DnsName>,
     ) -> Result<BTreeMap<DnsName, Vec<RrSet>>, ApiError> {
         let stored = names.into_iter().map(|name| (name, Vec::new())).collect();
-        self.ask(|reply| Event::Answers { stored, reply }).await
+        self.request_state(|reply| Event::Answers { stored, reply }).await
     }
 
     /// Runs work that grows with a zone's size on a blocking thread, so that it does not delay other
     /// requests.
-    pub(super) async fn off_thread<T: Send + 'static>(
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let done = tokio::task::spawn_blocking(work).await;
-        done.map_err(|error| ApiError::internal("processing the zone", error))
+        let result = tokio::task::spawn_blocking(work).await;
+        result.map_err(|error| ApiError::internal("processing the zone", error))
     }
 
     /// Waits briefly until this server serves a revision, so that the caller can read its own write.
-    pub(crate) async fn served(&self, revision: i64) {
+    pub(crate) async fn wait_until_served(&self, revision: i64) {
         // A timeout is harmless: the write is committed, and every server will apply it.
-        self.wait_for(revision, SERVE_DEADLINE).await;
+        self.wait_for(revision, SERVE_TIMEOUT).await;
     }
 
-    /// Like [`Self::served`], but with a timeout that allows for loading a whole zone. Returns whether the
+    /// Like [`Self::wait_until_served`], but with a timeout that allows for loading a whole zone. Returns whether the
     /// revision is served.
-    pub(super) async fn served_zone(&self, revision: i64) -> bool {
-        self.wait_for(revision, LOAD_DEADLINE).await
+    pub(super) async fn wait_until_zone_served(&self, revision: i64) -> bool {
+        self.wait_for(revision, ZONE_LOAD_TIMEOUT).await
     }
 
-    async fn wait_for(&self, revision: i64, deadline: Duration) -> bool {
+    async fn wait_for(&self, revision: i64, max_wait: Duration) -> bool {
         if self.store.is_dry_run() {
-            return self.settle().await.is_ok();
+            return self.simulate_background_work().await.is_ok();
         }
-        let served = self.ask(|reply| Event::Served { revision, reply });
-        matches!(tokio::time::timeout(deadline, served).await, Ok(Ok(())))
+        let served = self.request_state(|reply| Event::WaitForRevision { revision, reply });
+        matches!(tokio::time::timeout(max_wait, served).await, Ok(Ok(())))
     }
 }

@@ -27,7 +27,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use super::{
     app::{App, contended},
-    change::{Done, EditFn, Editor, Plan},
+    change::{CommittedChange, EditFn, Editor, ChangePlan},
     primary::{add_edits, commit_on, primary_error},
     quota::{Growth, Reservation},
 };
@@ -38,13 +38,13 @@ const MAX_CHANGES: usize = 48;
 /// A batch accepts no more changes once its history entries reach this size.
 const MAX_HISTORY_BYTES: u64 = 128 << 10;
 
-/// Serializes this server's writes to one zone. Lock order: `open` before `turn`.
+/// Serializes this server's writes to one zone. Lock order: `open_batch` before `write_lock`.
 #[derive(Default)]
 pub(super) struct ZoneWriter {
     /// Held from reading the zone until the commit has finished.
-    pub(super) turn: Arc<Mutex<()>>,
+    pub(super) write_lock: Arc<Mutex<()>>,
     /// The batch that currently accepts changes.
-    open: Mutex<Option<Batch>>,
+    open_batch: Mutex<Option<Batch>>,
 }
 
 /// The result of a batch's commit, which all of its changes receive.
@@ -68,7 +68,7 @@ struct Batch {
     growth: Growth,
     audit: Vec<PendingRecord>,
     outcome: watch::Sender<Option<Outcome>>,
-    _turn: OwnedMutexGuard<()>,
+    _write_guard: OwnedMutexGuard<()>,
 }
 
 /// One change to be added to a batch.
@@ -100,13 +100,13 @@ impl Batch {
                     .unwrap_or_else(|| self.zone.get(name)),
             )
         };
-        let plan = Plan::of_edit(editor, names.iter().map(read).collect(), edit)?;
+        let plan = ChangePlan::of_edit(editor, names.iter().map(read).collect(), edit)?;
         if plan.edits.is_empty() {
             return Ok(None);
         }
         app.check_plan(editor, &self.zone, &plan)?;
         let (id, bytes) = add_edits(&mut self.commit, editor, &plan, self.name_count)?;
-        self.growth.add(Growth::of(plan.edits.iter(), bytes));
+        self.growth.add(Growth::from_edits(plan.edits.iter(), bytes));
         self.changes += 1;
         for edit in plan.edits {
             self.name_count =
@@ -129,11 +129,11 @@ impl App {
         &self,
         zone: &PrimaryZone,
         change: Change<'_>,
-    ) -> Option<Result<Option<Done>, ApiError>> {
+    ) -> Option<Result<Option<CommittedChange>, ApiError>> {
         let writer = self.zone_locks.get(&zone.id);
         let mut retry = Retry::new();
         loop {
-            let mut open = writer.open.lock().await;
+            let mut open = writer.open_batch.lock().await;
             if open.is_none() {
                 *open = Some(self.open_batch(&zone.id, &writer).await?);
             }
@@ -158,7 +158,7 @@ impl App {
                         .iter()
                         .filter(|_| is_audited)
                         .for_each(|call| call.mark_recorded());
-                    Some(Done { revision, id })
+                    Some(CommittedChange { revision, id })
                 }),
                 Some(Outcome::Stale) if retry.attempt().await.is_ok() => continue,
                 Some(Outcome::Stale) => Err(contended(&zone.head.name)),
@@ -173,11 +173,11 @@ impl App {
     }
 
     async fn open_batch(&self, id: &str, writer: &Arc<ZoneWriter>) -> Option<Batch> {
-        let turn = writer.turn.clone().lock_owned().await;
+        let write_guard = writer.write_lock.clone().lock_owned().await;
         let zone = self.primaries.load().by_id.get(id)?.clone();
         let mut commit = commit_on(id, zone.revision, zone.head.clone());
-        commit.known_runs.clone_from(&zone.small_runs);
-        self.advance(&mut commit.head, None);
+        commit.cached_runs.clone_from(&zone.small_runs);
+        self.advance_serial(&mut commit.head, None);
         self.spawn_commit(writer, None);
         Some(Batch {
             name_count: zone.name_count(),
@@ -188,7 +188,7 @@ impl App {
             growth: Growth::default(),
             audit: Vec::new(),
             outcome: watch::Sender::new(None),
-            _turn: turn,
+            _write_guard: write_guard,
         })
     }
 
@@ -199,7 +199,7 @@ impl App {
         let writer = writer.clone();
         self.tasks.spawn("zone-commit", Kind::Background, async move {
             if batch.is_none() {
-                batch = writer.open.lock().await.take();
+                batch = writer.open_batch.lock().await.take();
             }
             let Some(mut batch) = batch else { return Ok(()) };
             batch.commit.then.extend(PendingRecord::writes(&batch.audit));
@@ -238,7 +238,7 @@ impl App {
             self.latest(zone).await?;
             return Ok(Outcome::Stale);
         };
-        self.served_zone(revision).await;
+        self.wait_until_zone_served(revision).await;
         Ok(Outcome::Committed(revision))
     }
 }

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::{Compare, Op, Retry, Txn};
-use flashdns_core::{DnsName, RrSet, Rtype, catalog::replaces, serial};
+use flashdns_core::{DnsName, RrSet, Rtype, catalog::overrides_default, serial};
 use flashdns_nameserver::{
     model::{Edit, NameData, Names},
     store::{history, record},
@@ -23,8 +23,8 @@ use iam_client::projects::CLOSED_PROJECTS;
 
 use super::{
     app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
-    change::{Done, EditFn, Editor, Gate, Plan, Read, Replaced},
-    project_zones::claim,
+    change::{CommittedChange, EditFn, Editor, ChangeAuthorizer, ChangePlan, ReadConsistency, Replaced},
+    project_zones::claim_zone_op,
     quota::{Growth, Reservation},
     zone_ref::ZoneRef,
 };
@@ -41,7 +41,7 @@ const MAX_TXN_BYTES: usize = 1 << 20;
 const IMPORT_ATTEMPTS: u32 = 8;
 
 /// A name's data and ownership, as read from Chainfire.
-struct Held {
+struct NameState {
     stored: NameData,
     /// The zone under which the name is stored, or would be stored if it is new.
     holder: DnsName,
@@ -51,8 +51,8 @@ struct Held {
 }
 
 /// The names that a change has read, with the revisions that guard its write.
-struct Reading {
-    names: BTreeMap<DnsName, Held>,
+struct ReadSet {
+    names: BTreeMap<DnsName, NameState>,
     /// Every key that was read, with its zone and revision.
     keys: Vec<(DnsName, String, i64)>,
     /// Chainfire's revision at the first read.
@@ -60,7 +60,7 @@ struct Reading {
 }
 
 /// The write of one name.
-struct Write {
+struct NameWrite {
     holder: DnsName,
     owner: Option<ProjectId>,
     edit: Edit,
@@ -70,17 +70,17 @@ struct Write {
     growth: isize,
 }
 
-impl Reading {
+impl ReadSet {
     /// Returns comparisons that fail if anything that was read has changed after `revision`. A deleted key
     /// leaves no revision to compare, so the zone's history is compared too, since every change appends to
     /// it.
     fn unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
         let zones: BTreeSet<&DnsName> = self.keys.iter().map(|(zone, ..)| zone).chain([zone]).collect();
         let prefixes = if zones.len() * 2 < NESTED_OPS {
-            let both = |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
-            zones.into_iter().flat_map(both).collect()
+            let zone_prefixes = |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
+            zones.into_iter().flat_map(zone_prefixes).collect()
         } else {
-            vec![record::ZONES.to_owned(), history::PREFIX.to_owned()]
+            vec![record::ZONES_PREFIX.to_owned(), history::PREFIX.to_owned()]
         };
         let unchanged = |prefix| Compare::mod_revision(prefix).of_prefix().less(revision + 1);
         prefixes
@@ -100,7 +100,7 @@ fn no_project_closed_since(revision: i64) -> Compare {
 }
 
 /// Packs operations into nested transactions until at most [`NESTED_OPS`] remain at the top level.
-fn nested(mut ops: Vec<Op>) -> Vec<Op> {
+fn nest_ops(mut ops: Vec<Op>) -> Vec<Op> {
     while ops.len() > NESTED_OPS {
         let group = |ops: &[Op]| Op::txn(Txn::new().then(ops.iter().cloned()));
         ops = ops.chunks(NESTED_OPS).map(group).collect();
@@ -117,7 +117,7 @@ impl App {
     fn defaults(&self, zone: &ZoneRef, name: &DnsName) -> Result<Vec<RrSet>, ApiError> {
         let sets = if name == zone.name() {
             self.zones.apex_records(name)
-        } else if self.zones.is_server(name) {
+        } else if self.zones.is_nameserver(name) {
             self.zones.server_addresses().map_err(Into::into)
         } else {
             return Ok(Vec::new());
@@ -143,7 +143,7 @@ impl App {
             !stored
                 .sets
                 .iter()
-                .any(|set| replaces(set.rtype(), default.rtype()))
+                .any(|set| overrides_default(set.rtype(), default.rtype()))
         });
         data.sets.extend(defaults);
         if let Some(soa) = data.set(Rtype::SOA) {
@@ -164,8 +164,8 @@ impl App {
         &self,
         zone: &ZoneRef,
         edit: &Edit,
-        held: &Held,
-        plan: &Plan,
+        state: &NameState,
+        plan: &ChangePlan,
     ) -> Result<NameData, ApiError> {
         let mut stored = edit.after.clone();
         let defaults = self.defaults(zone, &edit.name)?;
@@ -175,35 +175,35 @@ impl App {
             return Ok(stored);
         }
         if let Some(soa) = stored.set(Rtype::SOA) {
-            let raised = plan
+            let requested_offset = plan
                 .serial
-                .map(|wanted| wanted.wrapping_sub(self.published.load().serial()));
-            let offset = raised.or_else(|| held.stored.set(Rtype::SOA).and_then(serial::of_soa));
+                .map(|requested| requested.wrapping_sub(self.published.load().serial()));
+            let offset = requested_offset.or_else(|| state.stored.set(Rtype::SOA).and_then(serial::of_soa));
             stored.put(serial::with_serial(soa, offset.unwrap_or(0)));
         }
         // Any stored address replaces both default addresses. A default set is therefore omitted only if no
         // custom set would hide it.
-        let own: Vec<Rtype> = stored
+        let custom_types: Vec<Rtype> = stored
             .sets
             .iter()
             .filter(|set| !defaults.contains(set))
             .map(RrSet::rtype)
             .collect();
         let is_implied =
-            |set: &RrSet| defaults.contains(set) && !own.iter().any(|rtype| replaces(*rtype, set.rtype()));
+            |set: &RrSet| defaults.contains(set) && !custom_types.iter().any(|rtype| overrides_default(*rtype, set.rtype()));
         stored.sets.retain(|set| !is_implied(set));
         stored.normalize();
         Ok(stored)
     }
 
-    async fn stored_names(&self, zone: &DnsName, read: Read) -> Result<Names, ApiError> {
+    async fn stored_names(&self, zone: &DnsName, read: ReadConsistency) -> Result<Names, ApiError> {
         Ok(match read {
-            Read::Local => {
-                let page = self.names(zone, None, usize::MAX).await?;
+            ReadConsistency::Local => {
+                let page = self.list_local_names(zone, None, usize::MAX).await?;
                 let stored = page.names.into_iter().filter(|listed| !listed.is_vm);
                 stored.map(|listed| (listed.name, listed.data)).collect()
             }
-            Read::Linearizable => {
+            ReadConsistency::Linearizable => {
                 let listing = self
                     .store
                     .list(record::zone_prefix(zone))
@@ -221,12 +221,12 @@ impl App {
         })
     }
 
-    pub(super) async fn read_builtin(&self, zone: &ZoneRef, read: Read) -> Result<Names, ApiError> {
+    pub(super) async fn read_builtin(&self, zone: &ZoneRef, read: ReadConsistency) -> Result<Names, ApiError> {
         let mut names = self.stored_names(zone.name(), read).await?;
         names.entry(zone.name().clone()).or_default();
         if let Some(server) = self
             .zones
-            .server()
+            .nameserver()
             .ok()
             .filter(|_| *zone.name() == self.zones.domain)
         {
@@ -244,74 +244,74 @@ impl App {
         zone: &ZoneRef,
         names: &BTreeSet<DnsName>,
     ) -> Result<Names, ApiError> {
-        let reading = self.hold(zone, names, true, false).await?;
-        self.visible(zone, &reading)
+        let read_set = self.read_name_states(zone, names, true, false).await?;
+        self.visible_names(zone, &read_set)
     }
 
     /// Returns the data of the names as users see it.
-    fn visible(&self, zone: &ZoneRef, reading: &Reading) -> Result<Names, ApiError> {
-        let seen = |(name, held): (&DnsName, &Held)| {
-            Ok((name.clone(), self.with_defaults(zone, name, &held.stored)?))
+    fn visible_names(&self, zone: &ZoneRef, read_set: &ReadSet) -> Result<Names, ApiError> {
+        let to_visible = |(name, state): (&DnsName, &NameState)| {
+            Ok((name.clone(), self.with_defaults(zone, name, &state.stored)?))
         };
-        reading.names.iter().map(seen).collect()
+        read_set.names.iter().map(to_visible).collect()
     }
 
     /// Reads names from Chainfire, under every key that they may be stored at. `may_edit_cluster` decides
     /// which zone gets a new name `PROJECT.DOMAIN` that is written through the domain. With `overwrites`, as
     /// in an import, an unreadable value is treated as empty instead of as an error.
-    async fn hold(
+    async fn read_name_states(
         &self,
         zone: &ZoneRef,
         names: &BTreeSet<DnsName>,
         may_edit_cluster: bool,
         overwrites: bool,
-    ) -> Result<Reading, ApiError> {
+    ) -> Result<ReadSet, ApiError> {
         let mut keys = Vec::new();
         for name in names {
             keys.extend(
                 self.zones
-                    .holders(name)
+                    .candidate_zones(name)
                     .into_iter()
                     .map(|holder| (name, record::key(&holder, name), holder)),
             );
         }
-        let mut reading = Reading {
+        let mut read_set = ReadSet {
             names: BTreeMap::new(),
             keys: Vec::with_capacity(keys.len()),
             revision: i64::MAX,
         };
-        let mut found: BTreeMap<&DnsName, (&DnsName, NameData)> = BTreeMap::new();
+        let mut existing: BTreeMap<&DnsName, (&DnsName, NameData)> = BTreeMap::new();
         for batch in keys.chunks(MAX_OPS) {
             let gets = Txn::new().then(batch.iter().map(|(_, key, _)| Op::get(key)));
             let reply = self.store.txn(gets).await.map_err(store_error)?;
-            reading.revision = reading.revision.min(reply.revision);
+            read_set.revision = read_set.revision.min(reply.revision);
             for (index, (name, key, holder)) in batch.iter().enumerate() {
                 let kv = reply.get(index);
-                reading
+                read_set
                     .keys
                     .push((holder.clone(), key.clone(), kv.map_or(0, |kv| kv.mod_revision)));
                 match kv.map(|kv| parse(&kv.value)) {
-                    Some(Err(_)) if overwrites => drop(found.insert(name, (holder, NameData::default()))),
-                    Some(stored) => drop(found.insert(name, (holder, stored?))),
+                    Some(Err(_)) if overwrites => drop(existing.insert(name, (holder, NameData::default()))),
+                    Some(stored) => drop(existing.insert(name, (holder, stored?))),
                     None => {}
                 }
             }
         }
         for name in names {
-            let (holder, stored) = match found.remove(name) {
+            let (holder, stored) = match existing.remove(name) {
                 Some((holder, stored)) => (holder.clone(), stored),
                 None => (self.new_holder(zone, name, may_edit_cluster), NameData::default()),
             };
             let is_foreign = zone.is_project() && holder != *zone.name();
-            let held = Held {
+            let state = NameState {
                 stored: if is_foreign { NameData::default() } else { stored },
                 owner: self.project_at(if is_foreign { zone.name() } else { &holder }),
                 holder,
                 is_foreign,
             };
-            reading.names.insert(name.clone(), held);
+            read_set.names.insert(name.clone(), state);
         }
-        Ok(reading)
+        Ok(read_set)
     }
 
     /// Returns the zone under which a new name is stored.
@@ -329,33 +329,33 @@ impl App {
 
     /// Authorizes and validates a plan, and turns it into writes. Edits that leave the stored data unchanged
     /// are dropped.
-    fn writes(
+    fn plan_writes(
         &self,
         editor: &Editor,
         zone: &ZoneRef,
-        reading: &Reading,
-        plan: &Plan,
-    ) -> Result<Vec<Write>, ApiError> {
-        let mut gate = Gate::new(self, editor);
+        read_set: &ReadSet,
+        plan: &ChangePlan,
+    ) -> Result<Vec<NameWrite>, ApiError> {
+        let mut gate = ChangeAuthorizer::new(self, editor);
         let mut writes = Vec::new();
         for edit in &plan.edits {
-            let Some(held) = reading.names.get(&edit.name) else {
+            let Some(state) = read_set.names.get(&edit.name) else {
                 continue;
             };
-            gate.check(zone, &[zone.id(), held.holder.to_string()], edit, held.owner)?;
-            let stored = self.without_defaults(zone, edit, held, plan)?;
-            let mut old = held.stored.clone();
+            gate.check(zone, &[zone.id(), state.holder.to_string()], edit, state.owner)?;
+            let stored = self.without_defaults(zone, edit, state, plan)?;
+            let mut old = state.stored.clone();
             old.normalize();
             if stored == old {
                 continue;
             }
-            self.check_holder(&edit.name, held, &stored)?;
-            let key = record::key(&held.holder, &edit.name);
+            self.check_holder(&edit.name, state, &stored)?;
+            let key = record::key(&state.holder, &edit.name);
             let value =
                 record::value(&stored).map_err(|error| ApiError::internal("storing the name", error))?;
-            writes.push(Write {
-                holder: held.holder.clone(),
-                owner: held.owner,
+            writes.push(NameWrite {
+                holder: state.holder.clone(),
+                owner: state.owner,
                 edit: Edit {
                     after: self.with_defaults(zone, &edit.name, &stored)?,
                     ..edit.clone()
@@ -372,13 +372,13 @@ impl App {
         Ok(writes)
     }
 
-    fn check_holder(&self, name: &DnsName, held: &Held, stored: &NameData) -> Result<(), ApiError> {
+    fn check_holder(&self, name: &DnsName, state: &NameState, stored: &NameData) -> Result<(), ApiError> {
         let domain = &self.zones.domain;
-        if held.is_foreign {
+        if state.is_foreign {
             return Err(invalid(format!("`{name}` belongs to the zone `{domain}`"))
                 .hint("changing it needs a role at the root"));
         }
-        let is_project_apex = held.holder == *name && !self.zones.has_apex(name);
+        let is_project_apex = state.holder == *name && !self.zones.has_apex(name);
         let redirects =
             |set: &RrSet| matches!(set.rtype(), Rtype::NS | Rtype::DS | Rtype::CNAME | Rtype::DNAME);
         if is_project_apex && stored.sets.iter().any(redirects) {
@@ -389,34 +389,34 @@ impl App {
         Ok(())
     }
 
-    async fn check_size(&self, writes: &[Write]) -> Result<(), ApiError> {
+    async fn check_size(&self, writes: &[NameWrite]) -> Result<(), ApiError> {
         let mut growth: BTreeMap<&DnsName, isize> = BTreeMap::new();
         for write in writes {
             *growth.entry(&write.holder).or_default() += write.growth;
         }
         for (zone, added) in growth {
             if added > 0
-                && self.names(zone, None, 0).await?.stored + added.unsigned_abs() > MAX_NAMES_PER_ZONE
+                && self.list_local_names(zone, None, 0).await?.stored_names + added.unsigned_abs() > MAX_NAMES_PER_ZONE
             {
-                return Err(too_many(zone));
+                return Err(too_many_names(zone));
             }
         }
         Ok(())
     }
 
     /// Checks that the projects that own the names are open and have the quota.
-    async fn admit_writes(&self, writes: &[Write], reserved: &mut Reservation) -> Result<(), ApiError> {
+    async fn admit_writes(&self, writes: &[NameWrite], reserved: &mut Reservation) -> Result<(), ApiError> {
         let owners: BTreeSet<ProjectId> = writes.iter().filter_map(|write| write.owner).collect();
         for project in owners {
             let limits = self.limits(project).await?;
             limits.check_open()?;
-            let own: Vec<&Write> = writes
+            let project_writes: Vec<&NameWrite> = writes
                 .iter()
                 .filter(|write| write.owner == Some(project))
                 .collect();
-            let growth = Growth::of(
-                own.iter().map(|write| &write.edit),
-                own.iter().map(|write| write.bytes).sum(),
+            let growth = Growth::from_edits(
+                project_writes.iter().map(|write| &write.edit),
+                project_writes.iter().map(|write| write.bytes).sum(),
             );
             self.admit(project, &limits, growth, reserved).await?;
         }
@@ -428,9 +428,9 @@ impl App {
         &self,
         editor: &Editor,
         when: Vec<Compare>,
-        writes: &[Write],
+        writes: &[NameWrite],
         is_flat: bool,
-    ) -> Result<Option<Done>, ApiError> {
+    ) -> Result<Option<CommittedChange>, ApiError> {
         let mut zones: BTreeMap<String, Vec<Edit>> = BTreeMap::new();
         for write in writes {
             zones
@@ -441,20 +441,20 @@ impl App {
         let zones = zones
             .iter()
             .map(|(zone, edits)| (zone.as_str(), edits.as_slice()));
-        let noted = history::note(zones, &editor.author);
-        let (mut ops, id) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
+        let history_entries = history::entry_ops(zones, &editor.author);
+        let (mut ops, id) = history_entries.map_err(|error| ApiError::internal("recording the change", error))?;
         ops.extend(writes.iter().map(|write| write.op.clone()));
         let owners: BTreeMap<_, _> = writes
             .iter()
             .filter_map(|write| Some((&write.holder, write.owner?)))
             .collect();
-        ops.extend(owners.into_iter().map(|(zone, project)| claim(zone, project)));
+        ops.extend(owners.into_iter().map(|(zone, project)| claim_zone_op(zone, project)));
         let txn = Txn::new()
             .when(when)
-            .then(if is_flat { ops } else { nested(ops) });
-        let done = self.store.txn(txn).await.map_err(store_error)?;
-        let revision = done.revision;
-        Ok(done.succeeded.then_some(Done { revision, id }))
+            .then(if is_flat { ops } else { nest_ops(ops) });
+        let response = self.store.txn(txn).await.map_err(store_error)?;
+        let revision = response.revision;
+        Ok(response.succeeded.then_some(CommittedChange { revision, id }))
     }
 
     /// Applies an edit to names of a built-in zone, and retries if a concurrent change invalidates what was
@@ -466,21 +466,21 @@ impl App {
         names: &BTreeSet<DnsName>,
         edit: EditFn<'_>,
         reserved: &mut Reservation,
-    ) -> Result<Option<Done>, ApiError> {
+    ) -> Result<Option<CommittedChange>, ApiError> {
         if names.len() > MAX_NAMES_PER_ZONE {
-            return Err(too_many(zone.name()));
+            return Err(too_many_names(zone.name()));
         }
         let mut retry = Retry::new();
         loop {
             retry.attempt().await.map_err(|_| contended(zone.name()))?;
-            let reading = self.hold(zone, names, editor.may_edit_cluster(), false).await?;
-            let mut gate = Gate::new(self, editor);
-            for (name, held) in &reading.names {
-                gate.open(&[zone.id(), held.holder.to_string()], name, held.owner)?;
+            let read_set = self.read_name_states(zone, names, editor.may_edit_cluster(), false).await?;
+            let mut gate = ChangeAuthorizer::new(self, editor);
+            for (name, state) in &read_set.names {
+                gate.check_access(&[zone.id(), state.holder.to_string()], name, state.owner)?;
             }
-            let plan = Plan::of_edit(editor, self.visible(zone, &reading)?, edit)?;
+            let plan = ChangePlan::of_edit(editor, self.visible_names(zone, &read_set)?, edit)?;
             self.refuse_project_soa(zone, &plan)?;
-            let writes = self.writes(editor, zone, &reading, &plan)?;
+            let writes = self.plan_writes(editor, zone, &read_set, &plan)?;
             if writes.is_empty() {
                 return Ok(None);
             }
@@ -494,16 +494,16 @@ impl App {
             // concurrently. Each name needs up to three operations.
             let is_flat = names.len() <= NESTED_OPS;
             let when = if is_flat {
-                let same =
+                let unchanged =
                     |(_, key, revision): &(_, String, i64)| Compare::mod_revision(key).equal(*revision);
-                reading
+                read_set
                     .keys
                     .iter()
-                    .map(same)
-                    .chain([no_project_closed_since(reading.revision)])
+                    .map(unchanged)
+                    .chain([no_project_closed_since(read_set.revision)])
                     .collect()
             } else {
-                reading.unchanged_since(zone.name(), reading.revision)
+                read_set.unchanged_since(zone.name(), read_set.revision)
             };
             if let Some(done) = self.commit(editor, when, &writes, is_flat).await? {
                 return Ok(Some(done));
@@ -513,7 +513,7 @@ impl App {
 
     /// Refuses changes to the SOA and NS of a project's zone. The API shows these records because tools
     /// expect them, but they do not exist in DNS.
-    fn refuse_project_soa(&self, zone: &ZoneRef, plan: &Plan) -> Result<(), ApiError> {
+    fn refuse_project_soa(&self, zone: &ZoneRef, plan: &ChangePlan) -> Result<(), ApiError> {
         let apex = plan
             .edits
             .iter()
@@ -540,12 +540,12 @@ impl App {
         &self,
         editor: &Editor,
         zone: &ZoneRef,
-        wanted: &Names,
+        desired: &Names,
         dry_run: bool,
         reserved: &mut Reservation,
     ) -> Result<(Replaced, Option<i64>), ApiError> {
-        if wanted.len() > MAX_NAMES_PER_ZONE + 2 {
-            return Err(too_many(zone.name()));
+        if desired.len() > MAX_NAMES_PER_ZONE + 2 {
+            return Err(too_many_names(zone.name()));
         }
         let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
         loop {
@@ -561,49 +561,49 @@ impl App {
                 .filter_map(|kv| Some(record::parse_key(&kv.key).ok()?.1));
             let names = stored
                 .filter(|name| name.is_within(zone.name()))
-                .chain(wanted.keys().cloned())
+                .chain(desired.keys().cloned())
                 .collect();
-            let reading = self.hold(zone, &names, editor.may_edit_cluster(), true).await?;
-            let mut plan = Plan::default();
-            for (name, before) in self.visible(zone, &reading)? {
-                plan.replace(editor, &name, before, wanted.get(&name));
+            let read_set = self.read_name_states(zone, &names, editor.may_edit_cluster(), true).await?;
+            let mut plan = ChangePlan::default();
+            for (name, before) in self.visible_names(zone, &read_set)? {
+                plan.replace(editor, &name, before, desired.get(&name));
             }
-            let mut writes = self.writes(editor, zone, &reading, &plan)?;
+            let mut writes = self.plan_writes(editor, zone, &read_set, &plan)?;
             self.check_size(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
             writes.sort_by_key(|write| write.growth < 0);
-            let batches = batches(&writes);
-            let mut written = None;
-            for (made, batch) in batches.iter().enumerate().filter(|_| !dry_run) {
-                let when = reading.unchanged_since(zone.name(), written.unwrap_or(listing.revision));
+            let batches = split_into_batches(&writes);
+            let mut last_revision = None;
+            for (committed, batch) in batches.iter().enumerate().filter(|_| !dry_run) {
+                let when = read_set.unchanged_since(zone.name(), last_revision.unwrap_or(listing.revision));
                 match self.commit(editor, when, batch, false).await {
-                    Ok(Some(done)) => written = Some(done.revision),
-                    Ok(None) if made == 0 => break,
-                    Err(error) if made == 0 => return Err(error),
+                    Ok(Some(done)) => last_revision = Some(done.revision),
+                    Ok(None) if committed == 0 => break,
+                    Err(error) if committed == 0 => return Err(error),
                     Ok(None) => {
-                        return Err(broken_off(zone.name(), made, batches.len(), ErrorKind::Conflict));
+                        return Err(partial_import_error(zone.name(), committed, batches.len(), ErrorKind::Conflict));
                     }
-                    Err(error) => return Err(broken_off(zone.name(), made, batches.len(), error.kind)),
+                    Err(error) => return Err(partial_import_error(zone.name(), committed, batches.len(), error.kind)),
                 }
             }
-            if dry_run || writes.is_empty() || written.is_some() {
+            if dry_run || writes.is_empty() || last_revision.is_some() {
                 let transactions = batches.len();
                 plan.edits = writes.into_iter().map(|write| write.edit).collect();
-                return Ok((plan.into_replaced(wanted, transactions), written));
+                return Ok((plan.into_replaced(desired, transactions), last_revision));
             }
         }
     }
 }
 
 /// Splits writes into batches that each fit in one transaction.
-fn batches(writes: &[Write]) -> Vec<&[Write]> {
+fn split_into_batches(writes: &[NameWrite]) -> Vec<&[NameWrite]> {
     let mut batches = Vec::new();
     let mut start = 0;
     let mut bytes = 0;
-    for (at, write) in writes.iter().enumerate() {
-        if at > start && bytes + write.bytes > MAX_TXN_BYTES {
-            batches.push(&writes[start..at]);
-            start = at;
+    for (index, write) in writes.iter().enumerate() {
+        if index > start && bytes + write.bytes > MAX_TXN_BYTES {
+            batches.push(&writes[start..index]);
+            start = index;
             bytes = 0;
         }
         bytes += write.bytes;
@@ -612,7 +612,7 @@ fn batches(writes: &[Write]) -> Vec<&[Write]> {
     batches
 }
 
-fn too_many(zone: &DnsName) -> ApiError {
+fn too_many_names(zone: &DnsName) -> ApiError {
     ApiError::new(
         ErrorKind::ResourceExhausted,
         format!("the zone `{zone}` has reached the limit of {MAX_NAMES_PER_ZONE} names"),
@@ -620,11 +620,11 @@ fn too_many(zone: &DnsName) -> ApiError {
     .hint("delete unused records, or use a primary zone (`hearth dns zone create`)")
 }
 
-fn broken_off(zone: &DnsName, made: usize, all: usize, kind: ErrorKind) -> ApiError {
+fn partial_import_error(zone: &DnsName, committed: usize, total: usize, kind: ErrorKind) -> ApiError {
     ApiError::new(
         kind,
         format!(
-            "the import into `{zone}` stopped after {made} of {all} transactions; each name has either its old \
+            "the import into `{zone}` stopped after {committed} of {total} transactions; each name has either its old \
              records or those in the file"
         ),
     )

@@ -30,7 +30,7 @@ const MAX_CATALOGS: usize = 16;
 /// target uses memory for every member.
 const MAX_TARGETS: usize = 16;
 
-fn too_long(_: ZoneError) -> ApiError {
+fn name_too_long(_: ZoneError) -> ApiError {
     invalid("the catalog's name is too long for the names of its members")
 }
 
@@ -60,7 +60,7 @@ fn should_list(zones: &PrimaryZones, catalog: &PrimaryZone, member: &DnsName, is
 }
 
 /// Returns the zones that a catalog currently lists.
-pub(super) fn listed(catalog: &PrimaryZone) -> Vec<DnsName> {
+pub(super) fn listed_members(catalog: &PrimaryZone) -> Vec<DnsName> {
     let member =
         |node: &DnsName| DnsName::from_wire(catalog.get(node).set(Rtype::PTR)?.rdatas().first()?).ok();
     catalog
@@ -76,7 +76,7 @@ impl App {
     /// would make the secondaries of an earlier catalog with this name delete their zones.
     pub(super) fn fill_catalog(&self, head: &Head, names: &mut Names) -> Result<(), ApiError> {
         let apex = &head.name;
-        catalog_zone::member(apex, apex).map_err(too_long)?;
+        catalog_zone::member(apex, apex).map_err(name_too_long)?;
         names.retain(|name, _| !catalog_zone::is_generated(apex, name));
         let zones = self.primaries.load();
         let members = zones.of_project(head.project).filter(|zone| head.lists(zone));
@@ -84,7 +84,7 @@ impl App {
             .map(|zone| catalog_zone::member(apex, &zone.head.name))
             .chain([catalog_zone::version(apex)])
         {
-            let (name, set) = record.map_err(too_long)?;
+            let (name, set) = record.map_err(name_too_long)?;
             names.entry(name).or_default().put(set);
         }
         let data = names.entry(apex.clone()).or_default();
@@ -162,15 +162,15 @@ impl App {
         candidates: &[DnsName],
     ) -> Result<(), ApiError> {
         let zones = self.primaries.load_full();
-        let mut wrong = BTreeMap::new();
+        let mut mismatched = BTreeMap::new();
         for member in candidates {
-            let (node, record) = catalog_zone::member(&catalog.head.name, member).map_err(too_long)?;
+            let (node, record) = catalog_zone::member(&catalog.head.name, member).map_err(name_too_long)?;
             let is_listed = catalog.get(&node).set(Rtype::PTR).is_some();
             if should_list(&zones, catalog, member, is_listed) != is_listed {
-                wrong.insert(node, (member, record));
+                mismatched.insert(node, (member, record));
             }
         }
-        if wrong.is_empty() {
+        if mismatched.is_empty() {
             return Ok(());
         }
         let edit = |names: &mut Names| {
@@ -178,7 +178,7 @@ impl App {
             // and with it everything that the change's writer knew, so a lagging server cannot undo a newer
             // update.
             let zones = self.primaries.load();
-            for (node, (member, record)) in &wrong {
+            for (node, (member, record)) in &mismatched {
                 let data = names.entry(node.clone()).or_default();
                 if should_list(&zones, catalog, member, data.set(Rtype::PTR).is_some()) {
                     data.put(record.clone());
@@ -189,7 +189,7 @@ impl App {
             Ok(())
         };
         let editor = Editor::system("catalog members changed");
-        let nodes = wrong.keys().cloned().collect();
+        let nodes = mismatched.keys().cloned().collect();
         self.change_names(&editor, &ZoneRef::Primary(catalog.clone()), &nodes, &edit)
             .await
             .map(drop)

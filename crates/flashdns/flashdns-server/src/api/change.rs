@@ -23,7 +23,7 @@ use iam_client::OpContext;
 use super::{
     app::{App, MAX_SETS_PER_NAME, invalid},
     quota::Reservation,
-    zone_ref::{ZoneRef, record_rule, within},
+    zone_ref::{ZoneRef, check_record_type, check_within_zone},
 };
 
 pub(crate) const CREATE: &str = "dns.record.create";
@@ -35,7 +35,7 @@ const MAX_NAME_BYTES: usize = 240 << 10;
 
 /// Where a zone's records are read from.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Read {
+pub(crate) enum ReadConsistency {
     /// This server's state, which may lag slightly but does not need Chainfire.
     Local,
     /// Chainfire. `If-Match` must see a change that another server has just made.
@@ -53,7 +53,7 @@ pub(crate) struct Editor {
     scope: Arc<KeyScope>,
     pub(crate) author: Author,
     /// Permissions that are required at each name even if the name does not change.
-    pub(crate) required: BTreeMap<DnsName, BTreeSet<&'static str>>,
+    pub(crate) required_permissions: BTreeMap<DnsName, BTreeSet<&'static str>>,
     /// Whether the edit itself sets which names follow a VM. Otherwise a name stops following when its
     /// addresses are edited.
     pub(crate) manages_follows: bool,
@@ -64,7 +64,7 @@ pub(crate) struct Editor {
 
 /// A committed change.
 #[derive(Debug)]
-pub(crate) struct Done {
+pub(crate) struct CommittedChange {
     /// Chainfire's revision.
     pub(crate) revision: i64,
     /// The ID of the change's history entry.
@@ -82,33 +82,33 @@ pub(crate) struct Replaced {
 
 /// The edits that a change makes.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct ChangePlan {
     pub(super) edits: Vec<Edit>,
     /// The serial that the caller requested, if it is newer than the zone's.
     pub(super) serial: Option<u32>,
 }
 
 impl Editor {
-    /// Creates an editor for an API caller. `what` describes the change in the history.
-    pub(crate) fn new(ctx: &OpContext, what: &'static str) -> Self {
-        let mut editor = Self::system(what);
+    /// Creates an editor for an API caller. `description` describes the change in the history.
+    pub(crate) fn new(ctx: &OpContext, description: &'static str) -> Self {
+        let mut editor = Self::system(description);
         editor.author.actor = ctx.actor().name().to_owned();
         editor.author.request = ctx.request_id().to_owned();
         editor.ctx = Some(ctx.clone());
         editor
     }
 
-    pub(super) fn system(what: &'static str) -> Self {
+    pub(super) fn system(description: &'static str) -> Self {
         Self {
             ctx: None,
             scope: Arc::default(),
             author: Author {
                 actor: "flashdns".to_owned(),
                 request: String::new(),
-                what,
+                summary: description,
                 undoes: None,
             },
-            required: BTreeMap::new(),
+            required_permissions: BTreeMap::new(),
             manages_follows: false,
             audit: None,
         }
@@ -126,20 +126,20 @@ impl Editor {
 
     /// Whether the caller may add records that belong to the cluster.
     pub(super) fn may_edit_cluster(&self) -> bool {
-        let may = |ctx: &OpContext| ctx.check(CREATE, &iam_client::ResourceRef::Root).is_ok();
-        self.scope.allows_owner(None) && self.ctx.as_ref().is_none_or(may)
+        let is_allowed = |ctx: &OpContext| ctx.check(CREATE, &iam_client::ResourceRef::Root).is_ok();
+        self.scope.allows_owner(None) && self.ctx.as_ref().is_none_or(is_allowed)
     }
 }
 
-impl Plan {
+impl ChangePlan {
     /// Adds the edit of a name, unless its data is unchanged. An existing SOA cannot be removed, and its
     /// serial can only move forward.
     pub(super) fn add(&mut self, editor: &Editor, name: &DnsName, mut before: NameData, mut after: NameData) {
         if let Some(old) = before.set(Rtype::SOA) {
             let new = after.set(Rtype::SOA).unwrap_or(old);
             let current = serial::of_soa(old).unwrap_or(0);
-            let wanted = serial::of_soa(new).unwrap_or(0);
-            self.serial = Some(wanted).filter(|&wanted| serial::may_follow(wanted, current));
+            let requested = serial::of_soa(new).unwrap_or(0);
+            self.serial = Some(requested).filter(|&requested| serial::may_follow(requested, current));
             after.put(serial::with_serial(new, self.serial.unwrap_or(current)));
         }
         if !editor.manages_follows && before.follows == after.follows && !before.has_addresses_of(&after) {
@@ -163,13 +163,13 @@ impl Plan {
         editor: &Editor,
         name: &DnsName,
         before: NameData,
-        wanted: Option<&NameData>,
+        desired: Option<&NameData>,
     ) {
-        let mut after = wanted.cloned().unwrap_or_default();
+        let mut after = desired.cloned().unwrap_or_default();
         if after.is_plain() {
             let is_removed = |rtype| before.set(rtype).is_some() && after.set(rtype).is_none();
-            let kept = before.annotations.iter().filter(|note| !is_removed(note.rtype));
-            after.annotations = kept.cloned().collect();
+            let retained = before.annotations.iter().filter(|note| !is_removed(note.rtype));
+            after.annotations = retained.cloned().collect();
             after.follows = before
                 .follows
                 .clone()
@@ -179,21 +179,21 @@ impl Plan {
     }
 
     /// Runs an edit on the current data of the names, and returns the differences as a plan.
-    pub(super) fn of_edit(editor: &Editor, held: Names, edit: EditFn<'_>) -> Result<Self, ApiError> {
-        let mut wanted = held.clone();
-        edit(&mut wanted)?;
+    pub(super) fn of_edit(editor: &Editor, current: Names, edit: EditFn<'_>) -> Result<Self, ApiError> {
+        let mut desired = current.clone();
+        edit(&mut desired)?;
         let mut plan = Self::default();
-        for (name, before) in held {
-            let after = wanted.remove(&name).unwrap_or_default();
+        for (name, before) in current {
+            let after = desired.remove(&name).unwrap_or_default();
             plan.add(editor, &name, before, after);
         }
         Ok(plan)
     }
 
-    pub(super) fn into_replaced(self, wanted: &Names, transactions: usize) -> Replaced {
-        let changed = self.edits.iter().filter(|edit| wanted.contains_key(&edit.name));
+    pub(super) fn into_replaced(self, desired: &Names, transactions: usize) -> Replaced {
+        let changed = self.edits.iter().filter(|edit| desired.contains_key(&edit.name));
         Replaced {
-            unchanged: wanted.len() - changed.count(),
+            unchanged: desired.len() - changed.count(),
             edits: self.edits,
             transactions,
         }
@@ -202,21 +202,21 @@ impl Plan {
 
 /// Checks the permissions and key scope of one change. It caches granted permissions, because a change may
 /// have a million names.
-pub(super) struct Gate<'a> {
+pub(super) struct ChangeAuthorizer<'a> {
     app: &'a App,
     editor: &'a Editor,
     allowed: HashSet<(Option<ProjectId>, &'static str)>,
 }
 
-fn outside_scope(what: String) -> ApiError {
+fn outside_scope(subject: String) -> ApiError {
     ApiError::new(
         ErrorKind::PermissionDenied,
-        format!("the key may not change {what}"),
+        format!("the key may not change {subject}"),
     )
     .hint("`hearth dns key list` shows its limits")
 }
 
-impl<'a> Gate<'a> {
+impl<'a> ChangeAuthorizer<'a> {
     pub(super) fn new(app: &'a App, editor: &'a Editor) -> Self {
         let allowed = HashSet::new();
         Self { app, editor, allowed }
@@ -236,7 +236,7 @@ impl<'a> Gate<'a> {
     }
 
     /// Checks that a name is within the key's scope. `zones` are the IDs of the zones that contain the name.
-    fn within_scope(
+    fn check_scope(
         &self,
         zones: &[String],
         name: &DnsName,
@@ -254,19 +254,19 @@ impl<'a> Gate<'a> {
 
     /// Checks that the caller has some access to a name. This must happen before the edit runs, because the
     /// edit's errors can reveal the name's data.
-    pub(super) fn open(
+    pub(super) fn check_access(
         &mut self,
         zones: &[String],
         name: &DnsName,
         owner: Option<ProjectId>,
     ) -> Result<(), ApiError> {
-        self.within_scope(zones, name, owner)?;
-        for action in self.editor.required.get(name).into_iter().flatten() {
+        self.check_scope(zones, name, owner)?;
+        for action in self.editor.required_permissions.get(name).into_iter().flatten() {
             self.permit(owner, action)?;
         }
         self.permit(owner, CREATE).or_else(|error| {
-            let other = self.permit(owner, DELETE).or_else(|_| self.permit(owner, LIST));
-            other.map_err(|_| error)
+            let fallback = self.permit(owner, DELETE).or_else(|_| self.permit(owner, LIST));
+            fallback.map_err(|_| error)
         })
     }
 
@@ -279,13 +279,13 @@ impl<'a> Gate<'a> {
         owner: Option<ProjectId>,
     ) -> Result<(), ApiError> {
         let Edit { name, before, after } = edit;
-        self.within_scope(zones, name, owner)?;
+        self.check_scope(zones, name, owner)?;
         if !self.editor.is_system() {
             super::catalogs::refuse_generated(zone, name)?;
         }
         for rtype in before.differing_types(after) {
             if !self.editor.scope.allows_type(rtype) {
-                return Err(outside_scope(format!("{} records", text::show_type(rtype))));
+                return Err(outside_scope(format!("{} records", text::format_type(rtype))));
             }
             let old = before.set(rtype).map_or(&[][..], RrSet::rdatas);
             let new = after.set(rtype).map_or(&[][..], RrSet::rdatas);
@@ -297,7 +297,7 @@ impl<'a> Gate<'a> {
                 self.permit(owner, CREATE)?;
             }
             if !new.is_empty() {
-                self.app.refuse_record(zone, name, rtype).map_err(invalid)?;
+                self.app.check_record_allowed(zone, name, rtype).map_err(invalid)?;
             }
         }
         validate(zone.primary().is_some(), name, after)
@@ -306,9 +306,9 @@ impl<'a> Gate<'a> {
 
 /// Checks a name of a primary zone that is being created.
 pub(super) fn validate_new(apex: &DnsName, edit: &Edit) -> Result<(), ApiError> {
-    within(apex, &edit.name)?;
+    check_within_zone(apex, &edit.name)?;
     for set in &edit.after.sets {
-        record_rule(apex, true, &edit.name, set.rtype()).map_err(invalid)?;
+        check_record_type(apex, true, &edit.name, set.rtype()).map_err(invalid)?;
     }
     validate(true, &edit.name, &edit.after)
 }
@@ -347,22 +347,22 @@ fn validate(is_primary: bool, name: &DnsName, data: &NameData) -> Result<(), Api
 
 impl App {
     /// Returns all names of a zone, without the records of running VMs.
-    pub(crate) async fn read_zone(&self, zone: &ZoneRef, read: Read) -> Result<Names, ApiError> {
+    pub(crate) async fn read_zone(&self, zone: &ZoneRef, read: ReadConsistency) -> Result<Names, ApiError> {
         let ZoneRef::Primary(primary) = zone else {
             return self.read_builtin(zone, read).await;
         };
         let primary = match read {
-            Read::Local => primary.clone(),
-            Read::Linearizable => self.latest(primary).await?,
+            ReadConsistency::Local => primary.clone(),
+            ReadConsistency::Linearizable => self.latest(primary).await?,
         };
-        let all = move || {
+        let read_all = move || {
             primary
                 .names()
                 .into_iter()
                 .map(|name| (name.clone(), primary.get(&name)))
                 .collect()
         };
-        self.off_thread(all).await
+        self.run_blocking(read_all).await
     }
 
     /// Returns the current data of the given names, linearizably. A name without data is returned with empty
@@ -391,10 +391,10 @@ impl App {
         zone: &ZoneRef,
         names: &BTreeSet<DnsName>,
         edit: EditFn<'_>,
-    ) -> Result<Option<Done>, ApiError> {
+    ) -> Result<Option<CommittedChange>, ApiError> {
         names.iter().try_for_each(|name| self.check_name(zone, name))?;
         let mut reserved = Reservation::new(self);
-        let done = match zone {
+        let committed = match zone {
             ZoneRef::Primary(primary) => {
                 self.change_primary(editor, primary, names, edit, &mut reserved)
                     .await?
@@ -404,10 +404,10 @@ impl App {
                     .await?
             }
         };
-        if let Some(done) = &done {
-            self.finish(editor, zone, names.len(), done.revision).await;
+        if let Some(committed) = &committed {
+            self.log_and_wait(editor, zone, names.len(), committed.revision).await;
         }
-        Ok(done)
+        Ok(committed)
     }
 
     /// Replaces the zone's contents with exactly these names. For a primary zone this is atomic at any size.
@@ -431,15 +431,15 @@ impl App {
             }
         };
         if let Some(revision) = revision {
-            self.finish(editor, zone, replaced.edits.len(), revision).await;
+            self.log_and_wait(editor, zone, replaced.edits.len(), revision).await;
         }
         Ok(replaced)
     }
 
     /// Logs a committed change, and waits until this server serves it.
-    async fn finish(&self, editor: &Editor, zone: &ZoneRef, names: usize, revision: i64) {
+    async fn log_and_wait(&self, editor: &Editor, zone: &ZoneRef, names: usize, revision: i64) {
         let Author {
-            actor, request, what, ..
+            actor, request, summary: what, ..
         } = &editor.author;
         if !self.store.is_dry_run() {
             tracing::info!(
@@ -456,7 +456,7 @@ impl App {
             // The change is committed, so a timeout here is not an error.
             let _ = self.at_revision(&zone.id, revision).await;
         } else {
-            self.served(revision).await;
+            self.wait_until_served(revision).await;
         }
     }
 }

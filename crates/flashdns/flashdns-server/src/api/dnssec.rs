@@ -48,7 +48,7 @@ type KeysFn<'a> = &'a (dyn Fn(Option<StoredZone>) -> Result<Option<StoredZone>, 
 
 pub(super) fn import_error(error: ImportError) -> ApiError {
     match error {
-        ImportError::Dnssec(error) => broken(error),
+        ImportError::Dnssec(error) => key_set_error(error),
         other => invalid(format!("cannot import the keys: {other}")),
     }
 }
@@ -56,8 +56,8 @@ pub(super) fn import_error(error: ImportError) -> ApiError {
 /// Parses DNSKEY RDATA from a full record, from a `.key` file with comments, or from the bare RDATA.
 fn read_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
     let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
-    let code = lines.filter_map(|line| line.split(';').next());
-    let words: Vec<&str> = code
+    let uncommented = lines.filter_map(|line| line.split(';').next());
+    let words: Vec<&str> = uncommented
         .flat_map(str::split_whitespace)
         .filter(|word| !matches!(*word, "(" | ")"))
         .collect();
@@ -71,33 +71,33 @@ fn read_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
         )));
     }
     // The parser's message would quote the text, which may be a private key in the wrong field.
-    let data = words[start.map_or(0, |at| at + 1)..].join(" ");
+    let data = words[start.map_or(0, |index| index + 1)..].join(" ");
     text::parse_rdata(Rtype::DNSKEY, &data).map_err(|_| invalid("`dnskey` is not a DNSKEY record"))
 }
 
 pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<ForeignKey, ApiError> {
-    let given = key
+    let supplied = key
         .dnskey
         .as_deref()
         .map(|text| read_dnskey(zone, text))
         .transpose()?;
-    let read = |text| KeyFile::read(text, given.as_deref().map(keys::algorithm), now_s);
+    let read = |text| KeyFile::read(text, supplied.as_deref().map(keys::algorithm), now_s);
     let file = key.private_key.as_deref().map(read).transpose();
     let file = file.map_err(|error| invalid(format!("cannot read the private key: {error}")))?;
     let is_ksk = key
         .role
         .map(|role| role == KeyRole::Ksk)
-        .or(given.as_deref().map(keys::is_entry));
+        .or(supplied.as_deref().map(keys::is_secure_entry_point));
     let is_ksk = is_ksk.ok_or_else(|| {
         invalid("a key needs `dnskey` or `role`")
             .hint("keep the `.key` file beside the `.private` file, or name the role")
     })?;
     let derived = file
         .as_ref()
-        .map(|file| keys::dnskey_of(is_ksk, file.pair.algorithm(), &file.pair.public()));
-    let dnskey = match (given, derived) {
-        (Some(given), Some(derived)) if given != derived => {
-            let tag = keys::tag(&given);
+        .map(|file| keys::dnskey_with_algorithm(is_ksk, file.pair.algorithm(), &file.pair.public()));
+    let dnskey = match (supplied, derived) {
+        (Some(supplied), Some(derived)) if supplied != derived => {
+            let tag = keys::tag(&supplied);
             return Err(invalid(format!(
                 "the private key or the role does not match the DNSKEY with the tag {tag}"
             )));
@@ -118,9 +118,9 @@ fn read_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
             let salt = record::unhex(if denial.salt == "-" { "" } else { &denial.salt });
             let params = salt.and_then(|salt| nsec3::Params::new(denial.iterations, &salt));
             params.map(signing::Denial::Nsec3).ok_or_else(|| {
-                let most = nsec3::MAX_ITERATIONS;
+                let max_iterations = nsec3::MAX_ITERATIONS;
                 invalid(format!(
-                    "NSEC3 takes at most {most} iterations, and a salt of up to 255 bytes in hexadecimal"
+                    "NSEC3 takes at most {max_iterations} iterations, and a salt of up to 255 bytes in hexadecimal"
                 ))
             })
         }
@@ -140,20 +140,20 @@ pub(super) fn check_denial(zone: &DnsName, denial: &signing::Denial) -> Result<(
     Ok(())
 }
 
-fn shown_denial(denial: &signing::Denial) -> Denial {
+fn denial_view(denial: &signing::Denial) -> Denial {
     match denial {
         signing::Denial::Compact => Denial::new(DenialMode::Compact),
         signing::Denial::Nsec => Denial::new(DenialMode::Nsec),
         signing::Denial::Nsec3(params) => {
-            let mut shown = Denial::new(DenialMode::Nsec3);
-            shown.iterations = params.iterations();
-            shown.salt = record::hex(params.salt());
-            shown
+            let mut view = Denial::new(DenialMode::Nsec3);
+            view.iterations = params.iterations();
+            view.salt = record::hex(params.salt());
+            view
         }
     }
 }
 
-fn broken(error: DnssecError) -> ApiError {
+fn key_set_error(error: DnssecError) -> ApiError {
     match error {
         DnssecError::NoSealKey => no_seal_key(),
         other => ApiError::internal("reading the zone's keys", other),
@@ -168,9 +168,9 @@ fn no_seal_key() -> ApiError {
     .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
 }
 
-fn refused(error: RollError) -> ApiError {
-    let refused = ApiError::new(ErrorKind::FailedPrecondition, error.to_string());
-    refused.hint("check the state of the zone's keys with `hearth dns keys ZONE`")
+fn rollover_error(error: RollError) -> ApiError {
+    let api_error = ApiError::new(ErrorKind::FailedPrecondition, error.to_string());
+    api_error.hint("check the state of the zone's keys with `hearth dns keys ZONE`")
 }
 
 fn not_signed(zone: &DnsName) -> ApiError {
@@ -179,13 +179,13 @@ fn not_signed(zone: &DnsName) -> ApiError {
 }
 
 /// Returns the validated key set, or an error if the zone is not signed.
-fn existing(zone: &DnsName, found: Option<StoredZone>) -> Result<StoredZone, ApiError> {
-    found.ok_or_else(|| not_signed(zone))?.validated().map_err(broken)
+fn require_signed(zone: &DnsName, current: Option<StoredZone>) -> Result<StoredZone, ApiError> {
+    current.ok_or_else(|| not_signed(zone))?.validated().map_err(key_set_error)
 }
 
 impl App {
     /// Looks up a zone, and checks that the caller may perform `action` in it and that it can be signed.
-    fn signable(&self, ctx: &OpContext, action: &'static str, zone: &str) -> Result<ZoneRef, ApiError> {
+    fn open_signable_zone(&self, ctx: &OpContext, action: &'static str, zone: &str) -> Result<ZoneRef, ApiError> {
         let zone = self.open_zone(ctx, action, zone)?;
         if !zone.is_project() {
             return Ok(zone);
@@ -202,63 +202,63 @@ impl App {
         self.sealer.as_deref().ok_or_else(no_seal_key)
     }
 
-    fn shown(&self, zone: &ZoneRef, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
+    fn dnssec_status(&self, zone: &ZoneRef, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
         let primaries = self.primaries.load();
         let current = zone.primary().and_then(|zone| primaries.by_id.get(&zone.id));
         let zone = zone.name();
         let state = stored.keys();
-        let wanted = state.wanted().unwrap_or_default();
+        let ds_tags = state.requested_ds_tags().unwrap_or_default();
         let mut keys = Vec::with_capacity(state.keys.len());
-        let mut records = Vec::new();
+        let mut ds_records = Vec::new();
         for key in &state.keys {
-            let (dnskey, ds) = stored.shown(zone, key.tag).map_err(broken)?;
-            let ds = text::show_rdata(Rtype::DS, &ds);
-            if wanted.contains(&key.tag) {
-                records.push(format!("{zone} IN DS {ds}"));
+            let (dnskey, ds) = stored.dnskey_and_ds(zone, key.tag).map_err(key_set_error)?;
+            let ds = text::format_rdata(Rtype::DS, &ds);
+            if ds_tags.contains(&key.tag) {
+                ds_records.push(format!("{zone} IN DS {ds}"));
             }
-            let waits = key.role == Role::Ksk && key.phase == Phase::Published;
+            let is_awaiting_ready = key.role == Role::Ksk && key.phase == Phase::Published;
             keys.push(SigningKey {
                 tag: key.tag,
                 role: role(key),
                 phase: phase(key),
                 since_s: key.since_s,
-                ready_s: waits.then(|| state.ready_s(key, &self.timing)),
-                dnskey: text::show_rdata(Rtype::DNSKEY, &dnskey),
+                ready_s: is_awaiting_ready.then(|| state.ready_s(key, &self.timing)),
+                dnskey: text::format_rdata(Rtype::DNSKEY, &dnskey),
                 ds: (key.role == Role::Ksk).then_some(ds),
             });
         }
         let mut status = DnssecStatus::default();
         status.zone = zone.to_string();
         status.keys = keys;
-        status.ds = records;
-        status.leaving = state.leaving.is_some();
-        status.denial = shown_denial(&stored.denial().map_err(broken)?);
+        status.ds = ds_records;
+        status.leaving = state.unsigning.is_some();
+        status.denial = denial_view(&stored.denial().map_err(key_set_error)?);
         status.denial.chain =
             status.denial.mode != DenialMode::Compact && current.is_some_and(|zone| zone.head.serves_chain());
         status.algorithm_rollover = state
             .algorithm
             .zip(Algorithm::from_number(stored.algorithm()))
             .map(|(rollover, algorithm)| {
-                let mut shown = AlgorithmRollover::default();
-                shown.algorithm = algorithm;
-                shown.ready_s = state.next_stage(&self.timing).map(|(_, due_s)| due_s);
-                shown.stage = match rollover.stage {
+                let mut view = AlgorithmRollover::default();
+                view.algorithm = algorithm;
+                view.ready_s = state.next_stage(&self.timing).map(|(_, due_s)| due_s);
+                view.stage = match rollover.stage {
                     Stage::NewSignatures => RolloverStage::NewSignatures,
                     Stage::NewKeys => RolloverStage::NewKeys,
                     Stage::OldSignatures => RolloverStage::OldSignatures,
                 };
-                shown
+                view
             });
         Ok(status)
     }
 
     pub(super) async fn signed_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
-        let zone = self.signable(ctx, "dns.zone.get", zone)?;
-        self.shown(&zone, &self.read_keys(&zone).await?)
+        let zone = self.open_signable_zone(ctx, "dns.zone.get", zone)?;
+        self.dnssec_status(&zone, &self.read_keys(&zone).await?)
     }
 
     pub(super) async fn export_keys(&self, ctx: &OpContext, zone: &str) -> Result<ExportedKeys, ApiError> {
-        let zone = self.signable(ctx, SIGN, zone)?;
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         // A private key outlives the token, so exporting one requires the same kind of token as creating a
         // credential.
         if !ctx.actor().can_make_credentials() {
@@ -277,30 +277,30 @@ impl App {
             .read_keys(&zone)
             .await?
             .export(zone.name(), self.sealer()?)
-            .map_err(broken)?;
+            .map_err(key_set_error)?;
         Ok(exported)
     }
 
     async fn read_keys(&self, zone: &ZoneRef) -> Result<StoredZone, ApiError> {
-        let found = match zone.primary() {
+        let current = match zone.primary() {
             Some(primary) => self.latest(primary).await?.head.dnssec.clone(),
             None => {
-                let found = dnssec::table(&self.store).get(&zone.id()).await?;
-                if let Some(found) = &found {
+                let current = dnssec::table(&self.store).get(&zone.id()).await?;
+                if let Some(current) = &current {
                     // Keys also change through automatic rollovers. Wait until this server serves the state
                     // that is returned, because the caller may query DNS for it at once.
-                    self.served(found.revision).await;
+                    self.wait_until_served(current.revision).await;
                 }
-                found.map(|found| found.value)
+                current.map(|current| current.value)
             }
         };
-        existing(zone.name(), found)
+        require_signed(zone.name(), current)
     }
 
     pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
-        let zone = self.signable(ctx, SIGN, zone)?;
-        let stored = StoredZone::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(broken)?;
-        let create = |found| match found {
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
+        let stored = StoredZone::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(key_set_error)?;
+        let create = |current| match current {
             None => Ok(Some(stored.clone())),
             Some(_) => Err(ApiError::new(
                 ErrorKind::AlreadyExists,
@@ -308,7 +308,7 @@ impl App {
             )),
         };
         self.store_keys(ctx, &zone, "zone signed", &create).await?;
-        self.shown(&zone, &stored)
+        self.dnssec_status(&zone, &stored)
     }
 
     pub(crate) async fn import_keys(
@@ -317,7 +317,7 @@ impl App {
         zone: &str,
         import: ImportKeys,
     ) -> Result<DnssecStatus, ApiError> {
-        let zone = self.signable(ctx, SIGN, zone)?;
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         if !(1..=MAX_KEYS).contains(&import.keys.len()) {
             return Err(invalid(format!("an import needs 1 to {MAX_KEYS} keys")));
         }
@@ -326,8 +326,8 @@ impl App {
         let now_s = self.clock.now_s();
         let keys = import.keys.iter().map(|key| read_key(name, key, now_s));
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
-        let add = |found: Option<StoredZone>| {
-            let mut stored = found.unwrap_or_else(|| {
+        let add = |current: Option<StoredZone>| {
+            let mut stored = current.unwrap_or_else(|| {
                 // Other servers answer with NXDOMAIN, so a migrated zone uses NSEC rather than compact denial
                 // to keep doing so.
                 let mut stored = StoredZone::empty(now_s);
@@ -338,7 +338,7 @@ impl App {
             Ok(Some(stored))
         };
         let stored = self.store_keys(ctx, &zone, "keys imported", &add).await?;
-        self.shown(&zone, &existing(name, stored)?)
+        self.dnssec_status(&zone, &require_signed(name, stored)?)
     }
 
     pub(crate) async fn set_denial(
@@ -347,7 +347,7 @@ impl App {
         zone: &str,
         denial: Denial,
     ) -> Result<DnssecStatus, ApiError> {
-        let zone = self.signable(ctx, SIGN, zone)?;
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         if denial.chain && denial.mode == DenialMode::Compact {
             return Err(invalid("`chain` applies only to NSEC and NSEC3"));
         }
@@ -359,15 +359,15 @@ impl App {
         let chain = denial.chain;
         let denial = read_denial(&denial)?;
         check_denial(zone.name(), &denial)?;
-        let change = |found| {
-            let mut stored = existing(zone.name(), found)?;
+        let change = |current| {
+            let mut stored = require_signed(zone.name(), current)?;
             stored.set_denial(&denial);
             Ok(Some(stored))
         };
         let stored = self
             .store_keys_and_chain(ctx, &zone, "denial changed", &change, Some(chain))
             .await?;
-        self.shown(&zone, &existing(zone.name(), stored)?)
+        self.dnssec_status(&zone, &require_signed(zone.name(), stored)?)
     }
 
     pub(super) async fn set_algorithm(
@@ -376,38 +376,38 @@ impl App {
         zone: &str,
         algorithm: Algorithm,
     ) -> Result<DnssecStatus, ApiError> {
-        let zone = self.signable(ctx, SIGN, zone)?;
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         let before = self.read_keys(&zone).await?;
         let number = algorithm.number();
         let now_s = self.clock.now_s();
         if before.algorithm() == number {
-            return self.shown(&zone, &before);
+            return self.dnssec_status(&zone, &before);
         }
         if before.has_algorithm(number) {
             let cancel = |stored: &mut StoredZone| {
                 let mut keys = stored.keys();
-                keys.cancel_algorithm().map_err(refused)?;
-                stored.set(&keys);
+                keys.cancel_algorithm().map_err(rollover_error)?;
+                stored.set_keys(&keys);
                 Ok(())
             };
             return self
                 .change_keys(ctx, &zone, "algorithm rollover cancelled", &cancel)
                 .await;
         }
-        before.keys().may_roll_algorithm().map_err(refused)?;
+        before.keys().may_roll_algorithm().map_err(rollover_error)?;
         let app = self.clone();
         let name = zone.name().clone();
         let mut after = before.clone();
         // An RSA key takes up to a second to generate.
         let start = move || {
             let mut keys = after.keys();
-            let mut add = |role| after.add_with(&name, role, number, app.sealer()?).map_err(broken);
+            let mut add = |role| after.generate_key_with(&name, role, number, app.sealer()?).map_err(key_set_error);
             keys.roll_algorithm(add(Role::Ksk)?, add(Role::Zsk)?, now_s)
-                .map_err(refused)?;
-            after.set(&keys);
+                .map_err(rollover_error)?;
+            after.set_keys(&keys);
             Ok::<_, ApiError>(after)
         };
-        let after = self.off_thread(start).await??;
+        let after = self.run_blocking(start).await??;
         self.change_keys(ctx, &zone, "algorithm rollover started", &|stored| {
             let is_unchanged = std::mem::replace(stored, after.clone()) == before;
             is_unchanged.then_some(()).ok_or_else(|| contended(zone.name()))
@@ -416,9 +416,9 @@ impl App {
     }
 
     pub(super) async fn unsign_zone(&self, ctx: &OpContext, zone: &str, force: bool) -> Result<(), ApiError> {
-        let zone = self.signable(ctx, SIGN, zone)?;
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         if force && zone.primary().is_some() {
-            let remove = |found: Option<_>| found.map(|_| None).ok_or_else(|| not_signed(zone.name()));
+            let remove = |current: Option<_>| current.map(|_| None).ok_or_else(|| not_signed(zone.name()));
             return self
                 .store_keys(ctx, &zone, "zone unsigned", &remove)
                 .await
@@ -427,21 +427,21 @@ impl App {
         if force {
             // This also removes an entry that cannot be read.
             let zone = zone.name();
-            let done = self.store.delete(dnssec::key(zone)).await.map_err(store_error)?;
-            if done.deleted == 0 {
+            let response = self.store.delete(dnssec::key(zone)).await.map_err(store_error)?;
+            if response.deleted == 0 {
                 return Err(not_signed(zone));
             }
             tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "zone unsigned");
-            self.served(done.revision).await;
+            self.wait_until_served(response.revision).await;
             return Ok(());
         }
-        let left = self.change_keys(ctx, &zone, "unsigning started", &|stored| {
+        let change = self.change_keys(ctx, &zone, "unsigning started", &|stored| {
             let mut keys = stored.keys();
-            keys.leave().map_err(refused)?;
-            stored.set(&keys);
+            keys.start_unsigning().map_err(rollover_error)?;
+            stored.set_keys(&keys);
             Ok(())
         });
-        left.await.map(|_| ())
+        change.await.map(|_| ())
     }
 
     pub(super) async fn roll_key(
@@ -450,7 +450,7 @@ impl App {
         zone: &str,
         role: KeyRole,
     ) -> Result<DnssecStatus, ApiError> {
-        let zone = self.signable(ctx, SIGN, zone)?;
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         let role = match role {
             KeyRole::Ksk => Role::Ksk,
             KeyRole::Zsk => Role::Zsk,
@@ -459,10 +459,10 @@ impl App {
         let now_s = self.clock.now_s();
         self.change_keys(ctx, &zone, "rollover started", &|stored| {
             let mut keys = stored.keys();
-            keys.may_roll(role).map_err(refused)?;
-            let made = stored.add(zone.name(), role, sealer).map_err(broken)?;
-            keys.apply(Step::Make(role), Some(made), now_s);
-            stored.set(&keys);
+            keys.may_roll(role).map_err(rollover_error)?;
+            let new_tag = stored.generate_key(zone.name(), role, sealer).map_err(key_set_error)?;
+            keys.apply(Step::Make(role), Some(new_tag), now_s);
+            stored.set_keys(&keys);
             Ok(())
         })
         .await
@@ -474,16 +474,16 @@ impl App {
         zone: &str,
         tag: Option<u16>,
     ) -> Result<DnssecStatus, ApiError> {
-        let zone = self.signable(ctx, SIGN, zone)?;
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         let now_s = self.clock.now_s();
         self.change_keys(ctx, &zone, "DS confirmed", &|stored| {
             let mut keys = stored.keys();
-            let done = match tag {
+            let result = match tag {
                 Some(tag) => keys.ds_seen(tag, now_s, &self.timing),
-                None => keys.ds_gone(now_s),
+                None => keys.ds_removed(now_s),
             };
-            done.map_err(refused)?;
-            stored.set(&keys);
+            result.map_err(rollover_error)?;
+            stored.set_keys(&keys);
             Ok(())
         })
         .await
@@ -494,16 +494,16 @@ impl App {
         &self,
         ctx: &OpContext,
         zone: &ZoneRef,
-        what: &'static str,
+        description: &'static str,
         edit: &(dyn Fn(&mut StoredZone) -> Result<(), ApiError> + Sync),
     ) -> Result<DnssecStatus, ApiError> {
-        let change = |found| {
-            let mut stored = existing(zone.name(), found)?;
+        let change = |current| {
+            let mut stored = require_signed(zone.name(), current)?;
             edit(&mut stored)?;
             Ok(Some(stored))
         };
-        let stored = self.store_keys(ctx, zone, what, &change).await?;
-        self.shown(zone, &existing(zone.name(), stored)?)
+        let stored = self.store_keys(ctx, zone, description, &change).await?;
+        self.dnssec_status(zone, &require_signed(zone.name(), stored)?)
     }
 
     /// Replaces a zone's keys by compare-and-swap, and returns the new keys.
@@ -511,10 +511,10 @@ impl App {
         &self,
         ctx: &OpContext,
         zone: &ZoneRef,
-        what: &'static str,
+        description: &'static str,
         edit: KeysFn<'_>,
     ) -> Result<Option<StoredZone>, ApiError> {
-        self.store_keys_and_chain(ctx, zone, what, edit, None).await
+        self.store_keys_and_chain(ctx, zone, description, edit, None).await
     }
 
     /// Like [`Self::store_keys`], but `chain` also sets whether a primary zone answers queries with its NSEC
@@ -523,7 +523,7 @@ impl App {
         &self,
         ctx: &OpContext,
         zone: &ZoneRef,
-        what: &'static str,
+        description: &'static str,
         edit: KeysFn<'_>,
         chain: Option<bool>,
     ) -> Result<Option<StoredZone>, ApiError> {
@@ -539,19 +539,19 @@ impl App {
                 .dnssec
                 .clone()
         } else {
-            let change = |found| {
-                let stored = edit(found)?;
+            let change = |current| {
+                let stored = edit(current)?;
                 Ok::<_, ApiError>((stored.clone().map_or(Update::Delete, Update::Put), stored))
             };
             let (stored, revision) = dnssec::table(&self.store).update(&zone.id(), change).await?;
-            self.served(revision).await;
+            self.wait_until_served(revision).await;
             stored
         };
         tracing::info!(
             actor = ctx.actor().name(),
             request = ctx.request_id(),
             zone = zone.id(),
-            what,
+            what = description,
             "DNSSEC keys changed"
         );
         Ok(stored)

@@ -62,7 +62,7 @@ impl DryRunState for App {
         })
     }
 
-    fn settle(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn simulate_background_work(&self) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async {
             for key in self.store.take_changed_keys().await {
                 self.reload_zone(&key, true).await?;

@@ -9,8 +9,8 @@ use iam_client::OpContext;
 
 use super::{
     app::{App, invalid},
-    change::Read,
-    secondary::Readable,
+    change::ReadConsistency,
+    secondary::ReadableZone,
 };
 
 /// Builds a zone file from a zone's served records. Returns `None` if the zone has no SOA.
@@ -29,11 +29,11 @@ impl App {
         &self,
         ctx: &OpContext,
         zone: &str,
-        read: Read,
+        read: ReadConsistency,
     ) -> Result<(String, HeaderValue), ApiError> {
         let (apex, names) = match self.open_records(ctx, zone)? {
-            Readable::Own(zone) => (zone.name().clone(), self.read_zone(&zone, read).await?),
-            Readable::Secondary(zone) => (zone.name.clone(), self.secondary_names(zone, None).await?),
+            ReadableZone::Local(zone) => (zone.name().clone(), self.read_zone(&zone, read).await?),
+            ReadableZone::Secondary(zone) => (zone.name.clone(), self.secondary_names(zone, None).await?),
         };
         let write = move || {
             let file = zone_file(apex, names).ok_or_else(|| invalid("the zone has no SOA"))?;
@@ -43,6 +43,6 @@ impl App {
             });
             Ok((file.write(), etag_of(&sets.collect::<Vec<_>>())))
         };
-        self.off_thread(write).await?
+        self.run_blocking(write).await?
     }
 }

@@ -80,10 +80,10 @@ async fn report(
             ));
         }
     }
-    let copies = app.copies.load();
+    let secondaries = app.secondaries.load();
     let mut unserved = Vec::new();
     let mut stale = Vec::new();
-    for (zone, reasons) in &copies.excluded {
+    for (zone, reasons) in &secondaries.excluded {
         // With `Primary` and `OtherCatalog`, the zone is still served from another source.
         let reason = reasons
             .iter()
@@ -94,19 +94,19 @@ async fn report(
                 .map(|(_, reason)| problem(&zone.to_string(), "", &reason.to_string())),
         );
     }
-    for zone in copies.iter() {
+    for zone in secondaries.iter() {
         let status = zone.refresh.status();
         let list = if zone.records.soa().is_some() && status.catalog_problem.is_none() {
             &mut stale
         } else {
             &mut unserved
         };
-        if let Some(why) = status
+        if let Some(problem_text) = status
             .catalog_problem
             .or(status.problem)
             .filter(|_| list.len() < MAX_PROBLEMS)
         {
-            list.push(problem(&zone.name.to_string(), "", &why));
+            list.push(problem(&zone.name.to_string(), "", &problem_text));
         }
     }
     Ok(Json(json!({
@@ -127,6 +127,6 @@ fn ready_ksk(zone: &StoredZone) -> Option<String> {
     let ready = state
         .keys
         .iter()
-        .find(|key| key.phase == Phase::Ready && state.leaving.is_none());
+        .find(|key| key.phase == Phase::Ready && state.unsigning.is_none());
     ready.map(|key| key.tag.to_string())
 }

@@ -19,8 +19,8 @@ use super::{
 };
 
 /// Default and maximum number of changes on one page of the history.
-const DEFAULT_CHANGES: u32 = 20;
-const MAX_CHANGES: u32 = 100;
+const DEFAULT_PAGE_SIZE: u32 = 20;
+const MAX_PAGE_SIZE: u32 = 100;
 
 impl App {
     /// Lists a zone's changes, newest first.
@@ -31,9 +31,9 @@ impl App {
         query: HistoryQuery,
     ) -> Result<ChangePage, ApiError> {
         let zone = self.open_zone(ctx, LIST, zone)?;
-        let limit = query.limit.unwrap_or(DEFAULT_CHANGES);
-        if !(1..=MAX_CHANGES).contains(&limit) {
-            return Err(invalid(format!("`limit` must be 1 to {MAX_CHANGES}")));
+        let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE);
+        if !(1..=MAX_PAGE_SIZE).contains(&limit) {
+            return Err(invalid(format!("`limit` must be 1 to {MAX_PAGE_SIZE}")));
         }
         let before = query
             .page_token
@@ -45,10 +45,10 @@ impl App {
         }
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let changes = history::list(&self.store, &zone.history_scope(), before, limit).await;
-        let (changes, last) = changes.map_err(store_error)?;
+        let (changes, last_id) = changes.map_err(store_error)?;
         Ok(ChangePage {
-            next_page_token: last.and_then(|id| PageToken::after(&id).ok()),
-            changes: changes.into_iter().map(shown).collect(),
+            next_page_token: last_id.and_then(|id| PageToken::after(&id).ok()),
+            changes: changes.into_iter().map(change_view).collect(),
         })
     }
 
@@ -58,17 +58,17 @@ impl App {
         self.open_zone(ctx, CREATE, zone)?;
         let zone = self.open_zone(ctx, DELETE, zone)?;
         check_id(id)?;
-        let found = history::find(&self.store, &zone.history_scope(), id)
+        let entry = history::find(&self.store, &zone.history_scope(), id)
             .await
             .map_err(store_error)?;
-        let found = found.ok_or_else(|| {
+        let entry = entry.ok_or_else(|| {
             ApiError::new(
                 ErrorKind::NotFound,
                 format!("the zone `{}` has no change `{id}` in its history", zone.name()),
             )
             .hint("list changes with `hearth dns history ZONE`; the last 1000 are retained")
         })?;
-        let change = found.map_err(|error| ApiError::internal("reading the history", error))?;
+        let change = entry.map_err(|error| ApiError::internal("reading the history", error))?;
         let Some(edits) = change.edits else {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -79,16 +79,16 @@ impl App {
         let mut editor = Editor::new(ctx, "undone");
         editor.author.undoes = Some(id.to_owned());
         editor.manages_follows = true;
-        let done = self
-            .change_names(&editor, &zone, &names, &|names| back(names, &edits, id))
+        let committed = self
+            .change_names(&editor, &zone, &names, &|names| revert_edits(names, &edits, id))
             .await?;
-        let done = done.ok_or_else(|| invalid("that change had no effect, so there is nothing to undo"))?;
-        Ok(Undone { id: done.id })
+        let committed = committed.ok_or_else(|| invalid("that change had no effect, so there is nothing to undo"))?;
+        Ok(Undone { id: committed.id })
     }
 }
 
 /// Compares data while ignoring the SOA serial, which every change increases.
-fn is_same(a: &NameData, b: &NameData) -> bool {
+fn is_same_ignoring_serial(a: &NameData, b: &NameData) -> bool {
     let comparable = |data: &NameData| {
         let mut data = data.clone();
         data.sets
@@ -100,17 +100,17 @@ fn is_same(a: &NameData, b: &NameData) -> bool {
     comparable(a) == comparable(b)
 }
 
-fn back(names: &mut Names, edits: &[Edit], id: &str) -> Result<(), ApiError> {
+fn revert_edits(names: &mut Names, edits: &[Edit], id: &str) -> Result<(), ApiError> {
     for edit in edits {
-        let now = names.entry(edit.name.clone()).or_default();
-        if !is_same(now, &edit.after) {
+        let current = names.entry(edit.name.clone()).or_default();
+        if !is_same_ignoring_serial(current, &edit.after) {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
                 format!("`{}` was changed again after the change `{id}`", edit.name),
             )
             .hint("undo the later changes first, or edit the records directly; nothing was changed"));
         }
-        now.clone_from(&edit.before);
+        current.clone_from(&edit.before);
     }
     Ok(())
 }
@@ -122,12 +122,12 @@ fn check_id(id: &str) -> Result<(), ApiError> {
     Err(invalid(format!("invalid change ID `{id}`")).hint("list change IDs with `hearth dns history ZONE`"))
 }
 
-fn shown(change: Change) -> ZoneChange {
+fn change_view(change: Change) -> ZoneChange {
     let records = |sets: &[RrSet]| -> Vec<String> {
         let lines = sets.iter().flat_map(|set| {
             set.rdatas().iter().map(move |rdata| {
-                let rtype = text::show_type(set.rtype());
-                let data = text::show_rdata(set.rtype(), rdata);
+                let rtype = text::format_type(set.rtype());
+                let data = text::format_rdata(set.rtype(), rdata);
                 format!("{} {rtype} {data}", set.ttl_s())
             })
         });
@@ -144,12 +144,12 @@ fn shown(change: Change) -> ZoneChange {
             })
             .collect(),
         id: change.id,
-        when_s: change.when_ms / 1000,
+        when_s: change.timestamp_ms / 1000,
         actor: change.actor,
         request: change.request,
-        what: change.what,
+        what: change.summary,
         undoes: change.undoes,
-        names: change.names,
+        names: change.name_count,
     }
 }
 
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_undone_only_while_its_names_are_as_it_left_them() {
+    fn undo_fails_if_a_name_has_changed_since() {
         let name: DnsName = "www.example.".parse().unwrap();
         let edits = [Edit {
             name: name.clone(),
@@ -179,7 +179,7 @@ mod tests {
             (NameData::default(), false),
         ] {
             let mut names = Names::from([(name.clone(), current.clone())]);
-            assert_eq!(back(&mut names, &edits, "id").is_ok(), is_undone);
+            assert_eq!(revert_edits(&mut names, &edits, "id").is_ok(), is_undone);
             let expected = if is_undone { address(1, 60) } else { current };
             assert_eq!(names[&name], expected);
         }

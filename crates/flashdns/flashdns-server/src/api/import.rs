@@ -22,27 +22,27 @@ use tokio::sync::SemaphorePermit;
 use super::{
     ZONE_FILE,
     app::{App, invalid},
-    change::{CREATE, DELETE, Editor, LIST, Read, Replaced},
+    change::{CREATE, DELETE, Editor, LIST, ReadConsistency, Replaced},
     wire::{ImportQuery, ZonePath},
-    zone_ref::{ZoneRef, parse_zone, record_rule},
+    zone_ref::{ZoneRef, parse_zone, check_record_type},
     zones::NewPrimary,
 };
 
 /// Maximum size of a request: the files plus headroom for JSON escapes.
 pub(super) const MAX_REQUEST_BYTES: usize = MAX_IMPORT_BYTES + MAX_IMPORT_BYTES / 4;
 const MAX_DIFF_BYTES: usize = 4 << 20;
-const GENERATED: &str =
+const DNSSEC_RECORDS_NOTE: &str =
     "FlashDNS generates DNSSEC records itself; if the parent zone has a DS, import the private keys too";
-const HIDDEN: &str =
+const SHADOWED_NAMES_NOTE: &str =
     "stored but not served, because a closer zone answers for these names; `hearth dns zone show` names it";
-const MANAGED: &str = "the server manages the SOA and NS of a project's built-in zone";
+const MANAGED_APEX_NOTE: &str = "the server manages the SOA and NS of a project's built-in zone";
 
 /// The contents of a parsed zone file.
-pub(super) struct Parsed {
+pub(super) struct ParsedZoneFile {
     pub(super) names: Names,
     has_soa: bool,
     /// Number of apex record sets (SOA and NS) that were skipped because the server manages them.
-    passed_over: usize,
+    skipped_apex_sets: usize,
     notes: Vec<Note>,
 }
 
@@ -69,11 +69,11 @@ pub(super) async fn import_zone(
 ) -> Result<Json<ImportReport>, ApiError> {
     let zone = app.open_for_import(&ctx, &zone)?;
     let bytes = Bytes::from_request(request, &()).await;
-    let bytes = bytes.map_err(|why| invalid(format!("invalid request body: {}", why.body_text())))?;
+    let bytes = bytes.map_err(|rejection| invalid(format!("invalid request body: {}", rejection.body_text())))?;
     let _slot = app.reader_slot().await?;
     let mut import = ImportZone::default();
     import.file = app
-        .off_thread(move || zonefile::decode(&bytes))
+        .run_blocking(move || zonefile::decode(&bytes))
         .await?
         .map_err(|error| file_error(&error))?;
     import.dry_run = query.dry_run;
@@ -141,7 +141,7 @@ impl App {
         apex: &DnsName,
         file: String,
         includes: BTreeMap<String, String>,
-    ) -> Result<Parsed, ApiError> {
+    ) -> Result<ParsedZoneFile, ApiError> {
         if file.len() + includes.values().map(String::len).sum::<usize>() > MAX_IMPORT_BYTES {
             return Err(invalid(format!(
                 "an import has at most {} MiB",
@@ -155,30 +155,30 @@ impl App {
             let mut has_soa = false;
             let mut has_ns = false;
             let is_project = zone.as_ref().is_some_and(ZoneRef::is_project);
-            let mut closer = app.zones_below(&apex, zone.as_ref().and_then(ZoneRef::primary));
+            let mut child_zones = app.zones_below(&apex, zone.as_ref().and_then(ZoneRef::primary));
             let mut rule = |name: &DnsName, rtype| {
                 has_soa |= rtype == Rtype::SOA;
                 has_ns |= rtype == Rtype::NS && *name == apex;
                 if zonefile::is_generated_by_signer(&apex, name, rtype) {
-                    return Admission::Skip(GENERATED);
+                    return Admission::Skip(DNSSEC_RECORDS_NOTE);
                 }
                 if is_project && *name == apex && matches!(rtype, Rtype::SOA | Rtype::NS) {
-                    return Admission::Skip(MANAGED);
+                    return Admission::Skip(MANAGED_APEX_NOTE);
                 }
                 let checked = match &zone {
-                    Some(zone) => app.refuse_record(zone, name, rtype),
-                    None => record_rule(&apex, true, name, rtype),
+                    Some(zone) => app.check_record_allowed(zone, name, rtype),
+                    None => check_record_type(&apex, true, name, rtype),
                 };
                 if matches!(rtype, Rtype::NS | Rtype::DS) {
                     // Records below a delegation are glue, so they need no warning.
-                    closer.remove(name);
+                    child_zones.remove(name);
                 }
-                let is_hidden = !closer.is_empty()
+                let is_hidden = !child_zones.is_empty()
                     && std::iter::successors(Some(name.clone()), DnsName::parent)
-                        .any(|above| closer.contains(&above));
+                        .any(|ancestor| child_zones.contains(&ancestor));
                 checked.map_or_else(Admission::Refuse, |()| {
                     if is_hidden {
-                        Admission::Warn(HIDDEN)
+                        Admission::Warn(SHADOWED_NAMES_NOTE)
                     } else {
                         Admission::Keep
                     }
@@ -199,10 +199,10 @@ impl App {
                     "the file has no SOA record and no other records for `{apex}`"
                 )));
             }
-            Ok(Parsed {
+            Ok(ParsedZoneFile {
                 names,
                 has_soa,
-                passed_over: if is_project {
+                skipped_apex_sets: if is_project {
                     usize::from(has_soa) + usize::from(has_ns)
                 } else {
                     0
@@ -210,7 +210,7 @@ impl App {
                 notes: contents.notes,
             })
         };
-        self.off_thread(read).await?
+        self.run_blocking(read).await?
     }
 
     async fn import_into(
@@ -239,7 +239,7 @@ impl App {
         let editor = Editor::new(ctx, "zone file imported");
         let replaced = self.replace_zone(&editor, zone, names, import.dry_run).await?;
         let shows_diff = import.dry_run && self.open_zone(ctx, LIST, &zone.id()).is_ok();
-        self.off_thread(move || report(parsed, &replaced, import.dry_run, shows_diff))
+        self.run_blocking(move || report(parsed, &replaced, import.dry_run, shows_diff))
             .await
     }
 
@@ -248,11 +248,11 @@ impl App {
     /// other RRset.
     async fn complete_fragment(&self, zone: &ZoneRef, names: &mut Names) -> Result<(), ApiError> {
         let apex = zone.name();
-        for (name, data) in self.read_zone(zone, Read::Linearizable).await? {
+        for (name, data) in self.read_zone(zone, ReadConsistency::Linearizable).await? {
             for set in data.sets {
                 if names
                     .get(&name)
-                    .is_some_and(|wanted| wanted.set(set.rtype()).is_some())
+                    .is_some_and(|imported| imported.set(set.rtype()).is_some())
                 {
                     continue;
                 }
@@ -287,7 +287,7 @@ impl App {
                 apex.put(default);
             }
         }
-        let mut new = NewPrimary {
+        let mut new_zone = NewPrimary {
             name,
             project: import.project,
             options: ZoneOptions::default(),
@@ -298,20 +298,20 @@ impl App {
             unchanged: 0,
             transactions: 1,
         };
-        let added = new.names.len();
+        let added = new_zone.names.len();
         if import.dry_run {
             let edit = |(name, after)| Edit {
                 name,
                 before: NameData::default(),
                 after,
             };
-            replaced.edits = std::mem::take(&mut new.names).into_iter().map(edit).collect();
-            self.check_primary(ctx, &new, &replaced.edits)?;
+            replaced.edits = std::mem::take(&mut new_zone.names).into_iter().map(edit).collect();
+            self.check_primary(ctx, &new_zone, &replaced.edits)?;
         } else {
-            self.create_primary(ctx, new).await?;
+            self.create_primary(ctx, new_zone).await?;
         }
         let mut report = self
-            .off_thread(move || report(parsed, &replaced, import.dry_run, import.dry_run))
+            .run_blocking(move || report(parsed, &replaced, import.dry_run, import.dry_run))
             .await?;
         report.added = added;
         report.created = true;
@@ -319,7 +319,7 @@ impl App {
     }
 }
 
-fn report(parsed: Parsed, replaced: &Replaced, dry_run: bool, shows_diff: bool) -> ImportReport {
+fn report(parsed: ParsedZoneFile, replaced: &Replaced, dry_run: bool, shows_diff: bool) -> ImportReport {
     let mut report = ImportReport::default();
     let edits = &replaced.edits;
     report.added = edits.iter().filter(|edit| edit.before.is_empty()).count();
@@ -327,26 +327,26 @@ fn report(parsed: Parsed, replaced: &Replaced, dry_run: bool, shows_diff: bool) 
     report.changed = edits.len() - report.added - report.removed;
     report.unchanged = replaced.unchanged;
     report.transactions = replaced.transactions;
-    report.passed_over = parsed.passed_over;
+    report.passed_over = parsed.skipped_apex_sets;
     report.dry_run = dry_run;
     for note in parsed.notes {
-        let mut shown = ImportNote::default();
-        shown.reason = note.reason.to_owned();
-        shown.file = note.file;
-        shown.lines = note.lines;
-        shown.count = note.count;
+        let mut view = ImportNote::default();
+        view.reason = note.reason.to_owned();
+        view.file = note.file;
+        view.lines = note.lines;
+        view.count = note.count;
         match note.kind {
-            NoteKind::Skipped => report.skipped.push(shown),
-            NoteKind::Warning => report.warnings.push(shown),
+            NoteKind::Skipped => report.skipped.push(view),
+            NoteKind::Warning => report.warnings.push(view),
         }
     }
     // The diff lists the records that only the old data has (`-`), then those that only the new data has
     // (`+`).
     let mut bytes = 0;
     for edit in edits.iter().filter(|_| shows_diff) {
-        for (sign, these, others) in [('-', &edit.before, &edit.after), ('+', &edit.after, &edit.before)] {
-            for set in &these.sets {
-                let other = others
+        for (sign, side, other_side) in [('-', &edit.before, &edit.after), ('+', &edit.after, &edit.before)] {
+            for set in &side.sets {
+                let other = other_side
                     .set(set.rtype())
                     .filter(|other| other.ttl_s() == set.ttl_s());
                 for rdata in set
@@ -358,8 +358,8 @@ fn report(parsed: Parsed, replaced: &Replaced, dry_run: bool, shows_diff: bool) 
                         report.diff_omitted += 1;
                         continue;
                     }
-                    let rtype = text::show_type(set.rtype());
-                    let data = text::show_rdata(set.rtype(), rdata);
+                    let rtype = text::format_type(set.rtype());
+                    let data = text::format_rdata(set.rtype(), rdata);
                     let line = format!("{sign}{} {} IN {rtype} {data}", edit.name, set.ttl_s());
                     bytes += line.len();
                     report.diff.push(line);

@@ -28,23 +28,23 @@ const MAX_KEYS_PER_OWNER: usize = 32;
 /// server may have one key per zone.
 const MAX_KEYS_PER_IMPORTER: usize = 4096;
 /// Minimum length of a supplied secret (RFC 8945, 6.1: at least 128 bits).
-const MIN_SECRET: usize = 16;
-const MAX_SECRET: usize = 128;
+const MIN_SECRET_BYTES: usize = 16;
+const MAX_SECRET_BYTES: usize = 128;
 
 /// Maximum number of zones, of names and of types in a key's scope.
-const MAX_LIMITS: usize = 64;
+const MAX_SCOPE_ENTRIES: usize = 64;
 
-fn shown(ctx: &OpContext, name: &DnsName, known: &KnownKey) -> KeyDetails {
+fn key_details(ctx: &OpContext, name: &DnsName, tsig_key: &KnownKey) -> KeyDetails {
     let mut key = KeyDetails::default();
-    let scope = &known.scope;
+    let scope = &tsig_key.scope;
     key.name = name.to_string();
-    key.algorithm = known.algorithm.name().to_owned();
-    key.owner.clone_from(&known.owner_name);
+    key.algorithm = tsig_key.algorithm.name().to_owned();
+    key.owner.clone_from(&tsig_key.owner_name);
     key.revoked = matches!(
-        known.actor(ctx.authorizer()),
+        tsig_key.actor(ctx.authorizer()),
         Err(AuthnError::Revoked | AuthnError::Key)
     );
-    key.transfer = known.may_transfer;
+    key.transfer = tsig_key.may_transfer;
     let project = scope.project.and_then(|id| ctx.authorizer().project_by_id(id));
     key.project = project
         .map(|project| project.name)
@@ -54,14 +54,14 @@ fn shown(ctx: &OpContext, name: &DnsName, known: &KnownKey) -> KeyDetails {
     key.types = scope
         .types
         .iter()
-        .map(|rtype| text::show_type(Rtype(*rtype)))
+        .map(|rtype| text::format_type(Rtype(*rtype)))
         .collect();
     key
 }
 
 /// Parses a name, or a pattern with one `*` label.
 fn parse_pattern(text: &str) -> Result<DnsName, ApiError> {
-    let pattern = flashdns_core::typed::name(text)
+    let pattern = flashdns_core::typed::parse_name(text)
         .map_err(|error| invalid(format!("invalid name `{text}`: {error}")))?;
     let stars: Vec<&[u8]> = pattern.labels().filter(|label| label.contains(&b'*')).collect();
     if !matches!(stars[..], [] | [b"*"]) {
@@ -83,28 +83,28 @@ fn parse_name(name: &str) -> Result<DnsName, ApiError> {
 impl App {
     /// Returns whether the caller may see and delete all keys, which requires the permission to delete the
     /// cluster's own records.
-    fn minds_all_keys(ctx: &OpContext) -> bool {
+    fn may_manage_all_keys(ctx: &OpContext) -> bool {
         ctx.check("dns.record.delete", &ResourceRef::Root).is_ok()
     }
 
     /// Returns whether the caller owns the key, or the key is limited to a project in which the caller may
     /// perform `action`.
-    fn minds_key(&self, ctx: &OpContext, action: &'static str, known: &KnownKey) -> bool {
-        let project = known.scope.project;
-        known.owner == *ctx.actor().subject()
+    fn may_manage_key(&self, ctx: &OpContext, action: &'static str, tsig_key: &KnownKey) -> bool {
+        let project = tsig_key.scope.project;
+        tsig_key.owner == *ctx.actor().subject()
             || (project.is_some() && ctx.check(action, &self.resource(project)).is_ok())
     }
 
     /// Validates the requested limits, and checks that the caller may create a key with them.
-    fn read_scope(&self, ctx: &OpContext, new: &CreateKey) -> Result<KeyScope, ApiError> {
-        if new.zones.len().max(new.names.len()).max(new.types.len()) > MAX_LIMITS {
+    fn read_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
+        if request.zones.len().max(request.names.len()).max(request.types.len()) > MAX_SCOPE_ENTRIES {
             return Err(invalid(format!(
-                "a key has at most {MAX_LIMITS} zones, names or types"
+                "a key has at most {MAX_SCOPE_ENTRIES} zones, names or types"
             )));
         }
         let mut scope = KeyScope::default();
-        if let Some(name) = &new.project {
-            let action = if new.transfer {
+        if let Some(name) = &request.project {
+            let action = if request.transfer {
                 "dns.key.create"
             } else {
                 "dns.zone.list"
@@ -112,15 +112,15 @@ impl App {
             let (project, _) = ctx.authorizer().check_project(ctx.actor(), action, name)?;
             scope.project = Some(project.id);
             scope.project_name = Some(project.name);
-        } else if new.transfer {
+        } else if request.transfer {
             ctx.check("dns.record.list", &ResourceRef::Root)?;
         }
-        if new.transfer && !(new.names.is_empty() && new.types.is_empty()) {
+        if request.transfer && !(request.names.is_empty() && request.types.is_empty()) {
             return Err(invalid(
                 "a key that may transfer zones cannot be limited to names or types",
             ));
         }
-        for zone in &new.zones {
+        for zone in &request.zones {
             let zone = self.open_zone(ctx, "dns.zone.list", zone)?;
             if !scope.allows_owner(self.owner(&zone)) {
                 return Err(invalid(format!(
@@ -130,21 +130,21 @@ impl App {
             }
             scope.zones.push(zone.id());
         }
-        scope.names = new
+        scope.names = request
             .names
             .iter()
             .map(|text| parse_pattern(text))
             .collect::<Result<_, _>>()?;
-        for rtype in &new.types {
+        for rtype in &request.types {
             scope.types.push(
                 text::parse_type(rtype)
                     .map_err(|error| invalid(error.to_string()))?
                     .0,
             );
         }
-        match new.listed_only {
+        match request.listed_only {
             false => Ok(scope),
-            true if scope.is_unlimited() && !new.transfer => Ok(KeyScope::of_listing_zones()),
+            true if scope.is_unlimited() && !request.transfer => Ok(KeyScope::only_zones_listing_key()),
             true => Err(invalid(
                 "`listed_only` cannot be combined with `transfer` or with other limits",
             )),
@@ -152,17 +152,17 @@ impl App {
     }
 
     pub(super) fn list_keys(&self, ctx: &OpContext) -> Vec<KeyDetails> {
-        let all = Self::minds_all_keys(ctx);
-        let ring = self.keys.load();
-        ring.iter()
-            .filter(|(_, known)| all || self.minds_key(ctx, "dns.key.list", known))
-            .map(|(name, known)| shown(ctx, name, known))
+        let sees_all = Self::may_manage_all_keys(ctx);
+        let keyring = self.keys.load();
+        keyring.iter()
+            .filter(|(_, tsig_key)| sees_all || self.may_manage_key(ctx, "dns.key.list", tsig_key))
+            .map(|(name, tsig_key)| key_details(ctx, name, tsig_key))
             .collect()
     }
 
-    pub(super) async fn create_key(&self, ctx: &OpContext, new: CreateKey) -> Result<MadeKey, ApiError> {
-        let scope = self.read_scope(ctx, &new)?;
-        self.create_scoped_key(ctx, new, scope, None).await
+    pub(super) async fn create_key(&self, ctx: &OpContext, request: CreateKey) -> Result<MadeKey, ApiError> {
+        let scope = self.read_scope(ctx, &request)?;
+        self.create_scoped_key(ctx, request, scope, None).await
     }
 
     /// Checks that the caller has access to some DNS zone, and that its credential may create long-lived
@@ -197,16 +197,16 @@ impl App {
     /// Binds keys that earlier releases created to their owners' current credentials, so that the next
     /// revocation also revokes these keys.
     pub(super) async fn record_missing_key_sources(&self) -> Result<(), ApiError> {
-        for (name, known) in self.keys.load_full().iter() {
-            let Some(Ok(actor)) = known.delegation.is_none().then(|| known.actor(&self.authorizer)) else {
+        for (name, tsig_key) in self.keys.load_full().iter() {
+            let Some(Ok(actor)) = tsig_key.delegation.is_none().then(|| tsig_key.actor(&self.authorizer)) else {
                 continue;
             };
             let stored = self.store.get(keys::key(name)).await.map_err(store_error)?;
-            let Some(stored) = stored.filter(|stored| keys::id(&stored.value) == known.id) else {
+            let Some(stored) = stored.filter(|stored| keys::id(&stored.value) == tsig_key.id) else {
                 continue;
             };
             let source = KeySource {
-                key: known.id.clone(),
+                key: tsig_key.id.clone(),
                 delegation: self.authorizer.delegation_of(&actor),
                 parent: None,
             };
@@ -227,7 +227,7 @@ impl App {
     pub(super) async fn create_scoped_key(
         &self,
         ctx: &OpContext,
-        new: CreateKey,
+        spec: CreateKey,
         scope: KeyScope,
         parent: Option<&KnownKey>,
     ) -> Result<MadeKey, ApiError> {
@@ -238,8 +238,8 @@ impl App {
             )
             .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
         })?;
-        let name = parse_name(&new.name)?;
-        let detail = format!("transfer: {}, limits: {}", new.transfer, serde_json::json!(scope));
+        let name = parse_name(&spec.name)?;
+        let detail = format!("transfer: {}, limits: {}", spec.transfer, serde_json::json!(scope));
         access::describe(
             "dns.key.create",
             format!("tsig-key/{name}"),
@@ -247,26 +247,26 @@ impl App {
             detail,
         );
         self.check_creator(ctx, parent)?;
-        let algorithm = Algorithm::named(&new.algorithm).ok_or_else(|| {
+        let algorithm = Algorithm::from_name(&spec.algorithm).ok_or_else(|| {
             let supported = Algorithm::ALL.map(Algorithm::name).join(", ");
             invalid(format!(
                 "unsupported algorithm `{}`; use one of {supported}",
-                new.algorithm
+                spec.algorithm
             ))
         })?;
         let subject = ctx.actor().subject();
-        let ring = self.keys.load();
+        let keyring = self.keys.load();
         // Creating a `listed_only` key again with the same secret and settings succeeds without a change.
-        if let Some((known, secret)) = ring
+        if let Some((existing, secret)) = keyring
             .get(&name)
-            .zip(new.secret.as_ref())
-            .filter(|_| new.listed_only)
+            .zip(spec.secret.as_ref())
+            .filter(|_| spec.listed_only)
         {
-            let is_same = known.owner == *subject
-                && *known.scope == scope
-                && known.algorithm == algorithm
-                && known.is_secret(secret);
-            if !is_same || known.actor(&self.authorizer).is_err() {
+            let is_same = existing.owner == *subject
+                && *existing.scope == scope
+                && existing.algorithm == algorithm
+                && existing.matches_secret(secret);
+            if !is_same || existing.actor(&self.authorizer).is_err() {
                 let message =
                     format!("the key `{name}` exists with another owner, secret or limits, or is revoked");
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
@@ -279,16 +279,16 @@ impl App {
                 transfer: false,
             });
         }
-        let imports = Self::minds_all_keys(ctx);
-        let is_apart = |scope: &KeyScope| imports && *scope == KeyScope::of_listing_zones();
-        let limit = if is_apart(&scope) {
+        let is_importer = Self::may_manage_all_keys(ctx);
+        let has_importer_limit = |scope: &KeyScope| is_importer && *scope == KeyScope::only_zones_listing_key();
+        let limit = if has_importer_limit(&scope) {
             MAX_KEYS_PER_IMPORTER
         } else {
             MAX_KEYS_PER_OWNER
         };
-        if ring
+        if keyring
             .values()
-            .filter(|known| known.owner == *subject && is_apart(&known.scope) == is_apart(&scope))
+            .filter(|existing| existing.owner == *subject && has_importer_limit(&existing.scope) == has_importer_limit(&scope))
             .count()
             >= limit
         {
@@ -298,9 +298,9 @@ impl App {
             )
             .hint("delete unused keys"));
         }
-        let secret = secret(algorithm, new.secret.as_deref())?;
+        let secret = decode_or_generate_secret(algorithm, spec.secret.as_deref())?;
         let owner = (subject, ctx.actor().name());
-        let value = keys::value(sealer, &name, algorithm, &secret, owner, (new.transfer, scope))
+        let value = keys::value(sealer, &name, algorithm, &secret, owner, (spec.transfer, scope))
             .ok_or_else(|| ApiError::internal("sealing the key", std::io::Error::other("no randomness")))?;
         let source = KeySource {
             key: keys::id(&value),
@@ -311,56 +311,56 @@ impl App {
         let txn = Txn::new()
             .when([Compare::absent(&key)])
             .then([Op::put(&key, value), put_source(&name, &source)?]);
-        let done = self.store.txn(txn).await.map_err(store_error)?;
-        if !done.succeeded {
+        let response = self.store.txn(txn).await.map_err(store_error)?;
+        if !response.succeeded {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("the key `{name}` already exists"),
             ));
         }
-        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, transfer = new.transfer, "key created");
-        self.served(done.revision).await;
+        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, transfer = spec.transfer, "key created");
+        self.wait_until_served(response.revision).await;
         Ok(MadeKey {
             name: name.to_string(),
             algorithm: algorithm.name().to_owned(),
             secret: STANDARD.encode(secret),
-            transfer: new.transfer,
+            transfer: spec.transfer,
         })
     }
 
     /// Returns a key that the caller may see and delete.
-    pub(super) fn own_key(&self, ctx: &OpContext, name: &DnsName) -> Result<KnownKey, ApiError> {
+    pub(super) fn find_managed_key(&self, ctx: &OpContext, name: &DnsName) -> Result<KnownKey, ApiError> {
         self.find_key(ctx, "dns.key.delete", name)
     }
 
     fn find_key(&self, ctx: &OpContext, action: &'static str, name: &DnsName) -> Result<KnownKey, ApiError> {
-        let known = self.keys.load().get(name).cloned();
-        known
-            .filter(|known| self.minds_key(ctx, action, known) || Self::minds_all_keys(ctx))
+        let tsig_key = self.keys.load().get(name).cloned();
+        tsig_key
+            .filter(|tsig_key| self.may_manage_key(ctx, action, tsig_key) || Self::may_manage_all_keys(ctx))
             .ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("you have no key `{name}`")))
     }
 
     pub(super) fn get_key(&self, ctx: &OpContext, name: &str) -> Result<KeyDetails, ApiError> {
         let name = parse_name(name)?;
-        Ok(shown(ctx, &name, &self.find_key(ctx, "dns.key.list", &name)?))
+        Ok(key_details(ctx, &name, &self.find_key(ctx, "dns.key.list", &name)?))
     }
 
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
         let name = parse_name(name)?;
-        let known = self.own_key(ctx, &name)?;
+        let tsig_key = self.find_managed_key(ctx, &name)?;
         let actor = ctx.actor();
         access::describe(
             "dns.key.delete",
             format!("tsig-key/{name}"),
-            known.scope.project,
-            format!("owner: {}", known.owner_name),
+            tsig_key.scope.project,
+            format!("owner: {}", tsig_key.owner_name),
         );
-        let has_same_source = known.delegation.as_ref().is_some_and(|source| {
+        let has_same_source = tsig_key.delegation.as_ref().is_some_and(|source| {
             (source.api_key, source.cap) == (self.authorizer.delegation_of(actor).api_key, actor.cap())
         });
-        let is_administered = Self::minds_all_keys(ctx)
+        let is_administered = Self::may_manage_all_keys(ctx)
             || ctx
-                .check("dns.key.delete", &self.resource(known.scope.project))
+                .check("dns.key.delete", &self.resource(tsig_key.scope.project))
                 .is_ok();
         if actor.cap().is_some() && !has_same_source && !is_administered {
             return Err(ApiError::new(
@@ -370,9 +370,9 @@ impl App {
             .hint("sign in with `hearth login`"));
         }
         let txn = Txn::new().then([Op::delete(keys::key(&name)), Op::delete(key_source::key(&name))]);
-        let done = self.store.txn(txn).await.map_err(store_error)?;
+        let response = self.store.txn(txn).await.map_err(store_error)?;
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, "key deleted");
-        self.served(done.revision).await;
+        self.wait_until_served(response.revision).await;
         Ok(())
     }
 }
@@ -383,18 +383,18 @@ fn put_source(name: &DnsName, source: &KeySource) -> Result<Op, ApiError> {
 }
 
 /// Decodes the supplied base64 secret, or generates a new one.
-fn secret(algorithm: Algorithm, given: Option<&str>) -> Result<Vec<u8>, ApiError> {
-    let Some(given) = given else {
+fn decode_or_generate_secret(algorithm: Algorithm, supplied: Option<&str>) -> Result<Vec<u8>, ApiError> {
+    let Some(supplied) = supplied else {
         let mut secret = vec![0; algorithm.length()];
         rand::fill(&mut secret)
             .map_err(|_| ApiError::internal("creating the key", std::io::Error::other("no randomness")))?;
         return Ok(secret);
     };
-    let secret = STANDARD.decode(given);
+    let secret = STANDARD.decode(supplied);
     let secret = secret.map_err(|_| invalid("the secret is not valid base64"))?;
-    if !(MIN_SECRET..=MAX_SECRET).contains(&secret.len()) {
+    if !(MIN_SECRET_BYTES..=MAX_SECRET_BYTES).contains(&secret.len()) {
         return Err(invalid(format!(
-            "the secret must be {MIN_SECRET} to {MAX_SECRET} bytes long, but is {}",
+            "the secret must be {MIN_SECRET_BYTES} to {MAX_SECRET_BYTES} bytes long, but is {}",
             secret.len()
         )));
     }

@@ -35,17 +35,17 @@ use super::{
 };
 
 /// Delay before a pass, so that a burst of changes is handled together.
-const GATHER: Duration = Duration::from_millis(50);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// The time between two passes over all zones. In between, a change triggers a pass over the zones that it
 /// affects.
-const PERIOD: Duration = Duration::from_secs(60);
-const ORPHAN_PERIOD: Duration = Duration::from_secs(3600);
+const FULL_PASS_INTERVAL: Duration = Duration::from_secs(60);
+const ORPHAN_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 /// Delay before a zone's maintenance is retried after a failure.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The state that is carried from one pass to the next.
 #[derive(Default)]
-struct Progress {
+struct MaintenanceState {
     zones: Arc<PrimaryZones>,
     /// IDs of the zones with names that follow a VM.
     following: BTreeSet<String>,
@@ -53,14 +53,14 @@ struct Progress {
     failed: BTreeSet<String>,
 }
 
-impl Progress {
+impl MaintenanceState {
     /// Returns the IDs of the zones that need maintenance. Each catalog is mapped to the zones that may have
     /// to be added to it or removed from it.
-    fn advance(&mut self, zones: Arc<PrimaryZones>, is_full: bool) -> BTreeMap<String, Vec<DnsName>> {
+    fn take_due_zones(&mut self, zones: Arc<PrimaryZones>, is_full: bool) -> BTreeMap<String, Vec<DnsName>> {
         let before = std::mem::replace(&mut self.zones, zones.clone());
         let mut due = BTreeMap::<String, Vec<DnsName>>::new();
         // The zones to check in full. For a catalog, this covers all its current and possible members.
-        let mut whole = std::mem::take(&mut self.failed);
+        let mut full_check = std::mem::take(&mut self.failed);
         for (old, new) in zones.changes_since(&before) {
             let Some(zone) = new.or(old) else { continue };
             due.entry(zone.id.clone()).or_default();
@@ -71,7 +71,7 @@ impl Progress {
             }
             if old.map(|zone| zone.options().distribution()) != new.map(|zone| zone.options().distribution())
             {
-                whole.insert(zone.id.clone());
+                full_check.insert(zone.id.clone());
                 for catalog in zones.catalogs(zone.head.project) {
                     due.entry(catalog.id.clone())
                         .or_default()
@@ -80,14 +80,14 @@ impl Progress {
             }
         }
         if is_full || before.cluster != zones.cluster {
-            whole.extend(zones.by_id.keys().cloned());
+            full_check.extend(zones.by_id.keys().cloned());
         } else if before.hosts_revision != zones.hosts_revision {
-            whole.extend(self.following.iter().cloned());
+            full_check.extend(self.following.iter().cloned());
         }
-        for zone in whole.iter().filter_map(|id| zones.by_id.get(id)) {
+        for zone in full_check.iter().filter_map(|id| zones.by_id.get(id)) {
             let candidates = due.entry(zone.id.clone()).or_default();
             if zone.is_catalog() {
-                *candidates = catalogs::listed(zone);
+                *candidates = catalogs::listed_members(zone);
                 candidates.extend(
                     zones
                         .of_project(zone.head.project)
@@ -103,14 +103,14 @@ impl Progress {
 
 /// Runs until shutdown. `changes` signals every change to the keys that FlashDNS watches in Chainfire.
 pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Tasks) -> Result<(), TaskError> {
-    let mut clock = app.clock.moves();
-    let mut next_sweep = Instant::now() + ORPHAN_PERIOD;
-    let mut progress = Progress::default();
+    let mut clock_changes = app.clock.subscribe();
+    let mut next_sweep = Instant::now() + ORPHAN_SWEEP_INTERVAL;
+    let mut progress = MaintenanceState::default();
     let mut next_full = Instant::now();
     loop {
         let is_full = Instant::now() >= next_full;
         if is_full {
-            next_full = Instant::now() + PERIOD;
+            next_full = Instant::now() + FULL_PASS_INTERVAL;
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
@@ -119,11 +119,11 @@ pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Task
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
             changed = changes.changed() => if changed.is_err() { return Ok(()) },
-            _ = clock.changed() => next_full = Instant::now(),
+            _ = clock_changes.changed() => next_full = Instant::now(),
             () = tokio::time::sleep_until(next_full) => {}
-            () = tokio::time::sleep(RETRY), if !progress.failed.is_empty() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !progress.failed.is_empty() => {}
         }
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(BATCH_DELAY).await;
     }
 }
 
@@ -163,7 +163,7 @@ pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Fo
 }
 
 impl App {
-    async fn maintain(&self, progress: &mut Progress, is_full: bool, next_sweep: &mut Instant) {
+    async fn maintain(&self, progress: &mut MaintenanceState, is_full: bool, next_sweep: &mut Instant) {
         if let Err(error) = self.record_missing_key_sources().await {
             tracing::warn!(
                 error = error.message,
@@ -171,17 +171,17 @@ impl App {
             );
         }
         let primaries = self.primaries.load_full();
-        for (id, candidates) in progress.advance(primaries.clone(), is_full) {
+        for (id, candidates) in progress.take_due_zones(primaries.clone(), is_full) {
             let Some(zone) = primaries.by_id.get(&id) else {
                 continue;
             };
             tokio::task::consume_budget().await;
-            let done = [
+            let results = [
                 self.sync_catalog(zone, &candidates).await,
                 self.follow_vms(zone).await,
-                self.renew(zone, primaries.cluster).await,
+                self.maintain_head(zone, primaries.cluster).await,
             ];
-            for error in done.into_iter().filter_map(Result::err) {
+            for error in results.into_iter().filter_map(Result::err) {
                 progress.failed.insert(id.clone());
                 tracing::warn!(
                     zone = zone.reference(),
@@ -191,7 +191,7 @@ impl App {
             }
         }
         if Instant::now() >= *next_sweep {
-            *next_sweep = Instant::now() + ORPHAN_PERIOD;
+            *next_sweep = Instant::now() + ORPHAN_SWEEP_INTERVAL;
             if let Err(error) = write::remove_orphans(&self.store, now_ms()).await {
                 tracing::debug!(error = %chain(&error), "cannot remove unused runs");
             }
@@ -205,8 +205,8 @@ impl App {
         zone: &PrimaryZone,
         follow: &Follow,
     ) -> Result<Option<bytes::Bytes>, ApiError> {
-        let found = self.store.get(followed_key(zone, follow)).await;
-        Ok(found.map_err(store_error)?.map(|kv| kv.value))
+        let entry = self.store.get(followed_key(zone, follow)).await;
+        Ok(entry.map_err(store_error)?.map(|kv| kv.value))
     }
 
     /// Updates the names whose addresses differ from those of the VM or floating IP that they follow.
@@ -220,9 +220,9 @@ impl App {
         }
         let mut stale = Vec::new();
         for ((name, follow), value) in zone.followers().zip(self.local_values(keys).await?) {
-            let mut wanted = NameData::default();
-            set_addresses(&mut wanted, zone, follow, value.as_deref());
-            if !wanted.has_addresses_of(&zone.get(name)) {
+            let mut desired = NameData::default();
+            set_addresses(&mut desired, zone, follow, value.as_deref());
+            if !desired.has_addresses_of(&zone.get(name)) {
                 // Read the entry again from Chainfire, because this server may lag behind another one that
                 // has already applied a newer address.
                 stale.push((name, follow, self.read_vm(zone, follow).await?));
@@ -251,7 +251,7 @@ impl App {
     }
 
     /// Applies due key rollover steps, and increases the serial if Chainfire has been restored from a backup.
-    async fn renew(&self, zone: &PrimaryZone, cluster: u64) -> Result<(), ApiError> {
+    async fn maintain_head(&self, zone: &PrimaryZone, cluster: u64) -> Result<(), ApiError> {
         let now_s = self.clock.now_s();
         let needs_serial = |head: &Head| head.cluster != cluster;
         let is_rolling = zone
@@ -262,7 +262,7 @@ impl App {
         if !needs_serial(&zone.head) && !is_rolling {
             return Ok(());
         }
-        let renew = |head: &mut Head| {
+        let edit_head = |head: &mut Head| {
             let change = match (&mut head.dnssec, &self.sealer) {
                 (Some(keys), Some(sealer)) => {
                     rollover::advance(&head.name, keys, sealer, now_s, &self.timing)
@@ -275,6 +275,6 @@ impl App {
             }
             Ok(change.is_some() || needs_serial(head))
         };
-        self.change_head(zone, false, &renew).await.map(|_| ())
+        self.change_head(zone, false, &edit_head).await.map(|_| ())
     }
 }

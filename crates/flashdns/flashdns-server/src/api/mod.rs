@@ -68,7 +68,7 @@ const MAX_CHANGES_BYTES: u64 = 16 << 20;
 const ZONE_FILE: &str = "text/dns";
 /// Key prefix of the idempotency records and locks. It is outside the watched prefix `/flashdns/v1/`, so
 /// these writes do not change the serial.
-pub(crate) const REQUESTS: &str = "/flashdns/requests/v1/";
+pub(crate) const REQUESTS_PREFIX: &str = "/flashdns/requests/v1/";
 
 fn api() -> Api<App> {
     let routes = OpenApiRouter::with_openapi(pdns::openapi())
@@ -118,9 +118,9 @@ fn api() -> Api<App> {
 }
 
 /// Builds the router of the REST API, merged with additional routes.
-pub(crate) fn router(app: App, tasks: &Tasks, others: Router) -> Router {
+pub(crate) fn router(app: App, tasks: &Tasks, extra_routes: Router) -> Router {
     let authorizer = app.authorizer.clone();
-    let mut requests = RequestStore::new(&app.store, REQUESTS, tasks, move |parts| {
+    let mut requests = RequestStore::new(&app.store, REQUESTS_PREFIX, tasks, move |parts| {
         authorizer.caller_scope(parts)
     });
     // Stored responses may contain TSIG secrets, so seal them. Without a seal key, no response contains a
@@ -128,8 +128,8 @@ pub(crate) fn router(app: App, tasks: &Tasks, others: Router) -> Router {
     if let Some(sealer) = &app.sealer {
         requests = requests.sealed(&sealer.derive_key("flashdns requests"));
     }
-    let others = others.merge(pdns::router(app.clone()));
-    api().into_router(app, requests, others)
+    let extra_routes = extra_routes.merge(pdns::router(app.clone()));
+    api().into_router(app, requests, extra_routes)
 }
 
 /// Returns the OpenAPI document that is committed as `openapi/flashdns.json`.
@@ -308,9 +308,9 @@ async fn export_zone(
     headers: HeaderMap,
 ) -> Result<([(HeaderName, HeaderValue); 2], String), ApiError> {
     let read = if headers.contains_key(IF_MATCH) {
-        change::Read::Linearizable
+        change::ReadConsistency::Linearizable
     } else {
-        change::Read::Local
+        change::ReadConsistency::Local
     };
     let (file, etag) = app.export_zone(&ctx, &zone, read).await?;
     Ok((
@@ -501,7 +501,7 @@ async fn note_ds(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
-    Json(seen): Json<DsSeen>,
+    Json(request): Json<DsSeen>,
 ) -> Result<Json<DnssecStatus>, ApiError> {
-    app.note_ds(&ctx, &zone, seen.tag).await.map(Json)
+    app.note_ds(&ctx, &zone, request.tag).await.map(Json)
 }

@@ -6,7 +6,7 @@ use flashdns_client::zones::Visibility;
 use flashdns_core::{DnsName, Rtype};
 use flashdns_nameserver::{
     model::ZoneOptions,
-    store::primary::{Head, PrimaryZone, REGISTRY, write::Commit},
+    store::primary::{Head, PrimaryZone, REGISTRY_KEY, write::Commit},
 };
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef, Subject};
@@ -16,10 +16,10 @@ use super::app::{App, invalid, store_error};
 pub(super) const APPROVE: &str = "dns.zone.approve";
 const MAX_ZONES: usize = 100_000;
 /// Maximum number of entries in each list of a zone's options.
-const MAX_LIST: usize = 64;
+const MAX_LIST_ENTRIES: usize = 64;
 const MAX_METADATA_BYTES: usize = 32 << 10;
 
-fn taken(name: &DnsName) -> ApiError {
+fn already_exists(name: &DnsName) -> ApiError {
     ApiError::new(
         ErrorKind::AlreadyExists,
         format!("the zone `{name}` already exists"),
@@ -27,13 +27,13 @@ fn taken(name: &DnsName) -> ApiError {
 }
 
 /// Requires the caller to be a cluster administrator. The closure explains why, for the error message.
-pub(super) fn require_approval(ctx: &OpContext, why: impl FnOnce() -> String) -> Result<(), ApiError> {
+pub(super) fn require_approval(ctx: &OpContext, reason: impl FnOnce() -> String) -> Result<(), ApiError> {
     match ctx.check(APPROVE, &ResourceRef::Root) {
         Ok(_) => Ok(()),
         Err(denied @ iam_client::Denied::Stale) => Err(denied.into()),
         Err(_) => Err(ApiError::new(
             ErrorKind::PermissionDenied,
-            format!("permission denied: {}", why()),
+            format!("permission denied: {}", reason()),
         )
         .hint(format!(
             "this needs `{APPROVE}` at the root; ask a cluster administrator"
@@ -45,10 +45,10 @@ impl App {
     /// Waits until this server has loaded the current set of zones, and returns the revision at which that
     /// set last changed.
     pub(super) async fn load_registry(&self) -> Result<i64, ApiError> {
-        let found = self.store.get(REGISTRY).await.map_err(store_error)?;
-        let revision = found.map_or(0, |kv| kv.mod_revision);
+        let entry = self.store.get(REGISTRY_KEY).await.map_err(store_error)?;
+        let revision = entry.map_or(0, |kv| kv.mod_revision);
         // If no zone was ever created, waiting for revision 1 still ensures that the state is loaded.
-        if !self.served_zone(revision.max(1)).await {
+        if !self.wait_until_zone_served(revision.max(1)).await {
             return Err(
                 ApiError::new(ErrorKind::Unavailable, "this server has not loaded all zones")
                     .hint("try again"),
@@ -62,8 +62,8 @@ impl App {
     /// zones.
     pub(super) async fn guard_names(&self, commit: &mut Commit) -> Result<(), ApiError> {
         let revision = self.load_registry().await?;
-        commit.when.push(Compare::mod_revision(REGISTRY).equal(revision));
-        commit.then.push(Op::put(REGISTRY, ""));
+        commit.when.push(Compare::mod_revision(REGISTRY_KEY).equal(revision));
+        commit.then.push(Op::put(REGISTRY_KEY, ""));
         Ok(())
     }
 
@@ -85,7 +85,7 @@ impl App {
                 .hint("give an internationalized name in its `xn--` form"));
         }
         if self.zones.all().contains(name) {
-            return Err(taken(name));
+            return Err(already_exists(name));
         }
         let primaries = self.primaries.load();
         if primaries.by_id.len() >= MAX_ZONES && !primaries.by_id.contains_key(id) {
@@ -98,13 +98,13 @@ impl App {
             let exists = primaries
                 .named(name)
                 .any(|zone| zone.id != id && zone.is_private() && zone.head.project == head.project);
-            return if exists { Err(taken(name)) } else { Ok(()) };
+            return if exists { Err(already_exists(name)) } else { Ok(()) };
         }
-        let copies = self.copies.load();
+        let secondaries = self.secondaries.load();
         if primaries.public(name).is_some_and(|zone| zone.id != id)
-            || (!promotes && copies.get(name).is_some())
+            || (!promotes && secondaries.get(name).is_some())
         {
-            return Err(taken(name)
+            return Err(already_exists(name)
                 .hint("public zone names are unique in the cluster; a private zone can have any name"));
         }
         self.check_cluster_overlap(ctx, head)?;
@@ -112,7 +112,7 @@ impl App {
             require_approval(ctx, || format!("`{name}` is a top-level domain"))?;
         }
         let closest_above =
-            std::iter::successors(name.parent(), DnsName::parent).find_map(|above| primaries.public(&above));
+            std::iter::successors(name.parent(), DnsName::parent).find_map(|ancestor| primaries.public(&ancestor));
         let below = primaries.within(name).filter(|zone| !zone.is_private());
         for other in closest_above
             .into_iter()
@@ -131,7 +131,7 @@ impl App {
             .as_ref()
             .and_then(|zone| Some((zone, self.project_at(zone)?)))
         {
-            Some((zone, _)) if zone == name => return Err(taken(name)),
+            Some((zone, _)) if zone == name => return Err(already_exists(name)),
             Some((zone, project)) if project != head.project => {
                 return Err(invalid(format!(
                     "`{name}` lies in the zone `{zone}` of another project"
@@ -139,9 +139,9 @@ impl App {
             }
             _ => {}
         }
-        let copies = self.copies.load();
-        let above = name.parent().and_then(|parent| copies.enclosing(&parent));
-        let nested = above.or_else(|| copies.within(name).find(|other| other.name != *name));
+        let secondaries = self.secondaries.load();
+        let above = name.parent().and_then(|parent| secondaries.enclosing(&parent));
+        let nested = above.or_else(|| secondaries.within(name).find(|other| other.name != *name));
         match self.zones.overlap(name).or_else(|| Some(&nested?.name)) {
             Some(other) => {
                 require_approval(ctx, || format!("`{name}` overlaps the cluster's zone `{other}`"))
@@ -189,10 +189,10 @@ impl App {
             .len()
             .max(new.transfer_keys.len())
             .max(new.notify.len())
-            > MAX_LIST
+            > MAX_LIST_ENTRIES
         {
             return Err(invalid(format!(
-                "a list in a zone's options has at most {MAX_LIST} entries"
+                "a list in a zone's options has at most {MAX_LIST_ENTRIES} entries"
             )));
         }
         let mut metadata = new.metadata.clone();
@@ -230,14 +230,14 @@ impl App {
         }
         let keys =
             |options: &ZoneOptions| [&options.transfer_keys[..], options.notify_key.as_slice()].concat();
-        let ring = self.keys.load();
+        let keyring = self.keys.load();
         let old_keys = keys(old);
         let mut owners = Vec::new();
         for name in keys(new) {
-            let kept = ring
+            let already_trusted = keyring
                 .get(&name)
                 .filter(|key| old_keys.contains(&name) && key_owners.contains(&key.owner));
-            match kept.cloned().map_or_else(|| self.own_key(ctx, &name), Ok) {
+            match already_trusted.cloned().map_or_else(|| self.find_managed_key(ctx, &name), Ok) {
                 Ok(key) => owners.push(key.owner),
                 // A key that was deleted must not block other changes.
                 Err(_) if old_keys.contains(&name) => {}

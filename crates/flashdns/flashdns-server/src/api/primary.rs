@@ -21,7 +21,7 @@ use iam_client::Denied;
 use super::{
     app::{App, contended, store_error},
     batch::{Change, ZoneWriter},
-    change::{Done, EditFn, Editor, Gate, Plan, Replaced},
+    change::{CommittedChange, EditFn, Editor, ChangeAuthorizer, ChangePlan, Replaced},
     quota::Reservation,
     zone_ref::ZoneRef,
 };
@@ -39,9 +39,9 @@ pub(crate) struct ZoneLocks(Mutex<HashMap<String, Weak<ZoneWriter>>>);
 
 impl ZoneLocks {
     /// Waits until no other change of the zone is in progress on this server.
-    async fn turn(&self, id: &str) -> (tokio::sync::OwnedMutexGuard<()>, Arc<ZoneWriter>) {
+    async fn lock(&self, id: &str) -> (tokio::sync::OwnedMutexGuard<()>, Arc<ZoneWriter>) {
         let writer = self.get(id);
-        (writer.turn.clone().lock_owned().await, writer)
+        (writer.write_lock.clone().lock_owned().await, writer)
     }
 
     pub(super) fn get(&self, id: &str) -> Arc<ZoneWriter> {
@@ -64,13 +64,13 @@ pub(super) fn primary_error(error: PrimaryError) -> ApiError {
 }
 
 /// Returns an empty commit on top of the head at the given revision.
-pub(super) fn commit_on(id: &str, base: i64, head: Head) -> Commit {
+pub(super) fn commit_on(id: &str, base_revision: i64, head: Head) -> Commit {
     Commit {
         id: id.to_owned(),
-        base,
+        base_revision,
         head,
         rows: run::Rows::new(),
-        known_runs: Vec::new(),
+        cached_runs: Vec::new(),
         compact: false,
         when: Vec::new(),
         then: Vec::new(),
@@ -82,8 +82,8 @@ pub(super) fn commit_on(id: &str, base: i64, head: Head) -> Commit {
 pub(super) fn add_edits(
     commit: &mut Commit,
     editor: &Editor,
-    plan: &Plan,
-    names: usize,
+    plan: &ChangePlan,
+    current_name_count: usize,
 ) -> Result<(String, usize), ApiError> {
     let added = plan.edits.iter().filter(|edit| edit.before.is_empty()).count();
     let removed = plan.edits.iter().filter(|edit| edit.after.is_empty()).count();
@@ -93,7 +93,7 @@ pub(super) fn add_edits(
         (before + edit.before.size(), after + edit.after.size())
     });
     let stored = commit.head.stored_bytes();
-    if names + added > MAX_NAMES_PER_PRIMARY + removed
+    if current_name_count + added > MAX_NAMES_PER_PRIMARY + removed
         || (after > before && stored + after > MAX_ZONE_BYTES + before)
     {
         return Err(ApiError::new(
@@ -105,9 +105,9 @@ pub(super) fn add_edits(
         )
         .hint("delete unused records, or delegate a part to another zone"));
     }
-    let noted = history::note([(commit.id.as_str(), plan.edits.as_slice())], &editor.author);
-    let (notes, id) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
-    commit.then.extend(notes);
+    let history_entry = history::entry_ops([(commit.id.as_str(), plan.edits.as_slice())], &editor.author);
+    let (history_ops, id) = history_entry.map_err(|error| ApiError::internal("recording the change", error))?;
+    commit.then.extend(history_ops);
     let bytes = run::size(&rows);
     if commit.rows.is_empty() {
         commit.rows = rows;
@@ -137,7 +137,7 @@ impl App {
                 .cloned()
         };
         if local().is_none() {
-            self.served_zone(revision).await;
+            self.wait_until_zone_served(revision).await;
         }
         if self.store.is_dry_run() && local().is_none() {
             self.reload_zone(primary::head_key(id).as_bytes(), false).await?;
@@ -151,7 +151,7 @@ impl App {
         })
     }
 
-    pub(super) fn advance(&self, head: &mut Head, serial: Option<u32>) {
+    pub(super) fn advance_serial(&self, head: &mut Head, serial: Option<u32>) {
         head.advance(serial, self.primaries.load().cluster, self.clock.now_s());
     }
 
@@ -159,13 +159,13 @@ impl App {
         &self,
         editor: &Editor,
         zone: &Arc<PrimaryZone>,
-        plan: &Plan,
+        plan: &ChangePlan,
     ) -> Result<(), ApiError> {
-        let mut gate = Gate::new(self, editor);
+        let mut gate = ChangeAuthorizer::new(self, editor);
         let reference = [zone.reference()];
-        let opened = ZoneRef::Primary(zone.clone());
+        let zone_ref = ZoneRef::Primary(zone.clone());
         for edit in &plan.edits {
-            gate.check(&opened, &reference, edit, Some(zone.head.project))?;
+            gate.check(&zone_ref, &reference, edit, Some(zone.head.project))?;
         }
         Ok(())
     }
@@ -175,11 +175,11 @@ impl App {
         &self,
         editor: &Editor,
         zone: &Arc<PrimaryZone>,
-        plan: &Plan,
+        plan: &ChangePlan,
     ) -> Result<(Commit, String), ApiError> {
         self.check_plan(editor, zone, plan)?;
         let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
-        self.advance(&mut commit.head, plan.serial);
+        self.advance_serial(&mut commit.head, plan.serial);
         let (id, _) = add_edits(&mut commit, editor, plan, zone.name_count())?;
         Ok((commit, id))
     }
@@ -191,34 +191,34 @@ impl App {
         names: &BTreeSet<DnsName>,
         edit: EditFn<'_>,
         reserved: &mut Reservation,
-    ) -> Result<Option<Done>, ApiError> {
-        let mut gate = Gate::new(self, editor);
+    ) -> Result<Option<CommittedChange>, ApiError> {
+        let mut gate = ChangeAuthorizer::new(self, editor);
         let reference = [zone.reference()];
         for name in names {
-            gate.open(&reference, name, Some(zone.head.project))?;
+            gate.check_access(&reference, name, Some(zone.head.project))?;
         }
         // Two kinds of change bypass group commit: an edit of the apex, which may test or set the serial, and
         // FlashDNS's own edits, which are exempt from the quota.
         if !names.contains(&zone.head.name)
             && !editor.is_system()
-            && let Some(done) = self.change_in_batch(zone, Change { editor, names, edit }).await
+            && let Some(result) = self.change_in_batch(zone, Change { editor, names, edit }).await
         {
-            return done;
+            return result;
         }
-        let _turn = self.zone_locks.turn(&zone.id).await;
+        let _write_guard = self.zone_locks.lock(&zone.id).await;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
             let zone = self.latest(zone).await?;
-            let held = names.iter().map(|name| (name.clone(), zone.get(name)));
-            let plan = Plan::of_edit(editor, held.collect(), edit)?;
+            let current = names.iter().map(|name| (name.clone(), zone.get(name)));
+            let plan = ChangePlan::of_edit(editor, current.collect(), edit)?;
             if plan.edits.is_empty() {
                 return Ok(None);
             }
             let (commit, id) = self.prepare(editor, &zone, &plan)?;
             self.admit_commit(editor, &commit, &plan.edits, reserved).await?;
             if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
-                return Ok(Some(Done { revision, id }));
+                return Ok(Some(CommittedChange { revision, id }));
             }
         }
     }
@@ -229,20 +229,20 @@ impl App {
         &self,
         editor: &Editor,
         zone: &PrimaryZone,
-        wanted: Arc<Names>,
+        desired: Arc<Names>,
         dry_run: bool,
         reserved: &mut Reservation,
     ) -> Result<(Replaced, Option<i64>), ApiError> {
-        let _turn = self.zone_locks.turn(&zone.id).await;
+        let _write_guard = self.zone_locks.lock(&zone.id).await;
         let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
             let app = self.clone();
             let zone = self.latest(zone).await?;
             let author = editor.clone();
-            let names = wanted.clone();
+            let names = desired.clone();
             let compare = move || {
-                let mut plan = Plan::default();
+                let mut plan = ChangePlan::default();
                 for (name, data) in names.iter() {
                     plan.replace(&author, name, zone.get(name), Some(data));
                 }
@@ -253,7 +253,7 @@ impl App {
                 let transactions = usize::from(!plan.edits.is_empty());
                 Ok::<_, ApiError>((commit, plan.into_replaced(&names, transactions)))
             };
-            let (commit, replaced) = self.off_thread(compare).await??;
+            let (commit, replaced) = self.run_blocking(compare).await??;
             if dry_run || replaced.edits.is_empty() {
                 return Ok((replaced, None));
             }
@@ -273,7 +273,7 @@ impl App {
         guards_names: bool,
         edit: HeadFn<'_>,
     ) -> Result<Arc<PrimaryZone>, ApiError> {
-        let _turn = self.zone_locks.turn(&zone.id).await;
+        let _write_guard = self.zone_locks.lock(&zone.id).await;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
@@ -283,7 +283,7 @@ impl App {
                 self.guard_names(&mut commit).await?;
             }
             if edit(&mut commit.head)? {
-                self.advance(&mut commit.head, None);
+                self.advance_serial(&mut commit.head, None);
             } else if serde_json::to_value(&commit.head).ok() == serde_json::to_value(&zone.head).ok() {
                 return Ok(zone);
             }

@@ -20,35 +20,35 @@ use iam_client::projects::service::{FormerName, current_name};
 
 use super::app::{App, contended, store_error};
 
-const ARCHIVES: &str = "/flashdns/deleted/v1/";
-const OWNERS: &str = "/flashdns/owners/v1/";
+const ARCHIVES_PREFIX: &str = "/flashdns/deleted/v1/";
+const OWNERS_PREFIX: &str = "/flashdns/owners/v1/";
 /// A batch of moves is committed once it reaches either of these limits.
 const MAX_BATCH_MOVES: usize = 64;
 const MAX_BATCH_BYTES: usize = 512 << 10;
 
-pub(super) fn archive(project: ProjectId) -> String {
-    format!("{ARCHIVES}{project}/")
+pub(super) fn archive_prefix(project: ProjectId) -> String {
+    format!("{ARCHIVES_PREFIX}{project}/")
 }
 
-pub(super) fn archived_names(project: ProjectId) -> String {
-    format!("{}names/", archive(project))
+pub(super) fn archived_names_prefix(project: ProjectId) -> String {
+    format!("{}names/", archive_prefix(project))
 }
 
-fn archived_history(project: ProjectId) -> String {
-    format!("{}history/", archive(project))
+fn archived_history_prefix(project: ProjectId) -> String {
+    format!("{}history/", archive_prefix(project))
 }
 
 fn owner_key(zone: &DnsName) -> String {
-    format!("{OWNERS}{zone}")
+    format!("{OWNERS_PREFIX}{zone}")
 }
 
-fn owner_in(marker: &KeyValue) -> Option<ProjectId> {
+fn parse_owner(marker: &KeyValue) -> Option<ProjectId> {
     std::str::from_utf8(&marker.value).ok()?.parse().ok()
 }
 
 /// Returns an operation that records `project` as the owner of `zone`, if the zone has neither an owner nor
 /// any history. [`App::sync_builtin_zones`] determines the owner of a zone that already has history.
-pub(super) fn claim(zone: &DnsName, project: ProjectId) -> Op {
+pub(super) fn claim_zone_op(zone: &DnsName, project: ProjectId) -> Op {
     let is_new = [
         Compare::absent(owner_key(zone)),
         Compare::create_revision(history::prefix(&zone.to_string()))
@@ -65,10 +65,10 @@ pub(super) fn claim(zone: &DnsName, project: ProjectId) -> Op {
 /// Returns an upper bound on the time of `owner`'s last change to a zone: the creation time in the
 /// successor's UUID. There is no bound unless the successor is newer than `owner`.
 fn latest_change_ms(owner: ProjectId, successor: Option<ProjectId>) -> u64 {
-    let created = successor
+    let successor_created = successor
         .filter(|successor| *successor > owner)
         .and_then(|successor| successor.as_uuid().get_timestamp());
-    created.map_or(u64::MAX, |time| {
+    successor_created.map_or(u64::MAX, |time| {
         let (seconds, nanos) = time.to_unix();
         seconds * 1000 + u64::from(nanos / 1_000_000)
     })
@@ -79,21 +79,21 @@ fn last_segment(kv: &KeyValue) -> String {
 }
 
 /// Returns an operation that deletes `from` and writes `value` to `to`, and the size of the value. The
-/// operation does nothing if `from` has changed since it was read, or if any key in `free` exists.
-fn moving(from: &KeyValue, to: &str, value: &[u8], free: Vec<String>) -> (Op, usize) {
+/// operation does nothing if `from` has changed since it was read, or if any key in `must_be_absent` exists.
+fn move_op(from: &KeyValue, to: &str, value: &[u8], must_be_absent: Vec<String>) -> (Op, usize) {
     let txn = Txn::new()
         .when([Compare::mod_revision(&from.key).equal(from.mod_revision)])
-        .when(free.into_iter().map(Compare::absent));
+        .when(must_be_absent.into_iter().map(Compare::absent));
     (
         Op::txn(txn.then([Op::put(to, value), Op::delete(&from.key)])),
         value.len(),
     )
 }
 
-/// Like [`moving`], for a history entry. The record names in the entry are rewritten with `rename`.
-fn moving_history(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> (Op, usize) {
+/// Like [`move_op`], for a history entry. The record names in the entry are rewritten with `rename`.
+fn move_history_op(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> (Op, usize) {
     let value = history::with_names(&from.value, rename);
-    moving(
+    move_op(
         from,
         &format!("{to_prefix}{}", last_segment(from)),
         value.as_deref().unwrap_or(&from.value),
@@ -108,22 +108,22 @@ impl App {
 
     pub(super) async fn archived_projects(&self) -> Result<BTreeSet<ProjectId>, ApiError> {
         let request = chainfire_client::wire::etcdserverpb::RangeRequest {
-            key: ARCHIVES.into(),
-            range_end: chainfire_client::prefix_end(ARCHIVES.as_bytes()),
+            key: ARCHIVES_PREFIX.into(),
+            range_end: chainfire_client::prefix_end(ARCHIVES_PREFIX.as_bytes()),
             keys_only: true,
             ..Default::default()
         };
-        let found = self.store.range(request).await.map_err(store_error)?;
+        let response = self.store.range(request).await.map_err(store_error)?;
         let owner = |key: &[u8]| {
             std::str::from_utf8(key)
                 .ok()?
-                .strip_prefix(ARCHIVES)?
+                .strip_prefix(ARCHIVES_PREFIX)?
                 .split('/')
                 .next()?
                 .parse()
                 .ok()
         };
-        Ok(found.kvs.iter().filter_map(|kv| owner(&kv.key)).collect())
+        Ok(response.kvs.iter().filter_map(|kv| owner(&kv.key)).collect())
     }
 
     /// Archives the zones of deleted projects, and restores the zones of projects that were restored.
@@ -134,25 +134,25 @@ impl App {
                 zones.entry(zone).or_default().push(former);
             }
         }
-        let markers = self.list_prefix(OWNERS).await?;
+        let markers = self.list_prefix(OWNERS_PREFIX).await?;
         let owners: BTreeMap<DnsName, ProjectId> = markers
             .iter()
-            .filter_map(|kv| Some((last_segment(kv).parse().ok()?, owner_in(kv)?)))
+            .filter_map(|kv| Some((last_segment(kv).parse().ok()?, parse_owner(kv)?)))
             .collect();
         let snapshot = self.authorizer.snapshot();
-        let live = snapshot
+        let live_zones = snapshot
             .world()
             .projects()
             .filter_map(|(_, project)| self.zones.project_zone(&project.name).ok());
-        for zone in live.chain(owners.keys().cloned()) {
+        for zone in live_zones.chain(owners.keys().cloned()) {
             zones.entry(zone).or_default();
         }
-        for (zone, formers) in &zones {
+        for (zone, former_owners) in &zones {
             if owners
                 .get(zone)
                 .is_none_or(|owner| Some(*owner) != self.project_at(zone))
             {
-                self.hand_over(zone, formers).await?;
+                self.transfer_ownership(zone, former_owners).await?;
             }
         }
         for project in self.archived_projects().await? {
@@ -163,19 +163,19 @@ impl App {
         Ok(())
     }
 
-    /// Archives the data that `formers` (oldest first) left in `zone`, then records the zone's current owner.
+    /// Archives the data that `former_owners` (oldest first) left in `zone`, then records the zone's current owner.
     ///
     /// The owner marker is written last, so an interrupted run is repeated by the next sync. Each batch of
     /// moves commits only if the marker is unchanged and the former owner has not been deleted or restored in
     /// the meantime.
-    async fn hand_over(&self, zone: &DnsName, formers: &[&FormerName]) -> Result<(), ApiError> {
+    async fn transfer_ownership(&self, zone: &DnsName, former_owners: &[&FormerName]) -> Result<(), ApiError> {
         let reads = [
             Op::get(owner_key(zone)),
             Op::get(iam_client::records::POLICY_KEY),
             Op::list_keys(history::prefix(&zone.to_string())),
             Op::list_keys(record::zone_prefix(zone)),
         ];
-        let found = self
+        let response = self
             .store
             .txn(Txn::new().then(reads))
             .await
@@ -184,51 +184,51 @@ impl App {
         // project must be at least as new as the read.
         self.authorizer
             .at_least(
-                found.get(1).map_or(0, |kv| kv.mod_revision),
+                response.get(1).map_or(0, |kv| kv.mod_revision),
                 iam_client::MAX_STALE_MUTATION,
             )
             .await?;
-        let marker = found.get(0);
+        let marker = response.get(0);
         let successor = self.project_at(zone);
-        let owner = marker.and_then(owner_in);
-        if successor == owner && (successor.is_some() || found.get(2).or_else(|| found.get(3)).is_none()) {
+        let owner = marker.and_then(parse_owner);
+        if successor == owner && (successor.is_some() || response.get(2).or_else(|| response.get(3)).is_none()) {
             return Ok(());
         }
-        let unchanged = Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
-        let mut formers = Vec::from_iter(formers.iter().map(|former| (former.id, former.deleted_ms)));
+        let marker_unchanged = Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
+        let mut former_owners = Vec::from_iter(former_owners.iter().map(|former| (former.id, former.deleted_ms)));
         if let Some(owner) = owner {
-            match formers.iter().position(|(id, _)| *id == owner) {
-                Some(first) => drop(formers.drain(..first)),
+            match former_owners.iter().position(|(id, _)| *id == owner) {
+                Some(first) => drop(former_owners.drain(..first)),
                 // The recorded owner is not among the deleted projects: either Chainfire was restored from a
                 // backup that predates the owner's purge, or the owner was restored under another name.
                 None => {
-                    formers.retain(|(id, _)| *id > owner);
-                    let next = formers.first().map(|(id, _)| *id).or(successor);
-                    formers.insert(0, (owner, latest_change_ms(owner, next)));
+                    former_owners.retain(|(id, _)| *id > owner);
+                    let next = former_owners.first().map(|(id, _)| *id).or(successor);
+                    former_owners.insert(0, (owner, latest_change_ms(owner, next)));
                 }
             }
         }
-        for (index, &(former, deleted_ms)) in formers.iter().enumerate() {
-            let is_last_owner = successor.is_none() && index + 1 == formers.len();
-            let up_to = is_last_owner.then_some(found.revision);
+        for (index, &(former, deleted_ms)) in former_owners.iter().enumerate() {
+            let is_last_owner = successor.is_none() && index + 1 == former_owners.len();
+            let up_to = is_last_owner.then_some(response.revision);
             let is_in_use = successor.is_some() && owner.is_none();
             let moves = self
-                .archiving(zone, (former, deleted_ms), up_to, is_in_use)
+                .archive_moves(zone, (former, deleted_ms), up_to, is_in_use)
                 .await?;
             let (name, mut guards) = current_name(&self.authorizer, former);
             if !moves.is_empty() && self.zones.project_of_zone(zone) == Some(name) {
                 return Err(contended(zone));
             }
-            guards.push(unchanged.clone());
+            guards.push(marker_unchanged.clone());
             self.run_moves(zone, &guards, moves).await?;
         }
-        let mark = match (successor, owner) {
+        let update_marker = match (successor, owner) {
             (Some(project), _) => Op::put(owner_key(zone), project.to_string()),
             (None, Some(_)) => Op::delete(owner_key(zone)),
             (None, None) => return Ok(()),
         };
         self.store
-            .txn(Txn::new().when([unchanged]).then([mark]))
+            .txn(Txn::new().when([marker_unchanged]).then([update_marker]))
             .await
             .map(drop)
             .map_err(store_error)
@@ -241,7 +241,7 @@ impl App {
     ///
     /// `is_in_use` is true if the zone passed to a live project before it had a recorded owner. Its records
     /// then stay, because that project may rely on them, and only the history is archived.
-    async fn archiving(
+    async fn archive_moves(
         &self,
         zone: &DnsName,
         (former, deleted_ms): (ProjectId, u64),
@@ -251,22 +251,22 @@ impl App {
         let apex = zone.to_string();
         let changes = self.list_prefix(&history::prefix(&apex)).await?;
         let names = self.list_prefix(&record::zone_prefix(zone)).await?;
-        let own = changes
+        let former_changes = changes
             .iter()
             .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= deleted_ms));
-        let up_to = up_to.or_else(|| own.map(|kv| kv.mod_revision).max()).unwrap_or(0);
+        let up_to = up_to.or_else(|| former_changes.map(|kv| kv.mod_revision).max()).unwrap_or(0);
         let relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
         let names = names
             .iter()
             .filter(|kv| !is_in_use && kv.mod_revision <= up_to)
             .filter_map(|kv| {
-                let to = archived_names(former) + &relative(&last_segment(kv))?;
-                Some(moving(kv, &to, &kv.value, Vec::new()))
+                let to = archived_names_prefix(former) + &relative(&last_segment(kv))?;
+                Some(move_op(kv, &to, &kv.value, Vec::new()))
             });
         // Move the history last, because a retry needs it to compute `up_to`.
         let changes = changes.iter().filter(|kv| kv.mod_revision <= up_to);
         Ok(names
-            .chain(changes.map(|kv| moving_history(kv, &archived_history(former), &relative)))
+            .chain(changes.map(|kv| move_history_op(kv, &archived_history_prefix(former), &relative)))
             .collect())
     }
 
@@ -279,19 +279,19 @@ impl App {
         }
         let absolute = |name: &str| Some(format!("{name}{zone}"));
         let mut moves = vec![(Op::put(owner_key(zone), project.to_string()), 0)];
-        for kv in self.list_prefix(&archived_names(project)).await? {
+        for kv in self.list_prefix(&archived_names_prefix(project)).await? {
             if let Ok(name) = format!("{}{zone}", last_segment(&kv)).parse::<DnsName>() {
-                let free = self
+                let must_be_absent = self
                     .zones
-                    .holders(&name)
+                    .candidate_zones(&name)
                     .iter()
                     .map(|holder| record::key(holder, &name))
                     .collect();
-                moves.push(moving(&kv, &record::key(zone, &name), &kv.value, free));
+                moves.push(move_op(&kv, &record::key(zone, &name), &kv.value, must_be_absent));
             }
         }
-        for kv in self.list_prefix(&archived_history(project)).await? {
-            moves.push(moving_history(
+        for kv in self.list_prefix(&archived_history_prefix(project)).await? {
+            moves.push(move_history_op(
                 &kv,
                 &history::prefix(&zone.to_string()),
                 &absolute,
@@ -318,12 +318,12 @@ impl App {
             if is_last || batch.len() >= MAX_BATCH_MOVES || batch_bytes >= MAX_BATCH_BYTES {
                 batch_bytes = 0;
                 let txn = Txn::new().when(guards.to_vec()).then(std::mem::take(&mut batch));
-                let done = self.store.txn(txn).await.map_err(store_error)?;
-                if !done.succeeded {
+                let response = self.store.txn(txn).await.map_err(store_error)?;
+                if !response.succeeded {
                     return Err(contended(zone));
                 }
                 if is_last {
-                    self.served(done.revision).await;
+                    self.wait_until_served(response.revision).await;
                 }
             }
         }

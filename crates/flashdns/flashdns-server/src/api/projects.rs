@@ -16,13 +16,13 @@ use iam_client::projects::{
 use super::{
     app::{App, contended, store_error},
     primary::{commit_on, primary_error},
-    project_zones::{archive, archived_names},
+    project_zones::{archive_prefix, archived_names_prefix},
 };
 
 impl App {
-    fn keys_of(&self, project: ProjectId) -> Vec<DnsName> {
-        let ring = self.keys.load();
-        ring.iter()
+    fn project_key_names(&self, project: ProjectId) -> Vec<DnsName> {
+        let keyring = self.keys.load();
+        keyring.iter()
             .filter(|(_, key)| key.scope.project == Some(project))
             .map(|(name, _)| name.clone())
             .collect()
@@ -34,10 +34,10 @@ impl App {
         // Read the heads from Chainfire: this server's cache may predate another server's update of the name.
         for kv in self.list_prefix(&primary::head_key("")).await? {
             let key = kv.key_text().into_owned();
-            let mut found = Some(kv);
+            let mut stored = Some(kv);
             let mut retry = Retry::new();
             while let Some((mut head, revision)) =
-                found.and_then(|kv| Some((primary::Head::parse(&kv.value).ok()?, kv.mod_revision)))
+                stored.and_then(|kv| Some((primary::Head::parse(&kv.value).ok()?, kv.mod_revision)))
             {
                 let (name, guards) = current_name(&self.authorizer, head.project);
                 if head.project_name == name {
@@ -48,9 +48,9 @@ impl App {
                 let mut commit = commit_on(key.rsplit('/').next().unwrap_or_default(), revision, head);
                 commit.when = guards;
                 if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
-                    self.served_zone(revision).await;
+                    self.wait_until_zone_served(revision).await;
                 }
-                found = self.store.get(&key).await.map_err(store_error)?;
+                stored = self.store.get(&key).await.map_err(store_error)?;
             }
         }
         Ok(())
@@ -72,20 +72,20 @@ impl ProjectResources for App {
     ) -> Result<Vec<ResourceQuota>, ApiError> {
         self.load_registry().await?;
         let limits = self.limits(project).await?;
-        let builtin = self
+        let builtin_prefix = self
             .builtin_zone_of(project)
-            .map_or_else(|| archived_names(project), |zone| record::zone_prefix(&zone));
-        let names = self.list_prefix(&builtin).await?;
+            .map_or_else(|| archived_names_prefix(project), |zone| record::zone_prefix(&zone));
+        let names = self.list_prefix(&builtin_prefix).await?;
         let primary = self.primary_usage(project);
         let bytes: usize = names.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         let usage = [
-            (ResourceKind::DnsZones, self.zones_of(project).len() as u64),
+            (ResourceKind::DnsZones, self.primary_zones_of(project).len() as u64),
             (ResourceKind::DnsNames, primary.names + names.len() as u64),
             (ResourceKind::DnsBytes, primary.bytes + bytes as u64),
-            (ResourceKind::TsigKeys, self.keys_of(project).len() as u64),
+            (ResourceKind::TsigKeys, self.project_key_names(project).len() as u64),
         ];
-        let wanted = usage.into_iter().filter(|(kind, _)| kinds.contains(kind));
-        Ok(wanted
+        let requested = usage.into_iter().filter(|(kind, _)| kinds.contains(kind));
+        Ok(requested
             .map(|(kind, used)| ResourceQuota::new(kind, &limits, Some(used)))
             .collect())
     }
@@ -101,14 +101,14 @@ impl ProjectResources for App {
 
     async fn purge(&self, project: ProjectId) -> Result<(), ApiError> {
         self.load_registry().await?;
-        for name in self.keys_of(project) {
+        for name in self.project_key_names(project) {
             let deletes = [keys::key(&name), key_source::key(&name)].map(Op::delete);
             self.store
                 .txn(Txn::new().then(deletes))
                 .await
                 .map_err(store_error)?;
         }
-        let deletes = [archive(project), primary::serials_prefix(project)].map(Op::delete_prefix);
+        let deletes = [archive_prefix(project), primary::serials_prefix(project)].map(Op::delete_prefix);
         self.store
             .txn(Txn::new().then(deletes))
             .await

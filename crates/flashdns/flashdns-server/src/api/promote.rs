@@ -27,19 +27,19 @@ use super::{
     dnssec::{check_denial, import_error, read_key},
     placement::APPROVE,
     secondary::{not_transferred, secondary_details},
-    zone_ref::parse_existing,
+    zone_ref::parse_existing_zone,
     zones::{NewPrimary, Promotion, apply_update},
 };
 
 /// Maximum wait for the final refresh before a promotion.
-const CATCH_UP: Duration = Duration::from_secs(15);
-const POLL: Duration = Duration::from_millis(200);
+const FINAL_REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
+const REFRESH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A digest of the whole zone (RFC 8976), which the next change would invalidate.
 const ZONEMD: Rtype = Rtype(63);
 /// The private record type in which BIND tracks its signing progress.
 const BIND_SIGNING_STATE: Rtype = Rtype(65_534);
 
-fn refused(message: String) -> ApiError {
+fn failed_precondition(message: String) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message)
 }
 
@@ -61,10 +61,10 @@ fn rdatas(apex: &NameData, rtype: Rtype) -> &[Box<[u8]>] {
 
 /// Returns whether the apex has an RRSIG that covers `rtype` and was made by the key with this `tag`.
 fn has_signed(apex: &NameData, tag: u16, rtype: Rtype) -> bool {
-    let is_it = |rrsig: &[u8]| {
+    let is_match = |rrsig: &[u8]| {
         rrsig.starts_with(&rtype.0.to_be_bytes()) && rrsig.get(16..18) == Some(&tag.to_be_bytes())
     };
-    rdatas(apex, Rtype::RRSIG).iter().any(|rrsig| is_it(rrsig))
+    rdatas(apex, Rtype::RRSIG).iter().any(|rrsig| is_match(rrsig))
 }
 
 fn not_found(name: &DnsName) -> ApiError {
@@ -76,37 +76,37 @@ fn not_found(name: &DnsName) -> ApiError {
 ///
 /// A primary that signs a zone raises the serial by itself. If the promoted zone started from an older
 /// serial, other secondaries that have the newer one would not transfer it.
-async fn catch_up(copies: &[&Arc<SecondaryZone>]) {
+async fn catch_up(secondaries: &[&Arc<SecondaryZone>]) {
     let started_s = Some(hearth_service::clock::now_s());
-    let mut pending = copies.to_vec();
+    let mut pending = secondaries.to_vec();
     let refreshed = async {
         while !pending.is_empty() {
-            pending.iter().for_each(|copy| copy.refresh.wake.notify_one());
-            tokio::time::sleep(POLL).await;
-            pending.retain(|copy| {
-                copy.refresh.status().problem.is_none() && copy.refresh.status().refreshed_s <= started_s
+            pending.iter().for_each(|secondary| secondary.refresh.wake.notify_one());
+            tokio::time::sleep(REFRESH_POLL_INTERVAL).await;
+            pending.retain(|secondary| {
+                secondary.refresh.status().problem.is_none() && secondary.refresh.status().refreshed_s <= started_s
             });
         }
     };
-    let _ = tokio::time::timeout(CATCH_UP, refreshed).await;
+    let _ = tokio::time::timeout(FINAL_REFRESH_TIMEOUT, refreshed).await;
 }
 
 impl App {
     pub(crate) async fn promote_zone(
         &self,
         ctx: &OpContext,
-        text: &str,
-        promote: PromoteZone,
+        zone_name: &str,
+        request: PromoteZone,
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check(APPROVE, &ResourceRef::Root)?;
-        let name = parse_existing(text)?;
-        let copies = self.copies.load_full();
-        let copy = copies.get(&name).ok_or_else(|| not_found(&name))?;
-        catch_up(&[copy]).await;
-        if copy.definition.is_catalog {
-            return self.promote_members(ctx, &name, &promote).await;
+        let name = parse_existing_zone(zone_name)?;
+        let secondaries = self.secondaries.load_full();
+        let secondary = secondaries.get(&name).ok_or_else(|| not_found(&name))?;
+        catch_up(&[secondary]).await;
+        if secondary.definition.is_catalog {
+            return self.promote_members(ctx, &name, &request).await;
         }
-        self.promote_copy(ctx, name, promote).await
+        self.promote_secondary(ctx, name, request).await
     }
 
     /// Promotes every member of a catalog that can be promoted, and returns the catalog, which stays a secondary zone.
@@ -114,16 +114,16 @@ impl App {
         &self,
         ctx: &OpContext,
         catalog: &DnsName,
-        promote: &PromoteZone,
+        request: &PromoteZone,
     ) -> Result<ZoneDetails, ApiError> {
-        let copies = self.copies.load_full();
-        let copy = copies.get(catalog).ok_or_else(|| not_found(catalog))?;
+        let secondaries = self.secondaries.load_full();
+        let secondary = secondaries.get(catalog).ok_or_else(|| not_found(catalog))?;
         let members = Vec::from_iter(
-            copies
+            secondaries
                 .iter()
                 .filter(|member| member.definition.catalog.as_ref() == Some(catalog)),
         );
-        if members.is_empty() && copy.records.soa().is_none() {
+        if members.is_empty() && secondary.records.soa().is_none() {
             return Err(not_transferred(catalog));
         }
         catch_up(&members).await;
@@ -131,56 +131,56 @@ impl App {
         for name in members.iter().map(|member| &member.name) {
             // The request holds the keys of all signed members. Keep only those that can belong to this
             // member.
-            let mut own = promote.clone();
+            let mut member_request = request.clone();
             let is_signed = self
-                .copies
+                .secondaries
                 .load()
                 .get(name)
                 .is_some_and(|member| member.records.tree().is_signed(name));
-            own.keys.retain(|key| {
+            member_request.keys.retain(|key| {
                 is_signed && (key.dnskey.is_none() || read_key(name, key, self.clock.now_s()).is_ok())
             });
-            if let Err(error) = self.promote_copy(ctx, name.clone(), own).await {
+            if let Err(error) = self.promote_secondary(ctx, name.clone(), member_request).await {
                 failures.push(format!("`{name}`: {}", error.message));
             }
         }
         if let Some(first) = failures.first() {
             let failed = failures.len();
-            let all = members.len();
-            return Err(refused(format!(
-                "{failed} of the catalog's {all} members were not promoted; the first is {first}"
+            let total = members.len();
+            return Err(failed_precondition(format!(
+                "{failed} of the catalog's {total} members were not promoted; the first is {first}"
             ))
             .hint("they are still secondary zones; promote them one by one"));
         }
-        Ok(secondary_details(copy))
+        Ok(secondary_details(secondary))
     }
 
-    async fn promote_copy(
+    async fn promote_secondary(
         &self,
         ctx: &OpContext,
         name: DnsName,
-        promote: PromoteZone,
+        request: PromoteZone,
     ) -> Result<ZoneDetails, ApiError> {
-        let copy = self
-            .copies
+        let secondary = self
+            .secondaries
             .load()
             .get(&name)
             .cloned()
             .ok_or_else(|| not_found(&name))?;
-        let config = &copy.definition;
-        let onward = copy.onward.clone();
+        let config = &secondary.definition;
+        let onward = secondary.onward.clone();
         // A catalog's member has no stored configuration.
-        let since = if config.catalog.is_some() { 0 } else { config.since };
-        let snapshot = copy.records.tree().clone();
-        let current = copy.records.serial().ok_or_else(|| not_transferred(&name))?;
-        let update = promote.options.unwrap_or_default();
+        let config_revision = if config.catalog.is_some() { 0 } else { config.generation };
+        let snapshot = secondary.records.tree().clone();
+        let current_serial = secondary.records.serial().ok_or_else(|| not_transferred(&name))?;
+        let update = request.options.unwrap_or_default();
         if update.producer.is_some() {
             return Err(invalid("a promoted zone cannot become a catalog zone"));
         }
-        let wanted = update.serial.unwrap_or(current.wrapping_add(1));
-        if !serial::is_newer(wanted, current) {
+        let new_serial = update.serial.unwrap_or(current_serial.wrapping_add(1));
+        if !serial::is_newer(new_serial, current_serial) {
             return Err(invalid(format!(
-                "the serial {wanted} is not newer than the zone's serial {current}"
+                "the serial {new_serial} is not newer than the zone's serial {current_serial}"
             )));
         }
         let mut options = ZoneOptions {
@@ -189,10 +189,10 @@ impl App {
         };
         apply_update(&update, &mut options)?;
         let dnssec = match (
-            snapshot.is_signed(&name) && !promote.unsigned,
-            promote.keys.is_empty(),
+            snapshot.is_signed(&name) && !request.unsigned,
+            request.keys.is_empty(),
         ) {
-            (true, _) => Some(self.adopt_keys(&name, &snapshot.sets(&name).into(), &promote.keys)?),
+            (true, _) => Some(self.adopt_keys(&name, &snapshot.sets(&name).into(), &request.keys)?),
             (false, true) => None,
             (false, false) => {
                 return Err(invalid(format!(
@@ -201,31 +201,31 @@ impl App {
             }
         };
         let apex = name.clone();
-        let read = move || -> Names {
-            let data = |name: DnsName| {
+        let collect_names = move || -> Names {
+            let name_entry = |name: DnsName| {
                 let sets = snapshot
                     .sets(&name)
                     .into_iter()
                     .filter(|set| !is_generated(set.rtype(), name == apex));
-                let sets: Vec<RrSet> = sets.map(|set| serial::with_serial(&set, wanted)).collect();
+                let sets: Vec<RrSet> = sets.map(|set| serial::with_serial(&set, new_serial)).collect();
                 (name, sets.into())
             };
-            snapshot.names_within(&apex).into_iter().map(data).collect()
+            snapshot.names_within(&apex).into_iter().map(name_entry).collect()
         };
-        let new = NewPrimary {
-            names: self.off_thread(read).await?,
-            project: promote.project,
+        let new_zone = NewPrimary {
+            names: self.run_blocking(collect_names).await?,
+            project: request.project,
             name,
             options,
         };
         Ok(self.details(
             &self
-                .create(
+                .create_or_promote(
                     ctx,
-                    new,
+                    new_zone,
                     Some(Promotion {
-                        since,
-                        onward,
+                        config_revision,
+                        outbound: onward,
                         dnssec,
                     }),
                 )
@@ -239,11 +239,11 @@ impl App {
         &self,
         zone: &DnsName,
         apex: &NameData,
-        given: &[ImportedKey],
+        imported_keys: &[ImportedKey],
     ) -> Result<StoredZone, ApiError> {
         let now_s = self.clock.now_s();
         let mut files = Vec::new();
-        for key in given {
+        for key in imported_keys {
             // The real role comes from the zone's DNSKEY records, so a key that has neither a role nor a
             // DNSKEY gets a placeholder.
             let mut key = key.clone();
@@ -253,18 +253,18 @@ impl App {
                 .then_some(flashdns_client::types::KeyRole::Zsk));
             files.push(read_key(zone, &key, now_s)?);
         }
-        let mut foreign = Vec::new();
+        let mut foreign_keys = Vec::new();
         for dnskey in rdatas(apex, Rtype::DNSKEY) {
             let tag = keys::tag(dnskey);
-            let file = files
+            let file_index = files
                 .iter()
-                .position(|file| file.pair.is_some() && file.dnskey.get(3..) == dnskey.get(3..));
-            let pair = file.and_then(|at| files.swap_remove(at).pair);
-            if pair.is_none() && keys::is_entry(dnskey) && has_signed(apex, tag, Rtype::DNSKEY) {
-                return Err(refused(format!("`{zone}` is signed, and the private key of its KSK {tag} is missing"))
+                .position(|file_index| file_index.pair.is_some() && file_index.dnskey.get(3..) == dnskey.get(3..));
+            let pair = file_index.and_then(|index| files.swap_remove(index).pair);
+            if pair.is_none() && keys::is_secure_entry_point(dnskey) && has_signed(apex, tag, Rtype::DNSKEY) {
+                return Err(failed_precondition(format!("`{zone}` is signed, and the private key of its KSK {tag} is missing"))
                     .hint("pass the old primary's key files with `--key-file`; `--unsigned` is safe only once the parent zone has no DS"));
             }
-            foreign.push(ForeignKey {
+            foreign_keys.push(ForeignKey {
                 dnskey: dnskey.clone(),
                 pair,
                 is_inactive: !has_signed(apex, tag, Rtype::SOA),
@@ -272,7 +272,7 @@ impl App {
         }
         let mut stored = StoredZone::empty(now_s);
         stored
-            .import(zone, &foreign, self.sealer()?, now_s)
+            .import(zone, &foreign_keys, self.sealer()?, now_s)
             .map_err(import_error)?;
         let params = rdatas(apex, Rtype::NSEC3PARAM)
             .iter()

@@ -38,9 +38,9 @@ use super::{
 const MIN_HISTORY_BYTES: u64 = 1 << 20;
 const MAX_HISTORY_BYTES: u64 = 32 << 20;
 /// The estimated size of a history entry without its records.
-const ENTRY_BYTES: u64 = 512;
+const HISTORY_ENTRY_OVERHEAD_BYTES: u64 = 512;
 /// A project's default storage quota is at most Chainfire's own quota divided by this number.
-const STORE_SHARE: u64 = 16;
+const STORE_QUOTA_DIVISOR: u64 = 16;
 /// How often Chainfire's quota is read.
 const STORE_QUOTA_POLL_INTERVAL: Duration = Duration::from_secs(600);
 const STORE_QUOTA_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -74,7 +74,7 @@ impl Growth {
     }
 
     /// Estimates the growth caused by `edits`, whose new data takes `written_bytes` in Chainfire.
-    pub(super) fn of<'a>(edits: impl Iterator<Item = &'a Edit>, written_bytes: usize) -> Self {
+    pub(super) fn from_edits<'a>(edits: impl Iterator<Item = &'a Edit>, written_bytes: usize) -> Self {
         let mut before = Amount::default();
         let mut after = Amount::default();
         let add = |sum: &mut Amount, name: &DnsName, data: &NameData| {
@@ -95,7 +95,7 @@ impl Growth {
                 names: after.names.saturating_sub(before.names),
                 bytes,
             },
-            history_bytes: ENTRY_BYTES + 3 * (before.bytes + after.bytes),
+            history_bytes: HISTORY_ENTRY_OVERHEAD_BYTES + 3 * (before.bytes + after.bytes),
         }
     }
 }
@@ -109,17 +109,17 @@ struct Account {
 
 /// This server's in-memory quota accounting for each project.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
+pub(crate) struct QuotaLedger {
     accounts: Mutex<HashMap<ProjectId, Account>>,
     /// Chainfire's storage quota, or 0 while it is unknown.
-    store_bytes: AtomicU64,
+    store_quota_bytes: AtomicU64,
 }
 
-impl Ledger {
+impl QuotaLedger {
     /// Returns a ledger with the same Chainfire quota and no accounts, for dry runs.
     pub(super) fn without_accounts(&self) -> Self {
         Self {
-            store_bytes: self.store_bytes.load(Ordering::Relaxed).into(),
+            store_quota_bytes: self.store_quota_bytes.load(Ordering::Relaxed).into(),
             ..Self::default()
         }
     }
@@ -132,18 +132,18 @@ impl Ledger {
     /// the first call, and whenever the counter reaches `threshold`.
     fn add_history(&self, project: ProjectId, bytes: u64, threshold: u64) -> bool {
         let mut accounts = self.lock();
-        let written = &mut accounts.entry(project).or_default().history_bytes;
-        let total = written
-            .map(|written| written + bytes)
+        let untrimmed_bytes = &mut accounts.entry(project).or_default().history_bytes;
+        let total = untrimmed_bytes
+            .map(|untrimmed_bytes| untrimmed_bytes + bytes)
             .filter(|total| *total < threshold);
-        *written = Some(total.unwrap_or(0));
+        *untrimmed_bytes = Some(total.unwrap_or(0));
         total.is_none()
     }
 }
 
 /// The quota reserved by one change in progress. Dropping it releases the quota.
 pub(super) struct Reservation {
-    ledger: Arc<Ledger>,
+    ledger: Arc<QuotaLedger>,
     held: HashMap<ProjectId, Amount>,
 }
 
@@ -185,14 +185,14 @@ impl Drop for Reservation {
 /// cannot be watched.
 pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), TaskError> {
     loop {
-        let round = async {
+        let poll_once = async {
             let members = app.store.status().await;
             let quota = members
                 .into_iter()
                 .filter_map(|(_, status)| u64::try_from(status.ok()?.db_size_quota).ok())
                 .min();
             if let Some(bytes) = quota {
-                app.ledger.store_bytes.store(bytes, Ordering::Relaxed);
+                app.ledger.store_quota_bytes.store(bytes, Ordering::Relaxed);
             }
             tokio::time::sleep(if quota.is_some() {
                 STORE_QUOTA_POLL_INTERVAL
@@ -203,7 +203,7 @@ pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), Task
         };
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            () = round => {}
+            () = poll_once => {}
         }
     }
 }
@@ -211,14 +211,14 @@ pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), Task
 impl App {
     pub(super) async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
         let mut limits = Limits::read(&self.store, project).await?;
-        let share = self.ledger.store_bytes.load(Ordering::Relaxed) / STORE_SHARE;
+        let share = self.ledger.store_quota_bytes.load(Ordering::Relaxed) / STORE_QUOTA_DIVISOR;
         if share > 0 && Some(share) < ResourceKind::DnsBytes.info().default {
             limits.set_fallback(ResourceKind::DnsBytes, share);
         }
         Ok(limits)
     }
 
-    pub(super) fn zones_of(&self, project: ProjectId) -> Vec<Arc<PrimaryZone>> {
+    pub(super) fn primary_zones_of(&self, project: ProjectId) -> Vec<Arc<PrimaryZone>> {
         self.primaries.load().of_project(project).cloned().collect()
     }
 
@@ -243,19 +243,19 @@ impl App {
         editor: &Editor,
         commit: &Commit,
         edits: &[Edit],
-        reserved: &mut Reservation,
+        reservation: &mut Reservation,
     ) -> Result<(), ApiError> {
         let project = commit.head.project;
         let limits = self.limits(project).await?;
-        if commit.base == 0 {
+        if commit.base_revision == 0 {
             limits.admit_one(ResourceKind::DnsZones, self.primaries.load().usage(project).zones)?;
         }
-        let mut growth = Growth::of(edits.iter(), run::size(&commit.rows));
+        let mut growth = Growth::from_edits(edits.iter(), run::size(&commit.rows));
         if editor.is_system() {
             // System edits are exempt, because a name that follows a VM must always get the VM's addresses.
             growth.records = Amount::default();
         }
-        self.admit(project, &limits, growth, reserved).await
+        self.admit(project, &limits, growth, reservation).await
     }
 
     /// Reserves `growth` and checks it against `limits`. Trims the project's history if that is due.
@@ -265,33 +265,33 @@ impl App {
         project: ProjectId,
         limits: &Limits,
         growth: Growth,
-        reserved: &mut Reservation,
+        reservation: &mut Reservation,
     ) -> Result<(), ApiError> {
-        let more = growth.records;
+        let added = growth.records;
         // Read the other reservations before the usage. A change that completes in between is then counted
         // twice instead of not at all.
-        let mut others = reserved.set(project, more);
-        if more.names > 0 || more.bytes > 0 {
+        let mut others = reservation.set(project, added);
+        if added.names > 0 || added.bytes > 0 {
             if let Some(zone) = self.builtin_zone_of(project) {
-                let page = self.names(&zone, None, 0).await?;
-                others.names += page.stored as u64;
+                let page = self.list_local_names(&zone, None, 0).await?;
+                others.names += page.stored_names as u64;
                 others.bytes += page.stored_bytes as u64;
             }
             limits.admit(
                 ResourceKind::DnsNames,
                 others.names + self.primary_usage(project).names,
-                more.names,
+                added.names,
             )?;
-            let fits = || {
+            let check_bytes = || {
                 limits.admit(
                     ResourceKind::DnsBytes,
                     others.bytes + self.primary_usage(project).bytes,
-                    more.bytes,
+                    added.bytes,
                 )
             };
-            if fits().is_err() {
+            if check_bytes().is_err() {
                 self.compact_zones(project).await?;
-                fits()?;
+                check_bytes()?;
             }
         }
         let budget = limits
@@ -306,13 +306,13 @@ impl App {
 
     /// Frees the space of deleted and replaced records.
     async fn compact_zones(&self, project: ProjectId) -> Result<(), ApiError> {
-        for zone in self.zones_of(project) {
+        for zone in self.primary_zones_of(project) {
             if zone.head.runs.len() > 1 {
                 let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
                 commit.compact = true;
-                self.advance(&mut commit.head, None);
+                self.advance_serial(&mut commit.head, None);
                 if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
-                    self.served_zone(revision).await;
+                    self.wait_until_zone_served(revision).await;
                 }
             }
         }
@@ -323,7 +323,7 @@ impl App {
     /// serials of its deleted zones are trimmed separately, to the same budget.
     async fn trim_history(&self, project: ProjectId, budget_bytes: u64) -> Result<(), ApiError> {
         let mut prefixes: HashSet<_> = self
-            .zones_of(project)
+            .primary_zones_of(project)
             .iter()
             .map(|zone| history::prefix(&zone.id))
             .collect();
@@ -332,7 +332,7 @@ impl App {
                 .map(|zone| history::prefix(&zone.to_string())),
         );
         for prefixes in [prefixes, HashSet::from([primary::serials_prefix(project)])] {
-            let is_own = |key: &str| key.rfind('/').is_some_and(|end| prefixes.contains(&key[..=end]));
+            let belongs_to_project = |key: &str| key.rfind('/').is_some_and(|end| prefixes.contains(&key[..=end]));
             let ranges = if prefixes.len() > MAX_HISTORY_RANGES {
                 vec![history::PREFIX]
             } else {
@@ -340,18 +340,18 @@ impl App {
             };
             let mut entries = Vec::new();
             for range in ranges {
-                let listed = self.store.list_pages(range, |page| {
-                    let own = page.iter().filter(|kv| is_own(&kv.key_text()));
-                    entries.extend(own.map(|kv| (kv.mod_revision, kv.key.to_vec(), kv.value.len())));
+                let scan = self.store.list_pages(range, |page| {
+                    let matching = page.iter().filter(|kv| belongs_to_project(&kv.key_text()));
+                    entries.extend(matching.map(|kv| (kv.mod_revision, kv.key.to_vec(), kv.value.len())));
                 });
-                listed.await.map_err(store_error)?;
+                scan.await.map_err(store_error)?;
             }
             entries.sort_unstable();
-            let mut kept_bytes = 0;
+            let mut total_bytes = 0;
             let mut excess = Vec::new();
             for (_, key, value_bytes) in entries.into_iter().rev() {
-                kept_bytes += (key.len() + value_bytes) as u64;
-                excess.extend((kept_bytes > budget_bytes).then(|| Op::delete(key)));
+                total_bytes += (key.len() + value_bytes) as u64;
+                excess.extend((total_bytes > budget_bytes).then(|| Op::delete(key)));
             }
             for deletes in excess.chunks(DELETES_PER_TXN) {
                 self.store
@@ -376,8 +376,8 @@ mod tests {
     }
 
     #[test]
-    fn a_change_sees_what_other_running_changes_of_its_project_hold() {
-        let ledger = Arc::new(Ledger::default());
+    fn reservation_reports_other_reservations_of_the_same_project() {
+        let ledger = Arc::new(QuotaLedger::default());
         let reservation = || Reservation {
             ledger: ledger.clone(),
             held: HashMap::new(),
@@ -416,7 +416,7 @@ mod tests {
                 before: addresses(before),
                 after: addresses(after),
             };
-            let growth = Growth::of(std::iter::once(&edit), 40).records;
+            let growth = Growth::from_edits(std::iter::once(&edit), 40).records;
             assert_eq!(growth.names, names, "{before} to {after}");
             assert_eq!(growth.bytes > 0, adds_bytes, "{before} to {after}");
         }
@@ -424,7 +424,7 @@ mod tests {
 
     #[test]
     fn history_is_trimmed_at_first_use_and_at_each_threshold() {
-        let ledger = Ledger::default();
+        let ledger = QuotaLedger::default();
         for (bytes, is_due) in [(1, true), (99, false), (1, true), (99, false)] {
             assert_eq!(ledger.add_history(project(1), bytes, 100), is_due);
         }

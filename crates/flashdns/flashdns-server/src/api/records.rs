@@ -7,7 +7,7 @@ use flashdns_client::records::{ChangeResult, DEFAULT_TTL_S, RecordAction, Record
 use flashdns_core::{DnsName, RrSet, Rtype, rr::same_record, serial, text, typed};
 use flashdns_nameserver::{
     model::{Follow, NameData, Names},
-    store::state::Listed,
+    store::state::ListedName,
 };
 use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -18,13 +18,13 @@ use super::{
     app::{App, invalid},
     change::{CREATE, DELETE, Editor},
     maintenance::set_addresses,
-    secondary::Readable,
+    secondary::ReadableZone,
     wire::{NewRecord, Record, RecordFilter, RecordList, RecordSet, Source},
     zone_ref::ZoneRef,
 };
 
 /// Default number of names on one page of records.
-const DEFAULT_PAGE: u32 = 500;
+const DEFAULT_PAGE_SIZE: u32 = 500;
 /// Maximum number of changes in one request.
 const MAX_CHANGES: usize = 100_000;
 
@@ -34,7 +34,7 @@ const MAX_CHANGES: usize = 100_000;
 pub(super) struct LastNsError(DnsName);
 
 impl LastNsError {
-    pub(super) fn caused(error: &ApiError) -> bool {
+    pub(super) fn is_source_of(error: &ApiError) -> bool {
         error.source.as_deref().is_some_and(|source| source.is::<Self>())
     }
 }
@@ -49,22 +49,22 @@ impl From<LastNsError> for ApiError {
 
 /// The state that a record set must be in for a change to apply. A `None` field is not checked.
 #[derive(Default)]
-struct Expected {
+struct Precondition {
     rdatas: Option<Vec<Box<[u8]>>>,
     ttl_s: Option<u32>,
 }
 
-impl Expected {
+impl Precondition {
     fn holds(&self, rtype: Rtype, data: &NameData) -> bool {
         let set = data.set(rtype);
         let present = set.map_or(&[][..], RrSet::rdatas);
-        let covers = |all: &[Box<[u8]>], some: &[Box<[u8]>]| {
-            some.iter()
-                .all(|one| all.iter().any(|other| same_record(rtype, one, other)))
+        let contains_all = |superset: &[Box<[u8]>], subset: &[Box<[u8]>]| {
+            subset.iter()
+                .all(|rdata| superset.iter().any(|other| same_record(rtype, rdata, other)))
         };
         let is_same = |expected: &Vec<_>| {
             let follows = is_address(rtype) && data.follows.is_some();
-            !follows && expected.len() == present.len() && covers(expected, present)
+            !follows && expected.len() == present.len() && contains_all(expected, present)
         };
         self.rdatas.as_ref().is_none_or(is_same)
             && self
@@ -79,7 +79,7 @@ struct SetChange {
     rtype: Rtype,
     ttl_s: Option<u32>,
     action: Action,
-    expected: Expected,
+    expected: Precondition,
 }
 
 enum Action {
@@ -98,7 +98,7 @@ fn parse_type(rtype: &str) -> Result<Rtype, ApiError> {
 }
 
 fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
-    typed::rdata(rtype, data).map_err(|error| invalid(error.to_string()))
+    typed::parse_record_data(rtype, data).map_err(|error| invalid(error.to_string()))
 }
 
 /// Parses data that selects an existing record. Falls back to zone file syntax, because a zone file or an
@@ -115,10 +115,10 @@ fn is_address(rtype: Rtype) -> bool {
     matches!(rtype, Rtype::A | Rtype::AAAA)
 }
 
-fn record(name: &DnsName, rtype: Rtype, ttl_s: u32, data: String) -> Record {
+fn stored_record(name: &DnsName, rtype: Rtype, ttl_s: u32, data: String) -> Record {
     Record {
         name: name.to_string(),
-        rtype: text::show_type(rtype),
+        rtype: text::format_type(rtype),
         ttl_s,
         data,
         source: Source::Stored,
@@ -127,13 +127,13 @@ fn record(name: &DnsName, rtype: Rtype, ttl_s: u32, data: String) -> Record {
     }
 }
 
-/// Converts the data of one name into API records, optionally only those of type `only`.
-fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
-    let Listed { name, data, is_vm } = listed;
+/// Converts the data of one name into API records, optionally only those of type `type_filter`.
+fn to_api_records(listed: &ListedName, type_filter: Option<Rtype>) -> Vec<Record> {
+    let ListedName { name, data, is_vm } = listed;
     let mut records = Vec::new();
     let mut add = |rtype, ttl_s, text| {
-        if only.is_none_or(|only| only == rtype) {
-            let mut record = record(name, rtype, ttl_s, text);
+        if type_filter.is_none_or(|type_filter| type_filter == rtype) {
+            let mut record = stored_record(name, rtype, ttl_s, text);
             record.source = if *is_vm { Source::Vm } else { Source::Stored };
             if let Some(follow) = data.follows.as_ref().filter(|_| is_address(rtype)) {
                 record.vm = follow.vm.clone();
@@ -152,39 +152,39 @@ fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
     }
     for set in &data.sets {
         for rdata in set.rdatas() {
-            add(set.rtype(), set.ttl_s(), text::show_rdata(set.rtype(), rdata));
+            add(set.rtype(), set.ttl_s(), text::format_rdata(set.rtype(), rdata));
         }
     }
     records
 }
 
 /// Returns one page of a primary or secondary zone, and whether more names follow. The page is the single
-/// name `only` if that is set, and otherwise up to `limit` names that sort after `after`.
-fn page_of<'a>(
-    sorted: impl FnOnce() -> &'a [Box<str>],
+/// name `name_filter` if that is set, and otherwise up to `limit` names that sort after `after`.
+fn paginate_names<'a>(
+    sorted_names: impl FnOnce() -> &'a [Box<str>],
     get: impl Fn(&DnsName) -> NameData,
-    only: Option<DnsName>,
+    name_filter: Option<DnsName>,
     after: Option<&str>,
     limit: usize,
-) -> (Vec<Listed>, bool) {
-    let listed = |name: DnsName| Listed {
+) -> (Vec<ListedName>, bool) {
+    let to_entry = |name: DnsName| ListedName {
         data: get(&name),
         name,
         is_vm: false,
     };
-    if let Some(name) = only {
-        return (vec![listed(name)], false);
+    if let Some(name) = name_filter {
+        return (vec![to_entry(name)], false);
     }
-    let all = sorted();
+    let all = sorted_names();
     let rest = &all[all.partition_point(|name| after.is_some_and(|after| **name <= *after))..];
     let names = rest.iter().take(limit).filter_map(|name| name.parse().ok());
-    (names.map(listed).collect(), rest.len() > limit)
+    (names.map(to_entry).collect(), rest.len() > limit)
 }
 
 impl SetChange {
     fn apply(&self, zone: &ZoneRef, data: &mut NameData) -> Result<(), ApiError> {
         let Self { name, rtype, .. } = self;
-        let type_name = text::show_type(*rtype);
+        let type_name = text::format_type(*rtype);
         let rtype = *rtype;
         if !self.expected.holds(rtype, data) {
             let message = format!("the {type_name} records of `{name}` have changed since they were read");
@@ -199,7 +199,7 @@ impl SetChange {
         let mut rdatas = old.map_or_else(Vec::new, |set| set.rdatas().to_vec());
         let was_following = is_address(rtype) && data.follows.take().is_some();
         let position = |rdatas: &[Box<[u8]>], rdata: &[u8]| {
-            rdatas.iter().position(|known| same_record(rtype, known, rdata))
+            rdatas.iter().position(|existing| same_record(rtype, existing, rdata))
         };
         let missing = || {
             ApiError::new(
@@ -275,15 +275,15 @@ impl App {
         let rtype = filter.rtype.as_deref().map(parse_type).transpose()?;
         let name = filter
             .name
-            .map(|name| self.name_to_read(&zone, &name))
+            .map(|name| self.parse_record_name(&zone, &name))
             .transpose()?;
-        let limit = usize::try_from(page.limit.unwrap_or(DEFAULT_PAGE)).unwrap_or(usize::MAX);
+        let limit = usize::try_from(page.limit.unwrap_or(DEFAULT_PAGE_SIZE)).unwrap_or(usize::MAX);
         let after = page.after().map(str::to_owned);
-        let (names, more) = match zone {
-            Readable::Own(zone) => self.page_of_names(&zone, name, after, limit).await?,
-            Readable::Secondary(zone) => {
-                self.off_thread(move || {
-                    page_of(
+        let (names, has_more) = match zone {
+            ReadableZone::Local(zone) => self.page_of_names(&zone, name, after, limit).await?,
+            ReadableZone::Secondary(zone) => {
+                self.run_blocking(move || {
+                    paginate_names(
                         || zone.sorted_names(),
                         |name| zone.records.tree().sets(name).into(),
                         name,
@@ -294,39 +294,39 @@ impl App {
                 .await?
             }
         };
-        let last = names.last().filter(|_| more);
+        let last = names.last().filter(|_| has_more);
         let next_page = last
             .map(|last| PageToken::after(&last.name.to_string()))
             .transpose();
         Ok(RecordList {
-            records: names.iter().flat_map(|listed| records(listed, rtype)).collect(),
+            records: names.iter().flat_map(|listed| to_api_records(listed, rtype)).collect(),
             next_page: next_page.map_err(|error| ApiError::internal("paging", error))?,
         })
     }
 
-    /// Returns one page of a primary or built-in zone, and whether more names follow. See [`page_of`].
+    /// Returns one page of a primary or built-in zone, and whether more names follow. See [`paginate_names`].
     async fn page_of_names(
         &self,
         zone: &ZoneRef,
-        only: Option<DnsName>,
+        name_filter: Option<DnsName>,
         after: Option<String>,
         limit: usize,
-    ) -> Result<(Vec<Listed>, bool), ApiError> {
+    ) -> Result<(Vec<ListedName>, bool), ApiError> {
         let ZoneRef::Primary(primary) = zone.clone() else {
-            let limit = if only.is_some() { usize::MAX } else { limit };
-            let mut page = self.names(zone.name(), after, limit).await?;
+            let limit = if name_filter.is_some() { usize::MAX } else { limit };
+            let mut page = self.list_local_names(zone.name(), after, limit).await?;
             page.names
-                .retain(|listed| only.as_ref().is_none_or(|only| listed.name == *only));
+                .retain(|listed| name_filter.as_ref().is_none_or(|name_filter| listed.name == *name_filter));
             for set in page.names.iter_mut().flat_map(|listed| &mut listed.data.sets) {
                 *set = serial::with_serial(set, self.builtin_serial(zone));
             }
-            return Ok((page.names, page.more));
+            return Ok((page.names, page.has_more));
         };
-        self.off_thread(move || {
-            page_of(
+        self.run_blocking(move || {
+            paginate_names(
                 || primary.sorted_names(),
                 |name| primary.get(name),
-                only,
+                name_filter,
                 after.as_deref(),
                 limit,
             )
@@ -334,14 +334,14 @@ impl App {
         .await
     }
 
-    fn name_to_read(&self, zone: &Readable, text: &str) -> Result<DnsName, ApiError> {
+    fn parse_record_name(&self, zone: &ReadableZone, text: &str) -> Result<DnsName, ApiError> {
         match zone {
-            Readable::Own(zone) => self.name_in(zone, text),
-            Readable::Secondary(zone) => {
-                let name = typed::owner(text, &zone.name)
+            ReadableZone::Local(zone) => self.parse_name_in_zone(zone, text),
+            ReadableZone::Secondary(zone) => {
+                let name = typed::parse_owner(text, &zone.name)
                     .or_else(|_| text.parse())
                     .map_err(|error| invalid(format!("`{text}`: {error}")))?;
-                super::zone_ref::within(&zone.name, &name).map(|()| name)
+                super::zone_ref::check_within_zone(&zone.name, &name).map(|()| name)
             }
         }
     }
@@ -355,23 +355,23 @@ impl App {
         rtype: &str,
     ) -> Result<RecordSet, ApiError> {
         let zone = self.open_records(ctx, zone)?;
-        let name = self.name_to_read(&zone, name)?;
+        let name = self.parse_record_name(&zone, name)?;
         let rtype = parse_type(rtype)?;
         let mut names = match zone {
-            Readable::Own(zone) => self.read_names(&zone, &BTreeSet::from([name.clone()])).await?,
-            Readable::Secondary(zone) => self.secondary_names(zone, Some(name.clone())).await?,
+            ReadableZone::Local(zone) => self.read_names(&zone, &BTreeSet::from([name.clone()])).await?,
+            ReadableZone::Secondary(zone) => self.secondary_names(zone, Some(name.clone())).await?,
         };
-        let listed = Listed {
+        let listed = ListedName {
             data: names.remove(&name).unwrap_or_default(),
             name,
             is_vm: false,
         };
-        let records = records(&listed, Some(rtype));
+        let records = to_api_records(&listed, Some(rtype));
         if records.is_empty() {
             let message = format!(
                 "`{}` has no stored {} records",
                 listed.name,
-                text::show_type(rtype)
+                text::format_type(rtype)
             );
             return Err(ApiError::new(ErrorKind::NotFound, message));
         }
@@ -385,18 +385,18 @@ impl App {
         new: NewRecord,
     ) -> Result<Record, ApiError> {
         let zone = self.open_zone(ctx, CREATE, zone)?;
-        let name = self.name_in(&zone, &new.name)?;
+        let name = self.parse_name_in_zone(&zone, &new.name)?;
         let rtype = parse_type(&new.rtype)?;
-        self.refuse_record(&zone, &name, rtype).map_err(invalid)?;
+        self.check_record_allowed(&zone, &name, rtype).map_err(invalid)?;
         check_owner(&zone, &new.name)?;
         let rdata = parse_rdata(rtype, &new.data)?;
-        let created = record(&name, rtype, new.ttl_s, text::show_rdata(rtype, &rdata));
+        let created = stored_record(&name, rtype, new.ttl_s, text::format_rdata(rtype, &rdata));
         let change = SetChange {
             name,
             rtype,
             ttl_s: Some(new.ttl_s),
             action: Action::Create(rdata),
-            expected: Expected::default(),
+            expected: Precondition::default(),
         };
         self.apply_changes(Editor::new(ctx, "record added"), &zone, &[change])
             .await?;
@@ -412,7 +412,7 @@ impl App {
         data: Option<&str>,
     ) -> Result<(), ApiError> {
         let zone = self.open_zone(ctx, DELETE, zone)?;
-        let name = self.name_in(&zone, name)?;
+        let name = self.parse_name_in_zone(&zone, name)?;
         let rtype = parse_type(rtype)?;
         let rdata = data.map(|data| parse_stored_rdata(rtype, data)).transpose()?;
         let change = SetChange {
@@ -420,7 +420,7 @@ impl App {
             rtype,
             ttl_s: None,
             action: Action::Delete(rdata.into_iter().collect()),
-            expected: Expected::default(),
+            expected: Precondition::default(),
         };
         self.apply_changes(Editor::new(ctx, "record deleted"), &zone, &[change])
             .await?;
@@ -438,22 +438,22 @@ impl App {
         if !(1..=MAX_CHANGES).contains(&changes.len()) {
             return Err(invalid(format!("a request must have 1 to {MAX_CHANGES} changes")));
         }
-        let mut checked = Vec::with_capacity(changes.len());
+        let mut parsed = Vec::with_capacity(changes.len());
         for change in &changes {
-            checked.push(self.read_change(&zone, change).await.map_err(|mut error| {
+            parsed.push(self.parse_change(&zone, change).await.map_err(|mut error| {
                 error.message = format!("{} {}: {}", change.name, change.rtype, error.message);
                 error
             })?);
         }
         let mut result = ChangeResult::default();
         result.id = self
-            .apply_changes(Editor::new(ctx, "records changed"), &zone, &checked)
+            .apply_changes(Editor::new(ctx, "records changed"), &zone, &parsed)
             .await?;
         Ok(result)
     }
 
-    async fn read_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
-        let name = self.name_in(zone, &change.name)?;
+    async fn parse_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
+        let name = self.parse_name_in_zone(zone, &change.name)?;
         let rtype = parse_type(&change.rtype)?;
         let parse_rdata = if change.action == RecordAction::Delete {
             parse_stored_rdata
@@ -493,9 +493,9 @@ impl App {
                 ));
             }
         };
-        let parse_all = |all: &Vec<String>| all.iter().map(|data| parse_stored_rdata(rtype, data)).collect();
+        let parse_all = |values: &Vec<String>| values.iter().map(|data| parse_stored_rdata(rtype, data)).collect();
         Ok(SetChange {
-            expected: Expected {
+            expected: Precondition {
                 rdatas: change.expected.as_ref().map(parse_all).transpose()?,
                 ttl_s: change.expected_ttl_s,
             },
@@ -534,7 +534,7 @@ impl App {
             Ok(())
         };
         let names = by_name.keys().map(|name| (*name).clone()).collect();
-        let done = self.change_names(&editor, zone, &names, &edit).await?;
-        Ok(done.map(|done| done.id))
+        let applied = self.change_names(&editor, zone, &names, &edit).await?;
+        Ok(applied.map(|applied| applied.id))
     }
 }

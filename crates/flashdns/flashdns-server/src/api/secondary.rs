@@ -10,7 +10,7 @@ use flashdns_client::{
 use flashdns_core::DnsName;
 use flashdns_nameserver::{
     model::{Names, ZoneOptions},
-    store::secondary::{self, MAX_ZONES, Onward, SecondaryConfig, SecondaryZone},
+    store::secondary::{self, MAX_ZONES, OutboundTransferConfig, SecondaryConfig, SecondaryZone},
 };
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
@@ -18,36 +18,36 @@ use iam_client::{OpContext, ResourceRef};
 use super::{
     app::{App, contended, invalid, store_error},
     change::LIST,
-    zone_ref::{ZoneRef, parse_existing, parse_zone},
-    zones::{address, apply_update, texts},
+    zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
+    zones::{parse_socket_address, apply_update, to_strings},
 };
 
 /// Maximum number of primary servers for one zone.
 const MAX_PRIMARIES: usize = 8;
 
 /// A zone of any kind, opened for reading.
-pub(super) enum Readable {
+pub(super) enum ReadableZone {
     /// A primary or built-in zone, whose records are stored in this cluster.
-    Own(ZoneRef),
+    Local(ZoneRef),
     Secondary(Arc<SecondaryZone>),
 }
 
 fn describe(zone: &DnsName, definition: &SecondaryConfig, options: &ZoneOptions) -> ZoneDetails {
     let mut details = ZoneDetails::new(zone.to_string(), ZoneKind::Secondary, 0);
     details.copy = Some(ZoneCopy {
-        primaries: texts(&definition.primaries),
+        primaries: to_strings(&definition.primaries),
         key: definition.key.as_ref().map(ToString::to_string),
         refreshed_s: None,
         problem: None,
     });
-    let shown: &mut SecondaryDetails = details.secondary.get_or_insert_default();
-    shown.catalog = definition.is_catalog;
-    shown.member_of = definition.catalog.as_ref().map(ToString::to_string);
-    shown.allow_transfer = texts(&options.allow_transfer);
-    shown.transfer_keys = texts(&options.transfer_keys);
-    shown.notify = texts(&options.notify);
-    shown.notify_key = options.notify_key.as_ref().map(ToString::to_string);
-    shown.notify_nameservers = options.notifies_nameservers();
+    let secondary_view: &mut SecondaryDetails = details.secondary.get_or_insert_default();
+    secondary_view.catalog = definition.is_catalog;
+    secondary_view.member_of = definition.catalog.as_ref().map(ToString::to_string);
+    secondary_view.allow_transfer = to_strings(&options.allow_transfer);
+    secondary_view.transfer_keys = to_strings(&options.transfer_keys);
+    secondary_view.notify = to_strings(&options.notify);
+    secondary_view.notify_key = options.notify_key.as_ref().map(ToString::to_string);
+    secondary_view.notify_nameservers = options.notifies_nameservers();
     details
 }
 
@@ -76,14 +76,14 @@ pub(super) fn not_transferred(name: &DnsName) -> ApiError {
 
 /// Returns the operation that stores a zone's outbound transfer options. Default options are not stored, so
 /// that older releases do not see an unknown key.
-fn put_onward(zone: &DnsName, onward: &Onward) -> Result<Op, ApiError> {
+fn put_outbound_options(zone: &DnsName, outbound: &OutboundTransferConfig) -> Result<Op, ApiError> {
     let key = secondary::onward_key(zone);
-    if *onward == Onward::default() {
+    if *outbound == OutboundTransferConfig::default() {
         return Ok(Op::delete(key));
     }
     Ok(Op::put(
         key,
-        serde_json::to_vec(onward).map_err(|error| ApiError::internal("storing the zone", error))?,
+        serde_json::to_vec(outbound).map_err(|error| ApiError::internal("storing the zone", error))?,
     ))
 }
 
@@ -95,50 +95,50 @@ impl App {
         ctx: &OpContext,
         action: &'static str,
         text: &str,
-    ) -> Result<Readable, ApiError> {
+    ) -> Result<ReadableZone, ApiError> {
         match self.open_zone(ctx, action, text) {
             Err(error) if error.kind == ErrorKind::FailedPrecondition => {
                 let zone = self
-                    .copies
+                    .secondaries
                     .load()
-                    .get(&parse_existing(text)?)
+                    .get(&parse_existing_zone(text)?)
                     .cloned()
                     .ok_or(error)?;
                 ctx.check(action, &ResourceRef::Root)?;
-                Ok(Readable::Secondary(zone))
+                Ok(ReadableZone::Secondary(zone))
             }
             // If a catalog member has the same name as an unapproved zone, the member is the one that is
             // served. `NAME@PROJECT` still selects the unapproved zone.
             Ok(zone) if action == LIST && !text.contains('@') => {
-                let served = self
-                    .copies
+                let secondary_zone = self
+                    .secondaries
                     .load()
                     .get(zone.name())
                     .cloned()
                     .filter(|_| ctx.check(action, &ResourceRef::Root).is_ok());
-                Ok(served.map_or(Readable::Own(zone), Readable::Secondary))
+                Ok(secondary_zone.map_or(ReadableZone::Local(zone), ReadableZone::Secondary))
             }
-            opened => opened.map(Readable::Own),
+            result => result.map(ReadableZone::Local),
         }
     }
 
     /// Opens a zone for reading its records.
-    pub(super) fn open_records(&self, ctx: &OpContext, text: &str) -> Result<Readable, ApiError> {
+    pub(super) fn open_records(&self, ctx: &OpContext, text: &str) -> Result<ReadableZone, ApiError> {
         match self.open_readable(ctx, LIST, text)? {
-            Readable::Secondary(zone) if zone.records.soa().is_none() => Err(not_transferred(&zone.name)),
+            ReadableZone::Secondary(zone) if zone.records.soa().is_none() => Err(not_transferred(&zone.name)),
             zone => Ok(zone),
         }
     }
 
-    /// Returns the data of all names in a secondary zone, or only of the name `only`.
+    /// Returns the data of all names in a secondary zone, or only of the name `name_filter`.
     pub(super) async fn secondary_names(
         &self,
         zone: Arc<SecondaryZone>,
-        only: Option<DnsName>,
+        name_filter: Option<DnsName>,
     ) -> Result<Names, ApiError> {
-        self.off_thread(move || {
+        self.run_blocking(move || {
             let tree = zone.records.tree();
-            let names = only.map_or_else(|| tree.names_within(&zone.name), |name| vec![name]);
+            let names = name_filter.map_or_else(|| tree.names_within(&zone.name), |name| vec![name]);
             names
                 .into_iter()
                 .map(|name| (name.clone(), tree.sets(&name).into()))
@@ -149,7 +149,7 @@ impl App {
 
     /// Applies `update` to a secondary zone's outbound transfer options, and checks that the caller may do
     /// so.
-    fn updated_onward(&self, ctx: &OpContext, old: &Onward, update: &ZoneUpdate) -> Result<Onward, ApiError> {
+    fn updated_outbound_options(&self, ctx: &OpContext, old: &OutboundTransferConfig, update: &ZoneUpdate) -> Result<OutboundTransferConfig, ApiError> {
         if update.visibility.is_some()
             || update.approved.is_some()
             || update.serial.is_some()
@@ -172,14 +172,14 @@ impl App {
     }
 
     /// Returns the error for an operation on the records of `zone` if it is a secondary zone.
-    pub(super) fn refuse_copy(&self, zone: &DnsName) -> Option<ApiError> {
-        let copies = self.copies.load();
-        let primary = copies.get(zone)?.definition.primaries.first()?;
-        let refused = ApiError::new(
+    pub(super) fn secondary_zone_error(&self, zone: &DnsName) -> Option<ApiError> {
+        let secondaries = self.secondaries.load();
+        let primary = secondaries.get(zone)?.definition.primaries.first()?;
+        let error = ApiError::new(
             ErrorKind::FailedPrecondition,
             format!("`{zone}` is a secondary zone; its primary is {primary}"),
         );
-        Some(refused.hint("change the records on the primary; they are transferred automatically"))
+        Some(error.hint("change the records on the primary; they are transferred automatically"))
     }
 
     pub(crate) async fn create_secondary(
@@ -190,25 +190,25 @@ impl App {
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
         parse_zone(&new.name)?;
-        let (zone, definition) = self.read_secondary(&new)?;
+        let (zone, definition) = self.parse_secondary_config(&new)?;
         self.check_secondary_name(ctx, &zone)?;
         // A zone that was a catalog member until now keeps its outbound transfer options.
-        let member = self
-            .copies
+        let member_options = self
+            .secondaries
             .load()
             .get(&zone)
             .filter(|zone| zone.definition.catalog.is_some())
             .map(|zone| zone.onward.clone());
-        let onward = self.updated_onward(ctx, &member.unwrap_or_default(), options)?;
+        let outbound = self.updated_outbound_options(ctx, &member_options.unwrap_or_default(), options)?;
         let key = secondary::key(&zone);
         let value = definition
             .value()
             .map_err(|error| ApiError::internal("storing the zone", error))?;
         let txn = Txn::new()
             .when([Compare::absent(&key)])
-            .then([Op::put(&key, value), put_onward(&zone, &onward)?]);
-        let done = self.store.txn(txn).await.map_err(store_error)?;
-        if !done.succeeded {
+            .then([Op::put(&key, value), put_outbound_options(&zone, &outbound)?]);
+        let response = self.store.txn(txn).await.map_err(store_error)?;
+        if !response.succeeded {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("the zone `{zone}` already exists"),
@@ -218,8 +218,8 @@ impl App {
         if !self.store.is_dry_run() {
             tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
         }
-        self.served_zone(done.revision).await;
-        Ok(describe(&zone, &definition, &onward.options))
+        self.wait_until_zone_served(response.revision).await;
+        Ok(describe(&zone, &definition, &outbound.options))
     }
 
     fn check_secondary_name(&self, ctx: &OpContext, zone: &DnsName) -> Result<(), ApiError> {
@@ -245,8 +245,8 @@ impl App {
                 format!("the zone `{zone}` already exists"),
             ));
         }
-        let copies = self.copies.load();
-        if copies.count() >= MAX_ZONES && copies.get(zone).is_none() {
+        let secondaries = self.secondaries.load();
+        if secondaries.count() >= MAX_ZONES && secondaries.get(zone).is_none() {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 format!("the limit of {MAX_ZONES} secondary zones is reached"),
@@ -255,9 +255,9 @@ impl App {
         Ok(())
     }
 
-    fn read_secondary(&self, new: &NewZone) -> Result<(DnsName, SecondaryConfig), ApiError> {
-        let zone = parse_existing(&new.name)?;
-        let addresses = new.primaries.iter().map(|text| address(text));
+    fn parse_secondary_config(&self, new: &NewZone) -> Result<(DnsName, SecondaryConfig), ApiError> {
+        let zone = parse_existing_zone(&new.name)?;
+        let addresses = new.primaries.iter().map(|text| parse_socket_address(text));
         let mut primaries = addresses.collect::<Result<Vec<_>, _>>()?;
         let mut seen = BTreeSet::new();
         primaries.retain(|primary| seen.insert(*primary));
@@ -275,7 +275,7 @@ impl App {
                 .hint("import the primary's secret with `hearth dns key create NAME --secret-stdin`"));
         }
         let definition = SecondaryConfig {
-            since: 0,
+            generation: 0,
             primaries,
             key,
             is_catalog: new.catalog,
@@ -305,7 +305,7 @@ impl App {
         })?;
         let old = SecondaryConfig::parse(&stored.value, 0)
             .map_err(|error| ApiError::internal("reading the zone", error))?;
-        let (_, new) = self.read_secondary(&NewZone {
+        let (_, new) = self.parse_secondary_config(&NewZone {
             name: zone.to_string(),
             primaries: primaries.unwrap_or_else(|| old.primaries.iter().map(ToString::to_string).collect()),
             key: key_name
@@ -313,16 +313,16 @@ impl App {
                 .filter(|name| !name.is_empty()),
             catalog: old.is_catalog,
         })?;
-        let onward_key = secondary::onward_key(zone);
-        let found = self.store.get(&onward_key).await.map_err(store_error)?;
-        let old_onward = found
+        let outbound_key = secondary::onward_key(zone);
+        let stored_options = self.store.get(&outbound_key).await.map_err(store_error)?;
+        let old_outbound = stored_options
             .as_ref()
-            .map(|kv| serde_json::from_slice::<Onward>(&kv.value))
+            .map(|kv| serde_json::from_slice::<OutboundTransferConfig>(&kv.value))
             .transpose();
-        let old_onward = old_onward
+        let old_outbound = old_outbound
             .map_err(|error| ApiError::internal("reading the zone", error))?
             .unwrap_or_default();
-        let onward = self.updated_onward(ctx, &old_onward, &update)?;
+        let outbound = self.updated_outbound_options(ctx, &old_outbound, &update)?;
         let mut writes = Vec::new();
         if new != old {
             writes.push(Op::put(
@@ -331,52 +331,52 @@ impl App {
                     .map_err(|error| ApiError::internal("storing the zone", error))?,
             ));
         }
-        if onward != old_onward {
-            writes.push(put_onward(zone, &onward)?);
+        if outbound != old_outbound {
+            writes.push(put_outbound_options(zone, &outbound)?);
         }
         if !writes.is_empty() {
             let unchanged = [
                 Compare::mod_revision(&key).equal(stored.mod_revision),
-                Compare::mod_revision(&onward_key).equal(found.map_or(0, |kv| kv.mod_revision)),
+                Compare::mod_revision(&outbound_key).equal(stored_options.map_or(0, |kv| kv.mod_revision)),
             ];
-            let done = self
+            let response = self
                 .store
                 .txn(Txn::new().when(unchanged).then(writes))
                 .await
                 .map_err(store_error)?;
-            if !done.succeeded {
+            if !response.succeeded {
                 return Err(contended(zone));
             }
             if !self.store.is_dry_run() {
                 tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone changed");
             }
-            self.served_zone(done.revision).await;
+            self.wait_until_zone_served(response.revision).await;
         }
-        let details = describe(zone, &new, &onward.options);
-        Ok(match self.copies.load().get(zone) {
-            Some(served) => with_status(details, served),
+        let details = describe(zone, &new, &outbound.options);
+        Ok(match self.secondaries.load().get(zone) {
+            Some(secondary_zone) => with_status(details, secondary_zone),
             None => details,
         })
     }
 
     pub(super) async fn delete_secondary(&self, ctx: &OpContext, zone: &str) -> Result<(), ApiError> {
         ctx.check("dns.record.delete", &ResourceRef::Root)?;
-        let zone = parse_existing(zone)?;
+        let zone = parse_existing_zone(zone)?;
         let keys = [secondary::key(&zone), secondary::onward_key(&zone)];
         let txn = Txn::new()
             .when([Compare::exists(&keys[0])])
             .then(keys.iter().map(Op::delete));
-        let done = self.store.txn(txn).await.map_err(store_error)?;
-        if !done.succeeded && self.zones.zone_of(&zone).is_some() {
+        let response = self.store.txn(txn).await.map_err(store_error)?;
+        if !response.succeeded && self.zones.zone_of(&zone).is_some() {
             return Err(invalid(format!("`{zone}` is not a secondary zone"))
                 .hint("built-in zones are defined by projects and by the server's configuration"));
         }
-        if !done.succeeded && self.copies.load().get(&zone).is_some() {
-            let refused = format!("`{zone}` is a member of a catalog zone");
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, refused)
+        if !response.succeeded && self.secondaries.load().get(&zone).is_some() {
+            let message = format!("`{zone}` is a member of a catalog zone");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint("remove it from the catalog on the primary, or delete the catalog zone"));
         }
-        if !done.succeeded {
+        if !response.succeeded {
             return Err(
                 ApiError::new(ErrorKind::NotFound, format!("secondary zone `{zone}` not found"))
                     .hint("list zones with `hearth dns zones`"),
@@ -385,7 +385,7 @@ impl App {
         if !self.store.is_dry_run() {
             tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone deleted");
         }
-        self.served(done.revision).await;
+        self.wait_until_served(response.revision).await;
         Ok(())
     }
 }

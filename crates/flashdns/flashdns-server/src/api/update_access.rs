@@ -33,7 +33,7 @@ pub(super) fn apply(update: &ZoneUpdate, options: &mut ZoneOptions) -> Result<()
 }
 
 /// Returns the TSIG keys and the source networks that may send dynamic updates.
-pub(super) fn show(options: &ZoneOptions) -> (Vec<String>, Vec<String>) {
+pub(super) fn allowed_keys_and_networks(options: &ZoneOptions) -> (Vec<String>, Vec<String>) {
     [UPDATE_KEYS, UPDATE_SOURCES]
         .map(|kind| options.metadata.get(kind).cloned().unwrap_or_default())
         .into()

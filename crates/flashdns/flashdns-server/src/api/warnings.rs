@@ -11,17 +11,17 @@ use super::app::App;
 const MAX_WARNINGS: usize = 100;
 const MAX_CHECKED_ALIASES: usize = 10_000;
 
-fn limited(mut all: impl Iterator<Item = String>) -> Vec<String> {
-    let mut shown: Vec<String> = all.by_ref().take(MAX_WARNINGS).collect();
-    let rest = all.count();
-    shown.extend((rest > 0).then(|| format!("and {rest} more")));
-    shown
+fn truncate_warnings(mut warnings: impl Iterator<Item = String>) -> Vec<String> {
+    let mut retained: Vec<String> = warnings.by_ref().take(MAX_WARNINGS).collect();
+    let rest = warnings.count();
+    retained.extend((rest > 0).then(|| format!("and {rest} more")));
+    retained
 }
 
 impl App {
     /// Returns the names of the zones below `apex` that are visible to the clients of `zone`.
     pub(super) fn zones_below(&self, apex: &DnsName, zone: Option<&PrimaryZone>) -> BTreeSet<DnsName> {
-        let is_seen = |other: &PrimaryZone| match zone.filter(|zone| zone.is_private()) {
+        let is_visible = |other: &PrimaryZone| match zone.filter(|zone| zone.is_private()) {
             Some(zone) => {
                 other.head.project == zone.head.project || other.served.audience == Audience::Everyone
             }
@@ -33,19 +33,19 @@ impl App {
             .into_iter()
             .filter(|other| other.is_within(apex))
             .collect();
-        below.extend(self.copies.load().within(apex).map(|other| other.name.clone()));
+        below.extend(self.secondaries.load().within(apex).map(|other| other.name.clone()));
         below.extend(
             self.primaries
                 .load()
                 .within(apex)
-                .filter(|other| is_seen(other))
+                .filter(|other| is_visible(other))
                 .map(|other| other.head.name.clone()),
         );
         below.remove(apex);
         below
     }
 
-    fn hidden_records(&self, below: BTreeSet<DnsName>, tree: &Snapshot) -> impl Iterator<Item = String> {
+    fn hidden_record_warnings(&self, below: BTreeSet<DnsName>, tree: &Snapshot) -> impl Iterator<Item = String> {
         below
             .into_iter()
             .filter(|other| tree.has_undelegated(other))
@@ -63,7 +63,7 @@ impl App {
 
     pub(super) fn primary_warnings(&self, zone: &PrimaryZone) -> Vec<String> {
         let name = &zone.head.name;
-        if !zone.is_private() && self.copies.load().get(name).is_some() {
+        if !zone.is_private() && self.secondaries.load().get(name).is_some() {
             return vec!["a secondary zone of the same name is served instead".to_owned()];
         }
         // A promoted or transferred zone still has the address records that its primary expanded from the
@@ -84,18 +84,18 @@ impl App {
                 "the address records at `{name}` hide those of its ALIAS; delete them to follow the target"
             )
         });
-        limited(
-            self.hidden_records(self.zones_below(name, Some(zone)), zone.tree())
+        truncate_warnings(
+            self.hidden_record_warnings(self.zones_below(name, Some(zone)), zone.tree())
                 .chain(aliases),
         )
     }
 
     pub(super) fn secondary_warnings(&self, zone: &SecondaryZone) -> Vec<String> {
-        let copies = self.copies.load();
-        let excluded = copies.excluded.iter().filter_map(|(member, reasons)| {
+        let secondaries = self.secondaries.load();
+        let excluded = secondaries.excluded.iter().filter_map(|(member, reasons)| {
             let (_, reason) = reasons.iter().find(|(catalog, _)| *catalog == zone.name)?;
             Some(format!("the member `{member}` is left out: {reason}"))
         });
-        limited(excluded.chain(self.hidden_records(self.zones_below(&zone.name, None), zone.records.tree())))
+        truncate_warnings(excluded.chain(self.hidden_record_warnings(self.zones_below(&zone.name, None), zone.records.tree())))
     }
 }

@@ -55,11 +55,11 @@ impl ZoneRef {
 }
 
 pub(super) fn parse_zone(name: &str) -> Result<DnsName, ApiError> {
-    typed::zone(name).map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
+    typed::parse_zone(name).map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
 }
 
 /// Like [`parse_zone`], but also accepts names that only older releases allowed for new zones.
-pub(super) fn parse_existing(name: &str) -> Result<DnsName, ApiError> {
+pub(super) fn parse_existing_zone(name: &str) -> Result<DnsName, ApiError> {
     parse_zone(name).or_else(|error| name.parse().map_err(|_| error))
 }
 
@@ -69,8 +69,8 @@ fn parse_reference(text: &str) -> Result<(DnsName, Option<Name>), ApiError> {
         .rsplit_once('@')
         .and_then(|(name, project)| Some((name, project.parse().ok()?)));
     match qualified {
-        Some((name, project)) => Ok((parse_existing(name)?, Some(project))),
-        None => Ok((parse_existing(text)?, None)),
+        Some((name, project)) => Ok((parse_existing_zone(name)?, Some(project))),
+        None => Ok((parse_existing_zone(text)?, None)),
     }
 }
 
@@ -82,7 +82,7 @@ impl App {
         project.map_or(ResourceRef::Root, ResourceRef::Project)
     }
 
-    /// Returns the live project whose built-in zone is `zone`.
+    /// Returns the live project whose built-in zone is `parse_zone`.
     pub(super) fn project_at(&self, zone: &DnsName) -> Option<ProjectId> {
         let project = self.authorizer.project(&self.zones.project_of_zone(zone)?)?;
         Some(project.id)
@@ -96,20 +96,20 @@ impl App {
         }
     }
 
-    /// Returns the zone that `text` (`NAME` or `NAME@PROJECT`) selects, if the caller may perform `action` on
+    /// Returns the zone that `reference` (`NAME` or `NAME@PROJECT`) selects, if the caller may perform `action` on
     /// it. A zone that is invisible to the caller is reported as not found.
     pub(crate) fn open_zone(
         &self,
         ctx: &OpContext,
         action: &'static str,
-        text: &str,
+        reference: &str,
     ) -> Result<ZoneRef, ApiError> {
-        let (name, project) = parse_reference(text)?;
+        let (name, project) = parse_reference(reference)?;
         let check = |zone: &PrimaryZone| ctx.check(action, &self.resource(Some(zone.head.project)));
         let primaries = self.primaries.load();
         // Older releases used a network such as `192.0.2.0/24` as the zone's literal name. If the caller can
         // see such a zone, it takes precedence over the network's reverse zone.
-        let literal = text.split('@').next().and_then(|text| text.parse().ok());
+        let literal = reference.split('@').next().and_then(|reference| reference.parse().ok());
         let is_visible = |literal: &DnsName| {
             *literal != name
                 && primaries
@@ -153,11 +153,11 @@ impl App {
             ctx.check(action, &ResourceRef::Root)?;
             return Ok(ZoneRef::Cluster(name.clone()));
         }
-        if let Some(refused) = self.refuse_copy(name) {
-            let allowed = ctx.check(action, &ResourceRef::Root);
+        if let Some(secondary_error) = self.secondary_zone_error(name) {
+            let permission = ctx.check(action, &ResourceRef::Root);
             let has_private = || self.primaries.load().named(name).next().is_some();
-            return Err(match allowed {
-                Ok(_) => refused,
+            return Err(match permission {
+                Ok(_) => secondary_error,
                 Err(Denied::Forbidden { .. }) if has_private() => Denied::Invisible.into(),
                 Err(denied) => denied.into(),
             });
@@ -171,24 +171,24 @@ impl App {
     ///
     /// Opening the cluster's domain needs no permission, because tools find the zone by its SOA and therefore
     /// send changes of a project's names to the domain.
-    pub(crate) fn open_zone_for_change(&self, ctx: &OpContext, text: &str) -> Result<ZoneRef, ApiError> {
-        if text.parse().is_ok_and(|name: DnsName| name == self.zones.domain) {
+    pub(crate) fn open_zone_for_change(&self, ctx: &OpContext, reference: &str) -> Result<ZoneRef, ApiError> {
+        if reference.parse().is_ok_and(|name: DnsName| name == self.zones.domain) {
             return Ok(ZoneRef::Cluster(self.zones.domain.clone()));
         }
-        self.open_zone(ctx, "dns.record.create", text)
-            .or_else(|error| self.open_zone(ctx, "dns.record.delete", text).map_err(|_| error))
+        self.open_zone(ctx, "dns.record.create", reference)
+            .or_else(|error| self.open_zone(ctx, "dns.record.delete", reference).map_err(|_| error))
     }
 
-    /// Returns whether the key's scope allows access to `zone`.
-    pub(crate) fn key_reaches(&self, key: &KnownKey, zone: &ZoneRef) -> bool {
+    /// Returns whether the key's scope allows access to `parse_zone`.
+    pub(crate) fn key_allows_zone(&self, key: &KnownKey, zone: &ZoneRef) -> bool {
         let scope = &key.scope;
-        scope.allows_owner(self.owner(zone)) && scope.allows_zone(&zone.id()) && scope.touches(zone.name())
+        scope.allows_owner(self.owner(zone)) && scope.allows_zone(&zone.id()) && scope.may_match_in_zone(zone.name())
     }
 
-    /// Checks that `name` is within `zone`, and does not belong to another built-in zone below it.
+    /// Checks that `name` is within `parse_zone`, and does not belong to another built-in zone below it.
     pub(super) fn check_name(&self, zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
         let apex = zone.name();
-        within(apex, name)?;
+        check_within_zone(apex, name)?;
         match (zone, self.zones.zone_of(name)) {
             (ZoneRef::Cluster(_), Some(other)) if other != *apex && self.zones.has_apex(&other) => {
                 Err(invalid(format!("`{name}` belongs to the zone `{other}`")))
@@ -197,9 +197,9 @@ impl App {
         }
     }
 
-    /// Parses a fully qualified name, and checks that it belongs to `zone`.
-    pub(super) fn name_in(&self, zone: &ZoneRef, name: &str) -> Result<DnsName, ApiError> {
-        let parsed = typed::owner(name, zone.name())
+    /// Parses a fully qualified name, and checks that it belongs to `parse_zone`.
+    pub(super) fn parse_name_in_zone(&self, zone: &ZoneRef, name: &str) -> Result<DnsName, ApiError> {
+        let parsed = typed::parse_owner(name, zone.name())
             .or_else(|_| name.parse())
             .map_err(|error| invalid(format!("`{name}`: {error}")))?;
         self.check_name(zone, &parsed)?;
@@ -208,14 +208,14 @@ impl App {
 
     /// Checks that records of type `rtype` may be stored at `name`. The error is the reason: the server
     /// generates such records itself, or cannot serve them at that name.
-    pub(crate) fn refuse_record(&self, zone: &ZoneRef, name: &DnsName, rtype: Rtype) -> Result<(), String> {
+    pub(crate) fn check_record_allowed(&self, zone: &ZoneRef, name: &DnsName, rtype: Rtype) -> Result<(), String> {
         self.check_name(zone, name).map_err(|error| error.message)?;
-        record_rule(zone.name(), zone.primary().is_some(), name, rtype)
+        check_record_type(zone.name(), zone.primary().is_some(), name, rtype)
     }
 }
 
-/// The type rules of [`App::refuse_record`], for a name that is known to be in the zone.
-pub(super) fn record_rule(
+/// The type rules of [`App::check_record_allowed`], for a name that is known to be in the zone.
+pub(super) fn check_record_type(
     apex: &DnsName,
     is_primary: bool,
     name: &DnsName,
@@ -243,7 +243,7 @@ pub(super) fn record_rule(
     Err(reason.to_owned())
 }
 
-pub(super) fn within(apex: &DnsName, name: &DnsName) -> Result<(), ApiError> {
+pub(super) fn check_within_zone(apex: &DnsName, name: &DnsName) -> Result<(), ApiError> {
     if !name.is_within(apex) {
         return Err(invalid(format!("`{name}` is not in the zone `{apex}`"))
             .hint(format!("use the fully qualified name, such as `www.{apex}`")));

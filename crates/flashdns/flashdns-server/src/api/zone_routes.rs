@@ -56,9 +56,9 @@ async fn promote_zone(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
-    Json(promote): Json<PromoteZone>,
+    Json(request): Json<PromoteZone>,
 ) -> Result<Json<ZoneDetails>, ApiError> {
-    app.promote_zone(&ctx, &zone, promote).await.map(Json)
+    app.promote_zone(&ctx, &zone, request).await.map(Json)
 }
 
 /// Change records
@@ -89,7 +89,7 @@ async fn change_records(
             .is_some_and(|agent| agent == "terraform-provider-hearth");
     match chainfire_client::with_reserve(only_deletes, app.change_records(&ctx, &zone, changes.changes)).await
     {
-        Err(error) if is_destroy && super::records::LastNsError::caused(&error) => {
+        Err(error) if is_destroy && super::records::LastNsError::is_source_of(&error) => {
             Ok(Json(ChangeResult::default()))
         }
         result => result.map(Json),
@@ -161,7 +161,7 @@ async fn set_algorithm(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
-    Json(wanted): Json<SetAlgorithm>,
+    Json(request): Json<SetAlgorithm>,
 ) -> Result<Json<DnssecStatus>, ApiError> {
-    app.set_algorithm(&ctx, &zone, wanted.algorithm).await.map(Json)
+    app.set_algorithm(&ctx, &zone, request.algorithm).await.map(Json)
 }

@@ -16,7 +16,7 @@ use flashdns_nameserver::{
         dnssec::StoredZone,
         history,
         primary::{self, Head, PrimaryZone},
-        secondary::{self, Onward},
+        secondary::{self, OutboundTransferConfig},
     },
     transfer::notify::ZoneId,
 };
@@ -26,12 +26,12 @@ use iam_client::{Denied, OpContext, ProjectRef, ResourceRef};
 
 use super::{
     app::{App, contended, invalid, store_error},
-    change::{Editor, Plan},
+    change::{Editor, ChangePlan},
     placement::APPROVE,
     primary::{add_edits, commit_on, primary_error},
     quota::Reservation,
-    secondary::{Readable, secondary_details},
-    zone_ref::{ZoneRef, parse_existing, parse_zone},
+    secondary::{ReadableZone, secondary_details},
+    zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
 };
 
 const CREATE: &str = "dns.zone.create";
@@ -55,8 +55,8 @@ pub(crate) struct NewPrimary {
 #[derive(Debug)]
 pub(super) struct Promotion {
     /// The revision of the secondary zone's configuration.
-    pub(super) since: i64,
-    pub(super) onward: Arc<Onward>,
+    pub(super) config_revision: i64,
+    pub(super) outbound: Arc<OutboundTransferConfig>,
     pub(super) dnssec: Option<StoredZone>,
 }
 
@@ -65,33 +65,33 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
     if update.primaries.is_some() || update.key.is_some() {
         return Err(invalid("`primaries` and `key` apply only to secondary zones"));
     }
-    let key = |text: &String| {
-        text.parse()
-            .map_err(|error| invalid(format!("invalid key name `{text}`: {error}")))
+    let parse_key_name = |value: &String| {
+        value.parse()
+            .map_err(|error| invalid(format!("invalid key name `{value}`: {error}")))
     };
     options.visibility = update.visibility.unwrap_or(options.visibility);
     options.approved = update.approved.unwrap_or(options.approved);
     if let Some(networks) = &update.allow_transfer {
         let parsed = networks
             .iter()
-            .map(|text| text.parse().map_err(|error| invalid(format!("{error}"))));
+            .map(|value| value.parse().map_err(|error| invalid(format!("{error}"))));
         options.allow_transfer = parsed.collect::<Result<_, _>>()?;
     }
     if let Some(names) = &update.transfer_keys {
-        options.transfer_keys = names.iter().map(key).collect::<Result<_, _>>()?;
+        options.transfer_keys = names.iter().map(parse_key_name).collect::<Result<_, _>>()?;
     }
     if let Some(targets) = &update.notify {
         options.notify = targets
             .iter()
-            .map(|text| address(text))
+            .map(|value| parse_socket_address(value))
             .collect::<Result<_, _>>()?;
     }
     super::update_access::apply(update, options)?;
     if let Some(name) = &update.notify_key {
-        options.notify_key = Some(name).filter(|name| !name.is_empty()).map(key).transpose()?;
+        options.notify_key = Some(name).filter(|name| !name.is_empty()).map(parse_key_name).transpose()?;
     }
-    if let Some(on) = update.notify_nameservers {
-        options.set_notify_nameservers(on);
+    if let Some(enabled) = update.notify_nameservers {
+        options.set_notify_nameservers(enabled);
     }
     if let Some(scope) = update.producer {
         options.set_producer(scope);
@@ -108,15 +108,15 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
     Ok(())
 }
 
-pub(super) fn address(text: &str) -> Result<std::net::SocketAddr, ApiError> {
-    parse_address(text).ok_or_else(|| {
+pub(super) fn parse_socket_address(address_text: &str) -> Result<std::net::SocketAddr, ApiError> {
+    parse_address(address_text).ok_or_else(|| {
         invalid(format!(
-            "`{text}` is not an address such as 192.0.2.1 or 192.0.2.1:53"
+            "`{address_text}` is not an address such as 192.0.2.1 or 192.0.2.1:53"
         ))
     })
 }
 
-pub(super) fn texts<T: ToString>(items: &[T]) -> Vec<String> {
+pub(super) fn to_strings<T: ToString>(items: &[T]) -> Vec<String> {
     items.iter().map(ToString::to_string).collect()
 }
 
@@ -138,19 +138,19 @@ impl App {
             return details;
         };
         let options = primary.options();
-        let mut shown = PrimaryDetails::default();
-        shown.visibility = options.visibility;
-        shown.approved = options.approved;
-        (shown.update_keys, shown.allow_update) = super::update_access::show(options);
-        shown.names = primary.name_count();
-        shown.allow_transfer = texts(&options.allow_transfer);
-        shown.transfer_keys = texts(&options.transfer_keys);
-        shown.notify = texts(&options.notify);
-        shown.notify_key = options.notify_key.as_ref().map(ToString::to_string);
-        shown.notify_nameservers = options.notifies_nameservers();
-        shown.producer = options.producer();
-        shown.member_of = options.member_of().map(|catalog| catalog.to_string());
-        shown.catalogs = self
+        let mut primary_view = PrimaryDetails::default();
+        primary_view.visibility = options.visibility;
+        primary_view.approved = options.approved;
+        (primary_view.update_keys, primary_view.allow_update) = super::update_access::allowed_keys_and_networks(options);
+        primary_view.names = primary.name_count();
+        primary_view.allow_transfer = to_strings(&options.allow_transfer);
+        primary_view.transfer_keys = to_strings(&options.transfer_keys);
+        primary_view.notify = to_strings(&options.notify);
+        primary_view.notify_key = options.notify_key.as_ref().map(ToString::to_string);
+        primary_view.notify_nameservers = options.notifies_nameservers();
+        primary_view.producer = options.producer();
+        primary_view.member_of = options.member_of().map(|catalog| catalog.to_string());
+        primary_view.catalogs = self
             .primaries
             .load()
             .catalogs_of(primary)
@@ -160,25 +160,25 @@ impl App {
         details.project = Some(primary.head.project_name.clone());
         details.serial = primary.serial();
         details.signed = primary.head.dnssec.is_some();
-        details.primary = Some(shown);
+        details.primary = Some(primary_view);
         details
     }
 
     /// Returns the zones that the caller may see, sorted by ID.
     pub(crate) fn list_zones(&self, ctx: &OpContext) -> Result<Vec<ZoneDetails>, ApiError> {
-        let may = |resource: &ResourceRef| match ctx.check("dns.zone.list", resource) {
+        let may_list = |resource: &ResourceRef| match ctx.check("dns.zone.list", resource) {
             Ok(_) => Ok(true),
             Err(Denied::Stale) => Err(ApiError::from(Denied::Stale)),
             Err(Denied::Forbidden { .. } | Denied::Invisible) => Ok(false),
         };
         let mut zones = Vec::new();
-        let mut listed = Vec::new();
+        let mut details_list = Vec::new();
         let mut owners = std::collections::HashSet::new();
-        if may(&ResourceRef::Root)? {
+        if may_list(&ResourceRef::Root)? {
             let cluster = std::iter::once(&self.zones.domain).chain(&self.zones.reverse);
             zones.extend(cluster.cloned().map(ZoneRef::Cluster));
-            listed = self
-                .copies
+            details_list = self
+                .secondaries
                 .load()
                 .iter()
                 .map(|zone| secondary_details(zone))
@@ -186,7 +186,7 @@ impl App {
             owners.insert(ResourceRef::Root);
         }
         for project in ctx.authorizer().projects_visible_to(ctx.actor()) {
-            if may(&ResourceRef::Project(project.id))? {
+            if may_list(&ResourceRef::Project(project.id))? {
                 // A project has no built-in zone if the zone's name would be too long for DNS.
                 zones.extend(self.zones.project_zone(&project.name).map(ZoneRef::Project));
                 owners.insert(ResourceRef::Project(project.id));
@@ -197,9 +197,9 @@ impl App {
             .iter()
             .filter(|zone| owners.contains(&self.resource(Some(zone.head.project))));
         zones.extend(visible.cloned().map(ZoneRef::Primary));
-        listed.extend(zones.iter().map(|zone| self.details(zone)));
-        listed.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(listed)
+        details_list.extend(zones.iter().map(|zone| self.details(zone)));
+        details_list.sort_by(|a, b| a.id.cmp(&b.id));
+        Ok(details_list)
     }
 
     fn details_with_warnings(&self, zone: &ZoneRef) -> ZoneDetails {
@@ -211,10 +211,10 @@ impl App {
         details
     }
 
-    pub(crate) fn get_zone(&self, ctx: &OpContext, text: &str) -> Result<ZoneDetails, ApiError> {
-        match self.open_readable(ctx, "dns.zone.list", text) {
-            Ok(Readable::Own(zone)) => Ok(self.details_with_warnings(&zone)),
-            Ok(Readable::Secondary(zone)) => {
+    pub(crate) fn get_zone(&self, ctx: &OpContext, reference: &str) -> Result<ZoneDetails, ApiError> {
+        match self.open_readable(ctx, "dns.zone.list", reference) {
+            Ok(ReadableZone::Local(zone)) => Ok(self.details_with_warnings(&zone)),
+            Ok(ReadableZone::Secondary(zone)) => {
                 let mut details = secondary_details(&zone);
                 details.warnings = self.secondary_warnings(&zone);
                 Ok(details)
@@ -227,15 +227,15 @@ impl App {
     pub(super) async fn create_zone(
         &self,
         ctx: &OpContext,
-        new: CreateZone,
+        request: CreateZone,
     ) -> Result<ZoneDetails, ApiError> {
-        if let Some(primaries) = new.primaries {
-            if new.project.is_some() || !new.nameservers.is_empty() {
+        if let Some(primaries) = request.primaries {
+            if request.project.is_some() || !request.nameservers.is_empty() {
                 return Err(invalid("`project` and `nameservers` apply only to primary zones"));
             }
-            let name = new.name;
-            let key = new.key;
-            let catalog = new.catalog;
+            let name = request.name;
+            let key = request.key;
+            let catalog = request.catalog;
             return self
                 .create_secondary(
                     ctx,
@@ -245,35 +245,35 @@ impl App {
                         key,
                         catalog,
                     },
-                    &new.options.unwrap_or_default(),
+                    &request.options.unwrap_or_default(),
                 )
                 .await;
         }
-        if new.key.is_some() || new.catalog {
+        if request.key.is_some() || request.catalog {
             return Err(invalid(
                 "`key` and `catalog` apply only to secondary zones, which need `primaries`",
             ));
         }
-        let name = parse_zone(&new.name)?;
-        let update = new.options.unwrap_or_default();
+        let name = parse_zone(&request.name)?;
+        let update = request.options.unwrap_or_default();
         let mut options = ZoneOptions::default();
         apply_update(&update, &mut options)?;
-        let host = |text: &String| {
-            flashdns_core::typed::name(text.trim())
-                .map_err(|error| invalid(format!("invalid name server `{text}`: {error}")))
+        let parse_host = |host_text: &String| {
+            flashdns_core::typed::parse_name(host_text.trim())
+                .map_err(|error| invalid(format!("invalid name server `{host_text}`: {error}")))
         };
-        let mut servers: Vec<DnsName> = new.nameservers.iter().map(host).collect::<Result<_, _>>()?;
+        let mut servers: Vec<DnsName> = request.nameservers.iter().map(parse_host).collect::<Result<_, _>>()?;
         if servers.is_empty() && options.producer().is_some() {
             servers.push(parse_zone(catalog_zone::NAMESERVER)?);
         }
         let apex = self.default_apex(&name, servers, update.serial.unwrap_or(1))?;
-        let new = NewPrimary {
+        let request = NewPrimary {
             names: Names::from([(name.clone(), apex.into())]),
-            project: new.project,
+            project: request.project,
             name,
             options,
         };
-        Ok(self.details(&self.create_primary(ctx, new).await?))
+        Ok(self.details(&self.create_primary(ctx, request).await?))
     }
 
     /// Returns the SOA and NS sets of a new zone. If `servers` is empty, the cluster's name servers are used.
@@ -346,12 +346,12 @@ impl App {
     }
 
     pub(crate) async fn create_primary(&self, ctx: &OpContext, new: NewPrimary) -> Result<ZoneRef, ApiError> {
-        self.create(ctx, new, None).await
+        self.create_or_promote(ctx, new, None).await
     }
 
     /// Creates a primary zone. With `promotion`, the same transaction deletes the secondary zone, and fails
     /// if that zone's configuration has changed since it was read.
-    pub(super) async fn create(
+    pub(super) async fn create_or_promote(
         &self,
         ctx: &OpContext,
         new: NewPrimary,
@@ -385,7 +385,7 @@ impl App {
         head.dnssec = promotion.as_ref().and_then(|promotion| promotion.dnssec.clone());
         let inherited = promotion
             .as_ref()
-            .map(|promotion| promotion.onward.clone())
+            .map(|promotion| promotion.outbound.clone())
             .unwrap_or_default();
         head.key_owners.clone_from(&inherited.key_owners);
         self.check_options(ctx, &inherited.options, &head.options, &mut head.key_owners)?;
@@ -394,14 +394,14 @@ impl App {
             self.fill_catalog(&head, &mut names)?;
         }
         let editor = Editor::new(ctx, "zone created");
-        let mut plan = Plan::default();
+        let mut plan = ChangePlan::default();
         for (name, data) in names {
             plan.add(&editor, &name, NameData::default(), data);
         }
         plan.edits
             .iter()
             .try_for_each(|edit| super::change::validate_new(&name, edit))?;
-        let mut reserved = Reservation::new(self);
+        let mut reservation = Reservation::new(self);
         let id = primary::new_id().map_err(primary_error)?;
         let mut retry = Retry::new();
         let revision = loop {
@@ -415,14 +415,14 @@ impl App {
             if let Some(promotion) = &promotion {
                 commit
                     .when
-                    .push(Compare::mod_revision(secondary::key(&name)).equal(promotion.since));
+                    .push(Compare::mod_revision(secondary::key(&name)).equal(promotion.config_revision));
                 commit
                     .then
                     .extend([secondary::key(&name), secondary::onward_key(&name)].map(Op::delete));
             }
             add_edits(&mut commit, &editor, &plan, 0)?;
             commit.when.push(iam_client::projects::is_open(head.project));
-            self.admit_commit(&editor, &commit, &plan.edits, &mut reserved)
+            self.admit_commit(&editor, &commit, &plan.edits, &mut reservation)
                 .await?;
             match commit.run(&self.store).await.map_err(primary_error)? {
                 Some(revision) => break revision,
@@ -439,10 +439,10 @@ impl App {
     /// Raises the new zone's serial above that of a deleted zone with the same name. Secondaries may still
     /// hold the deleted zone, and transfer only a newer serial.
     async fn continue_serial(&self, head: &mut Head) -> Result<(), ApiError> {
-        let found = self.store.get(head.serial_key()).await.map_err(store_error)?;
-        let last = found.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<u32>().ok());
-        if let Some(last) = last.filter(|&last| !serial::is_newer(head.soa_serial(), last)) {
-            head.serial = u64::from(last) + 1;
+        let stored = self.store.get(head.serial_key()).await.map_err(store_error)?;
+        let last_serial = stored.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<u32>().ok());
+        if let Some(last_serial) = last_serial.filter(|&last_serial| !serial::is_newer(head.soa_serial(), last_serial)) {
+            head.serial = u64::from(last_serial) + 1;
         }
         Ok(())
     }
@@ -484,23 +484,23 @@ impl App {
     pub(super) async fn update_zone(
         &self,
         ctx: &OpContext,
-        text: &str,
+        reference: &str,
         update: ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
-        let mut zone = match self.open_zone(ctx, UPDATE, text) {
+        let mut zone = match self.open_zone(ctx, UPDATE, reference) {
             Err(error) if error.kind == ErrorKind::FailedPrecondition => {
-                return self.update_secondary(ctx, &parse_existing(text)?, update).await;
+                return self.update_secondary(ctx, &parse_existing_zone(reference)?, update).await;
             }
-            opened => opened?,
+            result => result?,
         };
         let mut options = update.clone();
-        let wanted = options.serial.take();
-        let current = self.details(&zone).serial;
-        if let Some(wanted) =
-            wanted.filter(|&wanted| wanted != current && !serial::may_follow(wanted, current))
+        let new_serial = options.serial.take();
+        let current_serial = self.details(&zone).serial;
+        if let Some(new_serial) =
+            new_serial.filter(|&new_serial| new_serial != current_serial && !serial::may_follow(new_serial, current_serial))
         {
             return Err(invalid(format!(
-                "the serial {wanted} is not newer than the zone's serial {current}"
+                "the serial {new_serial} is not newer than the zone's serial {current_serial}"
             ))
             .hint("a serial can only rise, by less than 2147483648 at a time (RFC 1982)"));
         }
@@ -509,15 +509,15 @@ impl App {
                 .update_options(ctx, &zone, &|changed| apply_update(&options, changed))
                 .await?;
         }
-        if let Some(wanted) = wanted {
-            let raise = |names: &mut Names| {
+        if let Some(new_serial) = new_serial {
+            let set_serial = |names: &mut Names| {
                 for set in names.values_mut().flat_map(|data| &mut data.sets) {
-                    *set = serial::with_serial(set, wanted);
+                    *set = serial::with_serial(set, new_serial);
                 }
                 Ok(())
             };
             let apex = BTreeSet::from([zone.name().clone()]);
-            self.change_names(&Editor::new(ctx, "serial raised"), &zone, &apex, &raise)
+            self.change_names(&Editor::new(ctx, "serial raised"), &zone, &apex, &set_serial)
                 .await?;
         }
         // The change is already committed, so building the response must not require another permission.
@@ -525,8 +525,8 @@ impl App {
     }
 
     /// Deletes a primary zone with its records, keys and history, or a secondary zone.
-    pub(crate) async fn delete_zone(&self, ctx: &OpContext, text: &str) -> Result<(), ApiError> {
-        let zone = match self.open_zone(ctx, "dns.zone.list", text) {
+    pub(crate) async fn delete_zone(&self, ctx: &OpContext, reference: &str) -> Result<(), ApiError> {
+        let zone = match self.open_zone(ctx, "dns.zone.list", reference) {
             Ok(ZoneRef::Primary(zone)) => zone,
             Err(error) if error.kind == ErrorKind::InvalidArgument => return Err(error),
             Err(error)
@@ -535,19 +535,19 @@ impl App {
             {
                 return Err(error);
             }
-            _ => return self.delete_secondary(ctx, text).await,
+            _ => return self.delete_secondary(ctx, reference).await,
         };
         ctx.check("dns.zone.delete", &self.resource(Some(zone.head.project)))?;
         let mut retry = Retry::new();
         let revision = loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
-            let done = self
+            let response = self
                 .store
-                .txn(deletion(&self.latest(&zone).await?))
+                .txn(delete_zone_txn(&self.latest(&zone).await?))
                 .await
                 .map_err(store_error)?;
-            if done.succeeded {
-                break done.revision;
+            if response.succeeded {
+                break response.revision;
             }
         };
         if !self.store.is_dry_run() {
@@ -558,7 +558,7 @@ impl App {
                 "primary zone deleted"
             );
         }
-        self.served_zone(revision).await;
+        self.wait_until_zone_served(revision).await;
         Ok(())
     }
 
@@ -580,7 +580,7 @@ impl App {
 
 /// Returns the transaction that deletes `zone`, unless its head has changed. It keeps the last serial for
 /// [`App::continue_serial`].
-fn deletion(zone: &Arc<PrimaryZone>) -> Txn {
+fn delete_zone_txn(zone: &Arc<PrimaryZone>) -> Txn {
     let key = primary::head_key(&zone.id);
     Txn::new()
         .when([Compare::mod_revision(&key).equal(zone.revision)])
@@ -589,6 +589,6 @@ fn deletion(zone: &Arc<PrimaryZone>) -> Txn {
             Op::delete_prefix(primary::runs_prefix(&zone.id)),
             Op::delete_prefix(history::prefix(&zone.id)),
             Op::put(zone.head.serial_key(), zone.serial().to_string()),
-            Op::put(primary::REGISTRY, ""),
+            Op::put(primary::REGISTRY_KEY, ""),
         ])
 }

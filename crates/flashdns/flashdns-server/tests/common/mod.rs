@@ -29,44 +29,44 @@ pub use test_cluster::Pki;
 use test_env::wait;
 
 /// Timeout for anything that is expected to happen.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reports a skipped test, in the format that `./test` counts.
-pub fn skip(why: &str) {
-    println!("SKIPPED: {why}");
+pub fn skip(reason: &str) {
+    println!("SKIPPED: {reason}");
 }
 
 /// Returns whether `program` is on `PATH` or in `/usr/sbin`. It does not run the program, because `etcd -v`,
 /// for example, starts a server.
 pub fn installed(program: &str) -> bool {
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    let more = ["/usr/sbin".into()];
-    std::env::split_paths(&folders)
-        .chain(more)
-        .any(|folder| folder.join(program).is_file())
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let extra_dirs = ["/usr/sbin".into()];
+    std::env::split_paths(&search_path)
+        .chain(extra_dirs)
+        .any(|dir| dir.join(program).is_file())
 }
 
 pub fn free_port() -> u16 {
-    test_env::keep_port().unwrap()
+    test_env::reserve_port().unwrap()
 }
 
 /// An xorshift random number generator whose seed is printed when a test fails.
-pub struct Dice(u64);
+pub struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     pub fn new() -> Self {
         Self(test_env::seed(0x9e37_79b9) | 1)
     }
 
-    pub fn roll(&mut self, sides: u64) -> u64 {
+    pub fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        self.0 % sides
+        self.0 % bound
     }
 
-    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.roll(from.len() as u64) as usize]
+    pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len() as u64) as usize]
     }
 }
 
@@ -76,9 +76,9 @@ fn child() {
     test_cluster::child::run_chainfire();
 }
 
-/// A Chainfire cluster, a PKI and a data directory for one test. [`Bed::serve`] starts FlashDNS servers on
+/// A Chainfire cluster, a PKI and a data directory for one test. [`TestCluster::serve`] starts FlashDNS servers on
 /// it.
-pub struct Bed {
+pub struct TestCluster {
     pub chainfire: Members,
     pub store: Client,
     pub pki: Pki,
@@ -86,21 +86,21 @@ pub struct Bed {
 }
 
 /// A running FlashDNS server.
-pub struct Running {
+pub struct RunningServer {
     pub dns: SocketAddr,
     pub api: SocketAddr,
     pub clock: flashdns_server::Clock,
     tasks: Tasks,
 }
 
-impl Running {
+impl RunningServer {
     pub async fn stop(self) {
         self.tasks.stop("test");
-        assert!(self.tasks.finished(PATIENCE).await, "some tasks did not stop");
+        assert!(self.tasks.finished(WAIT_TIMEOUT).await, "some tasks did not stop");
     }
 
-    pub fn dig(&self, words: &[&str]) -> Answer {
-        dig(self.dns, words)
+    pub fn dig(&self, args: &[&str]) -> DigOutput {
+        dig(self.dns, args)
     }
 
     /// Returns the value of the first metric line that starts with `name`, or 0 if there is none.
@@ -154,22 +154,22 @@ impl Running {
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
-        if let Some((kind, body)) = body {
-            request = request.header("content-type", kind).body(body);
+        if let Some((content_type, body)) = body {
+            request = request.header("content-type", content_type).body(body);
         }
         let reply = request.send().await.unwrap();
         (reply.status().as_u16(), reply.text().await.unwrap())
     }
 }
 
-impl Bed {
+impl TestCluster {
     /// Starts a cluster with one Chainfire member. Reports a skip and returns `None` if `dig` is not
     /// installed.
     pub fn new() -> Option<Self> {
         Self::with_members(1)
     }
 
-    /// Like [`Bed::new`], with `count` Chainfire members.
+    /// Like [`TestCluster::new`], with `count` Chainfire members.
     pub fn with_members(count: usize) -> Option<Self> {
         if !installed("dig") {
             skip("dig is not installed (apt install bind9-dnsutils)");
@@ -185,22 +185,22 @@ impl Bed {
         })
     }
 
-    pub async fn ready(&self) {
-        wait::until_async("Chainfire serves", PATIENCE, async || {
+    pub async fn wait_until_ready(&self) {
+        wait::until_async("Chainfire serves", WAIT_TIMEOUT, async || {
             self.store.get("ready").await
         })
         .await;
     }
 
-    pub fn config(&self, data: PathBuf) -> Config {
-        let mut config = self.config_via(data, self.chainfire.all[0].client_port());
+    pub fn config(&self, data_dir: PathBuf) -> Config {
+        let mut config = self.config_via(data_dir, self.chainfire.all[0].client_port());
         config.chainfire_client = ClientConfig::new(self.chainfire.endpoints());
         config
     }
 
     /// Returns a configuration that reaches Chainfire through `port`, such as a [`Proxy`]'s.
-    pub fn config_via(&self, data: PathBuf, port: u16) -> Config {
-        let header = self.pki.config_header("flashdns", "service/flashdns", &data);
+    pub fn config_via(&self, data_dir: PathBuf, port: u16) -> Config {
+        let header = self.pki.config_header("flashdns", "service/flashdns", &data_dir);
         let text = format!(
             "{header}[chainfire_client]\nendpoints = [\"127.0.0.1:{port}\"]\n\
              [flashdns]\nlisten_dns = [\"127.0.0.1:0\"]\nlisten_api = \"127.0.0.1:0\"\n\
@@ -210,30 +210,30 @@ impl Bed {
         toml::from_str(&text).unwrap()
     }
 
-    pub async fn serve(&self) -> Running {
+    pub async fn serve(&self) -> RunningServer {
         self.serve_with(self.data.path().to_owned(), None).await
     }
 
-    pub async fn serve_from(&self, data: PathBuf) -> Running {
-        self.serve_with(data, None).await
+    pub async fn serve_from(&self, data_dir: PathBuf) -> RunningServer {
+        self.serve_with(data_dir, None).await
     }
 
-    pub async fn serve_with(&self, data: PathBuf, authorizer: Option<Authorizer>) -> Running {
-        self.serve_config(&self.config(data), authorizer).await
+    pub async fn serve_with(&self, data_dir: PathBuf, authorizer: Option<Authorizer>) -> RunningServer {
+        self.serve_config(&self.config(data_dir), authorizer).await
     }
 
-    pub async fn serve_config(&self, config: &Config, authorizer: Option<Authorizer>) -> Running {
+    pub async fn serve_config(&self, config: &Config, authorizer: Option<Authorizer>) -> RunningServer {
         let server = Server::bind(config).await.unwrap();
         self.start(server, authorizer)
     }
 
-    pub fn start(&self, server: Server, authorizer: Option<Authorizer>) -> Running {
+    pub fn start(&self, server: Server, authorizer: Option<Authorizer>) -> RunningServer {
         let dns = server.dns_addresses()[0];
         let api = server.api_address();
         let tasks = Tasks::new();
         let clock = server.clock();
         server.start(&tasks, authorizer);
-        Running {
+        RunningServer {
             dns,
             api,
             clock,
@@ -252,7 +252,7 @@ impl Bed {
             network: 0,
         };
         // Retry, because Chainfire may be electing a new leader.
-        wait::until_async("the name is stored", PATIENCE, async || {
+        wait::until_async("the name is stored", WAIT_TIMEOUT, async || {
             self.store.put(published.key(), published.value().unwrap()).await
         })
         .await;
@@ -263,56 +263,56 @@ impl Bed {
 /// A TCP proxy to Chainfire whose connections can be cut.
 pub struct Proxy {
     pub port: u16,
-    link: tokio::sync::watch::Sender<bool>,
+    is_up: tokio::sync::watch::Sender<bool>,
     tasks: Tasks,
 }
 
 impl Proxy {
-    pub async fn start(to: u16) -> Self {
+    pub async fn start(target_port: u16) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (link, up) = tokio::sync::watch::channel(true);
+        let (is_up, up) = tokio::sync::watch::channel(true);
         let tasks = Tasks::new();
-        let all = tasks.clone();
+        let connection_tasks = tasks.clone();
         tasks.spawn("proxy", Kind::Background, async move {
-            while let Ok((mut near, _)) = listener.accept().await {
+            while let Ok((mut client, _)) = listener.accept().await {
                 let mut up = up.clone();
-                all.spawn("proxied", Kind::Background, async move {
+                connection_tasks.spawn("proxied", Kind::Background, async move {
                     if !*up.borrow_and_update() {
                         return Ok(());
                     }
-                    let mut far = tokio::net::TcpStream::connect(("127.0.0.1", to)).await?;
+                    let mut upstream = tokio::net::TcpStream::connect(("127.0.0.1", target_port)).await?;
                     tokio::select! {
                         // Check for the cut first, so that later data does not get through if this task is
                         // polled late.
                         biased;
                         _ = up.wait_for(|up| !up) => {}
-                        _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
+                        _ = tokio::io::copy_bidirectional(&mut client, &mut upstream) => {}
                     }
                     Ok(())
                 });
             }
             Ok(())
         });
-        Self { port, link, tasks }
+        Self { port, is_up, tasks }
     }
 
     /// Cuts all connections and refuses new ones, or lets them through again.
-    pub fn set(&self, up: bool) {
-        self.link.send_replace(up);
+    pub fn set_connected(&self, up: bool) {
+        self.is_up.send_replace(up);
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.set(false);
+        self.set_connected(false);
         self.tasks.stop("test");
     }
 }
 
 /// The parsed output of `dig`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct DigOutput {
     pub status: String,
     pub flags: String,
     pub answer: Vec<String>,
@@ -322,11 +322,11 @@ pub struct Answer {
 
 /// Runs `dig`. The records of each section are sorted, and formatted as `NAME TTL CLASS TYPE DATA` with
 /// single spaces.
-pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
+pub fn dig(server: SocketAddr, args: &[&str]) -> DigOutput {
     let output = Command::new("dig")
         .args(["+time=2", "+tries=1", "-p", &server.port().to_string()])
         .arg(format!("@{}", server.ip()))
-        .args(words)
+        .args(args)
         .output()
         .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -337,7 +337,7 @@ pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
         run.sort_by_key(address);
     }
     let text = lines.concat();
-    let after = |mark: &str, end: char| {
+    let text_after = |mark: &str, end: char| {
         let rest = text.split_once(mark).map_or("", |(_, rest)| rest);
         rest.split(end).next().unwrap_or("").trim().to_owned()
     };
@@ -352,9 +352,9 @@ pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
         lines.sort();
         lines
     };
-    Answer {
-        status: after("status: ", ','),
-        flags: after(";; flags: ", ';'),
+    DigOutput {
+        status: text_after("status: ", ','),
+        flags: text_after(";; flags: ", ';'),
         answer: section("ANSWER"),
         authority: section("AUTHORITY"),
         text: text.clone(),
@@ -362,10 +362,10 @@ pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
 }
 
 /// Repeats the query until the predicate accepts the answer. Panics with the last answer on timeout.
-pub async fn dig_until(server: SocketAddr, words: &[&str], wanted: impl Fn(&Answer) -> bool) -> Answer {
-    wait::until_async(&format!("the answer to {words:?}"), PATIENCE, async || {
-        let answer = dig(server, words);
-        wait::require(wanted(&answer), || answer.text.clone()).map(|()| answer)
+pub async fn dig_until(server: SocketAddr, args: &[&str], is_expected: impl Fn(&DigOutput) -> bool) -> DigOutput {
+    wait::until_async(&format!("the answer to {args:?}"), WAIT_TIMEOUT, async || {
+        let answer = dig(server, args);
+        wait::require(is_expected(&answer), || answer.text.clone()).map(|()| answer)
     })
     .await
 }
@@ -389,31 +389,31 @@ pub fn nsupdate(server: SocketAddr, key: Option<&str>, over_tcp: bool, lines: &s
     let script = format!("server 127.0.0.1 {}\n{lines}\nsend\n", server.port());
     child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    String::from_utf8(said).unwrap().trim().to_owned()
+    let combined = [output.stdout, output.stderr].concat();
+    String::from_utf8(combined).unwrap().trim().to_owned()
 }
 
 /// Sends one datagram, and returns the response.
 pub fn exchange(server: SocketAddr, message: &[u8]) -> Vec<u8> {
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut response = [0; 2048];
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     socket.send_to(message, server).unwrap();
     let length = socket.recv(&mut response).unwrap();
     response[..length].to_vec()
 }
 
 /// Waits until the server answers with the SOA of every zone, and prints how long that took.
-pub fn wait_for_zones(how: &str, server: SocketAddr, zones: &[String]) {
-    use flashdns_core::incoming::{Query, query, serial_of};
+pub fn wait_for_zones(label: &str, server: SocketAddr, zones: &[String]) {
+    use flashdns_core::incoming::{Query, encode_query, parse_soa_reply};
     let started = Instant::now();
     for zone in zones {
         let name = zone.parse().unwrap();
-        let remaining = (PATIENCE * test_env::size(2, 10)).saturating_sub(started.elapsed());
-        wait::until(&format!("{zone} is served {how}"), remaining, || {
-            let reply = exchange(server, &query(&name, [1, 1], Query::Soa));
-            serial_of(&name, [1, 1], &reply).is_ok()
+        let remaining = (WAIT_TIMEOUT * test_env::size(2, 10)).saturating_sub(started.elapsed());
+        wait::until(&format!("{zone} is served {label}"), remaining, || {
+            let reply = exchange(server, &encode_query(&name, [1, 1], Query::Soa));
+            parse_soa_reply(&name, [1, 1], &reply).is_ok()
         });
     }
-    println!("{} zones {how}: {:?}", zones.len(), started.elapsed());
+    println!("{} zones {label}: {:?}", zones.len(), started.elapsed());
 }

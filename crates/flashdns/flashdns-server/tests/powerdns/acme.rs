@@ -8,13 +8,13 @@ use std::{
 
 use serde_json::json;
 
-use super::{Daemon, LOCALHOST, World, has_programs};
+use super::{Daemon, SERVER_PATH, PowerDnsFixture, has_programs};
 use crate::common::free_port;
 
 const NAMES: [&str; 3] = ["www.example.org", "*.apps.example.org", "apps.example.org"];
 
 /// Builds a command that does not inherit the host's proxy or CA settings.
-fn isolated(program: &str, directory: &Path) -> Command {
+fn isolated_command(program: &str, directory: &Path) -> Command {
     let mut command = Command::new(program);
     command
         .env_clear()
@@ -26,42 +26,42 @@ fn isolated(program: &str, directory: &Path) -> Command {
     command
 }
 
-fn text(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
 /// Runs an ACME client, then checks its certificate and that it removed its challenge records.
-fn obtain(world: &World, client: &mut Command, certificate: &Path) {
+fn obtain_certificate(fixture: &PowerDnsFixture, client: &mut Command, certificate: &Path) {
     let output = client.output().unwrap();
-    assert!(output.status.success(), "{}", text(&output));
+    assert!(output.status.success(), "{}", combined_output(&output));
     let mut openssl = Command::new("openssl");
-    let shown = text(
+    let certificate_text = combined_output(
         &openssl
             .args(["x509", "-noout", "-text", "-in"])
             .arg(certificate)
             .output()
             .unwrap(),
     );
-    assert!(shown.contains("Pebble Intermediate CA"), "{shown}");
+    assert!(certificate_text.contains("Pebble Intermediate CA"), "{certificate_text}");
     for name in NAMES {
-        assert!(shown.contains(&format!("DNS:{name}")), "{shown}");
+        assert!(certificate_text.contains(&format!("DNS:{name}")), "{certificate_text}");
         let challenge = format!("_acme-challenge.{}", name.trim_start_matches("*."));
-        assert_eq!(world.server.dig(&[&challenge, "TXT"]).answer, [""; 0]);
+        assert_eq!(fixture.server.dig(&[&challenge, "TXT"]).answer, [""; 0]);
     }
 }
 
-async fn start_pebble(world: &World) -> (Daemon, String) {
-    let directory = world.bed.pki.folder.path();
+async fn start_pebble(fixture: &PowerDnsFixture) -> (Daemon, String) {
+    let directory = fixture.cluster.pki.dir.path();
     let port = free_port();
-    let tls = world.bed.pki.issue("service/pebble");
+    let tls = fixture.cluster.pki.issue("service/pebble");
     let config = json!({"pebble": {"listenAddress": format!("127.0.0.1:{port}"), "certificate": tls.cert, "privateKey": tls.key}});
     std::fs::write(directory.join("pebble.json"), config.to_string()).unwrap();
-    let mut pebble = isolated("pebble", directory);
+    let mut pebble = isolated_command("pebble", directory);
     pebble.args([
         "-config",
         "pebble.json",
         "-dnsserver",
-        &world.server.dns.to_string(),
+        &fixture.server.dns.to_string(),
     ]);
     pebble.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")]);
     (
@@ -75,26 +75,26 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
     if test_env::requires_full("certificates from Pebble") || !has_programs(&["pebble", "lego", "certbot"]) {
         return;
     }
-    let Some(world) = World::new().await else { return };
+    let Some(fixture) = PowerDnsFixture::new().await else { return };
     let zone = json!({"name": "example.org.", "kind": "Native", "nameservers": ["ns1.example.net."]});
-    let (status, body) = world
-        .call(&world.owner, "POST", &format!("{LOCALHOST}/zones"), Some(zone))
+    let (status, body) = fixture
+        .call(&fixture.owner_key, "POST", &format!("{SERVER_PATH}/zones"), Some(zone))
         .await;
     assert_eq!(status, 201, "{body}");
     let challenges = [
         "_acme-challenge.www.example.org",
         "_acme-challenge.apps.example.org",
     ];
-    let key = world
-        .key(json!({"name": "acme", "names": challenges, "types": ["TXT"]}))
+    let key = fixture
+        .create_owner_key(json!({"name": "acme", "names": challenges, "types": ["TXT"]}))
         .await;
     let secret = key.strip_prefix("acme:").unwrap();
-    let directory = world.bed.pki.folder.path();
-    let dns = world.server.dns.to_string();
-    let (_pebble, url) = start_pebble(&world).await;
-    let api = format!("https://localhost:{}", world.server.api.port());
+    let directory = fixture.cluster.pki.dir.path();
+    let dns = fixture.server.dns.to_string();
+    let (_pebble, url) = start_pebble(&fixture).await;
+    let api = format!("https://localhost:{}", fixture.server.api.port());
     let lego = |provider: &str, names: &[&str]| {
-        let mut lego = isolated("lego", directory);
+        let mut lego = isolated_command("lego", directory);
         lego.args([
             "--accept-tos",
             "--email",
@@ -121,31 +121,31 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
     };
     for provider in ["pdns", "rfc2136"] {
         let certificate = directory.join(provider).join("certificates/www.example.org.crt");
-        obtain(&world, &mut lego(provider, &NAMES), &certificate);
+        obtain_certificate(&fixture, &mut lego(provider, &NAMES), &certificate);
     }
     let refused = lego("pdns", &["mail.example.org"]).output().unwrap();
     assert!(
-        !refused.status.success() && text(&refused).contains("403"),
+        !refused.status.success() && combined_output(&refused).contains("403"),
         "{}",
-        text(&refused)
+        combined_output(&refused)
     );
 
     let credentials = format!(
         "dns_rfc2136_server = 127.0.0.1\ndns_rfc2136_port = {}\ndns_rfc2136_name = acme.\n\
          dns_rfc2136_secret = {secret}\ndns_rfc2136_algorithm = HMAC-SHA256\n",
-        world.server.dns.port()
+        fixture.server.dns.port()
     );
     std::fs::write(directory.join("rfc2136.ini"), credentials).unwrap();
-    let mut certbot = isolated("certbot", directory);
+    let mut certbot = isolated_command("certbot", directory);
     let options = "certonly -n --agree-tos --register-unsafely-without-email --config-dir certbot --work-dir certbot \
         --logs-dir certbot --dns-rfc2136 --dns-rfc2136-credentials rfc2136.ini --dns-rfc2136-propagation-seconds 0";
     certbot
         .args(options.split(' '))
         .args(["--server", &url, "-d", &NAMES.join(",")]);
-    obtain(
-        &world,
+    obtain_certificate(
+        &fixture,
         &mut certbot,
         &directory.join("certbot/live/www.example.org/cert.pem"),
     );
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

@@ -4,7 +4,7 @@ use std::{fs::File, net::SocketAddr, process::Command};
 
 use serde_json::{Value, json};
 
-use super::{Daemon, LOCALHOST, World, has_programs};
+use super::{Daemon, SERVER_PATH, PowerDnsFixture, has_programs};
 use crate::common::{dig, free_port};
 
 const SCHEMA: &str = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql";
@@ -23,9 +23,9 @@ impl Peer {
     /// A leading `Z` in `path` stands for the test zone.
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
         let path = match path.strip_prefix('Z') {
-            Some(rest) => format!("{LOCALHOST}/{ZONE}{rest}"),
+            Some(rest) => format!("{SERVER_PATH}/{ZONE}{rest}"),
             None if path.starts_with('/') => path.to_owned(),
-            None => format!("{LOCALHOST}/{path}"),
+            None => format!("{SERVER_PATH}/{path}"),
         };
         let request = self
             .client
@@ -69,8 +69,8 @@ fn normalize(value: &mut Value) {
                 "modified_at",
             ] {
                 // Timestamps set by the requests are small and are compared. All others come from the clock.
-                let is_given = |value: &Value| field == "modified_at" && value.as_u64().unwrap() < 100;
-                if let Some(value) = fields.get_mut(field).filter(|value| !is_given(value)) {
+                let is_from_request = |value: &Value| field == "modified_at" && value.as_u64().unwrap() < 100;
+                if let Some(value) = fields.get_mut(field).filter(|value| !is_from_request(value)) {
                     *value = json!(value.is_number());
                 }
             }
@@ -99,20 +99,20 @@ fn normalize(value: &mut Value) {
     }
 }
 
-async fn start_powerdns(world: &World) -> (Daemon, Peer) {
-    let directory = world.bed.pki.folder.path();
+async fn start_powerdns(fixture: &PowerDnsFixture) -> (Daemon, Peer) {
+    let directory = fixture.cluster.pki.dir.path();
     let database = directory.join("pdns.sqlite3");
     let created = Command::new("sqlite3")
         .arg(&database)
         .stdin(File::open(SCHEMA).unwrap())
         .status();
     assert!(created.unwrap().success());
-    let dns = free_port();
-    let api = free_port();
+    let dns_port = free_port();
+    let api_port = free_port();
     // An empty `--security-poll-suffix` stops PowerDNS from polling powerdns.com.
     let options = format!(
         "--no-config --launch=gsqlite3 --gsqlite3-dnssec --gsqlite3-pragma-synchronous=0 --local-address=127.0.0.1 \
-         --local-port={dns} --api --api-key=key --webserver-port={api} --security-poll-suffix= --disable-syslog \
+         --local-port={dns_port} --api --api-key=key --webserver-port={api_port} --security-poll-suffix= --disable-syslog \
          --cache-ttl=0 --query-cache-ttl=0 --negquery-cache-ttl=0 --dnssec-key-cache-ttl=0 --zone-metadata-cache-ttl=0"
     );
     let mut command = Command::new("/usr/sbin/pdns_server");
@@ -120,26 +120,26 @@ async fn start_powerdns(world: &World) -> (Daemon, Peer) {
     command.arg(format!("--gsqlite3-database={}", database.display()));
     command.arg(format!("--socket-dir={}", directory.display()));
     let peer = Peer {
-        client: world.bed.pki.browser(),
-        url: format!("http://127.0.0.1:{api}"),
+        client: fixture.cluster.pki.browser(),
+        url: format!("http://127.0.0.1:{api_port}"),
         key: "key".to_owned(),
-        dns: ([127, 0, 0, 1], dns).into(),
+        dns: ([127, 0, 0, 1], dns_port).into(),
     };
-    (Daemon::start(&mut command, api).await, peer)
+    (Daemon::start(&mut command, api_port).await, peer)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn responses_are_those_of_powerdns() {
+async fn responses_match_powerdns() {
     if !has_programs(&["pdns_server", "sqlite3"]) {
         return;
     }
-    let Some(world) = World::new().await else { return };
-    let (_daemon, theirs) = start_powerdns(&world).await;
-    let ours = Peer {
-        client: theirs.client.clone(),
-        url: format!("https://127.0.0.1:{}", world.server.api.port()),
-        key: world.admin.clone(),
-        dns: world.server.dns,
+    let Some(fixture) = PowerDnsFixture::new().await else { return };
+    let (_daemon, powerdns) = start_powerdns(&fixture).await;
+    let flashdns = Peer {
+        client: powerdns.client.clone(),
+        url: format!("https://127.0.0.1:{}", fixture.server.api.port()),
+        key: fixture.admin_key.clone(),
+        dns: fixture.server.dns,
     };
     let requests = include_str!("requests.txt").replace("LONG", &"A".repeat(400));
     let requests = requests.replace("NOTIFY_PORT", &free_port().to_string());
@@ -149,41 +149,41 @@ async fn responses_are_those_of_powerdns() {
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
         // `!POWERDNS/FLASHDNS` gives the two statuses of a known difference. `~` compares only the status.
-        let (known, request) = match line.strip_prefix('!').and_then(|rest| rest.split_once(' ')) {
+        let (known_difference, request) = match line.strip_prefix('!').and_then(|rest| rest.split_once(' ')) {
             Some((statuses, request)) => (Some(statuses), request),
             None => (None, line.trim_start_matches('~')),
         };
         let mut words = request.splitn(3, ' ');
         let [method, path, body] = [(); 3].map(|()| words.next().unwrap_or_default());
-        let mut differ = |theirs: String, ours: String| {
-            if theirs != ours {
-                differences.push(format!("{line:.200}\n  PowerDNS: {theirs}\n  FlashDNS: {ours}"));
+        let mut compare = |powerdns: String, flashdns: String| {
+            if powerdns != flashdns {
+                differences.push(format!("{line:.200}\n  PowerDNS: {powerdns}\n  FlashDNS: {flashdns}"));
             }
         };
         if method == "DIG" {
-            differ(
-                format!("{:?}", theirs.answer(path, body)),
-                format!("{:?}", ours.answer(path, body)),
+            compare(
+                format!("{:?}", powerdns.answer(path, body)),
+                format!("{:?}", flashdns.answer(path, body)),
             );
             continue;
         }
-        let expected = theirs.send(method, path, body).await;
-        let found = ours.send(method, path, body).await;
-        assert!(found.0 < 400 || found.1["error"].is_string(), "{line}: {found:?}");
-        let shown = |(status, body): &(u16, Value)| format!("{status} {body}");
-        match known {
-            Some(statuses) => differ(statuses.to_owned(), format!("{}/{}", expected.0, found.0)),
-            None if expected.0 == found.0 && (found.0 >= 400 || line.starts_with('~')) => {}
-            None => differ(shown(&expected), shown(&found)),
+        let expected = powerdns.send(method, path, body).await;
+        let actual = flashdns.send(method, path, body).await;
+        assert!(actual.0 < 400 || actual.1["error"].is_string(), "{line}: {actual:?}");
+        let format_response = |(status, body): &(u16, Value)| format!("{status} {body}");
+        match known_difference {
+            Some(statuses) => compare(statuses.to_owned(), format!("{}/{}", expected.0, actual.0)),
+            None if expected.0 == actual.0 && (actual.0 >= 400 || line.starts_with('~')) => {}
+            None => compare(format_response(&expected), format_response(&actual)),
         }
         if method != "GET" {
-            let expected = theirs.send("GET", "Z", "").await;
-            let found = ours.send("GET", "Z", "").await;
-            if (expected.0, found.0) != (404, 404) {
-                differ(shown(&expected), shown(&found));
+            let expected = powerdns.send("GET", "Z", "").await;
+            let actual = flashdns.send("GET", "Z", "").await;
+            if (expected.0, actual.0) != (404, 404) {
+                compare(format_response(&expected), format_response(&actual));
             }
         }
     }
-    world.server.stop().await;
+    fixture.server.stop().await;
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }

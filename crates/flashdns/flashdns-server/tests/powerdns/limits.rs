@@ -4,26 +4,26 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{LOCALHOST, World};
+use super::{SERVER_PATH, PowerDnsFixture};
 
 const ZONE: &str = "zones/example.org.";
 
-async fn call(world: &World, key: &str, method: &str, path: &str, body: Value) -> (u16, Value) {
-    world
-        .call(key, method, &format!("{LOCALHOST}/{path}"), Some(body))
+async fn call(fixture: &PowerDnsFixture, key: &str, method: &str, path: &str, body: Value) -> (u16, Value) {
+    fixture
+        .call(key, method, &format!("{SERVER_PATH}/{path}"), Some(body))
         .await
 }
 
-fn replace(name: &str, rtype: &str, content: &str) -> Value {
+fn replace_rrset(name: &str, rtype: &str, content: &str) -> Value {
     json!({"rrsets": [{"name": name, "type": rtype, "ttl": 60, "changetype": "REPLACE", "records": [{"content": content}]}]})
 }
 
 /// Sends a dynamic update signed with the key `dhcp`, and returns whether it succeeded.
-fn updates(world: &World, secret: &str) -> bool {
-    let script = world.bed.pki.folder.path().join("update");
+fn try_dynamic_update(fixture: &PowerDnsFixture, secret: &str) -> bool {
+    let script = fixture.cluster.pki.dir.path().join("update");
     let commands = format!(
         "server 127.0.0.1 {}\nkey hmac-sha256:dhcp {secret}\nzone example.org\nadd pc.example.org 60 A 192.0.2.7\nsend\n",
-        world.server.dns.port()
+        fixture.server.dns.port()
     );
     std::fs::write(&script, commands).unwrap();
     Command::new("nsupdate")
@@ -35,32 +35,32 @@ fn updates(world: &World, secret: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_does_no_more_than_its_owner_and_its_limits_allow() {
-    let Some(world) = World::new().await else { return };
-    let mut zone = replace("www.example.org.", "A", "192.0.2.1");
+async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
+    let Some(fixture) = PowerDnsFixture::new().await else { return };
+    let mut zone = replace_rrset("www.example.org.", "A", "192.0.2.1");
     zone["name"] = json!("example.org.");
     zone["kind"] = json!("Native");
     assert_eq!(
-        call(&world, &world.operator, "POST", "zones", zone.clone())
+        call(&fixture, &fixture.operator_key, "POST", "zones", zone.clone())
             .await
             .0,
         403
     );
-    assert_eq!(call(&world, &world.owner, "POST", "zones", zone).await.0, 201);
-    let acme = world
-        .key(json!({"name": "acme", "names": ["_acme-challenge.*.example.org"], "types": ["TXT"]}))
+    assert_eq!(call(&fixture, &fixture.owner_key, "POST", "zones", zone).await.0, 201);
+    let acme = fixture
+        .create_owner_key(json!({"name": "acme", "names": ["_acme-challenge.*.example.org"], "types": ["TXT"]}))
         .await;
-    let (_, made) = call(
-        &world,
-        &world.owner,
+    let (_, created) = call(
+        &fixture,
+        &fixture.owner_key,
         "POST",
         "tsigkeys",
         json!({"name": "dhcp", "algorithm": "hmac-sha256"}),
     )
     .await;
-    let secret = made["key"].as_str().unwrap();
-    let keys = [&world.viewer, &acme, &format!("dhcp:{secret}")];
-    let challenge = replace("_acme-challenge.www.example.org.", "TXT", "\"t\"");
+    let secret = created["key"].as_str().unwrap();
+    let keys = [&fixture.viewer_key, &acme, &format!("dhcp:{secret}")];
+    let challenge = replace_rrset("_acme-challenge.www.example.org.", "TXT", "\"t\"");
     let new_key = json!({"name": "more", "algorithm": "hmac-sha256"});
     let new_zone = json!({"name": "other.example.", "kind": "Native"});
     // Each case lists the expected status for each of `keys`. `Z` in a path stands for the test zone.
@@ -70,13 +70,13 @@ async fn a_key_does_no_more_than_its_owner_and_its_limits_allow() {
         (
             "PATCH",
             "Z",
-            replace("www.example.org.", "TXT", "\"t\""),
+            replace_rrset("www.example.org.", "TXT", "\"t\""),
             [403, 403, 404],
         ),
         (
             "PATCH",
             "zones/hearth.internal.",
-            replace("x.p.hearth.internal.", "TXT", "\"t\""),
+            replace_rrset("x.p.hearth.internal.", "TXT", "\"t\""),
             [403; 3],
         ),
         ("GET", "Z/export", Value::Null, [200, 403, 403]),
@@ -100,39 +100,39 @@ async fn a_key_does_no_more_than_its_owner_and_its_limits_allow() {
         ("DELETE", "tsigkeys/owner.", Value::Null, [404, 403, 403]),
     ] {
         for (key, expected) in keys.iter().zip(expected) {
-            let (status, reply) = call(&world, key, method, &path.replacen('Z', ZONE, 1), body.clone()).await;
+            let (status, reply) = call(&fixture, key, method, &path.replacen('Z', ZONE, 1), body.clone()).await;
             assert_eq!(status, expected, "{key:.4} {method} {path}: {reply}");
         }
     }
-    let (_, seen) = call(&world, &acme, "GET", ZONE, Value::Null).await;
-    assert_eq!(seen["rrsets"].as_array().unwrap().len(), 1, "{seen}");
+    let (_, visible_zone) = call(&fixture, &acme, "GET", ZONE, Value::Null).await;
+    assert_eq!(visible_zone["rrsets"].as_array().unwrap().len(), 1, "{visible_zone}");
     assert_eq!(
-        call(&world, &world.owner, "GET", "tsigkeys/dhcp.", Value::Null)
+        call(&fixture, &fixture.owner_key, "GET", "tsigkeys/dhcp.", Value::Null)
             .await
             .1["key"],
         ""
     );
-    let (_, found) = call(
-        &world,
-        &world.viewer,
+    let (_, actual) = call(
+        &fixture,
+        &fixture.viewer_key,
         "GET",
         "search-data?q=*&object_type=zone",
         Value::Null,
     )
     .await;
-    assert_eq!(found.as_array().unwrap().len(), 2, "{found}");
+    assert_eq!(actual.as_array().unwrap().len(), 2, "{actual}");
 
-    assert!(!updates(&world, secret));
+    assert!(!try_dynamic_update(&fixture, secret));
     let path = format!("{ZONE}/metadata/TSIG-ALLOW-DNSUPDATE");
     assert_eq!(
-        call(&world, &world.owner, "PUT", &path, json!({"metadata": ["dhcp"]}))
+        call(&fixture, &fixture.owner_key, "PUT", &path, json!({"metadata": ["dhcp"]}))
             .await
             .0,
         200
     );
-    assert!(updates(&world, secret));
+    assert!(try_dynamic_update(&fixture, secret));
     assert_eq!(
-        world.server.dig(&["pc.example.org", "+short"]).text,
+        fixture.server.dig(&["pc.example.org", "+short"]).text,
         "192.0.2.7\n"
     );
     let path = format!("{ZONE}/metadata/ALLOW-DNSUPDATE-FROM");
@@ -143,12 +143,12 @@ async fn a_key_does_no_more_than_its_owner_and_its_limits_allow() {
         (json!(["0.0.0.0/0", "!127.0.0.0/8"]), 200, false),
         (json!([]), 200, true),
     ] {
-        let (found, _) = call(&world, &world.owner, "PUT", &path, json!({"metadata": sources})).await;
+        let (actual, _) = call(&fixture, &fixture.owner_key, "PUT", &path, json!({"metadata": sources})).await;
         assert_eq!(
-            (found, updates(&world, secret)),
+            (actual, try_dynamic_update(&fixture, secret)),
             (status, is_applied),
             "{sources}"
         );
     }
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

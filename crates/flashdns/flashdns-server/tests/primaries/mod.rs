@@ -12,45 +12,45 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::secondaries::{Kind, Secondary};
+use crate::secondaries::{ServerKind, PeerServer};
 
 /// A third-party primary server, with the TSIG key that it shares with its only secondary.
 pub struct Primary {
-    pub server: Secondary,
-    folder: PathBuf,
+    pub server: PeerServer,
+    dir: PathBuf,
     key: String,
     serial: u32,
 }
 
 /// Returns a zone file. `times` holds the SOA's refresh, retry and expire values.
-fn file(serial: u32, times: &str, records: &str) -> String {
+fn zone_file(serial: u32, times: &str, records: &str) -> String {
     format!("$TTL 3600\n@ SOA ns hostmaster {serial} {times} 5\n@ NS ns\nns A 192.0.2.53\n{records}")
 }
 
 /// The SOA's refresh, retry and expire values for each of the two [`zones`].
-const TIMES: [&str; 2] = ["3600 3600 604800", "1 1 2"];
+const SOA_TIMERS: [&str; 2] = ["3600 3600 604800", "1 1 2"];
 
 impl Primary {
     /// Starts a server with the two [`zones`].
-    pub fn start(kind: Kind, folder: &Path, secondary: SocketAddr, key: &str, secret: &str) -> Self {
-        let folder = kind.folder(folder);
-        let address = crate::secondaries::address();
+    pub fn start(kind: ServerKind, dir: &Path, secondary: SocketAddr, key: &str, secret: &str) -> Self {
+        let dir = kind.create_dir(dir);
+        let address = crate::secondaries::free_address();
         let zones = zones(kind);
         let long = format!("\"{}\" ", "x".repeat(250)).repeat(6);
         let records = format!(
             "www A 192.0.2.1\n*.w MX 10 Mail\nsub NS ns.sub\nns.sub A 192.0.2.54\ntext TXT \"a b\"\nlong TXT {long}\n"
         );
-        for (zone, times) in zones.iter().zip(TIMES) {
-            std::fs::write(folder.join(format!("{zone}zone")), file(1, times, &records)).unwrap();
+        for (zone, times) in zones.iter().zip(SOA_TIMERS) {
+            std::fs::write(dir.join(format!("{zone}zone")), zone_file(1, times, &records)).unwrap();
         }
         let config = match kind {
-            Kind::Nsd => nsd(&folder, address, secondary, (key, secret), &zones),
-            Kind::Knot => knot(&folder, address, secondary, (key, secret), &zones),
-            Kind::Bind => bind(&folder, address, secondary, (key, secret), &zones),
+            ServerKind::Nsd => nsd_config(&dir, address, secondary, (key, secret), &zones),
+            ServerKind::Knot => knot_config(&dir, address, secondary, (key, secret), &zones),
+            ServerKind::Bind => bind_config(&dir, address, secondary, (key, secret), &zones),
         };
         Self {
-            server: Secondary::with(kind, address, &folder, config),
-            folder,
+            server: PeerServer::start_with_config(kind, address, &dir, config),
+            dir,
             key: format!("hmac-sha256:{key}:{secret}"),
             serial: 1,
         }
@@ -62,13 +62,13 @@ impl Primary {
     }
 
     /// Replaces the address of `www` in the first zone.
-    pub fn change(&mut self, address: &str) {
+    pub fn set_www_address(&mut self, address: &str) {
         let zone = &zones(self.server.kind)[0];
-        if self.server.kind == Kind::Nsd {
+        if self.server.kind == ServerKind::Nsd {
             self.serial += 1;
             let records = format!("www A {address}\n");
-            let text = file(self.serial, TIMES[0], &records);
-            std::fs::write(self.folder.join(format!("{zone}zone")), text).unwrap();
+            let text = zone_file(self.serial, SOA_TIMERS[0], &records);
+            std::fs::write(self.dir.join(format!("{zone}zone")), text).unwrap();
             let pid = self.server.pid().to_string();
             assert!(
                 Command::new("kill")
@@ -100,25 +100,25 @@ pub const KNOT_CATALOG: &str = "catalog.knot.";
 
 /// Returns the names of a primary's two zones: one that the tests change, and one that expires quickly on
 /// secondaries.
-pub fn zones(kind: Kind) -> [String; 2] {
+pub fn zones(kind: ServerKind) -> [String; 2] {
     [
         format!("{}.example.", kind.name()),
         format!("brief.{}.", kind.name()),
     ]
 }
 
-fn nsd(
-    folder: &Path,
+fn nsd_config(
+    dir: &Path,
     address: SocketAddr,
     secondary: SocketAddr,
     (key, secret): (&str, &str),
     zones: &[String],
 ) -> String {
-    let folder = folder.display();
+    let dir = dir.display();
     let mut config = format!(
-        "server:\n ip-address: {}@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{folder}\"\n database: \"\"\n \
-         pidfile: \"{folder}/nsd.pid\"\n xfrdfile: \"{folder}/xfrd.state\"\n zonelistfile: \"{folder}/zone.list\"\n \
-         xfrdir: \"{folder}\"\n server-count: 1\n rrl-ratelimit: 0\n verbosity: 2\n\
+        "server:\n ip-address: {}@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{dir}\"\n database: \"\"\n \
+         pidfile: \"{dir}/nsd.pid\"\n xfrdfile: \"{dir}/xfrd.state\"\n zonelistfile: \"{dir}/zone.list\"\n \
+         xfrdir: \"{dir}\"\n server-count: 1\n rrl-ratelimit: 0\n verbosity: 2\n\
          remote-control:\n control-enable: no\nkey:\n name: \"{key}\"\n algorithm: hmac-sha256\n secret: \"{secret}\"\n",
         address.ip(),
         address.port(),
@@ -133,21 +133,21 @@ fn nsd(
     config
 }
 
-fn knot(
-    folder: &Path,
+fn knot_config(
+    dir: &Path,
     address: SocketAddr,
     secondary: SocketAddr,
     (key, secret): (&str, &str),
     zones: &[String],
 ) -> String {
-    let folder = folder.display();
+    let dir = dir.display();
     let mut config = format!(
-        "server:\n  listen: {}@{}\n  rundir: {folder}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
-         database:\n  storage: {folder}/db\nlog:\n  - target: stderr\n    any: info\n\
+        "server:\n  listen: {}@{}\n  rundir: {dir}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
+         database:\n  storage: {dir}/db\nlog:\n  - target: stderr\n    any: info\n\
          key:\n  - id: {key}\n    algorithm: hmac-sha256\n    secret: {secret}\n\
          remote:\n  - id: secondary\n    address: 127.0.0.1@{}\n    key: {key}\n\
          acl:\n  - id: known\n    key: {key}\n    action: [transfer, update]\n\
-         template:\n  - id: default\n    storage: {folder}\n    zonefile-sync: -1\n    semantic-checks: off\n    \
+         template:\n  - id: default\n    storage: {dir}\n    zonefile-sync: -1\n    semantic-checks: off\n    \
          notify: secondary\n    acl: known\nzone:\n",
         address.ip(),
         address.port(),
@@ -162,8 +162,8 @@ fn knot(
     config
 }
 
-fn bind(
-    folder: &Path,
+fn bind_config(
+    dir: &Path,
     address: SocketAddr,
     secondary: SocketAddr,
     (key, secret): (&str, &str),
@@ -175,7 +175,7 @@ fn bind(
          session-keyfile none; recursion no; dnssec-validation no; empty-zones-enable no; zone-statistics none; \
          notify explicit; notify-delay 0; also-notify {{ 127.0.0.1 port {} key \"{key}\"; }}; \
          allow-transfer {{ key \"{key}\"; }}; }};\n",
-        folder.display(),
+        dir.display(),
         address.port(),
         address.ip(),
         secondary.port()

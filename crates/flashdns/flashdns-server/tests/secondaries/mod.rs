@@ -15,16 +15,16 @@ use std::{
 
 use test_env::wait;
 
-use crate::common::{PATIENCE, dig, free_port, skip};
+use crate::common::{WAIT_TIMEOUT, dig, free_port, skip};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ServerKind {
     Nsd,
     Knot,
     Bind,
 }
 
-impl Kind {
+impl ServerKind {
     pub const ALL: [Self; 3] = [Self::Nsd, Self::Knot, Self::Bind];
 
     /// Returns the package name, which also names the server's TSIG key and directory.
@@ -41,28 +41,28 @@ impl Kind {
         }
     }
 
-    /// Creates this server's directory under `all`.
-    pub fn folder(self, all: &Path) -> PathBuf {
-        let folder = all.join(self.name());
+    /// Creates this server's directory under `parent`.
+    pub fn create_dir(self, parent: &Path) -> PathBuf {
+        let dir = parent.join(self.name());
         // Knot does not create its database directory. Without it Knot has no journal, and can only do full
         // transfers.
-        std::fs::create_dir_all(folder.join("db")).unwrap();
-        folder
+        std::fs::create_dir_all(dir.join("db")).unwrap();
+        dir
     }
 
     /// Returns whether the server is installed, and reports a skip if it is not.
     pub fn is_installed(self) -> bool {
         let (package, program) = self.package();
-        let is = Path::new(program).is_file();
-        if !is {
+        let exists = Path::new(program).is_file();
+        if !exists {
             skip(&format!("{package} is not installed (apt install {package})"));
         }
-        is
+        exists
     }
 }
 
 /// The primary from which a secondary transfers its zones.
-pub struct Primary<'a> {
+pub struct PrimaryConfig<'a> {
     pub address: SocketAddr,
     pub key: &'a str,
     pub secret: &'a str,
@@ -72,47 +72,47 @@ pub struct Primary<'a> {
 }
 
 /// A running NSD, Knot or BIND process, which is killed on drop.
-pub struct Secondary {
-    pub kind: Kind,
+pub struct PeerServer {
+    pub kind: ServerKind,
     pub address: SocketAddr,
     child: Child,
     log: PathBuf,
 }
 
-impl Drop for Secondary {
+impl Drop for PeerServer {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-pub fn address() -> SocketAddr {
+pub fn free_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], free_port()))
 }
 
-impl Secondary {
+impl PeerServer {
     /// Starts a server as a secondary of `primary`.
-    pub fn start(kind: Kind, address: SocketAddr, folder: &Path, primary: &Primary<'_>) -> Self {
-        let folder = kind.folder(folder);
+    pub fn start(kind: ServerKind, address: SocketAddr, dir: &Path, primary: &PrimaryConfig<'_>) -> Self {
+        let dir = kind.create_dir(dir);
         let config = match kind {
-            Kind::Nsd => nsd(&folder, address, primary),
-            Kind::Knot => knot(&folder, address, primary),
-            Kind::Bind => bind(&folder, address, primary),
+            ServerKind::Nsd => nsd_config(&dir, address, primary),
+            ServerKind::Knot => knot_config(&dir, address, primary),
+            ServerKind::Bind => bind_config(&dir, address, primary),
         };
-        Self::with(kind, address, &folder, config)
+        Self::start_with_config(kind, address, &dir, config)
     }
 
-    /// Starts a server with `config`. The configuration file and the log are written to `folder`.
-    pub fn with(kind: Kind, address: SocketAddr, folder: &Path, config: String) -> Self {
+    /// Starts a server with `config`. The configuration file and the log are written to `dir`.
+    pub fn start_with_config(kind: ServerKind, address: SocketAddr, dir: &Path, config: String) -> Self {
         let (_, program) = kind.package();
         let arguments: &[&str] = match kind {
-            Kind::Nsd => &["-d"],
-            Kind::Knot => &[],
-            Kind::Bind => &["-g", "-4", "-n", "1"],
+            ServerKind::Nsd => &["-d"],
+            ServerKind::Knot => &[],
+            ServerKind::Bind => &["-g", "-4", "-n", "1"],
         };
-        let file = folder.join("conf");
+        let file = dir.join("conf");
         std::fs::write(&file, config).unwrap();
-        let log = folder.join("log");
+        let log = dir.join("log");
         let output = std::fs::File::create(&log).unwrap();
         let child = Command::new(program)
             .args(arguments)
@@ -140,18 +140,18 @@ impl Secondary {
     }
 
     /// Waits until the server has `zone` at `serial` or later.
-    pub fn wait_for(&self, zone: &str, serial: &str) {
-        let wanted: u32 = serial.parse().unwrap();
+    pub fn wait_for_serial(&self, zone: &str, serial: &str) {
+        let min_serial: u32 = serial.parse().unwrap();
         wait::until(
             &format!("{:?} has {zone} {serial}", self.kind),
-            3 * PATIENCE,
+            3 * WAIT_TIMEOUT,
             || {
                 let answer = dig(self.address, &[zone, "SOA", "+short"]).text;
-                let has = answer
+                let current = answer
                     .split(' ')
                     .nth(2)
                     .and_then(|serial| serial.parse::<u32>().ok());
-                wait::require(has.is_some_and(|has| has >= wanted), || {
+                wait::require(current.is_some_and(|current| current >= min_serial), || {
                     format!("`{answer}`\n{}", self.log())
                 })
             },
@@ -159,12 +159,12 @@ impl Secondary {
     }
 }
 
-/// Transfers a zone by AXFR, and returns its records in lower case and sorted. `more` holds extra arguments
+/// Transfers a zone by AXFR, and returns its records in lower case and sorted. `extra_args` holds extra arguments
 /// for `dig`.
-pub fn records(server: SocketAddr, zone: &str, more: &[&str]) -> Vec<String> {
-    let mut words = vec![zone, "AXFR", "+onesoa", "+noall", "+answer"];
-    words.extend(more);
-    let text = dig(server, &words).text;
+pub fn records(server: SocketAddr, zone: &str, extra_args: &[&str]) -> Vec<String> {
+    let mut args = vec![zone, "AXFR", "+onesoa", "+noall", "+answer"];
+    args.extend(extra_args);
+    let text = dig(server, &args).text;
     let lines = text
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with(';'));
@@ -180,12 +180,12 @@ pub fn records(server: SocketAddr, zone: &str, more: &[&str]) -> Vec<String> {
     lines
 }
 
-fn nsd(folder: &Path, address: SocketAddr, primary: &Primary<'_>) -> String {
-    let folder = folder.display();
+fn nsd_config(dir: &Path, address: SocketAddr, primary: &PrimaryConfig<'_>) -> String {
+    let dir = dir.display();
     let mut config = format!(
-        "server:\n ip-address: {}@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{folder}\"\n database: \"\"\n \
-         pidfile: \"{folder}/nsd.pid\"\n xfrdfile: \"{folder}/xfrd.state\"\n zonelistfile: \"{folder}/zone.list\"\n \
-         xfrdir: \"{folder}\"\n xfrd-reload-timeout: 0\n server-count: 1\n rrl-ratelimit: 0\n verbosity: 2\n\
+        "server:\n ip-address: {}@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{dir}\"\n database: \"\"\n \
+         pidfile: \"{dir}/nsd.pid\"\n xfrdfile: \"{dir}/xfrd.state\"\n zonelistfile: \"{dir}/zone.list\"\n \
+         xfrdir: \"{dir}\"\n xfrd-reload-timeout: 0\n server-count: 1\n rrl-ratelimit: 0\n verbosity: 2\n\
          remote-control:\n control-enable: no\n\
          key:\n name: \"{}\"\n algorithm: hmac-sha256\n secret: \"{}\"\n",
         address.ip(),
@@ -206,17 +206,17 @@ fn nsd(folder: &Path, address: SocketAddr, primary: &Primary<'_>) -> String {
     config
 }
 
-fn knot(folder: &Path, address: SocketAddr, primary: &Primary<'_>) -> String {
-    let folder = folder.display();
+fn knot_config(dir: &Path, address: SocketAddr, primary: &PrimaryConfig<'_>) -> String {
+    let dir = dir.display();
     let mut config = format!(
-        "server:\n  listen: {}@{}\n  rundir: {folder}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
-         database:\n  storage: {folder}/db\nlog:\n  - target: stderr\n    any: info\n\
+        "server:\n  listen: {}@{}\n  rundir: {dir}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
+         database:\n  storage: {dir}/db\nlog:\n  - target: stderr\n    any: info\n\
          key:\n  - id: {}\n    algorithm: hmac-sha256\n    secret: {}\n\
          remote:\n  - id: primary\n    address: 127.0.0.1@{}\n    key: {}\n\
          acl:\n  - id: notify\n    address: 127.0.0.1\n    action: notify\n  - id: transfer\n    address: 127.0.0.1\n    \
          action: transfer\n\
-         template:\n  - id: default\n    storage: {folder}\n    zonefile-sync: -1\n    semantic-checks: off\n\
-         \x20 - id: member\n    storage: {folder}\n    zonefile-sync: -1\n    semantic-checks: off\n    \
+         template:\n  - id: default\n    storage: {dir}\n    zonefile-sync: -1\n    semantic-checks: off\n\
+         \x20 - id: member\n    storage: {dir}\n    zonefile-sync: -1\n    semantic-checks: off\n    \
          master: primary\n    acl: [notify, transfer]\nzone:\n",
         address.ip(),
         address.port(),
@@ -243,7 +243,7 @@ fn knot(folder: &Path, address: SocketAddr, primary: &Primary<'_>) -> String {
     config
 }
 
-fn bind(folder: &Path, address: SocketAddr, primary: &Primary<'_>) -> String {
+fn bind_config(dir: &Path, address: SocketAddr, primary: &PrimaryConfig<'_>) -> String {
     let source = format!(
         "{{ 127.0.0.1 port {} key \"{}\"; }}",
         primary.address.port(),
@@ -259,7 +259,7 @@ fn bind(folder: &Path, address: SocketAddr, primary: &Primary<'_>) -> String {
          session-keyfile none; recursion no; notify no; dnssec-validation no; empty-zones-enable no; \
          allow-transfer {{ 127.0.0.1; }}; zone-statistics none; serial-query-rate 100; }};\ncontrols {{ }};\n\
          key \"{}\" {{ algorithm hmac-sha256; secret \"{}\"; }};\n",
-        folder.display(),
+        dir.display(),
         address.port(),
         address.ip(),
         primary.key,

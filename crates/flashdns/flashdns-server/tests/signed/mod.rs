@@ -23,11 +23,11 @@ pub fn can_verify() -> bool {
         .args(["-c", "import dns.dnssec, cryptography"])
         .stderr(Stdio::null())
         .status();
-    let can = modules.is_ok_and(|status| status.success());
-    if !can {
+    let is_installed = modules.is_ok_and(|status| status.success());
+    if !is_installed {
         skip("dnspython is not installed (apt install python3-dnspython python3-cryptography)");
     }
-    can
+    is_installed
 }
 
 /// Sends each query (name and type) to `server` and validates the response with dnspython, using `ds` as the
@@ -40,7 +40,7 @@ pub fn verdicts(
     queries: &[(String, String)],
 ) -> Vec<String> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/signed/verify.py");
-    let asked = json!({
+    let input = json!({
         "server": server.ip().to_string(), "port": server.port(), "zone": zone, "ds": ds, "now": now_s,
         "queries": queries,
     });
@@ -55,7 +55,7 @@ pub fn verdicts(
         .stdin
         .take()
         .unwrap()
-        .write_all(asked.to_string().as_bytes())
+        .write_all(input.to_string().as_bytes())
         .unwrap();
     let output = child.wait_with_output().unwrap();
     assert!(
@@ -79,8 +79,8 @@ pub fn verdicts(
 
 /// Runs `delv` with `ds` as the trust anchor and returns its output. `delv` always uses the system clock,
 /// because its allocator is incompatible with libfaketime.
-pub fn delv(server: SocketAddr, folder: &Path, zone: &str, ds: &str, question: &[&str]) -> String {
-    let anchor = folder.join("anchor");
+pub fn delv(server: SocketAddr, dir: &Path, zone: &str, ds: &str, question: &[&str]) -> String {
+    let anchor = dir.join("anchor");
     let [tag, algorithm, kind, digest] = ds.split(' ').collect::<Vec<_>>()[..] else {
         panic!("{ds}")
     };
@@ -100,13 +100,13 @@ pub fn delv(server: SocketAddr, folder: &Path, zone: &str, ds: &str, question: &
 
 /// Verifies the zone file text `file` with `ldns-verify-zone` as of `now_s`. Succeeds with a skip notice if
 /// the tool is not installed.
-pub fn verify_zone(file: &str, folder: &Path, keys: &[String], now_s: u64) -> Result<(), String> {
+pub fn verify_zone(file: &str, dir: &Path, keys: &[String], now_s: u64) -> Result<(), String> {
     if !installed("ldns-verify-zone") {
         skip("ldns-verify-zone is not installed (apt install ldnsutils)");
         return Ok(());
     }
-    let zone = folder.join("zone");
-    let anchor = folder.join("keys");
+    let zone = dir.join("zone");
+    let anchor = dir.join("keys");
     std::fs::write(&zone, file).unwrap();
     std::fs::write(&anchor, keys.join("\n") + "\n").unwrap();
     let output = Command::new("ldns-verify-zone")

@@ -10,8 +10,8 @@ use flashdns_core::{DnsName, tsig};
 use hearth_service::clock::now_s;
 use serde_json::{Value, json};
 
-use super::World;
-use crate::common::{PATIENCE, dig_until};
+use super::ZoneFixture;
+use crate::common::{WAIT_TIMEOUT, dig_until};
 
 const YXDOMAIN: u8 = 6;
 
@@ -23,16 +23,16 @@ pub(super) struct Updater {
 }
 
 impl Updater {
-    pub(super) async fn new(world: &World, zone: &str) -> Self {
-        let made = world.key("p-admin", json!({"name": "updater"})).await;
-        let secret = STANDARD.decode(made.rsplit(':').next().unwrap()).unwrap();
+    pub(super) async fn new(fixture: &ZoneFixture, zone: &str) -> Self {
+        let credentials = fixture.create_key("p-admin", json!({"name": "updater"})).await;
+        let secret = STANDARD.decode(credentials.rsplit(':').next().unwrap()).unwrap();
         let key = tsig::Key::new(
             "updater".parse().unwrap(),
-            tsig::Algorithm::named("hmac-sha256").unwrap(),
+            tsig::Algorithm::from_name("hmac-sha256").unwrap(),
             &secret,
         );
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         Self {
             socket,
             key: key.into(),
@@ -70,19 +70,19 @@ impl Updater {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_updates_share_serials_and_lose_nothing() {
-    let Some(world) = World::new().await else { return };
-    let updater = Updater::new(&world, "busy.example").await;
-    world
-        .create("p-admin", json!({"name": "busy.example", "project": "p"}))
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    let updater = Updater::new(&fixture, "busy.example").await;
+    fixture
+        .create_zone("p-admin", json!({"name": "busy.example", "project": "p"}))
         .await;
-    let second = world.second_server().await;
-    dig_until(second.dns, &["busy.example", "SOA", "+norecurse"], |answer| {
-        answer.answer.len() == 1
+    let second = fixture.start_second_server().await;
+    dig_until(second.dns, &["busy.example", "SOA", "+norecurse"], |response| {
+        response.answer.len() == 1
     })
     .await;
-    let before = world.serial("busy.example");
+    let initial_serial = fixture.serial("busy.example");
     for id in 0..100 {
-        let server = if id % 3 == 0 { second.dns } else { world.server.dns };
+        let server = if id % 3 == 0 { second.dns } else { fixture.server.dns };
         let is_claim = id % 5 == 0;
         updater.send(server, id, if is_claim { "lock" } else { "pool" }, is_claim);
     }
@@ -90,16 +90,16 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
     codes.sort_unstable();
     assert_eq!(codes, [&[0; 81][..], &[YXDOMAIN; 19]].concat());
     for (name, count) in [("pool.busy.example", 80), ("lock.busy.example", 1)] {
-        dig_until(world.server.dns, &[name, "+norecurse", "+tcp"], |answer| {
-            answer.answer.len() == count
+        dig_until(fixture.server.dns, &[name, "+norecurse", "+tcp"], |response| {
+            response.answer.len() == count
         })
         .await;
     }
-    let transactions = world.serial("busy.example") - before;
+    let transactions = fixture.serial("busy.example") - initial_serial;
     println!("81 changes in {transactions} transactions");
     assert!(transactions < 81);
 
-    let history = world
+    let history = fixture
         .call(
             "p-admin",
             "GET /v1/zones/busy.example/history?limit=100",
@@ -108,8 +108,8 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
         )
         .await;
     assert_eq!(history.to_string().matches("updated by message").count(), 81);
-    let outbox = world
-        .bed
+    let outbox = fixture
+        .env
         .store
         .list("/flashdns/requests/v1/audit/")
         .await
@@ -130,5 +130,5 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
         81
     );
     second.stop().await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

@@ -3,24 +3,24 @@
 
 use serde_json::{Value, json};
 
-use super::{World, tenants::seen};
+use super::{ZoneFixture, tenants::resolve_as_each_client};
 use crate::secondaries::records;
 
 const DOMAIN: &str = "hearth.internal";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
-    let Some(world) = World::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else { return };
     let names = [
         "api.staging.hearth.internal A 192.0.2.1",
         "*.apps.hearth.internal A 192.0.2.2",
         "db.p.hearth.internal A 192.0.2.3",
     ];
-    world.set("root", DOMAIN, &names, 200).await;
-    assert_eq!(seen(&world, "api.staging.hearth.internal"), [1; 4]);
-    assert_eq!(seen(&world, "x.apps.hearth.internal"), [2; 4]);
-    assert_eq!(seen(&world, "db.p.hearth.internal"), [3, 0, 3, 3]);
-    world
+    fixture.set_records("root", DOMAIN, &names, 200).await;
+    assert_eq!(resolve_as_each_client(&fixture, "api.staging.hearth.internal"), [1; 4]);
+    assert_eq!(resolve_as_each_client(&fixture, "x.apps.hearth.internal"), [2; 4]);
+    assert_eq!(resolve_as_each_client(&fixture, "db.p.hearth.internal"), [3, 0, 3, 3]);
+    fixture
         .call(
             "p-operator",
             "DELETE /v1/zones/p.hearth.internal/records/db.p.hearth.internal/A",
@@ -30,37 +30,37 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
         .await;
     // A project that is created later does not take over existing records of the cluster's domain below its
     // name.
-    world.iam.project("staging").unwrap();
-    world
-        .set(
+    fixture.iam.project("staging").unwrap();
+    fixture
+        .set_records(
             "root",
             "staging.hearth.internal",
             &["api.staging.hearth.internal A 192.0.2.9"],
             400,
         )
         .await;
-    world
-        .set(
+    fixture
+        .set_records(
             "root",
             "staging.hearth.internal",
             &["db.staging.hearth.internal A 192.0.2.9"],
             200,
         )
         .await;
-    assert_eq!(seen(&world, "db.staging.hearth.internal"), [0, 0, 9, 9]);
+    assert_eq!(resolve_as_each_client(&fixture, "db.staging.hearth.internal"), [0, 0, 9, 9]);
 
-    let own = [
+    let apex_records = [
         "hearth.internal SOA ns1.example.net. admin.example.net. 2026122501 7200 900 1209600 60",
         "hearth.internal NS ns1.example.net.",
         "ns.hearth.internal A 192.0.2.53",
     ];
-    world.set("root", DOMAIN, &own, 200).await;
-    assert_eq!(world.ask("hearth.internal NS"), "ns1.example.net.");
-    assert_eq!(world.ask("ns.hearth.internal A"), "192.0.2.53");
-    let raised = world.serial(DOMAIN);
-    assert!((2_026_122_501..2_026_122_600).contains(&raised), "{raised}");
-    assert_eq!(world.set("root", DOMAIN, &own, 200).await, json!({}));
-    world
+    fixture.set_records("root", DOMAIN, &apex_records, 200).await;
+    assert_eq!(fixture.send_query("hearth.internal NS"), "ns1.example.net.");
+    assert_eq!(fixture.send_query("ns.hearth.internal A"), "192.0.2.53");
+    let new_serial = fixture.serial(DOMAIN);
+    assert!((2_026_122_501..2_026_122_600).contains(&new_serial), "{new_serial}");
+    assert_eq!(fixture.set_records("root", DOMAIN, &apex_records, 200).await, json!({}));
+    fixture
         .call(
             "root",
             "DELETE /v1/zones/hearth.internal/records/ns.hearth.internal/A",
@@ -68,65 +68,65 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
             204,
         )
         .await;
-    assert_eq!(world.ask("ns.hearth.internal A"), "127.0.0.1");
-    let key = world
-        .key("root", json!({"name": "secondary", "transfer": true}))
+    assert_eq!(fixture.send_query("ns.hearth.internal A"), "127.0.0.1");
+    let key = fixture
+        .create_key("root", json!({"name": "secondary", "transfer": true}))
         .await;
-    let changes = world.ask(&format!("hearth.internal IXFR={raised} -y {key}"));
+    let changes = fixture.send_query(&format!("hearth.internal IXFR={new_serial} -y {key}"));
     assert!(
         changes.contains("192.0.2.53") && !changes.contains("192.0.2.1,"),
         "{changes}"
     );
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_project_zone_has_an_apex_and_can_be_transferred() {
-    let Some(world) = World::new().await else { return };
-    world
-        .set(
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture
+        .set_records(
             "p-operator",
             "p.hearth.internal",
             &["p.hearth.internal MX 10 mail.example.org."],
             200,
         )
         .await;
-    world
-        .set(
+    fixture
+        .set_records(
             "p-operator",
             "p.hearth.internal",
             &["p.hearth.internal NS ns.example.org."],
             400,
         )
         .await;
-    assert_eq!(world.ask("p.hearth.internal MX"), "10 mail.example.org.");
-    let limited = json!({"name": "tool", "project": "p", "transfer": true});
-    world
-        .call("p-operator", "POST /v1/keys", limited.clone(), 403)
+    assert_eq!(fixture.send_query("p.hearth.internal MX"), "10 mail.example.org.");
+    let key_request = json!({"name": "tool", "project": "p", "transfer": true});
+    fixture
+        .call("p-operator", "POST /v1/keys", key_request.clone(), 403)
         .await;
-    let key = world.key("p-admin", limited).await;
+    let key = fixture.create_key("p-admin", key_request).await;
     // Add more names than fit into one plain transaction. The update is addressed to the zone that the SOA
     // names.
     let lines: String = (0..150)
         .map(|n| format!("\nupdate add h{n}.p.hearth.internal 60 A 192.0.2.1"))
         .collect();
-    assert_eq!(world.update(&key, &format!("zone hearth.internal{lines}")), "");
+    assert_eq!(fixture.update(&key, &format!("zone hearth.internal{lines}")), "");
     for name in ["www", "x.q", "x.staging"] {
-        let said = world.update(
+        let output = fixture.update(
             &key,
             &format!("zone hearth.internal\nupdate add {name}.hearth.internal 60 A 192.0.2.1"),
         );
-        assert_eq!(said, "update failed: REFUSED", "{name}");
+        assert_eq!(output, "update failed: REFUSED", "{name}");
     }
-    let transferred = |zone| {
-        records(world.server.dns, zone, &["-y", &key])
+    let transferred_count = |zone| {
+        records(fixture.server.dns, zone, &["-y", &key])
             .iter()
             .filter(|line| !line.contains("tsig"))
             .count()
     };
     assert_eq!(
-        ["p.hearth.internal", "q.hearth.internal", DOMAIN].map(transferred),
+        ["p.hearth.internal", "q.hearth.internal", DOMAIN].map(transferred_count),
         [153, 0, 0]
     );
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

@@ -7,30 +7,30 @@ use flashdns_nameserver::{catalog_zone, store::primary};
 use serde_json::{Value, json};
 use test_env::wait;
 
-use super::World;
+use super::ZoneFixture;
 use crate::{
-    common::{PATIENCE, dig_until, wait_for_zones},
-    secondaries::{self, Kind, Secondary, records},
+    common::{WAIT_TIMEOUT, dig_until, wait_for_zones},
+    secondaries::{self, ServerKind, PeerServer, records},
 };
 
 /// Waits until `catalog` lists exactly the zones in `expected`. The timeout is shorter than the interval of
 /// the periodic full pass, which proves that the change itself updated the catalog.
-fn lists(world: &World, catalog: &str, expected: &[&str]) {
-    wait::until(&format!("{catalog} lists {expected:?}"), PATIENCE / 2, || {
-        let all = records(world.server.dns, catalog, &[]);
-        let mut members: Vec<&str> = all
+fn wait_for_members(fixture: &ZoneFixture, catalog: &str, expected: &[&str]) {
+    wait::until(&format!("{catalog} lists {expected:?}"), WAIT_TIMEOUT / 2, || {
+        let catalog_records = records(fixture.server.dns, catalog, &[]);
+        let mut members: Vec<&str> = catalog_records
             .iter()
             .filter_map(|line| line.split_once(" ptr ")?.1.strip_suffix(".test."))
             .collect();
         members.sort_unstable();
-        wait::require(members == expected && !all.is_empty(), || format!("{all:#?}"))
+        wait::require(members == expected && !catalog_records.is_empty(), || format!("{catalog_records:#?}"))
     });
 }
 
 /// Corrupts the stored head of a zone so that the zone is unreadable. Returns the transaction that repairs
 /// it.
-async fn damage_head(world: &World, zone: &str) -> Txn {
-    let store = &world.bed.store;
+async fn corrupt_head(fixture: &ZoneFixture, zone: &str) -> Txn {
+    let store = &fixture.env.store;
     let heads = store.list(primary::head_key("")).await.unwrap().kvs;
     let head = heads
         .iter()
@@ -42,36 +42,36 @@ async fn damage_head(world: &World, zone: &str) -> Txn {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_catalog_lists_and_opens_only_its_own_members() {
-    let Some(world) = World::new().await else { return };
-    let second = world.second_server().await;
+async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    let second = fixture.start_second_server().await;
     let patch = async |user, zone: &str, body, status| {
-        world
+        fixture
             .call(user, &format!("PATCH /v1/zones/{zone}"), body, status)
             .await
     };
-    let is_open = |zone| !records(world.server.dns, zone, &[]).is_empty();
-    world.create("p-admin", json!({"name": "a.test"})).await;
+    let is_transferable = |zone| !records(fixture.server.dns, zone, &[]).is_empty();
+    fixture.create_zone("p-admin", json!({"name": "a.test"})).await;
     for (name, scope) in [("all.invalid", "project"), ("some.invalid", "assigned")] {
-        world
-            .create(
+        fixture
+            .create_zone(
                 "p-admin",
                 json!({"name": name, "options": {"producer": scope, "allow_transfer": ["127.0.0.1"]}}),
             )
             .await;
     }
-    world.create("q-admin", json!({"name": "q.test"})).await;
-    world
-        .create(
+    fixture.create_zone("q-admin", json!({"name": "q.test"})).await;
+    fixture
+        .create_zone(
             "p-admin",
             json!({"name": "private.test", "options": {"visibility": "private"}}),
         )
         .await;
-    world.create("p-admin", json!({"name": "b.test"})).await;
-    lists(&world, "all.invalid", &["a", "b"]);
-    lists(&world, "some.invalid", &[]);
+    fixture.create_zone("p-admin", json!({"name": "b.test"})).await;
+    wait_for_members(&fixture, "all.invalid", &["a", "b"]);
+    wait_for_members(&fixture, "some.invalid", &[]);
     assert_eq!(
-        ["a.test", "q.test", "private.test"].map(is_open),
+        ["a.test", "q.test", "private.test"].map(is_transferable),
         [true, false, false]
     );
 
@@ -79,8 +79,8 @@ async fn a_catalog_lists_and_opens_only_its_own_members() {
     patch("q-admin", "q.test", assign(), 400).await;
     patch("p-admin", "private.test", assign(), 400).await;
     patch("p-admin", "a.test", json!({"producer": "project"}), 400).await;
-    world
-        .set(
+    fixture
+        .set_records(
             "p-admin",
             "all.invalid",
             &["x.zones.all.invalid PTR q.test."],
@@ -88,26 +88,26 @@ async fn a_catalog_lists_and_opens_only_its_own_members() {
         )
         .await;
     patch("p-admin", "b.test", assign(), 200).await;
-    lists(&world, "all.invalid", &["a"]);
-    lists(&world, "some.invalid", &["b"]);
+    wait_for_members(&fixture, "all.invalid", &["a"]);
+    wait_for_members(&fixture, "some.invalid", &["b"]);
     patch("p-admin", "some.invalid", json!({"producer": "project"}), 200).await;
-    lists(&world, "some.invalid", &["a", "b"]);
-    world
+    wait_for_members(&fixture, "some.invalid", &["a", "b"]);
+    fixture
         .call("p-admin", "DELETE /v1/zones/some.invalid", Value::Null, 204)
         .await;
     patch("p-admin", "a.test", json!({"visibility": "private"}), 200).await;
-    lists(&world, "all.invalid", &[]);
-    assert_eq!(["a.test", "b.test"].map(is_open), [false, false]);
+    wait_for_members(&fixture, "all.invalid", &[]);
+    assert_eq!(["a.test", "b.test"].map(is_transferable), [false, false]);
 
     // Catalogs and their members can also be created through the PowerDNS API.
-    let key = world.key("p-admin", json!({"name": "k"})).await;
+    let key = fixture.create_key("p-admin", json!({"name": "k"})).await;
     for zone in [
         json!({"name": "pdns.invalid.", "kind": "Producer", "catalog": ""}),
         json!({"name": "c.test.", "kind": "Master", "catalog": "pdns.invalid."}),
     ] {
-        let request = world.bed.pki.browser().post(format!(
+        let request = fixture.env.pki.browser().post(format!(
             "https://{}/api/v1/servers/localhost/zones",
-            world.server.api
+            fixture.server.api
         ));
         let response = request
             .header("x-api-key", key.split_once(':').unwrap().1)
@@ -115,10 +115,10 @@ async fn a_catalog_lists_and_opens_only_its_own_members() {
             .send()
             .await
             .unwrap();
-        let made: Value = response.json().await.unwrap();
+        let created_zone: Value = response.json().await.unwrap();
         assert!(
-            made["kind"] == zone["kind"] && made["catalog"] == zone["catalog"],
-            "{made}"
+            created_zone["kind"] == zone["kind"] && created_zone["catalog"] == zone["catalog"],
+            "{created_zone}"
         );
     }
     patch(
@@ -128,41 +128,41 @@ async fn a_catalog_lists_and_opens_only_its_own_members() {
         200,
     )
     .await;
-    lists(&world, "pdns.invalid", &["c"]);
+    wait_for_members(&fixture, "pdns.invalid", &["c"]);
 
     // An unreadable zone must stay in the catalog, because secondaries would otherwise delete it.
-    let repair = damage_head(&world, "c.test.").await;
+    let repair = corrupt_head(&fixture, "c.test.").await;
     let member = json!({"name": "d.test", "options": {"member_of": "pdns.invalid"}});
-    world.create("p-admin", member).await;
-    lists(&world, "pdns.invalid", &["c", "d"]);
-    world.bed.store.txn(repair).await.unwrap();
+    fixture.create_zone("p-admin", member).await;
+    wait_for_members(&fixture, "pdns.invalid", &["c", "d"]);
+    fixture.env.store.txn(repair).await.unwrap();
     second.stop().await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_catalog_includes_approved_zones() {
-    let Some(mut world) = World::new().await else {
+    let Some(mut fixture) = ZoneFixture::new().await else {
         return;
     };
-    world
-        .create("root", json!({"name": "a.test", "project": "p"}))
+    fixture
+        .create_zone("root", json!({"name": "a.test", "project": "p"}))
         .await;
-    world.create("q-admin", json!({"name": "q.test"})).await;
-    world.server.stop().await;
+    fixture.create_zone("q-admin", json!({"name": "q.test"})).await;
+    fixture.server.stop().await;
     let secondary = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    secondary.set_read_timeout(Some(PATIENCE)).unwrap();
-    let transfers = &mut world.config.flashdns.transfers;
+    secondary.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let transfers = &mut fixture.config.flashdns.transfers;
     transfers.catalog_zone = Some("catalog.invalid".to_owned());
     transfers.include_primary_zones = true;
     transfers.allow_networks = vec!["127.0.0.1".to_owned()];
     transfers.notify = vec![secondary.local_addr().unwrap()];
     transfers.source_addresses = vec![[127, 0, 0, 7].into()];
-    world.server = world
-        .bed
-        .serve_config(&world.config, Some(world.iam.authorizer()))
+    fixture.server = fixture
+        .env
+        .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
-    lists(&world, "catalog.invalid", &["a"]);
+    wait_for_members(&fixture, "catalog.invalid", &["a"]);
     let mut message = [0; 512];
     while !message[12..].starts_with(b"\x01a\x04test\0") {
         assert_eq!(
@@ -170,27 +170,27 @@ async fn the_cluster_catalog_includes_approved_zones() {
             "127.0.0.7"
         );
     }
-    world
+    fixture
         .call("root", "PATCH /v1/zones/q.test", json!({"approved": true}), 200)
         .await;
-    world
+    fixture
         .call("root", "DELETE /v1/zones/a.test", Value::Null, 204)
         .await;
-    lists(&world, "catalog.invalid", &["q"]);
+    wait_for_members(&fixture, "catalog.invalid", &["q"]);
 
-    let repair = damage_head(&world, "q.test.").await;
-    wait::until("the catalog is withheld", PATIENCE, || {
-        let all = records(world.server.dns, "catalog.invalid", &[]);
-        wait::require(all.is_empty(), || format!("{all:#?}"))
+    let repair = corrupt_head(&fixture, "q.test.").await;
+    wait::until("the catalog is withheld", WAIT_TIMEOUT, || {
+        let catalog_records = records(fixture.server.dns, "catalog.invalid", &[]);
+        wait::require(catalog_records.is_empty(), || format!("{catalog_records:#?}"))
     });
-    world.bed.store.txn(repair).await.unwrap();
-    lists(&world, "catalog.invalid", &["q"]);
-    world.server.stop().await;
+    fixture.env.store.txn(repair).await.unwrap();
+    wait_for_members(&fixture, "catalog.invalid", &["q"]);
+    fixture.server.stop().await;
 }
 
 /// Copies the zone `original` to each of `names` by writing directly to Chainfire, 50 zones per transaction.
-async fn copy_zone(world: &World, original: &str, names: &[String]) {
-    let store = &world.bed.store;
+async fn copy_zone(fixture: &ZoneFixture, original: &str, names: &[String]) {
+    let store = &fixture.env.store;
     let heads = store.list(primary::head_key("")).await.unwrap().kvs;
     let mut heads = heads
         .iter()
@@ -201,7 +201,7 @@ async fn copy_zone(world: &World, original: &str, names: &[String]) {
     let original_id = key.rsplit('/').next().unwrap();
     let runs = store.list(primary::runs_prefix(original_id)).await.unwrap().kvs;
     for batch in names.chunks(50) {
-        let mut puts = vec![Op::put(primary::REGISTRY, "")];
+        let mut puts = vec![Op::put(primary::REGISTRY_KEY, "")];
         for name in batch {
             let id = primary::new_id().unwrap();
             head.name = name.parse().unwrap();
@@ -232,38 +232,38 @@ fn cpu_time() -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn knot_follows_a_project_with_many_zones() {
-    if !Kind::Knot.is_installed() {
+async fn knot_replicates_a_project_with_many_zones() {
+    if !ServerKind::Knot.is_installed() {
         return;
     }
-    let Some(world) = World::new().await else { return };
-    let client = world.bed.pki.browser();
-    let address = secondaries::address();
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    let client = fixture.env.pki.browser();
+    let address = secondaries::free_address();
     let post = async |path: &str, body: Value| {
-        let request = client.post(format!("https://{}/v1/zones{path}", world.server.api));
+        let request = client.post(format!("https://{}/v1/zones{path}", fixture.server.api));
         let response = request
-            .bearer_auth(world.token("root").unwrap())
+            .bearer_auth(fixture.token("root").unwrap())
             .json(&body)
             .send()
             .await
             .unwrap();
         assert_eq!(response.status().as_u16(), 201, "{:?}", response.text().await);
     };
-    let key = world.key("root", json!({"name": "knot"})).await;
+    let key = fixture.create_key("root", json!({"name": "knot"})).await;
     post("", json!({"name": "catalog.invalid", "project": "p", "options": {"producer": "project", "transfer_keys": ["knot"]}})).await;
     let (count, changes) = test_env::size((100, 5), (10_000, 100_u32));
     let zones: Vec<String> = (0..count).map(|n| format!("z{n}.test")).collect();
     post("", json!({"name": zones[0], "project": "p"})).await;
     for (first, size) in [(1, count / 10), (count / 10, count)] {
-        copy_zone(&world, &zones[0], &zones[first..size - 1]).await;
+        copy_zone(&fixture, &zones[0], &zones[first..size - 1]).await;
         post("", json!({"name": zones[size - 1], "project": "p"})).await;
         let (node, _) = catalog_zone::member(
             &"catalog.invalid".parse().unwrap(),
             &zones[size - 1].parse().unwrap(),
         )
         .unwrap();
-        dig_until(world.server.dns, &[&node.to_string(), "PTR"], |answer| {
-            answer.answer.len() == 1
+        dig_until(fixture.server.dns, &[&node.to_string(), "PTR"], |reply| {
+            reply.answer.len() == 1
         })
         .await;
         let before = cpu_time();
@@ -280,17 +280,17 @@ async fn knot_follows_a_project_with_many_zones() {
             (cpu_time() - before) / changes
         );
     }
-    let primary = secondaries::Primary {
-        address: world.server.dns,
+    let primary = secondaries::PrimaryConfig {
+        address: fixture.server.dns,
         key: "knot",
         secret: key.rsplit(':').next().unwrap(),
         zones: &[],
         catalog: Some("catalog.invalid."),
     };
-    let folder = tempfile::tempdir().unwrap();
-    let knot = Secondary::start(Kind::Knot, address, folder.path(), &primary);
-    knot.wait_for("z0.test", "1");
-    world
+    let dir = tempfile::tempdir().unwrap();
+    let knot = PeerServer::start(ServerKind::Knot, address, dir.path(), &primary);
+    knot.wait_for_serial("z0.test", "1");
+    fixture
         .call(
             "root",
             "PATCH /v1/zones/catalog.invalid",
@@ -299,9 +299,9 @@ async fn knot_follows_a_project_with_many_zones() {
         )
         .await;
     wait_for_zones("on Knot", address, &zones);
-    world
-        .set("root", "z0.test", &["new.z0.test A 192.0.2.2"], 200)
+    fixture
+        .set_records("root", "z0.test", &["new.z0.test A 192.0.2.2"], 200)
         .await;
-    dig_until(address, &["new.z0.test"], |answer| answer.answer.len() == 1).await;
-    world.server.stop().await;
+    dig_until(address, &["new.z0.test"], |reply| reply.answer.len() == 1).await;
+    fixture.server.stop().await;
 }

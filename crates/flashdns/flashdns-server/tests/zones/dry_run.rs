@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::World;
+use super::ZoneFixture;
 
 fn change(rtype: &str, data: &str, expected: Option<&[&str]>) -> Value {
     json!({"changes": [{"action": "set", "name": "www.p.example", "type": rtype, "data": [data], "expected": expected}]})
@@ -10,7 +10,7 @@ fn change(rtype: &str, data: &str, expected: Option<&[&str]>) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
-    let Some(world) = World::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else { return };
     let zone = json!({"name": "p.example", "project": "p"});
     let changes = "POST /v1/zones/p.example/changes";
     let steps = [
@@ -26,13 +26,13 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
         ("POST /v1/zones", zone, 201),
         (changes, change("CNAME", "example.net.", None), 200),
     ];
-    let try_all = async |user: &str, steps: &[(&str, Value, u16)]| {
+    let assert_dry_run = async |user: &str, steps: &[(&str, Value, u16)]| {
         let requests = steps.iter().map(|(request, body, _)| {
             let (method, path) = request.split_once(' ').unwrap();
             json!({"method": method, "path": path, "body": body})
         });
         let run = json!({"requests": requests.collect::<Vec<_>>()});
-        let result = world.call(user, "POST /v1/dry-run/flashdns", run, 200).await;
+        let result = fixture.call(user, "POST /v1/dry-run/flashdns", run, 200).await;
         for (index, step) in steps.iter().enumerate() {
             assert_eq!(result["responses"][index]["status"], step.2, "{step:?}: {result}");
         }
@@ -40,9 +40,9 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
     // Dry-run the remaining steps before each real step. Every step is thus tested after both simulated and
     // real changes.
     for (index, (request, body, status)) in steps.iter().enumerate() {
-        try_all("p-admin", &steps[index..]).await;
-        world.call("p-admin", request, body.clone(), *status).await;
+        assert_dry_run("p-admin", &steps[index..]).await;
+        fixture.call("p-admin", request, body.clone(), *status).await;
     }
-    try_all("q-admin", &[("DELETE /v1/zones/p.example", Value::Null, 404)]).await;
-    try_all("root", &[("POST /v1/zones/p.example/dnssec", Value::Null, 501)]).await;
+    assert_dry_run("q-admin", &[("DELETE /v1/zones/p.example", Value::Null, 404)]).await;
+    assert_dry_run("root", &[("POST /v1/zones/p.example/dnssec", Value::Null, 501)]).await;
 }

@@ -2,24 +2,24 @@
 
 use serde_json::{Value, json};
 
-use super::World;
+use super::ZoneFixture;
 use crate::{
-    common::{Bed, dig_until},
-    secondaries::{self, Kind, Primary, Secondary, records},
+    common::{TestCluster, dig_until},
+    secondaries::{self, ServerKind, PrimaryConfig, PeerServer, records},
 };
 
 const ZONE: &str = "example.org";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_zone_holds_ordinary_records_and_its_serial_never_goes_back() {
-    let Some(world) = World::new().await else { return };
-    let new = json!({"name": ZONE, "nameservers": ["ns1.example.org", "ns2.example.net"]});
-    world.call("p-operator", "POST /v1/zones", new.clone(), 403).await;
-    let zone = world.create("p-admin", new.clone()).await;
+async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    let new_zone = json!({"name": ZONE, "nameservers": ["ns1.example.org", "ns2.example.net"]});
+    fixture.call("p-operator", "POST /v1/zones", new_zone.clone(), 403).await;
+    let zone = fixture.create_zone("p-admin", new_zone.clone()).await;
     assert_eq!((&zone["project"], &zone["serial"]), (&json!("p"), &json!(1)));
-    let released_client: flashdns_client::types::Zone = serde_json::from_value(zone).unwrap();
-    assert_eq!(released_client.name, "example.org.");
-    let first = [
+    let client_zone: flashdns_client::types::Zone = serde_json::from_value(zone).unwrap();
+    assert_eq!(client_zone.name, "example.org.");
+    let initial_records = [
         "example.org MX 10 mail.example.org.",
         "_25._tcp.mail.example.org TXT \"deep\"",
         "*.apps.example.org A 192.0.2.7",
@@ -27,60 +27,60 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_goes_back() {
         "ns.lab.example.org A 192.0.2.53",
         "web.example.org ALIAS web.p.hearth.internal.",
     ];
-    world.set("p-operator", ZONE, &first, 200).await;
-    world.vm("web", Some("10.77.0.5")).await;
-    assert_eq!(world.ask("example.org NS"), "ns1.example.org., ns2.example.net.");
-    assert_eq!(world.ask("_25._tcp.mail.example.org TXT"), "\"deep\"");
-    assert_eq!(world.ask("a.b.apps.example.org A"), "192.0.2.7");
-    let referral = world.server.dig(&["x.lab.example.org", "+norecurse"]);
+    fixture.set_records("p-operator", ZONE, &initial_records, 200).await;
+    fixture.publish_vm("web", Some("10.77.0.5")).await;
+    assert_eq!(fixture.send_query("example.org NS"), "ns1.example.org., ns2.example.net.");
+    assert_eq!(fixture.send_query("_25._tcp.mail.example.org TXT"), "\"deep\"");
+    assert_eq!(fixture.send_query("a.b.apps.example.org A"), "192.0.2.7");
+    let referral = fixture.server.dig(&["x.lab.example.org", "+norecurse"]);
     assert!(
         !referral.flags.contains("aa") && referral.text.contains("192.0.2.53"),
         "{}",
         referral.text
     );
-    dig_until(world.server.dns, &["web.example.org", "+norecurse"], |answer| {
-        answer.text.contains("10.77.0.5")
+    dig_until(fixture.server.dns, &["web.example.org", "+norecurse"], |response| {
+        response.text.contains("10.77.0.5")
     })
     .await;
 
     // A change is atomic, and a change without effect does not increment the serial.
-    world
-        .set(
+    fixture
+        .set_records(
             "p-operator",
             ZONE,
             &["ok.example.org A 192.0.2.1", "example.org CNAME x."],
             400,
         )
         .await;
-    assert_eq!(world.set("p-operator", ZONE, &first, 200).await, json!({}));
+    assert_eq!(fixture.set_records("p-operator", ZONE, &initial_records, 200).await, json!({}));
     assert_eq!(
-        (world.ask("ok.example.org A").as_str(), world.serial(ZONE)),
+        (fixture.send_query("ok.example.org A").as_str(), fixture.serial(ZONE)),
         ("", 2)
     );
-    world
-        .set(
+    fixture
+        .set_records(
             "p-operator",
             ZONE,
             &["example.org SOA a. b. 2026122501 1 2 3 4"],
             200,
         )
         .await;
-    let older = world
-        .set(
+    let older_serial_change = fixture
+        .set_records(
             "p-operator",
             ZONE,
             &["example.org SOA a. c. 2026010100 1 2 3 4"],
             200,
         )
         .await;
-    assert_eq!(world.ask("example.org SOA"), "a. c. 2026122502 1 2 3 4");
+    assert_eq!(fixture.send_query("example.org SOA"), "a. c. 2026122502 1 2 3 4");
     let undo = format!(
         "POST /v1/zones/{ZONE}/history/{}/undo",
-        older["id"].as_str().unwrap()
+        older_serial_change["id"].as_str().unwrap()
     );
-    world.call("p-operator", &undo, Value::Null, 200).await;
-    assert_eq!(world.ask("example.org SOA"), "a. b. 2026122503 1 2 3 4");
-    world
+    fixture.call("p-operator", &undo, Value::Null, 200).await;
+    assert_eq!(fixture.send_query("example.org SOA"), "a. b. 2026122503 1 2 3 4");
+    fixture
         .call(
             "p-admin",
             "PATCH /v1/zones/example.org",
@@ -92,7 +92,7 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_goes_back() {
     let mut names = Vec::new();
     let mut token = String::new();
     loop {
-        let page = world
+        let page = fixture
             .call(
                 "p-operator",
                 &format!("GET /v1/zones/{ZONE}/records?limit=4{token}"),
@@ -114,16 +114,16 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_goes_back() {
     }
     assert!(names.len() == 9 && names.is_sorted(), "{names:?}");
 
-    world
+    fixture
         .call("p-operator", "DELETE /v1/zones/example.org", Value::Null, 403)
         .await;
-    world
+    fixture
         .call("p-admin", "DELETE /v1/zones/example.org", Value::Null, 204)
         .await;
-    assert_eq!(world.ask("example.org SOA"), "");
+    assert_eq!(fixture.send_query("example.org SOA"), "");
     assert!(
-        world
-            .bed
+        fixture
+            .env
             .store
             .list("/flashdns/v1/runs/")
             .await
@@ -131,107 +131,107 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_goes_back() {
             .kvs
             .is_empty()
     );
-    assert_eq!(world.create("p-admin", new).await["serial"], 2_026_122_504);
-    assert_eq!(world.ask("example.org MX"), "");
+    assert_eq!(fixture.create_zone("p-admin", new_zone).await["serial"], 2_026_122_504);
+    assert_eq!(fixture.send_query("example.org MX"), "");
 
-    world
-        .create("p-admin", json!({"name": "0/25.2.0.192.in-addr.arpa"}))
+    fixture
+        .create_zone("p-admin", json!({"name": "0/25.2.0.192.in-addr.arpa"}))
         .await;
-    world
-        .set(
+    fixture
+        .set_records(
             "p-operator",
             "0%2F25.2.0.192.in-addr.arpa",
             &["9.0/25.2.0.192.in-addr.arpa PTR mail.example.org."],
             200,
         )
         .await;
-    assert_eq!(world.ask("9.0/25.2.0.192.in-addr.arpa PTR"), "mail.example.org.");
-    world.server.stop().await;
+    assert_eq!(fixture.send_query("9.0/25.2.0.192.in-addr.arpa PTR"), "mail.example.org.");
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_follows_a_floating_ip() {
-    let Some(world) = World::new().await else { return };
-    world.create("p-admin", json!({"name": ZONE})).await;
-    let follow = json!({"changes": [{"action": "set", "name": ZONE, "type": "A", "floating_ip": "web"}]});
-    world
-        .call("p-operator", "POST /v1/zones/example.org/changes", follow, 200)
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture.create_zone("p-admin", json!({"name": ZONE})).await;
+    let change = json!({"changes": [{"action": "set", "name": ZONE, "type": "A", "floating_ip": "web"}]});
+    fixture
+        .call("p-operator", "POST /v1/zones/example.org/changes", change, 200)
         .await;
     // The record must follow the floating IP, not a VM of the same name.
-    world.vm("web", Some("10.77.0.5")).await;
-    let store = &world.bed.store;
+    fixture.publish_vm("web", Some("10.77.0.5")).await;
+    let store = &fixture.env.store;
     let key = format!("{}p/web.ip", plasmavmc_dns::names::PREFIX);
     let value = plasmavmc_dns::addresses::published_value("192.0.2.7".parse().unwrap());
     store.put(&key, value).await.unwrap();
-    dig_until(world.server.dns, &[ZONE, "+norecurse"], |answer| {
-        answer.answer.len() == 1
+    dig_until(fixture.server.dns, &[ZONE, "+norecurse"], |response| {
+        response.answer.len() == 1
     })
     .await;
-    assert_eq!(world.ask("example.org A"), "192.0.2.7");
-    assert_eq!(world.ask("web.ip.p.hearth.internal A"), "192.0.2.7");
+    assert_eq!(fixture.send_query("example.org A"), "192.0.2.7");
+    assert_eq!(fixture.send_query("web.ip.p.hearth.internal A"), "192.0.2.7");
     let heads = store.list("/flashdns/v1/primaries/").await.unwrap().kvs;
     assert!(heads[0].value.starts_with(br#"{"version":2,"#));
     store.delete(&key).await.unwrap();
-    dig_until(world.server.dns, &[ZONE, "+norecurse"], |answer| {
-        answer.answer.is_empty()
+    dig_until(fixture.server.dns, &[ZONE, "+norecurse"], |response| {
+        response.answer.is_empty()
     })
     .await;
-    dig_until(world.server.dns, &["web.ip.p.hearth.internal"], |answer| {
-        answer.answer.is_empty()
+    dig_until(fixture.server.dns, &["web.ip.p.hearth.internal"], |response| {
+        response.answer.is_empty()
     })
     .await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
-    let Some(world) = World::new().await else { return };
-    world.create("p-admin", json!({"name": ZONE})).await;
-    world.vm("web", Some("10.77.0.5")).await;
-    let follow = json!({"changes": [{"action": "set", "name": ZONE, "type": "A", "vm": "web"}]});
-    world
-        .call("p-operator", "POST /v1/zones/example.org/changes", follow, 200)
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture.create_zone("p-admin", json!({"name": ZONE})).await;
+    fixture.publish_vm("web", Some("10.77.0.5")).await;
+    let change = json!({"changes": [{"action": "set", "name": ZONE, "type": "A", "vm": "web"}]});
+    fixture
+        .call("p-operator", "POST /v1/zones/example.org/changes", change, 200)
         .await;
     assert_eq!(
-        (world.ask("example.org A").as_str(), world.serial(ZONE)),
+        (fixture.send_query("example.org A").as_str(), fixture.serial(ZONE)),
         ("10.77.0.5", 2)
     );
     for (address, expected) in [(None, 0), (Some("10.77.0.6"), 1)] {
-        world.vm("web", address).await;
-        dig_until(world.server.dns, &[ZONE, "+norecurse"], |answer| {
-            answer.answer.len() == expected
+        fixture.publish_vm("web", address).await;
+        dig_until(fixture.server.dns, &[ZONE, "+norecurse"], |response| {
+            response.answer.len() == expected
         })
         .await;
         // After an export and import of the zone, the record still follows the VM.
-        let (_, file) = world
+        let (_, file) = fixture
             .server
             .call(
-                &world.bed.pki,
+                &fixture.env.pki,
                 "GET",
                 "/v1/zones/example.org/file",
-                world.token("root"),
+                fixture.token("root"),
                 None,
             )
             .await;
         assert_eq!(
-            world
+            fixture
                 .server
-                .import(&world.bed.pki, ZONE, world.token("root"), file)
+                .import(&fixture.env.pki, ZONE, fixture.token("root"), file)
                 .await
                 .0,
             200
         );
     }
     assert_eq!(
-        (world.ask("example.org A").as_str(), world.serial(ZONE)),
+        (fixture.send_query("example.org A").as_str(), fixture.serial(ZONE)),
         ("10.77.0.6", 4)
     );
-    let key = world.key("p-operator", json!({"name": "k"})).await;
+    let key = fixture.create_key("p-operator", json!({"name": "k"})).await;
     assert_eq!(
-        world.update(&key, "zone example.org\nupdate delete example.org A"),
+        fixture.update(&key, "zone example.org\nupdate delete example.org A"),
         ""
     );
-    world
+    fixture
         .call(
             "p-operator",
             "GET /v1/zones/example.org/records/example.org/A",
@@ -239,25 +239,25 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
             404,
         )
         .await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn knot_follows_a_zone_by_its_own_key_and_notify() {
-    let Some(world) = World::new().await.filter(|_| Kind::Knot.is_installed()) else {
+async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
+    let Some(fixture) = ZoneFixture::new().await.filter(|_| ServerKind::Knot.is_installed()) else {
         return;
     };
-    let key = world.key("p-admin", json!({"name": "knot"})).await;
-    let address = secondaries::address();
-    let foreign = world.key("q-admin", json!({"name": "foreign"})).await;
-    world
-        .create(
+    let key = fixture.create_key("p-admin", json!({"name": "knot"})).await;
+    let address = secondaries::free_address();
+    let foreign_key = fixture.create_key("q-admin", json!({"name": "foreign"})).await;
+    fixture
+        .create_zone(
             "p-admin",
             json!({"name": ZONE, "options": {"transfer_keys": ["knot"]}}),
         )
         .await;
-    world.create("p-admin", json!({"name": "closed.example"})).await;
-    world
+    fixture.create_zone("p-admin", json!({"name": "closed.example"})).await;
+    fixture
         .call(
             "p-admin",
             "PATCH /v1/zones/example.org",
@@ -267,45 +267,45 @@ async fn knot_follows_a_zone_by_its_own_key_and_notify() {
         .await;
     // Only a cluster administrator may set a NOTIFY target that is an address of the nodes themselves.
     let notify = json!({"notify": [address.to_string()]});
-    world
+    fixture
         .call("p-admin", "PATCH /v1/zones/example.org", notify.clone(), 403)
         .await;
-    world
+    fixture
         .call("root", "PATCH /v1/zones/example.org", notify, 200)
         .await;
-    let transfer = |zone, more: &[&str]| {
-        records(world.server.dns, zone, more)
+    let transfer = |zone, dig_args: &[&str]| {
+        records(fixture.server.dns, zone, dig_args)
             .into_iter()
             .filter(|line| !line.contains("tsig"))
             .collect::<Vec<_>>()
     };
-    for (zone, more) in [
+    for (zone, dig_args) in [
         (ZONE, &[][..]),
-        (ZONE, &["-y", &foreign]),
+        (ZONE, &["-y", &foreign_key]),
         ("closed.example", &["-y", &key]),
         ("hearth.internal", &["-y", &key]),
     ] {
-        assert_eq!(transfer(zone, more), [""; 0], "{zone} {more:?}");
+        assert_eq!(transfer(zone, dig_args), [""; 0], "{zone} {dig_args:?}");
     }
-    let primary = Primary {
-        address: world.server.dns,
+    let primary = PrimaryConfig {
+        address: fixture.server.dns,
         key: "knot",
         secret: key.rsplit(':').next().unwrap(),
         zones: &["example.org."],
         catalog: None,
     };
-    let knot = Secondary::start(Kind::Knot, address, world.bed.data.path(), &primary);
-    knot.wait_for(ZONE, "1");
+    let knot = PeerServer::start(ServerKind::Knot, address, fixture.env.data.path(), &primary);
+    knot.wait_for_serial(ZONE, "1");
     for number in 2..5 {
-        world
-            .set(
+        fixture
+            .set_records(
                 "p-operator",
                 ZONE,
                 &[&format!("www.example.org A 192.0.2.{number}")],
                 200,
             )
             .await;
-        knot.wait_for(ZONE, &number.to_string());
+        knot.wait_for_serial(ZONE, &number.to_string());
     }
     assert_eq!(records(knot.address, ZONE, &[]), transfer(ZONE, &["-y", &key]));
     assert_eq!(
@@ -316,15 +316,15 @@ async fn knot_follows_a_zone_by_its_own_key_and_notify() {
     );
 
     // A server that starts later has the same serial and can send the same changes.
-    let second = world.second_server().await;
-    let words = [ZONE, "IXFR=3", "-y", &key, "+short"];
-    let changes = dig_until(second.dns, &words, |answer| answer.text.contains("192.0.2.4")).await;
+    let second = fixture.start_second_server().await;
+    let ixfr_args = [ZONE, "IXFR=3", "-y", &key, "+short"];
+    let changes = dig_until(second.dns, &ixfr_args, |response| response.text.contains("192.0.2.4")).await;
     assert!(
         changes.text.contains("192.0.2.3") && !changes.text.contains("192.0.2.2"),
         "{}",
         changes.text
     );
-    world
+    fixture
         .call(
             "p-admin",
             "PATCH /v1/zones/closed.example",
@@ -334,13 +334,13 @@ async fn knot_follows_a_zone_by_its_own_key_and_notify() {
         .await;
     assert_eq!(transfer("closed.example", &[]).len(), 2);
     second.stop().await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 /// Sets `count` TXT records filled with `fill_char`. Together they exceed the size limit of a Chainfire
 /// request.
-async fn set_many(world: &World, count: usize, mark: char) {
-    let text = mark.to_string().repeat(2_000_000 / count / 250 * 250 + 200);
+async fn set_large_txt_records(fixture: &ZoneFixture, count: usize, fill_char: char) {
+    let text = fill_char.to_string().repeat(2_000_000 / count / 250 * 250 + 200);
     let strings = text
         .as_bytes()
         .chunks(250)
@@ -349,8 +349,8 @@ async fn set_many(world: &World, count: usize, mark: char) {
     let records: Vec<String> = (0..count)
         .map(|n| format!("t{n}.example.org TXT {data}"))
         .collect();
-    world
-        .set(
+    fixture
+        .set_records(
             "p-operator",
             ZONE,
             &records.iter().map(String::as_str).collect::<Vec<_>>(),
@@ -360,17 +360,17 @@ async fn set_many(world: &World, count: usize, mark: char) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_change_is_one_step_and_survives_a_restart_without_the_store() {
-    let Some(mut world) = World::new().await else {
+async fn a_large_change_is_atomic_and_survives_a_restart_without_chainfire() {
+    let Some(mut fixture) = ZoneFixture::new().await else {
         return;
     };
     let count = test_env::size(500, 10_000);
-    world.create("p-admin", json!({"name": ZONE})).await;
-    for (mark, serial) in [('a', 2), ('b', 3)] {
-        set_many(&world, count, mark).await;
-        assert_eq!(world.serial(ZONE), serial);
+    fixture.create_zone("p-admin", json!({"name": ZONE})).await;
+    for (fill_char, serial) in [('a', 2), ('b', 3)] {
+        set_large_txt_records(&fixture, count, fill_char).await;
+        assert_eq!(fixture.serial(ZONE), serial);
     }
-    let parts = world.bed.store.list("/flashdns/v1/runs/").await.unwrap().kvs;
+    let parts = fixture.env.store.list("/flashdns/v1/runs/").await.unwrap().kvs;
     let bytes: usize = parts.iter().map(|part| part.value.len()).sum();
     assert!(
         (2_000_000..2_700_000).contains(&bytes),
@@ -381,78 +381,78 @@ async fn a_large_change_is_one_step_and_survives_a_restart_without_the_store() {
         "{}/ffffffffffff/000000",
         parts[0].key_text().rsplitn(3, '/').last().unwrap()
     );
-    world.bed.store.put(orphan, b"junk").await.unwrap();
-    world
-        .set("p-operator", ZONE, &["www.example.org A 192.0.2.1"], 200)
+    fixture.env.store.put(orphan, b"junk").await.unwrap();
+    fixture
+        .set_records("p-operator", ZONE, &["www.example.org A 192.0.2.1"], 200)
         .await;
-    world.server.stop().await;
-    world.bed.chainfire.kill_all();
-    world.server = world
-        .bed
-        .serve_config(&world.config, Some(world.iam.authorizer()))
+    fixture.server.stop().await;
+    fixture.env.chainfire.kill_all();
+    fixture.server = fixture
+        .env
+        .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
-    dig_until(world.server.dns, &["www.example.org", "+norecurse"], |answer| {
-        answer.answer.len() == 1
+    dig_until(fixture.server.dns, &["www.example.org", "+norecurse"], |response| {
+        response.answer.len() == 1
     })
     .await;
-    assert_eq!(world.serial(ZONE), 4);
+    assert_eq!(fixture.serial(ZONE), 4);
     assert!(
-        world
-            .ask(&format!("t{}.example.org TXT", count - 1))
+        fixture
+            .send_query(&format!("t{}.example.org TXT", count - 1))
             .starts_with("\"bbb")
     );
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn chainfire_holds_a_million_records_and_takes_ten_thousand_at_once() {
+async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
     if test_env::requires_full("a zone with a million records") {
         return;
     }
-    let Some(bed) = Bed::with_members(3) else { return };
-    let world = World::on(bed).await;
-    world.create("p-admin", json!({"name": ZONE})).await;
+    let Some(env) = TestCluster::with_members(3) else { return };
+    let fixture = ZoneFixture::with_env(env).await;
+    fixture.create_zone("p-admin", json!({"name": ZONE})).await;
     let lines = (0..1_000_000_u32).map(|n| format!("h{n} A {}\n", std::net::Ipv4Addr::from(0x0a00_0000 + n)));
     let file: String = std::iter::once("$TTL 60\n@ SOA a. b. 7 1 2 3 4\n@ NS a.\n".to_owned())
         .chain(lines)
         .collect();
-    let (status, text) = world
+    let (status, text) = fixture
         .server
-        .import(&world.bed.pki, ZONE, world.token("p-operator"), file)
+        .import(&fixture.env.pki, ZONE, fixture.token("p-operator"), file)
         .await;
     assert_eq!(status, 200, "{text}");
     dig_until(
-        world.server.dns,
+        fixture.server.dns,
         &["h999999.example.org", "+norecurse"],
-        |answer| answer.text.contains("10.15.66.63"),
+        |response| response.text.contains("10.15.66.63"),
     )
     .await;
-    set_many(&world, 10_000, 'a').await;
-    let zone = world
+    set_large_txt_records(&fixture, 10_000, 'a').await;
+    let zone = fixture
         .call("p-operator", "GET /v1/zones/example.org", Value::Null, 200)
         .await;
     assert_eq!(
         (&zone["serial"], &zone["primary"]["names"]),
         (&json!(8), &json!(1_010_001))
     );
-    world
+    fixture
         .call("p-admin", "DELETE /v1/zones/example.org", Value::Null, 204)
         .await;
-    dig_until(world.server.dns, &[ZONE, "SOA", "+norecurse"], |answer| {
-        answer.answer.is_empty()
+    dig_until(fixture.server.dns, &[ZONE, "SOA", "+norecurse"], |response| {
+        response.answer.is_empty()
     })
     .await;
     // A change of this size in a built-in zone needs nested transactions.
     let records: Vec<String> = (0..3000)
         .map(|n| format!("h{n}.p.hearth.internal A 192.0.2.1"))
         .collect();
-    world
-        .set(
+    fixture
+        .set_records(
             "p-operator",
             "p.hearth.internal",
             &records.iter().map(String::as_str).collect::<Vec<_>>(),
             200,
         )
         .await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

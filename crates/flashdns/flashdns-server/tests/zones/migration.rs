@@ -24,14 +24,14 @@ use std::{
 use flashdns_core::Rtype;
 use serde_json::{Value, json};
 
-use super::{World, unbound::Unbound};
+use super::{ZoneFixture, unbound::Unbound};
 use crate::{
     common::{dig, dig_until, installed, skip},
-    secondaries::{self, Kind, Secondary, records},
+    secondaries::{self, ServerKind, PeerServer, records},
 };
 
 const ZONE: &str = "moving.example";
-const FILE: &str = "$TTL 300\n@ SOA ns hostmaster 2026122501 3600 1 604800 300\n@ NS ns\nns A 127.0.0.1\nwww 60 A 192.0.2.1\n\
+const ZONE_FILE: &str = "$TTL 300\n@ SOA ns hostmaster 2026122501 3600 1 604800 300\n@ NS ns\nns A 127.0.0.1\nwww 60 A 192.0.2.1\n\
     www TXT hello\nalias CNAME www\n*.wild A 192.0.2.2\n*.via CNAME x.wild\na.b.deep A 192.0.2.3\nplain NS ns.plain\n\
     ns.plain A 127.0.0.1\nsafe NS ns\nsafe DS 1 13 2 0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\n";
 
@@ -55,7 +55,7 @@ const QUERIES: [(&str, Rtype, u8, u8); 12] = [
 /// Queries the resolvers continuously, and panics at the first response that is wrong or not validated.
 struct Prober {
     rounds: Arc<AtomicUsize>,
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -63,22 +63,22 @@ impl Prober {
     /// With opt-out, NSEC3 cannot prove that a name is absent; such responses are correct but not validated.
     fn start(resolvers: Vec<Unbound>, has_opt_out: bool) -> Self {
         let rounds = Arc::new(AtomicUsize::new(0));
-        let is_over = Arc::new(AtomicBool::new(false));
+        let should_stop = Arc::new(AtomicBool::new(false));
         let count = rounds.clone();
-        let stop = is_over.clone();
+        let stop = should_stop.clone();
         let thread = std::thread::spawn(move || {
             while !stop.load(Relaxed) {
                 let round = count.load(Relaxed).to_string();
-                for (at, resolver) in resolvers.iter().enumerate() {
+                for (index, resolver) in resolvers.iter().enumerate() {
                     for (label, rtype, rcode, answers) in QUERIES {
-                        let found = resolver.ask(&format!("{}.{ZONE}", label.replace('#', &round)), rtype);
-                        let is_excused =
+                        let actual = resolver.send_query(&format!("{}.{ZONE}", label.replace('#', &round)), rtype);
+                        let may_be_insecure =
                             has_opt_out && (label.contains('#') || rcode == 3 || label == "plain");
-                        let found = (found.0, found.1, found.2 || is_excused);
+                        let actual = (actual.0, actual.1, actual.2 || may_be_insecure);
                         assert_eq!(
-                            found,
+                            actual,
                             (rcode, answers, true),
-                            "resolver {at}, {label} {rtype:?}:\n{}",
+                            "resolver {index}, {label} {rtype:?}:\n{}",
                             resolver.log()
                         );
                     }
@@ -89,39 +89,39 @@ impl Prober {
         });
         Self {
             rounds,
-            is_over,
+            should_stop,
             thread: Some(thread),
         }
     }
 
     /// Waits for 12 more rounds, which is long enough for the resolvers with a one-second cache to repeat
     /// every query upstream.
-    async fn watch(&self, phase: &str) {
-        let wanted = self.rounds.load(Relaxed) + 12;
-        while self.rounds.load(Relaxed) < wanted {
+    async fn wait_for_rounds(&self, phase: &str) {
+        let target_rounds = self.rounds.load(Relaxed) + 12;
+        while self.rounds.load(Relaxed) < target_rounds {
             assert!(
                 !self.thread.as_ref().unwrap().is_finished(),
                 "a query failed: {phase}"
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        println!("{phase}: {} queries so far", wanted * 3 * QUERIES.len());
+        println!("{phase}: {} queries so far", target_rounds * 3 * QUERIES.len());
     }
 }
 
 impl Drop for Prober {
     fn drop(&mut self) {
-        self.is_over.store(true, Relaxed);
-        let ended = self.thread.take().unwrap().join();
-        assert!(ended.is_ok() || std::thread::panicking(), "a query failed");
+        self.should_stop.store(true, Relaxed);
+        let result = self.thread.take().unwrap().join();
+        assert!(result.is_ok() || std::thread::panicking(), "a query failed");
     }
 }
 
-fn run(folder: &Path, command: &str) -> String {
+fn run(dir: &Path, command: &str) -> String {
     let mut words = command.split(' ');
     let output = Command::new(words.next().unwrap())
         .args(words)
-        .current_dir(folder)
+        .current_dir(dir)
         .output()
         .unwrap();
     assert!(
@@ -133,17 +133,17 @@ fn run(folder: &Path, command: &str) -> String {
 }
 
 /// Returns the zone's keys in the form that the CLI sends, and the DS record of the KSK.
-fn key_files(folder: &Path) -> (Vec<Value>, String) {
+fn read_key_files(dir: &Path) -> (Vec<Value>, String) {
     let mut keys = Vec::new();
     let mut ds = String::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        if path.extension().is_some_and(|end| end == "key") {
+        if path.extension().is_some_and(|extension| extension == "key") {
             let [dnskey, private_key] =
-                ["key", "private"].map(|end| std::fs::read_to_string(path.with_extension(end)).ok());
+                ["key", "private"].map(|extension| std::fs::read_to_string(path.with_extension(extension)).ok());
             if dnskey.as_ref().unwrap().contains("DNSKEY 257") {
                 ds = run(
-                    folder,
+                    dir,
                     &format!("dnssec-dsfromkey -2 {}", path.file_name().unwrap().display()),
                 );
             }
@@ -155,33 +155,33 @@ fn key_files(folder: &Path) -> (Vec<Value>, String) {
 
 /// Starts BIND after running `commands`, which sign the zone file. If there are none, BIND signs the zone
 /// with its default policy.
-async fn bind(folder: &Path, commands: &[&str]) -> Secondary {
-    std::fs::write(folder.join(ZONE), FILE).unwrap();
-    commands.iter().for_each(|command| drop(run(folder, command)));
+async fn start_bind(dir: &Path, commands: &[&str]) -> PeerServer {
+    std::fs::write(dir.join(ZONE), ZONE_FILE).unwrap();
+    commands.iter().for_each(|command| drop(run(dir, command)));
     let zone = match commands {
         [] => format!("file \"{ZONE}\"; dnssec-policy default; inline-signing yes;"),
         _ => format!("file \"{ZONE}.signed\";"),
     };
-    let address = secondaries::address();
+    let address = secondaries::free_address();
     let config = format!(
-        "controls {{ }};\noptions {{ directory {folder:?}; listen-on port {} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }}; \
+        "controls {{ }};\noptions {{ directory {dir:?}; listen-on port {} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }}; \
          pid-file none; session-keyfile none; recursion no; dnssec-validation no; notify no; \
          allow-transfer {{ 127.0.0.1; }}; }};\nzone \"{ZONE}\" {{ type primary; {zone} }};\n",
         address.port()
     );
-    let bind = Secondary::with(Kind::Bind, address, folder, config);
+    let bind = PeerServer::start_with_config(ServerKind::Bind, address, dir, config);
     // BIND signs in canonical order, so the last name is signed last.
-    dig_until(address, &["www.moving.example", "TXT", "+dnssec"], |answer| {
-        answer.answer.len() > 1
+    dig_until(address, &["www.moving.example", "TXT", "+dnssec"], |response| {
+        response.answer.len() > 1
     })
     .await;
     bind
 }
 
-fn knot(folder: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> Secondary {
+fn start_knot(dir: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> PeerServer {
     let [old, new] = primaries.map(|primary| primary.port());
     let port = address.port();
-    let path = folder.display();
+    let path = dir.display();
     let config = format!(
         "server:\n  listen: 127.0.0.1@{port}\n  rundir: {path}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
          database:\n  storage: {path}/db\nlog:\n  - target: stderr\n    any: info\n\
@@ -189,76 +189,76 @@ fn knot(folder: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> Secon
          acl:\n  - id: local\n    address: 127.0.0.1\n    action: [notify, transfer]\n\
          zone:\n  - domain: {ZONE}\n    storage: {path}\n    zonefile-sync: -1\n    master: [old, new]\n    acl: local\n"
     );
-    Secondary::with(Kind::Knot, address, folder, config)
+    PeerServer::start_with_config(ServerKind::Knot, address, dir, config)
 }
 
 /// Waits until Knot has the current version of the zone, and checks that version with BIND's `dnssec-verify`.
-fn check_transfer(world: &World, knot: &Secondary) {
-    knot.wait_for(ZONE, &world.serial(ZONE).to_string());
-    let folder = world.bed.data.path();
+fn check_transfer(fixture: &ZoneFixture, knot: &PeerServer) {
+    knot.wait_for_serial(ZONE, &fixture.serial(ZONE).to_string());
+    let dir = fixture.env.data.path();
     std::fs::write(
-        folder.join("transferred"),
+        dir.join("transferred"),
         dig(knot.address, &[ZONE, "AXFR", "+onesoa"]).text,
     )
     .unwrap();
-    run(folder, &format!("dnssec-verify -z -o {ZONE} transferred"));
+    run(dir, &format!("dnssec-verify -z -o {ZONE} transferred"));
 }
 
 /// Migrates a zone that `commands` sign, and then switches it to each denial-of-existence mode in `denials`.
-async fn move_in(commands: &[&str], denials: &[Value]) {
+async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     if !["unbound", "dnssec-keygen"].into_iter().all(installed) {
         return skip("unbound or dnssec-keygen is not installed (apt install unbound bind9-utils)");
     }
-    let Some(world) = World::new()
+    let Some(fixture) = ZoneFixture::new()
         .await
-        .filter(|_| Kind::Bind.is_installed() && Kind::Knot.is_installed())
+        .filter(|_| ServerKind::Bind.is_installed() && ServerKind::Knot.is_installed())
     else {
         return;
     };
-    let data = world.bed.data.path();
-    let flash = world.server.dns;
-    let bind = bind(&Kind::Bind.folder(data), commands).await;
-    let (keys, ds) = key_files(&Kind::Bind.folder(data));
-    let knot = knot(
-        &Kind::Knot.folder(data),
-        secondaries::address(),
-        [bind.address, flash],
+    let data = fixture.env.data.path();
+    let flashdns = fixture.server.dns;
+    let bind = start_bind(&ServerKind::Bind.create_dir(data), commands).await;
+    let (keys, ds) = read_key_files(&ServerKind::Bind.create_dir(data));
+    let knot = start_knot(
+        &ServerKind::Knot.create_dir(data),
+        secondaries::free_address(),
+        [bind.address, flashdns],
     );
-    world
-        .create(
+    fixture
+        .create_zone(
             "root",
             json!({"name": ZONE, "primaries": [bind.address.to_string()]}),
         )
         .await;
-    dig_until(flash, &[ZONE, "SOA"], |answer| answer.answer.len() == 1).await;
-    knot.wait_for(ZONE, "2026122501");
+    dig_until(flashdns, &[ZONE, "SOA"], |response| response.answer.len() == 1).await;
+    knot.wait_for_serial(ZONE, "2026122501");
     let mut resolvers = Vec::new();
     for (servers, max_ttl_s) in [
-        (&[flash][..], 1),
+        (&[flashdns][..], 1),
         (&[knot.address], 1),
-        (&[flash, knot.address], 3600),
+        (&[flashdns, knot.address], 3600),
     ] {
         resolvers.push(Unbound::start(data, ZONE, &ds, servers, max_ttl_s).await);
     }
     let prober = Prober::start(resolvers, commands.iter().any(|command| command.contains(" -A ")));
-    prober.watch("secondary").await;
+    prober.wait_for_rounds("secondary").await;
 
     let promote = "POST /v1/zones/moving.example/promote";
     let options = json!({"allow_transfer": ["127.0.0.1"], "notify": [knot.address.to_string()]});
-    world.call("root", promote, json!({"project": "p"}), 412).await;
-    world
+    fixture.call("root", promote, json!({"project": "p"}), 412).await;
+    fixture
         .call("p-admin", promote, json!({"project": "p", "keys": keys}), 403)
         .await;
-    let published = |server| {
+    let published_dnskeys = |server| {
         records(server, ZONE, &[])
             .into_iter()
             .filter(|line| line.contains(" in dnskey "))
             .map(|line| line.split_once(" in ").unwrap().1.to_owned())
             .collect::<Vec<_>>()
     };
-    let before = published(bind.address);
+    let original_dnskeys = published_dnskeys(bind.address);
     drop(bind);
-    world
+    fixture
         .call(
             "root",
             promote,
@@ -266,10 +266,10 @@ async fn move_in(commands: &[&str], denials: &[Value]) {
             200,
         )
         .await;
-    prober.watch("promoted").await;
-    check_transfer(&world, &knot);
-    assert_eq!(published(knot.address), before);
-    let status = world
+    prober.wait_for_rounds("promoted").await;
+    check_transfer(&fixture, &knot);
+    assert_eq!(published_dnskeys(knot.address), original_dnskeys);
+    let status = fixture
         .call("p-admin", "GET /v1/zones/moving.example/dnssec", Value::Null, 200)
         .await;
     assert!(
@@ -280,19 +280,19 @@ async fn move_in(commands: &[&str], denials: &[Value]) {
         status["denial"]["mode"] == "nsec3",
         commands.iter().any(|command| command.contains(" -3 "))
     );
-    world
-        .set("p-operator", ZONE, &["www.moving.example A 192.0.2.9"], 200)
+    fixture
+        .set_records("p-operator", ZONE, &["www.moving.example A 192.0.2.9"], 200)
         .await;
-    check_transfer(&world, &knot);
+    check_transfer(&fixture, &knot);
     assert!(
         dig(knot.address, &["www.moving.example"])
             .text
             .contains("192.0.2.9")
     );
-    prober.watch("changed").await;
+    prober.wait_for_rounds("changed").await;
 
     for denial in denials {
-        world
+        fixture
             .call(
                 "p-admin",
                 "PUT /v1/zones/moving.example/dnssec/denial",
@@ -300,14 +300,14 @@ async fn move_in(commands: &[&str], denials: &[Value]) {
                 200,
             )
             .await;
-        check_transfer(&world, &knot);
-        prober.watch(&denial.to_string()).await;
+        check_transfer(&fixture, &knot);
+        prober.wait_for_rounds(&denial.to_string()).await;
     }
     drop(prober);
 
     // Keys can also be imported into an existing primary zone, without promoting a secondary. The import is
     // idempotent.
-    world
+    fixture
         .call(
             "p-admin",
             "DELETE /v1/zones/moving.example/dnssec?force=true",
@@ -316,7 +316,7 @@ async fn move_in(commands: &[&str], denials: &[Value]) {
         )
         .await;
     let import = || {
-        world.call(
+        fixture.call(
             "p-admin",
             "POST /v1/zones/moving.example/dnssec/keys",
             json!({"keys": keys}),
@@ -324,14 +324,14 @@ async fn move_in(commands: &[&str], denials: &[Value]) {
         )
     };
     assert_eq!(import().await, import().await);
-    let resolver = Unbound::start(data, ZONE, &ds, &[flash], 1).await;
+    let resolver = Unbound::start(data, ZONE, &ds, &[flashdns], 1).await;
     assert_eq!(
-        resolver.ask("missing.moving.example", Rtype::A),
+        resolver.send_query("missing.moving.example", Rtype::A),
         (3, 0, true),
         "{}",
         resolver.log()
     );
-    world
+    fixture
         .call(
             "p-admin",
             "POST /v1/zones/moving.example/dnssec/rolls",
@@ -339,32 +339,32 @@ async fn move_in(commands: &[&str], denials: &[Value]) {
             201,
         )
         .await;
-    check_transfer(&world, &knot);
-    world.server.stop().await;
+    check_transfer(&fixture, &knot);
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_zone_with_binds_default_policy_moves_in() {
-    move_in(&[], &[json!({"mode": "nsec3"})]).await;
+async fn migrates_a_zone_signed_with_binds_default_policy() {
+    migrate_zone(&[], &[json!({"mode": "nsec3"})]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn zones_with_other_algorithms_and_nsec3_move_in() {
+async fn migrates_zones_with_other_algorithms_and_nsec3() {
     if test_env::requires_full("moving zones of three more algorithms") {
         return;
     }
-    let zone = |keys: [&str; 2], flags: &str| {
+    let signing_commands = |keys: [&str; 2], flags: &str| {
         let [ksk, zsk] = keys.map(|key| format!("dnssec-keygen -q -a {key} {ZONE}"));
         [ksk, zsk, format!("dnssec-signzone -S{flags} {ZONE}")]
     };
     for (commands, denials) in [
         (
-            zone(["RSASHA256 -f KSK", "RSASHA256"], " -3 aabb -H 5"),
+            signing_commands(["RSASHA256 -f KSK", "RSASHA256"], " -3 aabb -H 5"),
             &[json!({"mode": "nsec"})][..],
         ),
-        (zone(["ED25519 -f KSK", "ED25519"], " -3 - -A"), &[]),
-        (zone(["ECDSAP384SHA384 -f KSK", "ECDSAP384SHA384"], ""), &[]),
+        (signing_commands(["ED25519 -f KSK", "ED25519"], " -3 - -A"), &[]),
+        (signing_commands(["ECDSAP384SHA384 -f KSK", "ECDSAP384SHA384"], ""), &[]),
     ] {
-        move_in(&commands.each_ref().map(String::as_str), denials).await;
+        migrate_zone(&commands.each_ref().map(String::as_str), denials).await;
     }
 }

@@ -26,12 +26,12 @@ use flashdns_server::Config;
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
-use crate::common::{Bed, Running, dig_until, nsupdate};
+use crate::common::{TestCluster, RunningServer, dig_until, nsupdate};
 
 /// A server with a seal key, the projects `p` and `q`, and the users `root`, `p-admin`, `p-operator` and `q-admin`.
-struct World {
-    bed: Bed,
-    server: Running,
+struct ZoneFixture {
+    env: TestCluster,
+    server: RunningServer,
     config: Config,
     iam: TestWorld,
     tokens: Vec<(&'static str, String)>,
@@ -39,10 +39,10 @@ struct World {
 
 /// Starts an upstream resolver that returns NXDOMAIN for every query, and returns its address. The resolver
 /// exits after a minute without queries.
-fn upstream() -> String {
+fn start_upstream() -> String {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap().to_string();
-    socket.set_read_timeout(Some(crate::common::PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(crate::common::WAIT_TIMEOUT)).unwrap();
     std::thread::spawn(move || {
         let mut message = [0; 512];
         while let Ok((length, peer)) = socket.recv_from(&mut message) {
@@ -55,17 +55,17 @@ fn upstream() -> String {
     address
 }
 
-impl World {
+impl ZoneFixture {
     async fn new() -> Option<Self> {
-        Some(Self::on(Bed::new()?).await)
+        Some(Self::with_env(TestCluster::new()?).await)
     }
 
-    async fn on(bed: Bed) -> Self {
-        Self::configured(bed, |_| {}).await
+    async fn with_env(env: TestCluster) -> Self {
+        Self::with_config(env, |_| {}).await
     }
 
-    async fn configured(bed: Bed, configure: impl FnOnce(&mut Config)) -> Self {
-        bed.ready().await;
+    async fn with_config(env: TestCluster, configure: impl FnOnce(&mut Config)) -> Self {
+        env.wait_until_ready().await;
         let iam = TestWorld::new().unwrap();
         let [p, q] = ["p", "q"].map(|name| Node::Project(iam.project(name).unwrap()));
         let users = [
@@ -79,20 +79,20 @@ impl World {
             iam.bind(user, role, node);
             (name, iam.dns_keys_token(user).unwrap())
         });
-        let mut config = bed.config(bed.data.path().to_owned());
-        let seal = bed.pki.folder.path().join("seal.key");
+        let mut config = env.config(env.data.path().to_owned());
+        let seal = env.pki.dir.path().join("seal.key");
         std::fs::write(&seal, [7; 32]).unwrap();
         config.flashdns.seal_key_file = Some(seal);
         config.flashdns.forward.networks = vec!["127.0.0.0/8".to_owned()];
-        config.flashdns.forward.upstreams = vec![upstream()];
+        config.flashdns.forward.upstreams = vec![start_upstream()];
         configure(&mut config);
-        let server = bed.serve_config(&config, Some(iam.authorizer())).await;
-        dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-            answer.status == "NOERROR"
+        let server = env.serve_config(&config, Some(iam.authorizer())).await;
+        dig_until(server.dns, &["hearth.internal", "SOA"], |response| {
+            response.status == "NOERROR"
         })
         .await;
         Self {
-            bed,
+            env,
             server,
             config,
             iam,
@@ -101,10 +101,10 @@ impl World {
     }
 
     /// Starts another server of the same cluster, with a separate data directory.
-    async fn second_server(&self) -> Running {
+    async fn start_second_server(&self) -> RunningServer {
         let mut config = self.config.clone();
-        config.service.data_dir = self.bed.data.path().join("second");
-        self.bed.serve_config(&config, Some(self.iam.authorizer())).await
+        config.service.data_dir = self.env.data.path().join("second");
+        self.env.serve_config(&config, Some(self.iam.authorizer())).await
     }
 
     fn token(&self, user: &str) -> Option<&str> {
@@ -116,20 +116,20 @@ impl World {
     async fn call(&self, user: &str, request: &str, body: Value, status: u16) -> Value {
         let (method, path) = request.split_once(' ').unwrap();
         let body = Some(body).filter(|body| !body.is_null());
-        let (found, text) = self
+        let (actual_status, text) = self
             .server
-            .call(&self.bed.pki, method, path, self.token(user), body)
+            .call(&self.env.pki, method, path, self.token(user), body)
             .await;
-        assert_eq!(found, status, "{user}: {request}: {text}");
+        assert_eq!(actual_status, status, "{user}: {request}: {text}");
         serde_json::from_str(&text).unwrap_or_default()
     }
 
-    async fn create(&self, user: &str, zone: Value) -> Value {
+    async fn create_zone(&self, user: &str, zone: Value) -> Value {
         self.call(user, "POST /v1/zones", zone, 201).await
     }
 
     /// Replaces record sets, each given as `NAME TYPE DATA`.
-    async fn set(&self, user: &str, zone: &str, records: &[&str], status: u16) -> Value {
+    async fn set_records(&self, user: &str, zone: &str, records: &[&str], status: u16) -> Value {
         let change = |record: &&str| {
             let [name, rtype, data] = record.splitn(3, ' ').collect::<Vec<_>>()[..] else {
                 panic!("{record}")
@@ -143,27 +143,27 @@ impl World {
 
     /// Creates a TSIG key and returns it as `ALGORITHM:NAME:SECRET`, the format of the `-y` option of `dig`
     /// and `nsupdate`.
-    async fn key(&self, user: &str, key: Value) -> String {
-        let made = self.call(user, "POST /v1/keys", key, 201).await;
+    async fn create_key(&self, user: &str, key: Value) -> String {
+        let response = self.call(user, "POST /v1/keys", key, 201).await;
         ["algorithm", "name", "secret"]
-            .map(|field| made[field].as_str().unwrap())
+            .map(|field| response[field].as_str().unwrap())
             .join(":")
     }
 
-    /// Runs `nsupdate` over TCP with `key`. Returns its output, which is empty on success.
+    /// Runs `nsupdate` over TCP with `create_key`. Returns its output, which is empty on success.
     fn update(&self, key: &str, lines: &str) -> String {
         nsupdate(self.server.dns, Some(key), true, lines)
     }
 
     /// Sends a non-recursive query, such as `www.example.org A`, and returns the data of the answer records,
     /// separated by commas.
-    fn ask(&self, query: &str) -> String {
+    fn send_query(&self, query: &str) -> String {
         let words: Vec<&str> = query.split(' ').chain(["+norecurse", "+short"]).collect();
         self.server.dig(&words).text.trim().replace('\n', ", ")
     }
 
     fn serial(&self, zone: &str) -> u32 {
-        self.ask(&format!("{zone} SOA"))
+        self.send_query(&format!("{zone} SOA"))
             .split(' ')
             .nth(2)
             .unwrap()
@@ -173,14 +173,14 @@ impl World {
 
     /// Publishes the DNS name of a running VM in project `p`. Without an address, removes the name as if the
     /// VM had stopped.
-    async fn vm(&self, name: &str, address: Option<&str>) {
+    async fn publish_vm(&self, name: &str, address: Option<&str>) {
         let key = format!("{}p/{name}", plasmavmc_dns::names::PREFIX);
         let vm = json!({
             "project": "p", "name": name, "vm": "0190d0c0-0000-7000-8000-000000000001", "addresses": [address], "ttl_s": 30,
         });
         match address {
-            Some(_) => drop(self.bed.store.put(key, vm.to_string()).await.unwrap()),
-            None => drop(self.bed.store.delete(key).await.unwrap()),
+            Some(_) => drop(self.env.store.put(key, vm.to_string()).await.unwrap()),
+            None => drop(self.env.store.delete(key).await.unwrap()),
         }
     }
 }

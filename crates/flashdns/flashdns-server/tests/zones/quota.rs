@@ -3,17 +3,17 @@
 use iam_client::projects::DEFAULT_QUOTA_KEY;
 use serde_json::{Value, json};
 
-use super::World;
+use super::ZoneFixture;
 
 const QUOTA_BYTES: usize = 45_000;
 
 /// Sets 60 TXT records, which take about 16 kB.
-async fn fill(world: &World, prefix: &str, round: usize, status: u16) {
+async fn fill(fixture: &ZoneFixture, prefix: &str, round: usize, status: u16) {
     let records: Vec<_> = (0..60)
         .map(|n| format!("{prefix}{n}.p.test TXT \"{round:0250}\""))
         .collect();
-    world
-        .set(
+    fixture
+        .set_records(
             "p-admin",
             "p.test",
             &Vec::from_iter(records.iter().map(String::as_str)),
@@ -23,10 +23,10 @@ async fn fill(world: &World, prefix: &str, round: usize, status: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_and_history_are_bounded_and_deleting_makes_room() {
-    let Some(world) = World::new().await else { return };
-    let store = &world.bed.store;
-    let stored = async |prefix: &str| {
+async fn records_and_history_are_bounded_and_deleting_frees_quota() {
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    let store = &fixture.env.store;
+    let stored_bytes = async |prefix: &str| {
         store
             .list(prefix)
             .await
@@ -38,12 +38,12 @@ async fn records_and_history_are_bounded_and_deleting_makes_room() {
     };
     let quota = json!({"v": 1, "limits": {"dns_bytes": QUOTA_BYTES}, "floors": {}});
     store.put(DEFAULT_QUOTA_KEY, quota.to_string()).await.unwrap();
-    world.create("p-admin", json!({"name": "p.test"})).await;
-    fill(&world, "a", 0, 200).await;
-    fill(&world, "b", 0, 200).await;
-    fill(&world, "c", 0, 429).await;
-    world
-        .set(
+    fixture.create_zone("p-admin", json!({"name": "p.test"})).await;
+    fill(&fixture, "a", 0, 200).await;
+    fill(&fixture, "b", 0, 200).await;
+    fill(&fixture, "c", 0, 429).await;
+    fixture
+        .set_records(
             "q-admin",
             "q.hearth.internal",
             &["www.q.hearth.internal A 192.0.2.1"],
@@ -52,7 +52,7 @@ async fn records_and_history_are_bounded_and_deleting_makes_room() {
         .await;
 
     for n in 0..45 {
-        world
+        fixture
             .call(
                 "p-admin",
                 &format!("DELETE /v1/zones/p.test/records/a{n}.p.test/TXT"),
@@ -62,10 +62,10 @@ async fn records_and_history_are_bounded_and_deleting_makes_room() {
             .await;
     }
     for round in 0..40 {
-        fill(&world, "c", round, 200).await;
+        fill(&fixture, "c", round, 200).await;
     }
-    assert_eq!(world.ask("a0.p.test TXT"), "");
-    assert_eq!(world.ask("b0.p.test TXT"), format!("\"{:0250}\"", 0));
-    assert!(stored("/flashdns/v1/runs/").await < 2 * QUOTA_BYTES);
-    assert!((1 << 19..2 << 20).contains(&stored("/flashdns/history/").await));
+    assert_eq!(fixture.send_query("a0.p.test TXT"), "");
+    assert_eq!(fixture.send_query("b0.p.test TXT"), format!("\"{:0250}\"", 0));
+    assert!(stored_bytes("/flashdns/v1/runs/").await < 2 * QUOTA_BYTES);
+    assert!((1 << 19..2 << 20).contains(&stored_bytes("/flashdns/history/").await));
 }

@@ -6,48 +6,48 @@ use hearth_service::tls::Identity;
 use iam_client::{Authorizer, AuthorizerConfig, Snapshot};
 use serde_json::{Value, json};
 
-use super::World;
-use crate::common::{Bed, dig_until, nsupdate};
+use super::ZoneFixture;
+use crate::common::{TestCluster, dig_until, nsupdate};
 use crate::secondary::serve_zones;
 
 const REFUSED: &str = "update failed: REFUSED";
 
-/// Sends `METHOD PATH` to the PowerDNS API. `key` is `ALGORITHM:NAME:SECRET`.
-async fn powerdns(world: &World, key: &str, request: &str, body: &Value) -> (u16, String) {
+/// Sends `METHOD PATH` to the PowerDNS API. `create_key` is `ALGORITHM:NAME:SECRET`.
+async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &Value) -> (u16, String) {
     let (method, path) = request.split_once(' ').unwrap();
-    let url = format!("https://{}/api/v1/servers/localhost/{path}", world.server.api);
-    let request = world.bed.pki.browser().request(method.parse().unwrap(), url);
+    let url = format!("https://{}/api/v1/servers/localhost/{path}", fixture.server.api);
+    let request = fixture.env.pki.browser().request(method.parse().unwrap(), url);
     let request = request.header("x-api-key", key.split_once(':').unwrap().1);
     let response = request.body(body.to_string()).send().await.unwrap();
     (response.status().as_u16(), response.text().await.unwrap())
 }
 
-fn is_transferred(world: &World, key: &str, zone: &str) -> bool {
-    world.server.dig(&["-y", key, zone, "AXFR"]).text.contains("SOA")
+fn can_transfer(fixture: &ZoneFixture, key: &str, zone: &str) -> bool {
+    fixture.server.dig(&["-y", key, zone, "AXFR"]).text.contains("SOA")
 }
 
-async fn add_secondary(world: &World, name: &str) {
+async fn add_secondary(fixture: &ZoneFixture, name: &str) {
     let primary = serve_zones(7, 3600, &[(name, "www A 192.0.2.1")]);
-    world
-        .create("root", json!({"name": name, "primaries": [primary]}))
+    fixture
+        .create_zone("root", json!({"name": name, "primaries": [primary]}))
         .await;
-    dig_until(world.server.dns, &[name, "SOA"], |answer| {
-        answer.status == "NOERROR"
+    dig_until(fixture.server.dns, &[name, "SOA"], |response| {
+        response.status == "NOERROR"
     })
     .await;
 }
 
 /// Checks that new zones cannot overlap secondary zones, and the reverse. Requires `a.example` to be a
 /// primary zone of project `p`.
-async fn check_placement_beside_secondaries(world: &World) {
-    add_secondary(world, "copy.deep.example").await;
+async fn check_overlap_with_secondaries(fixture: &ZoneFixture) {
+    add_secondary(fixture, "copy.deep.example").await;
     for (name, status) in [
         ("copy.deep.example", 409),
         ("below.copy.deep.example", 403),
         ("deep.example", 403),
         ("beside.deep.example", 201),
     ] {
-        world
+        fixture
             .call("p-admin", "POST /v1/zones", json!({"name": name}), status)
             .await;
     }
@@ -59,20 +59,20 @@ async fn check_placement_beside_secondaries(world: &World) {
         ("x.p.hearth.internal", 400),
     ] {
         let zone = json!({"name": name, "primaries": [primary]});
-        world.call("root", "POST /v1/zones", zone, status).await;
+        fixture.call("root", "POST /v1/zones", zone, status).await;
     }
 }
 
 /// Checks which options a promotion accepts. Requires `copy.deep.example` to be a secondary zone with serial
 /// 7.
-async fn check_promotion_options(world: &World) {
+async fn check_promotion_options(fixture: &ZoneFixture) {
     for (options, status) in [
         (json!({"serial": 7}), 400),
         (json!({"producer": "project"}), 400),
         (json!({"serial": 8}), 200),
     ] {
         let body = json!({"project": "p", "options": options});
-        world
+        fixture
             .call("root", "POST /v1/zones/copy.deep.example/promote", body, status)
             .await;
     }
@@ -80,7 +80,7 @@ async fn check_promotion_options(world: &World) {
 
 /// Checks that `allow_update` restricts updates by source address. Each of `keys` must be allowed to update
 /// `zone`, which belongs to project `p`. Updates are sent from 127.0.0.1.
-async fn check_update_sources(world: &World, zone: &str, keys: &[&str]) {
+async fn check_update_sources(fixture: &ZoneFixture, zone: &str, keys: &[&str]) {
     let request = format!("PATCH /v1/zones/{zone}");
     for (index, (sources, response)) in [
         (json!(["127.0.0.2"]), REFUSED),
@@ -90,7 +90,7 @@ async fn check_update_sources(world: &World, zone: &str, keys: &[&str]) {
     .into_iter()
     .enumerate()
     {
-        world
+        fixture
             .call("p-admin", &request, json!({"allow_update": sources}), 200)
             .await;
         for key in keys {
@@ -99,17 +99,17 @@ async fn check_update_sources(world: &World, zone: &str, keys: &[&str]) {
                 (false, format!("update delete n{index}.{zone} TXT")),
                 (true, format!("prereq nxrrset n{index}.{zone} A")),
             ] {
-                let said = nsupdate(
-                    world.server.dns,
+                let output = nsupdate(
+                    fixture.server.dns,
                     Some(*key),
                     over_tcp,
                     &format!("zone {zone}\n{line}"),
                 );
-                assert_eq!(said, response, "{key:.20} {sources}: {line}");
+                assert_eq!(output, response, "{key:.20} {sources}: {line}");
             }
         }
     }
-    world
+    fixture
         .call("p-admin", &request, json!({"allow_update": ["the office"]}), 400)
         .await;
 }
@@ -117,39 +117,39 @@ async fn check_update_sources(world: &World, zone: &str, keys: &[&str]) {
 /// The cluster administrator owns every key in this test, so a refusal can only come from the key's own
 /// limits.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_limit_of_a_key_holds_in_the_powerdns_api() {
-    let Some(world) = World::new().await else { return };
-    world
-        .create("root", json!({"name": "a.example", "project": "p"}))
+async fn the_powerdns_api_enforces_each_limit_of_a_key() {
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture
+        .create_zone("root", json!({"name": "a.example", "project": "p"}))
         .await;
-    world
-        .create("root", json!({"name": "b.example", "project": "q"}))
+    fixture
+        .create_zone("root", json!({"name": "b.example", "project": "q"}))
         .await;
-    add_secondary(&world, "copy.example").await;
+    add_secondary(&fixture, "copy.example").await;
     let records = [
         "www.a.example A 192.0.2.1",
         "www.a.example TXT text",
         "mail.a.example TXT post",
     ];
-    world.set("root", "a.example", &records, 200).await;
-    let unlimited = world.key("root", json!({"name": "unlimited"})).await;
-    let project = world
-        .key("root", json!({"name": "project", "project": "p"}))
+    fixture.set_records("root", "a.example", &records, 200).await;
+    let unlimited_key = fixture.create_key("root", json!({"name": "unlimited"})).await;
+    let project_key = fixture
+        .create_key("root", json!({"name": "project", "project": "p"}))
         .await;
-    let zones = world
-        .key("root", json!({"name": "zones", "zones": ["a.example"]}))
+    let zones_key = fixture
+        .create_key("root", json!({"name": "zones", "zones": ["a.example"]}))
         .await;
-    let names = world
-        .key("root", json!({"name": "names", "names": ["www.a.example"]}))
+    let names_key = fixture
+        .create_key("root", json!({"name": "names", "names": ["www.a.example"]}))
         .await;
-    let types = world
-        .key("root", json!({"name": "types", "types": ["TXT"]}))
+    let types_key = fixture
+        .create_key("root", json!({"name": "types", "types": ["TXT"]}))
         .await;
-    let status = async |key: &str, request: &str, body: &Value| powerdns(&world, key, request, body).await.0;
+    let status = async |key: &str, request: &str, body: &Value| call_powerdns(&fixture, key, request, body).await.0;
     let read =
-        async |key: &str, path: &str| powerdns(&world, key, &format!("GET {path}"), &Value::Null).await;
+        async |key: &str, path: &str| call_powerdns(&fixture, key, &format!("GET {path}"), &Value::Null).await;
 
-    for (key, limit) in [(&project, "project"), (&zones, "zones"), (&names, "names")] {
+    for (key, limit) in [(&project_key, "project"), (&zones_key, "zones"), (&names_key, "names")] {
         assert_eq!(read(key, "zones/a.example.").await.0, 200, "{limit}");
         assert_eq!(read(key, "zones/b.example.").await.0, 404, "{limit}");
         assert_eq!(read(key, "zones/copy.example.").await.0, 404, "{limit}");
@@ -159,15 +159,15 @@ async fn each_limit_of_a_key_holds_in_the_powerdns_api() {
             "{limit}: {list}"
         );
     }
-    assert_eq!(read(&unlimited, "zones/b.example.").await.0, 200);
-    assert_eq!(read(&unlimited, "zones/copy.example.").await.0, 200);
-    for (key, shown, hidden) in [(&names, "192.0.2.1", "post"), (&types, "post", "192.0.2.1")] {
+    assert_eq!(read(&unlimited_key, "zones/b.example.").await.0, 200);
+    assert_eq!(read(&unlimited_key, "zones/copy.example.").await.0, 200);
+    for (key, visible, hidden) in [(&names_key, "192.0.2.1", "post"), (&types_key, "post", "192.0.2.1")] {
         let (_, zone) = read(key, "zones/a.example.").await;
-        assert!(zone.contains(shown) && !zone.contains(hidden), "{zone}");
+        assert!(zone.contains(visible) && !zone.contains(hidden), "{zone}");
     }
     let patch = json!({"rrsets": [{"name": "mail.a.example.", "type": "A", "ttl": 60, "changetype": "REPLACE",
         "records": [{"content": "192.0.2.2"}]}]});
-    for (key, expected) in [(&names, 403), (&types, 403), (&zones, 204)] {
+    for (key, expected) in [(&names_key, 403), (&types_key, 403), (&zones_key, 204)] {
         assert_eq!(status(key, "PATCH zones/a.example.", &patch).await, expected);
     }
 
@@ -188,8 +188,8 @@ async fn each_limit_of_a_key_holds_in_the_powerdns_api() {
         ),
         ("DELETE tsigkeys/child.", Value::Null, 204),
     ] {
-        assert_eq!(status(&project, request, &body).await, 403, "{request}");
-        assert_eq!(status(&unlimited, request, &body).await, expected, "{request}");
+        assert_eq!(status(&project_key, request, &body).await, 403, "{request}");
+        assert_eq!(status(&unlimited_key, request, &body).await, expected, "{request}");
     }
 
     // These requests manage a zone, which is forbidden for a key that is limited to zones, names or types.
@@ -217,61 +217,61 @@ async fn each_limit_of_a_key_holds_in_the_powerdns_api() {
         ("DELETE Z", Value::Null, 204),
     ] {
         let request = request.replace(" Z", " zones/a.example.");
-        for key in [&zones, &names, &types] {
+        for key in [&zones_key, &names_key, &types_key] {
             assert_eq!(status(key, &request, &body).await, 403, "{request}");
         }
-        assert_eq!(status(&project, &request, &body).await, expected, "{request}");
+        assert_eq!(status(&project_key, &request, &body).await, expected, "{request}");
     }
     assert_eq!(
-        world
+        fixture
             .call("root", "GET /v1/zones/new.example", Value::Null, 200)
             .await["project"],
         "p"
     );
 
-    let other_secret = project.rsplit_once(':').unwrap().1;
+    let other_secret = project_key.rsplit_once(':').unwrap().1;
     assert_eq!(
         read(&format!("hmac-sha256:unlimited:{other_secret}"), "zones")
             .await
             .0,
         401
     );
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_update_stays_within_its_key_and_its_owners_permissions() {
-    let Some(mut world) = World::new().await else {
+    let Some(mut fixture) = ZoneFixture::new().await else {
         return;
     };
-    let project = world.iam.authorizer().project(&"p".parse().unwrap()).unwrap().id;
-    let viewer = world.iam.user("viewer").unwrap();
-    world.iam.bind(
+    let project = fixture.iam.authorizer().project(&"p".parse().unwrap()).unwrap().id;
+    let viewer = fixture.iam.user("viewer").unwrap();
+    fixture.iam.bind(
         viewer,
         iam_client::Role::Viewer,
         iam_client::Node::Project(project),
     );
-    world
+    fixture
         .tokens
-        .push(("viewer", world.iam.dns_keys_token(viewer).unwrap()));
-    let project = world
-        .key("root", json!({"name": "project", "project": "p"}))
+        .push(("viewer", fixture.iam.dns_keys_token(viewer).unwrap()));
+    let project = fixture
+        .create_key("root", json!({"name": "project", "project": "p"}))
         .await;
-    let zones = world
-        .key("root", json!({"name": "zones", "zones": ["p.hearth.internal"]}))
+    let zones_key = fixture
+        .create_key("root", json!({"name": "zones", "zones": ["p.hearth.internal"]}))
         .await;
-    let names = world
-        .key("root", json!({"name": "names", "names": ["x.p.hearth.internal"]}))
+    let names_key = fixture
+        .create_key("root", json!({"name": "names", "names": ["x.p.hearth.internal"]}))
         .await;
-    let types = world
-        .key("root", json!({"name": "types", "types": ["TXT"]}))
+    let types_key = fixture
+        .create_key("root", json!({"name": "types", "types": ["TXT"]}))
         .await;
-    let tenant = world.key("p-admin", json!({"name": "tenant"})).await;
-    let viewer = world.key("viewer", json!({"name": "viewer"})).await;
+    let tenant_key = fixture.create_key("p-admin", json!({"name": "tenant"})).await;
+    let viewer = fixture.create_key("viewer", json!({"name": "viewer"})).await;
 
     // The cluster's zone spans all projects, and a prerequisite reveals whether a name exists.
-    let update = |key: &str, line: &str| world.update(key, &format!("zone hearth.internal\n{line}"));
-    for key in [&project, &zones, &names, &tenant] {
+    let update = |key: &str, line: &str| fixture.update(key, &format!("zone hearth.internal\n{line}"));
+    for key in [&project, &zones_key, &names_key, &tenant_key] {
         for (name, response) in [("x.q", REFUSED), ("top", REFUSED), ("x.p", "")] {
             for line in [
                 format!("prereq nxrrset {name}.hearth.internal A"),
@@ -286,50 +286,50 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
         (&viewer, "update add x.p.hearth.internal 60 TXT a", REFUSED),
         (&viewer, "update delete x.p.hearth.internal A", REFUSED),
         (&viewer, "prereq yxdomain x.p.hearth.internal", ""),
-        (&types, "update delete x.p.hearth.internal A", REFUSED),
-        (&types, "update delete x.p.hearth.internal TXT", ""),
+        (&types_key, "update delete x.p.hearth.internal A", REFUSED),
+        (&types_key, "update delete x.p.hearth.internal TXT", ""),
     ] {
         assert_eq!(update(key, line), response, "{line}");
     }
 
     // A zone's `update_keys` list grants access only to keys that were created with `listed_only`.
-    let listed = world
-        .key("root", json!({"name": "listed", "listed_only": true}))
+    let listed_key = fixture
+        .create_key("root", json!({"name": "listed", "listed_only": true}))
         .await;
-    let unlisted = world
-        .key("root", json!({"name": "unlisted", "listed_only": true}))
+    let unlisted_key = fixture
+        .create_key("root", json!({"name": "unlisted", "listed_only": true}))
         .await;
     let options = json!({"update_keys": ["listed", "zones"]});
-    world
-        .create("p-admin", json!({"name": "a.example", "options": options}))
+    fixture
+        .create_zone("p-admin", json!({"name": "a.example", "options": options}))
         .await;
-    for (key, response) in [(&unlisted, REFUSED), (&zones, REFUSED), (&listed, "")] {
+    for (key, response) in [(&unlisted_key, REFUSED), (&zones_key, REFUSED), (&listed_key, "")] {
         assert_eq!(
-            world.update(key, "zone a.example\nupdate add www.a.example 60 TXT a"),
+            fixture.update(key, "zone a.example\nupdate add www.a.example 60 TXT a"),
             response
         );
     }
 
-    check_update_sources(&world, "a.example", &[listed.as_str(), tenant.as_str()]).await;
+    check_update_sources(&fixture, "a.example", &[listed_key.as_str(), tenant_key.as_str()]).await;
     let private = json!({"name": "private.example", "options": {"visibility": "private"}});
-    world.create("p-admin", private).await;
-    check_update_sources(&world, "private.example", &[tenant.as_str()]).await;
+    fixture.create_zone("p-admin", private).await;
+    check_update_sources(&fixture, "private.example", &[tenant_key.as_str()]).await;
 
     let secret = |key: &str| key.rsplit_once(':').unwrap().1.to_owned();
-    let again = |secret: String| json!({"name": "listed", "listed_only": true, "secret": secret});
+    let recreate_request = |secret: String| json!({"name": "listed", "listed_only": true, "secret": secret});
     for (user, key, status) in [
-        ("p-admin", again(secret(&listed)), 409),
-        ("root", again(secret(&unlisted)), 409),
-        ("root", again(secret(&listed)), 201),
+        ("p-admin", recreate_request(secret(&listed_key)), 409),
+        ("root", recreate_request(secret(&unlisted_key)), 409),
+        ("root", recreate_request(secret(&listed_key)), 201),
         ("p-admin", json!({"name": "listed"}), 409),
         (
             "root",
-            json!({"name": "types", "listed_only": true, "secret": secret(&types)}),
+            json!({"name": "types", "listed_only": true, "secret": secret(&types_key)}),
             409,
         ),
         (
             "root",
-            json!({"name": "listed", "listed_only": true, "secret": secret(&listed), "algorithm": "hmac-sha512"}),
+            json!({"name": "listed", "listed_only": true, "secret": secret(&listed_key), "algorithm": "hmac-sha512"}),
             409,
         ),
         (
@@ -363,45 +363,45 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
             201,
         ),
     ] {
-        world.call(user, "POST /v1/keys", key, status).await;
+        fixture.call(user, "POST /v1/keys", key, status).await;
     }
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transfers_and_notifies_need_the_very_key_that_the_zone_names() {
-    let Some(mut world) = World::new().await else {
+async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
+    let Some(mut fixture) = ZoneFixture::new().await else {
         return;
     };
-    let listed = world.key("p-admin", json!({"name": "listed"})).await;
-    let sibling = world.key("p-admin", json!({"name": "sibling"})).await;
+    let listed_key = fixture.create_key("p-admin", json!({"name": "listed"})).await;
+    let sibling_key = fixture.create_key("p-admin", json!({"name": "sibling"})).await;
     let options = json!({"transfer_keys": ["listed"]});
-    world
-        .create("p-admin", json!({"name": "a.example", "options": options}))
+    fixture
+        .create_zone("p-admin", json!({"name": "a.example", "options": options}))
         .await;
-    assert!(is_transferred(&world, &listed, "a.example"));
-    assert!(!is_transferred(&world, &sibling, "a.example"));
-    world
+    assert!(can_transfer(&fixture, &listed_key, "a.example"));
+    assert!(!can_transfer(&fixture, &sibling_key, "a.example"));
+    fixture
         .call("p-admin", "DELETE /v1/keys/listed", Value::Null, 204)
         .await;
-    let namesake = world.key("p-operator", json!({"name": "listed"})).await;
-    assert!(!is_transferred(&world, &namesake, "a.example"));
+    let recreated_key = fixture.create_key("p-operator", json!({"name": "listed"})).await;
+    assert!(!can_transfer(&fixture, &recreated_key, "a.example"));
     // Changing an unrelated option must not grant access to the new key of the same name.
     let unrelated = json!({"allow_update": ["127.0.0.1"]});
-    world
+    fixture
         .call("p-admin", "PATCH /v1/zones/a.example", unrelated, 200)
         .await;
-    assert!(!is_transferred(&world, &namesake, "a.example"));
+    assert!(!can_transfer(&fixture, &recreated_key, "a.example"));
 
-    add_secondary(&world, "copy.example").await;
-    let owner = world.iam.user("owner").unwrap();
-    let binding = world
+    add_secondary(&fixture, "copy.example").await;
+    let owner = fixture.iam.user("owner").unwrap();
+    let binding = fixture
         .iam
         .bind(owner, iam_client::Role::Admin, iam_client::Node::Root);
-    world
+    fixture
         .tokens
-        .push(("owner", world.iam.dns_keys_token(owner).unwrap()));
-    let all = world.key("owner", json!({"name": "all", "transfer": true})).await;
+        .push(("owner", fixture.iam.dns_keys_token(owner).unwrap()));
+    let unlimited_key = fixture.create_key("owner", json!({"name": "all", "transfer": true})).await;
     for (index, mut key) in [
         json!({}),
         json!({"transfer": true, "project": "p"}),
@@ -411,14 +411,14 @@ async fn transfers_and_notifies_need_the_very_key_that_the_zone_names() {
     .enumerate()
     {
         key["name"] = json!(format!("limited-{index}"));
-        let key = world.key("root", key).await;
-        assert!(!is_transferred(&world, &key, "copy.example"), "{index}");
+        let key = fixture.create_key("root", key).await;
+        assert!(!can_transfer(&fixture, &key, "copy.example"), "{index}");
     }
-    assert!(is_transferred(&world, &all, "copy.example"));
-    world.iam.unbind(binding);
-    assert!(!is_transferred(&world, &all, "copy.example"));
+    assert!(can_transfer(&fixture, &unlimited_key, "copy.example"));
+    fixture.iam.unbind(binding);
+    assert!(!can_transfer(&fixture, &unlimited_key, "copy.example"));
 
-    world
+    fixture
         .call(
             "root",
             "PATCH /v1/zones/copy.example",
@@ -426,7 +426,7 @@ async fn transfers_and_notifies_need_the_very_key_that_the_zone_names() {
             200,
         )
         .await;
-    for (key, status) in [(&namesake, "REFUSED"), (&sibling, "NOERROR")] {
+    for (key, status) in [(&recreated_key, "REFUSED"), (&sibling_key, "NOERROR")] {
         let notify = [
             "-b",
             "127.0.0.2",
@@ -437,22 +437,22 @@ async fn transfers_and_notifies_need_the_very_key_that_the_zone_names() {
             "copy.example",
             "SOA",
         ];
-        assert_eq!(world.server.dig(&notify).status, status);
+        assert_eq!(fixture.server.dig(&notify).status, status);
     }
-    check_placement_beside_secondaries(&world).await;
-    check_promotion_options(&world).await;
-    world.server.stop().await;
+    check_overlap_with_secondaries(&fixture).await;
+    check_promotion_options(&fixture).await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn internal_routes_take_only_their_services_certificate() {
-    let Some(bed) = Bed::new() else { return };
-    bed.ready().await;
-    let identity = |path: &str| Identity::load(&bed.pki.issue(path)).unwrap();
-    let domain = identity("service/monitor").own().trust_domain;
+async fn internal_routes_accept_only_the_expected_service_certificate() {
+    let Some(env) = TestCluster::new() else { return };
+    env.wait_until_ready().await;
+    let identity = |path: &str| Identity::load(&env.pki.issue(path)).unwrap();
+    let domain = identity("service/monitor").local_identity().trust_domain;
     let config = AuthorizerConfig::new(iam_client::testing::ISSUER, &domain);
     let authorizer = Authorizer::from_snapshot(config, Snapshot::empty(), Duration::ZERO);
-    let server = bed.serve_with(bed.data.path().to_owned(), Some(authorizer)).await;
+    let server = env.serve_with(env.data.path().to_owned(), Some(authorizer)).await;
     for (caller, method, route, status) in [
         ("service/monitor", "GET", "health", 200),
         ("service/metrics", "GET", "health", 403),

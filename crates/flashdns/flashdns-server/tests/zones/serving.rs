@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use flashdns_core::tsig;
 use serde_json::{Value, json};
 
-use super::World;
+use super::ZoneFixture;
 use crate::{
     common::{exchange, wait_for_zones},
     secondaries::records,
@@ -14,16 +14,16 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
-    let Some(world) = World::new().await else { return };
-    world.create("p-admin", json!({"name": "z.test"})).await;
-    let key = world
-        .key("p-admin", json!({"name": "k", "secret": "A".repeat(32)}))
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture.create_zone("p-admin", json!({"name": "z.test"})).await;
+    let key = fixture
+        .create_key("p-admin", json!({"name": "k", "secret": "A".repeat(32)}))
         .await;
     let adds: String = (1..=3)
         .map(|n| format!("add w.z.test 60 A 192.0.2.{n}\n"))
         .collect();
     assert_eq!(
-        world.update(
+        fixture.update(
             &key,
             &format!("zone z.test\n{adds}add c.z.test 60 CNAME w.z.test")
         ),
@@ -37,8 +37,8 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
         ]
         .concat();
         let order = |_| {
-            let response = exchange(world.server.dns, &query);
-            [33, 17, 1].map(|back| response[response.len() - back])
+            let response = exchange(fixture.server.dns, &query);
+            [33, 17, 1].map(|offset_from_end| response[response.len() - offset_from_end])
         };
         assert_eq!(
             (0..200).map(order).collect::<BTreeSet<_>>(),
@@ -57,25 +57,25 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
         &[0; 24],
     ));
     tsig::Signer::request(key).sign(&mut update, hearth_service::clock::now_s());
-    assert_eq!(exchange(world.server.dns, &update)[3] & 0xf, 0);
-    assert_eq!(world.ask("z.test TXT +tcp").matches('x').count(), 12_000);
-    world.server.stop().await;
+    assert_eq!(exchange(fixture.server.dns, &update)[3] & 0xf, 0);
+    assert_eq!(fixture.send_query("z.test TXT +tcp").matches('x').count(), 12_000);
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_that_a_closer_zone_hides_are_reported() {
-    let Some(world) = World::new().await else { return };
-    world
-        .create("root", json!({"name": "10.in-addr.arpa", "project": "p"}))
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture
+        .create_zone("root", json!({"name": "10.in-addr.arpa", "project": "p"}))
         .await;
     for (record, lines) in [
         ("5.0.77 PTR b.test.", json!([4])),
         ("77 NS ns.test.", Value::Null),
     ] {
         let file = format!("$TTL 60\n@ SOA ns h 1 9 9 99 9\n5.0.76 PTR a.test.\n{record}\n");
-        let (status, text) = world
+        let (status, text) = fixture
             .server
-            .import(&world.bed.pki, "10.in-addr.arpa", world.token("root"), file)
+            .import(&fixture.env.pki, "10.in-addr.arpa", fixture.token("root"), file)
             .await;
         assert_eq!(status, 200, "{text}");
         assert_eq!(
@@ -83,7 +83,7 @@ async fn records_that_a_closer_zone_hides_are_reported() {
             lines,
             "{text}"
         );
-        let zone = world
+        let zone = fixture
             .call("root", "GET /v1/zones/10.in-addr.arpa", Value::Null, 200)
             .await;
         assert_eq!(
@@ -92,43 +92,43 @@ async fn records_that_a_closer_zone_hides_are_reported() {
             "{zone}"
         );
     }
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
-    let Some(world) = World::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else { return };
     let zones = ["s.test", "lab.s.test"];
     let primary = serve_zones(7, 3600, &zones.map(|zone| (zone, "www A 192.0.2.1")));
     for name in zones {
-        world
-            .create("root", json!({"name": name, "primaries": [primary]}))
+        fixture
+            .create_zone("root", json!({"name": name, "primaries": [primary]}))
             .await;
     }
     wait_for_zones(
         "after the first transfer",
-        world.server.dns,
+        fixture.server.dns,
         &zones.map(str::to_owned),
     );
     for path in ["records", "records/www.s.test/A", "file"] {
         let path = format!("/v1/zones/s.test/{path}");
         let get = |user| {
-            world
+            fixture
                 .server
-                .call(&world.bed.pki, "GET", &path, world.token(user), None)
+                .call(&fixture.env.pki, "GET", &path, fixture.token(user), None)
         };
         assert!(get("root").await.1.contains("192.0.2.1"), "{path}");
         assert!(matches!(get("p-admin").await.0, 403 | 404), "{path}");
     }
 
-    let key = world.key("root", json!({"name": "k"})).await;
+    let key = fixture.create_key("root", json!({"name": "k"})).await;
     let access = |zone| {
         [["-b", "127.0.0.1"], ["-b", "127.0.0.2"], ["-y", &key]]
-            .map(|words| records(world.server.dns, zone, &words).len() >= 3)
+            .map(|dig_args| records(fixture.server.dns, zone, &dig_args).len() >= 3)
     };
     assert_eq!(access("s.test"), [false; 3]);
     let options = json!({"allow_transfer": ["127.0.0.2"], "transfer_keys": ["k"]});
-    world
+    fixture
         .call(
             "root",
             "PATCH /v1/zones/s.test",
@@ -136,11 +136,11 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
             400,
         )
         .await;
-    world
+    fixture
         .call("root", "PATCH /v1/zones/s.test", options.clone(), 200)
         .await;
     assert_eq!(zones.map(access), [[false, true, true], [false; 3]]);
-    world
+    fixture
         .call(
             "root",
             "POST /v1/zones/s.test/promote",
@@ -154,20 +154,20 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
         "a promoted zone keeps its secondaries"
     );
 
-    world
+    fixture
         .call("root", "PATCH /v1/zones/lab.s.test", options, 200)
         .await;
-    world
+    fixture
         .call("root", "DELETE /v1/zones/lab.s.test", Value::Null, 204)
         .await;
-    world
-        .create("root", json!({"name": "lab.s.test", "primaries": [primary]}))
+    fixture
+        .create_zone("root", json!({"name": "lab.s.test", "primaries": [primary]}))
         .await;
     wait_for_zones(
         "after the zone was recreated",
-        world.server.dns,
+        fixture.server.dns,
         &zones.map(str::to_owned),
     );
     assert_eq!(access("lab.s.test"), [false; 3]);
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

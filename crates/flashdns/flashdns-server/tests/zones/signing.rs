@@ -8,22 +8,22 @@ use hearth_service::clock::now_s;
 use serde_json::{Value, json};
 use test_env::wait;
 
-use super::{World, unbound::Unbound};
+use super::{ZoneFixture, unbound::Unbound};
 use crate::{
-    common::{PATIENCE, dig, dig_until, installed, skip},
+    common::{WAIT_TIMEOUT, dig, dig_until, installed, skip},
     secondaries::records,
     signed,
 };
 
-pub(super) const DAY: i64 = 86_400;
+pub(super) const DAY_S: i64 = 86_400;
 pub(super) const ZONE: &str = "signed.example.";
 
-impl World {
+impl ZoneFixture {
     /// Imports and signs [`ZONE`] with `hosts` host records, and confirms its DS. Leaves the server's clock
     /// `ahead_s` seconds ahead of real time. Returns the DS record.
-    pub(super) async fn signed_zone(&self, hosts: usize, ahead_s: i64) -> String {
-        self.server.clock.set_ahead(ahead_s - 2 * DAY);
-        self.create("p-admin", json!({"name": ZONE, "project": "p"}))
+    pub(super) async fn create_signed_zone(&self, hosts: usize, ahead_s: i64) -> String {
+        self.server.clock.set_offset(ahead_s - 2 * DAY_S);
+        self.create_zone("p-admin", json!({"name": ZONE, "project": "p"}))
             .await;
         self.call(
             "p-admin",
@@ -38,15 +38,15 @@ impl World {
         );
         let (status, text) = self
             .server
-            .import(&self.bed.pki, ZONE, self.token("p-admin"), file)
+            .import(&self.env.pki, ZONE, self.token("p-admin"), file)
             .await;
         assert_eq!(status, 200, "{text}");
-        self.dnssec("POST", "", Value::Null, 201).await;
-        self.server.clock.set_ahead(ahead_s);
+        self.call_dnssec("POST", "", Value::Null, 201).await;
+        self.server.clock.set_offset(ahead_s);
         self.confirm_ds().await
     }
 
-    pub(super) async fn dnssec(&self, method: &str, path: &str, body: Value, status: u16) -> Value {
+    pub(super) async fn call_dnssec(&self, method: &str, path: &str, body: Value, status: u16) -> Value {
         self.call(
             "p-admin",
             &format!("{method} /v1/zones/{ZONE}/dnssec{path}"),
@@ -57,18 +57,18 @@ impl World {
     }
 
     /// Polls the zone's DNSSEC status until `extract` returns a value.
-    pub(super) async fn wait_for_keys<T>(&self, found: impl Fn(&Value) -> Option<T>) -> T {
-        wait::until_async("the zone's keys", PATIENCE, async || {
-            let status = self.dnssec("GET", "", Value::Null, 200).await;
-            found(&status).ok_or(status)
+    pub(super) async fn wait_for_dnssec_status<T>(&self, extract: impl Fn(&Value) -> Option<T>) -> T {
+        wait::until_async("the zone's keys", WAIT_TIMEOUT, async || {
+            let status = self.call_dnssec("GET", "", Value::Null, 200).await;
+            extract(&status).ok_or(status)
         })
         .await
     }
 
-    /// Waits for a key in the phase `ready`, confirms that the parent has published its DS, and returns the
+    /// Waits for a key in the phase `ready_key_tag`, confirms that the parent has published its DS, and returns the
     /// DS record.
     pub(super) async fn confirm_ds(&self) -> String {
-        let ready = |status: &Value| {
+        let ready_key_tag = |status: &Value| {
             Some(
                 status["keys"]
                     .as_array()?
@@ -77,8 +77,8 @@ impl World {
                     .clone(),
             )
         };
-        let tag = self.wait_for_keys(ready).await;
-        self.dnssec("PUT", "/ds", json!({"tag": tag}), 200).await["ds"][0]
+        let tag = self.wait_for_dnssec_status(ready_key_tag).await;
+        self.call_dnssec("PUT", "/ds", json!({"tag": tag}), 200).await["ds"][0]
             .as_str()
             .unwrap()
             .to_owned()
@@ -94,11 +94,11 @@ struct StrictSecondary {
 }
 
 impl StrictSecondary {
-    async fn new(world: &World, zone: &'static str) -> Self {
-        let key = world
-            .key("root", json!({"name": format!("xfr.{zone}"), "transfer": true}))
+    async fn new(fixture: &ZoneFixture, zone: &'static str) -> Self {
+        let key = fixture
+            .create_key("root", json!({"name": format!("xfr.{zone}"), "transfer": true}))
             .await;
-        let records = records(world.server.dns, zone, &["-y", &key, "+time=60"])
+        let records = records(fixture.server.dns, zone, &["-y", &key, "+time=60"])
             .into_iter()
             .collect();
         Self { zone, key, records }
@@ -114,7 +114,7 @@ impl StrictSecondary {
     }
 
     /// Requests an IXFR from `server` and applies it. Returns its size in bytes.
-    fn follow(&mut self, server: SocketAddr) -> usize {
+    fn apply_ixfr(&mut self, server: SocketAddr) -> usize {
         let text = dig(
             server,
             &[
@@ -139,12 +139,12 @@ impl StrictSecondary {
         let mut is_adding = true;
         for line in lines.iter().take(lines.len() - 1).skip(1) {
             is_adding ^= line.contains(" in soa ");
-            let fits = if is_adding {
+            let was_applied = if is_adding {
                 self.records.insert(line.clone())
             } else {
                 self.records.remove(line)
             };
-            assert!(fits, "{line}");
+            assert!(was_applied, "{line}");
         }
         text.rsplit("bytes ")
             .next()
@@ -155,13 +155,13 @@ impl StrictSecondary {
     }
 
     /// Applies IXFRs until this copy contains `record` and equals the server's AXFR.
-    fn follow_until(&mut self, server: SocketAddr, record: &str) {
-        wait::until(&format!("the copy has {record}"), PATIENCE, || {
-            self.follow(server);
-            let whole = records(server, self.zone, &["-y", &self.key, "+time=60"]);
+    fn sync_until(&mut self, server: SocketAddr, record: &str) {
+        wait::until(&format!("the copy has {record}"), WAIT_TIMEOUT, || {
+            self.apply_ixfr(server);
+            let axfr_records = records(server, self.zone, &["-y", &self.key, "+time=60"]);
             let has_record = self.records.iter().any(|line| line.starts_with(record));
-            wait::require(has_record && self.records.iter().eq(&whole), || {
-                format!("{:.4000}", whole.join("\n"))
+            wait::require(has_record && self.records.iter().eq(&axfr_records), || {
+                format!("{:.4000}", axfr_records.join("\n"))
             })
         });
     }
@@ -169,20 +169,20 @@ impl StrictSecondary {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
-    let Some(world) = World::new().await else { return };
-    let ds = world.signed_zone(test_env::size(500, 100_000), 0).await;
-    let mut secondary = StrictSecondary::new(&world, ZONE).await;
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    let ds = fixture.create_signed_zone(test_env::size(500, 100_000), 0).await;
+    let mut secondary = StrictSecondary::new(&fixture, ZONE).await;
     assert!(secondary.records.contains("signed.example. 300 in a 192.0.2.80"));
-    world
-        .set("p-admin", ZONE, &["new.signed.example A 192.0.2.1"], 200)
+    fixture
+        .set_records("p-admin", ZONE, &["new.signed.example A 192.0.2.1"], 200)
         .await;
     // The second server starts after the change, so it has never served the version that the secondary has.
-    let second = world.second_server().await;
-    dig_until(second.dns, &["new.signed.example", "+norecurse"], |answer| {
-        answer.answer.len() == 1
+    let second = fixture.start_second_server().await;
+    dig_until(second.dns, &["new.signed.example", "+norecurse"], |response| {
+        response.answer.len() == 1
     })
     .await;
-    let bytes = secondary.follow(second.dns);
+    let bytes = secondary.apply_ixfr(second.dns);
     println!(
         "one change among {} records: {bytes} bytes",
         secondary.records.len()
@@ -190,39 +190,39 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
     assert!(bytes < 2000);
     second.stop().await;
 
-    world
-        .set("p-admin", ZONE, &["www.signed.example A 192.0.2.2"], 200)
+    fixture
+        .set_records("p-admin", ZONE, &["www.signed.example A 192.0.2.2"], 200)
         .await;
-    secondary.follow_until(world.server.dns, "signed.example. 300 in a 192.0.2.2");
+    secondary.sync_until(fixture.server.dns, "signed.example. 300 in a 192.0.2.2");
     let yesterday = secondary.records.clone();
     let serial = format!(" {} ", secondary.serial());
-    world.server.clock.set_ahead(DAY);
-    dig_until(world.server.dns, &[ZONE, "SOA", "+norecurse"], |answer| {
-        answer.answer.iter().any(|soa| !soa.contains(&serial))
+    fixture.server.clock.set_offset(DAY_S);
+    dig_until(fixture.server.dns, &[ZONE, "SOA", "+norecurse"], |response| {
+        response.answer.iter().any(|soa| !soa.contains(&serial))
     })
     .await;
-    secondary.follow_until(world.server.dns, ZONE);
+    secondary.sync_until(fixture.server.dns, ZONE);
     assert!((10..yesterday.len() / 10).contains(&secondary.records.difference(&yesterday).count()));
 
     // A secondary that loses its primary at the end of this day must have valid signatures for 28 more days.
-    let file = world
+    let file = fixture
         .server
         .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])
         .text;
     assert_eq!(
-        signed::verify_zone(&file, world.bed.data.path(), &[ds], now_s() + 30 * 86_400),
+        signed::verify_zone(&file, fixture.env.data.path(), &[ds], now_s() + 30 * 86_400),
         Ok(())
     );
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
-    let Some(world) = World::new().await else { return };
-    world
-        .create("root", json!({"name": "shop.example", "project": "p"}))
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture
+        .create_zone("root", json!({"name": "shop.example", "project": "p"}))
         .await;
-    world
+    fixture
         .call(
             "root",
             "PATCH /v1/zones/shop.example",
@@ -230,7 +230,7 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
             200,
         )
         .await;
-    world
+    fixture
         .call("root", "POST /v1/zones/hearth.internal/dnssec", Value::Null, 201)
         .await;
     for (zone, other) in [
@@ -240,17 +240,17 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         // The journal of the built-in zones is reset when their transfer inputs are first stored, so wait for
         // that.
         if zone == "hearth.internal." {
-            wait::until_async("the transfer inputs are stored", PATIENCE, async || {
-                world.bed.store.get("/flashdns/v1/transfer-inputs").await.unwrap()
+            wait::until_async("the transfer inputs are stored", WAIT_TIMEOUT, async || {
+                fixture.env.store.get("/flashdns/v1/transfer-inputs").await.unwrap()
             })
             .await;
         }
-        world
-            .set("root", zone, &[&format!("first.{zone} A 192.0.2.1")], 200)
+        fixture
+            .set_records("root", zone, &[&format!("first.{zone} A 192.0.2.1")], 200)
             .await;
-        let mut secondary = StrictSecondary::new(&world, zone).await;
-        world
-            .set(
+        let mut secondary = StrictSecondary::new(&fixture, zone).await;
+        fixture
+            .set_records(
                 "root",
                 other,
                 &[
@@ -260,8 +260,8 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
                 200,
             )
             .await;
-        world
-            .set(
+        fixture
+            .set_records(
                 "root",
                 zone,
                 &[
@@ -273,30 +273,30 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
             .await;
         assert_eq!(
             [
-                world.ask(&format!("{zone} A")),
-                world.ask(&format!("{zone} AAAA"))
+                fixture.send_query(&format!("{zone} A")),
+                fixture.send_query(&format!("{zone} AAAA"))
             ],
             ["192.0.2.9", "2001:db8::1"]
         );
-        secondary.follow_until(world.server.dns, &format!("{zone} 300 in aaaa 2001:db8::1"));
+        secondary.sync_until(fixture.server.dns, &format!("{zone} 300 in aaaa 2001:db8::1"));
         assert!(!secondary.records.contains(&format!("{zone} 300 in a 192.0.2.1")));
-        world
-            .set("root", other, &[&format!("lb.{other} AAAA 2001:db8::2")], 200)
+        fixture
+            .set_records("root", other, &[&format!("lb.{other} AAAA 2001:db8::2")], 200)
             .await;
         // Setting the clock triggers the periodic pass.
-        world.server.clock.set_ahead(DAY);
-        secondary.follow_until(world.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
+        fixture.server.clock.set_offset(DAY_S);
+        secondary.sync_until(fixture.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
     }
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
-    let Some(world) = World::new().await else { return };
-    world.signed_zone(1, 0).await;
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture.create_signed_zone(1, 0).await;
     // Simulate a write by an earlier release, which increments the serial and leaves the metadata unchanged.
-    let stored = world
-        .bed
+    let stored = fixture
+        .env
         .store
         .list("/flashdns/v1/primaries/")
         .await
@@ -306,48 +306,48 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
     let mut head: Value = serde_json::from_slice(&stored.value).unwrap();
     let serial = head["serial"].as_u64().unwrap() + 1;
     head["serial"] = serial.into();
-    world.bed.store.put(stored.key, head.to_string()).await.unwrap();
-    for (from, soas) in [(serial, 2), (serial + 1, 4)] {
-        world
-            .set("p-admin", ZONE, &[&format!("n{from}.{ZONE} A 192.0.2.1")], 200)
+    fixture.env.store.put(stored.key, head.to_string()).await.unwrap();
+    for (from_serial, soa_count) in [(serial, 2), (serial + 1, 4)] {
+        fixture
+            .set_records("p-admin", ZONE, &[&format!("n{from_serial}.{ZONE} A 192.0.2.1")], 200)
             .await;
-        let text = world
+        let text = fixture
             .server
-            .dig(&[ZONE, &format!("IXFR={from}"), "+time=60"])
+            .dig(&[ZONE, &format!("IXFR={from_serial}"), "+time=60"])
             .text;
-        assert_eq!(text.matches("\tSOA\t").count(), soas, "{text}");
+        assert_eq!(text.matches("\tSOA\t").count(), soa_count, "{text}");
     }
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
-    let Some(world) = World::new().await else { return };
-    world.signed_zone(1, 0).await;
-    let set = async |algorithm: &str, status| {
-        world
-            .dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), status)
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture.create_signed_zone(1, 0).await;
+    let set_algorithm = async |algorithm: &str, status| {
+        fixture
+            .call_dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), status)
             .await
     };
-    let before = set("ecdsap256sha256", 200).await;
-    assert_eq!(set("ed25519", 200).await, set("ed25519", 200).await);
-    set("rsasha256", 412).await;
-    assert_eq!(set("ecdsap256sha256", 200).await, before);
-    set("ed25519", 200).await;
-    world.server.clock.set_ahead(9 * DAY);
-    world
-        .wait_for_keys(|status| (status["algorithm_rollover"]["stage"] == "new_keys").then_some(()))
+    let before = set_algorithm("ecdsap256sha256", 200).await;
+    assert_eq!(set_algorithm("ed25519", 200).await, set_algorithm("ed25519", 200).await);
+    set_algorithm("rsasha256", 412).await;
+    assert_eq!(set_algorithm("ecdsap256sha256", 200).await, before);
+    set_algorithm("ed25519", 200).await;
+    fixture.server.clock.set_offset(9 * DAY_S);
+    fixture
+        .wait_for_dnssec_status(|status| (status["algorithm_rollover"]["stage"] == "new_keys").then_some(()))
         .await;
-    set("ecdsap256sha256", 412).await;
-    world.server.stop().await;
+    set_algorithm("ecdsap256sha256", 412).await;
+    fixture.server.stop().await;
 }
 
 pub(super) fn has_tools() -> bool {
-    let has = ["unbound", "dnssec-signzone"].into_iter().all(installed);
-    if !has {
+    let are_installed = ["unbound", "dnssec-signzone"].into_iter().all(installed);
+    if !are_installed {
         skip("unbound or dnssec-signzone is not installed (apt install unbound bind9-utils)");
     }
-    has
+    are_installed
 }
 
 /// Checks that the resolver validates one response of each kind: positive, NODATA, NXDOMAIN, wildcard and
@@ -366,7 +366,7 @@ pub(super) fn validate(unbound: &Unbound) {
         ("cut.", Rtype::DS, 0, 0),
     ] {
         assert_eq!(
-            unbound.ask(&format!("{label}{ZONE}"), rtype),
+            unbound.send_query(&format!("{label}{ZONE}"), rtype),
             (rcode, answers, true),
             "{label} {rtype:?}: {}",
             unbound.log()
@@ -376,31 +376,31 @@ pub(super) fn validate(unbound: &Unbound) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_chain_is_served_only_on_request_and_validates() {
-    let Some(world) = World::new().await.filter(|_| has_tools()) else {
+    let Some(fixture) = ZoneFixture::new().await.filter(|_| has_tools()) else {
         return;
     };
-    let ds = world.signed_zone(20, 0).await;
+    let ds = fixture.create_signed_zone(20, 0).await;
     let wildcard = ["x.wild.signed.example", "+norecurse", "+dnssec"];
     for mode in ["nsec3", "nsec"] {
-        let status = world
-            .dnssec("PUT", "/denial", json!({"mode": mode, "chain": true}), 200)
+        let status = fixture
+            .call_dnssec("PUT", "/denial", json!({"mode": mode, "chain": true}), 200)
             .await;
         assert_eq!(status["denial"]["chain"], true);
         // Only a response that is built from the chain includes a proof of the wildcard expansion.
-        dig_until(world.server.dns, &wildcard, |answer| !answer.authority.is_empty()).await;
-        validate(&Unbound::start(world.bed.data.path(), ZONE, &ds, &[world.server.dns], 1).await);
+        dig_until(fixture.server.dns, &wildcard, |response| !response.authority.is_empty()).await;
+        validate(&Unbound::start(fixture.env.data.path(), ZONE, &ds, &[fixture.server.dns], 1).await);
     }
     let reveals_names = || {
-        world
+        fixture
             .server
             .dig(&["h7x.signed.example", "+norecurse", "+dnssec"])
             .text
             .contains("h8.signed")
     };
     assert!(reveals_names());
-    world.dnssec("PUT", "/denial", json!({"mode": "nsec"}), 200).await;
+    fixture.call_dnssec("PUT", "/denial", json!({"mode": "nsec"}), 200).await;
     assert!(!reveals_names());
-    world
+    fixture
         .call(
             "root",
             "PUT /v1/zones/hearth.internal/dnssec/denial",
@@ -408,43 +408,43 @@ async fn the_chain_is_served_only_on_request_and_validates() {
             400,
         )
         .await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bind_signs_with_exported_keys() {
-    let Some(world) = World::new().await.filter(|_| has_tools()) else {
+    let Some(fixture) = ZoneFixture::new().await.filter(|_| has_tools()) else {
         return;
     };
     for algorithm in ["rsasha256", "ecdsap384sha384", "ed25519"] {
-        let folder = tempfile::tempdir().unwrap();
-        world.signed_zone(1, -10 * DAY).await;
-        world
-            .dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), 200)
+        let dir = tempfile::tempdir().unwrap();
+        fixture.create_signed_zone(1, -10 * DAY_S).await;
+        fixture
+            .call_dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), 200)
             .await;
-        world.server.clock.set_ahead(-DAY);
-        world
-            .wait_for_keys(|status| (status["algorithm_rollover"]["stage"] == "new_keys").then_some(()))
+        fixture.server.clock.set_offset(-DAY_S);
+        fixture
+            .wait_for_dnssec_status(|status| (status["algorithm_rollover"]["stage"] == "new_keys").then_some(()))
             .await;
-        for key in world.dnssec("POST", "/export", Value::Null, 200).await["keys"]
+        for key in fixture.call_dnssec("POST", "/export", Value::Null, 200).await["keys"]
             .as_array()
             .unwrap()
         {
             let [algorithm, tag] = ["algorithm", "tag"].map(|field| key[field].as_u64().unwrap());
-            for (ending, field) in [("key", "dnskey"), ("private", "private_key")] {
-                let file = folder
+            for (extension, field) in [("key", "dnskey"), ("private", "private_key")] {
+                let file = dir
                     .path()
-                    .join(format!("K{ZONE}+{algorithm:03}+{tag:05}.{ending}"));
+                    .join(format!("K{ZONE}+{algorithm:03}+{tag:05}.{extension}"));
                 std::fs::write(file, key[field].as_str().unwrap()).unwrap();
             }
         }
-        let ours = world
+        let transferred_zone = fixture
             .server
             .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])
             .text;
-        std::fs::write(folder.path().join("ours"), ours).unwrap();
+        std::fs::write(dir.path().join("ours"), transferred_zone).unwrap();
         std::fs::write(
-            folder.path().join("plain"),
+            dir.path().join("plain"),
             "$TTL 60\n@ SOA ns. h. 1 1 1 1 1\n@ NS ns.\n",
         )
         .unwrap();
@@ -455,7 +455,7 @@ async fn bind_signs_with_exported_keys() {
             let output = Command::new(program)
                 .args(["-o", ZONE])
                 .args(arguments)
-                .current_dir(&folder)
+                .current_dir(&dir)
                 .output()
                 .unwrap();
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
@@ -464,9 +464,9 @@ async fn bind_signs_with_exported_keys() {
                 "{algorithm}: {text}"
             );
         }
-        world
+        fixture
             .call("p-admin", &format!("DELETE /v1/zones/{ZONE}"), Value::Null, 204)
             .await;
     }
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

@@ -3,20 +3,20 @@
 use flashdns_core::Rtype;
 use serde_json::{Value, json};
 
-use super::World;
-use crate::guests::{Node, guest};
+use super::ZoneFixture;
+use crate::guests::{RelayNode, guest};
 
 /// Resolves `name` as a guest of `p`, a guest of `q`, a node and a direct client. Returns the last byte of
 /// the address that each one gets, or 0 if it gets none.
-pub(super) fn seen(world: &World, name: &str) -> [u8; 4] {
-    let node = Node::new(&world.server);
+pub(super) fn resolve_as_each_client(fixture: &ZoneFixture, name: &str) -> [u8; 4] {
+    let node = RelayNode::new(&fixture.server);
     let [p, q] = ["p", "q"].map(|project| {
-        let (_, reply) = node.ask(&guest(project, 0, [10, 77, 0, 9]), name, Rtype::A);
+        let (_, reply) = node.query(&guest(project, 0, [10, 77, 0, 9]), name, Rtype::A);
         let address = reply.windows(4).find(|bytes| bytes.starts_with(&[192, 0, 2]));
         address.map_or(0, |address| address[3])
     });
     let [on_node, direct] = ["+recurse", "+norecurse"].map(|flag| {
-        let text = world.server.dig(&[name, flag, "+short"]).text;
+        let text = fixture.server.dig(&[name, flag, "+short"]).text;
         text.trim().rsplit('.').next().unwrap().parse().unwrap_or(0)
     });
     [p, q, on_node, direct]
@@ -24,58 +24,58 @@ pub(super) fn seen(world: &World, name: &str) -> [u8; 4] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
-    let Some(world) = World::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else { return };
     let private = json!({"name": "corp.example", "options": {"visibility": "private"}});
-    let www = || seen(&world, "www.corp.example");
-    world.create("p-admin", json!({"name": "corp.example"})).await;
-    world
-        .set("p-admin", "corp.example", &["www.corp.example A 192.0.2.1"], 200)
+    let www = || resolve_as_each_client(&fixture, "www.corp.example");
+    fixture.create_zone("p-admin", json!({"name": "corp.example"})).await;
+    fixture
+        .set_records("p-admin", "corp.example", &["www.corp.example A 192.0.2.1"], 200)
         .await;
     assert_eq!(www(), [1, 0, 0, 1]);
     // An unapproved zone must not capture ALIAS and CNAME records of other zones that point at its names.
-    let pointers = [
+    let alias_records = [
         "alias.hearth.internal ALIAS www.corp.example.",
         "cname.hearth.internal CNAME www.corp.example.",
     ];
-    world.set("root", "hearth.internal", &pointers, 200).await;
-    assert_eq!(seen(&world, "alias.hearth.internal"), [1, 0, 0, 0]);
-    assert_eq!(seen(&world, "cname.hearth.internal"), [1, 0, 0, 0]);
+    fixture.set_records("root", "hearth.internal", &alias_records, 200).await;
+    assert_eq!(resolve_as_each_client(&fixture, "alias.hearth.internal"), [1, 0, 0, 0]);
+    assert_eq!(resolve_as_each_client(&fixture, "cname.hearth.internal"), [1, 0, 0, 0]);
 
     for (change, expected) in [
         (json!({"approved": true}), [1, 0, 1, 1]),
         (json!({"visibility": "shared"}), [1, 1, 1, 1]),
     ] {
-        world
+        fixture
             .call("p-admin", "PATCH /v1/zones/corp.example", change.clone(), 403)
             .await;
-        world
+        fixture
             .call("root", "PATCH /v1/zones/corp.example", change, 200)
             .await;
         assert_eq!(www(), expected);
     }
-    world
+    fixture
         .call("q-admin", "GET /v1/zones/corp.example", Value::Null, 404)
         .await;
-    world.create("q-admin", private.clone()).await;
-    world
-        .set("q-admin", "corp.example", &["www.corp.example A 192.0.2.2"], 200)
+    fixture.create_zone("q-admin", private.clone()).await;
+    fixture
+        .set_records("q-admin", "corp.example", &["www.corp.example A 192.0.2.2"], 200)
         .await;
     assert_eq!(www(), [1, 2, 1, 1]);
     assert_eq!(
-        world.create("p-admin", private.clone()).await["id"],
+        fixture.create_zone("p-admin", private.clone()).await["id"],
         "corp.example.@p"
     );
-    world.call("p-admin", "POST /v1/zones", private, 409).await;
-    world
-        .set(
+    fixture.call("p-admin", "POST /v1/zones", private, 409).await;
+    fixture
+        .set_records(
             "p-admin",
             "corp.example@p",
             &["www.corp.example A 192.0.2.3"],
             200,
         )
         .await;
-    world
-        .set(
+    fixture
+        .set_records(
             "p-admin",
             "corp.example@q",
             &["www.corp.example A 192.0.2.4"],
@@ -83,7 +83,7 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         )
         .await;
     assert_eq!(www(), [3, 2, 1, 1]);
-    world
+    fixture
         .call(
             "q-admin",
             "PATCH /v1/zones/corp.example",
@@ -91,25 +91,25 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
             409,
         )
         .await;
-    world
+    fixture
         .call("p-admin", "DELETE /v1/zones/corp.example", Value::Null, 204)
         .await;
     assert_eq!(www(), [3, 2, 0, 0]);
-    world
+    fixture
         .call("root", "GET /v1/zones/corp.example", Value::Null, 400)
         .await;
-    world.server.stop().await;
+    fixture.server.stop().await;
 }
 
-async fn check_options_of_new_and_existing_zones(world: &World) {
+async fn check_options_of_new_and_existing_zones(fixture: &ZoneFixture) {
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let local = socket.local_addr().unwrap();
     let mapped = format!("[::ffff:127.0.0.1]:{}", local.port());
-    world.key("p-admin", json!({"name": "own"})).await;
-    world.key("q-admin", json!({"name": "foreign"})).await;
+    fixture.create_key("p-admin", json!({"name": "own"})).await;
+    fixture.create_key("q-admin", json!({"name": "foreign"})).await;
     let own_keys = json!({"transfer_keys": ["own"], "notify_key": "own"});
-    world
-        .create("p-admin", json!({"name": "old.test", "options": own_keys}))
+    fixture
+        .create_zone("p-admin", json!({"name": "old.test", "options": own_keys}))
         .await;
     for (options, status) in [
         (json!({"approved": true}), 403),
@@ -125,12 +125,12 @@ async fn check_options_of_new_and_existing_zones(world: &World) {
         ),
     ] {
         let zone = json!({"name": "new.test", "options": options});
-        world.call("p-admin", "POST /v1/zones", zone, status).await;
-        world
+        fixture.call("p-admin", "POST /v1/zones", zone, status).await;
+        fixture
             .call("p-admin", "PATCH /v1/zones/old.test", options, status)
             .await;
     }
-    world
+    fixture
         .call(
             "root",
             "PATCH /v1/zones/old.test",
@@ -138,17 +138,17 @@ async fn check_options_of_new_and_existing_zones(world: &World) {
             200,
         )
         .await;
-    world
+    fixture
         .call("p-admin", "DELETE /v1/zones/old.test", Value::Null, 204)
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_zone_cannot_be_placed_over_names_of_others() {
-    let Some(world) = World::new().await else { return };
-    world.create("p-admin", json!({"name": "a.example.org"})).await;
-    world
-        .set(
+async fn a_zone_cannot_shadow_names_of_other_tenants() {
+    let Some(fixture) = ZoneFixture::new().await else { return };
+    fixture.create_zone("p-admin", json!({"name": "a.example.org"})).await;
+    fixture
+        .set_records(
             "p-admin",
             "a.example.org",
             &["x.used.a.example.org A 192.0.2.1"],
@@ -174,7 +174,7 @@ async fn a_zone_cannot_be_placed_over_names_of_others() {
         ("root", "10.in-addr.arpa", 201),
         ("q-admin", "b.example.org", 201),
     ] {
-        world
+        fixture
             .call(
                 user,
                 "POST /v1/zones",
@@ -189,22 +189,22 @@ async fn a_zone_cannot_be_placed_over_names_of_others() {
         "free.a.example.org NS ns.hearth.internal.",
         &format!("free.a.example.org DS {ds}"),
     ];
-    world.set("p-admin", "a.example.org", &delegation, 200).await;
-    assert!(world.ask("free.a.example.org DS").starts_with("1 13 2 ABAB"));
-    assert_eq!(world.serial("free.a.example.org"), 1);
+    fixture.set_records("p-admin", "a.example.org", &delegation, 200).await;
+    assert!(fixture.send_query("free.a.example.org DS").starts_with("1 13 2 ABAB"));
+    assert_eq!(fixture.serial("free.a.example.org"), 1);
     assert!(
-        world
-            .ask("77.10.in-addr.arpa SOA")
+        fixture
+            .send_query("77.10.in-addr.arpa SOA")
             .contains("hostmaster.hearth.internal.")
     );
 
     // A private zone can have any name, so the name is checked when the zone becomes public.
     let private = json!({"name": "x.a.example.org", "options": {"visibility": "private"}});
-    world.create("q-admin", private).await;
+    fixture.create_zone("q-admin", private).await;
     let public = json!({"visibility": "public"});
-    world
+    fixture
         .call("q-admin", "PATCH /v1/zones/x.a.example.org", public, 403)
         .await;
-    check_options_of_new_and_existing_zones(&world).await;
-    world.server.stop().await;
+    check_options_of_new_and_existing_zones(&fixture).await;
+    fixture.server.stop().await;
 }

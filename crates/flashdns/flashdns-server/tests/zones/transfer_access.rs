@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::World;
-use crate::common::Bed;
+use super::ZoneFixture;
+use crate::common::TestCluster;
 
 /// Test zones. They belong to project `p`, except for those with a `q` label and the cluster's domain.
 const ZONES: [&str; 8] = [
@@ -16,47 +16,47 @@ const ZONES: [&str; 8] = [
     "p.hearth.internal",
     "q.hearth.internal",
 ];
-const TRUSTED: &str = "127.0.0.2";
-const LISTED: &str = "127.0.0.3";
+const TRUSTED_ADDRESS: &str = "127.0.0.2";
+const LISTED_ADDRESS: &str = "127.0.0.3";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_address_and_key_transfers_exactly_its_zones() {
-    let Some(bed) = Bed::new() else { return };
-    let world = World::configured(bed, |config| {
-        config.flashdns.transfers.allow_networks = vec![format!("{TRUSTED}/32")];
+    let Some(env) = TestCluster::new() else { return };
+    let fixture = ZoneFixture::with_config(env, |config| {
+        config.flashdns.transfers.allow_networks = vec![format!("{TRUSTED_ADDRESS}/32")];
     })
     .await;
     // The keys' owner may read every zone, so a refusal can only come from a key's own limits.
-    let plain = world.key("root", json!({"name": "plain", "project": "p"})).await;
-    let listed = world.key("root", json!({"name": "listed"})).await;
+    let plain_key = fixture.create_key("root", json!({"name": "plain", "project": "p"})).await;
+    let listed_key = fixture.create_key("root", json!({"name": "listed"})).await;
     for (name, project, options) in [
         ("public.example", "p", json!({})),
         (
             "listed.example",
             "p",
-            json!({"allow_transfer": [LISTED], "transfer_keys": ["listed"]}),
+            json!({"allow_transfer": [LISTED_ADDRESS], "transfer_keys": ["listed"]}),
         ),
         ("private.example", "p", json!({"visibility": "private"})),
         ("public.q.example", "q", json!({})),
         ("private.q.example", "q", json!({"visibility": "private"})),
     ] {
-        world
-            .create(
+        fixture
+            .create_zone(
                 "root",
                 json!({"name": name, "project": project, "options": options}),
             )
             .await;
     }
-    let unlimited = world.key("root", json!({"name": "all", "transfer": true})).await;
-    let of_project = world
-        .key("root", json!({"name": "p", "transfer": true, "project": "p"}))
+    let unlimited_key = fixture.create_key("root", json!({"name": "all", "transfer": true})).await;
+    let project_key = fixture
+        .create_key("root", json!({"name": "p", "transfer": true, "project": "p"}))
         .await;
-    let of_zone = json!({"name": "zone", "transfer": true, "zones": ["public.example"]});
-    let of_zone = world.key("root", of_zone).await;
+    let zone_key = json!({"name": "zone", "transfer": true, "zones": ["public.example"]});
+    let zone_key = fixture.create_key("root", zone_key).await;
 
-    let transferred = |option: &str, value: &str| -> Vec<&str> {
+    let transferable_zones = |option: &str, value: &str| -> Vec<&str> {
         let is_sent = |zone: &&str| {
-            world
+            fixture
                 .server
                 .dig(&[option, value, zone, "AXFR"])
                 .text
@@ -68,15 +68,15 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
         .into_iter()
         .filter(|zone| !zone.starts_with("private"))
         .collect();
-    assert_eq!(transferred("-b", "127.0.0.1"), [""; 0]);
-    assert_eq!(transferred("-b", TRUSTED), not_private);
-    assert_eq!(transferred("-b", LISTED), ["listed.example"]);
-    assert_eq!(transferred("-y", &plain), [""; 0]);
-    assert_eq!(transferred("-y", &listed), ["listed.example"]);
-    assert_eq!(transferred("-y", &unlimited), not_private);
-    assert_eq!(transferred("-y", &of_zone), ["public.example"]);
+    assert_eq!(transferable_zones("-b", "127.0.0.1"), [""; 0]);
+    assert_eq!(transferable_zones("-b", TRUSTED_ADDRESS), not_private);
+    assert_eq!(transferable_zones("-b", LISTED_ADDRESS), ["listed.example"]);
+    assert_eq!(transferable_zones("-y", &plain_key), [""; 0]);
+    assert_eq!(transferable_zones("-y", &listed_key), ["listed.example"]);
+    assert_eq!(transferable_zones("-y", &unlimited_key), not_private);
+    assert_eq!(transferable_zones("-y", &zone_key), ["public.example"]);
     assert_eq!(
-        transferred("-y", &of_project),
+        transferable_zones("-y", &project_key),
         [
             "public.example",
             "listed.example",
@@ -84,5 +84,5 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
             "p.hearth.internal"
         ]
     );
-    world.server.stop().await;
+    fixture.server.stop().await;
 }

@@ -6,10 +6,10 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use flashdns_core::{Rtype, forward::Asked};
+use flashdns_core::{Rtype, forward::ForwardQuery};
 
 use crate::{
-    common::{PATIENCE, dig_until},
+    common::{WAIT_TIMEOUT, dig_until},
     secondaries,
 };
 
@@ -30,13 +30,13 @@ impl Unbound {
     /// Starts a resolver that resolves `zone` through `servers` and trusts the DS record `anchor`. It refuses
     /// all other names, so no query leaves loopback.
     pub(super) async fn start(
-        folder: &Path,
+        dir: &Path,
         zone: &str,
         anchor: &str,
         servers: &[SocketAddr],
         max_ttl_s: u32,
     ) -> Self {
-        let address = secondaries::address();
+        let address = secondaries::free_address();
         let port = address.port();
         let stubs: String = servers
             .iter()
@@ -44,14 +44,14 @@ impl Unbound {
             .collect();
         let config = format!(
             "server:\n interface: 127.0.0.1\n port: {port}\n outgoing-interface: 127.0.0.1\n do-ip6: no\n username: \"\"\n \
-             chroot: \"\"\n pidfile: \"\"\n directory: {folder:?}\n use-syslog: no\n val-log-level: 2\n log-servfail: yes\n \
+             chroot: \"\"\n pidfile: \"\"\n directory: {dir:?}\n use-syslog: no\n val-log-level: 2\n log-servfail: yes\n \
              do-not-query-localhost: no\n module-config: \"validator iterator\"\n trust-anchor: \"{anchor}\"\n \
              trust-anchor-signaling: no\n cache-max-ttl: {max_ttl_s}\n infra-cache-min-rtt: 3000\n \
              local-zone: \".\" refuse\n local-zone: \"{zone}\" transparent\n\
              stub-zone:\n name: \"{zone}\"\n{stubs}"
         );
-        let file = folder.join(format!("unbound-{port}.conf"));
-        let log = folder.join(format!("unbound-{port}.log"));
+        let file = dir.join(format!("unbound-{port}.conf"));
+        let log = dir.join(format!("unbound-{port}.log"));
         std::fs::write(&file, config).unwrap();
         let child = Command::new("/usr/sbin/unbound")
             .args(["-d", "-c"])
@@ -61,22 +61,22 @@ impl Unbound {
             .spawn()
             .unwrap();
         let unbound = Self { address, child, log };
-        dig_until(address, &["outside.example"], |answer| answer.status == "REFUSED").await;
+        dig_until(address, &["outside.example"], |response| response.status == "REFUSED").await;
         unbound
     }
 
     /// Sends a query. Returns the response code, the number of answers, and whether the response was
     /// validated (the AD flag).
-    pub(super) fn ask(&self, name: &str, rtype: Rtype) -> (u8, u8, bool) {
-        const AUTHENTIC: u8 = 0x20;
-        let mut query = Asked::new(name.parse().unwrap(), rtype).query([1, 2]);
-        query[3] |= AUTHENTIC;
+    pub(super) fn send_query(&self, name: &str, rtype: Rtype) -> (u8, u8, bool) {
+        const AD_FLAG: u8 = 0x20;
+        let mut query = ForwardQuery::new(name.parse().unwrap(), rtype).to_message([1, 2]);
+        query[3] |= AD_FLAG;
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         socket.send_to(&query, self.address).unwrap();
         let mut reply = [0; 4096];
         socket.recv(&mut reply).unwrap();
-        (reply[3] & 0xf, reply[7], reply[3] & AUTHENTIC != 0)
+        (reply[3] & 0xf, reply[7], reply[3] & AD_FLAG != 0)
     }
 
     pub(super) fn log(&self) -> String {

@@ -12,9 +12,9 @@ use crate::rest::KindlingClient;
 
 impl KindlingClient {
     /// Registers a machine's BMC. Kindling first checks that it can log in.
-    pub async fn create_bmc(&self, new: &BmcCreate) -> Result<Bmc, RestError> {
+    pub async fn create_bmc(&self, bmc: &BmcCreate) -> Result<Bmc, RestError> {
         let request = self.rest.request(Method::POST, "/v1/bmcs");
-        self.rest.json(request.json(new)).await
+        self.rest.json(request.json(bmc)).await
     }
 
     /// Lists all registered BMCs.

@@ -28,8 +28,8 @@ impl Download {
     /// [`RestError::Unreachable`] if the connection breaks. The caller can resume with
     /// [`KindlingClient::download`].
     pub async fn piece(&mut self) -> Result<Option<impl AsRef<[u8]>>, RestError> {
-        let piece = self.response.chunk().await;
-        piece.map_err(|source| self.rest.unreachable(source))
+        let chunk = self.response.chunk().await;
+        chunk.map_err(|source| self.rest.unreachable(source))
     }
 }
 
@@ -66,15 +66,15 @@ impl KindlingClient {
     ///
     /// # Errors
     /// `RestError::Unexpected` if the file does not exist, or the server does not support range requests.
-    pub async fn download(&self, url: &str, from: u64) -> Result<Download, RestError> {
+    pub async fn download(&self, url: &str, offset: u64) -> Result<Download, RestError> {
         let mut request = self.rest.file(url).timeout(DOWNLOAD_TIMEOUT);
-        if from > 0 {
-            request = request.header("range", format!("bytes={from}-"));
+        if offset > 0 {
+            request = request.header("range", format!("bytes={offset}-"));
         }
         let response = request.send().await;
         let response = response.map_err(|source| self.rest.unreachable(source))?;
         let status = response.status().as_u16();
-        let expected = if from > 0 { 206 } else { 200 };
+        let expected = if offset > 0 { 206 } else { 200 };
         if status != expected {
             return Err(self.rest.unexpected(status));
         }

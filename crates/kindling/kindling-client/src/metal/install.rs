@@ -58,16 +58,16 @@ impl Devices {
         }
         let has_id = |ids: &&DiskIds| ids.wwid.as_deref() == Some(id) || ids.path.as_deref() == Some(id);
         let mut matching = self.disks.iter().filter(has_id);
-        let only = matching.next().filter(|_| matching.next().is_none());
-        only.and_then(|ids| facts.disks.iter().find(|disk| disk.name == ids.name))
+        let unique_match = matching.next().filter(|_| matching.next().is_none());
+        unique_match.and_then(|ids| facts.disks.iter().find(|disk| disk.name == ids.name))
             .map_or(id, |disk| disk.serial.as_str())
     }
 
     /// Returns the WWID and path of the disk with this kernel name, omitting those that it lacks.
     #[must_use]
     pub fn ids_of(&self, name: &str) -> Vec<&str> {
-        let found = self.disks.iter().filter(|ids| ids.name == name);
-        found
+        let matching = self.disks.iter().filter(|ids| ids.name == name);
+        matching
             .flat_map(|ids| [ids.wwid.as_deref(), ids.path.as_deref()])
             .flatten()
             .collect()

@@ -17,9 +17,9 @@ pub const MIN_DISK_BYTES: u64 = 4 << 30;
 const MAX_DATA_DISKS: usize = 32;
 const MAX_BOND_PORTS: usize = 7;
 /// The C library's resolver uses at most three servers.
-const MAX_DNS: usize = 3;
-const MAX_NTP: usize = 8;
-const MAX_HOST_NAME: usize = 253;
+const MAX_DNS_SERVERS: usize = 3;
+const MAX_NTP_SERVERS: usize = 8;
+const MAX_HOST_NAME_BYTES: usize = 253;
 
 /// Disk and network layout. The default is one disk, and the boot interface with the address that DHCP assigned.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -129,8 +129,8 @@ impl FromStr for BondMode {
 #[error("{0}")]
 pub struct LayoutError(String);
 
-fn require(holds: bool, message: impl Into<String>) -> Result<(), LayoutError> {
-    if holds {
+fn require(condition: bool, message: impl Into<String>) -> Result<(), LayoutError> {
+    if condition {
         Ok(())
     } else {
         Err(LayoutError(message.into()))
@@ -151,7 +151,7 @@ fn parse_address(text: &str) -> Option<(Ipv4Addr, u32)> {
 }
 
 fn is_host_name(text: &str) -> bool {
-    text.len() <= MAX_HOST_NAME
+    text.len() <= MAX_HOST_NAME_BYTES
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text
             .chars()
@@ -200,13 +200,13 @@ impl Layout {
     /// A layout that passes is safe to write into shell variables and kernel arguments, except for its disks
     /// and bond ports, which [`Layout::resolve`] checks.
     pub fn validate(&self) -> Result<(), LayoutError> {
-        for (count, limit, what) in [
+        for (count, limit, description) in [
             (self.data_disks.len(), MAX_DATA_DISKS, "data disks"),
             (self.bond.len(), MAX_BOND_PORTS, "further bond ports"),
-            (self.dns.len(), MAX_DNS, "DNS servers"),
-            (self.ntp.len(), MAX_NTP, "NTP servers"),
+            (self.dns.len(), MAX_DNS_SERVERS, "DNS servers"),
+            (self.ntp.len(), MAX_NTP_SERVERS, "NTP servers"),
         ] {
-            require(count <= limit, format!("a machine has at most {limit} {what}"))?;
+            require(count <= limit, format!("a machine has at most {limit} {description}"))?;
         }
         require(
             self.data_raid.is_none() || self.data_disks.len() > 1,
@@ -385,8 +385,8 @@ mod tests {
         assert_eq!(layout.bond, ["02:00:00:00:00:01"]);
         assert_eq!(layout.data_level(), Some(RaidLevel::Raid1));
         assert_eq!(layout.ip(), Some(Ipv4Addr::new(10, 0, 0, 7)));
-        let three = resolve(json!({"data_disks": ["B", "C", "D"]})).unwrap();
-        assert_eq!(three.data_level(), Some(RaidLevel::Raid10));
+        let three_disks = resolve(json!({"data_disks": ["B", "C", "D"]})).unwrap();
+        assert_eq!(three_disks.data_level(), Some(RaidLevel::Raid10));
         assert!(resolve(json!({})).unwrap().is_default());
     }
 

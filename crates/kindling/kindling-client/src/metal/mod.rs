@@ -52,7 +52,7 @@ impl FromStr for Mac {
         }
         let pairs: Vec<&str> = (0..12)
             .step_by(2)
-            .filter_map(|at| digits.get(at..at + 2))
+            .filter_map(|index| digits.get(index..index + 2))
             .collect();
         Ok(Self(pairs.join("-")))
     }
@@ -407,7 +407,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_one_form_however_it_is_typed() {
+    fn mac_addresses_are_normalized() {
         for text in [
             "52-54-00-12-34-5e",
             "52:54:00:12:34:5E",

@@ -23,8 +23,8 @@ use crate::record::{MachineRecord, Stage, VERSION};
 use crate::reissue::reissue_certificate;
 use crate::roles::Roles;
 
-fn address(last: u8) -> IpAddr {
-    [127, 0, 0, last].into()
+fn address(last_octet: u8) -> IpAddr {
+    [127, 0, 0, last_octet].into()
 }
 
 async fn add_member(app: &App, node: &str, roles: &[String], address: IpAddr) {
@@ -46,20 +46,20 @@ async fn add_member(app: &App, node: &str, roles: &[String], address: IpAddr) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
     let chainfire = Chainfire::start().await;
-    let world = TestWorld::new().unwrap();
-    let app = app(&chainfire, &world);
+    let iam = TestWorld::new().unwrap();
+    let app = app(&chainfire, &iam);
     add_member(&app, "member", &[], address(2)).await;
-    let ada = world.user("ada").unwrap();
-    let binding = world.bind(ada, Role::Admin, Node::Root);
-    let context = |actor| OpContext::new(actor, "test", Instant::now(), world.authorizer());
-    let ada_calls = context(
+    let ada = iam.user("ada").unwrap();
+    let binding = iam.bind(ada, Role::Admin, Node::Root);
+    let context = |actor| OpContext::new(actor, "test", Instant::now(), iam.authorizer());
+    let ada_context = context(
         app.authorizer
-            .authenticate(&world.token(ada).unwrap(), SystemTime::now())
+            .authenticate(&iam.token(ada).unwrap(), SystemTime::now())
             .unwrap(),
     );
     let create_token = async |node: &str| {
         let request = serde_json::from_value(json!({"node": node, "roles": ["compute"]})).unwrap();
-        app.create_token(&ada_calls, &request).await
+        app.create_token(&ada_context, &request).await
     };
     assert_eq!(
         create_token("member").await.err().unwrap().kind,
@@ -85,9 +85,9 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
     };
     assert_eq!(join(address(3), address(4)).await, ErrorKind::InvalidArgument);
     assert_eq!(join(address(2), address(2)).await, ErrorKind::AlreadyExists);
-    world.unbind(binding);
+    iam.unbind(binding);
     assert_eq!(join(address(3), address(3)).await, ErrorKind::PermissionDenied);
-    world.bind(ada, Role::Admin, Node::Root);
+    iam.bind(ada, Role::Admin, Node::Root);
     assert_eq!(join(address(3), address(3)).await, ErrorKind::Unavailable);
 
     for (path, may_list) in [("service/monitor", true), ("node/member", false)] {
@@ -96,17 +96,17 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
             path: path.to_owned(),
         };
         let caller = context(app.authorizer.authenticate_peer(&peer).unwrap());
-        assert_eq!(app.list(&caller).await.is_ok(), may_list, "{path}");
+        assert_eq!(app.list_machines(&caller).await.is_ok(), may_list, "{path}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_compute_node_moves_and_only_to_a_free_address() {
+async fn only_a_compute_node_can_change_its_address_and_only_to_a_free_one() {
     let chainfire = Chainfire::start().await;
     let app = app(&chainfire, &TestWorld::new().unwrap());
     add_member(&app, "control", &[], address(2)).await;
     add_member(&app, "compute", &["compute".to_owned()], address(3)).await;
-    for (node, client, to, expected) in [
+    for (node, client, last_octet, expected) in [
         ("control", "control-1", 4, ErrorKind::PermissionDenied),
         ("compute", "control-1", 4, ErrorKind::PermissionDenied),
         ("compute", "compute-1", 2, ErrorKind::AlreadyExists),
@@ -131,12 +131,12 @@ async fn only_a_compute_node_moves_and_only_to_a_free_address() {
             dns: vec![dns_name(client, DOMAIN)],
             ips: Vec::new(),
         };
-        let source = ConnectInfo(SocketAddr::new(address(to), 1));
+        let source = ConnectInfo(SocketAddr::new(address(last_octet), 1));
         let response = reissue_certificate(State(app.clone()), source, Some(Extension(names)), request).await;
         assert_eq!(
             response.err().unwrap().kind,
             expected,
-            "{node} as {client} to {to}"
+            "{node} as {client} to {last_octet}"
         );
     }
 }

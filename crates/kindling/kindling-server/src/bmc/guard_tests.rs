@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stored_password_serves_only_its_machine_address_and_trust() {
+async fn a_stored_password_is_bound_to_its_machine_address_and_trust() {
     let chainfire = access_test::Chainfire::start().await;
     let sealer = hearth_seal::Sealer::new([7; 32]);
     // In a drill, a request that passes every other check is refused before it connects.
@@ -15,8 +15,8 @@ async fn a_stored_password_serves_only_its_machine_address_and_trust() {
         &chainfire.tasks,
         true,
     );
-    let [address, elsewhere] =
-        [(); 2].map(|()| format!("https://127.0.0.1:{}", test_env::keep_port().unwrap()));
+    let [address, other_address] =
+        [(); 2].map(|()| format!("https://127.0.0.1:{}", test_env::reserve_port().unwrap()));
     let machine: Mac = "525400000007".parse().unwrap();
     let record = BmcRecord {
         v: VERSION,
@@ -35,17 +35,17 @@ async fn a_stored_password_serves_only_its_machine_address_and_trust() {
     let put = |_: Option<BmcRecord>| Ok::<_, ApiError>((Update::Put(record.clone()), ()));
     bmcs.table.update(&machine.to_string(), put).await.unwrap();
 
-    let refusal = async |update: Value| {
+    let update_error = async |update: Value| {
         let update = serde_json::from_value(update).unwrap();
         bmcs.update(machine.clone(), update).await.err().unwrap().message
     };
     for (update, reason) in [
-        (json!({"address": elsewhere}), "requires the password"),
+        (json!({"address": other_address}), "requires the password"),
         (json!({"fingerprint": "cd".repeat(32)}), "requires the password"),
         (json!({"username": "other"}), "restore drill"),
-        (json!({"address": elsewhere, "password": "new"}), "restore drill"),
+        (json!({"address": other_address, "password": "new"}), "restore drill"),
     ] {
-        let message = refusal(update).await;
+        let message = update_error(update).await;
         assert!(message.contains(reason), "{message}");
     }
 
@@ -53,12 +53,12 @@ async fn a_stored_password_serves_only_its_machine_address_and_trust() {
         ("525400000007", "already has a BMC"),
         ("525400000008", "restore drill"),
     ] {
-        let new = json!({
-            "machine": mac.parse::<Mac>().unwrap(), "address": elsewhere,
+        let request = json!({
+            "machine": mac.parse::<Mac>().unwrap(), "address": other_address,
             "username": "root", "password": "new", "auth": "auto",
         });
         let error = bmcs
-            .create(serde_json::from_value(new).unwrap())
+            .create(serde_json::from_value(request).unwrap())
             .await
             .err()
             .unwrap();
@@ -68,7 +68,7 @@ async fn a_stored_password_serves_only_its_machine_address_and_trust() {
     assert_eq!(bmcs.password(&machine, &record).unwrap().0, "secret");
     assert!(bmcs.password(&"525400000008".parse().unwrap(), &record).is_err());
     let moved = BmcRecord {
-        address: elsewhere,
+        address: other_address,
         ..record.clone()
     };
     assert!(bmcs.password(&machine, &moved).is_err());

@@ -48,8 +48,8 @@ async fn list_bmcs(
     query: ListQuery,
 ) -> Result<Json<BmcPage>, ApiError> {
     ctx.check(PERMISSION, &ResourceRef::Root)?;
-    let all = app.bmcs.list().await?;
-    let (bmcs, next) = query.page.select(all, |bmc| bmc.machine.to_string());
+    let all_bmcs = app.bmcs.list().await?;
+    let (bmcs, next) = query.page.select(all_bmcs, |bmc| bmc.machine.to_string());
     Ok(Json(BmcPage {
         bmcs,
         next_page_token: next.map(|token| token.to_string()),
@@ -66,10 +66,10 @@ async fn list_bmcs(
 async fn create_bmc(
     ctx: OpContext,
     State(app): State<App>,
-    Json(new): Json<BmcCreate>,
+    Json(request): Json<BmcCreate>,
 ) -> Result<(StatusCode, Json<Bmc>), ApiError> {
     ctx.check(PERMISSION, &ResourceRef::Root)?;
-    let bmc = app.bmcs.create(new).await?;
+    let bmc = app.bmcs.create(request).await?;
     tracing::info!(machine = %bmc.machine, address = %bmc.address, by = ctx.actor().name(), "BMC registered");
     Ok((StatusCode::CREATED, Json(bmc)))
 }

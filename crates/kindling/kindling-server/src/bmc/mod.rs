@@ -70,23 +70,23 @@ impl Bmcs {
     }
 
     async fn list(&self) -> Result<Vec<Bmc>, ApiError> {
-        let mut all = vec![];
+        let mut bmcs = vec![];
         for stored in self.table.list().await? {
             let machine = stored.name.parse();
             let machine = machine.map_err(|error| ApiError::internal("reading a BMC's key", error))?;
-            all.push(stored.value.into_view(machine));
+            bmcs.push(stored.value.into_view(machine));
         }
-        Ok(all)
+        Ok(bmcs)
     }
 
-    async fn create(&self, new: BmcCreate) -> Result<Bmc, ApiError> {
-        let machine = new.machine;
+    async fn create(&self, request: BmcCreate) -> Result<Bmc, ApiError> {
+        let machine = request.machine;
         let target = Target {
-            address: record::parse_address(&new.address)?,
-            trust: record::parse_trust(new.ca_pem, new.fingerprint)?,
-            username: record::check_username(new.username)?,
-            password: record::check_password(new.password)?,
-            auth: new.auth,
+            address: record::parse_address(&request.address)?,
+            trust: record::parse_trust(request.ca_pem, request.fingerprint)?,
+            username: record::check_username(request.username)?,
+            password: record::check_password(request.password)?,
+            auth: request.auth,
         };
         let registered = self.list().await?;
         if registered.iter().any(|bmc| bmc.machine == machine) {
@@ -97,10 +97,10 @@ impl Bmcs {
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                 .hint("delete some with `hearth metal bmc delete`"));
         }
-        let record = self.verify(&machine, target, new.system).await?;
-        let create = |found: Option<BmcRecord>| match found {
+        let record = self.verify(&machine, target, request.system).await?;
+        let create = |existing: Option<BmcRecord>| match existing {
             None => Ok((Update::Put(record.clone()), ())),
-            Some(found) if found == record => Ok((Update::Keep, ())),
+            Some(existing) if existing == record => Ok((Update::Keep, ())),
             Some(_) => Err(already_exists(&machine)),
         };
         self.table.update(&machine.to_string(), create).await?;
@@ -131,9 +131,9 @@ impl Bmcs {
         };
         let system = update.system.unwrap_or_else(|| old.system.clone());
         let record = self.verify(&machine, target, Some(system)).await?;
-        let replace = |found: Option<BmcRecord>| match found {
+        let replace = |existing: Option<BmcRecord>| match existing {
             None => Err(not_found(&machine)),
-            Some(found) if found == old || found == record => Ok((Update::Put(record.clone()), ())),
+            Some(existing) if existing == old || existing == record => Ok((Update::Put(record.clone()), ())),
             Some(_) => {
                 let message = format!("the BMC of machine `{machine}` was changed by another request");
                 Err(ApiError::new(ErrorKind::Conflict, message).hint("check it, then retry"))
@@ -144,7 +144,7 @@ impl Bmcs {
     }
 
     async fn delete(&self, machine: &Mac) -> Result<(), ApiError> {
-        let delete = |found: Option<BmcRecord>| match found {
+        let delete = |existing: Option<BmcRecord>| match existing {
             Some(_) => Ok((Update::Delete, ())),
             None => Err(not_found(machine)),
         };
@@ -160,7 +160,7 @@ impl Bmcs {
     ) -> Result<BmcRecord, ApiError> {
         let system = system.map(|id| record::check_text("system", id)).transpose()?;
         let find = move |bmc: Connection| async move { bmc.find_system(system.as_deref()).await };
-        let found = self.connect(target.clone(), find).await?;
+        let system_info = self.connect(target.clone(), find).await?;
         let Target {
             address,
             trust,
@@ -171,11 +171,11 @@ impl Bmcs {
         // Reject a system that is registered for another machine. This catches a copied command line, which
         // would later power off the wrong machine.
         let is_same =
-            |bmc: &Bmc| bmc.machine != *machine && bmc.address == address && bmc.system == found.path;
+            |bmc: &Bmc| bmc.machine != *machine && bmc.address == address && bmc.system == system_info.path;
         if let Some(other) = self.list().await?.into_iter().find(is_same) {
             let message = format!(
                 "system `{}` of this BMC is already registered for machine `{}`",
-                found.path, other.machine
+                system_info.path, other.machine
             );
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("check the address and the system, or delete that machine's BMC first"));
@@ -190,9 +190,9 @@ impl Bmcs {
             sealed_password: sealed
                 .ok_or_else(|| ApiError::new(ErrorKind::Internal, "cannot encrypt the password"))?,
             auth,
-            system: found.path,
-            model: found.model,
-            serial: found.serial,
+            system: system_info.path,
+            model: system_info.model,
+            serial: system_info.serial,
         })
     }
 

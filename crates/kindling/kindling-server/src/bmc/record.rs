@@ -74,8 +74,8 @@ pub(super) fn check_username(username: String) -> Result<String, ApiError> {
 /// Normalizes a BMC address to an HTTPS origin. Errors do not quote the address, because it may contain a
 /// password.
 pub(super) fn parse_address(text: &str) -> Result<String, ApiError> {
-    let refuse = |why: &str| {
-        invalid(format!("invalid BMC address: {why}")).hint("give HOST, HOST:PORT or https://HOST:PORT")
+    let refuse = |reason: &str| {
+        invalid(format!("invalid BMC address: {reason}")).hint("give HOST, HOST:PORT or https://HOST:PORT")
     };
     let text = check_text("address", text.to_owned())?;
     let url = if text.contains("://") {
@@ -140,7 +140,7 @@ mod tests {
         ] {
             assert_eq!(parse_address(text).unwrap(), origin);
         }
-        for (text, why) in [
+        for (text, expected) in [
             ("", "1 to 256"),
             ("http://bmc7.example", "only HTTPS"),
             ("root:hunter2@bmc7.example", "credentials"),
@@ -149,7 +149,7 @@ mod tests {
         ] {
             let error = parse_address(text).unwrap_err().message;
             assert!(
-                error.contains(why) && !error.contains("hunter2"),
+                error.contains(expected) && !error.contains("hunter2"),
                 "{text}: {error}"
             );
         }
@@ -159,12 +159,12 @@ mod tests {
     fn trust_is_one_valid_ca_or_fingerprint() {
         let parse =
             |ca: Option<&str>, pin: Option<&str>| parse_trust(ca.map(Into::into), pin.map(Into::into));
-        let openssl = ["AB"; 32].join(":");
+        let colon_separated = ["AB"; 32].join(":");
         assert_eq!(
-            parse(None, Some(&openssl)).unwrap(),
+            parse(None, Some(&colon_separated)).unwrap(),
             Some(Trust::Fingerprint("ab".repeat(32)))
         );
-        for (ca, pin, why) in [
+        for (ca, pin, expected) in [
             (None, Some("ab".repeat(20)), "SHA-256"),
             (Some("text".to_owned()), None, "PEM"),
             (
@@ -173,10 +173,10 @@ mod tests {
                 "private key",
             ),
             (Some("a".repeat(MAX_CA_BYTES + 1)), None, "16 KiB"),
-            (Some(String::new()), Some(openssl), "not both"),
+            (Some(String::new()), Some(colon_separated), "not both"),
         ] {
             let error = parse(ca.as_deref(), pin.as_deref()).unwrap_err().message;
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 

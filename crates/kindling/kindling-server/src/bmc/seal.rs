@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn opens_the_released_layout() {
+    fn decrypts_passwords_in_the_released_format() {
         let sealer = PasswordSealer::new(Sealer::new([7; 32]));
         let released = "000102030405060708090a0b1531128886572d9552704f458d6e414656b0fa7b2e8b";
         for sealed in [released, &sealer.seal("a", "secret").unwrap()] {

@@ -64,11 +64,11 @@ async fn evacuation_with(missing: &Value, identity: &Identity, tasks: &Tasks) ->
 }
 
 #[tokio::test]
-async fn each_image_of_a_running_machine_must_be_reported_on_another() {
+async fn every_image_of_a_running_node_must_exist_on_another_node() {
     let directory = tempfile::tempdir().unwrap();
     let identity = identity(directory.path());
     let tasks = Tasks::new();
-    for (missing, refusal) in [
+    for (missing, expected_error) in [
         (json!([[], ["a"], []]), None),
         (json!([["a"], ["b"], []]), None),
         (json!([[], null, null]), None),
@@ -81,7 +81,7 @@ async fn each_image_of_a_running_machine_must_be_reported_on_another() {
     ] {
         let evacuation = evacuation_with(&missing, &identity, &tasks).await;
         let error = evacuation.check_images().await.err();
-        assert_eq!(error.map(|error| error.kind), refusal, "{missing}");
+        assert_eq!(error.map(|error| error.kind), expected_error, "{missing}");
     }
 
     // The check is skipped for a node that is down. A socket that is bound but not listening simulates that.

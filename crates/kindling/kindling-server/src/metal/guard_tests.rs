@@ -4,17 +4,17 @@
 use kindling_client::metal::{Disk, Facts, LogEntry, Mac, Outcome, Step};
 use serde_json::json;
 
-use super::record::{MetalRecord, Refusal, Stage};
+use super::record::{MetalRecord, TransitionError, Stage};
 use crate::roles::Roles;
 use crate::store::Store;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_order_needs_the_current_record_and_holds_only_in_its_own_cluster() {
+async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
     let chainfire = access_test::Chainfire::start().await;
     let store = Store::new(&chainfire.client("service/kindling"));
     let machine: Mac = "525400000007".parse().unwrap();
     let erasing = json!({"erasing": {"node": "node07", "disk": "A", "wipe": true, "begun": true}});
-    let mut record = MetalRecord::new(Facts::default(), 1).at(serde_json::from_value(erasing).unwrap());
+    let mut record = MetalRecord::new(Facts::default(), 1).with_stage(serde_json::from_value(erasing).unwrap());
     let own_cluster = store.cluster_id().await.unwrap();
 
     let mut revision = 0;
@@ -22,7 +22,7 @@ async fn an_order_needs_the_current_record_and_holds_only_in_its_own_cluster() {
         (own_cluster, record.stage.clone()),
         (own_cluster ^ 1, Stage::Discovered),
     ] {
-        record.ordered_in = Some(ordered_in);
+        record.decision_cluster_id = Some(ordered_in);
         assert!(store.put_metal(&machine, revision, &record, false).await.unwrap());
         assert!(!store.put_metal(&machine, revision, &record, false).await.unwrap());
         assert!(!store.forget_metal(&machine, revision).await.unwrap());
@@ -36,7 +36,7 @@ async fn an_order_needs_the_current_record_and_holds_only_in_its_own_cluster() {
 
 /// Returns a record in `stage` for a machine with data on disks `A` and `B`, whose installer has started to
 /// write to `A`.
-fn begun(stage: &str) -> MetalRecord {
+fn partly_written_record(stage: &str) -> MetalRecord {
     let disk = |serial: &str| Disk {
         name: "sda".into(),
         serial: serial.into(),
@@ -49,7 +49,7 @@ fn begun(stage: &str) -> MetalRecord {
         ..Facts::default()
     };
     let stage = json!({stage: {"node": "node07", "disk": "A", "wipe": false, "begun": true}});
-    MetalRecord::new(facts, 1).at(serde_json::from_value(stage).unwrap())
+    MetalRecord::new(facts, 1).with_stage(serde_json::from_value(stage).unwrap())
 }
 
 #[test]
@@ -57,18 +57,18 @@ fn an_approval_overwrites_only_the_disk_that_its_own_installation_has_written() 
     let machine: Mac = "525400000007".parse().unwrap();
     for (stage, disk, refusal) in [
         ("approved", "A", None),
-        ("approved", "B", Some(Refusal::InUse("B".into()))),
-        ("installing", "A", Some(Refusal::Installing)),
-        ("erasing", "A", Some(Refusal::Erasing)),
+        ("approved", "B", Some(TransitionError::InUse("B".into()))),
+        ("installing", "A", Some(TransitionError::Installing)),
+        ("erasing", "A", Some(TransitionError::Erasing)),
     ] {
         let approval = serde_json::from_value(json!({"node": "node07", "disk": disk})).unwrap();
-        let approved = begun(stage).approve(&machine, &approval, &Roles::default());
+        let approved = partly_written_record(stage).approve(&machine, &approval, &Roles::default());
         assert_eq!(approved.err(), refusal, "{stage} {disk}");
     }
 }
 
 #[test]
-fn only_an_installing_machine_gets_a_token_and_a_doubted_one_may_have_joined() {
+fn stage_determines_token_access_and_whether_a_join_is_possible() {
     for (stage, gets_token, may_have_joined) in [
         ("approved", false, false),
         ("installing", true, true),
@@ -76,15 +76,15 @@ fn only_an_installing_machine_gets_a_token_and_a_doubted_one_may_have_joined() {
         ("installed", false, true),
         ("erasing", false, false),
     ] {
-        let record = begun(stage);
-        assert_eq!(record.claims("key").is_some(), gets_token, "{stage}");
-        assert_eq!(record.may_have_joined().is_some(), may_have_joined, "{stage}");
+        let record = partly_written_record(stage);
+        assert_eq!(record.claimable_plan("key").is_some(), gets_token, "{stage}");
+        assert_eq!(record.joinable_plan().is_some(), may_have_joined, "{stage}");
     }
 }
 
 #[test]
-fn a_report_ends_a_stage_only_with_its_own_step_done() {
-    let after = |stage: &str, step: Step, outcome: Outcome| {
+fn a_stage_ends_only_when_its_final_step_succeeds() {
+    let stage_after = |stage: &str, step: Step, outcome: Outcome| {
         let entry = LogEntry {
             number: 0,
             at_s: 5,
@@ -92,22 +92,22 @@ fn a_report_ends_a_stage_only_with_its_own_step_done() {
             outcome,
             log: String::new(),
         };
-        begun(stage).report("key", entry).map(|record| record.stage)
+        partly_written_record(stage).report("key", entry).map(|record| record.stage)
     };
     for outcome in [Outcome::Begun, Outcome::Failed] {
         assert_eq!(
-            after("erasing", Step::Erase, outcome),
-            Some(begun("erasing").stage)
+            stage_after("erasing", Step::Erase, outcome),
+            Some(partly_written_record("erasing").stage)
         );
         assert_eq!(
-            after("installing", Step::Finish, outcome),
-            Some(begun("installing").stage)
+            stage_after("installing", Step::Finish, outcome),
+            Some(partly_written_record("installing").stage)
         );
     }
-    assert_eq!(after("erasing", Step::Finish, Outcome::Done), None);
-    assert_eq!(after("doubted", Step::Finish, Outcome::Done), None);
+    assert_eq!(stage_after("erasing", Step::Finish, Outcome::Done), None);
+    assert_eq!(stage_after("doubted", Step::Finish, Outcome::Done), None);
     assert_eq!(
-        after("erasing", Step::Erase, Outcome::Done),
+        stage_after("erasing", Step::Erase, Outcome::Done),
         Some(Stage::Discovered)
     );
 }

@@ -36,80 +36,80 @@ use crate::config::Netboot;
 use crate::join::already_joined;
 use crate::record::{Stage as NodeStage, digest};
 use crate::roles::Roles;
-use record::{Answer, MetalRecord, Refusal, Stage};
+use record::{NextAction, MetalRecord, TransitionError, Stage};
 
 /// Maximum number of registered machines.
 const MAX_MACHINES: usize = 2000;
 /// Maximum number of disks per machine.
 const MAX_DISKS: usize = 64;
 /// Maximum length of a text field in a hardware inventory.
-const MAX_TEXT: usize = 100;
+const MAX_FIELD_CHARS: usize = 100;
 /// Maximum size of a machine's hardware inventory, encoded as JSON.
-const MAX_FACTS: usize = 16 << 10;
+const MAX_INVENTORY_BYTES: usize = 16 << 10;
 /// Maximum number of records that registrations may write per second.
 ///
 /// Registration is unauthenticated, and Chainfire keeps each revision for an hour. At this rate, records of
 /// the maximum size use less than a third of its quota. `MAX_MACHINES` waiting machines need 34 writes per
 /// second.
-const MAX_HELLOS: u32 = 40;
+const MAX_REGISTRATION_WRITES_PER_S: u32 = 40;
 /// Maximum length of the log in one report. A longer log is truncated at the start.
-const MAX_LOG: usize = 8000;
+const MAX_LOG_CHARS: usize = 8000;
 /// Allowed length of a machine's secret, in bytes.
-const SECRET: std::ops::RangeInclusive<usize> = 20..=100;
+const SECRET_LEN_RANGE: std::ops::RangeInclusive<usize> = 20..=100;
 /// How long a machine has to boot from its disk and join.
 const TOKEN_TTL_S: u64 = 24 * 3600;
 
 /// Limits the record writes that registrations cause. Holds the current second and the number of writes
 /// attempted in it.
 #[derive(Debug, Default)]
-pub(crate) struct Pace(Mutex<(u64, u32)>);
+pub(crate) struct RegistrationLimiter(Mutex<(u64, u32)>);
 
-impl Pace {
+impl RegistrationLimiter {
     /// Counts one write and returns whether it is within the limit.
-    fn allows(&self, now_s: u64) -> bool {
-        let mut counted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if counted.0 != now_s {
-            *counted = (now_s, 0);
+    fn try_acquire(&self, now_s: u64) -> bool {
+        let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if window.0 != now_s {
+            *window = (now_s, 0);
         }
-        counted.1 = counted.1.saturating_add(1);
-        counted.1 <= MAX_HELLOS
+        window.1 = window.1.saturating_add(1);
+        window.1 <= MAX_REGISTRATION_WRITES_PER_S
     }
 }
 
-/// Removes control characters other than newlines and keeps the last `most` characters. The text comes from
+/// Removes control characters other than newlines and keeps the last `max_chars` characters. The text comes from
 /// unauthenticated machines and is later printed on terminals.
-fn plain(text: &str, most: usize) -> String {
-    let kept = text.chars().filter(|c| !c.is_control() || *c == '\n');
-    let kept: Vec<char> = kept.collect();
-    kept.iter().skip(kept.len().saturating_sub(most)).collect()
+fn sanitize_text(text: &str, max_chars: usize) -> String {
+    let printable = text.chars().filter(|c| !c.is_control() || *c == '\n');
+    let printable: Vec<char> = printable.collect();
+    printable.iter().skip(printable.len().saturating_sub(max_chars)).collect()
 }
 
-/// Like [`plain`], for a single-line inventory field.
-fn word(text: &str) -> String {
-    plain(text, MAX_TEXT).replace('\n', " ").trim().to_owned()
+/// Like [`sanitize_text`], for a single-line inventory field.
+fn sanitize_field(text: &str) -> String {
+    sanitize_text(text, MAX_FIELD_CHARS).replace('\n', " ").trim().to_owned()
 }
 
 /// Returns the inventory with its text sanitized, or an error if it exceeds the size limits.
-fn checked(facts: &Facts) -> Result<Facts, ApiError> {
+fn sanitize_facts(facts: &Facts) -> Result<Facts, ApiError> {
     if facts.disks.len() > MAX_DISKS {
         return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
     }
     let mut facts = facts.clone();
     for text in [&mut facts.model, &mut facts.serial, &mut facts.firmware] {
-        *text = word(text);
+        *text = sanitize_field(text);
     }
     for disk in &mut facts.disks {
         for text in [&mut disk.name, &mut disk.serial, &mut disk.model] {
-            *text = word(text);
+            *text = sanitize_field(text);
         }
     }
-    if crate::store::json(&facts)?.len() > MAX_FACTS {
+    if crate::store::encode_json(&facts)?.len() > MAX_INVENTORY_BYTES {
         return Err(invalid("the hardware inventory is larger than 16 KiB"));
     }
     Ok(facts)
 }
 
-fn busy() -> ApiError {
+fn rate_limited() -> ApiError {
     ApiError::new(
         ErrorKind::Unavailable,
         "too many machines are registering at once",
@@ -117,7 +117,7 @@ fn busy() -> ApiError {
     .hint("try again")
 }
 
-fn stranger() -> ApiError {
+fn not_approved() -> ApiError {
     ApiError::new(
         ErrorKind::PermissionDenied,
         "this machine is not approved for installation, or its secret does not match",
@@ -125,13 +125,13 @@ fn stranger() -> ApiError {
     .hint("boot it from the network, and approve it with `hearth metal approve`")
 }
 
-fn unknown(machine: &Mac) -> ApiError {
+fn machine_not_found(machine: &Mac) -> ApiError {
     let message = format!("machine `{machine}` not found");
     ApiError::new(ErrorKind::NotFound, message)
         .hint("`hearth metal list` shows the machines that have booted from the network")
 }
 
-fn refused(machine: &Mac, refusal: &Refusal) -> ApiError {
+fn transition_error(machine: &Mac, refusal: &TransitionError) -> ApiError {
     ApiError::new(
         ErrorKind::FailedPrecondition,
         format!("cannot update machine `{machine}`: {refusal}"),
@@ -163,10 +163,10 @@ impl App {
         let Some(mut stored) = self.store.metal(machine).await? else {
             return Ok(None);
         };
-        if let Some(plan) = stored.value.may_have_joined()
+        if let Some(plan) = stored.value.joinable_plan()
             && self.has_joined(&plan.node).await?
         {
-            stored.value = stored.value.at(Stage::Installed(plan.clone()));
+            stored.value = stored.value.with_stage(Stage::Installed(plan.clone()));
         }
         Ok(Some(stored))
     }
@@ -180,38 +180,38 @@ impl App {
     /// Registers a machine or refreshes its record, and returns the installer's next action.
     async fn register(&self, hello: &Hello, devices: Option<&Devices>) -> Result<Action, ApiError> {
         let netboot = self.netboot()?;
-        if !SECRET.contains(&hello.secret.len()) {
+        if !SECRET_LEN_RANGE.contains(&hello.secret.len()) {
             return Err(invalid("the secret must be 20 to 100 bytes long"));
         }
         let machine = &hello.machine;
-        let key = digest(&hello.secret);
-        let facts = checked(&hello.facts)?;
+        let secret_digest = digest(&hello.secret);
+        let facts = sanitize_facts(&hello.facts)?;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
             let stored = self.metal_record(machine).await?;
             let revision = stored.as_ref().map_or(0, |stored| stored.revision);
-            let before = stored.map(|stored| stored.value);
-            let found = || MetalRecord::new(facts.clone(), now_s());
-            let (mut next, answer) = before
+            let previous = stored.map(|stored| stored.value);
+            let new_record = || MetalRecord::new(facts.clone(), now_s());
+            let (mut next, next_action) = previous
                 .clone()
-                .unwrap_or_else(found)
-                .greet(&key, facts.clone(), now_s());
+                .unwrap_or_else(new_record)
+                .register(&secret_digest, facts.clone(), now_s());
             next.devices = devices.cloned();
-            let changed = before.as_ref() != Some(&next);
-            if changed && !self.hellos.allows(now_s()) {
-                return Err(busy());
+            let changed = previous.as_ref() != Some(&next);
+            if changed && !self.registration_limiter.try_acquire(now_s()) {
+                return Err(rate_limited());
             }
-            if before.is_none() && self.store.all_metal().await?.len() >= MAX_MACHINES {
+            if previous.is_none() && self.store.all_metal().await?.len() >= MAX_MACHINES {
                 let message = format!("the limit of {MAX_MACHINES} registered machines is reached");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("remove some with `hearth metal forget`"));
             }
             if !changed || self.store.put_metal(machine, revision, &next, false).await? {
-                if before.as_ref().map(|before| &before.stage) != Some(&next.stage) {
+                if previous.as_ref().map(|previous| &previous.stage) != Some(&next.stage) {
                     tracing::info!(%machine, stage = ?next.stage, "machine registered");
                 }
-                return Ok(action(answer, netboot));
+                return Ok(to_api_action(next_action, netboot));
             }
         }
     }
@@ -219,19 +219,19 @@ impl App {
     /// Records an installer's progress report.
     pub(crate) async fn report(&self, report: &Report) -> Result<(), ApiError> {
         let machine = &report.claim.machine;
-        let key = digest(&report.claim.secret);
+        let secret_digest = digest(&report.claim.secret);
         let entry = LogEntry {
             number: 0,
             at_s: now_s(),
             step: report.step,
             outcome: report.outcome,
-            log: plain(report.log.trim(), MAX_LOG),
+            log: sanitize_text(report.log.trim(), MAX_LOG_CHARS),
         };
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
-            let stored = self.metal_record(machine).await?.ok_or_else(stranger)?;
-            let next = stored.value.report(&key, entry.clone()).ok_or_else(stranger)?;
+            let stored = self.metal_record(machine).await?.ok_or_else(not_approved)?;
+            let next = stored.value.report(&secret_digest, entry.clone()).ok_or_else(not_approved)?;
             if self
                 .store
                 .put_metal(machine, stored.revision, &next, true)
@@ -245,8 +245,8 @@ impl App {
 
     /// Issues the join token for a machine that is being installed. This revokes any earlier, unused token.
     pub(crate) async fn claim_token(&self, claim: &Claim) -> Result<MadeToken, ApiError> {
-        let stored = self.metal_record(&claim.machine).await?.ok_or_else(stranger)?;
-        let plan = stored.value.claims(&digest(&claim.secret)).ok_or_else(stranger)?;
+        let stored = self.metal_record(&claim.machine).await?.ok_or_else(not_approved)?;
+        let plan = stored.value.claimable_plan(&digest(&claim.secret)).ok_or_else(not_approved)?;
         self.invite(
             Some(&plan.node),
             &plan.roles,
@@ -257,21 +257,21 @@ impl App {
         .await
     }
 
-    async fn shown(&self, machine: Mac, record: MetalRecord) -> Result<MetalMachine, ApiError> {
-        let joined = match record.may_have_joined() {
+    async fn metal_view(&self, machine: Mac, record: MetalRecord) -> Result<MetalMachine, ApiError> {
+        let joined = match record.joinable_plan() {
             Some(plan) => self.has_joined(&plan.node).await?,
             None => false,
         };
-        Ok(record.shown(machine, joined))
+        Ok(record.into_view(machine, joined))
     }
 
     pub(crate) async fn list_metal(&self, ctx: &OpContext, page: &Pagination) -> Result<MetalPage, ApiError> {
         ctx.check("vmc.node.list", &ResourceRef::Root)?;
-        let all = self.store.all_metal().await?.into_iter().collect();
-        let (selected, next) = page.select(all, |(machine, _)| machine.to_string());
+        let records = self.store.all_metal().await?.into_iter().collect();
+        let (selected, next) = page.select(records, |(machine, _)| machine.to_string());
         let mut machines = vec![];
         for (machine, stored) in selected {
-            machines.push(self.shown(machine, stored.value).await?);
+            machines.push(self.metal_view(machine, stored.value).await?);
         }
         Ok(MetalPage {
             machines,
@@ -282,8 +282,8 @@ impl App {
     pub(crate) async fn show_metal(&self, ctx: &OpContext, machine: Mac) -> Result<MetalMachine, ApiError> {
         ctx.check("vmc.node.list", &ResourceRef::Root)?;
         let stored = self.metal_record(&machine).await?;
-        let stored = stored.ok_or_else(|| unknown(&machine))?;
-        self.shown(machine, stored.value).await
+        let stored = stored.ok_or_else(|| machine_not_found(&machine))?;
+        self.metal_view(machine, stored.value).await
     }
 
     pub(crate) async fn metal_log(
@@ -313,7 +313,7 @@ impl App {
         let roles = Roles::parse(&approval.roles)?;
         let layout = &approval.layout;
         layout.validate().map_err(|error| invalid(error.to_string()))?;
-        self.is_out(&machine).await?;
+        self.ensure_not_joined(&machine).await?;
         if self.has_joined(node).await? {
             return Err(already_joined(node));
         }
@@ -334,26 +334,26 @@ impl App {
             }
         }
         let change = |record: &MetalRecord| record.approve(&machine, approval, &roles);
-        let shown = self.change_metal(machine.clone(), change).await?;
-        tracing::info!(machine = %shown.machine, %node, by = ctx.actor().name(), "machine approved");
-        Ok(shown)
+        let view = self.change_metal(machine.clone(), change).await?;
+        tracing::info!(machine = %view.machine, %node, by = ctx.actor().name(), "machine approved");
+        Ok(view)
     }
 
     /// Withdraws an approval. If the installer has written to the disks, they are erased at the next network
     /// boot.
     pub(crate) async fn wipe_metal(&self, ctx: &OpContext, machine: Mac) -> Result<MetalMachine, ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
-        self.end_token(&machine).await?;
-        let shown = self.change_metal(machine, MetalRecord::wipe).await?;
-        tracing::info!(machine = %shown.machine, by = ctx.actor().name(), state = ?shown.state, "approval withdrawn");
-        Ok(shown)
+        self.revoke_join_token(&machine).await?;
+        let view = self.change_metal(machine, MetalRecord::wipe).await?;
+        tracing::info!(machine = %view.machine, by = ctx.actor().name(), state = ?view.state, "approval withdrawn");
+        Ok(view)
     }
 
     /// Fails if the machine is unknown or has joined the cluster.
-    async fn is_out(&self, machine: &Mac) -> Result<(), ApiError> {
+    async fn ensure_not_joined(&self, machine: &Mac) -> Result<(), ApiError> {
         let stored = self.store.metal(machine).await?;
-        let stored = stored.ok_or_else(|| unknown(machine))?;
-        if let Some(plan) = stored.value.may_have_joined()
+        let stored = stored.ok_or_else(|| machine_not_found(machine))?;
+        if let Some(plan) = stored.value.joinable_plan()
             && self.has_joined(&plan.node).await?
         {
             let message = format!("machine `{machine}` is in the cluster as node `{}`", plan.node);
@@ -365,22 +365,22 @@ impl App {
 
     /// Revokes the machine's unused join token, so that it cannot join with a disk that is about to be
     /// erased. Fails if the machine has already joined.
-    async fn end_token(&self, machine: &Mac) -> Result<(), ApiError> {
+    async fn revoke_join_token(&self, machine: &Mac) -> Result<(), ApiError> {
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
-            self.is_out(machine).await?;
+            self.ensure_not_joined(machine).await?;
             let stored = self.store.metal(machine).await?;
-            let Some(plan) = stored.as_ref().and_then(|stored| stored.value.may_have_joined()) else {
+            let Some(plan) = stored.as_ref().and_then(|stored| stored.value.joinable_plan()) else {
                 return Ok(());
             };
-            let Some(invited) = self.store.machine(&plan.node).await? else {
+            let Some(node_record) = self.store.machine(&plan.node).await? else {
                 return Ok(());
             };
             // The removal is conditional on the record's revision. A concurrent join changes the record, so
             // the removal fails and the next attempt sees that the machine has joined.
-            let unused = matches!(invited.value.stage, NodeStage::Invited { .. });
-            if unused && self.store.remove(&plan.node, &invited).await? {
+            let unused = matches!(node_record.value.stage, NodeStage::Invited { .. });
+            if unused && self.store.remove(&plan.node, &node_record).await? {
                 return Ok(());
             }
         }
@@ -391,33 +391,33 @@ impl App {
     async fn change_metal(
         &self,
         machine: Mac,
-        change: impl Fn(&MetalRecord) -> Result<MetalRecord, Refusal>,
+        change: impl Fn(&MetalRecord) -> Result<MetalRecord, TransitionError>,
     ) -> Result<MetalMachine, ApiError> {
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
             let stored = self.store.metal(&machine).await?;
-            let stored = stored.ok_or_else(|| unknown(&machine))?;
-            let mut next = change(&stored.value).map_err(|refusal| refused(&machine, &refusal))?;
-            next.ordered_in = Some(self.store.cluster_id().await?);
+            let stored = stored.ok_or_else(|| machine_not_found(&machine))?;
+            let mut next = change(&stored.value).map_err(|refusal| transition_error(&machine, &refusal))?;
+            next.decision_cluster_id = Some(self.store.cluster_id().await?);
             if self
                 .store
                 .put_metal(&machine, stored.revision, &next, false)
                 .await?
             {
-                return self.shown(machine, next).await;
+                return self.metal_view(machine, next).await;
             }
         }
     }
 
     pub(crate) async fn forget_metal(&self, ctx: &OpContext, machine: &Mac) -> Result<(), ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
-        self.is_out(machine).await?;
+        self.ensure_not_joined(machine).await?;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
             let stored = self.store.metal(machine).await?;
-            let stored = stored.ok_or_else(|| unknown(machine))?;
+            let stored = stored.ok_or_else(|| machine_not_found(machine))?;
             if self.store.forget_metal(machine, stored.revision).await? {
                 return Ok(());
             }
@@ -425,12 +425,12 @@ impl App {
     }
 }
 
-fn action(answer: Answer, netboot: &Netboot) -> Action {
-    match answer {
-        Answer::Wait => Action::Wait,
-        Answer::Leave => Action::Leave,
-        Answer::Erase(disks) => Action::Erase(disks),
-        Answer::Install(plan) => Action::Install(Installation {
+fn to_api_action(next_action: NextAction, netboot: &Netboot) -> Action {
+    match next_action {
+        NextAction::Wait => Action::Wait,
+        NextAction::Leave => Action::Leave,
+        NextAction::Erase(disks) => Action::Erase(disks),
+        NextAction::Install(plan) => Action::Install(Installation {
             order: Order {
                 wipe: plan.may_wipe(),
                 node: plan.node,
@@ -449,20 +449,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_machines_say_cannot_steer_a_terminal() {
-        assert_eq!(plain("a\u{1b}[31mb\r\nc\u{7f}", 100), "a[31mb\nc");
-        assert_eq!(plain("0123456789", 4), "6789");
+    fn control_characters_are_removed_from_machine_text() {
+        assert_eq!(sanitize_text("a\u{1b}[31mb\r\nc\u{7f}", 100), "a[31mb\nc");
+        assert_eq!(sanitize_text("0123456789", 4), "6789");
         let facts = Facts {
             model: " Maker\n\u{1b}c Model ".into(),
             ..Facts::default()
         };
-        assert_eq!(checked(&facts).unwrap().model, "Maker c Model");
+        assert_eq!(sanitize_facts(&facts).unwrap().model, "Maker c Model");
     }
 
     #[test]
-    fn hellos_change_so_many_records_in_a_second() {
-        let pace = Pace::default();
-        let allowed = |now_s| (0..1000).filter(|_| pace.allows(now_s)).count();
+    fn registration_writes_are_limited_per_second() {
+        let limiter = RegistrationLimiter::default();
+        let allowed = |now_s| (0..1000).filter(|_| limiter.try_acquire(now_s)).count();
         assert_eq!([allowed(1), allowed(2)], [40, 40]);
     }
 }

@@ -29,7 +29,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::io::ReaderStream;
 
-use super::script::{self, Installer};
+use super::script::{self, InstallerParams};
 use crate::app::App;
 
 /// Maximum number of concurrent connections. Further ones wait in the kernel's accept queue.
@@ -37,18 +37,18 @@ const MAX_CONNECTIONS: usize = 256;
 /// Timeout for reading the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for reading a machine's record. An installed node must be able to boot while Chainfire is down.
-const STORE_LIMIT: Duration = Duration::from_secs(5);
+const CHAINFIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, which avoids a busy loop when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-const PIECE: usize = 256 << 10;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Debug)]
-pub(crate) struct Entrance(TcpListener);
+pub(crate) struct NetbootListener(TcpListener);
 
-impl Entrance {
+impl NetbootListener {
     pub(crate) async fn bind(address: SocketAddr) -> Result<Self, BindError> {
-        let bound = TcpListener::bind(address).await;
-        bound.map(Self).map_err(|source| BindError { address, source })
+        let listener = TcpListener::bind(address).await;
+        listener.map(Self).map_err(|source| BindError { address, source })
     }
 
     /// Serves until `tasks` is stopped. Transfers in progress are then aborted, and clients request the
@@ -69,7 +69,7 @@ impl Entrance {
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -78,7 +78,7 @@ impl Entrance {
             tasks.spawn("netboot connection", Kind::Background, async move {
                 let _slot = slot;
                 tokio::select! {
-                    () = converse(stream, router) => {}
+                    () = serve_connection(stream, router) => {}
                     () = stop.stopping() => {}
                 }
                 Ok(())
@@ -87,7 +87,7 @@ impl Entrance {
     }
 }
 
-async fn converse(stream: TcpStream, router: Router) {
+async fn serve_connection(stream: TcpStream, router: Router) {
     let mut server = http1::Builder::new();
     server
         .timer(TokioTimer::new())
@@ -101,28 +101,28 @@ async fn converse(stream: TcpStream, router: Router) {
 
 fn router(app: App) -> Router {
     Router::new()
-        .route("/boot.ipxe", get(chain))
-        .route("/boot/{machine}", get(boot))
+        .route("/boot.ipxe", get(chain_script))
+        .route("/boot/{machine}", get(boot_script))
         .route("/artifacts/{name}", get(artifact))
         .with_state(app)
 }
 
-fn base(app: &App) -> Result<String, ApiError> {
+fn base_url(app: &App) -> Result<String, ApiError> {
     Ok(format!("http://{}", app.netboot()?.listen))
 }
 
-async fn chain(State(app): State<App>) -> Result<String, ApiError> {
-    Ok(script::chain(&base(&app)?))
+async fn chain_script(State(app): State<App>) -> Result<String, ApiError> {
+    Ok(script::chain(&base_url(&app)?))
 }
 
 /// Returns the iPXE script for one machine. If the MAC address is invalid or the record cannot be read, the
 /// script boots from the local disk.
-async fn boot(State(app): State<App>, Path(machine): Path<String>) -> Result<String, ApiError> {
+async fn boot_script(State(app): State<App>, Path(machine): Path<String>) -> Result<String, ApiError> {
     let Ok(machine) = machine.parse() else {
-        return Ok(script::LOCAL.to_owned());
+        return Ok(script::LOCAL_BOOT.to_owned());
     };
-    let looked = tokio::time::timeout(STORE_LIMIT, app.starts_installer(&machine)).await;
-    let starts_installer = match looked {
+    let lookup = tokio::time::timeout(CHAINFIRE_TIMEOUT, app.starts_installer(&machine)).await;
+    let starts_installer = match lookup {
         Ok(Ok(starts_installer)) => starts_installer,
         Ok(Err(error)) => {
             tracing::warn!(%machine, %error, "cannot read the machine's record; booting it from its disk");
@@ -134,13 +134,13 @@ async fn boot(State(app): State<App>, Path(machine): Path<String>) -> Result<Str
         }
     };
     if !starts_installer {
-        return Ok(script::LOCAL.to_owned());
+        return Ok(script::LOCAL_BOOT.to_owned());
     }
-    let installer = Installer {
-        base: &base(&app)?,
+    let installer = InstallerParams {
+        base_url: &base_url(&app)?,
         machine: &machine,
         kindling: app.address.to_string(),
-        authority: hex::encode(Sha256::digest(app.authorities()?.1)),
+        authority: hex::encode(Sha256::digest(app.ca_certificates()?.1)),
         now_s: now_s(),
         kernel_args: &app.netboot()?.kernel_args,
     };
@@ -153,31 +153,31 @@ async fn artifact(
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let absent = || ApiError::new(ErrorKind::NotFound, format!("file `{name}` not found"));
+    let not_found = || ApiError::new(ErrorKind::NotFound, format!("file `{name}` not found"));
     if !ARTIFACTS.contains(&name.as_str()) && name != MANIFEST && name != SIGNATURE {
-        return Err(absent());
+        return Err(not_found());
     }
     let path = app.netboot()?.artifacts.join(&name);
-    let failed = |error: std::io::Error| ApiError::internal("reading a boot artifact", error);
+    let read_error = |error: std::io::Error| ApiError::internal("reading a boot artifact", error);
     let mut file = match File::open(&path).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(absent().hint("publish the installer with `hearth metal publish`"));
+            return Err(not_found().hint("publish the installer with `hearth metal publish`"));
         }
-        file => file.map_err(failed)?,
+        file => file.map_err(read_error)?,
     };
-    let size = file.metadata().await.map_err(failed)?.len();
-    let wanted = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
-    let (status, part) = match wanted.map_or(Asked::All, |range| asked(range, size)) {
-        Asked::All => (StatusCode::OK, 0..size),
-        Asked::Part(part) => (StatusCode::PARTIAL_CONTENT, part),
-        Asked::Nothing => {
-            let whole = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
-            return Ok((StatusCode::RANGE_NOT_SATISFIABLE, whole).into_response());
+    let size = file.metadata().await.map_err(read_error)?.len();
+    let range_header = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
+    let (status, part) = match range_header.map_or(RangeSelection::All, |range| parse_range(range, size)) {
+        RangeSelection::All => (StatusCode::OK, 0..size),
+        RangeSelection::Part(part) => (StatusCode::PARTIAL_CONTENT, part),
+        RangeSelection::Unsatisfiable => {
+            let content_range = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
+            return Ok((StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response());
         }
     };
-    file.seek(SeekFrom::Start(part.start)).await.map_err(failed)?;
+    file.seek(SeekFrom::Start(part.start)).await.map_err(read_error)?;
     let length = part.end.saturating_sub(part.start);
-    let body = Body::from_stream(ReaderStream::with_capacity(file.take(length), PIECE));
+    let body = Body::from_stream(ReaderStream::with_capacity(file.take(length), READ_BUFFER_BYTES));
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, length.to_string()),
@@ -195,31 +195,31 @@ async fn artifact(
 
 /// The part of a file that a `Range` header selects.
 #[derive(Debug, PartialEq, Eq)]
-enum Asked {
+enum RangeSelection {
     All,
     Part(Range<u64>),
-    Nothing,
+    Unsatisfiable,
 }
 
 /// Parses a `Range` header for a file of `size` bytes. A malformed or multi-range header is ignored, as RFC
 /// 9110 section 14.2 permits.
-fn asked(range: &str, size: u64) -> Asked {
+fn parse_range(range: &str, size: u64) -> RangeSelection {
     let Some((first, last)) = range
         .strip_prefix("bytes=")
         .and_then(|range| range.split_once('-'))
     else {
-        return Asked::All;
+        return RangeSelection::All;
     };
     let part = match (first.trim().parse::<u64>(), last.trim().parse::<u64>()) {
         (Ok(first), Ok(last)) if first <= last => first..last.saturating_add(1).min(size),
         (Ok(first), Err(_)) if last.trim().is_empty() => first..size,
         (Err(_), Ok(last)) if first.trim().is_empty() => size.saturating_sub(last)..size,
-        _ => return Asked::All,
+        _ => return RangeSelection::All,
     };
     if part.is_empty() {
-        Asked::Nothing
+        RangeSelection::Unsatisfiable
     } else {
-        Asked::Part(part)
+        RangeSelection::Part(part)
     }
 }
 
@@ -228,21 +228,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_of_a_file() {
+    fn parses_range_headers() {
         for (range, expected) in [
-            ("bytes=0-9", Asked::Part(0..10)),
-            ("bytes=5-", Asked::Part(5..100)),
-            ("bytes=90-200", Asked::Part(90..100)),
-            ("bytes=-10", Asked::Part(90..100)),
-            ("bytes=-1000", Asked::Part(0..100)),
-            ("bytes=100-", Asked::Nothing),
-            ("bytes=-0", Asked::Nothing),
-            ("bytes=9-5", Asked::All),
-            ("bytes=0-1,5-6", Asked::All),
-            ("bytes=-", Asked::All),
-            ("lines=0-9", Asked::All),
+            ("bytes=0-9", RangeSelection::Part(0..10)),
+            ("bytes=5-", RangeSelection::Part(5..100)),
+            ("bytes=90-200", RangeSelection::Part(90..100)),
+            ("bytes=-10", RangeSelection::Part(90..100)),
+            ("bytes=-1000", RangeSelection::Part(0..100)),
+            ("bytes=100-", RangeSelection::Unsatisfiable),
+            ("bytes=-0", RangeSelection::Unsatisfiable),
+            ("bytes=9-5", RangeSelection::All),
+            ("bytes=0-1,5-6", RangeSelection::All),
+            ("bytes=-", RangeSelection::All),
+            ("lines=0-9", RangeSelection::All),
         ] {
-            assert_eq!(asked(range, 100), expected, "{range}");
+            assert_eq!(parse_range(range, 100), expected, "{range}");
         }
     }
 }

@@ -27,29 +27,34 @@ use crate::roles::Roles;
 pub(super) const VERSION: u32 = 3;
 /// Minimum interval between updates of `seen_s`, so that a polling machine does not cause a write on every
 /// request.
-const SEEN_STEP_S: u64 = 60;
+const LAST_SEEN_INTERVAL_S: u64 = 60;
 
 /// The provisioning state and hardware inventory of one machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MetalRecord {
-    v: u32,
+    #[serde(rename = "v")]
+version: u32,
     /// Hex SHA-256 of the secret that the installer generated at its last network boot. `None` if no
     /// installer is waiting; the next caller with this MAC address is then accepted as the machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
+    #[serde(rename = "key")]
+secret_digest: Option<String>,
     facts: Facts,
     /// `None` if the machine's installer cannot apply a layout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) devices: Option<Devices>,
     pub(crate) stage: Stage,
-    seen_s: u64,
+    #[serde(rename = "seen_s")]
+last_seen_s: u64,
     /// The latest report. Its sequence number is also the total number of reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    last: Option<LogEntry>,
+    #[serde(rename = "last")]
+last_report: Option<LogEntry>,
     /// Chainfire's cluster ID at the last approval or wipe. A restore changes that ID. Older builds do not
     /// record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) ordered_in: Option<u64>,
+    #[serde(rename = "ordered_in")]
+pub(crate) decision_cluster_id: Option<u64>,
 }
 
 /// The provisioning stage. See the diagram in the module documentation.
@@ -95,7 +100,7 @@ impl Plan {
 
 /// What a machine must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum NextAction {
     Wait,
     /// Exit the installer and leave the disks untouched.
     Leave,
@@ -106,7 +111,7 @@ pub(crate) enum Answer {
 
 /// The reason why an approval or wipe is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum TransitionError {
     #[error("installation is in progress")]
     Installing,
     #[error("it is already installed")]
@@ -119,8 +124,8 @@ pub(crate) enum Refusal {
     NoDisk,
     #[error("it has several disks: {0}")]
     SeveralDisks(String),
-    #[error("it has no disk `{wanted}` of {} GiB or more; available disks: {there}", MIN_DISK_BYTES >> 30)]
-    UnknownDisk { wanted: String, there: String },
+    #[error("it has no disk `{requested}` of {} GiB or more; available disks: {available}", MIN_DISK_BYTES >> 30)]
+    UnknownDisk { requested: String, available: String },
     #[error("disk `{0}` is not empty")]
     InUse(String),
     #[error("the waiting machine does not have that fingerprint")]
@@ -131,7 +136,7 @@ pub(crate) enum Refusal {
     Layout(#[from] LayoutError),
 }
 
-impl Refusal {
+impl TransitionError {
     /// Tells the user how to resolve the error.
     pub(crate) const fn hint(&self) -> &'static str {
         match self {
@@ -155,7 +160,7 @@ impl Refusal {
     }
 }
 
-fn names(disks: &[Disk]) -> String {
+fn describe_disks(disks: &[Disk]) -> String {
     let names: Vec<String> = disks
         .iter()
         .map(|disk| format!("{} ({}, {} GiB)", disk.serial, disk.name, disk.size_bytes >> 30))
@@ -171,25 +176,25 @@ impl MetalRecord {
     /// Creates the record of a newly discovered machine.
     pub(crate) const fn new(facts: Facts, now_s: u64) -> Self {
         Self {
-            v: VERSION,
-            key: None,
+            version: VERSION,
+            secret_digest: None,
             facts,
             devices: None,
             stage: Stage::Discovered,
-            seen_s: now_s,
-            last: None,
-            ordered_in: None,
+            last_seen_s: now_s,
+            last_report: None,
+            decision_cluster_id: None,
         }
     }
 
     /// Withdraws an approval or wipe that a restore of Chainfire has brought back. It may have been carried
     /// out after the backup, and would now overwrite a node that is in use.
-    pub(crate) fn withdraw_stale_order(&mut self, cluster_id: u64) {
-        if self.ordered_in.is_some_and(|id| id != cluster_id) {
+    pub(crate) fn withdraw_stale_decision(&mut self, cluster_id: u64) {
+        if self.decision_cluster_id.is_some_and(|id| id != cluster_id) {
             // A machine in `Erasing` becomes `Discovered` and does not get its node name back, because
             // another machine may have that name by now.
-            *self = self.at(self
-                .may_have_joined()
+            *self = self.with_stage(self
+                .joinable_plan()
                 .cloned()
                 .map_or(Stage::Discovered, Stage::Installed));
         }
@@ -197,38 +202,38 @@ impl MetalRecord {
 
     /// Handles a registration from this MAC address. Returns the updated record and the machine's next
     /// action.
-    pub(crate) fn greet(&self, key: &str, facts: Facts, now_s: u64) -> (Self, Answer) {
+    pub(crate) fn register(&self, secret_digest: &str, facts: Facts, now_s: u64) -> (Self, NextAction) {
         let stage = match &self.stage {
             // An approval applies only to the machine that was waiting. A different secret may mean a
             // different machine.
-            Stage::Approved(plan) | Stage::Installing(plan) if !self.is(key) => Stage::Doubted(plan.clone()),
+            Stage::Approved(plan) | Stage::Installing(plan) if !self.accepts_secret(secret_digest) => Stage::Doubted(plan.clone()),
             stage => stage.clone(),
         };
-        let answer = match &stage {
-            Stage::Discovered if facts.disks.iter().any(|disk| disk.in_use) => Answer::Leave,
-            Stage::Discovered | Stage::Doubted(_) => Answer::Wait,
-            Stage::Approved(plan) | Stage::Installing(plan) => Answer::Install(plan.clone()),
-            Stage::Installed(_) => Answer::Leave,
-            Stage::Erasing(plan) => Answer::Erase(plan.disks()),
+        let action = match &stage {
+            Stage::Discovered if facts.disks.iter().any(|disk| disk.in_use) => NextAction::Leave,
+            Stage::Discovered | Stage::Doubted(_) => NextAction::Wait,
+            Stage::Approved(plan) | Stage::Installing(plan) => NextAction::Install(plan.clone()),
+            Stage::Installed(_) => NextAction::Leave,
+            Stage::Erasing(plan) => NextAction::Erase(plan.disks()),
         };
         let next = Self {
             // A machine that exits the installer loses its secret, so there is no digest to compare with
             // later.
-            key: (answer != Answer::Leave).then(|| key.to_owned()),
+            secret_digest: (action != NextAction::Leave).then(|| secret_digest.to_owned()),
             facts,
-            seen_s: if now_s < self.seen_s.saturating_add(SEEN_STEP_S) {
-                self.seen_s
+            last_seen_s: if now_s < self.last_seen_s.saturating_add(LAST_SEEN_INTERVAL_S) {
+                self.last_seen_s
             } else {
                 now_s
             },
-            ..self.at(stage)
+            ..self.with_stage(stage)
         };
-        (next, answer)
+        (next, action)
     }
 
-    /// Whether `key` matches the stored digest. Any secret is accepted if none is stored.
-    fn is(&self, key: &str) -> bool {
-        self.key.as_deref().is_none_or(|known| known == key)
+    /// Whether `secret_digest` matches the stored digest. Any secret is accepted if none is stored.
+    fn accepts_secret(&self, secret_digest: &str) -> bool {
+        self.secret_digest.as_deref().is_none_or(|known| known == secret_digest)
     }
 
     /// Whether the machine's next network boot starts the installer instead of the system on its disk.
@@ -248,71 +253,71 @@ impl MetalRecord {
         machine: &Mac,
         approval: &InstallRequest,
         roles: &Roles,
-    ) -> Result<Self, Refusal> {
-        let waiting = self.key.as_deref().map(fingerprint);
-        if approval.fingerprint.is_some() && approval.fingerprint != waiting {
-            return Err(Refusal::Fingerprint);
+    ) -> Result<Self, TransitionError> {
+        let waiting_fingerprint = self.secret_digest.as_deref().map(fingerprint);
+        if approval.fingerprint.is_some() && approval.fingerprint != waiting_fingerprint {
+            return Err(TransitionError::Fingerprint);
         }
-        let before = match &self.stage {
+        let previous_plan = match &self.stage {
             // A doubted machine may not be the one that was approved earlier, so the earlier installation's
             // progress must not authorize overwriting its disks.
             Stage::Discovered | Stage::Doubted(_) => None,
             Stage::Approved(plan) => Some(plan),
-            Stage::Installing(_) => return Err(Refusal::Installing),
-            Stage::Installed(_) => return Err(Refusal::Installed),
-            Stage::Erasing(_) => return Err(Refusal::Erasing),
+            Stage::Installing(_) => return Err(TransitionError::Installing),
+            Stage::Installed(_) => return Err(TransitionError::Installed),
+            Stage::Erasing(_) => return Err(TransitionError::Erasing),
         };
         let devices = match &self.devices {
-            None if !approval.layout.is_default() => return Err(Refusal::NoLayouts),
+            None if !approval.layout.is_default() => return Err(TransitionError::NoLayouts),
             devices => devices.clone().unwrap_or_default(),
         };
-        let wanted = approval.disk.as_deref();
-        let disk = self.disk(wanted.map(|id| devices.serial_of(id, &self.facts)))?;
+        let requested_disk = approval.disk.as_deref();
+        let disk = self.select_disk(requested_disk.map(|id| devices.serial_of(id, &self.facts)))?;
         let layout = approval
             .layout
             .resolve(&disk.serial, machine, &self.facts, &devices)?;
         let serials = layout.disks(&disk.serial);
-        let begun = before.is_some_and(|plan| plan.begun && plan.disks() == serials);
-        let is_taken = |disk: &&Disk| disk.in_use && serials.contains(&disk.serial);
-        if let Some(taken) = self.facts.disks.iter().find(is_taken)
+        let partitioning = previous_plan.is_some_and(|plan| plan.begun && plan.disks() == serials);
+        let holds_data = |disk: &&Disk| disk.in_use && serials.contains(&disk.serial);
+        if let Some(occupied) = self.facts.disks.iter().find(holds_data)
             && !approval.wipe
-            && !begun
+            && !partitioning
         {
-            return Err(Refusal::InUse(taken.serial.clone()));
+            return Err(TransitionError::InUse(occupied.serial.clone()));
         }
-        Ok(self.at(Stage::Approved(Plan {
+        Ok(self.with_stage(Stage::Approved(Plan {
             layout: Box::new(layout),
             node: approval.node.clone(),
             disk: disk.serial.clone(),
             wipe: approval.wipe,
-            begun,
+            begun: partitioning,
             roles: roles.clone(),
         })))
     }
 
     /// Returns the usable disk with this serial number, or the only usable disk if `serial` is `None`.
-    fn disk(&self, serial: Option<&str>) -> Result<&Disk, Refusal> {
+    fn select_disk(&self, serial: Option<&str>) -> Result<&Disk, TransitionError> {
         let mut usable = self.facts.disks.clone();
         usable.retain(|disk| !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES);
-        let wanted = match (serial, usable.as_slice()) {
+        let selected_serial = match (serial, usable.as_slice()) {
             (Some(serial), _) => serial,
             (None, [only]) => only.serial.as_str(),
-            (None, []) => return Err(Refusal::NoDisk),
-            (None, _) => return Err(Refusal::SeveralDisks(names(&usable))),
+            (None, []) => return Err(TransitionError::NoDisk),
+            (None, _) => return Err(TransitionError::SeveralDisks(describe_disks(&usable))),
         };
-        let found = self.facts.disks.iter().find(|disk| disk.serial == wanted);
-        found
+        let candidate = self.facts.disks.iter().find(|disk| disk.serial == selected_serial);
+        candidate
             .filter(|disk| usable.contains(disk))
-            .ok_or_else(|| Refusal::UnknownDisk {
-                wanted: wanted.to_owned(),
-                there: names(&usable),
+            .ok_or_else(|| TransitionError::UnknownDisk {
+                requested: selected_serial.to_owned(),
+                available: describe_disks(&usable),
             })
     }
 
     /// Withdraws the approval, and schedules an erase if the installer has written to the disks.
-    pub(crate) fn wipe(&self) -> Result<Self, Refusal> {
-        let plan = self.plan().ok_or(Refusal::Discovered)?;
-        Ok(self.at(if plan.begun {
+    pub(crate) fn wipe(&self) -> Result<Self, TransitionError> {
+        let plan = self.plan().ok_or(TransitionError::Discovered)?;
+        Ok(self.with_stage(if plan.begun {
             Stage::Erasing(plan.clone())
         } else {
             Stage::Discovered
@@ -321,17 +326,17 @@ impl MetalRecord {
 
     /// Returns the plan if the caller with this secret may claim a join token, which is allowed only after
     /// the installer has started to write to the disks.
-    pub(crate) fn claims(&self, key: &str) -> Option<&Plan> {
+    pub(crate) fn claimable_plan(&self, secret_digest: &str) -> Option<&Plan> {
         match &self.stage {
-            Stage::Installing(plan) if plan.begun && self.is(key) => Some(plan),
+            Stage::Installing(plan) if plan.begun && self.accepts_secret(secret_digest) => Some(plan),
             _ => None,
         }
     }
 
     /// Applies a progress report. Returns `None` if the secret does not match or the report is not valid in
     /// the current stage.
-    pub(crate) fn report(&self, key: &str, mut entry: LogEntry) -> Option<Self> {
-        if !self.is(key) {
+    pub(crate) fn report(&self, secret_digest: &str, mut entry: LogEntry) -> Option<Self> {
+        if !self.accepts_secret(secret_digest) {
             return None;
         }
         let stage = match (&self.stage, entry.step, entry.outcome) {
@@ -346,10 +351,10 @@ impl MetalRecord {
             (Stage::Erasing(plan), Step::Erase, _) => Stage::Erasing(plan.clone()),
             _ => return None,
         };
-        entry.number = self.last.as_ref().map_or(0, |last| last.number).saturating_add(1);
+        entry.number = self.last_report.as_ref().map_or(0, |last| last.number).saturating_add(1);
         Some(Self {
-            last: Some(entry),
-            ..self.at(stage)
+            last_report: Some(entry),
+            ..self.with_stage(stage)
         })
     }
 
@@ -385,13 +390,13 @@ impl MetalRecord {
         setup
     }
 
-    pub(crate) const fn last(&self) -> Option<&LogEntry> {
-        self.last.as_ref()
+    pub(crate) const fn last_report(&self) -> Option<&LogEntry> {
+        self.last_report.as_ref()
     }
 
     /// Returns the plan if the installation has progressed far enough that the machine may have joined the
     /// cluster.
-    pub(crate) const fn may_have_joined(&self) -> Option<&Plan> {
+    pub(crate) const fn joinable_plan(&self) -> Option<&Plan> {
         match &self.stage {
             Stage::Installing(plan) | Stage::Doubted(plan) if plan.begun => Some(plan),
             Stage::Installed(plan) => Some(plan),
@@ -400,16 +405,16 @@ impl MetalRecord {
     }
 
     /// Returns a copy of the record in `stage`, with the current format version.
-    pub(crate) fn at(&self, stage: Stage) -> Self {
+    pub(crate) fn with_stage(&self, stage: Stage) -> Self {
         Self {
-            v: VERSION,
+            version: VERSION,
             stage,
             ..self.clone()
         }
     }
 
     /// Converts the record to its API representation.
-    pub(crate) fn shown(self, machine: Mac, joined: bool) -> MetalMachine {
+    pub(crate) fn into_view(self, machine: Mac, joined: bool) -> MetalMachine {
         let state = match &self.stage {
             _ if joined => MetalState::Joined,
             Stage::Discovered => MetalState::Discovered,
@@ -426,9 +431,9 @@ impl MetalRecord {
             state,
             node,
             disk,
-            fingerprint: self.key.as_deref().map(fingerprint),
-            seen_s: self.seen_s,
-            last: self.last,
+            fingerprint: self.secret_digest.as_deref().map(fingerprint),
+            seen_s: self.last_seen_s,
+            last: self.last_report,
             facts: self.facts,
         }
     }
@@ -476,134 +481,134 @@ mod tests {
     }
 
     /// Returns the record of a machine that waits for approval with the secret digest `k`.
-    fn waiting(disks: &[Disk]) -> MetalRecord {
-        let (record, answer) = MetalRecord::new(facts(disks), 1).greet("k", facts(disks), 1);
-        assert_eq!(answer, Answer::Wait);
+    fn waiting_record(disks: &[Disk]) -> MetalRecord {
+        let (record, action) = MetalRecord::new(facts(disks), 1).register("k", facts(disks), 1);
+        assert_eq!(action, NextAction::Wait);
         record
     }
 
     #[test]
     fn a_blank_machine_waits_is_approved_and_installs_once() {
         let disks = [disk("A", 100, false)];
-        let found = waiting(&disks);
-        assert!(found.starts_installer() && found.claims("k").is_none());
-        let approved = found
+        let discovered = waiting_record(&disks);
+        assert!(discovered.starts_installer() && discovered.claimable_plan("k").is_none());
+        let approved = discovered
             .approve(&mac(), &approval(None, false), &Roles::default())
             .unwrap();
-        let (approved, answer) = approved.greet("k", facts(&disks), 2);
-        let Answer::Install(plan) = answer else {
-            panic!("{answer:?}")
+        let (approved, action) = approved.register("k", facts(&disks), 2);
+        let NextAction::Install(plan) = action else {
+            panic!("{action:?}")
         };
         assert!(plan.disk == "A" && !plan.may_wipe());
         assert!(
-            approved.claims("k").is_none(),
+            approved.claimable_plan("k").is_none(),
             "no token before the installation starts"
         );
 
         let checked = approved.report("k", entry(Step::Disk, Outcome::Failed)).unwrap();
         assert!(matches!(&checked.stage, Stage::Installing(plan) if !plan.may_wipe()));
         assert!(
-            checked.claims("k").is_none(),
+            checked.claimable_plan("k").is_none(),
             "no token before the first disk write"
         );
-        let begun = checked
+        let partitioning = checked
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        assert_eq!(begun.claims("k").map(|plan| &plan.node), Some(&plan.node));
-        assert_eq!(begun.claims("other"), None);
+        assert_eq!(partitioning.claimable_plan("k").map(|plan| &plan.node), Some(&plan.node));
+        assert_eq!(partitioning.claimable_plan("other"), None);
         // After a power cut the disk holds a partial installation, which may be overwritten.
-        let half = [disk("A", 100, true)];
-        let (begun, answer) = begun.greet("k", facts(&half), 3);
-        assert!(matches!(answer, Answer::Install(plan) if plan.may_wipe()));
-        assert!(begun.starts_installer());
+        let partly_written = [disk("A", 100, true)];
+        let (partitioning, action) = partitioning.register("k", facts(&partly_written), 3);
+        assert!(matches!(action, NextAction::Install(plan) if plan.may_wipe()));
+        assert!(partitioning.starts_installer());
 
-        let done = begun.report("k", entry(Step::Finish, Outcome::Done)).unwrap();
-        assert!(!done.starts_installer() && done.claims("k").is_none());
-        assert_eq!(done.last().unwrap().number, 3);
-        assert_eq!(done.report("k", entry(Step::Finish, Outcome::Done)), None);
-        assert_eq!(done.greet("k", facts(&half), 4).1, Answer::Leave);
+        let installed = partitioning.report("k", entry(Step::Finish, Outcome::Done)).unwrap();
+        assert!(!installed.starts_installer() && installed.claimable_plan("k").is_none());
+        assert_eq!(installed.last_report().unwrap().number, 3);
+        assert_eq!(installed.report("k", entry(Step::Finish, Outcome::Done)), None);
+        assert_eq!(installed.register("k", facts(&partly_written), 4).1, NextAction::Leave);
         assert_eq!(
-            done.approve(&mac(), &approval(None, true), &Roles::default()),
-            Err(Refusal::Installed)
+            installed.approve(&mac(), &approval(None, true), &Roles::default()),
+            Err(TransitionError::Installed)
         );
 
-        let erasing = done.wipe().unwrap();
-        let (erasing, answer) = erasing.greet("new", facts(&half), 5);
-        assert_eq!(answer, Answer::Erase(vec!["A".into()]));
+        let erasing = installed.wipe().unwrap();
+        let (erasing, action) = erasing.register("new", facts(&partly_written), 5);
+        assert_eq!(action, NextAction::Erase(vec!["A".into()]));
         let blank = erasing.report("new", entry(Step::Erase, Outcome::Done)).unwrap();
         assert_eq!(blank.stage, Stage::Discovered);
     }
 
     #[test]
-    fn a_machine_that_holds_something_is_recorded_and_left_alone() {
+    fn a_machine_with_data_is_recorded_but_boots_its_own_system() {
         let disks = [disk("A", 100, true), disk("B", 100, false)];
-        let (found, answer) = MetalRecord::new(facts(&disks), 1).greet("k", facts(&disks), 1);
-        assert_eq!(answer, Answer::Leave);
-        assert!(!found.starts_installer());
+        let (discovered, action) = MetalRecord::new(facts(&disks), 1).register("k", facts(&disks), 1);
+        assert_eq!(action, NextAction::Leave);
+        assert!(!discovered.starts_installer());
         assert_eq!(
-            found.approve(&mac(), &approval(Some("A"), false), &Roles::default()),
-            Err(Refusal::InUse("A".into()))
+            discovered.approve(&mac(), &approval(Some("A"), false), &Roles::default()),
+            Err(TransitionError::InUse("A".into()))
         );
-        let approved = found
+        let approved = discovered
             .approve(&mac(), &approval(Some("A"), true), &Roles::default())
             .unwrap();
         // No installer was waiting, so the next caller is accepted with any secret.
-        let (approved, answer) = approved.greet("k2", facts(&disks), 9);
-        assert!(matches!(answer, Answer::Install(plan) if plan.may_wipe()));
+        let (approved, action) = approved.register("k2", facts(&disks), 9);
+        assert!(matches!(action, NextAction::Install(plan) if plan.may_wipe()));
         // Withdrawing the approval erases nothing, because nothing has been written yet.
         assert_eq!(approved.wipe().unwrap().stage, Stage::Discovered);
-        assert_eq!(found.wipe(), Err(Refusal::Discovered));
+        assert_eq!(discovered.wipe(), Err(TransitionError::Discovered));
     }
 
     #[test]
-    fn whoever_comes_in_the_place_of_an_approved_machine_gets_nothing() {
+    fn a_different_secret_requires_a_new_approval() {
         let disks = [disk("A", 100, false)];
-        let approved = waiting(&disks)
+        let approved = waiting_record(&disks)
             .approve(&mac(), &approval(None, false), &Roles::default())
             .unwrap();
-        let (doubted, answer) = approved.greet("other", facts(&disks), 2);
-        assert_eq!(answer, Answer::Wait);
+        let (doubted, action) = approved.register("other", facts(&disks), 2);
+        assert_eq!(action, NextAction::Wait);
         assert!(matches!(doubted.stage, Stage::Doubted(_)));
         assert_eq!(
             approved.report("other", entry(Step::Verify, Outcome::Begun)),
             None
         );
-        let again = doubted
+        let reapproved = doubted
             .approve(&mac(), &approval(None, false), &Roles::default())
             .unwrap();
         assert!(matches!(
-            again.greet("other", facts(&disks), 3).1,
-            Answer::Install(_)
+            reapproved.register("other", facts(&disks), 3).1,
+            NextAction::Install(_)
         ));
 
-        let begun = approved
+        let partitioning = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        let (doubted, _) = begun.greet("other", facts(&[disk("A", 100, true)]), 4);
+        let (doubted, _) = partitioning.register("other", facts(&[disk("A", 100, true)]), 4);
         assert_eq!(
             doubted.approve(&mac(), &approval(None, false), &Roles::default()),
-            Err(Refusal::InUse("A".into()))
+            Err(TransitionError::InUse("A".into()))
         );
     }
 
     #[test]
-    fn an_order_from_a_restored_backup_touches_no_disk() {
-        let approved = waiting(&[disk("A", 100, false)])
+    fn an_approval_or_wipe_from_a_restored_backup_touches_no_disk() {
+        let approved = waiting_record(&[disk("A", 100, false)])
             .approve(&mac(), &approval(None, true), &Roles::default())
             .unwrap();
         let installing = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
         let erasing = installing.wipe().unwrap();
-        let doubted = approved.greet("other", facts(&[]), 2).0;
+        let doubted = approved.register("other", facts(&[]), 2).0;
         for record in [approved, doubted, installing, erasing] {
             let leaves = [None, Some(1), Some(2)].map(|ordered_in| {
                 let mut record = MetalRecord {
-                    ordered_in,
+                    decision_cluster_id: ordered_in,
                     ..record.clone()
                 };
-                record.withdraw_stale_order(1);
-                record.greet("k", facts(&[disk("A", 100, true)]), 2).1 == Answer::Leave
+                record.withdraw_stale_decision(1);
+                record.register("k", facts(&[disk("A", 100, true)]), 2).1 == NextAction::Leave
             });
             assert_eq!(leaves, [false, false, true], "{record:?}");
         }
@@ -612,37 +617,37 @@ mod tests {
     #[test]
     fn an_approval_fixes_the_roles_of_the_token() {
         let roles = Roles::parse(&["compute".to_owned()]).unwrap();
-        let approved = waiting(&[disk("A", 100, false)])
+        let approved = waiting_record(&[disk("A", 100, false)])
             .approve(&mac(), &approval(None, false), &roles)
             .unwrap();
-        let begun = approved
+        let partitioning = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        assert_eq!(begun.claims("k").unwrap().roles, roles);
+        assert_eq!(partitioning.claimable_plan("k").unwrap().roles, roles);
     }
 
     #[test]
-    fn an_approval_may_say_whom_it_means() {
-        let found = waiting(&[disk("A", 100, false)]);
-        let approved = |key: &str| {
+    fn an_approval_with_a_fingerprint_must_match_the_waiting_machine() {
+        let discovered = waiting_record(&[disk("A", 100, false)]);
+        let approve_with = |secret_digest: &str| {
             let mut request = approval(None, false);
-            request.fingerprint = Some(fingerprint(key));
-            found.approve(&mac(), &request, &Roles::default())
+            request.fingerprint = Some(fingerprint(secret_digest));
+            discovered.approve(&mac(), &request, &Roles::default())
         };
-        assert!(approved("k").is_ok());
-        assert_eq!(approved("other"), Err(Refusal::Fingerprint));
+        assert!(approve_with("k").is_ok());
+        assert_eq!(approve_with("other"), Err(TransitionError::Fingerprint));
     }
 
     #[test]
     fn every_disk_of_a_layout_is_protected_and_erased() {
         let disks = [disk("A", 100, false), disk("B", 100, false), disk("C", 100, true)];
-        let mut found = MetalRecord::new(facts(&disks), 1);
+        let mut discovered = MetalRecord::new(facts(&disks), 1);
         let mut request = approval(Some("naa.5a"), false);
         request.layout.mirror = Some("B".into());
         request.layout.data_disks = vec!["C".into()];
         let roles = Roles::default();
-        assert_eq!(found.approve(&mac(), &request, &roles), Err(Refusal::NoLayouts));
-        found.devices = Some(Devices {
+        assert_eq!(discovered.approve(&mac(), &request, &roles), Err(TransitionError::NoLayouts));
+        discovered.devices = Some(Devices {
             disks: vec![DiskIds {
                 name: "sda".into(),
                 wwid: Some("naa.5a".into()),
@@ -651,24 +656,24 @@ mod tests {
             interfaces: vec![],
         });
         assert_eq!(
-            found.approve(&mac(), &request, &roles),
-            Err(Refusal::InUse("C".into()))
+            discovered.approve(&mac(), &request, &roles),
+            Err(TransitionError::InUse("C".into()))
         );
         request.wipe = true;
-        let approved = found.approve(&mac(), &request, &roles).unwrap();
-        let begun = approved
+        let approved = discovered.approve(&mac(), &request, &roles).unwrap();
+        let partitioning = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        let (erasing, answer) = begun.wipe().unwrap().greet("k", facts(&disks), 2);
-        assert_eq!(answer, Answer::Erase(["A", "B", "C"].map(String::from).into()));
+        let (erasing, action) = partitioning.wipe().unwrap().register("k", facts(&disks), 2);
+        assert_eq!(action, NextAction::Erase(["A", "B", "C"].map(String::from).into()));
         let erased = erasing.report("k", entry(Step::Erase, Outcome::Done)).unwrap();
-        assert_eq!([found.v, approved.v, erasing.v, erased.v], [3; 4]);
+        assert_eq!([discovered.version, approved.version, erasing.version, erased.version], [3; 4]);
     }
 
     /// Approves a machine with these disks and returns the serial number of the selected one.
-    fn approve(disks: &[Disk], serial: Option<&str>) -> Result<String, Refusal> {
-        let found = MetalRecord::new(facts(disks), 1);
-        match found
+    fn selected_disk(disks: &[Disk], serial: Option<&str>) -> Result<String, TransitionError> {
+        let discovered = MetalRecord::new(facts(disks), 1);
+        match discovered
             .approve(&mac(), &approval(serial, false), &Roles::default())?
             .stage
         {
@@ -678,25 +683,25 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_is_named_where_there_is_a_choice() {
+    fn the_disk_must_be_named_if_several_are_usable() {
         let a = disk("A", 100, false);
         let b = disk("B", 100, false);
         let small = disk("S", 1, false);
-        let nameless = disk("", 100, false);
+        let no_serial = disk("", 100, false);
         assert_eq!(
-            approve(&[a.clone(), small.clone(), nameless.clone()], None),
+            selected_disk(&[a.clone(), small.clone(), no_serial.clone()], None),
             Ok("A".into())
         );
-        assert_eq!(approve(&[a.clone(), b.clone()], Some("B")), Ok("B".into()));
+        assert_eq!(selected_disk(&[a.clone(), b.clone()], Some("B")), Ok("B".into()));
         assert!(matches!(
-            approve(&[a.clone(), b], None),
-            Err(Refusal::SeveralDisks(_))
+            selected_disk(&[a.clone(), b], None),
+            Err(TransitionError::SeveralDisks(_))
         ));
-        assert_eq!(approve(&[small.clone(), nameless], None), Err(Refusal::NoDisk));
+        assert_eq!(selected_disk(&[small.clone(), no_serial], None), Err(TransitionError::NoDisk));
         for unusable in ["S", "X", ""] {
             assert!(matches!(
-                approve(&[a.clone(), small.clone()], Some(unusable)),
-                Err(Refusal::UnknownDisk { .. })
+                selected_disk(&[a.clone(), small.clone()], Some(unusable)),
+                Err(TransitionError::UnknownDisk { .. })
             ));
         }
     }
@@ -704,13 +709,13 @@ mod tests {
     #[test]
     fn a_waiting_machine_changes_its_record_once_a_minute() {
         let disks = [disk("A", 100, false)];
-        let found = waiting(&disks);
-        assert_eq!(found.greet("k", facts(&disks), 60).0, found);
-        assert_ne!(found.greet("k", facts(&disks), 61).0, found);
+        let discovered = waiting_record(&disks);
+        assert_eq!(discovered.register("k", facts(&disks), 60).0, discovered);
+        assert_ne!(discovered.register("k", facts(&disks), 61).0, discovered);
     }
 
     #[test]
-    fn records_stay_readable() {
+    fn version_1_records_round_trip() {
         let text = r#"{"v":1,"facts":{"model":"m","serial":"","firmware":"bios","cpus":1,"memory_bytes":2,"disks":[]},"stage":{"approved":{"node":"node07","disk":"A","wipe":false,"begun":false}},"seen_s":5}"#;
         let record: MetalRecord = serde_json::from_str(text).unwrap();
         assert_eq!(serde_json::to_string(&record).unwrap(), text);

@@ -8,22 +8,22 @@ use kindling_client::metal::Mac;
 /// Returns the script that DHCP gives to every machine, which chains to the script for the machine's MAC
 /// address. If that request fails, the machine boots from its disk, so installed nodes do not depend on this
 /// server.
-pub(crate) fn chain(base: &str) -> String {
-    format!("#!ipxe\nchain {base}/boot/${{netX/mac:hexhyp}} || exit 1\n")
+pub(crate) fn chain(base_url: &str) -> String {
+    format!("#!ipxe\nchain {base_url}/boot/${{netX/mac:hexhyp}} || exit 1\n")
 }
 
 /// Script that boots from the local disk. It uses `sanboot` under BIOS, because some BIOSes halt on `exit`.
 /// Under UEFI it exits with a failure, because the firmware tries the next boot entry only after a failure
 /// and opens its menu after a success.
-pub(crate) const LOCAL: &str =
+pub(crate) const LOCAL_BOOT: &str =
     "#!ipxe\niseq ${platform} pcbios && sanboot --no-describe --drive 0x80 || exit 1\n";
 
 /// Parameters for the installer's kernel command line. Any host can fetch them, so they must not include
 /// secrets.
 #[derive(Clone, Debug)]
-pub(crate) struct Installer<'a> {
+pub(crate) struct InstallerParams<'a> {
     /// `http://ADDRESS` of the network boot server.
-    pub(crate) base: &'a str,
+    pub(crate) base_url: &'a str,
     pub(crate) machine: &'a Mac,
     /// `ADDRESS:PORT` of Kindling.
     pub(crate) kindling: String,
@@ -34,16 +34,16 @@ pub(crate) struct Installer<'a> {
     pub(crate) kernel_args: &'a str,
 }
 
-impl Installer<'_> {
+impl InstallerParams<'_> {
     /// Returns the script that boots the installer image.
     pub(crate) fn script(&self) -> String {
-        let mut text = format!("#!ipxe\nkernel {}/artifacts/{KERNEL} initrd={INITRD}", self.base);
+        let mut text = format!("#!ipxe\nkernel {}/artifacts/{KERNEL} initrd={INITRD}", self.base_url);
         let _ = write!(
             text,
             " hearth.kindling={} hearth.authority={} hearth.machine={} hearth.time={} {}",
             self.kindling, self.authority, self.machine, self.now_s, self.kernel_args
         );
-        let _ = write!(text, "\ninitrd {}/artifacts/{INITRD}\nboot\n", self.base);
+        let _ = write!(text, "\ninitrd {}/artifacts/{INITRD}\nboot\n", self.base_url);
         text
     }
 }
@@ -55,14 +55,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts() {
+    fn renders_chain_and_installer_scripts() {
         expect![[r#"
             #!ipxe
             chain http://10.0.0.1:8446/boot/${netX/mac:hexhyp} || exit 1
         "#]]
         .assert_eq(&chain("http://10.0.0.1:8446"));
-        let installer = Installer {
-            base: "http://10.0.0.1:8446",
+        let installer = InstallerParams {
+            base_url: "http://10.0.0.1:8446",
             machine: &"52:54:00:00:00:07".parse().unwrap(),
             kindling: "10.0.0.1:8445".into(),
             authority: "abcd".into(),

@@ -9,7 +9,7 @@ use kindling_client::metal::{Action, Devices, Facts, Hello, Instruction, Mac, Me
 use utoipa_axum::router::OpenApiRouter;
 
 use super::http::MachinePath;
-use super::{MAX_DISKS, MAX_FACTS, unknown, word};
+use super::{MAX_DISKS, MAX_INVENTORY_BYTES, machine_not_found, sanitize_field};
 use crate::app::{App, invalid};
 
 pub(super) fn routes() -> OpenApiRouter<App> {
@@ -27,7 +27,7 @@ async fn register_installer(
     State(app): State<App>,
     Json(registration): Json<Registration>,
 ) -> Result<Json<Action>, ApiError> {
-    let devices = sanitized(registration.devices, &registration.facts)?;
+    let devices = sanitize_devices(registration.devices, &registration.facts)?;
     let hello = Hello {
         machine: registration.claim.machine,
         secret: registration.claim.secret,
@@ -51,21 +51,21 @@ async fn show_metal_setup(
 
 /// Sanitizes the device names for display on terminals, because registration is unauthenticated. The devices
 /// count toward the size limit of the inventory.
-fn sanitized(mut devices: Devices, facts: &Facts) -> Result<Devices, ApiError> {
+fn sanitize_devices(mut devices: Devices, facts: &Facts) -> Result<Devices, ApiError> {
     if devices.disks.len() > MAX_DISKS {
         return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
     }
-    if crate::store::json(&(facts, &devices))?.len() > MAX_FACTS {
+    if crate::store::encode_json(&(facts, &devices))?.len() > MAX_INVENTORY_BYTES {
         return Err(invalid("the hardware inventory is larger than 16 KiB"));
     }
     for disk in &mut devices.disks {
-        disk.name = word(&disk.name);
+        disk.name = sanitize_field(&disk.name);
         for id in [&mut disk.wwid, &mut disk.path].into_iter().flatten() {
-            *id = word(id);
+            *id = sanitize_field(id);
         }
     }
     for interface in &mut devices.interfaces {
-        interface.name = word(&interface.name);
+        interface.name = sanitize_field(&interface.name);
     }
     Ok(devices)
 }
@@ -86,6 +86,6 @@ impl App {
     async fn metal_setup(&self, ctx: &OpContext, machine: &Mac) -> Result<MetalSetup, ApiError> {
         ctx.check("vmc.node.list", &ResourceRef::Root)?;
         let stored = self.store.metal(machine).await?;
-        Ok(stored.ok_or_else(|| unknown(machine))?.value.setup())
+        Ok(stored.ok_or_else(|| machine_not_found(machine))?.value.setup())
     }
 }

@@ -12,11 +12,11 @@ use super::record::{MetalRecord, VERSION};
 use crate::store::{FORMAT, Store};
 
 const METAL_FORMAT: Format = Format::new("the Kindling record", VERSION);
-const METAL: &str = "/kindling/v1/metal/";
+const METAL_PREFIX: &str = "/kindling/v1/metal/";
 /// Key prefix of installation reports, which are keyed by machine and sequence number.
-const LOGS: &str = "/kindling/v1/metallogs/";
+const LOG_PREFIX: &str = "/kindling/v1/metallogs/";
 /// Number of reports retained per machine.
-const MAX_LOG: u64 = 200;
+const MAX_LOG_ENTRIES: u64 = 200;
 
 /// Zero-pads a sequence number so that keys sort in numeric order.
 pub(super) fn log_name(number: u64) -> String {
@@ -25,16 +25,16 @@ pub(super) fn log_name(number: u64) -> String {
 
 impl Store {
     fn metal_table(&self) -> Table<MetalRecord> {
-        Table::new(self.client(), METAL).versioned(METAL_FORMAT, "v")
+        Table::new(self.client(), METAL_PREFIX).versioned(METAL_FORMAT, "v")
     }
 
     fn log_table(&self, machine: &Mac) -> Table<LogEntry> {
-        Table::new(self.client(), &format!("{LOGS}{machine}/")).versioned(FORMAT, "v")
+        Table::new(self.client(), &format!("{LOG_PREFIX}{machine}/")).versioned(FORMAT, "v")
     }
 
     pub(super) async fn cluster_id(&self) -> Result<u64, ApiError> {
         let request = RangeRequest {
-            key: METAL.into(),
+            key: METAL_PREFIX.into(),
             serializable: true,
             ..RangeRequest::default()
         };
@@ -43,43 +43,43 @@ impl Store {
     }
 
     pub(crate) async fn metal(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
-        let mut found = self.metal_table().get(&machine.to_string()).await?;
-        if let Some(stored) = found.as_mut().filter(|stored| stored.value.ordered_in.is_some()) {
-            stored.value.withdraw_stale_order(self.cluster_id().await?);
+        let mut record = self.metal_table().get(&machine.to_string()).await?;
+        if let Some(stored) = record.as_mut().filter(|stored| stored.value.decision_cluster_id.is_some()) {
+            stored.value.withdraw_stale_decision(self.cluster_id().await?);
         }
-        Ok(found)
+        Ok(record)
     }
 
     pub(crate) async fn all_metal(&self) -> Result<BTreeMap<Mac, Stored<MetalRecord>>, ApiError> {
         let cluster_id = self.cluster_id().await?;
-        let named = |mut stored: Stored<MetalRecord>| {
-            stored.value.withdraw_stale_order(cluster_id);
+        let to_entry = |mut stored: Stored<MetalRecord>| {
+            stored.value.withdraw_stale_decision(cluster_id);
             let machine = stored.name.parse();
             Ok((
                 machine.map_err(|error| ApiError::internal("reading the address of a machine", error))?,
                 stored,
             ))
         };
-        self.metal_table().list().await?.into_iter().map(named).collect()
+        self.metal_table().list().await?.into_iter().map(to_entry).collect()
     }
 
     /// Writes a record if it is still at `revision` (0 if it must not exist), and returns false otherwise. If
-    /// `reported` is set, the same transaction appends the record's latest report to the log and trims the
+    /// `has_new_report` is set, the same transaction appends the record's latest report to the log and trims the
     /// log.
     pub(crate) async fn put_metal(
         &self,
         machine: &Mac,
         revision: i64,
         record: &MetalRecord,
-        reported: bool,
+        has_new_report: bool,
     ) -> Result<bool, ApiError> {
         let table = self.metal_table();
         let log = self.log_table(machine);
         let name = machine.to_string();
         let mut changes = vec![table.put_op(&name, record, 0)?];
-        if let Some(entry) = record.last().filter(|_| reported) {
+        if let Some(entry) = record.last_report().filter(|_| has_new_report) {
             changes.push(log.put_op(&log_name(entry.number), entry, 0)?);
-            if let Some(old) = entry.number.checked_sub(MAX_LOG) {
+            if let Some(old) = entry.number.checked_sub(MAX_LOG_ENTRIES) {
                 changes.push(Op::delete(log.key(&log_name(old))));
             }
         }

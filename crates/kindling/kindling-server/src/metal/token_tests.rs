@@ -26,7 +26,7 @@ async fn begin_installation(app: &App, machine: &Mac) {
         }],
         ..Facts::default()
     };
-    let (waiting, _) = MetalRecord::new(facts.clone(), 1).greet(&digest(SECRET), facts, 1);
+    let (waiting, _) = MetalRecord::new(facts.clone(), 1).register(&digest(SECRET), facts, 1);
     let approval = serde_json::from_value(json!({"node": "node07"})).unwrap();
     let approved = waiting.approve(machine, &approval, &Roles::default()).unwrap();
     assert!(app.store.put_metal(machine, 0, &approved, false).await.unwrap());
@@ -47,7 +47,7 @@ fn claim(machine: &Mac, secret: &str) -> Claim {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machines_token_needs_its_secret_and_ends_with_the_next_token_or_a_wipe() {
+async fn a_token_requires_the_secret_and_is_revoked_by_a_new_token_or_a_wipe() {
     let chainfire = Chainfire::start().await;
     let world = TestWorld::new().unwrap();
     let app = app(&chainfire, &world);
@@ -113,7 +113,7 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
     let node = app.claim_token(&claim(&machine, SECRET)).await.unwrap().node;
     assert!(app.starts_installer(&machine).await.unwrap());
     let invited = app.store.machine(&node).await.unwrap().unwrap();
-    let admitted = invited.value.at(NodeStage::Admitted {
+    let admitted = invited.value.with_stage(NodeStage::Admitted {
         keys: String::new(),
         address: [192, 0, 2, 7].into(),
     });

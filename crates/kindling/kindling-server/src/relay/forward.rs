@@ -16,7 +16,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of open connections per port. Further ones wait in the kernel's accept queue.
 const MAX_CONNECTIONS: usize = 1024;
 /// Delay after a failed accept, which avoids a busy loop when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The addresses of the control-plane nodes.
 #[derive(Debug, Default)]
@@ -32,26 +32,26 @@ impl ControlPlane {
 
     /// Returns the addresses in the order to try them. The first address rotates with each connection, so
     /// that a client that reconnects avoids a node that accepts connections and then hangs.
-    fn next_order(&self) -> Vec<IpAddr> {
+    fn rotated_addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self
             .addresses
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
-        let turn = self.connections.fetch_add(1, Ordering::Relaxed);
-        let first = turn.checked_rem(addresses.len()).unwrap_or(0);
+        let connection_count = self.connections.fetch_add(1, Ordering::Relaxed);
+        let first = connection_count.checked_rem(addresses.len()).unwrap_or(0);
         addresses.rotate_left(first);
         addresses
     }
 
     async fn connect(&self, port: u16) -> io::Result<TcpStream> {
-        let addresses = self.next_order();
+        let addresses = self.rotated_addresses();
         if addresses.is_empty() {
             return Err(io::Error::other("no control-plane node is known"));
         }
-        let attempts = addresses.into_iter().zip(0..).map(|(address, earlier)| {
+        let attempts = addresses.into_iter().zip(0..).map(|(address, position)| {
             Box::pin(async move {
-                tokio::time::sleep(ATTEMPT_DELAY * earlier).await;
+                tokio::time::sleep(ATTEMPT_DELAY * position).await;
                 tokio::time::timeout(
                     CONNECT_TIMEOUT,
                     TcpStream::connect(SocketAddr::new(address, port)),
@@ -81,7 +81,7 @@ pub(super) async fn serve(listener: TcpListener, port: u16, control_plane: Arc<C
                 Ok((client, _)) => open.push(control_plane.forward(client, port)),
                 Err(error) => {
                     tracing::warn!(%error, port, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
             Some(result) = open.next() => if let Err(error) = result {
@@ -102,13 +102,13 @@ mod tests {
         let live = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = live.local_addr().unwrap().port();
-        let entry = local.local_addr().unwrap();
+        let relay_address = local.local_addr().unwrap();
         let control_plane = Arc::new(ControlPlane::default());
         assert!(control_plane.connect(port).await.is_err());
         control_plane.set(vec![[127, 0, 0, 2].into(), [127, 0, 0, 1].into()]);
         let clients = async {
             for number in 0..2 {
-                let mut client = TcpStream::connect(entry).await.unwrap();
+                let mut client = TcpStream::connect(relay_address).await.unwrap();
                 client.write_u8(number).await.unwrap();
                 let (mut server, _) = live.accept().await.unwrap();
                 assert_eq!(server.read_u8().await.unwrap(), number);

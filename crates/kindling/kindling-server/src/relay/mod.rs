@@ -34,7 +34,7 @@ use crate::refused;
 
 /// Interval between fetches of the cluster membership.
 const SYNC_PERIOD: Duration = Duration::from_secs(5);
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The last known control-plane addresses, one per line, in the relay's data directory.
 const CONTROL_PLANE_FILE: &str = "control-plane";
 
@@ -90,13 +90,13 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
         let listener = Listener::bind_with(relay.listen, service.address).await?;
         let identity = Identity::load(&tls)?;
 
-        let state = service.data_dir.join(CONTROL_PLANE_FILE);
-        let mut known = remembered(&state)?;
-        known.extend(relay.control_plane);
-        known.sort_unstable();
-        known.dedup();
+        let cache_file = service.data_dir.join(CONTROL_PLANE_FILE);
+        let mut addresses = read_cached_addresses(&cache_file)?;
+        addresses.extend(relay.control_plane);
+        addresses.sort_unstable();
+        addresses.dedup();
         let control_plane = Arc::new(ControlPlane::default());
-        control_plane.set(known);
+        control_plane.set(addresses);
         for port in relay.forward_ports {
             let address = SocketAddr::new(relay.listen.ip(), port);
             let listener = TcpListener::bind(address)
@@ -111,16 +111,16 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
 
         let health = Health::new(&service.name);
         let router = releases::router(relay.releases).merge(health::router(health.clone()));
-        let follower = Follower {
+        let poller = MembershipPoller {
             url: format!(
                 "https://{}",
                 SocketAddr::new(relay.listen.ip(), relay.kindling_port)
             ),
             identity: identity.clone(),
             control_plane,
-            state,
+            cache_file,
         };
-        spawn(&tasks, "membership", follower.run(health));
+        spawn(&tasks, "membership", poller.run(health));
 
         tracing::info!(address = %listener.local_addr(), "listening");
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
@@ -145,7 +145,7 @@ fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Sen
 }
 
 /// Reads the cached control-plane addresses. The file is only a cache, so a damaged line is skipped.
-fn remembered(file: &Path) -> io::Result<Vec<IpAddr>> {
+fn read_cached_addresses(file: &Path) -> io::Result<Vec<IpAddr>> {
     Ok(refused::read_lines(file)?
         .iter()
         .filter_map(|line| line.parse().ok())
@@ -153,29 +153,29 @@ fn remembered(file: &Path) -> io::Result<Vec<IpAddr>> {
 }
 
 /// Polls Kindling to update the list of control-plane nodes and the file of revoked machines.
-struct Follower {
+struct MembershipPoller {
     /// Kindling's URL, through the relay's own forwarded port.
     url: String,
     identity: Identity,
     control_plane: Arc<ControlPlane>,
-    state: PathBuf,
+    cache_file: PathBuf,
 }
 
-impl Follower {
+impl MembershipPoller {
     async fn run(self, health: Health) {
         loop {
-            let Err(error) = self.follow(&health).await;
+            let Err(error) = self.poll(&health).await;
             let reason = error.to_string();
             if health.reason().as_ref() != Some(&reason) {
                 tracing::warn!(error = %chain(&error), "cannot update the cluster membership; retrying");
             }
-            health.not_ready(reason);
-            tokio::time::sleep(RETRY).await;
+            health.set_not_ready(reason);
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Polls over one connection until it fails.
-    async fn follow(&self, health: &Health) -> Result<Infallible, RelayError> {
+    async fn poll(&self, health: &Health) -> Result<Infallible, RelayError> {
         let kindling = KindlingClient::with_identity(&self.url, &self.identity)?;
         loop {
             let membership = kindling.membership().await?;
@@ -184,14 +184,14 @@ impl Follower {
             // that case.
             if !addresses.is_empty() {
                 let lines = addresses.iter().map(ToString::to_string).collect();
-                if refused::read_lines(&self.state)? != lines {
-                    refused::write_lines(&self.state, &lines)?;
+                if refused::read_lines(&self.cache_file)? != lines {
+                    refused::write_lines(&self.cache_file, &lines)?;
                     tracing::info!(?addresses, "control-plane nodes changed");
                 }
                 self.control_plane.set(addresses);
             }
             refused::extend(&refused_file(&self.identity.files().ca), membership.revoked)?;
-            health.ready();
+            health.set_ready();
             tokio::time::sleep(SYNC_PERIOD).await;
         }
     }

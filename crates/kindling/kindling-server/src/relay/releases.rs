@@ -15,7 +15,7 @@ use hearth_service::tls::PeerIdentity;
 use kindling_client::os::OsUpdate;
 use kindling_client::release::{Release, Releases, Trial};
 
-use crate::release::{ask_supervisor, os, store_release};
+use crate::release::{call_supervisor, os, store_release};
 
 pub(super) fn router(directory: PathBuf) -> Router {
     Router::new()
@@ -42,12 +42,12 @@ async fn require_kindling(request: Request, next: Next) -> Result<Response, ApiE
 }
 
 async fn show(State(directory): State<PathBuf>) -> Result<Json<Releases>, ApiError> {
-    ask_supervisor(&directory, None).await.map(Json)
+    call_supervisor(&directory, None).await.map(Json)
 }
 
 async fn upgrade(State(directory): State<PathBuf>, Json(trial): Json<Trial>) -> Result<StatusCode, ApiError> {
     tracing::info!(release = %trial.release, "upgrade requested");
-    ask_supervisor(&directory, Some(trial)).await?;
+    call_supervisor(&directory, Some(trial)).await?;
     Ok(StatusCode::ACCEPTED)
 }
 

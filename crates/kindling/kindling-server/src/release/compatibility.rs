@@ -9,33 +9,33 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::socket;
 use kindling_client::release::{Compatibility, Release, SOCKET, UnreadableRecords};
 
-use super::{ANSWER_LIMIT, no_supervisor};
+use super::{RESPONSE_TIMEOUT, no_supervisor};
 use crate::app::App;
 
-const RESTORE_INSTEAD: &str = "restore a cluster backup that this release has made";
+const RESTORE_HINT: &str = "restore a cluster backup that this release has made";
 
 pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility, ApiError> {
     let program = match release.file_name() {
-        Some(name) => app.releases.join(name),
-        None => installed_program(&app.releases).await.map_err(no_supervisor)?,
+        Some(name) => app.releases_dir.join(name),
+        None => installed_program(&app.releases_dir).await.map_err(no_supervisor)?,
     };
-    let build = level_of(&program).await.map_err(|error| {
+    let build_level = feature_level_of(&program).await.map_err(|error| {
         ApiError::new(
             ErrorKind::FailedPrecondition,
             format!("cannot run release {release} on `{}`: {error}", app.config.node),
         )
         .hint("`hearth cluster releases` shows the releases that each machine has")
     })?;
-    let cluster = iam_client::feature_level::read(app.store.client()).await?;
-    let blocker = |id, description: &str| UnreadableRecords::new(id, description, RESTORE_INSTEAD, true);
+    let cluster_level = iam_client::feature_level::read(app.store.client()).await?;
+    let blocker = |id, description: &str| UnreadableRecords::new(id, description, RESTORE_HINT, true);
     let mut compatibility = Compatibility::default();
-    compatibility.unreadable = if build == FeatureLevel::UNSUPPORTED {
+    compatibility.unreadable = if build_level == FeatureLevel::UNSUPPORTED {
         vec![blocker(
             "unsupported-release",
             "everything that is newer than this release, which is older than the previous one",
         )]
     } else {
-        let unknown = feature_tables::unknown_to(build, cluster);
+        let unknown = feature_tables::unknown_to(build_level, cluster_level);
         unknown
             .map(|feature| blocker(feature.id, feature.summary))
             .collect()
@@ -60,10 +60,10 @@ async fn installed_program(releases: &Path) -> io::Result<PathBuf> {
 
 /// Runs `hearthd formats` to get a binary's feature level. Releases older than the previous one reject that
 /// command.
-async fn level_of(program: &Path) -> io::Result<FeatureLevel> {
+async fn feature_level_of(program: &Path) -> io::Result<FeatureLevel> {
     let mut command = tokio::process::Command::new(program);
     command.arg("formats").stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(ANSWER_LIMIT, command.output()).await??;
+    let output = tokio::time::timeout(RESPONSE_TIMEOUT, command.output()).await??;
     if !output.status.success() {
         return Ok(FeatureLevel::UNSUPPORTED);
     }

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 
-use super::{ask_supervisor, store_release};
+use super::{call_supervisor, store_release};
 use crate::app::{App, unknown_node};
 use crate::http::NodePath;
 
@@ -53,7 +53,7 @@ struct ReleasePath {
     responses((status = 200, body = Releases), (status = 503, description = "An upgrade is in progress")))]
 async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<Releases>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
-    ask_supervisor(&app.releases, None).await.map(Json)
+    call_supervisor(&app.releases_dir, None).await.map(Json)
 }
 
 /// Upgrade node
@@ -69,7 +69,7 @@ async fn try_release(
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
     require_leases(&app).await?;
     tracing::info!(release = %trial.release, by = ctx.actor().name(), "upgrade requested");
-    ask_supervisor(&app.releases, Some(trial)).await?;
+    call_supervisor(&app.releases_dir, Some(trial)).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
@@ -102,7 +102,7 @@ async fn put_release(
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
-    store_release(&app.releases, &path.release, body).await?;
+    store_release(&app.releases_dir, &path.release, body).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -133,7 +133,7 @@ async fn show_node_releases(
 ) -> Result<Json<Releases>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
     let releases = client_for(&app, &path.node, &headers).await?.releases().await;
-    releases.map(Json).map_err(|error| forwarded(&path.node, error))
+    releases.map(Json).map_err(|error| forwarding_error(&path.node, error))
 }
 
 /// Upgrade machine
@@ -155,7 +155,7 @@ async fn try_node_release(
     client
         .try_release(&trial)
         .await
-        .map_err(|error| forwarded(&node, error))?;
+        .map_err(|error| forwarding_error(&node, error))?;
     Ok(StatusCode::ACCEPTED)
 }
 
@@ -175,12 +175,12 @@ async fn put_node_release(
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
     let program = reqwest::Body::wrap_stream(body.into_data_stream());
-    let sent = client_for(&app, &node, &headers)
+    let result = client_for(&app, &node, &headers)
         .await?
         .stream_release(&release, program)
         .await;
-    sent.map(|()| StatusCode::NO_CONTENT)
-        .map_err(|error| forwarded(&node, error))
+    result.map(|()| StatusCode::NO_CONTENT)
+        .map_err(|error| forwarding_error(&node, error))
 }
 
 /// Returns a client for forwarding a request to `node`. A control-plane node receives the caller's token and
@@ -197,17 +197,17 @@ pub(super) async fn client_for(
         .await?
         .ok_or_else(|| unknown_node(node))?
         .value;
-    let unmet = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
+    let failed_precondition = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
     let address = record
         .address()
-        .ok_or_else(|| unmet(format!("`{node}` has not joined")))?;
+        .ok_or_else(|| failed_precondition(format!("`{node}` has not joined")))?;
     let url = |port| format!("https://{}", SocketAddr::new(address, port));
     let client = if record.roles.has_control_plane() {
         let (_, token) = headers
             .get(AUTHORIZATION)
             .and_then(|header| header.to_str().ok()?.split_once(' '))
             .ok_or_else(|| {
-                unmet(format!(
+                failed_precondition(format!(
                     "a request for control-plane node `{node}` needs a token to be forwarded"
                 ))
                 .hint("with a client certificate, use /v1/releases on that node")
@@ -216,13 +216,13 @@ pub(super) async fn client_for(
     } else {
         KindlingClient::with_identity(&url(RELAY.standard), &app.identity)
     };
-    client.map_err(|error| forwarded(node, error))
+    client.map_err(|error| forwarding_error(node, error))
 }
 
 /// Converts the error of a forwarded request. The node's validation, precondition and availability errors are
 /// passed on. Any other failure says nothing about the caller's request or credentials, so the node is
 /// reported as unreachable.
-pub(super) fn forwarded(node: &Name, error: RestError) -> ApiError {
+pub(super) fn forwarding_error(node: &Name, error: RestError) -> ApiError {
     match error {
         RestError::Refused(detail)
             if matches!(
@@ -230,8 +230,8 @@ pub(super) fn forwarded(node: &Name, error: RestError) -> ApiError {
                 ErrorKind::InvalidArgument | ErrorKind::FailedPrecondition | ErrorKind::Unavailable
             ) =>
         {
-            let refusal = ApiError::new(detail.kind, detail.message);
-            detail.hint.into_iter().fold(refusal, ApiError::hint)
+            let api_error = ApiError::new(detail.kind, detail.message);
+            detail.hint.into_iter().fold(api_error, ApiError::hint)
         }
         error => ApiError::new(ErrorKind::Unavailable, format!("cannot reach node `{node}`"))
             .hint("run `hearth status` on that node")

@@ -20,13 +20,13 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::app::invalid;
-use crate::store::json;
+use crate::store::encode_json;
 
 /// Maximum size of an uploaded binary.
-pub(crate) const MAX_PROGRAM: usize = 1 << 30;
+pub(crate) const MAX_BINARY_BYTES: usize = 1 << 30;
 /// Timeout for a response from the supervisor, which first queries each process. It also limits `hearthd
 /// formats`.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stores an uploaded binary if its digest matches `release`. The upload goes to a temporary file that is
 /// renamed only after verification, so a crash cannot leave a partial binary under the release's name.
@@ -35,15 +35,15 @@ pub(crate) async fn store_release(
     release: &Release,
     body: axum::body::Body,
 ) -> Result<(), ApiError> {
-    let part = directory.join(format!("{:016x}.part", rand::random::<u64>()));
-    let stored = receive(body, &part, release).await;
+    let temp_path = directory.join(format!("{:016x}.part", rand::random::<u64>()));
+    let result = receive(body, &temp_path, release).await;
     // After a successful upload the file has been renamed, so this fails harmlessly.
-    let _ = fs::remove_file(part).await;
-    stored
+    let _ = fs::remove_file(temp_path).await;
+    result
 }
 
-async fn receive(body: axum::body::Body, part: &Path, expected: &Release) -> Result<(), ApiError> {
-    let failed = |error: io::Error| match error.kind() {
+async fn receive(body: axum::body::Body, temp_path: &Path, expected: &Release) -> Result<(), ApiError> {
+    let storage_error = |error: io::Error| match error.kind() {
         // The supervisor creates the directory.
         io::ErrorKind::NotFound => no_supervisor(error),
         _ => ApiError::internal("storing the program", error),
@@ -52,20 +52,20 @@ async fn receive(body: axum::body::Body, part: &Path, expected: &Release) -> Res
         .write(true)
         .create_new(true)
         .mode(0o700)
-        .open(part)
+        .open(temp_path)
         .await
-        .map_err(failed)?;
-    let mut pieces = body.into_data_stream();
+        .map_err(storage_error)?;
+    let mut chunks = body.into_data_stream();
     let mut digest = Sha256::new();
     let mut size = 0;
-    while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(|error| invalid("the upload was interrupted").source(error))?;
-        size += piece.len();
-        if size > MAX_PROGRAM {
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| invalid("the upload was interrupted").source(error))?;
+        size += chunk.len();
+        if size > MAX_BINARY_BYTES {
             return Err(invalid("the program is larger than 1 GiB"));
         }
-        digest.update(&piece);
-        file.write_all(&piece).await.map_err(failed)?;
+        digest.update(&chunk);
+        file.write_all(&chunk).await.map_err(storage_error)?;
     }
     let release = Release::of(digest.finalize().into());
     if release != *expected {
@@ -73,12 +73,12 @@ async fn receive(body: axum::body::Body, part: &Path, expected: &Release) -> Res
             "checksum mismatch: the upload is release {release}, not {expected}"
         )));
     }
-    file.flush().await.map_err(failed)?;
+    file.flush().await.map_err(storage_error)?;
     let file = file.into_std().await;
-    let part = part.to_owned();
-    let path = part.with_file_name(release.to_string());
-    let committed = tokio::task::spawn_blocking(move || durable::commit(&file, &part, &path)).await;
-    committed.map_err(io::Error::other).flatten().map_err(failed)
+    let temp_path = temp_path.to_owned();
+    let path = temp_path.with_file_name(release.to_string());
+    let committed = tokio::task::spawn_blocking(move || durable::commit(&file, &temp_path, &path)).await;
+    committed.map_err(io::Error::other).flatten().map_err(storage_error)
 }
 
 fn no_supervisor(error: io::Error) -> ApiError {
@@ -91,20 +91,20 @@ fn no_supervisor(error: io::Error) -> ApiError {
 }
 
 /// Returns the supervisor's status. If `trial` is set, the supervisor also starts that upgrade.
-pub(crate) async fn ask_supervisor(directory: &Path, trial: Option<Trial>) -> Result<Releases, ApiError> {
+pub(crate) async fn call_supervisor(directory: &Path, trial: Option<Trial>) -> Result<Releases, ApiError> {
     let mut stream = socket::connect(&directory.join(SOCKET))
         .await
         .map_err(no_supervisor)?;
-    let question = json(&trial)?;
-    let talk = async {
-        stream.write_all(&question).await?;
+    let request = encode_json(&trial)?;
+    let exchange = async {
+        stream.write_all(&request).await?;
         stream.shutdown().await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        io::Result::Ok(serde_json::from_slice::<Result<Releases, String>>(&answer)?)
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        io::Result::Ok(serde_json::from_slice::<Result<Releases, String>>(&response)?)
     };
-    match tokio::time::timeout(ANSWER_LIMIT, talk).await {
-        Ok(Ok(answer)) => answer.map_err(|why| ApiError::new(ErrorKind::FailedPrecondition, why)),
+    match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
+        Ok(Ok(response)) => response.map_err(|reason| ApiError::new(ErrorKind::FailedPrecondition, reason)),
         Ok(Err(_)) | Err(_) => Err(ApiError::new(
             ErrorKind::Unavailable,
             "this node is starting its processes",

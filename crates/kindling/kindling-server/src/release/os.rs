@@ -16,19 +16,19 @@ use crate::app::invalid;
 const SCRIPT: &str = include_str!("../../../../../images/metal/hearth-os");
 
 fn is_bare_metal() -> bool {
-    Path::new("/etc/hearth/start").exists() && read("/proc/cmdline").contains("hearth.root=")
+    Path::new("/etc/hearth/start").exists() && read_or_empty("/proc/cmdline").contains("hearth.root=")
 }
 
 /// Returns the trimmed contents of a file, or an empty string if it cannot be read.
-fn read(path: &str) -> String {
+fn read_or_empty(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
-fn unmet(message: impl Into<String>) -> ApiError {
+fn failed_precondition(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message.into())
 }
 
-async fn hearth_os(args: Vec<OsString>) -> Result<String, ApiError> {
+async fn run_hearth_os(args: Vec<OsString>) -> Result<String, ApiError> {
     // The script runs on a blocking thread, so that cancelling the request does not interrupt it.
     let run = move || {
         Command::new("sh")
@@ -42,18 +42,18 @@ async fn hearth_os(args: Vec<OsString>) -> Result<String, ApiError> {
         .unwrap_or_else(|error| Err(error.into()));
     let output = output.map_err(|error| ApiError::internal("running hearth-os", error))?;
     if !output.status.success() {
-        return Err(unmet(String::from_utf8_lossy(&output.stderr).trim()));
+        return Err(failed_precondition(String::from_utf8_lossy(&output.stderr).trim()));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 pub(crate) async fn status() -> Result<OsStatus, ApiError> {
     let mut status = OsStatus::default();
-    status.kernel = read("/proc/sys/kernel/osrelease");
+    status.kernel = read_or_empty("/proc/sys/kernel/osrelease");
     if !is_bare_metal() {
         return Ok(status);
     }
-    let text = hearth_os(vec!["status".into()]).await?;
+    let text = run_hearth_os(vec!["status".into()]).await?;
     let field = |name: &str| {
         text.lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
@@ -69,8 +69,8 @@ pub(crate) async fn status() -> Result<OsStatus, ApiError> {
     status.failure = field("failure").map(str::to_owned);
     status.spare = field("spare").and_then(|value| value.parse().ok());
     status.previous = field("previous").and_then(|value| value.parse().ok());
-    status.built_at_s = read("/usr/share/hearth/built").parse().ok();
-    for (name, version) in read("/usr/share/hearth/packages")
+    status.built_at_s = read_or_empty("/usr/share/hearth/built").parse().ok();
+    for (name, version) in read_or_empty("/usr/share/hearth/packages")
         .lines()
         .filter_map(|line| line.split_once(' '))
     {
@@ -82,11 +82,11 @@ pub(crate) async fn status() -> Result<OsStatus, ApiError> {
 /// Starts one step of an OS update. `uploads` is the directory of uploaded releases.
 pub(crate) async fn update(uploads: &Path, step: &OsUpdate) -> Result<(), ApiError> {
     if !is_bare_metal() {
-        return Err(unmet("this node does not run Hearth's bare-metal system")
+        return Err(failed_precondition("this node does not run Hearth's bare-metal system")
             .hint("update it with its package manager"));
     }
     let args = match step {
-        OsUpdate::Stage(image) => admit(image, uploads, &Path::new("/etc/hearth").join(KEY_FILE))?,
+        OsUpdate::Stage(image) => verify_image(image, uploads, &Path::new("/etc/hearth").join(KEY_FILE))?,
         OsUpdate::Boot(TrialBoot {
             image,
             health_timeout_s: seconds @ 60..=7200,
@@ -98,12 +98,12 @@ pub(crate) async fn update(uploads: &Path, step: &OsUpdate) -> Result<(), ApiErr
         }
     };
     tracing::info!(?args, "OS update requested");
-    hearth_os(args).await.map(drop)
+    run_hearth_os(args).await.map(drop)
 }
 
 /// Verifies the image's signature and returns the `hearth-os` arguments that stage it. A node that has no key
 /// yet trusts the key of its first image.
-fn admit(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<Vec<OsString>, ApiError> {
+fn verify_image(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<Vec<OsString>, ApiError> {
     let files = image.files().map_err(|error| invalid(error.to_string()))?;
     let files =
         files.ok_or_else(|| invalid("the manifest does not list a kernel, an initrd and a system"))?;
@@ -114,7 +114,7 @@ fn admit(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<Vec<OsS
                 "the image is signed with the key {key}, and this node trusts {}",
                 trusted.trim()
             );
-            return Err(unmet(message).hint("sign it with that key, or add --replace-key"));
+            return Err(failed_precondition(message).hint("sign it with that key, or add --replace-key"));
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(ApiError::internal("reading the image key", error));
@@ -125,7 +125,7 @@ fn admit(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<Vec<OsS
     for file in files {
         let path = uploads.join(file.release.to_string());
         if !path.is_file() {
-            return Err(unmet(format!(
+            return Err(failed_precondition(format!(
                 "`{}` was not uploaded as release {}",
                 file.name, file.release
             )));
@@ -143,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    fn signed(seed: u8) -> SignedImage {
+    fn signed_image(seed: u8) -> SignedImage {
         let files = ARTIFACTS.map(|name| Artifact {
             name: name.to_owned(),
             size_bytes: 0,
@@ -158,18 +158,18 @@ mod tests {
     }
 
     #[test]
-    fn only_the_trusted_key_signs_images() {
+    fn only_images_signed_with_the_trusted_key_are_accepted() {
         let dir = tempfile::tempdir().unwrap();
-        let admits = |image: &SignedImage| admit(image, dir.path(), &dir.path().join(KEY_FILE)).is_ok();
-        assert!(!admits(&signed(2)), "nothing was uploaded");
+        let is_accepted = |image: &SignedImage| verify_image(image, dir.path(), &dir.path().join(KEY_FILE)).is_ok();
+        assert!(!is_accepted(&signed_image(2)), "nothing was uploaded");
         fs::write(dir.path().join("ab".repeat(8)), "").unwrap();
-        assert!(admits(&signed(1)));
-        let mut changed = signed(1);
-        let mut other = signed(2);
-        changed.manifest.push(' ');
-        assert!(!admits(&changed) && !admits(&other));
+        assert!(is_accepted(&signed_image(1)));
+        let mut tampered = signed_image(1);
+        let mut other = signed_image(2);
+        tampered.manifest.push(' ');
+        assert!(!is_accepted(&tampered) && !is_accepted(&other));
         other.replace_key = true;
-        assert!(admits(&other) && !admits(&signed(1)));
+        assert!(is_accepted(&other) && !is_accepted(&signed_image(1)));
     }
 
     #[test]
@@ -179,18 +179,18 @@ mod tests {
         };
         fs::write(scenario.dir().join("ab".repeat(8)), "").unwrap();
         scenario.assume_durable();
-        admit(&signed(1), scenario.dir(), &scenario.dir().join(KEY_FILE)).unwrap();
+        verify_image(&signed_image(1), scenario.dir(), &scenario.dir().join(KEY_FILE)).unwrap();
         scenario.acknowledge("trust the first key");
     }
 
     #[test]
-    fn an_unreadable_key_is_not_taken_for_a_missing_one() {
+    fn an_unreadable_key_is_not_treated_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         let key_file = dir.path().join(KEY_FILE);
         fs::write(dir.path().join("ab".repeat(8)), "").unwrap();
         fs::write(&key_file, [0xff]).unwrap();
-        assert!(admit(&signed(1), dir.path(), &key_file).is_err());
+        assert!(verify_image(&signed_image(1), dir.path(), &key_file).is_err());
         fs::remove_file(&key_file).unwrap();
-        assert!(admit(&signed(1), dir.path(), &key_file).is_ok());
+        assert!(verify_image(&signed_image(1), dir.path(), &key_file).is_ok());
     }
 }

@@ -8,7 +8,7 @@ use iam_client::{OpContext, ResourceRef};
 use kindling_client::os::{OsStatus, OsUpdate};
 use utoipa_axum::router::OpenApiRouter;
 
-use super::http::{client_for, forwarded};
+use super::http::{client_for, forwarding_error};
 use super::os;
 use crate::app::App;
 use crate::http::NodePath;
@@ -39,7 +39,7 @@ async fn update_os(
     Json(step): Json<OsUpdate>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
-    os::update(&app.releases, &step)
+    os::update(&app.releases_dir, &step)
         .await
         .map(|()| StatusCode::ACCEPTED)
 }
@@ -57,7 +57,7 @@ async fn show_node_os(
 ) -> Result<Json<serde_json::Value>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
     let status = client_for(&app, &node, &headers).await?.os_json().await;
-    status.map(Json).map_err(|error| forwarded(&node, error))
+    status.map(Json).map_err(|error| forwarding_error(&node, error))
 }
 
 /// Update operating system of machine
@@ -73,8 +73,8 @@ async fn update_node_os(
     Json(step): Json<OsUpdate>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
-    let begun = client_for(&app, &node, &headers).await?.update_os(&step).await;
-    begun
+    let result = client_for(&app, &node, &headers).await?.update_os(&step).await;
+    result
         .map(|()| StatusCode::ACCEPTED)
-        .map_err(|error| forwarded(&node, error))
+        .map_err(|error| forwarding_error(&node, error))
 }

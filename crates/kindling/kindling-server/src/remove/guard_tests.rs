@@ -20,7 +20,7 @@ fn admitted() -> Stage {
     }
 }
 
-async fn add(app: &App, node: &str, role: &str, stage: Stage) {
+async fn add_node(app: &App, node: &str, role: &str, stage: Stage) {
     let record = MachineRecord {
         v: VERSION,
         creator: None,
@@ -44,9 +44,9 @@ async fn only_another_admitted_control_plane_node_can_take_over() {
         ("invited", "control-plane", Stage::Invited { expires_s: 1 }, false),
         ("other", "control-plane", admitted(), true),
     ] {
-        add(&app, node, role, stage).await;
+        add_node(&app, node, role, stage).await;
         assert_eq!(
-            app.has_servers_besides(&leaving).await.unwrap(),
+            app.has_other_control_plane_node(&leaving).await.unwrap(),
             can_take_over,
             "{node}"
         );
@@ -54,7 +54,7 @@ async fn only_another_admitted_control_plane_node_can_take_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_machine_is_revoked_and_its_name_is_not_given_out_again() {
+async fn a_removed_machine_is_revoked_and_its_name_is_not_reused() {
     let chainfire = Chainfire::start().await;
     let world = TestWorld::new().unwrap();
     let app = app(&chainfire, &world);
@@ -64,11 +64,11 @@ async fn a_removed_machine_is_revoked_and_its_name_is_not_given_out_again() {
         .authorizer
         .authenticate(&world.token(ada).unwrap(), SystemTime::now());
     let ctx = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
-    add(&app, "node01", "compute", admitted()).await;
-    add(&app, "node02", "compute", admitted()).await;
+    add_node(&app, "node01", "compute", admitted()).await;
+    add_node(&app, "node02", "compute", admitted()).await;
 
-    let own = app.remove(&ctx, &app.config.node).await;
-    assert_eq!(own.unwrap_err().kind, ErrorKind::FailedPrecondition);
+    let self_removal = app.remove(&ctx, &app.config.node).await;
+    assert_eq!(self_removal.unwrap_err().kind, ErrorKind::FailedPrecondition);
     app.remove(&ctx, &"node02".parse().unwrap()).await.unwrap();
     assert_eq!(app.store.revoked().await.unwrap(), ["node02-1"]);
 

@@ -38,10 +38,13 @@ struct Entry {
     /// A pending alert is stored as `Resolved` with no receipts.
     alert: Alert,
     /// Number of findings in the alert.
-    count: usize,
-    seen_ms: u64,
+    #[serde(rename = "count")]
+finding_count: usize,
+    #[serde(rename = "seen_ms")]
+last_seen_ms: u64,
     /// When the checks began to disagree with the alert's status.
-    contradicted_ms: Option<u64>,
+    #[serde(rename = "contradicted_ms")]
+contradicted_since_ms: Option<u64>,
     receipts: BTreeMap<String, Receipt>,
 }
 
@@ -52,7 +55,8 @@ struct Receipt {
     /// `None` after a failed delivery.
     status: Option<Status>,
     started_ms: u64,
-    count: usize,
+    #[serde(rename = "count")]
+finding_count: usize,
     subjects: BTreeSet<String>,
     fired_ms: Option<u64>,
 }
@@ -73,12 +77,12 @@ pub struct Delivery {
 
 impl Entry {
     /// Records that `target` has received the alert in its current state.
-    fn receipt(&mut self, target: &str, revision: u64) -> &mut Receipt {
+    fn update_receipt(&mut self, target: &str, revision: u64) -> &mut Receipt {
         let receipt = self.receipts.entry(target.to_owned()).or_default();
         receipt.revision = revision;
         receipt.status = Some(self.alert.status);
         receipt.started_ms = self.alert.started_ms;
-        receipt.count = self.count;
+        receipt.finding_count = self.finding_count;
         receipt.subjects = self.alert.subjects();
         receipt
     }
@@ -86,12 +90,12 @@ impl Entry {
     /// Changes the alert to `status` once the checks have reported it for `CONFIRM_MS`. Returns whether the
     /// status changed.
     fn confirm(&mut self, status: Status, now_ms: u64) -> bool {
-        let since_ms = self.contradicted_ms.take().unwrap_or(now_ms);
+        let since_ms = self.contradicted_since_ms.take().unwrap_or(now_ms);
         if status == self.alert.status {
             return false;
         }
         if now_ms.abs_diff(since_ms) < CONFIRM_MS {
-            self.contradicted_ms = Some(since_ms);
+            self.contradicted_since_ms = Some(since_ms);
             return false;
         }
         self.alert.status = status;
@@ -108,13 +112,13 @@ impl Entry {
             // addition.
             self.receipts
                 .values_mut()
-                .for_each(|receipt| receipt.count = receipt.count.min(count));
+                .for_each(|receipt| receipt.finding_count = receipt.finding_count.min(count));
             self.alert = alert;
-            self.count = count;
+            self.finding_count = count;
         } else if alert.started_ms != self.alert.started_ms || alert.status == Status::Resolved {
             self.alert = alert;
         }
-        self.seen_ms = now_ms;
+        self.last_seen_ms = now_ms;
     }
 
     /// Whether `target` should be sent the alert: because it has changed or grown since the target's receipt,
@@ -124,15 +128,15 @@ impl Entry {
         let Some(receipt) = self.receipts.get(target) else {
             return alert.status == Status::Firing || alert.is_event();
         };
-        let is_news = receipt.status != Some(alert.status)
+        let has_changed = receipt.status != Some(alert.status)
             || alert.is_event() && receipt.started_ms != alert.started_ms;
         if alert.status == Status::Resolved || alert.check == HA_RESTART {
-            return is_news;
+            return has_changed;
         }
         let age_ms = receipt.fired_ms.map_or(u64::MAX, |fired| now_ms.abs_diff(fired));
         let is_reminder = alert.severity == Severity::Critical && age_ms >= DAY_MS;
-        let has_grown = self.count > receipt.count || !alert.subjects().is_subset(&receipt.subjects);
-        (is_news || is_reminder || has_grown) && (alert.project.is_empty() || age_ms >= TENANT_INTERVAL_MS)
+        let has_grown = self.finding_count > receipt.finding_count || !alert.subjects().is_subset(&receipt.subjects);
+        (has_changed || is_reminder || has_grown) && (alert.project.is_empty() || age_ms >= TENANT_INTERVAL_MS)
     }
 }
 
@@ -174,9 +178,9 @@ impl Ledger {
                     status,
                     ..alert.clone()
                 },
-                count,
-                seen_ms: now_ms,
-                contradicted_ms: None,
+                finding_count: count,
+                last_seen_ms: now_ms,
+                contradicted_since_ms: None,
                 receipts: BTreeMap::new(),
             });
             entry.revision = revision;
@@ -191,26 +195,26 @@ impl Ledger {
             return;
         };
         let is_firing = entry.alert.status == Status::Firing;
-        if !entry.alert.is_event() && (is_firing || entry.contradicted_ms.is_some()) {
-            let lasts = is_firing && observe::is_hidden(&entry.alert, facts);
+        if !entry.alert.is_event() && (is_firing || entry.contradicted_since_ms.is_some()) {
+            let may_persist = is_firing && observe::is_hidden(&entry.alert, facts);
             entry.confirm(
-                if lasts { Status::Firing } else { Status::Resolved },
+                if may_persist { Status::Firing } else { Status::Resolved },
                 facts.now_ms,
             );
             entry.revision = self.next_revision(facts.now_ms);
-            entry.seen_ms = facts.now_ms;
+            entry.last_seen_ms = facts.now_ms;
         }
         self.alerts.insert(id.to_owned(), entry);
     }
 
-    /// Returns the alerts to send to a target that was created at `created_ms`. A finding that `is_wanted`
+    /// Returns the alerts to send to a target that was created at `created_ms`. A finding that `passes_filter`
     /// rejects stays due for later. An event that it rejects, or that predates the target, is dropped.
     pub fn due(
         &mut self,
         target: &str,
         created_ms: u64,
         now_ms: u64,
-        is_wanted: impl Fn(&Alert) -> bool,
+        passes_filter: impl Fn(&Alert) -> bool,
     ) -> Vec<Alert> {
         let mut due = Vec::new();
         let revision = now_ms.max(self.revision + 1);
@@ -220,10 +224,10 @@ impl Ledger {
             .filter(|entry| entry.is_due(target, now_ms))
         {
             let alert = &entry.alert;
-            if is_wanted(alert) && !(alert.is_event() && alert.started_ms < created_ms) {
+            if passes_filter(alert) && !(alert.is_event() && alert.started_ms < created_ms) {
                 due.push(alert.clone());
             } else if alert.is_event() {
-                entry.receipt(target, revision);
+                entry.update_receipt(target, revision);
                 self.revision = revision;
             }
         }
@@ -234,11 +238,11 @@ impl Ledger {
     #[must_use]
     pub fn may_attempt(&self, target: &str, now_ms: u64) -> bool {
         self.deliveries.get(target).is_none_or(|last| {
-            let pause_ms = last
+            let backoff_ms = last
                 .failures
                 .checked_sub(1)
                 .map_or(0, |doublings| FIRST_RETRY_MS << doublings.min(10));
-            now_ms.abs_diff(last.attempted_ms) >= pause_ms.min(MAX_RETRY_MS)
+            now_ms.abs_diff(last.attempted_ms) >= backoff_ms.min(MAX_RETRY_MS)
         })
     }
 
@@ -248,7 +252,7 @@ impl Ledger {
         for alert in due {
             let revision = self.next_revision(now_ms);
             if let Some(entry) = self.alerts.get_mut(&alert.id) {
-                entry.receipt(target, revision).status = None;
+                entry.update_receipt(target, revision).status = None;
             }
         }
     }
@@ -270,7 +274,7 @@ impl Ledger {
             let receipt = self
                 .alerts
                 .get_mut(&alert.id)
-                .map(|entry| entry.receipt(target, revision));
+                .map(|entry| entry.update_receipt(target, revision));
             if let Some(receipt) = receipt.filter(|_| alert.status == Status::Firing) {
                 receipt.fired_ms = Some(now_ms);
             }
@@ -289,12 +293,12 @@ impl Ledger {
         keep_newer(&mut self.deliveries, other.deliveries, |delivery| {
             delivery.revision
         });
-        for (id, mut theirs) in other.alerts {
-            let ours = self.alerts.entry(id).or_insert_with(|| theirs.clone());
-            if theirs.revision > ours.revision {
-                std::mem::swap(ours, &mut theirs);
+        for (id, mut remote) in other.alerts {
+            let local = self.alerts.entry(id).or_insert_with(|| remote.clone());
+            if remote.revision > local.revision {
+                std::mem::swap(local, &mut remote);
             }
-            keep_newer(&mut ours.receipts, theirs.receipts, |receipt| receipt.revision);
+            keep_newer(&mut local.receipts, remote.receipts, |receipt| receipt.revision);
         }
     }
 
@@ -303,15 +307,15 @@ impl Ledger {
         self.deliveries.retain(|target, _| exists(target));
         self.alerts.retain(|_, entry| {
             entry.receipts.retain(|target, _| exists(target));
-            now_ms.abs_diff(entry.seen_ms) < DAY_MS
+            now_ms.abs_diff(entry.last_seen_ms) < DAY_MS
         });
     }
 }
 
-fn keep_newer<T>(ours: &mut BTreeMap<String, T>, theirs: BTreeMap<String, T>, revision: fn(&T) -> u64) {
-    for (key, value) in theirs {
-        if ours.get(&key).is_none_or(|own| revision(own) < revision(&value)) {
-            ours.insert(key, value);
+fn keep_newer<T>(local: &mut BTreeMap<String, T>, remote: BTreeMap<String, T>, revision: fn(&T) -> u64) {
+    for (key, value) in remote {
+        if local.get(&key).is_none_or(|existing| revision(existing) < revision(&value)) {
+            local.insert(key, value);
         }
     }
 }

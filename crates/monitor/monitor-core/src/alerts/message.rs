@@ -29,7 +29,7 @@ fn headline(alert: &Alert) -> String {
         Status::Firing => alert.severity.as_str(),
         Status::Resolved => "resolved",
     };
-    let part = |word: &str, name: &str| {
+    let qualifier = |word: &str, name: &str| {
         if name.is_empty() {
             String::new()
         } else {
@@ -39,8 +39,8 @@ fn headline(alert: &Alert) -> String {
     format!(
         "{state}: {}{}{}",
         alert.check,
-        part("on", &alert.node),
-        part("in project", &alert.project)
+        qualifier("on", &alert.node),
+        qualifier("in project", &alert.project)
     )
 }
 

@@ -16,7 +16,7 @@ const MAX_LINE_CHARS: usize = 500;
 
 /// Truncates `text` and replaces its control characters. Causes quote user input, which must not be able to
 /// inject lines.
-fn line(text: &str) -> String {
+fn sanitize_line(text: &str) -> String {
     text.chars()
         .take(MAX_LINE_CHARS)
         .map(|c| if c.is_control() { ' ' } else { c })
@@ -25,31 +25,31 @@ fn line(text: &str) -> String {
 
 /// Returns the alerts by ID, each with its number of findings.
 pub(super) fn alerts(facts: &ClusterFacts, findings: &[Finding]) -> BTreeMap<String, (Alert, usize)> {
-    let mut all = BTreeMap::new();
+    let mut by_id = BTreeMap::new();
     for finding in findings {
         let id = format!("{}/{}/{}", finding.check, finding.node, finding.project);
-        let (alert, count) = all
+        let (alert, count) = by_id
             .entry(id.clone())
-            .or_insert_with(|| (of_finding(id, finding, facts.now_ms), 0));
+            .or_insert_with(|| (finding_alert(id, finding, facts.now_ms), 0));
         *count += 1;
         if (2..=MAX_CAUSES).contains(count) {
-            alert.cause = format!("{}\n{}", alert.cause, line(&finding.cause));
+            alert.cause = format!("{}\n{}", alert.cause, sanitize_line(&finding.cause));
         } else if *count == MAX_CAUSES + 1 {
             alert.cause.push_str("\n`hearth status` lists more");
         }
     }
-    for compute in facts.reported().filter_map(|(_, own)| own.compute.as_ref()) {
+    for compute in facts.reported().filter_map(|(_, node_facts)| node_facts.compute.as_ref()) {
         let events = compute
             .failed_jobs
             .iter()
-            .map(of_job)
-            .chain(compute.ha_restarts.iter().map(of_restart));
-        all.extend(events.map(|event| (event.id.clone(), (event, 1))));
+            .map(failed_job_alert)
+            .chain(compute.ha_restarts.iter().map(ha_restart_alert));
+        by_id.extend(events.map(|event| (event.id.clone(), (event, 1))));
     }
-    all
+    by_id
 }
 
-fn of_finding(id: String, finding: &Finding, started_ms: u64) -> Alert {
+fn finding_alert(id: String, finding: &Finding, started_ms: u64) -> Alert {
     Alert {
         id,
         status: Status::Firing,
@@ -57,13 +57,13 @@ fn of_finding(id: String, finding: &Finding, started_ms: u64) -> Alert {
         severity: finding.severity,
         node: finding.node.clone(),
         project: finding.project.clone(),
-        cause: line(&finding.cause),
-        fix: line(&finding.fix),
+        cause: sanitize_line(&finding.cause),
+        fix: sanitize_line(&finding.fix),
         started_ms,
     }
 }
 
-fn of_job(job: &FailedJob) -> Alert {
+fn failed_job_alert(job: &FailedJob) -> Alert {
     let scope = if job.project.is_empty() {
         "--cluster".to_owned()
     } else {
@@ -76,7 +76,7 @@ fn of_job(job: &FailedJob) -> Alert {
         severity: Severity::Warning,
         node: String::new(),
         project: job.project.clone(),
-        cause: line(&format!(
+        cause: sanitize_line(&format!(
             "the operation {} ({} of {}) failed: {}",
             job.operation, job.kind, job.subject, job.error
         )),
@@ -85,7 +85,7 @@ fn of_job(job: &FailedJob) -> Alert {
     }
 }
 
-fn of_restart(restart: &HaRestart) -> Alert {
+fn ha_restart_alert(restart: &HaRestart) -> Alert {
     let HaRestart {
         project,
         vm,
@@ -122,24 +122,24 @@ fn of_restart(restart: &HaRestart) -> Alert {
 pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
     let check = alert.check.as_str();
     let machine = facts.machines.iter().find(|machine| machine.name == alert.node);
-    let any = |has: fn(&NodeFacts) -> bool| facts.reported().any(|(_, own)| has(own));
+    let any_node = |predicate: fn(&NodeFacts) -> bool| facts.reported().any(|(_, node_facts)| predicate(node_facts));
     // The source is the alert's own node, or any node if the alert names no known machine.
-    let source = |has: fn(&NodeFacts) -> bool| {
-        machine.map_or_else(|| any(has), |machine| machine.facts().is_some_and(has))
+    let source_node = |predicate: fn(&NodeFacts) -> bool| {
+        machine.map_or_else(|| any_node(predicate), |machine| machine.facts().is_some_and(predicate))
     };
-    let has_quorum = any(|own| own.chainfire.as_ref().is_some_and(|chainfire| chainfire.quorum));
+    let has_quorum = any_node(|node_facts| node_facts.chainfire.as_ref().is_some_and(|chainfire| chainfire.quorum));
     let is_visible = if [NODE_DOWN.name, NODE_UNMONITORED.name, PROCESS_DOWN.name].contains(&check) {
-        source(|_| true)
+        source_node(|_| true)
     } else if [NO_QUORUM.name, PROCESS_NOT_READY.name, CHECK_FAILED.name].contains(&check) {
-        has_quorum && source(|_| true)
+        has_quorum && source_node(|_| true)
     } else if check.starts_with("dns-") {
-        source(|own| own.dns.is_some())
+        source_node(|node_facts| node_facts.dns.is_some())
     } else if check.starts_with("flaredb-") {
-        has_quorum && any(|own| own.flaredb.is_some())
+        has_quorum && any_node(|node_facts| node_facts.flaredb.is_some())
     } else if check == DIRECTORY_UNREACHABLE.name {
-        source(|own| own.failing_directories.is_some())
+        source_node(|node_facts| node_facts.failing_directories.is_some())
     } else {
-        has_quorum && any(|own| own.compute.is_some()) && source(has_all_reports)
+        has_quorum && any_node(|node_facts| node_facts.compute.is_some()) && source_node(has_all_reports)
     };
     !is_visible || check == BACKUP_FAILED.name && is_backing_up(&alert.project, facts)
 }
@@ -149,7 +149,7 @@ pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
 fn is_backing_up(project: &str, facts: &ClusterFacts) -> bool {
     let mut schedules = facts
         .reported()
-        .flat_map(|(_, own)| &own.compute)
+        .flat_map(|(_, node_facts)| &node_facts.compute)
         .flat_map(|compute| &compute.backups);
     schedules.any(|schedule| schedule.running && schedule.name.split('/').next() == Some(project))
 }

@@ -66,7 +66,7 @@ const NOTHING: [&str; 0] = [];
 const FIRING: [&str; 1] = ["[c] critical: backup-failed"];
 const RESOLVED: [&str; 1] = ["[c] resolved: backup-failed"];
 
-fn failed(project: &str, count: usize) -> Vec<Finding> {
+fn backup_failures(project: &str, count: usize) -> Vec<Finding> {
     (0..count)
         .map(|n| {
             BACKUP_FAILED
@@ -77,50 +77,50 @@ fn failed(project: &str, count: usize) -> Vec<Finding> {
 }
 
 #[test]
-fn a_lasting_finding_is_sent_once_a_day_and_then_its_end() {
+fn a_persistent_finding_is_sent_daily_and_then_resolved() {
     let mut monitor = Monitor::default();
-    let one = failed("", 1);
+    let one_failure = backup_failures("", 1);
     assert_eq!(
-        [monitor.run(1, &one), monitor.run(1, &[]), monitor.run(1, &one)].concat(),
+        [monitor.run(1, &one_failure), monitor.run(1, &[]), monitor.run(1, &one_failure)].concat(),
         NOTHING
     );
-    assert_eq!(monitor.run(8000, &one), FIRING);
+    assert_eq!(monitor.run(8000, &one_failure), FIRING);
     assert_eq!(monitor.run(1, &[]), NOTHING);
-    assert_eq!(monitor.run(1000, &one), FIRING);
-    assert_eq!(monitor.run(9, &failed("", 2)), FIRING);
+    assert_eq!(monitor.run(1000, &one_failure), FIRING);
+    assert_eq!(monitor.run(9, &backup_failures("", 2)), FIRING);
     assert_eq!(monitor.run(9000, &[]), RESOLVED);
 }
 
 #[test]
 fn an_outage_does_not_resolve_what_it_hides() {
     let mut monitor = Monitor::default();
-    assert_eq!(monitor.run(2, &failed("", 1)), FIRING);
+    assert_eq!(monitor.run(2, &backup_failures("", 1)), FIRING);
     assert_eq!(
         monitor.run(9, &[NO_QUORUM.finding("", "", "")]),
         ["[c] critical: chainfire-no-quorum"]
     );
     assert_eq!(
-        monitor.run(9, &failed("", 1)),
+        monitor.run(9, &backup_failures("", 1)),
         ["[c] resolved: chainfire-no-quorum"]
     );
 }
 
 #[test]
-fn a_target_that_was_down_hears_what_it_missed() {
-    for (later, expected) in [(failed("", 1), FIRING), (vec![], RESOLVED)] {
+fn a_target_that_was_down_receives_missed_alerts() {
+    for (later_findings, expected) in [(backup_failures("", 1), FIRING), (vec![], RESOLVED)] {
         let mut monitor = Monitor {
             target_is_down: true,
             ..Monitor::default()
         };
-        monitor.run(500, &failed("", 1));
-        monitor.run(5, &later);
+        monitor.run(500, &backup_failures("", 1));
+        monitor.run(5, &later_findings);
         monitor.target_is_down = false;
-        assert_eq!(monitor.run(30, &later), expected);
+        assert_eq!(monitor.run(30, &later_findings), expected);
     }
 }
 
 #[test]
-fn a_tenant_neither_floods_nor_masks_the_cluster() {
+fn tenant_alerts_are_rate_limited_and_do_not_delay_cluster_alerts() {
     let mut monitor = Monitor::default();
     let mut sent = vec![];
     for count in 1..50 {
@@ -129,25 +129,25 @@ fn a_tenant_neither_floods_nor_masks_the_cluster() {
             project: "shop".into(),
             ..FailedJob::default()
         }];
-        sent.extend([monitor.run(2, &failed("shop", count)), monitor.run(2, &[])].concat());
+        sent.extend([monitor.run(2, &backup_failures("shop", count)), monitor.run(2, &[])].concat());
     }
     assert_eq!(sent.len(), 3, "{sent:?}");
     assert_eq!(
-        monitor.run(2, &[failed("shop", 99), failed("", 1)].concat()),
+        monitor.run(2, &[backup_failures("shop", 99), backup_failures("", 1)].concat()),
         FIRING
     );
 }
 
 #[test]
-fn another_monitor_continues_whatever_its_clock() {
+fn another_monitor_takes_over_despite_clock_skew() {
     let mut first = Monitor {
         now_ms: 900_000,
         ..Monitor::default()
     };
     let mut second = Monitor::default();
-    assert_eq!(first.run(2, &failed("", 1)), FIRING);
+    assert_eq!(first.run(2, &backup_failures("", 1)), FIRING);
     second.ledger.merge(first.ledger.clone());
-    assert_eq!(second.run(9, &failed("", 1)), NOTHING);
+    assert_eq!(second.run(9, &backup_failures("", 1)), NOTHING);
     assert_eq!(second.run(2, &[]), RESOLVED);
     second.ledger.merge(first.ledger.clone());
     first.ledger.merge(second.ledger.clone());
@@ -177,13 +177,13 @@ fn each_ha_restart_is_sent_and_a_silence_drops_only_events() {
     }
     monitor.is_silenced = true;
     monitor.compute.ha_restarts = restart(7, true);
-    assert_eq!(monitor.run(3, &failed("", 1)), NOTHING);
+    assert_eq!(monitor.run(3, &backup_failures("", 1)), NOTHING);
     monitor.is_silenced = false;
-    assert_eq!(monitor.run(3, &failed("", 1)), FIRING);
+    assert_eq!(monitor.run(3, &backup_failures("", 1)), FIRING);
 }
 
 #[test]
-fn another_subject_is_news_but_another_measurement_or_attempt_is_not() {
+fn a_new_subject_is_sent_but_a_new_measurement_or_retry_is_not() {
     let mut monitor = Monitor::default();
     for (cause, messages) in [
         ("a is 5 s late: x", 1),
@@ -204,16 +204,16 @@ fn another_subject_is_news_but_another_measurement_or_attempt_is_not() {
 }
 
 #[test]
-fn only_a_deleted_target_is_forgotten() {
+fn only_deleted_targets_are_pruned() {
     let mut monitor = Monitor::default();
-    assert_eq!(monitor.run(2, &failed("", 1)), FIRING);
+    assert_eq!(monitor.run(2, &backup_failures("", 1)), FIRING);
     monitor.ledger.prune(monitor.now_ms, |target| target == "ops");
     assert!(monitor.ledger.delivery("ops").delivered_ms.is_some());
-    assert_eq!(monitor.run(1, &failed("", 1)), NOTHING);
+    assert_eq!(monitor.run(1, &backup_failures("", 1)), NOTHING);
 
     monitor.ledger.prune(monitor.now_ms, |_| false);
     assert_eq!(monitor.ledger.delivery("ops"), Delivery::default());
-    assert_eq!(monitor.run(1, &failed("", 1)), FIRING);
+    assert_eq!(monitor.run(1, &backup_failures("", 1)), FIRING);
 }
 
 #[test]
@@ -226,10 +226,10 @@ fn a_full_ledger_admits_only_the_clusters_own_alerts() {
         };
         ledger.observe(&facts, findings);
     };
-    let mut findings = Vec::from_iter((0..5000).flat_map(|number| failed(&format!("p{number}"), 1)));
+    let mut findings = Vec::from_iter((0..5000).flat_map(|number| backup_failures(&format!("p{number}"), 1)));
     observe(10_000, &findings);
-    findings.extend(failed("late", 1));
-    findings.extend(failed("", 1));
+    findings.extend(backup_failures("late", 1));
+    findings.extend(backup_failures("", 1));
     observe(20_000, &findings);
     observe(30_000, &findings);
 
@@ -239,14 +239,14 @@ fn a_full_ledger_admits_only_the_clusters_own_alerts() {
 }
 
 #[test]
-fn the_pause_after_a_failure_doubles_up_to_a_limit_and_survives_an_older_ledger() {
+fn backoff_doubles_up_to_a_limit_and_survives_merging_an_older_ledger() {
     let mut ledger = Ledger::default();
-    for pause_ms in [5000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000] {
+    for backoff_ms in [5000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000] {
         let older = ledger.clone();
         ledger.record("ops", &[], Err("down".to_owned()), 0);
         ledger.merge(older);
-        assert!(!ledger.may_attempt("ops", pause_ms - 1), "{pause_ms}");
-        assert!(ledger.may_attempt("ops", pause_ms), "{pause_ms}");
+        assert!(!ledger.may_attempt("ops", backoff_ms - 1), "{backoff_ms}");
+        assert!(ledger.may_attempt("ops", backoff_ms), "{backoff_ms}");
     }
     ledger.record("ops", &[], Ok(()), 0);
     assert!(ledger.may_attempt("ops", 0));
@@ -276,7 +276,7 @@ fn an_alert_is_hidden_while_its_source_is_unreported() {
             machines: vec![machine],
             ..ClusterFacts::default()
         };
-        let (mut alert, _) = observe::alerts(&cluster, &failed("", 1))
+        let (mut alert, _) = observe::alerts(&cluster, &backup_failures("", 1))
             .into_values()
             .next()
             .unwrap();

@@ -1,7 +1,7 @@
 //! Diagnoses that a client can make by itself when it cannot get a report from a monitor.
 
-use super::machines::{SKEW_S, SYNC_CLOCK};
-use super::{duration, stores};
+use super::machines::{SKEW_S, SYNC_CLOCK_FIX};
+use super::{format_duration, stores};
 use crate::Finding;
 use crate::checks::{
     API_UNREACHABLE, CERTIFICATE_EXPIRED, CERTIFICATE_NOT_YET_VALID, CLOCK_DRIFT, PROCESS_NOT_READY,
@@ -11,8 +11,8 @@ use crate::facts::EndpointFacts;
 /// Diagnoses the anonymous readiness checks of the cluster's API addresses.
 #[must_use]
 pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
-    let doctor = "run `hearth doctor` on that machine";
-    let clocks = format!("check the clock of this computer; if it is right, {doctor}");
+    let doctor_fix = "run `hearth doctor` on that machine";
+    let clock_fix = format!("check the clock of this computer; if it is right, {doctor_fix}");
     let responses = || {
         endpoints
             .iter()
@@ -28,24 +28,24 @@ pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
         );
         let fix =
             "start the control-plane nodes that are down; `hearth status` on one of them names the cause";
-        findings.push(stores::no_quorum(&cause, fix));
+        findings.push(stores::no_quorum_finding(&cause, fix));
     }
     for EndpointFacts { url, readiness } in endpoints {
         findings.push(match readiness {
             Ok(response) if lost_quorum || response.ready => continue,
-            Ok(response) => PROCESS_NOT_READY.finding("", format!("{url} is {}", response.text), doctor),
-            Err(why) if why.contains("certificate expired") => {
-                CERTIFICATE_EXPIRED.finding("", format!("the certificate of {url} has expired"), &clocks)
+            Ok(response) => PROCESS_NOT_READY.finding("", format!("{url} is {}", response.text), doctor_fix),
+            Err(reason) if reason.contains("certificate expired") => {
+                CERTIFICATE_EXPIRED.finding("", format!("the certificate of {url} has expired"), &clock_fix)
             }
-            Err(why) if why.contains("not valid yet") => CERTIFICATE_NOT_YET_VALID.finding(
+            Err(reason) if reason.contains("not valid yet") => CERTIFICATE_NOT_YET_VALID.finding(
                 "",
                 format!("the certificate of {url} is not valid yet"),
-                &clocks,
+                &clock_fix,
             ),
-            Err(why) => API_UNREACHABLE.finding(
+            Err(reason) => API_UNREACHABLE.finding(
                 "",
-                format!("{url} does not respond: {why}"),
-                format!("check the machine's power and the network to it, then {doctor}"),
+                format!("{url} does not respond: {reason}"),
+                format!("check the machine's power and the network to it, then {doctor_fix}"),
             ),
         });
     }
@@ -60,7 +60,7 @@ pub fn diagnose_client_clock(offset_ms: i64) -> Option<Finding> {
     let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
     let cause = format!(
         "the clock of this computer is {} {direction} the cluster's",
-        duration(seconds)
+        format_duration(seconds)
     );
-    (seconds >= SKEW_S).then(|| CLOCK_DRIFT.finding("", cause, SYNC_CLOCK))
+    (seconds >= SKEW_S).then(|| CLOCK_DRIFT.finding("", cause, SYNC_CLOCK_FIX))
 }

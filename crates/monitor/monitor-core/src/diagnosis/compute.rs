@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{duration, is_explained, list};
+use super::{format_duration, is_known_down, format_list};
 use crate::Finding;
 use crate::checks::{
     AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, IMAGE_MISSING,
@@ -13,16 +13,16 @@ use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts};
 /// How late a backup may start. A run in progress may last until this long after the next one is due.
 const BACKUP_GRACE_MS: u64 = 15 * 60_000;
 
-pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    for (machine, own) in facts.reported() {
-        for (role, why) in &own.failed_probes {
+pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    for (machine, node_facts) in facts.reported() {
+        for (role, reason) in &node_facts.failed_probes {
             let fix = format!("see `hearth logs {role} --node {}`", machine.name);
-            findings.push(CHECK_FAILED.finding(&machine.name, format!("cannot check {role}: {why}"), fix));
+            findings.push(CHECK_FAILED.finding(&machine.name, format!("cannot check {role}: {reason}"), fix));
         }
-        for guard in own
+        for guard in node_facts
             .guards
             .iter()
-            .filter(|guard| !own.is_isolated() && (guard.fenced || !guard.lease_held))
+            .filter(|guard| !node_facts.is_isolated() && (guard.fenced || !guard.lease_held))
         {
             let cause = if guard.fenced {
                 "the node is fenced, and its HA guests may run elsewhere".to_owned()
@@ -38,11 +38,11 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     }
     let servers: Vec<_> = facts
         .reported()
-        .filter_map(|(_, own)| own.compute.as_ref())
+        .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
         .collect();
-    let databases = facts.reported().find_map(|(_, own)| own.flaredb.as_ref());
+    let databases = facts.reported().find_map(|(_, node_facts)| node_facts.flaredb.as_ref());
     let orphans =
-        servers.first().map_or(0, |first| first.orphans) + databases.map_or(0, |found| found.orphans);
+        servers.first().map_or(0, |first| first.orphans) + databases.map_or(0, |flaredb| flaredb.orphans);
     if orphans > 0 {
         findings.push(ORPHANS.finding(
             "",
@@ -54,7 +54,7 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     }
     let Some(compute) = servers.first() else { return };
     for node in &compute.disconnected_nodes {
-        if !is_explained(facts, &format!("agent-{node}")) {
+        if !is_known_down(facts, &format!("agent-{node}")) {
             findings.push(AGENT_DISCONNECTED.finding(
                 node,
                 format!(
@@ -66,10 +66,10 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             ));
         }
     }
-    images(&servers, findings);
-    under_replicated_images(&servers, findings);
-    volumes(facts, compute, findings);
-    super::guest_disks::all(facts, compute, findings);
+    check_lost_images(&servers, findings);
+    check_image_replication(&servers, findings);
+    check_volume_files(facts, compute, findings);
+    super::guest_disks::check_all(facts, compute, findings);
     for vm in &compute.failed_vms {
         let (project, name) = vm.name.split_once('/').unwrap_or_default();
         let fix =
@@ -85,13 +85,13 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         );
     }
     for schedule in &compute.backups {
-        backups(schedule, facts.now_ms, findings);
+        check_backup_schedule(schedule, facts.now_ms, findings);
     }
 }
 
 /// Reports lost images. Servers copy images from each other, so an image is lost only if every server lacks
 /// it.
-fn images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
+fn check_lost_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     let missing = servers.iter().take(1).flat_map(|first| &first.missing_images);
     let lost: Vec<_> = missing
         .filter(|image| servers.iter().all(|server| server.missing_images.contains(image)))
@@ -99,7 +99,7 @@ fn images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     if !lost.is_empty() {
         findings.push(IMAGE_MISSING.finding(
             "",
-            format!("no running control-plane node has the file of the image {}", list(lost)),
+            format!("no running control-plane node has the file of the image {}", format_list(lost)),
             "import the same file again with `hearth image import`, or remove the image with `hearth image delete`",
         ));
     }
@@ -107,7 +107,7 @@ fn images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
 
 /// Reports images that only one of several servers has. A tenant's import causes this, so each project has
 /// its own finding.
-fn under_replicated_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
+fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     let mut copies: BTreeMap<&str, usize> = BTreeMap::new();
     for server in servers {
         for image in BTreeSet::from_iter(&server.missing_images) {
@@ -122,7 +122,7 @@ fn under_replicated_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding
     for (project, images) in by_project {
         let cause = format!(
             "only one running control-plane node has these images: {}",
-            list(images)
+            format_list(images)
         );
         let fix = "keep all control-plane nodes running until they are copied; if this lasts, see `hearth logs plasmavmc`, \
                    and import a damaged image again";
@@ -132,14 +132,14 @@ fn under_replicated_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding
 
 /// Reports volumes whose file no agent has. A local volume is reported only if its node's agent responded. A
 /// shared volume is reported only if some agent has the shared directory mounted, or all agents responded.
-fn volumes(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
-    let agents: Vec<&AgentFacts> = facts.reported().flat_map(|(_, own)| &own.agents).collect();
-    let found: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
-    let all_heard = facts.machines.iter().all(|machine| {
+fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
+    let agents: Vec<&AgentFacts> = facts.reported().flat_map(|(_, node_facts)| &node_facts.agents).collect();
+    let existing: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
+    let all_agents_responded = facts.machines.iter().all(|machine| {
         let runs_agents = machine.roles.iter().any(|role| role == "compute");
-        machine.facts().map_or(!runs_agents, |own| {
-            own.agents.len()
-                == own
+        machine.facts().map_or(!runs_agents, |node_facts| {
+            node_facts.agents.len()
+                == node_facts
                     .processes
                     .iter()
                     .filter(|process| process.role == "agent")
@@ -151,11 +151,11 @@ fn volumes(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Find
     for volume in compute
         .volumes
         .iter()
-        .filter(|volume| !found.contains(&volume.id))
+        .filter(|volume| !existing.contains(&volume.id))
     {
         let is_certain = match &volume.node {
             Some(node) => agents.iter().any(|agent| agent.node == *node),
-            None => mounted || (all_heard && !agents.is_empty()),
+            None => mounted || (all_agents_responded && !agents.is_empty()),
         };
         if is_certain {
             let node = volume.node.as_deref().unwrap_or_default();
@@ -171,14 +171,14 @@ fn volumes(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Find
         };
         findings.push(VOLUME_MISSING.finding(
             node,
-            format!("the file of the volume {} is missing", list(names)),
+            format!("the file of the volume {} is missing", format_list(names)),
             fix,
         ));
     }
 }
 
-fn backups(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
-    let (subject, show) = match schedule.name.split_once('/') {
+fn check_backup_schedule(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
+    let (subject, show_command) = match schedule.name.split_once('/') {
         Some((project, name)) => (
             format!("the backup of the schedule {}", schedule.name),
             format!("hearth backup schedule show {name} --project {project}"),
@@ -190,7 +190,7 @@ fn backups(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
     };
     let (project, _) = schedule.name.split_once('/').unwrap_or_default();
     let deadline = if schedule.running {
-        schedule.following_ms
+        schedule.next_due_ms
     } else {
         schedule.due_ms
     };
@@ -203,9 +203,9 @@ fn backups(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
                     "",
                     format!(
                         "{subject} was due {} ago and has not finished",
-                        duration(now_ms.saturating_sub(due) / 1000)
+                        format_duration(now_ms.saturating_sub(due) / 1000)
                     ),
-                    format!("check that its target is reachable and has room; `{show}` shows its progress"),
+                    format!("check that its target is reachable and has room; `{show_command}` shows its progress"),
                 )
                 .in_project(project),
         );
@@ -216,7 +216,7 @@ fn backups(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
                 .finding(
                     "",
                     format!("{subject} failed: {error}"),
-                    format!("remove the cause; the next run clears this finding. `{show}` has the details"),
+                    format!("remove the cause; the next run clears this finding. `{show_command}` has the details"),
                 )
                 .in_project(project),
         );

@@ -10,25 +10,25 @@ use crate::facts::{ClusterFacts, DnsFacts, ZoneProblem};
 /// Maximum number of zones per project that one check reports for a node.
 const MAX_ZONES: usize = 20;
 
-pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     // A restore drill is not expected to reach the external servers of the original cluster.
-    for (machine, own) in facts.reported().filter(|(_, own)| !own.drill) {
-        if let Some(dns) = &own.dns {
-            zones(&machine.name, dns, findings);
+    for (machine, node_facts) in facts.reported().filter(|(_, node_facts)| !node_facts.drill) {
+        if let Some(dns) = &node_facts.dns {
+            check_zones(&machine.name, dns, findings);
         }
-        for (name, why) in own.failing_directories.iter().flatten() {
-            let cause = format!("the users of the directory {name} may be unable to sign in: {why}");
+        for (name, reason) in node_facts.failing_directories.iter().flatten() {
+            let cause = format!("the users of the directory {name} may be unable to sign in: {reason}");
             let fix = format!("check its server, then run `hearth iam directory sync {name}`");
             findings.push(DIRECTORY_UNREACHABLE.finding(&machine.name, cause, fix));
         }
-        for (name, why) in &own.failing_targets {
+        for (name, reason) in &node_facts.failing_targets {
             let fix = "remove the cause, then run `hearth notification target test NAME`";
-            findings.push(NOTIFICATION_FAILED.finding("", format!("cannot notify {name}: {why}"), fix));
+            findings.push(NOTIFICATION_FAILED.finding("", format!("cannot notify {name}: {reason}"), fix));
         }
     }
 }
 
-fn limited(problems: &[ZoneProblem]) -> impl Iterator<Item = &ZoneProblem> {
+fn limit_per_project(problems: &[ZoneProblem]) -> impl Iterator<Item = &ZoneProblem> {
     let mut counts = std::collections::BTreeMap::new();
     problems.iter().filter(move |problem| {
         *counts
@@ -39,12 +39,12 @@ fn limited(problems: &[ZoneProblem]) -> impl Iterator<Item = &ZoneProblem> {
     })
 }
 
-fn zones(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
+fn check_zones(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
     for (check, problems, state) in [
         (ZONE_UNSERVED, &dns.unserved, "is not served"),
         (ZONE_STALE, &dns.stale, "cannot be refreshed, and will expire"),
     ] {
-        for ZoneProblem { zone, detail, .. } in limited(problems) {
+        for ZoneProblem { zone, detail, .. } in limit_per_project(problems) {
             let fix = format!(
                 "check that a primary runs and allows this node's transfers; `hearth dns zone show {zone}` lists them"
             );
@@ -55,7 +55,7 @@ fn zones(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
         zone,
         project,
         detail,
-    } in limited(&dns.rejected_notifies)
+    } in limit_per_project(&dns.rejected_notifies)
     {
         let cause = format!("a secondary rejects NOTIFY for {zone}, so it sees changes late: {detail}");
         let fix = "allow this node's address or the zone's key on the secondary; the zone's next change clears this finding";
@@ -65,7 +65,7 @@ fn zones(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
         zone,
         project,
         detail: tag,
-    } in limited(&dns.awaiting_ds)
+    } in limit_per_project(&dns.awaiting_ds)
     {
         let cause = format!("the KSK {tag} of {zone} waits for its DS in the parent zone");
         let fix = format!(

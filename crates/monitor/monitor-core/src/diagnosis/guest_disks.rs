@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::list;
+use super::format_list;
 use crate::Finding;
 use crate::checks::{DISK_MISSING, DISK_SUPERSEDED, HA_WAITING, REPLICATION_LAG, VOLUME_MISSING};
 use crate::facts::{ClusterFacts, ComputeFacts};
 
-pub(super) fn all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
+pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for vm in &compute.missing_disks {
-        let (what, _) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
-        findings.push(DISK_MISSING.finding(&vm.node, format!("the VM {} lacks a disk: {what}", vm.name),
+        let (detail, _) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
+        findings.push(DISK_MISSING.finding(&vm.node, format!("the VM {} lacks a disk: {detail}", vm.name),
             "mount its file system, and the VM recovers by itself; back up a running guest before you stop it; \
              if the data is lost, use a replica with `hearth vm replication failover`, or else run \
              `hearth vm restore BACKUP --overwrite` or delete the VM"));
@@ -39,19 +39,19 @@ pub(super) fn all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut V
             ),
         ));
     }
-    let agents = facts.reported().flat_map(|(_, own)| &own.agents);
+    let agents = facts.reported().flat_map(|(_, node_facts)| &node_facts.agents);
     let listings: Vec<_> = agents.filter_map(|agent| agent.rbd_volumes.as_ref()).collect();
-    let found: BTreeSet<&String> = listings.iter().copied().flatten().collect();
+    let existing: BTreeSet<&String> = listings.iter().copied().flatten().collect();
     let missing: Vec<_> = compute
         .rbd_volumes
         .iter()
-        .filter(|volume| !found.contains(&volume.id))
+        .filter(|volume| !existing.contains(&volume.id))
         .map(|volume| &volume.name)
         .collect();
     if !listings.is_empty() && !missing.is_empty() {
         findings.push(VOLUME_MISSING.finding(
             "",
-            format!("the RBD image of the volume {} is missing", list(missing)),
+            format!("the RBD image of the volume {} is missing", format_list(missing)),
             "check the agents' Ceph pool and namespace; otherwise restore the volume or delete it",
         ));
     }

@@ -1,6 +1,6 @@
 //! Checks that span machines: reachability and clock skew.
 
-use super::duration;
+use super::format_duration;
 use crate::Finding;
 use crate::checks::{CLOCK_DRIFT, CLOCK_SKEW, NODE_DOWN, NODE_UNMONITORED};
 use crate::facts::{ClusterFacts, Contact};
@@ -8,9 +8,9 @@ use crate::facts::{ClusterFacts, Contact};
 /// At this clock offset, one machine rejects tokens that another has just issued.
 pub(super) const SKEW_S: u64 = 60;
 const DRIFT_S: u64 = 10;
-pub(super) const SYNC_CLOCK: &str = "synchronize the clock, for example with `timedatectl set-ntp true`";
+pub(super) const SYNC_CLOCK_FIX: &str = "synchronize the clock, for example with `timedatectl set-ntp true`";
 
-pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     if facts.observer_is_isolated() {
         return;
     }
@@ -19,25 +19,25 @@ pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         let address = &machine.address;
         findings.push(match &machine.contact {
             Contact::Reported { .. } => continue,
-            Contact::Unmonitored(why) if why.to_lowercase().contains("certificate") => NODE_DOWN.finding(
+            Contact::Unmonitored(reason) if reason.to_lowercase().contains("certificate") => NODE_DOWN.finding(
                 name,
                 format!(
-                    "TLS between {} and {name} ({address}) fails: {why}",
+                    "TLS between {} and {name} ({address}) fails: {reason}",
                     facts.observer
                 ),
                 format!("compare the clocks of both machines, then run `hearth doctor` on {name}"),
             ),
-            Contact::Unmonitored(why) => NODE_UNMONITORED.finding(
+            Contact::Unmonitored(reason) => NODE_UNMONITORED.finding(
                 name,
-                format!("{name} ({address}) runs, but its monitor does not respond: {why}"),
+                format!("{name} ({address}) runs, but its monitor does not respond: {reason}"),
                 format!(
                     "run `hearth doctor` on {name}; allow TCP ports 8450 and 8451 between the machines; \
                      a node on an older release has no monitor until `hearth cluster upgrade`"
                 ),
             ),
-            Contact::Unreachable(why) => NODE_DOWN.finding(
+            Contact::Unreachable(reason) => NODE_DOWN.finding(
                 name,
-                format!("{name} ({address}) is down or unreachable: {why}"),
+                format!("{name} ({address}) is down or unreachable: {reason}"),
                 format!(
                     "check its power and network, then run `hearth up` or `hearth doctor` on it; \
                      if it is lost for good, run `hearth node remove {name}`"
@@ -47,13 +47,13 @@ pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     }
 }
 
-pub(super) fn clocks(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+pub(super) fn check_clocks(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let offsets = facts.machines.iter().filter_map(|machine| match machine.contact {
         Contact::Reported { clock_offset_ms, .. } => Some((&machine.name, clock_offset_ms)),
         _ => None,
     });
     let offsets: Vec<_> = offsets.collect();
-    let agreeing = |offset: i64| {
+    let count_agreeing = |offset: i64| {
         let others = offsets.iter();
         others
             .filter(|(_, other)| other.abs_diff(offset) < DRIFT_S * 1000)
@@ -62,25 +62,25 @@ pub(super) fn clocks(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     // The reference is the clock that most others agree with; the observer's wins a tie.
     let reference = offsets
         .iter()
-        .max_by_key(|(name, offset)| (agreeing(*offset), **name == facts.observer));
-    let Some((reference, base)) = reference else {
+        .max_by_key(|(name, offset)| (count_agreeing(*offset), **name == facts.observer));
+    let Some((reference, reference_offset)) = reference else {
         return;
     };
     for (name, offset) in &offsets {
-        let seconds = offset.abs_diff(*base) / 1000;
+        let seconds = offset.abs_diff(*reference_offset) / 1000;
         let check = match seconds {
             0..DRIFT_S => continue,
             DRIFT_S..SKEW_S => CLOCK_DRIFT,
             _ => CLOCK_SKEW,
         };
-        let direction = if offset > base { "ahead of" } else { "behind" };
+        let direction = if offset > reference_offset { "ahead of" } else { "behind" };
         findings.push(check.finding(
             name,
             format!(
                 "the clock of {name} is {} {direction} that of {reference}",
-                duration(seconds)
+                format_duration(seconds)
             ),
-            format!("{SYNC_CLOCK}: tokens and certificates depend on it"),
+            format!("{SYNC_CLOCK_FIX}: tokens and certificates depend on it"),
         ));
     }
 }

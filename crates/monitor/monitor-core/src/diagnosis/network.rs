@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::list;
+use super::format_list;
 use crate::Finding;
 use crate::checks::{
     ADDRESS_UNREACHABLE, BALANCER_UNHEALTHY, Check, FAILS_OPEN, FORWARD_SUSPENDED, GUESTS_UNREACHABLE,
@@ -11,7 +11,7 @@ use crate::checks::{
 use crate::facts::{ClusterFacts, NetworkProbe};
 
 /// Checks that the agents evaluate themselves.
-pub(super) const OF_AGENTS: [Check; 6] = [
+pub(super) const AGENT_CHECKS: [Check; 6] = [
     NETWORK_DRIFT,
     FAILS_OPEN,
     UPLINK_DOWN,
@@ -24,7 +24,7 @@ pub(super) const OF_AGENTS: [Check; 6] = [
 ///
 /// One missing reply proves nothing, because a node may have joined or left the network between two nodes'
 /// probes. The reply must be missing in both directions, or twice in a row.
-pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let mut networks = BTreeMap::<u16, Vec<(&str, &NetworkProbe)>>::new();
     for agent in facts.reported().flat_map(|(_, node_facts)| &node_facts.agents) {
         for probe in &agent.network_probes {
@@ -35,41 +35,41 @@ pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         }
     }
     // For each node: the peers that it cannot reach, and the names of the affected networks.
-    let mut apart = BTreeMap::<&str, [BTreeSet<&str>; 2]>::new();
+    let mut unreachable_by_node = BTreeMap::<&str, [BTreeSet<&str>; 2]>::new();
     for members in networks.values() {
         // A bonded interface may reply from a MAC address other than its own, so a full number of replies
         // counts as success.
-        let misses = |heard: &[String], other: &NetworkProbe| {
-            heard.len() + 1 < members.len() && !heard.contains(&other.mac)
+        let lacks_reply = |replies: &[String], other: &NetworkProbe| {
+            replies.len() + 1 < members.len() && !replies.contains(&other.mac)
         };
-        for (node, own) in members {
-            for (peer, theirs) in members {
-                let is_confirmed = if misses(&own.heard, theirs) {
+        for (node, node_probe) in members {
+            for (peer, peer_probe) in members {
+                let is_confirmed = if lacks_reply(&node_probe.replies, peer_probe) {
                     // The reply is missing in both directions. Blame the node with fewer replies, which is
                     // the likelier cause.
-                    (own.heard.len(), node) < (theirs.heard.len(), peer)
+                    (node_probe.replies.len(), node) < (peer_probe.replies.len(), peer)
                 } else {
-                    own.heard_before.is_some()
-                        && theirs
-                            .heard_before
+                    node_probe.previous_replies.is_some()
+                        && peer_probe
+                            .previous_replies
                             .as_ref()
-                            .is_some_and(|heard| misses(heard, own))
+                            .is_some_and(|replies| lacks_reply(replies, node_probe))
                 };
-                if own.mac != theirs.mac && misses(&theirs.heard, own) && is_confirmed {
-                    let [peers, names] = apart.entry(node).or_default();
+                if node_probe.mac != peer_probe.mac && lacks_reply(&peer_probe.replies, node_probe) && is_confirmed {
+                    let [peers, names] = unreachable_by_node.entry(node).or_default();
                     peers.insert(peer);
-                    names.insert(&own.name);
+                    names.insert(&node_probe.name);
                 }
             }
         }
     }
-    for (node, [peers, names]) in apart {
+    for (node, [peers, names]) in unreachable_by_node {
         findings.push(GUESTS_UNREACHABLE.finding(
             node,
             format!(
                 "guests on {node} cannot reach those on {} in {}",
-                list(peers),
-                list(names)
+                format_list(peers),
+                format_list(names)
             ),
             "allow UDP ports 14789 and 14790 between the nodes; if their switch filters ARP, run \
              `hearth overlay update --always-tunnel true`",

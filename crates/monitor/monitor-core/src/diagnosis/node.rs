@@ -1,7 +1,7 @@
 //! Checks of a single machine: configuration, certificates, disks, host network and processes.
 
-use super::machines::SYNC_CLOCK;
-use super::{duration, list, size};
+use super::machines::SYNC_CLOCK_FIX;
+use super::{format_duration, format_list, format_size};
 use crate::Finding;
 use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
@@ -23,7 +23,7 @@ const LOW_PERCENT: u64 = 10;
 const EXPIRING_DIVISOR: u64 = 6;
 const MAX_EXPIRING_S: u64 = 30 * 86_400;
 
-pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Finding>) {
+pub(super) fn check_host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Finding>) {
     let node = machine.name.as_str();
     for error in &facts.config_errors {
         let fix = "correct the file; `hearth config validate` checks all of them";
@@ -45,27 +45,27 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
         CertificateKind::Process,
         CertificateKind::Public,
     ] {
-        certificates(node, facts, kind, findings);
+        check_certificates(node, facts, kind, findings);
     }
-    findings.extend(facts.disks.iter().filter_map(|filesystem| disk(node, filesystem)));
+    findings.extend(facts.disks.iter().filter_map(|filesystem| check_disk(node, filesystem)));
     for agent in &facts.agents {
         findings.extend(
             agent
                 .pools
                 .iter()
-                .filter_map(|storage| pool(&agent.node, storage)),
+                .filter_map(|storage| check_pool(&agent.node, storage)),
         );
     }
-    findings.extend(facts.degraded_arrays.iter().map(|raid| array(node, raid)));
+    findings.extend(facts.degraded_arrays.iter().map(|raid| degraded_array_finding(node, raid)));
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
         // The agent reports a lost address too, but `address-lost` has the fix.
         if facts.address_missing && problem.check == NETWORK_DRIFT.name {
             continue;
         }
-        let mut known = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP]
+        let mut known_checks = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP]
             .into_iter()
-            .chain(super::network::OF_AGENTS);
-        let check = known.find(|check| check.name == problem.check);
+            .chain(super::network::AGENT_CHECKS);
+        let check = known_checks.find(|check| check.name == problem.check);
         findings.push(
             check
                 .unwrap_or(HOST_NETWORK)
@@ -75,9 +75,9 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
     }
 }
 
-fn certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, findings: &mut Vec<Finding>) {
+fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, findings: &mut Vec<Finding>) {
     let now = facts.now_s();
-    let replace = match kind {
+    let replace_fix = match kind {
         CertificateKind::Ca => "replace the CA as docs/guides/identity.md describes",
         CertificateKind::Process => {
             "run `hearth up` on the node, which replaces them (docs/runbooks/certificates-and-clock.md)"
@@ -90,10 +90,10 @@ fn certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, findings: 
         .filter(|certificate| certificate.kind == kind)
         .partition(|certificate| certificate.error.is_some());
     // Returns the names of the certificates that match a predicate, and the first match.
-    let select = |from: &[&CertificateFacts], holds: &dyn Fn(&CertificateFacts) -> bool| {
-        let chosen: Vec<_> = from.iter().filter(|certificate| holds(certificate)).collect();
-        let first = CertificateFacts::clone(chosen.first()?);
-        Some((list(chosen.iter().map(|certificate| &certificate.name)), first))
+    let select = |candidates: &[&CertificateFacts], predicate: &dyn Fn(&CertificateFacts) -> bool| {
+        let matching: Vec<_> = candidates.iter().filter(|certificate| predicate(certificate)).collect();
+        let first = CertificateFacts::clone(matching.first()?);
+        Some((format_list(matching.iter().map(|certificate| &certificate.name)), first))
     };
     if let Some((names, first)) = select(&unreadable, &|_| true) {
         let cause = format!(
@@ -102,50 +102,50 @@ fn certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, findings: 
         );
         let fix = match kind {
             CertificateKind::Ca => "copy `pki/ca.crt` from another node",
-            _ => replace,
+            _ => replace_fix,
         };
         findings.push(CERTIFICATE_UNREADABLE.finding(node, cause, fix));
     }
-    if let Some((names, first)) = select(&readable, &|one| one.not_after_s < now) {
+    if let Some((names, first)) = select(&readable, &|cert| cert.not_after_s < now) {
         let cause = format!(
             "the certificate of {names} expired {} ago",
-            duration(now - first.not_after_s)
+            format_duration(now - first.not_after_s)
         );
         findings.push(CERTIFICATE_EXPIRED.finding(
             node,
             cause,
-            format!("check the clock; if it is right, {replace}"),
+            format!("check the clock; if it is right, {replace_fix}"),
         ));
     }
-    if let Some((names, first)) = select(&readable, &|one| one.not_before_s > now) {
+    if let Some((names, first)) = select(&readable, &|cert| cert.not_before_s > now) {
         let cause = format!(
             "the certificate of {names} becomes valid only in {}: the clock is behind, or was ahead when it was issued",
-            duration(first.not_before_s - now)
+            format_duration(first.not_before_s - now)
         );
         findings.push(CERTIFICATE_NOT_YET_VALID.finding(
             node,
             cause,
-            format!("{SYNC_CLOCK}; if it is right, {replace}"),
+            format!("{SYNC_CLOCK_FIX}; if it is right, {replace_fix}"),
         ));
     }
-    let is_expiring = |one: &CertificateFacts| {
-        let margin = one.not_after_s.saturating_sub(one.not_before_s) / EXPIRING_DIVISOR;
-        one.is_valid(now) && one.not_after_s - now < margin.min(MAX_EXPIRING_S)
+    let is_expiring = |cert: &CertificateFacts| {
+        let margin = cert.not_after_s.saturating_sub(cert.not_before_s) / EXPIRING_DIVISOR;
+        cert.is_valid(now) && cert.not_after_s - now < margin.min(MAX_EXPIRING_S)
     };
     if let Some((names, first)) = select(&readable, &is_expiring) {
         let cause = format!(
             "the certificate of {names} expires in {}",
-            duration(first.not_after_s - now)
+            format_duration(first.not_after_s - now)
         );
         let fix = match kind {
             CertificateKind::Process => "`hearth logs --grep renew` shows why it is not renewed",
-            _ => replace,
+            _ => replace_fix,
         };
         findings.push(CERTIFICATE_EXPIRING.finding(node, cause, fix));
     }
 }
 
-fn pool(node: &str, pool: &crate::facts::PoolFacts) -> Option<Finding> {
+fn check_pool(node: &str, pool: &crate::facts::PoolFacts) -> Option<Finding> {
     let path = format!("the storage pool {}", pool.name);
     if !pool.error.is_empty() {
         return Some(POOL_UNAVAILABLE.finding(
@@ -154,7 +154,7 @@ fn pool(node: &str, pool: &crate::facts::PoolFacts) -> Option<Finding> {
             "repair it, or remove it from `agent.pools`",
         ));
     }
-    disk(
+    check_disk(
         node,
         &DiskFacts {
             path,
@@ -165,9 +165,9 @@ fn pool(node: &str, pool: &crate::facts::PoolFacts) -> Option<Finding> {
     )
 }
 
-fn disk(node: &str, disk: &DiskFacts) -> Option<Finding> {
+fn check_disk(node: &str, disk: &DiskFacts) -> Option<Finding> {
     let fix = "delete VMs, volumes, snapshots or images that you do not need, or enlarge the file system";
-    let free = format!("{} of {} free", size(disk.available_bytes), size(disk.size_bytes));
+    let free = format!("{} of {} free", format_size(disk.available_bytes), format_size(disk.size_bytes));
     let path = &disk.path;
     if disk.out_of_inodes {
         let cause = format!("the file system of {path} has no inodes left");
@@ -180,7 +180,7 @@ fn disk(node: &str, disk: &DiskFacts) -> Option<Finding> {
     is_low.then(|| DISK_LOW.finding(node, format!("the disk of {path} is almost full: {free}"), fix))
 }
 
-fn array(node: &str, array: &DegradedArray) -> Finding {
+fn degraded_array_finding(node: &str, array: &DegradedArray) -> Finding {
     let cause = format!(
         "the RAID array {} lacks {} of its disks",
         array.device, array.missing_disks
@@ -193,7 +193,7 @@ fn array(node: &str, array: &DegradedArray) -> Finding {
     RAID_DEGRADED.finding(node, cause, fix)
 }
 
-pub(super) fn processes(
+pub(super) fn check_processes(
     machine: &Machine,
     facts: &NodeFacts,
     lost_quorum: bool,
@@ -233,18 +233,18 @@ pub(super) fn processes(
         if facts.missing_data.iter().any(|missing| missing.process == *name) {
             continue;
         }
-        let logs = format!("`hearth logs {name} --node {node}`");
+        let logs_command = format!("`hearth logs {name} --node {node}`");
         if health.pid.is_none() {
             let cause = match &process.last_error {
                 Some(error) => format!("{name} is not running; its log ends with: {error}"),
                 None => format!("{name} is not running"),
             };
-            let fix = format!("remove the cause that {logs} shows, then run `hearth up` on the node");
+            let fix = format!("remove the cause that {logs_command} shows, then run `hearth up` on the node");
             findings.push(PROCESS_DOWN.finding(node, cause, fix));
         } else if !health.ready && !lost_quorum && !waits_for_backend(process, facts) {
-            let why = health.detail.trim_start_matches("not ready: ");
-            let fix = format!("wait if it has just started; otherwise see {logs}");
-            findings.push(PROCESS_NOT_READY.finding(node, format!("{name} is not ready: {why}"), fix));
+            let reason = health.detail.trim_start_matches("not ready: ");
+            let fix = format!("wait if it has just started; otherwise see {logs_command}");
+            findings.push(PROCESS_NOT_READY.finding(node, format!("{name} is not ready: {reason}"), fix));
         }
     }
 }

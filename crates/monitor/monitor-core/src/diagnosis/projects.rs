@@ -6,8 +6,8 @@ use crate::Finding;
 use crate::checks::STRANDED_RESOURCES;
 use crate::facts::ClusterFacts;
 
-pub(super) fn stranded(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    let reported = facts.reported().flat_map(|(_, own)| &own.stranded);
+pub(super) fn check_stranded_resources(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let reported = facts.reported().flat_map(|(_, node_facts)| &node_facts.stranded);
     let projects: BTreeMap<_, _> = reported.map(|project| (&project.id, project)).collect();
     findings.extend(projects.into_iter().map(|(id, project)| {
         STRANDED_RESOURCES.finding(

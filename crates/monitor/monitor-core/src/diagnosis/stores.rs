@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::slow_disks::advice;
-use super::{is_explained, list, size};
+use super::slow_disks::outage_fix;
+use super::{is_known_down, format_list, format_size};
 use crate::Finding;
 use crate::checks::{
     CORRUPT, LEADERLESS_REGIONS, MEMBER_DOWN, NO_PLACEMENT_DRIVER, NO_QUORUM, NOSPACE, QUOTA, STORE_DOWN,
@@ -15,17 +15,17 @@ const QUOTA_WARNING_PERCENT: u64 = 70;
 
 /// Whether at least one node tried a linearizable read and none succeeded. Stopped and isolated nodes are
 /// ignored.
-pub(super) fn lost_quorum(facts: &ClusterFacts) -> bool {
-    let able = facts
+pub(super) fn is_quorum_lost(facts: &ClusterFacts) -> bool {
+    let working_nodes = facts
         .reported()
-        .filter(|(_, own)| !own.is_stopped() && !own.is_isolated());
-    let results: Vec<bool> = able
-        .filter_map(|(_, own)| Some(own.chainfire.as_ref()?.quorum))
+        .filter(|(_, node_facts)| !node_facts.is_stopped() && !node_facts.is_isolated());
+    let results: Vec<bool> = working_nodes
+        .filter_map(|(_, node_facts)| Some(node_facts.chainfire.as_ref()?.quorum))
         .collect();
     !results.is_empty() && !results.contains(&true)
 }
 
-pub(super) fn no_quorum(cause: &str, fix: &str) -> Finding {
+pub(super) fn no_quorum_finding(cause: &str, fix: &str) -> Finding {
     NO_QUORUM.finding(
         "",
         format!("Chainfire has no quorum, so sign-in and all changes fail: {cause}"),
@@ -35,8 +35,8 @@ pub(super) fn no_quorum(cause: &str, fix: &str) -> Finding {
 
 /// Returns the fix for a lost quorum. It advises against a restore while a majority of members is still
 /// running.
-fn quorum_advice(facts: &ClusterFacts) -> String {
-    let processes = facts.reported().flat_map(|(_, own)| &own.processes);
+fn quorum_fix(facts: &ClusterFacts) -> String {
+    let processes = facts.reported().flat_map(|(_, node_facts)| &node_facts.processes);
     let (running, stopped): (Vec<_>, Vec<_>) = processes
         .filter(|process| process.role == "chainfire")
         .partition(|process| process.health.pid.is_some());
@@ -44,7 +44,7 @@ fn quorum_advice(facts: &ClusterFacts) -> String {
         .machines
         .iter()
         .filter(|machine| machine.facts().is_none() && machine.roles != ["compute"]);
-    let (first, last_resort) = if running.len() > stopped.len() + unknown.count() {
+    let (first_step, last_resort) = if running.len() > stopped.len() + unknown.count() {
         (
             "most members run, so do not restore anything",
             "check their disks, TCP port 2380 between them, and `hearth logs chainfire`",
@@ -55,37 +55,37 @@ fn quorum_advice(facts: &ClusterFacts) -> String {
             "if they are lost for good, follow docs/runbooks/lost-quorum.md",
         )
     };
-    advice(facts, "chainfire", first, last_resort)
+    outage_fix(facts, "chainfire", first_step, last_resort)
 }
 
-pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut Vec<Finding>) {
+pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut Vec<Finding>) {
     let mut responding: BTreeMap<&str, &MemberFacts> = BTreeMap::new();
     // For each voting member that does not respond: the nodes that observed this.
-    let mut silent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (machine, own) in facts.reported().filter(|(_, own)| !own.is_isolated()) {
-        for member in own.chainfire.iter().flat_map(|chainfire| &chainfire.members) {
+    let mut unresponsive: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (machine, node_facts) in facts.reported().filter(|(_, node_facts)| !node_facts.is_isolated()) {
+        for member in node_facts.chainfire.iter().flat_map(|chainfire| &chainfire.members) {
             if member.responding {
                 responding.insert(&member.name, member);
             } else if !member.learner {
-                silent.entry(&member.name).or_default().push(&machine.name);
+                unresponsive.entry(&member.name).or_default().push(&machine.name);
             }
         }
     }
     if lost_quorum {
         let cause = match responding.len() {
             0 => "no member responds".to_owned(),
-            _ => format!("the members that respond are {}", list(responding.keys())),
+            _ => format!("the members that respond are {}", format_list(responding.keys())),
         };
-        findings.push(no_quorum(&cause, &quorum_advice(facts)));
+        findings.push(no_quorum_finding(&cause, &quorum_fix(facts)));
     }
-    for (member, observers) in silent.iter().filter(|(member, _)| !is_explained(facts, member)) {
+    for (member, observers) in unresponsive.iter().filter(|(member, _)| !is_known_down(facts, member)) {
         findings.push(MEMBER_DOWN.finding(
             "",
             format!(
                 "the Chainfire member {member} does not respond to {}",
-                list(observers)
+                format_list(observers)
             ),
-            advice(
+            outage_fix(
                 facts,
                 "chainfire",
                 "allow TCP ports 2379 and 2380 between the machines",
@@ -94,43 +94,43 @@ pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut 
             ),
         ));
     }
-    alarms(&responding, findings);
+    check_alarms(&responding, findings);
 }
 
-fn alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
-    let with = |text: &str| -> Vec<&str> {
-        let has = |member: &MemberFacts| member.errors.iter().any(|error| error.contains(text));
-        let chosen = members.iter().filter(|(_, member)| has(member));
-        chosen.map(|(name, _)| *name).collect()
+fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
+    let members_with_error = |text: &str| -> Vec<&str> {
+        let has_error = |member: &MemberFacts| member.errors.iter().any(|error| error.contains(text));
+        let matching = members.iter().filter(|(_, member)| has_error(member));
+        matching.map(|(name, _)| *name).collect()
     };
-    let make_room = "delete keys and run `hearth chainfire compact`, or raise `chainfire.quota_bytes` \
+    let quota_fix = "delete keys and run `hearth chainfire compact`, or raise `chainfire.quota_bytes` \
                      (docs/guides/chainfire-storage.md)";
-    let full = with("NOSPACE: the disk");
-    let over_quota = with("alarm:NOSPACE");
-    if !full.is_empty() {
+    let disk_full = members_with_error("NOSPACE: the disk");
+    let over_quota = members_with_error("alarm:NOSPACE");
+    if !disk_full.is_empty() {
         let cause = format!(
             "Chainfire refuses writes (NOSPACE): the disk of {} is full",
-            list(&full)
+            format_list(&disk_full)
         );
         findings.push(NOSPACE.finding("", cause, "free space on that disk; the alarm then clears itself"));
     }
     let fullest = members.values().max_by_key(|member| member.used_bytes);
     let (used, quota) = fullest.map_or((0, 0), |member| (member.used_bytes, member.quota_bytes));
-    let usage = format!("it uses {} of its quota of {}", size(used), size(quota));
-    if over_quota.iter().any(|member| !full.contains(member)) {
+    let usage = format!("it uses {} of its quota of {}", format_size(used), format_size(quota));
+    if over_quota.iter().any(|member| !disk_full.contains(member)) {
         findings.push(NOSPACE.finding(
             "",
             format!("Chainfire refuses writes (NOSPACE): {usage}"),
-            make_room,
+            quota_fix,
         ));
     } else if quota > 0 && used > quota / 100 * QUOTA_WARNING_PERCENT {
         findings.push(QUOTA.finding(
             "",
             format!("Chainfire is nearly full, and refuses new resources as soon as 80 % are used: {usage}"),
-            make_room,
+            quota_fix,
         ));
     }
-    if !with("alarm:CORRUPT").is_empty() {
+    if !members_with_error("alarm:CORRUPT").is_empty() {
         findings.push(CORRUPT.finding(
             "",
             "the data of Chainfire's members differs (CORRUPT)",
@@ -139,18 +139,18 @@ fn alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
     }
 }
 
-pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    let Some(database) = facts.reported().find_map(|(_, own)| own.flaredb.as_ref()) else {
+pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let Some(database) = facts.reported().find_map(|(_, node_facts)| node_facts.flaredb.as_ref()) else {
         // No node reported a leading placement driver. That proves nothing if the leader may be on a node
         // that did not report.
-        let is_hidden = |contact: &Contact| matches!(contact, Contact::Unmonitored(_));
-        let all_heard = !facts.local_only
+        let is_unmonitored = |contact: &Contact| matches!(contact, Contact::Unmonitored(_));
+        let all_reported = !facts.local_only
             && !facts.observer_is_isolated()
-            && !facts.machines.iter().any(|machine| is_hidden(&machine.contact))
+            && !facts.machines.iter().any(|machine| is_unmonitored(&machine.contact))
             && facts
                 .reported()
-                .all(|(_, own)| own.failed_probes.iter().all(|(role, _)| role != "flaredb-pd"));
-        if all_heard && facts.reported().any(|(_, own)| own.is_ready("flaredb-pd")) {
+                .all(|(_, node_facts)| node_facts.failed_probes.iter().all(|(role, _)| role != "flaredb-pd"));
+        if all_reported && facts.reported().any(|(_, node_facts)| node_facts.is_ready("flaredb-pd")) {
             findings.push(NO_PLACEMENT_DRIVER.finding(
                 "",
                 "no placement driver is the leader, so databases are unavailable",
@@ -160,11 +160,11 @@ pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         return;
     };
     let down: BTreeSet<_> = database.down_stores.iter().collect();
-    for store in down.into_iter().filter(|store| !is_explained(facts, store)) {
+    for store in down.into_iter().filter(|store| !is_known_down(facts, store)) {
         findings.push(STORE_DOWN.finding(
             "",
             format!("the FlareDB store {store} sends no heartbeats"),
-            advice(
+            outage_fix(
                 facts,
                 "flaredb-server",
                 "start it",
@@ -182,7 +182,7 @@ pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
                 "{} of {} FlareDB regions have no leader, so their keys are unavailable",
                 database.leaderless_regions, database.regions
             ),
-            advice(
+            outage_fix(
                 facts,
                 "flaredb-server",
                 "start the stores that `hearth db status` shows as down",

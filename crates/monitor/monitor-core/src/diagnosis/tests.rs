@@ -79,7 +79,7 @@ fn healthy_node(name: &str) -> NodeFacts {
             backups: vec![BackupFacts {
                 name: "shop/nightly".to_owned(),
                 due_ms: Some(NOW_MS - 60_000),
-                following_ms: Some(NOW_MS + DAY_S * 1000),
+                next_due_ms: Some(NOW_MS + DAY_S * 1000),
                 ..BackupFacts::default()
             }],
             ..ComputeFacts::default()
@@ -97,8 +97,8 @@ fn healthy_node(name: &str) -> NodeFacts {
                 network: 0,
                 name: "the shared network".to_owned(),
                 mac: name.to_owned(),
-                heard_before: None,
-                heard: ["a", "b", "c"]
+                previous_replies: None,
+                replies: ["a", "b", "c"]
                     .into_iter()
                     .filter(|other| *other != name)
                     .map(str::to_owned)
@@ -142,7 +142,7 @@ impl Cluster {
         }
     }
 
-    fn each(&mut self, change: impl Fn(&mut NodeFacts)) {
+    fn each_node(&mut self, change: impl Fn(&mut NodeFacts)) {
         for machine in &mut self.0.machines {
             if let Contact::Reported { facts, .. } = &mut machine.contact {
                 change(facts);
@@ -150,16 +150,16 @@ impl Cluster {
         }
     }
 
-    fn compute(&mut self, change: impl Fn(&mut ComputeFacts)) {
-        self.each(|node| change(node.compute.as_mut().unwrap()));
+    fn each_compute(&mut self, change: impl Fn(&mut ComputeFacts)) {
+        self.each_node(|node| change(node.compute.as_mut().unwrap()));
     }
 
-    fn member(&mut self, index: usize, change: impl Fn(&mut MemberFacts)) {
-        self.each(|node| change(&mut node.chainfire.as_mut().unwrap().members[index]));
+    fn update_member(&mut self, index: usize, change: impl Fn(&mut MemberFacts)) {
+        self.each_node(|node| change(&mut node.chainfire.as_mut().unwrap().members[index]));
     }
 
     /// Makes `image` missing on all nodes but the first.
-    fn single_copy(&mut self, image: &str) {
+    fn leave_single_copy(&mut self, image: &str) {
         for index in [1, 2] {
             let compute = self.node(index).compute.as_mut().unwrap();
             compute.missing_images.push(image.to_owned());
@@ -186,14 +186,14 @@ impl Cluster {
     /// Powers a node off, and applies the effects that the other nodes would observe.
     fn power_off(&mut self, index: usize) {
         self.0.machines[index].contact = Contact::Unreachable("timed out".to_owned());
-        self.member(index, |member| member.responding = false);
-        self.compute(|compute| compute.disconnected_nodes.push(NODES[index].to_owned()));
+        self.update_member(index, |member| member.responding = false);
+        self.each_compute(|compute| compute.disconnected_nodes.push(NODES[index].to_owned()));
         self.database()
             .down_stores
             .push(format!("flaredb-1-{}", NODES[index]));
     }
 
-    fn network(&mut self, check: &str) {
+    fn add_network_problem(&mut self, check: &str) {
         let check = check.to_owned();
         let cause = "as the agent says".to_owned();
         let fix = "allow it".to_owned();
@@ -206,11 +206,11 @@ impl Cluster {
     }
 }
 
-type Plant = fn(&mut Cluster);
+type Injection = fn(&mut Cluster);
 
 /// Each row holds the expected findings as `CHECK@NODE`, a substring of the first finding's cause, and the
 /// fault to inject.
-const FAULTS: &[(&str, &str, Plant)] = &[
+const FAULTS: &[(&str, &str, Injection)] = &[
     ("node-down@b", "b (10.0.0.2) is down", |c| c.power_off(1)),
     ("node-down@b", "TLS between a and b", |c| {
         c.0.machines[1].contact = Contact::Unmonitored("invalid peer certificate".to_owned());
@@ -219,7 +219,7 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         c.node(1).sync_latencies.push(latency("chainfire", 700))
     }),
     ("no-backup@", "3 days", |c| {
-        c.compute(|compute| compute.unprotected_ms = Some(3000 * DAY_S))
+        c.each_compute(|compute| compute.unprotected_ms = Some(3000 * DAY_S))
     }),
     ("dns-zone-unserved@b", "example.org", |c| {
         c.node(1).dns.get_or_insert_default().unserved.push(zone())
@@ -235,13 +235,13 @@ const FAULTS: &[(&str, &str, Plant)] = &[
             .push(zone())
     }),
     ("dns-ds-pending@", "example.org", |c| {
-        c.each(|node| node.dns.get_or_insert_default().awaiting_ds.push(zone()))
+        c.each_node(|node| node.dns.get_or_insert_default().awaiting_ds.push(zone()))
     }),
     ("directory-unreachable@b", "corp", |c| {
         c.node(1).failing_directories = Some(vec![("corp".into(), "refused".into())])
     }),
     ("notification-failed@", "ops", |c| {
-        c.each(|node| node.failing_targets.push(("ops".into(), "refused".into())))
+        c.each_node(|node| node.failing_targets.push(("ops".into(), "refused".into())))
     }),
     ("node-unmonitored@b", "monitor does not respond", |c| {
         c.0.machines[1].contact = Contact::Unmonitored("refused".to_owned());
@@ -257,7 +257,7 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         for process in 0..5 {
             c.stop(2, process);
         }
-        c.member(2, |member| member.responding = false);
+        c.update_member(2, |member| member.responding = false);
         c.database().down_stores.push("flaredb-1-c".to_owned());
     }),
     (
@@ -292,7 +292,7 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("address-lost@b", "10.0.0.2", |c| {
         c.node(1).address_missing = true;
-        c.network("host-network-drift");
+        c.add_network_problem("host-network-drift");
     }),
     ("clock-skew@c", "20 min behind", |c| c.skew(2, -1201)),
     ("clock-skew@a", "20 min behind", |c| {
@@ -347,24 +347,24 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         c.node(1).disks[0].available_bytes = GIB
     }),
     ("forward-drop@b", "as the agent says", |c| {
-        c.network("forward-drop")
+        c.add_network_problem("forward-drop")
     }),
-    ("input-drop@b", "as the agent says", |c| c.network("input-drop")),
+    ("input-drop@b", "as the agent says", |c| c.add_network_problem("input-drop")),
     ("network-overlap@b", "as the agent says", |c| {
-        c.network("network-overlap")
+        c.add_network_problem("network-overlap")
     }),
     ("host-network-drift@b", "as the agent says", |c| {
-        c.network("host-network-drift")
+        c.add_network_problem("host-network-drift")
     }),
     ("firewall-fails-open@b", "as the agent says", |c| {
-        c.network("firewall-fails-open")
+        c.add_network_problem("firewall-fails-open")
     }),
-    ("uplink-down@b", "as the agent says", |c| c.network("uplink-down")),
+    ("uplink-down@b", "as the agent says", |c| c.add_network_problem("uplink-down")),
     ("address-unreachable@b", "as the agent says", |c| {
-        c.network("address-unreachable")
+        c.add_network_problem("address-unreachable")
     }),
     ("balancer-unhealthy@b", "as the agent says", |c| {
-        c.network("balancer-unhealthy")
+        c.add_network_problem("balancer-unhealthy")
     }),
     (
         "guests-unreachable@b",
@@ -372,24 +372,24 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         |c| {
             for node in 0..3 {
                 c.node(node).agents[0].network_probes[0]
-                    .heard
+                    .replies
                     .retain(|mac| node != 1 && mac != "b");
             }
         },
     ),
     ("port-forward-suspended@b", "as the agent says", |c| {
-        c.network("port-forward-suspended")
+        c.add_network_problem("port-forward-suspended")
     }),
     ("guests-unreachable@b", "cannot reach those on a in", |c| {
         for node in 0..3 {
             let probe = &mut c.node(node).agents[0].network_probes[0];
-            probe.heard_before = Some(probe.heard.clone());
-            probe.heard.retain(|mac| mac != "b");
+            probe.previous_replies = Some(probe.replies.clone());
+            probe.replies.retain(|mac| mac != "b");
         }
-        c.node(0).agents[0].network_probes[0].heard_before = Some(vec![]);
+        c.node(0).agents[0].network_probes[0].previous_replies = Some(vec![]);
     }),
     ("host-network@b", "as the agent says", |c| {
-        c.network("of-a-later-release")
+        c.add_network_problem("of-a-later-release")
     }),
     (
         "chainfire-member-down@",
@@ -399,23 +399,23 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         },
     ),
     ("chainfire-nospace@", "the disk of chainfire-b is full", |c| {
-        c.member(1, |member| {
+        c.update_member(1, |member| {
             member.errors = ["NOSPACE: the disk is full", "memberID:2 alarm:NOSPACE"]
                 .map(str::to_owned)
                 .into();
         });
     }),
     ("chainfire-nospace@", "9216 MiB of its quota of 8192 MiB", |c| {
-        c.member(1, |member| {
+        c.update_member(1, |member| {
             member.errors = vec!["memberID:2 alarm:NOSPACE".to_owned()];
             member.used_bytes = 9 * GIB;
         });
     }),
     ("chainfire-quota@", "soon", |c| {
-        c.member(0, |member| member.used_bytes = 7 * GIB)
+        c.update_member(0, |member| member.used_bytes = 7 * GIB)
     }),
     ("chainfire-corrupt@", "CORRUPT", |c| {
-        c.member(0, |member| {
+        c.update_member(0, |member| {
             member.errors = vec!["memberID:1 alarm:CORRUPT".to_owned()]
         });
     }),
@@ -432,7 +432,7 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         c.database().under_replicated_regions = 1
     }),
     ("agent-disconnected@b", "agent of b", |c| {
-        c.compute(|compute| compute.disconnected_nodes.push("b".to_owned()))
+        c.each_compute(|compute| compute.disconnected_nodes.push("b".to_owned()))
     }),
     ("fencing-lease-lost@b", "no lease", |c| {
         c.node(1).guards[0].lease_held = false
@@ -441,22 +441,22 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         c.node(1).guards[0].fenced = true
     }),
     ("image-missing@", "image debian", |c| {
-        c.compute(|compute| compute.missing_images.push("debian".to_owned()))
+        c.each_compute(|compute| compute.missing_images.push("debian".to_owned()))
     }),
     ("image-under-replicated@", "images: debian", |c| {
-        c.single_copy("debian")
+        c.leave_single_copy("debian")
     }),
     ("volume-missing@b", "shop/on-b", |c| {
         drop(c.node(1).agents[0].volumes.remove(0))
     }),
     ("volume-missing@", "shop/shared", |c| {
-        c.each(|node| {
+        c.each_node(|node| {
             node.agents[0].volumes.pop();
             node.agents[0].shared_mounted = false;
         });
     }),
     ("vm-failed@b", "shop/web has failed: no disk", |c| {
-        c.compute(|compute| {
+        c.each_compute(|compute| {
             let name = "shop/web".to_owned();
             let node = "b".to_owned();
             let reason = "no disk".to_owned();
@@ -464,13 +464,13 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         });
     }),
     ("disk-missing@b", "shop/web lacks a disk: why", |c| {
-        c.compute(|compute| compute.missing_disks.push(web_on_b()))
+        c.each_compute(|compute| compute.missing_disks.push(web_on_b()))
     }),
     ("ha-waiting@b", "shop/web waits for its node: why", |c| {
-        c.compute(|compute| compute.waiting_vms.push(web_on_b()))
+        c.each_compute(|compute| compute.waiting_vms.push(web_on_b()))
     }),
     ("replication-lag@b", "shop/web lags: why", |c| {
-        c.compute(|compute| compute.lagging_replicas.push(web_on_b()))
+        c.each_compute(|compute| compute.lagging_replicas.push(web_on_b()))
     }),
     ("pool-unavailable@a", "cannot be used: why", |c| {
         c.node(0).agents[0].pools = vec![PoolFacts {
@@ -485,10 +485,10 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         }];
     }),
     ("disk-superseded@b", "shop/web was restarted", |c| {
-        c.compute(|compute| compute.superseded_disks.push(disk_of_web()));
+        c.each_compute(|compute| compute.superseded_disks.push(disk_of_web()));
     }),
     ("volume-missing@", "RBD image of the volume shop/web", |c| {
-        c.compute(|compute| compute.rbd_volumes.push(disk_of_web()));
+        c.each_compute(|compute| compute.rbd_volumes.push(disk_of_web()));
         c.node(0).agents[0].rbd_volumes = Some(Vec::new());
     }),
     ("stranded-resources@", "`shop` still owns VMs (1)", |c| {
@@ -500,20 +500,20 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("orphans@", ": 2", |c| c.database().orphans = 2),
     ("backup-overdue@", "shop/nightly was due 3 h ago", |c| {
-        c.compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * 3_600_000));
+        c.each_compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * 3_600_000));
     }),
     ("backup-overdue@", "the cluster backup was due 2 days ago", |c| {
-        c.compute(|compute| {
+        c.each_compute(|compute| {
             compute.backups[0] = BackupFacts {
                 due_ms: Some(NOW_MS - 2 * DAY_S * 1000),
-                following_ms: Some(NOW_MS - DAY_S * 1000),
+                next_due_ms: Some(NOW_MS - DAY_S * 1000),
                 running: true,
                 ..BackupFacts::default()
             };
         });
     }),
     ("backup-failed@", "failed: no route", |c| {
-        c.compute(|compute| compute.backups[0].error = Some("no route".to_owned()))
+        c.each_compute(|compute| compute.backups[0].error = Some("no route".to_owned()))
     }),
     ("backup-repository-missing@b", "not mounted", |c| {
         c.node(1)
@@ -586,7 +586,7 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         c.node(1).feature_level.get_or_insert_default().outdated = vec!["b-1/node/b/agent".to_owned()];
     }),
     ("restore-drill@", "is a restore drill", |c| {
-        c.each(|node| node.drill = true)
+        c.each_node(|node| node.drill = true)
     }),
     ("check-failed@a", "cannot check flaredb-pd", |c| {
         c.node(0).flaredb = None;
@@ -597,13 +597,13 @@ const FAULTS: &[(&str, &str, Plant)] = &[
 ];
 
 /// Unusual states that must not raise a finding.
-const HARMLESS: &[Plant] = &[
+const HARMLESS: &[Injection] = &[
     |_| {},
     |c| c.skew(1, 9),
     |c| c.node(1).sync_latencies.push(latency("chainfire", 499)),
-    |c| c.compute(|compute| compute.unprotected_ms = Some(3_600_000)),
+    |c| c.each_compute(|compute| compute.unprotected_ms = Some(3_600_000)),
     |c| {
-        c.compute(|compute| {
+        c.each_compute(|compute| {
             let late = &mut compute.backups[0];
             late.due_ms = Some(NOW_MS - 7_200_000);
             late.grace_ms = Some(7_200_000);
@@ -626,14 +626,14 @@ const HARMLESS: &[Plant] = &[
             .push("being-copied".to_owned())
     },
     |c| {
-        c.member(2, |member| {
+        c.update_member(2, |member| {
             member.learner = true;
             member.responding = false;
         })
     },
     |c| c.node(1).agents.clear(),
     |c| {
-        c.compute(|compute| {
+        c.each_compute(|compute| {
             compute.backups[0].due_ms = Some(NOW_MS - 7_200_000);
             compute.backups[0].running = true;
         })
@@ -645,10 +645,10 @@ const HARMLESS: &[Plant] = &[
     },
 ];
 
-fn report(plant: Plant) -> HealthReport {
+fn report(inject: Injection) -> HealthReport {
     let mut cluster = Cluster::healthy();
-    plant(&mut cluster);
-    HealthReport::of(&cluster.0)
+    inject(&mut cluster);
+    HealthReport::from_facts(&cluster.0)
 }
 
 fn names(findings: &[Finding]) -> String {
@@ -660,16 +660,16 @@ fn names(findings: &[Finding]) -> String {
 
 #[test]
 fn a_healthy_cluster_has_no_findings() {
-    for plant in HARMLESS {
-        let report = report(*plant);
+    for inject in HARMLESS {
+        let report = report(*inject);
         assert_eq!((names(&report.findings).as_str(), report.healthy), ("", true));
     }
 }
 
 #[test]
-fn each_fault_is_named_with_its_cause_and_nothing_else() {
-    for (expected, cause, plant) in FAULTS {
-        let report = report(*plant);
+fn each_fault_raises_exactly_its_expected_findings() {
+    for (expected, cause, inject) in FAULTS {
+        let report = report(*inject);
         assert_eq!(names(&report.findings), *expected, "{cause}");
         let first = &report.findings[0];
         assert!(first.cause.contains(cause) && !first.fix.is_empty(), "{first:?}");
@@ -681,20 +681,20 @@ fn each_fault_is_named_with_its_cause_and_nothing_else() {
 fn an_under_replicated_image_is_reported_in_its_project() {
     let report = report(|c| {
         for image in ["debian", "shop/a", "shop/b"] {
-            c.single_copy(image);
+            c.leave_single_copy(image);
         }
     });
-    let projects: Vec<_> = report.findings.iter().map(|found| &found.project).collect();
+    let projects: Vec<_> = report.findings.iter().map(|finding| &finding.project).collect();
     assert_eq!(projects, ["", "shop"]);
     assert!(report.findings[1].cause.ends_with("images: shop/a, shop/b"));
 }
 
 #[test]
-fn every_check_is_planted_and_documented() {
-    let planted = FAULTS.iter().flat_map(|(expected, ..)| expected.split(' '));
-    let mut planted: BTreeSet<_> = planted.filter_map(|finding| finding.split('@').next()).collect();
-    planted.insert("api-unreachable");
-    assert_eq!(planted, CHECKS.iter().map(|check| check.name).collect());
+fn every_check_is_tested_and_documented() {
+    let tested = FAULTS.iter().flat_map(|(expected, ..)| expected.split(' '));
+    let mut tested: BTreeSet<_> = tested.filter_map(|finding| finding.split('@').next()).collect();
+    tested.insert("api-unreachable");
+    assert_eq!(tested, CHECKS.iter().map(|check| check.name).collect());
     let guide = include_str!("../../../../../docs/guides/health.md");
     for check in CHECKS {
         let row = format!("| `{}` | {} |", check.name, check.severity.as_str());
@@ -703,7 +703,7 @@ fn every_check_is_planted_and_documented() {
 }
 
 #[test]
-fn an_isolated_observer_does_not_call_others_down() {
+fn an_isolated_observer_does_not_report_others_as_down() {
     let lost = report(|c| c.power_off(1));
     let isolated = report(|c| {
         c.power_off(1);
@@ -759,7 +759,7 @@ fn a_client_without_a_report_diagnoses_the_api_addresses() {
 }
 
 #[test]
-fn a_slow_response_is_no_clock_offset() {
+fn a_slow_response_is_not_mistaken_for_clock_offset() {
     assert_eq!(clock_offset_ms((0, 90_000), (80_000, 81_000)), 0);
     assert_eq!(clock_offset_ms((0, 2000), (60_500, 61_500)), 59_500);
     assert_eq!(clock_offset_ms((60_000, 62_000), (500, 1500)), -59_500);
@@ -767,27 +767,27 @@ fn a_slow_response_is_no_clock_offset() {
 
 #[test]
 fn only_lost_stores_get_advice_that_discards_data() {
-    let destroys = |plant: Plant| {
-        report(plant)
+    let advises_data_loss = |inject: Injection| {
+        report(inject)
             .findings
             .iter()
             .any(|finding| finding.fix.contains("runbooks/lost-") || finding.fix.contains("store remove"))
     };
-    assert!(destroys(|c| c.database().leaderless_regions = 1));
-    assert!(!destroys(|c| {
+    assert!(advises_data_loss(|c| c.database().leaderless_regions = 1));
+    assert!(!advises_data_loss(|c| {
         c.database().leaderless_regions = 1;
         c.database().down_stores.push("flaredb-1-b".into());
         c.node(1).sync_latencies.push(latency("flaredb-server", 2000));
     }));
-    assert!(!destroys(|c| c.each(|node| node
+    assert!(!advises_data_loss(|c| c.each_node(|node| node
         .chainfire
         .as_mut()
         .unwrap()
         .quorum = false)));
-    assert!(destroys(|c| {
+    assert!(advises_data_loss(|c| {
         c.stop(1, 0);
         c.stop(2, 0);
-        c.each(|node| node.chainfire.as_mut().unwrap().quorum = false);
+        c.each_node(|node| node.chainfire.as_mut().unwrap().quorum = false);
     }));
 }
 

@@ -1,12 +1,12 @@
 //! Checks for unfinished upgrades and outdated builds.
 
-use super::list;
+use super::format_list;
 use crate::Finding;
 use crate::checks::{BUILD_OUTDATED, NOT_FINALIZED};
 use crate::facts::ClusterFacts;
 
-pub(super) fn feature_level(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    let reports = facts.reported().filter_map(|(_, own)| own.feature_level.as_ref());
+pub(super) fn check_feature_level(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let reports = facts.reported().filter_map(|(_, node_facts)| node_facts.feature_level.as_ref());
     // Use the report of the newest build, which knows the most about the other builds.
     let Some(status) = reports.max_by_key(|status| (status.newest, status.level)) else {
         return;
@@ -21,12 +21,12 @@ pub(super) fn feature_level(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         )),
         outdated if is_finalized => findings.push(BUILD_OUTDATED.finding(
             "",
-            format!("the build of {} is older than the cluster's feature level", list(outdated)),
+            format!("the build of {} is older than the cluster's feature level", format_list(outdated)),
             "upgrade those machines; if the processes are gone for good, run `hearth cluster upgrade --finalize --force`",
         )),
         outdated => findings.push(NOT_FINALIZED.finding(
             "",
-            format!("the upgrade has not reached {}", list(outdated)),
+            format!("the upgrade has not reached {}", format_list(outdated)),
             "upgrade all machines, then run `hearth cluster upgrade --finalize`",
         )),
     }

@@ -79,29 +79,29 @@ fn request(client: &Client, url: &str, kind: NotificationKind, message: &Message
                 .header("Title", &message.title)
                 .header("Priority", priority)
                 .header("Tags", tag)
-                .body(shortened(&message.text))
+                .body(truncate_for_chat(&message.text))
         }
         NotificationKind::Webhook | NotificationKind::Mail => client.post(url).json(message),
     }
 }
 
-fn shortened(text: &str) -> String {
-    let kept: String = text
+fn truncate_for_chat(text: &str) -> String {
+    let prefix: String = text
         .char_indices()
-        .take_while(|(at, _)| *at < MAX_CHAT_BYTES)
+        .take_while(|(index, _)| *index < MAX_CHAT_BYTES)
         .map(|(_, c)| c)
         .collect();
-    if kept.len() < text.len() {
-        kept + "..."
+    if prefix.len() < text.len() {
+        prefix + "..."
     } else {
-        kept
+        prefix
     }
 }
 
 /// Formats a message for Slack. The text is escaped and put in a code block, so that user input cannot
 /// mention anyone or disguise a link.
 fn slack_text(message: &Message) -> String {
-    let text = shortened(&message.text)
+    let text = truncate_for_chat(&message.text)
         .replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chat_messages_are_short_and_have_no_foreign_markup() {
+    fn chat_messages_are_truncated_and_escaped() {
         let message = Message {
             text: "```<!channel> &".to_owned(),
             ..Message::test("c")
@@ -123,6 +123,6 @@ mod tests {
             slack_text(&message),
             "*[c] test notification*\n```\n'''&lt;!channel&gt; &amp;\n```"
         );
-        assert!(shortened(&"€".repeat(4000)).len() < 4096);
+        assert!(truncate_for_chat(&"€".repeat(4000)).len() < 4096);
     }
 }

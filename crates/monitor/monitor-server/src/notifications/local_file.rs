@@ -6,7 +6,7 @@ use std::time::Duration;
 use hearth_disk::durable;
 use tokio::sync::watch;
 
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct LocalFile {
@@ -35,7 +35,7 @@ impl LocalFile {
 
     pub(super) fn set(&self, bytes: Vec<u8>) {
         self.contents
-            .send_if_modified(|known| std::mem::replace(known, bytes) != *known);
+            .send_if_modified(|current| std::mem::replace(current, bytes) != *current);
     }
 
     /// Writes the file whenever its contents change, and retries on failure. Never returns.
@@ -46,13 +46,13 @@ impl LocalFile {
             let bytes = self.get();
             let write = move || {
                 if let Some(dir) = path.parent() {
-                    durable::create_dir_all(dir, durable::DEFAULT_DIR)?;
+                    durable::create_dir_all(dir, durable::DEFAULT_DIR_MODE)?;
                 }
                 durable::write(&path, &bytes, 0o600)
             };
             if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                 tracing::warn!(path = %self.path.display(), %error, "cannot save the state of notifications; retrying");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 changes.mark_changed();
             }
         }

@@ -19,14 +19,14 @@ use hearth_service::error::{ApiError, ErrorKind};
 
 pub(crate) use self::notifier::{Notifier, spawn};
 
-const LIST: &str = "cluster.notification.list";
-const SET: &str = "cluster.notification.set";
+const LIST_PERMISSION: &str = "cluster.notification.list";
+const SET_PERMISSION: &str = "cluster.notification.set";
 
 fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
 }
 
-fn known_check(check: &str) -> Result<(), ApiError> {
+fn validate_check_name(check: &str) -> Result<(), ApiError> {
     if monitor_core::alerts::is_known(check) {
         return Ok(());
     }

@@ -23,17 +23,17 @@ use super::local_file::LocalFile;
 use super::store::{Settings, Store};
 use super::target::Target;
 use crate::app::App;
-use crate::peers::{ForMonitor, Node};
+use crate::peers::{MonitorRequest, Node};
 use crate::start::spawn_until_stop;
 
-const PERIOD: Duration = Duration::from_secs(10);
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A monitor that has not finished a round for this long tells its peers that it cannot send, so the next one
 /// takes over.
-const STUCK: Duration = Duration::from_secs(90);
+const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Minimum interval between heartbeats. It is a little under a minute, so that one is sent in every sixth
 /// round.
-const HEARTBEAT_MS: u64 = 55_000;
+const HEARTBEAT_INTERVAL_MS: u64 = 55_000;
 
 #[derive(Debug)]
 pub(crate) struct Notifier {
@@ -48,8 +48,8 @@ pub(crate) struct Notifier {
 /// cluster.
 #[derive(Clone, Copy)]
 struct Rank {
-    own: u32,
-    monitors: u32,
+    position: u32,
+    monitor_count: u32,
 }
 
 /// The state that monitors exchange.
@@ -69,8 +69,8 @@ pub(crate) fn spawn(app: &App, tasks: &Tasks) {
         let notifier = &app.notifier;
         let store = &app.notifier.store;
         tokio::join!(
-            store.follow(),
-            store.copy.write_changes(),
+            store.sync_local_copy(),
+            store.local_copy.write_changes(),
             notifier.ledger_file.write_changes(),
             notifier.run(&app)
         );
@@ -123,7 +123,7 @@ impl Notifier {
     async fn run(&self, app: &App) {
         // Skip the first interval, so that the node's other processes can start and the current sender can
         // notice this monitor.
-        let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + PERIOD, PERIOD);
+        let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + ROUND_INTERVAL, ROUND_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -140,24 +140,24 @@ impl Notifier {
             return Ok(());
         }
         let probe = app.node.probe()?;
-        let rank = self.exchange(&probe, &settings).await;
+        let rank = self.sync_with_peers(&probe, &settings).await;
         let wants_alerts = |target: &Target| target.enabled && target.kind != NotificationKind::Heartbeat;
-        if rank.own == 0 && settings.targets.values().any(wants_alerts) {
+        if rank.position == 0 && settings.targets.values().any(wants_alerts) {
             let (facts, report) = &*app.health().await?;
             self.with_ledger(|ledger| ledger.observe(facts, &report.findings));
         }
         // Reload the settings and, before sending, the rank: during the check, a silence may have been
         // created or another monitor may have come back.
         let settings = self.store.cached()?;
-        if !self.own_messages(rank, &settings, &probe).is_empty() {
-            let messages = self.own_messages(self.exchange(&probe, &settings).await, &settings, &probe);
+        if !self.assigned_messages(rank, &settings, &probe).is_empty() {
+            let messages = self.assigned_messages(self.sync_with_peers(&probe, &settings).await, &settings, &probe);
             let deliveries: Vec<_> = messages
                 .iter()
                 .map(|(name, target, message)| self.notify(name, target, message))
                 .collect();
             join_all(deliveries).await;
         }
-        if rank.own == 0
+        if rank.position == 0
             && let Ok(Err(error)) = timeout(PEER_TIMEOUT, self.store.reseal()).await
         {
             tracing::warn!(
@@ -170,12 +170,12 @@ impl Notifier {
     }
 
     /// Merges the other monitors' ledgers into this one, and returns this monitor's rank.
-    async fn exchange(&self, probe: &Probe, settings: &Settings) -> Rank {
-        let mut rank = Rank { own: 0, monitors: 1 };
-        for (node, body) in probe.ask_monitors(paths::LEDGER, PEER_TIMEOUT).await {
+    async fn sync_with_peers(&self, probe: &Probe, settings: &Settings) -> Rank {
+        let mut rank = Rank { position: 0, monitor_count: 1 };
+        for (node, body) in probe.query_monitors(paths::LEDGER, PEER_TIMEOUT).await {
             let peer: PeerState = serde_json::from_str(&body).unwrap_or_default();
-            rank.monitors += u32::from(peer.can_send);
-            rank.own += u32::from(peer.can_send && node.as_str() < probe.layout().spec.name.as_str());
+            rank.monitor_count += u32::from(peer.can_send);
+            rank.position += u32::from(peer.can_send && node.as_str() < probe.layout().spec.name.as_str());
             self.with_ledger(|ledger| ledger.merge(peer.ledger));
         }
         self.with_ledger(|ledger| {
@@ -188,21 +188,21 @@ impl Notifier {
 
     /// Returns the due messages that this monitor is responsible for. Each failed delivery passes the target
     /// to the next monitor, whose node may have a route to it.
-    fn own_messages<'a>(
+    fn assigned_messages<'a>(
         &self,
         rank: Rank,
         settings: &'a Settings,
         probe: &Probe,
     ) -> Vec<(&'a str, &'a Target, Message)> {
-        let own = settings
+        let assigned = settings
             .targets
             .iter()
-            .filter(|(_, target)| self.delivery(target).failures % rank.monitors == rank.own);
-        own.filter_map(|(name, target)| Some((name.as_str(), target, self.due(target, settings, probe)?)))
+            .filter(|(_, target)| self.delivery(target).failures % rank.monitor_count == rank.position);
+        assigned.filter_map(|(name, target)| Some((name.as_str(), target, self.due_message(target, settings, probe)?)))
             .collect()
     }
 
-    fn due(&self, target: &Target, settings: &Settings, probe: &Probe) -> Option<Message> {
+    fn due_message(&self, target: &Target, settings: &Settings, probe: &Probe) -> Option<Message> {
         let cluster = cluster_name(probe);
         let now_ms = now_ms();
         if !target.enabled {
@@ -212,14 +212,14 @@ impl Notifier {
             let is_due = self
                 .delivery(target)
                 .delivered_ms
-                .is_none_or(|last| now_ms.abs_diff(last) >= HEARTBEAT_MS);
+                .is_none_or(|last| now_ms.abs_diff(last) >= HEARTBEAT_INTERVAL_MS);
             return is_due.then(|| Message::test(&cluster));
         }
-        let is_wanted = |alert: &Alert| {
-            target.wants(alert) && !settings.silences.values().any(|silence| silence.matches(alert))
+        let passes_filter = |alert: &Alert| {
+            target.accepts(alert) && !settings.silences.values().any(|silence| silence.matches(alert))
         };
         self.with_ledger(|ledger| {
-            let alerts = ledger.due(&target.id, target.since_ms, now_ms, is_wanted);
+            let alerts = ledger.due(&target.id, target.since_ms, now_ms, passes_filter);
             if ledger.may_attempt(&target.id, now_ms) {
                 return Message::new(&cluster, alerts);
             }
@@ -247,16 +247,16 @@ impl Notifier {
     }
 
     /// Sends a test notification. A success also resets the target's retry backoff.
-    pub(super) async fn test(&self, target: &Target, probe: &Probe) -> Result<(), ApiError> {
-        let failed = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
+    pub(super) async fn send_test(&self, target: &Target, probe: &Probe) -> Result<(), ApiError> {
+        let failed_precondition = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
         if self.is_drill {
             return Err(
-                failed("a restore drill sends no notifications".to_owned()).hint("use the original cluster")
+                failed_precondition("a restore drill sends no notifications".to_owned()).hint("use the original cluster")
             );
         }
         let result = deliver::send(target, &Message::test(&cluster_name(probe))).await;
-        result.map_err(|why| {
-            failed(format!("cannot send the notification: {why}"))
+        result.map_err(|reason| {
+            failed_precondition(format!("cannot send the notification: {reason}"))
                 .hint("check the target's server and settings")
         })?;
         self.with_ledger(|ledger| ledger.record(&target.id, &[], Ok(()), now_ms()));
@@ -264,13 +264,13 @@ impl Notifier {
     }
 }
 
-async fn peer_state(_: ForMonitor, Extension(notifier): Extension<Arc<Notifier>>) -> Json<PeerState> {
+async fn peer_state(_: MonitorRequest, Extension(notifier): Extension<Arc<Notifier>>) -> Json<PeerState> {
     let is_working = notifier
         .last_round
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .elapsed()
-        < STUCK;
+        < STALL_TIMEOUT;
     Json(PeerState {
         can_send: is_working
             && notifier
@@ -282,7 +282,7 @@ async fn peer_state(_: ForMonitor, Extension(notifier): Extension<Arc<Notifier>>
 }
 
 async fn failing_targets(
-    _: ForMonitor,
+    _: MonitorRequest,
     Extension(notifier): Extension<Arc<Notifier>>,
 ) -> Json<Vec<(String, String)>> {
     let enabled = match notifier.store.cached() {

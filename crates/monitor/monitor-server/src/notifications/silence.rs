@@ -49,7 +49,7 @@ impl SilenceRecord {
         ];
         pairs
             .into_iter()
-            .all(|(wanted, found)| wanted.as_ref().is_none_or(|wanted| wanted == found))
+            .all(|(filter, actual)| filter.as_ref().is_none_or(|filter| filter == actual))
     }
 
     pub(super) fn into_view(self, id: &str) -> Silence {

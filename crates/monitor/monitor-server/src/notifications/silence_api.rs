@@ -10,7 +10,7 @@ use monitor_probe::ProbeError;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::silence::SilenceRecord;
-use super::{LIST, SET, known_check};
+use super::{LIST_PERMISSION, SET_PERMISSION, validate_check_name};
 use crate::app::App;
 use crate::peers::api_error;
 
@@ -31,9 +31,9 @@ fn not_found(id: &str) -> ApiError {
 }
 
 /// Checks that the silence's check, project and node exist, because a mistyped name would silence nothing.
-async fn check_names(app: &App, new: &SilenceCreate) -> Result<(), ApiError> {
-    new.check.as_deref().map(known_check).transpose()?;
-    if let Some(project) = &new.project
+async fn check_names(app: &App, request: &SilenceCreate) -> Result<(), ApiError> {
+    request.check.as_deref().map(validate_check_name).transpose()?;
+    if let Some(project) = &request.project
         && !project
             .parse()
             .is_ok_and(|name| app.authorizer.project(&name).is_some())
@@ -41,7 +41,7 @@ async fn check_names(app: &App, new: &SilenceCreate) -> Result<(), ApiError> {
         let message = format!("project `{project:.64}` not found");
         return Err(ApiError::new(ErrorKind::NotFound, message).hint("list them with `hearth project list`"));
     }
-    let Some(node) = &new.node else { return Ok(()) };
+    let Some(node) = &request.node else { return Ok(()) };
     let probe = app.node.probe()?;
     let is_local = probe
         .layout()
@@ -64,8 +64,8 @@ async fn list_silences(
     State(app): State<App>,
     query: ListQuery,
 ) -> Result<Json<SilencePage>, ApiError> {
-    ctx.check(LIST, &ResourceRef::Root)?;
-    let all = app
+    ctx.check(LIST_PERMISSION, &ResourceRef::Root)?;
+    let views = app
         .notifier
         .store
         .read()
@@ -73,7 +73,7 @@ async fn list_silences(
         .silences
         .into_iter()
         .map(|(id, silence)| silence.into_view(&id));
-    let (silences, next) = query.page.select(all.collect(), |silence| silence.id.clone());
+    let (silences, next) = query.page.select(views.collect(), |silence| silence.id.clone());
     let mut page = SilencePage::default();
     page.silences = silences;
     page.next_page_token = next.map(String::from);
@@ -89,19 +89,19 @@ async fn list_silences(
 async fn create_silence(
     ctx: OpContext,
     State(app): State<App>,
-    Json(new): Json<SilenceCreate>,
+    Json(request): Json<SilenceCreate>,
 ) -> Result<(StatusCode, Json<Silence>), ApiError> {
-    ctx.check(SET, &ResourceRef::Root)?;
-    check_names(&app, &new).await?;
+    ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
+    check_names(&app, &request).await?;
     let id = uuid::Uuid::now_v7().to_string();
     let mut silence = SilenceRecord {
-        check: new.check,
-        node: new.node,
-        project: new.project,
+        check: request.check,
+        node: request.node,
+        project: request.project,
         created_by: ctx.actor().name().to_owned(),
         ..SilenceRecord::default()
     };
-    silence.update(Some(new.duration_s), new.comment.as_deref())?;
+    silence.update(Some(request.duration_s), request.comment.as_deref())?;
     let created = app.notifier.store.update(|settings| {
         if settings.silences.len() >= MAX_SILENCES {
             let message = format!("the limit of {MAX_SILENCES} silences is reached");
@@ -121,9 +121,9 @@ async fn get_silence(
     State(app): State<App>,
     Path(id): Path<String>,
 ) -> Result<Json<Silence>, ApiError> {
-    ctx.check(LIST, &ResourceRef::Root)?;
-    let found = app.notifier.store.read().await?.silences.remove(&id);
-    Ok(Json(found.ok_or_else(|| not_found(&id))?.into_view(&id)))
+    ctx.check(LIST_PERMISSION, &ResourceRef::Root)?;
+    let silence = app.notifier.store.read().await?.silences.remove(&id);
+    Ok(Json(silence.ok_or_else(|| not_found(&id))?.into_view(&id)))
 }
 
 /// Update silence
@@ -136,7 +136,7 @@ async fn update_silence(
     Path(id): Path<String>,
     Json(update): Json<SilenceUpdate>,
 ) -> Result<Json<Silence>, ApiError> {
-    ctx.check(SET, &ResourceRef::Root)?;
+    ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
     let updated = app.notifier.store.update(|settings| {
         let silence = settings.silences.get_mut(&id).ok_or_else(|| not_found(&id))?;
         silence.update(update.duration_s, update.comment.as_deref())?;
@@ -153,7 +153,7 @@ async fn delete_silence(
     State(app): State<App>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    ctx.check(SET, &ResourceRef::Root)?;
+    ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
     app.notifier
         .store
         .update(|settings| settings.silences.remove(&id).ok_or_else(|| not_found(&id)))

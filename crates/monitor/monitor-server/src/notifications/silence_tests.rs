@@ -15,19 +15,19 @@ async fn a_silence_expires() {
     let client = chainfire.client("service/monitor");
     let store = &Notifier::open(&client, seal_key, chainfire.directory(), false).store;
 
-    let mut lasting = SilenceRecord::default();
-    lasting.update(Some(3600), None).unwrap();
-    assert!(lasting.ends_ms <= now_ms() + 3_600_000);
+    let mut active = SilenceRecord::default();
+    active.update(Some(3600), None).unwrap();
+    assert!(active.ends_ms <= now_ms() + 3_600_000);
     let expired = SilenceRecord {
-        ends_ms: lasting.ends_ms - 3_600_000,
+        ends_ms: active.ends_ms - 3_600_000,
         ..SilenceRecord::default()
     };
-    let stored = store.update(|settings| {
-        settings.silences.insert("lasting".to_owned(), lasting.clone());
+    let write = store.update(|settings| {
+        settings.silences.insert("lasting".to_owned(), active.clone());
         settings.silences.insert("expired".to_owned(), expired.clone());
         Ok(())
     });
-    stored.await.unwrap();
+    write.await.unwrap();
     assert_eq!(
         Vec::from_iter(store.read().await.unwrap().silences.into_keys()),
         ["lasting"]

@@ -20,7 +20,7 @@ use super::target::Target;
 const KEY: &str = "/aegis/monitor/v1/notifications";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the notification settings", VERSION);
-const MAX_BYTES: usize = 512 << 10;
+const MAX_SETTINGS_BYTES: usize = 512 << 10;
 const WATCH_RETRY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -35,16 +35,16 @@ pub(crate) struct Store {
     client: Client,
     seal_key: PathBuf,
     sealer: OnceLock<Sealer>,
-    pub(super) copy: LocalFile,
+    pub(super) local_copy: LocalFile,
 }
 
 impl Store {
-    pub(super) fn new(client: &Client, seal_key: PathBuf, copy: LocalFile) -> Self {
+    pub(super) fn new(client: &Client, seal_key: PathBuf, local_copy: LocalFile) -> Self {
         Self {
             client: client.clone(),
             seal_key,
             sealer: OnceLock::new(),
-            copy,
+            local_copy,
         }
     }
 
@@ -61,39 +61,39 @@ impl Store {
         if sealed.is_empty() {
             return Ok(Settings::default());
         }
-        let unusable = |why: String| ApiError::new(ErrorKind::FailedPrecondition, why);
-        let plain = self.sealer()?.open(KEY.as_bytes(), sealed).ok_or_else(|| {
+        let unusable = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
+        let plaintext = self.sealer()?.open(KEY.as_bytes(), sealed).ok_or_else(|| {
             unusable("cannot decrypt the notification settings".to_owned())
                 .hint("restore this node's `pki/seal.key`")
         })?;
         FORMAT
-            .check_json(KEY, "version", &plain)
+            .check_json(KEY, "version", &plaintext)
             .map_err(|error| unusable(error.to_string()))?;
-        let mut settings: Settings = serde_json::from_slice(&plain)
+        let mut settings: Settings = serde_json::from_slice(&plaintext)
             .map_err(|error| ApiError::internal("reading the notification settings", error))?;
         settings.silences.retain(|_, silence| silence.ends_ms > now_ms());
         Ok(settings)
     }
 
     fn encode(&self, settings: Settings) -> Result<Vec<u8>, ApiError> {
-        let plain = serde_json::to_vec(&Settings {
+        let plaintext = serde_json::to_vec(&Settings {
             version: VERSION,
             ..settings
         })
         .map_err(|error| ApiError::internal("encoding the notification settings", error))?;
-        if plain.len() > MAX_BYTES {
-            let message = format!("the notification settings would exceed {} KiB", MAX_BYTES >> 10);
+        if plaintext.len() > MAX_SETTINGS_BYTES {
+            let message = format!("the notification settings would exceed {} KiB", MAX_SETTINGS_BYTES >> 10);
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                 .hint("give only the CA certificates that a server needs"));
         }
         self.sealer()?
-            .seal(KEY.as_bytes(), &plain)
+            .seal(KEY.as_bytes(), &plaintext)
             .ok_or_else(|| ApiError::new(ErrorKind::Internal, "cannot encrypt the notification settings"))
     }
 
     /// Returns the settings from the local copy, which needs no quorum.
     pub(super) fn cached(&self) -> Result<Settings, ApiError> {
-        self.decode(&self.copy.get())
+        self.decode(&self.local_copy.get())
     }
 
     async fn read_with_revision(&self) -> Result<(Settings, i64), ApiError> {
@@ -135,7 +135,7 @@ impl Store {
 
     /// Re-encrypts the record if a key rotation has replaced its key.
     pub(super) async fn reseal(&self) -> Result<(), ApiError> {
-        let sealed = self.copy.get();
+        let sealed = self.local_copy.get();
         if sealed.is_empty() || self.sealer()?.open_current(KEY.as_bytes(), &sealed).is_some() {
             return Ok(());
         }
@@ -143,7 +143,7 @@ impl Store {
     }
 
     /// Watches the record in Chainfire and keeps the local copy up to date. Never returns.
-    pub(super) async fn follow(&self) {
+    pub(super) async fn sync_local_copy(&self) {
         let mut watch = self.client.list_watch(KEY);
         loop {
             let latest = match watch.next().await {
@@ -160,7 +160,7 @@ impl Store {
                     continue;
                 }
             };
-            self.copy
+            self.local_copy
                 .set(latest.map(|kv| kv.value.to_vec()).unwrap_or_default());
         }
     }
@@ -175,8 +175,8 @@ mod tests {
     fn open(chainfire: &Chainfire, key: u8) -> Store {
         let seal_key = chainfire.directory().join(format!("seal-{key}.key"));
         std::fs::write(&seal_key, [key; 32]).unwrap();
-        let copy = LocalFile::open(chainfire.directory().join("copy"));
-        Store::new(&chainfire.client("service/monitor"), seal_key, copy)
+        let local_copy = LocalFile::open(chainfire.directory().join("copy"));
+        Store::new(&chainfire.client("service/monitor"), seal_key, local_copy)
     }
 
     async fn add_silence(store: &Store, id: &str) -> Result<(), ApiError> {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_update_overwrites_neither_a_concurrent_one_nor_unreadable_settings() {
+    async fn updates_never_overwrite_concurrent_changes_or_unreadable_settings() {
         let chainfire = Chainfire::start().await;
         let store = open(&chainfire, 7);
         let (first, second) = tokio::join!(add_silence(&store, "a"), add_silence(&store, "b"));
@@ -204,8 +204,8 @@ mod tests {
         assert_eq!(Vec::from_iter(silences.into_keys()), ["a", "b"]);
 
         for (version, is_readable) in [(VERSION, true), (VERSION + 1, false)] {
-            let plain = serde_json::json!({"version": version, "targets": {}, "silences": {}}).to_string();
-            let sealed = store.sealer().unwrap().seal(KEY.as_bytes(), plain.as_bytes());
+            let plaintext = serde_json::json!({"version": version, "targets": {}, "silences": {}}).to_string();
+            let sealed = store.sealer().unwrap().seal(KEY.as_bytes(), plaintext.as_bytes());
             assert_eq!(store.decode(&sealed.unwrap()).is_ok(), is_readable);
         }
     }

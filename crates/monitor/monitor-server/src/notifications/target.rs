@@ -13,7 +13,7 @@ use monitor_core::alerts::Alert;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
-use super::{invalid, known_check};
+use super::{invalid, validate_check_name};
 
 const MAX_RECIPIENTS: usize = 20;
 const MAX_SECRET_BYTES: usize = 2048;
@@ -48,27 +48,27 @@ impl Target {
             checks: BTreeSet::new(),
             exclude_checks: BTreeSet::new(),
         };
-        empty.updated(settings.clone())
+        empty.with_update(settings.clone())
     }
 
     /// Applies an update and validates the result. A server is always replaced together with its secret, so
     /// that a stored secret cannot be redirected to another host.
-    pub(super) fn updated(self, new: NotificationSettings) -> Result<Self, ApiError> {
-        new.checks
+    pub(super) fn with_update(self, update: NotificationSettings) -> Result<Self, ApiError> {
+        update.checks
             .iter()
-            .chain(&new.exclude_checks)
+            .chain(&update.exclude_checks)
             .flatten()
-            .try_for_each(|check| known_check(check))?;
-        new.endpoint.iter().try_for_each(check_endpoint)?;
+            .try_for_each(|check| validate_check_name(check))?;
+        update.endpoint.iter().try_for_each(check_endpoint)?;
         let target = Self {
             since_ms: if self.enabled { self.since_ms } else { now_ms() },
-            enabled: new.enabled.unwrap_or(self.enabled),
-            endpoint: new.endpoint.or(self.endpoint),
-            smtp: new.smtp.as_ref().map(SmtpServer::new).transpose()?.or(self.smtp),
-            to: new.to.unwrap_or(self.to),
-            min_severity: new.min_severity.unwrap_or(self.min_severity),
-            checks: new.checks.map_or(self.checks, BTreeSet::from_iter),
-            exclude_checks: new
+            enabled: update.enabled.unwrap_or(self.enabled),
+            endpoint: update.endpoint.or(self.endpoint),
+            smtp: update.smtp.as_ref().map(SmtpServer::new).transpose()?.or(self.smtp),
+            to: update.to.unwrap_or(self.to),
+            min_severity: update.min_severity.unwrap_or(self.min_severity),
+            checks: update.checks.map_or(self.checks, BTreeSet::from_iter),
+            exclude_checks: update
                 .exclude_checks
                 .map_or(self.exclude_checks, BTreeSet::from_iter),
             ..self
@@ -79,13 +79,13 @@ impl Target {
     fn validate(&self) -> Result<(), ApiError> {
         let is_mail = self.kind == NotificationKind::Mail;
         if [self.smtp.is_some(), !self.to.is_empty(), self.endpoint.is_none()] != [is_mail; 3] {
-            let needs = if is_mail {
+            let requirements = if is_mail {
                 "an SMTP server and recipients, and takes no URL"
             } else {
                 "a URL, and takes no SMTP server or recipients"
             };
             return Err(invalid(format!(
-                "a target of the kind `{}` needs {needs}",
+                "a target of the kind `{}` needs {requirements}",
                 self.kind.as_str()
             )));
         }
@@ -117,7 +117,7 @@ impl Target {
     }
 
     /// Whether the alert passes the target's severity and check filters.
-    pub(super) fn wants(&self, alert: &Alert) -> bool {
+    pub(super) fn accepts(&self, alert: &Alert) -> bool {
         // `Critical` orders before `Warning`, so `<=` means "at least as severe".
         alert.severity <= self.min_severity
             && (self.checks.is_empty() || self.checks.contains(&alert.check))
@@ -143,10 +143,10 @@ impl Target {
 
 /// Validates an endpoint. The errors do not quote the input, because the URL is a secret.
 fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
-    let is_plain = endpoint.url.len() <= MAX_SECRET_BYTES && !endpoint.url.contains(char::is_whitespace);
+    let is_well_formed = endpoint.url.len() <= MAX_SECRET_BYTES && !endpoint.url.contains(char::is_whitespace);
     let url = Url::parse(&endpoint.url)
         .ok()
-        .filter(|url| is_plain && ["http", "https"].contains(&url.scheme()));
+        .filter(|url| is_well_formed && ["http", "https"].contains(&url.scheme()));
     let url = url.ok_or_else(|| invalid(format!("the URL must start with https:// or http://, and have no spaces and at most {MAX_SECRET_BYTES} bytes")))?;
     if let Some(token) = &endpoint.token {
         if !(1..=MAX_SECRET_BYTES).contains(&token.len())
@@ -184,15 +184,15 @@ mod tests {
     fn assert_secret_is_confined(kind: NotificationKind, initial: Value, other_server: Value) {
         let has_secret = |target: &Target| serde_json::to_string(target).unwrap().contains("hunter2");
         let target = Target::new(kind, &settings(initial)).unwrap();
-        let target = target.updated(settings(json!({"enabled": false}))).unwrap();
+        let target = target.with_update(settings(json!({"enabled": false}))).unwrap();
         assert!(has_secret(&target));
         let view = serde_json::to_string(&target.clone().into_view("ops")).unwrap();
         assert!(!view.contains("hunter2"), "{view}");
-        assert!(!has_secret(&target.updated(settings(other_server)).unwrap()));
+        assert!(!has_secret(&target.with_update(settings(other_server)).unwrap()));
     }
 
     #[test]
-    fn a_webhooks_secret_is_neither_shown_nor_kept_for_another_server() {
+    fn a_webhook_secret_is_not_returned_or_reused_for_another_server() {
         for endpoint in [
             json!({"url": "https://hooks.example/", "token": "hunter2"}),
             json!({"url": "https://ops:hunter2@hooks.example/"}),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mail_password_is_neither_shown_nor_kept_for_another_server() {
+    fn a_mail_password_is_not_returned_or_reused_for_another_server() {
         let smtp = json!({"host": "mail.example", "from": "id@example.org", "username": "ops", "password": "hunter2"});
         assert_secret_is_confined(
             NotificationKind::Mail,

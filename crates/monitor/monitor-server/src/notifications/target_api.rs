@@ -12,7 +12,7 @@ use monitor_client::notifications::{
 use utoipa_axum::router::OpenApiRouter;
 
 use super::target::Target;
-use super::{LIST, SET, invalid};
+use super::{LIST_PERMISSION, SET_PERMISSION, invalid};
 use crate::app::App;
 
 const MAX_TARGETS: usize = 20;
@@ -51,8 +51,8 @@ async fn list_notification_targets(
     State(app): State<App>,
     query: ListQuery,
 ) -> Result<Json<NotificationTargetPage>, ApiError> {
-    ctx.check(LIST, &ResourceRef::Root)?;
-    let all = app
+    ctx.check(LIST_PERMISSION, &ResourceRef::Root)?;
+    let views = app
         .notifier
         .store
         .read()
@@ -60,7 +60,7 @@ async fn list_notification_targets(
         .targets
         .into_iter()
         .map(|(name, target)| view(&app, &name, target));
-    let (targets, next) = query.page.select(all.collect(), |target| target.name.clone());
+    let (targets, next) = query.page.select(views.collect(), |target| target.name.clone());
     let mut page = NotificationTargetPage::default();
     page.targets = targets;
     page.next_page_token = next.map(String::from);
@@ -75,14 +75,14 @@ async fn list_notification_targets(
 async fn create_notification_target(
     ctx: OpContext,
     State(app): State<App>,
-    Json(new): Json<NotificationTargetCreate>,
+    Json(request): Json<NotificationTargetCreate>,
 ) -> Result<(StatusCode, Json<NotificationTarget>), ApiError> {
-    ctx.check(SET, &ResourceRef::Root)?;
-    let name: Name = new
+    ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
+    let name: Name = request
         .name
         .parse()
         .map_err(|error| invalid(format!("invalid name: {error}")))?;
-    let target = Target::new(new.kind, &new.settings)?;
+    let target = Target::new(request.kind, &request.settings)?;
     let created = app.notifier.store.update(|settings| {
         if settings
             .targets
@@ -111,7 +111,7 @@ async fn get_notification_target(
     State(app): State<App>,
     Path(name): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<NotificationTarget>), ApiError> {
-    ctx.check(LIST, &ResourceRef::Root)?;
+    ctx.check(LIST_PERMISSION, &ResourceRef::Root)?;
     let target = app
         .notifier
         .store
@@ -134,10 +134,10 @@ async fn update_notification_target(
     Path(name): Path<String>,
     Json(update): Json<NotificationSettings>,
 ) -> Result<Json<NotificationTarget>, ApiError> {
-    ctx.check(SET, &ResourceRef::Root)?;
+    ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
     let updated = app.notifier.store.update(|settings| {
         let target = settings.targets.get_mut(&name).ok_or_else(|| not_found(&name))?;
-        *target = target.clone().updated(update.clone())?;
+        *target = target.clone().with_update(update.clone())?;
         Ok(target.clone())
     });
     Ok(Json(view(&app, &name, updated.await?)))
@@ -151,7 +151,7 @@ async fn delete_notification_target(
     State(app): State<App>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    ctx.check(SET, &ResourceRef::Root)?;
+    ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
     app.notifier
         .store
         .update(|settings| settings.targets.remove(&name).ok_or_else(|| not_found(&name)))
@@ -170,7 +170,7 @@ async fn test_notification_target(
     State(app): State<App>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    ctx.check(SET, &ResourceRef::Root)?;
+    ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
     let target = app
         .notifier
         .store
@@ -179,6 +179,6 @@ async fn test_notification_target(
         .targets
         .remove(&name)
         .ok_or_else(|| not_found(&name))?;
-    app.notifier.test(&target, &app.node.probe()?).await?;
+    app.notifier.send_test(&target, &app.node.probe()?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

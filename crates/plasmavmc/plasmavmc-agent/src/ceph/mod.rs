@@ -24,7 +24,7 @@ use plasmavmc_core::fence::{OpenRefused, Owner};
 use plasmavmc_hypervisor::rbd::{CephConfig, RbdImage, RbdPool};
 use plasmavmc_hypervisor::{DiskId, HypervisorError};
 
-use owners::Record;
+use owners::OwnerRecord;
 
 /// The storage class, as the agent protocol names it.
 pub(crate) const CLASS: &str = StorageClass::Rbd.as_str();
@@ -98,8 +98,8 @@ impl Ceph {
         }
     }
 
-    fn record(&self, volume: &Volume, client: Option<String>) -> Record {
-        Record {
+    fn record(&self, volume: &Volume, client: Option<String>) -> OwnerRecord {
+        OwnerRecord {
             volume: volume.volume_id.clone(),
             owner: Owner {
                 epoch: volume.epoch,
@@ -110,11 +110,11 @@ impl Ceph {
     }
 
     /// Returns the volume's owner records, or an error if they show that this node's epoch is stale.
-    async fn checked_records(&self, volume: &Volume) -> Result<Vec<Record>, CephError> {
+    async fn checked_records(&self, volume: &Volume) -> Result<Vec<OwnerRecord>, CephError> {
         let lines = self.pool.owner_records().await?.into_iter();
         let records = lines
             .filter(|line| line.starts_with(&volume.volume_id))
-            .map(|line| Record::parse(&line).ok_or(CephError::NewerRecord(line)))
+            .map(|line| OwnerRecord::parse(&line).ok_or(CephError::NewerRecord(line)))
             .collect::<Result<Vec<_>, _>>()?;
         owners::check(&records, &self.record(volume, None).owner)?;
         Ok(records)
@@ -147,9 +147,9 @@ impl Ceph {
     /// Blocklists the source of a live migration, and records the client of the migrated guest.
     pub(crate) async fn take_over(&self, volume: &Volume) -> Result<(), CephError> {
         let records = self.checked_records(volume).await?;
-        let us = self.record(volume, None).owner;
-        let clients = owners::foreign_clients(&records, &us);
-        let obsolete = records.iter().filter(|record| record.owner != us);
+        let claimant = self.record(volume, None).owner;
+        let clients = owners::foreign_clients(&records, &claimant);
+        let obsolete = records.iter().filter(|record| record.owner != claimant);
         self.evict(volume, &clients, obsolete.collect()).await?;
         self.confirm(volume).await
     }
@@ -160,7 +160,7 @@ impl Ceph {
         &self,
         volume: &Volume,
         clients: &BTreeSet<String>,
-        obsolete: Vec<&Record>,
+        obsolete: Vec<&OwnerRecord>,
     ) -> Result<(), CephError> {
         for client in clients {
             tracing::info!(
@@ -197,14 +197,14 @@ impl Ceph {
     /// The latest claim of every volume.
     pub(crate) async fn owners(&self) -> Result<BTreeMap<String, Owner>, CephError> {
         let lines = self.pool.owner_records().await?;
-        let records = lines.iter().filter_map(|line| Record::parse(line));
+        let records = lines.iter().filter_map(|line| OwnerRecord::parse(line));
         Ok(records.map(|record| (record.volume, record.owner)).collect())
     }
 
     /// Every volume in the pool, for the recovery after a restore of Chainfire.
     pub(crate) async fn inventory(&self) -> Result<Vec<HeldVolume>, CephError> {
         let owners = self.owners().await?;
-        let held = self.pool.volumes().await?.into_iter().map(|(id, size_bytes)| {
+        let volumes = self.pool.volumes().await?.into_iter().map(|(id, size_bytes)| {
             let owner = owners.get(id.as_str());
             HeldVolume {
                 volume_id: id.into(),
@@ -215,6 +215,6 @@ impl Ceph {
                 opened_by: owner.map(|owner| owner.node.clone()).unwrap_or_default(),
             }
         });
-        Ok(held.collect())
+        Ok(volumes.collect())
     }
 }

@@ -14,14 +14,14 @@ use std::fmt;
 use plasmavmc_core::fence::{OpenRefused, Owner, may_open};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct OwnerRecord {
     pub(super) volume: String,
     pub(super) owner: Owner,
     /// The address of the Ceph client that opened the volume. `None` in the record of a claim.
     pub(super) client: Option<String>,
 }
 
-impl Record {
+impl OwnerRecord {
     /// Parses a record. Returns `None` unless the line has exactly the format that this version writes.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let mut words = line.split(' ');
@@ -37,7 +37,7 @@ impl Record {
     }
 }
 
-impl fmt::Display for Record {
+impl fmt::Display for OwnerRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The epoch is zero-padded so that records sort by epoch. A paginated listing then reaches a later
         // epoch after the records that it replaces.
@@ -46,17 +46,17 @@ impl fmt::Display for Record {
     }
 }
 
-/// Rejects `us` if the volume was claimed in a later epoch, or by another node in the same epoch.
-pub(super) fn check(records: &[Record], us: &Owner) -> Result<(), OpenRefused> {
+/// Rejects `claimant` if the volume was claimed in a later epoch, or by another node in the same epoch.
+pub(super) fn check(records: &[OwnerRecord], claimant: &Owner) -> Result<(), OpenRefused> {
     let mut newest_first = records.iter().rev();
-    newest_first.try_for_each(|record| may_open(Some(&record.owner), us, true))
+    newest_first.try_for_each(|record| may_open(Some(&record.owner), claimant, true))
 }
 
 /// Returns the recorded clients of other nodes. Such a client may be disconnected from Ceph, and so missing
 /// from the image's watchers, and still reconnect later. This node's earlier clients are excluded, because
 /// the agent has seen them close the volume or exit.
-pub(super) fn foreign_clients(records: &[Record], us: &Owner) -> BTreeSet<String> {
-    let foreign = records.iter().filter(|record| record.owner.node != us.node);
+pub(super) fn foreign_clients(records: &[OwnerRecord], claimant: &Owner) -> BTreeSet<String> {
+    let foreign = records.iter().filter(|record| record.owner.node != claimant.node);
     foreign.filter_map(|record| record.client.clone()).collect()
 }
 
@@ -79,7 +79,7 @@ mod tests {
             "v 00000000000000000010 b",
             "v 00000000000000000010 b [::1]:0/88",
         ]
-        .map(|line| Record::parse(line).unwrap());
+        .map(|line| OwnerRecord::parse(line).unwrap());
         let refusal = |epoch, node| check(&records, &owner(epoch, node)).unwrap_err().to_string();
         assert!(refusal(3, "a").contains("`b` opened the volume in epoch 10"));
         assert!(refusal(10, "a").contains("in the same epoch"));
@@ -91,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn a_record_in_another_format_is_not_guessed_at() {
+    fn a_record_in_an_unknown_format_is_not_parsed() {
         for line in [
             "v",
             "v 3 a",
             "v 00000000000000000003",
             "v 00000000000000000003 a x y",
         ] {
-            assert_eq!(Record::parse(line), None, "{line}");
+            assert_eq!(OwnerRecord::parse(line), None, "{line}");
         }
     }
 }

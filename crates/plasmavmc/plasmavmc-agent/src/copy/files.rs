@@ -17,13 +17,13 @@ use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
-use super::{PROGRESS_INTERVAL, Report, STALL_TIMEOUT};
+use super::{PROGRESS_INTERVAL, ProgressCallback, STALL_TIMEOUT};
 use crate::error::MigrationError;
 use crate::trash::blocking;
 
 const EXTENT_BYTES: usize = 1 << 20;
 /// The target syncs after this many bytes, so that the last sync is short.
-const SYNC_BYTES: usize = 256 << 20;
+const SYNC_INTERVAL_BYTES: usize = 256 << 20;
 
 type Reader<'a> = &'a mut (dyn AsyncRead + Send + Unpin);
 type Writer<'a> = &'a mut (dyn AsyncWrite + Send + Unpin);
@@ -53,7 +53,7 @@ impl Manifest {
     ///
     /// QEMU mirrors only the contents of the active layer, so the target's active layer must have the same
     /// backing chain. By default it is backed by the VM's image, which is wrong for a restored disk.
-    pub(crate) async fn of_running(root: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
+    pub(crate) async fn for_running_vm(root: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
         let mut manifest = Self {
             files: root.frozen_files()?,
             state_files: state_file_names(root),
@@ -65,7 +65,7 @@ impl Manifest {
                 .frozen
                 .first()
                 .map(|layer| (layer.to_string(), chain.size_bytes));
-            if chain.files() == 1 {
+            if chain.file_count() == 1 {
                 // The empty layer is sent as the last file, so that targets running older releases accept it
                 // too.
                 manifest.files.extend(root.active.file_name().map(PathBuf::from));
@@ -77,7 +77,7 @@ impl Manifest {
 
     /// Returns the manifest for a disk that becomes a volume on the target. If a guest has the disk open, its
     /// active layer is omitted and must be mirrored.
-    pub(crate) fn of_volume(disk: &LayeredDisk, is_open: bool) -> Result<Self, HypervisorError> {
+    pub(crate) fn for_volume(disk: &LayeredDisk, is_open: bool) -> Result<Self, HypervisorError> {
         let chain = Chain::read(&disk.active)?;
         let mut manifest = Self {
             files: disk.frozen_files()?,
@@ -101,7 +101,7 @@ impl Manifest {
         from: &LayeredDisk,
         to: &LayeredDisk,
         image: Option<&DiskSpec>,
-        progress: Report<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<u64, MigrationError> {
         let (mut writer, mut reader) = tokio::io::duplex(2 * EXTENT_BYTES);
         Ok(tokio::try_join!(
@@ -112,7 +112,7 @@ impl Manifest {
     }
 
     /// Returns the manifest for a stopped VM: all layers, including the active one, and the firmware state.
-    pub(crate) fn of_stopped(root: &LayeredDisk) -> Result<Self, HypervisorError> {
+    pub(crate) fn for_stopped_vm(root: &LayeredDisk) -> Result<Self, HypervisorError> {
         let mut files = root.frozen_files()?;
         // A VM that has never run, or that boots from a volume, has no active layer.
         files.extend(
@@ -133,8 +133,8 @@ impl Manifest {
     pub(crate) async fn send(
         &self,
         root: &LayeredDisk,
-        to: Writer<'_>,
-        progress: Report<'_>,
+        writer: Writer<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<u64, MigrationError> {
         let mut paths: Vec<PathBuf> = self.files.iter().map(|name| root.dir().join(name)).collect();
         paths.retain(|path| self.empty_active.is_none() || *path != root.active);
@@ -143,44 +143,44 @@ impl Manifest {
             .filter_map(|path| path.metadata().ok())
             .map(|file| file.len())
             .sum();
-        let mut done = 0;
-        let mut reported = Instant::now();
+        let mut done_bytes = 0;
+        let mut last_report_at = Instant::now();
         let mut buffer = vec![0; EXTENT_BYTES];
         for path in &paths {
-            let mut file = File::open(path).await.map_err(failed("open", path))?;
+            let mut file = File::open(path).await.map_err(file_error("open", path))?;
             let mut offset = 0;
             loop {
-                let read = file.read(&mut buffer).await.map_err(failed("read", path))?;
+                let read = file.read(&mut buffer).await.map_err(file_error("read", path))?;
                 let bytes = buffer.get(..read).unwrap_or_default();
                 if read == 0 || !bytes.chunks(4096).all(|page| [0; 4096].starts_with(page)) {
-                    write_extent(to, offset, bytes).await?;
+                    write_extent(writer, offset, bytes).await?;
                 }
                 if read == 0 {
                     break;
                 }
                 offset += read as u64;
-                done += read as u64;
-                if reported.elapsed() >= PROGRESS_INTERVAL {
+                done_bytes += read as u64;
+                if last_report_at.elapsed() >= PROGRESS_INTERVAL {
                     // Send the extent even if it is all zeros, so that the target does not mistake a long run
                     // of zeros for a stall.
-                    write_extent(to, offset - read as u64, bytes).await?;
-                    progress(done, total.saturating_sub(done));
-                    reported = Instant::now();
+                    write_extent(writer, offset - read as u64, bytes).await?;
+                    progress(done_bytes, total.saturating_sub(done_bytes));
+                    last_report_at = Instant::now();
                 }
             }
         }
         if let Some(empty) = &self.empty_active {
-            write_extent(to, 0, empty).await?;
-            write_extent(to, empty.len() as u64, &[]).await?;
+            write_extent(writer, 0, empty).await?;
+            write_extent(writer, empty.len() as u64, &[]).await?;
         }
         let contents = state_files::read(root.dir())?;
         for name in &self.state_files {
-            let found = contents.iter().find(|(known, _)| known == name);
-            let (_, bytes) = found
-                .ok_or_else(|| failed("read", &root.dir().join(name))(io::ErrorKind::NotFound.into()))?;
-            write_extent(to, 0, bytes).await?;
+            let entry = contents.iter().find(|(file_name, _)| file_name == name);
+            let (_, bytes) = entry
+                .ok_or_else(|| file_error("read", &root.dir().join(name))(io::ErrorKind::NotFound.into()))?;
+            write_extent(writer, 0, bytes).await?;
         }
-        Ok(done)
+        Ok(done_bytes)
     }
 
     /// Receives the files, syncs them and assembles the disk from them. For a root disk, `image` is this
@@ -189,27 +189,27 @@ impl Manifest {
         &self,
         root: &LayeredDisk,
         image: Option<&DiskSpec>,
-        from: Reader<'_>,
+        reader: Reader<'_>,
     ) -> Result<(), MigrationError> {
         create_dir(root.dir()).await?;
         for name in &self.files {
             if !name.components().all(|part| matches!(part, Component::Normal(_))) {
-                return Err(invalid("a file name leaves the VM's directory"));
+                return Err(invalid_data("a file name leaves the VM's directory"));
             }
-            receive_file(&root.dir().join(name), from).await?;
+            receive_file(&root.dir().join(name), reader).await?;
         }
         for name in &self.state_files {
-            let (_, bytes) = read_extent(from, state_files::MAX_BYTES).await?;
+            let (_, bytes) = read_extent(reader, state_files::MAX_BYTES).await?;
             state_files::write(root.dir(), name, &bytes)?;
         }
         if let Some(disk) = image.filter(|disk| disk.base().is_some()) {
             root.adopt_copied(&disk.image, disk.format).await?;
         }
         if let Some(size_bytes) = self.blank_bytes {
-            volume_file::make(&root.active, size_bytes, None).await?;
+            volume_file::create(&root.active, size_bytes, None).await?;
         }
         if let Some((parent, size_bytes)) = &self.parent {
-            let parent = LayerName::parse(parent).ok_or_else(|| invalid("a layer's name is invalid"))?;
+            let parent = LayerName::parse(parent).ok_or_else(|| invalid_data("a layer's name is invalid"))?;
             root.create_active(&parent, *size_bytes).await?;
         }
         Ok(())
@@ -220,9 +220,9 @@ impl Manifest {
 /// largest disk.
 async fn empty_layer(root: &LayeredDisk, size_bytes: u64) -> Result<Vec<u8>, MigrationError> {
     let path = root.active.with_extension("empty");
-    volume_file::empty(&path, size_bytes).await?;
-    let bytes = std::fs::read(&path).map_err(failed("read", &path));
-    std::fs::remove_file(&path).map_err(failed("remove", &path))?;
+    volume_file::create_empty(&path, size_bytes).await?;
+    let bytes = std::fs::read(&path).map_err(file_error("read", &path));
+    std::fs::remove_file(&path).map_err(file_error("remove", &path))?;
     bytes
 }
 
@@ -231,7 +231,7 @@ fn state_file_names(root: &LayeredDisk) -> Vec<String> {
     files.iter().map(|file| file.name.to_owned()).collect()
 }
 
-async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationError> {
+async fn receive_file(path: &Path, reader: Reader<'_>) -> Result<(), MigrationError> {
     create_dir(path.parent().unwrap_or(path)).await?;
     let created = File::options()
         .write(true)
@@ -239,11 +239,11 @@ async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationErro
         .mode(0o600)
         .open(path)
         .await;
-    let mut file = created.map_err(failed("create", path))?;
+    let mut file = created.map_err(file_error("create", path))?;
     let mut unsynced = 0;
     loop {
-        let (offset, bytes) = read_extent(from, EXTENT_BYTES).await?;
-        let written = async {
+        let (offset, bytes) = read_extent(reader, EXTENT_BYTES).await?;
+        let write = async {
             if bytes.is_empty() {
                 file.set_len(offset).await?;
                 return sync(&file, path).await;
@@ -253,13 +253,13 @@ async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationErro
             // Tokio reports a failed write only on flush.
             file.flush().await?;
             unsynced += bytes.len();
-            if unsynced >= SYNC_BYTES {
+            if unsynced >= SYNC_INTERVAL_BYTES {
                 unsynced = 0;
                 sync(&file, path).await?;
             }
             Ok(())
         };
-        written.await.map_err(failed("write", path))?;
+        write.await.map_err(file_error("write", path))?;
         if bytes.is_empty() {
             return Ok(());
         }
@@ -268,8 +268,8 @@ async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationErro
 
 async fn create_dir(path: &Path) -> Result<(), MigrationError> {
     let dir = path.to_owned();
-    let created = blocking(move || durable::create_dir_all(&dir, durable::PRIVATE_DIR)).await;
-    created.map_err(failed("create", path))
+    let created = blocking(move || durable::create_dir_all(&dir, durable::PRIVATE_DIR_MODE)).await;
+    created.map_err(file_error("create", path))
 }
 
 async fn sync(file: &File, path: &Path) -> io::Result<()> {
@@ -278,37 +278,37 @@ async fn sync(file: &File, path: &Path) -> io::Result<()> {
     blocking(move || durable::sync_new_file(&file, &path)).await
 }
 
-async fn write_extent(to: Writer<'_>, offset: u64, bytes: &[u8]) -> Result<(), MigrationError> {
-    let written = timeout(STALL_TIMEOUT, async {
-        to.write_u64(offset).await?;
-        to.write_u64(bytes.len() as u64).await?;
-        to.write_all(bytes).await?;
-        to.flush().await
+async fn write_extent(writer: Writer<'_>, offset: u64, bytes: &[u8]) -> Result<(), MigrationError> {
+    let write = timeout(STALL_TIMEOUT, async {
+        writer.write_u64(offset).await?;
+        writer.write_u64(bytes.len() as u64).await?;
+        writer.write_all(bytes).await?;
+        writer.flush().await
     });
-    Ok(written
+    Ok(write
         .await
         .map_err(|_| MigrationError::Timeout("sending a file"))??)
 }
 
-async fn read_extent(from: Reader<'_>, max_bytes: usize) -> Result<(u64, Vec<u8>), MigrationError> {
+async fn read_extent(reader: Reader<'_>, max_bytes: usize) -> Result<(u64, Vec<u8>), MigrationError> {
     let read = timeout(STALL_TIMEOUT, async {
-        let offset = from.read_u64().await?;
-        let length = usize::try_from(from.read_u64().await?)
+        let offset = reader.read_u64().await?;
+        let length = usize::try_from(reader.read_u64().await?)
             .ok()
             .filter(|length| *length <= max_bytes);
-        let mut bytes = vec![0; length.ok_or_else(|| invalid("an extent is too long"))?];
-        from.read_exact(&mut bytes).await?;
+        let mut bytes = vec![0; length.ok_or_else(|| invalid_data("an extent is too long"))?];
+        reader.read_exact(&mut bytes).await?;
         Ok((offset, bytes))
     });
     read.await
         .map_err(|_| MigrationError::Timeout("receiving a file"))?
 }
 
-fn invalid(why: &'static str) -> MigrationError {
-    io::Error::new(io::ErrorKind::InvalidData, why).into()
+fn invalid_data(message: &'static str) -> MigrationError {
+    io::Error::new(io::ErrorKind::InvalidData, message).into()
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> MigrationError {
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> MigrationError {
     let path = path.to_owned();
     move |source| MigrationError::File { action, path, source }
 }
@@ -327,16 +327,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn files_arrive_whole_without_their_zeros_and_a_cut_stream_is_an_error() {
+    async fn files_are_copied_sparsely_and_a_truncated_stream_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        let [source, target, cut] = ["source", "target", "cut"].map(|name| root(dir.path(), name));
+        let [source, target, truncated] = ["source", "target", "cut"].map(|name| root(dir.path(), name));
         let mut disk = vec![0; 4 * EXTENT_BYTES + 5];
         disk[EXTENT_BYTES + 1] = 7;
         fs::create_dir(source.dir()).unwrap();
         fs::write(&source.active, &disk).unwrap();
         state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
 
-        let manifest = Manifest::of_stopped(&source).unwrap();
+        let manifest = Manifest::for_stopped_vm(&source).unwrap();
         let mut wire = Vec::new();
         let sent = manifest.send(&source, &mut wire, &|_, _| ()).await.unwrap();
         assert_eq!(sent, disk.len() as u64);
@@ -346,7 +346,7 @@ mod tests {
         let state = state_files::read(target.dir()).unwrap();
         assert_eq!(state, [("tpm2-00.permall", b"sealed".to_vec())]);
 
-        let error = manifest.receive(&cut, None, &mut &wire[..wire.len() - 1]).await;
+        let error = manifest.receive(&truncated, None, &mut &wire[..wire.len() - 1]).await;
         assert!(matches!(error, Err(MigrationError::Disconnected)), "{error:?}");
     }
 
@@ -381,7 +381,7 @@ mod tests {
         state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
         scenario.assume_durable();
         let target = root(scenario.dir(), "pool/volumes/target");
-        let manifest = Manifest::of_stopped(&source).unwrap();
+        let manifest = Manifest::for_stopped_vm(&source).unwrap();
         manifest.copy(&source, &target, None, &|_, _| ()).await.unwrap();
         scenario.acknowledge("receive");
     }
@@ -420,7 +420,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let source = root(dir.path(), "vm");
         state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
-        let manifest = Manifest::of_stopped(&source).unwrap();
+        let manifest = Manifest::for_stopped_vm(&source).unwrap();
         let mut wire = Vec::<u8>::new();
         manifest.send(&source, &mut wire, &|_, _| ()).await.unwrap();
         state_files::clear(source.dir()).unwrap();

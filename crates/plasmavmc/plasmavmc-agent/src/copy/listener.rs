@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Mutex, Notify, mpsc};
 
 use super::peer::{self, PeerStream};
-use super::{HELLO_LIMIT, read_message, with_timeout};
+use super::{HANDSHAKE_TIMEOUT, read_message, with_timeout};
 use crate::config::AgentConfig;
 use crate::error::MigrationError;
 use crate::node::Node;
@@ -25,11 +25,11 @@ use crate::node::Node;
 const MAX_HANDSHAKES: usize = 64;
 /// Maximum number of connections queued for one listener. A migration opens one connection per disk, all at
 /// once.
-const MAX_QUEUED: usize = 16;
-const ACCEPT_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
+const MAX_QUEUED_CONNECTIONS: usize = 16;
+const ACCEPT_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// A connection and its first message.
-type Greeted = (PeerStream, Value);
+type IncomingConnection = (PeerStream, Value);
 
 /// The listening socket and routing table that all `Listener`s of a node share.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ struct State {
     /// Set while the port is open.
     address: Option<SocketAddr>,
     /// The listeners, keyed by the peer's identity and the id of the VM or task.
-    expected: BTreeMap<(String, String), mpsc::Sender<Greeted>>,
+    expected: BTreeMap<(String, String), mpsc::Sender<IncomingConnection>>,
 }
 
 /// Receives the connections that one peer node opens for one VM or task.
@@ -51,7 +51,7 @@ struct State {
 pub(crate) struct Listener {
     port: Arc<Port>,
     address: SocketAddr,
-    connections: mpsc::Receiver<Greeted>,
+    connections: mpsc::Receiver<IncomingConnection>,
 }
 
 impl Listener {
@@ -71,7 +71,7 @@ impl Listener {
                 address
             }
         };
-        let (sender, connections) = mpsc::channel(MAX_QUEUED);
+        let (sender, connections) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
         state
             .expected
             .insert((format!("node/{peer}"), id.to_owned()), sender);
@@ -103,7 +103,7 @@ impl Port {
     /// Runs until the last listener is dropped.
     async fn serve(&self, socket: TcpListener, identity: &Identity) {
         let mut handshakes = FuturesUnordered::new();
-        let unused = async {
+        let all_listeners_dropped = async {
             loop {
                 self.listener_dropped.notified().await;
                 let mut state = self.state.lock().await;
@@ -113,13 +113,13 @@ impl Port {
                 }
             }
         };
-        tokio::pin!(unused);
+        tokio::pin!(all_listeners_dropped);
         let mut state = loop {
             tokio::select! {
-                state = &mut unused => break state,
+                state = &mut all_listeners_dropped => break state,
                 accepted = socket.accept(), if handshakes.len() < MAX_HANDSHAKES => match accepted {
-                    Ok((tcp, _)) => handshakes.push(with_timeout(HELLO_LIMIT, "the handshake", self.route(tcp, identity))),
-                    Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                    Ok((tcp, _)) => handshakes.push(with_timeout(HANDSHAKE_TIMEOUT, "the handshake", self.route(tcp, identity))),
+                    Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
                 },
                 Some(routed) = handshakes.next() => if let Err(error) = routed {
                     tracing::warn!(error = %chain(&error), "rejected a connection that no migration, move or replica expects");
@@ -178,12 +178,12 @@ async fn own_address(config: &AgentConfig) -> io::Result<IpAddr> {
     let hub = config.hubs.first().map_or("", String::as_str);
     let mut addresses = tokio::net::lookup_host(hub).await?;
     let hub = addresses.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
-    let any: IpAddr = match hub {
+    let unspecified: IpAddr = match hub {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     // No packet is sent: the kernel only selects the route.
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = UdpSocket::bind((unspecified, 0)).await?;
     socket.connect(hub).await?;
     Ok(socket.local_addr()?.ip())
 }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn other_machines_are_waited_for_on_their_link() {
+    async fn the_port_binds_to_the_cluster_network_if_one_is_configured() {
         let lan = r#", "lan": {"address": "127.0.0.2", "guests": "10.77.0.0", "guests_prefix": 16}"#;
         for (lan, expected) in [("", "127.0.0.1:"), (lan, "127.0.0.2:")] {
             let text = format!(r#"{{"node": "a", "hubs": ["127.0.0.1:9"], "resolver": "0.0.0.0:9"{lan}}}"#);

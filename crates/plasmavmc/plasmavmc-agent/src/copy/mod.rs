@@ -19,20 +19,20 @@ use crate::error::MigrationError;
 use crate::node::Node;
 
 /// Maximum size of a control message.
-const MAX_MESSAGE: usize = 1 << 20;
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// Timeout for the connection, the TLS handshake and the first message.
-pub(crate) const HELLO_LIMIT: Duration = Duration::from_secs(15);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A peer that neither reads nor writes for this long has stalled.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-const MIRROR_POLL: Duration = Duration::from_millis(20);
+const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Progress callback. Its arguments are the bytes copied and the bytes remaining.
-pub(crate) type Report<'a> = &'a (dyn Fn(u64, u64) + Sync);
+pub(crate) type ProgressCallback<'a> = &'a (dyn Fn(u64, u64) + Sync);
 
 pub(crate) async fn with_timeout<T, E>(
     limit: Duration,
-    what: &'static str,
+    operation: &'static str,
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, MigrationError>
 where
@@ -40,30 +40,30 @@ where
 {
     Ok(timeout(limit, work)
         .await
-        .map_err(|_| MigrationError::Timeout(what))??)
+        .map_err(|_| MigrationError::Timeout(operation))??)
 }
 
 pub(crate) async fn write_message(
-    to: &mut (impl AsyncWrite + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
 ) -> io::Result<()> {
     let bytes = serde_json::to_vec(message)?;
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-    to.write_u32(length).await?;
-    to.write_all(&bytes).await?;
-    to.flush().await
+    writer.write_u32(length).await?;
+    writer.write_all(&bytes).await?;
+    writer.flush().await
 }
 
-pub(crate) async fn read_message<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
-    let length = usize::try_from(from.read_u32().await?).map_err(io::Error::other)?;
-    if length > MAX_MESSAGE {
+pub(crate) async fn read_message<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let length = usize::try_from(reader.read_u32().await?).map_err(io::Error::other)?;
+    if length > MAX_MESSAGE_BYTES {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "a message is too long",
         ));
     }
     let mut bytes = vec![0; length];
-    from.read_exact(&mut bytes).await?;
+    reader.read_exact(&mut bytes).await?;
     Ok(serde_json::from_slice(&bytes)?)
 }
 
@@ -78,7 +78,7 @@ pub(crate) async fn dial(
     let address = address
         .parse()
         .map_err(|_| MigrationError::Address(address.to_owned()))?;
-    with_timeout(HELLO_LIMIT, "connecting to the other node", async {
+    with_timeout(HANDSHAKE_TIMEOUT, "connecting to the other node", async {
         let mut stream = peer::connect(address, identity, &format!("node/{peer}")).await?;
         write_message(&mut stream, greeting).await.map(|()| stream)
     })
@@ -87,43 +87,43 @@ pub(crate) async fn dial(
 
 /// Monitors a copy that QEMU performs: reports its progress periodically, and fails if the copy stops making
 /// progress.
-pub(crate) struct Watch<'a> {
-    report: Report<'a>,
+pub(crate) struct ProgressMonitor<'a> {
+    report: ProgressCallback<'a>,
     convergence: Convergence,
-    started: Instant,
-    reported: Instant,
+    started_at: Instant,
+    last_report_at: Instant,
 }
 
-impl<'a> Watch<'a> {
-    pub(crate) fn new(report: Report<'a>) -> Self {
+impl<'a> ProgressMonitor<'a> {
+    pub(crate) fn new(report: ProgressCallback<'a>) -> Self {
         Self {
             report,
             convergence: Convergence::default(),
-            started: Instant::now(),
-            reported: Instant::now(),
+            started_at: Instant::now(),
+            last_report_at: Instant::now(),
         }
     }
 
     pub(crate) fn sample(&mut self, sent_bytes: u64, left_bytes: u64) -> Result<(), MigrationError> {
-        if self.reported.elapsed() >= PROGRESS_INTERVAL {
-            self.reported = Instant::now();
+        if self.last_report_at.elapsed() >= PROGRESS_INTERVAL {
+            self.last_report_at = Instant::now();
             (self.report)(sent_bytes, left_bytes);
         }
         Ok(self
             .convergence
-            .observe(self.started.elapsed().as_secs() * 1000, sent_bytes, left_bytes)?)
+            .observe(self.started_at.elapsed().as_secs() * 1000, sent_bytes, left_bytes)?)
     }
 }
 
 /// Waits until all mirrors have caught up, and returns the number of bytes copied.
-pub(crate) async fn mirrored(mirrors: &mut dyn Mirrors, report: Report<'_>) -> Result<u64, MigrationError> {
-    let mut watch = Watch::new(report);
+pub(crate) async fn wait_for_mirrors(mirrors: &mut dyn Mirrors, report: ProgressCallback<'_>) -> Result<u64, MigrationError> {
+    let mut monitor = ProgressMonitor::new(report);
     loop {
         let progress = mirrors.progress().await?;
         if progress.is_ready {
             return Ok(progress.sent_bytes);
         }
-        watch.sample(progress.sent_bytes, progress.left_bytes)?;
-        sleep(MIRROR_POLL).await;
+        monitor.sample(progress.sent_bytes, progress.remaining_bytes)?;
+        sleep(MIRROR_POLL_INTERVAL).await;
     }
 }

@@ -14,9 +14,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 /// ALPN protocol of these streams, so that no other listener is mistaken for one.
-const PROTOCOL: &[u8] = b"hearth-peer/1";
+const ALPN_PROTOCOL: &[u8] = b"hearth-peer/1";
 /// A name that every cluster certificate contains.
-const NAME: &str = "localhost";
+const SERVER_NAME: &str = "localhost";
 
 /// An authenticated stream to another agent.
 pub(crate) type PeerStream = TlsStream<TcpStream>;
@@ -33,11 +33,11 @@ pub(crate) async fn connect(
     let tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
     let mut config = (*identity.client_config()).clone();
-    config.alpn_protocols = vec![PROTOCOL.to_vec()];
-    let name = ServerName::try_from(NAME).map_err(io::Error::other)?;
+    config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+    let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
     let certificates = stream.get_ref().1.peer_certificates();
-    check(identity, certificates, &[expected.to_owned()])?;
+    verify_peer(identity, certificates, &[expected.to_owned()])?;
     Ok(stream.into())
 }
 
@@ -52,31 +52,31 @@ pub(crate) async fn accept(
 ) -> io::Result<(PeerStream, String)> {
     tcp.set_nodelay(true)?;
     let mut config = (*identity.server_config(ClientAuth::Required)).clone();
-    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
     let stream = TlsAcceptor::from(Arc::new(config)).accept(tcp).await?;
-    let peer = check(identity, stream.get_ref().1.peer_certificates(), expected)?;
+    let peer = verify_peer(identity, stream.get_ref().1.peer_certificates(), expected)?;
     Ok((stream.into(), peer))
 }
 
 /// Returns the peer's identity path if the peer is in `expected`, belongs to this trust domain and has not
 /// been removed from the cluster.
-fn check(
+fn verify_peer(
     identity: &Identity,
     certificates: Option<&[CertificateDer<'_>]>,
     expected: &[String],
 ) -> io::Result<String> {
     let certificate = certificates.and_then(|certificates| certificates.first());
-    if certificate.is_some_and(|certificate| identity.refuses(&PeerNames::of(certificate))) {
+    if certificate.is_some_and(|certificate| identity.is_removed_machine(&PeerNames::of(certificate))) {
         let text = "the peer was removed from the cluster";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
     let peer = certificate.and_then(peer_identity);
-    let ours = identity.own().trust_domain;
+    let own_trust_domain = identity.local_identity().trust_domain;
     match peer {
-        Some(peer) if expected.contains(&peer.path) && peer.trust_domain == ours => Ok(peer.path),
+        Some(peer) if expected.contains(&peer.path) && peer.trust_domain == own_trust_domain => Ok(peer.path),
         other => {
-            let found = other.map_or_else(|| "an unknown identity".to_owned(), |peer| peer.path);
-            let text = format!("the peer is `{found}`, not `{}`", expected.join("` or `"));
+            let actual = other.map_or_else(|| "an unknown identity".to_owned(), |peer| peer.path);
+            let text = format!("the peer is `{actual}`, not `{}`", expected.join("` or `"));
             Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
         }
     }
@@ -97,11 +97,11 @@ pub(super) mod tests {
     use super::*;
 
     pub(crate) fn identity(dir: &Path, authority: &Authority, path: &str) -> Identity {
-        let file = |end: &str| dir.join(format!("{}.{end}", path.replace('/', "-")));
+        let file = |extension: &str| dir.join(format!("{}.{extension}", path.replace('/', "-")));
         let request = LeafRequest {
             trust_domain: "hearth.internal".to_owned(),
             path: path.to_owned(),
-            dns: vec![NAME.to_owned()],
+            dns: vec![SERVER_NAME.to_owned()],
             ips: Vec::new(),
             lifetime: Duration::from_secs(3600),
         };
@@ -118,41 +118,41 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn only_who_is_expected_is_talked_to_by_either_side() {
+    async fn both_sides_reject_an_unexpected_peer() {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
         let [a, b, c] = ["node/a", "node/b", "node/c"].map(|path| identity(dir.path(), &authority, path));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let exchange = async |from: &Identity, to_expects: &str, from_expects: &str| {
-            let waits = async {
+        let exchange = async |client_identity: &Identity, server_expects: &str, client_expects: &str| {
+            let server = async {
                 let (tcp, _) = listener.accept().await?;
-                let (mut stream, _) = accept(tcp, &b, &[to_expects.to_owned()]).await?;
-                let mut heard = [0; 5];
-                stream.read_exact(&mut heard).await?;
-                stream.write_all(&heard).await?;
+                let (mut stream, _) = accept(tcp, &b, &[server_expects.to_owned()]).await?;
+                let mut received = [0; 5];
+                stream.read_exact(&mut received).await?;
+                stream.write_all(&received).await?;
                 stream.shutdown().await
             };
-            let comes = async {
-                let mut stream = connect(address, from, from_expects).await?;
+            let client = async {
+                let mut stream = connect(address, client_identity, client_expects).await?;
                 stream.write_all(b"hello").await?;
-                let mut heard = Vec::new();
-                stream.read_to_end(&mut heard).await?;
-                io::Result::Ok(heard)
+                let mut received = Vec::new();
+                stream.read_to_end(&mut received).await?;
+                io::Result::Ok(received)
             };
-            tokio::join!(waits, comes)
+            tokio::join!(server, client)
         };
-        let (waited, came) = exchange(&a, "node/a", "node/b").await;
-        waited.unwrap();
-        assert_eq!(came.unwrap(), b"hello");
-        let (waited, came) = exchange(&c, "node/a", "node/b").await;
-        let refused = waited.unwrap_err().to_string();
-        assert_eq!(refused, "the peer is `node/c`, not `node/a`");
-        assert!(came.is_err());
-        let (waited, came) = exchange(&a, "node/a", "node/c").await;
-        assert!(waited.is_err());
-        let refused = came.unwrap_err().to_string();
-        assert_eq!(refused, "the peer is `node/b`, not `node/c`");
+        let (server_result, client_result) = exchange(&a, "node/a", "node/b").await;
+        server_result.unwrap();
+        assert_eq!(client_result.unwrap(), b"hello");
+        let (server_result, client_result) = exchange(&c, "node/a", "node/b").await;
+        let error = server_result.unwrap_err().to_string();
+        assert_eq!(error, "the peer is `node/c`, not `node/a`");
+        assert!(client_result.is_err());
+        let (server_result, client_result) = exchange(&a, "node/a", "node/c").await;
+        assert!(server_result.is_err());
+        let error = client_result.unwrap_err().to_string();
+        assert_eq!(error, "the peer is `node/b`, not `node/c`");
     }
 
     #[test]
@@ -160,7 +160,7 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
         std::fs::write(machines::refused_file(&dir.path().join("ca")), "removed\n").unwrap();
-        let ours = identity(dir.path(), &authority, "node/a");
+        let own_identity = identity(dir.path(), &authority, "node/a");
         let expected = ["node/b".to_owned()];
         for (machine, trust_domain, is_accepted) in [
             ("member", "hearth.internal", true),
@@ -176,9 +176,9 @@ pub(super) mod tests {
             };
             let issued = authority.issue(&request, SystemTime::now()).unwrap();
             let certificates = [CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).unwrap()];
-            let checked = check(&ours, Some(certificates.as_slice()), &expected);
-            assert_eq!(checked.is_ok(), is_accepted, "{machine} of {trust_domain}");
+            let result = verify_peer(&own_identity, Some(certificates.as_slice()), &expected);
+            assert_eq!(result.is_ok(), is_accepted, "{machine} of {trust_domain}");
         }
-        check(&ours, None, &expected).unwrap_err();
+        verify_peer(&own_identity, None, &expected).unwrap_err();
     }
 }

@@ -13,14 +13,14 @@ use plasmavmc_hypervisor::{BootProgress, GuestAgentError, MachineId};
 use tokio::time::timeout;
 
 use super::{Guest, GuestError};
-use crate::hub_client::{CurrentHub, HUB_LIMIT};
+use crate::hub_client::{CurrentHub, HUB_TIMEOUT};
 use crate::node::Node;
 use crate::usage;
 
 /// How long a guest agent may take to describe its guest before it counts as unresponsive.
 const INFO_TIMEOUT: Duration = Duration::from_secs(5);
-const REGISTRATION_POLLS: u32 = 60;
-const REGISTRATION_POLL: Duration = Duration::from_millis(50);
+const MAX_REGISTRATION_POLLS: u32 = 60;
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves a call in its own task. The number of tasks needs no global limit: calls that wait for a guest are
 /// limited per guest, and the others finish quickly.
@@ -41,7 +41,7 @@ pub(crate) fn serve(node: &Arc<Node>, hub: &CurrentHub, call: GuestCall) {
             ..GuestReply::default()
         });
         reply.call_id = call_id;
-        if let Ok(Err(status)) = timeout(HUB_LIMIT, GuestCallsClient::new(channel).reply(reply)).await {
+        if let Ok(Err(status)) = timeout(HUB_TIMEOUT, GuestCallsClient::new(channel).reply(reply)).await {
             tracing::debug!(%status, "the reply to a guest call was not delivered");
         }
         Ok(())
@@ -74,23 +74,23 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
     };
     let mut reply = GuestReply::default();
     match call.request.as_ref().ok_or(GuestError::Unsupported)? {
-        Request::Counters(wanted) => reply.counters = usage::counters(node, &wanted.vm_ids),
+        Request::Counters(query) => reply.counters = usage::counters(node, &query.vm_ids),
         Request::Pools(_) => reply.pools = node.volumes.pool_usage(),
-        Request::History(wanted) => {
+        Request::History(query) => {
             let vm = if call.vm_id.is_empty() { None } else { Some(id()?) };
             let history = node
                 .history
-                .read(vm.as_ref(), hearth_service::clock::now_s(), wanted.since_s);
+                .read(vm.as_ref(), hearth_service::clock::now_s(), query.since_s);
             reply.history = Some(history.map_err(GuestError::History)?);
         }
         Request::Info(_) => {
             // A VM's task reports its guest as running just before it registers the guest, so wait briefly
             // for the registration.
-            for _ in 0..REGISTRATION_POLLS {
+            for _ in 0..MAX_REGISTRATION_POLLS {
                 if node.guests.get(&id()?).is_ok() {
                     break;
                 }
-                tokio::time::sleep(REGISTRATION_POLL).await;
+                tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
             }
             let (guest, _permit) = admit()?;
             let mut report = guest.report().await;
@@ -137,8 +137,8 @@ impl Guest {
             BootProgress::Started => Boot::Started,
             BootProgress::Failed(_) => Boot::Failed,
         });
-        if let BootProgress::Failed(why) = self.probe().boot {
-            why.clone_into(&mut report.boot_failure);
+        if let BootProgress::Failed(reason) = self.probe().boot {
+            reason.clone_into(&mut report.boot_failure);
         }
         report.set_agent(Agent::Unresponsive);
         match timeout(INFO_TIMEOUT, self.describe(&mut report)).await {

@@ -20,12 +20,12 @@ const MAX_RUNNING: usize = 64;
 /// Limits of the result cache, which serves clients that poll late or repeat a request.
 const MAX_RESULTS: usize = 64;
 const MAX_RESULT_BYTES: usize = 2 * MAX_OUTPUT_BYTES;
-const RETENTION: Duration = Duration::from_secs(600);
-const FIRST_POLL: Duration = Duration::from_millis(10);
-const SLOWEST_POLL: Duration = Duration::from_millis(500);
+const RESULT_RETENTION: Duration = Duration::from_secs(600);
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of polls for a killed command's output. A surviving child process may keep the output open.
-const POLLS_AFTER_KILL: u32 = 20;
-const POLL_AFTER_KILL: Duration = Duration::from_millis(50);
+const MAX_POLLS_AFTER_KILL: u32 = 20;
+const POLL_INTERVAL_AFTER_KILL: Duration = Duration::from_millis(50);
 
 /// The running and recently finished commands of one guest, by process id.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl Commands {
 
     /// Drops expired results, and returns a command that is past its timeout.
     pub(super) fn overdue(&mut self) -> Option<u32> {
-        self.results.retain(|(at, _)| at.elapsed() < RETENTION);
+        self.results.retain(|(at, _)| at.elapsed() < RESULT_RETENTION);
         let now = Instant::now();
         self.deadlines
             .iter()
@@ -51,11 +51,11 @@ impl Commands {
     }
 
     fn result(&self, pid: u32) -> Option<ExecReport> {
-        let found = self.results.iter().find(|(_, result)| result.pid == pid);
-        found.map(|(_, result)| result.clone())
+        let entry = self.results.iter().find(|(_, result)| result.pid == pid);
+        entry.map(|(_, result)| result.clone())
     }
 
-    fn forget(&mut self, pid: u32) {
+    fn remove(&mut self, pid: u32) {
         self.deadlines.remove(&pid);
         self.results.retain(|(_, result)| result.pid != pid);
     }
@@ -74,7 +74,7 @@ impl Commands {
             stderr: output.stderr,
             truncated: output.truncated,
         };
-        self.forget(pid);
+        self.remove(pid);
         self.results.push_back((Instant::now(), result.clone()));
         let bytes = |(_, result): &(Instant, ExecReport)| result.stdout.len() + result.stderr.len();
         while self.results.len() > MAX_RESULTS
@@ -86,7 +86,7 @@ impl Commands {
     }
 }
 
-fn running(pid: u32) -> ExecReport {
+fn running_report(pid: u32) -> ExecReport {
     ExecReport {
         pid,
         ..ExecReport::default()
@@ -118,15 +118,15 @@ impl Guest {
         let pid = agent.exec(spec).await?;
         let deadline = Instant::now() + Duration::from_secs(start.timeout_s.into());
         let commands = &mut lock(&self.state).commands;
-        commands.forget(pid);
+        commands.remove(pid);
         commands.deadlines.insert(pid, deadline);
         self.wake.notify_one();
-        Ok(running(pid))
+        Ok(running_report(pid))
     }
 
     pub(super) async fn poll_command(&self, poll: &ExecPoll) -> Result<ExecReport, GuestError> {
-        let until = Instant::now() + Duration::from_millis(poll.wait_ms.into());
-        let mut pause = FIRST_POLL;
+        let deadline = Instant::now() + Duration::from_millis(poll.wait_ms.into());
+        let mut interval = INITIAL_POLL_INTERVAL;
         loop {
             if let Some(result) = lock(&self.state).commands.result(poll.pid) {
                 return Ok(result);
@@ -139,11 +139,11 @@ impl Guest {
                 return Ok(result);
             }
             drop(agent);
-            if Instant::now() >= until {
-                return Ok(running(poll.pid));
+            if Instant::now() >= deadline {
+                return Ok(running_report(poll.pid));
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(SLOWEST_POLL);
+            sleep(interval).await;
+            interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
     }
 
@@ -160,22 +160,22 @@ impl Guest {
         }
         match agent.kill(pid).await {
             Err(error @ GuestAgentError::Rejected(_)) => {
-                lock(&self.state).commands.forget(pid);
+                lock(&self.state).commands.remove(pid);
                 return Err(error.into());
             }
             other => other?,
         }
-        for _ in 0..POLLS_AFTER_KILL {
+        for _ in 0..MAX_POLLS_AFTER_KILL {
             if let Some(result) = self.collect(agent, pid, state).await? {
                 return Ok(result);
             }
-            sleep(POLL_AFTER_KILL).await;
+            sleep(POLL_INTERVAL_AFTER_KILL).await;
         }
-        let lost = ExecOutput {
+        let missing_output = ExecOutput {
             truncated: true,
             ..ExecOutput::default()
         };
-        Ok(lock(&self.state).commands.finish(pid, state, lost))
+        Ok(lock(&self.state).commands.finish(pid, state, missing_output))
     }
 
     /// Returns the result of a command that has ended, and caches it with `state`. Returns `None` while the
@@ -194,7 +194,7 @@ impl Guest {
         match status {
             Ok(output) => Ok(output.map(|output| commands.finish(pid, state, output))),
             Err(GuestAgentError::Rejected(_)) => {
-                commands.forget(pid);
+                commands.remove(pid);
                 Err(GuestError::UnknownCommand(pid))
             }
             Err(error) => Err(error.into()),
@@ -222,7 +222,7 @@ mod tests {
             assert_eq!((result.stdout.len(), result.truncated), (MAX_OUTPUT_BYTES, true));
         }
         assert_eq!(
-            Vec::from_iter(commands.results.iter().map(|(_, one)| one.pid)),
+            Vec::from_iter(commands.results.iter().map(|(_, result_entry)| result_entry.pid)),
             [101, 102]
         );
     }

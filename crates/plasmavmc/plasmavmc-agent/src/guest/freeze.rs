@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::{Guest, GuestError, Guests, lock};
 
 /// A guest is thawed after this time even if its [`Freeze`] is still held.
-const MAX_FROZEN: Duration = Duration::from_secs(60);
+const MAX_FREEZE_DURATION: Duration = Duration::from_secs(60);
 /// How long [`Freeze::thaw`] waits. After that, the guest's maintenance task takes over.
 const THAW_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -91,15 +91,15 @@ impl Freeze {
             Ok(hold) => hold,
             Err(reason) => return Consistency::Crash(reason),
         };
-        let early = || Consistency::Crash("the guest was thawed too early".to_owned());
+        let thawed_early = || Consistency::Crash("the guest was thawed too early".to_owned());
         if !hold.is_current() {
-            return early();
+            return thawed_early();
         }
         match timeout(THAW_TIMEOUT, hold.thaw()).await {
             // Nothing was left to thaw: the guest has rebooted, or Windows ended the freeze, which it does
             // after ten seconds at most.
-            Ok(Ok(0)) if hold.file_systems > 0 => early(),
-            Ok(Err(GuestError::NoAgent | GuestError::Agent(GuestAgentError::Rejected(_)))) => early(),
+            Ok(Ok(0)) if hold.file_systems > 0 => thawed_early(),
+            Ok(Err(GuestError::NoAgent | GuestError::Agent(GuestAgentError::Rejected(_)))) => thawed_early(),
             _ => Consistency::FileSystem,
         }
     }
@@ -109,11 +109,11 @@ impl Guests {
     /// Freezes a guest's file systems if its guest agent supports that. Returns immediately if there is no
     /// guest agent.
     pub(crate) async fn freeze(&self, id: &MachineId) -> Freeze {
-        let frozen = async {
+        let attempt = async {
             let guest = self.get(id)?;
             guest.while_connected(guest.clone().freeze()).await
         };
-        frozen.await.map_or_else(Freeze::skipped, |hold| Freeze(Ok(hold)))
+        attempt.await.map_or_else(Freeze::skipped, |hold| Freeze(Ok(hold)))
     }
 }
 
@@ -129,9 +129,9 @@ impl Guest {
         };
         lock(&self.state).freeze = FreezeState::Held { since: hold.since };
         self.wake.notify_one();
-        let frozen = agent.freeze().await;
+        let result = agent.freeze().await;
         hold.file_systems =
-            frozen.inspect_err(|error| tracing::warn!(vm = %self.id, %error, "cannot freeze the guest"))?;
+            result.inspect_err(|error| tracing::warn!(vm = %self.id, %error, "cannot freeze the guest"))?;
         Ok(hold)
     }
 
@@ -141,7 +141,7 @@ impl Guest {
             let mut state = lock(&self.state);
             match state.freeze {
                 FreezeState::Thawed => return Ok(true),
-                FreezeState::Held { since } if since.elapsed() < MAX_FROZEN => return Ok(false),
+                FreezeState::Held { since } if since.elapsed() < MAX_FREEZE_DURATION => return Ok(false),
                 FreezeState::Held { .. } | FreezeState::ThawDue => state.freeze = FreezeState::ThawDue,
             }
         }

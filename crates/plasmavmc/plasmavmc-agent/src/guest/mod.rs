@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a request waits for exclusive use of the guest agent.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a waiting request checks whether a frozen guest has been thawed.
-const FROZEN_POLL: Duration = Duration::from_millis(100);
+const THAW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a guest cannot serve a request.
 #[derive(Debug, thiserror::Error)]
@@ -89,7 +89,7 @@ struct State {
     clock_is_behind: bool,
 }
 
-type Agent<'a> = MappedMutexGuard<'a, GuestAgent>;
+type AgentGuard<'a> = MappedMutexGuard<'a, GuestAgent>;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -109,13 +109,13 @@ impl Guests {
             ended: CancellationToken::new(),
         });
         lock(&self.0).insert(id.clone(), guest.clone());
-        let maintained = guest.clone();
-        let stopping = tasks.clone();
+        let task_guest = guest.clone();
+        let node_tasks = tasks.clone();
         tasks.spawn("guest agent", Kind::Background, async move {
             tokio::select! {
-                () = maintained.maintain() => {}
-                () = maintained.ended.cancelled() => {}
-                () = stopping.stopping() => {}
+                () = task_guest.maintain() => {}
+                () = task_guest.ended.cancelled() => {}
+                () = node_tasks.stopping() => {}
             }
             Ok(())
         });
@@ -151,14 +151,14 @@ impl Guest {
     /// Records a new observation from the VM's task.
     pub(crate) fn update(&self, probe: GuestProbe) {
         let mut state = lock(&self.state);
-        let last = std::mem::replace(&mut state.probe, probe.clone());
-        if matches!(last.channel, AgentChannel::Open(_)) && probe.channel != last.channel {
+        let previous = std::mem::replace(&mut state.probe, probe.clone());
+        if matches!(previous.channel, AgentChannel::Open(_)) && probe.channel != previous.channel {
             self.closed.notify_waiters();
         }
         // A guest that is booting reads the hardware clock by itself.
         state.clock_is_behind = matches!(probe.channel, AgentChannel::Open(_))
-            && (state.clock_is_behind || probe.resumes != last.resumes);
-        if state.clock_is_behind || (probe.running, &probe.channel) != (last.running, &last.channel) {
+            && (state.clock_is_behind || probe.resumes != previous.resumes);
+        if state.clock_is_behind || (probe.running, &probe.channel) != (previous.running, &previous.channel) {
             self.wake.notify_one();
         }
     }
@@ -188,7 +188,7 @@ impl Guest {
     }
 
     /// Locks the guest agent for exclusive use, even if the guest is frozen.
-    async fn lock_agent(&self) -> Result<Agent<'_>, GuestError> {
+    async fn lock_agent(&self) -> Result<AgentGuard<'_>, GuestError> {
         let directory = self.channel()?;
         let slot = tokio::time::timeout(QUEUE_TIMEOUT, self.agent.lock()).await;
         Ok(tokio::sync::MutexGuard::map(
@@ -199,7 +199,7 @@ impl Guest {
 
     /// Locks the guest agent for exclusive use once the guest is thawed. A frozen guest rejects most
     /// commands.
-    async fn agent(&self) -> Result<Agent<'_>, GuestError> {
+    async fn agent(&self) -> Result<AgentGuard<'_>, GuestError> {
         let deadline = tokio::time::Instant::now() + QUEUE_TIMEOUT;
         loop {
             let mut agent = self.lock_agent().await?;
@@ -210,7 +210,7 @@ impl Guest {
             if tokio::time::Instant::now() > deadline {
                 return Err(GuestError::Busy);
             }
-            tokio::time::sleep(FROZEN_POLL).await;
+            tokio::time::sleep(THAW_POLL_INTERVAL).await;
         }
     }
 
@@ -243,8 +243,8 @@ impl Guest {
         if std::mem::take(&mut lock(&self.state).clock_is_behind) {
             match agent.set_clock().await {
                 Ok(()) => tracing::info!(vm = %self.id, "set the guest's clock"),
-                Err(GuestAgentError::Rejected(why)) => {
-                    tracing::info!(vm = %self.id, why, "the guest agent cannot set the clock");
+                Err(GuestAgentError::Rejected(reason)) => {
+                    tracing::info!(vm = %self.id, why = reason, "the guest agent cannot set the clock");
                 }
                 Err(error) => {
                     lock(&self.state).clock_is_behind = true;

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::*;
 
 #[derive(Debug, Default)]
-struct Simulated {
+struct SimulatedGuest {
     frozen: bool,
     /// The guest freezes, but does not reply to the freeze command.
     loses_reply: bool,
@@ -19,19 +19,19 @@ struct Simulated {
 struct Fixture {
     guests: Guests,
     guest: Arc<Guest>,
-    inside: watch::Sender<Simulated>,
+    guest_state: watch::Sender<SimulatedGuest>,
     tasks: Tasks,
     _directory: tempfile::TempDir,
 }
 
 impl Fixture {
-    fn new(state: Simulated) -> Self {
+    fn new(state: SimulatedGuest) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let tasks = Tasks::new();
         let guests = Guests::default();
         let listener = UnixListener::bind(directory.path().join("qga.sock")).unwrap();
-        let inside = watch::Sender::new(state);
-        let simulated = inside.clone();
+        let guest_state = watch::Sender::new(state);
+        let simulated = guest_state.clone();
         tasks.spawn("simulated guest agent", Kind::Background, async move {
             loop {
                 let mut stream = BufReader::new(listener.accept().await?.0);
@@ -55,15 +55,15 @@ impl Fixture {
         Self {
             guests,
             guest,
-            inside,
+            guest_state,
             tasks,
             _directory: directory,
         }
     }
 
-    async fn until(&self, check: impl FnMut(&Simulated) -> bool) {
-        let mut inside = self.inside.subscribe();
-        let reached = tokio::time::timeout(Duration::from_secs(50), inside.wait_for(check));
+    async fn wait_until(&self, check: impl FnMut(&SimulatedGuest) -> bool) {
+        let mut guest_state = self.guest_state.subscribe();
+        let reached = tokio::time::timeout(Duration::from_secs(50), guest_state.wait_for(check));
         reached.await.unwrap().unwrap();
     }
 
@@ -78,7 +78,7 @@ impl Drop for Fixture {
     }
 }
 
-fn respond(state: &mut Simulated, request: &Value) -> Vec<u8> {
+fn respond(state: &mut SimulatedGuest, request: &Value) -> Vec<u8> {
     let line = |value: Value| format!("{}\n", json!({ "return": value })).into_bytes();
     match request["execute"].as_str().unwrap() {
         "guest-sync-delimited" => [vec![0xff], line(request["arguments"]["id"].clone())].concat(),
@@ -104,45 +104,45 @@ fn respond(state: &mut Simulated, request: &Value) -> Vec<u8> {
 
 #[tokio::test]
 async fn a_freeze_lasts_until_it_is_thawed_or_dropped() {
-    let fixture = Fixture::new(Simulated::default());
+    let fixture = Fixture::new(SimulatedGuest::default());
     let freeze = fixture.freeze().await;
-    assert!(fixture.inside.borrow().frozen);
+    assert!(fixture.guest_state.borrow().frozen);
     assert_eq!(freeze.thaw().await, Consistency::FileSystem);
-    fixture.until(|state| !state.frozen).await;
+    fixture.wait_until(|state| !state.frozen).await;
 
     let freeze = fixture.freeze().await;
-    assert!(fixture.inside.borrow().frozen);
+    assert!(fixture.guest_state.borrow().frozen);
     drop(freeze);
-    fixture.until(|state| !state.frozen).await;
+    fixture.wait_until(|state| !state.frozen).await;
 }
 
 #[tokio::test]
 async fn a_guest_that_thaws_by_itself_is_only_crash_consistent() {
-    let fixture = Fixture::new(Simulated::default());
+    let fixture = Fixture::new(SimulatedGuest::default());
     let freeze = fixture.freeze().await;
-    fixture.inside.send_modify(|state| state.frozen = false);
+    fixture.guest_state.send_modify(|state| state.frozen = false);
     assert!(matches!(freeze.thaw().await, Consistency::Crash(_)));
 }
 
 #[tokio::test]
 async fn a_guest_that_was_left_frozen_is_thawed() {
-    let fixture = Fixture::new(Simulated {
+    let fixture = Fixture::new(SimulatedGuest {
         frozen: true,
-        ..Simulated::default()
+        ..SimulatedGuest::default()
     });
-    fixture.until(|state| !state.frozen).await;
+    fixture.wait_until(|state| !state.frozen).await;
 
-    fixture.inside.send_modify(|state| state.loses_reply = true);
+    fixture.guest_state.send_modify(|state| state.loses_reply = true);
     tokio::select! {
         _ = fixture.freeze() => panic!("the guest agent did not reply"),
-        () = fixture.until(|state| state.frozen) => {}
+        () = fixture.wait_until(|state| state.frozen) => {}
     }
-    fixture.until(|state| !state.frozen).await;
+    fixture.wait_until(|state| !state.frozen).await;
 }
 
 #[tokio::test]
 async fn a_paused_guest_is_not_frozen_and_gets_its_clock_set_when_resumed() {
-    let fixture = Fixture::new(Simulated::default());
+    let fixture = Fixture::new(SimulatedGuest::default());
     let mut probe = fixture.guest.probe();
     probe.running = false;
     fixture.guest.update(probe.clone());
@@ -151,17 +151,17 @@ async fn a_paused_guest_is_not_frozen_and_gets_its_clock_set_when_resumed() {
     probe.running = true;
     probe.resumes = 1;
     fixture.guest.update(probe);
-    fixture.until(|state| state.clock_sets == 1).await;
+    fixture.wait_until(|state| state.clock_sets == 1).await;
 }
 
 #[tokio::test]
 async fn a_request_ends_when_the_guest_agent_exits() {
-    let fixture = Fixture::new(Simulated {
+    let fixture = Fixture::new(SimulatedGuest {
         loses_reply: true,
-        ..Simulated::default()
+        ..SimulatedGuest::default()
     });
     let exit = async {
-        fixture.until(|state| state.frozen).await;
+        fixture.wait_until(|state| state.frozen).await;
         fixture.guest.update(GuestProbe {
             channel: AgentChannel::Closed,
             ..fixture.guest.probe()

@@ -30,7 +30,7 @@ pub(crate) struct Progress {
     pub(crate) incoming: Option<Incoming>,
     /// The configuration that the guest currently runs with.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) running: Option<super::Running>,
+    pub(crate) running: Option<super::LiveConfig>,
 }
 
 /// A disk move that waits for the control plane to choose a copy.
@@ -49,7 +49,8 @@ pub(crate) struct Incoming {
     /// When the transfer completed, in milliseconds since boot.
     pub(crate) at_ms: Option<u64>,
     /// How long the guest was paused on this node; set when it resumes.
-    pub(crate) stood_ms: Option<u64>,
+    #[serde(rename = "stood_ms")]
+pub(crate) paused_ms: Option<u64>,
 }
 
 /// Statistics of a completed outgoing transfer.
@@ -57,7 +58,8 @@ pub(crate) struct Incoming {
 pub(crate) struct TransferStats {
     pub(crate) sent_bytes: u64,
     /// How long the guest had been paused when the transfer completed.
-    pub(crate) stood_ms: u64,
+    #[serde(rename = "stood_ms")]
+pub(crate) paused_ms: u64,
 }
 
 impl Progress {
@@ -71,31 +73,31 @@ impl Progress {
     }
 
     /// The progress when no guest runs: pending pauses and resets are dropped.
-    pub(crate) fn without_guest(&self, wanted: &Assignment) -> Self {
+    pub(crate) fn without_guest(&self, desired: &Assignment) -> Self {
         Self {
-            resets: wanted.resets,
+            resets: desired.resets,
             incoming: self.incoming,
             ..Self::default()
         }
     }
 
     /// The record to journal before the guest is reset, if a reset is due.
-    pub(crate) fn begin_reset(&self, wanted: &Assignment, pid: u32, in_place: bool) -> Option<Self> {
-        if self.resets >= wanted.resets {
+    pub(crate) fn begin_reset(&self, desired: &Assignment, pid: u32, in_place: bool) -> Option<Self> {
+        if self.resets >= desired.resets {
             return None;
         }
-        let begun = self.pending_reset.filter(|(number, _)| *number == wanted.resets);
+        let pending = self.pending_reset.filter(|(number, _)| *number == desired.resets);
         Some(Self {
-            pending_reset: Some(begun.unwrap_or((wanted.resets, pid))),
+            pending_reset: Some(pending.unwrap_or((desired.resets, pid))),
             paused_by_agent: self.paused_by_agent || in_place,
             ..self.clone()
         })
     }
 
     /// The record to journal after the reset.
-    pub(crate) fn reset_done(&self, wanted: &Assignment) -> Self {
+    pub(crate) fn reset_done(&self, desired: &Assignment) -> Self {
         Self {
-            resets: wanted.resets,
+            resets: desired.resets,
             pending_reset: None,
             ..self.clone()
         }

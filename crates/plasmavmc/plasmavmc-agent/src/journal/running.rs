@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// and passed to the target of a live migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Running {
+pub(crate) struct LiveConfig {
     pub(crate) vcpus: u32,
     pub(crate) memory_bytes: u64,
     pub(crate) disk_bytes: u64,
@@ -19,7 +19,7 @@ pub(crate) struct Running {
     pub(crate) hotplug: bool,
 }
 
-impl Running {
+impl LiveConfig {
     /// Returns the configuration of a guest that an older agent started with `spec`. Older agents receive no
     /// changes, so `spec` still describes the guest.
     pub(crate) fn inherited(spec: &VmSpec) -> Self {

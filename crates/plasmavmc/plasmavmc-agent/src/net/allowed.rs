@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use super::guest::Guest;
-use super::lan::Link;
+use super::lan::ClusterLink;
 use super::{announce, ip, layout};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_MISSES: u32 = 3;
 /// Number of probe intervals during which a newly acquired virtual IP is announced. Its previous node keeps
 /// answering for it until that node's probes time out.
-const ANNOUNCEMENTS: u32 = MAX_MISSES + 3;
+const ANNOUNCEMENT_COUNT: u32 = MAX_MISSES + 3;
 /// Delay after each received frame, which limits the CPU cost of an ARP flood.
 const READ_PAUSE: Duration = Duration::from_millis(2);
 /// Route protocol number that identifies this module's routes, so that [`flush`] can remove them.
@@ -39,7 +39,7 @@ const REMOTE_METRIC: u32 = 1024;
 const MAIN_TABLE: u32 = 254;
 const ETHERTYPE_ARP: u16 = 0x0806;
 /// Byte range of the sender's IPv4 address in an Ethernet ARP frame.
-const SENDER: std::ops::Range<usize> = 28..32;
+const SENDER_IP_BYTES: std::ops::Range<usize> = 28..32;
 
 /// One allowed address or range.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ struct Target {
 
 /// The task that probes one port and keeps the routes of its allowed addresses up to date.
 #[derive(Debug)]
-pub(super) struct Follower {
+pub(super) struct AllowedAddressTracker {
     netlink: Handle,
     socket: AsyncFd<Socket>,
     tap_index: u32,
@@ -64,10 +64,10 @@ pub(super) struct Follower {
     targets: Vec<Target>,
     secondary_ranges: Vec<Ipv4Net>,
     network: u16,
-    cluster_link: watch::Receiver<Option<Link>>,
+    cluster_link: watch::Receiver<Option<ClusterLink>>,
 }
 
-/// Removes the routes that a port's `Follower` added. That task must be stopped first. The network's other
+/// Removes the routes that a port's `AllowedAddressTracker` added. That task must be stopped first. The network's other
 /// ports add the shared routes again.
 pub(super) async fn flush(tap: &str, network: u16) {
     let mut script = format!("route flush table all proto {ROUTE_PROTOCOL} dev {tap}\n");
@@ -81,10 +81,10 @@ pub(super) async fn flush(tap: &str, network: u16) {
 /// Builds an ARP request (RFC 826) for `address`.
 pub(super) fn probe(mac: [u8; 6], sender: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
     let ethernet = [&[0xff; 6][..], &mac, &ETHERTYPE_ARP.to_be_bytes()].concat();
-    let head = [0, 1, 8, 0, 6, 4, 0, 1];
+    let arp_header = [0, 1, 8, 0, 6, 4, 0, 1];
     [
         &ethernet[..],
-        &head,
+        &arp_header,
         &mac,
         &sender.octets(),
         &[0; 6],
@@ -100,16 +100,16 @@ async fn next_sender(socket: &AsyncFd<Socket>) -> Option<Ipv4Addr> {
         socket.read(&mut frame)
     });
     let length = read.await.ok()?;
-    let sender: [u8; 4] = frame.get(..length)?.get(SENDER)?.try_into().ok()?;
+    let sender: [u8; 4] = frame.get(..length)?.get(SENDER_IP_BYTES)?.try_into().ok()?;
     Some(sender.into())
 }
 
-impl Follower {
+impl AllowedAddressTracker {
     pub(super) fn open(
         netlink: Handle,
         tap: &str,
         guest: &Guest,
-        cluster_link: watch::Receiver<Option<Link>>,
+        cluster_link: watch::Receiver<Option<ClusterLink>>,
     ) -> io::Result<Self> {
         let link = getifaddrs()?
             .filter(|entry| entry.interface_name == tap)
@@ -170,7 +170,7 @@ impl Follower {
                 _ = ticks.tick() => self.tick().await,
                 sender = next_sender(&self.socket) => {
                     if let Some(sender) = sender {
-                        self.heard(sender).await;
+                        self.handle_arp_from(sender).await;
                     }
                     tokio::time::sleep(READ_PAUSE).await;
                 }
@@ -178,7 +178,7 @@ impl Follower {
         }
     }
 
-    async fn heard(&mut self, sender: Ipv4Addr) {
+    async fn handle_arp_from(&mut self, sender: Ipv4Addr) {
         let mut targets = std::mem::take(&mut self.targets);
         for target in &mut targets {
             if target.probed != sender || target.misses == Some(0) {
@@ -186,10 +186,10 @@ impl Follower {
             }
             // Add the route after every probe, not just the first, because another port of this node may have
             // taken it over in the meantime.
-            self.add(self.route_to_guest(target)).await;
+            self.add_route(self.route_to_guest(target)).await;
             if target.misses.replace(0).is_none() {
                 tracing::info!(range = %target.range, "the guest has an allowed address");
-                target.announcements_left = ANNOUNCEMENTS;
+                target.announcements_left = ANNOUNCEMENT_COUNT;
             }
             if let Some(device) = self.peer_device()
                 && target.announcements_left > 0
@@ -227,15 +227,15 @@ impl Follower {
         }
         self.targets = targets;
         // Look up the index on every tick, because the device may have been recreated.
-        let Some(peers) = self
+        let Some(peer_index) = self
             .peer_device()
             .and_then(|device| if_nametoindex(device.as_str()).ok())
         else {
             return;
         };
         for range in &self.secondary_ranges {
-            let route = self.route(*range, peers).scope(RouteScope::Link);
-            self.add(route.priority(REMOTE_METRIC).build()).await;
+            let route = self.route(*range, peer_index).scope(RouteScope::Link);
+            self.add_route(route.priority(REMOTE_METRIC).build()).await;
         }
     }
 
@@ -256,7 +256,7 @@ impl Follower {
         }
     }
 
-    async fn add(&self, route: RouteMessage) {
+    async fn add_route(&self, route: RouteMessage) {
         if let Err(error) = self.netlink.route().add(route).replace().execute().await {
             tracing::warn!(%error, "cannot add the route to an allowed address; retrying");
         }

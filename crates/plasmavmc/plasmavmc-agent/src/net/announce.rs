@@ -10,24 +10,24 @@ use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, bind, send, 
 /// Sends an unsolicited ARP reply (RFC 826; RFC 5227, section 3) that maps `address` to the MAC address of
 /// `device`. Hosts that have cached another MAC address replace it; hosts without an entry ignore the reply.
 pub(super) fn announce(device: &str, address: Ipv4Addr) -> io::Result<()> {
-    let own = getifaddrs()?
-        .filter(|one| one.interface_name == device)
-        .find_map(|one| one.address?.as_link_addr().copied());
+    let link_address = getifaddrs()?
+        .filter(|entry| entry.interface_name == device)
+        .find_map(|entry| entry.address?.as_link_addr().copied());
     let missing = || io::Error::new(io::ErrorKind::NotFound, format!("`{device}` has no MAC address"));
-    let own = own.ok_or_else(missing)?;
-    let mac = own.addr().ok_or_else(missing)?;
+    let link_address = link_address.ok_or_else(missing)?;
+    let mac = link_address.addr().ok_or_else(missing)?;
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
-    bind(socket.as_raw_fd(), &own)?;
+    bind(socket.as_raw_fd(), &link_address)?;
     send(socket.as_raw_fd(), &frame(mac, address), MsgFlags::empty())?;
     Ok(())
 }
 
 fn frame(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
-    let claim = [&mac[..], &address.octets()].concat();
+    let mac_and_ip = [&mac[..], &address.octets()].concat();
     // Ethernet header: broadcast, type ARP. ARP header: Ethernet and IPv4, reply. The sender and the target
     // are the same.
-    let head = [&[0xff; 6][..], &mac, &[8, 6], &[0, 1, 8, 0, 6, 4, 0, 2]].concat();
-    [head, claim.clone(), claim].concat()
+    let headers = [&[0xff; 6][..], &mac, &[8, 6], &[0, 1, 8, 0, 6, 4, 0, 2]].concat();
+    [headers, mac_and_ip.clone(), mac_and_ip].concat()
 }
 
 #[cfg(test)]
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_announcement_is_an_answer_about_oneself() {
+    fn an_announcement_is_an_arp_reply_with_equal_sender_and_target() {
         let frame = frame([2, 0, 0, 0, 0, 9], Ipv4Addr::new(10, 77, 0, 9));
         assert_eq!(
             hex::encode(frame),

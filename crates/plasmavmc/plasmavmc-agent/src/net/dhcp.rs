@@ -15,7 +15,7 @@ const SERVER_PORT: u16 = 67;
 const CLIENT_PORT: u16 = 68;
 /// The address never changes, but a one-day lease lets a guest pick up a changed resolver or host name.
 const LEASE_S: u32 = 24 * 3600;
-const MAX_BYTES: usize = 1500;
+const MAX_REQUEST_BYTES: usize = 1500;
 
 /// Opens the server socket of a tap. It is bound to the device, so that it does not conflict with other
 /// agents or DHCP servers on the host.
@@ -31,7 +31,7 @@ pub(super) fn socket(tap: &str) -> io::Result<UdpSocket> {
 
 /// Serves requests until the future is dropped.
 pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Result<()> {
-    let mut buffer = [0; MAX_BYTES];
+    let mut buffer = [0; MAX_REQUEST_BYTES];
     loop {
         let n = match socket.recv(&mut buffer).await {
             Ok(n) => n,
@@ -46,27 +46,27 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Resu
         let Ok(request) = Message::decode(&mut Decoder::new(buffer.get(..n).unwrap_or_default())) else {
             continue;
         };
-        let Some(answer) = answer(&request, &guest, mtu) else {
+        let Some(reply) = reply_to(&request, &guest, mtu) else {
             continue;
         };
-        let to = if request.ciaddr().is_unspecified() {
+        let destination = if request.ciaddr().is_unspecified() {
             Ipv4Addr::BROADCAST
         } else {
             request.ciaddr()
         };
         let mut bytes = Vec::new();
-        if let Err(error) = answer.encode(&mut Encoder::new(&mut bytes)) {
+        if let Err(error) = reply.encode(&mut Encoder::new(&mut bytes)) {
             tracing::warn!(%error, vm = %guest.id, "cannot encode a DHCP response");
             continue;
         }
-        if let Err(error) = socket.send_to(&bytes, SocketAddrV4::new(to, CLIENT_PORT)).await {
+        if let Err(error) = socket.send_to(&bytes, SocketAddrV4::new(destination, CLIENT_PORT)).await {
             tracing::debug!(%error, vm = %guest.id, "DHCP answer");
         }
     }
 }
 
 /// Builds the reply to a request, or returns `None` if the request must be ignored.
-pub(super) fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Message> {
+pub(super) fn reply_to(request: &Message, guest: &Guest, mtu: u16) -> Option<Message> {
     if request.opcode() != Opcode::BootRequest || request.chaddr() != guest.mac {
         return None;
     }
@@ -76,32 +76,32 @@ pub(super) fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Messa
     };
     let other_server = matches!(request.opts().get(OptionCode::ServerIdentifier),
         Some(DhcpOption::ServerIdentifier(server)) if *server != guest.gateway);
-    let wanted = match request.opts().get(OptionCode::RequestedIpAddress) {
+    let requested_address = match request.opts().get(OptionCode::RequestedIpAddress) {
         Some(DhcpOption::RequestedIpAddress(address)) => *address,
         _ => request.ciaddr(),
     };
     let kind = match kind {
         MessageType::Discover => MessageType::Offer,
         MessageType::Request if other_server => return None,
-        MessageType::Request if wanted == guest.address => MessageType::Ack,
+        MessageType::Request if requested_address == guest.address => MessageType::Ack,
         MessageType::Request => MessageType::Nak,
         MessageType::Inform => MessageType::Ack,
         _ => return None,
     };
-    let mut answer = Message::default();
-    answer
+    let mut reply = Message::default();
+    reply
         .set_opcode(Opcode::BootReply)
         .set_xid(request.xid())
         .set_flags(request.flags());
-    answer
+    reply
         .set_chaddr(request.chaddr())
         .set_siaddr(guest.gateway)
         .set_ciaddr(request.ciaddr());
-    let options = answer.opts_mut();
+    let options = reply.opts_mut();
     options.insert(DhcpOption::MessageType(kind));
     options.insert(DhcpOption::ServerIdentifier(guest.gateway));
     if kind == MessageType::Nak {
-        return Some(answer);
+        return Some(reply);
     }
     options.insert(DhcpOption::AddressLeaseTime(LEASE_S));
     options.insert(DhcpOption::SubnetMask(mask(guest.prefix)));
@@ -123,8 +123,8 @@ pub(super) fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Messa
     if !guest.search_domain.is_empty() {
         options.insert(DhcpOption::DomainName(guest.search_domain.clone()));
     }
-    answer.set_yiaddr(guest.address);
-    Some(answer)
+    reply.set_yiaddr(guest.address);
+    Some(reply)
 }
 
 fn mask(prefix: u8) -> Ipv4Addr {
@@ -136,8 +136,8 @@ mod tests {
     use super::*;
     use crate::net::guest::tests::guest;
 
-    fn answer(request: &Message, guest: &Guest) -> Option<Message> {
-        super::answer(request, guest, 1450)
+    fn reply_to(request: &Message, guest: &Guest) -> Option<Message> {
+        super::reply_to(request, guest, 1450)
     }
 
     fn request(kind: MessageType, mac: &[u8], options: &[DhcpOption]) -> Message {
@@ -156,17 +156,17 @@ mod tests {
         message
     }
 
-    fn kind(answer: Option<Message>) -> Option<MessageType> {
-        match answer?.opts().get(OptionCode::MessageType) {
+    fn message_type(reply: Option<Message>) -> Option<MessageType> {
+        match reply?.opts().get(OptionCode::MessageType) {
             Some(DhcpOption::MessageType(kind)) => Some(*kind),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn exactly_the_assigned_address_is_handed_out() {
+    fn only_the_assigned_address_is_leased() {
         let guest = guest("vm");
-        let offer = answer(&request(MessageType::Discover, &guest.mac, &[]), &guest).unwrap();
+        let offer = reply_to(&request(MessageType::Discover, &guest.mac, &[]), &guest).unwrap();
         assert_eq!((offer.yiaddr(), offer.xid()), (guest.address, 7));
         let mask = DhcpOption::SubnetMask(Ipv4Addr::new(255, 255, 0, 0));
         assert_eq!(offer.opts().get(OptionCode::SubnetMask), Some(&mask));
@@ -174,14 +174,14 @@ mod tests {
             offer.opts().get(OptionCode::InterfaceMtu),
             Some(&DhcpOption::InterfaceMtu(1450))
         );
-        let own = [DhcpOption::RequestedIpAddress(guest.address)];
+        let assigned_address = [DhcpOption::RequestedIpAddress(guest.address)];
         assert_eq!(
-            kind(answer(&request(MessageType::Request, &guest.mac, &own), &guest)),
+            message_type(reply_to(&request(MessageType::Request, &guest.mac, &assigned_address), &guest)),
             Some(MessageType::Ack)
         );
-        let other = [DhcpOption::RequestedIpAddress(Ipv4Addr::new(10, 77, 0, 10))];
+        let other_address = [DhcpOption::RequestedIpAddress(Ipv4Addr::new(10, 77, 0, 10))];
         assert_eq!(
-            kind(answer(&request(MessageType::Request, &guest.mac, &other), &guest)),
+            message_type(reply_to(&request(MessageType::Request, &guest.mac, &other_address), &guest)),
             Some(MessageType::Nak)
         );
     }
@@ -192,7 +192,7 @@ mod tests {
         let range = "10.244.0.0/16".parse().unwrap();
         guest.options.secondary_ranges.push(range);
         let routes = |guest: &Guest| {
-            let offer = answer(&request(MessageType::Discover, &guest.mac, &[]), guest).unwrap();
+            let offer = reply_to(&request(MessageType::Discover, &guest.mac, &[]), guest).unwrap();
             [OptionCode::Router, OptionCode::ClasslessStaticRoute].map(|code| offer.opts().get(code).cloned())
         };
         assert_eq!(
@@ -207,14 +207,14 @@ mod tests {
     }
 
     #[test]
-    fn strangers_and_other_servers_offers_are_left_alone() {
+    fn unknown_clients_and_messages_for_other_servers_are_ignored() {
         let guest = guest("vm");
-        assert!(answer(&request(MessageType::Discover, &[2, 0, 0, 0, 0, 8], &[]), &guest).is_none());
-        let mut reply = request(MessageType::Discover, &guest.mac, &[]);
-        reply.set_opcode(Opcode::BootReply);
-        assert!(answer(&reply, &guest).is_none());
-        let elsewhere = [DhcpOption::ServerIdentifier(Ipv4Addr::new(10, 0, 0, 1))];
-        assert!(answer(&request(MessageType::Request, &guest.mac, &elsewhere), &guest).is_none());
-        assert!(answer(&request(MessageType::Release, &guest.mac, &[]), &guest).is_none());
+        assert!(reply_to(&request(MessageType::Discover, &[2, 0, 0, 0, 0, 8], &[]), &guest).is_none());
+        let mut boot_reply = request(MessageType::Discover, &guest.mac, &[]);
+        boot_reply.set_opcode(Opcode::BootReply);
+        assert!(reply_to(&boot_reply, &guest).is_none());
+        let other_server = [DhcpOption::ServerIdentifier(Ipv4Addr::new(10, 0, 0, 1))];
+        assert!(reply_to(&request(MessageType::Request, &guest.mac, &other_server), &guest).is_none());
+        assert!(reply_to(&request(MessageType::Release, &guest.mac, &[]), &guest).is_none());
     }
 }

@@ -16,11 +16,11 @@ use super::guest::Guest;
 use super::resolvers::Resolvers;
 
 /// Maximum number of concurrent UDP queries per guest. Further queries wait in the socket's buffer.
-const MAX_QUESTIONS: usize = 32;
+const MAX_CONCURRENT_QUERIES: usize = 32;
 /// Maximum number of concurrent TCP connections per guest.
 const MAX_CONNECTIONS: usize = 8;
-const CONNECTION_LIMIT: Duration = Duration::from_secs(30);
-const MAX_QUESTION: usize = 4096;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_QUERY_BYTES: usize = 4096;
 /// The response code of success (RFC 1035, section 4.1.1).
 const NOERROR: u8 = 0;
 
@@ -38,10 +38,10 @@ pub(super) struct Relay {
 
 impl Relay {
     pub(super) fn new(resolvers: Resolvers, guest: &Guest) -> Self {
-        let first = guest.search_domain.split('.').next();
+        let first_label = guest.search_domain.split('.').next();
         Self {
             resolvers,
-            project: first.and_then(|label| label.parse().ok()),
+            project: first_label.and_then(|label| label.parse().ok()),
             network: guest.network,
             gateway: guest.gateway,
             address: guest.address,
@@ -102,21 +102,21 @@ pub(super) fn bind(kind: Type, tap: &str, address: Ipv4Addr) -> io::Result<Socke
 
 /// Relays UDP until dropped.
 pub(super) async fn serve_udp(socket: UdpSocket, relay: Relay) -> io::Result<()> {
-    let mut running = FuturesUnordered::new();
-    let mut buffer = [0; MAX_QUESTION];
+    let mut in_flight = FuturesUnordered::new();
+    let mut buffer = [0; MAX_QUERY_BYTES];
     loop {
         tokio::select! {
-            received = socket.recv_from(&mut buffer), if running.len() < MAX_QUESTIONS => match received {
+            received = socket.recv_from(&mut buffer), if in_flight.len() < MAX_CONCURRENT_QUERIES => match received {
                 Ok((n, from)) => {
-                    let question = buffer.get(..n).unwrap_or_default().to_vec();
-                    running.push(relay_datagram(&socket, &relay, question, from));
+                    let query = buffer.get(..n).unwrap_or_default().to_vec();
+                    in_flight.push(relay_datagram(&socket, &relay, query, from));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "DNS receive");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
-            Some(relayed) = running.next() => if let Err(error) = relayed {
+            Some(relayed) = in_flight.next() => if let Err(error) = relayed {
                 tracing::debug!(%error, "a DNS question was not answered");
             },
         }
@@ -156,20 +156,20 @@ async fn relay_connection(mut guest: TcpStream, relay: &Relay, header: Vec<u8>) 
 
 /// Relays TCP until dropped.
 pub(super) async fn serve_tcp(listener: TcpListener, relay: Relay) -> io::Result<()> {
-    let mut running = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if running.len() < MAX_CONNECTIONS => match accepted {
+            accepted = listener.accept(), if in_flight.len() < MAX_CONNECTIONS => match accepted {
                 Ok((guest, from)) => {
                     let relayed = relay_connection(guest, &relay, relay.header(from, relay.network, true));
-                    running.push(tokio::time::timeout(CONNECTION_LIMIT, relayed));
+                    in_flight.push(tokio::time::timeout(CONNECTION_TIMEOUT, relayed));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "DNS accept");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
-            Some(ended) = running.next() => if let Ok(Err(error)) = ended {
+            Some(ended) = in_flight.next() => if let Ok(Err(error)) = ended {
                 tracing::debug!(%error, "a DNS connection broke");
             },
         }
@@ -183,7 +183,7 @@ mod tests {
     use crate::net::resolvers::tests::{behind_hubs, loopback};
     use tokio::io::AsyncReadExt;
 
-    const SOON: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     #[tokio::test]
     async fn a_connection_is_relayed_query_by_query_through_a_live_hub() {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn questions_go_and_answers_come_over_both_transports() {
+    async fn queries_and_responses_are_relayed_over_udp_and_tcp() {
         let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let resolver = upstream.local_addr().unwrap();
         let upstream_tcp = TcpListener::bind(resolver).await.unwrap();
@@ -213,38 +213,38 @@ mod tests {
         let tcp = relay_tcp.local_addr().unwrap();
         let relay = Relay::new(loopback(resolver), &guest("web"));
         // Splits a relayed message into the guest's address from the header, and the guest's own query.
-        let parts = |message: &[u8]| {
+        let split_message = |message: &[u8]| {
             let (origin, length) = Origin::read(message).unwrap().unwrap();
             assert_eq!((origin.project.unwrap().as_str(), origin.network), ("default", 0));
             (origin.guest, message[length..].to_vec())
         };
-        let asking = async {
+        let exchange = async {
             let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             client.send_to(b"question", udp).await.unwrap();
             let mut buffer = [0; 128];
             let (n, from) = upstream.recv_from(&mut buffer).await.unwrap();
-            let said = (client.local_addr().unwrap(), b"question".to_vec());
-            let (guest, question) = parts(&buffer[..n]);
-            assert_eq!((SocketAddr::V4(guest), question), said);
+            let expected = (client.local_addr().unwrap(), b"question".to_vec());
+            let (guest, query) = split_message(&buffer[..n]);
+            assert_eq!((SocketAddr::V4(guest), query), expected);
             upstream.send_to(b"answer", from).await.unwrap();
             let n = client.recv(&mut buffer).await.unwrap();
             assert_eq!(&buffer[..n], b"answer");
             let mut client = TcpStream::connect(tcp).await.unwrap();
             client.write_all(b"long question").await.unwrap();
             let (mut server, _) = upstream_tcp.accept().await.unwrap();
-            let mut long = [0; 13];
+            let mut response = [0; 13];
             let header = relay.header(client.local_addr().unwrap(), relay.network, true);
-            let mut heard = vec![0; header.len() + long.len()];
-            server.read_exact(&mut heard).await.unwrap();
-            assert_eq!(parts(&heard).1, b"long question");
+            let mut received = vec![0; header.len() + response.len()];
+            server.read_exact(&mut received).await.unwrap();
+            assert_eq!(split_message(&received).1, b"long question");
             server.write_all(b"long question").await.unwrap();
-            client.read_exact(&mut long).await.unwrap();
-            assert_eq!(&long, b"long question");
+            client.read_exact(&mut response).await.unwrap();
+            assert_eq!(&response, b"long question");
         };
         tokio::select! {
             ended = serve_udp(relay_udp, relay.clone()) => panic!("{ended:?}"),
             ended = serve_tcp(relay_tcp, relay.clone()) => panic!("{ended:?}"),
-            done = tokio::time::timeout(SOON, asking) => done.unwrap(),
+            result = tokio::time::timeout(TIMEOUT, exchange) => result.unwrap(),
         }
     }
 }

@@ -35,13 +35,13 @@ const NFT_MSG_GETGEN: u16 = 0x0a10;
 /// Every nftables object names its table in this attribute.
 const TABLE_ATTRIBUTE: u16 = 1;
 /// Size limit of the socket's receive buffer. The kernel does not allocate it in advance.
-const QUEUE_BYTES: usize = 32 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 32 << 20;
 /// Maximum number of datagrams that one call of `drain` reads.
 const MAX_READS: usize = 100_000;
 
 /// The changes to the node's nftables tables that have been observed but not yet handled.
 #[derive(Debug, Default)]
-struct Seen {
+struct RulesetChanges {
     /// The ruleset generation of the transaction being read, if an agent issued it.
     own_generation: Option<[u8; 2]>,
     /// The agent changed the node's firewall.
@@ -56,7 +56,7 @@ pub(super) struct Events {
     table: String,
     routing: AsyncFd<Socket>,
     ruleset: AsyncFd<Socket>,
-    seen: Mutex<Seen>,
+    changes: Mutex<RulesetChanges>,
     wake: Notify,
     written: Notify,
 }
@@ -68,22 +68,22 @@ fn generation(body: &[u8]) -> Option<[u8; 2]> {
 
 fn current_generation() -> Option<[u8; 2]> {
     let mut client = Client::open(libc::NETLINK_NETFILTER).ok()?;
-    let mut found = None;
+    let mut current = None;
     client
         .request(NFT_MSG_GETGEN, netlink::ACK, &[0; 4], |body| {
-            found = generation(body)
+            current = generation(body)
         })
         .ok()?;
-    found
+    current
 }
 
-/// Passes all queued datagrams to `each`. Returns `false` if some were lost or left unread.
-fn drain(mut socket: &Socket, mut each: impl FnMut(&[u8])) -> bool {
+/// Passes all queued datagrams to `on_datagram`. Returns `false` if some were lost or left unread.
+fn drain(mut socket: &Socket, mut on_datagram: impl FnMut(&[u8])) -> bool {
     let mut buffer = vec![0; netlink::BUFFER_BYTES];
     let mut is_complete = true;
     for _ in 0..MAX_READS {
         match socket.read(&mut buffer) {
-            Ok(length) => each(buffer.get(..length).unwrap_or_default()),
+            Ok(length) => on_datagram(buffer.get(..length).unwrap_or_default()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return is_complete,
             Err(_) => is_complete = false,
         }
@@ -94,72 +94,72 @@ fn drain(mut socket: &Socket, mut each: impl FnMut(&[u8])) -> bool {
 impl Events {
     pub(super) fn subscribe(node: &str) -> io::Result<Self> {
         let ruleset = netlink::subscribe(libc::NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
-        if setsockopt(ruleset.get_ref(), sockopt::RcvBufForce, &QUEUE_BYTES).is_err() {
-            ruleset.get_ref().set_recv_buffer_size(QUEUE_BYTES)?;
+        if setsockopt(ruleset.get_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).is_err() {
+            ruleset.get_ref().set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
         }
         Ok(Self {
             table: table::name_of(node),
             routing: netlink::subscribe(libc::NETLINK_ROUTE, &ROUTING_GROUPS)?,
             ruleset,
-            seen: Mutex::default(),
+            changes: Mutex::default(),
             wake: Notify::new(),
             written: Notify::new(),
         })
     }
 
     /// Processes the queued notifications and returns the changes to the node's tables so far.
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_written = seen.is_written;
-        let was_tampered = seen.is_tampered;
+    fn poll_changes(&self) -> MutexGuard<'_, RulesetChanges> {
+        let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_written = changes.is_written;
+        let was_tampered = changes.is_tampered;
         let is_complete = drain(self.ruleset.get_ref(), |datagram| {
             for (kind, body) in netlink::messages(datagram) {
-                self.note(&mut seen, kind, body);
+                self.record_notification(&mut changes, kind, body);
             }
         });
         if !is_complete {
             // Harmless only if the lost notifications were the rest of an agent's transaction.
-            let own = seen.own_generation.take();
-            seen.is_tampered |= own.is_none() || own != current_generation();
-            seen.is_written = true;
+            let own_generation = changes.own_generation.take();
+            changes.is_tampered |= own_generation.is_none() || own_generation != current_generation();
+            changes.is_written = true;
         }
-        if seen.is_written && !was_written {
+        if changes.is_written && !was_written {
             self.written.notify_one();
         }
-        if seen.is_tampered && !was_tampered {
+        if changes.is_tampered && !was_tampered {
             self.wake.notify_one();
         }
-        seen
+        changes
     }
 
-    fn note(&self, seen: &mut Seen, kind: u16, body: &[u8]) {
+    fn record_notification(&self, changes: &mut RulesetChanges, kind: u16, body: &[u8]) {
         // `NFT_MSG_NEWGEN` is the last message of each transaction.
         if kind == NFT_MSG_NEWGEN {
-            seen.own_generation = None;
+            changes.own_generation = None;
             return;
         }
         let name = body
             .get(4..)
-            .and_then(|all| netlink::text(all, TABLE_ATTRIBUTE))
+            .and_then(|attributes| netlink::text(attributes, TABLE_ATTRIBUTE))
             .unwrap_or_default();
         let (base, suffix) = name.split_once('.').unwrap_or((name, ""));
-        if name == table::MARKER {
-            seen.own_generation = generation(body);
-        } else if base == self.table && seen.own_generation.is_none() {
-            seen.is_tampered = true;
+        if name == table::MARKER_TABLE {
+            changes.own_generation = generation(body);
+        } else if base == self.table && changes.own_generation.is_none() {
+            changes.is_tampered = true;
         } else if base == self.table && suffix != super::gate::TABLE_SUFFIX {
-            seen.is_written = true;
+            changes.is_written = true;
         }
     }
 
     /// Whether the agent has changed the node's firewall since the last call.
     pub(super) fn take_written(&self) -> bool {
-        std::mem::take(&mut self.seen().is_written)
+        std::mem::take(&mut self.poll_changes().is_written)
     }
 
     /// Whether another program has changed the node's tables since the last call.
     pub(super) fn take_tampered(&self) -> bool {
-        std::mem::take(&mut self.seen().is_tampered)
+        std::mem::take(&mut self.poll_changes().is_tampered)
     }
 
     /// Waits until the agent has changed the firewall. [`Self::wait`] must run concurrently, because it reads
@@ -185,7 +185,7 @@ impl Events {
                 }
                 ready = self.ruleset.readable() => {
                     ready?.clear_ready();
-                    drop(self.seen());
+                    drop(self.poll_changes());
                 }
             }
         }

@@ -18,18 +18,18 @@ use sha2::{Digest, Sha256};
 use super::error::NetError;
 use super::table::Part;
 
-const FILE: &str = "firewall";
+const FILE_NAME: &str = "firewall";
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;
 
 /// The security groups that this node has received.
 #[derive(Debug)]
 pub(super) struct Groups {
-    folder: PathBuf,
+    dir: PathBuf,
     known: BTreeMap<String, SecurityGroup>,
-    shared: Vec<IpNet>,
+    shared_ranges: Vec<IpNet>,
     /// The parts received so far of an update that spans several messages.
-    begun: Firewall,
+    partial_update: Firewall,
 }
 
 /// Returns a group's name in the nftables table. It is a hash, because ids may be long and contain any
@@ -41,20 +41,20 @@ pub(super) fn name_of(id: &str) -> String {
 
 impl Groups {
     /// Loads the stored groups. If they cannot be read, no group is known, so all guest traffic is blocked.
-    pub(super) fn open(folder: &Path) -> Self {
+    pub(super) fn open(dir: &Path) -> Self {
         let mut groups = Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             known: BTreeMap::new(),
-            shared: Vec::new(),
-            begun: Firewall::default(),
+            shared_ranges: Vec::new(),
+            partial_update: Firewall::default(),
         };
-        let told = std::fs::read(folder.join(FILE)).and_then(|bytes| {
+        let stored = std::fs::read(dir.join(FILE_NAME)).and_then(|bytes| {
             Firewall::decode(bytes.as_slice()).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
         });
-        match told {
-            Ok(told) => {
-                groups.shared = ranges(&told.shared_ranges);
-                groups.known = by_id(told.groups);
+        match stored {
+            Ok(stored) => {
+                groups.shared_ranges = parse_ranges(&stored.shared_ranges);
+                groups.known = by_id(stored.groups);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
@@ -67,36 +67,36 @@ impl Groups {
 
     /// Handles one message of an update from the control plane. With the last message, the update is applied
     /// and written to disk before this returns.
-    pub(super) fn take(&mut self, part: Firewall) -> Result<(), NetError> {
-        let mut told = std::mem::take(&mut self.begun);
+    pub(super) fn apply_update(&mut self, part: Firewall) -> Result<(), NetError> {
+        let mut update = std::mem::take(&mut self.partial_update);
         if part.full {
             // Any earlier partial update came from a stream that has ended.
-            told = Firewall::default();
+            update = Firewall::default();
         }
         if !part.shared_ranges.is_empty() {
-            self.shared = ranges(&part.shared_ranges);
+            self.shared_ranges = parse_ranges(&part.shared_ranges);
         }
-        told.full |= part.full;
-        told.groups.extend(part.groups);
-        told.removed_groups.extend(part.removed_groups);
+        update.full |= part.full;
+        update.groups.extend(part.groups);
+        update.removed_groups.extend(part.removed_groups);
         if part.more {
-            self.begun = told;
+            self.partial_update = update;
             return Ok(());
         }
-        if told.full {
+        if update.full {
             self.known.clear();
         }
-        for id in &told.removed_groups {
+        for id in &update.removed_groups {
             self.known.remove(id);
         }
-        self.known.extend(by_id(told.groups));
-        let all = Firewall {
+        self.known.extend(by_id(update.groups));
+        let snapshot = Firewall {
             groups: self.known.values().cloned().collect(),
             full: true,
-            shared_ranges: self.shared.iter().map(IpNet::to_string).collect(),
+            shared_ranges: self.shared_ranges.iter().map(IpNet::to_string).collect(),
             ..Firewall::default()
         };
-        durable::write(&self.folder.join(FILE), &all.encode_to_vec(), 0o600).map_err(|source| NetError::Io {
+        durable::write(&self.dir.join(FILE_NAME), &snapshot.encode_to_vec(), 0o600).map_err(|source| NetError::Io {
             action: "store the security groups",
             source,
         })
@@ -112,16 +112,16 @@ impl Groups {
             let name = name_of(id);
             let ingress = group.map_or(&[][..], |group| &group.ingress);
             let egress = group.map_or(&[][..], |group| &group.egress);
-            for (side, peer, all) in [("ingress", "saddr", ingress), ("egress", "daddr", egress)] {
+            for (side, peer, group_rules) in [("ingress", "saddr", ingress), ("egress", "daddr", egress)] {
                 parts.insert(
                     Part::Outside(format!("{name}_{side}")),
-                    rules(id, all, peer, true),
+                    rules(id, group_rules, peer, true),
                 );
             }
             parts.insert(Part::Ingress(name.clone()), rules(id, ingress, "saddr", false));
             parts.insert(Part::Egress(name), rules(id, egress, "daddr", false));
-            let named = ingress.iter().chain(egress).map(|rule| &rule.group);
-            peers.extend(named.filter(|group| !group.is_empty()));
+            let referenced = ingress.iter().chain(egress).map(|rule| &rule.group);
+            peers.extend(referenced.filter(|group| !group.is_empty()));
         }
         for id in peers {
             let members = self.known.get(id).into_iter().flat_map(|group| &group.members);
@@ -138,11 +138,11 @@ impl Groups {
 
     /// The address ranges of the shared network; empty until the control plane has sent them.
     pub(super) fn shared_ranges(&self) -> &[IpNet] {
-        &self.shared
+        &self.shared_ranges
     }
 }
 
-fn ranges(texts: &[String]) -> Vec<IpNet> {
+fn parse_ranges(texts: &[String]) -> Vec<IpNet> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
@@ -170,7 +170,7 @@ fn rules(id: &str, rules: &[FirewallRule], side: &str, outside: bool) -> String 
 }
 
 /// Returns the nftables match for a rule's protocol and ports, and the protocol number.
-fn traffic(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
+fn protocol_match(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
     let ports = (
         u16::try_from(rule.first_port).ok()?,
         u16::try_from(rule.last_port).ok()?,
@@ -194,7 +194,7 @@ fn traffic(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
 /// Renders one rule, or returns `None` if it is invalid. The rule came over the network, so every field is
 /// parsed or hashed before it enters the script.
 fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
-    let (what, protocol) = traffic(rule)?;
+    let (traffic_match, protocol) = protocol_match(rule)?;
     let mut ipv4 = Vec::new();
     let mut ipv6 = Vec::new();
     if !rule.group.is_empty() {
@@ -216,7 +216,7 @@ fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
         ipv4.push("meta nfproto ipv4".to_owned());
         ipv6.push("meta nfproto ipv6".to_owned());
     } else {
-        return Some(format!("{what}accept\n"));
+        return Some(format!("{traffic_match}accept\n"));
     }
     let peers = match protocol {
         Some(ICMP) => ipv4,
@@ -226,7 +226,7 @@ fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
     Some(
         peers
             .iter()
-            .map(|peer| format!("{peer} {what}accept\n"))
+            .map(|peer| format!("{peer} {traffic_match}accept\n"))
             .collect(),
     )
 }
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_become_lines_and_what_is_not_understood_lets_nothing_pass() {
+    fn valid_rules_are_rendered_and_invalid_rules_are_rejected() {
         let text = |rule: FirewallRule| rule_text(&rule, "saddr");
         let good = [
             (rule("", (0, 0), "", false, ""), "accept\n"),
@@ -289,30 +289,30 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_kept_and_full_replaces() {
-        let folder = tempfile::tempdir().unwrap();
+    fn groups_are_persisted_and_a_full_update_replaces_them() {
+        let dir = tempfile::tempdir().unwrap();
         let group = |id: &str, peer: &str| SecurityGroup {
             id: id.to_owned(),
             ingress: vec![rule("", (0, 0), "", false, peer)],
             members: vec!["10.77.0.9".to_owned(), "fd77::a4d:9".to_owned(), "x".to_owned()],
             ..Default::default()
         };
-        let told = |groups, full| Firewall {
+        let update = |groups, full| Firewall {
             groups,
             full,
             ..Default::default()
         };
-        let mut groups = Groups::open(folder.path());
+        let mut groups = Groups::open(dir.path());
         groups
-            .take(told(vec![group("a", "b"), group("b", "b")], true))
+            .apply_update(update(vec![group("a", "b"), group("b", "b")], true))
             .unwrap();
-        let again = Groups::open(folder.path());
-        assert_eq!(again.known, groups.known);
-        let parts = again.parts(["a".to_owned()].iter());
+        let reopened = Groups::open(dir.path());
+        assert_eq!(reopened.known, groups.known);
+        let parts = reopened.parts(["a".to_owned()].iter());
         assert_eq!(parts.get(&Part::Members(name_of("b"))).unwrap(), "10.77.0.9");
         assert_eq!(parts.get(&Part::Members6(name_of("b"))).unwrap(), "fd77::a4d:9");
         assert_eq!(parts.len(), 6, "{parts:?}");
-        groups.take(told(vec![group("c", "c")], true)).unwrap();
+        groups.apply_update(update(vec![group("c", "c")], true)).unwrap();
         assert_eq!(groups.known.len(), 1);
         assert_eq!(
             groups

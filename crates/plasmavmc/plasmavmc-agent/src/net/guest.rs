@@ -11,7 +11,7 @@ use super::layout;
 use super::port::{NicSummary, PortOptions, port_id};
 
 /// Maximum size of user data (EC2 allows 16 KiB; cloud-init reads more).
-const MAX_USER_DATA: usize = 2 * plasmavmc_core::MAX_USER_DATA_LIMIT;
+const MAX_USER_DATA_BYTES: usize = 2 * plasmavmc_core::MAX_USER_DATA_LIMIT;
 
 /// The syntax of the `meta-data` file on a seed drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,21 +92,21 @@ impl Guest {
                 .map_err(|_| invalid("gateway", &nic.gateway))?
         };
         let prefix = u8::try_from(nic.prefix_length).ok().filter(|p| *p <= 32);
-        let name = |text: &str| {
+        let is_valid_name = |text: &str| {
             text.len() <= 253
                 && text
                     .bytes()
                     .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.')
         };
-        if !name(&spec.hostname) || spec.hostname.is_empty() {
+        if !is_valid_name(&spec.hostname) || spec.hostname.is_empty() {
             return Err(invalid("host name", &spec.hostname));
         }
-        if !name(&nic.search_domain) {
+        if !is_valid_name(&nic.search_domain) {
             return Err(invalid("search domain", &nic.search_domain));
         }
-        if spec.user_data.len() > MAX_USER_DATA {
+        if spec.user_data.len() > MAX_USER_DATA_BYTES {
             return Err(NetError::Invalid(format!(
-                "user data is longer than {MAX_USER_DATA} bytes"
+                "user data is longer than {MAX_USER_DATA_BYTES} bytes"
             )));
         }
         Ok(Self {
@@ -146,7 +146,7 @@ impl Guest {
                         || nic.static_ipv4
                         || !nic.static_ipv6.is_empty()
                 })
-                .filter_map(NicSummary::of)
+                .filter_map(NicSummary::from_nic)
                 .collect(),
         })
     }
@@ -276,7 +276,7 @@ pub(crate) mod tests {
                 ..spec.clone()
             },
             VmSpec {
-                user_data: "x".repeat(MAX_USER_DATA + 1),
+                user_data: "x".repeat(MAX_USER_DATA_BYTES + 1),
                 ..spec.clone()
             },
         ];

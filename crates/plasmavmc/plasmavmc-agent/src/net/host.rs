@@ -14,11 +14,11 @@ use plasmavmc_hypervisor::host_boot_id;
 use serde::{Deserialize, Serialize};
 
 use super::error::NetError;
-use super::layout::{BALANCED_MARK, Subnet, is_hairpin, is_ours};
+use super::layout::{BALANCED_MARK, Subnet, is_hairpin, is_managed};
 use super::sysctl::{read_sysctl, write_sysctl};
 use super::table;
 
-const FILE: &str = "host-changes.json";
+const FILE_NAME: &str = "host-changes.json";
 const FORMAT: Format = Format::new("the record of host network changes", 1);
 
 /// The route to the guests on other hosts.
@@ -46,7 +46,7 @@ pub(super) struct Changes {
 
 impl Changes {
     pub(super) fn path(data_dir: &Path) -> PathBuf {
-        data_dir.join(FILE)
+        data_dir.join(FILE_NAME)
     }
 
     /// Reads the record in `data_dir`. Returns `None` if there is none, or if the host has rebooted since,
@@ -182,33 +182,33 @@ impl Host {
     /// Enables forwarding on every host interface, including new ones, so that replies can reach guests. The
     /// rules that restrict forwarding to guest traffic are applied first.
     pub(super) async fn forward_for_guests(&mut self) -> Result<(), NetError> {
-        let present = if is_router() {
+        let candidates = if is_router() {
             BTreeSet::new()
         } else {
             interfaces()
         };
         // nft has no way to quote these characters.
         let is_off = |name: &&String| {
-            !is_ours(name)
+            !is_managed(name)
                 && !is_hairpin(name)
                 && !name.contains(['"', '\\', '*'])
                 && read_sysctl(&forwarding_setting(name)).is_some_and(|value| value == "0")
         };
-        let off: Vec<String> = present.iter().filter(is_off).cloned().collect();
+        let to_enable: Vec<String> = candidates.iter().filter(is_off).cloned().collect();
         self.record(|changes| {
-            changes.forwarding.retain(|name| present.contains(name));
-            changes.forwarding.extend(off.iter().cloned());
+            changes.forwarding.retain(|name| candidates.contains(name));
+            changes.forwarding.extend(to_enable.iter().cloned());
         });
         let rules = rules(&self.changes.node, &self.changes.forwarding, self.guests());
         if self.rules.as_ref() != Some(&rules) {
             table::apply(&rules).await?;
             self.rules = Some(rules);
         }
-        if off.is_empty() {
+        if to_enable.is_empty() {
             return Ok(());
         }
         // Setting `ip_forward` to 0 turns forwarding off on the taps too.
-        for name in off.iter().chain(present.iter().filter(|name| is_ours(name))) {
+        for name in to_enable.iter().chain(candidates.iter().filter(|name| is_managed(name))) {
             let setting = forwarding_setting(name);
             match write_sysctl(&setting, "1") {
                 Err(error) if read_sysctl(&setting).is_some() => return Err(error),
@@ -219,7 +219,7 @@ impl Host {
     }
 
     /// Forces the next [`Self::forward_for_guests`] to rewrite its table.
-    pub(super) fn forget_rules(&mut self) {
+    pub(super) fn invalidate_rules(&mut self) {
         self.rules = None;
     }
 }

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use super::error::NetError;
 use super::layout::BALANCED_MARK;
 use super::sysctl::read_sysctl;
-use super::table::{self, objects, text};
+use super::table::{self, objects, string_field};
 
 /// nftables' own limit on nested jumps.
 const MAX_DEPTH: usize = 16;
@@ -23,7 +23,7 @@ pub(crate) struct HostFinding {
     /// The id of the check that found the problem.
     pub(crate) check: &'static str,
     pub(crate) cause: String,
-    pub(crate) cure: String,
+    pub(crate) remedy: String,
     /// The project that can trigger the problem at will, if any.
     pub(crate) project: Option<String>,
 }
@@ -50,9 +50,9 @@ struct Probe {
     interfaces: Vec<(&'static str, String)>,
 }
 
-const TAPS: &str = "hv*";
+const TAP_PATTERN: &str = "hv*";
 /// The bridges that filter the frames of bridged ports. Frames in both directions enter and leave through them.
-const FILTER_BRIDGES: &str = "hbf*";
+const FILTER_BRIDGE_PATTERN: &str = "hbf*";
 
 impl Probe {
     fn new(hook: &'static str, keys: &[&'static str], device: &str) -> Self {
@@ -68,7 +68,7 @@ impl Probe {
 
     /// Formats the interfaces as command-line arguments, with `input` and `output` as the option names and
     /// `+` as the wildcard.
-    fn words(&self, input: &str, output: &str) -> String {
+    fn interface_args(&self, input: &str, output: &str) -> String {
         let words = self.interfaces.iter().map(|(key, device)| {
             format!(
                 "{} {}",
@@ -83,7 +83,7 @@ impl Probe {
         if self.is_balanced() {
             return format!("-m mark --mark {BALANCED_MARK:#x} -j ACCEPT");
         }
-        self.words("-i", "-o") + " -j ACCEPT"
+        self.interface_args("-i", "-o") + " -j ACCEPT"
     }
 
     fn nft(&self) -> String {
@@ -103,7 +103,7 @@ impl Probe {
             return format!("iptables -I ufw-before-forward {}", self.iptables());
         }
         let route = if self.hook == "forward" { "route " } else { "" };
-        format!("ufw {route}allow {}", self.words("in on", "out on"))
+        format!("ufw {route}allow {}", self.interface_args("in on", "out on"))
     }
 }
 
@@ -118,10 +118,10 @@ impl Traffic {
                 ("forward", "oifname"),
                 ("input", "iifname"),
             ];
-            probes.extend(routed.map(|(hook, key)| Probe::new(hook, &[key], TAPS)));
+            probes.extend(routed.map(|(hook, key)| Probe::new(hook, &[key], TAP_PATTERN)));
         }
         if !self.bridges.is_empty() && (is_ipv4 || self.has_bridged_ipv6) {
-            probes.push(Probe::new("forward", &["iifname"], FILTER_BRIDGES));
+            probes.push(Probe::new("forward", &["iifname"], FILTER_BRIDGE_PATTERN));
             // Docker and Kubernetes pass the frames of every bridge to the firewall.
             if read_sysctl(&format!("net/bridge/bridge-nf-call-{program}")).as_deref() == Some("1") {
                 probes.extend(
@@ -142,18 +142,18 @@ fn program_of(family: &str) -> &'static str {
 
 /// Returns a finding for each firewall chain that drops some of `traffic`.
 pub(super) async fn findings(traffic: &Traffic) -> Result<Vec<HostFinding>, NetError> {
-    let chains = list(&["chains"]).await?;
+    let chains = nft_list(&["chains"]).await?;
     let tables: BTreeSet<(&str, &str)> = objects(&chains, "chain")
-        .filter(|chain| matches!(text(chain, "hook"), "forward" | "input"))
-        .map(|chain| (text(chain, "family"), text(chain, "table")))
+        .filter(|chain| matches!(string_field(chain, "hook"), "forward" | "input"))
+        .map(|chain| (string_field(chain, "family"), string_field(chain, "table")))
         .filter(|(family, table)| matches!(*family, "ip" | "ip6" | "inet") && !table.starts_with("hearth_"))
         .collect();
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for (family, table) in tables {
         let probes = traffic.probes(program_of(family));
         if !probes.is_empty() {
-            found.extend(in_table(
-                &list(&["table", family, table]).await?,
+            findings.extend(check_table(
+                &nft_list(&["table", family, table]).await?,
                 &probes,
                 traffic.guest,
             ));
@@ -165,54 +165,54 @@ pub(super) async fn findings(traffic: &Traffic) -> Result<Vec<HostFinding>, NetE
             .unwrap_or_default();
         let program = format!("{}-legacy", program_of(family));
         if loaded.lines().any(|table| table == "filter")
-            && let Ok(listed) = Command::new(&program).arg("-S").output().await
+            && let Ok(output) = Command::new(&program).arg("-S").output().await
         {
             let probes = traffic.probes(program_of(family));
-            found.extend(in_legacy_table(
+            findings.extend(check_legacy_table(
                 &program,
-                &String::from_utf8_lossy(&listed.stdout),
+                &String::from_utf8_lossy(&output.stdout),
                 &probes,
             ));
         }
     }
-    Ok(found)
+    Ok(findings)
 }
 
-async fn list(what: &[&str]) -> Result<Value, NetError> {
-    let listed = table::run(&[&["-j", "-t", "list"], what].concat(), "").await?;
-    serde_json::from_slice(&listed.stdout)
+async fn nft_list(args: &[&str]) -> Result<Value, NetError> {
+    let output = table::run(&[&["-j", "-t", "list"], args].concat(), "").await?;
+    serde_json::from_slice(&output.stdout)
         .map_err(|error| NetError::Nft(format!("cannot read the host's firewall: {error}")))
 }
 
 fn finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<HostFinding> {
     commands.dedup();
-    let (check, lost) = match hook {
+    let (check, dropped_traffic) = match hook {
         "forward" => ("forward-drop", "guests' traffic to and from other hosts"),
         _ => ("input-drop", "guests' DHCP, DNS and metadata requests"),
     };
     (!commands.is_empty()).then(|| HostFinding {
         check,
         project: None,
-        cause: format!("{firewall} drops {lost}"),
-        cure: format!("run: {}", commands.join("; ")),
+        cause: format!("{firewall} drops {dropped_traffic}"),
+        remedy: format!("run: {}", commands.join("; ")),
     })
 }
 
 /// Evaluates each base chain of one nftables table, and returns a finding for each chain that drops a probe.
-fn in_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<HostFinding> {
+fn check_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<HostFinding> {
     let has_chain =
-        |prefix: &str| objects(listing, "chain").any(|chain| text(chain, "name").starts_with(prefix));
+        |prefix: &str| objects(listing, "chain").any(|chain| string_field(chain, "name").starts_with(prefix));
     let findings = objects(listing, "chain").filter_map(|chain| {
-        let [family, table, name, hook] = ["family", "table", "name", "hook"].map(|key| text(chain, key));
+        let [family, table, name, hook] = ["family", "table", "name", "hook"].map(|key| string_field(chain, key));
         let dropped = probes.iter().filter(|probe| {
             let accepts = || verdict(listing, name, probe, guest, MAX_DEPTH);
-            probe.hook == hook && !accepts().unwrap_or(text(chain, "policy") != "drop")
+            probe.hook == hook && !accepts().unwrap_or(string_field(chain, "policy") != "drop")
         });
         let commands = |command: &dyn Fn(&Probe) -> String| dropped.clone().map(command).collect();
         let program = program_of(family);
         let iptables = |chain: &str| commands(&|probe| format!("{program} -I {chain} {}", probe.iptables()));
         let (firewall, commands) = if table == "firewalld" {
-            ("firewalld".to_owned(), commands(&firewalld))
+            ("firewalld".to_owned(), commands(&firewalld_commands))
         } else if has_chain("ufw-") || has_chain("ufw6-") {
             ("ufw".to_owned(), commands(&Probe::ufw))
         } else if hook == "forward" && has_chain("DOCKER-USER") {
@@ -230,7 +230,7 @@ fn in_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<H
 }
 
 /// Returns the commands that make firewalld accept the probe.
-fn firewalld(probe: &Probe) -> String {
+fn firewalld_commands(probe: &Probe) -> String {
     let [(key, device)] = probe.interfaces.as_slice() else {
         // Trusting one of the host's own interfaces would open the host itself to the LAN.
         return format!(
@@ -262,15 +262,15 @@ fn verdict(
     depth: usize,
 ) -> Option<bool> {
     let depth = depth.checked_sub(1)?;
-    for rule in objects(listing, "rule").filter(|rule| text(rule, "chain") == chain) {
+    for rule in objects(listing, "rule").filter(|rule| string_field(rule, "chain") == chain) {
         let statements = rule["expr"].as_array().into_iter().flatten();
-        let statements = statements.map(|statement| mapped(statement, probe, guest).unwrap_or(statement));
+        let statements = statements.map(|statement| lookup_verdict_map(statement, probe, guest).unwrap_or(statement));
         for (kind, value) in statements.filter_map(|statement| statement.as_object()?.iter().next()) {
-            let target = || verdict(listing, text(value, "target"), probe, guest, depth);
+            let target = || verdict(listing, string_field(value, "target"), probe, guest, depth);
             match kind.as_str() {
                 "accept" => return Some(true),
                 "drop" | "reject" => return Some(false),
-                "xt" if text(value, "name") == "REJECT" => return Some(false),
+                "xt" if string_field(value, "name") == "REJECT" => return Some(false),
                 "return" => return None,
                 "goto" => return target(),
                 "jump" => {
@@ -292,7 +292,7 @@ fn verdict(
 }
 
 /// If `statement` is a verdict map, returns the verdict of its entry for the probe.
-fn mapped<'a>(statement: &'a Value, probe: &Probe, guest: Option<Ipv4Addr>) -> Option<&'a Value> {
+fn lookup_verdict_map<'a>(statement: &'a Value, probe: &Probe, guest: Option<Ipv4Addr>) -> Option<&'a Value> {
     let map = statement.get("vmap")?;
     let is_for_probe = |entry: &&Value| {
         always_matches(
@@ -313,7 +313,7 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
         .as_array()
         .map_or(std::slice::from_ref(right), Vec::as_slice)
         .iter();
-    if !matches!(text(condition, "op"), "==" | "in") {
+    if !matches!(string_field(condition, "op"), "==" | "in") {
         false
     } else if let Some((_, device)) = probe
         .interfaces
@@ -334,11 +334,11 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
         let mut states = right.as_array().into_iter().flatten().chain(values);
         states.any(|state| state == "new")
     } else if let [(key, device)] = probe.interfaces.as_slice()
-        && device == TAPS
+        && device == TAP_PATTERN
         && left["payload"]["field"] == if *key == "iifname" { "saddr" } else { "daddr" }
     {
         values.any(|value| {
-            let network = format!("{}/{}", text(&value["prefix"], "addr"), value["prefix"]["len"]);
+            let network = format!("{}/{}", string_field(&value["prefix"], "addr"), value["prefix"]["len"]);
             let network = network.parse::<Ipv4Net>().ok();
             network
                 .zip(guest)
@@ -350,7 +350,7 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
 }
 
 /// Checks the output of `iptables-legacy -S` for a DROP policy without a rule that accepts the probe.
-fn in_legacy_table(program: &str, rules: &str, probes: &[Probe]) -> Vec<HostFinding> {
+fn check_legacy_table(program: &str, rules: &str, probes: &[Probe]) -> Vec<HostFinding> {
     let findings = ["forward", "input"].into_iter().filter_map(|hook| {
         let chain = hook.to_uppercase();
         let drops = rules.lines().any(|rule| rule == format!("-P {chain} DROP"));

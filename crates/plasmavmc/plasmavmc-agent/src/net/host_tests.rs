@@ -8,9 +8,9 @@ use super::host::Host;
 use super::isolation_tests::in_namespace;
 use super::{host_firewall, restore_host};
 
-const LAN: &str = "192.0.2.2";
-const SECOND: &str = "198.51.100.2";
-const GUEST: &str = "10.77.0.2";
+const LAN_ADDRESS: &str = "192.0.2.2";
+const SECOND_LAN_ADDRESS: &str = "198.51.100.2";
+const GUEST_ADDRESS: &str = "10.77.0.2";
 
 fn sh(script: &str) -> String {
     let output = Command::new("sh").args(["-ec", script]).output().unwrap();
@@ -23,8 +23,8 @@ struct Neighbor(Child);
 
 impl Neighbor {
     fn plug(interface: &str, address: &str) -> Self {
-        let holder = Command::new("unshare").args(["--net", "sleep", "900"]).spawn();
-        let neighbor = Self(holder.unwrap());
+        let child = Command::new("unshare").args(["--net", "sleep", "900"]).spawn();
+        let neighbor = Self(child.unwrap());
         let pid = neighbor.0.id();
         let gateway = address.strip_suffix('2').unwrap().to_owned() + "1";
         sh(&format!(
@@ -63,7 +63,7 @@ impl Drop for Neighbor {
 }
 
 #[test]
-fn only_guests_are_forwarded_and_other_firewalls_are_named() {
+fn only_guest_traffic_is_forwarded_and_blocking_firewalls_are_reported() {
     if Command::new("iptables").arg("--version").output().is_err() {
         return test_env::skip("needs `iptables` (apt-get install iptables)");
     }
@@ -72,36 +72,36 @@ fn only_guests_are_forwarded_and_other_firewalls_are_named() {
 
 #[tokio::test]
 #[ignore = "run by the test above in a network namespace of its own"]
-async fn inside() {
+async fn forwarding_and_firewalls_inside() {
     let dir = tempfile::tempdir().unwrap();
     let ip_forward = |value| sh(&format!("echo {value} >/proc/sys/net/ipv4/ip_forward"));
     ip_forward(0);
-    let _lan = Neighbor::plug("eth0", LAN);
-    let guest = Neighbor::plug("hv0", GUEST);
+    let _lan = Neighbor::plug("eth0", LAN_ADDRESS);
+    let guest = Neighbor::plug("hv0", GUEST_ADDRESS);
     let mut host = Host::open("node01", dir.path()).unwrap();
     host.forward_for_guests().await.unwrap();
-    let second = Neighbor::plug("eth1", SECOND);
+    let second_lan = Neighbor::plug("eth1", SECOND_LAN_ADDRESS);
     host.forward_for_guests().await.unwrap();
-    assert!(guest.reaches(LAN) && guest.reaches(SECOND) && second.is_cut_off_from(LAN));
+    assert!(guest.reaches(LAN_ADDRESS) && guest.reaches(SECOND_LAN_ADDRESS) && second_lan.is_cut_off_from(LAN_ADDRESS));
 
     sh("nft flush ruleset");
     assert!(
-        second.reaches(LAN),
+        second_lan.reaches(LAN_ADDRESS),
         "the packet must pass once the agent's rule is gone"
     );
     host = Host::open("node01", dir.path()).unwrap();
     host.forward_for_guests().await.unwrap();
-    assert!(second.is_cut_off_from(LAN));
+    assert!(second_lan.is_cut_off_from(LAN_ADDRESS));
 
     // Docker or the administrator enables `ip_forward`, and later disables it again.
     ip_forward(1);
     host.forward_for_guests().await.unwrap();
-    assert!(second.reaches(LAN));
+    assert!(second_lan.reaches(LAN_ADDRESS));
     ip_forward(0);
     host.forward_for_guests().await.unwrap();
-    assert!(guest.reaches(LAN) && second.is_cut_off_from(LAN));
+    assert!(guest.reaches(LAN_ADDRESS) && second_lan.is_cut_off_from(LAN_ADDRESS));
 
-    firewalls(&guest, dir.path()).await;
+    check_firewall_detection(&guest, dir.path()).await;
 
     host.forward_for_guests().await.unwrap();
     restore_host(dir.path()).await.unwrap();
@@ -113,9 +113,9 @@ async fn inside() {
 
 /// Checks for each firewall that it blocks the guest, that it is reported, and that the suggested commands
 /// unblock the guest.
-async fn firewalls(guest: &Neighbor, dir: &Path) {
+async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
     let traffic = |bridges: &[&str]| host_firewall::Traffic {
-        guest: GUEST.parse().ok(),
+        guest: GUEST_ADDRESS.parse().ok(),
         bridges: bridges.iter().map(ToString::to_string).collect(),
         ..Default::default()
     };
@@ -123,22 +123,22 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
     let docker =
         "iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
                   iptables -A FORWARD -i docker0 -j ACCEPT; iptables -P FORWARD DROP";
-    let own = "nft 'add table inet mine; add chain inet mine pass { type filter hook forward priority 10; }
+    let custom_nft = "nft 'add table inet mine; add chain inet mine pass { type filter hook forward priority 10; }
                add rule inet mine pass ct state invalid drop; add rule inet mine pass tcp dport 22 accept
                add rule inet mine pass counter reject'";
     let mut cases = vec![
-        ("the FORWARD chain of iptables", "iptables -P FORWARD DROP", LAN),
+        ("the FORWARD chain of iptables", "iptables -P FORWARD DROP", LAN_ADDRESS),
         (
             "the INPUT chain of iptables",
             "iptables -P INPUT DROP",
             "10.77.0.1",
         ),
-        ("Docker's FORWARD chain", docker, LAN),
-        ("the nftables chain `inet mine pass`", own, LAN),
+        ("Docker's FORWARD chain", docker, LAN_ADDRESS),
+        ("the nftables chain `inet mine pass`", custom_nft, LAN_ADDRESS),
         (
             "the FORWARD chain of iptables-legacy",
             "iptables-legacy -P FORWARD DROP",
-            LAN,
+            LAN_ADDRESS,
         ),
     ];
     if !test_env::requires_full("ufw") {
@@ -151,21 +151,21 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
              mount --bind {copy}/ufw /etc/ufw; mount --bind {copy}/default /etc/default/ufw
              sed -i '/icmp/d' /etc/ufw/before.rules"
         ));
-        cases.push(("ufw", "ufw --force enable", LAN));
+        cases.push(("ufw", "ufw --force enable", LAN_ADDRESS));
     }
     assert_eq!(findings().await, []);
     for (firewall, setup, target) in cases {
         sh(setup);
         assert!(guest.is_cut_off_from(target), "{firewall}");
-        let found = findings().await;
-        println!("{found:#?}");
-        assert!(!found.is_empty(), "{firewall}");
-        for finding in found {
+        let reported = findings().await;
+        println!("{reported:#?}");
+        assert!(!reported.is_empty(), "{firewall}");
+        for finding in reported {
             assert!(
                 finding.cause.starts_with(&format!("{firewall} drops")),
                 "{finding:?}"
             );
-            sh(finding.cure.strip_prefix("run: ").unwrap());
+            sh(finding.remedy.strip_prefix("run: ").unwrap());
         }
         assert!(guest.reaches(target), "{firewall}");
         assert_eq!(findings().await, [], "{firewall}");
@@ -177,11 +177,11 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
     assert_eq!(findings().await, [], "the guests are allowed by address");
     sh("[ ! -d /proc/sys/net/bridge ] || echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
     let bridged = host_firewall::findings(&traffic(&["br0"])).await.unwrap();
-    let cures: Vec<&str> = bridged.iter().map(|finding| finding.cure.as_str()).collect();
+    let remedies: Vec<&str> = bridged.iter().map(|finding| finding.remedy.as_str()).collect();
     // The legacy table still has its policy from above.
     let expected = ["iptables", "iptables-legacy"];
     let expected = expected.map(|program| format!("run: {program} -I FORWARD -i hbf+ -j ACCEPT"));
-    assert_eq!(cures, expected);
+    assert_eq!(remedies, expected);
     sh(
         "nft 'add table inet os; add chain inet os allow; add rule inet os allow iifname \"hv*\" accept
         add chain inet os input { type filter hook input priority 0; policy drop; }

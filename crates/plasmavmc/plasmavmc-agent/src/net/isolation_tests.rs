@@ -12,8 +12,8 @@ use plasmavmc_client::agent::FirewallRule;
 use test_env::wait;
 
 use super::guest::Guest;
-use super::tests::packets::{self, ANSWER, ASK, arp, frame, ndp, syn, udp};
-use super::tests::{LIMIT, Node, Variant, Wire, allow, group, open, shell, word_after};
+use super::tests::packets::{self, ARP_REPLY, ARP_REQUEST, arp, frame, ndp, syn, udp};
+use super::tests::{WAIT_TIMEOUT, Node, Variant, TapEndpoint, allow, group, open_group, shell, word_after};
 use crate::config::LanConfig;
 
 const METADATA: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254));
@@ -60,11 +60,11 @@ variants! {
 
 /// Attaches three guests to the shared network: Ann and Bob in one project, and Eve in another. `adapt`
 /// modifies their port settings.
-pub(super) async fn three_guests(node: &Node, adapt: impl Fn(Guest) -> Guest) -> [Wire; 3] {
+pub(super) async fn three_guests(node: &Node, adapt: impl Fn(Guest) -> Guest) -> [TapEndpoint; 3] {
     let variant = Variant::current();
     let [ann, bob, eve] =
-        [("ann", 11), ("bob", 12), ("eve", 13)].map(|(id, last)| adapt(variant.neighbor(id, last)));
-    node.tell(vec![
+        [("ann", 11), ("bob", 12), ("eve", 13)].map(|(id, last_octet)| adapt(variant.shared_guest(id, last_octet)));
+    node.set_groups(vec![
         group("p1/default", vec![allow("", 0, "p1/default")], &[&ann, &bob]),
         group("p2/default", vec![allow("", 0, "p2/default")], &[&eve]),
     ])
@@ -83,120 +83,120 @@ async fn guests_are_kept_apart_inside() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     let [ann, bob, eve] = three_guests(&node, |guest| guest).await;
-    ann.text_arrives(5000, &bob, 9, "hello bob").await;
-    projects_are_apart(&node, &bob, &eve).await;
-    nobody_speaks_as_another(&node, &ann, &bob, &eve).await;
-    nobody_claims_anothers_address(&node, &ann, &eve).await;
-    metadata_is_ones_own(&node, &ann, &eve).await;
+    ann.assert_udp_arrives(5000, &bob, 9, "hello bob").await;
+    check_project_isolation(&node, &bob, &eve).await;
+    check_source_spoofing_is_dropped(&node, &ann, &bob, &eve).await;
+    check_neighbor_spoofing_is_dropped(&node, &ann, &eve).await;
+    check_metadata_isolation(&node, &ann, &eve).await;
     if !variant.is_dual_stack() {
-        ipv6_stays_off(&node, &ann, &bob).await;
+        check_ipv6_stays_disabled(&node, &ann, &bob).await;
     }
     if variant.nic > 0 {
-        each_nic_has_its_own_addresses(&node, &ann, &bob).await;
+        check_per_nic_source_addresses(&node, &ann, &bob).await;
     }
-    rules_change_live(&node, &ann, &bob).await;
-    namesakes_are_told_apart(&node, &ann).await;
-    let counted = node.count(&bob, "ingress").await;
+    check_live_rule_updates(&node, &ann, &bob).await;
+    check_overlapping_networks(&node, &ann).await;
+    let drop_count = node.drop_count(&bob, "ingress").await;
     node.stop().await;
-    an_agent_that_comes_back_finds_all(counted, [&ann, &bob, &eve], dir.path()).await;
+    check_rules_survive_agent_restart(drop_count, [&ann, &bob, &eve], dir.path()).await;
 }
 
-pub(super) async fn projects_are_apart(node: &Node, bob: &Wire, eve: &Wire) {
+pub(super) async fn check_project_isolation(node: &Node, bob: &TapEndpoint, eve: &TapEndpoint) {
     // An older control plane assigns no security groups, which allows all traffic.
-    node.routed.regroup(&bob.guest.id, &[]).await.unwrap();
-    eve.text_arrives(5000, bob, 9, "eve was here").await;
+    node.routed.set_security_groups(&bob.guest.id, &[]).await.unwrap();
+    eve.assert_udp_arrives(5000, bob, 9, "eve was here").await;
     node.routed
-        .regroup(&bob.guest.id, &["p1/default".to_owned()])
+        .set_security_groups(&bob.guest.id, &["p1/default".to_owned()])
         .await
         .unwrap();
-    let sent = eve.text((eve.address, 5001), bob, 9, "eve again");
-    node.is_dropped(eve, &sent, (bob, "ingress"), bob, b"eve again")
+    let sent = eve.udp_frame((eve.address, 5001), bob, 9, "eve again");
+    node.assert_dropped(eve, &sent, (bob, "ingress"), bob, b"eve again")
         .await;
 }
 
-pub(super) async fn nobody_speaks_as_another(node: &Node, ann: &Wire, bob: &Wire, eve: &Wire) {
+pub(super) async fn check_source_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint, eve: &TapEndpoint) {
     let (server, client) = if ann.address.is_ipv6() {
         (547, 546)
     } else {
         (67, 68)
     };
-    let forged = eve.text((ann.address, 6000), bob, 9, "ann, honestly");
-    let offer = eve.text((ann.address, server), bob, client, "an offer");
-    let mut thief = eve.text((ann.address, 6001), bob, 9, "a thief");
-    thief[6..12].copy_from_slice(&ann.guest.mac);
+    let forged = eve.udp_frame((ann.address, 6000), bob, 9, "ann, honestly");
+    let offer = eve.udp_frame((ann.address, server), bob, client, "an offer");
+    let mut spoofed_mac = eve.udp_frame((ann.address, 6001), bob, 9, "a thief");
+    spoofed_mac[6..12].copy_from_slice(&ann.guest.mac);
     // Without the anti-spoofing rules of her port, Eve can impersonate Ann.
-    node.nft(node.unguard, eve);
-    eve.arrives(&forged, bob, b"ann, honestly").await;
-    eve.arrives(&offer, bob, b"an offer").await;
-    eve.arrives(&thief, bob, b"a thief").await;
-    node.routed.write_anew().await;
+    node.nft(node.flush_anti_spoofing, eve);
+    eve.assert_arrives(&forged, bob, b"ann, honestly").await;
+    eve.assert_arrives(&offer, bob, b"an offer").await;
+    eve.assert_arrives(&spoofed_mac, bob, b"a thief").await;
+    node.routed.rewrite_rules().await;
     // With the rules restored, the forged packets are dropped.
-    node.is_dropped(eve, &forged, (eve, "source"), bob, b"ann, honestly")
+    node.assert_dropped(eve, &forged, (eve, "source"), bob, b"ann, honestly")
         .await;
-    node.is_dropped(eve, &thief, (eve, "mac"), bob, b"a thief").await;
-    let own = ann.text((ann.address, server), bob, client, "my offer");
-    node.is_dropped(ann, &own, (ann, "dhcp_server"), bob, b"my offer")
+    node.assert_dropped(eve, &spoofed_mac, (eve, "mac"), bob, b"a thief").await;
+    let rogue_offer = ann.udp_frame((ann.address, server), bob, client, "my offer");
+    node.assert_dropped(ann, &rogue_offer, (ann, "dhcp_server"), bob, b"my offer")
         .await;
 }
 
 /// Eve sends an ARP request or neighbor solicitation for the gateway with Ann's address as the source. Unless
 /// it is dropped, the node records Eve's MAC address for Ann's address.
-async fn nobody_claims_anothers_address(node: &Node, ann: &Wire, eve: &Wire) {
+async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint) {
     let mac = eve.guest.mac;
     let gateway = Variant::current().gateway(&eve.guest);
-    let (question, answer, reason) = if ann.address.is_ipv6() {
-        let answer = [packets::octets(ann.address), vec![136]].concat();
+    let (request, reply, reason) = if ann.address.is_ipv6() {
+        let reply = [packets::octets(ann.address), vec![136]].concat();
         (
             eve.frame(&ndp(135, (mac, ann.address), gateway, gateway)),
-            answer,
+            reply,
             "ndp",
         )
     } else {
         let address = ann.guest.address;
         let gateway = eve.guest.gateway;
-        let question = frame([0xff; 6], mac, &arp(ASK, (mac, address), [0; 6], gateway));
+        let request = frame([0xff; 6], mac, &arp(ARP_REQUEST, (mac, address), [0; 6], gateway));
         (
-            question,
-            arp(ANSWER, (eve.host_mac, gateway), mac, address),
+            request,
+            arp(ARP_REPLY, (eve.host_mac, gateway), mac, address),
             "arp",
         )
     };
-    node.nft(node.unguard, eve);
-    eve.arrives(&question, eve, &answer).await;
-    node.routed.write_anew().await;
-    node.is_dropped(eve, &question, (eve, reason), eve, &answer).await;
+    node.nft(node.flush_anti_spoofing, eve);
+    eve.assert_arrives(&request, eve, &reply).await;
+    node.routed.rewrite_rules().await;
+    node.assert_dropped(eve, &request, (eve, reason), eve, &reply).await;
 }
 
 /// A guest reaches the metadata service only from its own address. The service has only an IPv4 address, even
 /// for dual-stack guests.
-async fn metadata_is_ones_own(node: &Node, ann: &Wire, eve: &Wire) {
+async fn check_metadata_isolation(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint) {
     // The source and destination ports of the service's reply, which shows that it accepted the connection.
-    let taken = |port: u16| [[0, 80], port.to_be_bytes()].concat();
-    let ask = |as_: &Wire, port| eve.frame(&syn((as_.guest.address.into(), port), (METADATA, 80), &[]));
-    eve.arrives(&ask(eve, 7000), eve, &taken(7000)).await;
-    node.is_dropped(eve, &ask(ann, 7001), (eve, "metadata"), eve, &taken(7001))
+    let reply_ports = |port: u16| [[0, 80], port.to_be_bytes()].concat();
+    let syn_from = |source: &TapEndpoint, port| eve.frame(&syn((source.guest.address.into(), port), (METADATA, 80), &[]));
+    eve.assert_arrives(&syn_from(eve, 7000), eve, &reply_ports(7000)).await;
+    node.assert_dropped(eve, &syn_from(ann, 7001), (eve, "metadata"), eve, &reply_ports(7001))
         .await;
     // Nothing else is forwarded to that address.
     let other = eve.frame(&udp((eve.guest.address.into(), 7002), (METADATA, 53), "other"));
-    node.is_dropped(eve, &other, (eve, "metadata"), ann, b"other")
+    node.assert_dropped(eve, &other, (eve, "metadata"), ann, b"other")
         .await;
 }
 
 /// Rules that allow everything do not open IPv6 for IPv4-only guests, and the host's IPv6 settings are untouched.
-async fn ipv6_stays_off(node: &Node, ann: &Wire, bob: &Wire) {
+async fn check_ipv6_stays_disabled(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
     let packet = udp(
         ("fe80::11".parse().unwrap(), 1),
         (packets::ALL_NODES.into(), 9),
         "over IPv6",
     );
-    let before = node.count(ann, "ipv6").await;
+    let before = node.drop_count(ann, "ipv6").await;
     ann.send_frame(&ann.frame(&packet));
     if super::ipv6::is_available() {
         // The kernel discards it before any rule sees it, unless someone turns IPv6 on for the tap.
-        assert_eq!(node.count(ann, "ipv6").await, before);
+        assert_eq!(node.drop_count(ann, "ipv6").await, before);
         let tap = super::routed::tap_name(&ann.guest.id);
         std::fs::write(format!("/proc/sys/net/ipv6/conf/{tap}/disable_ipv6"), "0").unwrap();
-        node.is_dropped(ann, &ann.frame(&packet), (ann, "ipv6"), bob, b"over IPv6")
+        node.assert_dropped(ann, &ann.frame(&packet), (ann, "ipv6"), bob, b"over IPv6")
             .await;
         std::fs::write(format!("/proc/sys/net/ipv6/conf/{tap}/disable_ipv6"), "1").unwrap();
         assert_eq!(shell("cat /proc/sys/net/ipv6/conf/all/forwarding"), "0\n");
@@ -204,90 +204,90 @@ async fn ipv6_stays_off(node: &Node, ann: &Wire, bob: &Wire) {
 }
 
 /// Ann's first NIC is in a private network. Neither NIC may use the other's address.
-async fn each_nic_has_its_own_addresses(node: &Node, ann: &Wire, bob: &Wire) {
-    let mut first = Variant::current().member("ann", 3, 11);
+async fn check_per_nic_source_addresses(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
+    let mut first = Variant::current().private_guest("ann", 3, 11);
     first.id = first.instance.clone();
     first.options.index = 0;
     let first = node.plug(&first, "p1/default").await;
     for (nic, other) in [(ann, &first), (&first, ann)] {
-        let sent = nic.text((other.address, 6100), bob, 9, "crossed");
-        node.is_dropped(nic, &sent, (nic, "source"), bob, b"crossed")
+        let sent = nic.udp_frame((other.address, 6100), bob, 9, "crossed");
+        node.assert_dropped(nic, &sent, (nic, "source"), bob, b"crossed")
             .await;
     }
     node.routed.detach(&first.guest.id).await.unwrap();
 }
 
-pub(super) async fn rules_change_live(node: &Node, ann: &Wire, bob: &Wire) {
-    let before = node.count(bob, "ingress").await;
-    let only = |ports: &[u32]| {
+pub(super) async fn check_live_rule_updates(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
+    let before = node.drop_count(bob, "ingress").await;
+    let allow_only = |ports: &[u32]| {
         let rules = ports.iter().map(|port| allow("udp", *port, "p1/default"));
         vec![group("p1/default", rules.collect(), &[&ann.guest, &bob.guest])]
     };
-    node.tell(only(&[9, 10])).await;
-    ann.text_arrives(8000, bob, 9, "one").await;
-    ann.text_arrives(8001, bob, 10, "two").await;
+    node.set_groups(allow_only(&[9, 10])).await;
+    ann.assert_udp_arrives(8000, bob, 9, "one").await;
+    ann.assert_udp_arrives(8001, bob, 10, "two").await;
     // Replies pass, although no rule lets Bob open a connection.
-    bob.text_arrives(9, ann, 8000, "yes").await;
-    node.tell(only(&[10])).await;
-    let sent = ann.text((ann.address, 8000), bob, 9, "one more");
-    node.is_dropped(ann, &sent, (bob, "ingress"), bob, b"one more")
+    bob.assert_udp_arrives(9, ann, 8000, "yes").await;
+    node.set_groups(allow_only(&[10])).await;
+    let sent = ann.udp_frame((ann.address, 8000), bob, 9, "one more");
+    node.assert_dropped(ann, &sent, (bob, "ingress"), bob, b"one more")
         .await;
-    ann.text_arrives(8001, bob, 10, "two more").await;
-    bob.text_arrives(10, ann, 8001, "yes, too").await;
+    ann.assert_udp_arrives(8001, bob, 10, "two more").await;
+    bob.assert_udp_arrives(10, ann, 8001, "yes, too").await;
     assert!(
-        node.count(bob, "ingress").await > before,
+        node.drop_count(bob, "ingress").await > before,
         "the rule update reset the counters"
     );
 }
 
 /// Sends identical flows and their replies in two networks with the same addresses, and checks that none
 /// reaches the other network.
-async fn namesakes_talk([red5, red6, blue5, blue6]: [&Wire; 4]) {
-    red5.text_arrives(5000, red6, 9, "to red").await;
-    blue5.text_arrives(5000, blue6, 9, "to blue").await;
-    assert!(!blue6.has_heard(b"to red") && !red6.has_heard(b"to blue"));
-    red6.text_arrives(9, red5, 5000, "red answers").await;
-    blue6.text_arrives(9, blue5, 5000, "blue answers").await;
-    assert!(!blue5.has_heard(b"red answers") && !red5.has_heard(b"blue answers"));
+async fn check_identical_flows_stay_separate([red5, red6, blue5, blue6]: [&TapEndpoint; 4]) {
+    red5.assert_udp_arrives(5000, red6, 9, "to red").await;
+    blue5.assert_udp_arrives(5000, blue6, 9, "to blue").await;
+    assert!(!blue6.has_received(b"to red") && !red6.has_received(b"to blue"));
+    red6.assert_udp_arrives(9, red5, 5000, "red answers").await;
+    blue6.assert_udp_arrives(9, blue5, 5000, "blue answers").await;
+    assert!(!blue5.has_received(b"red answers") && !red5.has_received(b"blue answers"));
 }
 
 /// Two networks with the same addresses on one host stay separate, including their connections to external
 /// hosts.
-async fn namesakes_are_told_apart(node: &Node, shared: &Wire) {
+async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
     let variant = Variant::current();
-    node.tell(vec![open()]).await;
-    let red5 = node.plug(&variant.member("red-5", 1, 5), "open").await;
-    let red6 = node.plug(&variant.member("red-6", 1, 6), "open").await;
-    let blue5 = node.plug(&variant.member("blue-5", 2, 5), "open").await;
-    let blue6 = node.plug(&variant.member("blue-6", 2, 6), "open").await;
-    namesakes_talk([&red5, &red6, &blue5, &blue6]).await;
+    node.set_groups(vec![open_group()]).await;
+    let red5 = node.plug(&variant.private_guest("red-5", 1, 5), "open").await;
+    let red6 = node.plug(&variant.private_guest("red-6", 1, 6), "open").await;
+    let blue5 = node.plug(&variant.private_guest("blue-5", 2, 5), "open").await;
+    let blue6 = node.plug(&variant.private_guest("blue-6", 2, 6), "open").await;
+    check_identical_flows_stay_separate([&red5, &red6, &blue5, &blue6]).await;
     // An external host sees two distinct connections, and each guest receives its own reply.
-    let outside = Wire::outside();
+    let outside = TapEndpoint::outside();
     node.routed.count_now().await;
-    for (guest, question, answer) in [(&red5, "red asks", "for red"), (&blue5, "blue asks", "for blue")] {
+    for (guest, request, response) in [(&red5, "red asks", "for red"), (&blue5, "blue asks", "for blue")] {
         let started = Instant::now();
-        let seen = loop {
-            assert!(started.elapsed() < LIMIT, "the external host received nothing");
-            guest.send_frame(&guest.text((guest.address, 5001), &outside, 53, question));
-            let asked = outside.heard.recv_timeout(Duration::from_millis(200));
-            if let Some(asked) = asked.ok().filter(|asked| asked.ends_with(question.as_bytes())) {
-                break packets::source(&asked);
+        let nat_source = loop {
+            assert!(started.elapsed() < WAIT_TIMEOUT, "the external host received nothing");
+            guest.send_frame(&guest.udp_frame((guest.address, 5001), &outside, 53, request));
+            let received = outside.received.recv_timeout(Duration::from_millis(200));
+            if let Some(received) = received.ok().filter(|received| received.ends_with(request.as_bytes())) {
+                break packets::source(&received);
             }
         };
         assert_eq!(
-            seen.ip().to_string(),
+            nat_source.ip().to_string(),
             if variant.ipv6 { "2001:db8::1" } else { "192.0.2.1" }
         );
-        let reply = outside.frame(&udp((outside.address, 53), (seen.ip(), seen.port()), answer));
-        outside.arrives(&reply, guest, answer.as_bytes()).await;
+        let reply = outside.frame(&udp((outside.address, 53), (nat_source.ip(), nat_source.port()), response));
+        outside.assert_arrives(&reply, guest, response.as_bytes()).await;
     }
     // Only the node may query the DNS servers of other hosts (port 9 in this test); its guests may not.
-    let past = red5.text((red5.address, 5003), &outside, 9, "past its node");
-    node.is_dropped(&red5, &past, (&red5, "egress"), &outside, b"past its node")
+    let direct_query = red5.udp_frame((red5.address, 5003), &outside, 9, "past its node");
+    node.assert_dropped(&red5, &direct_query, (&red5, "egress"), &outside, b"past its node")
         .await;
     // A private network cannot reach the shared network either.
-    let stray = red5.text((red5.address, 5002), shared, 10, "astray");
-    node.is_dropped(&red5, &stray, (&red5, "egress"), shared, b"astray")
+    let stray = red5.udp_frame((red5.address, 5002), shared, 10, "astray");
+    node.assert_dropped(&red5, &stray, (&red5, "egress"), shared, b"astray")
         .await;
     for wire in [red5, red6, blue5, blue6] {
         node.routed.detach(&wire.guest.id).await.unwrap();
@@ -298,21 +298,21 @@ async fn namesakes_are_told_apart(node: &Node, shared: &Wire) {
 
 /// The rules stay in force while no agent runs. A restarted agent keeps the rules of guests that it has not
 /// adopted yet, and removes all rules when the last guest is detached.
-async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wire; 3], dir: &Path) {
+async fn check_rules_survive_agent_restart(drop_count: u64, [ann, bob, eve]: [&TapEndpoint; 3], dir: &Path) {
     let node = Node::start("node01", dir).await;
     // This agent has received no security groups, so it must have loaded them from its file.
     node.routed
         .attach(&ann.guest, &["p1/default".to_owned()])
         .await
         .unwrap();
-    assert_eq!(node.count(bob, "ingress").await, counted);
-    let sent = eve.text((eve.address, 9000), bob, 10, "still eve");
-    node.is_dropped(eve, &sent, (bob, "ingress"), bob, b"still eve")
+    assert_eq!(node.drop_count(bob, "ingress").await, drop_count);
+    let sent = eve.udp_frame((eve.address, 9000), bob, 10, "still eve");
+    node.assert_dropped(eve, &sent, (bob, "ingress"), bob, b"still eve")
         .await;
-    ann.text_arrives(9001, bob, 10, "still ann").await;
+    ann.assert_udp_arrives(9001, bob, 10, "still ann").await;
     // If another program flushes the host's ruleset, the agent writes its rules again.
     shell("nft flush ruleset");
-    wait::until_async("the rules are restored", LIMIT, async || {
+    wait::until_async("the rules are restored", WAIT_TIMEOUT, async || {
         !node.routed.drops(&ann.guest.id).is_empty()
     })
     .await;
@@ -337,7 +337,7 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
 
 /// Starts a cluster node in the calling thread's network namespace, which must have an interface `lan0`, and
 /// attaches `guests`. The last guest accepts only traffic from outside the cluster.
-async fn machine(number: u8, guests: &[Guest], dir: &Path) -> (Node, Vec<Wire>) {
+async fn start_cluster_node(number: u8, guests: &[Guest], dir: &Path) -> (Node, Vec<TapEndpoint>) {
     let node = Node::start(&format!("node0{number}"), dir).await;
     let lan = LanConfig {
         address: Ipv4Addr::new(192, 0, 2, number).into(),
@@ -350,7 +350,7 @@ async fn machine(number: u8, guests: &[Guest], dir: &Path) -> (Node, Vec<Wire>) 
         outside: true,
         ..allow("", 0, "")
     };
-    node.tell(vec![open(), group("outside", vec![outside], &[])])
+    node.set_groups(vec![open_group(), group("outside", vec![outside], &[])])
         .await;
     let mut wires = Vec::new();
     for guest in guests {
@@ -364,14 +364,14 @@ async fn machine(number: u8, guests: &[Guest], dir: &Path) -> (Node, Vec<Wire>) 
     (node, wires)
 }
 
-async fn close(node: Node, guests: &[Guest]) {
+async fn stop_and_check_cleanup(node: Node, guests: &[Guest]) {
     for guest in guests {
         node.routed.detach(&guest.id).await.unwrap();
     }
-    let left = shell("ip -o link") + &ipv6_state("ip -6 route show table all; ip -6 neigh show proxy");
+    let leftovers = shell("ip -o link") + &ipv6_state("ip -6 route show table all; ip -6 neigh show proxy");
     assert!(
-        !left.contains(": hx") && !left.contains("fd77:") && !left.contains("fd10:"),
-        "{left}"
+        !leftovers.contains(": hx") && !leftovers.contains("fd77:") && !leftovers.contains("fd10:"),
+        "{leftovers}"
     );
     node.stop().await;
 }
@@ -381,26 +381,26 @@ async fn close(node: Node, guests: &[Guest]) {
 #[ignore = "run by `networks_span_two_hosts` in a network namespace of its own"]
 async fn two_machines_inside() {
     let variant = Variant::current();
-    let guests = |last: u8| {
+    let guests = |last_octet: u8| {
         let [red, blue, shared, closed] =
-            ["red", "blue", "shared", "closed"].map(|name| format!("{name}-{last}"));
+            ["red", "blue", "shared", "closed"].map(|name| format!("{name}-{last_octet}"));
         [
-            variant.member(&red, 1, last),
-            variant.member(&blue, 2, last),
-            variant.neighbor(&shared, last),
-            variant.member(&closed, 1, last + 10),
+            variant.private_guest(&red, 1, last_octet),
+            variant.private_guest(&blue, 2, last_octet),
+            variant.shared_guest(&shared, last_octet),
+            variant.private_guest(&closed, 1, last_octet + 10),
         ]
     };
-    let here = guests(5);
-    let there = guests(6);
-    let (born, thread) = mpsc::channel();
-    let (plugged, wires) = tokio::sync::oneshot::channel();
-    let (end, ending) = tokio::sync::oneshot::channel::<()>();
-    let (cabled, cable) = mpsc::channel::<()>();
-    let other = std::thread::spawn(move || {
+    let first_guests = guests(5);
+    let second_guests = guests(6);
+    let (thread_id_tx, thread_id_rx) = mpsc::channel();
+    let (wires_tx, wires) = tokio::sync::oneshot::channel();
+    let (stop_tx, stop_rx) = tokio::sync::oneshot::channel::<()>();
+    let (link_ready_tx, link_ready_rx) = mpsc::channel::<()>();
+    let second_host = std::thread::spawn(move || {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-        born.send(nix::unistd::gettid()).unwrap();
-        cable.recv().unwrap();
+        thread_id_tx.send(nix::unistd::gettid()).unwrap();
+        link_ready_rx.recv().unwrap();
         bring_up(2);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -408,58 +408,58 @@ async fn two_machines_inside() {
             .unwrap();
         runtime.block_on(async {
             let dir = tempfile::tempdir().unwrap();
-            let (node, wires) = machine(2, &there, dir.path()).await;
-            assert!(plugged.send(wires).is_ok());
-            ending.await.unwrap();
-            close(node, &there).await;
+            let (node, wires) = start_cluster_node(2, &second_guests, dir.path()).await;
+            assert!(wires_tx.send(wires).is_ok());
+            stop_rx.await.unwrap();
+            stop_and_check_cleanup(node, &second_guests).await;
         });
     });
-    let second = thread.recv().unwrap();
+    let second_tid = thread_id_rx.recv().unwrap();
     shell(&format!(
-        "ip link add lan0 type veth peer name lan0 netns {second}"
+        "ip link add lan0 type veth peer name lan0 netns {second_tid}"
     ));
     bring_up(1);
-    let at_second = |script: &str| {
-        let namespace = format!("/proc/{}/task/{second}/ns/net", std::process::id());
+    let run_on_second_host = |script: &str| {
+        let namespace = format!("/proc/{}/task/{second_tid}/ns/net", std::process::id());
         shell(&format!("nsenter --net={namespace} {script}"))
     };
-    cabled.send(()).unwrap();
+    link_ready_tx.send(()).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let (node, mine) = machine(1, &here, dir.path()).await;
-    let yours = wires.await.unwrap();
-    let ([red5, blue5, shared5, closed], [red6, blue6, shared6, _]) = (&mine[..], &yours[..]) else {
+    let (node, first_wires) = start_cluster_node(1, &first_guests, dir.path()).await;
+    let second_wires = wires.await.unwrap();
+    let ([red5, blue5, shared5, closed], [red6, blue6, shared6, _]) = (&first_wires[..], &second_wires[..]) else {
         panic!("guests are missing");
     };
-    namesakes_talk([red5, red6, blue5, blue6]).await;
-    shared5.text_arrives(5000, shared6, 9, "shared").await;
-    shared6.text_arrives(9, shared5, 5000, "shared answers").await;
+    check_identical_flows_stay_separate([red5, red6, blue5, blue6]).await;
+    shared5.assert_udp_arrives(5000, shared6, 9, "shared").await;
+    shared6.assert_udp_arrives(9, shared5, 5000, "shared answers").await;
     // A guest on another host does not count as `outside`.
-    closed.text_arrives(5000, red6, 9, "from closed").await;
-    let sent = red6.text((red6.address, 6000), closed, 10, "a neighbor");
-    node.is_dropped(red6, &sent, (closed, "ingress"), closed, b"a neighbor")
+    closed.assert_udp_arrives(5000, red6, 9, "from closed").await;
+    let sent = red6.udp_frame((red6.address, 6000), closed, 10, "a neighbor");
+    node.assert_dropped(red6, &sent, (closed, "ingress"), closed, b"a neighbor")
         .await;
-    let tunnel = at_second("ip -o link show hx2");
-    private_networks_stay_closed(&node, red5, [blue6, shared6], &tunnel).await;
+    let tunnel = run_on_second_host("ip -o link show hx2");
+    check_private_network_isolation(&node, red5, [blue6, shared6], &tunnel).await;
 
     // A host that has cached another MAC address for a guest learns the new one when the guest is routed
     // here.
     let address = shared5.address;
-    at_second(&format!(
+    run_on_second_host(&format!(
         "ip neigh replace {address} lladdr 02:00:00:00:00:99 dev lan0 nud stale"
     ));
-    let own = shell("ip -o link show lan0");
+    let first_link = shell("ip -o link show lan0");
     node.routed.route(&shared5.guest).await.unwrap();
-    wait::until_async(&format!("the neighbour is {own}"), LIMIT, async || {
-        let known = at_second(&format!("ip neigh show {address} dev lan0"));
+    wait::until_async(&format!("the neighbour is {first_link}"), WAIT_TIMEOUT, async || {
+        let neighbor_entry = run_on_second_host(&format!("ip neigh show {address} dev lan0"));
         wait::require(
-            word_after(&known, "lladdr").is_some_and(|mac| own.contains(mac)),
-            || known.clone(),
+            word_after(&neighbor_entry, "lladdr").is_some_and(|mac| first_link.contains(mac)),
+            || neighbor_entry.clone(),
         )
     })
     .await;
-    end.send(()).unwrap();
-    close(node, &here).await;
-    other.join().unwrap();
+    stop_tx.send(()).unwrap();
+    stop_and_check_cleanup(node, &first_guests).await;
+    second_host.join().unwrap();
 }
 
 fn bring_up(machine: u8) {
@@ -473,7 +473,7 @@ fn bring_up(machine: u8) {
 
 /// A guest can reach neither another private network by forging tunnel packets, nor the shared network
 /// through NAT. `tunnel` is the `ip link` output for the other host's tunnel device of the network of `blue`.
-async fn private_networks_stay_closed(node: &Node, red: &Wire, [blue, shared]: [&Wire; 2], tunnel: &str) {
+async fn check_private_network_isolation(node: &Node, red: &TapEndpoint, [blue, shared]: [&TapEndpoint; 2], tunnel: &str) {
     let mac = super::guest::parse_mac(word_after(tunnel, "link/ether").unwrap()).unwrap();
     let inner = udp((red.address, 6000), (blue.address, 9), "a red one");
     let vxlan = [
@@ -481,19 +481,19 @@ async fn private_networks_stay_closed(node: &Node, red: &Wire, [blue, shared]: [
         frame(mac, [2, 0, 0, 0, 9, 9], &inner),
     ]
     .concat();
-    let machine = (Ipv4Addr::new(192, 0, 2, 2).into(), super::layout::TUNNEL_PORT);
-    let forged = red.frame(&udp((red.guest.address.into(), 6000), machine, vxlan));
-    let stray = red.text((red.address, 6001), shared, 10, "astray");
+    let tunnel_endpoint = (Ipv4Addr::new(192, 0, 2, 2).into(), super::layout::TUNNEL_PORT);
+    let forged = red.frame(&udp((red.guest.address.into(), 6000), tunnel_endpoint, vxlan));
+    let stray = red.udp_frame((red.address, 6001), shared, 10, "astray");
     node.nft("flush chain inet TABLE TAP_sends", red);
-    red.arrives(&forged, blue, b"a red one").await;
-    red.arrives(&stray, shared, b"astray").await;
-    node.routed.write_anew().await;
-    node.is_dropped(red, &forged, (red, "egress"), blue, b"a red one")
+    red.assert_arrives(&forged, blue, b"a red one").await;
+    red.assert_arrives(&stray, shared, b"astray").await;
+    node.routed.rewrite_rules().await;
+    node.assert_dropped(red, &forged, (red, "egress"), blue, b"a red one")
         .await;
-    node.is_dropped(red, &stray, (red, "egress"), shared, b"astray")
+    node.assert_dropped(red, &stray, (red, "egress"), shared, b"astray")
         .await;
     // Connection tracking ignores a truncated TCP segment.
     let invalid = red.frame(&packets::ip(6, red.address, shared.address, b"invalid"));
-    node.is_dropped(red, &invalid, (red, "egress"), shared, b"invalid")
+    node.assert_dropped(red, &invalid, (red, "egress"), shared, b"invalid")
         .await;
 }

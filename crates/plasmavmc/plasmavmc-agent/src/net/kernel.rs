@@ -41,7 +41,7 @@ pub(super) struct Link {
 #[derive(Debug, Default)]
 pub(super) struct Links(pub(super) BTreeMap<String, Link>);
 
-fn link(body: &[u8]) -> Option<(String, Link)> {
+fn parse_link(body: &[u8]) -> Option<(String, Link)> {
     let attributes = body.get(16..)?;
     let kind = attribute(attributes, libc::IFLA_LINKINFO).and_then(|info| text(info, libc::IFLA_INFO_KIND));
     let data =
@@ -62,7 +62,7 @@ fn link(body: &[u8]) -> Option<(String, Link)> {
 
 impl Links {
     pub(super) fn read() -> io::Result<Self> {
-        let links = Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETLINK, &[0; 16], link)?;
+        let links = Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETLINK, &[0; 16], parse_link)?;
         Ok(Self(links.into_iter().collect()))
     }
 
@@ -83,11 +83,11 @@ impl Links {
             return link.flags & IFF_LOWER_UP == 0;
         }
         let ports = self.0.iter().filter(|(name, port)| {
-            port.master == Some(link.index) && port.kind != "tun" && !layout::is_ours(name)
+            port.master == Some(link.index) && port.kind != "tun" && !layout::is_managed(name)
         });
         let (veths, others): (Vec<_>, Vec<_>) = ports.partition(|(_, port)| port.kind == "veth");
-        let outward = if others.is_empty() { veths } else { others };
-        !outward.is_empty() && outward.iter().all(|(_, port)| port.flags & IFF_LOWER_UP == 0)
+        let uplinks = if others.is_empty() { veths } else { others };
+        !uplinks.is_empty() && uplinks.iter().all(|(_, port)| port.flags & IFF_LOWER_UP == 0)
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) struct Rule {
     pub(super) priority: u32,
     pub(super) table: u32,
     pub(super) mark: Option<u32>,
-    pub(super) is_kernels: bool,
+    pub(super) is_kernel_default: bool,
 }
 
 pub(super) const FRA_PRIORITY: u16 = 6;
@@ -116,7 +116,7 @@ pub(super) fn rules(client: &mut Client) -> io::Result<Vec<Rule>> {
             priority: number(attributes, FRA_PRIORITY).unwrap_or(0),
             table: number(attributes, FRA_TABLE)?,
             mark: number(attributes, FRA_FWMARK),
-            is_kernels: attribute(attributes, FRA_PROTOCOL) == Some(&[libc::RTPROT_KERNEL]),
+            is_kernel_default: attribute(attributes, FRA_PROTOCOL) == Some(&[libc::RTPROT_KERNEL]),
         })
     })
 }
@@ -146,7 +146,7 @@ pub(super) fn filters(index: u32, hook: Hook) -> io::Result<Vec<String>> {
     })
 }
 
-fn ip(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
     let ipv4 = <[u8; 4]>::try_from(bytes).map(Ipv4Addr::from).map(IpAddr::V4);
     ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(Ipv6Addr::from).map(IpAddr::V6))
         .ok()
@@ -217,33 +217,33 @@ pub(super) struct Snapshot {
     qdiscs: BTreeSet<(u32, String)>,
 }
 
-fn address(body: &[u8]) -> Option<(u32, IpAddr)> {
+fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     let attributes = body.get(8..)?;
-    let own = attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS));
-    Some((u32_at(body, 4)?, ip(own?)?))
+    let local_address = attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS));
+    Some((u32_at(body, 4)?, parse_ip(local_address?)?))
 }
 
 /// Parses a route. Routes with a gateway are skipped, because no expected route has one.
-fn route(body: &[u8]) -> Option<(u32, IpNet, u32)> {
+fn parse_route(body: &[u8]) -> Option<(u32, IpNet, u32)> {
     let attributes = body
         .get(12..)
         .filter(|all| attribute(all, libc::RTA_GATEWAY).is_none())?;
-    let to = IpNet::new(ip(attribute(attributes, libc::RTA_DST)?)?, *body.get(1)?).ok()?;
+    let destination = IpNet::new(parse_ip(attribute(attributes, libc::RTA_DST)?)?, *body.get(1)?).ok()?;
     Some((
         number(attributes, libc::RTA_TABLE)?,
-        to,
+        destination,
         number(attributes, libc::RTA_OIF)?,
     ))
 }
 
-fn flood(body: &[u8]) -> Option<(u32, IpAddr)> {
+fn parse_flood_entry(body: &[u8]) -> Option<(u32, IpAddr)> {
     let attributes = body
         .get(12..)
         .filter(|all| attribute(all, libc::NDA_LLADDR) == Some(&[0; 6]))?;
-    Some((u32_at(body, 4)?, ip(attribute(attributes, libc::NDA_DST)?)?))
+    Some((u32_at(body, 4)?, parse_ip(attribute(attributes, libc::NDA_DST)?)?))
 }
 
-fn qdisc(body: &[u8]) -> Option<(u32, String)> {
+fn parse_qdisc(body: &[u8]) -> Option<(u32, String)> {
     Some((
         u32_at(body, 4)?,
         text(body.get(20..)?, libc::TCA_KIND)?.to_owned(),
@@ -259,17 +259,17 @@ impl Snapshot {
         let forwarding_entries = [&[BRIDGE][..], &[0; 11]].concat();
         Ok(Self {
             taps: taps.map(|(_, link)| link.index).collect(),
-            addresses: BTreeSet::from_iter(client.dump(libc::RTM_GETADDR, &[0; 8], address)?),
-            routes: BTreeSet::from_iter(client.dump(libc::RTM_GETROUTE, &[0; 12], route)?),
+            addresses: BTreeSet::from_iter(client.dump(libc::RTM_GETADDR, &[0; 8], parse_address)?),
+            routes: BTreeSet::from_iter(client.dump(libc::RTM_GETROUTE, &[0; 12], parse_route)?),
             rules: rules(&mut client)?,
-            floods: BTreeSet::from_iter(client.dump(libc::RTM_GETNEIGH, &forwarding_entries, flood)?),
-            qdiscs: BTreeSet::from_iter(client.dump(libc::RTM_GETQDISC, &[0; 20], qdisc)?),
+            floods: BTreeSet::from_iter(client.dump(libc::RTM_GETNEIGH, &forwarding_entries, parse_flood_entry)?),
+            qdiscs: BTreeSet::from_iter(client.dump(libc::RTM_GETQDISC, &[0; 20], parse_qdisc)?),
             links,
         })
     }
 
-    pub(super) fn has(&self, fact: &Fact) -> bool {
-        let link = |name: &str, is_right: &dyn Fn(&Link) -> bool| self.links.get(name).is_some_and(is_right);
+    pub(super) fn satisfies(&self, fact: &Fact) -> bool {
+        let link = |name: &str, predicate: &dyn Fn(&Link) -> bool| self.links.get(name).is_some_and(predicate);
         let index = |name: &str| self.links.get(name).map_or(0, |link| link.index);
         match fact {
             Fact::Up(device) => link(device, &|link| link.flags & IFF_UP != 0),

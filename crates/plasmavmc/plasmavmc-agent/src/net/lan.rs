@@ -22,7 +22,7 @@ use crate::config::LanConfig;
 
 /// This host's interface on the cluster's LAN.
 #[derive(Debug, Clone)]
-pub(super) struct Link {
+pub(super) struct ClusterLink {
     pub(super) index: u32,
     pub(super) name: String,
     pub(super) address: IpAddr,
@@ -33,7 +33,7 @@ pub(super) struct Link {
     pub(super) encrypted: bool,
 }
 
-impl Link {
+impl ClusterLink {
     /// The device through which a network reaches the other nodes.
     pub(super) fn device(&self, network: u16) -> String {
         match network {
@@ -46,11 +46,11 @@ impl Link {
 /// The MTU of a tap.
 pub(super) const ETHERNET_MTU: u16 = 1500;
 
-/// Returns the largest MTU, up to `wanted`, at which a guest in `network` reaches other hosts without
+/// Returns the largest MTU, up to `requested`, at which a guest in `network` reaches other hosts without
 /// fragmentation.
-pub(super) fn guest_mtu(link: Option<&Link>, network: u16, wanted: Option<u16>) -> u16 {
-    let wanted = wanted.unwrap_or(ETHERNET_MTU);
-    let Some(link) = link else { return wanted };
+pub(super) fn guest_mtu(link: Option<&ClusterLink>, network: u16, requested: Option<u16>) -> u16 {
+    let requested = requested.unwrap_or(ETHERNET_MTU);
+    let Some(link) = link else { return requested };
     let overhead = if link.encrypted {
         wireguard::overhead(link.address) + overlay::overhead(Ipv6Addr::UNSPECIFIED.into())
     } else if network > 0 || link.tunnels_shared {
@@ -58,12 +58,12 @@ pub(super) fn guest_mtu(link: Option<&Link>, network: u16, wanted: Option<u16>) 
     } else {
         0
     };
-    u16::try_from(link.mtu.saturating_sub(overhead)).map_or(wanted, |mtu| mtu.min(wanted))
+    u16::try_from(link.mtu.saturating_sub(overhead)).map_or(requested, |mtu| mtu.min(requested))
 }
 
 async fn link_mtu(netlink: &Handle, index: u32) -> Result<u32, NetError> {
     let link = netlink.link().get().match_index(index).execute().try_next().await;
-    let link = link.map_err(|error| failed("read the MTU of an interface", error))?;
+    let link = link.map_err(|error| netlink_error("read the MTU of an interface", error))?;
     let mtu = link
         .iter()
         .flat_map(|link| &link.attributes)
@@ -74,7 +74,7 @@ async fn link_mtu(netlink: &Handle, index: u32) -> Result<u32, NetError> {
     Ok(mtu.unwrap_or_else(|| ETHERNET_MTU.into()))
 }
 
-fn failed(action: &'static str, source: impl std::error::Error) -> NetError {
+fn netlink_error(action: &'static str, source: impl std::error::Error) -> NetError {
     NetError::Io {
         action,
         source: std::io::Error::other(source.to_string()),
@@ -82,23 +82,23 @@ fn failed(action: &'static str, source: impl std::error::Error) -> NetError {
 }
 
 /// Finds the interface that has `address`.
-async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> {
-    let mut all = netlink.address().get().execute();
-    let listed = |error| failed("list this machine's addresses", error);
-    while let Some(message) = all.try_next().await.map_err(listed)? {
-        let is_it = |attribute: &AddressAttribute| match attribute {
-            AddressAttribute::Address(own) | AddressAttribute::Local(own) => *own == address,
+async fn find_interface(netlink: &Handle, address: IpAddr) -> Result<ClusterLink, NetError> {
+    let mut addresses = netlink.address().get().execute();
+    let list_error = |error| netlink_error("list this machine's addresses", error);
+    while let Some(message) = addresses.try_next().await.map_err(list_error)? {
+        let is_match = |attribute: &AddressAttribute| match attribute {
+            AddressAttribute::Address(candidate) | AddressAttribute::Local(candidate) => *candidate == address,
             _ => false,
         };
-        if message.attributes.iter().any(is_it) {
+        if message.attributes.iter().any(is_match) {
             let index = message.header.index;
             let name =
-                if_indextoname(index).map_err(|error| failed("find the name of an interface", error))?;
+                if_indextoname(index).map_err(|error| netlink_error("find the name of an interface", error))?;
             let name = name.to_string_lossy().into_owned();
             // Skip tunnel devices, which have the same address as the link.
             if !name.starts_with(layout::TUNNEL_PREFIX) {
                 let mtu = link_mtu(netlink, index).await?;
-                return Ok(Link {
+                return Ok(ClusterLink {
                     index,
                     name,
                     address,
@@ -128,7 +128,7 @@ pub(super) fn settings(device: &str) -> Vec<(String, &'static str)> {
 }
 
 /// Returns the kernel state that [`join`] requires or establishes.
-pub(super) fn facts(link: &Link, lan: &LanConfig) -> Vec<Fact> {
+pub(super) fn facts(link: &ClusterLink, lan: &LanConfig) -> Vec<Fact> {
     let mut facts = vec![
         Fact::Up(link.name.clone()),
         Fact::Address(link.name.clone(), link.address),
@@ -151,8 +151,8 @@ pub(super) async fn join(
     host: &mut Host,
     lan: &LanConfig,
     overlay: Option<&Overlay>,
-) -> Result<Link, NetError> {
-    let mut link = interface(netlink, lan.address).await?;
+) -> Result<ClusterLink, NetError> {
+    let mut link = find_interface(netlink, lan.address).await?;
     link.encrypted = overlay.is_some_and(|overlay| overlay.encrypted);
     link.tunnels_shared = link.encrypted || overlay.is_some_and(|overlay| overlay.tunnel_shared);
     let name = &link.name;
@@ -179,7 +179,7 @@ pub(super) async fn join(
         .replace()
         .execute()
         .await
-        .map_err(|error| failed("route to the guests of other machines", error))?;
+        .map_err(|error| netlink_error("route to the guests of other machines", error))?;
     Ok(link)
 }
 
@@ -193,7 +193,7 @@ mod tests {
             let name = String::new();
             let address = address.parse().unwrap();
             guest_mtu(
-                Some(&Link {
+                Some(&ClusterLink {
                     index: 2,
                     name,
                     address,

@@ -11,7 +11,7 @@ pub(super) const WIREGUARD_PORT: u16 = 14790;
 /// Prefix of the tunnel device names.
 pub(super) const TUNNEL_PREFIX: &str = "hx";
 /// High bits of the marks and routing tables of private networks; other software uses small numbers.
-const MARK: u32 = 0x4848_0000;
+const PRIVATE_NETWORK_MARK: u32 = 0x4848_0000;
 /// The mark of a load balancer's packets, which the host forwards although neither interface is a guest's.
 pub(super) const BALANCED_MARK: u32 = 0x484c_0000;
 /// High bits of the packet marks and stamps that the `gate` module uses. The low bits are the firewall's
@@ -45,7 +45,7 @@ fn is_bridged_port(interface: &str) -> bool {
 }
 
 /// Whether an interface belongs to a guest's port or to the tunnels.
-pub(super) fn is_ours(interface: &str) -> bool {
+pub(super) fn is_managed(interface: &str) -> bool {
     interface.starts_with("hv")
         || is_tunnel(interface)
         || is_bridged_port(interface)
@@ -54,13 +54,13 @@ pub(super) fn is_ours(interface: &str) -> bool {
 
 /// The packet mark and routing table of a private network.
 pub(super) const fn mark(network: u16) -> u32 {
-    MARK | network as u32
+    PRIVATE_NETWORK_MARK | network as u32
 }
 
 /// Returns the network that a mark selects, or 0 (the shared network) if the mark does not come from
 /// [`mark`].
 pub(super) fn network_of(mark: u32) -> u16 {
-    u16::try_from(mark ^ MARK).unwrap_or(0)
+    u16::try_from(mark ^ PRIVATE_NETWORK_MARK).unwrap_or(0)
 }
 
 /// The routing table of a network.

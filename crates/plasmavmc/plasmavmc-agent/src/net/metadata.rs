@@ -207,7 +207,7 @@ mod tests {
     use crate::net::guest::tests::guest;
     use crate::net::identity;
 
-    fn configured() -> Guest {
+    fn configured_guest() -> Guest {
         Guest {
             ssh_keys: vec!["ssh-ed25519 AAAA a".to_owned(), "ssh-rsa BBBB b".to_owned()],
             user_data: "#!/bin/sh\n".to_owned(),
@@ -231,14 +231,14 @@ mod tests {
     /// Walks the listings as cloud-init's EC2 client does.
     async fn crawl(guest: &Guest, root: &str) -> String {
         let mut pending = vec![String::new()];
-        let mut found = BTreeSet::new();
+        let mut entries = BTreeSet::new();
         while let Some(path) = pending.pop() {
             let url = format!("{root}{path}");
             let body = fetch(guest, &url).await.expect(&url);
             assert_eq!(fetch(guest, url.trim_end_matches('/')).await.unwrap(), body);
             assert_eq!(fetch(guest, &format!("{url}/")).await.unwrap(), body);
             if !url.ends_with('/') {
-                found.insert(format!("{path} = {}\n", body.replace('\n', "|")));
+                entries.insert(format!("{path} = {}\n", body.replace('\n', "|")));
                 continue;
             }
             pending.extend(body.lines().map(|entry| match entry.split_once('=') {
@@ -246,12 +246,12 @@ mod tests {
                 None => format!("{path}{entry}"),
             }));
         }
-        found.into_iter().collect()
+        entries.into_iter().collect()
     }
 
     #[tokio::test]
     async fn every_ec2_version_serves_the_same_tree() {
-        let guest = configured();
+        let guest = configured_guest();
         let latest = crawl(&guest, "/latest/meta-data/").await;
         expect![[r"
             ami-launch-index = 0
@@ -278,7 +278,7 @@ mod tests {
 
     #[tokio::test]
     async fn openstack_versions_are_listed_and_served() {
-        let guest = configured();
+        let guest = configured_guest();
         for version in fetch(&guest, "/openstack").await.unwrap().lines() {
             let tree = crawl(&guest, &format!("/openstack/{version}/")).await;
             assert!(tree.contains("user_data = #!/bin/sh|\n"), "{tree}");

@@ -105,8 +105,8 @@ impl Network {
             if let Some(lan) = &agent.lan {
                 routed.join(lan).await?;
             }
-            let own = agent.lan.as_ref().map(|lan| lan.address);
-            routed.edge.start(own, &agent.hubs).await;
+            let lan_address = agent.lan.as_ref().map(|lan| lan.address);
+            routed.edge.start(lan_address, &agent.hubs).await;
             Ok::<_, NetError>(routed)
         };
         match agent.network {
@@ -147,7 +147,7 @@ impl Network {
                 if !running && guest.options.index == 0 {
                     // cloud-init can use the metadata service instead, so a missing seed drive does not
                     // prevent the start.
-                    match seed::make(&routed.seeds, guest, guest.seed_syntax).await {
+                    match seed::create(&routed.seeds, guest, guest.seed_syntax).await {
                         Ok(drive) => attachment.seed = Some(drive),
                         // A bridged guest has no metadata service, so it needs the drive.
                         Err(error) if guest.bridged => return Err(error.into()),
@@ -163,9 +163,9 @@ impl Network {
     }
 
     /// Sets the security groups of a running guest. Does nothing if they are unchanged.
-    pub(crate) async fn regroup(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
+    pub(crate) async fn set_security_groups(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
         match self {
-            Self::Routed(routed) => routed.regroup(id, groups).await,
+            Self::Routed(routed) => routed.set_security_groups(id, groups).await,
             Self::User(_) => Ok(()),
         }
     }
@@ -179,17 +179,17 @@ impl Network {
     }
 
     /// Applies a security group update from the control plane.
-    pub(crate) async fn firewall(&self, told: Firewall) -> Result<(), NetError> {
+    pub(crate) async fn update_firewall(&self, update: Firewall) -> Result<(), NetError> {
         match self {
-            Self::Routed(routed) => routed.firewall(told).await,
+            Self::Routed(routed) => routed.update_firewall(update).await,
             Self::User(_) => Ok(()),
         }
     }
 
     /// Applies the control plane's bridged networks and overlay configuration.
-    pub(crate) async fn set_host_networks(&self, wanted: HostNetworks) -> Result<(), NetError> {
+    pub(crate) async fn set_host_networks(&self, desired: HostNetworks) -> Result<(), NetError> {
         match self {
-            Self::Routed(routed) => routed.set_host_networks(wanted).await,
+            Self::Routed(routed) => routed.set_host_networks(desired).await,
             Self::User(_) => Ok(()),
         }
     }
@@ -249,7 +249,7 @@ impl Network {
     /// Returns the number of dropped packets to or from a guest, by reason.
     pub(crate) fn drops(&self, id: &MachineId) -> BTreeMap<&'static str, u64> {
         match self {
-            Self::Routed(routed) => routed.drops_of_all(id),
+            Self::Routed(routed) => routed.total_drops(id),
             Self::User(_) => BTreeMap::new(),
         }
     }
@@ -258,7 +258,7 @@ impl Network {
     /// count traffic.
     pub(crate) fn traffic(&self, id: &MachineId) -> (u64, u64) {
         match self {
-            Self::Routed(routed) => routed.traffic_of_all(id),
+            Self::Routed(routed) => routed.total_traffic(id),
             Self::User(_) => (0, 0),
         }
     }

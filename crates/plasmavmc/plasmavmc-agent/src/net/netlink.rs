@@ -105,14 +105,14 @@ impl Client {
         })
     }
 
-    /// Sends a request and passes the body of each response message to `each`. `flags` must include [`ACK`]
+    /// Sends a request and passes the body of each response message to `on_message`. `flags` must include [`ACK`]
     /// or [`DUMP`].
     pub(super) fn request(
         &mut self,
         kind: u16,
         flags: u16,
         body: &[u8],
-        mut each: impl FnMut(&[u8]),
+        mut on_message: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         let length = u32::try_from(HEADER_BYTES + body.len()).map_err(io::Error::other)?;
         let flags = (REQUEST | flags).to_ne_bytes();
@@ -135,7 +135,7 @@ impl Client {
                         code => Err(io::Error::from_raw_os_error(-code)),
                     };
                 }
-                each(body);
+                on_message(body);
             }
         }
     }
@@ -147,9 +147,9 @@ impl Client {
         header: &[u8],
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> io::Result<Vec<T>> {
-        let mut all = Vec::new();
-        self.request(kind, DUMP, header, |body| all.extend(parse(body)))?;
-        Ok(all)
+        let mut objects = Vec::new();
+        self.request(kind, DUMP, header, |body| objects.extend(parse(body)))?;
+        Ok(objects)
     }
 
     pub(super) fn change(&mut self, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {

@@ -12,7 +12,7 @@ use plasmavmc_client::agent::{HostNetworkStatus, Overlay, OverlayPeer};
 
 use super::error::NetError;
 use super::kernel::Fact;
-use super::lan::Link;
+use super::lan::ClusterLink;
 use super::layout::{Subnet, TUNNEL_PORT, WIREGUARD_DEVICE, mark, tunnel_device};
 use super::sysctl::write_sysctl;
 use super::{ip, table, wireguard};
@@ -22,7 +22,7 @@ const SHARED_VNI: u32 = 1 << 16;
 /// The priority of the routing rule for replies to other nodes, ahead of those of private networks.
 const REPLY_PRIORITY: u32 = 999;
 /// The all-zero MAC address, whose forwarding entries list the destinations of broadcasts.
-const FLOOD: &str = "00:00:00:00:00:00";
+const FLOOD_MAC: &str = "00:00:00:00:00:00";
 
 /// The underlay that carries the tunnels' packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ fn tunnel_mac(node: IpAddr, network: u16) -> String {
 impl Transport {
     /// Returns the transport that uses only multicast on the link, which is the only one that older agents
     /// and servers support.
-    fn multicast(link: &Link) -> Self {
+    fn multicast(link: &ClusterLink) -> Self {
         Self {
             node: link.address,
             nodes: BTreeSet::new(),
@@ -89,7 +89,7 @@ impl Transport {
         let group = self.group(network);
         let is_bound = (group.is_some() || device == WIREGUARD_DEVICE) && ip::exists(device);
         let existing = ip::link(&name).await?;
-        let fits = existing.as_ref().is_some_and(|link| {
+        let is_up_to_date = existing.as_ref().is_some_and(|link| {
             let vxlan = &link["linkinfo"]["info_data"];
             let address = |keys: [&str; 2]| {
                 keys.iter()
@@ -100,32 +100,32 @@ impl Transport {
                 && vxlan["link"].as_str() == is_bound.then_some(device.as_str())
                 && vxlan["ttl"] != 1
         });
-        if !fits {
+        if !is_up_to_date {
             // Keep the device's MAC address, because the other nodes have it in their ARP caches.
             let mac = existing.as_ref().and_then(|link| link["address"].as_str());
             let mac = mac.map_or_else(|| tunnel_mac(self.node, network), str::to_owned);
             let vni = if network == 0 { SHARED_VNI } else { network.into() };
-            let mut add = format!(
+            let mut add_command = format!(
                 "link add name {name} address {mac} mtu {mtu} type vxlan id {vni} dstport {TUNNEL_PORT} local {local}"
             );
-            add.extend(group.map(|group| format!(" group {group}")));
-            add.extend(is_bound.then(|| format!(" dev {device}")));
+            add_command.extend(group.map(|group| format!(" group {group}")));
+            add_command.extend(is_bound.then(|| format!(" dev {device}")));
             ip::delete(&[&name]).await?;
-            ip::batch(&(add + "\n")).await?;
+            ip::batch(&(add_command + "\n")).await?;
             // IPv6 is enabled again later if the network is dual-stack.
             if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1") {
                 tracing::debug!(%error, name, "IPv6 stays on");
             }
         }
         let entries = ip::list(&format!("bridge -j fdb show dev {name}")).await?;
-        let entries = entries.iter().filter(|entry| entry["mac"] == FLOOD);
+        let entries = entries.iter().filter(|entry| entry["mac"] == FLOOD_MAC);
         let flooded = entries.filter_map(|entry| entry["dst"].as_str()?.parse::<IpAddr>().ok());
         let flooded: BTreeSet<IpAddr> = flooded.filter(|address| !address.is_multicast()).collect();
         let added = self.remotes.difference(&flooded).map(|remote| ("append", remote));
         let removed = flooded.difference(&self.remotes).map(|remote| ("delete", remote));
         let changes = added
             .chain(removed)
-            .map(|(verb, remote)| format!("fdb {verb} {FLOOD} dev {name} dst {remote}\n"));
+            .map(|(verb, remote)| format!("fdb {verb} {FLOOD_MAC} dev {name} dst {remote}\n"));
         ip::run("bridge -batch -", &changes.collect::<String>())
             .await
             .map(drop)
@@ -133,15 +133,15 @@ impl Transport {
 
     /// Routes traffic from shared-network guests to other nodes' own addresses through the tunnel too. The
     /// underlay may drop packets with guest addresses, and does not encrypt them.
-    pub(super) async fn route_replies(&self, (first, prefix): Subnet) -> Result<(), NetError> {
+    pub(super) async fn route_replies(&self, (subnet_address, prefix): Subnet) -> Result<(), NetError> {
         let device = tunnel_device(0);
         let table = mark(0);
         let mut script = String::new();
         for route in ip::list("ip -j -4 route show table all").await? {
             let node = route["dst"].as_str().and_then(|node| node.parse::<IpAddr>().ok());
-            let is_ours = route["table"].as_str() == Some(&table.to_string());
-            let gone = node.filter(|node| is_ours && !self.nodes.contains(node));
-            script.extend(gone.map(|node| format!("route delete {node} table {table}\n")));
+            let is_in_reply_table = route["table"].as_str() == Some(&table.to_string());
+            let removed_node = node.filter(|node| is_in_reply_table && !self.nodes.contains(node));
+            script.extend(removed_node.map(|node| format!("route delete {node} table {table}\n")));
         }
         for node in self.nodes.iter().filter(|node| node.is_ipv4()) {
             // The neighbor entry is static because every node would answer an ARP request for this address as
@@ -152,7 +152,7 @@ impl Transport {
             );
         }
         if !has_reply_rule().await? {
-            script += &format!("rule add from {first}/{prefix} priority {REPLY_PRIORITY} table {table}\n");
+            script += &format!("rule add from {subnet_address}/{prefix} priority {REPLY_PRIORITY} table {table}\n");
         }
         ip::batch(&script).await
     }
@@ -179,7 +179,7 @@ impl Transport {
     /// The script that admits tunnels' packets only from the other nodes, and only through the transport's device.
     fn rules(&self, table: &str) -> String {
         if self.multicast {
-            return removal(table);
+            return removal_script(table);
         }
         let device = &self.device;
         let family = if self.local.is_ipv4() { "ip" } else { "ip6" };
@@ -195,15 +195,15 @@ impl Transport {
             output = format!("udp dport {TUNNEL_PORT} oifname != \"{device}\" counter drop\n");
             // Keep guest traffic from leaving unencrypted if the shared network loses its route through the
             // tunnel.
-            forward.extend(self.shared.map(|(first, prefix)| {
- format!("iifname \"hv*\" oifname != \"hv*\" oifname != \"hx0\" ip daddr {first}/{prefix} counter drop\n") }));
+            forward.extend(self.shared.map(|(subnet_address, prefix)| {
+ format!("iifname \"hv*\" oifname != \"hv*\" oifname != \"hx0\" ip daddr {subnet_address}/{prefix} counter drop\n") }));
         }
         format!(
             "{}table inet {table} {{\n\
              chain input {{\ntype filter hook input priority 0;\n{input}udp dport {TUNNEL_PORT} counter drop\n}}\n\
              chain forward {{\ntype filter hook forward priority 0;\n{forward}}}\n\
              chain output {{\ntype filter hook output priority 0;\n{output}}}\n}}\n",
-            removal(table)
+            removal_script(table)
         )
     }
 }
@@ -212,7 +212,7 @@ fn table_name(node: &str) -> String {
     format!("{}.overlay", table::name_of(node))
 }
 
-fn removal(table: &str) -> String {
+fn removal_script(table: &str) -> String {
     format!("add table inet {table}\ndelete table inet {table}\n")
 }
 
@@ -240,7 +240,7 @@ pub(super) struct Endpoint {
     node: String,
     data_dir: PathBuf,
     /// Whether the kernel supports WireGuard; `None` until that has been checked.
-    kernel: Option<Result<(), String>>,
+    kernel_support: Option<Result<(), String>>,
     /// The node's WireGuard key, or why it has none.
     public_key: Result<String, String>,
     /// The rules of the current transport.
@@ -253,7 +253,7 @@ impl Endpoint {
         Self {
             node: node.to_owned(),
             data_dir: data_dir.to_owned(),
-            kernel: None,
+            kernel_support: None,
             public_key: Err("it has no cluster address".to_owned()),
             rules: None,
             encrypted: false,
@@ -266,10 +266,10 @@ impl Endpoint {
         if self.public_key.is_ok() {
             return false;
         }
-        if self.kernel.is_none() {
-            self.kernel = Some(wireguard::require_kernel().await.map_err(|error| chain(&error)));
+        if self.kernel_support.is_none() {
+            self.kernel_support = Some(wireguard::require_kernel().await.map_err(|error| chain(&error)));
         }
-        self.public_key = match &self.kernel {
+        self.public_key = match &self.kernel_support {
             Some(Err(reason)) => Err(reason.clone()),
             _ => wireguard::public_key(&self.data_dir)
                 .await
@@ -288,7 +288,7 @@ impl Endpoint {
     /// result is an error.
     pub(super) async fn apply(
         &mut self,
-        link: &Link,
+        link: &ClusterLink,
         guests: Subnet,
         overlay: Option<&Overlay>,
     ) -> (Transport, Result<(), NetError>) {
@@ -312,8 +312,8 @@ impl Endpoint {
             WIREGUARD_DEVICE.clone_into(&mut transport.device);
             transport.local = wireguard::address(&self.node).into();
             transport.mtu = mtu.saturating_sub(overhead(transport.local));
-            let keyed = peers.iter().filter(|peer| !peer.public_key.is_empty());
-            transport.remotes = keyed.map(|peer| wireguard::address(&peer.node).into()).collect();
+            let peers_with_key = peers.iter().filter(|peer| !peer.public_key.is_empty());
+            transport.remotes = peers_with_key.map(|peer| wireguard::address(&peer.node).into()).collect();
             match &self.public_key {
                 Ok(_) => wireguard::configure(&self.node, &self.data_dir, mtu, &peers).await,
                 Err(reason) => Err(NetError::Host(format!("encryption is on, but {reason}"))),
@@ -358,5 +358,5 @@ impl Endpoint {
 pub(super) async fn restore_host(node: &str) -> Result<(), NetError> {
     ip::delete(&[WIREGUARD_DEVICE]).await?;
     delete_reply_rule().await?;
-    table::apply(&removal(&table_name(node))).await
+    table::apply(&removal_script(&table_name(node))).await
 }

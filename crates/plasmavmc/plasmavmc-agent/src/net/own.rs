@@ -18,11 +18,11 @@ use super::layout::{self, mark};
 
 /// The range of routing rule priorities. All of them precede the rule for the main table.
 const FIRST_PRIORITY: u32 = 1000;
-const PRIORITIES: u32 = 30_000;
+const PRIORITY_COUNT: u32 = 30_000;
 
-fn overlap((one, prefix): layout::Subnet, (other, other_prefix): layout::Subnet) -> bool {
+fn overlaps((address, prefix): layout::Subnet, (other, other_prefix): layout::Subnet) -> bool {
     let wider = prefix.min(other_prefix);
-    layout::network(one, wider) == layout::network(other, wider)
+    layout::network(address, wider) == layout::network(other, wider)
 }
 
 /// Fails if the subnet overlaps one of the host's subnets. The host's own addresses are local for every
@@ -35,25 +35,25 @@ pub(super) fn check_addresses(subnet: layout::Subnet) -> Result<(), NetError> {
 
 /// Describes the first of the host's subnets that overlaps `subnet`.
 pub(super) fn overlap_with_host(subnet: layout::Subnet) -> Result<Option<String>, NetError> {
-    let all = getifaddrs().map_err(|error| NetError::Io {
+    let interfaces = getifaddrs().map_err(|error| NetError::Io {
         action: "list this machine's addresses",
         source: error.into(),
     })?;
     let ipv4 = |address: Option<SockaddrStorage>| Some(address?.as_sockaddr_in()?.ip());
-    for one in all {
-        let name = one.interface_name;
+    for interface in interfaces {
+        let name = interface.interface_name;
         // Skip the agent's own devices: guest taps, which carry gateway addresses, and tunnels.
-        if layout::is_ours(&name) {
+        if layout::is_managed(&name) {
             continue;
         }
-        let (Some(address), Some(mask)) = (ipv4(one.address), ipv4(one.netmask)) else {
+        let (Some(address), Some(mask)) = (ipv4(interface.address), ipv4(interface.netmask)) else {
             continue;
         };
         let prefix = u8::try_from(mask.to_bits().count_ones()).unwrap_or(32);
-        if overlap(subnet, (address, prefix)) {
-            let (first, length) = subnet;
+        if overlaps(subnet, (address, prefix)) {
+            let (subnet_address, subnet_prefix) = subnet;
             return Ok(Some(format!(
-                "{first}/{length} overlaps {address}/{prefix} of this node's `{name}`"
+                "{subnet_address}/{subnet_prefix} overlaps {address}/{prefix} of this node's `{name}`"
             )));
         }
     }
@@ -64,28 +64,28 @@ pub(super) fn overlap_with_host(subnet: layout::Subnet) -> Result<Option<String>
 /// in one network namespace each manage only their own rules.
 fn priority(node: &str) -> u32 {
     let digest = Sha256::digest(node);
-    let start: [u8; 4] = digest.first_chunk().copied().unwrap_or_default();
-    FIRST_PRIORITY + u32::from_be_bytes(start) % PRIORITIES
+    let hash_prefix: [u8; 4] = digest.first_chunk().copied().unwrap_or_default();
+    FIRST_PRIORITY + u32::from_be_bytes(hash_prefix) % PRIORITY_COUNT
 }
 
 /// The routing rules that map each private network's packet mark to its routing table.
 #[derive(Debug)]
-pub(super) struct Rules {
+pub(super) struct RoutingRules {
     netlink: Handle,
     priority: u32,
     family: IpVersion,
 }
 
-fn failed(error: &rtnetlink::Error) -> NetError {
+fn rule_error(error: &rtnetlink::Error) -> NetError {
     NetError::Invalid(format!("a routing rule of a network: {error}"))
 }
 
-impl Rules {
+impl RoutingRules {
     pub(super) fn new(netlink: Handle, node: &str) -> Self {
-        Self::of_family(netlink, node, IpVersion::V4)
+        Self::for_family(netlink, node, IpVersion::V4)
     }
 
-    pub(super) fn of_family(netlink: Handle, node: &str, family: IpVersion) -> Self {
+    pub(super) fn for_family(netlink: Handle, node: &str, family: IpVersion) -> Self {
         Self {
             netlink,
             family,
@@ -100,27 +100,27 @@ impl Rules {
         }
     }
 
-    /// Ensures that each of `networks` has a rule. Deletes this node's other rules, unless `keep` is set
+    /// Ensures that each of `networks` has a rule. Deletes this node's other rules, unless `keep_others` is set
     /// because guests that the agent has not adopted yet may still need them.
-    pub(super) async fn set(&self, networks: &BTreeSet<u16>, keep: bool) -> Result<(), NetError> {
+    pub(super) async fn set(&self, networks: &BTreeSet<u16>, keep_others: bool) -> Result<(), NetError> {
         let rules = self.netlink.rule().get(self.family.clone()).execute();
-        let rules: Vec<RuleMessage> = rules.try_collect().await.map_err(|e| failed(&e))?;
+        let rules: Vec<RuleMessage> = rules.try_collect().await.map_err(|e| rule_error(&e))?;
         let mut missing: BTreeSet<u32> = networks.iter().map(|number| mark(*number)).collect();
         for rule in rules {
             if !rule.attributes.contains(&RuleAttribute::Priority(self.priority)) {
                 continue;
             }
-            let marks = rule.attributes.iter().find_map(|attribute| match attribute {
+            let rule_mark = rule.attributes.iter().find_map(|attribute| match attribute {
                 RuleAttribute::FwMark(mark) => Some(*mark),
                 _ => None,
             });
-            if !marks.is_some_and(|mark| missing.remove(&mark)) && !keep {
+            if !rule_mark.is_some_and(|mark| missing.remove(&mark)) && !keep_others {
                 self.netlink
                     .rule()
                     .del(rule)
                     .execute()
                     .await
-                    .map_err(|e| failed(&e))?;
+                    .map_err(|e| rule_error(&e))?;
             }
         }
         for mark in missing {
@@ -130,7 +130,7 @@ impl Rules {
                 IpVersion::V4 => rule.v4().execute().await,
                 IpVersion::V6 => rule.v6().execute().await,
             };
-            added.map_err(|e| failed(&e))?;
+            added.map_err(|e| rule_error(&e))?;
         }
         Ok(())
     }
@@ -140,22 +140,22 @@ impl Rules {
 /// connections into the network's conntrack zone, so that equal addresses in other networks are tracked
 /// separately.
 ///
-/// For destinations outside `near`, only the original direction gets the zone, because replies from external
+/// For destinations outside `internal_ranges`, only the original direction gets the zone, because replies from external
 /// hosts carry no zone. They match the connection by its NAT address, and get their routing table from the
 /// connection's mark.
-pub(super) fn speaks(network: u16, ip: &str, near: &[String]) -> String {
+pub(super) fn mark_and_zone_rules(network: u16, ip: &str, internal_ranges: &[String]) -> String {
     let mut text = format!("meta mark set {}\n", mark(network));
-    let mut far = String::new();
-    for range in near {
+    let mut external_match = String::new();
+    for range in internal_ranges {
         text.push_str(&format!("{ip} daddr {range} ct zone set {network}\n"));
-        far.push_str(&format!("{ip} daddr != {range} "));
+        external_match.push_str(&format!("{ip} daddr != {range} "));
     }
-    format!("{text}{far}ct original zone set {network}\n")
+    format!("{text}{external_match}ct original zone set {network}\n")
 }
 
 /// Returns the rules that drop a guest's packets to guests of other networks, and keep packets for its own
 /// subnet from leaving through any device but a tap or the network's tunnel.
-pub(super) fn sends(tap: &str, network: u16, ip: &str, subnet: &str) -> String {
+pub(super) fn isolation_rules(tap: &str, network: u16, ip: &str, subnet: &str) -> String {
     let tunnel = layout::tunnel_device(network);
     format!(
         "oifname \"hv*\" {ip} daddr != {subnet} counter name {tap}_egress drop\n\
@@ -165,7 +165,7 @@ pub(super) fn sends(tap: &str, network: u16, ip: &str, subnet: &str) -> String {
 
 /// The rule that copies the connection's mark to replies from external hosts, so that they use the private
 /// network's routing table.
-pub(super) const RETURNS: &str =
+pub(super) const RESTORE_MARK_RULE: &str =
     "iifname != \"hv*\" ct direction reply ct mark and 0xffff0000 == 0x48480000 meta mark set ct mark";
 
 #[cfg(test)]
@@ -175,17 +175,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_with_addresses_of_the_machines_is_refused() {
-        let machines = (Ipv4Addr::new(10, 0, 0, 2), 24);
-        for (first, prefix, expected) in [
+    fn a_subnet_that_overlaps_a_host_subnet_is_rejected() {
+        let host_subnet = (Ipv4Addr::new(10, 0, 0, 2), 24);
+        for (subnet_address, prefix, expected) in [
             ([10, 0, 0, 0], 24, true),
             ([10, 0, 0, 8], 29, true),
             ([10, 0, 0, 0], 16, true),
             ([10, 0, 1, 0], 24, false),
             ([10, 1, 0, 0], 16, false),
         ] {
-            let subnet = (Ipv4Addr::from(first), prefix);
-            assert_eq!(overlap(subnet, machines), expected, "{subnet:?}");
+            let subnet = (Ipv4Addr::from(subnet_address), prefix);
+            assert_eq!(overlaps(subnet, host_subnet), expected, "{subnet:?}");
         }
         let error = check_addresses((Ipv4Addr::new(127, 0, 0, 0), 24)).unwrap_err();
         assert!(error.to_string().contains("use other addresses"), "{error}");

@@ -47,7 +47,7 @@ pub(crate) struct NicSummary {
 
 impl NicSummary {
     /// Returns `None` if the NIC is invalid. The NIC's own port reports that error.
-    pub(super) fn of(nic: &Nic) -> Option<Self> {
+    pub(super) fn from_nic(nic: &Nic) -> Option<Self> {
         Some(Self {
             index: nic.index,
             mac: nic.mac.parse::<MacAddress>().ok()?.to_string(),

@@ -24,9 +24,9 @@ use super::routed::{Routed, tap_name};
 const VIRTUAL_MAC: [u8; 6] = [0, 0, 0x5e, 0, 1, 7];
 
 /// A child process that is killed on drop.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -34,24 +34,24 @@ impl Drop for Running {
 }
 
 /// A simulated guest: a network namespace with one interface.
-struct Stack {
+struct NamespaceGuest {
     guest: Guest,
-    holder: Running,
+    namespace_process: ChildGuard,
     /// Number of received frames that are larger than 1000 bytes.
     large_frames: Arc<AtomicUsize>,
 }
 
-fn host(script: &str) -> String {
-    let done = Command::new("sh").args(["-ec", script]).output().unwrap();
+fn run_on_host(script: &str) -> String {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
     assert!(
-        done.status.success(),
+        output.status.success(),
         "{script}: {}",
-        String::from_utf8_lossy(&done.stderr)
+        String::from_utf8_lossy(&output.stderr)
     );
-    String::from_utf8(done.stdout).unwrap()
+    String::from_utf8(output.stdout).unwrap()
 }
 
-async fn until(what: &str, mut check: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut check: impl FnMut() -> bool) {
     wait::until_async(what, Duration::from_secs(60), async || check()).await;
 }
 
@@ -66,14 +66,14 @@ fn pump(mut from: File, mut to: File, large_frames: Arc<AtomicUsize>) {
     });
 }
 
-impl Stack {
+impl NamespaceGuest {
     /// Creates a guest that is NIC 1 of a VM, in a private network with a secondary range for pods.
-    async fn start(routed: &Routed, last: u8, allowed: &[&str]) -> Self {
-        let mut guest = guest(&format!("vm{last}"));
+    async fn start(routed: &Routed, last_octet: u8, allowed: &[&str]) -> Self {
+        let mut guest = guest(&format!("vm{last_octet}"));
         guest.id = port_id(&guest.id, 1);
-        guest.address = Ipv4Addr::new(10, 0, 0, last);
+        guest.address = Ipv4Addr::new(10, 0, 0, last_octet);
         guest.gateway = Ipv4Addr::new(10, 0, 0, 1);
-        guest.mac = [2, 0, 0, 0, 0, last];
+        guest.mac = [2, 0, 0, 0, 0, last_octet];
         guest.prefix = 24;
         guest.network = 1;
         guest.options.index = 1;
@@ -82,22 +82,22 @@ impl Stack {
         guest.options.allowed_macs = vec![VIRTUAL_MAC];
         routed.attach_port(&guest, &[]).await.unwrap();
 
-        let holder = Running(
+        let namespace_process = ChildGuard(
             Command::new("unshare")
                 .args(["--net", "sleep", "300"])
                 .spawn()
                 .unwrap(),
         );
-        let pid = holder.0.id();
-        let device = format!("guest{last}");
-        let namespace = |of: &str| std::fs::read_link(format!("/proc/{of}/ns/net")).unwrap();
-        until("the namespace exists", || {
+        let pid = namespace_process.0.id();
+        let device = format!("guest{last_octet}");
+        let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).unwrap();
+        wait_until("the namespace exists", || {
             namespace(&pid.to_string()) != namespace("self")
         })
         .await;
         let inner = tap::open(&device).unwrap();
         let outer = tap::open(&tap_name(&guest.id)).unwrap();
-        host(&format!(
+        run_on_host(&format!(
             "ip link set {device} netns {pid} name eth0 address {}",
             guest.mac_text()
         ));
@@ -110,19 +110,19 @@ impl Stack {
         pump(inner, outer, Arc::default());
         let stack = Self {
             guest,
-            holder,
+            namespace_process,
             large_frames,
         };
         let up = "ip link set lo up; ip link set eth0 up";
         assert!(stack.run(&format!(
-            "{up}; ip addr add 10.0.0.{last}/24 dev eth0; ip route add default via 10.0.0.1"
+            "{up}; ip addr add 10.0.0.{last_octet}/24 dev eth0; ip route add default via 10.0.0.1"
         )));
         stack
     }
 
     fn command(&self) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--net", "--target", &self.holder.0.id().to_string()]);
+        command.args(["--net", "--target", &self.namespace_process.0.id().to_string()]);
         command
     }
 
@@ -132,8 +132,8 @@ impl Stack {
         command.status().unwrap().success()
     }
 
-    fn pings(&self, words: &str) -> bool {
-        self.run(&format!("ping -nq -c 1 -W 0.3 {words}"))
+    fn pings(&self, args: &str) -> bool {
+        self.run(&format!("ping -nq -c 1 -W 0.3 {args}"))
     }
 
     /// Sends large pings to `to` for one second or until 60 are answered, and returns how many arrived.
@@ -148,13 +148,13 @@ impl Stack {
     }
 
     /// Starts keepalived with unicast VRRP and a virtual MAC address.
-    fn keepalived(&self, directory: &Path, peer: &Self, priority: u8) -> Running {
-        let own = self.guest.address;
+    fn keepalived(&self, directory: &Path, peer: &Self, priority: u8) -> ChildGuard {
+        let own_address = self.guest.address;
         let peer = peer.guest.address;
-        let file = |kind: &str| directory.join(format!("{own}.{kind}"));
+        let file = |kind: &str| directory.join(format!("{own_address}.{kind}"));
         let config = format!(
             "global_defs {{\n vrrp_version 3\n}}\nvrrp_instance web {{\n interface eth0\n virtual_router_id 7\n priority {priority}\n \
-             advert_int 0.2\n use_vmac\n vmac_xmit_base\n unicast_src_ip {own}\n unicast_peer {{\n  {peer}\n }}\n \
+             advert_int 0.2\n use_vmac\n vmac_xmit_base\n unicast_src_ip {own_address}\n unicast_peer {{\n  {peer}\n }}\n \
              virtual_ipaddress {{\n  10.0.0.100/32\n }}\n}}\n"
         );
         std::fs::write(file("conf"), config).unwrap();
@@ -173,7 +173,7 @@ impl Stack {
             .arg(file("pid"))
             .arg("--vrrp_pid")
             .arg(file("vrrp"));
-        Running(command.spawn().unwrap())
+        ChildGuard(command.spawn().unwrap())
     }
 
     fn has_virtual_ip(&self) -> bool {
@@ -187,7 +187,7 @@ async fn open(directory: &Path, tasks: &Tasks) -> Routed {
 }
 
 fn routes() -> String {
-    host("ip -4 route show table all")
+    run_on_host("ip -4 route show table all")
 }
 
 #[test]
@@ -209,10 +209,10 @@ async fn ranges_and_rate_limits_inside() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let routed = open(directory.path(), &tasks).await;
-    let mut node = Stack::start(&routed, 5, &["10.244.1.0/24"]).await;
-    let peer = Stack::start(&routed, 6, &[]).await;
+    let mut node = NamespaceGuest::start(&routed, 5, &["10.244.1.0/24"]).await;
+    let peer = NamespaceGuest::start(&routed, 6, &[]).await;
     assert!(node.run("ip addr add 10.244.1.7/32 dev lo; ip addr add 10.244.2.7/32 dev lo"));
-    until("the pod is reached", || peer.pings("10.244.1.7")).await;
+    wait_until("the pod is reached", || peer.pings("10.244.1.7")).await;
     assert!(!peer.pings("10.244.2.7") && !node.pings("-I 10.244.2.7 10.0.0.6"));
     assert_eq!(routed.count_now().await[&tap_name(&node.guest.id)]["source"], 1);
 
@@ -222,18 +222,18 @@ async fn ranges_and_rate_limits_inside() {
         node.guest.options.egress_bits_per_second = from_guest;
         routed.attach_port(&node.guest, &[]).await.unwrap();
         let mut limited = (&peer, &node);
-        let mut free = (&node, &peer);
+        let mut unlimited = (&node, &peer);
         if from_guest > 0 {
-            std::mem::swap(&mut limited, &mut free);
+            std::mem::swap(&mut limited, &mut unlimited);
         }
         if to_guest + from_guest > 0 {
             let passed = limited.0.burst_to(limited.1);
             assert!((1..40).contains(&passed), "{passed}");
         } else {
-            until("the limit is gone", || limited.0.burst_to(limited.1) >= 60).await;
+            wait_until("the limit is gone", || limited.0.burst_to(limited.1) >= 60).await;
         }
-        until("the other direction is not limited", || {
-            free.0.burst_to(free.1) >= 60
+        wait_until("the other direction is not limited", || {
+            unlimited.0.burst_to(unlimited.1) >= 60
         })
         .await;
     }
@@ -241,8 +241,8 @@ async fn ranges_and_rate_limits_inside() {
     // A restarted agent removes the routes and limits that its predecessor set up.
     node.guest.options.egress_bits_per_second = 1_000_000;
     routed.attach_port(&node.guest, &[]).await.unwrap();
-    until("the range is routed", || routes().contains("10.244.1.0/24")).await;
-    assert!(host("tc qdisc").contains("tbf"));
+    wait_until("the range is routed", || routes().contains("10.244.1.0/24")).await;
+    assert!(run_on_host("tc qdisc").contains("tbf"));
     tasks.stop("test");
     assert!(tasks.finished(Duration::from_secs(20)).await);
     drop(routed);
@@ -251,7 +251,7 @@ async fn ranges_and_rate_limits_inside() {
     node.guest.options.allowed.clear();
     node.guest.options.egress_bits_per_second = 0;
     routed.attach_port(&node.guest, &[]).await.unwrap();
-    assert!(!routes().contains("10.244.1.0/24") && !host("tc qdisc").contains("tbf"));
+    assert!(!routes().contains("10.244.1.0/24") && !run_on_host("tc qdisc").contains("tbf"));
 
     node.guest.options.egress_bits_per_second = 1_000_000;
     for stack in [&node, &peer] {
@@ -260,10 +260,10 @@ async fn ranges_and_rate_limits_inside() {
     for stack in [&node, &peer] {
         routed.detach_all(&stack.guest.instance).await.unwrap();
     }
-    let left = host("ip -o link; ip rule; nft list tables");
+    let leftovers = run_on_host("ip -o link; ip rule; nft list tables");
     assert!(
-        !left.contains(": hv") && !left.contains("fwmark") && !left.contains("inet hearth"),
-        "{left}"
+        !leftovers.contains(": hv") && !leftovers.contains("fwmark") && !leftovers.contains("inet hearth"),
+        "{leftovers}"
     );
 }
 
@@ -273,18 +273,18 @@ async fn keepalived_inside() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let routed = open(directory.path(), &tasks).await;
-    let first = Stack::start(&routed, 5, &["10.0.0.100/32"]).await;
-    let second = Stack::start(&routed, 6, &["10.0.0.100/32"]).await;
-    let client = Stack::start(&routed, 7, &[]).await;
+    let first = NamespaceGuest::start(&routed, 5, &["10.0.0.100/32"]).await;
+    let second = NamespaceGuest::start(&routed, 6, &["10.0.0.100/32"]).await;
+    let client = NamespaceGuest::start(&routed, 7, &[]).await;
     let _daemons = [
         first.keepalived(directory.path(), &second, 200),
         second.keepalived(directory.path(), &first, 100),
     ];
-    let is_master = |master: &Stack, backup: &Stack| {
+    let is_master = |master: &NamespaceGuest, backup: &NamespaceGuest| {
         let route = format!("10.0.0.100 dev {}", tap_name(&master.guest.id));
         !backup.has_virtual_ip() && routes().contains(&route) && client.pings("10.0.0.100")
     };
-    until("the first is the master", || is_master(&first, &second)).await;
+    wait_until("the first is the master", || is_master(&first, &second)).await;
     // The master has announced the address from the virtual MAC address.
     let drops = routed
         .count_now()
@@ -293,10 +293,10 @@ async fn keepalived_inside() {
         .unwrap();
     assert_eq!((drops["mac"], drops["arp"]), (0, 0));
     assert!(first.run("ip link set eth0 down"));
-    until("the second takes over", || is_master(&second, &first)).await;
+    wait_until("the second takes over", || is_master(&second, &first)).await;
 
     // A guest that is not allowed the address cannot attract it.
     assert!(client.run("ip addr add 10.0.0.100/32 dev eth0"));
     assert!(second.run("ip link set eth0 down"));
-    until("the route is removed", || !routes().contains("10.0.0.100")).await;
+    wait_until("the route is removed", || !routes().contains("10.0.0.100")).await;
 }

@@ -43,7 +43,7 @@ impl Port {
 
 /// A port whose options are in effect.
 #[derive(Debug)]
-struct Applied {
+struct AppliedPort {
     guest: Guest,
     /// Dropping this guard stops the task that routes the port's allowed addresses.
     _routes: DropGuard,
@@ -52,7 +52,7 @@ struct Applied {
 /// The port options that this process has applied, and the traffic counters of removed NICs.
 #[derive(Debug, Default)]
 pub(super) struct PortState {
-    applied: Mutex<BTreeMap<MachineId, Applied>>,
+    applied: Mutex<BTreeMap<MachineId, AppliedPort>>,
     /// The bytes received and sent by a VM's removed NICs, keyed by the port of the VM's NIC 0.
     removed_traffic: Mutex<BTreeMap<MachineId, (u64, u64)>>,
 }
@@ -78,9 +78,9 @@ impl Routed {
         let tap = tap_name(&guest.id);
         let existed = has_tap(&guest.id);
         let attachment = self.attach(guest, groups).await?;
-        let before = lock(&self.ports.applied).remove(&guest.id).filter(|_| existed);
+        let previous = lock(&self.ports.applied).remove(&guest.id).filter(|_| existed);
         let options = &guest.options;
-        let before = match before {
+        let previous = match previous {
             Some(mut applied) if applied.guest.options == *options => {
                 applied.guest = guest.clone();
                 lock(&self.ports.applied).insert(guest.id.clone(), applied);
@@ -88,30 +88,30 @@ impl Routed {
             }
             other => other.map(|applied| applied.guest.options),
         };
-        let reconciler = self.exclude_reconciler().await;
+        let reconciler_guard = self.exclude_reconciler().await;
         // A tap that this process did not set up may have limits and routes from an earlier agent.
-        if before
+        if previous
             .as_ref()
-            .map_or(existed, |before| before.rates() != options.rates())
+            .map_or(existed, |previous| previous.rates() != options.rates())
         {
             shaping::clear(&tap).await;
         }
-        if !guest.bridged && before.as_ref().map_or(existed, |before| before.has_routes()) {
+        if !guest.bridged && previous.as_ref().map_or(existed, |previous| previous.has_routes()) {
             allowed::flush(&tap, guest.network).await;
         }
         shaping::apply(&tap, options.rates()).await?;
-        drop(reconciler);
+        drop(reconciler_guard);
         let stop = CancellationToken::new();
         if options.has_routes() && !guest.bridged {
-            let follower =
-                allowed::Follower::open(self.netlink.clone(), &tap, guest, self.cluster_link.clone());
-            let follower = follower.map_err(|source| NetError::Io {
+            let tracker =
+                allowed::AllowedAddressTracker::open(self.netlink.clone(), &tap, guest, self.cluster_link.clone());
+            let tracker = tracker.map_err(|source| NetError::Io {
                 action: "watch the guest's allowed addresses",
                 source,
             })?;
-            self.spawn("allowed addresses", &stop, follower.run());
+            self.spawn("allowed addresses", &stop, tracker.run());
         }
-        let applied = Applied {
+        let applied = AppliedPort {
             guest: guest.clone(),
             _routes: stop.drop_guard(),
         };
@@ -126,7 +126,7 @@ impl Routed {
             // The tap still exists, so it belongs to another agent on this host.
             return Ok(());
         }
-        self.delete_tap(&shaping::device(&tap_name(port))).await
+        self.delete_tap(&shaping::ifb_name(&tap_name(port))).await
     }
 
     async fn detach_secondary(&self, primary: &MachineId, port: &MachineId) -> Result<(), NetError> {
@@ -148,38 +148,38 @@ impl Routed {
     }
 
     /// Bytes that a guest has received and sent through all its NICs.
-    pub(super) fn traffic_of_all(&self, primary: &MachineId) -> (u64, u64) {
+    pub(super) fn total_traffic(&self, primary: &MachineId) -> (u64, u64) {
         let removed = lock(&self.ports.removed_traffic).get(primary).copied();
         let secondary = secondary_ports(self, primary);
-        let counted = secondary.iter().chain([primary]).map(routed::traffic);
-        counted.fold(removed.unwrap_or_default(), |sum, one| {
-            (sum.0 + one.0, sum.1 + one.1)
+        let per_port = secondary.iter().chain([primary]).map(routed::traffic);
+        per_port.fold(removed.unwrap_or_default(), |sum, traffic| {
+            (sum.0 + traffic.0, sum.1 + traffic.1)
         })
     }
 
     /// Dropped packets of all NICs of a guest, by reason.
-    pub(super) fn drops_of_all(&self, primary: &MachineId) -> BTreeMap<&'static str, u64> {
-        let mut all = self.drops(primary);
+    pub(super) fn total_drops(&self, primary: &MachineId) -> BTreeMap<&'static str, u64> {
+        let mut totals = self.drops(primary);
         for (reason, count) in secondary_ports(self, primary)
             .iter()
             .flat_map(|port| self.drops(port))
         {
-            *all.entry(reason).or_default() += count;
+            *totals.entry(reason).or_default() += count;
         }
-        all
+        totals
     }
 
     /// Whether the port's applied settings equal `guest`, ignoring those that matter only when a guest starts
     /// or migrates here.
     fn is_current(&self, guest: &Guest) -> bool {
         lock(&self.ports.applied).get(&guest.id).is_some_and(|applied| {
-            let same_start = Guest {
+            let normalized = Guest {
                 standby: guest.standby,
                 gateway_mac: guest.gateway_mac,
                 multiqueue: guest.multiqueue,
                 ..applied.guest.clone()
             };
-            same_start == *guest
+            normalized == *guest
         })
     }
 }
@@ -220,10 +220,10 @@ impl Network {
             let serial = lock(&routed.ports.applied)
                 .get(&port)
                 .map(|applied| applied.guest.options.serial);
-            let is_wanted = |wanted: &Port| {
-                wanted.guest.id == port && serial.is_none_or(|serial| serial == wanted.guest.options.serial)
+            let is_desired = |desired: &Port| {
+                desired.guest.id == port && serial.is_none_or(|serial| serial == desired.guest.options.serial)
             };
-            if !ports.iter().any(is_wanted) {
+            if !ports.iter().any(is_desired) {
                 routed.detach_secondary(primary, &port).await?;
             }
         }
@@ -231,7 +231,7 @@ impl Network {
         for port in ports {
             let guest = &port.guest;
             if routed.is_current(guest) {
-                routed.regroup(&guest.id, &port.groups).await?;
+                routed.set_security_groups(&guest.id, &port.groups).await?;
             } else {
                 let is_new = guest.options.index > 0 && !has_tap(&guest.id);
                 self.attach(guest, &port.groups, !is_new).await?;

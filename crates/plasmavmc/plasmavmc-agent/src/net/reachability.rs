@@ -39,9 +39,11 @@ pub(crate) struct NetworkProbe {
     /// The MAC address with which this node replies.
     pub(super) mac: String,
     /// The MAC addresses of the nodes that replied.
-    pub(super) heard: BTreeSet<String>,
+    #[serde(rename = "heard")]
+pub(super) responders: BTreeSet<String>,
     /// The nodes that replied to the previous probe, if this node was in the network then.
-    pub(super) heard_before: Option<BTreeSet<String>>,
+    #[serde(rename = "heard_before")]
+pub(super) previous_responders: Option<BTreeSet<String>>,
 }
 
 /// Whether the host's ARP settings let `device` reply for an address of another interface.
@@ -55,7 +57,7 @@ fn replies_on(device: &str) -> bool {
 }
 
 /// Adds the queued replies to the probes of their devices.
-fn collect(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkProbe)]) {
+fn collect_replies(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkProbe)]) {
     let mut frame = [0; 42];
     for _ in 0..MAX_FRAMES {
         let Ok((_, Some(from))) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) else {
@@ -67,20 +69,20 @@ fn collect(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkProbe)]) {
                 && frame[20..22] == [0, 2]
                 && frame[28..32] == gateway.octets()
             {
-                probe.heard.insert(hex::encode(&frame[22..28]));
+                probe.responders.insert(hex::encode(&frame[22..28]));
             }
         }
     }
 }
 
-/// Probes each network in `targets`. `own` is the node's cluster address, and `peers` is the number of other
+/// Probes each network in `targets`. `own_address` is the node's cluster address, and `peers` is the number of other
 /// nodes.
 pub(super) async fn probe(
-    own: IpAddr,
+    own_address: IpAddr,
     targets: BTreeMap<u16, Target>,
     peers: usize,
 ) -> io::Result<Vec<NetworkProbe>> {
-    let (IpAddr::V4(own), 1.., false) = (own, peers, targets.is_empty()) else {
+    let (IpAddr::V4(own_address), 1.., false) = (own_address, peers, targets.is_empty()) else {
         return Ok(Vec::new());
     };
     let links: BTreeMap<String, LinkAddr> = getifaddrs()?
@@ -97,8 +99,8 @@ pub(super) async fn probe(
                 network,
                 name: target.name,
                 mac: hex::encode(link.addr()?),
-                heard: BTreeSet::new(),
-                heard_before: None,
+                responders: BTreeSet::new(),
+                previous_responders: None,
             };
             Some((link, target.gateway, probe))
         });
@@ -116,18 +118,18 @@ pub(super) async fn probe(
         &(MAX_FRAMES << 10),
     );
     for wait_ms in ROUNDS_MS {
-        let open = Vec::from_iter(probes.iter().filter(|(_, _, probe)| probe.heard.len() < peers));
-        if open.is_empty() {
+        let incomplete = Vec::from_iter(probes.iter().filter(|(_, _, probe)| probe.responders.len() < peers));
+        if incomplete.is_empty() {
             break;
         }
-        for (link, gateway, _) in open {
-            let request = allowed::probe(link.addr().unwrap_or_default(), own, *gateway);
+        for (link, gateway, _) in incomplete {
+            let request = allowed::probe(link.addr().unwrap_or_default(), own_address, *gateway);
             // A send error needs no handling: a device that is down gets no replies, which is the correct
             // result.
             let _ = sendto(socket.as_raw_fd(), &request, link, MsgFlags::empty());
         }
         tokio::time::sleep(Duration::from_millis(wait_ms)).await;
-        collect(&socket, &mut probes);
+        collect_replies(&socket, &mut probes);
     }
     Ok(probes.into_iter().map(|(_, _, probe)| probe).collect())
 }

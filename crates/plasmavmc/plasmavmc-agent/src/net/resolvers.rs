@@ -213,7 +213,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_query_fails_over_past_closed_and_silent_servers_and_stays_there() {
+    async fn a_query_skips_closed_and_silent_servers_and_prefers_the_one_that_responded() {
         let bind = async || UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let closed = bind().await;
         let silent = bind().await;

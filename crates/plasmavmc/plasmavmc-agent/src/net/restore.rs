@@ -22,7 +22,7 @@ pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
             source,
         })?;
         tokio::select! {
-            undone = undo(&netlink, &changes) => undone?,
+            result = undo(&netlink, &changes) => result?,
             () = connection => return Err(NetError::Io { action: "use netlink", source: std::io::ErrorKind::BrokenPipe.into() }),
         }
         if changes.route.is_some() {
@@ -58,9 +58,9 @@ async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
         }
     }
     let name = table::name_of(&changes.node);
-    let mut devices = Table::open(name.clone()).await?.strangers();
+    let mut devices = Table::open(name.clone()).await?.inherited_taps();
     devices.extend(gate::taps_of(&changes.node)?);
-    let shapers: Vec<String> = devices.iter().map(|tap| super::shaping::device(tap)).collect();
+    let shapers: Vec<String> = devices.iter().map(|tap| super::shaping::ifb_name(tap)).collect();
     devices.extend(
         shapers
             .into_iter()
@@ -93,8 +93,8 @@ async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
             })?;
         }
     }
-    own::Rules::new(netlink.clone(), &changes.node)
+    own::RoutingRules::new(netlink.clone(), &changes.node)
         .set(&[].into(), false)
         .await?;
-    table::apply(&(table::removal(&name) + &host::rules(&changes.node, &[].into(), None))).await
+    table::apply(&(table::removal_script(&name) + &host::rules(&changes.node, &[].into(), None))).await
 }

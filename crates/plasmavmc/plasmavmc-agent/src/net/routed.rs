@@ -50,13 +50,13 @@ use host_networks::HostState;
 /// Listen backlog of a guest's DNS and metadata services.
 const BACKLOG: i32 = 16;
 /// How long to wait for a deleted device to disappear.
-const VANISH_LIMIT: Duration = Duration::from_secs(5);
+const DEVICE_DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the drop counters are read, and at which the host is checked even without an event.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A routed port with its rules and running services. Dropping it stops the services.
 #[derive(Debug)]
-struct Attached {
+struct AttachedPort {
     guest: Guest,
     rules: GuestRules,
     /// The ids of the port's security groups. If empty, all traffic is allowed.
@@ -67,7 +67,7 @@ struct Attached {
     is_routed: bool,
 }
 
-impl Drop for Attached {
+impl Drop for AttachedPort {
     fn drop(&mut self) {
         self.stop.cancel();
     }
@@ -76,9 +76,9 @@ impl Drop for Attached {
 /// The attached ports, and the kernel and nftables state that is derived from them.
 #[derive(Debug)]
 struct State {
-    attached: BTreeMap<MachineId, Attached>,
+    attached: BTreeMap<MachineId, AttachedPort>,
     /// The routing rules of private networks.
-    routing: own::Rules,
+    routing: own::RoutingRules,
     /// The tunnels to guests on other hosts. `None` until the node has joined a cluster LAN.
     tunnels: Option<Tunnels>,
     groups: Groups,
@@ -93,27 +93,27 @@ struct State {
     events: Arc<Events>,
     repairs: reconcile::Repairs,
     /// The nodes that replied to the last probe of each network.
-    heard: BTreeMap<u16, BTreeSet<String>>,
+    last_responders: BTreeMap<u16, BTreeSet<String>>,
     /// The last update of the tables failed or was interrupted, and must be retried.
-    behind: bool,
+    is_out_of_sync: bool,
     /// Suspends updates of the tables.
     #[cfg(test)]
     paused: bool,
     /// Disables periodic checks, so that only events start a repair.
     #[cfg(test)]
-    is_period_off: bool,
+    is_polling_disabled: bool,
 }
 
 impl State {
     /// Brings the nftables tables, routing rules and tunnels in line with the attached ports and their
     /// security groups.
-    async fn settle(&mut self) -> Result<(), NetError> {
+    async fn sync(&mut self) -> Result<(), NetError> {
         #[cfg(test)]
         if self.paused {
             return Ok(());
         }
         let used = self.attached.values().flat_map(|attached| &attached.groups);
-        let mut wanted = self.groups.parts(used);
+        let mut desired = self.groups.parts(used);
         for attached in self.attached.values() {
             let names: Vec<String> = attached.groups.iter().map(|id| groups::name_of(id)).collect();
             let names = Some(names.as_slice()).filter(|names| !names.is_empty());
@@ -123,74 +123,74 @@ impl State {
                 names,
                 self.groups.shared_ranges(),
             );
-            wanted.insert(Part::Guest(attached.rules.tap.clone()), text);
+            desired.insert(Part::Guest(attached.rules.tap.clone()), text);
         }
         let guests = self.attached.values().map(|attached| &attached.guest);
-        let own: BTreeMap<u16, layout::Subnet> = guests
+        let private_networks: BTreeMap<u16, layout::Subnet> = guests
             .filter(|guest| guest.network > 0)
             .map(|guest| (guest.network, guest.subnet()))
             .collect();
         let has_tunnels = |tunnels: &&Tunnels| {
-            !own.is_empty() || (tunnels.link().tunnels_shared && !self.attached.is_empty())
+            !private_networks.is_empty() || (tunnels.link().tunnels_shared && !self.attached.is_empty())
         };
         if let Some(tunnels) = self.tunnels.as_ref().filter(has_tunnels) {
-            wanted.insert(Part::Link(tunnels.underlay().to_owned()), String::new());
-            for network in own.keys() {
+            desired.insert(Part::Link(tunnels.underlay().to_owned()), String::new());
+            for network in private_networks.keys() {
                 let device = layout::tunnel_device(*network);
-                let text = tunnel::text(self.table.name(), &device, *network);
-                wanted.insert(Part::Tunnel(device), text);
+                let text = tunnel::rules_text(self.table.name(), &device, *network);
+                desired.insert(Part::Tunnel(device), text);
             }
         }
         // Set the flag first, so that the next check resumes the update if this future is cancelled.
-        self.behind = true;
-        let bridged = self.bridged.settle(&self.groups).await;
+        self.is_out_of_sync = true;
+        let bridged = self.bridged.apply(&self.groups).await;
         self.report_leases();
-        let settled = self.settle_as(wanted, &own).await.and(bridged);
+        let result = self.apply_desired(desired, &private_networks).await.and(bridged);
         self.advance_gate().await;
-        self.behind = settled.is_err();
-        settled
+        self.is_out_of_sync = result.is_err();
+        result
     }
 
-    async fn settle_as(
+    async fn apply_desired(
         &mut self,
-        wanted: BTreeMap<Part, String>,
-        own: &BTreeMap<u16, layout::Subnet>,
+        desired: BTreeMap<Part, String>,
+        private_networks: &BTreeMap<u16, layout::Subnet>,
     ) -> Result<(), NetError> {
-        let written = self.table.set(wanted).await;
+        let written = self.table.set(desired).await;
         // Guests that an earlier agent attached and this one has not adopted yet may still need their routing
         // rules and tunnels.
-        let strangers = !self.table.strangers().is_empty();
-        let networks = own.keys().copied().collect();
-        written.and(self.routing.set(&networks, strangers).await)?;
+        let has_unadopted_taps = !self.table.inherited_taps().is_empty();
+        let networks = private_networks.keys().copied().collect();
+        written.and(self.routing.set(&networks, has_unadopted_taps).await)?;
         if let Some(tunnels) = &mut self.tunnels {
-            tunnels.set(own, strangers).await?;
+            tunnels.set(private_networks, has_unadopted_taps).await?;
         }
         self.ipv6
-            .settle(&mut self.host, self.tunnels.as_ref(), strangers)
+            .apply(&mut self.host, self.tunnels.as_ref(), has_unadopted_taps)
             .await
     }
 
-    async fn regroup(&mut self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
-        if self.bridged.has(&tap_name(id)) {
-            self.bridged.regroup(&tap_name(id), groups);
-            return self.settle().await;
+    async fn set_security_groups(&mut self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
+        if self.bridged.has_port(&tap_name(id)) {
+            self.bridged.set_groups(&tap_name(id), groups);
+            return self.sync().await;
         }
         match self.attached.get_mut(id) {
             Some(attached) if attached.groups != groups => attached.groups = groups.to_vec(),
             _ => return Ok(()),
         }
-        self.settle().await
+        self.sync().await
     }
 
     /// Reads the drop counters. A missing counter means that another program changed the tables, and triggers
     /// a repair.
-    async fn count(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
-        let counted = [self.table.drops(recent).await?, self.bridged.drops().await?];
-        if counted.contains(&None) {
+    async fn read_drop_counters(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
+        let counters = [self.table.drops(recent).await?, self.bridged.drops().await?];
+        if counters.contains(&None) {
             self.repairs.is_firewall_lost = true;
             self.events.wake();
         }
-        Ok(counted.into_iter().flatten().flatten().collect())
+        Ok(counters.into_iter().flatten().flatten().collect())
     }
 }
 
@@ -203,7 +203,7 @@ pub(crate) struct Routed {
     pub(super) edge: Edge,
     pub(super) host_status: watch::Receiver<HostNetworkStatus>,
     /// The link to the other nodes. It changes with the overlay, and when an uplink moves into a bridge.
-    pub(super) cluster_link: watch::Receiver<Option<lan::Link>>,
+    pub(super) cluster_link: watch::Receiver<Option<lan::ClusterLink>>,
     resolvers: Resolvers,
     /// Directory of the guests' seed drives.
     pub(super) seeds: std::path::PathBuf,
@@ -228,7 +228,7 @@ fn tap_error(action: &'static str, tap: &str) -> impl FnOnce(rtnetlink::Error) -
     }
 }
 
-fn missing(tap: &str) -> NetError {
+fn missing_tap_error(tap: &str) -> NetError {
     NetError::Tap {
         action: "find",
         tap: tap.to_owned(),
@@ -289,11 +289,11 @@ impl Routed {
             action: "open netlink",
             source,
         })?;
-        let stopping = tasks.clone();
+        let node_tasks = tasks.clone();
         tasks.spawn("netlink", Kind::Background, async move {
             tokio::select! {
                 () = connection => {}
-                () = stopping.stopping() => {}
+                () = node_tasks.stopping() => {}
             }
             Ok(())
         });
@@ -301,9 +301,9 @@ impl Routed {
         let mut table = Table::open(table::name_of(node)).await?;
         let (gate, is_current) = Gate::resume(node).await?;
         let edge = Edge::new(node, data_dir, netlink.clone(), tasks);
-        for tap in table.strangers() {
+        for tap in table.inherited_taps() {
             if nix::net::if_::if_nametoindex(tap.as_str()).is_err() {
-                table.forget(&tap);
+                table.mark_removed(&tap);
             }
         }
         let setup = Setup::new(node, Uplinks::open(node, data_dir).await?);
@@ -311,10 +311,10 @@ impl Routed {
         let host_status = host_networks.status.subscribe();
         let cluster_link = host_networks.link.subscribe();
         let (mut bridged, leases) = Bridged::open(node, data_dir, resolvers.ports(), tasks)?;
-        bridged.set_networks(&host_networks.wanted);
+        bridged.set_networks(&host_networks.desired);
         let state = State {
             attached: BTreeMap::new(),
-            routing: own::Rules::new(netlink.clone(), node),
+            routing: own::RoutingRules::new(netlink.clone(), node),
             tunnels: None,
             groups: Groups::open(data_dir),
             table,
@@ -327,12 +327,12 @@ impl Routed {
             gate,
             events,
             repairs: reconcile::Repairs::new(!is_current),
-            behind: false,
-            heard: BTreeMap::new(),
+            is_out_of_sync: false,
+            last_responders: BTreeMap::new(),
             #[cfg(test)]
             paused: false,
             #[cfg(test)]
-            is_period_off: false,
+            is_polling_disabled: false,
         };
         let routed = Self {
             hub: None,
@@ -347,10 +347,10 @@ impl Routed {
             state: Arc::new(Mutex::new(state)),
             drops: Arc::default(),
         };
-        routed.try_all(node).await?;
+        routed.self_test(node).await?;
         routed.state.lock().await.host.forward_for_guests().await?;
         routed.state.lock().await.remove_unused_tables().await?;
-        routed.keep_looking();
+        routed.start_counter_poller();
         routed.start_reconciler();
         routed.follow_host_networks(setup, leases);
         Ok(routed)
@@ -364,19 +364,19 @@ impl Routed {
         shared.or(state.host.guests())
     }
 
-    /// Starts the task that reads the drop counters every `LOOK`.
-    fn keep_looking(&self) {
+    /// Starts the task that reads the drop counters every `POLL_INTERVAL`.
+    fn start_counter_poller(&self) {
         let state = self.state.clone();
         let drops = self.drops.clone();
-        let stopping = self.tasks.clone();
+        let node_tasks = self.tasks.clone();
         self.tasks
             .spawn("counters of dropped packets", Kind::Background, async move {
                 loop {
                     tokio::select! {
-                        () = next_tick(LOOK) => {}
-                        () = stopping.stopping() => return Ok(()),
+                        () = next_tick(POLL_INTERVAL) => {}
+                        () = node_tasks.stopping() => return Ok(()),
                     }
-                    #[cfg(test)] if state.lock().await.is_period_off { continue; }
+                    #[cfg(test)] if state.lock().await.is_polling_disabled { continue; }
 // With many ports, listing the counters takes seconds. The lock is not held meanwhile, so that rule changes
 // do not wait.
                     let name = Some(&state.lock().await.table)
@@ -393,8 +393,8 @@ impl Routed {
                         },
                         None => None,
                     };
-                    match state.lock().await.count(recent).await {
-                        Ok(seen) => *drops.lock().unwrap_or_else(PoisonError::into_inner) = seen,
+                    match state.lock().await.read_drop_counters(recent).await {
+                        Ok(counters) => *drops.lock().unwrap_or_else(PoisonError::into_inner) = counters,
                         Err(error) => {
                             tracing::warn!(error = %chain(&error), "cannot read the guests' firewall rules; retrying");
                         }
@@ -411,26 +411,26 @@ impl Routed {
 
     /// Applies a security group update from the control plane. The tables are updated even if storing the
     /// groups fails.
-    pub(super) async fn firewall(&self, told: Firewall) -> Result<(), NetError> {
+    pub(super) async fn update_firewall(&self, update: Firewall) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
-        let kept = state.groups.take(told);
-        state.settle().await.and(kept)
+        let store_result = state.groups.apply_update(update);
+        state.sync().await.and(store_result)
     }
 
     /// Checks on a temporary tap that this process can serve DHCP, enable forwarding and load nftables rules.
-    async fn try_all(&self, node: &str) -> Result<(), NetError> {
+    async fn self_test(&self, node: &str) -> Result<(), NetError> {
         let digest = hex::encode(Sha256::digest(node));
-        let trial = format!("hvt{}", digest.get(..11).unwrap_or(&digest));
-        self.make_tap(&trial, false).await?;
-        let tried = async {
-            dhcp::socket(&trial).map_err(|source| NetError::Io {
+        let test_tap = format!("hvt{}", digest.get(..11).unwrap_or(&digest));
+        self.create_tap(&test_tap, false).await?;
+        let checks = async {
+            dhcp::socket(&test_tap).map_err(|source| NetError::Io {
                 action: "serve DHCP on a tap",
                 source,
             })?;
-            write_sysctl(&forwarding_setting(&trial), "1")?;
-            self.state.lock().await.gate.try_on(&trial).await;
-            let trial_rules = GuestRules {
-                tap: trial.clone(),
+            write_sysctl(&forwarding_setting(&test_tap), "1")?;
+            self.state.lock().await.gate.probe_filter_support(&test_tap).await;
+            let test_rules = GuestRules {
+                tap: test_tap.clone(),
                 macs: vec![[2, 0, 0, 0, 0, 1]],
                 allowed: Vec::new(),
                 secondary_ranges: Vec::new(),
@@ -445,15 +445,15 @@ impl Routed {
                 resolver_ports: [1].into(),
             };
             let mut table = Table::open(format!("hearth_try_{}", node.replace('-', "_"))).await?;
-            let text = table::guest_text(table.name(), &trial_rules, Some(&[]), &[]);
+            let text = table::guest_text(table.name(), &test_rules, Some(&[]), &[]);
             table
-                .set(BTreeMap::from([(Part::Guest(trial.clone()), text)]))
+                .set(BTreeMap::from([(Part::Guest(test_tap.clone()), text)]))
                 .await?;
             table.set(BTreeMap::new()).await
         };
-        let tried = tried.await;
-        self.delete_tap(&trial).await?;
-        tried
+        let checks = checks.await;
+        self.delete_tap(&test_tap).await?;
+        checks
     }
 
     /// Creates the guest's tap, routes, services and rules. A repeated call applies only the differences.
@@ -480,35 +480,35 @@ impl Routed {
         };
         let mut state = self.state.lock().await;
         if state.attached.get(&guest.id).is_some_and(|a| a.guest == *guest) && super::ip::exists(&tap) {
-            state.regroup(&guest.id, groups).await?;
+            state.set_security_groups(&guest.id, groups).await?;
             return Ok(attachment);
         }
         state.attached.remove(&guest.id);
-        self.make_tap(&tap, guest.multiqueue).await?;
-        let made = async {
+        self.create_tap(&tap, guest.multiqueue).await?;
+        let setup = async {
             state.host.forward_for_guests().await?;
             let link = state.tunnels.as_ref().map(Tunnels::link);
             let mtu = lan::guest_mtu(link, guest.network, guest.options.mtu);
             state.configure_tap(&tap, guest, mtu).await?;
-            let mut now = self.serve(&tap, guest, mtu)?;
-            now.groups = groups.to_vec();
-            state.attached.insert(guest.id.clone(), now);
+            let mut attached = self.start_services(&tap, guest, mtu)?;
+            attached.groups = groups.to_vec();
+            state.attached.insert(guest.id.clone(), attached);
             // The rules are in place before the guest starts. A guest that is already running keeps its old
             // rules until this point.
-            state.settle().await?;
+            state.sync().await?;
             state.gate.attach(&tap, None).await
         };
-        if let Err(error) = made.await {
+        if let Err(error) = setup.await {
             state.attached.remove(&guest.id);
-            state.ipv6.forget(&tap);
+            state.ipv6.remove_port(&tap);
             return Err(error);
         }
         Ok(attachment)
     }
 
     /// Sets the security groups of an attached guest.
-    pub(super) async fn regroup(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
-        self.state.lock().await.regroup(id, groups).await
+    pub(super) async fn set_security_groups(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
+        self.state.lock().await.set_security_groups(id, groups).await
     }
 
     /// Routes the guest's address to its tap, replacing any earlier route, and announces the move to the
@@ -527,7 +527,7 @@ impl Routed {
         }
         if guest.ipv6.is_some() {
             state.ipv6.route(&tap).await?;
-            state.settle().await?;
+            state.sync().await?;
         }
         if let Some(tunnels) = &state.tunnels {
             state.ipv6.announce(&tap, tunnels);
@@ -546,19 +546,19 @@ impl Routed {
         let tap = tap_name(id);
         self.edge.deactivate(&tap).await;
         let mut state = self.state.lock().await;
-        if !state.attached.contains_key(id) && !state.bridged.has(&tap) && is_in_use(&tap)? {
+        if !state.attached.contains_key(id) && !state.bridged.has_port(&tap) && is_in_use(&tap)? {
             // A guest stops before its tap is detached, so a tap that is still in use belongs to another
             // agent on this host.
             return Ok(());
         }
         self.delete_tap(&tap).await?;
         state.bridged.detach(&tap).await?;
-        state.table.forget(&tap);
-        state.ipv6.forget(&tap);
+        state.table.mark_removed(&tap);
+        state.ipv6.remove_port(&tap);
         state.attached.remove(id);
         // Wake the reconciler, because this may have been the port whose repair kept failing.
         state.events.wake();
-        state.settle().await
+        state.sync().await
     }
 
     /// Packets dropped so far, by tap and reason.
@@ -566,12 +566,12 @@ impl Routed {
     pub(super) async fn count_now(&self) -> Drops {
         let mut state = self.state.lock().await;
         state.reconcile(true).await;
-        state.count(None).await.unwrap()
+        state.read_drop_counters(None).await.unwrap()
     }
 
     #[cfg(test)]
-    pub(super) async fn switch_period_off(&self) {
-        self.state.lock().await.is_period_off = true;
+    pub(super) async fn disable_polling(&self) {
+        self.state.lock().await.is_polling_disabled = true;
     }
 
     /// Returns a guard that blocks the reconciler until it is dropped.
@@ -587,16 +587,16 @@ impl Routed {
             self.attach(guest, groups).await.unwrap();
         }
         self.state.lock().await.paused = false;
-        self.write_anew().await;
+        self.rewrite_rules().await;
     }
 
     /// Rewrites all rules, undoing any change that a test has made to them.
     #[cfg(test)]
-    pub(super) async fn write_anew(&self) {
+    pub(super) async fn rewrite_rules(&self) {
         let mut state = self.state.lock().await;
-        state.bridged.forget_rules();
-        state.table.lost();
-        state.settle().await.unwrap();
+        state.bridged.invalidate_rules();
+        state.table.invalidate();
+        state.sync().await.unwrap();
     }
 
     async fn index(&self, tap: &str) -> Result<Option<u32>, NetError> {
@@ -604,7 +604,7 @@ impl Routed {
         if nix::net::if_::if_nametoindex(tap).is_err() {
             return Ok(None);
         }
-        let found = self
+        let link_result = self
             .netlink
             .link()
             .get()
@@ -612,12 +612,12 @@ impl Routed {
             .execute()
             .try_next()
             .await;
-        Ok(found
+        Ok(link_result
             .map_err(tap_error("find", tap))?
             .map(|link| link.header.index))
     }
 
-    async fn make_tap(&self, tap: &str, multiqueue: bool) -> Result<(), NetError> {
+    async fn create_tap(&self, tap: &str, multiqueue: bool) -> Result<(), NetError> {
         tap::create(tap, multiqueue).map_err(|error| NetError::Tap {
             action: "make",
             tap: tap.to_owned(),
@@ -635,12 +635,12 @@ impl Routed {
             .execute()
             .await
             .map_err(tap_error("delete", tap))?;
-        let gone = async {
+        let disappeared = async {
             while nix::net::if_::if_nametoindex(tap).is_ok() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(VANISH_LIMIT, gone)
+        tokio::time::timeout(DEVICE_DELETE_TIMEOUT, disappeared)
             .await
             .map_err(|_| NetError::Tap {
                 action: "delete",
@@ -650,7 +650,7 @@ impl Routed {
     }
 
     /// Starts the guest's DHCP, DNS and metadata services. They stop when the returned value is dropped.
-    fn serve(&self, tap: &str, guest: &Guest, mtu: u16) -> Result<Attached, NetError> {
+    fn start_services(&self, tap: &str, guest: &Guest, mtu: u16) -> Result<AttachedPort, NetError> {
         let io = |action| move |source| NetError::Io { action, source };
         let dhcp_socket = dhcp::socket(tap).map_err(io("serve DHCP"))?;
         let open_dns = || -> io::Result<(UdpSocket, TcpListener, TcpListener)> {
@@ -660,10 +660,10 @@ impl Routed {
                 TcpListener::from_std(socket.into())
             };
             let tcp = listen(dns::bind(Type::STREAM, tap, guest.gateway)?)?;
-            let web = listen(dns::bind(Type::STREAM, tap, guest.gateway)?)?;
-            Ok((udp, tcp, web))
+            let metadata_listener = listen(dns::bind(Type::STREAM, tap, guest.gateway)?)?;
+            Ok((udp, tcp, metadata_listener))
         };
-        let (udp, tcp, web) = open_dns().map_err(io("serve DNS and metadata"))?;
+        let (udp, tcp, metadata_listener) = open_dns().map_err(io("serve DNS and metadata"))?;
         let port =
             |address: io::Result<SocketAddr>| address.map(|a| a.port()).map_err(io("serve DNS and metadata"));
         let relay = dns::Relay::new(self.resolvers.clone(), guest);
@@ -681,7 +681,7 @@ impl Routed {
             prefix: guest.prefix,
             gateway: guest.gateway,
             network: guest.network,
-            metadata_port: port(web.local_addr())?,
+            metadata_port: port(metadata_listener.local_addr())?,
             dns_udp_port: port(udp.local_addr())?,
             dns_tcp_port: port(tcp.local_addr())?,
             resolver_ports: self.resolvers.ports(),
@@ -694,8 +694,8 @@ impl Routed {
         self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone(), mtu));
         self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(udp, relay.clone()));
         self.spawn("DNS relay (TCP)", &stop, dns::serve_tcp(tcp, relay));
-        self.spawn("metadata", &stop, async move { axum::serve(web, router).await });
-        Ok(Attached {
+        self.spawn("metadata", &stop, async move { axum::serve(metadata_listener, router).await });
+        Ok(AttachedPort {
             guest: guest.clone(),
             rules,
             groups: Vec::new(),
@@ -710,12 +710,12 @@ impl Routed {
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
         let stop = stop.clone();
-        let stopping = self.tasks.clone();
+        let node_tasks = self.tasks.clone();
         self.tasks.spawn(name, Kind::Background, async move {
             tokio::select! {
                 ended = service => Ok(ended?),
                 () = stop.cancelled() => Ok(()),
-                () = stopping.stopping() => Ok(()),
+                () = node_tasks.stopping() => Ok(()),
             }
         });
     }

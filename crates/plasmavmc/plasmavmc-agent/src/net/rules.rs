@@ -13,10 +13,10 @@
 //! - `speaks`: anti-spoofing for packets from the guest
 //! - `marks`: sets the connection mark of a private network
 //! - `answers`: sets the conntrack zone of the host's packets to the guest
-//! - `asks`: redirects DNS and metadata requests to the agent's ports
+//! - `dns_redirect_rules`: redirects DNS and metadata requests to the agent's ports
 //! - `leaves`: masquerades traffic that leaves the guest's network
 //! - `calls`: filters traffic from the guest to the host
-//! - `sends`: egress filter
+//! - `isolation_rules`: egress filter
 //! - `receives`: ingress filter
 
 use std::collections::BTreeSet;
@@ -25,11 +25,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 use plasmavmc_core::Direction;
 
-use super::ipv6::rules::{CALLS, RECEIVES, Rules6};
+use super::ipv6::rules::{GUEST_INPUT_RULES, INGRESS_EXEMPTIONS, Rules6};
 use super::{layout, own};
 
 /// The reasons for dropping a packet. Each guest has one counter per reason.
-pub(super) const REASONS: [&str; 11] = [
+pub(super) const DROP_REASONS: [&str; 11] = [
     "mac",
     "arp",
     "ndp",
@@ -45,7 +45,7 @@ pub(super) const REASONS: [&str; 11] = [
 
 /// A netfilter hook that guest packets pass. Each has a base chain `at_NAME`, which dispatches a packet to
 /// its guest's chain through a verdict map.
-pub(super) struct Place {
+pub(super) struct HookPoint {
     pub(super) name: &'static str,
     /// The base chain's type, hook and priority.
     pub(super) hook: &'static str,
@@ -55,8 +55,8 @@ pub(super) struct Place {
     pub(super) map: &'static str,
 }
 
-const fn place(name: &'static str, hook: &'static str, device: &'static str, map: &'static str) -> Place {
-    Place {
+const fn hook_point(name: &'static str, hook: &'static str, device: &'static str, map: &'static str) -> HookPoint {
+    HookPoint {
         name,
         hook,
         device,
@@ -66,39 +66,39 @@ const fn place(name: &'static str, hook: &'static str, device: &'static str, map
 
 /// Egress and ingress use separate base chains, so a packet that the sender's chain accepts is still checked
 /// by the receiver's.
-pub(super) const PLACES: [Place; 10] = [
-    place(
+pub(super) const HOOK_POINTS: [HookPoint; 10] = [
+    hook_point(
         "speaks",
         "filter hook prerouting priority raw",
         "iifname",
         "speaks",
     ),
-    place(
+    hook_point(
         "marks",
         "filter hook prerouting priority mangle",
         "iifname",
         "marks",
     ),
-    place("answers", "filter hook output priority raw", "oifname", "answers"),
-    place("asks", "nat hook prerouting priority dstnat", "iifname", "asks"),
-    place(
+    hook_point("answers", "filter hook output priority raw", "oifname", "answers"),
+    hook_point("asks", "nat hook prerouting priority dstnat", "iifname", "asks"),
+    hook_point(
         "leaves",
         "nat hook postrouting priority srcnat",
         "iifname",
         "leaves",
     ),
-    place("calls", "filter hook input priority filter", "iifname", "calls"),
-    place("sends", "filter hook forward priority 0", "iifname", "sends"),
-    place(
+    hook_point("calls", "filter hook input priority filter", "iifname", "calls"),
+    hook_point("sends", "filter hook forward priority 0", "iifname", "sends"),
+    hook_point(
         "receives",
         "filter hook forward priority 1",
         "oifname",
         "receives",
     ),
-    place("hears", "filter hook output priority 0", "oifname", "receives"),
+    hook_point("hears", "filter hook output priority 0", "oifname", "receives"),
     // Filters the node's own connections to a forwarded port on its own address. The output hook misses them,
     // because at that point they are still routed to loopback.
-    place(
+    hook_point(
         "redirected",
         "filter hook postrouting priority 0",
         "meta iif 0 ct status dnat ct direction original oifname",
@@ -161,11 +161,11 @@ impl GuestRules {
 
     /// The IPv4 addresses that the guest may send from.
     fn sources(&self) -> impl Iterator<Item = String> {
-        let own = Ipv4Net::from(self.address);
+        let own_address = Ipv4Net::from(self.address);
         self.allowed
             .iter()
             .copied()
-            .chain([own])
+            .chain([own_address])
             .map(|range| range.to_string())
     }
 
@@ -208,70 +208,70 @@ impl GuestRules {
             ..
         } = self;
         let families = self.families();
-        let mut marks = String::new();
-        let mut answers = String::new();
+        let mut mark_rules = String::new();
+        let mut zone_rules = String::new();
         if *network > 0 {
-            marks = format!("ct mark set {}\n", layout::mark(*network));
-            answers = format!("ct zone set {network}\n");
+            mark_rules = format!("ct mark set {}\n", layout::mark(*network));
+            zone_rules = format!("ct zone set {network}\n");
         }
-        let mut asks = format!(
+        let mut redirect_rules = format!(
             "ip daddr 169.254.169.254 tcp dport 80 redirect to :{metadata_port}\n\
              ip daddr {gateway} udp dport 53 redirect to :{dns_udp_port}\n\
              ip daddr {gateway} tcp dport 53 redirect to :{dns_tcp_port}\n"
         );
-        let mut leaves = String::new();
+        let mut masquerade_rules = String::new();
         for Family { ip, ranges, .. } in families.iter().filter(|family| family.masquerade) {
-            leaves.push_str(&format!("{ip} daddr != {ranges} oifname != \"hv*\" masquerade\n"));
+            masquerade_rules.push_str(&format!("{ip} daddr != {ranges} oifname != \"hv*\" masquerade\n"));
         }
-        let mut calls6 = "";
-        let mut receives6 = "";
+        let mut host_input_rules6 = "";
+        let mut ingress_rules6 = "";
         if let Some(ipv6) = &self.ipv6 {
-            asks.push_str(&ipv6.asks());
-            calls6 = CALLS;
-            receives6 = RECEIVES;
+            redirect_rules.push_str(&ipv6.dns_redirect_rules());
+            host_input_rules6 = GUEST_INPUT_RULES;
+            ingress_rules6 = INGRESS_EXEMPTIONS;
         }
-        let calls = format!(
+        let host_input_rules = format!(
             "ct state established,related accept\n\
              ct status dnat accept\n\
              meta nfproto ipv4 udp dport 67 accept\n\
              meta nfproto ipv4 icmp type echo-request accept\n\
-             {calls6}counter name {tap}_host drop\n"
+             {host_input_rules6}counter name {tap}_host drop\n"
         );
-        let mut sends = self.confinement(&families, shared);
-        let mut receives = String::new();
+        let mut egress_rules = self.confinement(&families, shared);
+        let mut ingress_rules = String::new();
         if let Some(groups) = groups {
             let replies = "ct direction reply accept\nct state related accept\n";
-            sends.push_str(replies);
-            sends.push_str(&self.filter(groups, &families, Direction::Egress));
-            receives = format!(
-                "{replies}ip saddr {gateway} udp sport 67 udp dport 68 accept\n{receives6}{}",
+            egress_rules.push_str(replies);
+            egress_rules.push_str(&self.filter(groups, &families, Direction::Egress));
+            ingress_rules = format!(
+                "{replies}ip saddr {gateway} udp sport 67 udp dport 68 accept\n{ingress_rules6}{}",
                 self.filter(groups, &families, Direction::Ingress)
             );
         }
         vec![
-            ("speaks", self.speaks()),
-            ("marks", marks),
-            ("answers", answers),
-            ("asks", asks),
-            ("leaves", leaves),
-            ("calls", calls),
-            ("sends", sends),
-            ("receives", receives),
+            ("speaks", self.anti_spoofing_rules()),
+            ("marks", mark_rules),
+            ("answers", zone_rules),
+            ("asks", redirect_rules),
+            ("leaves", masquerade_rules),
+            ("calls", host_input_rules),
+            ("sends", egress_rules),
+            ("receives", ingress_rules),
         ]
     }
 
-    /// Returns the anti-spoofing rules. IPv6 packets continue in the chain of [`Self::speaks6`].
-    fn speaks(&self) -> String {
+    /// Returns the anti-spoofing rules. IPv6 packets continue in the chain of [`Self::anti_spoofing_rules6`].
+    fn anti_spoofing_rules(&self) -> String {
         let Self { tap, address, .. } = self;
         let ipv6 = match self.ipv6 {
             Some(_) => format!("goto {tap}_speaks6"),
             None => format!("counter name {tap}_ipv6 drop"),
         };
-        let marked = match self.network {
+        let mark_rules = match self.network {
             0 => String::new(),
-            own => {
+            network => {
                 let services = ["169.254.169.254", "255.255.255.255"].map(str::to_owned);
-                own::speaks(own, "ip", &Vec::from_iter(self.ranges().chain(services)))
+                own::mark_and_zone_rules(network, "ip", &Vec::from_iter(self.ranges().chain(services)))
             }
         };
         // Other packets to the metadata address are dropped. If they were forwarded and this host is itself a
@@ -279,7 +279,7 @@ impl GuestRules {
         format!(
             "ether saddr != {macs} counter name {tap}_mac drop\n\
              meta nfproto ipv6 {ipv6}\n\
-             {marked}\
+             {mark_rules}\
              ip saddr 0.0.0.0 ip daddr 255.255.255.255 udp dport 67 accept\n\
              ip daddr 169.254.169.254 ip saddr != {address} counter name {tap}_metadata drop\n\
              ip saddr != {sources} counter name {tap}_source drop\n\
@@ -292,10 +292,10 @@ impl GuestRules {
     }
 
     /// Returns the anti-spoofing rules for IPv6; empty for an IPv4-only guest.
-    pub(super) fn speaks6(&self) -> String {
+    pub(super) fn anti_spoofing_rules6(&self) -> String {
         let ipv6 = self.ipv6.as_ref();
         ipv6.map_or_else(String::new, |ipv6| {
-            ipv6.speaks(&self.tap, &self.macs, self.network)
+            ipv6.anti_spoofing_rules(&self.tap, &self.macs, self.network)
         })
     }
 
@@ -305,7 +305,7 @@ impl GuestRules {
         let mut text = String::new();
         for Family { ip, ranges, .. } in families {
             if self.network > 0 {
-                text.push_str(&own::sends(&self.tap, self.network, ip, ranges));
+                text.push_str(&own::isolation_rules(&self.tap, self.network, ip, ranges));
             }
             // A forged tunnel packet would be decapsulated on another node and could impersonate any guest.
             text.push_str(&format!(
@@ -362,13 +362,13 @@ impl GuestRules {
         let senders = any_of(self.sources());
         // The mark makes proxy ARP use the routing table of the guest's network, so the host answers only for
         // neighbors in that network.
-        let marked = match self.network {
+        let mark_rule = match self.network {
             0 => String::new(),
-            own => format!("meta mark set {}\n", layout::mark(own)),
+            network => format!("meta mark set {}\n", layout::mark(network)),
         };
         format!(
             "arp saddr ether != {macs} counter name {tap}_arp drop\n\
-             arp saddr ip != 0.0.0.0 arp saddr ip != {senders} counter name {tap}_arp drop\n{marked}"
+             arp saddr ip != 0.0.0.0 arp saddr ip != {senders} counter name {tap}_arp drop\n{mark_rule}"
         )
     }
 }
@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_of_addresses() {
+    fn the_network_address_follows_from_the_prefix() {
         let address = Ipv4Addr::new(10, 77, 3, 4);
         for (prefix, expected) in [
             (16, "10.77.0.0"),

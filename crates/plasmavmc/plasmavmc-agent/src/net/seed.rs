@@ -14,7 +14,7 @@ use super::error::SeedError;
 use super::guest::{Guest, Syntax};
 use super::port::NicSummary;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const GENISOIMAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The user data of a guest that has none. cloud-init treats an empty file as an error.
 pub(crate) const EMPTY_USER_DATA: &str = "#cloud-config\n";
 
@@ -23,8 +23,8 @@ pub(crate) fn directory(data_dir: &Path) -> PathBuf {
     data_dir.join("seeds")
 }
 
-fn path(folder: &Path, id: &MachineId) -> PathBuf {
-    folder.join(format!("{id}.iso"))
+fn path(dir: &Path, id: &MachineId) -> PathBuf {
+    dir.join(format!("{id}.iso"))
 }
 
 /// Quotes `text` as a JSON string, which is also a valid YAML string.
@@ -120,35 +120,35 @@ fn nic_config(nic: &NicSummary) -> String {
 
 /// Builds the seed drive, labelled `cidata`, and renames it into place, so that a partial drive is never
 /// visible.
-pub(crate) async fn make(folder: &Path, guest: &Guest, syntax: Syntax) -> Result<PathBuf, SeedError> {
-    fs::create_dir_all(folder)?;
-    let target = path(folder, &guest.id);
-    let files = target.with_extension("files");
-    let part = target.with_extension("part");
-    fs::create_dir_all(&files)?;
-    let made = async {
+pub(crate) async fn create(dir: &Path, guest: &Guest, syntax: Syntax) -> Result<PathBuf, SeedError> {
+    fs::create_dir_all(dir)?;
+    let target = path(dir, &guest.id);
+    let staging_dir = target.with_extension("files");
+    let partial_path = target.with_extension("part");
+    fs::create_dir_all(&staging_dir)?;
+    let build = async {
         let meta_data = match syntax {
             Syntax::Yaml => meta_data(guest),
             Syntax::Json => meta_data_json(guest),
         };
-        fs::write(files.join("meta-data"), meta_data)?;
-        fs::write(files.join("user-data"), drive_user_data(guest))?;
+        fs::write(staging_dir.join("meta-data"), meta_data)?;
+        fs::write(staging_dir.join("user-data"), drive_user_data(guest))?;
         // Without it, cloud-init configures only the first NIC.
         if !guest.nics.is_empty() {
-            fs::write(files.join("network-config"), network_config(guest))?;
+            fs::write(staging_dir.join("network-config"), network_config(guest))?;
         }
         let run = Command::new("genisoimage")
             .args(["-quiet", "-volid", "cidata", "-joliet", "-rock", "-output"])
-            .arg(&part)
-            .arg(&files)
+            .arg(&partial_path)
+            .arg(&staging_dir)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .output();
-        let output = tokio::time::timeout(LIMIT, run)
+        let output = tokio::time::timeout(GENISOIMAGE_TIMEOUT, run)
             .await
-            .map_err(|_| SeedError::Tool(format!("not done after {} s", LIMIT.as_secs())))?
+            .map_err(|_| SeedError::Tool(format!("not done after {} s", GENISOIMAGE_TIMEOUT.as_secs())))?
             .map_err(|e| {
                 SeedError::Tool(format!("cannot start it ({e}); install the package genisoimage"))
             })?;
@@ -158,19 +158,19 @@ pub(crate) async fn make(folder: &Path, guest: &Guest, syntax: Syntax) -> Result
             ));
         }
         // The rename need not be durable, because every start rebuilds the drive.
-        durable::rename_volatile(&part, &target)?;
+        durable::rename_volatile(&partial_path, &target)?;
         Ok(target.clone())
     };
-    let made = made.await;
+    let build = build.await;
     // The temporary files contain SSH keys and user data, so they are removed even after a failure.
-    let _ = fs::remove_dir_all(&files);
-    let _ = fs::remove_file(&part);
-    made
+    let _ = fs::remove_dir_all(&staging_dir);
+    let _ = fs::remove_file(&partial_path);
+    build
 }
 
 /// Removes the seed drive if it exists.
-pub(crate) fn remove(folder: &Path, id: &MachineId) -> std::io::Result<()> {
-    match fs::remove_file(path(folder, id)) {
+pub(crate) fn remove(dir: &Path, id: &MachineId) -> std::io::Result<()> {
+    match fs::remove_file(path(dir, id)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

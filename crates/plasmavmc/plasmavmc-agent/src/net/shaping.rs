@@ -24,7 +24,7 @@ pub(super) struct Rates {
 }
 
 /// The `ifb` device of a tap.
-pub(super) fn device(tap: &str) -> String {
+pub(super) fn ifb_name(tap: &str) -> String {
     format!("hvi{}", tap.get(2..).unwrap_or(tap))
 }
 
@@ -42,8 +42,8 @@ pub(super) fn facts(tap: &str, rates: Rates) -> Vec<Fact> {
     let mut facts = Vec::from_iter((rates.to_guest > 0).then(|| Fact::Qdisc(tap.to_owned(), "tbf")));
     if rates.from_guest > 0 {
         facts.extend([
-            Fact::Up(device(tap)),
-            Fact::Qdisc(device(tap), "tbf"),
+            Fact::Up(ifb_name(tap)),
+            Fact::Qdisc(ifb_name(tap), "tbf"),
             Fact::Filter(tap.to_owned(), Hook::Ingress, "u32".to_owned()),
         ]);
     }
@@ -67,7 +67,7 @@ pub(super) async fn clear(tap: &str) {
         ),
     )
     .await;
-    let ifb = device(tap);
+    let ifb = ifb_name(tap);
     if nix::net::if_::if_nametoindex(ifb.as_str()).is_ok() {
         ip::try_all("ip", &format!("link del {ifb}\n")).await;
     }
@@ -83,7 +83,7 @@ pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
         script += &bucket(tap, "parent 1:1", rates.to_guest);
     }
     if rates.from_guest > 0 {
-        let ifb = device(tap);
+        let ifb = ifb_name(tap);
         if nix::net::if_::if_nametoindex(ifb.as_str()).is_err() {
             ip::batch(&format!("link add {ifb} type ifb\n")).await?;
         }

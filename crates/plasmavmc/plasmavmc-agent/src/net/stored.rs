@@ -30,7 +30,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path, format: Format) -> Result<O
 
 /// Durably replaces a file with `value`, or removes the file if `value` is `None`.
 pub(super) fn write<T: Serialize>(path: &Path, value: Option<&T>) -> Result<(), NetError> {
-    let written = match value {
+    let result = match value {
         Some(value) => serde_json::to_vec(value)
             .map_err(io::Error::other)
             .and_then(|bytes| durable::write(path, &bytes, 0o600)),
@@ -38,7 +38,7 @@ pub(super) fn write<T: Serialize>(path: &Path, value: Option<&T>) -> Result<(), 
         // A read-only file system refuses to remove even a missing file.
         None => Ok(()),
     };
-    written.map_err(|error| NetError::Host(format!("cannot write `{}`: {error}", path.display())))
+    result.map_err(|error| NetError::Host(format!("cannot write `{}`: {error}", path.display())))
 }
 
 #[cfg(test)]

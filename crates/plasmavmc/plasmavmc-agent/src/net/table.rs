@@ -18,13 +18,13 @@ use tokio::process::Command;
 
 use super::error::NetError;
 use super::layout;
-use super::own::RETURNS;
-use super::rules::{GuestRules, PLACES, REASONS};
+use super::own::RESTORE_MARK_RULE;
+use super::rules::{GuestRules, HOOK_POINTS, DROP_REASONS};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const NFT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Name of the table that every transaction of an agent adds and deletes, so that `events` can recognize
 /// these transactions.
-pub(super) const MARKER: &str = "hearth.transaction";
+pub(super) const MARKER_TABLE: &str = "hearth.transaction";
 
 /// An independently updated part of the tables.
 ///
@@ -58,11 +58,11 @@ pub(super) struct Table {
     name: String,
     /// The text that was last written for each part. `None` marks a part inherited from a previous agent
     /// process.
-    written: BTreeMap<Part, Option<String>>,
+    applied: BTreeMap<Part, Option<String>>,
     /// Whether this process has created the base chains.
-    founded: bool,
-    /// Whether the kernel's rules may differ from `written`, so that the next update must rewrite everything.
-    lost: bool,
+    has_base_chains: bool,
+    /// Whether the kernel's rules may differ from `applied`, so that the next update must rewrite everything.
+    needs_rewrite: bool,
 }
 
 /// Family and name of the verdict maps that dispatch packets to a tunnel's chains.
@@ -88,28 +88,28 @@ pub(super) fn guest_text(
     let tap = &guest.tap;
     let mut inet = String::new();
     let mut arp = String::new();
-    let mut last = String::new();
-    for reason in REASONS {
+    let mut map_elements = String::new();
+    for reason in DROP_REASONS {
         let counters = if reason == "arp" { &mut arp } else { &mut inet };
         counters.push_str(&format!("counter {tap}_{reason} {{ }}\n"));
     }
-    inet.push_str(&format!("chain {tap}_speaks6 {{\n{}}}\n", guest.speaks6()));
+    inet.push_str(&format!("chain {tap}_speaks6 {{\n{}}}\n", guest.anti_spoofing_rules6()));
     for (place, rules) in guest.chains(groups, shared) {
         inet.push_str(&format!("chain {tap}_{place} {{\n{rules}}}\n"));
-        last.push_str(&format!(
+        map_elements.push_str(&format!(
             "add element inet {table} {place} {{ \"{tap}\" : jump {tap}_{place} }}\n"
         ));
     }
     arp.push_str(&format!("chain {tap}_speaks {{\n{}}}\n", guest.arp()));
     format!(
-        "table inet {table} {{\n{inet}}}\ntable arp {table} {{\n{arp}}}\n{last}\
+        "table inet {table} {{\n{inet}}}\ntable arp {table} {{\n{arp}}}\n{map_elements}\
          add element arp {table} speaks {{ \"{tap}\" : jump {tap}_speaks }}\n"
     )
 }
 
 /// Returns the names of the verdict maps that dispatch packets to the guests' chains.
-fn maps() -> BTreeSet<&'static str> {
-    PLACES.iter().map(|place| place.map).collect()
+fn guest_maps() -> BTreeSet<&'static str> {
+    HOOK_POINTS.iter().map(|place| place.map).collect()
 }
 
 impl Part {
@@ -121,7 +121,7 @@ impl Part {
             Self::Ingress(group) => vec![("inet", format!("{group}_ingress"))],
             Self::Egress(group) => vec![("inet", format!("{group}_egress"))],
             Self::Guest(tap) => {
-                let chains = maps().into_iter().map(|map| ("inet", format!("{tap}_{map}")));
+                let chains = guest_maps().into_iter().map(|map| ("inet", format!("{tap}_{map}")));
                 chains
                     .chain([
                         ("inet", format!("{tap}_speaks6")),
@@ -137,8 +137,8 @@ impl Part {
         }
     }
 
-    /// Returns the nft commands that create this part, or replace its contents with `text`.
-    pub(super) fn write(&self, table: &str, text: &str) -> String {
+    /// Returns the nft commands that create this part, or replace its contents with `string_field`.
+    pub(super) fn write_script(&self, table: &str, text: &str) -> String {
         let mut script = String::new();
         for (family, chain) in self.chains() {
             script.push_str(&format!(
@@ -174,14 +174,14 @@ impl Part {
     }
 
     /// Returns the nft commands that remove this part.
-    fn remove(&self, table: &str) -> String {
+    fn removal_script(&self, table: &str) -> String {
         let mut script = String::new();
         match self {
             Self::Members(group) => return format!("delete set inet {table} {group}_members\n"),
             Self::Members6(group) => return format!("delete set inet {table} {group}_members6\n"),
             Self::Ingress(_) | Self::Egress(_) | Self::Outside(_) => {}
             Self::Guest(tap) => {
-                for map in maps() {
+                for map in guest_maps() {
                     script.push_str(&format!("delete element inet {table} {map} {{ \"{tap}\" }}\n"));
                 }
                 script.push_str(&format!("delete element arp {table} speaks {{ \"{tap}\" }}\n"));
@@ -205,7 +205,7 @@ impl Part {
             ));
         }
         if let Self::Guest(tap) = self {
-            for reason in REASONS {
+            for reason in DROP_REASONS {
                 let family = if reason == "arp" { "arp" } else { "inet" };
                 let counter = format!("counter {family} {table} {tap}_{reason}");
                 script.push_str(&format!("add {counter}\ndelete {counter}\n"));
@@ -216,9 +216,9 @@ impl Part {
 }
 
 /// Returns the nft commands that create the base chains and the maps that dispatch to the guests' chains.
-fn foundation(table: &str) -> String {
+fn base_chains_script(table: &str) -> String {
     let mut script = format!("add table inet {table}\nadd table arp {table}\n");
-    let mut chain = |family: &str, name: &str, hook: &str, device: &str, map: &str| {
+    let mut add_base_chain = |family: &str, name: &str, hook: &str, device: &str, map: &str| {
         script.push_str(&format!(
             "add map {family} {table} {map} {{ type ifname : verdict; }}\n\
              add chain {family} {table} at_{name} {{ type {hook}; policy accept; }}\n\
@@ -226,10 +226,10 @@ fn foundation(table: &str) -> String {
              add rule {family} {table} at_{name} {device} vmap @{map}\n"
         ));
     };
-    for place in PLACES {
-        chain("inet", place.name, place.hook, place.device, place.map);
+    for place in HOOK_POINTS {
+        add_base_chain("inet", place.name, place.hook, place.device, place.map);
     }
-    chain(
+    add_base_chain(
         "arp",
         "speaks",
         "filter hook input priority 0",
@@ -239,7 +239,7 @@ fn foundation(table: &str) -> String {
     script
         + &super::gate::proof_of_presence(table)
         + &format!(
-            "add rule inet {table} at_marks {RETURNS}\n\
+            "add rule inet {table} at_marks {RESTORE_MARK_RULE}\n\
              add set inet {table} links {{ type ifname; }}\n\
              add rule inet {table} at_calls iifname != @links udp dport {} drop\n",
             layout::TUNNEL_PORT
@@ -247,7 +247,7 @@ fn foundation(table: &str) -> String {
 }
 
 /// Returns nft commands that remove the tables, and succeed even if the tables do not exist.
-pub(super) fn removal(table: &str) -> String {
+pub(super) fn removal_script(table: &str) -> String {
     ["inet", "arp"]
         .map(|family| format!("add table {family} {table}\ndelete table {family} {table}\n"))
         .concat()
@@ -257,20 +257,20 @@ impl Table {
     /// Loads the list of parts that a previous agent process left in the kernel.
     pub(super) async fn open(name: String) -> Result<Self, NetError> {
         let mut table = Self {
-            written: BTreeMap::new(),
-            founded: false,
-            lost: false,
+            applied: BTreeMap::new(),
+            has_base_chains: false,
+            needs_rewrite: false,
             name,
         };
-        let listed = run(&["-j", "-t", "list", "table", "inet", &table.name], "").await?;
-        if listed.status.success() {
-            table.written = parts_in(&listed.stdout)
+        let listing = run(&["-j", "-t", "list", "table", "inet", &table.name], "").await?;
+        if listing.status.success() {
+            table.applied = parts_in(&listing.stdout)
                 .into_iter()
                 .map(|part| (part, None))
                 .collect();
-            if table.written.is_empty() {
+            if table.applied.is_empty() {
                 // No part was recognized, so the table is from an agent version with different chains.
-                apply(&removal(&table.name)).await?;
+                apply(&removal_script(&table.name)).await?;
             }
         }
         Ok(table)
@@ -282,9 +282,9 @@ impl Table {
 
     /// Returns the taps whose rules were inherited from a previous agent process and have been neither
     /// replaced nor marked for removal.
-    pub(super) fn strangers(&self) -> Vec<String> {
-        let left = self.written.iter().filter(|(_, text)| text.is_none());
-        left.filter_map(|(part, _)| match part {
+    pub(super) fn inherited_taps(&self) -> Vec<String> {
+        let inherited = self.applied.iter().filter(|(_, text)| text.is_none());
+        inherited.filter_map(|(part, _)| match part {
             Part::Guest(tap) => Some(tap.clone()),
             _ => None,
         })
@@ -293,7 +293,7 @@ impl Table {
 
     /// Returns the taps that have rules.
     pub(super) fn taps(&self) -> BTreeSet<String> {
-        let taps = self.written.keys().filter_map(|part| match part {
+        let taps = self.applied.keys().filter_map(|part| match part {
             Part::Guest(tap) => Some(tap.clone()),
             _ => None,
         });
@@ -302,102 +302,102 @@ impl Table {
 
     /// Records that a tap's guest no longer exists, so that the next update also removes inherited rules for
     /// the tap.
-    pub(super) fn forget(&mut self, tap: &str) {
-        if let Some(text) = self.written.get_mut(&Part::Guest(tap.to_owned())) {
+    pub(super) fn mark_removed(&mut self, tap: &str) {
+        if let Some(text) = self.applied.get_mut(&Part::Guest(tap.to_owned())) {
             text.get_or_insert_default();
         }
     }
 
     /// Records that another program has removed rules, so that the next update rewrites everything.
-    pub(super) fn lost(&mut self) {
-        self.lost = true;
+    pub(super) fn invalidate(&mut self) {
+        self.needs_rewrite = true;
     }
 
     /// Atomically updates the tables to contain the given parts.
-    pub(super) async fn set(&mut self, wanted: BTreeMap<Part, String>) -> Result<(), NetError> {
-        let wanted: BTreeMap<Part, Option<String>> = wanted
+    pub(super) async fn set(&mut self, desired: BTreeMap<Part, String>) -> Result<(), NetError> {
+        let desired: BTreeMap<Part, Option<String>> = desired
             .into_iter()
             .map(|(part, text)| (part, Some(text)))
             .collect();
-        if self.lost {
-            return self.rewrite(wanted).await;
+        if self.needs_rewrite {
+            return self.rewrite(desired).await;
         }
-        let next = self.with_strangers(wanted.clone());
-        let script = self.script(&next);
+        let next = self.with_inherited_parts(desired.clone());
+        let script = self.diff_script(&next);
         if script.is_empty() {
             return Ok(());
         }
         if let Err(error) = apply(&script).await {
             // Another program may have flushed the host's ruleset, so retry with a full rewrite.
             tracing::warn!(error = %chain(&error), "the guests' rules could not be changed; writing them anew");
-            return self.rewrite(wanted).await;
+            return self.rewrite(desired).await;
         }
-        self.founded = !next.is_empty();
-        self.written = next;
+        self.has_base_chains = !next.is_empty();
+        self.applied = next;
         Ok(())
     }
 
     /// Replaces the tables entirely, whatever they contain. After a failure, the next update is a rewrite
     /// too.
-    async fn rewrite(&mut self, wanted: BTreeMap<Part, Option<String>>) -> Result<(), NetError> {
-        self.lost = true;
-        self.written.clear();
-        self.founded = false;
-        apply(&(removal(&self.name) + &self.script(&wanted))).await?;
-        self.founded = !wanted.is_empty();
-        self.written = wanted;
-        self.lost = false;
+    async fn rewrite(&mut self, desired: BTreeMap<Part, Option<String>>) -> Result<(), NetError> {
+        self.needs_rewrite = true;
+        self.applied.clear();
+        self.has_base_chains = false;
+        apply(&(removal_script(&self.name) + &self.diff_script(&desired))).await?;
+        self.has_base_chains = !desired.is_empty();
+        self.applied = desired;
+        self.needs_rewrite = false;
         Ok(())
     }
 
     /// Adds the parts of inherited guests that this process has not taken over yet. While such a guest
     /// exists, all existing non-guest parts are retained too, because its chains may refer to any security
     /// group.
-    fn with_strangers(&self, mut wanted: BTreeMap<Part, Option<String>>) -> BTreeMap<Part, Option<String>> {
-        let guest = |part: &Part| matches!(part, Part::Guest(_));
-        let strangers = self
-            .written
+    fn with_inherited_parts(&self, mut desired: BTreeMap<Part, Option<String>>) -> BTreeMap<Part, Option<String>> {
+        let is_guest = |part: &Part| matches!(part, Part::Guest(_));
+        let inherited_guests = self
+            .applied
             .iter()
-            .filter(|(part, text)| guest(part) && text.is_none());
-        if strangers.clone().any(|(part, _)| !wanted.contains_key(part)) {
-            for (part, text) in &self.written {
-                if !guest(part) || text.is_none() {
-                    wanted.entry(part.clone()).or_insert_with(|| text.clone());
+            .filter(|(part, text)| is_guest(part) && text.is_none());
+        if inherited_guests.clone().any(|(part, _)| !desired.contains_key(part)) {
+            for (part, text) in &self.applied {
+                if !is_guest(part) || text.is_none() {
+                    desired.entry(part.clone()).or_insert_with(|| text.clone());
                 }
             }
         }
-        wanted
+        desired
     }
 
     /// Returns the nft commands that change the tables from their recorded state to `next`.
-    fn script(&self, next: &BTreeMap<Part, Option<String>>) -> String {
+    fn diff_script(&self, next: &BTreeMap<Part, Option<String>>) -> String {
         if next.is_empty() {
-            return if self.written.is_empty() {
+            return if self.applied.is_empty() {
                 String::new()
             } else {
-                removal(&self.name)
+                removal_script(&self.name)
             };
         }
         let mut script = String::new();
         for (part, text) in next {
             if let Some(text) = text
-                && self.written.get(part) != Some(&Some(text.clone()))
+                && self.applied.get(part) != Some(&Some(text.clone()))
             {
-                script.push_str(&part.write(&self.name, text));
+                script.push_str(&part.write_script(&self.name, text));
             }
         }
-        for part in self.written.keys().rev().filter(|part| !next.contains_key(part)) {
-            script.push_str(&part.remove(&self.name));
+        for part in self.applied.keys().rev().filter(|part| !next.contains_key(part)) {
+            script.push_str(&part.removal_script(&self.name));
         }
-        if !script.is_empty() && !self.founded {
-            script.insert_str(0, &foundation(&self.name));
+        if !script.is_empty() && !self.has_base_chains {
+            script.insert_str(0, &base_chains_script(&self.name));
         }
         script
     }
 
     /// Whether the tables contain any part.
     pub(super) fn is_used(&self) -> bool {
-        !self.written.is_empty()
+        !self.applied.is_empty()
     }
 
     /// Returns the counts of dropped packets, or `None` if another program has removed a guest's rules.
@@ -410,32 +410,32 @@ impl Table {
         }
         // Check only one counter in each table, because the rules of an older agent version lack some of the
         // others.
-        let is_whole = |drops: &Drops| {
-            self.written.keys().all(|part| match part {
+        let is_complete = |drops: &Drops| {
+            self.applied.keys().all(|part| match part {
                 Part::Guest(tap) => drops
                     .get(tap)
                     .is_some_and(|counters| counters.contains_key("mac") && counters.contains_key("arp")),
                 _ => true,
             })
         };
-        match recent.filter(is_whole) {
+        match recent.filter(is_complete) {
             Some(recent) => Ok(Some(recent)),
-            None => Ok(Some(counters(&self.name).await?).filter(is_whole)),
+            None => Ok(Some(counters(&self.name).await?).filter(is_complete)),
         }
     }
 }
 
 /// Reads the drop counters of the tables named `table`.
 pub(super) async fn counters(table: &str) -> Result<Drops, NetError> {
-    let listed = run(&["-j", "list", "counters"], "").await?;
-    let listed: Value = serde_json::from_slice(&listed.stdout)
+    let listing = run(&["-j", "list", "counters"], "").await?;
+    let listing: Value = serde_json::from_slice(&listing.stdout)
         .map_err(|error| NetError::Nft(format!("the counters cannot be read: {error}")))?;
     let mut drops = Drops::new();
-    for counter in objects(&listed, "counter").filter(|counter| text(counter, "table") == table) {
-        let Some((tap, name)) = text(counter, "name").split_once('_') else {
+    for counter in objects(&listing, "counter").filter(|counter| string_field(counter, "table") == table) {
+        let Some((tap, name)) = string_field(counter, "name").split_once('_') else {
             continue;
         };
-        let reason = REASONS.into_iter().find(|reason| *reason == name);
+        let reason = DROP_REASONS.into_iter().find(|reason| *reason == name);
         if let (Some(reason), Some(packets)) = (reason, counter.get("packets").and_then(Value::as_u64)) {
             drops.entry(tap.to_owned()).or_default().insert(reason, packets);
         }
@@ -444,25 +444,25 @@ pub(super) async fn counters(table: &str) -> Result<Drops, NetError> {
 }
 
 /// Iterates over the objects of one kind in the JSON output of `nft`.
-pub(super) fn objects<'a>(listed: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    let all = listed.get("nftables").and_then(Value::as_array);
-    all.into_iter()
+pub(super) fn objects<'a>(listing: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    let entries = listing.get("nftables").and_then(Value::as_array);
+    entries.into_iter()
         .flatten()
         .filter_map(move |object| object.get(kind))
 }
 
 /// Returns a string field of a JSON object, or an empty string if it is missing.
-pub(super) fn text<'a>(object: &'a Value, key: &str) -> &'a str {
+pub(super) fn string_field<'a>(object: &'a Value, key: &str) -> &'a str {
     object.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Identifies the parts in a JSON listing of the `inet` table by the names of their chains and sets.
 fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
-    let Ok(listed) = serde_json::from_slice::<Value>(listing) else {
+    let Ok(parsed) = serde_json::from_slice::<Value>(listing) else {
         return BTreeSet::new();
     };
-    let chains = objects(&listed, "chain").filter_map(|chain| {
-        let (owner, rest) = text(chain, "name").split_once('_')?;
+    let chains = objects(&parsed, "chain").filter_map(|chain| {
+        let (owner, rest) = string_field(chain, "name").split_once('_')?;
         match rest {
             "ingress" => Some(Part::Ingress(owner.to_owned())),
             "egress" => Some(Part::Egress(owner.to_owned())),
@@ -473,7 +473,7 @@ fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
             _ => None,
         }
     });
-    let sets = objects(&listed, "set").filter_map(|set| match text(set, "name").split_once('_')? {
+    let sets = objects(&parsed, "set").filter_map(|set| match string_field(set, "name").split_once('_')? {
         (group, "members") => Some(Part::Members(group.to_owned())),
         (group, "members6") => Some(Part::Members6(group.to_owned())),
         _ => None,
@@ -481,15 +481,15 @@ fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
     chains.chain(sets).collect()
 }
 
-/// Prefixes a script with [`MARKER`], so that it is not mistaken for another program's change.
-pub(super) fn marked(script: &str) -> String {
-    format!("add table inet {MARKER}\ndelete table inet {MARKER}\n{script}")
+/// Prefixes a script with [`MARKER_TABLE`], so that it is not mistaken for another program's change.
+pub(super) fn with_marker(script: &str) -> String {
+    format!("add table inet {MARKER_TABLE}\ndelete table inet {MARKER_TABLE}\n{script}")
 }
 
 /// Returns the family and name of each table on the host.
 pub(super) async fn list() -> Result<Vec<(String, String)>, NetError> {
-    let listed = super::ip::run("nft list tables", "").await?;
-    let tables = listed
+    let listing = super::ip::run("nft list tables", "").await?;
+    let tables = listing
         .lines()
         .filter_map(|line| line.strip_prefix("table ")?.split_once(' '));
     Ok(tables
@@ -499,7 +499,7 @@ pub(super) async fn list() -> Result<Vec<(String, String)>, NetError> {
 
 /// Runs an nft script as one atomic transaction.
 pub(super) async fn apply(script: &str) -> Result<(), NetError> {
-    let output = run(&["-f", "-"], &marked(script)).await?;
+    let output = run(&["-f", "-"], &with_marker(script)).await?;
     if output.status.success() {
         return Ok(());
     }
@@ -526,8 +526,8 @@ pub(super) async fn run(arguments: &[&str], input: &str) -> Result<Output, NetEr
             .await
             .map_err(io("talk to `nft`"))?;
     }
-    tokio::time::timeout(LIMIT, child.wait_with_output())
+    tokio::time::timeout(NFT_TIMEOUT, child.wait_with_output())
         .await
-        .map_err(|_| NetError::Nft(format!("not done after {} s", LIMIT.as_secs())))?
+        .map_err(|_| NetError::Nft(format!("not done after {} s", NFT_TIMEOUT.as_secs())))?
         .map_err(io("wait for `nft`"))
 }

@@ -16,9 +16,9 @@ use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
 use super::error::NetError;
-use super::ipv6::rules::TUNNEL_CALLS;
+use super::ipv6::rules::TUNNEL_INPUT_RULES;
 use super::kernel::Fact;
-use super::lan::{self, Link};
+use super::lan::{self, ClusterLink};
 use super::layout::{self, Subnet, TUNNEL_PREFIX, mark, tunnel_device};
 use super::overlay::Transport;
 use super::sysctl::write_sysctl;
@@ -27,21 +27,21 @@ use super::sysctl::write_sysctl;
 #[derive(Debug)]
 pub(super) struct Tunnels {
     netlink: Handle,
-    link: Link,
+    link: ClusterLink,
     transport: Transport,
     /// The existing tunnels by network number, with their subnet once this process has fully configured them.
     /// `None` until the devices left by a previous agent process have been listed.
-    made: Option<BTreeMap<u16, Option<Subnet>>>,
+    existing: Option<BTreeMap<u16, Option<Subnet>>>,
 }
 
-fn failed(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
+fn netlink_error(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
     move |error| NetError::Io {
         action,
         source: std::io::Error::other(error.to_string()),
     }
 }
 
-fn settings(network: u16) -> Vec<(String, &'static str)> {
+fn tunnel_sysctls(network: u16) -> Vec<(String, &'static str)> {
     let name = tunnel_device(network);
     let mut settings = lan::settings(&name);
     // Validate the source address in this network's routing table, because another network may use the same
@@ -55,16 +55,16 @@ fn settings(network: u16) -> Vec<(String, &'static str)> {
 }
 
 impl Tunnels {
-    pub(super) fn new(netlink: Handle, link: Link, transport: Transport) -> Self {
+    pub(super) fn new(netlink: Handle, link: ClusterLink, transport: Transport) -> Self {
         Self {
             netlink,
             link,
             transport,
-            made: None,
+            existing: None,
         }
     }
 
-    pub(super) fn link(&self) -> &Link {
+    pub(super) fn link(&self) -> &ClusterLink {
         &self.link
     }
 
@@ -81,12 +81,12 @@ impl Tunnels {
     /// Returns the kernel state that [`Self::set`] has established.
     pub(super) fn facts(&self) -> Vec<Fact> {
         let mut facts = Vec::new();
-        for (&network, subnet) in self.made.iter().flatten() {
+        for (&network, subnet) in self.existing.iter().flatten() {
             let Some((first, prefix)) = *subnet else { continue };
             let name = tunnel_device(network);
             facts.push(Fact::Up(name.clone()));
             facts.extend(
-                settings(network)
+                tunnel_sysctls(network)
                     .into_iter()
                     .map(|(path, value)| Fact::Sysctl(path, value)),
             );
@@ -105,50 +105,50 @@ impl Tunnels {
         facts
     }
 
-    /// Creates or updates the tunnels of the given networks, and deletes all others unless `keep` is set. The
+    /// Creates or updates the tunnels of the given networks, and deletes all others unless `keep_unlisted` is set. The
     /// caller sets it while inherited guests may still need them.
-    pub(super) async fn set(&mut self, wanted: &BTreeMap<u16, Subnet>, keep: bool) -> Result<(), NetError> {
-        let mut made = match self.made.take() {
-            Some(made) => made,
-            None => self.left().await?,
+    pub(super) async fn set(&mut self, desired: &BTreeMap<u16, Subnet>, keep_unlisted: bool) -> Result<(), NetError> {
+        let mut existing = match self.existing.take() {
+            Some(existing) => existing,
+            None => self.list_existing().await?,
         };
-        let mut wanted = wanted.clone();
-        wanted.extend(self.transport.shared.map(|subnet| (0, subnet)));
-        let changed = self.change(&mut made, &wanted, keep).await;
-        self.made = Some(made);
-        changed
+        let mut desired = desired.clone();
+        desired.extend(self.transport.shared.map(|subnet| (0, subnet)));
+        let result = self.reconcile(&mut existing, &desired, keep_unlisted).await;
+        self.existing = Some(existing);
+        result
     }
 
-    async fn change(
+    async fn reconcile(
         &self,
-        made: &mut BTreeMap<u16, Option<Subnet>>,
-        wanted: &BTreeMap<u16, Subnet>,
-        keep: bool,
+        existing: &mut BTreeMap<u16, Option<Subnet>>,
+        desired: &BTreeMap<u16, Subnet>,
+        keep_unlisted: bool,
     ) -> Result<(), NetError> {
-        for (network, subnet) in wanted {
-            if made.get(network) != Some(&Some(*subnet)) {
-                made.insert(*network, None);
-                self.make(*network, *subnet).await?;
-                made.insert(*network, Some(*subnet));
+        for (network, subnet) in desired {
+            if existing.get(network) != Some(&Some(*subnet)) {
+                existing.insert(*network, None);
+                self.create(*network, *subnet).await?;
+                existing.insert(*network, Some(*subnet));
             }
         }
-        if !keep {
-            let over: Vec<u16> = made.keys().filter(|n| !wanted.contains_key(n)).copied().collect();
-            for network in over {
+        if !keep_unlisted {
+            let obsolete: Vec<u16> = existing.keys().filter(|n| !desired.contains_key(n)).copied().collect();
+            for network in obsolete {
                 if let Ok(index) = if_nametoindex(tunnel_device(network).as_str()) {
                     let deleted = self.netlink.link().del(index).execute().await;
-                    deleted.map_err(failed("delete the tunnel of a network"))?;
+                    deleted.map_err(netlink_error("delete the tunnel of a network"))?;
                 }
-                made.remove(&network);
+                existing.remove(&network);
             }
         }
         Ok(())
     }
 
     /// Lists the networks that have a tunnel device in the kernel.
-    async fn left(&self) -> Result<BTreeMap<u16, Option<Subnet>>, NetError> {
+    async fn list_existing(&self) -> Result<BTreeMap<u16, Option<Subnet>>, NetError> {
         let links = self.netlink.link().get().execute();
-        let links: Vec<_> = links.try_collect().await.map_err(failed("list the devices"))?;
+        let links: Vec<_> = links.try_collect().await.map_err(netlink_error("list the devices"))?;
         let names = links.iter().flat_map(|link| &link.attributes);
         let networks = names.filter_map(|attribute| match attribute {
             LinkAttribute::IfName(name) => name.strip_prefix(TUNNEL_PREFIX)?.parse().ok(),
@@ -157,24 +157,24 @@ impl Tunnels {
         Ok(networks.map(|network| (network, None)).collect())
     }
 
-    async fn make(&self, network: u16, (first, prefix): Subnet) -> Result<(), NetError> {
+    async fn create(&self, network: u16, (first, prefix): Subnet) -> Result<(), NetError> {
         let name = tunnel_device(network);
         self.transport.connect(network).await?;
         let index = if_nametoindex(name.as_str()).map_err(|error| NetError::Io {
             action: "find the tunnel of a network",
             source: error.into(),
         })?;
-        for (path, value) in settings(network) {
+        for (path, value) in tunnel_sysctls(network) {
             write_sysctl(&path, value)?;
         }
         let up = LinkUnspec::new_with_index(index).up().build();
         let up = self.netlink.link().set(up).execute().await;
-        up.map_err(failed("bring up the tunnel of a network"))?;
+        up.map_err(netlink_error("bring up the tunnel of a network"))?;
         if self.link.address.is_ipv4() {
             // ARP requests need a source address that the other nodes do not have themselves.
             let address = self.netlink.address().add(index, self.link.address, 32).replace();
             let added = address.execute().await;
-            added.map_err(failed("assign an address to the tunnel of a network"))?;
+            added.map_err(netlink_error("assign an address to the tunnel of a network"))?;
         }
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(first, prefix)
@@ -183,7 +183,7 @@ impl Tunnels {
             .table_id(layout::table(network))
             .build();
         let routed = self.netlink.route().add(route).replace().execute().await;
-        routed.map_err(failed("route to a network's guests on other machines"))?;
+        routed.map_err(netlink_error("route to a network's guests on other machines"))?;
         if network == 0 {
             self.transport.route_replies((first, prefix)).await?;
         }
@@ -193,13 +193,13 @@ impl Tunnels {
 
 /// Returns the nftables rules of a tunnel. They assign its packets to the network's mark and conntrack zone,
 /// and keep them from reaching this node's own services.
-pub(super) fn text(table: &str, device: &str, network: u16) -> String {
+pub(super) fn rules_text(table: &str, device: &str, network: u16) -> String {
     let mark = mark(network);
     format!(
         "table inet {table} {{\n\
          chain {device}_speaks {{\nmeta mark set {mark}\nct zone set {network}\n}}\n\
          chain {device}_answers {{\nct zone set {network}\n}}\n\
-         chain {device}_calls {{\n{TUNNEL_CALLS}drop\n}}\n}}\n\
+         chain {device}_calls {{\n{TUNNEL_INPUT_RULES}drop\n}}\n}}\n\
          table arp {table} {{\nchain {device}_speaks {{\nmeta mark set {mark}\n}}\n}}\n\
          add element inet {table} speaks {{ \"{device}\" : jump {device}_speaks }}\n\
          add element inet {table} answers {{ \"{device}\" : jump {device}_answers }}\n\

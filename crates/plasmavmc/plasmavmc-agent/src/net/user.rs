@@ -12,7 +12,7 @@ use super::seed;
 
 /// Offset added to a host port that cannot be bound: for example 22, if the host's SSH server listens on
 /// every address or ports below 1024 need a privilege.
-const SHIFT: u16 = 10_000;
+const FALLBACK_PORT_OFFSET: u16 = 10_000;
 
 /// The settings of user-mode networking. Its only state is the seed drives.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl UserNetwork {
         } else {
             self.forwards(guest)
         };
-        let seed = seed::make(&self.seeds, guest, Syntax::Yaml).await?;
+        let seed = seed::create(&self.seeds, guest, Syntax::Yaml).await?;
         let backend = NetBackend::User {
             forwards,
             outbound: self.outbound,
@@ -75,18 +75,18 @@ impl UserNetwork {
     fn forwards(&self, guest: &Guest) -> Vec<Forward> {
         let mut forwards = Vec::new();
         for &port in &self.ports {
-            let wanted = SocketAddrV4::new(guest.address, port);
+            let preferred = SocketAddrV4::new(guest.address, port);
             let shifted = port
-                .checked_add(SHIFT)
+                .checked_add(FALLBACK_PORT_OFFSET)
                 .map(|p| SocketAddrV4::new(guest.address, p));
-            match [Some(wanted), shifted]
+            match [Some(preferred), shifted]
                 .into_iter()
                 .flatten()
                 .find(|host| TcpListener::bind(host).is_ok())
             {
                 Some(host) => {
-                    if host != wanted {
-                        tracing::warn!(vm = %guest.id, %wanted, %host, "the port is in use; forwarding another one to the guest");
+                    if host != preferred {
+                        tracing::warn!(vm = %guest.id, wanted = %preferred, %host, "the port is in use; forwarding another one to the guest");
                     }
                     forwards.push(Forward {
                         host,
@@ -94,7 +94,7 @@ impl UserNetwork {
                     });
                 }
                 None => {
-                    tracing::warn!(vm = %guest.id, %wanted, "the port is in use; it is not forwarded to the guest")
+                    tracing::warn!(vm = %guest.id, wanted = %preferred, "the port is in use; it is not forwarded to the guest")
                 }
             }
         }
@@ -109,13 +109,13 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn a_taken_port_is_shifted() {
-        let low = std::process::id().to_be_bytes();
+    fn port_in_use_falls_back_to_offset_port() {
+        let pid_bytes = std::process::id().to_be_bytes();
         let mut guest = guest("vm");
-        guest.address = Ipv4Addr::new(127, 79, low[2], low[3]);
-        let taken = TcpListener::bind((guest.address, 0)).unwrap();
-        let port = taken.local_addr().unwrap().port();
-        if port.checked_add(SHIFT).is_none() {
+        guest.address = Ipv4Addr::new(127, 79, pid_bytes[2], pid_bytes[3]);
+        let listener = TcpListener::bind((guest.address, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        if port.checked_add(FALLBACK_PORT_OFFSET).is_none() {
             return test_env::unsupported(format_args!("the free port {port} cannot be shifted"));
         }
         let network = UserNetwork::new(Path::new("/nowhere"), &[port], false);
@@ -123,11 +123,11 @@ mod tests {
         assert_eq!(
             forwards,
             [Forward {
-                host: SocketAddrV4::new(guest.address, port + SHIFT),
+                host: SocketAddrV4::new(guest.address, port + FALLBACK_PORT_OFFSET),
                 guest_port: port
             }]
         );
-        drop(taken);
+        drop(listener);
         assert_eq!(network.forwards(&guest)[0].host.port(), port);
     }
 }

@@ -66,7 +66,7 @@ fn private_key(data_dir: &Path) -> Result<String, NetError> {
 }
 
 /// Returns a peer's section of the `wg` configuration, or `None` if its key or address is invalid.
-fn section(peer: &OverlayPeer) -> Option<String> {
+fn peer_section(peer: &OverlayPeer) -> Option<String> {
     let key = peer.public_key.strip_suffix('=')?;
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || c == '+' || c == '/';
     // The last character holds four bits only; `wg` would reject the whole configuration for any other.
@@ -74,8 +74,8 @@ fn section(peer: &OverlayPeer) -> Option<String> {
         && key.chars().all(is_base64)
         && key.ends_with(|c: char| "AEIMQUYcgkosw048".contains(c));
     let endpoint = SocketAddr::new(peer.address.parse().ok()?, WIREGUARD_PORT);
-    let inside = address(&peer.node);
-    is_key.then(|| format!("[Peer]\nPublicKey = {key}=\nEndpoint = {endpoint}\nAllowedIPs = {inside}/128\n"))
+    let inner_address = address(&peer.node);
+    is_key.then(|| format!("[Peer]\nPublicKey = {key}=\nEndpoint = {endpoint}\nAllowedIPs = {inner_address}/128\n"))
 }
 
 /// Configures the device with exactly these peers, without interrupting the sessions of existing ones.
@@ -89,8 +89,8 @@ pub(super) async fn configure(
         ip::batch(&format!("link add name {DEVICE} type wireguard\n")).await?;
     }
     let key = private_key(data_dir)?;
-    let own = address(node);
-    let peers: String = peers.iter().filter_map(section).collect();
+    let local_address = address(node);
+    let peers: String = peers.iter().filter_map(peer_section).collect();
     let config = format!(
         "[Interface]\nPrivateKey = {}\nListenPort = {WIREGUARD_PORT}\n{peers}",
         key.trim()
@@ -101,7 +101,7 @@ pub(super) async fn configure(
     synced.map_err(|error| NetError::Host(error.to_string().replace(key.trim(), "KEY")))?;
     write_sysctl(&format!("net/ipv6/conf/{DEVICE}/disable_ipv6"), "0")?;
     ip::batch(&format!(
-        "link set dev {DEVICE} mtu {mtu} up\naddress replace {own}/64 dev {DEVICE} nodad\n"
+        "link set dev {DEVICE} mtu {mtu} up\naddress replace {local_address}/64 dev {DEVICE} nodad\n"
     ))
     .await
 }
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_keys_get_into_the_configuration() {
+    fn peer_with_malformed_key_is_omitted() {
         let peer = |key: &str| OverlayPeer {
             node: "node02".to_owned(),
             address: "2001:db8::2".to_owned(),
@@ -119,12 +119,12 @@ mod tests {
         };
         let key = "A".repeat(43) + "=";
         assert!(
-            section(&peer(&key))
+            peer_section(&peer(&key))
                 .unwrap()
                 .contains("Endpoint = [2001:db8::2]:14790\n")
         );
         for invalid in ["", "A=", &key.replacen('A', "\n", 1), &key.replace("A=", "B=")] {
-            assert_eq!(section(&peer(invalid)), None, "{invalid:?}");
+            assert_eq!(peer_section(&peer(invalid)), None, "{invalid:?}");
         }
     }
 }

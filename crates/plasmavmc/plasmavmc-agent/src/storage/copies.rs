@@ -14,12 +14,12 @@ use plasmavmc_hypervisor::space::Reserve;
 use plasmavmc_hypervisor::{DiskSpec, ImageFormat, VolumeDisk};
 
 use crate::ceph::CephError;
-use crate::copy::Report;
+use crate::copy::ProgressCallback;
 use crate::copy::files::Manifest;
 use crate::error::{MigrationError, VmError};
 use crate::node::Node;
 use crate::trash::{self, Disposal};
-use crate::volumes::{INCOMING, Ready, VolumeError};
+use crate::volumes::{INCOMING_MARKER_FILE, ReadyVolume, VolumeError};
 
 /// Name of the temporary RBD snapshot from which an image is exported.
 const SNAPSHOT: &str = "move";
@@ -62,7 +62,7 @@ async fn discard_locked(node: &Node, copy: &VolumeCopy, trash_item: &str) -> Res
             VolumeError::Refused(OpenRefused::Stale { .. })
             | VolumeError::Ceph(CephError::Refused(OpenRefused::Stale { .. })),
         ) => Ok(()),
-        retired => retired,
+        result => result,
     }
 }
 
@@ -83,7 +83,7 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
     }
     // An empty marker means that the copy is unfinished. A marker that names a task belongs to a complete
     // copy, which may be the only one by now.
-    let marker = node.volumes.disk(new)?.path.with_file_name(INCOMING);
+    let marker = node.volumes.disk(new)?.path.with_file_name(INCOMING_MARKER_FILE);
     let is_unfinished = std::fs::read(marker).is_ok_and(|task| task.is_empty());
     let disposal = if is_unfinished {
         Disposal::Destroy
@@ -95,18 +95,18 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
 
 /// Claims an empty directory for a new copy, and marks the copy as unfinished.
 #[hearth_service::boxed]
-pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<Ready, VolumeError> {
+pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<ReadyVolume, VolumeError> {
     let _lock = node.storage.lock(&copy.volume_id).await;
     let volume = volume(copy);
     clear(node, &volume).await?;
     let target = node.volumes.claim_for_import(&volume).await?;
-    mark(&target.disk, "").map(|()| target)
+    write_marker(&target.disk, "").map(|()| target)
 }
 
 /// Durably writes the marker file of a new copy. `task` is the task that completed the copy, or empty while
 /// it is unfinished.
-pub(super) fn mark(disk: &VolumeDisk, task: &str) -> Result<(), VolumeError> {
-    let path = disk.path.with_file_name(INCOMING);
+pub(super) fn write_marker(disk: &VolumeDisk, task: &str) -> Result<(), VolumeError> {
+    let path = disk.path.with_file_name(INCOMING_MARKER_FILE);
     durable::write(&path, task.as_bytes(), 0o600).map_err(VolumeError::io("write", &path))
 }
 
@@ -119,7 +119,7 @@ pub(crate) async fn within_reserve<T>(
     let mut reserves = futures::stream::FuturesUnordered::new();
     for copy in copies {
         let reserve = Reserve::new(&node.volumes.pool_root(&copy.class, &copy.pool)?);
-        reserves.push(async move { reserve.reached().await });
+        reserves.push(async move { reserve.wait_until_exhausted().await });
     }
     tokio::select! {
         result = work => result,
@@ -128,7 +128,7 @@ pub(crate) async fn within_reserve<T>(
 }
 
 /// The source of a disk move within this node.
-pub(crate) struct Original {
+pub(crate) struct SourceDisk {
     pub(crate) files: LayeredDisk,
     pub(crate) rbd: Option<RbdImage>,
     /// The image from which a root disk was created.
@@ -137,7 +137,7 @@ pub(crate) struct Original {
     pub(crate) is_open: bool,
 }
 
-impl Original {
+impl SourceDisk {
     pub(crate) fn of_volume(disk: VolumeDisk) -> Self {
         Self {
             files: layered(&disk),
@@ -154,11 +154,11 @@ impl Original {
         &self,
         to: &VolumeDisk,
         copy: &VolumeCopy,
-        progress: Report<'_>,
+        progress: ProgressCallback<'_>,
     ) -> Result<u64, VmError> {
         match (&self.rbd, &to.rbd) {
             (None, None) => {
-                let copied = Manifest::of_volume(&self.files, self.is_open)?
+                let copied = Manifest::for_volume(&self.files, self.is_open)?
                     .copy(&self.files, &layered(to), self.image.as_ref(), progress)
                     .await?;
                 // The copied headers refer to this node's image file only if the disk has a base image. Merge
@@ -175,7 +175,7 @@ impl Original {
                 image.create_snapshot(SNAPSHOT).await?;
                 let exported = image.export(SNAPSHOT, &part).await;
                 exported.and(image.remove_snapshot(SNAPSHOT).await)?;
-                volume_file::put(&part, &to.path)?;
+                volume_file::rename_into_place(&part, &to.path)?;
             }
             (None, Some(image)) => {
                 let base = self

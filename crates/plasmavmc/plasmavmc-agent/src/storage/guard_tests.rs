@@ -9,12 +9,12 @@ use plasmavmc_client::agent::{DiscardCopy, MoveVolume, TrashSource, Volume, Volu
 use plasmavmc_hypervisor::kvm::layers::LayerName;
 use tokio_util::sync::CancellationToken;
 
-use super::replica::{NEXT, Record, Replica};
-use super::replica_stream::{Mode, Run, RunDisk};
+use super::replica::{NEXT_LAYER_FILE, ReplicaRecord, Replica};
+use super::replica_stream::{SyncMode, Run, RunDisk};
 use super::{Reporter, copies, move_volume};
 use crate::node::Node;
 use crate::vm_tests::node_with_disks;
-use crate::volumes::{DISK, INCOMING, VolumeError};
+use crate::volumes::{DISK_FILE, INCOMING_MARKER_FILE, VolumeError};
 
 const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 const OTHER_VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e";
@@ -35,7 +35,7 @@ async fn create(node: &Node, epoch: u64) -> PathBuf {
         exists: false,
         ..copies::volume(&copy(epoch))
     };
-    node.volumes.ready(&new, None).await.unwrap().disk.path
+    node.volumes.prepare(&new, None).await.unwrap().disk.path
 }
 
 /// Returns the names of the entries in the volume trash.
@@ -53,7 +53,7 @@ async fn a_discard_order_spares_a_later_copy_and_keeps_a_superseded_one() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let item = uuid::Uuid::now_v7().to_string();
-    for (epoch, trash_item, is_left, entries) in [(4, "", true, 0), (6, "", false, 0), (6, &*item, false, 1)]
+    for (epoch, trash_item, survives, entries) in [(4, "", true, 0), (6, "", false, 0), (6, &*item, false, 1)]
     {
         let file = create(&node, 5).await;
         let order = DiscardCopy {
@@ -61,7 +61,7 @@ async fn a_discard_order_spares_a_later_copy_and_keeps_a_superseded_one() {
             trash_item: trash_item.to_owned(),
         };
         copies::discard(&node, &order).await.unwrap();
-        assert_eq!(file.exists(), is_left, "{order:?}");
+        assert_eq!(file.exists(), survives, "{order:?}");
         assert_eq!(trash(dir.path()).len(), entries, "{order:?}");
     }
     assert_eq!(trash(dir.path()), [format!("{item}.{VOLUME}.superseded")]);
@@ -90,42 +90,42 @@ async fn a_new_copy_destroys_only_an_unfinished_one() {
                 .await
                 .unwrap();
         }
-        assert_eq!(file.with_file_name(INCOMING).exists(), !is_recorded);
+        assert_eq!(file.with_file_name(INCOMING_MARKER_FILE).exists(), !is_recorded);
     }
 }
 
 #[tokio::test]
-async fn a_volume_that_has_existed_is_never_created_anew() {
+async fn a_missing_or_damaged_volume_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let file = create(&node, 1).await;
-    let known = copies::volume(&copy(1));
-    node.volumes.ready(&known, None).await.unwrap();
+    let existing = copies::volume(&copy(1));
+    node.volumes.prepare(&existing, None).await.unwrap();
     fs::write(&file, "damaged").unwrap();
     assert!(matches!(
-        node.volumes.ready(&known, None).await,
+        node.volumes.prepare(&existing, None).await,
         Err(VolumeError::Damaged(_))
     ));
     fs::remove_file(&file).unwrap();
     assert!(matches!(
-        node.volumes.ready(&known, None).await,
+        node.volumes.prepare(&existing, None).await,
         Err(VolumeError::Missing(_))
     ));
     assert!(!file.exists());
 
-    fs::write(file.with_file_name(crate::volumes::NOTE), "{").unwrap();
-    node.volumes.claim_for_import(&known).await.unwrap_err();
+    fs::write(file.with_file_name(crate::volumes::OWNER_FILE), "{").unwrap();
+    node.volumes.claim_for_import(&existing).await.unwrap_err();
 
     let pool = dir.path().join("pool");
     fs::create_dir(&pool).unwrap();
-    let points = hearth_service::fail_points::FailPoints::here();
+    let points = hearth_service::fail_points::FailPoints::in_process();
     let mut volumes = crate::volumes::Volumes::new("node01".to_owned(), dir.path(), None, points);
     volumes.pools.insert("ssd".to_owned(), pool.clone());
     assert!(matches!(
         volumes.pool_root("local", "ssd"),
         Err(VolumeError::PoolNotMounted(_))
     ));
-    fs::write(pool.join(crate::volumes::pools::MARK), "").unwrap();
+    fs::write(pool.join(crate::volumes::pools::POOL_MARKER), "").unwrap();
     volumes.pool_root("local", "ssd").unwrap();
 }
 
@@ -156,14 +156,14 @@ async fn a_volume_that_a_process_has_open_is_neither_removed_nor_replaced() {
     };
 
     let file = create(&node, 1).await;
-    let mut user = Command::new("qemu-io")
+    let mut qemu_io = Command::new("qemu-io")
         .arg(&file)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut input = user.stdin.take().unwrap();
-    let mut output = BufReader::new(user.stdout.take().unwrap());
+    let mut input = qemu_io.stdin.take().unwrap();
+    let mut output = BufReader::new(qemu_io.stdout.take().unwrap());
     writeln!(input, "length").unwrap();
     output.read_line(&mut String::new()).unwrap();
     node.volumes.remove(&volume).await.unwrap_err();
@@ -171,13 +171,13 @@ async fn a_volume_that_a_process_has_open_is_neither_removed_nor_replaced() {
     assert!(file.exists());
 
     drop(input);
-    user.wait().unwrap();
+    qemu_io.wait().unwrap();
     assert!(node.volumes.restore(&restored, None).await.unwrap());
     node.volumes.remove(&volume).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_replica_takes_only_committed_runs_and_knows_when_it_is_damaged() {
+async fn a_replica_applies_only_committed_runs_and_detects_damage() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let replica = Replica::new(&node, "vm-1").unwrap();
@@ -185,7 +185,7 @@ async fn a_replica_takes_only_committed_runs_and_knows_when_it_is_damaged() {
         name: name.to_owned(),
         pool: String::new(),
         size_bytes: 1 << 20,
-        mode: Mode::Full,
+        mode: SyncMode::Full,
     });
     let mut directories = Vec::new();
     for disk in &disks {
@@ -194,7 +194,7 @@ async fn a_replica_takes_only_committed_runs_and_knows_when_it_is_damaged() {
             .create_root(&plasmavmc_hypervisor::DiskSpec::empty(1 << 20))
             .await
             .unwrap();
-        fs::write(files.dir().join(NEXT), "half of a run").unwrap();
+        fs::write(files.dir().join(NEXT_LAYER_FILE), "half of a run").unwrap();
         directories.push(files.dir().to_owned());
     }
     let run = Run {
@@ -204,7 +204,7 @@ async fn a_replica_takes_only_committed_runs_and_knows_when_it_is_damaged() {
         request: 1,
         disks: disks.into(),
     };
-    let record = Record {
+    let record = ReplicaRecord {
         run,
         sent_bytes: 0,
         duration_ms: 0,
@@ -212,23 +212,23 @@ async fn a_replica_takes_only_committed_runs_and_knows_when_it_is_damaged() {
         staged: None,
     };
     replica.write(&record).unwrap();
-    assert!(replica.is_intact(&replica.settle().await.unwrap().unwrap()));
-    assert!(directories.iter().all(|directory| !directory.join(NEXT).exists()));
+    assert!(replica.is_intact(&replica.recover().await.unwrap().unwrap()));
+    assert!(directories.iter().all(|directory| !directory.join(NEXT_LAYER_FILE).exists()));
 
-    let path = replica.home.join("replica.json");
+    let path = replica.root_dir.join("replica.json");
     let newer = fs::read_to_string(&path)
         .unwrap()
         .replacen('{', r#"{"version":2,"#, 1);
     for unreadable in [newer.as_str(), "{"] {
         fs::write(&path, unreadable).unwrap();
-        assert!(replica.settle().await.is_err(), "{unreadable}");
+        assert!(replica.recover().await.is_err(), "{unreadable}");
         assert!(replica.is_intact(&record));
     }
     replica.write(&record).unwrap();
 
     // A promotion moves this node's existing copy of the volume to the trash instead of destroying it.
     create(&node, 1).await;
-    fs::remove_file(directories[0].join(DISK)).unwrap();
+    fs::remove_file(directories[0].join(DISK_FILE)).unwrap();
     assert!(!replica.is_intact(&record));
     replica
         .promote(&[copy(2)], &dir.path().join("vms/vm-1"))
@@ -290,12 +290,12 @@ async fn a_finished_copy_that_no_order_names_goes_to_the_trash() {
     assert!(other_directory.exists());
     let entry = trash(dir.path()).pop().unwrap();
     assert!(entry.ends_with(".replaced"), "{entry}");
-    let kept = dir.path().join("volumes/.trash").join(entry).join(DISK);
-    assert_eq!(fs::read_to_string(kept).unwrap(), "data");
+    let trashed_disk = dir.path().join("volumes/.trash").join(entry).join(DISK_FILE);
+    assert_eq!(fs::read_to_string(trashed_disk).unwrap(), "data");
 }
 
 #[tokio::test]
-async fn the_order_of_the_lowest_epoch_decides_about_a_copy_in_the_way() {
+async fn the_lowest_epoch_order_decides_how_an_existing_copy_is_retired() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let new = copies::volume(&copy(8));
@@ -317,7 +317,7 @@ async fn a_discard_order_fails_if_the_owner_record_is_unreadable() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let file = create(&node, 5).await;
-    fs::write(file.with_file_name(crate::volumes::NOTE), "{").unwrap();
+    fs::write(file.with_file_name(crate::volumes::OWNER_FILE), "{").unwrap();
     let order = DiscardCopy {
         copy: Some(copy(6)),
         trash_item: String::new(),
@@ -331,7 +331,7 @@ async fn a_repeated_move_keeps_the_copy_that_it_has_completed() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let file = create(&node, 5).await;
-    fs::write(file.with_file_name(INCOMING), "completed").unwrap();
+    fs::write(file.with_file_name(INCOMING_MARKER_FILE), "completed").unwrap();
     // The source does not exist, so a second attempt to copy it fails.
     let mut source = copy(4);
     source.volume_id = OTHER_VOLUME.to_owned();
@@ -340,22 +340,22 @@ async fn a_repeated_move_keeps_the_copy_that_it_has_completed() {
         to: Some(copy(5)),
         ..MoveVolume::default()
     };
-    let same = Reporter::new(&node, "completed", "");
-    Box::pin(move_volume::run(&node, &task, &same)).await.unwrap();
+    let same_task = Reporter::new(&node, "completed", "");
+    Box::pin(move_volume::run(&node, &task, &same_task)).await.unwrap();
     assert!(file.exists());
-    let other = Reporter::new(&node, "other", "");
-    Box::pin(move_volume::run(&node, &task, &other))
+    let other_task = Reporter::new(&node, "other", "");
+    Box::pin(move_volume::run(&node, &task, &other_task))
         .await
         .unwrap_err();
 }
 
 /// Returns the record of an incremental replication run of these disks.
-fn record_of(names: &[&str]) -> Record {
+fn record_of(names: &[&str]) -> ReplicaRecord {
     let disks = names.iter().map(|name| RunDisk {
         name: (*name).to_owned(),
         pool: String::new(),
         size_bytes: 1 << 20,
-        mode: Mode::Dirty,
+        mode: SyncMode::Dirty,
     });
     let run = Run {
         checkpoint: String::new(),
@@ -364,7 +364,7 @@ fn record_of(names: &[&str]) -> Record {
         request: 1,
         disks: disks.collect(),
     };
-    Record {
+    ReplicaRecord {
         run,
         sent_bytes: 0,
         duration_ms: 0,
@@ -374,7 +374,7 @@ fn record_of(names: &[&str]) -> Record {
 }
 
 #[tokio::test]
-async fn a_run_of_changes_keeps_the_layer_below_it_and_is_applied_once() {
+async fn an_incremental_run_keeps_its_backing_layer_and_is_applied_once() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let replica = Replica::new(&node, "vm-1").unwrap();
@@ -385,11 +385,11 @@ async fn a_run_of_changes_keeps_the_layer_below_it_and_is_applied_once() {
     record.staged = LayerName::parse("layer-0a.qcow2");
     replica.write(&record).unwrap();
     for next in ["committed", "not committed"] {
-        fs::write(files.dir().join(NEXT), next).unwrap();
-        replica.settle().await.unwrap();
+        fs::write(files.dir().join(NEXT_LAYER_FILE), next).unwrap();
+        replica.recover().await.unwrap();
         assert_eq!(fs::read_to_string(&files.active).unwrap(), "committed");
-        let below = files.dir().join("layer-0a.qcow2");
-        assert_eq!(fs::read_to_string(below).unwrap(), "old");
+        let backing_layer = files.dir().join("layer-0a.qcow2");
+        assert_eq!(fs::read_to_string(backing_layer).unwrap(), "old");
     }
 }
 
@@ -413,7 +413,7 @@ async fn a_promotion_replaces_no_volume_that_the_replica_lacks() {
     root.create_root(&empty).await.unwrap();
     replica.write(&record_of(&["root", VOLUME])).unwrap();
     replica.promote(&[copy(2)], &vm_directory).await.unwrap();
-    assert!(vm_directory.join(DISK).exists());
+    assert!(vm_directory.join(DISK_FILE).exists());
     assert!(file.exists());
 }
 
@@ -423,7 +423,7 @@ async fn a_complete_copy_that_is_not_confirmed_yet_goes_to_the_trash() {
     let node = node_with_disks(dir.path()).await;
     for (completed_by, entries) in [("", 0), ("task", 1)] {
         let file = create(&node, 5).await;
-        fs::write(file.with_file_name(INCOMING), completed_by).unwrap();
+        fs::write(file.with_file_name(INCOMING_MARKER_FILE), completed_by).unwrap();
         copies::clear(&node, &copies::volume(&copy(6))).await.unwrap();
         assert!(!file.exists());
         assert_eq!(trash(dir.path()).len(), entries, "completed by `{completed_by}`");

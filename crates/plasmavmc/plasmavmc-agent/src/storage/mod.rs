@@ -70,9 +70,9 @@ impl Storage {
 
     /// Returns the reports that differ from those in `sent`, and updates `sent`.
     pub(crate) fn unsent(&self, sent: &mut Reports) -> Vec<StorageReport> {
-        let before = std::mem::replace(sent, self.reports.borrow().clone());
+        let previous = std::mem::replace(sent, self.reports.borrow().clone());
         sent.values()
-            .filter(|report| before.get(&report.id) != Some(report))
+            .filter(|report| previous.get(&report.id) != Some(report))
             .cloned()
             .collect()
     }
@@ -147,27 +147,27 @@ impl Drop for Reporter {
 
 /// Starts the tasks that are new or changed, and cancels those that are no longer in the plan.
 pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
-    let wanted: BTreeMap<_, _> = plan
+    let desired: BTreeMap<_, _> = plan
         .tasks
         .into_iter()
         .filter_map(|task| Some((task.id, task.kind?)))
         .collect();
     let mut running = node.storage.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-    running.retain(|id, (kind, _)| wanted.get(id) == Some(kind));
-    for (id, kind) in wanted {
+    running.retain(|id, (kind, _)| desired.get(id) == Some(kind));
+    for (id, kind) in desired {
         if running.contains_key(&id) {
             continue;
         }
         let cancel = CancellationToken::new();
-        let shared = node.clone();
+        let task_node = node.clone();
         running.insert(id.clone(), (kind.clone(), cancel.clone().drop_guard()));
         node.tasks
             .spawn("storage task", tasks::Kind::Background, async move {
                 tokio::select! {
                     biased;
                     () = cancel.cancelled() => {}
-                    () = shared.tasks.stopping() => {}
-                    () = Box::pin(run(&shared, &id, &kind)) => {}
+                    () = task_node.tasks.stopping() => {}
+                    () = Box::pin(run(&task_node, &id, &kind)) => {}
                 }
                 Ok(())
             });

@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 
 use super::Reporter;
-use super::copies::{self, Original};
+use super::copies::{self, SourceDisk};
 use crate::copy;
 use crate::copy::files::Manifest;
 use crate::copy::listener::Listener;
 use crate::error::{MigrationError, VmError};
 use crate::node::Node;
-use crate::volumes::INCOMING;
+use crate::volumes::INCOMING_MARKER_FILE;
 
 /// First message of the sending node: the task that it serves and the files that follow.
 #[derive(Serialize, Deserialize)]
@@ -29,28 +29,28 @@ pub(super) async fn run(node: &Node, task: &MoveVolume, reporter: &Reporter) -> 
     let disk = node.volumes.disk(&copies::volume(to))?;
     // If the marker names this task, the copy is complete and may already have been reported. The source may
     // have been discarded since, so the copy must not be started again.
-    if std::fs::read(disk.path.with_file_name(INCOMING)).is_ok_and(|task| task == reporter.id().as_bytes()) {
+    if std::fs::read(disk.path.with_file_name(INCOMING_MARKER_FILE)).is_ok_and(|task| task == reporter.id().as_bytes()) {
         return Ok(());
     }
     let _target = copies::begin(node, to).await?;
     copies::within_reserve(
         node,
         std::slice::from_ref(to),
-        Box::pin(fill(node, task, to, reporter)),
+        Box::pin(write_copy(node, task, to, reporter)),
     )
     .await?;
     node.fail_points.reach("agent.move.copied").await;
-    copies::mark(&disk, reporter.id())?;
+    copies::write_marker(&disk, reporter.id())?;
     node.fail_points.reach("agent.move.held").await;
     Ok(())
 }
 
 /// Writes the new copy, from a local source if the task has one, and otherwise from the peer.
-async fn fill(node: &Node, task: &MoveVolume, to: &VolumeCopy, reporter: &Reporter) -> Result<(), VmError> {
+async fn write_copy(node: &Node, task: &MoveVolume, to: &VolumeCopy, reporter: &Reporter) -> Result<(), VmError> {
     let target = node.volumes.disk(&copies::volume(to))?;
     if let Some(from) = task.from.as_ref().map(copies::volume) {
-        let _claimed = node.volumes.claim(&from).await?;
-        return Original::of_volume(node.volumes.disk(&from)?)
+        let _claim = node.volumes.claim(&from).await?;
+        return SourceDisk::of_volume(node.volumes.disk(&from)?)
             .copy_to(&target, to, &|sent, left| reporter.progress(sent, left))
             .await
             .map(drop);
@@ -74,11 +74,11 @@ async fn fill(node: &Node, task: &MoveVolume, to: &VolumeCopy, reporter: &Report
 
 async fn send(node: &Node, task: &MoveVolume, reporter: &Reporter) -> Result<(), VmError> {
     let from = copies::volume(task.from.as_ref().ok_or(MigrationError::Cancelled)?);
-    let _claimed = node.volumes.claim(&from).await?;
+    let _claim = node.volumes.claim(&from).await?;
     let disk = copies::layered(&node.volumes.disk(&from)?);
     let greeting = Greeting {
         task: reporter.id().to_owned(),
-        files: Manifest::of_volume(&disk, false)?,
+        files: Manifest::for_volume(&disk, false)?,
     };
     let mut stream = copy::dial(node, &task.peer, &task.address, &greeting).await?;
     match greeting

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The first write of `replica.json` commits the run for all disks at once. A crash before that write leaves
-//! the previous replica untouched. After it, only links and renames remain, and `settle` repeats them after a
+//! the previous replica untouched. After it, only links and renames remain, and `recover` repeats them after a
 //! crash.
 
 use std::collections::BTreeMap;
@@ -27,19 +27,19 @@ use plasmavmc_hypervisor::{DiskId, MachineId};
 use serde::{Deserialize, Serialize};
 
 use super::copies;
-use super::replica_stream::{Mode, Run};
+use super::replica_stream::{SyncMode, Run};
 use crate::error::VmError;
 use crate::node::Node;
 use crate::trash::{self, Disposal, GuestDisk};
-use crate::volumes::{DISK, NOTE, VolumeError, check_layers};
+use crate::volumes::{DISK_FILE, OWNER_FILE, VolumeError, check_layers};
 
-const REPLICAS: &str = ".replicas";
-const RECORD: &str = "replica.json";
-pub(super) const NEXT: &str = "next.qcow2";
+const REPLICAS_DIR: &str = ".replicas";
+const RECORD_FILE: &str = "replica.json";
+pub(super) const NEXT_LAYER_FILE: &str = "next.qcow2";
 
 /// Contents of `replica.json`: the last committed replication run.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct ReplicaRecord {
     pub(super) run: Run,
     pub(super) sent_bytes: u64,
     pub(super) duration_ms: u64,
@@ -50,7 +50,7 @@ pub(super) struct Record {
     pub(super) staged: Option<LayerName>,
 }
 
-impl Record {
+impl ReplicaRecord {
     pub(super) fn state(&self) -> ReplicaState {
         ReplicaState {
             taken_at_ms: self.run.taken_at_ms,
@@ -73,7 +73,7 @@ impl Record {
 pub(crate) struct Replica<'a> {
     node: &'a Node,
     id: MachineId,
-    pub(super) home: PathBuf,
+    pub(super) root_dir: PathBuf,
 }
 
 fn write_json(path: &Path, value: &impl Serialize) -> Result<(), VolumeError> {
@@ -94,51 +94,51 @@ async fn destroy(directory: &Path) -> Result<(), VolumeError> {
 impl<'a> Replica<'a> {
     pub(crate) fn new(node: &'a Node, id: &str) -> Result<Self, VmError> {
         let id = MachineId::try_from(id.to_owned())?;
-        let beside = node
+        let root_disk = node
             .registry
             .get("")?
             .root_disk(&id)
             .ok_or_else(|| VmError::Spec("this node cannot keep replicas".to_owned()))?;
         Ok(Self {
-            home: beside.dir().with_file_name(REPLICAS).join(id.as_str()),
+            root_dir: root_disk.dir().with_file_name(REPLICAS_DIR).join(id.as_str()),
             node,
             id,
         })
     }
 
     pub(crate) fn exists(&self) -> bool {
-        self.home.join(RECORD).exists()
+        self.root_dir.join(RECORD_FILE).exists()
     }
 
     pub(super) fn disk(&self, name: &str, pool: &str) -> Result<LayeredDisk, VolumeError> {
         let directory = match name {
-            ROOT_FILE => self.home.clone(),
+            ROOT_FILE => self.root_dir.clone(),
             volume => self
                 .node
                 .volumes
                 .pool_root("local", pool)?
-                .join(REPLICAS)
+                .join(REPLICAS_DIR)
                 .join(self.id.as_str())
                 .join(DiskId::try_from(volume.to_owned())?.as_str()),
         };
         Ok(LayeredDisk {
             volume: None,
-            active: directory.join(DISK),
+            active: directory.join(DISK_FILE),
         })
     }
 
     /// Returns the replica's directory in each local pool, whether or not it exists.
-    fn in_pools(&self) -> Vec<PathBuf> {
+    fn pool_directories(&self) -> Vec<PathBuf> {
         let volumes = &self.node.volumes;
         volumes
             .pool_directories()
             .chain(volumes.directory_of("local"))
-            .map(|root| root.join(REPLICAS).join(self.id.as_str()))
+            .map(|root| root.join(REPLICAS_DIR).join(self.id.as_str()))
             .collect()
     }
 
     fn volume_directories(&self) -> Vec<PathBuf> {
-        self.in_pools()
+        self.pool_directories()
             .iter()
             .flat_map(fs::read_dir)
             .flatten()
@@ -147,57 +147,57 @@ impl<'a> Replica<'a> {
             .collect()
     }
 
-    pub(super) fn write(&self, record: &Record) -> Result<(), VolumeError> {
+    pub(super) fn write(&self, record: &ReplicaRecord) -> Result<(), VolumeError> {
         self.disk(ROOT_FILE, "")?.create_dir()?;
-        write_json(&self.home.join(RECORD), record)
+        write_json(&self.root_dir.join(RECORD_FILE), record)
     }
 
-    fn read(&self) -> Result<Option<Record>, VolumeError> {
-        let path = self.home.join(RECORD);
-        let read = fs::read(&path).and_then(|bytes| {
+    fn read(&self) -> Result<Option<ReplicaRecord>, VolumeError> {
+        let path = self.root_dir.join(RECORD_FILE);
+        let result = fs::read(&path).and_then(|bytes| {
             Format::new("the replica's record", 1).check_json("", "version", &bytes)?;
             Ok(serde_json::from_slice(&bytes)?)
         });
-        match read {
+        match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map_err(VolumeError::io("read", &path)),
+            result => result.map_err(VolumeError::io("read", &path)),
         }
     }
 
     /// Finishes applying the last committed run, and removes files left by uncommitted runs. Returns the
     /// committed run's record, if there is one. It is safe to repeat after a crash.
-    pub(super) async fn settle(&self) -> Result<Option<Record>, VolumeError> {
+    pub(super) async fn recover(&self) -> Result<Option<ReplicaRecord>, VolumeError> {
         let mut record = self.read()?;
-        let mut kept = Vec::new();
+        let mut recorded_directories = Vec::new();
         if let Some(record) = &mut record {
             for disk in &record.run.disks {
                 let files = self.disk(&disk.name, &disk.pool)?;
-                let next = files.dir().join(NEXT);
+                let next = files.dir().join(NEXT_LAYER_FILE);
                 if let Some(layer) = record.staged.as_ref().filter(|_| next.exists()) {
-                    let below = files.dir().join(layer.as_str());
-                    if disk.mode == Mode::Full {
+                    let backing_path = files.dir().join(layer.as_str());
+                    if disk.mode == SyncMode::Full {
                         // A full copy does not need the old layers. Remove them, because a damaged layer
                         // would make every later merge fail.
                         trash::remove_moved_root(files.dir()).await?;
-                    } else if files.active.exists() && !below.exists() {
-                        durable::hard_link(&files.active, &below).map_err(VolumeError::io("link", &below))?;
+                    } else if files.active.exists() && !backing_path.exists() {
+                        durable::hard_link(&files.active, &backing_path).map_err(VolumeError::io("link", &backing_path))?;
                     }
-                    volume_file::put(&next, &files.active)?;
+                    volume_file::rename_into_place(&next, &files.active)?;
                     self.node.fail_points.reach("agent.replica.applying").await;
                 }
-                kept.push(files.dir().to_owned());
+                recorded_directories.push(files.dir().to_owned());
             }
             if record.staged.take().is_some() {
                 self.write(record)?;
             }
         }
-        remove(&self.home.join(NEXT))?;
-        if !kept.contains(&self.home) && self.home.exists() {
-            trash::remove_moved_root(&self.home).await?;
+        remove(&self.root_dir.join(NEXT_LAYER_FILE))?;
+        if !recorded_directories.contains(&self.root_dir) && self.root_dir.exists() {
+            trash::remove_moved_root(&self.root_dir).await?;
         }
         for directory in self.volume_directories() {
-            if kept.contains(&directory) {
-                remove(&directory.join(NEXT))?;
+            if recorded_directories.contains(&directory) {
+                remove(&directory.join(NEXT_LAYER_FILE))?;
             } else {
                 destroy(&directory).await?;
             }
@@ -206,7 +206,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Returns whether all layer files of the recorded disks exist.
-    pub(super) fn is_intact(&self, record: &Record) -> bool {
+    pub(super) fn is_intact(&self, record: &ReplicaRecord) -> bool {
         record.run.disks.iter().all(|disk| {
             self.disk(&disk.name, &disk.pool)
                 .and_then(|files| check_layers(&files.active))
@@ -215,7 +215,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Merges the layers that the runs have added to each disk.
-    pub(super) async fn merge(&self, record: &Record) -> Result<(), VolumeError> {
+    pub(super) async fn merge(&self, record: &ReplicaRecord) -> Result<(), VolumeError> {
         for disk in &record.run.disks {
             let files = self.disk(&disk.name, &disk.pool)?;
             while let Some(step) = files.tree()?.next_step() {
@@ -229,7 +229,7 @@ impl<'a> Replica<'a> {
     /// The record is removed last, so an interrupted promotion can be resumed.
     pub(crate) async fn promote(&self, volumes: &[VolumeCopy], vm_directory: &Path) -> Result<(), VmError> {
         let node = self.node;
-        let Some(record) = self.settle().await? else {
+        let Some(record) = self.recover().await? else {
             return Ok(());
         };
         for volume in &Vec::from_iter(volumes.iter().map(copies::volume)) {
@@ -242,33 +242,33 @@ impl<'a> Replica<'a> {
             // Record the current epoch, so that pending orders to discard older copies of the volume are
             // rejected as stale.
             write_json(
-                &files.dir().join(NOTE),
+                &files.dir().join(OWNER_FILE),
                 &Owner {
                     epoch: volume.epoch,
                     node: node.config.node.to_string(),
                 },
             )?;
-            let place = copies::layered(&node.volumes.disk(volume)?);
-            durable::rename(files.dir(), place.dir()).map_err(VolumeError::io("move", files.dir()))?;
+            let destination = copies::layered(&node.volumes.disk(volume)?);
+            durable::rename(files.dir(), destination.dir()).map_err(VolumeError::io("move", files.dir()))?;
             node.fail_points.reach("agent.replica.promoting").await;
         }
-        for directory in self.in_pools() {
+        for directory in self.pool_directories() {
             destroy(&directory).await?;
         }
         for (name, text) in &record.state_files {
             let bytes = hex::decode(text)
-                .map_err(|error| VolumeError::io("read", &self.home.join(RECORD))(io::Error::other(error)))?;
-            state_files::write(&self.home, name, &bytes)?;
+                .map_err(|error| VolumeError::io("read", &self.root_dir.join(RECORD_FILE))(io::Error::other(error)))?;
+            state_files::write(&self.root_dir, name, &bytes)?;
         }
-        durable::rename(&self.home, vm_directory).map_err(VolumeError::io("move", &self.home))?;
-        Ok(remove(&vm_directory.join(RECORD))?)
+        durable::rename(&self.root_dir, vm_directory).map_err(VolumeError::io("move", &self.root_dir))?;
+        Ok(remove(&vm_directory.join(RECORD_FILE))?)
     }
 
     /// Deletes the replica. The record is removed first, so a partly deleted replica is never taken for a
     /// complete one.
     pub(super) async fn delete(&self) -> Result<(), VmError> {
-        remove(&self.home.join(RECORD))?;
-        for directory in self.in_pools().iter().chain([&self.home]) {
+        remove(&self.root_dir.join(RECORD_FILE))?;
+        for directory in self.pool_directories().iter().chain([&self.root_dir]) {
             destroy(directory).await?;
         }
         Ok(())

@@ -46,13 +46,13 @@ pub(crate) struct RunDisk {
     pub(crate) name: String,
     pub(crate) pool: String,
     pub(crate) size_bytes: u64,
-    pub(crate) mode: Mode,
+    pub(crate) mode: SyncMode,
 }
 
 /// Which parts of a disk a run sends.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Mode {
+pub(crate) enum SyncMode {
     Full,
     /// The extents that the disk's dirty bitmap marks as changed.
     Dirty,
@@ -74,7 +74,8 @@ impl Run {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Message {
     /// The target's last committed run, if any.
-    Has(Option<Run>),
+    #[serde(rename = "has")]
+LastRun(Option<Run>),
     Run(Run),
     /// The digest of one non-zero chunk of the replica.
     Digest {
@@ -106,7 +107,7 @@ pub(crate) enum Message {
 pub(crate) type Reader<'a> = &'a mut (dyn AsyncRead + Send + Unpin);
 pub(crate) type Writer<'a> = &'a mut (dyn AsyncWrite + Send + Unpin);
 
-pub(crate) fn unexpected() -> MigrationError {
+pub(crate) fn unexpected_message() -> MigrationError {
     io::Error::new(io::ErrorKind::InvalidData, "unexpected replication message").into()
 }
 
@@ -115,28 +116,28 @@ pub(crate) fn digest(chunk: &[u8]) -> String {
 }
 
 impl Message {
-    pub(crate) async fn send(&self, mut to: Writer<'_>, bytes: &[u8]) -> Result<(), MigrationError> {
+    pub(crate) async fn send(&self, mut writer: Writer<'_>, bytes: &[u8]) -> Result<(), MigrationError> {
         with_timeout(STALL_TIMEOUT, "sending to the other node", async {
-            write_message(&mut to, self).await?;
-            to.write_all(bytes).await?;
-            to.flush().await
+            write_message(&mut writer, self).await?;
+            writer.write_all(bytes).await?;
+            writer.flush().await
         })
         .await
     }
 
-    pub(crate) async fn receive(mut from: Reader<'_>) -> Result<(Self, Vec<u8>), MigrationError> {
+    pub(crate) async fn receive(mut reader: Reader<'_>) -> Result<(Self, Vec<u8>), MigrationError> {
         with_timeout(STALL_TIMEOUT, "waiting for the other node", async {
-            let message = read_message(&mut from).await?;
+            let message = read_message(&mut reader).await?;
             let length = match message {
-                Self::Failed(why) => return Err(MigrationError::Refused(why)),
+                Self::Failed(reason) => return Err(MigrationError::Refused(reason)),
                 Self::Data { length, .. } | Self::StateFile { length, .. } => length,
                 _ => 0,
             };
             if length > CHUNK_BYTES as usize {
-                return Err(unexpected());
+                return Err(unexpected_message());
             }
             let mut bytes = vec![0; length];
-            from.read_exact(&mut bytes).await?;
+            reader.read_exact(&mut bytes).await?;
             Ok((message, bytes))
         })
         .await

@@ -15,9 +15,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
 use super::Reporter;
-use super::replica::{NEXT, Record, Replica};
-use super::replica_stream::{Greeting, Message, Mode, Reader, RunDisk, Writer, digest, unexpected};
-use crate::copy::HELLO_LIMIT;
+use super::replica::{NEXT_LAYER_FILE, ReplicaRecord, Replica};
+use super::replica_stream::{Greeting, Message, SyncMode, Reader, RunDisk, Writer, digest, unexpected_message};
+use crate::copy::HANDSHAKE_TIMEOUT;
 use crate::copy::listener::Listener;
 use crate::error::VmError;
 use crate::node::Node;
@@ -25,7 +25,7 @@ use crate::trash::blocking;
 use crate::volumes::VolumeError;
 
 /// A layer is synced each time this many bytes have been written, so that the final sync is short.
-const SYNC_BYTES: u64 = 256 << 20;
+const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
 /// Maximum number of disks in a run, and also of state files.
 const MAX_FILES: usize = 16;
 
@@ -34,10 +34,10 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
     let replica = Replica::new(node, reporter.id())?;
     let mut listener = Listener::open(node, source, reporter.id()).await?;
     loop {
-        let last = replica.settle().await?.filter(|last| replica.is_intact(last));
+        let last = replica.recover().await?.filter(|last| replica.is_intact(last));
         reporter.put(StorageReport {
             address: listener.address(),
-            replica: last.as_ref().map(Record::state),
+            replica: last.as_ref().map(ReplicaRecord::state),
             ..Default::default()
         });
         if let Some(last) = &last {
@@ -52,7 +52,7 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
         // The source reports the outcome. After a failure, drain the stream, because closing it with unread
         // data would discard the reply.
         if reply.send(&mut stream, &[]).await.is_ok() && matches!(reply, Message::Failed(_)) {
-            let _ = timeout(HELLO_LIMIT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+            let _ = timeout(HANDSHAKE_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
         }
     }
 }
@@ -61,60 +61,60 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
 async fn receive(
     node: &Node,
     replica: &Replica<'_>,
-    last: Option<Record>,
+    last: Option<ReplicaRecord>,
     stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
 ) -> Result<(), VmError> {
     if let Some(last) = &last {
         replica.merge(last).await?;
     }
     let last = last.map(|last| last.run);
-    let (mut from, mut to) = tokio::io::split(stream);
-    Message::Has(last.clone()).send(&mut to, &[]).await?;
-    let run = match Message::receive(&mut from).await?.0 {
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    Message::LastRun(last.clone()).send(&mut writer, &[]).await?;
+    let run = match Message::receive(&mut reader).await?.0 {
         Message::Run(run) if run.disks.len() <= MAX_FILES => run,
-        _ => return Err(unexpected().into()),
+        _ => return Err(unexpected_message().into()),
     };
-    let below =
-        LayerName::parse(&format!("layer-{}.qcow2", uuid::Uuid::now_v7().simple())).ok_or_else(unexpected)?;
+    let backing_layer =
+        LayerName::parse(&format!("layer-{}.qcow2", uuid::Uuid::now_v7().simple())).ok_or_else(unexpected_message)?;
     let started = Instant::now();
     let mut sent_bytes = 0;
     let mut state_files = BTreeMap::new();
     for disk in &run.disks {
         // Anything but a full copy needs the same disk from the last run as its base.
-        if disk.mode != Mode::Full
+        if disk.mode != SyncMode::Full
             && last
                 .as_ref()
                 .and_then(|last| last.disk(&disk.name, &disk.pool))
                 .is_none()
         {
-            return Err(unexpected().into());
+            return Err(unexpected_message().into());
         }
-        if disk.mode != Mode::Unchanged {
+        if disk.mode != SyncMode::Unchanged {
             let files = replica.disk(&disk.name, &disk.pool)?;
             sent_bytes += tokio::try_join!(
-                stage(&files, disk, &below, &mut from),
-                send_digests(&files, disk, &mut to)
+                stage(&files, disk, &backing_layer, &mut reader),
+                send_digests(&files, disk, &mut writer)
             )?
             .0;
             node.fail_points.reach("agent.replica.staged").await;
         }
     }
     loop {
-        match Message::receive(&mut from).await? {
+        match Message::receive(&mut reader).await? {
             (Message::StateFile { name, .. }, bytes) if state_files.len() < MAX_FILES => {
                 state_files.insert(name, hex::encode(bytes))
             }
             (Message::Commit, _) => break,
-            _ => return Err(unexpected().into()),
+            _ => return Err(unexpected_message().into()),
         };
     }
     let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    replica.write(&Record {
+    replica.write(&ReplicaRecord {
         run,
         sent_bytes,
         duration_ms,
         state_files,
-        staged: Some(below),
+        staged: Some(backing_layer),
     })?;
     node.fail_points.reach("agent.replica.committed").await;
     Ok(())
@@ -122,8 +122,8 @@ async fn receive(
 
 /// In `Compared` mode, sends the digests of the replica's chunks so that the source can skip the identical
 /// ones.
-async fn send_digests(files: &LayeredDisk, disk: &RunDisk, to: Writer<'_>) -> Result<(), VmError> {
-    if disk.mode != Mode::Compared {
+async fn send_digests(files: &LayeredDisk, disk: &RunDisk, writer: Writer<'_>) -> Result<(), VmError> {
+    if disk.mode != SyncMode::Compared {
         return Ok(());
     }
     let mut reader = DiskReader::open(layers::blockdev("replica", &files.active, None)?, files.dir()).await?;
@@ -136,42 +136,42 @@ async fn send_digests(files: &LayeredDisk, disk: &RunDisk, to: Writer<'_>) -> Re
             },
             _ => Message::Skip,
         };
-        message.send(to, &[]).await?;
+        message.send(writer, &[]).await?;
     }
-    Ok(Message::End.send(to, &[]).await?)
+    Ok(Message::End.send(writer, &[]).await?)
 }
 
 /// Writes a disk's next layer durably, and returns the number of data bytes in it.
 async fn stage(
     files: &LayeredDisk,
     disk: &RunDisk,
-    below: &LayerName,
-    from: Reader<'_>,
+    backing_layer: &LayerName,
+    reader: Reader<'_>,
 ) -> Result<u64, VmError> {
     files.create_dir()?;
-    let path = files.dir().join(NEXT);
+    let path = files.dir().join(NEXT_LAYER_FILE);
     let reserve = Reserve::new(files.dir());
-    let failed = || VolumeError::io("write", &path);
+    let write_error = || VolumeError::io("write", &path);
     let file = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&path)
-        .map_err(failed())?;
+        .map_err(write_error())?;
     let mut writer = file
         .try_clone()
         .and_then(|file| Qcow2Writer::new(file, disk.size_bytes))
-        .map_err(failed())?;
-    if disk.mode != Mode::Full {
-        writer = writer.backed_by(below.to_string());
+        .map_err(write_error())?;
+    if disk.mode != SyncMode::Full {
+        writer = writer.backed_by(backing_layer.to_string());
     }
-    let mut received = 0;
-    let mut synced = 0;
+    let mut received_bytes = 0;
+    let mut synced_bytes = 0;
     loop {
-        let written = match Message::receive(from).await? {
+        let write_result = match Message::receive(reader).await? {
             (Message::Data { offset, .. }, data) => {
                 reserve.check(data.len() as u64)?;
-                received += data.len() as u64;
+                received_bytes += data.len() as u64;
                 blocking(move || writer.write(offset, &data).map(|()| writer)).await
             }
             (Message::Zero { offset, length }, _) => {
@@ -179,15 +179,15 @@ async fn stage(
             }
             (Message::Skip, _) => continue,
             (Message::End, _) => break,
-            _ => return Err(unexpected().into()),
+            _ => return Err(unexpected_message().into()),
         };
-        writer = written.map_err(failed())?;
-        if received - synced >= SYNC_BYTES {
-            synced = received;
-            let file = file.try_clone().map_err(failed())?;
+        writer = write_result.map_err(write_error())?;
+        if received_bytes - synced_bytes >= SYNC_INTERVAL_BYTES {
+            synced_bytes = received_bytes;
+            let file = file.try_clone().map_err(write_error())?;
             blocking(move || durable::sync_file(&file))
                 .await
-                .map_err(failed())?;
+                .map_err(write_error())?;
         }
     }
     let directory = files.dir().to_owned();
@@ -195,7 +195,7 @@ async fn stage(
         writer.finish()?;
         durable::sync_dir(&directory)
     });
-    Ok(finished.await.map(|()| received).map_err(failed())?)
+    Ok(finished.await.map(|()| received_bytes).map_err(write_error())?)
 }
 
 #[cfg(test)]
@@ -209,8 +209,8 @@ mod tests {
     const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 
     /// Stages some data for a root disk and a volume, and commits the run.
-    async fn commit_run(replica: &Replica<'_>, mode: Mode, below: &str) {
-        let below = LayerName::parse(below).unwrap();
+    async fn commit_run(replica: &Replica<'_>, mode: SyncMode, backing_layer: &str) {
+        let backing_layer = LayerName::parse(backing_layer).unwrap();
         let disks = [ROOT_FILE, VOLUME].map(|name| RunDisk {
             name: name.to_owned(),
             pool: String::new(),
@@ -229,7 +229,7 @@ mod tests {
         Message::End.send(&mut stream, &[]).await.unwrap();
         for disk in &disks {
             let files = replica.disk(&disk.name, &disk.pool).unwrap();
-            stage(&files, disk, &below, &mut &stream[..]).await.unwrap();
+            stage(&files, disk, &backing_layer, &mut &stream[..]).await.unwrap();
         }
         let run = Run {
             checkpoint: String::new(),
@@ -238,12 +238,12 @@ mod tests {
             request: 1,
             disks: disks.into(),
         };
-        let record = Record {
+        let record = ReplicaRecord {
             run,
             sent_bytes: 0,
             duration_ms: 0,
             state_files: BTreeMap::from([("efivars.fd".to_owned(), "00".to_owned())]),
-            staged: Some(below),
+            staged: Some(backing_layer),
         };
         replica.write(&record).unwrap();
     }
@@ -257,10 +257,10 @@ mod tests {
         scenario.assume_durable();
         scenario.ignore("inode-*");
         let replica = Replica::new(&node, "vm-1").unwrap();
-        for (number, mode) in [Mode::Full, Mode::Dirty].into_iter().enumerate() {
+        for (number, mode) in [SyncMode::Full, SyncMode::Dirty].into_iter().enumerate() {
             commit_run(&replica, mode, &format!("layer-{number:032x}.qcow2")).await;
             scenario.acknowledge("commit a run");
-            replica.settle().await.unwrap();
+            replica.recover().await.unwrap();
             scenario.acknowledge("apply a run");
         }
         let volume = VolumeCopy {
@@ -276,7 +276,7 @@ mod tests {
         scenario.acknowledge("promote");
     }
 
-    fn disk(name: &str, mode: Mode) -> RunDisk {
+    fn disk(name: &str, mode: SyncMode) -> RunDisk {
         RunDisk {
             name: name.to_owned(),
             pool: String::new(),
@@ -300,10 +300,10 @@ mod tests {
             message.send(&mut bytes, &[]).await.unwrap();
         }
         let replica = Replica::new(node, "vm-1").unwrap();
-        let last = replica.settle().await.unwrap();
+        let last = replica.recover().await.unwrap();
         let mut stream = tokio::io::join(&bytes[..], tokio::io::sink());
-        let received = Box::pin(receive(node, &replica, last, &mut stream)).await;
-        received.is_ok()
+        let result = Box::pin(receive(node, &replica, last, &mut stream)).await;
+        result.is_ok()
     }
 
     #[tokio::test]
@@ -321,9 +321,9 @@ mod tests {
             ),
             (vec![Message::End, Message::Commit], true),
         ] {
-            let disks = vec![disk(ROOT_FILE, Mode::Full)];
+            let disks = vec![disk(ROOT_FILE, SyncMode::Full)];
             assert_eq!(accepts(&node, disks, &messages).await, is_recorded);
-            assert_eq!(replica.settle().await.unwrap().is_some(), is_recorded);
+            assert_eq!(replica.recover().await.unwrap().is_some(), is_recorded);
         }
     }
 
@@ -333,17 +333,17 @@ mod tests {
         let node = crate::vm_tests::node_with_disks(dir.path()).await;
         let with_layer = [Message::End, Message::Commit];
         let without_layer = [Message::Commit];
-        let unchanged = disk(ROOT_FILE, Mode::Unchanged);
-        assert!(!accepts(&node, vec![disk(ROOT_FILE, Mode::Dirty)], &with_layer).await);
+        let unchanged = disk(ROOT_FILE, SyncMode::Unchanged);
+        assert!(!accepts(&node, vec![disk(ROOT_FILE, SyncMode::Dirty)], &with_layer).await);
         assert!(!accepts(&node, vec![unchanged.clone()], &without_layer).await);
-        assert!(accepts(&node, vec![disk(ROOT_FILE, Mode::Full)], &with_layer).await);
+        assert!(accepts(&node, vec![disk(ROOT_FILE, SyncMode::Full)], &with_layer).await);
 
         let mut in_other_pool = unchanged.clone();
         in_other_pool.pool = "ssd".to_owned();
         assert!(!accepts(&node, vec![in_other_pool], &without_layer).await);
-        assert!(!accepts(&node, vec![disk(VOLUME, Mode::Dirty)], &with_layer).await);
+        assert!(!accepts(&node, vec![disk(VOLUME, SyncMode::Dirty)], &with_layer).await);
         assert!(!accepts(&node, vec![unchanged.clone(); MAX_FILES + 1], &without_layer).await);
         assert!(accepts(&node, vec![unchanged], &without_layer).await);
-        assert!(accepts(&node, vec![disk(ROOT_FILE, Mode::Dirty)], &with_layer).await);
+        assert!(accepts(&node, vec![disk(ROOT_FILE, SyncMode::Dirty)], &with_layer).await);
     }
 }

@@ -11,11 +11,11 @@ use plasmavmc_hypervisor::rbd::RbdImage;
 
 use super::TransferError;
 
-use crate::disks::volume_ready;
+use crate::disks::prepare_volume;
 use crate::error::VmError;
 use crate::node::Node;
 use crate::trash::{self, Disposal, GuestDisk};
-use crate::volumes::{DISK, Ready, VolumeError};
+use crate::volumes::{DISK_FILE, ReadyVolume, VolumeError};
 
 /// Returns the VM's boot volume, if any, followed by its other volumes.
 pub(crate) fn volumes_of(spec: &VmSpec) -> impl Iterator<Item = &Volume> {
@@ -44,12 +44,12 @@ pub(super) enum Disk {
     /// The root disk in the given VM directory, protected by the lease on the VM's disks.
     Root(PathBuf),
     /// A volume, protected by its claim.
-    Volume(Box<Ready>, Box<Volume>),
+    Volume(Box<ReadyVolume>, Box<Volume>),
 }
 
 impl Disk {
     pub(super) async fn of_volume(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
-        let ready = Box::pin(volume_ready(node, volume)).await?;
+        let ready = Box::pin(prepare_volume(node, volume)).await?;
         Ok(Self::Volume(Box::new(ready), Box::new(volume.clone())))
     }
 
@@ -66,7 +66,7 @@ impl Disk {
 
     /// Like [`Self::of_volume`], but accepts a volume whose data is lost. The volume is not recreated until
     /// the import is committed.
-    pub(super) async fn volume_to_replace(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
+    pub(super) async fn of_volume_for_import(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
         match Self::of_volume(node, volume).await {
             Err(TransferError::Vm(VmError::Volume(error))) if error.is_lost() => {
                 let ready = node
@@ -80,13 +80,13 @@ impl Disk {
         }
     }
 
-    pub(super) async fn to_replace(
+    pub(super) async fn of_vm_for_import(
         node: &Node,
         volume: Option<&Volume>,
         directory: &Path,
     ) -> Result<Self, TransferError> {
         match volume {
-            Some(volume) => Self::volume_to_replace(node, volume).await,
+            Some(volume) => Self::of_volume_for_import(node, volume).await,
             None => Ok(Self::Root(directory.to_owned())),
         }
     }
@@ -100,7 +100,7 @@ impl Disk {
 
     pub(super) fn path(&self) -> PathBuf {
         match self {
-            Self::Root(directory) => directory.join(DISK),
+            Self::Root(directory) => directory.join(DISK_FILE),
             Self::Volume(ready, _) => ready.disk.path.clone(),
         }
     }
@@ -131,7 +131,7 @@ impl Disk {
         {
             volume_file::grow(Path::new(&format!("json:{graph}")), size_bytes).await?;
         }
-        Ok(DiskReader::open(graph, &super::staging::imports(node)?).await?)
+        Ok(DiskReader::open(graph, &super::staging::imports_dir(node)?).await?)
     }
 
     /// Replaces the disk's contents with `staged`, a self-contained qcow2 file in the same directory as
@@ -140,7 +140,7 @@ impl Disk {
         let Some(rbd) = self.rbd() else {
             let volume = None;
             let active = self.path();
-            volume_file::put(staged, &active)?;
+            volume_file::rename_into_place(staged, &active)?;
             return Ok(layers::LayeredDisk { volume, active }.repair_aliases()?);
         };
         if let (Self::Volume(_, volume), Some(ceph)) = (self, &node.volumes.ceph) {

@@ -35,7 +35,7 @@ pub(crate) enum TransferError {
 impl From<HypervisorError> for TransferError {
     fn from(error: HypervisorError) -> Self {
         match error {
-            HypervisorError::Busy(why) => Self::Busy(why),
+            HypervisorError::Busy(reason) => Self::Busy(reason),
             other => Self::Vm(other.into()),
         }
     }
@@ -56,7 +56,7 @@ impl TransferError {
                 | Self::Cancelled
                 | Self::Disconnected
                 | Self::Vm(VmError::Volume(VolumeError::Refused(
-                    OpenRefused::Open(_) | OpenRefused::OpenByStranger
+                    OpenRefused::Locked(_) | OpenRefused::LockedByUnknown
                 )))
         )
     }

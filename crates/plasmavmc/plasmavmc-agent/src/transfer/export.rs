@@ -8,7 +8,7 @@ use plasmavmc_hypervisor::kvm::state_files;
 use tonic::Streaming;
 
 use super::disks::{Disk, item_volume};
-use super::{Frame, Lease, Sender, TransferError, closed, out_of_space};
+use super::{Frame, Lease, Sender, TransferError, wait_until_closed, wait_for_low_space};
 use crate::disks::root_disk;
 use crate::guest::Consistency;
 use crate::node::Node;
@@ -17,7 +17,7 @@ type StateFiles = Vec<(&'static str, Vec<u8>)>;
 
 /// The disks and state files to send, captured at one point in time.
 #[derive(Default)]
-struct Contents {
+struct ExportContents {
     /// The disks. `send` fills in their sizes.
     items: Vec<TransferItem>,
     readers: Vec<DiskReader>,
@@ -26,35 +26,35 @@ struct Contents {
     /// Whether the guest's file systems were frozen when the export started.
     frozen: bool,
     /// Declared after `readers`, so that the readers are closed before the claims are released.
-    claimed: Vec<Disk>,
+    claimed_disks: Vec<Disk>,
 }
 
 pub(super) async fn serve(
     node: &Node,
     request: &TransferRequest,
-    out: &Sender,
+    sender: &Sender,
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<(), TransferError> {
     let work = async {
         if let Some(volume) = &request.volume {
             let disk = Disk::of_volume(node, volume).await?;
-            let contents = Contents {
+            let contents = ExportContents {
                 items: vec![TransferItem {
                     kind: Some(Kind::VolumeId(volume.volume_id.clone())),
                     ..TransferItem::default()
                 }],
                 readers: vec![disk.read(node, None).await?],
-                claimed: vec![disk],
-                ..Contents::default()
+                claimed_disks: vec![disk],
+                ..ExportContents::default()
             };
-            return contents.send(node, out).await;
+            return contents.send(node, sender).await;
         }
         let lease = Lease::acquire(node, request, false).await?;
-        lease.run(Box::pin(export_vm(node, request, &lease, out))).await
+        lease.run(Box::pin(export_vm(node, request, &lease, sender))).await
     };
     tokio::select! {
         outcome = work => outcome,
-        error = closed(inbound) => Err(error),
+        error = wait_until_closed(inbound) => Err(error),
     }
 }
 
@@ -62,34 +62,34 @@ async fn export_vm(
     node: &Node,
     request: &TransferRequest,
     lease: &Lease,
-    out: &Sender,
+    sender: &Sender,
 ) -> Result<(), TransferError> {
-    let loan = &lease.loan;
+    let grant = &lease.grant;
     let read_state = || match request.items.as_slice() {
-        [] => state_files::read(loan.root.dir()),
+        [] => state_files::read(grant.root.dir()),
         _ => Ok(Vec::new()),
     };
-    let mut contents = Contents {
-        items: loan.disks.clone(),
-        running: loan.running,
-        ..Contents::default()
+    let mut contents = ExportContents {
+        items: grant.disks.clone(),
+        running: grant.running,
+        ..ExportContents::default()
     };
-    if !loan.running {
-        for item in &loan.disks {
-            let disk = Disk::of_vm(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?;
+    if !grant.running {
+        for item in &grant.disks {
+            let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
             let mut root = None;
             if disk.volume_id().is_none() {
                 // Create the root disk if the VM has never run, and fetch its image if it was evicted from
                 // the cache.
-                let (spec, _) = Box::pin(root_disk(node, &loan.spec)).await?;
-                loan.root.create_root(&spec).await?;
+                let (spec, _) = Box::pin(root_disk(node, &grant.spec)).await?;
+                grant.root.create_root(&spec).await?;
                 root = Some(spec);
             }
             contents.readers.push(disk.read(node, root.as_ref()).await?);
-            contents.claimed.push(disk);
+            contents.claimed_disks.push(disk);
         }
         contents.state = read_state()?;
-        return contents.send(node, out).await;
+        return contents.send(node, sender).await;
     }
     let checkpoint = request.checkpoint.clone().map(|wire| Checkpoint {
         granularity_bytes: CHUNK_BYTES,
@@ -102,19 +102,19 @@ async fn export_vm(
     contents.state = read_state()?;
     contents.frozen = freeze.thaw().await == Consistency::FileSystem;
     tokio::select! {
-        sent = contents.send(node, out) => sent?,
+        sent = contents.send(node, sender) => sent?,
         // The export saves old data before the guest overwrites it. Without free space for that, the guest's
         // writes would fail.
-        error = out_of_space(node, vec![loan.root.dir().to_owned()]) => return Err(error),
+        error = wait_for_low_space(node, vec![grant.root.dir().to_owned()]) => return Err(error),
     }
     lease.complete().await
 }
 
-impl Contents {
-    async fn send(mut self, node: &Node, out: &Sender) -> Result<(), TransferError> {
-        for (item, reader) in self.items.iter_mut().zip(&self.readers) {
-            item.size_bytes = reader.size_bytes();
-            item.incremental = reader.is_incremental();
+impl ExportContents {
+    async fn send(mut self, node: &Node, sender: &Sender) -> Result<(), TransferError> {
+        for (item_index, reader) in self.items.iter_mut().zip(&self.readers) {
+            item_index.size_bytes = reader.size_bytes();
+            item_index.incremental = reader.is_incremental();
         }
         self.items
             .extend(self.state.iter().map(|(name, bytes)| TransferItem {
@@ -127,34 +127,34 @@ impl Contents {
             running: self.running,
             frozen: self.frozen,
         };
-        out.send(Frame::Ready(ready)).await?;
-        let extent = |item, offset, content| {
+        sender.send(Frame::Ready(ready)).await?;
+        let send_extent = |item_index, offset, content| {
             let content = Some(content);
-            out.send(Frame::Extent(TransferExtent {
-                item,
+            sender.send(Frame::Extent(TransferExtent {
+                item: item_index,
                 offset,
                 content,
             }))
         };
-        let mut item = 0;
+        let mut item_index = 0;
         for reader in &mut self.readers {
-            while let Some((offset, read)) = reader.next().await? {
-                let content = match read {
+            while let Some((offset, source_extent)) = reader.next().await? {
+                let content = match source_extent {
                     Extent::Data(data) => Content::Data(data),
                     Extent::Zero(length) => Content::ZeroBytes(length),
                     Extent::Unchanged(length) => Content::UnchangedBytes(length),
                 };
-                extent(item, offset, content).await?;
+                send_extent(item_index, offset, content).await?;
                 node.fail_points.reach("agent.export.sent").await;
             }
-            item += 1;
+            item_index += 1;
         }
         // A state file fits into one chunk.
         for (_, bytes) in std::mem::take(&mut self.state) {
             if !bytes.is_empty() {
-                extent(item, 0, Content::Data(bytes)).await?;
+                send_extent(item_index, 0, Content::Data(bytes)).await?;
             }
-            item += 1;
+            item_index += 1;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use plasmavmc_client::agent::{Assignment, Power, TransferRequest, VmSpec, VmStat
 use super::Lease;
 use super::disks::Disk;
 use super::staging::{Staging, discard_volume_imports, staged_path};
-use crate::vm_tests::{World, wanted};
+use crate::vm_tests::{AgentFixture, vm_assignment};
 
 #[tokio::test]
 async fn an_interrupted_import_is_applied_only_if_it_was_committed() {
@@ -76,9 +76,9 @@ async fn an_import_puts_the_replaced_root_disk_and_volume_into_the_trash() {
 }
 
 #[tokio::test]
-async fn disks_are_lent_for_an_import_only_in_the_current_epoch_and_while_the_guest_is_off() {
-    let Some(world) = World::new().await else { return };
-    let refusal = async |epoch| {
+async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
+    let Some(world) = AgentFixture::new().await else { return };
+    let acquire_error = async |epoch| {
         let request = TransferRequest {
             vm_id: "vm-1".to_owned(),
             epoch,
@@ -90,24 +90,24 @@ async fn disks_are_lent_for_an_import_only_in_the_current_epoch_and_while_the_gu
             .unwrap()
             .to_string()
     };
-    world.assign(wanted(Power::On)).unwrap();
-    world.observed(VmState::Running).await;
-    assert!(refusal(5).await.contains("not stopped"));
+    world.assign(vm_assignment(Power::On)).unwrap();
+    world.wait_for_state(VmState::Running).await;
+    assert!(acquire_error(5).await.contains("not stopped"));
     world
         .assign(Assignment {
             generation: 2,
-            ..wanted(Power::OffForced)
+            ..vm_assignment(Power::OffForced)
         })
         .unwrap();
-    world.observed(VmState::Stopped).await;
-    assert_eq!(refusal(4).await, super::TransferError::Cancelled.to_string());
+    world.wait_for_state(VmState::Stopped).await;
+    assert_eq!(acquire_error(4).await, super::TransferError::Cancelled.to_string());
     // Both checks pass now. The request fails only because the mock hypervisor has no disks.
-    assert!(refusal(5).await.contains("cannot be transferred"));
+    assert!(acquire_error(5).await.contains("cannot be transferred"));
     world.stop_agent().await;
 }
 
 #[tokio::test]
-async fn an_interrupted_import_spares_a_volume_that_was_detached_since() {
+async fn import_recovery_skips_a_volume_that_has_been_detached() {
     for (is_attached, expected) in [(true, "new"), (false, "old")] {
         let dir = tempfile::tempdir().unwrap();
         let node = crate::vm_tests::node_with_disks(dir.path()).await;

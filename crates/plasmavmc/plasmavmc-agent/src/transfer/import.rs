@@ -13,7 +13,7 @@ use tonic::Streaming;
 
 use super::disks::{Disk, item_volume};
 use super::staging::{Staging, staged_path};
-use super::{Frame, Lease, Loan, Sender, TransferError, out_of_space, receive};
+use super::{Frame, Lease, LeaseGrant, Sender, TransferError, wait_for_low_space, receive};
 use crate::node::Node;
 
 /// The destination of one item's extents: a staged qcow2 file, or an in-memory state file.
@@ -25,29 +25,29 @@ enum Target {
 pub(super) async fn serve(
     node: &Node,
     request: &TransferRequest,
-    out: &Sender,
+    sender: &Sender,
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<(), TransferError> {
     if let Some(volume) = &request.volume {
-        let disks = [Disk::volume_to_replace(node, volume).await?];
+        let disks = [Disk::of_volume_for_import(node, volume).await?];
         let staging = Staging::create(node, &volume.volume_id, None, &disks)?;
-        return import(node, staging, &disks, None, &request.items, out, inbound).await;
+        return import(node, staging, &disks, None, &request.items, sender, inbound).await;
     }
     let lease = Lease::acquire(node, request, true).await?;
-    let loan = &lease.loan;
+    let grant = &lease.grant;
     let work = async {
         let mut disks = Vec::new();
-        for item in &loan.disks {
-            disks.push(Disk::to_replace(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?);
+        for item in &grant.disks {
+            disks.push(Disk::of_vm_for_import(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?);
         }
         // Firmware state belongs to the operating system on the root disk, so replacing the root disk also
         // clears the old state.
-        let has_root = loan
+        let has_root = grant
             .disks
             .iter()
             .any(|item| matches!(item.kind, Some(Kind::Root(_))));
-        let staging = Staging::create(node, lease.id.as_str(), Some((loan.root.dir(), has_root)), &disks)?;
-        import(node, staging, &disks, Some(loan), &request.items, out, inbound).await
+        let staging = Staging::create(node, lease.id.as_str(), Some((grant.root.dir(), has_root)), &disks)?;
+        import(node, staging, &disks, Some(grant), &request.items, sender, inbound).await
     };
     lease.run(Box::pin(work)).await
 }
@@ -57,15 +57,15 @@ async fn import(
     node: &Node,
     staging: Staging,
     disks: &[Disk],
-    loan: Option<&Loan>,
+    grant: Option<&LeaseGrant>,
     items: &[TransferItem],
-    out: &Sender,
+    sender: &Sender,
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<(), TransferError> {
     let mut remaining = disks.iter();
     let mut targets = Vec::new();
     for item in items {
-        targets.push(match (&item.kind, loan) {
+        targets.push(match (&item.kind, grant) {
             (Some(Kind::StateFile(name)), Some(_)) => {
                 let size = usize::try_from(item.size_bytes).ok();
                 let size = size.filter(|size| *size <= state_files::MAX_BYTES);
@@ -77,18 +77,18 @@ async fn import(
                     node,
                     disk,
                     item.size_bytes,
-                    loan.map_or(0, |loan| loan.spec.disk_bytes),
+                    grant.map_or(0, |grant| grant.spec.disk_bytes),
                 )?
             }
         });
     }
-    out.send(Frame::Ready(TransferReady::default())).await?;
+    sender.send(Frame::Ready(TransferReady::default())).await?;
     let directories = disks
         .iter()
         .filter_map(|disk| disk.path().parent().map(Path::to_owned));
     let targets = tokio::select! {
         targets = receive_extents(node, targets, inbound) => targets?,
-        error = out_of_space(node, directories.collect()) => return Err(error),
+        error = wait_for_low_space(node, directories.collect()) => return Err(error),
     };
     for target in targets {
         match target {
@@ -116,14 +116,14 @@ async fn receive_extents(
         let Some(Content::Data(data)) = extent.content else {
             return Err(TransferError::Protocol);
         };
-        let written = blocking(move || {
+        let write_result = blocking(move || {
             let target = targets
                 .get_mut(extent.item as usize)
                 .ok_or(TransferError::Protocol)?;
             target.write(extent.offset, &data)?;
             Ok::<_, TransferError>(targets)
         });
-        targets = written.await?;
+        targets = write_result.await?;
         node.fail_points.reach("agent.import.written").await;
     }
 }
@@ -140,12 +140,12 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 
 impl Target {
     fn for_disk(node: &Node, disk: &Disk, size_bytes: u64, root_bytes: u64) -> Result<Self, TransferError> {
-        let (least, most) = match disk {
+        let (min_bytes, max_bytes) = match disk {
             Disk::Root(_) => (root_bytes, MAX_VOLUME_BYTES),
             Disk::Volume(ready, _) => (ready.size_bytes, ready.size_bytes),
         };
-        if size_bytes > most {
-            let message = format!("{size_bytes} bytes do not fit into a disk of {most} bytes");
+        if size_bytes > max_bytes {
+            let message = format!("{size_bytes} bytes do not fit into a disk of {max_bytes} bytes");
             return Err(TransferError::Refused(message));
         }
         let path = staged_path(node, disk);
@@ -156,7 +156,7 @@ impl Target {
                 .create_new(true)
                 .mode(0o600)
                 .open(&path)?;
-            Qcow2Writer::new(file, size_bytes.max(least))
+            Qcow2Writer::new(file, size_bytes.max(min_bytes))
         };
         let writer = create().map_err(TransferError::write(&path))?;
         Ok(Self::Disk(path, writer))

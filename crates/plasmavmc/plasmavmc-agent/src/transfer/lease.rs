@@ -15,8 +15,8 @@ use crate::command::Command;
 use crate::node::Node;
 
 /// How long a transfer waits for a VM that is busy or has not yet received its latest assignment.
-const BUSY_LIMIT: Duration = Duration::from_secs(15);
-const BUSY_POLL: Duration = Duration::from_millis(100);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(15);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type Reply<T> = oneshot::Sender<Result<T, TransferError>>;
 
@@ -27,7 +27,7 @@ pub(crate) enum LeaseCommand {
     Acquire {
         request: Box<TransferRequest>,
         importing: bool,
-        done: Reply<Loan>,
+        done: Reply<LeaseGrant>,
     },
     /// Starts a running guest's export, which fixes its point in time.
     Start {
@@ -53,7 +53,7 @@ impl LeaseCommand {
 /// The VM task's reply to `Acquire`. To revoke the lease, the task cancels `cancelled` and waits until this
 /// value is dropped.
 #[derive(Debug)]
-pub(crate) struct Loan {
+pub(crate) struct LeaseGrant {
     pub(crate) spec: VmSpec,
     /// The disks that the lease covers.
     pub(crate) disks: Vec<TransferItem>,
@@ -63,24 +63,24 @@ pub(crate) struct Loan {
     pub(crate) cancelled: CancellationToken,
     /// Never read. Dropping it closes the channel, which tells the VM's task that the lease has been
     /// released.
-    pub(crate) _held: mpsc::Receiver<()>,
+    pub(crate) _release_signal: mpsc::Receiver<()>,
 }
 
-/// A [`Loan`] together with the command channel of the VM's task. Close the disks before dropping it.
+/// A [`LeaseGrant`] together with the command channel of the VM's task. Close the disks before dropping it.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub(super) id: MachineId,
-    pub(super) loan: Loan,
+    pub(super) grant: LeaseGrant,
     commands: mpsc::Sender<Command>,
 }
 
-async fn ask<T>(
+async fn send_command<T>(
     commands: &mpsc::Sender<Command>,
     command: impl FnOnce(Reply<T>) -> LeaseCommand,
 ) -> Result<T, TransferError> {
     let (done, reply) = oneshot::channel();
-    let sent = commands.send(Command::Lease(command(done))).await;
-    sent.map_err(|_| TransferError::Cancelled)?;
+    let send_result = commands.send(Command::Lease(command(done))).await;
+    send_result.map_err(|_| TransferError::Cancelled)?;
     reply.await.map_err(|_| TransferError::Cancelled)?
 }
 
@@ -91,10 +91,10 @@ impl Lease {
         importing: bool,
     ) -> Result<Self, TransferError> {
         let id = MachineId::try_from(request.vm_id.clone())?;
-        let deadline = Instant::now() + BUSY_LIMIT;
+        let deadline = Instant::now() + BUSY_TIMEOUT;
         loop {
             match Self::try_acquire(node, &id, request, importing).await {
-                Err(TransferError::Busy(_)) if Instant::now() < deadline => sleep(BUSY_POLL).await,
+                Err(TransferError::Busy(_)) if Instant::now() < deadline => sleep(BUSY_POLL_INTERVAL).await,
                 outcome => return outcome,
             }
         }
@@ -107,20 +107,20 @@ impl Lease {
         importing: bool,
     ) -> Result<Self, TransferError> {
         let task = node.vms.task(id);
-        let (commands, wanted) = task.ok_or(TransferError::Busy("the VM is not on this node"))?;
+        let (commands, assignment) = task.ok_or(TransferError::Busy("the VM is not on this node"))?;
         // Any command would cancel the migration.
-        if wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
+        if assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
             return Err(TransferError::Busy("the VM is being migrated"));
         }
         let request = Box::new(request.clone());
-        let loan = ask(&commands, |done| LeaseCommand::Acquire {
+        let grant = send_command(&commands, |done| LeaseCommand::Acquire {
             request,
             importing,
             done,
         });
         Ok(Self {
             id: id.clone(),
-            loan: loan.await?,
+            grant: grant.await?,
             commands,
         })
     }
@@ -129,11 +129,11 @@ impl Lease {
         &self,
         checkpoint: Option<Checkpoint>,
     ) -> Result<Vec<DiskReader>, TransferError> {
-        ask(&self.commands, |done| LeaseCommand::Start { checkpoint, done }).await
+        send_command(&self.commands, |done| LeaseCommand::Start { checkpoint, done }).await
     }
 
     pub(super) async fn complete(&self) -> Result<(), TransferError> {
-        ask(&self.commands, |done| LeaseCommand::Complete { done }).await
+        send_command(&self.commands, |done| LeaseCommand::Complete { done }).await
     }
 
     /// Runs `work` until it finishes or the lease is revoked.
@@ -141,7 +141,7 @@ impl Lease {
         &self,
         work: impl Future<Output = Result<(), TransferError>>,
     ) -> Result<(), TransferError> {
-        let outcome = self.loan.cancelled.run_until_cancelled(work).await;
+        let outcome = self.grant.cancelled.run_until_cancelled(work).await;
         outcome.unwrap_or(Err(TransferError::Cancelled))
     }
 }
@@ -149,19 +149,19 @@ impl Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::interruption;
+    use crate::command::next_interruption;
 
     #[tokio::test]
     async fn a_transfer_waits_while_the_task_moves_a_disk() {
         let (commands, mut task) = mpsc::channel(1);
-        let acquire = ask(&commands, |done| LeaseCommand::Acquire {
+        let acquire = send_command(&commands, |done| LeaseCommand::Acquire {
             request: Box::default(),
             importing: false,
             done,
         });
         tokio::select! {
-            loan = acquire => assert!(matches!(loan, Err(TransferError::Busy(_))), "{loan:?}"),
-            command = interruption(&mut task) => panic!("the move was interrupted by {command:?}"),
+            grant = acquire => assert!(matches!(grant, Err(TransferError::Busy(_))), "{grant:?}"),
+            command = next_interruption(&mut task) => panic!("the move was interrupted by {command:?}"),
         }
     }
 }

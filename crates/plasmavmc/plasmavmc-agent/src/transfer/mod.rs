@@ -30,24 +30,24 @@ use tonic::transport::Channel;
 
 pub(crate) use disks::{item_volume, volumes_of};
 pub(crate) use error::TransferError;
-pub(crate) use lease::{Lease, LeaseCommand, Loan};
+pub(crate) use lease::{Lease, LeaseCommand, LeaseGrant};
 pub(crate) use replicate::replicate;
 pub(crate) use staging::{Staging, discard_volume_imports};
 pub(crate) use to_file::export_to_file;
 
-use crate::hub_client::HUB_LIMIT;
+use crate::hub_client::HUB_TIMEOUT;
 use crate::node::Node;
 
 /// Maximum number of frames waiting to be sent. Each holds up to 4 MiB.
-const QUEUE: usize = 2;
+const SEND_QUEUE_FRAMES: usize = 2;
 const MAX_FRAME_BYTES: usize = 8 << 20;
 /// A transfer fails if the server neither reads nor sends for this long.
-const SILENCE_LIMIT: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 /// A transfer is cancelled when free space falls below this, so that it cannot fill a file system that guests
 /// write to.
 const MIN_FREE_BYTES: u64 = plasmavmc_hypervisor::space::RESERVE_BYTES;
-const SPACE_INTERVAL: Duration = Duration::from_millis(500);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The sending half of the connection.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl Sender {
     async fn send(&self, frame: Frame) -> Result<(), TransferError> {
         let sent = self
             .0
-            .send_timeout(TransferFrame { kind: Some(frame) }, SILENCE_LIMIT);
+            .send_timeout(TransferFrame { kind: Some(frame) }, IDLE_TIMEOUT);
         sent.await.map_err(|_| TransferError::Disconnected)
     }
 
@@ -71,27 +71,27 @@ impl Sender {
 }
 
 async fn receive(inbound: &mut Streaming<TransferFrame>) -> Result<Frame, TransferError> {
-    match timeout(SILENCE_LIMIT, inbound.message()).await {
+    match timeout(IDLE_TIMEOUT, inbound.message()).await {
         Ok(Ok(Some(frame))) => frame.kind.ok_or(TransferError::Protocol),
         _ => Err(TransferError::Disconnected),
     }
 }
 
 /// Returns once the server has closed its side.
-async fn closed(inbound: &mut Streaming<TransferFrame>) -> TransferError {
+async fn wait_until_closed(inbound: &mut Streaming<TransferFrame>) -> TransferError {
     while let Ok(Some(_)) = inbound.message().await {}
     TransferError::Disconnected
 }
 
 /// Returns once one of the directories is about to run out of space.
-async fn out_of_space(node: &Node, directories: Vec<PathBuf>) -> TransferError {
+async fn wait_for_low_space(node: &Node, directories: Vec<PathBuf>) -> TransferError {
     'watch: loop {
         for directory in &directories {
-            if !crate::trash::make_room(node, directory, MIN_FREE_BYTES).await {
+            if !crate::trash::ensure_free_space(node, directory, MIN_FREE_BYTES).await {
                 break 'watch;
             }
         }
-        sleep(SPACE_INTERVAL).await;
+        sleep(SPACE_CHECK_INTERVAL).await;
     }
     TransferError::Refused(format!(
         "the node's disk has less than {} MiB free; free some space there",
@@ -101,20 +101,20 @@ async fn out_of_space(node: &Node, directories: Vec<PathBuf>) -> TransferError {
 
 /// Serves one transfer until it ends. Fails if the server does not accept the connection.
 pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(), tonic::Status> {
-    let (out, queue) = mpsc::channel(QUEUE);
-    let out = Sender(out);
+    let (sender, queue) = mpsc::channel(SEND_QUEUE_FRAMES);
+    let sender = Sender(sender);
     let mut client = DiskTransferClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
     // This cannot fail or block: the queue is empty and its receiver is still alive.
-    let _ = out.send(Frame::Attach(id)).await;
-    let attached = timeout(HUB_LIMIT, client.attach(ReceiverStream::new(queue))).await;
-    let response = attached.map_err(|_| tonic::Status::deadline_exceeded("no response"))??;
+    let _ = sender.send(Frame::Attach(id)).await;
+    let attach_result = timeout(HUB_TIMEOUT, client.attach(ReceiverStream::new(queue))).await;
+    let response = attach_result.map_err(|_| tonic::Status::deadline_exceeded("no response"))??;
     let mut inbound = response.into_inner();
     let work = async {
         match receive(&mut inbound).await? {
-            Frame::Export(request) => Box::pin(export::serve(node, &request, &out, &mut inbound)).await,
+            Frame::Export(request) => Box::pin(export::serve(node, &request, &sender, &mut inbound)).await,
             Frame::Import(request) => {
-                Box::pin(import::serve(node, &request, &out, &mut inbound)).await?;
-                Box::pin(report_replaced(node, channel, &request)).await;
+                Box::pin(import::serve(node, &request, &sender, &mut inbound)).await?;
+                Box::pin(report_replaced_disks(node, channel, &request)).await;
                 Ok(())
             }
             _ => Err(TransferError::Protocol),
@@ -122,9 +122,9 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
     };
     let outcome = tokio::select! {
         outcome = work => outcome,
-        never = out.heartbeat() => match never {},
+        never = sender.heartbeat() => match never {},
     };
-    let last = outcome.map_or_else(
+    let final_frame = outcome.map_or_else(
         |error| {
             let message = chain(&error);
             let temporary = error.is_temporary();
@@ -133,18 +133,18 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
         },
         |()| Frame::Done(true),
     );
-    if out.send(last).await.is_ok() {
-        drop(out);
+    if sender.send(final_frame).await.is_ok() {
+        drop(sender);
         // Wait for the server to close the connection. Closing it first would discard frames that are still
         // in flight.
-        let _ = timeout(SILENCE_LIMIT, closed(&mut inbound)).await;
+        let _ = timeout(IDLE_TIMEOUT, wait_until_closed(&mut inbound)).await;
     }
     Ok(())
 }
 
 /// Reports the trash entries of the replaced disks. This must happen before the import ends, while the
 /// control plane still has the VM settings that belong to the old disks.
-async fn report_replaced(node: &Node, channel: Channel, request: &TransferRequest) {
+async fn report_replaced_disks(node: &Node, channel: Channel, request: &TransferRequest) {
     let spec = request
         .vm_id
         .clone()

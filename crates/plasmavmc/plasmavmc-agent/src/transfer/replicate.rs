@@ -14,27 +14,27 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::disks::Disk;
-use super::{Lease, TransferError, item_volume, out_of_space, volumes_of};
+use super::{Lease, TransferError, item_volume, wait_for_low_space, volumes_of};
 use crate::copy::peer::PeerStream;
-use crate::copy::{self, HELLO_LIMIT};
+use crate::copy::{self, HANDSHAKE_TIMEOUT};
 use crate::error::{MigrationError, VmError};
 use crate::node::Node;
 use crate::storage::Reporter;
-use crate::storage::replica_stream::{Greeting, Message, Mode, Run, RunDisk, digest, unexpected};
+use crate::storage::replica_stream::{Greeting, Message, SyncMode, Run, RunDisk, digest, unexpected_message};
 use crate::volumes::VolumeError;
 
 /// Granularity of the dirty bitmaps; equal to the cluster size of the replica's qcow2 files.
 const GRANULARITY_BYTES: u32 = 64 << 10;
-const FIRST_BACK_OFF: Duration = Duration::from_secs(1);
-const MAX_BACK_OFF: Duration = Duration::from_secs(300);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// Number of consecutive failures after which the error is reported. Earlier ones are only logged, because
 /// the other node may just be restarting.
-const QUIET_FAILURES: u32 = 3;
+const FAILURE_REPORT_THRESHOLD: u32 = 3;
 /// Runs normally yield to snapshots and backups. Once cancelled runs have taken this long in total, the next
 /// run no longer yields, so that replication cannot starve.
-const MAX_WASTED: Duration = Duration::from_secs(600);
+const MAX_CANCELLED_TIME: Duration = Duration::from_secs(600);
 /// Limits how many initial full copies an agent sends at once. Incremental runs need no permit.
-static FIRST_COPIES: Semaphore = Semaphore::const_new(2);
+static INITIAL_COPY_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// The disks to replicate and their destination. Any change to the job starts a run immediately.
 #[derive(PartialEq)]
@@ -45,11 +45,11 @@ struct Job {
 }
 
 impl Job {
-    fn of(wanted: &Assignment) -> Option<Self> {
-        let spec = wanted
+    fn from_assignment(assignment: &Assignment) -> Option<Self> {
+        let spec = assignment
             .spec
             .as_ref()
-            .filter(|_| !wanted.delete && wanted.migrate_in.is_none())?;
+            .filter(|_| !assignment.delete && assignment.migrate_in.is_none())?;
         let root = spec
             .boot_volume
             .is_none()
@@ -58,7 +58,7 @@ impl Job {
             .filter(|volume| volume.class == "local")
             .map(|volume| (volume.volume_id.clone(), volume.pool.clone(), volume.epoch));
         Some(Self {
-            plan: wanted.disks.as_ref()?.replication.clone()?,
+            plan: assignment.disks.as_ref()?.replication.clone()?,
             disks: root.into_iter().chain(volumes).collect(),
         })
     }
@@ -74,15 +74,15 @@ impl From<MigrationError> for TransferError {
 pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignment>) {
     let mut reporter = None::<Reporter>;
     let mut failures = 0;
-    let mut wasted = Duration::ZERO;
+    let mut cancelled_time = Duration::ZERO;
     loop {
-        let wanted = desired.borrow_and_update().clone();
-        let job = Job::of(&wanted);
+        let assignment = desired.borrow_and_update().clone();
+        let job = Job::from_assignment(&assignment);
         let started = Instant::now();
         reporter.take_if(|reporter| job.as_ref().is_none_or(|job| job.plan.id != reporter.id()));
-        let mut pause = Duration::MAX;
+        let mut delay = Duration::MAX;
         if let Some(job) = &job {
-            let reporter = reporter.get_or_insert_with(|| Reporter::new(node, &job.plan.id, &wanted.vm_id));
+            let reporter = reporter.get_or_insert_with(|| Reporter::new(node, &job.plan.id, &assignment.vm_id));
             let report = |error| {
                 reporter.put(StorageReport {
                     error,
@@ -91,33 +91,33 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
                 })
             };
             let interval = Duration::from_secs(job.plan.interval_s.into());
-            pause = match Box::pin(run(node, &wanted, job, wasted < MAX_WASTED)).await {
+            delay = match Box::pin(run(node, &assignment, job, cancelled_time < MAX_CANCELLED_TIME)).await {
                 Ok(()) => {
                     failures = 0;
-                    wasted = Duration::ZERO;
+                    cancelled_time = Duration::ZERO;
                     report(String::new());
                     interval.saturating_sub(started.elapsed())
                 }
                 Err(TransferError::Cancelled) => {
-                    wasted += started.elapsed();
-                    FIRST_BACK_OFF
+                    cancelled_time += started.elapsed();
+                    INITIAL_BACKOFF
                 }
-                Err(error) if error.is_temporary() => FIRST_BACK_OFF,
+                Err(error) if error.is_temporary() => INITIAL_BACKOFF,
                 Err(error) => {
                     failures += 1;
-                    tracing::warn!(vm = wanted.vm_id, error = %chain(&error), "replication failed; retrying");
-                    if failures >= QUIET_FAILURES {
+                    tracing::warn!(vm = assignment.vm_id, error = %chain(&error), "replication failed; retrying");
+                    if failures >= FAILURE_REPORT_THRESHOLD {
                         report(chain(&error));
                     }
-                    (FIRST_BACK_OFF * (1 << (failures - 1).min(16)))
-                        .min(MAX_BACK_OFF)
+                    (INITIAL_BACKOFF * (1 << (failures - 1).min(16)))
+                        .min(MAX_BACKOFF)
                         .min(interval)
                 }
             };
         }
         tokio::select! {
-            () = sleep(pause) => {}
-            changed = desired.wait_for(|wanted| Job::of(wanted) != job) => match changed {
+            () = sleep(delay) => {}
+            changed = desired.wait_for(|assignment| Job::from_assignment(assignment) != job) => match changed {
                 Ok(_) => failures = 0,
                 Err(_) => return,
             },
@@ -126,7 +126,7 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
 }
 
 /// Performs one replication run. If `background` is set, its lease yields to other work on the VM.
-async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> Result<(), TransferError> {
+async fn run(node: &Node, assignment: &Assignment, job: &Job, background: bool) -> Result<(), TransferError> {
     let plan = &job.plan;
     let mut stream = copy::dial(
         node,
@@ -137,12 +137,12 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> R
         },
     )
     .await?;
-    let Message::Has(last) = Message::receive(&mut stream).await?.0 else {
-        return Err(unexpected().into());
+    let Message::LastRun(last) = Message::receive(&mut stream).await?.0 else {
+        return Err(unexpected_message().into());
     };
-    let _slot = last
+    let _permit = last
         .is_none()
-        .then(|| FIRST_COPIES.try_acquire())
+        .then(|| INITIAL_COPY_PERMITS.try_acquire())
         .transpose()
         .map_err(|_| TransferError::Busy("other first copies are being sent"))?;
     let disks = job.disks.iter().map(|(name, ..)| {
@@ -161,9 +161,9 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> R
         })
         .collect();
     let request = TransferRequest {
-        vm_id: wanted.vm_id.clone(),
-        epoch: wanted.epoch,
-        generation: wanted.generation,
+        vm_id: assignment.vm_id.clone(),
+        epoch: assignment.epoch,
+        generation: assignment.generation,
         items,
         background,
         ..Default::default()
@@ -173,38 +173,38 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> R
     if node
         .vms
         .task(&lease.id)
-        .is_none_or(|(_, now)| now.generation != wanted.generation)
+        .is_none_or(|(_, current)| current.generation != assignment.generation)
     {
         return Err(TransferError::Cancelled);
     }
-    let sender = Sender {
+    let sender = RunSender {
         node,
         lease: &lease,
         job,
-        last,
+        last_run: last,
     };
-    let sent = lease.run(Box::pin(sender.send(wanted, &mut stream))).await;
+    let send_result = lease.run(Box::pin(sender.send(assignment, &mut stream))).await;
     drop(lease);
     // If the target broke off the run, it may have sent the reason. Prefer that to the generic disconnect
     // error.
-    if let Err(TransferError::Vm(VmError::Migration(MigrationError::Disconnected))) = sent
-        && let Ok(Err(why)) = timeout(HELLO_LIMIT, Message::receive(&mut stream)).await
+    if let Err(TransferError::Vm(VmError::Migration(MigrationError::Disconnected))) = send_result
+        && let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, Message::receive(&mut stream)).await
     {
-        return Err(why.into());
+        return Err(error.into());
     }
-    sent?;
+    send_result?;
     match Message::receive(&mut stream).await?.0 {
         Message::Commit => Ok(()),
-        _ => Err(unexpected().into()),
+        _ => Err(unexpected_message().into()),
     }
 }
 
 /// Sends the contents of one run while the lease is held.
-struct Sender<'a> {
+struct RunSender<'a> {
     node: &'a Node,
     lease: &'a Lease,
     job: &'a Job,
-    last: Option<Run>,
+    last_run: Option<Run>,
 }
 
 /// The VM's local disks, opened for reading at one point in time.
@@ -214,19 +214,19 @@ struct Export {
     /// Empty if nothing has changed.
     readers: Vec<DiskReader>,
     /// Declared after `readers`, so that the readers are closed before the claims are released.
-    claimed: Vec<Disk>,
+    claimed_disks: Vec<Disk>,
 }
 
-impl Sender<'_> {
+impl RunSender<'_> {
     /// Returns the checkpoint of the replica's last run, if that run includes all of the job's disks.
-    fn since(&self) -> Option<String> {
+    fn base_checkpoint(&self) -> Option<String> {
         let has_all = |last: &&Run| {
             self.job
                 .disks
                 .iter()
                 .all(|(name, pool, _)| last.disk(name, pool).is_some())
         };
-        Some(self.last.as_ref().filter(has_all)?.checkpoint.clone())
+        Some(self.last_run.as_ref().filter(has_all)?.checkpoint.clone())
     }
 
     async fn export_running(&self) -> Result<Export, TransferError> {
@@ -234,7 +234,7 @@ impl Sender<'_> {
         let checkpoint = Checkpoint {
             series: "replica".to_owned(),
             name: name.clone(),
-            since: self.since(),
+            since: self.base_checkpoint(),
             granularity_bytes: GRANULARITY_BYTES,
         };
         let freeze = self.node.guests.freeze(&self.lease.id).await;
@@ -243,7 +243,7 @@ impl Sender<'_> {
         Ok(Export {
             checkpoint: name,
             readers,
-            claimed: Vec::new(),
+            claimed_disks: Vec::new(),
         })
     }
 
@@ -251,35 +251,35 @@ impl Sender<'_> {
     /// anything has changed since the last run.
     async fn export_stopped(&self) -> Result<Export, TransferError> {
         let node = self.node;
-        let loan = &self.lease.loan;
+        let grant = &self.lease.grant;
         let mut export = Export::default();
         let mut root = None;
         let mut fingerprint = node.config.node.to_string();
-        for item in &loan.disks {
-            let disk = Disk::of_vm(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?;
+        for item in &grant.disks {
+            let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
             if disk.volume_id().is_none() {
-                loan.root
-                    .create_root(root.insert(Box::pin(crate::disks::root_disk(node, &loan.spec)).await?.0))
+                grant.root
+                    .create_root(root.insert(Box::pin(crate::disks::root_disk(node, &grant.spec)).await?.0))
                     .await?;
             }
             // Every change to a disk writes or replaces its active layer, so that file's metadata is
             // sufficient.
-            let file = disk
+            let metadata = disk
                 .path()
                 .metadata()
                 .map_err(|error| VmError::from(VolumeError::io("read", &disk.path())(error)))?;
             fingerprint += &format!(
                 " {} {} {}.{}",
-                file.ino(),
-                file.len(),
-                file.ctime(),
-                file.ctime_nsec()
+                metadata.ino(),
+                metadata.len(),
+                metadata.ctime(),
+                metadata.ctime_nsec()
             );
-            export.claimed.push(disk);
+            export.claimed_disks.push(disk);
         }
         export.checkpoint = digest(fingerprint.as_bytes());
-        if self.since().as_ref() != Some(&export.checkpoint) {
-            for disk in &export.claimed {
+        if self.base_checkpoint().as_ref() != Some(&export.checkpoint) {
+            for disk in &export.claimed_disks {
                 export.readers.push(
                     disk.read(node, root.as_ref().filter(|_| disk.volume_id().is_none()))
                         .await?,
@@ -289,33 +289,33 @@ impl Sender<'_> {
         Ok(export)
     }
 
-    async fn send(self, wanted: &Assignment, stream: &mut PeerStream) -> Result<(), TransferError> {
-        let loan = &self.lease.loan;
+    async fn send(self, assignment: &Assignment, stream: &mut PeerStream) -> Result<(), TransferError> {
+        let grant = &self.lease.grant;
         let taken_at_ms = i64::try_from(hearth_service::clock::now_s() * 1000).unwrap_or(0);
-        let is_live = loan.running && !loan.disks.is_empty();
+        let is_live = grant.running && !grant.disks.is_empty();
         let mut export = if is_live {
             self.export_running().await?
         } else {
             self.export_stopped().await?
         };
-        let state = state_files::read(loan.root.dir())?;
+        let state = state_files::read(grant.root.dir())?;
         // A run replaces all of the replica's state files, which may be the only remaining copies. Fail if an
         // expected file is missing here.
-        let mut absent: Vec<String> = wanted.disks.iter().flat_map(|plan| plan.files.clone()).collect();
-        absent.retain(|file| state.iter().all(|(name, _)| name != file));
-        crate::vm::check_state(loan.root.dir(), &loan.spec, &absent).map_err(VmError::from)?;
+        let mut missing_files: Vec<String> = assignment.disks.iter().flat_map(|plan| plan.files.clone()).collect();
+        missing_files.retain(|file| state.iter().all(|(name, _)| name != file));
+        crate::vm::check_state(grant.root.dir(), &grant.spec, &missing_files).map_err(VmError::from)?;
         let mut disks = Vec::new();
         for (index, (name, pool, _)) in self.job.disks.iter().enumerate() {
             let (size_bytes, mode) = match (
                 export.readers.get(index),
-                self.last.as_ref().and_then(|last| last.disk(name, pool)),
+                self.last_run.as_ref().and_then(|last| last.disk(name, pool)),
             ) {
-                (None, old) => (old.ok_or_else(unexpected)?.size_bytes, Mode::Unchanged),
-                (Some(reader), _) if reader.is_incremental() => (reader.size_bytes(), Mode::Dirty),
+                (None, old) => (old.ok_or_else(unexpected_message)?.size_bytes, SyncMode::Unchanged),
+                (Some(reader), _) if reader.is_incremental() => (reader.size_bytes(), SyncMode::Dirty),
                 (Some(reader), Some(old)) if old.size_bytes <= reader.size_bytes() => {
-                    (reader.size_bytes(), Mode::Compared)
+                    (reader.size_bytes(), SyncMode::Compared)
                 }
-                (Some(reader), _) => (reader.size_bytes(), Mode::Full),
+                (Some(reader), _) => (reader.size_bytes(), SyncMode::Full),
             };
             disks.push(RunDisk {
                 name: name.clone(),
@@ -327,7 +327,7 @@ impl Sender<'_> {
         Message::Run(Run {
             checkpoint: export.checkpoint.clone(),
             taken_at_ms,
-            generation: wanted.generation,
+            generation: assignment.generation,
             request: self.job.plan.request,
             disks: disks.clone(),
         })
@@ -338,7 +338,7 @@ impl Sender<'_> {
                 sent = send_disk(reader, disk.mode, stream) => sent?,
                 // The export saves old data before the guest overwrites it. Without free space for that, the
                 // guest's writes would fail.
-                error = out_of_space(self.node, vec![loan.root.dir().to_owned()]), if is_live => return Err(error),
+                error = wait_for_low_space(self.node, vec![grant.root.dir().to_owned()]), if is_live => return Err(error),
             }
         }
         self.node.fail_points.reach("agent.replica.sent").await;
@@ -368,15 +368,15 @@ async fn next_digest(stream: &mut PeerStream) -> Result<Option<(u64, u64, String
             } => return Ok(Some((offset, length, sha256))),
             Message::End => return Ok(None),
             Message::Skip => Message::Skip.send(stream, &[]).await?,
-            _ => return Err(unexpected()),
+            _ => return Err(unexpected_message()),
         }
     }
 }
 
 /// Sends one disk. In `Compared` mode, the replica's digests arrive in offset order alongside: matching
 /// chunks are skipped, and chunks that are now zero are cleared.
-async fn send_disk(mut reader: DiskReader, mode: Mode, stream: &mut PeerStream) -> Result<(), VmError> {
-    let mut theirs = if mode == Mode::Compared {
+async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStream) -> Result<(), VmError> {
+    let mut replica_digest = if mode == SyncMode::Compared {
         next_digest(stream).await?
     } else {
         None
@@ -384,8 +384,8 @@ async fn send_disk(mut reader: DiskReader, mode: Mode, stream: &mut PeerStream) 
     while let Some((offset, extent)) = reader.next().await? {
         match extent {
             Extent::Data(data) => {
-                let same = theirs.take_if(|(at, ..)| *at == offset);
-                if same.as_ref().is_some_and(|(.., sha256)| *sha256 == digest(&data)) {
+                let digest_at_offset = replica_digest.take_if(|(chunk_offset, ..)| *chunk_offset == offset);
+                if digest_at_offset.as_ref().is_some_and(|(.., sha256)| *sha256 == digest(&data)) {
                     Message::Skip.send(stream, &[]).await?;
                 } else {
                     Message::Data {
@@ -395,19 +395,19 @@ async fn send_disk(mut reader: DiskReader, mode: Mode, stream: &mut PeerStream) 
                     .send(stream, &data)
                     .await?;
                 }
-                if same.is_some() {
-                    theirs = next_digest(stream).await?;
+                if digest_at_offset.is_some() {
+                    replica_digest = next_digest(stream).await?;
                 }
             }
-            Extent::Zero(length) if mode == Mode::Dirty => {
+            Extent::Zero(length) if mode == SyncMode::Dirty => {
                 Message::Zero { offset, length }.send(stream, &[]).await?
             }
             Extent::Zero(length) | Extent::Unchanged(length) => {
                 while let Some((offset, length, _)) =
-                    theirs.take_if(|(at, ..)| (offset..offset + length).contains(at))
+                    replica_digest.take_if(|(chunk_offset, ..)| (offset..offset + length).contains(chunk_offset))
                 {
                     Message::Zero { offset, length }.send(stream, &[]).await?;
-                    theirs = next_digest(stream).await?;
+                    replica_digest = next_digest(stream).await?;
                 }
                 Message::Skip.send(stream, &[]).await?;
             }
@@ -415,8 +415,8 @@ async fn send_disk(mut reader: DiskReader, mode: Mode, stream: &mut PeerStream) 
     }
     // A digest is left over if the two nodes split the disk into different chunks. The comparison is then
     // invalid.
-    if theirs.is_some() {
-        return Err(unexpected().into());
+    if replica_digest.is_some() {
+        return Err(unexpected_message().into());
     }
     Ok(Message::End.send(stream, &[]).await?)
 }

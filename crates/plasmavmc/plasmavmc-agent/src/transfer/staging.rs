@@ -25,8 +25,8 @@ use super::disks::Disk;
 use super::{TransferError, volumes_of};
 use crate::node::Node;
 
-const RECORD: &str = "import.json";
-const FORMAT: u32 = 1;
+const RECORD_FILE: &str = "import.json";
+const FORMAT_VERSION: u32 = 1;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Record {
@@ -61,8 +61,8 @@ pub(super) fn staged_path(node: &Node, disk: &Disk) -> PathBuf {
         .with_file_name(format!("import-{}.part", node.config.node))
 }
 
-fn create_private(directory: &Path) -> Result<(), TransferError> {
-    durable::create_dir_all(directory, durable::PRIVATE_DIR).map_err(TransferError::write(directory))
+fn create_private_dir(directory: &Path) -> Result<(), TransferError> {
+    durable::create_dir_all(directory, durable::PRIVATE_DIR_MODE).map_err(TransferError::write(directory))
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), TransferError> {
@@ -70,9 +70,9 @@ pub(super) fn remove(path: &Path) -> Result<(), TransferError> {
 }
 
 /// Returns the directory that holds all imports, creating it if needed.
-pub(super) fn imports(node: &Node) -> Result<PathBuf, TransferError> {
+pub(super) fn imports_dir(node: &Node) -> Result<PathBuf, TransferError> {
     let directory = node.data_dir.join("imports");
-    create_private(&directory).map(|()| directory)
+    create_private_dir(&directory).map(|()| directory)
 }
 
 /// Removes the imports into detached volumes that an earlier agent process left behind. Imports into VMs are
@@ -106,16 +106,16 @@ impl Staging {
             path: staged_path(node, disk),
         };
         let staging = Self {
-            directory: imports(node)?.join(id),
+            directory: imports_dir(node)?.join(id),
             record: Record {
-                format: FORMAT,
+                format: FORMAT_VERSION,
                 committed: false,
                 vm_directory: vm.map(|(directory, _)| directory.to_owned()),
                 clear_state: vm.is_some_and(|(_, clear)| clear),
                 disks: disks.iter().map(staged).collect(),
             },
         };
-        create_private(&staging.directory)?;
+        create_private_dir(&staging.directory)?;
         staging.save()?;
         staging.remove_disks()?;
         Ok(staging)
@@ -127,17 +127,17 @@ impl Staging {
         if !directory.is_dir() {
             return Ok(None);
         }
-        let path = directory.join(RECORD);
+        let path = directory.join(RECORD_FILE);
         let read = || -> io::Result<Record> {
             let bytes = match fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
                 bytes => bytes?,
             };
-            Format::new("the record of a disk import", FORMAT).check_json("", "format", &bytes)?;
+            Format::new("the record of a disk import", FORMAT_VERSION).check_json("", "format", &bytes)?;
             Ok(serde_json::from_slice(&bytes)?)
         };
-        let unreadable = |error| TransferError::Refused(format!("cannot read `{}`: {error}", path.display()));
-        let record = read().map_err(unreadable)?;
+        let read_error = |error| TransferError::Refused(format!("cannot read `{}`: {error}", path.display()));
+        let record = read().map_err(read_error)?;
         Ok(Some(Self { directory, record }))
     }
 
@@ -180,7 +180,7 @@ impl Staging {
             let volume = volumes_of(spec).find(|volume| Some(&volume.volume_id) == staged.volume_id.as_ref());
             // A volume that has since been detached no longer belongs to this VM and must not be written.
             if volume.is_some() || staged.volume_id.is_none() {
-                disks.push(Disk::to_replace(node, volume, &directory).await?);
+                disks.push(Disk::of_vm_for_import(node, volume, &directory).await?);
             }
         }
         self.apply(node, &disks).await
@@ -220,16 +220,16 @@ impl Staging {
         // Clean up here rather than in `Drop`, which only logs errors. If the record survived, a later
         // recovery would repeat the import and undo the guest's writes.
         self.remove_disks()?;
-        remove(&self.directory.join(RECORD))?;
+        remove(&self.directory.join(RECORD_FILE))?;
         self.record.committed = false;
         Ok(())
     }
 
     fn save(&self) -> Result<(), TransferError> {
-        let path = self.directory.join(RECORD);
+        let path = self.directory.join(RECORD_FILE);
         let bytes = serde_json::to_vec(&self.record).map_err(io::Error::from);
-        let written = bytes.and_then(|bytes| durable::write(&path, &bytes, 0o600));
-        written.map_err(TransferError::write(&path))
+        let write_result = bytes.and_then(|bytes| durable::write(&path, &bytes, 0o600));
+        write_result.map_err(TransferError::write(&path))
     }
 
     fn remove_disks(&self) -> Result<(), TransferError> {
@@ -242,10 +242,10 @@ impl Drop for Staging {
         if self.record.committed {
             return;
         }
-        let removed = self.remove_disks().and_then(|()| {
+        let result = self.remove_disks().and_then(|()| {
             durable::remove_dir_all(&self.directory).map_err(TransferError::write(&self.directory))
         });
-        if let Err(error) = removed {
+        if let Err(error) = result {
             tracing::warn!(error = %chain(&error), "cannot remove the files of an import");
         }
     }

@@ -10,7 +10,7 @@ use plasmavmc_image::Qcow2Writer;
 use sha2::{Digest, Sha256};
 
 use super::import::blocking;
-use super::{Lease, TransferError, out_of_space, staging};
+use super::{Lease, TransferError, wait_for_low_space, staging};
 use crate::node::Node;
 
 /// Granularity of the dirty bitmap; equal to the cluster size of the qcow2 file.
@@ -45,7 +45,7 @@ pub(crate) async fn export_to_file(
         ..TransferRequest::default()
     };
     let lease = Lease::acquire(node, &request, false).await?;
-    if !lease.loan.running {
+    if !lease.grant.running {
         return Err(TransferError::Refused("the VM is not running".to_owned()));
     }
     // Backup names can be too long for checkpoint names, so their hashes are used.
@@ -55,7 +55,7 @@ pub(crate) async fn export_to_file(
         since: Some(hex::encode(Sha256::digest(&backup.since))),
         granularity_bytes: GRANULARITY_BYTES,
     };
-    let directory = staging::imports(node)?;
+    let directory = staging::imports_dir(node)?;
     let file = tempfile::tempfile_in(&directory).map_err(TransferError::write(&directory))?;
     let work = async {
         let reader = lease
@@ -65,7 +65,7 @@ pub(crate) async fn export_to_file(
             .ok_or(TransferError::Cancelled)?;
         tokio::select! {
             copied = copy(reader, &backup.since, &file, &directory) => copied?,
-            error = out_of_space(node, vec![directory.clone(), lease.loan.root.dir().to_owned()]) => return Err(error),
+            error = wait_for_low_space(node, vec![directory.clone(), lease.grant.root.dir().to_owned()]) => return Err(error),
         }
         lease.complete().await
     };
@@ -87,12 +87,12 @@ async fn copy(
         writer = writer.backed_by(since.to_owned());
     }
     while let Some((offset, extent)) = reader.next().await? {
-        let written = blocking(move || match extent {
+        let write_result = blocking(move || match extent {
             Extent::Data(data) => writer.write(offset, &data).map(|()| writer),
             Extent::Zero(length) => writer.write_zeros(offset, length).map(|()| writer),
             Extent::Unchanged(_) => Ok(writer),
         });
-        writer = written.await.map_err(TransferError::write(directory))?;
+        writer = write_result.await.map_err(TransferError::write(directory))?;
     }
     blocking(|| writer.finish())
         .await

@@ -12,17 +12,17 @@ use plasmavmc_hypervisor::kvm::layers::{Chain, LayeredDisk};
 use plasmavmc_hypervisor::kvm::{state_files, volume_file};
 use uuid::Uuid;
 
-use crate::volumes::DISK;
+use crate::volumes::DISK_FILE;
 
-pub(super) const TRASH: &str = ".trash";
+pub(super) const TRASH_DIR: &str = ".trash";
 /// Temporary subdirectory of a disk's directory in which a trash entry is assembled.
-const PART: &str = "trash.part";
+const PARTIAL_ENTRY_DIR: &str = "trash.part";
 /// Size of an empty qcow2 file: the header, two reference count clusters and the L1 table.
-const BLANK_BYTES: u64 = 4 * (64 << 10);
+const BLANK_QCOW2_BYTES: u64 = 4 * (64 << 10);
 
 /// Returns the path of the entry `name` in the trash directory that is a sibling of `directory`.
-pub(super) fn entry_beside(directory: &Path, name: &EntryName) -> PathBuf {
-    directory.with_file_name(TRASH).join(name.to_string())
+pub(super) fn entry_path(directory: &Path, name: &EntryName) -> PathBuf {
+    directory.with_file_name(TRASH_DIR).join(name.to_string())
 }
 
 fn children(directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -41,8 +41,8 @@ fn file_name(path: &Path) -> String {
 
 /// Lists the entries of a trash directory. Names that cannot be parsed are skipped.
 pub(super) fn list(trash: &Path) -> io::Result<Vec<(EntryName, PathBuf)>> {
-    let named = |path: PathBuf| Some((EntryName::parse(&file_name(&path))?, path));
-    Ok(children(trash)?.into_iter().filter_map(named).collect())
+    let parse_entry = |path: PathBuf| Some((EntryName::parse(&file_name(&path))?, path));
+    Ok(children(trash)?.into_iter().filter_map(parse_entry).collect())
 }
 
 fn disk_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -53,10 +53,10 @@ fn disk_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn layered(directory: &Path) -> LayeredDisk {
+fn layered_disk(directory: &Path) -> LayeredDisk {
     LayeredDisk {
         volume: None,
-        active: directory.join(DISK),
+        active: directory.join(DISK_FILE),
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) fn has_data(directory: &Path) -> io::Result<bool> {
 
 pub(super) fn is_blank(directory: &Path) -> io::Result<bool> {
     let is_blank = |file: &PathBuf| {
-        file.metadata().is_ok_and(|file| file.len() <= BLANK_BYTES)
+        file.metadata().is_ok_and(|file| file.len() <= BLANK_QCOW2_BYTES)
             && Chain::read(file).is_ok_and(|chain| chain.image.is_none())
     };
     Ok(disk_files(directory)?.iter().all(is_blank) && state_files::list(directory).is_empty())
@@ -87,7 +87,7 @@ pub(super) fn base_images(entry: &Path) -> Vec<String> {
 }
 
 fn create_parent(path: &Path) -> io::Result<()> {
-    durable::create_dir_all(path.parent().unwrap_or(path), durable::PRIVATE_DIR)
+    durable::create_dir_all(path.parent().unwrap_or(path), durable::PRIVATE_DIR_MODE)
 }
 
 /// Returns the path for a new trash entry of `directory`. If the name is taken, a new item id is used, so
@@ -98,10 +98,10 @@ fn new_entry(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<Pa
         disk: file_name(directory),
         reason: Some(reason),
     };
-    if entry_beside(directory, &name).try_exists()? {
+    if entry_path(directory, &name).try_exists()? {
         name.item = Uuid::now_v7();
     }
-    let entry = entry_beside(directory, &name);
+    let entry = entry_path(directory, &name);
     tracing::info!(entry = %entry.display(), "moving a disk to the trash");
     create_parent(&entry).map(|()| entry)
 }
@@ -119,21 +119,21 @@ pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -
         {
             remove(directory)
         }
-        moved => moved,
+        result => result,
     }
 }
 
 /// Creates a trash entry from hard links to the disk's layers. No data needs copying: frozen layers are
 /// immutable, and the caller replaces the active layer by a rename. The disk keeps its snapshots.
 pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
-    let disk = layered(directory);
-    let part = directory.join(PART);
+    let disk = layered_disk(directory);
+    let part = directory.join(PARTIAL_ENTRY_DIR);
     remove(&part)?;
-    create_parent(&part.join(DISK))?;
+    create_parent(&part.join(DISK_FILE))?;
     let frozen = disk.frozen_files().map_err(io::Error::other)?;
     for file in frozen
         .into_iter()
-        .chain(disk.active.try_exists()?.then(|| DISK.into()))
+        .chain(disk.active.try_exists()?.then(|| DISK_FILE.into()))
     {
         let link = part.join(&file);
         create_parent(&link)?;
@@ -152,13 +152,13 @@ fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Prepares an entry to be restored, possibly under another VM or volume id.
 pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Result<()> {
-    let disk = layered(entry);
+    let disk = layered_disk(entry);
     // After an interrupted overwrite, the entry still shares its active layer with the original disk. Break
     // the hard link.
     if disk.active.metadata().is_ok_and(|file| file.nlink() > 1) {
         let part = disk.active.with_extension("part");
         fs::copy(&disk.active, &part)?;
-        volume_file::put(&part, &disk.active).map_err(io::Error::other)?;
+        volume_file::rename_into_place(&part, &disk.active).map_err(io::Error::other)?;
     }
     // The hypervisor's record of the last start contains the old id, so remove it. The state files are owned
     // by the old VM's user, so rewrite them.
@@ -167,7 +167,7 @@ pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Resul
     let Some(vm) = vm else { return Ok(()) };
     for snapshot in disk.snapshots().map_err(io::Error::other)? {
         if let Some(mut pin) = disk
-            .pinned(&snapshot)
+            .read_pin(&snapshot)
             .map_err(io::Error::other)?
             .filter(|pin| pin.vm != *vm)
         {
@@ -178,7 +178,7 @@ pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Resul
     Ok(())
 }
 
-fn ignore_absence(outcome: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(outcome: io::Result<()>) -> io::Result<()> {
     outcome.or_else(|error| {
         if error.kind() == io::ErrorKind::NotFound {
             Ok(())
@@ -199,7 +199,7 @@ pub(super) fn remove(directory: &Path) -> io::Result<()> {
 
 /// Removes a disk with its snapshots, and leaves the other files of its directory.
 pub(super) fn remove_layers(directory: &Path) -> io::Result<()> {
-    let disk = layered(directory);
+    let disk = layered_disk(directory);
     for snapshot in disk.snapshots().map_err(io::Error::other)? {
         disk.unpin(&snapshot).map_err(io::Error::other)?;
     }
@@ -207,9 +207,9 @@ pub(super) fn remove_layers(directory: &Path) -> io::Result<()> {
         .frozen_files()
         .map_err(io::Error::other)?
         .into_iter()
-        .chain([DISK.into()])
+        .chain([DISK_FILE.into()])
     {
-        ignore_absence(fs::remove_file(directory.join(file)))?;
+        ignore_not_found(fs::remove_file(directory.join(file)))?;
     }
     durable::sync_dir(directory)
 }
@@ -226,17 +226,17 @@ pub(super) fn purge(name: &EntryName, entry: &Path) -> io::Result<PathBuf> {
     );
     match durable::rename(entry, &tombstone) {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-            remove(entry).and_then(|()| durable::create_dir_all(&tombstone, durable::DEFAULT_DIR))?
+            remove(entry).and_then(|()| durable::create_dir_all(&tombstone, durable::DEFAULT_DIR_MODE))?
         }
-        renamed => ignore_absence(renamed)?,
+        result => ignore_not_found(result)?,
     }
     for child in children(&tombstone)? {
-        ignore_absence(if child.is_dir() {
+        ignore_not_found(if child.is_dir() {
             fs::remove_dir_all(child)
         } else {
             fs::remove_file(child)
         })?;
     }
-    ignore_absence(durable::sync_dir(&tombstone))?;
+    ignore_not_found(durable::sync_dir(&tombstone))?;
     Ok(tombstone)
 }

@@ -15,8 +15,8 @@ fn directory_with(parent: &Path, file: &str, contents: &str) -> PathBuf {
 }
 
 /// Returns the contents of `file` from every trash entry, sorted.
-fn in_trash(parent: &Path, file: &str) -> Vec<String> {
-    let entries = files::list(&parent.join(files::TRASH)).unwrap();
+fn contents_in_trash(parent: &Path, file: &str) -> Vec<String> {
+    let entries = files::list(&parent.join(files::TRASH_DIR)).unwrap();
     let mut contents: Vec<_> = entries
         .iter()
         .filter_map(|(_, entry)| fs::read_to_string(entry.join(file)).ok())
@@ -27,7 +27,7 @@ fn in_trash(parent: &Path, file: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn every_kind_of_guest_data_goes_to_the_trash() {
-    for (file, is_kept) in [
+    for (file, is_trashed) in [
         ("disk.qcow2", true),
         ("layer-1.qcow2", true),
         ("disk.raw", true),
@@ -45,8 +45,8 @@ async fn every_kind_of_guest_data_goes_to_the_trash() {
                 .unwrap();
             assert!(!directory.exists());
         }
-        let expected: &[&str] = if is_kept { &["first", "second"] } else { &[] };
-        assert_eq!(in_trash(parent.path(), file), expected, "{file}");
+        let expected: &[&str] = if is_trashed { &["first", "second"] } else { &[] };
+        assert_eq!(contents_in_trash(parent.path(), file), expected, "{file}");
     }
     assert_eq!(Disposal::of_deletion(""), Disposal::Destroy);
     assert!(matches!(
@@ -56,10 +56,10 @@ async fn every_kind_of_guest_data_goes_to_the_trash() {
 }
 
 #[tokio::test]
-async fn a_disk_stays_if_the_trash_cannot_take_it() {
+async fn a_disk_is_kept_if_moving_it_to_the_trash_fails() {
     let parent = tempfile::tempdir().unwrap();
     let directory = directory_with(parent.path(), "disk.qcow2", "data");
-    fs::write(parent.path().join(files::TRASH), "not a directory").unwrap();
+    fs::write(parent.path().join(files::TRASH_DIR), "not a directory").unwrap();
     for reason in [
         TrashReason::Deleted,
         TrashReason::Replaced,
@@ -76,7 +76,7 @@ async fn a_disk_stays_if_the_trash_cannot_take_it() {
 }
 
 #[tokio::test]
-async fn a_restore_keeps_the_disk_that_it_replaces_and_happens_once() {
+async fn restore_trashes_the_replaced_disk_and_is_idempotent() {
     let parent = tempfile::tempdir().unwrap();
     let item = Uuid::now_v7();
     let directory = directory_with(parent.path(), "disk.qcow2", "old");
@@ -92,12 +92,12 @@ async fn a_restore_keeps_the_disk_that_it_replaces_and_happens_once() {
     for _ in 0..2 {
         restore(disk, &source, None).await.unwrap();
         assert_eq!(fs::read_to_string(directory.join("disk.qcow2")).unwrap(), "old");
-        assert_eq!(in_trash(parent.path(), "disk.qcow2"), ["new"]);
+        assert_eq!(contents_in_trash(parent.path(), "disk.qcow2"), ["new"]);
     }
 }
 
 #[tokio::test]
-async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_use() {
+async fn only_an_unwritten_disk_is_blank_and_a_trashed_disk_retains_its_image() {
     let dir = tempfile::tempdir().unwrap();
     let node = crate::vm_tests::node_with_disks(dir.path()).await;
     let directory = dir.path().join("volumes").join(VOLUME);
@@ -114,7 +114,7 @@ async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_us
     assert!(!is_blank().await, "the disk has data");
     fs::write(&file, "damaged").unwrap();
     assert!(!is_blank().await, "the disk is unreadable");
-    plasmavmc_hypervisor::kvm::volume_file::empty(&file, 1 << 20)
+    plasmavmc_hypervisor::kvm::volume_file::create_empty(&file, 1 << 20)
         .await
         .unwrap();
     assert!(is_blank().await);
@@ -148,7 +148,7 @@ async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_us
     .unwrap();
     assert_eq!(Vec::from_iter(images_in_use(&node)), ["base"]);
 
-    assert!(!make_room(&node, dir.path(), u64::MAX / 2).await);
+    assert!(!ensure_free_space(&node, dir.path(), u64::MAX / 2).await);
     assert_eq!(
         images_in_use(&node).len(),
         1,
@@ -161,7 +161,7 @@ async fn the_image_of_a_stopped_vm_stays_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let node = crate::vm_tests::node_with_disks(dir.path()).await;
     assert!(images_in_use(&node).is_empty());
-    let assignment = crate::vm_tests::wanted(plasmavmc_client::agent::Power::Off);
+    let assignment = crate::vm_tests::vm_assignment(plasmavmc_client::agent::Power::Off);
     node.vms.assign(assignment, &node.observations).unwrap();
     assert_eq!(images_in_use(&node).len(), 1);
 }

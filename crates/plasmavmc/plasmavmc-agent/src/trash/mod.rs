@@ -26,7 +26,7 @@ use plasmavmc_client::trash::{EntryName, TrashReason};
 use plasmavmc_hypervisor::MachineId;
 use uuid::Uuid;
 
-pub(crate) use space::make_room;
+pub(crate) use space::ensure_free_space;
 pub(crate) use sync::{Trash, start, sync};
 
 use crate::ceph::Ceph;
@@ -71,7 +71,7 @@ pub(crate) fn item_id(text: &str) -> Uuid {
 
 /// Signals that a trash directory may have a new entry. It is global so that [`retire`] can signal it without
 /// help from its callers.
-static RETIRED: tokio::sync::Notify = tokio::sync::Notify::const_new();
+static DISK_RETIRED: tokio::sync::Notify = tokio::sync::Notify::const_new();
 
 /// Deletes a disk or saves it in the trash. Does nothing if the disk does not exist, so it can be repeated
 /// after a crash.
@@ -79,7 +79,7 @@ pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<()
     match disk {
         GuestDisk::Directory(directory) => {
             let path = directory.to_owned();
-            let retired = blocking(move || {
+            let task = blocking(move || {
                 let outcome = match disposal {
                     Disposal::Trash(item, reason) if files::has_data(&path)? => {
                         files::move_to_trash(&path, item, reason)
@@ -87,10 +87,10 @@ pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<()
                     Disposal::Destroy | Disposal::Trash(..) => files::remove(&path),
                     Disposal::Overwrite(item) => files::link_into_trash(&path, item),
                 };
-                RETIRED.notify_waiters();
+                DISK_RETIRED.notify_waiters();
                 outcome
             });
-            retired.await.map_err(VolumeError::io("retire", directory))
+            task.await.map_err(VolumeError::io("retire", directory))
         }
         GuestDisk::Rbd(ceph, volume) => {
             ceph.fence(volume).await?;
@@ -98,7 +98,7 @@ pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<()
             let entry = |item, reason| {
                 let disk = volume.volume_id.clone();
                 let reason = Some(reason);
-                ceph.pool.trashed(&EntryName { item, disk, reason }.to_string())
+                ceph.pool.trash_image(&EntryName { item, disk, reason }.to_string())
             };
             match (disposal, image.size().await?) {
                 (Disposal::Trash(item, reason), Some(_)) => image.rename(&entry(item, reason)).await?,
@@ -140,7 +140,7 @@ pub(crate) async fn is_blank(disk: GuestDisk<'_>) -> Result<bool, VolumeError> {
 
 /// Returns the entry that `source` names if it is still in the trash, which means that the restore has not
 /// happened yet.
-pub(crate) async fn pending(
+pub(crate) async fn pending_restore(
     disk: GuestDisk<'_>,
     source: &TrashSource,
 ) -> Result<Option<EntryName>, VolumeError> {
@@ -148,10 +148,10 @@ pub(crate) async fn pending(
         return Ok(None);
     };
     let exists = match disk {
-        GuestDisk::Directory(path) => files::entry_beside(path, &name)
+        GuestDisk::Directory(path) => files::entry_path(path, &name)
             .try_exists()
             .map_err(VolumeError::io("restore", path))?,
-        GuestDisk::Rbd(ceph, _) => ceph.pool.trashed(&source.entry).size().await?.is_some(),
+        GuestDisk::Rbd(ceph, _) => ceph.pool.trash_image(&source.entry).size().await?.is_some(),
     };
     Ok(exists.then_some(name))
 }
@@ -163,23 +163,23 @@ pub(crate) async fn restore(
     source: &TrashSource,
     vm: Option<&MachineId>,
 ) -> Result<(), VolumeError> {
-    let Some(name) = pending(disk, source).await? else {
+    let Some(name) = pending_restore(disk, source).await? else {
         return Ok(());
     };
     let replaced = Disposal::Trash(item_id(&source.replaced_item), TrashReason::Replaced);
     match disk {
         GuestDisk::Directory(directory) => {
-            let entry = files::entry_beside(directory, &name);
+            let entry = files::entry_path(directory, &name);
             let vm = vm.cloned();
-            let prepared = blocking(move || files::prepare_restore(&entry, vm.as_ref()).map(|()| entry));
-            let entry = prepared.await.map_err(VolumeError::io("restore", directory))?;
+            let task = blocking(move || files::prepare_restore(&entry, vm.as_ref()).map(|()| entry));
+            let entry = task.await.map_err(VolumeError::io("restore", directory))?;
             retire(disk, replaced).await?;
             durable::rename(&entry, directory).map_err(VolumeError::io("restore", directory))?;
         }
         GuestDisk::Rbd(ceph, volume) => {
             retire(disk, replaced).await?;
             ceph.pool
-                .trashed(&source.entry)
+                .trash_image(&source.entry)
                 .rename(&ceph.image(&volume.volume_id)?)
                 .await?;
         }
@@ -192,16 +192,16 @@ pub(crate) async fn restore(
 fn directories(node: &Node, class: &str) -> Vec<PathBuf> {
     let mut parents = Vec::from_iter(node.volumes.directory_of(class));
     if class == "local"
-        && let Ok(any) = MachineId::try_from("any".to_owned())
+        && let Ok(placeholder_id) = MachineId::try_from("any".to_owned())
     {
         parents.extend(node.volumes.pool_directories());
         let files = node
             .registry
             .iter()
-            .filter_map(|hypervisor| hypervisor.root_file(&any));
+            .filter_map(|hypervisor| hypervisor.root_file(&placeholder_id));
         parents.extend(files.filter_map(|file| Some(file.parent()?.parent()?.to_owned())));
     }
-    parents.iter().map(|parent| parent.join(files::TRASH)).collect()
+    parents.iter().map(|parent| parent.join(files::TRASH_DIR)).collect()
 }
 
 /// Returns the digests of the base images of all VM disks, including those in the trash. The control plane

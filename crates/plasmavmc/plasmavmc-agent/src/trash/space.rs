@@ -20,31 +20,31 @@ const MAX_POOL_FULLNESS: f64 = 0.8;
 /// Evicts unused images and then purges trash entries until `bytes` are free on the file system of `path`.
 /// Returns `false` if that is not possible, and `true` if it succeeded or the free space could not be
 /// checked.
-pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
-    let lacking = bytes.saturating_sub(space(node.images.directory()).0);
-    if lacking > 0
+pub(crate) async fn ensure_free_space(node: &Node, path: &Path, bytes: u64) -> bool {
+    let shortfall_bytes = bytes.saturating_sub(available_and_total_bytes(node.images.directory()).0);
+    if shortfall_bytes > 0
         && path.starts_with(&node.data_dir)
-        && let Err(error) = node.images.evict(&super::images_in_use(node), lacking)
+        && let Err(error) = node.images.evict(&super::images_in_use(node), shortfall_bytes)
     {
         tracing::warn!(%error, "cannot clean the image cache");
     }
-    let trashes = trashes_for(node, path);
+    let trash_dirs = trash_dirs_for(node, path);
     let path = path.to_owned();
-    let freed = blocking(move || {
-        let lacking = bytes.saturating_sub(space(&path).0);
+    let purge_task = blocking(move || {
+        let shortfall_bytes = bytes.saturating_sub(available_and_total_bytes(&path).0);
         // Purge nothing if purging everything would still not free enough space.
-        if lacking > 0
-            && purgeable(&trashes, &path)
+        if shortfall_bytes > 0
+            && purgeable_entries(&trash_dirs, &path)
                 .iter()
                 .map(|(_, entry)| files::used_bytes(entry))
                 .sum::<u64>()
-                < lacking
+                < shortfall_bytes
         {
             return Ok(false);
         }
-        purge_until(&trashes, &path, &|| Ok(space(&path).0 >= bytes))
+        purge_until(&trash_dirs, &path, &|| Ok(available_and_total_bytes(&path).0 >= bytes))
     });
-    freed.await.unwrap_or_else(|error| {
+    purge_task.await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot check the free space or purge the trash");
         true
     })
@@ -52,37 +52,37 @@ pub(crate) async fn make_room(node: &Node, path: &Path, bytes: u64) -> bool {
 
 /// Returns the trash directories that may be on the same file system as `path`. An unrelated shared directory
 /// is left out, because accessing it could hang.
-pub(super) fn trashes_for(node: &Node, path: &Path) -> Vec<PathBuf> {
+pub(super) fn trash_dirs_for(node: &Node, path: &Path) -> Vec<PathBuf> {
     let is_shared = node
         .config
         .shared_dir
         .as_ref()
         .is_some_and(|shared| path.starts_with(shared));
-    let mut trashes = directories(node, "local");
+    let mut trash_dirs = directories(node, "local");
     if is_shared || node.trash.shared_is_local() {
-        trashes.extend(directories(node, "shared"));
+        trash_dirs.extend(directories(node, "shared"));
     }
-    trashes
+    trash_dirs
 }
 
 /// Returns the available and total bytes of the file system of `path`.
-fn space(path: &Path) -> (u64, u64) {
+fn available_and_total_bytes(path: &Path) -> (u64, u64) {
     // Treat a file system that reports no size as having unlimited space, not as full.
-    hearth_disk::Space::of(path).map_or((u64::MAX, 0), |found| (found.free_bytes, found.total_bytes))
+    hearth_disk::Space::of(path).map_or((u64::MAX, 0), |space| (space.free_bytes, space.total_bytes))
 }
 
 /// Purges entries until the file system of `trash` has its headroom. Guests and other services need it,
 /// because they do not reserve space before they write.
-pub(super) fn keep_headroom(trashes: &[PathBuf], trash: &Path) -> io::Result<()> {
-    let is_enough = || {
-        let (available, total) = space(trash);
+pub(super) fn keep_headroom(trash_dirs: &[PathBuf], trash: &Path) -> io::Result<()> {
+    let has_enough_space = || {
+        let (available, total) = available_and_total_bytes(trash);
         Ok(available >= (total / 20).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES))
     };
-    purge_until(trashes, trash, &is_enough).map(drop)
+    purge_until(trash_dirs, trash, &has_enough_space).map(drop)
 }
 
-pub(super) fn same_file_system(one: &Path, other: &Path) -> bool {
-    matches!((one.metadata(), other.metadata()), (Ok(one), Ok(other)) if one.dev() == other.dev())
+pub(super) fn same_file_system(left: &Path, right: &Path) -> bool {
+    matches!((left.metadata(), right.metadata()), (Ok(left), Ok(right)) if left.dev() == right.dev())
 }
 
 fn is_purgeable(name: &EntryName) -> bool {
@@ -95,9 +95,9 @@ fn oldest_purgeable(names: &[String]) -> Option<EntryName> {
 }
 
 /// Returns the purgeable entries on the file system of `path`, oldest first.
-fn purgeable(trashes: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
-    let near = trashes.iter().filter(|trash| same_file_system(trash, path));
-    let mut entries: Vec<_> = near.flat_map(|trash| files::list(trash)).flatten().collect();
+fn purgeable_entries(trash_dirs: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
+    let on_same_file_system = trash_dirs.iter().filter(|trash| same_file_system(trash, path));
+    let mut entries: Vec<_> = on_same_file_system.flat_map(|trash| files::list(trash)).flatten().collect();
     entries.retain(|(name, _)| is_purgeable(name));
     entries.sort();
     entries
@@ -105,20 +105,20 @@ fn purgeable(trashes: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
 
 /// Purges entries, oldest first, until the predicate holds. Returns whether it does.
 pub(super) fn purge_until(
-    trashes: &[PathBuf],
+    trash_dirs: &[PathBuf],
     path: &Path,
-    is_enough: &dyn Fn() -> io::Result<bool>,
+    has_enough_space: &dyn Fn() -> io::Result<bool>,
 ) -> io::Result<bool> {
-    if is_enough()? {
+    if has_enough_space()? {
         return Ok(true);
     }
-    for (name, entry) in purgeable(trashes, path) {
+    for (name, entry) in purgeable_entries(trash_dirs, path) {
         if let Err(error) = files::purge(&name, &entry) {
             tracing::warn!(%error, entry = %entry.display(), "cannot purge a trash entry");
         } else if name.reason.is_some() {
             tracing::warn!(entry = %entry.display(), "purged a trash entry early because space is short");
         }
-        if is_enough()? {
+        if has_enough_space()? {
             return Ok(true);
         }
     }
@@ -128,8 +128,8 @@ pub(super) fn purge_until(
 /// Marks the oldest RBD entry as purged if the pool is nearly full; the next sync removes it. Only one entry
 /// is marked at a time, because Ceph's usage figures lag. Returns whether a marked entry is waiting for
 /// removal.
-pub(super) async fn relieve_pool(ceph: &Ceph) -> Result<bool, HypervisorError> {
-    let names = ceph.pool.trash().await?;
+pub(super) async fn purge_oldest_if_pool_is_full(ceph: &Ceph) -> Result<bool, HypervisorError> {
+    let names = ceph.pool.trash_entries().await?;
     let Some(oldest) = oldest_purgeable(&names) else {
         return Ok(false);
     };
@@ -138,10 +138,10 @@ pub(super) async fn relieve_pool(ceph: &Ceph) -> Result<bool, HypervisorError> {
             return Ok(false);
         }
         tracing::warn!(entry = %oldest, "purging a trash entry early because the Ceph pool is nearly full");
-        let image = ceph.pool.trashed(&oldest.to_string());
+        let image = ceph.pool.trash_image(&oldest.to_string());
         image
             .rename(
-                &ceph.pool.trashed(
+                &ceph.pool.trash_image(
                     &EntryName {
                         reason: None,
                         ..oldest
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_pool_gives_up_its_oldest_entry_that_is_not_superseded() {
+    fn the_oldest_entry_that_is_not_superseded_is_purged_first() {
         let entry = |item: u128, reason: &str| format!("{}.disk.{reason}", Uuid::from_u128(item));
         let names = [
             entry(1, "superseded"),

@@ -19,20 +19,20 @@ use tonic::transport::Channel;
 
 use super::{blocking, directories, files, space};
 use crate::ceph;
-use crate::hub_client::{CurrentHub, HUB_LIMIT};
+use crate::hub_client::{CurrentHub, HUB_TIMEOUT};
 use crate::node::Node;
 use crate::volumes::VolumeError;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(300);
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum delay between syncs, so that the requests of a mass deletion are batched.
-const SYNC_PAUSE: Duration = Duration::from_millis(300);
-const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+const SYNC_DEBOUNCE: Duration = Duration::from_millis(300);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval while the trash is empty. It can be long, because there is nothing to purge and this
 /// agent signals its own new entries. Polling is still needed for entries that other nodes add to a shared
 /// trash.
-const EMPTY_INTERVAL: Duration = Duration::from_secs(10);
-const POOL_INTERVAL: Duration = Duration::from_secs(60);
+const EMPTY_POLL_INTERVAL: Duration = Duration::from_secs(10);
+const POOL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// State shared by the trash's background tasks.
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ pub(crate) fn start(node: &Arc<Node>, hub: &CurrentHub) {
         let hub = hub.clone();
         node.tasks.clone().spawn("trash", Kind::Background, async move {
             tokio::select! {
-                () = keep_synced(&node, &hub, class) => {}
+                () = sync_loop(&node, &hub, class) => {}
                 () = watch_space(&node, class) => {}
                 () = node.tasks.stopping() => {}
             }
@@ -73,84 +73,84 @@ pub(crate) fn start(node: &Arc<Node>, hub: &CurrentHub) {
     }
 }
 
-async fn keep_synced(node: &Node, hub: &CurrentHub, class: &str) {
+async fn sync_loop(node: &Node, hub: &CurrentHub, class: &str) {
     let mut requests = node.trash.requests.subscribe();
     loop {
         requests.mark_unchanged();
-        let mut pause = SYNC_INTERVAL;
+        let mut interval = SYNC_INTERVAL;
         if let Some(channel) = hub.get()
             && let Err(error) = sync_and_purge(node, channel, class).await
         {
             tracing::warn!(class, error = %chain(&*error), "cannot sync the trash; retrying");
-            pause = RETRY_PAUSE;
+            interval = RETRY_INTERVAL;
         }
-        sleep(SYNC_PAUSE).await;
-        let _elapsed = timeout(pause, requests.changed()).await;
+        sleep(SYNC_DEBOUNCE).await;
+        let _elapsed = timeout(interval, requests.changed()).await;
     }
 }
 
 /// Purges entries when space is short, and requests a sync when the set of entries changes.
 async fn watch_space(node: &Node, class: &str) {
     while let Ok(Some(ceph)) = node.volumes.ceph_for(class) {
-        sleep(POOL_INTERVAL).await;
-        match space::relieve_pool(ceph).await {
+        sleep(POOL_CHECK_INTERVAL).await;
+        match space::purge_oldest_if_pool_is_full(ceph).await {
             Ok(true) => node.trash.request_sync(),
             Ok(false) => {}
             Err(error) => tracing::warn!(error = %chain(&error), "cannot check the Ceph pool's free space"),
         }
     }
-    let mut known = Vec::new();
+    let mut last_entries = Vec::new();
     loop {
         // Subscribe before listing, so that an entry that is added after the listing ends the wait below.
-        let retired = super::RETIRED.notified();
+        let retired = super::DISK_RETIRED.notified();
         let mut entries = Vec::new();
         for trash in directories(node, class) {
-            let trashes = space::trashes_for(node, &trash);
+            let trash_dirs = space::trash_dirs_for(node, &trash);
             let data_dir = node.data_dir.clone();
-            let checked = blocking(move || {
+            let check_task = blocking(move || {
                 if trash.exists() {
-                    space::keep_headroom(&trashes, &trash)?;
+                    space::keep_headroom(&trash_dirs, &trash)?;
                 }
                 Ok((files::list(&trash)?, space::same_file_system(&trash, &data_dir)))
             });
             // Errors are ignored here, because the sync loop logs an unreadable trash.
-            let (found, is_local) = checked.await.unwrap_or_default();
-            entries.extend(found);
+            let (dir_entries, is_local) = check_task.await.unwrap_or_default();
+            entries.extend(dir_entries);
             if class == "shared" {
                 node.trash.shared_is_local.store(is_local, Ordering::Relaxed);
             }
         }
-        if entries != known {
-            known = entries;
+        if entries != last_entries {
+            last_entries = entries;
             node.trash.request_sync();
         }
-        if known.is_empty() {
+        if last_entries.is_empty() {
             tokio::select! {
                 () = retired => {}
-                () = next_tick(EMPTY_INTERVAL) => continue,
+                () = next_tick(EMPTY_POLL_INTERVAL) => continue,
             }
         }
-        next_tick(SPACE_INTERVAL).await;
+        next_tick(SPACE_CHECK_INTERVAL).await;
     }
 }
 
 /// Returns the name and used bytes of each entry of a storage class, or `None` if the storage is not mounted.
-async fn entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u64)>>, TaskError> {
+async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u64)>>, TaskError> {
     if let Some(ceph) = node.volumes.ceph_for(class)? {
         return Ok(Some(
             ceph.pool
-                .trash()
+                .trash_entries()
                 .await?
                 .into_iter()
                 .map(|name| (name, 0))
                 .collect(),
         ));
     }
-    let trashes = directories(node, class);
+    let trash_dirs = directories(node, class);
     let shared = node.config.shared_dir.clone().filter(|_| class == "shared");
-    let listed = blocking(move || {
+    let list_task = blocking(move || {
         let mut entries = Vec::new();
-        for trash in trashes {
+        for trash in trash_dirs {
             entries.extend(
                 files::list(&trash)?
                     .iter()
@@ -158,10 +158,10 @@ async fn entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u64)>>,
             );
         }
         Ok(shared
-            .is_none_or(|shared| shared.join(crate::volumes::MARK).is_file())
+            .is_none_or(|shared| shared.join(crate::volumes::SHARED_MARKER_FILE).is_file())
             .then_some(entries))
     });
-    Ok(listed.await?)
+    Ok(list_task.await?)
 }
 
 /// Reports the entries of a storage class, and returns those that are to be purged.
@@ -171,7 +171,7 @@ pub(crate) async fn sync(
     class: &str,
     purged: Vec<String>,
 ) -> Result<Vec<Purge>, TaskError> {
-    let Some(entries) = entries(node, class).await? else {
+    let Some(entries) = list_entries(node, class).await? else {
         return Ok(Vec::new());
     };
     let report = TrashReport {
@@ -182,7 +182,7 @@ pub(crate) async fn sync(
             .collect(),
         purged,
     };
-    match timeout(HUB_LIMIT, NodeDisksClient::new(channel).sync_trash(report)).await? {
+    match timeout(HUB_TIMEOUT, NodeDisksClient::new(channel).sync_trash(report)).await? {
         Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
         orders => Ok(orders?.into_inner().purges),
     }
@@ -210,7 +210,7 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
     if let Some(ceph) = node.volumes.ceph_for(class)? {
         for reason in [name.reason, None] {
             ceph.pool
-                .trashed(
+                .trash_image(
                     &EntryName {
                         reason,
                         ..name.clone()
@@ -221,13 +221,13 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
                 .await?;
         }
     }
-    let trashes = directories(node, class);
-    let removed = blocking(move || {
-        trashes
+    let trash_dirs = directories(node, class);
+    let remove_task = blocking(move || {
+        trash_dirs
             .iter()
             .try_for_each(|trash| files::remove(&files::purge(&name, &trash.join(name.to_string()))?))
     });
-    removed
+    remove_task
         .await
         .map_err(VolumeError::io("purge", Path::new(&order.entry)))?;
     tracing::info!(entry = order.entry, "purged a trash entry");
@@ -240,7 +240,7 @@ async fn release_snapshots(node: &Node, order: &Purge) -> Result<(), VolumeError
     for (volume_id, class) in order.volumes.clone() {
         let mut roots = node.volumes.roots().into_iter();
         let pool = roots
-            .find(|(of, _, root)| *of == class && root.join(&volume_id).exists())
+            .find(|(root_class, _, root)| *root_class == class && root.join(&volume_id).exists())
             .unwrap_or_default()
             .1;
         let disk = node.volumes.disk(&Volume {
@@ -272,14 +272,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_purge_takes_only_the_entry_and_the_snapshots_that_it_names() {
+    async fn a_purge_removes_only_the_named_entry_and_snapshots() {
         let dir = tempfile::tempdir().unwrap();
         let node = crate::vm_tests::node_with_disks(dir.path()).await;
         let volumes = dir.path().join("volumes");
         let volume_id = Uuid::now_v7().to_string();
         let items = [Uuid::now_v7(), Uuid::now_v7()];
         let names = items.map(|item| format!("{item}.vm-1.deleted"));
-        let entries = names.each_ref().map(|name| volumes.join(files::TRASH).join(name));
+        let entries = names.each_ref().map(|name| volumes.join(files::TRASH_DIR).join(name));
         let snapshots = items.map(|item| volumes.join(format!("{volume_id}/snapshots/{item}")));
         for directory in entries.iter().chain(&snapshots) {
             fs::create_dir_all(directory).unwrap();

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::*;
 
-async fn trashed(parent: &Path, disk: &str, disposal: Disposal) -> PathBuf {
+async fn create_and_retire(parent: &Path, disk: &str, disposal: Disposal) -> PathBuf {
     let directory = parent.join(disk);
     fs::create_dir_all(&directory).unwrap();
     fs::write(directory.join("disk.qcow2"), disk).unwrap();
@@ -12,7 +12,7 @@ async fn trashed(parent: &Path, disk: &str, disposal: Disposal) -> PathBuf {
     directory
 }
 
-fn with_data(trash: &Path) -> Vec<String> {
+fn disks_with_data(trash: &Path) -> Vec<String> {
     let mut entries = files::list(trash).unwrap();
     entries.retain(|(_, path)| files::has_data(path).unwrap());
     entries.sort();
@@ -20,29 +20,29 @@ fn with_data(trash: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_oldest_entries_yield_and_superseded_ones_never_do() {
+async fn the_oldest_entries_are_purged_first_and_superseded_ones_never() {
     let parent = tempfile::tempdir().unwrap();
     let parent = parent.path();
-    let trash = parent.join(files::TRASH);
+    let trash = parent.join(files::TRASH_DIR);
     for (disk, reason) in [
         ("kept", TrashReason::Superseded),
         ("old", TrashReason::Replaced),
         ("new", TrashReason::Deleted),
     ] {
-        trashed(parent, disk, Disposal::Trash(Uuid::now_v7(), reason)).await;
+        create_and_retire(parent, disk, Disposal::Trash(Uuid::now_v7(), reason)).await;
     }
     let trashes = [trash.clone()];
-    assert!(space::purge_until(&trashes, parent, &|| Ok(with_data(&trash).len() < 3)).unwrap());
-    assert_eq!(with_data(&trash), ["kept", "new"]);
+    assert!(space::purge_until(&trashes, parent, &|| Ok(disks_with_data(&trash).len() < 3)).unwrap());
+    assert_eq!(disks_with_data(&trash), ["kept", "new"]);
     assert!(!space::purge_until(&trashes, parent, &|| Ok(false)).unwrap());
-    assert_eq!(with_data(&trash), ["kept"]);
+    assert_eq!(disks_with_data(&trash), ["kept"]);
 }
 
 #[tokio::test]
 async fn the_entry_of_an_interrupted_overwrite_is_restored_as_a_separate_file() {
     let parent = tempfile::tempdir().unwrap();
     let item = Uuid::now_v7();
-    let original = trashed(parent.path(), "one", Disposal::Overwrite(item)).await;
+    let original = create_and_retire(parent.path(), "one", Disposal::Overwrite(item)).await;
     let source = TrashSource {
         entry: format!("{item}.one.replaced"),
         replaced_item: String::new(),
@@ -94,7 +94,7 @@ async fn every_move_into_and_out_of_the_trash_survives_a_power_cut() {
     let deleted = Disposal::Trash(Uuid::now_v7(), TrashReason::Deleted);
     retire(GuestDisk::Directory(&original), deleted).await.unwrap();
     scenario.acknowledge("delete");
-    let (name, entry) = files::list(&scenario.dir().join(files::TRASH)).unwrap().remove(0);
+    let (name, entry) = files::list(&scenario.dir().join(files::TRASH_DIR)).unwrap().remove(0);
     files::purge(&name, &entry).unwrap();
     scenario.acknowledge("purge");
 }
@@ -103,8 +103,8 @@ async fn every_move_into_and_out_of_the_trash_survives_a_power_cut() {
 async fn nothing_is_purged_unless_space_is_known_to_be_short() {
     let parent = tempfile::tempdir().unwrap();
     let parent = parent.path();
-    let trash = parent.join(files::TRASH);
-    trashed(
+    let trash = parent.join(files::TRASH_DIR);
+    create_and_retire(
         parent,
         "one",
         Disposal::Trash(Uuid::now_v7(), TrashReason::Deleted),
@@ -116,9 +116,9 @@ async fn nothing_is_purged_unless_space_is_known_to_be_short() {
     assert!(space::purge_until(&trashes, parent, &|| Ok(true)).unwrap());
     space::purge_until(&trashes, parent, &|| Err(std::io::Error::other("unknown"))).unwrap_err();
     assert!(!space::purge_until(&trashes, &parent.join("absent"), &|| Ok(false)).unwrap());
-    assert_eq!(with_data(&trash), ["one"]);
+    assert_eq!(disks_with_data(&trash), ["one"]);
 
     assert!(!space::purge_until(&trashes, parent, &|| Ok(false)).unwrap());
-    assert!(with_data(&trash).is_empty());
+    assert!(disks_with_data(&trash).is_empty());
     assert!(unknown.exists());
 }

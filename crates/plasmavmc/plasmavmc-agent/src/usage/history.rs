@@ -17,16 +17,16 @@ use plasmavmc_client::agent::{UsageHistory, UsagePoint};
 use plasmavmc_client::metrics::METRICS;
 use plasmavmc_hypervisor::MachineId;
 
-use super::Values;
+use super::MetricValues;
 
 const MAGIC: &[u8; 12] = b"hearth-usage";
 const VERSION: u32 = 1;
-const SERIES: usize = METRICS.len();
+const SERIES_COUNT: usize = METRICS.len();
 const SLOT_BYTES: usize = 80;
-const AVERAGES_AT: usize = 4 + 2 * SERIES;
-const CHECKSUM_AT: usize = AVERAGES_AT + 4 * SERIES;
+const AVERAGES_OFFSET: usize = 4 + 2 * SERIES_COUNT;
+const CHECKSUM_OFFSET: usize = AVERAGES_OFFSET + 4 * SERIES_COUNT;
 const _: () = assert!(
-    CHECKSUM_AT + 4 == SLOT_BYTES,
+    CHECKSUM_OFFSET + 4 == SLOT_BYTES,
     "another metric needs another version"
 );
 
@@ -60,8 +60,8 @@ impl Tier {
 #[derive(Debug, Default)]
 struct Slot {
     time_s: u32,
-    counts: [u16; SERIES],
-    averages: [f32; SERIES],
+    counts: [u16; SERIES_COUNT],
+    averages: [f32; SERIES_COUNT],
 }
 
 impl Slot {
@@ -73,7 +73,7 @@ impl Slot {
             return None;
         }
         let counts = body[4..].as_chunks().0;
-        let averages = body[AVERAGES_AT..].as_chunks().0;
+        let averages = body[AVERAGES_OFFSET..].as_chunks().0;
         Some(Self {
             time_s,
             counts: std::array::from_fn(|index| u16::from_le_bytes(counts[index])),
@@ -89,7 +89,7 @@ impl Slot {
         bytes
     }
 
-    fn add(&mut self, sample: &Values) {
+    fn add(&mut self, sample: &MetricValues) {
         for ((count, average), value) in self.counts.iter_mut().zip(&mut self.averages).zip(sample) {
             if let Some(value) = value {
                 *count = count.saturating_add(1);
@@ -139,7 +139,7 @@ impl History {
         Ok(file)
     }
 
-    pub(super) fn add(&self, vm: Option<&MachineId>, now_s: u64, sample: &Values) -> io::Result<()> {
+    pub(super) fn add(&self, vm: Option<&MachineId>, now_s: u64, sample: &MetricValues) -> io::Result<()> {
         let file = self.open(vm)?;
         let now_s = u32::try_from(now_s).map_err(io::Error::other)?;
         for tier in TIERS {
@@ -159,8 +159,8 @@ impl History {
 
     /// Reads the last `since_s` seconds from the finest tier that covers that range.
     pub(crate) fn read(&self, vm: Option<&MachineId>, now_s: u64, since_s: u64) -> io::Result<UsageHistory> {
-        let reaches = |tier: &Tier| u64::from(tier.step_s * tier.slots) >= since_s;
-        let tier = TIERS.into_iter().find(reaches).unwrap_or(TIERS[2]);
+        let covers_range = |tier: &Tier| u64::from(tier.step_s * tier.slots) >= since_s;
+        let tier = TIERS.into_iter().find(covers_range).unwrap_or(TIERS[2]);
         let bytes = match fs::read(self.path(vm)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             other => other?,
@@ -215,7 +215,7 @@ fn check_header(bytes: &[u8]) -> io::Result<bool> {
             "the metrics file has format version {}, but this build of Hearth reads only up to version {VERSION}",
             u32::from_le_bytes(*version)
         ))),
-        found => Ok(found.is_some()),
+        version_bytes => Ok(version_bytes.is_some()),
     }
 }
 
@@ -225,7 +225,7 @@ mod tests {
 
     const START: u64 = 1_800_000_000;
 
-    fn sample(value: f64) -> Values {
+    fn sample(value: f64) -> MetricValues {
         std::array::from_fn(|index| (index == 0).then_some(value))
     }
 
@@ -243,8 +243,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let history = History::new(directory.path());
         assert!(history.read(None, START, 60).unwrap().points.is_empty());
-        for (at, value) in [(1, 1.0), (11, 3.0), (125, 8.0), (3601, 5.0)] {
-            history.add(None, START + at, &sample(value)).unwrap();
+        for (offset_s, value) in [(1, 1.0), (11, 3.0), (125, 8.0), (3601, 5.0)] {
+            history.add(None, START + offset_s, &sample(value)).unwrap();
         }
         let read = |since_s| history.read(None, START + 3605, since_s).unwrap();
         assert_eq!(first_series(&read(60)), [(3600, 5.0)]);
@@ -262,7 +262,7 @@ mod tests {
         history.add(None, START, &sample(1.0)).unwrap();
         history.add(None, START + 10, &sample(2.0)).unwrap();
         let file = history.open(None).unwrap();
-        let average = TIERS[0].offset(START as u32) + AVERAGES_AT;
+        let average = TIERS[0].offset(START as u32) + AVERAGES_OFFSET;
         file.write_all_at(b"x", average as u64).unwrap();
         assert_eq!(
             first_series(&history.read(None, START + 10, 60).unwrap()),

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use plasmavmc_client::agent::UsageCounters;
 
-use crate::capacity::kib_of;
+use crate::capacity::parse_kib;
 
 /// `USER_HZ` is 100 on every architecture that Hearth runs on.
 const TICK_MS: u64 = 10;
@@ -16,14 +16,14 @@ fn read(path: &str) -> String {
 }
 
 pub(super) fn resident_bytes(pid: u32) -> Option<u64> {
-    Some(kib_of(&read(&format!("/proc/{pid}/status")), "VmRSS:")? << 10)
+    Some(parse_kib(&read(&format!("/proc/{pid}/status")), "VmRSS:")? << 10)
 }
 
 pub(super) fn counters(data_dir: &Path) -> UsageCounters {
     let stat = read("/proc/stat");
     let memory = read("/proc/meminfo");
-    let total = kib_of(&memory, "MemTotal:").map(|kib| kib << 10);
-    let available = kib_of(&memory, "MemAvailable:").map(|kib| kib << 10);
+    let total = parse_kib(&memory, "MemTotal:").map(|kib| kib << 10);
+    let available = parse_kib(&memory, "MemAvailable:").map(|kib| kib << 10);
     // Count only physical devices. Partitions, bridges and taps would count the same bytes again.
     let is_hardware = |class: &str, name: &str| Path::new(&format!("/sys/{class}/{name}/device")).exists();
     let disks = disk_totals(&read("/proc/diskstats"), &|name| is_hardware("block", name));
@@ -68,17 +68,17 @@ fn busy_ms(stat: &str) -> Option<u64> {
 }
 
 /// Returns the total reads, sectors read, writes and sectors written of the selected disks.
-fn disk_totals(diskstats: &str, counts: &dyn Fn(&str) -> bool) -> Option<[u64; 4]> {
-    let counted = |line: &&str| line.split_whitespace().nth(2).is_some_and(counts);
-    sum_columns(diskstats.lines().filter(counted), [3, 5, 7, 9])
+fn disk_totals(diskstats: &str, is_selected: &dyn Fn(&str) -> bool) -> Option<[u64; 4]> {
+    let is_selected_line = |line: &&str| line.split_whitespace().nth(2).is_some_and(is_selected);
+    sum_columns(diskstats.lines().filter(is_selected_line), [3, 5, 7, 9])
 }
 
 /// Returns the total bytes received and sent by the selected interfaces.
-fn network_totals(devices: &str, counts: &dyn Fn(&str) -> bool) -> Option<[u64; 2]> {
+fn network_totals(devices: &str, is_selected: &dyn Fn(&str) -> bool) -> Option<[u64; 2]> {
     let rows = devices
         .lines()
         .filter_map(|line| line.trim_start().split_once(':'));
-    sum_columns(rows.filter(|(name, _)| counts(name)).map(|(_, row)| row), [0, 8])
+    sum_columns(rows.filter(|(name, _)| is_selected(name)).map(|(_, row)| row), [0, 8])
 }
 
 /// Sums the given whitespace-separated columns. Returns `None` if there are no rows or a row is malformed.
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_tables_are_summed() {
+    fn proc_tables_are_summed() {
         assert_eq!(
             busy_ms("cpu  1 2 4 800 1600 8 16 3200 1 0\ncpu0 1 2\n"),
             Some(310)

@@ -18,7 +18,7 @@ pub(crate) use history::History;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One value for each entry of `METRICS`.
-type Values = [Option<f64>; METRICS.len()];
+type MetricValues = [Option<f64>; METRICS.len()];
 
 /// Returns the counters of those VMs in `vm_ids` that run on this node. If `vm_ids` is empty, returns the
 /// counters of the node and of all its running VMs.
@@ -73,15 +73,15 @@ pub(crate) async fn record(node: Arc<Node>) {
             () = node.tasks.stopping() => return,
         }
         let node = node.clone();
-        let sampled = tokio::task::spawn_blocking(move || sampler.sample(&node));
-        sampler = sampled.await.unwrap_or_default();
+        let sample_task = tokio::task::spawn_blocking(move || sampler.sample(&node));
+        sampler = sample_task.await.unwrap_or_default();
     }
 }
 
 #[derive(Debug, Default)]
 struct Sampler {
     /// The previous sample by VM id. The node's own sample has the empty id.
-    last: BTreeMap<String, (Instant, Values)>,
+    last: BTreeMap<String, (Instant, MetricValues)>,
     /// Whether recording failed in the previous round. Only the first of consecutive failures is logged.
     failing: bool,
 }
@@ -91,11 +91,11 @@ impl Sampler {
         let now = Instant::now();
         let now_s = hearth_service::clock::now_s();
         let mut next = Self::default();
-        for one in counters(node, &[]) {
-            let current = values(&one);
-            let last = self.last.get(&one.vm_id);
-            let point = point(&current, last.map(|(at, values)| (now - *at, values)));
-            let vm = MachineId::try_from(one.vm_id.clone()).ok();
+        for usage in counters(node, &[]) {
+            let current = values(&usage);
+            let last = self.last.get(&usage.vm_id);
+            let point = history_point(&current, last.map(|(sampled_at, values)| (now - *sampled_at, values)));
+            let vm = MachineId::try_from(usage.vm_id.clone()).ok();
             if let Err(error) = node.history.add(vm.as_ref(), now_s, &point) {
                 if !self.failing && !next.failing {
                     tracing::warn!(%error, "cannot record metrics");
@@ -103,10 +103,10 @@ impl Sampler {
                 next.failing = true;
             }
             // If the VM was removed during sampling, delete the history file that was just recreated.
-            if let Some(gone) = vm.filter(|id| node.vms.spec(id).is_none()) {
-                node.history.remove(&gone);
+            if let Some(removed_vm) = vm.filter(|id| node.vms.spec(id).is_none()) {
+                node.history.remove(&removed_vm);
             }
-            next.last.insert(one.vm_id, (now, current));
+            next.last.insert(usage.vm_id, (now, current));
         }
         next
     }
@@ -114,7 +114,7 @@ impl Sampler {
 
 /// Converts a sample into a history point: gauges are unchanged, and counters become rates since the previous
 /// sample. A counter that was reset has no rate.
-fn point(current: &Values, last: Option<(Duration, &Values)>) -> Values {
+fn history_point(current: &MetricValues, last: Option<(Duration, &MetricValues)>) -> MetricValues {
     std::array::from_fn(|index| {
         let value = current[index]?;
         if !METRICS[index].is_counter {
@@ -138,9 +138,9 @@ mod tests {
                 ..UsageCounters::default()
             })
         };
-        let ten = Duration::from_secs(10);
-        assert_eq!(point(&sample(1000), None)[..3], [None, Some(2.0), None]);
-        assert_eq!(point(&sample(6000), Some((ten, &sample(1000))))[0], Some(0.5));
-        assert_eq!(point(&sample(10), Some((ten, &sample(1000))))[0], None);
+        let interval = Duration::from_secs(10);
+        assert_eq!(history_point(&sample(1000), None)[..3], [None, Some(2.0), None]);
+        assert_eq!(history_point(&sample(6000), Some((interval, &sample(1000))))[0], Some(0.5));
+        assert_eq!(history_point(&sample(10), Some((interval, &sample(1000))))[0], None);
     }
 }

@@ -13,20 +13,20 @@ use plasmavmc_hypervisor::kvm::volume_file;
 
 use crate::command::Command;
 use crate::journal::{HeldMove, Progress};
-use crate::transfer::{LeaseCommand, Loan, TransferError};
-use crate::vm_tests::{World, id, node_with_disks, wanted};
+use crate::transfer::{LeaseCommand, LeaseGrant, TransferError};
+use crate::vm_tests::{AgentFixture, id, node_with_disks, vm_assignment};
 
 const SNAPSHOT: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 
 /// Creates a node that has a VM's root disk but no assignment for that VM yet.
-async fn with_root_disk() -> (World, PathBuf) {
+async fn with_root_disk() -> (AgentFixture, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let root = dir.path().join("vms/vm-1/disk.qcow2");
     fs::create_dir(root.parent().unwrap()).unwrap();
-    volume_file::empty(&root, 1 << 20).await.unwrap();
+    volume_file::create_empty(&root, 1 << 20).await.unwrap();
     (
-        World {
+        AgentFixture {
             dir,
             host: FakeHost::new(),
             tasks: node.tasks.clone(),
@@ -43,7 +43,7 @@ fn stopped(generation: u64) -> Assignment {
             files: vec!["root".to_owned()],
             ..DiskPlan::default()
         }),
-        ..wanted(Power::OffForced)
+        ..vm_assignment(Power::OffForced)
     }
 }
 
@@ -67,81 +67,81 @@ fn with_snapshot(generation: u64, goal: SnapshotGoal, rollback: Option<&str>) ->
     }
 }
 
-async fn apply(world: &World, assignment: Assignment) -> Observed {
+async fn apply(fixture: &AgentFixture, assignment: Assignment) -> Observed {
     let generation = assignment.generation;
-    world.assign(assignment).unwrap();
-    world
-        .observed_with(VmState::Stopped, |seen| seen.observed_generation == generation)
+    fixture.assign(assignment).unwrap();
+    fixture
+        .wait_for_state_with(VmState::Stopped, |observed| observed.observed_generation == generation)
         .await
 }
 
-fn snapshot_status(seen: Observed) -> SnapshotStatus {
-    seen.snapshots.unwrap().snapshots[0].status()
+fn snapshot_status(observed: Observed) -> SnapshotStatus {
+    observed.snapshots.unwrap().snapshots[0].status()
 }
 
 #[tokio::test]
 async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
-    let (mut world, root) = with_root_disk().await;
-    let seen = apply(&world, with_snapshot(1, SnapshotGoal::Keep, None)).await;
+    let (mut fixture, root) = with_root_disk().await;
+    let observed = apply(&fixture, with_snapshot(1, SnapshotGoal::Keep, None)).await;
     assert_eq!(
-        snapshot_status(seen),
+        snapshot_status(observed),
         SnapshotStatus::Failed,
         "a lost snapshot must not be recreated"
     );
-    apply(&world, stopped(2)).await;
-    let seen = apply(&world, with_snapshot(3, SnapshotGoal::Create, None)).await;
-    assert_eq!(snapshot_status(seen), SnapshotStatus::Ready);
+    apply(&fixture, stopped(2)).await;
+    let observed = apply(&fixture, with_snapshot(3, SnapshotGoal::Create, None)).await;
+    assert_eq!(snapshot_status(observed), SnapshotStatus::Ready);
 
-    for (generation, rollback, is_new) in [(4, "first", true), (5, "first", false), (6, "second", true)] {
+    for (generation, rollback, is_replaced) in [(4, "first", true), (5, "first", false), (6, "second", true)] {
         // Keeping the file open prevents its inode number from being reused.
         let before = fs::File::open(&root).unwrap();
-        world.stop_agent().await;
-        world.node = node_with_disks(world.dir.path()).await;
-        world.tasks = world.node.tasks.clone();
+        fixture.stop_agent().await;
+        fixture.node = node_with_disks(fixture.dir.path()).await;
+        fixture.tasks = fixture.node.tasks.clone();
         apply(
-            &world,
+            &fixture,
             with_snapshot(generation, SnapshotGoal::Keep, Some(rollback)),
         )
         .await;
         assert_eq!(
             before.metadata().unwrap().ino() != root.metadata().unwrap().ino(),
-            is_new,
+            is_replaced,
             "generation {generation}"
         );
     }
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 
-    let (world, root) = with_root_disk().await;
+    let (fixture, root) = with_root_disk().await;
     fs::remove_file(&root).unwrap();
-    let seen = apply(&world, with_snapshot(1, SnapshotGoal::Create, None)).await;
-    assert_eq!(snapshot_status(seen), SnapshotStatus::Failed);
-    world
+    let observed = apply(&fixture, with_snapshot(1, SnapshotGoal::Create, None)).await;
+    assert_eq!(snapshot_status(observed), SnapshotStatus::Failed);
+    fixture
         .assign(Assignment {
             power: Power::On.into(),
             ..stopped(2)
         })
         .unwrap();
-    let seen = world.observed(VmState::Failed).await;
-    assert!(seen.reason.contains("is missing") && !root.exists(), "{seen:?}");
-    world.stop_agent().await;
+    let observed = fixture.wait_for_state(VmState::Failed).await;
+    assert!(observed.reason.contains("is missing") && !root.exists(), "{observed:?}");
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]
-async fn a_moved_root_disk_goes_only_after_its_own_move_was_committed() {
+async fn a_moved_root_disk_is_removed_only_after_that_move_is_committed() {
     for (committed, is_kept) in [("", true), ("earlier", true), ("current", false)] {
-        let (world, root) = with_root_disk().await;
-        let held = HeldMove {
+        let (fixture, root) = with_root_disk().await;
+        let held_move = HeldMove {
             id: "current".to_owned(),
             generation: 1,
             is_root: true,
         };
-        world
+        fixture
             .node
             .vms
             .save_progress(
                 &id(),
                 &Progress {
-                    held_move: Some(held),
+                    held_move: Some(held_move),
                     ..Progress::default()
                 },
             )
@@ -151,7 +151,7 @@ async fn a_moved_root_disk_goes_only_after_its_own_move_was_committed() {
             ..DiskPlan::default()
         };
         apply(
-            &world,
+            &fixture,
             Assignment {
                 disks: Some(disks),
                 ..stopped(2)
@@ -159,24 +159,24 @@ async fn a_moved_root_disk_goes_only_after_its_own_move_was_committed() {
         )
         .await;
         assert_eq!(root.exists(), is_kept, "`{committed}` was committed");
-        world.stop_agent().await;
+        fixture.stop_agent().await;
     }
 }
 
 #[tokio::test]
-async fn a_copy_in_the_way_of_a_migration_or_a_promotion_goes_to_the_trash() {
+async fn migration_and_promotion_move_an_existing_copy_to_the_trash() {
     for is_migration in [true, false] {
-        let (world, _) = with_root_disk().await;
+        let (fixture, _) = with_root_disk().await;
         if is_migration {
-            world
+            fixture
                 .assign(Assignment {
                     migrate_in: Some(MigrateIn::default()),
                     ..stopped(1)
                 })
                 .unwrap();
-            world.observed(VmState::Preparing).await;
+            fixture.wait_for_state(VmState::Preparing).await;
         } else {
-            let replica = world.dir.path().join("vms/.replicas/replica");
+            let replica = fixture.dir.path().join("vms/.replicas/replica");
             let run = r#"{"checkpoint": "", "taken_at_ms": 1, "generation": 1, "request": 0, "disks": []}"#;
             fs::create_dir_all(&replica).unwrap();
             let record =
@@ -187,7 +187,7 @@ async fn a_copy_in_the_way_of_a_migration_or_a_promotion_goes_to_the_trash() {
                 ..DiskPlan::default()
             };
             apply(
-                &world,
+                &fixture,
                 Assignment {
                     disks: Some(disks),
                     ..stopped(1)
@@ -195,20 +195,20 @@ async fn a_copy_in_the_way_of_a_migration_or_a_promotion_goes_to_the_trash() {
             )
             .await;
         }
-        let entry = fs::read_dir(world.dir.path().join("vms/.trash"))
+        let entry = fs::read_dir(fixture.dir.path().join("vms/.trash"))
             .unwrap()
             .next()
             .unwrap()
             .unwrap()
             .path();
         assert!(entry.join("disk.qcow2").exists() && entry.extension().unwrap() == "superseded");
-        world.stop_agent().await;
+        fixture.stop_agent().await;
     }
 }
 
 /// Requests an export lease on the disks, without retrying.
-async fn borrow_disks(world: &World, epoch: u64, generation: u64) -> Result<Loan, TransferError> {
-    let (commands, _) = world.node.vms.task(&id()).unwrap();
+async fn try_acquire_lease(fixture: &AgentFixture, epoch: u64, generation: u64) -> Result<LeaseGrant, TransferError> {
+    let (commands, _) = fixture.node.vms.task(&id()).unwrap();
     let (done, reply) = tokio::sync::oneshot::channel();
     let request = TransferRequest {
         epoch,
@@ -225,20 +225,20 @@ async fn borrow_disks(world: &World, epoch: u64, generation: u64) -> Result<Loan
 }
 
 #[tokio::test]
-async fn disks_have_one_borrower_at_a_time_and_only_under_an_applied_assignment() {
-    let (world, _) = with_root_disk().await;
-    apply(&world, stopped(1)).await;
+async fn a_disk_lease_is_exclusive_and_requires_an_applied_assignment() {
+    let (fixture, _) = with_root_disk().await;
+    apply(&fixture, stopped(1)).await;
     for (epoch, generation) in [(6, 1), (5, 2)] {
-        let early = borrow_disks(&world, epoch, generation).await;
-        assert!(matches!(early, Err(TransferError::Busy(_))), "{early:?}");
+        let too_early = try_acquire_lease(&fixture, epoch, generation).await;
+        assert!(matches!(too_early, Err(TransferError::Busy(_))), "{too_early:?}");
     }
 
-    let loan = borrow_disks(&world, 5, 1).await.unwrap();
-    let second = borrow_disks(&world, 5, 1).await;
+    let grant = try_acquire_lease(&fixture, 5, 1).await.unwrap();
+    let second = try_acquire_lease(&fixture, 5, 1).await;
     assert!(matches!(second, Err(TransferError::Busy(_))), "{second:?}");
-    assert!(!loan.cancelled.is_cancelled());
+    assert!(!grant.cancelled.is_cancelled());
 
-    drop(loan);
-    drop(borrow_disks(&world, 5, 1).await.unwrap());
-    world.stop_agent().await;
+    drop(grant);
+    drop(try_acquire_lease(&fixture, 5, 1).await.unwrap());
+    fixture.stop_agent().await;
 }

@@ -10,22 +10,22 @@ use tokio_util::sync::CancellationToken;
 
 use super::{VmTask, power_generation};
 use crate::error::VmError;
-use crate::transfer::{LeaseCommand, Loan, Staging, TransferError, item_volume, volumes_of};
+use crate::transfer::{LeaseCommand, LeaseGrant, Staging, TransferError, item_volume, volumes_of};
 
 /// The VM task's side of the disk lease.
 #[derive(Debug, Default)]
-pub(super) struct Lending {
-    borrower: Option<Borrower>,
+pub(super) struct DiskLeaseState {
+    holder: Option<LeaseHolder>,
     /// Whether the guest's process is known to have no state left from an export. It is `false` after
     /// adoption, when that is unknown.
-    guest_is_clean: bool,
+    is_export_cleaned_up: bool,
 }
 
 /// The transfer that holds the lease.
 #[derive(Debug)]
-struct Borrower {
+struct LeaseHolder {
     /// The assignment at the time the lease was granted.
-    wanted: Assignment,
+    assignment: Assignment,
     /// The disks to export from a running guest. `None` stands for the root disk in the VM's directory.
     disks: Vec<Option<DiskId>>,
     running: bool,
@@ -33,61 +33,61 @@ struct Borrower {
     /// Whether the lease is revoked in favour of any other work on the VM.
     is_background: bool,
     cancel: CancellationToken,
-    /// Closes when the transfer drops its [`Loan`].
-    held: mpsc::Sender<()>,
+    /// Closes when the transfer drops its [`LeaseGrant`].
+    release_signal: mpsc::Sender<()>,
 }
 
-impl Borrower {
+impl LeaseHolder {
     /// Cancels the transfer, and waits until it has closed the disks.
-    async fn recall(&self) {
+    async fn revoke(&self) {
         self.cancel.cancel();
-        self.held.closed().await;
+        self.release_signal.closed().await;
     }
 }
 
-impl Lending {
+impl DiskLeaseState {
     /// Whether a transfer is using the disks, so that nothing else may change them.
     pub(super) fn is_active(&self) -> bool {
-        self.borrower.is_some()
+        self.holder.is_some()
     }
 
     /// Waits until the transfer releases the lease. Never completes if there is no lease.
-    pub(super) async fn returned(&mut self) {
-        match &self.borrower {
-            Some(borrower) => borrower.held.closed().await,
+    pub(super) async fn wait_for_release(&mut self) {
+        match &self.holder {
+            Some(holder) => holder.release_signal.closed().await,
             None => std::future::pending().await,
         }
-        self.borrower = None;
+        self.holder = None;
     }
 }
 
-fn is_moving(wanted: &Assignment) -> bool {
-    wanted.disks.as_ref().is_some_and(|plan| plan.moving.is_some())
+fn is_moving(assignment: &Assignment) -> bool {
+    assignment.disks.as_ref().is_some_and(|plan| plan.moving.is_some())
 }
 
 /// Returns whether changing the assignment from `before` to `after` needs the disks, so that the lease must
 /// be revoked. Stopping a guest that is not `running` does not.
 fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
     let stays_off = !running && after.power() != Power::On;
-    let essence = |wanted: &Assignment| {
-        let disk_bytes = wanted.spec.as_ref().map(|spec| spec.disk_bytes);
-        let power = (wanted.power, power_generation(wanted));
+    let relevant_fields = |assignment: &Assignment| {
+        let disk_bytes = assignment.spec.as_ref().map(|spec| spec.disk_bytes);
+        let power = (assignment.power, power_generation(assignment));
         (
-            wanted.epoch,
-            wanted.delete,
-            wanted.migrate_out.is_some() || is_moving(wanted),
+            assignment.epoch,
+            assignment.delete,
+            assignment.migrate_out.is_some() || is_moving(assignment),
             (!stays_off).then_some(power),
             // A rollback increments the boot generation.
-            wanted.boot_generation,
+            assignment.boot_generation,
             disk_bytes,
         )
     };
-    let volumes = |wanted: &Assignment| -> Vec<_> {
+    let volumes = |assignment: &Assignment| -> Vec<_> {
         let key = |volume: &Volume| (volume.volume_id.clone(), volume.epoch, volume.size_bytes);
-        wanted.spec.iter().flat_map(volumes_of).map(key).collect()
+        assignment.spec.iter().flat_map(volumes_of).map(key).collect()
     };
-    let kept = volumes(after);
-    essence(before) != essence(after) || !volumes(before).iter().all(|volume| kept.contains(volume))
+    let remaining_volumes = volumes(after);
+    relevant_fields(before) != relevant_fields(after) || !volumes(before).iter().all(|volume| remaining_volumes.contains(volume))
 }
 
 /// Returns the disks that a request selects. An export without items selects all disks that are not excluded.
@@ -117,44 +117,44 @@ fn requested_disks(request: &TransferRequest, spec: &VmSpec, importing: bool) ->
 impl VmTask {
     /// Ends the lease if it was released or conflicts with the assignment. If no lease remains, cleans up
     /// after the last export and recovers an interrupted import. Runs before every other step.
-    pub(super) async fn settle_loan(&mut self, wanted: &Assignment) -> Result<(), VmError> {
+    pub(super) async fn reconcile_disk_lease(&mut self, assignment: &Assignment) -> Result<(), VmError> {
         let running = self.machine.is_some();
-        let node_stops = self.hold.is_some();
-        let must_end = |borrower: &Borrower| {
+        let is_node_stopping = self.shutdown_hold.is_some();
+        let must_end = |holder: &LeaseHolder| {
             let conflicts =
-                node_stops || borrower.running != running || needs_disks(&borrower.wanted, wanted, running);
+                is_node_stopping || holder.running != running || needs_disks(&holder.assignment, assignment, running);
             conflicts
-                || borrower.held.is_closed()
-                || (borrower.is_background && borrower.wanted.generation != wanted.generation)
+                || holder.release_signal.is_closed()
+                || (holder.is_background && holder.assignment.generation != assignment.generation)
         };
-        if let Some(borrower) = self.lending.borrower.take_if(|borrower| must_end(borrower)) {
-            borrower.recall().await;
+        if let Some(holder) = self.disk_lease.holder.take_if(|holder| must_end(holder)) {
+            holder.revoke().await;
         }
-        if self.lending.is_active() {
+        if self.disk_lease.is_active() {
             return Ok(());
         }
-        let machine = self.machine.as_mut().filter(|_| !self.lending.guest_is_clean);
+        let machine = self.machine.as_mut().filter(|_| !self.disk_lease.is_export_cleaned_up);
         if let Some(export) = machine.and_then(|machine| machine.export()) {
             // An error is only logged, because it must still be possible to stop the guest.
             match export.finish(false).await {
-                Ok(()) => self.lending.guest_is_clean = true,
+                Ok(()) => self.disk_lease.is_export_cleaned_up = true,
                 Err(error) => {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after an export")
                 }
             }
         }
-        let recovered = match (Staging::find(&self.node, self.id.as_str()), &wanted.spec) {
-            (Ok(Some(staging)), Some(spec)) if !wanted.delete && !running => {
+        let recovery = match (Staging::find(&self.node, self.id.as_str()), &assignment.spec) {
+            (Ok(Some(staging)), Some(spec)) if !assignment.delete && !running => {
                 Box::pin(staging.recover(&self.node, spec)).await
             }
             (Ok(staging), _) => {
                 staging.into_iter().for_each(Staging::discard);
                 Ok(())
             }
-            (Err(_), _) if wanted.delete => Ok(()),
+            (Err(_), _) if assignment.delete => Ok(()),
             (Err(error), _) => Err(error),
         };
-        recovered.map_err(|error| {
+        recovery.map_err(|error| {
             VmError::Spec(format!(
                 "cannot finish the import of its disks: {}",
                 chain(&error)
@@ -163,11 +163,11 @@ impl VmTask {
     }
 
     /// Revokes a background lease. The replication that held it retries later.
-    pub(super) async fn end_background_loan(&mut self) {
-        if let Some(borrower) = self.lending.borrower.take_if(|borrower| borrower.is_background) {
-            borrower.recall().await;
+    pub(super) async fn revoke_background_lease(&mut self) {
+        if let Some(holder) = self.disk_lease.holder.take_if(|holder| holder.is_background) {
+            holder.revoke().await;
             // The error can be ignored here: the next step repeats the call and reports it.
-            let _ = self.settle_loan(&borrower.wanted).await;
+            let _ = self.reconcile_disk_lease(&holder.assignment).await;
         }
     }
 
@@ -175,7 +175,7 @@ impl VmTask {
     /// dropped, and the next step ends the lease.
     pub(super) async fn handle_lease(&mut self, command: LeaseCommand) {
         let export = self.machine.as_mut().and_then(|machine| machine.export());
-        let guest = export.zip(self.lending.borrower.as_ref());
+        let guest = export.zip(self.disk_lease.holder.as_ref());
         match (command, guest) {
             (
                 LeaseCommand::Acquire {
@@ -185,10 +185,10 @@ impl VmTask {
                 },
                 _,
             ) => {
-                drop(done.send(self.lend(&request, importing).await));
+                drop(done.send(self.grant_disk_lease(&request, importing).await));
             }
-            (LeaseCommand::Start { checkpoint, done }, Some((export, borrower))) if !done.is_closed() => {
-                let readers = export.start(&borrower.disks, checkpoint.as_ref()).await;
+            (LeaseCommand::Start { checkpoint, done }, Some((export, holder))) if !done.is_closed() => {
+                let readers = export.start(&holder.disks, checkpoint.as_ref()).await;
                 drop(done.send(readers.map_err(Into::into)));
             }
             (LeaseCommand::Complete { done }, Some((export, _))) if !done.is_closed() => {
@@ -198,14 +198,14 @@ impl VmTask {
         }
     }
 
-    async fn lend(&mut self, request: &TransferRequest, importing: bool) -> Result<Loan, TransferError> {
-        let wanted = self.desired.borrow().clone();
+    async fn grant_disk_lease(&mut self, request: &TransferRequest, importing: bool) -> Result<LeaseGrant, TransferError> {
+        let assignment = self.desired.borrow().clone();
         // Check for missing disk files only if the VM is stopped. A running guest still has its files open,
         // and an export may be the only way to save their data.
         if !importing && self.machine.is_none() {
-            self.inspect_disks(&wanted, &*self.hypervisor(&wanted)?);
+            self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
             if self.desired.has_changed().unwrap_or(true)
-                || wanted.generation < request.generation
+                || assignment.generation < request.generation
                 || self.presence.is_unconfirmed()
             {
                 return Err(TransferError::Busy(
@@ -214,26 +214,26 @@ impl VmTask {
             }
             self.presence.check()?;
         }
-        self.check_lendable(&wanted, request, importing)?;
+        self.check_lease_allowed(&assignment, request, importing)?;
         if !request.background {
-            self.end_background_loan().await;
+            self.revoke_background_lease().await;
         }
         // The control plane queues an import behind every export except cluster backups and replication.
         // Revoke the lease of such an export; it starts again later.
-        if let Some(borrower) = self
-            .lending
-            .borrower
-            .take_if(|borrower| importing && !borrower.importing)
+        if let Some(holder) = self
+            .disk_lease
+            .holder
+            .take_if(|holder| importing && !holder.importing)
         {
-            borrower.recall().await;
+            holder.revoke().await;
         }
-        self.settle_loan(&wanted).await?;
-        if self.lending.is_active() {
+        self.reconcile_disk_lease(&assignment).await?;
+        if self.disk_lease.is_active() {
             return Err(TransferError::Busy(
                 "another backup, restore or transfer of the VM is in progress",
             ));
         }
-        let hypervisor = self.hypervisor(&wanted)?;
+        let hypervisor = self.hypervisor(&assignment)?;
         let unsupported = || {
             TransferError::Refused(format!(
                 "disks of VMs on {} cannot be transferred",
@@ -243,7 +243,7 @@ impl VmTask {
         let root = hypervisor.root_disk(&self.id).ok_or_else(unsupported)?;
         root.create_dir()?;
         self.yield_disks().await;
-        let spec = wanted.spec.clone().unwrap_or_default();
+        let spec = assignment.spec.clone().unwrap_or_default();
         let items = requested_disks(request, &spec, importing);
         let mut disks = Vec::new();
         for item in &items {
@@ -251,65 +251,65 @@ impl VmTask {
             disks.push(id.transpose()?);
         }
         if let Some(machine) = self.machine.as_mut() {
-            self.lending.guest_is_clean = false;
+            self.disk_lease.is_export_cleaned_up = false;
             machine.export().ok_or_else(unsupported)?.prepare(&disks).await?;
         }
-        let (sender, held) = mpsc::channel(1);
+        let (sender, release_signal) = mpsc::channel(1);
         let cancelled = CancellationToken::new();
         let running = self.machine.is_some();
-        self.lending.borrower = Some(Borrower {
-            wanted,
+        self.disk_lease.holder = Some(LeaseHolder {
+            assignment,
             disks,
             running,
             importing,
             is_background: request.background,
             cancel: cancelled.clone(),
-            held: sender,
+            release_signal: sender,
         });
-        Ok(Loan {
+        Ok(LeaseGrant {
             spec,
             disks: items,
             root,
             running,
             cancelled,
-            _held: held,
+            _release_signal: release_signal,
         })
     }
 
     /// Checks that the request matches the applied assignment and that the VM is steadily running or stopped.
-    fn check_lendable(
+    fn check_lease_allowed(
         &self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         request: &TransferRequest,
         importing: bool,
     ) -> Result<(), TransferError> {
-        let on =
-            wanted.power() == Power::On && self.guest_off != Some((wanted.epoch, power_generation(wanted)));
-        let unseen = self.desired.has_changed().unwrap_or(true) || !self.adopted;
-        let why = if wanted.delete || wanted.epoch > request.epoch {
+        let should_run =
+            assignment.power() == Power::On && self.guest_off != Some((assignment.epoch, power_generation(assignment)));
+        let has_unapplied_change = self.desired.has_changed().unwrap_or(true) || !self.is_adopted;
+        let reason = if assignment.delete || assignment.epoch > request.epoch {
             return Err(TransferError::Cancelled);
-        } else if unseen || wanted.epoch < request.epoch || wanted.generation < request.generation {
+        } else if has_unapplied_change || assignment.epoch < request.epoch || assignment.generation < request.generation {
             "the node has not applied the latest change to the VM yet"
-        } else if wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
+        } else if assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
             "the VM is being migrated"
-        } else if is_moving(wanted) {
+        } else if is_moving(assignment) {
             "a disk of the VM is being moved"
         } else if request.background && self.snapshots.is_merging() {
             "a deleted snapshot is being merged"
-        } else if self.snapshots.replaces_disks(wanted) {
+        } else if self.snapshots.replaces_disks(assignment) {
             "the VM is being rolled back or cloned"
-        } else if self.hold.is_some() {
+        } else if self.shutdown_hold.is_some() {
             "the node is shutting down"
-        } else if on && importing {
+        } else if should_run && importing {
             return Err(TransferError::Refused("the VM is not stopped".to_owned()));
-        } else if on && (self.machine.is_none() || self.is_outdated(wanted)) {
+        } else if should_run && (self.machine.is_none() || self.is_outdated(assignment)) {
             "the VM is starting"
-        } else if !on && self.machine.is_some() {
+        } else if !should_run && self.machine.is_some() {
             "the VM is stopping"
         } else {
             return Ok(());
         };
-        Err(TransferError::Busy(why))
+        Err(TransferError::Busy(reason))
     }
 }
 
@@ -339,26 +339,26 @@ mod tests {
             after.spec = Some(spec);
             needs_disks(&before, &after, true)
         };
-        assert!(!cancels(&|wanted, _| wanted.paused = true));
+        assert!(!cancels(&|assignment, _| assignment.paused = true));
         assert!(!cancels(&|_, spec| spec.volumes.push(volume("b"))));
         assert!(cancels(&|_, spec| spec.volumes.clear()));
         assert!(cancels(&|_, spec| spec.volumes[0].size_bytes += 1));
         assert!(cancels(&|_, spec| spec.disk_bytes += 1));
-        assert!(cancels(&|wanted, _| wanted.power_generation = 2));
-        assert!(cancels(&|wanted, _| wanted.delete = true));
-        assert!(cancels(&|wanted, _| wanted.epoch += 1));
+        assert!(cancels(&|assignment, _| assignment.power_generation = 2));
+        assert!(cancels(&|assignment, _| assignment.delete = true));
+        assert!(cancels(&|assignment, _| assignment.epoch += 1));
         assert!(cancels(&|_, spec| spec.volumes[0].epoch += 1));
         assert!(cancels(&|_, spec| spec.volumes[0] = volume("b")));
-        assert!(cancels(&|wanted, _| wanted.power += 1));
-        assert!(cancels(&|wanted, _| wanted.migrate_out = Some(Default::default())));
-        assert!(!cancels(&|wanted, _| wanted.disks = Some(Default::default())));
-        assert!(cancels(&|wanted, _| {
-            wanted.disks.get_or_insert_default().moving = Some(Default::default());
+        assert!(cancels(&|assignment, _| assignment.power += 1));
+        assert!(cancels(&|assignment, _| assignment.migrate_out = Some(Default::default())));
+        assert!(!cancels(&|assignment, _| assignment.disks = Some(Default::default())));
+        assert!(cancels(&|assignment, _| {
+            assignment.disks.get_or_insert_default().moving = Some(Default::default());
         }));
     }
 
     #[test]
-    fn only_a_start_or_a_rollback_takes_the_disks_of_a_stopped_guest() {
+    fn only_a_start_or_a_rollback_needs_the_disks_of_a_stopped_guest() {
         let request = |power: Power, power_generation| Assignment {
             power: power.into(),
             power_generation,
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_export_that_names_no_disk_gets_all_that_are_not_excluded() {
+    fn only_an_export_without_items_selects_all_disks_that_are_not_excluded() {
         let volume = |id: &str| Volume {
             volume_id: id.to_owned(),
             ..Volume::default()

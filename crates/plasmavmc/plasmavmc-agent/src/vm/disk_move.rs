@@ -14,22 +14,22 @@ use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MoveDisk, StorageReport, VmState, Volume};
 use plasmavmc_hypervisor::{Hypervisor, RunState};
 
-use super::migration::taken_back;
+use super::migration::wait_for_cancellation;
 use super::{Next, VmTask};
-use crate::command::{StopOutcome, interruption};
+use crate::command::{StopOutcome, next_interruption};
 use crate::error::{MigrationError, VmError};
 use crate::journal::{HeldMove, Progress};
 use crate::storage::Reporter;
-use crate::storage::copies::{self, Original};
+use crate::storage::copies::{self, SourceDisk};
 use crate::transfer::volumes_of;
 use crate::{copy, disks, trash};
 
-fn moving(wanted: &Assignment) -> Option<&MoveDisk> {
-    wanted.disks.as_ref()?.moving.as_ref()
+fn planned_move(assignment: &Assignment) -> Option<&MoveDisk> {
+    assignment.disks.as_ref()?.moving.as_ref()
 }
 
-fn has_move(wanted: &Assignment, id: &str) -> bool {
-    moving(wanted).is_some_and(|moving| moving.id == id)
+fn has_move(assignment: &Assignment, id: &str) -> bool {
+    planned_move(assignment).is_some_and(|moving| moving.id == id)
 }
 
 impl VmTask {
@@ -40,24 +40,24 @@ impl VmTask {
 
     /// Waits for the control plane's decision on a held move and applies it, or rolls back an interrupted
     /// move. Runs before every other step that touches the disks.
-    pub(super) async fn settle_move(
+    pub(super) async fn resolve_disk_move(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Result<Option<Next>, VmError> {
         self.disk_move
-            .take_if(|reporter| !has_move(wanted, reporter.id()));
+            .take_if(|reporter| !has_move(assignment, reporter.id()));
         let Some(held) = self.progress.held_move.clone() else {
-            return self.end_move(wanted, false).await.map(|()| None);
+            return self.end_move(assignment, false).await.map(|()| None);
         };
         // Only a newer assignment that no longer contains the move is a decision. Until then, keep reporting
         // the move as held.
-        if !wanted.delete && (wanted.generation <= held.generation || has_move(wanted, &held.id)) {
+        if !assignment.delete && (assignment.generation <= held.generation || has_move(assignment, &held.id)) {
             self.move_reporter(&held.id).put(StorageReport {
                 done: true,
                 ..Default::default()
             });
-            if self.hold.is_some() {
+            if self.shutdown_hold.is_some() {
                 // The guest's disk requests are blocked, so it cannot shut down cleanly.
                 if let Some(mut machine) = self.machine.take() {
                     machine.end().await?;
@@ -69,7 +69,7 @@ impl VmTask {
             // has observed every VM.
             if !self.node.observations.all().contains_key(&self.id) {
                 self.report(
-                    wanted,
+                    assignment,
                     if self.machine.is_some() {
                         VmState::Running
                     } else {
@@ -80,11 +80,11 @@ impl VmTask {
             }
             return Ok(Some(self.idle()));
         }
-        let is_committed = wanted.disks.as_ref().is_some_and(|plan| plan.moved == held.id);
-        self.end_move(wanted, is_committed).await?;
+        let is_committed = assignment.disks.as_ref().is_some_and(|plan| plan.moved == held.id);
+        self.end_move(assignment, is_committed).await?;
         self.node.fail_points.reach("agent.move.switched").await;
         self.hotplug.invalidate();
-        if let Some(spec) = wanted.spec.as_ref().filter(|_| is_committed) {
+        if let Some(spec) = assignment.spec.as_ref().filter(|_| is_committed) {
             if let Some(root) = hypervisor.root_disk(&self.id).filter(|_| held.is_root) {
                 trash::remove_moved_root(root.dir()).await?;
             }
@@ -100,7 +100,7 @@ impl VmTask {
     }
 
     /// Ends the mirror of a running guest, and switches the guest to the new copy if `switch` is set.
-    async fn end_move(&mut self, wanted: &Assignment, switch: bool) -> Result<(), VmError> {
+    async fn end_move(&mut self, assignment: &Assignment, switch: bool) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
@@ -112,7 +112,7 @@ impl VmTask {
         };
         // The monitor failed. That must not block a forced stop, and is no error if the guest has already
         // exited.
-        if wanted.power() == plasmavmc_client::agent::Power::OffForced {
+        if assignment.power() == plasmavmc_client::agent::Power::OffForced {
             machine.end().await?;
         }
         if machine.status().await? == RunState::Gone {
@@ -134,7 +134,7 @@ impl VmTask {
         {
             return Ok(true);
         }
-        Box::pin(disks::volume_ready(&self.node, volume))
+        Box::pin(disks::prepare_volume(&self.node, volume))
             .await
             .map(|_| false)
     }
@@ -142,16 +142,16 @@ impl VmTask {
     /// Copies the disk that the assignment moves, unless this move has already been attempted.
     pub(super) async fn advance_move(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Option<Next> {
         // Require an assignment from the control plane, because one from the journal may be outdated.
         let is_due =
-            self.disk_move.is_none() && self.hold.is_none() && self.node.vms.assigned_ms(&self.id).is_some();
-        let plan = moving(wanted).filter(|_| is_due && !self.presence.is_unconfirmed())?;
+            self.disk_move.is_none() && self.shutdown_hold.is_none() && self.node.vms.assigned_ms(&self.id).is_some();
+        let plan = planned_move(assignment).filter(|_| is_due && !self.presence.is_unconfirmed())?;
         let reporter = Reporter::new(&self.node, &plan.id, self.id.as_str());
         reporter.progress(0, 0);
-        if let Err(error) = self.copy_disk(wanted, plan, hypervisor, &reporter).await {
+        if let Err(error) = self.copy_disk(assignment, plan, hypervisor, &reporter).await {
             reporter.fail(chain(&error));
         }
         self.disk_move = Some(reporter);
@@ -160,14 +160,14 @@ impl VmTask {
 
     async fn copy_disk(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         plan: &MoveDisk,
         hypervisor: &dyn Hypervisor,
         reporter: &Reporter,
     ) -> Result<(), VmError> {
         let node = self.node.clone();
         let port = self.port();
-        let (spec, to) = wanted
+        let (spec, to) = assignment
             .spec
             .as_ref()
             .zip(plan.to.as_ref())
@@ -175,9 +175,9 @@ impl VmTask {
         self.presence.check()?;
         self.stop_reclaiming(Duration::ZERO).await?;
         let original = match volumes_of(spec).find(|volume| volume.volume_id == to.volume_id) {
-            Some(volume) => Original {
+            Some(volume) => SourceDisk {
                 is_open: self.prepare_to_copy(volume).await?,
-                ..Original::of_volume(node.volumes.disk(volume)?)
+                ..SourceDisk::of_volume(node.volumes.disk(volume)?)
             },
             None => {
                 let files = hypervisor
@@ -186,7 +186,7 @@ impl VmTask {
                     .ok_or(MigrationError::Cancelled)?;
                 let (image, _) = Box::pin(disks::root_disk(&node, spec)).await?;
                 files.create_root(&image).await?;
-                Original {
+                SourceDisk {
                     files,
                     rbd: None,
                     image: Some(image),
@@ -207,7 +207,7 @@ impl VmTask {
                 .await?;
             if let Some(mirrors) = mirrors {
                 mirrors.start_move(&original.files, &target.disk).await?;
-                copy::mirrored(mirrors, &|sent, left| {
+                copy::wait_for_mirrors(mirrors, &|sent, left| {
                     reporter.progress(copied_bytes + sent, left)
                 })
                 .await?;
@@ -221,7 +221,7 @@ impl VmTask {
                     ..Default::default()
                 });
                 desired
-                    .wait_for(|wanted| moving(wanted).is_some_and(|plan| plan.request == request))
+                    .wait_for(|assignment| planned_move(assignment).is_some_and(|plan| plan.request == request))
                     .await
                     .map(drop)
                     .map_err(|_| MigrationError::Cancelled)?;
@@ -230,28 +230,28 @@ impl VmTask {
             Ok(())
         });
         let mut command = None;
-        let copied = tokio::select! {
-            copied = copies::within_reserve(&node, std::slice::from_ref(to), work) => copied,
-            () = taken_back(&mut self.desired, |wanted| has_move(wanted, &plan.id), &node, &port) => Err(MigrationError::Cancelled.into()),
-            Some(received) = interruption(&mut self.commands) => {
+        let copy_result = tokio::select! {
+            copy_result = copies::within_reserve(&node, std::slice::from_ref(to), work) => copy_result,
+            () = wait_for_cancellation(&mut self.desired, |assignment| has_move(assignment, &plan.id), &node, &port) => Err(MigrationError::Cancelled.into()),
+            Some(received) = next_interruption(&mut self.commands) => {
                 command = Some(received);
                 Err(MigrationError::Cancelled.into())
             }
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
         };
         if let Some(command) = command {
-            self.end_move(wanted, false).await?;
+            self.end_move(assignment, false).await?;
             Box::pin(self.handle_command(command)).await;
         }
-        copied?;
+        copy_result?;
         node.fail_points.reach("agent.move.copied").await;
-        let held = HeldMove {
+        let held_move = HeldMove {
             id: plan.id.clone(),
-            generation: wanted.generation,
+            generation: assignment.generation,
             is_root: original.image.is_some(),
         };
         self.save_progress(Progress {
-            held_move: Some(held),
+            held_move: Some(held_move),
             ..self.progress.clone()
         })?;
         node.fail_points.reach("agent.move.held").await;

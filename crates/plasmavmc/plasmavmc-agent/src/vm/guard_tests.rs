@@ -36,7 +36,7 @@ fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
     let handed_over = json!({"handed": [5, {"sent_bytes": 0, "stood_ms": 0}]});
     let ran_in = |epoch: u64| json!({"came": {"epoch": epoch, "at_ms": 1, "stood_ms": 1}});
     let superseded = Some(TrashReason::Superseded);
-    for (case, wanted, progress, kept_as) in [
+    for (case, assignment, progress, expected_reason) in [
         ("purged", &deletion("web", "", false), json!({}), None),
         (
             "deleted",
@@ -68,12 +68,12 @@ fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
         ("resumed here", &evicted, ran_in(4), superseded),
         ("left by an earlier migration", &migrated, ran_in(3), superseded),
     ] {
-        let reason = match disposal(wanted, &serde_json::from_value(progress).unwrap()) {
+        let reason = match disposal(assignment, &serde_json::from_value(progress).unwrap()) {
             Disposal::Trash(_, reason) => Some(reason),
             Disposal::Destroy => None,
             Disposal::Overwrite(_) => panic!("{case}"),
         };
-        assert_eq!(reason, kept_as, "{case}");
+        assert_eq!(reason, expected_reason, "{case}");
     }
 }
 

@@ -12,7 +12,7 @@ use super::VmTask;
 use crate::guest::{Freeze, Guest};
 
 /// How often a guest is probed while its firmware runs.
-const FIRMWARE_POLL: Duration = Duration::from_millis(200);
+const FIRMWARE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The VM task's handle to its entry in the node's guest registry.
@@ -35,9 +35,9 @@ impl GuestLink {
 
 impl VmTask {
     /// Probes the guest after a step. Returns when the next step is due, which is no later than `deadline`.
-    pub(super) async fn watch_guest(&mut self, wait: Instant) -> Instant {
+    pub(super) async fn watch_guest(&mut self, deadline: Instant) -> Instant {
         let pid = self.machine.as_ref().map(|machine| machine.info().pid);
-        let reported = self.guest_link.boot_failure;
+        let previous_failure = self.guest_link.boot_failure;
         if self
             .guest_link
             .guest
@@ -47,7 +47,7 @@ impl VmTask {
             self.unregister_guest();
         }
         let Some(machine) = self.machine.as_mut() else {
-            return wait;
+            return deadline;
         };
         let probe = machine.probe_guest().await;
         let node = &self.node;
@@ -67,20 +67,20 @@ impl VmTask {
         );
         let probe = guest.probe();
         link.boot_failure = match probe.boot {
-            BootProgress::Failed(why) => Some(why),
+            BootProgress::Failed(reason) => Some(reason),
             _ => None,
         };
-        if link.boot_failure != reported {
+        if link.boot_failure != previous_failure {
             Instant::now()
         } else if probe.boot == BootProgress::Firmware && probe.running {
-            wait.min(Instant::now() + FIRMWARE_POLL)
+            deadline.min(Instant::now() + FIRMWARE_POLL_INTERVAL)
         } else {
-            wait
+            deadline
         }
     }
 
     /// Cleans up after a VM that has been removed from this node.
-    pub(super) fn forget_guest(&mut self) {
+    pub(super) fn remove_guest_records(&mut self) {
         self.unregister_guest();
         self.node.history.remove(&self.id);
     }
@@ -99,7 +99,7 @@ impl VmTask {
         tokio::select! {
             biased;
             freeze = self.node.guests.freeze(&self.id) => freeze,
-            _ = desired.wait_for(|wanted| wanted.delete || wanted.power() != Power::On) => {
+            _ = desired.wait_for(|assignment| assignment.delete || assignment.power() != Power::On) => {
                 Freeze::skipped("the VM is being stopped")
             }
             () = tokio::time::sleep(FREEZE_TIMEOUT) => Freeze::skipped("freezing timed out"),

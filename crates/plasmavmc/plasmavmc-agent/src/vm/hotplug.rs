@@ -24,17 +24,17 @@ use crate::volumes::VolumeError;
 use crate::{ceph, disks};
 
 /// How long a guest may take to release a disk.
-const UNPLUG_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 30 });
+const UNPLUG_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 30 });
 /// Interval between unplug requests.
-const UNPLUG_RETRY: Duration = Duration::from_secs(3);
+const UNPLUG_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Polling interval while an unplug or a copy is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A disk that the guest was asked to release.
 #[derive(Debug, Clone, Copy)]
 struct PendingUnplug {
-    until: Instant,
-    again_at: Instant,
+    deadline: Instant,
+    retry_at: Instant,
 }
 
 /// The hotplug state of a guest's volumes.
@@ -42,46 +42,46 @@ struct PendingUnplug {
 pub(crate) struct Hotplug {
     unplugging: BTreeMap<DiskId, PendingUnplug>,
     /// The volume states last observed.
-    seen: Vec<VolumeSeen>,
+    observed: Vec<VolumeSeen>,
     /// The volume states that were measured while the VM was stopped.
-    stopped: Vec<VolumeSeen>,
+    observed_while_stopped: Vec<VolumeSeen>,
     /// The assignment generation that `seen` corresponds to.
     generation: Option<u64>,
     /// Copies in progress, with their reply channels.
     copies: Vec<(DiskId, oneshot::Sender<Result<bool, String>>)>,
 }
 
-fn wanted_volumes(wanted: &Assignment) -> Vec<&Volume> {
-    let spec = wanted.spec.iter();
+fn assigned_volumes(assignment: &Assignment) -> Vec<&Volume> {
+    let spec = assignment.spec.iter();
     spec.flat_map(|spec| spec.volumes.iter().chain(&spec.boot_volume))
         .collect()
 }
 
 /// Returns whether `observation` is of this volume in its current epoch.
-fn is_about(seen: &VolumeSeen, volume: &Volume) -> bool {
-    seen.volume_id == volume.volume_id && seen.epoch == volume.epoch
+fn matches_volume(observation: &VolumeSeen, volume: &Volume) -> bool {
+    observation.volume_id == volume.volume_id && observation.epoch == volume.epoch
 }
 
 impl Hotplug {
     /// Resets the state when no guest runs.
-    pub(crate) fn clear(&mut self, wanted: &Assignment) {
-        let volumes = wanted_volumes(wanted);
-        let mut stopped = std::mem::take(&mut self.stopped);
-        stopped.retain(|seen| volumes.iter().any(|volume| is_about(seen, volume)));
+    pub(crate) fn clear(&mut self, assignment: &Assignment) {
+        let volumes = assigned_volumes(assignment);
+        let mut stopped = std::mem::take(&mut self.observed_while_stopped);
+        stopped.retain(|observation| volumes.iter().any(|volume| matches_volume(observation, volume)));
         *self = Self {
-            generation: Some(wanted.generation),
-            seen: stopped.clone(),
-            stopped,
+            generation: Some(assignment.generation),
+            observed: stopped.clone(),
+            observed_while_stopped: stopped,
             ..Self::default()
         };
     }
 
     /// Returns the volumes of a stopped VM that have not yet been measured at their assigned size.
-    pub(crate) fn possibly_too_small<'a>(&self, wanted: &'a Assignment) -> Vec<&'a Volume> {
-        let mut volumes = wanted_volumes(wanted);
+    pub(crate) fn possibly_too_small<'a>(&self, assignment: &'a Assignment) -> Vec<&'a Volume> {
+        let mut volumes = assigned_volumes(assignment);
         volumes.retain(|volume| {
-            let has_size = |seen: &VolumeSeen| is_about(seen, volume) && seen.size_bytes >= volume.size_bytes;
-            !self.stopped.iter().any(has_size)
+            let has_size = |observation: &VolumeSeen| matches_volume(observation, volume) && observation.size_bytes >= volume.size_bytes;
+            !self.observed_while_stopped.iter().any(has_size)
         });
         volumes
     }
@@ -89,13 +89,13 @@ impl Hotplug {
     /// Records the size of a stopped VM's volume, or the error that prevented growing it.
     pub(crate) fn record_stopped(&mut self, volume: &Volume, size_bytes: Result<u64, VmError>) {
         let error = size_bytes.as_ref().err().map(|error| chain(error));
-        self.stopped.retain(|seen| seen.volume_id != volume.volume_id);
-        self.stopped.push(VolumeSeen {
+        self.observed_while_stopped.retain(|observation| observation.volume_id != volume.volume_id);
+        self.observed_while_stopped.push(VolumeSeen {
             // Report the volume as attached, because the guest gets it at its next start.
             plugged: true,
-            ..seen(volume, size_bytes.unwrap_or(0), error)
+            ..volume_observation(volume, size_bytes.unwrap_or(0), error)
         });
-        self.seen.clone_from(&self.stopped);
+        self.observed.clone_from(&self.observed_while_stopped);
     }
 
     /// Starts to copy a volume. Returns `false` if the guest does not have it open.
@@ -109,26 +109,26 @@ impl Hotplug {
         if attached.iter().all(|disk| disk.id != *source) {
             return Ok(false);
         }
-        machine.copy(source, to).await.map_err(|error| chain(&error))?;
+        machine.start_copy(source, to).await.map_err(|error| chain(&error))?;
         Ok(true)
     }
 
     /// Registers the reply channel of a copy.
-    pub(crate) fn note_copy(&mut self, source: DiskId, done: oneshot::Sender<Result<bool, String>>) {
+    pub(crate) fn register_copy(&mut self, source: DiskId, done: oneshot::Sender<Result<bool, String>>) {
         self.copies.push((source, done));
     }
 
     /// Sends the replies for the copies that have finished.
     async fn poll_copies(&mut self, machine: &mut dyn Machine) {
-        let mut open = Vec::new();
+        let mut pending = Vec::new();
         for (source, done) in std::mem::take(&mut self.copies) {
-            match machine.copied(&source).await {
-                Ok(false) => open.push((source, done)),
+            match machine.poll_copy(&source).await {
+                Ok(false) => pending.push((source, done)),
                 Ok(true) => drop(done.send(Ok(true))),
                 Err(error) => drop(done.send(Err(chain(&error)))),
             }
         }
-        self.copies = open;
+        self.copies = pending;
     }
 
     /// Marks the observed state as stale until the next reconciliation.
@@ -137,19 +137,19 @@ impl Hotplug {
     }
 
     /// Records why a volume prevents the guest from starting.
-    pub(crate) fn record_failure(&mut self, volume: &Volume, why: &VmError) {
+    pub(crate) fn record_failure(&mut self, volume: &Volume, error: &VmError) {
         self.generation = None;
-        self.seen.retain(|seen| seen.volume_id != volume.volume_id);
-        self.seen.push(seen(volume, 0, Some(chain(why))));
+        self.observed.retain(|observation| observation.volume_id != volume.volume_id);
+        self.observed.push(volume_observation(volume, 0, Some(chain(error))));
     }
 
-    pub(crate) fn has_seen(&self, volume: &Volume) -> bool {
-        self.seen.iter().any(|seen| is_about(seen, volume))
+    pub(crate) fn has_observed(&self, volume: &Volume) -> bool {
+        self.observed.iter().any(|observation| matches_volume(observation, volume))
     }
 
     /// Returns the volume states to report, and whether they are complete for this assignment.
-    pub(crate) fn report(&self, wanted: &Assignment) -> (Vec<VolumeSeen>, bool) {
-        (self.seen.clone(), self.generation == Some(wanted.generation))
+    pub(crate) fn report(&self, assignment: &Assignment) -> (Vec<VolumeSeen>, bool) {
+        (self.observed.clone(), self.generation == Some(assignment.generation))
     }
 
     /// Attaches, grows and detaches volumes as assigned. Returns the polling interval while work is in progress.
@@ -157,14 +157,14 @@ impl Hotplug {
         &mut self,
         node: &Node,
         machine: &mut dyn Machine,
-        wanted: &Assignment,
+        assignment: &Assignment,
     ) -> Result<Option<Duration>, VmError> {
-        self.stopped.clear();
+        self.observed_while_stopped.clear();
         self.poll_copies(machine).await;
-        let volumes = wanted_volumes(wanted);
+        let volumes = assigned_volumes(assignment);
         let mut attached = machine.disks().await?;
         if attached.is_empty() && volumes.is_empty() {
-            self.clear(wanted);
+            self.clear(assignment);
             return Ok(None);
         }
         let mut errors = BTreeMap::new();
@@ -174,54 +174,54 @@ impl Hotplug {
             };
             self.unplugging.remove(&id);
             let plugged = attached.iter().find(|disk| disk.id == id && disk.in_guest);
-            let done = match plugged {
+            let result = match plugged {
                 None => plug(node, machine, volume, attached.iter().any(|disk| disk.id == id)).await,
                 Some(disk) if disk.size_bytes < volume.size_bytes => {
-                    let grown = machine.grow(&id, volume.size_bytes).await.map_err(VmError::from);
+                    let grow_result = machine.grow(&id, volume.size_bytes).await.map_err(VmError::from);
                     node.fail_points.reach("agent.volume.grown.live").await;
-                    grown
+                    grow_result
                 }
                 Some(_) => Ok(()),
             };
-            if let Err(trouble) = done {
-                tracing::warn!(volume = volume.volume_id, why = %chain(&trouble), "cannot attach or grow the volume");
-                errors.insert(id, chain(&trouble));
+            if let Err(error) = result {
+                tracing::warn!(volume = volume.volume_id, why = %chain(&error), "cannot attach or grow the volume");
+                errors.insert(id, chain(&error));
             }
         }
-        let surplus = |disk: &PluggedDisk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str());
-        let leaving: Vec<DiskId> = attached
+        let is_unassigned = |disk: &PluggedDisk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str());
+        let to_unplug: Vec<DiskId> = attached
             .iter()
-            .filter(|disk| surplus(disk))
+            .filter(|disk| is_unassigned(disk))
             .map(|disk| disk.id.clone())
             .collect();
-        self.unplugging.retain(|id, _| leaving.contains(id));
-        for id in &leaving {
-            self.request_unplug(node, machine, id, wanted.paused).await?;
+        self.unplugging.retain(|id, _| to_unplug.contains(id));
+        for id in &to_unplug {
+            self.request_unplug(node, machine, id, assignment.paused).await?;
         }
         attached = machine.disks().await?;
-        self.seen = self.observe(node, &volumes, &attached, &errors);
-        self.generation = Some(wanted.generation);
-        let waits = attached.iter().any(|disk| {
+        self.observed = self.observe(node, &volumes, &attached, &errors);
+        self.generation = Some(assignment.generation);
+        let is_unplug_pending = attached.iter().any(|disk| {
             self.unplugging
                 .get(&disk.id)
-                .is_some_and(|unplugging| Instant::now() < unplugging.until)
+                .is_some_and(|unplugging| Instant::now() < unplugging.deadline)
         });
-        Ok((waits || !self.copies.is_empty()).then_some(POLL_INTERVAL))
+        Ok((is_unplug_pending || !self.copies.is_empty()).then_some(POLL_INTERVAL))
     }
 
     /// Returns whether the guest has RBD volumes and was last observed with exactly the volumes of this
     /// assignment. The caller then skips polling the disks: listing them makes QEMU read from Ceph in its
     /// main loop, which would freeze the guest during a Ceph outage.
-    pub(crate) fn is_settled_on_rbd(&self, wanted: &Assignment) -> bool {
-        let volumes = wanted_volumes(wanted);
-        let done = |(seen, volume): (&VolumeSeen, &&Volume)| {
-            seen.plugged && seen.trouble.is_empty() && seen.epoch == volume.epoch
+    pub(crate) fn is_settled_on_rbd(&self, assignment: &Assignment) -> bool {
+        let volumes = assigned_volumes(assignment);
+        let is_attached = |(observation, volume): (&VolumeSeen, &&Volume)| {
+            observation.plugged && observation.trouble.is_empty() && observation.epoch == volume.epoch
         };
-        self.generation == Some(wanted.generation)
+        self.generation == Some(assignment.generation)
             && volumes.iter().any(|volume| volume.class == ceph::CLASS)
             && self.copies.is_empty()
-            && self.seen.len() == volumes.len()
-            && self.seen.iter().zip(&volumes).all(done)
+            && self.observed.len() == volumes.len()
+            && self.observed.iter().zip(&volumes).all(is_attached)
     }
 
     async fn request_unplug(
@@ -233,8 +233,8 @@ impl Hotplug {
     ) -> Result<(), VmError> {
         let now = Instant::now();
         let unplugging = self.unplugging.entry(id.clone()).or_insert(PendingUnplug {
-            until: now + UNPLUG_LIMIT,
-            again_at: now,
+            deadline: now + UNPLUG_TIMEOUT,
+            retry_at: now,
         });
         let in_guest = machine
             .disks()
@@ -244,8 +244,8 @@ impl Hotplug {
         // Once the guest has released a disk, always close its file. Never send an unplug request to a paused
         // guest: the request cannot be withdrawn, so the guest would drop the disk on resuming, long after
         // the detach has failed.
-        if !in_guest || (!is_paused && now < unplugging.until && now >= unplugging.again_at) {
-            unplugging.again_at = now + UNPLUG_RETRY;
+        if !in_guest || (!is_paused && now < unplugging.deadline && now >= unplugging.retry_at) {
+            unplugging.retry_at = now + UNPLUG_RETRY_INTERVAL;
             machine.unplug(id).await?;
             node.fail_points.reach("agent.volume.unplugging").await;
         }
@@ -259,18 +259,18 @@ impl Hotplug {
         attached: &[PluggedDisk],
         errors: &BTreeMap<DiskId, String>,
     ) -> Vec<VolumeSeen> {
-        let mut all = Vec::new();
+        let mut observations = Vec::new();
         for volume in volumes {
             let disk = attached
                 .iter()
                 .find(|disk| disk.id.as_str() == volume.volume_id && disk.in_guest);
-            let trouble = errors.iter().find(|(id, _)| id.as_str() == volume.volume_id);
-            all.push(VolumeSeen {
+            let error = errors.iter().find(|(id, _)| id.as_str() == volume.volume_id);
+            observations.push(VolumeSeen {
                 plugged: disk.is_some(),
-                ..seen(
+                ..volume_observation(
                     volume,
                     disk.map_or(0, |disk| disk.size_bytes),
-                    trouble.map(|(_, why)| why.clone()),
+                    error.map(|(_, message)| message.clone()),
                 )
             });
         }
@@ -278,34 +278,34 @@ impl Hotplug {
             .iter()
             .filter(|disk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str()))
         {
-            let kept = self
+            let is_timed_out = self
                 .unplugging
                 .get(&disk.id)
-                .is_some_and(|unplugging| Instant::now() >= unplugging.until);
-            let limit = UNPLUG_LIMIT.as_secs();
-            all.push(VolumeSeen {
+                .is_some_and(|unplugging| Instant::now() >= unplugging.deadline);
+            let timeout_s = UNPLUG_TIMEOUT.as_secs();
+            observations.push(VolumeSeen {
                 volume_id: disk.id.to_string(),
-                epoch: node.volumes.noted_epoch(&disk.id),
+                epoch: node.volumes.recorded_epoch(&disk.id),
                 plugged: disk.in_guest,
-                kept: kept && disk.in_guest,
+                kept: is_timed_out && disk.in_guest,
                 size_bytes: disk.size_bytes,
-                trouble: if kept {
-                    format!("the guest did not release the volume within {limit} s; unmount it and try again")
+                trouble: if is_timed_out {
+                    format!("the guest did not release the volume within {timeout_s} s; unmount it and try again")
                 } else {
                     String::new()
                 },
             });
         }
-        all
+        observations
     }
 }
 
-fn seen(volume: &Volume, size_bytes: u64, trouble: Option<String>) -> VolumeSeen {
+fn volume_observation(volume: &Volume, size_bytes: u64, error: Option<String>) -> VolumeSeen {
     VolumeSeen {
         volume_id: volume.volume_id.clone(),
         epoch: volume.epoch,
         size_bytes,
-        trouble: trouble.unwrap_or_default(),
+        trouble: error.unwrap_or_default(),
         ..Default::default()
     }
 }
@@ -327,7 +327,7 @@ async fn plug(
         }
     }
     // `ready` holds the volume's lock until the guest has opened the volume.
-    let ready = disks::volume_ready(node, volume).await?;
+    let ready = disks::prepare_volume(node, volume).await?;
     if let Some(ceph) = node.volumes.ceph_for(&volume.class)? {
         machine.open_volume(&ready.disk).await?;
         ceph.confirm(volume).await.map_err(VolumeError::from)?;
@@ -363,31 +363,31 @@ mod tests {
 
     #[test]
     fn an_observation_counts_only_for_its_epoch_and_generation() {
-        let wanted = with_volume(1);
-        let volume = wanted_volumes(&wanted)[0];
+        let assignment = with_volume(1);
+        let volume = assigned_volumes(&assignment)[0];
         let mut hotplug = Hotplug::default();
         hotplug.record_stopped(volume, Ok(1));
-        assert_eq!(hotplug.possibly_too_small(&wanted).len(), 1);
+        assert_eq!(hotplug.possibly_too_small(&assignment).len(), 1);
         hotplug.record_stopped(volume, Ok(2));
-        hotplug.clear(&wanted);
-        assert!(hotplug.possibly_too_small(&wanted).is_empty());
-        assert!(hotplug.has_seen(volume));
-        assert!(hotplug.report(&wanted).1);
-        assert!(hotplug.is_settled_on_rbd(&wanted));
+        hotplug.clear(&assignment);
+        assert!(hotplug.possibly_too_small(&assignment).is_empty());
+        assert!(hotplug.has_observed(volume));
+        assert!(hotplug.report(&assignment).1);
+        assert!(hotplug.is_settled_on_rbd(&assignment));
 
         let reattached = with_volume(2);
         assert_eq!(hotplug.possibly_too_small(&reattached).len(), 1);
-        assert!(!hotplug.has_seen(wanted_volumes(&reattached)[0]));
+        assert!(!hotplug.has_observed(assigned_volumes(&reattached)[0]));
         assert!(!hotplug.is_settled_on_rbd(&reattached));
 
-        let mut later = wanted.clone();
+        let mut later = assignment.clone();
         later.generation += 1;
         assert!(!hotplug.report(&later).1);
         assert!(!hotplug.is_settled_on_rbd(&later));
 
         hotplug.invalidate();
-        assert!(!hotplug.report(&wanted).1);
+        assert!(!hotplug.report(&assignment).1);
         hotplug.clear(&reattached);
-        assert!(!hotplug.has_seen(volume));
+        assert!(!hotplug.has_observed(volume));
     }
 }

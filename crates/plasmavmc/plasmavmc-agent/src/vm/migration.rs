@@ -22,14 +22,14 @@ use plasmavmc_hypervisor::{
 };
 use tokio::sync::watch;
 
-use super::transfer::{self, Handshake, LocalDisks, Source};
+use super::transfer::{self, Handshake, LocalDisks, SourceConnection};
 use super::{Next, VmTask, machine_spec, power_generation};
 use crate::command::StopOutcome;
-use crate::command::interruption;
+use crate::command::next_interruption;
 use crate::copy::files::Manifest;
 use crate::copy::listener::Listener;
 use crate::error::{MigrationError, VmError};
-use crate::journal::{Incoming, Progress, Running};
+use crate::journal::{Incoming, Progress, LiveConfig};
 use crate::net::{Attachment, Port};
 use crate::node::Node;
 use crate::storage::copies;
@@ -37,9 +37,9 @@ use crate::transfer::volumes_of;
 use crate::{disks, fencing};
 
 /// Waits until a new assignment no longer satisfies `predicate`, and leaves that assignment marked as unread.
-async fn otherwise(desired: &mut watch::Receiver<Assignment>, same: impl Fn(&Assignment) -> bool) {
+async fn wait_for_assignment_change(desired: &mut watch::Receiver<Assignment>, predicate: impl Fn(&Assignment) -> bool) {
     while desired.changed().await.is_ok() {
-        if !same(&desired.borrow_and_update()) {
+        if !predicate(&desired.borrow_and_update()) {
             desired.mark_changed();
             return;
         }
@@ -48,35 +48,35 @@ async fn otherwise(desired: &mut watch::Receiver<Assignment>, same: impl Fn(&Ass
 
 /// Waits until a new assignment cancels a migration or disk move. Security group changes are applied in the
 /// meantime.
-pub(super) async fn taken_back(
+pub(super) async fn wait_for_cancellation(
     desired: &mut watch::Receiver<Assignment>,
-    is_wanted: impl Fn(&Assignment) -> bool,
+    is_still_assigned: impl Fn(&Assignment) -> bool,
     node: &Node,
     port: &MachineId,
 ) {
     while desired.changed().await.is_ok() {
-        let wanted = desired.borrow_and_update().clone();
-        if !is_wanted(&wanted) {
+        let assignment = desired.borrow_and_update().clone();
+        if !is_still_assigned(&assignment) {
             desired.mark_changed();
             return;
         }
-        let Some(spec) = &wanted.spec else { continue };
-        if let Err(error) = node.network.regroup(port, &spec.security_groups).await {
+        let Some(spec) = &assignment.spec else { continue };
+        if let Err(error) = node.network.set_security_groups(port, &spec.security_groups).await {
             tracing::warn!(%port, error = %chain(&error), "cannot update the guest's security groups; retrying");
         }
     }
 }
 
 /// Returns whether the assignment requests the outgoing migration with this epoch.
-fn goes(wanted: &Assignment, epoch: u64) -> bool {
-    let out = wanted.migrate_out.as_ref();
-    !wanted.delete
-        && out.is_some_and(|out| out.epoch == epoch && (out.offline || wanted.power() == Power::On))
+fn is_migrating_out(assignment: &Assignment, epoch: u64) -> bool {
+    let out = assignment.migrate_out.as_ref();
+    !assignment.delete
+        && out.is_some_and(|out| out.epoch == epoch && (out.offline || assignment.power() == Power::On))
 }
 
 /// Returns whether the assignment requests the incoming migration with this epoch.
-fn comes(wanted: &Assignment, epoch: u64) -> bool {
-    wanted.migrate_in.is_some() && !wanted.delete && wanted.epoch == epoch
+fn is_migrating_in(assignment: &Assignment, epoch: u64) -> bool {
+    assignment.migrate_in.is_some() && !assignment.delete && assignment.epoch == epoch
 }
 
 impl VmTask {
@@ -85,35 +85,35 @@ impl VmTask {
     }
 
     /// Returns the migration progress to report.
-    pub(super) fn passage(&self, wanted: &Assignment) -> Option<Passage> {
-        if let Some((epoch, sent)) = self.progress.handed_over {
+    pub(super) fn migration_progress(&self, assignment: &Assignment) -> Option<Passage> {
+        if let Some((epoch, stats)) = self.progress.handed_over {
             return Some(Passage {
                 epoch,
                 handed_over: true,
                 copied_volumes: self.progress.copied_volumes.unwrap_or(0),
-                stood_ms: sent.stood_ms,
-                sent_bytes: sent.sent_bytes,
+                stood_ms: stats.paused_ms,
+                sent_bytes: stats.sent_bytes,
                 ..Passage::default()
             });
         }
-        if let Some((epoch, why)) = &self.failed_migration
-            && (goes(wanted, *epoch) || comes(wanted, *epoch))
+        if let Some((epoch, reason)) = &self.failed_migration
+            && (is_migrating_out(assignment, *epoch) || is_migrating_in(assignment, *epoch))
         {
             return Some(Passage {
                 epoch: *epoch,
-                arriving: wanted.migrate_in.is_some(),
-                trouble: why.clone(),
+                arriving: assignment.migrate_in.is_some(),
+                trouble: reason.clone(),
                 ..Passage::default()
             });
         }
         let incoming = self
             .progress
             .incoming
-            .filter(|incoming| incoming.epoch == wanted.epoch)?;
+            .filter(|incoming| incoming.epoch == assignment.epoch)?;
         Some(Passage {
             epoch: incoming.epoch,
-            arriving: wanted.migrate_in.is_some(),
-            stood_ms: incoming.stood_ms.unwrap_or(0),
+            arriving: assignment.migrate_in.is_some(),
+            stood_ms: incoming.paused_ms.unwrap_or(0),
             ..Passage::default()
         })
     }
@@ -121,12 +121,12 @@ impl VmTask {
     /// Handles incoming and handed-over guests. Returns `None` if the VM runs on this node.
     pub(super) async fn advance_migration(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Result<Option<Next>, VmError> {
         if let Some((epoch, _)) = self.progress.handed_over {
-            if wanted.epoch < epoch && wanted.spent_epoch < epoch {
-                return self.handed_over(wanted).await.map(Some);
+            if assignment.epoch < epoch && assignment.spent_epoch < epoch {
+                return self.wait_after_handover(assignment).await.map(Some);
             }
             // `paused_by_agent` stays set, so the next step resumes the guest.
             tracing::info!(vm = %self.id, epoch, "migration aborted; the guest stays on this node");
@@ -135,22 +135,22 @@ impl VmTask {
                 ..self.progress.clone()
             })?;
         }
-        if let Some(from) = &wanted.migrate_in {
-            return self.await_guest(wanted, from, hypervisor).await.map(Some);
+        if let Some(from) = &assignment.migrate_in {
+            return self.receive_migration(assignment, from, hypervisor).await.map(Some);
         }
-        let arrived = |incoming: &Incoming| {
-            incoming.epoch == wanted.epoch && incoming.at_ms.is_some() && incoming.stood_ms.is_none()
+        let awaits_resume = |incoming: &Incoming| {
+            incoming.epoch == assignment.epoch && incoming.at_ms.is_some() && incoming.paused_ms.is_none()
         };
-        if let Some(incoming) = self.progress.incoming.filter(arrived)
+        if let Some(incoming) = self.progress.incoming.filter(awaits_resume)
             && self.machine.is_some()
         {
-            self.go_on_here(wanted, incoming).await?;
+            self.resume_after_migration(assignment, incoming).await?;
         }
         // Skip this for a guest that is to be stopped, so that an unresponsive monitor cannot block the stop.
         if let Some(machine) = &mut self.machine
-            && machine.info().epoch == wanted.epoch
-            && wanted.power() == Power::On
-            && self.hold.is_none()
+            && machine.info().epoch == assignment.epoch
+            && assignment.power() == Power::On
+            && self.shutdown_hold.is_none()
         {
             machine.activate_disks().await?;
         }
@@ -158,8 +158,8 @@ impl VmTask {
     }
 
     /// Reports a guest that has been handed over, while the control plane's decision is pending.
-    async fn handed_over(&mut self, wanted: &Assignment) -> Result<Next, VmError> {
-        if self.hold.is_some() {
+    async fn wait_after_handover(&mut self, assignment: &Assignment) -> Result<Next, VmError> {
+        if self.shutdown_hold.is_some() {
             // The node is shutting down, so the paused copy is killed.
             if let Some(mut machine) = self.machine.take() {
                 machine.end().await?;
@@ -167,36 +167,36 @@ impl VmTask {
             }
             self.notify_stopped();
         }
-        let offline = wanted.migrate_out.as_ref().is_some_and(|out| out.offline);
+        let offline = assignment.migrate_out.as_ref().is_some_and(|out| out.offline);
         let state = if offline {
             VmState::Stopped
         } else {
             VmState::Running
         };
-        self.report(wanted, state, String::new());
+        self.report(assignment, state, String::new());
         Ok(self.idle())
     }
 
     /// Returns the outgoing migration to start now, if any. A migration that has failed is not retried in the
     /// same epoch.
-    pub(super) fn pending_migration(&self, wanted: &Assignment) -> Option<MigrateOut> {
-        let out = wanted.migrate_out.as_ref()?;
-        let broken = self
+    pub(super) fn pending_migration(&self, assignment: &Assignment) -> Option<MigrateOut> {
+        let out = assignment.migrate_out.as_ref()?;
+        let has_failed = self
             .failed_migration
             .as_ref()
             .is_some_and(|(epoch, _)| *epoch == out.epoch);
-        (!out.address.is_empty() && !broken).then(|| out.clone())
+        (!out.address.is_empty() && !has_failed).then(|| out.clone())
     }
 
     /// Migrates the guest to another node. On any failure or interruption it stays here.
     pub(super) async fn migrate_out(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         out: MigrateOut,
         hypervisor: &dyn Hypervisor,
     ) -> Result<Next, VmError> {
-        let guest_off = self.guest_off == Some((wanted.epoch, power_generation(wanted)));
-        if out.offline && (self.machine.is_some() || (wanted.power() == Power::On && !guest_off)) {
+        let guest_off = self.guest_off == Some((assignment.epoch, power_generation(assignment)));
+        if out.offline && (self.machine.is_some() || (assignment.power() == Power::On && !guest_off)) {
             self.failed_migration = Some((out.epoch, MigrationError::NotStopped.to_string()));
             return Ok(Next::Again);
         }
@@ -207,9 +207,9 @@ impl VmTask {
         } else {
             VmState::Running
         };
-        let underway = self.observed(wanted, state, false, String::new());
-        let (disks, volumes) = match Box::pin(self.local_disks(wanted, &out, hypervisor)).await {
-            Ok(found) => found,
+        let base_observation = self.build_observation(assignment, state, false, String::new());
+        let (disks, volumes) = match Box::pin(self.local_disks(assignment, &out, hypervisor)).await {
+            Ok(result) => result,
             Err(error) => {
                 self.failed_migration = Some((out.epoch, chain(&error)));
                 return Ok(Next::Again);
@@ -221,10 +221,10 @@ impl VmTask {
         let id = self.id.clone();
         let resets = self.progress.resets;
         let port = self.port();
-        let greeting = Handshake {
+        let handshake = Handshake {
             vm_id: id.to_string(),
             epoch: out.epoch,
-            portrait: None,
+            migration_spec: None,
             files: None,
             volumes,
             running: self.progress.running.clone(),
@@ -233,48 +233,48 @@ impl VmTask {
             gateway_mac: node.network.gateway_mac(&port),
             usage_history: node.history.export(&id),
         };
-        let tell = |sent_bytes, left_bytes| {
-            let mut seen = underway.clone();
-            seen.passage = Some(Passage {
+        let report_progress = |sent_bytes, left_bytes| {
+            let mut observation = base_observation.clone();
+            observation.passage = Some(Passage {
                 epoch: out.epoch,
                 sent_bytes,
                 left_bytes,
                 ..Passage::default()
             });
-            node.observations.put(&id, seen);
+            node.observations.put(&id, observation);
         };
         let tasks = node.tasks.clone();
         let mut command = None;
-        let sent = tokio::select! {
-            sent = transfer::send(&node, machine.as_deref_mut(), &disks, &out, greeting, tell) => sent,
-            () = taken_back(&mut self.desired, |wanted| goes(wanted, out.epoch), &node, &port) => Err(MigrationError::Cancelled),
-            Some(received) = interruption(&mut self.commands) => {
+        let send_result = tokio::select! {
+            send_result = transfer::send(&node, machine.as_deref_mut(), &disks, &out, handshake, report_progress) => send_result,
+            () = wait_for_cancellation(&mut self.desired, |assignment| is_migrating_out(assignment, out.epoch), &node, &port) => Err(MigrationError::Cancelled),
+            Some(received) = next_interruption(&mut self.commands) => {
                 command = Some(received);
                 Err(MigrationError::Cancelled)
             }
             () = tasks.stopping() => Err(MigrationError::Cancelled),
         };
-        let sent = match sent {
+        let send_result = match send_result {
             Ok(stats) => {
                 self.node.fail_points.reach("agent.migrate.sent").await;
                 // Journal the handover before reporting it.
-                let handed = Progress {
+                let progress = Progress {
                     handed_over: Some((out.epoch, stats)),
                     copied_volumes: u32::try_from(disks.volumes.len()).ok(),
                     paused_by_agent: true,
                     ..self.progress.clone()
                 };
-                self.save_progress(handed).map_err(|error| chain(&error))
+                self.save_progress(progress).map_err(|error| chain(&error))
             }
             Err(error) => Err(chain(&error)),
         };
-        match sent {
+        match send_result {
             Ok(()) => self.node.fail_points.reach("agent.migrate.handed").await,
-            Err(why) => {
-                tracing::warn!(vm = %self.id, epoch = out.epoch, why, "outgoing migration failed; the guest stays on this node");
-                self.failed_migration = Some((out.epoch, why));
+            Err(reason) => {
+                tracing::warn!(vm = %self.id, epoch = out.epoch, why = reason, "outgoing migration failed; the guest stays on this node");
+                self.failed_migration = Some((out.epoch, reason));
                 if let Some(machine) = &mut machine
-                    && let Err(error) = machine.stay().await
+                    && let Err(error) = machine.cancel_migration().await
                 {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after a failed migration");
                 }
@@ -290,11 +290,11 @@ impl VmTask {
     /// Returns the disks to send, and the file manifest of each volume among them.
     async fn local_disks(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         out: &MigrateOut,
         hypervisor: &dyn Hypervisor,
     ) -> Result<(LocalDisks, Vec<(plasmavmc_hypervisor::DiskId, Manifest)>), VmError> {
-        let spec = wanted.spec.clone().unwrap_or_default();
+        let spec = assignment.spec.clone().unwrap_or_default();
         let mut disks = LocalDisks {
             root: hypervisor.root_disk(&self.id),
             has_root_disk: spec.boot_volume.is_none(),
@@ -309,7 +309,7 @@ impl VmTask {
             let disk = self.node.volumes.disk(volume)?;
             files.push((
                 disk.id.clone(),
-                Manifest::of_volume(&copies::layered(&disk), is_open)?,
+                Manifest::for_volume(&copies::layered(&disk), is_open)?,
             ));
             disks.volumes.push(copies::layered(&disk));
         }
@@ -317,13 +317,13 @@ impl VmTask {
     }
 
     /// Receives the guest, then waits for the control plane to commit the migration.
-    async fn await_guest(
+    async fn receive_migration(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         from: &MigrateIn,
         hypervisor: &dyn Hypervisor,
     ) -> Result<Next, VmError> {
-        let epoch = wanted.epoch;
+        let epoch = assignment.epoch;
         let incoming = self.progress.incoming;
         if incoming.is_some_and(|incoming| incoming.epoch == epoch && incoming.at_ms.is_some()) {
             let state = match self.machine.as_mut() {
@@ -332,7 +332,7 @@ impl VmTask {
             };
             // A guest that shut down during the transfer has arrived too.
             if from.offline || matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
-                self.report_arrival(wanted);
+                self.report_arrival(assignment);
                 if from.offline {
                     self.notify_stopped();
                 }
@@ -344,19 +344,19 @@ impl VmTask {
                 machine.end().await?;
             }
             self.node.network.detach(&self.port()).await?;
-            self.report_arrival(wanted);
+            self.report_arrival(assignment);
             self.notify_stopped();
             return Ok(self.idle());
         }
         // Remove leftovers of an earlier epoch or an interrupted attempt.
-        self.clear(hypervisor).await?;
+        self.destroy_local_copy(hypervisor).await?;
         if self
             .failed_migration
             .as_ref()
-            .is_some_and(|(broken, _)| *broken == epoch)
-            || self.hold.is_some()
+            .is_some_and(|(failed_epoch, _)| *failed_epoch == epoch)
+            || self.shutdown_hold.is_some()
         {
-            self.report_arrival(wanted);
+            self.report_arrival(assignment);
             self.notify_stopped();
             return Ok(self.idle());
         }
@@ -364,36 +364,36 @@ impl VmTask {
             incoming: Some(Incoming {
                 epoch,
                 at_ms: None,
-                stood_ms: None,
+                paused_ms: None,
             }),
             ..Progress::default()
         })?;
-        let waiting = Listener::open(&self.node, &from.node, self.id.as_str()).await;
-        let address = waiting.as_ref().ok().map(Listener::address);
-        let listening = self.arrival(wanted, address.unwrap_or_default());
-        let ports = self.ports(wanted)?;
+        let listener = Listener::open(&self.node, &from.node, self.id.as_str()).await;
+        let address = listener.as_ref().ok().map(Listener::address);
+        let listening_report = self.incoming_observation(assignment, address.unwrap_or_default());
+        let ports = self.ports(assignment)?;
         let node = self.node.clone();
         let mut command = None;
-        let coming = async {
-            let overlay = match wanted.spec.as_ref().filter(|spec| spec.boot_volume.is_none()) {
+        let receive = async {
+            let overlay = match assignment.spec.as_ref().filter(|spec| spec.boot_volume.is_none()) {
                 Some(spec) => Some(disks::root_disk(&node, spec).await?.0),
                 None => None,
             };
-            let media = match &wanted.spec {
+            let media = match &assignment.spec {
                 Some(spec) => crate::hardware::fetch_media(&node, spec).await?,
                 None => Vec::new(),
             };
             // Announce the address only once the image is cached: the source's timeout is short.
-            node.observations.put(&self.id, listening);
-            let taking = Taking {
+            node.observations.put(&self.id, listening_report);
+            let receiver = MigrationReceiver {
                 overlay,
                 media,
                 node: &node,
                 id: &self.id,
-                wanted,
+                assignment,
                 hypervisor,
             };
-            taking.take_in(waiting?, from, ports).await
+            receiver.receive(listener?, from, ports).await
         };
         let reserve = Reserve::new(
             hypervisor
@@ -401,23 +401,23 @@ impl VmTask {
                 .as_ref()
                 .map_or(&node.data_dir, |root| &root.active),
         );
-        let taken = tokio::select! {
-            taken = coming => taken,
-            error = reserve.reached() => Err(error.into()),
-            () = otherwise(&mut self.desired, |wanted| comes(wanted, epoch)) => Err(MigrationError::Cancelled.into()),
-            Some(received) = interruption(&mut self.commands) => {
+        let arrival = tokio::select! {
+            arrival = receive => arrival,
+            error = reserve.wait_until_exhausted() => Err(error.into()),
+            () = wait_for_assignment_change(&mut self.desired, |assignment| is_migrating_in(assignment, epoch)) => Err(MigrationError::Cancelled.into()),
+            Some(received) = next_interruption(&mut self.commands) => {
                 command = Some(received);
                 Err(MigrationError::Cancelled.into())
             }
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
         };
-        match taken {
-            Ok(taken) => self.arrived(wanted, taken).await?,
-            Err(why) => {
-                let why = chain(&why);
-                tracing::warn!(vm = %self.id, epoch, why, "incoming migration failed");
-                self.failed_migration = Some((epoch, why));
-                self.clear(hypervisor).await?;
+        match arrival {
+            Ok(arrival) => self.record_arrival(assignment, arrival).await?,
+            Err(reason) => {
+                let reason = chain(&reason);
+                tracing::warn!(vm = %self.id, epoch, why = reason, "incoming migration failed");
+                self.failed_migration = Some((epoch, reason));
+                self.destroy_local_copy(hypervisor).await?;
             }
         }
         if let Some(command) = command {
@@ -427,115 +427,115 @@ impl VmTask {
     }
 
     /// Journals the arrival, and only then acknowledges it to the source.
-    async fn arrived(&mut self, wanted: &Assignment, taken: Taken) -> Result<(), VmError> {
-        let Taken {
+    async fn record_arrival(&mut self, assignment: &Assignment, arrival: ReceivedGuest) -> Result<(), VmError> {
+        let ReceivedGuest {
             machine,
             mut source,
-            greeting,
-        } = taken;
-        let epoch = wanted.epoch;
+            handshake,
+        } = arrival;
+        let epoch = assignment.epoch;
         let live = machine.is_some();
         if let Some(machine) = &machine {
             self.open_console(&**machine).await;
-        } else if greeting.guest_off {
-            self.leave_off(wanted)?;
+        } else if handshake.guest_off {
+            self.leave_off(assignment)?;
         }
         self.machine = machine;
-        let running = wanted.spec.as_ref().filter(|_| live).map(|spec| Running {
+        let running = assignment.spec.as_ref().filter(|_| live).map(|spec| LiveConfig {
             movable: spec.movable,
-            ..greeting.running.unwrap_or_else(|| Running::inherited(spec))
+            ..handshake.running.unwrap_or_else(|| LiveConfig::inherited(spec))
         });
         self.node.fail_points.reach("agent.migrate.loaded").await;
         self.save_progress(Progress {
-            resets: greeting.resets,
+            resets: handshake.resets,
             running,
             paused_by_agent: live,
             incoming: Some(Incoming {
                 epoch,
                 at_ms: Some(fencing::boot_ms()),
                 // A stopped VM has no guest to resume.
-                stood_ms: (!live).then_some(0),
+                paused_ms: (!live).then_some(0),
             }),
             ..Progress::default()
         })?;
         self.node.fail_points.reach("agent.migrate.arrived").await;
         // If the acknowledgement is lost, the source keeps the guest and this copy is deleted.
-        if let Err(error) = source.answer(None).await {
+        if let Err(error) = source.respond(None).await {
             tracing::warn!(vm = %self.id, epoch, error = %chain(&error), "cannot confirm the arrival to the source node");
         }
         Ok(())
     }
 
     /// Claims the disks and resumes the guest after the control plane has committed the migration.
-    async fn go_on_here(&mut self, wanted: &Assignment, incoming: Incoming) -> Result<(), VmError> {
-        let Some(spec) = &wanted.spec else { return Ok(()) };
+    async fn resume_after_migration(&mut self, assignment: &Assignment, incoming: Incoming) -> Result<(), VmError> {
+        let Some(spec) = &assignment.spec else { return Ok(()) };
         if spec.movable {
-            self.node.may_start_movable(&self.id)?;
+            self.node.check_fencing_allows_start(&self.id)?;
         }
         // Hold the volume locks until the guest has opened the volumes.
-        let mut claimed = Vec::new();
+        let mut claims = Vec::new();
         for volume in spec.boot_volume.iter().chain(&spec.volumes) {
-            claimed.push(self.node.volumes.claim(volume).await?);
+            claims.push(self.node.volumes.claim(volume).await?);
         }
         self.node.fail_points.reach("agent.migrate.claimed").await;
-        for port in self.ports(wanted)? {
+        for port in self.ports(assignment)? {
             self.node.network.route(&port.guest).await?;
         }
         if let Some(machine) = self.machine.as_mut()
             && machine.status().await? != RunState::PoweredOff
         {
-            if wanted.paused {
+            if assignment.paused {
                 machine.activate_disks().await?;
             } else {
                 machine.resume().await?;
             }
         }
-        let stood_ms = incoming
+        let paused_ms = incoming
             .at_ms
             .map(|at_ms| fencing::boot_ms().saturating_sub(at_ms));
-        self.take_over_rbd_volumes(wanted).await?;
-        drop(claimed);
+        self.take_over_rbd_volumes(assignment).await?;
+        drop(claims);
         self.node.fail_points.reach("agent.migrate.resumed").await;
-        tracing::info!(vm = %self.id, epoch = incoming.epoch, stood_ms, "incoming migration completed");
+        tracing::info!(vm = %self.id, epoch = incoming.epoch, stood_ms = paused_ms, "incoming migration completed");
         self.save_progress(Progress {
-            paused_by_agent: wanted.paused,
-            incoming: Some(Incoming { stood_ms, ..incoming }),
+            paused_by_agent: assignment.paused,
+            incoming: Some(Incoming { paused_ms, ..incoming }),
             ..self.progress.clone()
         })
     }
 
     /// Kills and deletes the local copy of a VM that runs elsewhere. Volumes are not touched.
-    async fn clear(&mut self, hypervisor: &dyn Hypervisor) -> Result<(), VmError> {
+    async fn destroy_local_copy(&mut self, hypervisor: &dyn Hypervisor) -> Result<(), VmError> {
         self.retire_directory(hypervisor, crate::trash::Disposal::Destroy)
             .await?;
         self.node.network.detach(&self.port()).await?;
         Ok(())
     }
 
-    fn report_arrival(&self, wanted: &Assignment) {
+    fn report_arrival(&self, assignment: &Assignment) {
         self.node
             .observations
-            .put(&self.id, self.arrival(wanted, String::new()));
+            .put(&self.id, self.incoming_observation(assignment, String::new()));
     }
 
     /// Builds the target's report of an incoming migration. `address` is empty unless this node is listening.
-    fn arrival(&self, wanted: &Assignment, address: String) -> Observed {
-        let mut seen = self.observed(wanted, VmState::Preparing, false, String::new());
-        seen.passage = Some(Passage {
+    fn incoming_observation(&self, assignment: &Assignment, address: String) -> Observed {
+        let mut observation = self.build_observation(assignment, VmState::Preparing, false, String::new());
+        observation.passage = Some(Passage {
             arriving: true,
-            epoch: wanted.epoch,
+            epoch: assignment.epoch,
             address,
-            ..seen.passage.unwrap_or_default()
+            ..observation.passage.unwrap_or_default()
         });
-        seen
+        observation
     }
 }
 
 /// The receiving side of a migration.
-struct Taking<'a> {
+struct MigrationReceiver<'a> {
     node: &'a Node,
     id: &'a MachineId,
-    wanted: &'a Assignment,
+    assignment: &'a Assignment,
     hypervisor: &'a dyn Hypervisor,
     /// The root disk to fill, if the guest does not boot from a shared volume.
     overlay: Option<DiskSpec>,
@@ -543,42 +543,42 @@ struct Taking<'a> {
 }
 
 /// A received guest, still paused, and the source that awaits the acknowledgement.
-struct Taken {
+struct ReceivedGuest {
     /// `None` for a stopped VM.
     machine: Option<Box<dyn Machine>>,
-    source: Source,
-    greeting: Handshake,
+    source: SourceConnection,
+    handshake: Handshake,
 }
 
-impl Taking<'_> {
-    async fn take_in(
+impl MigrationReceiver<'_> {
+    async fn receive(
         &self,
-        mut waiting: Listener,
+        mut listener: Listener,
         from: &MigrateIn,
         ports: Vec<Port>,
-    ) -> Result<Taken, VmError> {
-        let (stream, greeting) = waiting.accept().await?;
-        let mut source = Source(stream);
-        let loading = Box::pin(self.load((waiting, from), &mut source, &greeting, ports));
+    ) -> Result<ReceivedGuest, VmError> {
+        let (stream, handshake) = listener.accept().await?;
+        let mut source = SourceConnection(stream);
+        let loading = Box::pin(self.load((listener, from), &mut source, &handshake, ports));
         match copies::within_reserve(self.node, &from.volumes, loading).await {
-            Ok(machine) => Ok(Taken {
+            Ok(machine) => Ok(ReceivedGuest {
                 machine,
                 source,
-                greeting,
+                handshake,
             }),
             Err(error) => {
                 // The source reports the error to the user. If this fails, it sees the connection close.
-                let _ = source.answer(Some(chain(&error))).await;
+                let _ = source.respond(Some(chain(&error))).await;
                 Err(error)
             }
         }
     }
 
-    fn is_awaited(&self, greeting: &Handshake) -> Result<(), VmError> {
-        if greeting.vm_id != self.id.as_str() || greeting.epoch != self.wanted.epoch {
+    fn check_handshake(&self, handshake: &Handshake) -> Result<(), VmError> {
+        if handshake.vm_id != self.id.as_str() || handshake.epoch != self.assignment.epoch {
             return Err(VmError::Spec(format!(
                 "unexpected migration of VM {} in epoch {}",
-                greeting.vm_id, greeting.epoch
+                handshake.vm_id, handshake.epoch
             )));
         }
         Ok(())
@@ -587,19 +587,19 @@ impl Taking<'_> {
     /// Receives the disk files and, in a live migration, the guest's state. Returns `None` for a stopped VM.
     async fn load(
         &self,
-        (mut waiting, from): (Listener, &MigrateIn),
-        source: &mut Source,
-        greeting: &Handshake,
+        (mut listener, from): (Listener, &MigrateIn),
+        source: &mut SourceConnection,
+        handshake: &Handshake,
         mut ports: Vec<Port>,
     ) -> Result<Option<Box<dyn Machine>>, VmError> {
-        self.is_awaited(greeting)?;
-        self.node.history.import(self.id, &greeting.usage_history);
-        if let Some(files) = &greeting.files {
+        self.check_handshake(handshake)?;
+        self.node.history.import(self.id, &handshake.usage_history);
+        if let Some(files) = &handshake.files {
             let root = self.hypervisor.root_disk(self.id);
             let root = root.ok_or_else(|| VmError::Spec("this hypervisor's disks cannot be moved".into()))?;
             source.receive_files(files, &root, self.overlay.as_ref()).await?;
         }
-        if !greeting
+        if !handshake
             .volumes
             .iter()
             .map(|(id, _)| id.as_str())
@@ -609,50 +609,50 @@ impl Taking<'_> {
                 "the nodes disagree about the volumes to copy; upgrade all nodes first".into(),
             ));
         }
-        let mut claimed = Vec::new();
-        for ((_, files), copy) in greeting.volumes.iter().zip(&from.volumes) {
+        let mut claims = Vec::new();
+        for ((_, files), copy) in handshake.volumes.iter().zip(&from.volumes) {
             let target = copies::begin(self.node, copy).await?;
             source
                 .receive_files(files, &copies::layered(&target.disk), None)
                 .await?;
-            claimed.push(target);
+            claims.push(target);
         }
-        let Some(portrait) = &greeting.portrait else {
+        let Some(migration_spec) = &handshake.migration_spec else {
             return Ok(None);
         };
         if let Some(primary) = ports.first_mut() {
-            primary.guest.gateway_mac = greeting.gateway_mac;
+            primary.guest.gateway_mac = handshake.gateway_mac;
         }
         let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
-        let mut spec = self.spec(attachment, greeting.running.as_ref())?;
+        let mut spec = self.spec(attachment, handshake.running.as_ref())?;
         spec.hardware.nics = nics;
-        let (mut machine, mut stream) = self.hypervisor.receive(&spec, portrait).await?;
+        let (mut machine, mut stream) = self.hypervisor.receive_migration(&spec, migration_spec).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
-        let mirrored = greeting.mirrored(self.overlay.is_some());
+        let mirrored = handshake.mirrored_disks(self.overlay.is_some());
         let inlets = match machine.mirrors().filter(|_| !mirrored.is_empty()) {
-            Some(mirrors) => mirrors.inlets(&mirrored).await?,
+            Some(mirrors) => mirrors.open_incoming(&mirrored).await?,
             None => Vec::new(),
         };
-        source.answer(None).await?;
+        source.respond(None).await?;
         let mut relays = Vec::new();
         for inlet in inlets {
-            let (connection, again) = waiting.accept().await?;
-            self.is_awaited(&again)?;
+            let (connection, mirror_handshake) = listener.accept().await?;
+            self.check_handshake(&mirror_handshake)?;
             relays.push((connection, inlet));
         }
-        drop(waiting);
+        drop(listener);
         source.receive_guest(&mut stream, relays).await?;
-        transfer::loaded(&mut *machine).await?;
+        transfer::wait_until_loaded(&mut *machine).await?;
         if let Some(mirrors) = machine.mirrors().filter(|_| !mirrored.is_empty()) {
-            mirrors.close_inlets().await?;
+            mirrors.close_incoming().await?;
         }
         Ok(Some(machine))
     }
 
     /// Builds the specification of the receiving machine. Its volumes are not claimed, because the source
     /// still holds them.
-    fn spec(&self, attachment: Attachment, running: Option<&Running>) -> Result<MachineSpec, VmError> {
-        let spec = self.wanted.spec.clone();
+    fn spec(&self, attachment: Attachment, running: Option<&LiveConfig>) -> Result<MachineSpec, VmError> {
+        let spec = self.assignment.spec.clone();
         let mut spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         if let Some(running) = running {
             // Use the settings that the guest is running with, so that pending changes stay pending. Its size
@@ -666,20 +666,20 @@ impl Taking<'_> {
             .as_ref()
             .map(|boot| volumes.disk(boot))
             .transpose()?;
-        let of_volume = |boot: &VolumeDisk| DiskSpec {
+        let boot_disk_spec = |boot: &VolumeDisk| DiskSpec {
             image: boot.path.clone(),
             format: ImageFormat::Qcow2,
             size_bytes: 0,
         };
-        let disk = self.overlay.clone().or_else(|| boot.as_ref().map(of_volume));
+        let disk = self.overlay.clone().or_else(|| boot.as_ref().map(boot_disk_spec));
         let disk = disk.ok_or_else(|| VmError::Spec("the guest has no disk".into()))?;
-        let others = spec.volumes.iter().map(|volume| volumes.disk(volume));
-        let others = others.collect::<Result<_, _>>()?;
+        let data_volumes = spec.volumes.iter().map(|volume| volumes.disk(volume));
+        let data_volumes = data_volumes.collect::<Result<_, _>>()?;
         Ok(MachineSpec {
-            hardware: crate::hardware::of(spec, &self.media)?,
+            hardware: crate::hardware::from_spec(spec, &self.media)?,
             ..machine_spec(
-                (self.id, self.wanted, spec),
-                (disk, boot, others),
+                (self.id, self.assignment, spec),
+                (disk, boot, data_volumes),
                 attachment,
                 self.hypervisor.accelerator().kind,
             )
@@ -692,24 +692,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_migration_goes_on_only_in_its_epoch_and_while_the_vm_is_wanted() {
-        let mut wanted = crate::vm_tests::wanted(Power::On);
-        assert!(!goes(&wanted, 6));
-        assert!(!comes(&wanted, 5));
-        wanted.migrate_in = Some(MigrateIn::default());
-        wanted.migrate_out.get_or_insert_default().epoch = 6;
+    fn a_migration_continues_only_in_its_epoch_and_until_the_vm_is_deleted() {
+        let mut assignment = crate::vm_tests::vm_assignment(Power::On);
+        assert!(!is_migrating_out(&assignment, 6));
+        assert!(!is_migrating_in(&assignment, 5));
+        assignment.migrate_in = Some(MigrateIn::default());
+        assignment.migrate_out.get_or_insert_default().epoch = 6;
         for epoch in 4..=7 {
-            assert_eq!(goes(&wanted, epoch), epoch == 6);
-            assert_eq!(comes(&wanted, epoch), epoch == 5);
+            assert_eq!(is_migrating_out(&assignment, epoch), epoch == 6);
+            assert_eq!(is_migrating_in(&assignment, epoch), epoch == 5);
         }
 
-        wanted.power = Power::Off.into();
-        assert!(!goes(&wanted, 6), "a stop ends a live migration");
-        wanted.migrate_out.get_or_insert_default().offline = true;
-        assert!(goes(&wanted, 6));
+        assignment.power = Power::Off.into();
+        assert!(!is_migrating_out(&assignment, 6), "a stop ends a live migration");
+        assignment.migrate_out.get_or_insert_default().offline = true;
+        assert!(is_migrating_out(&assignment, 6));
 
-        wanted.delete = true;
-        assert!(!goes(&wanted, 6));
-        assert!(!comes(&wanted, 5));
+        assignment.delete = true;
+        assert!(!is_migrating_out(&assignment, 6));
+        assert!(!is_migrating_in(&assignment, 5));
     }
 }

@@ -12,13 +12,13 @@ use crate::net::{Guest, Port, port_id};
 
 /// How long a step waits for the guest to release a NIC. After that, the task reports an error and repeats
 /// the request at every poll.
-const UNPLUG_WAIT: Duration = Duration::from_secs(8);
-const UNPLUG_POLL: Duration = Duration::from_millis(100);
+const UNPLUG_TIMEOUT: Duration = Duration::from_secs(8);
+const UNPLUG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl VmTask {
     /// Returns the ports of all NICs, starting with NIC 0.
-    pub(super) fn ports(&self, wanted: &Assignment) -> Result<Vec<Port>, VmError> {
-        let spec = wanted.spec.as_ref();
+    pub(super) fn ports(&self, assignment: &Assignment) -> Result<Vec<Port>, VmError> {
+        let spec = assignment.spec.as_ref();
         let spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         let mut guests = vec![(Guest::from_spec(&self.id, spec)?, &spec.security_groups)];
         for nic in &spec.secondary_nics {
@@ -27,7 +27,7 @@ impl VmTask {
         let ports = guests.into_iter().map(|(guest, groups)| Port {
             guest: Guest {
                 id: port_id(&self.port(), guest.options.index),
-                standby: wanted.migrate_in.is_some(),
+                standby: assignment.migrate_in.is_some(),
                 ..guest
             },
             groups: groups.clone(),
@@ -36,8 +36,8 @@ impl VmTask {
     }
 
     /// Unplugs the NICs that are no longer assigned, updates the ports, and plugs in the missing NICs.
-    pub(super) async fn reconcile_nics(&mut self, wanted: &Assignment, patient: bool) -> Result<(), VmError> {
-        let ports = self.ports(wanted)?;
+    pub(super) async fn reconcile_nics(&mut self, assignment: &Assignment, wait_for_unplug: bool) -> Result<(), VmError> {
+        let ports = self.ports(assignment)?;
         let primary = self.port();
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
@@ -47,14 +47,14 @@ impl VmTask {
         let mut present = machine.nics().await?;
         let stale: Vec<NicId> = present.iter().copied().filter(is_stale).collect();
         for id in stale {
-            let unplugged = machine.unplug_nic(id).await;
+            let unplug_result = machine.unplug_nic(id).await;
             network.detach_nic(&primary, id.index).await?;
-            unplugged?;
+            unplug_result?;
         }
         let secondary = network.update_all(&primary, &ports).await?;
-        let deadline = Instant::now() + if patient { UNPLUG_WAIT } else { Duration::ZERO };
+        let deadline = Instant::now() + if wait_for_unplug { UNPLUG_TIMEOUT } else { Duration::ZERO };
         while present.iter().any(is_stale) && Instant::now() < deadline {
-            tokio::time::sleep(UNPLUG_POLL).await;
+            tokio::time::sleep(UNPLUG_POLL_INTERVAL).await;
             present = machine.nics().await?;
         }
         for nic in &secondary {
@@ -65,7 +65,7 @@ impl VmTask {
         }
         match present.into_iter().find(is_stale) {
             None => Ok(()),
-            Some(id) => Err(VmError::NicKept(id.index)),
+            Some(id) => Err(VmError::NicNotReleased(id.index)),
         }
     }
 }

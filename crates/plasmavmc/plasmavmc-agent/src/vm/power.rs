@@ -31,7 +31,7 @@ const POST_MIGRATE: &str = "postmigrate";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum GuestStatus {
     /// The guest is running or paused. `reason` is the status reason to report.
-    Here { paused: bool, reason: String },
+    Alive { paused: bool, reason: String },
     /// The guest has exited.
     Ended,
 }
@@ -42,11 +42,11 @@ pub(crate) async fn reset(
     machine: &mut dyn Machine,
     in_place: bool,
 ) -> Result<(), VmError> {
-    let replaced = !in_place
+    let is_process_replaced = !in_place
         && progress
             .pending_reset
             .is_some_and(|(_, pid)| pid != machine.info().pid);
-    if replaced {
+    if is_process_replaced {
         return Ok(());
     }
     if in_place {
@@ -72,20 +72,20 @@ pub(crate) enum CpuAction {
 
 /// Chooses the action from the desired state, the actual state and whether the agent paused the guest.
 pub(crate) fn cpu_action(paused: bool, state: RunState, paused_by_agent: bool) -> CpuAction {
-    let here = |paused, reason: String| CpuAction::Report(GuestStatus::Here { paused, reason });
+    let report_alive = |paused, reason: String| CpuAction::Report(GuestStatus::Alive { paused, reason });
     match state {
         _ if state.crash_reason().is_some() => CpuAction::Report(GuestStatus::Ended),
         RunState::Running if paused => CpuAction::Pause,
         RunState::Running if paused_by_agent => CpuAction::ClearPaused,
-        RunState::Running => here(false, String::new()),
+        RunState::Running => report_alive(false, String::new()),
         // QEMU pauses a guest whose disk fails or is full. Resuming retries the writes, so the guest recovers once
         // there is space.
-        RunState::Paused(why) if why == IO_ERROR && paused => here(true, disk_error()),
-        RunState::Paused(why) if why == IO_ERROR => CpuAction::Retry,
-        RunState::Paused(_) if paused => here(true, String::new()),
+        RunState::Paused(run_state) if run_state == IO_ERROR && paused => report_alive(true, disk_error()),
+        RunState::Paused(run_state) if run_state == IO_ERROR => CpuAction::Retry,
+        RunState::Paused(_) if paused => report_alive(true, String::new()),
         _ if state.is_suspended() => CpuAction::Resume,
-        RunState::Paused(why) if paused_by_agent || why == POST_MIGRATE => CpuAction::Resume,
-        RunState::Paused(why) => here(false, format!("the guest is paused: {why}")),
+        RunState::Paused(run_state) if paused_by_agent || run_state == POST_MIGRATE => CpuAction::Resume,
+        RunState::Paused(run_state) => report_alive(false, format!("the guest is paused: {run_state}")),
         RunState::PoweredOff | RunState::Gone => CpuAction::Report(GuestStatus::Ended),
     }
 }
@@ -105,13 +105,13 @@ mod tests {
         assert_eq!(action(false), CpuAction::Resume);
         assert!(matches!(
             action(true),
-            CpuAction::Report(GuestStatus::Here { paused: true, .. })
+            CpuAction::Report(GuestStatus::Alive { paused: true, .. })
         ));
     }
 
     #[test]
     fn only_guests_that_the_agent_paused_are_resumed() {
-        let paused = |why: &str| RunState::Paused(why.to_owned());
+        let paused = |run_state: &str| RunState::Paused(run_state.to_owned());
         let mut table = String::new();
         for state in [
             RunState::Running,
@@ -121,14 +121,14 @@ mod tests {
             paused(POST_MIGRATE),
             RunState::PoweredOff,
         ] {
-            for (wanted, paused_by_agent) in [(true, false), (true, true), (false, true), (false, false)] {
-                let verdict = match cpu_action(wanted, state.clone(), paused_by_agent) {
+            for (should_pause, paused_by_agent) in [(true, false), (true, true), (false, true), (false, false)] {
+                let action = match cpu_action(should_pause, state.clone(), paused_by_agent) {
                     CpuAction::Report(GuestStatus::Ended) => "ended".to_owned(),
-                    CpuAction::Report(GuestStatus::Here { paused, .. }) => format!("is paused: {paused}"),
+                    CpuAction::Report(GuestStatus::Alive { paused, .. }) => format!("is paused: {paused}"),
                     other => format!("{other:?}"),
                 };
                 table += &format!(
-                    "{state:?}, wanted paused: {wanted}, paused_by_agent: {paused_by_agent} -> {verdict}\n"
+                    "{state:?}, wanted paused: {should_pause}, paused_by_agent: {paused_by_agent} -> {action}\n"
                 );
             }
         }

@@ -23,12 +23,12 @@ use crate::volumes::{VolumeError, check_layers};
 
 /// Marker file that shows that firmware state was replaced deliberately. It is removed once the control plane
 /// has the new list of files.
-const STATE_RESET: &str = "firmware-reset";
+const STATE_RESET_MARKER: &str = "firmware-reset";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of the last inspection of the VM's disks.
 #[derive(Debug, Default)]
-pub(super) struct Presence {
+pub(super) struct DiskPresence {
     epoch: u64,
     report: DiskReport,
     /// A disk is absent, and only the possibly outdated assignment from the journal says that it was never
@@ -36,9 +36,9 @@ pub(super) struct Presence {
     unconfirmed: bool,
 }
 
-impl Presence {
-    pub(super) fn report(&self, wanted: &Assignment) -> Option<DiskReport> {
-        (self.epoch == wanted.epoch).then(|| self.report.clone())
+impl DiskPresence {
+    pub(super) fn report(&self, assignment: &Assignment) -> Option<DiskReport> {
+        (self.epoch == assignment.epoch).then(|| self.report.clone())
     }
 
     pub(super) const fn is_unconfirmed(&self) -> bool {
@@ -63,7 +63,7 @@ impl Presence {
 
 /// Marks the firmware state as deliberately reset. Call this before removing state files at a user's request.
 pub(crate) fn expect_state_reset(directory: &Path) -> Result<(), VmError> {
-    let path = directory.join(STATE_RESET);
+    let path = directory.join(STATE_RESET_MARKER);
     if directory.exists() {
         durable::write(&path, b"", 0o600).map_err(VolumeError::io("write", &path))?;
     }
@@ -73,7 +73,7 @@ pub(crate) fn expect_state_reset(directory: &Path) -> Result<(), VmError> {
 /// Fails if the VM needs one of the `absent` state files, unless they were removed deliberately.
 pub(crate) fn check_state(directory: &Path, spec: &VmSpec, absent: &[String]) -> Result<(), VolumeError> {
     let settings = spec.settings().unwrap_or_default();
-    let needed = state_files::needed(
+    let needed = state_files::required_files(
         directory,
         settings.has_uefi(),
         settings.has_secure_boot(),
@@ -82,24 +82,24 @@ pub(crate) fn check_state(directory: &Path, spec: &VmSpec, absent: &[String]) ->
     let missing = needed
         .into_iter()
         .find(|file| absent.iter().any(|name| name == file.name))
-        .filter(|_| !directory.join(STATE_RESET).exists());
+        .filter(|_| !directory.join(STATE_RESET_MARKER).exists());
     missing.map_or(Ok(()), |file| Err(VolumeError::Missing(file.path)))
 }
 
 impl VmTask {
     /// Checks the VM's root disk, firmware state and volumes, and stores the result in `self.presence`.
-    pub(super) fn inspect_disks(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) {
-        let Some(spec) = &wanted.spec else { return };
-        let mut files: BTreeSet<String> = wanted.disks.iter().flat_map(|plan| plan.files.clone()).collect();
+    pub(super) fn inspect_disks(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) {
+        let Some(spec) = &assignment.spec else { return };
+        let mut files: BTreeSet<String> = assignment.disks.iter().flat_map(|plan| plan.files.clone()).collect();
         let mut checks = Vec::new();
         let mut is_incomplete = false;
         if let Some(root) = hypervisor.root_file(&self.id) {
-            let was_seen = self
+            let was_reported = self
                 .presence
-                .report(wanted)
+                .report(assignment)
                 .is_some_and(|last| last.files.iter().any(|file| file == ROOT_FILE));
             if spec.boot_volume.is_none() {
-                files.extend((was_seen || root.exists()).then(|| ROOT_FILE.to_owned()));
+                files.extend((was_reported || root.exists()).then(|| ROOT_FILE.to_owned()));
                 is_incomplete = !files.contains(ROOT_FILE);
                 checks.extend((!is_incomplete).then(|| check_layers(&root)));
             }
@@ -116,7 +116,7 @@ impl VmTask {
         for volume in volumes_of(spec) {
             // For a running guest, skip non-local volumes, so that hung shared storage cannot block the VM's
             // task. Also skip a volume that is still in the trash; it is restored when it is hot-plugged.
-            let is_in_trash = volume.restore.is_some() && !self.hotplug.has_seen(volume);
+            let is_in_trash = volume.restore.is_some() && !self.hotplug.has_observed(volume);
             if self.machine.is_some() && (volume.class != "local" || is_in_trash) {
                 continue;
             }
@@ -137,9 +137,9 @@ impl VmTask {
         if missing != self.presence.report.missing {
             self.snapshots.recheck();
         }
-        let is_current = self.node.vms.assigned_ms(&self.id).is_some() && *self.desired.borrow() == *wanted;
-        self.presence = Presence {
-            epoch: wanted.epoch,
+        let is_current = self.node.vms.assigned_ms(&self.id).is_some() && *self.desired.borrow() == *assignment;
+        self.presence = DiskPresence {
+            epoch: assignment.epoch,
             report: DiskReport {
                 files: files.into_iter().collect(),
                 missing,
@@ -167,10 +167,10 @@ impl VmTask {
             .cloned()
             .collect();
         files.extend(present);
-        let marker = directory.join(STATE_RESET);
+        let marker = directory.join(STATE_RESET_MARKER);
         if marker.exists() {
             files.retain(|file| !absent.contains(file));
-            if absent.is_empty() && !self.lending.is_active() {
+            if absent.is_empty() && !self.disk_lease.is_active() {
                 // If this fails, the next inspection retries.
                 let _ = durable::remove_file(&marker);
             }
@@ -181,16 +181,16 @@ impl VmTask {
 
     /// Keeps a guest off while a disk is missing. There is no backoff, so that the guest starts as soon as
     /// the disk is back.
-    pub(super) fn wait_for_disks(&mut self, wanted: &Assignment) -> Option<Next> {
-        let why = self.presence.check().err()?;
+    pub(super) fn wait_for_disks(&mut self, assignment: &Assignment) -> Option<Next> {
+        let error = self.presence.check().err()?;
         let state = if self.presence.missing().is_some() {
             VmState::Failed
         } else {
             VmState::Preparing
         };
         // Report that no guest has the volumes open, so that a missing one can be detached.
-        self.hotplug.clear(wanted);
-        self.report(wanted, state, chain(&why));
+        self.hotplug.clear(assignment);
+        self.report(assignment, state, chain(&error));
         Some(Next::Wait(Instant::now() + RETRY_INTERVAL))
     }
 }

@@ -14,7 +14,7 @@ use crate::console::Console;
 use crate::journal::{Entry, HeldMove, Incoming};
 use crate::node::Node;
 use crate::vm_table::Mailbox;
-use crate::vm_tests::{id, node_with_disks, wanted};
+use crate::vm_tests::{id, node_with_disks, vm_assignment};
 
 const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 const OTHER_VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e";
@@ -35,7 +35,7 @@ fn recovered_task(node: &Arc<Node>, assignment: &Assignment) -> VmTask {
         desired: watch::channel(assignment.clone()).1,
         commands: mpsc::channel(1).1,
         console: Console::default(),
-        going_down: false,
+        shutting_down: false,
     };
     VmTask::new(node.clone(), mailbox)
 }
@@ -61,7 +61,7 @@ fn inspect(task: &mut VmTask, assignment: &Assignment) -> Verdict {
 async fn create_root(data_dir: &Path) -> PathBuf {
     let root = data_dir.join("vms/vm-1/disk.qcow2");
     fs::create_dir_all(root.parent().unwrap()).unwrap();
-    volume_file::empty(&root, 1 << 20).await.unwrap();
+    volume_file::create_empty(&root, 1 << 20).await.unwrap();
     root
 }
 
@@ -76,7 +76,7 @@ fn new_volume(volume_id: &str) -> Volume {
 }
 
 fn with_volumes(boot_volume: Option<Volume>, volumes: Vec<Volume>) -> Assignment {
-    let mut assignment = wanted(Power::On);
+    let mut assignment = vm_assignment(Power::On);
     let spec = assignment.spec.as_mut().unwrap();
     spec.boot_volume = boot_volume;
     spec.volumes = volumes;
@@ -89,12 +89,12 @@ async fn a_root_disk_is_created_only_from_the_latest_confirmed_assignment() {
     let node = node_with_disks(dir.path()).await;
     let latest = Assignment {
         generation: 2,
-        ..wanted(Power::On)
+        ..vm_assignment(Power::On)
     };
     let mut task = recovered_task(&node, &latest);
     assert_eq!(inspect(&mut task, &latest), Verdict::Unconfirmed);
     confirm(&node, &latest);
-    assert_eq!(inspect(&mut task, &wanted(Power::On)), Verdict::Unconfirmed);
+    assert_eq!(inspect(&mut task, &vm_assignment(Power::On)), Verdict::Unconfirmed);
     assert_eq!(inspect(&mut task, &latest), Verdict::Usable);
 }
 
@@ -105,7 +105,7 @@ async fn only_a_volume_that_would_be_created_waits_for_confirmation() {
     create_root(dir.path()).await;
     let present = new_volume(VOLUME);
     let absent = new_volume(OTHER_VOLUME);
-    node.volumes.ready(&present, None).await.unwrap();
+    node.volumes.prepare(&present, None).await.unwrap();
     let cases = [
         (with_volumes(None, vec![]), Verdict::Usable),
         (with_volumes(None, vec![present.clone()]), Verdict::Usable),
@@ -128,7 +128,7 @@ async fn only_a_volume_that_would_be_created_waits_for_confirmation() {
 async fn a_root_disk_is_missing_even_before_the_control_plane_has_listed_it() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
-    let assignment = wanted(Power::On);
+    let assignment = vm_assignment(Power::On);
     confirm(&node, &assignment);
     let mut task = recovered_task(&node, &assignment);
     let root = create_root(dir.path()).await;
@@ -143,7 +143,7 @@ async fn a_root_disk_is_missing_even_before_the_control_plane_has_listed_it() {
 
     let next_epoch = Assignment {
         epoch: assignment.epoch + 1,
-        ..wanted(Power::On)
+        ..vm_assignment(Power::On)
     };
     assert!(task.presence.report(&next_epoch).is_none());
 }
@@ -153,7 +153,7 @@ async fn a_lost_volume_is_reported_by_its_id() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     create_root(dir.path()).await;
-    node.volumes.ready(&new_volume(VOLUME), None).await.unwrap();
+    node.volumes.prepare(&new_volume(VOLUME), None).await.unwrap();
     let [present, lost] = [VOLUME, OTHER_VOLUME].map(|volume_id| Volume {
         exists: true,
         ..new_volume(volume_id)
@@ -172,7 +172,7 @@ async fn a_lost_volume_is_reported_by_its_id() {
 }
 
 #[tokio::test]
-async fn a_reset_excuses_absent_firmware_state_only_until_there_is_new_state() {
+async fn a_reset_allows_absent_firmware_state_only_until_there_is_new_state() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let root = create_root(dir.path()).await;
@@ -182,7 +182,7 @@ async fn a_reset_excuses_absent_firmware_state_only_until_there_is_new_state() {
             files: vec![TPM_STATE.to_owned()],
             ..DiskPlan::default()
         }),
-        ..wanted(Power::On)
+        ..vm_assignment(Power::On)
     };
     assignment.spec.as_mut().unwrap().settings_json = r#"{"tpm":true}"#.to_owned();
     let mut task = recovered_task(&node, &assignment);
@@ -200,7 +200,7 @@ async fn a_reset_excuses_absent_firmware_state_only_until_there_is_new_state() {
     assert_eq!(inspect(&mut task, &assignment), Verdict::Missing);
 }
 
-fn moving(generation: u64) -> Assignment {
+fn assignment_with_move(generation: u64) -> Assignment {
     let plan = MoveDisk {
         id: "move".to_owned(),
         ..MoveDisk::default()
@@ -211,7 +211,7 @@ fn moving(generation: u64) -> Assignment {
             moving: Some(plan),
             ..DiskPlan::default()
         }),
-        ..wanted(Power::Off)
+        ..vm_assignment(Power::Off)
     }
 }
 
@@ -229,13 +229,13 @@ async fn a_move_is_attempted_once_and_only_from_a_confirmed_assignment() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let root = create_root(dir.path()).await;
-    let latest = moving(2);
+    let latest = assignment_with_move(2);
     assert!(!attempts_move(&mut recovered_task(&node, &latest), &latest).await);
 
     confirm(&node, &latest);
     fs::remove_file(root).unwrap();
     let mut task = recovered_task(&node, &latest);
-    assert!(!attempts_move(&mut task, &moving(1)).await);
+    assert!(!attempts_move(&mut task, &assignment_with_move(1)).await);
     assert!(attempts_move(&mut task, &latest).await);
     assert!(!attempts_move(&mut task, &latest).await);
 }
@@ -246,11 +246,11 @@ async fn a_held_move_is_decided_only_by_a_later_assignment_without_it() {
     let node = node_with_disks(dir.path()).await;
     let without_move = |generation| Assignment {
         generation,
-        ..wanted(Power::Off)
+        ..vm_assignment(Power::Off)
     };
     for (assignment, is_held) in [
         (without_move(2), true),
-        (moving(3), true),
+        (assignment_with_move(3), true),
         (without_move(3), false),
     ] {
         let mut task = recovered_task(&node, &assignment);
@@ -260,7 +260,7 @@ async fn a_held_move_is_decided_only_by_a_later_assignment_without_it() {
             is_root: true,
         });
         let hypervisor = task.hypervisor(&assignment).unwrap();
-        let next = Box::pin(task.settle_move(&assignment, &*hypervisor))
+        let next = Box::pin(task.resolve_disk_move(&assignment, &*hypervisor))
             .await
             .unwrap();
         assert_eq!(next.is_some(), is_held, "{assignment:?}");
@@ -269,23 +269,23 @@ async fn a_held_move_is_decided_only_by_a_later_assignment_without_it() {
 }
 
 #[tokio::test]
-async fn an_incoming_migration_keeps_only_the_disk_that_it_has_brought() {
+async fn an_incoming_migration_keeps_only_a_disk_received_in_its_epoch() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let root = create_root(dir.path()).await;
     let assignment = Assignment {
         migrate_in: Some(MigrateIn::default()),
-        ..wanted(Power::On)
+        ..vm_assignment(Power::On)
     };
     for (epoch, is_kept) in [(assignment.epoch, true), (assignment.epoch - 1, false)] {
         let mut task = recovered_task(&node, &assignment);
         task.progress.incoming = Some(Incoming {
             epoch,
             at_ms: Some(1),
-            stood_ms: None,
+            paused_ms: None,
         });
         let hypervisor = task.hypervisor(&assignment).unwrap();
-        Box::pin(task.settle_trash(&assignment, &*hypervisor))
+        Box::pin(task.reconcile_trash(&assignment, &*hypervisor))
             .await
             .unwrap();
         assert_eq!(root.exists(), is_kept, "arrived in epoch {epoch}");

@@ -14,7 +14,7 @@ const PRELAUNCH: &str = "prelaunch";
 impl VmTask {
     /// Confirms that this node still owns the RBD volumes of a guest that has just started. QEMU starts such
     /// a guest paused. Journaling the pause as the agent's own lets the power step resume it.
-    pub(super) async fn confirm_rbd_volumes(&mut self, wanted: &Assignment) -> Result<(), VmError> {
+    pub(super) async fn confirm_rbd_volumes(&mut self, assignment: &Assignment) -> Result<(), VmError> {
         let (Some(ceph), Some(machine)) = (&self.node.volumes.ceph, &mut self.machine) else {
             return Ok(());
         };
@@ -23,7 +23,7 @@ impl VmTask {
             return Ok(());
         }
         self.node.fail_points.reach("agent.start.opened").await;
-        for volume in volumes_of(wanted.spec.as_ref()) {
+        for volume in volumes_of(assignment.spec.as_ref()) {
             ceph.confirm(volume).await.map_err(VolumeError::from)?;
         }
         self.save_paused(true)
@@ -31,9 +31,9 @@ impl VmTask {
 
     /// Fences the source node of a live migration. The source has already stopped writing, so the guest can
     /// be resumed before this.
-    pub(super) async fn take_over_rbd_volumes(&mut self, wanted: &Assignment) -> Result<(), VolumeError> {
+    pub(super) async fn take_over_rbd_volumes(&mut self, assignment: &Assignment) -> Result<(), VolumeError> {
         if let Some(ceph) = &self.node.volumes.ceph {
-            for volume in volumes_of(wanted.spec.as_ref()) {
+            for volume in volumes_of(assignment.spec.as_ref()) {
                 ceph.take_over(volume).await?;
             }
         }
@@ -41,9 +41,9 @@ impl VmTask {
     }
 
     /// Returns the status reason to report while the Ceph cluster of a running guest is down.
-    pub(super) fn ceph_outage(&self, wanted: &Assignment) -> Option<String> {
+    pub(super) fn ceph_outage(&self, assignment: &Assignment) -> Option<String> {
         let outage = self.node.volumes.ceph.as_ref()?.outage()?;
-        let affected = self.machine.is_some() && !volumes_of(wanted.spec.as_ref()).is_empty();
+        let affected = self.machine.is_some() && !volumes_of(assignment.spec.as_ref()).is_empty();
         affected.then(|| format!("disk I/O may be stalled: {outage}"))
     }
 }

@@ -15,15 +15,15 @@ impl VmTask {
     ///
     /// The replica is never promoted under a guest of the current epoch or during a transfer. Any older VM
     /// directory on this node is moved to the trash first.
-    pub(super) async fn settle_replication(
+    pub(super) async fn reconcile_replication(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Result<(), VmError> {
-        let Some(plan) = wanted
+        let Some(plan) = assignment
             .disks
             .as_ref()
-            .filter(|_| wanted.spec.is_some() && wanted.migrate_in.is_none())
+            .filter(|_| assignment.spec.is_some() && assignment.migrate_in.is_none())
         else {
             return Ok(());
         };
@@ -31,10 +31,10 @@ impl VmTask {
         let has_started = self
             .machine
             .as_ref()
-            .is_some_and(|machine| machine.info().epoch == wanted.epoch);
+            .is_some_and(|machine| machine.info().epoch == assignment.epoch);
         if !plan.promote.is_empty()
             && !has_started
-            && !self.lending.is_active()
+            && !self.disk_lease.is_active()
             && let Some(root) = hypervisor.root_disk(&self.id)
         {
             let replica = Replica::new(&node, &plan.promote)?;

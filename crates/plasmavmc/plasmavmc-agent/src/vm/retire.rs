@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plasmavmc_client::agent::Assignment;
 use plasmavmc_client::trash::TrashReason;
-use plasmavmc_hypervisor::{Adopted, Hypervisor};
+use plasmavmc_hypervisor::{AdoptOutcome, Hypervisor};
 
 use super::VmTask;
 use crate::error::VmError;
@@ -14,15 +14,15 @@ use crate::trash::{self, Disposal, GuestDisk};
 
 /// Decides whether the VM's directory is destroyed or moved to the trash. Unless a user deleted the VM, it is
 /// destroyed only if the journal shows that a migration left another copy.
-pub(super) fn disposal(wanted: &Assignment, progress: &Progress) -> Disposal {
-    let plan = wanted.disks.clone().unwrap_or_default();
+pub(super) fn disposal(assignment: &Assignment, progress: &Progress) -> Disposal {
+    let plan = assignment.disks.clone().unwrap_or_default();
     // Only a user's deletion has the VM's name. The removal of a VM that has moved to another node specifies
     // just its hypervisor.
-    if wanted.delete && wanted.spec.as_ref().is_some_and(|spec| !spec.name.is_empty()) {
+    if assignment.delete && assignment.spec.as_ref().is_some_and(|spec| !spec.name.is_empty()) {
         return Disposal::of_deletion(&plan.trash_item);
     }
     let never_ran = progress.incoming.is_some_and(|incoming| {
-        incoming.stood_ms.is_none() || (plan.migrated && incoming.epoch == wanted.epoch)
+        incoming.paused_ms.is_none() || (plan.migrated && incoming.epoch == assignment.epoch)
     });
     if plan.trash_item.is_empty() && (progress.handed_over.is_some() || never_ran) {
         return Disposal::Destroy;
@@ -43,7 +43,7 @@ impl VmTask {
         if let Some(root) = hypervisor.root_file(&self.id) {
             // Adopting the VM also ends its helper processes, which are found by their directory.
             match hypervisor.adopt(&self.id).await {
-                Ok(Adopted::Running(mut machine)) => {
+                Ok(AdoptOutcome::Running(mut machine)) => {
                     machine.end().await?;
                 }
                 Err(error) if !error.is_disk_full() && disposal != Disposal::Destroy => {
@@ -62,41 +62,41 @@ impl VmTask {
 
     /// Performs the assigned restores from the trash. Before an incoming migration, instead retires any
     /// directory left from the VM's earlier time on this node.
-    pub(super) async fn settle_trash(
+    pub(super) async fn reconcile_trash(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Result<(), VmError> {
-        if wanted.migrate_in.is_some() {
+        if assignment.migrate_in.is_some() {
             if self
                 .progress
                 .incoming
-                .is_none_or(|incoming| incoming.epoch != wanted.epoch)
+                .is_none_or(|incoming| incoming.epoch != assignment.epoch)
             {
-                self.retire_directory(hypervisor, disposal(wanted, &self.progress))
+                self.retire_directory(hypervisor, disposal(assignment, &self.progress))
                     .await?;
             }
             return Ok(());
         }
-        let source = wanted.disks.as_ref().and_then(|plan| plan.restore.as_ref());
-        let volumes: Vec<_> = wanted
+        let source = assignment.disks.as_ref().and_then(|plan| plan.restore.as_ref());
+        let volumes: Vec<_> = assignment
             .spec
             .iter()
             .flat_map(volumes_of)
             .filter(|volume| volume.restore.is_some())
             .collect();
-        let is_done = self.restored == (wanted.epoch, wanted.generation) && self.presence.missing().is_none();
+        let is_done = self.trash_restored_for == (assignment.epoch, assignment.generation) && self.presence.missing().is_none();
         if is_done
             || (source.is_none() && volumes.is_empty())
             || self.machine.is_some()
-            || self.lending.is_active()
+            || self.disk_lease.is_active()
         {
             return Ok(());
         }
         self.stop_reclaiming(Duration::ZERO).await?;
         if let Some((source, root)) = source.zip(hypervisor.root_file(&self.id)) {
             let directory = root.parent().unwrap_or(&root);
-            if trash::pending(GuestDisk::Directory(directory), source)
+            if trash::pending_restore(GuestDisk::Directory(directory), source)
                 .await?
                 .is_some()
             {
@@ -105,13 +105,13 @@ impl VmTask {
                 self.snapshots.recheck();
             }
         }
-        for volume in volumes.into_iter().filter(|_| !wanted.delete) {
+        for volume in volumes.into_iter().filter(|_| !assignment.delete) {
             if self.node.volumes.restore(volume, Some(&self.id)).await? {
                 self.snapshots.recheck();
                 self.node.trash.request_sync();
             }
         }
-        self.restored = (wanted.epoch, wanted.generation);
+        self.trash_restored_for = (assignment.epoch, assignment.generation);
         Ok(())
     }
 }

@@ -10,12 +10,12 @@ use crate::error::VmError;
 impl VmTask {
     /// Measures the volumes that may be smaller than assigned, and grows them. A failure is reported with the
     /// volume and retried at the next poll. Returns whether any volume was processed.
-    pub(super) async fn grow_stopped_volumes(&mut self, wanted: &Assignment) -> bool {
-        if self.hold.is_some() || self.lending.is_active() || wanted.migrate_out.is_some() {
+    pub(super) async fn grow_stopped_volumes(&mut self, assignment: &Assignment) -> bool {
+        if self.shutdown_hold.is_some() || self.disk_lease.is_active() || assignment.migrate_out.is_some() {
             return false;
         }
         let mut has_tried = false;
-        for volume in self.hotplug.possibly_too_small(wanted) {
+        for volume in self.hotplug.possibly_too_small(assignment) {
             let Some(size) = self.grow_stopped_volume(volume).await.transpose() else {
                 continue;
             };
@@ -48,6 +48,6 @@ impl VmTask {
             return Ok(size_bytes);
         }
         self.yield_disks().await;
-        Ok(Some(node.volumes.ready(volume, None).await?.size_bytes))
+        Ok(Some(node.volumes.prepare(volume, None).await?.size_bytes))
     }
 }

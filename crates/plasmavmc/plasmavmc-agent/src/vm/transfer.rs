@@ -23,23 +23,23 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use plasmavmc_client::agent::MigrateOut;
 use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
-use plasmavmc_hypervisor::{ConsoleStream, DiskId, Machine, Passage, Portrait};
+use plasmavmc_hypervisor::{ConsoleStream, DiskId, Machine, MigrationProgress, MigrationSpec};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, copy_bidirectional, split};
 use tokio::time::{sleep, timeout};
 
 use crate::copy::files::Manifest;
 use crate::copy::peer::PeerStream;
-use crate::copy::{self, HELLO_LIMIT, Report, Watch, read_message, with_timeout, write_message};
+use crate::copy::{self, HANDSHAKE_TIMEOUT, ProgressCallback, ProgressMonitor, read_message, with_timeout, write_message};
 use crate::error::MigrationError;
-use crate::journal::{Running, TransferStats};
+use crate::journal::{LiveConfig, TransferStats};
 use crate::node::Node;
 
 /// Maximum size of a chunk of guest state.
-const CHUNK: usize = 256 << 10;
+const MAX_CHUNK_BYTES: usize = 256 << 10;
 /// How long the peer may take to start a machine or to load the last chunks.
-const MACHINE_LIMIT: Duration = Duration::from_secs(90);
-const POLL: Duration = Duration::from_millis(5);
+const MACHINE_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The first message from the source.
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,7 +48,8 @@ pub(crate) struct Handshake {
     /// The epoch of the migration.
     pub(crate) epoch: u64,
     /// The hypervisor's description of the running machine; `None` for a stopped VM.
-    pub(crate) portrait: Option<Portrait>,
+    #[serde(rename = "portrait")]
+pub(crate) migration_spec: Option<MigrationSpec>,
     #[serde(default)]
     pub(crate) files: Option<Manifest>,
     /// The files of the local volumes. They are sent after the VM's own files.
@@ -57,7 +58,7 @@ pub(crate) struct Handshake {
     /// The configuration that the guest is running with. It is `None` from an older agent, whose guests have
     /// no pending changes.
     #[serde(default)]
-    pub(crate) running: Option<Running>,
+    pub(crate) running: Option<LiveConfig>,
     /// The guest has shut itself down, and stays off although the VM is assigned as on.
     #[serde(default)]
     pub(crate) guest_off: bool,
@@ -73,7 +74,7 @@ pub(crate) struct Handshake {
 
 impl Handshake {
     /// Returns the disks that QEMU mirrors. `None` stands for the root disk.
-    pub(crate) fn mirrored(&self, has_root_disk: bool) -> Vec<Option<DiskId>> {
+    pub(crate) fn mirrored_disks(&self, has_root_disk: bool) -> Vec<Option<DiskId>> {
         let volumes = self
             .volumes
             .iter()
@@ -109,12 +110,12 @@ struct Response {
     files: bool,
 }
 
-async fn read_response(from: &mut (impl AsyncRead + Unpin)) -> Result<Response, MigrationError> {
-    let mut answer: Response = read_message(from).await?;
-    answer
+async fn read_response(reader: &mut (impl AsyncRead + Unpin)) -> Result<Response, MigrationError> {
+    let mut response: Response = read_message(reader).await?;
+    response
         .refused
         .take()
-        .map_or(Ok(answer), |why| Err(MigrationError::Refused(why)))
+        .map_or(Ok(response), |reason| Err(MigrationError::Refused(reason)))
 }
 
 impl Response {
@@ -127,13 +128,13 @@ impl Response {
         }
     }
 
-    fn check_devices(&self, portrait: &Portrait) -> Result<(), MigrationError> {
-        if portrait.has_agent_channel() && !self.guest_agent {
-            let why =
+    fn check_devices(&self, migration_spec: &MigrationSpec) -> Result<(), MigrationError> {
+        if migration_spec.has_agent_channel() && !self.guest_agent {
+            let reason =
                 "it runs an older version of Hearth without the guest agent channel; upgrade that node first";
-            return Err(MigrationError::Refused(why.to_owned()));
+            return Err(MigrationError::Refused(reason.to_owned()));
         }
-        if portrait.has_seed_cdrom() && !self.seed_cdrom {
+        if migration_spec.has_seed_cdrom() && !self.seed_cdrom {
             return Err(MigrationError::OlderAgent);
         }
         Ok(())
@@ -146,57 +147,57 @@ pub(crate) async fn send(
     node: &Node,
     mut machine: Option<&mut (dyn Machine + 'static)>,
     disks: &LocalDisks,
-    to: &MigrateOut,
-    mut greeting: Handshake,
+    target: &MigrateOut,
+    mut handshake: Handshake,
     report_progress: impl Fn(u64, u64) + Sync,
 ) -> Result<TransferStats, MigrationError> {
     let root = disks.root.as_ref();
     if let Some(machine) = &mut machine {
-        greeting.portrait = Some(machine.portrait().await?);
-        greeting.files = match root {
-            Some(root) => Manifest::of_running(root).await?,
+        handshake.migration_spec = Some(machine.migration_spec().await?);
+        handshake.files = match root {
+            Some(root) => Manifest::for_running_vm(root).await?,
             None => None,
         };
     } else {
         let root = root.ok_or_else(|| MigrationError::Aborted("its disks cannot be moved".to_owned()))?;
-        greeting.files = Some(Manifest::of_stopped(root)?);
+        handshake.files = Some(Manifest::for_stopped_vm(root)?);
     }
-    let greeted = || copy::dial(node, &to.node, &to.address, &greeting);
-    let mut stream = greeted().await?;
+    let connect = || copy::dial(node, &target.node, &target.address, &handshake);
+    let mut stream = connect().await?;
     let mut sent_bytes = 0;
-    let volumes = greeting
+    let volumes = handshake
         .volumes
         .iter()
         .map(|(_, files)| files)
         .zip(&disks.volumes);
-    for (files, disk) in greeting.files.iter().zip(root).chain(volumes).collect::<Vec<_>>() {
+    for (files, disk) in handshake.files.iter().zip(root).chain(volumes).collect::<Vec<_>>() {
         sent_bytes += send_files(files, disk, &mut stream, &|sent, left| {
             report_progress(sent_bytes + sent, left)
         })
         .await?;
         node.fail_points.reach("agent.migrate.files").await;
     }
-    let answer = with_timeout(
-        MACHINE_LIMIT,
+    let response = with_timeout(
+        MACHINE_TIMEOUT,
         "starting the target machine",
         read_response(&mut stream),
     )
     .await?;
-    let (Some(machine), Some(portrait)) = (machine, &greeting.portrait) else {
+    let (Some(machine), Some(migration_spec)) = (machine, &handshake.migration_spec) else {
         return Ok(TransferStats {
             sent_bytes,
-            stood_ms: 0,
+            paused_ms: 0,
         });
     };
-    answer.check_devices(portrait)?;
-    let mirrored = greeting.mirrored(disks.has_root_disk);
+    response.check_devices(migration_spec)?;
+    let mirrored = handshake.mirrored_disks(disks.has_root_disk);
     let Some(mirrors) = machine.mirrors().filter(|_| !mirrored.is_empty()) else {
-        return send_over(node, machine, stream, &report_progress).await;
+        return send_guest_state(node, machine, stream, &report_progress).await;
     };
-    let outlet = mirrors.outlet()?;
+    let outlet = mirrors.listen_for_outgoing()?;
     let mut connections = Vec::new();
     for _ in &mirrored {
-        connections.push(greeted().await?);
+        connections.push(connect().await?);
     }
     // QEMU's request names the export, so any connection can serve any disk.
     let relays = FuturesUnordered::new();
@@ -207,77 +208,77 @@ pub(crate) async fn send(
     let work = async {
         let mirrors = machine.mirrors().ok_or(MigrationError::Lost)?;
         mirrors.start(&mirrored).await?;
-        sent_bytes += copy::mirrored(mirrors, &|sent, left| report_progress(sent_bytes + sent, left)).await?;
-        send_over(node, machine, stream, &|sent, left| {
+        sent_bytes += copy::wait_for_mirrors(mirrors, &|sent, left| report_progress(sent_bytes + sent, left)).await?;
+        send_guest_state(node, machine, stream, &|sent, left| {
             report_progress(sent_bytes + sent, left)
         })
         .await
     };
-    beside(relays.count(), work).await
+    run_with_relays(relays.count(), work).await
 }
 
 async fn send_files(
     files: &Manifest,
     root: &LayeredDisk,
     stream: &mut PeerStream,
-    report_progress: Report<'_>,
+    report_progress: ProgressCallback<'_>,
 ) -> Result<u64, MigrationError> {
-    if !with_timeout(MACHINE_LIMIT, "waiting for the other node", read_response(stream))
+    if !with_timeout(MACHINE_TIMEOUT, "waiting for the other node", read_response(stream))
         .await?
         .files
     {
         return Err(MigrationError::NoFileTransfer);
     }
-    let (mut from, mut to) = split(stream);
-    let sent = files.send(root, &mut to, report_progress).await;
-    if matches!(sent, Err(MigrationError::Disconnected)) {
+    let (mut reader, mut writer) = split(stream);
+    let send_result = files.send(root, &mut writer, report_progress).await;
+    if matches!(send_result, Err(MigrationError::Disconnected)) {
         // The target may have sent the reason before disconnecting, such as a full disk.
         if let Ok(Err(refused @ MigrationError::Refused(_))) =
-            timeout(HELLO_LIMIT, read_response(&mut from)).await
+            timeout(HANDSHAKE_TIMEOUT, read_response(&mut reader)).await
         {
             return Err(refused);
         }
     }
-    sent
+    send_result
 }
 
 /// Drives the disk `relays` while `work` runs, and returns the result of `work`. A broken relay is not an
 /// error here, because the hypervisor reports it.
-async fn beside<T>(disk: impl Future, work: impl Future<Output = T>) -> T {
+async fn run_with_relays<T>(relays: impl Future, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     tokio::select! {
         output = &mut work => return output,
-        _ = disk => {}
+        _ = relays => {}
     }
     work.await
 }
 
 /// Sends the guest's state, and waits until both the target and the local hypervisor confirm completion.
-async fn send_over(
+async fn send_guest_state(
     node: &Node,
     machine: &mut dyn Machine,
     stream: PeerStream,
-    report_progress: Report<'_>,
+    report_progress: ProgressCallback<'_>,
 ) -> Result<TransferStats, MigrationError> {
-    let (mut from, mut to) = split(stream);
-    let mut guest = machine.send().await?;
+    let (mut reader, mut writer) = split(stream);
+    let mut guest = machine.start_migration().await?;
     node.fail_points.reach("agent.migrate.sending").await;
-    let sent = async {
-        let all = pump(&mut guest, &mut to).await;
-        Ok::<_, MigrationError>(all?)
+    let send_chunks = async {
+        let result = write_chunks(&mut guest, &mut writer).await;
+        Ok::<_, MigrationError>(result?)
     };
-    let telling = async {
-        let mut watch = Watch::new(report_progress);
+    let monitor_progress = async {
+        let mut watch = ProgressMonitor::new(report_progress);
         let mut last = (0, 0);
         loop {
             // Poll often: a guest with a local disk stays paused from its last page until the next poll.
-            sleep(4 * POLL).await;
-            match machine.passage().await {
-                Ok(Passage::Underway {
+            sleep(4 * POLL_INTERVAL).await;
+            match machine.migration_progress().await {
+                Ok(MigrationProgress::InProgress {
                     sent_bytes,
-                    left_bytes,
+                    remaining_bytes: left_bytes,
                 }) => last = (sent_bytes, left_bytes),
-                Ok(Passage::Failed(why)) => return MigrationError::Aborted(why),
+                Ok(MigrationProgress::Failed(reason)) => return MigrationError::Aborted(reason),
                 _ => {}
             }
             if let Err(error) = watch.sample(last.0, last.1) {
@@ -285,42 +286,42 @@ async fn send_over(
             }
         }
     };
-    let heard = read_response(&mut from);
-    tokio::pin!(heard);
+    let response = read_response(&mut reader);
+    tokio::pin!(response);
     tokio::select! {
-        result = sent => result?,
+        result = send_chunks => result?,
         // A response before the end of the transfer can only be an error.
-        early_response = &mut heard => return Err(early_response.err().unwrap_or(MigrationError::Lost)),
-        error = telling => return Err(error),
+        early_response = &mut response => return Err(early_response.err().unwrap_or(MigrationError::Lost)),
+        error = monitor_progress => return Err(error),
     }
-    with_timeout(MACHINE_LIMIT, "waiting for the target's confirmation", heard).await?;
+    with_timeout(MACHINE_TIMEOUT, "waiting for the target's confirmation", response).await?;
     let complete = async {
         loop {
-            match machine.passage().await? {
-                Passage::Complete { sent_bytes, stood_ms } => {
-                    return Ok(TransferStats { sent_bytes, stood_ms });
+            match machine.migration_progress().await? {
+                MigrationProgress::Complete { sent_bytes, downtime_ms: stood_ms } => {
+                    return Ok(TransferStats { sent_bytes, paused_ms: stood_ms });
                 }
-                Passage::Underway { .. } => sleep(POLL).await,
-                Passage::Failed(why) => return Err(MigrationError::Aborted(why)),
-                Passage::Absent => return Err(MigrationError::Lost),
+                MigrationProgress::InProgress { .. } => sleep(POLL_INTERVAL).await,
+                MigrationProgress::Failed(reason) => return Err(MigrationError::Aborted(reason)),
+                MigrationProgress::Absent => return Err(MigrationError::Lost),
             }
         }
     };
-    with_timeout(HELLO_LIMIT, "completing the transfer", complete).await
+    with_timeout(HANDSHAKE_TIMEOUT, "completing the transfer", complete).await
 }
 
 /// Copies the guest's state as length-prefixed chunks. An empty chunk marks the end.
-async fn pump(guest: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn write_chunks(guest: &mut (impl AsyncRead + Unpin), writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     // Buffer the output, so that each chunk is sent together with its length.
-    let mut to = BufWriter::with_capacity(2 * CHUNK, to);
-    let mut buffer = vec![0; CHUNK];
+    let mut writer = BufWriter::with_capacity(2 * MAX_CHUNK_BYTES, writer);
+    let mut buffer = vec![0; MAX_CHUNK_BYTES];
     loop {
-        let read = guest.read(&mut buffer).await?;
-        to.write_u32(u32::try_from(read).map_err(io::Error::other)?)
+        let length = guest.read(&mut buffer).await?;
+        writer.write_u32(u32::try_from(length).map_err(io::Error::other)?)
             .await?;
-        to.write_all(buffer.get(..read).unwrap_or_default()).await?;
-        to.flush().await?;
-        if read == 0 {
+        writer.write_all(buffer.get(..length).unwrap_or_default()).await?;
+        writer.flush().await?;
+        if length == 0 {
             return Ok(());
         }
     }
@@ -328,16 +329,16 @@ async fn pump(guest: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + 
 
 /// The connection from the source node.
 #[derive(Debug)]
-pub(crate) struct Source(pub(crate) PeerStream);
+pub(crate) struct SourceConnection(pub(crate) PeerStream);
 
-impl Source {
+impl SourceConnection {
     /// Acknowledges a step, or refuses it with a reason.
-    pub(crate) async fn answer(&mut self, refused: Option<String>) -> Result<(), MigrationError> {
-        let answer = Response::new(refused);
+    pub(crate) async fn respond(&mut self, refused: Option<String>) -> Result<(), MigrationError> {
+        let response = Response::new(refused);
         with_timeout(
-            HELLO_LIMIT,
+            HANDSHAKE_TIMEOUT,
             "sending a response",
-            write_message(&mut self.0, &answer),
+            write_message(&mut self.0, &response),
         )
         .await
     }
@@ -349,7 +350,7 @@ impl Source {
         root: &LayeredDisk,
         image: Option<&plasmavmc_hypervisor::DiskSpec>,
     ) -> Result<(), MigrationError> {
-        self.answer(None).await?;
+        self.respond(None).await?;
         files.receive(root, image, &mut self.0).await
     }
 
@@ -363,7 +364,7 @@ impl Source {
         for (mut connection, mut inlet) in mirrors {
             relays.push(async move { copy_bidirectional(&mut connection, &mut inlet).await });
         }
-        beside(relays.count(), self.receive_memory(machine)).await
+        run_with_relays(relays.count(), self.receive_memory(machine)).await
     }
 
     /// Copies all chunks to the receiving machine.
@@ -371,35 +372,35 @@ impl Source {
         &mut self,
         machine: &mut (impl AsyncWrite + Unpin),
     ) -> Result<(), MigrationError> {
-        let mut piece = vec![0; CHUNK];
+        let mut chunk = vec![0; MAX_CHUNK_BYTES];
         loop {
             let length = usize::try_from(self.0.read_u32().await?).map_err(io::Error::other)?;
             if length == 0 {
                 return Ok(machine.shutdown().await?);
             }
-            let Some(piece) = piece.get_mut(..length) else {
+            let Some(chunk) = chunk.get_mut(..length) else {
                 let error = io::Error::new(io::ErrorKind::InvalidData, "a chunk is too long");
                 return Err(error.into());
             };
-            self.0.read_exact(piece).await?;
-            machine.write_all(piece).await?;
+            self.0.read_exact(chunk).await?;
+            machine.write_all(chunk).await?;
         }
     }
 }
 
 /// Waits until the hypervisor has loaded a completely received guest.
-pub(crate) async fn loaded(machine: &mut dyn Machine) -> Result<(), MigrationError> {
+pub(crate) async fn wait_until_loaded(machine: &mut dyn Machine) -> Result<(), MigrationError> {
     let complete = async {
         loop {
-            match machine.passage().await? {
-                Passage::Complete { .. } => return Ok(()),
-                Passage::Underway { .. } => sleep(POLL).await,
-                Passage::Failed(why) => return Err(MigrationError::Aborted(why)),
-                Passage::Absent => return Err(MigrationError::Lost),
+            match machine.migration_progress().await? {
+                MigrationProgress::Complete { .. } => return Ok(()),
+                MigrationProgress::InProgress { .. } => sleep(POLL_INTERVAL).await,
+                MigrationProgress::Failed(reason) => return Err(MigrationError::Aborted(reason)),
+                MigrationProgress::Absent => return Err(MigrationError::Lost),
             }
         }
     };
-    with_timeout(MACHINE_LIMIT, "loading the guest", complete).await
+    with_timeout(MACHINE_TIMEOUT, "loading the guest", complete).await
 }
 
 #[cfg(test)]
@@ -407,46 +408,46 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn pieces_arrive_whole_and_the_end_is_said() {
-        let guest: Vec<u8> = (0..3 * CHUNK + 17).map(|n| n.to_le_bytes()[0]).collect();
+    async fn chunks_round_trip_and_end_with_an_empty_chunk() {
+        let guest: Vec<u8> = (0..3 * MAX_CHUNK_BYTES + 17).map(|n| n.to_le_bytes()[0]).collect();
         let mut wire = Vec::new();
-        pump(&mut &guest[..], &mut wire).await.unwrap();
+        write_chunks(&mut &guest[..], &mut wire).await.unwrap();
         let mut rest = &wire[..];
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         loop {
             let length = rest.read_u32().await.unwrap() as usize;
             if length == 0 {
                 break;
             }
-            heard.extend_from_slice(&rest[..length]);
+            received.extend_from_slice(&rest[..length]);
             rest = &rest[length..];
         }
-        assert!(rest.is_empty() && heard == guest);
+        assert!(rest.is_empty() && received == guest);
     }
 
     #[test]
-    fn only_a_guest_with_a_seed_cdrom_is_kept_from_an_older_agent() {
+    fn an_older_agent_is_rejected_only_for_guests_with_devices_that_it_lacks() {
         let older: Response = serde_json::from_str("{}").unwrap();
-        let with: Portrait = serde_json::from_str(r#"{"board": "q35", "seed_cdrom": true}"#).unwrap();
-        let without: Portrait = serde_json::from_str(r#"{"board": "q35"}"#).unwrap();
+        let with_cdrom: MigrationSpec = serde_json::from_str(r#"{"board": "q35", "seed_cdrom": true}"#).unwrap();
+        let without_cdrom: MigrationSpec = serde_json::from_str(r#"{"board": "q35"}"#).unwrap();
         assert!(matches!(
-            older.check_devices(&with),
+            older.check_devices(&with_cdrom),
             Err(MigrationError::OlderAgent)
         ));
-        older.check_devices(&without).unwrap();
-        let with_agent: Portrait = serde_json::from_str(r#"{"guest_agent": true}"#).unwrap();
+        older.check_devices(&without_cdrom).unwrap();
+        let with_agent: MigrationSpec = serde_json::from_str(r#"{"guest_agent": true}"#).unwrap();
         older.check_devices(&with_agent).unwrap_err();
         Response::new(None).check_devices(&with_agent).unwrap();
-        Response::new(None).check_devices(&with).unwrap();
+        Response::new(None).check_devices(&with_cdrom).unwrap();
     }
 
     #[tokio::test]
-    async fn a_message_that_is_too_long_or_cut_off_is_none() {
+    async fn oversized_and_truncated_messages_are_rejected() {
         let mut wire = Vec::new();
         let refused = Some("no room".to_owned());
         write_message(&mut wire, &Response::new(refused)).await.unwrap();
-        let heard = read_response(&mut &wire[..]).await.unwrap_err().to_string();
-        assert_eq!(heard, "the other node: no room");
+        let message = read_response(&mut &wire[..]).await.unwrap_err().to_string();
+        assert_eq!(message, "the other node: no room");
         assert!(read_response(&mut &wire[..wire.len() - 1]).await.is_err());
         let long = u32::MAX.to_be_bytes();
         assert!(read_response(&mut &long[..]).await.is_err());

@@ -10,7 +10,7 @@ use plasmavmc_hypervisor::{AcceleratorKind, HotplugLimits, MachineSize, RunState
 
 use super::VmTask;
 use crate::error::VmError;
-use crate::journal::{Progress, Running};
+use crate::journal::{Progress, LiveConfig};
 
 /// Tracks which changes have been applied to the running guest.
 #[derive(Debug, Default)]
@@ -47,18 +47,18 @@ impl VmTask {
         Some(running.report(&self.live_changes.error))
     }
 
-    pub(super) fn save_running(&mut self, running: Running) -> Result<(), VmError> {
+    pub(super) fn save_running(&mut self, running: LiveConfig) -> Result<(), VmError> {
         self.save_progress(Progress {
             running: Some(running),
             ..self.progress.clone()
         })
     }
 
-    pub(super) async fn apply_live_changes(&mut self, wanted: &Assignment) -> Result<(), VmError> {
-        let (Some(machine), Some(spec)) = (self.machine.as_mut(), &wanted.spec) else {
+    pub(super) async fn apply_live_changes(&mut self, assignment: &Assignment) -> Result<(), VmError> {
+        let (Some(machine), Some(spec)) = (self.machine.as_mut(), &assignment.spec) else {
             return Ok(());
         };
-        let applied = Some((wanted.generation, machine.info().pid));
+        let applied = Some((assignment.generation, machine.info().pid));
         if self.live_changes.applied == applied
             || matches!(machine.status().await?, RunState::PoweredOff | RunState::Gone)
         {
@@ -68,10 +68,10 @@ impl VmTask {
             .progress
             .running
             .clone()
-            .unwrap_or_else(|| Running::inherited(spec));
-        let patient = self.live_changes.error.is_empty();
+            .unwrap_or_else(|| LiveConfig::inherited(spec));
+        let is_first_attempt = self.live_changes.error.is_empty();
         let outcomes = [
-            Box::pin(self.reconcile_nics(wanted, patient)).await,
+            Box::pin(self.reconcile_nics(assignment, is_first_attempt)).await,
             self.update_fencing(spec, &mut running),
             self.grow(spec, &mut running).await,
         ];
@@ -94,12 +94,12 @@ impl VmTask {
 
     /// Updates whether the guest may be failed over. The fencing agent reads this from the machine's record,
     /// so the record is written before the change is reported to the control plane.
-    fn update_fencing(&mut self, spec: &VmSpec, running: &mut Running) -> Result<(), VmError> {
+    fn update_fencing(&mut self, spec: &VmSpec, running: &mut LiveConfig) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
         if spec.movable && !running.movable {
-            self.node.may_start_movable(&self.id)?;
+            self.node.check_fencing_allows_start(&self.id)?;
         }
         if machine.set_movable(spec.movable)? {
             running.movable = spec.movable;
@@ -107,22 +107,22 @@ impl VmTask {
         Ok(())
     }
 
-    async fn grow(&mut self, spec: &VmSpec, running: &mut Running) -> Result<(), VmError> {
+    async fn grow(&mut self, spec: &VmSpec, running: &mut LiveConfig) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
-        let wanted = MachineSize {
+        let desired_size = MachineSize {
             vcpus: spec.vcpus,
             memory_mib: spec.memory_bytes >> 20,
             disk_bytes: spec.disk_bytes,
         };
-        let grown = machine.resize(wanted).await;
+        let resize_result = machine.resize(desired_size).await;
         self.node.fail_points.reach("agent.update.resized").await;
         if let Some(size) = machine.size().await? {
             running.vcpus = size.vcpus;
             running.memory_bytes = size.memory_mib << 20;
             running.disk_bytes = size.disk_bytes;
         }
-        Ok(grown?)
+        Ok(resize_result?)
     }
 }

@@ -10,7 +10,7 @@ use plasmavmc_client::storage::DEFAULT_POOL;
 use super::{VolumeError, Volumes};
 
 /// Marker file that distinguishes a mounted pool from its empty mount point.
-pub(crate) const MARK: &str = ".hearth-pool";
+pub(crate) const POOL_MARKER: &str = ".hearth-pool";
 
 impl Volumes {
     /// Returns the volume directory of a storage class or, if `pool` is not empty, of that pool. Fails if it
@@ -18,20 +18,20 @@ impl Volumes {
     pub(crate) fn pool_root(&self, class: &str, pool: &str) -> Result<PathBuf, VolumeError> {
         match self.pools.get(pool) {
             _ if pool.is_empty() => self.root(class),
-            Some(path) if path.join(MARK).is_file() => Ok(path.join(&self.node).join(pool)),
+            Some(path) if path.join(POOL_MARKER).is_file() => Ok(path.join(&self.node).join(pool)),
             Some(path) => Err(VolumeError::PoolNotMounted(path.clone())),
             None => Err(VolumeError::NoPool(pool.to_owned())),
         }
     }
 
     /// Fails if a pool would lose new volumes at a reboot.
-    fn check_pool_lasts(&self, pool: &str) -> Result<(), VolumeError> {
-        let why = self
+    fn check_pool_is_persistent(&self, pool: &str) -> Result<(), VolumeError> {
+        let volatility = self
             .pools
             .get(pool)
             .zip(self.local.parent())
             .and_then(|(path, data)| Volatility::relative_to(path, data));
-        why.map_or(Ok(()), |why| Err(VolumeError::PoolVolatile(why)))
+        volatility.map_or(Ok(()), |volatility| Err(VolumeError::PoolVolatile(volatility)))
     }
 
     /// The directories of all named pools, mounted or not.
@@ -48,7 +48,7 @@ impl Volumes {
                 name.as_str(),
                 path.as_path(),
                 self.pool_root("local", name)
-                    .and_then(|_| self.check_pool_lasts(name))
+                    .and_then(|_| self.check_pool_is_persistent(name))
                     .err(),
             )
         });
@@ -60,7 +60,7 @@ impl Volumes {
             PoolUsage {
                 device: space
                     .and_then(|_| std::fs::metadata(path).ok())
-                    .map_or(0, |found| std::os::unix::fs::MetadataExt::dev(&found)),
+                    .map_or(0, |metadata| std::os::unix::fs::MetadataExt::dev(&metadata)),
                 name: name.to_owned(),
                 path: path.display().to_string(),
                 total_bytes: space.map_or(0, |space| space.total_bytes),

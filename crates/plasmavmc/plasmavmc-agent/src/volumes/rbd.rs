@@ -11,7 +11,7 @@ use plasmavmc_client::agent::Volume;
 use plasmavmc_hypervisor::ImageFormat;
 use plasmavmc_hypervisor::kvm::volume_file;
 
-use super::{Copying, LOCK, Ready, VolumeError, Volumes};
+use super::{VolumeCopyPaths, LOCK_FILE, ReadyVolume, VolumeError, Volumes};
 use crate::ceph::{CLASS, Ceph, CephError};
 
 /// Returns the name of the source's snapshot from which `copy` is created.
@@ -34,7 +34,7 @@ impl Volumes {
         ceph: &Ceph,
         volume: &Volume,
         contents: Option<(&Path, ImageFormat)>,
-    ) -> Result<Ready, VolumeError> {
+    ) -> Result<ReadyVolume, VolumeError> {
         let claimed = self.claim(volume).await?;
         let image = ceph.image(&volume.volume_id)?;
         let size_bytes = match image.size().await? {
@@ -52,16 +52,16 @@ impl Volumes {
             image.grow(volume.size_bytes).await?;
             self.fail_points.reach("agent.volume.grown").await;
         }
-        Ok(Ready {
+        Ok(ReadyVolume {
             disk: self.disk(volume)?,
             size_bytes: size_bytes.max(volume.size_bytes),
-            _claimed: claimed,
+            _claim: claimed,
         })
     }
 
     /// Copies a volume without involving the source's VM, and returns whether that was possible. It is
     /// possible for a clone within Ceph, an export from Ceph, and a copy that is already complete.
-    pub(crate) async fn copy_rbd(&self, volume: &Volume, copying: &Copying) -> Result<bool, VolumeError> {
+    pub(crate) async fn copy_rbd(&self, volume: &Volume, copying: &VolumeCopyPaths) -> Result<bool, VolumeError> {
         let target = self.disk(volume)?.rbd;
         let exists = match &target {
             Some(target) => target.size().await?.is_some(),
@@ -76,28 +76,28 @@ impl Volumes {
             source.create_snapshot(&snapshot).await?;
             match &target {
                 Some(target) => target.create_clone(&source, &snapshot, volume.epoch).await?,
-                None => source.export(&snapshot, &copying.part).await?,
+                None => source.export(&snapshot, &copying.partial_path).await?,
             }
             self.fail_points.reach("agent.volume.copied").await;
         }
         source.remove_snapshot(&snapshot).await?;
         if target.is_none() {
-            volume_file::put(&copying.part, &copying.file)?;
+            volume_file::rename_into_place(&copying.partial_path, &copying.target_path)?;
         }
         Ok(true)
     }
 
     /// Installs the file `copying.part` as the contents of the new volume.
-    pub(crate) async fn finish_copy(&self, volume: &Volume, copying: &Copying) -> Result<(), VolumeError> {
+    pub(crate) async fn finish_copy(&self, volume: &Volume, copying: &VolumeCopyPaths) -> Result<(), VolumeError> {
         let Some(target) = self.disk(volume)?.rbd else {
-            return Ok(volume_file::put(&copying.part, &copying.file)?);
+            return Ok(volume_file::rename_into_place(&copying.partial_path, &copying.target_path)?);
         };
         // The source may have grown since the copy was requested.
-        let copied_bytes = volume_file::size(&copying.part).await?.unwrap_or(0);
-        let contents = Some((copying.part.as_path(), ImageFormat::Qcow2));
+        let copied_bytes = volume_file::size(&copying.partial_path).await?.unwrap_or(0);
+        let contents = Some((copying.partial_path.as_path(), ImageFormat::Qcow2));
         let size_bytes = volume.size_bytes.max(copied_bytes);
         target.create(size_bytes, contents, volume.epoch).await?;
-        fs::remove_file(&copying.part).map_err(VolumeError::io("remove", &copying.part))
+        fs::remove_file(&copying.partial_path).map_err(VolumeError::io("remove", &copying.partial_path))
     }
 
     /// Removes the snapshot that an unfinished copy has left on its source.
@@ -121,7 +121,7 @@ impl Volumes {
         let owners = ceph.owners().await?;
         for directory in directories {
             let path = directory.path();
-            let lock = File::open(path.join(LOCK)).ok();
+            let lock = File::open(path.join(LOCK_FILE)).ok();
             let lock = lock.and_then(|file| Flock::lock(file, FlockArg::LockExclusiveNonblock).ok());
             if lock.is_some() && !owners.contains_key(&*directory.file_name().to_string_lossy()) {
                 fs::remove_dir_all(&path).map_err(VolumeError::io("remove", &path))?;

@@ -6,7 +6,7 @@ use plasmavmc_client::agent::Volume;
 use plasmavmc_hypervisor::MachineId;
 use plasmavmc_hypervisor::kvm::volume_file;
 
-use super::{DISK, VolumeError, Volumes};
+use super::{DISK_FILE, VolumeError, Volumes};
 use crate::trash::{self, Disposal, GuestDisk};
 
 impl Volumes {
@@ -37,7 +37,7 @@ impl Volumes {
         if matches!(disk, GuestDisk::Directory(directory) if !directory.exists()) {
             return Ok(());
         }
-        let _claimed = match self.claim_directory(volume).await {
+        let _claim = match self.claim_directory(volume).await {
             // The epoch was accepted but cannot be recorded. Continue without the claim, because deleting a
             // volume must work on a full file system.
             Err(VolumeError::Io {
@@ -45,10 +45,10 @@ impl Volumes {
                 source,
                 ..
             }) if source.kind() == std::io::ErrorKind::StorageFull => None,
-            claimed => Some(claimed?),
+            claim => Some(claim?),
         };
         let directory = file.parent().unwrap_or(&file);
-        expect_closed(directory).await?;
+        check_not_open(directory).await?;
         trash::retire(disk, disposal).await?;
         self.fail_points.reach("agent.volume.removing").await;
         if let GuestDisk::Rbd(ceph, _) = disk {
@@ -68,13 +68,13 @@ impl Volumes {
         };
         let file = self.disk(volume)?.path;
         let disk = self.guest_disk(volume, &file)?;
-        if trash::pending(disk, source).await?.is_none() {
+        if trash::pending_restore(disk, source).await?.is_none() {
             return Ok(false);
         }
-        let claimed = self.claim_directory(volume).await?;
-        expect_closed(&claimed.folder).await?;
+        let claim = self.claim_directory(volume).await?;
+        check_not_open(&claim.dir).await?;
         Box::pin(trash::restore(disk, source, vm)).await?;
-        drop(claimed);
+        drop(claim);
         // Claim the volume again, because the owner record was moved away with the old directory.
         self.claim_directory(volume).await.map(|_| true)
     }
@@ -82,8 +82,8 @@ impl Volumes {
 
 /// Fails if a QEMU process has the disk open, which `qemu-img` detects through the image lock. Other errors,
 /// such as a damaged file, are ignored.
-async fn expect_closed(directory: &Path) -> Result<(), VolumeError> {
-    match volume_file::size(&directory.join(DISK)).await {
+async fn check_not_open(directory: &Path) -> Result<(), VolumeError> {
+    match volume_file::size(&directory.join(DISK_FILE)).await {
         Err(error) if error.to_string().contains("Is another process using the image") => Err(error.into()),
         _ => Ok(()),
     }

@@ -22,11 +22,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Long enough for a guest under TCG on a host that is running builds at the same time.
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 struct State {
-    down: Option<mpsc::Sender<Result<HubMessage, Status>>>,
+    to_agent: Option<mpsc::Sender<Result<HubMessage, Status>>>,
     assignments: BTreeMap<String, Assignment>,
     revision: u64,
     observed: BTreeMap<String, Observed>,
@@ -43,7 +43,7 @@ struct State {
 #[derive(Clone)]
 pub(crate) struct TestHub {
     state: Arc<Mutex<State>>,
-    news: Arc<Notify>,
+    message_received: Arc<Notify>,
     image: PathBuf,
     consoles: mpsc::Sender<ConsoleEnds>,
 }
@@ -58,7 +58,7 @@ type ConsoleEnds = (
 pub(crate) type Consoles = mpsc::Receiver<ConsoleEnds>;
 
 /// Issues a certificate for the identity `path` from the test's CA, and writes its files to `dir`.
-pub(crate) fn certificate(authority: &Authority, dir: &Path, path: &str) -> TlsConfig {
+pub(crate) fn issue_certificate(authority: &Authority, dir: &Path, path: &str) -> TlsConfig {
     let request = LeafRequest {
         trust_domain: "hearth.internal".to_owned(),
         path: path.to_owned(),
@@ -84,7 +84,7 @@ impl TestHub {
         let (consoles, incoming) = mpsc::channel(4);
         let hub = Self {
             state: Arc::default(),
-            news: Arc::default(),
+            message_received: Arc::default(),
             image: image.to_owned(),
             consoles,
         };
@@ -126,57 +126,57 @@ impl TestHub {
         send(&self.state.lock().unwrap(), kind);
     }
 
-    pub(crate) fn forget(&self, vm_id: &str) {
+    pub(crate) fn clear_observations(&self, vm_id: &str) {
         let mut state = self.state.lock().unwrap();
         state.observed.remove(vm_id);
         state.history.clear();
     }
 
     /// Waits until `extract` returns a value from the agent's reports.
-    async fn wait<T>(&self, what: &str, mut found: impl FnMut(&State) -> Option<T>) -> T {
+    async fn wait<T>(&self, description: &str, mut extract: impl FnMut(&State) -> Option<T>) -> T {
         let waiting = async {
             loop {
-                let news = self.news.notified();
-                if let Some(value) = found(&self.state.lock().unwrap()) {
+                let notified = self.message_received.notified();
+                if let Some(value) = extract(&self.state.lock().unwrap()) {
                     return value;
                 }
-                news.await;
+                notified.await;
             }
         };
-        let result = tokio::time::timeout(LIMIT, waiting).await;
-        result.unwrap_or_else(|_| panic!("no {what}; seen {:?}", self.state.lock().unwrap().history))
+        let result = tokio::time::timeout(WAIT_TIMEOUT, waiting).await;
+        result.unwrap_or_else(|_| panic!("no {description}; seen {:?}", self.state.lock().unwrap().history))
     }
 
-    pub(crate) async fn observed(&self, vm_id: &str, wanted: VmState) -> Observed {
-        let what = format!("{wanted:?} of {vm_id}");
-        self.wait(&what, |s| {
-            s.observed.get(vm_id).filter(|o| o.state() == wanted).cloned()
+    pub(crate) async fn observed(&self, vm_id: &str, expected: VmState) -> Observed {
+        let description = format!("{expected:?} of {vm_id}");
+        self.wait(&description, |state| {
+            state.observed.get(vm_id).filter(|observed| observed.state() == expected).cloned()
         })
         .await
     }
 
-    pub(crate) async fn inventory(&self, number: usize) -> Inventory {
-        self.wait("inventory", |s| s.inventories.get(number).cloned())
+    pub(crate) async fn inventory(&self, index: usize) -> Inventory {
+        self.wait("inventory", |state| state.inventories.get(index).cloned())
             .await
     }
 
-    pub(crate) async fn result(&self, action_id: &str, number: usize) -> ActionResult {
-        let mine = |s: &State| {
-            s.results
+    pub(crate) async fn result(&self, action_id: &str, index: usize) -> ActionResult {
+        let find_result = |state: &State| {
+            state.results
                 .iter()
-                .filter(|r| r.action_id == action_id)
-                .nth(number)
+                .filter(|result| result.action_id == action_id)
+                .nth(index)
                 .cloned()
         };
-        self.wait("action result", mine).await
+        self.wait("action result", find_result).await
     }
 
     pub(crate) async fn status(&self) -> NodeStatus {
-        self.wait("status", |s| s.status.clone()).await
+        self.wait("status", |state| state.status.clone()).await
     }
 
     pub(crate) async fn acked(&self) {
-        self.wait("acknowledgement", |s| (s.acked == s.revision).then_some(()))
+        self.wait("acknowledgement", |state| (state.acked == state.revision).then_some(()))
             .await;
     }
 
@@ -186,7 +186,7 @@ impl TestHub {
             .history
             .iter()
             .filter(|(id, _)| id == vm_id)
-            .map(|(_, s)| *s)
+            .map(|(_, vm_state)| *vm_state)
             .collect()
     }
 
@@ -200,15 +200,15 @@ impl TestHub {
 }
 
 fn send(state: &State, kind: hub_message::Kind) {
-    if let Some(down) = &state.down {
-        let _ = down.try_send(Ok(HubMessage { kind: Some(kind) }));
+    if let Some(to_agent) = &state.to_agent {
+        let _ = to_agent.try_send(Ok(HubMessage { kind: Some(kind) }));
     }
 }
 
 impl State {
-    fn note(&mut self, observed: Observed) {
+    fn record_observation(&mut self, observed: Observed) {
         let last = self.observed.get(&observed.vm_id);
-        if let Some(last) = last.filter(|l| l.epoch == observed.epoch && l.state() != VmState::Gone) {
+        if let Some(last) = last.filter(|previous| previous.epoch == observed.epoch && previous.state() != VmState::Gone) {
             assert!(
                 observed.seq > last.seq || self.inventories.len() > 1,
                 "{observed:?} after {last:?}"
@@ -218,14 +218,14 @@ impl State {
         self.observed.insert(observed.vm_id.clone(), observed);
     }
 
-    fn hear(&mut self, kind: agent_message::Kind) {
+    fn handle_message(&mut self, kind: agent_message::Kind) {
         match kind {
             agent_message::Kind::Hello(hello) => self.status = hello.status,
             agent_message::Kind::Inventory(inventory) => {
                 self.inventories.push(inventory.clone());
-                inventory.vms.into_iter().for_each(|vm| self.note(vm));
+                inventory.vms.into_iter().for_each(|vm| self.record_observation(vm));
             }
-            agent_message::Kind::Observed(observed) => self.note(observed),
+            agent_message::Kind::Observed(observed) => self.record_observation(observed),
             agent_message::Kind::Status(status) => self.status = Some(status),
             agent_message::Kind::ActionResult(result) => self.results.push(result),
             agent_message::Kind::AckRevision(revision) => self.acked = revision,
@@ -249,14 +249,14 @@ impl AgentHub for TestHub {
         let peer = request
             .extensions()
             .get::<PeerIdentity>()
-            .map(|p| p.path.clone())
+            .map(|identity| identity.path.clone())
             .unwrap_or_default();
         let mut inbound = request.into_inner();
-        let (down, stream) = mpsc::channel(64);
+        let (to_agent, stream) = mpsc::channel(64);
         {
             let mut state = self.state.lock().unwrap();
             state.peers.push(peer);
-            state.down = Some(down);
+            state.to_agent = Some(to_agent);
             send(
                 &state,
                 hub_message::Kind::Welcome(Welcome {
@@ -274,16 +274,16 @@ impl AgentHub for TestHub {
             );
         }
         let hub = self.clone();
-        let mut set = tokio::task::JoinSet::new();
-        set.spawn(async move {
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(async move {
             while let Ok(Some(message)) = inbound.message().await {
                 if let Some(kind) = message.kind {
-                    hub.state.lock().unwrap().hear(kind);
-                    hub.news.notify_waiters();
+                    hub.state.lock().unwrap().handle_message(kind);
+                    hub.message_received.notify_waiters();
                 }
             }
         });
-        set.detach_all(); // The task ends when its stream closes.
+        tasks.detach_all(); // The task ends when its stream closes.
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
@@ -308,8 +308,8 @@ impl AgentHub for TestHub {
         let offset = usize::try_from(request.into_inner().offset).unwrap();
         let data = std::fs::read(&self.image).unwrap();
         let (chunks, stream) = mpsc::channel(2);
-        let mut set = tokio::task::JoinSet::new();
-        set.spawn(async move {
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(async move {
             for chunk in data[offset..].chunks(1 << 20) {
                 if chunks
                     .send(Ok(ImageChunk { data: chunk.to_vec() }))
@@ -320,7 +320,7 @@ impl AgentHub for TestHub {
                 }
             }
         });
-        set.detach_all(); // The task ends when its stream closes.
+        tasks.detach_all(); // The task ends when its stream closes.
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

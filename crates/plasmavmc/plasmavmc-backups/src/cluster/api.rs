@@ -16,27 +16,27 @@ use plasmavmc_vms::vm::invalid;
 
 use super::state::{self, Outcome, Run, Schedule, Task};
 use super::{node, restore};
-use crate::repositories::{api_error, in_request};
-use crate::{Backups, describe, precondition, schedules, targets};
+use crate::repositories::{api_error, with_target_timeout};
+use crate::{Backups, describe_error, precondition, schedules, targets};
 
-pub(crate) const CREATE: &str = "cluster.backup.create";
-const DELETE: &str = "cluster.backup.delete";
-pub(super) const LIST: &str = "cluster.backup.list";
-const SET: &str = "cluster.backup.set";
+pub(crate) const CREATE_PERMISSION: &str = "cluster.backup.create";
+const DELETE_PERMISSION: &str = "cluster.backup.delete";
+pub(super) const LIST_PERMISSION: &str = "cluster.backup.list";
+const SET_PERMISSION: &str = "cluster.backup.set";
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
-pub(super) fn metadata(backup: &Manifest) -> Result<Metadata, ApiError> {
+pub(super) fn parse_metadata(backup: &Manifest) -> Result<Metadata, ApiError> {
     Metadata::parse(&backup.id, &backup.metadata).map_err(|error| precondition(error.to_string()))
 }
 
 fn summary(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> {
-    let mut shown = metadata(backup)?.summary(
+    let mut view = parse_metadata(backup)?.summary(
         &backup.id,
         backup.files.iter().map(|file| file.stored_bytes).sum(),
     );
-    shown.target = target.to_string();
-    shown.vms = super::single_vm::names(backup);
-    Ok(shown)
+    view.target = target.to_string();
+    view.vms = super::single_vm::vm_names(backup);
+    Ok(view)
 }
 
 /// Returns the named target, or the cluster's only target if no name is given.
@@ -45,7 +45,7 @@ async fn choose_target(store: &Store, name: Option<&str>) -> Result<Name, ApiErr
         return Ok(targets::find(store, name).await?.value.name);
     }
     match store.backup_targets().await?.as_slice() {
-        [only] => Ok(only.value.name.clone()),
+        [target] => Ok(target.value.name.clone()),
         [] => Err(precondition("the cluster has no backup target")
             .hint("add one with `hearth backup target create`")),
         _ => Err(invalid("the cluster has several backup targets")
@@ -59,12 +59,12 @@ async fn locate(app: &Backups, id: &str) -> Result<(Name, Repository, String), A
     let mut failure = None;
     for target in app.store().backup_targets().await? {
         let namespace = app.repositories.cluster_namespace().await?;
-        let found = in_request(&target.value.name, async {
+        let search = with_target_timeout(&target.value.name, async {
             let repository = app.repositories.open(&target.value).await?;
             let ids = repository.ids(&namespace).await.map_err(api_error)?;
-            Ok(ids.iter().any(|known| known == id).then_some(repository))
+            Ok(ids.iter().any(|backup_id| backup_id == id).then_some(repository))
         });
-        match found.await {
+        match search.await {
             Ok(Some(repository)) => return Ok((target.value.name, repository, namespace)),
             Ok(None) => {}
             Err(error) => failure = Some(error),
@@ -75,9 +75,9 @@ async fn locate(app: &Backups, id: &str) -> Result<(Name, Repository, String), A
     }))
 }
 
-async fn start(store: &Store, run: Run) -> Result<ClusterBackupRun, ApiError> {
+async fn start_run(store: &Store, run: Run) -> Result<ClusterBackupRun, ApiError> {
     state::update(store, None, &|state| state.start(run.clone())).await?;
-    Ok(run.wire())
+    Ok(run.to_api())
 }
 
 #[hearth_service::boxed]
@@ -86,8 +86,8 @@ pub async fn create(
     ctx: &OpContext,
     request: ClusterBackupCreate,
 ) -> Result<ClusterBackupRun, ApiError> {
-    let store = app.in_cluster(ctx, CREATE)?;
-    app.repositories.check_no_drill()?;
+    let store = app.in_cluster(ctx, CREATE_PERMISSION)?;
+    app.repositories.check_not_drill()?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
         return Err(invalid(format!(
             "a description is limited to {MAX_DESCRIPTION_CHARS} characters"
@@ -100,14 +100,14 @@ pub async fn create(
         description: request.description,
         scheduled: false,
     };
-    start(store, Run::new(target, task, ctx.actor().name())).await
+    start_run(store, Run::new(target, task, ctx.actor().name())).await
 }
 
 #[hearth_service::boxed]
 pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackupRun, ApiError> {
-    let store = app.in_cluster(ctx, CREATE)?;
+    let store = app.in_cluster(ctx, CREATE_PERMISSION)?;
     let (target, ..) = locate(app, id).await?;
-    start(
+    start_run(
         store,
         Run::new(
             target,
@@ -122,16 +122,16 @@ pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterB
 
 #[hearth_service::boxed]
 pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, CREATE)?;
+    let store = app.in_cluster(ctx, CREATE_PERMISSION)?;
     let reason = format!("cancelled by {}", ctx.actor().name());
-    let missing = || {
+    let not_found = || {
         ApiError::new(
             ErrorKind::NotFound,
             "no cluster backup or verification is running",
         )
     };
     state::update(store, None, &|state| {
-        state.active().ok_or_else(missing)?.outcome = Some(Outcome::Failed(reason.clone()));
+        state.active_run_mut().ok_or_else(not_found)?.outcome = Some(Outcome::Failed(reason.clone()));
         Ok(())
     })
     .await
@@ -140,11 +140,11 @@ pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
 
 #[hearth_service::boxed]
 pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, ApiError> {
-    let store = app.in_cluster(ctx, LIST)?;
+    let store = app.in_cluster(ctx, LIST_PERMISSION)?;
     let mut list = ClusterBackupList::default();
     for target in store.backup_targets().await? {
         let name = &target.value.name;
-        let listing = in_request(name, async {
+        let listing = with_target_timeout(name, async {
             let repository = app.repositories.open(&target.value).await?;
             repository
                 .list(&app.repositories.cluster_namespace().await?)
@@ -154,13 +154,13 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
         let listing = match listing.await {
             Ok(listing) => listing,
             Err(error) => {
-                list.warnings.push(describe(&error));
+                list.warnings.push(describe_error(&error));
                 continue;
             }
         };
         for backup in &listing.backups {
             match summary(name, backup) {
-                Ok(shown) => list.items.push(shown),
+                Ok(view) => list.items.push(view),
                 Err(error) => list.warnings.push(error.message),
             }
         }
@@ -172,9 +172,9 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
 
 #[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackup, ApiError> {
-    app.in_cluster(ctx, LIST)?;
+    app.in_cluster(ctx, LIST_PERMISSION)?;
     let (target, repository, namespace) = locate(app, id).await?;
-    let backup = in_request(&target, async {
+    let backup = with_target_timeout(&target, async {
         repository.manifest(&namespace, id).await.map_err(api_error)
     });
     summary(&target, &backup.await?)
@@ -182,32 +182,32 @@ pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBack
 
 #[hearth_service::boxed]
 pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, DELETE)?;
+    let store = app.in_cluster(ctx, DELETE_PERMISSION)?;
     let (target, repository, namespace) = locate(app, id).await?;
     let is_running = state::load(store)
         .await?
         .value
-        .active()
+        .active_run_mut()
         .is_some_and(|run| run.backup_id() == id);
     if is_running
         || store.backup_jobs(None).await?.iter().any(|job| job.backup == id)
         || restore::needed_backup(store)
             .await?
-            .is_some_and(|(_, needed)| needed == id)
+            .is_some_and(|(_, needed_id)| needed_id == id)
     {
         return Err(precondition(format!("backup `{id}` is in use"))
             .hint("see `hearth cluster backup status` and `hearth cluster restore-status`"));
     }
-    in_request(&target, async {
+    with_target_timeout(&target, async {
         repository.delete(&namespace, id).await.map_err(api_error)
     })
     .await?;
-    Ok(store.note_garbage(&target, &namespace).await?)
+    Ok(store.request_garbage_collection(&target, &namespace).await?)
 }
 
 #[hearth_service::boxed]
 pub async fn status(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupStatus, ApiError> {
-    super::status(app.in_cluster(ctx, LIST)?).await
+    super::status(app.in_cluster(ctx, LIST_PERMISSION)?).await
 }
 
 #[hearth_service::boxed]
@@ -216,11 +216,11 @@ pub async fn set_schedule(
     ctx: &OpContext,
     request: &ClusterBackupSchedule,
 ) -> Result<ClusterBackupStatus, ApiError> {
-    let store = app.in_cluster(ctx, SET)?;
-    app.in_cluster(ctx, CREATE)?;
+    let store = app.in_cluster(ctx, SET_PERMISSION)?;
+    app.in_cluster(ctx, CREATE_PERMISSION)?;
     let schedule = Schedule {
-        cron: schedules::cron(&request.schedule)?,
-        retention: schedules::retention(request.retention, Retention::default())?,
+        cron: schedules::normalize_cron(&request.schedule)?,
+        retention: schedules::merge_retention(request.retention, Retention::default())?,
         confirmed_restore_ms: store.restored_at_ms().await?,
         target: choose_target(store, request.target.as_deref()).await?,
         disks: request.disks,
@@ -228,7 +228,7 @@ pub async fn set_schedule(
         handled_at_ms: now_ms(),
     };
     if schedule.retention != Retention::default() {
-        app.in_cluster(ctx, DELETE)?;
+        app.in_cluster(ctx, DELETE_PERMISSION)?;
     }
     state::update(store, None, &|state| {
         // If the cron expression is unchanged, keep the timestamps. Resetting them would skip a due run or
@@ -254,9 +254,9 @@ pub async fn set_schedule(
 
 #[hearth_service::boxed]
 pub async fn delete_schedule(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
-    let missing = || ApiError::new(ErrorKind::NotFound, "the cluster has no backup schedule");
-    state::update(app.in_cluster(ctx, SET)?, None, &|state| {
-        state.schedule.take().map(drop).ok_or_else(missing)
+    let not_found = || ApiError::new(ErrorKind::NotFound, "the cluster has no backup schedule");
+    state::update(app.in_cluster(ctx, SET_PERMISSION)?, None, &|state| {
+        state.schedule.take().map(drop).ok_or_else(not_found)
     })
     .await
     .map(drop)
@@ -265,12 +265,12 @@ pub async fn delete_schedule(app: &Backups, ctx: &OpContext) -> Result<(), ApiEr
 /// Fails if the schedule, a run or an unfinished restore needs `target`.
 pub(crate) async fn check_unused(store: &Store, target: &Name) -> Result<(), ApiError> {
     let mut state = super::load(store).await?.value;
-    let users = [
-        state.active().map(|run| run.target.clone()),
+    let targets_in_use = [
+        state.active_run_mut().map(|run| run.target.clone()),
         state.schedule.map(|schedule| schedule.target),
         restore::needed_backup(store).await?.map(|(target, _)| target),
     ];
-    if users.iter().flatten().all(|used| used != target) {
+    if targets_in_use.iter().flatten().all(|used| used != target) {
         return Ok(());
     }
     Err(precondition(format!("cluster backups use target `{target}`"))

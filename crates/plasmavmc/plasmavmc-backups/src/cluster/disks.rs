@@ -21,14 +21,14 @@ use tokio::time::{Instant, sleep};
 
 use super::job::Attempt;
 use super::restore;
-use super::single_vm::{Entry, entry_file};
+use super::single_vm::{VmEntry, entry_file};
 use crate::metadata::Metadata;
 use crate::repositories::api_error;
 use crate::{Backups, precondition};
 
 /// How long to wait for a VM whose disks another backup or a migration is using.
-const BUSY_LIMIT: Duration = Duration::from_secs(1800);
-const BUSY_POLL: Duration = Duration::from_secs(2);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(1800);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) fn volume_file(volume: VolumeId) -> String {
     format!("volume/{volume}")
@@ -62,7 +62,7 @@ pub(super) async fn open_volume(
 ) -> Result<(VolumeRecord, Opener), ApiError> {
     let project = app.authorizer().project_by_id(volume.project_id);
     let project = project.ok_or_else(|| precondition("its project was not found"))?;
-    let (found, opener) = open(
+    let (current, opener) = open(
         &Scope {
             store: app.store(),
             project,
@@ -70,22 +70,22 @@ pub(super) async fn open_volume(
         volume.name.as_str(),
     )
     .await?;
-    if found.id != volume.id {
+    if current.id != volume.id {
         return Err(precondition("it was deleted, and another volume has its name"));
     }
-    Ok((found, opener))
+    Ok((current, opener))
 }
 
 /// Adds the disks of all VMs to the backup, then the remaining volumes. Disks that cannot be exported are
 /// listed in `omitted`.
-pub(super) async fn add_all(
+pub(super) async fn add_all_disks(
     attempt: &Attempt<'_>,
     writer: &mut BackupWriter,
     omitted: &mut Vec<String>,
 ) -> Result<(), ApiError> {
     let app = attempt.app;
     let store = attempt.app.store();
-    let mut handled = BTreeSet::new();
+    let mut handled_files = BTreeSet::new();
     for vm in store
         .list_all::<VmRecord>(keys::VMS)
         .await?
@@ -100,21 +100,21 @@ pub(super) async fn add_all(
                     .iter()
                     .map(|item| item_file(&vm, &item.item))
                     .collect();
-                let metadata = Metadata::of_vm(store, &vm, &BackupTask::default()).await?;
-                let entry = Entry::new(&vm, metadata, &export)?;
+                let metadata = Metadata::from_vm(store, &vm, &BackupTask::default()).await?;
+                let entry = VmEntry::new(&vm, metadata, &export)?;
                 // A name can pass from one VM to another during a backup. Only the first VM gets an entry.
-                if handled.insert(entry_file(&vm)) {
+                if handled_files.insert(entry_file(&vm)) {
                     entry.write(&entry_file(&vm), writer).await?;
                 }
-                if let Err(error) = copy(export, names, writer, &mut handled).await {
-                    return Err(restart_if(is_vm_deleted(app, &vm).await?, error));
+                if let Err(error) = copy_export(export, names, writer, &mut handled_files).await {
+                    return Err(retry_if_deleted(is_vm_deleted(app, &vm).await?, error));
                 }
             }
             Ok(None) => {}
             Err(_) if is_vm_deleted(app, &vm).await? => {}
             Err(error) => {
                 omitted.push(format!("the disks of {}: {}", vm_label(&vm), error.message));
-                handled.extend(vm.volumes.iter().map(|volume| volume_file(volume.id)));
+                handled_files.extend(vm.volumes.iter().map(|volume| volume_file(volume.id)));
             }
         }
     }
@@ -124,7 +124,7 @@ pub(super) async fn add_all(
         .into_iter()
         .map(|stored| stored.value)
     {
-        if volume.volume.deleting || !volume.volume.made || handled.contains(&volume_file(volume.id)) {
+        if volume.volume.deleting || !volume.volume.provisioned || handled_files.contains(&volume_file(volume.id)) {
             continue;
         }
         attempt
@@ -132,8 +132,8 @@ pub(super) async fn add_all(
             .await?;
         match export_volume(app, &volume).await {
             Ok(export) => {
-                if let Err(error) = copy(export, vec![volume_file(volume.id)], writer, &mut handled).await {
-                    return Err(restart_if(is_volume_deleted(app, &volume).await?, error));
+                if let Err(error) = copy_export(export, vec![volume_file(volume.id)], writer, &mut handled_files).await {
+                    return Err(retry_if_deleted(is_volume_deleted(app, &volume).await?, error));
                 }
             }
             Err(_) if is_volume_deleted(app, &volume).await? => {}
@@ -144,18 +144,18 @@ pub(super) async fn add_all(
 }
 
 async fn is_vm_deleted(app: &Backups, vm: &VmRecord) -> Result<bool, ApiError> {
-    let now = app.store().vm(vm.project_id, vm.id).await?;
-    Ok(now.is_none_or(|now| now.record.value.desired == Desired::Deleted))
+    let current = app.store().vm(vm.project_id, vm.id).await?;
+    Ok(current.is_none_or(|current| current.record.value.desired == Desired::Deleted))
 }
 
 async fn is_volume_deleted(app: &Backups, volume: &VolumeRecord) -> Result<bool, ApiError> {
-    let now = app.store().volume(volume.project_id, volume.id).await?;
-    Ok(now.is_none_or(|now| now.value.volume.deleting))
+    let current = app.store().volume(volume.project_id, volume.id).await?;
+    Ok(current.is_none_or(|current| current.value.volume.deleting))
 }
 
 /// Turns the failed copy of a deleted disk into a retryable error, so that the backup starts again without
 /// that disk.
-fn restart_if(is_deleted: bool, error: ApiError) -> ApiError {
+fn retry_if_deleted(is_deleted: bool, error: ApiError) -> ApiError {
     if is_deleted {
         ApiError::new(
             ErrorKind::Unavailable,
@@ -167,21 +167,21 @@ fn restart_if(is_deleted: bool, error: ApiError) -> ApiError {
 }
 
 /// Starts an export of the VM's disks, waiting while they are busy. Returns `None` if the VM was deleted.
-async fn export_vm(app: &Backups, listed: &VmRecord) -> Result<Option<(VmRecord, Export)>, ApiError> {
-    let deadline = Instant::now() + BUSY_LIMIT;
+async fn export_vm(app: &Backups, listed_vm: &VmRecord) -> Result<Option<(VmRecord, Export)>, ApiError> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
-        let view = app.store().vm(listed.project_id, listed.id).await?;
+        let view = app.store().vm(listed_vm.project_id, listed_vm.id).await?;
         let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
             return Ok(None);
         };
         let vm = view.record.value;
         check_transferable(app.store(), &vm).await?;
         if !view.node_alive {
-            return Err(precondition(format!("node {} is down", vm.placed.node)));
+            return Err(precondition(format!("node {} is down", vm.placement.node)));
         }
         match app.hub().export_vm(&vm, ExportOptions::default()).await {
             Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
-                sleep(BUSY_POLL).await
+                sleep(BUSY_POLL_INTERVAL).await
             }
             export => return Ok(Some((vm, export?))),
         }
@@ -206,16 +206,16 @@ async fn export_volume(app: &Backups, volume: &VolumeRecord) -> Result<Export, A
 
 /// Stores the items of an export under `names`. Skips a file that is already in the backup, as when a volume
 /// moved from another VM during the backup.
-async fn copy(
+async fn copy_export(
     mut export: Export,
     names: Vec<String>,
     writer: &mut BackupWriter,
-    handled: &mut BTreeSet<String>,
+    handled_files: &mut BTreeSet<String>,
 ) -> Result<(), ApiError> {
     let mut next = export.next().await?;
     for (index, (name, item)) in names.into_iter().zip(export.items.clone()).enumerate() {
         let mut file = None;
-        if handled.insert(name.clone()) {
+        if handled_files.insert(name.clone()) {
             file = Some(
                 writer
                     .file(&name, item.size_bytes, None)
@@ -223,7 +223,7 @@ async fn copy(
                     .map_err(api_error)?,
             );
         }
-        while let Some((_, offset, extent)) = next.take_if(|(of, ..)| *of == index) {
+        while let Some((_, offset, extent)) = next.take_if(|(item_index, ..)| *item_index == index) {
             if let (Some(file), Extent::Data(data)) = (&mut file, extent) {
                 file.write(offset, &data).await.map_err(api_error)?;
             }

@@ -8,7 +8,7 @@ use hearth_backup::{BackupError, Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::backups::cluster::format::Metadata;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
-use plasmavmc_store::jobs::{CLUSTER, stopping};
+use plasmavmc_store::jobs::{CLUSTER, stop_job_writes};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_vms::jobs::Job;
 
@@ -26,22 +26,22 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
     BackgroundTask::new(
         "cluster backups",
         (app.clone(), term.guard.clone()),
-        |(app, leader)| Box::pin(advance(app, leader)),
+        |(app, leader_guard)| Box::pin(advance(app, leader_guard)),
     )
     .on_keys(&[state::KEY])
-    .every(scheduler::PERIOD)
+    .every(scheduler::CHECK_INTERVAL)
 }
 
-async fn advance(app: &Backups, leader: &Compare) -> PassResult {
+async fn advance(app: &Backups, leader_guard: &Compare) -> PassResult {
     let store = app.store();
     let is_drill = app.repositories.is_drill();
-    let state = state::update(store, Some(leader), &|state| {
+    let state = state::update(store, Some(leader_guard), &|state| {
         if is_drill { Ok(()) } else { state.advance(now_ms()) }
     })
     .await?;
     for job in store.jobs(Some(CLUSTER)).await?.all {
         if let (None, Some(outcome)) = (&job.value.outcome, state.outcome_of(job.value.id))
-            && !store.commit("stopping a job", stopping(&job, outcome)?).await?
+            && !store.commit("stopping a job", stop_job_writes(&job, outcome)?).await?
         {
             return Ok(Next::Again);
         }
@@ -55,7 +55,7 @@ async fn advance(app: &Backups, leader: &Compare) -> PassResult {
 pub async fn run(app: &Backups, job: &Job) -> Result<String, ApiError> {
     let mut state = state::load(app.store()).await?.value;
     let id = job.record.id;
-    if let Some(run) = state.active().filter(|run| run.id == id).cloned() {
+    if let Some(run) = state.active_run_mut().filter(|run| run.id == id).cloned() {
         let attempt = Attempt { app, job, run };
         let outcome = match attempt.execute().await {
             Ok(omitted) if omitted.is_empty() => Outcome::Succeeded,
@@ -95,7 +95,7 @@ pub async fn clean_up(
     job: &Job,
     outcome: &mut Result<String, String>,
 ) -> Result<(), ApiError> {
-    let failed = |why| Outcome::Failed(format!("{why:.MAX_MESSAGE_CHARS$}"));
+    let failed = |reason| Outcome::Failed(format!("{reason:.MAX_MESSAGE_CHARS$}"));
     let state = finish(job, outcome.clone().map_or_else(failed, |_| Outcome::Succeeded)).await?;
     if let Some(recorded) = state.outcome_of(job.record.id) {
         *outcome = recorded;
@@ -106,7 +106,7 @@ pub async fn clean_up(
         .find(|run| run.id == job.record.id && matches!(run.task, Task::Backup { .. }));
     if let Some(run) = run.filter(|_| outcome.is_err() || job.record.attempts > 1) {
         app.store()
-            .note_garbage(&run.target, &app.repositories.cluster_namespace().await?)
+            .request_garbage_collection(&run.target, &app.repositories.cluster_namespace().await?)
             .await?;
     }
     Ok(())
@@ -123,7 +123,7 @@ impl Attempt<'_> {
     /// Records the current step in both the run and the job's operation.
     pub(super) async fn step(&self, name: &str) -> Result<(), ApiError> {
         state::update(self.app.store(), Some(&self.job.leader), &|state| {
-            if let Some(run) = state.active().filter(|run| run.id == self.run.id) {
+            if let Some(run) = state.active_run_mut().filter(|run| run.id == self.run.id) {
                 run.step = name.to_owned();
                 run.attempts = self.job.record.attempts;
             }
@@ -161,14 +161,14 @@ impl Attempt<'_> {
                 )
                 .await?
             }
-            (found, _) => found.map_err(api_error)?,
+            (existing, _) => existing.map_err(api_error)?,
         };
         self.verify(&repository, &backup).await?;
         if self.run.is_scheduled() {
             self.prune(&repository, &namespace).await?;
         }
         Ok(match self.run.task {
-            Task::Backup { .. } => api::metadata(&backup)?.omitted,
+            Task::Backup { .. } => api::parse_metadata(&backup)?.omitted,
             Task::Verify { .. } => Vec::new(),
         })
     }
@@ -176,7 +176,7 @@ impl Attempt<'_> {
     /// Reads back the whole backup, and records the result in its metadata if the repository is writable.
     /// Fails if the backup is corrupt.
     async fn verify(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
-        api::metadata(backup)?;
+        api::parse_metadata(backup)?;
         self.step(state::VERIFYING).await?;
         let problems = repository.verify(backup).await.map_err(api_error)?.problems;
         let mut metadata = backup.metadata.clone();
@@ -213,31 +213,31 @@ impl Attempt<'_> {
         let readable = listing
             .backups
             .iter()
-            .filter_map(|backup| Some((backup, api::metadata(backup).ok()?)));
+            .filter_map(|backup| Some((backup, api::parse_metadata(backup).ok()?)));
         let (backups, candidates): (Vec<_>, Vec<_>) = readable
             .filter(|(_, metadata)| metadata.scheduled && !metadata.is_corrupt())
             .map(|(backup, metadata)| {
                 (
                     (backup.id.as_str(), metadata.created_at_ms),
-                    Candidate::of_cluster(file_names(backup), &metadata),
+                    Candidate::from_cluster_backup(file_names(backup), &metadata),
                 )
             })
             .unzip();
-        let needed = restore::needed_backup(store).await?.map(|(_, id)| id);
+        let needed_by_restore = restore::needed_backup(store).await?.map(|(_, id)| id);
         let hold = RestoreHold::load(store, schedule.confirmed_restore_ms).await?;
-        let mut doomed: Vec<&str> = expired(&candidates, schedule.retention, now_ms())
+        let mut expired_ids: Vec<&str> = expired(&candidates, schedule.retention, now_ms())
             .into_iter()
             .filter_map(|index| backups.get(index))
-            .filter(|(_, created_at_ms)| !hold.keeps(*created_at_ms))
+            .filter(|(_, created_at_ms)| !hold.protects(*created_at_ms))
             .map(|(id, _)| *id)
             .collect();
         let jobs = store.backup_jobs(None).await?;
-        doomed.retain(|id| Some(*id) != needed.as_deref() && jobs.iter().all(|job| job.backup != *id));
-        for id in &doomed {
+        expired_ids.retain(|id| Some(*id) != needed_by_restore.as_deref() && jobs.iter().all(|job| job.backup != *id));
+        for id in &expired_ids {
             repository.delete(namespace, id).await.map_err(api_error)?;
         }
-        if !doomed.is_empty() {
-            store.note_garbage(&self.run.target, namespace).await?;
+        if !expired_ids.is_empty() {
+            store.request_garbage_collection(&self.run.target, namespace).await?;
         }
         Ok(())
     }

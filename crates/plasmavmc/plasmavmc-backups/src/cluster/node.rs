@@ -19,12 +19,12 @@ use crate::repositories::api_error;
 use crate::{Backups, precondition};
 
 /// Key prefix for the text of each node's spec. The text carries its own format version.
-const SPECS: &str = "/plasmavmc/v1/nodespecs/";
-const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
+const SPECS_PREFIX: &str = "/plasmavmc/v1/nodespecs/";
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 /// The files without which a cluster cannot be restored.
-const REQUIRED: [&str; 4] = ["pki/ca.crt", "pki/ca.key", "pki/seal.key", "pki/dns-seal.key"];
+const REQUIRED_FILES: [&str; 4] = ["pki/ca.crt", "pki/ca.key", "pki/seal.key", "pki/dns-seal.key"];
 
-fn unreadable(error: &NodeError) -> ApiError {
+fn unreadable_spec_error(error: &NodeError) -> ApiError {
     precondition(format!("cannot read the node spec: {}", chain(error)))
 }
 
@@ -45,12 +45,12 @@ pub(crate) fn layout(app: &Backups) -> Result<Layout, ApiError> {
         )
         .hint("`plasmavmc.seal_key_file` must be `pki/seal.key` in a node's data directory"));
     };
-    Layout::load(directory).map_err(|error| unreadable(&error))
+    Layout::load(directory).map_err(|error| unreadable_spec_error(&error))
 }
 
 /// The node's spec, with the edits in `conf/NAME.toml` as overrides.
 fn spec_text(layout: &Layout) -> Result<String, NodeError> {
-    let mut file = SpecFile::of(&layout.data, &layout.spec)?;
+    let mut file = SpecFile::from_spec(&layout.data, &layout.spec)?;
     for process in layout.processes() {
         for setting in layout.settings(&process)? {
             if let (Source::FileEdit, Some(value)) = (setting.source, &setting.value) {
@@ -63,8 +63,8 @@ fn spec_text(layout: &Layout) -> Result<String, NodeError> {
 
 async fn publish_spec(app: &Backups) -> Result<(), ApiError> {
     let layout = layout(app)?;
-    let key = format!("{SPECS}{}", layout.spec.name);
-    let text = spec_text(&layout).map_err(|error| unreadable(&error))?;
+    let key = format!("{SPECS_PREFIX}{}", layout.spec.name);
+    let text = spec_text(&layout).map_err(|error| unreadable_spec_error(&error))?;
     let stored = app
         .store()
         .client()
@@ -88,8 +88,8 @@ pub fn task(app: &Backups) -> BackgroundTask {
             Ok(Next::Idle)
         })
     })
-    .every(PUBLISH_PERIOD)
-    .max_backoff(PUBLISH_PERIOD)
+    .every(PUBLISH_INTERVAL)
+    .max_backoff(PUBLISH_INTERVAL)
 }
 
 /// Returns the specs of this node and of all nodes that run a Chainfire member, by node name.
@@ -104,11 +104,11 @@ pub(super) async fn specs(
         .await
         .map_err(while_doing("listing members"))?;
     let listing = chainfire
-        .list(SPECS)
+        .list(SPECS_PREFIX)
         .await
         .map_err(while_doing("reading the node specs"))?;
     let specs = listing.kvs.iter().filter_map(|kv| {
-        let node = kv.key_text().strip_prefix(SPECS)?.to_owned();
+        let node = kv.key_text().strip_prefix(SPECS_PREFIX)?.to_owned();
         let is_member = members
             .iter()
             .any(|member| member.name.strip_prefix("chainfire-") == Some(node.as_str()));
@@ -119,7 +119,7 @@ pub(super) async fn specs(
 }
 
 /// Reads the CA's certificate and key, which must match the backup's snapshot of Chainfire.
-pub(super) fn authority_files(layout: &Layout) -> [Option<Vec<u8>>; 2] {
+pub(super) fn read_ca_files(layout: &Layout) -> [Option<Vec<u8>>; 2] {
     ["ca.crt", "ca.key"].map(|file| fs::read(layout.pki(file)).ok())
 }
 
@@ -127,25 +127,25 @@ pub(super) fn authority_files(layout: &Layout) -> [Option<Vec<u8>>; 2] {
 /// because a restore issues new ones.
 pub(super) async fn add_files(layout: &Layout, writer: &mut BackupWriter) -> Result<(), ApiError> {
     let mut files: BTreeMap<String, PathBuf> = BTreeMap::new();
-    let mut holders: Vec<String> = layout
+    let mut leaf_names: Vec<String> = layout
         .processes()
         .into_iter()
         .map(|process| process.name)
         .collect();
-    holders.push("root".to_owned());
+    leaf_names.push("root".to_owned());
     for entry in fs::read_dir(layout.pki("")).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_leaf = holders
+        let is_leaf = leaf_names
             .iter()
-            .any(|holder| name.split('.').next() == Some(holder.as_str()));
+            .any(|leaf_name| name.split('.').next() == Some(leaf_name.as_str()));
         if !is_leaf && !name.starts_with('.') && entry.path().is_file() {
             files.insert(format!("pki/{name}"), entry.path());
         }
     }
-    let named = REQUIRED.into_iter().chain(["admin-credentials"]);
-    files.extend(named.map(|name| (name.to_owned(), layout.data.join(name))));
-    let public = [&layout.spec.public.certificate, &layout.spec.public.key];
-    for (name, path) in PUBLIC_CERTIFICATE_FILES.into_iter().zip(public) {
+    let fixed_names = REQUIRED_FILES.into_iter().chain(["admin-credentials"]);
+    files.extend(fixed_names.map(|name| (name.to_owned(), layout.data.join(name))));
+    let public_tls_paths = [&layout.spec.public.certificate, &layout.spec.public.key];
+    for (name, path) in PUBLIC_CERTIFICATE_FILES.into_iter().zip(public_tls_paths) {
         files.extend(path.clone().map(|path| (name.to_owned(), path)));
     }
     for (name, path) in files {
@@ -154,7 +154,7 @@ pub(super) async fn add_files(layout: &Layout, writer: &mut BackupWriter) -> Res
                 .add_file(&format!("{NODE_FILE_PREFIX}{name}"), file)
                 .await
                 .map_err(api_error)?,
-            Err(error) if REQUIRED.contains(&name.as_str()) => {
+            Err(error) if REQUIRED_FILES.contains(&name.as_str()) => {
                 return Err(precondition(format!("cannot read `{}`: {error}", path.display())));
             }
             Err(_) => {}

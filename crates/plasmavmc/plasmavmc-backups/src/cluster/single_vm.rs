@@ -16,24 +16,24 @@ use crate::metadata::Metadata;
 use crate::precondition;
 use crate::repositories::api_error;
 
-/// Prefix of the files that hold an [`Entry`]. It is followed by the VM's `PROJECT/NAME`.
-const PREFIX: &str = "vm-settings/";
+/// Prefix of the files that hold an [`VmEntry`]. It is followed by the VM's `PROJECT/NAME`.
+const VM_ENTRY_PREFIX: &str = "vm-settings/";
 
 /// The metadata and file list of one VM in a cluster backup.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(super) struct VmEntry {
     metadata: Value,
     /// For each file, its name in the cluster backup and its name in a VM backup.
     files: Vec<(String, String)>,
 }
 
 pub(super) fn entry_file(vm: &VmRecord) -> String {
-    format!("{PREFIX}{}/{}", vm.project, vm.name)
+    format!("{VM_ENTRY_PREFIX}{}/{}", vm.project, vm.name)
 }
 
-impl Entry {
+impl VmEntry {
     pub(super) fn new(vm: &VmRecord, mut metadata: Metadata, export: &Export) -> Result<Self, ApiError> {
-        metadata.describe(export);
+        metadata.record_export(export);
         let files = export
             .items
             .iter()
@@ -56,25 +56,25 @@ impl Entry {
 }
 
 /// Returns the `PROJECT/NAME` of each VM in a cluster backup.
-pub(super) fn names(backup: &Manifest) -> Vec<String> {
+pub(super) fn vm_names(backup: &Manifest) -> Vec<String> {
     backup
         .files
         .iter()
-        .filter_map(|file| Some(file.name.strip_prefix(PREFIX)?.to_owned()))
+        .filter_map(|file| Some(file.name.strip_prefix(VM_ENTRY_PREFIX)?.to_owned()))
         .collect()
 }
 
 /// Reduces a cluster backup's manifest to the VM `PROJECT/NAME`. The result must not be written to the repository.
 #[hearth_service::boxed]
-pub(crate) async fn select(
+pub(crate) async fn select_vm(
     repository: &Repository,
     mut backup: Manifest,
     vm: &str,
 ) -> Result<Manifest, ApiError> {
-    let has_disks = api::metadata(&backup)?.disks;
-    let name = format!("{PREFIX}{vm}");
+    let has_disks = api::parse_metadata(&backup)?.disks;
+    let name = format!("{VM_ENTRY_PREFIX}{vm}");
     if backup.file(&name).is_none() {
-        let hint = match (has_disks, names(&backup).is_empty()) {
+        let hint = match (has_disks, vm_names(&backup).is_empty()) {
             (false, _) => "it was taken without --disks; use another backup",
             (true, true) => {
                 "if an older release took it, restore it with `hearth cluster restore --drill`, and export the VM there"
@@ -96,9 +96,9 @@ pub(crate) async fn select(
         precondition(format!("this build cannot read `{name}` of the backup"))
             .hint("use the build that took it")
     };
-    let entry: Entry = serde_json::from_slice(&text).map_err(|_| unreadable())?;
-    let files = entry.files.into_iter().map(|(stored, name)| {
-        let mut file = backup.file(&stored)?.clone();
+    let entry: VmEntry = serde_json::from_slice(&text).map_err(|_| unreadable())?;
+    let files = entry.files.into_iter().map(|(stored_name, name)| {
+        let mut file = backup.file(&stored_name)?.clone();
         file.name = name;
         Some(file)
     });
@@ -109,8 +109,8 @@ pub(crate) async fn select(
 }
 
 /// Fails if the locator selects one VM of a cluster backup, for operations that apply only to a whole backup.
-pub(crate) fn refuse(at: &BackupLocator, verb: &str) -> Result<(), ApiError> {
-    match at.from_vm {
+pub(crate) fn reject_single_vm(locator: &BackupLocator, verb: &str) -> Result<(), ApiError> {
+    match locator.from_vm {
         Some(_) => Err(
             invalid(format!("cannot {verb} one VM of a cluster backup")).hint(format!(
                 "`hearth cluster backup {verb}` applies to the whole backup"

@@ -13,7 +13,7 @@ use plasmavmc_store::records::{Record, VERSION};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Store, Stored, encode, retry, unchanged};
-use plasmavmc_vms::jobs::{cluster, new_job};
+use plasmavmc_vms::jobs::{cluster_project, new_job};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -27,7 +27,7 @@ pub(super) const VERIFYING: &str = "verifying";
 pub(super) const RESTORED: &str = "restored";
 const MAX_RUNS: usize = 10;
 /// How long after its due time a scheduled backup counts as overdue.
-const GRACE_MS: i64 = 6 * 3_600_000;
+const OVERDUE_GRACE_MS: i64 = 6 * 3_600_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StateRecord {
@@ -61,7 +61,8 @@ pub(super) struct Run {
     pub(super) target: Name,
     pub(super) task: Task,
     /// The actor who started the run. `None` if an older server started it.
-    pub(super) who: Option<String>,
+    #[serde(rename = "who")]
+pub(super) actor: Option<String>,
     pub(super) step: String,
     pub(super) started_at_ms: i64,
     pub(super) attempts: u32,
@@ -92,12 +93,12 @@ pub(super) enum Outcome {
 impl Record for StateRecord {}
 
 impl Run {
-    pub(super) fn new(target: Name, task: Task, who: &str) -> Self {
+    pub(super) fn new(target: Name, task: Task, actor: &str) -> Self {
         Self {
             id: Uuid::now_v7(),
             target,
             task,
-            who: Some(who.to_owned()),
+            actor: Some(actor.to_owned()),
             step: "queued".to_owned(),
             started_at_ms: now_ms(),
             attempts: 0,
@@ -111,7 +112,7 @@ impl Run {
         };
         JobRecord {
             id: self.id,
-            ..new_job(&cluster(), self.who.as_deref().unwrap_or("unknown"), task)
+            ..new_job(&cluster_project(), self.actor.as_deref().unwrap_or("unknown"), task)
         }
     }
 
@@ -126,12 +127,12 @@ impl Run {
         matches!(self.task, Task::Backup { scheduled: true, .. })
     }
 
-    pub(super) fn wire(&self) -> ClusterBackupRun {
+    pub(super) fn to_api(&self) -> ClusterBackupRun {
         let (state, error) = match &self.outcome {
             None => ("running", None),
             Some(Outcome::Succeeded) => ("succeeded", None),
-            Some(Outcome::Partial(why)) => ("partial", Some(why.clone())),
-            Some(Outcome::Failed(why)) => ("failed", Some(why.clone())),
+            Some(Outcome::Partial(reason)) => ("partial", Some(reason.clone())),
+            Some(Outcome::Failed(reason)) => ("failed", Some(reason.clone())),
         };
         let kind = if matches!(self.task, Task::Verify { .. }) {
             "verify"
@@ -152,12 +153,12 @@ impl Run {
 }
 
 impl StateRecord {
-    pub(super) fn active(&mut self) -> Option<&mut Run> {
+    pub(super) fn active_run_mut(&mut self) -> Option<&mut Run> {
         self.runs.first_mut().filter(|run| run.outcome.is_none())
     }
 
     pub(super) fn start(&mut self, run: Run) -> Result<(), ApiError> {
-        if self.active().is_some() {
+        if self.active_run_mut().is_some() {
             return Err(
                 precondition("a cluster backup or verification is already running").hint(
                     "see `hearth cluster backup status`, or stop it with `hearth cluster backup cancel`",
@@ -185,15 +186,15 @@ impl StateRecord {
             Outcome::Succeeded if run.step == RESTORED => {
                 Ok(format!("this cluster was restored from backup {id}"))
             }
-            Outcome::Failed(why) if run.step == VERIFYING && matches!(run.task, Task::Backup { .. }) => Err(
-                format!("{why}; backup {id} is stored, and `hearth cluster backup verify` checks it"),
+            Outcome::Failed(reason) if run.step == VERIFYING && matches!(run.task, Task::Backup { .. }) => Err(
+                format!("{reason}; backup {id} is stored, and `hearth cluster backup verify` checks it"),
             ),
             Outcome::Succeeded => Ok(format!(
                 "backup {} on target `{}` is intact",
                 run.backup_id(),
                 run.target
             )),
-            Outcome::Partial(why) | Outcome::Failed(why) => Err(why),
+            Outcome::Partial(reason) | Outcome::Failed(reason) => Err(reason),
         })
     }
 
@@ -204,7 +205,7 @@ impl StateRecord {
     /// Ends the run `id` if it is active. A manual backup satisfies the schedule only if it has the same
     /// target, and includes disks when the schedule does.
     pub(super) fn finish(&mut self, id: Uuid, outcome: Outcome) {
-        let Some(run) = self.active().filter(|run| run.id == id) else {
+        let Some(run) = self.active_run_mut().filter(|run| run.id == id) else {
             return;
         };
         run.outcome = Some(outcome);
@@ -220,11 +221,11 @@ impl StateRecord {
 
     /// Starts the scheduled run if it is due and nothing else is running.
     pub(super) fn advance(&mut self, now_ms: i64) -> Result<(), ApiError> {
-        let is_busy = self.active().is_some();
+        let is_busy = self.active_run_mut().is_some();
         let Some(schedule) = self.schedule.as_mut().filter(|_| !is_busy) else {
             return Ok(());
         };
-        if schedules::is_from_the_future(schedule.handled_at_ms, now_ms) {
+        if schedules::is_far_in_future(schedule.handled_at_ms, now_ms) {
             schedule.handled_at_ms = now_ms;
         }
         let cron = schedule.cron.parse::<Cron>().ok();
@@ -246,7 +247,7 @@ impl StateRecord {
 
     /// Returns when the first scheduled backup after the last success is due, and the error of the last
     /// failed attempt since then. Returns `None` if there is no schedule.
-    fn outstanding(&self) -> Option<(Option<i64>, Option<&String>)> {
+    fn outstanding_backup(&self) -> Option<(Option<i64>, Option<&String>)> {
         let schedule = self.schedule.as_ref()?;
         let since = self.schedule_met_at_ms().max(schedule.created_at_ms);
         let due = schedule
@@ -259,21 +260,21 @@ impl StateRecord {
             .iter()
             .filter(|run| run.is_scheduled() && run.started_at_ms > since);
         let error = attempts.find_map(|run| match &run.outcome {
-            Some(Outcome::Partial(why) | Outcome::Failed(why)) => Some(why),
+            Some(Outcome::Partial(reason) | Outcome::Failed(reason)) => Some(reason),
             _ => None,
         });
         Some((due, error))
     }
 
     fn is_overdue(&self, now_ms: i64) -> bool {
-        self.outstanding()
-            .is_some_and(|(due, error)| error.is_some() || due.is_some_and(|due| now_ms > due + GRACE_MS))
+        self.outstanding_backup()
+            .is_some_and(|(due, error)| error.is_some() || due.is_some_and(|due| now_ms > due + OVERDUE_GRACE_MS))
     }
 
     /// Returns the state of the schedule as JSON for the monitor.
     pub fn health(&self) -> Option<serde_json::Value> {
-        let (due_ms, error) = self.outstanding()?;
-        Some(serde_json::json!({ "due_ms": due_ms, "grace_ms": GRACE_MS, "error": error }))
+        let (due_ms, error) = self.outstanding_backup()?;
+        Some(serde_json::json!({ "due_ms": due_ms, "grace_ms": OVERDUE_GRACE_MS, "error": error }))
     }
 }
 
@@ -303,19 +304,19 @@ pub(super) async fn update(
         change(&mut after)?;
         let mut guards = vec![unchanged(KEY, before.revision)];
         guards.extend(guard.cloned());
-        let mut all = WriteSet {
+        let mut write_set = WriteSet {
             guards,
             writes: Vec::new(),
         };
         if after != before.value {
-            all.writes.push(encode(KEY, &after)?);
+            write_set.writes.push(encode(KEY, &after)?);
         }
-        if let Some(run) = after.active()
+        if let Some(run) = after.active_run_mut()
             && store.get::<JobRecord>(&run.job().key()).await?.is_none()
         {
-            all = all.and(run.job().queue(&run.target)?);
+            write_set = write_set.and(run.job().queue(&run.target)?);
         }
-        if all.writes.is_empty() || store.commit("updating cluster backups", all).await? {
+        if write_set.writes.is_empty() || store.commit("updating cluster backups", write_set).await? {
             return Ok(Some(after));
         }
         Ok(None)
@@ -328,15 +329,15 @@ pub async fn status(store: &Store) -> Result<ClusterBackupStatus, ApiError> {
     let state = load(store).await?.value;
     let mut status = ClusterBackupStatus::default();
     if let Some(schedule) = &state.schedule {
-        let mut shown = ClusterBackupSchedule::default();
-        shown.schedule = schedule.cron.clone();
-        shown.target = Some(schedule.target.to_string());
-        shown.disks = schedule.disks;
-        shown.retention = schedules::show_retention(schedule.retention);
-        status.schedule = Some(shown);
+        let mut view = ClusterBackupSchedule::default();
+        view.schedule = schedule.cron.clone();
+        view.target = Some(schedule.target.to_string());
+        view.disks = schedule.disks;
+        view.retention = schedules::retention_view(schedule.retention);
+        status.schedule = Some(view);
         status.keep_all_before = RestoreHold::load(store, schedule.confirmed_restore_ms)
             .await?
-            .show();
+            .cutoff();
         let cron = schedule.cron.parse::<Cron>().ok();
         status.next_run_at = cron
             .and_then(|cron| cron.next_after(schedule.handled_at_ms))
@@ -344,7 +345,7 @@ pub async fn status(store: &Store) -> Result<ClusterBackupStatus, ApiError> {
     }
     status.last_success_at = state.last_success_at_ms.map(rfc3339);
     status.overdue = state.is_overdue(now_ms());
-    status.runs = state.runs.iter().map(Run::wire).collect();
+    status.runs = state.runs.iter().map(Run::to_api).collect();
     Ok(status)
 }
 
@@ -354,7 +355,7 @@ mod tests {
 
     const DAY_MS: i64 = 24 * 3_600_000;
 
-    fn daily(handled_at_ms: i64) -> StateRecord {
+    fn state_with_daily_schedule(handled_at_ms: i64) -> StateRecord {
         let schedule = Schedule {
             target: "nas".parse().unwrap(),
             cron: "0 0 * * *".to_owned(),
@@ -371,20 +372,20 @@ mod tests {
     }
 
     #[test]
-    fn missed_runs_are_made_up_once_and_a_failed_one_is_overdue() {
-        let mut state = daily(1);
+    fn missed_runs_trigger_one_run_and_failed_run_is_overdue() {
+        let mut state = state_with_daily_schedule(1);
         state.advance(DAY_MS - 1).unwrap();
-        assert!(state.runs.is_empty() && !state.is_overdue(DAY_MS + GRACE_MS));
-        assert!(state.is_overdue(DAY_MS + GRACE_MS + 1));
+        assert!(state.runs.is_empty() && !state.is_overdue(DAY_MS + OVERDUE_GRACE_MS));
+        assert!(state.is_overdue(DAY_MS + OVERDUE_GRACE_MS + 1));
         state.advance(5 * DAY_MS).unwrap();
-        state.active().unwrap().outcome = Some(Outcome::Failed("no space".to_owned()));
+        state.active_run_mut().unwrap().outcome = Some(Outcome::Failed("no space".to_owned()));
         state.advance(5 * DAY_MS + 1).unwrap();
         assert!(state.runs.len() == 1 && state.is_overdue(2));
     }
 
     #[test]
     fn only_an_equivalent_backup_clears_a_failed_schedule() {
-        let mut state = daily(1);
+        let mut state = state_with_daily_schedule(1);
         state.schedule.as_mut().unwrap().disks = true;
         state.advance(DAY_MS).unwrap();
         state.finish(state.runs[0].id, Outcome::Failed("no space".to_owned()));
@@ -407,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_says_what_became_of_the_backup() {
+    fn job_outcome_describes_state_of_backup() {
         let cancelled = || Outcome::Failed("cancelled".to_owned());
         for (step, outcome, expected) in [
             ("queued", cancelled(), r#"Err("cancelled")"#),
@@ -415,7 +416,7 @@ mod tests {
             (VERIFYING, Outcome::Succeeded, "is intact"),
             (RESTORED, Outcome::Succeeded, "was restored from"),
         ] {
-            let mut state = daily(1);
+            let mut state = state_with_daily_schedule(1);
             state.advance(DAY_MS).unwrap();
             let id = state.runs[0].id;
             state.runs[0].step = step.to_owned();
@@ -427,7 +428,7 @@ mod tests {
 
     #[test]
     fn one_run_is_active_at_a_time_and_only_its_own_job_ends_it() {
-        let mut state = daily(1);
+        let mut state = state_with_daily_schedule(1);
         state.advance(DAY_MS).unwrap();
         let run = state.runs[0].clone();
         state.start(run.clone()).unwrap_err();
@@ -444,8 +445,8 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_ahead_does_not_stop_the_schedule() {
-        let mut state = daily(700 * DAY_MS);
+    fn future_timestamp_does_not_block_schedule() {
+        let mut state = state_with_daily_schedule(700 * DAY_MS);
         state.advance(DAY_MS + 1).unwrap();
         state.advance(2 * DAY_MS).unwrap();
         assert_eq!(state.runs.len(), 1);

@@ -29,17 +29,17 @@ use crate::precondition;
 use crate::repositories::api_error;
 
 /// How long Chainfire may take to stream its state.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) fn image_file(sha256: &str) -> String {
     format!("image/{sha256}")
 }
 
-fn scratch(layout: &Layout) -> Result<File, ApiError> {
-    scratch_file(&layout.state("plasmavmc")).map_err(api_error)
+fn create_scratch_file(layout: &Layout) -> Result<File, ApiError> {
+    scratch_file(&layout.state_dir("plasmavmc")).map_err(api_error)
 }
 
-pub(crate) fn identity(layout: &Layout, name: &str) -> Result<Identity, ApiError> {
+pub(crate) fn load_identity(layout: &Layout, name: &str) -> Result<Identity, ApiError> {
     Identity::load(&layout.tls(name)).map_err(|error| precondition(chain(&error)))
 }
 
@@ -56,26 +56,26 @@ pub(super) async fn write(
     metadata.target = attempt.run.target.to_string();
 
     attempt.step("copying Chainfire").await?;
-    let own_member = ClientConfig::new(
+    let local_member = ClientConfig::new(
         layout
             .chainfire_endpoints()
             .into_iter()
             .take(1)
             .collect::<Vec<_>>(),
     );
-    let chainfire = Client::connect(&own_member, Some(identity(&layout, &layout.operator())?));
+    let chainfire = Client::connect(&local_member, Some(load_identity(&layout, &layout.operator())?));
     let chainfire = chainfire.map_err(while_doing("connecting"))?;
     // These reads are linearizable, so afterwards the member's snapshot contains every write that was
     // acknowledged before them.
     metadata.specs = node::specs(app, &layout, &chainfire).await?;
-    let authority = node::authority_files(&layout);
-    let snapshot = snapshot(&chainfire.with_deadline(SNAPSHOT_LIMIT), scratch(&layout)?).await?;
+    let ca_files = node::read_ca_files(&layout);
+    let snapshot = download_snapshot(&chainfire.with_deadline(SNAPSHOT_TIMEOUT), create_scratch_file(&layout)?).await?;
     writer
         .add_file(CHAINFIRE_FILE, snapshot)
         .await
         .map_err(api_error)?;
     node::add_files(&layout, &mut writer).await?;
-    if node::authority_files(&layout) != authority {
+    if node::read_ca_files(&layout) != ca_files {
         return Err(
             ApiError::new(ErrorKind::Unavailable, "the CA was rotated during the backup")
                 .hint("take it again"),
@@ -95,7 +95,7 @@ pub(super) async fn write(
     Box::pin(add_databases(attempt, &layout, &mut writer, &mut metadata)).await?;
     add_images(attempt, &mut writer, &mut metadata.omitted).await?;
     if metadata.disks {
-        Box::pin(disks::add_all(attempt, &mut writer, &mut metadata.omitted)).await?;
+        Box::pin(disks::add_all_disks(attempt, &mut writer, &mut metadata.omitted)).await?;
     }
     store.fail_points().reach("clusterbackup.copied").await;
     writer
@@ -104,32 +104,32 @@ pub(super) async fn write(
         .map_err(api_error)
 }
 
-async fn snapshot(chainfire: &Client, mut file: File) -> Result<File, ApiError> {
-    const DOING: &str = "copying Chainfire";
-    let mut pieces = chainfire.snapshot().await.map_err(while_doing(DOING))?;
+async fn download_snapshot(chainfire: &Client, mut file: File) -> Result<File, ApiError> {
+    const CONTEXT: &str = "copying Chainfire";
+    let mut chunks = chainfire.snapshot().await.map_err(while_doing(CONTEXT))?;
     let mut is_complete = false;
-    while let Some((piece, remaining)) = pieces.next().await.map_err(while_doing(DOING))? {
-        file.write_all(&piece)
+    while let Some((chunk, remaining)) = chunks.next().await.map_err(while_doing(CONTEXT))? {
+        file.write_all(&chunk)
             .map_err(|error| precondition(format!("cannot write a temporary file: {error}")))?;
         is_complete = remaining == 0;
     }
-    let cut = || ApiError::new(ErrorKind::Unavailable, "Chainfire's snapshot ended early");
-    is_complete.then_some(file).ok_or_else(cut)
+    let truncated = || ApiError::new(ErrorKind::Unavailable, "Chainfire's snapshot ended early");
+    is_complete.then_some(file).ok_or_else(truncated)
 }
 
 /// Lists the tenants' databases and the built-in ones, which hold the audit log. The metrics keyspace is left
 /// out because of its size.
 async fn list_databases(layout: &Layout, identity: &Identity) -> flaredb_client::Result<(Pd, Vec<Database>)> {
     let pd = Pd::connect(&layout.placement_drivers(), Some(identity.clone()))?;
-    let tenants = pd.databases().await?;
+    let tenant_databases = pd.databases().await?;
     let keyspaces = pd
         .status()
         .await?
         .keyspaces
         .into_iter()
         .filter(|keyspace| keyspace.id != METRICS.0);
-    let all = keyspaces.map(|keyspace| {
-        let tenant = tenants
+    let databases = keyspaces.map(|keyspace| {
+        let tenant = tenant_databases
             .iter()
             .find(|database| database.keyspace == keyspace.id)
             .cloned();
@@ -139,7 +139,7 @@ async fn list_databases(layout: &Layout, identity: &Identity) -> flaredb_client:
             ..Database::default()
         })
     });
-    Ok((pd, all.collect()))
+    Ok((pd, databases.collect()))
 }
 
 async fn add_databases(
@@ -148,9 +148,9 @@ async fn add_databases(
     writer: &mut BackupWriter,
     metadata: &mut Metadata,
 ) -> Result<(), ApiError> {
-    let identity = identity(layout, layout.database_operator())?;
+    let identity = load_identity(layout, layout.database_operator())?;
     let (pd, databases) = match list_databases(layout, &identity).await {
-        Ok(listed) => listed,
+        Ok(listing) => listing,
         Err(error) => {
             metadata.omitted.push(format!("all databases: {}", chain(&error)));
             return Ok(());
@@ -198,7 +198,7 @@ async fn add_images(
     writer: &mut BackupWriter,
     omitted: &mut Vec<String>,
 ) -> Result<(), ApiError> {
-    let mut added = BTreeSet::new();
+    let mut added_digests = BTreeSet::new();
     for image in attempt
         .app
         .store()
@@ -207,7 +207,7 @@ async fn add_images(
         .into_iter()
         .map(|stored| stored.value)
     {
-        if image.deleting || !added.insert(image.sha256.clone()) {
+        if image.deleting || !added_digests.insert(image.sha256.clone()) {
             continue;
         }
         attempt.step(&format!("copying image {}", image.name)).await?;

@@ -26,13 +26,13 @@ fn a_database_backup_needs_the_permission_to_read_keys_in_its_project() {
         keyspace: 7,
     };
     authorize(&ctx, shop, &database).unwrap();
-    let refusal = authorize(&ctx, other, &database).unwrap_err();
-    assert_eq!(refusal.kind, ErrorKind::NotFound);
+    let error = authorize(&ctx, other, &database).unwrap_err();
+    assert_eq!(error.kind, ErrorKind::NotFound);
 
     let key = deny_key("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".parse().unwrap());
     let deny = json!({"v": 1, "node": {"kind": "root"}, "actions": ["db.key.read"]}).to_string();
     authorizer.apply(authorizer.revision() + 1, [(key.as_str(), Some(deny.as_bytes()))]);
     ctx.check("vmc.vm.backup", &ResourceRef::Project(shop)).unwrap();
-    let refusal = authorize(&ctx, shop, &database).unwrap_err();
-    assert_eq!(refusal.kind, ErrorKind::PermissionDenied);
+    let error = authorize(&ctx, shop, &database).unwrap_err();
+    assert_eq!(error.kind, ErrorKind::PermissionDenied);
 }

@@ -65,7 +65,7 @@ impl Job {
         let Task::Backup(task) = &self.record.task else {
             return Ok(WriteSet::default());
         };
-        let mut change = self.tally(task, outcome).await?;
+        let mut change = self.record_in_schedule_run(task, outcome).await?;
         if outcome.is_err() || self.record.attempts > 1 {
             change
                 .writes
@@ -88,7 +88,7 @@ impl Job {
         if let Task::Restore(task) = &self.record.task
             && let Some(vm) = &task.from_vm
         {
-            manifest = crate::cluster::single_vm::select(&repository, manifest, vm).await?;
+            manifest = crate::cluster::single_vm::select_vm(&repository, manifest, vm).await?;
         }
         Ok((repository, manifest))
     }
@@ -101,8 +101,8 @@ impl Job {
         let Some(name) = &task.schedule else {
             return Ok(None);
         };
-        let found = self.store().backup_schedule(self.record.project_id, name).await?;
-        Ok(found.filter(|schedule| {
+        let stored = self.store().backup_schedule(self.record.project_id, name).await?;
+        Ok(stored.filter(|schedule| {
             schedule
                 .value
                 .run
@@ -112,7 +112,7 @@ impl Job {
     }
 
     /// Returns the write that records a finished backup in its schedule's run.
-    async fn tally(&self, task: &BackupTask, outcome: &Outcome) -> Result<WriteSet, ApiError> {
+    async fn record_in_schedule_run(&self, task: &BackupTask, outcome: &Outcome) -> Result<WriteSet, ApiError> {
         let Some(Stored {
             value: mut schedule,
             revision,
@@ -129,8 +129,8 @@ impl Job {
                 .await?;
             match (outcome, operation) {
                 (Ok(_), _) => run.succeeded += 1,
-                (Err(error), Some(operation)) => run.fail(&format!("{}: {error}", operation.value.vm_name)),
-                (Err(error), None) => run.fail(error),
+                (Err(error), Some(operation)) => run.record_failure(&format!("{}: {error}", operation.value.vm_name)),
+                (Err(error), None) => run.record_failure(error),
             }
         }
         Ok(WriteSet {

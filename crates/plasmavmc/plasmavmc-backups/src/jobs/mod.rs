@@ -49,9 +49,9 @@ pub(super) fn new_job(
 
 /// Returns the writes that queue a job and begin its operation. They fail if the job's target has been
 /// deleted.
-pub fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<WriteSet, ApiError> {
+pub fn queue(job: &JobRecord, actor: &str, vm_name: &Name) -> Result<WriteSet, ApiError> {
     let job = JobRecord {
-        who: who.to_owned(),
+        requested_by: actor.to_owned(),
         ..job.clone()
     };
     let mut change = job.queue(vm_name)?;
@@ -62,16 +62,16 @@ pub fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<WriteSet, Api
 }
 
 /// Returns the response to the request that queued a job.
-pub(super) fn accepted(job: &JobRecord, vm_name: &Name) -> BackupJob {
-    let mut answer = BackupJob::default();
-    answer.id = job.backup.clone();
-    answer.operation = job.id.to_string();
-    answer.target = job.target.as_ref().map(Name::to_string).unwrap_or_default();
-    answer.vm = vm_name.to_string();
-    answer
+pub(super) fn accepted_response(job: &JobRecord, vm_name: &Name) -> BackupJob {
+    let mut response = BackupJob::default();
+    response.id = job.backup.clone();
+    response.operation = job.id.to_string();
+    response.target = job.target.as_ref().map(Name::to_string).unwrap_or_default();
+    response.vm = vm_name.to_string();
+    response
 }
 
-pub(super) async fn check_queue(scope: &Scope<'_>) -> Result<(), ApiError> {
+pub(super) async fn check_queue_capacity(scope: &Scope<'_>) -> Result<(), ApiError> {
     if scope.store.backup_jobs(Some(scope.project.id)).await?.len() < MAX_JOBS {
         return Ok(());
     }
@@ -109,28 +109,28 @@ pub async fn create_backup(
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.backup", project)?;
-    app.repositories.check_no_drill()?;
-    let once = scope.once(key, "create_backup", request)?;
+    app.repositories.check_not_drill()?;
+    let idempotent = scope.idempotent_request(key, "create_backup", request)?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
         return Err(invalid(format!(
             "a description is limited to {MAX_DESCRIPTION_CHARS} characters"
         )));
     }
     if let Some(database) = &request.database {
-        return once
-            .run(|| crate::database::request(app, ctx, &scope, &once, database, request))
+        return idempotent
+            .run(|| crate::database::queue_backup(app, ctx, &scope, &idempotent, database, request))
             .await;
     }
-    once.run(|| async {
+    idempotent.run(|| async {
         let jobs = scope.store.jobs(Some(scope.project.id)).await?;
         let view = vm::find(&scope, &request.vm).await?;
-        let earlier: Vec<_> = jobs.records().collect();
+        let existing_jobs: Vec<_> = jobs.records().collect();
         let admission =
-            Admission::decide(scope.store, &Subject::of_vm(&view), &earlier, Activity::Export).await?;
+            Admission::decide(scope.store, &Subject::of_vm(&view), &existing_jobs, Activity::Export).await?;
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         let vm = view.record.value;
         let target = targets::choose(&scope, request.target.as_deref()).await?;
-        check_queue(&scope).await?;
+        check_queue_capacity(&scope).await?;
         crate::quota::precheck(app, &target.value, scope.project.id).await?;
         let task = BackupTask {
             description: request.description.clone(),
@@ -139,9 +139,9 @@ pub async fn create_backup(
             ..BackupTask::default()
         };
         let job = new_job(&scope, &target.value, None, Some(vm.id), Task::Backup(task));
-        let answer = accepted(&job, &vm.name);
-        let change = once
-            .write_set(&answer)?
+        let response = accepted_response(&job, &vm.name);
+        let change = idempotent
+            .write_set(&response)?
             .and(queue(&job, ctx.actor().name(), &vm.name)?);
         let guards = admission.guards.into_iter().chain(jobs.guards).collect();
         let change = change.and(WriteSet {
@@ -152,7 +152,7 @@ pub async fn create_backup(
             .store
             .commit("queueing a backup", change)
             .await?
-            .then_some(answer))
+            .then_some(response))
     })
     .await
 }

@@ -32,7 +32,7 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
         earlier_attempt => earlier_attempt.map_err(api_error)?,
     };
     job.store().fail_points().reach("backup.committed").await;
-    let metadata = Metadata::of(&backup)?;
+    let metadata = Metadata::from_manifest(&backup)?;
     let mut result = format!(
         "{} backup: read {}, added {} to the target",
         if metadata.incremental {
@@ -55,28 +55,28 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
 }
 
 /// The backups of the job's VM or database that are not known to be corrupt.
-async fn earlier_backups(job: &Job, repository: &Repository) -> Result<Vec<(Manifest, Metadata)>, ApiError> {
+async fn existing_backups(job: &Job, repository: &Repository) -> Result<Vec<(Manifest, Metadata)>, ApiError> {
     let listing = repository.list(&job.record.namespace).await.map_err(api_error)?;
     let readable = listing
         .backups
         .into_iter()
-        .filter_map(|backup| Metadata::of(&backup).ok().map(|metadata| (backup, metadata)));
-    let is_same = |metadata: &Metadata| match &job.record.task {
+        .filter_map(|backup| Metadata::from_manifest(&backup).ok().map(|metadata| (backup, metadata)));
+    let has_same_source = |metadata: &Metadata| match &job.record.task {
         Task::Backup(task) if task.database.is_some() => metadata.database == task.database,
         _ => Some(metadata.vm_id) == job.record.vm,
     };
     Ok(readable
-        .filter(|(_, metadata)| is_same(metadata) && !metadata.is_corrupt())
+        .filter(|(_, metadata)| has_same_source(metadata) && !metadata.is_corrupt())
         .collect())
 }
 
 /// Returns the base for an incremental backup: the VM's newest backup, if all of its chunks still exist.
-async fn base(
+async fn find_base(
     job: &Job,
     repository: &Repository,
     writer: &BackupWriter,
 ) -> Result<Option<(Manifest, Metadata)>, ApiError> {
-    let backups = earlier_backups(job, repository).await?;
+    let backups = existing_backups(job, repository).await?;
     let Some((backup, metadata)) = backups
         .into_iter()
         .max_by_key(|(_, metadata)| metadata.created_at_ms)
@@ -98,33 +98,33 @@ async fn base(
 ///
 /// A [`RestoreHold`] is ignored so that backups continue. The quota is then exceeded by at most the number of
 /// backups that the retention keeps.
-async fn replaces_another(job: &Job, task: &BackupTask, repository: &Repository) -> Result<bool, ApiError> {
+async fn replaces_older_backup(job: &Job, task: &BackupTask, repository: &Repository) -> Result<bool, ApiError> {
     let retention = job.schedule(task).await?.map(|schedule| schedule.value.retention);
     let Some(retention) = retention.filter(|retention| *retention != Retention::default()) else {
         return Ok(false);
     };
-    let mut backups = earlier_backups(job, repository).await?;
+    let mut backups = existing_backups(job, repository).await?;
     backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
     let Some((newest, _)) = backups.iter().max_by_key(|(_, metadata)| metadata.created_at_ms) else {
         return Ok(false);
     };
     let now = now_ms();
-    let next = (
+    let next_backup = (
         newest.clone(),
         Metadata {
             created_at_ms: now,
             verification: None,
-            ..Metadata::of(newest)?
+            ..Metadata::from_manifest(newest)?
         },
     );
-    backups.push(next);
-    Ok(!retention::expired(&Candidate::of_vm(&backups), retention, now).is_empty())
+    backups.push(next_backup);
+    Ok(!retention::expired(&Candidate::from_vm_backups(&backups), retention, now).is_empty())
 }
 
 async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
     job.step("preparing", None).await?;
     if let Err(error) = crate::quota::admit(job.store(), repository, job.record.project_id).await
-        && !replaces_another(job, task, repository).await?
+        && !replaces_older_backup(job, task, repository).await?
     {
         return Err(error);
     }
@@ -133,7 +133,7 @@ async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<
         .await
         .map_err(api_error)?;
     let metadata = match &task.database {
-        Some(database) => crate::database::write(job, task, database, &mut writer).await?,
+        Some(database) => crate::database::write_backup(job, task, database, &mut writer).await?,
         None => write_vm(job, task, repository, &mut writer).await?,
     };
     job.store().fail_points().reach("backup.copied").await;
@@ -153,7 +153,7 @@ async fn write_vm(
     let base = if task.full {
         None
     } else {
-        base(job, repository, writer).await?
+        find_base(job, repository, writer).await?
     };
     // A base that excluded a volume which is now included cannot be used: an older agent tracks the changes
     // of excluded volumes too, and would send only those.
@@ -166,7 +166,7 @@ async fn write_vm(
     };
     let vm = job.vm().await?.record.value;
     cluster::restore::check_has_disks(&vm)?;
-    let mut metadata = Metadata::of_vm(job.store(), &vm, task).await?;
+    let mut metadata = Metadata::from_vm(job.store(), &vm, task).await?;
     metadata.checkpoint.clone_from(&checkpoint.name);
     let excluded = vm
         .volumes
@@ -179,8 +179,8 @@ async fn write_vm(
         ..ExportOptions::default()
     };
     let mut export = job.app.hub().export_vm(&vm, options).await?;
-    metadata.describe(&export);
-    metadata.read_bytes = copy(
+    metadata.record_export(&export);
+    metadata.read_bytes = copy_export(
         job,
         &vm,
         &excluded,
@@ -205,7 +205,7 @@ pub(crate) fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> 
 
 /// Writes the exported disks to the backup, skipping `excluded` volumes. Returns the number of data bytes
 /// that were read.
-async fn copy(
+async fn copy_export(
     job: &Job,
     vm: &VmRecord,
     excluded: &[VolumeId],
@@ -220,7 +220,7 @@ async fn copy(
     let mut next = export.next().await?;
     for (index, item) in items.iter().enumerate() {
         if matches!(&item.item, Item::Volume(id) if excluded.contains(id)) {
-            while next.as_ref().is_some_and(|(of, ..)| *of == index) {
+            while next.as_ref().is_some_and(|(item_index, ..)| *item_index == index) {
                 next = export.next().await?;
             }
             continue;
@@ -239,7 +239,7 @@ async fn copy(
             .file(&name, item.size_bytes, base)
             .await
             .map_err(api_error)?;
-        while let Some((_, offset, extent)) = next.take_if(|(of, _, _)| *of == index) {
+        while let Some((_, offset, extent)) = next.take_if(|(item_index, _, _)| *item_index == index) {
             match extent {
                 Extent::Data(data) => {
                     read_bytes += data.len() as u64;
@@ -276,7 +276,7 @@ async fn prune(
         return Ok(0);
     }
     job.step("pruning", None).await?;
-    let mut backups = earlier_backups(job, repository).await?;
+    let mut backups = existing_backups(job, repository).await?;
     backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
     let in_use: BTreeSet<String> = job
         .store()
@@ -286,10 +286,10 @@ async fn prune(
         .map(|job| job.backup)
         .collect();
     let hold = RestoreHold::load(job.store(), schedule.confirmed_restore_ms).await?;
-    let expired = retention::expired(&Candidate::of_vm(&backups), schedule.retention, now_ms())
+    let expired = retention::expired(&Candidate::from_vm_backups(&backups), schedule.retention, now_ms())
         .into_iter()
         .filter_map(|index| backups.get(index))
-        .filter(|(_, metadata)| !hold.keeps(metadata.created_at_ms));
+        .filter(|(_, metadata)| !hold.protects(metadata.created_at_ms));
     let expired: Vec<_> = expired
         .map(|(backup, _)| backup)
         .filter(|backup| !in_use.contains(&backup.id))
@@ -306,7 +306,7 @@ async fn prune(
         // Request garbage collection before deleting, so that a crash cannot lose the request. The collection
         // waits until this job has ended.
         job.store()
-            .note_garbage(&job.target, &job.record.namespace)
+            .request_garbage_collection(&job.target, &job.record.namespace)
             .await?;
     }
     for backup in &expired {

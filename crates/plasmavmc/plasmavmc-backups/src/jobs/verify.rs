@@ -10,7 +10,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::vm::invalid;
 
 use super::attempt::Job;
-use super::{accepted, check_queue, new_job, queue};
+use super::{accepted_response, check_queue_capacity, new_job, queue};
 use crate::catalog::Catalog;
 use crate::metadata::Verification;
 use crate::repositories::api_error;
@@ -24,11 +24,11 @@ pub async fn request(
     app: &Backups,
     ctx: &OpContext,
     (project, id): (&str, &str),
-    (at, options): (&BackupLocator, &BackupVerify),
+    (locator, options): (&BackupLocator, &BackupVerify),
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.verify", project)?;
-    let once = scope.once(key, "verify_backup", &(id, at, options))?;
+    let idempotent = scope.idempotent_request(key, "verify_backup", &(id, locator, options))?;
     if options
         .boot_timeout_s
         .is_some_and(|seconds| !options.boot || !(1..=MAX_BOOT_TIMEOUT_S).contains(&seconds))
@@ -37,34 +37,34 @@ pub async fn request(
             "a boot timeout needs a boot test, and must be 1 to {MAX_BOOT_TIMEOUT_S} seconds"
         )));
     }
-    once.run(|| async {
-        let found = Catalog::new(app, ctx, &scope).find(id, at).await?;
-        check_queue(&scope).await?;
+    idempotent.run(|| async {
+        let entry = Catalog::new(app, ctx, &scope).find(id, locator).await?;
+        check_queue_capacity(&scope).await?;
         if options.boot {
-            let request = restore::Request::new(app, ctx, &scope, &once, &found)?;
+            let request = restore::RestoreRequest::new(app, ctx, &scope, &idempotent, &entry)?;
             return request
                 .boot_test(options.boot_timeout_s.unwrap_or(DEFAULT_BOOT_TIMEOUT_S))
                 .await
                 .map(Some);
         }
-        crate::cluster::single_vm::refuse(at, "verify")?;
-        let (manifest, metadata) = found.read()?;
+        crate::cluster::single_vm::reject_single_vm(locator, "verify")?;
+        let (manifest, metadata) = entry.manifest_and_metadata()?;
         let job = new_job(
             &scope,
-            &found.target.value,
+            &entry.target.value,
             Some(manifest),
             Some(metadata.vm_id),
             Task::Verify,
         );
-        let answer = accepted(&job, &metadata.vm);
-        let change = once
-            .write_set(&answer)?
+        let response = accepted_response(&job, &metadata.vm);
+        let change = idempotent
+            .write_set(&response)?
             .and(queue(&job, ctx.actor().name(), &metadata.vm)?);
         Ok(scope
             .store
             .commit("queueing a verification", change)
             .await?
-            .then_some(answer))
+            .then_some(response))
     })
     .await
 }
@@ -83,7 +83,7 @@ pub async fn check(job: &Job, repository: &Repository, backup: &Manifest) -> Res
     let damaged = report.damaged_chunks;
     let detail = match report.problems.first() {
         None => format!("all {chunks} chunks are intact"),
-        Some(first) => format!("{damaged} of {chunks} chunks are missing or damaged ({first})"),
+        Some(first_problem) => format!("{damaged} of {chunks} chunks are missing or damaged ({first_problem})"),
     };
     let result = Verification {
         intact: damaged == 0,

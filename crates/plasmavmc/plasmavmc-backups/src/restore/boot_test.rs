@@ -15,7 +15,7 @@ use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{Desired, NetworkMode, Phase, StorageClass};
 use plasmavmc_store::Stored;
 use plasmavmc_store::backups::Purpose;
-use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::disks::vm_rewrite;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{SecurityGroupRecord, VERSION};
 use plasmavmc_store::requests::WriteSet;
@@ -23,33 +23,33 @@ use plasmavmc_store::time::now_ms;
 use uuid::Uuid;
 
 use super::job::start;
-use super::{Plan, Request};
+use super::{RestorePlan, RestoreRequest};
 use crate::jobs::attempt::Job;
 use crate::metadata::Verification;
 use crate::{contended, parse_name, precondition};
 
 /// The feature of nodes whose agent can run a guest without network access.
-const ISOLATION: &str = "isolated_guests";
+const ISOLATION_FEATURE: &str = "isolated_guests";
 const NAME_PREFIX: &str = "boot-test-";
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait after the guest's first packets, for the guest agent to respond or for the firmware to
 /// report a failed boot.
-const AGENT_GRACE: Duration = Duration::from_secs(20);
+const AGENT_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 pub(super) fn is_test_name(vm: &Name) -> bool {
     vm.as_str().starts_with(NAME_PREFIX)
 }
 
 /// Returns a name for a test's VM or security group, ending in the random bits of `id`.
-fn name_after(id: Uuid) -> Result<Name, ApiError> {
+fn test_name(id: Uuid) -> Result<Name, ApiError> {
     parse_name(&format!("{NAME_PREFIX}{:08x}", id.as_u128() & 0xffff_ffff))
 }
 
-impl Request<'_> {
+impl RestoreRequest<'_> {
     pub(crate) async fn boot_test(&self, timeout_s: u32) -> Result<BackupJob, ApiError> {
-        let name = name_after(Uuid::now_v7())?;
+        let name = test_name(Uuid::now_v7())?;
         let local = Some(StorageClass::Local);
-        let mut config = self.empty_vm(&name, local)?;
+        let mut config = self.empty_vm_config(&name, local)?;
         // The copy must not be mistaken for the original, so it has no labels and belongs to no network or
         // group.
         config.labels = Labels::default();
@@ -67,14 +67,14 @@ impl Request<'_> {
         let mut identity = self.saved_identity(&volumes);
         identity.uuid = VmId::from_uuid(Uuid::now_v7());
         identity.nics = Vec::new();
-        let plan = Plan {
+        let plan = RestorePlan {
             purpose: Purpose::BootTest { timeout_s },
             start: true,
             identity: Some(identity),
             volumes,
             warnings: Vec::new(),
         };
-        self.create(&config, &plan, Some(ISOLATION)).await
+        self.create(&config, &plan, Some(ISOLATION_FEATURE)).await
     }
 }
 
@@ -89,25 +89,25 @@ pub(super) async fn run(
     let view = job.vm().await?;
     if view.record.value.desired != Desired::Running {
         let mut vm = view.record.value.clone();
-        let change = start(job, &mut vm)?.and(rewriting(&view.record, &vm)?);
+        let change = start(job, &mut vm)?.and(vm_rewrite(&view.record, &vm)?);
         job.update(change, &|_, _| {}).await?;
     }
     job.step("booting", None).await?;
     job.store().fail_points().reach("verify.booting").await;
-    let observed = observe(job, timeout_s).await?;
-    let detail = match &observed {
+    let boot_result = wait_for_boot(job, timeout_s).await?;
+    let detail = match &boot_result {
         Ok(evidence) => format!("all data is intact, and the guest came up: {evidence}"),
-        Err(why) => format!("all data is intact, but the guest did not come up: {why}"),
+        Err(reason) => format!("all data is intact, but the guest did not come up: {reason}"),
     };
     // The import has read and checked every chunk.
     let result = Verification {
         intact: true,
-        booted: Some(observed.is_ok()),
+        booted: Some(boot_result.is_ok()),
         detail,
         at_ms: now_ms(),
     };
     result.record(repository, backup).await?;
-    match observed {
+    match boot_result {
         Ok(_) => Ok(result.detail),
         Err(_) => Err(precondition(result.detail)
             .hint("to look at its console, restore it with `hearth vm restore --name`")),
@@ -118,10 +118,10 @@ pub(super) async fn run(
 async fn isolate(job: &Job) -> Result<(), ApiError> {
     let store = job.store();
     let view = job.vm().await?;
-    let name = name_after(job.record.id)?;
+    let name = test_name(job.record.id)?;
     let before = &view.record.value;
     let groups = BTreeSet::from([name.clone()]);
-    if before.placed.network_mode == NetworkMode::User || before.security_groups == groups {
+    if before.placement.network_mode == NetworkMode::User || before.security_groups == groups {
         return Ok(());
     }
     let group = SecurityGroupRecord {
@@ -130,7 +130,7 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
         rules: BTreeSet::new(),
         created_at_ms: now_ms(),
     };
-    let guarded = WriteSet {
+    let job_guards = WriteSet {
         guards: job.guards().await?,
         writes: Vec::new(),
     };
@@ -142,13 +142,13 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
                 value: group,
                 revision: 0,
             },
-            guarded.clone(),
+            job_guards.clone(),
         )
         .await?;
-    let mut after = DesiredState::now(before).of(before);
+    let mut after = DesiredState::current(before).apply_to(before);
     after.security_groups = groups;
     store
-        .regroup_vm(&view.record, &after, guarded)
+        .set_vm_security_groups(&view.record, &after, job_guards)
         .await?
         .then_some(())
         .ok_or_else(contended)
@@ -159,7 +159,7 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
 pub(super) async fn remove_security_group(job: &Job) -> Result<bool, ApiError> {
     let store = job.store();
     let project = job.record.project_id;
-    let name = name_after(job.record.id)?;
+    let name = test_name(job.record.id)?;
     let Some(group) = store.security_group(project, &name).await? else {
         return Ok(true);
     };
@@ -174,19 +174,19 @@ pub(super) async fn remove_security_group(job: &Job) -> Result<bool, ApiError> {
 
 /// Waits for the guest to boot. The inner result holds the evidence that it booted, or the reason why it did
 /// not.
-async fn observe(job: &Job, timeout_s: u32) -> Result<Result<&'static str, String>, ApiError> {
+async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<Result<&'static str, String>, ApiError> {
     let deadline = Instant::now() + Duration::from_secs(timeout_s.into());
-    let mut first_packets: Option<Instant> = None;
+    let mut first_packet_at: Option<Instant> = None;
     loop {
         let view = job.vm().await?;
         let vm = &view.record.value;
-        let seen = view.observed.as_ref().map(|seen| &seen.value);
-        if let Some(seen) = seen.filter(|seen| {
-            seen.generation >= vm.generation && matches!(seen.phase, Phase::Stopped | Phase::Failed)
+        let observed = view.observed.as_ref().map(|observed| &observed.value);
+        if let Some(observed) = observed.filter(|observed| {
+            observed.generation >= vm.generation && matches!(observed.phase, Phase::Stopped | Phase::Failed)
         }) {
-            return Ok(Err(format!("the VM stopped ({})", seen.reason)));
+            return Ok(Err(format!("the VM stopped ({})", observed.reason)));
         }
-        let late = Instant::now() >= deadline;
+        let timed_out = Instant::now() >= deadline;
         match job.app.hub().guest_info(vm).await {
             Ok(guest) if guest.agent == GuestAgentState::Connected => {
                 return Ok(Ok("its guest agent answered"));
@@ -198,17 +198,17 @@ async fn observe(job: &Job, timeout_s: u32) -> Result<Result<&'static str, Strin
             }
             // Firmware sends packets too, when it tries to boot from the network.
             Ok(guest) if guest.network_active && guest.boot != BootState::Firmware => {
-                if first_packets.get_or_insert_with(Instant::now).elapsed() >= AGENT_GRACE || late {
+                if first_packet_at.get_or_insert_with(Instant::now).elapsed() >= AGENT_GRACE_PERIOD || timed_out {
                     return Ok(Ok("it used its network interface; no guest agent answered"));
                 }
             }
-            Ok(_) if late => {
+            Ok(_) if timed_out => {
                 return Ok(Err(format!(
                     "no guest agent answered and no packet was sent within {timeout_s} s"
                 )));
             }
             // The guest could not be observed. That says nothing about the backup, so no result is recorded.
-            Err(error) if late => {
+            Err(error) if timed_out => {
                 return Err(precondition(format!(
                     "cannot observe the guest: {}",
                     error.message
@@ -216,6 +216,6 @@ async fn observe(job: &Job, timeout_s: u32) -> Result<Result<&'static str, Strin
             }
             Ok(_) | Err(_) => {}
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -3,10 +3,10 @@
 use hearth_service::error::ApiError;
 use plasmavmc_core::{Desired, OperationKind};
 use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
-use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::disks::vm_rewrite;
 use plasmavmc_store::requests::WriteSet;
 
-use super::job::{POLL, request_power, start};
+use super::job::{POLL_INTERVAL, request_power, start};
 use super::{boot_test, volumes};
 use crate::jobs::attempt::Job;
 
@@ -31,24 +31,24 @@ pub async fn run(
         _ => {}
     }
     let remove_volumes = !in_place || task.stage == Stage::Importing;
-    let mut pause = POLL;
+    let mut retry_delay = POLL_INTERVAL;
     loop {
-        let mut done = settle_vm(job, task).await?;
-        for volume in task.volumes.iter().filter(|volume| volume.new && remove_volumes) {
+        let mut done = clean_up_vm(job, task).await?;
+        for volume in task.volumes.iter().filter(|volume| volume.created_by_job && remove_volumes) {
             done &= volumes::remove(job, volume).await?;
         }
         if done && (!boot_test || boot_test::remove_security_group(job).await?) {
             return Ok(());
         }
         // The cleanup cannot finish while the VM's node is unreachable, so back off.
-        tokio::time::sleep(pause).await;
-        pause = (pause + POLL).min(40 * POLL);
+        tokio::time::sleep(retry_delay).await;
+        retry_delay = (retry_delay + POLL_INTERVAL).min(40 * POLL_INTERVAL);
     }
 }
 
 /// Takes the next step to release the hold on an overwritten VM, or to delete a new VM. Returns whether that
 /// is complete.
-async fn settle_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
+async fn clean_up_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
     let Some(view) = job.find_vm().await? else {
         return Ok(true);
     };
@@ -72,7 +72,7 @@ async fn settle_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
     job.store()
         .commit(
             "cleaning up after a restore",
-            change.and(rewriting(&view.record, &vm)?),
+            change.and(vm_rewrite(&view.record, &vm)?),
         )
         .await?;
     Ok(false)

@@ -9,18 +9,18 @@ use plasmavmc_store::identity::{Identity, is_in_use};
 use plasmavmc_store::records::VmRecord;
 use uuid::Uuid;
 
-use super::{Plan, Request};
+use super::{RestorePlan, RestoreRequest};
 use crate::metadata::VOLUME_PREFIX;
 
-const NEW_MAC: &str = "a guest that expects its old MAC address has no network until you change that on its console, or restore with --new-identity";
+const NEW_MAC_WARNING: &str = "a guest that expects its old MAC address has no network until you change that on its console, or restore with --new-identity";
 
-impl Request<'_> {
+impl RestoreRequest<'_> {
     /// Returns the identity saved in the backup, with disk serials keyed by the names of the restored
     /// volumes.
     pub(super) fn saved_identity(&self, volumes: &[RestoredVolume]) -> Identity {
         let saved = self.metadata.identity.clone();
-        Self::renamed(
-            saved.unwrap_or_else(|| Identity::of_uuid(self.metadata.vm_id)),
+        Self::with_restored_volume_names(
+            saved.unwrap_or_else(|| Identity::from_uuid(self.metadata.vm_id)),
             volumes,
         )
     }
@@ -37,7 +37,7 @@ impl Request<'_> {
 
     /// Rekeys the disk serials by the names of the restored volumes, dropping those of volumes that are not
     /// restored.
-    fn renamed(mut identity: Identity, volumes: &[RestoredVolume]) -> Identity {
+    fn with_restored_volume_names(mut identity: Identity, volumes: &[RestoredVolume]) -> Identity {
         let serials = std::mem::take(&mut identity.serials).into_iter();
         identity.serials.extend(serials.filter_map(|(name, serial)| {
             let file = format!("{VOLUME_PREFIX}{name}");
@@ -81,8 +81,8 @@ impl Request<'_> {
             return Ok(None);
         }
         if !is_recorded {
-            if let Some(known) = self.identity_in_trash().await? {
-                return Ok(Some(Self::renamed(known, volumes)));
+            if let Some(trashed) = self.identity_in_trash().await? {
+                return Ok(Some(Self::with_restored_volume_names(trashed, volumes)));
             }
             // cloud-init configures a NIC with a new MAC address only for a new instance. A new identity is
             // harmless if there is no user data that would run again.
@@ -95,13 +95,13 @@ impl Request<'_> {
                 warnings.push("this backup is of an older release, and lacks the VM's addresses and disk serials, so the VM gets a new identity".to_owned());
                 return Ok(None);
             }
-            warnings.push(format!("this backup is of an older release, and lacks the VM's generated addresses and disk serials; {NEW_MAC}"));
+            warnings.push(format!("this backup is of an older release, and lacks the VM's generated addresses and disk serials; {NEW_MAC_WARNING}"));
         }
         Ok(Some(saved))
     }
 }
 
-impl Plan {
+impl RestorePlan {
     /// Returns the plan's warnings, plus one for each IP or MAC address that `vm` could not get back.
     pub(super) fn warnings_for(&self, vm: &VmRecord) -> Vec<String> {
         let mut warnings = self.warnings.clone();
@@ -113,19 +113,19 @@ impl Plan {
             let address = saved
                 .address
                 .filter(|address| *address != port.address && saved.is_in_network_of(&port));
-            let lost = [
+            let lost_addresses = [
                 address.map(|address| ("address", format!("{address} is not available"))),
                 (saved.mac != port.mac()).then(|| {
                     (
                         "MAC address",
-                        format!("{} is not available; {NEW_MAC}", saved.mac),
+                        format!("{} is not available; {NEW_MAC_WARNING}", saved.mac),
                     )
                 }),
             ];
-            for (part, why) in lost.into_iter().flatten() {
-                let what = format!("NIC {} does not keep its {part}", port.index);
-                if !warnings.iter().any(|known| known.starts_with(&what)) {
-                    warnings.push(format!("{what}: {why}"));
+            for (kind, reason) in lost_addresses.into_iter().flatten() {
+                let prefix = format!("NIC {} does not keep its {kind}", port.index);
+                if !warnings.iter().any(|warning| warning.starts_with(&prefix)) {
+                    warnings.push(format!("{prefix}: {reason}"));
                 }
             }
         }

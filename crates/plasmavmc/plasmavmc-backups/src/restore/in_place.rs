@@ -22,11 +22,11 @@ use plasmavmc_vms::update::reconfigure;
 use plasmavmc_vms::vm::invalid;
 use uuid::Uuid;
 
-use super::{Plan, Request, volumes};
+use super::{RestorePlan, RestoreRequest, volumes};
 use crate::{precondition, size_text};
 
 /// Returns a backup's settings with the disk size set to the actual size of its root disk.
-pub(super) fn settings_for(mut config: VmConfig, root_bytes: u64) -> VmConfig {
+pub(super) fn with_root_disk_size(mut config: VmConfig, root_bytes: u64) -> VmConfig {
     config.disk_bytes = root_bytes;
     config
 }
@@ -37,16 +37,16 @@ pub(super) async fn plan_stop(
     store: &Store,
     vm: &VmRecord,
     id: Uuid,
-    who: &str,
+    actor: &str,
 ) -> Result<(VmRecord, OperationRecord, WriteSet), ApiError> {
     let forced = vm.desired != Desired::Running && vm.forced;
-    let stopped = DesiredState::power(vm, Desired::Stopped, forced).of(vm);
-    let mut stop = begin_with_id(id, who, OperationKind::Restore, &mut stopped.clone(), now_ms());
-    let superseded = store.succeeding(vm, &mut stop).await?;
+    let stopped = DesiredState::power_change(vm, Desired::Stopped, forced).apply_to(vm);
+    let mut stop = begin_with_id(id, actor, OperationKind::Restore, &mut stopped.clone(), now_ms());
+    let superseded = store.supersede_operations(vm, &mut stop).await?;
     Ok((stopped, stop, superseded))
 }
 
-impl Request<'_> {
+impl RestoreRequest<'_> {
     /// Queues a restore that overwrites an existing VM. Returns `None` if the VM changed concurrently and the
     /// request must be retried.
     pub(super) async fn in_place(
@@ -55,7 +55,7 @@ impl Request<'_> {
         options: &BackupRestore,
     ) -> Result<Option<BackupJob>, ApiError> {
         let vm = &view.record.value;
-        self.require("vmc.vm.update")?;
+        self.require_permission("vmc.vm.update")?;
         if options.network.is_some()
             || options.shared_network
             || options.security_groups.is_some()
@@ -67,20 +67,20 @@ impl Request<'_> {
             );
         }
         self.check_replaceable(vm)?;
-        plasmavmc_vms::replication::check_dispensable(view)?;
+        plasmavmc_vms::replication::check_replica_not_last_copy(view)?;
         let store = self.scope.store;
         let jobs = store.jobs(Some(vm.project_id)).await?;
-        let earlier: Vec<_> = jobs.records().collect();
-        let admission = Admission::decide(store, &Subject::of_vm(view), &earlier, Activity::Restore).await?;
+        let existing_jobs: Vec<_> = jobs.records().collect();
+        let admission = Admission::decide(store, &Subject::of_vm(view), &existing_jobs, Activity::Restore).await?;
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         let was_running = vm.desired == Desired::Running;
         let start = options.start.unwrap_or(was_running);
         for (needed, permission) in [(was_running, "vmc.vm.stop"), (start, "vmc.vm.start")] {
             if needed {
-                self.require(permission)?;
+                self.require_permission(permission)?;
             }
         }
-        let mut warnings = self.differences(vm);
+        let mut warnings = self.unrestored_setting_warnings(vm);
         let mut volumes = self
             .plan_volumes(
                 &vm.name,
@@ -95,12 +95,12 @@ impl Request<'_> {
         .await?;
         self.choose_pools(
             options.pool.as_deref(),
-            (Some(&vm.placed.node), None),
+            (Some(&vm.placement.node), None),
             &mut volumes,
             &mut warnings,
         )
         .await?;
-        plasmavmc_vms::nic::draft::check_devices(vm, volumes.iter().filter(|volume| volume.new).count())?;
+        plasmavmc_vms::nic::draft::check_devices(vm, volumes.iter().filter(|volume| volume.created_by_job).count())?;
         if vm.ha
             && vm.disks.replication.is_none()
             && volumes.iter().any(|volume| volume.class == StorageClass::Local)
@@ -116,7 +116,7 @@ impl Request<'_> {
             self.app,
             self.scope,
             view,
-            &settings_for(self.config.clone(), self.root_bytes),
+            &with_root_disk_size(self.config.clone(), self.root_bytes),
         )
         .await?;
         let identity = self
@@ -127,16 +127,16 @@ impl Request<'_> {
             restored.inherit(identity);
             restore_nics(self.app, self.scope, &mut restored, &identity.nics).await?;
         }
-        let plan = Plan {
+        let plan = RestorePlan {
             identity,
             purpose: Purpose::InPlace { was_running },
             start,
             volumes,
             warnings,
         };
-        let (answer, hold, change) = self.queue(&plan, &restored)?;
+        let (response, hold, change) = self.queue(&plan, &restored)?;
         let (stopped, stop, superseded) = plan_stop(store, vm, hold.id, self.ctx.actor().name()).await?;
-        let change = change.and(admission.cancelling(&jobs, &stop)?);
+        let change = change.and(admission.cancel_superseded(&jobs, &stop)?);
         // Stopping the VM would interrupt an export that is ahead in the queue. In that case the job stops
         // the VM when it starts.
         let (mut held, mut change) = if was_running && admission.waits_for(Activity::Export) {
@@ -153,7 +153,7 @@ impl Request<'_> {
             .store
             .change_desired(&view.record, &held, change)
             .await?
-            .then_some(answer))
+            .then_some(response))
     }
 
     fn check_replaceable(&self, vm: &VmRecord) -> Result<(), ApiError> {
@@ -185,28 +185,28 @@ impl Request<'_> {
     }
 
     /// Returns a warning for each setting that differs from the backup but is not restored.
-    fn differences(&self, vm: &VmRecord) -> Vec<String> {
-        let now = vm.config();
-        let then = &self.config;
+    fn unrestored_setting_warnings(&self, vm: &VmRecord) -> Vec<String> {
+        let current = vm.config();
+        let saved = &self.config;
         let root_bytes = vm
             .boot_volume()
             .map_or(vm.resources.disk_bytes, |volume| volume.size_bytes);
-        let kept = [
+        let retained_settings = [
             (
                 "larger root disk size",
                 root_bytes > self.root_bytes.next_multiple_of(1 << 20),
             ),
-            ("network", now.network != then.network),
-            ("NICs", now.nics != then.nics),
-            ("security groups", now.security_groups != then.security_groups),
-            ("placement groups", now.groups != then.groups),
-            ("labels", now.labels != then.labels),
-            ("high availability setting", now.ha != then.ha),
+            ("network", current.network != saved.network),
+            ("NICs", current.nics != saved.nics),
+            ("security groups", current.security_groups != saved.security_groups),
+            ("placement groups", current.groups != saved.groups),
+            ("labels", current.labels != saved.labels),
+            ("high availability setting", current.ha != saved.ha),
             ("rescue mode", vm.rescue.is_some()),
         ];
-        let differing = kept.into_iter().filter(|(_, differs)| *differs);
+        let differing = retained_settings.into_iter().filter(|(_, differs)| *differs);
         differing
-            .map(|(what, _)| format!("the VM keeps its present {what}, unlike in the backup"))
+            .map(|(setting, _)| format!("the VM keeps its present {setting}, unlike in the backup"))
             .collect()
     }
 }

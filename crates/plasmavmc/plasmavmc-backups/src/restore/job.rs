@@ -8,9 +8,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::{Desired, OperationKind, Phase};
 use plasmavmc_hub::transfer::Item;
 use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
-use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::disks::vm_rewrite;
 use plasmavmc_store::jobs::Task;
-use plasmavmc_store::operation::beginning;
+use plasmavmc_store::operation::create_operation_writes;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
@@ -29,7 +29,7 @@ use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX, VOLUME_PREFIX};
 use crate::repositories::api_error;
 use crate::{precondition, size_text};
 
-pub(super) const POLL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs one attempt of a restore. The job record stores the [`Stage`], so an attempt after a crash repeats
 /// the import unless it was recorded as committed.
@@ -51,7 +51,7 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
             Err(error) if error.kind == ErrorKind::DataLoss => {
                 return verify::check(job, &repository, &backup).await.and(Err(error));
             }
-            imported => imported?,
+            import_result => import_result?,
         }
     }
     if let Purpose::BootTest { timeout_s } = task.purpose {
@@ -62,17 +62,17 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     }
     let view = job.vm().await?;
     restore_protection(job, task, &view.record.value, &backup).await?;
-    let starts = task.start && !view.record.value.is_start_cancelled();
-    let no_room = if starts {
-        claim_room(job, task, &view, &backup).await?
+    let should_start = task.start && !view.record.value.is_start_cancelled();
+    let capacity_error = if should_start {
+        claim_capacity(job, task, &view, &backup).await?
     } else {
         None
     };
     let (mut vm, mut change) = restored_record(job, task, &view, &backup).await?;
     vm.hold = None;
-    let state = match no_room {
-        Some(why) => format!("stopped, because {why}"),
-        None if starts => {
+    let state = match capacity_error {
+        Some(reason) => format!("stopped, because {reason}"),
+        None if should_start => {
             change = change.and(start(job, &mut vm)?);
             "starting".to_owned()
         }
@@ -83,7 +83,7 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         "restored {size} from backup {}; VM `{}` is {state}",
         backup.id, vm.name
     );
-    Ok((result, change.and(rewriting(&view.record, &vm)?)))
+    Ok((result, change.and(vm_rewrite(&view.record, &vm)?)))
 }
 
 /// Turns deletion protection back on for the restored volumes that had it. Their serial numbers are written
@@ -95,7 +95,7 @@ async fn restore_protection(
     vm: &VmRecord,
     backup: &Manifest,
 ) -> Result<(), ApiError> {
-    for saved in Metadata::of(backup)?
+    for saved in Metadata::from_manifest(backup)?
         .volumes
         .iter()
         .filter(|saved| saved.protected)
@@ -106,8 +106,8 @@ async fn restore_protection(
             .iter()
             .find(|restored| restored.file == file)
             .map(|restored| restored.id);
-        let change = protection::protect_volumes_of(job.store(), vm, |held| {
-            (saved.boot && held.boot) || Some(held.id) == id
+        let change = protection::protect_volumes_of(job.store(), vm, |attached| {
+            (saved.boot && attached.boot) || Some(attached.id) == id
         })
         .await?;
         job.update(change, &|_, _| {}).await?;
@@ -119,7 +119,7 @@ async fn restore_protection(
 /// capacity.
 ///
 /// This uses a separate transaction, because applying the restored settings may write the node's claims too.
-async fn claim_room(
+async fn claim_capacity(
     job: &Job,
     task: &RestoreTask,
     view: &VmView,
@@ -127,7 +127,7 @@ async fn claim_room(
 ) -> Result<Option<String>, ApiError> {
     let (vm, _) = Box::pin(restored_record(job, task, view, backup)).await?;
     match claim_for_start(&job.app, &vm).await {
-        Err(full) if full.kind == ErrorKind::ResourceExhausted => Ok(Some(full.message)),
+        Err(error) if error.kind == ErrorKind::ResourceExhausted => Ok(Some(error.message)),
         claim => job.update(claim?, &|_, _| {}).await.map(|_| None),
     }
 }
@@ -139,7 +139,7 @@ async fn restored_record(
     view: &VmView,
     backup: &Manifest,
 ) -> Result<(VmRecord, WriteSet), ApiError> {
-    let config = Metadata::of(backup)?.config()?;
+    let config = Metadata::from_manifest(backup)?.config()?;
     let before = &view.record.value;
     if matches!(task.purpose, Purpose::InPlace { .. }) {
         let root_bytes = backup.file(ROOT_FILE).map_or(0, |root| root.size_bytes);
@@ -147,7 +147,7 @@ async fn restored_record(
             &job.app,
             &job.scope(),
             view,
-            &in_place::settings_for(config, root_bytes),
+            &in_place::with_root_disk_size(config, root_bytes),
         )
         .await?;
         if let Some(saved) = &task.identity {
@@ -156,7 +156,7 @@ async fn restored_record(
         }
         return Ok((vm, change));
     }
-    let mut vm = DesiredState::now(before).of(before);
+    let mut vm = DesiredState::current(before).apply_to(before);
     vm.settings.deletion_protection |= config.settings.deletion_protection;
     let change = match &task.identity {
         Some(saved) => identity::restore_serials(job.store(), &mut vm, saved).await?,
@@ -176,8 +176,8 @@ pub(super) fn request_power(
     desired: Desired,
     kind: OperationKind,
 ) -> Result<WriteSet, ApiError> {
-    *vm = DesiredState::power(vm, desired, desired == Desired::Deleted).of(vm);
-    Ok(beginning(&begin(
+    *vm = DesiredState::power_change(vm, desired, desired == Desired::Deleted).apply_to(vm);
+    Ok(create_operation_writes(&begin(
         &format!("operation/{}", job.record.id),
         kind,
         vm,
@@ -190,8 +190,8 @@ async fn stop_if_running(job: &Job) -> Result<(), ApiError> {
     let vm = job.vm().await?.record;
     if vm.value.desired == Desired::Running {
         let (stopped, _, superseded) =
-            in_place::plan_stop(job.store(), &vm.value, job.record.id, &job.record.who).await?;
-        job.update(superseded.and(rewriting(&vm, &stopped)?), &|_, _| {})
+            in_place::plan_stop(job.store(), &vm.value, job.record.id, &job.record.requested_by).await?;
+        job.update(superseded.and(vm_rewrite(&vm, &stopped)?), &|_, _| {})
             .await?;
     }
     Ok(())
@@ -208,11 +208,11 @@ async fn wait_until_stopped(job: &Job) -> Result<(), ApiError> {
         if !view.node_alive {
             return Err(ApiError::new(
                 ErrorKind::Unavailable,
-                format!("node {} is unreachable", view.record.value.placed.node),
+                format!("node {} is unreachable", view.record.value.placement.node),
             ));
         }
         job.step("waiting for the VM", None).await?;
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -232,7 +232,7 @@ async fn import(
     repository: &Repository,
     backup: &Manifest,
 ) -> Result<(), ApiError> {
-    let item = |file: &str| match file.strip_prefix(STATE_PREFIX) {
+    let item_for_file = |file: &str| match file.strip_prefix(STATE_PREFIX) {
         Some(name) => Some(Item::State(name.to_owned())),
         None if file == ROOT_FILE => Some(Item::Root),
         None => task
@@ -243,7 +243,7 @@ async fn import(
     };
     let items = backup.files.iter().map(|file| {
         let unknown = || precondition(format!("this build cannot restore `{}` of the backup", file.name));
-        Ok((item(&file.name).ok_or_else(unknown)?, file.size_bytes))
+        Ok((item_for_file(&file.name).ok_or_else(unknown)?, file.size_bytes))
     });
     let items = items.collect::<Result<Vec<_>, ApiError>>()?;
     let mut done_bytes = 0;
@@ -265,10 +265,10 @@ async fn import(
     // The VM may have lost a disk since the request. Skip this check if an interrupted commit must be
     // finished, or if the node is disconnected, in which case the job is retried.
     if view.node_alive && !matches!(task.stage, Stage::Committing) {
-        plasmavmc_vms::replication::check_dispensable(&view)?;
+        plasmavmc_vms::replication::check_replica_not_last_copy(&view)?;
     }
-    protection::check_volumes_of(job.store(), &vm, |held| {
-        held.boot || task.volumes.iter().any(|restored| restored.id == held.id)
+    protection::check_volumes_of(job.store(), &vm, |attached| {
+        attached.boot || task.volumes.iter().any(|restored| restored.id == attached.id)
     })
     .await?;
     job.store().fail_points().reach("restore.copied").await;

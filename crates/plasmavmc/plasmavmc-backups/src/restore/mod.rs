@@ -17,16 +17,16 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::backups::{BackupJob, BackupLocator, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
-use plasmavmc_store::activity::Hold;
+use plasmavmc_store::activity::StartHold;
 use plasmavmc_store::backups::{Purpose, RestoreTask, RestoredVolume, Stage, TargetRecord};
 use plasmavmc_store::identity::Identity;
 use plasmavmc_store::jobs::Task;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
 
-use crate::catalog::{Catalog, Found};
+use crate::catalog::{Catalog, LocatedBackup};
 use crate::metadata::{Metadata, ROOT_FILE};
 use crate::{Backups, jobs, parse_name, precondition};
 
@@ -35,31 +35,31 @@ pub async fn request(
     app: &Backups,
     ctx: &OpContext,
     (project, id): (&str, &str),
-    (at, options): (&BackupLocator, &BackupRestore),
+    (locator, options): (&BackupLocator, &BackupRestore),
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.restore", project)?;
-    let once = scope.once(key, "restore_backup", &(id, at, options))?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    let idempotent = scope.idempotent_request(key, "restore_backup", &(id, locator, options))?;
+    if let Some(previous_response) = idempotent.stored_response().await? {
+        return Ok(previous_response);
     }
-    let found = Catalog::new(app, ctx, &scope).find(id, at).await?;
-    jobs::check_queue(&scope).await?;
-    let request = Request::new(app, ctx, &scope, &once, &found)?;
-    let owner = &request.metadata.project;
-    if at.from_vm.is_some() && *owner != scope.project.name && options.name.is_none() {
+    let entry = Catalog::new(app, ctx, &scope).find(id, locator).await?;
+    jobs::check_queue_capacity(&scope).await?;
+    let request = RestoreRequest::new(app, ctx, &scope, &idempotent, &entry)?;
+    let source_project = &request.metadata.project;
+    if locator.from_vm.is_some() && *source_project != scope.project.name && options.name.is_none() {
         return Err(precondition(format!(
-            "the VM was in project `{owner}`, but would be restored into `{project}`"
+            "the VM was in project `{source_project}`, but would be restored into `{project}`"
         ))
         .hint(format!(
-            "add --project {owner}, or confirm the other project by giving --name"
+            "add --project {source_project}, or confirm the other project by giving --name"
         )));
     }
     let name = options
         .name
         .as_deref()
         .map_or_else(|| Ok(request.metadata.vm.clone()), parse_name)?;
-    once.run(|| async {
+    idempotent.run(|| async {
         let existing = scope.store.vm_by_name(scope.project.id, &name).await?;
         let Some(existing) = existing else {
             return request.new_vm(&name, options).await.map(Some);
@@ -79,11 +79,11 @@ pub async fn request(
 }
 
 /// A request to restore a backup that the caller may read.
-pub struct Request<'a> {
+pub struct RestoreRequest<'a> {
     app: &'a Backups,
     ctx: &'a OpContext,
     scope: &'a Scope<'a>,
-    once: &'a Once<'a>,
+    idempotent: &'a IdempotentRequest<'a>,
     target: &'a TargetRecord,
     backup: &'a Manifest,
     metadata: Metadata,
@@ -93,7 +93,7 @@ pub struct Request<'a> {
 }
 
 /// What the restore job will do, with warnings for the caller.
-struct Plan {
+struct RestorePlan {
     purpose: Purpose,
     start: bool,
     identity: Option<Identity>,
@@ -101,15 +101,15 @@ struct Plan {
     warnings: Vec<String>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> RestoreRequest<'a> {
     pub(super) fn new(
         app: &'a Backups,
         ctx: &'a OpContext,
         scope: &'a Scope<'a>,
-        once: &'a Once<'a>,
-        found: &'a Found,
+        idempotent: &'a IdempotentRequest<'a>,
+        entry: &'a LocatedBackup,
     ) -> Result<Self, ApiError> {
-        let (backup, metadata) = found.read()?;
+        let (backup, metadata) = entry.manifest_and_metadata()?;
         if let Some(database) = &metadata.database {
             return Err(precondition(format!(
                 "`{}` is a backup of database `{}`, not of a VM",
@@ -126,24 +126,24 @@ impl<'a> Request<'a> {
             app,
             ctx,
             scope,
-            once,
-            target: &found.target.value,
+            idempotent,
+            target: &entry.target.value,
             backup,
             metadata,
             config,
             root_bytes,
-            from_vm: found.from_vm.clone(),
+            from_vm: entry.from_vm.clone(),
         })
     }
 
-    fn require(&self, permission: &'static str) -> Result<(), ApiError> {
+    fn require_permission(&self, permission: &'static str) -> Result<(), ApiError> {
         self.ctx
             .check(permission, &ResourceRef::Project(self.scope.project.id))?;
         Ok(())
     }
 
     /// Returns the response, the hold to put on the VM, and the writes that queue the job.
-    fn queue(&self, plan: &Plan, vm: &VmRecord) -> Result<(BackupJob, Hold, WriteSet), ApiError> {
+    fn queue(&self, plan: &RestorePlan, vm: &VmRecord) -> Result<(BackupJob, StartHold, WriteSet), ApiError> {
         let name = &vm.name;
         let task = RestoreTask {
             purpose: plan.purpose,
@@ -160,13 +160,13 @@ impl<'a> Request<'a> {
             Some(vm.id),
             Task::Restore(task),
         );
-        let mut answer = jobs::accepted(&job, name);
-        answer.warnings = plan.warnings_for(vm);
-        answer.warnings.extend(
+        let mut response = jobs::accepted_response(&job, name);
+        response.warnings = plan.warnings_for(vm);
+        response.warnings.extend(
             self.metadata
                 .omitted
                 .iter()
-                .map(|what| format!("the backup does not hold {what}")),
+                .map(|omitted_item| format!("the backup does not hold {omitted_item}")),
         );
         let reason = match plan.purpose {
             Purpose::BootTest { .. } => {
@@ -175,14 +175,14 @@ impl<'a> Request<'a> {
             _ => format!("being restored from backup {}", job.backup),
         };
         let change = self
-            .once
-            .write_set(&answer)?
+            .idempotent
+            .write_set(&response)?
             .and(jobs::queue(&job, self.ctx.actor().name(), name)?);
-        let hold = Hold {
+        let hold = StartHold {
             id: job.id,
             reason,
             keep_stopped: false,
         };
-        Ok((answer, hold, change))
+        Ok((response, hold, change))
     }
 }

@@ -15,19 +15,19 @@ use plasmavmc_core::{DEFAULT_GROUP, StorageClass};
 use plasmavmc_store::backups::Purpose;
 use plasmavmc_store::node::volume_feature;
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_vms::create::{self, Extension};
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::create::{self, CreationExtension};
+use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
 use plasmavmc_vms::nic::lookup;
 use plasmavmc_vms::vm::invalid;
 
-use super::{Plan, Request, volumes};
+use super::{RestorePlan, RestoreRequest, volumes};
 use crate::{contended, precondition};
 
-impl Request<'_> {
+impl RestoreRequest<'_> {
     pub(super) async fn new_vm(&self, name: &Name, options: &BackupRestore) -> Result<BackupJob, ApiError> {
         let mut warnings = Vec::new();
         let class = volumes::requested_class(options)?;
-        let mut config = self.empty_vm(name, class)?;
+        let mut config = self.empty_vm_config(name, class)?;
         if let Some(volume) = &self.config.boot_volume {
             warnings.push(format!("the boot volume `{volume}` is restored as the VM's root disk, and will be deleted with the VM"));
         }
@@ -48,7 +48,7 @@ impl Request<'_> {
                 .take_if(|mac| options.new_identity || mac.parse().is_ok_and(MacAddress::is_reserved));
             nic.address.take_if(|_| options.new_identity);
         }
-        plasmavmc_vms::nic::copy::fit_restored(self.app, self.scope, &mut config, &mut warnings).await?;
+        plasmavmc_vms::nic::copy::adapt_restored(self.app, self.scope, &mut config, &mut warnings).await?;
         self.keep_existing_placement_groups(&mut config, &mut warnings)
             .await?;
         let mut volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
@@ -68,7 +68,7 @@ impl Request<'_> {
         let identity = self
             .choose_identity(None, options, &volumes, &mut warnings)
             .await?;
-        let plan = Plan {
+        let plan = RestorePlan {
             identity,
             purpose: Purpose::NewVm,
             start: options.start.unwrap_or(false),
@@ -80,11 +80,11 @@ impl Request<'_> {
 
     /// Returns the configuration of the backup's VM, stopped and with an empty root disk instead of its
     /// image.
-    pub(super) fn empty_vm(&self, name: &Name, class: Option<StorageClass>) -> Result<VmConfig, ApiError> {
+    pub(super) fn empty_vm_config(&self, name: &Name, class: Option<StorageClass>) -> Result<VmConfig, ApiError> {
         let mut config = self.config.clone();
         let boot_volume = self.metadata.volumes.iter().find(|volume| volume.boot);
         let root_class = boot_volume
-            .map(|volume| volumes::class_of(volume, class))
+            .map(|volume| volumes::restored_class(volume, class))
             .transpose()?;
         config.volume_class = root_class
             .filter(|class| *class != StorageClass::Local)
@@ -124,7 +124,7 @@ impl Request<'_> {
                 Err(precondition(format!("the VM was in a private network that is missing: {}", error.message))
                     .hint("create it with `hearth network create`, or choose another with --network or --shared-network"))
             }
-            found => found.map(drop),
+            result => result.map(drop),
         }
     }
 
@@ -185,8 +185,8 @@ impl Request<'_> {
             .iter()
             .filter_map(|name| name.parse().ok())
             .collect();
-        let basis = self.scope.store.basis(self.scope.project.id, &names).await?;
-        for (name, _) in basis.groups.iter().filter(|(_, group)| group.is_none()) {
+        let placement_inputs = self.scope.store.placement_inputs(self.scope.project.id, &names).await?;
+        for (name, _) in placement_inputs.groups.iter().filter(|(_, group)| group.is_none()) {
             config.groups.retain(|group| group != name.as_str());
             warnings.push(format!(
                 "placement group `{name}` does not exist, so the VM is placed without it"
@@ -200,10 +200,10 @@ impl Request<'_> {
     pub(super) async fn create(
         &self,
         config: &VmConfig,
-        plan: &Plan,
+        plan: &RestorePlan,
         feature: Option<&str>,
     ) -> Result<BackupJob, ApiError> {
-        self.require("vmc.vm.create")?;
+        self.require_permission("vmc.vm.create")?;
         self.check_new_volumes(&plan.volumes).await?;
         let features: BTreeSet<String> = plan
             .volumes
@@ -211,42 +211,42 @@ impl Request<'_> {
             .map(|volume| volume_feature(volume.class))
             .chain(feature.map(str::to_owned))
             .collect();
-        let local = plan
+        let local_volumes = plan
             .volumes
             .iter()
             .filter(|volume| volume.class == StorageClass::Local);
-        let answer = Mutex::new(None);
+        let response = Mutex::new(None);
         let complete = |vm: &mut VmRecord| {
             let (job, hold, change) = self.queue(plan, vm)?;
             if let Some(identity) = &plan.identity {
                 vm.inherit(identity);
             }
             vm.hold = Some(hold);
-            *answer.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
+            *response.lock().unwrap_or_else(PoisonError::into_inner) = Some(job);
             Ok(change)
         };
-        let extension = Extension {
+        let extension = CreationExtension {
             features,
-            spare_disks: local
+            spare_disks: local_volumes
                 .map(|volume| (volume.pool.as_deref(), volume.size_bytes))
                 .collect(),
             identity: plan.identity.as_ref(),
-            complete: Some(&complete),
+            hook: Some(&complete),
         };
-        // The inner request has no idempotency key: `complete` writes the restore's own idempotency record.
-        let unkeyed = Once::new(
+        // The inner request has no idempotency key: `hook` writes the restore's own idempotency record.
+        let unkeyed_request = IdempotentRequest::new(
             self.scope.store,
             None,
             &IdempotencyKey::default(),
             "create_vm",
             &(),
         )?;
-        match create::place(self.app, self.ctx, self.scope, config, &unkeyed, &extension).await {
-            Ok(_) => answer
+        match create::place(self.app, self.ctx, self.scope, config, &unkeyed_request, &extension).await {
+            Ok(_) => response
                 .into_inner()
                 .unwrap_or_else(PoisonError::into_inner)
                 .ok_or_else(contended),
-            Err(error) => self.once.earlier().await?.ok_or(error),
+            Err(error) => self.idempotent.stored_response().await?.ok_or(error),
         }
     }
 }

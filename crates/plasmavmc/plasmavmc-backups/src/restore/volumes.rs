@@ -7,15 +7,15 @@ use hearth_service::error::ApiError;
 use hearth_types::Name;
 use plasmavmc_client::backups::BackupRestore;
 use plasmavmc_client::settings::VmConfig;
-use plasmavmc_core::{Desired, MAX_VOLUMES_OF_VM, StorageClass, Volume, VolumeRefused};
+use plasmavmc_core::{Desired, MAX_VOLUMES_OF_VM, StorageClass, Volume, VolumeRequestError};
 use plasmavmc_store::backups::RestoredVolume;
 use plasmavmc_store::records::{VERSION, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::VolumeChange;
-use plasmavmc_vms::volume::{admitted, claimed, keeper, new_id, refused, takes_volumes, vm_with};
+use plasmavmc_vms::volume::{charge_quota, claim_on_named_node, choose_owning_node, new_volume_id, volume_error, check_attachable, next_vm_generation};
 
-use super::Request;
+use super::RestoreRequest;
 use crate::jobs::attempt::Job;
 use crate::metadata::{SavedVolume, VOLUME_PREFIX};
 use crate::{parse_name, precondition};
@@ -29,10 +29,10 @@ pub(super) fn requested_class(options: &BackupRestore) -> Result<Option<StorageC
         .as_deref()
         .map(str::parse)
         .transpose()
-        .map_err(|why| refused(&why))
+        .map_err(|reason| volume_error(&reason))
 }
 
-pub(super) fn class_of(
+pub(super) fn restored_class(
     volume: &SavedVolume,
     requested: Option<StorageClass>,
 ) -> Result<StorageClass, ApiError> {
@@ -45,7 +45,7 @@ pub(super) fn class_of(
     })
 }
 
-impl Request<'_> {
+impl RestoreRequest<'_> {
     /// Plans where each data volume is restored: into the matching volume among those `attached` to the VM,
     /// or else into a new volume.
     pub(super) async fn plan_volumes(
@@ -57,7 +57,7 @@ impl Request<'_> {
     ) -> Result<Vec<RestoredVolume>, ApiError> {
         let mut unused: Vec<&VmVolume> = attached
             .iter()
-            .filter(|volume| !volume.boot && !volume.leaving)
+            .filter(|volume| !volume.boot && !volume.detaching)
             .collect();
         let mut planned: Vec<RestoredVolume> = Vec::new();
         for saved in self.metadata.volumes.iter().filter(|volume| !volume.boot) {
@@ -101,35 +101,35 @@ impl Request<'_> {
                     name,
                     class,
                     size_bytes,
-                    new: false,
+                    created_by_job: false,
                     pool: None,
-                    own: false,
+                    delete_with_vm: false,
                 }
             } else {
-                let name = self.free_volume_name(vm, &saved.name, &planned).await?;
+                let name = self.unused_volume_name(vm, &saved.name, &planned).await?;
                 if name != saved.name {
                     warnings.push(format!(
                         "volume `{}` is restored as `{name}`, because its name is taken",
                         saved.name
                     ));
                 }
-                let class = class_of(saved, class)?;
+                let class = restored_class(saved, class)?;
                 let size_bytes = size_bytes.next_multiple_of(1 << 20);
                 RestoredVolume {
                     file,
-                    id: new_id(),
+                    id: new_volume_id(),
                     name,
                     class,
                     size_bytes,
-                    new: true,
+                    created_by_job: true,
                     pool: saved.pool.clone().filter(|_| class == StorageClass::Local),
-                    own: saved.own,
+                    delete_with_vm: saved.delete_with_vm,
                 }
             };
             planned.push(volume);
         }
-        if attached.len() + planned.iter().filter(|volume| volume.new).count() > MAX_VOLUMES_OF_VM {
-            return Err(refused(&VolumeRefused::TooMany));
+        if attached.len() + planned.iter().filter(|volume| volume.created_by_job).count() > MAX_VOLUMES_OF_VM {
+            return Err(volume_error(&VolumeRequestError::TooMany));
         }
         warnings.extend(unused.iter().map(|volume| {
             format!(
@@ -170,7 +170,7 @@ impl Request<'_> {
         }
         let local = volumes
             .iter_mut()
-            .filter(|volume| volume.new && volume.class == StorageClass::Local);
+            .filter(|volume| volume.created_by_job && volume.class == StorageClass::Local);
         let mut disks = Vec::from_iter(local.map(|volume| (volume.size_bytes, &mut volume.pool)));
         disks.extend(root.map(|config| (config.disk_bytes, &mut config.pool)));
         if requested.is_some() {
@@ -183,36 +183,36 @@ impl Request<'_> {
         }
         let nodes = self.scope.store.nodes().await?;
         let policy = self.app.config().policy();
-        let has_room = nodes.iter().any(|found| {
-            let mut alloc = found.alloc.value.alloc.clone();
-            node.map_or(found.alive && found.info.value.schedulable, |node| {
-                found.name == *node
+        let has_capacity = nodes.iter().any(|candidate| {
+            let mut alloc = candidate.alloc.value.alloc.clone();
+            node.map_or(candidate.alive && candidate.info.value.schedulable, |node| {
+                candidate.name == *node
             }) && disks.iter().all(|(bytes, pool)| {
-                found.claim_disk(&policy, &mut alloc, (pool.as_deref(), new_id(), *bytes))
+                candidate.claim_disk(&policy, &mut alloc, (pool.as_deref(), new_volume_id(), *bytes))
             })
         });
-        if has_room {
+        if has_capacity {
             return Ok(());
         }
         let names = BTreeSet::from_iter(disks.iter().filter_map(|(_, pool)| pool.as_deref()));
-        let missing = format!(
+        let message = format!(
             "no usable node has room in a storage pool `{}`",
             Vec::from_iter(names).join("` and `")
         );
         if requested.is_some() {
-            return Err(precondition(missing).hint("`hearth node pools` lists the pools"));
+            return Err(precondition(message).hint("`hearth node pools` lists the pools"));
         }
         warnings.push(format!(
-            "{missing}, so the disks are restored to the default pool"
+            "{message}, so the disks are restored to the default pool"
         ));
         disks.into_iter().for_each(|(_, pool)| *pool = None);
         Ok(())
     }
 
-    async fn free_volume_name(
+    async fn unused_volume_name(
         &self,
         vm: &Name,
-        wanted: &Name,
+        original_name: &Name,
         planned: &[RestoredVolume],
     ) -> Result<Name, ApiError> {
         // A root volume takes the name of its VM.
@@ -223,11 +223,11 @@ impl Request<'_> {
             .any(|volume| volume.boot)
             .then_some(vm);
         let reserved: BTreeSet<&Name> = planned.iter().map(|volume| &volume.name).chain(root).collect();
-        let prefixed = format!("{vm}-{wanted}");
+        let prefixed = format!("{vm}-{original_name}");
         let numbered = (2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}"));
         // A boot test must not use the original name, which a real restore may need while the test runs.
-        let own = (!super::boot_test::is_test_name(vm)).then(|| wanted.to_string());
-        for name in own.into_iter().chain([prefixed.clone()]).chain(numbered) {
+        let preferred_name = (!super::boot_test::is_test_name(vm)).then(|| original_name.to_string());
+        for name in preferred_name.into_iter().chain([prefixed.clone()]).chain(numbered) {
             if let Ok(name) = parse_name(&name)
                 && !reserved.contains(&name)
                 && self
@@ -241,21 +241,21 @@ impl Request<'_> {
             }
         }
         Err(
-            precondition(format!("no free name was found for volume `{wanted}`"))
+            precondition(format!("no free name was found for volume `{original_name}`"))
                 .hint("restore under another name"),
         )
     }
 
     /// Checks the permissions and the quota for the volumes that the job will create. The job charges the quota.
     pub(super) async fn check_new_volumes(&self, volumes: &[RestoredVolume]) -> Result<(), ApiError> {
-        let new = volumes.iter().filter(|volume| volume.new);
+        let new = volumes.iter().filter(|volume| volume.created_by_job);
         let (count, bytes) = new.fold((0, 0), |(count, bytes), volume| {
             (count + 1, bytes + volume.size_bytes)
         });
         if count > 0 {
-            self.require("vmc.volume.create")?;
-            self.require("vmc.volume.attach")?;
-            admitted(self.scope, count, bytes).await?;
+            self.require_permission("vmc.volume.create")?;
+            self.require_permission("vmc.volume.attach")?;
+            charge_quota(self.scope, count, bytes).await?;
         }
         Ok(())
     }
@@ -287,17 +287,17 @@ async fn try_create(
     if vm
         .volumes
         .iter()
-        .any(|volume| volume.id == planned.id && !volume.leaving)
+        .any(|volume| volume.id == planned.id && !volume.detaching)
     {
         return Ok(Some(()));
     }
-    if !planned.new || scope.store.volume_by_name(vm.project_id, name).await?.is_some() {
+    if !planned.created_by_job || scope.store.volume_by_name(vm.project_id, name).await?.is_some() {
         return Err(precondition(format!(
             "volume `{name}` was detached or created by another request"
         ))
         .hint("restore again"));
     }
-    let node = vm.placed.node.as_str();
+    let node = vm.placement.node.as_str();
     let volume = Volume {
         serial,
         pool: planned.pool.clone(),
@@ -310,34 +310,34 @@ async fn try_create(
         project_id: vm.project_id,
         project: vm.project.clone(),
         name: name.clone(),
-        volume: volume.map_err(|why| refused(&why))?,
+        volume: volume.map_err(|reason| volume_error(&reason))?,
         image: None,
         source: None,
         created_at_ms: now_ms(),
         operation: None,
     };
     // Ignore the hold, which belongs to this job.
-    let unheld = VmRecord {
+    let vm_without_hold = VmRecord {
         hold: None,
         ..vm.clone()
     };
-    takes_volumes(&scope, &unheld, &record).await?;
-    let (quota, used) = admitted(&scope, 1, planned.size_bytes).await?;
+    check_attachable(&scope, &vm_without_hold, &record).await?;
+    let (quota, used) = charge_quota(&scope, 1, planned.size_bytes).await?;
     let alloc = if planned.class == StorageClass::Local {
-        Some(claimed(&job.app, &scope, node, &record).await?)
+        Some(claim_on_named_node(&job.app, &scope, node, &record).await?)
     } else {
         None
     };
-    let with = vm_with(vm, |vm| {
+    let updated_vm = next_vm_generation(vm, |vm| {
         vm.volumes.push(VmVolume {
-            own: planned.own,
-            ..record.of_vm(vm.generation, false)
+            is_root_disk: planned.delete_with_vm,
+            ..record.to_vm_volume(vm.generation, false)
         })
     });
     let change = VolumeChange {
         before: None,
         after: Some(&record),
-        vm: Some((&view.record, &with)),
+        vm: Some((&view.record, &updated_vm)),
         quota: Some((&quota, used)),
         alloc: alloc
             .as_ref()
@@ -366,21 +366,21 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
             let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
                 return Ok(false);
             };
-            after.volume = after.volume.detach().map_err(|why| refused(&why))?;
-            let with = vm_with(&view.record.value, |vm| {
-                let leaving = after.of_vm(vm.generation, true);
+            after.volume = after.volume.detach().map_err(|reason| volume_error(&reason))?;
+            let updated_vm = next_vm_generation(&view.record.value, |vm| {
+                let leaving = after.to_vm_volume(vm.generation, true);
                 vm.volumes
                     .iter_mut()
                     .filter(|volume| volume.id == leaving.id)
                     .for_each(|volume| *volume = leaving.clone());
             });
-            vm = Some((view.record, with));
+            vm = Some((view.record, updated_vm));
         }
         None if after.volume.protected => return Ok(true),
         None if after.volume.deleting => return Ok(false),
         None => {
-            let keeper = keeper(&scope, &after).await?;
-            after.volume = after.volume.delete().map_err(|why| refused(&why))?.keep(&keeper);
+            let owning_node = choose_owning_node(&scope, &after).await?;
+            after.volume = after.volume.delete().map_err(|reason| volume_error(&reason))?.assign_reconciler(&owning_node);
         }
     }
     if after != before.value {

@@ -20,7 +20,7 @@ fn backup(words: &str, created_at_ms: i64) -> (Manifest, Metadata) {
         },
     });
     let manifest = serde_json::from_value(manifest).unwrap();
-    let metadata = Metadata::of(&manifest).unwrap();
+    let metadata = Metadata::from_manifest(&manifest).unwrap();
     (manifest, metadata)
 }
 
@@ -46,7 +46,7 @@ fn the_last_backup_of_each_disk_and_the_last_that_booted_are_kept() {
                 .map(|(words, at_ms)| backup(words, at_ms)),
         );
         assert_eq!(
-            expired(&Candidate::of_vm(&backups), keep_one, now_ms),
+            expired(&Candidate::from_vm_backups(&backups), keep_one, now_ms),
             deleted,
             "{oldest_first:?} at {now_ms}"
         );
@@ -57,16 +57,16 @@ fn the_last_backup_of_each_disk_and_the_last_that_booted_are_kept() {
 fn a_backup_of_a_newer_release_is_not_read() {
     let (mut manifest, _) = backup("", 0);
     manifest.metadata["version"] = (crate::metadata::VERSION + 1).into();
-    Metadata::of(&manifest).unwrap_err();
+    Metadata::from_manifest(&manifest).unwrap_err();
 }
 
 #[test]
 fn a_restore_holds_older_backups_until_that_same_restore_is_confirmed() {
     for confirmed_restore_ms in [None, Some(50), Some(150)] {
         let hold = RestoreHold::new(Some(100), confirmed_restore_ms);
-        assert!(hold.keeps(99), "{confirmed_restore_ms:?}");
-        assert!(!hold.keeps(100), "{confirmed_restore_ms:?}");
+        assert!(hold.protects(99), "{confirmed_restore_ms:?}");
+        assert!(!hold.protects(100), "{confirmed_restore_ms:?}");
     }
-    assert!(!RestoreHold::new(Some(100), Some(100)).keeps(99));
-    assert!(!RestoreHold::new(None, Some(100)).keeps(99));
+    assert!(!RestoreHold::new(Some(100), Some(100)).protects(99));
+    assert!(!RestoreHold::new(None, Some(100)).protects(99));
 }

@@ -23,10 +23,10 @@ impl PlasmaClient {
         project: &Name,
         id: &str,
         action: &str,
-        at: &BackupLocator,
+        locator: &BackupLocator,
     ) -> RequestBuilder {
         let path = format!("/v1/projects/{project}/backups/{}{action}", path_segment(id));
-        self.rest.request(method, &path).query(at)
+        self.rest.request(method, &path).query(locator)
     }
 
     /// Adds a backup target, creating its repository or opening an existing one.
@@ -35,7 +35,7 @@ impl PlasmaClient {
         target: &BackupTargetCreate,
     ) -> Result<BackupTarget, ClientError> {
         let request = self.rest.request(Method::POST, "/v1/backup-targets");
-        self.change("adding a backup target", request.json(target)).await
+        self.mutate("adding a backup target", request.json(target)).await
     }
 
     /// Lists all backup targets of the cluster.
@@ -69,13 +69,13 @@ impl PlasmaClient {
         let request = self
             .rest
             .request(Method::PATCH, &format!("/v1/backup-targets/{name}"));
-        self.change("changing a backup target", request.json(update))
+        self.mutate("changing a backup target", request.json(update))
             .await
     }
 
     /// Removes a backup target from the cluster. Its backups stay in the repository.
     pub async fn delete_backup_target(&self, name: &Name) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/backup-targets/{name}")).await
+        self.send_delete(&format!("/v1/backup-targets/{name}")).await
     }
 
     /// Checks that the control plane can read and write a backup target.
@@ -83,7 +83,7 @@ impl PlasmaClient {
         let request = self
             .rest
             .request(Method::POST, &format!("/v1/backup-targets/{name}/check"));
-        self.change("checking a backup target", request).await
+        self.mutate("checking a backup target", request).await
     }
 
     /// Requests garbage collection of a backup target.
@@ -91,7 +91,7 @@ impl PlasmaClient {
         let request = self
             .rest
             .request(Method::POST, &format!("/v1/backup-targets/{name}/gc"));
-        self.change("requesting garbage collection", request).await
+        self.mutate("requesting garbage collection", request).await
     }
 
     /// Starts a backup of a VM or database.
@@ -103,7 +103,7 @@ impl PlasmaClient {
         let request = self
             .rest
             .request(Method::POST, &format!("/v1/projects/{project}/backups"));
-        self.change("starting a backup", request.json(backup)).await
+        self.mutate("starting a backup", request.json(backup)).await
     }
 
     /// Lists the backups that match `filter`.
@@ -123,11 +123,11 @@ impl PlasmaClient {
         &self,
         project: &Name,
         id: &str,
-        at: &BackupLocator,
+        locator: &BackupLocator,
     ) -> Result<Backup, ClientError> {
         self.call(
             "reading a backup",
-            self.backup_request(Method::GET, project, id, "", at),
+            self.backup_request(Method::GET, project, id, "", locator),
         )
         .await
     }
@@ -148,16 +148,16 @@ impl PlasmaClient {
         let mut response = self
             .send(self.rest.streaming_request(Method::GET, &path).query(query))
             .await?;
-        let interrupted = |_| {
-            self.transport(format!("the download was interrupted; try again, or check the backup with `hearth backup verify {id}`"))
+        let interrupted_error = |_| {
+            self.transport_error(format!("the download was interrupted; try again, or check the backup with `hearth backup verify {id}`"))
         };
-        let mut received = 0;
-        while let Some(bytes) = response.chunk().await.map_err(interrupted)? {
+        let mut received_bytes = 0;
+        while let Some(bytes) = response.chunk().await.map_err(interrupted_error)? {
             write(&bytes)
                 .map_err(|error| ClientError::Setup(format!("cannot write the download: {error}")))?;
-            received += bytes.len() as u64;
+            received_bytes += bytes.len() as u64;
         }
-        Ok(received)
+        Ok(received_bytes)
     }
 
     /// Deletes a backup.
@@ -165,10 +165,10 @@ impl PlasmaClient {
         &self,
         project: &Name,
         id: &str,
-        at: &BackupLocator,
+        locator: &BackupLocator,
     ) -> Result<(), ClientError> {
-        let request = self.backup_request(Method::DELETE, project, id, "", at);
-        self.send(request.header(KEY_HEADER, &*self.change_key()))
+        let request = self.backup_request(Method::DELETE, project, id, "", locator);
+        self.send(request.header(KEY_HEADER, &*self.mutation_key()))
             .await
             .map(drop)
     }
@@ -178,11 +178,11 @@ impl PlasmaClient {
         &self,
         project: &Name,
         id: &str,
-        at: &BackupLocator,
+        locator: &BackupLocator,
         options: &BackupVerify,
     ) -> Result<BackupJob, ClientError> {
-        let request = self.backup_request(Method::POST, project, id, "/verify", at);
-        self.change("verifying a backup", request.json(options)).await
+        let request = self.backup_request(Method::POST, project, id, "/verify", locator);
+        self.mutate("verifying a backup", request.json(options)).await
     }
 
     /// Starts restoring a backup into a project.
@@ -190,11 +190,11 @@ impl PlasmaClient {
         &self,
         project: &Name,
         id: &str,
-        at: &BackupLocator,
+        locator: &BackupLocator,
         options: &BackupRestore,
     ) -> Result<BackupJob, ClientError> {
-        let request = self.backup_request(Method::POST, project, id, "/restore", at);
-        self.change("restoring a backup", request.json(options)).await
+        let request = self.backup_request(Method::POST, project, id, "/restore", locator);
+        self.mutate("restoring a backup", request.json(options)).await
     }
 
     /// Cancels a backup, verification or restore.
@@ -203,7 +203,7 @@ impl PlasmaClient {
             "/v1/projects/{project}/backup-jobs/{}/cancel",
             path_segment(operation)
         );
-        self.change("cancelling a job", self.rest.request(Method::POST, &path))
+        self.mutate("cancelling a job", self.rest.request(Method::POST, &path))
             .await
     }
 
@@ -216,7 +216,7 @@ impl PlasmaClient {
         let request = self
             .rest
             .request(Method::POST, &format!("/v1/projects/{project}/backup-schedules"));
-        self.change("creating a backup schedule", request.json(schedule))
+        self.mutate("creating a backup schedule", request.json(schedule))
             .await
     }
 
@@ -252,7 +252,7 @@ impl PlasmaClient {
             Method::PATCH,
             &format!("/v1/projects/{project}/backup-schedules/{name}"),
         );
-        self.change("changing a backup schedule", request.json(update))
+        self.mutate("changing a backup schedule", request.json(update))
             .await
     }
 
@@ -266,12 +266,12 @@ impl PlasmaClient {
             Method::POST,
             &format!("/v1/projects/{project}/backup-schedules/{name}/run"),
         );
-        self.change("running a backup schedule", request).await
+        self.mutate("running a backup schedule", request).await
     }
 
     /// Deletes a backup schedule. Its backups are retained.
     pub async fn delete_backup_schedule(&self, project: &Name, name: &Name) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/projects/{project}/backup-schedules/{name}"))
+        self.send_delete(&format!("/v1/projects/{project}/backup-schedules/{name}"))
             .await
     }
 }

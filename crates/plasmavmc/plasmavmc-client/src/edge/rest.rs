@@ -17,7 +17,7 @@ impl PlasmaClient {
     /// Creates an IP pool.
     pub async fn create_ip_pool(&self, body: &IpPoolCreate) -> Result<IpPool, ClientError> {
         let request = self.rest.request(Method::POST, "/v1/ip-pools").json(body);
-        self.change("creating an IP pool", request).await
+        self.mutate("creating an IP pool", request).await
     }
 
     /// Lists all IP pools.
@@ -44,17 +44,17 @@ impl PlasmaClient {
     pub async fn update_ip_pool(&self, name: &Name, body: &IpPoolUpdate) -> Result<IpPool, ClientError> {
         let path = format!("/v1/ip-pools/{name}");
         let request = self.rest.request(Method::PATCH, &path).json(body);
-        self.change("updating an IP pool", request).await
+        self.mutate("updating an IP pool", request).await
     }
 
     /// Deletes an IP pool that has no allocations.
     pub async fn delete_ip_pool(&self, name: &Name) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/ip-pools/{name}")).await
+        self.send_delete(&format!("/v1/ip-pools/{name}")).await
     }
 
     /// Deletes the floating IP or load balancer that holds an address, in any project.
     pub async fn release_ip_pool_address(&self, name: &Name, address: IpAddr) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/ip-pools/{name}/addresses/{address}"))
+        self.send_delete(&format!("/v1/ip-pools/{name}/addresses/{address}"))
             .await
     }
 
@@ -66,7 +66,7 @@ impl PlasmaClient {
     ) -> Result<FloatingIp, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips");
         let request = self.rest.request(Method::POST, &path).json(body);
-        self.change("creating a floating IP", request).await
+        self.mutate("creating a floating IP", request).await
     }
 
     /// Lists a project's floating IPs.
@@ -92,7 +92,7 @@ impl PlasmaClient {
     ) -> Result<FloatingIp, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips/{name}");
         let request = self.rest.request(Method::PATCH, &path).json(body);
-        self.change("updating a floating IP", request).await
+        self.mutate("updating a floating IP", request).await
     }
 
     /// Attaches a floating IP to a VM, moving it if it is attached to another VM.
@@ -104,19 +104,19 @@ impl PlasmaClient {
     ) -> Result<FloatingIp, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips/{name}/attach");
         let request = self.rest.request(Method::POST, &path).json(body);
-        self.change("attaching a floating IP", request).await
+        self.mutate("attaching a floating IP", request).await
     }
 
     /// Detaches a floating IP.
     pub async fn detach_floating_ip(&self, project: &Name, name: &Name) -> Result<FloatingIp, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips/{name}/detach");
         let request = self.rest.request(Method::POST, &path);
-        self.change("detaching a floating IP", request).await
+        self.mutate("detaching a floating IP", request).await
     }
 
     /// Releases a floating IP that is not in use.
     pub async fn delete_floating_ip(&self, project: &Name, name: &Name) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/projects/{project}/floating-ips/{name}"))
+        self.send_delete(&format!("/v1/projects/{project}/floating-ips/{name}"))
             .await
     }
 
@@ -129,7 +129,7 @@ impl PlasmaClient {
     ) -> Result<PortForward, ClientError> {
         let path = format!("/v1/projects/{project}/floating-ips/{name}/forwards");
         let request = self.rest.request(Method::POST, &path).json(body);
-        self.change("creating a port forward", request).await
+        self.mutate("creating a port forward", request).await
     }
 
     /// Lists the port forwards of the floating IP `name`.
@@ -151,7 +151,7 @@ impl PlasmaClient {
         protocol: TransportProtocol,
         port: u16,
     ) -> Result<(), ClientError> {
-        self.remove(&format!(
+        self.send_delete(&format!(
             "/v1/projects/{project}/floating-ips/{name}/forwards/{protocol}/{port}"
         ))
         .await
@@ -165,7 +165,7 @@ impl PlasmaClient {
     ) -> Result<LoadBalancer, ClientError> {
         let path = format!("/v1/projects/{project}/load-balancers");
         let request = self.rest.request(Method::POST, &path).json(body);
-        self.change("creating a load balancer", request).await
+        self.mutate("creating a load balancer", request).await
     }
 
     /// Lists a project's load balancers.
@@ -191,12 +191,12 @@ impl PlasmaClient {
     ) -> Result<LoadBalancer, ClientError> {
         let path = format!("/v1/projects/{project}/load-balancers/{name}");
         let request = self.rest.request(Method::PATCH, &path).json(body);
-        self.change("updating a load balancer", request).await
+        self.mutate("updating a load balancer", request).await
     }
 
     /// Deletes a load balancer and releases its address.
     pub async fn delete_load_balancer(&self, project: &Name, name: &Name) -> Result<(), ClientError> {
-        self.remove(&format!("/v1/projects/{project}/load-balancers/{name}"))
+        self.send_delete(&format!("/v1/projects/{project}/load-balancers/{name}"))
             .await
     }
 
@@ -215,6 +215,6 @@ impl PlasmaClient {
     ) -> Result<NetworkQuota, ClientError> {
         let path = format!("/v1/projects/{project}/network-quota");
         let request = self.rest.request(Method::PUT, &path).json(body);
-        self.change("setting a quota", request).await
+        self.mutate("setting a quota", request).await
     }
 }

@@ -30,7 +30,7 @@ impl EntryName {
     pub fn parse(text: &str) -> Option<Self> {
         let (item, rest) = text.split_once('.')?;
         let (disk, reason) = rest.split_once('.')?;
-        let is_id = !disk.is_empty() && disk.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+        let is_valid_id = !disk.is_empty() && disk.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
         let reasons = [
             TrashReason::Deleted,
             TrashReason::Replaced,
@@ -38,7 +38,7 @@ impl EntryName {
         ];
         Some(Self {
             item: item.parse().ok()?,
-            disk: is_id.then(|| disk.to_owned())?,
+            disk: is_valid_id.then(|| disk.to_owned())?,
             reason: match reason {
                 PURGED => None,
                 _ => Some(reasons.into_iter().find(|known| known.as_str() == reason)?),

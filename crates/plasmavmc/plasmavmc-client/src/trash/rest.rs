@@ -16,7 +16,7 @@ impl PlasmaClient {
     /// Lists a project's trash, oldest first.
     pub async fn list_trash(&self, project: &Name) -> Result<Vec<TrashItem>, ClientError> {
         let path = format!("/v1/projects/{project}/trash");
-        let mut all = Vec::new();
+        let mut items = Vec::new();
         let mut page_token = None;
         loop {
             let query = PageQuery {
@@ -29,10 +29,10 @@ impl PlasmaClient {
                     self.rest.request(Method::GET, &path).query(&query),
                 )
                 .await?;
-            all.extend(page.items);
+            items.extend(page.items);
             page_token = page.next_page_token;
             if page_token.is_none() {
-                return Ok(all);
+                return Ok(items);
             }
         }
     }
@@ -54,7 +54,7 @@ impl PlasmaClient {
         request: &TrashRestore,
     ) -> Result<Adoption, ClientError> {
         let path = format!("{}/restore", item_path(project, id));
-        self.change(
+        self.mutate(
             "restoring a trash item",
             self.rest.request(Method::POST, &path).json(request),
         )
@@ -63,20 +63,20 @@ impl PlasmaClient {
 
     /// Permanently deletes a trash item. The node removes the data in the background.
     pub async fn purge_trash_item(&self, project: &Name, id: &str) -> Result<(), ClientError> {
-        self.remove(&item_path(project, id)).await
+        self.send_delete(&item_path(project, id)).await
     }
 
     /// Deletes a VM like [`Self::delete_vm`], but bypasses the trash.
     pub async fn purge_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}?purge=true");
-        self.change("deleting a VM", self.rest.request(Method::DELETE, &path))
+        self.mutate("deleting a VM", self.rest.request(Method::DELETE, &path))
             .await
     }
 
     /// Deletes a volume like [`Self::delete_volume`], but bypasses the trash.
     pub async fn purge_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
         let path = format!("/v1/projects/{project}/volumes/{volume}?purge=true");
-        self.change("deleting a volume", self.rest.request(Method::DELETE, &path))
+        self.mutate("deleting a volume", self.rest.request(Method::DELETE, &path))
             .await
     }
 }

@@ -5,18 +5,18 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-/// Printed once per boot by the guest of [`write_obedient`], after it has enabled the ACPI power button.
-pub(crate) const UP: &str = "boot sector: up";
+/// Printed once per boot by the guest of [`write_responsive_guest`], after it has enabled the ACPI power button.
+pub(crate) const BOOT_MARKER: &str = "boot sector: up";
 
 const DISK_BYTES: u64 = 16 << 20;
 
-const ENABLE_BUTTON: &[&[u8]] = &[
+const ENABLE_POWER_BUTTON: &[&[u8]] = &[
     &[0xba, 0x02, 0x06], // mov dx, PM1_EN
     &[0xb8, 0x00, 0x01], // mov ax, PWRBTN
     &[0xef],             // out dx, ax
 ];
 
-const AWAIT_BUTTON: &[&[u8]] = &[
+const POWER_OFF_ON_BUTTON: &[&[u8]] = &[
     &[0xfb],             // wait: sti
     &[0xf4],             // hlt
     &[0xba, 0x00, 0x06], // mov dx, PM1_STS
@@ -34,24 +34,24 @@ const HALT: &[&[u8]] = &[
     &[0xeb, 0xfc], // jmp halt
 ];
 
-/// Writes the raw image of a guest that prints [`UP`] and powers off when its power button is pressed.
-pub(crate) fn write_obedient(image: &Path) {
-    let mut code = ENABLE_BUTTON.concat();
+/// Writes the raw image of a guest that prints [`BOOT_MARKER`] and powers off when its power button is pressed.
+pub(crate) fn write_responsive_guest(image: &Path) {
+    let mut code = ENABLE_POWER_BUTTON.concat();
     code.extend([0xba, 0xf8, 0x03]); // mov dx, COM1
-    for byte in UP.bytes() {
+    for byte in BOOT_MARKER.bytes() {
         code.extend([0xb0, byte, 0xee]); // mov al, byte; out dx, al
     }
-    code.extend(AWAIT_BUTTON.concat());
+    code.extend(POWER_OFF_ON_BUTTON.concat());
     code.extend(HALT.concat());
-    write(image, code);
+    write_boot_image(image, code);
 }
 
 /// Writes the raw image of a guest that ignores its power button.
-pub(crate) fn write_deaf(image: &Path) {
-    write(image, HALT.concat());
+pub(crate) fn write_unresponsive_guest(image: &Path) {
+    write_boot_image(image, HALT.concat());
 }
 
-fn write(image: &Path, mut sector: Vec<u8>) {
+fn write_boot_image(image: &Path, mut sector: Vec<u8>) {
     sector.resize(510, 0);
     sector.extend([0x55, 0xaa]);
     let mut file = File::create(image).unwrap();

@@ -3,14 +3,14 @@
 use super::Activity::*;
 use super::{Activity, Verdict, admit, admit_behind};
 
-fn all() -> impl Iterator<Item = Activity> {
+fn all_activities() -> impl Iterator<Item = Activity> {
     Activity::REQUESTS
         .into_iter()
         .chain([Provision, Hold, Stalled, FailingCopy])
 }
 
 #[test]
-fn nothing_takes_disks_away_from_work_on_them() {
+fn disks_in_use_cannot_be_deleted_replaced_or_moved() {
     for current in [Snapshot, Rollback, Clone, Export, Import, Restore, Copy] {
         for requested in [Delete, Rollback, Import, Restore, Migrate, Move, Detach, Resize] {
             assert!(
@@ -36,7 +36,7 @@ fn nothing_reads_disks_that_are_being_replaced() {
 #[test]
 fn a_guest_can_always_be_stopped_and_a_stuck_vm_deleted() {
     // `Delete` and `Restore` stop the guest themselves.
-    for current in all().filter(|current| !matches!(current, Delete | Restore)) {
+    for current in all_activities().filter(|current| !matches!(current, Delete | Restore)) {
         assert!(admit(current, Stop) < Verdict::Queue, "{current:?}");
     }
     for current in [Start, Stop, Migrate, Move, Provision, Hold, Stalled] {
@@ -45,8 +45,8 @@ fn a_guest_can_always_be_stopped_and_a_stuck_vm_deleted() {
 }
 
 #[test]
-fn work_on_a_volume_holds_up_only_requests_that_use_disks() {
-    for requested in all().filter(|requested| !requested.uses_disks()) {
+fn volume_activities_delay_only_requests_that_use_disks() {
+    for requested in all_activities().filter(|requested| !requested.uses_disks()) {
         for current in [Resize, Attach, Detach, Copy, FailingCopy, DeleteVolume] {
             assert_eq!(
                 admit(current, requested),
@@ -58,12 +58,12 @@ fn work_on_a_volume_holds_up_only_requests_that_use_disks() {
 }
 
 #[test]
-fn the_guide_prints_the_table() {
+fn the_table_in_the_guide_is_up_to_date() {
     let name = |activity| serde_json::json!(activity).as_str().unwrap().replace('_', " ");
     let mut table =
         "| during | these supersede it | these are queued | these are refused |\n|---|---|---|---|\n"
             .to_owned();
-    for current in all() {
+    for current in all_activities() {
         let cells = [Verdict::Supersede, Verdict::Queue, Verdict::Refuse].map(|verdict| {
             let requests = Activity::REQUESTS
                 .into_iter()
@@ -73,13 +73,13 @@ fn the_guide_prints_the_table() {
         table += &format!("| **{}** | {} |\n", name(current), cells.join(" | "));
     }
     for queued in Activity::REQUESTS {
-        let passes = |requested: &Activity| admit_behind(queued, *requested) < Verdict::Queue;
-        let passing = Vec::from_iter(Activity::REQUESTS.into_iter().filter(passes).map(name));
-        if passing != ["stop"] {
-            let except = if passing.is_empty() {
+        let skips_queue = |requested: &Activity| admit_behind(queued, *requested) < Verdict::Queue;
+        let exceptions = Vec::from_iter(Activity::REQUESTS.into_iter().filter(skips_queue).map(name));
+        if exceptions != ["stop"] {
+            let except = if exceptions.is_empty() {
                 String::new()
             } else {
-                format!(" except {}", passing.join(", "))
+                format!(" except {}", exceptions.join(", "))
             };
             table += &format!(
                 "| **a queued {}** |  | all{except} | as in its row |\n",

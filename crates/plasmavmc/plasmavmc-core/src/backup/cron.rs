@@ -105,7 +105,7 @@ impl Field {
     fn parse(&self, text: &str) -> Result<u64, CronError> {
         let set = text
             .split(',')
-            .try_fold(0, |set, item| Some(set | self.item(item)?));
+            .try_fold(0, |set, item| Some(set | self.parse_item(item)?));
         set.ok_or_else(|| CronError::Field {
             name: self.name,
             text: text.to_owned(),
@@ -115,34 +115,34 @@ impl Field {
     }
 
     /// Parses one list item, such as `5`, `mon-fri` or `*/20`, into a bit set.
-    fn item(&self, item: &str) -> Option<u64> {
+    fn parse_item(&self, item: &str) -> Option<u64> {
         let (range, step) = match item.split_once('/') {
             Some((range, step)) => (
                 range,
-                Some(number(step).filter(|step| (1..=self.max).contains(step))?),
+                Some(parse_number(step).filter(|step| (1..=self.max).contains(step))?),
             ),
             None => (item, None),
         };
         let (first, last) = match range.split_once('-') {
             _ if range == "*" => (self.min, self.max),
             // Sunday is both 0 and 7. At the end of a range, it has to be 7.
-            Some((first, "sun")) if self.words.contains(&"sun") && first != "sun" => (self.value(first)?, 7),
-            Some((first, last)) => (self.value(first)?, self.value(last)?),
-            None if step.is_some() => (self.value(range)?, self.max),
-            None => (self.value(range)?, self.value(range)?),
+            Some((first, "sun")) if self.words.contains(&"sun") && first != "sun" => (self.parse_value(first)?, 7),
+            Some((first, last)) => (self.parse_value(first)?, self.parse_value(last)?),
+            None if step.is_some() => (self.parse_value(range)?, self.max),
+            None => (self.parse_value(range)?, self.parse_value(range)?),
         };
         let values = (first..=last).step_by(step.unwrap_or(1).into());
         (first <= last).then(|| values.fold(0, |set, value| set | 1 << value))
     }
 
-    fn value(&self, text: &str) -> Option<u8> {
+    fn parse_value(&self, text: &str) -> Option<u8> {
         let named = self.words.iter().zip(self.min..).find(|(word, _)| **word == text);
-        let value = named.map(|(_, value)| value).or_else(|| number(text))?;
+        let value = named.map(|(_, value)| value).or_else(|| parse_number(text))?;
         (self.min..=self.max).contains(&value).then_some(value)
     }
 }
 
-fn number(text: &str) -> Option<u8> {
+fn parse_number(text: &str) -> Option<u8> {
     text.bytes()
         .all(|byte| byte.is_ascii_digit())
         .then(|| text.parse().ok())?
@@ -161,7 +161,7 @@ fn expand(words: &[&str]) -> Option<String> {
         [time] => time.split_once(':')?,
         _ => return None,
     };
-    Some(format!("{} {} {days}", number(minute)?, number(hour)?))
+    Some(format!("{} {} {days}", parse_number(minute)?, parse_number(hour)?))
 }
 
 impl FromStr for Cron {
@@ -197,7 +197,7 @@ impl FromStr for Cron {
     }
 }
 
-const fn has(set: u64, value: u8) -> bool {
+const fn has_bit(set: u64, value: u8) -> bool {
     set >> value & 1 == 1
 }
 
@@ -224,18 +224,18 @@ impl Cron {
             })
     }
 
-    /// Returns the run that is due at `now_ms`, if any, given that every run up to `handled_ms` was started.
+    /// Returns the run that is due at `received_at_ms`, if any, given that every run up to `handled_ms` was started.
     #[must_use]
     pub fn due(&self, handled_ms: i64, now_ms: i64) -> Option<Due> {
         let runs = std::iter::successors(self.next_after(handled_ms), |run| self.next_after(*run));
-        let counted = runs.take_while(|run| *run <= now_ms).zip(0..=MAX_MISSED).last();
-        counted.map(|(_, missed)| Due { missed })
+        let latest_run = runs.take_while(|run| *run <= now_ms).zip(0..=MAX_MISSED).last();
+        latest_run.map(|(_, missed)| Due { missed })
     }
 
     fn runs_on(&self, date: Date) -> bool {
-        let day = has(self.days, date.day());
-        let weekday = has(self.weekdays, date.weekday().number_days_from_sunday());
-        has(self.months, date.month().into())
+        let day = has_bit(self.days, date.day());
+        let weekday = has_bit(self.weekdays, date.weekday().number_days_from_sunday());
+        has_bit(self.months, date.month().into())
             && if self.either_day {
                 day || weekday
             } else {
@@ -244,14 +244,14 @@ impl Cron {
     }
 
     fn first_time_from(&self, earliest: Time) -> Option<Time> {
-        let mut hours = (earliest.hour()..24).filter(|hour| has(self.hours, *hour));
+        let mut hours = (earliest.hour()..24).filter(|hour| has_bit(self.hours, *hour));
         hours.find_map(|hour| {
             let first = if hour == earliest.hour() {
                 earliest.minute()
             } else {
                 0
             };
-            let minute = (first..60).find(|minute| has(self.minutes, *minute))?;
+            let minute = (first..60).find(|minute| has_bit(self.minutes, *minute))?;
             Time::from_hms(hour, minute, 0).ok()
         })
     }
@@ -261,11 +261,11 @@ impl Cron {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::test_times::{at, text};
+    use super::super::test_times::{parse_time, format_time};
     use super::*;
 
     #[test]
-    fn the_next_two_runs_after_a_saturday_morning() {
+    fn schedules_yield_the_expected_next_two_runs() {
         let cases = [
             ("hourly", "2026-12-26 09:00", "2026-12-26 10:00"),
             ("daily", "2026-12-27 00:00", "2026-12-28 00:00"),
@@ -287,9 +287,9 @@ mod tests {
         ];
         for (schedule, first, second) in cases {
             let cron: Cron = schedule.parse().unwrap();
-            let one = cron.next_after(at("2026-12-26 08:30")).unwrap();
-            let two = cron.next_after(one).unwrap();
-            assert_eq!((&*text(one), &*text(two)), (first, second), "{schedule}");
+            let first_run = cron.next_after(parse_time("2026-12-26 08:30")).unwrap();
+            let second_run = cron.next_after(first_run).unwrap();
+            assert_eq!((&*format_time(first_run), &*format_time(second_run)), (first, second), "{schedule}");
         }
     }
 
@@ -321,12 +321,12 @@ mod tests {
     #[test]
     fn missed_runs_are_counted_and_run_once() {
         let cron: Cron = "daily 02:00".parse().unwrap();
-        let handled = at("2026-12-20 02:00");
-        assert_eq!(cron.due(handled, at("2026-12-21 01:59")), None);
-        assert_eq!(cron.due(handled, at("2026-12-21 02:00")), Some(Due { missed: 0 }));
-        assert_eq!(cron.due(handled, at("2026-12-24 12:00")), Some(Due { missed: 3 }));
+        let handled = parse_time("2026-12-20 02:00");
+        assert_eq!(cron.due(handled, parse_time("2026-12-21 01:59")), None);
+        assert_eq!(cron.due(handled, parse_time("2026-12-21 02:00")), Some(Due { missed: 0 }));
+        assert_eq!(cron.due(handled, parse_time("2026-12-24 12:00")), Some(Due { missed: 3 }));
         assert_eq!(
-            cron.due(handled, at("2026-12-01 00:00")),
+            cron.due(handled, parse_time("2026-12-01 00:00")),
             None,
             "the clock went back"
         );

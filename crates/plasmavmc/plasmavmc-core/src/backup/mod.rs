@@ -19,12 +19,12 @@ mod test_times {
 
     const FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]-[month]-[day] [hour]:[minute]");
 
-    pub(super) fn at(text: &str) -> i64 {
+    pub(super) fn parse_time(text: &str) -> i64 {
         let time = time::PrimitiveDateTime::parse(text, FORMAT).unwrap();
         time.assume_utc().unix_timestamp() * 1000
     }
 
-    pub(super) fn text(unix_ms: i64) -> String {
+    pub(super) fn format_time(unix_ms: i64) -> String {
         super::utc(unix_ms).unwrap().format(FORMAT).unwrap()
     }
 }

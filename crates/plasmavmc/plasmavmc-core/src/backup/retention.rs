@@ -30,7 +30,7 @@ pub struct Retention {
 }
 
 /// Maps a backup's index and time to a key that is equal for all backups in the same period.
-type Period = fn(usize, OffsetDateTime) -> (i32, usize);
+type PeriodKeyFn = fn(usize, OffsetDateTime) -> (i32, usize);
 
 impl Retention {
     /// Returns the indices in `times_ms` of the backups to delete, newest first. The newest backup is never
@@ -40,7 +40,7 @@ impl Retention {
         if *self == Self::default() {
             return Vec::new();
         }
-        let options: [(u32, Period); 6] = [
+        let options: [(u32, PeriodKeyFn); 6] = [
             (self.last, |index, _| (0, index)),
             (self.hourly, |_, time| (time.to_julian_day(), time.hour().into())),
             (self.daily, |_, time| (time.to_julian_day(), 0)),
@@ -59,12 +59,12 @@ impl Retention {
             .filter_map(|(index, ms)| Some((index, utc(*ms)?)));
         let mut backups: Vec<_> = dated.collect();
         backups.sort_by_key(|(index, _)| Reverse((times_ms.get(*index), *index)));
-        let mut kept = BTreeSet::new();
+        let mut retained = BTreeSet::new();
         // Backups that lost to a newer one in the same period. Later options must not retain them either.
         let mut superseded = BTreeSet::new();
         for (count, period_of) in options {
-            let earlier = backups.iter().filter(|(index, _)| kept.contains(index));
-            let covered: BTreeSet<_> = earlier.map(|(index, time)| period_of(*index, *time)).collect();
+            let already_retained = backups.iter().filter(|(index, _)| retained.contains(index));
+            let covered: BTreeSet<_> = already_retained.map(|(index, time)| period_of(*index, *time)).collect();
             let mut periods = BTreeSet::new();
             for (index, time) in &backups {
                 let period = period_of(*index, *time);
@@ -75,20 +75,20 @@ impl Retention {
                     superseded.insert(*index);
                 } else if periods.len() < count as usize {
                     periods.insert(period);
-                    kept.insert(*index);
+                    retained.insert(*index);
                 } else {
                     break;
                 }
             }
         }
         assert!(
-            backups.first().is_none_or(|(newest, _)| kept.contains(newest)),
+            backups.first().is_none_or(|(newest, _)| retained.contains(newest)),
             "the newest backup is always kept"
         );
         backups
             .into_iter()
             .map(|(index, _)| index)
-            .filter(|index| !kept.contains(index))
+            .filter(|index| !retained.contains(index))
             .collect()
     }
 }
@@ -97,7 +97,7 @@ impl Retention {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::test_times::{at, text};
+    use super::super::test_times::{parse_time, format_time};
     use super::*;
 
     fn retention([last, hourly, daily, weekly, monthly, yearly]: [u32; 6]) -> Retention {
@@ -111,24 +111,24 @@ mod tests {
         }
     }
 
-    fn kept(retention: Retention, times: &[i64]) -> Vec<i64> {
+    fn retained_times(retention: Retention, times: &[i64]) -> Vec<i64> {
         let expired = retention.expired(times);
-        let kept = times
+        let remaining = times
             .iter()
             .enumerate()
             .filter(|(index, _)| !expired.contains(index));
-        kept.map(|(_, time)| *time).collect()
+        remaining.map(|(_, time)| *time).collect()
     }
 
     #[test]
     fn each_option_continues_where_the_earlier_ones_end() {
         // Twice a day for 800 days, newest first. 2027-01-05 is a Tuesday.
         let times: Vec<i64> = (0..1600)
-            .map(|n| at("2027-01-05 14:00") - n * 12 * 3_600_000)
+            .map(|n| parse_time("2027-01-05 14:00") - n * 12 * 3_600_000)
             .collect();
         let check = |options, expected: &str| {
-            let kept: Vec<String> = kept(retention(options), &times).into_iter().map(text).collect();
-            assert_eq!(kept.join(", "), expected, "{options:?}");
+            let actual: Vec<String> = retained_times(retention(options), &times).into_iter().map(format_time).collect();
+            assert_eq!(actual.join(", "), expected, "{options:?}");
         };
         check([2, 0, 0, 0, 0, 0], "2027-01-05 14:00, 2027-01-05 02:00");
         check([1, 1, 0, 0, 0, 0], "2027-01-05 14:00, 2027-01-05 02:00");
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn periods_without_a_backup_do_not_count() {
-        let times = ["2020-03-01 10:00", "2026-12-26 10:00", "2023-07-07 10:00"].map(at);
+        let times = ["2020-03-01 10:00", "2026-12-26 10:00", "2023-07-07 10:00"].map(parse_time);
         assert_eq!(retention([0, 0, 2, 0, 0, 0]).expired(&times), [0]);
     }
 
@@ -169,7 +169,7 @@ mod tests {
             times in prop::collection::btree_set(0..100_000_000_000_i64, 1..60),
         ) {
             let times: Vec<i64> = times.into_iter().collect();
-            let kept = kept(retention(options), &times);
+            let kept = retained_times(retention(options), &times);
             prop_assert!(kept.len() <= options.iter().sum::<u32>() as usize);
             for time in times.iter().rev().take(options[0].max(1) as usize) {
                 prop_assert!(kept.contains(time));

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Standing;
+use super::FencingState;
 use crate::Desired;
 
 /// What happens to a guest whose node is lost.
@@ -49,17 +49,17 @@ pub struct Candidate {
 
 /// Why a guest cannot be restarted on another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Hindrance {
+pub enum FailoverBlocker {
     #[error("it is stopped")]
-    NotWanted,
+    NotRunning,
     #[error("it is not highly available (`hearth vm create --ha`)")]
-    NoPolicy,
+    NotHighlyAvailable,
     #[error("its root disk is local to its node")]
     LocalDisk,
     #[error("no guard has ever run on its node, so the node cannot be fenced")]
     Unguarded,
     #[error("its node's guard holds its lease, so the guest is still running there")]
-    Held,
+    LeaseHeld,
     #[error("its node's lease has expired; fencing completes in {} s", .left_ms.div_ceil(1000))]
     Waiting { left_ms: u64 },
 }
@@ -68,22 +68,22 @@ pub enum Hindrance {
 ///
 /// Returns the revision of the node's fence. The restart is safe only while the guard's record is still at
 /// that revision, so the caller must compare it in the same transaction.
-pub fn may_restart_elsewhere(vm: &Candidate, node: Standing) -> Result<i64, Hindrance> {
+pub fn may_restart_elsewhere(vm: &Candidate, node: FencingState) -> Result<i64, FailoverBlocker> {
     if vm.desired != Desired::Running {
-        return Err(Hindrance::NotWanted);
+        return Err(FailoverBlocker::NotRunning);
     }
     if !vm.storage.is_movable() {
-        return Err(Hindrance::LocalDisk);
+        return Err(FailoverBlocker::LocalDisk);
     }
     if vm.restart != Restart::Elsewhere {
-        return Err(Hindrance::NoPolicy);
+        return Err(FailoverBlocker::NotHighlyAvailable);
     }
     match node {
-        Standing::Unguarded => Err(Hindrance::Unguarded),
-        Standing::Held => Err(Hindrance::Held),
-        Standing::Gone { left_ms } => Err(Hindrance::Waiting { left_ms }),
-        Standing::MayFence { .. } => Err(Hindrance::Waiting { left_ms: 0 }),
-        Standing::Fenced { revision } => Ok(revision),
+        FencingState::Unguarded => Err(FailoverBlocker::Unguarded),
+        FencingState::Held => Err(FailoverBlocker::LeaseHeld),
+        FencingState::Gone { left_ms } => Err(FailoverBlocker::Waiting { left_ms }),
+        FencingState::MayFence { .. } => Err(FailoverBlocker::Waiting { left_ms: 0 }),
+        FencingState::Fenced { revision } => Ok(revision),
     }
 }
 
@@ -92,8 +92,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_wanted_movable_guest_of_a_fenced_node_with_the_policy() {
-        let fenced = Standing::Fenced { revision: 5 };
+    fn only_a_running_movable_ha_guest_on_a_fenced_node_fails_over() {
+        let fenced = FencingState::Fenced { revision: 5 };
         let vm = Candidate {
             desired: Desired::Running,
             restart: Restart::Elsewhere,
@@ -104,27 +104,27 @@ mod tests {
             desired: Desired::Stopped,
             ..vm.clone()
         };
-        assert_eq!(may_restart_elsewhere(&stopped, fenced), Err(Hindrance::NotWanted));
+        assert_eq!(may_restart_elsewhere(&stopped, fenced), Err(FailoverBlocker::NotRunning));
         let local = Candidate {
             storage: Storage::Local,
             ..vm.clone()
         };
-        assert_eq!(may_restart_elsewhere(&local, fenced), Err(Hindrance::LocalDisk));
+        assert_eq!(may_restart_elsewhere(&local, fenced), Err(FailoverBlocker::LocalDisk));
         let never = Candidate {
             restart: Restart::Never,
             ..vm.clone()
         };
-        assert_eq!(may_restart_elsewhere(&never, fenced), Err(Hindrance::NoPolicy));
-        for (standing, why) in [
-            (Standing::Unguarded, Hindrance::Unguarded),
-            (Standing::Held, Hindrance::Held),
-            (Standing::Gone { left_ms: 1 }, Hindrance::Waiting { left_ms: 1 }),
+        assert_eq!(may_restart_elsewhere(&never, fenced), Err(FailoverBlocker::NotHighlyAvailable));
+        for (state, blocker) in [
+            (FencingState::Unguarded, FailoverBlocker::Unguarded),
+            (FencingState::Held, FailoverBlocker::LeaseHeld),
+            (FencingState::Gone { left_ms: 1 }, FailoverBlocker::Waiting { left_ms: 1 }),
             (
-                Standing::MayFence { revision: 5 },
-                Hindrance::Waiting { left_ms: 0 },
+                FencingState::MayFence { revision: 5 },
+                FailoverBlocker::Waiting { left_ms: 0 },
             ),
         ] {
-            assert_eq!(may_restart_elsewhere(&vm, standing), Err(why));
+            assert_eq!(may_restart_elsewhere(&vm, state), Err(blocker));
         }
     }
 }

@@ -14,7 +14,7 @@
 //! All times are on the node's own clock, which must keep advancing while the process is stopped
 //! (`CLOCK_BOOTTIME`).
 
-use super::Times;
+use super::FenceTimings;
 
 /// The fencing level, which applies to all movable guests of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +43,7 @@ pub enum GuardInput {
 
 /// A Chainfire member's response when it is polled for its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Said {
+pub enum MemberResponse {
     /// The member did not respond before the round timed out.
     #[default]
     Nothing,
@@ -62,8 +62,8 @@ pub enum Said {
 enum Lease {
     /// The guard has not learned of any loss of the lease.
     Held,
-    /// Chainfire reported at `heard_ms` that the lease has ended.
-    Gone { heard_ms: u64 },
+    /// Chainfire reported at `reported_ms` that the lease has ended.
+    Gone { reported_ms: u64 },
     /// The node was fenced, so its guests may be running on other nodes.
     Fenced,
 }
@@ -71,40 +71,40 @@ enum Lease {
 /// Tracks the lease and the proofs, and derives the [`Level`] from them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guard {
-    times: Times,
+    timings: FenceTimings,
     lease: Lease,
     /// The time of the last proof, from which the deadlines are measured. `None` if there has been no proof.
-    basis_ms: Option<u64>,
-    /// When the last confirmed renewal was sent. Unlike `basis_ms`, this ignores proofs from leaderless
+    last_proof_ms: Option<u64>,
+    /// When the last confirmed renewal was sent. Unlike `last_proof_ms`, this ignores proofs from leaderless
     /// members.
     renewed_ms: Option<u64>,
     /// Since when the lease has been held without interruption.
     held_since_ms: Option<u64>,
     /// For each member that refuses connections, the end of the first of the consecutive rounds in which it
     /// did.
-    refuses_since_ms: Vec<Option<u64>>,
+    refusing_since_ms: Vec<Option<u64>>,
     /// When the last round ended.
-    round_ms: Option<u64>,
+    last_round_ms: Option<u64>,
 }
 
 impl Guard {
     /// Creates a guard from the times that a previous guard process saved during this boot. Without a saved
     /// proof, the level is `Kill` until the first renewal.
     #[must_use]
-    pub const fn new(times: Times, basis_ms: Option<u64>, held_since_ms: Option<u64>) -> Self {
+    pub const fn new(timings: FenceTimings, last_proof_ms: Option<u64>, held_since_ms: Option<u64>) -> Self {
         Self {
-            times,
+            timings,
             lease: Lease::Held,
-            basis_ms,
+            last_proof_ms,
             renewed_ms: None,
             held_since_ms,
-            refuses_since_ms: Vec::new(),
-            round_ms: None,
+            refusing_since_ms: Vec::new(),
+            last_round_ms: None,
         }
     }
 
-    /// Applies a lease event that was received at `now_ms`.
-    pub fn hear(&mut self, input: GuardInput, now_ms: u64) {
+    /// Applies a lease event that was received at `received_at_ms`.
+    pub fn handle_input(&mut self, input: GuardInput, now_ms: u64) {
         match input {
             GuardInput::Held { sent_ms } => {
                 if self.lease != Lease::Held
@@ -115,11 +115,11 @@ impl Guard {
                 }
                 self.lease = Lease::Held;
                 self.renewed_ms = self.renewed_ms.max(Some(sent_ms.min(now_ms)));
-                self.basis_ms = self.basis_ms.max(self.renewed_ms);
+                self.last_proof_ms = self.last_proof_ms.max(self.renewed_ms);
             }
             GuardInput::Gone => {
                 if self.lease == Lease::Held {
-                    self.lease = Lease::Gone { heard_ms: now_ms };
+                    self.lease = Lease::Gone { reported_ms: now_ms };
                 }
             }
             GuardInput::Fenced => self.lease = Lease::Fenced,
@@ -131,63 +131,63 @@ impl Guard {
     ///
     /// `began_ms` is when the first request was sent, and `ended_ms` is when the last one completed or timed
     /// out. `responses` must list the members in the same order in every round.
-    pub fn hear_round(&mut self, began_ms: u64, ended_ms: u64, said: &[Said]) {
-        let in_a_row = self
-            .round_ms
-            .is_some_and(|last| began_ms.saturating_sub(last) <= self.times.rounds_ms);
-        self.round_ms = Some(ended_ms);
-        if !in_a_row {
-            self.refuses_since_ms.clear();
+    pub fn record_round(&mut self, began_ms: u64, ended_ms: u64, responses: &[MemberResponse]) {
+        let is_consecutive = self
+            .last_round_ms
+            .is_some_and(|last| began_ms.saturating_sub(last) <= self.timings.rounds_ms);
+        self.last_round_ms = Some(ended_ms);
+        if !is_consecutive {
+            self.refusing_since_ms.clear();
         }
-        self.refuses_since_ms.resize(said.len(), None);
+        self.refusing_since_ms.resize(responses.len(), None);
         // A member counts only if it had no leader for this long before the round began. A response may date
         // from the end of the round, so the round's duration is added to the time that the member must
         // report.
-        let wanted = self.times.leaderless_ms;
-        let mut spoken = 0;
+        let required_ms = self.timings.leaderless_ms;
+        let mut leaderless = 0;
         let mut refused = 0;
-        for (response, since) in said.iter().zip(&mut self.refuses_since_ms) {
+        for (response, since) in responses.iter().zip(&mut self.refusing_since_ms) {
             match response {
-                Said::Refused => {
+                MemberResponse::Refused => {
                     let since = *since.get_or_insert(ended_ms);
-                    refused += usize::from(began_ms.saturating_sub(since) >= wanted);
+                    refused += usize::from(began_ms.saturating_sub(since) >= required_ms);
                     continue;
                 }
-                Said::NoLeader { for_ms } => {
-                    spoken += usize::from(*for_ms >= wanted + ended_ms.saturating_sub(began_ms));
+                MemberResponse::NoLeader { for_ms } => {
+                    leaderless += usize::from(*for_ms >= required_ms + ended_ms.saturating_sub(began_ms));
                 }
-                Said::Leader | Said::Nothing => {}
+                MemberResponse::Leader | MemberResponse::Nothing => {}
             }
             *since = None;
         }
         // A round can only extend a lease that is still held. After a loss or at `Kill`, only a renewal
         // helps.
-        let holds = self.lease == Lease::Held && self.level(ended_ms) != Level::Kill;
-        if holds && spoken > 0 && (spoken + refused) * 2 > said.len() {
-            self.basis_ms = self.basis_ms.max(Some(began_ms));
+        let can_extend = self.lease == Lease::Held && self.level(ended_ms) != Level::Kill;
+        if can_extend && leaderless > 0 && (leaderless + refused) * 2 > responses.len() {
+            self.last_proof_ms = self.last_proof_ms.max(Some(began_ms));
         }
     }
 
-    /// Returns the fencing level at `now_ms`.
+    /// Returns the fencing level at `received_at_ms`.
     #[must_use]
     pub fn level(&self, now_ms: u64) -> Level {
-        let Some(basis) = self.basis_ms else {
+        let Some(proof_ms) = self.last_proof_ms else {
             return Level::Kill;
         };
         // Only renewals by this process get the grace period. Its lease may replace that of a previous
         // process, and may be shorter.
-        let basis = self.renewed_ms.map_or(basis, |renewed| {
-            basis.max(renewed.saturating_add(self.times.grace_ms))
+        let proof_ms = self.renewed_ms.map_or(proof_ms, |renewed| {
+            proof_ms.max(renewed.saturating_add(self.timings.grace_ms))
         });
-        let mut kill_at = basis.saturating_add(self.times.kill_ms);
+        let mut kill_at = proof_ms.saturating_add(self.timings.kill_ms);
         match self.lease {
             Lease::Held => {}
-            Lease::Gone { heard_ms } => kill_at = kill_at.min(heard_ms.saturating_add(self.times.gone_ms)),
+            Lease::Gone { reported_ms } => kill_at = kill_at.min(reported_ms.saturating_add(self.timings.gone_ms)),
             Lease::Fenced => return Level::Kill,
         }
         if now_ms >= kill_at {
             Level::Kill
-        } else if now_ms >= basis.saturating_add(self.times.pause_ms) || self.lease != Lease::Held {
+        } else if now_ms >= proof_ms.saturating_add(self.timings.pause_ms) || self.lease != Lease::Held {
             Level::Pause
         } else {
             Level::Run
@@ -200,7 +200,7 @@ impl Guard {
     /// grace period, because the agent also uses it as evidence that a guard is running.
     #[must_use]
     pub fn may_start_until_ms(&self) -> Option<u64> {
-        Some(self.renewed_ms()?.saturating_add(self.times.start_ms))
+        Some(self.renewed_ms()?.saturating_add(self.timings.start_ms))
     }
 
     /// Returns when the last confirmed renewal was sent, or `None` if the lease is not held.
@@ -219,9 +219,9 @@ impl Guard {
 
     /// Returns the time of the last proof, to be saved for the next guard process (see [`Guard::new`]).
     #[must_use]
-    pub fn basis_ms(&self) -> Option<u64> {
+    pub fn last_proof_ms(&self) -> Option<u64> {
         // Save no proof once the lease is lost or fenced, so that a restarted guard begins at `Kill`.
-        self.basis_ms.filter(|_| self.lease == Lease::Held)
+        self.last_proof_ms.filter(|_| self.lease == Lease::Held)
     }
 
     /// Returns whether the guard may request a lease. Acquiring a lease clears a fence, so a fenced guard
@@ -239,18 +239,18 @@ impl Guard {
     /// Returns the time since the last proof, or `None` if there has been none.
     #[must_use]
     pub fn without_proof_ms(&self, now_ms: u64) -> Option<u64> {
-        self.basis_ms.map(|basis| now_ms.saturating_sub(basis))
+        self.last_proof_ms.map(|proof_ms| now_ms.saturating_sub(proof_ms))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::TIMES;
+    use super::super::DEFAULT_TIMINGS;
     use super::*;
 
-    fn held(at_ms: u64) -> Guard {
-        let mut guard = Guard::new(TIMES, None, None);
-        guard.hear(GuardInput::Held { sent_ms: at_ms }, at_ms + 10);
+    fn guard_renewed_at(at_ms: u64) -> Guard {
+        let mut guard = Guard::new(DEFAULT_TIMINGS, None, None);
+        guard.handle_input(GuardInput::Held { sent_ms: at_ms }, at_ms + 10);
         guard
     }
 
@@ -269,22 +269,22 @@ mod tests {
     fn a_longer_timeout_extends_only_what_the_lease_covers() {
         assert!(
             super::super::FENCE_TIMEOUTS_S
-                .map(Times::with_timeout)
-                .all(|times| times.unwrap().are_safe())
+                .map(FenceTimings::with_timeout)
+                .all(|timings| timings.unwrap().are_safe())
         );
-        assert_eq!([19, 20, 601].map(Times::with_timeout), [None, Some(TIMES), None]);
-        let times = Times::with_timeout(60).unwrap();
-        let mut guard = Guard::new(times, None, None);
-        guard.hear(GuardInput::Held { sent_ms: 0 }, 10);
+        assert_eq!([19, 20, 601].map(FenceTimings::with_timeout), [None, Some(DEFAULT_TIMINGS), None]);
+        let timings = FenceTimings::with_timeout(60).unwrap();
+        let mut guard = Guard::new(timings, None, None);
+        guard.handle_input(GuardInput::Held { sent_ms: 0 }, 10);
         assert_eq!(
             [43_999, 44_000, 47_000].map(|ms| guard.level(ms)),
             [Level::Run, Level::Pause, Level::Kill]
         );
         assert_eq!(
-            levels(&Guard::new(times, guard.basis_ms(), None)),
+            levels(&Guard::new(timings, guard.last_proof_ms(), None)),
             "rrrrrrrrpppKKKKK"
         );
-        guard.hear_round(40_000, 40_000, &[Said::NoLeader { for_ms: 9000 }]);
+        guard.record_round(40_000, 40_000, &[MemberResponse::NoLeader { for_ms: 9000 }]);
         assert_eq!(
             [47_999, 51_000].map(|ms| guard.level(ms)),
             [Level::Run, Level::Kill]
@@ -292,46 +292,46 @@ mod tests {
     }
 
     #[test]
-    fn it_counts_from_the_sending_of_the_last_proof() {
-        assert_eq!(levels(&Guard::new(TIMES, None, None)), "KKKKKKKKKKKKKKKK");
-        let mut guard = held(0);
+    fn deadlines_count_from_when_the_last_renewal_was_sent() {
+        assert_eq!(levels(&Guard::new(DEFAULT_TIMINGS, None, None)), "KKKKKKKKKKKKKKKK");
+        let mut guard = guard_renewed_at(0);
         assert_eq!(levels(&guard), "rrrrrrrrpppKKKKK");
-        guard.hear(GuardInput::Held { sent_ms: 2000 }, 9000);
+        guard.handle_input(GuardInput::Held { sent_ms: 2000 }, 9000);
         assert_eq!(levels(&guard), "rrrrrrrrrrpppKKK");
-        guard.hear(GuardInput::Held { sent_ms: 1000 }, 9100);
+        guard.handle_input(GuardInput::Held { sent_ms: 1000 }, 9100);
         assert_eq!(
             levels(&guard),
             "rrrrrrrrrrpppKKK",
             "a late response must not move the deadlines back"
         );
-        assert_eq!(levels(&Guard::new(TIMES, Some(0), None)), "rrrrrrrrpppKKKKK");
+        assert_eq!(levels(&Guard::new(DEFAULT_TIMINGS, Some(0), None)), "rrrrrrrrpppKKKKK");
     }
 
     #[test]
-    fn a_lease_that_ended_early_leaves_a_second() {
-        let mut guard = held(0);
-        guard.hear(GuardInput::Gone, 3000);
+    fn guests_are_killed_one_second_after_the_lease_ends_early() {
+        let mut guard = guard_renewed_at(0);
+        guard.handle_input(GuardInput::Gone, 3000);
         assert_eq!(guard.level(3999), Level::Pause);
         assert_eq!(guard.level(4000), Level::Kill);
         assert_eq!(guard.may_start_until_ms(), None);
-        guard.hear(GuardInput::Held { sent_ms: 3100 }, 3200);
+        guard.handle_input(GuardInput::Held { sent_ms: 3100 }, 3200);
         assert_eq!(guard.level(4000), Level::Run, "the node was not fenced");
     }
 
     #[test]
-    fn a_fence_ends_everything_until_a_new_lease() {
-        let mut guard = held(0);
-        guard.hear(GuardInput::Fenced, 100);
-        assert_eq!((guard.level(101), guard.basis_ms()), (Level::Kill, None));
+    fn a_fence_forces_kill_until_a_new_lease() {
+        let mut guard = guard_renewed_at(0);
+        guard.handle_input(GuardInput::Fenced, 100);
+        assert_eq!((guard.level(101), guard.last_proof_ms()), (Level::Kill, None));
         assert!(!guard.may_acquire(true, 1));
         assert!(guard.may_acquire(true, 0));
-        guard.hear(GuardInput::Gone, 200);
+        guard.handle_input(GuardInput::Gone, 200);
         assert!(guard.is_fenced());
         assert_eq!(guard.held_since_ms(), Some(10));
-        guard.hear(GuardInput::Held { sent_ms: 300 }, 310);
+        guard.handle_input(GuardInput::Held { sent_ms: 300 }, 310);
         assert_eq!(guard.level(320), Level::Run);
         assert_eq!(guard.held_since_ms(), Some(310));
-        guard.hear(GuardInput::Held { sent_ms: 9000 }, 9100);
+        guard.handle_input(GuardInput::Held { sent_ms: 9000 }, 9100);
         assert_eq!(
             guard.held_since_ms(),
             Some(310),
@@ -339,13 +339,13 @@ mod tests {
         );
     }
 
-    const NONE: Said = Said::NoLeader { for_ms: 60_000 };
-    const FRESH: Said = Said::NoLeader { for_ms: 2_200 };
+    const LONG_LEADERLESS: MemberResponse = MemberResponse::NoLeader { for_ms: 60_000 };
+    const BRIEFLY_LEADERLESS: MemberResponse = MemberResponse::NoLeader { for_ms: 2_200 };
 
-    fn after(rounds: &[(u64, [Said; 3])]) -> String {
-        let mut guard = held(0);
-        for (began_ms, said) in rounds {
-            guard.hear_round(*began_ms, began_ms + 50, said);
+    fn levels_after(rounds: &[(u64, [MemberResponse; 3])]) -> String {
+        let mut guard = guard_renewed_at(0);
+        for (began_ms, responses) in rounds {
+            guard.record_round(*began_ms, began_ms + 50, responses);
         }
         levels(&guard)
     }
@@ -353,21 +353,21 @@ mod tests {
     #[test]
     fn a_majority_without_a_leader_for_long_counts_as_a_renewal() {
         let renewed = "rrrrrrrrrrrrpppK";
-        let not = "rrrrrrrrpppKKKKK";
-        assert_eq!(after(&[(4000, [NONE, NONE, Said::Nothing])]), renewed);
+        let not_renewed = "rrrrrrrrpppKKKKK";
+        assert_eq!(levels_after(&[(4000, [LONG_LEADERLESS, LONG_LEADERLESS, MemberResponse::Nothing])]), renewed);
         assert_eq!(
-            after(&[(4000, [NONE, FRESH, Said::Nothing])]),
-            not,
+            levels_after(&[(4000, [LONG_LEADERLESS, BRIEFLY_LEADERLESS, MemberResponse::Nothing])]),
+            not_renewed,
             "Chainfire may have served a request recently"
         );
         assert_eq!(
-            after(&[(4000, [NONE, Said::Nothing, Said::Nothing])]),
-            not,
+            levels_after(&[(4000, [LONG_LEADERLESS, MemberResponse::Nothing, MemberResponse::Nothing])]),
+            not_renewed,
             "no majority"
         );
-        assert_eq!(after(&[(4000, [NONE, Said::Leader, Said::Nothing])]), not);
-        let mut guard = held(0);
-        guard.hear_round(4000, 5000, &[NONE, NONE, Said::Nothing]);
+        assert_eq!(levels_after(&[(4000, [LONG_LEADERLESS, MemberResponse::Leader, MemberResponse::Nothing])]), not_renewed);
+        let mut guard = guard_renewed_at(0);
+        guard.record_round(4000, 5000, &[LONG_LEADERLESS, LONG_LEADERLESS, MemberResponse::Nothing]);
         assert_eq!(
             guard.may_start_until_ms(),
             Some(5000),
@@ -376,37 +376,37 @@ mod tests {
     }
 
     #[test]
-    fn who_refuses_for_long_does_not_run() {
-        let refused = [NONE, Said::Refused, Said::Refused];
+    fn a_member_that_keeps_refusing_connections_counts_as_leaderless() {
+        let refused = [LONG_LEADERLESS, MemberResponse::Refused, MemberResponse::Refused];
         let rounds = |times: &[u64]| times.iter().map(|at| (*at, refused)).collect::<Vec<_>>();
         assert_eq!(
-            after(&rounds(&[1600, 2700])),
+            levels_after(&rounds(&[1600, 2700])),
             "rrrrrrrrpppKKKKK",
             "not long enough"
         );
-        assert_eq!(after(&rounds(&[1600, 2700, 4000])), "rrrrrrrrrrrrpppK");
+        assert_eq!(levels_after(&rounds(&[1600, 2700, 4000])), "rrrrrrrrrrrrpppK");
         assert_eq!(
-            after(&rounds(&[1000, 4000])),
+            levels_after(&rounds(&[1000, 4000])),
             "rrrrrrrrpppKKKKK",
             "the members may have run between the rounds"
         );
-        let mut wall = rounds(&[1600, 2700, 4000, 5000]);
-        wall.iter_mut().for_each(|(_, said)| *said = [Said::Refused; 3]);
+        let mut all_refused = rounds(&[1600, 2700, 4000, 5000]);
+        all_refused.iter_mut().for_each(|(_, responses)| *responses = [MemberResponse::Refused; 3]);
         assert_eq!(
-            after(&wall),
+            levels_after(&all_refused),
             "rrrrrrrrpppKKKKK",
             "at least one member must respond"
         );
     }
 
     #[test]
-    fn what_is_lost_is_not_won_back_without_a_leader() {
-        let mut guard = held(0);
-        guard.hear_round(11_000, 11_100, &[NONE; 3]);
+    fn a_leaderless_round_does_not_restore_a_lost_lease() {
+        let mut guard = guard_renewed_at(0);
+        guard.record_round(11_000, 11_100, &[LONG_LEADERLESS; 3]);
         assert_eq!(guard.level(12_500), Level::Kill);
-        let mut guard = held(0);
-        guard.hear(GuardInput::Gone, 100);
-        guard.hear_round(200, 300, &[NONE; 3]);
+        let mut guard = guard_renewed_at(0);
+        guard.handle_input(GuardInput::Gone, 100);
+        guard.record_round(200, 300, &[LONG_LEADERLESS; 3]);
         assert_eq!(guard.level(1500), Level::Kill);
     }
 }

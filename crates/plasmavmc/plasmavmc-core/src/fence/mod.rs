@@ -1,7 +1,7 @@
 //! Fencing, which ensures that a disk is never open on two nodes. It has three parts, none of which does I/O:
 //!
 //! * [`Guard`] runs in a node's guard (its fencing agent), and decides whether guests may run.
-//! * [`TakeOver`] runs in the control plane, and decides when a node may be fenced.
+//! * [`FencingTracker`] runs in the control plane, and decides when a node may be fenced.
 //! * [`may_open`] runs on a node that is about to open a shared disk.
 //!
 //! ```text
@@ -18,11 +18,11 @@
 //! Guests run only while the guard has a recent *proof* that its node cannot be fenced soon. There are two
 //! kinds:
 //!
-//! 1. Chainfire confirmed a renewal of the guard's lease. No lease expires earlier than [`Times::lease_ms`]
+//! 1. Chainfire confirmed a renewal of the guard's lease. No lease expires earlier than [`FenceTimings::lease_ms`]
 //!    after its last renewal was sent, even across leader changes.
-//! 2. A majority of *all* Chainfire members has had no leader for [`Times::leaderless_ms`]. Chainfire then
-//!    served no request during that time. This is longer than [`Times::gap_ms`], so the control plane
-//!    restarts its timers and needs another [`Times::steady_ms`] before it can fence.
+//! 2. A majority of *all* Chainfire members has had no leader for [`FenceTimings::leaderless_ms`]. Chainfire then
+//!    served no request during that time. This is longer than [`FenceTimings::gap_ms`], so the control plane
+//!    restarts its timers and needs another [`FenceTimings::steady_ms`] before it can fence.
 //!
 //! For the second kind, each member reports its own state. A member whose host keeps refusing connections for
 //! that long is not running, so it also counts as leaderless. At least one member must respond, however, so
@@ -39,7 +39,7 @@
 //!
 //! # Longer timeouts
 //!
-//! A longer fence timeout ([`Times::with_timeout`]) only extends one guard's lease and the time that its
+//! A longer fence timeout ([`FenceTimings::with_timeout`]) only extends one guard's lease and the time that its
 //! renewals cover. The control plane waits for that lease anyway, so it needs no setting, and the timeout may
 //! differ between nodes and releases. Only restoring Chainfire from a backup can lose the lease, and the
 //! runbooks take that into account.
@@ -49,15 +49,15 @@ mod guard;
 mod opener;
 mod takeover;
 
-pub use eligible::{Candidate, Hindrance, Restart, Storage, may_restart_elsewhere};
-pub use guard::{Guard, GuardInput, Level, Said};
+pub use eligible::{Candidate, FailoverBlocker, Restart, Storage, may_restart_elsewhere};
+pub use guard::{Guard, GuardInput, Level, MemberResponse};
 pub use opener::{OpenRefused, Owner, may_open};
-pub use takeover::{GuardSeen, Look, Standing, TakeOver};
+pub use takeover::{ObservedGuardRecord, LeaseObservation, FencingState, FencingTracker};
 
-/// The timing parameters of fencing, in milliseconds. They depend on each other; [`Times::are_safe`] checks
+/// The timing parameters of fencing, in milliseconds. They depend on each other; [`FenceTimings::are_safe`] checks
 /// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Times {
+pub struct FenceTimings {
     /// Time to live of a guard's lease.
     pub lease_ms: u64,
     /// Extra time that a renewal adds to `pause_ms` and `kill_ms` when the lease is longer than the default.
@@ -91,7 +91,7 @@ pub struct Times {
 pub const FENCE_TIMEOUTS_S: std::ops::RangeInclusive<u64> = 20..=600;
 
 /// The timings for the default fence timeout.
-pub const TIMES: Times = Times {
+pub const DEFAULT_TIMINGS: FenceTimings = FenceTimings {
     lease_ms: 15_000,
     grace_ms: 0,
     renew_ms: 2_000,
@@ -110,18 +110,18 @@ pub const TIMES: Times = Times {
 /// The maximum error in the rate of a host's clock, in parts per thousand.
 pub const DRIFT_PER_MILLE: u64 = 50;
 
-impl Times {
+impl FenceTimings {
     /// Returns the timings for a node that is fenced `timeout_s` after its last renewal, or `None` if the
     /// timeout is outside [`FENCE_TIMEOUTS_S`].
     #[must_use]
     pub fn with_timeout(timeout_s: u64) -> Option<Self> {
         FENCE_TIMEOUTS_S.contains(&timeout_s).then(|| {
-            let lease_ms = timeout_s * 1000 - TIMES.margin_ms;
-            let grace_ms = (lease_ms - TIMES.lease_ms) * (1000 - 2 * DRIFT_PER_MILLE) / 1000;
+            let lease_ms = timeout_s * 1000 - DEFAULT_TIMINGS.margin_ms;
+            let grace_ms = (lease_ms - DEFAULT_TIMINGS.lease_ms) * (1000 - 2 * DRIFT_PER_MILLE) / 1000;
             Self {
                 lease_ms,
                 grace_ms,
-                ..TIMES
+                ..DEFAULT_TIMINGS
             }
         })
     }
@@ -145,4 +145,4 @@ impl Times {
     }
 }
 
-const _: () = assert!(TIMES.are_safe(), "the times of fencing do not fit each other");
+const _: () = assert!(DEFAULT_TIMINGS.are_safe(), "the times of fencing do not fit each other");

@@ -19,37 +19,37 @@ pub struct Owner {
 pub enum OpenRefused {
     /// The disk is locked. Holds its last recorded owner.
     #[error("the volume is locked; last opened by node `{}` in epoch {}", .0.node, .0.epoch)]
-    Open(Owner),
+    Locked(Owner),
     /// The disk is locked, but has no owner record.
     #[error("the volume is locked by an unknown holder")]
-    OpenByStranger,
+    LockedByUnknown,
     /// The disk has been opened in a later epoch.
-    #[error("node `{}` opened the volume in epoch {}, which is later than {ours}", .last.node, .last.epoch)]
+    #[error("node `{}` opened the volume in epoch {}, which is later than {requested_epoch}", .last.node, .last.epoch)]
     Stale {
         last: Owner,
         /// The epoch of the rejected attempt.
-        ours: u64,
+        requested_epoch: u64,
     },
     /// Another node opened the disk in the same epoch.
     #[error("node `{}` opened the volume in the same epoch {}", .0.node, .0.epoch)]
-    Twin(Owner),
+    EpochConflict(Owner),
 }
 
 /// Checks whether `opener` may open a disk whose owner record is `last`. `has_lock` says whether the opener
 /// acquired the disk's lock.
 ///
 /// On success, the caller must durably write `opener` as the new owner record before it opens the disk.
-pub fn may_open(last: Option<&Owner>, us: &Owner, locked: bool) -> Result<(), OpenRefused> {
-    match (last, locked) {
-        (Some(last), _) if last.epoch > us.epoch => Err(OpenRefused::Stale {
+pub fn may_open(last: Option<&Owner>, opener: &Owner, has_lock: bool) -> Result<(), OpenRefused> {
+    match (last, has_lock) {
+        (Some(last), _) if last.epoch > opener.epoch => Err(OpenRefused::Stale {
             last: last.clone(),
-            ours: us.epoch,
+            requested_epoch: opener.epoch,
         }),
-        (Some(last), _) if last.epoch == us.epoch && last.node != us.node => {
-            Err(OpenRefused::Twin(last.clone()))
+        (Some(last), _) if last.epoch == opener.epoch && last.node != opener.node => {
+            Err(OpenRefused::EpochConflict(last.clone()))
         }
-        (Some(last), false) => Err(OpenRefused::Open(last.clone())),
-        (None, false) => Err(OpenRefused::OpenByStranger),
+        (Some(last), false) => Err(OpenRefused::Locked(last.clone())),
+        (None, false) => Err(OpenRefused::LockedByUnknown),
         (_, true) => Ok(()),
     }
 }
@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_holds_the_lock_and_is_not_late_opens() {
+    fn opening_requires_the_lock_and_a_current_epoch() {
         let owner = |epoch, node: &str| Owner {
             epoch,
             node: node.to_owned(),
         };
-        let us = owner(4, "a");
-        for (last, locked, fits) in [
+        let opener = owner(4, "a");
+        for (last, has_lock, is_allowed) in [
             (None, true, true),
             (None, false, false),
             (Some(owner(3, "b")), true, true),
@@ -77,9 +77,9 @@ mod tests {
             (Some(owner(5, "a")), true, false),
         ] {
             assert_eq!(
-                may_open(last.as_ref(), &us, locked).is_ok(),
-                fits,
-                "{last:?} {locked}"
+                may_open(last.as_ref(), &opener, has_lock).is_ok(),
+                is_allowed,
+                "{last:?} {has_lock}"
             );
         }
     }

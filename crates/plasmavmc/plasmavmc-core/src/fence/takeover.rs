@@ -10,11 +10,11 @@
 //! This state is kept in memory by the elected leader and starts afresh in each term, because a leader can
 //! only rely on an absence of the lease that it has timed itself.
 
-use super::Times;
+use super::FenceTimings;
 
 /// The parts of a guard's record in Chainfire that matter for fencing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GuardSeen {
+pub struct ObservedGuardRecord {
     /// Revision of the record's last change.
     pub revision: i64,
     /// Whether the record contains a fence.
@@ -23,18 +23,18 @@ pub struct GuardSeen {
 
 /// The result of one linearizable read of a node's fencing lease and guard record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Look {
+pub struct LeaseObservation {
     /// When the read was sent, on the leader's clock. The result may be this old.
-    pub asked_ms: u64,
-    pub now_ms: u64,
-    pub lease: bool,
+    pub sent_at_ms: u64,
+    pub received_at_ms: u64,
+    pub lease_exists: bool,
     /// `None` if no guard has ever run on the node.
-    pub record: Option<GuardSeen>,
+    pub record: Option<ObservedGuardRecord>,
 }
 
 /// The fencing state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum FencingState {
     /// No guard has ever run on the node, so it cannot be fenced.
     Unguarded,
     /// The node's guard holds its lease.
@@ -56,92 +56,92 @@ pub enum Standing {
     },
 }
 
-/// Derives one node's [`Standing`] from successive observations.
+/// Derives one node's [`FencingState`] from successive observations.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TakeOver {
-    times: Times,
+pub struct FencingTracker {
+    timings: FenceTimings,
     /// When the lease was first observed to be absent, and the revision of the record at that time.
-    gone: Option<(u64, i64)>,
+    absent_since: Option<(u64, i64)>,
     /// Since when Chainfire has been observed without a gap.
-    steady_ms: Option<u64>,
+    steady_since_ms: Option<u64>,
     /// When the last read was sent.
-    last_ms: Option<u64>,
+    last_sent_ms: Option<u64>,
 }
 
-impl TakeOver {
+impl FencingTracker {
     #[must_use]
-    pub const fn new(times: Times) -> Self {
+    pub const fn new(timings: FenceTimings) -> Self {
         Self {
-            times,
-            gone: None,
-            steady_ms: None,
-            last_ms: None,
+            timings,
+            absent_since: None,
+            steady_since_ms: None,
+            last_sent_ms: None,
         }
     }
 
     /// Records an observation, and returns the node's state.
-    pub fn look(&mut self, look: &Look) -> Standing {
+    pub fn observe(&mut self, observation: &LeaseObservation) -> FencingState {
         // During a gap, Chainfire may have had no leader, which lets the guard keep its guests running
         // without renewing. Both timers therefore restart.
-        let gap = self
-            .last_ms
-            .is_none_or(|last| look.now_ms.saturating_sub(last) > self.times.gap_ms);
-        self.last_ms = Some(look.asked_ms);
-        if gap || self.steady_ms.is_none() {
-            self.gone = None;
+        let has_gap = self
+            .last_sent_ms
+            .is_none_or(|last| observation.received_at_ms.saturating_sub(last) > self.timings.gap_ms);
+        self.last_sent_ms = Some(observation.sent_at_ms);
+        if has_gap || self.steady_since_ms.is_none() {
+            self.absent_since = None;
             // Count from the response, because the request may have been waiting for a leader.
-            self.steady_ms = Some(look.now_ms);
+            self.steady_since_ms = Some(observation.received_at_ms);
         }
-        let Some(record) = look.record else {
-            self.gone = None;
-            return Standing::Unguarded;
+        let Some(record) = observation.record else {
+            self.absent_since = None;
+            return FencingState::Unguarded;
         };
-        if look.lease {
-            self.gone = None;
-            return Standing::Held;
+        if observation.lease_exists {
+            self.absent_since = None;
+            return FencingState::Held;
         }
         if record.fenced {
-            return Standing::Fenced {
+            return FencingState::Fenced {
                 revision: record.revision,
             };
         }
         // A new revision means that the guard came back in between, so the margin starts again.
-        let since = match self.gone {
+        let since = match self.absent_since {
             Some((since, revision)) if revision == record.revision => since,
-            _ => look.now_ms,
+            _ => observation.received_at_ms,
         };
-        self.gone = Some((since, record.revision));
-        let steady_since = self.steady_ms.unwrap_or(look.now_ms);
+        self.absent_since = Some((since, record.revision));
+        let steady_since = self.steady_since_ms.unwrap_or(observation.received_at_ms);
         // Count only up to when the request was sent, because the result may be that old.
-        let left = |since: u64, wanted: u64| (since + wanted).saturating_sub(look.asked_ms);
-        let left_ms = left(since, self.times.margin_ms).max(left(steady_since, self.times.steady_ms));
+        let remaining = |since: u64, required_ms: u64| (since + required_ms).saturating_sub(observation.sent_at_ms);
+        let left_ms = remaining(since, self.timings.margin_ms).max(remaining(steady_since, self.timings.steady_ms));
         if left_ms > 0 {
-            return Standing::Gone { left_ms };
+            return FencingState::Gone { left_ms };
         }
-        Standing::MayFence {
+        FencingState::MayFence {
             revision: record.revision,
         }
     }
 
     /// Records that a read failed. This is a gap, so the timers restart.
-    pub fn missed(&mut self) {
-        self.gone = None;
-        self.steady_ms = None;
-        self.last_ms = None;
+    pub fn record_failed_read(&mut self) {
+        self.absent_since = None;
+        self.steady_since_ms = None;
+        self.last_sent_ms = None;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::TIMES;
+    use super::super::DEFAULT_TIMINGS;
     use super::*;
 
-    fn look(second: u64, lease: bool, revision: i64) -> Look {
-        Look {
-            asked_ms: second * 1000,
-            now_ms: second * 1000,
-            lease,
-            record: Some(GuardSeen {
+    fn observation_at(second: u64, lease_exists: bool, revision: i64) -> LeaseObservation {
+        LeaseObservation {
+            sent_at_ms: second * 1000,
+            received_at_ms: second * 1000,
+            lease_exists,
+            record: Some(ObservedGuardRecord {
                 revision,
                 fenced: false,
             }),
@@ -150,54 +150,54 @@ mod tests {
 
     /// Renders the state after each observation. `h`: held, `g`: gone, `F`: may fence, `X`: fenced, `u`:
     /// unguarded.
-    fn run(looks: impl IntoIterator<Item = Look>) -> String {
-        let mut seen = TakeOver::new(TIMES);
-        let letter = |standing| match standing {
-            Standing::Held => 'h',
-            Standing::Gone { .. } => 'g',
-            Standing::MayFence { .. } => 'F',
-            Standing::Fenced { .. } => 'X',
-            Standing::Unguarded => 'u',
+    fn states(observations: impl IntoIterator<Item = LeaseObservation>) -> String {
+        let mut tracker = FencingTracker::new(DEFAULT_TIMINGS);
+        let letter = |state| match state {
+            FencingState::Held => 'h',
+            FencingState::Gone { .. } => 'g',
+            FencingState::MayFence { .. } => 'F',
+            FencingState::Fenced { .. } => 'X',
+            FencingState::Unguarded => 'u',
         };
-        looks.into_iter().map(|l| letter(seen.look(&l))).collect()
+        observations.into_iter().map(|observation| letter(tracker.observe(&observation))).collect()
     }
 
     #[test]
-    fn the_margin_counts_from_the_first_look_without_a_lease() {
-        let text = run((0..33).map(|s| look(s, s < 25, 7)));
+    fn the_margin_counts_from_the_first_observation_without_a_lease() {
+        let text = states((0..33).map(|s| observation_at(s, s < 25, 7)));
         assert_eq!(text, "hhhhhhhhhhhhhhhhhhhhhhhhhgggggFFF");
     }
 
     #[test]
-    fn a_gap_makes_it_wait_for_a_steady_store() {
-        let gap = run((0..60)
+    fn a_gap_in_observations_restarts_the_timers() {
+        let gap = states((0..60)
             .filter(|s| !(26..30).contains(s))
-            .map(|s| look(s, false, 7)));
+            .map(|s| observation_at(s, false, 7)));
         assert_eq!(gap.find('F'), Some(20));
         assert_eq!(&gap[26..50], "ggggggggggggggggggggFFFF");
     }
 
     #[test]
-    fn another_absence_is_counted_anew() {
-        let text = run((0..40).map(|s| look(s, s < 22, if s < 25 { 7 } else { 8 })));
+    fn a_new_record_revision_restarts_the_margin() {
+        let text = states((0..40).map(|s| observation_at(s, s < 22, if s < 25 { 7 } else { 8 })));
         assert_eq!(&text[22..32], "ggggggggFF");
     }
 
     #[test]
-    fn a_fence_stands_and_a_node_without_a_guard_is_never_fenced() {
-        let mut seen = TakeOver::new(TIMES);
-        let mut look = look(0, false, 9);
-        look.record = None;
-        assert_eq!(seen.look(&look), Standing::Unguarded);
-        look.record = Some(GuardSeen {
+    fn reports_unguarded_fenced_and_held_nodes() {
+        let mut tracker = FencingTracker::new(DEFAULT_TIMINGS);
+        let mut observation = observation_at(0, false, 9);
+        observation.record = None;
+        assert_eq!(tracker.observe(&observation), FencingState::Unguarded);
+        observation.record = Some(ObservedGuardRecord {
             revision: 9,
             fenced: true,
         });
-        assert_eq!(seen.look(&look), Standing::Fenced { revision: 9 });
-        look.lease = true;
+        assert_eq!(tracker.observe(&observation), FencingState::Fenced { revision: 9 });
+        observation.lease_exists = true;
         assert_eq!(
-            seen.look(&look),
-            Standing::Held,
+            tracker.observe(&observation),
+            FencingState::Held,
             "a live lease takes precedence over a fence"
         );
     }

@@ -1,17 +1,17 @@
 //! Explains a placement by listing each node's score or rejection reasons.
 
 use super::Cluster;
-use super::filter::{WhyNot, reasons};
+use super::filter::{RejectionReason, reasons};
 use super::node::Placement;
-use super::weigh::{Weight, weigh};
+use super::weigh::{NodeScore, score_node};
 
 /// The result of evaluating one node for a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The node can run the VM and has this score.
-    Fits(Weight),
+    Fits(NodeScore),
     /// The node cannot run the VM, for these reasons. The list is never empty.
-    Rejected(Vec<WhyNot>),
+    Rejected(Vec<RejectionReason>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,14 +24,14 @@ impl Cluster {
     /// Evaluates every node for a VM. Nodes that fit come first, best score first, followed by rejected nodes
     /// in name order.
     #[must_use]
-    pub fn explain(&self, wanted: &Placement) -> Vec<NodeVerdict> {
+    pub fn explain(&self, placement: &Placement) -> Vec<NodeVerdict> {
         let mut verdicts: Vec<NodeVerdict> = self
             .slots
             .iter()
             .map(|slot| {
-                let reasons = reasons(slot, wanted);
+                let reasons = reasons(slot, placement);
                 let verdict = if reasons.is_empty() {
-                    Verdict::Fits(weigh(slot, wanted, &self.policy))
+                    Verdict::Fits(score_node(slot, placement, &self.policy))
                 } else {
                     Verdict::Rejected(reasons)
                 };
@@ -49,7 +49,7 @@ impl Cluster {
 impl NodeVerdict {
     const fn rank(&self) -> u64 {
         match &self.verdict {
-            Verdict::Fits(weight) => weight.total(),
+            Verdict::Fits(score) => score.total(),
             Verdict::Rejected(_) => u64::MAX,
         }
     }

@@ -1,18 +1,18 @@
 //! The scheduler's filters, which reject nodes that cannot run a VM.
 //!
-//! All filters run in [`judge`], which passes each rejection to a [`Listener`]. Scheduling stops at the first
+//! All filters run in [`apply_filters`], which passes each rejection to a [`RejectionSink`]. Scheduling stops at the first
 //! rejection and builds no text, while an explanation collects all of them.
 
 use std::ops::ControlFlow;
 
-use super::node::{GroupRule, Placement, Slot};
+use super::node::{GroupRule, Placement, NodeEntry};
 use crate::platform::Mismatch;
-use crate::request::size_text;
+use crate::request::format_size;
 use crate::{Hypervisor, NetworkMode};
 
 /// Why a node cannot run a VM. The messages are shown to users.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WhyNot {
+pub enum RejectionReason {
     #[error("its agent is unreachable")]
     NotAlive,
     #[error("it is cordoned")]
@@ -38,18 +38,18 @@ pub enum WhyNot {
     #[error("it has no storage pool `{0}`")]
     NoPool(String),
     /// The named storage pool has only this many free bytes.
-    #[error("its storage pool `{}` has {} free", .0, size_text(*.1))]
+    #[error("its storage pool `{}` has {} free", .0, format_size(*.1))]
     Pool(String, u64),
     #[error("it already runs a VM of anti-affinity group {0}")]
-    Apart(String),
+    AntiAffinity(String),
     #[error("the VMs of affinity group {0} are on another node")]
-    Together(String),
-    #[error("the VM needs {need}, and {free} of {room} virtual CPUs are free")]
-    Vcpus { need: u32, free: u32, room: u32 },
-    #[error("the VM needs {}, and {} of {} memory is free", size_text(*.need), size_text(*.free), size_text(*.room))]
-    Memory { need: u64, free: u64, room: u64 },
-    #[error("the VM needs {}, and {} of {} disk space is free", size_text(*.need), size_text(*.free), size_text(*.room))]
-    Disk { need: u64, free: u64, room: u64 },
+    Affinity(String),
+    #[error("the VM needs {need}, and {free} of {allocatable} virtual CPUs are free")]
+    Vcpus { need: u32, free: u32, allocatable: u32 },
+    #[error("the VM needs {}, and {} of {} memory is free", format_size(*.need), format_size(*.free), format_size(*.allocatable))]
+    Memory { need: u64, free: u64, allocatable: u64 },
+    #[error("the VM needs {}, and {} of {} disk space is free", format_size(*.need), format_size(*.free), format_size(*.allocatable))]
+    Disk { need: u64, free: u64, allocatable: u64 },
     #[error("no single NUMA cell has enough free CPUs and memory")]
     Cell,
 }
@@ -64,55 +64,55 @@ fn remedy(feature: &str) -> &'static str {
 }
 
 /// Receives rejection reasons, and decides whether filtering continues.
-trait Listener {
-    fn against(&mut self, why: impl FnOnce() -> WhyNot) -> ControlFlow<()>;
+trait RejectionSink {
+    fn reject(&mut self, reason: impl FnOnce() -> RejectionReason) -> ControlFlow<()>;
 }
 
-struct First;
+struct StopAtFirst;
 
-impl Listener for First {
-    fn against(&mut self, _: impl FnOnce() -> WhyNot) -> ControlFlow<()> {
+impl RejectionSink for StopAtFirst {
+    fn reject(&mut self, _: impl FnOnce() -> RejectionReason) -> ControlFlow<()> {
         ControlFlow::Break(())
     }
 }
 
-struct All(Vec<WhyNot>);
+struct CollectAll(Vec<RejectionReason>);
 
-impl Listener for All {
-    fn against(&mut self, why: impl FnOnce() -> WhyNot) -> ControlFlow<()> {
-        self.0.push(why());
+impl RejectionSink for CollectAll {
+    fn reject(&mut self, reason: impl FnOnce() -> RejectionReason) -> ControlFlow<()> {
+        self.0.push(reason());
         ControlFlow::Continue(())
     }
 }
 
 /// Returns whether the node passes all filters.
-pub(super) fn fits(slot: &Slot, wanted: &Placement) -> bool {
-    judge(slot, wanted, &mut First).is_continue()
+pub(super) fn fits(slot: &NodeEntry, placement: &Placement) -> bool {
+    apply_filters(slot, placement, &mut StopAtFirst).is_continue()
 }
 
 /// Returns all reasons why the node cannot run the VM.
-pub(super) fn reasons(slot: &Slot, wanted: &Placement) -> Vec<WhyNot> {
-    let mut all = All(Vec::new());
-    let _ = judge(slot, wanted, &mut all);
-    all.0
+pub(super) fn reasons(slot: &NodeEntry, placement: &Placement) -> Vec<RejectionReason> {
+    let mut collector = CollectAll(Vec::new());
+    let _ = apply_filters(slot, placement, &mut collector);
+    collector.0
 }
 
-fn judge(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> ControlFlow<()> {
+fn apply_filters(slot: &NodeEntry, placement: &Placement, sink: &mut impl RejectionSink) -> ControlFlow<()> {
     let node = &slot.node;
     if !node.alive {
-        listener.against(|| WhyNot::NotAlive)?;
+        sink.reject(|| RejectionReason::NotAlive)?;
     }
     if !node.schedulable {
-        listener.against(|| WhyNot::NotSchedulable)?;
+        sink.reject(|| RejectionReason::NotSchedulable)?;
     }
-    has_room(slot, wanted, listener)?;
-    is_suitable(slot, wanted, listener)?;
-    for group in wanted.groups.iter().filter(|group| group.strict) {
-        let here = group.members_on(&node.name) > 0;
+    check_capacity(slot, placement, sink)?;
+    check_requirements(slot, placement, sink)?;
+    for group in placement.groups.iter().filter(|group| group.strict) {
+        let has_member = group.members_on(&node.name) > 0;
         match group.rule {
-            GroupRule::Apart if here => listener.against(|| WhyNot::Apart(group.name.clone()))?,
-            GroupRule::Together if !here && !group.members.is_empty() => {
-                listener.against(|| WhyNot::Together(group.name.clone()))?;
+            GroupRule::Apart if has_member => sink.reject(|| RejectionReason::AntiAffinity(group.name.clone()))?,
+            GroupRule::Together if !has_member && !group.members.is_empty() => {
+                sink.reject(|| RejectionReason::Affinity(group.name.clone()))?;
             }
             GroupRule::Apart | GroupRule::Together => {}
         }
@@ -120,76 +120,76 @@ fn judge(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> Contr
     ControlFlow::Continue(())
 }
 
-fn has_room(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> ControlFlow<()> {
+fn check_capacity(slot: &NodeEntry, placement: &Placement, sink: &mut impl RejectionSink) -> ControlFlow<()> {
     let free = slot.free;
-    let room = slot.room;
-    let need = wanted.resources;
+    let allocatable = slot.allocatable;
+    let need = placement.resources;
     if need.vcpus > free.vcpus {
-        listener.against(|| WhyNot::Vcpus {
+        sink.reject(|| RejectionReason::Vcpus {
             need: need.vcpus,
             free: free.vcpus,
-            room: room.vcpus,
+            allocatable: allocatable.vcpus,
         })?;
     }
     if need.memory_bytes > free.memory_bytes {
-        listener.against(|| WhyNot::Memory {
+        sink.reject(|| RejectionReason::Memory {
             need: need.memory_bytes,
             free: free.memory_bytes,
-            room: room.memory_bytes,
+            allocatable: allocatable.memory_bytes,
         })?;
     }
     if need.disk_bytes > free.disk_bytes {
-        listener.against(|| WhyNot::Disk {
+        sink.reject(|| RejectionReason::Disk {
             need: need.disk_bytes,
             free: free.disk_bytes,
-            room: room.disk_bytes,
+            allocatable: allocatable.disk_bytes,
         })?;
     }
-    for (pool, bytes) in &wanted.pools {
+    for (pool, bytes) in &placement.pools {
         match slot.pools.get(pool) {
-            None => listener.against(|| WhyNot::NoPool(pool.clone()))?,
-            Some(free) if free < bytes => listener.against(|| WhyNot::Pool(pool.clone(), *free))?,
+            None => sink.reject(|| RejectionReason::NoPool(pool.clone()))?,
+            Some(free) if free < bytes => sink.reject(|| RejectionReason::Pool(pool.clone(), *free))?,
             Some(_) => {}
         }
     }
-    if wanted.one_cell && slot.cell_for(wanted).is_none() {
-        listener.against(|| WhyNot::Cell)?;
+    if placement.one_cell && slot.cell_for(placement).is_none() {
+        sink.reject(|| RejectionReason::Cell)?;
     }
     ControlFlow::Continue(())
 }
 
-fn is_suitable(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> ControlFlow<()> {
+fn check_requirements(slot: &NodeEntry, placement: &Placement, sink: &mut impl RejectionSink) -> ControlFlow<()> {
     let node = &slot.node;
-    for (key, value) in wanted.node_selector.iter() {
+    for (key, value) in placement.node_selector.iter() {
         if node.labels.get(key) != Some(value) {
-            listener.against(|| WhyNot::Label(format!("{key}={value}")))?;
+            sink.reject(|| RejectionReason::Label(format!("{key}={value}")))?;
         }
     }
-    if wanted.network_mode.is_some_and(|mode| mode != node.network_mode) {
-        listener.against(|| WhyNot::NetworkMode(node.network_mode))?;
+    if placement.network_mode.is_some_and(|mode| mode != node.network_mode) {
+        sink.reject(|| RejectionReason::NetworkMode(node.network_mode))?;
     }
-    if !node.hypervisors.contains(&wanted.hypervisor) {
-        listener.against(|| WhyNot::Hypervisor(wanted.hypervisor.clone()))?;
+    if !node.hypervisors.contains(&placement.hypervisor) {
+        sink.reject(|| RejectionReason::Hypervisor(placement.hypervisor.clone()))?;
     }
-    if wanted
+    if placement
         .architecture
         .as_ref()
         .is_some_and(|architecture| *architecture != node.architecture)
     {
-        listener.against(|| WhyNot::Architecture(node.architecture.clone()))?;
+        sink.reject(|| RejectionReason::Architecture(node.architecture.clone()))?;
     }
-    if let Some(own) = wanted.node.as_ref().filter(|own| **own != node.name) {
-        listener.against(|| WhyNot::Volume(own.clone()))?;
+    if let Some(volume_node) = placement.node.as_ref().filter(|volume_node| **volume_node != node.name) {
+        sink.reject(|| RejectionReason::Volume(volume_node.clone()))?;
     }
-    for mismatch in wanted.platform.mismatches(node.host.as_deref()) {
-        listener.against(|| WhyNot::Platform(mismatch))?;
+    for mismatch in placement.platform.mismatches(node.host.as_deref()) {
+        sink.reject(|| RejectionReason::Platform(mismatch))?;
     }
-    if let Some(why) = wanted.excluded.get(&node.name) {
-        listener.against(|| WhyNot::Device(why.clone()))?;
+    if let Some(reason) = placement.excluded.get(&node.name) {
+        sink.reject(|| RejectionReason::Device(reason.clone()))?;
     }
-    for feature in &wanted.features {
+    for feature in &placement.features {
         if !node.features.contains(feature) {
-            listener.against(|| WhyNot::Feature(feature.clone()))?;
+            sink.reject(|| RejectionReason::Feature(feature.clone()))?;
         }
     }
     ControlFlow::Continue(())

@@ -4,10 +4,10 @@
 //! a decision does no I/O. [`Cluster::decide`] chooses a node. [`Cluster::explain`] returns each node's score
 //! or the reasons why it was rejected. Both use the same filters.
 //!
-//! The random number is an input. It selects among at most [`BEST`] nodes, and on the first attempt only
-//! among those that score nearly as well as the best ([`Pick::Near`]), so three VMs on three empty nodes land
+//! The random number is an input. It selects among at most [`MAX_CANDIDATES`] nodes, and on the first attempt only
+//! among those that score nearly as well as the best ([`Pick::NearBest`]), so three VMs on three empty nodes land
 //! on three different nodes. It also breaks ties, so that several schedulers with the same view rarely pick
-//! the same node. A scheduler that loses a race retries with [`Pick::Best`].
+//! the same node. A scheduler that loses a race retries with [`Pick::AnyCandidate`].
 //!
 //! A decision takes effect only through a transaction that compares the revision of the node's claims.
 //!
@@ -25,18 +25,18 @@ mod weigh;
 use std::collections::BTreeMap;
 
 pub use explain::{NodeVerdict, Verdict};
-pub use filter::WhyNot;
+pub use filter::RejectionReason;
 pub use node::{Cell, Group, GroupRule, NodeView, Placement};
-pub use weigh::Weight;
+pub use weigh::NodeScore;
 
-use crate::{NetworkMode, Resources, Room};
-use node::Slot;
-pub(crate) use node::in_cell;
+use crate::{NetworkMode, Resources, ClaimLimits};
+use node::NodeEntry;
+pub(crate) use node::cell_resources;
 
 /// Maximum number of nodes that the random choice is made among.
-pub const BEST: usize = 3;
+pub const MAX_CANDIDATES: usize = 3;
 /// Nodes whose score is within this margin of the best count as tied. Equal to 2 % utilisation.
-const NEAR: u64 = 20_000;
+const TIE_MARGIN: u64 = 20_000;
 
 /// Whether VMs are spread over nodes or packed onto few.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -80,21 +80,21 @@ impl Default for Policy {
 impl Policy {
     /// Returns the total that may be claimed on a node with this capacity.
     #[must_use]
-    pub fn room(&self, capacity: Resources) -> Resources {
-        self.scaled(capacity.saturating_sub(self.reserve))
+    pub fn allocatable(&self, capacity: Resources) -> Resources {
+        self.apply_overcommit(capacity.saturating_sub(self.reserve))
     }
 
     /// Returns the total that may be claimed in one NUMA cell. The reserve applies to the node, not to each
     /// cell.
-    pub(crate) fn cell_room(&self, cell: Cell) -> Resources {
-        self.scaled(Resources {
+    pub(crate) fn cell_allocatable(&self, cell: Cell) -> Resources {
+        self.apply_overcommit(Resources {
             vcpus: cell.vcpus,
             memory_bytes: cell.memory_bytes,
             disk_bytes: 0,
         })
     }
 
-    fn scaled(&self, base: Resources) -> Resources {
+    fn apply_overcommit(&self, base: Resources) -> Resources {
         let scale = |amount: u64, percent: u32| {
             let scaled = u128::from(amount) * u128::from(percent) / 100;
             u64::try_from(scaled).unwrap_or(u64::MAX)
@@ -111,9 +111,9 @@ impl Policy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pick {
     /// Only the candidates that score nearly as well as the best.
-    Near,
+    NearBest,
     /// All candidates. Used after losing a race for the best node.
-    Best,
+    AnyCandidate,
 }
 
 /// The node that the scheduler chose.
@@ -123,47 +123,47 @@ pub struct Decision {
     /// The node's network mode, which determines the address pool.
     pub network_mode: NetworkMode,
     /// The limits for the VM's claim on the node and in its NUMA cell.
-    pub room: Room,
+    pub limits: ClaimLimits,
 }
 
 /// No node can run the VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NoPlace {
+pub struct PlacementError {
     /// Every node with all of its rejection reasons, sorted by name. Empty if there are no nodes.
-    pub rejected: Vec<(String, Vec<WhyNot>)>,
+    pub rejected: Vec<(String, Vec<RejectionReason>)>,
 }
 
 /// Maximum number of nodes listed in a placement error.
-const NAMED: usize = 8;
+const MAX_LISTED_NODES: usize = 8;
 
-impl std::fmt::Display for NoPlace {
+impl std::fmt::Display for PlacementError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.rejected.is_empty() {
             return f.write_str("no node can take the VM: no agent has registered yet");
         }
         f.write_str("no node can take the VM: ")?;
-        for (index, (node, reasons)) in self.rejected.iter().take(NAMED).enumerate() {
+        for (index, (node, reasons)) in self.rejected.iter().take(MAX_LISTED_NODES).enumerate() {
             let separator = if index == 0 { "" } else { "; " };
             write!(f, "{separator}{node}: ")?;
-            for (index, why) in reasons.iter().enumerate() {
+            for (index, reason) in reasons.iter().enumerate() {
                 let separator = if index == 0 { "" } else { ", " };
-                write!(f, "{separator}{why}")?;
+                write!(f, "{separator}{reason}")?;
             }
         }
-        match self.rejected.len().saturating_sub(NAMED) {
+        match self.rejected.len().saturating_sub(MAX_LISTED_NODES) {
             0 => Ok(()),
             more => write!(f, "; and {more} more nodes"),
         }
     }
 }
 
-impl std::error::Error for NoPlace {}
+impl std::error::Error for PlacementError {}
 
 /// The scheduler's view of all nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     policy: Policy,
-    slots: Vec<Slot>,
+    slots: Vec<NodeEntry>,
     /// Maps a node's name to its position in `slots`.
     index: BTreeMap<String, usize>,
 }
@@ -180,13 +180,13 @@ impl Cluster {
 
     /// Inserts a node, or replaces the node with the same name.
     pub fn upsert(&mut self, node: NodeView) {
-        let slot = Slot::new(node, &self.policy);
+        let slot = NodeEntry::new(node, &self.policy);
         match self
             .index
             .get(&slot.node.name)
-            .and_then(|at| self.slots.get_mut(*at))
+            .and_then(|position| self.slots.get_mut(*position))
         {
-            Some(known) => *known = slot,
+            Some(existing) => *existing = slot,
             None => {
                 self.index.insert(slot.node.name.clone(), self.slots.len());
                 self.slots.push(slot);
@@ -200,20 +200,20 @@ impl Cluster {
 
     /// Removes a node. Returns whether it was present.
     pub fn remove(&mut self, name: &str) -> bool {
-        let Some(at) = self.index.remove(name) else {
+        let Some(position) = self.index.remove(name) else {
             return false;
         };
-        self.slots.swap_remove(at);
-        if let Some(moved) = self.slots.get(at) {
-            self.index.insert(moved.node.name.clone(), at);
+        self.slots.swap_remove(position);
+        if let Some(moved) = self.slots.get(position) {
+            self.index.insert(moved.node.name.clone(), position);
         }
         true
     }
 
     #[must_use]
     pub fn node(&self, name: &str) -> Option<&NodeView> {
-        let at = self.index.get(name)?;
-        self.slots.get(*at).map(|slot| &slot.node)
+        let position = self.index.get(name)?;
+        self.slots.get(*position).map(|slot| &slot.node)
     }
 
     #[must_use]
@@ -230,93 +230,93 @@ impl Cluster {
     ///
     /// # Errors
     /// If no node fits, the error lists every reason for every node.
-    pub fn decide(&self, wanted: &Placement, pick: Pick, random: u64) -> Result<Decision, NoPlace> {
-        let mut best: [Option<Ranked<'_>>; BEST] = [None; BEST];
+    pub fn decide(&self, placement: &Placement, pick: Pick, random: u64) -> Result<Decision, PlacementError> {
+        let mut best: [Option<Ranked<'_>>; MAX_CANDIDATES] = [None; MAX_CANDIDATES];
         for slot in &self.slots {
-            if filter::fits(slot, wanted) {
-                let weight = weigh::weigh(slot, wanted, &self.policy).total();
+            if filter::fits(slot, placement) {
+                let score = weigh::score_node(slot, placement, &self.policy).total();
                 let ranked = Ranked {
-                    weight,
-                    shuffle: mix(random, slot.name_hash),
+                    score,
+                    tie_breaker: mix(random, slot.name_hash),
                     slot,
                 };
-                insert(&mut best, ranked);
+                insert_candidate(&mut best, ranked);
             }
         }
         let Some(first) = best.first().copied().flatten() else {
-            return Err(self.refusal(wanted));
+            return Err(self.placement_error(placement));
         };
         let limit = match pick {
-            Pick::Near => first.weight.saturating_add(NEAR),
-            Pick::Best => u64::MAX,
+            Pick::NearBest => first.score.saturating_add(TIE_MARGIN),
+            Pick::AnyCandidate => u64::MAX,
         };
-        let good = best.iter().flatten().filter(|ranked| ranked.weight <= limit);
-        let count = good.clone().count() as u64;
-        let index = usize::try_from(mix(random, CHOICE) % count).unwrap_or(0);
-        let chosen = good.clone().nth(index).unwrap_or(&first).slot;
+        let candidates = best.iter().flatten().filter(|ranked| ranked.score <= limit);
+        let count = candidates.clone().count() as u64;
+        let index = usize::try_from(mix(random, CHOICE_SALT) % count).unwrap_or(0);
+        let chosen = candidates.clone().nth(index).unwrap_or(&first).slot;
         let decision = Decision {
             node: chosen.node.name.clone(),
             network_mode: chosen.node.network_mode,
-            room: Room {
-                node: chosen.room,
-                cell: chosen.cell_for(wanted),
+            limits: ClaimLimits {
+                node: chosen.allocatable,
+                cell: chosen.cell_for(placement),
             },
         };
-        let after = chosen.node.claimed.checked_add(wanted.resources);
+        let after = chosen.node.claimed.checked_add(placement.resources);
         assert!(
-            after.is_some_and(|after| after.fits_in(decision.room.node)),
+            after.is_some_and(|after| after.fits_in(decision.limits.node)),
             "a node was chosen that has no room"
         );
         assert!(
-            decision.room.cell.is_some() == wanted.one_cell,
+            decision.limits.cell.is_some() == placement.one_cell,
             "a VM was bound to a cell unasked, or not although asked"
         );
         Ok(decision)
     }
 
-    fn refusal(&self, wanted: &Placement) -> NoPlace {
+    fn placement_error(&self, placement: &Placement) -> PlacementError {
         let rejected = self
             .index
             .iter()
-            .filter_map(|(name, at)| {
-                let slot = self.slots.get(*at)?;
-                Some((name.clone(), filter::reasons(slot, wanted)))
+            .filter_map(|(name, position)| {
+                let slot = self.slots.get(*position)?;
+                Some((name.clone(), filter::reasons(slot, placement)))
             })
             .collect();
-        NoPlace { rejected }
+        PlacementError { rejected }
     }
 }
 
 /// A node that fits, with its sort keys: the score, then a random tie-breaker.
 #[derive(Clone, Copy)]
 struct Ranked<'a> {
-    weight: u64,
-    shuffle: u64,
-    slot: &'a Slot,
+    score: u64,
+    tie_breaker: u64,
+    slot: &'a NodeEntry,
 }
 
 impl Ranked<'_> {
-    fn before(&self, other: &Self) -> bool {
-        let key = |ranked: &Self| (ranked.weight, ranked.shuffle);
+    fn ranks_before(&self, other: &Self) -> bool {
+        let key = |ranked: &Self| (ranked.score, ranked.tie_breaker);
         // Fall back to the name, so that the order is total even if two names have the same hash.
         key(self) < key(other) || key(self) == key(other) && self.slot.node.name < other.slot.node.name
     }
 }
 
 /// Inserts a node into the sorted list of the best candidates, dropping the worst if the list is full.
-fn insert<'a>(best: &mut [Option<Ranked<'a>>; BEST], ranked: Ranked<'a>) {
+fn insert_candidate<'a>(best: &mut [Option<Ranked<'a>>; MAX_CANDIDATES], ranked: Ranked<'a>) {
     let mut next = Some(ranked);
-    for place in best {
+    for entry in best {
         if let Some(candidate) = next
-            && place.as_ref().is_none_or(|known| candidate.before(known))
+            && entry.as_ref().is_none_or(|existing| candidate.ranks_before(existing))
         {
-            next = place.replace(candidate);
+            next = entry.replace(candidate);
         }
     }
 }
 
 /// Mixed into the random number for the final choice, to make that independent of the per-node tie-breakers.
-const CHOICE: u64 = 0x243f_6a88_85a3_08d3;
+const CHOICE_SALT: u64 = 0x243f_6a88_85a3_08d3;
 
 /// Hashes two numbers with the SplitMix64 finalizer, which is cheap and makes every output bit depend on
 /// every input bit.

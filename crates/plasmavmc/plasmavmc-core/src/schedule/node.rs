@@ -7,7 +7,7 @@ use hearth_types::Labels;
 
 use super::Policy;
 use crate::platform::{Host, Requirement};
-use crate::{CellRoom, Hypervisor, NetworkMode, Resources, VmRequest};
+use crate::{CellLimit, Hypervisor, NetworkMode, Resources, VmRequest};
 
 /// One NUMA cell of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -127,10 +127,10 @@ impl From<&VmRequest> for Placement {
 
 /// A node together with values that are computed once, when it is inserted into the cluster view.
 #[derive(Clone, Debug)]
-pub(super) struct Slot {
+pub(super) struct NodeEntry {
     pub(super) node: NodeView,
     /// The total that may be claimed on the node.
-    pub(super) room: Resources,
+    pub(super) allocatable: Resources,
     /// The part of `room` that is not claimed.
     pub(super) free: Resources,
     /// The free bytes in each named pool.
@@ -143,8 +143,8 @@ pub(super) struct Slot {
 impl Policy {
     /// Returns the bytes that may be claimed in a storage pool of this size.
     #[must_use]
-    pub fn pool_room(&self, disk_bytes: u64) -> u64 {
-        self.room(Resources {
+    pub fn pool_allocatable(&self, disk_bytes: u64) -> u64 {
+        self.allocatable(Resources {
             disk_bytes,
             ..Resources::default()
         })
@@ -152,34 +152,34 @@ impl Policy {
     }
 }
 
-impl Slot {
+impl NodeEntry {
     pub(super) fn new(node: NodeView, policy: &Policy) -> Self {
-        let room = policy.room(node.capacity);
-        let whole = Cell {
+        let allocatable = policy.allocatable(node.capacity);
+        let whole_node = Cell {
             vcpus: node.capacity.vcpus,
             memory_bytes: node.capacity.memory_bytes,
         };
         let cells = if node.cells.is_empty() {
-            &[whole][..]
+            &[whole_node][..]
         } else {
             &node.cells
         };
         let cells = (0_u16..)
             .zip(cells)
             .map(|(number, cell)| {
-                let room = policy.cell_room(*cell);
+                let allocatable = policy.cell_allocatable(*cell);
                 let claimed = node.claimed_in_cells.get(&number).copied().unwrap_or_default();
-                (room.saturating_sub(claimed), room)
+                (allocatable.saturating_sub(claimed), allocatable)
             })
             .collect();
         Self {
-            room,
-            free: room.saturating_sub(node.claimed),
+            allocatable,
+            free: allocatable.saturating_sub(node.claimed),
             pools: node
                 .pools
                 .iter()
                 .map(|(name, (size, claimed))| {
-                    (name.clone(), policy.pool_room(*size).saturating_sub(*claimed))
+                    (name.clone(), policy.pool_allocatable(*size).saturating_sub(*claimed))
                 })
                 .collect(),
             cells,
@@ -190,21 +190,21 @@ impl Slot {
 
     /// Chooses the NUMA cell for a VM that requires one: the cell with the least free memory that still fits
     /// the VM.
-    pub(super) fn cell_for(&self, wanted: &Placement) -> Option<CellRoom> {
-        if !wanted.one_cell {
+    pub(super) fn cell_for(&self, placement: &Placement) -> Option<CellLimit> {
+        if !placement.one_cell {
             return None;
         }
-        let need = in_cell(wanted.resources);
+        let need = cell_resources(placement.resources);
         (0_u16..)
             .zip(&self.cells)
             .filter(|(_, (free, _))| need.fits_in(*free))
             .min_by_key(|(number, (free, _))| (free.memory_bytes, free.vcpus, *number))
-            .map(|(number, (_, room))| CellRoom { number, room: *room })
+            .map(|(number, (_, limit))| CellLimit { number, limit: *limit })
     }
 }
 
 /// Returns the resources that belong to a NUMA cell, which are CPUs and memory.
-pub(crate) const fn in_cell(resources: Resources) -> Resources {
+pub(crate) const fn cell_resources(resources: Resources) -> Resources {
     Resources {
         disk_bytes: 0,
         ..resources

@@ -47,7 +47,7 @@ fn node(name: &str, claimed_gib: u64) -> NodeView {
     }
 }
 
-fn wanted(gib: u64) -> Placement {
+fn placement_with_memory(gib: u64) -> Placement {
     Placement {
         excluded: BTreeMap::new(),
         node: None,
@@ -85,14 +85,14 @@ fn group(rule: GroupRule, strict: bool, members: &[(&str, u32)]) -> Group {
 }
 
 /// Returns the set of nodes that are chosen over 200 different random numbers.
-fn chosen(cluster: &Cluster, wanted: &Placement, pick: Pick) -> BTreeSet<String> {
+fn chosen_nodes(cluster: &Cluster, placement: &Placement, pick: Pick) -> BTreeSet<String> {
     (0..200)
-        .map(|random| cluster.decide(wanted, pick, random).unwrap().node)
+        .map(|random| cluster.decide(placement, pick, random).unwrap().node)
         .collect()
 }
 
 #[test]
-fn spreads_or_packs_and_chance_decides_among_the_best_only() {
+fn spread_and_pack_choose_only_among_the_best_nodes() {
     let claims = [2, 0, 0, 5, 0, 5, 0];
     let nodes = || {
         (0..)
@@ -104,21 +104,21 @@ fn spreads_or_packs_and_chance_decides_among_the_best_only() {
             weigher,
             ..Policy::default()
         };
-        let found = chosen(&cluster(nodes(), policy), &wanted(1), pick);
+        let actual = chosen_nodes(&cluster(nodes(), policy), &placement_with_memory(1), pick);
         assert_eq!(
-            found,
+            actual,
             expected.iter().map(|n| (*n).to_owned()).collect(),
             "{weigher:?} {pick:?}"
         );
     };
-    check(Weigher::Spread, Pick::Near, &["node1", "node2", "node4", "node6"]);
-    check(Weigher::Pack, Pick::Near, &["node3", "node5"]);
+    check(Weigher::Spread, Pick::NearBest, &["node1", "node2", "node4", "node6"]);
+    check(Weigher::Pack, Pick::NearBest, &["node3", "node5"]);
     // After a lost race, the third-best node is a candidate too.
-    check(Weigher::Pack, Pick::Best, &["node0", "node3", "node5"]);
+    check(Weigher::Pack, Pick::AnyCandidate, &["node0", "node3", "node5"]);
 }
 
 #[test]
-fn every_node_says_every_reason_why_not() {
+fn a_placement_error_lists_every_reason_for_every_node() {
     let nodes = [
         NodeView {
             alive: false,
@@ -156,19 +156,19 @@ fn every_node_says_every_reason_why_not() {
             group(GroupRule::Together, true, &[("split", 1)]),
             group(GroupRule::Apart, false, &[("other", 1)]),
         ],
-        ..wanted(2)
+        ..placement_with_memory(2)
     };
-    let none = cluster(nodes, Policy::default())
-        .decide(&request, Pick::Near, 0)
+    let error = cluster(nodes, Policy::default())
+        .decide(&request, Pick::NearBest, 0)
         .unwrap_err();
     expect_test::expect![
         "no node can take the VM: dead: its agent is unreachable, it is cordoned, the VM needs 2 GiB, and 1 GiB of 8 GiB memory is free, it lacks the label rack=a, it lacks the feature kvm, the VMs of affinity group g are on another node; other: its network mode is user, it does not have the hypervisor kvm, its architecture is aarch64, it lacks the feature kvm, the VMs of affinity group g are on another node; split: no single NUMA cell has enough free CPUs and memory, it already runs a VM of anti-affinity group g"
     ]
-    .assert_eq(&none.to_string());
-    let empty = Cluster::default().decide(&wanted(1), Pick::Near, 0).unwrap_err();
+    .assert_eq(&error.to_string());
+    let empty = Cluster::default().decide(&placement_with_memory(1), Pick::NearBest, 0).unwrap_err();
     assert!(empty.to_string().contains("no agent"));
     let many = cluster((0..20).map(|n| node(&format!("n{n:02}"), 8)), Policy::default());
-    let text = many.decide(&wanted(1), Pick::Near, 0).unwrap_err().to_string();
+    let text = many.decide(&placement_with_memory(1), Pick::NearBest, 0).unwrap_err().to_string();
     assert!(
         text.ends_with("n07: the VM needs 1 GiB, and 0 bytes of 8 GiB memory is free; and 12 more nodes"),
         "{text}"
@@ -176,12 +176,12 @@ fn every_node_says_every_reason_why_not() {
 }
 
 #[test]
-fn groups_images_and_cells_weigh_as_they_should() {
+fn groups_images_and_cells_influence_placement() {
     let nodes = || (0..4).map(|i| node(&format!("node{i}"), i));
     let best = |request: &Placement, cluster: &Cluster| {
         let explained = cluster.explain(request);
         assert_eq!(explained.len(), cluster.len());
-        let near = chosen(cluster, request, Pick::Near);
+        let near = chosen_nodes(cluster, request, Pick::NearBest);
         assert!(
             near.contains(&explained[0].node),
             "the best node in the explanation is never chosen"
@@ -189,39 +189,39 @@ fn groups_images_and_cells_weigh_as_they_should() {
         explained[0].node.clone()
     };
     let plain = cluster(nodes(), Policy::default());
-    let with = |group| Placement {
+    let with_group = |group| Placement {
         groups: vec![group],
-        ..wanted(1)
+        ..placement_with_memory(1)
     };
-    assert_eq!(best(&wanted(1), &plain), "node0");
+    assert_eq!(best(&placement_with_memory(1), &plain), "node0");
     assert_eq!(
-        best(&with(group(GroupRule::Apart, false, &[("node0", 1)])), &plain),
+        best(&with_group(group(GroupRule::Apart, false, &[("node0", 1)])), &plain),
         "node1"
     );
     assert_eq!(
         best(
-            &with(group(GroupRule::Apart, true, &[("node0", 1), ("node1", 1)])),
+            &with_group(group(GroupRule::Apart, true, &[("node0", 1), ("node1", 1)])),
             &plain
         ),
         "node2"
     );
     assert_eq!(
-        best(&with(group(GroupRule::Together, false, &[("node3", 1)])), &plain),
+        best(&with_group(group(GroupRule::Together, false, &[("node3", 1)])), &plain),
         "node3"
     );
     assert_eq!(
-        best(&with(group(GroupRule::Together, true, &[("node3", 1)])), &plain),
+        best(&with_group(group(GroupRule::Together, true, &[("node3", 1)])), &plain),
         "node3"
     );
     // The first member of a group may go to any node, and a soft rule that cannot be satisfied does not block
     // placement.
     assert_eq!(
-        best(&with(group(GroupRule::Together, true, &[])), &plain),
+        best(&with_group(group(GroupRule::Together, true, &[])), &plain),
         "node0"
     );
     assert_eq!(
         best(
-            &with(group(
+            &with_group(group(
                 GroupRule::Apart,
                 false,
                 &[("node0", 2), ("node1", 1), ("node2", 1), ("node3", 1)]
@@ -237,7 +237,7 @@ fn groups_images_and_cells_weigh_as_they_should() {
     });
     let image = Placement {
         image: Some("abc".to_owned()),
-        ..wanted(1)
+        ..placement_with_memory(1)
     };
     assert_eq!(best(&image, &cached), "node3");
 
@@ -260,131 +260,131 @@ fn groups_images_and_cells_weigh_as_they_should() {
     };
     let bound = Placement {
         one_cell: true,
-        ..wanted(2)
+        ..placement_with_memory(2)
     };
     let decision = cluster([cells], Policy::default())
-        .decide(&bound, Pick::Near, 0)
+        .decide(&bound, Pick::NearBest, 0)
         .unwrap();
     assert_eq!(
-        decision.room.cell.unwrap().number,
+        decision.limits.cell.unwrap().number,
         1,
         "the smallest cell that fits is chosen"
     );
 }
 
 /// A scheduler under test: the real one or a mutant.
-type Scheduler = fn(&Cluster, &Placement, u64) -> Result<Decision, NoPlace>;
+type Scheduler = fn(&Cluster, &Placement, u64) -> Result<Decision, PlacementError>;
 
-fn real(cluster: &Cluster, wanted: &Placement, random: u64) -> Result<Decision, NoPlace> {
-    cluster.decide(wanted, Pick::Best, random)
+fn real_scheduler(cluster: &Cluster, placement: &Placement, random: u64) -> Result<Decision, PlacementError> {
+    cluster.decide(placement, Pick::AnyCandidate, random)
 }
 
 /// An independent implementation of the filters. Returns the number of reasons to reject `node`.
-fn oracle(node: &NodeView, wanted: &Placement, policy: &Policy) -> usize {
+fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
     let base = node.capacity.saturating_sub(policy.reserve);
-    let full = |claimed: u64, more: u64, base: u64, percent: u32| {
-        (u128::from(claimed) + u128::from(more)) * 100 > u128::from(base) * u128::from(percent) / 100 * 100
+    let exceeds = |claimed: u64, added: u64, base: u64, percent: u32| {
+        (u128::from(claimed) + u128::from(added)) * 100 > u128::from(base) * u128::from(percent) / 100 * 100
     };
-    let need = wanted.resources;
-    let has = node.claimed;
+    let need = placement.resources;
+    let in_use = node.claimed;
     let cell_fits = |number: usize, cell: &Cell| {
-        let has = node.claimed_in_cells.get(&u16::try_from(number).unwrap());
-        let has = has.copied().unwrap_or_default();
-        !full(
-            has.vcpus.into(),
+        let in_use = node.claimed_in_cells.get(&u16::try_from(number).unwrap());
+        let in_use = in_use.copied().unwrap_or_default();
+        !exceeds(
+            in_use.vcpus.into(),
             need.vcpus.into(),
             cell.vcpus.into(),
             policy.vcpu_percent,
-        ) && !full(
-            has.memory_bytes,
+        ) && !exceeds(
+            in_use.memory_bytes,
             need.memory_bytes,
             cell.memory_bytes,
             policy.memory_percent,
         )
     };
-    let whole = [Cell {
+    let whole_node = [Cell {
         vcpus: node.capacity.vcpus,
         memory_bytes: node.capacity.memory_bytes,
     }];
     let cells = if node.cells.is_empty() {
-        &whole[..]
+        &whole_node[..]
     } else {
         &node.cells
     };
-    let simple = [
+    let violations = [
         !node.alive,
         !node.schedulable,
-        full(
-            has.vcpus.into(),
+        exceeds(
+            in_use.vcpus.into(),
             need.vcpus.into(),
             base.vcpus.into(),
             policy.vcpu_percent,
         ),
-        full(
-            has.memory_bytes,
+        exceeds(
+            in_use.memory_bytes,
             need.memory_bytes,
             base.memory_bytes,
             policy.memory_percent,
         ),
-        full(
-            has.disk_bytes,
+        exceeds(
+            in_use.disk_bytes,
             need.disk_bytes,
             base.disk_bytes,
             policy.disk_percent,
         ),
-        wanted.one_cell
+        placement.one_cell
             && !cells
                 .iter()
                 .enumerate()
                 .any(|(number, cell)| cell_fits(number, cell)),
-        wanted.pools.iter().any(|(pool, bytes)| {
+        placement.pools.iter().any(|(pool, bytes)| {
             node.pools
                 .get(pool)
                 .is_none_or(|(size, claimed)| claimed + bytes > *size)
         }),
-        wanted.network_mode.is_some_and(|mode| mode != node.network_mode),
-        !node.hypervisors.contains(&wanted.hypervisor),
-        wanted
+        placement.network_mode.is_some_and(|mode| mode != node.network_mode),
+        !node.hypervisors.contains(&placement.hypervisor),
+        placement
             .architecture
             .as_ref()
             .is_some_and(|a| *a != node.architecture),
-        wanted.node.as_ref().is_some_and(|own| *own != node.name),
-        wanted.platform != Requirement::default() && node.host.is_none(),
+        placement.node.as_ref().is_some_and(|volume_node| *volume_node != node.name),
+        placement.platform != Requirement::default() && node.host.is_none(),
     ];
-    let groups = wanted.groups.iter().filter(|group| {
-        let here = group.members.contains_key(&node.name);
-        let elsewhere = group.members.keys().any(|name| *name != node.name);
+    let groups = placement.groups.iter().filter(|group| {
+        let has_member = group.members.contains_key(&node.name);
+        let has_remote_member = group.members.keys().any(|name| *name != node.name);
         group.strict
             && match group.rule {
-                GroupRule::Apart => here,
-                GroupRule::Together => !here && elsewhere,
+                GroupRule::Apart => has_member,
+                GroupRule::Together => !has_member && has_remote_member,
             }
     });
-    let selector = wanted.node_selector.iter();
-    simple.into_iter().filter(|against| *against).count()
+    let selector = placement.node_selector.iter();
+    violations.into_iter().filter(|is_violated| *is_violated).count()
         + groups.count()
         + selector
             .filter(|(key, value)| node.labels.get(key) != Some(*value))
             .count()
-        + wanted.features.difference(&node.features).count()
+        + placement.features.difference(&node.features).count()
 }
 
 /// One step of a history: a request, a random number, and whether the oldest VM is deleted afterwards.
-type Asked = (Placement, u64, bool);
+type HistoryStep = (Placement, u64, bool);
 
 /// Runs a history of creations and deletions on a scheduler, and checks every result against the oracle.
-fn play(
+fn check_history(
     scheduler: Scheduler,
     mut nodes: Vec<NodeView>,
     policy: &Policy,
-    asked: &[Asked],
+    steps: &[HistoryStep],
 ) -> Result<(), String> {
     let mut allocs = vec![Alloc::default(); nodes.len()];
-    let mut picture = cluster(nodes.clone(), policy.clone());
+    let mut view = cluster(nodes.clone(), policy.clone());
     let mut placed: BTreeMap<VmId, usize> = BTreeMap::new();
     let mut apart: BTreeMap<String, u32> = BTreeMap::new();
     let mut together: BTreeMap<String, u32> = BTreeMap::new();
-    for (number, (request, random, goes)) in asked.iter().enumerate() {
+    for (number, (request, random, delete_oldest)) in steps.iter().enumerate() {
         let mut request = request.clone();
         for group in &mut request.groups {
             group.members = match group.rule {
@@ -393,15 +393,15 @@ fn play(
             };
         }
         let vm: VmId = format!("0190d0c0-0000-7000-8000-{number:012}").parse().unwrap();
-        let against: Vec<usize> = nodes.iter().map(|node| oracle(node, &request, policy)).collect();
+        let reason_counts: Vec<usize> = nodes.iter().map(|node| oracle(node, &request, policy)).collect();
         let mut changed = Vec::new();
-        match scheduler(&picture, &request, *random) {
+        match scheduler(&view, &request, *random) {
             Ok(decision) => {
-                let at = nodes.iter().position(|node| node.name == decision.node).unwrap();
-                if against[at] > 0 {
+                let index = nodes.iter().position(|node| node.name == decision.node).unwrap();
+                if reason_counts[index] > 0 {
                     return Err(format!("{} cannot take {request:?}", decision.node));
                 }
-                if allocs[at].claim(vm, request.resources, decision.room).is_err() {
+                if allocs[index].claim(vm, request.resources, decision.limits).is_err() {
                     return Err(format!("the claim does not fit {}", decision.node));
                 }
                 for group in &request.groups {
@@ -411,34 +411,34 @@ fn play(
                     };
                     *members.entry(decision.node.clone()).or_default() += 1;
                 }
-                placed.insert(vm, at);
-                changed.push(at);
+                placed.insert(vm, index);
+                changed.push(index);
             }
-            Err(none) => {
-                let said: Vec<usize> = none.rejected.iter().map(|(_, reasons)| reasons.len()).collect();
+            Err(error) => {
+                let reported_counts: Vec<usize> = error.rejected.iter().map(|(_, reasons)| reasons.len()).collect();
                 let by_name: BTreeMap<&str, usize> = nodes
                     .iter()
-                    .zip(&against)
+                    .zip(&reason_counts)
                     .map(|(node, n)| (node.name.as_str(), *n))
                     .collect();
-                if against.contains(&0) {
+                if reason_counts.contains(&0) {
                     return Err("refused although a node fits".to_owned());
                 }
-                if said != by_name.into_values().collect::<Vec<_>>() {
+                if reported_counts != by_name.into_values().collect::<Vec<_>>() {
                     return Err("the number of reported reasons differs from the oracle's".to_owned());
                 }
             }
         }
-        if *goes && let Some((vm, at)) = placed.pop_first() {
-            allocs[at].release(vm);
-            changed.push(at);
+        if *delete_oldest && let Some((vm, index)) = placed.pop_first() {
+            allocs[index].release(vm);
+            changed.push(index);
         }
-        for at in changed {
-            nodes[at].claimed = allocs[at].total();
-            nodes[at].claimed_in_cells = allocs[at].in_cells();
-            picture.upsert(nodes[at].clone());
-            if !allocs[at].total().fits_in(policy.room(nodes[at].capacity)) {
-                return Err(format!("{} is oversubscribed", nodes[at].name));
+        for index in changed {
+            nodes[index].claimed = allocs[index].total();
+            nodes[index].claimed_in_cells = allocs[index].in_cells();
+            view.upsert(nodes[index].clone());
+            if !allocs[index].total().fits_in(policy.allocatable(nodes[index].capacity)) {
+                return Err(format!("{} is oversubscribed", nodes[index].name));
             }
         }
     }
@@ -504,13 +504,13 @@ fn any_node() -> impl Strategy<Value = NodeView> {
 
 fn any_request() -> impl Strategy<Value = Placement> {
     let small = (0_u32..6, 0_u64..6, 0_u64..12);
-    let wish = || prop::bool::weighted(0.15);
-    let wishes = (wish(), wish(), wish(), wish(), wish(), prop::bool::weighted(0.3));
-    let own = (wish(), 0_usize..3).prop_map(|(wished, number)| wished.then(|| format!("node{number}")));
-    let groups = (wish(), wish(), any::<bool>());
-    (small, wishes, groups, own, wish()).prop_map(
-        |((vcpus, memory, disk), wishes, (apart, together, strict), node, named_cpu)| {
-            let (label, network, architecture, firecracker, feature, one_cell) = wishes;
+    let rare_flag = || prop::bool::weighted(0.15);
+    let requirements = (rare_flag(), rare_flag(), rare_flag(), rare_flag(), rare_flag(), prop::bool::weighted(0.3));
+    let volume_node = (rare_flag(), 0_usize..3).prop_map(|(is_set, number)| is_set.then(|| format!("node{number}")));
+    let groups = (rare_flag(), rare_flag(), any::<bool>());
+    (small, requirements, groups, volume_node, rare_flag()).prop_map(
+        |((vcpus, memory, disk), requirements, (apart, together, strict), node, named_cpu)| {
+            let (label, network, architecture, firecracker, feature, one_cell) = requirements;
             Placement {
                 excluded: BTreeMap::new(),
                 node,
@@ -552,7 +552,7 @@ fn any_request() -> impl Strategy<Value = Placement> {
 }
 
 /// Checks random histories on a scheduler. The error describes the first failing history, after shrinking.
-fn histories(scheduler: Scheduler, cases: u32) -> Result<(), String> {
+fn check_random_histories(scheduler: Scheduler, cases: u32) -> Result<(), String> {
     let nodes = prop::collection::vec(any_node(), 1..6).prop_map(|nodes| {
         let named = |(i, node)| NodeView {
             name: format!("node{i}"),
@@ -560,7 +560,7 @@ fn histories(scheduler: Scheduler, cases: u32) -> Result<(), String> {
         };
         nodes.into_iter().enumerate().map(named).collect::<Vec<_>>()
     });
-    let asked = prop::collection::vec((any_request(), any::<u64>(), prop::bool::weighted(0.3)), 1..40);
+    let steps = prop::collection::vec((any_request(), any::<u64>(), prop::bool::weighted(0.3)), 1..40);
     let policy =
         (50_u32..400, 80_u32..150, any::<bool>(), 0_u64..3).prop_map(|(cpu, memory, pack, reserve)| Policy {
             vcpu_percent: cpu,
@@ -582,113 +582,113 @@ fn histories(scheduler: Scheduler, cases: u32) -> Result<(), String> {
         config,
         proptest::test_runner::TestRng::deterministic_rng(Default::default()),
     )
-    .run(&(nodes, policy, asked), |(nodes, policy, asked)| {
-        play(scheduler, nodes, &policy, &asked).map_err(TestCaseError::fail)
+    .run(&(nodes, policy, steps), |(nodes, policy, steps)| {
+        check_history(scheduler, nodes, &policy, &steps).map_err(TestCaseError::fail)
     })
     .map_err(|error| error.to_string())
 }
 
 #[test]
-fn never_oversubscribes_and_every_filter_holds_and_says_so() {
-    assert_eq!(histories(real, 2000), Ok(()));
+fn never_oversubscribes_and_reports_every_failed_filter() {
+    assert_eq!(check_random_histories(real_scheduler, 2000), Ok(()));
 }
 
 /// Runs the real scheduler after applying `mutate` to every node.
-fn blinded(
+fn with_mutated_nodes(
     cluster: &Cluster,
-    wanted: &Placement,
+    placement: &Placement,
     random: u64,
-    blind: impl Fn(&mut NodeView),
-) -> Result<Decision, NoPlace> {
-    let mut seen = Cluster::new(cluster.policy.clone());
+    mutate: impl Fn(&mut NodeView),
+) -> Result<Decision, PlacementError> {
+    let mut mutated = Cluster::new(cluster.policy.clone());
     for slot in &cluster.slots {
         let mut node = slot.node.clone();
-        blind(&mut node);
-        seen.upsert(node);
+        mutate(&mut node);
+        mutated.upsert(node);
     }
-    seen.decide(wanted, Pick::Best, random)
+    mutated.decide(placement, Pick::AnyCandidate, random)
 }
 
 /// Runs the real scheduler after applying `mutate` to the request.
-fn deafened(
+fn with_mutated_request(
     cluster: &Cluster,
-    wanted: &Placement,
+    placement: &Placement,
     random: u64,
-    deaf: impl Fn(&mut Placement),
-) -> Result<Decision, NoPlace> {
-    let mut heard = wanted.clone();
-    deaf(&mut heard);
-    cluster.decide(&heard, Pick::Best, random)
+    mutate: impl Fn(&mut Placement),
+) -> Result<Decision, PlacementError> {
+    let mut mutated = placement.clone();
+    mutate(&mut mutated);
+    cluster.decide(&mutated, Pick::AnyCandidate, random)
 }
 
 /// Returns a scheduler that ignores one filter. The match is exhaustive, so a new reason needs a mutant to
 /// compile.
-fn mutant(why: &WhyNot) -> Scheduler {
-    match why {
-        WhyNot::NotAlive => |c, w, r| blinded(c, w, r, |node| node.alive = true),
-        WhyNot::NotSchedulable => |c, w, r| blinded(c, w, r, |node| node.schedulable = true),
-        WhyNot::Label(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.node_selector = Labels::default()),
-        WhyNot::NetworkMode(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.network_mode = None),
-        WhyNot::Hypervisor(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.hypervisor = Hypervisor::KVM),
-        WhyNot::Architecture(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.architecture = None),
-        WhyNot::Feature(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.features.clear()),
-        WhyNot::Platform(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.platform = Requirement::default()),
-        WhyNot::Device(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.excluded.clear()),
-        WhyNot::Volume(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.node = None),
-        WhyNot::Apart(_) => |c, w, r| {
-            deafened(c, w, r, |wanted| {
-                wanted.groups.retain(|group| group.rule != GroupRule::Apart);
+fn mutant(reason: &RejectionReason) -> Scheduler {
+    match reason {
+        RejectionReason::NotAlive => |c, w, r| with_mutated_nodes(c, w, r, |node| node.alive = true),
+        RejectionReason::NotSchedulable => |c, w, r| with_mutated_nodes(c, w, r, |node| node.schedulable = true),
+        RejectionReason::Label(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.node_selector = Labels::default()),
+        RejectionReason::NetworkMode(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.network_mode = None),
+        RejectionReason::Hypervisor(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.hypervisor = Hypervisor::KVM),
+        RejectionReason::Architecture(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.architecture = None),
+        RejectionReason::Feature(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.features.clear()),
+        RejectionReason::Platform(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.platform = Requirement::default()),
+        RejectionReason::Device(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.excluded.clear()),
+        RejectionReason::Volume(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.node = None),
+        RejectionReason::AntiAffinity(_) => |c, w, r| {
+            with_mutated_request(c, w, r, |placement| {
+                placement.groups.retain(|group| group.rule != GroupRule::Apart);
             })
         },
-        WhyNot::Together(_) => |c, w, r| {
-            deafened(c, w, r, |wanted| {
-                wanted.groups.retain(|group| group.rule != GroupRule::Together);
+        RejectionReason::Affinity(_) => |c, w, r| {
+            with_mutated_request(c, w, r, |placement| {
+                placement.groups.retain(|group| group.rule != GroupRule::Together);
             })
         },
-        WhyNot::NoPool(_) => |c, w, r| {
-            blinded(c, w, r, |node| {
+        RejectionReason::NoPool(_) => |c, w, r| {
+            with_mutated_nodes(c, w, r, |node| {
                 node.pools.entry("fast".to_owned()).or_insert((8 * GIB, 0));
             })
         },
-        WhyNot::Pool(..) => |c, w, r| {
-            blinded(c, w, r, |node| {
+        RejectionReason::Pool(..) => |c, w, r| {
+            with_mutated_nodes(c, w, r, |node| {
                 node.pools.values_mut().for_each(|pool| pool.1 = 0)
             })
         },
-        WhyNot::Vcpus { .. } => |c, w, r| blinded(c, w, r, |node| node.claimed.vcpus = 0),
-        WhyNot::Memory { .. } => |c, w, r| blinded(c, w, r, |node| node.claimed.memory_bytes = 0),
-        WhyNot::Disk { .. } => |c, w, r| blinded(c, w, r, |node| node.claimed.disk_bytes = 0),
-        WhyNot::Cell => |c, w, r| blinded(c, w, r, |node| node.claimed_in_cells.clear()),
+        RejectionReason::Vcpus { .. } => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.vcpus = 0),
+        RejectionReason::Memory { .. } => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.memory_bytes = 0),
+        RejectionReason::Disk { .. } => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.disk_bytes = 0),
+        RejectionReason::Cell => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed_in_cells.clear()),
     }
 }
 
 #[test]
-fn every_planted_mistake_is_found() {
+fn every_mutant_is_detected() {
     let text = String::new;
     let free = 0;
-    let room = 0;
+    let allocatable = 0;
     let reasons = [
-        WhyNot::NotAlive,
-        WhyNot::NotSchedulable,
-        WhyNot::Label(text()),
-        WhyNot::NetworkMode(NetworkMode::User),
-        WhyNot::Hypervisor(Hypervisor::KVM),
-        WhyNot::Architecture(text()),
-        WhyNot::Feature(text()),
-        WhyNot::Platform(Mismatch::Unknown),
-        WhyNot::Volume(text()),
-        WhyNot::NoPool(text()),
-        WhyNot::Pool(text(), free),
-        WhyNot::Apart(text()),
-        WhyNot::Together(text()),
-        WhyNot::Vcpus {
+        RejectionReason::NotAlive,
+        RejectionReason::NotSchedulable,
+        RejectionReason::Label(text()),
+        RejectionReason::NetworkMode(NetworkMode::User),
+        RejectionReason::Hypervisor(Hypervisor::KVM),
+        RejectionReason::Architecture(text()),
+        RejectionReason::Feature(text()),
+        RejectionReason::Platform(Mismatch::Unknown),
+        RejectionReason::Volume(text()),
+        RejectionReason::NoPool(text()),
+        RejectionReason::Pool(text(), free),
+        RejectionReason::AntiAffinity(text()),
+        RejectionReason::Affinity(text()),
+        RejectionReason::Vcpus {
             need: 0,
             free: 0,
-            room: 0,
+            allocatable: 0,
         },
-        WhyNot::Memory { need: 0, free, room },
-        WhyNot::Disk { need: 0, free, room },
-        WhyNot::Cell,
+        RejectionReason::Memory { need: 0, free, allocatable },
+        RejectionReason::Disk { need: 0, free, allocatable },
+        RejectionReason::Cell,
     ];
     // Further mutants: ignoring the reserve, omitting reasons, and rejecting a VM that fits.
     let others: [(&str, Scheduler); 3] = [
@@ -697,31 +697,31 @@ fn every_planted_mistake_is_found() {
                 reserve: Resources::default(),
                 ..c.policy.clone()
             };
-            cluster(c.slots.iter().map(|slot| slot.node.clone()), policy).decide(w, Pick::Best, r)
+            cluster(c.slots.iter().map(|slot| slot.node.clone()), policy).decide(w, Pick::AnyCandidate, r)
         }),
         ("only the first reason is reported", |c, w, r| {
-            real(c, w, r).map_err(|mut none| {
-                none.rejected
+            real_scheduler(c, w, r).map_err(|mut error| {
+                error.rejected
                     .iter_mut()
                     .for_each(|(_, reasons)| reasons.truncate(1));
-                none
+                error
             })
         }),
         ("a busy cluster is reported as full", |c, w, r| {
             if c.slots.iter().any(|slot| slot.node.claimed.vcpus > 4) {
-                return Err(c.refusal(w));
+                return Err(c.placement_error(w));
             }
-            real(c, w, r)
+            real_scheduler(c, w, r)
         }),
     ];
     let mutants = reasons
         .iter()
-        .map(|why| (format!("{why:?} is ignored"), mutant(why)));
+        .map(|reason| (format!("{reason:?} is ignored"), mutant(reason)));
     let others = others
         .into_iter()
-        .map(|(what, scheduler)| (what.to_owned(), scheduler));
-    for (what, scheduler) in mutants.chain(others) {
-        assert!(histories(scheduler, 400).is_err(), "mutant not detected: {what}");
+        .map(|(description, scheduler)| (description.to_owned(), scheduler));
+    for (description, scheduler) in mutants.chain(others) {
+        assert!(check_random_histories(scheduler, 400).is_err(), "mutant not detected: {description}");
     }
 }
 
@@ -747,7 +747,7 @@ proptest! {
             crooked.upsert(node);
         }
         prop_assert!(crooked.remove("gone") && !crooked.remove("gone"));
-        prop_assert_eq!(straight.decide(&request, Pick::Near, random), crooked.decide(&request, Pick::Near, random));
+        prop_assert_eq!(straight.decide(&request, Pick::NearBest, random), crooked.decide(&request, Pick::NearBest, random));
         prop_assert_eq!(straight.explain(&request), crooked.explain(&request));
     }
 }

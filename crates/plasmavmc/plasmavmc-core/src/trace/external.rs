@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hearth_types::Name;
 
-use super::{End, Flow, Port, Stage, Step, Verdict, state, step};
+use super::{ResolvedEndpoint, Flow, Port, Stage, Step, Verdict, check_port_state, step};
 use crate::{Direction, Peer, Traffic};
 
 /// An external address of the project.
@@ -38,7 +38,7 @@ impl External {
 impl Flow<'_> {
     /// Returns the steps of a packet addressed to `external`. A packet from a guest leaves like any other,
     /// and then re-enters from outside.
-    pub(super) fn through(&self, external: &External) -> Vec<Step> {
+    pub(super) fn steps_via_external(&self, external: &External) -> Vec<Step> {
         let egress = self
             .from
             .port
@@ -54,7 +54,7 @@ impl Flow<'_> {
                 format!("load balancer `{name}` chooses a healthy backend; trace to a backend instead");
             return vec![step(Stage::Route, Verdict::Unknown, detail)];
         };
-        let found = forwards
+        let matched = forwards
             .iter()
             .filter(|forward| self.matches(forward.traffic))
             .find_map(|forward| {
@@ -65,7 +65,7 @@ impl Flow<'_> {
                     .find(|port| port.name == forward.target)?;
                 Some((forward, port))
             });
-        let Some((forward, receiver)) = found else {
+        let Some((forward, receiver)) = matched else {
             let detail = format!("floating IP `{name}` passes {} to no VM", self.traffic);
             return vec![step(Stage::Route, Verdict::Dropped, detail)];
         };
@@ -88,7 +88,7 @@ impl Flow<'_> {
             step(Stage::Route, Verdict::Allowed, detail),
             inner.ingress_after_nat(receiver),
         ];
-        steps.extend(state(
+        steps.extend(check_port_state(
             Stage::Destination,
             Some(receiver),
             external.address.is_ipv6(),
@@ -99,47 +99,47 @@ impl Flow<'_> {
     /// Evaluates the receiver's security groups against the source address that it sees. For a guest, that is
     /// the guest's attached floating IP if it has one, and otherwise an address of its node.
     fn ingress_after_nat(&self, receiver: &Port) -> Step {
-        let filter = |address| self.filter(receiver, Direction::Ingress, End { port: None, address });
+        let filter = |address| self.filter(receiver, Direction::Ingress, ResolvedEndpoint { port: None, address });
         let Some(sender) = self.from.port else {
             return filter(self.from.address);
         };
         let ipv6 = self.from.address.is_ipv6();
-        let is_senders = |external: &&External| {
+        let is_attached_to_sender = |external: &&External| {
             external.address.is_ipv6() == ipv6
                 && external
                     .forwards_to(sender)
                     .any(|forward| forward.traffic == Traffic::Any)
         };
-        if let Some(own) = self.topology.external.iter().find(is_senders) {
-            return filter(own.address);
+        if let Some(sender_ip) = self.topology.external.iter().find(is_attached_to_sender) {
+            return filter(sender_ip.address);
         }
         // The source is now an unknown address of the sender's node. Only rules with a network as their peer
         // could tell it from any other outside address, so first evaluate a placeholder address.
-        let judged = filter(if ipv6 {
+        let placeholder_step = filter(if ipv6 {
             Ipv6Addr::UNSPECIFIED.into()
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         });
-        if judged.verdict == Verdict::Allowed {
-            return judged;
+        if placeholder_step.verdict == Verdict::Allowed {
+            return placeholder_step;
         }
         let mut rules = receiver
             .groups
             .iter()
             .filter_map(|group| self.topology.groups.get(group))
             .flatten();
-        let names_network = rules.any(|rule| {
+        let has_network_rule = rules.any(|rule| {
             rule.direction == Direction::Ingress
                 && self.matches(rule.traffic)
                 && matches!(rule.peer, Peer::Network(..) | Peer::Network6(..))
         });
-        let (verdict, what) = if names_network {
+        let (verdict, reason) = if has_network_rule {
             (Verdict::Unknown, "only a rule for a network can allow it")
         } else {
             (Verdict::Dropped, "no rule allows it")
         };
         let detail = format!(
-            "it reaches `{}` from an address of the sender's node, and {what}",
+            "it reaches `{}` from an address of the sender's node, and {reason}",
             receiver.name
         );
         step(Stage::Ingress, verdict, detail)

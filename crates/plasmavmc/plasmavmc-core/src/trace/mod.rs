@@ -182,7 +182,7 @@ fn step(stage: Stage, verdict: Verdict, detail: impl Into<String>) -> Step {
 }
 
 /// Returns a step that drops the packet if the NIC has no address of its family or the VM is not running.
-fn state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
+fn check_port_state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
     let port = port?;
     let problem = match port.address_of(ipv6) {
         None => "has no IPv6 address",
@@ -198,7 +198,7 @@ fn state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
 
 /// An endpoint's address, and its NIC if that belongs to the project.
 #[derive(Clone, Copy)]
-struct End<'a> {
+struct ResolvedEndpoint<'a> {
     port: Option<&'a Port>,
     address: IpAddr,
 }
@@ -206,8 +206,8 @@ struct End<'a> {
 /// A packet whose endpoints have been resolved.
 struct Flow<'a> {
     topology: &'a Topology,
-    from: End<'a>,
-    to: End<'a>,
+    from: ResolvedEndpoint<'a>,
+    to: ResolvedEndpoint<'a>,
     traffic: Traffic,
     protocol: u8,
     port: Option<u16>,
@@ -216,7 +216,7 @@ struct Flow<'a> {
 /// Chooses the NICs that a packet between two VMs uses: the first pair in the same network, or else each VM's
 /// first NIC, which has the default route.
 #[must_use]
-pub fn choose<'a>(
+pub fn choose_endpoints<'a>(
     senders: &[Endpoint<'a>],
     receivers: &[Endpoint<'a>],
 ) -> Option<(Endpoint<'a>, Endpoint<'a>)> {
@@ -234,14 +234,14 @@ pub fn choose<'a>(
 }
 
 /// Returns whether the packet is IPv6, or an error if its parts imply both families.
-fn family(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError> {
-    let of = |end| match end {
+fn is_ipv6_packet(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError> {
+    let endpoint_is_ipv6 = |end| match end {
         Endpoint::Address(address) => Some(address.is_ipv6()),
         Endpoint::Port(_) => None,
     };
     let icmp = matches!(protocol, ICMP | ICMPV6).then_some(protocol == ICMPV6);
-    let stated = [of(packet.from), of(packet.to), icmp, packet.ipv6.then_some(true)];
-    match (stated.contains(&Some(false)), stated.contains(&Some(true))) {
+    let implied = [endpoint_is_ipv6(packet.from), endpoint_is_ipv6(packet.to), icmp, packet.ipv6.then_some(true)];
+    match (implied.contains(&Some(false)), implied.contains(&Some(true))) {
         (true, true) => Err(TraceError::MixedFamilies),
         (_, ipv6) => Ok(ipv6),
     }
@@ -256,7 +256,7 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
     let single = traffic.ports().is_none_or(|(first, last)| first == last);
     let protocol = traffic.protocol().filter(|_| single);
     let protocol = protocol.ok_or(TraceError::NotOnePacket(traffic))?;
-    let ipv6 = family(packet, protocol)?;
+    let ipv6 = is_ipv6_packet(packet, protocol)?;
     let resolve = |end: Endpoint<'a>, other: Option<&Port>| match end {
         Endpoint::Port(port) => (Some(port), port.address_of(ipv6)),
         Endpoint::Address(address) => (topology.owner(address, other), Some(address)),
@@ -276,15 +276,15 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
         }
         _ => {}
     }
-    let mut steps = Vec::from_iter(state(Stage::Source, sender, ipv6));
+    let mut steps = Vec::from_iter(check_port_state(Stage::Source, sender, ipv6));
     if let (Some(source), Some(destination)) = (source, destination) {
         let flow = Flow {
             topology,
-            from: End {
+            from: ResolvedEndpoint {
                 port: sender,
                 address: source,
             },
-            to: End {
+            to: ResolvedEndpoint {
                 port: receiver,
                 address: destination,
             },
@@ -294,7 +294,7 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
         };
         steps.extend(flow.steps());
     }
-    steps.extend(state(Stage::Destination, receiver, ipv6));
+    steps.extend(check_port_state(Stage::Destination, receiver, ipv6));
     Ok(Trace {
         source,
         destination,
@@ -304,11 +304,11 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
 
 impl Flow<'_> {
     fn steps(&self) -> Vec<Step> {
-        if let Some(local) = self.from.port.and_then(|sender| self.at_node(sender)) {
+        if let Some(local) = self.from.port.and_then(|sender| self.node_local_step(sender)) {
             return vec![local];
         }
         if let Some(external) = self.topology.external_at(self.to.address) {
-            return self.through(external);
+            return self.steps_via_external(external);
         }
         let route = self.route();
         if route.verdict == Verdict::Dropped {
@@ -327,7 +327,7 @@ impl Flow<'_> {
 
     /// Returns the step for a packet to the metadata service or the gateway. The sender's node handles these
     /// itself, regardless of security groups.
-    fn at_node(&self, sender: &Port) -> Option<Step> {
+    fn node_local_step(&self, sender: &Port) -> Option<Step> {
         let to = self.to.address;
         let is_metadata = to == METADATA || FOREIGN_METADATA.iter().any(|address| to == *address);
         let (verdict, detail) = match (self.protocol, self.port) {
@@ -393,7 +393,7 @@ impl Flow<'_> {
                 format!("{to} is not a routable unicast address"),
             )
         } else if sender.is_neighbor(to) && shared {
-            (Verdict::Unknown, foreign(to))
+            (Verdict::Unknown, foreign_address_detail(to))
         } else if sender.is_neighbor(to) {
             (
                 Verdict::Dropped,
@@ -405,15 +405,15 @@ impl Flow<'_> {
                 format!("no route from {segment} to {}", Segment::Shared),
             )
         } else {
-            let is_global = sender.ipv6.is_some_and(|own| !Subnet6::of(own).is_unique_local());
-            let how = if to.is_ipv6() && is_global {
+            let is_global = sender.ipv6.is_some_and(|address| !Subnet6::of(address).is_unique_local());
+            let with_or_without = if to.is_ipv6() && is_global {
                 "without"
             } else {
                 "with"
             };
             (
                 Verdict::Allowed,
-                format!("leaves through the sender's node, {how} NAT"),
+                format!("leaves through the sender's node, {with_or_without} NAT"),
             )
         }
     }
@@ -439,7 +439,7 @@ impl Flow<'_> {
         } else if receiver.is_gateway(from) {
             (Verdict::Allowed, "sent by the receiver's node".to_owned())
         } else if receiver.is_neighbor(from) {
-            (Verdict::Unknown, foreign(from))
+            (Verdict::Unknown, foreign_address_detail(from))
         } else {
             (
                 Verdict::Allowed,
@@ -449,8 +449,8 @@ impl Flow<'_> {
     }
 
     /// Evaluates the security groups of `port` for a connection with `peer`.
-    fn filter(&self, port: &Port, direction: Direction, peer: End<'_>) -> Step {
-        let (stage, side) = match direction {
+    fn filter(&self, port: &Port, direction: Direction, peer: ResolvedEndpoint<'_>) -> Step {
+        let (stage, preposition) = match direction {
             Direction::Ingress => (Stage::Ingress, "from"),
             Direction::Egress => (Stage::Egress, "to"),
         };
@@ -459,11 +459,11 @@ impl Flow<'_> {
             let allows = |rule: &&SecurityRule| {
                 rule.direction == direction
                     && self.matches(rule.traffic)
-                    && self.is_peer(&rule.peer, port, peer)
+                    && self.matches_peer(&rule.peer, port, peer)
             };
             if let Some(rule) = rules.find(allows) {
                 let detail = format!(
-                    "security group `{group}` of `{}` allows {} {side} {}",
+                    "security group `{group}` of `{}` allows {} {preposition} {}",
                     port.name, rule.traffic, rule.peer
                 );
                 return Step {
@@ -474,7 +474,7 @@ impl Flow<'_> {
         }
         let groups: Vec<&str> = port.groups.iter().map(Name::as_str).collect();
         let detail = format!(
-            "no rule in the security groups of `{}` ({}) allows {} {side} {}",
+            "no rule in the security groups of `{}` ({}) allows {} {preposition} {}",
             port.name,
             groups.join(", "),
             self.traffic,
@@ -491,11 +491,11 @@ impl Flow<'_> {
             && traffic.ports().is_none_or(in_range)
     }
 
-    fn is_peer(&self, wanted: &Peer, port: &Port, peer: End<'_>) -> bool {
+    fn matches_peer(&self, rule_peer: &Peer, port: &Port, peer: ResolvedEndpoint<'_>) -> bool {
         let within = |network: IpAddr, length| {
             IpNet::new(network, length).is_ok_and(|network| network.contains(&peer.address))
         };
-        match wanted {
+        match rule_peer {
             Peer::Anyone => true,
             Peer::Network(network, length) => within((*network).into(), *length),
             Peer::Network6(network, length) => within((*network).into(), *length),
@@ -509,7 +509,7 @@ impl Flow<'_> {
 
 /// Describes an address in the shared network that no VM of this project has. The text is the same whether or
 /// not another project uses the address, so that it leaks nothing.
-fn foreign(address: IpAddr) -> String {
+fn foreign_address_detail(address: IpAddr) -> String {
     format!(
         "no VM of this project has {address}; if a VM of another project has it, that VM's security groups also apply"
     )

@@ -70,7 +70,7 @@ fn topology() -> Topology {
 }
 
 /// Traces a query of the form `FROM TO TRAFFIC [-6]`.
-fn run(query: &str) -> Result<Trace, TraceError> {
+fn trace_query(query: &str) -> Result<Trace, TraceError> {
     let topology = topology();
     let words: Vec<&str> = query.split(' ').collect();
     let end = |word: &str| match topology.ports.iter().find(|port| port.name == word) {
@@ -88,7 +88,7 @@ fn run(query: &str) -> Result<Trace, TraceError> {
 
 #[test]
 fn the_deciding_rule_or_route_is_named() {
-    for (query, verdict, decisive) in [
+    for (query, verdict, expected_detail) in [
         (
             "web db tcp:5432",
             Verdict::Allowed,
@@ -169,20 +169,20 @@ fn the_deciding_rule_or_route_is_named() {
             "destination: `old` has no IPv6 address",
         ),
     ] {
-        let trace = run(query).unwrap();
+        let trace = trace_query(query).unwrap();
         let mut text = String::new();
         for step in &trace.steps {
             writeln!(text, "{}: {}", step.stage.as_str(), step.detail).unwrap();
         }
         assert!(
-            trace.verdict() == verdict && text.contains(decisive),
+            trace.verdict() == verdict && text.contains(expected_detail),
             "{query}:\n{text}"
         );
     }
 }
 
 #[test]
-fn what_is_not_one_packet_is_refused() {
+fn invalid_packets_are_rejected() {
     for (query, expected) in [
         ("web db tcp", "not a single packet"),
         ("web db udp:1-2", "not a single packet"),
@@ -192,7 +192,7 @@ fn what_is_not_one_packet_is_refused() {
         ("192.0.2.1 10.77.9.9 tcp:1", "neither end"),
         ("web 10.77.0.5 tcp:1", "both ends"),
     ] {
-        let error = run(query).unwrap_err().to_string();
+        let error = trace_query(query).unwrap_err().to_string();
         assert!(error.contains(expected), "{query}: {error}");
     }
 }

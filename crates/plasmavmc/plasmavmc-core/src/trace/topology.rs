@@ -85,7 +85,7 @@ impl Port {
     pub(super) fn is_gateway(&self, address: IpAddr) -> bool {
         match address {
             IpAddr::V4(address) => address == self.subnet.gateway(),
-            IpAddr::V6(address) => self.ipv6.is_some_and(|own| Subnet6::of(own).gateway() == address),
+            IpAddr::V6(address) => self.ipv6.is_some_and(|nic_address| Subnet6::of(nic_address).gateway() == address),
         }
     }
 }
@@ -112,8 +112,8 @@ impl Topology {
     /// Returns whether `address` is the primary address or a virtual IP of a member of `group`.
     pub(super) fn is_member(&self, group: &Name, address: IpAddr) -> bool {
         let mut ports = self.ports.iter();
-        let has = |port: &Port| port.owns(address) || port.allowed.contains(&IpNet::from(address));
-        ports.any(|port| port.groups.contains(group) && has(port))
+        let has_address = |port: &Port| port.owns(address) || port.allowed.contains(&IpNet::from(address));
+        ports.any(|port| port.groups.contains(group) && has_address(port))
     }
 }
 

@@ -18,43 +18,43 @@ fn vm(number: u8) -> VmId {
         .unwrap()
 }
 
-fn made(class: StorageClass) -> Volume {
-    let ready = KeeperReport {
+fn provisioned_volume(class: StorageClass) -> Volume {
+    let ready = ReconcilerReport {
         epoch: 1,
         generation: 1,
-        outcome: KeeperOutcome::Ready(GIB),
+        outcome: ReconcilerOutcome::Ready(GIB),
     };
-    match Volume::new(class, "a", GIB).heard_from_keeper("a", &ready) {
-        Outcome::Changed(volume) => volume,
+    match Volume::new(class, "a", GIB).apply_reconciler_report("a", &ready) {
+        VolumeTransition::Changed(volume) => volume,
         other => panic!("{other:?}"),
     }
 }
 
-fn told(result: Result<Volume, VolumeRefused>) -> String {
+fn describe(result: Result<Volume, VolumeRequestError>) -> String {
     match result {
         Ok(volume) => format!(
             "epoch {}, generation {}, {:?}",
             volume.epoch, volume.generation, volume.holder
         ),
-        Err(why) => why.to_string(),
+        Err(error) => error.to_string(),
     }
 }
 
 #[test]
-fn what_is_done_with_a_volume_in_each_state() {
-    let free = made(StorageClass::Local);
-    let held = free.attach(vm(1), "a").unwrap();
-    let leaving = held.detach().unwrap();
-    let dying = free.delete().unwrap().keep("a");
+fn requests_match_the_table_in_each_state() {
+    let free = provisioned_volume(StorageClass::Local);
+    let attached = free.attach(vm(1), "a").unwrap();
+    let detaching = attached.detach().unwrap();
+    let deleting = free.delete().unwrap().assign_reconciler("a");
     let mut table = String::new();
     for (state, volume) in [
         ("free", &free),
-        ("held", &held),
-        ("leaving", &leaving),
-        ("dying", &dying),
+        ("held", &attached),
+        ("leaving", &detaching),
+        ("dying", &deleting),
     ] {
         table += &format!("{state}\n");
-        for (act, result) in [
+        for (request, result) in [
             ("attach to 1 here", volume.attach(vm(1), "a")),
             ("attach to 2 here", volume.attach(vm(2), "a")),
             ("attach elsewhere", volume.attach(vm(3), "b")),
@@ -65,7 +65,7 @@ fn what_is_done_with_a_volume_in_each_state() {
             ("resize to 3 TiB", volume.resize(3 << 40)),
             ("delete", volume.delete()),
         ] {
-            table += &format!("  {act}: {}\n", told(result));
+            table += &format!("  {request}: {}\n", describe(result));
         }
     }
     expect![[r#"
@@ -114,55 +114,55 @@ fn what_is_done_with_a_volume_in_each_state() {
 }
 
 #[test]
-fn a_vm_lets_go_only_by_a_whole_report_of_the_detachment() {
-    let leaving = made(StorageClass::Shared)
+fn a_detach_completes_only_on_a_complete_and_current_report() {
+    let detaching = provisioned_volume(StorageClass::Shared)
         .attach(vm(1), "a")
         .unwrap()
         .detach()
         .unwrap();
-    let listed = Listed {
+    let entry = ReportedAttachment {
         epoch: 2,
         plugged: true,
-        kept: false,
+        detach_refused: false,
         size_bytes: GIB,
-        trouble: None,
+        error: None,
     };
-    let sight = |known, up_to_date, listed| VmSight {
+    let observation = |is_complete, up_to_date, entry| AttachmentObservation {
         vm: vm(1),
         up_to_date,
-        known,
-        at_rest: false,
-        listed,
+        is_complete,
+        vm_stopped: false,
+        entry,
     };
-    let is_free = |sight: &VmSight| match leaving.heard_from_vm(sight) {
-        Outcome::Changed(next) => next.holder == Holder::Nobody,
-        Outcome::Same | Outcome::Released => false,
+    let is_free = |observation: &AttachmentObservation| match detaching.apply_vm_report(observation) {
+        VolumeTransition::Changed(next) => next.holder == Holder::Nobody,
+        VolumeTransition::Unchanged | VolumeTransition::Released => false,
     };
-    for (known, up_to_date, named, free) in [
+    for (is_complete, up_to_date, is_listed, free) in [
         (true, true, false, true),
         (true, true, true, false),
         (true, false, false, false),
         (false, true, false, false),
         (false, false, true, false),
     ] {
-        let sight = sight(known, up_to_date, named.then(|| listed.clone()));
-        assert_eq!(is_free(&sight), free, "{sight:?}");
+        let observation = observation(is_complete, up_to_date, is_listed.then(|| entry.clone()));
+        assert_eq!(is_free(&observation), free, "{observation:?}");
     }
-    let other = VmSight {
+    let other = AttachmentObservation {
         vm: vm(2),
-        ..sight(true, true, None)
+        ..observation(true, true, None)
     };
     assert!(!is_free(&other), "a report about another VM must be ignored");
-    let kept = Listed {
-        kept: true,
-        trouble: Some("busy".to_owned()),
-        ..listed
+    let refused = ReportedAttachment {
+        detach_refused: true,
+        error: Some("busy".to_owned()),
+        ..entry
     };
-    let Outcome::Changed(back) = leaving.heard_from_vm(&sight(true, true, Some(kept))) else {
+    let VolumeTransition::Changed(still_attached) = detaching.apply_vm_report(&observation(true, true, Some(refused))) else {
         panic!("a refused detach must change the volume")
     };
     assert!(matches!(
-        back.holder,
+        still_attached.holder,
         Holder::Vm {
             leaving: false,
             plugged: true,
@@ -170,14 +170,14 @@ fn a_vm_lets_go_only_by_a_whole_report_of_the_detachment() {
         }
     ));
     assert_eq!(
-        volume_progress(VolumeGoal::Detached(vm(1)), &back),
+        volume_progress(VolumeGoal::Detached(vm(1)), &still_attached),
         Err("it is still attached: busy".to_owned())
     );
 }
 
 /// A message to a node that has not been delivered yet.
 #[derive(Clone, Debug)]
-enum Told {
+enum Message {
     /// Open the volume for a VM in the given epoch.
     Open {
         vm: u8,
@@ -188,7 +188,7 @@ enum Told {
         vm: u8,
         node: u8,
     },
-    Work {
+    Reconcile {
         node: u8,
         epoch: u64,
         generation: u64,
@@ -198,12 +198,12 @@ enum Told {
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Attach(u8, u8),
     Detach,
     Resize(u64),
     Delete,
-    Keep(u8),
+    AssignReconciler(u8),
     /// The VM's node is fenced, which closes the file there, and the VM moves to the given node.
     Fence(u8),
     /// Delivers the in-flight message at this index. If the flag is set, the message stays in flight as a
@@ -213,39 +213,39 @@ enum Act {
     Gone,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        (0_u8..3, 0_u8..3).prop_map(|(vm, node)| Act::Attach(vm, node)),
-        Just(Act::Detach),
-        (1_u64..5).prop_map(Act::Resize),
-        Just(Act::Delete),
-        (0_u8..3).prop_map(Act::Keep),
-        (0_u8..3).prop_map(Act::Fence),
-        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Act::Deliver(at, again)),
-        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Act::Deliver(at, again)),
-        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Act::Deliver(at, again)),
-        Just(Act::Gone),
+        (0_u8..3, 0_u8..3).prop_map(|(vm, node)| Action::Attach(vm, node)),
+        Just(Action::Detach),
+        (1_u64..5).prop_map(Action::Resize),
+        Just(Action::Delete),
+        (0_u8..3).prop_map(Action::AssignReconciler),
+        (0_u8..3).prop_map(Action::Fence),
+        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Action::Deliver(at, again)),
+        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Action::Deliver(at, again)),
+        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Action::Deliver(at, again)),
+        Just(Action::Gone),
     ]
 }
 
 /// A model of one volume, three nodes, the file's owner record and the messages in flight.
-struct World {
+struct Model {
     volume: Option<Volume>,
-    note: Option<Owner>,
+    last_owner: Option<Owner>,
     /// The nodes that have the file open, each with its epoch.
     open: BTreeMap<u8, u64>,
-    on_the_way: Vec<Told>,
+    in_flight: Vec<Message>,
     used: Usage,
 }
 
-impl World {
+impl Model {
     fn new() -> Self {
         let quota = Quota::default();
         Self {
             volume: Some(Volume::new(StorageClass::Shared, "0", GIB)),
-            note: None,
+            last_owner: None,
             open: BTreeMap::new(),
-            on_the_way: vec![Told::Work {
+            in_flight: vec![Message::Reconcile {
                 node: 0,
                 epoch: 1,
                 generation: 1,
@@ -257,21 +257,21 @@ impl World {
     }
 
     /// Runs the fencing check for `node`, and records it as the owner if the check passes.
-    fn may(&mut self, node: u8, epoch: u64) -> bool {
-        let us = Owner {
+    fn try_take_ownership(&mut self, node: u8, epoch: u64) -> bool {
+        let opener = Owner {
             epoch,
             node: node.to_string(),
         };
-        let fits = may_open(self.note.as_ref(), &us, self.open.is_empty()).is_ok();
-        if fits {
-            self.note = Some(us);
+        let is_allowed = may_open(self.last_owner.as_ref(), &opener, self.open.is_empty()).is_ok();
+        if is_allowed {
+            self.last_owner = Some(opener);
         }
-        fits
+        is_allowed
     }
 
-    fn work(&mut self, volume: &Volume) {
-        if let Some(node) = volume.keeper() {
-            self.on_the_way.push(Told::Work {
+    fn notify_reconciler(&mut self, volume: &Volume) {
+        if let Some(node) = volume.reconciler() {
+            self.in_flight.push(Message::Reconcile {
                 node: node.parse().unwrap(),
                 epoch: volume.epoch,
                 generation: volume.generation,
@@ -281,17 +281,17 @@ impl World {
         }
     }
 
-    fn tell_vm(&mut self, volume: &Volume) {
+    fn notify_vm_node(&mut self, volume: &Volume) {
         if let Holder::Vm {
-            vm, node, leaving, ..
+            vm, node, leaving: detaching, ..
         } = &volume.holder
         {
             let vm = u8::try_from(vm.as_uuid().as_u128() & 15).unwrap();
             let node = node.parse().unwrap();
-            self.on_the_way.push(if *leaving {
-                Told::Close { vm, node }
+            self.in_flight.push(if *detaching {
+                Message::Close { vm, node }
             } else {
-                Told::Open {
+                Message::Open {
                     vm,
                     node,
                     epoch: volume.epoch,
@@ -300,133 +300,133 @@ impl World {
         }
     }
 
-    fn act(&mut self, act: &Act) {
+    fn apply(&mut self, action: &Action) {
         let Some(before) = self.volume.clone() else { return };
-        let next = match act {
-            Act::Attach(number, node) => before.attach(vm(*number), &node.to_string()).ok(),
-            Act::Detach => before.detach().ok(),
-            Act::Delete => before.delete().ok().map(|dying| dying.keep("1")),
-            Act::Resize(gib) => before.resize(gib * GIB).ok().map(|larger| {
-                if larger.needs_keeper() {
-                    larger.keep("2")
+        let next = match action {
+            Action::Attach(number, node) => before.attach(vm(*number), &node.to_string()).ok(),
+            Action::Detach => before.detach().ok(),
+            Action::Delete => before.delete().ok().map(|deleting| deleting.assign_reconciler("1")),
+            Action::Resize(gib) => before.resize(gib * GIB).ok().map(|larger| {
+                if larger.needs_reconciler() {
+                    larger.assign_reconciler("2")
                 } else {
                     larger
                 }
             }),
-            Act::Keep(node) => before.vm().is_none().then(|| before.keep(&node.to_string())),
-            Act::Fence(to) => match &before.holder {
+            Action::AssignReconciler(node) => before.vm().is_none().then(|| before.assign_reconciler(&node.to_string())),
+            Action::Fence(to) => match &before.holder {
                 Holder::Vm { node, .. } => {
                     self.open.remove(&node.parse().unwrap());
                     before.moved(&to.to_string())
                 }
                 Holder::Nobody | Holder::Keeper { .. } => None,
             },
-            Act::Gone => match &before.holder {
+            Action::Gone => match &before.holder {
                 Holder::Vm { node, .. } => {
                     // The node has reported the VM as gone, and processes no older messages after that.
                     let node: u8 = node.parse().unwrap();
                     self.open.remove(&node);
-                    self.on_the_way
-                        .retain(|told| !matches!(told, Told::Open { node: n, .. } if *n == node));
+                    self.in_flight
+                        .retain(|message| !matches!(message, Message::Open { node: n, .. } if *n == node));
                     Some(before.freed())
                 }
                 Holder::Nobody | Holder::Keeper { .. } => None,
             },
-            Act::Deliver(at, again) => return self.deliver(*at, *again),
+            Action::Deliver(index, duplicate) => return self.deliver(*index, *duplicate),
         };
         if let Some(next) = next {
-            self.become_(&before, next);
+            self.commit(&before, next);
         }
     }
 
-    fn become_(&mut self, before: &Volume, next: Volume) {
+    fn commit(&mut self, before: &Volume, next: Volume) {
         let grown = next.size_bytes - before.size_bytes;
         self.used = Quota::default().admit_volume(self.used, 0, grown).unwrap();
-        self.work(&next);
-        self.tell_vm(&next);
+        self.notify_reconciler(&next);
+        self.notify_vm_node(&next);
         self.volume = Some(next);
     }
 
-    fn deliver(&mut self, at: usize, again: bool) {
-        if self.on_the_way.is_empty() {
+    fn deliver(&mut self, index: usize, duplicate: bool) {
+        if self.in_flight.is_empty() {
             return;
         }
-        let at = at % self.on_the_way.len();
-        let told = if again {
-            self.on_the_way[at].clone()
+        let index = index % self.in_flight.len();
+        let message = if duplicate {
+            self.in_flight[index].clone()
         } else {
-            self.on_the_way.remove(at)
+            self.in_flight.remove(index)
         };
         let Some(volume) = self.volume.clone() else { return };
-        let outcome = match told {
-            Told::Open {
+        let outcome = match message {
+            Message::Open {
                 vm: number,
                 node,
                 epoch,
             } => {
                 // An agent rejects a message that is older than the last one it received for this VM.
-                let current = volume.vm() == Some(vm(number)) && volume.epoch == epoch;
-                if !current && self.open.contains_key(&node) {
+                let is_current = volume.vm() == Some(vm(number)) && volume.epoch == epoch;
+                if !is_current && self.open.contains_key(&node) {
                     return;
                 }
-                if self.may(node, epoch) {
+                if self.try_take_ownership(node, epoch) {
                     self.open.insert(node, epoch);
                 }
-                if !current {
+                if !is_current {
                     // The message was stale. The node closes the file once it learns that; until then, its
                     // lock keeps others out.
                     self.open.remove(&node);
                     return;
                 }
-                let listed = self.open.get(&node).map(|epoch| Listed {
+                let entry = self.open.get(&node).map(|epoch| ReportedAttachment {
                     epoch: *epoch,
                     plugged: true,
-                    kept: false,
+                    detach_refused: false,
                     size_bytes: volume.size_bytes,
-                    trouble: None,
+                    error: None,
                 });
-                let sight = VmSight {
+                let observation = AttachmentObservation {
                     vm: vm(number),
                     up_to_date: true,
-                    known: true,
-                    at_rest: false,
-                    listed,
+                    is_complete: true,
+                    vm_stopped: false,
+                    entry,
                 };
-                volume.heard_from_vm(&sight)
+                volume.apply_vm_report(&observation)
             }
-            Told::Close { vm: number, node } => {
+            Message::Close { vm: number, node } => {
                 self.open.remove(&node);
-                self.on_the_way.retain(
-                    |told| !matches!(told, Told::Open { node: n, vm, .. } if *n == node && *vm == number),
+                self.in_flight.retain(
+                    |message| !matches!(message, Message::Open { node: n, vm, .. } if *n == node && *vm == number),
                 );
                 let up_to_date = matches!(&volume.holder, Holder::Vm { node: n, leaving: true, .. } if *n == node.to_string());
-                let sight = VmSight {
+                let observation = AttachmentObservation {
                     vm: vm(number),
                     up_to_date,
-                    known: true,
-                    at_rest: false,
-                    listed: None,
+                    is_complete: true,
+                    vm_stopped: false,
+                    entry: None,
                 };
-                volume.heard_from_vm(&sight)
+                volume.apply_vm_report(&observation)
             }
-            Told::Work {
+            Message::Reconcile {
                 node,
                 epoch,
                 generation,
                 delete,
                 size,
             } => {
-                if !self.may(node, epoch) {
+                if !self.try_take_ownership(node, epoch) {
                     return;
                 }
                 let outcome = if delete {
-                    KeeperOutcome::Gone
+                    ReconcilerOutcome::Gone
                 } else {
-                    KeeperOutcome::Ready(size)
+                    ReconcilerOutcome::Ready(size)
                 };
-                volume.heard_from_keeper(
+                volume.apply_reconciler_report(
                     &node.to_string(),
-                    &KeeperReport {
+                    &ReconcilerReport {
                         epoch,
                         generation,
                         outcome,
@@ -435,9 +435,9 @@ impl World {
             }
         };
         match outcome {
-            Outcome::Same => {}
-            Outcome::Changed(next) => self.volume = Some(next),
-            Outcome::Released => {
+            VolumeTransition::Unchanged => {}
+            VolumeTransition::Changed(next) => self.volume = Some(next),
+            VolumeTransition::Released => {
                 self.used = self.used.without_volume(volume.size_bytes);
                 self.volume = None;
             }
@@ -451,11 +451,11 @@ proptest! {
     /// For any actions and any delivery order: at most one node has the file open, each epoch has one holder,
     /// and the quota usage matches the volume.
     #[test]
-    fn never_two_openers_and_the_quota_is_exact(acts in prop::collection::vec(act(), 1..120)) {
-        let mut world = World::new();
+    fn never_two_openers_and_the_quota_is_exact(acts in prop::collection::vec(any_action(), 1..120)) {
+        let mut world = Model::new();
         let mut holders: BTreeMap<u64, Holder> = BTreeMap::new();
         for act in &acts {
-            world.act(act);
+            world.apply(act);
             prop_assert!(world.open.len() <= 1, "{act:?}: {:?}", world.open);
             let bytes = world.volume.as_ref().map_or(0, |volume| volume.size_bytes);
             prop_assert_eq!(world.used.volume_bytes, bytes);

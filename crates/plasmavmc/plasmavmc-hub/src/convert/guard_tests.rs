@@ -1,21 +1,21 @@
 //! An incomplete or unknown report must not count as proof that data is gone or free.
 
 use plasmavmc_client::agent;
-use plasmavmc_core::{Desired, KeeperOutcome, Phase};
-use plasmavmc_store::activity::Hold;
+use plasmavmc_core::{Desired, ReconcilerOutcome, Phase};
+use plasmavmc_store::activity::StartHold;
 use plasmavmc_store::records::{EvictedRecord, VmRecord};
 use plasmavmc_store::storage::replication::Replication;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{MAX_VOLUMES_SEEN, firewall_parts, keeper_report, observed_record, removal, volumes_seen};
+use super::{MAX_REPORTED_VOLUMES, split_firewall_update, keeper_report, observed_record, removal_assignment, reported_volumes};
 use crate::storage::disk_plan;
 
 #[test]
-fn a_list_of_volumes_is_complete_only_if_the_agent_says_so_and_nothing_is_cut_off() {
+fn volume_list_is_complete_only_if_reported_complete_and_not_truncated() {
     for (volumes_known, count, is_complete) in [
-        (true, MAX_VOLUMES_SEEN, true),
-        (true, MAX_VOLUMES_SEEN + 1, false),
+        (true, MAX_REPORTED_VOLUMES, true),
+        (true, MAX_REPORTED_VOLUMES + 1, false),
         (false, 0, false),
     ] {
         let volume = |_| agent::VolumeSeen {
@@ -27,14 +27,14 @@ fn a_list_of_volumes_is_complete_only_if_the_agent_says_so_and_nothing_is_cut_of
             volumes: (0..count).map(volume).collect(),
             ..agent::Observed::default()
         };
-        let seen = volumes_seen(&report);
-        assert_eq!(seen.known, is_complete, "{count}");
-        assert_eq!(seen.listed.len(), count.min(MAX_VOLUMES_SEEN));
+        let observed = reported_volumes(&report);
+        assert_eq!(observed.is_complete, is_complete, "{count}");
+        assert_eq!(observed.listed.len(), count.min(MAX_REPORTED_VOLUMES));
     }
 }
 
 #[test]
-fn an_unknown_state_is_not_taken_for_a_known_one() {
+fn unknown_vm_state_is_rejected() {
     let phase = |state: i32| {
         let report = agent::Observed {
             state,
@@ -49,29 +49,29 @@ fn an_unknown_state_is_not_taken_for_a_known_one() {
 }
 
 #[test]
-fn a_volume_with_trouble_is_neither_gone_nor_ready() {
-    let outcome = |gone: bool, trouble: &str| {
+fn volume_with_an_error_is_neither_gone_nor_ready() {
+    let outcome = |gone: bool, error: &str| {
         let result = agent::VolumeWorkResult {
             gone,
-            trouble: trouble.to_owned(),
+            trouble: error.to_owned(),
             ..agent::VolumeWorkResult::default()
         };
         keeper_report(&result).outcome
     };
-    assert!(matches!(outcome(true, "busy"), KeeperOutcome::Trouble(_)));
-    assert!(matches!(outcome(false, "busy"), KeeperOutcome::Trouble(_)));
-    assert!(matches!(outcome(true, ""), KeeperOutcome::Gone));
-    assert!(matches!(outcome(false, ""), KeeperOutcome::Ready(_)));
+    assert!(matches!(outcome(true, "busy"), ReconcilerOutcome::Failed(_)));
+    assert!(matches!(outcome(false, "busy"), ReconcilerOutcome::Failed(_)));
+    assert!(matches!(outcome(true, ""), ReconcilerOutcome::Gone));
+    assert!(matches!(outcome(false, ""), ReconcilerOutcome::Ready(_)));
 }
 
 #[test]
-fn every_part_of_the_firewall_but_the_last_announces_more() {
-    let mut all = agent::Firewall::default();
-    all.groups.resize_with(3, Default::default);
-    let parts = firewall_parts(all, 200);
-    let announcements: Vec<bool> = parts.iter().map(|part| part.more).collect();
+fn every_firewall_part_but_the_last_sets_the_more_flag() {
+    let mut firewall = agent::Firewall::default();
+    firewall.groups.resize_with(3, Default::default);
+    let parts = split_firewall_update(firewall, 200);
+    let more_flags: Vec<bool> = parts.iter().map(|part| part.more).collect();
     let counts: Vec<usize> = parts.iter().map(|part| part.groups.len()).collect();
-    assert_eq!(announcements, [true, false]);
+    assert_eq!(more_flags, [true, false]);
     assert_eq!(counts, [2, 1]);
 }
 
@@ -88,7 +88,7 @@ fn vm() -> VmRecord {
 }
 
 #[test]
-fn disks_that_wait_for_their_data_do_not_replace_a_replica() {
+fn disks_waiting_for_data_are_not_replicated() {
     for (is_held, desired, address, is_replicated) in [
         (false, Desired::Stopped, "node02:1", true),
         (true, Desired::Running, "node02:1", true),
@@ -100,7 +100,7 @@ fn disks_that_wait_for_their_data_do_not_replace_a_replica() {
         let mut vm = vm();
         vm.disks.replication = Some(replication.into());
         vm.desired = desired;
-        vm.hold = is_held.then(|| Hold {
+        vm.hold = is_held.then(|| StartHold {
             id: Uuid::nil(),
             reason: String::new(),
             keep_stopped: false,
@@ -110,7 +110,7 @@ fn disks_that_wait_for_their_data_do_not_replace_a_replica() {
 }
 
 #[test]
-fn a_removal_says_whether_the_disks_are_elsewhere_or_go_into_the_trash() {
+fn removal_carries_the_migrated_flag_and_trash_item() {
     let vm = vm();
     for (migrated, trash_item) in [(true, None), (false, Some(Uuid::from_u128(4)))] {
         let evicted = EvictedRecord {
@@ -120,9 +120,9 @@ fn a_removal_says_whether_the_disks_are_elsewhere_or_go_into_the_trash() {
             migrated,
             trash_item,
         };
-        let order = removal(vm.id, 2, &evicted);
-        assert_eq!(order.epoch, 2);
-        let disks = order.disks.unwrap();
+        let assignment = removal_assignment(vm.id, 2, &evicted);
+        assert_eq!(assignment.epoch, 2);
+        let disks = assignment.disks.unwrap();
         assert_eq!(disks.migrated, migrated);
         assert_eq!(disks.trash_item.parse::<Uuid>().ok(), trash_item);
     }

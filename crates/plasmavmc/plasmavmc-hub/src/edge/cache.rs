@@ -22,7 +22,7 @@ pub struct EdgeCache {
     changes: watch::Sender<bool>,
 }
 
-fn readable<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
+fn decode_or_log<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
     decode(kv)
         .inspect_err(
             |error| tracing::error!(error = %chain(error), "cannot read a record for external addresses"),
@@ -30,7 +30,7 @@ fn readable<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
         .ok()
 }
 
-fn vm_of_key(key: &str) -> Option<(ProjectId, VmId)> {
+fn parse_vm_key(key: &str) -> Option<(ProjectId, VmId)> {
     let (project, vm) = key.strip_prefix(keys::VMS)?.split_once('/')?;
     Some((project.parse().ok()?, vm.parse().ok()?))
 }
@@ -39,10 +39,10 @@ impl EdgeState {
     /// Applies the new value of a key, or its deletion. Returns whether a plan may have changed.
     fn apply(&mut self, key: &[u8], kv: Option<&KeyValue>) -> bool {
         let text = String::from_utf8_lossy(key);
-        if let Some((project, id)) = vm_of_key(&text) {
+        if let Some((project, id)) = parse_vm_key(&text) {
             let summary = kv
-                .and_then(readable::<VmRecord>)
-                .and_then(|vm| VmSummary::of(&vm.value));
+                .and_then(decode_or_log::<VmRecord>)
+                .and_then(|vm| VmSummary::from_record(&vm.value));
             let vms = self.vms.entry(project).or_default();
             let before = match summary.clone() {
                 Some(summary) => vms.insert(id, summary),
@@ -55,26 +55,26 @@ impl EdgeState {
         }
         if text == POOLS {
             self.pools = kv
-                .and_then(readable::<PoolsRecord>)
+                .and_then(decode_or_log::<PoolsRecord>)
                 .map(|pools| pools.value)
                 .unwrap_or_default();
         } else if let Some(project) = text.strip_prefix(PROJECTS).and_then(|id| id.parse().ok()) {
             self.projects.remove(&project);
             self.projects
-                .extend(kv.and_then(readable).map(|record| (project, record)));
+                .extend(kv.and_then(decode_or_log).map(|record| (project, record)));
         } else if let Some(node) = text
             .strip_prefix(STATUSES)
             .and_then(|name| name.parse::<Name>().ok())
         {
             self.statuses.remove(&node);
             self.statuses
-                .extend(kv.and_then(readable).map(|status| (node, status.value)));
+                .extend(kv.and_then(decode_or_log).map(|status| (node, status.value)));
         } else if let Some(node) = text
             .strip_prefix(keys::SESSIONS)
             .and_then(|name| name.parse::<Name>().ok())
         {
-            self.alive.remove(&node);
-            self.alive.extend(kv.map(|_| node));
+            self.live_nodes.remove(&node);
+            self.live_nodes.extend(kv.map(|_| node));
         }
         true
     }

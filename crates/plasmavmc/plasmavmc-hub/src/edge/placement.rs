@@ -22,7 +22,7 @@ const RELAY_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 const MAX_BACKENDS: usize = 100;
 /// Interval between passes. It bounds how long it takes to notice a drained or upgraded node and to retry a
 /// failed write.
-const PERIOD: Duration = Duration::from_secs(2);
+const PLACEMENT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The live nodes that can run load balancers, and whether each is being drained.
 pub(super) type Candidates = BTreeMap<Name, bool>;
@@ -32,19 +32,19 @@ pub fn task(store: &Store, cache: &EdgeCache, nodes: &NodeCache, term: &Term) ->
     BackgroundTask::new(
         "load balancer placement",
         state,
-        |(store, cache, nodes, leader)| Box::pin(place(store, cache, nodes, leader)),
+        |(store, cache, nodes, leader)| Box::pin(place_load_balancers(store, cache, nodes, leader)),
     )
     .on_signal(cache.subscribe())
-    .every(PERIOD)
+    .every(PLACEMENT_INTERVAL)
 }
 
-async fn place(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leader: &Compare) -> PassResult {
-    let capable = nodes.with_feature(FEATURE);
+async fn place_load_balancers(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leader: &Compare) -> PassResult {
+    let capable_nodes = nodes.with_feature(FEATURE);
     let mut writes = Vec::new();
     {
         let state = cache.lock();
-        let candidates = capable.into_iter().filter(|(node, _)| state.alive.contains(node));
-        for (project, after) in state.placed(&candidates.collect()) {
+        let candidates = capable_nodes.into_iter().filter(|(node, _)| state.live_nodes.contains(node));
+        for (project, after) in state.placement_changes(&candidates.collect()) {
             if let Some(before) = state.projects.get(&project) {
                 writes.push(project_write(project, before, &after)?);
             }
@@ -61,30 +61,30 @@ async fn place(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leader: &Com
 }
 
 /// The nodes and ports allocated during one placement pass.
-struct Pass<'a> {
+struct PlacementPass<'a> {
     candidates: &'a Candidates,
     /// Number of load balancers on each node.
     load: BTreeMap<Name, usize>,
     /// The ports of all stored relays. A port that this pass frees is not reused in the same pass.
-    stored: BTreeSet<u16>,
-    given: BTreeSet<u16>,
+    stored_ports: BTreeSet<u16>,
+    assigned_ports: BTreeSet<u16>,
 }
 
 impl EdgeState {
     /// Returns the updated records of the projects in which a load balancer's node or relays have to change.
-    pub(super) fn placed(&self, candidates: &Candidates) -> Vec<(ProjectId, EdgeRecord)> {
-        let mut pass = Pass {
+    pub(super) fn placement_changes(&self, candidates: &Candidates) -> Vec<(ProjectId, EdgeRecord)> {
+        let mut pass = PlacementPass {
             candidates,
             load: BTreeMap::new(),
-            stored: BTreeSet::new(),
-            given: BTreeSet::new(),
+            stored_ports: BTreeSet::new(),
+            assigned_ports: BTreeSet::new(),
         };
         for balancer in self
             .projects
             .values()
             .flat_map(|record| record.value.load_balancers.values())
         {
-            pass.stored.extend(balancer.relays.iter().map(|relay| relay.port));
+            pass.stored_ports.extend(balancer.relays.iter().map(|relay| relay.port));
             if let Some(node) = &balancer.node {
                 *pass.load.entry(node.clone()).or_default() += 1;
             }
@@ -97,10 +97,10 @@ impl EdgeState {
         {
             let mut after = record.value.clone();
             for balancer in after.load_balancers.values_mut() {
-                balancer.node = pass.node(balancer.node.as_ref(), |node| {
-                    self.is_cut_off(node, balancer.allocation.address)
+                balancer.node = pass.choose_node(balancer.node.as_ref(), |node| {
+                    self.lacks_link_for(node, balancer.allocation.address)
                 });
-                balancer.relays = self.wanted_relays(*project, balancer, &mut pass);
+                balancer.relays = self.desired_relays(*project, balancer, &mut pass);
             }
             if after != record.value {
                 changed.push((*project, after));
@@ -111,7 +111,7 @@ impl EdgeState {
 
     /// Returns one relay for each backend and service. An existing relay keeps its port if the port is still
     /// usable.
-    fn wanted_relays(&self, project: ProjectId, balancer: &LoadBalancer, pass: &mut Pass<'_>) -> Vec<Relay> {
+    fn desired_relays(&self, project: ProjectId, balancer: &LoadBalancer, pass: &mut PlacementPass<'_>) -> Vec<Relay> {
         let settings = &balancer.settings;
         let services: BTreeSet<_> = settings
             .listener_services()
@@ -127,13 +127,13 @@ impl EdgeState {
         let mut relays = Vec::new();
         for (&vm, _) in backends.take(MAX_BACKENDS) {
             for &service in &services {
-                let mut known = balancer.relays.iter();
-                let known = known.find(|relay| relay.vm == vm && relay.service == service);
-                let is_free = |port: &u16| !pass.given.contains(port) && !is_listener(*port);
-                let mut unused = RELAY_PORTS.filter(|port| !pass.stored.contains(port));
-                let kept = known.map(|relay| relay.port).filter(is_free);
-                if let Some(port) = kept.or_else(|| unused.find(is_free)) {
-                    pass.given.insert(port);
+                let mut existing = balancer.relays.iter();
+                let existing = existing.find(|relay| relay.vm == vm && relay.service == service);
+                let is_free = |port: &u16| !pass.assigned_ports.contains(port) && !is_listener(*port);
+                let mut unused = RELAY_PORTS.filter(|port| !pass.stored_ports.contains(port));
+                let existing_port = existing.map(|relay| relay.port).filter(is_free);
+                if let Some(port) = existing_port.or_else(|| unused.find(is_free)) {
+                    pass.assigned_ports.insert(port);
                     relays.push(Relay { vm, service, port });
                 }
             }
@@ -142,16 +142,16 @@ impl EdgeState {
     }
 }
 
-impl Pass<'_> {
+impl PlacementPass<'_> {
     /// Chooses the node for a load balancer. In order of priority, it prefers a node that has a working link,
     /// is not being drained, is the current node, and has the lowest load.
     ///
     /// The current node ranks above load because a move resets the load balancer's connections.
-    fn node(&mut self, current: Option<&Name>, is_cut_off: impl Fn(&Name) -> bool) -> Option<Name> {
+    fn choose_node(&mut self, current: Option<&Name>, lacks_link: impl Fn(&Name) -> bool) -> Option<Name> {
         let load = |node: &Name| self.load.get(node).copied().unwrap_or(0);
         let candidates = self.candidates.iter();
         let best = candidates
-            .min_by_key(|&(node, draining)| (is_cut_off(node), *draining, Some(node) != current, load(node)));
+            .min_by_key(|&(node, draining)| (lacks_link(node), *draining, Some(node) != current, load(node)));
         let node = best.map(|(node, _)| node).or(current)?.clone();
         if Some(&node) != current {
             *self.load.entry(node.clone()).or_default() += 1;

@@ -13,14 +13,14 @@ use plasmavmc_store::records::VERSION;
 
 use super::state::{EdgeState, VmSummary};
 
-fn nic(target: Target) -> EdgeNic {
+fn edge_nic(target: Target) -> EdgeNic {
     EdgeNic {
         vm_id: target.vm.to_string(),
         index: target.nic.into(),
     }
 }
 
-fn check(check: &LoadBalancerHealthCheck) -> Option<EdgeCheck> {
+fn edge_check(check: &LoadBalancerHealthCheck) -> Option<EdgeCheck> {
     Some(EdgeCheck {
         http_path: check.path.clone().unwrap_or_default(),
         interval_s: check.interval_s?,
@@ -36,7 +36,7 @@ impl EdgeState {
     pub(super) fn plan(&self, node: &Name) -> EdgePlan {
         let mut plan = EdgePlan::default();
         for (project, record) in &self.projects {
-            let named = |name: &Name, address| EdgeAddress {
+            let with_name = |name: &Name, address| EdgeAddress {
                 name: format!("{}/{name}", record.value.project),
                 ..address
             };
@@ -44,19 +44,19 @@ impl EdgeState {
                 .value
                 .floating_ips
                 .iter()
-                .filter(|(_, ip)| !ip.allocation.is_nodes)
+                .filter(|(_, ip)| !ip.allocation.is_node_address)
             {
                 let address = self
-                    .attached(node, *project, ip)
-                    .or_else(|| self.forwarded(node, *project, ip));
-                plan.addresses.extend(address.map(|address| named(name, address)));
+                    .attached_address(node, *project, ip)
+                    .or_else(|| self.forwarded_address(node, *project, ip));
+                plan.addresses.extend(address.map(|address| with_name(name, address)));
             }
             for (name, balancer) in &record.value.load_balancers {
                 if balancer.node.as_ref() == Some(node) {
                     plan.addresses
-                        .push(named(name, self.balancer(node, *project, balancer)));
+                        .push(with_name(name, self.balancer_address(node, *project, balancer)));
                 } else {
-                    plan.standby.push(self.address(&balancer.allocation));
+                    plan.standby.push(self.base_address(&balancer.allocation));
                 }
                 plan.relays.extend(self.relays(node, *project, balancer));
             }
@@ -85,33 +85,33 @@ impl EdgeState {
                 .filter(|ip| ip.allocation.pool == *name && pool.contains(ip.allocation.address))
             {
                 entry.address = ip.allocation.address.to_string();
-                for forward in ip.forwards.iter().filter(|forward| pool.grants(forward)) {
+                for forward in ip.forwards.iter().filter(|forward| pool.allows_forward(forward)) {
                     let vm = self
-                        .target(*project, forward.target)
-                        .filter(|vm| entry.announce_forwards || vm.concerns(node));
+                        .target_vm(*project, forward.target)
+                        .filter(|vm| entry.announce_forwards || vm.is_on_or_migrating_to(node));
                     entry
                         .forwards
-                        .extend(vm.map(|vm| self.forward(node, forward, vm)));
+                        .extend(vm.map(|vm| self.edge_forward(node, forward, vm)));
                 }
             }
         }
         Some(entry).filter(|entry| !entry.forwards.is_empty())
     }
 
-    fn forward(&self, node: &Name, forward: &Forward, vm: &VmSummary) -> EdgeForward {
+    fn edge_forward(&self, node: &Name, forward: &Forward, vm: &VmSummary) -> EdgeForward {
         EdgeForward {
             udp: forward.protocol == TransportProtocol::Udp,
             first_port: forward.port.into(),
             last_port: forward.last_port.into(),
             target_port: forward.target_port.into(),
-            nic: Some(nic(forward.target)),
-            peer: self.peer(node, &vm.node).unwrap_or_default(),
+            nic: Some(edge_nic(forward.target)),
+            peer: self.peer_address(node, &vm.node).unwrap_or_default(),
         }
     }
 
     /// Returns the address at which `node` reaches `other`: empty if they are the same node, and `None` until
     /// `other` has reported its status.
-    fn peer(&self, node: &Name, other: &Name) -> Option<String> {
+    fn peer_address(&self, node: &Name, other: &Name) -> Option<String> {
         if node == other {
             return Some(String::new());
         }
@@ -119,7 +119,7 @@ impl EdgeState {
         Some(address.map(|address| address.to_string()).unwrap_or_default())
     }
 
-    fn address(&self, allocation: &Allocation) -> EdgeAddress {
+    fn base_address(&self, allocation: &Allocation) -> EdgeAddress {
         let pool = self.pools.pools.get(&allocation.pool);
         EdgeAddress {
             address: allocation.address.to_string(),
@@ -128,42 +128,42 @@ impl EdgeState {
         }
     }
 
-    fn attached(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
+    fn attached_address(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
         let target = ip.attached?;
-        self.target(project, target)?.concerns(node).then(|| EdgeAddress {
-            attached: Some(nic(target)),
-            ..self.address(&ip.allocation)
+        self.target_vm(project, target)?.is_on_or_migrating_to(node).then(|| EdgeAddress {
+            attached: Some(edge_nic(target)),
+            ..self.base_address(&ip.allocation)
         })
     }
 
     /// Returns the entry for a floating IP with port forwards. Every node that hosts a target gets all
     /// forwards. Among the live nodes with a running target, the first by name announces the address; nodes
     /// with a working link are preferred.
-    fn forwarded(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
+    fn forwarded_address(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
         let forwards = ip.forwards.iter();
         let forwards: Vec<_> = forwards
-            .filter_map(|forward| Some((forward, self.target(project, forward.target)?)))
+            .filter_map(|forward| Some((forward, self.target_vm(project, forward.target)?)))
             .collect();
-        if !forwards.iter().any(|(_, vm)| vm.concerns(node)) {
+        if !forwards.iter().any(|(_, vm)| vm.is_on_or_migrating_to(node)) {
             return None;
         }
         let serving = forwards
             .iter()
-            .filter(|(_, vm)| vm.running && self.alive.contains(&vm.node));
+            .filter(|(_, vm)| vm.running && self.live_nodes.contains(&vm.node));
         let announcer = serving
             .map(|(_, vm)| &vm.node)
-            .min_by_key(|node| (self.is_cut_off(node, ip.allocation.address), *node));
+            .min_by_key(|node| (self.lacks_link_for(node, ip.allocation.address), *node));
         let forwards = forwards
             .iter()
-            .map(|(forward, vm)| self.forward(node, forward, vm));
+            .map(|(forward, vm)| self.edge_forward(node, forward, vm));
         Some(EdgeAddress {
             forwards: forwards.collect(),
             announce_forwards: announcer == Some(node),
-            ..self.address(&ip.allocation)
+            ..self.base_address(&ip.allocation)
         })
     }
 
-    fn balancer(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> EdgeAddress {
+    fn balancer_address(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> EdgeAddress {
         let settings = &balancer.settings;
         let mut vms: Vec<VmId> = balancer.relays.iter().map(|relay| relay.vm).collect();
         vms.dedup();
@@ -175,7 +175,7 @@ impl EdgeState {
             };
             Some(EdgeBackend {
                 vm_id: vm.to_string(),
-                peer: self.peer(node, &self.vm(project, vm)?.node)?,
+                peer: self.peer_address(node, &self.vm(project, vm)?.node)?,
                 // The port is 0 until placement has allocated one for a new listener. The other listeners
                 // keep using the backend in the meantime.
                 relay_ports: settings
@@ -193,17 +193,17 @@ impl EdgeState {
             balancer: Some(EdgeBalancer {
                 listeners: listeners.collect(),
                 backends: vms.into_iter().filter_map(backend).collect(),
-                check: check(&settings.check),
+                check: edge_check(&settings.check),
                 allowed_sources: settings.allowed_sources.clone(),
             }),
-            ..self.address(&balancer.allocation)
+            ..self.base_address(&balancer.allocation)
         }
     }
 
     fn relays(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> Vec<EdgeRelay> {
-        let peer = balancer.node.as_ref().and_then(|owner| self.peer(node, owner));
-        let is_here = |vm: VmId| self.vm(project, vm).is_some_and(|vm| vm.concerns(node));
-        let relays = balancer.relays.iter().filter(|relay| is_here(relay.vm));
+        let peer = balancer.node.as_ref().and_then(|owner| self.peer_address(node, owner));
+        let is_local = |vm: VmId| self.vm(project, vm).is_some_and(|vm| vm.is_on_or_migrating_to(node));
+        let relays = balancer.relays.iter().filter(|relay| is_local(relay.vm));
         relays
             .map(|relay| EdgeRelay {
                 balancer: balancer.allocation.address.to_string(),

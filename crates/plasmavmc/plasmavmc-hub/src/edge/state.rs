@@ -29,9 +29,9 @@ pub struct RoutedNic {
 
 impl VmSummary {
     /// Returns `None` for a VM that is being deleted.
-    pub fn of(vm: &VmRecord) -> Option<Self> {
+    pub fn from_record(vm: &VmRecord) -> Option<Self> {
         let is_routed =
-            |port: &Port| vm.placed.network_mode == NetworkMode::Routed && port.bridge().is_none();
+            |port: &Port| vm.placement.network_mode == NetworkMode::Routed && port.bridge().is_none();
         let nic = |port: Port| {
             let nic = RoutedNic {
                 serial: port.options.serial,
@@ -42,23 +42,23 @@ impl VmSummary {
         (vm.desired != Desired::Deleted).then(|| Self {
             name: vm.name.clone(),
             labels: vm.labels.clone(),
-            node: vm.placed.node.clone(),
+            node: vm.placement.node.clone(),
             migrating_to: vm.migration.as_ref().map(|migration| migration.to.clone()),
             running: vm.desired == Desired::Running,
             nics: vm.ports().into_iter().filter(is_routed).map(nic).collect(),
         })
     }
 
-    /// Whether the VM still has the NIC that `target` names. The serial tells a NIC from a later one at the
+    /// Whether the VM still has the NIC that `target_vm` names. The serial tells a NIC from a later one at the
     /// same index.
-    pub fn has(&self, target: Target) -> bool {
+    pub fn has_nic(&self, target: Target) -> bool {
         self.nics
             .get(&target.nic)
             .is_some_and(|nic| nic.serial == target.serial)
     }
 
     /// Whether the VM is on `node` or is migrating to it.
-    pub(super) fn concerns(&self, node: &Name) -> bool {
+    pub(super) fn is_on_or_migrating_to(&self, node: &Name) -> bool {
         self.node == *node || self.migrating_to.as_ref() == Some(node)
     }
 }
@@ -70,7 +70,7 @@ pub(super) struct EdgeState {
     pub(super) statuses: BTreeMap<Name, StatusRecord>,
     pub(super) vms: BTreeMap<ProjectId, BTreeMap<VmId, VmSummary>>,
     /// The nodes that hold their lease.
-    pub(super) alive: BTreeSet<Name>,
+    pub(super) live_nodes: BTreeSet<Name>,
 }
 
 impl EdgeState {
@@ -79,13 +79,13 @@ impl EdgeState {
     }
 
     /// Whether a node has reported that it has no working link for an address.
-    pub(super) fn is_cut_off(&self, node: &Name, address: std::net::IpAddr) -> bool {
+    pub(super) fn lacks_link_for(&self, node: &Name, address: std::net::IpAddr) -> bool {
         self.statuses
             .get(node)
             .is_some_and(|status| status.unreachable.contains(&address))
     }
 
-    pub(super) fn target(&self, project: ProjectId, target: Target) -> Option<&VmSummary> {
-        self.vm(project, target.vm).filter(|vm| vm.has(target))
+    pub(super) fn target_vm(&self, project: ProjectId, target: Target) -> Option<&VmSummary> {
+        self.vm(project, target.vm).filter(|vm| vm.has_nic(target))
     }
 }

@@ -27,7 +27,7 @@ fn target(vm: u128) -> Target {
     }
 }
 
-fn web() -> Labels {
+fn web_labels() -> Labels {
     BTreeMap::from([("app".to_owned(), "web".to_owned())])
         .try_into()
         .unwrap()
@@ -38,7 +38,7 @@ fn allocation() -> Allocation {
         address: "192.0.2.7".parse().unwrap(),
         pool: name("public"),
         created_at_ms: 0,
-        is_nodes: false,
+        is_node_address: false,
     }
 }
 
@@ -46,7 +46,7 @@ fn allocation() -> Allocation {
 fn state(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
     let mut state = EdgeState::default();
     for (number, node) in [(1_u8, "a"), (2, "b"), (3, "c")] {
-        state.alive.insert(name(node));
+        state.live_nodes.insert(name(node));
         let status = StatusRecord {
             version: 1,
             node_address: Some([10, 0, 0, number].into()),
@@ -62,7 +62,7 @@ fn state(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
         };
         let summary = VmSummary {
             name: name("vm"),
-            labels: web(),
+            labels: web_labels(),
             node: name(node),
             migrating_to: None,
             running: true,
@@ -90,7 +90,7 @@ fn with_floating_ip(attached: Option<Target>, forwards: Vec<Forward>) -> EdgeSta
     state(|record| drop(record.floating_ips.insert(name("ip"), ip)))
 }
 
-fn vm(state: &mut EdgeState, number: u128) -> &mut VmSummary {
+fn vm_mut(state: &mut EdgeState, number: u128) -> &mut VmSummary {
     state
         .vms
         .get_mut(&PROJECT)
@@ -99,18 +99,18 @@ fn vm(state: &mut EdgeState, number: u128) -> &mut VmSummary {
         .unwrap()
 }
 
-fn addresses(state: &EdgeState) -> [usize; 3] {
+fn address_counts(state: &EdgeState) -> [usize; 3] {
     ["a", "b", "c"].map(|node| state.plan(&name(node)).addresses.len())
 }
 
 #[test]
 fn a_floating_ip_goes_to_both_nodes_of_a_migration_and_not_to_a_replaced_nic() {
     let mut state = with_floating_ip(Some(target(1)), Vec::new());
-    assert_eq!(addresses(&state), [1, 0, 0]);
-    vm(&mut state, 1).migrating_to = Some(name("c"));
-    assert_eq!(addresses(&state), [1, 0, 1]);
-    vm(&mut state, 1).nics.get_mut(&0).unwrap().serial = 9;
-    assert_eq!(addresses(&state), [0, 0, 0]);
+    assert_eq!(address_counts(&state), [1, 0, 0]);
+    vm_mut(&mut state, 1).migrating_to = Some(name("c"));
+    assert_eq!(address_counts(&state), [1, 0, 1]);
+    vm_mut(&mut state, 1).nics.get_mut(&0).unwrap().serial = 9;
+    assert_eq!(address_counts(&state), [0, 0, 0]);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn one_live_node_announces_port_forwards() {
     let announcers =
         |state: &EdgeState| ["a", "b"].map(|node| state.plan(&name(node)).addresses[0].announce_forwards);
     assert_eq!(
-        (addresses(&state), announcers(&state)),
+        (address_counts(&state), announcers(&state)),
         ([1, 1, 0], [true, false])
     );
     let plan = state.plan(&name("a"));
@@ -136,7 +136,7 @@ fn one_live_node_announces_port_forwards() {
         .map(|forward| forward.peer.as_str())
         .collect();
     assert_eq!(peers, ["", "10.0.0.2"]);
-    state.alive.remove(&name("a"));
+    state.live_nodes.remove(&name("a"));
     assert_eq!(announcers(&state), [false, true]);
 }
 
@@ -147,7 +147,7 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
     let balancer = LoadBalancer {
         allocation: allocation(),
         settings: BalancerSettings {
-            selector: web(),
+            selector: web_labels(),
             listeners: vec![listener],
             check: LoadBalancerHealthCheck::default(),
             allowed_sources: Vec::new(),
@@ -161,11 +161,11 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
             .iter()
             .map(|(node, draining)| (name(node), *draining))
             .collect();
-        for (project, value) in state.placed(&candidates) {
+        for (project, value) in state.placement_changes(&candidates) {
             state.projects.insert(project, Stored { value, revision: 2 });
         }
         assert!(
-            state.placed(&candidates).is_empty(),
+            state.placement_changes(&candidates).is_empty(),
             "a second pass changes something"
         );
         let balancer = &state.projects[&PROJECT].value.load_balancers[&name("lb")];
@@ -182,7 +182,7 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
         place(&mut state, &[("a", false), ("b", false)]),
         "b [61001, 61002]"
     );
-    vm(&mut state, 1).running = false;
+    vm_mut(&mut state, 1).running = false;
     assert_eq!(place(&mut state, &[("a", false), ("b", true)]), "a [61002]");
     assert_eq!(place(&mut state, &[]), "a [61002]");
 
@@ -204,7 +204,7 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
 }
 
 #[test]
-fn a_nodes_address_is_served_by_that_node_and_the_vms_within_the_granted_ports() {
+fn node_address_forwards_only_granted_ports_on_the_owner_and_target_nodes() {
     let forward = |port: u16, vm| Forward {
         protocol: TransportProtocol::Tcp,
         port,
@@ -219,7 +219,7 @@ fn a_nodes_address_is_served_by_that_node_and_the_vms_within_the_granted_ports()
         .get_mut(&name("ip"))
         .unwrap()
         .allocation
-        .is_nodes = true;
+        .is_node_address = true;
     let pool = plasmavmc_store::edge::Pool {
         ranges: vec!["192.0.2.7".parse().unwrap()],
         node: Some(name("c")),
@@ -235,5 +235,5 @@ fn a_nodes_address_is_served_by_that_node_and_the_vms_within_the_granted_ports()
             .map(|entry| (entry.announce_forwards, entry.forwards.len()))
     });
     assert_eq!(entries, [Some((false, 1)), None, Some((true, 1))]);
-    assert_eq!(addresses(&state), [0, 0, 0]);
+    assert_eq!(address_counts(&state), [0, 0, 0]);
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use plasmavmc_image::{Limits, MappedDisk, Options};
 use sha2::{Digest, Sha256};
 
-use super::{CONVERSION_TIMEOUT, CancelOnDrop, ImageError, ImageFiles, Incoming};
+use super::{CONVERSION_TIMEOUT, CancelOnDrop, ImageError, ImageFiles, StagedUpload};
 
 impl ImageFiles {
     /// Fails if `bytes` exceeds the maximum image size, or if the disk's free space has fallen to its
@@ -14,7 +14,7 @@ impl ImageFiles {
     pub fn check_size(&self, bytes: u64) -> Result<(), ImageError> {
         match self.limits.max_bytes {
             max if bytes > max => Err(ImageError::TooLarge { max }),
-            _ => Ok(hearth_disk::check_room(&self.folder)?),
+            _ => Ok(hearth_disk::check_free_space(&self.dir)?),
         }
     }
 
@@ -22,9 +22,9 @@ impl ImageFiles {
     /// returned upload is dropped.
     pub async fn map_disk(
         &self,
-        upload: Incoming,
+        upload: StagedUpload,
         volume_bytes: u64,
-    ) -> Result<(Incoming, MappedDisk), ImageError> {
+    ) -> Result<(StagedUpload, MappedDisk), ImageError> {
         self.convert(upload, volume_bytes, plasmavmc_image::map_disk)
             .await
     }
@@ -33,10 +33,10 @@ impl ImageFiles {
     /// image conversions.
     pub async fn convert<T: Send + 'static>(
         &self,
-        upload: Incoming,
+        upload: StagedUpload,
         max_disk_bytes: u64,
         work: fn(&std::path::Path, &Options<'_>) -> Result<T, plasmavmc_image::ImportError>,
-    ) -> Result<(Incoming, T), ImageError> {
+    ) -> Result<(StagedUpload, T), ImageError> {
         let slot = self.conversions.clone().acquire_owned().await;
         let cancel = CancelOnDrop(Arc::default());
         let cancelled = cancel.0.clone();
@@ -63,7 +63,7 @@ impl ImageFiles {
     }
 }
 
-impl Incoming {
+impl StagedUpload {
     /// Computes the size and SHA-256 of a file that was written directly to its path. This call blocks.
     pub fn measure(&mut self) -> io::Result<()> {
         let mut hash = Sha256::new();
@@ -74,7 +74,7 @@ impl Incoming {
 }
 
 /// Runs file operations on a blocking thread.
-pub async fn blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, ImageError> {
     Ok(tokio::task::spawn_blocking(work)

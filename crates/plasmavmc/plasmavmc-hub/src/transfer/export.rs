@@ -78,7 +78,7 @@ impl Hub {
             }),
             ..vm_request(vm)?
         };
-        Export::open(self, &vm.placed.node, request).await
+        Export::open(self, &vm.placement.node, request).await
     }
 
     /// Starts an export of a detached volume on a node that can open it.
@@ -93,7 +93,7 @@ impl Export {
         let items: Option<Vec<_>> = ready.items.into_iter().map(ItemInfo::from_wire).collect();
         let items = items.filter(|items| !items.is_empty());
         Ok(Self {
-            items: items.ok_or_else(|| connection.violation("its list of disks is invalid"))?,
+            items: items.ok_or_else(|| connection.protocol_error("its list of disks is invalid"))?,
             running: ready.running,
             frozen: ready.frozen,
             connection,
@@ -121,20 +121,20 @@ impl Export {
         match (self.connection.receive().await?, self.items.get(index)) {
             (Frame::Done(_), None) => Ok(None),
             (Frame::Extent(wire), Some(item)) => {
-                let (extent, length) = checked(wire, self.position, item)
-                    .ok_or_else(|| self.connection.violation("an extent does not fit the disk"))?;
+                let (extent, length) = validate_extent(wire, self.position, item)
+                    .ok_or_else(|| self.connection.protocol_error("an extent does not fit the disk"))?;
                 self.position.1 += length;
                 Ok(Some((index, offset, extent)))
             }
-            _ => Err(self.connection.violation("the extents do not cover the disks")),
+            _ => Err(self.connection.protocol_error("the extents do not cover the disks")),
         }
     }
 }
 
 /// Returns the extent and its length if it starts at `position`, lies within the item, and ends at a chunk
 /// boundary or at the end of the item.
-fn checked(wire: TransferExtent, position: (usize, u64), item: &ItemInfo) -> Option<(Extent, u64)> {
-    let left = item.size_bytes - position.1;
+fn validate_extent(wire: TransferExtent, position: (usize, u64), item: &ItemInfo) -> Option<(Extent, u64)> {
+    let remaining = item.size_bytes - position.1;
     let (length, extent) = match wire.content? {
         Content::Data(data) if data.len() as u64 <= CHUNK_BYTES => {
             (data.len() as u64, Extent::Data(data.into()))
@@ -143,7 +143,7 @@ fn checked(wire: TransferExtent, position: (usize, u64), item: &ItemInfo) -> Opt
         Content::UnchangedBytes(length) if item.incremental => (length, Extent::Unchanged(length)),
         Content::Data(_) | Content::UnchangedBytes(_) => return None,
     };
-    let fits = length == left || (0 < length && length < left && length.is_multiple_of(CHUNK_BYTES));
+    let fits = length == remaining || (0 < length && length < remaining && length.is_multiple_of(CHUNK_BYTES));
     (fits && (wire.item as usize, wire.offset) == position).then_some((extent, length))
 }
 
@@ -164,7 +164,7 @@ mod tests {
                 offset,
                 content: Some(content),
             };
-            checked(wire, (1, CHUNK_BYTES), &item).map(|(_, length)| length)
+            validate_extent(wire, (1, CHUNK_BYTES), &item).map(|(_, length)| length)
         };
         for good in [CHUNK_BYTES, CHUNK_BYTES + 512] {
             assert_eq!(length(1, CHUNK_BYTES, Content::ZeroBytes(good)), Some(good));

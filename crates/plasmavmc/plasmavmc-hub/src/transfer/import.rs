@@ -22,7 +22,7 @@ impl Hub {
             items: items.iter().map(|(item, size)| item.to_wire(*size)).collect(),
             ..vm_request(vm)?
         };
-        Import::open(self, &vm.placed.node, request).await
+        Import::open(self, &vm.placement.node, request).await
     }
 
     /// Starts replacing the contents of a detached volume, which is item 0 of the import.
@@ -57,7 +57,7 @@ impl Import {
         self.0.send(Frame::Commit(true)).await?;
         match self.0.receive().await? {
             Frame::Done(_) => Ok(()),
-            _ => Err(self.0.violation("it did not confirm the commit")),
+            _ => Err(self.0.protocol_error("it did not confirm the commit")),
         }
     }
 }

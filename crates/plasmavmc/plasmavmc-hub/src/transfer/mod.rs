@@ -18,7 +18,7 @@ use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use tokio::time::timeout;
 
-use crate::{Hub, Pipe, volume_task};
+use crate::{Hub, TransferPipe, volume_task};
 
 pub use export::{Checkpoint, Export, ExportOptions, Extent};
 pub use import::Import;
@@ -26,7 +26,7 @@ pub use import::Import;
 /// Exported extents start at multiples of this size, and no extent carries more data than this.
 pub const CHUNK_BYTES: u64 = 4 << 20;
 /// A transfer fails if the agent neither sends nor reads for this long. A busy agent sends heartbeats.
-const SILENCE_LIMIT: Duration = Duration::from_secs(180);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A disk or state file of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,16 +81,16 @@ impl ItemInfo {
 fn vm_request(vm: &VmRecord) -> Result<TransferRequest, ApiError> {
     // During an unfinished clone or rollback, the disks do not hold the VM's data yet. These operations
     // finish on their own, so the error is one that callers may retry.
-    if let Some(busy) = vm
+    if let Some(blocker) = vm
         .activities()
         .iter()
-        .find(|busy| admit(busy.activity, Activity::Export) == Verdict::Queue)
+        .find(|blocker| admit(blocker.activity, Activity::Export) == Verdict::Queue)
     {
-        return Err(busy.error(ErrorKind::Unavailable));
+        return Err(blocker.error(ErrorKind::Unavailable));
     }
     Ok(TransferRequest {
         vm_id: vm.id.to_string(),
-        epoch: vm.placed.epoch,
+        epoch: vm.placement.epoch,
         generation: vm.generation,
         ..TransferRequest::default()
     })
@@ -105,7 +105,7 @@ fn volume_request(volume: &VolumeRecord) -> TransferRequest {
 
 /// An open transfer.
 struct Connection {
-    pipe: Pipe,
+    pipe: TransferPipe,
     node: Name,
 }
 
@@ -119,38 +119,38 @@ impl Connection {
         connection.send(request).await?;
         match connection.receive().await? {
             Frame::Ready(ready) => Ok((connection, ready)),
-            _ => Err(connection.violation("it did not accept the request")),
+            _ => Err(connection.protocol_error("it did not accept the request")),
         }
     }
 
     async fn send(&mut self, frame: Frame) -> Result<(), ApiError> {
         let to_agent = self.pipe.to_agent.clone();
-        let sent = to_agent.send(TransferFrame { kind: Some(frame) });
+        let send_future = to_agent.send(TransferFrame { kind: Some(frame) });
         // An agent sends a frame out of turn only to report a failure. Receive it, because it explains more
         // than "the stream was closed".
         tokio::select! {
             biased;
-            Ok(()) = sent => Ok(()),
+            Ok(()) = send_future => Ok(()),
             received = self.receive() => Err(match received {
-                Ok(_) => self.violation("it sent a frame out of turn"),
+                Ok(_) => self.protocol_error("it sent a frame out of turn"),
                 Err(error) => error,
             }),
-            () = tokio::time::sleep(SILENCE_LIMIT) => Err(self.interrupted("the agent is not reading")),
+            () = tokio::time::sleep(IDLE_TIMEOUT) => Err(self.interrupted_error("the agent is not reading")),
         }
     }
 
     async fn receive(&mut self) -> Result<Frame, ApiError> {
         loop {
-            let frame = match timeout(SILENCE_LIMIT, self.pipe.from_agent.message()).await {
+            let frame = match timeout(IDLE_TIMEOUT, self.pipe.from_agent.message()).await {
                 Ok(Ok(Some(frame))) => frame,
-                Ok(Ok(None) | Err(_)) => return Err(self.interrupted("the connection to the agent was lost")),
-                Err(_) => return Err(self.interrupted("the agent stopped responding")),
+                Ok(Ok(None) | Err(_)) => return Err(self.interrupted_error("the connection to the agent was lost")),
+                Err(_) => return Err(self.interrupted_error("the agent stopped responding")),
             };
             match frame.kind {
                 // An empty frame is a heartbeat.
                 None => {}
                 Some(Frame::Failed(failure)) if failure.temporary => {
-                    return Err(self.interrupted(&failure.message));
+                    return Err(self.interrupted_error(&failure.message));
                 }
                 Some(Frame::Failed(failure)) => {
                     let message = format!(
@@ -164,13 +164,13 @@ impl Connection {
         }
     }
 
-    fn interrupted(&self, why: &str) -> ApiError {
-        let message = format!("the disk transfer on node {} did not complete: {why}", self.node);
+    fn interrupted_error(&self, reason: &str) -> ApiError {
+        let message = format!("the disk transfer on node {} did not complete: {reason}", self.node);
         ApiError::new(ErrorKind::Unavailable, message).hint("try again")
     }
 
-    fn violation(&self, what: &str) -> ApiError {
-        let cause = format!("the agent of node {} broke the protocol: {what}", self.node);
+    fn protocol_error(&self, detail: &str) -> ApiError {
+        let cause = format!("the agent of node {} broke the protocol: {detail}", self.node);
         ApiError::internal("transferring a disk", std::io::Error::other(cause))
     }
 }

@@ -19,11 +19,11 @@ use nbd::Descriptor;
 
 /// The default chunk size. An incremental export uses the granularity of its change tracking instead.
 pub const CHUNK_BYTES: u32 = 4 << 20;
-const CHUNK: u64 = CHUNK_BYTES as u64;
+const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
 /// How much of the disk one block status request covers.
-const WINDOW_BYTES: u32 = 1 << 30;
+const STATUS_WINDOW_BYTES: u32 = 1 << 30;
 /// The timeout for opening the disk or reading one extent, in case the storage hangs.
-const IO_LIMIT: Duration = Duration::from_secs(300);
+const IO_TIMEOUT: Duration = Duration::from_secs(300);
 /// Block status flags of the `base:allocation` and `qemu:dirty-bitmap` contexts, respectively.
 const STATE_ZERO: u32 = 2;
 const STATE_DIRTY: u32 = 1;
@@ -85,12 +85,12 @@ pub struct DiskReader {
     chunk_bytes: u32,
     offset: u64,
     /// The states of the chunks from `offset` to the end of the current status window.
-    ahead: VecDeque<ChunkState>,
+    upcoming_chunks: VecDeque<ChunkState>,
     /// The `qemu-nbd` process, if no guest has the disk open. It is killed when the reader is dropped.
-    _server: Option<offline::Server>,
+    _server: Option<offline::NbdServer>,
 }
 
-fn failed(source: io::Error) -> HypervisorError {
+fn read_error(source: io::Error) -> HypervisorError {
     HypervisorError::Program {
         program: "reading the disk",
         message: source.to_string(),
@@ -106,15 +106,15 @@ impl DiskReader {
     ) -> Result<Self, HypervisorError> {
         let mut contexts = vec!["base:allocation".to_owned()];
         contexts.extend(bitmap.map(|(name, _)| format!("qemu:dirty-bitmap:{name}")));
-        let opened = timeout(IO_LIMIT, nbd::Client::open(stream, export, &contexts)).await;
+        let opened = timeout(IO_TIMEOUT, nbd::Client::open(stream, export, &contexts)).await;
         Ok(Self {
             nbd: opened
-                .map_err(|_| timed_out("opening the disk", IO_LIMIT))?
-                .map_err(failed)?,
+                .map_err(|_| timed_out("opening the disk", IO_TIMEOUT))?
+                .map_err(read_error)?,
             incremental: bitmap.is_some(),
             chunk_bytes: bitmap.map_or(CHUNK_BYTES, |(_, granularity)| granularity),
             offset: 0,
-            ahead: VecDeque::new(),
+            upcoming_chunks: VecDeque::new(),
             _server: None,
         })
     }
@@ -135,33 +135,33 @@ impl DiskReader {
     /// # Errors
     /// Fails if the disk cannot be read or its QEMU has exited.
     pub async fn next(&mut self) -> Result<Option<(u64, Extent)>, HypervisorError> {
-        let read = timeout(IO_LIMIT, self.read_extent()).await;
-        read.map_err(|_| timed_out("reading the disk", IO_LIMIT))?
-            .map_err(failed)
+        let read = timeout(IO_TIMEOUT, self.read_extent()).await;
+        read.map_err(|_| timed_out("reading the disk", IO_TIMEOUT))?
+            .map_err(read_error)
     }
 
     async fn read_extent(&mut self) -> io::Result<Option<(u64, Extent)>> {
         let offset = self.offset;
-        let left = self.size_bytes() - self.offset;
+        let remaining = self.size_bytes() - self.offset;
         let chunk = u64::from(self.chunk_bytes);
-        let at_most = |limit: u32| u32::try_from(left).unwrap_or(limit).min(limit);
-        if self.ahead.is_empty() && left > 0 {
-            let first = self.nbd.status(offset, at_most(WINDOW_BYTES)).await?;
+        let at_most = |limit: u32| u32::try_from(remaining).unwrap_or(limit).min(limit);
+        if self.upcoming_chunks.is_empty() && remaining > 0 {
+            let first = self.nbd.block_status(offset, at_most(STATUS_WINDOW_BYTES)).await?;
             // Query twice, because a range that the guest zeroes during a request can be misreported once:
             // QEMU may check the copy-before-write file before the old data is saved there, and the disk
             // after the write.
-            let second = self.nbd.status(offset, at_most(WINDOW_BYTES)).await?;
-            self.ahead = classify(&first, &second, at_most(WINDOW_BYTES).into(), chunk);
+            let second = self.nbd.block_status(offset, at_most(STATUS_WINDOW_BYTES)).await?;
+            self.upcoming_chunks = classify(&first, &second, at_most(STATUS_WINDOW_BYTES).into(), chunk);
         }
-        let Some(state) = self.ahead.pop_front() else {
+        let Some(state) = self.upcoming_chunks.pop_front() else {
             return Ok(None);
         };
         let mut length = chunk;
-        while state != ChunkState::Data && self.ahead.front() == Some(&state) {
-            self.ahead.pop_front();
+        while state != ChunkState::Data && self.upcoming_chunks.front() == Some(&state) {
+            self.upcoming_chunks.pop_front();
             length += chunk;
         }
-        let length = length.min(left);
+        let length = length.min(remaining);
         let extent = match state {
             ChunkState::Zero => Extent::Zero(length),
             ChunkState::Unchanged => Extent::Unchanged(length),
@@ -180,7 +180,7 @@ fn is_zero(data: &[u8]) -> bool {
 }
 
 /// Returns, for each chunk of a window, whether it is fully covered by descriptors whose flags pass `test`.
-fn covered(
+fn fully_covered_chunks(
     descriptors: Option<&Vec<Descriptor>>,
     window: u64,
     chunk: u64,
@@ -216,12 +216,12 @@ fn classify(
     chunk: u64,
 ) -> VecDeque<ChunkState> {
     let zero =
-        |reply: &[Vec<Descriptor>]| covered(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0);
-    let clean = covered(first.get(1), window, chunk, |flags| flags & STATE_DIRTY == 0);
+        |reply: &[Vec<Descriptor>]| fully_covered_chunks(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0);
+    let clean = fully_covered_chunks(first.get(1), window, chunk, |flags| flags & STATE_DIRTY == 0);
     let state = |((first, second), clean)| match (first && second, clean) {
         // A caller that tracks changes at a fine granularity stores only the changes. If clean zero chunks
         // were reported as zero, it would have to store each of them.
-        (true, true) if chunk < CHUNK => ChunkState::Unchanged,
+        (true, true) if chunk < CHUNK_BYTES_U64 => ChunkState::Unchanged,
         (true, _) => ChunkState::Zero,
         (false, true) => ChunkState::Unchanged,
         (false, false) => ChunkState::Data,
@@ -242,21 +242,21 @@ mod tests {
     #[test]
     fn a_chunk_is_skipped_only_if_all_of_it_is_known_to_be_zero_or_clean() {
         const C: u32 = CHUNK_BYTES;
-        let window = 4 * CHUNK + 512;
+        let window = 4 * CHUNK_BYTES_U64 + 512;
         let allocation = vec![(C + 512, 3), (512, 0), (2 * C - 1024, 2), (C + 512, 0)];
         let full = [allocation.clone()];
         assert_eq!(
-            classify(&full, &full, window, CHUNK),
+            classify(&full, &full, window, CHUNK_BYTES_U64),
             [Zero, Data, Zero, Data, Data]
         );
         let incremental = [allocation, vec![(3 * C, 0), (C, 1), (512, 0)]];
         assert_eq!(
-            classify(&incremental, &incremental, window, CHUNK),
+            classify(&incremental, &incremental, window, CHUNK_BYTES_U64),
             [Zero, Unchanged, Zero, Data, Unchanged]
         );
         let short = [vec![(C + 512, 3)]];
         assert_eq!(
-            classify(&full, &short, window, CHUNK),
+            classify(&full, &short, window, CHUNK_BYTES_U64),
             [Zero, Data, Data, Data, Data]
         );
     }

@@ -28,7 +28,7 @@ const REPLY_DATA: u16 = 1;
 const REPLY_HOLE: u16 = 2;
 const REPLY_BLOCK_STATUS: u16 = 5;
 /// The largest accepted payload, enough for a million status descriptors.
-const MAX_PAYLOAD: u32 = 9 << 20;
+const MAX_PAYLOAD_BYTES: u32 = 9 << 20;
 
 /// The length of a range and its flags in one metadata context.
 pub(super) type Descriptor = (u32, u32);
@@ -41,20 +41,20 @@ pub(super) struct Client {
     contexts: Vec<u32>,
 }
 
-pub(super) fn violation(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("NBD: {what}"))
+pub(super) fn protocol_error(detail: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("NBD: {detail}"))
 }
 
 /// Splits `N` bytes off the front.
 fn take<const N: usize>(bytes: &mut &[u8]) -> io::Result<[u8; N]> {
     let (head, rest) = bytes
         .split_first_chunk()
-        .ok_or_else(|| violation("short reply"))?;
+        .ok_or_else(|| protocol_error("short reply"))?;
     *bytes = rest;
     Ok(*head)
 }
 
-fn with_length(bytes: &[u8]) -> Vec<u8> {
+fn length_prefixed(bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     [&length.to_be_bytes(), bytes].concat()
 }
@@ -69,43 +69,43 @@ impl Client {
         };
         let stream = &mut client.stream;
         if (stream.read_u64().await?, stream.read_u64().await?) != (NBD_MAGIC, OPTION_MAGIC) {
-            return Err(violation("not a newstyle server"));
+            return Err(protocol_error("not a newstyle server"));
         }
         stream.read_u16().await?;
         stream.write_u32(FLAG_FIXED_NEWSTYLE).await?;
-        client.option(OPT_STRUCTURED_REPLY, &[], REP_ACK).await?;
+        client.negotiate_option(OPT_STRUCTURED_REPLY, &[], REP_ACK).await?;
 
-        let mut request = with_length(export.as_bytes());
+        let mut request = length_prefixed(export.as_bytes());
         request.extend(u32::try_from(contexts.len()).unwrap_or(0).to_be_bytes());
-        request.extend(contexts.iter().flat_map(|name| with_length(name.as_bytes())));
+        request.extend(contexts.iter().flat_map(|name| length_prefixed(name.as_bytes())));
         let granted = client
-            .option(OPT_SET_META_CONTEXT, &request, REP_META_CONTEXT)
+            .negotiate_option(OPT_SET_META_CONTEXT, &request, REP_META_CONTEXT)
             .await?;
         for name in contexts {
             let reply = granted
                 .iter()
                 .find(|reply| reply.get(4..) == Some(name.as_bytes()));
-            let reply = reply.ok_or_else(|| violation(&format!("no metadata context `{name}`")))?;
+            let reply = reply.ok_or_else(|| protocol_error(&format!("no metadata context `{name}`")))?;
             client
                 .contexts
                 .push(u32::from_be_bytes(take(&mut reply.as_slice())?));
         }
 
-        let request = [with_length(export.as_bytes()), vec![0, 0]].concat();
-        let infos = client.option(OPT_GO, &request, REP_INFO).await?;
+        let request = [length_prefixed(export.as_bytes()), vec![0, 0]].concat();
+        let infos = client.negotiate_option(OPT_GO, &request, REP_INFO).await?;
         // NBD_INFO_EXPORT has the type 0.
         let info = infos.iter().find_map(|info| info.strip_prefix(&[0, 0]));
-        let mut info = info.ok_or_else(|| violation("the export has no size"))?;
+        let mut info = info.ok_or_else(|| protocol_error("the export has no size"))?;
         client.size_bytes = u64::from_be_bytes(take(&mut info)?);
         Ok(client)
     }
 
     /// Sends an option and returns the payloads of all replies of the expected type.
-    async fn option(&mut self, option: u32, data: &[u8], wanted: u32) -> io::Result<Vec<Vec<u8>>> {
+    async fn negotiate_option(&mut self, option: u32, data: &[u8], expected_kind: u32) -> io::Result<Vec<Vec<u8>>> {
         let request = [
             &OPTION_MAGIC.to_be_bytes()[..],
             &option.to_be_bytes(),
-            &with_length(data),
+            &length_prefixed(data),
         ]
         .concat();
         self.stream.write_all(&request).await?;
@@ -113,31 +113,31 @@ impl Client {
         while replies.len() < 16 {
             if (self.stream.read_u64().await?, self.stream.read_u32().await?) != (OPTION_REPLY_MAGIC, option)
             {
-                return Err(violation("unexpected option reply"));
+                return Err(protocol_error("unexpected option reply"));
             }
             let kind = self.stream.read_u32().await?;
-            let payload = self.payload().await?;
+            let payload = self.read_payload().await?;
             match kind {
                 REP_ACK => return Ok(replies),
-                _ if kind == wanted => replies.push(payload),
-                _ if kind & REP_ERROR_BIT != 0 => return Err(violation(&String::from_utf8_lossy(&payload))),
-                _ => return Err(violation("unknown option reply")),
+                _ if kind == expected_kind => replies.push(payload),
+                _ if kind & REP_ERROR_BIT != 0 => return Err(protocol_error(&String::from_utf8_lossy(&payload))),
+                _ => return Err(protocol_error("unknown option reply")),
             }
         }
-        Err(violation("too many option replies"))
+        Err(protocol_error("too many option replies"))
     }
 
-    async fn payload(&mut self) -> io::Result<Vec<u8>> {
+    async fn read_payload(&mut self) -> io::Result<Vec<u8>> {
         let length = self.stream.read_u32().await?;
-        if length > MAX_PAYLOAD {
-            return Err(violation("oversized reply"));
+        if length > MAX_PAYLOAD_BYTES {
+            return Err(protocol_error("oversized reply"));
         }
         let mut payload = vec![0; length as usize];
         self.stream.read_exact(&mut payload).await?;
         Ok(payload)
     }
 
-    async fn request(&mut self, command: u16, offset: u64, length: u32) -> io::Result<()> {
+    async fn send_request(&mut self, command: u16, offset: u64, length: u32) -> io::Result<()> {
         let request = [
             &REQUEST_MAGIC.to_be_bytes()[..],
             &[0, 0],
@@ -151,47 +151,47 @@ impl Client {
 
     /// Reads the header of the next reply chunk, and returns its type and whether it is the last. The caller
     /// reads the payload.
-    async fn reply(&mut self) -> io::Result<(u16, bool)> {
+    async fn read_reply_header(&mut self) -> io::Result<(u16, bool)> {
         if self.stream.read_u32().await? != STRUCTURED_REPLY_MAGIC {
-            return Err(violation("not a structured reply"));
+            return Err(protocol_error("not a structured reply"));
         }
         let flags = self.stream.read_u16().await?;
         let kind = self.stream.read_u16().await?;
         self.stream.read_u64().await?;
         // Bit 15 marks the error types, whose payload starts with an errno.
         if kind & 1 << 15 != 0 {
-            let code = i32::from_be_bytes(take(&mut self.payload().await?.as_slice())?);
+            let code = i32::from_be_bytes(take(&mut self.read_payload().await?.as_slice())?);
             return Err(io::Error::from_raw_os_error(code));
         }
         Ok((kind, flags & REPLY_FLAG_DONE != 0))
     }
 
     pub(super) async fn read(&mut self, offset: u64, length: u32) -> io::Result<Vec<u8>> {
-        self.request(CMD_READ, offset, length).await?;
+        self.send_request(CMD_READ, offset, length).await?;
         let mut data = vec![0; length as usize];
-        let mut covered = 0;
-        let misfit = || violation("a reply does not fit the read");
+        let mut received_bytes = 0;
+        let mismatch_error = || protocol_error("a reply does not fit the read");
         loop {
-            let (kind, done) = self.reply().await?;
+            let (kind, done) = self.read_reply_header().await?;
             // A data chunk is an 8-byte offset followed by the data. A hole is an 8-byte offset and a 4-byte
             // length; the buffer is already zeroed.
-            covered += match (kind, self.stream.read_u32().await? as usize) {
+            received_bytes += match (kind, self.stream.read_u32().await? as usize) {
                 (REPLY_NONE, 0) => 0,
                 (REPLY_DATA, length @ 8..) => {
-                    let at = self.stream.read_u64().await?.checked_sub(offset);
+                    let relative_offset = self.stream.read_u64().await?.checked_sub(offset);
                     let target =
-                        at.and_then(|at| data.get_mut(usize::try_from(at).ok()?..)?.get_mut(..length - 8));
-                    self.stream.read_exact(target.ok_or_else(misfit)?).await?
+                        relative_offset.and_then(|relative_offset| data.get_mut(usize::try_from(relative_offset).ok()?..)?.get_mut(..length - 8));
+                    self.stream.read_exact(target.ok_or_else(mismatch_error)?).await?
                 }
                 (REPLY_HOLE, 12) => {
                     self.stream.read_u64().await?;
                     self.stream.read_u32().await? as usize
                 }
-                _ => return Err(misfit()),
+                _ => return Err(mismatch_error()),
             };
-            match (done, covered == data.len()) {
+            match (done, received_bytes == data.len()) {
                 (true, true) => return Ok(data),
-                (true, false) => return Err(violation("a read was answered incompletely")),
+                (true, false) => return Err(protocol_error("a read was answered incompletely")),
                 (false, _) => {}
             }
         }
@@ -199,25 +199,25 @@ impl Client {
 
     /// Returns the block status descriptors from `offset` on, for each context. They may cover less than
     /// `length`.
-    pub(super) async fn status(&mut self, offset: u64, length: u32) -> io::Result<Vec<Vec<Descriptor>>> {
-        self.request(CMD_BLOCK_STATUS, offset, length).await?;
-        let mut all = vec![Vec::new(); self.contexts.len()];
+    pub(super) async fn block_status(&mut self, offset: u64, length: u32) -> io::Result<Vec<Vec<Descriptor>>> {
+        self.send_request(CMD_BLOCK_STATUS, offset, length).await?;
+        let mut by_context = vec![Vec::new(); self.contexts.len()];
         loop {
-            let (kind, done) = self.reply().await?;
-            let payload = self.payload().await?;
+            let (kind, done) = self.read_reply_header().await?;
+            let payload = self.read_payload().await?;
             if kind == REPLY_BLOCK_STATUS {
                 let mut payload = payload.as_slice();
                 let id = u32::from_be_bytes(take(&mut payload)?);
-                let index = self.contexts.iter().position(|known| *known == id);
-                let descriptors = index.and_then(|index| all.get_mut(index));
-                let descriptors = descriptors.ok_or_else(|| violation("unknown metadata context"))?;
+                let index = self.contexts.iter().position(|context_id| *context_id == id);
+                let descriptors = index.and_then(|index| by_context.get_mut(index));
+                let descriptors = descriptors.ok_or_else(|| protocol_error("unknown metadata context"))?;
                 while !payload.is_empty() {
                     let length = u32::from_be_bytes(take(&mut payload)?);
                     descriptors.push((length, u32::from_be_bytes(take(&mut payload)?)));
                 }
             }
             if done {
-                return Ok(all);
+                return Ok(by_context);
             }
         }
     }

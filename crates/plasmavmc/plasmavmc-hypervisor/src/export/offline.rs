@@ -15,14 +15,14 @@ use crate::folders::remove_file;
 
 /// Passes the listener on stdin to `qemu-nbd` by socket activation. `LISTEN_PID` must be the pid of
 /// `qemu-nbd`, which a shell knows before it calls `exec`.
-const ACTIVATE: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd "$@" 3<&0 </dev/null"#;
+const SOCKET_ACTIVATION_SCRIPT: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd "$@" 3<&0 </dev/null"#;
 
 #[derive(Debug)]
-pub(super) struct Server(Child);
+pub(super) struct NbdServer(Child);
 
-impl Server {
+impl NbdServer {
     /// Kills the process and returns its error output.
-    fn end(&mut self) -> String {
+    fn kill_and_read_stderr(&mut self) -> String {
         // It may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -34,10 +34,10 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for NbdServer {
     /// Waits for the process to exit, so that the image's lock is free for a guest that starts next.
     fn drop(&mut self) {
-        self.end();
+        self.kill_and_read_stderr();
     }
 }
 
@@ -51,19 +51,19 @@ impl DiskReader {
         blockdev["read-only"] = true.into();
         let (listener, stream) = connected_listener(directory)?;
         let child = Command::new("setpriv")
-            .args(["--pdeathsig", "KILL", "sh", "-c", ACTIVATE, "qemu-nbd"])
+            .args(["--pdeathsig", "KILL", "sh", "-c", SOCKET_ACTIVATION_SCRIPT, "qemu-nbd"])
             .args(["--read-only", &format!("json:{blockdev}")])
             .stdin(listener)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn();
-        let mut server = Server(child.map_err(HypervisorError::io("run", "setpriv"))?);
+        let mut server = NbdServer(child.map_err(HypervisorError::io("run", "setpriv"))?);
         match Self::connect(stream, "", None).await {
             Ok(reader) => Ok(Self {
                 _server: Some(server),
                 ..reader
             }),
-            Err(error) => Err(match server.end() {
+            Err(error) => Err(match server.kill_and_read_stderr() {
                 message if message.is_empty() => error,
                 message => HypervisorError::Program {
                     program: "qemu-nbd",
@@ -77,8 +77,8 @@ impl DiskReader {
 /// Returns a listener and a connection that is pending on it. The socket file is removed, so no other process
 /// can connect.
 fn connected_listener(directory: &Path) -> Result<(OwnedFd, tokio::net::UnixStream), HypervisorError> {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
-    let name = format!("nbd-{}.sock", NEXT.fetch_add(1, Ordering::Relaxed));
+    static NEXT_SOCKET_ID: AtomicU64 = AtomicU64::new(0);
+    let name = format!("nbd-{}.sock", NEXT_SOCKET_ID.fetch_add(1, Ordering::Relaxed));
     let pair = || -> io::Result<_> {
         // The path through the descriptor is short enough for a socket address.
         let handle = std::fs::File::open(directory)?;

@@ -8,7 +8,7 @@ use crate::HypervisorError;
 use crate::kvm::disk::qemu_img;
 use crate::rbd::RbdImage;
 
-const COPY_LIMIT: Duration = Duration::from_secs(24 * 3600);
+const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 impl RbdImage {
     /// Overwrites the image with a qcow2 file of the same size. This is not atomic: repeat it after a
@@ -36,6 +36,6 @@ impl RbdImage {
             &[file.as_os_str(), OsStr::new(&target)],
         ]
         .concat();
-        qemu_img(&args, COPY_LIMIT).await.map(drop)
+        qemu_img(&args, COPY_TIMEOUT).await.map(drop)
     }
 }

@@ -17,9 +17,9 @@ use crate::serial::connect;
 
 const PROGRAM: &str = "firecracker";
 /// The timeout for a response. `InstanceStart` loads the kernel and is the slowest request.
-const LIMIT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The largest accepted response. Responses to the requests used here are a few hundred bytes.
-const MAX_ANSWER: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The name of the API socket in the machine's directory.
 pub(super) const SOCKET: &str = "api.sock";
 
@@ -59,7 +59,7 @@ impl Request {
         }
     }
 
-    fn name(&self) -> String {
+    fn summary(&self) -> String {
         let action = self.body.as_ref().and_then(|b| b.get("action_type")?.as_str());
         match action {
             Some(action) => format!("{} {} {action}", self.method, self.path),
@@ -68,26 +68,26 @@ impl Request {
     }
 }
 
-fn broken(error: impl std::fmt::Display) -> HypervisorError {
+fn api_error(error: impl std::fmt::Display) -> HypervisorError {
     HypervisorError::Monitor(format!("firecracker's API: {error}"))
 }
 
 /// Sends a request to the machine in the given directory. Returns the response's JSON, or `Null` if it has no
 /// body.
-pub(super) async fn call(folder: &Path, request: &Request) -> Result<Value, HypervisorError> {
-    timeout(LIMIT, exchange(folder, request))
+pub(super) async fn call(machine_dir: &Path, request: &Request) -> Result<Value, HypervisorError> {
+    timeout(REQUEST_TIMEOUT, exchange(machine_dir, request))
         .await
-        .map_err(|_| timed_out("a response from Firecracker's API", LIMIT))?
+        .map_err(|_| timed_out("a response from Firecracker's API", REQUEST_TIMEOUT))?
 }
 
 /// Like [`call`], but retries a refused connection: a starting process creates its socket a moment before it
 /// listens.
-pub(super) async fn call_at_start(folder: &Path, request: &Request) -> Result<Value, HypervisorError> {
+pub(super) async fn call_at_start(machine_dir: &Path, request: &Request) -> Result<Value, HypervisorError> {
     let started = std::time::Instant::now();
     loop {
-        match call(folder, request).await {
+        match call(machine_dir, request).await {
             Err(HypervisorError::Io { source, .. })
-                if source.kind() == std::io::ErrorKind::ConnectionRefused && started.elapsed() < LIMIT =>
+                if source.kind() == std::io::ErrorKind::ConnectionRefused && started.elapsed() < REQUEST_TIMEOUT =>
             {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -96,13 +96,13 @@ pub(super) async fn call_at_start(folder: &Path, request: &Request) -> Result<Va
     }
 }
 
-async fn exchange(folder: &Path, request: &Request) -> Result<Value, HypervisorError> {
-    let stream = connect(folder, SOCKET)
+async fn exchange(machine_dir: &Path, request: &Request) -> Result<Value, HypervisorError> {
+    let stream = connect(machine_dir, SOCKET)
         .await
-        .map_err(HypervisorError::io("connect to", folder.join(SOCKET)))?;
+        .map_err(HypervisorError::io("connect to", machine_dir.join(SOCKET)))?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(broken)?;
+        .map_err(api_error)?;
     let mut message = hyper::Request::builder()
         .method(request.method)
         .uri(request.path)
@@ -115,25 +115,25 @@ async fn exchange(folder: &Path, request: &Request) -> Result<Value, HypervisorE
         .body
         .as_ref()
         .map_or_else(Bytes::new, |b| b.to_string().into());
-    let message = message.body(Full::new(body)).map_err(broken)?;
-    let answered = async {
-        let answer = sender.send_request(message).await.map_err(broken)?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await;
-        Ok((status, body.map_err(broken)?.to_bytes()))
+    let message = message.body(Full::new(body)).map_err(api_error)?;
+    let response_result = async {
+        let response = sender.send_request(message).await.map_err(api_error)?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        Ok((status, body.map_err(api_error)?.to_bytes()))
     };
-    let (status, body) = match select(std::pin::pin!(answered), std::pin::pin!(connection)).await {
-        Either::Left((answered, _)) => answered?,
+    let (status, body) = match select(std::pin::pin!(response_result), std::pin::pin!(connection)).await {
+        Either::Left((response_result, _)) => response_result?,
         // Firecracker may have responded and closed the connection right away.
-        Either::Right((_, answered)) => answered.await?,
+        Either::Right((_, response_result)) => response_result.await?,
     };
-    read_answer(request, status, &body)
+    parse_response(request, status, &body)
 }
 
-fn read_answer(request: &Request, status: hyper::StatusCode, body: &[u8]) -> Result<Value, HypervisorError> {
+fn parse_response(request: &Request, status: hyper::StatusCode, body: &[u8]) -> Result<Value, HypervisorError> {
     let json = match body {
         [] => Value::Null,
-        body => serde_json::from_slice(body).map_err(broken)?,
+        body => serde_json::from_slice(body).map_err(api_error)?,
     };
     if status.is_success() {
         return Ok(json);
@@ -141,7 +141,7 @@ fn read_answer(request: &Request, status: hyper::StatusCode, body: &[u8]) -> Res
     let message = json.get("fault_message").and_then(Value::as_str);
     Err(HypervisorError::Refused {
         program: PROGRAM,
-        request: request.name(),
+        request: request.summary(),
         message: message.map_or_else(|| format!("status {status}, without a reason"), str::to_owned),
     })
 }
@@ -152,16 +152,16 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_fault_is_told_in_firecracker_s_own_words() {
+    fn error_includes_the_fault_message() {
         let request = Request::put("/actions", json!({"action_type": "InstanceStart"}));
         let body = br#"{"fault_message":"Start microvm error: no kernel"}"#;
-        let error = read_answer(&request, hyper::StatusCode::BAD_REQUEST, body).unwrap_err();
+        let error = parse_response(&request, hyper::StatusCode::BAD_REQUEST, body).unwrap_err();
         assert_eq!(
             error.to_string(),
             "firecracker refused `PUT /actions InstanceStart`: Start microvm error: no kernel"
         );
         assert_eq!(
-            read_answer(&request, hyper::StatusCode::NO_CONTENT, b"").unwrap(),
+            parse_response(&request, hyper::StatusCode::NO_CONTENT, b"").unwrap(),
             Value::Null
         );
     }

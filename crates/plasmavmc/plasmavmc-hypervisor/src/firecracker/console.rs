@@ -21,16 +21,16 @@ use crate::HypervisorError;
 use crate::serial::CONSOLE_LOG;
 
 /// The name of the input pipe in the machine's directory.
-pub(super) const INPUT: &str = "console.in";
+pub(super) const INPUT_PIPE: &str = "console.in";
 /// The log is polled at the minimum interval while there is output, and backs off to the maximum while there
 /// is none.
-const BUSY: Duration = Duration::from_millis(10);
-const QUIET: Duration = Duration::from_millis(250);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Creates the files that Firecracker gets as its standard input and output.
-pub(super) fn make(folder: &Path) -> Result<(File, File), HypervisorError> {
-    let input = folder.join(INPUT);
-    let output = folder.join(CONSOLE_LOG);
+pub(super) fn create_stdio(machine_dir: &Path) -> Result<(File, File), HypervisorError> {
+    let input = machine_dir.join(INPUT_PIPE);
+    let output = machine_dir.join(CONSOLE_LOG);
     match nix::unistd::mkfifo(&input, Mode::S_IRUSR | Mode::S_IWUSR) {
         Ok(()) | Err(Errno::EEXIST) => {}
         Err(error) => return Err(HypervisorError::io("make", input)(error.into())),
@@ -47,60 +47,60 @@ pub(super) fn make(folder: &Path) -> Result<(File, File), HypervisorError> {
 /// A console connection. Reads return the output written since it was opened, and writes go to the input
 /// pipe.
 #[derive(Debug)]
-pub(super) struct Follow {
+pub(super) struct ConsoleConnection {
     file: File,
-    at: u64,
-    pause: Duration,
-    wait: Pin<Box<Sleep>>,
+    offset: u64,
+    poll_interval: Duration,
+    next_poll: Pin<Box<Sleep>>,
     input: pipe::Sender,
 }
 
-impl Follow {
-    pub(super) fn open(folder: &Path) -> io::Result<Self> {
-        let mut file = File::open(folder.join(CONSOLE_LOG))?;
-        let at = file.seek(SeekFrom::End(0))?;
+impl ConsoleConnection {
+    pub(super) fn open(machine_dir: &Path) -> io::Result<Self> {
+        let mut file = File::open(machine_dir.join(CONSOLE_LOG))?;
+        let offset = file.seek(SeekFrom::End(0))?;
         Ok(Self {
             file,
-            at,
-            pause: BUSY,
-            wait: Box::pin(sleep(Duration::ZERO)),
-            input: pipe::OpenOptions::new().open_sender(folder.join(INPUT))?,
+            offset,
+            poll_interval: MIN_POLL_INTERVAL,
+            next_poll: Box::pin(sleep(Duration::ZERO)),
+            input: pipe::OpenOptions::new().open_sender(machine_dir.join(INPUT_PIPE))?,
         })
     }
 
     /// Reads the available output. The read is synchronous, but it covers a few bytes that were just written,
     /// so it does not wait for the disk.
-    fn read_now(&mut self, buffer: &mut ReadBuf<'_>) -> io::Result<usize> {
-        if self.file.metadata()?.len() < self.at {
+    fn read_available(&mut self, buffer: &mut ReadBuf<'_>) -> io::Result<usize> {
+        if self.file.metadata()?.len() < self.offset {
             // The log was truncated.
-            self.at = self.file.seek(SeekFrom::Start(0))?;
+            self.offset = self.file.seek(SeekFrom::Start(0))?;
         }
         let count = self.file.read(buffer.initialize_unfilled())?;
         buffer.advance(count);
-        self.at += count as u64;
+        self.offset += count as u64;
         Ok(count)
     }
 }
 
-impl AsyncRead for Follow {
+impl AsyncRead for ConsoleConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            ready!(self.wait.as_mut().poll(cx));
-            if self.read_now(buffer)? > 0 {
-                self.pause = BUSY;
+            ready!(self.next_poll.as_mut().poll(cx));
+            if self.read_available(buffer)? > 0 {
+                self.poll_interval = MIN_POLL_INTERVAL;
                 return Poll::Ready(Ok(()));
             }
-            self.wait = Box::pin(sleep(self.pause));
-            self.pause = (self.pause * 2).min(QUIET);
+            self.next_poll = Box::pin(sleep(self.poll_interval));
+            self.poll_interval = (self.poll_interval * 2).min(MAX_POLL_INTERVAL);
         }
     }
 }
 
-impl AsyncWrite for Follow {
+impl AsyncWrite for ConsoleConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.input).poll_write(cx, bytes)
     }
@@ -121,11 +121,11 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn output_is_followed_over_a_cut_and_input_arrives() {
+    async fn follows_output_across_truncation_and_delivers_input() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut stdin, mut stdout) = make(dir.path()).unwrap();
+        let (mut stdin, mut stdout) = create_stdio(dir.path()).unwrap();
         stdout.write_all(b"before").unwrap();
-        let mut console = Follow::open(dir.path()).unwrap();
+        let mut console = ConsoleConnection::open(dir.path()).unwrap();
         stdout.write_all(b"one two three").unwrap();
         let mut buffer = [0; 13];
         console.read_exact(&mut buffer).await.unwrap();

@@ -10,7 +10,7 @@ use crate::kvm::disk::{MAX_VIRTUAL_BYTES, initial_size, qemu_img};
 use crate::{DiskSpec, HypervisorError};
 
 /// The timeout for copying an image.
-const COPY_LIMIT: Duration = Duration::from_secs(600);
+const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Atomically creates `target` as a sparse copy of the image. If `target` already exists, it is grown to the
 /// size of `disk` instead.
@@ -24,30 +24,30 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
             "disk size {size} is above 16 TiB"
         )));
     }
-    let part = target.with_extension("part");
-    let words = ["convert", "-q", "-O", "raw", "-f", disk.format.as_str(), "--"];
-    let mut args: Vec<&std::ffi::OsStr> = words.iter().map(|w| w.as_ref()).collect();
-    args.extend([disk.image.as_os_str(), part.as_os_str()]);
-    let copied = match disk.base() {
-        Some(_) => qemu_img(&args, COPY_LIMIT).await.map(drop),
-        None => fs::write(&part, []).map_err(HypervisorError::io("make", &part)),
+    let temp_path = target.with_extension("part");
+    let options = ["convert", "-q", "-O", "raw", "-f", disk.format.as_str(), "--"];
+    let mut args: Vec<&std::ffi::OsStr> = options.iter().map(|w| w.as_ref()).collect();
+    args.extend([disk.image.as_os_str(), temp_path.as_os_str()]);
+    let copy_result = match disk.base() {
+        Some(_) => qemu_img(&args, COPY_TIMEOUT).await.map(drop),
+        None => fs::write(&temp_path, []).map_err(HypervisorError::io("make", &temp_path)),
     };
-    let made = match copied {
+    let result = match copy_result {
         Ok(()) => OpenOptions::new()
             .write(true)
-            .open(&part)
+            .open(&temp_path)
             .and_then(|file| {
                 file.set_len(size)?;
-                durable::commit(&file, &part, target)
+                durable::commit(&file, &temp_path, target)
             })
             .map_err(HypervisorError::io("make", target)),
         Err(error) => Err(error),
     };
-    if made.is_err() {
+    if result.is_err() {
         // Do not leave a partial file behind, especially if the disk is full.
-        let _ = fs::remove_file(&part);
+        let _ = fs::remove_file(&temp_path);
     }
-    made
+    result
 }
 
 fn grow(path: &Path, size_bytes: u64) -> std::io::Result<()> {

@@ -15,47 +15,47 @@ use hearth_disk::durable;
 
 use super::api::SOCKET;
 use super::plan::{DISK, LOG};
-use crate::folders::{own_user, remove_folder};
-use crate::{Boot, HypervisorError, MachineSpec};
+use crate::folders::{machine_user_id, remove_dir_tree};
+use crate::{DirectBoot, HypervisorError, MachineSpec};
 
 /// The chroot base in the machine's directory. The jailer creates `PROGRAM/ID/root` below it.
-const BASE: &str = "jail";
+const CHROOT_BASE_DIR: &str = "jail";
 
 /// The jail of one machine.
 #[derive(Debug)]
 pub(super) struct Jail<'a> {
     program: &'a Path,
-    folder: &'a Path,
+    machine_dir: &'a Path,
     root: PathBuf,
 }
 
 impl<'a> Jail<'a> {
     /// `program` is the path of Firecracker with symbolic links resolved, because the jailer resolves them
     /// before it uses the file name.
-    pub(super) fn of(program: &'a Path, folder: &'a Path) -> Self {
-        let mut root = folder.join(BASE);
-        root.extend(program.file_name().into_iter().chain(folder.file_name()));
+    pub(super) fn new(program: &'a Path, machine_dir: &'a Path) -> Self {
+        let mut root = machine_dir.join(CHROOT_BASE_DIR);
+        root.extend(program.file_name().into_iter().chain(machine_dir.file_name()));
         root.push("root");
         Self {
             program,
-            folder,
+            machine_dir,
             root,
         }
     }
 
     /// Recreates the jail, and rewrites the paths in `spec` and `boot` to their locations inside it.
-    pub(super) fn furnish(&self, spec: &mut MachineSpec, boot: &mut Boot) -> Result<(), HypervisorError> {
-        remove_folder(&self.folder.join(BASE))?;
-        self.fill(spec, boot)
+    pub(super) fn prepare(&self, spec: &mut MachineSpec, boot: &mut DirectBoot) -> Result<(), HypervisorError> {
+        remove_dir_tree(&self.machine_dir.join(CHROOT_BASE_DIR))?;
+        self.populate(spec, boot)
             .map_err(HypervisorError::io("make", &self.root))
     }
 
-    fn fill(&self, spec: &mut MachineSpec, boot: &mut Boot) -> io::Result<()> {
-        let user = Some(own_user(self.folder));
+    fn populate(&self, spec: &mut MachineSpec, boot: &mut DirectBoot) -> io::Result<()> {
+        let user = Some(machine_user_id(self.machine_dir));
         fs::create_dir_all(&self.root)?;
-        File::create(self.folder.join(LOG))?;
+        File::create(self.machine_dir.join(LOG))?;
         for name in [DISK, LOG] {
-            fs::hard_link(self.folder.join(name), self.root.join(name))?;
+            fs::hard_link(self.machine_dir.join(name), self.root.join(name))?;
             chown(self.root.join(name), user, user)?;
         }
         // These files are copied rather than linked, because other machines boot from them too.
@@ -75,15 +75,15 @@ impl<'a> Jail<'a> {
 
     /// Returns the jailer's arguments other than `--id`. Firecracker's own arguments must follow.
     pub(super) fn arguments(&self) -> Vec<OsString> {
-        let user = own_user(self.folder).to_string();
-        let mut all: Vec<OsString> = ["--uid", &user, "--gid", &user].map(Into::into).into();
-        all.extend(["--exec-file".into(), self.program.into()]);
-        all.extend([
+        let user = machine_user_id(self.machine_dir).to_string();
+        let mut args: Vec<OsString> = ["--uid", &user, "--gid", &user].map(Into::into).into();
+        args.extend(["--exec-file".into(), self.program.into()]);
+        args.extend([
             "--chroot-base-dir".into(),
-            self.folder.join(BASE).into(),
+            self.machine_dir.join(CHROOT_BASE_DIR).into(),
             "--".into(),
         ]);
-        all
+        args
     }
 
     /// Returns the path at which Firecracker creates its socket.
@@ -92,11 +92,11 @@ impl<'a> Jail<'a> {
     }
 
     /// Moves the socket out of the jail into the machine's directory, unless it is already there.
-    pub(super) fn take_socket(&self) -> Result<(), HypervisorError> {
-        let outside = self.folder.join(SOCKET);
-        if outside.exists() {
+    pub(super) fn move_socket_out(&self) -> Result<(), HypervisorError> {
+        let destination = self.machine_dir.join(SOCKET);
+        if destination.exists() {
             return Ok(());
         }
-        durable::rename_volatile(&self.socket(), &outside).map_err(HypervisorError::io("make", outside))
+        durable::rename_volatile(&self.socket(), &destination).map_err(HypervisorError::io("make", destination))
     }
 }

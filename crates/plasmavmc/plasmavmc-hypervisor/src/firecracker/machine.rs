@@ -11,40 +11,40 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::api::{Request, call};
-use super::console::Follow;
+use super::console::ConsoleConnection;
 use super::plan::LOG;
 use super::{Settings, launch_machine};
 use crate::folders::kill;
-use crate::intent::{Ended, Intent};
+use crate::intent::{ExitReason, Intent};
 use crate::process::ProcessIdentity;
 use crate::serial::{self, ConsoleStream, tail};
 use crate::{HypervisorError, Machine, MachineInfo, RunState};
 
 /// How often to check whether the process is still alive.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for the process to exit after an API request has failed.
-const DYING_LIMIT: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The message that Firecracker logs last when the guest has shut down by itself.
-const GOOD_END: &str = "Firecracker exiting successfully";
+const CLEAN_EXIT_MESSAGE: &str = "Firecracker exiting successfully";
 /// The state that Firecracker reports for a machine that is still being configured.
 pub(super) const NOT_STARTED: &str = "Not started";
 /// How much of the log's tail is searched for the exit message.
-const LAST_WORDS: usize = 4096;
+const LOG_TAIL_BYTES: usize = 4096;
 /// Firecracker's log is truncated once it occupies more than this on disk. Allocated blocks are measured
 /// because the log is not opened for appending: after truncation it regains its apparent length, with a hole.
-const MAX_LOG: u64 = 1 << 20;
+const MAX_LOG_BYTES: u64 = 1 << 20;
 
 /// Whether the guest shut down cleanly. Firecracker exits together with its guest, so only its log can tell.
-fn ended_in_order(folder: &Path) -> bool {
-    let words = tail(&folder.join(LOG), LAST_WORDS).unwrap_or_default();
-    String::from_utf8_lossy(&words).contains(GOOD_END)
+fn exited_cleanly(dir: &Path) -> bool {
+    let log_tail = tail(&dir.join(LOG), LOG_TAIL_BYTES).unwrap_or_default();
+    String::from_utf8_lossy(&log_tail).contains(CLEAN_EXIT_MESSAGE)
 }
 
 /// Corrects the exit reason of a machine whose exit was not recorded: an apparent crash was a power-off if
 /// the log shows a clean exit.
-pub(super) fn refine(folder: &Path, intent: &Intent, ended: Ended) -> Ended {
-    match ended {
-        Ended::Crashed if intent.ended.is_none() && ended_in_order(folder) => Ended::PoweredOff,
+pub(super) fn refine_exit_reason(dir: &Path, intent: &Intent, reason: ExitReason) -> ExitReason {
+    match reason {
+        ExitReason::Crashed if intent.ended.is_none() && exited_cleanly(dir) => ExitReason::PoweredOff,
         other => other,
     }
 }
@@ -53,19 +53,19 @@ pub(super) fn refine(folder: &Path, intent: &Intent, ended: Ended) -> Ended {
 #[derive(Debug)]
 pub(super) struct FirecrackerMachine {
     settings: Arc<Settings>,
-    folder: PathBuf,
+    dir: PathBuf,
     intent: Intent,
     process: ProcessIdentity,
     info: MachineInfo,
     /// Set once this handle has ended the machine.
-    ended: Option<Ended>,
+    exit_reason: Option<ExitReason>,
 }
 
 impl FirecrackerMachine {
     /// Creates a handle for the live process that the intent record names.
-    pub(super) fn of(
+    pub(super) fn from_intent(
         settings: Arc<Settings>,
-        folder: PathBuf,
+        dir: PathBuf,
         intent: Intent,
     ) -> Result<Self, HypervisorError> {
         let run = intent
@@ -82,33 +82,33 @@ impl FirecrackerMachine {
         };
         Ok(Self {
             settings,
-            folder,
+            dir,
             intent,
             process: run.process,
             info,
-            ended: None,
+            exit_reason: None,
         })
     }
 
-    fn how_it_ended(&self) -> RunState {
-        if ended_in_order(&self.folder) {
+    fn state_after_exit(&self) -> RunState {
+        if exited_cleanly(&self.dir) {
             RunState::PoweredOff
         } else {
             RunState::Gone
         }
     }
 
-    pub(super) async fn query(&mut self) -> Result<RunState, HypervisorError> {
+    pub(super) async fn query_state(&mut self) -> Result<RunState, HypervisorError> {
         if !self.process.is_alive() {
-            return Ok(self.how_it_ended());
+            return Ok(self.state_after_exit());
         }
-        let answer = match call(&self.folder, &Request::get("/")).await {
-            Ok(answer) => answer,
-            Err(_) if self.process.wait_end(DYING_LIMIT).await => return Ok(self.how_it_ended()),
+        let response = match call(&self.dir, &Request::get("/")).await {
+            Ok(response) => response,
+            Err(_) if self.process.wait_for_exit(EXIT_TIMEOUT).await => return Ok(self.state_after_exit()),
             Err(error) => return Err(error),
         };
         Ok(
-            match answer.get("state").and_then(Value::as_str).unwrap_or("unknown") {
+            match response.get("state").and_then(Value::as_str).unwrap_or("unknown") {
                 "Running" => RunState::Running,
                 "Paused" => RunState::Paused("paused".to_owned()),
                 other => RunState::Paused(other.to_owned()),
@@ -116,52 +116,52 @@ impl FirecrackerMachine {
         )
     }
 
-    async fn expect_guest(&mut self, act: &'static str) -> Result<(), HypervisorError> {
-        let state = self.query().await?;
-        state.expect_guest(&self.info.id, act)
+    async fn require_guest(&mut self, action: &'static str) -> Result<(), HypervisorError> {
+        let state = self.query_state().await?;
+        state.require_guest(&self.info.id, action)
     }
 
-    async fn set_state(&mut self, state: &'static str, act: &'static str) -> Result<(), HypervisorError> {
-        self.expect_guest(act).await?;
+    async fn set_state(&mut self, state: &'static str, action: &'static str) -> Result<(), HypervisorError> {
+        self.require_guest(action).await?;
         let request = Request::patch("/vm", json!({"state": state}));
-        call(&self.folder, &request).await.map(drop)
+        call(&self.dir, &request).await.map(drop)
     }
 
-    async fn press(&mut self) -> Result<(), HypervisorError> {
-        self.expect_guest("be shut down").await?;
+    async fn send_ctrl_alt_del(&mut self) -> Result<(), HypervisorError> {
+        self.require_guest("be shut down").await?;
         let request = Request::put("/actions", json!({"action_type": "SendCtrlAltDel"}));
-        call(&self.folder, &request).await.map(drop)
+        call(&self.dir, &request).await.map(drop)
     }
 
     /// Firecracker has no reset, so this replaces the process and keeps the disk. If the owner dies in
     /// between, the next owner finds an exited machine and starts it again.
     async fn reset_machine(&mut self) -> Result<(), HypervisorError> {
-        self.expect_guest("be reset").await?;
-        kill(&self.process, &self.folder).await?;
+        self.require_guest("be reset").await?;
+        kill(&self.process, &self.dir).await?;
         self.intent.run = None;
-        self.intent.write(&self.folder)?;
-        let fresh = launch_machine(&self.settings, &self.folder, &mut self.intent).await?;
-        *self = fresh;
+        self.intent.write(&self.dir)?;
+        let restarted = launch_machine(&self.settings, &self.dir, &mut self.intent).await?;
+        *self = restarted;
         Ok(())
     }
 
-    async fn end_process(&mut self) -> Result<Ended, HypervisorError> {
-        if let Some(ended) = &self.ended {
-            return Ok(ended.clone());
+    async fn end_process(&mut self) -> Result<ExitReason, HypervisorError> {
+        if let Some(reason) = &self.exit_reason {
+            return Ok(reason.clone());
         }
-        let ended = match self.query().await {
-            Ok(RunState::Gone) => Ended::Crashed,
-            Ok(RunState::PoweredOff) => Ended::PoweredOff,
-            Ok(RunState::Running | RunState::Paused(_)) | Err(_) => Ended::Forced,
+        let reason = match self.query_state().await {
+            Ok(RunState::Gone) => ExitReason::Crashed,
+            Ok(RunState::PoweredOff) => ExitReason::PoweredOff,
+            Ok(RunState::Running | RunState::Paused(_)) | Err(_) => ExitReason::Forced,
         };
         // Killing the process loses no writes: with `cache_type` Writeback they are in the host's page cache,
         // not in the process.
-        kill(&self.process, &self.folder).await?;
+        kill(&self.process, &self.dir).await?;
         self.intent.run = None;
-        self.intent.ended = Some(ended.clone());
-        self.ended = Some(ended.clone());
-        self.intent.write(&self.folder)?;
-        Ok(ended)
+        self.intent.ended = Some(reason.clone());
+        self.exit_reason = Some(reason.clone());
+        self.intent.write(&self.dir)?;
+        Ok(reason)
     }
 }
 
@@ -171,7 +171,7 @@ impl Machine for FirecrackerMachine {
     }
 
     fn status(&mut self) -> BoxFuture<'_, Result<RunState, HypervisorError>> {
-        Box::pin(self.query())
+        Box::pin(self.query_state())
     }
 
     fn changed(&mut self) -> BoxFuture<'_, ()> {
@@ -179,14 +179,14 @@ impl Machine for FirecrackerMachine {
             // Firecracker sends no events. The only change that happens without a request is the exit of the
             // process.
             while self.process.is_alive() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         })
     }
 
     fn press_power_button(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        Box::pin(self.press())
+        Box::pin(self.send_ctrl_alt_del())
     }
 
     fn pause(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
@@ -201,23 +201,23 @@ impl Machine for FirecrackerMachine {
         Box::pin(self.reset_machine())
     }
 
-    fn end(&mut self) -> BoxFuture<'_, Result<Ended, HypervisorError>> {
+    fn end(&mut self) -> BoxFuture<'_, Result<ExitReason, HypervisorError>> {
         Box::pin(self.end_process())
     }
 
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>> {
-        Box::pin(async { Ok(Box::new(Follow::open(&self.folder)?) as Box<dyn ConsoleStream>) })
+        Box::pin(async { Ok(Box::new(ConsoleConnection::open(&self.dir)?) as Box<dyn ConsoleStream>) })
     }
 
     fn console_history(&self, max: usize) -> io::Result<Vec<u8>> {
-        serial::history(&self.folder, max)
+        serial::history(&self.dir, max)
     }
 
     fn trim_logs(&self) -> io::Result<()> {
-        let log = self.folder.join(LOG);
-        if fs::metadata(&log).is_ok_and(|m| m.blocks() * 512 > MAX_LOG) {
+        let log = self.dir.join(LOG);
+        if fs::metadata(&log).is_ok_and(|m| m.blocks() * 512 > MAX_LOG_BYTES) {
             OpenOptions::new().write(true).open(&log)?.set_len(0)?;
         }
-        serial::trim(&self.folder)
+        serial::trim(&self.dir)
     }
 }

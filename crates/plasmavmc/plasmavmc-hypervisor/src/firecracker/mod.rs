@@ -27,10 +27,10 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::boot::check_file;
-use crate::folders::{Folders, Found, launch, remove_file, wait_for_socket};
+use crate::folders::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
 use crate::{
-    Accelerator, AcceleratorKind, Adopted, Boot, Capabilities, Hypervisor, HypervisorError, Inventory,
+    Accelerator, AcceleratorKind, AdoptOutcome, DirectBoot, Capabilities, Hypervisor, HypervisorError, Inventory,
     Machine, MachineId, MachineSpec, RunState, host_boot_id, process,
 };
 pub use api::Request;
@@ -39,7 +39,7 @@ use machine::FirecrackerMachine;
 
 const NAME: &str = "firecracker";
 /// The file that receives Firecracker's stderr, which has the messages from before its log is open.
-const ERRORS: &str = "firecracker.err";
+const STDERR_FILE: &str = "firecracker.err";
 const DEFAULT_ARGS: &str = "console=ttyS0 reboot=k panic=1 root=/dev/vda rw";
 
 /// The operator's settings for Firecracker on a node.
@@ -67,8 +67,8 @@ fn default_args() -> String {
 }
 
 impl Settings {
-    fn boot(&self) -> Boot {
-        Boot {
+    fn boot(&self) -> DirectBoot {
+        DirectBoot {
             kernel: self.kernel.clone(),
             initrd: self.initrd.clone(),
             args: self.boot_args.clone(),
@@ -76,7 +76,7 @@ impl Settings {
     }
 
     /// Validates the settings, looks for the default jailer, and canonicalizes `program`.
-    fn resolved(mut self) -> Result<Self, HypervisorError> {
+    fn resolve(mut self) -> Result<Self, HypervisorError> {
         check_file(&self.program, NAME)?;
         self.boot().check(NAME)?;
         let is_root = nix::unistd::geteuid().is_root();
@@ -107,7 +107,7 @@ impl Settings {
 #[derive(Debug)]
 pub struct FirecrackerBackend {
     settings: Arc<Settings>,
-    folders: Folders,
+    machine_dirs: MachineDirs,
     accelerator: Accelerator,
 }
 
@@ -119,8 +119,8 @@ impl FirecrackerBackend {
     /// Fails if a file named in `settings` cannot be opened, or if `root` cannot be created or resolved.
     pub fn new(root: &Path, settings: Settings) -> Result<Self, HypervisorError> {
         Ok(Self {
-            settings: Arc::new(settings.resolved()?),
-            folders: Folders::open(root, claimed_folder)?,
+            settings: Arc::new(settings.resolve()?),
+            machine_dirs: MachineDirs::open(root, claimed_dir)?,
             accelerator: Accelerator {
                 kind: AcceleratorKind::Kvm,
                 reason: "Firecracker supports only KVM".to_owned(),
@@ -130,87 +130,87 @@ impl FirecrackerBackend {
 
     /// Returns a machine's directory.
     #[must_use]
-    pub fn folder(&self, id: &MachineId) -> PathBuf {
-        self.folders.of(id)
+    pub fn machine_dir(&self, id: &MachineId) -> PathBuf {
+        self.machine_dirs.dir_of(id)
     }
 
     async fn start_machine(&self, spec: &MachineSpec) -> Result<Box<dyn Machine>, HypervisorError> {
         plan::check(spec)?;
-        let folder = self.folders.make_for_start(&spec.id)?;
-        disk::ensure(&spec.disk, &folder.join(plan::DISK)).await?;
+        let dir = self.machine_dirs.create_for_start(&spec.id)?;
+        disk::ensure(&spec.disk, &dir.join(plan::DISK)).await?;
         let mut intent = Intent::new(spec.clone(), self.accelerator.kind.as_str(), host_boot_id());
-        intent.write(&folder)?;
-        match launch_machine(&self.settings, &folder, &mut intent).await {
+        intent.write(&dir)?;
+        match launch_machine(&self.settings, &dir, &mut intent).await {
             Ok(machine) => Ok(Box::new(machine)),
             Err(error) => {
-                self.folders.clear_failed_start(&folder, intent).await;
+                self.machine_dirs.clear_failed_start(&dir, intent).await;
                 Err(error)
             }
         }
     }
 
-    async fn adopt_machine(&self, id: &MachineId) -> Result<Adopted, HypervisorError> {
-        let (folder, intent) = match self.folders.find(id)? {
-            Found::Absent => return Ok(Adopted::Absent),
-            Found::Running(folder, intent) => (folder, intent),
-            Found::Ended(intent, ended) => {
+    async fn adopt_machine(&self, id: &MachineId) -> Result<AdoptOutcome, HypervisorError> {
+        let (dir, intent) = match self.machine_dirs.find(id)? {
+            MachineLookup::Absent => return Ok(AdoptOutcome::Absent),
+            MachineLookup::Running(dir, intent) => (dir, intent),
+            MachineLookup::Ended(intent, reason) => {
                 let epoch = intent.spec.epoch;
                 let generation = intent.spec.generation;
                 // If the process exited while no owner was watching, only Firecracker's log shows whether the
                 // guest powered off.
-                let ended = machine::refine(&self.folders.of(id), &intent, ended);
-                self.folders.note_end(intent, &ended)?;
-                return Ok(Adopted::Ended {
+                let reason = machine::refine_exit_reason(&self.machine_dirs.dir_of(id), &intent, reason);
+                self.machine_dirs.record_exit(intent, &reason)?;
+                return Ok(AdoptOutcome::Ended {
                     epoch,
                     generation,
-                    ended,
+                    reason,
                 });
             }
         };
         if self.settings.jailer.is_some() {
-            Jail::of(&self.settings.program, &folder).take_socket()?;
+            Jail::new(&self.settings.program, &dir).move_socket_out()?;
         }
-        let mut machine = FirecrackerMachine::of(self.settings.clone(), folder.clone(), intent.clone())?;
-        if machine.query().await? == RunState::Paused(machine::NOT_STARTED.to_owned()) {
+        let mut machine = FirecrackerMachine::from_intent(self.settings.clone(), dir.clone(), intent.clone())?;
+        if machine.query_state().await? == RunState::Paused(machine::NOT_STARTED.to_owned()) {
             // The previous owner died while configuring the machine. The guest never ran, so killing the
             // process loses nothing.
-            self.folders.clear_failed_start(&folder, intent.clone()).await;
-            return Ok(Adopted::Ended {
+            self.machine_dirs.clear_failed_start(&dir, intent.clone()).await;
+            return Ok(AdoptOutcome::Ended {
                 epoch: intent.spec.epoch,
                 generation: intent.spec.generation,
-                ended: crate::Ended::NeverRan,
+                reason: crate::ExitReason::NeverRan,
             });
         }
-        Ok(Adopted::Running(Box::new(machine)))
+        Ok(AdoptOutcome::Running(Box::new(machine)))
     }
 
     async fn delete_machine(&self, id: &MachineId) -> Result<(), HypervisorError> {
         match self.adopt_machine(id).await {
-            Ok(Adopted::Running(mut machine)) => {
+            Ok(AdoptOutcome::Running(mut machine)) => {
                 machine.end().await?;
             }
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, machine = %id, "deleting a machine that cannot be adopted");
-                self.folders.kill_claimant(id).await?;
+                self.machine_dirs.kill_claiming_process(id).await?;
             }
         }
-        self.folders.remove(id)
+        self.machine_dirs.remove(id)
     }
 }
 
 /// Spawns Firecracker for an intent record, configures it, and starts the guest. The disk must already exist.
 async fn launch_machine(
     settings: &Arc<Settings>,
-    folder: &Path,
+    dir: &Path,
     intent: &mut Intent,
 ) -> Result<FirecrackerMachine, HypervisorError> {
     for stale in [api::SOCKET, plan::LOG] {
-        remove_file(&folder.join(stale))?;
+        remove_file(&dir.join(stale))?;
     }
-    let errors = folder.join(ERRORS);
-    let stderr = File::create(&errors).map_err(HypervisorError::io("make", &errors))?;
-    let (stdin, stdout) = console::make(folder)?;
+    let stderr_path = dir.join(STDERR_FILE);
+    let stderr = File::create(&stderr_path).map_err(HypervisorError::io("make", &stderr_path))?;
+    let (stdin, stdout) = console::create_stdio(dir)?;
     let mut spec = intent.spec.clone();
     let mut boot = settings.boot();
     let mut command = Command::new("setsid");
@@ -220,29 +220,29 @@ async fn launch_machine(
     let jail = settings
         .jailer
         .is_some()
-        .then(|| Jail::of(&settings.program, folder));
+        .then(|| Jail::new(&settings.program, dir));
     if let Some(jail) = &jail {
-        jail.furnish(&mut spec, &mut boot)?;
+        jail.prepare(&mut spec, &mut boot)?;
         command.args(jail.arguments());
     }
     let requests = plan::requests(&spec, &boot)?;
     // Use a relative path, because a socket path is limited to 107 bytes.
     command
         .args(["--api-sock", api::SOCKET])
-        .current_dir(folder)
+        .current_dir(dir)
         .stdin(stdin)
         .stdout(stdout)
         .stderr(stderr);
-    launch(command, NAME, (folder, &errors), intent, async |intent| {
+    launch(command, NAME, (dir, &stderr_path), intent, async |intent| {
         if let Some(jail) = &jail {
             wait_for_socket(&jail.socket()).await?;
-            jail.take_socket()?;
+            jail.move_socket_out()?;
         }
-        wait_for_socket(&folder.join(api::SOCKET)).await?;
+        wait_for_socket(&dir.join(api::SOCKET)).await?;
         for request in &requests {
-            api::call_at_start(folder, request).await?;
+            api::call_at_start(dir, request).await?;
         }
-        FirecrackerMachine::of(settings.clone(), folder.to_owned(), intent)
+        FirecrackerMachine::from_intent(settings.clone(), dir.to_owned(), intent)
     })
     .await
 }
@@ -250,15 +250,15 @@ async fn launch_machine(
 /// Returns the machine directory of a Firecracker process that this backend started. Such a process writes
 /// its stderr into a directory named after its `--id`. Its working directory cannot be used, because the
 /// jailer changes it.
-pub(crate) fn claimed_folder(pid: u32) -> Option<PathBuf> {
+pub(crate) fn claimed_dir(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
-    let value = |name: &str| args.get(args.iter().position(|a| a == name)? + 1);
-    (value("--api-sock")? == api::SOCKET).then_some(())?;
-    let folder = std::fs::read_link(format!("/proc/{pid}/fd/2"))
+    let option_value = |name: &str| args.get(args.iter().position(|a| a == name)? + 1);
+    (option_value("--api-sock")? == api::SOCKET).then_some(())?;
+    let dir = std::fs::read_link(format!("/proc/{pid}/fd/2"))
         .ok()?
         .parent()?
         .to_owned();
-    (folder.file_name()? == value("--id")?.as_str()).then_some(folder)
+    (dir.file_name()? == option_value("--id")?.as_str()).then_some(dir)
 }
 
 impl Hypervisor for FirecrackerBackend {
@@ -289,16 +289,16 @@ impl Hypervisor for FirecrackerBackend {
         Box::pin(self.start_machine(spec))
     }
 
-    fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<Adopted, HypervisorError>> {
+    fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<AdoptOutcome, HypervisorError>> {
         Box::pin(self.adopt_machine(id))
     }
 
     fn inventory(&self) -> Result<Inventory, HypervisorError> {
-        self.folders.inventory()
+        self.machine_dirs.inventory()
     }
 
     fn root_file(&self, id: &MachineId) -> Option<PathBuf> {
-        Some(self.folders.of(id).join(plan::DISK))
+        Some(self.machine_dirs.dir_of(id).join(plan::DISK))
     }
 
     fn delete<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<(), HypervisorError>> {

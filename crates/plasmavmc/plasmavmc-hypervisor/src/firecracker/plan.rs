@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::api::Request;
-use crate::{Boot, HypervisorError, MachineSpec, NetBackend};
+use crate::{DirectBoot, HypervisorError, MachineSpec, NetBackend};
 
 /// The maximum number of vCPUs that Firecracker supports.
 pub(super) const MAX_VCPUS: u32 = 32;
@@ -14,7 +14,7 @@ pub(super) const MAX_VCPUS: u32 = 32;
 pub(super) const DISK: &str = "disk.raw";
 pub(super) const LOG: &str = "firecracker.log";
 
-fn text(path: &Path) -> Result<&str, HypervisorError> {
+fn path_as_str(path: &Path) -> Result<&str, HypervisorError> {
     path.to_str()
         .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", path.display())))
 }
@@ -25,57 +25,57 @@ pub(super) fn check(spec: &MachineSpec) -> Result<(), HypervisorError> {
     if spec.vcpus > MAX_VCPUS {
         return Err(HypervisorError::Unsupported {
             hypervisor: "firecracker",
-            what: format!("give a machine {} virtual CPUs; at most {MAX_VCPUS}", spec.vcpus),
+            operation: format!("give a machine {} virtual CPUs; at most {MAX_VCPUS}", spec.vcpus),
         });
     }
     if let Some(NetBackend::User { .. }) = spec.nic.as_ref().map(|n| &n.backend) {
         return Err(HypervisorError::Unsupported {
             hypervisor: "firecracker",
-            what: "use the user-mode network; use `kvm`, or a node whose network is `routed`".to_owned(),
+            operation: "use the user-mode network; use `kvm`, or a node whose network is `routed`".to_owned(),
         });
     }
-    spec.expect_one_disk("firecracker")
+    spec.require_root_disk_only("firecracker")
 }
 
 /// Returns the requests that configure a machine for `spec`, in order. The last one starts it.
 ///
 /// # Errors
 /// Returns [`HypervisorError::Invalid`] for a path that is not UTF-8.
-pub fn requests(spec: &MachineSpec, boot: &Boot) -> Result<Vec<Request>, HypervisorError> {
+pub fn requests(spec: &MachineSpec, boot: &DirectBoot) -> Result<Vec<Request>, HypervisorError> {
     // Log at level Info, because the exit message is the only evidence that a guest powered itself off.
-    let mut all = vec![Request::put("/logger", json!({"log_path": LOG, "level": "Info"}))];
-    all.push(Request::put(
+    let mut sequence = vec![Request::put("/logger", json!({"log_path": LOG, "level": "Info"}))];
+    sequence.push(Request::put(
         "/machine-config",
         json!({"vcpu_count": spec.vcpus, "mem_size_mib": spec.memory_mib}),
     ));
-    let mut source = json!({"kernel_image_path": text(&boot.kernel)?, "boot_args": boot.command_line(spec)});
-    if let (Some(initrd), Value::Object(members)) = (&boot.initrd, &mut source) {
-        members.insert("initrd_path".to_owned(), text(initrd)?.into());
+    let mut boot_source = json!({"kernel_image_path": path_as_str(&boot.kernel)?, "boot_args": boot.command_line(spec)});
+    if let (Some(initrd), Value::Object(members)) = (&boot.initrd, &mut boot_source) {
+        members.insert("initrd_path".to_owned(), path_as_str(initrd)?.into());
     }
-    all.push(Request::put("/boot-source", source));
+    sequence.push(Request::put("/boot-source", boot_source));
     // The drive is not marked as the root device, because Firecracker would then append `root=/dev/vda` to
     // the command line, and the root file system may be on a partition. Writeback makes Firecracker honour
     // the guest's flushes.
-    all.push(Request::put(
+    sequence.push(Request::put(
         "/drives/root",
         json!({"drive_id": "root", "path_on_host": DISK, "is_root_device": false, "is_read_only": false,
                "cache_type": "Writeback"}),
     ));
     if let Some(seed) = &spec.seed {
-        all.push(Request::put(
+        sequence.push(Request::put(
             "/drives/seed",
-            json!({"drive_id": "seed", "path_on_host": text(seed)?, "is_root_device": false, "is_read_only": true}),
+            json!({"drive_id": "seed", "path_on_host": path_as_str(seed)?, "is_root_device": false, "is_read_only": true}),
         ));
     }
     if let Some(nic) = &spec.nic
         && let NetBackend::Tap { ifname } = &nic.backend
     {
-        all.push(Request::put(
+        sequence.push(Request::put(
             "/network-interfaces/net0",
             json!({"iface_id": "net0", "host_dev_name": ifname, "guest_mac": nic.mac}),
         ));
     }
-    all.push(Request::put("/entropy", json!({})));
-    all.push(Request::put("/actions", json!({"action_type": "InstanceStart"})));
-    Ok(all)
+    sequence.push(Request::put("/entropy", json!({})));
+    sequence.push(Request::put("/actions", json!({"action_type": "InstanceStart"})));
+    Ok(sequence)
 }

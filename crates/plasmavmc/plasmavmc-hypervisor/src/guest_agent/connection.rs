@@ -73,12 +73,12 @@ impl Connection {
         loop {
             let bytes = self.fill().await?;
             let end = bytes.iter().position(|byte| *byte == DELIMITER);
-            let count = end.map_or(bytes.len(), |at| at + 1);
+            let count = end.map_or(bytes.len(), |index| index + 1);
             self.0.consume(count);
-            let endless = || GuestAgentError::InvalidReply("it does not synchronize".to_owned());
+            let sync_error = || GuestAgentError::InvalidReply("it does not synchronize".to_owned());
             *budget = budget
                 .checked_sub(count + MAX_SYNC_REPLY_BYTES)
-                .ok_or_else(endless)?;
+                .ok_or_else(sync_error)?;
             if end.is_some() {
                 return Ok(());
             }
@@ -91,10 +91,10 @@ impl Connection {
         loop {
             let bytes = self.fill().await?;
             let end = bytes.iter().position(|byte| *byte == b'\n');
-            let count = end.map_or(bytes.len(), |at| at + 1);
+            let count = end.map_or(bytes.len(), |index| index + 1);
             if line.len() + count > max_bytes {
-                let why = format!("it is longer than {max_bytes} bytes");
-                return Err(GuestAgentError::InvalidReply(why));
+                let reason = format!("it is longer than {max_bytes} bytes");
+                return Err(GuestAgentError::InvalidReply(reason));
             }
             line.extend_from_slice(&bytes[..count]);
             self.0.consume(count);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{COMMAND_TIMEOUT, GuestAgent, GuestAgentError, decode, encode};
+use super::{COMMAND_TIMEOUT, GuestAgent, GuestAgentError, decode_base64, encode_base64};
 
 /// The guest agent captures up to 16 MiB of each output stream and sends both at once, in Base64.
 const MAX_STATUS_BYTES: usize = 44 << 20;
@@ -60,7 +60,7 @@ impl GuestAgent {
             arguments["env"] = spec.env.into();
         }
         if !spec.stdin.is_empty() {
-            arguments["input-data"] = encode(spec.stdin).into();
+            arguments["input-data"] = encode_base64(spec.stdin).into();
         }
         Ok(self.call::<Reply>("guest-exec", arguments).await?.pid)
     }
@@ -84,7 +84,7 @@ impl GuestAgent {
         }
         let limits = (STATUS_TIMEOUT, MAX_STATUS_BYTES);
         let reply: Reply = self
-            .call_within("guest-exec-status", json!({ "pid": pid }), limits)
+            .call_with_limits("guest-exec-status", json!({ "pid": pid }), limits)
             .await?;
         if !reply.exited {
             return Ok(None);
@@ -92,8 +92,8 @@ impl GuestAgent {
         Ok(Some(ExecOutput {
             exit_code: reply.exitcode,
             signal: reply.signal,
-            stdout: decode(&reply.out_data)?,
-            stderr: decode(&reply.err_data)?,
+            stdout: decode_base64(&reply.out_data)?,
+            stderr: decode_base64(&reply.err_data)?,
             truncated: reply.out_truncated || reply.err_truncated,
         }))
     }
@@ -101,12 +101,12 @@ impl GuestAgent {
     /// Kills a command that [`Self::exec`] started, together with its descendants.
     pub async fn kill(&mut self, pid: u32) -> Result<(), GuestAgentError> {
         let pid = pid.to_string();
-        let killed = if self.is_windows().await? {
+        let result = if self.is_windows().await? {
             self.run("taskkill", &["/F", "/T", "/PID", &pid]).await
         } else {
             self.run("sh", &["-c", KILL_SCRIPT, "sh", &pid]).await
         };
-        killed.map(drop)
+        result.map(drop)
     }
 
     /// Runs a short command to completion.

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::{COMMAND_TIMEOUT, GuestAgent, GuestAgentError, decode, encode, truncate};
+use super::{COMMAND_TIMEOUT, GuestAgent, GuestAgentError, decode_base64, encode_base64, truncate};
 
 /// Creates file `$1` with mode `$2` unless it exists. The guest agent itself would create it world-writable.
 const CREATE_SCRIPT: &str = r#"[ -e "$1" ] || { umask 077 && : >"$1" && chmod -- "$2" "$1"; }"#;
@@ -33,12 +33,12 @@ impl GuestAgent {
         let limits = (COMMAND_TIMEOUT, length.div_ceil(3) * 4 + ENVELOPE_BYTES);
         let arguments = json!({ "handle": handle, "count": length });
         let read = self
-            .call_within::<Reply>("guest-file-read", arguments, limits)
+            .call_with_limits::<Reply>("guest-file-read", arguments, limits)
             .await;
-        let data = decode(&self.close(handle, read).await?.buf_b64)?;
+        let data = decode_base64(&self.close(handle, read).await?.buf_b64)?;
         if data.len() > length {
-            let why = "it has more data than was requested";
-            return Err(GuestAgentError::InvalidReply(why.to_owned()));
+            let reason = "it has more data than was requested";
+            return Err(GuestAgentError::InvalidReply(reason.to_owned()));
         }
         Ok(data)
     }
@@ -62,8 +62,8 @@ impl GuestAgent {
             let mode = format!("{mode:o}");
             let created = self.run("sh", &["-c", CREATE_SCRIPT, "sh", path, &mode]).await?;
             if created.exit_code != Some(0) {
-                let why = String::from_utf8_lossy(&created.stderr);
-                return Err(GuestAgentError::Rejected(truncate(why.trim())));
+                let reason = String::from_utf8_lossy(&created.stderr);
+                return Err(GuestAgentError::Rejected(truncate(reason.trim())));
             }
         }
         let handle = self
@@ -72,13 +72,13 @@ impl GuestAgent {
         let written = if data.is_empty() {
             Ok(0)
         } else {
-            let arguments = json!({ "handle": handle, "buf-b64": encode(data) });
+            let arguments = json!({ "handle": handle, "buf-b64": encode_base64(data) });
             let reply = self.call::<Reply>("guest-file-write", arguments).await;
             reply.map(|reply| reply.count)
         };
         if self.close(handle, written).await? != data.len() {
-            let why = "the file was written only in part; the guest's disk may be full";
-            return Err(GuestAgentError::Rejected(why.to_owned()));
+            let reason = "the file was written only in part; the guest's disk may be full";
+            return Err(GuestAgentError::Rejected(reason.to_owned()));
         }
         Ok(())
     }

@@ -158,7 +158,7 @@ impl GuestAgent {
     /// After a timeout, the guest may still freeze them.
     pub async fn freeze(&mut self) -> Result<u32, GuestAgentError> {
         let limits = (FREEZE_TIMEOUT, MAX_REPLY_BYTES);
-        self.call_within("guest-fsfreeze-freeze", json!({}), limits).await
+        self.call_with_limits("guest-fsfreeze-freeze", json!({}), limits).await
     }
 
     /// Thaws the file systems if the guest agent froze them, and returns how many were thawed.
@@ -186,11 +186,11 @@ impl GuestAgent {
         command: &str,
         arguments: Value,
     ) -> Result<T, GuestAgentError> {
-        self.call_within(command, arguments, (COMMAND_TIMEOUT, MAX_REPLY_BYTES))
+        self.call_with_limits(command, arguments, (COMMAND_TIMEOUT, MAX_REPLY_BYTES))
             .await
     }
 
-    async fn call_within<T: DeserializeOwned>(
+    async fn call_with_limits<T: DeserializeOwned>(
         &mut self,
         command: &str,
         arguments: Value,
@@ -209,7 +209,7 @@ impl GuestAgent {
         }
         let request = json!({ "execute": command, "arguments": arguments });
         let line = self.exchange(&request, timeout, max_bytes).await?;
-        let invalid = |why: &str| GuestAgentError::InvalidReply(truncate(why));
+        let invalid = |reason: &str| GuestAgentError::InvalidReply(truncate(reason));
         match serde_json::from_slice::<Reply<T>>(&line) {
             Ok(Reply {
                 r#return: Some(value),
@@ -254,11 +254,11 @@ fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
-fn decode(base64: &str) -> Result<Vec<u8>, GuestAgentError> {
+fn decode_base64(base64: &str) -> Result<Vec<u8>, GuestAgentError> {
     base64::Engine::decode(&base64::engine::general_purpose::STANDARD, base64)
         .map_err(|error| GuestAgentError::InvalidReply(error.to_string()))
 }
 
-fn encode(bytes: &[u8]) -> String {
+fn encode_base64(bytes: &[u8]) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
 }

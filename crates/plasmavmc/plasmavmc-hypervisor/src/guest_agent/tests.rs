@@ -34,12 +34,12 @@ async fn with_guest(stale: &[u8], replies: &[&[u8]], test: impl AsyncFnOnce(Gues
     }
 }
 
-const HOSTNAME: &[u8] = b"{\"return\": {\"host-name\": \"web\"}}\n";
+const HOSTNAME_REPLY: &[u8] = b"{\"return\": {\"host-name\": \"web\"}}\n";
 
 #[tokio::test]
-async fn remains_of_an_earlier_connection_are_skipped() {
+async fn stale_data_from_an_earlier_connection_is_skipped() {
     let stale = b"me\": \"old\"}}\n\xff{\"return\": 1}\n{\"error\": {\"desc\": \"JSON\"}}\n\xff{\"ret";
-    with_guest(stale, &[HOSTNAME], async |mut agent| {
+    with_guest(stale, &[HOSTNAME_REPLY], async |mut agent| {
         assert_eq!(agent.hostname().await.unwrap(), "web");
     })
     .await;
@@ -47,9 +47,9 @@ async fn remains_of_an_earlier_connection_are_skipped() {
 
 #[tokio::test]
 async fn invalid_replies_fail_one_command_only() {
-    let endless = vec![b'['; 2 * MAX_REPLY_BYTES];
-    for reply in [&endless[..], b"junk\n", b"{}\n", b"{\"return\": 7}\nsurplus\n"] {
-        with_guest(b"", &[reply, HOSTNAME], async |mut agent| {
+    let oversized = vec![b'['; 2 * MAX_REPLY_BYTES];
+    for reply in [&oversized[..], b"junk\n", b"{}\n", b"{\"return\": 7}\nsurplus\n"] {
+        with_guest(b"", &[reply, HOSTNAME_REPLY], async |mut agent| {
             let error = agent.hostname().await.unwrap_err();
             assert!(matches!(error, GuestAgentError::InvalidReply(_)), "{error}");
             assert_eq!(agent.hostname().await.unwrap(), "web");
@@ -60,11 +60,11 @@ async fn invalid_replies_fail_one_command_only() {
 
 #[tokio::test]
 async fn an_unfinished_reply_times_out() {
-    with_guest(b"", &[HOSTNAME, b"{\"return\"", HOSTNAME], async |mut agent| {
+    with_guest(b"", &[HOSTNAME_REPLY, b"{\"return\"", HOSTNAME_REPLY], async |mut agent| {
         agent.hostname().await.unwrap();
         let limits = (Duration::from_millis(50), MAX_REPLY_BYTES);
         let error = agent
-            .call_within::<IgnoredAny>("guest-ping", json!({}), limits)
+            .call_with_limits::<IgnoredAny>("guest-ping", json!({}), limits)
             .await;
         assert!(matches!(error, Err(GuestAgentError::Timeout)));
         assert_eq!(agent.hostname().await.unwrap(), "web");

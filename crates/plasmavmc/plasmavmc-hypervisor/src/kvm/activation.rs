@@ -12,13 +12,13 @@ impl KvmMachine {
     pub(super) async fn activate(&mut self) -> Result<(), HypervisorError> {
         if !self.disks_active
             && matches!(self.status().await?, RunState::Paused(_))
-            && self.ask("query-migrate", json!({})).await?["status"].is_string()
+            && self.qmp_command("query-migrate", json!({})).await?["status"].is_string()
         {
-            match self.ask("blockdev-set-active", json!({ "active": true })).await {
-                Err(HypervisorError::Monitor(why)) if why.contains("has not been found") => {
+            match self.qmp_command("blockdev-set-active", json!({ "active": true })).await {
+                Err(HypervisorError::Monitor(message)) if message.contains("has not been found") => {
                     self.activate_by_export().await?
                 }
-                activated => drop(activated?),
+                result => drop(result?),
             }
         }
         self.disks_active = true;
@@ -29,10 +29,10 @@ impl KvmMachine {
     /// activates any node that it exports.
     async fn activate_by_export(&mut self) -> Result<(), HypervisorError> {
         // A server is running only if an earlier attempt was interrupted, so this normally fails.
-        let _ = self.ask("nbd-server-stop", json!({})).await;
-        self.start_nbd_server(super::mirror::IN).await?;
+        let _ = self.qmp_command("nbd-server-stop", json!({})).await;
+        self.start_nbd_server(super::mirror::MIRROR_IN_SOCKET).await?;
         let nodes = self
-            .ask("query-named-block-nodes", json!({ "flat": true }))
+            .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let nodes = nodes.as_array().into_iter().flatten();
         // Skip file nodes. They are activated with their parent node, and cannot be exported while the parent
@@ -40,8 +40,8 @@ impl KvmMachine {
         for (index, node) in nodes.filter(|node| node["drv"] != "file").enumerate() {
             let export =
                 json!({ "type": "nbd", "id": format!("activate-{index}"), "node-name": node["node-name"] });
-            self.ask("block-export-add", export).await?;
+            self.qmp_command("block-export-add", export).await?;
         }
-        self.ask("nbd-server-stop", json!({})).await.map(drop)
+        self.qmp_command("nbd-server-stop", json!({})).await.map(drop)
     }
 }

@@ -11,7 +11,7 @@ use crate::{HypervisorError, MachineSpec};
 
 const GIB: u64 = 1 << 10;
 /// A guest with at least this much memory gets 2 GiB of it below 4 GiB, and the rest above.
-const SPLIT_MEMORY: u64 = 2816;
+const SPLIT_THRESHOLD_MIB: u64 = 2816;
 const SLOT_ALIGNMENT: u64 = MEMORY_SLOTS as u64 * GIB;
 const PCI_WINDOW: u64 = 32 * GIB;
 /// The address widths of real CPUs, which firmware expects, each with its usable address space. AMD reserves
@@ -19,12 +19,12 @@ const PCI_WINDOW: u64 = 32 * GIB;
 const COMMON_WIDTHS: [(u32, u64); 3] = [(36, 64 * GIB), (39, 512 * GIB), (40, 1012 * GIB)];
 
 fn needed_without_hotplug(memory: u64) -> u64 {
-    let high = if memory < SPLIT_MEMORY {
+    let high_memory = if memory < SPLIT_THRESHOLD_MIB {
         0
     } else {
         memory - 2 * GIB
     };
-    4 * GIB + high.next_multiple_of(GIB) + PCI_WINDOW
+    4 * GIB + high_memory.next_multiple_of(GIB) + PCI_WINDOW
 }
 
 /// Lowers the guest's memory hot-plug limit to what fits into `bits` address bits. Fails if even its boot
@@ -34,21 +34,21 @@ pub(super) fn fit(spec: &mut MachineSpec, bits: u32) -> Result<(), HypervisorErr
     let Some(spare) = available.checked_sub(needed_without_hotplug(spec.memory_mib)) else {
         return Err(HypervisorError::Unsupported {
             hypervisor: "this node",
-            what: format!(
+            operation: format!(
                 "give a guest {} MiB of memory, because its CPU has only {bits} address bits; use less memory or another node",
                 spec.memory_mib
             ),
         });
     };
-    let most = spec.memory_mib + spare.saturating_sub(SLOT_ALIGNMENT);
-    spec.hotplug.max_memory_mib = spec.hotplug.max_memory_mib.min(most);
+    let max_memory_mib = spec.memory_mib + spare.saturating_sub(SLOT_ALIGNMENT);
+    spec.hotplug.max_memory_mib = spec.hotplug.max_memory_mib.min(max_memory_mib);
     Ok(())
 }
 
 /// Returns the smallest common address width that holds the guest, if there is one.
 pub(super) fn fewest_bits(spec: &MachineSpec) -> Option<u32> {
-    let room = spec.hotplug.max_memory_mib.saturating_sub(spec.memory_mib);
-    let hotplug = if room == 0 { 0 } else { room + SLOT_ALIGNMENT };
+    let growth = spec.hotplug.max_memory_mib.saturating_sub(spec.memory_mib);
+    let hotplug = if growth == 0 { 0 } else { growth + SLOT_ALIGNMENT };
     let needed = needed_without_hotplug(spec.memory_mib) + hotplug;
     let width = COMMON_WIDTHS.into_iter().find(|(_, usable)| needed <= *usable);
     width.map(|(bits, _)| bits)
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_room_for_hot_plug_shrinks_to_the_address_bits() {
+    fn hotplug_limit_is_lowered_to_fit_the_address_bits() {
         for (bits, memory_gib, max_gib, expected) in [
             (36, 1, 4, Some((4, Some(36)))),
             (36, 1, 64, Some((13, Some(36)))),
@@ -77,9 +77,9 @@ mod tests {
             });
             let mut spec: MachineSpec = serde_json::from_value(spec).unwrap();
             spec.hotplug.max_memory_mib = max_gib * GIB;
-            let fitted = fit(&mut spec, bits).ok();
-            let found = fitted.map(|()| (spec.hotplug.max_memory_mib / GIB, fewest_bits(&spec)));
-            assert_eq!(found, expected, "{bits} bits, {memory_gib} to {max_gib} GiB");
+            let result = fit(&mut spec, bits).ok();
+            let actual = result.map(|()| (spec.hotplug.max_memory_mib / GIB, fewest_bits(&spec)));
+            assert_eq!(actual, expected, "{bits} bits, {memory_gib} to {max_gib} GiB");
         }
     }
 }

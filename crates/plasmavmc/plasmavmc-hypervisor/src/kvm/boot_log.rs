@@ -9,7 +9,7 @@ pub(super) const UEFI_ONLY_DISK: &str =
 const NO_UEFI_DEVICE: &str = "no bootable device: the UEFI firmware found no boot loader that it may start";
 
 /// Returns the boot progress according to SeaBIOS's debug output, or `None` if `log` has no relevant line.
-pub(super) fn seabios(log: &str) -> Option<BootProgress> {
+pub(super) fn parse_seabios(log: &str) -> Option<BootProgress> {
     log.lines().rev().find_map(|line| match line {
         _ if line.starts_with("No bootable device") => Some(BootProgress::Failed(NO_BIOS_DEVICE)),
         // `Booting from Hard Disk...` is an attempt; `Booting from 0000:7c00` is the jump into the boot sector.
@@ -22,7 +22,7 @@ pub(super) fn seabios(log: &str) -> Option<BootProgress> {
 }
 
 /// Returns the boot progress according to OVMF's messages on the serial console, or `None` if `log` has none.
-pub(super) fn ovmf(log: &str) -> Option<BootProgress> {
+pub(super) fn parse_ovmf(log: &str) -> Option<BootProgress> {
     log.lines().rev().find_map(|line| {
         let (_, message) = line.split_once("BdsDxe: ")?;
         let starting = message.starts_with("starting ");
@@ -42,14 +42,14 @@ pub(super) fn ovmf(log: &str) -> Option<BootProgress> {
 /// into it and hangs.
 pub(super) fn is_uefi_only_boot_sector(dump: &str) -> bool {
     const BOOT_CODE_BYTES: usize = 440;
-    const FIRST_PARTITION_TYPE_AT: usize = 450;
+    const FIRST_PARTITION_TYPE_OFFSET: usize = 450;
     let sector: Vec<u8> = dump
         .split_whitespace()
         .filter_map(|word| u8::from_str_radix(word.strip_prefix("0x")?, 16).ok())
         .collect();
     sector.len() == 512
         && sector.ends_with(b"\x55\xaa")
-        && sector[FIRST_PARTITION_TYPE_AT] == 0xee
+        && sector[FIRST_PARTITION_TYPE_OFFSET] == 0xee
         && sector[..BOOT_CODE_BYTES].iter().all(|byte| *byte == 0)
 }
 
@@ -58,34 +58,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_message_of_seabios_counts() {
+    fn last_seabios_message_determines_the_progress() {
         let banner = "SeaBIOS (version 1.16.2-debian-1.16.2-1)\nBooting from Hard Disk...\n";
         let failed = "Boot failed: not a bootable disk\n\nenter handle_18:\n  NULL\nNo bootable device.\n";
-        assert_eq!(seabios("unimplemented handle_15XX\n"), None);
-        assert_eq!(seabios(banner), Some(BootProgress::Firmware));
+        assert_eq!(parse_seabios("unimplemented handle_15XX\n"), None);
+        assert_eq!(parse_seabios(banner), Some(BootProgress::Firmware));
         assert_eq!(
-            seabios(&[banner, failed].concat()),
+            parse_seabios(&[banner, failed].concat()),
             Some(BootProgress::Failed(NO_BIOS_DEVICE))
         );
         let rebooted = [failed, banner, "Booting from 0000:7c00\n"].concat();
-        assert_eq!(seabios(&rebooted), Some(BootProgress::Started));
+        assert_eq!(parse_seabios(&rebooted), Some(BootProgress::Started));
     }
 
     #[test]
-    fn the_last_message_of_ovmf_counts() {
+    fn last_ovmf_message_determines_the_progress() {
         let missing = "\x1b[01;01HBdsDxe: failed to load Boot0001 \"UEFI Misc Device\" from PciRoot(0x0): Not Found\r\n";
         let shell =
             "BdsDxe: starting Boot0002 \"EFI Internal Shell\" from Fv(7CB8BDC9)/FvFile(7C04A583)\r\nShell> ";
         let disk = "BdsDxe: starting Boot0001 \"UEFI Misc Device\" from PciRoot(0x0)/Pci(0x2,0x0)\r\n";
         let failed = Some(BootProgress::Failed(NO_UEFI_DEVICE));
-        assert_eq!(ovmf("login: "), None);
-        assert_eq!(ovmf(missing), Some(BootProgress::Firmware));
-        assert_eq!(ovmf(&[missing, shell].concat()), failed);
+        assert_eq!(parse_ovmf("login: "), None);
+        assert_eq!(parse_ovmf(missing), Some(BootProgress::Firmware));
+        assert_eq!(parse_ovmf(&[missing, shell].concat()), failed);
         assert_eq!(
-            ovmf("BdsDxe: No bootable option or device was found.\r\n"),
+            parse_ovmf("BdsDxe: No bootable option or device was found.\r\n"),
             failed
         );
-        assert_eq!(ovmf(&[shell, "\n", disk].concat()), Some(BootProgress::Started));
+        assert_eq!(parse_ovmf(&[shell, "\n", disk].concat()), Some(BootProgress::Started));
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub(super) fn node_name(drive: usize) -> String {
 }
 
 /// Returns the file name of a drive's medium, given the response to `query-block`.
-fn inserted(blocks: &Value, drive: usize) -> Option<String> {
+fn inserted_file_name(blocks: &Value, drive: usize) -> Option<String> {
     let id = device_id(drive);
     let block = blocks.as_array()?.iter().find(|block| block["qdev"] == *id)?;
     let path = block["inserted"]["file"].as_str()?;
@@ -32,8 +32,8 @@ impl KvmMachine {
         if drives == 0 {
             return Ok(Vec::new());
         }
-        let blocks = self.ask("query-block", json!({})).await?;
-        Ok((0..drives).map(|drive| inserted(&blocks, drive)).collect())
+        let blocks = self.qmp_command("query-block", json!({})).await?;
+        Ok((0..drives).map(|drive| inserted_file_name(&blocks, drive)).collect())
     }
 
     /// Changes or ejects a drive's medium. The tray is opened even if the guest has locked it, as other VM
@@ -51,14 +51,14 @@ impl KvmMachine {
                     "id": id, "filename": utf8(&medium.path)?, "format": medium.format.as_str(),
                     "read-only-mode": "read-only", "force": true,
                 });
-                self.ask("blockdev-change-medium", change).await?
+                self.qmp_command("blockdev-change-medium", change).await?
             }
-            None => self.ask("eject", json!({ "id": id, "force": true })).await?,
+            None => self.qmp_command("eject", json!({ "id": id, "force": true })).await?,
         };
         // Close the node of the startup medium; QEMU closes later media by itself. After the first change,
         // the node is gone and this command fails.
         let _ = self
-            .ask("blockdev-del", json!({ "node-name": node_name(drive) }))
+            .qmp_command("blockdev-del", json!({ "node-name": node_name(drive) }))
             .await;
         Ok(())
     }
@@ -67,14 +67,14 @@ impl KvmMachine {
 /// Returns the media that a migration target must start with, which are those that the guest has now. A
 /// pending insertion is applied after the migration.
 pub(super) fn for_incoming(
-    wanted: &[Option<Medium>],
+    desired: &[Option<Medium>],
     inserted: &[Option<String>],
 ) -> Result<Vec<Option<Medium>>, HypervisorError> {
     let medium = |name: &String| {
-        let found = wanted.iter().flatten().find(|medium| medium.name() == name);
-        let changing =
+        let matching = desired.iter().flatten().find(|medium| medium.name() == name);
+        let change_in_progress =
             || HypervisorError::Invalid("a CD-ROM of the guest is being changed; try again".to_owned());
-        found.cloned().ok_or_else(changing)
+        matching.cloned().ok_or_else(change_in_progress)
     };
     inserted
         .iter()

@@ -26,7 +26,7 @@ fn target_name(id: &DiskId) -> String {
 
 impl KvmMachine {
     pub(super) async fn begin_copy(&mut self, id: &DiskId, to: &Path) -> Result<(), HypervisorError> {
-        self.expect_guest("copy a volume").await?;
+        self.require_guest("copy a volume").await?;
         let path = to
             .to_str()
             .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", to.display())))?;
@@ -45,22 +45,22 @@ impl KvmMachine {
             "driver": "qcow2", "node-name": target_name(id),
             "file": { "driver": "file", "filename": path },
         });
-        self.ask("blockdev-add", target).await?;
+        self.qmp_command("blockdev-add", target).await?;
         let backup = json!({
             "job-id": job_name(id), "device": source, "target": target_name(id), "sync": "full",
             "auto-dismiss": false,
         });
-        let begun = self.ask("blockdev-backup", backup).await;
-        if begun.is_err() {
+        let result = self.qmp_command("blockdev-backup", backup).await;
+        if result.is_err() {
             // Ignore a failure of the cleanup, and report the `blockdev-backup` error.
             let _ = self
-                .ask("blockdev-del", json!({ "node-name": target_name(id) }))
+                .qmp_command("blockdev-del", json!({ "node-name": target_name(id) }))
                 .await;
         }
-        begun.map(drop)
+        result.map(drop)
     }
 
-    pub(super) async fn copy_is_whole(&mut self, id: &DiskId) -> Result<bool, HypervisorError> {
+    pub(super) async fn copy_is_complete(&mut self, id: &DiskId) -> Result<bool, HypervisorError> {
         self.job_is_done(&job_name(id), &target_name(id)).await
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::{DiskSpec, HypervisorError, ImageFormat};
 
 /// The timeout for the `qemu-img` runs in this module, which only read or write headers.
-const LIMIT: Duration = Duration::from_secs(30);
+const QEMU_IMG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum virtual size of an image or overlay: 16 TiB, the same limit as in the API.
 pub(crate) const MAX_VIRTUAL_BYTES: u64 = 16 << 40;
 
@@ -28,7 +28,7 @@ pub(crate) async fn qemu_img_until(
     limit: Duration,
     interrupt: impl Future<Output = HypervisorError>,
 ) -> Result<Vec<u8>, HypervisorError> {
-    let failed = |message: String| HypervisorError::Program {
+    let program_error = |message: String| HypervisorError::Program {
         program: "qemu-img",
         message,
     };
@@ -40,23 +40,23 @@ pub(crate) async fn qemu_img_until(
         .kill_on_drop(true)
         .spawn()
         .map_err(|e| {
-            failed(format!(
+            program_error(format!(
                 "cannot start it ({e}); is the package qemu-utils installed?"
             ))
         })?;
     let stdout = read_all(child.stdout.take());
     let stderr = read_all(child.stderr.take());
     let error = tokio::select! {
-        ended = futures::future::try_join3(child.wait(), stdout, stderr) => match ended {
+        result = futures::future::try_join3(child.wait(), stdout, stderr) => match result {
             Ok((status, stdout, _)) if status.success() => return Ok(stdout),
-            Ok((_, _, stderr)) => return Err(failed(String::from_utf8_lossy(&stderr).trim().to_owned())),
-            Err(error) => failed(error.to_string()),
+            Ok((_, _, stderr)) => return Err(program_error(String::from_utf8_lossy(&stderr).trim().to_owned())),
+            Err(error) => program_error(error.to_string()),
         },
         () = tokio::time::sleep(limit) => crate::folders::timed_out("qemu-img", limit),
         error = interrupt => error,
     };
     // A killed process stays alive only if the storage hangs. Its lock then keeps the next user out.
-    let _ = timeout(LIMIT, child.kill()).await;
+    let _ = timeout(QEMU_IMG_TIMEOUT, child.kill()).await;
     Err(error)
 }
 
@@ -76,30 +76,30 @@ async fn read_all(pipe: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u
 /// # Errors
 /// Returns [`HypervisorError::BadImage`], or an error if `qemu-img` fails.
 pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, HypervisorError> {
-    let bad = |reason: &str| HypervisorError::BadImage {
+    let bad_image = |reason: &str| HypervisorError::BadImage {
         path: image.to_owned(),
         reason: reason.to_owned(),
     };
-    let words = ["info", "--output=json", "-f", format.as_str(), "--"];
-    let mut args: Vec<&std::ffi::OsStr> = words.iter().map(|w| w.as_ref()).collect();
+    let options = ["info", "--output=json", "-f", format.as_str(), "--"];
+    let mut args: Vec<&std::ffi::OsStr> = options.iter().map(|w| w.as_ref()).collect();
     args.push(image.as_os_str());
-    let info: Value = serde_json::from_slice(&qemu_img(&args, LIMIT).await?)
-        .map_err(|_| bad("qemu-img cannot describe it"))?;
+    let info: Value = serde_json::from_slice(&qemu_img(&args, QEMU_IMG_TIMEOUT).await?)
+        .map_err(|_| bad_image("qemu-img cannot describe it"))?;
     if info.get("backing-filename").is_some() {
-        return Err(bad("it names a backing file"));
+        return Err(bad_image("it names a backing file"));
     }
     if info.pointer("/format-specific/data/data-file").is_some() {
-        return Err(bad("it uses an external data file"));
+        return Err(bad_image("it uses an external data file"));
     }
     if info.get("encrypted").and_then(Value::as_bool) == Some(true) {
-        return Err(bad("it is encrypted"));
+        return Err(bad_image("it is encrypted"));
     }
     let size = info
         .get("virtual-size")
         .and_then(Value::as_u64)
-        .ok_or_else(|| bad("it has no size"))?;
+        .ok_or_else(|| bad_image("it has no size"))?;
     if size == 0 || size > MAX_VIRTUAL_BYTES {
-        return Err(bad("its virtual size is zero or above 16 TiB"));
+        return Err(bad_image("its virtual size is zero or above 16 TiB"));
     }
     Ok(size)
 }
@@ -124,32 +124,32 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
             "disk size {size} is above 16 TiB"
         )));
     }
-    let part = target.with_extension("part");
+    let temp_path = target.with_extension("part");
     let size = size.to_string();
-    let words = ["create", "-q", "-f", "qcow2"];
-    let mut args: Vec<&std::ffi::OsStr> = words.iter().map(|w| w.as_ref()).collect();
+    let options = ["create", "-q", "-f", "qcow2"];
+    let mut args: Vec<&std::ffi::OsStr> = options.iter().map(|w| w.as_ref()).collect();
     if let Some(image) = disk.base() {
         args.extend(["-F", disk.format.as_str(), "-b"].map(std::ffi::OsStr::new));
         args.push(image.as_os_str());
     }
-    args.extend([part.as_os_str(), size.as_ref()]);
-    let made = match qemu_img(&args, LIMIT).await {
-        Ok(_) => super::volume_file::put(&part, target),
+    args.extend([temp_path.as_os_str(), size.as_ref()]);
+    let result = match qemu_img(&args, QEMU_IMG_TIMEOUT).await {
+        Ok(_) => super::volume_file::rename_into_place(&temp_path, target),
         Err(error) => Err(error),
     };
-    if made.is_err() {
+    if result.is_err() {
         // Do not leave a partial file behind, especially if the disk is full.
-        let _ = std::fs::remove_file(&part);
+        let _ = std::fs::remove_file(&temp_path);
     }
-    made
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    async fn skip() -> bool {
-        let missing = qemu_img(&["--version".as_ref()], LIMIT).await.is_err();
+    async fn should_skip() -> bool {
+        let missing = qemu_img(&["--version".as_ref()], QEMU_IMG_TIMEOUT).await.is_err();
         if missing {
             println!("SKIPPED: qemu-img is not installed");
         }
@@ -158,7 +158,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_image_that_names_another_file_is_refused() {
-        if skip().await {
+        if should_skip().await {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -168,7 +168,7 @@ mod tests {
         let args = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b"];
         let mut args: Vec<&std::ffi::OsStr> = args.iter().map(|w| w.as_ref()).collect();
         args.extend([secret.as_os_str(), image.as_os_str()]);
-        qemu_img(&args, LIMIT).await.unwrap();
+        qemu_img(&args, QEMU_IMG_TIMEOUT).await.unwrap();
         let error = inspect(&image, ImageFormat::Qcow2).await.unwrap_err();
         assert!(error.to_string().contains("names a backing file"), "{error}");
         let disk = DiskSpec {
@@ -182,8 +182,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_overlay_has_the_larger_size_and_is_made_once() {
-        if skip().await {
+    async fn overlay_gets_the_larger_size_and_is_created_only_once() {
+        if should_skip().await {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -199,7 +199,7 @@ mod tests {
         let info: Value = serde_json::from_slice(
             &qemu_img(
                 &["info".as_ref(), "--output=json".as_ref(), target.as_os_str()],
-                LIMIT,
+                QEMU_IMG_TIMEOUT,
             )
             .await
             .unwrap(),

@@ -21,22 +21,22 @@ use crate::folders::remove_file;
 use crate::{DiskId, HypervisorError, serial};
 
 /// Followed by a disk's index, this names the disk's scratch node, backup job and NBD export.
-const SCRATCH: &str = "export-";
+const SCRATCH_PREFIX: &str = "export-";
 /// The name of the scratch file, which is unlinked once QEMU has opened it.
 const SCRATCH_FILE: &str = "export.qcow2";
 /// The names of the job, node and file of a backup that an older agent may have left in a running guest.
-const OLD_BACKUP: &str = "backup";
-pub(super) const OLD_BACKUP_FILE: &str = "backup.qcow2";
+const LEGACY_BACKUP: &str = "backup";
+pub(super) const LEGACY_BACKUP_FILE: &str = "backup.qcow2";
 const SOCKET: &str = "export.sock";
 /// The prefix of a checkpoint's bitmap name.
-const CHECKPOINT: &str = "checkpoint:";
+const CHECKPOINT_PREFIX: &str = "checkpoint:";
 /// The maximum number of checkpoints of other series that a disk keeps.
 const MAX_OTHER_CHECKPOINTS: usize = 32;
 
-fn bitmaps(node: &Value) -> impl Iterator<Item = &str> {
-    let all = node["dirty-bitmaps"].as_array().into_iter().flatten();
-    let names = all.filter_map(|bitmap| bitmap["name"].as_str());
-    names.filter(|name| name.starts_with(CHECKPOINT))
+fn checkpoint_bitmaps(node: &Value) -> impl Iterator<Item = &str> {
+    let entries = node["dirty-bitmaps"].as_array().into_iter().flatten();
+    let names = entries.filter_map(|bitmap| bitmap["name"].as_str());
+    names.filter(|name| name.starts_with(CHECKPOINT_PREFIX))
 }
 
 fn node_name(node: &Value) -> &str {
@@ -49,21 +49,21 @@ fn node_size(node: &Value) -> u64 {
 
 impl Checkpoint {
     fn series_prefix(&self) -> String {
-        format!("{CHECKPOINT}{}:", self.series)
+        format!("{CHECKPOINT_PREFIX}{}:", self.series)
     }
 
     /// Returns the bitmap name for a checkpoint. It includes the disk's size, so that a resized disk is
     /// exported in full.
-    fn bitmap(&self, name: &str, disk: &Value) -> String {
+    fn bitmap_name(&self, name: &str, disk: &Value) -> String {
         format!("{}{name}:{}", self.series_prefix(), node_size(disk))
     }
 
     fn validate(&self) -> Result<(), HypervisorError> {
-        let valid = |name: &String| {
+        let is_valid = |name: &String| {
             (1..=64).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
         };
         let mut names = [&self.series, &self.name].into_iter().chain(&self.since);
-        if names.all(valid) && self.since.as_ref() != Some(&self.name) {
+        if names.all(is_valid) && self.since.as_ref() != Some(&self.name) {
             return Ok(());
         }
         let rule = "checkpoint names must be distinct and have 1 to 64 letters, digits and hyphens";
@@ -81,7 +81,7 @@ impl LiveExport for KvmMachine {
         disks: &'a [Option<DiskId>],
         checkpoint: Option<&'a Checkpoint>,
     ) -> BoxFuture<'a, Result<Vec<DiskReader>, HypervisorError>> {
-        Box::pin(self.fleece(disks, checkpoint))
+        Box::pin(self.start_fleecing(disks, checkpoint))
     }
 
     fn finish(&mut self, complete: bool) -> BoxFuture<'_, Result<(), HypervisorError>> {
@@ -91,14 +91,14 @@ impl LiveExport for KvmMachine {
 
 impl KvmMachine {
     async fn disk_node(&mut self, disk: Option<&DiskId>) -> Result<Value, HypervisorError> {
-        let missing = || HypervisorError::Busy("a volume is still being attached");
-        self.active_node(disk).await?.ok_or_else(missing)
+        let not_attached = || HypervisorError::Busy("a volume is still being attached");
+        self.active_node(disk).await?.ok_or_else(not_attached)
     }
 
     async fn add_scratch_nodes(&mut self, disks: &[Option<DiskId>]) -> Result<(), HypervisorError> {
         self.clear_export(false).await?;
         self.cancel_merges().await?;
-        let jobs = self.ask("query-jobs", json!({})).await?;
+        let jobs = self.qmp_command("query-jobs", json!({})).await?;
         if jobs
             .as_array()
             .into_iter()
@@ -108,15 +108,15 @@ impl KvmMachine {
             return Err(HypervisorError::Busy("a disk of the VM is being copied"));
         }
         self.refresh_limits().await?;
-        let path = self.folder().join(SCRATCH_FILE);
+        let path = self.dir().join(SCRATCH_FILE);
         for (index, disk) in disks.iter().enumerate() {
             let disk = self.disk_node(disk.as_ref()).await?;
-            volume_file::empty(&path, node_size(&disk)).await?;
+            volume_file::create_empty(&path, node_size(&disk)).await?;
             let scratch = json!({
-                "driver": "qcow2", "node-name": format!("{SCRATCH}{index}"), "backing": node_name(&disk),
+                "driver": "qcow2", "node-name": format!("{SCRATCH_PREFIX}{index}"), "backing": node_name(&disk),
                 "file": { "driver": "file", "filename": path },
             });
-            self.ask("blockdev-add", scratch).await?;
+            self.qmp_command("blockdev-add", scratch).await?;
             remove_file(&path)?;
         }
         Ok(())
@@ -124,29 +124,29 @@ impl KvmMachine {
 
     /// Starts copy-before-write on all disks in one transaction, so that they share one point in time, and
     /// opens a reader for each.
-    async fn fleece(
+    async fn start_fleecing(
         &mut self,
         disks: &[Option<DiskId>],
         checkpoint: Option<&Checkpoint>,
     ) -> Result<Vec<DiskReader>, HypervisorError> {
         let mut jobs = Vec::new();
-        let mut tracking = Vec::new();
+        let mut bitmap_actions = Vec::new();
         let mut exports = Vec::new();
         for (index, disk) in disks.iter().enumerate() {
             let disk = self.disk_node(disk.as_ref()).await?;
-            let scratch = format!("{SCRATCH}{index}");
+            let scratch = format!("{SCRATCH_PREFIX}{index}");
             jobs.push(json!({ "type": "blockdev-backup", "data": {
                 "job-id": scratch, "device": node_name(&disk), "target": scratch, "sync": "none", "auto-dismiss": false,
             }}));
             let changes = match checkpoint {
-                Some(checkpoint) => self.track(&disk, &scratch, checkpoint, &mut tracking).await?,
+                Some(checkpoint) => self.prepare_checkpoint(&disk, &scratch, checkpoint, &mut bitmap_actions).await?,
                 None => None,
             };
             exports.push((scratch, changes));
         }
         // The jobs come first, because they block the guest's writes until the transaction ends.
-        jobs.append(&mut tracking);
-        self.ask("transaction", json!({ "actions": jobs })).await?;
+        jobs.append(&mut bitmap_actions);
+        self.qmp_command("transaction", json!({ "actions": jobs })).await?;
         self.start_nbd_server(SOCKET).await?;
         let mut readers = Vec::new();
         for (scratch, changes) in exports {
@@ -154,8 +154,8 @@ impl KvmMachine {
             if let Some(changes) = &changes {
                 export["bitmaps"] = json!([changes]);
             }
-            self.ask("block-export-add", export).await?;
-            let stream = serial::connect(self.folder(), SOCKET).await;
+            self.qmp_command("block-export-add", export).await?;
+            let stream = serial::connect(self.dir(), SOCKET).await;
             let stream = stream.map_err(HypervisorError::io("connect to", SOCKET))?;
             let bitmap = changes
                 .as_deref()
@@ -167,7 +167,7 @@ impl KvmMachine {
 
     /// Removes a disk's outdated checkpoints, and appends the actions that create the new one. Returns the
     /// name of the scratch node's bitmap if the changes since the earlier checkpoint are known.
-    async fn track(
+    async fn prepare_checkpoint(
         &mut self,
         disk: &Value,
         scratch: &str,
@@ -176,50 +176,50 @@ impl KvmMachine {
     ) -> Result<Option<String>, HypervisorError> {
         checkpoint.validate()?;
         let node = node_name(disk);
-        let new = checkpoint.bitmap(&checkpoint.name, disk);
+        let new_bitmap = checkpoint.bitmap_name(&checkpoint.name, disk);
         let since = checkpoint
             .since
             .as_ref()
-            .map(|since| checkpoint.bitmap(since, disk));
-        let since = since.filter(|since| bitmaps(disk).any(|name| name == since));
+            .map(|since| checkpoint.bitmap_name(since, disk));
+        let since = since.filter(|since| checkpoint_bitmaps(disk).any(|name| name == since));
         let prefix = checkpoint.series_prefix();
-        let (own, others): (Vec<_>, Vec<_>) = bitmaps(disk).partition(|name| name.starts_with(&prefix));
+        let (same_series, other_series): (Vec<_>, Vec<_>) = checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
         // QEMU lists the newest bitmap first, so this removes the oldest checkpoints of other series.
-        for name in own
+        for name in same_series
             .into_iter()
-            .chain(others.into_iter().skip(MAX_OTHER_CHECKPOINTS))
+            .chain(other_series.into_iter().skip(MAX_OTHER_CHECKPOINTS))
         {
             if Some(name) != since.as_deref() {
-                self.ask("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))
+                self.qmp_command("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))
                     .await?;
             }
         }
         for (node, disabled) in [(node, false), (scratch, true)] {
             actions.push(json!({ "type": "block-dirty-bitmap-add", "data": {
-                "node": node, "name": new, "granularity": checkpoint.granularity_bytes, "disabled": disabled,
+                "node": node, "name": new_bitmap, "granularity": checkpoint.granularity_bytes, "disabled": disabled,
             }}));
         }
         Ok(since.map(|since| {
             actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": {
-                "node": scratch, "target": new, "bitmaps": [{ "node": node, "name": since }],
+                "node": scratch, "target": new_bitmap, "bitmaps": [{ "node": node, "name": since }],
             }}));
-            new
+            new_bitmap
         }))
     }
 
     /// Removes all state of an export, however far it got. The new checkpoint is kept only if the export is
     /// `complete`.
     async fn clear_export(&mut self, complete: bool) -> Result<(), HypervisorError> {
-        remove_file(&self.folder().join(SCRATCH_FILE))?;
+        remove_file(&self.dir().join(SCRATCH_FILE))?;
         let nodes = self
-            .ask("query-named-block-nodes", json!({ "flat": true }))
+            .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let nodes = nodes.as_array().into_iter().flatten();
         let (scratches, disks): (Vec<_>, Vec<_>) =
-            nodes.partition(|node| node_name(node).starts_with(SCRATCH));
-        if disks.iter().any(|node| node_name(node) == OLD_BACKUP) {
-            self.clear_job(OLD_BACKUP, OLD_BACKUP).await?;
-            remove_file(&self.folder().join(OLD_BACKUP_FILE))?;
+            nodes.partition(|node| node_name(node).starts_with(SCRATCH_PREFIX));
+        if disks.iter().any(|node| node_name(node) == LEGACY_BACKUP) {
+            self.clear_job(LEGACY_BACKUP, LEGACY_BACKUP).await?;
+            remove_file(&self.dir().join(LEGACY_BACKUP_FILE))?;
         }
         if scratches.is_empty() {
             // There is no export. Any running NBD server belongs to an incoming migration, and must not be
@@ -228,18 +228,18 @@ impl KvmMachine {
         }
         // This fails if the export never started the server. If it fails for another reason, closing the
         // nodes below fails too.
-        let _ = self.ask("nbd-server-stop", json!({})).await;
-        let unused: Vec<&str> = scratches.iter().flat_map(|node| bitmaps(node)).collect();
+        let _ = self.qmp_command("nbd-server-stop", json!({})).await;
+        let new_checkpoints: Vec<&str> = scratches.iter().flat_map(|node| checkpoint_bitmaps(node)).collect();
         for disk in disks.into_iter().filter(|_| !complete) {
-            for name in bitmaps(disk).filter(|name| unused.contains(name)) {
+            for name in checkpoint_bitmaps(disk).filter(|name| new_checkpoints.contains(name)) {
                 let bitmap = json!({ "node": node_name(disk), "name": name });
-                self.ask("block-dirty-bitmap-remove", bitmap).await?;
+                self.qmp_command("block-dirty-bitmap-remove", bitmap).await?;
             }
         }
         let mut intact = true;
         for name in scratches.iter().map(|node| node_name(node)) {
             intact &= self
-                .job(name)
+                .query_job(name)
                 .await?
                 .is_some_and(|job| job["status"] == "running");
             self.clear_job(name, name).await?;

@@ -24,7 +24,7 @@ pub(super) struct Flash {
 #[must_use]
 pub fn host_features() -> Vec<&'static str> {
     let descriptors = descriptors();
-    let has = |firmware| descriptors.iter().any(|one| flash_of(one, firmware).is_some());
+    let has = |firmware| descriptors.iter().any(|descriptor| flash_of(descriptor, firmware).is_some());
     let features = [
         ("uefi", has(Firmware::Uefi)),
         ("secure_boot", has(Firmware::SecureBoot)),
@@ -44,9 +44,9 @@ fn which(program: &str) -> Option<PathBuf> {
 /// Returns the firmware descriptors, most preferred first.
 fn descriptors() -> Vec<Value> {
     // If QEMU is not installed under `/usr`, as on NixOS, its firmware is under its own prefix.
-    let own = which(super::default_program())
+    let bundled_dir = which(super::default_program())
         .and_then(|qemu| Some(qemu.canonicalize().ok()?.parent()?.join("../share/qemu/firmware")));
-    let directories = own.into_iter().chain(DESCRIPTOR_DIRECTORIES.map(PathBuf::from));
+    let directories = bundled_dir.into_iter().chain(DESCRIPTOR_DIRECTORIES.map(PathBuf::from));
     let files: BTreeMap<_, _> = directories
         .flat_map(|directory| fs::read_dir(directory).into_iter().flatten().flatten())
         .map(|entry| (entry.file_name(), entry.path()))
@@ -58,18 +58,18 @@ fn descriptors() -> Vec<Value> {
 /// Returns the code and variable template that a descriptor names, if it describes this kind of firmware and
 /// the files are installed.
 fn flash_of(descriptor: &Value, firmware: Firmware) -> Option<Flash> {
-    let lists = |list: &Value, word: &str| list.as_array().is_some_and(|list| list.contains(&word.into()));
-    let has = |feature| lists(&descriptor["features"], feature);
-    let fits = match firmware {
+    let list_contains = |list: &Value, word: &str| list.as_array().is_some_and(|list| list.contains(&word.into()));
+    let has = |feature| list_contains(&descriptor["features"], feature);
+    let is_right_kind = match firmware {
         Firmware::Bios => false,
         Firmware::Uefi => !has("enrolled-keys") && !has("requires-smm"),
         // Without SMM the guest's kernel could rewrite the keys.
         Firmware::SecureBoot => has("secure-boot") && has("enrolled-keys") && has("requires-smm"),
     };
     let is_q35 =
-        |target: &Value| target["architecture"] == "x86_64" && lists(&target["machines"], "pc-q35-*");
-    if !fits
-        || !lists(&descriptor["interface-types"], "uefi")
+        |target: &Value| target["architecture"] == "x86_64" && list_contains(&target["machines"], "pc-q35-*");
+    if !is_right_kind
+        || !list_contains(&descriptor["interface-types"], "uefi")
         || !descriptor["targets"].as_array()?.iter().any(is_q35)
     {
         return None;
@@ -100,15 +100,15 @@ pub(super) fn prepare(firmware: Firmware, vm_directory: &Path) -> Result<Option<
     };
     let variables = vm_directory.join(name);
     let size = |path: &Path| fs::metadata(path).ok().map(|file| file.len());
-    let existing = size(&variables);
+    let existing_size = size(&variables);
     // OVMF is built in several sizes, and each reads only a store of its own layout.
     let installed = descriptors()
         .iter()
         .filter_map(|descriptor| flash_of(descriptor, firmware))
-        .find(|flash| existing.is_none() || existing == size(&flash.variables));
+        .find(|flash| existing_size.is_none() || existing_size == size(&flash.variables));
     let installed = installed.ok_or_else(|| HypervisorError::Unsupported {
         hypervisor: "this node",
-        what: match existing {
+        operation: match existing_size {
             None => "start a VM with this UEFI firmware; install the package ovmf".to_owned(),
             Some(bytes) => format!(
                 "find UEFI firmware for the VM's variable store of {bytes} bytes; install the package ovmf in the \
@@ -116,7 +116,7 @@ pub(super) fn prepare(firmware: Firmware, vm_directory: &Path) -> Result<Option<
             ),
         },
     })?;
-    if existing.is_none() {
+    if existing_size.is_none() {
         let template = &installed.variables;
         let template = fs::read(template).map_err(HypervisorError::io("read", template))?;
         state_files::write(vm_directory, name, &template)?;
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn secure_boot_needs_enrolled_keys_and_smm() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let kinds = |features: &[&str], format: &str| {
+        let matched_kinds = |features: &[&str], format: &str| {
             let part = json!({ "filename": file.path(), "format": format });
             let descriptor = json!({
                 "interface-types": ["uefi"], "features": features,
@@ -146,10 +146,10 @@ mod tests {
             [Firmware::Uefi, Firmware::SecureBoot].map(|firmware| flash_of(&descriptor, firmware).is_some())
         };
         let secure = ["secure-boot", "requires-smm", "enrolled-keys"];
-        assert_eq!(kinds(&[], "raw"), [true, false]);
-        assert_eq!(kinds(&secure, "raw"), [false, true]);
-        assert_eq!(kinds(&secure[..2], "raw"), [false, false]);
-        assert_eq!(kinds(&secure, "qcow2"), [false, false]);
+        assert_eq!(matched_kinds(&[], "raw"), [true, false]);
+        assert_eq!(matched_kinds(&secure, "raw"), [false, true]);
+        assert_eq!(matched_kinds(&secure[..2], "raw"), [false, false]);
+        assert_eq!(matched_kinds(&secure, "qcow2"), [false, false]);
         assert_eq!(flash_of(&json!([]), Firmware::Uefi), None);
     }
 }

@@ -20,14 +20,14 @@ pub(super) const FIRMWARE_LOG_BYTES: usize = 16 << 10;
 const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Markers for boot failures, with their reasons. Reading the BIOS log empties it, so a failure is written
 /// back as a marker for the next agent process to find.
-const FAILED_EARLIER: [(&str, &str); 2] = [
+const FAILURE_MARKERS: [(&str, &str); 2] = [
     ("[no device]\n", boot_log::NO_BIOS_DEVICE),
     ("[UEFI only]\n", boot_log::UEFI_ONLY_DISK),
 ];
 
 /// The state that is kept between two probes of a guest.
 #[derive(Debug, Default)]
-pub(super) struct GuestWatch {
+pub(super) struct ProbeState {
     pub(super) resumes: u64,
     boot: BootProgress,
     booting_since: Option<Instant>,
@@ -44,7 +44,7 @@ pub(super) struct GuestWatch {
     total: [u64; 4],
 }
 
-impl GuestWatch {
+impl ProbeState {
     /// Records that the firmware is starting now, when the console log has the given length.
     pub(super) fn begin_boot(&mut self, console_length: u64) {
         self.boot = BootProgress::Firmware;
@@ -56,18 +56,18 @@ impl GuestWatch {
     /// Returns the disk totals. Only increases are accumulated, so that the totals do not fall when a disk is
     /// detached.
     fn count_disks(&mut self, devices: &Value) -> DiskCounters {
-        let before = std::mem::take(&mut self.by_device);
+        let previous_counters = std::mem::take(&mut self.by_device);
         for device in devices.as_array().into_iter().flatten() {
             let Some(name) = device["qdev"].as_str() else {
                 continue;
             };
-            let now = ["rd_bytes", "wr_bytes", "rd_operations", "wr_operations"]
+            let current = ["rd_bytes", "wr_bytes", "rd_operations", "wr_operations"]
                 .map(|key| device["stats"][key].as_u64().unwrap_or(0));
-            let last = before.get(name).copied().unwrap_or_default();
-            for ((total, now), last) in self.total.iter_mut().zip(now).zip(last) {
-                *total += now.checked_sub(last).unwrap_or(now);
+            let last = previous_counters.get(name).copied().unwrap_or_default();
+            for ((total, current), last) in self.total.iter_mut().zip(current).zip(last) {
+                *total += current.checked_sub(last).unwrap_or(current);
             }
-            self.by_device.insert(name.to_owned(), now);
+            self.by_device.insert(name.to_owned(), current);
         }
         let [read_bytes, written_bytes, reads, writes] = self.total;
         DiskCounters {
@@ -88,7 +88,7 @@ fn is_open(chardevs: &Value, id: &str) -> Option<bool> {
     Some(chardev["frontend-open"] == true)
 }
 
-impl crate::Portrait {
+impl crate::MigrationSpec {
     /// Whether the guest has a guest agent channel, which the target must recreate.
     #[must_use]
     pub fn has_agent_channel(&self) -> bool {
@@ -98,99 +98,99 @@ impl crate::Portrait {
 
 impl KvmMachine {
     pub(super) async fn has_agent_channel(&mut self) -> Result<bool, HypervisorError> {
-        let chardevs = self.ask("query-chardev", json!({})).await?;
+        let chardevs = self.qmp_command("query-chardev", json!({})).await?;
         Ok(is_open(&chardevs, AGENT_CHARDEV).is_some())
     }
 
     pub(super) async fn probe(&mut self) -> Result<GuestProbe, HypervisorError> {
-        let status = self.ask("query-status", json!({})).await?;
-        let chardevs = self.ask("query-chardev", json!({})).await?;
-        let disks = self.ask("query-blockstats", json!({})).await?;
+        let status = self.qmp_command("query-status", json!({})).await?;
+        let chardevs = self.qmp_command("query-chardev", json!({})).await?;
+        let disks = self.qmp_command("query-blockstats", json!({})).await?;
         let channel = match is_open(&chardevs, AGENT_CHARDEV) {
             None => AgentChannel::Absent,
             Some(false) => AgentChannel::Closed,
-            Some(true) => AgentChannel::Open(self.folder().to_owned()),
+            Some(true) => AgentChannel::Open(self.dir().to_owned()),
         };
         let has_firmware = is_open(&chardevs, BIOS_CHARDEV).is_some();
         if has_firmware {
             self.read_bios_log().await?;
             self.read_uefi_log();
         }
-        if self.watch.boot == BootProgress::Firmware {
-            let since = self.watch.booting_since.get_or_insert_with(Instant::now);
+        if self.probe_state.boot == BootProgress::Firmware {
+            let since = self.probe_state.booting_since.get_or_insert_with(Instant::now);
             let overdue = since.elapsed() > FIRMWARE_TIMEOUT;
             // A guest that migrated to this host booted elsewhere, so no firmware messages will appear.
-            let migrated = !self.watch.is_bios
-                && self.watch.console_read == self.watch.console_start
+            let migrated = !self.probe_state.is_bios
+                && self.probe_state.console_read == self.probe_state.console_start
                 && (status["status"] == "inmigrate"
-                    || self.ask("query-migrate", json!({})).await?["status"].is_string());
+                    || self.qmp_command("query-migrate", json!({})).await?["status"].is_string());
             if overdue || migrated || !has_firmware {
-                self.watch.boot = BootProgress::Unknown;
+                self.probe_state.boot = BootProgress::Unknown;
             }
         } else {
-            self.watch.booting_since = None;
+            self.probe_state.booting_since = None;
         }
         if matches!(channel, AgentChannel::Open(_)) {
-            self.watch.boot = BootProgress::Started;
+            self.probe_state.boot = BootProgress::Started;
         }
         Ok(GuestProbe {
             running: status["running"] == true,
-            resumes: self.watch.resumes,
+            resumes: self.probe_state.resumes,
             channel,
-            boot: self.watch.boot,
-            disks: Some(self.watch.count_disks(&disks)),
+            boot: self.probe_state.boot,
+            disks: Some(self.probe_state.count_disks(&disks)),
         })
     }
 
     async fn read_bios_log(&mut self) -> Result<(), HypervisorError> {
         let read = json!({ "device": BIOS_CHARDEV, "size": FIRMWARE_LOG_BYTES });
-        let output = self.ask("ringbuf-read", read).await?;
-        let mut log = std::mem::take(&mut self.watch.partial_line) + output.as_str().unwrap_or_default();
-        let partial_line = log.split_off(log.rfind('\n').map_or(0, |at| at + 1));
-        self.watch.partial_line = partial_line.chars().take(80).collect();
-        let earlier = FAILED_EARLIER.iter().find(|(token, _)| log.contains(token));
-        let earlier = earlier.filter(|_| self.watch.boot == BootProgress::Unknown);
-        let progress = boot_log::seabios(&log).or(earlier.map(|(_, why)| BootProgress::Failed(why)));
+        let output = self.qmp_command("ringbuf-read", read).await?;
+        let mut log = std::mem::take(&mut self.probe_state.partial_line) + output.as_str().unwrap_or_default();
+        let partial_line = log.split_off(log.rfind('\n').map_or(0, |index| index + 1));
+        self.probe_state.partial_line = partial_line.chars().take(80).collect();
+        let earlier_failure = FAILURE_MARKERS.iter().find(|(marker, _)| log.contains(marker));
+        let earlier_failure = earlier_failure.filter(|_| self.probe_state.boot == BootProgress::Unknown);
+        let progress = boot_log::parse_seabios(&log).or(earlier_failure.map(|(_, reason)| BootProgress::Failed(reason)));
         if let Some(mut progress) = progress {
             // The BIOS has loaded the boot sector at 0x7c00. Check that it contains boot code.
             if progress == BootProgress::Started {
                 let dump = json!({ "command-line": "xp /512xb 0x7c00" });
-                let dump = self.ask("human-monitor-command", dump).await.unwrap_or_default();
+                let dump = self.qmp_command("human-monitor-command", dump).await.unwrap_or_default();
                 if boot_log::is_uefi_only_boot_sector(dump.as_str().unwrap_or_default()) {
                     progress = BootProgress::Failed(boot_log::UEFI_ONLY_DISK);
                 }
             }
-            self.watch.boot = progress;
-            self.watch.is_bios = true;
+            self.probe_state.boot = progress;
+            self.probe_state.is_bios = true;
         }
-        let boot = self.watch.boot;
-        if let Some((token, _)) = FAILED_EARLIER
+        let boot = self.probe_state.boot;
+        if let Some((marker, _)) = FAILURE_MARKERS
             .iter()
-            .find(|(_, why)| boot == BootProgress::Failed(why))
+            .find(|(_, reason)| boot == BootProgress::Failed(reason))
         {
-            self.ask("ringbuf-write", json!({ "device": BIOS_CHARDEV, "data": token }))
+            self.qmp_command("ringbuf-write", json!({ "device": BIOS_CHARDEV, "data": marker }))
                 .await?;
         }
         Ok(())
     }
 
     fn read_uefi_log(&mut self) {
-        let path = self.folder().join(CONSOLE_LOG);
-        let watch = &mut self.watch;
+        let path = self.dir().join(CONSOLE_LOG);
+        let state = &mut self.probe_state;
         let length = std::fs::metadata(&path).map_or(0, |file| file.len());
-        if watch.is_bios || length == watch.console_read {
+        if state.is_bios || length == state.console_read {
             return;
         }
-        if length < watch.console_read {
+        if length < state.console_read {
             // The log was truncated.
-            watch.console_start = 0;
+            state.console_start = 0;
         }
-        watch.console_read = length;
-        let of_this_boot = usize::try_from(length - watch.console_start).unwrap_or(usize::MAX);
-        let log = serial::tail(&path, of_this_boot.min(4 * FIRMWARE_LOG_BYTES)).unwrap_or_default();
+        state.console_read = length;
+        let bytes_since_boot = usize::try_from(length - state.console_start).unwrap_or(usize::MAX);
+        let log = serial::tail(&path, bytes_since_boot.min(4 * FIRMWARE_LOG_BYTES)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
-        let whole_lines = log.rsplit_once('\n').map_or("", |(lines, _)| lines);
-        watch.boot = boot_log::ovmf(whole_lines).unwrap_or(watch.boot);
+        let complete_lines = log.rsplit_once('\n').map_or("", |(lines, _)| lines);
+        state.boot = boot_log::parse_ovmf(complete_lines).unwrap_or(state.boot);
     }
 }
 
@@ -201,8 +201,8 @@ mod tests {
     #[test]
     fn disk_totals_survive_a_detached_disk() {
         let disk = |name: &str, bytes: u64| json!({ "qdev": name, "stats": { "rd_bytes": bytes } });
-        let mut watch = GuestWatch::default();
-        let mut read = |disks: Value| watch.count_disks(&disks).read_bytes;
+        let mut state = ProbeState::default();
+        let mut read = |disks: Value| state.count_disks(&disks).read_bytes;
         assert_eq!(read(json!([disk("root", 10), disk("data", 100)])), 110);
         assert_eq!(read(json!([disk("root", 15)])), 115);
         assert_eq!(read(json!([disk("root", 15), disk("data", 1)])), 116);

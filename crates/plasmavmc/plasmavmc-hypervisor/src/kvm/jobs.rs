@@ -13,33 +13,33 @@ use crate::folders::{remove_file, timed_out};
 use crate::space::Reserve;
 
 /// How long to wait for a cancelled job to stop.
-const END_LIMIT: Duration = Duration::from_secs(20);
-pub(super) const POLL: Duration = Duration::from_millis(10);
+const JOB_END_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const JOB_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl KvmMachine {
-    pub(super) async fn job(&mut self, job: &str) -> Result<Option<Value>, HypervisorError> {
-        let jobs = self.ask("query-jobs", json!({})).await?;
+    pub(super) async fn query_job(&mut self, job: &str) -> Result<Option<Value>, HypervisorError> {
+        let jobs = self.qmp_command("query-jobs", json!({})).await?;
         Ok(jobs
             .as_array()
             .into_iter()
             .flatten()
-            .find(|one| one["id"] == job)
+            .find(|entry| entry["id"] == job)
             .cloned())
     }
 
-    pub(super) async fn node(&mut self, name: &str) -> Result<Option<Value>, HypervisorError> {
+    pub(super) async fn query_node(&mut self, name: &str) -> Result<Option<Value>, HypervisorError> {
         let nodes = self
-            .ask("query-named-block-nodes", json!({ "flat": true }))
+            .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         Ok(nodes
             .as_array()
             .into_iter()
             .flatten()
-            .find(|one| one["node-name"] == name)
+            .find(|entry| entry["node-name"] == name)
             .cloned())
     }
 
-    /// Creates the empty file that `job` will copy a disk into. Fails if there is not enough free space for
+    /// Creates the empty file that `query_job` will copy a disk into. Fails if there is not enough free space for
     /// `data_bytes`.
     pub(super) async fn prepare_copy(
         &mut self,
@@ -52,7 +52,7 @@ impl KvmMachine {
         let reserve = Reserve::new(file);
         reserve.check(data_bytes)?;
         self.refresh_limits().await?;
-        volume_file::empty(file, size_bytes).await?;
+        volume_file::create_empty(file, size_bytes).await?;
         self.reserves.insert(job.to_owned(), reserve);
         Ok(())
     }
@@ -64,13 +64,13 @@ impl KvmMachine {
 
     /// Cancels and dismisses a job, if it exists. The caller must apply a timeout.
     pub(super) async fn end_job(&mut self, job: &str) -> Result<(), HypervisorError> {
-        while let Some(found) = self.job(job).await? {
-            if found["status"] == "concluded" {
-                self.ask("job-dismiss", json!({ "id": job })).await?;
+        while let Some(job_info) = self.query_job(job).await? {
+            if job_info["status"] == "concluded" {
+                self.qmp_command("job-dismiss", json!({ "id": job })).await?;
             } else {
                 // This fails if the job is already stopping.
-                let _ = self.ask("job-cancel", json!({ "id": job })).await;
-                sleep(POLL).await;
+                let _ = self.qmp_command("job-cancel", json!({ "id": job })).await;
+                sleep(JOB_POLL_INTERVAL).await;
             }
         }
         self.reserves.remove(job);
@@ -79,11 +79,11 @@ impl KvmMachine {
 
     /// Ends a job and closes its target node, skipping either one if it does not exist.
     pub(super) async fn clear_job(&mut self, job: &str, target: &str) -> Result<(), HypervisorError> {
-        timeout(END_LIMIT, self.end_job(job))
+        timeout(JOB_END_TIMEOUT, self.end_job(job))
             .await
-            .map_err(|_| timed_out("the completion of a copy", END_LIMIT))??;
-        if self.node(target).await?.is_some() {
-            self.ask("blockdev-del", json!({ "node-name": target })).await?;
+            .map_err(|_| timed_out("the completion of a copy", JOB_END_TIMEOUT))??;
+        if self.query_node(target).await?.is_some() {
+            self.qmp_command("blockdev-del", json!({ "node-name": target })).await?;
         }
         Ok(())
     }
@@ -91,12 +91,12 @@ impl KvmMachine {
     /// Returns whether a job has copied everything. A job that has finished or failed is cleared, and the
     /// partial file of a failed copy is removed.
     pub(super) async fn job_is_done(&mut self, job: &str, target: &str) -> Result<bool, HypervisorError> {
-        let lost = || HypervisorError::Monitor("the copy job no longer exists".to_owned());
-        let found = self.job(job).await?.ok_or_else(lost)?;
+        let job_missing = || HypervisorError::Monitor("the copy job no longer exists".to_owned());
+        let job_info = self.query_job(job).await?.ok_or_else(job_missing)?;
         let reserve = self.reserves.get(job).cloned();
-        let outcome = match found["error"].as_str() {
-            Some(why) => Err(HypervisorError::Monitor(format!("the copy failed: {why}"))),
-            None if found["status"] == "concluded" => Ok(true),
+        let outcome = match job_info["error"].as_str() {
+            Some(reason) => Err(HypervisorError::Monitor(format!("the copy failed: {reason}"))),
+            None if job_info["status"] == "concluded" => Ok(true),
             None => match self.check_reserve(job) {
                 Err(error) => Err(error),
                 Ok(()) => return Ok(false),

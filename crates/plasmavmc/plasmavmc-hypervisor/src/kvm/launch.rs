@@ -13,7 +13,7 @@ use super::sandbox::{self, Access, Cgroups, Grant};
 use super::{KvmBackend, address_space};
 use crate::intent::Intent;
 use crate::{
-    AcceleratorKind, DiskId, Ended, Hypervisor, HypervisorError, Machine, MachineSpec, RunningPlatform,
+    AcceleratorKind, DiskId, ExitReason, Hypervisor, HypervisorError, Machine, MachineSpec, RunningPlatform,
 };
 
 /// The file that keeps QEMU's stderr from its last crash.
@@ -24,12 +24,12 @@ const CRASH_LOG: &str = "qemu-crash.log";
 const UNBOUNDED_CACHES_FACTOR: usize = 11;
 
 /// Saves the stderr of a crashed process, which the next process would overwrite.
-pub(super) fn keep_crash_log(folder: &Path) -> Result<(), HypervisorError> {
-    let log = folder.join(super::ERRORS);
-    let kept = folder.join(CRASH_LOG);
-    if log.exists() && Intent::read(folder)?.is_some_and(|last| last.ended == Some(Ended::Crashed)) {
-        durable::rename_volatile(&log, &kept).map_err(HypervisorError::io("write", &kept))?;
-        tracing::warn!(log = %kept.display(), "restarting a guest that crashed");
+pub(super) fn save_crash_log(dir: &Path) -> Result<(), HypervisorError> {
+    let log = dir.join(super::STDERR_FILE);
+    let crash_log = dir.join(CRASH_LOG);
+    if log.exists() && Intent::read(dir)?.is_some_and(|last_intent| last_intent.ended == Some(ExitReason::Crashed)) {
+        durable::rename_volatile(&log, &crash_log).map_err(HypervisorError::io("write", &crash_log))?;
+        tracing::warn!(log = %crash_log.display(), "restarting a guest that crashed");
     }
     Ok(())
 }
@@ -40,7 +40,7 @@ impl KvmBackend {
     pub(super) async fn choose_profile(
         &self,
         spec: &mut MachineSpec,
-        folder: &Path,
+        dir: &Path,
         board: Board<'_>,
     ) -> Result<Profile, HypervisorError> {
         let host = self.host.for_start(self.accelerator()).await?;
@@ -53,23 +53,23 @@ impl KvmBackend {
                 if let Some(bits) = host.address_bits {
                     address_space::fit(spec, bits)?;
                 }
-                let pinned = Intent::read(folder)?.and_then(|last| last.profile.guest.machine_type);
-                GuestProfile::for_boot(spec, pinned, &host)
+                let pinned_machine_type = Intent::read(dir)?.and_then(|last_intent| last_intent.profile.guest.machine_type);
+                GuestProfile::for_boot(spec, pinned_machine_type, &host)
             }
             Board::Microvm(_) => GuestProfile::for_microvm(spec, &host),
         };
         let mut profile = Profile::new(guest, &host)?;
-        if host.has(host::CGROUP) {
+        if host.has_feature(host::CGROUP) {
             let cgroups = Cgroups::new(&self.host.settings);
             profile.cgroup =
-                Some(cgroups.create(folder, spec.vcpus, spec.memory_mib, 1 + spec.volumes.len())?);
+                Some(cgroups.create(dir, spec.vcpus, spec.memory_mib, 1 + spec.volumes.len())?);
         }
         Ok(profile)
     }
 
     /// Removes the cgroup of a VM whose process never started, or exited while no owner was watching.
-    pub(super) async fn remove_cgroup(&self, folder: &Path) {
-        Cgroups::new(&self.host.settings).of(folder).remove().await;
+    pub(super) async fn remove_cgroup(&self, dir: &Path) {
+        Cgroups::new(&self.host.settings).for_vm(dir).remove().await;
     }
 }
 
@@ -87,11 +87,11 @@ impl KvmMachine {
             return Ok(());
         }
         sandbox::release_volume(self.pid(), id)
-            .map_err(HypervisorError::io("shrink the sandbox of", self.folder()))
+            .map_err(HypervisorError::io("shrink the sandbox of", self.dir()))
     }
 
     fn grant_all(&self, grants: &[Grant]) -> Result<(), HypervisorError> {
-        sandbox::grant_running(self.folder(), self.profile(), self.pid(), grants)
+        sandbox::grant_running(self.dir(), self.profile(), self.pid(), grants)
     }
 
     /// Applies the same tuning and file grants to disks that are added at run time as to those on the command
@@ -111,7 +111,7 @@ impl KvmMachine {
     /// Adjusts the guest's cgroup limits to the given size and its open disks. Call it before the guest
     /// grows.
     pub(super) async fn set_limits(&mut self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
-        let mut disks = self.seen().await?.nodes.len() + usize::from(self.has_own_disk());
+        let mut disks = self.query_volumes().await?.nodes.len() + usize::from(self.has_root_overlay());
         if !self.profile().bounded_caches {
             disks *= UNBOUNDED_CACHES_FACTOR;
         }
@@ -129,22 +129,22 @@ impl KvmMachine {
     /// the details. Returns `None` for a microvm.
     pub(super) async fn query_platform(&mut self) -> Result<Option<RunningPlatform>, HypervisorError> {
         let class = self
-            .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
+            .qmp_command("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;
         let machine_type = class.as_str().unwrap_or_default().trim_end_matches("-machine");
-        if !machine_type.starts_with(query::Q35) {
+        if !machine_type.starts_with(query::Q35_PREFIX) {
             return Ok(None);
         }
-        let version = self.ask("query-version", json!({})).await?;
+        let version = self.qmp_command("query-version", json!({})).await?;
         let is_kvm = self.info().accelerator == AcceleratorKind::Kvm.as_str();
         let mut cpu_vendor = None;
         let mut address_bits = None;
         if is_kvm {
-            let cpus = self.ask("query-cpus-fast", json!({})).await?;
-            let vendor = self.ask("qom-get", query::cpu_property(&cpus, "vendor")).await?;
+            let cpus = self.qmp_command("query-cpus-fast", json!({})).await?;
+            let vendor = self.qmp_command("qom-get", query::cpu_property(&cpus, "vendor")).await?;
             cpu_vendor = vendor.as_str().map(str::to_owned);
             let bits = self
-                .ask("qom-get", query::cpu_property(&cpus, "phys-bits"))
+                .qmp_command("qom-get", query::cpu_property(&cpus, "phys-bits"))
                 .await?;
             address_bits = Some(query::address_bits(bits)?);
         }

@@ -13,44 +13,44 @@ use super::command::{CONSOLE, MONITOR};
 use super::profile::Profile;
 use super::qmp::Qmp;
 use crate::folders::kill;
-use crate::intent::{Ended, Intent};
+use crate::intent::{ExitReason, Intent};
 use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};
 use crate::space::Reserve;
 use crate::{
-    DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, Passage, PluggedDisk, Portrait,
+    DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, MigrationProgress, PluggedDisk, MigrationSpec,
     RunState, RunningPlatform, VolumeDisk,
 };
 
 /// The timeout for a monitor command. On a busy host, QEMU's main loop can stall for seconds.
-const COMMAND_LIMIT: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long QEMU gets to close its files after `quit`.
-const QUIT_LIMIT: Duration = Duration::from_secs(5);
+const QUIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time that a reset is delayed to let the firmware initialize.
-const FIRMWARE_LIMIT: Duration = Duration::from_secs(5);
-const FIRMWARE_POLL: Duration = Duration::from_millis(50);
-const CONNECT_TRIES: u32 = 100;
-const CONNECT_PAUSE: Duration = Duration::from_millis(20);
+const FIRMWARE_INIT_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRMWARE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_CONNECT_RETRIES: u32 = 100;
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for the process to exit after its monitor has disconnected.
-const DYING_LIMIT: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to check a process whose monitor has disconnected.
-const GONE_POLL: Duration = Duration::from_millis(200);
+const DISCONNECTED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A handle to a QEMU process, with the connection to its monitor.
 #[derive(Debug)]
 pub(super) struct KvmMachine {
-    folder: PathBuf,
+    dir: PathBuf,
     intent: Intent,
     process: ProcessIdentity,
     info: MachineInfo,
     platform: Option<RunningPlatform>,
     qmp: Qmp,
-    pub(super) watch: super::guest::GuestWatch,
+    pub(super) probe_state: super::guest::ProbeState,
     /// Set after a start or reset: the time by which the firmware is assumed to have initialized, and the
     /// length of the console log when it began.
-    firmware: Option<(Instant, u64)>,
+    firmware_init: Option<(Instant, u64)>,
     /// Set once this handle has ended the machine.
-    ended: Option<Ended>,
+    exit_reason: Option<ExitReason>,
     /// The free-space reserve of each block job that this owner started, by job ID.
     pub(super) reserves: BTreeMap<String, Reserve>,
     /// Whether the disks are known to be active. A migration can leave them inactive.
@@ -59,12 +59,12 @@ pub(super) struct KvmMachine {
 
 impl KvmMachine {
     /// Connects to the live process that the intent record names.
-    pub(super) async fn connect(folder: PathBuf, intent: Intent) -> Result<Self, HypervisorError> {
+    pub(super) async fn connect(dir: PathBuf, intent: Intent) -> Result<Self, HypervisorError> {
         let run = intent
             .run
             .clone()
             .ok_or_else(|| HypervisorError::Monitor("the record names no process".into()))?;
-        let qmp = open_monitor(&folder).await?;
+        let qmp = open_monitor(&dir).await?;
         let age = SystemTime::now()
             .duration_since(UNIX_EPOCH + Duration::from_millis(run.started_at_unix_ms.unsigned_abs()))
             .unwrap_or_default();
@@ -77,21 +77,21 @@ impl KvmMachine {
             accelerator: intent.accelerator.clone(),
         };
         let mut machine = Self {
-            folder,
+            dir,
             intent,
             process: run.process,
             info,
             platform: None,
             qmp,
-            watch: super::guest::GuestWatch::default(),
-            firmware: None,
-            ended: None,
+            probe_state: super::guest::ProbeState::default(),
+            firmware_init: None,
+            exit_reason: None,
             reserves: BTreeMap::new(),
             disks_active: false,
         };
-        machine.note_firmware(FIRMWARE_LIMIT.saturating_sub(age));
-        if let Some((_, console_length)) = machine.firmware {
-            machine.watch.begin_boot(console_length);
+        machine.begin_firmware_init(FIRMWARE_INIT_TIMEOUT.saturating_sub(age));
+        if let Some((_, console_length)) = machine.firmware_init {
+            machine.probe_state.begin_boot(console_length);
         }
         machine.platform = machine.query_platform().await?;
         if let Some(platform) = &machine.platform {
@@ -102,7 +102,7 @@ impl KvmMachine {
         // Pin the machine type of a guest that an older build started.
         if let (None, Some(platform)) = (&machine.profile().guest.machine_type, &machine.platform) {
             machine.intent.profile.guest.machine_type = Some(platform.machine_type.clone());
-            machine.intent.write(&machine.folder)?;
+            machine.intent.write(&machine.dir)?;
         }
         Ok(machine)
     }
@@ -115,8 +115,8 @@ impl KvmMachine {
         self.process.pid
     }
 
-    pub(super) fn folder(&self) -> &Path {
-        &self.folder
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     pub(super) const fn spec(&self) -> &MachineSpec {
@@ -126,15 +126,15 @@ impl KvmMachine {
     /// Records that the root disk has become a volume.
     pub(super) fn set_boot_volume(&mut self, volume: VolumeDisk) -> Result<(), HypervisorError> {
         self.intent.spec.boot_volume = Some(volume);
-        self.intent.write(&self.folder)
+        self.intent.write(&self.dir)
     }
 
-    fn log_length(&self) -> u64 {
-        fs::metadata(self.folder.join(CONSOLE_LOG)).map_or(0, |m| m.len())
+    fn console_log_length(&self) -> u64 {
+        fs::metadata(self.dir.join(CONSOLE_LOG)).map_or(0, |m| m.len())
     }
 
-    fn note_firmware(&mut self, limit: Duration) {
-        self.firmware = (!limit.is_zero()).then(|| (Instant::now() + limit, self.log_length()));
+    fn begin_firmware_init(&mut self, limit: Duration) {
+        self.firmware_init = (!limit.is_zero()).then(|| (Instant::now() + limit, self.console_log_length()));
     }
 
     /// Waits until it is safe to reset the guest.
@@ -142,10 +142,10 @@ impl KvmMachine {
     /// SeaBIOS hangs forever if it is reset while it initializes (seen with QEMU 7.2 under TCG, for one in
     /// four resets within the first 120 ms). So this waits until the guest has written to its console, which
     /// the BIOS does not do here, or until the firmware must have finished.
-    async fn firmware_is_through(&self) {
-        if let Some((until, length)) = self.firmware {
-            while Instant::now() < until && self.log_length() <= length {
-                tokio::time::sleep(FIRMWARE_POLL).await;
+    async fn wait_for_firmware_init(&self) {
+        if let Some((deadline, length)) = self.firmware_init {
+            while Instant::now() < deadline && self.console_log_length() <= length {
+                tokio::time::sleep(FIRMWARE_POLL_INTERVAL).await;
             }
         }
     }
@@ -153,54 +153,54 @@ impl KvmMachine {
     async fn reset_machine(&mut self) -> Result<(), HypervisorError> {
         // A guest that was paused for the reset executes nothing, and its firmware has either finished or not
         // begun.
-        if !matches!(self.query().await?, RunState::Paused(_)) {
-            self.firmware_is_through().await;
+        if !matches!(self.query_state().await?, RunState::Paused(_)) {
+            self.wait_for_firmware_init().await;
         }
-        self.expect_guest("be reset").await?;
-        self.command("system_reset").await?;
-        self.watch.begin_boot(self.log_length());
-        self.note_firmware(FIRMWARE_LIMIT);
+        self.require_guest("be reset").await?;
+        self.qmp_command_without_args("system_reset").await?;
+        self.probe_state.begin_boot(self.console_log_length());
+        self.begin_firmware_init(FIRMWARE_INIT_TIMEOUT);
         Ok(())
     }
 
-    async fn command(&mut self, name: &'static str) -> Result<Value, HypervisorError> {
-        self.ask(name, json!({})).await
+    async fn qmp_command_without_args(&mut self, name: &'static str) -> Result<Value, HypervisorError> {
+        self.qmp_command(name, json!({})).await
     }
 
     /// Runs a QMP command, reconnecting first if the monitor has disconnected while the process is alive.
-    pub(super) async fn ask(
+    pub(super) async fn qmp_command(
         &mut self,
         name: &'static str,
         mut arguments: Value,
     ) -> Result<Value, HypervisorError> {
         self.prepare_command(name, &mut arguments)?;
         if self.qmp.is_closed() && self.process.is_alive() {
-            self.qmp = open_monitor(&self.folder).await?;
+            self.qmp = open_monitor(&self.dir).await?;
         }
-        self.qmp.execute(name, arguments, COMMAND_LIMIT).await
+        self.qmp.execute(name, arguments, COMMAND_TIMEOUT).await
     }
 
     /// Passes an open file to QEMU under `name`. A later command that takes a descriptor consumes it by that
     /// name.
     pub(super) async fn pass_file(&mut self, name: &str, file: &fs::File) -> Result<(), HypervisorError> {
-        self.qmp.send_file(file, COMMAND_LIMIT).await?;
-        self.ask("getfd", json!({ "fdname": name })).await.map(drop)
+        self.qmp.send_file(file, COMMAND_TIMEOUT).await?;
+        self.qmp_command("getfd", json!({ "fdname": name })).await.map(drop)
     }
 
-    async fn query(&mut self) -> Result<RunState, HypervisorError> {
+    async fn query_state(&mut self) -> Result<RunState, HypervisorError> {
         if !self.process.is_alive() {
             return Ok(RunState::Gone);
         }
-        let answer = match self.command("query-status").await {
-            Ok(answer) => answer,
+        let response = match self.qmp_command_without_args("query-status").await {
+            Ok(response) => response,
             // An exiting process closes its sockets a moment before it is gone.
-            Err(_) if self.qmp.is_closed() && self.process.wait_end(DYING_LIMIT).await => {
+            Err(_) if self.qmp.is_closed() && self.process.wait_for_exit(EXIT_TIMEOUT).await => {
                 return Ok(RunState::Gone);
             }
             Err(error) => return Err(error),
         };
         Ok(
-            match answer.get("status").and_then(Value::as_str).unwrap_or("unknown") {
+            match response.get("status").and_then(Value::as_str).unwrap_or("unknown") {
                 "running" => RunState::Running,
                 "shutdown" => RunState::PoweredOff,
                 other => RunState::Paused(other.to_owned()),
@@ -209,60 +209,60 @@ impl KvmMachine {
     }
 
     /// Fails unless the guest is running or paused.
-    pub(super) async fn expect_guest(&mut self, act: &'static str) -> Result<(), HypervisorError> {
-        let state = self.query().await?;
-        state.expect_guest(&self.info.id, act)
+    pub(super) async fn require_guest(&mut self, action: &'static str) -> Result<(), HypervisorError> {
+        let state = self.query_state().await?;
+        state.require_guest(&self.info.id, action)
     }
 
     /// Wakes a guest from ACPI S3, in which it ignores both `cont` and the power button.
     async fn wake_if_suspended(&mut self) -> Result<(), HypervisorError> {
-        if self.query().await?.is_suspended() {
-            self.command("system_wakeup").await?;
+        if self.query_state().await?.is_suspended() {
+            self.qmp_command_without_args("system_wakeup").await?;
         }
         Ok(())
     }
 
-    async fn end_process(&mut self) -> Result<Ended, HypervisorError> {
-        if let Some(ended) = &self.ended {
-            return Ok(ended.clone());
+    async fn end_process(&mut self) -> Result<ExitReason, HypervisorError> {
+        if let Some(reason) = &self.exit_reason {
+            return Ok(reason.clone());
         }
-        let ended = match self.query().await {
-            Ok(RunState::Gone) => Ended::Crashed,
-            Ok(state) if state.crash_reason().is_some() => Ended::Crashed,
-            Ok(RunState::PoweredOff) => Ended::PoweredOff,
-            Ok(RunState::Running | RunState::Paused(_)) | Err(_) => Ended::Forced,
+        let reason = match self.query_state().await {
+            Ok(RunState::Gone) => ExitReason::Crashed,
+            Ok(state) if state.crash_reason().is_some() => ExitReason::Crashed,
+            Ok(RunState::PoweredOff) => ExitReason::PoweredOff,
+            Ok(RunState::Running | RunState::Paused(_)) | Err(_) => ExitReason::Forced,
         };
         // `quit` closes the disks cleanly. A process that does not respond or exit in time is killed.
-        let quit = self.qmp.execute("quit", json!({}), QUIT_LIMIT).await;
-        if quit.is_err() || !self.process.wait_end(QUIT_LIMIT).await {
-            kill(&self.process, &self.folder).await?;
+        let quit = self.qmp.execute("quit", json!({}), QUIT_TIMEOUT).await;
+        if quit.is_err() || !self.process.wait_for_exit(QUIT_TIMEOUT).await {
+            kill(&self.process, &self.dir).await?;
         }
-        super::tpm::stop(&self.folder).await?;
+        super::tpm::stop(&self.dir).await?;
         if let Some(cgroup) = &self.profile().cgroup {
             cgroup.remove().await;
         }
         self.intent.run = None;
-        self.intent.ended = Some(ended.clone());
-        self.ended = Some(ended.clone());
-        self.intent.write(&self.folder)?;
-        Ok(ended)
+        self.intent.ended = Some(reason.clone());
+        self.exit_reason = Some(reason.clone());
+        self.intent.write(&self.dir)?;
+        Ok(reason)
     }
 }
 
-async fn open_monitor(folder: &Path) -> Result<Qmp, HypervisorError> {
+async fn open_monitor(dir: &Path) -> Result<Qmp, HypervisorError> {
     let mut tries = 0;
     let stream = loop {
-        match connect(folder, MONITOR).await {
+        match connect(dir, MONITOR).await {
             Ok(stream) => break stream,
             // The socket refuses connections between its creation and QEMU's call to `listen`.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && tries < CONNECT_TRIES => {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && tries < MAX_CONNECT_RETRIES => {
                 tries += 1;
-                tokio::time::sleep(CONNECT_PAUSE).await;
+                tokio::time::sleep(CONNECT_RETRY_INTERVAL).await;
             }
-            Err(error) => return Err(HypervisorError::io("connect to", folder.join(MONITOR))(error)),
+            Err(error) => return Err(HypervisorError::io("connect to", dir.join(MONITOR))(error)),
         }
     };
-    Qmp::negotiate(stream, COMMAND_LIMIT).await
+    Qmp::negotiate(stream, COMMAND_TIMEOUT).await
 }
 
 impl Machine for KvmMachine {
@@ -275,36 +275,36 @@ impl Machine for KvmMachine {
     }
 
     fn status(&mut self) -> BoxFuture<'_, Result<RunState, HypervisorError>> {
-        Box::pin(self.query())
+        Box::pin(self.query_state())
     }
 
     fn changed(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if self.qmp.next_event().await.is_none() {
-                tokio::time::sleep(GONE_POLL).await;
+                tokio::time::sleep(DISCONNECTED_POLL_INTERVAL).await;
             }
         })
     }
 
     fn press_power_button(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
-            self.expect_guest("be shut down").await?;
+            self.require_guest("be shut down").await?;
             self.wake_if_suspended().await?;
-            self.command("system_powerdown").await.map(drop)
+            self.qmp_command_without_args("system_powerdown").await.map(drop)
         })
     }
 
     fn pause(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
-            self.expect_guest("be paused").await?;
-            self.command("stop").await.map(drop)
+            self.require_guest("be paused").await?;
+            self.qmp_command_without_args("stop").await.map(drop)
         })
     }
 
     fn pause_for_reset(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
-            if self.query().await? == RunState::Running {
-                self.firmware_is_through().await;
+            if self.query_state().await? == RunState::Running {
+                self.wait_for_firmware_init().await;
             }
             self.pause().await
         })
@@ -312,13 +312,13 @@ impl Machine for KvmMachine {
 
     fn resume(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
-            self.expect_guest("be resumed").await?;
-            self.command("cont").await?;
+            self.require_guest("be resumed").await?;
+            self.qmp_command_without_args("cont").await?;
             self.wake_if_suspended().await?;
-            self.watch.resumes += 1;
-            if self.firmware.is_some() {
+            self.probe_state.resumes += 1;
+            if self.firmware_init.is_some() {
                 // The guest may have been reset while it was paused, in which case its firmware starts now.
-                self.note_firmware(FIRMWARE_LIMIT);
+                self.begin_firmware_init(FIRMWARE_INIT_TIMEOUT);
             }
             Ok(())
         })
@@ -328,7 +328,7 @@ impl Machine for KvmMachine {
         Box::pin(self.reset_machine())
     }
 
-    fn end(&mut self) -> BoxFuture<'_, Result<Ended, HypervisorError>> {
+    fn end(&mut self) -> BoxFuture<'_, Result<ExitReason, HypervisorError>> {
         Box::pin(self.end_process())
     }
 
@@ -368,12 +368,12 @@ impl Machine for KvmMachine {
         Box::pin(self.grow_disk(id, size_bytes))
     }
 
-    fn copy<'a>(&'a mut self, id: &'a DiskId, to: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
+    fn start_copy<'a>(&'a mut self, id: &'a DiskId, to: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(self.begin_copy(id, to))
     }
 
-    fn copied<'a>(&'a mut self, id: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
-        Box::pin(self.copy_is_whole(id))
+    fn poll_copy<'a>(&'a mut self, id: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
+        Box::pin(self.copy_is_complete(id))
     }
 
     fn export(&mut self) -> Option<&mut dyn crate::export::LiveExport> {
@@ -403,34 +403,34 @@ impl Machine for KvmMachine {
         Box::pin(async { Ok(Some(self.topology().await?.size())) })
     }
 
-    fn resize(&mut self, wanted: crate::MachineSize) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        Box::pin(self.grow_to(wanted))
+    fn resize(&mut self, desired: crate::MachineSize) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(self.grow_to(desired))
     }
 
     fn set_movable(&mut self, movable: bool) -> Result<bool, HypervisorError> {
         if self.intent.spec.movable != movable {
             let mut intent = self.intent.clone();
             intent.spec.movable = movable;
-            intent.write(&self.folder)?;
+            intent.write(&self.dir)?;
             self.intent = intent;
         }
         Ok(true)
     }
 
-    fn portrait(&mut self) -> BoxFuture<'_, Result<Portrait, HypervisorError>> {
-        Box::pin(self.draw())
+    fn migration_spec(&mut self) -> BoxFuture<'_, Result<MigrationSpec, HypervisorError>> {
+        Box::pin(self.describe_for_migration())
     }
 
-    fn send(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
-        Box::pin(self.begin_to_send())
+    fn start_migration(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
+        Box::pin(self.start_outgoing_migration())
     }
 
-    fn passage(&mut self) -> BoxFuture<'_, Result<Passage, HypervisorError>> {
-        Box::pin(self.how_far())
+    fn migration_progress(&mut self) -> BoxFuture<'_, Result<MigrationProgress, HypervisorError>> {
+        Box::pin(self.poll_migration())
     }
 
-    fn stay(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        Box::pin(self.end_sending())
+    fn cancel_migration(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(self.cancel_outgoing_migration())
     }
 
     fn activate_disks(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
@@ -443,17 +443,17 @@ impl Machine for KvmMachine {
 
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>> {
         Box::pin(async {
-            let stream = connect(&self.folder, CONSOLE).await?;
+            let stream = connect(&self.dir, CONSOLE).await?;
             Ok(Box::new(stream) as Box<dyn ConsoleStream>)
         })
     }
 
     fn console_history(&self, max: usize) -> io::Result<Vec<u8>> {
-        serial::history(&self.folder, max)
+        serial::history(&self.dir, max)
     }
 
     fn trim_logs(&self) -> io::Result<()> {
-        serial::trim(&self.folder)?;
+        serial::trim(&self.dir)?;
         if self.profile().confined {
             super::sandbox::release_deleted(self.pid())?;
         }

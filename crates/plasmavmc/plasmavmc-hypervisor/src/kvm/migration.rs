@@ -22,25 +22,25 @@ use super::profile::GuestProfile;
 use super::resize::Topology;
 use crate::folders::timed_out;
 use crate::serial::{connect, listen};
-use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, NicId, Passage, Portrait};
+use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, NicId, MigrationProgress, MigrationSpec};
 
 /// The names of the migration sockets in a machine's directory.
-const OUT: &str = "out.sock";
-const IN: &str = "in.sock";
+const OUTGOING_SOCKET: &str = "out.sock";
+const INCOMING_SOCKET: &str = "in.sock";
 /// How long to wait for QEMU to connect to the migration socket.
-const SOCKET_LIMIT: Duration = Duration::from_secs(20);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a cancelled migration to stop.
-const CANCEL_LIMIT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(20);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// QEMU pauses the guest once the remaining state can be sent within this time.
-const LAST_STEP_MS: u64 = 300;
+const MAX_DOWNTIME_MS: u64 = 300;
 /// Higher than any network's speed, so that QEMU does not throttle the migration.
-const BYTES_PER_S: u64 = 100 << 30;
+const MAX_BANDWIDTH_BYTES_PER_S: u64 = 100 << 30;
 
 /// The guest-visible hardware that the specification does not determine. A migration target must reproduce it
 /// exactly.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Guise {
+pub(super) struct MachineAbi {
     /// The exact, versioned machine type.
     pub(super) board: String,
     /// Volumes and the ports that they are plugged into.
@@ -69,7 +69,7 @@ pub(super) struct Guise {
     pub(super) nics: Vec<(NicId, String)>,
 }
 
-impl Portrait {
+impl MigrationSpec {
     /// Whether the guest has a NoCloud CD-ROM, which the target must recreate.
     #[must_use]
     pub fn has_seed_cdrom(&self) -> bool {
@@ -77,47 +77,47 @@ impl Portrait {
     }
 }
 
-impl Guise {
+impl MachineAbi {
     /// Parses the description sent by the source host. Its values become part of QEMU's command line, so only
     /// letters, digits, `-` and `.` are accepted.
-    pub(super) fn read(portrait: &Portrait) -> Result<Self, HypervisorError> {
-        let invalid = |why: String| {
-            HypervisorError::Invalid(format!("invalid machine description from the source node: {why}"))
+    pub(super) fn parse(migration_spec: &MigrationSpec) -> Result<Self, HypervisorError> {
+        let invalid = |reason: String| {
+            HypervisorError::Invalid(format!("invalid machine description from the source node: {reason}"))
         };
-        let guise = Self::deserialize(&portrait.0).map_err(|error| invalid(error.to_string()))?;
-        let plain = |word: &str| {
-            let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.');
-            (1..=40).contains(&word.len()) && word.bytes().all(fits)
+        let abi = Self::deserialize(&migration_spec.0).map_err(|error| invalid(error.to_string()))?;
+        let is_safe_word = |word: &str| {
+            let is_safe_char = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.');
+            (1..=40).contains(&word.len()) && word.bytes().all(is_safe_char)
         };
-        let nic_ports = guise.nics.iter().map(|(_, port)| port);
-        let mut ports = guise.disks.iter().map(|(_, port)| port).chain(nic_ports);
-        if !plain(&guise.board) || !ports.all(|port| plain(port)) {
+        let nic_ports = abi.nics.iter().map(|(_, port)| port);
+        let mut ports = abi.disks.iter().map(|(_, port)| port).chain(nic_ports);
+        if !is_safe_word(&abi.board) || !ports.all(|port| is_safe_word(port)) {
             return Err(invalid("it contains invalid values".to_owned()));
         }
-        Ok(guise)
+        Ok(abi)
     }
 
     pub(super) fn port_of(&self, id: &DiskId) -> Result<&str, HypervisorError> {
-        let port = self.disks.iter().find(|(known, _)| known == id);
+        let port = self.disks.iter().find(|(disk_id, _)| disk_id == id);
         port.map(|(_, port)| port.as_str())
             .ok_or_else(|| HypervisorError::Invalid(format!("the guest does not have volume {id}")))
     }
 
     /// Returns `spec` restricted to the devices that the guest has now. Any others are hot-plugged after the
     /// migration.
-    pub(super) fn fitted(&self, spec: &MachineSpec) -> Result<MachineSpec, HypervisorError> {
-        let known = |id: &DiskId| {
+    pub(super) fn adapt_spec(&self, spec: &MachineSpec) -> Result<MachineSpec, HypervisorError> {
+        let spec_has_volume = |id: &DiskId| {
             spec.boot_volume
                 .iter()
                 .chain(&spec.volumes)
                 .any(|volume| volume.id == *id)
         };
-        if let Some((id, _)) = self.disks.iter().find(|(id, _)| !known(id)) {
+        if let Some((id, _)) = self.disks.iter().find(|(id, _)| !spec_has_volume(id)) {
             let text = format!("volume {id} is being detached from the guest; try again");
             return Err(HypervisorError::Invalid(text));
         }
-        let is_wanted = |id: &NicId| spec.hardware.nics.iter().any(|nic| nic.id == *id);
-        if let Some((id, _)) = self.nics.iter().find(|(id, _)| !is_wanted(id)) {
+        let spec_has_nic = |id: &NicId| spec.hardware.nics.iter().any(|nic| nic.id == *id);
+        if let Some((id, _)) = self.nics.iter().find(|(id, _)| !spec_has_nic(id)) {
             let text = format!(
                 "the guest has not released NIC {} yet; try again, or reboot the VM",
                 id.index
@@ -129,41 +129,41 @@ impl Guise {
                 "the guest's NoCloud drive cannot be created on this node; install the package genisoimage";
             return Err(HypervisorError::Invalid(text.to_owned()));
         }
-        let mut fitted = spec.clone();
+        let mut adapted = spec.clone();
         match &self.topology {
-            Some(topology) => topology.apply_to(&mut fitted),
-            None => fitted.hotplug = crate::HotplugLimits::default(),
+            Some(topology) => topology.apply_to(&mut adapted),
+            None => adapted.hotplug = crate::HotplugLimits::default(),
         }
         if spec.has_seed_cdrom() && !self.seed_cdrom {
-            fitted.seed = None;
+            adapted.seed = None;
         }
-        fitted.hardware.cdroms = cdrom::for_incoming(&spec.hardware.cdroms, &self.media)?;
-        fitted.volumes.retain(|volume| self.port_of(&volume.id).is_ok());
-        fitted
+        adapted.hardware.cdroms = cdrom::for_incoming(&spec.hardware.cdroms, &self.media)?;
+        adapted.volumes.retain(|volume| self.port_of(&volume.id).is_ok());
+        adapted
             .hardware
             .nics
             .retain(|nic| self.nics.iter().any(|(id, _)| *id == nic.id));
-        Ok(fitted)
+        Ok(adapted)
     }
 }
 
 impl KvmMachine {
-    pub(super) async fn draw(&mut self) -> Result<Portrait, HypervisorError> {
-        self.expect_guest("be migrated").await?;
+    pub(super) async fn describe_for_migration(&mut self) -> Result<MigrationSpec, HypervisorError> {
+        self.require_guest("be migrated").await?;
         // The caller lists and copies the disk layers next, so they must not change.
         self.cancel_merges().await?;
         let board = self
-            .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
+            .qmp_command("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;
         let board = board.as_str().unwrap_or_default();
-        let seen = self.seen().await?;
-        if seen.nodes.len() != seen.devices.len() {
+        let volumes = self.query_volumes().await?;
+        if volumes.nodes.len() != volumes.devices.len() {
             return Err(HypervisorError::Monitor(
                 "a disk is being attached or detached".to_owned(),
             ));
         }
         let mut disks = Vec::new();
-        for id in seen.devices {
+        for id in volumes.devices {
             // The boot volume's port is fixed.
             if self.spec().boot_volume.as_ref().is_some_and(|boot| boot.id == id) {
                 continue;
@@ -172,108 +172,108 @@ impl KvmMachine {
             let port = self.port_of_volume(&id).await?;
             disks.push((id, port));
         }
-        let guise = Guise {
+        let abi = MachineAbi {
             board: board.trim_end_matches("-machine").to_owned(),
             disks,
             nics: self.nic_ports().await?,
             guest_agent: self.has_agent_channel().await?,
-            screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
+            screen: self.qmp_command("query-vnc", json!({})).await?["enabled"] == true,
             seed_cdrom: self.spec().has_seed_cdrom(),
             profile: self.profile().guest.clone(),
             media: self.inserted_media().await?,
             topology: Some(self.topology().await?),
         };
-        let drawn = serde_json::to_value(guise);
-        Ok(Portrait(
-            drawn.map_err(|error| HypervisorError::Monitor(error.to_string()))?,
+        let serialized = serde_json::to_value(abi);
+        Ok(MigrationSpec(
+            serialized.map_err(|error| HypervisorError::Monitor(error.to_string()))?,
         ))
     }
 
-    pub(super) async fn begin_to_send(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
-        self.expect_guest("be migrated").await?;
+    pub(super) async fn start_outgoing_migration(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
+        self.require_guest("be migrated").await?;
         self.disks_active = false;
         let has_mirrors = !self.mirror_jobs().await?.is_empty();
         self.set_capability("pause-before-switchover", has_mirrors)
             .await?;
         let socket =
-            listen(self.folder(), OUT).map_err(HypervisorError::io("listen on", self.folder().join(OUT)))?;
+            listen(self.dir(), OUTGOING_SOCKET).map_err(HypervisorError::io("listen on", self.dir().join(OUTGOING_SOCKET)))?;
         // Throttle a guest that dirties memory faster than the network can send it.
         self.set_capability("auto-converge", true).await?;
-        let limits = json!({ "downtime-limit": LAST_STEP_MS, "max-bandwidth": BYTES_PER_S });
-        self.ask("migrate-set-parameters", limits).await?;
-        self.ask("migrate", json!({ "uri": format!("unix:{OUT}") }))
+        let limits = json!({ "downtime-limit": MAX_DOWNTIME_MS, "max-bandwidth": MAX_BANDWIDTH_BYTES_PER_S });
+        self.qmp_command("migrate-set-parameters", limits).await?;
+        self.qmp_command("migrate", json!({ "uri": format!("unix:{OUTGOING_SOCKET}") }))
             .await?;
-        let accepted = timeout(SOCKET_LIMIT, socket.accept()).await;
-        let accepted = accepted.map_err(|_| timed_out("the start of a migration", SOCKET_LIMIT))?;
-        let (stream, _) = accepted.map_err(HypervisorError::io("accept on", self.folder().join(OUT)))?;
+        let accepted = timeout(SOCKET_TIMEOUT, socket.accept()).await;
+        let accepted = accepted.map_err(|_| timed_out("the start of a migration", SOCKET_TIMEOUT))?;
+        let (stream, _) = accepted.map_err(HypervisorError::io("accept on", self.dir().join(OUTGOING_SOCKET)))?;
         Ok(Box::new(stream))
     }
 
     /// Makes a machine that was started as a migration target listen for the incoming guest.
-    pub(super) async fn listen_for_guest(
+    pub(super) async fn start_incoming_migration(
         &mut self,
-        source: &Guise,
+        source: &MachineAbi,
     ) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
         if let Some(topology) = &source.topology {
             self.restore_topology(topology).await?;
         }
         // Without this, QEMU would open the disks for writing as soon as the guest has arrived.
         self.set_capability("late-block-activate", true).await?;
-        self.ask("migrate-incoming", json!({ "uri": format!("unix:{IN}") }))
+        self.qmp_command("migrate-incoming", json!({ "uri": format!("unix:{INCOMING_SOCKET}") }))
             .await?;
-        let stream = connect(self.folder(), IN).await;
-        let stream = stream.map_err(HypervisorError::io("connect to", self.folder().join(IN)))?;
+        let stream = connect(self.dir(), INCOMING_SOCKET).await;
+        let stream = stream.map_err(HypervisorError::io("connect to", self.dir().join(INCOMING_SOCKET)))?;
         Ok(Box::new(stream))
     }
 
     async fn set_capability(&mut self, capability: &str, state: bool) -> Result<(), HypervisorError> {
-        let on = json!({ "capabilities": [{ "capability": capability, "state": state }] });
-        self.ask("migrate-set-capabilities", on).await.map(drop)
+        let arguments = json!({ "capabilities": [{ "capability": capability, "state": state }] });
+        self.qmp_command("migrate-set-capabilities", arguments).await.map(drop)
     }
 
     /// Queries the migration's progress. If QEMU has paused before the switchover, this also completes the
     /// disk mirrors and lets it continue.
-    pub(super) async fn how_far(&mut self) -> Result<Passage, HypervisorError> {
-        let told = self.ask("query-migrate", json!({})).await?;
-        if told["status"] == "pre-switchover"
+    pub(super) async fn poll_migration(&mut self) -> Result<MigrationProgress, HypervisorError> {
+        let reply = self.qmp_command("query-migrate", json!({})).await?;
+        if reply["status"] == "pre-switchover"
             && let Err(error) = self.finish_mirrors().await
         {
-            return Ok(Passage::Failed(error.to_string()));
+            return Ok(MigrationProgress::Failed(error.to_string()));
         }
-        Ok(read(&told))
+        Ok(parse_progress(&reply))
     }
 
-    pub(super) async fn end_sending(&mut self) -> Result<(), HypervisorError> {
-        self.ask("migrate_cancel", json!({})).await?;
-        let ended = async {
-            while matches!(self.how_far().await?, Passage::Underway { .. }) {
-                sleep(POLL).await;
+    pub(super) async fn cancel_outgoing_migration(&mut self) -> Result<(), HypervisorError> {
+        self.qmp_command("migrate_cancel", json!({})).await?;
+        let stopped = async {
+            while matches!(self.poll_migration().await?, MigrationProgress::InProgress { .. }) {
+                sleep(POLL_INTERVAL).await;
             }
             Ok::<_, HypervisorError>(())
         };
-        timeout(CANCEL_LIMIT, ended)
+        timeout(CANCEL_TIMEOUT, stopped)
             .await
-            .map_err(|_| timed_out("the completion of a migration", CANCEL_LIMIT))??;
+            .map_err(|_| timed_out("the completion of a migration", CANCEL_TIMEOUT))??;
         self.clear_mirrors().await
     }
 }
 
-fn read(told: &Value) -> Passage {
-    let number = |path: &str| told.pointer(path).and_then(Value::as_u64).unwrap_or(0);
+fn parse_progress(reply: &Value) -> MigrationProgress {
+    let number = |path: &str| reply.pointer(path).and_then(Value::as_u64).unwrap_or(0);
     let sent_bytes = number("/ram/transferred");
-    match told.get("status").and_then(Value::as_str) {
-        None | Some("none") => Passage::Absent,
-        Some("completed") => Passage::Complete {
+    match reply.get("status").and_then(Value::as_str) {
+        None | Some("none") => MigrationProgress::Absent,
+        Some("completed") => MigrationProgress::Complete {
             sent_bytes,
-            stood_ms: number("/downtime"),
+            downtime_ms: number("/downtime"),
         },
-        Some(ended @ ("failed" | "cancelled")) => {
-            let why = told.get("error-desc").and_then(Value::as_str);
-            Passage::Failed(why.unwrap_or(ended).to_owned())
+        Some(final_status @ ("failed" | "cancelled")) => {
+            let reason = reply.get("error-desc").and_then(Value::as_str);
+            MigrationProgress::Failed(reason.unwrap_or(final_status).to_owned())
         }
-        Some(_) => Passage::Underway {
+        Some(_) => MigrationProgress::InProgress {
             sent_bytes,
-            left_bytes: number("/ram/remaining"),
+            remaining_bytes: number("/ram/remaining"),
         },
     }
 }
@@ -283,19 +283,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_portrait_of_plain_words_is_read_and_no_other() {
+    fn migration_spec_with_unsafe_values_is_rejected() {
         let id = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
-        let read = |board: &str, port: &str| {
-            Guise::read(&Portrait(json!({ "board": board, "disks": [[id, port]] })))
+        let parse_abi = |board: &str, port: &str| {
+            MachineAbi::parse(&MigrationSpec(json!({ "board": board, "disks": [[id, port]] })))
         };
-        let guise = read("pc-q35-7.2", "rp4").unwrap();
+        let abi = parse_abi("pc-q35-7.2", "rp4").unwrap();
         let id = DiskId::try_from(id.to_owned()).unwrap();
-        assert_eq!(guise.port_of(&id).unwrap(), "rp4");
-        assert!(guise.port_of(&DiskId::of_number(7)).is_err());
+        assert_eq!(abi.port_of(&id).unwrap(), "rp4");
+        assert!(abi.port_of(&DiskId::from_u128(7)).is_err());
         for (board, port) in [("q35,accel=x", "rp4"), ("", "rp4"), ("q35", "rp4,bus=x")] {
-            assert!(read(board, port).is_err(), "{board} {port}");
+            assert!(parse_abi(board, port).is_err(), "{board} {port}");
         }
-        assert!(Guise::read(&Portrait(json!({}))).is_err());
+        assert!(MachineAbi::parse(&MigrationSpec(json!({}))).is_err());
     }
 
     #[test]
@@ -308,16 +308,16 @@ mod tests {
             }))
             .unwrap()
         };
-        let with = spec(Some("/seed.iso"));
-        let without = spec(None);
-        let older = Guise::read(&Portrait(json!({ "board": "q35", "disks": [] }))).unwrap();
-        assert_eq!(older.fitted(&with).unwrap(), without);
-        let newer = Portrait(json!({ "board": "q35", "disks": [], "seed_cdrom": true }));
-        let newer = Guise::read(&newer).unwrap();
-        assert_eq!(newer.fitted(&with).unwrap(), with);
+        let with_seed = spec(Some("/seed.iso"));
+        let without_seed = spec(None);
+        let older = MachineAbi::parse(&MigrationSpec(json!({ "board": "q35", "disks": [] }))).unwrap();
+        assert_eq!(older.adapt_spec(&with_seed).unwrap(), without_seed);
+        let newer = MigrationSpec(json!({ "board": "q35", "disks": [], "seed_cdrom": true }));
+        let newer = MachineAbi::parse(&newer).unwrap();
+        assert_eq!(newer.adapt_spec(&with_seed).unwrap(), with_seed);
         assert!(
             newer
-                .fitted(&without)
+                .adapt_spec(&without_seed)
                 .unwrap_err()
                 .to_string()
                 .contains("genisoimage")
@@ -325,33 +325,33 @@ mod tests {
     }
 
     #[test]
-    fn what_qemu_says_of_a_migration_is_understood() {
-        for (told, expected) in [
-            (json!({}), Passage::Absent),
+    fn parses_query_migrate_replies() {
+        for (reply, expected) in [
+            (json!({}), MigrationProgress::Absent),
             (
                 json!({ "status": "active", "ram": { "transferred": 5, "remaining": 7 } }),
-                Passage::Underway {
+                MigrationProgress::InProgress {
                     sent_bytes: 5,
-                    left_bytes: 7,
+                    remaining_bytes: 7,
                 },
             ),
             (
                 json!({ "status": "completed", "downtime": 98, "ram": { "transferred": 9 } }),
-                Passage::Complete {
+                MigrationProgress::Complete {
                     sent_bytes: 9,
-                    stood_ms: 98,
+                    downtime_ms: 98,
                 },
             ),
             (
                 json!({ "status": "failed", "error-desc": "gone" }),
-                Passage::Failed("gone".to_owned()),
+                MigrationProgress::Failed("gone".to_owned()),
             ),
             (
                 json!({ "status": "cancelled" }),
-                Passage::Failed("cancelled".to_owned()),
+                MigrationProgress::Failed("cancelled".to_owned()),
             ),
         ] {
-            assert_eq!(read(&told), expected);
+            assert_eq!(parse_progress(&reply), expected);
         }
     }
 }

@@ -43,18 +43,18 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use futures::future::BoxFuture;
 use plasmavmc_core::device::HostDevice;
 
-use crate::folders::{Folders, Found, launch, remove_file, wait_for_socket};
+use crate::folders::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
 use crate::{
-    Accelerator, AcceleratorKind, Adopted, Awaiting, Boot, Capabilities, ConsoleStream, Host, HostInfo,
-    Hypervisor, HypervisorError, Inventory, Machine, MachineId, MachineSpec, Portrait, Preference,
+    Accelerator, AcceleratorKind, AdoptOutcome, IncomingMigration, DirectBoot, Capabilities, ConsoleStream, HostSettings, HostInfo,
+    Hypervisor, HypervisorError, Inventory, Machine, MachineId, MachineSpec, MigrationSpec, AcceleratorPreference,
     host_boot_id, process,
 };
 pub(crate) use command::MONITOR;
 use command::{Board, DISK, Launch, PID, RESCUE_DISK, SCREEN};
 use host::HostProbe;
 use machine::KvmMachine;
-use migration::Guise;
+use migration::MachineAbi;
 pub(crate) use profile::Profile;
 use sandbox::Sandbox;
 pub use settings::{Confinement, Settings};
@@ -72,21 +72,21 @@ fn default_program() -> &'static str {
         .unwrap_or(PROGRAM)
 }
 /// The file that receives QEMU's stderr, which explains a failed start.
-const ERRORS: &str = "qemu.log";
+const STDERR_FILE: &str = "qemu.log";
 
 /// The QEMU backend.
 #[derive(Debug)]
 pub struct KvmBackend {
-    folders: Folders,
+    machine_dirs: MachineDirs,
     accelerator: Accelerator,
     /// The settings for retrying a failed KVM probe. `None` unless the accelerator is chosen automatically.
-    retry_probe: Option<Host>,
+    probe_retry_settings: Option<HostSettings>,
     /// Overrides `accelerator` once a retried KVM probe has succeeded.
-    recovered: OnceLock<Accelerator>,
+    recovered_accelerator: OnceLock<Accelerator>,
     host: HostProbe,
     devices: Mutex<Vec<HostDevice>>,
     /// If set, this backend runs microvms that boot this kernel.
-    microvm: Option<Boot>,
+    microvm: Option<DirectBoot>,
 }
 
 impl KvmBackend {
@@ -109,9 +109,9 @@ impl KvmBackend {
         settings: Settings,
     ) -> Result<Self, HypervisorError> {
         Ok(Self {
-            folders: Folders::open(root, claimed_folder)?,
-            retry_probe: None,
-            recovered: OnceLock::new(),
+            machine_dirs: MachineDirs::open(root, claimed_dir)?,
+            probe_retry_settings: None,
+            recovered_accelerator: OnceLock::new(),
             devices: Mutex::default(),
             host: HostProbe::new(root, settings)?,
             accelerator,
@@ -124,19 +124,19 @@ impl KvmBackend {
     ///
     /// # Errors
     /// Same as [`KvmBackend::new`]. Also fails if a file named in `boot` cannot be opened.
-    pub fn microvm(root: &Path, accelerator: Accelerator, boot: Boot) -> Result<Self, HypervisorError> {
+    pub fn microvm(root: &Path, accelerator: Accelerator, boot: DirectBoot) -> Result<Self, HypervisorError> {
         Self::new(root, accelerator)?.into_microvm(boot)
     }
 
-    pub(crate) fn into_microvm(mut self, boot: Boot) -> Result<Self, HypervisorError> {
+    pub(crate) fn into_microvm(mut self, boot: DirectBoot) -> Result<Self, HypervisorError> {
         boot.check(MICROVM)?;
         self.microvm = Some(boot);
         Ok(self)
     }
 
     /// Probes the host immediately, so that the node can report its capabilities before any guest starts.
-    pub(crate) async fn probed(mut self, host: &Host) -> Self {
-        self.retry_probe = (host.accelerator == Preference::Auto).then(|| host.clone());
+    pub(crate) async fn with_host_probed(mut self, host: &HostSettings) -> Self {
+        self.probe_retry_settings = (host.accelerator == AcceleratorPreference::Auto).then(|| host.clone());
         self.probe_host().await;
         self
     }
@@ -147,96 +147,96 @@ impl KvmBackend {
         *self.devices.lock().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
-    async fn probe_again(&self) {
+    async fn refresh_probes(&self) {
         if let Some(host) = self
-            .retry_probe
+            .probe_retry_settings
             .as_ref()
             .filter(|_| self.accelerator().kind == AcceleratorKind::Tcg)
-            && let Some(kvm) = probe::retry(host.probe_image.as_deref(), &host.verdict_dir).await
+            && let Some(kvm) = probe::retry(host.probe_image.as_deref(), &host.probe_cache_dir).await
         {
             tracing::warn!(
                 reason = kvm.reason,
                 "KVM works now; running guests stay emulated until they restart"
             );
-            self.recovered.get_or_init(|| kvm);
+            self.recovered_accelerator.get_or_init(|| kvm);
         }
         self.probe_host().await;
     }
 
     /// Returns a machine's directory. Callers may keep their own files in it; `delete` removes those too.
     #[must_use]
-    pub fn folder(&self, id: &MachineId) -> PathBuf {
-        self.folders.of(id)
+    pub fn machine_dir(&self, id: &MachineId) -> PathBuf {
+        self.machine_dirs.dir_of(id)
     }
 
     async fn start_machine(&self, spec: &MachineSpec) -> Result<Box<dyn Machine>, HypervisorError> {
         spec.validate()?;
         let board = match &self.microvm {
-            Some(boot) => spec.expect_one_disk(MICROVM).map(|()| Board::Microvm(boot))?,
+            Some(boot) => spec.require_root_disk_only(MICROVM).map(|()| Board::Microvm(boot))?,
             None => Board::Q35(None),
         };
-        let folder = self.folders.make_for_start(&spec.id)?;
-        let _key = crate::rbd::EraseKey(folder.clone());
-        Ok(Box::new(self.launch_machine(spec, &folder, board).await?))
+        let dir = self.machine_dirs.create_for_start(&spec.id)?;
+        let _erase_key_on_drop = crate::rbd::EraseKeyOnDrop(dir.clone());
+        Ok(Box::new(self.launch_machine(spec, &dir, board).await?))
     }
 
     async fn launch_machine(
         &self,
         spec: &MachineSpec,
-        folder: &Path,
+        dir: &Path,
         board: Board<'_>,
     ) -> Result<KvmMachine, HypervisorError> {
         if spec.boot_volume.is_none() {
-            disk::ensure_overlay(&spec.disk, &folder.join(DISK)).await?;
+            disk::ensure_overlay(&spec.disk, &dir.join(DISK)).await?;
         }
-        for stale in [PID, RESCUE_DISK, export::OLD_BACKUP_FILE] {
-            remove_file(&folder.join(stale))?;
+        for stale in [PID, RESCUE_DISK, export::LEGACY_BACKUP_FILE] {
+            remove_file(&dir.join(stale))?;
         }
         if let Some(rescue) = &spec.rescue {
-            disk::ensure_overlay(rescue, &folder.join(RESCUE_DISK)).await?;
+            disk::ensure_overlay(rescue, &dir.join(RESCUE_DISK)).await?;
         }
-        tpm::stop(folder).await?;
-        launch::keep_crash_log(folder)?;
+        tpm::stop(dir).await?;
+        launch::save_crash_log(dir)?;
         let accelerator = self.accelerator().kind;
         let devices = passthrough::prepare(&spec.hardware.devices).await?;
         let mut spec = spec.clone();
-        let profile = self.choose_profile(&mut spec, folder, board).await?;
-        let sandbox = Sandbox::prepare(folder, &profile, accelerator)?;
-        let mut qemu = Launch::build(&spec, accelerator, folder, board, profile)?;
+        let profile = self.choose_profile(&mut spec, dir, board).await?;
+        let sandbox = Sandbox::prepare(dir, &profile, accelerator)?;
+        let mut qemu = Launch::build(&spec, accelerator, dir, board, profile)?;
         qemu.add_passthrough(&devices)?;
         let mut intent = Intent::new(spec.clone(), accelerator.as_str(), host_boot_id());
         intent.profile = qemu.profile.clone();
         // Persist the intent before spawning QEMU, so that the process can be found if the owner crashes.
-        intent.write(folder)?;
-        let launched = spawn(&sandbox, &self.host.settings.program, qemu, &mut intent).await;
-        if launched.is_err() {
-            self.folders.clear_failed_start(folder, intent).await;
-            self.remove_cgroup(folder).await;
-            tpm::stop(folder).await?;
+        intent.write(dir)?;
+        let result = spawn(&sandbox, &self.host.settings.program, qemu, &mut intent).await;
+        if result.is_err() {
+            self.machine_dirs.clear_failed_start(dir, intent).await;
+            self.remove_cgroup(dir).await;
+            tpm::stop(dir).await?;
         }
-        launched
+        result
     }
 
-    async fn await_guest(
+    async fn start_migration_target(
         &self,
         spec: &MachineSpec,
-        portrait: &Portrait,
-    ) -> Result<Awaiting, HypervisorError> {
+        migration_spec: &MigrationSpec,
+    ) -> Result<IncomingMigration, HypervisorError> {
         spec.validate()?;
         if self.microvm.is_some() {
             return Err(HypervisorError::Unsupported {
                 hypervisor: MICROVM,
-                what: "receive a live migration; use `kvm`".to_owned(),
+                operation: "receive a live migration; use `kvm`".to_owned(),
             });
         }
-        let guise = Guise::read(portrait)?;
-        let spec = &guise.fitted(spec)?;
-        let folder = self.folders.make_for_start(&spec.id)?;
-        let _key = crate::rbd::EraseKey(folder.clone());
+        let abi = MachineAbi::parse(migration_spec)?;
+        let spec = &abi.adapt_spec(spec)?;
+        let dir = self.machine_dirs.create_for_start(&spec.id)?;
+        let _erase_key_on_drop = crate::rbd::EraseKeyOnDrop(dir.clone());
         let mut machine = self
-            .launch_machine(spec, &folder, Board::Q35(Some(&guise)))
+            .launch_machine(spec, &dir, Board::Q35(Some(&abi)))
             .await?;
-        match machine.listen_for_guest(&guise).await {
+        match machine.start_incoming_migration(&abi).await {
             Ok(stream) => Ok((Box::new(machine), stream)),
             Err(error) => {
                 machine.end().await?;
@@ -245,22 +245,22 @@ impl KvmBackend {
         }
     }
 
-    async fn adopt_machine(&self, id: &MachineId) -> Result<Adopted, HypervisorError> {
-        match self.folders.find(id)? {
-            Found::Absent => Ok(Adopted::Absent),
-            Found::Running(folder, intent) => Ok(Adopted::Running(Box::new(
-                KvmMachine::connect(folder, intent).await?,
+    async fn adopt_machine(&self, id: &MachineId) -> Result<AdoptOutcome, HypervisorError> {
+        match self.machine_dirs.find(id)? {
+            MachineLookup::Absent => Ok(AdoptOutcome::Absent),
+            MachineLookup::Running(dir, intent) => Ok(AdoptOutcome::Running(Box::new(
+                KvmMachine::connect(dir, intent).await?,
             ))),
-            Found::Ended(intent, ended) => {
+            MachineLookup::Ended(intent, reason) => {
                 let epoch = intent.spec.epoch;
                 let generation = intent.spec.generation;
-                tpm::stop(&self.folder(id)).await?;
-                self.folders.note_end(intent, &ended)?;
-                self.remove_cgroup(&self.folder(id)).await;
-                Ok(Adopted::Ended {
+                tpm::stop(&self.machine_dir(id)).await?;
+                self.machine_dirs.record_exit(intent, &reason)?;
+                self.remove_cgroup(&self.machine_dir(id)).await;
+                Ok(AdoptOutcome::Ended {
                     epoch,
                     generation,
-                    ended,
+                    reason,
                 })
             }
         }
@@ -268,18 +268,18 @@ impl KvmBackend {
 
     async fn delete_machine(&self, id: &MachineId) -> Result<(), HypervisorError> {
         match self.adopt_machine(id).await {
-            Ok(Adopted::Running(mut machine)) => {
+            Ok(AdoptOutcome::Running(mut machine)) => {
                 machine.end().await?;
             }
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, machine = %id, "deleting a machine that cannot be adopted");
-                self.folders.kill_claimant(id).await?;
+                self.machine_dirs.kill_claiming_process(id).await?;
             }
         }
-        tpm::stop(&self.folder(id)).await?;
-        self.remove_cgroup(&self.folder(id)).await;
-        self.folders.remove(id)
+        tpm::stop(&self.machine_dir(id)).await?;
+        self.remove_cgroup(&self.machine_dir(id)).await;
+        self.machine_dirs.remove(id)
     }
 }
 
@@ -292,8 +292,8 @@ async fn spawn(
     if qemu.spec.hardware.tpm {
         tpm::start(sandbox, qemu.folder).await?;
     }
-    let folder = qemu.folder;
-    let errors = folder.join(ERRORS);
+    let dir = qemu.folder;
+    let stderr_path = dir.join(STDERR_FILE);
     // User-mode networking binds its forwarded ports itself and cannot be given descriptors for them.
     let binds_low_ports = match qemu.spec.nic.as_ref().map(|nic| &nic.backend) {
         Some(crate::NetBackend::User { forwards, .. }) => {
@@ -306,21 +306,21 @@ async fn spawn(
         binds_low_ports,
         locked_bytes: qemu.locked_bytes,
     };
-    let command = sandbox.command_inheriting(program, &qemu.args, &qemu.grants, &errors, inherited)?;
-    launch(command, PROGRAM, (folder, &errors), intent, async |intent| {
+    let command = sandbox.command_inheriting(program, &qemu.args, &qemu.grants, &stderr_path, inherited)?;
+    launch(command, PROGRAM, (dir, &stderr_path), intent, async |intent| {
         // The monitor socket is one of the last things that QEMU opens during startup.
-        wait_for_socket(&crate::serial::socket_path(folder, MONITOR)).await?;
-        KvmMachine::connect(folder.to_owned(), intent).await
+        wait_for_socket(&crate::serial::socket_path(dir, MONITOR)).await?;
+        KvmMachine::connect(dir.to_owned(), intent).await
     })
     .await
 }
 
 /// Returns the machine directory of a QEMU process that this backend started, which is the directory of its
 /// `-pidfile`.
-pub(crate) fn claimed_folder(pid: u32) -> Option<PathBuf> {
+pub(crate) fn claimed_dir(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
-    let at = args.iter().position(|a| a == "-pidfile")?;
-    let file = Path::new(args.get(at + 1)?);
+    let index = args.iter().position(|a| a == "-pidfile")?;
+    let file = Path::new(args.get(index + 1)?);
     (file.file_name()? == PID).then(|| file.parent().map(Path::to_owned))?
 }
 
@@ -330,7 +330,7 @@ impl Hypervisor for KvmBackend {
     }
 
     fn accelerator(&self) -> &Accelerator {
-        self.recovered.get().unwrap_or(&self.accelerator)
+        self.recovered_accelerator.get().unwrap_or(&self.accelerator)
     }
 
     fn host_info(&self) -> Option<Arc<HostInfo>> {
@@ -345,7 +345,7 @@ impl Hypervisor for KvmBackend {
     }
 
     fn refresh(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.probe_again())
+        Box::pin(self.refresh_probes())
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -367,21 +367,21 @@ impl Hypervisor for KvmBackend {
         Box::pin(self.start_machine(spec))
     }
 
-    fn receive<'a>(
+    fn receive_migration<'a>(
         &'a self,
         spec: &'a MachineSpec,
-        portrait: &'a Portrait,
-    ) -> BoxFuture<'a, Result<Awaiting, HypervisorError>> {
-        Box::pin(self.await_guest(spec, portrait))
+        migration_spec: &'a MigrationSpec,
+    ) -> BoxFuture<'a, Result<IncomingMigration, HypervisorError>> {
+        Box::pin(self.start_migration_target(spec, migration_spec))
     }
 
-    fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<Adopted, HypervisorError>> {
+    fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<AdoptOutcome, HypervisorError>> {
         Box::pin(self.adopt_machine(id))
     }
 
     fn screen<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, std::io::Result<Box<dyn ConsoleStream>>> {
         Box::pin(async {
-            let stream = crate::serial::connect(&self.folder(id), SCREEN).await?;
+            let stream = crate::serial::connect(&self.machine_dir(id), SCREEN).await?;
             Ok(Box::new(stream) as Box<dyn ConsoleStream>)
         })
     }
@@ -389,12 +389,12 @@ impl Hypervisor for KvmBackend {
     fn root_disk(&self, id: &MachineId) -> Option<layers::LayeredDisk> {
         Some(layers::LayeredDisk {
             volume: None,
-            active: self.folder(id).join(DISK),
+            active: self.machine_dir(id).join(DISK),
         })
     }
 
     fn inventory(&self) -> Result<Inventory, HypervisorError> {
-        self.folders.inventory()
+        self.machine_dirs.inventory()
     }
 
     fn delete<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<(), HypervisorError>> {

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use super::command::{ROOT_PORTS, VHOST_NET};
 use super::machine::KvmMachine;
 use super::ports;
-use super::volumes::ASKED_ALREADY;
+use super::volumes::UNPLUG_PENDING_ERROR;
 use crate::{HypervisorError, NicId, SecondaryNic, tap};
 
 fn device_id(id: NicId) -> String {
     format!("nic{}-{}", id.index, id.serial)
 }
 
-fn nic_of(device_id: &str) -> Option<NicId> {
+fn parse_device_id(device_id: &str) -> Option<NicId> {
     let (index, serial) = device_id.strip_prefix("nic")?.split_once('-')?;
     Some(NicId {
         index: index.parse().ok()?,
@@ -34,7 +34,7 @@ pub(super) fn preferred_port(id: NicId) -> String {
     format!("rp{}", ROOT_PORTS.saturating_sub(id.index.into()))
 }
 
-pub(super) fn no_free_port() -> HypervisorError {
+pub(super) fn no_free_port_error() -> HypervisorError {
     HypervisorError::Invalid("the guest has no free port for another NIC".to_owned())
 }
 
@@ -49,7 +49,7 @@ pub(super) fn device(nic: &SecondaryNic, port: &str, emulated: Option<&str>) -> 
 impl KvmMachine {
     pub(super) async fn plugged_nics(&mut self) -> Result<Vec<NicId>, HypervisorError> {
         let devices = self.device_ids().await?;
-        Ok(devices.iter().filter_map(|device| nic_of(device)).collect())
+        Ok(devices.iter().filter_map(|device| parse_device_id(device)).collect())
     }
 
     /// Returns each secondary NIC with its port.
@@ -65,12 +65,12 @@ impl KvmMachine {
         let ports = std::iter::once(preferred_port(id))
             .chain(ports::all().rev())
             .collect();
-        self.first_free_port(ports).await?.ok_or_else(no_free_port)
+        self.first_free_port(ports).await?.ok_or_else(no_free_port_error)
     }
 
     pub(super) async fn add_nic(&mut self, nic: &SecondaryNic) -> Result<(), HypervisorError> {
         nic.validate()?;
-        self.expect_guest("get a NIC").await?;
+        self.require_guest("get a NIC").await?;
         if self
             .plugged_nics()
             .await?
@@ -85,7 +85,7 @@ impl KvmMachine {
         let port = self.port_for(nic.id).await?;
         let netdev = json!({ "id": netdev_id(nic.id) });
         // The netdev exists only if an earlier attempt was interrupted, so this normally fails.
-        let _ = self.ask("netdev_del", netdev.clone()).await;
+        let _ = self.qmp_command("netdev_del", netdev.clone()).await;
         let queues =
             tap::open_queues(&nic.tap, 1).map_err(HypervisorError::io("open the tap device", &nic.tap))?;
         let mut backend = json!({ "type": "tap", "id": netdev_id(nic.id), "fd": "nic-tap" });
@@ -94,34 +94,34 @@ impl KvmMachine {
         }
         let emulated = self.spec().hardware.emulated_nic();
         if self.profile().guest.vhost_net && emulated.is_none() {
-            let worker = File::options().read(true).write(true).open(VHOST_NET);
-            let worker = worker.map_err(HypervisorError::io("open", VHOST_NET))?;
-            self.pass_file("nic-vhost", &worker).await?;
+            let vhost = File::options().read(true).write(true).open(VHOST_NET);
+            let vhost = vhost.map_err(HypervisorError::io("open", VHOST_NET))?;
+            self.pass_file("nic-vhost", &vhost).await?;
             backend["vhost"] = true.into();
             backend["vhostfd"] = "nic-vhost".into();
         }
-        self.ask("netdev_add", backend).await?;
-        let added = self.ask("device_add", device(nic, &port, emulated)).await;
+        self.qmp_command("netdev_add", backend).await?;
+        let added = self.qmp_command("device_add", device(nic, &port, emulated)).await;
         if added.is_err() {
             // Ignore a failure of the cleanup, and report the `device_add` error.
-            let _ = self.ask("netdev_del", netdev).await;
+            let _ = self.qmp_command("netdev_del", netdev).await;
         }
         added.map(drop)
     }
 
     pub(super) async fn remove_nic(&mut self, id: NicId) -> Result<(), HypervisorError> {
         // Remove the backend first, so that the link goes down even if the guest ignores the unplug request.
-        match self.ask("netdev_del", json!({ "id": netdev_id(id) })).await {
-            Err(HypervisorError::Monitor(why)) if why.contains("not found") => {}
-            closed => drop(closed?),
+        match self.qmp_command("netdev_del", json!({ "id": netdev_id(id) })).await {
+            Err(HypervisorError::Monitor(message)) if message.contains("not found") => {}
+            result => drop(result?),
         }
-        match self.ask("device_del", json!({ "id": device_id(id) })).await {
-            Err(HypervisorError::Monitor(why))
-                if why.contains(ASKED_ALREADY) || why.contains("not found") =>
+        match self.qmp_command("device_del", json!({ "id": device_id(id) })).await {
+            Err(HypervisorError::Monitor(message))
+                if message.contains(UNPLUG_PENDING_ERROR) || message.contains("not found") =>
             {
                 Ok(())
             }
-            asked => asked.map(drop),
+            unplug_result => unplug_result.map(drop),
         }
     }
 }

@@ -9,7 +9,7 @@ use super::command::ROOT_PORTS;
 use super::machine::KvmMachine;
 use crate::HypervisorError;
 
-const DEVICES: &str = "/machine/peripheral";
+const DEVICES_QOM_PATH: &str = "/machine/peripheral";
 
 /// Returns the names of all ports in ascending order.
 pub(super) fn all() -> impl DoubleEndedIterator<Item = String> {
@@ -18,8 +18,8 @@ pub(super) fn all() -> impl DoubleEndedIterator<Item = String> {
 
 impl KvmMachine {
     async fn object_names(&mut self, path: &str) -> Result<Vec<String>, HypervisorError> {
-        let listed = self.ask("qom-list", json!({ "path": path })).await?;
-        let entries = listed.as_array().into_iter().flatten();
+        let listing = self.qmp_command("qom-list", json!({ "path": path })).await?;
+        let entries = listing.as_array().into_iter().flatten();
         Ok(entries
             .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
             .collect())
@@ -27,13 +27,13 @@ impl KvmMachine {
 
     /// Returns the IDs of all devices that have one.
     pub(super) async fn device_ids(&mut self) -> Result<Vec<String>, HypervisorError> {
-        self.object_names(DEVICES).await
+        self.object_names(DEVICES_QOM_PATH).await
     }
 
     /// Returns the bus that a device is plugged into.
     pub(super) async fn port_of_device(&mut self, id: &str) -> Result<String, HypervisorError> {
-        let property = json!({ "path": format!("{DEVICES}/{id}"), "property": "parent_bus" });
-        let bus = self.ask("qom-get", property).await?;
+        let property = json!({ "path": format!("{DEVICES_QOM_PATH}/{id}"), "property": "parent_bus" });
+        let bus = self.qmp_command("qom-get", property).await?;
         let port = bus.as_str().and_then(|path| path.rsplit('/').next());
         port.map(str::to_owned)
             .ok_or_else(|| HypervisorError::Monitor(format!("the device `{id}` is on no bus")))
@@ -45,7 +45,7 @@ impl KvmMachine {
         ports: Vec<String>,
     ) -> Result<Option<String>, HypervisorError> {
         for port in ports {
-            let bus = self.object_names(&format!("{DEVICES}/{port}/{port}")).await?;
+            let bus = self.object_names(&format!("{DEVICES_QOM_PATH}/{port}/{port}")).await?;
             if !bus.iter().any(|name| name.starts_with("child[")) {
                 return Ok(Some(port));
             }

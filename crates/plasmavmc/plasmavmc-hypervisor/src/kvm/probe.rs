@@ -19,20 +19,20 @@ use crate::{HypervisorError, host_boot_id};
 /// The first line that the tiny image prints on its serial console.
 pub const MARKER: &str = "hearth-tiny: kernel is up";
 /// How long the kernel may take to print [`MARKER`]. With a working KVM it takes about a second.
-const DEADLINE: Duration = Duration::from_secs(12);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long to wait for another process's probe before probing anyway.
-const LOCK_LIMIT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(50);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay after the first failure. It doubles with each further failure, because a hanging probe occupies
-/// a core for [`DEADLINE`].
-const FIRST_RETRY: Duration = Duration::from_secs(5 * 60);
-const MAX_RETRY: Duration = Duration::from_secs(6 * 3600);
-const VERDICT: &str = "kvm-verdict.json";
+/// a core for [`BOOT_TIMEOUT`].
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(6 * 3600);
+const RESULT_FILE: &str = "kvm-verdict.json";
 
 /// The accelerator that the operator has configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Preference {
+pub enum AcceleratorPreference {
     /// KVM if the probe succeeds, and TCG otherwise.
     #[default]
     Auto,
@@ -53,7 +53,7 @@ pub enum AcceleratorKind {
 }
 
 impl AcceleratorKind {
-    /// `kvm` or `tcg`.
+    /// `check_kvm` or `tcg`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -72,7 +72,7 @@ pub struct Accelerator {
 
 /// The cached result of a KVM probe.
 #[derive(Debug, Serialize, Deserialize)]
-struct Verdict {
+struct ProbeResult {
     format: u32,
     boot_id: String,
     accelerator: Accelerator,
@@ -81,11 +81,11 @@ struct Verdict {
     retries: u32,
 }
 
-impl Verdict {
+impl ProbeResult {
     /// Whether this is a failure that is old enough to be retried.
-    fn is_due(&self, age: Duration) -> bool {
-        let pause = FIRST_RETRY.saturating_mul(2_u32.saturating_pow(self.retries));
-        self.accelerator.kind == AcceleratorKind::Tcg && age >= pause.min(MAX_RETRY)
+    fn is_retry_due(&self, age: Duration) -> bool {
+        let delay = INITIAL_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(self.retries));
+        self.accelerator.kind == AcceleratorKind::Tcg && age >= delay.min(MAX_RETRY_DELAY)
     }
 }
 
@@ -96,46 +96,46 @@ fn tcg(reason: impl Into<String>) -> Accelerator {
     }
 }
 
-/// Chooses the accelerator. With [`Preference::Auto`], the probe's result is cached in a directory until the
+/// Chooses the accelerator. With [`AcceleratorPreference::Auto`], the probe's result is cached in a directory until the
 /// host reboots, and processes that share the directory probe only once between them.
 ///
 /// `image` is the qcow2 file of the tiny image, whose kernel the probe boots.
 ///
 /// # Errors
-/// With [`Preference::Kvm`], fails if `/dev/kvm` cannot be opened. An explicit choice is never silently
+/// With [`AcceleratorPreference::Kvm`], fails if `/dev/kvm` cannot be opened. An explicit choice is never silently
 /// overridden.
 pub async fn decide(
-    preference: Preference,
+    preference: AcceleratorPreference,
     image: Option<&Path>,
-    memory: &Path,
+    cache_dir: &Path,
 ) -> Result<Accelerator, HypervisorError> {
     let device = File::options().read(true).write(true).open("/dev/kvm");
     match (preference, device) {
-        (Preference::Tcg, _) => Ok(tcg("set in the configuration")),
-        (Preference::Kvm, Ok(_)) => Ok(Accelerator {
+        (AcceleratorPreference::Tcg, _) => Ok(tcg("set in the configuration")),
+        (AcceleratorPreference::Kvm, Ok(_)) => Ok(Accelerator {
             kind: AcceleratorKind::Kvm,
             reason: "set in the configuration; not probed".to_owned(),
         }),
-        (Preference::Kvm, Err(error)) => Err(HypervisorError::io("open", "/dev/kvm")(error)),
-        (Preference::Auto, Err(error)) => Ok(tcg(format!("/dev/kvm cannot be opened: {error}"))),
-        (Preference::Auto, Ok(_)) => remembered_or_tried(image, memory).await,
+        (AcceleratorPreference::Kvm, Err(error)) => Err(HypervisorError::io("open", "/dev/kvm")(error)),
+        (AcceleratorPreference::Auto, Err(error)) => Ok(tcg(format!("/dev/kvm cannot be opened: {error}"))),
+        (AcceleratorPreference::Auto, Ok(_)) => cached_or_probed(image, cache_dir).await,
     }
 }
 
-async fn remembered_or_tried(image: Option<&Path>, memory: &Path) -> Result<Accelerator, HypervisorError> {
-    fs::create_dir_all(memory).map_err(HypervisorError::io("make", memory))?;
-    if let Some(known) = recall(memory) {
-        return Ok(known.accelerator);
+async fn cached_or_probed(image: Option<&Path>, cache_dir: &Path) -> Result<Accelerator, HypervisorError> {
+    fs::create_dir_all(cache_dir).map_err(HypervisorError::io("make", cache_dir))?;
+    if let Some(cached) = read_cached_result(cache_dir) {
+        return Ok(cached.accelerator);
     }
     let Some(image) = image.filter(|i| i.is_file()) else {
         // This guess is not cached, so that a later start with an image can run a real probe.
-        return Ok(unprobed(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
+        return Ok(choose_without_probe(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
     };
-    probe_when_due(image, memory).await
+    probe_when_due(image, cache_dir).await
 }
 
 /// Chooses without a probe. KVM is trusted on physical hardware, because only nested hosts are known to hang.
-fn unprobed(cpuinfo: &str) -> Accelerator {
+fn choose_without_probe(cpuinfo: &str) -> Accelerator {
     let flags = cpuinfo.lines().find(|line| line.starts_with("flags"));
     if flags.is_some_and(|flags| !flags.split_whitespace().any(|flag| flag == "hypervisor")) {
         return Accelerator {
@@ -146,27 +146,27 @@ fn unprobed(cpuinfo: &str) -> Accelerator {
     tcg("/dev/kvm exists, but no image is configured to probe it with (`probe_image`)")
 }
 
-/// Returns the KVM accelerator if it works now, for a host on which [`Preference::Auto`] fell back to TCG.
+/// Returns the KVM accelerator if it works now, for a host on which [`AcceleratorPreference::Auto`] fell back to TCG.
 /// The call is cheap unless a new probe is due.
-pub async fn retry(image: Option<&Path>, memory: &Path) -> Option<Accelerator> {
+pub async fn retry(image: Option<&Path>, cache_dir: &Path) -> Option<Accelerator> {
     File::options().read(true).write(true).open("/dev/kvm").ok()?;
-    fs::create_dir_all(memory).ok()?;
-    let probed = probe_when_due(image.filter(|image| image.is_file())?, memory).await;
-    probed
+    fs::create_dir_all(cache_dir).ok()?;
+    let result = probe_when_due(image.filter(|image| image.is_file())?, cache_dir).await;
+    result
         .ok()
         .filter(|accelerator| accelerator.kind == AcceleratorKind::Kvm)
 }
 
-async fn probe_when_due(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorError> {
-    let _lock = wait_for_lock(memory).await;
-    let written = fs::metadata(memory.join(VERDICT)).and_then(|file| file.modified());
-    let age = written.ok().and_then(|at| at.elapsed().ok()).unwrap_or_default();
-    let retries = match recall(memory) {
-        Some(known) if !known.is_due(age) => return Ok(known.accelerator),
-        Some(failed) => failed.retries.saturating_add(1),
+async fn probe_when_due(image: &Path, cache_dir: &Path) -> Result<Accelerator, HypervisorError> {
+    let _lock = wait_for_lock(cache_dir).await;
+    let modified_at = fs::metadata(cache_dir.join(RESULT_FILE)).and_then(|file| file.modified());
+    let age = modified_at.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
+    let retries = match read_cached_result(cache_dir) {
+        Some(cached) if !cached.is_retry_due(age) => return Ok(cached.accelerator),
+        Some(last_failure) => last_failure.retries.saturating_add(1),
         None => 0,
     };
-    let mut accelerator = try_kvm(image, memory).await?;
+    let mut accelerator = try_kvm(image, cache_dir).await?;
     if accelerator.kind == AcceleratorKind::Tcg {
         accelerator.reason += "; the probe is repeated";
         tracing::error!(
@@ -175,32 +175,32 @@ async fn probe_when_due(image: &Path, memory: &Path) -> Result<Accelerator, Hype
             "the KVM probe failed; new guests are emulated and about ten times slower"
         );
     }
-    let verdict = Verdict {
+    let probe_result = ProbeResult {
         format: 1,
         boot_id: host_boot_id(),
         accelerator: accelerator.clone(),
         retries,
     };
-    let bytes = serde_json::to_vec_pretty(&verdict).unwrap_or_default();
-    if let Err(error) = write_durably(memory, VERDICT, &bytes) {
+    let bytes = serde_json::to_vec_pretty(&probe_result).unwrap_or_default();
+    if let Err(error) = write_durably(cache_dir, RESULT_FILE, &bytes) {
         tracing::warn!(%error, "cannot store the result of the KVM probe; the next start repeats it");
     }
     Ok(accelerator)
 }
 
 /// Reads the cached result, if it is from the host's current boot.
-fn recall(memory: &Path) -> Option<Verdict> {
-    let verdict: Verdict = serde_json::from_slice(&fs::read(memory.join(VERDICT)).ok()?).ok()?;
+fn read_cached_result(cache_dir: &Path) -> Option<ProbeResult> {
+    let probe_result: ProbeResult = serde_json::from_slice(&fs::read(cache_dir.join(RESULT_FILE)).ok()?).ok()?;
     let boot_id = host_boot_id();
-    (verdict.format == 1 && !boot_id.is_empty() && verdict.boot_id == boot_id).then_some(verdict)
+    (probe_result.format == 1 && !boot_id.is_empty() && probe_result.boot_id == boot_id).then_some(probe_result)
 }
 
 /// Waits for the lock that keeps several processes from probing at once. It only avoids duplicate work, so
 /// after a timeout the caller continues without it.
-async fn wait_for_lock(memory: &Path) -> Option<Flock<File>> {
-    let path: PathBuf = memory.join("kvm-verdict.lock");
+async fn wait_for_lock(cache_dir: &Path) -> Option<Flock<File>> {
+    let path: PathBuf = cache_dir.join("kvm-verdict.lock");
     let started = Instant::now();
-    while started.elapsed() < LOCK_LIMIT {
+    while started.elapsed() < LOCK_TIMEOUT {
         let file = File::options()
             .create(true)
             .truncate(false)
@@ -210,21 +210,21 @@ async fn wait_for_lock(memory: &Path) -> Option<Flock<File>> {
         if let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             return Some(lock);
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     None
 }
 
 /// Boots the image read-only under KVM, and waits for the marker on its console.
-async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorError> {
-    let serial = memory.join(format!("kvm-try-{}.log", std::process::id()));
-    let errors = serial.with_extension("err");
-    let stderr = File::create(&errors).map_err(HypervisorError::io("make", &errors))?;
+async fn try_kvm(image: &Path, cache_dir: &Path) -> Result<Accelerator, HypervisorError> {
+    let serial_log = cache_dir.join(format!("kvm-try-{}.log", std::process::id()));
+    let stderr_path = serial_log.with_extension("err");
+    let stderr = File::create(&stderr_path).map_err(HypervisorError::io("make", &stderr_path))?;
     let drive = serde_json::json!({
         "driver": "qcow2", "node-name": "root", "read-only": true,
         "file": { "driver": "file", "filename": image },
     });
-    let child = dying_with_parent(super::default_program())
+    let child = command_killed_with_parent(super::default_program())
         .args([
             "-nodefaults",
             "-no-user-config",
@@ -251,7 +251,7 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
             "-no-reboot",
             "-serial",
         ])
-        .arg(format!("file:{}", serial.display()))
+        .arg(format!("file:{}", serial_log.display()))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(stderr)
@@ -263,9 +263,9 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
     })?;
     let started = Instant::now();
     let accelerator = loop {
-        let came_up =
-            fs::read(&serial).is_ok_and(|t| t.windows(MARKER.len()).any(|w| w == MARKER.as_bytes()));
-        if came_up {
+        let has_booted =
+            fs::read(&serial_log).is_ok_and(|t| t.windows(MARKER.len()).any(|w| w == MARKER.as_bytes()));
+        if has_booted {
             let ms = started.elapsed().as_millis();
             break Accelerator {
                 kind: AcceleratorKind::Kvm,
@@ -273,8 +273,8 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
             };
         }
         if let Ok(Some(status)) = child.try_wait() {
-            let words = fs::read_to_string(&errors).unwrap_or_default();
-            let last = words
+            let stderr_text = fs::read_to_string(&stderr_path).unwrap_or_default();
+            let last = stderr_text
                 .lines()
                 .rfind(|l| !l.trim().is_empty())
                 .unwrap_or("no message");
@@ -282,25 +282,25 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
                 "/dev/kvm opens, but QEMU exited under KVM: {last} ({status})"
             ));
         }
-        if started.elapsed() > DEADLINE {
-            let s = DEADLINE.as_secs();
+        if started.elapsed() > BOOT_TIMEOUT {
+            let seconds = BOOT_TIMEOUT.as_secs();
             break tcg(format!(
-                "/dev/kvm opens, but a test kernel did not boot within {s} s"
+                "/dev/kvm opens, but a test kernel did not boot within {seconds} s"
             ));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     // QEMU may have exited already. Either way, this reaps it.
     let _ = child.kill().await;
-    let _ = fs::remove_file(&serial);
-    let _ = fs::remove_file(&errors);
+    let _ = fs::remove_file(&serial_log);
+    let _ = fs::remove_file(&stderr_path);
     Ok(accelerator)
 }
 
 /// Returns a command whose process is killed when its parent dies. A hanging probe occupies a core, so it
 /// must not outlive a killed agent.
 #[expect(unsafe_code, reason = "a hook between fork and exec")]
-fn dying_with_parent(program: &str) -> Command {
+fn command_killed_with_parent(program: &str) -> Command {
     let mut command = Command::new(program);
     let hook = || Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?);
     // SAFETY: the hook makes one system call. It takes no lock and does not allocate.
@@ -313,21 +313,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_verdict_holds_for_one_boot_of_the_host_only() {
+    async fn cached_result_is_valid_only_for_the_current_host_boot() {
         let dir = tempfile::tempdir().unwrap();
         let kvm = Accelerator {
             kind: AcceleratorKind::Kvm,
             reason: "tried".to_owned(),
         };
         for (boot_id, expected) in [(host_boot_id(), Some(kvm.clone())), ("another".to_owned(), None)] {
-            let verdict = Verdict {
+            let probe_result = ProbeResult {
                 format: 1,
                 boot_id,
                 accelerator: kvm.clone(),
                 retries: 0,
             };
-            fs::write(dir.path().join(VERDICT), serde_json::to_vec(&verdict).unwrap()).unwrap();
-            assert_eq!(recall(dir.path()).map(|known| known.accelerator), expected);
+            fs::write(dir.path().join(RESULT_FILE), serde_json::to_vec(&probe_result).unwrap()).unwrap();
+            assert_eq!(read_cached_result(dir.path()).map(|cached| cached.accelerator), expected);
         }
     }
 
@@ -346,30 +346,30 @@ mod tests {
         let missing = dir.path().join("missing.qcow2");
         let mut retries = Vec::new();
         for age_min in [0, 4, 6, 6, 11] {
-            if let Ok(file) = File::open(dir.path().join(VERDICT)) {
+            if let Ok(file) = File::open(dir.path().join(RESULT_FILE)) {
                 file.set_modified(std::time::SystemTime::now() - Duration::from_secs(age_min * 60))
                     .unwrap();
             }
-            let failed = probe_when_due(&missing, dir.path()).await.unwrap();
-            assert!(failed.reason.contains("QEMU exited"), "{failed:?}");
-            retries.push(recall(dir.path()).unwrap().retries);
+            let accelerator = probe_when_due(&missing, dir.path()).await.unwrap();
+            assert!(accelerator.reason.contains("QEMU exited"), "{accelerator:?}");
+            retries.push(read_cached_result(dir.path()).unwrap().retries);
         }
         assert_eq!(retries, [0, 0, 1, 1, 2]);
     }
 
     #[test]
     fn without_an_image_only_a_physical_host_gets_kvm() {
-        let kind = |cpuinfo| unprobed(cpuinfo).kind;
+        let kind = |cpuinfo| choose_without_probe(cpuinfo).kind;
         assert_eq!(kind("processor : 0\nflags : fpu vmx\n"), AcceleratorKind::Kvm);
         assert_eq!(kind("flags : fpu vmx hypervisor\n"), AcceleratorKind::Tcg);
         assert_eq!(kind(""), AcceleratorKind::Tcg);
     }
 
     #[tokio::test]
-    async fn a_wish_for_tcg_needs_no_trial() {
+    async fn choosing_tcg_skips_the_probe() {
         let dir = tempfile::tempdir().unwrap();
-        let decided = decide(Preference::Tcg, None, dir.path()).await.unwrap();
-        assert_eq!(decided, tcg("set in the configuration"));
+        let accelerator = decide(AcceleratorPreference::Tcg, None, dir.path()).await.unwrap();
+        assert_eq!(accelerator, tcg("set in the configuration"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

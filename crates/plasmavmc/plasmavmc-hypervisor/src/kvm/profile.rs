@@ -69,17 +69,17 @@ pub(crate) struct Profile {
 /// Only BIOS guests are padded, because OVMF with Secure Boot crashes with such a size.
 fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
     let is_small = spec.memory_mib.saturating_mul(spec.vcpus.into()) <= MAX_PADDED_VCPU_MIB;
-    let is_affected = !host.has(host::KVM) && !host::is_qemu_9_or_later(&host.qemu_version);
+    let is_affected = !host.has_feature(host::KVM) && !host::is_qemu_9_or_later(&host.qemu_version);
     is_affected && is_small && spec.hardware.firmware == Firmware::Bios
 }
 
 /// Returns the guest's address bits under KVM. A guest cannot migrate to a host with fewer bits, so a guest
 /// with a portable CPU model gets no more than it needs.
 fn address_bits(spec: &MachineSpec, host: &HostInfo) -> Option<u32> {
-    let most = host.address_bits.filter(|_| host.has(host::KVM))?;
+    let host_bits = host.address_bits.filter(|_| host.has_feature(host::KVM))?;
     let model = spec.platform.cpu_model.as_deref().unwrap_or(cpu_model::HOST);
-    let fewest = address_space::fewest_bits(spec).filter(|_| model != cpu_model::HOST);
-    Some(fewest.unwrap_or(most).min(most))
+    let needed_bits = address_space::fewest_bits(spec).filter(|_| model != cpu_model::HOST);
+    Some(needed_bits.unwrap_or(host_bits).min(host_bits))
 }
 
 impl GuestProfile {
@@ -87,18 +87,18 @@ impl GuestProfile {
     /// host.
     pub(super) fn for_boot(spec: &MachineSpec, pinned: Option<String>, host: &HostInfo) -> Self {
         let machine_type = spec.platform.machine_type.clone().or(pinned);
-        let queues = if host.has(host::MULTIQUEUE) { spec.vcpus } else { 1 };
+        let queues = if host.has_feature(host::MULTIQUEUE) { spec.vcpus } else { 1 };
         Self {
             machine_type: machine_type.or_else(|| host.machine_types.last().cloned()),
             cpu_model: spec.platform.cpu_model.clone(),
-            balloon: host.has(host::BALLOON),
-            watchdog: host.has(host::WATCHDOG),
-            pvpanic: host.has(host::PVPANIC),
+            balloon: host.has_feature(host::BALLOON),
+            watchdog: host.has_feature(host::WATCHDOG),
+            pvpanic: host.has_feature(host::PVPANIC),
             net_queues: queues.min(MAX_NET_QUEUES),
             vhost_net: true,
             padded_memory: needs_padding(spec, host),
             address_bits: address_bits(spec, host),
-            no_hyper_v: !host.has(host::HYPER_V),
+            no_hyper_v: !host.has_feature(host::HYPER_V),
         }
     }
 
@@ -106,7 +106,7 @@ impl GuestProfile {
         Self {
             cpu_model: spec.platform.cpu_model.clone(),
             vhost_net: true,
-            address_bits: host.address_bits.filter(|_| host.has(host::KVM)),
+            address_bits: host.address_bits.filter(|_| host.has_feature(host::KVM)),
             ..Self::default()
         }
     }
@@ -114,10 +114,10 @@ impl GuestProfile {
     /// Checks that the host can run this profile. This also ensures that only names listed by QEMU itself
     /// reach the command line.
     fn check(&self, host: &HostInfo) -> Result<(), HypervisorError> {
-        let unsupported = |what| {
+        let unsupported = |operation| {
             Err(HypervisorError::Unsupported {
                 hypervisor: "this node",
-                what,
+                operation,
             })
         };
         if let Some(name) = self
@@ -130,8 +130,8 @@ impl GuestProfile {
                 host.qemu_version
             ));
         }
-        let named = self.cpu_model.as_ref().filter(|name| *name != cpu_model::HOST);
-        if let Some(name) = named.filter(|name| !host.cpu_models.contains(name)) {
+        let explicit_model = self.cpu_model.as_ref().filter(|name| *name != cpu_model::HOST);
+        if let Some(name) = explicit_model.filter(|name| !host.cpu_models.contains(name)) {
             return unsupported(format!(
                 "run the CPU model `{name}`; `hearth node show` lists its models"
             ));
@@ -147,12 +147,12 @@ impl Profile {
     /// Combines `guest` with the host-side options. Fails if the host cannot run the guest.
     pub(super) fn new(mut guest: GuestProfile, host: &HostInfo) -> Result<Self, HypervisorError> {
         guest.check(host)?;
-        guest.vhost_net &= host.has(host::VHOST_NET);
+        guest.vhost_net &= host.has_feature(host::VHOST_NET);
         Ok(Self {
             guest,
-            iothread: host.has(host::IOTHREAD),
-            direct_io: host.has(host::DIRECT_IO),
-            confined: host.has(host::CONFINEMENT),
+            iothread: host.has_feature(host::IOTHREAD),
+            direct_io: host.has_feature(host::DIRECT_IO),
+            confined: host.has_feature(host::CONFINEMENT),
             cgroup: None,
             bounded_caches: true,
         })
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_refuses_what_its_qemu_did_not_list() {
+    fn host_rejects_options_that_its_qemu_does_not_support() {
         let host = HostInfo {
             qemu_version: "7.2.0".to_owned(),
             machine_types: vec!["pc-q35-7.2".to_owned()],
@@ -249,14 +249,14 @@ mod tests {
             ..HostInfo::default()
         };
         let profile = |guest: Value| Profile::new(serde_json::from_value(guest).unwrap(), &host);
-        let plain = Profile {
+        let default_profile = Profile {
             bounded_caches: true,
             ..Profile::default()
         };
-        assert_eq!(profile(json!({})).unwrap(), plain);
-        let fits =
+        assert_eq!(profile(json!({})).unwrap(), default_profile);
+        let supported =
             profile(json!({ "machine_type": "pc-q35-7.2", "cpu_model": "Nehalem", "vhost_net": true }));
-        assert!(!fits.unwrap().guest.vhost_net);
+        assert!(!supported.unwrap().guest.vhost_net);
         for (guest, expected) in [
             (
                 json!({ "machine_type": "pc-q35-10.0" }),

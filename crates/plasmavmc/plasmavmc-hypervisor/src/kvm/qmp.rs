@@ -23,21 +23,21 @@ use crate::HypervisorError;
 /// The maximum number of unread events.
 const MAX_EVENTS: usize = 64;
 /// The longest accepted line. The list of block nodes is megabytes long when many disks have many layers.
-const MAX_LINE: usize = 32 << 20;
+const MAX_LINE_BYTES: usize = 32 << 20;
 
 /// A connection to a monitor.
 #[derive(Debug)]
 pub(crate) struct Qmp {
     stream: BufReader<UnixStream>,
     /// The bytes of an incomplete line. They are stored here so that a cancelled read loses nothing.
-    partial: Vec<u8>,
+    partial_line: Vec<u8>,
     events: VecDeque<String>,
     next_id: u64,
     closed: bool,
 }
 
-fn monitor(what: impl Into<String>) -> HypervisorError {
-    HypervisorError::Monitor(what.into())
+fn monitor_error(message: impl Into<String>) -> HypervisorError {
+    HypervisorError::Monitor(message.into())
 }
 
 impl Qmp {
@@ -45,7 +45,7 @@ impl Qmp {
     pub(crate) async fn negotiate(stream: UnixStream, limit: Duration) -> Result<Self, HypervisorError> {
         let mut qmp = Self {
             stream: BufReader::new(stream),
-            partial: Vec::new(),
+            partial_line: Vec::new(),
             events: VecDeque::new(),
             next_id: 0,
             closed: false,
@@ -54,7 +54,7 @@ impl Qmp {
             .await
             .map_err(|_| timed_out("the greeting", limit))??;
         if greeting.get("QMP").is_none() {
-            return Err(monitor("this is not a QMP socket"));
+            return Err(monitor_error("this is not a QMP socket"));
         }
         qmp.execute("qmp_capabilities", json!({}), limit).await?;
         Ok(qmp)
@@ -68,7 +68,7 @@ impl Qmp {
         limit: Duration,
     ) -> Result<Value, HypervisorError> {
         if self.closed {
-            return Err(monitor("the connection is closed"));
+            return Err(monitor_error("the connection is closed"));
         }
         self.next_id += 1;
         let id = self.next_id;
@@ -79,14 +79,14 @@ impl Qmp {
         let exchange = async {
             if let Err(error) = self.stream.get_mut().write_all(&line).await {
                 self.closed = true;
-                return Err(monitor(format!("send {command}: {error}")));
+                return Err(monitor_error(format!("send {command}: {error}")));
             }
             loop {
                 let message = self.read_message().await?;
                 if message.get("event").is_some() {
-                    self.keep(&message);
+                    self.queue_event(&message);
                 } else if message.get("id").and_then(Value::as_u64) == Some(id) {
-                    return answer(command, &message);
+                    return parse_response(command, &message);
                 }
                 // Otherwise this is a late response to a command that timed out, and it is discarded.
             }
@@ -100,23 +100,23 @@ impl Qmp {
     /// parser skips.
     pub(crate) async fn send_file(&mut self, file: &File, limit: Duration) -> Result<(), HypervisorError> {
         let stream = self.stream.get_ref();
-        let sent = stream.async_io(Interest::WRITABLE, || {
+        let result = stream.async_io(Interest::WRITABLE, || {
             let descriptors = [file.as_raw_fd()];
-            let rights = [ControlMessage::ScmRights(&descriptors)];
+            let control_messages = [ControlMessage::ScmRights(&descriptors)];
             sendmsg::<()>(
                 stream.as_raw_fd(),
                 &[IoSlice::new(b" ")],
-                &rights,
+                &control_messages,
                 MsgFlags::MSG_NOSIGNAL,
                 None,
             )
             .map_err(io::Error::from)
         });
-        let sent = timeout(limit, sent)
+        let result = timeout(limit, result)
             .await
             .map_err(|_| timed_out("a monitor command", limit))?;
-        sent.map(drop)
-            .map_err(|error| monitor(format!("send a file descriptor: {error}")))
+        result.map(drop)
+            .map_err(|error| monitor_error(format!("send a file descriptor: {error}")))
     }
 
     /// Returns the name of the next event, or `None` once the connection is closed. This method is
@@ -130,7 +130,7 @@ impl Qmp {
                 return None;
             }
             match self.read_message().await {
-                Ok(message) => self.keep(&message),
+                Ok(message) => self.queue_event(&message),
                 Err(error) => {
                     tracing::debug!(%error, "monitor connection ended");
                     self.closed = true;
@@ -144,7 +144,7 @@ impl Qmp {
         self.closed
     }
 
-    fn keep(&mut self, message: &Value) {
+    fn queue_event(&mut self, message: &Value) {
         if let Some(event) = message.get("event").and_then(Value::as_str) {
             if self.events.len() == MAX_EVENTS {
                 self.events.pop_front();
@@ -155,35 +155,35 @@ impl Qmp {
 
     async fn read_message(&mut self) -> Result<Value, HypervisorError> {
         loop {
-            let read = self.stream.read_until(b'\n', &mut self.partial).await;
+            let read = self.stream.read_until(b'\n', &mut self.partial_line).await;
             match read {
                 Ok(0) => {
                     self.closed = true;
-                    return Err(monitor("the machine closed the connection"));
+                    return Err(monitor_error("the machine closed the connection"));
                 }
-                Ok(_) if self.partial.len() > MAX_LINE => {
+                Ok(_) if self.partial_line.len() > MAX_LINE_BYTES => {
                     self.closed = true;
-                    return Err(monitor("a message is too long"));
+                    return Err(monitor_error("a message is too long"));
                 }
                 Ok(_) => {}
                 Err(error) => {
                     self.closed = true;
-                    return Err(monitor(format!("read: {error}")));
+                    return Err(monitor_error(format!("read: {error}")));
                 }
             }
-            if self.partial.last() != Some(&b'\n') {
+            if self.partial_line.last() != Some(&b'\n') {
                 continue;
             }
-            let line = std::mem::take(&mut self.partial);
+            let line = std::mem::take(&mut self.partial_line);
             if line.iter().all(u8::is_ascii_whitespace) {
                 continue;
             }
-            return serde_json::from_slice(&line).map_err(|e| monitor(format!("unreadable message: {e}")));
+            return serde_json::from_slice(&line).map_err(|e| monitor_error(format!("unreadable message: {e}")));
         }
     }
 }
 
-fn answer(command: &'static str, message: &Value) -> Result<Value, HypervisorError> {
+fn parse_response(command: &'static str, message: &Value) -> Result<Value, HypervisorError> {
     if let Some(value) = message.get("return") {
         return Ok(value.clone());
     }
@@ -191,12 +191,12 @@ fn answer(command: &'static str, message: &Value) -> Result<Value, HypervisorErr
         .pointer("/error/desc")
         .and_then(Value::as_str)
         .unwrap_or("no reason given");
-    Err(monitor(format!("{command}: {text}")))
+    Err(monitor_error(format!("{command}: {text}")))
 }
 
-fn timed_out(what: &'static str, limit: Duration) -> HypervisorError {
+fn timed_out(operation: &'static str, limit: Duration) -> HypervisorError {
     HypervisorError::Timeout {
-        what,
+        operation,
         limit_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
     }
 }
@@ -206,14 +206,14 @@ mod tests {
     use super::*;
     use tokio::io::AsyncReadExt;
 
-    const LIMIT: Duration = Duration::from_secs(2);
+    const TIMEOUT: Duration = Duration::from_secs(2);
     const GREETING: &[u8] = b"{\"QMP\":{\"version\":{},\"capabilities\":[]}}\r\n";
 
     /// Connects to a fake monitor that responds to each command with the next entry of `script`.
     async fn with_script(script: Vec<&'static str>) -> Qmp {
-        let (ours, theirs) = UnixStream::pair().unwrap();
+        let (client_end, server_end) = UnixStream::pair().unwrap();
         let server = async move {
-            let mut stream = BufReader::new(theirs);
+            let mut stream = BufReader::new(server_end);
             stream.get_mut().write_all(GREETING).await.unwrap();
             let mut replies = vec!["{\"return\":{},\"id\":1}\n"];
             replies.extend(script);
@@ -231,29 +231,29 @@ mod tests {
             let _ = stream.read_to_end(&mut rest).await;
         });
         set.detach_all(); // The task ends when its socket closes.
-        Qmp::negotiate(ours, LIMIT).await.unwrap()
+        Qmp::negotiate(client_end, TIMEOUT).await.unwrap()
     }
 
     #[tokio::test]
-    async fn events_between_command_and_answer_are_kept_in_order() {
+    async fn events_before_a_response_are_queued_in_order() {
         let mut qmp = with_script(vec![
             "{\"event\":\"RESET\",\"data\":{},\"timestamp\":{}}\n{\"event\":\"FROM_THE_FUTURE\"}\n\
              {\"return\":{\"late\":true},\"id\":999}\n{\"return\":{\"status\":\"running\"},\"id\":2}\n",
         ])
         .await;
-        let status = qmp.execute("query-status", json!({}), LIMIT).await.unwrap();
+        let status = qmp.execute("query-status", json!({}), TIMEOUT).await.unwrap();
         assert_eq!(status["status"], "running");
         assert_eq!(qmp.next_event().await.as_deref(), Some("RESET"));
         assert_eq!(qmp.next_event().await.as_deref(), Some("FROM_THE_FUTURE"));
     }
 
     #[tokio::test]
-    async fn an_error_keeps_the_monitor_s_own_words() {
+    async fn error_includes_the_monitor_description() {
         let mut qmp = with_script(vec![
             "{\"error\":{\"class\":\"GenericError\",\"desc\":\"no such device\"},\"id\":2}\n",
         ])
         .await;
-        let error = qmp.execute("device_del", json!({}), LIMIT).await.unwrap_err();
+        let error = qmp.execute("device_del", json!({}), TIMEOUT).await.unwrap_err();
         assert_eq!(
             error.to_string(),
             "monitor of the machine: device_del: no such device"
@@ -261,30 +261,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dropped_read_loses_nothing_and_a_hang_up_is_seen() {
-        let (ours, mut theirs) = UnixStream::pair().unwrap();
-        theirs.write_all(GREETING).await.unwrap();
-        theirs
+    async fn cancelled_read_loses_nothing_and_disconnect_is_detected() {
+        let (client_end, mut server_end) = UnixStream::pair().unwrap();
+        server_end.write_all(GREETING).await.unwrap();
+        server_end
             .write_all(b"{\"return\":{},\"id\":1}\n{\"event\":\"SHUT")
             .await
             .unwrap();
-        let mut qmp = Qmp::negotiate(ours, LIMIT).await.unwrap();
+        let mut qmp = Qmp::negotiate(client_end, TIMEOUT).await.unwrap();
         assert!(
             timeout(Duration::from_millis(50), qmp.next_event())
                 .await
                 .is_err()
         );
-        theirs.write_all(b"DOWN\"}\n").await.unwrap();
+        server_end.write_all(b"DOWN\"}\n").await.unwrap();
         assert_eq!(qmp.next_event().await.as_deref(), Some("SHUTDOWN"));
-        drop(theirs);
+        drop(server_end);
         assert_eq!(qmp.next_event().await, None);
         assert!(qmp.is_closed());
     }
 
     #[tokio::test]
-    async fn silence_ends_at_the_deadline() {
-        let (ours, _theirs) = UnixStream::pair().unwrap();
-        let error = Qmp::negotiate(ours, Duration::from_millis(50)).await.unwrap_err();
+    async fn missing_greeting_times_out() {
+        let (client_end, _server_end) = UnixStream::pair().unwrap();
+        let error = Qmp::negotiate(client_end, Duration::from_millis(50)).await.unwrap_err();
         assert!(
             matches!(error, HypervisorError::Timeout { limit_ms: 50, .. }),
             "{error}"

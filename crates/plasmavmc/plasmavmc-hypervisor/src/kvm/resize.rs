@@ -48,19 +48,19 @@ impl Topology {
     /// Returns the size of the module that would bring the memory to `memory_mib`, or `None` if no such
     /// module can be added.
     fn module_for(&self, memory_mib: u64) -> Option<u64> {
-        let more = memory_mib.saturating_sub(self.size().memory_mib);
+        let extra_mib = memory_mib.saturating_sub(self.size().memory_mib);
         let fits = memory_mib <= self.limits.max_memory_mib && self.modules_mib.len() < MEMORY_SLOTS;
-        (fits && more > 0 && more.is_multiple_of(MEMORY_BLOCK_MIB)).then_some(more)
+        (fits && extra_mib > 0 && extra_mib.is_multiple_of(MEMORY_BLOCK_MIB)).then_some(extra_mib)
     }
 }
 
 impl KvmMachine {
     pub(super) async fn topology(&mut self) -> Result<Topology, HypervisorError> {
-        let cpus = self.ask("query-cpus-fast", json!({})).await?;
-        let modules = self.ask("query-memory-devices", json!({})).await?;
+        let cpus = self.qmp_command("query-cpus-fast", json!({})).await?;
+        let modules = self.qmp_command("query-memory-devices", json!({})).await?;
         let mut modules: Vec<&Value> = items(&modules).map(|module| &module["data"]).collect();
         modules.sort_by_key(|module| module["slot"].as_u64());
-        let root = self.active_node(None).await?.filter(|_| self.has_own_disk());
+        let root = self.active_node(None).await?.filter(|_| self.has_root_overlay());
         let spec = self.spec();
         Ok(Topology {
             boot_vcpus: spec.vcpus,
@@ -79,27 +79,27 @@ impl KvmMachine {
 
     /// Grows the guest to the requested size, as far as the limits allow. A failure to add one resource does
     /// not prevent the others.
-    pub(super) async fn grow_to(&mut self, wanted: MachineSize) -> Result<(), HypervisorError> {
-        let now = self.topology().await?;
+    pub(super) async fn grow_to(&mut self, desired: MachineSize) -> Result<(), HypervisorError> {
+        let current = self.topology().await?;
         let mut outcome = Ok(());
-        if self.has_own_disk() && wanted.disk_bytes > now.disk_bytes {
-            outcome = self.grow_root(wanted.disk_bytes).await;
+        if self.has_root_overlay() && desired.disk_bytes > current.disk_bytes {
+            outcome = self.grow_root(desired.disk_bytes).await;
         }
-        let vcpus = if wanted.vcpus <= now.limits.max_vcpus {
-            wanted.vcpus.max(now.vcpus)
+        let vcpus = if desired.vcpus <= current.limits.max_vcpus {
+            desired.vcpus.max(current.vcpus)
         } else {
-            now.vcpus
+            current.vcpus
         };
-        let module_mib = now.module_for(wanted.memory_mib);
-        if vcpus > now.vcpus || module_mib.is_some() {
-            self.set_limits(vcpus, now.size().memory_mib + module_mib.unwrap_or(0))
+        let module_mib = current.module_for(desired.memory_mib);
+        if vcpus > current.vcpus || module_mib.is_some() {
+            self.set_limits(vcpus, current.size().memory_mib + module_mib.unwrap_or(0))
                 .await?;
         }
-        if vcpus > now.vcpus {
-            outcome = outcome.and(self.add_vcpus(vcpus - now.vcpus).await);
+        if vcpus > current.vcpus {
+            outcome = outcome.and(self.add_vcpus(vcpus - current.vcpus).await);
         }
         if let Some(module_mib) = module_mib {
-            outcome = outcome.and(self.add_memory(now.modules_mib.len(), module_mib).await);
+            outcome = outcome.and(self.add_memory(current.modules_mib.len(), module_mib).await);
         }
         outcome
     }
@@ -121,20 +121,20 @@ impl KvmMachine {
         // Round up, because the requested size need not be a whole number of sectors.
         let size = size_bytes.next_multiple_of(512);
         let resize = json!({ "node-name": self.active_name(None).await?, "size": size });
-        self.ask("block_resize", resize).await.map(drop)
+        self.qmp_command("block_resize", resize).await.map(drop)
     }
 
     async fn add_vcpus(&mut self, count: u32) -> Result<(), HypervisorError> {
-        let sockets = self.ask("query-hotpluggable-cpus", json!({})).await?;
-        let mut free: Vec<&Value> = items(&sockets)
+        let sockets = self.qmp_command("query-hotpluggable-cpus", json!({})).await?;
+        let mut free_sockets: Vec<&Value> = items(&sockets)
             .filter(|cpu| cpu.get("qom-path").is_none())
             .collect();
-        free.sort_by_key(|cpu| cpu["props"]["core-id"].as_u64());
-        for (cpu, _) in free.into_iter().zip(0..count) {
+        free_sockets.sort_by_key(|cpu| cpu["props"]["core-id"].as_u64());
+        for (cpu, _) in free_sockets.into_iter().zip(0..count) {
             let mut device = cpu["props"].clone();
             device["driver"] = cpu["type"].clone();
             device["id"] = format!("cpu{}", cpu["props"]["core-id"]).into();
-            self.ask("device_add", device).await?;
+            self.qmp_command("device_add", device).await?;
         }
         Ok(())
     }
@@ -144,12 +144,12 @@ impl KvmMachine {
     async fn add_memory(&mut self, slot: usize, size_mib: u64) -> Result<(), HypervisorError> {
         let backend = format!("mem{slot}");
         // The backend exists only if an earlier attempt was interrupted, so this normally fails.
-        let _ = self.ask("object-del", json!({ "id": backend })).await;
+        let _ = self.qmp_command("object-del", json!({ "id": backend })).await;
         let object = json!({ "qom-type": "memory-backend-ram", "id": backend, "size": size_mib << 20 });
-        self.ask("object-add", object).await?;
+        self.qmp_command("object-add", object).await?;
         let device =
             json!({ "driver": "pc-dimm", "id": format!("dimm{slot}"), "memdev": backend, "slot": slot });
-        self.ask("device_add", device).await.map(drop)
+        self.qmp_command("device_add", device).await.map(drop)
     }
 }
 
@@ -171,14 +171,14 @@ mod tests {
             modules_mib: vec![128],
             disk_bytes: 0,
         };
-        for (wanted, module) in [
+        for (desired, module) in [
             (1384, Some(256)),
             (1128, None),
             (1000, None),
             (1200, None),
             (9320, None),
         ] {
-            assert_eq!(topology.module_for(wanted), module, "{wanted}");
+            assert_eq!(topology.module_for(desired), module, "{desired}");
         }
         topology.modules_mib = vec![128; MEMORY_SLOTS];
         assert_eq!(topology.module_for(1000 + 17 * 128), None);

@@ -36,7 +36,7 @@ pub struct StateFile {
     pub path: PathBuf,
 }
 
-fn parent(vm_directory: &Path, name: &str) -> PathBuf {
+fn parent_dir(vm_directory: &Path, name: &str) -> PathBuf {
     if name == TPM_STATE {
         vm_directory.join(TPM_DIRECTORY)
     } else {
@@ -49,16 +49,16 @@ fn parent(vm_directory: &Path, name: &str) -> PathBuf {
 pub fn list(vm_directory: &Path) -> Vec<StateFile> {
     let file = |name| StateFile {
         name,
-        path: parent(vm_directory, name).join(name),
+        path: parent_dir(vm_directory, name).join(name),
     };
     // The VM's user can write to the TPM's directory, so symbolic links must not be followed.
-    let exists = |file: &StateFile| fs::symlink_metadata(&file.path).is_ok_and(|found| found.is_file());
+    let exists = |file: &StateFile| fs::symlink_metadata(&file.path).is_ok_and(|metadata| metadata.is_file());
     NAMES.into_iter().map(file).filter(exists).collect()
 }
 
 /// Returns the state files that a VM with these devices uses, whether or not they exist yet.
 #[must_use]
-pub fn needed(vm_directory: &Path, uefi: bool, secure_boot: bool, tpm: bool) -> Vec<StateFile> {
+pub fn required_files(vm_directory: &Path, uefi: bool, secure_boot: bool, tpm: bool) -> Vec<StateFile> {
     let variables = if secure_boot { SECURE_BOOT_VARS } else { UEFI_VARS };
     let names = uefi
         .then_some(variables)
@@ -67,7 +67,7 @@ pub fn needed(vm_directory: &Path, uefi: bool, secure_boot: bool, tpm: bool) -> 
     names
         .map(|name| StateFile {
             name,
-            path: parent(vm_directory, name).join(name),
+            path: parent_dir(vm_directory, name).join(name),
         })
         .collect()
 }
@@ -78,11 +78,11 @@ pub fn needed(vm_directory: &Path, uefi: bool, secure_boot: bool, tpm: bool) -> 
 /// # Errors
 /// Fails if a file cannot be read or is larger than [`MAX_BYTES`].
 pub fn read(vm_directory: &Path) -> Result<Vec<(&'static str, Vec<u8>)>, HypervisorError> {
-    let one = |file: StateFile| {
+    let read_file = |file: StateFile| {
         let bytes = read_limited(&file.path).map_err(HypervisorError::io("read", &file.path))?;
         Ok((file.name, bytes))
     };
-    list(vm_directory).into_iter().map(one).collect()
+    list(vm_directory).into_iter().map(read_file).collect()
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -113,10 +113,10 @@ pub fn write(vm_directory: &Path, name: &str, bytes: &[u8]) -> Result<(), Hyperv
             bytes.len()
         )));
     }
-    let directory = parent(vm_directory, name);
-    let written = durable::create_dir_all(&directory, durable::PRIVATE_DIR)
+    let directory = parent_dir(vm_directory, name);
+    let result = durable::create_dir_all(&directory, durable::PRIVATE_DIR_MODE)
         .and_then(|()| write_durably(&directory, name, bytes));
-    written.map_err(HypervisorError::io("write", directory.join(name)))
+    result.map_err(HypervisorError::io("write", directory.join(name)))
 }
 
 /// Removes the state files of a stopped VM, so that its next start begins with factory settings.
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn each_device_needs_its_own_state_file() {
         let names = |uefi, secure_boot, tpm| {
-            let files = needed(Path::new("vm"), uefi, secure_boot, tpm);
+            let files = required_files(Path::new("vm"), uefi, secure_boot, tpm);
             Vec::from_iter(files.iter().map(|file| file.name))
         };
         assert!(names(false, false, false).is_empty());

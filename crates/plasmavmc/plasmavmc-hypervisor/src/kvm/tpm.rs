@@ -5,7 +5,7 @@ use std::path::Path;
 use super::command::utf8;
 use super::sandbox::{Access, Grant, Sandbox};
 use super::state_files::{self, TPM_DIRECTORY};
-use crate::folders::{kill, last_words, remove_file, wait_for_socket};
+use crate::folders::{kill, exit_message, remove_file, wait_for_socket};
 use crate::serial::socket_path;
 use crate::{HypervisorError, ProcessIdentity, process};
 
@@ -25,12 +25,12 @@ fn state_argument(vm_directory: &Path) -> Result<String, HypervisorError> {
 
 /// Starts swtpm and waits until QEMU can connect.
 pub(super) async fn start(sandbox: &Sandbox, vm_directory: &Path) -> Result<(), HypervisorError> {
-    let failed = |message| HypervisorError::Program {
+    let program_error = |message| HypervisorError::Program {
         program: PROGRAM,
         message,
     };
     if utf8(vm_directory)?.contains(',') {
-        return Err(failed(
+        return Err(program_error(
             "it cannot use a data directory with a comma in its path".to_owned(),
         ));
     }
@@ -50,12 +50,12 @@ pub(super) async fn start(sandbox: &Sandbox, vm_directory: &Path) -> Result<(), 
     ];
     let grants = [Grant::new(&vm_directory.join(TPM_DIRECTORY), Access::Directory)];
     let mut command = sandbox.command(PROGRAM, &args.map(str::to_owned), &grants, &log)?;
-    process::keep_inherited_files();
-    let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
+    process::set_cloexec_on_inherited_fds();
+    let mut child = command.spawn().map_err(|error| program_error(error.to_string()))?;
     tokio::select! {
         status = child.wait() => {
-            let status = status.map_err(|error| failed(error.to_string()))?;
-            Err(failed(last_words(&log, status)))
+            let status = status.map_err(|error| program_error(error.to_string()))?;
+            Err(program_error(exit_message(&log, status)))
         }
         ready = wait_for_socket(&socket) => ready,
     }
@@ -68,11 +68,11 @@ pub(super) async fn stop(vm_directory: &Path) -> Result<(), HypervisorError> {
     if !vm_directory.join(TPM_DIRECTORY).exists() {
         return Ok(());
     }
-    let own = ["--tpmstate".to_owned(), state_argument(vm_directory)?];
-    let is_own = |pid: &u32| process::arguments(*pid).windows(2).any(|pair| pair == own);
-    for process in process::all()
+    let expected_args = ["--tpmstate".to_owned(), state_argument(vm_directory)?];
+    let is_vm_swtpm = |pid: &u32| process::arguments(*pid).windows(2).any(|pair| pair == expected_args);
+    for process in process::all_pids()
         .into_iter()
-        .filter(is_own)
+        .filter(is_vm_swtpm)
         .filter_map(ProcessIdentity::of)
     {
         kill(&process, vm_directory).await?;
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_swtpm_has_written_survives_a_power_cut_after_the_stop() {
+    async fn tpm_state_survives_a_power_cut_after_stop() {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };

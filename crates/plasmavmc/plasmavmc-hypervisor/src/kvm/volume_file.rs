@@ -16,13 +16,13 @@ use crate::space::Reserve;
 use crate::{HypervisorError, ImageFormat};
 
 /// Timeout for operations that touch only the qcow2 header.
-const LIMIT: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for copying an image.
-const COPY_LIMIT: Duration = Duration::from_secs(3600);
+const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 
-fn args<'a>(words: &[&'a str], paths: &[&'a Path]) -> Vec<&'a OsStr> {
-    let words = words.iter().map(|word| OsStr::new(*word));
-    words.chain(paths.iter().map(|path| path.as_os_str())).collect()
+fn args<'a>(options: &[&'a str], paths: &[&'a Path]) -> Vec<&'a OsStr> {
+    let options = options.iter().map(|option| OsStr::new(*option));
+    options.chain(paths.iter().map(|path| path.as_os_str())).collect()
 }
 
 /// Returns the virtual size of the disk in bytes, or `None` if the file does not exist.
@@ -33,12 +33,12 @@ pub async fn size(file: &Path) -> Result<Option<u64>, HypervisorError> {
     if !file.exists() {
         return Ok(None);
     }
-    let told = qemu_img(
+    let output = qemu_img(
         &args(&["info", "--output=json", "-f", "qcow2", "--"], &[file]),
-        LIMIT,
+        HEADER_TIMEOUT,
     )
     .await?;
-    let info: Value = serde_json::from_slice(&told).unwrap_or_default();
+    let info: Value = serde_json::from_slice(&output).unwrap_or_default();
     let size = info.get("virtual-size").and_then(Value::as_u64);
     size.map(Some).ok_or_else(|| HypervisorError::BadImage {
         path: file.to_owned(),
@@ -53,7 +53,7 @@ pub async fn size(file: &Path) -> Result<Option<u64>, HypervisorError> {
 ///
 /// # Errors
 /// Fails if the image is unusable or the file cannot be created.
-pub async fn make(
+pub async fn create(
     file: &Path,
     size_bytes: u64,
     image: Option<(&Path, ImageFormat)>,
@@ -67,19 +67,19 @@ pub async fn make(
         )));
     }
     let part = file.with_extension("part");
-    let made = fill(&part, size_bytes, image)
+    let result = write_volume(&part, size_bytes, image)
         .await
-        .and_then(|()| put(&part, file));
-    if made.is_err() {
+        .and_then(|()| rename_into_place(&part, file));
+    if result.is_err() {
         // Remove the partial file, which matters most when the failure was a full disk.
         let _ = fs::remove_file(&part);
     }
-    made
+    result
 }
 
 /// Creates an empty volume file, overwriting any existing file.
-pub async fn empty(file: &Path, size_bytes: u64) -> Result<(), HypervisorError> {
-    fill(file, size_bytes, None).await
+pub async fn create_empty(file: &Path, size_bytes: u64) -> Result<(), HypervisorError> {
+    write_volume(file, size_bytes, None).await
 }
 
 /// Copies the volume at `from`, with all its layers, into the single file `to`, overwriting any existing
@@ -99,22 +99,22 @@ pub async fn copy(from: &Path, to: &Path) -> Result<(), HypervisorError> {
 /// Converts `from` to a qcow2 file. Aborts when free space falls to the reserve, and removes the partial copy
 /// on failure.
 async fn convert(from: &Path, format: ImageFormat, to: &Path) -> Result<(), HypervisorError> {
-    let words = ["convert", "-q", "-f", format.as_str(), "-O", "qcow2", "--"];
-    let copied = qemu_img_until(&args(&words, &[from, to]), COPY_LIMIT, Reserve::new(to).reached()).await;
-    if copied.is_err() {
+    let options = ["convert", "-q", "-f", format.as_str(), "-O", "qcow2", "--"];
+    let result = qemu_img_until(&args(&options, &[from, to]), COPY_TIMEOUT, Reserve::new(to).wait_until_exhausted()).await;
+    if result.is_err() {
         // Ignore a cleanup failure so that the original error is reported.
         let _ = fs::remove_file(to);
     }
-    copied.map(drop)
+    result.map(drop)
 }
 
 /// Syncs the completed file `part` and atomically renames it to `file`.
-pub fn put(part: &Path, file: &Path) -> Result<(), HypervisorError> {
+pub fn rename_into_place(part: &Path, file: &Path) -> Result<(), HypervisorError> {
     durable::rename(part, file).map_err(HypervisorError::io("make", file))
 }
 
 /// Writes a new volume to `part`: empty, or a copy of `image` that is grown to `size_bytes`.
-async fn fill(
+async fn write_volume(
     part: &Path,
     size_bytes: u64,
     image: Option<(&Path, ImageFormat)>,
@@ -123,9 +123,9 @@ async fn fill(
     let size = size_bytes.to_string();
     match image {
         None => {
-            let mut create = args(&["create", "-q", "-f", "qcow2", "--"], &[part]);
-            create.push(OsStr::new(&size));
-            qemu_img(&create, LIMIT).await.map(drop)
+            let mut create_args = args(&["create", "-q", "-f", "qcow2", "--"], &[part]);
+            create_args.push(OsStr::new(&size));
+            qemu_img(&create_args, HEADER_TIMEOUT).await.map(drop)
         }
         Some((image, format)) => {
             let image_bytes = inspect(image, format).await?;
@@ -144,7 +144,7 @@ async fn fill(
 /// Fails if another process has the file open or the file cannot be written.
 pub async fn grow(file: &Path, size_bytes: u64) -> Result<(), HypervisorError> {
     let size = size_bytes.to_string();
-    let mut resize = args(&["resize", "-q", "-f", "qcow2", "--"], &[file]);
-    resize.push(OsStr::new(&size));
-    qemu_img(&resize, LIMIT).await.map(drop)
+    let mut resize_args = args(&["resize", "-q", "-f", "qcow2", "--"], &[file]);
+    resize_args.push(OsStr::new(&size));
+    qemu_img(&resize_args, HEADER_TIMEOUT).await.map(drop)
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::machine::KvmMachine;
 use super::{buses, layers, ports};
-use crate::rbd::EraseKey;
+use crate::rbd::EraseKeyOnDrop;
 use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 
 /// Length of a volume's node name: one letter, then the UUID in base 32. QEMU requires a node name to start
@@ -19,16 +19,16 @@ use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 const NAME_CHARS: usize = 27;
 const BASE_32: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
 /// QEMU's error text when an unplug was already requested and the guest has not released the device yet.
-pub(super) const ASKED_ALREADY: &str = "already in the process of unplug";
+pub(super) const UNPLUG_PENDING_ERROR: &str = "already in the process of unplug";
 /// QEMU's error text for unplugging a SATA disk. The disk stays attached, as if the guest had not released
 /// it.
-const NO_HOTPLUG: &str = "does not support hotplugging";
+const NO_HOTPLUG_ERROR: &str = "does not support hotplugging";
 /// QEMU's error text for deleting a block node whose device was removed only a moment ago.
-const STILL_HELD: &str = "is in use";
+const NODE_IN_USE_ERROR: &str = "is in use";
 
 /// The name of a volume's block node.
 pub(super) fn node_name(id: &DiskId) -> String {
-    let mut number = id.number();
+    let mut number = id.to_u128();
     let mut digits = Vec::with_capacity(NAME_CHARS);
     for _ in 1..NAME_CHARS {
         let digit = BASE_32
@@ -43,21 +43,21 @@ pub(super) fn node_name(id: &DiskId) -> String {
 
 /// Parses the volume id from a block node name (prefix `v`) or device name (prefix `d`). Returns `None` for
 /// any other name.
-pub(super) fn volume_of(name: &str, letter: char) -> Option<DiskId> {
-    let digits = name.strip_prefix(letter).filter(|_| name.len() == NAME_CHARS)?;
+pub(super) fn parse_volume_id(name: &str, prefix: char) -> Option<DiskId> {
+    let digits = name.strip_prefix(prefix).filter(|_| name.len() == NAME_CHARS)?;
     let mut number: u128 = 0;
     for byte in digits.bytes() {
-        let digit = BASE_32.iter().position(|known| *known == byte)?;
+        let digit = BASE_32.iter().position(|symbol| *symbol == byte)?;
         number = number.checked_mul(32)?.checked_add(digit as u128)?;
     }
-    Some(DiskId::of_number(number))
+    Some(DiskId::from_u128(number))
 }
 
 pub(super) fn device_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "d", 1)
 }
 
-/// The block graph of a volume, for the QEMU of the VM in `folder`.
+/// The block graph of a volume, for the QEMU of the VM in `dir`.
 pub(super) fn blockdev(volume: &VolumeDisk, folder: &Path) -> Result<Value, HypervisorError> {
     if let Some(image) = &volume.rbd {
         return image.guest_blockdev(&node_name(&volume.id), folder);
@@ -68,14 +68,14 @@ pub(super) fn blockdev(volume: &VolumeDisk, folder: &Path) -> Result<Value, Hype
 pub(super) fn device(disk: &VolumeDisk, port: &str) -> Value {
     let id = &disk.id;
     let serial = disk.serial.as_deref().unwrap_or_else(|| id.serial());
-    buses::connect(
+    buses::attach_to_port(
         json!({ "id": device_name(id), "drive": node_name(id), "serial": serial }),
         port,
     )
 }
 
 /// The volumes that QEMU reports over QMP.
-pub(super) struct Seen {
+pub(super) struct VolumeInventory {
     /// Volumes that have a block node, with their virtual size in bytes.
     pub(super) nodes: Vec<(DiskId, u64)>,
     /// Volumes that have a guest device.
@@ -83,16 +83,16 @@ pub(super) struct Seen {
 }
 
 impl KvmMachine {
-    pub(super) async fn seen(&mut self) -> Result<Seen, HypervisorError> {
+    pub(super) async fn query_volumes(&mut self) -> Result<VolumeInventory, HypervisorError> {
         let nodes = self
-            .ask("query-named-block-nodes", json!({ "flat": true }))
+            .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let nodes = nodes.as_array().into_iter().flatten().filter_map(|node| {
             let name = node.get("node-name")?.as_str()?;
             let disk = name.get(..NAME_CHARS)?;
             let size = node.pointer("/image/virtual-size").and_then(Value::as_u64);
             Some((
-                volume_of(disk, 'v')?,
+                parse_volume_id(disk, 'v')?,
                 Reverse(layers::counter(name, disk)?),
                 size.unwrap_or(0),
             ))
@@ -105,7 +105,7 @@ impl KvmMachine {
         let devices = self.device_ids().await?;
         let mut devices: Vec<_> = devices
             .iter()
-            .filter_map(|device| volume_of(device, 'd'))
+            .filter_map(|device| parse_volume_id(device, 'd'))
             .collect();
         // A root disk that was converted to a volume keeps its old device, which is not named after the
         // volume.
@@ -117,13 +117,13 @@ impl KvmMachine {
         {
             devices.push(boot.id.clone());
         }
-        Ok(Seen { nodes, devices })
+        Ok(VolumeInventory { nodes, devices })
     }
 
     pub(super) async fn open_disks(&mut self) -> Result<Vec<PluggedDisk>, HypervisorError> {
-        let seen = self.seen().await?;
-        let disks = seen.nodes.into_iter().map(|(id, size_bytes)| PluggedDisk {
-            in_guest: seen.devices.contains(&id),
+        let inventory = self.query_volumes().await?;
+        let disks = inventory.nodes.into_iter().map(|(id, size_bytes)| PluggedDisk {
+            in_guest: inventory.devices.contains(&id),
             id,
             size_bytes,
         });
@@ -140,58 +140,58 @@ impl KvmMachine {
     }
 
     pub(super) async fn add_node(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
-        let _key = EraseKey(self.folder().to_owned());
-        let node = blockdev(disk, self.folder())?;
-        self.ask("blockdev-add", node).await?;
+        let _key = EraseKeyOnDrop(self.dir().to_owned());
+        let node = blockdev(disk, self.dir())?;
+        self.qmp_command("blockdev-add", node).await?;
         self.refresh_limits().await
     }
 
     pub(super) async fn plug_disk(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
-        self.expect_guest("attach a disk").await?;
-        let seen = self.seen().await?;
-        if seen.devices.contains(&disk.id) {
+        self.require_guest("attach a disk").await?;
+        let inventory = self.query_volumes().await?;
+        if inventory.devices.contains(&disk.id) {
             return Ok(());
         }
         let name = node_name(&disk.id);
-        if !seen.nodes.iter().any(|(id, _)| *id == disk.id) {
+        if !inventory.nodes.iter().any(|(id, _)| *id == disk.id) {
             self.add_node(disk).await?;
         }
-        let plugged = match self.free_port(&seen.devices).await {
-            Ok(port) => self.ask("device_add", device(disk, &port)).await.map(drop),
+        let result = match self.free_port(&inventory.devices).await {
+            Ok(port) => self.qmp_command("device_add", device(disk, &port)).await.map(drop),
             Err(error) => Err(error),
         };
-        if plugged.is_err() {
+        if result.is_err() {
             // Close the node again. Ignore a cleanup failure so that the original error is reported.
-            let _ = self.ask("blockdev-del", json!({ "node-name": name })).await;
+            let _ = self.qmp_command("blockdev-del", json!({ "node-name": name })).await;
         }
-        plugged
+        result
     }
 
     /// Performs the next step of an unplug: requests removal of the device or, once the device is gone,
     /// closes the block nodes and revokes QEMU's access to the files. `Ok` does not mean that the unplug is
     /// complete.
     pub(super) async fn unplug_disk(&mut self, id: &DiskId) -> Result<(), HypervisorError> {
-        let seen = self.seen().await?;
-        if seen.devices.contains(id) {
+        let inventory = self.query_volumes().await?;
+        if inventory.devices.contains(id) {
             if self.must_keep_scsi_disk(id).await? {
                 return Ok(());
             }
-            return match self.ask("device_del", json!({ "id": device_name(id) })).await {
-                Err(HypervisorError::Monitor(why))
-                    if why.contains(ASKED_ALREADY) || why.contains(NO_HOTPLUG) =>
+            return match self.qmp_command("device_del", json!({ "id": device_name(id) })).await {
+                Err(HypervisorError::Monitor(message))
+                    if message.contains(UNPLUG_PENDING_ERROR) || message.contains(NO_HOTPLUG_ERROR) =>
                 {
                     Ok(())
                 }
-                asked => asked.map(drop),
+                result => result.map(drop),
             };
         }
         for node in self.nodes_of(Some(id)).await? {
             match self
-                .ask("blockdev-del", json!({ "node-name": node["node-name"] }))
+                .qmp_command("blockdev-del", json!({ "node-name": node["node-name"] }))
                 .await
             {
-                Err(HypervisorError::Monitor(why)) if why.contains(STILL_HELD) => return Ok(()),
-                closed => drop(closed?),
+                Err(HypervisorError::Monitor(message)) if message.contains(NODE_IN_USE_ERROR) => return Ok(()),
+                delete_result => drop(delete_result?),
             }
         }
         self.revoke_volume(id)
@@ -199,7 +199,7 @@ impl KvmMachine {
 
     pub(super) async fn grow_disk(&mut self, id: &DiskId, size_bytes: u64) -> Result<(), HypervisorError> {
         let resize = json!({ "node-name": self.active_name(Some(id)).await?, "size": size_bytes });
-        self.ask("block_resize", resize).await.map(drop)
+        self.qmp_command("block_resize", resize).await.map(drop)
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_fit_qemu_and_lead_back_to_the_volume() {
+    fn names_fit_qemu_limit_and_round_trip() {
         for text in [
             "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d",
             "00000000-0000-0000-0000-000000000000",
@@ -216,11 +216,11 @@ mod tests {
         ] {
             let id = DiskId::try_from(text.to_owned()).unwrap();
             assert_eq!(node_name(&id).len(), NAME_CHARS);
-            assert_eq!(volume_of(&node_name(&id), 'v'), Some(id.clone()));
-            assert_eq!(volume_of(&device_name(&id), 'd'), Some(id));
+            assert_eq!(parse_volume_id(&node_name(&id), 'v'), Some(id.clone()));
+            assert_eq!(parse_volume_id(&device_name(&id), 'd'), Some(id));
         }
         for foreign in ["root", "seed", "#block123", "v", "vzzzzzzzzzzzzzzzzzzzzzzzzzz"] {
-            assert_eq!(volume_of(foreign, 'v'), None, "{foreign}");
+            assert_eq!(parse_volume_id(foreign, 'v'), None, "{foreign}");
         }
     }
 }

@@ -51,7 +51,7 @@ impl<'de> Deserialize<'de> for CephConfig {
 }
 
 /// Whether `name` has no special meaning in an argument, an image specification or a configuration file.
-pub(super) fn is_plain(name: &str) -> bool {
+pub(super) fn is_safe_name(name: &str) -> bool {
     consists_of(name, "._-") && name.len() <= 128 && !name.starts_with('-')
 }
 
@@ -65,7 +65,7 @@ impl CephConfig {
         if self.monitors.is_empty() && self.config_file.is_none() {
             return Err("the Ceph settings need `monitors` or `config_file`".to_owned());
         }
-        if let Some(monitor) = self.monitors.iter().find(|one| !consists_of(one, "._-:[]/,")) {
+        if let Some(monitor) = self.monitors.iter().find(|address| !consists_of(address, "._-:[]/,")) {
             return Err(format!("invalid Ceph monitor {monitor:?}; use HOST or HOST:PORT"));
         }
         let names = [
@@ -74,7 +74,7 @@ impl CephConfig {
             ("user", Some(&self.user)),
         ];
         for (key, name) in names {
-            if let Some(name) = name.filter(|name| !is_plain(name)) {
+            if let Some(name) = name.filter(|name| !is_safe_name(name)) {
                 return Err(format!(
                     "invalid Ceph {key} {name:?}; use letters, digits, `.`, `_` and `-`"
                 ));
@@ -100,7 +100,7 @@ impl CephConfig {
             None => String::new(),
         };
         let key = fs::read_to_string(&self.keyring)
-            .and_then(|keyring| key_of(&keyring, &self.user))
+            .and_then(|keyring| extract_key(&keyring, &self.user))
             .map_err(HypervisorError::io("read the Ceph keyring", &self.keyring))?;
         // The `[client.USER]` section overrides `[client]` and `[global]`.
         text.push_str(&format!(
@@ -125,9 +125,9 @@ impl CephConfig {
 
 /// A guard that erases the Ceph key from the given VM directory when it is dropped.
 #[derive(Debug)]
-pub(crate) struct EraseKey(pub(crate) PathBuf);
+pub(crate) struct EraseKeyOnDrop(pub(crate) PathBuf);
 
-impl Drop for EraseKey {
+impl Drop for EraseKeyOnDrop {
     fn drop(&mut self) {
         let path = self.0.join(GUEST_CONFIG);
         if path.exists()
@@ -145,7 +145,7 @@ pub(super) fn write_private(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Extracts one user's key from a keyring, so that the other keys never reach QEMU.
-fn key_of(keyring: &str, user: &str) -> io::Result<String> {
+fn extract_key(keyring: &str, user: &str) -> io::Result<String> {
     let section = format!("[client.{user}]");
     let lines = keyring.trim_start_matches('\u{feff}').lines();
     let key = lines
@@ -158,8 +158,8 @@ fn key_of(keyring: &str, user: &str) -> io::Result<String> {
         .map(|(_, key)| key.trim().trim_matches('"'))
         .filter(|key| consists_of(key, "+/="));
     key.map(str::to_owned).ok_or_else(|| {
-        let why = format!("it has no key for `client.{user}`; export it with `ceph auth get client.{user}`");
-        io::Error::new(io::ErrorKind::InvalidData, why)
+        let message = format!("it has no key for `client.{user}`; export it with `ceph auth get client.{user}`");
+        io::Error::new(io::ErrorKind::InvalidData, message)
     })
 }
 
@@ -200,9 +200,9 @@ mod tests {
             keyring.replace("key = AQB+/1==", "key=\"AQB+/1==\""),
         ];
         for text in variants {
-            assert_eq!(key_of(&text, "hearth").unwrap(), "AQB+/1==", "{text}");
+            assert_eq!(extract_key(&text, "hearth").unwrap(), "AQB+/1==", "{text}");
             for user in ["empty", "hear"] {
-                let error = key_of(&text, user).unwrap_err().to_string();
+                let error = extract_key(&text, user).unwrap_err().to_string();
                 assert!(error.contains("has no key") && !error.contains("AQ"), "{error}");
             }
         }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::RbdPool;
-use super::config::is_plain;
+use super::config::is_safe_name;
 use super::pool::TIMEOUT;
 use crate::kvm::disk::qemu_img;
 use crate::{HypervisorError, ImageFormat};
@@ -72,22 +72,22 @@ impl RbdImage {
     }
 
     fn snapshot_spec(&self, snapshot: &str) -> Result<String, HypervisorError> {
-        if !is_plain(snapshot) {
+        if !is_safe_name(snapshot) {
             return Err(HypervisorError::Invalid(format!("snapshot name `{snapshot}`")));
         }
         Ok(format!("{}@{snapshot}", self.spec()))
     }
 
-    async fn rbd(&self, args: &[&str], expected: Option<Errno>) -> Result<(), HypervisorError> {
-        self.pool.run("rbd", args, expected, TIMEOUT).await.map(drop)
+    async fn rbd(&self, args: &[&str], ignored_errno: Option<Errno>) -> Result<(), HypervisorError> {
+        self.pool.run("rbd", args, ignored_errno, TIMEOUT).await.map(drop)
     }
 
     /// Runs an `rbd` command with the long timeout. Call it only after a quick command has shown that Ceph
     /// responds.
-    async fn slow_rbd(&self, args: &[&str], expected: Option<Errno>) -> Result<(), HypervisorError> {
+    async fn slow_rbd(&self, args: &[&str], ignored_errno: Option<Errno>) -> Result<(), HypervisorError> {
         let args = [args, &["--no-progress"]].concat();
         self.pool
-            .run("rbd", &args, expected, DATA_TIMEOUT)
+            .run("rbd", &args, ignored_errno, DATA_TIMEOUT)
             .await
             .map(drop)
     }
@@ -159,17 +159,17 @@ impl RbdImage {
         if self.size().await?.is_some() {
             return Ok(None);
         }
-        self.remove_parts(epoch).await?;
+        self.remove_partial_images(epoch).await?;
         Ok(Some(Self::new(&self.pool, format!("{}.part{epoch}", self.name))))
     }
 
     /// Removes the temporary images of interrupted creations up to `epoch`, after blocklisting the clients
     /// that still have them open.
-    async fn remove_parts(&self, epoch: u64) -> Result<(), HypervisorError> {
+    async fn remove_partial_images(&self, epoch: u64) -> Result<(), HypervisorError> {
         let prefix = format!("{}.part", self.name);
         for name in self.pool.names().await? {
-            let created_in = name.strip_prefix(&prefix).and_then(|epoch| epoch.parse().ok());
-            if created_in.is_some_and(|created_in: u64| created_in <= epoch) {
+            let part_epoch = name.strip_prefix(&prefix).and_then(|epoch| epoch.parse().ok());
+            if part_epoch.is_some_and(|part_epoch: u64| part_epoch <= epoch) {
                 let part = Self::new(&self.pool, name);
                 for watcher in part.watchers().await? {
                     self.pool.blocklist(&watcher).await?;
@@ -182,7 +182,7 @@ impl RbdImage {
 
     /// Removes the image and its snapshots. If it has clones, Ceph keeps it in the trash until the last of them is removed.
     pub async fn remove(&self, epoch: u64) -> Result<(), HypervisorError> {
-        self.remove_parts(epoch).await?;
+        self.remove_partial_images(epoch).await?;
         self.slow_rbd(&["snap", "purge", &self.spec()], Some(Errno::ENOENT))
             .await?;
         self.remove_image().await
@@ -201,7 +201,7 @@ impl RbdImage {
 
     /// Removes a snapshot, if it exists. Its clones keep their data.
     pub async fn remove_snapshot(&self, name: &str) -> Result<(), HypervisorError> {
-        if !self.snapshots().await?.iter().any(|known| known == name) {
+        if !self.snapshots().await?.iter().any(|snapshot| snapshot == name) {
             return Ok(());
         }
         let args = ["snap", "rm", &self.snapshot_spec(name)?];
@@ -211,8 +211,8 @@ impl RbdImage {
     /// The names of the snapshots, oldest first.
     pub async fn snapshots(&self) -> Result<Vec<String>, HypervisorError> {
         let args = ["snap", "ls", &self.spec()];
-        let all: Option<Vec<Snapshot>> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
-        Ok(all.into_iter().flatten().map(|snapshot| snapshot.name).collect())
+        let snapshots: Option<Vec<Snapshot>> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
+        Ok(snapshots.into_iter().flatten().map(|snapshot| snapshot.name).collect())
     }
 
     /// Restores the contents and the size of a snapshot. No guest may have the image open.
@@ -255,7 +255,7 @@ impl RbdImage {
     }
 
     /// Returns the block node options for the QEMU of the VM in `directory`, and writes the key there. The
-    /// caller must hold a [`super::EraseKey`] until QEMU has opened the node.
+    /// caller must hold a [`super::EraseKeyOnDrop`] until QEMU has opened the node.
     pub(crate) fn guest_blockdev(&self, node_name: &str, directory: &Path) -> Result<Value, HypervisorError> {
         let mut node = self.options(&self.pool.config.write_guest_config(directory)?, None);
         node["node-name"] = node_name.into();

@@ -16,6 +16,6 @@ mod pool;
 mod trash;
 
 pub use config::CephConfig;
-pub(crate) use config::EraseKey;
+pub(crate) use config::EraseKeyOnDrop;
 pub use image::RbdImage;
 pub use pool::RbdPool;

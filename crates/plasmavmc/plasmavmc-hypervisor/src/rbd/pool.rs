@@ -28,11 +28,11 @@ const BLOCKLIST_SECONDS: u32 = 30 * 24 * 3600;
 const PREFIX: &str = "hearth-";
 /// The RADOS object whose omap keys are the owner records. Image metadata is unsuitable: changing it needs
 /// the exclusive lock, and therefore the cooperation of the client that is being fenced.
-const OWNERS: &str = "hearth_owners";
+const OWNERS_OBJECT: &str = "hearth_owners";
 
 /// One row of `rbd ls --long`.
 #[derive(Deserialize)]
-struct Listed {
+struct ImageListRow {
     image: String,
     snapshot: Option<String>,
     size: u64,
@@ -66,9 +66,9 @@ impl RbdPool {
     /// Lists the volumes that have an image, with their sizes in bytes. This opens every image.
     pub async fn volumes(&self) -> Result<Vec<(DiskId, u64)>, HypervisorError> {
         let args = ["ls", "--long", &self.spec()];
-        let rows: Option<Vec<Listed>> = self.query(&args, None, LIST_TIMEOUT).await?;
+        let rows: Option<Vec<ImageListRow>> = self.query(&args, None, LIST_TIMEOUT).await?;
         let images = rows.into_iter().flatten().filter(|row| row.snapshot.is_none());
-        let id = |row: &Listed| DiskId::try_from(row.image.strip_prefix(PREFIX)?.to_owned()).ok();
+        let id = |row: &ImageListRow| DiskId::try_from(row.image.strip_prefix(PREFIX)?.to_owned()).ok();
         Ok(images.filter_map(|row| Some((id(&row)?, row.size))).collect())
     }
 
@@ -80,7 +80,7 @@ impl RbdPool {
 
     /// Returns the owner records of all volumes, sorted. Each record is one line of text.
     pub async fn owner_records(&self) -> Result<Vec<String>, HypervisorError> {
-        let output = self.rados(&["listomapkeys", OWNERS], Some(Errno::ENOENT)).await?;
+        let output = self.rados(&["listomapkeys", OWNERS_OBJECT], Some(Errno::ENOENT)).await?;
         Ok(String::from_utf8_lossy(&output)
             .lines()
             .map(str::to_owned)
@@ -89,28 +89,28 @@ impl RbdPool {
 
     /// Adds an owner record durably.
     pub async fn add_owner_record(&self, record: &str) -> Result<(), HypervisorError> {
-        self.rados(&["setomapval", OWNERS, record, "1"], None)
+        self.rados(&["setomapval", OWNERS_OBJECT, record, "1"], None)
             .await
             .map(drop)
     }
 
     /// Removes an owner record, if it exists.
     pub async fn remove_owner_record(&self, record: &str) -> Result<(), HypervisorError> {
-        self.rados(&["rmomapkey", OWNERS, record], None).await.map(drop)
+        self.rados(&["rmomapkey", OWNERS_OBJECT, record], None).await.map(drop)
     }
 
     /// Succeeds if a monitor and one of the pool's OSDs respond.
     pub async fn probe(&self) -> Result<(), HypervisorError> {
-        self.rados(&["stat", OWNERS], Some(Errno::ENOENT)).await.map(drop)
+        self.rados(&["stat", OWNERS_OBJECT], Some(Errno::ENOENT)).await.map(drop)
     }
 
-    async fn rados(&self, args: &[&str], expected: Option<Errno>) -> Result<Vec<u8>, HypervisorError> {
-        let mut all = vec!["--pool", &self.config.pool];
+    async fn rados(&self, args: &[&str], ignored_errno: Option<Errno>) -> Result<Vec<u8>, HypervisorError> {
+        let mut full_args = vec!["--pool", &self.config.pool];
         if let Some(namespace) = &self.config.namespace {
-            all.extend(["--namespace", namespace]);
+            full_args.extend(["--namespace", namespace]);
         }
-        all.extend(args);
-        self.run("rados", &all, expected, TIMEOUT).await
+        full_args.extend(args);
+        self.run("rados", &full_args, ignored_errno, TIMEOUT).await
     }
 
     /// Fences a client, so that no OSD accepts its requests.
@@ -138,27 +138,27 @@ impl RbdPool {
     /// Brings the generated configuration up to date and returns its path.
     pub(super) fn client_config(&self) -> Result<&Path, HypervisorError> {
         // This lock serializes concurrent commands, because they share the temporary file.
-        static WRITING: Mutex<()> = Mutex::new(());
+        static WRITE_LOCK: Mutex<()> = Mutex::new(());
         let path = &self.client_config;
         let text = self.config.render()?;
-        let _writing = WRITING.lock();
+        let _guard = WRITE_LOCK.lock();
         if fs::read_to_string(path).ok().as_ref() != Some(&text) {
             let part = path.with_extension("part");
-            let written = write_private(&part, &text).and_then(|()| durable::rename_volatile(&part, path));
-            written.map_err(HypervisorError::io("write", path))?;
+            let result = write_private(&part, &text).and_then(|()| durable::rename_volatile(&part, path));
+            result.map_err(HypervisorError::io("write", path))?;
         }
         Ok(path)
     }
 
-    /// Runs `rbd` and parses its JSON output. Returns `None` if it printed nothing or failed with `expected`.
+    /// Runs `rbd` and parses its JSON output. Returns `None` if it printed nothing or failed with `ignored_errno`.
     pub(super) async fn query<T: DeserializeOwned>(
         &self,
         args: &[&str],
-        expected: Option<Errno>,
+        ignored_errno: Option<Errno>,
         timeout: Duration,
     ) -> Result<Option<T>, HypervisorError> {
         let args = [args, &["--format", "json"]].concat();
-        let output = self.run("rbd", &args, expected, timeout).await?;
+        let output = self.run("rbd", &args, ignored_errno, timeout).await?;
         if output.trim_ascii().is_empty() {
             return Ok(None);
         }
@@ -168,19 +168,19 @@ impl RbdPool {
         })
     }
 
-    /// Runs a Ceph command and returns its standard output. A failure with `expected` counts as success with
+    /// Runs a Ceph command and returns its standard output. A failure with `ignored_errno` counts as success with
     /// empty output.
     pub(super) async fn run(
         &self,
         program: &'static str,
         args: &[&str],
-        expected: Option<Errno>,
+        ignored_errno: Option<Errno>,
         timeout: Duration,
     ) -> Result<Vec<u8>, HypervisorError> {
-        let failed = |message| HypervisorError::Program { program, message };
-        let unreachable = |why: &str| {
-            failed(format!(
-                "Ceph pool `{}` is unreachable: {why}; check `ceph status` and the agent's `ceph` settings",
+        let program_error = |message| HypervisorError::Program { program, message };
+        let unreachable = |reason: &str| {
+            program_error(format!(
+                "Ceph pool `{}` is unreachable: {reason}; check `ceph status` and the agent's `ceph` settings",
                 self.spec()
             ))
         };
@@ -193,47 +193,47 @@ impl RbdPool {
             .await
             .map_err(|_| unreachable(&format!("no response within {} s", timeout.as_secs())))?
             .map_err(|error| {
-                failed(format!(
+                program_error(format!(
                     "cannot start it ({error}); install the package ceph-common"
                 ))
             })?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         // `rbd` also exits with ENOENT when the pool or namespace is missing, which must not be mistaken for
         // a missing image.
-        let no_pool = stderr.contains("error opening pool") || stderr.contains("rbd: namespace '");
+        let is_pool_missing = stderr.contains("error opening pool") || stderr.contains("rbd: namespace '");
         let errno = match program {
             "rbd" => output.status.code(),
-            _ => errno_in(&stderr),
+            _ => parse_errno(&stderr),
         };
         match errno.map(Errno::from_raw) {
             _ if output.status.success() => Ok(output.stdout),
             Some(Errno::ETIMEDOUT) => Err(unreachable("no monitor responds")),
-            Some(Errno::EACCES | Errno::EPERM) => Err(failed(format!(
+            Some(Errno::EACCES | Errno::EPERM) => Err(program_error(format!(
                 "Ceph denies `client.{}` access to pool `{}`; check its key and capabilities",
                 self.config.user,
                 self.spec()
             ))),
-            code if code.is_some() && code == expected && !no_pool => Ok(Vec::new()),
-            _ => Err(failed(summary(&stderr))),
+            code if code.is_some() && code == ignored_errno && !is_pool_missing => Ok(Vec::new()),
+            _ => Err(program_error(summary(&stderr))),
         }
     }
 }
 
 /// The command's own messages, without the library's log lines, which start with a date.
 fn summary(stderr: &str) -> String {
-    let own = stderr.lines().map(str::trim);
-    let own: Vec<_> = own
+    let messages = stderr.lines().map(str::trim);
+    let messages: Vec<_> = messages
         .filter(|line| line.starts_with(|c: char| !c.is_ascii_digit()))
         .collect();
-    if own.is_empty() {
+    if messages.is_empty() {
         return stderr.lines().next_back().unwrap_or("it was killed").to_owned();
     }
-    own.join("; ")
+    messages.join("; ")
 }
 
 /// Extracts the errno from the error message of `rados` ("...: (2) No such file or directory") or `ceph`
 /// ("[errno 13] ..."). Unlike `rbd`, these exit with status 1 instead of the errno.
-fn errno_in(stderr: &str) -> Option<i32> {
+fn parse_errno(stderr: &str) -> Option<i32> {
     let last = stderr.trim_end().lines().next_back()?;
     if last.starts_with("failed to fetch mon config") {
         let denied = stderr.contains("handle_auth_bad_method");
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_messages_of_ceph_16_are_told_apart() {
+    fn parses_ceph_16_error_messages() {
         let denied = "2026-12-26T09:35:41.013+0000 7efc -1 monclient(hunting): handle_auth_bad_method server allowed_methods [2]\n\n";
         let no_config = "failed to fetch mon config (--no-mon-config to skip)\n";
         for (stderr, errno) in [
@@ -261,7 +261,7 @@ mod tests {
             (&format!("{denied}{no_config}"), Some(13)),
             ("Segmentation fault", None),
         ] {
-            assert_eq!(errno_in(stderr), errno, "{stderr}");
+            assert_eq!(parse_errno(stderr), errno, "{stderr}");
         }
         assert_eq!(summary(&format!("{denied}rbd: no\n")), "rbd: no");
     }

@@ -15,12 +15,12 @@ const PREFIX: &str = "hearth-trash.";
 impl RbdPool {
     /// The image of a trash entry, whether or not it exists.
     #[must_use]
-    pub fn trashed(&self, entry: &str) -> RbdImage {
+    pub fn trash_image(&self, entry: &str) -> RbdImage {
         RbdImage::new(self, format!("{PREFIX}{entry}"))
     }
 
     /// The names of the trash entries.
-    pub async fn trash(&self) -> Result<Vec<String>, HypervisorError> {
+    pub async fn trash_entries(&self) -> Result<Vec<String>, HypervisorError> {
         let entry = |name: &String| name.strip_prefix(PREFIX).map(str::to_owned);
         Ok(self.names().await?.iter().filter_map(entry).collect())
     }
@@ -37,16 +37,16 @@ impl RbdPool {
             .into_iter()
             .flatten();
         let pool = pools.find(|pool| pool.get("name").and_then(Value::as_str) == Some(&self.config.pool));
-        let figure = |name| pool?.get("stats")?.get(name)?.as_f64();
-        let of_capacity = figure("percent_used").ok_or_else(|| HypervisorError::Program {
+        let stat = |name| pool?.get("stats")?.get(name)?.as_f64();
+        let capacity_used = stat("percent_used").ok_or_else(|| HypervisorError::Program {
             program: "ceph",
             message: format!("it reports no usage of pool `{}`", self.config.pool),
         })?;
-        let quota = figure("quota_bytes").filter(|quota| *quota > 0.0);
-        Ok(figure("stored")
+        let quota = stat("quota_bytes").filter(|quota| *quota > 0.0);
+        Ok(stat("stored")
             .zip(quota)
             .map_or(0.0, |(stored, quota)| stored / quota)
-            .max(of_capacity))
+            .max(capacity_used))
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::shell::LIMIT;
+use crate::shell::GUEST_TIMEOUT;
 
 /// Runs one command on the machine whose directory is `dir`.
 pub(crate) fn qmp(dir: &Path, command: &str, arguments: Value) -> Value {
@@ -15,7 +15,7 @@ pub(crate) fn qmp(dir: &Path, command: &str, arguments: Value) -> Value {
         .iter()
         .find_map(|path| UnixStream::connect(dir.join(path)).ok())
         .unwrap();
-    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream.set_read_timeout(Some(GUEST_TIMEOUT)).unwrap();
     let request = json!({ "execute": command, "arguments": arguments, "id": "test" });
     writeln!(stream, r#"{{"execute": "qmp_capabilities"}} {request}"#).unwrap();
     let mut messages = BufReader::new(stream)

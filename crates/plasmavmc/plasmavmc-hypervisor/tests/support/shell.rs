@@ -6,14 +6,14 @@ use plasmavmc_hypervisor::{ConsoleStream, Machine};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-pub(crate) const LIMIT: Duration = Duration::from_secs(120);
+pub(crate) const GUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A guest with an open shell.
 pub(crate) struct Shell {
     pub(crate) machine: Box<dyn Machine>,
     pub(crate) console: Box<dyn ConsoleStream>,
     /// The number of commands run so far, which makes each command's markers unique.
-    commands: u32,
+    command_count: u32,
 }
 
 impl Shell {
@@ -22,36 +22,36 @@ impl Shell {
         let mut shell = Self {
             machine,
             console,
-            commands: 0,
+            command_count: 0,
         };
-        shell.until("login: ").await;
+        shell.read_until("login: ").await;
         shell.console.write_all(b"root\n").await.unwrap();
-        shell.until("# ").await;
+        shell.read_until("# ").await;
         shell
     }
 
-    /// Attaches to a shell that is already logged in. `commands` must exceed the number of commands run so
+    /// Attaches to a shell that is already logged in. `command_count` must exceed the number of commands run so
     /// far, so that the markers stay unique.
-    pub(crate) fn of(machine: Box<dyn Machine>, console: Box<dyn ConsoleStream>, commands: u32) -> Self {
+    pub(crate) fn attach(machine: Box<dyn Machine>, console: Box<dyn ConsoleStream>, command_count: u32) -> Self {
         Self {
             machine,
             console,
-            commands,
+            command_count,
         }
     }
 
-    pub(crate) async fn until(&mut self, marker: &str) -> String {
-        let mut seen = Vec::new();
+    pub(crate) async fn read_until(&mut self, marker: &str) -> String {
+        let mut output = Vec::new();
         let reading = async {
             let mut buffer = [0; 4096];
-            while !String::from_utf8_lossy(&seen).contains(marker) {
+            while !String::from_utf8_lossy(&output).contains(marker) {
                 let n = self.console.read(&mut buffer).await.unwrap();
                 assert!(n > 0, "the console closed before `{marker}`");
-                seen.extend_from_slice(&buffer[..n]);
+                output.extend_from_slice(&buffer[..n]);
             }
         };
-        let in_time = timeout(LIMIT, reading).await.is_ok();
-        let text = String::from_utf8_lossy(&seen).into_owned();
+        let in_time = timeout(GUEST_TIMEOUT, reading).await.is_ok();
+        let text = String::from_utf8_lossy(&output).into_owned();
         assert!(in_time, "no `{marker}` in time: {text}");
         text
     }
@@ -59,11 +59,11 @@ impl Shell {
     /// Runs a command and returns its output. The guest computes the begin and end markers, so that the echo
     /// of the command line does not match them.
     pub(crate) async fn run(&mut self, line: &str) -> String {
-        self.commands += 1;
-        let number = 1000 * self.commands;
-        let typed = format!("echo begin-$(({number}+1)); {line}; echo end-$(({number}+2))\n");
-        self.console.write_all(typed.as_bytes()).await.unwrap();
-        let text = self.until(&format!("end-{}", number + 2)).await;
+        self.command_count += 1;
+        let number = 1000 * self.command_count;
+        let input = format!("echo begin-$(({number}+1)); {line}; echo end-$(({number}+2))\n");
+        self.console.write_all(input.as_bytes()).await.unwrap();
+        let text = self.read_until(&format!("end-{}", number + 2)).await;
         let (_, text) = text.rsplit_once(&format!("begin-{}", number + 1)).unwrap();
         text.rsplit_once(&format!("end-{}", number + 2))
             .unwrap()

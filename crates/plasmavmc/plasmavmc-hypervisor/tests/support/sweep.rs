@@ -9,24 +9,24 @@ use nix::unistd::Pid;
 
 /// When dropped, kills every process that has the directory in its command line, or whose working directory
 /// or stderr is inside it.
-pub(crate) struct Sweep(pub(crate) PathBuf);
+pub(crate) struct ProcessCleanup(pub(crate) PathBuf);
 
-impl Drop for Sweep {
+impl Drop for ProcessCleanup {
     fn drop(&mut self) {
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let number = entry.file_name().to_str().and_then(|n| n.parse::<i32>().ok());
-            if let Some(pid) = number.filter(|_| works_in(&entry.path(), &self.0)) {
+            if let Some(pid) = number.filter(|_| uses_directory(&entry.path(), &self.0)) {
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
             }
         }
     }
 }
 
-fn works_in(process: &Path, folder: &Path) -> bool {
-    let words = fs::read(process.join("cmdline")).unwrap_or_default();
+fn uses_directory(process: &Path, dir: &Path) -> bool {
+    let cmdline = fs::read(process.join("cmdline")).unwrap_or_default();
     // The kernel appends " (deleted)" to the link target of a removed path.
-    let leads_there = |link| fs::read_link(process.join(link)).is_ok_and(|to| to.starts_with(folder));
-    String::from_utf8_lossy(&words).contains(&*folder.to_string_lossy())
-        || leads_there("cwd")
-        || leads_there("fd/2")
+    let points_into_dir = |link| fs::read_link(process.join(link)).is_ok_and(|target| target.starts_with(dir));
+    String::from_utf8_lossy(&cmdline).contains(&*dir.to_string_lossy())
+        || points_into_dir("cwd")
+        || points_into_dir("fd/2")
 }

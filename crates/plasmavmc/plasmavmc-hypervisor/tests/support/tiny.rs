@@ -16,20 +16,20 @@ pub(crate) fn image() -> Result<PathBuf, String> {
             return Err(format!("`{program}` is not installed (package {package})"));
         }
     }
-    if let Some(given) = std::env::var_os("HEARTH_TINY_IMAGE") {
-        let given = PathBuf::from(given);
-        return given
+    if let Some(path) = std::env::var_os("HEARTH_TINY_IMAGE") {
+        let path = PathBuf::from(path);
+        return path
             .canonicalize()
-            .map_err(|e| format!("HEARTH_TINY_IMAGE `{}`: {e}", given.display()));
+            .map_err(|e| format!("HEARTH_TINY_IMAGE `{}`: {e}", path.display()));
     }
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../images/tiny");
     let image = Path::new(env!("CARGO_TARGET_TMPDIR")).join("hearth-tiny.qcow2");
     let lock = File::create(image.with_extension("lock")).map_err(|e| e.to_string())?;
     let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, e)| e.to_string())?;
-    let newest = newest(&sources);
+    let sources_modified = latest_mtime(&sources);
     if fs::metadata(&image)
         .and_then(|m| m.modified())
-        .is_ok_and(|built| Some(built) > newest)
+        .is_ok_and(|built| Some(built) > sources_modified)
     {
         return Ok(image);
     }
@@ -47,12 +47,12 @@ pub(crate) fn image() -> Result<PathBuf, String> {
     }
 }
 
-fn newest(path: &Path) -> Option<std::time::SystemTime> {
+fn latest_mtime(path: &Path) -> Option<std::time::SystemTime> {
     if path.is_dir() {
         fs::read_dir(path)
             .ok()?
             .flatten()
-            .filter_map(|e| newest(&e.path()))
+            .filter_map(|e| latest_mtime(&e.path()))
             .max()
     } else {
         fs::metadata(path).and_then(|m| m.modified()).ok()

@@ -18,14 +18,14 @@ const MAX_WARNINGS: usize = 100;
 pub(crate) struct Definition {
     pub(crate) vm: Description,
     /// The file of each disk or firmware state, keyed by disk name. A disk without an entry is blank.
-    pub(crate) files: BTreeMap<String, Reference>,
+    pub(crate) files: BTreeMap<String, FileReference>,
     /// The reason why a disk cannot be read, keyed by disk name.
-    pub(super) unreadable: BTreeMap<String, String>,
+    pub(super) unreadable_disks: BTreeMap<String, String>,
 }
 
 /// A file that the configuration refers to.
 #[derive(Clone, Debug)]
-pub(crate) struct Reference {
+pub(crate) struct FileReference {
     /// A path, or a volume id in the storage of the source system.
     pub(crate) location: String,
     /// The format that the configuration declares. It is never overridden by probing, because a guest
@@ -36,22 +36,22 @@ pub(crate) struct Reference {
 impl Definition {
     pub(super) fn warn(&mut self, warning: &str) {
         let warning = printable(warning);
-        let all = &mut self.vm.warnings;
-        if all.len() < MAX_WARNINGS && !all.contains(&warning) {
-            all.push(warning);
+        let warnings = &mut self.vm.warnings;
+        if warnings.len() < MAX_WARNINGS && !warnings.contains(&warning) {
+            warnings.push(warning);
         }
     }
 
     /// Warns that a setting or device is not carried over to the imported VM.
-    pub(super) fn lose(&mut self, what: impl Display) {
-        self.warn(&format!("not kept: {what}"));
+    pub(super) fn warn_dropped(&mut self, item: impl Display) {
+        self.warn(&format!("not kept: {item}"));
     }
 
     /// Records the file that holds the disk or firmware state called `name`.
-    pub(super) fn refer(&mut self, name: &str, location: &str, format: Option<DiskFormat>) {
+    pub(super) fn add_file(&mut self, name: &str, location: &str, format: Option<DiskFormat>) {
         self.files.insert(
             name.to_owned(),
-            Reference {
+            FileReference {
                 location: location.to_owned(),
                 format,
             },
@@ -62,8 +62,8 @@ impl Definition {
     ///
     /// A controller that Hearth lacks is replaced, with a warning, by `fallback`. IDE disks and Windows
     /// guests get SATA instead, because the guest is unlikely to have a driver for the fallback.
-    pub(super) fn bus(&mut self, disk: &str, controller: &str, fallback: Bus) -> Bus {
-        let instead = match controller.to_ascii_lowercase().as_str() {
+    pub(super) fn map_bus(&mut self, disk: &str, controller: &str, fallback: Bus) -> Bus {
+        let substitute = match controller.to_ascii_lowercase().as_str() {
             "virtio" => return Bus::Virtio,
             "sata" | "ahci" | "vmware.sata.ahci" => return Bus::Sata,
             "pvscsi" | "vmpvscsi" | "virtualscsi" => return Bus::Pvscsi,
@@ -73,9 +73,9 @@ impl Definition {
         };
         self.warn(&format!(
             "disk {disk} moves from {controller} to {}",
-            instead.name()
+            substitute.name()
         ));
-        instead
+        substitute
     }
 
     pub(super) fn add_disk(
@@ -104,7 +104,7 @@ impl Definition {
 
     /// Makes the first disk named in `order` the root disk by moving it to the front. Names that are not
     /// disks are skipped.
-    pub(super) fn boot_from<'a>(&mut self, order: impl IntoIterator<Item = &'a str>) {
+    pub(super) fn apply_boot_order<'a>(&mut self, order: impl IntoIterator<Item = &'a str>) {
         let disks = &mut self.vm.disks;
         let Some(index) = order
             .into_iter()
@@ -125,7 +125,7 @@ impl Definition {
     pub(super) fn add_cdrom(&mut self, medium: Option<&str>) {
         self.vm.cdrom_drives = self.vm.cdrom_drives.saturating_add(1);
         if let Some(medium) = medium.filter(|medium| !["", "none"].contains(medium)) {
-            self.lose(format!("the CD `{medium}`"));
+            self.warn_dropped(format!("the CD `{medium}`"));
         }
     }
 
@@ -151,7 +151,7 @@ impl Definition {
         };
         let mac = mac
             .filter(|mac| !mac.is_empty())
-            .map(|mac| text::hex_bytes::<6>(mac, "a MAC address"))
+            .map(|mac| text::parse_hex_bytes::<6>(mac, "a MAC address"))
             .transpose()?;
         self.vm.nics.push(Nic {
             name: name.to_owned(),

@@ -1,10 +1,10 @@
 //! Converts imported UEFI variables and TPM state to the formats that OVMF and swtpm on a node read.
 
 use crate::ImportError;
-use crate::bytes::{has, is_zero, le32, le64};
+use crate::bytes::{has_magic, is_zero, le32, le64};
 
 /// Upper bound on the size of a firmware state file. The Proxmox volume that holds the state can be larger.
-pub(super) const MAX_BYTES: u64 = 4 << 20;
+pub(super) const MAX_STATE_BYTES: u64 = 4 << 20;
 
 /// The layout of an OVMF variable store (`OvmfPkg/Include/Fdf/VarStore.fdf.inc`).
 struct StoreLayout {
@@ -28,7 +28,7 @@ const LARGE: StoreLayout = StoreLayout {
     size: 0x8_4000,
 };
 const VOLUME_HEADER_BYTES: usize = 0x48;
-const FIRST_VARIABLE_AT: usize = 0x64;
+const FIRST_VARIABLE_OFFSET: usize = 0x64;
 const VARIABLE_HEADER_BYTES: usize = 60;
 /// The value of a variable's state byte (`VAR_ADDED`) when the variable is valid and not deleted.
 const VARIABLE_ADDED: u8 = 0x3f;
@@ -41,11 +41,11 @@ pub(super) fn uefi_variables(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
     }
     // The firmware volume header has the volume's length at 0x20 and its signature at 0x28.
     let store = le64(bytes, 0x20)
-        .filter(|_| has(bytes, 0x28, b"_FVH"))
+        .filter(|_| has_magic(bytes, 0x28, b"_FVH"))
         .and_then(|size| bytes.get(..usize::try_from(size).ok()?));
     match store {
         Some(store) if store.len() == LARGE.size => Ok(store.to_vec()),
-        Some(store) if store.len() == SMALL.size => Ok(enlarged(store)),
+        Some(store) if store.len() == SMALL.size => Ok(convert_to_large_layout(store)),
         _ => Err(ImportError::unusable(
             "the UEFI variables are truncated, or not those of OVMF",
             "copy them again, or import without them: --skip-disk efivars",
@@ -54,17 +54,17 @@ pub(super) fn uefi_variables(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
 }
 
 /// Converts a store from the 2 MB layout to the 4 MB layout.
-fn enlarged(small: &[u8]) -> Vec<u8> {
+fn convert_to_large_layout(small: &[u8]) -> Vec<u8> {
     let mut large = vec![0xff; LARGE.size];
     large[..SMALL.variables_end].copy_from_slice(&small[..SMALL.variables_end]);
     large[LARGE.write_header_offset..][..32].copy_from_slice(&small[SMALL.write_header_offset..][..32]);
     // Update the volume's length, its number of 4 KiB blocks, and the size of the variable area.
-    for (at, value) in [
+    for (offset, value) in [
         (0x20, LARGE.size),
         (0x38, LARGE.size >> 12),
         (0x58, LARGE.variables_end - VOLUME_HEADER_BYTES),
     ] {
-        large[at..at + 4].copy_from_slice(&(value as u32).to_le_bytes());
+        large[offset..offset + 4].copy_from_slice(&(value as u32).to_le_bytes());
     }
     // Recompute the checksum, so that the 16-bit words of the volume header sum to zero.
     large[0x32..0x34].fill(0);
@@ -80,28 +80,28 @@ fn enlarged(small: &[u8]) -> Vec<u8> {
 
 /// Returns whether Secure Boot is active: a platform key is enrolled, and enforcement is not disabled.
 pub(super) fn has_secure_boot(store: &[u8]) -> bool {
-    variable(store, "PK").is_some() && variable(store, "SecureBootEnable") != Some(&[0])
+    find_variable(store, "PK").is_some() && find_variable(store, "SecureBootEnable") != Some(&[0])
 }
 
 /// Returns the data of the valid variable called `name`.
-fn variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    let wanted: Vec<u8> = name
+fn find_variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let encoded_name: Vec<u8> = name
         .encode_utf16()
         .chain([0])
         .flat_map(u16::to_le_bytes)
         .collect();
-    let mut at = FIRST_VARIABLE_AT;
+    let mut offset = FIRST_VARIABLE_OFFSET;
     // A variable is a header, a UTF-16 name and the data. The header has a start marker at offset 0, the
     // state at 2, the name's length at 36 and the data's length at 40.
-    while has(store, at, b"\xaa\x55") {
+    while has_magic(store, offset, b"\xaa\x55") {
         let (name, rest) = store
-            .get(at + VARIABLE_HEADER_BYTES..)?
-            .split_at_checked(le32(store, at + 36)? as usize)?;
-        let data = rest.get(..le32(store, at + 40)? as usize)?;
-        if name == wanted && has(store, at + 2, &[VARIABLE_ADDED]) {
+            .get(offset + VARIABLE_HEADER_BYTES..)?
+            .split_at_checked(le32(store, offset + 36)? as usize)?;
+        let data = rest.get(..le32(store, offset + 40)? as usize)?;
+        if name == encoded_name && has_magic(store, offset + 2, &[VARIABLE_ADDED]) {
             return Some(data);
         }
-        at = (at + VARIABLE_HEADER_BYTES + name.len() + data.len()).next_multiple_of(4);
+        offset = (offset + VARIABLE_HEADER_BYTES + name.len() + data.len()).next_multiple_of(4);
     }
     None
 }
@@ -111,13 +111,13 @@ fn variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
 /// `bytes` is either that file or, from Proxmox, swtpm's linear format (`swtpm_nvstore_linear.h`) with the
 /// file as its first entry.
 pub(super) fn tpm_state(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
-    let entry = || {
+    let first_entry = || {
         bytes
             .get(le32(bytes, 12)? as usize..)?
             .get(..le32(bytes, 16)? as usize)
     };
-    match if has(bytes, 0, b"nilmptws") {
-        entry()
+    match if has_magic(bytes, 0, b"nilmptws") {
+        first_entry()
     } else {
         Some(bytes)
     } {

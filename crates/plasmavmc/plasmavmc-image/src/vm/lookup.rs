@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::ovf;
-use crate::appliance::{base_name, is_named};
+use crate::appliance::{base_name, matches_reference};
 use crate::archive::Member;
 use crate::{ImportError, local, manifest};
 
@@ -52,7 +52,7 @@ impl Lookup {
             format!("{name}.raw"),
         ];
         let is_disk = |path: &PathBuf| path.exists() && !path.is_dir();
-        let below = |root: &Path| {
+        let find_under = |root: &Path| {
             candidates
                 .iter()
                 .map(|candidate| root.join(candidate.trim_start_matches('/')))
@@ -60,9 +60,9 @@ impl Lookup {
         };
         self.directories
             .iter()
-            .find_map(|directory| below(directory))
+            .find_map(|directory| find_under(directory))
             .or_else(|| source.starts_with("/etc/pve").then(|| proxmox_path(location))?)
-            .or_else(|| below(source.parent()?))
+            .or_else(|| find_under(source.parent()?))
             .or_else(|| Some(PathBuf::from(location)).filter(|path| path.is_absolute() && is_disk(path)))
     }
 
@@ -71,22 +71,22 @@ impl Lookup {
     ///
     /// Either could be wrong: a file next to the configuration may be an old copy, and the file at the
     /// configured path may belong to another VM.
-    pub(super) fn check_unambiguous(&self, location: &str, found: &Path) -> Result<(), ImportError> {
-        let named = Path::new(location);
-        let is_chosen = self
+    pub(super) fn check_unambiguous(&self, location: &str, found_path: &Path) -> Result<(), ImportError> {
+        let configured_path = Path::new(location);
+        let is_in_search_directory = self
             .directories
             .iter()
-            .any(|directory| found.starts_with(directory));
-        if !is_chosen
-            && named.is_absolute()
-            && named.exists()
-            && named.canonicalize()? != found.canonicalize()?
+            .any(|directory| found_path.starts_with(directory));
+        if !is_in_search_directory
+            && configured_path.is_absolute()
+            && configured_path.exists()
+            && configured_path.canonicalize()? != found_path.canonicalize()?
         {
             return Err(ImportError::unusable(
                 format!(
                     "both `{}` and `{}` could be the VM's file",
-                    named.display(),
-                    found.display()
+                    configured_path.display(),
+                    found_path.display()
                 ),
                 "choose one with --search-dir or --disk NAME=FILE",
             ));
@@ -96,7 +96,7 @@ impl Lookup {
 
     /// Returns the files of an OVF package that is not packed into an OVA: the descriptor, its manifest, and
     /// the files that it references.
-    pub(super) fn package(&self, descriptor: &Path, text: &str) -> Result<Vec<Member>, ImportError> {
+    pub(super) fn package_members(&self, descriptor: &Path, text: &str) -> Result<Vec<Member>, ImportError> {
         let references = ovf::references(text);
         let roots = self.roots(descriptor);
         let mut members = BTreeMap::new();
@@ -116,10 +116,10 @@ impl Lookup {
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            let file = manifest::chunk_of(&name).map_or(name.as_str(), |(file, _)| file);
+            let file = manifest::parse_chunk_name(&name).map_or(name.as_str(), |(file, _)| file);
             if path == descriptor
                 || path == descriptor.with_extension("mf")
-                || references.iter().any(|(href, _)| is_named(file, href))
+                || references.iter().any(|(href, _)| matches_reference(file, href))
             {
                 local::open_file(&path, Some(&roots))?;
                 members.entry(name).or_insert(path);

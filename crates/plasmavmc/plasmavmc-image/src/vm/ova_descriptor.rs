@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use super::{Bus, Description, Model};
 
-const CIM: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema/2/CIM";
-const VMDK: &str = "http://www.vmware.com/interfaces/specifications/vmdk.html#streamOptimized";
+const CIM_SCHEMA_PREFIX: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema/2/CIM";
+const VMDK_FORMAT_URI: &str = "http://www.vmware.com/interfaces/specifications/vmdk.html#streamOptimized";
 /// The SCSI id of the controller itself, which no disk may use.
 const SCSI_INITIATOR: usize = 7;
 
@@ -28,7 +28,7 @@ fn escape(text: &str) -> String {
 }
 
 /// Formats a `hearth:` attribute with a leading space, or returns an empty string if there is no value.
-fn extension(name: &str, value: Option<&str>) -> String {
+fn hearth_attribute(name: &str, value: Option<&str>) -> String {
     value
         .map(|value| format!(r#" hearth:{name}="{}""#, escape(value)))
         .unwrap_or_default()
@@ -36,14 +36,14 @@ fn extension(name: &str, value: Option<&str>) -> String {
 
 /// Returns the descriptor's XML. `sizes` holds the size of each member file, in the order of [`file_name`].
 pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
-    let file = |(index, size)| {
+    let file_element = |(index, size)| {
         format!(
             r#"<File ovf:id="file{index}" ovf:href="{}" ovf:size="{size}"/>"#,
             escape(&file_name(vm, index))
         )
     };
     let disks = vm.disks.iter().enumerate().map(|(index, disk)| {
-        format!(r#"<Disk ovf:diskId="disk{index}" ovf:fileRef="file{index}" ovf:capacity="{}" ovf:format="{VMDK}"/>"#, disk.size_bytes)
+        format!(r#"<Disk ovf:diskId="disk{index}" ovf:fileRef="file{index}" ovf:capacity="{}" ovf:format="{VMDK_FORMAT_URI}"/>"#, disk.size_bytes)
     });
     let networks = BTreeSet::from_iter(
         vm.nics
@@ -51,26 +51,26 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
             .map(|nic| format!(r#"<Network ovf:name="{}"/>"#, escape(&nic.network))),
     );
     let [files, disks, networks] = [
-        sizes.iter().enumerate().map(file).collect(),
+        sizes.iter().enumerate().map(file_element).collect(),
         disks.collect(),
         Vec::from_iter(networks),
     ]
     .map(|lines| lines.join("\n    "));
-    let variables = (vm.uefi_variables_bytes > 0).then(|| file_name(vm, vm.disks.len()));
-    let identity = extension("uuid", vm.uuid.as_deref()) + &extension("uefiVariables", variables.as_deref());
+    let variables_file = (vm.uefi_variables_bytes > 0).then(|| file_name(vm, vm.disks.len()));
+    let system_attributes = hearth_attribute("uuid", vm.uuid.as_deref()) + &hearth_attribute("uefiVariables", variables_file.as_deref());
     let (os_id, os) = if vm.windows {
         (1, "windows9_64Guest")
     } else {
         (101, "otherLinux64Guest")
     };
     let name = escape(&vm.name);
-    let items = items(vm).0.concat();
+    let items = hardware_items(vm).0.concat();
     let secure_boot = vm.secure_boot;
     let firmware = if vm.uefi { "efi" } else { "bios" };
     format!(
         r#"<?xml version="1.0" encoding="UTF-8"?>
 <Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1" xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"
-    xmlns:rasd="{CIM}_ResourceAllocationSettingData" xmlns:vssd="{CIM}_VirtualSystemSettingData"
+    xmlns:rasd="{CIM_SCHEMA_PREFIX}_ResourceAllocationSettingData" xmlns:vssd="{CIM_SCHEMA_PREFIX}_VirtualSystemSettingData"
     xmlns:vmw="http://www.vmware.com/schema/ovf" xmlns:hearth="urn:hearth:ovf:1">
   <References>
     {files}
@@ -83,7 +83,7 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
     <Info>Networks</Info>
     {networks}
   </NetworkSection>
-  <VirtualSystem ovf:id="{name}"{identity}>
+  <VirtualSystem ovf:id="{name}"{system_attributes}>
     <Info>A virtual machine</Info>
     <Name>{name}</Name>
     <OperatingSystemSection ovf:id="{os_id}" vmw:osType="{os}">
@@ -107,14 +107,14 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
 }
 
 /// The `<Item>` elements of the virtual hardware section.
-struct Items(Vec<String>);
+struct HardwareItems(Vec<String>);
 
-impl Items {
+impl HardwareItems {
     /// Appends an item and returns its instance id. The fields are sorted because the schema requires
     /// alphabetical order.
     fn add(&mut self, name: &str, resource_type: &str, attributes: &str, fields: &[(&str, &str)]) -> String {
         let id = (self.0.len() + 1).to_string();
-        let mut all = [
+        let mut all_fields = [
             fields,
             &[
                 ("ElementName", name),
@@ -123,8 +123,8 @@ impl Items {
             ],
         ]
         .concat();
-        all.sort_unstable();
-        let lines = all
+        all_fields.sort_unstable();
+        let lines = all_fields
             .iter()
             .map(|(field, value)| format!("        <rasd:{field}>{}</rasd:{field}>\n", escape(value)));
         self.0.push(format!(
@@ -137,8 +137,8 @@ impl Items {
 
 /// Builds the VM's devices. The numeric strings are `ResourceType` values of
 /// `CIM_ResourceAllocationSettingData`.
-fn items(vm: &Description) -> Items {
-    let mut items = Items(Vec::new());
+fn hardware_items(vm: &Description) -> HardwareItems {
+    let mut items = HardwareItems(Vec::new());
     items.add(
         "CPUs",
         "3",
@@ -167,7 +167,7 @@ fn items(vm: &Description) -> Items {
     );
     for (index, disk) in vm.disks.iter().enumerate() {
         let attributes =
-            extension("bus", Some(disk.bus.name())) + &extension("serial", disk.serial.as_deref());
+            hearth_attribute("bus", Some(disk.bus.name())) + &hearth_attribute("serial", disk.serial.as_deref());
         let unit = (index + usize::from(index >= SCSI_INITIATOR)).to_string();
         let resource = format!("ovf:/disk/disk{index}");
         items.add(
@@ -196,7 +196,7 @@ fn items(vm: &Description) -> Items {
         items.add(
             &nic.name,
             "10",
-            &extension("model", (nic.model == Model::Virtio).then_some("virtio")),
+            &hearth_attribute("model", (nic.model == Model::Virtio).then_some("virtio")),
             &fields,
         );
     }

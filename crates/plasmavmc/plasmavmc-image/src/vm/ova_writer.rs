@@ -16,58 +16,58 @@ use crate::bytes::SECTOR;
 /// therefore reserved for it, and it is written at the end.
 #[derive(Debug)]
 pub struct OvaWriter {
-    tar: Tar,
+    tar: TarWriter,
     vm: Description,
     parts: Vec<Part>,
     /// Sizes of the members that are complete.
-    sizes: Vec<u64>,
-    disk: Option<VmdkWriter>,
-    variables: Vec<u8>,
+    member_sizes: Vec<u64>,
+    current_disk: Option<VmdkWriter>,
+    uefi_variables: Vec<u8>,
     /// Space reserved for the descriptor: its length with the largest possible member sizes.
     descriptor_bytes: usize,
 }
 
 /// A tar writer that writes each member's header after its data, once the size is known.
 #[derive(Debug)]
-struct Tar {
+struct TarWriter {
     file: File,
     /// Offset of the current member's header.
-    start: u64,
+    member_offset: u64,
     /// Bytes written to the current member so far.
-    length: u64,
+    member_bytes: u64,
     hash: Sha256,
     manifest: String,
 }
 
-impl Tar {
+impl TarWriter {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.seek(SeekFrom::Start(offset))?;
         self.file.write_all(bytes)
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.write_at(self.start + SECTOR + self.length, bytes)?;
+        self.write_at(self.member_offset + SECTOR + self.member_bytes, bytes)?;
         self.hash.update(bytes);
-        self.length += bytes.len() as u64;
+        self.member_bytes += bytes.len() as u64;
         Ok(())
     }
 
     /// Appends `rest` to the current member, writes its header, adds it to the manifest, and returns its
     /// size.
-    fn close(&mut self, name: &str, rest: &[u8]) -> io::Result<u64> {
+    fn finish_member(&mut self, name: &str, rest: &[u8]) -> io::Result<u64> {
         self.append(rest)?;
         let mut header = tar::Header::new_ustar();
         header.set_path(name)?;
         header.set_entry_type(tar::EntryType::Regular);
-        header.set_size(self.length);
+        header.set_size(self.member_bytes);
         header.set_mode(0o600);
         header.set_uid(0);
         header.set_gid(0);
         header.set_cksum();
-        self.write_at(self.start, header.as_bytes())?;
+        self.write_at(self.member_offset, header.as_bytes())?;
         self.manifest += &format!("SHA256({name})= {}\n", hex::encode(self.hash.finalize_reset()));
-        self.start += SECTOR + self.length.next_multiple_of(SECTOR);
-        Ok(std::mem::take(&mut self.length))
+        self.member_offset += SECTOR + self.member_bytes.next_multiple_of(SECTOR);
+        Ok(std::mem::take(&mut self.member_bytes))
     }
 }
 
@@ -78,19 +78,19 @@ impl OvaWriter {
         let parts = vm.parts();
         let descriptor_bytes = descriptor(&vm, &vec![u64::MAX; vm.disks.len() + 1]).len();
         let start = SECTOR + (descriptor_bytes as u64).next_multiple_of(SECTOR);
-        let tar = Tar {
+        let tar = TarWriter {
             file,
-            start,
-            length: 0,
+            member_offset: start,
+            member_bytes: 0,
             hash: Sha256::new(),
             manifest: String::new(),
         };
         Self {
             tar,
             parts,
-            sizes: Vec::new(),
-            disk: None,
-            variables: Vec::new(),
+            member_sizes: Vec::new(),
+            current_disk: None,
+            uefi_variables: Vec::new(),
             descriptor_bytes,
             vm,
         }
@@ -99,7 +99,7 @@ impl OvaWriter {
     /// Returns the number of bytes in the file so far.
     #[must_use]
     pub const fn file_bytes(&self) -> u64 {
-        self.tar.start + self.tar.length
+        self.tar.member_offset + self.tar.member_bytes
     }
 
     /// Writes the next chunk of the VM stream. `offset` must be a multiple of 64 KiB.
@@ -107,36 +107,36 @@ impl OvaWriter {
     /// # Errors
     /// Fails if the chunk is out of order or the file cannot be written.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let holds =
+        let contains_chunk =
             |part: &Part| part.start <= offset && offset + data.len() as u64 <= part.start + part.size_bytes;
         let index = self
             .parts
             .iter()
-            .position(holds)
-            .filter(|index| (self.sizes.len()..=self.vm.disks.len()).contains(index));
+            .position(contains_chunk)
+            .filter(|index| (self.member_sizes.len()..=self.vm.disks.len()).contains(index));
         let index =
             index.ok_or_else(|| io::Error::other(format!("the data at byte {offset} belongs to no disk")))?;
-        self.close_disks_before(index)?;
+        self.finish_disks_before(index)?;
         let part = self.parts[index];
         // The part after the last disk holds the UEFI variables, which are buffered until `finish`.
         if index == self.vm.disks.len() {
-            self.variables.resize((offset - part.start) as usize, 0);
-            return self.variables.write_all(data);
+            self.uefi_variables.resize((offset - part.start) as usize, 0);
+            return self.uefi_variables.write_all(data);
         }
-        let disk = self.disk.get_or_insert_with(|| VmdkWriter::new(part.size_bytes));
+        let disk = self.current_disk.get_or_insert_with(|| VmdkWriter::new(part.size_bytes));
         self.tar.append(&disk.write(offset - part.start, data)?)
     }
 
     /// Completes the members of the first `count` disks. A disk that received no data is written as an empty
     /// vmdk.
-    fn close_disks_before(&mut self, count: usize) -> io::Result<()> {
-        for index in self.sizes.len()..count {
+    fn finish_disks_before(&mut self, count: usize) -> io::Result<()> {
+        for index in self.member_sizes.len()..count {
             let disk = self
-                .disk
+                .current_disk
                 .take()
                 .unwrap_or_else(|| VmdkWriter::new(self.parts[index].size_bytes));
-            self.sizes
-                .push(self.tar.close(&file_name(&self.vm, index), &disk.finish()?)?);
+            self.member_sizes
+                .push(self.tar.finish_member(&file_name(&self.vm, index), &disk.finish()?)?);
         }
         Ok(())
     }
@@ -146,28 +146,28 @@ impl OvaWriter {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn finish(mut self) -> io::Result<File> {
-        self.close_disks_before(self.vm.disks.len())?;
+        self.finish_disks_before(self.vm.disks.len())?;
         let Self {
             mut tar,
             vm,
-            mut sizes,
-            mut variables,
+            member_sizes: mut sizes,
+            uefi_variables: mut variables,
             ..
         } = self;
         if vm.uefi_variables_bytes > 0 {
             variables.resize(vm.uefi_variables_bytes as usize, 0);
-            sizes.push(tar.close(&file_name(&vm, sizes.len()), &variables)?);
+            sizes.push(tar.finish_member(&file_name(&vm, sizes.len()), &variables)?);
         }
         // Write the descriptor into the space reserved at offset 0, then return to the end for the manifest.
         let mut text = descriptor(&vm, &sizes).into_bytes();
         text.resize(self.descriptor_bytes, b' ');
-        let end = std::mem::take(&mut tar.start);
-        tar.close(&format!("{}.ovf", vm.name), &text)?;
-        tar.start = end;
+        let end = std::mem::take(&mut tar.member_offset);
+        tar.finish_member(&format!("{}.ovf", vm.name), &text)?;
+        tar.member_offset = end;
         let manifest = tar.manifest.clone();
-        tar.close(&format!("{}.mf", vm.name), manifest.as_bytes())?;
+        tar.finish_member(&format!("{}.mf", vm.name), manifest.as_bytes())?;
         // A tar archive ends with two zero blocks.
-        tar.file.set_len(tar.start + 2 * SECTOR)?;
+        tar.file.set_len(tar.member_offset + 2 * SECTOR)?;
         Ok(tar.file)
     }
 }

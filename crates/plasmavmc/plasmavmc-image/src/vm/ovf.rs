@@ -25,12 +25,12 @@ pub(crate) fn references(text: &str) -> Vec<(String, u64)> {
     let Ok(document) = xml::parse(text) else {
         return Vec::new();
     };
-    let one = |file| {
+    let parse_reference = |file| {
         let size = attribute(file, "size").and_then(|size| size.parse().ok());
         Some((attribute(file, "href")?.to_owned(), size.unwrap_or(0)))
     };
     elements(document.root(), "File")
-        .filter_map(one)
+        .filter_map(parse_reference)
         .take(MAX_ITEMS)
         .collect()
 }
@@ -47,38 +47,38 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
     if items.len() > MAX_ITEMS {
         return Err(format!("it has more than {MAX_ITEMS} devices"));
     }
-    let mut it = Definition {
-        vm: firmware(system),
+    let mut definition = Definition {
+        vm: parse_platform(system),
         ..Definition::default()
     };
     let name = xml::child(system, "Name").and_then(|name| name.text());
-    it.vm.name = name
+    definition.vm.name = name
         .or(attribute(system, "id"))
         .unwrap_or_default()
         .trim()
         .to_owned();
-    let uuid = attribute(system, "uuid").or_else(|| xml::property(system, "Machine", "uuid"));
-    it.vm.uuid = uuid.map(text::uuid).transpose()?;
+    let uuid = attribute(system, "uuid").or_else(|| xml::child_attribute(system, "Machine", "uuid"));
+    definition.vm.uuid = uuid.map(text::normalize_uuid).transpose()?;
     if let Some(file) = attribute(system, "uefiVariables") {
-        it.refer(UEFI_VARIABLES, file, None);
+        definition.add_file(UEFI_VARIABLES, file, None);
     }
     for &item in &items {
         let quantity = field(item, "VirtualQuantity").unwrap_or_default();
         let subtype = field(item, "ResourceSubType").unwrap_or_default();
         match field(item, "ResourceType").unwrap_or_default() {
-            PROCESSOR => it.vm.vcpus = Some(text::count(quantity, "a number of CPUs")?),
+            PROCESSOR => definition.vm.vcpus = Some(text::parse_count(quantity, "a number of CPUs")?),
             MEMORY => {
-                it.vm.memory_bytes = Some(size(
+                definition.vm.memory_bytes = Some(parse_size(
                     quantity,
                     field(item, "AllocationUnits").unwrap_or("MegaBytes"),
                 )?)
             }
-            ETHERNET => add_nic(&mut it, system, item)?,
-            kind if DISKS.contains(&kind) => add_disk(&mut it, root, &items, item)?,
-            kind if CD_DRIVES.contains(&kind) => it.add_cdrom(field(item, "HostResource")),
+            ETHERNET => add_nic(&mut definition, system, item)?,
+            kind if DISKS.contains(&kind) => add_disk(&mut definition, root, &items, item)?,
+            kind if CD_DRIVES.contains(&kind) => definition.add_cdrom(field(item, "HostResource")),
             kind if CONTROLLERS.contains(&kind) || subtype == "vmware.vmci" => {}
-            _ if subtype == "vmware.vtpm" => it.vm.tpm = true,
-            kind => it.lose(format!(
+            _ if subtype == "vmware.vtpm" => definition.vm.tpm = true,
+            kind => definition.warn_dropped(format!(
                 "the device `{}`",
                 field(item, "ElementName")
                     .or(field(item, "Caption"))
@@ -87,9 +87,9 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
         }
     }
     if elements(system, "ProductSection").any(|section| xml::child(section, "Property").is_some()) {
-        it.lose("the OVF environment with the appliance's properties");
+        definition.warn_dropped("the OVF environment with the appliance's properties");
     }
-    Ok(it)
+    Ok(definition)
 }
 
 /// Returns the hardware items of the default deployment option, excluding items that only give a minimum or
@@ -99,38 +99,38 @@ fn default_items<'a, 'i>(root: Node<'a, 'i>, hardware: Node<'a, 'i>) -> Vec<Node
         .take(1)
         .flat_map(|section| elements(section, "Configuration"))
         .collect();
-    let marked = options
+    let marked_default = options
         .iter()
         .find(|option| attribute(**option, "default") == Some("true"));
-    let chosen = marked
+    let option_id = marked_default
         .or(options.first())
         .and_then(|option| attribute(*option, "id"));
     let applies = |item: &Node<'_, '_>| {
-        let listed = |list: &str| list.split_whitespace().any(|id| Some(id) == chosen);
+        let lists_option = |list: &str| list.split_whitespace().any(|id| Some(id) == option_id);
         matches!(
             item.tag_name().name(),
             "Item" | "StorageItem" | "EthernetPortItem"
-        ) && attribute(*item, "configuration").is_none_or(listed)
+        ) && attribute(*item, "configuration").is_none_or(lists_option)
             && attribute(*item, "bound").is_none_or(|bound| bound == "normal")
     };
     hardware.children().filter(applies).collect()
 }
 
 /// Reads the firmware, TPM and guest OS settings from the VMware and VirtualBox extensions.
-fn firmware(system: Node<'_, '_>) -> Description {
-    let vmware = |key: &str, value: &str| {
-        let is = |node, name, text: &str| {
-            attribute(node, name).is_some_and(|found| found.eq_ignore_ascii_case(text))
+fn parse_platform(system: Node<'_, '_>) -> Description {
+    let has_vmware_setting = |key: &str, value: &str| {
+        let attribute_equals = |node, name, text: &str| {
+            attribute(node, name).is_some_and(|actual| actual.eq_ignore_ascii_case(text))
         };
         system
             .descendants()
-            .any(|node| is(node, "key", key) && is(node, "value", value))
+            .any(|node| attribute_equals(node, "key", key) && attribute_equals(node, "value", value))
     };
-    let virtualbox = |name, prefix: &str| {
+    let has_virtualbox_type = |name, prefix: &str| {
         elements(system, name)
             .any(|node| attribute(node, "type").is_some_and(|kind| kind.starts_with(prefix)))
     };
-    let names = elements(system, "OperatingSystemSection").flat_map(|section| {
+    let os_names = elements(system, "OperatingSystemSection").flat_map(|section| {
         [
             attribute(section, "osType"),
             field(section, "OSType"),
@@ -141,33 +141,33 @@ fn firmware(system: Node<'_, '_>) -> Description {
         let name = name.to_ascii_lowercase();
         name.starts_with("win") || name.starts_with("microsoft windows")
     };
-    let uefi = vmware("firmware", "efi") || virtualbox("Firmware", "EFI");
+    let uefi = has_vmware_setting("firmware", "efi") || has_virtualbox_type("Firmware", "EFI");
     let secure_boot =
-        vmware("uefi.secureBoot.enabled", "true") || vmware("bootOptions.efiSecureBootEnabled", "true");
+        has_vmware_setting("uefi.secureBoot.enabled", "true") || has_vmware_setting("bootOptions.efiSecureBootEnabled", "true");
     Description {
         uefi,
         secure_boot: uefi && secure_boot,
-        tpm: virtualbox("TrustedPlatformModule", "v2"),
-        windows: names.flatten().any(is_windows),
+        tpm: has_virtualbox_type("TrustedPlatformModule", "v2"),
+        windows: os_names.flatten().any(is_windows),
         ..Description::default()
     }
 }
 
-fn add_nic(it: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>) -> Result<(), String> {
-    let index = it.vm.nics.len();
+fn add_nic(definition: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>) -> Result<(), String> {
+    let index = definition.vm.nics.len();
     // VirtualBox records the MAC address and the real NIC model only in its vendor section.
     let adapter = elements(system, "Adapter")
         .filter(|adapter| attribute(*adapter, "enabled") == Some("true"))
         .nth(index);
-    let virtualbox = |name| attribute(adapter?, name);
+    let virtualbox_attribute = |name| attribute(adapter?, name);
     let model = attribute(item, "model")
-        .or(virtualbox("type").filter(|kind| *kind == "virtio"))
+        .or(virtualbox_attribute("type").filter(|kind| *kind == "virtio"))
         .or(field(item, "ResourceSubType"));
-    let mac = field(item, "Address").or(virtualbox("MACAddress"));
+    let mac = field(item, "Address").or(virtualbox_attribute("MACAddress"));
     if field(item, "AutomaticAllocation") == Some("false") {
-        it.lose(format!("that nic{} is disconnected", index + 1));
+        definition.warn_dropped(format!("that nic{} is disconnected", index + 1));
     }
-    it.add_nic(
+    definition.add_nic(
         &format!("nic{}", index + 1),
         model.unwrap_or("e1000"),
         mac,
@@ -177,20 +177,20 @@ fn add_nic(it: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>) -> Res
 
 /// Adds the disk that `item` refers to with a reference such as `ovf:/disk/vmdisk1` or `ovf:/file/file1`.
 fn add_disk(
-    it: &mut Definition,
+    definition: &mut Definition,
     root: Node<'_, '_>,
     items: &[Node<'_, '_>],
     item: Node<'_, '_>,
 ) -> Result<(), String> {
-    let name = format!("disk{}", it.vm.disks.len() + 1);
+    let name = format!("disk{}", definition.vm.disks.len() + 1);
     let reference = field(item, "HostResource").unwrap_or_default();
-    let unknown = || format!("it refers to an unknown disk `{reference}`");
+    let unknown_disk_error = || format!("it refers to an unknown disk `{reference}`");
     let find = |name, key, id| elements(root, name).find(|node| attribute(*node, key) == Some(id));
-    let (kind, id) = reference.rsplit_once('/').ok_or_else(unknown)?;
+    let (kind, id) = reference.rsplit_once('/').ok_or_else(unknown_disk_error)?;
     let mut file = Some(id);
     let mut size_bytes = 0;
     if !kind.ends_with("file") {
-        let disk = find("Disk", "diskId", id).ok_or_else(unknown)?;
+        let disk = find("Disk", "diskId", id).ok_or_else(unknown_disk_error)?;
         if attribute(disk, "parentRef").is_some_and(|parent| !parent.is_empty()) {
             return Err(format!("its disk `{id}` has only the changes to another disk"));
         }
@@ -199,19 +199,19 @@ fn add_disk(
         // The capacity may be a `${key}` reference to a product property.
         let key = capacity.strip_prefix("${").and_then(|key| key.strip_suffix('}'));
         let property = key.and_then(|key| attribute(find("Property", "key", key)?, "value"));
-        let declared = size(
+        let declared_bytes = parse_size(
             property.unwrap_or(capacity),
             attribute(disk, "capacityAllocationUnits").unwrap_or("byte"),
         );
         // The declared capacity matters only for a blank disk. Otherwise the size comes from the disk's file.
-        size_bytes = if file.is_some() { 0 } else { declared? };
+        size_bytes = if file.is_some() { 0 } else { declared_bytes? };
     }
     if let Some(file) = file {
-        it.refer(
+        definition.add_file(
             &name,
             find("File", "id", file)
                 .and_then(|file| attribute(file, "href"))
-                .ok_or_else(unknown)?,
+                .ok_or_else(unknown_disk_error)?,
             None,
         );
     }
@@ -224,20 +224,20 @@ fn add_disk(
         Some(IDE_CONTROLLER) => Some("ide"),
         _ => field(*parent, "ResourceSubType"),
     });
-    let bus = it.bus(
+    let bus = definition.map_bus(
         &name,
         attribute(item, "bus").or(controller).unwrap_or("sata"),
         Bus::Sata,
     );
-    it.add_disk(&name, bus, attribute(item, "serial"), size_bytes)
+    definition.add_disk(&name, bus, attribute(item, "serial"), size_bytes)
 }
 
 /// Converts a quantity to bytes. `units` is a programmatic unit (DSP0004) such as `byte * 2^20`, or a word
 /// such as `MegaBytes` from older exporters.
-fn size(quantity: &str, units: &str) -> Result<u64, String> {
-    let plain = units.replace(' ', "").to_ascii_lowercase();
+fn parse_size(quantity: &str, units: &str) -> Result<u64, String> {
+    let normalized_units = units.replace(' ', "").to_ascii_lowercase();
     let power = |base: u64, exponent: &str| base.checked_pow(exponent.parse().ok()?);
-    let factor = match plain.as_str() {
+    let factor = match normalized_units.as_str() {
         "byte" | "bytes" => Some(1),
         "kilobytes" | "kb" => Some(1 << 10),
         "megabytes" | "mb" => Some(1 << 20),

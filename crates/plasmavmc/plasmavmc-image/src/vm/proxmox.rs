@@ -6,11 +6,11 @@ use super::{Bus, Definition, TPM_STATE, UEFI_VARIABLES, text};
 use crate::detect::DiskFormat;
 
 /// Drive key prefixes, in Proxmox's default boot order.
-const DRIVES: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
+const DRIVE_KINDS: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
 const NIC_MODELS: [&str; 7] = ["virtio", "e1000", "vmxnet3", "rtl8139", "pcnet", "ne2k_", "i8255"];
 /// Keys that cause no "not kept" warning. They are parsed together with other keys, only concern the source
 /// host, or request something that every Hearth VM has.
-const SILENT: &str = "agent balloon boot bootdisk cores digest hotplug meta numa onboot ostype parent rng0 scsihw serial0 smp sockets vcpus vmgenid";
+const IGNORED_KEYS: &str = "agent balloon boot bootdisk cores digest hotplug meta numa onboot ostype parent rng0 scsihw serial0 smp sockets vcpus vmgenid";
 
 pub(super) fn is_configuration(text: &str) -> bool {
     let mut keys = text::lines(text)
@@ -18,13 +18,13 @@ pub(super) fn is_configuration(text: &str) -> bool {
         .map(|(key, _)| key.trim());
     keys.any(|key| {
         ["memory", "cores", "ostype", "smbios1", "bootdisk"].contains(&key)
-            || text::numbered(key).is_some_and(|(kind, _)| DRIVES.contains(&kind))
+            || text::split_device_key(key).is_some_and(|(kind, _)| DRIVE_KINDS.contains(&kind))
     })
 }
 
 /// Parses a property string of the form `VALUE,KEY=VALUE`. A value without a key is stored under the key
 /// `default`.
-fn properties<'a>(value: &'a str, default: &'a str) -> BTreeMap<&'a str, &'a str> {
+fn parse_properties<'a>(value: &'a str, default: &'a str) -> BTreeMap<&'a str, &'a str> {
     let parts = value.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts
         .map(|part| part.split_once('=').unwrap_or((default, part)))
@@ -33,19 +33,19 @@ fn properties<'a>(value: &'a str, default: &'a str) -> BTreeMap<&'a str, &'a str
 }
 
 pub(super) fn parse(text: &str) -> Result<Definition, String> {
-    let mut it = Definition::default();
+    let mut definition = Definition::default();
     let mut settings = BTreeMap::new();
     // The current configuration ends at the first `[section]`. Sections hold snapshots and pending changes.
-    let mut is_current = true;
+    let mut in_current_config = true;
     for (number, line) in text::lines(text) {
         if let Some(section) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
-            is_current = false;
+            in_current_config = false;
             match section {
-                "PENDING" => it.lose("pending changes"),
+                "PENDING" => definition.warn_dropped("pending changes"),
                 _ if section.starts_with("special:") => {}
-                _ => it.lose(format!("the snapshot `{section}`")),
+                _ => definition.warn_dropped(format!("the snapshot `{section}`")),
             }
-        } else if is_current {
+        } else if in_current_config {
             let is_key = |key: &str| {
                 key.trim()
                     .bytes()
@@ -62,120 +62,120 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     if get("rootfs").is_some() {
         return Err("it describes a container, not a VM".to_owned());
     }
-    let count = |value: Option<&str>| {
+    let parse_cpu_count = |value: Option<&str>| {
         value
-            .map(|value| text::count(value, "a number of CPUs"))
+            .map(|value| text::parse_count(value, "a number of CPUs"))
             .transpose()
     };
-    let all = count(get("cores"))?
+    let total_cpus = parse_cpu_count(get("cores"))?
         .unwrap_or(1)
-        .saturating_mul(count(get("sockets").or(get("smp")))?.unwrap_or(1));
-    it.vm.vcpus = count(get("vcpus"))?.or(Some(all));
-    it.vm.memory_bytes = Some(512 << 20);
-    it.vm.windows = get("ostype").is_some_and(|kind| kind.starts_with('w'));
-    let mut ordered = Vec::from_iter(&settings);
-    ordered.sort_by_key(|(key, _)| {
-        text::numbered(key)
-            .map(|(kind, number)| (DRIVES.iter().position(|drive| *drive == kind), kind, number))
+        .saturating_mul(parse_cpu_count(get("sockets").or(get("smp")))?.unwrap_or(1));
+    definition.vm.vcpus = parse_cpu_count(get("vcpus"))?.or(Some(total_cpus));
+    definition.vm.memory_bytes = Some(512 << 20);
+    definition.vm.windows = get("ostype").is_some_and(|kind| kind.starts_with('w'));
+    let mut sorted_settings = Vec::from_iter(&settings);
+    sorted_settings.sort_by_key(|(key, _)| {
+        text::split_device_key(key)
+            .map(|(kind, number)| (DRIVE_KINDS.iter().position(|drive| *drive == kind), kind, number))
     });
-    for (key, value) in ordered {
-        apply(&mut it, key, value, get("scsihw").unwrap_or("lsi"))
-            .map_err(|why| format!("`{key}`: {why}"))?;
+    for (key, value) in sorted_settings {
+        apply_setting(&mut definition, key, value, get("scsihw").unwrap_or("lsi"))
+            .map_err(|reason| format!("`{key}`: {reason}"))?;
     }
-    let order = properties(get("boot").unwrap_or_default(), "legacy")
+    let order = parse_properties(get("boot").unwrap_or_default(), "legacy")
         .get("order")
         .copied();
-    it.boot_from(order.or(get("bootdisk")).unwrap_or_default().split(';'));
-    Ok(it)
+    definition.apply_boot_order(order.or(get("bootdisk")).unwrap_or_default().split(';'));
+    Ok(definition)
 }
 
-fn apply(it: &mut Definition, key: &str, value: &str, scsi: &str) -> Result<(), String> {
-    match (key, text::numbered(key).unwrap_or_default().0) {
-        ("name", _) => it.vm.name = value.to_owned(),
+fn apply_setting(definition: &mut Definition, key: &str, value: &str, scsi_controller: &str) -> Result<(), String> {
+    match (key, text::split_device_key(key).unwrap_or_default().0) {
+        ("name", _) => definition.vm.name = value.to_owned(),
         ("memory", _) => {
             let mib = if value.contains('=') {
-                properties(value, "current")
+                parse_properties(value, "current")
                     .get("current")
                     .copied()
                     .unwrap_or(value)
             } else {
                 value
             };
-            it.vm.memory_bytes = Some(u64::from(text::count(mib, "a size in MiB")?) << 20);
+            definition.vm.memory_bytes = Some(u64::from(text::parse_count(mib, "a size in MiB")?) << 20);
         }
-        ("bios", _) if ["ovmf", "seabios"].contains(&value) => it.vm.uefi = value == "ovmf",
+        ("bios", _) if ["ovmf", "seabios"].contains(&value) => definition.vm.uefi = value == "ovmf",
         ("arch", _) if value == "x86_64" => {}
         ("bios" | "arch", _) => return Err(format!("`{value}` is not supported")),
         ("smbios1", _) => {
-            let mut fields = properties(value, "");
-            it.vm.uuid = fields.remove("uuid").map(text::uuid).transpose()?;
+            let mut fields = parse_properties(value, "");
+            definition.vm.uuid = fields.remove("uuid").map(text::normalize_uuid).transpose()?;
             if !fields.is_empty() {
-                it.lose("SMBIOS fields other than the UUID");
+                definition.warn_dropped("SMBIOS fields other than the UUID");
             }
         }
         ("efidisk0", _) => {
-            it.vm.secure_boot = refer(it, UEFI_VARIABLES, value)?
+            definition.vm.secure_boot = add_volume(definition, UEFI_VARIABLES, value)?
                 .get("pre-enrolled-keys")
-                .map_or(Ok(false), |on| text::boolean(on))?
+                .map_or(Ok(false), |flag| text::parse_bool(flag))?
         }
         ("tpmstate0", _) if value.contains("version=v2.0") => {
-            refer(it, TPM_STATE, value)?;
-            it.vm.tpm = true;
+            add_volume(definition, TPM_STATE, value)?;
+            definition.vm.tpm = true;
         }
         ("cpu", _) if value == "host" => {}
         ("machine", _) if value.contains("q35") && !value.contains(',') => {}
-        (_, "net") => add_nic(it, key, value)?,
-        (_, "scsi") => add_drive(it, key, value, scsi)?,
-        (_, kind) if DRIVES.contains(&kind) => add_drive(it, key, value, kind)?,
-        _ if SILENT.split(' ').any(|silent| silent == key) => {}
+        (_, "net") => add_nic(definition, key, value)?,
+        (_, "scsi") => add_drive(definition, key, value, scsi_controller)?,
+        (_, kind) if DRIVE_KINDS.contains(&kind) => add_drive(definition, key, value, kind)?,
+        _ if IGNORED_KEYS.split(' ').any(|ignored| ignored == key) => {}
         // These values may contain secrets, so the warning names only the key.
-        ("cipassword" | "sshkeys" | "args" | "description", _) => it.lose(format!("`{key}`")),
-        _ => it.lose(format!("`{key}: {value:.100}`")),
+        ("cipassword" | "sshkeys" | "args" | "description", _) => definition.warn_dropped(format!("`{key}`")),
+        _ => definition.warn_dropped(format!("`{key}: {value:.100}`")),
     }
     Ok(())
 }
 
 /// Records the volume in a drive's property string as the file for `name`, and returns the parsed properties.
-fn refer<'a>(it: &mut Definition, name: &str, value: &'a str) -> Result<BTreeMap<&'a str, &'a str>, String> {
-    let drive = properties(value, "file");
+fn add_volume<'a>(definition: &mut Definition, name: &str, value: &'a str) -> Result<BTreeMap<&'a str, &'a str>, String> {
+    let drive = parse_properties(value, "file");
     let volume = drive
         .get("file")
         .or(drive.get("volume"))
         .ok_or("it names no volume")?;
     let format = match drive.get("format") {
         Some(name) => {
-            Some(DiskFormat::named(name).ok_or_else(|| format!("the format `{name}` is not supported"))?)
+            Some(DiskFormat::from_name(name).ok_or_else(|| format!("the format `{name}` is not supported"))?)
         }
         None => volume
             .rsplit_once('.')
-            .and_then(|(_, ending)| DiskFormat::named(ending)),
+            .and_then(|(_, extension)| DiskFormat::from_name(extension)),
     };
-    it.refer(name, volume, format.or(Some(DiskFormat::Raw)));
+    definition.add_file(name, volume, format.or(Some(DiskFormat::Raw)));
     Ok(drive)
 }
 
-fn add_drive(it: &mut Definition, key: &str, value: &str, controller: &str) -> Result<(), String> {
-    let drive = properties(value, "file");
+fn add_drive(definition: &mut Definition, key: &str, value: &str, controller: &str) -> Result<(), String> {
+    let drive = parse_properties(value, "file");
     let volume = drive.get("file").copied().unwrap_or_default();
     if volume
         .trim_end_matches(".qcow2")
         .trim_end_matches(".raw")
         .ends_with("cloudinit")
     {
-        it.lose(format!("the cloud-init drive {key}"));
+        definition.warn_dropped(format!("the cloud-init drive {key}"));
         return Ok(());
     }
     if drive.get("media") == Some(&"cdrom") || ["none", "cdrom"].contains(&volume) {
-        it.add_cdrom(Some(volume));
+        definition.add_cdrom(Some(volume));
         return Ok(());
     }
-    refer(it, key, value)?;
+    add_volume(definition, key, value)?;
     for option in drive.keys().filter(|option| {
         ["mbps", "iops", "bps", "wwn", "ro"]
             .iter()
-            .any(|lost| option.starts_with(lost))
+            .any(|prefix| option.starts_with(prefix))
     }) {
-        it.lose(format!("`{option}` of {key}"));
+        definition.warn_dropped(format!("`{option}` of {key}"));
     }
     // A SCSI disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive name.
     // Using that name as the serial number preserves the path.
@@ -185,17 +185,17 @@ fn add_drive(it: &mut Definition, key: &str, value: &str, controller: &str) -> R
             .into_owned()
     });
     let serial = serial.or_else(|| key.starts_with("scsi").then(|| format!("drive-{key}")));
-    let bus = it.bus(key, controller, Bus::Scsi);
-    it.add_disk(
+    let bus = definition.map_bus(key, controller, Bus::Scsi);
+    definition.add_disk(
         key,
         bus,
         serial.as_deref(),
-        drive.get("size").and_then(|text| size(text)).unwrap_or(0),
+        drive.get("size").and_then(|text| parse_size(text)).unwrap_or(0),
     )
 }
 
 /// Parses a size such as `32G`. The result is only used to detect a truncated raw file.
-fn size(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let unit = ['K', 'M', 'G', 'T']
         .into_iter()
         .zip(1..)
@@ -204,14 +204,14 @@ fn size(text: &str) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(1 << (10 * power))
 }
 
-fn add_nic(it: &mut Definition, key: &str, value: &str) -> Result<(), String> {
-    let mut nic = properties(value, "model");
+fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), String> {
+    let mut nic = parse_properties(value, "model");
     // The model is either `model=virtio` or the key of the shorthand `virtio=MAC`.
-    let short = nic
+    let shorthand_model = nic
         .keys()
         .copied()
         .find(|name| NIC_MODELS.iter().any(|model| name.starts_with(model)));
-    let model = nic.remove("model").or(short).ok_or("it names no model")?;
+    let model = nic.remove("model").or(shorthand_model).ok_or("it names no model")?;
     let mac = nic.remove(model).or(nic.remove("macaddr"));
     let network = Vec::from_iter(
         [nic.remove("bridge").unwrap_or("user")]
@@ -223,7 +223,7 @@ fn add_nic(it: &mut Definition, key: &str, value: &str) -> Result<(), String> {
         .into_iter()
         .filter(|(option, value)| *option != "queues" && *value != "0")
     {
-        it.lose(format!("`{option}={value}` of {key}"));
+        definition.warn_dropped(format!("`{option}={value}` of {key}"));
     }
-    it.add_nic(key, model, mac, &network)
+    definition.add_nic(key, model, mac, &network)
 }

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use super::definition::Reference;
+use super::definition::FileReference;
 use super::stream::Extent;
 use super::{
     Definition, Description, Lookup, Stream, TPM_STATE, UEFI_VARIABLES, firmware, libvirt, ovf, proxmox,
@@ -16,17 +16,17 @@ use crate::bytes::printable;
 use crate::detect::{Content, DiskFormat, Packing, detect};
 use crate::job::Job;
 use crate::local::{self, LocalDisk};
-use crate::unpack::{self, Unpacked};
+use crate::unpack::{self, UnpackedFile};
 use crate::{ImportError, Options, appliance, foreign, qcow2, volume};
 
-const FORMATS: &str = "give a vzdump .vma, a Proxmox .conf, a libvirt .xml, a .vmx, an .ovf or an .ova; `hearth image import` takes single disks";
+const SUPPORTED_FORMATS_HINT: &str = "give a vzdump .vma, a Proxmox .conf, a libvirt .xml, a .vmx, an .ovf or an .ova; `hearth image import` takes single disks";
 
 /// Where the disk files of a configuration are stored.
-enum Container {
+enum DiskContainer {
     /// Inside a Proxmox backup archive.
     Vma(vma::Header),
     /// In an OVF package, with the members listed by name.
-    Package(Vec<(String, Unpacked)>),
+    Package(Vec<(String, UnpackedFile)>),
     /// Next to a VMX file. VMX files come with downloaded appliances and are untrusted, so their disks must
     /// be in that directory or a search directory.
     Directory,
@@ -35,7 +35,7 @@ enum Container {
 }
 
 /// How the data of one disk or firmware file is read.
-enum Input {
+enum DiskInput {
     /// A device of the VMA archive, by id.
     VmaDevice(u8),
     Local(LocalDisk),
@@ -50,7 +50,7 @@ pub struct Source<'a> {
     lookup: Option<&'a Lookup>,
     definition: Definition,
     /// The input and size in bytes of each disk or firmware file, keyed by disk name.
-    inputs: BTreeMap<String, (Input, u64)>,
+    inputs: BTreeMap<String, (DiskInput, u64)>,
 }
 
 impl std::fmt::Debug for Source<'_> {
@@ -60,10 +60,10 @@ impl std::fmt::Debug for Source<'_> {
 }
 
 /// Returns a function that turns a parser's error text into an [`ImportError`] about a file of this `kind`.
-fn invalid(kind: &'static str) -> impl Fn(String) -> ImportError {
-    move |why| {
+fn parse_error(kind: &'static str) -> impl Fn(String) -> ImportError {
+    move |reason| {
         ImportError::unusable(
-            format!("cannot use the {kind}: {}", printable(&why)),
+            format!("cannot use the {kind}: {}", printable(&reason)),
             "correct it, or export the VM again",
         )
     }
@@ -94,16 +94,16 @@ impl<'a> Source<'a> {
             definition: Definition::default(),
             inputs: BTreeMap::new(),
         };
-        let (definition, mut container) = source.read()?;
+        let (definition, mut container) = source.read_definition()?;
         source.definition = definition;
         source.apply_lookup()?;
         for (name, reference) in source.definition.files.clone() {
-            match source.find(&mut container, &name, &reference)? {
+            match source.find_input(&mut container, &name, &reference)? {
                 Some(input) => drop(source.inputs.insert(name, input)),
                 None => source.handle_missing(&container, &name, &reference)?,
             }
         }
-        source.complete()?;
+        source.finalize()?;
         Ok(source)
     }
 
@@ -119,7 +119,7 @@ impl<'a> Source<'a> {
     pub fn files(&self) -> Vec<(&str, &Path)> {
         let mut files = Vec::new();
         for (name, (input, _)) in &self.inputs {
-            if let Input::Local(disk) = input {
+            if let DiskInput::Local(disk) = input {
                 files.extend(disk.layers.iter().map(|(path, _)| (name.as_str(), &**path)));
             }
         }
@@ -128,17 +128,17 @@ impl<'a> Source<'a> {
     }
 
     /// Detects the file's format, unpacking it if necessary, and parses the configuration.
-    fn read(&self) -> Result<(Definition, Container), ImportError> {
+    fn read_definition(&self) -> Result<(Definition, DiskContainer), ImportError> {
         if let Some(header) = vma::header(&self.path)? {
             let text = header
                 .configs
                 .get("qemu-server.conf")
                 .ok_or_else(|| ImportError::damaged("vma", "it has no VM configuration"))?;
-            let mut definition = proxmox::parse(text).map_err(invalid("Proxmox configuration"))?;
+            let mut definition = proxmox::parse(text).map_err(parse_error("Proxmox configuration"))?;
             if header.configs.contains_key("qemu-server.fw") {
-                definition.lose("the firewall rules");
+                definition.warn_dropped("the firewall rules");
             }
-            return Ok((definition, Container::Vma(header)));
+            return Ok((definition, DiskContainer::Vma(header)));
         }
         let job = &self.job;
         let mut path = self.path.clone();
@@ -146,17 +146,17 @@ impl<'a> Source<'a> {
         let content = loop {
             match detect(&File::open(&path)?)? {
                 Content::Packed(packing @ (Packing::Tar | Packing::Zip)) => {
-                    let files = unpack::members(job, packing, unpack::take(job, &path)?, depth)?;
-                    let descriptor = appliance::descriptor(&files)?.ok_or_else(|| {
+                    let files = unpack::extract_members(job, packing, unpack::open_and_consume(job, &path)?, depth)?;
+                    let descriptor = appliance::find_descriptor(&files)?.ok_or_else(|| {
                         ImportError::unusable("the archive has no OVF descriptor", "unpack it and import the configuration file in it; containers cannot be imported")
                     })?;
                     return Ok((
-                        descriptor.map_err(invalid("OVF descriptor"))?,
-                        Container::Package(files),
+                        descriptor.map_err(parse_error("OVF descriptor"))?,
+                        DiskContainer::Package(files),
                     ));
                 }
                 Content::Packed(packing) => {
-                    path = unpack::decompressed(job, packing, unpack::take(job, &path)?, depth)?
+                    path = unpack::decompress_to_file(job, packing, unpack::open_and_consume(job, &path)?, depth)?
                 }
                 other => break other,
             }
@@ -172,36 +172,36 @@ impl<'a> Source<'a> {
             )
         });
         if ovf::is_descriptor(&text) {
-            let definition = ovf::parse(&text).map_err(invalid("OVF descriptor"))?;
+            let definition = ovf::parse(&text).map_err(parse_error("OVF descriptor"))?;
             Ok((
                 definition,
-                Container::Package(unpack::package(job, lookup?.package(&self.path, &text)?, 0)?),
+                DiskContainer::Package(unpack::unpack_package(job, lookup?.package_members(&self.path, &text)?, 0)?),
             ))
         } else if text.trim_start().starts_with('<') && text.contains("<domain") {
             lookup.and_then(|_| {
                 Ok((
-                    libvirt::parse(&text).map_err(invalid("libvirt domain"))?,
-                    Container::Host,
+                    libvirt::parse(&text).map_err(parse_error("libvirt domain"))?,
+                    DiskContainer::Host,
                 ))
             })
         } else if vmx::is_configuration(&text) {
             lookup.and_then(|_| {
                 Ok((
-                    vmx::parse(&text).map_err(invalid("VMX file"))?,
-                    Container::Directory,
+                    vmx::parse(&text).map_err(parse_error("VMX file"))?,
+                    DiskContainer::Directory,
                 ))
             })
         } else if proxmox::is_configuration(&text) {
             lookup.and_then(|_| {
                 Ok((
-                    proxmox::parse(&text).map_err(invalid("Proxmox configuration"))?,
-                    Container::Host,
+                    proxmox::parse(&text).map_err(parse_error("Proxmox configuration"))?,
+                    DiskContainer::Host,
                 ))
             })
         } else {
             Err(ImportError::unusable(
                 format!("the file is {}, not a VM", content.description()),
-                FORMATS,
+                SUPPORTED_FORMATS_HINT,
             ))
         }
     }
@@ -209,24 +209,24 @@ impl<'a> Source<'a> {
     /// Applies the user's replacement files and skipped disks to the definition. Fails if a disk that cannot
     /// be read is neither replaced nor skipped.
     fn apply_lookup(&mut self) -> Result<(), ImportError> {
-        let it = &mut self.definition;
-        if !it.vm.uefi {
-            it.vm.secure_boot = false;
-            it.files.remove(UEFI_VARIABLES);
+        let definition = &mut self.definition;
+        if !definition.vm.uefi {
+            definition.vm.secure_boot = false;
+            definition.files.remove(UEFI_VARIABLES);
         }
         let Some(lookup) = self.lookup else { return Ok(()) };
-        let firmware = it
+        let firmware_files = definition
             .vm
             .uefi
             .then_some(UEFI_VARIABLES)
             .into_iter()
-            .chain(it.vm.tpm.then_some(TPM_STATE));
-        let names: Vec<_> = it
+            .chain(definition.vm.tpm.then_some(TPM_STATE));
+        let names: Vec<_> = definition
             .vm
             .disks
             .iter()
             .map(|disk| disk.name.as_str())
-            .chain(firmware)
+            .chain(firmware_files)
             .collect();
         if let Some(unknown) = lookup
             .files
@@ -239,28 +239,28 @@ impl<'a> Source<'a> {
                 "use one of those names",
             ));
         }
-        let mut unreadable = it.unreadable.iter();
-        if let Some((name, why)) =
+        let mut unreadable = definition.unreadable_disks.iter();
+        if let Some((name, reason)) =
             unreadable.find(|(name, _)| !lookup.files.contains_key(*name) && !lookup.skipped.contains(*name))
         {
             return Err(ImportError::unusable(
-                printable(&format!("disk {name} has {why}")),
+                printable(&format!("disk {name} has {reason}")),
                 "convert it with `qemu-img` and give the result with --disk NAME=FILE, or leave it out with --skip-disk NAME",
             ));
         }
         for name in lookup.files.keys() {
-            it.files.entry(name.clone()).or_insert(Reference {
+            definition.files.entry(name.clone()).or_insert(FileReference {
                 location: String::new(),
                 format: None,
             });
         }
         for name in &lookup.skipped {
-            it.files.remove(name);
-            it.vm.disks.retain(|disk| disk.name != *name);
-            it.lose(format!("disk {name}, as requested"));
+            definition.files.remove(name);
+            definition.vm.disks.retain(|disk| disk.name != *name);
+            definition.warn_dropped(format!("disk {name}, as requested"));
         }
-        if it.vm.name.is_empty() {
-            it.vm.name = self
+        if definition.vm.name.is_empty() {
+            definition.vm.name = self
                 .path
                 .file_stem()
                 .unwrap_or_default()
@@ -271,19 +271,19 @@ impl<'a> Source<'a> {
     }
 
     /// Locates the data of the disk `name` and returns it with its size, or `None` if it is missing.
-    fn find(
+    fn find_input(
         &self,
-        container: &mut Container,
+        container: &mut DiskContainer,
         name: &str,
-        reference: &Reference,
-    ) -> Result<Option<(Input, u64)>, ImportError> {
+        reference: &FileReference,
+    ) -> Result<Option<(DiskInput, u64)>, ImportError> {
         let roots = self
             .lookup
             .map(|lookup| lookup.roots(&self.path))
             .unwrap_or_default();
         let disk = match (self.lookup.and_then(|lookup| lookup.files.get(name)), container) {
             (Some(path), _) => LocalDisk::open(path, replacement_format(path, reference.format)?, None)?,
-            (None, Container::Vma(header)) => {
+            (None, DiskContainer::Vma(header)) => {
                 let device = match name {
                     UEFI_VARIABLES => "efidisk0",
                     TPM_STATE => "tpmstate0-backup",
@@ -292,18 +292,18 @@ impl<'a> Source<'a> {
                 return Ok(header
                     .devices
                     .get(&format!("drive-{device}"))
-                    .map(|(id, size)| (Input::VmaDevice(*id), *size)));
+                    .map(|(id, size)| (DiskInput::VmaDevice(*id), *size)));
             }
-            (None, Container::Package(files)) => {
+            (None, DiskContainer::Package(files)) => {
                 let Some(index) = files
                     .iter()
-                    .position(|(name, _)| appliance::is_named(name, &reference.location))
+                    .position(|(name, _)| appliance::matches_reference(name, &reference.location))
                 else {
                     return Ok(None);
                 };
                 let (member, file) = files.remove(index);
                 return self
-                    .member(&member, file, &roots)
+                    .open_member(&member, file, &roots)
                     .map(Some)
                     .map_err(|error| error.in_file(&member));
             }
@@ -314,46 +314,46 @@ impl<'a> Source<'a> {
                 else {
                     return Ok(None);
                 };
-                if let (Container::Host, Some(lookup)) = (&*container, self.lookup) {
+                if let (DiskContainer::Host, Some(lookup)) = (&*container, self.lookup) {
                     lookup.check_unambiguous(&reference.location, &path)?;
                 }
                 // A disk may refer to other files, such as a backing file. Those may be outside `roots` only
                 // if the source host's configuration declares the format; a probed format could have been
                 // forged by the guest.
-                let is_trusted = matches!(container, Container::Host) && reference.format.is_some();
-                let own = matches!(container, Container::Host).then(|| path.clone());
-                let roots = Vec::from_iter(roots.into_iter().chain(own));
+                let is_trusted = matches!(container, DiskContainer::Host) && reference.format.is_some();
+                let disk_path = matches!(container, DiskContainer::Host).then(|| path.clone());
+                let roots = Vec::from_iter(roots.into_iter().chain(disk_path));
                 LocalDisk::open(&path, reference.format, (!is_trusted).then_some(&roots))?
             }
         };
         let size = disk.size_bytes;
-        Ok(Some((Input::Local(disk), size)))
+        Ok(Some((DiskInput::Local(disk), size)))
     }
 
     /// Validates a member of an OVF package and returns it as an input, with its size.
-    fn member(&self, name: &str, file: Unpacked, roots: &[PathBuf]) -> Result<(Input, u64), ImportError> {
+    fn open_member(&self, name: &str, file: UnpackedFile, roots: &[PathBuf]) -> Result<(DiskInput, u64), ImportError> {
         if let (Content::Data(_), Some(format)) = (
             file.content,
-            local::format_by_ending(Path::new(name)).filter(|format| *format != DiskFormat::Raw),
+            local::format_from_extension(Path::new(name)).filter(|format| *format != DiskFormat::Raw),
         ) {
             return Err(ImportError::damaged(format.name(), "its header is missing"));
         }
         let work_dir = self.job.options.work_dir;
         if self.lookup.is_none() {
             let disk = volume::map_unpacked(&self.job, file)?;
-            let whole = Extent::whole(&disk.path, 0);
+            let template = Extent::whole(&disk.path, 0);
             let extents = disk.extents.iter().map(|part| Extent {
                 start: part.start,
                 length: part.length,
                 offset: part.offset,
-                ..whole.clone()
+                ..template.clone()
             });
-            return Ok((Input::Mapped(extents.collect()), disk.size_bytes));
+            return Ok((DiskInput::Mapped(extents.collect()), disk.size_bytes));
         }
         if !file.path.starts_with(work_dir) {
             let disk = LocalDisk::open(&file.path, None, Some(roots))?;
             let size = disk.size_bytes;
-            return Ok((Input::Local(disk), size));
+            return Ok((DiskInput::Local(disk), size));
         }
         match file.content {
             Content::Disk(DiskFormat::Qcow2) => drop(qcow2::check(&File::open(&file.path)?)?),
@@ -361,24 +361,24 @@ impl<'a> Source<'a> {
             _ => {}
         }
         let disk = LocalDisk::open(&file.path, None, Some(std::slice::from_ref(&file.path)))
-            .map_err(|error| renamed(error, &file.path, name))?;
+            .map_err(|error| with_member_name(error, &file.path, name))?;
         let size = disk.size_bytes;
-        Ok((Input::Local(disk), size))
+        Ok((DiskInput::Local(disk), size))
     }
 
     /// Handles a disk whose data was not found. A VMA may exclude disks other than the root disk; any other
     /// missing disk is an error.
     fn handle_missing(
         &mut self,
-        container: &Container,
+        container: &DiskContainer,
         name: &str,
-        reference: &Reference,
+        reference: &FileReference,
     ) -> Result<(), ImportError> {
-        let it = &mut self.definition;
-        let is_root = it.vm.disks.first().is_some_and(|disk| disk.name == name);
-        if matches!(container, Container::Vma(_)) && !is_root {
-            it.vm.disks.retain(|disk| disk.name != name);
-            it.lose(format!("disk {name}, which was excluded from the backup"));
+        let definition = &mut self.definition;
+        let is_root = definition.vm.disks.first().is_some_and(|disk| disk.name == name);
+        if matches!(container, DiskContainer::Vma(_)) && !is_root {
+            definition.vm.disks.retain(|disk| disk.name != name);
+            definition.warn_dropped(format!("disk {name}, which was excluded from the backup"));
             return Ok(());
         }
         Err(ImportError::unusable(
@@ -391,27 +391,27 @@ impl<'a> Source<'a> {
     }
 
     /// Validates the located disks, records their real sizes, and adds the remaining warnings.
-    fn complete(&mut self) -> Result<(), ImportError> {
-        let it = &mut self.definition;
+    fn finalize(&mut self) -> Result<(), ImportError> {
+        let definition = &mut self.definition;
         let mut files = BTreeSet::new();
-        if it.vm.disks.is_empty() {
+        if definition.vm.disks.is_empty() {
             return Err(ImportError::unusable(
                 "the VM has no disk",
                 "check that the configuration file is complete",
             ));
         }
-        for disk in &mut it.vm.disks {
+        for disk in &mut definition.vm.disks {
             let input = self.inputs.get(&disk.name);
-            if let Some((Input::Local(local), size)) = input
+            if let Some((DiskInput::Local(local), size)) = input
                 && let Some((path, _)) = local.layers.first()
             {
                 if local.format == DiskFormat::Raw && *size < disk.size_bytes {
-                    let short = ImportError::ShortDisk {
+                    let short_disk_error = ImportError::ShortDisk {
                         structure: "configuration",
                         needed: disk.size_bytes,
                         size: *size,
                     };
-                    return Err(short.in_file(&path.display()));
+                    return Err(short_disk_error.in_file(&path.display()));
                 }
                 // A RAID member can start with a partition table that describes more than the member's size,
                 // so the table is checked only if the file's size differs from the configured size.
@@ -433,14 +433,14 @@ impl<'a> Source<'a> {
             .chain([&self.path])
             .any(|path| Path::new(&format!("{}.lck", path.display())).exists())
         {
-            it.warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
+            definition.warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
         }
-        it.vm.name = printable(&it.vm.name);
-        if it.vm.uefi && !self.inputs.contains_key(UEFI_VARIABLES) {
-            it.lose(r"UEFI variables; the guest boots only if it has \EFI\BOOT\BOOTX64.EFI");
+        definition.vm.name = printable(&definition.vm.name);
+        if definition.vm.uefi && !self.inputs.contains_key(UEFI_VARIABLES) {
+            definition.warn_dropped(r"UEFI variables; the guest boots only if it has \EFI\BOOT\BOOTX64.EFI");
         }
-        if it.vm.tpm && !self.inputs.contains_key(TPM_STATE) {
-            it.lose("the contents of the TPM; an encrypted disk needs its recovery key");
+        if definition.vm.tpm && !self.inputs.contains_key(TPM_STATE) {
+            definition.warn_dropped("the contents of the TPM; an encrypted disk needs its recovery key");
         }
         Ok(())
     }
@@ -459,7 +459,7 @@ impl<'a> Source<'a> {
             .inputs
             .values()
             .filter_map(|(input, _)| {
-                if let Input::VmaDevice(id) = input {
+                if let DiskInput::VmaDevice(id) = input {
                     Some(*id)
                 } else {
                     None
@@ -472,23 +472,23 @@ impl<'a> Source<'a> {
             vma::extract(&self.job, &self.path, &devices)?
         };
         let extents = |name: &str| match self.inputs.get(name) {
-            Some((Input::VmaDevice(id), size)) => Ok(Vec::from_iter(
+            Some((DiskInput::VmaDevice(id), size)) => Ok(Vec::from_iter(
                 extracted.get(id).map(|path| Extent::whole(path, *size)),
             )),
-            Some((Input::Local(disk), _)) => disk.extents(&self.job).map_err(|error| {
+            Some((DiskInput::Local(disk), _)) => disk.extents(&self.job).map_err(|error| {
                 match (disk.layers.first(), self.definition.files.get(name)) {
                     (Some((path, _)), Some(file)) if path.starts_with(self.job.options.work_dir) => {
-                        renamed(error, path, &printable(&file.location))
+                        with_member_name(error, path, &printable(&file.location))
                     }
                     _ => error,
                 }
             }),
-            Some((Input::Mapped(extents), _)) => Ok(extents.clone()),
+            Some((DiskInput::Mapped(extents), _)) => Ok(extents.clone()),
             None => Ok(Vec::new()),
         };
-        let state = |name| read_state(extents(name)?, self.inputs.get(name).map_or(0, |(_, size)| *size));
-        let variables = firmware::uefi_variables(&state(UEFI_VARIABLES)?)?;
-        let tpm = firmware::tpm_state(&state(TPM_STATE)?)?;
+        let load_state = |name| read_state(extents(name)?, self.inputs.get(name).map_or(0, |(_, size)| *size));
+        let variables = firmware::uefi_variables(&load_state(UEFI_VARIABLES)?)?;
+        let tpm = firmware::tpm_state(&load_state(TPM_STATE)?)?;
         let mut vm = self.definition.vm.clone();
         if !variables.is_empty() {
             vm.secure_boot = firmware::has_secure_boot(&variables);
@@ -515,7 +515,7 @@ impl<'a> Source<'a> {
 /// Returns the format of a replacement file that the user supplies for a disk. The file may be a copy or a
 /// conversion, so its extension takes precedence over the declared format.
 fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Option<DiskFormat>, ImportError> {
-    match (local::format_by_ending(path), declared) {
+    match (local::format_from_extension(path), declared) {
         (None, _) if !path.is_file() => Ok(declared),
         (None, Some(DiskFormat::Raw)) => match detect(&local::open_file(path, None)?.0)? {
             Content::Disk(format) if format != DiskFormat::Raw => Err(ImportError::unusable(
@@ -528,12 +528,12 @@ fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Optio
             )),
             _ => Ok(declared),
         },
-        (ending, _) => Ok(ending),
+        (extension_format, _) => Ok(extension_format),
     }
 }
 
 /// Replaces the path of a scratch file in an error message with the name of its archive member.
-fn renamed(mut error: ImportError, scratch: &Path, name: &str) -> ImportError {
+fn with_member_name(mut error: ImportError, scratch: &Path, name: &str) -> ImportError {
     if let ImportError::Source { message, .. } = &mut error {
         *message = message.replace(&*scratch.to_string_lossy(), name);
     }
@@ -544,7 +544,7 @@ fn renamed(mut error: ImportError, scratch: &Path, name: &str) -> ImportError {
 fn read_state(extents: Vec<Extent>, size: u64) -> Result<Vec<u8>, ImportError> {
     let mut stream = Stream::default();
     let mut bytes = Vec::new();
-    let size = size.min(firmware::MAX_BYTES);
+    let size = size.min(firmware::MAX_STATE_BYTES);
     stream.push(0, extents);
     while let Some((offset, data)) = stream.read()?.filter(|(offset, _)| *offset < size) {
         bytes.resize(offset as usize, 0);

@@ -43,21 +43,21 @@ impl Description {
     /// # Errors
     /// Fails if the bytes are not a header, or if a size or device count is out of range.
     pub fn from_header(bytes: &[u8]) -> Result<Self, ImportError> {
-        let damaged = |why: &dyn std::fmt::Display| ImportError::damaged("VM stream", why);
+        let damaged = |reason: &dyn std::fmt::Display| ImportError::damaged("VM stream", reason);
         let json = bytes
             .strip_prefix(MAGIC)
             .and_then(|rest| rest.split(|byte| *byte == 0).next());
         let json = json.ok_or_else(|| damaged(&"it does not begin with `HEARTHVM`"))?;
         let vm: Self = serde_json::from_slice(json).map_err(|error| damaged(&error))?;
-        let is_possible = json.len() < 60 << 10
+        let is_within_limits = json.len() < 60 << 10
             && (1..=MAX_ENTRIES).contains(&vm.disks.len())
             && vm.nics.len() <= MAX_ENTRIES
             && vm
                 .disks
                 .iter()
                 .all(|disk| (1..=MAX_DISK_BYTES).contains(&disk.size_bytes))
-            && vm.uefi_variables_bytes.max(vm.tpm_state_bytes) <= firmware::MAX_BYTES;
-        is_possible
+            && vm.uefi_variables_bytes.max(vm.tpm_state_bytes) <= firmware::MAX_STATE_BYTES;
+        is_within_limits
             .then_some(vm)
             .ok_or_else(|| damaged(&"it has no disk, or a part of an impossible size"))
     }
@@ -70,13 +70,13 @@ impl Description {
             .iter()
             .map(|disk| disk.size_bytes)
             .chain([self.uefi_variables_bytes, self.tpm_state_bytes]);
-        let mut next = ALIGNMENT;
-        let place = |size_bytes: u64| {
-            let start = next;
-            next += size_bytes.next_multiple_of(ALIGNMENT);
+        let mut next_start = ALIGNMENT;
+        let allocate_part = |size_bytes: u64| {
+            let start = next_start;
+            next_start += size_bytes.next_multiple_of(ALIGNMENT);
             Part { start, size_bytes }
         };
-        sizes.map(place).collect()
+        sizes.map(allocate_part).collect()
     }
 
     /// Returns the total length of the stream.
@@ -114,7 +114,7 @@ impl Extent {
 #[derive(Debug, Default)]
 pub struct Stream {
     extents: VecDeque<Extent>,
-    open: Option<(Arc<Path>, File)>,
+    current_file: Option<(Arc<Path>, File)>,
     /// The modification time of each source file when it was first registered.
     watched: BTreeMap<Box<Path>, Option<SystemTime>>,
 }
@@ -123,7 +123,7 @@ impl Stream {
     /// Registers a file to check after the last read. The stream fails if the file has changed or a VM has
     /// opened it.
     pub(super) fn watch(&mut self, path: &Path) {
-        self.watched.entry(path.into()).or_insert_with(|| modified(path));
+        self.watched.entry(path.into()).or_insert_with(|| modification_time(path));
     }
 
     /// Queues the extents of the part that begins at stream offset `start`.
@@ -144,32 +144,32 @@ impl Stream {
     /// Fails if a source file cannot be read or has changed. The message names the file.
     pub fn read(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
         while let Some(extent) = self.extents.front_mut() {
-            let named = |error: io::Error| {
+            let with_path = |error: io::Error| {
                 io::Error::other(format!("cannot read `{}`: {error}", extent.file.display()))
             };
-            let open = match self.open.take() {
-                Some(open) if open.0 == extent.file => open,
-                _ => (extent.file.clone(), File::open(&extent.file).map_err(named)?),
+            let open_entry = match self.current_file.take() {
+                Some(open_entry) if open_entry.0 == extent.file => open_entry,
+                _ => (extent.file.clone(), File::open(&extent.file).map_err(with_path)?),
             };
-            let (_, file) = self.open.insert(open);
-            let skipped = hole_bytes(file, extent.offset).min(extent.length) / ALIGNMENT * ALIGNMENT;
-            let mut data = vec![0; (extent.length - skipped).min(ALIGNMENT) as usize];
-            file.seek(SeekFrom::Start(extent.offset + skipped))
+            let (_, file) = self.current_file.insert(open_entry);
+            let skipped_bytes = hole_bytes(file, extent.offset).min(extent.length) / ALIGNMENT * ALIGNMENT;
+            let mut data = vec![0; (extent.length - skipped_bytes).min(ALIGNMENT) as usize];
+            file.seek(SeekFrom::Start(extent.offset + skipped_bytes))
                 .and_then(|_| file.read_exact(&mut data))
-                .map_err(named)?;
-            let start = extent.start + skipped;
-            let step = skipped + data.len() as u64;
-            extent.start += step;
-            extent.offset += step;
-            extent.length -= step;
+                .map_err(with_path)?;
+            let start = extent.start + skipped_bytes;
+            let consumed_bytes = skipped_bytes + data.len() as u64;
+            extent.start += consumed_bytes;
+            extent.offset += consumed_bytes;
+            extent.length -= consumed_bytes;
             if !data.is_empty() {
                 return Ok(Some((start, data)));
             }
             self.extents.pop_front();
         }
-        for (path, before) in &self.watched {
+        for (path, initial_mtime) in &self.watched {
             crate::local::open_file(path, None).map_err(io::Error::other)?;
-            if modified(path) != *before {
+            if modification_time(path) != *initial_mtime {
                 return Err(io::Error::other(format!(
                     "`{}` changed while it was read; shut its VM down first",
                     path.display()
@@ -180,7 +180,7 @@ impl Stream {
     }
 }
 
-fn modified(path: &Path) -> Option<SystemTime> {
+fn modification_time(path: &Path) -> Option<SystemTime> {
     path.metadata()
         .ok()
         .filter(std::fs::Metadata::is_file)?

@@ -7,13 +7,13 @@ use std::path::Path;
 use crate::bytes::read_at;
 
 /// Maximum size of a configuration file. An OVF descriptor can contain licence texts, but never disk data.
-const MAX_BYTES: u64 = 4 << 20;
+const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
 /// Reads a configuration file as text, or returns `None` if it is too large to be one.
 pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
     let file = File::open(path)?;
-    (file.metadata()?.len() <= MAX_BYTES)
-        .then(|| Ok(decode(&read_at(&file, 0, MAX_BYTES)?)))
+    (file.metadata()?.len() <= MAX_CONFIG_BYTES)
+        .then(|| Ok(decode(&read_at(&file, 0, MAX_CONFIG_BYTES)?)))
         .transpose()
 }
 
@@ -35,15 +35,15 @@ pub(crate) fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Parses a positive integer. The second argument describes the expected value in the error message.
-pub(super) fn count(text: &str, what: &str) -> Result<u32, String> {
+pub(super) fn parse_count(text: &str, expected: &str) -> Result<u32, String> {
     text.trim()
         .parse()
         .ok()
         .filter(|count| *count > 0)
-        .ok_or_else(|| format!("`{text}` is not {what}"))
+        .ok_or_else(|| format!("`{text}` is not {expected}"))
 }
 
-pub(super) fn boolean(text: &str) -> Result<bool, String> {
+pub(super) fn parse_bool(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "true" | "yes" | "on" => Ok(true),
         "0" | "false" | "no" | "off" => Ok(false),
@@ -51,23 +51,23 @@ pub(super) fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-pub(super) fn hex_bytes<const N: usize>(text: &str, what: &str) -> Result<[u8; N], String> {
+pub(super) fn parse_hex_bytes<const N: usize>(text: &str, expected: &str) -> Result<[u8; N], String> {
     let bytes = hex::decode(text.trim().replace([' ', '-', ':', '{', '}'], "")).ok();
     bytes
         .and_then(|bytes| bytes.try_into().ok())
-        .ok_or_else(|| format!("`{text}` is not {what}"))
+        .ok_or_else(|| format!("`{text}` is not {expected}"))
 }
 
 /// Parses a UUID and returns it in lower-case, hyphenated form.
-pub(super) fn uuid(text: &str) -> Result<String, String> {
-    let bytes: [u8; 16] = hex_bytes(text, "a UUID")?;
+pub(super) fn normalize_uuid(text: &str) -> Result<String, String> {
+    let bytes: [u8; 16] = parse_hex_bytes(text, "a UUID")?;
     Ok([0..4, 4..6, 6..8, 8..10, 10..16]
         .map(|part| hex::encode(&bytes[part]))
         .join("-"))
 }
 
 /// Splits a device key such as `scsi1` into its kind and number.
-pub(super) fn numbered(key: &str) -> Option<(&str, u32)> {
+pub(super) fn split_device_key(key: &str) -> Option<(&str, u32)> {
     let (kind, number) = key.split_at(key.find(|c: char| c.is_ascii_digit())?);
     Some((kind, number.parse().ok()?))
 }

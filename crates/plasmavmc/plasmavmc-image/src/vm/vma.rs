@@ -12,19 +12,19 @@ use std::path::{Path, PathBuf};
 use md5::{Digest, Md5};
 
 use super::text;
-use crate::bytes::{array, be32, be64, has};
+use crate::bytes::{array, be32, be64, has_magic};
 use crate::detect::{Content, detect};
-use crate::job::{Job, Output};
+use crate::job::{Job, SparseOutput};
 use crate::{ImportError, unpack};
 
 const FIXED_HEADER_BYTES: u64 = 12_288;
 const MAX_HEADER_BYTES: u64 = 32 << 20;
-const CONFIG_NAMES_AT: usize = 2044;
-const CONFIG_DATA_AT: usize = 3068;
-const DEVICES_AT: usize = 4096;
+const CONFIG_NAMES_OFFSET: usize = 2044;
+const CONFIG_DATA_OFFSET: usize = 3068;
+const DEVICES_OFFSET: usize = 4096;
 const EXTENT_HEADER_BYTES: u64 = 512;
-const CLUSTER: u64 = 64 << 10;
-const BLOCK: usize = 4096;
+const CLUSTER_BYTES: u64 = 64 << 10;
+const BLOCK_BYTES: usize = 4096;
 
 pub(super) struct Header {
     uuid: [u8; 16],
@@ -35,12 +35,12 @@ pub(super) struct Header {
 }
 
 /// A device that is being extracted.
-struct Target<'a> {
+struct ExtractedDevice<'a> {
     name: &'a str,
     size: u64,
-    output: Output<'a>,
+    output: SparseOutput<'a>,
     /// Bitmap of the clusters that have been read.
-    seen: Vec<u8>,
+    seen_clusters: Vec<u8>,
 }
 
 fn damaged(detail: impl ToString) -> ImportError {
@@ -56,32 +56,32 @@ pub(super) fn header(path: &Path) -> Result<Option<Header>, ImportError> {
 pub(super) fn extract(
     job: &Job<'_>,
     path: &Path,
-    wanted: &[u8],
+    device_ids: &[u8],
 ) -> Result<BTreeMap<u8, PathBuf>, ImportError> {
     with_contents(path, |source| {
         let header = read_header(source)?.ok_or_else(|| damaged("it has changed"))?;
         let mut targets = BTreeMap::new();
-        for (name, &(id, size)) in header.devices.iter().filter(|(_, (id, _))| wanted.contains(id)) {
+        for (name, &(id, size)) in header.devices.iter().filter(|(_, (id, _))| device_ids.contains(id)) {
             job.check_disk_size(size)?;
             let mut output = job.output("vma", 0)?;
-            let seen = vec![0; size.div_ceil(8 * CLUSTER) as usize];
+            let seen = vec![0; size.div_ceil(8 * CLUSTER_BYTES) as usize];
             output.skip_to(size)?;
             targets.insert(
                 id,
-                Target {
+                ExtractedDevice {
                     name,
                     size,
                     output,
-                    seen,
+                    seen_clusters: seen,
                 },
             );
         }
         while read_extent(source, &header, &mut targets)? {
             job.check_running()?;
         }
-        let finish = |(id, target): (u8, Target<'_>)| {
-            let seen: u64 = target.seen.iter().map(|bits| u64::from(bits.count_ones())).sum();
-            match target.size.div_ceil(CLUSTER) - seen {
+        let finish = |(id, target): (u8, ExtractedDevice<'_>)| {
+            let seen: u64 = target.seen_clusters.iter().map(|bits| u64::from(bits.count_ones())).sum();
+            match target.size.div_ceil(CLUSTER_BYTES) - seen {
                 0 => Ok((id, target.output.finish()?)),
                 missing => Err(damaged(format!(
                     "{missing} clusters of `{}` are missing",
@@ -108,7 +108,7 @@ fn with_contents<T>(
         let decoder = scope.spawn(move || {
             unpack::decompress(packing, source, &mut |data| match io::copy(data, &mut writer) {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(ImportError::Cancelled),
-                copied => copied
+                copy_result => copy_result
                     .map(drop)
                     .map_err(|error| ImportError::damaged(packing.name(), error)),
             })
@@ -126,51 +126,51 @@ fn with_contents<T>(
     })
 }
 
-fn up_to(source: &mut dyn Read, length: u64) -> io::Result<Vec<u8>> {
+fn read_up_to(source: &mut dyn Read, length: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length as usize);
     source.take(length).read_to_end(&mut bytes).map(|_| bytes)
 }
 
 /// Verifies the MD5 checksum stored at the given offset. The checksum covers all of `bytes` with its own
 /// field zeroed; this function leaves the field zeroed.
-fn has_checksum(bytes: &mut [u8], at: usize) -> bool {
+fn verify_checksum(bytes: &mut [u8], offset: usize) -> bool {
     let field = bytes
-        .get_mut(at..)
+        .get_mut(offset..)
         .and_then(|rest| rest.first_chunk_mut::<16>())
         .map(std::mem::take);
     field.is_some_and(|stored| Md5::digest(bytes)[..] == stored)
 }
 
 fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
-    let mut head = up_to(source, FIXED_HEADER_BYTES)?;
-    if !has(&head, 0, b"VMA\0") {
+    let mut head = read_up_to(source, FIXED_HEADER_BYTES)?;
+    if !has_magic(&head, 0, b"VMA\0") {
         return Ok(None);
     }
     let size = be32(&head, 56)
         .filter(|size| (FIXED_HEADER_BYTES..=MAX_HEADER_BYTES).contains(size) && be32(&head, 4) == Some(1));
-    head.extend(up_to(
+    head.extend(read_up_to(
         source,
         size.ok_or_else(|| damaged("its header has an unknown version or size"))? - FIXED_HEADER_BYTES,
     )?);
-    if !has_checksum(&mut head, 32) {
+    if !verify_checksum(&mut head, 32) {
         return Err(damaged("the checksum of its header does not match"));
     }
-    let blob = |pointer_at| {
-        let at = (be32(&head, 48)? + be32(&head, pointer_at).filter(|offset| *offset > 0)?) as usize;
+    let read_blob = |pointer_offset| {
+        let start = (be32(&head, 48)? + be32(&head, pointer_offset).filter(|offset| *offset > 0)?) as usize;
         // The specification says that all numbers are big-endian, but Proxmox writes the blob length as
         // little-endian.
-        let length = usize::from(array(&head, at).map(u16::from_le_bytes)?);
-        Some(text::decode(head.get(at + 2..at + 2 + length)?))
+        let length = usize::from(array(&head, start).map(u16::from_le_bytes)?);
+        Some(text::decode(head.get(start + 2..start + 2 + length)?))
     };
     let config = |index: usize| {
         Some((
-            blob(CONFIG_NAMES_AT + 4 * index)?,
-            blob(CONFIG_DATA_AT + 4 * index)?,
+            read_blob(CONFIG_NAMES_OFFSET + 4 * index)?,
+            read_blob(CONFIG_DATA_OFFSET + 4 * index)?,
         ))
     };
     let device = |id: u8| {
-        let at = DEVICES_AT + 32 * usize::from(id);
-        Some((blob(at)?, (id, be64(&head, at + 8)?)))
+        let start = DEVICES_OFFSET + 32 * usize::from(id);
+        Some((read_blob(start)?, (id, be64(&head, start + 8)?)))
     };
     Ok(Some(Header {
         uuid: array(&head, 8).unwrap_or_default(),
@@ -184,18 +184,18 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
 fn read_extent(
     source: &mut dyn Read,
     header: &Header,
-    targets: &mut BTreeMap<u8, Target<'_>>,
+    targets: &mut BTreeMap<u8, ExtractedDevice<'_>>,
 ) -> Result<bool, ImportError> {
-    let mut head = up_to(source, EXTENT_HEADER_BYTES)?;
+    let mut head = read_up_to(source, EXTENT_HEADER_BYTES)?;
     if head.is_empty() {
         return Ok(false);
     }
-    if !has(&head, 0, b"VMAE") || !has(&head, 8, &header.uuid) || !has_checksum(&mut head, 24) {
+    if !has_magic(&head, 0, b"VMAE") || !has_magic(&head, 8, &header.uuid) || !verify_checksum(&mut head, 24) {
         return Err(damaged(
             "the header of an extent is incomplete or does not match its checksum",
         ));
     }
-    let mut cluster = vec![0; CLUSTER as usize];
+    let mut cluster = vec![0; CLUSTER_BYTES as usize];
     // Each 8-byte entry describes one cluster: a 16-bit mask of the blocks that are stored, a reserved byte,
     // the device id (0 for an unused entry), and the 32-bit cluster number.
     for &[high, low, _, id, a, b, c, d] in head[40..]
@@ -205,8 +205,8 @@ fn read_extent(
         .filter(|entry: &&[u8; 8]| entry[3] != 0)
     {
         let mask = u16::from_be_bytes([high, low]);
-        let number = u32::from_be_bytes([a, b, c, d]);
-        for (bit, block) in cluster.chunks_mut(BLOCK).enumerate().filter(|_| mask != 0) {
+        let cluster_number = u32::from_be_bytes([a, b, c, d]);
+        for (bit, block) in cluster.chunks_mut(BLOCK_BYTES).enumerate().filter(|_| mask != 0) {
             match mask >> bit & 1 {
                 0 => block.fill(0),
                 _ => source
@@ -217,22 +217,22 @@ fn read_extent(
         let Some(target) = targets.get_mut(&id) else {
             continue;
         };
-        let offset = u64::from(number) * CLUSTER;
-        let bit = 1 << (number % 8);
+        let offset = u64::from(cluster_number) * CLUSTER_BYTES;
+        let bit = 1 << (cluster_number % 8);
         let seen = target
-            .seen
-            .get_mut(number as usize / 8)
+            .seen_clusters
+            .get_mut(cluster_number as usize / 8)
             .filter(|seen| **seen & bit == 0 && offset < target.size);
         *seen.ok_or_else(|| {
             damaged(format!(
-                "cluster {number} of `{}` is repeated or past its end",
+                "cluster {cluster_number} of `{}` is repeated or past its end",
                 target.name
             ))
         })? |= bit;
         if mask != 0 {
             target
                 .output
-                .write_at(offset, &cluster[..CLUSTER.min(target.size - offset) as usize])?;
+                .write_at(offset, &cluster[..CLUSTER_BYTES.min(target.size - offset) as usize])?;
         }
     }
     Ok(true)

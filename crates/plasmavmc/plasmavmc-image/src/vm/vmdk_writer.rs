@@ -34,7 +34,7 @@ pub(super) struct VmdkWriter {
     capacity_sectors: u64,
     /// Encoded bytes that have not been returned to the caller yet.
     output: Vec<u8>,
-    sectors: u64,
+    sectors_written: u64,
     /// The sector of each finished grain table, or 0 for a table without grains.
     directory: Vec<u32>,
     /// The sector of each grain in the current table, or 0 for an all-zero grain.
@@ -47,7 +47,7 @@ impl VmdkWriter {
         let mut writer = Self {
             capacity_sectors: sectors,
             output: Vec::new(),
-            sectors: 0,
+            sectors_written: 0,
             directory: Vec::new(),
             table: Vec::new(),
         };
@@ -65,7 +65,7 @@ impl VmdkWriter {
         writer
     }
 
-    fn header(&self, directory: u64) -> Vec<u8> {
+    fn header(&self, directory_sector: u64) -> Vec<u8> {
         let mut header = [*b"KDMV", 3_u32.to_le_bytes(), FLAGS.to_le_bytes()].concat();
         header.extend(
             [self.capacity_sectors, GRAIN_SECTORS, 1, DESCRIPTOR_SECTORS]
@@ -73,7 +73,7 @@ impl VmdkWriter {
                 .concat(),
         );
         header.extend((TABLE_ENTRIES as u32).to_le_bytes());
-        header.extend([0, directory, GRAIN_SECTORS].map(u64::to_le_bytes).concat());
+        header.extend([0, directory_sector, GRAIN_SECTORS].map(u64::to_le_bytes).concat());
         // The remaining fields: the unclean-shutdown flag (0), the newline test characters, and the
         // compression algorithm (deflate).
         header.extend(b"\0\n \r\n\x01\0");
@@ -85,32 +85,32 @@ impl VmdkWriter {
         self.output.extend_from_slice(bytes);
         self.output
             .resize(self.output.len().next_multiple_of(SECTOR as usize), 0);
-        self.sectors += (bytes.len() as u64).div_ceil(SECTOR);
+        self.sectors_written += (bytes.len() as u64).div_ceil(SECTOR);
     }
 
-    fn position(&self) -> io::Result<u32> {
-        u32::try_from(self.sectors).map_err(|_| io::Error::other("a vmdk file cannot exceed 2 TiB"))
+    fn current_sector(&self) -> io::Result<u32> {
+        u32::try_from(self.sectors_written).map_err(|_| io::Error::other("a vmdk file cannot exceed 2 TiB"))
     }
 
     /// Appends a marker followed by `bytes`, and returns the sector at which `bytes` starts.
-    fn metadata(&mut self, marker: Marker, bytes: &[u8]) -> io::Result<u32> {
+    fn append_metadata(&mut self, marker: Marker, bytes: &[u8]) -> io::Result<u32> {
         self.append(
             &[(bytes.len() as u64).div_ceil(SECTOR), (marker as u64) << 32]
                 .map(u64::to_le_bytes)
                 .concat(),
         );
-        let position = self.position();
+        let position = self.current_sector();
         self.append(bytes);
         position
     }
 
     /// Extends the directory to `count` entries, first writing out the current grain table if it is among
     /// them.
-    fn close_tables_before(&mut self, count: usize) -> io::Result<()> {
+    fn flush_tables_before(&mut self, count: usize) -> io::Result<()> {
         if self.directory.len() < count && !self.table.is_empty() {
             self.table.resize(TABLE_ENTRIES, 0);
             let table: Vec<u8> = self.table.drain(..).flat_map(u32::to_le_bytes).collect();
-            let position = self.metadata(Marker::Table, &table)?;
+            let position = self.append_metadata(Marker::Table, &table)?;
             self.directory.push(position);
         }
         self.directory.resize(count, 0);
@@ -120,30 +120,30 @@ impl VmdkWriter {
     /// Encodes `data` at disk offset `offset`, which must be grain-aligned and past all earlier data.
     /// All-zero grains are omitted.
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<Vec<u8>> {
-        let first = (offset / GRAIN_BYTES) as usize;
+        let first_grain = (offset / GRAIN_BYTES) as usize;
         if !offset.is_multiple_of(GRAIN_BYTES)
-            || first < self.directory.len() * TABLE_ENTRIES + self.table.len()
+            || first_grain < self.directory.len() * TABLE_ENTRIES + self.table.len()
         {
             return Err(io::Error::other(format!(
                 "the data at byte {offset} is misaligned or out of order"
             )));
         }
-        for (index, grain) in (first..)
+        for (index, grain) in (first_grain..)
             .zip(data.chunks(GRAIN_BYTES as usize))
             .filter(|(_, grain)| !is_zero(grain))
         {
-            self.close_tables_before(index / TABLE_ENTRIES)?;
+            self.flush_tables_before(index / TABLE_ENTRIES)?;
             self.table.resize(index % TABLE_ENTRIES, 0);
-            self.table.push(self.position()?);
+            self.table.push(self.current_sector()?);
             let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
             encoder.write_all(grain)?;
             encoder.write_all(&vec![0; GRAIN_BYTES as usize - grain.len()])?;
-            let packed = encoder.finish()?;
+            let compressed = encoder.finish()?;
             self.append(
                 &[
                     &(index as u64 * GRAIN_SECTORS).to_le_bytes()[..],
-                    &(packed.len() as u32).to_le_bytes(),
-                    &packed,
+                    &(compressed.len() as u32).to_le_bytes(),
+                    &compressed,
                 ]
                 .concat(),
             );
@@ -152,7 +152,7 @@ impl VmdkWriter {
     }
 
     pub(super) fn finish(mut self) -> io::Result<Vec<u8>> {
-        self.close_tables_before(
+        self.flush_tables_before(
             self.capacity_sectors
                 .div_ceil(GRAIN_SECTORS * TABLE_ENTRIES as u64) as usize,
         )?;
@@ -162,9 +162,9 @@ impl VmdkWriter {
             .copied()
             .flat_map(u32::to_le_bytes)
             .collect();
-        let position = self.metadata(Marker::Directory, &directory)?;
-        self.metadata(Marker::Footer, &self.header(position.into()))?;
-        self.metadata(Marker::End, &[])?;
+        let position = self.append_metadata(Marker::Directory, &directory)?;
+        self.append_metadata(Marker::Footer, &self.header(position.into()))?;
+        self.append_metadata(Marker::End, &[])?;
         Ok(self.output)
     }
 }

@@ -6,7 +6,7 @@ use super::{Bus, Definition, text};
 
 const CONTROLLERS: [&str; 4] = ["scsi", "nvme", "sata", "ide"];
 /// Device kinds that are dropped with a warning.
-const LOST_DEVICES: [&str; 7] = [
+const UNSUPPORTED_DEVICES: [&str; 7] = [
     "floppy",
     "sound",
     "serial",
@@ -16,7 +16,7 @@ const LOST_DEVICES: [&str; 7] = [
     "nvdimm",
 ];
 /// From this hardware version on, SMBIOS is 2.7, and guests read the first three fields of the UUID as little-endian.
-const LITTLE_ENDIAN_UUID: u32 = 13;
+const LITTLE_ENDIAN_UUID_MIN_VERSION: u32 = 13;
 
 pub(super) fn is_configuration(text: &str) -> bool {
     let mut keys = text::lines(text)
@@ -38,7 +38,7 @@ struct Settings(BTreeMap<String, String>);
 
 impl Settings {
     fn parse(text: &str) -> Result<Self, String> {
-        let mut all = BTreeMap::new();
+        let mut settings = BTreeMap::new();
         for (number, line) in text::lines(text) {
             let invalid = || format!("line {number} is not `key = \"value\"`");
             let (key, value) = line.split_once('=').ok_or_else(invalid)?;
@@ -49,14 +49,14 @@ impl Settings {
             // VMX escapes a byte as `|XX` in hex (`|22` is a quotation mark). Rewrite that as
             // percent-encoding, and decode it.
             let escaped = value.trim().replace('%', "%25").replace('|', "%");
-            all.insert(
+            settings.insert(
                 key.trim().to_ascii_lowercase(),
                 percent_encoding::percent_decode_str(&escaped)
                     .decode_utf8_lossy()
                     .into_owned(),
             );
         }
-        Ok(Self(all))
+        Ok(Self(settings))
     }
 
     fn get(&self, key: &str) -> Option<&str> {
@@ -66,39 +66,39 @@ impl Settings {
             .filter(|value| !value.is_empty())
     }
 
-    fn of(&self, device: &str, key: &str) -> Option<&str> {
+    fn device_setting(&self, device: &str, key: &str) -> Option<&str> {
         self.get(&format!("{device}.{key}"))
     }
 
     fn flag(&self, key: &str) -> Result<Option<bool>, String> {
         self.get(key)
-            .map(text::boolean)
+            .map(text::parse_bool)
             .transpose()
-            .map_err(|why| format!("`{key}`: {why}"))
+            .map_err(|reason| format!("`{key}`: {reason}"))
     }
 
     fn count(&self, key: &str) -> Result<Option<u32>, String> {
         self.get(key)
-            .map(|value| text::count(value, &format!("a number for `{key}`")))
+            .map(|value| text::parse_count(value, &format!("a number for `{key}`")))
             .transpose()
     }
 }
 
 pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let vmx = Settings::parse(text)?;
-    let mut it = Definition::default();
-    let guest = vmx.get("guestos").unwrap_or_default().to_ascii_lowercase();
+    let mut definition = Definition::default();
+    let guest_os = vmx.get("guestos").unwrap_or_default().to_ascii_lowercase();
     if vmx.get("encryption.keysafe").is_some() && vmx.get("memsize").is_none() {
         return Err("it is encrypted".to_owned());
     }
-    if guest.starts_with("arm-") {
+    if guest_os.starts_with("arm-") {
         return Err("it is an Arm guest, and only x86 is supported".to_owned());
     }
-    it.vm.name = vmx.get("displayname").unwrap_or_default().to_owned();
-    it.vm.vcpus = vmx.count("numvcpus")?.or(Some(1));
-    it.vm.memory_bytes = vmx.count("memsize")?.map(|mib| u64::from(mib) << 20);
-    it.vm.windows = guest.starts_with("win") || guest.starts_with("longhorn");
-    it.vm.uefi = match vmx
+    definition.vm.name = vmx.get("displayname").unwrap_or_default().to_owned();
+    definition.vm.vcpus = vmx.count("numvcpus")?.or(Some(1));
+    definition.vm.memory_bytes = vmx.count("memsize")?.map(|mib| u64::from(mib) << 20);
+    definition.vm.windows = guest_os.starts_with("win") || guest_os.starts_with("longhorn");
+    definition.vm.uefi = match vmx
         .get("firmware")
         .unwrap_or("bios")
         .to_ascii_lowercase()
@@ -108,30 +108,30 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
         "bios" => false,
         other => return Err(format!("the firmware `{other}` is not supported")),
     };
-    it.vm.secure_boot = vmx.flag("uefi.secureboot.enabled")? == Some(true);
-    it.vm.tpm = vmx.flag("vtpm.present")? == Some(true);
+    definition.vm.secure_boot = vmx.flag("uefi.secureboot.enabled")? == Some(true);
+    definition.vm.tpm = vmx.flag("vtpm.present")? == Some(true);
     if let Some(uuid) = vmx.get("uuid.bios") {
-        let mut bytes: [u8; 16] = text::hex_bytes(uuid, "a UUID")?;
-        if vmx.count("virtualhw.version")? >= Some(LITTLE_ENDIAN_UUID) {
+        let mut bytes: [u8; 16] = text::parse_hex_bytes(uuid, "a UUID")?;
+        if vmx.count("virtualhw.version")? >= Some(LITTLE_ENDIAN_UUID_MIN_VERSION) {
             [0..4, 4..6, 6..8]
                 .into_iter()
                 .for_each(|field| bytes[field].reverse());
         }
-        it.vm.uuid = Some(text::uuid(&hex::encode(bytes))?);
+        definition.vm.uuid = Some(text::normalize_uuid(&hex::encode(bytes))?);
     }
     if vmx.get("checkpoint.vmstate").is_some() {
-        it.lose("the memory of the suspended guest");
+        definition.warn_dropped("the memory of the suspended guest");
     }
-    add_devices(&mut it, &vmx)?;
-    it.boot_from(vmx.get("bios.hddorder").unwrap_or_default().split(','));
-    Ok(it)
+    add_devices(&mut definition, &vmx)?;
+    definition.apply_boot_order(vmx.get("bios.hddorder").unwrap_or_default().split(','));
+    Ok(definition)
 }
 
-fn add_devices(it: &mut Definition, vmx: &Settings) -> Result<(), String> {
+fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String> {
     let mut devices = Vec::new();
     for device in vmx.0.keys().filter_map(|key| key.strip_suffix(".present")) {
         let (parent, unit) = device.split_once(':').unwrap_or((device, ""));
-        let (kind, number) = text::numbered(parent).unwrap_or((parent, 0));
+        let (kind, number) = text::split_device_key(parent).unwrap_or((parent, 0));
         if vmx.flag(&format!("{device}.present"))? == Some(true)
             && vmx.flag(&format!("{parent}.present"))? != Some(false)
         {
@@ -141,44 +141,44 @@ fn add_devices(it: &mut Definition, vmx: &Settings) -> Result<(), String> {
     }
     devices.sort_unstable();
     for (rank, kind, _, unit, parent, device) in devices {
-        let of = |key| vmx.of(device, key);
+        let setting = |key| vmx.device_setting(device, key);
         if kind == "ethernet" {
-            let is_static = of("addresstype").is_none_or(|kind| kind.eq_ignore_ascii_case("static"));
-            let mac = of("address").filter(|_| is_static).or(of("generatedaddress"));
+            let is_static = setting("addresstype").is_none_or(|kind| kind.eq_ignore_ascii_case("static"));
+            let mac = setting("address").filter(|_| is_static).or(setting("generatedaddress"));
             let network = ["networkname", "dvs.portgroupid", "vnet", "connectiontype"]
                 .into_iter()
-                .find_map(of);
-            if of("startconnected").is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
-                it.lose(format!("that {device} is disconnected"));
+                .find_map(setting);
+            if setting("startconnected").is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
+                definition.warn_dropped(format!("that {device} is disconnected"));
             }
-            it.add_nic(
+            definition.add_nic(
                 device,
-                of("virtualdev").unwrap_or("vlance"),
+                setting("virtualdev").unwrap_or("vlance"),
                 mac,
                 network.unwrap_or("bridged"),
             )?;
         } else if rank.is_some() && unit.is_some() {
-            match of("devicetype").unwrap_or_default().to_ascii_lowercase().as_str() {
-                "cdrom-image" => it.add_cdrom(of("filename")),
-                "cdrom-raw" | "atapi-cdrom" => it.add_cdrom(None),
-                "scsi-passthru" => it.lose(format!("the device {device}")),
+            match setting("devicetype").unwrap_or_default().to_ascii_lowercase().as_str() {
+                "cdrom-image" => definition.add_cdrom(setting("filename")),
+                "cdrom-raw" | "atapi-cdrom" => definition.add_cdrom(None),
+                "scsi-passthru" => definition.warn_dropped(format!("the device {device}")),
                 _ => {
-                    it.refer(
+                    definition.add_file(
                         device,
-                        of("filename").ok_or_else(|| format!("`{device}.fileName` is missing"))?,
+                        setting("filename").ok_or_else(|| format!("`{device}.fileName` is missing"))?,
                         None,
                     );
                     let controller = if kind == "scsi" {
-                        vmx.of(parent, "virtualdev").unwrap_or("buslogic")
+                        vmx.device_setting(parent, "virtualdev").unwrap_or("buslogic")
                     } else {
                         kind
                     };
-                    let bus = it.bus(device, controller, Bus::Sata);
-                    it.add_disk(device, bus, None, 0)?;
+                    let bus = definition.map_bus(device, controller, Bus::Sata);
+                    definition.add_disk(device, bus, None, 0)?;
                 }
             }
-        } else if LOST_DEVICES.contains(&kind) {
-            it.lose(format!("the device {device}"));
+        } else if UNSUPPORTED_DEVICES.contains(&kind) {
+            definition.warn_dropped(format!("the device {device}"));
         }
     }
     Ok(())

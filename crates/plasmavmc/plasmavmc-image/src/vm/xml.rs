@@ -7,7 +7,7 @@ const MAX_NODES: u32 = 100_000;
 const MAX_DEPTH: usize = 64;
 
 pub(super) fn parse(text: &str) -> Result<Document<'_>, String> {
-    if depth(text) > MAX_DEPTH {
+    if max_nesting_depth(text) > MAX_DEPTH {
         return Err(format!("it is nested more than {MAX_DEPTH} elements deep"));
     }
     let options = ParsingOptions {
@@ -20,19 +20,19 @@ pub(super) fn parse(text: &str) -> Result<Document<'_>, String> {
 
 /// Returns an upper bound on the nesting depth without parsing the document. A tag counts as self-closing
 /// only if that is certain.
-fn depth(text: &str) -> usize {
+fn max_nesting_depth(text: &str) -> usize {
     let mut depth = 0_usize;
     let mut deepest = 0;
     let mut rest = text;
     while let Some((_, tag)) = rest.split_once('<') {
         // Skip comments, CDATA sections and processing instructions, which may contain `<`.
-        let skipped = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")]
+        let after_skipped = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")]
             .into_iter()
             .find_map(|(open, close)| Some(tag.strip_prefix(open)?.split_once(close).unwrap_or_default().1));
-        rest = skipped.unwrap_or(tag);
+        rest = after_skipped.unwrap_or(tag);
         if tag.starts_with('/') {
             depth = depth.saturating_sub(1);
-        } else if skipped.is_none() {
+        } else if after_skipped.is_none() {
             // Find the end of the tag, ignoring any `>` inside a quoted attribute value.
             let mut quote = None;
             let end = tag.find(|c| {
@@ -65,8 +65,8 @@ pub(super) fn elements<'a, 'i>(
 }
 
 pub(super) fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
-    let found = node.attributes().find(|attribute| attribute.name() == name);
-    found.map(|attribute| attribute.value().trim())
+    let matching = node.attributes().find(|attribute| attribute.name() == name);
+    matching.map(|attribute| attribute.value().trim())
 }
 
 /// Returns the trimmed text of the first descendant called `name`.
@@ -79,6 +79,6 @@ pub(super) fn child<'a, 'i>(parent: Node<'a, 'i>, name: &str) -> Option<Node<'a,
 }
 
 /// Returns the attribute `name` of the first child called `element`.
-pub(super) fn property<'a>(parent: Node<'a, '_>, element: &str, name: &str) -> Option<&'a str> {
+pub(super) fn child_attribute<'a>(parent: Node<'a, '_>, element: &str, name: &str) -> Option<&'a str> {
     attribute(child(parent, element)?, name)
 }

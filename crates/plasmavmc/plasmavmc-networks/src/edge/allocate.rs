@@ -11,7 +11,7 @@ use plasmavmc_store::edge::{Allocation, Pool};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_vms::vm::invalid;
 
-use super::project::{Project, precondition};
+use super::project::{ProjectAddresses, precondition};
 
 const LIST_HINT: &str = "list the project's pools with `hearth ip-pool list`";
 
@@ -34,16 +34,16 @@ impl<'a> AddressRequest<'a> {
     }
 
     /// Returns whether an existing allocation matches the requested pool and address.
-    pub(super) fn is_met_by(self, allocation: &Allocation) -> bool {
+    pub(super) fn is_satisfied_by(self, allocation: &Allocation) -> bool {
         self.pool.is_none_or(|pool| pool == allocation.pool.as_str())
             && self.address.is_none_or(|address| address == allocation.address)
     }
 }
 
-impl Project {
+impl ProjectAddresses {
     /// Checks the project's quota and picks a free address.
     ///
-    /// The snapshot must include the addresses of all projects; see [`super::project::Change::allocating`].
+    /// The snapshot must include the addresses of all projects; see [`super::project::AddressChange::allocating`].
     pub(super) fn allocate(
         &self,
         kind: AddressKind,
@@ -55,8 +55,8 @@ impl Project {
         };
         self.limits.admit_one(kind, used)?;
         let (name, pool) = self.choose_pool(request)?;
-        let is_nodes = pool.node.is_some();
-        if is_nodes && kind == ResourceKind::LoadBalancers {
+        let is_node_address = pool.node.is_some();
+        if is_node_address && kind == ResourceKind::LoadBalancers {
             return Err(precondition(format!(
                 "IP pool `{name}` is a node's own address, which takes only port forwards"
             ))
@@ -68,7 +68,7 @@ impl Project {
             .snapshot
             .projects
             .iter()
-            .filter(|(id, _)| !is_nodes || **id == self.id)
+            .filter(|(id, _)| !is_node_address || **id == self.id)
             .map(|(_, record)| record);
         let allocations = records.flat_map(|record| record.value.allocations().into_values());
         let taken: BTreeSet<IpAddr> = allocations.map(|allocation| allocation.address).collect();
@@ -97,7 +97,7 @@ impl Project {
         Ok(Allocation {
             address,
             pool: name.clone(),
-            is_nodes,
+            is_node_address,
             created_at_ms: now_ms(),
         })
     }
@@ -108,8 +108,8 @@ impl Project {
         let offered: Vec<(&Name, &Pool)> = pools.filter(|(_, pool)| pool.is_offered_to(self.id)).collect();
         let mut pools = offered.iter().copied();
         match (request.pool, request.address, offered.as_slice()) {
-            (Some(wanted), ..) => pools.find(|(name, _)| name.as_str() == wanted).ok_or_else(|| {
-                let message = format!("IP pool `{wanted:.64}` not found in project `{project}`");
+            (Some(requested_name), ..) => pools.find(|(name, _)| name.as_str() == requested_name).ok_or_else(|| {
+                let message = format!("IP pool `{requested_name:.64}` not found in project `{project}`");
                 ApiError::new(ErrorKind::NotFound, message).hint(LIST_HINT)
             }),
             (None, _, []) => Err(

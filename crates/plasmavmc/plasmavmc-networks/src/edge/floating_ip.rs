@@ -14,7 +14,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::vm::invalid;
 
 use super::allocate::AddressRequest;
-use super::project::{Change, Project, check_agents, parse_name, precondition};
+use super::project::{AddressChange, ProjectAddresses, check_agents, parse_name, precondition};
 
 const MAX_DESCRIPTION_CHARS: usize = 256;
 
@@ -29,15 +29,15 @@ fn check_description(text: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-impl Project {
+impl ProjectAddresses {
     /// Returns a copy of the floating IP. Use [`Self::put_floating_ip`] to store a modified copy.
     pub(super) fn floating_ip(&self, name: &str) -> Result<(Name, FloatingIp), ApiError> {
-        let found = self
+        let entry = self
             .record
             .floating_ips
             .iter()
-            .find(|(known, _)| known.as_str() == name);
-        found.map(|(name, ip)| (name.clone(), ip.clone())).ok_or_else(|| {
+            .find(|(candidate, _)| candidate.as_str() == name);
+        entry.map(|(name, ip)| (name.clone(), ip.clone())).ok_or_else(|| {
             let message = format!(
                 "floating IP `{name:.64}` not found in project `{}`",
                 self.record.project
@@ -48,23 +48,23 @@ impl Project {
     }
 
     fn put_floating_ip(&mut self, app: &App, name: Name, ip: FloatingIp) -> FloatingIpView {
-        let shown = self.show_floating_ip(app, &name, &ip);
+        let view = self.floating_ip_view(app, &name, &ip);
         self.record.floating_ips.insert(name, ip);
-        shown
+        view
     }
 
-    pub(super) fn show_forward(&self, forward: &Forward) -> PortForward {
-        let mut shown = PortForward::default();
-        shown.protocol = forward.protocol;
-        shown.port = forward.port;
-        shown.last_port = forward.last_port;
-        shown.vm = self.vm_name(forward.target);
-        shown.nic = forward.target.nic;
-        shown.target_port = forward.target_port;
-        shown
+    pub(super) fn forward_view(&self, forward: &Forward) -> PortForward {
+        let mut view = PortForward::default();
+        view.protocol = forward.protocol;
+        view.port = forward.port;
+        view.last_port = forward.last_port;
+        view.vm = self.vm_name(forward.target);
+        view.nic = forward.target.nic;
+        view.target_port = forward.target_port;
+        view
     }
 
-    fn show_floating_ip(&self, app: &App, name: &Name, ip: &FloatingIp) -> FloatingIpView {
+    fn floating_ip_view(&self, app: &App, name: &Name, ip: &FloatingIp) -> FloatingIpView {
         let address = ip.allocation.address;
         let targets = ip
             .attached
@@ -88,31 +88,31 @@ impl Project {
             .filter(|(node, _)| nodes.contains(node))
             .collect();
         let announcer = statuses.iter().find(|(_, status)| status.announced);
-        let mut shown = FloatingIpView::default();
-        shown.name = name.to_string();
-        shown.address = address.to_string();
-        shown.pool = ip.allocation.pool.to_string();
-        shown.dns_name = self
+        let mut view = FloatingIpView::default();
+        view.name = name.to_string();
+        view.address = address.to_string();
+        view.pool = ip.allocation.pool.to_string();
+        view.dns_name = self
             .record
             .address_name(AddressKind::FloatingIp, name)
             .dns_name(&app.config().domain);
-        shown.description.clone_from(&ip.description);
-        shown.vm = ip.attached.map(|target| self.vm_name(target));
-        shown.nic = ip.attached.map(|target| target.nic);
-        shown.forwards = ip
+        view.description.clone_from(&ip.description);
+        view.vm = ip.attached.map(|target| self.vm_name(target));
+        view.nic = ip.attached.map(|target| target.nic);
+        view.forwards = ip
             .forwards
             .iter()
-            .map(|forward| self.show_forward(forward))
+            .map(|forward| self.forward_view(forward))
             .collect();
-        shown.node = announcer.map(|(node, _)| node.to_string());
-        shown.problem = statuses.iter().find_map(|(_, status)| status.problem.clone());
-        shown.created_at = rfc3339(ip.allocation.created_at_ms);
-        shown
+        view.node = announcer.map(|(node, _)| node.to_string());
+        view.problem = statuses.iter().find_map(|(_, status)| status.problem.clone());
+        view.created_at = rfc3339(ip.allocation.created_at_ms);
+        view
     }
 
     fn attach(&self, name: &Name, ip: &mut FloatingIp, vm: &str, nic: u8) -> Result<(), ApiError> {
         let address = ip.allocation.address;
-        if ip.allocation.is_nodes {
+        if ip.allocation.is_node_address {
             return Err(precondition(format!(
                 "{address} is a node's own address, which takes only port forwards"
             ))
@@ -126,12 +126,12 @@ impl Project {
                 )),
             );
         }
-        let rival = self.record.floating_ips.iter().find(|(other, ip)| {
+        let conflicting = self.record.floating_ips.iter().find(|(other, ip)| {
             *other != name
                 && ip.attached == Some(target)
                 && ip.allocation.address.is_ipv4() == address.is_ipv4()
         });
-        if let Some((other, _)) = rival {
+        if let Some((other, _)) = conflicting {
             return Err(precondition(format!(
                 "NIC {nic} of VM `{vm}` already has floating IP `{other}`"
             ))
@@ -155,27 +155,27 @@ pub async fn create(
     let scope = app.in_project(ctx, "vmc.floatingip.create", project)?;
     let name = parse_name(&request.name)?;
     check_description(&request.description)?;
-    let wanted = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
+    let address_request = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
     if request.vm.is_some() {
         app.in_project(ctx, "vmc.floatingip.update", project)?;
         check_agents(scope.store).await?;
     } else if request.nic != 0 {
         return Err(invalid("`nic` needs `vm`").hint("name the VM to attach the floating IP to"));
     }
-    let change = Change::new(&scope, key, "create_floating_ip", request)?.allocating();
-    let edit = |project: &mut Project| {
-        if let Some(known) = project.record.floating_ips.get(&name) {
-            let shown = project.show_floating_ip(app, &name, known);
-            let same = (&shown.vm, shown.nic.unwrap_or(0), &shown.description)
+    let change = AddressChange::new(&scope, key, "create_floating_ip", request)?.allocating();
+    let edit = |project: &mut ProjectAddresses| {
+        if let Some(existing) = project.record.floating_ips.get(&name) {
+            let view = project.floating_ip_view(app, &name, existing);
+            let same_settings = (&view.vm, view.nic.unwrap_or(0), &view.description)
                 == (&request.vm, request.nic, &request.description);
-            if same && wanted.is_met_by(&known.allocation) {
-                return Ok(shown);
+            if same_settings && address_request.is_satisfied_by(&existing.allocation) {
+                return Ok(view);
             }
             let message = format!("floating IP `{name}` already exists with other settings");
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
         }
         let mut ip = FloatingIp {
-            allocation: project.allocate(AddressKind::FloatingIp, wanted)?,
+            allocation: project.allocate(AddressKind::FloatingIp, address_request)?,
             description: request.description.clone(),
             attached: None,
             forwards: Vec::new(),
@@ -190,18 +190,18 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<FloatingIpView>, ApiError> {
-    let project = Project::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
+    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
     let ips = project.record.floating_ips.iter();
     Ok(ips
-        .map(|(name, ip)| project.show_floating_ip(app, name, ip))
+        .map(|(name, ip)| project.floating_ip_view(app, name, ip))
         .collect())
 }
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<FloatingIpView, ApiError> {
-    let project = Project::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
+    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
     let (name, ip) = project.floating_ip(name)?;
-    Ok(project.show_floating_ip(app, &name, &ip))
+    Ok(project.floating_ip_view(app, &name, &ip))
 }
 
 pub async fn update(
@@ -217,8 +217,8 @@ pub async fn update(
         .as_deref()
         .map(check_description)
         .transpose()?;
-    let change = Change::new(&scope, key, "update_floating_ip", &(name, request))?;
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "update_floating_ip", &(name, request))?;
+    let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;
         if let Some(description) = &request.description {
             ip.description.clone_from(description);
@@ -238,8 +238,8 @@ pub async fn attach(
 ) -> Result<FloatingIpView, ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
     check_agents(scope.store).await?;
-    let change = Change::new(&scope, key, "attach_floating_ip", &(name, request))?;
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "attach_floating_ip", &(name, request))?;
+    let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;
         project.attach(&name, &mut ip, &request.vm, request.nic)?;
         Ok(project.put_floating_ip(app, name, ip))
@@ -254,8 +254,8 @@ pub async fn detach(
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
-    let change = Change::new(&scope, key, "detach_floating_ip", &name)?;
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "detach_floating_ip", &name)?;
+    let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;
         ip.attached = None;
         Ok(project.put_floating_ip(app, name, ip))
@@ -272,8 +272,8 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.delete", project)?;
-    let change = Change::new(&scope, key, "delete_floating_ip", &name)?;
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "delete_floating_ip", &name)?;
+    let edit = |project: &mut ProjectAddresses| {
         let (name, ip) = project.floating_ip(name)?;
         if let Some(target) = ip.attached {
             let vm = project.vm_name(target);

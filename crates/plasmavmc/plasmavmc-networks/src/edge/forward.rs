@@ -9,10 +9,10 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::vm::invalid;
 
-use super::project::{Change, Project, check_agents, precondition};
+use super::project::{AddressChange, ProjectAddresses, check_agents, precondition};
 
 /// Validates the requested ports and returns `(last_port, target_port)` with their defaults applied.
-fn ports(request: &PortForwardCreate) -> Result<(u16, u16), ApiError> {
+fn validate_ports(request: &PortForwardCreate) -> Result<(u16, u16), ApiError> {
     let port = request.port;
     let last_port = request.last_port.unwrap_or(port);
     let target_port = request.target_port.unwrap_or(port);
@@ -40,11 +40,11 @@ pub async fn create(
     key: &IdempotencyKey,
 ) -> Result<PortForward, ApiError> {
     let scope = app.in_project(ctx, "vmc.portforward.create", project)?;
-    let (last_port, target_port) = ports(request)?;
+    let (last_port, target_port) = validate_ports(request)?;
     check_agents(scope.store).await?;
     // Projects can share a node's address, so its ports must be allocated against those of all projects.
-    let change = Change::new(&scope, key, "create_port_forward", &(name, request))?.allocating();
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "create_port_forward", &(name, request))?.allocating();
+    let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;
         if let Some(target) = ip.attached {
             let vm = project.vm_name(target);
@@ -67,9 +67,9 @@ pub async fn create(
             target_port,
         };
         if ip.forwards.contains(&new) {
-            return Ok(project.show_forward(&new));
+            return Ok(project.forward_view(&new));
         }
-        if ip.allocation.is_nodes {
+        if ip.allocation.is_node_address {
             project.check_node_forward(&ip.allocation, &new)?;
         }
         if let Some(old) = ip.forwards.iter().find(|old| old.overlaps(&new)) {
@@ -82,15 +82,15 @@ pub async fn create(
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another port, or delete that forward"));
         }
-        let all = project.record.floating_ips.values();
+        let floating_ips = project.record.floating_ips.values();
         project
             .limits
-            .admit_one(ResourceKind::PortForwards, all.map(|ip| ip.forwards.len()).sum())?;
+            .admit_one(ResourceKind::PortForwards, floating_ips.map(|ip| ip.forwards.len()).sum())?;
         ip.forwards.push(new);
         ip.forwards
             .sort_by_key(|forward| (forward.protocol, forward.port));
         project.record.floating_ips.insert(name, ip);
-        Ok(project.show_forward(&new))
+        Ok(project.forward_view(&new))
     };
     change.commit(edit).await
 }
@@ -102,12 +102,12 @@ pub async fn list(
     project: &str,
     name: &str,
 ) -> Result<Vec<PortForward>, ApiError> {
-    let project = Project::read(&app.in_project(ctx, "vmc.portforward.list", project)?).await?;
+    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.portforward.list", project)?).await?;
     let (_, ip) = project.floating_ip(name)?;
     Ok(ip
         .forwards
         .iter()
-        .map(|forward| project.show_forward(forward))
+        .map(|forward| project.forward_view(forward))
         .collect())
 }
 
@@ -119,8 +119,8 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.portforward.delete", project)?;
-    let change = Change::new(&scope, key, "delete_port_forward", &(name, protocol, port))?;
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "delete_port_forward", &(name, protocol, port))?;
+    let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;
         let mut forwards = ip.forwards.iter();
         let index = forwards.position(|forward| (forward.protocol, forward.port) == (protocol, port));

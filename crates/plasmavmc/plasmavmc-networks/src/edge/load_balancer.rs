@@ -15,14 +15,14 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use super::allocate::AddressRequest;
 use super::load_balancer_settings as settings;
-use super::project::{Change, Project, check_agents, parse_name, precondition};
+use super::project::{AddressChange, ProjectAddresses, check_agents, parse_name, precondition};
 
-fn backend(id: VmId, vm: &VmSummary, status: Option<&AddressStatus>) -> LoadBalancerBackend {
-    let mut shown = LoadBalancerBackend::default();
-    shown.vm = vm.name.to_string();
+fn backend_view(id: VmId, vm: &VmSummary, status: Option<&AddressStatus>) -> LoadBalancerBackend {
+    let mut view = LoadBalancerBackend::default();
+    view.vm = vm.name.to_string();
     // `status.backends` has an entry for each checked backend: `None` if it is healthy, or the reason why it
     // is not.
-    (shown.health, shown.reason) = match status.and_then(|status| status.backends.get(&id)) {
+    (view.health, view.reason) = match status.and_then(|status| status.backends.get(&id)) {
         _ if !vm.running => (BackendHealth::Stopped, None),
         _ if !vm.nics.contains_key(&0) => (
             BackendHealth::Unhealthy,
@@ -32,17 +32,17 @@ fn backend(id: VmId, vm: &VmSummary, status: Option<&AddressStatus>) -> LoadBala
         Some(None) => (BackendHealth::Healthy, None),
         Some(Some(reason)) => (BackendHealth::Unhealthy, Some(reason.clone())),
     };
-    shown
+    view
 }
 
-impl Project {
+impl ProjectAddresses {
     fn load_balancer(&self, name: &str) -> Result<(Name, LoadBalancer), ApiError> {
-        let found = self
+        let entry = self
             .record
             .load_balancers
             .iter()
-            .find(|(known, _)| known.as_str() == name);
-        found
+            .find(|(candidate, _)| candidate.as_str() == name);
+        entry
             .map(|(name, balancer)| (name.clone(), balancer.clone()))
             .ok_or_else(|| {
                 let message = format!(
@@ -55,12 +55,12 @@ impl Project {
     }
 
     fn put_load_balancer(&mut self, app: &App, name: Name, balancer: LoadBalancer) -> LoadBalancerView {
-        let shown = self.show_load_balancer(app, &name, &balancer);
+        let view = self.load_balancer_view(app, &name, &balancer);
         self.record.load_balancers.insert(name, balancer);
-        shown
+        view
     }
 
-    fn show_load_balancer(&self, app: &App, name: &Name, balancer: &LoadBalancer) -> LoadBalancerView {
+    fn load_balancer_view(&self, app: &App, name: &Name, balancer: &LoadBalancer) -> LoadBalancerView {
         let allocation = &balancer.allocation;
         let settings = &balancer.settings;
         let mut statuses = self.statuses(allocation.address);
@@ -74,27 +74,27 @@ impl Project {
             .node
             .as_ref()
             .filter(|_| status.is_some_and(|status| status.announced));
-        let mut shown = LoadBalancerView::default();
-        shown.name = name.to_string();
-        shown.address = allocation.address.to_string();
-        shown.pool = allocation.pool.to_string();
-        shown.dns_name = self
+        let mut view = LoadBalancerView::default();
+        view.name = name.to_string();
+        view.address = allocation.address.to_string();
+        view.pool = allocation.pool.to_string();
+        view.dns_name = self
             .record
             .address_name(AddressKind::LoadBalancer, name)
             .dns_name(&app.config().domain);
-        shown.selector = settings.selector.clone().into();
-        shown.listeners.clone_from(&settings.listeners);
-        shown.health_check = settings.check.clone();
-        shown.allowed_sources.clone_from(&settings.allowed_sources);
-        shown.backends = backends.map(|(id, vm)| backend(*id, vm, status)).collect();
-        shown.backends.sort_by(|one, other| one.vm.cmp(&other.vm));
-        shown.node = announcer.map(Name::to_string);
-        shown.problem = match status {
+        view.selector = settings.selector.clone().into();
+        view.listeners.clone_from(&settings.listeners);
+        view.health_check = settings.check.clone();
+        view.allowed_sources.clone_from(&settings.allowed_sources);
+        view.backends = backends.map(|(id, vm)| backend_view(*id, vm, status)).collect();
+        view.backends.sort_by(|left, right| left.vm.cmp(&right.vm));
+        view.node = announcer.map(Name::to_string);
+        view.problem = match status {
             Some(status) => status.problem.clone(),
             None => Some("waiting for a node with routed networking to serve it".to_owned()),
         };
-        shown.created_at = rfc3339(allocation.created_at_ms);
-        shown
+        view.created_at = rfc3339(allocation.created_at_ms);
+        view
     }
 }
 
@@ -108,7 +108,7 @@ pub async fn create(
 ) -> Result<LoadBalancerView, ApiError> {
     let scope = app.in_project(ctx, "vmc.loadbalancer.create", project)?;
     let name = parse_name(&request.name)?;
-    let wanted = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
+    let address_request = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
     let listeners = settings::listeners(&request.listeners)?;
     let settings = BalancerSettings {
         selector: settings::selector(&request.selector)?,
@@ -117,17 +117,17 @@ pub async fn create(
         listeners,
     };
     check_agents(scope.store).await?;
-    let change = Change::new(&scope, key, "create_load_balancer", request)?.allocating();
-    let edit = |project: &mut Project| {
-        if let Some(known) = project.record.load_balancers.get(&name) {
-            if known.settings == settings && wanted.is_met_by(&known.allocation) {
-                return Ok(project.show_load_balancer(app, &name, known));
+    let change = AddressChange::new(&scope, key, "create_load_balancer", request)?.allocating();
+    let edit = |project: &mut ProjectAddresses| {
+        if let Some(existing) = project.record.load_balancers.get(&name) {
+            if existing.settings == settings && address_request.is_satisfied_by(&existing.allocation) {
+                return Ok(project.load_balancer_view(app, &name, existing));
             }
             let message = format!("load balancer `{name}` already exists with other settings");
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another name, or change it with `hearth load-balancer update`"));
         }
-        let allocation = project.allocate(AddressKind::LoadBalancer, wanted)?;
+        let allocation = project.allocate(AddressKind::LoadBalancer, address_request)?;
         if allocation.address.is_ipv6() {
             return Err(precondition(format!(
                 "IP pool `{}` is IPv6, and load balancers need IPv4",
@@ -148,10 +148,10 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<LoadBalancerView>, ApiError> {
-    let project = Project::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
+    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
     let balancers = project.record.load_balancers.iter();
     Ok(balancers
-        .map(|(name, balancer)| project.show_load_balancer(app, name, balancer))
+        .map(|(name, balancer)| project.load_balancer_view(app, name, balancer))
         .collect())
 }
 
@@ -162,9 +162,9 @@ pub async fn get(
     project: &str,
     name: &str,
 ) -> Result<LoadBalancerView, ApiError> {
-    let project = Project::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
+    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
     let (name, balancer) = project.load_balancer(name)?;
-    Ok(project.show_load_balancer(app, &name, &balancer))
+    Ok(project.load_balancer_view(app, &name, &balancer))
 }
 
 pub async fn update(
@@ -175,8 +175,8 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<LoadBalancerView, ApiError> {
     let scope = app.in_project(ctx, "vmc.loadbalancer.update", project)?;
-    let change = Change::new(&scope, key, "update_load_balancer", &(name, request))?;
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "update_load_balancer", &(name, request))?;
+    let edit = |project: &mut ProjectAddresses| {
         let (name, mut balancer) = project.load_balancer(name)?;
         let current = &mut balancer.settings;
         if let Some(selector) = &request.selector {
@@ -203,8 +203,8 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.loadbalancer.delete", project)?;
-    let change = Change::new(&scope, key, "delete_load_balancer", &name)?;
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "delete_load_balancer", &name)?;
+    let edit = |project: &mut ProjectAddresses| {
         let (name, _) = project.load_balancer(name)?;
         project.record.load_balancers.remove(&name);
         Ok(())

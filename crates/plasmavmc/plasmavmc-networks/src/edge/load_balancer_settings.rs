@@ -21,14 +21,14 @@ pub(super) fn selector(labels: &BTreeMap<String, String>) -> Result<Labels, ApiE
     Labels::try_from(labels.clone()).map_err(|error| invalid(format!("invalid selector: {error}")))
 }
 
-pub(super) fn listeners(given: &[LoadBalancerListener]) -> Result<Vec<LoadBalancerListener>, ApiError> {
-    if !(1..=MAX_LISTENERS).contains(&given.len()) {
+pub(super) fn listeners(requested: &[LoadBalancerListener]) -> Result<Vec<LoadBalancerListener>, ApiError> {
+    if !(1..=MAX_LISTENERS).contains(&requested.len()) {
         return Err(invalid(format!(
             "a load balancer has 1 to {MAX_LISTENERS} listeners, not {}",
-            given.len()
+            requested.len()
         )));
     }
-    let mut listeners = given.to_vec();
+    let mut listeners = requested.to_vec();
     let mut seen = BTreeSet::new();
     for listener in &mut listeners {
         let protocol = listener.protocol;
@@ -43,32 +43,32 @@ pub(super) fn listeners(given: &[LoadBalancerListener]) -> Result<Vec<LoadBalanc
     Ok(listeners)
 }
 
-pub(super) fn allowed_sources(given: &[String]) -> Result<Vec<String>, ApiError> {
-    if given.len() > MAX_ALLOWED_SOURCES {
+pub(super) fn allowed_sources(requested: &[String]) -> Result<Vec<String>, ApiError> {
+    if requested.len() > MAX_ALLOWED_SOURCES {
         return Err(invalid(format!(
             "a load balancer has at most {MAX_ALLOWED_SOURCES} allowed sources"
         )));
     }
-    let source = |text: &String| match text.parse::<AddressRange>() {
+    let parse_source = |text: &String| match text.parse::<AddressRange>() {
         Ok(range) => Ok(range.net().to_string()),
         Err(_) => {
             Err(invalid(format!("`{text:.64}` is not an IPv4 network")).hint("write it like 198.51.100.0/24"))
         }
     };
-    given.iter().map(source).collect()
+    requested.iter().map(parse_source).collect()
 }
 
 /// Validates a health check and fills in its defaults. `listeners` must already have their target ports
 /// filled in, because the check's port defaults to the first TCP target port.
 pub(super) fn health_check(
-    given: &LoadBalancerHealthCheck,
+    requested: &LoadBalancerHealthCheck,
     listeners: &[LoadBalancerListener],
 ) -> Result<LoadBalancerHealthCheck, ApiError> {
-    let mut check = given.clone();
+    let mut check = requested.clone();
     if check.protocol == HealthCheckProtocol::None {
-        let mut bare = LoadBalancerHealthCheck::default();
-        bare.protocol = HealthCheckProtocol::None;
-        if check != bare {
+        let mut disabled_check = LoadBalancerHealthCheck::default();
+        disabled_check.protocol = HealthCheckProtocol::None;
+        if check != disabled_check {
             return Err(
                 invalid("the health check `none` has no settings").hint("omit them, or check by TCP or HTTP")
             );
@@ -110,13 +110,13 @@ pub(super) fn health_check(
 mod tests {
     use super::*;
 
-    /// The agent's test `a_dead_backend_leaves_within_the_documented_time` shows that this formula is the
+    /// The agent's test `failed_backend_is_detected_within_the_documented_time` shows that this formula is the
     /// worst case.
     #[test]
-    fn a_dead_backend_leaves_within_five_seconds_by_default() {
-        let mut given = LoadBalancerHealthCheck::default();
-        given.port = Some(80);
-        let check = health_check(&given, &[]).unwrap();
+    fn a_dead_backend_is_removed_within_five_seconds_by_default() {
+        let mut requested = LoadBalancerHealthCheck::default();
+        requested.port = Some(80);
+        let check = health_check(&requested, &[]).unwrap();
         let [interval_s, timeout_s, failures] =
             [check.interval_s, check.timeout_s, check.unhealthy_threshold].map(Option::unwrap);
         let worst_s = interval_s + interval_s.max(timeout_s) * (failures - 1) + timeout_s;

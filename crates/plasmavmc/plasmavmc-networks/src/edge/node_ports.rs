@@ -8,12 +8,12 @@ use plasmavmc_store::Store;
 use plasmavmc_store::edge::{Allocation, EdgeSnapshot, Forward, Pool};
 use plasmavmc_vms::vm::invalid;
 
-use super::project::{Project, precondition};
+use super::project::{ProjectAddresses, precondition};
 
 const MAX_RANGES: usize = 64;
 /// Reserved port ranges and their users, in addition to the ports in [`ROLES`]. A node also withholds any
 /// port on which a local program listens.
-const RESERVED: [((u16, u16), &str); 3] = [
+const RESERVED_PORTS: [((u16, u16), &str); 3] = [
     ((22, 22), "SSH"),
     ((14_789, 14_790), "the overlay"),
     ((61_000, 65_535), "load balancers"),
@@ -22,7 +22,7 @@ const RESERVED: [((u16, u16), &str); 3] = [
 /// port.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
-pub(super) fn text(&(first, last): &(u16, u16)) -> String {
+pub(super) fn format_range(&(first, last): &(u16, u16)) -> String {
     if first == last {
         first.to_string()
     } else {
@@ -31,30 +31,30 @@ pub(super) fn text(&(first, last): &(u16, u16)) -> String {
 }
 
 /// Parses ports and port ranges into sorted, inclusive ranges. Fails if one includes a reserved port.
-pub(super) fn parse(texts: &[String]) -> Result<Vec<(u16, u16)>, ApiError> {
+pub(super) fn parse_ranges(texts: &[String]) -> Result<Vec<(u16, u16)>, ApiError> {
     if texts.len() > MAX_RANGES {
         return Err(invalid(format!("an IP pool has at most {MAX_RANGES} port ranges")).hint("merge some"));
     }
     let mut ranges = Vec::new();
-    for given in texts {
-        let (first, last) = given.split_once('-').unwrap_or((given, given));
+    for range_text in texts {
+        let (first, last) = range_text.split_once('-').unwrap_or((range_text, range_text));
         let range = first
             .parse::<u16>()
             .ok()
             .zip(last.parse().ok())
             .filter(|(first, last)| (1..=*last).contains(first));
         let (first, last) = range.ok_or_else(|| {
-            invalid(format!("`{given:.40}` is not a port or a port range"))
+            invalid(format!("`{range_text:.40}` is not a port or a port range"))
                 .hint("write it like 443 or 9000-9099")
         })?;
-        let roles = ROLES.iter().flat_map(|role| {
+        let role_ports = ROLES.iter().flat_map(|role| {
             role.ports
                 .iter()
                 .map(|port| ((port.standard, port.standard), role.name))
         });
-        if let Some(((port, _), user)) = RESERVED
+        if let Some(((port, _), user)) = RESERVED_PORTS
             .into_iter()
-            .chain(roles)
+            .chain(role_ports)
             .find(|((from, to), _)| *from <= last && first <= *to)
         {
             return Err(invalid(format!(
@@ -115,11 +115,11 @@ pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> R
             .filter(|ip| ip.allocation.pool == *name);
         if let Some(forward) = ips
             .flat_map(|ip| &ip.forwards)
-            .find(|forward| !pool.grants(forward))
+            .find(|forward| !pool.allows_forward(forward))
         {
             let message = format!(
                 "the ports omit {}, which project `{}` forwards",
-                text(&(forward.port, forward.last_port)),
+                format_range(&(forward.port, forward.last_port)),
                 record.project
             );
             return Err(precondition(message).hint("keep it, or delete that forward first"));
@@ -128,13 +128,13 @@ pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> R
     Ok(())
 }
 
-impl Project {
+impl ProjectAddresses {
     /// Validates a new forward on a node's address. The snapshot must include the addresses of all projects.
     pub(super) fn check_node_forward(&self, allocation: &Allocation, new: &Forward) -> Result<(), ApiError> {
         let name = &allocation.pool;
-        let ports = text(&(new.port, new.last_port));
+        let ports = format_range(&(new.port, new.last_port));
         let pool = self.snapshot.pools.value.pools.get(name);
-        if !pool.is_some_and(|pool| pool.is_offered_to(self.id) && pool.grants(new)) {
+        if !pool.is_some_and(|pool| pool.is_offered_to(self.id) && pool.allows_forward(new)) {
             return Err(invalid(format!(
                 "IP pool `{name}` does not grant port {ports} to this project"
             ))
@@ -163,20 +163,20 @@ impl Project {
 
 /// Removes from the snapshot the forwards on node addresses whose VM or NIC no longer exists, so that their
 /// ports can be reused.
-pub(super) async fn drop_dead_forwards(store: &Store, snapshot: &mut EdgeSnapshot) -> Result<(), ApiError> {
+pub(super) async fn drop_dangling_forwards(store: &Store, snapshot: &mut EdgeSnapshot) -> Result<(), ApiError> {
     for (project, record) in &mut snapshot.projects {
         for ip in record
             .value
             .floating_ips
             .values_mut()
-            .filter(|ip| ip.allocation.is_nodes && !ip.forwards.is_empty())
+            .filter(|ip| ip.allocation.is_node_address && !ip.forwards.is_empty())
         {
             let (_, vms) = store.vms_of(*project).await?;
             ip.forwards.retain(|forward| {
                 vms.iter()
                     .filter(|vm| vm.id == forward.target.vm)
-                    .filter_map(plasmavmc_hub::edge::VmSummary::of)
-                    .any(|vm| vm.has(forward.target))
+                    .filter_map(plasmavmc_hub::edge::VmSummary::from_record)
+                    .any(|vm| vm.has_nic(forward.target))
             });
         }
     }

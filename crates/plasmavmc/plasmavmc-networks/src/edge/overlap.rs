@@ -14,7 +14,7 @@ use plasmavmc_store::{Store, keys, unchanged};
 use plasmavmc_vms::App;
 
 /// Returns the first subnet of the network that overlaps one of `ranges`, together with that range.
-fn overlap(network: &NetworkRecord, ranges: &[PoolRange]) -> Option<(String, PoolRange)> {
+fn find_overlap(network: &NetworkRecord, ranges: &[PoolRange]) -> Option<(String, PoolRange)> {
     let ipv6 = network.options.ipv6.map(|subnet| subnet.to_string());
     std::iter::once(network.subnet.to_string())
         .chain(ipv6)
@@ -30,7 +30,7 @@ pub(crate) async fn check_network(store: &Store, network: &NetworkRecord) -> Res
     let stored = store.get::<PoolsRecord>(POOLS).await?;
     let mut pools = stored.iter().flat_map(|stored| stored.value.pools.values());
     // The error does not name the pool, which may be offered only to other projects.
-    if let Some((subnet, range)) = pools.find_map(|pool| overlap(network, &pool.ranges)) {
+    if let Some((subnet, range)) = pools.find_map(|pool| find_overlap(network, &pool.ranges)) {
         let message = format!("{subnet} overlaps {range} of an IP pool");
         return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
     }
@@ -55,7 +55,7 @@ pub(super) async fn check_ranges(
             continue;
         };
         for (name, network) in &record.networks {
-            if let Some((subnet, range)) = overlap(network, ranges) {
+            if let Some((subnet, range)) = find_overlap(network, ranges) {
                 let message = format!(
                     "{range} overlaps network `{name}` ({subnet}) of project `{}`",
                     project.name

@@ -14,13 +14,13 @@ use plasmavmc_store::edge::{Allocation, EdgeSnapshot, Pool, pools_write, project
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
 use plasmavmc_vms::vm::invalid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::allocate::parse_address;
-use super::project::{count, parse_name, precondition};
+use super::project::{saturating_u32, parse_name, precondition};
 use super::{node_ports, overlap};
 
 const MAX_POOLS: usize = 64;
@@ -30,13 +30,13 @@ const MAX_PROJECTS: usize = 128;
 
 /// Parses a range of addresses on the nodes' LAN. Fails if it includes reserved addresses or overlaps a guest
 /// network.
-pub(crate) fn lan_range(app: &App, text: &str) -> Result<PoolRange, ApiError> {
+pub(crate) fn parse_lan_range(app: &App, text: &str) -> Result<PoolRange, ApiError> {
     let config = app.config();
-    let guests = [config.routed_network.to_string(), config.user_network.to_string()];
-    let guests = guests
+    let guest_networks = [config.routed_network.to_string(), config.user_network.to_string()];
+    let guest_networks = guest_networks
         .into_iter()
         .chain(config.routed_network6.iter().map(ToString::to_string));
-    let guests: Vec<String> = guests.collect();
+    let guest_networks: Vec<String> = guest_networks.collect();
     let range = text.parse::<PoolRange>().map_err(|error| {
         invalid(error.to_string()).hint("write it like 192.0.2.100-192.0.2.150, 192.0.2.64/27 or 192.0.2.7")
     })?;
@@ -46,7 +46,7 @@ pub(crate) fn lan_range(app: &App, text: &str) -> Result<PoolRange, ApiError> {
         ))
         .hint("use unicast addresses of the nodes' network"));
     }
-    if let Some(network) = guests
+    if let Some(network) = guest_networks
         .iter()
         .find(|text| text.parse().is_ok_and(|other| range.overlaps(other)))
     {
@@ -56,7 +56,7 @@ pub(crate) fn lan_range(app: &App, text: &str) -> Result<PoolRange, ApiError> {
     Ok(range)
 }
 
-fn ranges(app: &App, texts: &[String]) -> Result<Vec<PoolRange>, ApiError> {
+fn parse_ranges(app: &App, texts: &[String]) -> Result<Vec<PoolRange>, ApiError> {
     if !(1..=MAX_RANGES).contains(&texts.len()) {
         return Err(invalid(format!(
             "an IP pool has 1 to {MAX_RANGES} ranges, not {}",
@@ -65,7 +65,7 @@ fn ranges(app: &App, texts: &[String]) -> Result<Vec<PoolRange>, ApiError> {
     }
     let mut ranges: Vec<PoolRange> = Vec::new();
     for text in texts {
-        let range = lan_range(app, text)?;
+        let range = parse_lan_range(app, text)?;
         if let Some(other) = ranges.iter().find(|other| other.overlaps(range)) {
             return Err(invalid(format!("the ranges {other} and {range} overlap")).hint("merge them"));
         }
@@ -80,34 +80,34 @@ fn ranges(app: &App, texts: &[String]) -> Result<Vec<PoolRange>, ApiError> {
 
 /// Resolves project names to ids. A project that `pool` already lists is accepted even if it has since been
 /// deleted.
-fn projects(app: &App, names: &[String], pool: &Pool) -> Result<BTreeMap<ProjectId, Name>, ApiError> {
+fn resolve_projects(app: &App, names: &[String], pool: &Pool) -> Result<BTreeMap<ProjectId, Name>, ApiError> {
     if names.len() > MAX_PROJECTS {
         return Err(
             invalid(format!("an IP pool names at most {MAX_PROJECTS} projects"))
                 .hint("offer it to all projects, and limit them by quota"),
         );
     }
-    let project = |text: &String| {
+    let resolve = |text: &String| {
         let name = parse_name(text)?;
-        let known = pool
+        let listed = pool
             .projects
             .iter()
-            .find_map(|(id, known)| (*known == name).then_some(*id));
+            .find_map(|(id, listed)| (*listed == name).then_some(*id));
         let id = app
             .authorizer()
             .project(&name)
-            .map(|project| project.id)
-            .or(known);
+            .map(|resolve| resolve.id)
+            .or(listed);
         let id = id.ok_or_else(|| {
             ApiError::new(ErrorKind::NotFound, format!("project `{name}` not found"))
                 .hint("list projects with `hearth project list`")
         })?;
         Ok::<_, ApiError>((id, name))
     };
-    names.iter().map(project).collect()
+    names.iter().map(resolve).collect()
 }
 
-fn interface(text: &str) -> Result<Option<String>, ApiError> {
+fn parse_interface(text: &str) -> Result<Option<String>, ApiError> {
     if !text.is_empty() && !is_interface_name(text) {
         return Err(
             invalid(format!("`{text:.64}` is not an interface name")).hint("use a name from `ip link`")
@@ -117,13 +117,13 @@ fn interface(text: &str) -> Result<Option<String>, ApiError> {
 }
 
 fn find_pool(snapshot: &EdgeSnapshot, name: &str) -> Result<(Name, Pool), ApiError> {
-    let found = snapshot
+    let entry = snapshot
         .pools
         .value
         .pools
         .iter()
-        .find(|(known, _)| known.as_str() == name);
-    found
+        .find(|(candidate, _)| candidate.as_str() == name);
+    entry
         .map(|(name, pool)| (name.clone(), pool.clone()))
         .ok_or_else(|| {
             ApiError::new(ErrorKind::NotFound, format!("IP pool `{name:.64}` not found"))
@@ -137,58 +137,58 @@ fn all_ranges(snapshot: &EdgeSnapshot) -> BTreeSet<PoolRange> {
 }
 
 /// Returns the allocations from a pool, ordered by address.
-fn allocated<'a>(snapshot: &'a EdgeSnapshot, pool: &Name) -> Vec<(ProjectId, AddressName, &'a Allocation)> {
-    let mut all = Vec::new();
+fn pool_allocations<'a>(snapshot: &'a EdgeSnapshot, pool: &Name) -> Vec<(ProjectId, AddressName, &'a Allocation)> {
+    let mut entries = Vec::new();
     for (project, record) in &snapshot.projects {
-        let own = record
+        let in_pool = record
             .value
             .allocations()
             .into_iter()
             .filter(|(_, allocation)| allocation.pool == *pool);
-        all.extend(own.map(|(name, allocation)| (*project, name, allocation)));
+        entries.extend(in_pool.map(|(name, allocation)| (*project, name, allocation)));
     }
-    all.sort_by_key(|(_, _, allocation)| allocation.address);
-    all
+    entries.sort_by_key(|(_, _, allocation)| allocation.address);
+    entries
 }
 
-fn show_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
+fn pool_view(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
     let allocation = |(_, holder, allocation): (ProjectId, AddressName, &Allocation)| {
         let kind = match holder.kind {
             AddressKind::FloatingIp => "floating_ip",
             AddressKind::LoadBalancer => "load_balancer",
         };
-        let mut shown = IpPoolAllocation::default();
-        shown.address = allocation.address.to_string();
-        shown.project = holder.project.into();
-        shown.kind = kind.into();
-        shown.name = holder.name.into();
-        shown
+        let mut view = IpPoolAllocation::default();
+        view.address = allocation.address.to_string();
+        view.project = holder.project.into();
+        view.kind = kind.into();
+        view.name = holder.name.into();
+        view
     };
-    let mut shown = IpPool::default();
-    shown.name = name.to_string();
-    shown.ranges = pool.ranges.iter().map(PoolRange::to_string).collect();
-    shown.projects = pool.projects.values().map(Name::to_string).collect();
-    shown.projects.sort();
-    shown.all_projects = pool.all_projects;
-    shown.default = pool.default;
-    shown.node = pool.node.as_ref().map(Name::to_string);
-    shown.ports = pool.ports.iter().map(node_ports::text).collect();
-    shown.interface.clone_from(&pool.interface);
-    shown.size = pool
+    let mut view = IpPool::default();
+    view.name = name.to_string();
+    view.ranges = pool.ranges.iter().map(PoolRange::to_string).collect();
+    view.projects = pool.projects.values().map(Name::to_string).collect();
+    view.projects.sort();
+    view.all_projects = pool.all_projects;
+    view.default = pool.default;
+    view.node = pool.node.as_ref().map(Name::to_string);
+    view.ports = pool.ports.iter().map(node_ports::format_range).collect();
+    view.interface.clone_from(&pool.interface);
+    view.size = pool
         .ranges
         .iter()
         .fold(0, |size: u32, range| size.saturating_add(range.size()));
-    shown.allocations = allocated(snapshot, name).into_iter().map(allocation).collect();
-    shown.allocated = count(shown.allocations.len()).min(shown.size);
-    shown.created_at = rfc3339(pool.created_at_ms);
-    shown
+    view.allocations = pool_allocations(snapshot, name).into_iter().map(allocation).collect();
+    view.allocated = saturating_u32(view.allocations.len()).min(view.size);
+    view.created_at = rfc3339(pool.created_at_ms);
+    view
 }
 
 /// Validates a new or changed pool against the existing allocations and the other pools, and stores it in the
 /// snapshot. A default pool clears the flag on all others.
 fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPool, ApiError> {
     node_ports::check_pool(snapshot, name, &pool)?;
-    if let Some((_, holder, allocation)) = allocated(snapshot, name)
+    if let Some((_, holder, allocation)) = pool_allocations(snapshot, name)
         .into_iter()
         .find(|(_, _, allocation)| !pool.contains(allocation.address))
     {
@@ -211,16 +211,16 @@ fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPo
         if let Some(range) = other
             .ranges
             .iter()
-            .find(|range| pool.ranges.iter().any(|own| own.overlaps(**range)))
+            .find(|range| pool.ranges.iter().any(|new_range| new_range.overlaps(**range)))
         {
             let message = format!("the ranges overlap {range} of IP pool `{other_name}`");
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose other addresses"));
         }
         other.default &= !pool.default;
     }
-    let shown = show_pool(snapshot, name, &pool);
+    let view = pool_view(snapshot, name, &pool);
     snapshot.pools.value.pools.insert(name.clone(), pool);
-    Ok(shown)
+    Ok(view)
 }
 
 /// Applies `edit` to a fresh snapshot and commits the pools together with the extra writes that `edit`
@@ -231,25 +231,25 @@ fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPo
 async fn commit<T>(
     app: &App,
     store: &Store,
-    once: Once<'_>,
+    idempotent_request: IdempotentRequest<'_>,
     edit: impl Fn(&mut EdgeSnapshot) -> Result<(T, WriteSet), ApiError> + Send + Sync,
 ) -> Result<T, ApiError>
 where
     T: Serialize + DeserializeOwned + Send + Sync,
 {
-    once.run(|| async {
+    idempotent_request.run(|| async {
         let mut snapshot = store.edge(None).await?;
-        node_ports::drop_dead_forwards(store, &mut snapshot).await?;
-        let before = all_ranges(&snapshot);
-        let (response, mut further) = edit(&mut snapshot)?;
-        let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&before).copied().collect();
-        further
+        node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
+        let old_ranges = all_ranges(&snapshot);
+        let (response, mut extra_writes) = edit(&mut snapshot)?;
+        let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&old_ranges).copied().collect();
+        extra_writes
             .guards
             .extend(overlap::check_ranges(app, store, &added).await?);
-        let write = once
+        let write = idempotent_request
             .write_set(&response)?
             .and(pools_write(&snapshot.pools)?)
-            .and(further);
+            .and(extra_writes);
         Ok(store.write_edge(write).await?.then_some(response))
     })
     .await
@@ -265,14 +265,14 @@ pub async fn create(
     let store = app.in_cluster(ctx, "vmc.ippool.set")?;
     let name = parse_name(&request.name)?;
     let pool = Pool {
-        ranges: ranges(app, &request.ranges)?,
-        projects: projects(app, &request.projects, &Pool::default())?,
+        ranges: parse_ranges(app, &request.ranges)?,
+        projects: resolve_projects(app, &request.projects, &Pool::default())?,
         all_projects: request.all_projects,
         default: request.default,
-        interface: interface(request.interface.as_deref().unwrap_or_default())?,
+        interface: parse_interface(request.interface.as_deref().unwrap_or_default())?,
         created_at_ms: now_ms(),
         node: request.node.as_deref().map(parse_name).transpose()?,
-        ports: node_ports::parse(&request.ports)?,
+        ports: node_ports::parse_ranges(&request.ports)?,
     };
     if let Some(node) = &pool.node {
         node_ports::check_node(store, node).await?;
@@ -280,9 +280,9 @@ pub async fn create(
     let edit = |snapshot: &mut EdgeSnapshot| {
         let pools = &snapshot.pools.value.pools;
         let mut pool = pool.clone();
-        if let Some(known) = pools.get(&name) {
-            pool.created_at_ms = known.created_at_ms;
-            if *known != pool {
+        if let Some(existing) = pools.get(&name) {
+            pool.created_at_ms = existing.created_at_ms;
+            if *existing != pool {
                 let message = format!("IP pool `{name}` already exists with other settings");
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                     .hint("choose another name, or change it with `hearth ip-pool update`"));
@@ -298,7 +298,7 @@ pub async fn create(
     commit(
         app,
         store,
-        Once::new(store, None, key, "create_ip_pool", request)?,
+        IdempotentRequest::new(store, None, key, "create_ip_pool", request)?,
         edit,
     )
     .await
@@ -307,12 +307,12 @@ pub async fn create(
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
     let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
-    let show = |(name, pool): (&Name, &Pool)| {
-        let mut shown = show_pool(&snapshot, name, pool);
-        shown.allocations.clear();
-        shown
+    let to_view = |(name, pool): (&Name, &Pool)| {
+        let mut view = pool_view(&snapshot, name, pool);
+        view.allocations.clear();
+        view
     };
-    Ok(snapshot.pools.value.pools.iter().map(show).collect())
+    Ok(snapshot.pools.value.pools.iter().map(to_view).collect())
 }
 
 /// Lists the pools that a project may allocate from, omitting the names and allocations of projects.
@@ -320,16 +320,16 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
 pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<IpPool>, ApiError> {
     let scope = app.in_project(ctx, "vmc.ippool.list", project)?;
     let snapshot = scope.store.edge(None).await?;
-    let show = |(name, pool): (&Name, &Pool)| {
-        let mut shown = show_pool(&snapshot, name, pool);
-        shown.allocations.clear();
-        shown.projects.clear();
-        shown
+    let to_view = |(name, pool): (&Name, &Pool)| {
+        let mut view = pool_view(&snapshot, name, pool);
+        view.allocations.clear();
+        view.projects.clear();
+        view
     };
     let pools = snapshot.pools.value.pools.iter();
     Ok(pools
         .filter(|(_, pool)| pool.is_offered_to(scope.project.id))
-        .map(show)
+        .map(to_view)
         .collect())
 }
 
@@ -337,7 +337,7 @@ pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<V
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<IpPool, ApiError> {
     let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
     let (name, pool) = find_pool(&snapshot, name)?;
-    Ok(show_pool(&snapshot, &name, &pool))
+    Ok(pool_view(&snapshot, &name, &pool))
 }
 
 #[hearth_service::boxed]
@@ -352,16 +352,16 @@ pub async fn update(
     let edit = |snapshot: &mut EdgeSnapshot| {
         let (name, mut pool) = find_pool(snapshot, name)?;
         if let Some(texts) = &request.ranges {
-            pool.ranges = ranges(app, texts)?;
+            pool.ranges = parse_ranges(app, texts)?;
         }
         if let Some(names) = &request.projects {
-            pool.projects = projects(app, names, &pool)?;
+            pool.projects = resolve_projects(app, names, &pool)?;
         }
         if let Some(texts) = &request.ports {
-            pool.ports = node_ports::parse(texts)?;
+            pool.ports = node_ports::parse_ranges(texts)?;
         }
         if let Some(text) = &request.interface {
-            pool.interface = interface(text)?;
+            pool.interface = parse_interface(text)?;
         }
         pool.all_projects = request.all_projects.unwrap_or(pool.all_projects);
         pool.default = request.default.unwrap_or(pool.default);
@@ -370,7 +370,7 @@ pub async fn update(
     commit(
         app,
         store,
-        Once::new(store, None, key, "update_ip_pool", &(name, request))?,
+        IdempotentRequest::new(store, None, key, "update_ip_pool", &(name, request))?,
         edit,
     )
     .await
@@ -381,7 +381,7 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
     let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
     let edit = |snapshot: &mut EdgeSnapshot| {
         let (name, _) = find_pool(snapshot, name)?;
-        let allocated = allocated(snapshot, &name).len();
+        let allocated = pool_allocations(snapshot, &name).len();
         if allocated > 0 {
             return Err(precondition(format!(
                 "IP pool `{name}` still has {allocated} allocated addresses"
@@ -396,7 +396,7 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
     commit(
         app,
         store,
-        Once::new(store, None, key, "delete_ip_pool", &name)?,
+        IdempotentRequest::new(store, None, key, "delete_ip_pool", &name)?,
         edit,
     )
     .await
@@ -414,14 +414,14 @@ pub async fn release(
     let edit = |snapshot: &mut EdgeSnapshot| {
         let (name, pool) = find_pool(snapshot, name)?;
         let address = parse_address(address)?;
-        let missing = || {
+        let not_found = || {
             ApiError::new(
                 ErrorKind::NotFound,
                 format!("address `{address}` not found among those allocated from `{name}`"),
             )
             .hint(format!("`hearth ip-pool show {name}` lists them"))
         };
-        let mut holders = allocated(snapshot, &name);
+        let mut holders = pool_allocations(snapshot, &name);
         holders.retain(|(_, _, allocation)| allocation.address == address);
         // Several projects may hold a node's address. In that case, release it only from a project that was
         // deleted or is no longer offered the pool.
@@ -437,8 +437,8 @@ pub async fn release(
                 );
             }
         }
-        let (project, holder, _) = holders.pop().ok_or_else(missing)?;
-        let before = snapshot.projects.get(&project).ok_or_else(missing)?;
+        let (project, holder, _) = holders.pop().ok_or_else(not_found)?;
+        let before = snapshot.projects.get(&project).ok_or_else(not_found)?;
         let mut after = before.value.clone();
         match holder.kind {
             AddressKind::FloatingIp => drop(after.floating_ips.remove(&holder.name)),
@@ -449,7 +449,7 @@ pub async fn release(
     commit(
         app,
         store,
-        Once::new(store, None, key, "release_ip_pool_address", &(name, address))?,
+        IdempotentRequest::new(store, None, key, "release_ip_pool_address", &(name, address))?,
         edit,
     )
     .await

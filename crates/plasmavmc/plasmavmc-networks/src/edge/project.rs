@@ -12,13 +12,13 @@ use plasmavmc_hub::edge::VmSummary;
 use plasmavmc_store::edge::{AddressStatus, EdgeRecord, EdgeSnapshot, Target, pools_write, project_write};
 use plasmavmc_store::{Store, Stored};
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
+use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
 use plasmavmc_vms::vm::invalid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// A working copy of a project's external addresses, with references to deleted VMs and NICs removed.
-pub(super) struct Project {
+pub(super) struct ProjectAddresses {
     pub(super) id: ProjectId,
     pub(super) record: EdgeRecord,
     pub(super) vms: BTreeMap<VmId, VmSummary>,
@@ -27,9 +27,9 @@ pub(super) struct Project {
 }
 
 /// An idempotent change to a project's external addresses.
-pub(super) struct Change<'a> {
+pub(super) struct AddressChange<'a> {
     scope: &'a Scope<'a>,
-    once: Once<'a>,
+    idempotent_request: IdempotentRequest<'a>,
     allocates: bool,
 }
 
@@ -42,7 +42,7 @@ pub(super) fn precondition(message: String) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message)
 }
 
-pub(super) fn count(number: usize) -> u32 {
+pub(super) fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn check_agents(store: &Store) -> Result<(), ApiError> {
     })
 }
 
-impl Project {
+impl ProjectAddresses {
     pub(super) async fn read(scope: &Scope<'_>) -> Result<Self, ApiError> {
         Self::from_snapshot(scope, scope.store.edge(Some(scope.project.id)).await?).await
     }
@@ -79,9 +79,9 @@ impl Project {
         let (_, vms) = scope.store.vms_of(id).await?;
         let vms: BTreeMap<VmId, VmSummary> = vms
             .iter()
-            .filter_map(|vm| Some((vm.id, VmSummary::of(vm)?)))
+            .filter_map(|vm| Some((vm.id, VmSummary::from_record(vm)?)))
             .collect();
-        let exists = |target: Target| vms.get(&target.vm).is_some_and(|vm| vm.has(target));
+        let exists = |target: Target| vms.get(&target.vm).is_some_and(|vm| vm.has_nic(target));
         for ip in record.floating_ips.values_mut() {
             ip.attached = ip.attached.filter(|target| exists(*target));
             ip.forwards.retain(|forward| exists(forward.target));
@@ -112,17 +112,17 @@ impl Project {
     /// Resolves a VM name and NIC index to the target for `address`. The NIC must be routed, and must have
     /// IPv6 if the address is IPv6.
     pub(super) fn target(&self, vm: &str, nic: u8, address: IpAddr) -> Result<Target, ApiError> {
-        let found = self.vms.iter().find(|(_, summary)| summary.name.as_str() == vm);
-        let (id, summary) = found.ok_or_else(|| {
+        let entry = self.vms.iter().find(|(_, summary)| summary.name.as_str() == vm);
+        let (id, summary) = entry.ok_or_else(|| {
             let message = format!("VM `{vm:.64}` not found in project `{}`", self.record.project);
             ApiError::new(ErrorKind::NotFound, message).hint("list VMs with `hearth vm list`")
         })?;
-        let routed = summary.nics.get(&nic).ok_or_else(|| {
+        let routed_nic = summary.nics.get(&nic).ok_or_else(|| {
             precondition(format!("VM `{vm}` has no routed NIC {nic}")).hint(
                 "choose a NIC in the shared network or a private one, on a node whose agent runs as root",
             )
         })?;
-        if address.is_ipv6() && !routed.has_ipv6 {
+        if address.is_ipv6() && !routed_nic.has_ipv6 {
             return Err(
                 precondition(format!("NIC {nic} of VM `{vm}` has no IPv6 address"))
                     .hint("use a NIC in a dual-stack network, or an IPv4 floating IP"),
@@ -131,7 +131,7 @@ impl Project {
         Ok(Target {
             vm: *id,
             nic,
-            serial: routed.serial,
+            serial: routed_nic.serial,
         })
     }
 
@@ -142,7 +142,7 @@ impl Project {
     }
 }
 
-impl<'a> Change<'a> {
+impl<'a> AddressChange<'a> {
     pub(super) fn new(
         scope: &'a Scope<'a>,
         key: &IdempotencyKey,
@@ -151,7 +151,7 @@ impl<'a> Change<'a> {
     ) -> Result<Self, ApiError> {
         Ok(Self {
             scope,
-            once: scope.once(key, call, request)?,
+            idempotent_request: scope.idempotent_request(key, call, request)?,
             allocates: false,
         })
     }
@@ -169,20 +169,20 @@ impl<'a> Change<'a> {
     /// fresh state.
     pub(super) async fn commit<T>(
         self,
-        edit: impl Fn(&mut Project) -> Result<T, ApiError> + Send + Sync,
+        edit: impl Fn(&mut ProjectAddresses) -> Result<T, ApiError> + Send + Sync,
     ) -> Result<T, ApiError>
     where
         T: Serialize + DeserializeOwned + Send + Sync,
     {
         let store = self.scope.store;
         let id = self.scope.project.id;
-        self.once
+        self.idempotent_request
             .run(|| async {
                 let mut snapshot = store.edge((!self.allocates).then_some(id)).await?;
-                super::node_ports::drop_dead_forwards(store, &mut snapshot).await?;
-                let mut project = Project::from_snapshot(self.scope, snapshot).await?;
+                super::node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
+                let mut project = ProjectAddresses::from_snapshot(self.scope, snapshot).await?;
                 let response = edit(&mut project)?;
-                let mut write = self.once.write_set(&response)?;
+                let mut write = self.idempotent_request.write_set(&response)?;
                 if let Some(before) = project.snapshot.projects.get(&id) {
                     write = write.and(project_write(id, before, &project.record)?);
                 }

@@ -8,13 +8,13 @@ use plasmavmc_store::edge::EdgeRecord;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::{App, Scope};
 
-use super::project::{Change, Project, count};
+use super::project::{AddressChange, ProjectAddresses, saturating_u32};
 
-fn show(record: &EdgeRecord) -> NetworkQuota {
+fn quota_view(record: &EdgeRecord) -> NetworkQuota {
     let mut quota = NetworkQuota::default();
     quota.limits = record.limits;
-    quota.floating_ips_used = count(record.floating_ips.len());
-    quota.load_balancers_used = count(record.load_balancers.len());
+    quota.floating_ips_used = saturating_u32(record.floating_ips.len());
+    quota.load_balancers_used = saturating_u32(record.load_balancers.len());
     quota
 }
 
@@ -23,7 +23,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<NetworkQuo
     let scope = app.in_project(ctx, "vmc.quota.get", project)?;
     let snapshot = scope.store.edge(Some(scope.project.id)).await?;
     let record = snapshot.projects.get(&scope.project.id);
-    Ok(record.map(|record| show(&record.value)).unwrap_or_default())
+    Ok(record.map(|record| quota_view(&record.value)).unwrap_or_default())
 }
 
 #[hearth_service::boxed]
@@ -35,19 +35,19 @@ pub async fn set(
     key: &IdempotencyKey,
 ) -> Result<NetworkQuota, ApiError> {
     let store = app.in_cluster(ctx, "vmc.quota.set")?;
-    let found = project
+    let resolved = project
         .parse::<Name>()
         .ok()
         .and_then(|name| app.authorizer().project(&name));
-    let project = found.ok_or_else(|| {
+    let project = resolved.ok_or_else(|| {
         ApiError::new(ErrorKind::NotFound, format!("project `{project:.64}` not found"))
             .hint("list projects with `hearth project list`")
     })?;
     let scope = Scope { store, project };
-    let change = Change::new(&scope, key, "set_network_quota", &limits)?;
-    let edit = |project: &mut Project| {
+    let change = AddressChange::new(&scope, key, "set_network_quota", &limits)?;
+    let edit = |project: &mut ProjectAddresses| {
         project.record.limits = limits;
-        Ok(show(&project.record))
+        Ok(quota_view(&project.record))
     };
     change.commit(edit).await
 }

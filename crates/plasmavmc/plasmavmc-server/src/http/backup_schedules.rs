@@ -13,7 +13,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -70,20 +70,20 @@ async fn get(
     ctx: OpContext,
     State(app): State<Backups>,
     Path((project, schedule)): Path<(String, String)>,
-) -> Result<Tagged<BackupSchedule>, ApiError> {
-    let found = schedules::get(&app, &ctx, &project, &schedule).await?;
+) -> Result<WithEtag<BackupSchedule>, ApiError> {
+    let view = schedules::get(&app, &ctx, &project, &schedule).await?;
     Ok((
         etag(&(
-            &found.created_at,
-            &found.target,
-            &found.schedule,
-            &found.selection,
-            &found.retention,
-            &found.verify,
-            &found.enabled,
-            &found.exclude_volumes,
+            &view.created_at,
+            &view.target,
+            &view.schedule,
+            &view.selection,
+            &view.retention,
+            &view.verify,
+            &view.enabled,
+            &view.exclude_volumes,
         )),
-        Json(found),
+        Json(view),
     ))
 }
 

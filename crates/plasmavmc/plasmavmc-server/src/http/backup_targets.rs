@@ -13,7 +13,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -68,18 +68,18 @@ async fn get(
     ctx: OpContext,
     State(app): State<Backups>,
     Path(target): Path<String>,
-) -> Result<Tagged<BackupTarget>, ApiError> {
-    let found = targets::get(&app, &ctx, &target).await?;
+) -> Result<WithEtag<BackupTarget>, ApiError> {
+    let view = targets::get(&app, &ctx, &target).await?;
     Ok((
         etag(&(
-            &found.created_at,
-            &found.location,
-            &found.all_projects,
-            &found.projects,
-            &found.upload_limit,
-            &found.download_limit,
+            &view.created_at,
+            &view.location,
+            &view.all_projects,
+            &view.projects,
+            &view.upload_limit,
+            &view.download_limit,
         )),
-        Json(found),
+        Json(view),
     ))
 }
 

@@ -82,9 +82,9 @@ async fn get(
     ctx: OpContext,
     State(app): State<Backups>,
     Path((project, backup)): Path<(String, String)>,
-    Query(at): Query<BackupLocator>,
+    Query(locator): Query<BackupLocator>,
 ) -> Result<Json<Backup>, ApiError> {
-    catalog::get(&app, &ctx, &project, &backup, &at).await.map(Json)
+    catalog::get(&app, &ctx, &project, &backup, &locator).await.map(Json)
 }
 
 /// Download from backup
@@ -123,10 +123,10 @@ async fn delete(
     ctx: OpContext,
     State(app): State<Backups>,
     Path((project, backup)): Path<(String, String)>,
-    Query(at): Query<BackupLocator>,
+    Query(locator): Query<BackupLocator>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    catalog::delete(&app, &ctx, (&project, &backup), &at, &key)
+    catalog::delete(&app, &ctx, (&project, &backup), &locator, &key)
         .await
         .map(|()| StatusCode::NO_CONTENT)
 }
@@ -144,13 +144,13 @@ async fn verify(
     ctx: OpContext,
     State(app): State<Backups>,
     Path((project, backup)): Path<(String, String)>,
-    Query(at): Query<BackupLocator>,
+    Query(locator): Query<BackupLocator>,
     key: IdempotencyKey,
     Json(request): Json<BackupVerify>,
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(jobs::verify::request(&app, &ctx, (&project, &backup), (&at, &request), &key).await?),
+        Json(jobs::verify::request(&app, &ctx, (&project, &backup), (&locator, &request), &key).await?),
     ))
 }
 
@@ -167,14 +167,14 @@ async fn restore(
     ctx: OpContext,
     State(app): State<Backups>,
     Path((project, backup)): Path<(String, String)>,
-    Query(at): Query<BackupLocator>,
+    Query(locator): Query<BackupLocator>,
     key: IdempotencyKey,
     Json(request): Json<BackupRestore>,
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
         Json(
-            plasmavmc_backups::restore::request(&app, &ctx, (&project, &backup), (&at, &request), &key)
+            plasmavmc_backups::restore::request(&app, &ctx, (&project, &backup), (&locator, &request), &key)
                 .await?,
         ),
     ))

@@ -14,28 +14,28 @@ use plasmavmc_vms::guest::Guest;
 use tokio::sync::oneshot;
 
 /// Equal to the number of commands that an agent runs in one guest. Beyond it, the oldest watch is dropped.
-const MAX_PER_VM: usize = 64;
+const MAX_WATCHES_PER_VM: usize = 64;
 
 /// The watched process IDs of one VM, oldest first. Dropping a sender ends its watch.
 type Watches = VecDeque<(u32, oneshot::Sender<()>)>;
 
 /// The commands that this server has started and has not yet seen finish.
 #[derive(Clone, Default)]
-pub(super) struct Commands(Arc<Mutex<HashMap<VmId, Watches>>>);
+pub(super) struct CommandTracker(Arc<Mutex<HashMap<VmId, Watches>>>);
 
-impl Commands {
+impl CommandTracker {
     /// Runs a closure on the VM's watches, and removes the VM's entry if none is left.
-    fn change(&self, vm: VmId, change: impl FnOnce(&mut Watches)) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let watches = all.entry(vm).or_default();
+    fn with_watches(&self, vm: VmId, change: impl FnOnce(&mut Watches)) {
+        let mut watches_by_vm = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let watches = watches_by_vm.entry(vm).or_default();
         change(watches);
         if watches.is_empty() {
-            all.remove(&vm);
+            watches_by_vm.remove(&vm);
         }
     }
 
-    pub(super) fn forget(&self, vm: VmId, pid: u32) {
-        self.change(vm, |watches| watches.retain(|(other, _)| *other != pid));
+    pub(super) fn unwatch(&self, vm: VmId, pid: u32) {
+        self.with_watches(vm, |watches| watches.retain(|(other, _)| *other != pid));
     }
 
     /// Kills the command if `access` is revoked. Returns after that, or when `timeout` passes, the watch is
@@ -49,21 +49,21 @@ impl Commands {
         access: RequestAccess,
     ) {
         let vm = guest.vm_id();
-        let (watch, forgotten) = oneshot::channel();
-        self.forget(vm, pid);
-        self.change(vm, |watches| {
-            if watches.len() == MAX_PER_VM {
+        let (cancel_sender, cancelled) = oneshot::channel();
+        self.unwatch(vm, pid);
+        self.with_watches(vm, |watches| {
+            if watches.len() == MAX_WATCHES_PER_VM {
                 watches.pop_front();
             }
-            watches.push_back((pid, watch));
+            watches.push_back((pid, cancel_sender));
         });
         let kill = async {
             access.revoked().await;
             guest.kill(app, pid).await;
         };
         tokio::select! {
-            _ = tokio::time::timeout(timeout, kill) => self.forget(vm, pid),
-            _ = forgotten => {}
+            _ = tokio::time::timeout(timeout, kill) => self.unwatch(vm, pid),
+            _ = cancelled => {}
             () = app.tasks().stopping() => {}
         }
     }

@@ -11,7 +11,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{Backup, Screen};
-use plasmavmc_hub::carry;
+use plasmavmc_hub::proxy_console;
 use plasmavmc_hub::console::ConsolePeer;
 use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::VmRecord;
@@ -21,7 +21,7 @@ use serde::Deserialize;
 
 type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
 
-const CONSOLE: &str = "vmc.vm.console";
+const CONSOLE_PERMISSION: &str = "vmc.vm.console";
 
 /// Maximum size of a WebSocket message from the client. The largest expected message is pasted text.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -42,8 +42,8 @@ pub(super) async fn open(
     stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
-    let scope = app.in_project(&ctx, CONSOLE, &project)?;
-    let vm = vm::running(&scope, &vm).await?.record.value;
+    let scope = app.in_project(&ctx, CONSOLE_PERMISSION, &project)?;
+    let vm = vm::find_running(&scope, &vm).await?.record.value;
     connect(&app, &vm, None, &uri, upgrade, stream).await
 }
 
@@ -63,8 +63,8 @@ pub(super) async fn vnc(
     stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
-    let scope = app.in_project(&ctx, CONSOLE, &project)?;
-    let vm = vm::running(&scope, &vm).await?.record.value;
+    let scope = app.in_project(&ctx, CONSOLE_PERMISSION, &project)?;
+    let vm = vm::find_running(&scope, &vm).await?.record.value;
     connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade, stream).await
 }
 
@@ -95,14 +95,14 @@ pub(super) async fn backup(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    Query(wanted): Query<BackupQuery>,
+    Query(query): Query<BackupQuery>,
     uri: Uri,
     stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, "vmc.vm.backup", &project)?;
-    let vm = vm::running(&scope, &vm).await?.record.value;
-    let id_of = |name: String| {
+    let vm = vm::find_running(&scope, &vm).await?.record.value;
+    let volume_id_of = |name: String| {
         let volume = vm.volumes.iter().find(|volume| volume.name.as_str() == name);
         volume.map(|volume| volume.id.to_string()).ok_or_else(|| {
             ApiError::new(
@@ -112,12 +112,12 @@ pub(super) async fn backup(
         })
     };
     let backup = Backup {
-        volume_id: wanted.volume.map(id_of).transpose()?.unwrap_or_default(),
-        name: wanted.name,
-        since: wanted.since,
+        volume_id: query.volume.map(volume_id_of).transpose()?.unwrap_or_default(),
+        name: query.name,
+        since: query.since,
     };
-    let upgrade = websocket(upgrade)?;
-    if let Some(redirect) = redirect(&app, &vm, &uri).await? {
+    let upgrade = require_websocket(upgrade)?;
+    if let Some(redirect) = redirect_to_node_server(&app, &vm, &uri).await? {
         return Ok(redirect);
     }
     let mut job = new_job(
@@ -141,7 +141,7 @@ async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, s
     let mut length = None;
     let mut sent_bytes = 0;
     // The first message from the node holds the file's length.
-    let mut count = |data: &[u8]| match length {
+    let mut count_bytes = |data: &[u8]| match length {
         None => length = data.try_into().ok().map(u64::from_be_bytes),
         Some(_) => sent_bytes += data.len() as u64,
     };
@@ -151,13 +151,13 @@ async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, s
             error = stream.revoked() => error.message,
         }
     };
-    let error = carry(
+    let error = proxy_console(
         socket,
         peer,
         cancelled,
         app.metrics().clone(),
         app.tasks().clone(),
-        &mut count,
+        &mut count_bytes,
     )
     .await;
     let result = (length == Some(sent_bytes)).then(|| format!("sent {}", size_text(sent_bytes)));
@@ -174,8 +174,8 @@ async fn connect(
     upgrade: Upgrade,
     stream: OpenStream,
 ) -> Result<Response, ApiError> {
-    let upgrade = websocket(upgrade)?;
-    if let Some(redirect) = redirect(app, vm, uri).await? {
+    let upgrade = require_websocket(upgrade)?;
+    if let Some(redirect) = redirect_to_node_server(app, vm, uri).await? {
         return Ok(redirect);
     }
     let peer = app.hub().open_console(vm, tunnel).await?;
@@ -183,11 +183,11 @@ async fn connect(
     let tasks = app.tasks().clone();
     Ok(upgrade.on_upgrade(move |socket| async move {
         let revoked = async { stream.revoked().await.message };
-        carry(socket, peer, revoked, metrics, tasks, &mut |_| {}).await;
+        proxy_console(socket, peer, revoked, metrics, tasks, &mut |_| {}).await;
     }))
 }
 
-fn websocket(upgrade: Upgrade) -> Result<WebSocketUpgrade, ApiError> {
+fn require_websocket(upgrade: Upgrade) -> Result<WebSocketUpgrade, ApiError> {
     let upgrade = upgrade.map_err(|_| {
         ApiError::new(
             ErrorKind::InvalidArgument,
@@ -201,8 +201,8 @@ fn websocket(upgrade: Upgrade) -> Result<WebSocketUpgrade, ApiError> {
 }
 
 /// Returns a redirect if the VM's node is connected to another server.
-async fn redirect(app: &App, vm: &VmRecord, uri: &Uri) -> Result<Option<Response>, ApiError> {
-    let server = app.hub().elsewhere(&vm.placed.node).await?;
+async fn redirect_to_node_server(app: &App, vm: &VmRecord, uri: &Uri) -> Result<Option<Response>, ApiError> {
+    let server = app.hub().remote_hub_address(&vm.placement.node).await?;
     let path = uri.path_and_query().map_or("", |path| path.as_str());
     Ok(server.map(|server| Redirect::temporary(&format!("https://{server}{path}")).into_response()))
 }

@@ -42,16 +42,16 @@ pub(super) async fn upload(
     let scope = app.in_project(&ctx, "vmc.volume.upload", &project)?;
     // Reject an upload whose declared length is too large before reading its body.
     if !query.sparse
-        && let Ok(found) = plasmavmc_vms::volume::find(&scope, &volume).await
+        && let Ok(stored) = plasmavmc_vms::volume::find(&scope, &volume).await
     {
         // An image file can be larger than the disk that it contains, so it may be as large as the image
         // limit.
-        let file_bytes = if query.raw {
+        let max_file_bytes = if query.raw {
             0
         } else {
             app.config().max_image_bytes
         };
-        let limit = found.value.volume.size_bytes.max(file_bytes);
+        let limit = stored.value.volume.size_bytes.max(max_file_bytes);
         if body.size_hint().lower() > limit {
             let size = body.size_hint().lower().div_ceil(1 << 20);
             let hint = format!("grow the volume first: `hearth volume resize {volume} {size}MiB`");

@@ -12,7 +12,7 @@ use plasmavmc_vms::{App, device_mappings};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -73,8 +73,8 @@ async fn list_in_project(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<DeviceMapping>>, ApiError> {
-    let all = device_mappings::list_in_project(&app, &ctx, &project).await?;
-    Ok(page_of(&page, all, |item| item.name.clone()))
+    let mappings = device_mappings::list_in_project(&app, &ctx, &project).await?;
+    Ok(page_of(&page, mappings, |item| item.name.clone()))
 }
 
 /// Gets a device mapping.
@@ -89,9 +89,9 @@ async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-) -> Result<Tagged<DeviceMapping>, ApiError> {
-    let found = device_mappings::get(&app, &ctx, &name).await?;
-    Ok((etag(&(&found.description, &found.config)), Json(found)))
+) -> Result<WithEtag<DeviceMapping>, ApiError> {
+    let mapping = device_mappings::get(&app, &ctx, &name).await?;
+    Ok((etag(&(&mapping.description, &mapping.config)), Json(mapping)))
 }
 
 /// Replaces the settings of a device mapping.

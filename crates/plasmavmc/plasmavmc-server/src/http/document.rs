@@ -95,18 +95,18 @@ fn add_vm_details(schemas: &mut Value) {
             schemas[name] = json!(schema);
         }
     }
-    let own = json!(VmDetails::schema())["allOf"][1]["properties"].take();
-    schemas["VmCreate"]["properties"]["settings"] = own["settings"].clone();
-    schemas["VmCreate"]["properties"]["description"] = own["description"].clone();
-    merge(&mut schemas["Vm"]["properties"], own);
+    let extra_fields = json!(VmDetails::schema())["allOf"][1]["properties"].take();
+    schemas["VmCreate"]["properties"]["settings"] = extra_fields["settings"].clone();
+    schemas["VmCreate"]["properties"]["description"] = extra_fields["description"].clone();
+    merge(&mut schemas["Vm"]["properties"], extra_fields);
 }
 
 /// Gives the `NetworkCreate` schema the fields of [`NetworkConfig`], and adds those of [`NetworkDetails`] to
 /// `Network`.
 fn add_network_details(schemas: &mut Value) {
     schemas["NetworkCreate"]["properties"] = json!(NetworkConfig::schema())["properties"].take();
-    let own = json!(NetworkDetails::schema())["allOf"][1]["properties"].take();
-    merge(&mut schemas["Network"]["properties"], own);
+    let extra_fields = json!(NetworkDetails::schema())["allOf"][1]["properties"].take();
+    merge(&mut schemas["Network"]["properties"], extra_fields);
 }
 
 /// Returns the JSON Schema keywords to merge into each field, as `(schema, field, keywords)`.
@@ -218,7 +218,7 @@ fn complete_body(content: &mut Value) {
             .as_array()
             .into_iter()
             .flatten()
-            .find(|one| one["type"] != "null")
+            .find(|variant| variant["type"] != "null")
     {
         *schema = body.clone();
     }

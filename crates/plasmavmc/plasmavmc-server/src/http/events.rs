@@ -13,7 +13,7 @@ use plasmavmc_client::events::{Event, EventQuery, LAST_EVENT};
 use plasmavmc_vms::{App, event};
 
 /// Interval of the keep-alive messages that stop proxies from closing an idle stream.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Stream project events
 ///
@@ -32,18 +32,18 @@ pub(super) async fn follow(
     Query(query): Query<EventQuery>,
     headers: HeaderMap,
 ) -> Result<Sse<impl Stream<Item = Result<sse::Event, axum::Error>> + use<>>, ApiError> {
-    let last = headers.get(LAST_EVENT).and_then(|id| id.to_str().ok());
-    let events = event::follow(&app, &ctx, &project, last.or(query.after.as_deref())).await?;
-    let events = events.map(|told| {
-        let told = told.map_err(axum::Error::new)?;
+    let last_event_id = headers.get(LAST_EVENT).and_then(|id| id.to_str().ok());
+    let events = event::follow(&app, &ctx, &project, last_event_id.or(query.after.as_deref())).await?;
+    let events = events.map(|notification| {
+        let notification = notification.map_err(axum::Error::new)?;
         let mut event = sse::Event::default();
-        if let Some(position) = told.position {
+        if let Some(position) = notification.position {
             event = event.id(position.to_string());
         }
-        match told.event {
-            Some(news) => event.json_data(news),
+        match notification.event {
+            Some(payload) => event.json_data(payload),
             None => Ok(event),
         }
     });
-    Ok(Sse::new(events).keep_alive(KeepAlive::new().interval(SIGN_OF_LIFE)))
+    Ok(Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL)))
 }

@@ -20,7 +20,7 @@ use plasmavmc_vms::guest::{self, Guest};
 use plasmavmc_vms::vm::invalid;
 use serde::Deserialize;
 
-use super::commands::Commands;
+use super::commands::CommandTracker;
 
 const DEFAULT_MODE: u32 = 0o644;
 /// An upload that sends nothing for this long is abandoned.
@@ -57,26 +57,26 @@ pub(super) async fn start_exec(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     stream: OpenStream,
-    Extension(commands): Extension<Commands>,
+    Extension(commands): Extension<CommandTracker>,
     Json(exec): Json<ExecCreate>,
 ) -> Result<(StatusCode, Json<Exec>), ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
     let timeout = Duration::from_secs(exec.timeout_s.unwrap_or(DEFAULT_EXEC_TIMEOUT_S).into());
     let access = stream.into_access();
-    let watcher = app.clone();
-    let (started, response) = tokio::sync::oneshot::channel();
+    let task_app = app.clone();
+    let (response_sender, response) = tokio::sync::oneshot::channel();
     // Start the command in a separate task, so that it is watched even if the client disconnects and this
     // handler is dropped.
     app.tasks().spawn("guest command", Kind::Background, async move {
         let exec = guest.start(&ctx, exec).await;
-        let running = exec
+        let running_pid = exec
             .as_ref()
             .ok()
             .filter(|exec| exec.state == ExecState::Running)
             .map(|exec| exec.pid);
-        let _ = started.send(exec);
-        if let Some(pid) = running {
-            commands.watch(&watcher, guest, pid, timeout, access).await;
+        let _ = response_sender.send(exec);
+        if let Some(pid) = running_pid {
+            commands.watch(&task_app, guest, pid, timeout, access).await;
         }
         Ok(())
     });
@@ -108,12 +108,12 @@ pub(super) async fn get_exec(
     State(app): State<App>,
     Path((project, vm, pid)): Path<(String, String, u32)>,
     Query(query): Query<ExecQuery>,
-    Extension(commands): Extension<Commands>,
+    Extension(commands): Extension<CommandTracker>,
 ) -> Result<Json<Exec>, ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
     let exec = guest.poll(pid, query.wait_s, false).await?;
     if exec.state != ExecState::Running {
-        commands.forget(guest.vm_id(), pid);
+        commands.unwatch(guest.vm_id(), pid);
     }
     Ok(Json(exec))
 }
@@ -166,19 +166,19 @@ pub(super) async fn read_file(
 ) -> Result<Response, ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
     // Read the first chunk before the response starts, so that a missing file results in an error status.
-    let first = guest.read(&path, 0).await?;
-    let next =
+    let first_chunk = guest.read(&path, 0).await?;
+    let next_offset =
         |offset: u64, chunk: &[u8]| (chunk.len() == FILE_CHUNK_BYTES).then(|| offset + chunk.len() as u64);
     let rest = stream::try_unfold(
-        (guest, path, next(0, &first)),
+        (guest, path, next_offset(0, &first_chunk)),
         move |(guest, path, offset)| async move {
             let Some(offset) = offset else { return Ok(None) };
             let chunk = guest.read(&path, offset).await?;
-            let offset = next(offset, &chunk);
+            let offset = next_offset(offset, &chunk);
             Ok::<_, ApiError>(Some((chunk, (guest, path, offset))))
         },
     );
-    let chunks = stream::iter([Ok(first)]).chain(rest);
+    let chunks = stream::iter([Ok(first_chunk)]).chain(rest);
     let chunks = chunks.inspect_err(|error| tracing::info!(%error, "reading a file in a guest failed"));
     let content_type = [(header::CONTENT_TYPE, "application/octet-stream")];
     Ok((content_type, Body::from_stream(chunks)).into_response())
@@ -218,13 +218,13 @@ pub(super) async fn write_file(
     let mut body = body.into_data_stream();
     let mut pending = Vec::new();
     let mut offset = 0;
-    let interrupted =
+    let interrupted_error =
         || invalid("the upload was interrupted").hint("the file may be incomplete; copy it again");
     while let Some(piece) = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, body.next())
         .await
-        .map_err(|_| interrupted())?
+        .map_err(|_| interrupted_error())?
     {
-        pending.extend_from_slice(&piece.map_err(|_| interrupted())?);
+        pending.extend_from_slice(&piece.map_err(|_| interrupted_error())?);
         while pending.len() >= FILE_CHUNK_BYTES {
             let rest = pending.split_off(FILE_CHUNK_BYTES);
             guest

@@ -17,7 +17,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -75,8 +75,8 @@ async fn list_in_project(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<BridgedNetwork>>, ApiError> {
-    let all = bridge::list_in_project(&app, &ctx, &project).await?;
-    Ok(page_of(&page, all, |item| item.name.clone()))
+    let networks = bridge::list_in_project(&app, &ctx, &project).await?;
+    Ok(page_of(&page, networks, |item| item.name.clone()))
 }
 
 /// Get bridged network
@@ -91,11 +91,11 @@ async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(network): Path<String>,
-) -> Result<Tagged<BridgedNetwork>, ApiError> {
-    let found = bridge::get(&app, &ctx, &network).await?;
+) -> Result<WithEtag<BridgedNetwork>, ApiError> {
+    let view = bridge::get(&app, &ctx, &network).await?;
     Ok((
-        etag(&(&found.created_at, &found.config, &found.grants)),
-        Json(found),
+        etag(&(&view.created_at, &view.config, &view.grants)),
+        Json(view),
     ))
 }
 
@@ -147,9 +147,9 @@ async fn delete(
     get, path = "/v1/overlay", operation_id = "get_overlay", tag = "networks",
     responses((status = 200, body = Overlay))
 )]
-async fn get_overlay(ctx: OpContext, State(app): State<App>) -> Result<Tagged<Overlay>, ApiError> {
-    let found = overlay::get(&app, &ctx).await?;
-    Ok((etag(&(&found.encrypted, &found.always_tunnel)), Json(found)))
+async fn get_overlay(ctx: OpContext, State(app): State<App>) -> Result<WithEtag<Overlay>, ApiError> {
+    let view = overlay::get(&app, &ctx).await?;
+    Ok((etag(&(&view.encrypted, &view.always_tunnel)), Json(view)))
 }
 
 /// Update overlay

@@ -37,8 +37,8 @@ pub(super) async fn list(
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<Image>>, ApiError> {
-    let all = image::list(&app, &ctx).await?;
-    Ok(page_of(&page, all.items, |image| image.name.to_string()))
+    let images = image::list(&app, &ctx).await?;
+    Ok(page_of(&page, images.items, |image| image.name.to_string()))
 }
 
 /// Get public image
@@ -75,7 +75,7 @@ pub(super) async fn import(
     key: IdempotencyKey,
     body: Body,
 ) -> Result<Json<Image>, ApiError> {
-    image_import::public(&app, &ctx, Upload::new(name, query, key, body))
+    image_import::import_public(&app, &ctx, Upload::new(name, query, key, body))
         .await
         .map(Json)
 }
@@ -114,8 +114,8 @@ pub(super) async fn list_in_project(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<ProjectImage>>, ApiError> {
-    let all = image::list_in_project(&app, &ctx, &project).await?;
-    Ok(page_of(&page, all.items, |image| {
+    let images = image::list_in_project(&app, &ctx, &project).await?;
+    Ok(page_of(&page, images.items, |image| {
         format!("{} {}", image.name.label(), image.public)
     }))
 }
@@ -155,7 +155,7 @@ pub(super) async fn import_in_project(
     body: Body,
 ) -> Result<Json<ProjectImage>, ApiError> {
     let upload = Upload::new(name, query, key, body);
-    image_import::private(&app, &ctx, &project, upload)
+    image_import::import_private(&app, &ctx, &project, upload)
         .await
         .map(Json)
 }
@@ -173,8 +173,8 @@ pub(super) async fn catalog(
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<CatalogImage>>, ApiError> {
-    let all = image_download::catalog(&app, &ctx)?;
-    Ok(page_of(&page, all.items, |image| image.name.clone()))
+    let images = image_download::catalog(&app, &ctx)?;
+    Ok(page_of(&page, images.items, |image| image.name.clone()))
 }
 
 /// Import image from URL

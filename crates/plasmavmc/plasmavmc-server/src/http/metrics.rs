@@ -28,14 +28,14 @@ pub(super) struct HistoryQuery {
     params(HistoryQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
     responses((status = 200, body = MetricHistory))
 )]
-pub(super) async fn of_vm(
+pub(super) async fn vm_history(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     Query(query): Query<HistoryQuery>,
 ) -> Result<Json<MetricHistory>, ApiError> {
     let since_s = query.since_s.unwrap_or(DEFAULT_SINCE_S);
-    metrics::of_vm(&app, &ctx, (&project, &vm), since_s)
+    metrics::vm_history(&app, &ctx, (&project, &vm), since_s)
         .await
         .map(Json)
 }
@@ -48,14 +48,14 @@ pub(super) async fn of_vm(
     params(HistoryQuery, ("node" = String, Path, description = "Name of the node")),
     responses((status = 200, body = MetricHistory))
 )]
-pub(super) async fn of_node(
+pub(super) async fn node_history(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
     Query(query): Query<HistoryQuery>,
 ) -> Result<Json<MetricHistory>, ApiError> {
     let since_s = query.since_s.unwrap_or(DEFAULT_SINCE_S);
-    metrics::of_node(&app, &ctx, &node, since_s).await.map(Json)
+    metrics::node_history(&app, &ctx, &node, since_s).await.map(Json)
 }
 
 /// Scrape project metrics
@@ -73,7 +73,7 @@ pub(super) async fn scrape_project(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let text = metrics::scrape_project(&app, &ctx, &project).await?;
-    Ok(open_metrics(&headers, text))
+    Ok(scrape_response(&headers, text))
 }
 
 #[derive(Deserialize, utoipa::IntoParams)]
@@ -98,13 +98,13 @@ pub(super) async fn scrape_cluster(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let text = metrics::scrape_cluster(&app, &ctx, query.node.as_deref()).await?;
-    Ok(open_metrics(&headers, text))
+    Ok(scrape_response(&headers, text))
 }
 
 /// Builds the scrape response. The OpenMetrics content type is used only if the client accepts it explicitly,
 /// as Prometheus does. Browsers and generated clients get the same text as `text/plain`.
-fn open_metrics(request: &HeaderMap, text: String) -> Response {
-    let accept = request
+fn scrape_response(headers: &HeaderMap, text: String) -> Response {
+    let accept = headers
         .get(header::ACCEPT)
         .and_then(|accept| accept.to_str().ok());
     let content_type = if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {

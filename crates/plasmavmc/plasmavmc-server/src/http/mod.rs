@@ -51,7 +51,7 @@ const IMAGE_UPLOADS: &[&str] = &["import_image", "import_project_image"];
 
 /// Key prefix under which `hearth_api` stores its request records. The idempotency records that handlers
 /// write themselves are under `requests/`.
-const FRAME_PREFIX: &str = "/plasmavmc/v1/api/";
+const API_RECORD_PREFIX: &str = "/plasmavmc/v1/api/";
 
 fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -80,19 +80,19 @@ fn routes() -> OpenApiRouter<Backups> {
             OpenApiRouter::new()
                 .routes(routes!(guest::start_exec))
                 .routes(routes!(guest::get_exec, guest::kill_exec))
-                .layer(axum::Extension(commands::Commands::default())),
+                .layer(axum::Extension(commands::CommandTracker::default())),
         )
         .routes(routes!(guest::read_file, guest::write_file))
-        .routes(routes!(metrics::of_vm))
-        .routes(routes!(metrics::of_node))
+        .routes(routes!(metrics::vm_history))
+        .routes(routes!(metrics::node_history))
         .routes(routes!(metrics::scrape_project))
         .routes(routes!(metrics::scrape_cluster))
         .routes(routes!(operations::list))
         .routes(routes!(operations::get))
         .routes(routes!(operations::cancel))
-        .routes(routes!(operations::list_of_cluster))
-        .routes(routes!(operations::get_of_cluster))
-        .routes(routes!(operations::cancel_of_cluster))
+        .routes(routes!(operations::list_in_cluster))
+        .routes(routes!(operations::get_in_cluster))
+        .routes(routes!(operations::cancel_in_cluster))
         .routes(routes!(events::follow))
         .routes(routes!(images::list))
         .routes(routes!(images::get, images::import, images::delete))
@@ -148,7 +148,7 @@ fn routes() -> OpenApiRouter<Backups> {
 
 /// Project operations that stay available when Chainfire is nearly full: power actions, access rule changes,
 /// and operations that prepare for or undo a deletion.
-const ESSENTIAL: &[&str] = &[
+const ESSENTIAL_OPERATIONS: &[&str] = &[
     "start_vm",
     "stop_vm",
     "reboot_vm",
@@ -181,7 +181,7 @@ fn api() -> Api<Backups> {
     Api::new("PlasmaVMC", description, routes())
         .essential(&["/"])
         .inessential(&["/v1/projects/"])
-        .essential(ESSENTIAL)
+        .essential(ESSENTIAL_OPERATIONS)
         .dry_runs(&["dry_run_plasmavmc"], dry_run::OPERATIONS)
         .inessential(&["dry_run_plasmavmc"])
         .body_limit(MAX_JSON_BYTES)
@@ -196,14 +196,14 @@ fn api() -> Api<Backups> {
 }
 
 /// Returns the router of the REST API, merged with the additional routes that the caller passes.
-pub(crate) fn router(app: Backups, chainfire: &Client, others: Router) -> Router {
+pub(crate) fn router(app: Backups, chainfire: &Client, extra_routes: Router) -> Router {
     let authorizer = app.authorizer().clone();
-    let requests = RequestStore::new(chainfire, FRAME_PREFIX, app.tasks(), move |parts| {
+    let requests = RequestStore::new(chainfire, API_RECORD_PREFIX, app.tasks(), move |parts| {
         authorizer.caller_scope(parts)
     });
     api()
         .body_limit_of(IMAGE_UPLOADS, app.config().max_image_bytes)
-        .into_router(app, requests, others)
+        .into_router(app, requests, extra_routes)
 }
 
 /// The OpenAPI document, as committed in `openapi/plasmavmc.json`.

@@ -12,7 +12,7 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 /// Create private network
 ///
@@ -49,8 +49,8 @@ pub(super) async fn list(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<NetworkDetails>>, ApiError> {
-    let all = network::list(&app, &ctx, &project).await?;
-    Ok(page_of(&page, all, |network| network.name.to_string()))
+    let networks = network::list(&app, &ctx, &project).await?;
+    Ok(page_of(&page, networks, |network| network.name.to_string()))
 }
 
 /// Get private network
@@ -65,11 +65,11 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, network)): Path<(String, String)>,
-) -> Result<Tagged<NetworkDetails>, ApiError> {
-    let found = network::get(&app, &ctx, &project, &network).await?;
+) -> Result<WithEtag<NetworkDetails>, ApiError> {
+    let details = network::get(&app, &ctx, &project, &network).await?;
     Ok((
-        etag(&(&found.network.created_at, &found.mtu, &found.secondary_ranges)),
-        Json(found),
+        etag(&(&details.network.created_at, &details.mtu, &details.secondary_ranges)),
+        Json(details),
     ))
 }
 

@@ -34,8 +34,8 @@ pub(super) async fn list(
     Path((project, vm)): Path<(String, String)>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<Nic>>, ApiError> {
-    let all = nic::list(&app, &ctx, &project, &vm).await?;
-    Ok(page_of(&page, all.items, |nic| nic.index.to_string()))
+    let nics = nic::list(&app, &ctx, &project, &vm).await?;
+    Ok(page_of(&page, nics.items, |nic| nic.index.to_string()))
 }
 
 /// Add NIC

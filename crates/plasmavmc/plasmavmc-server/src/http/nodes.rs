@@ -12,7 +12,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::{App, maintenance, node, platform};
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 /// List nodes
 ///
@@ -27,8 +27,8 @@ pub(super) async fn list(
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<node::NodeDetails>>, ApiError> {
-    let all = node::list(&app, &ctx).await?;
-    Ok(page_of(&page, all, |details| details.node.name.clone()))
+    let nodes = node::list(&app, &ctx).await?;
+    Ok(page_of(&page, nodes, |details| details.node.name.clone()))
 }
 
 /// Get node
@@ -43,7 +43,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-) -> Result<Tagged<node::NodeDetails>, ApiError> {
+) -> Result<WithEtag<node::NodeDetails>, ApiError> {
     let details = node::get(&app, &ctx, &node).await?;
     let node = &details.node;
     Ok((
@@ -66,7 +66,7 @@ pub(super) async fn host(
     State(app): State<App>,
     Path(node): Path<String>,
 ) -> Result<Json<NodeHost>, ApiError> {
-    platform::of_node(&app, &ctx, &node).await.map(Json)
+    platform::node_host(&app, &ctx, &node).await.map(Json)
 }
 
 /// List VMs on node
@@ -83,8 +83,8 @@ pub(super) async fn vms(
     Path(node): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<NodeVm>>, ApiError> {
-    let all = node::vms(&app, &ctx, &node).await?;
-    Ok(page_of(&page, all.items, |vm| vm.id.to_string()))
+    let node_vms = node::vms(&app, &ctx, &node).await?;
+    Ok(page_of(&page, node_vms.items, |vm| vm.id.to_string()))
 }
 
 /// Update node

@@ -13,7 +13,7 @@ use super::response::Page;
 
 #[derive(serde::Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Order {
+pub(super) struct SortOrder {
     /// Reverse the order.
     #[serde(default)]
     newest_first: bool,
@@ -24,14 +24,14 @@ pub(super) struct Order {
 /// Recent operations on the project's VMs, volumes and images, oldest first.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/operations", operation_id = "list_operations", tag = "operations",
-    params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias, Order),
+    params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias, SortOrder),
     responses((status = 200, body = OperationList))
 )]
 pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    ListQuery { page, filter }: ListQuery<Order>,
+    ListQuery { page, filter }: ListQuery<SortOrder>,
 ) -> Result<Json<Page<operation_list::ListedOperation>>, ApiError> {
     let (items, next_page_token) =
         operation_list::list(&app, &ctx, Some(&project), &page, filter.newest_first).await?;
@@ -82,13 +82,13 @@ pub(super) async fn cancel(
 /// Recent drains, uploads of public images, and cluster backups and restores, oldest first.
 #[utoipa::path(
     get, path = "/v1/operations", operation_id = "list_cluster_operations", tag = "operations",
-    params(Pagination, Order),
+    params(Pagination, SortOrder),
     responses((status = 200, body = OperationList))
 )]
-pub(super) async fn list_of_cluster(
+pub(super) async fn list_in_cluster(
     ctx: OpContext,
     State(app): State<App>,
-    ListQuery { page, filter }: ListQuery<Order>,
+    ListQuery { page, filter }: ListQuery<SortOrder>,
 ) -> Result<Json<Page<operation_list::ListedOperation>>, ApiError> {
     let (items, next_page_token) = operation_list::list(&app, &ctx, None, &page, filter.newest_first).await?;
     Ok(Json(Page {
@@ -105,7 +105,7 @@ pub(super) async fn list_of_cluster(
     params(("operation" = String, Path, description = "Identifier of the operation")),
     responses((status = 200, body = Operation))
 )]
-pub(super) async fn get_of_cluster(
+pub(super) async fn get_in_cluster(
     ctx: OpContext,
     State(app): State<App>,
     Path(id): Path<String>,
@@ -121,7 +121,7 @@ pub(super) async fn get_of_cluster(
     params(("operation" = String, Path, description = "Identifier of the operation")),
     responses((status = 202, body = Operation))
 )]
-pub(super) async fn cancel_of_cluster(
+pub(super) async fn cancel_in_cluster(
     ctx: OpContext,
     State(app): State<App>,
     Path(id): Path<String>,

@@ -36,13 +36,13 @@ pub(super) async fn list(
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<OrphanPage>, ApiError> {
-    let all = orphan::list(&app, &ctx).await?;
+    let orphans = orphan::list(&app, &ctx).await?;
     // Sort VMs before volumes, and then by id.
-    let key = |orphan: &Orphan| format!("{} {}", u8::from(orphan.kind != OrphanKind::Vm), orphan.id);
-    let (items, next_page_token) = page.select(all.items, key);
+    let sort_key = |orphan: &Orphan| format!("{} {}", u8::from(orphan.kind != OrphanKind::Vm), orphan.id);
+    let (items, next_page_token) = page.select(orphans.items, sort_key);
     Ok(Json(OrphanPage {
         items,
-        awaited_nodes: all.awaited_nodes,
+        awaited_nodes: orphans.awaited_nodes,
         next_page_token,
     }))
 }

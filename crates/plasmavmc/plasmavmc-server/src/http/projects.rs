@@ -10,7 +10,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::{App, explain, group, hardware, quota};
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 use super::vm_create::VmCreateBody;
 
 /// Get quota
@@ -25,7 +25,7 @@ pub(super) async fn get_quota(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-) -> Result<Tagged<Quota>, ApiError> {
+) -> Result<WithEtag<Quota>, ApiError> {
     let quota = quota::get(&app, &ctx, &project).await?;
     Ok((etag(&quota.limits), Json(quota)))
 }
@@ -84,8 +84,8 @@ pub(super) async fn list_groups(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<Group>>, ApiError> {
-    let all = group::list(&app, &ctx, &project).await?;
-    Ok(page_of(&page, all.items, |group| group.name.to_string()))
+    let groups = group::list(&app, &ctx, &project).await?;
+    Ok(page_of(&page, groups.items, |group| group.name.to_string()))
 }
 
 /// Get placement group

@@ -24,7 +24,7 @@ pub(super) fn page_of<T>(page: &Pagination, items: Vec<T>, key: impl Fn(&T) -> S
 }
 
 /// A resource and its ETag.
-pub(super) type Tagged<T> = ([(HeaderName, HeaderValue); 1], Json<T>);
+pub(super) type WithEtag<T> = ([(HeaderName, HeaderValue); 1], Json<T>);
 
 /// Returns the ETag header for the settings of a resource. Callers leave out the status, so that a node's
 /// status report does not make a client's `If-Match` fail.

@@ -14,7 +14,7 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 /// Create security group
 ///
@@ -51,8 +51,8 @@ pub(super) async fn list(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<SecurityGroup>>, ApiError> {
-    let all = security::list(&app, &ctx, &project).await?;
-    Ok(page_of(&page, all.items, |group| group.name.to_string()))
+    let groups = security::list(&app, &ctx, &project).await?;
+    Ok(page_of(&page, groups.items, |group| group.name.to_string()))
 }
 
 /// Get security group
@@ -67,7 +67,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
-) -> Result<Tagged<security::SecurityGroupDetails>, ApiError> {
+) -> Result<WithEtag<security::SecurityGroupDetails>, ApiError> {
     let details = security::get(&app, &ctx, &project, &group).await?;
     let group = &details.group;
     Ok((etag(&(&group.created_at, &group.rules)), Json(details)))

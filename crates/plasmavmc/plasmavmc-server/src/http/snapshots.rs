@@ -13,7 +13,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::{App, snapshot};
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 /// Create VM snapshot
 ///
@@ -67,7 +67,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm, name)): Path<(String, String, String)>,
-) -> Result<Tagged<VmSnapshot>, ApiError> {
+) -> Result<WithEtag<VmSnapshot>, ApiError> {
     let snapshot = snapshot::get(&app, &ctx, (&project, &vm, &name)).await?;
     Ok((etag(&snapshot.id), Json(snapshot)))
 }

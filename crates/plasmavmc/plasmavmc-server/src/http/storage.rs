@@ -17,7 +17,7 @@ use plasmavmc_vms::{App, pools};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag, page_of};
+use super::response::{Page, WithEtag, etag, page_of};
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -62,9 +62,9 @@ async fn get_replication(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-) -> Result<Tagged<Replication>, ApiError> {
-    let found = replication::get(&app, &ctx, &project, &vm).await?;
-    Ok((etag(&(&found.node, found.interval_s)), Json(found)))
+) -> Result<WithEtag<Replication>, ApiError> {
+    let view = replication::get(&app, &ctx, &project, &vm).await?;
+    Ok((etag(&(&view.node, view.interval_s)), Json(view)))
 }
 
 /// Move volume
@@ -83,8 +83,8 @@ async fn move_volume(
     Json(request): Json<DiskMove>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::MoveVolume(request);
-    let shown = change::request(&app, &ctx, (&project, &name), change, &key).await?;
-    Ok((StatusCode::ACCEPTED, Json(shown)))
+    let volume = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
 /// Move root disk
@@ -103,8 +103,8 @@ async fn move_root(
     Json(request): Json<DiskMove>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::MoveRoot(request);
-    let shown = change::request(&app, &ctx, (&project, &name), change, &key).await?;
-    Ok((StatusCode::ACCEPTED, Json(shown)))
+    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Set replication
@@ -123,8 +123,8 @@ async fn set_replication(
     Json(request): Json<ReplicationSettings>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Set(request));
-    let shown = change::request(&app, &ctx, (&project, &name), change, &key).await?;
-    Ok((StatusCode::ACCEPTED, Json(shown)))
+    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Delete replication
@@ -142,8 +142,8 @@ async fn delete_replication(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Delete);
-    let shown = change::request(&app, &ctx, (&project, &name), change, &key).await?;
-    Ok((StatusCode::ACCEPTED, Json(shown)))
+    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Run replication
@@ -161,8 +161,8 @@ async fn run_replication(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Run);
-    let shown = change::request(&app, &ctx, (&project, &name), change, &key).await?;
-    Ok((StatusCode::ACCEPTED, Json(shown)))
+    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Fail over to replica
@@ -180,6 +180,6 @@ async fn fail_over(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Failover);
-    let shown = change::request(&app, &ctx, (&project, &name), change, &key).await?;
-    Ok((StatusCode::ACCEPTED, Json(shown)))
+    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -13,7 +13,7 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::{InvalidRequest, UserData};
 use plasmavmc_vms::App;
-use plasmavmc_vms::create::refused;
+use plasmavmc_vms::create::validation_error;
 use plasmavmc_vms::vm::invalid;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -39,26 +39,26 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
         let description: Option<String> =
             parse("`description`", &fields.remove("description").unwrap_or_default())?;
         let omitted = ["vcpus", "memory_bytes"].map(|field| !fields.contains_key(field));
-        let mut create = VmConfig::from(parse::<VmCreate>("request body", &Value::Object(fields))?);
-        [create.default_vcpus, create.default_memory] = omitted;
-        create.pool = pool;
-        create.description = description.unwrap_or_default();
+        let mut config = VmConfig::from(parse::<VmCreate>("request body", &Value::Object(fields))?);
+        [config.default_vcpus, config.default_memory] = omitted;
+        config.pool = pool;
+        config.description = description.unwrap_or_default();
         if let Some(cdroms) = cdroms {
-            create.cdroms = parse("`cdroms`", &cdroms)?;
+            config.cdroms = parse("`cdroms`", &cdroms)?;
         }
         if let Some(data_disks) = data_disks {
-            create.data_disks = Some(parse("`data_disks`", &data_disks)?);
+            config.data_disks = Some(parse("`data_disks`", &data_disks)?);
         }
         if let Some(nics) = nics {
-            create.nics = parse("`nics`", &nics)?;
+            config.nics = parse("`nics`", &nics)?;
         }
         if let Some(settings) = settings {
-            create.settings = parse::<VmSettings>("`settings`", &settings)?;
+            config.settings = parse::<VmSettings>("`settings`", &settings)?;
         }
         if let Some(encoded) = encoded {
-            create.user_data = decode_user_data(app, encoded.as_str(), !create.user_data.is_empty())?;
+            config.user_data = decode_user_data(app, encoded.as_str(), !config.user_data.is_empty())?;
         }
-        Ok(Self(create))
+        Ok(Self(config))
     }
 }
 
@@ -67,9 +67,9 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
 pub(super) fn decode_user_data(
     app: &App,
     encoded: Option<&str>,
-    also_plain: bool,
+    has_plain_user_data: bool,
 ) -> Result<String, ApiError> {
-    if also_plain {
+    if has_plain_user_data {
         return Err(
             invalid(format!("both `user_data` and `{USER_DATA_BASE64}` are given")).hint("give one of them"),
         );
@@ -87,16 +87,16 @@ pub(super) fn decode_user_data(
         })?;
     let user_data = UserData::from_bytes(&bytes, app.config().limits().max_user_data_bytes);
     Ok(user_data
-        .map_err(|error| refused(&InvalidRequest::UserData(error)))?
+        .map_err(|error| validation_error(&InvalidRequest::UserData(error)))?
         .into_stored())
 }
 
 /// Deserializes `value`. It is converted back to text first, because axum's JSON reader names the invalid
 /// field in its error and `serde_json::from_value` does not.
-pub(super) fn parse<T: DeserializeOwned>(what: &str, value: &Value) -> Result<T, ApiError> {
+pub(super) fn parse<T: DeserializeOwned>(label: &str, value: &Value) -> Result<T, ApiError> {
     let parsed = axum::Json::<T>::from_bytes(value.to_string().as_bytes());
-    parsed.map(|axum::Json(parsed)| parsed).map_err(|why| {
-        invalid(format!("invalid {what}: {:.500}", why.body_text()))
+    parsed.map(|axum::Json(parsed)| parsed).map_err(|rejection| {
+        invalid(format!("invalid {label}: {:.500}", rejection.body_text()))
             .hint("`GET /openapi.json` describes the API")
     })
 }

@@ -34,15 +34,15 @@ pub(super) async fn update(
     Json(mut request): Json<VmUpdate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     if let Some(encoded) = request.user_data_base64.take() {
-        let also_plain = request.user_data.is_some();
-        request.user_data = Some(decode_user_data(&app, Some(&encoded), also_plain)?);
+        let has_plain_user_data = request.user_data.is_some();
+        request.user_data = Some(decode_user_data(&app, Some(&encoded), has_plain_user_data)?);
     }
     // Only an update without large fields may use Chainfire's reserve, which keeps essential writes working
     // when the store is full.
-    let is_small = request.user_data.is_none() && request.ssh_keys.is_none() && request.description.is_none();
+    let may_use_reserve = request.user_data.is_none() && request.ssh_keys.is_none() && request.description.is_none();
     let change = Change::Update(Box::new(request));
     let vm = chainfire_client::with_reserve(
-        is_small,
+        may_use_reserve,
         change::request(&app, &ctx, (&project, &vm), change, &key),
     )
     .await?;
@@ -63,9 +63,9 @@ pub(super) async fn reboot(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
-    OptionalJson(how): OptionalJson<VmReboot>,
+    OptionalJson(options): OptionalJson<VmReboot>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let change = Change::Power(PowerAction::Reboot(how));
+    let change = Change::Power(PowerAction::Reboot(options));
     let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -15,7 +15,7 @@ use plasmavmc_vms::power_actions::{self, PowerAction};
 use plasmavmc_vms::{App, create, hardware, usage, vm};
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, Tagged, etag};
+use super::response::{Page, WithEtag, etag};
 use super::vm_create::VmCreateBody;
 
 /// Create VM
@@ -75,7 +75,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-) -> Result<Tagged<VmDetails>, ApiError> {
+) -> Result<WithEtag<VmDetails>, ApiError> {
     let vm = vm::get(&app, &ctx, &project, &vm).await?;
     Ok((
         etag(&(vm.id, vm.generation, &vm.security_groups, &vm.volumes)),
@@ -136,9 +136,9 @@ pub(super) async fn stop(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
-    OptionalJson(how): OptionalJson<VmStop>,
+    OptionalJson(options): OptionalJson<VmStop>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let change = Change::Power(PowerAction::Stop(how));
+    let change = Change::Power(PowerAction::Stop(options));
     let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
@@ -177,9 +177,9 @@ pub(super) async fn migrate(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
-    OptionalJson(how): OptionalJson<VmMigrate>,
+    OptionalJson(options): OptionalJson<VmMigrate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let change = Change::Migrate(how);
+    let change = Change::Migrate(options);
     let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
@@ -253,9 +253,9 @@ pub(super) async fn rescue(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
-    Json(how): Json<VmRescue>,
+    Json(options): Json<VmRescue>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let change = Change::Power(PowerAction::Rescue(Some(how)));
+    let change = Change::Power(PowerAction::Rescue(Some(options)));
     let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -15,7 +15,7 @@ use plasmavmc_vms::volume::{self, VolumeAction};
 use serde_json::{Map, Value};
 
 use super::idempotency::KeyHeader;
-use super::response::{Tagged, etag};
+use super::response::{WithEtag, etag};
 use super::vm_create::parse;
 
 /// Create volume
@@ -78,7 +78,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
-) -> Result<Tagged<VolumeDetails>, ApiError> {
+) -> Result<WithEtag<VolumeDetails>, ApiError> {
     let volume = volume::get(&app, &ctx, &project, &volume).await?;
     Ok((
         etag(&(

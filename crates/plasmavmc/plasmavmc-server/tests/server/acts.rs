@@ -4,21 +4,21 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{Vm, VmCreate, VmState, VmStop};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::settled;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::wait_until_settled;
 
-async fn running(client: &PlasmaClient, project: &Name) -> Vm {
+async fn create_running_vm(client: &PlasmaClient, project: &Name) -> Vm {
     let request = VmCreate::new("web", "tiny");
-    until("the VM is placed", async || {
+    wait_until("the VM is placed", async || {
         client.create_vm(project, &request, None).await.ok()
     })
     .await;
-    settled(client, project, "web").await
+    wait_until_settled(client, project, "web").await
 }
 
 /// Asserts that the request failed with `FailedPrecondition`, and returns the error message.
-fn refused(outcome: Result<Vm, ClientError>) -> String {
+fn precondition_error(outcome: Result<Vm, ClientError>) -> String {
     let error = outcome.unwrap_err();
     assert_eq!(error.kind(), Some(ErrorKind::FailedPrecondition), "{error}");
     error.to_string()
@@ -27,34 +27,34 @@ fn refused(outcome: Result<Vm, ClientError>) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_guest_is_paused_resumed_and_reset() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let web = name("web");
-    running(&client, &project).await;
+    create_running_vm(&client, &project).await;
     // A repeated pause does not create a new generation.
     for generation in [2, 2] {
-        let asked = client.pause_vm(&project, &web).await.unwrap();
-        assert_eq!((asked.desired_paused, asked.generation), (true, generation));
-        let paused = settled(&client, &project, "web").await;
+        let accepted = client.pause_vm(&project, &web).await.unwrap();
+        assert_eq!((accepted.desired_paused, accepted.generation), (true, generation));
+        let paused = wait_until_settled(&client, &project, "web").await;
         assert_eq!((paused.state, paused.paused), (VmState::Running, true));
     }
     assert!(agent.guests()[0].paused);
     client.reset_vm(&project, &web).await.unwrap();
-    let reset = settled(&client, &project, "web").await;
+    let reset = wait_until_settled(&client, &project, "web").await;
     assert_eq!((reset.paused, agent.guests()[0].resets), (true, 1));
     client.resume_vm(&project, &web).await.unwrap();
-    let runs = settled(&client, &project, "web").await;
-    assert_eq!((runs.paused, runs.generation), (false, 4));
+    let resumed = wait_until_settled(&client, &project, "web").await;
+    assert_eq!((resumed.paused, resumed.generation), (false, 4));
     assert_eq!(client.resume_vm(&project, &web).await.unwrap().generation, 4);
     assert!(!agent.guests()[0].paused);
     // Starting a paused guest resumes it. Stopping it clears the pause.
     client.pause_vm(&project, &web).await.unwrap();
-    assert!(settled(&client, &project, "web").await.paused);
+    assert!(wait_until_settled(&client, &project, "web").await.paused);
     client.start_vm(&project, &web).await.unwrap();
-    assert!(!settled(&client, &project, "web").await.paused);
+    assert!(!wait_until_settled(&client, &project, "web").await.paused);
     client.pause_vm(&project, &web).await.unwrap();
     client.stop_vm(&project, &web, &VmStop::default()).await.unwrap();
-    let stopped = settled(&client, &project, "web").await;
+    let stopped = wait_until_settled(&client, &project, "web").await;
     assert_eq!(
         (stopped.state, stopped.paused, stopped.desired_paused),
         (VmState::Stopped, false, false)
@@ -64,7 +64,7 @@ async fn a_guest_is_paused_resumed_and_reset() {
         client.resume_vm(&project, &web).await,
         client.reset_vm(&project, &web).await,
     ] {
-        assert!(refused(outcome).contains("is not running"));
+        assert!(precondition_error(outcome).contains("is not running"));
     }
     assert_eq!((agent.guests()[0].resets, agent.guests()[0].starts), (1, 1));
 }
@@ -72,11 +72,11 @@ async fn a_guest_is_paused_resumed_and_reset() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_of_an_unsupported_release_gets_no_work() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let hub = vec![server.endpoint()];
     let agent = SimAgent::start(&cluster, "node01", hub.clone(), SMALL).await;
-    let web = running(&client, &project).await.name;
-    agent.hang_up().await;
+    let web = create_running_vm(&client, &project).await.name;
+    agent.disconnect().await;
 
     // Rewrite the node's record as a server of the old release would have registered the agent.
     let key = "/plasmavmc/v1/nodes/node01/info";
@@ -84,68 +84,68 @@ async fn an_agent_of_an_unsupported_release_gets_no_work() {
     let mut info: serde_json::Value = serde_json::from_slice(&stored.value).unwrap();
     info["features"] = serde_json::json!(["pause", "resets"]);
     cluster.store.put(key, info.to_string()).await.unwrap();
-    let unsupported = Size {
+    let unsupported = NodeProfile {
         is_supported: false,
         ..SMALL
     };
-    let old = SimAgent::start(&cluster, "node01", hub.clone(), unsupported).await;
-    let refusal = until("the hub refuses the agent", async || {
-        old.memory.lock().unwrap().refusal.clone()
+    let old_agent = SimAgent::start(&cluster, "node01", hub.clone(), unsupported).await;
+    let refusal = wait_until("the hub refuses the agent", async || {
+        old_agent.state.lock().unwrap().session_error.clone()
     })
     .await;
     assert!(
         refusal.contains("run `hearth down` on every machine"),
         "{refusal}"
     );
-    assert!(old.memory.lock().unwrap().heard.is_empty());
-    assert!(refused(client.pause_vm(&project, &web).await).contains(&refusal));
+    assert!(old_agent.state.lock().unwrap().received_messages.is_empty());
+    assert!(precondition_error(client.pause_vm(&project, &web).await).contains(&refusal));
     let db = VmCreate::new("db", "tiny");
     let error = client.create_vm(&project, &db, None).await.unwrap_err();
     assert!(error.to_string().contains("no node can take the VM"), "{error}");
 
     // A change is accepted while the node is down, because the unsupported agent cannot apply it incorrectly.
-    old.die().await;
+    old_agent.kill().await;
     client.stop_vm(&project, &web, &VmStop::default()).await.unwrap();
 
     let _upgraded = SimAgent::start(&cluster, "node01", hub, SMALL).await;
-    until("the node accepts VMs again", async || {
+    wait_until("the node accepts VMs again", async || {
         client.create_vm(&project, &db, None).await.ok()
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_asks_for_the_tokens_of_its_own_guests_only() {
+async fn a_node_can_request_tokens_only_for_its_own_guests() {
     use hearth_service::client::{ChannelOptions, channel};
     use plasmavmc_client::agent::VmTokenRequest;
     use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
     use tonic::Code;
 
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    let vm = running(&client, &project).await;
+    let vm = create_running_vm(&client, &project).await;
     // The VM's own node passes the check and gets `Unavailable`, because this test runs no Aegis server.
-    for (who, code) in [
+    for (caller, code) in [
         ("node/node02", Code::NotFound),
         ("service/flashdns", Code::PermissionDenied),
         ("node/node01", Code::Unavailable),
     ] {
         let hub = channel(
             &server.endpoint(),
-            Some(&cluster.identity(who)),
+            Some(&cluster.identity(caller)),
             &ChannelOptions::default(),
         )
         .unwrap();
-        let asked = VmTokenRequest {
+        let request = VmTokenRequest {
             vm_id: vm.id.to_string(),
             project: project.to_string(),
             audience: String::new(),
         };
         assert_eq!(
-            AgentHubClient::new(hub).vm_token(asked).await.unwrap_err().code(),
+            AgentHubClient::new(hub).vm_token(request).await.unwrap_err().code(),
             code,
-            "{who}"
+            "{caller}"
         );
     }
 }

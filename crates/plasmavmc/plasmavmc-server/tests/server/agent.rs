@@ -31,48 +31,48 @@ pub(crate) struct Guest {
     pub(crate) resets: u64,
     pub(crate) paused: bool,
     /// Volumes that were detached but that the guest has not released.
-    pub(crate) kept: Vec<Volume>,
-    pub(crate) way: Way,
+    pub(crate) unreleased_volumes: Vec<Volume>,
+    pub(crate) migration_state: GuestMigrationState,
     /// The configuration that the guest is running with. Only vCPUs, the disk size and `movable` change
     /// without a restart.
-    running: RunningConfig,
+    running_config: RunningConfig,
     /// The generation at which the guest last booted.
-    booted: u64,
+    boot_generation: u64,
     /// The node's migration behaviour when the latest assignment was applied.
-    mood: Mood,
+    migration_behavior: MigrationBehavior,
 }
 
 /// The state of a guest's migration, as seen by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum GuestMigrationState {
     /// The guest is on this node and has not been handed over.
-    Here,
+    Local,
     /// The guest is being received in the migration with this epoch, and is paused.
-    Coming(u64),
+    Incoming(u64),
     /// The guest was handed over in the migration with this epoch, and is paused.
-    Handed(u64),
+    HandedOver(u64),
 }
 
 /// Agent state that survives reconnects. Tests inspect it, and change it to inject faults.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct SimAgentState {
     pub(crate) guests: BTreeMap<String, Guest>,
     /// The kind of every message received from the hub, in order.
-    pub(crate) heard: Vec<&'static str>,
+    pub(crate) received_messages: Vec<&'static str>,
     /// The error message with which a hub last refused a session.
-    pub(crate) refusal: Option<String>,
+    pub(crate) session_error: Option<String>,
     /// Sizes of the volume files that this node has created, by volume id.
-    pub(crate) files: BTreeMap<String, u64>,
+    pub(crate) volume_files: BTreeMap<String, u64>,
     /// If set, guests do not release volumes that are being detached.
-    pub(crate) clinging: bool,
+    pub(crate) refuses_detach: bool,
     /// Guests stay in this state after a shutdown request, until it is forced.
     pub(crate) hung_shutdown: Option<VmState>,
-    pub(crate) mood: Mood,
-    /// If set, volume tasks are queued until [`SimAgent::work_now`] is called.
-    pub(crate) lazy: bool,
-    waiting: Vec<VolumeTask>,
+    pub(crate) migration_behavior: MigrationBehavior,
+    /// If set, volume tasks are queued until [`SimAgent::run_deferred_tasks`] is called.
+    pub(crate) defers_volume_tasks: bool,
+    deferred_tasks: Vec<VolumeTask>,
     /// The source id of each volume that was created as a copy, by volume id.
-    pub(crate) copied: BTreeMap<String, String>,
+    pub(crate) copy_sources: BTreeMap<String, String>,
     /// Disk contents, which exports read and imports write.
     pub(crate) disks: crate::agent_disks::Disks,
     /// Files in the guests, by path.
@@ -88,25 +88,25 @@ pub(crate) struct Memory {
     /// The current session's status and stream.
     session: Option<(NodeStatus, mpsc::Sender<AgentMessage>)>,
     /// The stream on which the results of deferred volume tasks are sent.
-    late: Option<mpsc::Sender<AgentMessage>>,
+    deferred_result_sender: Option<mpsc::Sender<AgentMessage>>,
 }
 
 /// How a node responds to incoming and outgoing migrations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Mood {
+pub(crate) enum MigrationBehavior {
     /// The node carries out the migration.
     #[default]
-    Willing,
+    Succeed,
     /// The node makes no progress and reports no error.
-    Silent,
+    Stall,
     /// The node reports that the migration failed.
-    Clumsy,
+    Fail,
 }
 
 /// Handle of a running simulated agent. Dropping it stops the agent.
 pub(crate) struct SimAgent {
     pub(crate) node: String,
-    pub(crate) memory: Arc<Mutex<Memory>>,
+    pub(crate) state: Arc<Mutex<SimAgentState>>,
     tasks: Tasks,
     seq: Arc<AtomicU64>,
     lease: i64,
@@ -124,44 +124,44 @@ const BASE_FEATURES: [&str; 2] = ["trash", "snapshots"];
 
 /// The capacity and features of a simulated node.
 #[derive(Clone, Copy)]
-pub(crate) struct Size {
+pub(crate) struct NodeProfile {
     pub(crate) vcpus: u32,
     pub(crate) memory_mib: u64,
-    pub(crate) network: &'static str,
+    pub(crate) network_mode: &'static str,
     pub(crate) features: &'static [&'static str],
     /// False for an agent of a release before 42771329.
     pub(crate) is_supported: bool,
 }
 
-pub(crate) const SMALL: Size = Size {
+pub(crate) const SMALL: NodeProfile = NodeProfile {
     vcpus: 8,
     memory_mib: 4096,
-    network: "routed",
+    network_mode: "routed",
     features: &[],
     is_supported: true,
 };
 
 /// A node that enforces security groups.
-pub(crate) const GUARDS: Size = Size {
+pub(crate) const WITH_SECURITY_GROUPS: NodeProfile = NodeProfile {
     features: &["security_groups"],
     ..SMALL
 };
 
 /// A node that supports security groups and private networks.
-pub(crate) const NETWORKED: Size = Size {
+pub(crate) const NETWORKED: NodeProfile = NodeProfile {
     vcpus: 16,
     features: &["security_groups", "networks"],
     ..SMALL
 };
 
 /// A node that supports volumes.
-pub(crate) const KEEPS: Size = Size {
+pub(crate) const WITH_VOLUMES: NodeProfile = NodeProfile {
     features: &["volumes"],
     ..SMALL
 };
 
 /// A node for live migration tests.
-pub(crate) const MOVES: Size = KEEPS;
+pub(crate) const WITH_MIGRATION: NodeProfile = WITH_VOLUMES;
 
 /// The usage that every guest reports. Its final report, after deletion, adds one second of CPU time.
 const METER: Meter = Meter {
@@ -172,9 +172,9 @@ const METER: Meter = Meter {
 };
 
 /// One connection from the agent to a hub.
-struct Talk {
+struct HubConnection {
     hub: Channel,
-    memory: Arc<Mutex<Memory>>,
+    state: Arc<Mutex<SimAgentState>>,
     seq: Arc<AtomicU64>,
     tasks: Tasks,
     to_hub: mpsc::Sender<AgentMessage>,
@@ -184,8 +184,8 @@ struct Talk {
 impl SimAgent {
     /// Writes the node's session key and starts an agent that connects to `hubs` round-robin, reconnecting
     /// whenever a session ends.
-    pub(crate) async fn start(cluster: &Cluster, node: &str, hubs: Vec<String>, size: Size) -> Self {
-        Self::start_with(cluster, node, hubs, size, Arc::default()).await
+    pub(crate) async fn start(cluster: &Cluster, node: &str, hubs: Vec<String>, profile: NodeProfile) -> Self {
+        Self::start_with(cluster, node, hubs, profile, Arc::default()).await
     }
 
     /// Like [`Self::start`], but with existing state, such as the guests of a previous agent.
@@ -193,61 +193,61 @@ impl SimAgent {
         cluster: &Cluster,
         node: &str,
         hubs: Vec<String>,
-        size: Size,
-        memory: Arc<Mutex<Memory>>,
+        profile: NodeProfile,
+        agent_state: Arc<Mutex<SimAgentState>>,
     ) -> Self {
         // The lease is never renewed, so it must outlast the longest test.
         let lease = cluster.store.lease_grant(3600).await.unwrap();
-        let session = format!("/plasmavmc/v1/sessions/{node}");
+        let session_key = format!("/plasmavmc/v1/sessions/{node}");
         cluster
             .store
-            .put_with_lease(&session, "{}", lease.id())
+            .put_with_lease(&session_key, "{}", lease.id())
             .await
             .unwrap();
         let agent = Self {
             node: node.to_owned(),
-            memory,
+            state: agent_state,
             tasks: Tasks::new(),
             seq: Arc::default(),
             lease: lease.id(),
             store: cluster.store.clone(),
         };
-        agent.dial(cluster.identity(&format!("node/{node}")), hubs, size);
+        agent.spawn_connect_loop(cluster.identity(&format!("node/{node}")), hubs, profile);
         agent
     }
 
-    fn dial(&self, identity: Identity, hubs: Vec<String>, size: Size) {
-        let memory = self.memory.clone();
+    fn spawn_connect_loop(&self, identity: Identity, hubs: Vec<String>, profile: NodeProfile) {
+        let agent_state = self.state.clone();
         let seq = self.seq.clone();
         let tasks = self.tasks.clone();
         let node = self.node.clone();
         let stop = self.tasks.clone();
         self.tasks.spawn("simulated agent", Kind::Background, async move {
-            let again = async {
+            let connect_loop = async {
                 for hub in hubs.iter().cycle() {
                     let hub = channel(hub, Some(&identity), &ChannelOptions::default()).unwrap();
                     let (to_hub, messages) = mpsc::channel(256);
-                    let talk = Talk {
+                    let connection = HubConnection {
                         hub,
-                        memory: memory.clone(),
+                        state: agent_state.clone(),
                         seq: seq.clone(),
                         tasks: tasks.clone(),
                         to_hub,
-                        features: (size.features.iter().copied())
-                            .chain(BASE_FEATURES.into_iter().filter(|_| size.is_supported))
+                        features: (profile.features.iter().copied())
+                            .chain(BASE_FEATURES.into_iter().filter(|_| profile.is_supported))
                             .map(str::to_owned)
                             .collect(),
                     };
-                    if let Err(status) = talk.session(&node, size, messages).await
+                    if let Err(status) = connection.run_session(&node, profile, messages).await
                         && status.code() == tonic::Code::InvalidArgument
                     {
-                        memory.lock().unwrap().refusal = Some(status.message().to_owned());
+                        agent_state.lock().unwrap().session_error = Some(status.message().to_owned());
                     }
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             };
             tokio::select! {
-                () = again => {}
+                () = connect_loop => {}
                 () = stop.stopping() => {}
             }
             Ok(())
@@ -255,40 +255,40 @@ impl SimAgent {
     }
 
     /// Stops the agent and revokes its session lease. Its guests keep running.
-    pub(crate) async fn die(&self) {
+    pub(crate) async fn kill(&self) {
         self.tasks.stop("the test kills the agent");
         self.store.lease_revoke(self.lease).await.unwrap();
     }
 
     /// Stops the agent but leaves the node's session key in the store.
-    pub(crate) async fn hang_up(&self) {
+    pub(crate) async fn disconnect(&self) {
         self.tasks.stop("the test hangs up");
-        assert!(self.tasks.finished(crate::harness::PATIENCE).await);
+        assert!(self.tasks.finished(crate::harness::WAIT_TIMEOUT).await);
     }
 
     /// Reports an error for the first deferred volume task. Returns `None` if there is no such task.
-    pub(crate) async fn fail_work(&self, error: &str) -> Option<()> {
+    pub(crate) async fn fail_deferred_task(&self, error: &str) -> Option<()> {
         let (task, to_hub) = {
-            let memory = self.memory.lock().unwrap();
-            (memory.waiting.first()?.clone(), memory.late.clone()?)
+            let agent_state = self.state.lock().unwrap();
+            (agent_state.deferred_tasks.first()?.clone(), agent_state.deferred_result_sender.clone()?)
         };
         let result = VolumeWorkResult {
             trouble: error.to_owned(),
             size_bytes: 0,
-            ..work_on(&mut Memory::default(), &task)
+            ..run_volume_task(&mut SimAgentState::default(), &task)
         };
         let kind = Some(agent_message::Kind::VolumeResult(result));
         to_hub.send(AgentMessage { kind }).await.ok()
     }
 
     /// Runs the deferred volume tasks, reports their results, and stops deferring.
-    pub(crate) async fn work_now(&self) {
+    pub(crate) async fn run_deferred_tasks(&self) {
         let (results, to_hub) = {
-            let mut memory = self.memory.lock().unwrap();
-            memory.lazy = false;
-            let waiting = std::mem::take(&mut memory.waiting);
-            let results: Vec<_> = waiting.iter().map(|task| work_on(&mut memory, task)).collect();
-            (results, memory.late.clone())
+            let mut agent_state = self.state.lock().unwrap();
+            agent_state.defers_volume_tasks = false;
+            let deferred = std::mem::take(&mut agent_state.deferred_tasks);
+            let results: Vec<_> = deferred.iter().map(|task| run_volume_task(&mut agent_state, task)).collect();
+            (results, agent_state.deferred_result_sender.clone())
         };
         for result in results {
             let kind = Some(agent_message::Kind::VolumeResult(result));
@@ -303,15 +303,15 @@ impl SimAgent {
 
     /// Applies `change` to the node's host network status and sends the new status to the hub.
     pub(crate) async fn report_network(&self, change: impl FnOnce(&mut HostNetworkStatus)) {
-        crate::harness::until("the node has a session", async || {
-            self.memory.lock().unwrap().session.is_some().then_some(())
+        crate::harness::wait_until("the node has a session", async || {
+            self.state.lock().unwrap().session.is_some().then_some(())
         })
         .await;
         let (status, to_hub) = {
-            let mut memory = self.memory.lock().unwrap();
-            change(memory.network.as_mut().unwrap());
-            let (mut status, to_hub) = memory.session.clone().unwrap();
-            status.network.clone_from(&memory.network);
+            let mut agent_state = self.state.lock().unwrap();
+            change(agent_state.network.as_mut().unwrap());
+            let (mut status, to_hub) = agent_state.session.clone().unwrap();
+            status.network.clone_from(&agent_state.network);
             (status, to_hub)
         };
         let kind = Some(agent_message::Kind::Status(status));
@@ -319,23 +319,23 @@ impl SimAgent {
     }
 
     pub(crate) fn guests(&self) -> Vec<Guest> {
-        self.memory.lock().unwrap().guests.values().cloned().collect()
+        self.state.lock().unwrap().guests.values().cloned().collect()
     }
 }
 
-impl Talk {
+impl HubConnection {
     /// Registers with the hub, sends the inventory, and handles the hub's messages until the stream ends.
-    async fn session(
+    async fn run_session(
         &self,
         node: &str,
-        size: Size,
+        profile: NodeProfile,
         messages: mpsc::Receiver<AgentMessage>,
     ) -> Result<(), tonic::Status> {
         let status = NodeStatus {
-            vcpus: size.vcpus,
-            memory_bytes: size.memory_mib << 20,
+            vcpus: profile.vcpus,
+            memory_bytes: profile.memory_mib << 20,
             disk_bytes: 100 << 30,
-            network_mode: size.network.to_owned(),
+            network_mode: profile.network_mode.to_owned(),
             accelerator: "tcg".to_owned(),
             accelerator_reason: "simulated".to_owned(),
             labels: [("rack".to_owned(), node.to_owned())].into(),
@@ -345,13 +345,13 @@ impl Talk {
             } else {
                 Vec::new()
             },
-            host: crate::platform::host(&self.features),
-            network: self.memory.lock().unwrap().network.clone(),
+            host: crate::platform::host_info(&self.features),
+            network: self.state.lock().unwrap().network.clone(),
             ..NodeStatus::default()
         };
-        self.memory.lock().unwrap().session = Some((status.clone(), self.to_hub.clone()));
+        self.state.lock().unwrap().session = Some((status.clone(), self.to_hub.clone()));
         let incarnation = uuid::Uuid::now_v7().to_string();
-        self.say(agent_message::Kind::Hello(Hello {
+        self.send(agent_message::Kind::Hello(Hello {
             node: node.to_owned(),
             boot_id: "boot".to_owned(),
             incarnation,
@@ -363,14 +363,14 @@ impl Talk {
         }))
         .await;
         let vms: Vec<Observed> = {
-            let memory = self.memory.lock().unwrap();
-            memory
+            let agent_state = self.state.lock().unwrap();
+            agent_state
                 .guests
                 .values()
-                .map(|guest| self.observed(guest, guest.state))
+                .map(|guest| self.status_report(guest, guest.state))
                 .collect()
         };
-        self.say(agent_message::Kind::Inventory(Inventory {
+        self.send(agent_message::Kind::Inventory(Inventory {
             vms,
             orphans: Vec::new(),
         }))
@@ -378,17 +378,17 @@ impl Talk {
         let mut hub = AgentHubClient::new(self.hub.clone());
         let mut from_hub = hub.session(ReceiverStream::new(messages)).await?.into_inner();
         while let Some(message) = from_hub.message().await? {
-            self.hear(message).await;
+            self.handle_message(message).await;
         }
         Ok(())
     }
 
-    async fn say(&self, kind: agent_message::Kind) {
+    async fn send(&self, kind: agent_message::Kind) {
         let _ = self.to_hub.send(AgentMessage { kind: Some(kind) }).await;
     }
 
     /// Builds the status report for `guest` in `state`.
-    fn observed(&self, guest: &Guest, state: VmState) -> Observed {
+    fn status_report(&self, guest: &Guest, state: VmState) -> Observed {
         Observed {
             // Like an older agent, report no cause, so that the server must classify the reason text.
             cause: 0,
@@ -403,17 +403,17 @@ impl Talk {
             accelerator: "tcg".to_owned(),
             paused: guest.paused,
             resets: guest.assignment.resets,
-            volumes: volumes(guest, state),
+            volumes: volume_reports(guest, state),
             volumes_known: matches!(state, VmState::Running | VmState::Stopped),
-            passage: passage(guest),
+            passage: migration_progress(guest),
             platform: (guest.assignment.spec.as_ref())
                 .filter(|_| state == VmState::Running)
-                .and_then(|spec| crate::platform::running(&self.features, spec)),
-            snapshots: crate::snapshots::report(&guest.assignment),
+                .and_then(|spec| crate::platform::running_platform(&self.features, spec)),
+            snapshots: crate::snapshots::snapshot_report(&guest.assignment),
             disks: None,
             running: (state == VmState::Running
                 && self.features.iter().any(|feature| feature == "vm_update"))
-            .then(|| guest.running.clone()),
+            .then(|| guest.running_config.clone()),
             meter: match state {
                 VmState::Running | VmState::Stopped => Some(METER),
                 VmState::Gone => Some(Meter {
@@ -425,13 +425,13 @@ impl Talk {
         }
     }
 
-    async fn hear(&self, message: HubMessage) {
+    async fn handle_message(&self, message: HubMessage) {
         let kind = message.kind.unwrap();
-        let impostor = self.memory.lock().unwrap().impostor.clone();
+        let impostor = self.state.lock().unwrap().impostor.clone();
         if let Some(impostor) = impostor {
             impostor.respond(&kind).await;
         }
-        self.memory.lock().unwrap().heard.push(match &kind {
+        self.state.lock().unwrap().received_messages.push(match &kind {
             hub_message::Kind::Welcome(_) => "welcome",
             hub_message::Kind::FullSync(_) => "full sync",
             hub_message::Kind::Delta(_) => "delta",
@@ -449,25 +449,25 @@ impl Talk {
         match kind {
             hub_message::Kind::Welcome(_) | hub_message::Kind::SyncTrash(_) => {}
             hub_message::Kind::EdgePlan(_) | hub_message::Kind::StoragePlan(_) => {}
-            hub_message::Kind::HostNetworks(sent) => self.memory.lock().unwrap().host_networks = Some(sent),
+            hub_message::Kind::HostNetworks(networks) => self.state.lock().unwrap().host_networks = Some(networks),
             hub_message::Kind::FullSync(sync) => {
                 for assignment in sync.assignments {
                     self.apply(assignment).await;
                 }
-                self.say(agent_message::Kind::AckRevision(sync.revision)).await;
+                self.send(agent_message::Kind::AckRevision(sync.revision)).await;
             }
             hub_message::Kind::Delta(delta) => {
                 for assignment in delta.upserts {
                     self.apply(assignment).await;
                 }
                 for vm in delta.removed_vm_ids {
-                    self.memory.lock().unwrap().guests.remove(&vm);
+                    self.state.lock().unwrap().guests.remove(&vm);
                 }
             }
             hub_message::Kind::Action(action) => {
                 let ok = {
-                    let mut memory = self.memory.lock().unwrap();
-                    memory
+                    let mut agent_state = self.state.lock().unwrap();
+                    agent_state
                         .guests
                         .get_mut(&action.vm_id)
                         .map(|guest| guest.resets += 1)
@@ -478,44 +478,44 @@ impl Talk {
                     ok,
                     error: String::new(),
                 };
-                self.say(agent_message::Kind::ActionResult(result)).await;
+                self.send(agent_message::Kind::ActionResult(result)).await;
             }
             hub_message::Kind::GuestCall(call) => {
-                let reply = crate::agent_guest::respond(&mut self.memory.lock().unwrap(), call);
+                let reply = crate::agent_guest::respond(&mut self.state.lock().unwrap(), call);
                 crate::agent_guest::send(self.hub.clone(), reply).await;
             }
-            hub_message::Kind::OpenConsole(open) => self.console(open),
+            hub_message::Kind::OpenConsole(request) => self.serve_console(request),
             hub_message::Kind::OpenTransfer(id) => {
-                let transfer = crate::agent_disks::serve(self.hub.clone(), self.memory.clone(), id);
+                let transfer = crate::agent_disks::serve(self.hub.clone(), self.state.clone(), id);
                 self.tasks
                     .spawn("simulated transfer", Kind::Background, async move {
                         transfer.await;
                         Ok(())
                     });
             }
-            hub_message::Kind::Firewall(told) => {
-                let mut memory = self.memory.lock().unwrap();
-                if told.full {
-                    memory.firewall.clear();
+            hub_message::Kind::Firewall(update) => {
+                let mut agent_state = self.state.lock().unwrap();
+                if update.full {
+                    agent_state.firewall.clear();
                 }
-                for id in &told.removed_groups {
-                    memory.firewall.remove(id);
+                for id in &update.removed_groups {
+                    agent_state.firewall.remove(id);
                 }
-                let groups = told.groups.into_iter().map(|group| (group.id.clone(), group));
-                memory.firewall.extend(groups);
+                let groups = update.groups.into_iter().map(|group| (group.id.clone(), group));
+                agent_state.firewall.extend(groups);
             }
             hub_message::Kind::VolumeWork(work) => {
                 for task in work.tasks {
                     let result = {
-                        let mut memory = self.memory.lock().unwrap();
-                        if memory.lazy {
-                            memory.waiting.push(task);
-                            memory.late = Some(self.to_hub.clone());
+                        let mut agent_state = self.state.lock().unwrap();
+                        if agent_state.defers_volume_tasks {
+                            agent_state.deferred_tasks.push(task);
+                            agent_state.deferred_result_sender = Some(self.to_hub.clone());
                             continue;
                         }
-                        work_on(&mut memory, &task)
+                        run_volume_task(&mut agent_state, &task)
                     };
-                    self.say(agent_message::Kind::VolumeResult(result)).await;
+                    self.send(agent_message::Kind::VolumeResult(result)).await;
                 }
             }
         }
@@ -524,53 +524,53 @@ impl Talk {
     /// Applies an assignment to its guest and reports each state that the guest passes through.
     async fn apply(&self, assignment: Assignment) {
         let vm = assignment.vm_id.clone();
-        let before = {
-            let mut memory = self.memory.lock().unwrap();
-            let fresh = Guest {
+        let previous_state = {
+            let mut agent_state = self.state.lock().unwrap();
+            let new_guest = Guest {
                 assignment: assignment.clone(),
                 state: VmState::Unspecified,
                 starts: 0,
                 resets: assignment.resets,
                 paused: false,
-                kept: Vec::new(),
-                way: Way::Here,
-                running: RunningConfig::default(),
-                booted: assignment.generation,
-                mood: Mood::Willing,
+                unreleased_volumes: Vec::new(),
+                migration_state: GuestMigrationState::Local,
+                running_config: RunningConfig::default(),
+                boot_generation: assignment.generation,
+                migration_behavior: MigrationBehavior::Succeed,
             };
-            let memory = &mut *memory;
-            let guest = memory.guests.entry(vm.clone()).or_insert(fresh);
-            guest.way = way(guest, &assignment, memory.mood);
-            guest.mood = memory.mood;
-            if memory.clinging {
-                let kept = guest
+            let agent_state = &mut *agent_state;
+            let guest = agent_state.guests.entry(vm.clone()).or_insert(new_guest);
+            guest.migration_state = next_migration_state(guest, &assignment, agent_state.migration_behavior);
+            guest.migration_behavior = agent_state.migration_behavior;
+            if agent_state.refuses_detach {
+                let attached = guest
                     .assignment
                     .spec
                     .as_ref()
                     .map(|spec| spec.volumes.clone())
                     .unwrap_or_default();
-                let wanted = assignment
+                let desired = assignment
                     .spec
                     .as_ref()
                     .map(|spec| spec.volumes.clone())
                     .unwrap_or_default();
-                let surplus = |v: &&Volume| wanted.iter().all(|w| w.volume_id != v.volume_id);
-                guest.kept = kept.iter().filter(surplus).cloned().collect();
+                let is_detached = |v: &&Volume| desired.iter().all(|w| w.volume_id != v.volume_id);
+                guest.unreleased_volumes = attached.iter().filter(is_detached).cloned().collect();
             } else {
-                guest.kept.clear();
+                guest.unreleased_volumes.clear();
             }
             guest.assignment = assignment.clone();
             if guest.state == VmState::Running {
                 guest.resets = guest.resets.max(assignment.resets);
             }
             guest.paused = assignment.paused;
-            if guest.state == VmState::Running && guest.booted < assignment.boot_generation {
+            if guest.state == VmState::Running && guest.boot_generation < assignment.boot_generation {
                 guest.state = VmState::Stopping;
             }
             let spec = assignment.spec.clone().unwrap_or_default();
             if guest.state != VmState::Running {
-                guest.booted = assignment.generation;
-                guest.running = RunningConfig {
+                guest.boot_generation = assignment.generation;
+                guest.running_config = RunningConfig {
                     memory_bytes: spec.memory_bytes,
                     settings_json: spec.settings_json,
                     name: spec.name,
@@ -578,47 +578,47 @@ impl Talk {
                     ..RunningConfig::default()
                 };
             }
-            guest.running.vcpus = guest.running.vcpus.max(spec.vcpus);
-            guest.running.disk_bytes = spec.disk_bytes;
-            guest.running.movable = spec.movable;
+            guest.running_config.vcpus = guest.running_config.vcpus.max(spec.vcpus);
+            guest.running_config.disk_bytes = spec.disk_bytes;
+            guest.running_config.movable = spec.movable;
             guest.state
         };
         let power = Power::try_from(assignment.power).unwrap();
-        let hung = self.memory.lock().unwrap().hung_shutdown;
-        let steps: &[VmState] = match (assignment.delete, power, before) {
+        let hung_state = self.state.lock().unwrap().hung_shutdown;
+        let steps: &[VmState] = match (assignment.delete, power, previous_state) {
             (false, ..) if assignment.migrate_in.is_some() => &[VmState::Preparing],
             (true, ..) => &[VmState::Stopping, VmState::Gone],
             (_, Power::On, VmState::Running) => &[VmState::Running],
             (_, Power::On, _) => &[VmState::Preparing, VmState::Starting, VmState::Running],
-            _ if hung.is_some() && power != Power::OffForced => hung.as_slice(),
+            _ if hung_state.is_some() && power != Power::OffForced => hung_state.as_slice(),
             (_, _, VmState::Running) => &[VmState::Stopping, VmState::Stopped],
             _ => &[VmState::Stopped],
         };
         for state in steps {
-            let seen = {
-                let mut memory = self.memory.lock().unwrap();
-                let Some(guest) = memory.guests.get_mut(&vm) else {
+            let report = {
+                let mut agent_state = self.state.lock().unwrap();
+                let Some(guest) = agent_state.guests.get_mut(&vm) else {
                     return;
                 };
                 guest.starts += u32::from(*state == VmState::Starting);
-                guest.state = match guest.way {
+                guest.state = match guest.migration_state {
                     // An incoming guest counts as running here, although it is reported as `Preparing`.
-                    Way::Coming(_) if !assignment.delete => VmState::Running,
+                    GuestMigrationState::Incoming(_) if !assignment.delete => VmState::Running,
                     _ => *state,
                 };
-                let seen = self.observed(guest, *state);
+                let report = self.status_report(guest, *state);
                 if *state == VmState::Gone {
-                    memory.guests.remove(&vm);
+                    agent_state.guests.remove(&vm);
                 }
-                seen
+                report
             };
-            self.say(agent_message::Kind::Observed(seen)).await;
+            self.send(agent_message::Kind::Observed(report)).await;
         }
     }
 
     /// Serves a console that prints a login prompt and echoes its input in upper case. The input `bye` closes
     /// it.
-    fn console(&self, open: OpenConsole) {
+    fn serve_console(&self, open: OpenConsole) {
         let hub = self.hub.clone();
         self.tasks
             .spawn("simulated console", Kind::Background, async move {
@@ -631,11 +631,11 @@ impl Talk {
                 let (to_hub, chunks) = mpsc::channel(8);
                 to_hub.send(chunk(b"login: ")).await?;
                 let mut hub = AgentHubClient::new(hub);
-                let mut typed = hub
+                let mut input = hub
                     .console_attach(ReceiverStream::new(chunks))
                     .await?
                     .into_inner();
-                while let Some(text) = typed.message().await? {
+                while let Some(text) = input.message().await? {
                     if text.data == b"bye" {
                         break;
                     }
@@ -647,99 +647,99 @@ impl Talk {
 }
 
 /// Returns the guest's migration state after `assignment` has been applied.
-fn way(guest: &Guest, told: &Assignment, mood: Mood) -> Way {
-    let reachable = told.migrate_out.as_ref().filter(|out| !out.address.is_empty());
-    match (guest.way, reachable) {
-        (_, _) if told.delete => Way::Here,
+fn next_migration_state(guest: &Guest, assignment: &Assignment, behavior: MigrationBehavior) -> GuestMigrationState {
+    let outgoing = assignment.migrate_out.as_ref().filter(|out| !out.address.is_empty());
+    match (guest.migration_state, outgoing) {
+        (_, _) if assignment.delete => GuestMigrationState::Local,
         // A guest that was handed over stays paused until its migration is aborted (`spent_epoch`) or the
         // assignment reaches that epoch.
-        (Way::Handed(epoch), _) if told.epoch < epoch && told.spent_epoch < epoch => Way::Handed(epoch),
-        _ if told.migrate_in.is_some() => Way::Coming(told.epoch),
-        (_, Some(out)) if mood == Mood::Willing && (out.offline || guest.state == VmState::Running) => {
-            Way::Handed(out.epoch)
+        (GuestMigrationState::HandedOver(epoch), _) if assignment.epoch < epoch && assignment.spent_epoch < epoch => GuestMigrationState::HandedOver(epoch),
+        _ if assignment.migrate_in.is_some() => GuestMigrationState::Incoming(assignment.epoch),
+        (_, Some(out)) if behavior == MigrationBehavior::Succeed && (out.offline || guest.state == VmState::Running) => {
+            GuestMigrationState::HandedOver(out.epoch)
         }
-        _ => Way::Here,
+        _ => GuestMigrationState::Local,
     }
 }
 
 /// Builds the migration progress report for `guest`, if there is anything to report.
-fn passage(guest: &Guest) -> Option<Passage> {
-    let told = &guest.assignment;
-    let trouble = if guest.mood == Mood::Clumsy {
+fn migration_progress(guest: &Guest) -> Option<Passage> {
+    let assignment = &guest.assignment;
+    let error = if guest.migration_behavior == MigrationBehavior::Fail {
         "it slipped"
     } else {
         ""
     };
-    let address = if guest.mood == Mood::Silent {
+    let address = if guest.migration_behavior == MigrationBehavior::Stall {
         ""
     } else {
         "192.0.2.7:4000"
     };
-    match guest.way {
-        Way::Coming(epoch) => Some(Passage {
+    match guest.migration_state {
+        GuestMigrationState::Incoming(epoch) => Some(Passage {
             epoch,
             arriving: true,
             address: address.to_owned(),
-            trouble: trouble.to_owned(),
+            trouble: error.to_owned(),
             ..Passage::default()
         }),
-        Way::Handed(epoch) => Some(Passage {
+        GuestMigrationState::HandedOver(epoch) => Some(Passage {
             epoch,
             handed_over: true,
             stood_ms: 90,
             ..Passage::default()
         }),
-        Way::Here => told
+        GuestMigrationState::Local => assignment
             .migrate_out
             .as_ref()
-            .filter(|_| guest.mood == Mood::Clumsy)
+            .filter(|_| guest.migration_behavior == MigrationBehavior::Fail)
             .map(|out| Passage {
                 epoch: out.epoch,
-                trouble: trouble.to_owned(),
+                trouble: error.to_owned(),
                 ..Passage::default()
             }),
     }
 }
 
 /// Reports the volumes that a running guest has open, including those that it refused to release.
-fn volumes(guest: &Guest, state: VmState) -> Vec<VolumeSeen> {
+fn volume_reports(guest: &Guest, state: VmState) -> Vec<VolumeSeen> {
     if state != VmState::Running {
         return Vec::new();
     }
-    let seen = |volume: &Volume| VolumeSeen {
+    let report = |volume: &Volume| VolumeSeen {
         volume_id: volume.volume_id.clone(),
         epoch: volume.epoch,
         plugged: true,
         size_bytes: volume.size_bytes,
         ..VolumeSeen::default()
     };
-    let wanted = guest
+    let desired = guest
         .assignment
         .spec
         .iter()
         .flat_map(|spec| spec.volumes.iter().chain(&spec.boot_volume));
-    let kept = guest.kept.iter().map(|volume| VolumeSeen {
+    let unreleased = guest.unreleased_volumes.iter().map(|volume| VolumeSeen {
         kept: true,
         trouble: "it is mounted".to_owned(),
-        ..seen(volume)
+        ..report(volume)
     });
-    wanted.map(seen).chain(kept).collect()
+    desired.map(report).chain(unreleased).collect()
 }
 
 /// Creates, grows or deletes a volume's simulated file.
-fn work_on(memory: &mut Memory, task: &VolumeTask) -> VolumeWorkResult {
+fn run_volume_task(agent_state: &mut SimAgentState, task: &VolumeTask) -> VolumeWorkResult {
     let volume = task.volume.clone().unwrap();
     if !volume.source_id.is_empty() {
-        memory
-            .copied
+        agent_state
+            .copy_sources
             .insert(volume.volume_id.clone(), volume.source_id.clone());
     }
-    let files = &mut memory.files;
+    let files = &mut agent_state.volume_files;
     if task.delete {
         files.remove(&volume.volume_id);
     } else {
-        let size = files.entry(volume.volume_id.clone()).or_default();
-        *size = volume.size_bytes.max(*size);
+        let file_size = files.entry(volume.volume_id.clone()).or_default();
+        *file_size = volume.size_bytes.max(*file_size);
     }
     VolumeWorkResult {
         size_bytes: files.get(&volume.volume_id).copied().unwrap_or(0),

@@ -14,15 +14,15 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use crate::agent::Memory;
+use crate::agent::SimAgentState;
 
-const CHUNK: usize = 4 << 20;
+const CHUNK_BYTES: usize = 4 << 20;
 
 /// The contents of disks and state files, by `VM_ID/root`, `VM_ID/state/NAME` or `VOLUME_ID`. An unknown disk is 1 MiB
 /// of zeros. Exports are never incremental.
 pub(crate) type Disks = BTreeMap<String, Vec<u8>>;
 
-fn key(request: &TransferRequest, kind: &Kind) -> String {
+fn disk_key(request: &TransferRequest, kind: &Kind) -> String {
     match kind {
         Kind::Root(_) => format!("{}/root", request.vm_id),
         Kind::StateFile(name) => format!("{}/state/{name}", request.vm_id),
@@ -32,7 +32,7 @@ fn key(request: &TransferRequest, kind: &Kind) -> String {
 
 /// Returns the items that an export covers: one volume, the listed items, or by default all of the VM's disks
 /// and state files.
-fn exported_kinds(memory: &Memory, request: &TransferRequest) -> Vec<Kind> {
+fn exported_kinds(agent_state: &SimAgentState, request: &TransferRequest) -> Vec<Kind> {
     if let Some(volume) = &request.volume {
         return vec![Kind::VolumeId(volume.volume_id.clone())];
     }
@@ -43,31 +43,31 @@ fn exported_kinds(memory: &Memory, request: &TransferRequest) -> Vec<Kind> {
             .filter_map(|item| item.kind.clone())
             .collect();
     }
-    let spec = memory.guests[&request.vm_id].assignment.spec.clone().unwrap();
+    let spec = agent_state.guests[&request.vm_id].assignment.spec.clone().unwrap();
     let volumes = spec
         .volumes
         .into_iter()
         .map(|volume| Kind::VolumeId(volume.volume_id));
-    let prefix = key(request, &Kind::StateFile(String::new()));
-    let state = memory.disks.keys().filter_map(|key| key.strip_prefix(&prefix));
-    let state = state.map(|name| Kind::StateFile(name.to_owned()));
+    let prefix = disk_key(request, &Kind::StateFile(String::new()));
+    let state_files = agent_state.disks.keys().filter_map(|key| key.strip_prefix(&prefix));
+    let state_files = state_files.map(|name| Kind::StateFile(name.to_owned()));
     std::iter::once(Kind::Root(true))
         .chain(volumes)
-        .chain(state)
+        .chain(state_files)
         .collect()
 }
 
-fn export(memory: &Memory, request: &TransferRequest) -> Vec<Frame> {
-    let guest = memory.guests.get(&request.vm_id);
+fn export_frames(agent_state: &SimAgentState, request: &TransferRequest) -> Vec<Frame> {
+    let guest = agent_state.guests.get(&request.vm_id);
     let mut ready = TransferReady {
         running: guest.is_some_and(|guest| guest.state == VmState::Running),
         ..TransferReady::default()
     };
     let mut frames = Vec::new();
-    for (item, kind) in (0..).zip(exported_kinds(memory, request)) {
-        let bytes = memory.disks.get(&key(request, &kind)).cloned();
+    for (item, kind) in (0..).zip(exported_kinds(agent_state, request)) {
+        let bytes = agent_state.disks.get(&disk_key(request, &kind)).cloned();
         let bytes = bytes.unwrap_or_else(|| vec![0; 1 << 20]);
-        for (offset, chunk) in (0..).step_by(CHUNK).zip(bytes.chunks(CHUNK)) {
+        for (offset, chunk) in (0..).step_by(CHUNK_BYTES).zip(bytes.chunks(CHUNK_BYTES)) {
             let content = Some(if chunk == vec![0; chunk.len()] {
                 Content::ZeroBytes(chunk.len() as u64)
             } else {
@@ -91,15 +91,15 @@ fn export(memory: &Memory, request: &TransferRequest) -> Vec<Frame> {
 }
 
 /// Serves one export or import. Returns `None` if the server closed the stream early.
-pub(crate) async fn serve(hub: Channel, memory: Arc<Mutex<Memory>>, id: String) -> Option<()> {
-    let (out, queue) = mpsc::channel(2);
-    let send = |frame| out.send(TransferFrame { kind: Some(frame) });
+pub(crate) async fn serve(hub: Channel, agent_state: Arc<Mutex<SimAgentState>>, id: String) -> Option<()> {
+    let (outbound, queue) = mpsc::channel(2);
+    let send = |frame| outbound.send(TransferFrame { kind: Some(frame) });
     send(Frame::Attach(id)).await.ok()?;
-    let mut client = DiskTransferClient::new(hub).max_decoding_message_size(2 * CHUNK);
+    let mut client = DiskTransferClient::new(hub).max_decoding_message_size(2 * CHUNK_BYTES);
     let mut inbound = client.attach(ReceiverStream::new(queue)).await.ok()?.into_inner();
     match inbound.message().await.ok()??.kind? {
         Frame::Export(request) => {
-            let frames = export(&memory.lock().unwrap(), &request);
+            let frames = export_frames(&agent_state.lock().unwrap(), &request);
             for frame in frames {
                 send(frame).await.ok()?;
             }
@@ -126,12 +126,12 @@ pub(crate) async fn serve(hub: Channel, memory: Arc<Mutex<Memory>>, id: String) 
             let keys = request
                 .items
                 .iter()
-                .map(|item| key(&request, item.kind.as_ref().unwrap()));
-            memory.lock().unwrap().disks.extend(keys.zip(staged));
+                .map(|item| disk_key(&request, item.kind.as_ref().unwrap()));
+            agent_state.lock().unwrap().disks.extend(keys.zip(staged));
             send(Frame::Done(true)).await.ok()?;
         }
         other => panic!("unexpected as a request: {other:?}"),
     }
-    drop(out);
+    drop(outbound);
     inbound.message().await.ok().map(drop)
 }

@@ -9,13 +9,13 @@ use plasmavmc_client::agent::{
 use plasmavmc_client::guest::MAX_OUTPUT_BYTES;
 use tonic::transport::Channel;
 
-use crate::agent::Memory;
+use crate::agent::SimAgentState;
 
 pub(crate) async fn send(hub: Channel, reply: GuestReply) {
     let _ = GuestCallsClient::new(hub).reply(reply).await;
 }
 
-pub(crate) fn respond(memory: &mut Memory, call: GuestCall) -> GuestReply {
+pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> GuestReply {
     let mut reply = GuestReply {
         call_id: call.call_id,
         ..GuestReply::default()
@@ -30,8 +30,8 @@ pub(crate) fn respond(memory: &mut Memory, call: GuestCall) -> GuestReply {
         Request::Pools(_) => {}
         // Process ids increase, so that a test can detect a command that was started twice.
         Request::ExecStart(start) => {
-            let pid = memory.guest_files.len() as u32;
-            memory.guest_files.insert(format!("/stdin/{pid}"), start.stdin);
+            let pid = agent_state.guest_files.len() as u32;
+            agent_state.guest_files.insert(format!("/stdin/{pid}"), start.stdin);
             reply.exec.get_or_insert_default().pid = pid;
         }
         Request::ExecPoll(poll) => {
@@ -39,12 +39,12 @@ pub(crate) fn respond(memory: &mut Memory, call: GuestCall) -> GuestReply {
                 pid: poll.pid,
                 state: exec_report::State::Exited.into(),
                 exit_code: Some(3),
-                stdout: memory.guest_files[&format!("/stdin/{}", poll.pid)].clone(),
+                stdout: agent_state.guest_files[&format!("/stdin/{}", poll.pid)].clone(),
                 stderr: vec![0; MAX_OUTPUT_BYTES],
                 ..ExecReport::default()
             });
         }
-        Request::FileRead(read) => match memory.guest_files.get(&read.path) {
+        Request::FileRead(read) => match agent_state.guest_files.get(&read.path) {
             Some(file) => {
                 let rest = &file[read.offset as usize..];
                 reply.data = rest[..rest.len().min(read.length as usize)].to_vec();
@@ -57,13 +57,13 @@ pub(crate) fn respond(memory: &mut Memory, call: GuestCall) -> GuestReply {
             }
         },
         Request::FileWrite(write) => {
-            let file = memory.guest_files.entry(write.path).or_default();
+            let file = agent_state.guest_files.entry(write.path).or_default();
             file.resize(write.offset as usize, 0);
             file.extend(write.data);
         }
-        Request::Counters(wanted) => {
-            let guests = memory.guests.iter();
-            let guests = guests.filter(|(id, _)| wanted.vm_ids.is_empty() || wanted.vm_ids.contains(id));
+        Request::Counters(query) => {
+            let guests = agent_state.guests.iter();
+            let guests = guests.filter(|(id, _)| query.vm_ids.is_empty() || query.vm_ids.contains(id));
             reply.counters.extend(guests.map(|(id, guest)| UsageCounters {
                 vm_id: id.clone(),
                 name: guest.assignment.spec.clone().unwrap().name,
@@ -73,14 +73,14 @@ pub(crate) fn respond(memory: &mut Memory, call: GuestCall) -> GuestReply {
             }));
             reply
                 .counters
-                .extend(wanted.vm_ids.is_empty().then(|| UsageCounters {
+                .extend(query.vm_ids.is_empty().then(|| UsageCounters {
                     cpus: Some(8),
                     ..UsageCounters::default()
                 }));
         }
-        Request::History(wanted) => {
+        Request::History(query) => {
             let point = UsagePoint {
-                time_s: wanted.since_s,
+                time_s: query.since_s,
                 values: vec![0.25, f32::NAN],
             };
             reply.history = Some(UsageHistory {

@@ -3,44 +3,44 @@
 use hearth_types::ErrorKind;
 use plasmavmc_client::types::{VmCreate, VolumeCreate, VolumeState};
 
-use crate::agent::{KEEPS, SMALL, SimAgent};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::{gone, settled};
-use crate::volumes::is;
+use crate::agent::{WITH_VOLUMES, SMALL, SimAgent};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
+use crate::volumes::wait_for_volume_state;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
+async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_kept() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let hub = vec![server.endpoint()];
     let _old = SimAgent::start(&cluster, "old", hub.clone(), SMALL).await;
-    until("the old node registers", async || {
+    wait_until("the old node registers", async || {
         (client.list_nodes().await.unwrap().items.len() == 1).then_some(())
     })
     .await;
-    let own = VmCreate {
+    let request = VmCreate {
         volume_class: Some("shared".to_owned()),
         ha: true,
         ..VmCreate::new("web", "tiny")
     };
-    let refused = client.create_vm(&project, &own, None).await.unwrap_err();
-    assert!(refused.to_string().contains("it lacks the feature"), "{refused}");
-    let agent = SimAgent::start(&cluster, "node1", hub, KEEPS).await;
-    until("the second node registers", async || {
+    let rejection = client.create_vm(&project, &request, None).await.unwrap_err();
+    assert!(rejection.to_string().contains("it lacks the feature"), "{rejection}");
+    let agent = SimAgent::start(&cluster, "node1", hub, WITH_VOLUMES).await;
+    wait_until("the second node registers", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
-    let created = client.create_vm(&project, &own, Some("web")).await.unwrap();
+    let created = client.create_vm(&project, &request, Some("web")).await.unwrap();
     assert_eq!(
-        client.create_vm(&project, &own, Some("web")).await.unwrap(),
+        client.create_vm(&project, &request, Some("web")).await.unwrap(),
         created
     );
-    let web = settled(&client, &project, "web").await;
+    let web = wait_until_settled(&client, &project, "web").await;
     assert_eq!(
         (web.node.as_deref(), web.boot_volume.as_deref()),
         (Some("node1"), Some("web"))
     );
-    let volume = is(&client, &project, "web", VolumeState::Attached).await;
+    let volume = wait_for_volume_state(&client, &project, "web", VolumeState::Attached).await;
     assert_eq!(
         (volume.class.as_str(), volume.image.as_deref(), volume.size_bytes),
         ("shared", Some("tiny"), 1 << 20)
@@ -54,16 +54,16 @@ async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
         (quota.disk_bytes_used, quota.volumes_used, quota.volume_bytes_used),
         (0, 1, 1 << 20)
     );
-    let refused = client.detach_volume(&project, &name("web")).await.unwrap_err();
+    let rejection = client.detach_volume(&project, &name("web")).await.unwrap_err();
     assert!(
-        refused.to_string().contains("is the VM's boot volume"),
-        "{refused}"
+        rejection.to_string().contains("is the VM's boot volume"),
+        "{rejection}"
     );
     client.delete_vm(&project, &name("web")).await.unwrap();
-    gone(&client, &project, "web").await;
-    until("the boot volume is deleted with the VM", async || {
-        let seen = client.get_volume(&project, &name("web")).await;
-        seen.is_err_and(|error| error.is_not_found()).then_some(())
+    wait_until_deleted(&client, &project, "web").await;
+    wait_until("the boot volume is deleted with the VM", async || {
+        let result = client.get_volume(&project, &name("web")).await;
+        result.is_err_and(|error| error.is_not_found()).then_some(())
     })
     .await;
 
@@ -74,41 +74,41 @@ async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
         ..VolumeCreate::default()
     };
     client.create_volume(&project, &root).await.unwrap();
-    is(&client, &project, "root", VolumeState::Available).await;
-    let from = |vm: &str, ha| VmCreate {
+    wait_for_volume_state(&client, &project, "root", VolumeState::Available).await;
+    let boot_from_root = |vm: &str, ha| VmCreate {
         boot_volume: Some("root".to_owned()),
         ha,
         ..VmCreate::new(vm, "")
     };
-    let refused = client
-        .create_vm(&project, &from("a", true), None)
+    let rejection = client
+        .create_vm(&project, &boot_from_root("a", true), None)
         .await
         .unwrap_err();
     assert!(
-        refused.to_string().contains("cannot use a local volume"),
-        "{refused}"
+        rejection.to_string().contains("cannot use a local volume"),
+        "{rejection}"
     );
-    let both = VmCreate {
+    let image_and_volume = VmCreate {
         image: "tiny".to_owned(),
-        ..from("a", false)
+        ..boot_from_root("a", false)
     };
-    let refused = client.create_vm(&project, &both, None).await.unwrap_err();
-    assert_eq!(refused.kind(), Some(ErrorKind::InvalidArgument), "{refused}");
+    let rejection = client.create_vm(&project, &image_and_volume, None).await.unwrap_err();
+    assert_eq!(rejection.kind(), Some(ErrorKind::InvalidArgument), "{rejection}");
     for vm in ["a", "b"] {
-        client.create_vm(&project, &from(vm, false), None).await.unwrap();
-        settled(&client, &project, vm).await;
-        let refused = client
-            .create_vm(&project, &from("c", false), None)
+        client.create_vm(&project, &boot_from_root(vm, false), None).await.unwrap();
+        wait_until_settled(&client, &project, vm).await;
+        let rejection = client
+            .create_vm(&project, &boot_from_root("c", false), None)
             .await
             .unwrap_err();
-        assert_eq!(refused.kind(), Some(ErrorKind::FailedPrecondition), "{refused}");
+        assert_eq!(rejection.kind(), Some(ErrorKind::FailedPrecondition), "{rejection}");
         client.delete_vm(&project, &name(vm)).await.unwrap();
-        gone(&client, &project, vm).await;
-        is(&client, &project, "root", VolumeState::Available).await;
+        wait_until_deleted(&client, &project, vm).await;
+        wait_for_volume_state(&client, &project, "root", VolumeState::Available).await;
     }
     client.delete_volume(&project, &name("root")).await.unwrap();
-    until("all keys are deleted", async || {
-        cluster.keys_of_vms().await.is_empty().then_some(())
+    wait_until("all keys are deleted", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
     })
     .await;
 }

@@ -10,12 +10,12 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::{PlasmaClient, names};
 use serde_json::{Value, json};
 
-use crate::agent::{Memory, NETWORKED, SimAgent, Size};
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::gone;
+use crate::agent::{SimAgentState, NETWORKED, SimAgent, NodeProfile};
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::wait_until_deleted;
 
 async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &str) -> SimAgent {
-    let size = Size {
+    let profile = NodeProfile {
         features: &[
             "security_groups",
             "networks",
@@ -25,8 +25,8 @@ async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &st
         ],
         ..NETWORKED
     };
-    let mut memory = Memory::default();
-    memory.network = Some(HostNetworkStatus {
+    let mut agent_state = SimAgentState::default();
+    agent_state.network = Some(HostNetworkStatus {
         address: address.to_owned(),
         wireguard_missing: "the kernel has no WireGuard".to_owned(),
         ..Default::default()
@@ -35,16 +35,16 @@ async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &st
         cluster,
         node,
         vec![server.endpoint()],
-        size,
-        Arc::new(Mutex::new(memory)),
+        profile,
+        Arc::new(Mutex::new(agent_state)),
     )
     .await
 }
 
-/// Waits until the node has received a host network configuration that satisfies `fits`, and returns it.
-async fn sent(agent: &SimAgent, fits: impl Fn(&HostNetworks) -> bool) -> HostNetworks {
-    until("the node receives the host networks", async || {
-        agent.memory.lock().unwrap().host_networks.clone().filter(&fits)
+/// Waits until the node has received a host network configuration that satisfies `predicate`, and returns it.
+async fn wait_for_host_networks(agent: &SimAgent, predicate: impl Fn(&HostNetworks) -> bool) -> HostNetworks {
+    wait_until("the node receives the host networks", async || {
+        agent.state.lock().unwrap().host_networks.clone().filter(&predicate)
     })
     .await
 }
@@ -53,12 +53,12 @@ fn config(fields: Value) -> BridgedNetworkConfig {
     serde_json::from_value(fields).unwrap()
 }
 
-fn request(network: &str, fields: Value) -> BridgedNetworkCreate {
+fn network_request(network: &str, fields: Value) -> BridgedNetworkCreate {
     serde_json::from_value(json!({"name": network, "config": fields})).unwrap()
 }
 
 /// Returns the configuration of a VM whose first NIC is on the network `lan`.
-fn vm(vm: &str, mut nic: Value) -> VmConfig {
+fn bridged_vm(vm: &str, mut nic: Value) -> VmConfig {
     let mut config = VmConfig::from(plasmavmc_client::types::VmCreate::new(vm, "tiny"));
     config.vm.memory_bytes = 64 << 20;
     nic["index"] = 0.into();
@@ -68,12 +68,12 @@ fn vm(vm: &str, mut nic: Value) -> VmConfig {
 }
 
 /// Creates the network `lan`, and has the node report it as ready.
-async fn offer(client: &PlasmaClient, agent: &SimAgent, fields: Value) {
+async fn create_ready_lan(client: &PlasmaClient, agent: &SimAgent, fields: Value) {
     client
-        .create_bridged_network(&request("lan", fields))
+        .create_bridged_network(&network_request("lan", fields))
         .await
         .unwrap();
-    let lan = sent(agent, |sent| !sent.bridges.is_empty())
+    let lan = wait_for_host_networks(agent, |networks| !networks.bridges.is_empty())
         .await
         .bridges
         .remove(0);
@@ -84,7 +84,7 @@ async fn offer(client: &PlasmaClient, agent: &SimAgent, fields: Value) {
         error: String::new(),
     };
     agent.report_network(|status| status.bridges = vec![ready]).await;
-    until("the network is ready", async || {
+    wait_until("the network is ready", async || {
         let nodes = client.get_bridged_network(&name("lan")).await.unwrap().nodes;
         nodes.iter().any(|node| node.state == "ready").then_some(())
     })
@@ -92,28 +92,28 @@ async fn offer(client: &PlasmaClient, agent: &SimAgent, fields: Value) {
 }
 
 #[track_caller]
-fn is_refused<T: std::fmt::Debug>(result: Result<T, plasmavmc_client::ClientError>, reason: &str) {
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, plasmavmc_client::ClientError>, reason: &str) {
     let error = result.unwrap_err().to_string();
     assert!(error.contains(reason), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_vm_gets_the_address_that_its_node_has_seen_leased() {
+async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    cluster.world.project("other").unwrap();
-    let without = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
-    let with = start_node(&cluster, &server, "node02", "192.0.2.2/24").await;
-    offer(
+    let (server, client, project) = cluster.start_default_server().await;
+    cluster.iam.project("other").unwrap();
+    let node_without_lan = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
+    let node_with_lan = start_node(&cluster, &server, "node02", "192.0.2.2/24").await;
+    create_ready_lan(
         &client,
-        &with,
+        &node_with_lan,
         json!({"bridge": "vmbr0", "projects": ["default"]}),
     )
     .await;
 
     let other = name("other");
-    is_refused(
-        client.create_vm_from(&other, &vm("a", json!({}))).await,
+    assert_refused(
+        client.create_vm_from(&other, &bridged_vm("a", json!({}))).await,
         "network `lan` not found",
     );
     assert!(
@@ -140,13 +140,13 @@ async fn a_vm_gets_the_address_that_its_node_has_seen_leased() {
             "the LAN's DHCP server assigns",
         ),
     ] {
-        is_refused(client.create_vm_from(&project, &vm("a", nic)).await, reason);
+        assert_refused(client.create_vm_from(&project, &bridged_vm("a", nic)).await, reason);
     }
 
     let mut macs = Vec::new();
-    for new in ["a", "b", "c"] {
+    for vm_name in ["a", "b", "c"] {
         let created = client
-            .create_vm_from(&project, &vm(new, json!({})))
+            .create_vm_from(&project, &bridged_vm(vm_name, json!({})))
             .await
             .unwrap();
         assert_eq!(
@@ -155,8 +155,8 @@ async fn a_vm_gets_the_address_that_its_node_has_seen_leased() {
         );
         macs.push(created.nics[0].mac.clone());
     }
-    let number = sent(&without, |sent| {
-        sent.bridges.iter().any(|lan| lan.macs.len() == 3)
+    let number = wait_for_host_networks(&node_without_lan, |networks| {
+        networks.bridges.iter().any(|lan| lan.macs.len() == 3)
     })
     .await
     .bridges[0]
@@ -166,36 +166,36 @@ async fn a_vm_gets_the_address_that_its_node_has_seen_leased() {
         mac: macs[vm].clone(),
         address: address.to_owned(),
     };
-    let published = async |vm: &str| {
-        let found = cluster.store.get(names::key(&project, &name(vm))).await.unwrap();
-        found.map(|kv| names::parse(&kv.key, &kv.value).unwrap())
+    let dns_record = async |vm: &str| {
+        let entry = cluster.store.get(names::key(&project, &name(vm))).await.unwrap();
+        entry.map(|kv| names::parse(&kv.key, &kv.value).unwrap())
     };
     // Only leases reported by the VM's own node are accepted, and no address is assigned to two VMs.
-    without
+    node_without_lan
         .report_network(|status| status.leases = vec![lease(2, "192.0.2.66")])
         .await;
-    with.report_network(|status| status.leases = vec![lease(0, "192.0.2.50")])
+    node_with_lan.report_network(|status| status.leases = vec![lease(0, "192.0.2.50")])
         .await;
-    let record = until("the lease is published", async || published("a").await).await;
+    let record = wait_until("the lease is published", async || dns_record("a").await).await;
     assert_eq!(
         (record.addresses[0].to_string().as_str(), record.network),
         ("192.0.2.50", 0)
     );
-    with.report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
+    node_with_lan.report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
         .await;
-    with.report_network(|status| status.leases = vec![lease(0, "0.0.0.0")])
+    node_with_lan.report_network(|status| status.leases = vec![lease(0, "0.0.0.0")])
         .await;
-    until("the expired lease is withdrawn", async || {
-        published("a").await.is_none().then_some(())
+    wait_until("the expired lease is withdrawn", async || {
+        dns_record("a").await.is_none().then_some(())
     })
     .await;
     for vm in ["a", "b", "c"] {
         assert_eq!(client.get_vm(&project, &name(vm)).await.unwrap().address, None);
     }
-    with.report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
+    node_with_lan.report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
         .await;
-    until("the address is free for another VM", async || {
-        published("b").await
+    wait_until("the address is free for another VM", async || {
+        dns_record("b").await
     })
     .await;
 
@@ -204,27 +204,27 @@ async fn a_vm_gets_the_address_that_its_node_has_seen_leased() {
         client.get_bridged_network(&lan).await.unwrap().vms,
         ["default/a", "default/b", "default/c"]
     );
-    is_refused(client.delete_bridged_network(&lan).await, "still has 3 VMs");
+    assert_refused(client.delete_bridged_network(&lan).await, "still has 3 VMs");
     let tagged = config(json!({"bridge": "vmbr0", "vlan": 9}));
-    is_refused(
+    assert_refused(
         client.update_bridged_network(&lan, &tagged).await,
         "cannot change",
     );
     for vm in ["a", "b", "c"] {
         client.delete_vm(&project, &name(vm)).await.unwrap();
-        gone(&client, &project, vm).await;
+        wait_until_deleted(&client, &project, vm).await;
     }
     client.delete_bridged_network(&lan).await.unwrap();
-    assert_eq!(cluster.keys_of_vms().await, [""; 0]);
+    assert_eq!(cluster.vm_keys().await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let agent = start_node(&cluster, &server, "node01", "").await;
-    let ranged = |range: &str| json!({"uplink": "eth1", "all_projects": true, "addresses": {"subnet": "192.0.2.0/24", "range": range}});
-    offer(&client, &agent, ranged("192.0.2.10-192.0.2.11")).await;
+    let with_range = |range: &str| json!({"uplink": "eth1", "all_projects": true, "addresses": {"subnet": "192.0.2.0/24", "range": range}});
+    create_ready_lan(&client, &agent, with_range("192.0.2.10-192.0.2.11")).await;
     for (fields, reason) in [
         (json!({}), "either `bridge` or `uplink`"),
         (
@@ -238,16 +238,16 @@ async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
             "project `ghost` not found",
         ),
         (json!({"uplink": "eth1"}), "`lan` already uses `eth1`"),
-        (ranged("192.0.2.10-192.0.3.10"), "not a host address"),
+        (with_range("192.0.2.10-192.0.3.10"), "not a host address"),
     ] {
-        is_refused(
-            client.create_bridged_network(&request("other", fields)).await,
+        assert_refused(
+            client.create_bridged_network(&network_request("other", fields)).await,
             reason,
         );
     }
 
-    let create = async |new: &str, nic: Value| client.create_vm_from(&project, &vm(new, nic)).await;
-    is_refused(
+    let create = async |vm_name: &str, nic: Value| client.create_vm_from(&project, &bridged_vm(vm_name, nic)).await;
+    assert_refused(
         create("a", json!({"address": "192.0.2.1"})).await,
         "outside the range",
     );
@@ -256,13 +256,13 @@ async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
         create("b", json!({})).await.unwrap().vm.address,
         Some([192, 0, 2, 11].into())
     );
-    is_refused(create("c", json!({})).await, "no free address");
+    assert_refused(create("c", json!({})).await, "no free address");
     let update = async |range: &str| {
         client
-            .update_bridged_network(&name("lan"), &config(ranged(range)))
+            .update_bridged_network(&name("lan"), &config(with_range(range)))
             .await
     };
-    is_refused(update("192.0.2.11-192.0.2.12").await, "can only grow");
+    assert_refused(update("192.0.2.11-192.0.2.12").await, "can only grow");
     update("192.0.2.10-192.0.2.12").await.unwrap();
     assert_eq!(
         create("c", json!({})).await.unwrap().vm.address,
@@ -271,23 +271,23 @@ async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_overlay_follows_the_nodes_and_encrypts_only_if_all_can() {
+async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() {
     let cluster = Cluster::start().await;
-    let (server, client, _) = cluster.ready().await;
+    let (server, client, _) = cluster.start_default_server().await;
     let older = SimAgent::start(&cluster, "node02", vec![server.endpoint()], NETWORKED).await;
     let first = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
-    let overlay = async |peers: usize, multicast: bool| {
-        let fits = |sent: &HostNetworks| {
-            sent.overlay
+    let wait_for_overlay = async |peers: usize, multicast: bool| {
+        let predicate = |networks: &HostNetworks| {
+            networks.overlay
                 .iter()
-                .any(|overlay| (overlay.peers.len(), overlay.multicast) == (peers, multicast))
+                .any(|wait_for_overlay| (wait_for_overlay.peers.len(), wait_for_overlay.multicast) == (peers, multicast))
         };
-        sent(&first, fits).await.overlay.unwrap()
+        wait_for_host_networks(&first, predicate).await.overlay.unwrap()
     };
-    assert!(!overlay(1, true).await.tunnel_shared);
+    assert!(!wait_for_overlay(1, true).await.tunnel_shared);
     let mut encrypt = OverlayUpdate::default();
     encrypt.encrypted = Some(true);
-    is_refused(
+    assert_refused(
         client.update_overlay(&encrypt).await,
         "node01 cannot encrypt: the kernel has no WireGuard",
     );
@@ -296,36 +296,36 @@ async fn the_overlay_follows_the_nodes_and_encrypts_only_if_all_can() {
         status.wireguard_missing = String::new();
     };
     first.report_network(with_key).await;
-    sent(&first, |sent| {
-        sent.overlay
+    wait_for_host_networks(&first, |networks| {
+        networks.overlay
             .iter()
-            .any(|overlay| overlay.peers[0].public_key == "key")
+            .any(|wait_for_overlay| wait_for_overlay.peers[0].public_key == "key")
     })
     .await;
-    is_refused(
+    assert_refused(
         client.update_overlay(&encrypt).await,
         "node02 cannot encrypt: its agent is too old",
     );
-    assert!(!older.memory.lock().unwrap().heard.contains(&"host networks"));
+    assert!(!older.state.lock().unwrap().received_messages.contains(&"host networks"));
 
-    older.hang_up().await;
+    older.disconnect().await;
     let second = start_node(&cluster, &server, "node02", "198.51.100.2/24").await;
-    assert!(overlay(2, false).await.tunnel_shared);
+    assert!(wait_for_overlay(2, false).await.tunnel_shared);
     second.report_network(with_key).await;
-    until("encryption is accepted", async || {
+    wait_until("encryption is accepted", async || {
         client.update_overlay(&encrypt).await.ok()
     })
     .await;
-    sent(&second, |sent| {
-        sent.overlay.iter().any(|overlay| overlay.encrypted)
+    wait_for_host_networks(&second, |networks| {
+        networks.overlay.iter().any(|wait_for_overlay| wait_for_overlay.encrypted)
     })
     .await;
 
     // Once encryption is enabled, an older agent is refused a session and therefore gets no VMs.
     let older = SimAgent::start(&cluster, "node03", vec![server.endpoint()], NETWORKED).await;
     let _newer = start_node(&cluster, &server, "node04", "192.0.2.4/24").await;
-    overlay(3, false).await;
-    assert!(older.memory.lock().unwrap().heard.is_empty());
+    wait_for_overlay(3, false).await;
+    assert!(older.state.lock().unwrap().received_messages.is_empty());
     let nodes = client.get_overlay().await.unwrap().nodes;
     assert_eq!((nodes.len(), nodes[2].transport.as_str()), (3, "blocked"));
 }
@@ -333,8 +333,8 @@ async fn the_overlay_follows_the_nodes_and_encrypts_only_if_all_can() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    cluster.world.project("other").unwrap();
+    let (server, client, project) = cluster.start_default_server().await;
+    cluster.iam.project("other").unwrap();
     let agent = start_node(&cluster, &server, "node01", "").await;
     let settings = |range: &str, trusted: &[&str]| {
         json!({
@@ -342,7 +342,7 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
             "ipv6_prefixes": ["2001:db8::/64"], "trunk_vlans": [10], "trusted_projects": trusted},
         })
     };
-    offer(&client, &agent, settings("192.0.2.10-192.0.2.19", &["default"])).await;
+    create_ready_lan(&client, &agent, settings("192.0.2.10-192.0.2.19", &["default"])).await;
     for (fields, reason) in [
         (
             json!({"bridge": "b", "grants": {"ipv6_prefixes": ["fe80::/64"]}}),
@@ -361,17 +361,17 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
             "cannot have trunks",
         ),
     ] {
-        is_refused(
-            client.create_bridged_network(&request("bad", fields)).await,
+        assert_refused(
+            client.create_bridged_network(&network_request("bad", fields)).await,
             reason,
         );
     }
     let other = name("other");
     let router = name("router");
-    let untrusted = "may not have unfiltered or trunk NICs";
+    let untrusted_error = "may not have unfiltered or trunk NICs";
     let nic = json!({"address": "192.0.2.10", "ipv6_address": "2001:db8::10", "trunk_vlans": [10], "unfiltered": true});
     let nic = client
-        .create_vm_from(&project, &vm("router", nic))
+        .create_vm_from(&project, &bridged_vm("router", nic))
         .await
         .unwrap()
         .nics
@@ -381,8 +381,8 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         (true, vec![10], "2001:db8::10".parse().ok())
     );
     for (nic, reason) in [
-        (json!({"unfiltered": true}), untrusted),
-        (json!({"trunk_vlans": [10]}), untrusted),
+        (json!({"unfiltered": true}), untrusted_error),
+        (json!({"trunk_vlans": [10]}), untrusted_error),
         (json!({"address": "192.0.2.1"}), "not a static address"),
         (
             json!({"allowed_addresses": [{"address": "192.0.2.1"}]}),
@@ -395,32 +395,32 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         (json!({"address": "192.0.2.10"}), "already in use"),
         (json!({"ipv6_address": "2001:db8::10"}), "already in use"),
     ] {
-        is_refused(client.create_vm_from(&other, &vm("web", nic)).await, reason);
+        assert_refused(client.create_vm_from(&other, &bridged_vm("web", nic)).await, reason);
     }
     client
-        .create_vm_from(&other, &vm("web", json!({})))
+        .create_vm_from(&other, &bridged_vm("web", json!({})))
         .await
         .unwrap();
-    let change = async |project, vm: &str, fields| {
+    let update_nic = async |project, vm: &str, fields| {
         client
             .update_nic(project, &name(vm), 0, &serde_json::from_value(fields).unwrap())
             .await
     };
-    is_refused(
-        change(&other, "web", json!({"unfiltered": true})).await,
-        untrusted,
+    assert_refused(
+        update_nic(&other, "web", json!({"unfiltered": true})).await,
+        untrusted_error,
     );
-    is_refused(
-        change(&project, "router", json!({"trunk_vlans": [20]})).await,
+    assert_refused(
+        update_nic(&project, "router", json!({"trunk_vlans": [20]})).await,
         "does not offer VLAN 20",
     );
     let routed = serde_json::from_value(json!({"unfiltered": true})).unwrap();
-    is_refused(
+    assert_refused(
         client.add_nic(&project, &router, &routed).await,
         "only a bridged NIC",
     );
     assert_eq!(
-        sent(&agent, |sent| sent.bridges[0].macs.len() == 2).await.bridges[0].trusted_macs,
+        wait_for_host_networks(&agent, |networks| networks.bridges[0].macs.len() == 2).await.bridges[0].trusted_macs,
         [nic.mac]
     );
 
@@ -443,15 +443,15 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
             .update_bridged_network(&name("lan"), &config(settings(range, &[])))
             .await
     };
-    is_refused(update("192.0.2.11").await, "which VM default/router has");
+    assert_refused(update("192.0.2.11").await, "which VM default/router has");
     update("192.0.2.10").await.unwrap();
     // The project is no longer trusted, so the node filters the NIC regardless of what the VM's record or a
     // snapshot contains.
-    sent(&agent, |sent| sent.bridges[0].trusted_macs.is_empty()).await;
+    wait_for_host_networks(&agent, |networks| networks.bridges[0].trusted_macs.is_empty()).await;
     let clone = serde_json::from_value(json!({"name": "copy"})).unwrap();
-    is_refused(client.clone_vm(&project, &router, &clone).await, untrusted);
+    assert_refused(client.clone_vm(&project, &router, &clone).await, untrusted_error);
     client.delete_vm(&project, &router).await.unwrap();
-    gone(&client, &project, "router").await;
+    wait_until_deleted(&client, &project, "router").await;
     update("192.0.2.11").await.unwrap();
     assert!(
         cluster

@@ -8,20 +8,20 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{VmCreate, VolumeState};
 use sha2::{Digest, Sha256};
 
-use crate::agent::{KEEPS, SimAgent, Size};
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::settled;
-use crate::volumes::{is, wanted};
+use crate::agent::{WITH_VOLUMES, SimAgent, NodeProfile};
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::wait_until_settled;
+use crate::volumes::{wait_for_volume_state, volume_request};
 
 const MIB: usize = 1 << 20;
-const TRANSFERS: Size = Size {
+const WITH_DISK_TRANSFER: NodeProfile = NodeProfile {
     features: &["volumes", "disk_transfer"],
-    ..KEEPS
+    ..WITH_VOLUMES
 };
 
-async fn node(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> SimAgent {
-    let agent = SimAgent::start(cluster, "node01", vec![server.endpoint()], TRANSFERS).await;
-    until("the node registers", async || {
+async fn start_node(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> SimAgent {
+    let agent = SimAgent::start(cluster, "node01", vec![server.endpoint()], WITH_DISK_TRANSFER).await;
+    wait_until("the node registers", async || {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
@@ -29,35 +29,35 @@ async fn node(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> SimA
 }
 
 /// Returns 9 MiB of zeros with a few non-zero bytes, some of which cross a MiB boundary.
-fn disk() -> Vec<u8> {
+fn sparse_disk() -> Vec<u8> {
     let mut disk = vec![0; 9 * MIB];
-    for at in [1, MIB - 1, 5 * MIB + 77, 6 * MIB] {
-        disk[at..at + 3].copy_from_slice(b"\x01\x02\x03");
+    for offset in [1, MIB - 1, 5 * MIB + 77, 6 * MIB] {
+        disk[offset..offset + 3].copy_from_slice(b"\x01\x02\x03");
     }
     disk
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn contents_travel_through_another_server_and_bad_uploads_change_nothing() {
+async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing() {
     let cluster = Cluster::start().await;
-    let (home, client, project) = cluster.ready().await;
-    let agent = node(&cluster, &home, &client).await;
+    let (hub_server, client, project) = cluster.start_default_server().await;
+    let agent = start_node(&cluster, &hub_server, &client).await;
     client
-        .create_volume(&project, &wanted("data", "local", 9))
+        .create_volume(&project, &volume_request("data", "local", 9))
         .await
         .unwrap();
-    is(&client, &project, "data", VolumeState::Available).await;
-    let hub = format!(r#"{{"version":1,"address":"{}"}}"#, home.address);
+    wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
+    let hub = format!(r#"{{"version":1,"address":"{}"}}"#, hub_server.address);
     cluster.store.put("/plasmavmc/v1/hubs/node01", hub).await.unwrap();
-    let other = cluster.server("vmc-2").await;
+    let other_server = cluster.start_server("vmc-2").await;
 
     let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
     let http = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
     let http = http.build().unwrap();
-    let token = cluster.user("olga", Role::Admin, Node::Root);
+    let token = cluster.user_token("olga", Role::Admin, Node::Root);
     let url = format!(
         "https://{}/v1/projects/default/volumes/data/contents",
-        other.address
+        other_server.address
     );
     let put = async |query: &str, body: Vec<u8>| {
         let response = http
@@ -80,12 +80,12 @@ async fn contents_travel_through_another_server_and_bad_uploads_change_nothing()
             .unwrap()
     };
 
-    let short = disk()[..6 * MIB + 3].to_vec();
-    let sha256 = format!("sha256={}", hex::encode(Sha256::digest(&short)));
-    assert_eq!(put(&sha256, short).await.0, 200);
-    assert!(get().await == disk());
+    let truncated = sparse_disk()[..6 * MIB + 3].to_vec();
+    let sha256 = format!("sha256={}", hex::encode(Sha256::digest(&truncated)));
+    assert_eq!(put(&sha256, truncated).await.0, 200);
+    assert!(get().await == sparse_disk());
     let fixed_vhd = [vec![1; MIB - 100], b"conectix".to_vec(), vec![0; 504]].concat();
-    for (query, body, why) in [
+    for (query, body, expected_message) in [
         (sha256.as_str(), vec![1; MIB], "SHA-256 is"),
         ("", vec![1; 9 * MIB + 1], "volume resize data 10MiB"),
         ("", Vec::new(), "is empty"),
@@ -99,14 +99,14 @@ async fn contents_travel_through_another_server_and_bad_uploads_change_nothing()
         let expected = if body.len() > 9 * MIB { 413 } else { 400 };
         let (status, message) = put(query, body).await;
         assert!(
-            status == expected && message.contains(why),
-            "{why}: {status} {message}"
+            status == expected && message.contains(expected_message),
+            "{expected_message}: {status} {message}"
         );
     }
-    assert!(get().await == disk());
+    assert!(get().await == sparse_disk());
     assert_eq!(put("raw=true", b"QFI\xfb".to_vec()).await.0, 200);
     assert!(get().await == [&b"QFI\xfb"[..], &vec![0; 9 * MIB - 4]].concat());
-    let incoming = cluster.folder_of("vmc-2").join("images/incoming");
+    let incoming = cluster.data_dir_of("vmc-2").join("images/incoming");
     assert_eq!(std::fs::read_dir(incoming).unwrap().count(), 0);
     drop(agent);
 }
@@ -117,23 +117,23 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
         return test_env::skip(format_args!("qemu-img is not installed"));
     }
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let agent = node(&cluster, &server, &client).await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let agent = start_node(&cluster, &server, &client).await;
     client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    let vm = settled(&client, &project, "web").await;
+    let vm = wait_until_settled(&client, &project, "web").await;
     agent
-        .memory
+        .state
         .lock()
         .unwrap()
         .disks
-        .insert(format!("{}/root", vm.id), disk());
+        .insert(format!("{}/root", vm.id), sparse_disk());
 
-    let keyed = client.with_idempotency_key("once");
+    let idempotent_client = client.with_idempotency_key("once");
     let golden = "golden".parse().unwrap();
-    let image = keyed.create_image(&project, &golden, "web").await.unwrap();
+    let image = idempotent_client.create_image(&project, &golden, "web").await.unwrap();
     assert!(!image.public && image.size_bytes < MIB as u64, "{image:?}");
     assert!(
         image
@@ -141,13 +141,13 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
             .iter()
             .any(|warning| warning.contains("was running"))
     );
-    assert_eq!(keyed.create_image(&project, &golden, "web").await.unwrap(), image);
-    let taken = client.create_image(&project, &golden, "web").await.unwrap_err();
-    assert!(taken.to_string().contains("already exists"), "{taken}");
+    assert_eq!(idempotent_client.create_image(&project, &golden, "web").await.unwrap(), image);
+    let error = client.create_image(&project, &golden, "web").await.unwrap_err();
+    assert!(error.to_string().contains("already exists"), "{error}");
 
-    let file = cluster.folder_of("vmc-1").join("images").join(&image.sha256);
+    let file = cluster.data_dir_of("vmc-1").join("images").join(&image.sha256);
     let raw = file.with_file_name("expected");
-    std::fs::write(&raw, disk()).unwrap();
+    std::fs::write(&raw, sparse_disk()).unwrap();
     assert!(
         Command::new("qemu-img")
             .args(["check", "-q"])
@@ -163,10 +163,10 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
     assert!(compare.unwrap().success());
 
     client
-        .create_volume(&project, &wanted("data", "local", 9))
+        .create_volume(&project, &volume_request("data", "local", 9))
         .await
         .unwrap();
-    is(&client, &project, "data", VolumeState::Available).await;
+    wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
     client
         .attach_volume(&project, &name("data"), "web")
         .await

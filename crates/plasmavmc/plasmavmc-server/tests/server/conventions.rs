@@ -9,9 +9,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::agent::{SMALL, SimAgent};
-use crate::harness::{Cluster, name, until};
+use crate::harness::{Cluster, name, wait_until};
 
-pub(crate) fn http(cluster: &Cluster) -> reqwest::Client {
+pub(crate) fn http_client(cluster: &Cluster) -> reqwest::Client {
     let tls = tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
     let builder = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
     builder.no_proxy().build().unwrap()
@@ -34,14 +34,14 @@ fn every_list_takes_a_limit_and_a_page_token() {
         .collect();
     assert!(!lists.is_empty());
     for list in lists {
-        let has = |name: &str| {
+        let has_parameter = |name: &str| {
             list["parameters"]
                 .as_array()
                 .unwrap()
                 .iter()
-                .any(|one| one["name"] == name)
+                .any(|parameter| parameter["name"] == name)
         };
-        assert!(has("limit") && has("page_token"), "{}", list["operationId"]);
+        assert!(has_parameter("limit") && has_parameter("page_token"), "{}", list["operationId"]);
         let schema = list["responses"]["200"]["content"]["application/json"]["schema"]["$ref"]
             .as_str()
             .unwrap();
@@ -53,9 +53,9 @@ fn every_list_takes_a_limit_and_a_page_token() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists_are_paged_and_a_stale_if_match_changes_nothing() {
     let cluster = Cluster::start().await;
-    let (_server, client, project) = cluster.ready().await;
-    let http = http(&cluster);
-    let token = cluster.user("rita", Role::Admin, Node::Root);
+    let (_server, client, project) = cluster.start_default_server().await;
+    let http = http_client(&cluster);
+    let token = cluster.user_token("rita", Role::Admin, Node::Root);
     let request = |method, path: &str| {
         let url = format!("{}/v1/projects/default/{path}", client.base_url());
         http.request(method, url).bearer_auth(&token)
@@ -107,25 +107,25 @@ async fn lists_are_paged_and_a_stale_if_match_changes_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_uploads_and_consoles_fail_over_to_the_endpoint_that_responds() {
     let cluster = Cluster::start().await;
-    let (server, direct, project) = cluster.ready().await;
+    let (server, direct, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], SMALL).await;
-    let closed = test_env::free_port().unwrap();
-    let urls = format!("https://127.0.0.1:{}, {}", closed.port(), direct.base_url());
-    let token = Arc::new(StaticToken(cluster.user("rita", Role::Admin, Node::Root)));
+    let closed_port = test_env::free_port().unwrap();
+    let urls = format!("https://127.0.0.1:{}, {}", closed_port.port(), direct.base_url());
+    let token = Arc::new(StaticToken(cluster.user_token("rita", Role::Admin, Node::Root)));
     let tls = tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
     // A new client each time, so that each call starts at the dead endpoint.
     let client = || PlasmaClient::new(&urls, tls.clone(), token.clone()).unwrap();
 
-    cluster.import(&client(), "second").await;
+    cluster.import_image(&client(), "second").await;
     let creator = client();
     let request = VmCreate::new("web", "second");
-    until("the VM is created", async || {
+    wait_until("the VM is created", async || {
         creator.create_vm(&project, &request, None).await.ok()
     })
     .await;
     assert_eq!(creator.base_url(), direct.base_url());
     let web = name("web");
-    until("the VM runs", async || {
+    wait_until("the VM runs", async || {
         direct
             .get_vm(&project, &web)
             .await

@@ -8,12 +8,12 @@ use plasmavmc_client::types::{OperationState, VmMigrate, VmStop};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::settled;
-use crate::migration::{ended, nodes};
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::wait_until_settled;
+use crate::migration::{wait_for_operation, wait_for_nodes};
 
-const NODE: Size = Size {
+const WITH_PASSTHROUGH: NodeProfile = NodeProfile {
     features: &[
         "migration",
         "offline_migration",
@@ -32,7 +32,7 @@ const DISK: &str = "0000:02:00.0";
 
 /// Returns the devices that a simulated host reports: a GPU with two functions, a disk controller that the
 /// host uses, a USB controller, and a USB device on that controller.
-pub(crate) fn of_host() -> Vec<HostDevice> {
+pub(crate) fn host_devices() -> Vec<HostDevice> {
     let device = |(address, iommu_group): (&str, _)| HostDevice {
         address: address.to_owned(),
         id: "1234:0001".to_owned(),
@@ -57,20 +57,20 @@ fn body<T: DeserializeOwned>(json: Value) -> T {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
     let error = result.unwrap_err().to_string();
     assert!(error.contains(expected), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_device_has_one_vm_of_an_allowed_project() {
+async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let mut agents = Vec::new();
     for node in ["n1", "n2", "n3"] {
-        agents.push(SimAgent::start(&cluster, node, vec![server.endpoint()], NODE).await);
+        agents.push(SimAgent::start(&cluster, node, vec![server.endpoint()], WITH_PASSTHROUGH).await);
     }
-    nodes(&client, 3).await;
+    wait_for_nodes(&client, 3).await;
     let config = |addresses: &[&str]| {
         body(
             json!({"projects": ["default"], "devices": [{"node": "n1", "addresses": addresses}, {"node": "n2", "addresses": addresses}]}),
@@ -78,16 +78,16 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
     };
     let vm = |name: &str| body(json!({"name": name, "image": "tiny", "settings": {"devices": ["gpu"]}}));
     let gpu = name("gpu");
-    refused(
+    assert_refused(
         client.create_device_mapping(&gpu, config(&[DISK])).await,
         "the host uses its disk",
     );
-    refused(
+    assert_refused(
         client.create_device_mapping(&gpu, config(&GPU[..1])).await,
         "must be listed with it",
     );
     client.create_device_mapping(&gpu, config(&GPU)).await.unwrap();
-    refused(
+    assert_refused(
         client.create_device_mapping(&name("stick"), config(&GPU)).await,
         "already in a mapping",
     );
@@ -95,19 +95,19 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
         .create_device_mapping(&name("stick"), config(&["1-2"]))
         .await
         .unwrap();
-    refused(
+    assert_refused(
         client.create_device_mapping(&name("usb"), config(&[XHCI])).await,
         "already in a mapping",
     );
 
-    let other = Node::Project(cluster.world.project("other").unwrap());
-    let stranger = cluster.client(&server, &cluster.user("sam", Role::Admin, other));
-    refused(
-        stranger.create_vm_from(&name("other"), &vm("web")).await,
+    let other = Node::Project(cluster.iam.project("other").unwrap());
+    let other_project_client = cluster.client(&server, &cluster.user_token("sam", Role::Admin, other));
+    assert_refused(
+        other_project_client.create_vm_from(&name("other"), &vm("web")).await,
         "no device `gpu` is offered",
     );
     assert!(
-        stranger
+        other_project_client
             .list_device_mappings(Some(&name("other")))
             .await
             .unwrap()
@@ -126,13 +126,13 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
     );
 
     // Three requests on two servers race for two devices.
-    let second = cluster.server("vmc-2").await;
-    let rival = cluster.client(&second, &cluster.user("rita", Role::Admin, Node::Root));
+    let second_server = cluster.start_server("vmc-2").await;
+    let second_client = cluster.client(&second_server, &cluster.user_token("rita", Role::Admin, Node::Root));
     let [a, b, c] = ["a", "b", "c"].map(vm);
     let results = tokio::join!(
         client.create_vm_from(&project, &a),
-        rival.create_vm_from(&project, &b),
-        rival.create_vm_from(&project, &c)
+        second_client.create_vm_from(&project, &b),
+        second_client.create_vm_from(&project, &c)
     );
     let mut placed: Vec<_> = <[_; 3]>::from(results)
         .into_iter()
@@ -144,15 +144,15 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
     let first = &placed[0].1;
     let last = &placed[1].1;
     for vm in [first, last] {
-        settled(&client, &project, vm.as_str()).await;
+        wait_until_settled(&client, &project, vm.as_str()).await;
     }
-    refused(client.delete_device_mapping(&gpu).await, "has a device `gpu`");
-    refused(
+    assert_refused(client.delete_device_mapping(&gpu).await, "has a device `gpu`");
+    assert_refused(
         client.migrate_vm(&project, first, &VmMigrate::default()).await,
         "passthrough devices",
     );
 
-    let set = async |vm, devices: Value| {
+    let set_devices = async |vm, devices: Value| {
         client
             .update_vm(
                 &project,
@@ -168,25 +168,25 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
         .put(iam_client::projects::DEFAULT_QUOTA_KEY, quota)
         .await
         .unwrap();
-    refused(set(last, json!(["gpu", "stick"])).await, "passthrough devices");
+    assert_refused(set_devices(last, json!(["gpu", "stick"])).await, "passthrough devices");
 
     // A running guest keeps a removed device until it stops.
-    let removed = set(last, json!(null)).await.unwrap();
-    ended(&client, &project, &removed).await;
-    refused(
+    let removed = set_devices(last, json!(null)).await.unwrap();
+    wait_for_operation(&client, &project, &removed).await;
+    assert_refused(
         client.create_vm_from(&project, &vm("late")).await,
         "n2: it has no free device `gpu`",
     );
     for vm in [first, last] {
         let stopping = client.stop_vm(&project, vm, &VmStop::default()).await.unwrap();
-        ended(&client, &project, &stopping).await;
+        wait_for_operation(&client, &project, &stopping).await;
     }
-    let moving = client
+    let migrating = client
         .migrate_vm(&project, first, &VmMigrate::default())
         .await
         .unwrap();
     assert_eq!(
-        ended(&client, &project, &moving).await.state,
+        wait_for_operation(&client, &project, &migrating).await.state,
         OperationState::Done
     );
     assert_eq!(
@@ -202,7 +202,7 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
         assert_eq!(functions, if spec.name == first.as_str() { 2 } else { 0 });
     }
     client.delete_vm(&project, first).await.unwrap();
-    until("the device is free", async || {
+    wait_until("the device is free", async || {
         client.delete_device_mapping(&gpu).await.ok()
     })
     .await;

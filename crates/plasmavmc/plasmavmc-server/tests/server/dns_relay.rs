@@ -16,9 +16,9 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     let port = test_env::free_port().unwrap();
     let udp = UdpSocket::bind(("127.0.0.1", port.port())).await.unwrap();
     let tcp = TcpListener::bind(("127.0.0.1", port.port())).await.unwrap();
-    let mut config = Cluster::config();
+    let mut config = Cluster::default_config();
     config.resolver = udp.local_addr().unwrap();
-    let server = cluster.server_with("one", config).await;
+    let server = cluster.start_server_with("one", config).await;
     let resolve = async |identity: &str, message: &[u8], tcp| {
         let channel = channel(
             &server.endpoint(),

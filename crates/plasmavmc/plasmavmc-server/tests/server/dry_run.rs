@@ -3,7 +3,7 @@
 use iam_client::{Node, Role};
 use serde_json::{Value, json};
 
-use crate::rest::{Rest, parse};
+use crate::rest::{RestFixture, parse_request_line};
 
 /// One request on each line: expected status, method, path and optional body.
 const STEPS: &str = r#"200 POST networks {"name": "back", "subnet": "10.60.0.0/24"}
@@ -28,8 +28,8 @@ const STEPS: &str = r#"200 POST networks {"name": "back", "subnet": "10.60.0.0/2
     429 POST vms {"name": "b", "image": "tiny"}"#;
 
 /// Sends `lines` as one dry run, checks the status of each, and returns the body of the first response.
-async fn try_all(rest: &Rest, lines: &[&str]) -> Value {
-    let (expected, requests): (Vec<_>, Vec<_>) = lines.iter().map(|line| parse(line)).unzip();
+async fn assert_dry_run(rest: &RestFixture, lines: &[&str]) -> Value {
+    let (expected, requests): (Vec<_>, Vec<_>) = lines.iter().map(|line| parse_request_line(line)).unzip();
     let result = rest
         .run(&format!(
             "200 POST /v1/dry-run/plasmavmc {}",
@@ -40,31 +40,31 @@ async fn try_all(rest: &Rest, lines: &[&str]) -> Value {
         .as_array()
         .unwrap()
         .iter()
-        .map(|one| one["status"].clone())
+        .map(|response| response["status"].clone())
         .collect();
     assert_eq!(statuses, expected, "from {}: {result}", lines[0]);
     result["responses"][0]["body"].clone()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_step_has_its_real_outcome_after_tried_and_after_real_ones() {
-    let mut rest = Rest::start().await;
+async fn a_dry_run_predicts_each_step_after_both_simulated_and_real_steps() {
+    let mut rest = RestFixture::start().await;
     let steps = STEPS.lines().collect::<Vec<_>>();
-    let before = rest.cluster.keys_of_vms().await;
-    try_all(&rest, &steps).await;
-    assert_eq!(rest.cluster.keys_of_vms().await, before);
+    let before = rest.cluster.vm_keys().await;
+    assert_dry_run(&rest, &steps).await;
+    assert_eq!(rest.cluster.vm_keys().await, before);
     assert_eq!(rest.run("200 GET operations").await["items"], json!([]));
     // Before each step is run for real, it is dry-run together with the steps that follow it.
     let batch_size = test_env::size(4, steps.len());
     for (index, step) in steps.iter().enumerate() {
         let end = steps.len().min(index + batch_size);
-        let tried = try_all(&rest, &steps[index..end]).await;
+        let predicted = assert_dry_run(&rest, &steps[index..end]).await;
         assert_eq!(
-            tried["error"]["message"],
+            predicted["error"]["message"],
             rest.run(step).await["error"]["message"]
         );
     }
-    try_all(
+    assert_dry_run(
         &rest,
         &[
             "501 DELETE /v1/images/tiny",
@@ -76,9 +76,9 @@ async fn each_step_has_its_real_outcome_after_tried_and_after_real_ones() {
     rest.run(r#"400 POST /v1/dry-run/plasmavmc {"requests": []}"#)
         .await;
 
-    rest.token = rest.cluster.user("viewer", Role::Viewer, Node::Root);
-    try_all(&rest, &["403 DELETE vms/a", "200 GET vms/a"]).await;
-    let other = rest.cluster.world.project("other").unwrap();
-    rest.token = rest.cluster.user("stranger", Role::Admin, Node::Project(other));
-    try_all(&rest, &["404 DELETE vms/a", "404 GET vms/a"]).await;
+    rest.token = rest.cluster.user_token("viewer", Role::Viewer, Node::Root);
+    assert_dry_run(&rest, &["403 DELETE vms/a", "200 GET vms/a"]).await;
+    let other = rest.cluster.iam.project("other").unwrap();
+    rest.token = rest.cluster.user_token("stranger", Role::Admin, Node::Project(other));
+    assert_dry_run(&rest, &["404 DELETE vms/a", "404 GET vms/a"]).await;
 }

@@ -9,10 +9,10 @@ use plasmavmc_client::{ClientError, PlasmaClient};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
 
-const EDGE: Size = Size {
+const WITH_EDGE: NodeProfile = NodeProfile {
     features: &["pause", "resets", "edge", "node_addresses"],
     ..SMALL
 };
@@ -22,7 +22,7 @@ fn body<T: DeserializeOwned>(value: Value) -> T {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
     let error = result.unwrap_err().to_string();
     assert!(error.contains(expected), "{error}");
 }
@@ -40,7 +40,7 @@ async fn create_vms(client: &PlasmaClient, project: &Name, names: &[&str]) {
     for vm in names {
         let mut request = VmCreate::new(*vm, "tiny");
         request.labels = body(json!({"app": "web"}));
-        until("the VM is created", async || {
+        wait_until("the VM is created", async || {
             client.create_vm(project, &request, None).await.ok()
         })
         .await;
@@ -50,14 +50,14 @@ async fn create_vms(client: &PlasmaClient, project: &Name, names: &[&str]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pools_and_private_networks_do_not_overlap() {
     let cluster = Cluster::start().await;
-    let (_server, client, project) = cluster.ready().await;
-    cluster.world.project("other").unwrap();
+    let (_server, client, project) = cluster.start_default_server().await;
+    cluster.iam.project("other").unwrap();
     let network = async |request: Value| client.create_network_from(&name("other"), &body(request)).await;
     network(json!({"name": "a", "subnet": "10.1.0.0/24", "ipv6_subnet": "fd01::/64"}))
         .await
         .unwrap();
     for range in ["10.0.255.0-10.1.0.1", "fd01::10-fd01::20"] {
-        refused(
+        assert_refused(
             client.create_ip_pool(&pool("bad", range)).await,
             "overlaps network `a`",
         );
@@ -66,7 +66,7 @@ async fn pools_and_private_networks_do_not_overlap() {
         client.create_ip_pool(&pool(pool_name, range)).await.unwrap();
     }
     let wider = body(json!({"ranges": ["10.0.0.0/14"]}));
-    refused(
+    assert_refused(
         client.update_ip_pool(&name("four"), &wider).await,
         "of project `other`",
     );
@@ -76,7 +76,7 @@ async fn pools_and_private_networks_do_not_overlap() {
         json!({"name": "b", "subnet": "10.2.0.0/24"}),
         json!({"name": "b", "subnet": "10.3.0.0/24", "ipv6_subnet": "fd02::/64"}),
     ] {
-        refused(network(request).await, "of an IP pool");
+        assert_refused(network(request).await, "of an IP pool");
     }
 
     for round in 10..14 {
@@ -92,13 +92,13 @@ async fn pools_and_private_networks_do_not_overlap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pools_give_each_address_once_to_the_projects_that_they_are_offered_to() {
+async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
     let cluster = Cluster::start().await;
-    let (_server, client, project) = cluster.ready().await;
-    cluster.world.project("other").unwrap();
+    let (_server, client, project) = cluster.start_default_server().await;
+    cluster.iam.project("other").unwrap();
     let allocate =
         async |project: &str, request: Value| client.create_floating_ip(&name(project), &body(request)).await;
-    refused(
+    assert_refused(
         allocate("default", json!({"name": "a"})).await,
         "no IP pool is offered",
     );
@@ -107,20 +107,20 @@ async fn pools_give_each_address_once_to_the_projects_that_they_are_offered_to()
         ("127.0.0.0/24", "loopback"),
         ("10.77.3.4", "guests' range"),
     ] {
-        refused(client.create_ip_pool(&pool("bad", range)).await, expected);
+        assert_refused(client.create_ip_pool(&pool("bad", range)).await, expected);
     }
     let public = pool("public", "192.0.2.0/29");
     assert_eq!(
         client.create_ip_pool(&public).await.unwrap(),
         client.create_ip_pool(&public).await.unwrap()
     );
-    refused(
+    assert_refused(
         client
             .create_ip_pool(&pool("second", "192.0.2.6-192.0.2.9"))
             .await,
         "overlap",
     );
-    refused(
+    assert_refused(
         allocate("other", json!({"name": "a", "pool": "public"})).await,
         "not found",
     );
@@ -131,18 +131,18 @@ async fn pools_give_each_address_once_to_the_projects_that_they_are_offered_to()
         .unwrap();
 
     let racing = (0..8).map(|n| allocate(["default", "other"][n % 2], json!({"name": format!("ip{n}")})));
-    let (won, lost): (Vec<_>, Vec<_>) = futures::future::join_all(racing)
+    let (succeeded, failed): (Vec<_>, Vec<_>) = futures::future::join_all(racing)
         .await
         .into_iter()
         .partition(Result::is_ok);
-    let addresses: BTreeSet<String> = won.into_iter().map(|ip| ip.unwrap().address).collect();
-    assert_eq!((addresses.len(), lost.len()), (6, 2));
-    lost.into_iter()
-        .for_each(|result| refused(result, "no free address"));
+    let addresses: BTreeSet<String> = succeeded.into_iter().map(|ip| ip.unwrap().address).collect();
+    assert_eq!((addresses.len(), failed.len()), (6, 2));
+    failed.into_iter()
+        .for_each(|result| assert_refused(result, "no free address"));
     assert_eq!(keys(&cluster, "/plasmavmc/v1/names/").await.len(), 6);
     let shrink = body(json!({"ranges": ["192.0.2.1-192.0.2.5"]}));
-    refused(client.update_ip_pool(&public, &shrink).await, "omit 192.0.2.6");
-    refused(client.delete_ip_pool(&public).await, "still has 6");
+    assert_refused(client.update_ip_pool(&public, &shrink).await, "omit 192.0.2.6");
+    assert_refused(client.delete_ip_pool(&public).await, "still has 6");
     let offered = client
         .list_project_ip_pools(&project)
         .await
@@ -161,7 +161,7 @@ async fn pools_give_each_address_once_to_the_projects_that_they_are_offered_to()
         .create_ip_pool(&pool("six", "2001:db8::/64"))
         .await
         .unwrap();
-    refused(allocate("default", json!({"name": "a"})).await, "no default");
+    assert_refused(allocate("default", json!({"name": "a"})).await, "no default");
     client
         .update_ip_pool(&name("six"), &body(json!({"default": true})))
         .await
@@ -174,11 +174,11 @@ async fn pools_give_each_address_once_to_the_projects_that_they_are_offered_to()
         allocate("default", json!({"name": "a"})).await.unwrap().address,
         "2001:db8::1"
     );
-    refused(allocate("default", json!({"name": "b"})).await, "its quota is 1");
+    assert_refused(allocate("default", json!({"name": "b"})).await, "its quota is 1");
 
-    let keyed = client.with_idempotency_key("release");
+    let idempotent_client = client.with_idempotency_key("release");
     for _ in 0..2 {
-        keyed.delete_floating_ip(&project, &name("a")).await.unwrap();
+        idempotent_client.delete_floating_ip(&project, &name("a")).await.unwrap();
     }
     client
         .set_network_quota(&project, &NetworkQuotaLimits::default())
@@ -195,8 +195,8 @@ async fn pools_give_each_address_once_to_the_projects_that_they_are_offered_to()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], EDGE).await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_EDGE).await;
     create_vms(&client, &project, &["web", "db"]).await;
     client
         .create_ip_pool(&pool("public", "192.0.2.0/29"))
@@ -208,15 +208,15 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
         (ip.vm.as_deref(), ip.dns_name.as_str()),
         (Some("web"), "a.ip.default.hearth.test")
     );
-    refused(
+    assert_refused(
         create(json!({"name": "b", "vm": "web"})).await,
         "already has floating IP `a`",
     );
-    refused(
+    assert_refused(
         create(json!({"name": "b", "vm": "web", "nic": 1})).await,
         "no routed NIC 1",
     );
-    refused(
+    assert_refused(
         create(json!({"name": "b", "address": ip.address})).await,
         "already allocated",
     );
@@ -229,19 +229,19 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
             .await
     };
     let range = json!({"protocol": "tcp", "port": 80, "last_port": 90, "vm": "web"});
-    refused(forward(range.clone()).await, "is attached");
-    refused(client.delete_floating_ip(&project, &a).await, "is attached");
+    assert_refused(forward(range.clone()).await, "is attached");
+    assert_refused(client.delete_floating_ip(&project, &a).await, "is attached");
     assert_eq!(attach("db").await.unwrap().vm.as_deref(), Some("db"));
     client.detach_floating_ip(&project, &a).await.unwrap();
     forward(range).await.unwrap();
-    refused(
+    assert_refused(
         forward(json!({"protocol": "tcp", "port": 90, "vm": "db"})).await,
         "already forwarded",
     );
     forward(json!({"protocol": "udp", "port": 90, "vm": "db", "target_port": 53}))
         .await
         .unwrap();
-    refused(attach("db").await, "has port forwards");
+    assert_refused(attach("db").await, "has port forwards");
     client
         .delete_port_forward(&project, &a, TransportProtocol::Udp, 90)
         .await
@@ -254,18 +254,18 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
     assert_eq!(client.get_floating_ip(&project, &a).await.unwrap().forwards, []);
 
     let _old = SimAgent::start(&cluster, "node02", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.into_iter().nth(1)
     })
     .await;
-    refused(attach("db").await, "node02 does not support");
+    assert_refused(attach("db").await, "node02 does not support");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_load_balancer_is_validated_and_leaves_a_dead_node() {
+async fn a_load_balancer_is_validated_and_fails_over_from_a_dead_node() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let first = SimAgent::start(&cluster, "node01", vec![server.endpoint()], EDGE).await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let first = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_EDGE).await;
     create_vms(&client, &project, &["web"]).await;
     client
         .create_ip_pool(&pool("public", "192.0.2.0/29"))
@@ -296,7 +296,7 @@ async fn a_load_balancer_is_validated_and_leaves_a_dead_node() {
             "not an IPv4 network",
         ),
     ] {
-        refused(create(field, value).await, expected);
+        assert_refused(create(field, value).await, expected);
     }
     let balancer = create("health_check", json!({"protocol": "http"})).await.unwrap();
     let check = &balancer.health_check;
@@ -310,10 +310,10 @@ async fn a_load_balancer_is_validated_and_leaves_a_dead_node() {
         let record: Value = serde_json::from_slice(&listing.kvs[0].value).unwrap();
         (record["load_balancers"]["front"]["node"] == node).then_some(())
     };
-    until("the load balancer is placed", async || is_on("node01").await).await;
-    let _second = SimAgent::start(&cluster, "node02", vec![server.endpoint()], EDGE).await;
-    first.die().await;
-    until("the load balancer fails over", async || is_on("node02").await).await;
+    wait_until("the load balancer is placed", async || is_on("node01").await).await;
+    let _second = SimAgent::start(&cluster, "node02", vec![server.endpoint()], WITH_EDGE).await;
+    first.kill().await;
+    wait_until("the load balancer fails over", async || is_on("node02").await).await;
 
     let front = name("front");
     let update = body(json!({"selector": {"app": "db"}}));
@@ -329,9 +329,9 @@ async fn a_load_balancer_is_validated_and_leaves_a_dead_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn projects_share_the_granted_ports_of_a_nodes_address() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], EDGE).await;
-    cluster.world.project("other").unwrap();
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_EDGE).await;
+    cluster.iam.project("other").unwrap();
     let other = name("other");
     let host = name("host");
     for project in [&project, &other] {
@@ -340,7 +340,7 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
     let create = async |node: &str, range: &str, ports: &[&str]| {
         client.create_ip_pool(&body(json!({"name": "host", "ranges": [range], "all_projects": true, "node": node, "ports": ports}))).await
     };
-    for (ports, why) in [
+    for (ports, expected) in [
         ("1-100", "port 22 of a node is reserved"),
         ("8440", "reserved for api"),
         ("14789", "the overlay"),
@@ -348,17 +348,17 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
         ("0", "not a port"),
         ("90-80", "not a port"),
     ] {
-        refused(create("node01", "192.0.2.1", &[ports]).await, why);
+        assert_refused(create("node01", "192.0.2.1", &[ports]).await, expected);
     }
-    refused(create("node01", "192.0.2.1", &[]).await, "need each other");
-    refused(
+    assert_refused(create("node01", "192.0.2.1", &[]).await, "need each other");
+    assert_refused(
         create("node01", "192.0.2.0/29", &["80"]).await,
         "one IPv4 address",
     );
-    refused(create("ghost", "192.0.2.1", &["80"]).await, "not found");
+    assert_refused(create("ghost", "192.0.2.1", &["80"]).await, "not found");
     create("node01", "192.0.2.1", &["80-82", "40000"]).await.unwrap();
 
-    refused(
+    assert_refused(
         client
             .create_floating_ip(&project, &body(json!({"name": "host", "vm": "web"})))
             .await,
@@ -366,7 +366,7 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
     );
     let balancer =
         json!({"name": "lb", "selector": {"app": "web"}, "listeners": [{"protocol": "tcp", "port": 80}]});
-    refused(
+    assert_refused(
         client.create_load_balancer(&project, &body(balancer)).await,
         "only port forwards",
     );
@@ -385,13 +385,13 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
             )
             .await
     };
-    refused(forward(&project, 22).await, "does not grant port 22");
-    refused(forward(&project, 40_000).await, "reserved for migrations");
+    assert_refused(forward(&project, 22).await, "does not grant port 22");
+    assert_refused(forward(&project, 40_000).await, "reserved for migrations");
     let (first, second) = tokio::join!(forward(&project, 81), forward(&other, 81));
     assert_ne!(first.is_ok(), second.is_ok(), "{first:?} {second:?}");
     forward(&other, 80).await.unwrap();
-    refused(forward(&project, 80).await, "taken by another project");
-    refused(
+    assert_refused(forward(&project, 80).await, "taken by another project");
+    assert_refused(
         client
             .update_ip_pool(&host, &body(json!({"ports": ["81"]})))
             .await,

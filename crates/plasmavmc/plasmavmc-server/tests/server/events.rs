@@ -8,20 +8,20 @@ use plasmavmc_client::events::{Event, Events};
 use plasmavmc_client::types::{OperationState, VmCreate, VmState, VmStop};
 
 use crate::agent::{SMALL, SimAgent};
-use crate::harness::{Cluster, PATIENCE, name, until};
-use crate::lifecycle::{gone, settled};
+use crate::harness::{Cluster, WAIT_TIMEOUT, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
 /// Reads events and appends a summary of each to `history`, until it contains `expected` as a subsequence.
-async fn follow(events: &mut Events, story: &mut Vec<String>, parts: &[&str]) {
-    let told = async {
-        while !tells(story, parts) {
+async fn wait_for_events(events: &mut Events, history: &mut Vec<String>, expected: &[&str]) {
+    let read_events = async {
+        while !contains_in_order(history, expected) {
             match events.next().await {
-                Ok(Event::Vm(vm)) => story.push(format!("{} {}", vm.name, vm.state)),
-                Ok(Event::Operation(one)) if one.state == OperationState::Done => {
-                    story.push(format!("{} done", one.kind));
+                Ok(Event::Vm(vm)) => history.push(format!("{} {}", vm.name, vm.state)),
+                Ok(Event::Operation(operation)) if operation.state == OperationState::Done => {
+                    history.push(format!("{} done", operation.kind));
                 }
                 Ok(Event::Operation(_)) => {}
-                Ok(Event::Gone(vm)) => story.push(format!("{vm} gone")),
+                Ok(Event::Gone(vm)) => history.push(format!("{vm} gone")),
                 Ok(other) => panic!("{other:?}"),
                 // The server is temporarily unreachable.
                 Err(ClientError::Transport { .. }) => {}
@@ -29,22 +29,22 @@ async fn follow(events: &mut Events, story: &mut Vec<String>, parts: &[&str]) {
             }
         }
     };
-    let ended = tokio::time::timeout(PATIENCE, told).await;
-    assert!(ended.is_ok(), "no {parts:?} in {story:?}");
+    let result = tokio::time::timeout(WAIT_TIMEOUT, read_events).await;
+    assert!(result.is_ok(), "no {expected:?} in {history:?}");
 }
 
 /// Returns whether `expected` occurs in `history` in order, possibly with gaps.
-fn tells(story: &[String], parts: &[&str]) -> bool {
-    let mut rest = story.iter();
-    parts.iter().all(|part| rest.any(|told| told == part))
+fn contains_in_order(history: &[String], expected: &[&str]) -> bool {
+    let mut rest = history.iter();
+    expected.iter().all(|part| rest.any(|entry| entry == part))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
+async fn a_subscriber_misses_no_events_when_its_server_dies() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
@@ -54,37 +54,37 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
         .unwrap();
     // Subscribe from the first revision, so that the stream includes the existing VM.
     let mut events = client.events(&project, Some("1".to_owned()));
-    let mut seen = Vec::new();
-    follow(&mut events, &mut seen, &["first running"]).await;
+    let mut history = Vec::new();
+    wait_for_events(&mut events, &mut history, &["first running"]).await;
     client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    follow(&mut events, &mut seen, &["web running"]).await;
-    let web = settled(&client, &project, "web").await;
+    wait_for_events(&mut events, &mut history, &["web running"]).await;
+    let web = wait_until_settled(&client, &project, "web").await;
     assert_eq!(web.state, VmState::Running);
 
     // The VM is stopped and deleted before the subscriber reconnects.
-    let server = cluster.replace(server, "vmc-2", Cluster::config()).await;
+    let server = cluster.replace_server(server, "vmc-2", Cluster::default_config()).await;
     client
         .stop_vm(&project, &name("web"), &VmStop::default())
         .await
         .unwrap();
-    settled(&client, &project, "web").await;
+    wait_until_settled(&client, &project, "web").await;
     client.delete_vm(&project, &name("web")).await.unwrap();
-    gone(&client, &project, "web").await;
-    let end = format!("{} gone", web.id);
-    follow(
+    wait_until_deleted(&client, &project, "web").await;
+    let gone_event = format!("{} gone", web.id);
+    wait_for_events(
         &mut events,
-        &mut seen,
-        &["create done", "stop done", "delete done", &end],
+        &mut history,
+        &["create done", "stop done", "delete done", &gone_event],
     )
     .await;
     // Events carry the current state, so the deletion may be reported before the stream has reached the last
     // change.
-    let last = cluster.store.list("/plasmavmc/v1/changes/").await.unwrap().kvs[0].mod_revision;
-    while events.position().unwrap().parse::<i64>().unwrap() < last {
-        tokio::time::timeout(PATIENCE, events.next())
+    let last_revision = cluster.store.list("/plasmavmc/v1/changes/").await.unwrap().kvs[0].mod_revision;
+    while events.position().unwrap().parse::<i64>().unwrap() < last_revision {
+        tokio::time::timeout(WAIT_TIMEOUT, events.next())
             .await
             .unwrap()
             .unwrap();
@@ -96,8 +96,8 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
     for _ in 0..2 {
         cluster.store.put("/elsewhere", "something").await.unwrap();
     }
-    let now = cluster.store.list("/elsewhere").await.unwrap().revision;
-    cluster.store.compact(now).await.unwrap();
+    let revision = cluster.store.list("/elsewhere").await.unwrap().revision;
+    cluster.store.compact(revision).await.unwrap();
     let mut events = client.events(&project, position);
     assert!(
         tokio::time::timeout(Duration::from_millis(300), events.next())
@@ -109,11 +109,11 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
     assert!(events.position().is_some());
 
     // A user who may not list the project's VMs may not subscribe to its events.
-    let elsewhere = Node::Project(cluster.world.project("eves").unwrap());
-    let stranger = cluster.user("eve", Role::Viewer, elsewhere);
-    let stranger = cluster.client(&server, &stranger);
+    let other_project = Node::Project(cluster.iam.project("eves").unwrap());
+    let outsider = cluster.user_token("eve", Role::Viewer, other_project);
+    let outsider = cluster.client(&server, &outsider);
     assert!(
-        stranger
+        outsider
             .events(&project, None)
             .next()
             .await
@@ -123,28 +123,28 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_vm_has_taken_is_known_after_its_end() {
+async fn usage_is_still_reported_after_a_vm_is_deleted() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("web", "tiny");
-    until("the VM is placed", async || {
+    wait_until("the VM is placed", async || {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
-    settled(&client, &project, "web").await;
+    wait_until_settled(&client, &project, "web").await;
     // Returns (is deleted, (CPU seconds, bytes received, bytes sent), seconds running, seconds in existence).
     let usage = async || {
-        let mut all = client.vm_usage(&project).await.unwrap();
-        assert_eq!(all.len(), 1);
-        let vm = all.remove(0);
+        let mut items = client.vm_usage(&project).await.unwrap();
+        assert_eq!(items.len(), 1);
+        let vm = items.remove(0);
         // A test that runs across the end of a month has usage in two months.
         let sum =
             |part: fn(&plasmavmc_client::types::MonthUsage) -> u64| vm.months.iter().map(part).sum::<u64>();
-        let counted = (sum(|m| m.cpu_s), sum(|m| m.received_bytes), sum(|m| m.sent_bytes));
-        (vm.gone_at.is_some(), counted, sum(|m| m.on_s), sum(|m| m.here_s))
+        let counters = (sum(|m| m.cpu_s), sum(|m| m.received_bytes), sum(|m| m.sent_bytes));
+        (vm.gone_at.is_some(), counters, sum(|m| m.on_s), sum(|m| m.here_s))
     };
-    until("the VM has run for a second", async || {
+    wait_until("the VM has run for a second", async || {
         (usage().await.2 >= 1).then_some(())
     })
     .await;
@@ -152,19 +152,19 @@ async fn what_a_vm_has_taken_is_known_after_its_end() {
         .stop_vm(&project, &name("web"), &VmStop::default())
         .await
         .unwrap();
-    settled(&client, &project, "web").await;
-    let (_, counted, on_s, here_s) = usage().await;
-    assert_eq!(counted, (5, 70, 30), "repeated reports are counted once");
-    assert!(here_s >= on_s);
-    until("the stopped VM is charged only for its disk", async || {
-        (usage().await.3 > here_s).then_some(())
+    wait_until_settled(&client, &project, "web").await;
+    let (_, counters, running_s, existed_s) = usage().await;
+    assert_eq!(counters, (5, 70, 30), "repeated reports are counted once");
+    assert!(existed_s >= running_s);
+    wait_until("the stopped VM is charged only for its disk", async || {
+        (usage().await.3 > existed_s).then_some(())
     })
     .await;
-    assert_eq!(usage().await.2, on_s);
+    assert_eq!(usage().await.2, running_s);
 
     client.delete_vm(&project, &name("web")).await.unwrap();
-    gone(&client, &project, "web").await;
+    wait_until_deleted(&client, &project, "web").await;
     let after = usage().await;
     // The node's final report, which adds one CPU second, is counted too.
-    assert_eq!((after.0, after.1, after.2), (true, (6, 70, 30), on_s));
+    assert_eq!((after.0, after.1, after.2), (true, (6, 70, 30), running_s));
 }

@@ -12,33 +12,33 @@ use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
 use plasmavmc_client::guest::{ExecCreate, FEATURE, FILE_CHUNK_BYTES, GuestAgentState, MAX_OUTPUT_BYTES};
 use plasmavmc_client::types::VmCreate;
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::settled;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::wait_until_settled;
 
-const CURRENT: Size = Size {
+const WITH_GUEST_AGENT: NodeProfile = NodeProfile {
     features: &[FEATURE],
     ..SMALL
 };
 
-async fn run_vm(client: &PlasmaClient, project: &Name, vm: &str) {
+async fn create_running_vm(client: &PlasmaClient, project: &Name, vm: &str) {
     let request = VmCreate::new(vm, "tiny");
-    until("the VM is placed", async || {
+    wait_until("the VM is placed", async || {
         client.create_vm(project, &request, None).await.ok()
     })
     .await;
-    settled(client, project, vm).await;
+    wait_until_settled(client, project, vm).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_server_reaches_the_guest() {
     let mut cluster = Cluster::start().await;
-    cluster.machine_address = Some([127, 0, 0, 1].into());
-    let (_server, client, project) = cluster.ready().await;
-    let other = cluster.server("other").await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![other.endpoint()], CURRENT).await;
+    cluster.host_address = Some([127, 0, 0, 1].into());
+    let (_server, client, project) = cluster.start_default_server().await;
+    let hub_server = cluster.start_server("other").await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![hub_server.endpoint()], WITH_GUEST_AGENT).await;
     let web = name("web");
-    run_vm(&client, &project, "web").await;
+    create_running_vm(&client, &project, "web").await;
     assert_eq!(
         client.guest_info(&project, &web).await.unwrap().agent,
         GuestAgentState::Connected
@@ -49,19 +49,19 @@ async fn any_server_reaches_the_guest() {
     assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
     exec.command = vec!["cat".to_owned()];
     exec.stdin_base64 = BASE64.encode(b"\0\xff");
-    let keyed = client.with_idempotency_key("once");
-    let pid = keyed.start_exec(&project, &web, &exec).await.unwrap().pid;
-    assert_eq!(keyed.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
+    let idempotent_client = client.with_idempotency_key("once");
+    let pid = idempotent_client.start_exec(&project, &web, &exec).await.unwrap().pid;
+    assert_eq!(idempotent_client.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
     assert_ne!(client.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
-    let done = client.get_exec(&project, &web, pid, 0).await.unwrap();
+    let finished_exec = client.get_exec(&project, &web, pid, 0).await.unwrap();
     assert_eq!(
-        (done.exit_code, &done.stdout_base64),
+        (finished_exec.exit_code, &finished_exec.stdout_base64),
         (Some(3), &exec.stdin_base64)
     );
-    assert_eq!(BASE64.decode(done.stderr_base64).unwrap().len(), MAX_OUTPUT_BYTES);
+    assert_eq!(BASE64.decode(finished_exec.stderr_base64).unwrap().len(), MAX_OUTPUT_BYTES);
 
     for length in [5 * FILE_CHUNK_BYTES + 1, FILE_CHUNK_BYTES, 0] {
-        let contents = Vec::from_iter((0..length).map(|at| (at % 251) as u8));
+        let contents = Vec::from_iter((0..length).map(|index| (index % 251) as u8));
         let reader = Box::new(std::io::Cursor::new(contents.clone()));
         client
             .write_guest_file(&project, &web, "/a &b", 0o600, reader)
@@ -70,12 +70,12 @@ async fn any_server_reaches_the_guest() {
         let chunks = client.read_guest_file(&project, &web, "/a &b").await.unwrap();
         assert!(chunks.try_collect::<Vec<_>>().await.unwrap().concat() == contents);
     }
-    let missing = client
+    let missing_file_error = client
         .read_guest_file(&project, &web, "/missing")
         .await
         .err()
         .unwrap();
-    assert_eq!(missing.to_string(), "VM `web`: no such file");
+    assert_eq!(missing_file_error.to_string(), "VM `web`: no such file");
 
     let point = client
         .vm_metrics(&project, &web, 60)
@@ -87,22 +87,22 @@ async fn any_server_reaches_the_guest() {
 
     // Only servers may forward calls.
     let node = cluster.identity("node/node02");
-    let hub = channel(&other.endpoint(), Some(&node), &ChannelOptions::default()).unwrap();
-    let refused = GuestCallsClient::new(hub)
+    let hub = channel(&hub_server.endpoint(), Some(&node), &ChannelOptions::default()).unwrap();
+    let result = GuestCallsClient::new(hub)
         .forward(ForwardedGuestCall::default())
         .await;
-    assert_eq!(refused.unwrap_err().code(), tonic::Code::PermissionDenied);
+    assert_eq!(result.unwrap_err().code(), tonic::Code::PermissionDenied);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_project_is_scraped_without_other_projects() {
+async fn a_projects_metrics_exclude_other_projects() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CURRENT).await;
-    let other = cluster.world.project("other").unwrap();
-    let token = cluster.user("sam", Role::Operator, Node::Project(other));
-    run_vm(&client, &project, "web").await;
-    run_vm(&cluster.client(&server, &token), &name("other"), "shop").await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_GUEST_AGENT).await;
+    let other = cluster.iam.project("other").unwrap();
+    let token = cluster.user_token("sam", Role::Operator, Node::Project(other));
+    create_running_vm(&client, &project, "web").await;
+    create_running_vm(&cluster.client(&server, &token), &name("other"), "shop").await;
     let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
     let http = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
     let url = format!("https://{}/v1/projects/other/metrics", server.address);

@@ -6,18 +6,18 @@ use iam_client::{Node, Role};
 use serde_json::{Value, json};
 
 use crate::agent::{SMALL, SimAgent};
-use crate::harness::{Cluster, until};
-use crate::lifecycle::{SSH_KEY, settled};
+use crate::harness::{Cluster, wait_until};
+use crate::lifecycle::{SSH_KEY, wait_until_settled};
 
 /// `#!/bin/sh\n`, compressed with gzip.
-const GZIP: &str = "H4sIAAAAAAAAA1NW1E/KzNMvzuACAB2d+wQKAAAA";
+const GZIPPED_USER_DATA: &str = "H4sIAAAAAAAAA1NW1E/KzNMvzuACAB2d+wQKAAAA";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_and_user_data_are_checked_and_reach_the_agent_clean() {
+async fn keys_and_user_data_are_validated_and_reach_the_agent_normalized() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
@@ -26,7 +26,7 @@ async fn keys_and_user_data_are_checked_and_reach_the_agent_clean() {
         .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
         .build()
         .unwrap();
-    let token = cluster.user("creator", Role::Admin, Node::Root);
+    let token = cluster.user_token("creator", Role::Admin, Node::Root);
     let post = async |mut body: Value| {
         body["name"] = "web".into();
         body["image"] = "tiny".into();
@@ -45,13 +45,13 @@ async fn keys_and_user_data_are_checked_and_reach_the_agent_clean() {
         (json!({ "ssh_keys": [SSH_KEY, "404: Not Found"] }), "number 2"),
         (json!({ "ssh_keys": ["# nobody"] }), "no key"),
         (json!({ "user_data_base64": "#cloud-config" }), "not valid Base64"),
-        (json!({ "user_data_base64": &GZIP[..20] }), "truncated"),
+        (json!({ "user_data_base64": &GZIPPED_USER_DATA[..20] }), "truncated"),
         (
             json!({ "user_data_base64": STANDARD.encode("#".repeat(70_000)) }),
             "too long",
         ),
         (
-            json!({ "user_data_base64": GZIP, "user_data": "x" }),
+            json!({ "user_data_base64": GZIPPED_USER_DATA, "user_data": "x" }),
             "give one of them",
         ),
         (json!({ "userdata": "x" }), "unknown field"),
@@ -69,10 +69,10 @@ async fn keys_and_user_data_are_checked_and_reach_the_agent_clean() {
         "# team keys".to_owned(),
         format!("\u{feff}{}\r\n", SSH_KEY.replace(' ', "\t")),
     ];
-    let body = json!({ "ssh_keys": keys, "user_data_base64": GZIP });
+    let body = json!({ "ssh_keys": keys, "user_data_base64": GZIPPED_USER_DATA });
     let (status, text) = post(body).await;
     assert_eq!(status, 202, "{text}");
-    settled(&client, &project, "web").await;
+    wait_until_settled(&client, &project, "web").await;
     let spec = agent.guests().pop().unwrap().assignment.spec.unwrap();
     assert_eq!(spec.ssh_keys, [SSH_KEY]);
     assert_eq!(spec.user_data, "#!/bin/sh\n");

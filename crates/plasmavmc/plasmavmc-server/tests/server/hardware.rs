@@ -9,18 +9,18 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::VolumeState;
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::{gone, settled};
-use crate::volumes::is;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
+use crate::volumes::wait_for_volume_state;
 
-const EQUIPPED: Size = Size {
+const WITH_VIRTUAL_HARDWARE: NodeProfile = NodeProfile {
     features: &["volumes", "vm_update", "empty_disk", "virtual_hardware", "uefi"],
     ..SMALL
 };
 
 /// Shell script that builds an OVA appliance with 3 vCPUs, 640 MiB of memory, UEFI and three disks.
-const APPLIANCE: &str = r#"echo '<Envelope>
+const APPLIANCE_SCRIPT: &str = r#"echo '<Envelope>
   <References><File id="a" href="a.vmdk"/><File id="b" href="b.vmdk"/></References>
   <DiskSection><Disk diskId="a" fileRef="a"/><Disk diskId="b" fileRef="b"/><Disk diskId="c" capacity="3145728"/></DiskSection>
   <VirtualSystem><VirtualHardwareSection>
@@ -34,13 +34,13 @@ const APPLIANCE: &str = r#"echo '<Envelope>
   qemu-img create -f vmdk a.vmdk 1M; qemu-img create -f vmdk b.vmdk 2M; tar -cf out vm.ovf a.vmdk b.vmdk"#;
 
 /// Runs a shell script and imports the file `out` that it writes as a project image.
-async fn import(client: &PlasmaClient, image: &str, script: &str) -> ProjectImage {
+async fn import_from_script(client: &PlasmaClient, image: &str, script: &str) -> ProjectImage {
     let directory = tempfile::tempdir().unwrap();
-    let made = Command::new("sh")
+    let output = Command::new("sh")
         .args(["-ec", script])
         .current_dir(&directory)
         .output();
-    assert!(made.as_ref().unwrap().status.success(), "{made:?}");
+    assert!(output.as_ref().unwrap().status.success(), "{output:?}");
     let import = ImageImport {
         name: image.parse().unwrap(),
         format: None,
@@ -53,7 +53,7 @@ async fn import(client: &PlasmaClient, image: &str, script: &str) -> ProjectImag
     imported.unwrap()
 }
 
-fn config(mut fields: Value) -> VmConfig {
+fn vm_config(mut fields: Value) -> VmConfig {
     fields["name"] = "pc".into();
     let mut config: VmConfig = serde_json::from_value(fields).unwrap();
     config.default_vcpus = true;
@@ -61,9 +61,9 @@ fn config(mut fields: Value) -> VmConfig {
     config
 }
 
-async fn equipped_node(cluster: &Cluster, client: &PlasmaClient, hub: String) -> SimAgent {
-    let agent = SimAgent::start(cluster, "node1", vec![hub], EQUIPPED).await;
-    until("the node registers", async || {
+async fn start_node(cluster: &Cluster, client: &PlasmaClient, hub: String) -> SimAgent {
+    let agent = SimAgent::start(cluster, "node1", vec![hub], WITH_VIRTUAL_HARDWARE).await;
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
@@ -73,11 +73,11 @@ async fn equipped_node(cluster: &Cluster, client: &PlasmaClient, hub: String) ->
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cds_reach_the_node_and_protect_their_images() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let agent = equipped_node(&cluster, &client, server.endpoint()).await;
-    let cd = import(&client, "cd", "echo a > a; genisoimage -quiet -o out a").await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let agent = start_node(&cluster, &client, server.endpoint()).await;
+    let cd = import_from_script(&client, "cd", "echo a > a; genisoimage -quiet -o out a").await;
     assert_eq!(cd.kind, ImageKind::Iso);
-    for (fields, says) in [
+    for (fields, expected_message) in [
         (json!({}), "the size of an empty root disk"),
         (json!({ "image": "cd" }), "cannot boot as a disk"),
         (
@@ -105,19 +105,19 @@ async fn cds_reach_the_node_and_protect_their_images() {
             "install the package swtpm",
         ),
     ] {
-        let refused = client
-            .create_vm_from(&project, &config(fields))
+        let error = client
+            .create_vm_from(&project, &vm_config(fields))
             .await
             .unwrap_err();
-        assert!(refused.to_string().contains(says), "{refused}");
+        assert!(error.to_string().contains(expected_message), "{error}");
     }
 
-    let request = config(json!({ "cdroms": ["cd"], "disk_bytes": 1 << 30 }));
+    let request = vm_config(json!({ "cdroms": ["cd"], "disk_bytes": 1 << 30 }));
     let created = client.create_vm_from(&project, &request).await.unwrap();
     assert_eq!((created.image.as_str(), created.memory_bytes), ("", 2 << 30));
-    settled(&client, &project, "pc").await;
-    let drives_are = async |expected: &[u32]| {
-        until("the node has the CDs", async || {
+    wait_until_settled(&client, &project, "pc").await;
+    let wait_for_drives = async |expected: &[u32]| {
+        wait_until("the node has the CDs", async || {
             let spec = agent.guests().pop()?.assignment.spec?;
             assert_eq!(spec.image, None);
             let mut drives: Vec<_> = spec.cdroms.into_keys().collect();
@@ -126,16 +126,16 @@ async fn cds_reach_the_node_and_protect_their_images() {
         })
         .await;
     };
-    drives_are(&[1]).await;
+    wait_for_drives(&[1]).await;
     let pc = name("pc");
     client.insert_cdrom(&project, &pc, 2, "cd").await.unwrap();
     let ejected = client.eject_cdrom(&project, &pc, 1).await.unwrap();
     assert_eq!(ejected.cdroms, [Cdrom::new(2, "cd".to_owned())]);
-    drives_are(&[2]).await;
-    let refused = client.insert_cdrom(&project, &pc, 3, "cd").await.unwrap_err();
-    assert!(refused.to_string().contains("no CD-ROM drive `3`"), "{refused}");
-    let refused = client.delete_project_image(&project, &cd.name).await.unwrap_err();
-    assert!(refused.to_string().contains("in use by VM `pc`"), "{refused}");
+    wait_for_drives(&[2]).await;
+    let error = client.insert_cdrom(&project, &pc, 3, "cd").await.unwrap_err();
+    assert!(error.to_string().contains("no CD-ROM drive `3`"), "{error}");
+    let error = client.delete_project_image(&project, &cd.name).await.unwrap_err();
+    assert!(error.to_string().contains("in use by VM `pc`"), "{error}");
     client.eject_cdrom(&project, &pc, 2).await.unwrap();
     client.delete_project_image(&project, &cd.name).await.unwrap();
 }
@@ -143,15 +143,15 @@ async fn cds_reach_the_node_and_protect_their_images() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agent = equipped_node(&cluster, &client, server.endpoint()).await;
-    let image = import(&client, "box-1.0", APPLIANCE).await;
-    let data = "box-1.0-disk2".parse().unwrap();
-    let refused = client.delete_project_image(&project, &data).await.unwrap_err();
-    assert!(refused.to_string().contains("is a data disk of"), "{refused}");
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agent = start_node(&cluster, &client, server.endpoint()).await;
+    let image = import_from_script(&client, "box-1.0", APPLIANCE_SCRIPT).await;
+    let data_disk_image = "box-1.0-disk2".parse().unwrap();
+    let error = client.delete_project_image(&project, &data_disk_image).await.unwrap_err();
+    assert!(error.to_string().contains("is a data disk of"), "{error}");
 
     let vm = client
-        .create_vm_from(&project, &config(json!({ "image": "box-1.0" })))
+        .create_vm_from(&project, &vm_config(json!({ "image": "box-1.0" })))
         .await
         .unwrap();
     assert_eq!(
@@ -162,7 +162,7 @@ async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
         ("pc-disk2", Some("box-1.0-disk2"), 2 << 20),
         ("pc-disk3", None, 3 << 20),
     ] {
-        let volume = is(&client, &project, volume, VolumeState::Attached).await;
+        let volume = wait_for_volume_state(&client, &project, volume, VolumeState::Attached).await;
         assert_eq!((volume.image.as_deref(), volume.size_bytes), (source, size_bytes));
     }
     assert_eq!(
@@ -171,11 +171,11 @@ async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
     );
 
     client.delete_vm(&project, &name("pc")).await.unwrap();
-    gone(&client, &project, "pc").await;
-    until("the data disks are deleted with the VM", async || {
+    wait_until_deleted(&client, &project, "pc").await;
+    wait_until("the data disks are deleted with the VM", async || {
         (client.get_quota(&project).await.unwrap().volumes_used == 0).then_some(())
     })
     .await;
     client.delete_project_image(&project, &image.name).await.unwrap();
-    client.delete_project_image(&project, &data).await.unwrap();
+    client.delete_project_image(&project, &data_disk_image).await.unwrap();
 }

@@ -16,18 +16,18 @@ use hearth_types::{Name, PrincipalId};
 use iam_client::testing::{DOMAIN, TestWorld};
 use iam_client::{Node, Role};
 use plasmavmc_client::{PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
-use plasmavmc_server::{Parts, PlasmaConfig, serve};
+use plasmavmc_server::{ServerParts, PlasmaConfig, serve};
 use test_cluster::{Chainfire, Pki, free_address};
 use test_env::wait;
 use testkit::process::Process;
 use tokio::runtime::Runtime;
 
 /// Timeout for every wait in a test.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-const PREFIX: &str = "/plasmavmc/";
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const KEY_PREFIX: &str = "/plasmavmc/";
 
 /// The key-value store that backs a test cluster.
-enum Store {
+enum StoreBackend {
     /// Debian's etcd without TLS and fsync. It takes as much CPU time as Chainfire, but a busy disk does not stall it.
     Etcd {
         _process: Process,
@@ -37,32 +37,32 @@ enum Store {
     Chainfire(Chainfire),
 }
 
-impl Store {
+impl StoreBackend {
     fn start_etcd() -> Self {
         let pki = Pki::new(DOMAIN);
         let address = free_address();
-        let client = format!("http://{address}");
-        let peer = format!("http://{}", free_address());
+        let client_url = format!("http://{address}");
+        let peer_url = format!("http://{}", free_address());
         let mut etcd = std::process::Command::new("etcd");
-        etcd.current_dir(pki.folder.path());
+        etcd.current_dir(pki.dir.path());
         etcd.args([
             "--listen-client-urls",
-            &client,
+            &client_url,
             "--advertise-client-urls",
-            &client,
+            &client_url,
         ]);
         etcd.args([
             "--listen-peer-urls",
-            &peer,
+            &peer_url,
             "--initial-advertise-peer-urls",
-            &peer,
+            &peer_url,
         ]);
         etcd.args([
             "--initial-cluster",
-            &format!("default={peer}"),
+            &format!("default={peer_url}"),
             "--unsafe-no-fsync",
         ]);
-        let process = Process::spawn("etcd", etcd, &pki.folder.path().join("etcd.log"));
+        let process = Process::spawn("etcd", etcd, &pki.dir.path().join("etcd.log"));
         Self::Etcd {
             _process: process.expect("these tests need Debian's etcd: apt-get install etcd-server"),
             address,
@@ -89,13 +89,13 @@ impl Store {
 
 /// The state that the servers and agents of one test share.
 pub(crate) struct Cluster {
-    backend: Store,
-    pub(crate) world: Arc<TestWorld>,
+    backend: StoreBackend,
+    pub(crate) iam: Arc<TestWorld>,
     pub(crate) tasks: Tasks,
     pub(crate) store: Client,
     /// The host address of servers that are started from now on. If it is set, they forward calls to each
     /// other.
-    pub(crate) machine_address: Option<IpAddr>,
+    pub(crate) host_address: Option<IpAddr>,
 }
 
 /// A running server. It has its own runtime so that it can be killed.
@@ -115,7 +115,7 @@ impl Server {
     /// Shuts the server down gracefully and waits until it has stopped.
     pub(crate) async fn stop(self) {
         self.tasks.stop("the test stops the server");
-        assert!(self.tasks.finished(PATIENCE).await, "the server did not stop");
+        assert!(self.tasks.finished(WAIT_TIMEOUT).await, "the server did not stop");
     }
 
     /// Simulates a crash: every task is dropped at its next await, without any graceful shutdown.
@@ -123,7 +123,7 @@ impl Server {
         if let Some(runtime) = self.runtime.take() {
             // Wait for the runtime to end. Like a killed process, the server must have released its image
             // directory before a successor starts.
-            std::thread::spawn(|| runtime.shutdown_timeout(PATIENCE))
+            std::thread::spawn(|| runtime.shutdown_timeout(WAIT_TIMEOUT))
                 .join()
                 .unwrap();
         }
@@ -146,24 +146,24 @@ impl Drop for Cluster {
 
 impl Cluster {
     pub(crate) async fn start() -> Self {
-        Self::start_on(Store::start_etcd()).await
+        Self::start_on(StoreBackend::start_etcd()).await
     }
 
     /// Starts a cluster whose store is a real Chainfire member.
     pub(crate) async fn start_on_chainfire() -> Self {
-        Self::start_on(Store::Chainfire(Chainfire::start().await)).await
+        Self::start_on(StoreBackend::Chainfire(Chainfire::start().await)).await
     }
 
-    async fn start_on(backend: Store) -> Self {
+    async fn start_on(backend: StoreBackend) -> Self {
         let store = backend.client("operator/root");
-        let impatient = store.with_deadline(Duration::from_millis(500));
-        wait::until_async("the store is ready", PATIENCE, async || impatient.get("/").await).await;
+        let probe = store.with_deadline(Duration::from_millis(500));
+        wait::until_async("the store is ready", WAIT_TIMEOUT, async || probe.get("/").await).await;
         Self {
             store,
             backend,
-            world: Arc::new(TestWorld::new().unwrap()),
+            iam: Arc::new(TestWorld::new().unwrap()),
             tasks: Tasks::new(),
-            machine_address: None,
+            host_address: None,
         }
     }
 
@@ -172,7 +172,7 @@ impl Cluster {
         self.backend.pki().identity(path)
     }
 
-    pub(crate) fn config() -> PlasmaConfig {
+    pub(crate) fn default_config() -> PlasmaConfig {
         serde_json::from_value(serde_json::json!({
             "listen": "127.0.0.1:0", "domain": DOMAIN, "routed_network": "10.77.0.0/16",
             "user_network": "127.77.0.0/16", "aegis_url": iam_client::testing::ISSUER,
@@ -181,54 +181,54 @@ impl Cluster {
         .unwrap()
     }
 
-    pub(crate) async fn server(&self, name: &str) -> Server {
-        self.server_with(name, Self::config()).await
+    pub(crate) async fn start_server(&self, name: &str) -> Server {
+        self.start_server_with(name, Self::default_config()).await
     }
 
-    pub(crate) async fn server_with(&self, name: &str, config: PlasmaConfig) -> Server {
+    pub(crate) async fn start_server_with(&self, name: &str, config: PlasmaConfig) -> Server {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .unwrap();
         let tasks = Tasks::new();
-        let data_dir = self.folder_of(name);
+        let data_dir = self.data_dir_of(name);
         let name = name.to_owned();
         let identity = self.identity("service/plasmavmc");
-        let authorizer = self.world.authorizer();
-        let address = self.machine_address;
-        let fail_points = FailPoints::here();
-        let points = fail_points.clone();
-        let (say, bound) = tokio::sync::oneshot::channel();
-        let stop = tasks.clone();
-        let inside = runtime.enter();
+        let authorizer = self.iam.authorizer();
+        let address = self.host_address;
+        let fail_points = FailPoints::in_process();
+        let server_fail_points = fail_points.clone();
+        let (address_tx, address_rx) = tokio::sync::oneshot::channel();
+        let server_tasks = tasks.clone();
+        let runtime_guard = runtime.enter();
         // The client is created inside the server's runtime, so that its connections close when the server is
         // killed.
         let chainfire = self.backend.client("service/plasmavmc");
         tasks.spawn("server", Kind::Critical, async move {
             // A killed server may hold the port for a moment longer.
             let listen = config.listen;
-            let listener = wait::until_async("the port is free", PATIENCE, async move || {
+            let listener = wait::until_async("the port is free", WAIT_TIMEOUT, async move || {
                 Listener::bind(listen).await
             })
             .await;
-            let _ = say.send(listener.local_addr());
-            let parts = Parts {
+            let _ = address_tx.send(listener.local_addr());
+            let parts = ServerParts {
                 address,
-                own_aegis: None,
+                local_aegis_url: None,
                 name,
                 data_dir,
                 identity,
                 chainfire,
                 authorizer,
                 config,
-                fail_points: points,
+                fail_points: server_fail_points,
             };
-            let served = serve(parts, listener, stop).await;
-            Ok(served.inspect_err(|error| println!("the server failed: {error:?}"))?)
+            let result = serve(parts, listener, server_tasks).await;
+            Ok(result.inspect_err(|error| println!("the server failed: {error:?}"))?)
         });
-        drop(inside);
-        let address = bound.await.expect("the server starts");
+        drop(runtime_guard);
+        let address = address_rx.await.expect("the server starts");
         Server {
             address,
             fail_points,
@@ -238,21 +238,21 @@ impl Cluster {
     }
 
     /// Kills a server and starts another one at its address.
-    pub(crate) async fn replace(&self, server: Server, name: &str, mut config: PlasmaConfig) -> Server {
+    pub(crate) async fn replace_server(&self, server: Server, name: &str, mut config: PlasmaConfig) -> Server {
         config.listen = server.address;
         server.kill();
-        self.server_with(name, config).await
+        self.start_server_with(name, config).await
     }
 
     /// Returns the directory in which a server stores its images. Each server has its own, as it would on a
     /// separate host.
-    pub(crate) fn folder_of(&self, server: &str) -> PathBuf {
-        self.backend.pki().folder.path().join(format!("data-{server}"))
+    pub(crate) fn data_dir_of(&self, server: &str) -> PathBuf {
+        self.backend.pki().dir.path().join(format!("data-{server}"))
     }
 
     /// Returns the data directory of the server that [`Self::ready`] starts.
     pub(crate) fn data_dir(&self) -> PathBuf {
-        self.folder_of("vmc-1")
+        self.data_dir_of("vmc-1")
     }
 
     pub(crate) fn ca_pem(&self) -> &str {
@@ -260,19 +260,19 @@ impl Cluster {
     }
 
     /// Creates a user with `role` at the given scope, and returns the user's access token.
-    pub(crate) fn user(&self, name: &str, role: Role, place: Node) -> String {
-        let user = self.world.user(name).unwrap();
-        self.world.bind(user, role, place);
-        self.world.token(user).unwrap()
+    pub(crate) fn user_token(&self, name: &str, role: Role, scope: Node) -> String {
+        let user = self.iam.user(name).unwrap();
+        self.iam.bind(user, role, scope);
+        self.iam.token(user).unwrap()
     }
 
     /// Creates the administrator `root` and returns a token provider that renews its token.
     pub(crate) fn admin_token(&self) -> Arc<dyn TokenProvider> {
-        let user = self.world.user("root").unwrap();
-        self.world.bind(user, Role::Admin, Node::Root);
+        let user = self.iam.user("root").unwrap();
+        self.iam.bind(user, Role::Admin, Node::Root);
         Arc::new(RenewedToken {
-            current: Mutex::new((Instant::now(), self.world.token(user).unwrap())),
-            world: self.world.clone(),
+            current: Mutex::new((Instant::now(), self.iam.token(user).unwrap())),
+            world: self.iam.clone(),
             user,
         })
     }
@@ -289,18 +289,18 @@ impl Cluster {
 
     /// Starts a server and creates the project `default` and the image `tiny`. Returns the server, an
     /// administrator's client and the project name.
-    pub(crate) async fn ready(&self) -> (Server, PlasmaClient, Name) {
-        self.world.project("default").unwrap();
-        let token = self.user("root", Role::Admin, Node::Root);
-        let server = self.server("vmc-1").await;
+    pub(crate) async fn start_default_server(&self) -> (Server, PlasmaClient, Name) {
+        self.iam.project("default").unwrap();
+        let token = self.user_token("root", Role::Admin, Node::Root);
+        let server = self.start_server("vmc-1").await;
         let client = self.client(&server, &token);
-        self.import(&client, "tiny").await;
+        self.import_image(&client, "tiny").await;
         (server, client, name("default"))
     }
 
     /// Imports a small raw image.
-    pub(crate) async fn import(&self, client: &PlasmaClient, image: &str) {
-        let path = self.backend.pki().folder.path().join(format!("{image}.raw"));
+    pub(crate) async fn import_image(&self, client: &PlasmaClient, image: &str) {
+        let path = self.backend.pki().dir.path().join(format!("{image}.raw"));
         std::fs::write(&path, image.repeat(1000)).unwrap();
         let upload = plasmavmc_client::ImageUpload {
             name: name(image),
@@ -314,9 +314,9 @@ impl Cluster {
     /// Returns the keys under `/plasmavmc/`, except for those that outlive a VM: images, node info, sessions,
     /// servers, the election, idempotency records, audit records, operations, the change feed, usage and the
     /// trash.
-    pub(crate) async fn keys_of_vms(&self) -> Vec<String> {
-        let listing = self.store.list(PREFIX).await.unwrap();
-        let lasting = [
+    pub(crate) async fn vm_keys(&self) -> Vec<String> {
+        let listing = self.store.list(KEY_PREFIX).await.unwrap();
+        let excluded = [
             "/images/",
             "/imagenames/",
             "/sessions/",
@@ -334,7 +334,7 @@ impl Cluster {
             .kvs
             .iter()
             .map(|kv| kv.key_text().into_owned())
-            .filter(|key| !key.ends_with("/info") && !lasting.iter().any(|part| key.contains(part)))
+            .filter(|key| !key.ends_with("/info") && !excluded.iter().any(|part| key.contains(part)))
             .collect()
     }
 }
@@ -343,9 +343,9 @@ pub(crate) fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-/// Polls `check` until it returns `Some`. Panics after [`PATIENCE`].
-pub(crate) async fn until<T>(what: &str, check: impl AsyncFnMut() -> Option<T>) -> T {
-    wait::until_async(what, PATIENCE, check).await
+/// Polls `check` until it returns `Some`. Panics after [`WAIT_TIMEOUT`].
+pub(crate) async fn wait_until<T>(description: &str, check: impl AsyncFnMut() -> Option<T>) -> T {
+    wait::until_async(description, WAIT_TIMEOUT, check).await
 }
 
 /// An access token that is renewed every minute, because full-size tests run longer than a token's lifetime
@@ -358,9 +358,9 @@ struct RenewedToken {
 
 impl TokenProvider for RenewedToken {
     fn token(&self) -> BoxFuture<'_, Result<String, String>> {
-        let (issued, token) = &mut *self.current.lock().unwrap();
-        if issued.elapsed() > Duration::from_secs(60) {
-            *issued = Instant::now();
+        let (issued_at, token) = &mut *self.current.lock().unwrap();
+        if issued_at.elapsed() > Duration::from_secs(60) {
+            *issued_at = Instant::now();
             *token = self.world.token(self.user).unwrap();
         }
         Box::pin(std::future::ready(Ok(token.clone())))

@@ -6,101 +6,101 @@ use plasmavmc_client::{KEY_HEADER, PlasmaClient};
 use serde_json::Value;
 
 use crate::agent::{SMALL, SimAgent};
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::settled;
-use crate::races::{Three, three};
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::wait_until_settled;
+use crate::races::{ServerGroup, start_three_servers};
 
 /// A mutating request, and a different request with the same method that reuses its key.
-struct Change {
-    call: &'static str,
+struct Mutation {
+    method: &'static str,
     path: &'static str,
     body: &'static str,
     other_path: &'static str,
     other_body: &'static str,
     /// The state that the VM `web` must reach before the next mutation is sent.
-    then: Option<&'static str>,
+    expected_state: Option<&'static str>,
 }
 
 /// Query string for uploading the raw image whose contents are `abc`.
-const ABC: &str = "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+const ABC_UPLOAD_QUERY: &str = "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
 /// The mutations under test, ordered so that each one succeeds.
-const CHANGES: [Change; 15] = [
-    change(
+const MUTATIONS: [Mutation; 15] = [
+    with_other_body(
         "PATCH",
         "/nodes/node01",
         r#"{"labels": {"a": "1"}}"#,
         r#"{"labels": {"a": "2"}}"#,
     ),
-    change("PUT", "/projects/default/quota", r#"{"vms": 9}"#, r#"{"vms": 8}"#),
-    change(
+    with_other_body("PUT", "/projects/default/quota", r#"{"vms": 9}"#, r#"{"vms": 8}"#),
+    with_other_body(
         "POST",
         "/projects/default/groups",
         r#"{"name": "db", "rule": "apart"}"#,
         r#"{"name": "db", "rule": "apart", "strict": true}"#,
     ),
-    Change {
-        then: Some("running"),
-        ..change(
+    Mutation {
+        expected_state: Some("running"),
+        ..with_other_body(
             "POST",
             "/projects/default/vms",
             r#"{"name": "web", "image": "tiny"}"#,
             r#"{"name": "web", "image": "tiny", "vcpus": 2}"#,
         )
     },
-    Change {
-        then: Some("stopped"),
-        ..change(
+    Mutation {
+        expected_state: Some("stopped"),
+        ..with_other_body(
             "POST",
             "/projects/default/vms/web/stop",
             "{}",
             r#"{"force": true}"#,
         )
     },
-    Change {
-        then: Some("running"),
-        ..elsewhere(
+    Mutation {
+        expected_state: Some("running"),
+        ..with_other_path(
             "POST",
             "/projects/default/vms/web/start",
             "/projects/default/vms/db/start",
         )
     },
-    elsewhere(
+    with_other_path(
         "POST",
         "/projects/default/vms/web/reset",
         "/projects/default/vms/db/reset",
     ),
-    Change {
-        then: Some("gone"),
-        ..elsewhere("DELETE", "/projects/default/vms/web", "/projects/default/vms/db")
+    Mutation {
+        expected_state: Some("gone"),
+        ..with_other_path("DELETE", "/projects/default/vms/web", "/projects/default/vms/db")
     },
-    elsewhere(
+    with_other_path(
         "DELETE",
         "/projects/default/groups/db",
         "/projects/default/groups/web",
     ),
-    Change {
+    Mutation {
         body: "abc",
         other_path: "/images/cba",
         other_body: "abc",
-        ..change("PUT", "/images/abc", "", "")
+        ..with_other_body("PUT", "/images/abc", "", "")
     },
-    elsewhere("DELETE", "/images/abc", "/images/tiny"),
-    Change {
+    with_other_path("DELETE", "/images/abc", "/images/tiny"),
+    Mutation {
         other_path: "/projects/default/images/cba",
-        ..change("PUT", "/projects/default/images/abc", "abc", "abc")
+        ..with_other_body("PUT", "/projects/default/images/abc", "abc", "abc")
     },
-    elsewhere(
+    with_other_path(
         "POST",
         "/projects/default/images/abc/publish",
         "/projects/default/images/cba/publish",
     ),
-    elsewhere(
+    with_other_path(
         "POST",
         "/projects/default/images/abc/unpublish",
         "/projects/default/images/abc/publish",
     ),
-    elsewhere(
+    with_other_path(
         "DELETE",
         "/projects/default/images/abc",
         "/projects/default/images/cba",
@@ -108,54 +108,54 @@ const CHANGES: [Change; 15] = [
 ];
 
 /// A mutation whose conflicting request differs in its body.
-const fn change(
-    call: &'static str,
+const fn with_other_body(
+    method: &'static str,
     path: &'static str,
     body: &'static str,
     other_body: &'static str,
-) -> Change {
-    Change {
-        call,
+) -> Mutation {
+    Mutation {
+        method,
         path,
         body,
         other_path: path,
         other_body,
-        then: None,
+        expected_state: None,
     }
 }
 
 /// A mutation without a body, whose conflicting request differs in its path.
-const fn elsewhere(call: &'static str, path: &'static str, other_path: &'static str) -> Change {
-    Change {
+const fn with_other_path(method: &'static str, path: &'static str, other_path: &'static str) -> Mutation {
+    Mutation {
         other_path,
-        ..change(call, path, "", "")
+        ..with_other_body(method, path, "", "")
     }
 }
 
-struct Caller<'a> {
+struct RawClient<'a> {
     http: reqwest::Client,
     server: &'a Server,
     token: String,
 }
 
-impl Caller<'_> {
-    async fn send(&self, call: &str, path: &str, body: &'static str, key: &str) -> (u16, Value) {
-        let query = if call == "PUT" && path.contains("/images/") {
-            ABC
+impl RawClient<'_> {
+    async fn send(&self, method: &str, path: &str, body: &'static str, key: &str) -> (u16, Value) {
+        let query = if method == "PUT" && path.contains("/images/") {
+            ABC_UPLOAD_QUERY
         } else {
             ""
         };
         let url = format!("https://{}/v1{path}{query}", self.server.address);
-        let request = self.http.request(call.parse().unwrap(), url);
+        let request = self.http.request(method.parse().unwrap(), url);
         let request = request.bearer_auth(&self.token).header(KEY_HEADER, key);
         let request = if body.is_empty() {
             request
         } else {
             request.header("content-type", "application/json").body(body)
         };
-        let answer = request.send().await.unwrap();
-        let status = answer.status().as_u16();
-        let body = answer.bytes().await.unwrap();
+        let response = request.send().await.unwrap();
+        let status = response.status().as_u16();
+        let body = response.bytes().await.unwrap();
         let body = if body.is_empty() {
             Value::Null
         } else {
@@ -167,136 +167,136 @@ impl Caller<'_> {
 
 /// Returns the id of each mutating operation in the OpenAPI document, and whether it accepts an idempotency
 /// key.
-fn described() -> Vec<(String, bool)> {
+fn mutating_operations() -> Vec<(String, bool)> {
     let openapi: Value = serde_json::from_str(&plasmavmc_server::openapi_json()).unwrap();
-    let mut found = Vec::new();
+    let mut operations = Vec::new();
     for methods in openapi["paths"].as_object().unwrap().values() {
         for (method, operation) in methods.as_object().unwrap() {
             let id = operation["operationId"].as_str().unwrap().to_owned();
             if method != "get" && id != "explain_creation" {
                 let parameters = operation["parameters"].as_array().unwrap();
-                let keyed = parameters.iter().any(|p| p["name"] == "Idempotency-Key");
-                found.push((id, keyed));
+                let accepts_key = parameters.iter().any(|p| p["name"] == "Idempotency-Key");
+                operations.push((id, accepts_key));
             }
         }
     }
-    found
+    operations
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_change_is_carried_out_once_under_one_key() {
-    for (operation, keyed) in described() {
-        assert!(keyed, "`{operation}` takes no idempotency key");
+async fn every_mutation_runs_once_per_idempotency_key() {
+    for (operation, accepts_key) in mutating_operations() {
+        assert!(accepts_key, "`{operation}` takes no idempotency key");
     }
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
-    let token = cluster.user("rita", iam_client::Role::Admin, iam_client::Node::Root);
+    let token = cluster.user_token("rita", iam_client::Role::Admin, iam_client::Node::Root);
     let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
     let http = reqwest::Client::builder()
         .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
         .build()
         .unwrap();
-    let caller = Caller {
+    let raw_client = RawClient {
         http,
         server: &server,
         token,
     };
-    for (number, change) in CHANGES.iter().enumerate() {
-        let call = change.call;
-        let path = change.path;
+    for (number, mutation) in MUTATIONS.iter().enumerate() {
+        let method = mutation.method;
+        let path = mutation.path;
         let key = format!("key-{number}");
-        let first = caller.send(call, path, change.body, &key).await;
-        assert!((200..300).contains(&first.0), "{call} {path}: {first:?}");
-        match change.then {
-            Some("gone") => crate::lifecycle::gone(&client, &project, "web").await,
+        let first = raw_client.send(method, path, mutation.body, &key).await;
+        assert!((200..300).contains(&first.0), "{method} {path}: {first:?}");
+        match mutation.expected_state {
+            Some("gone") => crate::lifecycle::wait_until_deleted(&client, &project, "web").await,
             Some(state) => {
-                let vm = settled(&client, &project, "web").await;
-                assert_eq!(vm.state.as_str(), state, "{call} {path}");
+                let vm = wait_until_settled(&client, &project, "web").await;
+                assert_eq!(vm.state.as_str(), state, "{method} {path}");
             }
             None => {}
         }
-        let again = caller.send(call, path, change.body, &key).await;
-        assert_eq!(again, first, "{call} {path}");
-        let other = caller
-            .send(call, change.other_path, change.other_body, &key)
+        let replayed = raw_client.send(method, path, mutation.body, &key).await;
+        assert_eq!(replayed, first, "{method} {path}");
+        let conflicting = raw_client
+            .send(method, mutation.other_path, mutation.other_body, &key)
             .await;
-        assert_eq!(other.0, 409, "{call} {path}: {other:?}");
-        let said = other.1["error"]["message"].as_str().unwrap();
-        assert!(said.contains("used for a different request"), "{said}");
-        let unusable = caller.send(call, path, change.body, "a b").await;
-        assert_eq!(unusable.0, 400, "{call} {path}: {unusable:?}");
+        assert_eq!(conflicting.0, 409, "{method} {path}: {conflicting:?}");
+        let message = conflicting.1["error"]["message"].as_str().unwrap();
+        assert!(message.contains("used for a different request"), "{message}");
+        let invalid_key_response = raw_client.send(method, path, mutation.body, "a b").await;
+        assert_eq!(invalid_key_response.0, 400, "{method} {path}: {invalid_key_response:?}");
     }
     assert_eq!(
         client.list_images().await.unwrap().items.len(),
         1,
         "only `tiny` is left"
     );
-    let left = cluster.keys_of_vms().await;
+    let remaining_keys = cluster.vm_keys().await;
     assert!(
-        left.iter().all(|key| key.contains("/quotas/")),
-        "only the quota is left: {left:?}"
+        remaining_keys.iter().all(|key| key.contains("/quotas/")),
+        "only the quota is left: {remaining_keys:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_repetition_undoes_nothing() {
+async fn a_late_retry_does_not_undo_a_newer_change() {
     let cluster = Cluster::start().await;
-    let Three { servers, clients } = three(&cluster).await;
+    let ServerGroup { servers, clients } = start_three_servers(&cluster).await;
     let project = name("default");
     let _agent = SimAgent::start(&cluster, "node01", vec![servers[0].endpoint()], SMALL).await;
     let request = VmCreate::new("web", "tiny");
-    until("the VM is placed", async || {
+    wait_until("the VM is placed", async || {
         clients[0].create_vm(&project, &request, None).await.ok()
     })
     .await;
-    settled(&clients[0], &project, "web").await;
+    wait_until_settled(&clients[0], &project, "web").await;
     // Send the same stop request twelve times concurrently, spread over all servers.
-    let keyed: Vec<_> = clients
+    let idempotent_clients: Vec<_> = clients
         .iter()
         .map(|client| client.with_idempotency_key("stop-1"))
         .collect();
-    let how = VmStop::default();
+    let options = VmStop::default();
     let web = name("web");
     let stop = |client: &PlasmaClient| {
         let client = client.clone();
         let project = project.clone();
         let web = web.clone();
-        async move { client.stop_vm(&project, &web, &how).await.unwrap() }
+        async move { client.stop_vm(&project, &web, &options).await.unwrap() }
     };
-    let answers = futures::future::join_all((0..12).map(|n| stop(&keyed[n % 3]))).await;
-    assert!(answers.iter().all(|answer| *answer == answers[0]));
-    assert_eq!(answers[0].generation, 2);
-    settled(&clients[0], &project, "web").await;
+    let responses = futures::future::join_all((0..12).map(|n| stop(&idempotent_clients[n % 3]))).await;
+    assert!(responses.iter().all(|response| *response == responses[0]));
+    assert_eq!(responses[0].generation, 2);
+    wait_until_settled(&clients[0], &project, "web").await;
     clients[1].start_vm(&project, &web).await.unwrap();
-    settled(&clients[0], &project, "web").await;
-    assert_eq!(stop(&keyed[2]).await, answers[0]);
-    let now = clients[0].get_vm(&project, &web).await.unwrap();
-    assert_eq!((now.desired_power, now.generation), (Power::On, 3));
+    wait_until_settled(&clients[0], &project, "web").await;
+    assert_eq!(stop(&idempotent_clients[2]).await, responses[0]);
+    let vm = clients[0].get_vm(&project, &web).await.unwrap();
+    assert_eq!((vm.desired_power, vm.generation), (Power::On, 3));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_are_forgotten_after_their_time() {
+async fn idempotency_records_expire() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let limits = plasmavmc_client::types::QuotaLimits::default();
     client.set_quota(&project, &limits).await.unwrap();
-    let remembered = async || {
+    let record_count = async || {
         let prefix = "/plasmavmc/v1/requests/";
         cluster.store.list(prefix).await.unwrap().kvs.len()
     };
     // One record is for the quota and one for the image upload.
-    assert_eq!(remembered().await, 2);
+    assert_eq!(record_count().await, 2);
     server.stop().await;
-    let mut config = Cluster::config();
+    let mut config = Cluster::default_config();
     config.request_memory_s = 1;
-    let _short = cluster.server_with("vmc-2", config).await;
-    until("the idempotency records expire", async || {
-        (remembered().await == 0).then_some(())
+    let _short_retention_server = cluster.start_server_with("vmc-2", config).await;
+    wait_until("the idempotency records expire", async || {
+        (record_count().await == 0).then_some(())
     })
     .await;
 }

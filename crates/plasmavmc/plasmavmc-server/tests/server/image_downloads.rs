@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256, Sha512};
 
 use crate::harness::{Cluster, name};
 
-const DEBIAN: &str = "/images/cloud/trixie/latest";
+const DEBIAN_IMAGE_DIR: &str = "/images/cloud/trixie/latest";
 
 /// Returns a minimal disk image: one sector with a boot signature.
 fn disk() -> Vec<u8> {
@@ -16,7 +16,7 @@ fn disk() -> Vec<u8> {
 
 /// Returns the URL of a local mirror, and the future that serves it. The mirror has [`disk`] and its checksum
 /// at Debian's paths.
-async fn mirror() -> (String, impl Future<Output = ()>) {
+async fn start_mirror() -> (String, impl Future<Output = ()>) {
     let sums = format!(
         "{}  other.qcow2\n{}  debian-13-generic-amd64.qcow2\n",
         "1".repeat(128),
@@ -24,11 +24,11 @@ async fn mirror() -> (String, impl Future<Output = ()>) {
     );
     let router = axum::Router::new()
         .route(
-            &format!("{DEBIAN}/SHA512SUMS"),
+            &format!("{DEBIAN_IMAGE_DIR}/SHA512SUMS"),
             get(move || std::future::ready(sums.clone())),
         )
         .route(
-            &format!("{DEBIAN}/debian-13-generic-amd64.qcow2"),
+            &format!("{DEBIAN_IMAGE_DIR}/debian-13-generic-amd64.qcow2"),
             get(|| async { disk() }),
         );
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -38,35 +38,35 @@ async fn mirror() -> (String, impl Future<Output = ()>) {
 
 async fn check_imports(mirror: &str) {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let default = cluster.world.authorizer().project(&name("default")).unwrap().id;
-    let admin = cluster.user("rita", Role::Admin, Node::Root);
-    let tenant = cluster.user("olga", Role::Admin, Node::Project(default));
+    let (server, client, project) = cluster.start_default_server().await;
+    let project_id = cluster.iam.authorizer().project(&name("default")).unwrap().id;
+    let admin = cluster.user_token("rita", Role::Admin, Node::Root);
+    let tenant = cluster.user_token("olga", Role::Admin, Node::Project(project_id));
     let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
     let http = reqwest::Client::builder()
         .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
         .build()
         .unwrap();
     let base = format!("https://{}/v1/projects/default", server.address);
-    let expect = async |token: &str, body: Value, status: u16, text: &str| {
+    let assert_download = async |token: &str, body: Value, status: u16, text: &str| {
         let request = http.post(format!("{base}/image-downloads")).bearer_auth(token);
         let response = request.json(&body).send().await.unwrap();
-        let got = (response.status().as_u16(), response.text().await.unwrap());
-        assert!(got.0 == status && got.1.contains(text), "{body}: {got:?}");
+        let actual = (response.status().as_u16(), response.text().await.unwrap());
+        assert!(actual.0 == status && actual.1.contains(text), "{body}: {actual:?}");
     };
-    let url = format!("{mirror}{DEBIAN}/debian-13-generic-amd64.qcow2");
-    let sums = format!("{mirror}{DEBIAN}/SHA512SUMS");
+    let url = format!("{mirror}{DEBIAN_IMAGE_DIR}/debian-13-generic-amd64.qcow2");
+    let sums = format!("{mirror}{DEBIAN_IMAGE_DIR}/SHA512SUMS");
     let sha256 = hex::encode(Sha256::digest(disk()));
 
     let by_url = json!({"name": "by-url", "url": url, "checksum": sha256});
     let by_name = json!({"name": "debian-13", "catalog": "debian-13", "mirror": mirror});
     for body in [by_url, by_name] {
-        expect(&tenant, body.clone(), 403, "vmc.image.import").await;
-        expect(&admin, body, 201, &sha256).await;
+        assert_download(&tenant, body.clone(), 403, "vmc.image.import").await;
+        assert_download(&admin, body, 201, &sha256).await;
     }
     // A custom checksum URL needs the same permission as a custom image URL.
-    let own_sums = json!({"name": "x", "catalog": "rocky-9", "checksum": sums});
-    expect(&tenant, own_sums, 403, "vmc.image.import").await;
+    let custom_checksum_url = json!({"name": "x", "catalog": "rocky-9", "checksum": sums});
+    assert_download(&tenant, custom_checksum_url, 403, "vmc.image.import").await;
     for (body, status, text) in [
         (json!({"name": "x", "url": url}), 400, "securely"),
         (
@@ -87,7 +87,7 @@ async fn check_imports(mirror: &str) {
         (json!({"name": "x", "catalog": "none"}), 400, "catalog has no"),
         (json!({"name": "x"}), 400, "either"),
     ] {
-        expect(&admin, body, status, text).await;
+        assert_download(&admin, body, status, text).await;
     }
 
     let upload = http.put(format!("{base}/images/uploaded")).bearer_auth(&tenant);
@@ -100,7 +100,7 @@ async fn check_imports(mirror: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn downloads_are_verified_and_only_administrators_choose_the_address() {
-    let (url, serve) = mirror().await;
+    let (url, serve) = start_mirror().await;
     tokio::select! {
         () = serve => panic!("the mirror stopped"),
         () = Box::pin(check_imports(&url)) => {}

@@ -8,10 +8,10 @@ use plasmavmc_client::types::{ImageFormat, VmCreate};
 use plasmavmc_client::{ClientError, ImageUpload, PlasmaClient};
 
 use crate::agent::{SMALL, SimAgent, fetch_image};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::gone;
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::wait_until_deleted;
 
-fn upload(cluster: &Cluster, image: &str, format: ImageFormat, bytes: &[u8]) -> ImageUpload {
+fn prepare_upload(cluster: &Cluster, image: &str, format: ImageFormat, bytes: &[u8]) -> ImageUpload {
     let path = cluster.data_dir().with_file_name(format!("upload-{image}"));
     std::fs::write(&path, bytes).unwrap();
     ImageUpload {
@@ -23,7 +23,7 @@ fn upload(cluster: &Cluster, image: &str, format: ImageFormat, bytes: &[u8]) -> 
 }
 
 /// Attempts an upload that must fail, and returns the error as `kind: message`.
-async fn refused(client: &PlasmaClient, upload: &ImageUpload) -> String {
+async fn upload_error(client: &PlasmaClient, upload: &ImageUpload) -> String {
     let error = client.upload_image(upload, |_, _| {}).await.unwrap_err();
     let ClientError::Api { detail, .. } = &error else {
         panic!("{error:?}")
@@ -32,7 +32,7 @@ async fn refused(client: &PlasmaClient, upload: &ImageUpload) -> String {
 }
 
 /// Returns the file names in the server's `images` and `images/incoming` directories.
-fn files(cluster: &Cluster) -> BTreeSet<String> {
+fn image_files(cluster: &Cluster) -> BTreeSet<String> {
     let images = cluster.data_dir().join("images");
     let list = |path| {
         std::fs::read_dir(path)
@@ -48,58 +48,58 @@ fn files(cluster: &Cluster) -> BTreeSet<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
     let cluster = Cluster::start().await;
-    let (_server, client, _) = cluster.ready().await;
-    let before = files(&cluster);
-    let mut wrong = upload(&cluster, "wrong", ImageFormat::Raw, b"abc");
-    wrong.sha256 = Some("0".repeat(64));
-    let text = refused(&client, &wrong).await;
+    let (_server, client, _) = cluster.start_default_server().await;
+    let before = image_files(&cluster);
+    let mut wrong_digest = prepare_upload(&cluster, "wrong", ImageFormat::Raw, b"abc");
+    wrong_digest.sha256 = Some("0".repeat(64));
+    let text = upload_error(&client, &wrong_digest).await;
     assert!(
         text.starts_with("invalid_argument: the image's SHA-256 is ba7816bf"),
         "{text}"
     );
-    wrong.sha256 = Some("abc".to_owned());
+    wrong_digest.sha256 = Some("abc".to_owned());
     assert_eq!(
-        refused(&client, &wrong).await,
+        upload_error(&client, &wrong_digest).await,
         "invalid_argument: `abc` is not a SHA-256 digest"
     );
 
     let mut backing = vec![0_u8; 512];
     backing[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
     backing[15] = 1;
-    let text = refused(
+    let text = upload_error(
         &client,
-        &upload(&cluster, "backing", ImageFormat::Qcow2, &backing),
+        &prepare_upload(&cluster, "backing", ImageFormat::Qcow2, &backing),
     )
     .await;
     assert!(text.contains("names a backing file"), "{text}");
-    let text = refused(
+    let text = upload_error(
         &client,
-        &upload(&cluster, "large", ImageFormat::Raw, &vec![7; 5 << 20]),
+        &prepare_upload(&cluster, "large", ImageFormat::Raw, &vec![7; 5 << 20]),
     )
     .await;
     assert_eq!(
         text,
         "invalid_argument: the request body is larger than 4194304 bytes, the limit of this operation"
     );
-    let text = refused(
+    let text = upload_error(
         &client,
-        &upload(&cluster, "tiny", ImageFormat::Raw, b"other bytes"),
+        &prepare_upload(&cluster, "tiny", ImageFormat::Raw, b"other bytes"),
     )
     .await;
     assert_eq!(
         text,
         "already_exists: a different image named `tiny` already exists"
     );
-    assert_eq!(files(&cluster), before);
+    assert_eq!(image_files(&cluster), before);
     assert_eq!(client.list_images().await.unwrap().items.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_in_use_stays_and_an_unused_one_goes_with_its_bytes() {
+async fn only_an_unused_image_can_be_deleted_and_its_file_is_removed() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let first = client.get_image(&name("tiny")).await.unwrap();
-    cluster.import(&client, "tiny").await;
+    cluster.import_image(&client, "tiny").await;
     assert_eq!(
         client.get_image(&name("tiny")).await.unwrap(),
         first,
@@ -108,16 +108,16 @@ async fn an_image_in_use_stays_and_an_unused_one_goes_with_its_bytes() {
 
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("web", "tiny");
-    until("the VM is placed", async || {
+    wait_until("the VM is placed", async || {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
-    let used = client.delete_image(&name("tiny")).await.unwrap_err();
-    assert_eq!(used.kind(), Some(ErrorKind::FailedPrecondition));
+    let error = client.delete_image(&name("tiny")).await.unwrap_err();
+    assert_eq!(error.kind(), Some(ErrorKind::FailedPrecondition));
     assert!(
-        used.to_string()
+        error.to_string()
             .contains("in use by VM `web` of project `default`"),
-        "{used}"
+        "{error}"
     );
     let second = VmCreate::new("db", "tiny");
     client
@@ -126,32 +126,32 @@ async fn an_image_in_use_stays_and_an_unused_one_goes_with_its_bytes() {
         .expect("a refused deletion leaves the image usable");
     for vm in ["web", "db"] {
         client.delete_vm(&project, &name(vm)).await.unwrap();
-        gone(&client, &project, vm).await;
+        wait_until_deleted(&client, &project, vm).await;
     }
 
     client.delete_image(&name("tiny")).await.unwrap();
     assert!(client.get_image(&name("tiny")).await.unwrap_err().is_not_found());
     assert_eq!(
-        files(&cluster),
+        image_files(&cluster),
         BTreeSet::from([".lock".to_owned(), "incoming".to_owned()])
     );
-    let left = cluster.store.list("/plasmavmc/v1/image").await.unwrap();
-    assert!(left.kvs.is_empty());
+    let remaining = cluster.store.list("/plasmavmc/v1/image").await.unwrap();
+    assert!(remaining.kvs.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agents_fetch_images_from_any_offset_and_nobody_else_does() {
+async fn only_agents_can_fetch_images_and_they_can_start_at_any_offset() {
     let cluster = Cluster::start().await;
-    let (server, client, _) = cluster.ready().await;
+    let (server, client, _) = cluster.start_default_server().await;
     let bytes: Vec<u8> = (0..1_000_000_u32).map(|number| (number % 251) as u8).collect();
     let progress = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
-    let seen = progress.clone();
+    let reported_progress = progress.clone();
     let image = client
         .upload_image(
-            &upload(&cluster, "big", ImageFormat::Raw, &bytes),
+            &prepare_upload(&cluster, "big", ImageFormat::Raw, &bytes),
             move |sent, total| {
                 assert_eq!(total, 1_000_000);
-                seen.store(sent, std::sync::atomic::Ordering::Relaxed);
+                reported_progress.store(sent, std::sync::atomic::Ordering::Relaxed);
             },
         )
         .await
@@ -166,17 +166,17 @@ async fn agents_fetch_images_from_any_offset_and_nobody_else_does() {
     let hub = server.endpoint();
     assert!(fetch_image(&node, &hub, &image.sha256, 0).await.unwrap() == bytes);
     assert!(fetch_image(&node, &hub, &image.sha256, 999_990).await.unwrap() == bytes[999_990..]);
-    let code = async |identity: &str, sha256: &str| {
+    let error_code = async |identity: &str, sha256: &str| {
         let identity = cluster.identity(identity);
         fetch_image(&identity, &hub, sha256, 0).await.unwrap_err().code()
     };
-    assert_eq!(code("node/node01", &"0".repeat(64)).await, tonic::Code::NotFound);
+    assert_eq!(error_code("node/node01", &"0".repeat(64)).await, tonic::Code::NotFound);
     assert_eq!(
-        code("node/node01", "../../pki/ca.key").await,
+        error_code("node/node01", "../../pki/ca.key").await,
         tonic::Code::NotFound
     );
     assert_eq!(
-        code("service/flashdns", &image.sha256).await,
+        error_code("service/flashdns", &image.sha256).await,
         tonic::Code::PermissionDenied
     );
 }
@@ -184,13 +184,13 @@ async fn agents_fetch_images_from_any_offset_and_nobody_else_does() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_outlives_the_server_that_it_was_imported_at() {
     let cluster = Cluster::start().await;
-    let (first, client, _) = cluster.ready().await;
+    let (first, client, _) = cluster.start_default_server().await;
     let node = cluster.identity("node/node01");
     let bytes = "tiny".repeat(1000).into_bytes();
     let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
-    let file = |server: &str| cluster.folder_of(server).join("images").join(&sha256);
-    let copied = async |server: &str| {
-        until("the image is replicated", async || {
+    let file = |server: &str| cluster.data_dir_of(server).join("images").join(&sha256);
+    let wait_for_copy = async |server: &str| {
+        wait_until("the image is replicated", async || {
             std::fs::read(file(server)).ok()
         })
         .await
@@ -198,23 +198,23 @@ async fn an_image_outlives_the_server_that_it_was_imported_at() {
 
     // A corrupted file is not replicated to other servers. Importing the same image again repairs it.
     std::fs::write(file("vmc-1"), "rotten").unwrap();
-    let second = cluster.server("vmc-2").await;
-    let passed_on = async || fetch_image(&node, &second.endpoint(), &sha256, 2).await.ok();
+    let second = cluster.start_server("vmc-2").await;
+    let fetch_via_second = async || fetch_image(&node, &second.endpoint(), &sha256, 2).await.ok();
     assert_eq!(
-        until("the fetch is forwarded to the first server", passed_on).await,
+        wait_until("the fetch is forwarded to the first server", fetch_via_second).await,
         b"tten"
     );
-    cluster.import(&client, "tiny").await;
-    assert!(copied("vmc-2").await == bytes);
+    cluster.import_image(&client, "tiny").await;
+    assert!(wait_for_copy("vmc-2").await == bytes);
 
     first.kill();
-    let third = cluster.server("vmc-3").await;
-    assert!(copied("vmc-3").await == bytes);
+    let third = cluster.start_server("vmc-3").await;
+    assert!(wait_for_copy("vmc-3").await == bytes);
     assert!(fetch_image(&node, &third.endpoint(), &sha256, 0).await.unwrap() == bytes);
 
-    let client = cluster.client(&third, &cluster.user("ada", Role::Admin, Node::Root));
+    let client = cluster.client(&third, &cluster.user_token("ada", Role::Admin, Node::Root));
     client.delete_image(&name("tiny")).await.unwrap();
-    until("the copies are gone", async || {
+    wait_until("the copies are gone", async || {
         (!file("vmc-2").exists() && !file("vmc-3").exists()).then_some(())
     })
     .await;
@@ -223,22 +223,22 @@ async fn an_image_outlives_the_server_that_it_was_imported_at() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_copy_does_not_block_replication_of_an_intact_one() {
     let cluster = Cluster::start().await;
-    let (_first, client, _) = cluster.ready().await;
+    let (_first, client, _) = cluster.start_default_server().await;
     let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
-    let file = |server: &str| cluster.folder_of(server).join("images").join(&sha256);
-    let copied = async |server: &str| {
-        until("the image is replicated", async || {
+    let file = |server: &str| cluster.data_dir_of(server).join("images").join(&sha256);
+    let wait_for_copy = async |server: &str| {
+        wait_until("the image is replicated", async || {
             std::fs::read(file(server)).ok()
         })
         .await
     };
-    let _second = cluster.server("vmc-2").await;
-    let intact = copied("vmc-2").await;
+    let _second = cluster.start_server("vmc-2").await;
+    let intact = wait_for_copy("vmc-2").await;
     // The order in which peers are tried depends on their ports, so damage each copy in turn.
-    for (damaged, new) in [("vmc-1", "vmc-3"), ("vmc-2", "vmc-4")] {
+    for (damaged, new_server) in [("vmc-1", "vmc-3"), ("vmc-2", "vmc-4")] {
         std::fs::write(file(damaged), "damaged").unwrap();
-        let server = cluster.server(new).await;
-        assert!(copied(new).await == intact);
+        let server = cluster.start_server(new_server).await;
+        assert!(wait_for_copy(new_server).await == intact);
         server.kill();
         std::fs::write(file(damaged), &intact).unwrap();
     }
@@ -249,16 +249,16 @@ struct SmallDisk(std::path::PathBuf);
 
 impl SmallDisk {
     /// Mounts the tmpfs. Returns `None` if this process may not mount file systems.
-    fn mount(at: &std::path::Path, size: &str) -> Option<Self> {
-        std::fs::create_dir_all(at).unwrap();
+    fn mount(mount_point: &std::path::Path, size: &str) -> Option<Self> {
+        std::fs::create_dir_all(mount_point).unwrap();
         let mount = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={size}"), "none"])
-            .arg(at)
+            .arg(mount_point)
             .stderr(std::process::Stdio::null())
             .status();
         mount
             .is_ok_and(|status| status.success())
-            .then(|| Self(at.to_owned()))
+            .then(|| Self(mount_point.to_owned()))
     }
 }
 
@@ -272,20 +272,20 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_is_said_and_nothing_half_made_stays() {
+async fn a_full_disk_is_reported_and_leaves_no_partial_file() {
     let cluster = Cluster::start().await;
     let Some(_disk) = SmallDisk::mount(&cluster.data_dir(), "1m") else {
         test_env::unsupported("mounting a small disk needs privileges");
         return;
     };
-    let (_server, client, _) = cluster.ready().await;
-    let before = files(&cluster);
-    let text = refused(
+    let (_server, client, _) = cluster.start_default_server().await;
+    let before = image_files(&cluster);
+    let text = upload_error(
         &client,
-        &upload(&cluster, "big", ImageFormat::Raw, &vec![7; 3 << 20]),
+        &prepare_upload(&cluster, "big", ImageFormat::Raw, &vec![7; 3 << 20]),
     )
     .await;
     assert_eq!(text, "resource_exhausted: the disk for images is full");
-    assert_eq!(files(&cluster), before);
-    cluster.import(&client, "small").await;
+    assert_eq!(image_files(&cluster), before);
+    cluster.import_image(&client, "small").await;
 }

@@ -6,15 +6,15 @@ use plasmavmc_client::{ClientError, PlasmaClient};
 
 use hearth_types::{ErrorKind, Name};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
 
 pub(crate) const SSH_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop";
 
 /// Waits until the VM has reached its desired state, and returns it.
-pub(crate) async fn settled(client: &PlasmaClient, project: &Name, vm: &str) -> Vm {
-    until(&format!("{vm} settles"), async || {
+pub(crate) async fn wait_until_settled(client: &PlasmaClient, project: &Name, vm: &str) -> Vm {
+    wait_until(&format!("{vm} settles"), async || {
         let vm = client.get_vm(project, &name(vm)).await.unwrap();
         vm.is_settled().then_some(vm)
     })
@@ -22,8 +22,8 @@ pub(crate) async fn settled(client: &PlasmaClient, project: &Name, vm: &str) -> 
 }
 
 /// Waits until the API no longer finds the VM.
-pub(crate) async fn gone(client: &PlasmaClient, project: &Name, vm: &str) {
-    until(&format!("{vm} is deleted"), async || {
+pub(crate) async fn wait_until_deleted(client: &PlasmaClient, project: &Name, vm: &str) {
+    wait_until(&format!("{vm} is deleted"), async || {
         client
             .get_vm(project, &name(vm))
             .await
@@ -33,16 +33,16 @@ pub(crate) async fn gone(client: &PlasmaClient, project: &Name, vm: &str) {
     .await;
 }
 
-fn kind(error: &ClientError) -> ErrorKind {
+fn error_kind(error: &ClientError) -> ErrorKind {
     error.kind().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client
             .list_nodes()
             .await
@@ -62,7 +62,7 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     );
     assert_eq!(vm.node.as_deref(), Some("node01"));
     assert_eq!(vm.dns_name, "web.default.hearth.test");
-    let vm = settled(&client, &project, "web").await;
+    let vm = wait_until_settled(&client, &project, "web").await;
     assert_eq!(
         (vm.state, vm.accelerator.as_deref()),
         (VmState::Running, Some("tcg"))
@@ -75,15 +75,15 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     assert_eq!(Some(nic.address.parse().unwrap()), vm.address);
     assert_eq!((nic.gateway.as_str(), nic.prefix_length), ("10.77.0.1", 16));
     let key = names::key(&project, &name("web"));
-    let published = cluster
+    let dns_record = cluster
         .store
         .get(&key)
         .await
         .unwrap()
         .expect("a running VM has a DNS record");
-    let published = names::parse(&published.key, &published.value).unwrap();
+    let dns_record = names::parse(&dns_record.key, &dns_record.value).unwrap();
     assert_eq!(
-        (published.vm, published.addresses),
+        (dns_record.vm, dns_record.addresses),
         (vm.id, vec![vm.address.unwrap()])
     );
 
@@ -92,53 +92,53 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
         .await
         .unwrap();
     assert_eq!((stopping.desired_power, stopping.generation), (Power::Off, 2));
-    let stopped = settled(&client, &project, "web").await;
+    let stopped = wait_until_settled(&client, &project, "web").await;
     assert_eq!(stopped.state, VmState::Stopped);
     assert!(
         cluster.store.get(&key).await.unwrap().is_none(),
         "a stopped VM has no DNS record"
     );
-    let again = client
+    let repeated = client
         .stop_vm(&project, &name("web"), &VmStop::default())
         .await
         .unwrap();
-    assert_eq!(again.generation, 2, "a second stop changes nothing");
+    assert_eq!(repeated.generation, 2, "a second stop changes nothing");
 
     client.start_vm(&project, &name("web")).await.unwrap();
-    let vm = settled(&client, &project, "web").await;
+    let vm = wait_until_settled(&client, &project, "web").await;
     assert_eq!((vm.state, vm.generation), (VmState::Running, 3));
     client.reset_vm(&project, &name("web")).await.unwrap();
-    settled(&client, &project, "web").await;
+    wait_until_settled(&client, &project, "web").await;
     assert_eq!(agent.guests()[0].resets, 1);
 
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     assert_eq!(deleting.state, VmState::Deleting);
-    gone(&client, &project, "web").await;
+    wait_until_deleted(&client, &project, "web").await;
     assert!(agent.guests().is_empty());
-    assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
+    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_console_carries_bytes_both_ways() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    let not_there = client.console(&project, &name("web")).await.unwrap_err();
-    assert_eq!(kind(&not_there), ErrorKind::NotFound);
+    let missing_vm_error = client.console(&project, &name("web")).await.unwrap_err();
+    assert_eq!(error_kind(&missing_vm_error), ErrorKind::NotFound);
     let request = VmCreate {
         start: false,
         ..VmCreate::new("web", "tiny")
     };
-    until("the VM is placed", async || {
+    wait_until("the VM is placed", async || {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
-    settled(&client, &project, "web").await;
-    let off = client.console(&project, &name("web")).await.unwrap_err();
-    assert_eq!(kind(&off), ErrorKind::FailedPrecondition);
+    wait_until_settled(&client, &project, "web").await;
+    let stopped_vm_error = client.console(&project, &name("web")).await.unwrap_err();
+    assert_eq!(error_kind(&stopped_vm_error), ErrorKind::FailedPrecondition);
     client.start_vm(&project, &name("web")).await.unwrap();
-    settled(&client, &project, "web").await;
+    wait_until_settled(&client, &project, "web").await;
 
     let mut console = client.console(&project, &name("web")).await.unwrap();
     assert_eq!(console.recv().await.unwrap().unwrap(), "login: ");
@@ -149,44 +149,44 @@ async fn a_console_carries_bytes_both_ways() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_say_what_and_why_and_leave_nothing() {
+async fn rejected_creations_explain_the_reason_and_leave_no_keys() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let nobody = client
+    let (server, client, project) = cluster.start_default_server().await;
+    let no_nodes_error = client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap_err();
-    assert_eq!(kind(&nobody), ErrorKind::ResourceExhausted);
+    assert_eq!(error_kind(&no_nodes_error), ErrorKind::ResourceExhausted);
     assert!(
-        nobody.to_string().contains("no agent has registered yet"),
-        "{nobody}"
+        no_nodes_error.to_string().contains("no agent has registered yet"),
+        "{no_nodes_error}"
     );
 
-    let small = Size {
+    let small = NodeProfile {
         memory_mib: 128,
         ..SMALL
     };
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], small).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
-    let refused = async |change: fn(&mut VmCreate)| {
+    let creation_error = async |change: fn(&mut VmCreate)| {
         let mut request = VmCreate::new("web", "tiny");
         change(&mut request);
         let error = client.create_vm(&project, &request, None).await.unwrap_err();
-        format!("{}: {error}", kind(&error))
+        format!("{}: {error}", error_kind(&error))
     };
     assert_eq!(
-        refused(|_| {}).await,
+        creation_error(|_| {}).await,
         "resource_exhausted: no node can take the VM: node01: the VM needs 256 MiB, and 128 MiB of 128 MiB memory is free; change the VM or add a node, because no deletion would help; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
     );
     assert_eq!(
-        refused(|request| request.memory_bytes = 0).await,
+        creation_error(|request| request.memory_bytes = 0).await,
         "invalid_argument: invalid memory size 0 bytes; use 64 MiB to 1 TiB"
     );
     assert_eq!(
-        refused(|request| request.name = "../../x".to_owned()).await,
+        creation_error(|request| request.name = "../../x".to_owned()).await,
         "invalid_argument: the name `../../x` has the character `.`; use a-z, 0-9 and -"
     );
     let misnamed = VmCreate::new("we_b", "tiny");
@@ -195,49 +195,49 @@ async fn refusals_say_what_and_why_and_leave_nothing() {
     };
     assert_eq!(detail.hint.as_deref(), Some("use a-z, 0-9 and -"));
     assert_eq!(
-        refused(|request| request.image = "windows".to_owned()).await,
+        creation_error(|request| request.image = "windows".to_owned()).await,
         "invalid_argument: image `windows` not found; list images with `hearth image list`"
     );
-    assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
+    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_idempotency_key_gives_the_same_vm() {
+async fn the_same_idempotency_key_returns_the_same_vm() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("web", "tiny");
     let create = async |request: &VmCreate, key| client.create_vm(&project, request, Some(key)).await;
-    let first = until("the VM is placed", async || create(&request, "key-1").await.ok()).await;
+    let first = wait_until("the VM is placed", async || create(&request, "key-1").await.ok()).await;
     let (a, b) = tokio::join!(create(&request, "key-1"), create(&request, "key-1"));
     assert_eq!((a.unwrap().id, b.unwrap().id), (first.id, first.id));
-    let other = create(&VmCreate::new("db", "tiny"), "key-1").await.unwrap_err();
-    assert_eq!(kind(&other), ErrorKind::Conflict);
-    let taken = create(&request, "key-2").await.unwrap_err();
-    assert_eq!(kind(&taken), ErrorKind::AlreadyExists);
-    let unusable = create(&request, "a b").await.unwrap_err();
-    assert_eq!(kind(&unusable), ErrorKind::InvalidArgument);
+    let reused_key_error = create(&VmCreate::new("db", "tiny"), "key-1").await.unwrap_err();
+    assert_eq!(error_kind(&reused_key_error), ErrorKind::Conflict);
+    let duplicate_name_error = create(&request, "key-2").await.unwrap_err();
+    assert_eq!(error_kind(&duplicate_name_error), ErrorKind::AlreadyExists);
+    let invalid_key_error = create(&request, "a b").await.unwrap_err();
+    assert_eq!(error_kind(&invalid_key_error), ErrorKind::InvalidArgument);
 
     client.delete_vm(&project, &name("web")).await.unwrap();
-    gone(&client, &project, "web").await;
-    assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
+    wait_until_deleted(&client, &project, "web").await;
+    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
     // A retry that arrives after the deletion does not create a second VM.
     assert_eq!(create(&request, "key-1").await.unwrap().id, first.id);
-    assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
+    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_address_fits_the_nodes_network() {
+async fn a_vms_address_comes_from_the_range_of_its_nodes_network_mode() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let user = Size {
-        network: "user",
+    let (server, client, project) = cluster.start_default_server().await;
+    let user_mode = NodeProfile {
+        network_mode: "user",
         ..SMALL
     };
     let hub = || vec![server.endpoint()];
     let _routed = SimAgent::start(&cluster, "node01", hub(), SMALL).await;
-    let agent = SimAgent::start(&cluster, "node02", hub(), user).await;
-    until("both nodes register", async || {
+    let agent = SimAgent::start(&cluster, "node02", hub(), user_mode).await;
+    wait_until("both nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
@@ -252,7 +252,7 @@ async fn the_address_fits_the_nodes_network() {
         "{:?}",
         vm.address
     );
-    settled(&client, &project, "web").await;
+    wait_until_settled(&client, &project, "web").await;
     let nic = agent
         .guests()
         .pop()
@@ -263,9 +263,9 @@ async fn the_address_fits_the_nodes_network() {
         .nic
         .unwrap();
     assert_eq!((nic.gateway.as_str(), nic.resolvers.len()), ("", 0));
-    let racked = serde_json::from_value(serde_json::json!({"rack": "node01"})).unwrap();
+    let rack_selector = serde_json::from_value(serde_json::json!({"rack": "node01"})).unwrap();
     let request = VmCreate {
-        node_selector: racked,
+        node_selector: rack_selector,
         ..VmCreate::new("db", "tiny")
     };
     let vm = client.create_vm(&project, &request, None).await.unwrap();
@@ -278,46 +278,46 @@ async fn the_address_fits_the_nodes_network() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_down_frees_nothing() {
+async fn a_deleted_vms_resources_are_not_freed_while_its_node_is_down() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("web", "tiny");
-    until("the VM is placed", async || {
+    wait_until("the VM is placed", async || {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
-    settled(&client, &project, "web").await;
-    let before = cluster.keys_of_vms().await;
-    agent.die().await;
+    wait_until_settled(&client, &project, "web").await;
+    let before = cluster.vm_keys().await;
+    agent.kill().await;
     let vm = client.get_vm(&project, &name("web")).await.unwrap();
     assert_eq!(vm.state, VmState::Unknown);
     assert!(vm.state_reason.unwrap().contains("node01"));
-    let refused = client
+    let error = client
         .create_vm(&project, &VmCreate::new("db", "tiny"), None)
         .await
         .unwrap_err();
     assert!(
-        refused.to_string().contains("its agent is unreachable"),
-        "{refused}"
+        error.to_string().contains("its agent is unreachable"),
+        "{error}"
     );
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     assert_eq!(deleting.state, VmState::Deleting);
     // Wait for two sweeps, which must not free anything.
     tokio::time::sleep(std::time::Duration::from_millis(2500)).await;
-    assert_eq!(cluster.keys_of_vms().await, before);
+    assert_eq!(cluster.vm_keys().await, before);
 
-    let _back = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    gone(&client, &project, "web").await;
-    assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
+    let _restarted = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    wait_until_deleted(&client, &project, "web").await;
+    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn vms_are_listed_page_by_page() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
@@ -328,7 +328,7 @@ async fn vms_are_listed_page_by_page() {
         };
         client.create_vm(&project, &request, None).await.unwrap();
     }
-    let mut seen = Vec::new();
+    let mut listed_names = Vec::new();
     let mut page = plasmavmc_client::types::PageQuery {
         page_size: Some(2),
         page_token: None,
@@ -336,17 +336,17 @@ async fn vms_are_listed_page_by_page() {
     loop {
         let list = client.list_vms(&project, &page).await.unwrap();
         assert!(list.items.len() <= 2);
-        seen.extend(list.items.iter().map(|vm| vm.name.to_string()));
+        listed_names.extend(list.items.iter().map(|vm| vm.name.to_string()));
         page.page_token = list.next_page_token;
         if page.page_token.is_none() {
             break;
         }
     }
-    assert_eq!(seen, ["vm-0", "vm-1", "vm-2", "vm-3", "vm-4"]);
+    assert_eq!(listed_names, ["vm-0", "vm-1", "vm-2", "vm-3", "vm-4"]);
     assert_eq!(client.all_vms(&project, 3).await.unwrap().len(), 3);
     page.page_size = Some(0);
     assert_eq!(
-        kind(&client.list_vms(&project, &page).await.unwrap_err()),
+        error_kind(&client.list_vms(&project, &page).await.unwrap_err()),
         ErrorKind::InvalidArgument
     );
 }
@@ -355,14 +355,14 @@ async fn vms_are_listed_page_by_page() {
 async fn a_node_full_of_large_vms_can_connect_again() {
     const VMS: usize = 150;
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let size = Size {
+    let (server, client, project) = cluster.start_default_server().await;
+    let profile = NodeProfile {
         vcpus: 64,
         memory_mib: 16384,
         ..SMALL
     };
-    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
-    until("the node registers", async || {
+    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], profile).await;
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
@@ -379,19 +379,19 @@ async fn a_node_full_of_large_vms_can_connect_again() {
         async move { client.create_vm(project, &request, None).await.unwrap() }
     });
     futures::future::join_all(creations).await;
-    until("the agent has all VMs", async || {
+    wait_until("the agent has all VMs", async || {
         (agent.guests().len() == VMS).then_some(())
     })
     .await;
-    agent.die().await;
-    let again = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
-    until("a new agent receives all VMs", async || {
-        (again.guests().len() == VMS).then_some(())
+    agent.kill().await;
+    let restarted = SimAgent::start(&cluster, "node01", vec![server.endpoint()], profile).await;
+    wait_until("a new agent receives all VMs", async || {
+        (restarted.guests().len() == VMS).then_some(())
     })
     .await;
-    let heard = again.memory.lock().unwrap().heard.clone();
+    let received = restarted.state.lock().unwrap().received_messages.clone();
     assert_eq!(
-        heard[..5],
+        received[..5],
         ["welcome", "storage plan", "full sync", "delta", "delta"]
     );
 }

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use plasmavmc_client::types::{NetworkCreate, VmCreate};
 
 use crate::agent::{NETWORKED, SMALL, SimAgent};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::gone;
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::wait_until_deleted;
 
-fn network(name: &str, subnet: &str) -> NetworkCreate {
+fn network_request(name: &str, subnet: &str) -> NetworkCreate {
     NetworkCreate {
         name: name.to_owned(),
         subnet: subnet.to_owned(),
@@ -17,30 +17,30 @@ fn network(name: &str, subnet: &str) -> NetworkCreate {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_projects_have_the_same_addresses() {
+async fn two_projects_can_use_the_same_subnet() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    cluster.world.project("other").unwrap();
+    let (server, client, project) = cluster.start_default_server().await;
+    cluster.iam.project("other").unwrap();
     let hubs = vec![server.endpoint()];
-    let old = SimAgent::start(&cluster, "node01", hubs.clone(), SMALL).await;
-    let new = SimAgent::start(&cluster, "node02", hubs, NETWORKED).await;
-    until("the nodes register", async || {
+    let old_agent = SimAgent::start(&cluster, "node01", hubs.clone(), SMALL).await;
+    let new_agent = SimAgent::start(&cluster, "node02", hubs, NETWORKED).await;
+    wait_until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
     // Five of the eight addresses in a /29 are available to VMs.
-    let mut taken = Vec::new();
+    let mut addresses = Vec::new();
     for project in ["default", "other"] {
         let project = name(project);
         client
-            .create_network(&project, &network("back", "10.0.0.0/29"))
+            .create_network(&project, &network_request("back", "10.0.0.0/29"))
             .await
             .unwrap();
         for vm in 0..5 {
             let mut request = VmCreate::new(format!("vm{vm}"), "tiny");
             request.network = Some("back".to_owned());
             request.memory_bytes = 64 << 20;
-            taken.push(
+            addresses.push(
                 client
                     .create_vm(&project, &request, None)
                     .await
@@ -50,26 +50,26 @@ async fn two_projects_have_the_same_addresses() {
             );
         }
     }
-    let (ours, theirs) = taken.split_at(5);
-    let set = |half: &[std::net::IpAddr]| half.iter().copied().collect::<BTreeSet<_>>();
-    assert_eq!((set(ours).len(), set(ours)), (5, set(theirs)));
+    let (default_addresses, other_addresses) = addresses.split_at(5);
+    let to_set = |half: &[std::net::IpAddr]| half.iter().copied().collect::<BTreeSet<_>>();
+    assert_eq!((to_set(default_addresses).len(), to_set(default_addresses)), (5, to_set(other_addresses)));
     // All VMs are placed on the node that can isolate networks, and each NIC carries its network's number.
-    assert_eq!(old.guests().len(), 0);
-    until("the node has all VMs", async || {
-        (new.guests().len() == 10).then_some(())
+    assert_eq!(old_agent.guests().len(), 0);
+    wait_until("the node has all VMs", async || {
+        (new_agent.guests().len() == 10).then_some(())
     })
     .await;
-    let numbers = new.guests().into_iter().map(|guest| {
+    let numbers = new_agent.guests().into_iter().map(|guest| {
         let nic = guest.assignment.spec.unwrap().nic.unwrap();
         assert_eq!((nic.gateway.as_str(), nic.prefix_length), ("10.0.0.1", 29));
         nic.network
     });
     assert_eq!(numbers.collect::<BTreeSet<_>>(), BTreeSet::from([1, 2]));
 
-    let mut texts = Vec::new();
+    let mut errors = Vec::new();
     let mut sixth = VmCreate::new("sixth", "tiny");
     sixth.network = Some("back".to_owned());
-    texts.push(
+    errors.push(
         client
             .create_vm(&project, &sixth, None)
             .await
@@ -77,14 +77,14 @@ async fn two_projects_have_the_same_addresses() {
             .to_string(),
     );
     sixth.network = Some("ghost".to_owned());
-    texts.push(
+    errors.push(
         client
             .create_vm(&project, &sixth, None)
             .await
             .unwrap_err()
             .to_string(),
     );
-    for (called, subnet) in [
+    for (network_name, subnet) in [
         ("X", "10.1.0.0/24"),
         ("a", "10.1.0.0/30"),
         ("a", "10.1.0.1/24"),
@@ -92,10 +92,10 @@ async fn two_projects_have_the_same_addresses() {
         ("a", "10.0.0.0/24"),
         ("back", "10.1.0.0/24"),
     ] {
-        let refused = client.create_network(&project, &network(called, subnet)).await;
-        texts.push(refused.unwrap_err().to_string());
+        let result = client.create_network(&project, &network_request(network_name, subnet)).await;
+        errors.push(result.unwrap_err().to_string());
     }
-    texts.push(
+    errors.push(
         client
             .delete_network(&project, &name("back"))
             .await
@@ -112,7 +112,7 @@ async fn two_projects_have_the_same_addresses() {
         10.0.0.0/24 overlaps network `back` (10.0.0.0/29); choose another subnet
         network `back` already exists with subnet 10.0.0.0/29; choose another name
         network `back` still has 5 VMs; delete them or their NICs first; `hearth network show back` lists them
-    "#]].assert_eq(&(texts.join("\n") + "\n"));
+    "#]].assert_eq(&(errors.join("\n") + "\n"));
 
     for project in ["default", "other"] {
         let project = name(project);
@@ -123,9 +123,9 @@ async fn two_projects_have_the_same_addresses() {
                 .unwrap();
         }
         for vm in 0..5 {
-            gone(&client, &project, &format!("vm{vm}")).await;
+            wait_until_deleted(&client, &project, &format!("vm{vm}")).await;
         }
         client.delete_network(&project, &name("back")).await.unwrap();
     }
-    assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
+    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
 }

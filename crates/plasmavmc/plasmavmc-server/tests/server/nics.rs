@@ -8,11 +8,11 @@ use plasmavmc_client::{ClientError, PlasmaClient};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::{NETWORKED, SimAgent, Size};
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::{gone, settled};
+use crate::agent::{NETWORKED, SimAgent, NodeProfile};
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
-const NODE: Size = Size {
+const WITH_NICS: NodeProfile = NodeProfile {
     features: &["security_groups", "networks", "vm_update", "snapshots", "nics"],
     ..NETWORKED
 };
@@ -31,11 +31,11 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn start(node: Size) -> Self {
+    async fn start(profile: NodeProfile) -> Self {
         let cluster = Cluster::start().await;
-        let (server, client, project) = cluster.ready().await;
-        let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], node).await;
-        until("the node registers", async || {
+        let (server, client, project) = cluster.start_default_server().await;
+        let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], profile).await;
+        wait_until("the node registers", async || {
             client.list_nodes().await.unwrap().items.pop()
         })
         .await;
@@ -50,43 +50,43 @@ impl Fixture {
         }
     }
 
-    async fn create(&self, project: &str, vm: &str, nics: Value) -> Result<VmDetails, ClientError> {
+    async fn create_vm(&self, project: &str, vm: &str, nics: Value) -> Result<VmDetails, ClientError> {
         let request = json!({"name": vm, "image": "tiny", "memory_bytes": 64 << 20, "nics": nics});
         self.client.create_vm_from(&name(project), &body(request)).await
     }
 
-    async fn delete(&self, vm: &str) {
+    async fn delete_vm(&self, vm: &str) {
         self.client.delete_vm(&self.project, &name(vm)).await.unwrap();
-        gone(&self.client, &self.project, vm).await;
+        wait_until_deleted(&self.client, &self.project, vm).await;
     }
 
     /// Returns whether the store has a claim on the given IP or MAC address.
-    async fn is_claimed(&self, what: &str) -> bool {
-        let keys = self.cluster.keys_of_vms().await;
-        keys.iter().any(|key| key.rsplit('/').next() == Some(what))
+    async fn is_claimed(&self, address: &str) -> bool {
+        let keys = self.cluster.vm_keys().await;
+        keys.iter().any(|key| key.rsplit('/').next() == Some(address))
     }
 
     /// Deletes the network and asserts that no keys remain.
-    async fn nothing_is_left(&self) {
+    async fn assert_no_keys_remain(&self) {
         self.client
             .delete_network(&self.project, &name("back"))
             .await
             .unwrap();
-        assert_eq!(self.cluster.keys_of_vms().await, Vec::<String>::new());
+        assert_eq!(self.cluster.vm_keys().await, Vec::<String>::new());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_takes_what_another_vm_has() {
-    let it = Fixture::start(NODE).await;
-    it.cluster.world.project("other").unwrap();
+async fn conflicting_addresses_and_invalid_nics_are_refused() {
+    let fixture = Fixture::start(WITH_NICS).await;
+    fixture.cluster.iam.project("other").unwrap();
     let allow = |address: &str| json!([{"address": address}]);
     let nics = json!([
         {"index": 0, "address": "10.77.0.5", "mac": "02:00:00:00:00:05", "allowed_addresses": allow("10.77.0.100")},
         {"network": "back", "allowed_addresses": allow("10.244.1.0/24")},
     ]);
-    it.create("default", "web", nics).await.unwrap();
-    let mut refusals = Vec::new();
+    fixture.create_vm("default", "web", nics).await.unwrap();
+    let mut errors = Vec::new();
     for (project, nics) in [
         ("other", json!([{"index": 0, "address": "10.77.0.5"}])),
         ("other", json!([{"index": 0, "address": "10.77.0.100"}])),
@@ -135,13 +135,13 @@ async fn nobody_takes_what_another_vm_has() {
         ("default", json!([{"index": 0}, {"index": 0}])),
         ("default", json!([{}])),
     ] {
-        refusals.push(it.create(project, "new", nics).await.unwrap_err().to_string());
+        errors.push(fixture.create_vm(project, "new", nics).await.unwrap_err().to_string());
     }
-    let client = &it.client;
-    let project = &it.project;
+    let client = &fixture.client;
+    let project = &fixture.project;
     let back = name("back");
     let no_ranges = body(json!({"secondary_ranges": []}));
-    refusals.push(
+    errors.push(
         client
             .update_network(project, &back, &no_ranges)
             .await
@@ -149,28 +149,28 @@ async fn nobody_takes_what_another_vm_has() {
             .to_string(),
     );
     let shared_range = body(json!({"secondary_ranges": ["10.77.0.0/24"]}));
-    refusals.push(
+    errors.push(
         client
             .update_network(project, &back, &shared_range)
             .await
             .unwrap_err()
             .to_string(),
     );
-    refusals.push(
+    errors.push(
         client
             .remove_nic(project, &name("web"), 0)
             .await
             .unwrap_err()
             .to_string(),
     );
-    refusals.push(
+    errors.push(
         client
             .delete_network(project, &back)
             .await
             .unwrap_err()
             .to_string(),
     );
-    let messages = refusals.iter().map(|text| text.split("; ").next().unwrap());
+    let messages = errors.iter().map(|text| text.split("; ").next().unwrap());
     expect_test::expect![[r"
         10.77.0.5 is already in use in that network
         10.77.0.100 is already in use in that network
@@ -199,30 +199,30 @@ async fn nobody_takes_what_another_vm_has() {
 
     // A virtual IP is shared within the project, and stays claimed until its last holder is gone.
     let peer = json!([{"index": 0, "allowed_addresses": allow("10.77.0.100")}]);
-    it.create("default", "peer", peer).await.unwrap();
-    it.delete("web").await;
-    assert!(it.is_claimed("10.77.0.100").await && !it.is_claimed("10.77.0.5").await);
-    it.delete("peer").await;
-    it.nothing_is_left().await;
+    fixture.create_vm("default", "peer", peer).await.unwrap();
+    fixture.delete_vm("web").await;
+    assert!(fixture.is_claimed("10.77.0.100").await && !fixture.is_claimed("10.77.0.5").await);
+    fixture.delete_vm("peer").await;
+    fixture.assert_no_keys_remain().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
-    let it = Fixture::start(NODE).await;
-    let client = &it.client;
-    let project = &it.project;
+    let fixture = Fixture::start(WITH_NICS).await;
+    let client = &fixture.client;
+    let project = &fixture.project;
     let web = name("web");
-    it.create("default", "web", json!([])).await.unwrap();
+    fixture.create_vm("default", "web", json!([])).await.unwrap();
     let nic = body(json!({"network": "back", "address": "10.0.0.5", "mac": "02:00:00:00:00:05"}));
-    let keyed = client.with_idempotency_key("add-1");
-    let added = keyed.add_nic(project, &web, &nic).await.unwrap();
-    assert_eq!(keyed.add_nic(project, &web, &nic).await.unwrap(), added);
+    let idempotent_client = client.with_idempotency_key("add-1");
+    let added = idempotent_client.add_nic(project, &web, &nic).await.unwrap();
+    assert_eq!(idempotent_client.add_nic(project, &web, &nic).await.unwrap(), added);
     client
         .update_network(project, &name("back"), &body(json!({"mtu": 9000})))
         .await
         .unwrap();
-    settled(client, project, "web").await;
-    let assigned = it
+    wait_until_settled(client, project, "web").await;
+    let assigned = fixture
         .agent
         .guests()
         .remove(0)
@@ -235,7 +235,7 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
         .map(|nic| (nic.index, nic.address.as_str(), nic.network_mtu))
         .collect();
     assert_eq!(assigned, [(1, "10.0.0.5", 9000)]);
-    let published = it
+    let published = fixture
         .cluster
         .store
         .list(plasmavmc_client::names::PREFIX)
@@ -251,46 +251,46 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
         .clone_vm(project, &web, &VmClone::new("copy"))
         .await
         .unwrap();
-    let own = &added.nics[1];
+    let original = &added.nics[1];
     let cloned = &clone.nics[1];
-    assert!(cloned.network == own.network && cloned.address != own.address && cloned.mac != own.mac);
-    settled(client, project, "copy").await;
-    it.delete("copy").await;
+    assert!(cloned.network == original.network && cloned.address != original.address && cloned.mac != original.mac);
+    wait_until_settled(client, project, "copy").await;
+    fixture.delete_vm("copy").await;
 
-    it.agent.hang_up().await;
+    fixture.agent.disconnect().await;
     assert_eq!(client.remove_nic(project, &web, 1).await.unwrap().nics.len(), 1);
-    assert!(it.is_claimed("10.0.0.5").await && it.is_claimed("02:00:00:00:00:05").await);
+    assert!(fixture.is_claimed("10.0.0.5").await && fixture.is_claimed("02:00:00:00:00:05").await);
     client.delete_network(project, &name("back")).await.unwrap_err();
-    it.agent.die().await;
+    fixture.agent.kill().await;
     let _agent = SimAgent::start_with(
-        &it.cluster,
+        &fixture.cluster,
         "node01",
-        vec![it.server.endpoint()],
-        NODE,
-        it.agent.memory.clone(),
+        vec![fixture.server.endpoint()],
+        WITH_NICS,
+        fixture.agent.state.clone(),
     )
     .await;
-    settled(client, project, "web").await;
-    assert!(!it.is_claimed("10.0.0.5").await && !it.is_claimed("02:00:00:00:00:05").await);
+    wait_until_settled(client, project, "web").await;
+    assert!(!fixture.is_claimed("10.0.0.5").await && !fixture.is_claimed("02:00:00:00:00:05").await);
 
     // Deleting the VM must not release the address a second time, because another VM now holds it.
-    it.create("default", "heir", json!([nic])).await.unwrap();
-    it.delete("web").await;
-    assert!(it.is_claimed("10.0.0.5").await);
-    it.delete("heir").await;
-    it.nothing_is_left().await;
+    fixture.create_vm("default", "heir", json!([nic])).await.unwrap();
+    fixture.delete_vm("web").await;
+    assert!(fixture.is_claimed("10.0.0.5").await);
+    fixture.delete_vm("heir").await;
+    fixture.assert_no_keys_remain().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_agent_gets_no_nic_that_it_would_ignore() {
-    let it = Fixture::start(NETWORKED).await;
-    let unplaced = it.create("default", "two", json!([{"network": "back"}])).await;
+    let fixture = Fixture::start(NETWORKED).await;
+    let unplaced = fixture.create_vm("default", "two", json!([{"network": "back"}])).await;
     assert!(unplaced.unwrap_err().to_string().contains("nics"));
-    it.create("default", "web", json!([])).await.unwrap();
+    fixture.create_vm("default", "web", json!([])).await.unwrap();
     let limit = body(json!({"egress_bits_per_second": 1_000_000}));
-    let refused = it.client.update_nic(&it.project, &name("web"), 0, &limit).await;
+    let result = fixture.client.update_nic(&fixture.project, &name("web"), 0, &limit).await;
     assert!(
-        refused
+        result
             .unwrap_err()
             .to_string()
             .contains("lacks the feature `nics`")

@@ -12,10 +12,10 @@ use plasmavmc_client::types::VmCreate;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::agent::{SMALL, SimAgent, Size};
+use crate::agent::{SMALL, SimAgent, NodeProfile};
 use crate::harness::{Cluster, name};
-use crate::lifecycle::settled;
-use crate::migration::nodes;
+use crate::lifecycle::wait_until_settled;
+use crate::migration::wait_for_nodes;
 
 /// A node that has learned the IDs of the hub's requests to another node.
 #[derive(Clone, Debug)]
@@ -59,23 +59,23 @@ impl Impostor {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_node_takes_over_the_console_the_guest_calls_or_the_disks_of_another() {
+async fn a_node_cannot_hijack_the_consoles_guest_calls_or_transfers_of_another() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let size = Size {
+    let (server, client, project) = cluster.start_default_server().await;
+    let profile = NodeProfile {
         features: &["guest_calls", "disk_transfer"],
         ..SMALL
     };
-    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
-    nodes(&client, 1).await;
+    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], profile).await;
+    wait_for_nodes(&client, 1).await;
     client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    settled(&client, &project, "web").await;
+    wait_until_settled(&client, &project, "web").await;
     let other_node = cluster.identity("node/node02");
     let hub = channel(&server.endpoint(), Some(&other_node), &ChannelOptions::default()).unwrap();
-    agent.memory.lock().unwrap().impostor = Some(Impostor(hub.clone()));
+    agent.state.lock().unwrap().impostor = Some(Impostor(hub.clone()));
 
     let mut console = client.console(&project, &name("web")).await.unwrap();
     assert_eq!(console.recv().await.unwrap().unwrap(), "login: ");
@@ -92,9 +92,9 @@ async fn no_node_takes_over_the_console_the_guest_calls_or_the_disks_of_another(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_speaks_for_itself_only() {
+async fn a_node_can_register_only_under_its_own_name() {
     let cluster = Cluster::start().await;
-    let (server, client, _) = cluster.ready().await;
+    let (server, client, _) = cluster.start_default_server().await;
     let hello = |node: &str| AgentMessage {
         kind: Some(agent_message::Kind::Hello(Hello {
             node: node.to_owned(),
@@ -109,7 +109,7 @@ async fn a_node_speaks_for_itself_only() {
             ..Hello::default()
         })),
     };
-    let end = async |identity: &str, node: &str| {
+    let try_register = async |identity: &str, node: &str| {
         let hub = channel(
             &server.endpoint(),
             Some(&cluster.identity(identity)),
@@ -118,22 +118,22 @@ async fn a_node_speaks_for_itself_only() {
         // Keep the request stream open, so that only the hub can end the session.
         let messages =
             futures::StreamExt::chain(futures::stream::iter([hello(node)]), futures::stream::pending());
-        let mut answers = match AgentHubClient::new(hub.unwrap()).session(messages).await {
-            Ok(answers) => answers.into_inner(),
+        let mut responses = match AgentHubClient::new(hub.unwrap()).session(messages).await {
+            Ok(responses) => responses.into_inner(),
             Err(status) => return status.code(),
         };
-        match answers.message().await {
+        match responses.message().await {
             Ok(Some(_)) => Code::Ok,
             Ok(None) => panic!("the stream ended without a message"),
             Err(status) => status.code(),
         }
     };
-    assert_eq!(end("node/node01", "node02").await, Code::InvalidArgument);
-    assert_eq!(end("service/aegis", "node02").await, Code::PermissionDenied);
+    assert_eq!(try_register("node/node01", "node02").await, Code::InvalidArgument);
+    assert_eq!(try_register("service/aegis", "node02").await, Code::PermissionDenied);
     assert!(
         client.list_nodes().await.unwrap().items.is_empty(),
         "a refused hello registers nothing"
     );
-    assert_eq!(end("node/node01", "node01").await, Code::Ok);
+    assert_eq!(try_register("node/node01", "node01").await, Code::Ok);
     assert_eq!(client.list_nodes().await.unwrap().items.len(), 1);
 }

@@ -8,41 +8,41 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{Operation, OperationState, PageQuery, Vm, VmCreate, VmStop};
 
 use crate::agent::{SMALL, SimAgent};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::{gone, settled};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
-async fn get(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
+async fn operation_of(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
     let id = vm.operation.as_ref().expect("a request to a VM has an operation");
     client.get_operation(project, id).await.unwrap()
 }
 
-async fn ended(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
-    until(&format!("{:?} ends", vm.operation), async || {
-        let operation = get(client, project, vm).await;
+async fn wait_until_ended(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
+    wait_until(&format!("{:?} ends", vm.operation), async || {
+        let operation = operation_of(client, project, vm).await;
         operation.ended_at.is_some().then_some(operation)
     })
     .await
 }
 
-fn steps(operation: &Operation) -> Vec<&str> {
+fn step_names(operation: &Operation) -> Vec<&str> {
     operation.steps.iter().map(|step| step.name.as_str()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_request_to_a_vm_has_an_operation_that_ends() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let web = name("web");
-    let how = VmStop::default();
+    let stop_options = VmStop::default();
     let request = VmCreate::new("web", "tiny");
-    let created = until("the VM is placed", async || {
+    let created = wait_until("the VM is placed", async || {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
     let mut ids = Vec::new();
-    let mut check = async |kind: &str, vm: Vm| {
-        let operation = ended(&client, &project, &vm).await;
+    let mut assert_done = async |kind: &str, vm: Vm| {
+        let operation = wait_until_ended(&client, &project, &vm).await;
         assert_eq!(
             (
                 operation.kind.as_str(),
@@ -52,26 +52,26 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
             (kind, OperationState::Done, None)
         );
         assert_eq!((operation.who.as_str(), operation.vm.as_str()), ("root", "web"));
-        assert_eq!(steps(&operation).first(), Some(&"accepted"));
-        assert_eq!(steps(&operation).last(), Some(&"done"));
+        assert_eq!(step_names(&operation).first(), Some(&"accepted"));
+        assert_eq!(step_names(&operation).last(), Some(&"done"));
         ids.push(operation.id);
     };
-    check("create", created.clone()).await;
-    check("pause", client.pause_vm(&project, &web).await.unwrap()).await;
-    check("resume", client.resume_vm(&project, &web).await.unwrap()).await;
-    check("reset", client.reset_vm(&project, &web).await.unwrap()).await;
-    check("stop", client.stop_vm(&project, &web, &how).await.unwrap()).await;
-    check("start", client.start_vm(&project, &web).await.unwrap()).await;
+    assert_done("create", created.clone()).await;
+    assert_done("pause", client.pause_vm(&project, &web).await.unwrap()).await;
+    assert_done("resume", client.resume_vm(&project, &web).await.unwrap()).await;
+    assert_done("reset", client.reset_vm(&project, &web).await.unwrap()).await;
+    assert_done("stop", client.stop_vm(&project, &web, &stop_options).await.unwrap()).await;
+    assert_done("start", client.start_vm(&project, &web).await.unwrap()).await;
     // Starting a running VM changes nothing, so its operation is done immediately.
-    let again = client.start_vm(&project, &web).await.unwrap();
-    assert_eq!(get(&client, &project, &again).await.state, OperationState::Done);
-    check("start", again).await;
-    check("delete", client.delete_vm(&project, &web).await.unwrap()).await;
-    gone(&client, &project, "web").await;
+    let redundant_start = client.start_vm(&project, &web).await.unwrap();
+    assert_eq!(operation_of(&client, &project, &redundant_start).await.state, OperationState::Done);
+    assert_done("start", redundant_start).await;
+    assert_done("delete", client.delete_vm(&project, &web).await.unwrap()).await;
+    wait_until_deleted(&client, &project, "web").await;
 
-    let seen = client.all_operations(&project, 100).await.unwrap();
-    let seen: Vec<_> = seen.into_iter().map(|operation| operation.id).collect();
-    assert_eq!(seen, ids, "operations are listed in request order");
+    let listed = client.all_operations(&project, 100).await.unwrap();
+    let listed: Vec<_> = listed.into_iter().map(|operation| operation.id).collect();
+    assert_eq!(listed, ids, "operations are listed in request order");
     let page = PageQuery {
         page_size: Some(3),
         page_token: None,
@@ -85,67 +85,67 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operation_survives_its_server_and_ends_when_another_one_follows() {
+async fn an_operation_survives_its_server_and_can_be_superseded() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
     // Disconnect the agent but keep its node's lease, so that operations stay pending.
-    agent.hang_up().await;
+    agent.disconnect().await;
     let pending = client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    let other = client
+    let db = client
         .create_vm(&project, &VmCreate::new("db", "tiny"), None)
         .await
         .unwrap();
     assert_eq!(
-        get(&client, &project, &pending).await.state,
+        operation_of(&client, &project, &pending).await.state,
         OperationState::Pending
     );
     let deleting = client.delete_vm(&project, &name("db")).await.unwrap();
-    let superseded = get(&client, &project, &other).await;
+    let superseded = operation_of(&client, &project, &db).await;
     assert_eq!(superseded.state, OperationState::Failed);
-    let why = superseded.error.unwrap();
+    let message = superseded.error.unwrap();
     assert!(
-        why.starts_with("superseded by `delete` from root (operation "),
-        "{why}"
+        message.starts_with("superseded by `delete` from root (operation "),
+        "{message}"
     );
     server.kill();
 
-    let token = cluster.user("ada", Role::Admin, Node::Root);
-    let server = cluster.server("vmc-2").await;
+    let token = cluster.user_token("ada", Role::Admin, Node::Root);
+    let server = cluster.start_server("vmc-2").await;
     let client = cluster.client(&server, &token);
     assert_eq!(
-        get(&client, &project, &pending).await.state,
+        operation_of(&client, &project, &pending).await.state,
         OperationState::Pending
     );
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     for vm in [&pending, &deleting] {
         assert_eq!(
-            ended(&client, &project, vm).await.state,
+            wait_until_ended(&client, &project, vm).await.state,
             OperationState::Done,
             "{}",
             vm.name
         );
     }
-    settled(&client, &project, "web").await;
+    wait_until_settled(&client, &project, "web").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_reconciler_ends_what_nothing_else_ends_and_forgets_it_in_time() {
+async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_ones() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
-    agent.hang_up().await;
+    agent.disconnect().await;
     let pending = client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
@@ -160,40 +160,40 @@ async fn the_reconciler_ends_what_nothing_else_ends_and_forgets_it_in_time() {
     orphan["vm"] = orphan_id.into();
     let orphan_key = key.replace(&id, orphan_id);
     cluster.store.put(&orphan_key, &orphan.to_string()).await.unwrap();
-    let orphaned = until("the orphan ends", async || {
-        let found = client.get_operation(&project, orphan_id).await.unwrap();
-        (found.state == OperationState::Failed).then_some(found)
+    let orphaned = wait_until("the orphan ends", async || {
+        let operation = client.get_operation(&project, orphan_id).await.unwrap();
+        (operation.state == OperationState::Failed).then_some(operation)
     })
     .await;
     assert_eq!(orphaned.error.as_deref(), Some("the VM no longer exists"));
     assert_eq!(
-        get(&client, &project, &pending).await.state,
+        operation_of(&client, &project, &pending).await.state,
         OperationState::Pending
     );
     server.stop().await;
 
-    let mut config = Cluster::config();
+    let mut config = Cluster::default_config();
     config.operation_limit_s = 1;
-    let token = cluster.user("ada", Role::Admin, Node::Root);
-    let impatient = cluster.server_with("vmc-2", config).await;
-    let client = cluster.client(&impatient, &token);
-    let late = ended(&client, &project, &pending).await;
-    let why = late.error.unwrap();
-    assert!(why.contains("still retrying"), "{why}");
-    impatient.stop().await;
+    let token = cluster.user_token("ada", Role::Admin, Node::Root);
+    let short_timeout_server = cluster.start_server_with("vmc-2", config).await;
+    let client = cluster.client(&short_timeout_server, &token);
+    let timed_out = wait_until_ended(&client, &project, &pending).await;
+    let message = timed_out.error.unwrap();
+    assert!(message.contains("still retrying"), "{message}");
+    short_timeout_server.stop().await;
 
-    let mut config = Cluster::config();
+    let mut config = Cluster::default_config();
     config.operation_memory_s = 1;
-    let forgetful = cluster.server_with("vmc-3", config).await;
-    let client = cluster.client(&forgetful, &token);
-    until("ended operations expire", async || {
-        let left = client.all_operations(&project, 100).await.unwrap();
-        left.is_empty().then_some(())
+    let short_retention_server = cluster.start_server_with("vmc-3", config).await;
+    let client = cluster.client(&short_retention_server, &token);
+    wait_until("ended operations expire", async || {
+        let remaining = client.all_operations(&project, 100).await.unwrap();
+        remaining.is_empty().then_some(())
     })
     .await;
     tokio::time::sleep(Duration::from_millis(10)).await;
     // A pending operation does not expire.
-    let open = client.delete_vm(&project, &name("web")).await.unwrap();
+    let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    assert_eq!(get(&client, &project, &open).await.state, OperationState::Pending);
+    assert_eq!(operation_of(&client, &project, &deleting).await.state, OperationState::Pending);
 }

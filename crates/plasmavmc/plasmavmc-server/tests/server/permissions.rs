@@ -8,11 +8,11 @@ use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings};
 use plasmavmc_core::OperationKind;
 use plasmavmc_store::jobs::CLUSTER;
 
-use crate::agent::{Mood, SMALL, SimAgent, Size};
+use crate::agent::{MigrationBehavior, SMALL, SimAgent, NodeProfile};
 use crate::harness::{Cluster, Server};
-use crate::migration::nodes;
+use crate::migration::wait_for_nodes;
 
-const NODE: Size = Size {
+const WITH_ALL_FEATURES: NodeProfile = NodeProfile {
     vcpus: 32,
     features: &[
         "boot_volumes",
@@ -65,8 +65,8 @@ async fn record_cluster_backup(cluster: &Cluster) -> uuid::Uuid {
     let subject = (None, &crate::harness::name("cluster"));
     let now_ms = hearth_service::clock::now_ms().try_into().unwrap();
     let operation =
-        plasmavmc_vms::operation::accepted(id, "root", OperationKind::Backup, CLUSTER, subject, now_ms);
-    let record = serde_json::to_vec(&operation.shown_as("cluster_backup")).unwrap();
+        plasmavmc_vms::operation::new_pending(id, "root", OperationKind::Backup, CLUSTER, subject, now_ms);
+    let record = serde_json::to_vec(&operation.with_display_kind("cluster_backup")).unwrap();
     cluster
         .store
         .put(plasmavmc_store::keys::operation(CLUSTER, id), record)
@@ -78,31 +78,31 @@ async fn record_cluster_backup(cluster: &Cluster) -> uuid::Uuid {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_request_needs_exactly_its_permissions() {
     let cluster = Cluster::start().await;
-    let caller = Caller::in_world(&cluster.world);
-    let mut config = Cluster::config();
-    let key_file = cluster.folder_of("seal.key");
+    let caller = Caller::in_world(&cluster.iam);
+    let mut config = Cluster::default_config();
+    let key_file = cluster.data_dir_of("seal.key");
     std::fs::write(&key_file, [7; 32]).unwrap();
     config.seal_key_file = Some(key_file);
-    let server = cluster.server_with("vmc-1", config).await;
-    let client = cluster.client(&server, &cluster.user("root", Role::Admin, Node::Root));
-    let mut agents = vec![SimAgent::start(&cluster, "node01", vec![server.endpoint()], NODE).await];
-    nodes(&client, 1).await;
+    let server = cluster.start_server_with("vmc-1", config).await;
+    let client = cluster.client(&server, &cluster.user_token("root", Role::Admin, Node::Root));
+    let mut agents = vec![SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_ALL_FEATURES).await];
+    wait_for_nodes(&client, 1).await;
 
     let transport = Transport::https(server.address, |path| cluster.identity(path).files().clone());
     let mut test = PermissionTest::new("plasmavmc", transport, caller);
-    test.set_variable("data", cluster.folder_of("targets").display());
+    test.set_variable("data", cluster.data_dir_of("targets").display());
     test.set_variable(
         "closed",
-        format!("http://127.0.0.1:{}/", test_env::keep_port().unwrap()),
+        format!("http://127.0.0.1:{}/", test_env::reserve_port().unwrap()),
     );
     test.set_body("two_disks", crate::backups::vm_stream());
     while let Some(pause) = test.run_to_pause().await {
         match pause.as_str() {
             "add-silent-node" => {
-                agents.push(SimAgent::start(&cluster, "node02", vec![server.endpoint()], NODE).await);
-                nodes(&client, 2).await;
+                agents.push(SimAgent::start(&cluster, "node02", vec![server.endpoint()], WITH_ALL_FEATURES).await);
+                wait_for_nodes(&client, 2).await;
                 for agent in &agents {
-                    agent.memory.lock().unwrap().mood = Mood::Silent;
+                    agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;
                 }
             }
             "report-orphans" => {

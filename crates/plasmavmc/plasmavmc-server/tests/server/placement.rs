@@ -7,34 +7,34 @@ use plasmavmc_client::types::{GroupCreate, GroupRule, Node, NodeUpdate, QuotaLim
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use crate::agent::{SMALL, SimAgent};
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::gone;
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::wait_until_deleted;
 
-async fn nodes(cluster: &Cluster, server: &Server, client: &PlasmaClient, count: usize) -> Vec<SimAgent> {
+async fn start_nodes(cluster: &Cluster, server: &Server, client: &PlasmaClient, count: usize) -> Vec<SimAgent> {
     let mut agents = Vec::new();
     for number in 1..=count {
         let node = format!("node{number:02}");
         agents.push(SimAgent::start(cluster, &node, vec![server.endpoint()], SMALL).await);
     }
-    until("the nodes register", async || {
+    wait_until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == count).then_some(())
     })
     .await;
     agents
 }
 
-fn refusal(error: &ClientError) -> String {
+fn format_error(error: &ClientError) -> String {
     format!("{}: {error}", error.kind().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
+async fn a_quota_holds_under_parallel_creates_and_its_usage_is_exact() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agents = nodes(&cluster, &server, &client, 2).await;
-    let token = cluster.user("second", iam_client::Role::Admin, iam_client::Node::Root);
-    let other = cluster.server("vmc-2").await;
-    let clients = [client.clone(), cluster.client(&other, &token)];
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agents = start_nodes(&cluster, &server, &client, 2).await;
+    let token = cluster.user_token("second", iam_client::Role::Admin, iam_client::Node::Root);
+    let second_server = cluster.start_server("vmc-2").await;
+    let clients = [client.clone(), cluster.client(&second_server, &token)];
     let limits = QuotaLimits {
         vms: Some(5),
         memory_bytes: Some(1 << 30),
@@ -48,11 +48,11 @@ async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
         async move { client.create_vm(project, &request, None).await }
     });
     let mut placed = Vec::new();
-    let mut refused = BTreeSet::new();
+    let mut errors = BTreeSet::new();
     for outcome in futures::future::join_all(creations).await {
         match outcome {
             Ok(vm) => placed.push(vm),
-            Err(error) => drop(refused.insert(refusal(&error))),
+            Err(error) => drop(errors.insert(format_error(&error))),
         }
     }
     // Four VMs of 256 MiB exhaust the memory quota before the limit of five VMs is reached.
@@ -62,7 +62,7 @@ async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
             "resource_exhausted: the project uses 1 GiB of memory, its quota is 1 GiB, and 256 MiB more were requested; request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
         }
     "#]]
-    .assert_debug_eq(&refused);
+    .assert_debug_eq(&errors);
     let quota = client.get_quota(&project).await.unwrap();
     assert_eq!(
         (
@@ -73,12 +73,12 @@ async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
         ),
         (limits, 4, 4, 1 << 30)
     );
-    let explained = client
+    let explanation = client
         .explain_creation(&project, &VmCreate::new("x", "tiny"))
         .await
         .unwrap();
     assert!(
-        !explained.placeable && explained.quota.is_some() && explained.nodes.iter().all(|node| node.fits)
+        !explanation.placeable && explanation.quota.is_some() && explanation.nodes.iter().all(|node| node.fits)
     );
 
     let unlimited = client.set_quota(&project, &QuotaLimits::default()).await.unwrap();
@@ -86,17 +86,17 @@ async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
     for vm in &placed {
         client.delete_vm(&project, &vm.name).await.unwrap();
     }
-    until("all keys are deleted, including the usage record", async || {
-        cluster.keys_of_vms().await.is_empty().then_some(())
+    wait_until("all keys are deleted, including the usage record", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn vms_of_before_there_were_quotas_are_counted() {
+async fn vms_that_predate_quotas_are_counted() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agents = nodes(&cluster, &server, &client, 1).await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agents = start_nodes(&cluster, &server, &client, 1).await;
     for vm in ["one", "two"] {
         client
             .create_vm(&project, &VmCreate::new(vm, "tiny"), None)
@@ -107,7 +107,7 @@ async fn vms_of_before_there_were_quotas_are_counted() {
     let quotas = cluster.store.list("/plasmavmc/v1/quotas/").await.unwrap();
     assert_eq!(quotas.kvs.len(), 1);
     cluster.store.delete(&quotas.kvs[0].key).await.unwrap();
-    until("the sweep recounts the usage", async || {
+    wait_until("the sweep recounts the usage", async || {
         (client.get_quota(&project).await.unwrap().vms_used == 2).then_some(())
     })
     .await;
@@ -133,8 +133,8 @@ async fn vms_of_before_there_were_quotas_are_counted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn groups_keep_vms_apart_and_together() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agents = nodes(&cluster, &server, &client, 3).await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agents = start_nodes(&cluster, &server, &client, 3).await;
     let group = |name: &str, rule, strict| GroupCreate {
         name: name.to_owned(),
         rule,
@@ -160,11 +160,11 @@ async fn groups_keep_vms_apart_and_together() {
         .create_group(&project, &group("db", GroupRule::Apart, true))
         .await
         .unwrap();
-    let other = client
+    let conflict = client
         .create_group(&project, &group("db", GroupRule::Apart, false))
         .await
         .unwrap_err();
-    assert_eq!(other.kind(), Some(ErrorKind::AlreadyExists));
+    assert_eq!(conflict.kind(), Some(ErrorKind::AlreadyExists));
     client
         .create_group(&project, &group("app", GroupRule::Together, true))
         .await
@@ -172,8 +172,8 @@ async fn groups_keep_vms_apart_and_together() {
 
     // Create all VMs concurrently, so that they race for nodes and for the group.
     let (dbs, apps) = futures::future::join(
-        futures::future::join_all((0..5).map(|n| create_in(&client, &project, format!("db-{n}"), "db"))),
-        futures::future::join_all((0..5).map(|n| create_in(&client, &project, format!("app-{n}"), "app"))),
+        futures::future::join_all((0..5).map(|n| create_in_group(&client, &project, format!("db-{n}"), "db"))),
+        futures::future::join_all((0..5).map(|n| create_in_group(&client, &project, format!("app-{n}"), "app"))),
     )
     .await;
     let placed: Vec<String> = dbs
@@ -182,35 +182,35 @@ async fn groups_keep_vms_apart_and_together() {
         .collect();
     assert_eq!(placed.len(), 3, "one on each node");
     assert_eq!(placed.iter().collect::<BTreeSet<_>>().len(), 3);
-    let refused = dbs.iter().find_map(|vm| vm.as_ref().err()).unwrap().to_string();
+    let message = dbs.iter().find_map(|vm| vm.as_ref().err()).unwrap().to_string();
     assert!(
-        refused.contains("node01: it already runs a VM of anti-affinity group db"),
-        "{refused}"
+        message.contains("node01: it already runs a VM of anti-affinity group db"),
+        "{message}"
     );
-    let homes: BTreeSet<_> = apps.iter().map(|vm| vm.as_ref().unwrap().node.clone()).collect();
-    assert_eq!(homes.len(), 1, "all on one node");
+    let app_nodes: BTreeSet<_> = apps.iter().map(|vm| vm.as_ref().unwrap().node.clone()).collect();
+    assert_eq!(app_nodes.len(), 1, "all on one node");
 
-    let shown = client.get_group(&project, &name("db")).await.unwrap();
-    assert_eq!((shown.vms, shown.members.len()), (3, 3));
-    let vm = shown.members[0].clone();
-    let explained = client.explain_vm(&project, &vm.name).await.unwrap();
+    let db_group = client.get_group(&project, &name("db")).await.unwrap();
+    assert_eq!((db_group.vms, db_group.members.len()), (3, 3));
+    let vm = db_group.members[0].clone();
+    let explanation = client.explain_vm(&project, &vm.name).await.unwrap();
     // The explanation ignores the VM itself, so its own node is the only one that fits.
-    let fits: Vec<_> = explained.nodes.iter().filter(|node| node.fits).collect();
+    let fitting_nodes: Vec<_> = explanation.nodes.iter().filter(|node| node.fits).collect();
     assert_eq!(
-        (fits.len(), fits[0].current, fits[0].node == vm.node),
+        (fitting_nodes.len(), fitting_nodes[0].current, fitting_nodes[0].node == vm.node),
         (1, true, true)
     );
     let in_use = client.delete_group(&project, &name("db")).await.unwrap_err();
     assert_eq!(in_use.kind(), Some(ErrorKind::FailedPrecondition));
     client.delete_vm(&project, &vm.name).await.unwrap();
-    gone(&client, &project, vm.name.as_str()).await;
+    wait_until_deleted(&client, &project, vm.name.as_str()).await;
     assert_eq!(client.get_group(&project, &name("db")).await.unwrap().vms, 2);
-    let again = create("db-9", "db").await.unwrap();
-    assert_eq!(again.node, Some(vm.node), "the new VM takes the freed node");
+    let replacement = create("db-9", "db").await.unwrap();
+    assert_eq!(replacement.node, Some(vm.node), "the new VM takes the freed node");
     assert_eq!(client.list_groups(&project).await.unwrap().items.len(), 2);
 }
 
-async fn create_in(
+async fn create_in_group(
     client: &PlasmaClient,
     project: &Name,
     vm: String,
@@ -222,30 +222,30 @@ async fn create_in(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_down_and_empty_is_forgotten_with_its_cordon() {
+async fn deleting_a_node_that_is_down_and_empty_also_removes_its_cordon() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let agents = nodes(&cluster, &server, &client, 2).await;
-    let empty = name("node01");
-    let used = name("node02");
+    let (server, client, project) = cluster.start_default_server().await;
+    let agents = start_nodes(&cluster, &server, &client, 2).await;
+    let empty_node = name("node01");
+    let used_node = name("node02");
     let cordon = NodeUpdate {
         schedulable: Some(false),
         ..NodeUpdate::default()
     };
-    client.update_node(&empty, &cordon).await.unwrap();
+    client.update_node(&empty_node, &cordon).await.unwrap();
     let request = VmCreate::new("web", "tiny");
     client.create_vm(&project, &request, None).await.unwrap();
-    assert!(refusal(&client.delete_node(&empty).await.unwrap_err()).contains("is up"));
+    assert!(format_error(&client.delete_node(&empty_node).await.unwrap_err()).contains("is up"));
     for agent in &agents {
-        agent.die().await;
+        agent.kill().await;
     }
-    assert!(refusal(&client.delete_node(&used).await.unwrap_err()).contains("has VMs"));
-    client.delete_node(&empty).await.unwrap();
-    assert!(client.get_node(&empty).await.unwrap_err().is_not_found());
+    assert!(format_error(&client.delete_node(&used_node).await.unwrap_err()).contains("has VMs"));
+    client.delete_node(&empty_node).await.unwrap();
+    assert!(client.get_node(&empty_node).await.unwrap_err().is_not_found());
 
-    let _again = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    let _restarted = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("db", "tiny");
-    let vm = until("the node accepts VMs", async || {
+    let vm = wait_until("the node accepts VMs", async || {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
@@ -253,14 +253,14 @@ async fn a_node_that_is_down_and_empty_is_forgotten_with_its_cordon() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
+async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let agents = nodes(&cluster, &server, &client, 2).await;
-    let change = async |node: &str, update: NodeUpdate| -> Node {
+    let (server, client, project) = cluster.start_default_server().await;
+    let agents = start_nodes(&cluster, &server, &client, 2).await;
+    let update_node = async |node: &str, update: NodeUpdate| -> Node {
         client.update_node(&name(node), &update).await.unwrap()
     };
-    let cordon = |schedulable| NodeUpdate {
+    let with_schedulable = |schedulable| NodeUpdate {
         schedulable: Some(schedulable),
         ..NodeUpdate::default()
     };
@@ -268,7 +268,7 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
         labels: BTreeMap::from([("tier".to_owned(), value.map(str::to_owned))]),
         ..NodeUpdate::default()
     };
-    assert!(!change("node01", cordon(false)).await.schedulable);
+    assert!(!update_node("node01", with_schedulable(false)).await.schedulable);
     for number in 0..3 {
         let vm = client
             .create_vm(&project, &VmCreate::new(format!("vm-{number}"), "tiny"), None)
@@ -276,7 +276,7 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
             .unwrap();
         assert_eq!(vm.node.as_deref(), Some("node02"));
     }
-    let labelled = change("node01", label(Some("gold"))).await;
+    let labelled = update_node("node01", label(Some("gold"))).await;
     assert_eq!(
         (labelled.labels.get("tier"), labelled.labels.get("rack")),
         (Some("gold"), Some("node01"))
@@ -284,15 +284,15 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
     let mut request = VmCreate::new("golden", "tiny");
     request.node_selector =
         Labels::try_from(BTreeMap::from([("tier".to_owned(), "gold".to_owned())])).unwrap();
-    let refused = client
+    let message = client
         .create_vm(&project, &request, None)
         .await
         .unwrap_err()
         .to_string();
     let expected = "no node can take the VM: node01: it is cordoned; node02: it lacks the label tier=gold;";
-    assert!(refused.starts_with(expected), "{refused}");
-    let explained = client.explain_creation(&project, &request).await.unwrap();
-    let reasons: Vec<_> = explained
+    assert!(message.starts_with(expected), "{message}");
+    let explanation = client.explain_creation(&project, &request).await.unwrap();
+    let reasons: Vec<_> = explanation
         .nodes
         .iter()
         .map(|node| (node.node.as_str(), node.reasons.join(", ")))
@@ -304,28 +304,28 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
     assert_eq!(reasons, expected.map(|(node, reason)| (node, reason.to_owned())));
 
     // Cordons and labels that an administrator has set survive a restart of the agent.
-    agents[0].die().await;
-    let _again = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers again", async || {
+    agents[0].kill().await;
+    let _restarted = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    wait_until("the node registers again", async || {
         let node = client.get_node(&name("node01")).await.unwrap();
         (node.state == plasmavmc_client::types::NodeState::Ready).then_some(())
     })
     .await;
     let node = client.get_node(&name("node01")).await.unwrap();
     assert!(!node.schedulable && node.labels.get("tier") == Some("gold"));
-    change("node01", cordon(true)).await;
+    update_node("node01", with_schedulable(true)).await;
     let vm = client.create_vm(&project, &request, None).await.unwrap();
     assert_eq!(vm.node.as_deref(), Some("node01"));
-    assert_eq!(change("node01", label(None)).await.labels.get("tier"), None);
-    let ghost = client
-        .update_node(&name("ghost"), &cordon(false))
+    assert_eq!(update_node("node01", label(None)).await.labels.get("tier"), None);
+    let unknown_node_error = client
+        .update_node(&name("ghost"), &with_schedulable(false))
         .await
         .unwrap_err();
-    assert!(ghost.is_not_found());
-    let bad = NodeUpdate {
+    assert!(unknown_node_error.is_not_found());
+    let invalid_label = NodeUpdate {
         labels: BTreeMap::from([("Bad Key".to_owned(), Some("x".to_owned()))]),
         ..NodeUpdate::default()
     };
-    let error = client.update_node(&name("node01"), &bad).await.unwrap_err();
+    let error = client.update_node(&name("node01"), &invalid_label).await.unwrap_err();
     assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
 }

@@ -5,23 +5,23 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::{OperationState, VmCreate, VmMigrate};
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::settled;
-use crate::migration::{ended, nodes};
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::wait_until_settled;
+use crate::migration::{wait_for_operation, wait_for_nodes};
 
 /// The pseudo-features `old_host` and `new_host` select the host that a simulated agent reports.
-const OLD: Size = Size {
+const OLD_HOST: NodeProfile = NodeProfile {
     features: &["migration", "disk_mirror", "vm_update", "old_host"],
     ..SMALL
 };
-const NEW: Size = Size {
+const NEW_HOST: NodeProfile = NodeProfile {
     features: &["migration", "disk_mirror", "vm_update", "new_host"],
     ..SMALL
 };
 
 /// Returns the host that an agent with `features` reports, or `None` if it has neither pseudo-feature.
-pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
+pub(crate) fn host_info(features: &[String]) -> Option<HostInfo> {
     let (version, machine_types, models, flags) =
         features.iter().find_map(|feature| match feature.as_str() {
             "old_host" => Some(("7.2.0", "pc-q35-7.2", "host x86-64-v2", "sse4.2")),
@@ -35,7 +35,7 @@ pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
         })?;
     let words = |text: &str| text.split(' ').map(str::to_owned).collect();
     Some(HostInfo {
-        devices: crate::devices::of_host(),
+        devices: crate::devices::host_devices(),
         qemu_version: version.to_owned(),
         machine_types: words(machine_types),
         cpu_models: words(models),
@@ -50,8 +50,8 @@ pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
 }
 
 /// Returns the platform that a running guest with `spec` reports on that host.
-pub(crate) fn running(features: &[String], spec: &VmSpec) -> Option<RunningPlatform> {
-    let mut host = host(features)?;
+pub(crate) fn running_platform(features: &[String], spec: &VmSpec) -> Option<RunningPlatform> {
+    let mut host = host_info(features)?;
     let settings = spec.settings().unwrap();
     let machine_type = settings.machine_type.or_else(|| spec.pinned_machine_type.clone());
     Some(RunningPlatform {
@@ -65,26 +65,26 @@ pub(crate) fn running(features: &[String], spec: &VmSpec) -> Option<RunningPlatf
     })
 }
 
-fn config(vm: &str, node: &str, settings: Value) -> VmConfig {
+fn vm_config(vm: &str, node: &str, settings: Value) -> VmConfig {
     let body =
         json!({ "name": vm, "image": "tiny", "node_selector": { "rack": node }, "settings": settings });
     serde_json::from_value(body).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_vm_keeps_its_machine_type_and_goes_only_where_it_can_run() {
+async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let hub = vec![server.endpoint()];
-    let _old = SimAgent::start(&cluster, "old", hub.clone(), OLD).await;
-    nodes(&client, 1).await;
+    let _old = SimAgent::start(&cluster, "old", hub.clone(), OLD_HOST).await;
+    wait_for_nodes(&client, 1).await;
     client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    settled(&client, &project, "web").await;
-    let new = SimAgent::start(&cluster, "new", hub, NEW).await;
-    nodes(&client, 2).await;
+    wait_until_settled(&client, &project, "web").await;
+    let new_agent = SimAgent::start(&cluster, "new", hub, NEW_HOST).await;
+    wait_for_nodes(&client, 2).await;
 
     let host = client.get_node_host(&name("new")).await.unwrap();
     assert_eq!(
@@ -98,55 +98,55 @@ async fn a_vm_keeps_its_machine_type_and_goes_only_where_it_can_run() {
 
     // The newer node receives the machine type with which the VM first ran.
     let web = name("web");
-    let anywhere = VmMigrate::default();
-    let begun = client.migrate_vm(&project, &web, &anywhere).await.unwrap();
-    assert_eq!(ended(&client, &project, &begun).await.state, OperationState::Done);
-    let spec = new.guests()[0].assignment.spec.clone().unwrap();
+    let any_node = VmMigrate::default();
+    let migrating = client.migrate_vm(&project, &web, &any_node).await.unwrap();
+    assert_eq!(wait_for_operation(&client, &project, &migrating).await.state, OperationState::Done);
+    let spec = new_agent.guests()[0].assignment.spec.clone().unwrap();
     assert_eq!(spec.pinned_machine_type.as_deref(), Some("pc-q35-7.2"));
-    until("the new node reports the guest", async || {
+    wait_until("the new node reports the guest", async || {
         let platform = client.get_vm_details(&project, &web).await.unwrap().platform;
         (platform.qemu_version == "10.0.0").then(|| assert_eq!(platform.machine_type, "pc-q35-7.2"))
     })
     .await;
 
-    let refused = client
-        .migrate_vm(&project, &web, &anywhere)
+    let error = client
+        .migrate_vm(&project, &web, &any_node)
         .await
         .unwrap_err()
         .to_string();
-    let stays = client.node_vms(&name("new")).await.unwrap().items[0]
+    let blocked_reason = client.node_vms(&name("new")).await.unwrap().items[0]
         .stays
         .clone()
         .unwrap();
-    for why in [refused, stays] {
+    for message in [error, blocked_reason] {
         assert!(
-            why.contains("its QEMU 7.2.0 is older than the guest's QEMU 10.0.0"),
-            "{why}"
+            message.contains("its QEMU 7.2.0 is older than the guest's QEMU 10.0.0"),
+            "{message}"
         );
-        assert!(why.contains("its CPU lacks avx2"), "{why}");
+        assert!(message.contains("its CPU lacks avx2"), "{message}");
         assert!(
-            why.contains("39 address bits and the running guest has 40"),
-            "{why}"
+            message.contains("39 address bits and the running guest has 40"),
+            "{message}"
         );
     }
 
-    let common = config(
+    let baseline_config = vm_config(
         "db",
         "old",
         json!({ "cpu_model": "baseline", "machine_type": "latest" }),
     );
-    let settings = client.create_vm_from(&project, &common).await.unwrap().settings;
+    let settings = client.create_vm_from(&project, &baseline_config).await.unwrap().settings;
     assert_eq!(settings.cpu_model.as_deref(), Some("x86-64-v2"));
     assert_eq!(settings.machine_type.as_deref(), Some("pc-q35-7.2"));
     let change = serde_json::from_value(json!({ "settings": { "cpu_model": "x86-64-v3" } })).unwrap();
-    let refused = client
+    let error = client
         .update_vm(&project, &name("db"), &change, None)
         .await
         .unwrap_err()
         .to_string();
     assert!(
-        refused.contains("cannot run the CPU model x86-64-v3"),
-        "{refused}"
+        error.contains("cannot run the CPU model x86-64-v3"),
+        "{error}"
     );
     for (settings, expected) in [
         (
@@ -159,10 +159,10 @@ async fn a_vm_keeps_its_machine_type_and_goes_only_where_it_can_run() {
         ),
         (json!({ "cpu_model": "host,+vmx" }), "invalid CPU model"),
     ] {
-        let refused = client
-            .create_vm_from(&project, &config("bad", "old", settings))
+        let error = client
+            .create_vm_from(&project, &vm_config("bad", "old", settings))
             .await;
-        let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains(expected), "{refused}");
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
     }
 }

@@ -8,49 +8,49 @@ use plasmavmc_client::images::{ImageImport, ImageName};
 use plasmavmc_client::types::{ImageFormat, VmCreate, VmRescue, VolumeCreate};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{KEEPS, SimAgent, fetch_image};
-use crate::harness::{Cluster, Server, name, until};
+use crate::agent::{WITH_VOLUMES, SimAgent, fetch_image};
+use crate::harness::{Cluster, Server, name, wait_until};
 
-fn image(text: &str) -> ImageName {
+fn parse_image_name(text: &str) -> ImageName {
     text.parse().unwrap()
 }
 
 /// Writes a one-sector disk that begins with `content`, and returns the request that imports it.
-fn disk(cluster: &Cluster, image_name: &str, content: &str) -> ImageImport {
+fn disk_import(cluster: &Cluster, image_name: &str, content: &str) -> ImageImport {
     let mut bytes = content.as_bytes().to_vec();
     bytes.resize(510, 0);
     bytes.extend(b"\x55\xaa");
     let path = cluster.data_dir().with_file_name(format!("upload-{content}"));
     std::fs::write(&path, bytes).unwrap();
     ImageImport {
-        name: image(image_name),
+        name: parse_image_name(image_name),
         format: None,
         path,
         sha256: None,
     }
 }
 
-/// Returns clients for an operator of the project `default` and for an administrator of the new project
-/// `other`.
-fn tenants(cluster: &Cluster, server: &Server) -> (PlasmaClient, PlasmaClient) {
-    let default = cluster.world.authorizer().project(&name("default")).unwrap().id;
-    let other = cluster.world.project("other").unwrap();
+/// Returns clients for an operator of the project `default_id` and for an administrator of the new project
+/// `other_id`.
+fn tenant_clients(cluster: &Cluster, server: &Server) -> (PlasmaClient, PlasmaClient) {
+    let default_id = cluster.iam.authorizer().project(&name("default")).unwrap().id;
+    let other_id = cluster.iam.project("other").unwrap();
     (
         cluster.client(
             server,
-            &cluster.user("olga", Role::Operator, Node::Project(default)),
+            &cluster.user_token("olga", Role::Operator, Node::Project(default_id)),
         ),
-        cluster.client(server, &cluster.user("eve", Role::Admin, Node::Project(other))),
+        cluster.client(server, &cluster.user_token("eve", Role::Admin, Node::Project(other_id))),
     )
 }
 
 /// Returns the names of the images that `project` sees. Private images have the suffix ` (own)`.
-async fn listed(client: &PlasmaClient, project: &str) -> Vec<String> {
+async fn image_names(client: &PlasmaClient, project: &str) -> Vec<String> {
     let images = client.list_project_images(&name(project)).await.unwrap().items;
-    let mark = |public| if public { "" } else { " (own)" };
+    let suffix = |public| if public { "" } else { " (own)" };
     images
         .iter()
-        .map(|image| format!("{}{}", image.name, mark(image.public)))
+        .map(|image| format!("{}{}", image.name, suffix(image.public)))
         .collect()
 }
 
@@ -61,21 +61,21 @@ fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, ClientError>, expected: &
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published() {
+async fn a_private_image_is_hidden_from_other_projects_until_it_is_published() {
     let cluster = Cluster::start().await;
-    let (server, root, default) = cluster.ready().await;
-    let (olga, eve) = tenants(&cluster, &server);
+    let (server, root, default) = cluster.start_default_server().await;
+    let (olga, eve) = tenant_clients(&cluster, &server);
     let other = name("other");
-    let secret = image("web-1.2");
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], KEEPS).await;
-    let upload = disk(&cluster, "web-1.2", "secret");
+    let secret = parse_image_name("web-1.2");
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_VOLUMES).await;
+    let upload = disk_import(&cluster, "web-1.2", "secret");
     let imported = olga
         .import_project_image(&default, &upload, |_, _| {})
         .await
         .unwrap();
-    assert_eq!(listed(&olga, "default").await, ["tiny", "web-1.2 (own)"]);
+    assert_eq!(image_names(&olga, "default").await, ["tiny", "web-1.2 (own)"]);
     let request = VmCreate::new("web", "web-1.2");
-    let vm = until("the VM is placed", async || {
+    let vm = wait_until("the VM is placed", async || {
         olga.create_vm(&default, &request, None).await.ok()
     })
     .await;
@@ -84,8 +84,8 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
     eve.create_vm(&other, &VmCreate::new("own", "tiny"), None)
         .await
         .unwrap();
-    let unreachable = async || {
-        assert_eq!(listed(&eve, "other").await, ["tiny"]);
+    let assert_hidden = async || {
+        assert_eq!(image_names(&eve, "other").await, ["tiny"]);
         assert_eq!(eve.list_images().await.unwrap().items.len(), 1);
         assert_fails(eve.list_project_images(&default).await, "no project");
         assert_fails(eve.get_project_image(&default, &secret).await, "no project");
@@ -118,7 +118,7 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
             assert_eq!(cluster.store.list(prefix).await.unwrap().kvs.len(), 1, "{prefix}");
         }
     };
-    unreachable().await;
+    assert_hidden().await;
 
     assert_fails(
         olga.publish_image(&default, &secret).await,
@@ -128,7 +128,7 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
         let published = root.publish_image(&default, &secret).await.unwrap();
         assert_eq!((published.id, published.public), (imported.id, true));
     }
-    assert_eq!(listed(&eve, "other").await, ["tiny", "web-1.2"]);
+    assert_eq!(image_names(&eve, "other").await, ["tiny", "web-1.2"]);
     assert_eq!(
         eve.get_image(secret.label()).await.unwrap().name.as_str(),
         "web-1-2"
@@ -146,9 +146,9 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
     );
 
     assert!(!root.unpublish_image(&default, &secret).await.unwrap().public);
-    unreachable().await;
+    assert_hidden().await;
     olga.delete_vm(&default, &name("web")).await.unwrap();
-    crate::lifecycle::gone(&olga, &default, "web").await;
+    crate::lifecycle::wait_until_deleted(&olga, &default, "web").await;
     assert_fails(
         olga.delete_project_image(&default, &secret).await,
         "in use by a VM of another project;",
@@ -156,62 +156,62 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_and_bytes_are_shared_without_interference() {
+async fn projects_share_image_names_and_files_without_interference() {
     let cluster = Cluster::start().await;
-    let (server, root, default) = cluster.ready().await;
-    let (olga, eve) = tenants(&cluster, &server);
+    let (server, root, default) = cluster.start_default_server().await;
+    let (olga, eve) = tenant_clients(&cluster, &server);
     let other = name("other");
-    let tiny = image("tiny");
-    let upload = disk(&cluster, "tiny", "ours");
+    let tiny = parse_image_name("tiny");
+    let upload = disk_import(&cluster, "tiny", "ours");
     // Idempotency keys are scoped to a project, so these are two separate requests.
-    let first = olga.with_idempotency_key("k");
+    let olga_with_key = olga.with_idempotency_key("k");
     let eve_with_key = eve.with_idempotency_key("k");
-    let own = first
+    let default_image = olga_with_key
         .import_project_image(&default, &upload, |_, _| {})
         .await
         .unwrap();
-    let theirs = eve_with_key
+    let other_image = eve_with_key
         .import_project_image(&other, &upload, |_, _| {})
         .await
         .unwrap();
-    assert_ne!(own.id, theirs.id);
-    assert_eq!(listed(&olga, "default").await, ["tiny (own)", "tiny"]);
-    assert_eq!(olga.get_project_image(&default, &tiny).await.unwrap(), own);
+    assert_ne!(default_image.id, other_image.id);
+    assert_eq!(image_names(&olga, "default").await, ["tiny (own)", "tiny"]);
+    assert_eq!(olga.get_project_image(&default, &tiny).await.unwrap(), default_image);
     assert_fails(
         root.publish_image(&default, &tiny).await,
         "both as a public image",
     );
-    let different = disk(&cluster, "tiny", "different");
+    let different = disk_import(&cluster, "tiny", "different");
     assert_fails(
         olga.import_project_image(&default, &different, |_, _| {}).await,
         "a different image named",
     );
 
-    let mut config = Cluster::config();
+    let mut config = Cluster::default_config();
     config.max_project_image_bytes = 1000;
-    let second = cluster.server_with("vmc-2", config).await;
-    let file = |server: &str| cluster.folder_of(server).join("images").join(&own.sha256);
-    until("the image is replicated", async || {
+    let second_server = cluster.start_server_with("vmc-2", config).await;
+    let file = |server: &str| cluster.data_dir_of(server).join("images").join(&default_image.sha256);
+    wait_until("the image is replicated", async || {
         file("vmc-2").exists().then_some(())
     })
     .await;
-    let limited = cluster.client(&second, &cluster.user("ada", Role::Admin, Node::Root));
+    let limited_client = cluster.client(&second_server, &cluster.user_token("ada", Role::Admin, Node::Root));
     assert_eq!(
-        limited
+        limited_client
             .import_project_image(&default, &upload, |_, _| {})
             .await
             .unwrap(),
-        own
+        default_image
     );
-    let more = disk(&cluster, "more", "more");
-    let refused = limited.import_project_image(&default, &more, |_, _| {}).await;
-    assert_eq!(refused.unwrap_err().kind(), Some(ErrorKind::ResourceExhausted));
+    let over_limit = disk_import(&cluster, "more", "more");
+    let result = limited_client.import_project_image(&default, &over_limit, |_, _| {}).await;
+    assert_eq!(result.unwrap_err().kind(), Some(ErrorKind::ResourceExhausted));
 
     olga.delete_project_image(&default, &tiny).await.unwrap();
     assert!(olga.get_project_image(&default, &tiny).await.unwrap().public);
     assert!(file("vmc-1").exists(), "the other project still has these bytes");
     eve.delete_project_image(&other, &tiny).await.unwrap();
-    until("the copies are gone", async || {
+    wait_until("the copies are gone", async || {
         (!file("vmc-1").exists() && !file("vmc-2").exists()).then_some(())
     })
     .await;
@@ -220,8 +220,8 @@ async fn names_and_bytes_are_shared_without_interference() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_server_unpacks_and_converts_on_both_routes() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let mut upload = disk(&cluster, "packed", "boot");
+    let (server, client, project) = cluster.start_default_server().await;
+    let mut upload = disk_import(&cluster, "packed", "boot");
     let script = "qemu-img convert -f raw -O vmdk $0 $0.vmdk && xz < $0.vmdk > $0";
     assert!(
         Command::new("sh")

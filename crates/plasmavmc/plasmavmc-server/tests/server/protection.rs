@@ -2,12 +2,12 @@
 
 use serde_json::json;
 
-use crate::harness::until;
-use crate::rest::Rest;
+use crate::harness::wait_until;
+use crate::rest::RestFixture;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
-    let rest = Rest::start().await;
+    let rest = RestFixture::start().await;
     rest.run(
         r#"202 POST volumes {"name": "data", "size_bytes": 1048576, "deletion_protection": true}
         202 POST vms {"name": "db", "image": "tiny", "volume_class": "shared"}
@@ -36,7 +36,7 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deferred_deletion_waits_for_the_last_user() {
-    let rest = Rest::start().await;
+    let rest = RestFixture::start().await;
     let vm = rest.run(
         r#"200 POST security-groups {"name": "peer"}
         200 POST security-groups {"name": "web", "rules": [{"direction": "ingress", "traffic": "any", "peer": "peer"}]}
@@ -66,7 +66,7 @@ async fn a_deferred_deletion_waits_for_the_last_user() {
         rest.run("200 GET operations?newest_first=true&limit=1").await["items"][0]["id"],
         deleted["operation"]
     );
-    until("the deletions are complete", async || {
+    wait_until("the deletions are complete", async || {
         let markers = rest.cluster.store.list("/plasmavmc/v1/deferred/").await.unwrap();
         markers.kvs.is_empty().then_some(())
     })

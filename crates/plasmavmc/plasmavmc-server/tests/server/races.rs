@@ -7,31 +7,31 @@ use iam_client::{Node, Role};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{Vm, VmCreate};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, Server, name, until};
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, Server, name, wait_until};
 
 pub(crate) const SERVERS: usize = 3;
 
 /// Three servers of one cluster, each with a client that is signed in as `root`.
-pub(crate) struct Three {
+pub(crate) struct ServerGroup {
     pub(crate) servers: Vec<Server>,
     pub(crate) clients: Vec<PlasmaClient>,
 }
 
 /// Starts the servers, and creates the project `default` and the image `tiny`.
-pub(crate) async fn three(cluster: &Cluster) -> Three {
-    cluster.world.project("default").unwrap();
+pub(crate) async fn start_three_servers(cluster: &Cluster) -> ServerGroup {
+    cluster.iam.project("default").unwrap();
     let token = cluster.admin_token();
     let mut servers = Vec::new();
     for number in 0..SERVERS {
-        servers.push(cluster.server(&format!("vmc-{number}")).await);
+        servers.push(cluster.start_server(&format!("vmc-{number}")).await);
     }
     let clients: Vec<_> = servers
         .iter()
         .map(|server| cluster.client_with(server, token.clone()))
         .collect();
-    cluster.import(&clients[0], "tiny").await;
-    Three { servers, clients }
+    cluster.import_image(&clients[0], "tiny").await;
+    ServerGroup { servers, clients }
 }
 
 /// Creates VMs concurrently through all servers. Returns the VMs that were placed and the error kinds of the
@@ -44,46 +44,46 @@ async fn create_all(clients: &[PlasmaClient], names: &[String]) -> (Vec<Vm>, Vec
         async move { client.create_vm(project, &VmCreate::new(vm, "tiny"), None).await }
     });
     let mut placed = Vec::new();
-    let mut refused = Vec::new();
+    let mut errors = Vec::new();
     for outcome in futures::future::join_all(creations).await {
         match outcome {
             Ok(vm) => placed.push(vm),
-            Err(error) => refused.push(error.kind().unwrap()),
+            Err(error) => errors.push(error.kind().unwrap()),
         }
     }
-    (placed, refused)
+    (placed, errors)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_servers_fill_the_nodes_exactly() {
     const NODES: usize = 4;
-    const PER_NODE: usize = 6;
-    const ASKED: usize = 60;
+    const VMS_PER_NODE: usize = 6;
+    const REQUESTS: usize = 60;
     let cluster = Cluster::start().await;
-    let Three { servers, clients } = three(&cluster).await;
-    let size = Size {
+    let ServerGroup { servers, clients } = start_three_servers(&cluster).await;
+    let profile = NodeProfile {
         vcpus: 64,
-        memory_mib: 256 * PER_NODE as u64,
-        network: "routed",
+        memory_mib: 256 * VMS_PER_NODE as u64,
+        network_mode: "routed",
         ..SMALL
     };
     let mut agents = Vec::new();
     for node in 0..NODES {
         let hub = servers[node % SERVERS].endpoint();
-        agents.push(SimAgent::start(&cluster, &format!("node{node}"), vec![hub], size).await);
+        agents.push(SimAgent::start(&cluster, &format!("node{node}"), vec![hub], profile).await);
     }
-    until("all nodes register", async || {
+    wait_until("all nodes register", async || {
         let nodes = clients[0].list_nodes().await.unwrap().items;
         (nodes.len() == NODES).then_some(())
     })
     .await;
 
-    let names: Vec<_> = (0..ASKED).map(|number| format!("vm-{number}")).collect();
-    let (placed, refused) = create_all(&clients, &names).await;
-    assert_eq!(placed.len(), NODES * PER_NODE);
+    let names: Vec<_> = (0..REQUESTS).map(|number| format!("vm-{number}")).collect();
+    let (placed, errors) = create_all(&clients, &names).await;
+    assert_eq!(placed.len(), NODES * VMS_PER_NODE);
     assert_eq!(
-        refused,
-        vec![ErrorKind::ResourceExhausted; ASKED - NODES * PER_NODE]
+        errors,
+        vec![ErrorKind::ResourceExhausted; REQUESTS - NODES * VMS_PER_NODE]
     );
     let addresses: BTreeSet<_> = placed.iter().map(|vm| vm.address.unwrap()).collect();
     assert_eq!(addresses.len(), placed.len(), "an address was assigned twice");
@@ -101,7 +101,7 @@ async fn three_servers_fill_the_nodes_exactly() {
         );
         assert_eq!(by_node.get(&node.name), Some(&node.memory_bytes_claimed));
     }
-    until("all guests run", async || {
+    wait_until("all guests run", async || {
         let guests: usize = agents.iter().map(|agent| agent.guests().len()).sum();
         (guests == placed.len()).then_some(())
     })
@@ -114,55 +114,55 @@ async fn three_servers_fill_the_nodes_exactly() {
             .await
             .unwrap();
     }
-    until("everything is freed", async || {
-        cluster.keys_of_vms().await.is_empty().then_some(())
+    wait_until("everything is freed", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
     })
     .await;
     assert!(agents.iter().all(|agent| agent.guests().is_empty()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_name_is_given_once() {
+async fn only_one_of_many_concurrent_creates_gets_a_name() {
     let cluster = Cluster::start().await;
-    let Three { servers, clients } = three(&cluster).await;
+    let ServerGroup { servers, clients } = start_three_servers(&cluster).await;
     let _agent = SimAgent::start(&cluster, "node01", vec![servers[0].endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         clients[0].list_nodes().await.unwrap().items.pop()
     })
     .await;
-    let (placed, refused) = create_all(&clients, &vec!["web".to_owned(); 12]).await;
+    let (placed, errors) = create_all(&clients, &vec!["web".to_owned(); 12]).await;
     assert_eq!(placed.len(), 1);
-    assert_eq!(refused, vec![ErrorKind::AlreadyExists; 11]);
+    assert_eq!(errors, vec![ErrorKind::AlreadyExists; 11]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_small_network_is_used_to_its_last_address() {
     let cluster = Cluster::start().await;
-    cluster.world.project("default").unwrap();
-    let token = cluster.user("root", Role::Admin, Node::Root);
-    let mut config = Cluster::config();
+    cluster.iam.project("default").unwrap();
+    let token = cluster.user_token("root", Role::Admin, Node::Root);
+    let mut config = Cluster::default_config();
     // Thirteen of the sixteen addresses are usable: all but the network's, the gateway's and the one that
     // ends in 255.
     config.routed_network = "10.77.9.240/28".parse().unwrap();
-    let server = cluster.server_with("vmc-1", config).await;
+    let server = cluster.start_server_with("vmc-1", config).await;
     let client = cluster.client(&server, &token);
-    cluster.import(&client, "tiny").await;
-    let size = Size {
+    cluster.import_image(&client, "tiny").await;
+    let profile = NodeProfile {
         vcpus: 64,
         memory_mib: 8192,
-        network: "routed",
+        network_mode: "routed",
         ..SMALL
     };
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
-    until("the node registers", async || {
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], profile).await;
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
     let names: Vec<_> = (0..16).map(|number| format!("vm-{number}")).collect();
-    let (placed, refused) = create_all(&[client], &names).await;
+    let (placed, errors) = create_all(&[client], &names).await;
     let addresses: BTreeSet<_> = placed.iter().map(|vm| vm.address.unwrap()).collect();
     assert_eq!((placed.len(), addresses.len()), (13, 13));
-    assert_eq!(refused, vec![ErrorKind::ResourceExhausted; 3]);
+    assert_eq!(errors, vec![ErrorKind::ResourceExhausted; 3]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -170,19 +170,19 @@ async fn a_burst_shares_transactions_and_is_still_spread_and_idempotent() {
     const NODES: usize = 3;
     const VMS: usize = 30;
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let mut agents = Vec::new();
     for node in 0..NODES {
-        let size = Size { vcpus: 64, ..SMALL };
-        agents.push(SimAgent::start(&cluster, &format!("node{node}"), vec![server.endpoint()], size).await);
+        let profile = NodeProfile { vcpus: 64, ..SMALL };
+        agents.push(SimAgent::start(&cluster, &format!("node{node}"), vec![server.endpoint()], profile).await);
     }
-    until("all nodes register", async || {
+    wait_until("all nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == NODES).then_some(())
     })
     .await;
     // Send each request twice, as a client would after a broken connection.
     let requests =
-        (0..2 * VMS).map(|number| crate::fill::create(&client, &project, format!("vm-{}", number / 2)));
+        (0..2 * VMS).map(|number| crate::fill::create_with_retries(&client, &project, format!("vm-{}", number / 2)));
     let created = futures::future::try_join_all(requests).await.unwrap();
     assert!(created.chunks(2).all(|pair| pair[0].id == pair[1].id));
 
@@ -191,7 +191,7 @@ async fn a_burst_shares_transactions_and_is_still_spread_and_idempotent() {
     assert_eq!(names.len(), VMS);
     assert!(transactions.len() < VMS, "no two VMs were created together");
     assert_eq!(client.get_quota(&project).await.unwrap().vms_used as usize, VMS);
-    until("every guest runs", async || {
+    wait_until("every guest runs", async || {
         (agents.iter().map(|agent| agent.guests().len()).sum::<usize>() == VMS).then_some(())
     })
     .await;

@@ -19,7 +19,7 @@ use plasmavmc_client::agent::{
     hub_message,
 };
 use plasmavmc_client::types::VmCreate;
-use plasmavmc_hub::image_replication::drop_bytes;
+use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
 use plasmavmc_hub::images::ImageFiles;
 use plasmavmc_store::overlay::{OVERLAY, OverlayRecord};
 use plasmavmc_store::records::VmRecord;
@@ -33,10 +33,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, PATIENCE, name};
-use crate::lifecycle::settled;
-use crate::migration::nodes;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, WAIT_TIMEOUT, name};
+use crate::lifecycle::wait_until_settled;
+use crate::migration::wait_for_nodes;
 
 fn body<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
@@ -51,43 +51,43 @@ async fn admitted_calls(hub: Channel) -> Vec<&'static str> {
     let mut holdings = NodeHoldingsClient::new(hub.clone());
     let mut transfers = DiskTransferClient::new(hub);
     let mut admitted = Vec::new();
-    let mut note = |call: &'static str, error: Option<Status>| {
+    let mut record = |call: &'static str, error: Option<Status>| {
         if error.is_none_or(|status| status.code() != Code::PermissionDenied) {
             admitted.push(call);
         }
     };
-    note("session", agents.session(stream::empty()).await.err());
-    note("console", agents.console_attach(stream::empty()).await.err());
-    note("token", agents.vm_token(VmTokenRequest::default()).await.err());
-    note(
+    record("session", agents.session(stream::empty()).await.err());
+    record("console", agents.console_attach(stream::empty()).await.err());
+    record("token", agents.vm_token(VmTokenRequest::default()).await.err());
+    record(
         "image",
         agents.fetch_image(FetchImageRequest::default()).await.err(),
     );
-    note("trash", disks.sync_trash(TrashReport::default()).await.err());
-    note(
+    record("trash", disks.sync_trash(TrashReport::default()).await.err());
+    record(
         "shutdown",
         disks.announce_shutdown(Shutdown::default()).await.err(),
     );
-    note("dns", dns.resolve(DnsQuery::default()).await.err());
-    note("holdings", holdings.report(Holdings::default()).await.err());
-    note("reply", guests.reply(GuestReply::default()).await.err());
-    note("attach", transfers.attach(stream::empty()).await.err());
-    note(
+    record("dns", dns.resolve(DnsQuery::default()).await.err());
+    record("holdings", holdings.report(Holdings::default()).await.err());
+    record("reply", guests.reply(GuestReply::default()).await.err());
+    record("attach", transfers.attach(stream::empty()).await.err());
+    record(
         "forward",
         guests.forward(ForwardedGuestCall::default()).await.err(),
     );
-    note("relay", transfers.relay(stream::empty()).await.err());
+    record("relay", transfers.relay(stream::empty()).await.err());
     admitted
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_call_of_the_hub_is_for_nodes_or_for_servers() {
+async fn each_hub_rpc_admits_only_nodes_or_servers() {
     let cluster = Cluster::start().await;
-    let server = cluster.server("vmc-1").await;
-    let of_nodes = "session console token image trash shutdown dns holdings reply attach";
+    let server = cluster.start_server("vmc-1").await;
+    let node_calls = "session console token image trash shutdown dns holdings reply attach";
     for (caller, expected) in [
-        ("node/node01", of_nodes),
-        ("node/plasmavmc", of_nodes),
+        ("node/node01", node_calls),
+        ("node/plasmavmc", node_calls),
         ("service/plasmavmc", "image forward relay"),
         ("service/flashdns", ""),
         ("operator/plasmavmc", ""),
@@ -105,14 +105,14 @@ async fn each_call_of_the_hub_is_for_nodes_or_for_servers() {
     };
     let overlay = serde_json::to_vec(&overlay).unwrap();
     cluster.store.put(OVERLAY, overlay).await.unwrap();
-    check_hellos(hub).await;
+    check_registrations(hub).await;
 
     let identity = cluster.identity("node/node02");
     let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
-    timeout(PATIENCE, check_leftovers(&cluster, hub)).await.unwrap();
+    timeout(WAIT_TIMEOUT, check_unassigned_vms(&cluster, hub)).await.unwrap();
 }
 
-fn hello_of(node: &str) -> Hello {
+fn registration(node: &str) -> Hello {
     Hello {
         node: node.to_owned(),
         incarnation: "one".to_owned(),
@@ -129,8 +129,8 @@ fn hello_of(node: &str) -> Hello {
 
 /// Reports VMs that are not assigned to `node02`, and checks that the hub orders the deletion of only those
 /// that were evicted from it in the reported epoch or later.
-async fn check_leftovers(cluster: &Cluster, hub: Channel) {
-    let mut reports = vec![agent_message::Kind::Hello(hello_of("node02"))];
+async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
+    let mut reports = vec![agent_message::Kind::Hello(registration("node02"))];
     let mut expected = BTreeMap::new();
     for (evicted_epoch, state, is_deleted) in [
         (Some(6), VmState::Stopped, true),
@@ -161,34 +161,34 @@ async fn check_leftovers(cluster: &Cluster, hub: Channel) {
     let messages = stream::iter(messages).chain(stream::pending());
     let mut agents = AgentHubClient::new(hub);
     let mut responses = agents.session(messages).await.unwrap().into_inner();
-    let mut orders = BTreeMap::new();
-    while orders.len() < expected.len() {
+    let mut delete_flags = BTreeMap::new();
+    while delete_flags.len() < expected.len() {
         let response = responses.message().await.unwrap().unwrap();
         if let Some(hub_message::Kind::Delta(delta)) = response.kind {
-            orders.extend(delta.upserts.into_iter().map(|vm| (vm.vm_id, vm.delete)));
-            orders.extend(delta.removed_vm_ids.into_iter().map(|vm| (vm, false)));
+            delete_flags.extend(delta.upserts.into_iter().map(|vm| (vm.vm_id, vm.delete)));
+            delete_flags.extend(delta.removed_vm_ids.into_iter().map(|vm| (vm, false)));
         }
     }
-    assert_eq!(orders, expected);
+    assert_eq!(delete_flags, expected);
 }
 
 /// Checks that an image file is deleted only if no image record refers to it. The store must contain an
 /// image.
 async fn check_image_bytes_are_kept(cluster: &Cluster, store: &Store) {
-    let limits = Cluster::config().image_limits();
-    let files = ImageFiles::open(&cluster.folder_of("images"), limits)
+    let limits = Cluster::default_config().image_limits();
+    let files = ImageFiles::open(&cluster.data_dir_of("images"), limits)
         .await
         .unwrap();
-    let recorded = store.images().await.unwrap().remove(0).value.sha256;
-    for (sha256, is_kept) in [(recorded, true), ("0".repeat(64), false)] {
+    let recorded_sha256 = store.images().await.unwrap().remove(0).value.sha256;
+    for (sha256, is_kept) in [(recorded_sha256, true), ("0".repeat(64), false)] {
         std::fs::write(files.path(&sha256), "bytes").unwrap();
-        drop_bytes(&files, store, &sha256).await.unwrap();
+        delete_unreferenced_image_file(&files, store, &sha256).await.unwrap();
         assert_eq!(files.path(&sha256).exists(), is_kept);
     }
 }
 
 /// Opens sessions as `node01`, and checks that the hub accepts only the one with a valid registration.
-async fn check_hellos(hub: Channel) {
+async fn check_registrations(hub: Channel) {
     type Change = fn(&mut Hello);
     let changes: [(Change, &str); 6] = [
         (|hello| hello.incarnation.clear(), "has no incarnation"),
@@ -202,7 +202,7 @@ async fn check_hellos(hub: Channel) {
         (|_| (), "Welcome"),
     ];
     for (change, expected) in changes {
-        let mut hello = hello_of("node01");
+        let mut hello = registration("node01");
         change(&mut hello);
         let message = AgentMessage {
             kind: Some(agent_message::Kind::Hello(hello)),
@@ -218,9 +218,9 @@ async fn check_hellos(hub: Channel) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_operators_certificate_follows_a_cluster_restore_without_a_permission() {
+async fn only_an_operator_certificate_can_read_the_restore_status_without_a_permission() {
     let cluster = Cluster::start().await;
-    let server = cluster.server("vmc-1").await;
+    let server = cluster.start_server("vmc-1").await;
     for (caller, is_admitted) in [
         ("operator/root", true),
         ("node/root", false),
@@ -242,25 +242,25 @@ async fn only_the_operators_certificate_follows_a_cluster_restore_without_a_perm
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_token() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    nodes(&client, 1).await;
+    wait_for_nodes(&client, 1).await;
     client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    let vm = settled(&client, &project, "web").await.id;
+    let vm = wait_until_settled(&client, &project, "web").await.id;
     server.stop().await;
 
-    let store = Store::new(cluster.store.clone(), FailPoints::here(), cluster.tasks.clone());
+    let store = Store::new(cluster.store.clone(), FailPoints::in_process(), cluster.tasks.clone());
     check_image_bytes_are_kept(&cluster, &store).await;
-    let key = keys::vm(cluster.world.authorizer().project(&project).unwrap().id, vm);
-    let stored = async || store.get::<VmRecord>(&key).await.unwrap().unwrap().value;
-    let own = name("node01");
+    let key = keys::vm(cluster.iam.authorizer().project(&project).unwrap().id, vm);
+    let read_record = async || store.get::<VmRecord>(&key).await.unwrap().unwrap().value;
+    let owner = name("node01");
     let target = name("node02");
     let assignment = cluster
         .store
-        .list(&keys::assign(&own, vm))
+        .list(&keys::assign(&owner, vm))
         .await
         .unwrap()
         .kvs
@@ -275,19 +275,19 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
         operation: Uuid::now_v7(),
         snapshot: Uuid::now_v7(),
     };
-    let rolled_back = SnapshotReport {
+    let rollback_report = SnapshotReport {
         rollback_id: rollback.operation.to_string(),
         ..SnapshotReport::default()
     };
     let replication = Replication::new(name("node03"), 60);
-    let failed = StorageReport {
+    let failure_report = StorageReport {
         id: replication.id.clone(),
         vm_id: vm.to_string(),
         error: "no space left".to_owned(),
         ..StorageReport::default()
     };
-    let mut record = stored().await;
-    let epoch = record.placed.epoch;
+    let mut record = read_record().await;
+    let epoch = record.placement.epoch;
     record.snapshots.rollback = Some(rollback);
     record.disks.replication = Some(replication.into());
     cluster
@@ -298,27 +298,27 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
 
     for (node, epoch, is_accepted) in [
         (&target, epoch, false),
-        (&own, epoch + 1, false),
-        (&own, epoch, true),
+        (&owner, epoch + 1, false),
+        (&owner, epoch, true),
     ] {
         store
-            .snapshots_heard(node, (vm, epoch), &rolled_back, 0)
+            .apply_snapshot_report(node, (vm, epoch), &rollback_report, 0)
             .await
             .unwrap();
-        let has_ended = stored().await.snapshots.rollback.is_none();
+        let has_ended = read_record().await.snapshots.rollback.is_none();
         assert_eq!(has_ended, is_accepted, "{node} in epoch {epoch}");
     }
-    for (node, is_accepted) in [(&target, false), (&own, true)] {
-        store.storage_reported(node, &failed).await.unwrap();
-        let has_failed = stored().await.disks.replication.as_ref().unwrap().error.is_some();
+    for (node, is_accepted) in [(&target, false), (&owner, true)] {
+        store.apply_storage_report(node, &failure_report).await.unwrap();
+        let has_failed = read_record().await.disks.replication.as_ref().unwrap().error.is_some();
         assert_eq!(has_failed, is_accepted, "{node}");
     }
 
     // An authorized token request fails with `Unavailable`, because Aegis's port is closed.
-    cluster.world.project("other").unwrap();
-    let mut config = Cluster::config();
-    config.aegis_url = format!("https://127.0.0.1:{}", test_env::keep_port().unwrap());
-    let server = cluster.server_with("vmc-2", config).await;
+    cluster.iam.project("other").unwrap();
+    let mut config = Cluster::default_config();
+    config.aegis_url = format!("https://127.0.0.1:{}", test_env::reserve_port().unwrap());
+    let server = cluster.start_server_with("vmc-2", config).await;
     for (caller, project, code) in [
         ("node/node02", "default", Code::NotFound),
         ("node/node03", "default", Code::NotFound),
@@ -338,16 +338,16 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_project_forwards_no_further_port_of_a_node_once_the_offer_is_withdrawn() {
+async fn a_project_cannot_forward_more_node_ports_after_losing_access_to_the_pool() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    cluster.world.project("other").unwrap();
-    let size = Size {
+    let (server, client, project) = cluster.start_default_server().await;
+    cluster.iam.project("other").unwrap();
+    let profile = NodeProfile {
         features: &["edge", "node_addresses"],
         ..SMALL
     };
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
-    nodes(&client, 1).await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], profile).await;
+    wait_for_nodes(&client, 1).await;
     client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await

@@ -4,10 +4,10 @@
 use iam_client::{Node, Role};
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, Server, until};
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, Server, wait_until};
 
-pub(crate) struct Rest {
+pub(crate) struct RestFixture {
     nodes: Vec<SimAgent>,
     server: Server,
     pub(crate) cluster: Cluster,
@@ -17,7 +17,7 @@ pub(crate) struct Rest {
 }
 
 /// Parses a request line into its expected status and the request, in the JSON format of a dry run.
-pub(crate) fn parse(line: &str) -> (u16, Value) {
+pub(crate) fn parse_request_line(line: &str) -> (u16, Value) {
     let words: Vec<_> = line.trim().splitn(4, ' ').collect();
     let prefix = if words[2].starts_with('/') {
         ""
@@ -33,10 +33,10 @@ pub(crate) fn parse(line: &str) -> (u16, Value) {
     )
 }
 
-impl Rest {
+impl RestFixture {
     pub(crate) async fn start() -> Self {
         let cluster = Cluster::start().await;
-        let (server, client, _) = cluster.ready().await;
+        let (server, client, _) = cluster.start_default_server().await;
         let features = &[
             "volumes",
             "boot_volumes",
@@ -49,28 +49,28 @@ impl Rest {
         ];
         let mut rest = Self {
             nodes: Vec::new(),
-            token: cluster.user("rita", Role::Admin, Node::Root),
-            http: crate::conventions::http(&cluster),
+            token: cluster.user_token("rita", Role::Admin, Node::Root),
+            http: crate::conventions::http_client(&cluster),
             url: client.base_url().to_string(),
             server,
             cluster,
         };
-        rest.add_node(Size { features, ..SMALL }).await;
+        rest.add_node(NodeProfile { features, ..SMALL }).await;
         rest
     }
 
-    pub(crate) async fn add_node(&mut self, size: Size) {
+    pub(crate) async fn add_node(&mut self, profile: NodeProfile) {
         let index = self.nodes.len();
         self.nodes.push(
             SimAgent::start(
                 &self.cluster,
                 &format!("node{index}"),
                 vec![self.server.endpoint()],
-                size,
+                profile,
             )
             .await,
         );
-        until("the node is listed", async || {
+        wait_until("the node is listed", async || {
             self.run("200 GET /v1/nodes").await["items"].get(index).map(drop)
         })
         .await;
@@ -79,7 +79,7 @@ impl Rest {
     /// Sends one request line and returns the response body. If the status is not the expected one, returns
     /// the actual status and the body as the error.
     pub(crate) async fn send(&self, line: &str) -> Result<Value, Value> {
-        let (status, request) = parse(line);
+        let (status, request) = parse_request_line(line);
         let url = format!("{}{}", self.url, request["path"].as_str().unwrap());
         let mut builder = self
             .http
@@ -88,12 +88,12 @@ impl Rest {
             builder = builder.json(&request["body"]);
         }
         let response = builder.bearer_auth(&self.token).send().await.unwrap();
-        let found = response.status().as_u16();
+        let actual_status = response.status().as_u16();
         let body = response.json().await.unwrap_or_default();
-        if found == status {
+        if actual_status == status {
             Ok(body)
         } else {
-            Err(json!([found, body]))
+            Err(json!([actual_status, body]))
         }
     }
 
@@ -105,7 +105,7 @@ impl Rest {
             body = self.send(line).await.expect(line);
             if let Some(id) = body["operation"].as_str() {
                 let operation = format!("200 GET operations/{id}");
-                until(line, async || {
+                wait_until(line, async || {
                     self.send(&operation)
                         .await
                         .ok()

@@ -8,18 +8,18 @@ use iam_client::{Node, Role};
 use plasmavmc_client::types::{Vm, VmCreate, VmState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::settled;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::wait_until_settled;
 
 /// Retries a creation with the same idempotency key, rotating through the servers until one responds.
-async fn create(clients: &[PlasmaClient], vm: &str) -> Vm {
+async fn create_on_any_server(clients: &[PlasmaClient], vm: &str) -> Vm {
     let project = name("default");
     let request = VmCreate::new(vm, "tiny");
-    let mut turn = 0;
-    until(&format!("{vm} is created"), async || {
-        turn += 1;
-        match clients[turn % clients.len()]
+    let mut attempt = 0;
+    wait_until(&format!("{vm} is created"), async || {
+        attempt += 1;
+        match clients[attempt % clients.len()]
             .create_vm(&project, &request, Some(vm))
             .await
         {
@@ -36,22 +36,22 @@ async fn create(clients: &[PlasmaClient], vm: &str) -> Vm {
 async fn servers_are_killed_under_load_and_every_vm_exists_once() {
     const VMS: usize = 24;
     let cluster = Cluster::start().await;
-    cluster.world.project("default").unwrap();
-    let token = cluster.user("root", Role::Admin, Node::Root);
-    let mut servers = vec![cluster.server("vmc-0").await, cluster.server("vmc-1").await];
+    cluster.iam.project("default").unwrap();
+    let token = cluster.user_token("root", Role::Admin, Node::Root);
+    let mut servers = vec![cluster.start_server("vmc-0").await, cluster.start_server("vmc-1").await];
     let clients: Vec<_> = servers
         .iter()
         .map(|server| cluster.client(server, &token))
         .collect();
-    cluster.import(&clients[0], "tiny").await;
+    cluster.import_image(&clients[0], "tiny").await;
     let hubs: Vec<_> = servers.iter().map(Server::endpoint).collect();
-    let size = Size {
+    let profile = NodeProfile {
         memory_mib: 16384,
         vcpus: 64,
         ..SMALL
     };
-    let agent = SimAgent::start(&cluster, "node01", hubs, size).await;
-    until("the node registers", async || {
+    let agent = SimAgent::start(&cluster, "node01", hubs, profile).await;
+    wait_until("the node registers", async || {
         clients[0].list_nodes().await.unwrap().items.pop()
     })
     .await;
@@ -61,27 +61,27 @@ async fn servers_are_killed_under_load_and_every_vm_exists_once() {
             let clients = &clients;
             async move {
                 tokio::time::sleep(Duration::from_millis(number as u64 * 60)).await;
-                create(clients, &format!("vm-{number}")).await
+                create_on_any_server(clients, &format!("vm-{number}")).await
             }
         });
         futures::future::join_all(creations).await
     };
-    let killing = async {
+    let kill_servers = async {
         for round in 0..4 {
             tokio::time::sleep(Duration::from_millis(300)).await;
             let victim = servers.remove(0);
             let name = format!("vmc-{}", round + 2);
-            servers.push(cluster.replace(victim, &name, Cluster::config()).await);
+            servers.push(cluster.replace_server(victim, &name, Cluster::default_config()).await);
         }
     };
-    let (created, ()) = tokio::join!(load, killing);
+    let (created, ()) = tokio::join!(load, kill_servers);
     let mut ids: Vec<_> = created.iter().map(|vm| vm.id).collect();
     ids.sort();
     ids.dedup();
     assert_eq!(ids.len(), VMS);
     let project = name("default");
     for vm in &created {
-        settled(&clients[0], &project, vm.name.as_str()).await;
+        wait_until_settled(&clients[0], &project, vm.name.as_str()).await;
     }
     assert_eq!(agent.guests().len(), VMS);
     assert!(
@@ -93,38 +93,38 @@ async fn servers_are_killed_under_load_and_every_vm_exists_once() {
         clients[0].delete_vm(&project, &vm.name).await.unwrap();
     }
     servers.remove(0).kill();
-    until("everything is freed", async || {
-        cluster.keys_of_vms().await.is_empty().then_some(())
+    wait_until("everything is freed", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
     })
     .await;
     assert!(agent.guests().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_reconciler_repairs_what_disagrees() {
+async fn the_reconciler_repairs_inconsistent_records() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("web", "tiny");
-    until("the VM is placed", async || {
+    wait_until("the VM is placed", async || {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
-    let vm = settled(&client, &project, "web").await;
-    let whole = cluster.keys_of_vms().await;
+    let vm = wait_until_settled(&client, &project, "web").await;
+    let consistent_keys = cluster.vm_keys().await;
 
     // Write one stale record of each kind for a VM that no longer exists, and delete the live VM's
     // assignment.
-    let dead = "0190d0c0-0000-7000-8000-000000000001";
-    let claim = serde_json::json!({"version": 1, "project_id": vm.project_id, "vm": dead}).to_string();
+    let dead_vm_id = "0190d0c0-0000-7000-8000-000000000001";
+    let claim = serde_json::json!({"version": 1, "project_id": vm.project_id, "vm": dead_vm_id}).to_string();
     let assign = serde_json::json!({"version": 1, "project_id": vm.project_id, "epoch": 1, "generation": 1});
-    let published = serde_json::json!({"project": "default", "name": "old", "vm": dead,
+    let dns_record = serde_json::json!({"project": "default", "name": "old", "vm": dead_vm_id,
         "addresses": ["10.77.0.9"], "ttl_s": 30});
     let alloc_key = "/plasmavmc/v1/nodes/node01/alloc";
     let alloc = cluster.store.get(alloc_key).await.unwrap().unwrap();
     let mut claims: serde_json::Value = serde_json::from_slice(&alloc.value).unwrap();
     let amount = claims["alloc"]["claims"][vm.id.to_string()].clone();
-    claims["alloc"]["claims"][dead] = amount;
+    claims["alloc"]["claims"][dead_vm_id] = amount;
     let leftovers = [
         (
             format!("/plasmavmc/v1/vmnames/{}/old", vm.project_id),
@@ -132,10 +132,10 @@ async fn the_reconciler_repairs_what_disagrees() {
         ),
         ("/plasmavmc/v1/addresses/10.77.0.9".to_owned(), claim.clone()),
         (format!("/plasmavmc/v1/idempotency/{}/key", vm.project_id), claim),
-        (format!("/plasmavmc/v1/assign/node01/{dead}"), assign.to_string()),
+        (format!("/plasmavmc/v1/assign/node01/{dead_vm_id}"), assign.to_string()),
         (
             "/plasmavmc/v1/names/default/old".to_owned(),
-            published.to_string(),
+            dns_record.to_string(),
         ),
         (alloc_key.to_owned(), claims.to_string()),
     ];
@@ -147,12 +147,12 @@ async fn the_reconciler_repairs_what_disagrees() {
         .delete(format!("/plasmavmc/v1/assign/node01/{}", vm.id))
         .await
         .unwrap();
-    until(
+    wait_until(
         "the stale records are deleted and the assignment is restored",
-        async || (cluster.keys_of_vms().await == whole).then_some(()),
+        async || (cluster.vm_keys().await == consistent_keys).then_some(()),
     )
     .await;
-    until("the dead VM's claim is released", async || {
+    wait_until("the dead VM's claim is released", async || {
         (client.list_nodes().await.unwrap().items[0].vms == 1).then_some(())
     })
     .await;
@@ -164,9 +164,9 @@ async fn the_reconciler_repairs_what_disagrees() {
         )
         .await
         .unwrap();
-    assert_eq!(settled(&client, &project, "web").await.state, VmState::Stopped);
+    assert_eq!(wait_until_settled(&client, &project, "web").await.state, VmState::Stopped);
     client.start_vm(&project, &name("web")).await.unwrap();
-    settled(&client, &project, "web").await;
-    assert_eq!(cluster.keys_of_vms().await, whole);
+    wait_until_settled(&client, &project, "web").await;
+    assert_eq!(cluster.vm_keys().await, consistent_keys);
     assert_eq!(agent.guests().len(), 1);
 }

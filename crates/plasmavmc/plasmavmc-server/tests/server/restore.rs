@@ -15,12 +15,12 @@ use plasmavmc_client::types::{
     NetworkCreate, NodeUpdate, Operation, OperationState, OrphanAdopt, Vm, VmCreate, VmState, VolumeState,
 };
 
-use crate::agent::{SimAgent, Size};
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::{gone, settled};
-use crate::volumes::{is, wanted};
+use crate::agent::{SimAgent, NodeProfile};
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
+use crate::volumes::{wait_for_volume_state, volume_request};
 
-const NODE: Size = Size {
+const NODE_PROFILE: NodeProfile = NodeProfile {
     features: &[
         "pause",
         "resets",
@@ -38,40 +38,40 @@ const CLUSTER_KEY: &str = "/plasmavmc/v1/cluster/info";
 /// Makes the records look as if they had been written by another Chainfire cluster, which is how the server
 /// detects a restore.
 pub(crate) async fn mark_as_restored(cluster: &Cluster) {
-    let other = r#"{"version": 1, "chainfire": 1, "restored": false, "unheard": []}"#;
-    cluster.store.put(CLUSTER_KEY, other).await.unwrap();
+    let cluster_info = r#"{"version": 1, "chainfire": 1, "restored": false, "unheard": []}"#;
+    cluster.store.put(CLUSTER_KEY, cluster_info).await.unwrap();
 }
 
-struct World {
+struct Fixture {
     cluster: Cluster,
     server: Server,
     client: PlasmaClient,
     project: Name,
 }
 
-impl World {
-    async fn start() -> (World, SimAgent) {
+impl Fixture {
+    async fn start() -> (Fixture, SimAgent) {
         let cluster = Cluster::start().await;
-        let (server, client, project) = cluster.ready().await;
-        let world = World {
+        let (server, client, project) = cluster.start_default_server().await;
+        let fixture = Fixture {
             cluster,
             server,
             client,
             project,
         };
-        let agent = world.agent("n1").await;
-        (world, agent)
+        let agent = fixture.start_agent("n1").await;
+        (fixture, agent)
     }
 
     /// Starts an agent and waits until it has received its first full sync.
-    async fn agent(&self, node: &str) -> SimAgent {
-        let agent = SimAgent::start(&self.cluster, node, vec![self.server.endpoint()], NODE).await;
-        until("the agent is connected", async || {
+    async fn start_agent(&self, node: &str) -> SimAgent {
+        let agent = SimAgent::start(&self.cluster, node, vec![self.server.endpoint()], NODE_PROFILE).await;
+        wait_until("the agent is connected", async || {
             agent
-                .memory
+                .state
                 .lock()
                 .unwrap()
-                .heard
+                .received_messages
                 .contains(&"full sync")
                 .then_some(())
         })
@@ -82,20 +82,20 @@ impl World {
     /// Returns a copy of all records except for the election and the servers' registrations.
     async fn backup(&self) -> Vec<KeyValue> {
         let all = self.cluster.store.list("/plasmavmc/").await.unwrap().kvs;
-        let of_servers = |kv: &KeyValue| {
+        let is_server_key = |kv: &KeyValue| {
             ["/leader", "/servers/"]
                 .iter()
                 .any(|part| kv.key_text().contains(part))
         };
-        all.into_iter().filter(|kv| !of_servers(kv)).collect()
+        all.into_iter().filter(|kv| !is_server_key(kv)).collect()
     }
 
     /// Replaces the store's contents with `backup` and restarts the server. The backup appears to come from
     /// another Chainfire cluster or, if `is_legacy` is set, from a release that did not record its cluster
     /// id.
-    async fn restore(self, backup: &[KeyValue], old: bool) -> World {
+    async fn restore(self, backup: &[KeyValue], is_legacy: bool) -> Fixture {
         let cluster = self.cluster;
-        let mut config = Cluster::config();
+        let mut config = Cluster::default_config();
         config.listen = self.server.address;
         self.server.stop().await;
         for kv in cluster.store.list("/plasmavmc/").await.unwrap().kvs {
@@ -104,11 +104,11 @@ impl World {
         for kv in backup.iter().filter(|kv| kv.key != CLUSTER_KEY.as_bytes()) {
             cluster.store.put(&kv.key, kv.value.clone()).await.unwrap();
         }
-        if !old {
+        if !is_legacy {
             mark_as_restored(&cluster).await;
         }
-        World {
-            server: cluster.server_with("vmc-1", config).await,
+        Fixture {
+            server: cluster.start_server_with("vmc-1", config).await,
             cluster,
             ..self
         }
@@ -116,7 +116,7 @@ impl World {
 
     /// Reports a node's VMs and volumes as an agent does. Returns the ids of the VMs that the hub orders it
     /// to stop.
-    async fn report(&self, node: &str, vms: &[Assignment], volumes: &[HeldVolume]) -> Vec<String> {
+    async fn report_holdings(&self, node: &str, vms: &[Assignment], volumes: &[HeldVolume]) -> Vec<String> {
         let identity = self.cluster.identity(&format!("node/{node}"));
         let hub = channel(
             &self.server.endpoint(),
@@ -169,8 +169,8 @@ impl World {
 
     async fn eviction(&self, node: &str, vm: &Vm) -> Option<serde_json::Value> {
         let key = format!("/plasmavmc/v1/evicted/{node}/{}", vm.id);
-        let found = self.cluster.store.get(key).await.unwrap()?;
-        Some(serde_json::from_slice(&found.value).unwrap())
+        let record = self.cluster.store.get(key).await.unwrap()?;
+        Some(serde_json::from_slice(&record.value).unwrap())
     }
 
     /// Returns the name of the trash entry to which a node must move its superseded copy of a VM.
@@ -183,8 +183,8 @@ impl World {
         format!("{item}.{}.superseded", vm.id)
     }
 
-    async fn ended(&self, id: Option<String>) -> Operation {
-        until("the operation ends", async || {
+    async fn wait_for_operation(&self, id: Option<String>) -> Operation {
+        wait_until("the operation ends", async || {
             let operation = self
                 .client
                 .get_operation(&self.project, id.as_ref().unwrap())
@@ -194,16 +194,16 @@ impl World {
         .await
     }
 
-    async fn vm(&self, project: &Name, vm: &str, network: Option<&str>) -> Vm {
+    async fn create_vm(&self, project: &Name, vm: &str, network: Option<&str>) -> Vm {
         let request = VmCreate {
             network: network.map(str::to_owned),
             ..VmCreate::new(vm, "tiny")
         };
         self.client.create_vm(project, &request, None).await.unwrap();
-        settled(&self.client, project, vm).await
+        wait_until_settled(&self.client, project, vm).await
     }
 
-    async fn network(&self, project: &Name, network: &str) {
+    async fn create_network(&self, project: &Name, network: &str) {
         let request = NetworkCreate {
             name: network.to_owned(),
             subnet: "10.0.0.0/29".to_owned(),
@@ -212,12 +212,12 @@ impl World {
     }
 
     /// Creates a local volume and returns it as `n1` would report it.
-    async fn volume(&self, volume: &str) -> HeldVolume {
-        let request = wanted(volume, "local", 8);
+    async fn create_volume(&self, volume: &str) -> HeldVolume {
+        let request = volume_request(volume, "local", 8);
         self.client.create_volume(&self.project, &request).await.unwrap();
-        let made = is(&self.client, &self.project, volume, VolumeState::Available).await;
+        let created = wait_for_volume_state(&self.client, &self.project, volume, VolumeState::Available).await;
         HeldVolume {
-            volume_id: made.id.to_string(),
+            volume_id: created.id.to_string(),
             class: "local".to_owned(),
             size_bytes: 8 << 20,
             epoch: 1,
@@ -228,33 +228,33 @@ impl World {
 
     /// Waits until the reconciler has swept the current claims, by twice planting a stale claim and waiting
     /// for its removal.
-    async fn swept(&self) {
-        const BAIT: &str = "/plasmavmc/v1/addresses/192.0.2.1";
+    async fn wait_for_sweep(&self) {
+        const STALE_CLAIM_KEY: &str = "/plasmavmc/v1/addresses/192.0.2.1";
         let nil = uuid::Uuid::nil();
         for _ in 0..2 {
             let claim = format!(r#"{{"version": 1, "project_id": "{nil}", "vm": "{nil}"}}"#);
-            self.cluster.store.put(BAIT, claim).await.unwrap();
-            let gone = async || {
+            self.cluster.store.put(STALE_CLAIM_KEY, claim).await.unwrap();
+            let claim_is_removed = async || {
                 self.cluster
                     .store
-                    .get(BAIT)
+                    .get(STALE_CLAIM_KEY)
                     .await
                     .unwrap()
                     .is_none()
                     .then_some(())
             };
-            until("the sweep removes the stale claim", gone).await;
+            wait_until("the sweep removes the stale claim", claim_is_removed).await;
         }
     }
 }
 
 /// Disconnects an agent and returns the assignments in its journal.
 async fn power_off(agent: SimAgent) -> Vec<Assignment> {
-    agent.hang_up().await;
+    agent.disconnect().await;
     agent.guests().into_iter().map(|guest| guest.assignment).collect()
 }
 
-fn into(project: Option<&str>, name: Option<&str>) -> OrphanAdopt {
+fn adopt_as(project: Option<&str>, name: Option<&str>) -> OrphanAdopt {
     OrphanAdopt {
         project: project.map(str::to_owned),
         name: name.map(str::to_owned),
@@ -263,31 +263,31 @@ fn into(project: Option<&str>, name: Option<&str>) -> OrphanAdopt {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_deleted() {
-    let (world, agent) = World::start().await;
-    let backup = world.backup().await;
-    let project = world.project.clone();
-    let kept = world.vm(&project, "web", None).await;
-    let dropped = world.vm(&project, "junk", None).await;
+    let (fixture, agent) = Fixture::start().await;
+    let backup = fixture.backup().await;
+    let project = fixture.project.clone();
+    let vm_to_adopt = fixture.create_vm(&project, "web", None).await;
+    let vm_to_delete = fixture.create_vm(&project, "junk", None).await;
     let mut volumes = [
-        world.volume("data").await,
-        world.volume("loose").await,
-        world.volume("junk").await,
+        fixture.create_volume("data").await,
+        fixture.create_volume("loose").await,
+        fixture.create_volume("junk").await,
     ];
-    world
+    fixture
         .client
         .attach_volume(&project, &name("data"), "web")
         .await
         .unwrap();
-    is(&world.client, &project, "data", VolumeState::Attached).await;
+    wait_for_volume_state(&fixture.client, &project, "data", VolumeState::Attached).await;
     volumes[0].epoch = 2;
-    let before = world.client.get_node(&name("n1")).await.unwrap();
+    let node_before = fixture.client.get_node(&name("n1")).await.unwrap();
     let journal = power_off(agent).await;
 
-    let world = world.restore(&backup, true).await;
-    let client = &world.client;
-    assert_eq!(world.report("n1", &journal, &volumes).await, Vec::<String>::new());
-    let agent = world.agent("n1").await;
-    world.swept().await;
+    let fixture = fixture.restore(&backup, true).await;
+    let client = &fixture.client;
+    assert_eq!(fixture.report_holdings("n1", &journal, &volumes).await, Vec::<String>::new());
+    let agent = fixture.start_agent("n1").await;
+    fixture.wait_for_sweep().await;
     let listed = client.list_orphans().await.unwrap();
     assert_eq!((listed.items.len(), listed.awaited_nodes.len()), (5, 0));
     assert_eq!(
@@ -295,113 +295,113 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
             listed.items[0].address.map(Into::into),
             listed.items[0].project_exists
         ),
-        (kept.address, true)
+        (vm_to_adopt.address, true)
     );
     assert_eq!(
         client.get_node(&name("n1")).await.unwrap(),
-        before,
+        node_before,
         "the orphans' capacity counts as used"
     );
-    let claim = format!("/plasmavmc/v1/addresses/{}", kept.address.unwrap());
-    assert!(world.cluster.store.get(&claim).await.unwrap().is_some());
+    let claim = format!("/plasmavmc/v1/addresses/{}", vm_to_adopt.address.unwrap());
+    assert!(fixture.cluster.store.get(&claim).await.unwrap().is_some());
     assert_eq!(client.all_vms(&project, 10).await.unwrap(), []);
-    let id = world.cluster.world.authorizer().project(&project).unwrap().id;
-    let tenant = world.cluster.client(
-        &world.server,
-        &world.cluster.user("ada", Role::Admin, Node::Project(id)),
+    let id = fixture.cluster.iam.authorizer().project(&project).unwrap().id;
+    let tenant = fixture.cluster.client(
+        &fixture.server,
+        &fixture.cluster.user_token("ada", Role::Admin, Node::Project(id)),
     );
     assert_eq!(
         tenant.list_orphans().await.unwrap_err().kind(),
         Some(ErrorKind::PermissionDenied)
     );
 
-    world.vm(&project, "web", None).await;
-    let id = kept.id.to_string();
+    fixture.create_vm(&project, "web", None).await;
+    let id = vm_to_adopt.id.to_string();
     for (orphan, request, kind) in [
-        (&id, into(None, None), ErrorKind::AlreadyExists),
-        (&id, into(Some("ghost"), None), ErrorKind::NotFound),
+        (&id, adopt_as(None, None), ErrorKind::AlreadyExists),
+        (&id, adopt_as(Some("ghost"), None), ErrorKind::NotFound),
         (
             &volumes[0].volume_id,
-            into(Some("default"), None),
+            adopt_as(Some("default"), None),
             ErrorKind::FailedPrecondition,
         ),
         (
             &volumes[1].volume_id,
-            into(None, None),
+            adopt_as(None, None),
             ErrorKind::InvalidArgument,
         ),
     ] {
-        let refused = client.adopt_orphan(orphan, &request).await.unwrap_err();
-        assert_eq!(refused.kind(), Some(kind), "{refused}");
+        let error = client.adopt_orphan(orphan, &request).await.unwrap_err();
+        assert_eq!(error.kind(), Some(kind), "{error}");
     }
     client
-        .adopt_orphan(&id, &into(None, Some("old-web")))
+        .adopt_orphan(&id, &adopt_as(None, Some("old-web")))
         .await
         .unwrap();
-    let adopted = settled(client, &project, "old-web").await;
-    assert_eq!((adopted.id, adopted.address), (kept.id, kept.address));
+    let adopted = wait_until_settled(client, &project, "old-web").await;
+    assert_eq!((adopted.id, adopted.address), (vm_to_adopt.id, vm_to_adopt.address));
     let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
-    let now: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
-    let then = find(&journal);
-    let mut now = find(&now);
-    let spec = now.spec.as_mut().unwrap();
+    let current: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
+    let original = find(&journal);
+    let mut current = find(&current);
+    let spec = current.spec.as_mut().unwrap();
     spec.name = "web".to_owned();
     spec.hostname = "web".to_owned();
-    now.generation -= 1;
-    assert_eq!(now, then, "only the name changes for the node");
+    current.generation -= 1;
+    assert_eq!(current, original, "only the name changes for the node");
 
-    let loose = into(Some("default"), Some("found"));
-    client.adopt_orphan(&volumes[1].volume_id, &loose).await.unwrap();
+    let adoption = adopt_as(Some("default"), Some("found"));
+    client.adopt_orphan(&volumes[1].volume_id, &adoption).await.unwrap();
     assert_eq!(
-        is(client, &project, "found", VolumeState::Available)
+        wait_for_volume_state(client, &project, "found", VolumeState::Available)
             .await
             .size_bytes,
         8 << 20
     );
-    client.delete_orphan(&dropped.id.to_string()).await.unwrap();
+    client.delete_orphan(&vm_to_delete.id.to_string()).await.unwrap();
     client.delete_orphan(&volumes[2].volume_id).await.unwrap();
-    until("the node has removed both", async || {
+    wait_until("the node has removed both", async || {
         let node = client.get_node(&name("n1")).await.unwrap();
-        (node.vms == 2 && node.disk_bytes_claimed == before.disk_bytes_claimed - (8 << 20)).then_some(())
+        (node.vms == 2 && node.disk_bytes_claimed == node_before.disk_bytes_claimed - (8 << 20)).then_some(())
     })
     .await;
     assert_eq!(client.list_orphans().await.unwrap().items, []);
-    let freed = format!("/plasmavmc/v1/addresses/{}", dropped.address.unwrap());
-    assert!(world.cluster.store.get(&freed).await.unwrap().is_none());
+    let freed_claim = format!("/plasmavmc/v1/addresses/{}", vm_to_delete.address.unwrap());
+    assert!(fixture.cluster.store.get(&freed_claim).await.unwrap().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_address_or_network_number_is_given_out_while_a_node_is_unheard() {
-    for old_backup in [true, false] {
-        let (world, agent) = World::start().await;
-        let backup = world.backup().await;
-        let blue = world.project.clone();
-        world.network(&blue, "back").await;
-        let kept = world.vm(&blue, "db", Some("back")).await;
+async fn no_address_or_network_number_is_allocated_until_every_node_has_reported() {
+    for is_legacy_backup in [true, false] {
+        let (fixture, agent) = Fixture::start().await;
+        let backup = fixture.backup().await;
+        let blue = fixture.project.clone();
+        fixture.create_network(&blue, "back").await;
+        let orphan = fixture.create_vm(&blue, "db", Some("back")).await;
         let journal = power_off(agent).await;
 
-        let world = world.restore(&backup, old_backup).await;
-        let client = &world.client;
+        let fixture = fixture.restore(&backup, is_legacy_backup).await;
+        let client = &fixture.client;
         assert_eq!(client.list_orphans().await.unwrap().awaited_nodes, [name("n1")]);
-        let refused = client.create_vm(&blue, &VmCreate::new("new", "tiny"), None).await;
+        let result = client.create_vm(&blue, &VmCreate::new("new", "tiny"), None).await;
         assert!(
-            refused
+            result
                 .unwrap_err()
                 .to_string()
                 .contains("have not reported since")
         );
 
-        world.report("n1", &journal, &[]).await;
-        let agent = world.agent("n1").await;
-        world.cluster.world.project("red").unwrap();
-        world.network(&name("red"), "back").await;
-        world.vm(&name("red"), "spy", Some("back")).await;
+        fixture.report_holdings("n1", &journal, &[]).await;
+        let agent = fixture.start_agent("n1").await;
+        fixture.cluster.iam.project("red").unwrap();
+        fixture.create_network(&name("red"), "back").await;
+        fixture.create_vm(&name("red"), "spy", Some("back")).await;
         let adopted = client
-            .adopt_orphan(&kept.id.to_string(), &into(None, None))
+            .adopt_orphan(&orphan.id.to_string(), &adopt_as(None, None))
             .await
             .unwrap();
         assert_eq!(adopted.notes, ["created the network `network-1` (10.0.0.0/29)"]);
-        assert_eq!(settled(client, &blue, "db").await.address, kept.address);
+        assert_eq!(wait_until_settled(client, &blue, "db").await.address, orphan.address);
         let nics = agent
             .guests()
             .into_iter()
@@ -412,58 +412,58 @@ async fn no_address_or_network_number_is_given_out_while_a_node_is_unheard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orphan_whose_address_was_given_away_is_stopped_and_gets_another() {
-    let (world, agent) = World::start().await;
-    let backup = world.backup().await;
-    let project = world.project.clone();
-    let late = world.vm(&project, "late", None).await.id.to_string();
+async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() {
+    let (fixture, agent) = Fixture::start().await;
+    let backup = fixture.backup().await;
+    let project = fixture.project.clone();
+    let orphan_id = fixture.create_vm(&project, "late", None).await.id.to_string();
     let mut journal = power_off(agent).await;
 
-    let world = world.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, false).await;
     let cordon = NodeUpdate {
         schedulable: Some(false),
         ..NodeUpdate::default()
     };
-    world.client.update_node(&name("n1"), &cordon).await.unwrap();
-    let _other = world.agent("n2").await;
-    let address = world.vm(&project, "new", None).await.address.unwrap();
+    fixture.client.update_node(&name("n1"), &cordon).await.unwrap();
+    let _other = fixture.start_agent("n2").await;
+    let address = fixture.create_vm(&project, "new", None).await.address.unwrap();
     let spec = journal[0].spec.as_mut().unwrap();
     spec.nic.as_mut().unwrap().address = address.to_string();
     // The orphan's project is also newer than the backup. The restored `default` has the same name but a
     // different id.
     spec.security_groups = vec![format!("{}/web", uuid::Uuid::now_v7())];
     assert_eq!(
-        world.report("n1", &journal, &[]).await,
-        std::slice::from_ref(&late)
+        fixture.report_holdings("n1", &journal, &[]).await,
+        std::slice::from_ref(&orphan_id)
     );
-    let listed = world.client.list_orphans().await.unwrap().items;
+    let listed = fixture.client.list_orphans().await.unwrap().items;
     assert!(listed[0].conflict && !listed[0].project_exists, "{listed:?}");
-    let refused = world
+    let error = fixture
         .client
-        .adopt_orphan(&late, &into(None, None))
+        .adopt_orphan(&orphan_id, &adopt_as(None, None))
         .await
         .unwrap_err();
-    assert!(refused.to_string().contains("no longer exists"), "{refused}");
-    let adopted = world
+    assert!(error.to_string().contains("no longer exists"), "{error}");
+    let adopted = fixture
         .client
-        .adopt_orphan(&late, &into(Some("default"), None))
+        .adopt_orphan(&orphan_id, &adopt_as(Some("default"), None))
         .await
         .unwrap();
     assert!(
         adopted.notes[0].contains("security group `web` without rules"),
         "{adopted:?}"
     );
-    let vm = world.client.get_vm(&project, &name("late")).await.unwrap();
+    let vm = fixture.client.get_vm(&project, &name("late")).await.unwrap();
     assert!(vm.address.is_some_and(|new_address| new_address != address));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
-    let (world, agent) = World::start().await;
-    let project = world.project.clone();
-    world.vm(&project, "moved", None).await;
-    let mut volume = world.volume("data").await;
-    let backup = world.backup().await;
+    let (fixture, agent) = Fixture::start().await;
+    let project = fixture.project.clone();
+    fixture.create_vm(&project, "moved", None).await;
+    let mut volume = fixture.create_volume("data").await;
+    let backup = fixture.backup().await;
     let mut journal = power_off(agent).await;
     journal[0].epoch = 4;
     journal[0].generation = 9;
@@ -471,29 +471,29 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     volume.epoch = 7;
     volume.size_bytes = 16 << 20;
 
-    let world = world.restore(&backup, false).await;
-    world.report("n2", &journal, &[]).await;
-    world.report("n1", &[], std::slice::from_ref(&volume)).await;
-    let old = world.agent("n1").await;
-    let new = world.agent("n2").await;
-    settled(&world.client, &project, "moved").await;
-    let told = &new.guests()[0].assignment;
-    assert_eq!((told.epoch, told.generation, told.resets), (4, 10, 2));
-    assert!(old.guests().iter().all(|guest| guest.assignment.delete));
-    assert_eq!(world.client.list_orphans().await.unwrap().items, []);
+    let fixture = fixture.restore(&backup, false).await;
+    fixture.report_holdings("n2", &journal, &[]).await;
+    fixture.report_holdings("n1", &[], std::slice::from_ref(&volume)).await;
+    let previous_owner = fixture.start_agent("n1").await;
+    let new_owner = fixture.start_agent("n2").await;
+    wait_until_settled(&fixture.client, &project, "moved").await;
+    let assignment = &new_owner.guests()[0].assignment;
+    assert_eq!((assignment.epoch, assignment.generation, assignment.resets), (4, 10, 2));
+    assert!(previous_owner.guests().iter().all(|guest| guest.assignment.delete));
+    assert_eq!(fixture.client.list_orphans().await.unwrap().items, []);
 
     let request = VmCreate {
         node_selector: serde_json::from_str(r#"{"rack": "n1"}"#).unwrap(),
         ..VmCreate::new("user", "tiny")
     };
-    world.client.create_vm(&project, &request, None).await.unwrap();
-    world
+    fixture.client.create_vm(&project, &request, None).await.unwrap();
+    fixture
         .client
         .attach_volume(&project, &name("data"), "user")
         .await
         .unwrap();
-    is(&world.client, &project, "data", VolumeState::Attached).await;
-    let specs = old.guests().into_iter().filter_map(|guest| guest.assignment.spec);
+    wait_for_volume_state(&fixture.client, &project, "data", VolumeState::Attached).await;
+    let specs = previous_owner.guests().into_iter().filter_map(|guest| guest.assignment.spec);
     let attached: Vec<_> = specs
         .flat_map(|spec| spec.volumes)
         .map(|v| (v.epoch, v.size_bytes))
@@ -502,21 +502,21 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_copy_in_a_reused_epoch_goes_to_the_trash() {
-    let (world, agent) = World::start().await;
-    let vm = world.vm(&world.project, "web", None).await;
-    let backup = world.backup().await;
+async fn a_copy_reported_late_in_a_reused_epoch_is_moved_to_the_trash() {
+    let (fixture, agent) = Fixture::start().await;
+    let vm = fixture.create_vm(&fixture.project, "web", None).await;
+    let backup = fixture.backup().await;
     let mut journal = power_off(agent).await;
     journal[0].epoch += 1;
 
-    let world = world.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, false).await;
     // The record moves to n3 in this epoch, as in a failover, before the other nodes report their copies. By
     // then n1 has already been evicted, in the epoch of the backup.
     for node in ["n3", "n2", "n1", "n3"] {
-        world.report(node, &journal, &[]).await;
+        fixture.report_holdings(node, &journal, &[]).await;
     }
     for node in ["n1", "n2"] {
-        let eviction = world
+        let eviction = fixture
             .eviction(node, &vm)
             .await
             .expect("the late copy has no eviction record");
@@ -525,36 +525,36 @@ async fn a_late_copy_in_a_reused_epoch_goes_to_the_trash() {
             "{node}: {eviction}"
         );
     }
-    assert_eq!(world.eviction("n3", &vm).await, None);
-    let vm = world.client.get_vm(&world.project, &vm.name).await.unwrap();
+    assert_eq!(fixture.eviction("n3", &vm).await, None);
+    let vm = fixture.client.get_vm(&fixture.project, &vm.name).await.unwrap();
     assert_eq!(vm.node.as_deref(), Some("n3"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_copy_joins_no_purged_item_and_no_item_of_another_node() {
-    let (world, agent) = World::start().await;
-    let client = world.client.clone();
-    let project = world.project.clone();
-    let vm = world.vm(&project, "web", None).await;
+async fn a_late_copy_is_not_added_to_a_purged_trash_item_or_to_another_nodes_item() {
+    let (fixture, agent) = Fixture::start().await;
+    let client = fixture.client.clone();
+    let project = fixture.project.clone();
+    let vm = fixture.create_vm(&project, "web", None).await;
     // Register n2, because a purged item is kept pending only for registered nodes.
-    power_off(world.agent("n2").await).await;
-    let backup = world.backup().await;
-    let old = power_off(agent).await;
-    let mut new = old.clone();
-    new[0].epoch += 1;
+    power_off(fixture.start_agent("n2").await).await;
+    let backup = fixture.backup().await;
+    let old_journal = power_off(agent).await;
+    let mut new_journal = old_journal.clone();
+    new_journal[0].epoch += 1;
 
-    let world = world.restore(&backup, false).await;
-    world.report("n3", &new, &[]).await;
-    world.report("n2", &old, &[]).await;
-    let purged = world.superseded_entry("n2", &vm).await;
-    world.sync_trash("n2", &[&purged]).await;
+    let fixture = fixture.restore(&backup, false).await;
+    fixture.report_holdings("n3", &new_journal, &[]).await;
+    fixture.report_holdings("n2", &old_journal, &[]).await;
+    let purged = fixture.superseded_entry("n2", &vm).await;
+    fixture.sync_trash("n2", &[&purged]).await;
     let item = client.list_trash(&project).await.unwrap().remove(0);
     client.purge_trash_item(&project, &item.id).await.unwrap();
 
     for node in ["n2", "n4"] {
-        world.report(node, &new, &[]).await;
-        let entry = world.superseded_entry(node, &vm).await;
-        let orders = world.sync_trash(node, &[&entry]).await;
+        fixture.report_holdings(node, &new_journal, &[]).await;
+        let entry = fixture.superseded_entry(node, &vm).await;
+        let orders = fixture.sync_trash(node, &[&entry]).await;
         assert!(
             orders.iter().all(|order| order.entry != entry),
             "{node} is ordered to purge its newer copy"
@@ -567,15 +567,15 @@ async fn a_late_copy_joins_no_purged_item_and_no_item_of_another_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
-    let (world, agent) = World::start().await;
-    let client = world.client.clone();
-    let project = world.project.clone();
+    let (fixture, agent) = Fixture::start().await;
+    let client = fixture.client.clone();
+    let project = fixture.project.clone();
     let mut deletions = Vec::new();
     for vm in ["restored", "deleted"] {
-        world.vm(&project, vm, None).await;
+        fixture.create_vm(&project, vm, None).await;
     }
-    let mut volumes = [world.volume("restored").await, world.volume("deleted").await];
-    agent.memory.lock().unwrap().lazy = true;
+    let mut volumes = [fixture.create_volume("restored").await, fixture.create_volume("deleted").await];
+    agent.state.lock().unwrap().defers_volume_tasks = true;
     for volume in ["restored", "deleted"] {
         deletions.push(
             client
@@ -589,58 +589,58 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     for vm in ["restored", "deleted"] {
         deletions.push(client.delete_vm(&project, &name(vm)).await.unwrap().operation);
     }
-    let backup = world.backup().await;
+    let backup = fixture.backup().await;
     journal[0].generation += 3;
     journal[0].epoch += 1;
     volumes[0].epoch += 3;
 
-    let world = world.restore(&backup, false).await;
-    world.report("n1", &journal, &volumes).await;
-    let _agent = world.agent("n1").await;
+    let fixture = fixture.restore(&backup, false).await;
+    fixture.report_holdings("n1", &journal, &volumes).await;
+    let _agent = fixture.start_agent("n1").await;
     let mut states = Vec::new();
     for deletion in deletions {
-        states.push(world.ended(deletion).await.state);
+        states.push(fixture.wait_for_operation(deletion).await.state);
     }
     assert_eq!(states, [OperationState::Failed, OperationState::Done].repeat(2));
     assert_eq!(
-        settled(&client, &project, "restored").await.state,
+        wait_until_settled(&client, &project, "restored").await.state,
         VmState::Running
     );
-    is(&client, &project, "restored", VolumeState::Available).await;
+    wait_for_volume_state(&client, &project, "restored", VolumeState::Available).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
-    let (world, agent) = World::start().await;
-    let client = world.client.clone();
-    let project = world.project.clone();
-    let web = world.vm(&project, "web", None).await.name;
+    let (fixture, agent) = Fixture::start().await;
+    let client = fixture.client.clone();
+    let project = fixture.project.clone();
+    let web = fixture.create_vm(&project, "web", None).await.name;
     let snapshot = client
         .create_vm_snapshot(&project, &web, &VmSnapshotCreate::new("s"))
         .await;
-    world.ended(snapshot.unwrap().operation).await;
+    fixture.wait_for_operation(snapshot.unwrap().operation).await;
     let restored = agent.guests().remove(0).assignment;
-    world
-        .ended(client.delete_vm(&project, &web).await.unwrap().operation)
+    fixture
+        .wait_for_operation(client.delete_vm(&project, &web).await.unwrap().operation)
         .await;
     let item = client.list_trash(&project).await.unwrap().remove(0);
-    let backup = world.backup().await;
+    let backup = fixture.backup().await;
     power_off(agent).await;
 
-    let world = world.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, false).await;
     client.purge_trash_item(&project, &item.id).await.unwrap();
-    assert_eq!(world.purge_orders().await, []);
-    world.report("n1", &[restored], &[]).await;
-    let _agent = world.agent("n1").await;
-    assert_eq!(world.purge_orders().await[0].snapshot_ids.len(), 0);
-    let records = world.cluster.store.list("/plasmavmc/v1/snapshots/").await;
+    assert_eq!(fixture.purge_orders().await, []);
+    fixture.report_holdings("n1", &[restored], &[]).await;
+    let _agent = fixture.start_agent("n1").await;
+    assert_eq!(fixture.purge_orders().await[0].snapshot_ids.len(), 0);
+    let records = fixture.cluster.store.list("/plasmavmc/v1/snapshots/").await;
     assert_eq!(records.unwrap().kvs.len(), 1);
 
-    world.cluster.world.project("other").unwrap();
+    fixture.cluster.iam.project("other").unwrap();
     let adoption: OrphanAdopt = serde_json::from_str(r#"{"project": "other"}"#).unwrap();
     client.adopt_orphan(&item.resource_id, &adoption).await.unwrap();
-    assert_eq!(world.purge_orders().await[0].snapshot_ids.len(), 0);
+    assert_eq!(fixture.purge_orders().await[0].snapshot_ids.len(), 0);
     client.purge_vm(&name("other"), &web).await.unwrap();
-    gone(&client, &name("other"), "web").await;
-    assert_eq!(world.purge_orders().await[0].snapshot_ids.len(), 1);
+    wait_until_deleted(&client, &name("other"), "web").await;
+    assert_eq!(fixture.purge_orders().await[0].snapshot_ids.len(), 1);
 }

@@ -9,23 +9,23 @@ use futures::StreamExt;
 use plasmavmc_client::types::VmState;
 use test_env::wait;
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::fill::create;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::fill::create_with_retries;
 use crate::harness::{Cluster, Server, name};
 use crate::races::SERVERS;
 
-const AT_ONCE: usize = 100;
+const CONCURRENT_CREATES: usize = 100;
 /// Number of projects over which the VMs are spread.
 const PROJECTS: usize = 40;
-const COMING: usize = 32;
+const CONCURRENT_AGENT_STARTS: usize = 32;
 
 struct Scale {
     agents: usize,
     vms: usize,
-    kill_every: Duration,
+    kill_interval: Duration,
     sweep_s: u64,
     /// Time limit for all nodes to register and all VMs to run.
-    patience: Duration,
+    timeout: Duration,
 }
 
 fn scale() -> Scale {
@@ -33,16 +33,16 @@ fn scale() -> Scale {
         test_env::Level::Full => Scale {
             agents: 1000,
             vms: 20_000,
-            kill_every: Duration::from_secs(30),
+            kill_interval: Duration::from_secs(30),
             sweep_s: 30,
-            patience: Duration::from_secs(1800),
+            timeout: Duration::from_secs(1800),
         },
         _ => Scale {
             agents: 10,
             vms: 60,
-            kill_every: Duration::from_secs(2),
+            kill_interval: Duration::from_secs(2),
             sweep_s: 1,
-            patience: Duration::from_secs(180),
+            timeout: Duration::from_secs(180),
         },
     }
 }
@@ -55,16 +55,16 @@ async fn many_agents_converge_while_servers_are_killed() {
         .map(|number| name(&format!("project{number}")))
         .collect();
     for project in &projects {
-        cluster.world.project(project.as_str()).unwrap();
+        cluster.iam.project(project.as_str()).unwrap();
     }
     let token = cluster.admin_token();
-    let mut config = Cluster::config();
+    let mut config = Cluster::default_config();
     config.sweep_s = scale.sweep_s;
     let mut servers = Vec::new();
     for number in 0..SERVERS {
         servers.push(
             cluster
-                .server_with(&format!("vmc-{number}"), config.clone())
+                .start_server_with(&format!("vmc-{number}"), config.clone())
                 .await,
         );
     }
@@ -72,89 +72,89 @@ async fn many_agents_converge_while_servers_are_killed() {
         .iter()
         .map(|server| cluster.client_with(server, token.clone()))
         .collect();
-    cluster.import(&clients[0], "tiny").await;
+    cluster.import_image(&clients[0], "tiny").await;
     let hubs: Vec<_> = servers.iter().map(Server::endpoint).collect();
-    let size = Size {
+    let profile = NodeProfile {
         vcpus: 64,
         memory_mib: 256 * (scale.vms / scale.agents + 5) as u64,
         ..SMALL
     };
-    let begin = Instant::now();
-    let coming = (0..scale.agents).map(|number| {
+    let started_at = Instant::now();
+    let agent_starts = (0..scale.agents).map(|number| {
         let cluster = &cluster;
         let mut hubs = hubs.clone();
         hubs.rotate_left(number % SERVERS);
-        async move { SimAgent::start(cluster, &format!("node{number:04}"), hubs, size).await }
+        async move { SimAgent::start(cluster, &format!("node{number:04}"), hubs, profile).await }
     });
-    let agents: Vec<_> = futures::stream::iter(coming)
-        .buffer_unordered(COMING)
+    let agents: Vec<_> = futures::stream::iter(agent_starts)
+        .buffer_unordered(CONCURRENT_AGENT_STARTS)
         .collect()
         .await;
-    let remaining = || scale.patience.saturating_sub(begin.elapsed());
+    let remaining = || scale.timeout.saturating_sub(started_at.elapsed());
     wait::until_async("all nodes register", remaining(), async || {
         clients[0].list_nodes().await.unwrap().items.len() >= scale.agents
     })
     .await;
-    eprintln!("{} agents registered after {:.1?}", scale.agents, begin.elapsed());
+    eprintln!("{} agents registered after {:.1?}", scale.agents, started_at.elapsed());
 
-    let started = Instant::now();
+    let load_started_at = Instant::now();
     let running = async {
-        let asked = (0..scale.vms).map(|number| {
+        let requests = (0..scale.vms).map(|number| {
             let client = &clients[number % SERVERS];
             let project = &projects[number % PROJECTS];
             async move {
-                let begin = Instant::now();
-                create(client, project, format!("vm-{number}")).await.unwrap();
-                begin.elapsed()
+                let started_at = Instant::now();
+                create_with_retries(client, project, format!("vm-{number}")).await.unwrap();
+                started_at.elapsed()
             }
         });
-        let mut took: Vec<_> = futures::stream::iter(asked)
-            .buffer_unordered(AT_ONCE)
+        let mut latencies: Vec<_> = futures::stream::iter(requests)
+            .buffer_unordered(CONCURRENT_CREATES)
             .collect()
             .await;
-        took.sort_unstable();
-        let placed_in = started.elapsed();
-        let all = took.len();
+        latencies.sort_unstable();
+        let placed_in = load_started_at.elapsed();
+        let vm_count = latencies.len();
         eprintln!(
-            "{all} VMs placed in {placed_in:.1?}, {:.0} a second with {AT_ONCE} at once; a response took p50 {:.0?}, p99 {:.0?}",
-            all as f64 / placed_in.as_secs_f64(),
-            took[all / 2],
-            took[all * 99 / 100]
+            "{vm_count} VMs placed in {placed_in:.1?}, {:.0} a second with {CONCURRENT_CREATES} at once; a response took p50 {:.0?}, p99 {:.0?}",
+            vm_count as f64 / placed_in.as_secs_f64(),
+            latencies[vm_count / 2],
+            latencies[vm_count * 99 / 100]
         );
         // Count the guests on the agents, because polling the API for all VMs would add load of its own.
         wait::until_async("all guests run", remaining(), async || {
-            agents.iter().map(|agent| agent.guests().len()).sum::<usize>() >= all
+            agents.iter().map(|agent| agent.guests().len()).sum::<usize>() >= vm_count
         })
         .await;
         eprintln!(
             "all guests run {:.1?} after the last was placed",
-            started.elapsed() - placed_in
+            load_started_at.elapsed() - placed_in
         );
     };
     let mut kills = 0;
-    let (over, mut is_over) = tokio::sync::oneshot::channel::<()>();
+    let (done_tx, mut done_rx) = tokio::sync::oneshot::channel::<()>();
     let running = async move {
         running.await;
-        drop(over);
+        drop(done_tx);
     };
     // The loop ends only between kills, so every killed server is replaced. Its clients keep sending requests
     // to that address.
-    let killing = async {
-        while tokio::time::timeout(scale.kill_every, &mut is_over)
+    let kill_servers = async {
+        while tokio::time::timeout(scale.kill_interval, &mut done_rx)
             .await
             .is_err()
         {
             let victim = servers.remove(0);
             kills += 1;
             let name = format!("vmc-{}", SERVERS + kills);
-            servers.push(cluster.replace(victim, &name, config.clone()).await);
+            servers.push(cluster.replace_server(victim, &name, config.clone()).await);
         }
     };
-    tokio::join!(running, killing);
+    tokio::join!(running, kill_servers);
     // Kill one more server, so that agents resend the reports that the previous ones missed.
     let last = servers.remove(0);
-    servers.push(cluster.replace(last, "vmc-last", config.clone()).await);
-    let healed = Instant::now();
+    servers.push(cluster.replace_server(last, "vmc-last", config.clone()).await);
+    let last_kill_at = Instant::now();
     wait::until_async("all VMs are known to run", remaining(), async || {
         let mut running = 0;
         for project in &projects {
@@ -166,15 +166,15 @@ async fn many_agents_converge_while_servers_are_killed() {
     .await;
     eprintln!(
         "{kills} servers killed; all VMs are known to run {:.1?} after the last kill",
-        healed.elapsed()
+        last_kill_at.elapsed()
     );
-    let twice = agents
+    let restarted_guests = agents
         .iter()
         .flat_map(SimAgent::guests)
         .filter(|guest| guest.starts != 1)
         .count();
-    assert_eq!(twice, 0, "guests were started more than once");
-    let store = cluster.store.with_deadline(scale.patience);
+    assert_eq!(restarted_guests, 0, "guests were started more than once");
+    let store = cluster.store.with_deadline(scale.timeout);
     for prefix in ["vms", "vmnames", "addresses", "assign"] {
         let listing = store.list(format!("/plasmavmc/v1/{prefix}/")).await.unwrap();
         assert_eq!(listing.kvs.len(), scale.vms, "{prefix}");

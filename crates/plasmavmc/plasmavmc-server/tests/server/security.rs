@@ -8,8 +8,8 @@ use plasmavmc_client::types::{
     SecurityGroupCreate, SecurityRule, SecurityRulesChange, Vm, VmCreate, VmSecurityGroups,
 };
 
-use crate::agent::{GUARDS, SMALL, SimAgent};
-use crate::harness::{Cluster, name, until};
+use crate::agent::{WITH_SECURITY_GROUPS, SMALL, SimAgent};
+use crate::harness::{Cluster, name, wait_until};
 
 /// Parses a rule of the form `DIRECTION TRAFFIC PEER`, such as `ingress tcp:80 web`.
 fn rule(text: &str) -> SecurityRule {
@@ -33,10 +33,10 @@ fn group(name: &str, rules: &[&str]) -> SecurityGroupCreate {
 
 /// Formats the security groups that a node has received, one on each line, as `GROUP: INGRESS RULES;
 /// MEMBERS`.
-fn known(agent: &SimAgent, vms: &[&Vm]) -> String {
-    let memory = agent.memory.lock().unwrap();
+fn format_firewall(agent: &SimAgent, vms: &[&Vm]) -> String {
+    let agent_state = agent.state.lock().unwrap();
     let mut text = String::new();
-    for group in memory.firewall.values() {
+    for group in agent_state.firewall.values() {
         let name = group.id.split_once('/').unwrap().1;
         let ingress = group.ingress.iter().map(|rule| {
             let peer = rule
@@ -59,17 +59,17 @@ fn known(agent: &SimAgent, vms: &[&Vm]) -> String {
     text
 }
 
-async fn knows(agent: &SimAgent, vms: &[&Vm], wanted: &str) {
-    let mut seen = String::new();
-    let what = format!("the firewall of {} is\n{wanted}", agent.node);
-    let waiting = until(&what, async || {
-        seen = known(agent, vms);
-        (seen == wanted).then_some(())
+async fn wait_for_firewall(agent: &SimAgent, vms: &[&Vm], expected: &str) {
+    let mut actual = String::new();
+    let description = format!("the firewall of {} is\n{expected}", agent.node);
+    let waiting = wait_until(&description, async || {
+        actual = format_firewall(agent, vms);
+        (actual == expected).then_some(())
     });
     waiting.await;
 }
 
-async fn vm(client: &PlasmaClient, project: &str, node: &SimAgent, vm: &str, groups: &[&str]) -> Vm {
+async fn create_vm_on(client: &PlasmaClient, project: &str, node: &SimAgent, vm: &str, groups: &[&str]) -> Vm {
     let mut request = VmCreate::new(vm, "tiny");
     request.security_groups = groups.iter().map(ToString::to_string).collect();
     request.node_selector = std::collections::BTreeMap::from([("rack".to_owned(), node.node.clone())])
@@ -79,32 +79,32 @@ async fn vm(client: &PlasmaClient, project: &str, node: &SimAgent, vm: &str, gro
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_know_what_matters_to_their_vms() {
+async fn nodes_receive_only_the_groups_that_affect_their_vms() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    cluster.world.project("other").unwrap();
+    let (server, client, project) = cluster.start_default_server().await;
+    cluster.iam.project("other").unwrap();
     let hubs = vec![server.endpoint()];
-    let one = SimAgent::start(&cluster, "node01", hubs.clone(), GUARDS).await;
-    let two = SimAgent::start(&cluster, "node02", hubs.clone(), GUARDS).await;
-    until("the nodes register", async || {
+    let agent1 = SimAgent::start(&cluster, "node01", hubs.clone(), WITH_SECURITY_GROUPS).await;
+    let agent2 = SimAgent::start(&cluster, "node02", hubs.clone(), WITH_SECURITY_GROUPS).await;
+    wait_until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
     // A VM that names no group joins the `default` group of its own project.
-    let ann = vm(&client, "default", &one, "ann", &[]).await;
-    let bob = vm(&client, "default", &two, "bob", &[]).await;
-    let eve = vm(&client, "other", &two, "eve", &[]).await;
+    let ann = create_vm_on(&client, "default", &agent1, "ann", &[]).await;
+    let bob = create_vm_on(&client, "default", &agent2, "bob", &[]).await;
+    let eve = create_vm_on(&client, "other", &agent2, "eve", &[]).await;
     assert_eq!(ann.security_groups, ["default"]);
-    let all = [&ann, &bob, &eve];
-    knows(&one, &all, "default: not 10.77.0.0/16 0, default 0; ann bob\n").await;
-    let mut both = [
+    let vms = [&ann, &bob, &eve];
+    wait_for_firewall(&agent1, &vms, "default: not 10.77.0.0/16 0, default 0; ann bob\n").await;
+    let mut default_groups = [
         "default: not 10.77.0.0/16 0, default 0; ann bob\n",
         "default: not 10.77.0.0/16 0, default 0; eve\n",
     ];
     if ann.project_id > eve.project_id {
-        both.reverse();
+        default_groups.reverse();
     }
-    knows(&two, &all, &both.concat()).await;
+    wait_for_firewall(&agent2, &vms, &default_groups.concat()).await;
 
     // A node that enforces a rule receives the members of the group that the rule names, wherever they run.
     client
@@ -115,7 +115,7 @@ async fn nodes_know_what_matters_to_their_vms() {
         .create_security_group(&project, &group("db", &["ingress tcp:5432 web"]))
         .await
         .unwrap();
-    let web = vm(&client, "default", &two, "web-1", &["web"]).await;
+    let web = create_vm_on(&client, "default", &agent2, "web-1", &["web"]).await;
     let groups = VmSecurityGroups {
         groups: vec!["db".to_owned()],
     };
@@ -124,11 +124,11 @@ async fn nodes_know_what_matters_to_their_vms() {
         .await
         .unwrap();
     assert_eq!(ann.security_groups, ["db"]);
-    let all = [&ann, &web];
-    knows(&one, &all, "db: web tcp5432; ann\nweb:  tcp80; web-1\n").await;
+    let vms = [&ann, &web];
+    wait_for_firewall(&agent1, &vms, "db: web tcp5432; ann\nweb:  tcp80; web-1\n").await;
 
     // An agent that reconnects receives the changes made while it was disconnected.
-    one.hang_up().await;
+    agent1.disconnect().await;
     let change = SecurityRulesChange {
         add: vec![rule("ingress icmp 192.0.2.0/24")],
         remove: vec![rule("ingress tcp:5432 web")],
@@ -141,24 +141,24 @@ async fn nodes_know_what_matters_to_their_vms() {
         changed.rules,
         [rule("ingress icmp 192.0.2.0/24"), rule("egress any anyone")]
     );
-    let memory = one.memory.clone();
-    let one = SimAgent::start_with(&cluster, "node01", hubs, GUARDS, memory).await;
-    knows(&one, &all, "db: 192.0.2.0/24 icmp0; ann\n").await;
+    let agent_state = agent1.state.clone();
+    let agent1 = SimAgent::start_with(&cluster, "node01", hubs, WITH_SECURITY_GROUPS, agent_state).await;
+    wait_for_firewall(&agent1, &vms, "db: 192.0.2.0/24 icmp0; ann\n").await;
     client.delete_vm(&project, &ann.name).await.unwrap();
-    knows(&one, &all, "").await;
+    wait_for_firewall(&agent1, &vms, "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_is_refused_and_says_why() {
+async fn invalid_security_group_requests_are_refused_with_a_reason() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let old = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    let (server, client, project) = cluster.start_default_server().await;
+    let old_agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    wait_until("the node registers", async || {
         (client.list_nodes().await.unwrap().items.len() == 1).then_some(())
     })
     .await;
-    let mut texts = Vec::new();
-    for wrong in [
+    let mut errors = Vec::new();
+    for invalid_group in [
         group("X", &[]),
         group("outside", &[]),
         group("a", &["sideways tcp:80 anyone"]),
@@ -167,15 +167,15 @@ async fn what_cannot_be_is_refused_and_says_why() {
         group("a", &["ingress tcp:80 ghost"]),
         group("default", &["ingress any anyone"]),
     ] {
-        let refused = client.create_security_group(&project, &wrong).await.unwrap_err();
-        texts.push(refused.to_string());
+        let rejection = client.create_security_group(&project, &invalid_group).await.unwrap_err();
+        errors.push(rejection.to_string());
     }
     // The node's agent predates security groups.
-    let bob = vm(&client, "default", &old, "bob", &[]).await;
+    let bob = create_vm_on(&client, "default", &old_agent, "bob", &[]).await;
     let mut request = VmCreate::new("ann", "tiny");
-    for wanted in ["ghost", "a b", "default"] {
-        request.security_groups = vec![wanted.to_owned()];
-        texts.push(
+    for group_name in ["ghost", "a b", "default"] {
+        request.security_groups = vec![group_name.to_owned()];
+        errors.push(
             client
                 .create_vm(&project, &request, None)
                 .await
@@ -183,10 +183,10 @@ async fn what_cannot_be_is_refused_and_says_why() {
                 .to_string(),
         );
         let groups = VmSecurityGroups {
-            groups: vec![wanted.to_owned()],
+            groups: vec![group_name.to_owned()],
         };
-        let refused = client.set_vm_security_groups(&project, &bob.name, &groups).await;
-        texts.push(refused.unwrap_err().to_string());
+        let rejection = client.set_vm_security_groups(&project, &bob.name, &groups).await;
+        errors.push(rejection.unwrap_err().to_string());
     }
     let web = group("web", &["ingress TCP:80,443 anyone", "ingress 22/tcp anyone"]);
     let web = client.create_security_group(&project, &web).await.unwrap();
@@ -198,8 +198,8 @@ async fn what_cannot_be_is_refused_and_says_why() {
         .await
         .unwrap();
     for group in ["default", "web", "ghost"] {
-        let refused = client.delete_security_group(&project, &name(group)).await;
-        texts.push(refused.unwrap_err().to_string());
+        let rejection = client.delete_security_group(&project, &name(group)).await;
+        errors.push(rejection.unwrap_err().to_string());
     }
     client.delete_security_group(&project, &name("db")).await.unwrap();
     client
@@ -223,32 +223,32 @@ async fn what_cannot_be_is_refused_and_says_why() {
         the default security group cannot be deleted; remove its rules with `hearth security-group revoke default`
         a rule of security group `db` refers to `web`; remove that rule first with `hearth security-group revoke db`
         security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
-    "#]].assert_eq(&(texts.join("\n") + "\n"));
+    "#]].assert_eq(&(errors.join("\n") + "\n"));
 }
 
 /// Races the creation of a VM in a group against the deletion of that group. Exactly one must succeed, so
 /// that no VM is left in a deleted group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_vm_is_in_a_group_that_is_gone() {
+async fn no_vm_is_created_in_a_deleted_group() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _node = SimAgent::start(&cluster, "node01", vec![server.endpoint()], GUARDS).await;
-    until("the node registers", async || {
+    let (server, client, project) = cluster.start_default_server().await;
+    let _node = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_SECURITY_GROUPS).await;
+    wait_until("the node registers", async || {
         (client.list_nodes().await.unwrap().items.len() == 1).then_some(())
     })
     .await;
     let mut outcomes = BTreeSet::new();
     for round in 0..12 {
-        let called = format!("g{round}");
+        let group_name = format!("g{round}");
         client
-            .create_security_group(&project, &group(&called, &[]))
+            .create_security_group(&project, &group(&group_name, &[]))
             .await
             .unwrap();
         let mut request = VmCreate::new(format!("vm{round}"), "tiny");
-        request.security_groups = vec![called.clone()];
+        request.security_groups = vec![group_name.clone()];
         let delete = async {
             tokio::time::sleep(std::time::Duration::from_millis(round * 2)).await;
-            client.delete_security_group(&project, &name(&called)).await
+            client.delete_security_group(&project, &name(&group_name)).await
         };
         let (created, deleted) = tokio::join!(client.create_vm(&project, &request, None), delete);
         assert_ne!(created.is_ok(), deleted.is_ok(), "{created:?} {deleted:?}");

@@ -9,21 +9,21 @@ use plasmavmc_client::types::{Operation, OperationState, QuotaLimits, VmCreate, 
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{KEEPS, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::{gone, settled};
+use crate::agent::{WITH_VOLUMES, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::volumes;
 
-const CAPABLE: Size = Size {
+const WITH_SNAPSHOTS: NodeProfile = NodeProfile {
     features: &["volumes", "boot_volumes", "vm_update", "snapshots"],
-    ..KEEPS
+    ..WITH_VOLUMES
 };
 
 /// Builds the simulated agent's snapshot report. Names select the outcome: the snapshot `fails` fails, `lost`
 /// is lost after it was taken, and a snapshot or clone named `slow` never finishes.
-pub(crate) fn report(assignment: &Assignment) -> Option<SnapshotReport> {
+pub(crate) fn snapshot_report(assignment: &Assignment) -> Option<SnapshotReport> {
     let plan = assignment.snapshots.as_ref()?;
-    let seen = |spec: &SnapshotSpec| {
+    let status_of = |spec: &SnapshotSpec| {
         let (status, error) = match (spec.goal(), spec.name.as_str()) {
             (SnapshotGoal::Delete, _) => (SnapshotStatus::Deleted, ""),
             (_, "slow") => (SnapshotStatus::Pending, ""),
@@ -38,7 +38,7 @@ pub(crate) fn report(assignment: &Assignment) -> Option<SnapshotReport> {
         }
     };
     Some(SnapshotReport {
-        snapshots: plan.snapshots.iter().map(seen).collect(),
+        snapshots: plan.snapshots.iter().map(status_of).collect(),
         rollback_id: plan.rollback.clone().unwrap_or_default().id,
         rollback_error: String::new(),
         cloned: assignment.spec.as_ref().is_some_and(|spec| spec.name != "slow"),
@@ -55,36 +55,36 @@ impl Fixture {
     /// Creates the VM `web` and waits until it runs.
     async fn new(client: PlasmaClient, project: Name) -> Self {
         let request = VmCreate::new("web", "tiny");
-        until("the VM is placed", async || {
+        wait_until("the VM is placed", async || {
             client.create_vm(&project, &request, None).await.ok()
         })
         .await;
-        settled(&client, &project, "web").await;
+        wait_until_settled(&client, &project, "web").await;
         let web = name("web");
         Self { client, project, web }
     }
 
-    async fn attach(&self, volume: &str) {
+    async fn attach_new_volume(&self, volume: &str) {
         let client = &self.client;
         let project = &self.project;
         client
-            .create_volume(project, &volumes::wanted(volume, "local", 8))
+            .create_volume(project, &volumes::volume_request(volume, "local", 8))
             .await
             .unwrap();
-        volumes::is(client, project, volume, VolumeState::Available).await;
+        volumes::wait_for_volume_state(client, project, volume, VolumeState::Available).await;
         client.attach_volume(project, &name(volume), "web").await.unwrap();
-        volumes::is(client, project, volume, VolumeState::Attached).await;
+        volumes::wait_for_volume_state(client, project, volume, VolumeState::Attached).await;
     }
 
-    async fn create(&self, snapshot: &str) -> Result<VmSnapshot, ClientError> {
+    async fn request_snapshot(&self, snapshot: &str) -> Result<VmSnapshot, ClientError> {
         self.client
             .create_vm_snapshot(&self.project, &self.web, &VmSnapshotCreate::new(snapshot))
             .await
     }
 
-    async fn ended(&self, operation: Option<String>) -> Operation {
+    async fn wait_for_operation(&self, operation: Option<String>) -> Operation {
         let id = operation.unwrap();
-        until("the operation has ended", async || {
+        wait_until("the operation has ended", async || {
             let operation = self.client.get_operation(&self.project, &id).await.unwrap();
             matches!(operation.state, OperationState::Done | OperationState::Failed).then_some(operation)
         })
@@ -92,29 +92,29 @@ impl Fixture {
     }
 
     /// Requests a snapshot and waits until its operation ends.
-    async fn take(&self, snapshot: &str) -> Operation {
-        self.ended(self.create(snapshot).await.unwrap().operation).await
+    async fn take_snapshot(&self, snapshot: &str) -> Operation {
+        self.wait_for_operation(self.request_snapshot(snapshot).await.unwrap().operation).await
     }
 
-    async fn delete(&self, snapshot: &str) {
+    async fn delete_snapshot(&self, snapshot: &str) {
         let deleting = self
             .client
             .delete_vm_snapshot(&self.project, &self.web, &name(snapshot))
             .await;
         assert_eq!(
-            self.ended(deleting.unwrap().operation).await.state,
+            self.wait_for_operation(deleting.unwrap().operation).await.state,
             OperationState::Done
         );
     }
 
-    async fn has(&self, expected: &[(&str, VmSnapshotState)]) {
-        until(&format!("the snapshots are {expected:?}"), async || {
-            let all = self
+    async fn wait_for_snapshots(&self, expected: &[(&str, VmSnapshotState)]) {
+        wait_until(&format!("the snapshots are {expected:?}"), async || {
+            let snapshots = self
                 .client
                 .list_vm_snapshots(&self.project, &self.web)
                 .await
                 .unwrap();
-            let states = all
+            let states = snapshots
                 .iter()
                 .map(|snapshot| (snapshot.name.as_str(), snapshot.state));
             states.eq(expected.iter().copied()).then_some(())
@@ -143,24 +143,24 @@ fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, ClientError>, kind: Err
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CAPABLE).await;
-    let f = Fixture::new(client, project).await;
-    let client = &f.client;
-    let project = &f.project;
-    let web = &f.web;
-    f.attach("data").await;
-    let before = f.storage_used().await;
-    assert_eq!(f.take("first").await.kind, "create_snapshot");
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_SNAPSHOTS).await;
+    let fixture = Fixture::new(client, project).await;
+    let client = &fixture.client;
+    let project = &fixture.project;
+    let web = &fixture.web;
+    fixture.attach_new_volume("data").await;
+    let used_before = fixture.storage_used().await;
+    assert_eq!(fixture.take_snapshot("first").await.kind, "create_snapshot");
     let first = client
         .get_vm_snapshot(project, web, &name("first"))
         .await
         .unwrap();
     assert_eq!((first.volumes, first.consistent), (vec!["data".to_owned()], true));
-    assert_eq!(f.storage_used().await, before + first.size_bytes);
-    assert_refused(f.create("first").await, ErrorKind::AlreadyExists, "already has");
+    assert_eq!(fixture.storage_used().await, used_before + first.size_bytes);
+    assert_refused(fixture.request_snapshot("first").await, ErrorKind::AlreadyExists, "already has");
     assert_refused(
-        f.create("No Name").await,
+        fixture.request_snapshot("No Name").await,
         ErrorKind::InvalidArgument,
         "snapshot name",
     );
@@ -170,62 +170,62 @@ async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
     let mut update = VmUpdate::default();
     update.vcpus = Some(2);
     client.update_vm(project, web, &update, None).await.unwrap();
-    f.take("second").await;
-    let rolled = client.roll_back_vm(project, web, &name("first")).await.unwrap();
-    assert_eq!(Some(rolled.vcpus), first.vcpus);
-    assert_eq!(f.ended(rolled.vm.operation).await.state, OperationState::Done);
-    f.has(&[
+    fixture.take_snapshot("second").await;
+    let rollback = client.roll_back_vm(project, web, &name("first")).await.unwrap();
+    assert_eq!(Some(rollback.vcpus), first.vcpus);
+    assert_eq!(fixture.wait_for_operation(rollback.vm.operation).await.state, OperationState::Done);
+    fixture.wait_for_snapshots(&[
         ("first", VmSnapshotState::Ready),
         ("second", VmSnapshotState::Ready),
     ])
     .await;
 
     let limits = QuotaLimits {
-        volume_bytes: Some(f.storage_used().await),
+        volume_bytes: Some(fixture.storage_used().await),
         ..QuotaLimits::default()
     };
     let recounted = client.set_quota(project, &limits).await.unwrap();
-    assert_eq!(recounted.volume_bytes_used, before + 2 * first.size_bytes);
-    assert_refused(f.create("third").await, ErrorKind::ResourceExhausted, "quota");
-    f.delete("first").await;
-    f.take("third").await;
+    assert_eq!(recounted.volume_bytes_used, used_before + 2 * first.size_bytes);
+    assert_refused(fixture.request_snapshot("third").await, ErrorKind::ResourceExhausted, "quota");
+    fixture.delete_snapshot("first").await;
+    fixture.take_snapshot("third").await;
     client.purge_vm(project, web).await.unwrap();
-    gone(client, project, "web").await;
-    assert_eq!(f.storage_used().await, before);
-    let keys = cluster.keys_of_vms().await;
+    wait_until_deleted(client, project, "web").await;
+    assert_eq!(fixture.storage_used().await, used_before);
+    let keys = cluster.vm_keys().await;
     assert!(!keys.iter().any(|key| key.contains("/snapshots/")), "{keys:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn failed_lost_and_unfinished_snapshots_say_so() {
+async fn failed_lost_and_unfinished_snapshots_are_reported() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CAPABLE).await;
-    let f = Fixture::new(client, project).await;
-    assert_eq!(f.take("fails").await.error.as_deref(), Some("no space left"));
-    f.has(&[]).await;
-    assert_eq!(f.storage_used().await, 0);
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_SNAPSHOTS).await;
+    let fixture = Fixture::new(client, project).await;
+    assert_eq!(fixture.take_snapshot("fails").await.error.as_deref(), Some("no space left"));
+    fixture.wait_for_snapshots(&[]).await;
+    assert_eq!(fixture.storage_used().await, 0);
 
-    f.take("lost").await;
-    f.has(&[("lost", VmSnapshotState::Lost)]).await;
-    let rolled = f.client.roll_back_vm(&f.project, &f.web, &name("lost")).await;
-    assert_refused(rolled, ErrorKind::FailedPrecondition, "`lost`");
-    f.delete("lost").await;
+    fixture.take_snapshot("lost").await;
+    fixture.wait_for_snapshots(&[("lost", VmSnapshotState::Lost)]).await;
+    let rollback = fixture.client.roll_back_vm(&fixture.project, &fixture.web, &name("lost")).await;
+    assert_refused(rollback, ErrorKind::FailedPrecondition, "`lost`");
+    fixture.delete_snapshot("lost").await;
 
-    let slow = f.create("slow").await.unwrap();
+    let slow = fixture.request_snapshot("slow").await.unwrap();
     assert_refused(
-        f.create("next").await,
+        fixture.request_snapshot("next").await,
         ErrorKind::FailedPrecondition,
         "taking a snapshot",
     );
-    f.delete("slow").await;
-    assert_eq!(f.ended(slow.operation).await.state, OperationState::Failed);
+    fixture.delete_snapshot("slow").await;
+    assert_eq!(fixture.wait_for_operation(slow.operation).await.state, OperationState::Failed);
 
     for number in 0..32 {
-        f.take(&format!("s{number}")).await;
+        fixture.take_snapshot(&format!("s{number}")).await;
     }
     assert_refused(
-        f.create("more").await,
+        fixture.request_snapshot("more").await,
         ErrorKind::ResourceExhausted,
         "limit of 32",
     );
@@ -234,24 +234,24 @@ async fn failed_lost_and_unfinished_snapshots_say_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CAPABLE).await;
-    let f = Fixture::new(client, project).await;
-    let client = &f.client;
-    let project = &f.project;
-    let web = &f.web;
-    f.take("bare").await;
-    f.attach("data").await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_SNAPSHOTS).await;
+    let fixture = Fixture::new(client, project).await;
+    let client = &fixture.client;
+    let project = &fixture.project;
+    let web = &fixture.web;
+    fixture.take_snapshot("bare").await;
+    fixture.attach_new_volume("data").await;
     let source = client.get_vm(project, web).await.unwrap();
     let copy = client
         .clone_vm(project, web, &VmClone::new("copy"))
         .await
         .unwrap();
     assert!(copy.id != source.id && copy.address != source.address);
-    f.ended(copy.vm.operation).await;
-    volumes::is(client, project, "copy-data", VolumeState::Attached).await;
-    let again = client.clone_vm(project, web, &VmClone::new("copy")).await;
-    assert_refused(again, ErrorKind::AlreadyExists, "`copy`");
+    fixture.wait_for_operation(copy.vm.operation).await;
+    volumes::wait_for_volume_state(client, project, "copy-data", VolumeState::Attached).await;
+    let duplicate = client.clone_vm(project, web, &VmClone::new("copy")).await;
+    assert_refused(duplicate, ErrorKind::AlreadyExists, "`copy`");
 
     let mut slow = VmClone::new("slow");
     slow.snapshot = Some("bare".to_owned());
@@ -272,7 +272,7 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
     assert_refused(deleted, ErrorKind::FailedPrecondition, "being cloned");
     for vm in ["slow", "web"] {
         client.delete_vm(project, &name(vm)).await.unwrap();
-        gone(client, project, vm).await;
+        wait_until_deleted(client, project, vm).await;
     }
     let quota = client.get_quota(project).await.unwrap();
     assert_eq!(

@@ -8,17 +8,17 @@ use plasmavmc_client::guard::{GuardRecord, lease_key, record_key};
 use plasmavmc_client::types::{Vm, VmCreate, VmState};
 use test_env::wait;
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, PATIENCE, Server, name, until};
-use crate::lifecycle::settled;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, WAIT_TIMEOUT, Server, name, wait_until};
+use crate::lifecycle::wait_until_settled;
 
 /// Timeout for a failover. It covers the 20 s for which the store must be stable, the safety margin, and a
 /// loaded host.
-const TAKES: Duration = Duration::from_secs(90);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Writes the record and lease key that the node's guard (its fencing agent) would write. Returns the lease
 /// id.
-pub(crate) async fn guard(cluster: &Cluster, node: &str) -> i64 {
+pub(crate) async fn register_guard(cluster: &Cluster, node: &str) -> i64 {
     let record = GuardRecord {
         version: 1,
         node: node.to_owned(),
@@ -38,54 +38,54 @@ pub(crate) async fn guard(cluster: &Cluster, node: &str) -> i64 {
 }
 
 /// Creates a VM and waits until it runs. Only a VM without `ha` is pinned to `node`.
-async fn create(client: &PlasmaClient, vm: &str, node: &str, ha: bool) -> Vm {
+async fn create_running_vm(client: &PlasmaClient, vm: &str, node: &str, ha: bool) -> Vm {
     let mut request = VmCreate::new(vm, "tiny");
     request.ha = ha;
     request.node_selector = if ha {
         hearth_types::Labels::default()
     } else {
-        rack(node)
+        rack_selector(node)
     };
     client.create_vm(&name("default"), &request, None).await.unwrap();
-    settled(client, &name("default"), vm).await
+    wait_until_settled(client, &name("default"), vm).await
 }
 
-fn rack(node: &str) -> hearth_types::Labels {
+fn rack_selector(node: &str) -> hearth_types::Labels {
     let labels = std::collections::BTreeMap::from([("rack".to_owned(), node.to_owned())]);
     hearth_types::Labels::try_from(labels).unwrap()
 }
 
 /// Returns the explanation of why the VM is not being restarted on another node.
-async fn why_not(client: &PlasmaClient, vm: &str) -> String {
+async fn failover_blocker(client: &PlasmaClient, vm: &str) -> String {
     let explanation = client.explain_vm(&name("default"), &name(vm)).await.unwrap();
     explanation.restart_elsewhere.unwrap()
 }
 
-async fn fenced(cluster: &Cluster, node: &str) -> bool {
-    let found = cluster.store.get(record_key(node)).await.unwrap();
-    let record = found.map(|kv| serde_json::from_slice::<GuardRecord>(&kv.value).unwrap());
+async fn is_fenced(cluster: &Cluster, node: &str) -> bool {
+    let entry = cluster.store.get(record_key(node)).await.unwrap();
+    let record = entry.map(|kv| serde_json::from_slice::<GuardRecord>(&kv.value).unwrap());
     record.is_some_and(|record| record.fenced_at_ms.is_some())
 }
 
 /// Waits until the VM runs on a different node than in `before`.
-async fn is_elsewhere(client: &PlasmaClient, before: &Vm) -> Vm {
-    let begin = Instant::now();
-    let vm = wait::until_async("the VM runs on another node", TAKES, async || {
+async fn wait_for_failover(client: &PlasmaClient, before: &Vm) -> Vm {
+    let started_at = Instant::now();
+    let vm = wait::until_async("the VM runs on another node", FAILOVER_TIMEOUT, async || {
         let vm = client.get_vm(&name("default"), &before.name).await.unwrap();
         let has_moved = vm.node != before.node && vm.state == VmState::Running;
         wait::require(has_moved, || format!("{vm:?}")).map(|()| vm)
     })
     .await;
-    println!("failed over after {:.1} s", begin.elapsed().as_secs_f64());
+    println!("failed over after {:.1} s", started_at.elapsed().as_secs_f64());
     vm
 }
 
-async fn nodes(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> Vec<SimAgent> {
+async fn start_nodes(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> Vec<SimAgent> {
     let mut agents = Vec::new();
     for node in ["node01", "node02", "node03"] {
         agents.push(SimAgent::start(cluster, node, vec![server.endpoint()], SMALL).await);
     }
-    until("the nodes register", async || {
+    wait_until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 3).then_some(())
     })
     .await;
@@ -93,43 +93,43 @@ async fn nodes(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> Vec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alone() {
+async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let agents = nodes(&cluster, &server, &client).await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let agents = start_nodes(&cluster, &server, &client).await;
     let mut leases = std::collections::BTreeMap::new();
     for node in ["node01", "node02"] {
-        leases.insert(node.to_owned(), guard(&cluster, node).await);
+        leases.insert(node.to_owned(), register_guard(&cluster, node).await);
     }
-    let web = create(&client, "web", "", true).await;
-    let lost = web.node.clone().unwrap();
-    let own = create(&client, "own", &lost, false).await;
+    let web = create_running_vm(&client, "web", "", true).await;
+    let lost_node = web.node.clone().unwrap();
+    let local_vm = create_running_vm(&client, "own", &lost_node, false).await;
     assert!(
-        why_not(&client, "own")
+        failover_blocker(&client, "own")
             .await
             .contains("its root disk is local to its node")
     );
-    if !leases.contains_key(&lost) {
-        assert!(why_not(&client, "web").await.contains("no guard has ever run"));
-        leases.insert(lost.clone(), guard(&cluster, &lost).await);
+    if !leases.contains_key(&lost_node) {
+        assert!(failover_blocker(&client, "web").await.contains("no guard has ever run"));
+        leases.insert(lost_node.clone(), register_guard(&cluster, &lost_node).await);
     }
-    assert!(why_not(&client, "web").await.contains("holds its lease"));
-    let agent = agents.iter().find(|agent| agent.node == lost).unwrap();
+    assert!(failover_blocker(&client, "web").await.contains("holds its lease"));
+    let agent = agents.iter().find(|agent| agent.node == lost_node).unwrap();
 
     // A node whose agent has died is not lost as long as its guard holds the lease.
-    agent.die().await;
-    assert!(why_not(&client, "web").await.contains("holds its lease"));
-    cluster.store.lease_revoke(leases[&lost]).await.unwrap();
-    let there = is_elsewhere(&client, &web).await;
-    assert_eq!((there.epoch, there.address, there.id), (2, web.address, web.id));
-    assert!(fenced(&cluster, &lost).await);
-    let still = client.get_vm(&project, &own.name).await.unwrap();
+    agent.kill().await;
+    assert!(failover_blocker(&client, "web").await.contains("holds its lease"));
+    cluster.store.lease_revoke(leases[&lost_node]).await.unwrap();
+    let failed_over = wait_for_failover(&client, &web).await;
+    assert_eq!((failed_over.epoch, failed_over.address, failed_over.id), (2, web.address, web.id));
+    assert!(is_fenced(&cluster, &lost_node).await);
+    let unmoved = client.get_vm(&project, &local_vm.name).await.unwrap();
     assert_eq!(
-        (still.node.as_ref(), still.epoch, still.state),
-        (Some(&lost), 1, VmState::Unknown)
+        (unmoved.node.as_ref(), unmoved.epoch, unmoved.state),
+        (Some(&lost_node), 1, VmState::Unknown)
     );
     let claims = client.list_nodes().await.unwrap();
-    let of = |node: &str| {
+    let claimed_vcpus = |node: &str| {
         claims
             .items
             .iter()
@@ -137,26 +137,26 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
             .unwrap()
             .vcpus_claimed
     };
-    assert_eq!((of(&lost), of(there.node.as_deref().unwrap())), (1, 1));
+    assert_eq!((claimed_vcpus(&lost_node), claimed_vcpus(failed_over.node.as_deref().unwrap())), (1, 1));
 
     // When the node returns, its stale copy of the HA VM is removed, and the local guest is unaffected.
     let hubs = vec![server.endpoint()];
-    let upgraded = Size {
+    let upgraded = NodeProfile {
         features: &["trash"],
         ..SMALL
     };
-    let back = SimAgent::start_with(&cluster, &lost, hubs, upgraded, agent.memory.clone()).await;
-    until("the stale copy is removed", async || {
-        let guests = back.guests();
+    let restarted = SimAgent::start_with(&cluster, &lost_node, hubs, upgraded, agent.state.clone()).await;
+    wait_until("the stale copy is removed", async || {
+        let guests = restarted.guests();
         let ids: Vec<_> = guests
             .iter()
             .map(|guest| guest.assignment.vm_id.clone())
             .collect();
-        (ids == [own.id.to_string()]).then_some(())
+        (ids == [local_vm.id.to_string()]).then_some(())
     })
     .await;
-    assert_eq!(back.guests()[0].starts, 1, "the local guest was never stopped");
-    until("the eviction record is deleted", async || {
+    assert_eq!(restarted.guests()[0].starts, 1, "the local guest was never stopped");
+    wait_until("the eviction record is deleted", async || {
         cluster
             .store
             .list("/plasmavmc/v1/evicted/")
@@ -167,38 +167,38 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
             .then_some(())
     })
     .await;
-    let end = client.get_vm(&project, &web.name).await.unwrap();
+    let final_vm = client.get_vm(&project, &web.name).await.unwrap();
     assert_eq!(
-        (end.node, end.epoch, end.state),
-        (there.node, 2, VmState::Running)
+        (final_vm.node, final_vm.epoch, final_vm.state),
+        (failed_over.node, 2, VmState::Running)
     );
 }
 
 /// With a single node the leader does not poll the guards, so each step of this test must wake it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_only_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
+async fn a_single_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
     let cluster = Cluster::start().await;
-    let (server, client, _) = cluster.ready().await;
+    let (server, client, _) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    until("the node registers", async || {
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
-    let lease = guard(&cluster, "node01").await;
-    create(&client, "web", "", true).await;
-    agent.die().await;
+    let lease = register_guard(&cluster, "node01").await;
+    create_running_vm(&client, "web", "", true).await;
+    agent.kill().await;
     cluster.store.lease_revoke(lease).await.unwrap();
-    wait::until_async("the node is fenced", TAKES, async || {
-        fenced(&cluster, "node01").await
+    wait::until_async("the node is fenced", FAILOVER_TIMEOUT, async || {
+        is_fenced(&cluster, "node01").await
     })
     .await;
     // All rounds share one deadline. Without a wake-up, the leader's periodic fallback would take half a
     // minute for each round and miss it.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     for _ in 0..5 {
-        guard(&cluster, "node01").await;
+        register_guard(&cluster, "node01").await;
         let record = cluster.store.get(record_key("node01")).await.unwrap().unwrap();
-        until("the VM is assigned again", async || {
+        wait_until("the VM is assigned again", async || {
             assert!(Instant::now() < deadline, "new leases do not wake the leader");
             let assigned = cluster.store.list("/plasmavmc/v1/assign/").await.unwrap();
             assigned

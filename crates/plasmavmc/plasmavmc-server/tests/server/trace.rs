@@ -9,15 +9,15 @@ use plasmavmc_client::trace::TraceRequest;
 use plasmavmc_client::types::{SecurityGroupCreate, SecurityRule, VmCreate};
 use plasmavmc_core::Subnet6;
 
-use crate::agent::{NETWORKED, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
+use crate::agent::{NETWORKED, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
 
-const DUAL_STACK: Size = Size {
+const DUAL_STACK: NodeProfile = NodeProfile {
     features: &["pause", "resets", "security_groups", "networks", "ipv6"],
     ..NETWORKED
 };
 
-fn network(name: &str, subnet: &str, ipv6: &str) -> NetworkConfig {
+fn dual_stack_network(name: &str, subnet: &str, ipv6: &str) -> NetworkConfig {
     let mut config = NetworkConfig::default();
     config.name = name.to_owned();
     config.subnet = subnet.to_owned();
@@ -26,21 +26,21 @@ fn network(name: &str, subnet: &str, ipv6: &str) -> NetworkConfig {
 }
 
 /// Creates a VM and waits until it runs.
-async fn vm(
+async fn create_running_vm(
     client: &PlasmaClient,
     project: &Name,
-    called: &str,
+    vm_name: &str,
     network: Option<&str>,
     groups: &[&str],
 ) -> IpAddr {
-    let mut request = VmCreate::new(called, "tiny");
+    let mut request = VmCreate::new(vm_name, "tiny");
     request.network = network.map(str::to_owned);
     request.security_groups = groups.iter().map(ToString::to_string).collect();
     request.memory_bytes = 64 << 20;
     let created = client.create_vm(project, &request, None).await.unwrap();
-    until("the VM runs", async || {
+    wait_until("the VM runs", async || {
         let trace = client
-            .trace_packet(project, &TraceRequest::new(called, "outside", "udp:53"))
+            .trace_packet(project, &TraceRequest::new(vm_name, "outside", "udp:53"))
             .await;
         (trace.unwrap().verdict == "allowed").then_some(())
     })
@@ -51,16 +51,16 @@ async fn vm(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    cluster.world.project("other").unwrap();
-    let old = SimAgent::start(&cluster, "node01", vec![server.endpoint()], NETWORKED).await;
-    let new = SimAgent::start(&cluster, "node02", vec![server.endpoint()], DUAL_STACK).await;
-    until("the nodes register", async || {
+    let (server, client, project) = cluster.start_default_server().await;
+    cluster.iam.project("other").unwrap();
+    let ipv4_agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], NETWORKED).await;
+    let dual_stack_agent = SimAgent::start(&cluster, "node02", vec![server.endpoint()], DUAL_STACK).await;
+    wait_until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
 
-    let back = network("back", "10.0.0.0/24", "auto");
+    let back = dual_stack_network("back", "10.0.0.0/24", "auto");
     let created = client.create_network_from(&project, &back).await.unwrap();
     assert_eq!(
         client.create_network_from(&project, &back).await.unwrap(),
@@ -73,10 +73,10 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
         ("fd00:ec2::/64", "is reserved"),
         (&subnet.to_string(), "network `back` already has"),
     ] {
-        let refused = client
-            .create_network_from(&project, &network("b", "10.1.0.0/24", ipv6))
+        let result = client
+            .create_network_from(&project, &dual_stack_network("b", "10.1.0.0/24", ipv6))
             .await;
-        let error = refused.unwrap_err().to_string();
+        let error = result.unwrap_err().to_string();
         assert!(error.contains(expected), "{ipv6}: {error}");
     }
     let rule = SecurityRule {
@@ -90,23 +90,23 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
         closed_egress: false,
     };
     client.create_security_group(&project, &group).await.unwrap();
-    let IpAddr::V4(web) = vm(&client, &project, "web", Some("back"), &[]).await else {
+    let IpAddr::V4(web) = create_running_vm(&client, &project, "web", Some("back"), &[]).await else {
         panic!("a VM's `address` is IPv4");
     };
-    vm(&client, &project, "db", Some("back"), &["db"]).await;
+    create_running_vm(&client, &project, "db", Some("back"), &["db"]).await;
 
     // Both VMs are placed on the node that supports IPv6, which receives the groups' members in both address
     // families.
     let web6 = subnet.address_for(web).to_string();
-    assert_eq!((old.guests().len(), new.guests().len()), (0, 2));
-    let mut nics = new
+    assert_eq!((ipv4_agent.guests().len(), dual_stack_agent.guests().len()), (0, 2));
+    let mut nics = dual_stack_agent
         .guests()
         .into_iter()
         .map(|guest| guest.assignment.spec.unwrap().nic.unwrap());
     assert!(nics.any(|nic| nic.ipv6_address == web6));
-    until("the node receives the IPv6 member", async || {
-        let memory = new.memory.lock().unwrap();
-        memory
+    wait_until("the node receives the IPv6 member", async || {
+        let agent_state = dual_stack_agent.state.lock().unwrap();
+        agent_state
             .firewall
             .values()
             .any(|group| group.members.contains(&web6))
@@ -132,21 +132,21 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     assert_eq!(trace("web/0", "db", "tcp:443").await.unwrap().verdict, "dropped");
 
     // Tracing another project's address must give the same result as tracing an unused one.
-    vm(&client, &project, "front", None, &[]).await;
-    let theirs = vm(&client, &name("other"), "secret", None, &[]).await.to_string();
-    let mut answers = Vec::new();
-    for address in [theirs.as_str(), "10.77.255.0"] {
-        let both = (
+    create_running_vm(&client, &project, "front", None, &[]).await;
+    let foreign_address = create_running_vm(&client, &name("other"), "secret", None, &[]).await.to_string();
+    let mut results = Vec::new();
+    for address in [foreign_address.as_str(), "10.77.255.0"] {
+        let traces = (
             trace("front", address, "tcp:22").await.unwrap(),
             trace(address, "front", "tcp:22").await.unwrap(),
         );
         assert_eq!(
-            (both.0.verdict.as_str(), both.1.verdict.as_str()),
+            (traces.0.verdict.as_str(), traces.1.verdict.as_str()),
             ("unknown", "dropped")
         );
-        answers.push(format!("{both:?}").replace(address, "ADDRESS"));
+        results.push(format!("{traces:?}").replace(address, "ADDRESS"));
     }
-    assert_eq!(answers[0], answers[1]);
+    assert_eq!(results[0], results[1]);
     for (to, traffic, expected) in [
         ("secret", "tcp:22", "VM `secret` not found"),
         ("db/3", "tcp:22", "NIC `db/3` not found"),

@@ -5,20 +5,20 @@ use iam_client::{Node, Role};
 use plasmavmc_client::trash::TrashRestore;
 use plasmavmc_client::types::VmCreate;
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::settled;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::wait_until_settled;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_item_belongs_to_its_project_and_expires() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let size = Size {
+    let (server, client, project) = cluster.start_default_server().await;
+    let profile = NodeProfile {
         features: &["trash"],
         ..SMALL
     };
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
-    until("the node registers", async || {
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], profile).await;
+    wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
@@ -26,44 +26,44 @@ async fn an_item_belongs_to_its_project_and_expires() {
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    let vm = settled(&client, &project, "web").await;
+    let vm = wait_until_settled(&client, &project, "web").await;
     client.delete_vm(&project, &vm.name).await.unwrap();
-    let item = until("the VM is in the trash", async || {
+    let item = wait_until("the VM is in the trash", async || {
         client.list_trash(&project).await.unwrap().pop()
     })
     .await;
 
-    let other = cluster.world.project("other").unwrap();
-    let stranger = cluster.client(&server, &cluster.user("sam", Role::Admin, Node::Project(other)));
+    let other = cluster.iam.project("other").unwrap();
+    let outsider = cluster.client(&server, &cluster.user_token("sam", Role::Admin, Node::Project(other)));
     let viewer = cluster.client(
         &server,
-        &cluster.user("vic", Role::Viewer, Node::Project(vm.project_id)),
+        &cluster.user_token("vic", Role::Viewer, Node::Project(vm.project_id)),
     );
-    for (caller, project, refusal) in [
-        (&stranger, name("other"), ErrorKind::NotFound),
-        (&stranger, project.clone(), ErrorKind::NotFound),
+    for (caller, project, expected_kind) in [
+        (&outsider, name("other"), ErrorKind::NotFound),
+        (&outsider, project.clone(), ErrorKind::NotFound),
         (&viewer, project.clone(), ErrorKind::PermissionDenied),
     ] {
         let restored = caller
             .restore_trash_item(&project, &item.id, &TrashRestore::default())
             .await;
-        assert_eq!(restored.unwrap_err().kind(), Some(refusal));
+        assert_eq!(restored.unwrap_err().kind(), Some(expected_kind));
         assert_eq!(
             caller
                 .purge_trash_item(&project, &item.id)
                 .await
                 .unwrap_err()
                 .kind(),
-            Some(refusal)
+            Some(expected_kind)
         );
     }
-    assert_eq!(stranger.list_trash(&name("other")).await.unwrap(), []);
+    assert_eq!(outsider.list_trash(&name("other")).await.unwrap(), []);
     assert_eq!(viewer.get_trash_item(&project, &item.id).await.unwrap(), item);
 
-    let mut config = Cluster::config();
+    let mut config = Cluster::default_config();
     config.trash_retention_s = 1;
-    let _server = cluster.replace(server, "second", config).await;
-    until("the trash item expires", async || {
+    let _server = cluster.replace_server(server, "second", config).await;
+    wait_until("the trash item expires", async || {
         client.list_trash(&project).await.ok()?.is_empty().then_some(())
     })
     .await;

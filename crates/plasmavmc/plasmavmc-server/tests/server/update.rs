@@ -9,15 +9,15 @@ use plasmavmc_client::types::{
 use plasmavmc_client::update::{VmReboot, VmUpdate};
 use serde_json::{Value, json};
 
-use crate::agent::{Mood, SMALL, SimAgent, Size};
-use crate::crash::{ask_and_cut, insist};
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::{gone, settled};
-use crate::migration::{ended, nodes};
+use crate::agent::{MigrationBehavior, SMALL, SimAgent, NodeProfile};
+use crate::crash::{send_until_fail_point, retry_while_unavailable};
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
+use crate::migration::{wait_for_operation, wait_for_nodes};
 
 const MIB: u64 = 1 << 20;
 
-const UPDATES: Size = Size {
+const WITH_VM_UPDATE: NodeProfile = NodeProfile {
     features: &[
         "vm_update",
         "offline_migration",
@@ -38,16 +38,16 @@ struct Fixture {
     agent: SimAgent,
 }
 
-fn request(fields: Value) -> VmUpdate {
+fn update_request(fields: Value) -> VmUpdate {
     serde_json::from_value(fields).unwrap()
 }
 
 impl Fixture {
-    async fn start(size: Size) -> Self {
+    async fn start(profile: NodeProfile) -> Self {
         let cluster = Cluster::start().await;
-        let (server, client, project) = cluster.ready().await;
-        let agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], size).await;
-        nodes(&client, 1).await;
+        let (server, client, project) = cluster.start_default_server().await;
+        let agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], profile).await;
+        wait_for_nodes(&client, 1).await;
         let fixture = Self {
             cluster,
             server,
@@ -55,48 +55,48 @@ impl Fixture {
             project,
             agent,
         };
-        fixture.create(VmCreate::new("web", "tiny")).await;
+        fixture.create_vm(VmCreate::new("web", "tiny")).await;
         fixture
     }
 
-    async fn create(&self, vm: VmCreate) {
+    async fn create_vm(&self, vm: VmCreate) {
         self.client.create_vm(&self.project, &vm, None).await.unwrap();
-        settled(&self.client, &self.project, &vm.name).await;
+        wait_until_settled(&self.client, &self.project, &vm.name).await;
     }
 
     /// Waits for the VM's operation, asserts that it is of `kind` and has succeeded, and returns the updated
     /// VM.
-    async fn done(&self, begun: &plasmavmc_client::types::Vm, kind: &str) -> VmDetails {
-        let operation = ended(&self.client, &self.project, begun).await;
+    async fn wait_until_done(&self, accepted: &plasmavmc_client::types::Vm, kind: &str) -> VmDetails {
+        let operation = wait_for_operation(&self.client, &self.project, accepted).await;
         assert_eq!(
             (operation.kind.as_str(), operation.state),
             (kind, OperationState::Done),
             "{operation:?}"
         );
         self.client
-            .get_vm_details(&self.project, &begun.name)
+            .get_vm_details(&self.project, &accepted.name)
             .await
             .unwrap()
     }
 
     async fn update(&self, vm: &str, fields: Value) -> VmDetails {
-        let begun = self
+        let accepted = self
             .client
-            .update_vm(&self.project, &name(vm), &request(fields), None)
+            .update_vm(&self.project, &name(vm), &update_request(fields), None)
             .await;
-        self.done(&begun.unwrap(), "update").await
+        self.wait_until_done(&accepted.unwrap(), "update").await
     }
 
     /// Asserts that updating `web` fails with the given error and leaves its generation unchanged.
-    async fn refused(&self, fields: Value, kind: ErrorKind, words: &str) {
+    async fn assert_update_refused(&self, fields: Value, kind: ErrorKind, expected_message: &str) {
         let before = self.client.get_vm(&self.project, &name("web")).await.unwrap();
-        let refused = self
+        let result = self
             .client
-            .update_vm(&self.project, &before.name, &request(fields), None)
+            .update_vm(&self.project, &before.name, &update_request(fields), None)
             .await;
-        let error = refused.unwrap_err();
+        let error = result.unwrap_err();
         assert!(
-            error.kind() == Some(kind) && error.to_string().contains(words),
+            error.kind() == Some(kind) && error.to_string().contains(expected_message),
             "{error:?}"
         );
         let after = self.client.get_vm(&self.project, &before.name).await.unwrap();
@@ -105,7 +105,7 @@ impl Fixture {
 
     /// Returns the vCPUs and MiB of memory that are charged, and asserts that the project's quota usage
     /// equals the node's claims.
-    async fn charged(&self) -> (u32, u64) {
+    async fn charged_resources(&self) -> (u32, u64) {
         let quota = self.client.get_quota(&self.project).await.unwrap();
         let node = self.client.get_node(&name("node1")).await.unwrap();
         let charged = (quota.vcpus_used, quota.memory_bytes_used, quota.disk_bytes_used);
@@ -125,19 +125,19 @@ impl Fixture {
         serde_json::from_slice::<Value>(&records.kvs[0].value).unwrap()["version"].take()
     }
 
-    async fn published(&self) -> Vec<String> {
+    async fn dns_names(&self) -> Vec<String> {
         let names = self
             .cluster
             .store
             .list("/plasmavmc/v1/names/default/")
             .await
             .unwrap();
-        let last = |key: &str| key.rsplit('/').next().unwrap().to_owned();
-        names.kvs.iter().map(|kv| last(&kv.key_text())).collect()
+        let last_segment = |key: &str| key.rsplit('/').next().unwrap().to_owned();
+        names.kvs.iter().map(|kv| last_segment(&kv.key_text())).collect()
     }
 }
 
-fn pending(vm: &VmDetails) -> Vec<String> {
+fn pending_changes(vm: &VmDetails) -> Vec<String> {
     let changes = vm.pending.iter();
     changes
         .map(|change| format!("{} {} {}", change.field, change.current, change.desired))
@@ -146,75 +146,75 @@ fn pending(vm: &VmDetails) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
-    let f = Fixture::start(UPDATES).await;
-    let grown = f
+    let fixture = Fixture::start(WITH_VM_UPDATE).await;
+    let grown = fixture
         .update(
             "web",
             json!({"vcpus": 4, "memory_bytes": 512 * MIB, "disk_bytes": 64 * MIB}),
         )
         .await;
-    assert_eq!(pending(&grown), ["memory_bytes 268435456 536870912"]);
-    assert_eq!((f.charged().await, grown.disk_bytes), ((4, 512), 64 * MIB));
-    assert_eq!(f.record_version().await, 3);
+    assert_eq!(pending_changes(&grown), ["memory_bytes 268435456 536870912"]);
+    assert_eq!((fixture.charged_resources().await, grown.disk_bytes), ((4, 512), 64 * MIB));
+    assert_eq!(fixture.record_version().await, 3);
 
     // Memory that was never added to the guest is freed immediately. Its vCPUs stay charged until the reboot.
-    let shrunk = f
+    let shrunk = fixture
         .update(
             "web",
             json!({"vcpus": 2, "memory_bytes": 256 * MIB, "settings": {"max_vcpus": 8}}),
         )
         .await;
-    assert_eq!(pending(&shrunk), ["vcpus 4 2", "settings.max_vcpus null 8"]);
-    assert_eq!(f.charged().await, (4, 256));
-    let begun = f
+    assert_eq!(pending_changes(&shrunk), ["vcpus 4 2", "settings.max_vcpus null 8"]);
+    assert_eq!(fixture.charged_resources().await, (4, 256));
+    let accepted = fixture
         .client
-        .reboot_vm(&f.project, &shrunk.name, &VmReboot::default())
+        .reboot_vm(&fixture.project, &shrunk.name, &VmReboot::default())
         .await
         .unwrap();
-    assert!(f.done(&begun, "reboot").await.pending.is_empty());
-    assert_eq!((f.charged().await, f.agent.guests()[0].starts), ((2, 256), 2));
+    assert!(fixture.wait_until_done(&accepted, "reboot").await.pending.is_empty());
+    assert_eq!((fixture.charged_resources().await, fixture.agent.guests()[0].starts), ((2, 256), 2));
 
     let limits = QuotaLimits {
         vcpus: Some(3),
         ..QuotaLimits::default()
     };
-    f.client.set_quota(&f.project, &limits).await.unwrap();
+    fixture.client.set_quota(&fixture.project, &limits).await.unwrap();
     let exhausted = ErrorKind::ResourceExhausted;
     let invalid = ErrorKind::InvalidArgument;
-    f.refused(json!({"vcpus": 4}), exhausted, "its quota is 3, and 2 more")
+    fixture.assert_update_refused(json!({"vcpus": 4}), exhausted, "its quota is 3, and 2 more")
         .await;
-    f.refused(
+    fixture.assert_update_refused(
         json!({"memory_bytes": 64_u64 << 30}),
         exhausted,
         "node1 does not have enough free memory",
     )
     .await;
-    f.refused(json!({"disk_bytes": 32 * MIB}), invalid, "cannot shrink")
+    fixture.assert_update_refused(json!({"disk_bytes": 32 * MIB}), invalid, "cannot shrink")
         .await;
-    f.refused(json!({"vcpus": 0}), invalid, "virtual CPUs").await;
-    f.refused(
+    fixture.assert_update_refused(json!({"vcpus": 0}), invalid, "virtual CPUs").await;
+    fixture.assert_update_refused(
         json!({"ssh_keys": ["404: Not Found"]}),
         invalid,
         "SSH key number 1",
     )
     .await;
-    f.refused(json!({"labels": {"a b": "c"}}), invalid, "a b").await;
-    f.refused(json!({"settings": {"max_cpus": 2}}), invalid, "`max_cpus`")
+    fixture.assert_update_refused(json!({"labels": {"a b": "c"}}), invalid, "a b").await;
+    fixture.assert_update_refused(json!({"settings": {"max_cpus": 2}}), invalid, "`max_cpus`")
         .await;
-    f.refused(
+    fixture.assert_update_refused(
         json!({"ha": true, "restart": "never"}),
         invalid,
         "cannot be highly available",
     )
     .await;
-    f.refused(
+    fixture.assert_update_refused(
         json!({"ha": true}),
         ErrorKind::FailedPrecondition,
         "no running guard",
     )
     .await;
 
-    let usage = f.client.vm_usage(&f.project).await.unwrap();
+    let usage = fixture.client.vm_usage(&fixture.project).await.unwrap();
     let sizes: Vec<_> = usage
         .iter()
         .map(|entry| (entry.vcpus, entry.memory_bytes / MIB))
@@ -222,48 +222,48 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
     assert_eq!(sizes, [(1, 256), (4, 512), (4, 256), (2, 256)]);
 
     // Delete the VM while it is still charged for more vCPUs than it requests.
-    f.update("web", json!({"vcpus": 1})).await;
-    f.client.delete_vm(&f.project, &shrunk.name).await.unwrap();
-    gone(&f.client, &f.project, "web").await;
-    assert_eq!(f.charged().await, (0, 0));
+    fixture.update("web", json!({"vcpus": 1})).await;
+    fixture.client.delete_vm(&fixture.project, &shrunk.name).await.unwrap();
+    wait_until_deleted(&fixture.client, &fixture.project, "web").await;
+    assert_eq!(fixture.charged_resources().await, (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rename_moves_the_claim_and_the_dns_record() {
-    let f = Fixture::start(UPDATES).await;
+    let fixture = Fixture::start(WITH_VM_UPDATE).await;
     let shared = VmCreate {
         volume_class: Some("shared".to_owned()),
         ..VmCreate::new("db", "tiny")
     };
-    f.create(shared).await;
-    f.refused(
+    fixture.create_vm(shared).await;
+    fixture.assert_update_refused(
         json!({"name": "db"}),
         ErrorKind::AlreadyExists,
         "`db` already exists",
     )
     .await;
 
-    let keyed = f.client.with_idempotency_key("rename");
-    let rename = request(json!({"name": "www", "user_data": "#cloud-config\n{}"}));
-    let begun = keyed
-        .update_vm(&f.project, &name("web"), &rename, None)
+    let idempotent_client = fixture.client.with_idempotency_key("rename");
+    let rename = update_request(json!({"name": "www", "user_data": "#cloud-config\n{}"}));
+    let accepted = idempotent_client
+        .update_vm(&fixture.project, &name("web"), &rename, None)
         .await
         .unwrap();
-    assert_eq!(f.published().await, ["db", "www"]);
+    assert_eq!(fixture.dns_names().await, ["db", "www"]);
     assert_eq!(
-        keyed
-            .update_vm(&f.project, &name("web"), &rename, None)
+        idempotent_client
+            .update_vm(&fixture.project, &name("web"), &rename, None)
             .await
             .unwrap(),
-        begun
+        accepted
     );
-    let renamed = f.done(&begun, "update").await;
-    assert_eq!(pending(&renamed), [r#"name "web" "www""#, "guest_data 0 1"]);
-    f.create(VmCreate::new("web", "tiny")).await;
+    let renamed = fixture.wait_until_done(&accepted, "update").await;
+    assert_eq!(pending_changes(&renamed), [r#"name "web" "www""#, "guest_data 0 1"]);
+    fixture.create_vm(VmCreate::new("web", "tiny")).await;
 
-    f.update("db", json!({"disk_bytes": 64 * MIB})).await;
-    let volume = f.client.get_volume(&f.project, &name("db")).await.unwrap();
-    let quota = f.client.get_quota(&f.project).await.unwrap();
+    fixture.update("db", json!({"disk_bytes": 64 * MIB})).await;
+    let volume = fixture.client.get_volume(&fixture.project, &name("db")).await.unwrap();
+    let quota = fixture.client.get_quota(&fixture.project).await.unwrap();
     assert_eq!(
         [volume.size_bytes, volume.seen_bytes, quota.volume_bytes_used],
         [64 * MIB; 3]
@@ -272,126 +272,126 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn labels_and_protection_honor_if_match() {
-    let f = Fixture::start(SMALL).await;
-    let (web, stale) = f.client.get_vm_with_etag(&f.project, &name("web")).await.unwrap();
-    let protect = request(json!({"labels": {"a": "1", "b": "2"}, "settings": {"deletion_protection": true}}));
-    f.client
-        .update_vm(&f.project, &web.name, &protect, Some(&stale))
+    let fixture = Fixture::start(SMALL).await;
+    let (web, original_etag) = fixture.client.get_vm_with_etag(&fixture.project, &name("web")).await.unwrap();
+    let protect = update_request(json!({"labels": {"a": "1", "b": "2"}, "settings": {"deletion_protection": true}}));
+    fixture.client
+        .update_vm(&fixture.project, &web.name, &protect, Some(&original_etag))
         .await
         .unwrap();
-    let again = f
+    let stale_update = fixture
         .client
-        .update_vm(&f.project, &web.name, &protect, Some(&stale))
+        .update_vm(&fixture.project, &web.name, &protect, Some(&original_etag))
         .await;
-    assert!(again.unwrap_err().to_string().contains("`If-Match` failed"));
-    let refused = f.client.delete_vm(&f.project, &web.name).await.unwrap_err();
-    assert!(refused.to_string().contains("deletion protection"), "{refused}");
+    assert!(stale_update.unwrap_err().to_string().contains("`If-Match` failed"));
+    let error = fixture.client.delete_vm(&fixture.project, &web.name).await.unwrap_err();
+    assert!(error.to_string().contains("deletion protection"), "{error}");
 
-    let open = f
+    let unprotected = fixture
         .update(
             "web",
             json!({"labels": {"a": null}, "settings": {"deletion_protection": null}}),
         )
         .await;
-    assert_eq!(json!(open.labels), json!({"b": "2"}));
-    f.client.delete_vm(&f.project, &web.name).await.unwrap();
+    assert_eq!(json!(unprotected.labels), json!({"b": "2"}));
+    fixture.client.delete_vm(&fixture.project, &web.name).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_vm_is_not_restarted_elsewhere_before_its_node_confirms_ha() {
-    let f = Fixture::start(UPDATES).await;
-    crate::takeover::guard(&f.cluster, "node1").await;
+    let fixture = Fixture::start(WITH_VM_UPDATE).await;
+    crate::takeover::register_guard(&fixture.cluster, "node1").await;
     let web = name("web");
-    let elsewhere = async || {
-        f.client
-            .explain_vm(&f.project, &web)
+    let failover_blocker = async || {
+        fixture.client
+            .explain_vm(&fixture.project, &web)
             .await
             .unwrap()
             .restart_elsewhere
     };
-    let without_ha = elsewhere().await;
-    f.agent.hang_up().await;
-    let begun = f
+    let without_ha = failover_blocker().await;
+    fixture.agent.disconnect().await;
+    let accepted = fixture
         .client
-        .update_vm(&f.project, &web, &request(json!({"ha": true})), None)
+        .update_vm(&fixture.project, &web, &update_request(json!({"ha": true})), None)
         .await
         .unwrap();
-    assert_eq!(pending(&begun), ["ha false true"]);
-    assert_eq!(elsewhere().await, without_ha);
-    let hub = vec![f.server.endpoint()];
-    let _back = SimAgent::start_with(&f.cluster, "node1", hub, UPDATES, f.agent.memory.clone()).await;
-    assert!(f.done(&begun, "update").await.pending.is_empty());
-    assert_ne!(elsewhere().await, without_ha);
+    assert_eq!(pending_changes(&accepted), ["ha false true"]);
+    assert_eq!(failover_blocker().await, without_ha);
+    let hub = vec![fixture.server.endpoint()];
+    let _restarted = SimAgent::start_with(&fixture.cluster, "node1", hub, WITH_VM_UPDATE, fixture.agent.state.clone()).await;
+    assert!(fixture.wait_until_done(&accepted, "update").await.pending.is_empty());
+    assert_ne!(failover_blocker().await, without_ha);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_dies_during_a_change_charges_it_once() {
-    let f = Fixture::start(UPDATES).await;
-    let token = f
+    let fixture = Fixture::start(WITH_VM_UPDATE).await;
+    let token = fixture
         .cluster
-        .user("other", iam_client::Role::Admin, iam_client::Node::Root);
+        .user_token("other", iam_client::Role::Admin, iam_client::Node::Root);
     for (vcpus, point) in (2..).zip(["change.decided", "change.written"]) {
-        let victim = f.cluster.server(&format!("vmc-{vcpus}")).await;
+        let victim = fixture.cluster.start_server(&format!("vmc-{vcpus}")).await;
         let web = name("web");
-        let update = request(json!({"vcpus": vcpus}));
-        let dying = f
+        let update = update_request(json!({"vcpus": vcpus}));
+        let victim_client = fixture
             .cluster
             .client(&victim, &token)
             .with_idempotency_key(&format!("grow-{vcpus}"));
         let reached = victim.fail_points.arm(point);
-        ask_and_cut(point, reached, dying.update_vm(&f.project, &web, &update, None)).await;
+        send_until_fail_point(point, reached, victim_client.update_vm(&fixture.project, &web, &update, None)).await;
         victim.kill();
-        let keyed = f.client.with_idempotency_key(&format!("grow-{vcpus}"));
-        let begun = insist(point, async || {
-            keyed.update_vm(&f.project, &web, &update, None).await
+        let idempotent_client = fixture.client.with_idempotency_key(&format!("grow-{vcpus}"));
+        let accepted = retry_while_unavailable(point, async || {
+            idempotent_client.update_vm(&fixture.project, &web, &update, None).await
         })
         .await;
-        assert_eq!(f.done(&begun, "update").await.generation, u64::from(vcpus));
-        assert_eq!(f.charged().await, (vcpus, 256));
+        assert_eq!(fixture.wait_until_done(&accepted, "update").await.generation, u64::from(vcpus));
+        assert_eq!(fixture.charged_resources().await, (vcpus, 256));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_vm_moves_unless_it_is_started_meanwhile() {
-    let f = Fixture::start(UPDATES).await;
+    let fixture = Fixture::start(WITH_VM_UPDATE).await;
     let web = name("web");
-    let anywhere = VmMigrate::default();
-    let hub = vec![f.server.endpoint()];
-    let other = SimAgent::start(&f.cluster, "node2", hub, UPDATES).await;
-    nodes(&f.client, 2).await;
+    let any_node = VmMigrate::default();
+    let hub = vec![fixture.server.endpoint()];
+    let target_agent = SimAgent::start(&fixture.cluster, "node2", hub, WITH_VM_UPDATE).await;
+    wait_for_nodes(&fixture.client, 2).await;
     let stop = async || {
-        let begun = f.client.stop_vm(&f.project, &web, &VmStop::default()).await;
-        f.done(&begun.unwrap(), "stop").await;
+        let accepted = fixture.client.stop_vm(&fixture.project, &web, &VmStop::default()).await;
+        fixture.wait_until_done(&accepted.unwrap(), "stop").await;
     };
     stop().await;
-    other.memory.lock().unwrap().mood = Mood::Silent;
-    let begun = f.client.migrate_vm(&f.project, &web, &anywhere).await.unwrap();
-    f.refused(
+    target_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;
+    let accepted = fixture.client.migrate_vm(&fixture.project, &web, &any_node).await.unwrap();
+    fixture.assert_update_refused(
         json!({"vcpus": 2}),
         ErrorKind::FailedPrecondition,
         "is migrating to node node2",
     )
     .await;
-    f.client.start_vm(&f.project, &web).await.unwrap();
-    let cancelled = ended(&f.client, &f.project, &begun).await;
+    fixture.client.start_vm(&fixture.project, &web).await.unwrap();
+    let cancelled = wait_for_operation(&fixture.client, &fixture.project, &accepted).await;
     assert_eq!(cancelled.error.as_deref(), Some("superseded by `start`"));
     assert_eq!(
-        settled(&f.client, &f.project, "web").await.node.as_deref(),
+        wait_until_settled(&fixture.client, &fixture.project, "web").await.node.as_deref(),
         Some("node1")
     );
 
     stop().await;
-    other.memory.lock().unwrap().mood = Mood::Willing;
+    target_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Succeed;
     let drain = NodeUpdate {
         draining: Some(true),
         ..NodeUpdate::default()
     };
-    f.client.update_node(&name("node1"), &drain).await.unwrap();
-    let moved = until("the VM is on node2", async || {
-        let vm = f.client.get_vm(&f.project, &web).await.unwrap();
-        (vm.node.as_deref() == Some("node2") && f.agent.guests().is_empty()).then_some(vm)
+    fixture.client.update_node(&name("node1"), &drain).await.unwrap();
+    let moved = wait_until("the VM is on node2", async || {
+        let vm = fixture.client.get_vm(&fixture.project, &web).await.unwrap();
+        (vm.node.as_deref() == Some("node2") && fixture.agent.guests().is_empty()).then_some(vm)
     })
     .await;
-    assert_eq!(f.done(&moved, "migrate").await.state, VmState::Stopped);
-    assert_eq!(other.guests()[0].starts, 0);
+    assert_eq!(fixture.wait_until_done(&moved, "migrate").await.state, VmState::Stopped);
+    assert_eq!(target_agent.guests()[0].starts, 0);
 }

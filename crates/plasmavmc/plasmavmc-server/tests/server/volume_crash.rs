@@ -5,16 +5,16 @@ use iam_client::{Node, Role};
 use plasmavmc_client::types::{OperationState, VmCreate, Volume, VolumeState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{KEEPS, SimAgent};
-use crate::crash::{ask_and_cut, insist};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::{gone, settled};
-use crate::volumes::{is, wanted};
+use crate::agent::{WITH_VOLUMES, SimAgent};
+use crate::crash::{send_until_fail_point, retry_while_unavailable};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
+use crate::volumes::{wait_for_volume_state, volume_request};
 
 const MIB: u64 = 1 << 20;
 
 /// Each volume action, with the fail points on its path.
-const POINTS: [(&str, &[&str]); 5] = [
+const FAIL_POINTS: [(&str, &[&str]); 5] = [
     (
         "create",
         &[
@@ -63,14 +63,14 @@ const POINTS: [(&str, &[&str]); 5] = [
         ],
     ),
 ];
-const ORDER: [&str; 5] = ["create", "attach", "resize", "detach", "delete"];
+const ACTION_ORDER: [&str; 5] = ["create", "attach", "resize", "detach", "delete"];
 
 /// Sends the request for one action on the volume `data`.
-async fn ask(client: &PlasmaClient, act: &str, vm: &str) -> Result<Volume, ClientError> {
+async fn send_action(client: &PlasmaClient, action: &str, vm: &str) -> Result<Volume, ClientError> {
     let project = name("default");
     let data = name("data");
-    match act {
-        "create" => client.create_volume(&project, &wanted("data", "shared", 2)).await,
+    match action {
+        "create" => client.create_volume(&project, &volume_request("data", "shared", 2)).await,
         "attach" => client.attach_volume(&project, &data, vm).await,
         "resize" => client.resize_volume(&project, &data, 3 * MIB).await,
         "detach" => client.detach_volume(&project, &data).await,
@@ -80,22 +80,22 @@ async fn ask(client: &PlasmaClient, act: &str, vm: &str) -> Result<Volume, Clien
 }
 
 /// Waits until the action has taken effect.
-async fn is_so(client: &PlasmaClient, act: &str) {
+async fn wait_for_effect(client: &PlasmaClient, action: &str) {
     let project = name("default");
-    match act {
-        "create" | "detach" => drop(is(client, &project, "data", VolumeState::Available).await),
-        "attach" => drop(is(client, &project, "data", VolumeState::Attached).await),
+    match action {
+        "create" | "detach" => drop(wait_for_volume_state(client, &project, "data", VolumeState::Available).await),
+        "attach" => drop(wait_for_volume_state(client, &project, "data", VolumeState::Attached).await),
         "resize" => {
-            until("the volume has grown", async || {
+            wait_until("the volume has grown", async || {
                 let volume = client.get_volume(&project, &name("data")).await.unwrap();
                 (volume.seen_bytes == 3 * MIB).then_some(())
             })
             .await
         }
         _ => {
-            until("the volume is deleted", async || {
-                let seen = client.get_volume(&project, &name("data")).await;
-                seen.is_err_and(|error| error.is_not_found()).then_some(())
+            wait_until("the volume is deleted", async || {
+                let result = client.get_volume(&project, &name("data")).await;
+                result.is_err_and(|error| error.is_not_found()).then_some(())
             })
             .await
         }
@@ -103,31 +103,31 @@ async fn is_so(client: &PlasmaClient, act: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_die_at_every_point_and_everything_is_done_once() {
+async fn volume_actions_happen_exactly_once_after_a_crash_at_any_fail_point() {
     let cluster = Cluster::start().await;
-    cluster.world.project("default").unwrap();
-    let token = cluster.user("root", Role::Admin, Node::Root);
+    cluster.iam.project("default").unwrap();
+    let token = cluster.user_token("root", Role::Admin, Node::Root);
     let project = name("default");
-    let steady = cluster.server("vmc-steady").await;
-    let steadily = cluster.client(&steady, &token);
-    cluster.import(&steadily, "tiny").await;
-    let points = POINTS
+    let survivor = cluster.start_server("vmc-steady").await;
+    let survivor_client = cluster.client(&survivor, &token);
+    cluster.import_image(&survivor_client, "tiny").await;
+    let points = FAIL_POINTS
         .iter()
-        .flat_map(|(act, points)| points.iter().map(|point| (*act, *point)));
-    for (number, (cut, point)) in points.enumerate() {
-        let victim = cluster.server(&format!("vmc-{number}")).await;
+        .flat_map(|(action, points)| points.iter().map(|point| (*action, *point)));
+    for (number, (interrupted_action, point)) in points.enumerate() {
+        let victim = cluster.start_server(&format!("vmc-{number}")).await;
         let node = format!("node{number}");
         let vm = format!("vm{number}");
-        let hubs = vec![victim.endpoint(), steady.endpoint()];
-        let agent = SimAgent::start(&cluster, &node, hubs, KEEPS).await;
-        until(
+        let hubs = vec![victim.endpoint(), survivor.endpoint()];
+        let agent = SimAgent::start(&cluster, &node, hubs, WITH_VOLUMES).await;
+        wait_until(
             "the node registers with the server that will be killed",
             async || {
                 agent
-                    .memory
+                    .state
                     .lock()
                     .unwrap()
-                    .heard
+                    .received_messages
                     .contains(&"volume work")
                     .then_some(())
             },
@@ -138,47 +138,47 @@ async fn servers_die_at_every_point_and_everything_is_done_once() {
             .create_vm(&project, &VmCreate::new(&vm, "tiny"), None)
             .await
             .unwrap();
-        settled(&client, &project, &vm).await;
+        wait_until_settled(&client, &project, &vm).await;
         let mut victim = Some(victim);
         let mut operations = Vec::new();
-        for act in ORDER {
-            let key = format!("{act}-{number}");
-            let keyed = steadily.with_idempotency_key(&key);
-            if act == cut {
+        for action in ACTION_ORDER {
+            let key = format!("{action}-{number}");
+            let idempotent_client = survivor_client.with_idempotency_key(&key);
+            if action == interrupted_action {
                 let victim = victim.take().unwrap();
                 let reached = victim.fail_points.arm(point);
-                let dying = client.with_idempotency_key(&key);
-                ask_and_cut(point, reached, ask(&dying, act, &vm)).await;
+                let victim_client = client.with_idempotency_key(&key);
+                send_until_fail_point(point, reached, send_action(&victim_client, action, &vm)).await;
                 victim.kill();
             }
-            let answer = insist(act, async || ask(&keyed, act, &vm).await).await;
-            is_so(&steadily, act).await;
-            let again = ask(&keyed, act, &vm).await.unwrap();
+            let response = retry_while_unavailable(action, async || send_action(&idempotent_client, action, &vm).await).await;
+            wait_for_effect(&survivor_client, action).await;
+            let replayed = send_action(&idempotent_client, action, &vm).await.unwrap();
             assert_eq!(
-                again, answer,
-                "{cut} {point}: a repeated request gets the same response"
+                replayed, response,
+                "{interrupted_action} {point}: a repeated request gets the same response"
             );
-            operations.push(answer.operation.unwrap());
+            operations.push(response.operation.unwrap());
         }
         for id in &operations {
-            until("the operation is done", async || {
-                let operation = steadily.get_operation(&project, id).await.unwrap();
+            wait_until("the operation is done", async || {
+                let operation = survivor_client.get_operation(&project, id).await.unwrap();
                 (operation.state == OperationState::Done).then_some(())
             })
             .await;
         }
         assert!(
-            agent.memory.lock().unwrap().files.is_empty(),
-            "{cut} {point}: a file is left"
+            agent.state.lock().unwrap().volume_files.is_empty(),
+            "{interrupted_action} {point}: a file is left"
         );
         assert_eq!(agent.guests()[0].starts, 1);
-        steadily.delete_vm(&project, &name(&vm)).await.unwrap();
-        gone(&steadily, &project, &vm).await;
-        until("all keys are deleted", async || {
-            cluster.keys_of_vms().await.is_empty().then_some(())
+        survivor_client.delete_vm(&project, &name(&vm)).await.unwrap();
+        wait_until_deleted(&survivor_client, &project, &vm).await;
+        wait_until("all keys are deleted", async || {
+            cluster.vm_keys().await.is_empty().then_some(())
         })
         .await;
         drop(victim);
-        agent.die().await;
+        agent.kill().await;
     }
 }

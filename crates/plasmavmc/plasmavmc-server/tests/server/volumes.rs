@@ -6,13 +6,13 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{OperationState, QuotaLimits, Vm, VmCreate, Volume, VolumeCreate, VolumeState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{KEEPS, SMALL, SimAgent};
-use crate::harness::{Cluster, name, until};
-use crate::lifecycle::{gone, settled};
+use crate::agent::{WITH_VOLUMES, SMALL, SimAgent};
+use crate::harness::{Cluster, name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
 const MIB: u64 = 1 << 20;
 
-pub(crate) fn wanted(volume: &str, class: &str, mib: u64) -> VolumeCreate {
+pub(crate) fn volume_request(volume: &str, class: &str, mib: u64) -> VolumeCreate {
     VolumeCreate {
         name: volume.to_owned(),
         size_bytes: mib * MIB,
@@ -30,35 +30,35 @@ fn vm_on(vm: &str, node: &str) -> VmCreate {
 }
 
 /// Waits until the volume is in `state`, and returns it.
-pub(crate) async fn is(client: &PlasmaClient, project: &Name, volume: &str, state: VolumeState) -> Volume {
-    until(&format!("`{volume}` is {state:?}"), async || {
-        let seen = client.get_volume(project, &name(volume)).await.unwrap();
-        (seen.state == state).then_some(seen)
+pub(crate) async fn wait_for_volume_state(client: &PlasmaClient, project: &Name, volume: &str, state: VolumeState) -> Volume {
+    wait_until(&format!("`{volume}` is {state:?}"), async || {
+        let current = client.get_volume(project, &name(volume)).await.unwrap();
+        (current.state == state).then_some(current)
     })
     .await
 }
 
-async fn is_gone(client: &PlasmaClient, project: &Name, volume: &str) {
-    until("the volume no longer exists", async || {
-        let seen = client.get_volume(project, &name(volume)).await;
-        seen.is_err_and(|error| error.is_not_found()).then_some(())
+async fn wait_until_volume_deleted(client: &PlasmaClient, project: &Name, volume: &str) {
+    wait_until("the volume no longer exists", async || {
+        let result = client.get_volume(project, &name(volume)).await;
+        result.is_err_and(|error| error.is_not_found()).then_some(())
     })
     .await;
 }
 
 /// Waits until the volume's operation ends, and returns its state and error message.
-async fn ended(client: &PlasmaClient, project: &Name, volume: &Volume) -> (OperationState, String) {
+async fn wait_for_outcome(client: &PlasmaClient, project: &Name, volume: &Volume) -> (OperationState, String) {
     let id = volume.operation.clone().unwrap();
-    until("the operation has ended", async || {
+    wait_until("the operation has ended", async || {
         let operation = client.get_operation(project, &id).await.unwrap();
-        let over = matches!(operation.state, OperationState::Done | OperationState::Failed);
-        over.then(|| (operation.state, operation.error.unwrap_or_default()))
+        let has_ended = matches!(operation.state, OperationState::Done | OperationState::Failed);
+        has_ended.then(|| (operation.state, operation.error.unwrap_or_default()))
     })
     .await
 }
 
 /// Returns the sizes of the volumes that are assigned to the agent's guests, by volume id.
-fn assigned(agent: &SimAgent) -> BTreeMap<String, u64> {
+fn assigned_volumes(agent: &SimAgent) -> BTreeMap<String, u64> {
     let guests = agent.guests();
     let volumes = guests.iter().filter_map(|guest| guest.assignment.spec.as_ref());
     let volumes = volumes.flat_map(|spec| &spec.volumes);
@@ -67,32 +67,32 @@ fn assigned(agent: &SimAgent) -> BTreeMap<String, u64> {
         .collect()
 }
 
-async fn deleted(client: &PlasmaClient, project: &Name, vm: &str) {
+async fn delete_vm_and_wait(client: &PlasmaClient, project: &Name, vm: &str) {
     client.delete_vm(project, &name(vm)).await.unwrap();
-    gone(client, project, vm).await;
+    wait_until_deleted(client, project, vm).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_goes_from_vm_to_vm_and_leaves_nothing() {
+async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
-    until("the node registers", async || {
+    let (server, client, project) = cluster.start_default_server().await;
+    let agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], WITH_VOLUMES).await;
+    wait_until("the node registers", async || {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
     let created = client
-        .create_volume(&project, &wanted("data", "local", 8))
+        .create_volume(&project, &volume_request("data", "local", 8))
         .await
         .unwrap();
     assert_eq!(
         (created.state, created.node.as_deref()),
         (VolumeState::Creating, Some("node1"))
     );
-    let made = is(&client, &project, "data", VolumeState::Available).await;
-    assert_eq!(made.seen_bytes, 8 * MIB);
+    let available = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
+    assert_eq!(available.seen_bytes, 8 * MIB);
     assert_eq!(
-        ended(&client, &project, &created).await,
+        wait_for_outcome(&client, &project, &created).await,
         (OperationState::Done, String::new())
     );
     let nodes = client.list_nodes().await.unwrap();
@@ -107,167 +107,167 @@ async fn a_volume_goes_from_vm_to_vm_and_leaves_nothing() {
             .create_vm(&project, &VmCreate::new(vm, "tiny"), None)
             .await
             .unwrap();
-        settled(&client, &project, vm).await;
+        wait_until_settled(&client, &project, vm).await;
         let attached = client.attach_volume(&project, &name("data"), vm).await.unwrap();
-        let seen = is(&client, &project, "data", VolumeState::Attached).await;
-        assert_eq!(seen.vm.as_deref(), Some(vm));
+        let volume = wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
+        assert_eq!(volume.vm.as_deref(), Some(vm));
         assert_eq!(
             client.get_vm(&project, &name(vm)).await.unwrap().volumes,
             ["data"]
         );
-        assert_eq!(ended(&client, &project, &attached).await.0, OperationState::Done);
-        let larger = seen.size_bytes + MIB;
+        assert_eq!(wait_for_outcome(&client, &project, &attached).await.0, OperationState::Done);
+        let new_size = volume.size_bytes + MIB;
         let resized = client
-            .resize_volume(&project, &name("data"), larger)
+            .resize_volume(&project, &name("data"), new_size)
             .await
             .unwrap();
-        assert_eq!(ended(&client, &project, &resized).await.0, OperationState::Done);
-        assert_eq!(assigned(&agent).get(&seen.id.to_string()), Some(&larger));
+        assert_eq!(wait_for_outcome(&client, &project, &resized).await.0, OperationState::Done);
+        assert_eq!(assigned_volumes(&agent).get(&volume.id.to_string()), Some(&new_size));
         if vm == "a" {
             let detached = client.detach_volume(&project, &name("data")).await.unwrap();
-            assert_eq!(ended(&client, &project, &detached).await.0, OperationState::Done);
-            let free = is(&client, &project, "data", VolumeState::Available).await;
-            assert!(free.vm.is_none() && assigned(&agent).is_empty());
+            assert_eq!(wait_for_outcome(&client, &project, &detached).await.0, OperationState::Done);
+            let unattached = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
+            assert!(unattached.vm.is_none() && assigned_volumes(&agent).is_empty());
         }
     }
     let quota = client.get_quota(&project).await.unwrap();
     assert_eq!((quota.volumes_used, quota.volume_bytes_used), (1, 10 * MIB));
     // Deleting a VM detaches its volumes but keeps them.
-    deleted(&client, &project, "b").await;
-    let free = is(&client, &project, "data", VolumeState::Available).await;
-    assert_eq!(free.size_bytes, 10 * MIB);
+    delete_vm_and_wait(&client, &project, "b").await;
+    let unattached = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
+    assert_eq!(unattached.size_bytes, 10 * MIB);
     let grown = client
         .resize_volume(&project, &name("data"), 12 * MIB)
         .await
         .unwrap();
-    assert_eq!(ended(&client, &project, &grown).await.0, OperationState::Done);
+    assert_eq!(wait_for_outcome(&client, &project, &grown).await.0, OperationState::Done);
     assert_eq!(
         agent
-            .memory
+            .state
             .lock()
             .unwrap()
-            .files
+            .volume_files
             .values()
             .copied()
             .collect::<Vec<_>>(),
         [12 * MIB]
     );
-    deleted(&client, &project, "a").await;
-    let going = client.delete_volume(&project, &name("data")).await.unwrap();
-    is_gone(&client, &project, "data").await;
-    assert_eq!(ended(&client, &project, &going).await.0, OperationState::Done);
-    assert!(agent.memory.lock().unwrap().files.is_empty());
-    until("all keys are deleted", async || {
-        cluster.keys_of_vms().await.is_empty().then_some(())
+    delete_vm_and_wait(&client, &project, "a").await;
+    let deleting = client.delete_volume(&project, &name("data")).await.unwrap();
+    wait_until_volume_deleted(&client, &project, "data").await;
+    assert_eq!(wait_for_outcome(&client, &project, &deleting).await.0, OperationState::Done);
+    assert!(agent.state.lock().unwrap().volume_files.is_empty());
+    wait_until("all keys are deleted", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_is_refused_and_says_why() {
+async fn invalid_volume_requests_are_refused_with_a_reason() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
+    let (server, client, project) = cluster.start_default_server().await;
     let hub = vec![server.endpoint()];
-    let refused = |result: Result<Volume, ClientError>| match result {
+    let format_error = |result: Result<Volume, ClientError>| match result {
         Ok(volume) => panic!("the request was not refused: {volume:?}"),
         Err(error) => format!("{:?}: {error}", error.kind().unwrap()),
     };
-    let mut said = String::new();
-    let mut say = |what: &str, result| said += &format!("{what}: {}\n", refused(result));
-    say(
+    let mut errors = String::new();
+    let mut record_error = |case: &str, result| errors += &format!("{case}: {}\n", format_error(result));
+    record_error(
         "no node",
-        client.create_volume(&project, &wanted("x", "local", 1)).await,
+        client.create_volume(&project, &volume_request("x", "local", 1)).await,
     );
-    let _one = SimAgent::start(&cluster, "node1", hub.clone(), KEEPS).await;
-    let _two = SimAgent::start(&cluster, "node2", hub.clone(), KEEPS).await;
+    let _agent1 = SimAgent::start(&cluster, "node1", hub.clone(), WITH_VOLUMES).await;
+    let _agent2 = SimAgent::start(&cluster, "node2", hub.clone(), WITH_VOLUMES).await;
     let _old = SimAgent::start(&cluster, "node3", hub, SMALL).await;
-    until("the nodes register", async || {
+    wait_until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 3).then_some(())
     })
     .await;
     for (vm, node) in [("a", "node1"), ("b", "node2"), ("old", "node3")] {
         client.create_vm(&project, &vm_on(vm, node), None).await.unwrap();
-        settled(&client, &project, vm).await;
+        wait_until_settled(&client, &project, vm).await;
     }
-    let on_one = VolumeCreate {
+    let on_node1 = VolumeCreate {
         node: Some("node1".to_owned()),
-        ..wanted("local", "local", 4)
+        ..volume_request("local", "local", 4)
     };
-    client.create_volume(&project, &on_one).await.unwrap();
+    client.create_volume(&project, &on_node1).await.unwrap();
     client
-        .create_volume(&project, &wanted("shared", "shared", 4))
+        .create_volume(&project, &volume_request("shared", "shared", 4))
         .await
         .unwrap();
-    is(&client, &project, "local", VolumeState::Available).await;
-    is(&client, &project, "shared", VolumeState::Available).await;
-    say(
+    wait_for_volume_state(&client, &project, "local", VolumeState::Available).await;
+    wait_for_volume_state(&client, &project, "shared", VolumeState::Available).await;
+    record_error(
         "size 0",
-        client.create_volume(&project, &wanted("x", "local", 0)).await,
+        client.create_volume(&project, &volume_request("x", "local", 0)).await,
     );
     let odd = VolumeCreate {
         size_bytes: MIB + 1,
-        ..wanted("x", "local", 0)
+        ..volume_request("x", "local", 0)
     };
-    say("odd size", client.create_volume(&project, &odd).await);
-    say(
+    record_error("odd size", client.create_volume(&project, &odd).await);
+    record_error(
         "3 TiB",
         client
-            .create_volume(&project, &wanted("x", "local", 3 << 20))
+            .create_volume(&project, &volume_request("x", "local", 3 << 20))
             .await,
     );
-    say(
+    record_error(
         "1 TiB of 100 GiB",
         client
-            .create_volume(&project, &wanted("x", "local", 1 << 20))
+            .create_volume(&project, &volume_request("x", "local", 1 << 20))
             .await,
     );
-    say(
+    record_error(
         "class",
-        client.create_volume(&project, &wanted("x", "fast", 1)).await,
+        client.create_volume(&project, &volume_request("x", "fast", 1)).await,
     );
-    say(
+    record_error(
         "name",
-        client.create_volume(&project, &wanted("../x", "local", 1)).await,
+        client.create_volume(&project, &volume_request("../x", "local", 1)).await,
     );
-    say(
+    record_error(
         "taken",
-        client.create_volume(&project, &wanted("local", "local", 1)).await,
+        client.create_volume(&project, &volume_request("local", "local", 1)).await,
     );
     let image = VolumeCreate {
         image: Some("none".to_owned()),
-        ..wanted("x", "local", 1)
+        ..volume_request("x", "local", 1)
     };
-    say("image", client.create_volume(&project, &image).await);
+    record_error("image", client.create_volume(&project, &image).await);
     let node = VolumeCreate {
         node: Some("node9".to_owned()),
-        ..wanted("x", "local", 1)
+        ..volume_request("x", "local", 1)
     };
-    say("node", client.create_volume(&project, &node).await);
-    let both = VolumeCreate {
+    record_error("node", client.create_volume(&project, &node).await);
+    let shared_on_node = VolumeCreate {
         node: Some("node1".to_owned()),
-        ..wanted("x", "shared", 1)
+        ..volume_request("x", "shared", 1)
     };
-    say("shared on a node", client.create_volume(&project, &both).await);
-    say(
+    record_error("shared on a node", client.create_volume(&project, &shared_on_node).await);
+    record_error(
         "no VM",
         client.attach_volume(&project, &name("local"), "ghost").await,
     );
-    say(
+    record_error(
         "no such storage",
         client.attach_volume(&project, &name("shared"), "old").await,
     );
-    say(
+    record_error(
         "not attached",
         client.detach_volume(&project, &name("local")).await,
     );
     client.attach_volume(&project, &name("local"), "a").await.unwrap();
-    is(&client, &project, "local", VolumeState::Attached).await;
-    say("twice", client.attach_volume(&project, &name("local"), "a").await);
-    say(
+    wait_for_volume_state(&client, &project, "local", VolumeState::Attached).await;
+    record_error("twice", client.attach_volume(&project, &name("local"), "a").await);
+    record_error(
         "delete attached",
         client.delete_volume(&project, &name("local")).await,
     );
-    say(
+    record_error(
         "smaller",
         client.resize_volume(&project, &name("local"), MIB).await,
     );
@@ -277,11 +277,11 @@ async fn what_cannot_be_is_refused_and_says_why() {
         ..QuotaLimits::default()
     };
     client.set_quota(&project, &limits).await.unwrap();
-    say(
+    record_error(
         "too many",
-        client.create_volume(&project, &wanted("x", "local", 1)).await,
+        client.create_volume(&project, &volume_request("x", "local", 1)).await,
     );
-    say(
+    record_error(
         "too large",
         client.resize_volume(&project, &name("local"), 6 * MIB).await,
     );
@@ -289,7 +289,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
         .resize_volume(&project, &name("local"), 5 * MIB)
         .await
         .unwrap();
-    let known: Vec<(String, String)> = client
+    let placeholders: Vec<(String, String)> = client
         .all_vms(&project, 10)
         .await
         .unwrap()
@@ -304,8 +304,8 @@ async fn what_cannot_be_is_refused_and_says_why() {
                 .map(|v| (v.id.to_string(), format!("<{}>", v.name))),
         )
         .collect();
-    for (id, shown) in known {
-        said = said.replace(&id, &shown);
+    for (id, placeholder) in placeholders {
+        errors = errors.replace(&id, &placeholder);
     }
     expect_test::expect![[r#"
         no node: FailedPrecondition: no reachable node has `local` storage; check `hearth node list`
@@ -327,15 +327,15 @@ async fn what_cannot_be_is_refused_and_says_why() {
         smaller: InvalidArgument: the volume has 4 MiB and cannot shrink; create a smaller one and copy the data
         too many: ResourceExhausted: the project has 2 volumes, and its quota is 2; request less, delete unused resources or ask for a higher quota; see `hearth quota show`
         too large: ResourceExhausted: the project's volumes use 8 MiB, its quota is 9 MiB, and 2 MiB more were requested; request less, delete unused resources or ask for a higher quota; see `hearth quota show`
-    "#]].assert_eq(&said);
+    "#]].assert_eq(&errors);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_guest_that_keeps_its_volume_keeps_it_and_the_operation_says_so() {
+async fn a_detach_fails_if_the_guest_does_not_release_the_volume() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
-    until("the node registers", async || {
+    let (server, client, project) = cluster.start_default_server().await;
+    let agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], WITH_VOLUMES).await;
+    wait_until("the node registers", async || {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
@@ -343,39 +343,39 @@ async fn a_guest_that_keeps_its_volume_keeps_it_and_the_operation_says_so() {
         .create_vm(&project, &VmCreate::new("a", "tiny"), None)
         .await
         .unwrap();
-    settled(&client, &project, "a").await;
+    wait_until_settled(&client, &project, "a").await;
     client
-        .create_volume(&project, &wanted("data", "shared", 4))
+        .create_volume(&project, &volume_request("data", "shared", 4))
         .await
         .unwrap();
-    is(&client, &project, "data", VolumeState::Available).await;
+    wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
     client.attach_volume(&project, &name("data"), "a").await.unwrap();
-    is(&client, &project, "data", VolumeState::Attached).await;
-    agent.memory.lock().unwrap().clinging = true;
+    wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
+    agent.state.lock().unwrap().refuses_detach = true;
     let detached = client.detach_volume(&project, &name("data")).await.unwrap();
-    let (state, why) = ended(&client, &project, &detached).await;
+    let (state, error) = wait_for_outcome(&client, &project, &detached).await;
     assert_eq!(
-        (state, why.as_str()),
+        (state, error.as_str()),
         (OperationState::Failed, "it is still attached: it is mounted")
     );
-    is(&client, &project, "data", VolumeState::Attached).await;
-    agent.memory.lock().unwrap().clinging = false;
+    wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
+    agent.state.lock().unwrap().refuses_detach = false;
     let detached = client.detach_volume(&project, &name("data")).await.unwrap();
-    assert_eq!(ended(&client, &project, &detached).await.0, OperationState::Done);
-    is(&client, &project, "data", VolumeState::Available).await;
+    assert_eq!(wait_for_outcome(&client, &project, &detached).await.0, OperationState::Done);
+    wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_that_want_a_volume_at_once_one_gets_it_and_the_quota_is_exact() {
+async fn concurrent_creates_respect_the_quota_and_only_one_concurrent_attach_wins() {
     const VMS: usize = 4;
     const VOLUMES: usize = 12;
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let second = cluster.server("vmc-2").await;
-    let token = cluster.user("rita", iam_client::Role::Admin, iam_client::Node::Root);
-    let other = cluster.client(&second, &token);
-    let _agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
-    until("the node registers", async || {
+    let (server, client, project) = cluster.start_default_server().await;
+    let second_server = cluster.start_server("vmc-2").await;
+    let token = cluster.user_token("rita", iam_client::Role::Admin, iam_client::Node::Root);
+    let second_client = cluster.client(&second_server, &token);
+    let _agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], WITH_VOLUMES).await;
+    wait_until("the node registers", async || {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
@@ -391,24 +391,24 @@ async fn of_many_that_want_a_volume_at_once_one_gets_it_and_the_quota_is_exact()
     };
     client.set_quota(&project, &limits).await.unwrap();
     let creates = (0..VOLUMES).map(|number| {
-        let client = if number % 2 == 0 { &client } else { &other };
+        let client = if number % 2 == 0 { &client } else { &second_client };
         let project = &project;
         async move {
             client
-                .create_volume(project, &wanted(&format!("v{number}"), "shared", 1))
+                .create_volume(project, &volume_request(&format!("v{number}"), "shared", 1))
                 .await
         }
     });
-    let made = futures::future::join_all(creates).await;
-    let fit: Vec<&Volume> = made.iter().flatten().collect();
-    assert_eq!(fit.len(), 7, "{made:?}");
-    for error in made.iter().filter_map(|result| result.as_ref().err()) {
+    let results = futures::future::join_all(creates).await;
+    let created: Vec<&Volume> = results.iter().flatten().collect();
+    assert_eq!(created.len(), 7, "{results:?}");
+    for error in results.iter().filter_map(|result| result.as_ref().err()) {
         assert_eq!(error.kind(), Some(ErrorKind::ResourceExhausted), "{error}");
     }
     assert_eq!(client.get_quota(&project).await.unwrap().volumes_used, 7);
-    let volume = fit[0].name.clone();
+    let volume = created[0].name.clone();
     let attaches = (0..VMS).map(|vm| {
-        let client = if vm % 2 == 0 { &client } else { &other };
+        let client = if vm % 2 == 0 { &client } else { &second_client };
         let project = &project;
         let volume = &volume;
         async move { client.attach_volume(project, volume, &format!("vm{vm}")).await }
@@ -419,18 +419,18 @@ async fn of_many_that_want_a_volume_at_once_one_gets_it_and_the_quota_is_exact()
         1,
         "{attached:?}"
     );
-    is(&client, &project, volume.as_str(), VolumeState::Attached).await;
-    let having = client.all_vms(&project, 10).await.unwrap();
-    assert_eq!(having.iter().filter(|vm| !vm.volumes.is_empty()).count(), 1);
+    wait_for_volume_state(&client, &project, volume.as_str(), VolumeState::Attached).await;
+    let vms = client.all_vms(&project, 10).await.unwrap();
+    assert_eq!(vms.iter().filter(|vm| !vm.volumes.is_empty()).count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
+async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
     let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let one = SimAgent::start(&cluster, "node1", vec![server.endpoint()], KEEPS).await;
-    let two = SimAgent::start(&cluster, "node2", vec![server.endpoint()], KEEPS).await;
-    until("the nodes register", async || {
+    let (server, client, project) = cluster.start_default_server().await;
+    let agent1 = SimAgent::start(&cluster, "node1", vec![server.endpoint()], WITH_VOLUMES).await;
+    let agent2 = SimAgent::start(&cluster, "node2", vec![server.endpoint()], WITH_VOLUMES).await;
+    wait_until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
     })
     .await;
@@ -438,20 +438,20 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         .create_vm(&project, &vm_on("a", "node2"), None)
         .await
         .unwrap();
-    settled(&client, &project, "a").await;
+    wait_until_settled(&client, &project, "a").await;
     client
-        .create_volume(&project, &wanted("data", "shared", 4))
+        .create_volume(&project, &volume_request("data", "shared", 4))
         .await
         .unwrap();
-    let data = is(&client, &project, "data", VolumeState::Available).await;
+    let data = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
     client.attach_volume(&project, &name("data"), "a").await.unwrap();
-    is(&client, &project, "data", VolumeState::Attached).await;
+    wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
     let snapshot = VolumeCreate {
         source: Some("data".to_owned()),
         snapshot: true,
-        ..wanted("monday", "", 0)
+        ..volume_request("monday", "", 0)
     };
-    two.memory.lock().unwrap().lazy = true;
+    agent2.state.lock().unwrap().defers_volume_tasks = true;
     client.create_volume(&project, &snapshot).await.unwrap();
     let queued = client
         .delete_vm(&project, &name("a"))
@@ -459,29 +459,29 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         .unwrap()
         .operation
         .unwrap();
-    let waiting = client
+    let detail = client
         .get_operation(&project, &queued)
         .await
         .unwrap()
         .detail
         .unwrap();
-    assert!(waiting.contains("`monday` is still being copied"), "{waiting}");
-    two.work_now().await;
-    gone(&client, &project, "a").await;
-    let monday = is(&client, &project, "monday", VolumeState::Available).await;
+    assert!(detail.contains("`monday` is still being copied"), "{detail}");
+    agent2.run_deferred_tasks().await;
+    wait_until_deleted(&client, &project, "a").await;
+    let monday = wait_for_volume_state(&client, &project, "monday", VolumeState::Available).await;
     assert_eq!(
         (monday.snapshot, monday.source.as_deref(), monday.size_bytes),
         (true, Some("data"), 4 * MIB)
     );
     assert_eq!(
-        two.memory.lock().unwrap().copied.get(&monday.id.to_string()),
+        agent2.state.lock().unwrap().copy_sources.get(&monday.id.to_string()),
         Some(&data.id.to_string())
     );
     client
         .create_vm(&project, &vm_on("b", "node1"), None)
         .await
         .unwrap();
-    settled(&client, &project, "b").await;
+    wait_until_settled(&client, &project, "b").await;
     for result in [
         client.attach_volume(&project, &name("monday"), "b").await,
         client.resize_volume(&project, &name("monday"), 8 * MIB).await,
@@ -490,48 +490,48 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         assert!(error.to_string().contains("snapshots are read-only"), "{error}");
     }
     client.delete_volume(&project, &name("data")).await.unwrap();
-    is_gone(&client, &project, "data").await;
-    let back = VolumeCreate {
+    wait_until_volume_deleted(&client, &project, "data").await;
+    let restored = VolumeCreate {
         source: Some("monday".to_owned()),
-        ..wanted("back", "", 6)
+        ..volume_request("back", "", 6)
     };
-    for agent in [&one, &two] {
-        agent.memory.lock().unwrap().lazy = true;
+    for agent in [&agent1, &agent2] {
+        agent.state.lock().unwrap().defers_volume_tasks = true;
     }
-    client.create_volume(&project, &back).await.unwrap();
-    let refused = client.delete_volume(&project, &name("monday")).await.unwrap_err();
+    client.create_volume(&project, &restored).await.unwrap();
+    let rejection = client.delete_volume(&project, &name("monday")).await.unwrap_err();
     assert!(
-        refused.to_string().contains("still being copied from it"),
-        "{refused}"
+        rejection.to_string().contains("still being copied from it"),
+        "{rejection}"
     );
-    one.work_now().await;
-    two.work_now().await;
-    let back = is(&client, &project, "back", VolumeState::Available).await;
+    agent1.run_deferred_tasks().await;
+    agent2.run_deferred_tasks().await;
+    let restored = wait_for_volume_state(&client, &project, "back", VolumeState::Available).await;
     assert_eq!(
-        (back.snapshot, back.size_bytes, back.class.as_str()),
+        (restored.snapshot, restored.size_bytes, restored.class.as_str()),
         (false, 6 * MIB, "shared")
     );
     client.attach_volume(&project, &name("back"), "b").await.unwrap();
-    is(&client, &project, "back", VolumeState::Attached).await;
-    let nothing = VolumeCreate {
+    wait_for_volume_state(&client, &project, "back", VolumeState::Attached).await;
+    let without_source = VolumeCreate {
         snapshot: true,
-        ..wanted("x", "", 0)
+        ..volume_request("x", "", 0)
     };
-    let refused = client.create_volume(&project, &nothing).await.unwrap_err();
+    let rejection = client.create_volume(&project, &without_source).await.unwrap_err();
     assert!(
-        refused.to_string().contains("a snapshot needs a source volume"),
-        "{refused}"
+        rejection.to_string().contains("a snapshot needs a source volume"),
+        "{rejection}"
     );
     for (volume, vm) in [("monday", None), ("back", Some("b"))] {
         if let Some(vm) = vm {
-            deleted(&client, &project, vm).await;
-            is(&client, &project, volume, VolumeState::Available).await;
+            delete_vm_and_wait(&client, &project, vm).await;
+            wait_for_volume_state(&client, &project, volume, VolumeState::Available).await;
         }
         client.delete_volume(&project, &name(volume)).await.unwrap();
-        is_gone(&client, &project, volume).await;
+        wait_until_volume_deleted(&client, &project, volume).await;
     }
-    until("all keys are deleted", async || {
-        cluster.keys_of_vms().await.is_empty().then_some(())
+    wait_until("all keys are deleted", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
     })
     .await;
 }

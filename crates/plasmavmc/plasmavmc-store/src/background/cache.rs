@@ -19,12 +19,12 @@ pub trait Cache: Send {
 impl BackgroundTask {
     pub fn cache(name: &'static str, client: &Client, cache: Box<dyn Cache>) -> Self {
         Self::new(name, (client.clone(), cache), |(client, cache)| {
-            Box::pin(follow(client, &mut **cache))
+            Box::pin(load_and_watch(client, &mut **cache))
         })
     }
 }
 
-async fn follow(client: &Client, cache: &mut dyn Cache) -> PassResult {
+async fn load_and_watch(client: &Client, cache: &mut dyn Cache) -> PassResult {
     let mut watches = Vec::new();
     let mut listings = Vec::new();
     for prefix in cache.prefixes() {

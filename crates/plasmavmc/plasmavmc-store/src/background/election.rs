@@ -11,7 +11,7 @@ use crate::while_doing;
 
 const KEY: &str = "/plasmavmc/v1/leadership";
 /// Time to live of the leader's lease, in seconds. An unresponsive leader is replaced when it expires.
-const LEASE_S: i64 = 10;
+const LEASE_TTL_S: i64 = 10;
 
 /// One period during which this server is the leader.
 #[derive(Clone, Debug)]
@@ -51,10 +51,10 @@ impl Candidate {
             .replace_lease()
             .await
             .map_err(while_doing("taking a lease"))?;
-        let mut alive = lease.keep_alive_in(&self.tasks);
+        let mut keep_alive = lease.keep_alive_in(&self.tasks);
         tokio::select! {
-            ended = self.lead(&lease) => ended.map_err(while_doing("leading"))?,
-            () = alive.lost() => {}
+            result = self.lead(&lease) => result.map_err(while_doing("leading"))?,
+            () = keep_alive.lost() => {}
         }
         Ok(Next::Again)
     }
@@ -67,7 +67,7 @@ impl Candidate {
     /// forever.
     async fn replace_lease(&mut self) -> Result<Lease, Error> {
         let stale = match self.lease {
-            Some(own) => Some(own),
+            Some(previous) => Some(previous),
             None => {
                 let holder = self.client.get(KEY).await?;
                 holder
@@ -81,7 +81,7 @@ impl Candidate {
                 revoked => revoked?,
             }
         }
-        let lease = self.client.lease_grant(LEASE_S).await?;
+        let lease = self.client.lease_grant(LEASE_TTL_S).await?;
         self.lease = Some(lease.id());
         Ok(lease)
     }

@@ -23,7 +23,7 @@ pub use self::cache::Cache;
 pub use self::election::Term;
 
 /// Polling period for tasks that must not rely on a watch alone, because a watch can stall without an error.
-pub const SAFETY_NET: Duration = Duration::from_secs(30);
+pub const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// The minimum and maximum wait for [`Next::OnChange`].
@@ -60,7 +60,7 @@ pub struct BackgroundTask {
     prefixes: Vec<&'static str>,
     signals: Vec<BoxStream<'static, ()>>,
     period: Option<Duration>,
-    pace: Option<Duration>,
+    min_interval: Option<Duration>,
     max_backoff: Duration,
 }
 
@@ -72,7 +72,7 @@ impl BackgroundTask {
             prefixes: Vec::new(),
             signals: Vec::new(),
             period: None,
-            pace: None,
+            min_interval: None,
             max_backoff: DEFAULT_MAX_BACKOFF,
         }
     }
@@ -96,8 +96,8 @@ impl BackgroundTask {
         self
     }
 
-    pub const fn at_most_every(mut self, pace: Duration) -> Self {
-        self.pace = Some(pace);
+    pub const fn at_most_every(mut self, interval: Duration) -> Self {
+        self.min_interval = Some(interval);
         self
     }
 
@@ -125,7 +125,7 @@ impl BackgroundTask {
         let triggered = Notify::new();
         let mut watches = Vec::new();
         for prefix in &self.prefixes {
-            watches.push(notify_of_keys(client, prefix, &triggered));
+            watches.push(notify_on_key_changes(client, prefix, &triggered));
         }
         let mut signals = select_all(std::mem::take(&mut self.signals));
         let signals = async {
@@ -144,10 +144,10 @@ impl BackgroundTask {
                     backoff = MIN_BACKOFF;
                     tokio::select! {
                         () = triggered.notified() => {}
-                        () = due(client, next, self.period) => {}
+                        () = wait_until_due(client, next, self.period) => {}
                     }
-                    if let Some(pace) = self.pace {
-                        next_tick(pace).await;
+                    if let Some(interval) = self.min_interval {
+                        next_tick(interval).await;
                     }
                 }
                 Err(error) => {
@@ -161,7 +161,7 @@ impl BackgroundTask {
     }
 }
 
-async fn due(client: &Client, next: Next, period: Option<Duration>) {
+async fn wait_until_due(client: &Client, next: Next, period: Option<Duration>) {
     match (next, period) {
         (Next::Again, _) => {}
         (Next::Idle, Some(period)) => next_tick(period).await,
@@ -175,7 +175,7 @@ async fn due(client: &Client, next: Next, period: Option<Duration>) {
 
 /// Notifies `triggered` of changes under `prefix`. A new watch starts with a listing, which counts as a
 /// change, so nothing is missed between watches.
-async fn notify_of_keys(client: &Client, prefix: &'static str, triggered: &Notify) {
+async fn notify_on_key_changes(client: &Client, prefix: &'static str, triggered: &Notify) {
     let mut updates = client.list_watch(prefix);
     loop {
         match updates.next().await {

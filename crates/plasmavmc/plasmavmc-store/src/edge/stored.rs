@@ -58,7 +58,7 @@ impl From<EdgeRecord> for StoredEdge {
         let (node_addresses, floating_ips) = record
             .floating_ips
             .into_iter()
-            .partition(|(_, ip)| ip.allocation.is_nodes);
+            .partition(|(_, ip)| ip.allocation.is_node_address);
         Self {
             version: record.version,
             project: record.project,

@@ -24,7 +24,8 @@ const KEY: &str = "/plasmavmc/v1/cluster/info";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRecord {
     version: u32,
-    pub chainfire: u64,
+    #[serde(rename = "chainfire")]
+pub chainfire_cluster_id: u64,
     /// The records may come from a backup.
     pub restored: bool,
     /// Records up to this revision come from the backup. 0 if no restore is known.
@@ -34,15 +35,16 @@ pub struct ClusterRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at_ms: Option<i64>,
     /// Nodes that have not connected since the restore.
-    unheard: BTreeSet<Name>,
+    #[serde(rename = "unheard")]
+unreported_nodes: BTreeSet<Name>,
 }
 
 impl Record for ClusterRecord {}
 
 impl Store {
     /// Returns the record for the current Chainfire cluster, and creates it on the first call after a
-    /// restore. `heard` names a node that has just connected and is no longer awaited.
-    pub async fn cluster(&self, heard: Option<&Name>) -> Result<ClusterRecord, StoreError> {
+    /// restore. `connected_node` names a node that has just connected and is no longer awaited.
+    pub async fn cluster(&self, connected_node: Option<&Name>) -> Result<ClusterRecord, StoreError> {
         const DOING: &str = "looking for a restore";
         retry(DOING, || async {
             let request = RangeRequest {
@@ -50,27 +52,27 @@ impl Store {
                 ..RangeRequest::default()
             };
             let reply = self.client().range(request).await.map_err(while_doing(DOING))?;
-            let (chainfire, revision) = reply
+            let (cluster_id, revision) = reply
                 .header
                 .map_or((0, 0), |header| (header.cluster_id, header.revision));
             let stored = reply.kvs.into_iter().next().map(KeyValue::from);
             let stored = stored.as_ref().map(decode::<ClusterRecord>).transpose()?;
             let mut record = match &stored {
-                Some(stored) if stored.value.chainfire == chainfire => stored.value.clone(),
+                Some(stored) if stored.value.chainfire_cluster_id == cluster_id => stored.value.clone(),
                 _ => {
                     let nodes = self.nodes().await?;
-                    let unheard = nodes.iter().filter(|node| stored.is_some() || node.alive);
+                    let awaited = nodes.iter().filter(|node| stored.is_some() || node.alive);
                     ClusterRecord {
                         version: VERSION,
-                        chainfire,
+                        chainfire_cluster_id: cluster_id,
                         restored: stored.is_some() || !nodes.is_empty(),
                         restored_revision: stored.as_ref().map_or(0, |_| revision),
                         restored_at_ms: stored.as_ref().map(|_| now_ms()),
-                        unheard: unheard.map(|node| node.name.clone()).collect(),
+                        unreported_nodes: awaited.map(|node| node.name.clone()).collect(),
                     }
                 }
             };
-            record.unheard.retain(|node| Some(node) != heard);
+            record.unreported_nodes.retain(|node| Some(node) != connected_node);
             if stored.as_ref().is_some_and(|stored| stored.value == record) {
                 return Ok(Some(record));
             }
@@ -93,7 +95,7 @@ impl Store {
     /// cordoning or deleting it.
     pub async fn awaited_nodes(&self) -> Result<Vec<Name>, StoreError> {
         let mut awaited = Vec::new();
-        for name in self.cluster(None).await?.unheard {
+        for name in self.cluster(None).await?.unreported_nodes {
             if self
                 .node(&name)
                 .await?
@@ -127,9 +129,9 @@ impl Store {
         } else {
             1
         };
-        let mut taken = self.network_numbers().await?;
+        let mut used = self.network_numbers().await?;
         let orphans = self.orphan_vms().await?;
-        taken.extend(
+        used.extend(
             orphans
                 .iter()
                 .flat_map(|orphan| orphan.value.vm.ports())
@@ -137,6 +139,6 @@ impl Store {
         );
         Ok((first..=u16::MAX)
             .chain(1..first)
-            .find(|number| !taken.contains(number)))
+            .find(|number| !used.contains(number)))
     }
 }

@@ -15,8 +15,8 @@ use plasmavmc_core::StorageClass;
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Desired, Holder, Resources, Volume};
 
-use super::spec::{power_generation, spent_epoch};
-use crate::migration::{evicted, regrouped};
+use super::spec::{power_generation, aborted_epoch};
+use crate::migration::{migration_eviction_record, group_membership_writes};
 use crate::operation::OperationRef;
 use crate::records::{EvictedRecord, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
@@ -28,58 +28,58 @@ const DOING: &str = "bringing a record up to date with its node";
 const INTERRUPTED: &str = "interrupted by a restore of Chainfire";
 
 /// Returns the updated record of a VM if `node`'s last assignment is newer than the record.
-fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecord> {
-    let same_place = held.epoch == record.placed.epoch && record.placed.node == *node;
-    let ahead = held.generation > record.generation
-        || held.resets > record.resets
-        || held.spent_epoch > record.spent_epoch;
-    if !(held.epoch > record.placed.epoch || (same_place && ahead)) {
+fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> Option<VmRecord> {
+    let same_place = reported.epoch == record.placement.epoch && record.placement.node == *node;
+    let is_node_ahead = reported.generation > record.generation
+        || reported.resets > record.resets
+        || reported.spent_epoch > record.aborted_epoch;
+    if !(reported.epoch > record.placement.epoch || (same_place && is_node_ahead)) {
         return None;
     }
     let mut after = record.clone();
-    after.generation = record.generation.max(held.generation) + 1;
-    after.resets = record.resets.max(held.resets);
-    after.snapshots = record.snapshots.recovered(held.snapshots.as_ref());
-    if let Some(plan) = &held.disks {
+    after.generation = record.generation.max(reported.generation) + 1;
+    after.resets = record.resets.max(reported.resets);
+    after.snapshots = record.snapshots.recover_from_plan(reported.snapshots.as_ref());
+    if let Some(plan) = &reported.disks {
         after.disks.files = Some(plan.files.iter().cloned().collect());
-        after.disks.moved = Some(plan.moved.clone()).filter(|id| !id.is_empty());
+        after.disks.last_move_id = Some(plan.moved.clone()).filter(|id| !id.is_empty());
     }
     // The root disk has been moved into a volume since the backup, and must not be created again.
-    if record.boot_volume().is_none() && held.spec.as_ref().is_some_and(|spec| spec.boot_volume.is_some()) {
+    if record.boot_volume().is_none() && reported.spec.as_ref().is_some_and(|spec| spec.boot_volume.is_some()) {
         after
             .disks
             .files
             .get_or_insert_default()
             .insert(ROOT_FILE.to_owned());
     }
-    after.placed.node = node.clone();
-    after.placed.epoch = held.epoch;
-    let under_way = after.migration.take().map(|moving| moving.way.epoch);
-    let given_up = under_way.filter(|epoch| *epoch > held.epoch).unwrap_or(0);
-    after.spent_epoch = record.spent_epoch.max(spent_epoch(held)).max(given_up);
+    after.placement.node = node.clone();
+    after.placement.epoch = reported.epoch;
+    let migration_epoch = after.migration.take().map(|migration| migration.state.epoch);
+    let abandoned_epoch = migration_epoch.filter(|epoch| *epoch > reported.epoch).unwrap_or(0);
+    after.aborted_epoch = record.aborted_epoch.max(aborted_epoch(reported)).max(abandoned_epoch);
     if record.desired == Desired::Deleted && after.disks.trash_item.take().is_some() {
-        after.desired = if held.power() == Power::On {
+        after.desired = if reported.power() == Power::On {
             Desired::Running
         } else {
             Desired::Stopped
         };
-        after.forced = held.power() == Power::OffForced;
+        after.forced = reported.power() == Power::OffForced;
     }
     // Start or restart the guest only if the desired state in the backup differs from the node's.
-    let same_power = (after.desired == Desired::Running) == (held.power() == Power::On);
+    let same_power = (after.desired == Desired::Running) == (reported.power() == Power::On);
     after.power_generation = if same_power {
-        power_generation(held)
+        power_generation(reported)
     } else {
         after.generation
     };
-    let rescue = held.spec.as_ref().and_then(|spec| spec.rescue.as_ref());
+    let rescue = reported.spec.as_ref().and_then(|spec| spec.rescue.as_ref());
     let same_boot = rescue.map(|image| &image.sha256) == record.rescue.as_ref().map(|image| &image.sha256);
     after.boot_generation = if same_boot {
-        held.boot_generation
+        reported.boot_generation
     } else {
         after.generation
     };
-    if let Some(spec) = &held.spec {
+    if let Some(spec) = &reported.spec {
         // A disk cannot shrink, and a different instance ID would make cloud-init run again.
         after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
         after.updates.guest_data_revision = spec.guest_data_revision;
@@ -104,44 +104,44 @@ fn location(node: &Name, class: &str, pool: &str) -> Option<Location> {
 }
 
 /// Returns the updated state of a volume if its file on `node` is newer than the record.
-fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volume> {
-    let at = location(node, &held.class, &held.pool)?;
-    if volume.deleting && volume.trash_item.is_some() && held.epoch > volume.highest_epoch() {
+fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option<Volume> {
+    let reported_location = location(node, &reported.class, &reported.pool)?;
+    if volume.deleting && volume.trash_item.is_some() && reported.epoch > volume.highest_epoch() {
         let restored = Volume {
             deleting: false,
             trash_item: None,
             ..volume.freed()
         };
-        return volume_after(&restored, node, held);
+        return updated_volume(&restored, node, reported);
     }
-    if at != volume.location() || volume.moving.is_some() {
+    if reported_location != volume.location() || volume.moving.is_some() {
         // A copy with a higher epoch than any in the record can only come from a move that happened after the
         // backup.
         let stays_attached =
-            volume.vm().is_some() && (at.node.is_none() || at.node.as_deref() == volume.holder_node());
-        let mut found = if stays_attached {
+            volume.vm().is_some() && (reported_location.node.is_none() || reported_location.node.as_deref() == volume.holder_node());
+        let mut updated = if stays_attached {
             volume.clone()
         } else {
             volume.freed()
         };
-        found.epoch = held.epoch;
-        found.size_bytes = volume.size_bytes.max(held.size_bytes >> 20 << 20);
+        updated.epoch = reported.epoch;
+        updated.size_bytes = volume.size_bytes.max(reported.size_bytes >> 20 << 20);
         let holder = volume
             .holder_node()
             .filter(|_| stays_attached)
             .unwrap_or(node.as_str());
-        return (held.epoch > volume.highest_epoch()).then(|| found.relocated(at, holder).0);
+        return (reported.epoch > volume.highest_epoch()).then(|| updated.relocated(reported_location, holder).0);
     }
     // Likewise, a root disk may have become this volume after the backup. It must not be deleted as an
     // unfinished copy.
-    if volume.deleting && !volume.made && volume.copy_epoch.is_some_and(|epoch| held.epoch > epoch) {
+    if volume.deleting && !volume.provisioned && volume.copy_epoch.is_some_and(|epoch| reported.epoch > epoch) {
         return Some(
             Volume {
                 deleting: false,
-                epoch: held.epoch,
+                epoch: reported.epoch,
                 ..volume.freed()
             }
-            .relocated(at, node.as_str())
+            .relocated(reported_location, node.as_str())
             .0,
         );
     }
@@ -150,14 +150,14 @@ fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volum
         Holder::Keeper { node } | Holder::Vm { node, .. } => Some(node),
     };
     // Two nodes must never open a file in the same epoch.
-    let epoch = held.epoch + u64::from(opener.is_some_and(|node| *node != held.opened_by));
+    let epoch = reported.epoch + u64::from(opener.is_some_and(|node| *node != reported.opened_by));
     // A file may be slightly larger than requested. Requested sizes are whole MiB, so round down.
-    let size_bytes = held.size_bytes >> 20 << 20;
+    let size_bytes = reported.size_bytes >> 20 << 20;
     (epoch > volume.epoch || size_bytes > volume.size_bytes).then(|| Volume {
         epoch: epoch.max(volume.epoch),
         size_bytes: size_bytes.max(volume.size_bytes),
-        seen_bytes: held.size_bytes,
-        made: true,
+        observed_bytes: reported.size_bytes,
+        provisioned: true,
         ..volume.clone()
     })
 }
@@ -168,9 +168,9 @@ impl Store {
         &self,
         node: &Name,
         record: &VmRecord,
-        held: &Assignment,
+        reported: &Assignment,
     ) -> Result<(), StoreError> {
-        if vm_after(record, node, held).is_none() {
+        if updated_vm_record(record, node, reported).is_none() {
             return Ok(());
         }
         retry(DOING, || async {
@@ -180,11 +180,11 @@ impl Store {
             else {
                 return Ok(Some(()));
             };
-            if stored.value.disks.moving.is_some() {
+            if stored.value.disks.current_move.is_some() {
                 self.abort_move_of(&stored.value, INTERRUPTED).await?;
                 return Ok(None);
             }
-            let Some(mut after) = vm_after(&stored.value, node, held) else {
+            let Some(mut after) = updated_vm_record(&stored.value, node, reported) else {
                 return Ok(Some(()));
             };
             if after.desired != stored.value.desired
@@ -192,15 +192,15 @@ impl Store {
             {
                 return Ok(None);
             }
-            let write_set = if stored.value.placed.node == *node {
+            let write_set = if stored.value.placement.node == *node {
                 let claim = after.claim();
-                self.claiming(node, |alloc| alloc.resize(record.id, claim))
+                self.update_claims_writes(node, |alloc| alloc.resize(record.id, claim))
                     .await?
             } else {
-                self.relocating(&stored.value, &mut after, held).await?
+                self.relocate_vm_writes(&stored.value, &mut after, reported).await?
             };
             if self.change_desired(&stored, &after, write_set).await? {
-                tracing::warn!(vm = %record.id, %node, epoch = held.epoch, "VM record was outdated");
+                tracing::warn!(vm = %record.id, %node, epoch = reported.epoch, "VM record was outdated");
                 return Ok(Some(()));
             }
             Ok(None)
@@ -214,27 +214,27 @@ impl Store {
         project: ProjectId,
         operation: Option<OperationRef>,
     ) -> Result<bool, StoreError> {
-        let why = "withdrawn, because the data was restored from the trash after Chainfire's backup";
-        let change = self.changing_operations(project, operation, |open| {
-            open.clone().end(Some(why.to_owned()), now_ms())
+        let reason = "withdrawn, because the data was restored from the trash after Chainfire's backup";
+        let change = self.open_operation_updates(project, operation, |open| {
+            open.clone().end(Some(reason.to_owned()), now_ms())
         });
         self.commit(DOING, change.await?).await
     }
 
     /// Returns the writes that move a VM's records to the node that reported it. The sweep releases its claim
     /// on the old node.
-    async fn relocating(
+    async fn relocate_vm_writes(
         &self,
         before: &VmRecord,
         after: &mut VmRecord,
-        held: &Assignment,
+        reported: &Assignment,
     ) -> Result<WriteSet, StoreError> {
-        let from = &before.placed.node;
-        let to = after.placed.node.clone();
-        let basis = self.basis(before.project_id, &before.groups).await?;
-        let mut write_set = regrouped(before, &basis, &to)?;
+        let from = &before.placement.node;
+        let to = after.placement.node.clone();
+        let inputs = self.placement_inputs(before.project_id, &before.groups).await?;
+        let mut write_set = group_membership_writes(before, &inputs, &to)?;
         write_set = write_set.and(
-            self.claiming(&to, |alloc| alloc.restore(before.id, after.claim()))
+            self.update_claims_writes(&to, |alloc| alloc.restore(before.id, after.claim()))
                 .await?,
         );
         write_set.writes.extend([
@@ -243,13 +243,13 @@ impl Store {
                 &keys::evicted(from, before.id),
                 &EvictedRecord {
                     migrated: false,
-                    ..evicted(before, before.placed.epoch)
+                    ..migration_eviction_record(before, before.placement.epoch)
                 },
             )?,
             Op::delete(keys::evicted(&to, before.id)),
         ]);
         write_set.writes.extend(after.redirect_replication(from)?);
-        let attached: Vec<_> = held
+        let attached: Vec<_> = reported
             .spec
             .iter()
             .flat_map(|spec| spec.boot_volume.iter().chain(&spec.volumes))
@@ -260,29 +260,29 @@ impl Store {
             };
             let volume = &stored.value.volume;
             // A local volume moved together with the VM, unless it was detached first.
-            let followed = || {
-                let found = attached.iter().find(|found| found.volume_id == id.to_string())?;
-                let ahead = Volume {
-                    epoch: found.epoch.max(volume.epoch),
+            let moved_with_vm = || {
+                let reported_volume = attached.iter().find(|reported_volume| reported_volume.volume_id == id.to_string())?;
+                let caught_up = Volume {
+                    epoch: reported_volume.epoch.max(volume.epoch),
                     ..volume.clone()
                 };
                 Some(
-                    ahead
-                        .relocated(location(&to, &found.class, &found.pool)?, to.as_str())
+                    caught_up
+                        .relocated(location(&to, &reported_volume.class, &reported_volume.pool)?, to.as_str())
                         .0,
                 )
             };
             let next = VolumeRecord {
                 volume: volume
                     .moved(to.as_str())
-                    .or_else(followed)
+                    .or_else(moved_with_vm)
                     .unwrap_or_else(|| volume.freed()),
                 ..stored.value.clone()
             };
             after.refresh_volume(&next);
             after
                 .volumes
-                .retain(|own| own.id != id || next.volume.vm().is_some());
+                .retain(|attachment| attachment.id != id || next.volume.vm().is_some());
             let key = keys::volume(before.project_id, id);
             write_set.guards.push(unchanged(&key, stored.revision));
             write_set.writes.push(encode(&key, &next)?);
@@ -296,16 +296,16 @@ impl Store {
         &self,
         node: &Name,
         record: &VolumeRecord,
-        held: &HeldVolume,
+        reported: &HeldVolume,
     ) -> Result<(), StoreError> {
-        if volume_after(&record.volume, node, held).is_none() {
+        if updated_volume(&record.volume, node, reported).is_none() {
             return Ok(());
         }
         retry(DOING, || async {
             let Some(stored) = self.volume(record.project_id, record.id).await? else {
                 return Ok(Some(()));
             };
-            let Some(volume) = volume_after(&stored.value.volume, node, held) else {
+            let Some(volume) = updated_volume(&stored.value.volume, node, reported) else {
                 return Ok(Some(()));
             };
             if stored.value.volume.moving.is_some() {
@@ -332,7 +332,7 @@ impl Store {
                 vm.generation += 1;
                 vm.refresh_volume(&after);
                 vm.volumes
-                    .retain(|own| own.id != after.id || own.boot || after.volume.vm().is_some());
+                    .retain(|attachment| attachment.id != after.id || attachment.boot || after.volume.vm().is_some());
                 vm
             });
             let change = VolumeChange {
@@ -344,7 +344,7 @@ impl Store {
                 write_set: WriteSet::default(),
             };
             if self.change_volume(change).await? {
-                tracing::warn!(volume = %record.id, epoch = held.epoch, "volume record was outdated");
+                tracing::warn!(volume = %record.id, epoch = reported.epoch, "volume record was outdated");
                 return Ok(Some(()));
             }
             Ok(None)
@@ -363,7 +363,7 @@ mod tests {
     fn volume() -> Volume {
         Volume {
             epoch: 5,
-            made: true,
+            provisioned: true,
             ..Volume::new(StorageClass::Local, "own", 2 * MIB).freed()
         }
     }
@@ -378,8 +378,8 @@ mod tests {
         }
     }
 
-    fn after(volume: &Volume, node: &str, held: &HeldVolume) -> Volume {
-        volume_after(volume, &node.parse().unwrap(), held).unwrap_or_else(|| volume.clone())
+    fn catch_up(volume: &Volume, node: &str, reported: &HeldVolume) -> Volume {
+        updated_volume(volume, &node.parse().unwrap(), reported).unwrap_or_else(|| volume.clone())
     }
 
     #[test]
@@ -394,13 +394,13 @@ mod tests {
                 copy_epoch,
                 ..volume()
             };
-            let found = after(&before, "other", &file(epoch));
-            assert_eq!(found.node.as_deref(), Some(node), "{copy_epoch:?}, {epoch}");
+            let updated = catch_up(&before, "other", &file(epoch));
+            assert_eq!(updated.node.as_deref(), Some(node), "{copy_epoch:?}, {epoch}");
         }
     }
 
     #[test]
-    fn a_deletion_is_withdrawn_only_for_data_that_was_used_since() {
+    fn deletion_is_cancelled_only_if_the_data_was_used_after_the_backup() {
         let purged = Volume {
             deleting: true,
             ..volume()
@@ -410,7 +410,7 @@ mod tests {
             ..purged.clone()
         };
         let unfinished_copy = Volume {
-            made: false,
+            provisioned: false,
             copy_epoch: Some(5),
             ..purged.clone()
         };
@@ -421,32 +421,32 @@ mod tests {
             (&unfinished_copy, 5, true),
             (&unfinished_copy, 6, false),
         ] {
-            let found = after(before, "own", &file(epoch));
-            assert_eq!(found.deleting, is_deleting, "{before:?}, {epoch}");
+            let updated = catch_up(before, "own", &file(epoch));
+            assert_eq!(updated.deleting, is_deleting, "{before:?}, {epoch}");
         }
     }
 
     #[test]
     fn a_holder_gets_a_later_epoch_than_another_node_that_has_opened_the_file() {
-        let before = volume().keep("own");
-        let mut held = file(before.epoch);
-        assert_eq!(after(&before, "own", &held).epoch, before.epoch);
-        held.opened_by = "other".to_owned();
-        assert_eq!(after(&before, "own", &held).epoch, before.epoch + 1);
+        let before = volume().assign_reconciler("own");
+        let mut reported = file(before.epoch);
+        assert_eq!(catch_up(&before, "own", &reported).epoch, before.epoch);
+        reported.opened_by = "other".to_owned();
+        assert_eq!(catch_up(&before, "own", &reported).epoch, before.epoch + 1);
     }
 
     #[test]
-    fn neither_the_epoch_nor_the_size_of_a_volume_falls() {
+    fn volume_epoch_and_size_never_decrease() {
         let mut older = file(4);
         older.size_bytes = 3 * MIB;
-        let found = after(&volume(), "own", &older);
-        assert_eq!(found.epoch, 5);
-        assert_eq!(found.size_bytes, 3 * MIB);
+        let updated = catch_up(&volume(), "own", &older);
+        assert_eq!(updated.epoch, 5);
+        assert_eq!(updated.size_bytes, 3 * MIB);
 
         let mut smaller = file(6);
         smaller.size_bytes = MIB;
-        let found = after(&volume(), "own", &smaller);
-        assert_eq!(found.epoch, 6);
-        assert_eq!(found.size_bytes, 2 * MIB);
+        let updated = catch_up(&volume(), "own", &smaller);
+        assert_eq!(updated.epoch, 6);
+        assert_eq!(updated.size_bytes, 2 * MIB);
     }
 }

@@ -12,10 +12,10 @@ use uuid::Uuid;
 
 use super::spec::created_at_ms;
 use crate::bridge::NO_PROJECT;
-use crate::node::no_claims;
+use crate::node::empty_alloc_record;
 use crate::port_claims::Claims;
 use crate::records::{
-    AllocRecord, ClaimRecord, NumberRecord, Record, VERSION, VmRecord, base_version, newest_version,
+    AllocRecord, ClaimRecord, NetworkNumberRecord, Record, VERSION, VmRecord, base_version, newest_version,
 };
 use crate::requests::WriteSet;
 use crate::security::claim_address;
@@ -75,7 +75,7 @@ impl OrphanVm {
 
     /// Converts the orphan to its API type. `project` is the current name of its former project, if that
     /// still exists.
-    pub fn wire(&self, project: Option<Name>) -> Orphan {
+    pub fn to_api(&self, project: Option<Name>) -> Orphan {
         let vm = &self.vm;
         Orphan {
             id: vm.id.to_string(),
@@ -83,8 +83,8 @@ impl OrphanVm {
             name: Some(vm.name.clone()),
             project_exists: project.is_some(),
             project: project.or_else(|| Some(vm.project.clone())),
-            node: vm.placed.node.clone(),
-            address: Some(vm.placed.address),
+            node: vm.placement.node.clone(),
+            address: Some(vm.placement.address),
             vcpus: vm.resources.vcpus,
             memory_bytes: vm.resources.memory_bytes,
             disk_bytes: vm.resources.disk_bytes,
@@ -104,13 +104,13 @@ impl crate::trash::TrashRecord {
         };
         Some(Orphan {
             id: self.id.to_string(),
-            ..orphan.wire(None)
+            ..orphan.to_api(None)
         })
     }
 }
 
 impl OrphanVolume {
-    pub fn wire(&self, attached_to: Option<VmId>) -> Orphan {
+    pub fn to_api(&self, attached_to: Option<VmId>) -> Orphan {
         Orphan {
             id: self.id.to_string(),
             kind: OrphanKind::Volume,
@@ -130,7 +130,7 @@ impl OrphanVolume {
 }
 
 /// An orphan of any kind.
-pub enum Found {
+pub enum OrphanEntry {
     Vm(Box<Stored<OrphanVm>>),
     Volume(Stored<OrphanVolume>),
     /// The superseded disk of a deleted project.
@@ -146,17 +146,17 @@ impl Store {
         self.list_all(VOLUMES).await
     }
 
-    pub async fn orphan(&self, id: Uuid) -> Result<Option<Found>, StoreError> {
+    pub async fn orphan(&self, id: Uuid) -> Result<Option<OrphanEntry>, StoreError> {
         if let Some(vm) = self.get(&vm_key(VmId::from_uuid(id))).await? {
-            return Ok(Some(Found::Vm(Box::new(vm))));
+            return Ok(Some(OrphanEntry::Vm(Box::new(vm))));
         }
         let volume = self.get(&volume_key(VolumeId::from_uuid(id))).await?;
-        Ok(volume.map(Found::Volume))
+        Ok(volume.map(OrphanEntry::Volume))
     }
 
     /// Applies `change` to a node's current claims and returns the write, guarded by the revision that was
     /// read.
-    pub async fn claiming(
+    pub async fn update_claims_writes(
         &self,
         node: &Name,
         change: impl FnOnce(&mut Alloc),
@@ -164,7 +164,7 @@ impl Store {
         let key = keys::node_alloc(node);
         let stored = self.get::<AllocRecord>(&key).await?;
         let (mut record, revision) =
-            stored.map_or_else(|| (no_claims(), 0), |stored| (stored.value, stored.revision));
+            stored.map_or_else(|| (empty_alloc_record(), 0), |stored| (stored.value, stored.revision));
         change(&mut record.alloc);
         Ok(WriteSet {
             guards: vec![unchanged(&key, revision)],
@@ -174,16 +174,16 @@ impl Store {
 
     /// Returns the writes that record an orphaned VM with its claims, and whether it conflicts with another
     /// owner. `revision` is that of its existing orphan record, or 0.
-    pub(crate) async fn recording_vm(
+    pub(crate) async fn record_orphan_vm_writes(
         &self,
         vm: &VmRecord,
         revision: i64,
     ) -> Result<(WriteSet, bool), StoreError> {
-        let address_key = keys::address(vm.network_number(), vm.placed.address);
+        let address_key = keys::address(vm.network_number(), vm.placement.address);
         let holder = self.get::<ClaimRecord>(&address_key).await?;
         let mut conflict = holder.as_ref().is_some_and(|holder| holder.value.vm != vm.id);
         let mut change = self
-            .claiming(&vm.placed.node, |alloc| alloc.restore(vm.id, vm.resources))
+            .update_claims_writes(&vm.placement.node, |alloc| alloc.restore(vm.id, vm.resources))
             .await?;
         for port in vm.ports() {
             let Some(number) = port.network_number() else {
@@ -191,7 +191,7 @@ impl Store {
             };
             let project = port.bridge().map_or(vm.project_id, |_| NO_PROJECT);
             let key = keys::network_number(number);
-            let owner = self.get::<NumberRecord>(&key).await?;
+            let owner = self.get::<NetworkNumberRecord>(&key).await?;
             conflict |= owner
                 .as_ref()
                 .is_some_and(|owner| owner.value.project_id != project);
@@ -200,7 +200,7 @@ impl Store {
                 .push(unchanged(&key, owner.map_or(0, |owner| owner.revision)));
         }
         match self
-            .claim_changes(vm.id, &Claims::new(), &vm.further_claims())
+            .claim_changes(vm.id, &Claims::new(), &vm.additional_claims())
             .await?
         {
             Ok(claims) if !conflict => change = change.and(claims),
@@ -225,7 +225,7 @@ impl Store {
     }
 
     /// Returns the writes that record an orphaned volume and, for a local one, its claim.
-    pub(crate) async fn recording_volume(
+    pub(crate) async fn record_orphan_volume_writes(
         &self,
         volume: &OrphanVolume,
         revision: i64,
@@ -240,25 +240,25 @@ impl Store {
         }
         let claim =
             |alloc: &mut Alloc| alloc.set_volume(volume.pool.as_deref(), volume.id, volume.size_bytes);
-        Ok(record.and(self.claiming(&volume.node, claim).await?))
+        Ok(record.and(self.update_claims_writes(&volume.node, claim).await?))
     }
 
     /// Deletes the records of a node's orphans that it no longer reports. The sweep releases their claims.
-    pub(crate) async fn forget_vanished(&self, node: &Name, held: &BTreeSet<&str>) -> Result<(), StoreError> {
+    pub(crate) async fn delete_vanished_orphans(&self, node: &Name, reported_ids: &BTreeSet<&str>) -> Result<(), StoreError> {
         let vms = self.orphan_vms().await?.into_iter().filter(|orphan| {
             let vm = &orphan.value.vm;
-            vm.placed.node == *node && !held.contains(vm.id.to_string().as_str())
+            vm.placement.node == *node && !reported_ids.contains(vm.id.to_string().as_str())
         });
         // A shared volume that this node does not report may merely be unmounted there.
         let volumes = self.orphan_volumes().await?.into_iter().filter(|orphan| {
             let volume = &orphan.value;
-            let here = volume.class == StorageClass::Local && volume.node == *node;
-            here && !held.contains(volume.id.to_string().as_str())
+            let is_local_to_node = volume.class == StorageClass::Local && volume.node == *node;
+            is_local_to_node && !reported_ids.contains(volume.id.to_string().as_str())
         });
         let vms = vms.map(|orphan| (vm_key(orphan.value.vm.id), orphan.revision));
         let volumes = volumes.map(|orphan| (volume_key(orphan.value.id), orphan.revision));
         for (key, revision) in vms.chain(volumes).collect::<Vec<_>>() {
-            self.commit("forgetting an orphan", forgetting(&key, revision))
+            self.commit("forgetting an orphan", delete_orphan_writes(&key, revision))
                 .await?;
         }
         Ok(())
@@ -266,7 +266,7 @@ impl Store {
 }
 
 /// Returns the write that deletes an orphan's record, guarded by `revision`.
-pub fn forgetting(key: &str, revision: i64) -> WriteSet {
+pub fn delete_orphan_writes(key: &str, revision: i64) -> WriteSet {
     WriteSet {
         guards: vec![unchanged(key, revision)],
         writes: vec![Op::delete(key)],
@@ -274,7 +274,7 @@ pub fn forgetting(key: &str, revision: i64) -> WriteSet {
 }
 
 /// Returns the write that creates a record, guarded by its absence.
-pub fn creating<T: Record>(key: &str, record: &T) -> Result<WriteSet, StoreError> {
+pub fn create_record_writes<T: Record>(key: &str, record: &T) -> Result<WriteSet, StoreError> {
     Ok(WriteSet {
         guards: vec![Compare::absent(key)],
         writes: vec![encode(key, record)?],

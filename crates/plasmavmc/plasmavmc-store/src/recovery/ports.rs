@@ -13,17 +13,17 @@ use crate::port::{Port, PortOptions};
 use crate::port_claims::{Claims, claims_of};
 use crate::records::{NetworkOptions, VmNetwork, VmRecord};
 use crate::requests::WriteSet;
-use crate::security::present;
+use crate::security::groups_exist_guards;
 use crate::{Store, StoreError, keys, unchanged};
 
 /// Rebuilds a port from an assignment's NIC; the inverse of `plasmavmc_hub::ports::nic`. `groups` are the IDs
 /// of its security groups.
-pub fn port(nic: &Nic, groups: &[String]) -> Option<Port> {
+pub fn port_from_nic(nic: &Nic, groups: &[String]) -> Option<Port> {
     let address: Ipv4Addr = nic.address.parse().ok()?;
     let mac: MacAddress = nic.mac.parse().ok()?;
     let names = || groups.iter().filter_map(|group| Some(group.split_once('/')?.1));
     let only_default = names().all(|name| name == DEFAULT_GROUP);
-    let named = names().filter(|_| !only_default).map(|name| name.parse().ok());
+    let group_names = names().filter(|_| !only_default).map(|name| name.parse().ok());
     let allowed = nic.allowed_addresses.iter().map(|allowed| {
         Some(AllowedAddress {
             range: allowed.range.parse().ok()?,
@@ -37,7 +37,7 @@ pub fn port(nic: &Nic, groups: &[String]) -> Option<Port> {
             _ => Some(network(nic, address)?),
         },
         address,
-        security_groups: named.collect::<Option<_>>()?,
+        security_groups: group_names.collect::<Option<_>>()?,
         options: PortOptions {
             serial: nic.serial,
             mac: Some(mac).filter(|mac| !mac.is_reserved()),
@@ -89,20 +89,20 @@ impl Store {
     /// Returns the writes that claim an adopted VM's additional addresses. Secondary NICs, MAC addresses and
     /// allowed addresses that the VM cannot keep are removed, with an entry in `notes` for each.
     ///
-    /// The caller has already set the network and address of NIC 0. `held` is the VM as its node reported it.
+    /// The caller has already set the network and address of NIC 0. `reported` is the VM as its node reported it.
     pub async fn adopt_ports(
         &self,
-        held: &VmRecord,
+        reported: &VmRecord,
         vm: &mut VmRecord,
         notes: &mut Vec<String>,
     ) -> Result<WriteSet, StoreError> {
         let project = vm.project_id;
         let networks = self.networks(project).await?;
-        let same_place =
-            (vm.network_number(), vm.placed.address) == (held.network_number(), held.placed.address);
+        let has_same_address =
+            (vm.network_number(), vm.placement.address) == (reported.network_number(), reported.placement.address);
         // A bridged port needs its MAC address even if its network has changed.
         let is_bridged = vm.primary_port().bridge().is_some();
-        if !((same_place || is_bridged) && self.is_free(vm, &vm.primary_port()).await?) {
+        if !((has_same_address || is_bridged) && self.can_claim_port(vm, &vm.primary_port()).await?) {
             let primary = &mut vm.nics.primary;
             notes.extend(
                 primary
@@ -119,20 +119,20 @@ impl Store {
         }
         let mut groups: BTreeSet<Name> = BTreeSet::new();
         for mut port in std::mem::take(&mut vm.nics.secondary) {
-            let known = self
+            let project_network = self
                 .network_of(project, &port)
                 .await?
-                .filter(|known| Some(known.number) == port.network_number());
-            let mut fits = (known.as_ref().map(|network| network.subnet)
+                .filter(|project_network| Some(project_network.number) == port.network_number());
+            let mut is_usable = (project_network.as_ref().map(|network| network.subnet)
                 == port.network.as_ref().map(|network| network.subnet)
-                || (known.is_some() && port.bridge().is_some()))
+                || (project_network.is_some() && port.bridge().is_some()))
                 && port.network_number() != vm.network_number()
-                && self.is_free(vm, &port).await?;
+                && self.can_claim_port(vm, &port).await?;
             for name in &port.security_groups {
-                fits &= self.security_group(project, name).await?.is_some();
+                is_usable &= self.security_group(project, name).await?.is_some();
             }
-            if fits {
-                port.network = known;
+            if is_usable {
+                port.network = project_network;
                 groups.extend(port.security_groups.iter().cloned());
                 vm.nics.secondary.push(port);
             } else {
@@ -142,14 +142,14 @@ impl Store {
                 ));
             }
         }
-        let kept = vm.further_claims();
-        let mut given_up = held.further_claims();
-        given_up.retain(|key, _| !kept.contains_key(key));
-        let mut write_set = self.claim_updates(vm.id, &given_up, &kept).await?;
+        let retained = vm.additional_claims();
+        let mut released = reported.additional_claims();
+        released.retain(|key, _| !retained.contains_key(key));
+        let mut write_set = self.claim_updates(vm.id, &released, &retained).await?;
         write_set
             .guards
             .push(unchanged(&keys::networks(project), networks.revision));
-        write_set.guards.extend(present(project, &groups));
+        write_set.guards.extend(groups_exist_guards(project, &groups));
         Ok(write_set)
     }
 
@@ -159,27 +159,27 @@ impl Store {
         project: hearth_types::ProjectId,
         port: &Port,
     ) -> Result<Option<VmNetwork>, StoreError> {
-        let Some(held) = &port.network else {
+        let Some(reported) = &port.network else {
             return Ok(None);
         };
         if port.bridge().is_some() {
             let bridges = self.bridges().await?.value.networks;
             return Ok(bridges
-                .get(&held.name)
+                .get(&reported.name)
                 .filter(|bridge| bridge.is_offered_to(project))
-                .map(|bridge| bridge.of_vm(&held.name)));
+                .map(|bridge| bridge.to_vm_network(&reported.name)));
         }
         let networks = self.networks(project).await?.value.networks;
-        let known = networks
+        let same_network = networks
             .iter()
-            .find(|(_, network)| (network.number, network.subnet) == (held.number, held.subnet));
-        Ok(known
-            .or_else(|| networks.get_key_value(&held.name))
-            .map(|(name, network)| network.of_vm(name)))
+            .find(|(_, network)| (network.number, network.subnet) == (reported.number, reported.subnet));
+        Ok(same_network
+            .or_else(|| networks.get_key_value(&reported.name))
+            .map(|(name, network)| network.to_vm_network(name)))
     }
 
     /// Whether none of a port's claims conflicts with another VM's.
-    pub async fn is_free(&self, vm: &VmRecord, port: &Port) -> Result<bool, StoreError> {
+    pub async fn can_claim_port(&self, vm: &VmRecord, port: &Port) -> Result<bool, StoreError> {
         let claims = claims_of(vm.project_id, vm.id, std::slice::from_ref(port));
         Ok(self.claim_changes(vm.id, &Claims::new(), &claims).await?.is_ok())
     }

@@ -9,10 +9,10 @@ use plasmavmc_client::trash::TrashReason;
 
 use super::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
 use super::spec::vm_record;
-use crate::migration::evicted;
+use crate::migration::migration_eviction_record;
 use crate::records::{EvictedRecord, VERSION, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
-use crate::trash::State;
+use crate::trash::TrashItemState;
 use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
 const DOING: &str = "recording what a node holds";
@@ -23,25 +23,25 @@ impl Store {
     ///
     /// A VM or volume without a record becomes an orphan only once the node confirms it in a second report.
     /// Otherwise one that was deleted while the report was in flight would be mistaken for an orphan.
-    pub async fn take_holdings(&self, node: &Name, held: &Holdings) -> Result<HoldingsReply, StoreError> {
-        let ids = held.vms.iter().map(|vm| vm.vm_id.as_str());
-        let ids = ids.chain(held.volumes.iter().map(|volume| volume.volume_id.as_str()));
-        self.forget_vanished(node, &ids.collect()).await?;
+    pub async fn reconcile_holdings(&self, node: &Name, holdings: &Holdings) -> Result<HoldingsReply, StoreError> {
+        let ids = holdings.vms.iter().map(|vm| vm.vm_id.as_str());
+        let ids = ids.chain(holdings.volumes.iter().map(|volume| volume.volume_id.as_str()));
+        self.delete_vanished_orphans(node, &ids.collect()).await?;
         let mut reply = HoldingsReply::default();
         // VMs go first, because a VM that has moved takes its volumes with it.
-        self.take_vms(node, held, &mut reply).await?;
-        self.take_volumes(node, held, &mut reply).await?;
-        self.infer_disks(node, held).await?;
+        self.reconcile_reported_vms(node, holdings, &mut reply).await?;
+        self.reconcile_reported_volumes(node, holdings, &mut reply).await?;
+        self.infer_disks(node, holdings).await?;
         Ok(reply)
     }
 
-    async fn take_vms(
+    async fn reconcile_reported_vms(
         &self,
         node: &Name,
-        held: &Holdings,
+        holdings: &Holdings,
         reply: &mut HoldingsReply,
     ) -> Result<(), StoreError> {
-        let vms = held.vms.iter().filter(|vm| !vm.delete && vm.migrate_in.is_none());
+        let vms = holdings.vms.iter().filter(|vm| !vm.delete && vm.migrate_in.is_none());
         let vms: Vec<(VmId, &Assignment)> = vms.filter_map(|vm| Some((vm.vm_id.parse().ok()?, vm))).collect();
         // Read orphans before records, so that a concurrently adopted VM appears in both reads rather than in
         // neither.
@@ -52,8 +52,8 @@ impl Store {
         let assigned = self.assignments(node).await?.vms.into_iter();
         let mut records: BTreeMap<VmId, VmRecord> = assigned.map(|vm| (vm.id, vm)).collect();
         if vms.iter().any(|(id, _)| !records.contains_key(id)) {
-            let all = self.list_all::<VmRecord>(keys::VMS).await?.into_iter();
-            records = all.map(|vm| (vm.value.id, vm.value)).collect();
+            let all_vms = self.list_all::<VmRecord>(keys::VMS).await?.into_iter();
+            records = all_vms.map(|vm| (vm.value.id, vm.value)).collect();
         }
         for (id, vm) in vms {
             if let Some(record) = records.get(&id) {
@@ -67,11 +67,11 @@ impl Store {
                 .is_some_and(|evicted| vm.epoch <= evicted.epoch)
             {
                 // The VM was evicted from this node, and the session tells the agent to remove it.
-            } else if !held.confirmed.contains(&vm.vm_id) {
+            } else if !holdings.confirmed.contains(&vm.vm_id) {
                 reply.unconfirmed.push(vm.vm_id.clone());
             } else if let Some(record) = vm_record(vm, node) {
                 let revision = orphans.get(&id).copied().unwrap_or(0);
-                if self.record_vm(&record, revision).await? {
+                if self.record_orphan_vm(&record, revision).await? {
                     reply.stop.push(vm.vm_id.clone());
                 }
             } else {
@@ -84,7 +84,7 @@ impl Store {
     /// Whether a copy of the VM in `epoch` on another node has been replaced. Equal epochs count after a
     /// restore, because a failover can then reuse the epoch of a node that reports late.
     async fn is_superseded(&self, vm: &VmRecord, epoch: u64) -> Result<bool, StoreError> {
-        Ok(epoch < vm.placed.epoch || (epoch == vm.placed.epoch && self.cluster(None).await?.restored))
+        Ok(epoch < vm.placement.epoch || (epoch == vm.placement.epoch && self.cluster(None).await?.restored))
     }
 
     /// Tells a node to move its outdated copy of a VM to the trash. Such a copy remains if its directory was
@@ -101,8 +101,8 @@ impl Store {
             return Ok(());
         }
         let key = keys::evicted(node, vm.id);
-        let known = self.get::<EvictedRecord>(&key).await?;
-        if known.as_ref().is_some_and(|known| known.value.epoch >= epoch) {
+        let stored = self.get::<EvictedRecord>(&key).await?;
+        if stored.as_ref().is_some_and(|stored| stored.value.epoch >= epoch) {
             return Ok(());
         }
         let items = self
@@ -113,20 +113,20 @@ impl Store {
         // Epochs can repeat after a restore, so an item with this epoch may belong to another copy that the
         // user has purged. Reuse only an item that is still retained.
         let mut items =
-            items.filter(|item| (item.reason, item.state) == (TrashReason::Superseded, State::Kept));
+            items.filter(|item| (item.reason, item.state) == (TrashReason::Superseded, TrashItemState::Retained));
         let item = items.find(|item| {
             item.vm
                 .as_ref()
-                .is_some_and(|old| (old.id, old.placed.epoch, &old.placed.node) == (vm.id, epoch, node))
+                .is_some_and(|old| (old.id, old.placement.epoch, &old.placement.node) == (vm.id, epoch, node))
         });
         let eviction = EvictedRecord {
             migrated: false,
             trash_item: Some(item.map_or_else(uuid::Uuid::now_v7, |item| item.id)),
-            ..evicted(vm, epoch)
+            ..migration_eviction_record(vm, epoch)
         };
         let change = WriteSet {
             guards: vec![
-                unchanged(&key, known.map_or(0, |known| known.revision)),
+                unchanged(&key, stored.map_or(0, |stored| stored.revision)),
                 Compare::absent(keys::assign(node, vm.id)),
             ],
             writes: vec![encode(&key, &eviction)?],
@@ -135,18 +135,18 @@ impl Store {
     }
 
     /// Records an orphaned VM. Returns true if its address or network conflicts with another owner's.
-    async fn record_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
+    async fn record_orphan_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
         retry(DOING, || async {
-            let known = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
+            let stored = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
             // Skip the VM if it was adopted or deleted meanwhile, or if another node has it in a later epoch.
-            if known.as_ref().map_or(0, |known| known.revision) != revision
-                || known.is_some_and(|known| known.value.vm.placed.epoch > vm.placed.epoch)
+            if stored.as_ref().map_or(0, |stored| stored.revision) != revision
+                || stored.is_some_and(|stored| stored.value.vm.placement.epoch > vm.placement.epoch)
             {
                 return Ok(Some(false));
             }
-            let (change, conflict) = self.recording_vm(vm, revision).await?;
+            let (change, conflict) = self.record_orphan_vm_writes(vm, revision).await?;
             if self.commit(DOING, change).await? {
-                tracing::warn!(vm = %vm.id, node = %vm.placed.node, conflict, "a VM belongs to no project");
+                tracing::warn!(vm = %vm.id, node = %vm.placement.node, conflict, "a VM belongs to no project");
                 return Ok(Some(conflict));
             }
             Ok(None)
@@ -154,28 +154,28 @@ impl Store {
         .await
     }
 
-    async fn take_volumes(
+    async fn reconcile_reported_volumes(
         &self,
         node: &Name,
-        held: &Holdings,
+        holdings: &Holdings,
         reply: &mut HoldingsReply,
     ) -> Result<(), StoreError> {
-        if held.volumes.is_empty() {
+        if holdings.volumes.is_empty() {
             return Ok(());
         }
         let orphans = self.orphan_volumes().await?.into_iter();
         let orphans: BTreeMap<_, _> = orphans.map(|orphan| (orphan.value.id, orphan.revision)).collect();
         let records = self.list_all::<VolumeRecord>(keys::VOLUMES).await?.into_iter();
         let records: BTreeMap<_, _> = records.map(|volume| (volume.value.id, volume.value)).collect();
-        for volume in &held.volumes {
+        for volume in &holdings.volumes {
             let Ok(id) = volume.volume_id.parse::<VolumeId>() else {
                 continue;
             };
             if let Some(record) = records.get(&id) {
                 self.catch_up_volume(node, record, volume).await?;
-            } else if held.confirmed.contains(&volume.volume_id) {
+            } else if holdings.confirmed.contains(&volume.volume_id) {
                 let revision = orphans.get(&id).copied().unwrap_or(0);
-                self.record_volume(node, id, volume, revision).await?;
+                self.record_orphan_volume(node, id, volume, revision).await?;
             } else {
                 reply.unconfirmed.push(volume.volume_id.clone());
             }
@@ -183,32 +183,32 @@ impl Store {
         Ok(())
     }
 
-    async fn record_volume(
+    async fn record_orphan_volume(
         &self,
         node: &Name,
         id: VolumeId,
-        held: &HeldVolume,
+        reported: &HeldVolume,
         revision: i64,
     ) -> Result<(), StoreError> {
-        let Ok(class) = held.class.parse() else {
+        let Ok(class) = reported.class.parse() else {
             return Ok(());
         };
         let volume = OrphanVolume {
             version: VERSION,
             id,
             class,
-            pool: Some(held.pool.clone()).filter(|pool| !pool.is_empty()),
+            pool: Some(reported.pool.clone()).filter(|pool| !pool.is_empty()),
             node: node.clone(),
-            size_bytes: held.size_bytes,
-            epoch: held.epoch,
+            size_bytes: reported.size_bytes,
+            epoch: reported.epoch,
         };
         retry(DOING, || async {
-            let known = self.get::<OrphanVolume>(&volume_key(id)).await?;
-            if known.map_or(0, |known| known.revision) != revision {
+            let stored = self.get::<OrphanVolume>(&volume_key(id)).await?;
+            if stored.map_or(0, |stored| stored.revision) != revision {
                 return Ok(Some(()));
             }
             if self
-                .commit(DOING, self.recording_volume(&volume, revision).await?)
+                .commit(DOING, self.record_orphan_volume_writes(&volume, revision).await?)
                 .await?
             {
                 tracing::warn!(volume = %id, %node, "a volume belongs to no project");

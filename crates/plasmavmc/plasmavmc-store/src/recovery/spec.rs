@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::ports;
 use crate::disks::DiskState;
 use crate::port::Nics;
-use crate::records::{ImageUse, Placed, VERSION, VmRecord, VmVolume, Wishes};
+use crate::records::{ImageReference, VmPlacement, VERSION, VmRecord, VmVolume, VmNodeRequirements};
 use crate::snapshot::Snapshots;
 use crate::update::UpdateState;
 
@@ -35,12 +35,12 @@ pub fn default_name(kind: &'static str, id: &Uuid) -> Name {
 }
 
 /// Rebuilds a VM's record. Returns `None` if the assignment is malformed.
-pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
-    let spec = held.spec.as_ref()?;
+pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
+    let spec = assignment.spec.as_ref()?;
     let nic = spec.nic.as_ref()?;
-    let id: hearth_types::VmId = held.vm_id.parse().ok()?;
-    let primary = ports::port(nic, &spec.security_groups)?;
-    let secondary = (spec.secondary_nics.iter()).map(|nic| ports::port(nic, &nic.security_groups));
+    let id: hearth_types::VmId = assignment.vm_id.parse().ok()?;
+    let primary = ports::port_from_nic(nic, &spec.security_groups)?;
+    let secondary = (spec.secondary_nics.iter()).map(|nic| ports::port_from_nic(nic, &nic.security_groups));
     // Security group IDs have the form `PROJECT_ID/NAME`. They are the node's only source of the project ID.
     let mut groups = spec
         .security_groups
@@ -72,21 +72,21 @@ pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
             "" => Hypervisor::KVM,
             name => name.parse().ok()?,
         },
-        desired: match held.power() {
+        desired: match assignment.power() {
             Power::On => Desired::Running,
             Power::Unspecified | Power::Off | Power::OffForced => Desired::Stopped,
         },
-        forced: held.power() == Power::OffForced,
-        stop_timeout_s: held.graceful_stop_timeout_s,
-        generation: held.generation,
-        paused: held.paused,
+        forced: assignment.power() == Power::OffForced,
+        stop_timeout_s: assignment.graceful_stop_timeout_s,
+        generation: assignment.generation,
+        paused: assignment.paused,
         pinned_machine_type: spec.pinned_machine_type.clone(),
         inherited: spec.into(),
-        resets: held.resets,
-        power_generation: power_generation(held),
-        placed: Placed {
+        resets: assignment.resets,
+        power_generation: power_generation(assignment),
+        placement: VmPlacement {
             node: node.clone(),
-            epoch: held.epoch,
+            epoch: assignment.epoch,
             network_mode: if nic.gateway.is_empty() {
                 NetworkMode::User
             } else {
@@ -97,7 +97,7 @@ pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         created_at_ms: created_at_ms(id.as_uuid()),
         idempotency_key: None,
         operation: None,
-        wishes: Wishes::default(),
+        node_requirements: VmNodeRequirements::default(),
         groups: Default::default(),
         network: primary.network,
         security_groups: primary.security_groups,
@@ -119,14 +119,14 @@ pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         cdroms: (spec.cdroms.iter())
             .map(|(drive, cd)| Some((u8::try_from(*drive).ok()?, image(cd)?)))
             .collect::<Option<_>>()?,
-        boot_generation: held.boot_generation,
+        boot_generation: assignment.boot_generation,
         volumes: boot.chain(others).collect::<Option<_>>()?,
         migration: None,
-        spent_epoch: spent_epoch(held),
-        snapshots: Snapshots::default().recovered(held.snapshots.as_ref()),
+        aborted_epoch: aborted_epoch(assignment),
+        snapshots: Snapshots::default().recover_from_plan(assignment.snapshots.as_ref()),
         hold: None,
         disks: DiskState {
-            files: held
+            files: assignment
                 .disks
                 .as_ref()
                 .map(|plan| plan.files.iter().cloned().collect()),
@@ -141,24 +141,24 @@ pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
     })
 }
 
-pub const fn power_generation(held: &Assignment) -> u64 {
-    match held.power_generation {
-        0 => held.generation,
+pub const fn power_generation(assignment: &Assignment) -> u64 {
+    match assignment.power_generation {
+        0 => assignment.generation,
         generation => generation,
     }
 }
 
 /// Returns the epoch of the last aborted migration. A migration that was still in progress counts as aborted,
 /// so that its epoch is never reused.
-pub fn spent_epoch(held: &Assignment) -> u64 {
-    let under_way = held.migrate_out.as_ref().map_or(0, |out| out.epoch);
-    held.spent_epoch.max(under_way)
+pub fn aborted_epoch(assignment: &Assignment) -> u64 {
+    let migration_epoch = assignment.migrate_out.as_ref().map_or(0, |out| out.epoch);
+    assignment.spent_epoch.max(migration_epoch)
 }
 
-fn image(image: &ImageRef) -> Option<ImageUse> {
+fn image(image: &ImageRef) -> Option<ImageReference> {
     let id: hearth_types::ImageId = image.id.parse().ok()?;
     let formats = [ImageFormat::Qcow2, ImageFormat::Raw];
-    Some(ImageUse {
+    Some(ImageReference {
         id,
         name: default_name("image", id.as_uuid()),
         sha256: image.sha256.clone(),
@@ -170,23 +170,23 @@ fn image(image: &ImageRef) -> Option<ImageUse> {
     })
 }
 
-fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
-    let id: hearth_types::VolumeId = held.volume_id.parse().ok()?;
+fn volume(spec: &Volume, boot: bool) -> Option<VmVolume> {
+    let id: hearth_types::VolumeId = spec.volume_id.parse().ok()?;
     Some(VmVolume {
         id,
         name: default_name("volume", id.as_uuid()),
-        epoch: held.epoch,
-        serial: held.serial.clone(),
-        since: 0,
-        class: held.class.parse().ok()?,
-        pool: Some(held.pool.clone()).filter(|pool| !pool.is_empty()),
-        size_bytes: held.size_bytes,
+        epoch: spec.epoch,
+        serial: spec.serial.clone(),
+        since_generation: 0,
+        class: spec.class.parse().ok()?,
+        pool: Some(spec.pool.clone()).filter(|pool| !pool.is_empty()),
+        size_bytes: spec.size_bytes,
         image: None,
         source: None,
-        exists: held.exists,
+        exists: spec.exists,
         restore: None,
-        leaving: false,
+        detaching: false,
         boot,
-        own: false,
+        is_root_disk: false,
     })
 }

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::node::NodeSnapshot;
 use crate::records::{AssignRecord, Record, VERSION, VmRecord, VmVolume};
-use crate::recovery::orphan::forgetting;
+use crate::recovery::orphan::delete_orphan_writes;
 use crate::{Store, StoreError, encode, keys, retry};
 
 const TASKS: &str = "/plasmavmc/v1/storagetasks/";
@@ -32,7 +32,8 @@ fn key(node: &str, id: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeCopy {
     pub volume: VolumeId,
-    pub at: Location,
+    #[serde(rename = "at")]
+pub location: Location,
     pub epoch: u64,
     pub size_bytes: u64,
 }
@@ -40,7 +41,7 @@ pub struct VolumeCopy {
 /// Storage work that a node performs outside any VM's assignment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Task {
+pub enum StorageTask {
     Discard {
         copy: VolumeCopy,
         trash_item: Option<Uuid>,
@@ -66,12 +67,12 @@ pub struct TaskRecord {
     version: u32,
     pub id: String,
     node: String,
-    pub task: Task,
+    pub task: StorageTask,
 }
 
 impl Record for TaskRecord {}
 
-fn put(node: &str, id: &str, task: Task) -> Result<Op, StoreError> {
+fn put(node: &str, id: &str, task: StorageTask) -> Result<Op, StoreError> {
     encode(
         &key(node, id),
         &TaskRecord {
@@ -89,7 +90,7 @@ impl VolumeCopy {
         put(
             node,
             &Uuid::now_v7().to_string(),
-            Task::Discard {
+            StorageTask::Discard {
                 copy: self,
                 trash_item,
             },
@@ -107,9 +108,9 @@ impl VmRecord {
 
 impl NodeSnapshot {
     /// Returns a pool's claimable capacity in bytes, or `None` if the node has no such pool.
-    pub fn pool_room(&self, policy: &Policy, pool: Option<&str>) -> Option<u64> {
+    pub fn pool_capacity(&self, policy: &Policy, pool: Option<&str>) -> Option<u64> {
         let info = &self.info.value;
-        Some(policy.pool_room(*pool.map_or(Some(&info.capacity.disk_bytes), |pool| info.pools.get(pool))?))
+        Some(policy.pool_allocatable(*pool.map_or(Some(&info.capacity.disk_bytes), |pool| info.pools.get(pool))?))
     }
 
     /// Sets a volume's claim in `alloc` and returns whether it fits. A change that does not grow the pool's
@@ -122,8 +123,8 @@ impl NodeSnapshot {
     ) -> bool {
         let before = alloc.pool_bytes(pool);
         alloc.set_volume(pool, id, bytes);
-        self.pool_room(policy, pool)
-            .is_some_and(|room| alloc.pool_bytes(pool) <= room.max(before))
+        self.pool_capacity(policy, pool)
+            .is_some_and(|capacity| alloc.pool_bytes(pool) <= capacity.max(before))
     }
 }
 
@@ -131,18 +132,18 @@ impl Store {
     /// Applies a node's storage report. A report about work that is no longer assigned to the node is
     /// ignored.
     #[hearth_service::boxed]
-    pub async fn storage_reported(&self, node: &Name, report: &StorageReport) -> Result<(), StoreError> {
+    pub async fn apply_storage_report(&self, node: &Name, report: &StorageReport) -> Result<(), StoreError> {
         retry(DOING, || async {
             let is_done = match report.vm_id.parse() {
-                Ok(vm) => self.vm_storage_reported(node, vm, report).await?,
-                Err(_) => self.task_reported(node, report).await?,
+                Ok(vm) => self.apply_vm_storage_report(node, vm, report).await?,
+                Err(_) => self.apply_task_report(node, report).await?,
             };
             Ok(is_done.then_some(()))
         })
         .await
     }
 
-    async fn vm_storage_reported(
+    async fn apply_vm_storage_report(
         &self,
         node: &Name,
         vm: VmId,
@@ -153,38 +154,38 @@ impl Store {
         };
         let project = assign.value.project_id;
         let vm = self.get::<VmRecord>(&keys::vm(project, vm)).await?;
-        let Some(vm) = vm.filter(|vm| vm.value.placed.node == *node) else {
+        let Some(vm) = vm.filter(|vm| vm.value.placement.node == *node) else {
             return Ok(true);
         };
-        match &vm.value.disks.moving {
-            Some(moving) if moving.id == report.id && report.request != 0 => {
+        match &vm.value.disks.current_move {
+            Some(disk_move) if disk_move.id == report.id && report.request != 0 => {
                 let mut after = vm.value.clone();
-                after.disks.moving = Some(Box::new(moves::DiskMove {
+                after.disks.current_move = Some(Box::new(moves::DiskMove {
                     request: report.request,
-                    ..*moving.clone()
+                    ..*disk_move.clone()
                 }));
-                self.commit(DOING, crate::disks::rewriting(&vm, &after)?).await
+                self.commit(DOING, crate::disks::vm_rewrite(&vm, &after)?).await
             }
-            Some(moving) if moving.id == report.id => {
-                self.move_reported(node, project, moving.to.volume, report).await
+            Some(disk_move) if disk_move.id == report.id => {
+                self.apply_move_report(node, project, disk_move.to.volume, report).await
             }
-            _ => self.replication_reported(node, &vm, report).await,
+            _ => self.apply_replication_report(node, &vm, report).await,
         }
     }
 
-    async fn task_reported(&self, node: &Name, report: &StorageReport) -> Result<bool, StoreError> {
+    async fn apply_task_report(&self, node: &Name, report: &StorageReport) -> Result<bool, StoreError> {
         let key = key(node.as_str(), &report.id);
         let Some(stored) = self.get::<TaskRecord>(&key).await? else {
             return Ok(true);
         };
         match stored.value.task {
-            Task::Move { project, volume, .. } => self.move_reported(node, project, volume, report).await,
-            Task::KeepReplica { project, vm, .. } => match self.get(&keys::vm(project, vm)).await? {
-                Some(vm) => self.replication_reported(node, &vm, report).await,
+            StorageTask::Move { project, volume, .. } => self.apply_move_report(node, project, volume, report).await,
+            StorageTask::KeepReplica { project, vm, .. } => match self.get(&keys::vm(project, vm)).await? {
+                Some(vm) => self.apply_replication_report(node, &vm, report).await,
                 None => Ok(true),
             },
-            Task::Discard { .. } | Task::DeleteReplica => {
-                Ok(!report.done || self.commit(DOING, forgetting(&key, stored.revision)).await?)
+            StorageTask::Discard { .. } | StorageTask::DeleteReplica => {
+                Ok(!report.done || self.commit(DOING, delete_orphan_writes(&key, stored.revision)).await?)
             }
         }
     }
@@ -199,10 +200,10 @@ impl Store {
         for task in tasks {
             // Keep replica tasks: a new host may join under the lost node's name and then receives the
             // replica.
-            if !matches!(task.value.task, Task::KeepReplica { .. })
+            if !matches!(task.value.task, StorageTask::KeepReplica { .. })
                 && nodes.iter().all(|node| node.name.as_str() != task.value.node)
             {
-                let mut change = forgetting(&key(&task.value.node, &task.value.id), task.revision);
+                let mut change = delete_orphan_writes(&key(&task.value.node, &task.value.id), task.revision);
                 change.guards.push(leader.clone());
                 self.commit(DOING, change).await?;
             }

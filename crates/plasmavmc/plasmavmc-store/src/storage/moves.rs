@@ -13,8 +13,8 @@ use plasmavmc_core::OperationState;
 use plasmavmc_core::storage::{Location, Move};
 use serde::{Deserialize, Serialize};
 
-use super::{Task, VolumeCopy, key, put};
-use crate::operation::{OperationRecord, replacing};
+use super::{StorageTask, VolumeCopy, key, put};
+use crate::operation::{OperationRecord, replace_operation_writes};
 use crate::power::DesiredState;
 use crate::records::{VmRecord, VmVolume, VolumeRecord};
 use crate::requests::WriteSet;
@@ -35,10 +35,10 @@ pub struct DiskMove {
 }
 
 impl VolumeRecord {
-    pub fn copy_at(&self, at: Location, epoch: u64) -> VolumeCopy {
+    pub fn copy_at(&self, location: Location, epoch: u64) -> VolumeCopy {
         VolumeCopy {
             volume: self.id,
-            at,
+            location,
             epoch,
             size_bytes: self.volume.size_bytes,
         }
@@ -46,46 +46,46 @@ impl VolumeRecord {
 
     /// Returns the operation that gives `node` its task in the move of a detached volume. A remote sender
     /// gets its task once the receiver's `address` is known.
-    pub fn move_task(&self, moving: &Move, node: &str, address: &str) -> Result<Op, StoreError> {
-        let sends = node == moving.sender;
-        let task = Task::Move {
+    pub fn move_task(&self, disk_move: &Move, node: &str, address: &str) -> Result<Op, StoreError> {
+        let is_sender = node == disk_move.sender;
+        let task = StorageTask::Move {
             project: self.project_id,
             volume: self.id,
-            from: sends.then(|| self.copy_at(self.volume.location(), self.volume.epoch)),
-            to: (node == moving.receiver()).then(|| self.copy_at(moving.to.clone(), moving.epoch)),
-            peer: if sends { moving.receiver() } else { &moving.sender }.to_owned(),
+            from: is_sender.then(|| self.copy_at(self.volume.location(), self.volume.epoch)),
+            to: (node == disk_move.receiver()).then(|| self.copy_at(disk_move.to.clone(), disk_move.epoch)),
+            peer: if is_sender { disk_move.receiver() } else { &disk_move.sender }.to_owned(),
             address: address.to_owned(),
         };
-        put(node, &moving.id, task)
+        put(node, &disk_move.id, task)
     }
 }
 
 impl VmRecord {
     /// Updates the VM's entry for a volume from the volume's record.
     pub(crate) fn refresh_volume(&mut self, record: &VolumeRecord) {
-        for held in self.volumes.iter_mut().filter(|held| held.id == record.id) {
-            *held = VmVolume {
-                boot: held.boot,
-                own: held.own,
-                ..record.of_vm(held.since, held.leaving)
+        for attachment in self.volumes.iter_mut().filter(|attachment| attachment.id == record.id) {
+            *attachment = VmVolume {
+                boot: attachment.boot,
+                is_root_disk: attachment.is_root_disk,
+                ..record.to_vm_volume(attachment.since_generation, attachment.detaching)
             };
         }
     }
 }
 
 /// The records and writes that complete or abort a move, while they are being assembled.
-struct Ending {
+struct MoveCompletion {
     volume: VolumeRecord,
     vm: Option<(Stored<VmRecord>, VmRecord)>,
     change: WriteSet,
 }
 
-impl Ending {
+impl MoveCompletion {
     /// Returns the VM if the move converts its root disk into the volume.
     fn converted_vm(&mut self) -> Option<&mut (Stored<VmRecord>, VmRecord)> {
         self.vm
             .as_mut()
-            .filter(|(_, vm)| vm.volumes.iter().all(|held| held.id != self.volume.id))
+            .filter(|(_, vm)| vm.volumes.iter().all(|attachment| attachment.id != self.volume.id))
     }
 
     fn into_write_set(self, before: &Stored<VolumeRecord>, extra: WriteSet) -> Result<WriteSet, StoreError> {
@@ -104,7 +104,7 @@ impl Ending {
 impl Store {
     /// Applies a node's report on a move: aborts it on an error, completes it, or records its progress.
     /// Returns false if the transaction conflicted.
-    pub(super) async fn move_reported(
+    pub(super) async fn apply_move_report(
         &self,
         node: &Name,
         project: ProjectId,
@@ -114,26 +114,26 @@ impl Store {
         let Some(stored) = self.volume(project, id).await? else {
             return Ok(true);
         };
-        let Some(moving) = stored
+        let Some(disk_move) = stored
             .value
             .volume
             .moving
             .as_deref()
-            .filter(|moving| moving.id == report.id)
+            .filter(|disk_move| disk_move.id == report.id)
         else {
             return Ok(true);
         };
-        let is_receiver = node.as_str() == moving.receiver();
+        let is_receiver = node.as_str() == disk_move.receiver();
         if !report.error.is_empty() {
             return self.abort_move(&stored, &format!("{:.1000}", report.error)).await;
         }
         if report.done && is_receiver {
-            return self.complete_move(&stored, moving).await;
+            return self.complete_move(&stored, disk_move).await;
         }
         let mut change = self
-            .changing_move(project, moving, |operation| {
+            .update_move_operation(project, disk_move, |operation| {
                 operation.state = OperationState::Running;
-                operation.step("copying", now_ms());
+                operation.record_step("copying", now_ms());
                 operation.detail = (report.sent_bytes > 0).then(|| {
                     format!(
                         "{} MiB copied, {} MiB remaining",
@@ -149,61 +149,61 @@ impl Store {
         if is_receiver && !report.address.is_empty() {
             change
                 .writes
-                .push(stored.value.move_task(moving, &moving.sender, &report.address)?);
+                .push(stored.value.move_task(disk_move, &disk_move.sender, &report.address)?);
         }
         self.commit("recording the progress of a move", change).await
     }
 
     /// Returns the write that applies `change` to the move's operation, if that is still open.
-    async fn changing_move(
+    async fn update_move_operation(
         &self,
         project: ProjectId,
-        moving: &Move,
+        disk_move: &Move,
         change: impl FnOnce(&mut OperationRecord),
     ) -> Result<WriteSet, StoreError> {
-        let found = self
-            .operation(project, moving.id.parse().unwrap_or_default())
+        let stored = self
+            .operation(project, disk_move.id.parse().unwrap_or_default())
             .await?;
-        let Some(open) = found.filter(|found| found.value.is_open()) else {
+        let Some(open) = stored.filter(|stored| stored.value.is_open()) else {
             return Ok(WriteSet::default());
         };
         let mut next = open.value.clone();
         change(&mut next);
-        replacing(&open, &next)
+        replace_operation_writes(&open, &next)
     }
 
     /// Prepares the end of a move: clears it from the volume and its VM, and deletes the nodes' tasks.
-    async fn ending(&self, record: &VolumeRecord, moving: &Move) -> Result<Ending, StoreError> {
-        let mut end = Ending {
+    async fn prepare_move_completion(&self, record: &VolumeRecord, disk_move: &Move) -> Result<MoveCompletion, StoreError> {
+        let mut completion = MoveCompletion {
             volume: record.clone(),
             vm: None,
             change: WriteSet::default(),
         };
-        end.volume.volume.moving = None;
-        end.change
+        completion.volume.volume.moving = None;
+        completion.change
             .writes
-            .push(Op::delete(key(&moving.sender, &moving.id)));
-        if moving.receiver() != moving.sender {
-            end.change
+            .push(Op::delete(key(&disk_move.sender, &disk_move.id)));
+        if disk_move.receiver() != disk_move.sender {
+            completion.change
                 .writes
-                .push(Op::delete(key(moving.receiver(), &moving.id)));
+                .push(Op::delete(key(disk_move.receiver(), &disk_move.id)));
         }
         if let Some(id) = record.volume.vm()
             && let Some(vm) = self.get::<VmRecord>(&keys::vm(record.project_id, id)).await?
         {
-            let mut after = DesiredState::now(&vm.value).of(&vm.value);
-            after.disks.moving = None;
-            end.vm = Some((vm, after));
+            let mut after = DesiredState::current(&vm.value).apply_to(&vm.value);
+            after.disks.current_move = None;
+            completion.vm = Some((vm, after));
         }
-        Ok(end)
+        Ok(completion)
     }
 
     /// Returns the writes that discard a copy and release its claim.
-    async fn discarding(&self, copy: VolumeCopy, node: &str) -> Result<WriteSet, StoreError> {
-        let mut change = match copy.at.node.as_ref().and_then(|node| node.parse().ok()) {
+    async fn discard_copy_writes(&self, copy: VolumeCopy, node: &str) -> Result<WriteSet, StoreError> {
+        let mut change = match copy.location.node.as_ref().and_then(|node| node.parse().ok()) {
             Some(node) => {
-                self.claiming(&node, |alloc| {
-                    alloc.set_volume(copy.at.pool.as_deref(), copy.volume, 0)
+                self.update_claims_writes(&node, |alloc| {
+                    alloc.set_volume(copy.location.pool.as_deref(), copy.volume, 0)
                 })
                 .await?
             }
@@ -218,54 +218,54 @@ impl Store {
     pub(crate) async fn complete_move(
         &self,
         stored: &Stored<VolumeRecord>,
-        moving: &Move,
+        disk_move: &Move,
     ) -> Result<bool, StoreError> {
         let record = &stored.value;
-        let mut end = self.ending(record, moving).await?;
-        let (volume, discard_epoch) = record.volume.relocated(moving.to.clone(), moving.receiver());
-        end.volume.volume = volume;
-        end.volume.volume.seen_bytes = 0;
-        let released = match end.converted_vm() {
+        let mut completion = self.prepare_move_completion(record, disk_move).await?;
+        let (volume, discard_epoch) = record.volume.relocated(disk_move.to.clone(), disk_move.receiver());
+        completion.volume.volume = volume;
+        completion.volume.volume.observed_bytes = 0;
+        let released = match completion.converted_vm() {
             Some((before, vm)) => {
                 vm.volumes.insert(
                     0,
                     VmVolume {
                         boot: true,
-                        own: true,
-                        ..record.of_vm(vm.generation, false)
+                        is_root_disk: true,
+                        ..record.to_vm_volume(vm.generation, false)
                     },
                 );
                 vm.inherited.root_serial = None;
-                self.releasing_root(&before.value, vm).await?
+                self.release_root_disk_writes(&before.value, vm).await?
             }
             None => {
-                self.discarding(
+                self.discard_copy_writes(
                     record.copy_at(record.volume.location(), discard_epoch),
-                    &moving.sender,
+                    &disk_move.sender,
                 )
                 .await?
             }
         };
-        if let Some((_, vm)) = &mut end.vm {
-            vm.refresh_volume(&end.volume);
-            vm.disks.moved = Some(moving.id.clone());
+        if let Some((_, vm)) = &mut completion.vm {
+            vm.refresh_volume(&completion.volume);
+            vm.disks.last_move_id = Some(disk_move.id.clone());
         }
         let operation = self
-            .changing_move(record.project_id, moving, |operation| {
-                operation.step("switching", now_ms());
-                operation.detail = Some(format!("moved to {}", moving.to));
+            .update_move_operation(record.project_id, disk_move, |operation| {
+                operation.record_step("switching", now_ms());
+                operation.detail = Some(format!("moved to {}", disk_move.to));
             })
             .await?;
-        self.commit_between(
+        self.commit_with_fail_points(
             ["move.copied", "move.committed"],
             "completing a move",
-            end.into_write_set(stored, released.and(operation))?,
+            completion.into_write_set(stored, released.and(operation))?,
         )
         .await
     }
 
     /// Returns the writes that stop charging a VM for the root disk in its directory.
-    async fn releasing_root(&self, before: &VmRecord, after: &mut VmRecord) -> Result<WriteSet, StoreError> {
+    async fn release_root_disk_writes(&self, before: &VmRecord, after: &mut VmRecord) -> Result<WriteSet, StoreError> {
         after.resources.disk_bytes = 0;
         after.keep_charged(before.claim());
         let mut charges = self.charges(before).await?;
@@ -276,55 +276,55 @@ impl Store {
         }
         Ok(charges
             .write_set(before)?
-            .and(self.metered_change(before, after, now_ms()).await?))
+            .and(self.meter_change(before, after, now_ms()).await?))
     }
 
     /// Aborts a move and leaves the disk where it was. Returns false if a record changed concurrently.
     #[hearth_service::boxed]
-    pub async fn abort_move(&self, stored: &Stored<VolumeRecord>, why: &str) -> Result<bool, StoreError> {
+    pub async fn abort_move(&self, stored: &Stored<VolumeRecord>, reason: &str) -> Result<bool, StoreError> {
         let record = &stored.value;
-        let Some(moving) = record.volume.moving.as_deref() else {
+        let Some(disk_move) = record.volume.moving.as_deref() else {
             return Ok(true);
         };
-        let mut end = self.ending(record, moving).await?;
+        let mut completion = self.prepare_move_completion(record, disk_move).await?;
         let mut change = self
-            .changing_move(record.project_id, moving, |operation| {
-                *operation = operation.clone().end(Some(why.to_owned()), now_ms());
+            .update_move_operation(record.project_id, disk_move, |operation| {
+                *operation = operation.clone().end(Some(reason.to_owned()), now_ms());
                 operation.detail = Some("the disk stays where it was".to_owned());
             })
             .await?;
-        if end.converted_vm().is_some() {
+        if completion.converted_vm().is_some() {
             // Delete the volume in the copy's own epoch. If the move had been committed before a restore of
             // Chainfire, the file has a later epoch and survives.
-            let volume = &mut end.volume.volume;
-            *volume = volume.freed().keep(moving.receiver());
-            volume.epoch = moving.epoch;
+            let volume = &mut completion.volume.volume;
+            *volume = volume.freed().assign_reconciler(disk_move.receiver());
+            volume.epoch = disk_move.epoch;
             volume.deleting = true;
         } else {
             change = change.and(
-                self.discarding(record.copy_at(moving.to.clone(), moving.epoch), moving.receiver())
+                self.discard_copy_writes(record.copy_at(disk_move.to.clone(), disk_move.epoch), disk_move.receiver())
                     .await?,
             );
         }
-        self.commit("aborting a move", end.into_write_set(stored, change)?)
+        self.commit("aborting a move", completion.into_write_set(stored, change)?)
             .await
     }
 
     /// Aborts a VM's disk move, if it has one.
-    pub async fn abort_move_of(&self, vm: &VmRecord, why: &str) -> Result<(), StoreError> {
-        if let Some(moving) = &vm.disks.moving
-            && let Some(volume) = self.volume(vm.project_id, moving.to.volume).await?
+    pub async fn abort_move_of(&self, vm: &VmRecord, reason: &str) -> Result<(), StoreError> {
+        if let Some(disk_move) = &vm.disks.current_move
+            && let Some(volume) = self.volume(vm.project_id, disk_move.to.volume).await?
         {
-            self.abort_move(&volume, why).await?;
+            self.abort_move(&volume, reason).await?;
         }
         Ok(())
     }
 
-    pub async fn abort_all_moves(&self, why: &str) -> Result<(), StoreError> {
+    pub async fn abort_all_moves(&self, reason: &str) -> Result<(), StoreError> {
         retry("aborting moves", || async {
             let mut is_done = true;
             for volume in self.list_all(keys::VOLUMES).await? {
-                is_done &= self.abort_move(&volume, why).await?;
+                is_done &= self.abort_move(&volume, reason).await?;
             }
             Ok(is_done.then_some(()))
         })

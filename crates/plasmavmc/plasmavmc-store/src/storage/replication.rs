@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::VolumeCopy;
-use super::{Task, key, put};
-use crate::disks::{DiskState, rewriting};
+use super::{StorageTask, key, put};
+use crate::disks::{DiskState, vm_rewrite};
 use crate::records::VmRecord;
 use crate::records::VmVolume;
 use crate::requests::WriteSet;
@@ -23,7 +23,7 @@ use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 /// A replica is lagging when it is older than two intervals plus this margin.
 const LAG_MARGIN_MS: i64 = 60_000;
 /// Maximum number of disks, and of state files, accepted from a report.
-const MAX_REPORTED: usize = 16;
+const MAX_REPORTED_ENTRIES: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
@@ -68,8 +68,8 @@ impl From<&ReplicaState> for Replica {
             taken_at_ms: state.taken_at_ms,
             generation: state.generation,
             request: state.request,
-            disks: state.disks.clone().into_iter().take(MAX_REPORTED).collect(),
-            state_files: state.state_files.iter().take(MAX_REPORTED).cloned().collect(),
+            disks: state.disks.clone().into_iter().take(MAX_REPORTED_ENTRIES).collect(),
+            state_files: state.state_files.iter().take(MAX_REPORTED_ENTRIES).cloned().collect(),
             sent_bytes: state.sent_bytes,
             duration_ms: state.duration_ms,
         }
@@ -101,15 +101,15 @@ impl Replication {
             .max(0)
     }
 
-    pub fn lags(&self, now_ms: i64) -> bool {
+    pub fn is_lagging(&self, now_ms: i64) -> bool {
         self.age_ms(now_ms) > 2000 * i64::from(self.interval_s) + LAG_MARGIN_MS
     }
 
     /// Whether the replica contains this volume.
-    pub fn has(&self, volume: &VmVolume) -> bool {
+    pub fn contains_volume(&self, volume: &VmVolume) -> bool {
         self.last.as_ref().is_some_and(|last| {
             // A volume that was reattached after the last run may have been modified elsewhere.
-            (volume.leaving || volume.since <= last.generation)
+            (volume.detaching || volume.since_generation <= last.generation)
                 && last
                     .disks
                     .get(&volume.id.to_string())
@@ -118,19 +118,19 @@ impl Replication {
     }
 
     /// Returns the operation that tells the replica's node to delete the replica.
-    pub fn delete(&self) -> Result<Op, StoreError> {
-        put(self.node.as_str(), &self.id, Task::DeleteReplica)
+    pub fn delete_replica_op(&self) -> Result<Op, StoreError> {
+        put(self.node.as_str(), &self.id, StorageTask::DeleteReplica)
     }
 
     /// Returns the operation that tells the replica's node to accept replication runs from the VM's node.
-    pub fn keep(&self, vm: &VmRecord) -> Result<Op, StoreError> {
+    pub fn keep_replica_op(&self, vm: &VmRecord) -> Result<Op, StoreError> {
         put(
             self.node.as_str(),
             &self.id,
-            Task::KeepReplica {
+            StorageTask::KeepReplica {
                 project: vm.project_id,
                 vm: vm.id,
-                source: vm.placed.node.clone(),
+                source: vm.placement.node.clone(),
             },
         )
     }
@@ -144,7 +144,7 @@ impl VmRecord {
         (has_root == self.boot_volume().is_none()
             && self
                 .local_volumes()
-                .all(|volume| !volume.boot || replication.has(volume)))
+                .all(|volume| !volume.boot || replication.contains_volume(volume)))
         .then_some(replication)
     }
 
@@ -152,7 +152,7 @@ impl VmRecord {
     pub fn complete_replica(&self) -> Option<&Replication> {
         self.bootable_replica().filter(|replica| {
             self.local_volumes()
-                .all(|volume| volume.leaving || replica.has(volume))
+                .all(|volume| volume.detaching || replica.contains_volume(volume))
         })
     }
 
@@ -175,11 +175,11 @@ impl VmRecord {
             return Ok(Vec::new());
         };
         let mut writes = Vec::new();
-        if replication.node == self.placed.node {
-            writes.push(replication.delete()?);
+        if replication.node == self.placement.node {
+            writes.push(replication.delete_replica_op()?);
             *replication = Replication::new(from.clone(), replication.interval_s);
         }
-        writes.push(replication.keep(self)?);
+        writes.push(replication.keep_replica_op(self)?);
         self.disks.replication = Some(replication);
         Ok(writes)
     }
@@ -187,13 +187,13 @@ impl VmRecord {
     /// Promotes the replica to be the VM's disks, and reverses the direction of replication.
     pub(crate) fn promote(&mut self, old: &Replication, from: &Name) -> Result<Vec<Op>, StoreError> {
         let reversed = Replication::new(from.clone(), old.interval_s);
-        let writes = vec![Op::delete(key(old.node.as_str(), &old.id)), reversed.keep(self)?];
+        let writes = vec![Op::delete(key(old.node.as_str(), &old.id)), reversed.keep_replica_op(self)?];
         let root = self.boot_volume().is_none().then(|| ROOT_FILE.to_owned());
         let volumes = self
             .local_volumes()
             .map(|volume| VolumeCopy {
                 volume: volume.id,
-                at: Location {
+                location: Location {
                     class: volume.class,
                     node: Some(old.node.to_string()),
                     pool: volume.pool.clone(),
@@ -211,7 +211,7 @@ impl VmRecord {
                     .collect(),
             ),
             replication: Some(Box::new(reversed)),
-            promoted: Some(Box::new(Promotion {
+            promotion: Some(Box::new(Promotion {
                 replica: old.id.clone(),
                 volumes,
                 from: from.clone(),
@@ -227,7 +227,7 @@ impl VmRecord {
 impl Store {
     /// Applies a report from the VM's node or the replica's node. Returns false if the VM changed
     /// concurrently.
-    pub(super) async fn replication_reported(
+    pub(super) async fn apply_replication_report(
         &self,
         node: &Name,
         vm: &Stored<VmRecord>,
@@ -253,7 +253,7 @@ impl Store {
         }
         let key = keys::vm(after.project_id, after.id);
         let change = if has_new_address {
-            rewriting(vm, &after)?
+            vm_rewrite(vm, &after)?
         } else {
             WriteSet {
                 guards: vec![unchanged(&key, vm.revision)],

@@ -26,7 +26,7 @@ use uuid::Uuid;
 use crate::records::{Record, VERSION, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
 use crate::time::{now_ms, rfc3339};
-use crate::{Store, StoreError, Stored, encode, keys, pairs, snapshot, unchanged};
+use crate::{Store, StoreError, Stored, encode, keys, response_kvs, snapshot, unchanged};
 
 const PREFIX: &str = "/plasmavmc/v1/trash/";
 /// Key that is written to make the nodes sync their trash. Every session watches it.
@@ -34,15 +34,16 @@ pub const SYNC_SIGNAL: &str = "/plasmavmc/v1/cluster/trashsync";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
-    Kept,
+pub enum TrashItemState {
+    #[serde(rename = "kept")]
+Retained,
     Restoring { at_ms: i64 },
     Purging,
 }
 
 /// One entry of an item: the data of a single VM or volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct TrashPart {
     /// The ID of the VM or volume.
     disk: Uuid,
     class: StorageClass,
@@ -60,11 +61,11 @@ pub struct TrashRecord {
     pub id: Uuid,
     pub project_id: ProjectId,
     pub reason: TrashReason,
-    pub state: State,
+    pub state: TrashItemState,
     created_at_ms: i64,
     pub vm: Option<Box<VmRecord>>,
     pub volumes: Vec<VolumeRecord>,
-    parts: Vec<Part>,
+    parts: Vec<TrashPart>,
 }
 
 impl Record for TrashRecord {}
@@ -80,7 +81,7 @@ impl TrashRecord {
             id,
             project_id,
             reason,
-            state: State::Kept,
+            state: TrashItemState::Retained,
             created_at_ms: now_ms(),
             vm: None,
             volumes: Vec::new(),
@@ -89,9 +90,9 @@ impl TrashRecord {
     }
 
     /// Returns the item for the disks that a failover leaves on the old node, or `None` if there are none.
-    pub fn superseding(vm: &VmRecord, volumes: &[Stored<VolumeRecord>]) -> Option<Self> {
+    pub fn for_superseded_vm(vm: &VmRecord, volumes: &[Stored<VolumeRecord>]) -> Option<Self> {
         let mut item = Self::new(Uuid::now_v7(), vm.project_id, TrashReason::Superseded);
-        item.add_vm(vm, &vm.placed.node);
+        item.add_vm(vm, &vm.placement.node);
         let has_files = vm.boot_volume().is_none() || vm.has_firmware_state();
         item.parts.retain(|_| has_files);
         for local in volumes
@@ -104,19 +105,19 @@ impl TrashRecord {
     }
 
     fn add_vm(&mut self, vm: &VmRecord, node: &Name) {
-        self.parts.push(Part {
+        self.parts.push(TrashPart {
             disk: *vm.id.as_uuid(),
             class: StorageClass::Local,
             node: Some(node.clone()),
             used_bytes: 0,
             listed: None,
         });
-        self.vm.insert(Box::new(vm.clone())).placed.node = node.clone();
+        self.vm.insert(Box::new(vm.clone())).placement.node = node.clone();
     }
 
     fn add_volume(&mut self, record: &VolumeRecord) {
         let node = record.volume.node.as_ref().and_then(|node| node.parse().ok());
-        self.parts.push(Part {
+        self.parts.push(TrashPart {
             disk: *record.id.as_uuid(),
             class: record.volume.class,
             node,
@@ -160,14 +161,14 @@ impl TrashRecord {
     }
 
     fn has_expired(&self, retention_ms: i64) -> bool {
-        self.state == State::Kept
+        self.state == TrashItemState::Retained
             && self
                 .expires_at_ms(retention_ms)
                 .is_some_and(|at_ms| at_ms <= now_ms())
     }
 
     /// Converts the item to its API type. Returns `None` unless it can be restored.
-    pub fn wire(&self, retention_ms: i64) -> Option<TrashItem> {
+    pub fn to_api(&self, retention_ms: i64) -> Option<TrashItem> {
         let (kind, name, id) = match &self.vm {
             Some(vm) => (OrphanKind::Vm, &vm.name, vm.id.as_uuid()),
             None => self
@@ -176,7 +177,7 @@ impl TrashRecord {
                 .map(|first| (OrphanKind::Volume, &first.name, first.id.as_uuid()))?,
         };
         let sizes = self.volumes.iter().map(|record| record.volume.size_bytes);
-        (self.state == State::Kept).then(|| TrashItem {
+        (self.state == TrashItemState::Retained).then(|| TrashItem {
             id: self.id.to_string(),
             kind,
             name: name.clone(),
@@ -228,14 +229,14 @@ impl Store {
         let limits = self.limits(project).await?;
         let admit = |used: usize| limits.admit(ResourceKind::TrashItems, used as u64, 1);
         let read = Txn::new().then([Op::list_keys(format!("{PREFIX}{project}/"))]);
-        if admit(pairs(&self.txn("counting the trash", read).await?, 0).len()).is_ok() {
+        if admit(response_kvs(&self.txn("counting the trash", read).await?, 0).len()).is_ok() {
             return Ok(());
         }
         let items = self.trash(Some(project)).await?;
         admit(
             items
                 .iter()
-                .filter(|item| item.value.state == State::Kept)
+                .filter(|item| item.value.state == TrashItemState::Retained)
                 .count(),
         )
         .map_err(|error| error.hint("make room with `hearth trash purge`, or delete with `--purge`"))
@@ -243,14 +244,14 @@ impl Store {
 
     /// Returns the write that creates the item for a deleted VM and its root volume, or `None` if the data
     /// was destroyed.
-    pub(crate) async fn trashing_vm(&self, vm: &VmRecord) -> Result<Option<Op>, StoreError> {
+    pub(crate) async fn trash_vm_op(&self, vm: &VmRecord) -> Result<Option<Op>, StoreError> {
         let Some(id) = vm.disks.trash_item else {
             return Ok(None);
         };
         let mut item = TrashRecord::new(id, vm.project_id, TrashReason::Deleted);
-        item.add_vm(vm, &vm.placed.node);
-        for own in vm.volumes.iter().filter(|volume| volume.own) {
-            if let Some(stored) = self.volume(vm.project_id, own.id).await? {
+        item.add_vm(vm, &vm.placement.node);
+        for root_volume in vm.volumes.iter().filter(|volume| volume.is_root_disk) {
+            if let Some(stored) = self.volume(vm.project_id, root_volume.id).await? {
                 item.add_volume(&stored.value);
             }
         }
@@ -259,16 +260,16 @@ impl Store {
 
     /// Returns the writes that create the item for a deleted volume. They are empty if the data was
     /// destroyed.
-    pub(crate) async fn trashing_volume(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
+    pub(crate) async fn trash_volume_writes(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
         let volume = &record.volume;
         let mut change = WriteSet::default();
         let id = volume.trash_item.as_ref().and_then(|id| id.parse().ok());
-        let Some(id) = id.filter(|_| volume.keeper().is_some()) else {
+        let Some(id) = id.filter(|_| volume.reconciler().is_some()) else {
             return Ok(change);
         };
         change.writes.push(Op::put(SYNC_SIGNAL, ""));
         // A VM's root volume is already part of that VM's item.
-        if volume.made && self.trash_item(record.project_id, id).await?.is_none() {
+        if volume.provisioned && self.trash_item(record.project_id, id).await?.is_none() {
             let mut item = TrashRecord::new(id, record.project_id, TrashReason::Deleted);
             item.add_volume(record);
             change.writes.push(item.put()?);
@@ -280,7 +281,7 @@ impl Store {
     pub async fn is_in_trash(&self, item: &TrashRecord) -> Result<bool, StoreError> {
         if let Some(vm) = &item.vm
             && self
-                .evicted(&vm.placed.node, vm.id)
+                .evicted(&vm.placement.node, vm.id)
                 .await?
                 .is_some_and(|evicted| evicted.trash_item == Some(item.id))
         {
@@ -290,7 +291,7 @@ impl Store {
             if self
                 .volume(item.project_id, volume.id)
                 .await?
-                .is_some_and(|now| now.value.volume.trash_item == Some(item.id.to_string()))
+                .is_some_and(|current| current.value.volume.trash_item == Some(item.id.to_string()))
             {
                 return Ok(false);
             }
@@ -300,7 +301,7 @@ impl Store {
 
     /// Returns an item's deleted VM, unless it exists again as a VM or an orphan. The snapshots of the
     /// returned VM can be deleted with the item.
-    async fn ended_vm<'a>(&self, item: &'a TrashRecord) -> Result<Option<&'a VmRecord>, StoreError> {
+    async fn deleted_vm_of_item<'a>(&self, item: &'a TrashRecord) -> Result<Option<&'a VmRecord>, StoreError> {
         let Some(vm) = item.vm.as_deref().filter(|_| item.reason == TrashReason::Deleted) else {
             return Ok(None);
         };
@@ -315,13 +316,13 @@ impl Store {
             keys::VMS.to_owned()
         };
         let list = Txn::new().then([Op::list_keys(prefix)]);
-        let all = self.txn("looking for a restored VM", list).await?;
-        let exists = pairs(&all, 0).iter().any(|kv| keys::last(&kv.key) == Some(vm.id));
+        let outcome = self.txn("looking for a restored VM", list).await?;
+        let exists = response_kvs(&outcome, 0).iter().any(|kv| keys::parse_last_segment(&kv.key) == Some(vm.id));
         Ok((!exists).then_some(vm))
     }
 
     /// Returns the guarded writes that replace an item. An item without entries is deleted.
-    pub(crate) async fn changing_trash(
+    pub(crate) async fn update_trash_item_writes(
         &self,
         before: &Stored<TrashRecord>,
         after: &TrashRecord,
@@ -335,15 +336,15 @@ impl Store {
                 after.put()?
             }],
         };
-        let begins_purge = after.state == State::Purging && before.value.state != State::Purging;
+        let begins_purge = after.state == TrashItemState::Purging && before.value.state != TrashItemState::Purging;
         change
             .writes
             .extend(begins_purge.then(|| Op::put(SYNC_SIGNAL, "")));
         // A node that has not reported since a restore may still have the VM. In that case the snapshot
         // records are kept until the item itself is deleted.
         if (begins_purge && self.awaited_nodes().await?.is_empty()
-            || after.state == State::Purging && after.parts.is_empty())
-            && let Some(vm) = self.ended_vm(after).await?
+            || after.state == TrashItemState::Purging && after.parts.is_empty())
+            && let Some(vm) = self.deleted_vm_of_item(after).await?
         {
             change
                 .guards
@@ -355,12 +356,12 @@ impl Store {
         Ok(change)
     }
 
-    pub async fn setting_trash_state(
+    pub async fn set_trash_state_writes(
         &self,
         item: &Stored<TrashRecord>,
-        state: State,
+        state: TrashItemState,
     ) -> Result<WriteSet, StoreError> {
-        self.changing_trash(
+        self.update_trash_item_writes(
             item,
             &TrashRecord {
                 state,
@@ -375,15 +376,15 @@ impl Store {
         for before in self.trash(None).await? {
             let mut after = before.value.clone();
             if after.has_expired(retention_ms) {
-                after.state = State::Purging;
+                after.state = TrashItemState::Purging;
             }
-            if let Some(node) = before.value.node().filter(|_| after.state != State::Kept)
+            if let Some(node) = before.value.node().filter(|_| after.state != TrashItemState::Retained)
                 && self.node(node).await?.is_none()
             {
                 after.parts.retain(|part| part.node.is_none());
             }
             if after != before.value {
-                let mut change = self.changing_trash(&before, &after).await?;
+                let mut change = self.update_trash_item_writes(&before, &after).await?;
                 change.guards.push(leader.clone());
                 self.commit("expiring the trash", change).await?;
             }

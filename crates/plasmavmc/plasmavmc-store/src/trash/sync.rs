@@ -11,7 +11,7 @@ use plasmavmc_client::trash::{EntryName, TrashReason};
 use plasmavmc_core::{StorageClass, TrashSource};
 use uuid::Uuid;
 
-use super::{Part, State, TrashRecord};
+use super::{TrashPart, TrashItemState, TrashRecord};
 use crate::records::{VmRecord, VolumeRecord};
 use crate::recovery::spec::created_at_ms;
 use crate::time::now_ms;
@@ -19,7 +19,7 @@ use crate::{Store, StoreError, Stored, keys, retry};
 
 const DOING: &str = "recording a node's trash";
 /// An item whose restore has not finished after this long becomes restorable again.
-const RESTORE_LIMIT_MS: i64 = 3_600_000;
+const RESTORE_TIMEOUT_MS: i64 = 3_600_000;
 
 /// A node's report of its trash entries in one storage class.
 struct Listing<'a> {
@@ -32,41 +32,41 @@ struct Listing<'a> {
 }
 
 impl Listing<'_> {
-    fn covers(&self, part: &Part) -> bool {
+    fn covers(&self, part: &TrashPart) -> bool {
         part.class == self.class && part.node.as_ref().is_none_or(|node| node == self.node)
     }
 
     /// Returns `item` as updated by this report.
-    fn applied_to(&self, item: &TrashRecord) -> TrashRecord {
+    fn apply_to(&self, item: &TrashRecord) -> TrashRecord {
         let mut after = item.clone();
         after.parts.retain_mut(
             |part| match (item.state, self.entries.get(&(item.id, part.disk))) {
                 _ if !self.covers(part) => true,
-                (State::Purging, _) => !self.purged.contains(&item.entry(&part.disk)),
-                (State::Restoring { at_ms }, Some((Some(_), _))) => {
-                    if now_ms() - at_ms > RESTORE_LIMIT_MS {
-                        after.state = State::Kept;
+                (TrashItemState::Purging, _) => !self.purged.contains(&item.entry(&part.disk)),
+                (TrashItemState::Restoring { at_ms }, Some((Some(_), _))) => {
+                    if now_ms() - at_ms > RESTORE_TIMEOUT_MS {
+                        after.state = TrashItemState::Retained;
                         after.created_at_ms = now_ms();
                     }
                     true
                 }
-                (State::Restoring { .. }, _) => false,
-                (State::Kept, Some((reason, used_bytes))) => {
+                (TrashItemState::Restoring { .. }, _) => false,
+                (TrashItemState::Retained, Some((reason, used_bytes))) => {
                     part.used_bytes = *used_bytes;
                     part.listed = Some(true);
                     if reason.is_none() {
-                        after.state = State::Purging;
+                        after.state = TrashItemState::Purging;
                     }
                     true
                 }
-                (State::Kept, None) => {
+                (TrashItemState::Retained, None) => {
                     part.listed = part.listed.and(Some(false));
                     true
                 }
             },
         );
         if after.has_expired(self.retention_ms) {
-            after.state = State::Purging;
+            after.state = TrashItemState::Purging;
         }
         after
     }
@@ -106,33 +106,33 @@ impl Store {
                 .iter()
                 .map(|(id, item)| (*id, item.value.clone()))
                 .collect();
-            let mut purges = self.add_unknown(&listing, &mut items).await?;
+            let mut purges = self.add_unknown_entries(&listing, &mut items).await?;
             let mut is_written = true;
             for (id, value) in items {
-                let after = listing.applied_to(&value);
+                let after = listing.apply_to(&value);
                 let before = stored.get(&id).cloned().unwrap_or(Stored { value, revision: 0 });
                 if before.revision == 0 || after != before.value {
                     is_written &= self
-                        .commit(DOING, self.changing_trash(&before, &after).await?)
+                        .commit(DOING, self.update_trash_item_writes(&before, &after).await?)
                         .await?;
                 }
-                purges.extend(self.purge_orders(&listing, &after).await?);
+                purges.extend(self.purges_for_item(&listing, &after).await?);
             }
             Ok(is_written.then_some(purges))
         })
         .await
     }
 
-    async fn purge_orders(
+    async fn purges_for_item(
         &self,
         listing: &Listing<'_>,
         item: &TrashRecord,
     ) -> Result<Vec<Purge>, StoreError> {
-        let mut orders = Vec::new();
+        let mut purges = Vec::new();
         for part in item
             .parts
             .iter()
-            .filter(|part| item.state == State::Purging && listing.covers(part))
+            .filter(|part| item.state == TrashItemState::Purging && listing.covers(part))
         {
             if !listing.entries.contains_key(&(item.id, part.disk)) && !self.is_in_trash(item).await? {
                 continue;
@@ -144,49 +144,49 @@ impl Store {
             {
                 continue;
             }
-            let mut order = Purge {
+            let mut purge = Purge {
                 entry: item.entry(&part.disk),
                 ..Purge::default()
             };
             if let Some(vm) = self
-                .ended_vm(item)
+                .deleted_vm_of_item(item)
                 .await?
                 .filter(|vm| *vm.id.as_uuid() == part.disk && !vm.snapshots.entries.is_empty())
             {
-                order.snapshot_ids = vm
+                purge.snapshot_ids = vm
                     .snapshots
                     .entries
                     .iter()
                     .map(|entry| entry.id.to_string())
                     .collect();
-                order.volumes = vm
+                purge.volumes = vm
                     .volumes
                     .iter()
                     .map(|volume| (volume.id.to_string(), volume.class.as_str().to_owned()))
                     .collect();
             }
-            orders.push(order);
+            purges.push(purge);
         }
-        Ok(orders)
+        Ok(purges)
     }
 
     /// Adds entries that have no record to `items`, in the project that owns their VM or volume. Such entries
     /// hold disks that were overwritten, or are newer than a restored backup.
     ///
     /// Returns purge requests for expired entries that have no owner.
-    async fn add_unknown(
+    async fn add_unknown_entries(
         &self,
         listing: &Listing<'_>,
         items: &mut BTreeMap<Uuid, TrashRecord>,
     ) -> Result<Vec<Purge>, StoreError> {
-        let known: BTreeSet<_> = items
+        let recorded: BTreeSet<_> = items
             .values()
             .flat_map(|item| item.parts.iter().map(|part| (item.id, part.disk)))
             .collect();
         let unknown: Vec<_> = listing
             .entries
             .iter()
-            .filter(|(key, _)| !known.contains(key))
+            .filter(|(key, _)| !recorded.contains(key))
             .collect();
         let mut purges = Vec::new();
         if unknown.is_empty() {

@@ -17,32 +17,32 @@ use plasmavmc_core::{
     Desired, GroupRule, Holder, NetworkMode, Resources, StorageClass, Subnet6, TrashSource,
 };
 use plasmavmc_hub::config::PlasmaConfig;
-use plasmavmc_store::disks::rewriting;
-use plasmavmc_store::migration::regrouped;
+use plasmavmc_store::disks::vm_rewrite;
+use plasmavmc_store::migration::group_membership_writes;
 use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::{ImageUse, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::records::{ImageReference, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::recovery::spec::{created_at_ms, default_name};
 use plasmavmc_store::snapshot::Snapshots;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashRecord;
-use plasmavmc_store::volume::Born;
+use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::volume_sweep::keeper_for;
 use plasmavmc_store::{Stored, keys, unchanged};
 use uuid::Uuid;
 
-use super::{Plan, over_quota, refused};
+use super::{AdoptionPlan, quota_exceeded_error, precondition_error};
 use crate::settings::check_unprotected;
 
 /// Returns the reference to a disk's trash entry. `replaced` is the id of the trash item that receives any
 /// disk that the restore replaces.
-fn source(item: &TrashRecord, disk: &Uuid, replaced: Uuid) -> Box<TrashSource> {
+fn trash_source(item: &TrashRecord, disk: &Uuid, replaced: Uuid) -> Box<TrashSource> {
     Box::new(TrashSource {
         entry: item.entry(disk),
         replaced_item: replaced.to_string(),
     })
 }
 
-fn empty_item() -> ApiError {
+fn empty_item_error() -> ApiError {
     ApiError::new(
         ErrorKind::DataLoss,
         "the trash item has neither a VM nor a volume",
@@ -61,26 +61,26 @@ fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiE
             .volumes
             .iter()
             .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id));
-        let failover = vm.disks.promoted.as_ref().filter(|failover| {
+        let failover = vm.disks.promotion.as_ref().filter(|failover| {
             failover.at_ms <= created_at_ms(&item.id) || item.reason == TrashReason::Superseded
         });
-        let is_elsewhere = snapshot.state == VmSnapshotState::Ready
+        let is_across_failover = snapshot.state == VmSnapshotState::Ready
             && failover.is_some_and(|failover| {
                 (created_at_ms(&snapshot.id) < failover.at_ms) != (item.reason == TrashReason::Superseded)
             });
-        let is_newer = snapshot.id > item.id || is_elsewhere;
+        let is_newer = snapshot.id > item.id || is_across_failover;
         (is_newer && item.vm.as_ref().is_some_and(|old| old.id == vm.id))
             || swapped.any(|record| is_newer || record.volume.class == StorageClass::Rbd)
     });
     lost.map_or(Ok(()), |snapshot| {
-        Err(refused(
+        Err(precondition_error(
             format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name),
             "delete the snapshot first, or restore a copy with `--name`",
         ))
     })
 }
 
-impl Plan<'_> {
+impl AdoptionPlan<'_> {
     /// Recreates an item's VM and volumes, each with its former id unless that is in use. Returns the id and
     /// name of the VM, or of the first volume if the item has no VM.
     pub async fn restore(
@@ -90,13 +90,13 @@ impl Plan<'_> {
         config: &PlasmaConfig,
     ) -> Result<(Uuid, Name), ApiError> {
         let mut vm = match &item.vm {
-            Some(old) => Some(self.stopped_vm(item, old, name.take()).await?),
+            Some(old) => Some(self.restored_vm(item, old, name.take()).await?),
             None => None,
         };
         let mut volumes = BTreeMap::new();
         let mut first = vm.as_ref().map(|vm| (*vm.id.as_uuid(), vm.name.clone()));
         for old in &item.volumes {
-            let mut record = self.free_volume(item, old).await?;
+            let mut record = self.restored_volume(item, old).await?;
             record.name = name.take().unwrap_or(record.name);
             if first.is_some()
                 && self
@@ -112,50 +112,50 @@ impl Plan<'_> {
             first.get_or_insert_with(|| (*record.id.as_uuid(), record.name.clone()));
             match vm
                 .as_ref()
-                .filter(|vm| vm.volumes.iter().any(|held| held.id == old.id))
+                .filter(|vm| vm.volumes.iter().any(|attachment| attachment.id == old.id))
             {
                 Some(vm) => {
                     record.volume.holder = Holder::Vm {
                         vm: vm.id,
-                        node: vm.placed.node.to_string(),
+                        node: vm.placement.node.to_string(),
                         leaving: false,
                         plugged: false,
                     }
                 }
-                None => self.give_to_node(&mut record).await?,
+                None => self.assign_to_node(&mut record).await?,
             }
             self.add_volume(&record).await?;
             volumes.insert(old.id, record);
         }
         if let Some(vm) = &mut vm {
             self.reattach(vm, &volumes, item.id).await?;
-            let is_same = item
+            let is_same_guest = item
                 .vm
                 .as_ref()
                 .is_some_and(|old| old.guest_uuid() == vm.guest_uuid());
-            Box::pin(self.reconnect(vm, is_same, config)).await?;
+            Box::pin(self.reconnect(vm, is_same_guest, config)).await?;
             self.rejoin_groups(vm).await?;
             self.check_images(vm).await?;
             self.change
                 .writes
-                .push(Op::delete(keys::evicted(&vm.placed.node, vm.id)));
+                .push(Op::delete(keys::evicted(&vm.placement.node, vm.id)));
             self.add_vm(vm)?;
         }
         if let Some(node) = item.node() {
             self.claim_capacity(node, vm.as_deref(), &volumes, config).await?;
         }
-        first.ok_or_else(empty_item)
+        first.ok_or_else(empty_item_error)
     }
 
     /// Builds the record of the restored VM, which is stopped, and charges it to the quota. The VM gets a new
     /// id if it is a copy or moves to another project.
-    async fn stopped_vm(
+    async fn restored_vm(
         &mut self,
         item: &TrashRecord,
         old: &VmRecord,
         name: Option<Name>,
     ) -> Result<Box<VmRecord>, ApiError> {
-        let mut vm = Box::new(DesiredState::power(old, Desired::Stopped, false).of(old));
+        let mut vm = Box::new(DesiredState::power_change(old, Desired::Stopped, false).apply_to(old));
         let exists = self.store.vm(old.project_id, old.id).await?.is_some();
         if exists && name.is_none() && old.project_id == self.project_id {
             let message = format!("VM `{}` still exists", old.name);
@@ -188,11 +188,11 @@ impl Plan<'_> {
         vm.migration = None;
         vm.hold = None;
         vm.rescue = None;
-        vm.updates.held = None;
+        vm.updates.charged = None;
         vm.disks.trash_item = None;
-        vm.disks.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
-        vm.disks.moving = None;
-        vm.disks.promoted = None;
+        vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), Uuid::now_v7()));
+        vm.disks.current_move = None;
+        vm.disks.promotion = None;
         if vm.disks.replication.take().is_some() {
             // Without a replica, HA would restart the VM from its image, without its data.
             vm.ha = false;
@@ -219,18 +219,18 @@ impl Plan<'_> {
         self.admit_vm(&vm).await?;
         if !vm.snapshots.is_empty() {
             let used = self
-                .basis
+                .placement_inputs
                 .limits
                 .admit_volume(self.quota.used, 0, vm.snapshots.size_bytes());
-            self.quota.used = used.map_err(|over| over_quota(&over))?;
+            self.quota.used = used.map_err(|over| quota_exceeded_error(&over))?;
         }
-        let usage = self.store.metered_again(&mut vm, now_ms()).await?;
+        let usage = self.store.meter_restore(&mut vm, now_ms()).await?;
         self.add(usage);
         Ok(vm)
     }
 
     /// Builds the record of a restored volume, which is not attached yet.
-    async fn free_volume(&self, item: &TrashRecord, old: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
+    async fn restored_volume(&self, item: &TrashRecord, old: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
         let mut record = VolumeRecord {
             project_id: self.project_id,
             project: self.project.clone(),
@@ -242,7 +242,7 @@ impl Plan<'_> {
         volume.deleting = false;
         volume.trash_item = None;
         volume.moving = None;
-        volume.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
+        volume.restore = Some(trash_source(item, old.id.as_uuid(), Uuid::now_v7()));
         // A volume owned by a VM is deleted in a later epoch than the recorded one, so skip past that epoch.
         volume.epoch += 2;
         volume.generation += 1;
@@ -262,16 +262,16 @@ impl Plan<'_> {
     }
 
     /// Assigns a detached volume to a node, which then restores it.
-    async fn give_to_node(&self, record: &mut VolumeRecord) -> Result<(), ApiError> {
+    async fn assign_to_node(&self, record: &mut VolumeRecord) -> Result<(), ApiError> {
         let nodes = self.store.nodes().await?;
         let no_node = || {
-            refused(
+            precondition_error(
                 format!("no reachable node has `{}` storage", record.volume.class.as_str()),
                 "check `hearth node list`",
             )
         };
         let node = keeper_for(record, &nodes).ok_or_else(no_node)?;
-        record.volume = record.volume.keep(&node);
+        record.volume = record.volume.assign_reconciler(&node);
         Ok(())
     }
 
@@ -283,59 +283,59 @@ impl Plan<'_> {
         restored: &BTreeMap<VolumeId, VolumeRecord>,
         item: Uuid,
     ) -> Result<(), ApiError> {
-        let mut ids = BTreeMap::new();
-        for held in std::mem::take(&mut vm.volumes) {
-            let known = self.store.volume(self.project_id, held.id).await?;
+        let mut snapshot_volume_ids = BTreeMap::new();
+        for attachment in std::mem::take(&mut vm.volumes) {
+            let existing = self.store.volume(self.project_id, attachment.id).await?;
             // A VM deletes the snapshots that it finds on a file-backed volume that it attaches, so any
             // operation after the item was trashed may have removed them. Both ids are time-ordered.
-            let was_reused = !restored.contains_key(&held.id)
-                && held.class != StorageClass::Rbd
-                && known
+            let was_reused = !restored.contains_key(&attachment.id)
+                && attachment.class != StorageClass::Rbd
+                && existing
                     .as_ref()
-                    .is_some_and(|known| known.value.operation.is_some_and(|last| last.id > item));
-            let is_free = known.is_some_and(|known| {
-                known.value.volume.holder == Holder::Nobody
-                    && !known.value.volume.deleting
-                    && known.value.volume.moving.is_none()
-                    && known
+                    .is_some_and(|existing| existing.value.operation.is_some_and(|last| last.id > item));
+            let is_free = existing.is_some_and(|existing| {
+                existing.value.volume.holder == Holder::Nobody
+                    && !existing.value.volume.deleting
+                    && existing.value.volume.moving.is_none()
+                    && existing
                         .value
                         .volume
                         .node
                         .as_deref()
-                        .is_none_or(|node| node == vm.placed.node.as_str())
+                        .is_none_or(|node| node == vm.placement.node.as_str())
             });
-            let attached = match restored.get(&held.id) {
+            let attached = match restored.get(&attachment.id) {
                 Some(record) => Some(VmVolume {
-                    boot: held.boot,
-                    own: held.own,
-                    ..record.of_vm(vm.generation, false)
+                    boot: attachment.boot,
+                    is_root_disk: attachment.is_root_disk,
+                    ..record.to_vm_volume(vm.generation, false)
                 }),
-                None if held.leaving => None,
-                None if is_free => self.attach(vm, &held).await?,
-                None if held.boot => {
-                    let message = format!("its boot volume `{}` is deleted or in use", held.name);
-                    return Err(refused(
+                None if attachment.detaching => None,
+                None if is_free => self.attach(vm, &attachment).await?,
+                None if attachment.boot => {
+                    let message = format!("its boot volume `{}` is deleted or in use", attachment.name);
+                    return Err(precondition_error(
                         message,
                         "restore or free that volume first, or use `--overwrite` if the VM still exists",
                     ));
                 }
                 None => {
-                    self.notes.push(format!("the volume `{}` is deleted or in use or has moved, so the VM and its snapshots no longer include it", held.name));
+                    self.notes.push(format!("the volume `{}` is deleted or in use or has moved, so the VM and its snapshots no longer include it", attachment.name));
                     None
                 }
             };
             if !was_reused {
-                ids.extend(attached.as_ref().map(|volume| (held.id, volume.id)));
+                snapshot_volume_ids.extend(attached.as_ref().map(|volume| (attachment.id, volume.id)));
             } else if attached.is_some()
                 && vm
                     .snapshots
                     .entries
                     .iter()
-                    .any(|entry| entry.volumes.contains(&held.id))
+                    .any(|entry| entry.volumes.contains(&attachment.id))
             {
                 self.notes.push(format!(
                     "the volume `{}` was used meanwhile, so the snapshots no longer include it",
-                    held.name
+                    attachment.name
                 ));
             }
             vm.volumes.extend(attached);
@@ -344,7 +344,7 @@ impl Plan<'_> {
             entry.volumes = entry
                 .volumes
                 .iter()
-                .filter_map(|id| ids.get(id).copied())
+                .filter_map(|id| snapshot_volume_ids.get(id).copied())
                 .collect();
         }
         Ok(())
@@ -367,12 +367,12 @@ impl Plan<'_> {
                 .network
                 .as_ref()
                 .map_or(config.routed_network, |network| network.subnet);
-            let known = self
+            let current_network = self
                 .store
                 .network_of(self.project_id, &port)
                 .await?
-                .filter(|known| known.subnet == subnet);
-            port.network = known.or(port.network);
+                .filter(|current_network| current_network.subnet == subnet);
+            port.network = current_network.or(port.network);
             let taken = self.store.taken_addresses(port.network_number()).await?;
             let free = match port.bridge().map(|bridge| &bridge.addresses) {
                 None => subnet.choose(&taken, rand::random()),
@@ -387,7 +387,7 @@ impl Plan<'_> {
                 port.address = free;
                 port.derive_ipv6(port.options.ipv6.map(Subnet6::of));
             }
-            if !self.store.is_free(vm, &port).await? {
+            if !self.store.can_claim_port(vm, &port).await? {
                 self.notes.push(format!(
                     "NIC {} lost its chosen MAC address and its allowed addresses",
                     port.index
@@ -404,12 +404,12 @@ impl Plan<'_> {
         // derived from has changed.
         for (former, mut port) in former.iter().zip(vm.ports()) {
             if is_same_guest
-                && vm.placed.network_mode == NetworkMode::Routed
+                && vm.placement.network_mode == NetworkMode::Routed
                 && port.bridge().is_none()
                 && port.mac() != former.mac()
             {
                 port.options.mac = Some(former.mac());
-                if self.store.is_free(vm, &port).await? {
+                if self.store.can_claim_port(vm, &port).await? {
                     vm.set_port(port);
                 }
             }
@@ -422,14 +422,14 @@ impl Plan<'_> {
     /// Adds the VM to its placement groups again, except those that were deleted or whose strict rule
     /// excludes its node.
     async fn rejoin_groups(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
-        let mut basis = self.store.basis(self.project_id, &vm.groups).await?;
-        for (name, group) in &basis.groups {
+        let mut inputs = self.store.placement_inputs(self.project_id, &vm.groups).await?;
+        for (name, group) in &inputs.groups {
             let fits = group.as_ref().is_some_and(|Stored { value: group, .. }| {
                 !group.strict
                     || group
                         .members
                         .values()
-                        .all(|node| (*node == vm.placed.node) == (group.rule == GroupRule::Together))
+                        .all(|node| (*node == vm.placement.node) == (group.rule == GroupRule::Together))
             });
             if !fits {
                 vm.groups.remove(name);
@@ -438,8 +438,8 @@ impl Plan<'_> {
                 ));
             }
         }
-        basis = self.store.basis(self.project_id, &vm.groups).await?;
-        self.add(regrouped(vm, &basis, &vm.placed.node)?);
+        inputs = self.store.placement_inputs(self.project_id, &vm.groups).await?;
+        self.add(group_membership_writes(vm, &inputs, &vm.placement.node)?);
         Ok(())
     }
 
@@ -448,12 +448,12 @@ impl Plan<'_> {
     async fn check_images(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let images = self.store.images().await?;
         let mut used = BTreeSet::new();
-        let mut exists = |image: &ImageUse| {
-            let found = images
+        let mut exists = |image: &ImageReference| {
+            let record = images
                 .iter()
-                .find(|known| known.value.id == image.id && !known.value.deleting);
-            used.extend(found.map(|known| (known.value.key(), known.revision)));
-            found.is_some()
+                .find(|candidate| candidate.value.id == image.id && !candidate.value.deleting);
+            used.extend(record.map(|candidate| (candidate.value.key(), candidate.revision)));
+            record.is_some()
         };
         vm.cdroms.retain(|_, image| exists(image));
         if vm.image.as_ref().is_some_and(|image| !exists(image)) && vm.boot_volume().is_none() {
@@ -475,15 +475,15 @@ impl Plan<'_> {
         volumes: &BTreeMap<VolumeId, VolumeRecord>,
         config: &PlasmaConfig,
     ) -> Result<(), ApiError> {
-        let Some(found) = self.store.node(node).await? else {
+        let Some(snapshot) = self.store.node(node).await? else {
             return Ok(());
         };
-        let room = config.policy().room(found.info.value.capacity);
+        let capacity = config.policy().allocatable(snapshot.info.value.capacity);
         let mut fits = false;
         let claims = self
             .store
-            .claiming(node, |alloc| {
-                let limit: Resources = room.each_max(alloc.total());
+            .update_claims_writes(node, |alloc| {
+                let limit: Resources = capacity.each_max(alloc.total());
                 vm.into_iter().for_each(|vm| alloc.restore(vm.id, vm.claim()));
                 for record in volumes.values().filter(|record| !record.volume.class.is_shared()) {
                     alloc.set_volume(record.volume.pool.as_deref(), record.id, record.volume.size_bytes);
@@ -509,20 +509,20 @@ impl Plan<'_> {
         if let Some(old) = &item.vm {
             let (before, mut vm) = self.overwritable_vm(old.id).await?;
             let name = vm.name.clone();
-            let node = &old.placed.node;
-            if vm.placed.node != *node {
-                return Err(refused(
+            let node = &old.placement.node;
+            if vm.placement.node != *node {
+                return Err(precondition_error(
                     format!("the data is on node {node}, and VM `{name}` is not"),
                     &format!("move it with `hearth vm migrate {name} --to {node}`"),
                 ));
             }
             if vm.boot_volume().is_some() != old.boot_volume().is_some() {
-                return Err(refused(
+                return Err(precondition_error(
                     format!("the root disk of VM `{name}` has moved to other storage since"),
                     "restore a copy with `--name`",
                 ));
             }
-            vm.disks.restore = Some(source(item, old.id.as_uuid(), replaced));
+            vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
             // Restore the instance id with the disks, because a different one would make cloud-init run
             // again.
             vm.inherited = old.inherited.clone();
@@ -535,9 +535,9 @@ impl Plan<'_> {
                 .store
                 .volume(self.project_id, old.id)
                 .await?
-                .filter(|now| !now.value.volume.deleting);
+                .filter(|current| !current.value.volume.deleting);
             let before = before.ok_or_else(|| {
-                refused(
+                precondition_error(
                     format!("the volume `{}` no longer exists", old.name),
                     "restore without `--overwrite`",
                 )
@@ -545,7 +545,7 @@ impl Plan<'_> {
             crate::protection::check_volume(&before.value)?;
             let mut record = before.value.clone();
             if record.volume.location() != old.volume.location() {
-                return Err(refused(
+                return Err(precondition_error(
                     format!(
                         "the data is in {}, and the volume `{}` is not",
                         old.volume.location(),
@@ -554,7 +554,7 @@ impl Plan<'_> {
                     "bring it back with `hearth volume move` or `hearth vm migrate`, or restore a copy with `--name`",
                 ));
             }
-            record.volume.restore = Some(source(item, old.id.as_uuid(), replaced));
+            record.volume.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
             match record.volume.holder {
                 Holder::Vm {
                     vm: id,
@@ -562,20 +562,20 @@ impl Plan<'_> {
                     ..
                 } => {
                     let (_, vm) = vms.entry(id).or_insert(self.overwritable_vm(id).await?);
-                    for held in vm.volumes.iter_mut().filter(|held| held.id == record.id) {
-                        held.restore.clone_from(&record.volume.restore);
+                    for attachment in vm.volumes.iter_mut().filter(|attachment| attachment.id == record.id) {
+                        attachment.restore.clone_from(&record.volume.restore);
                     }
                 }
-                Holder::Nobody => self.give_to_node(&mut record).await?,
+                Holder::Nobody => self.assign_to_node(&mut record).await?,
                 _ => {
-                    return Err(refused(
+                    return Err(precondition_error(
                         format!("the volume `{}` is busy", record.name),
                         "try again when its operation has finished",
                     ));
                 }
             }
             self.add(
-                Born {
+                VolumeWrite {
                     before: Some(&before),
                     after: &record,
                 }
@@ -585,9 +585,9 @@ impl Plan<'_> {
         }
         for (before, vm) in vms.values() {
             check_snapshots_survive(item, vm)?;
-            self.add(rewriting(before, vm)?);
+            self.add(vm_rewrite(before, vm)?);
         }
-        first.ok_or_else(empty_item)
+        first.ok_or_else(empty_item_error)
     }
 
     /// Checks that a VM's disks may be overwritten. Returns its stored record and the record of its next
@@ -595,21 +595,21 @@ impl Plan<'_> {
     async fn overwritable_vm(&self, id: VmId) -> Result<(Stored<VmRecord>, VmRecord), ApiError> {
         let view = self.store.vm(self.project_id, id).await?;
         let view = view.ok_or_else(|| {
-            refused(
+            precondition_error(
                 "the VM no longer exists".to_owned(),
                 "restore without `--overwrite`",
             )
         })?;
         let vm = &view.record.value;
         check_unprotected(vm)?;
-        crate::replication::check_dispensable(&view)?;
-        if !view.stays_off() || view.seen().is_none_or(|seen| seen.generation < vm.generation) {
-            return Err(refused(
+        crate::replication::check_replica_not_last_copy(&view)?;
+        if !view.stays_off() || view.current_observation().is_none_or(|seen| seen.generation < vm.generation) {
+            return Err(precondition_error(
                 format!("VM `{}` is not stopped, or has a change in progress", vm.name),
                 &format!("run `hearth vm stop {} --wait` and try again", vm.name),
             ));
         }
-        let next = DesiredState::now(vm).of(vm);
+        let next = DesiredState::current(vm).apply_to(vm);
         Ok((view.record, next))
     }
 }

@@ -6,9 +6,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
 use plasmavmc_core::admission::{Activity, Verdict, admit, admit_behind};
 use plasmavmc_core::{Desired, Holder, Phase};
-use plasmavmc_store::activity::Busy;
+use plasmavmc_store::activity::OngoingActivity;
 use plasmavmc_store::backups::Purpose;
-use plasmavmc_store::jobs::{JobRecord, Jobs, Task, TransferKind, stopping};
+use plasmavmc_store::jobs::{JobRecord, Jobs, Task, TransferKind, stop_job_writes};
 use plasmavmc_store::operation::{OperationRecord, OperationRef};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
@@ -23,9 +23,9 @@ use super::subject::volume_guard;
 /// A requested activity, together with the activities already in progress on its subject.
 pub struct Admission {
     pub(super) requested: Activity,
-    pub(super) current: Vec<Busy>,
+    pub(super) current: Vec<OngoingActivity>,
     /// An operation on the subject that the node has not finished yet.
-    pub(super) unsettled: Option<Uuid>,
+    pub(super) open_operation: Option<Uuid>,
     /// Guards that fail if a record behind this decision has changed.
     pub guards: Vec<Compare>,
 }
@@ -40,7 +40,7 @@ pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
         Task::Transfer(TransferKind::UploadVolume) => Some(Activity::Import),
         Task::Restore(task) if matches!(task.purpose, Purpose::InPlace { .. }) => Some(Activity::Restore),
         Task::Restore(_) | Task::ClusterRestore { .. } => Some(Activity::Provision),
-        Task::Request { .. } => QueuedRequest::of(job).map(|request| request.activity),
+        Task::Request { .. } => QueuedRequest::from_job(job).map(|request| request.activity),
         Task::Verify
         | Task::DownloadImage { .. }
         | Task::Transfer(TransferKind::UploadImage)
@@ -71,19 +71,19 @@ pub async fn check_transferable(store: &Store, vm: &VmRecord) -> Result<(), ApiE
 }
 
 impl Admission {
-    /// Collects the subject's current activities. `earlier` are the project's jobs that were accepted before
+    /// Collects the subject's current activities. `earlier_jobs` are the project's jobs that were accepted before
     /// the request.
     #[hearth_service::boxed]
     pub async fn decide(
         store: &Store,
         subject: &Subject,
-        earlier: &[&JobRecord],
+        earlier_jobs: &[&JobRecord],
         requested: Activity,
     ) -> Result<Self, ApiError> {
         let mut admission = Self {
             requested,
             current: Vec::new(),
-            unsettled: None,
+            open_operation: None,
             guards: subject.guards(),
         };
         let (project, name) = match (&subject.vm, &subject.volume) {
@@ -100,7 +100,7 @@ impl Admission {
         if requested.uses_disks() {
             admission.add_volumes(store, project, subject).await?;
         }
-        for job in earlier.iter().filter(|job| subject.is_used_by(job)) {
+        for job in earlier_jobs.iter().filter(|job| subject.is_used_by(job)) {
             let Some(activity) = activity_of(job) else {
                 continue;
             };
@@ -109,7 +109,7 @@ impl Admission {
             if requested == Activity::Stop && has_requested_shutdown(job, subject) {
                 continue;
             }
-            let mut busy = Busy::new(&name, activity, Some(job.id));
+            let mut busy = OngoingActivity::new(&name, activity, Some(job.id));
             if let Task::Request { kind, .. } = &job.task {
                 busy.is_queued = true;
                 busy.message = format!("{name} has a queued `{kind}`");
@@ -164,17 +164,17 @@ impl Admission {
                     volume
                         .moving
                         .iter()
-                        .map(|moving| Busy::new(&name, Activity::Move, moving.id.parse().ok())),
+                        .map(|moving| OngoingActivity::new(&name, Activity::Move, moving.id.parse().ok())),
                 );
                 // A node is still creating or restoring the volume, or its guest has not released it yet.
-                let is_unsettled =
-                    volume.keeper().is_some() || matches!(volume.holder, Holder::Vm { leaving: true, .. });
-                if self.requested == Activity::Move && is_unsettled && !volume.deleting {
-                    self.current.push(match &volume.trouble {
-                        None => Busy::new(&name, Activity::Update, operation),
-                        Some(error) => Busy {
+                let is_in_transition =
+                    volume.reconciler().is_some() || matches!(volume.holder, Holder::Vm { leaving: true, .. });
+                if self.requested == Activity::Move && is_in_transition && !volume.deleting {
+                    self.current.push(match &volume.last_error {
+                        None => OngoingActivity::new(&name, Activity::Update, operation),
+                        Some(error) => OngoingActivity {
                             message: format!("{name} is not ready: {error}"),
-                            ..Busy::new(&name, Activity::Stalled, operation)
+                            ..OngoingActivity::new(&name, Activity::Stalled, operation)
                         },
                     });
                 }
@@ -182,7 +182,7 @@ impl Admission {
                     record
                         .volume
                         .deleting
-                        .then(|| Busy::new(&name, Activity::DeleteVolume, operation)),
+                        .then(|| OngoingActivity::new(&name, Activity::DeleteVolume, operation)),
                 );
                 self.add_operations(store, project, record.operation, &name)
                     .await?;
@@ -192,18 +192,18 @@ impl Admission {
                 .source
                 .as_ref()
                 .is_some_and(|source| ids.contains(&source.id))
-                && !record.volume.made
+                && !record.volume.provisioned
                 && !record.volume.deleting
                 && !ids.contains(&record.id)
             {
                 let mut message = format!("{name} is still being copied from it");
-                let activity = record.volume.trouble.as_ref().map_or(Activity::Copy, |error| {
+                let activity = record.volume.last_error.as_ref().map_or(Activity::Copy, |error| {
                     message += &format!(" (retrying after: {error}; delete that volume to give up)");
                     Activity::FailingCopy
                 });
-                self.current.push(Busy {
+                self.current.push(OngoingActivity {
                     message,
-                    ..Busy::new(&name, activity, operation)
+                    ..OngoingActivity::new(&name, activity, operation)
                 });
             }
         }
@@ -225,17 +225,17 @@ impl Admission {
             .map(|open| &open.value)
             .filter(|open| open.error.is_none())
         {
-            self.unsettled = Some(open.id);
+            self.open_operation = Some(open.id);
             self.current.extend(
                 open.activity()
-                    .map(|activity| Busy::new(name, activity, Some(open.id))),
+                    .map(|activity| OngoingActivity::new(name, activity, Some(open.id))),
             );
         }
         Ok(())
     }
 
     /// Returns the current activities for which the admission table gives `verdict`.
-    pub(super) fn with(&self, verdict: Verdict) -> impl Iterator<Item = &Busy> {
+    pub(super) fn with_verdict(&self, verdict: Verdict) -> impl Iterator<Item = &OngoingActivity> {
         self.current.iter().filter(move |busy| {
             let table = if busy.is_queued { admit_behind } else { admit };
             table(busy.activity, self.requested) == verdict
@@ -245,37 +245,37 @@ impl Admission {
     /// Makes an attach request wait in the queue if its volume must first move to the VM's node.
     pub(super) fn wait_for_move(&mut self, subject: &Subject) {
         if let Some(node) =
-            crate::disk_move::needed_on(subject).filter(|_| self.requested == Activity::Attach)
+            crate::disk_move::required_destination(subject).filter(|_| self.requested == Activity::Attach)
         {
-            self.current.push(Busy {
+            self.current.push(OngoingActivity {
                 message: format!("the volume must first move to node {node}"),
-                ..Busy::new("", Activity::Move, None)
+                ..OngoingActivity::new("", Activity::Move, None)
             });
         }
     }
 
     /// Returns the first current activity that results in `verdict`.
-    pub fn first(&self, verdict: Verdict) -> Option<&Busy> {
-        self.with(verdict).next()
+    pub fn first_with_verdict(&self, verdict: Verdict) -> Option<&OngoingActivity> {
+        self.with_verdict(verdict).next()
     }
 
     /// Fails with `kind` if any current activity results in `verdict`.
     pub fn check(&self, verdict: Verdict, kind: ErrorKind) -> Result<(), ApiError> {
-        self.first(verdict).map_or(Ok(()), |busy| Err(busy.error(kind)))
+        self.first_with_verdict(verdict).map_or(Ok(()), |busy| Err(busy.error(kind)))
     }
 
     /// Returns whether the request would be queued behind `activity`.
     pub fn waits_for(&self, activity: Activity) -> bool {
-        self.with(Verdict::Queue).any(|busy| busy.activity == activity)
+        self.with_verdict(Verdict::Queue).any(|busy| busy.activity == activity)
     }
 
     pub(super) fn supersedes(&self, activity: Activity) -> bool {
-        self.with(Verdict::Supersede)
+        self.with_verdict(Verdict::Supersede)
             .any(|busy| busy.activity == activity)
     }
 
-    /// Returns the writes that cancel the queued requests that the operation `by` supersedes.
-    pub fn cancelling(&self, jobs: &Jobs, by: &OperationRecord) -> Result<WriteSet, ApiError> {
+    /// Returns the writes that cancel the queued requests that the operation `operation` supersedes.
+    pub fn cancel_superseded(&self, jobs: &Jobs, operation: &OperationRecord) -> Result<WriteSet, ApiError> {
         let mut write_set = WriteSet::default();
         for job in jobs
             .all
@@ -286,7 +286,7 @@ impl Admission {
                 busy.operation == Some(job.value.id)
                     && admit(busy.activity, self.requested) == Verdict::Supersede
             }) {
-                write_set = write_set.and(stopping(job, Err(by.superseding()))?);
+                write_set = write_set.and(stop_job_writes(job, Err(operation.superseded_message()))?);
             }
         }
         Ok(write_set)

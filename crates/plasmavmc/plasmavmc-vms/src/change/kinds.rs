@@ -9,9 +9,9 @@ use plasmavmc_client::types::VmMigrate;
 use plasmavmc_client::update::VmUpdate;
 use serde::{Deserialize, Serialize};
 
-use super::{Context, Planned, Subject, SubjectIds};
+use super::{Context, PlannedChange, Subject, SubjectIds};
 use crate::disk_move;
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::nic::{self, NicChange};
 use crate::power_actions::{self, PowerAction};
 use crate::replication::{self, ReplicationAction};
@@ -80,50 +80,50 @@ impl Change {
 
     /// Returns the request's idempotency state. Digests of the call names and arguments are persisted, so
     /// both must stay the same across releases.
-    pub(super) fn once<'a>(
+    pub(super) fn idempotent_request<'a>(
         &self,
         scope: &Scope<'a>,
         key: &IdempotencyKey,
         name: &str,
-    ) -> Result<Once<'a>, ApiError> {
+    ) -> Result<IdempotentRequest<'a>, ApiError> {
         match self {
             Self::Power(action) => match action {
-                PowerAction::Start => scope.once(key, "start_vm", &name),
-                PowerAction::Stop(how) => scope.once(key, "stop_vm", &(name, how)),
-                PowerAction::Pause => scope.once(key, "pause_vm", &name),
-                PowerAction::Resume => scope.once(key, "resume_vm", &name),
-                PowerAction::Reset => scope.once(key, "reset_vm", &name),
-                PowerAction::Reboot(how) => scope.once(key, "reboot_vm", &(name, how)),
-                PowerAction::Rescue(how) => scope.once(key, "rescue_vm", &(name, how)),
-                PowerAction::Delete { purge: true } => scope.once(key, "purge_vm", &name),
-                PowerAction::Delete { purge: false } => scope.once(key, "delete_vm", &name),
+                PowerAction::Start => scope.idempotent_request(key, "start_vm", &name),
+                PowerAction::Stop(options) => scope.idempotent_request(key, "stop_vm", &(name, options)),
+                PowerAction::Pause => scope.idempotent_request(key, "pause_vm", &name),
+                PowerAction::Resume => scope.idempotent_request(key, "resume_vm", &name),
+                PowerAction::Reset => scope.idempotent_request(key, "reset_vm", &name),
+                PowerAction::Reboot(options) => scope.idempotent_request(key, "reboot_vm", &(name, options)),
+                PowerAction::Rescue(options) => scope.idempotent_request(key, "rescue_vm", &(name, options)),
+                PowerAction::Delete { purge: true } => scope.idempotent_request(key, "purge_vm", &name),
+                PowerAction::Delete { purge: false } => scope.idempotent_request(key, "delete_vm", &name),
             },
-            Self::Update(request) => scope.once(key, "update_vm", &(name, request)),
-            Self::Cdrom { drive, image } => scope.once(key, "change_cdrom", &(name, drive, image)),
-            Self::Nic(change) => scope.once(key, "change_nic", &(name, change)),
-            Self::Migrate(request) => scope.once(key, "migrate_vm", &(name, request)),
-            Self::CreateSnapshot(request) => scope.once(key, "create_vm_snapshot", &(name, request)),
-            Self::DeleteSnapshot(snapshot) => scope.once(key, "delete_vm_snapshot", &(name, snapshot)),
-            Self::Rollback(snapshot) => scope.once(key, "roll_back_vm", &(name, snapshot)),
-            Self::Clone(request) => scope.once(key, "clone_vm", &(name, request)),
+            Self::Update(request) => scope.idempotent_request(key, "update_vm", &(name, request)),
+            Self::Cdrom { drive, image } => scope.idempotent_request(key, "change_cdrom", &(name, drive, image)),
+            Self::Nic(change) => scope.idempotent_request(key, "change_nic", &(name, change)),
+            Self::Migrate(request) => scope.idempotent_request(key, "migrate_vm", &(name, request)),
+            Self::CreateSnapshot(request) => scope.idempotent_request(key, "create_vm_snapshot", &(name, request)),
+            Self::DeleteSnapshot(snapshot) => scope.idempotent_request(key, "delete_vm_snapshot", &(name, snapshot)),
+            Self::Rollback(snapshot) => scope.idempotent_request(key, "roll_back_vm", &(name, snapshot)),
+            Self::Clone(request) => scope.idempotent_request(key, "clone_vm", &(name, request)),
             Self::Volume(action) => match action {
-                VolumeAction::Attach(vm) => scope.once(key, "attach_volume", &(name, vm)),
-                VolumeAction::Detach => scope.once(key, "detach_volume", &name),
-                VolumeAction::Resize(bytes) => scope.once(key, "resize_volume", &(name, bytes)),
-                VolumeAction::Delete { purge: true } => scope.once(key, "purge_volume", &name),
-                VolumeAction::Delete { purge: false } => scope.once(key, "delete_volume", &name),
+                VolumeAction::Attach(vm) => scope.idempotent_request(key, "attach_volume", &(name, vm)),
+                VolumeAction::Detach => scope.idempotent_request(key, "detach_volume", &name),
+                VolumeAction::Resize(bytes) => scope.idempotent_request(key, "resize_volume", &(name, bytes)),
+                VolumeAction::Delete { purge: true } => scope.idempotent_request(key, "purge_volume", &name),
+                VolumeAction::Delete { purge: false } => scope.idempotent_request(key, "delete_volume", &name),
             },
-            Self::MoveVolume(to) => scope.once(key, "move_volume", &(name, to)),
-            Self::MoveRoot(to) => scope.once(key, "move_root_disk", &(name, to)),
-            Self::Replication(action) => scope.once(key, "change_replication", &(name, action)),
-            Self::CreateVolume(request) => scope.once(key, "create_volume", request),
-            Self::Overwrite { item, request, .. } => scope.once(key, "restore_trash_item", &(item, request)),
+            Self::MoveVolume(to) => scope.idempotent_request(key, "move_volume", &(name, to)),
+            Self::MoveRoot(to) => scope.idempotent_request(key, "move_root_disk", &(name, to)),
+            Self::Replication(action) => scope.idempotent_request(key, "change_replication", &(name, action)),
+            Self::CreateVolume(request) => scope.idempotent_request(key, "create_volume", request),
+            Self::Overwrite { item, request, .. } => scope.idempotent_request(key, "restore_trash_item", &(item, request)),
         }
     }
 
     /// Looks up the VM and volume that the change applies to. The returned ids cover only those that the
     /// request names.
-    pub(super) async fn find(
+    pub(super) async fn find_subject(
         &self,
         scope: &Scope<'_>,
         name: &str,
@@ -147,14 +147,14 @@ impl Change {
         }
         if let Some(name) = vm {
             ids.vm = Some(subject.vm.insert(vm::find(scope, name).await?).record.value.id);
-        } else if let Some(holder) = subject.volume.as_ref().and_then(|found| found.value.volume.vm()) {
+        } else if let Some(holder) = subject.volume.as_ref().and_then(|stored| stored.value.volume.vm()) {
             subject.vm = scope.store.vm(scope.project.id, holder).await?;
         }
         Ok((ids, subject))
     }
 
     #[hearth_service::boxed]
-    pub(super) async fn plan(&self, cx: &Context<'_>, subject: &Subject) -> Result<Planned, ApiError> {
+    pub(super) async fn plan(&self, cx: &Context<'_>, subject: &Subject) -> Result<PlannedChange, ApiError> {
         match self {
             Self::Power(action) => power_actions::plan(cx, subject.vm()?, action).await,
             Self::Update(request) => update::plan(cx, subject.vm()?, request).await,

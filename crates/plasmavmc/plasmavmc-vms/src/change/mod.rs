@@ -17,11 +17,11 @@ pub mod queue;
 mod subject;
 
 pub use self::kinds::Change;
-pub use self::plan::{Context, Planned};
+pub use self::plan::{Context, PlannedChange};
 pub use self::subject::{Subject, SubjectIds};
 
 use self::admission::Admission;
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::{App, Scope};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
@@ -43,8 +43,8 @@ pub async fn request<T: DeserializeOwned>(
     key: &IdempotencyKey,
 ) -> Result<T, ApiError> {
     let scope = app.in_project(ctx, change.permission(), project)?;
-    let once = change.once(&scope, key, name)?;
-    let response = submit(app, ctx, &scope, name, &change, &once).await?;
+    let idempotent = change.idempotent_request(&scope, key, name)?;
+    let response = submit(app, ctx, &scope, name, &change, &idempotent).await?;
     serde_json::from_value(response).map_err(|error| ApiError::internal("reading a response", error))
 }
 
@@ -57,50 +57,50 @@ async fn submit(
     scope: &Scope<'_>,
     name: &str,
     change: &Change,
-    once: &Once<'_>,
+    idempotent: &IdempotentRequest<'_>,
 ) -> Result<Value, ApiError> {
     let store = scope.store;
     let project = scope.project.id;
     let _lock = match change {
-        Change::Clone(_) => app.project_locks().take(project).await.ok(),
+        Change::Clone(_) => app.project_locks().acquire(project).await.ok(),
         _ => None,
     };
-    once.run(|| async {
+    idempotent.run(|| async {
         let cx = Context {
             app,
             scope,
-            who: ctx.actor().name(),
+            actor: ctx.actor().name(),
             caller: Some(ctx),
             id: Uuid::now_v7(),
         };
         // Read the jobs before the records. If a job leaves the queue in between, its change is then visible
         // in the records instead of being missed.
         let jobs = store.jobs(Some(project)).await?;
-        let earlier: Vec<_> = jobs.records().collect();
-        let (ids, present) = change.find(scope, name).await?;
-        let future = queue::forecast(&cx, ids, &present, &earlier).await?;
-        let subject = future.as_ref().unwrap_or(&present);
+        let earlier_jobs: Vec<_> = jobs.records().collect();
+        let (ids, current) = change.find_subject(scope, name).await?;
+        let projected = queue::projected_subject(&cx, ids, &current, &earlier_jobs).await?;
+        let subject = projected.as_ref().unwrap_or(&current);
         let mut planned = change.plan(&cx, subject).await?;
         let Some(operation) = &planned.operation else {
-            let stored = once.keep(&planned.response, present.guards()).await?;
+            let stored = idempotent.store_response(&planned.response, current.guards()).await?;
             return Ok(stored.then_some(planned.response));
         };
-        refuse_unsupported_agent(scope, &present).await?;
-        let mut admission = Admission::decide(store, &present, &earlier, planned.activity).await?;
-        admission.wait_for_move(&present);
+        refuse_unsupported_agent(scope, &current).await?;
+        let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
+        admission.wait_for_move(&current);
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         // Jobs do not run in a dry run, so the request is applied immediately instead of being queued.
-        let obstacle = admission.first(Verdict::Queue).filter(|_| !store.is_dry_run());
-        let (mut write_set, is_queued) = match obstacle {
-            Some(obstacle) => (
-                queue::enqueue(&cx, change, (ids, subject), &earlier, &mut planned, obstacle).await?,
+        let blocker = admission.first_with_verdict(Verdict::Queue).filter(|_| !store.is_dry_run());
+        let (mut write_set, is_queued) = match blocker {
+            Some(blocker) => (
+                queue::enqueue(&cx, change, (ids, subject), &earlier_jobs, &mut planned, blocker).await?,
                 true,
             ),
-            None => (admission.cancelling(&jobs, operation)?, false),
+            None => (admission.cancel_superseded(&jobs, operation)?, false),
         };
         // The request runs now, ahead of the queued ones, so plan it again against the current state.
-        if !is_queued && future.is_some() {
-            planned = match change.plan(&cx, &present).await {
+        if !is_queued && projected.is_some() {
+            planned = match change.plan(&cx, &current).await {
                 Err(_) if store.is_dry_run() => {
                     return Err(ApiError::new(
                         ErrorKind::Unimplemented,
@@ -112,12 +112,12 @@ async fn submit(
         }
         // These guards fail if another job was queued after the admission decision.
         write_set.guards.extend(jobs.guards.iter().cloned());
-        let write_set = write_set.and(once.write_set(&planned.response)?);
+        let write_set = write_set.and(idempotent.write_set(&planned.response)?);
         let response = planned.response.take();
         let committed = if is_queued {
             store.commit("queueing a request", write_set).await?
         } else {
-            apply(app, &present, planned, admission, write_set).await?
+            apply(app, &current, planned, admission, write_set).await?
         };
         Ok(committed.then_some(response))
     })
@@ -128,9 +128,9 @@ async fn submit(
 /// from such a release, an old server would forward the change, and the agent would ignore parts of it or
 /// destroy a disk that belongs in the trash.
 async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Result<(), ApiError> {
-    let of_vm = subject.vm.as_ref().map(|vm| vm.record.value.placed.node.clone());
-    let of_volume = || subject.volume.as_ref()?.value.volume.holder_node()?.parse().ok();
-    let Some(name) = of_vm.or_else(of_volume) else {
+    let vm_node = subject.vm.as_ref().map(|vm| vm.record.value.placement.node.clone());
+    let volume_node = || subject.volume.as_ref()?.value.volume.holder_node()?.parse().ok();
+    let Some(name) = vm_node.or_else(volume_node) else {
         return Ok(());
     };
     let node = scope.store.node(&name).await?;
@@ -148,19 +148,19 @@ async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Resul
 async fn apply(
     app: &App,
     subject: &Subject,
-    planned: Planned,
+    planned: PlannedChange,
     admission: Admission,
     mut extra: WriteSet,
 ) -> Result<bool, ApiError> {
     if let (Some(vm), Some(operation)) = (&subject.vm, &planned.operation)
         && ((vm.record.value.migration.is_some() && admission.supersedes(Activity::Migrate))
-            || (vm.record.value.disks.moving.is_some() && admission.supersedes(Activity::Move)))
+            || (vm.record.value.disks.current_move.is_some() && admission.supersedes(Activity::Move)))
     {
-        let why = format!("superseded by `{}`", operation.kind.as_str());
+        let reason = format!("superseded by `{}`", operation.kind.as_str());
         app.store()
-            .give_up_migration(&vm.record, &why, None, now_ms())
+            .abort_migration(&vm.record, &reason, None, now_ms())
             .await?;
-        app.store().abort_move_of(&vm.record.value, &why).await?;
+        app.store().abort_move_of(&vm.record.value, &reason).await?;
         return Ok(false);
     }
     extra.guards.extend(admission.guards);

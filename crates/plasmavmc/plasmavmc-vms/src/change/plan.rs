@@ -6,8 +6,8 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_core::OperationKind;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_store::disks::rewriting;
-use plasmavmc_store::operation::{OperationRecord, OperationRef, beginning};
+use plasmavmc_store::disks::vm_rewrite;
+use plasmavmc_store::operation::{OperationRecord, OperationRef, create_operation_writes};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
@@ -21,7 +21,7 @@ use uuid::Uuid;
 pub struct Context<'a> {
     pub app: &'a App,
     pub scope: &'a Scope<'a>,
-    pub who: &'a str,
+    pub actor: &'a str,
     /// `None` for a queued request, whose permissions were checked when it was accepted.
     pub caller: Option<&'a OpContext>,
     /// The id of the operation and of any resource that it creates. It stays the same when a queued request
@@ -31,39 +31,39 @@ pub struct Context<'a> {
 
 impl Context<'_> {
     /// Creates the request's operation and records it as the latest operation of `vm`.
-    pub fn begin(&self, kind: OperationKind, vm: &mut VmRecord) -> OperationRecord {
-        operation::begin_with_id(self.id, self.who, kind, vm, now_ms())
+    pub fn begin_operation(&self, kind: OperationKind, vm: &mut VmRecord) -> OperationRecord {
+        operation::begin_with_id(self.id, self.actor, kind, vm, now_ms())
     }
 
     /// Returns the API response for the VM in `before`, with its record replaced by `record`.
-    pub fn show(&self, before: &VmView, record: &VmRecord) -> Value {
+    pub fn vm_response(&self, before: &VmView, record: &VmRecord) -> Value {
         let mut after = before.clone();
         after.record.value.clone_from(record);
         json!(wire::vm(&after, &self.app.config().domain))
     }
 
     /// Plans a change that replaces the VM's record with `after` and notifies its node.
-    pub(crate) fn rewrite(
+    pub(crate) fn plan_vm_update(
         &self,
         activity: Activity,
         operation: OperationRecord,
         before: &VmView,
         after: VmRecord,
         extra: WriteSet,
-    ) -> Result<Planned, ApiError> {
-        let response = self.show(before, &after);
-        Ok(Planned {
+    ) -> Result<PlannedChange, ApiError> {
+        let response = self.vm_response(before, &after);
+        Ok(PlannedChange {
             activity,
             operation: Some(operation),
-            write_set: rewriting(&before.record, &after)?.and(extra),
+            write_set: vm_rewrite(&before.record, &after)?.and(extra),
             vm: Some(after),
-            ..Planned::nothing(response)
+            ..PlannedChange::no_op(response)
         })
     }
 }
 
 /// The result of planning a change: the writes to commit and the response to return.
-pub struct Planned {
+pub struct PlannedChange {
     pub activity: Activity,
     /// `None` if there is nothing to do, or if an open operation is already doing it.
     pub operation: Option<OperationRecord>,
@@ -76,9 +76,9 @@ pub struct Planned {
     pub response: Value,
 }
 
-impl Planned {
+impl PlannedChange {
     /// Returns a plan that changes nothing.
-    pub fn nothing(response: Value) -> Self {
+    pub fn no_op(response: Value) -> Self {
         Self {
             activity: Activity::Metadata,
             operation: None,
@@ -102,7 +102,7 @@ impl Planned {
                 kind: operation.kind,
             });
             if self.vm.is_some_and(|vm| vm.operation == last) {
-                write_set = write_set.and(store.succeeding(&subject.vm()?.record.value, operation).await?);
+                write_set = write_set.and(store.supersede_operations(&subject.vm()?.record.value, operation).await?);
             }
             if self.volume.is_some() {
                 for open in store
@@ -112,13 +112,13 @@ impl Planned {
                     operation.add_concurrent(&open.value);
                 }
             }
-            write_set = write_set.and(beginning(operation)?);
+            write_set = write_set.and(create_operation_writes(operation)?);
         }
         let committed = store
-            .commit_between(self.fail_points, "changing a VM or volume", write_set)
+            .commit_with_fail_points(self.fail_points, "changing a VM or volume", write_set)
             .await?;
         if let Some(operation) = operation.filter(|_| committed && !store.is_dry_run()) {
-            tracing::info!(operation = %operation.id, kind = operation.kind_name(), name = %operation.vm_name, by = operation.who, "operation started");
+            tracing::info!(operation = %operation.id, kind = operation.kind_name(), name = %operation.vm_name, by = operation.requested_by, "operation started");
         }
         Ok(committed)
     }

@@ -1,13 +1,13 @@
 //! Queued requests. Each is a job that plans and commits its change once nothing blocks it.
 
 use super::admission::{Admission, activity_of};
-use super::{Change, Context, Planned, Subject, SubjectIds, apply};
+use super::{Change, Context, PlannedChange, Subject, SubjectIds, apply};
 use crate::jobs::{Job, Success, new_job, precondition};
 use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::OperationState;
 use plasmavmc_core::admission::{Activity, Verdict};
-use plasmavmc_store::activity::Busy;
+use plasmavmc_store::activity::OngoingActivity;
 use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::{Store, retry};
@@ -24,7 +24,8 @@ pub(super) struct QueuedRequest {
     change: Change,
     ids: SubjectIds,
     /// Chainfire's cluster id when the request was queued. Restoring Chainfire from a backup changes it.
-    chainfire: u64,
+    #[serde(rename = "chainfire")]
+chainfire_cluster_id: u64,
     /// The exports that must succeed first, because the change destroys data.
     exports: Vec<Uuid>,
 }
@@ -32,7 +33,7 @@ pub(super) struct QueuedRequest {
 impl QueuedRequest {
     /// Parses the request of a job. Returns `None` if the job is of another kind, was cancelled, or was
     /// written by a newer release.
-    pub(super) fn of(job: &JobRecord) -> Option<Self> {
+    pub(super) fn from_job(job: &JobRecord) -> Option<Self> {
         match (&job.task, &job.outcome) {
             (Task::Request { request, .. }, None) => serde_json::from_value(request.clone()).ok(),
             _ => None,
@@ -42,22 +43,22 @@ impl QueuedRequest {
 
 /// Returns the subject as it will be after its queued requests have run, or `None` if there are none that can
 /// be planned.
-pub(super) async fn forecast(
+pub(super) async fn projected_subject(
     cx: &Context<'_>,
     ids: SubjectIds,
-    present: &Subject,
+    current: &Subject,
     jobs: &[&JobRecord],
 ) -> Result<Option<Subject>, ApiError> {
     let store = cx.scope.store;
     let project = cx.scope.project.id;
     let mut planned = Vec::new();
-    for job in jobs.iter().filter(|job| present.is_used_by(job)) {
-        let Some(request) = QueuedRequest::of(job) else {
+    for job in jobs.iter().filter(|job| current.is_used_by(job)) {
+        let Some(request) = QueuedRequest::from_job(job) else {
             continue;
         };
         let subject = Subject::read(store, project, request.ids, &planned).await?;
         let cx = Context {
-            who: &job.who,
+            actor: &job.requested_by,
             caller: None,
             id: job.id,
             ..*cx
@@ -72,7 +73,7 @@ pub(super) async fn forecast(
 }
 
 /// Returns whether the change discards data without keeping it in the trash.
-fn destroys_data(planned: &Planned) -> bool {
+fn destroys_data(planned: &PlannedChange) -> bool {
     match planned.activity {
         Activity::Delete => planned
             .vm
@@ -93,24 +94,24 @@ pub(super) async fn enqueue(
     change: &Change,
     (ids, subject): (SubjectIds, &Subject),
     jobs: &[&JobRecord],
-    planned: &mut Planned,
-    obstacle: &Busy,
+    planned: &mut PlannedChange,
+    blocker: &OngoingActivity,
 ) -> Result<WriteSet, ApiError> {
-    let Some(begun) = &planned.operation else {
+    let Some(planned_operation) = &planned.operation else {
         return Ok(WriteSet::default());
     };
-    let chainfire = cx.scope.store.cluster(None).await?.chainfire;
-    let earlier = || jobs.iter().filter(|job| subject.is_used_by(job));
-    if earlier()
+    let cluster_id = cx.scope.store.cluster(None).await?.chainfire_cluster_id;
+    let earlier_jobs = || jobs.iter().filter(|job| subject.is_used_by(job));
+    if earlier_jobs()
         .filter(|job| matches!(job.task, Task::Request { .. }))
         .count()
         >= MAX_QUEUED
     {
-        let message = format!("`{}` already has {MAX_QUEUED} queued requests", begun.vm_name);
+        let message = format!("`{}` already has {MAX_QUEUED} queued requests", planned_operation.vm_name);
         return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
             .hint("wait for them, or cancel some with `hearth op cancel`"));
     }
-    let exports = earlier().filter(|job| {
+    let exports = earlier_jobs().filter(|job| {
         activity_of(job) == Some(Activity::Export)
             && (job.outcome.is_none() || job.error.is_some())
             && destroys_data(planned)
@@ -118,12 +119,12 @@ pub(super) async fn enqueue(
     let request = QueuedRequest {
         activity: planned.activity,
         change: change.clone(),
-        chainfire,
+        chainfire_cluster_id: cluster_id,
         ids,
         exports: exports.map(|job| job.id).collect(),
     };
     let task = Task::Request {
-        kind: begun.kind_name().to_owned(),
+        kind: planned_operation.kind_name().to_owned(),
         permission: change.permission().to_owned(),
         request: json!(request),
     };
@@ -131,17 +132,17 @@ pub(super) async fn enqueue(
         id: cx.id,
         vm: subject.vm_id(),
         volumes: ids.volume.into_iter().collect(),
-        ..new_job(&cx.scope.project, cx.who, task)
+        ..new_job(&cx.scope.project, cx.actor, task)
     };
-    let mut operation = job.operation(&begun.vm_name);
-    operation.volume.clone_from(&begun.volume);
-    operation.detail = Some(format!("waiting for {}", describe(obstacle)));
+    let mut operation = job.operation(&planned_operation.vm_name);
+    operation.volume.clone_from(&planned_operation.volume);
+    operation.detail = Some(format!("waiting for {}", describe_blocker(blocker)));
     let field = if matches!(change, Change::Overwrite { .. }) {
         "notes"
     } else {
         "warnings"
     };
-    let warning = format!("queued as operation {}, because {}", cx.id, obstacle.message);
+    let warning = format!("queued as operation {}, because {}", cx.id, blocker.message);
     if let Some(list) = planned
         .response
         .as_object_mut()
@@ -156,7 +157,7 @@ pub(super) async fn enqueue(
 /// when the job runs.
 pub async fn system_job(
     scope: &crate::Scope<'_>,
-    who: &str,
+    actor: &str,
     vm: hearth_types::VmId,
     (kind, activity): (&str, Activity),
     change: Change,
@@ -167,7 +168,7 @@ pub async fn system_job(
         request: json!(QueuedRequest {
             activity,
             change,
-            chainfire: scope.store.cluster(None).await?.chainfire,
+            chainfire_cluster_id: scope.store.cluster(None).await?.chainfire_cluster_id,
             ids: SubjectIds {
                 vm: Some(vm),
                 volume: None
@@ -177,16 +178,16 @@ pub async fn system_job(
     };
     Ok(JobRecord {
         vm: Some(vm),
-        ..new_job(&scope.project, who, task)
+        ..new_job(&scope.project, actor, task)
     })
 }
 
 /// Describes a blocking activity, as text that follows "waiting for".
-fn describe(busy: &Busy) -> String {
-    let what = busy
+fn describe_blocker(busy: &OngoingActivity) -> String {
+    let blocker = busy
         .operation
         .map_or_else(|| "other work".to_owned(), |id| format!("operation {id}"));
-    format!("{what}: {}", busy.message)
+    format!("{blocker}: {}", busy.message)
 }
 
 /// Describes what a job of any kind is waiting for, as text that follows "waiting for". Returns `None` if the
@@ -194,15 +195,15 @@ fn describe(busy: &Busy) -> String {
 ///
 /// A job waits only for earlier jobs and for work that is already on the node, so jobs cannot deadlock.
 #[hearth_service::boxed]
-pub(crate) async fn obstacle(
+pub(crate) async fn wait_reason(
     store: &Store,
     job: &JobRecord,
-    earlier: &[&JobRecord],
+    earlier_jobs: &[&JobRecord],
 ) -> Result<Option<String>, ApiError> {
     let Some(activity) = activity_of(job).filter(|activity| *activity != Activity::Provision) else {
         return Ok(None);
     };
-    let request = QueuedRequest::of(job);
+    let request = QueuedRequest::from_job(job);
     let ids = request.as_ref().map_or(
         SubjectIds {
             vm: job.vm,
@@ -211,26 +212,26 @@ pub(crate) async fn obstacle(
         |request| request.ids,
     );
     let subject = Subject::read(store, job.project_id, ids, &[]).await?;
-    let admission = Admission::decide(store, &subject, earlier, activity).await?;
+    let admission = Admission::decide(store, &subject, earlier_jobs, activity).await?;
     // Waiting for these activities would not help, so let the job start and fail with the reason.
-    let is_final = |busy: &&Busy| {
+    let is_permanent = |busy: &&OngoingActivity| {
         !busy.is_queued
             && matches!(
                 busy.activity,
                 Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
             )
     };
-    let obstacle = admission
-        .first(Verdict::Queue)
-        .or_else(|| admission.with(Verdict::Refuse).find(|busy| !is_final(busy)));
+    let blocker = admission
+        .first_with_verdict(Verdict::Queue)
+        .or_else(|| admission.with_verdict(Verdict::Refuse).find(|busy| !is_permanent(busy)));
     // A queued request waits for the previous operation instead of superseding it, unless it is a stop or a
     // deletion.
-    let unsettled = admission
-        .unsettled
+    let open_operation = admission
+        .open_operation
         .filter(|_| request.is_some() && !matches!(activity, Activity::Stop | Activity::Delete));
-    Ok(obstacle
-        .map(describe)
-        .or(unsettled.map(|id| format!("operation {id}"))))
+    Ok(blocker
+        .map(describe_blocker)
+        .or(open_operation.map(|id| format!("operation {id}"))))
 }
 
 /// Commits a queued request and deletes its job in one transaction, so the change is applied at most once.
@@ -240,9 +241,9 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     let store = job.store();
     let scope = job.scope();
     let record = &job.record;
-    let request = QueuedRequest::of(record)
+    let request = QueuedRequest::from_job(record)
         .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
-    if store.cluster(None).await?.chainfire != request.chainfire {
+    if store.cluster(None).await?.chainfire_cluster_id != request.chainfire_cluster_id {
         // The request may already have run or been cancelled after Chainfire's backup was taken.
         return Err(
             precondition("Chainfire was restored after the request was queued")
@@ -261,12 +262,12 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     let cx = Context {
         app: &job.app,
         scope: &scope,
-        who: &record.who,
+        actor: &record.requested_by,
         caller: None,
         id: record.id,
     };
     if request.activity == Activity::Attach {
-        crate::disk_move::bring_to_vm(job, &cx, request.ids).await?;
+        crate::disk_move::move_to_vm_node(job, &cx, request.ids).await?;
     }
     retry("starting a queued request", || async {
         let extra = WriteSet {

@@ -1,6 +1,6 @@
 //! The subject of a request or job: the VM, the volume, or both, that it acts on.
 
-use super::Planned;
+use super::PlannedChange;
 use crate::jobs::precondition;
 use chainfire_client::Compare;
 use hearth_service::error::ApiError;
@@ -40,27 +40,27 @@ impl Subject {
         store: &Store,
         project: ProjectId,
         ids: SubjectIds,
-        planned: &[Planned],
+        planned: &[PlannedChange],
     ) -> Result<Self, ApiError> {
         let mut subject = Self::default();
         if let Some(id) = ids.volume
             && let Some(mut volume) = store.volume(project, id).await?
         {
-            let future = planned
+            let projected = planned
                 .iter()
                 .flat_map(|change| &change.volume)
                 .rfind(|volume| volume.id == id);
-            volume.value = future.cloned().unwrap_or(volume.value);
+            volume.value = projected.cloned().unwrap_or(volume.value);
             subject.volume = Some(volume);
         }
         if let Some(id) = ids.vm.or_else(|| subject.volume.as_ref()?.value.volume.vm())
             && let Some(mut vm) = store.vm(project, id).await?
         {
-            let future = planned
+            let projected = planned
                 .iter()
                 .flat_map(|change| &change.vm)
                 .rfind(|vm| vm.id == id);
-            vm.record.value = future.cloned().unwrap_or(vm.record.value);
+            vm.record.value = projected.cloned().unwrap_or(vm.record.value);
             subject.vm = Some(vm);
         }
         Ok(subject)

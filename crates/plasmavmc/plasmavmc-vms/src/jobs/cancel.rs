@@ -3,7 +3,7 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef, Role};
 use plasmavmc_client::types::Operation;
-use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task, stopping};
+use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task, stop_job_writes};
 use plasmavmc_store::operation::OperationRecord;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::time::now_ms;
@@ -74,8 +74,8 @@ impl Cancellation {
                     .hint("upgrade it")
             })?;
             ctx.check(action.name, &resource)?;
-            if let Some((why, hint)) = job.value.uncancellable() {
-                return Err(precondition(why).hint(hint));
+            if let Some((reason, hint)) = job.value.cancel_blocker() {
+                return Err(precondition(reason).hint(hint));
             }
             return Ok(Self::Job(Box::new(job)));
         }
@@ -109,7 +109,7 @@ impl Cancellation {
             return Err(precondition(message)
                 .hint("wait for it to finish, or request the state that you want instead"));
         };
-        if operation.who == drain::ACTOR {
+        if operation.requested_by == drain::ACTOR {
             ctx.check("vmc.node.update", &ResourceRef::Root)?;
         } else {
             ctx.check("vmc.vm.start", &resource)?;
@@ -122,7 +122,7 @@ impl Cancellation {
         let reason = format!("cancelled by {}", ctx.actor().name());
         Ok(match self {
             Self::Job(job) => {
-                let mut change = stopping(&job, Err(reason))?;
+                let mut change = stop_job_writes(&job, Err(reason))?;
                 if let (Task::Drain { node }, None) = (&job.value.task, &job.value.outcome) {
                     change = change.and(drain::stop(store, node).await?);
                 }
@@ -130,8 +130,8 @@ impl Cancellation {
             }
             Self::Move(volume) => store.abort_move(&volume, &reason).await?,
             Self::Migration(vm) => {
-                let reason = format!("{reason}; the VM stays on node {}", vm.value.placed.node);
-                store.give_up_migration(&vm, &reason, None, now_ms()).await?
+                let reason = format!("{reason}; the VM stays on node {}", vm.value.placement.node);
+                store.abort_migration(&vm, &reason, None, now_ms()).await?
             }
         })
     }

@@ -8,7 +8,7 @@ use hearth_service::error::ApiError;
 use iam_client::ProjectRef;
 use plasmavmc_core::{Desired, OperationState};
 use plasmavmc_store::jobs::{JobRecord, Outcome, Task};
-use plasmavmc_store::operation::{OperationRecord, beginning, replacing};
+use plasmavmc_store::operation::{OperationRecord, create_operation_writes, replace_operation_writes};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
@@ -136,21 +136,21 @@ impl Job {
             next.ended_at_ms = None;
         }
         change(&mut job, &mut next);
-        let mut all = extra.and(replacing(&operation, &next)?);
-        all.guards.extend(self.guards_at(&before)?);
+        let mut write_set = extra.and(replace_operation_writes(&operation, &next)?);
+        write_set.guards.extend(self.guards_at(&before)?);
         // An unchanged record is not written, because each write wakes the runner.
         if job != before.value {
-            all.writes.push(encode(&job.key(), &job)?);
+            write_set.writes.push(encode(&job.key(), &job)?);
         }
-        if !all.writes.is_empty() && !self.store().commit("updating a job", all).await? {
+        if !write_set.writes.is_empty() && !self.store().commit("updating a job", write_set).await? {
             // Report a cancellation as a cancellation, not as contention.
             return self.guards().await.and_then(|_| Err(contended()));
         }
         Ok(job)
     }
 
-    pub(super) async fn report_obstacle(&self, obstacle: &str) -> Result<(), ApiError> {
-        let detail = Some(format!("waiting for {obstacle}"));
+    pub(super) async fn report_waiting(&self, reason: &str) -> Result<(), ApiError> {
+        let detail = Some(format!("waiting for {reason}"));
         self.update(WriteSet::default(), &|_, operation| {
             operation.detail.clone_from(&detail)
         })
@@ -161,7 +161,7 @@ impl Job {
     pub async fn step(&self, name: &str, detail: Option<String>) -> Result<(), ApiError> {
         let change = |_: &mut JobRecord, operation: &mut OperationRecord| {
             operation.state = OperationState::Running;
-            operation.step(name, now_ms());
+            operation.record_step(name, now_ms());
             operation.detail.clone_from(&detail);
         };
         self.update(WriteSet::default(), &change).await.map(drop)
@@ -216,7 +216,7 @@ impl Job {
             .clone()
             .ok()
             .or_else(|| failure_detail(&job).map(str::to_owned));
-        let mut change = extra.and(beginning(&ended)?);
+        let mut change = extra.and(create_operation_writes(&ended)?);
         change
             .guards
             .extend([self.leader.clone(), Compare::exists(job.key())]);

@@ -32,7 +32,7 @@ pub const MAX_JOBS: usize = 100;
 
 /// Returns the pseudo-project that owns cluster-wide jobs and operations.
 #[expect(clippy::expect_used, reason = "the name is a constant")]
-pub fn cluster() -> ProjectRef {
+pub fn cluster_project() -> ProjectRef {
     ProjectRef {
         id: CLUSTER,
         name: "cluster".parse().expect("it is a valid name"),
@@ -41,14 +41,14 @@ pub fn cluster() -> ProjectRef {
 }
 
 /// Creates the record of a job that refers to no VM or volume.
-pub fn new_job(project: &ProjectRef, who: &str, task: Task) -> JobRecord {
+pub fn new_job(project: &ProjectRef, actor: &str, task: Task) -> JobRecord {
     JobRecord {
         version: VERSION,
         id: Uuid::now_v7(),
         project_id: project.id,
         project: project.name.clone(),
         organisation: project.organisation,
-        who: who.to_owned(),
+        requested_by: actor.to_owned(),
         vm: None,
         volumes: Vec::new(),
         target: None,
@@ -86,16 +86,16 @@ pub async fn wait(
             }
             WatchUpdate::Progress { .. } => {}
             WatchUpdate::Compacted { .. } => {
-                let now = store
+                let listing = store
                     .client()
                     .list(job.key())
                     .await
                     .map_err(while_doing("reading a job"))?;
-                let Some(kv) = now.kvs.first() else { break };
+                let Some(kv) = listing.kvs.first() else { break };
                 job = decode(kv)?.value;
                 watcher = store
                     .client()
-                    .watch_with(WatchOptions::key(job.key()).from_revision(now.revision + 1));
+                    .watch_with(WatchOptions::key(job.key()).from_revision(listing.revision + 1));
             }
         }
     }
@@ -104,7 +104,7 @@ pub async fn wait(
             hint,
             ..ApiError::new(kind, message)
         }),
-        (None, Some(Err(why))) => Err(precondition(why)),
+        (None, Some(Err(reason))) => Err(precondition(reason)),
         (None, _) => Ok(()),
     }
 }
@@ -118,7 +118,7 @@ pub fn contended() -> ApiError {
 }
 
 /// Formats an error and its hint as one line.
-pub fn describe(error: &ApiError) -> String {
+pub fn describe_error(error: &ApiError) -> String {
     match &error.hint {
         Some(hint) => format!("{}; {hint}", error.message),
         None => error.message.clone(),

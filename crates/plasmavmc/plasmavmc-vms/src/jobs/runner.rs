@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Kind, chain};
-use plasmavmc_store::background::{BackgroundTask, Next, PassResult, SAFETY_NET, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, RESYNC_INTERVAL, Term};
 use plasmavmc_store::jobs::{BACKUP_JOBS, JOBS, JobRecord, Jobs, OWNERS, Outcome, Task};
 use plasmavmc_store::keys;
 use plasmavmc_store::requests::WriteSet;
@@ -17,12 +17,12 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
-use super::{Job, Success, describe, precondition, stale, transfer};
+use super::{Job, Success, describe_error, precondition, stale, transfer};
 use crate::App;
 use crate::change::queue;
 
-const RETRY: Duration = Duration::from_secs(2);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Number of transient errors after which a job fails. The delays between them add up to about three minutes.
 const MAX_ERRORS: u32 = 10;
 /// Lower limit for cluster backups, because each attempt copies everything again.
@@ -60,8 +60,8 @@ struct Runner {
 
 struct Shared {
     executor: Box<dyn Executor>,
-    backups: Semaphore,
-    restores: Semaphore,
+    backup_slots: Semaphore,
+    restore_slots: Semaphore,
     worker_ended: watch::Sender<()>,
 }
 
@@ -73,11 +73,11 @@ struct Worker {
 }
 
 pub fn task(app: &App, term: &Term, executor: Box<dyn Executor>) -> BackgroundTask {
-    let (worker_ended, ends) = watch::channel(());
+    let (worker_ended, worker_ended_rx) = watch::channel(());
     let shared = Shared {
         executor,
-        backups: Semaphore::new(MAX_RUNNING),
-        restores: Semaphore::new(MAX_RUNNING),
+        backup_slots: Semaphore::new(MAX_RUNNING),
+        restore_slots: Semaphore::new(MAX_RUNNING),
         worker_ended,
     };
     let runner = Runner {
@@ -88,8 +88,8 @@ pub fn task(app: &App, term: &Term, executor: Box<dyn Executor>) -> BackgroundTa
     };
     BackgroundTask::new("job runner", runner, |runner| Box::pin(runner.pass()))
         .on_keys(&[BACKUP_JOBS, JOBS, OWNERS])
-        .on_signal(ends)
-        .every(SAFETY_NET)
+        .on_signal(worker_ended_rx)
+        .every(RESYNC_INTERVAL)
 }
 
 impl Runner {
@@ -126,7 +126,7 @@ impl Runner {
             return Ok(false);
         }
         // A transfer whose HTTP request is still alive is executed by that request.
-        if jobs.owned.contains(&record.id) {
+        if jobs.live_transfers.contains(&record.id) {
             return Ok(false);
         }
         let mut job = Job::new(&self.app, self.term.guard.clone(), record.clone());
@@ -140,12 +140,12 @@ impl Runner {
         }
         if job.record.outcome.is_none()
             && !record.has_started()
-            && let Some(obstacle) = queue::obstacle(job.store(), record, &jobs.before(record)).await?
+            && let Some(reason) = queue::wait_reason(job.store(), record, &jobs.before(record)).await?
         {
-            return match job.report_obstacle(&obstacle).await {
+            return match job.report_waiting(&reason).await {
                 // The job was cancelled concurrently. That write wakes the runner again.
                 Err(error) if error.kind == ErrorKind::FailedPrecondition => Ok(false),
-                reported => reported.map(|()| true),
+                result => result.map(|()| true),
             };
         }
         self.spawn(job);
@@ -180,7 +180,7 @@ impl Shared {
         };
         if let Err(error) = result {
             tracing::warn!(operation = %job.record.id, error = %chain(&error), "a job was interrupted; retrying");
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -197,12 +197,12 @@ impl Shared {
             let Err(error) = self.attempt(job, attempts).await else {
                 return Ok(());
             };
-            let Some(pause) = retry_after(&job.record, error.kind, &mut errors) else {
+            let Some(delay) = retry_after(&job.record, error.kind, &mut errors) else {
                 if error.source.is_some() {
                     tracing::warn!(operation = %job.record.id, error = %chain(&error), "a job's last attempt failed");
                 }
                 let fail = |job: &mut JobRecord| {
-                    job.outcome = Some(Err(describe(&error)));
+                    job.outcome = Some(Err(describe_error(&error)));
                     job.error = Some((error.kind, error.message.clone(), error.hint.clone()));
                 };
                 return job
@@ -211,7 +211,7 @@ impl Shared {
                     .map(drop);
             };
             job.step("retrying", Some(error.message)).await?;
-            sleep(pause).await;
+            sleep(delay).await;
             // A retry in this process counts as a restart of the job only once.
             attempts = attempts.max(2);
         }
@@ -226,8 +226,8 @@ impl Shared {
             return Err(precondition("the job was interrupted too often").hint("see PlasmaVMC's log"));
         }
         let slots = match job.record.task {
-            Task::Backup(_) => Some(&self.backups),
-            Task::Verify | Task::Restore(_) | Task::ClusterRestore { .. } => Some(&self.restores),
+            Task::Backup(_) => Some(&self.backup_slots),
+            Task::Verify | Task::Restore(_) | Task::ClusterRestore { .. } => Some(&self.restore_slots),
             _ => None,
         };
         let _slot = OptionFuture::from(slots.map(Semaphore::acquire)).await;
@@ -245,13 +245,13 @@ impl Shared {
 /// Counts an error and returns the delay before the next attempt, or `None` if the job should fail.
 fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Duration> {
     let max_errors = match job.task {
-        Task::ClusterRestore { .. } => return (error != ErrorKind::DataLoss).then_some(RETRY),
-        Task::Drain { .. } => return (error != ErrorKind::FailedPrecondition).then_some(RETRY),
+        Task::ClusterRestore { .. } => return (error != ErrorKind::DataLoss).then_some(RETRY_INTERVAL),
+        Task::Drain { .. } => return (error != ErrorKind::FailedPrecondition).then_some(RETRY_INTERVAL),
         // Waiting for a repository's lock does not count as an error, however long it takes.
         Task::Backup(_) | Task::Verify | Task::Restore(_) | Task::ClusterBackup { .. }
             if error == ErrorKind::Conflict =>
         {
-            return Some(RETRY);
+            return Some(RETRY_INTERVAL);
         }
         // Fail immediately, because the original request is still waiting for the response.
         Task::DownloadImage { .. } if job.attempts == 1 => return None,
@@ -259,8 +259,8 @@ fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Du
         Task::ClusterBackup { .. } => MAX_CLUSTER_BACKUP_ERRORS,
         _ => MAX_ERRORS,
     };
-    let pause = LONGEST_PAUSE.min(Duration::from_secs(1 << *errors));
+    let delay = MAX_BACKOFF.min(Duration::from_secs(1 << *errors));
     *errors += 1;
     (matches!(error, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) && *errors < max_errors)
-        .then_some(pause)
+        .then_some(delay)
 }

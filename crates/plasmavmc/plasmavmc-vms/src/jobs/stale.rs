@@ -6,13 +6,13 @@
 
 use hearth_service::error::ApiError;
 use plasmavmc_store::backups::Purpose;
-use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::disks::vm_rewrite;
 use plasmavmc_store::jobs::{JobRecord, Task, TransferKind};
 use plasmavmc_store::requests::WriteSet;
 
 use super::Job;
 
-const ERROR: &str = "interrupted by a restore of Chainfire, so its result is unknown; the VM and its disks are kept as they are: \
+const STALE_JOB_ERROR: &str = "interrupted by a restore of Chainfire, so its result is unknown; the VM and its disks are kept as they are: \
     check its data, and repeat the request if necessary";
 
 /// Returns whether continuing the job could overwrite or delete a user's disks.
@@ -31,7 +31,7 @@ pub(super) async fn abandon(job: &Job) -> Result<(), ApiError> {
         // Do not bump the generation, so that the record can still catch up with a node that has a newer one.
         let mut vm = before.value.clone();
         vm.hold = None;
-        release = rewriting(&before, &vm)?;
+        release = vm_rewrite(&before, &vm)?;
     }
-    job.end(Err(ERROR.to_owned()), |_| None, release).await
+    job.end(Err(STALE_JOB_ERROR.to_owned()), |_| None, release).await
 }

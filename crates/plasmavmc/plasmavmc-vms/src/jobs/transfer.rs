@@ -17,14 +17,14 @@ use plasmavmc_store::while_doing;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Job, contended, describe, wait};
+use super::{Job, contended, describe_error, wait};
 use crate::App;
 use crate::change::queue;
 
 pub(super) const INTERRUPTED: &str = "interrupted: the client disconnected, or its server stopped";
 const LEASE_S: i64 = 15;
 const RENEWAL_PERIOD: Duration = Duration::from_secs(3);
-const QUEUE_POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub struct Transfer {
     pub job: Job,
@@ -38,7 +38,7 @@ impl Transfer {
     #[hearth_service::boxed]
     pub async fn begin(app: &App, record: JobRecord, subject: &Name) -> Result<Self, ApiError> {
         let store = app.store();
-        let (lease, held) = hold_lease(app).await?;
+        let (lease, lease_guard) = hold_lease(app).await?;
         let mut change = record.queue(subject)?;
         change
             .writes
@@ -49,11 +49,11 @@ impl Transfer {
         let job = Job::new(app, Compare::exists(record.owner_key()), record);
         let revision = loop {
             let jobs = store.jobs(Some(job.record.project_id)).await?;
-            match queue::obstacle(store, &job.record, &jobs.before(&job.record)).await? {
-                Some(obstacle) => job.report_obstacle(&obstacle).await?,
+            match queue::wait_reason(store, &job.record, &jobs.before(&job.record)).await? {
+                Some(reason) => job.report_waiting(&reason).await?,
                 None => break jobs.revision,
             }
-            sleep(QUEUE_POLL).await;
+            sleep(POLL_INTERVAL).await;
         };
         job.update(WriteSet::default(), &|job, operation| {
             job.attempts = 1;
@@ -64,7 +64,7 @@ impl Transfer {
         Ok(Self {
             job,
             revision,
-            _lease: held,
+            _lease: lease_guard,
         })
     }
 
@@ -93,7 +93,7 @@ impl Transfer {
             },
             error = self.cancelled() => error,
         };
-        self.end(Err(describe(&error))).await;
+        self.end(Err(describe_error(&error))).await;
         Err(error)
     }
 
@@ -108,7 +108,7 @@ impl Transfer {
             {
                 return tracing::warn!(operation = %self.job.record.id, error = %chain(&error), "cannot record the end of a transfer");
             }
-            sleep(QUEUE_POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -15,31 +15,31 @@ use crate::vm::invalid;
 
 /// Looks up a bridged network that is offered to the project. Also returns a guard that fails if the bridges
 /// change.
-pub async fn offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNetwork, WriteSet)>, ApiError> {
+pub async fn find_offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNetwork, WriteSet)>, ApiError> {
     let bridges = scope.store.bridges().await?;
     let mut networks = bridges.value.networks.iter();
-    let found =
-        networks.find(|(known, bridge)| known.as_str() == name && bridge.is_offered_to(scope.project.id));
+    let matching =
+        networks.find(|(candidate, bridge)| candidate.as_str() == name && bridge.is_offered_to(scope.project.id));
     let guard = WriteSet {
         guards: vec![unchanged(BRIDGES, bridges.revision)],
         writes: Vec::new(),
     };
-    Ok(found.map(|(name, bridge)| (bridge.of_vm(name), guard)))
+    Ok(matching.map(|(name, bridge)| (bridge.to_vm_network(name), guard)))
 }
 
-fn lan_assigns() -> ApiError {
+fn dhcp_assigned_error() -> ApiError {
     invalid("the LAN's DHCP server assigns the addresses of this bridged network")
         .hint("reserve one on that server, or choose single addresses from a static range")
 }
 
-fn not_static(address: std::net::IpAddr, grants: &Grants, network: &str) -> ApiError {
+fn not_static_error(address: std::net::IpAddr, grants: &Grants, network: &str) -> ApiError {
     let ranges = grants
         .static_ranges
         .iter()
         .filter(|range| range.is_ipv4() == address.is_ipv4());
     let ranges = Vec::from_iter(ranges.map(ToString::to_string)).join(", ");
     let error = if ranges.is_empty() && address.is_ipv4() {
-        lan_assigns()
+        dhcp_assigned_error()
     } else {
         invalid(format!(
             "{address} is not a static address of bridged network `{network}`"
@@ -62,14 +62,14 @@ pub(super) async fn check_grants(
     port: &Port,
     before: Option<&Port>,
 ) -> Result<WriteSet, ApiError> {
-    let wanted = &port.options.bridged;
-    let had = before
+    let requested = &port.options.bridged;
+    let previous = before
         .map(|port| port.options.bridged.clone())
         .unwrap_or_default();
     let mut addresses = port.static_addresses();
     addresses.retain(|address| before.is_none_or(|port| !port.static_addresses().contains(address)));
-    let vlans = &wanted.trunk_vlans - &had.trunk_vlans;
-    let needs_trust = (wanted.unfiltered && !had.unfiltered) || !vlans.is_empty();
+    let vlans = &requested.trunk_vlans - &previous.trunk_vlans;
+    let needs_trust = (requested.unfiltered && !previous.unfiltered) || !vlans.is_empty();
     if addresses.is_empty() && !needs_trust {
         return Ok(WriteSet::default());
     }
@@ -86,10 +86,10 @@ pub(super) async fn check_grants(
     let grants = &bridge.settings.grants;
     let project = &scope.project;
     if !bridge.is_offered_to(project.id) {
-        return Err(super::lookup::no_network(name.as_str(), &project.name));
+        return Err(super::lookup::network_not_found(name.as_str(), &project.name));
     }
     if let Some(address) = addresses.into_iter().find(|address| !grants.is_static(*address)) {
-        return Err(not_static(address, grants, name.as_str()));
+        return Err(not_static_error(address, grants, name.as_str()));
     }
     if needs_trust && !bridge.settings.trusted_projects.contains(&project.id) {
         let message = format!(
@@ -116,7 +116,7 @@ pub(super) async fn check_grants(
 }
 
 /// Checks the port's user-specified IP and MAC addresses against the bridge.
-pub(super) fn check(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
+pub(super) fn check_addresses(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
     let options = &port.options;
     let has_custom_mac = options.mac.is_some_and(|mac| !mac.is_bridged())
         || options.allowed.iter().any(|allowed| allowed.mac.is_some());
@@ -133,7 +133,7 @@ pub(super) fn check(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
         None if (options.fixed_address && !options.bridged.static_ipv4)
             || port.virtual_ips().count() < options.allowed.len() =>
         {
-            Err(lan_assigns())
+            Err(dhcp_assigned_error())
         }
         Some(range) if !chosen.all(|address| address.is_some_and(|address| range.contains(address))) => Err(
             invalid("an address of the NIC is outside the range of its bridged network")

@@ -7,29 +7,29 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_store::port_claims::{Claims, claims_of};
 use plasmavmc_store::records::VmRecord;
 
-use super::draft::{self, Draft};
+use super::draft::{self, PortsDraft};
 use crate::{App, Scope};
 
 /// Returns the NICs of a clone: the same as the source's and in the same networks, but with new IP and MAC
 /// addresses and no allowed addresses.
-pub(crate) async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -> Result<Draft, ApiError> {
+pub(crate) async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -> Result<PortsDraft, ApiError> {
     let mut config = source.config();
     config.nics = config.nics.iter().map(without_identity).collect();
-    Draft::of_vm(app, scope, &config).await
+    PortsDraft::from_config(app, scope, &config).await
 }
 
 fn without_identity(nic: &NicCreate) -> NicCreate {
-    let mut bare = nic.clone();
-    bare.address = None;
-    bare.mac = None;
-    bare.allowed_addresses = Vec::new();
-    bare.ipv6_address = None;
-    bare
+    let mut stripped = nic.clone();
+    stripped.address = None;
+    stripped.mac = None;
+    stripped.allowed_addresses = Vec::new();
+    stripped.ipv6_address = None;
+    stripped
 }
 
 /// Adapts a backup's NICs to this project. Drops each NIC or setting that a new VM could not have, and adds a
 /// warning for it.
-pub async fn fit_restored(
+pub async fn adapt_restored(
     app: &App,
     scope: &Scope<'_>,
     config: &mut VmConfig,
@@ -42,23 +42,23 @@ pub async fn fit_restored(
         } else {
             &saved.network
         };
-        let mut kept = without_identity(&saved);
-        kept.network.clone_from(network);
-        kept.trunk_vlans = Vec::new();
-        kept.unfiltered = false;
-        let obstacle = if index > 0 && kept.network == config.vm.network {
+        let mut restored = without_identity(&saved);
+        restored.network.clone_from(network);
+        restored.trunk_vlans = Vec::new();
+        restored.unfiltered = false;
+        let rejection = if index > 0 && restored.network == config.vm.network {
             Some("NIC 0 is in its network now".to_owned())
         } else {
-            obstacle_to(app, scope, &kept).await?
+            rejection_reason(app, scope, &restored).await?
         };
-        if let Some(why) = obstacle {
+        if let Some(reason) = rejection {
             warnings.push(format!(
-                "NIC {index} is not restored: {why}; add it with `hearth vm nic add`"
+                "NIC {index} is not restored: {reason}; add it with `hearth vm nic add`"
             ));
             continue;
         }
         // Restore the settings one at a time, so that an unavailable one does not affect the others.
-        for part in [
+        for setting in [
             "address",
             "IPv6 address",
             "MAC address",
@@ -66,8 +66,8 @@ pub async fn fit_restored(
             "exemption from filtering",
             "allowed addresses",
         ] {
-            let mut next = kept.clone();
-            match part {
+            let mut next = restored.clone();
+            match setting {
                 "address" => next.address = saved.address,
                 "IPv6 address" => next.ipv6_address = saved.ipv6_address,
                 "trunk" => next.trunk_vlans.clone_from(&saved.trunk_vlans),
@@ -75,31 +75,31 @@ pub async fn fit_restored(
                 "MAC address" => next.mac.clone_from(&saved.mac),
                 _ => next.allowed_addresses.clone_from(&saved.allowed_addresses),
             }
-            if next == kept && part != "address" {
+            if next == restored && setting != "address" {
                 continue;
             }
-            match obstacle_to(app, scope, &next).await? {
-                None => kept = next,
-                Some(why) => warnings.push(format!("NIC {index} does not keep its {part}: {why}")),
+            match rejection_reason(app, scope, &next).await? {
+                None => restored = next,
+                Some(reason) => warnings.push(format!("NIC {index} does not keep its {setting}: {reason}")),
             }
         }
-        kept.network.clone_from(&saved.network);
-        config.nics.push(kept);
+        restored.network.clone_from(&saved.network);
+        config.nics.push(restored);
     }
     Ok(())
 }
 
 /// Returns the reason why a new VM could not have this NIC, or `None` if it could.
-async fn obstacle_to(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Result<Option<String>, ApiError> {
-    let checked = async {
-        let mut draft = Draft::default();
+async fn rejection_reason(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Result<Option<String>, ApiError> {
+    let check = async {
+        let mut draft = PortsDraft::default();
         let vm = VmId::from_uuid(uuid::Uuid::nil());
         draft.add(app, scope, 0, nic).await?;
         draft::check_ranges_free(scope, vm, &draft.ports).await?;
         let claims = claims_of(scope.project.id, vm, &draft.ports);
         draft::claim(scope, vm, &Claims::new(), &claims).await
     };
-    match checked.await {
+    match check.await {
         Ok(_) => Ok(None),
         Err(error) => match error.kind {
             ErrorKind::NotFound

@@ -17,10 +17,10 @@ use plasmavmc_core::{Hypervisor, Network, NetworkMode};
 use plasmavmc_store::identity::SavedNic;
 use plasmavmc_store::keys;
 use plasmavmc_store::port::{Port, PortOptions};
-use plasmavmc_store::port_claims::{Claims, Taken};
+use plasmavmc_store::port_claims::{Claims, AddressInUse};
 use plasmavmc_store::records::{ClaimRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::security::present;
+use plasmavmc_store::security::groups_exist_guards;
 
 use super::{bridged, lookup};
 use crate::create::choose_address;
@@ -28,11 +28,11 @@ use crate::vm::invalid;
 use crate::{App, Scope, identity};
 
 /// Number of random addresses to try before reading the full list of addresses in use.
-const BLIND_ADDRESSES: usize = 4;
+const RANDOM_ADDRESS_ATTEMPTS: usize = 4;
 
 /// Validated ports that are not attached to a VM yet. Only those with a user-specified address have one.
 #[derive(Debug, Default)]
-pub struct Draft {
+pub struct PortsDraft {
     pub ports: Vec<Port>,
     /// The original VM's NICs, if the new VM is a restore.
     pub saved: Vec<SavedNic>,
@@ -40,21 +40,21 @@ pub struct Draft {
     guards: WriteSet,
 }
 
-fn value<T: std::str::FromStr<Err = NicValueError>>(text: &str) -> Result<T, ApiError> {
-    text.parse().map_err(|error| crate::create::refused(&error))
+fn parse_value<T: std::str::FromStr<Err = NicValueError>>(text: &str) -> Result<T, ApiError> {
+    text.parse().map_err(|error| crate::create::validation_error(&error))
 }
 
 /// Validates an MTU. Returns `None` for 0, which means unset.
-pub fn mtu(mtu: u16) -> Result<Option<u16>, ApiError> {
+pub fn validate_mtu(mtu: u16) -> Result<Option<u16>, ApiError> {
     if mtu > 0 && !MTU_RANGE.contains(&mtu) {
-        let (least, most) = MTU_RANGE.into_inner();
-        return Err(invalid(format!("invalid MTU {mtu}")).hint(format!("use {least} to {most}")));
+        let (min, max) = MTU_RANGE.into_inner();
+        return Err(invalid(format!("invalid MTU {mtu}")).hint(format!("use {min} to {max}")));
     }
     Ok((mtu > 0).then_some(mtu))
 }
 
 /// Validates a rate limit. Returns `None` for 0, which means no limit.
-pub(super) fn rate(bits_per_second: u64) -> Result<Option<u64>, ApiError> {
+pub(super) fn validate_rate(bits_per_second: u64) -> Result<Option<u64>, ApiError> {
     if bits_per_second > 0 && !RATE_RANGE.contains(&bits_per_second) {
         return Err(
             invalid(format!("invalid rate limit of {bits_per_second} bits per second"))
@@ -71,22 +71,22 @@ fn too_many_allowed() -> ApiError {
     .hint("use a range instead of single addresses")
 }
 
-pub(super) fn allowed(requested: &[nics::AllowedAddress]) -> Result<Vec<AllowedAddress>, ApiError> {
+pub(super) fn parse_allowed_addresses(requested: &[nics::AllowedAddress]) -> Result<Vec<AllowedAddress>, ApiError> {
     if requested.len() > MAX_ALLOWED_ADDRESSES {
         return Err(too_many_allowed());
     }
-    let mut all = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
     for entry in requested {
-        all.insert(AllowedAddress {
-            range: value(&entry.address)?,
-            mac: entry.mac.as_deref().map(value).transpose()?,
+        addresses.insert(AllowedAddress {
+            range: parse_value(&entry.address)?,
+            mac: entry.mac.as_deref().map(parse_value).transpose()?,
         });
     }
-    Ok(all.into_iter().collect())
+    Ok(addresses.into_iter().collect())
 }
 
-fn options(request: &NicCreate) -> Result<PortOptions, ApiError> {
-    let mac: Option<MacAddress> = request.mac.as_deref().map(value).transpose()?;
+fn parse_options(request: &NicCreate) -> Result<PortOptions, ApiError> {
+    let mac: Option<MacAddress> = request.mac.as_deref().map(parse_value).transpose()?;
     if let Some(mac) = mac.filter(|mac| mac.is_reserved()) {
         return Err(
             invalid(format!("{mac} is in the range of generated MAC addresses"))
@@ -102,10 +102,10 @@ fn options(request: &NicCreate) -> Result<PortOptions, ApiError> {
             trunk_vlans: request.trunk_vlans.iter().copied().collect(),
             unfiltered: request.unfiltered,
         },
-        allowed: allowed(&request.allowed_addresses)?,
-        mtu: mtu(request.mtu.unwrap_or(0))?,
-        ingress_bits_per_second: rate(request.ingress_bits_per_second.unwrap_or(0))?,
-        egress_bits_per_second: rate(request.egress_bits_per_second.unwrap_or(0))?,
+        allowed: parse_allowed_addresses(&request.allowed_addresses)?,
+        mtu: validate_mtu(request.mtu.unwrap_or(0))?,
+        ingress_bits_per_second: validate_rate(request.ingress_bits_per_second.unwrap_or(0))?,
+        egress_bits_per_second: validate_rate(request.egress_bits_per_second.unwrap_or(0))?,
         ..PortOptions::default()
     })
 }
@@ -129,7 +129,7 @@ pub(super) fn free_index(requested: Option<u8>, used: &BTreeSet<u8>) -> Result<u
 }
 
 /// Returns all NICs of a new VM with their indexes, starting with NIC 0.
-fn numbered(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
+fn indexed_nics(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
     let mut used = BTreeSet::new();
     for index in config.nics.iter().filter_map(|nic| nic.index) {
         let free = free_index(Some(index), &used);
@@ -138,8 +138,8 @@ fn numbered(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
             ..error
         })?);
     }
-    let given = config.nics.iter().find(|nic| nic.index == Some(0));
-    let mut primary = given.cloned().unwrap_or_default();
+    let explicit_primary = config.nics.iter().find(|nic| nic.index == Some(0));
+    let mut primary = explicit_primary.cloned().unwrap_or_default();
     if (primary.network.is_some() && config.network.is_some())
         || !(primary.security_groups.is_empty() || config.security_groups.is_empty())
     {
@@ -152,23 +152,23 @@ fn numbered(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
     primary
         .security_groups
         .extend(config.security_groups.iter().cloned());
-    let mut all = vec![(0, primary)];
+    let mut indexed = vec![(0, primary)];
     for nic in config.nics.iter().filter(|nic| nic.index != Some(0)) {
         let index = nic.index.map_or_else(|| free_index(None, &used), Ok)?;
         used.insert(index);
-        all.push((index, nic.clone()));
+        indexed.push((index, nic.clone()));
     }
-    Ok(all)
+    Ok(indexed)
 }
 
-impl Draft {
+impl PortsDraft {
     /// Validates the NICs of a new VM.
-    pub async fn of_vm(app: &App, scope: &Scope<'_>, config: &VmConfig) -> Result<Self, ApiError> {
+    pub async fn from_config(app: &App, scope: &Scope<'_>, config: &VmConfig) -> Result<Self, ApiError> {
         let mut draft = Self::default();
-        for (index, request) in numbered(config)? {
+        for (index, request) in indexed_nics(config)? {
             draft.add(app, scope, index, &request).await?;
         }
-        check_together(&draft.ports)?;
+        check_compatible(&draft.ports)?;
         Ok(draft)
     }
 
@@ -180,13 +180,13 @@ impl Draft {
         index: u8,
         request: &NicCreate,
     ) -> Result<(), ApiError> {
-        let options = options(request)?;
+        let options = parse_options(request)?;
         let security_groups = lookup::group_names(&request.security_groups)?;
         lookup::check_groups(scope, &security_groups).await?;
-        let (network, stays) = lookup::network(scope, request.network.as_deref()).await?.unzip();
+        let (network, network_guard) = lookup::network(scope, request.network.as_deref()).await?.unzip();
         self.guards
             .guards
-            .extend(stays.into_iter().flat_map(|stays| stays.guards));
+            .extend(network_guard.into_iter().flat_map(|network_guard| network_guard.guards));
         let mut port = Port {
             index,
             network,
@@ -222,9 +222,9 @@ impl Draft {
             if let Some(bridge) = port.bridge().cloned() {
                 bridged::assign(scope, &mut port, &bridge).await?;
             } else if port.address.is_unspecified() {
-                port.address = free_address(app, scope, &port, vm.placed.network_mode).await?;
+                port.address = free_address(app, scope, &port, vm.placement.network_mode).await?;
             }
-            let is_routed = vm.placed.network_mode == NetworkMode::Routed;
+            let is_routed = vm.placement.network_mode == NetworkMode::Routed;
             port.derive_ipv6(app.config().routed_network6.filter(|_| is_routed));
             vm.set_port(port);
         }
@@ -234,17 +234,17 @@ impl Draft {
 
     /// Adds the ports to a new VM. Returns the guards and claims for the transaction that creates it. They
     /// exclude the address of NIC 0, which that transaction claims itself.
-    pub async fn give(self, app: &App, scope: &Scope<'_>, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
+    pub async fn attach_to(self, app: &App, scope: &Scope<'_>, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
         let write_set = self.assign(app, scope, vm).await?;
         check_ranges_free(scope, vm.id, &vm.ports()).await?;
         if vm.nics.primary.fixed_address {
             claim(scope, vm.id, &Claims::new(), &vm.port_claims()).await?;
         }
-        let mut write_set = write_set.and(claim(scope, vm.id, &Claims::new(), &vm.further_claims()).await?);
+        let mut write_set = write_set.and(claim(scope, vm.id, &Claims::new(), &vm.additional_claims()).await?);
         let groups: BTreeSet<Name> = (vm.nics.secondary.iter())
             .flat_map(|port| port.security_groups.difference(&vm.security_groups).cloned())
             .collect();
-        write_set.guards.extend(present(vm.project_id, &groups));
+        write_set.guards.extend(groups_exist_guards(vm.project_id, &groups));
         Ok(write_set)
     }
 }
@@ -260,7 +260,7 @@ async fn free_address(
     let number = port.network_number();
     let subnet = port.network.as_ref().map(|network| network.subnet);
     let mut taken: BTreeSet<Ipv4Addr> = port.virtual_ips().collect();
-    for _ in 0..BLIND_ADDRESSES {
+    for _ in 0..RANDOM_ADDRESS_ATTEMPTS {
         let address = choose_address(app, subnet, mode, &taken)?;
         if scope
             .store
@@ -285,10 +285,10 @@ pub(super) async fn claim(
     after: &Claims,
 ) -> Result<WriteSet, ApiError> {
     let changes = scope.store.claim_changes(vm, before, after).await?;
-    changes.map_err(|Taken(what)| {
+    changes.map_err(|AddressInUse(resource)| {
         ApiError::new(
             ErrorKind::AlreadyExists,
-            format!("{what} is already in use in that network"),
+            format!("{resource} is already in use in that network"),
         )
         .hint("choose another; VMs can share only an allowed address, and only within one project")
     })
@@ -297,7 +297,7 @@ pub(super) async fn claim(
 /// Checks a port's fixed address and allowed addresses against its network.
 pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
     if let Some(bridge) = port.bridge() {
-        return bridged::check(port, bridge);
+        return bridged::check_addresses(port, bridge);
     }
     let private = port.network.as_ref();
     let subnet: Network = private.map_or(app.config().routed_network, |network| network.subnet);
@@ -340,20 +340,20 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
 
 /// Checks that the ports of one VM use different networks and MAC addresses, and stay within the limit of
 /// allowed addresses.
-pub(super) fn check_together(ports: &[Port]) -> Result<(), ApiError> {
+pub(super) fn check_compatible(ports: &[Port]) -> Result<(), ApiError> {
     if ports.iter().map(|port| port.options.allowed.len()).sum::<usize>() > MAX_ALLOWED_ADDRESSES {
         return Err(too_many_allowed());
     }
-    for (at, port) in ports.iter().enumerate() {
-        for other in ports.iter().take(at) {
-            let both = format!("NICs {} and {}", other.index, port.index);
+    for (position, port) in ports.iter().enumerate() {
+        for other in ports.iter().take(position) {
+            let pair = format!("NICs {} and {}", other.index, port.index);
             if other.network_number() == port.network_number() {
-                return Err(invalid(format!("{both} would be in the same network"))
+                return Err(invalid(format!("{pair} would be in the same network"))
                     .hint("give each NIC another network; for more addresses, use allowed addresses"));
             }
             if port.options.mac.is_some() && other.options.mac == port.options.mac {
                 return Err(
-                    invalid(format!("{both} would have the same MAC address")).hint("change one of them")
+                    invalid(format!("{pair} would have the same MAC address")).hint("change one of them")
                 );
             }
         }
@@ -361,8 +361,8 @@ pub(super) fn check_together(ports: &[Port]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks that the VM has a device slot for each NIC and volume, including `more_volumes` new ones.
-pub fn check_devices(vm: &VmRecord, more_volumes: usize) -> Result<(), ApiError> {
+/// Checks that the VM has a device slot for each NIC and volume, including `new_volumes` new ones.
+pub fn check_devices(vm: &VmRecord, new_volumes: usize) -> Result<(), ApiError> {
     let nics = vm.nics.secondary.len();
     if nics > 0 && vm.hypervisor != Hypervisor::KVM {
         return Err(invalid(format!(
@@ -371,7 +371,7 @@ pub fn check_devices(vm: &VmRecord, more_volumes: usize) -> Result<(), ApiError>
         ))
         .hint("use the hypervisor `kvm`"));
     }
-    let volumes = vm.volumes.iter().filter(|volume| !volume.boot).count() + more_volumes;
+    let volumes = vm.volumes.iter().filter(|volume| !volume.boot).count() + new_volumes;
     if nics + volumes > MAX_PLUGGED_DEVICES {
         let message =
             format!("a VM can have at most {MAX_PLUGGED_DEVICES} volumes and secondary NICs together");
@@ -395,18 +395,18 @@ pub(super) async fn check_ranges_free(scope: &Scope<'_>, vm: VmId, ports: &[Port
     }
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     for other in vms.iter().filter(|other| other.id != vm) {
-        for theirs in other.ports().iter().chain(&other.nics.retired) {
-            let ours = private
+        for other_port in other.ports().iter().chain(&other.nics.retired) {
+            let same_network = private
                 .iter()
-                .filter(|port| port.network_number() == theirs.network_number());
-            for range in ours.flat_map(|port| ranges(port)) {
-                let is_shared = |held: &AddressRange| range.single().is_some() && *held == range;
-                if let Some(held) = ranges(theirs)
+                .filter(|port| port.network_number() == other_port.network_number());
+            for range in same_network.flat_map(|port| ranges(port)) {
+                let is_shared = |other_range: &AddressRange| range.single().is_some() && *other_range == range;
+                if let Some(other_range) = ranges(other_port)
                     .iter()
-                    .find(|held| held.overlaps(range) && !is_shared(held))
+                    .find(|other_range| other_range.overlaps(range) && !is_shared(other_range))
                 {
                     let message = format!(
-                        "{range} overlaps {held}, which is allowed for VM `{}`",
+                        "{range} overlaps {other_range}, which is allowed for VM `{}`",
                         other.name
                     );
                     return Err(ApiError::new(ErrorKind::AlreadyExists, message)

@@ -13,12 +13,12 @@ use crate::Scope;
 use crate::vm::invalid;
 
 /// Parses the requested security group names and checks their number.
-pub fn group_names(asked: &[String]) -> Result<BTreeSet<Name>, ApiError> {
-    if asked.len() > MAX_SECURITY_GROUPS {
-        let message = format!("too many security groups for one VM: {}", asked.len());
+pub fn group_names(requested: &[String]) -> Result<BTreeSet<Name>, ApiError> {
+    if requested.len() > MAX_SECURITY_GROUPS {
+        let message = format!("too many security groups for one VM: {}", requested.len());
         return Err(invalid(message).hint(format!("use at most {MAX_SECURITY_GROUPS}")));
     }
-    let names = asked
+    let names = requested
         .iter()
         .map(|name| name.parse::<Name>().map_err(|error| invalid(error.to_string())));
     names.collect()
@@ -34,20 +34,20 @@ pub async fn check_groups(scope: &Scope<'_>, groups: &BTreeSet<Name>) -> Result<
             .await?
             .is_none()
         {
-            return Err(no_group(name.as_str(), &scope.project.name));
+            return Err(security_group_not_found(name.as_str(), &scope.project.name));
         }
     }
     Ok(())
 }
 
-pub fn no_group(group: &str, project: &Name) -> ApiError {
+pub fn security_group_not_found(group: &str, project: &Name) -> ApiError {
     let message = format!("security group `{group}` not found in project `{project}`");
     ApiError::new(ErrorKind::NotFound, message).hint(
         "list security groups with `hearth security-group list`, or create one with `hearth security-group create`",
     )
 }
 
-pub fn no_network(network: &str, project: &Name) -> ApiError {
+pub fn network_not_found(network: &str, project: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
         format!("network `{network}` not found in project `{project}`"),
@@ -61,20 +61,20 @@ pub async fn network(
     scope: &Scope<'_>,
     network: Option<&str>,
 ) -> Result<Option<(VmNetwork, WriteSet)>, ApiError> {
-    let Some(asked) = network else { return Ok(None) };
+    let Some(requested) = network else { return Ok(None) };
     let networks = scope.store.networks(scope.project.id).await?;
-    let found = networks
+    let private = networks
         .value
         .networks
         .iter()
-        .find(|(name, _)| name.as_str() == asked);
-    let Some((name, record)) = found else {
-        let bridged = super::bridged::offered(scope, asked).await?;
+        .find(|(name, _)| name.as_str() == requested);
+    let Some((name, record)) = private else {
+        let bridged = super::bridged::find_offered(scope, requested).await?;
         return bridged
             .map(Some)
-            .ok_or_else(|| no_network(asked, &scope.project.name));
+            .ok_or_else(|| network_not_found(requested, &scope.project.name));
     };
-    let network = record.of_vm(name);
+    let network = record.to_vm_network(name);
     let guard = WriteSet {
         guards: vec![unchanged(&keys::networks(scope.project.id), networks.revision)],
         writes: Vec::new(),

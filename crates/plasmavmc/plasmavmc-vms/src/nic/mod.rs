@@ -16,20 +16,20 @@ use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::quota::quota_op;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::security::present;
+use plasmavmc_store::security::groups_exist_guards;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{keys, unchanged};
 use serde::{Deserialize, Serialize};
 
-use self::draft::Draft;
-use crate::change::{Context, Planned};
+use self::draft::PortsDraft;
+use crate::change::{Context, PlannedChange};
 use crate::jobs::precondition;
 use crate::vm::{find, invalid};
 use crate::{App, Scope, update, wire};
 
 /// Limits on a VM's retired ports, and on its claims including those of retired ports. One transaction must
 /// be able to release them all.
-const MAX_RETIRED: usize = 16;
+const MAX_RETIRED_PORTS: usize = 16;
 const MAX_CLAIMS: usize = 48;
 
 /// A change to a VM's NICs. A `String` is the NIC's index, unparsed from the URL path.
@@ -73,24 +73,24 @@ pub async fn get(
     Ok(wire::nic(&vm, &find_port(&vm, index)?))
 }
 
-pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Result<Planned, ApiError> {
+pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
     let old = &before.record.value;
 
     // A transaction that relies on a security group, network or range being unused guards the quota record.
     // Reading that record first and rewriting it here makes such a transaction conflict with this one.
-    let quota = scope.store.basis(old.project_id, []).await?.quota;
+    let quota = scope.store.placement_inputs(old.project_id, []).await?.quota;
     let mut write_set = WriteSet {
         guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],
         writes: vec![quota_op(old.project_id, &quota.value)?],
     };
-    let mut after = DesiredState::now(old).of(old);
+    let mut after = DesiredState::current(old).apply_to(old);
     let (index, replaced) = match change {
         NicChange::Add(request) => {
             let used = old.ports().iter().map(|port| port.index).collect();
             let index = draft::free_index(request.index, &used)?;
-            let mut draft = Draft::default();
+            let mut draft = PortsDraft::default();
             draft.add(app, scope, index, request).await?;
             draft
                 .ports
@@ -102,7 +102,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
         }
         NicChange::Update(index, request) => {
             let port = find_port(old, index)?;
-            let next = updated(app, scope, port.clone(), request).await?;
+            let next = apply_update(app, scope, port.clone(), request).await?;
             write_set = write_set.and(bridged::check_grants(scope, &next, Some(&port)).await?);
             after.set_port(next);
             (port.index, Some(port))
@@ -117,13 +117,13 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
             (port.index, Some(port))
         }
     };
-    draft::check_together(&after.ports())?;
+    draft::check_compatible(&after.ports())?;
     draft::check_devices(&after, 0)?;
     if let Some(port) = after.port(index) {
         check_node(scope, &after, &port).await?;
         write_set
             .guards
-            .extend(present(old.project_id, &port.security_groups));
+            .extend(groups_exist_guards(old.project_id, &port.security_groups));
         draft::check_ranges_free(scope, old.id, &[port]).await?;
     }
     if before.stays_off() {
@@ -132,10 +132,10 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
         retire(&mut after, replaced)?;
     }
     let claims = draft::claim(scope, old.id, &old.port_claims(), &after.port_claims()).await?;
-    update::planned(cx, before, after, write_set.and(claims))
+    update::plan_record_change(cx, before, after, write_set.and(claims))
 }
 
-async fn updated(
+async fn apply_update(
     app: &App,
     scope: &Scope<'_>,
     mut port: Port,
@@ -152,16 +152,16 @@ async fn updated(
         port.options.bridged.unfiltered = unfiltered;
     }
     if let Some(mtu) = request.mtu {
-        port.options.mtu = draft::mtu(mtu)?;
+        port.options.mtu = draft::validate_mtu(mtu)?;
     }
     if let Some(rate) = request.ingress_bits_per_second {
-        port.options.ingress_bits_per_second = draft::rate(rate)?;
+        port.options.ingress_bits_per_second = draft::validate_rate(rate)?;
     }
     if let Some(rate) = request.egress_bits_per_second {
-        port.options.egress_bits_per_second = draft::rate(rate)?;
+        port.options.egress_bits_per_second = draft::validate_rate(rate)?;
     }
     if let Some(allowed) = &request.allowed_addresses {
-        port.options.allowed = draft::allowed(allowed)?;
+        port.options.allowed = draft::parse_allowed_addresses(allowed)?;
         draft::check_addresses(app, &port)?;
         scope.store.check_all_reported().await?;
     }
@@ -173,20 +173,20 @@ async fn updated(
 /// use.
 fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
     let keeps_all = |old: &Port| {
-        let now = vm.port(old.index);
-        now.is_some_and(|now| {
+        let current = vm.port(old.index);
+        current.is_some_and(|current| {
             old.options
                 .allowed
                 .iter()
-                .all(|allowed| now.options.allowed.contains(allowed))
+                .all(|allowed| current.options.allowed.contains(allowed))
         })
     };
     let retired = old.filter(|old| !keeps_all(old));
     vm.nics.retired.extend(retired);
-    if vm.nics.retired.len() > MAX_RETIRED || vm.port_claims().len() > MAX_CLAIMS {
+    if vm.nics.retired.len() > MAX_RETIRED_PORTS || vm.port_claims().len() > MAX_CLAIMS {
         let message = format!(
             "node {} has not applied the earlier changes to the NICs of VM `{}`",
-            vm.placed.node, vm.name
+            vm.placement.node, vm.name
         );
         return Err(precondition(message).hint("wait for the node, or stop the VM"));
     }
@@ -197,7 +197,7 @@ fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
 /// port.
 pub async fn check_node(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<(), ApiError> {
     let needed: BTreeSet<String> = port.features();
-    for name in std::iter::once(&vm.placed.node).chain(vm.migration.as_ref().map(|moving| &moving.to)) {
+    for name in std::iter::once(&vm.placement.node).chain(vm.migration.as_ref().map(|moving| &moving.to)) {
         let node = scope.store.node(name).await?;
         let features = node.map(|node| node.view().features).unwrap_or_default();
         if let Some(missing) = needed.iter().find(|feature| !features.contains(*feature)) {

@@ -19,28 +19,28 @@ use plasmavmc_client::vm_transfer::{VmImport, VmImportQuery};
 use plasmavmc_core::{Desired, OperationKind, Phase};
 use plasmavmc_hub::transfer::Item;
 use plasmavmc_image::vm::Description;
-use plasmavmc_store::activity::Hold;
-use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::activity::StartHold;
+use plasmavmc_store::disks::vm_rewrite;
 use plasmavmc_store::identity::Identity;
 use plasmavmc_store::jobs::{Task, TransferKind};
-use plasmavmc_store::operation::beginning;
+use plasmavmc_store::operation::create_operation_writes;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{keys, unchanged};
 
-use self::plan::Plan;
+use self::plan::ImportPlan;
 use self::upload::Upload;
-use crate::create::{self, Extension};
-use crate::idempotency::{IdempotencyKey, Once};
+use crate::create::{self, CreationExtension};
+use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::jobs::{Job, Transfer, new_job, precondition};
 use crate::{App, identity, operation};
 
-const PLACEMENT_LIMIT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(100);
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the node to report the new VM, and how long to retry a contended write.
-const WAIT_LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn uefi_variables(secure_boot: bool) -> Item {
     Item::State(
@@ -71,18 +71,18 @@ pub async fn import(
     // finds an import that an earlier attempt completed.
     let mut request = query.clone();
     request.dry_run = false;
-    let once = scope.once(
+    let idempotent = scope.idempotent_request(
         key,
         "import_vm",
         &(request, &source.name, &source.uuid, &source.disks),
     )?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    if let Some(response) = idempotent.stored_response().await? {
+        return Ok(response);
     }
     if source.disks.len() > 1 {
         app.in_project(ctx, "vmc.volume.create", project)?;
     }
-    let plan = Plan::new(&scope, &source, query).await?;
+    let plan = ImportPlan::new(&scope, &source, query).await?;
     if query.dry_run {
         return plan.check(app, ctx, &scope).await.map(|()| plan.report);
     }
@@ -93,9 +93,9 @@ pub async fn import(
     );
     let transfer = Transfer::begin(app, record, &plan.name).await?;
     let work = async {
-        let job = create_held(&transfer.job, ctx, &plan).await?;
-        fill(&job, &source, upload).await?;
-        release(&job, &plan, &once).await
+        let job = create_held_vm(&transfer.job, ctx, &plan).await?;
+        write_disks(&job, &source, upload).await?;
+        release_hold(&job, &plan, &idempotent).await
     };
     let report = transfer.run(Box::pin(work)).await?;
     transfer
@@ -105,7 +105,7 @@ pub async fn import(
 }
 
 /// Creates the VM with empty disks and a hold by this job. Returns the job, updated to refer to the VM.
-async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, ApiError> {
+async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result<Job, ApiError> {
     let scope = job.scope();
     let guards = job.guards().await?;
     let complete = |vm: &mut VmRecord| {
@@ -118,7 +118,7 @@ async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, Api
             uuid,
             ..plan.identity.clone()
         });
-        vm.hold = Some(Hold {
+        vm.hold = Some(StartHold {
             id: job.record.id,
             reason: "being imported".to_owned(),
             keep_stopped: false,
@@ -128,19 +128,19 @@ async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, Api
             writes: Vec::new(),
         })
     };
-    let extension = Extension {
+    let extension = CreationExtension {
         identity: Some(&plan.identity),
-        complete: Some(&complete),
-        ..Extension::default()
+        hook: Some(&complete),
+        ..CreationExtension::default()
     };
     // Use a fresh deadline, because receiving the upload may have used up the request's own.
     let ctx = OpContext::new(
         ctx.actor().clone(),
         ctx.request_id(),
-        Instant::now() + PLACEMENT_LIMIT,
+        Instant::now() + PLACEMENT_TIMEOUT,
         ctx.authorizer().clone(),
     );
-    let unkeyed = scope.once(&IdempotencyKey::default(), "create_vm", &())?;
+    let unkeyed = scope.idempotent_request(&IdempotencyKey::default(), "create_vm", &())?;
     let id = Box::pin(create::place(
         &job.app,
         &ctx,
@@ -163,8 +163,8 @@ async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, Api
 
 /// Waits for the node to prepare the VM, then writes the upload to its disks and firmware state and commits
 /// them all at once.
-async fn fill(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result<(), ApiError> {
-    let deadline = Instant::now() + WAIT_LIMIT;
+async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result<(), ApiError> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let vm = loop {
         let view = job.vm().await?;
         if view.phase() == Phase::Stopped {
@@ -173,11 +173,11 @@ async fn fill(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result
         if Instant::now() > deadline {
             return Err(precondition(format!(
                 "node {} has not prepared the VM",
-                view.record.value.placed.node
+                view.record.value.placement.node
             ))
             .hint("see `hearth status`"));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let volumes = vm
         .volumes
@@ -188,22 +188,22 @@ async fn fill(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result
         uefi_variables(source.secure_boot),
         Item::State("tpm2-00.permall".to_owned()),
     ];
-    let all = [Item::Root]
+    let items_with_parts = [Item::Root]
         .into_iter()
         .chain(volumes)
         .chain(state)
         .zip(source.parts());
-    let (items, parts): (Vec<_>, Vec<_>) = all
+    let (items, parts): (Vec<_>, Vec<_>) = items_with_parts
         .filter(|(_, part)| part.size_bytes > 0)
         .map(|(item, part)| ((item, part.size_bytes), part))
         .unzip();
     let mut import = job.app.hub().import_vm(&vm, &items).await?;
     while let Some((offset, mut data)) = upload.next().await? {
-        let found = parts
+        let target = parts
             .iter()
             .enumerate()
             .find(|(_, part)| (part.start..part.start + part.size_bytes).contains(&offset));
-        let (index, part) = found.ok_or_else(|| {
+        let (index, part) = target.ok_or_else(|| {
             crate::vm::invalid(format!(
                 "the data at byte {offset} of the stream belongs to no disk"
             ))
@@ -217,25 +217,25 @@ async fn fill(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result
 }
 
 /// Removes the hold from the VM and stores the request's response in the same transaction.
-async fn release(job: &Job, plan: &Plan, once: &Once<'_>) -> Result<VmImport, ApiError> {
-    let deadline = Instant::now() + WAIT_LIMIT;
+async fn release_hold(job: &Job, plan: &ImportPlan, idempotent: &IdempotentRequest<'_>) -> Result<VmImport, ApiError> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let view = job.vm().await?;
-        let mut vm = DesiredState::now(&view.record.value).of(&view.record.value);
-        let report = plan.report_of(&vm);
+        let mut vm = DesiredState::current(&view.record.value).apply_to(&view.record.value);
+        let report = plan.final_report(&vm);
         if vm.hold.take().is_none() {
             // An earlier iteration committed, but Chainfire's response was lost.
             return Ok(report);
         }
         let serials = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
         let change = serials
-            .and(rewriting(&view.record, &vm)?)
-            .and(once.write_set(&report)?);
+            .and(vm_rewrite(&view.record, &vm)?)
+            .and(idempotent.write_set(&report)?);
         match job.update(change, &|_, _| {}).await {
             Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
-                tokio::time::sleep(POLL).await
+                tokio::time::sleep(POLL_INTERVAL).await
             }
-            released => return released.map(|_| report),
+            result => return result.map(|_| report),
         }
     }
 }
@@ -252,7 +252,7 @@ pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> 
     // was created after the search below.
     let quota = unchanged(
         &keys::quota(record.project_id),
-        store.basis(record.project_id, []).await?.quota.revision,
+        store.placement_inputs(record.project_id, []).await?.quota.revision,
     );
     let Some(before) = job.held_vm().await? else {
         return Ok(WriteSet {
@@ -260,12 +260,12 @@ pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> 
             writes: Vec::new(),
         });
     };
-    let mut vm = DesiredState::power(&before.value, Desired::Deleted, true).of(&before.value);
-    let begun = operation::begin(
+    let mut vm = DesiredState::power_change(&before.value, Desired::Deleted, true).apply_to(&before.value);
+    let deletion = operation::begin(
         &format!("operation/{}", record.id),
         OperationKind::Delete,
         &mut vm,
         now_ms(),
     );
-    Ok(beginning(&begun)?.and(rewriting(&before, &vm)?))
+    Ok(create_operation_writes(&deletion)?.and(vm_rewrite(&before, &vm)?))
 }

@@ -35,9 +35,9 @@ pub(crate) const MODELS: [(Model, NicModel); 4] = [
     (Model::Vmxnet3, NicModel::Vmxnet3),
 ];
 /// The network name that selects the shared network.
-pub(crate) const SHARED: &str = "shared";
+pub(crate) const SHARED_NETWORK: &str = "shared";
 /// The network name that drops a NIC from the import.
-const NONE: &str = "none";
+const NO_NETWORK: &str = "none";
 const MIB: u64 = 1 << 20;
 /// Maximum length of a disk serial number on virtio and SATA.
 const MAX_SERIAL_BYTES: usize = 20;
@@ -45,7 +45,7 @@ const MAX_SERIAL_BYTES: usize = 20;
 const MAX_DERIVED_NAME: usize = 54;
 
 /// The VM that an import will create, and the report for the user.
-pub(super) struct Plan {
+pub(super) struct ImportPlan {
     pub(super) name: Name,
     pub(super) config: VmConfig,
     pub(super) identity: Identity,
@@ -68,7 +68,7 @@ fn derived_name(text: &str) -> String {
         .to_owned()
 }
 
-impl Plan {
+impl ImportPlan {
     pub(super) async fn new(
         scope: &Scope<'_>,
         source: &Description,
@@ -80,7 +80,7 @@ impl Plan {
                 .parse()
                 .map_err(|error| invalid(format!("invalid VM name: {error}")))?,
             config: VmCreate::new(name, String::new()).into(),
-            identity: Identity::of_uuid(VmId::from_uuid(uuid::Uuid::now_v7())),
+            identity: Identity::from_uuid(VmId::from_uuid(uuid::Uuid::now_v7())),
             report: VmImport::default(),
         };
         plan.report.warnings.clone_from(&source.warnings);
@@ -146,17 +146,17 @@ impl Plan {
             if serial != disk.serial {
                 self.warn(format!("not kept: the serial number of disk {}, which is not 1 to {MAX_SERIAL_BYTES} ASCII characters", disk.name));
             }
-            let mut shown = ImportedDisk::default();
-            shown.source = disk.name.clone();
-            shown.size_bytes = disk.size_bytes.next_multiple_of(MIB);
-            shown.volume = index
+            let mut imported_disk = ImportedDisk::default();
+            imported_disk.source = disk.name.clone();
+            imported_disk.size_bytes = disk.size_bytes.next_multiple_of(MIB);
+            imported_disk.volume = index
                 .checked_sub(1)
                 .map(|index| data_disk_name(self.name.as_str(), index));
-            if let Some(volume) = &shown.volume {
+            if let Some(volume) = &imported_disk.volume {
                 self.config
                     .data_disks
                     .get_or_insert_default()
-                    .push(DataDisk::new(None, shown.size_bytes));
+                    .push(DataDisk::new(None, imported_disk.size_bytes));
                 self.config.settings.volume_buses.extend(bus);
                 self.identity.serials.extend(volume.parse().ok().zip(serial));
             } else {
@@ -167,11 +167,11 @@ impl Plan {
                     ));
                     bus = Some(DiskBus::Sata);
                 }
-                self.config.disk_bytes = shown.size_bytes;
+                self.config.disk_bytes = imported_disk.size_bytes;
                 self.config.settings.disk_bus = bus;
                 self.identity.root_serial = serial;
             }
-            self.report.disks.push(shown);
+            self.report.disks.push(imported_disk);
         }
         Ok(())
     }
@@ -212,16 +212,16 @@ impl Plan {
                 .into_iter()
                 .find_map(|key| map.get(key))
                 .copied();
-            if target == Some(NONE) {
+            if target == Some(NO_NETWORK) {
                 self.warn(format!("not kept: NIC {}, as requested", nic.name));
                 continue;
             }
             let mut request = NicCreate::default();
             let index = *request.index.insert(self.config.nics.len() as u8);
-            request.network = self.network(scope, nic, target, source.nics.len() == 1).await?;
-            let wanted = nic.mac.as_ref().filter(|_| keeps_macs);
-            let mac: Option<MacAddress> = wanted.and_then(|mac| mac.parse().ok()).filter(|_| is_routed);
-            match (wanted, mac) {
+            request.network = self.choose_network(scope, nic, target, source.nics.len() == 1).await?;
+            let source_mac = nic.mac.as_ref().filter(|_| keeps_macs);
+            let mac: Option<MacAddress> = source_mac.and_then(|mac| mac.parse().ok()).filter(|_| is_routed);
+            match (source_mac, mac) {
                 // A MAC address in the generated range cannot be requested, so pass it as part of the
                 // inherited identity.
                 (_, Some(mac)) if mac.is_reserved() => {
@@ -234,12 +234,12 @@ impl Plan {
             if query.nic_model.is_none() {
                 self.keep_model(nic);
             }
-            let mut shown = ImportedNic::default();
-            shown.source = nic.name.clone();
-            shown.source_network = nic.network.clone();
-            shown.network = request.network.clone();
-            shown.mac = mac.map(|mac| mac.to_string());
-            self.report.nics.push(shown);
+            let mut imported_nic = ImportedNic::default();
+            imported_nic.source = nic.name.clone();
+            imported_nic.source_network = nic.network.clone();
+            imported_nic.network = request.network.clone();
+            imported_nic.mac = mac.map(|mac| mac.to_string());
+            self.report.nics.push(imported_nic);
             self.config.nics.push(request);
         }
         self.warn(if self.config.nics.is_empty() {
@@ -263,20 +263,20 @@ impl Plan {
 
     /// Chooses a NIC's network; `None` is the shared network. Without an explicit `target`, uses the network
     /// named like the source's, or else the shared network if this is the VM's only NIC.
-    async fn network(
+    async fn choose_network(
         &mut self,
         scope: &Scope<'_>,
         nic: &Nic,
         target: Option<&str>,
-        is_only: bool,
+        is_only_nic: bool,
     ) -> Result<Option<String>, ApiError> {
         let name = target.map_or_else(|| derived_name(&nic.network), str::to_owned);
         match lookup::network(scope, Some(&name)).await {
             Ok(_) => Ok(Some(name)),
             Err(error) if error.kind != ErrorKind::NotFound => Err(error),
-            Err(_) if name == SHARED => Ok(None),
+            Err(_) if name == SHARED_NETWORK => Ok(None),
             Err(error) if target.is_some() => Err(error),
-            Err(_) if is_only => {
+            Err(_) if is_only_nic => {
                 self.warn(format!(
                     "NIC {} moves from `{}` to the shared network; choose another with --network",
                     nic.name, nic.network
@@ -296,11 +296,11 @@ impl Plan {
 
     /// Checks, for a dry run, that the VM's name is free and that it fits the quota and a node.
     pub(super) async fn check(&self, app: &App, ctx: &OpContext, scope: &Scope<'_>) -> Result<(), ApiError> {
-        if let Some(holder) = scope.store.vm_by_name(scope.project.id, &self.name).await? {
+        if let Some(existing) = scope.store.vm_by_name(scope.project.id, &self.name).await? {
             return Err(create::name_taken(
                 &self.name,
                 &scope.project.name,
-                holder.record.value.id,
+                existing.record.value.id,
             ));
         }
         let explanation = Box::pin(explain::creation(
@@ -318,16 +318,16 @@ impl Plan {
             .iter()
             .take(8)
             .map(|node| format!("{}: {}", node.node, node.reasons.join(", ")));
-        let why = explanation
+        let reason = explanation
             .quota
             .unwrap_or_else(|| format!("no node can take the VM: {}", Vec::from_iter(nodes).join("; ")));
-        Err(ApiError::new(ErrorKind::ResourceExhausted, why)
+        Err(ApiError::new(ErrorKind::ResourceExhausted, reason)
             .hint("make room, or ask for less with --cpus and --memory"))
     }
 
     /// Returns the report for the created VM. Inherited MAC addresses that were not free are replaced with
     /// warnings.
-    pub(super) fn report_of(&self, vm: &VmRecord) -> VmImport {
+    pub(super) fn final_report(&self, vm: &VmRecord) -> VmImport {
         let mut report = self.report.clone();
         for (nic, port) in report.nics.iter_mut().zip(vm.ports()) {
             let lost = nic.mac.take_if(|mac| *mac != port.mac().to_string());
@@ -348,12 +348,12 @@ fn network_map<'a>(text: &'a str, nics: &[Nic]) -> Result<BTreeMap<&'a str, &'a 
             .rsplit_once('=')
             .map_or(("", entry), |(source, target)| (source.trim(), target));
         if !source.is_empty() && !nics.iter().any(|nic| nic.name == source || nic.network == source) {
-            let known = Vec::from_iter(
+            let source_nics = Vec::from_iter(
                 nics.iter()
                     .map(|nic| format!("{} in `{}`", nic.name, nic.network)),
             );
             return Err(invalid(format!("the VM has no NIC or network `{source}`"))
-                .hint(format!("its NICs are: {}", known.join(", "))));
+                .hint(format!("its NICs are: {}", source_nics.join(", "))));
         }
         if map.insert(source, target.trim()).is_some() {
             return Err(

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use hearth_service::error::ApiError;
 use plasmavmc_client::sparse::{Decoder, InvalidStream, is_zero};
-use plasmavmc_hub::images::MAX_SILENCE;
+use plasmavmc_hub::images::UPLOAD_IDLE_TIMEOUT;
 use sha2::{Digest, Sha256};
 
 use crate::vm::invalid;
@@ -15,7 +15,7 @@ pub(crate) const BLOCK_BYTES: u64 = 1 << 20;
 const TAIL_BYTES: usize = 512;
 
 /// Reads an upload as blocks that start at multiples of `BLOCK_BYTES`.
-pub(crate) struct Blocks<'a> {
+pub(crate) struct BlockReader<'a> {
     body: &'a mut BodyDataStream,
     decoder: Option<Decoder>,
     /// The running digest of the body, and the expected value.
@@ -25,17 +25,17 @@ pub(crate) struct Blocks<'a> {
     /// The end offset of the data received so far. Once the body has ended, this is the size of the contents.
     end: u64,
     ended: bool,
-    /// The last bytes before the offset `returned`.
+    /// The last bytes before the offset `last_block_end`.
     tail: Vec<u8>,
     /// The end offset of the last block that was read.
-    returned: u64,
+    last_block_end: u64,
 }
 
-fn damaged(why: &dyn std::fmt::Display) -> ApiError {
-    invalid(why.to_string()).hint("the volume is unchanged; upload the file again")
+fn upload_error(reason: &dyn std::fmt::Display) -> ApiError {
+    invalid(reason.to_string()).hint("the volume is unchanged; upload the file again")
 }
 
-impl<'a> Blocks<'a> {
+impl<'a> BlockReader<'a> {
     pub(crate) fn new(body: &'a mut BodyDataStream, sparse: bool, sha256: Option<String>) -> Self {
         Self {
             body,
@@ -45,7 +45,7 @@ impl<'a> Blocks<'a> {
             end: 0,
             ended: false,
             tail: Vec::new(),
-            returned: 0,
+            last_block_end: 0,
         }
     }
 
@@ -61,7 +61,7 @@ impl<'a> Blocks<'a> {
     /// Returns the last bytes of the contents, or an empty slice if they end in a hole. Valid once
     /// [`Self::next`] has returned `None`.
     pub(crate) fn tail(&self) -> &[u8] {
-        if self.returned == self.end {
+        if self.last_block_end == self.end {
             &self.tail
         } else {
             &[]
@@ -69,12 +69,12 @@ impl<'a> Blocks<'a> {
     }
 
     /// Returns the next block and its offset, or `None` once the whole body has been received and verified.
-    /// All-zero blocks are skipped, except that one is returned after `MAX_SILENCE` so that the node does not
+    /// All-zero blocks are skipped, except that one is returned after `UPLOAD_IDLE_TIMEOUT` so that the node does not
     /// time out.
     pub(crate) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
-        let since = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         while let Some((start, block)) = self.next_block().await? {
-            if self.returned != start {
+            if self.last_block_end != start {
                 self.tail.clear();
             }
             self.tail.extend(
@@ -83,8 +83,8 @@ impl<'a> Blocks<'a> {
                     .unwrap_or_default(),
             );
             self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
-            self.returned = start + block.len() as u64;
-            if !is_zero(&block) || since.elapsed() > MAX_SILENCE {
+            self.last_block_end = start + block.len() as u64;
+            if !is_zero(&block) || started.elapsed() > UPLOAD_IDLE_TIMEOUT {
                 return Ok(Some((start, block.into())));
             }
         }
@@ -94,29 +94,29 @@ impl<'a> Blocks<'a> {
     /// Merges the extents that fall into the next aligned block, filling gaps with zeros. Data beyond the
     /// block is left in `pending`.
     async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, ApiError> {
-        let mut first = None;
+        let mut block_start = None;
         let mut block = Vec::new();
         while let Some((offset, mut data)) = self.next_extent().await? {
-            let start = *first.get_or_insert(offset / BLOCK_BYTES * BLOCK_BYTES);
-            let within = |bytes: u64| usize::try_from(bytes.min(BLOCK_BYTES)).unwrap_or(usize::MAX);
-            let at = within(offset - start);
-            let full = within(BLOCK_BYTES);
-            let rest = data.split_off(data.len().min(full - at));
-            block.resize(at, 0);
+            let start = *block_start.get_or_insert(offset / BLOCK_BYTES * BLOCK_BYTES);
+            let clamp_to_block = |bytes: u64| usize::try_from(bytes.min(BLOCK_BYTES)).unwrap_or(usize::MAX);
+            let position = clamp_to_block(offset - start);
+            let block_len = clamp_to_block(BLOCK_BYTES);
+            let rest = data.split_off(data.len().min(block_len - position));
+            block.resize(position, 0);
             block.extend_from_slice(&data);
             if !rest.is_empty() {
                 self.pending = Some((offset + data.len() as u64, rest));
                 break;
             }
         }
-        Ok(first.map(|start| (start, block)))
+        Ok(block_start.map(|start| (start, block)))
     }
 
     async fn next_extent(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
-        let broken = |error: InvalidStream| damaged(&error);
+        let decode_error = |error: InvalidStream| upload_error(&error);
         while self.pending.is_none() && !self.ended {
             if let Some(decoder) = &mut self.decoder {
-                self.pending = decoder.extent().map_err(broken)?;
+                self.pending = decoder.extent().map_err(decode_error)?;
             }
             if self.pending.is_some() {
                 break;
@@ -128,7 +128,7 @@ impl<'a> Blocks<'a> {
                     self.end += bytes.len() as u64;
                     self.pending = Some((offset, bytes));
                 }
-                (None, Some(decoder)) => self.end = decoder.finish().map_err(broken)?,
+                (None, Some(decoder)) => self.end = decoder.finish().map_err(decode_error)?,
                 (None, None) => {}
             }
         }
@@ -136,25 +136,25 @@ impl<'a> Blocks<'a> {
     }
 
     async fn receive(&mut self) -> Result<Option<Bytes>, ApiError> {
-        let silent = |_| {
-            damaged(&format_args!(
+        let timeout_error = |_| {
+            upload_error(&format_args!(
                 "no data received for {} seconds",
-                MAX_SILENCE.as_secs()
+                UPLOAD_IDLE_TIMEOUT.as_secs()
             ))
         };
-        let next = tokio::time::timeout(MAX_SILENCE, self.body.next())
+        let next = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, self.body.next())
             .await
-            .map_err(silent)?;
+            .map_err(timeout_error)?;
         let next = next
             .transpose()
-            .map_err(|error| damaged(&format_args!("the upload was interrupted: {error}")))?;
+            .map_err(|error| upload_error(&format_args!("the upload was interrupted: {error}")))?;
         self.ended = next.is_none();
         match (&next, &mut self.checksum) {
             (Some(bytes), Some((hash, _))) => hash.update(bytes),
             (None, Some((hash, expected))) => {
                 let actual = hex::encode(hash.finalize_reset());
                 if actual != *expected {
-                    return Err(damaged(&format_args!(
+                    return Err(upload_error(&format_args!(
                         "the upload's SHA-256 is {actual}, not {expected}"
                     )));
                 }

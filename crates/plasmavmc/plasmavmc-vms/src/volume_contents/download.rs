@@ -24,7 +24,7 @@ use crate::volume::find;
 const MAX_STALL: Duration = Duration::from_secs(600);
 
 /// Maximum number of zero bytes per chunk of a raw body.
-const ZERO_BYTES: usize = 1 << 20;
+const MAX_ZERO_CHUNK_BYTES: usize = 1 << 20;
 
 struct Download {
     job: Job,
@@ -33,7 +33,7 @@ struct Download {
     size_bytes: u64,
     encoder: Option<Encoder>,
     /// Number of zero bytes to send next in a raw body.
-    zeros: u64,
+    pending_zero_bytes: u64,
 }
 
 /// Returns the volume's size and the response body. The body is aborted if the export fails.
@@ -46,7 +46,7 @@ pub async fn download(
     let scope = app.in_project(ctx, "vmc.volume.download", project)?;
     let record = find(&scope, volume).await?.value;
     let transfer = begin_transfer(app, ctx, &scope, &record, TransferKind::DownloadVolume).await?;
-    let opening = async {
+    let open_export = async {
         match open(&scope, volume).await? {
             (record, Opener::Node(node)) => app.hub().export_volume(&record, &node).await,
             (record, Opener::Vm(vm)) => {
@@ -58,18 +58,18 @@ pub async fn download(
             }
         }
     };
-    let export = transfer.run(Box::pin(opening)).await?;
+    let export = transfer.run(Box::pin(open_export)).await?;
     let size_bytes = export.first_size();
     let download = Download {
         job: transfer.job.clone(),
         export: Some(export),
         size_bytes,
         encoder: sparse.then(|| Encoder::new(size_bytes)),
-        zeros: 0,
+        pending_zero_bytes: 0,
     };
     Ok((
         size_bytes,
-        respond(app, transfer, size_bytes, |out| Box::pin(download.send(out))),
+        stream_response(app, transfer, size_bytes, |out| Box::pin(download.send(out))),
     ))
 }
 
@@ -94,48 +94,48 @@ impl BodyWriter {
 
 /// Runs `send` as the transfer's work and returns the body that it writes. The body is aborted if `send`
 /// fails.
-pub(crate) fn respond(
+pub(crate) fn stream_response(
     app: &App,
     transfer: Transfer,
     size_bytes: u64,
     send: impl FnOnce(BodyWriter) -> BoxFuture<'static, Result<BodyWriter, ApiError>>,
 ) -> Body {
     let (sender, mut chunks) = mpsc::channel(1);
-    let (end, last) = oneshot::channel();
+    let (last_chunk_tx, last_chunk) = oneshot::channel();
     let work = send(BodyWriter { sender, last: None });
     // Run in a separate task, so that a cancellation releases the disks even if the client has stopped
     // reading.
     app.tasks().spawn("download", Kind::Background, async move {
-        let last = transfer.run(work).await.map(|out| out.last.unwrap_or_default());
-        if last.is_ok() {
+        let last_chunk = transfer.run(work).await.map(|out| out.last.unwrap_or_default());
+        if last_chunk.is_ok() {
             transfer.end(Ok(format!("sent {}", size_text(size_bytes)))).await;
         }
         // The client may have disconnected.
-        let _ = end.send(last);
+        let _ = last_chunk_tx.send(last_chunk);
         Ok(())
     });
-    let last = stream::once(async {
-        last.await
+    let last_chunk = stream::once(async {
+        last_chunk.await
             .unwrap_or_else(|_| Err(precondition("the server is stopping")))
     });
     Body::from_stream(
         stream::poll_fn(move |context| chunks.poll_recv(context))
             .map(Ok)
-            .chain(last),
+            .chain(last_chunk),
     )
 }
 
 impl Download {
     async fn send(mut self, mut out: BodyWriter) -> Result<BodyWriter, ApiError> {
-        while let Some(next) = self.next().await? {
+        while let Some(next) = self.next_chunk().await? {
             out.write(next).await?;
         }
         self.job.store().fail_points().reach("job.copied").await;
         Ok(out)
     }
 
-    async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
-        while self.zeros == 0 {
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
+        while self.pending_zero_bytes == 0 {
             let Some((offset, extent)) = self.next_extent().await? else {
                 return Ok(self.encoder.take().map(Encoder::finish));
             };
@@ -144,11 +144,11 @@ impl Download {
                 (Extent::Data(data), Some(encoder)) => return Ok(Some(encoder.extent(offset, &data))),
                 (Extent::Data(data), None) => return Ok(Some(data)),
                 (_, Some(_)) => {}
-                (zeros, None) => self.zeros = zeros.len(),
+                (zeros, None) => self.pending_zero_bytes = zeros.len(),
             }
         }
-        let length = usize::try_from(self.zeros).map_or(ZERO_BYTES, |zeros| zeros.min(ZERO_BYTES));
-        self.zeros -= length as u64;
+        let length = usize::try_from(self.pending_zero_bytes).map_or(MAX_ZERO_CHUNK_BYTES, |zeros| zeros.min(MAX_ZERO_CHUNK_BYTES));
+        self.pending_zero_bytes -= length as u64;
         Ok(Some(vec![0; length].into()))
     }
 

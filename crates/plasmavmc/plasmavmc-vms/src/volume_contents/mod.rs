@@ -9,7 +9,7 @@ use std::time::Duration;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
-use plasmavmc_core::{Desired, Holder, VolumeRefused};
+use plasmavmc_core::{Desired, Holder, VolumeRequestError};
 use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
@@ -20,15 +20,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::change::admission::check_transferable;
 use crate::jobs::{Transfer, new_job};
-use crate::volume::{find, no_keeper, refused};
+use crate::volume::{find, no_storage_node_error, volume_error};
 use crate::{App, Scope};
 
 pub use download::download;
 pub use upload::upload;
 
 /// How long a transfer waits for a volume that is being created, resized or detached.
-const BUSY_LIMIT: Duration = Duration::from_secs(20);
-const BUSY_POLL: Duration = Duration::from_millis(100);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The VM or node through which a volume is opened for a transfer.
 pub enum Opener {
@@ -55,7 +55,7 @@ async fn begin_transfer(
 /// - A volume on which a node's work keeps failing is opened on that node.
 /// - An idle volume is opened on a suitable node, in a new epoch.
 pub async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener), ApiError> {
-    let deadline = Instant::now() + BUSY_LIMIT;
+    let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
         if let Some(opened) = try_open(scope, name).await? {
             return Ok(opened);
@@ -68,7 +68,7 @@ pub async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener
                 )),
             );
         }
-        sleep(BUSY_POLL).await;
+        sleep(BUSY_POLL_INTERVAL).await;
     }
 }
 
@@ -77,7 +77,7 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
     let before = find(scope, name).await?;
     let mut record = before.value.clone();
     match record.volume.holder {
-        _ if record.volume.deleting => Err(refused(&VolumeRefused::Deleting)),
+        _ if record.volume.deleting => Err(volume_error(&VolumeRequestError::Deleting)),
         Holder::Vm {
             vm, leaving: false, ..
         } => {
@@ -89,9 +89,9 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
             check_transferable(scope.store, &view.record.value).await?;
             Ok(Some((record, Opener::Vm(Box::new(view.record.value)))))
         }
-        Holder::Nobody if !record.volume.needs_keeper() => {
+        Holder::Nobody if !record.volume.needs_reconciler() => {
             let node = keeper_for(&record, &scope.store.nodes().await?).and_then(|node| node.parse().ok());
-            let node = node.ok_or_else(|| no_keeper(record.volume.class))?;
+            let node = node.ok_or_else(|| no_storage_node_error(record.volume.class))?;
             // Two nodes must never open a volume in the same epoch.
             record.volume.epoch += 1;
             let is_stored = update(scope, &before, &record).await?;
@@ -100,8 +100,8 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
         // If the data is lost, the node's work never finishes and only an upload can repair the volume, so do
         // not wait. The node's lock on the volume keeps its retries from overlapping the transfer, which
         // either succeeds or fails with the same error.
-        Holder::Keeper { ref node } if record.volume.made && record.volume.trouble.is_some() => {
-            let node = node.parse().map_err(|_| no_keeper(record.volume.class))?;
+        Holder::Keeper { ref node } if record.volume.provisioned && record.volume.last_error.is_some() => {
+            let node = node.parse().map_err(|_| no_storage_node_error(record.volume.class))?;
             Ok(Some((record, Opener::Node(node))))
         }
         _ => Ok(None),

@@ -15,28 +15,28 @@ use iam_client::OpContext;
 use plasmavmc_client::contents::VolumeUploadQuery;
 use plasmavmc_client::sparse::is_zero;
 use plasmavmc_client::types::Volume;
-use plasmavmc_core::{Desired, Holder, VolumeRefused};
-use plasmavmc_hub::images::{ImageError, Incoming, blocking, is_sha256};
+use plasmavmc_core::{Desired, Holder, VolumeRequestError};
+use plasmavmc_hub::images::{ImageError, StagedUpload, run_blocking, is_sha256};
 use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_image::{ImportError, MappedDisk};
 use plasmavmc_store::jobs::TransferKind;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::vm::VmView;
 
-use super::body::{BLOCK_BYTES, Blocks};
+use super::body::{BLOCK_BYTES, BlockReader};
 use super::{Opener, begin_transfer, open, update};
 use crate::idempotency::IdempotencyKey;
-use crate::image_import::refused as image_error;
+use crate::image_import::import_error as image_error;
 use crate::jobs::Job;
 use crate::vm::invalid;
-use crate::volume::{find, refused, shown};
+use crate::volume::{find, volume_error, volume_response};
 use crate::{App, Scope};
 
 struct Upload<'a> {
     job: &'a Job,
     scope: &'a Scope<'a>,
     volume: VolumeRecord,
-    blocks: Blocks<'a>,
+    blocks: BlockReader<'a>,
 }
 
 /// Replaces the volume's contents with `body`. The volume changes only if the whole upload is valid.
@@ -54,19 +54,19 @@ pub async fn upload(
         return Err(invalid("`sha256` is not a SHA-256 digest")
             .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
     }
-    let once = scope.once(key, "upload_volume", &(name, query))?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
+    let idempotent = scope.idempotent_request(key, "upload_volume", &(name, query))?;
+    if let Some(stored_response) = idempotent.stored_response().await? {
+        return Ok(stored_response);
     }
     let volume = find(&scope, name).await?.value;
     if volume.volume.frozen {
-        return Err(refused(&VolumeRefused::Frozen));
+        return Err(volume_error(&VolumeRequestError::Frozen));
     }
     crate::protection::check_volume(&volume)?;
     // These checks are repeated later. Doing them now avoids rejecting the request only after a long upload.
-    if let Some(vm) = holder(&scope, &volume).await? {
+    if let Some(vm) = attached_vm(&scope, &volume).await? {
         check_stopped(&volume, &vm.record.value)?;
-        crate::replication::check_volume_dispensable(&vm, volume.id)?;
+        crate::replication::check_volume_replica_not_last_copy(&vm, volume.id)?;
     }
     // The old contents will be moved to the trash, so it must have space for another item.
     scope.store.admit_trash_item(scope.project.id).await?;
@@ -75,19 +75,19 @@ pub async fn upload(
         job: &transfer.job,
         scope: &scope,
         volume,
-        blocks: Blocks::new(body, query.sparse, sha256),
+        blocks: BlockReader::new(body, query.sparse, sha256),
     };
     let volume = transfer.run(Box::pin(upload.run(query.raw))).await?;
     transfer
         .end(Ok(format!("replaced the contents of volume `{name}`")))
         .await;
-    let answer = shown(&scope, &volume).await?.volume;
-    once.keep(&answer, Vec::new()).await?;
-    Ok(answer)
+    let response = volume_response(&scope, &volume).await?.volume;
+    idempotent.store_response(&response, Vec::new()).await?;
+    Ok(response)
 }
 
 /// Returns the VM that the volume is attached to, if any.
-async fn holder(scope: &Scope<'_>, volume: &VolumeRecord) -> Result<Option<VmView>, ApiError> {
+async fn attached_vm(scope: &Scope<'_>, volume: &VolumeRecord) -> Result<Option<VmView>, ApiError> {
     match volume.volume.vm() {
         Some(vm) => Ok(scope.store.vm(scope.project.id, vm).await?),
         None => Ok(None),
@@ -115,7 +115,7 @@ async fn resume_pending_work(scope: &Scope<'_>, uploaded: &VolumeRecord) -> Resu
             break;
         };
         let mut after = before.value.clone();
-        after.volume = after.volume.refilled();
+        after.volume = after.volume.after_upload();
         if update(scope, &before, &after).await? {
             return Ok(after);
         }
@@ -123,7 +123,7 @@ async fn resume_pending_work(scope: &Scope<'_>, uploaded: &VolumeRecord) -> Resu
     Ok(uploaded.clone())
 }
 
-fn io_failed(error: std::io::Error) -> ApiError {
+fn io_error(error: std::io::Error) -> ApiError {
     image_error(error.into())
 }
 
@@ -147,31 +147,31 @@ impl Upload<'_> {
         }
         // The upload may have taken long, so check again before committing that the volume is the same, is
         // held by the same VM and node, and may still be overwritten.
-        let now = find(self.scope, volume.name.as_str()).await?.value;
+        let current = find(self.scope, volume.name.as_str()).await?.value;
         // A node that has finished its work on the volume releases it within the same epoch, which is not a
         // move.
-        let is_released = now.volume.holder == Holder::Nobody && now.volume.epoch == volume.volume.epoch;
-        let has_moved = !is_released && now.volume.holder_node() != volume.volume.holder_node();
-        if now.id != volume.id || has_moved || now.volume.vm() != volume.volume.vm() {
-            return Err(self.changed());
+        let is_released = current.volume.holder == Holder::Nobody && current.volume.epoch == volume.volume.epoch;
+        let has_moved = !is_released && current.volume.holder_node() != volume.volume.holder_node();
+        if current.id != volume.id || has_moved || current.volume.vm() != volume.volume.vm() {
+            return Err(self.volume_changed_error());
         }
-        crate::protection::check_volume(&now)?;
-        if let Some(vm) = holder(self.scope, &now).await? {
-            crate::replication::check_volume_dispensable(&vm, now.id)?;
+        crate::protection::check_volume(&current)?;
+        if let Some(vm) = attached_vm(self.scope, &current).await? {
+            crate::replication::check_volume_replica_not_last_copy(&vm, current.id)?;
         }
         self.job.begin_commit().await?;
         import.commit().await?;
-        if now.volume.keeper().is_none() {
-            return Ok(now);
+        if current.volume.reconciler().is_none() {
+            return Ok(current);
         }
-        let resumed = resume_pending_work(self.scope, &now).await;
+        let resumed = resume_pending_work(self.scope, &current).await;
         Ok(resumed.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot resume the work on an uploaded volume; its node will retry");
-            now
+            current
         }))
     }
 
-    fn changed(&self) -> ApiError {
+    fn volume_changed_error(&self) -> ApiError {
         let message = format!(
             "volume `{}` was attached, detached or deleted during the upload",
             self.volume.name
@@ -196,7 +196,7 @@ impl Upload<'_> {
     async fn begin_import(&mut self) -> Result<(VolumeRecord, Import), ApiError> {
         let (volume, opener) = open(self.scope, self.volume.name.as_str()).await?;
         if volume.id != self.volume.id {
-            return Err(self.changed());
+            return Err(self.volume_changed_error());
         }
         let import = match opener {
             Opener::Node(node) => self.job.app.hub().import_volume(&volume, &node).await?,
@@ -234,13 +234,13 @@ impl Upload<'_> {
 
     /// Receives and converts an upload whose first block is `head`. Returns `None`, without reading further,
     /// if the upload is a raw disk.
-    async fn convert(&mut self, head: Bytes) -> Result<Option<(Incoming, MappedDisk)>, ApiError> {
+    async fn convert(&mut self, head: Bytes) -> Result<Option<(StagedUpload, MappedDisk)>, ApiError> {
         let files = self.job.app.images();
-        let (incoming, file) = files.begin().map_err(io_failed)?;
+        let (incoming, file) = files.begin_upload().map_err(io_error)?;
         let file = Arc::new(file);
         write_at(&file, 0, head).await?;
         file.set_len(self.blocks.size_bytes().min(BLOCK_BYTES))
-            .map_err(io_failed)?;
+            .map_err(io_error)?;
         if !plasmavmc_image::needs_conversion(&file).map_err(|error| image_error(error.into()))? {
             return Ok(None);
         }
@@ -258,7 +258,7 @@ impl Upload<'_> {
             self.job.progress("uploading", offset, 0).await;
             write_at(&file, offset, block).await?;
         }
-        file.set_len(self.blocks.size_bytes()).map_err(io_failed)?;
+        file.set_len(self.blocks.size_bytes()).map_err(io_error)?;
         self.job.step("converting", None).await?;
         let mapped = files.map_disk(incoming, self.volume.volume.size_bytes).await;
         if let Err(ImageError::Content(ImportError::DiskTooLarge { size, .. })) = &mapped {
@@ -270,25 +270,25 @@ impl Upload<'_> {
 
 async fn write_at(file: &Arc<File>, offset: u64, block: Bytes) -> Result<(), ApiError> {
     let file = file.clone();
-    blocking(move || file.write_all_at(&block, offset))
+    run_blocking(move || file.write_all_at(&block, offset))
         .await
         .map_err(image_error)
 }
 
 async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiError> {
-    let file = Arc::new(File::open(&disk.path).map_err(io_failed)?);
+    let file = Arc::new(File::open(&disk.path).map_err(io_error)?);
     for extent in disk.extents {
-        for done in (0..extent.length.div_ceil(BLOCK_BYTES)).map(|block| block * BLOCK_BYTES) {
+        for done_bytes in (0..extent.length.div_ceil(BLOCK_BYTES)).map(|block| block * BLOCK_BYTES) {
             let file = file.clone();
-            let read = blocking(move || {
-                let length = usize::try_from(BLOCK_BYTES.min(extent.length - done));
+            let read = run_blocking(move || {
+                let length = usize::try_from(BLOCK_BYTES.min(extent.length - done_bytes));
                 let mut block = vec![0; length.map_err(std::io::Error::other)?];
-                file.read_exact_at(&mut block, extent.offset + done)
+                file.read_exact_at(&mut block, extent.offset + done_bytes)
                     .map(|()| block)
             });
             let block = read.await.map_err(image_error)?;
             if !is_zero(&block) {
-                import.write(0, extent.start + done, block.into()).await?;
+                import.write(0, extent.start + done_bytes, block.into()).await?;
             }
         }
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use flashdns_core::{
     Catalog, DnsName,
-    incoming::{self, Incoming, Query},
-    tsig::{Key, Replies, ReplyError, Signer},
+    incoming::{self, InboundTransfer, Query},
+    tsig::{Key, ReplyVerifier, ReplyError, Signer},
     zonefile::ZoneFile,
 };
 use hearth_service::clock::now_s;
@@ -26,12 +26,12 @@ const DNS_PORT: u16 = 53;
 /// Timeout for connecting, and for receiving each message.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Transfers `zone` from `server` and returns it as the text of a zone file.
+/// Transfers `parse_zone` from `server` and returns it as the text of a zone file.
 pub(super) async fn transfer(zone: &str, server: &str, key: Option<Key>) -> Result<String> {
     // A private zone is addressed as `NAME@PROJECT`.
     let name = zone.split_once('@').map_or(zone, |(name, _)| name);
-    let apex = flashdns_core::typed::zone(name)
-        .map_err(|error| super::invalid(format!("invalid zone name `{zone}`: {error}"), ""))?;
+    let apex = flashdns_core::typed::parse_zone(name)
+        .map_err(|error| super::invalid_argument(format!("invalid zone name `{zone}`: {error}"), ""))?;
     receive(apex, server, key).await.map_err(|error| {
         fail(
             ErrorKind::FailedPrecondition,
@@ -62,26 +62,26 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
         .await
         .context("the connection timed out")??;
     let id = rand::random();
-    let mut query = incoming::query(&apex, id, Query::Whole);
-    let mut replies = key.map(|key| {
+    let mut query = incoming::encode_query(&apex, id, Query::Axfr);
+    let mut reply_verifier = key.map(|key| {
         let mut signer = Signer::request(Arc::new(key));
         signer.sign(&mut query, now_s());
-        Replies::to(&signer)
+        ReplyVerifier::new(&signer)
     });
     stream
         .write_all(&[&u16::try_from(query.len())?.to_be_bytes()[..], &query].concat())
         .await?;
-    let mut incoming = Incoming::new(apex.clone(), id, Query::Whole);
+    let mut incoming = InboundTransfer::new(apex.clone(), id, Query::Axfr);
     let mut is_complete = false;
     while !is_complete {
         let message = timeout(TIMEOUT, read_message(&mut stream))
             .await
             .context("the transfer timed out")?;
         let message = message.context("the connection ended before the zone did")?;
-        let verified = replies
+        let verified = reply_verifier
             .as_mut()
-            .map_or(Ok(()), |replies| replies.check(&message, now_s()));
-        is_complete = match (verified, incoming.take(&message)) {
+            .map_or(Ok(()), |reply_verifier| reply_verifier.check(&message, now_s()));
+        is_complete = match (verified, incoming.push_message(&message)) {
             // A refusal is often unsigned, and its response code is more useful than a missing-signature
             // error.
             (Ok(()) | Err(ReplyError::Unsigned), Err(error)) => bail!(error),
@@ -89,7 +89,7 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
             (Ok(()), Ok(is_last)) => is_last,
         };
     }
-    if replies.is_some_and(|replies| !replies.is_covered()) {
+    if reply_verifier.is_some_and(|reply_verifier| !reply_verifier.is_covered()) {
         bail!(ReplyError::Unsigned);
     }
     let zone = incoming

@@ -8,13 +8,13 @@ use anyhow::Result;
 use flashdns_client::import::MAX_IMPORT_BYTES;
 use flashdns_core::zonefile::{decode, included_files};
 
-use super::invalid;
+use super::invalid_argument;
 use crate::commands::text_file;
 use crate::output::note;
 
 /// Returns the text of the main file, and the text of each included file keyed by its name in `$INCLUDE`.
 pub(super) fn read(main: &Path, directory: Option<&Path>) -> Result<(String, BTreeMap<String, String>)> {
-    read_below(None, main, directory)
+    read_with_root(None, main, directory)
 }
 
 /// Resolves a relative `name` against `base`, and an absolute one against `root` if that is set.
@@ -26,7 +26,7 @@ pub(super) fn resolve(root: Option<&Path>, base: &Path, name: &str) -> PathBuf {
 }
 
 /// Like [`read`], but resolves absolute `$INCLUDE` paths under `root`, such as the name server's chroot.
-pub(super) fn read_below(
+pub(super) fn read_with_root(
     root: Option<&Path>,
     main: &Path,
     directory: Option<&Path>,
@@ -38,12 +38,12 @@ pub(super) fn read_below(
     let mut pending = vec![(main.to_owned(), included_files(&text))];
     while let Some((parent, directives)) = pending.pop() {
         for (line, name) in directives {
-            let error = |what: &str| {
+            let include_error = |problem: &str| {
                 let message = format!(
-                    "`{}`, line {line}: the included file `{name}` {what}",
+                    "`{}`, line {line}: the included file `{name}` {problem}",
                     parent.display()
                 );
-                invalid(
+                invalid_argument(
                     message,
                     "correct the path, or give its directory with --include-dir",
                 )
@@ -56,16 +56,16 @@ pub(super) fn read_below(
                     .flatten()
                     .collect(),
             };
-            let found = bases
+            let candidates = bases
                 .iter()
                 .filter_map(|base| resolve(root, base, &name).canonicalize().ok());
-            let mut found: BTreeSet<PathBuf> = found.filter(|path| path.is_file()).collect();
-            found.extend(paths.get(&name).cloned());
-            let path = found
+            let mut candidates: BTreeSet<PathBuf> = candidates.filter(|path| path.is_file()).collect();
+            candidates.extend(paths.get(&name).cloned());
+            let path = candidates
                 .pop_first()
-                .ok_or_else(|| error("does not exist or is not a regular file"))?;
-            if let Some(other) = found.first() {
-                return Err(error(&format!(
+                .ok_or_else(|| include_error("does not exist or is not a regular file"))?;
+            if let Some(other) = candidates.first() {
+                return Err(include_error(&format!(
                     "could be `{}` or `{}`",
                     path.display(),
                     other.display()
@@ -85,16 +85,16 @@ pub(super) fn read_below(
 /// Reads and decodes one file, and subtracts its size from `budget`, the number of bytes that the import may
 /// still read.
 fn read_text(path: &Path, budget: &mut usize) -> Result<String> {
-    let bytes = text_file::bytes("zone file", path, MAX_IMPORT_BYTES as u64)?;
+    let bytes = text_file::read_bytes("zone file", path, MAX_IMPORT_BYTES as u64)?;
     *budget = budget.checked_sub(bytes.len()).ok_or_else(|| {
         let message = format!(
             "`{}` takes the import over {} MiB",
             path.display(),
             MAX_IMPORT_BYTES >> 20
         );
-        invalid(message, "for a signed zone, import the unsigned file")
+        invalid_argument(message, "for a signed zone, import the unsigned file")
     })?;
-    decode(&bytes).map_err(|error| invalid(format!("`{}`, {error}", path.display()), ""))
+    decode(&bytes).map_err(|error| invalid_argument(format!("`{}`, {error}", path.display()), ""))
 }
 
 #[cfg(test)]

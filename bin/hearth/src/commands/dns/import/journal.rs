@@ -10,23 +10,23 @@ use flashdns_core::zonefile::{Admission, ZoneContents};
 use flashdns_core::{DnsName, serial};
 
 /// Offset in a journal's header of the serial after its last change.
-const JOURNAL_END_SERIAL: usize = 24;
+const JOURNAL_END_SERIAL_OFFSET: usize = 24;
 /// Size of the header of a zone file in raw format. Each RRset after it starts with its total length, class
 /// and type.
 const RAW_HEADER_BYTES: usize = 24;
 /// Class IN followed by type SOA, read as one big-endian `u32`.
-const IN_SOA: u32 = 0x0001_0006;
+const CLASS_IN_TYPE_SOA: u32 = 0x0001_0006;
 /// Size of the serial and the four timers at the end of an SOA record.
 const SOA_NUMBERS_BYTES: usize = 20;
 
-pub(super) fn beside(file: &Path, suffix: &str) -> PathBuf {
+pub(super) fn with_suffix(file: &Path, suffix: &str) -> PathBuf {
     let mut path = file.as_os_str().to_owned();
     path.push(suffix);
     path.into()
 }
 
 /// Reads the first 64 KiB of a file. Returns no bytes if the file does not exist.
-fn head(path: &Path) -> Result<Vec<u8>> {
+fn read_head(path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(64 << 10).read_to_end(&mut bytes)) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -36,24 +36,24 @@ fn head(path: &Path) -> Result<Vec<u8>> {
     }
 }
 
-fn number(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
+fn read_u32(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_be_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 fn end_serial(journal: &[u8]) -> Option<u32> {
-    number(journal, JOURNAL_END_SERIAL).filter(|_| journal.starts_with(b";BIND LOG V9"))
+    read_u32(journal, JOURNAL_END_SERIAL_OFFSET).filter(|_| journal.starts_with(b";BIND LOG V9"))
 }
 
 /// Parses a zone file and keeps only the records at the apex.
 pub(super) fn read_apex(apex: &DnsName, zone: &ImportZone) -> Result<ZoneContents> {
-    let mut rule = |name: &DnsName, _| {
+    let mut admit_apex_only = |name: &DnsName, _| {
         if name == apex {
             Admission::Keep
         } else {
             Admission::Skip("")
         }
     };
-    Ok(ZoneContents::read(&zone.file, apex, &zone.includes, &mut rule)?)
+    Ok(ZoneContents::read(&zone.file, apex, &zone.includes, &mut admit_apex_only)?)
 }
 
 /// Fails if the journal may have changes that the zone file lacks.
@@ -62,7 +62,7 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
         return Ok(());
     }
     let serials =
-        end_serial(&head(journal)?).zip(read_apex(apex, zone)?.soa.as_ref().and_then(serial::of_soa));
+        end_serial(&read_head(journal)?).zip(read_apex(apex, zone)?.soa.as_ref().and_then(serial::of_soa));
     ensure!(
         serials.is_some_and(|(journal, file)| !serial::is_newer(journal, file)),
         "the journal `{}` has changes that are not in the zone file; run `rndc sync -clean` first, or use `hearth dns zone import --axfr`",
@@ -74,20 +74,20 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
 /// Returns the serial of an inline-signed zone: the newer of those in its `.signed` file and in that file's
 /// journal. Secondaries have this serial, which is ahead of the one in the unsigned zone file.
 pub(super) fn signed_serial(file: &Path) -> Result<Option<u32>> {
-    let raw = head(&beside(file, ".signed"))?;
-    let mut at = RAW_HEADER_BYTES;
-    let mut dumped = None;
+    let raw = read_head(&with_suffix(file, ".signed"))?;
+    let mut offset = RAW_HEADER_BYTES;
+    let mut raw_serial = None;
     // Scan the RRsets for the SOA. The apex comes first, and its SOA follows the SOA's signature. The
     // header's first field is the file format, where 2 means raw.
     while let Some(length) =
-        number(&raw, at).filter(|length| *length > 0 && number(&raw, 0) == Some(2) && dumped.is_none())
+        read_u32(&raw, offset).filter(|length| *length > 0 && read_u32(&raw, 0) == Some(2) && raw_serial.is_none())
     {
-        let is_soa = number(&raw, at + 4) == Some(IN_SOA);
-        at += length as usize;
-        dumped = number(&raw, at - SOA_NUMBERS_BYTES).filter(|_| is_soa);
+        let is_soa = read_u32(&raw, offset + 4) == Some(CLASS_IN_TYPE_SOA);
+        offset += length as usize;
+        raw_serial = read_u32(&raw, offset - SOA_NUMBERS_BYTES).filter(|_| is_soa);
     }
-    let serials = end_serial(&head(&beside(file, ".signed.jnl"))?)
+    let serials = end_serial(&read_head(&with_suffix(file, ".signed.jnl"))?)
         .into_iter()
-        .chain(dumped);
+        .chain(raw_serial);
     Ok(serials.reduce(|a, b| if serial::is_newer(a, b) { a } else { b }))
 }

@@ -9,13 +9,13 @@ use flashdns_core::{
     zonefile::decode,
 };
 
-const MAX_BYTES: u64 = 64 << 10;
+const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
 
 pub(super) fn read(path: &Path) -> Result<Key> {
-    let bytes = crate::commands::text_file::bytes("key file", path, MAX_BYTES)?;
+    let bytes = crate::commands::text_file::read_bytes("key file", path, MAX_KEY_FILE_BYTES)?;
     // The error must not quote the file, which holds a secret.
     decode(&bytes).ok().and_then(|text| parse(&text)).ok_or_else(|| {
-        super::invalid(
+        super::invalid_argument(
             format!("`{}` does not hold exactly one TSIG key", path.display()),
             "write `key NAME { algorithm hmac-sha256; secret \"BASE64\"; };` or `hmac-sha256:NAME:BASE64`",
         )
@@ -42,7 +42,7 @@ fn parse(text: &str) -> Option<Key> {
     let secret = STANDARD.decode(secret).ok()?;
     Some(Key::new(
         name.parse().ok()?,
-        Algorithm::named(algorithm)?,
+        Algorithm::from_name(algorithm)?,
         &secret,
     ))
 }

@@ -16,9 +16,9 @@ use crate::failure::fail;
 use crate::output::{Format, escape, note, print};
 
 /// Maximum number of line numbers printed for one note. `--output json` includes more.
-const MAX_SHOWN_LINES: usize = 20;
+const MAX_PRINTED_LINE_NUMBERS: usize = 20;
 
-fn invalid(message: impl Into<String>, hint: &str) -> anyhow::Error {
+fn invalid_argument(message: impl Into<String>, hint: &str) -> anyhow::Error {
     fail(ErrorKind::InvalidArgument, message, hint)
 }
 
@@ -38,9 +38,9 @@ pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<
     let mut import = ImportZone::default();
     if let Some(path) = &args.file {
         (import.file, import.includes) = files::read(path, args.include_dir.as_deref())?;
-        let apex = flashdns_core::typed::zone(args.zone.split('@').next().unwrap_or_default());
+        let apex = flashdns_core::typed::parse_zone(args.zone.split('@').next().unwrap_or_default());
         if let Ok(apex) = apex
-            && let Err(error) = journal::check(&journal::beside(path, ".jnl"), &apex, &import)
+            && let Err(error) = journal::check(&journal::with_suffix(path, ".jnl"), &apex, &import)
         {
             note(format!("warning: {error:#}"));
         }
@@ -56,11 +56,11 @@ pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<
     let client = env.context.flashdns().await?;
     let report = client.import_zone_with(&args.zone, &import).await?;
     for (label, notes) in [("skipped", &report.skipped), ("warning", &report.warnings)] {
-        for each in notes {
+        for import_note in notes {
             note(format!(
                 "{label}: {}: {}",
-                location(each, args.axfr.is_none()),
-                each.reason
+                describe_location(import_note, args.axfr.is_none()),
+                import_note.reason
             ));
         }
     }
@@ -68,29 +68,29 @@ pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<
         let verb = if report.dry_run { "would create" } else { "created" };
         note(format!("{verb} the zone `{}`", args.zone));
     }
-    show(env, &report)
+    print_report(env, &report)
 }
 
 /// Describes which input a note refers to: line numbers for a zone file, or only a record count for a zone
 /// transfer, which has no lines that the user could look up.
-fn location(note: &ImportNote, has_lines: bool) -> String {
+fn describe_location(note: &ImportNote, has_lines: bool) -> String {
     if !has_lines {
         return format!("{} transferred records", note.count);
     }
-    let shown = Vec::from_iter(note.lines.iter().take(MAX_SHOWN_LINES).map(usize::to_string));
+    let line_numbers = Vec::from_iter(note.lines.iter().take(MAX_PRINTED_LINE_NUMBERS).map(usize::to_string));
     let file = note
         .file
         .as_ref()
         .map(|file| format!("`{file}`, "))
         .unwrap_or_default();
     let noun = if note.count == 1 { "line" } else { "lines" };
-    match note.count.saturating_sub(shown.len()) {
-        0 => format!("{file}{noun} {}", shown.join(", ")),
-        more => format!("{file}{noun} {} and {more} more", shown.join(", ")),
+    match note.count.saturating_sub(line_numbers.len()) {
+        0 => format!("{file}{noun} {}", line_numbers.join(", ")),
+        more => format!("{file}{noun} {} and {more} more", line_numbers.join(", ")),
     }
 }
 
-fn show(env: &Env, report: &ImportReport) -> Result<()> {
+fn print_report(env: &Env, report: &ImportReport) -> Result<()> {
     if env.out.format == Format::Table && !report.diff.is_empty() {
         print(&Vec::from_iter(report.diff.iter().map(|line| escape(line))).join("\n"))?;
         if report.diff_omitted > 0 {
@@ -99,7 +99,7 @@ fn show(env: &Env, report: &ImportReport) -> Result<()> {
     }
     let skipped: usize = report.skipped.iter().map(|note| note.count).sum();
     let applied = if report.dry_run { ", none applied" } else { "" };
-    let people = [
+    let fields = [
         ("added", report.added.to_string()),
         ("changed", report.changed.to_string()),
         ("removed", report.removed.to_string()),
@@ -107,5 +107,5 @@ fn show(env: &Env, report: &ImportReport) -> Result<()> {
         ("skipped", skipped.to_string()),
         ("transactions", format!("{}{applied}", report.transactions)),
     ];
-    env.out.one(report, &people)
+    env.out.show(report, &fields)
 }

@@ -14,7 +14,7 @@
 mod target;
 
 use hearth_service::error::{ApiError, ErrorKind, http_status};
-use iam_authz::{Context, Node, Question, Subject, decide, on_which, what_can, who_can};
+use iam_authz::{Context, Node, AuthzRequest, Subject, decide, allowed_scopes, allowed_actions, allowed_subjects};
 use iam_client::wire::Given;
 use iam_client::wire::authzen::{ActionName, Decision, Entity, Found, Semantic, Tuple};
 use iam_client::{Denied, OpContext};
@@ -23,8 +23,8 @@ use serde_json::{Map, Value, json};
 
 use self::target::{Target, find_subject, find_type};
 use super::applications::verbs;
-use super::ask::{given_context, would_come_by};
-use super::paths::{place_path, reason, subject_path};
+use super::ask::{assumed_context, default_authentication};
+use super::paths::{scope_path_of, policy_ref_path, subject_path};
 use super::{Aegis, invalid};
 
 /// Maximum number of evaluations in one request.
@@ -72,7 +72,7 @@ fn require_ids(inputs: &[&Entity]) -> Result<(), ApiError> {
 }
 
 /// Extracts the assumptions from a request's `context`. Values of the wrong type are treated as unknown.
-fn said(context: &Map<String, Value>) -> Given {
+fn parse_assumptions(context: &Map<String, Value>) -> Given {
     let number = |key: &str| context.get(key).and_then(Value::as_u64);
     Given {
         time_s: number("time_s"),
@@ -87,16 +87,16 @@ fn said(context: &Map<String, Value>) -> Given {
 
 /// Returns the caller's real context if the subject is the caller, and otherwise one built from the
 /// assumptions.
-fn known_by(context: &OpContext, subject: &Subject, given: &Given) -> Context {
+fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &Given) -> Context {
     if subject == context.actor().subject() {
         return context.actor().context();
     }
-    given_context(given, would_come_by(subject))
+    assumed_context(assumptions, default_authentication(subject))
 }
 
 /// Checks that the caller may query this subject: always for itself, and for others if it may list the
 /// scope's bindings. Returns `None` if the caller cannot see the scope.
-fn may_ask(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result<Option<()>, ApiError> {
+fn authorize_query(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result<Option<()>, ApiError> {
     if subject == Some(context.actor().subject()) {
         return Ok(Some(()));
     }
@@ -113,41 +113,41 @@ impl Aegis {
     /// # Errors
     /// 400 for an incomplete request; 403 for a request about another subject if the caller may not list the
     /// scope's bindings.
-    pub fn evaluate(&self, context: &OpContext, asked: &AccessRequest) -> Result<Decision, ApiError> {
+    pub fn evaluate(&self, context: &OpContext, request: &AccessRequest) -> Result<Decision, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
+        let (Some(entity), Some(action), Some(resource)) = (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
                 "an evaluation requires a subject, an action and a resource",
             ));
         };
         require_ids(&[entity, resource])?;
-        let no = Decision {
+        let denial = Decision {
             decision: false,
             context: None,
         };
         let subject = find_subject(&snapshot, entity);
         let target = Target::find(&snapshot, resource, &action.name);
-        let Some(mut target) = target else { return Ok(no) };
+        let Some(mut target) = target else { return Ok(denial) };
         target.add_properties("subject", &entity.properties);
         target.add_properties("action", &action.properties);
         let permission = target.permission(&action.name);
-        let Some(()) = may_ask(context, subject.as_ref(), target.node)? else {
-            return Ok(no);
+        let Some(()) = authorize_query(context, subject.as_ref(), target.node)? else {
+            return Ok(denial);
         };
-        let Some(subject) = subject else { return Ok(no) };
-        let question = Question {
+        let Some(subject) = subject else { return Ok(denial) };
+        let question = AuthzRequest {
             attributes: target.attributes(),
-            ..Question::new(
+            ..AuthzRequest::new(
                 &subject,
                 &permission,
                 &target.resource,
-                known_by(context, &subject, &said(&asked.context)),
+                evaluation_context(context, &subject, &parse_assumptions(&request.context)),
             )
         };
         self.authorizer().can_decide(question.action)?;
         let decision = decide(snapshot.world(), &question);
-        let because: Vec<String> = decision.determining.iter().map(reason).collect();
+        let because: Vec<String> = decision.determining.iter().map(policy_ref_path).collect();
         Ok(Decision {
             decision: decision.allowed,
             context: (!because.is_empty())
@@ -172,11 +172,11 @@ impl Aegis {
                 "at most {MAX_EVALUATIONS} evaluations are allowed in one request"
             )));
         }
-        let mut answers = Vec::with_capacity(items.len());
+        let mut decisions = Vec::with_capacity(items.len());
         for item in items {
             let mut fields = defaults.clone();
             fields.extend(item.into_iter().filter(|(_, value)| !value.is_null()));
-            let answer = match AccessRequest::parse(fields)
+            let outcome = match AccessRequest::parse(fields)
                 .and_then(|request| self.evaluate(context, &request))
             {
                 Err(error) if error.kind == ErrorKind::InvalidArgument => Decision {
@@ -189,15 +189,15 @@ impl Aegis {
             };
             let is_last = match semantic {
                 Semantic::ExecuteAll => false,
-                Semantic::DenyOnFirstDeny => !answer.decision,
-                Semantic::PermitOnFirstPermit => answer.decision,
+                Semantic::DenyOnFirstDeny => !outcome.decision,
+                Semantic::PermitOnFirstPermit => outcome.decision,
             };
-            answers.push(answer);
+            decisions.push(outcome);
             if is_last {
                 break;
             }
         }
-        Ok(answers)
+        Ok(decisions)
     }
 
     /// Searches for the subjects of a type that may perform the action on the resource.
@@ -207,10 +207,10 @@ impl Aegis {
     pub fn search_subjects(
         &self,
         context: &OpContext,
-        asked: &AccessRequest,
+        request: &AccessRequest,
     ) -> Result<Found<Tuple>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
+        let (Some(entity), Some(action), Some(resource)) = (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
                 "a subject search requires a subject type, an action and a resource",
@@ -221,18 +221,18 @@ impl Aegis {
             return Ok(Found::default());
         };
         target.add_properties("action", &action.properties);
-        let Some(()) = may_ask(context, None, target.node)? else {
+        let Some(()) = authorize_query(context, None, target.node)? else {
             return Ok(Found::default());
         };
-        let known = given_context(&said(&asked.context), iam_authz::AuthenticatedBy::Token);
-        let found = who_can(
+        let auth_context = assumed_context(&parse_assumptions(&request.context), iam_authz::AuthenticatedBy::Token);
+        let subjects = allowed_subjects(
             snapshot.world(),
             &target.permission(&action.name),
             &target.resource,
-            known,
+            auth_context,
             target.attributes(),
         );
-        let paths = found.iter().map(|one| subject_path(&snapshot, one));
+        let paths = subjects.iter().map(|subject| subject_path(&snapshot, subject));
         Ok(tuples(paths, &entity.kind))
     }
 
@@ -244,10 +244,10 @@ impl Aegis {
     pub fn search_resources(
         &self,
         context: &OpContext,
-        asked: &AccessRequest,
+        request: &AccessRequest,
     ) -> Result<Found<Tuple>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
+        let (Some(entity), Some(action), Some(resource)) = (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
                 "a resource search requires a subject, an action and a resource type",
@@ -255,34 +255,34 @@ impl Aegis {
         };
         require_ids(&[entity])?;
         if let Some((application, kind)) = find_type(&snapshot, &resource.kind, &action.name) {
-            let mut one = asked.clone();
-            let mut found = Found::default();
+            let mut resource_request = request.clone();
+            let mut allowed = Found::default();
             for listed in application.resources.iter().filter(|listed| listed.kind == kind) {
                 let kind = resource.kind.clone();
                 let id = listed.id.clone();
-                one.resource = Some(Entity {
+                resource_request.resource = Some(Entity {
                     kind: kind.clone(),
                     id: Some(id.clone()),
                     properties: Map::new(),
                 });
-                if self.evaluate(context, &one)?.decision {
-                    found.results.push(Tuple { kind, id });
+                if self.evaluate(context, &resource_request)?.decision {
+                    allowed.results.push(Tuple { kind, id });
                 }
             }
-            return Ok(found);
+            return Ok(allowed);
         }
         let Some(subject) = find_subject(&snapshot, entity) else {
             return Ok(Found::default());
         };
-        let known = known_by(context, &subject, &said(&asked.context));
-        let seen = |node: &Node| {
+        let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
+        let is_visible = |node: &Node| {
             subject == *context.actor().subject()
                 || context.check("iam.binding.list", &node.as_resource()).is_ok()
         };
-        let found = on_which(snapshot.world(), &subject, &action.name, known);
-        let paths = found.iter().filter(|node| seen(node)).map(|node| match node {
+        let allowed = allowed_scopes(snapshot.world(), &subject, &action.name, auth_context);
+        let paths = allowed.iter().filter(|node| is_visible(node)).map(|node| match node {
             Node::Root => "root/root".to_owned(),
-            other => place_path(&snapshot, other),
+            other => scope_path_of(&snapshot, other),
         });
         Ok(tuples(paths, &resource.kind))
     }
@@ -294,10 +294,10 @@ impl Aegis {
     pub fn search_actions(
         &self,
         context: &OpContext,
-        asked: &AccessRequest,
+        request: &AccessRequest,
     ) -> Result<Found<ActionName>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(resource)) = (&asked.subject, &asked.resource) else {
+        let (Some(entity), Some(resource)) = (&request.subject, &request.resource) else {
             return Err(invalid("an action search requires a subject and a resource"));
         };
         require_ids(&[entity, resource])?;
@@ -307,36 +307,36 @@ impl Aegis {
             return Ok(Found::default());
         };
         target.add_properties("subject", &entity.properties);
-        let Some(()) = may_ask(context, subject.as_ref(), target.node)? else {
+        let Some(()) = authorize_query(context, subject.as_ref(), target.node)? else {
             return Ok(Found::default());
         };
         let Some(subject) = subject else {
             return Ok(Found::default());
         };
-        let known = known_by(context, &subject, &said(&asked.context));
-        let may = |verb: &&str| {
+        let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
+        let is_allowed = |verb: &&str| {
             let permission = target.permission(verb);
-            let question = Question::new(&subject, &permission, &target.resource, known);
+            let question = AuthzRequest::new(&subject, &permission, &target.resource, auth_context);
             decide(
                 snapshot.world(),
-                &Question {
+                &AuthzRequest {
                     attributes: target.attributes(),
                     ..question
                 },
             )
             .allowed
         };
-        let found = match target.application {
-            Some((application, kind)) => verbs(application, kind).filter(may).collect(),
-            None => what_can(
+        let actions = match target.application {
+            Some((application, kind)) => verbs(application, kind).filter(is_allowed).collect(),
+            None => allowed_actions(
                 snapshot.world(),
                 &subject,
                 &target.resource,
-                known,
+                auth_context,
                 target.attributes(),
             ),
         };
-        let results = found.into_iter().map(|name| ActionName {
+        let results = actions.into_iter().map(|name| ActionName {
             name: name.to_owned(),
         });
         Ok(Found {
@@ -349,9 +349,9 @@ impl Aegis {
 fn tuples(paths: impl Iterator<Item = String>, kind: &str) -> Found<Tuple> {
     let mut results: Vec<Tuple> = paths
         .filter_map(|path| {
-            let (found, id) = path.split_once('/')?;
-            (found == kind).then(|| Tuple {
-                kind: found.to_owned(),
+            let (path_kind, id) = path.split_once('/')?;
+            (path_kind == kind).then(|| Tuple {
+                kind: path_kind.to_owned(),
                 id: id.to_owned(),
             })
         })

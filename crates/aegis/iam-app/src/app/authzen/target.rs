@@ -9,7 +9,7 @@ use iam_client::wire::authzen::Entity;
 use serde_json::{Map, Value};
 
 use crate::app::applications::{find_application, verbs};
-use crate::app::paths::{parse_place, parse_subject};
+use crate::app::paths::{parse_scope, parse_subject};
 
 /// The kind used for every resource inside a project. No policy depends on it.
 const CHILD_KIND: &str = "resource";
@@ -47,12 +47,12 @@ pub(super) fn find_type<'a>(
     if iam_authz::action(action).is_some() || is_scope(kind) {
         return None;
     }
-    let (named, kind) = match kind.split_once('.') {
+    let (application_name, kind) = match kind.split_once('.') {
         Some((application, kind)) => (Some(application), kind),
         None => (action.split_once('.').map(|(application, _)| application), kind),
     };
     let defines = |application: &&ApplicationRecord| verbs(application, kind).next().is_some();
-    if let Some(name) = named {
+    if let Some(name) = application_name {
         return Some((find_application(snapshot, name).filter(defines)?, kind));
     }
     let mut candidates = snapshot.applications().filter(defines);
@@ -79,7 +79,7 @@ impl<'a> Target<'a> {
         let application = find_type(snapshot, &entity.kind, action);
         let node = match entity.kind.as_str() {
             "root" => Node::Root,
-            kind if is_scope(kind) => parse_place(snapshot, &format!("{kind}/{id}")).ok()?,
+            kind if is_scope(kind) => parse_scope(snapshot, &format!("{kind}/{id}")).ok()?,
             _ => match text("project") {
                 Some(name) => Node::Project(snapshot.world().project_by_name(&name.parse().ok()?)?.0),
                 None => application?.0.node,
@@ -94,22 +94,22 @@ impl<'a> Target<'a> {
             scope => scope.as_resource(),
         };
         let mut name = text("name");
-        let given = entity.properties.get("tags").cloned();
+        let request_tags = entity.properties.get("tags").cloned();
         let mut tags: Option<BTreeMap<String, String>> =
-            given.and_then(|tags| serde_json::from_value(tags).ok());
+            request_tags.and_then(|tags| serde_json::from_value(tags).ok());
         if let Some((application, kind)) = application {
             let listed = application
                 .resources
                 .iter()
-                .find(|one| one.kind == kind && one.id == id);
-            let mut all = listed.map(|one| one.tags.clone()).unwrap_or_default();
-            all.extend(scalars(&entity.properties).map(|(key, value)| (key.clone(), value)));
-            all.extend(tags.into_iter().flatten());
+                .find(|entry| entry.kind == kind && entry.id == id);
+            let mut merged_tags = listed.map(|entry| entry.tags.clone()).unwrap_or_default();
+            merged_tags.extend(scalars(&entity.properties).map(|(key, value)| (key.clone(), value)));
+            merged_tags.extend(tags.into_iter().flatten());
             // An application's users may control the names of a resource's properties, so drop any that would
             // pose as subject or action properties.
-            all.retain(|key, _| !key.starts_with("subject.") && !key.starts_with("action."));
+            merged_tags.retain(|key, _| !key.starts_with("subject.") && !key.starts_with("action."));
             name = name.or(Some(id));
-            tags = Some(all);
+            tags = Some(merged_tags);
         }
         Some(Self {
             node,

@@ -9,25 +9,25 @@ use iam_client::{IndexKey, Snapshot};
 use uuid::Uuid;
 
 use super::claims::Claims;
-use super::people::refused;
+use super::people::sign_in_error;
 use crate::app::mutate::Plan;
-use crate::app::paths::{find_by_email, users_by};
+use crate::app::paths::{find_by_email, candidate_users};
 use crate::app::provision::ExternalUser;
-use crate::app::{Acting, Aegis, Caller};
+use crate::app::{AuditActor, Aegis, Caller};
 use crate::store::Commit;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{LinkRecord, ProviderRecord, link_key};
 
-fn unlinked(provider: &ProviderRecord, sub: &str, why: &str) -> ApiError {
-    refused(format!(
-        "{why}; ask an administrator to link an account to `{sub}` of `{}`",
+fn unlinked_error(provider: &ProviderRecord, sub: &str, reason: &str) -> ApiError {
+    sign_in_error(format!(
+        "{reason}; ask an administrator to link an account to `{sub}` of `{}`",
         provider.name
     ))
 }
 
 /// Builds the commit that links `sub` to a user. The guard makes it fail if `sub` is already linked, for
 /// example by a concurrent sign-in.
-fn link(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> Commit {
+fn link_commit(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> Commit {
     let record = LinkRecord {
         v: VERSION,
         provider: provider.name.to_string(),
@@ -40,20 +40,20 @@ fn link(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> Commit 
 
 /// The user with this `externalId`, if there is exactly one.
 fn find_by_external_id(snapshot: &Snapshot, value: &str) -> Option<PrincipalId> {
-    let has_it = |id: &PrincipalId| {
+    let has_external_id = |id: &PrincipalId| {
         snapshot
             .profile(*id)
             .is_some_and(|profile| profile.external_id.as_deref() == Some(value))
     };
-    let mut users = users_by(snapshot, IndexKey::ExternalId(value))
+    let mut users = candidate_users(snapshot, IndexKey::ExternalId(value))
         .map(|(id, _)| id)
-        .filter(has_it);
+        .filter(has_external_id);
     users.next().filter(|_| users.next().is_none())
 }
 
 /// Builds the commit that applies the provider's claims to the user. Profile fields that the provider does
 /// not send are left unchanged.
-fn changes(
+fn user_sync_commit(
     snapshot: &Snapshot,
     provider: &ProviderRecord,
     id: PrincipalId,
@@ -117,7 +117,7 @@ impl Aegis {
         let by_id =
             external_id.and_then(|value| Some((find_by_external_id(&snapshot, value)?, "external ID")));
         let by_email = || Some((find_by_email(&snapshot, email?)?.0, "email address"));
-        if let Some((id, how)) = by_id.or_else(by_email) {
+        if let Some((id, matched_by)) = by_id.or_else(by_email) {
             // Email addresses get reassigned, so the identity that was linked first keeps the account.
             if self
                 .links_of(id)
@@ -125,30 +125,30 @@ impl Aegis {
                 .iter()
                 .any(|(_, link)| link.provider == provider.name.as_str())
             {
-                return Err(unlinked(
+                return Err(unlinked_error(
                     provider,
                     sub,
-                    &format!("the account with your {how} is linked to another identity"),
+                    &format!("the account with your {matched_by} is linked to another identity"),
                 ));
             }
-            let by = Acting::principal(
+            let actor = AuditActor::principal(
                 &Subject::User(id),
                 snapshot.name_of(id).unwrap_or_default(),
                 caller,
             );
-            let detail = format!("{sub} of {}, by {how}", provider.name);
-            self.commit(link(provider, sub, id).audit(&by, "link.create", &format!("user/{id}"), &detail))
+            let detail = format!("{sub} of {}, by {matched_by}", provider.name);
+            self.commit(link_commit(provider, sub, id).audit(&actor, "link.create", &format!("user/{id}"), &detail))
                 .await?;
             return Ok(id);
         }
         if !provider.creates_users() {
-            return Err(unlinked(provider, sub, "you have no account here"));
+            return Err(unlinked_error(provider, sub, "you have no account here"));
         }
         let name = claims
             .usernames()
             .find(|name| names::validate(name, NameKind::User).is_ok());
         let name = name.ok_or_else(|| {
-            unlinked(
+            unlinked_error(
                 provider,
                 sub,
                 "the provider sent nothing that is a valid username",
@@ -159,9 +159,9 @@ impl Aegis {
             name: name.to_owned(),
             ..user
         };
-        let by = Acting::principal(&Subject::User(principal), name, caller);
-        let created = self.mutate_as(&by, |snapshot| {
-            let created = link(provider, sub, principal).create_external_user(snapshot, principal, &user);
+        let actor = AuditActor::principal(&Subject::User(principal), name, caller);
+        let created = self.mutate_as(&actor, |snapshot| {
+            let created = link_commit(provider, sub, principal).create_external_user(snapshot, principal, &user);
             Ok(Plan {
                 value: principal,
                 commit: created?.0,
@@ -174,7 +174,7 @@ impl Aegis {
             .await
             .map(|created| created.value)
             .map_err(|error| match error.kind {
-                ErrorKind::AlreadyExists | ErrorKind::InvalidArgument => unlinked(
+                ErrorKind::AlreadyExists | ErrorKind::InvalidArgument => unlinked_error(
                     provider,
                     sub,
                     &format!("your account cannot be created: {}", error.message),
@@ -192,27 +192,27 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let snapshot = self.authorizer().snapshot();
-        if changes(&snapshot, provider, id, claims)?.is_empty() {
+        if user_sync_commit(&snapshot, provider, id, claims)?.is_empty() {
             return Ok(());
         }
-        let by = Acting::principal(
+        let actor = AuditActor::principal(
             &Subject::User(id),
             snapshot.name_of(id).unwrap_or_default(),
             caller,
         );
-        let synced = self.mutate_as(&by, |snapshot| {
+        let mutation = self.mutate_as(&actor, |snapshot| {
             snapshot
                 .world()
                 .principal(id)
-                .ok_or_else(|| refused("this account was deleted"))?;
+                .ok_or_else(|| sign_in_error("this account was deleted"))?;
             Ok(Plan {
                 value: (),
-                commit: changes(snapshot, provider, id, claims)?,
+                commit: user_sync_commit(snapshot, provider, id, claims)?,
                 action: "provider.sync-user",
                 target: format!("user/{id}"),
                 detail: format!("from {}", provider.name),
             })
         });
-        synced.await.map(drop)
+        mutation.await.map(drop)
     }
 }

@@ -22,12 +22,12 @@ pub(super) struct Claims {
     pub(super) userinfo: Map<String, Value>,
 }
 
-fn text<'a>(claims: &'a Map<String, Value>, name: &str) -> Option<&'a str> {
+fn string_claim<'a>(claims: &'a Map<String, Value>, name: &str) -> Option<&'a str> {
     claims.get(name)?.as_str().filter(|text| !text.trim().is_empty())
 }
 
 /// Returns the strings of a list claim. Some providers send a single-element list as a bare string.
-fn texts(value: Option<&Value>) -> Vec<&str> {
+fn string_values(value: Option<&Value>) -> Vec<&str> {
     match value {
         Some(Value::Array(items)) => items.iter().filter_map(Value::as_str).collect(),
         other => other.and_then(Value::as_str).into_iter().collect(),
@@ -36,16 +36,16 @@ fn texts(value: Option<&Value>) -> Vec<&str> {
 
 /// Looks up `path` first as a literal claim name (which may be a URL containing dots), then as a dotted path
 /// into nested objects.
-fn nested<'a>(claims: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+fn nested_claim<'a>(claims: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
     claims.get(path).or_else(|| {
         let (first, rest) = path.split_once('.')?;
-        nested(claims.get(first)?.as_object()?, rest)
+        nested_claim(claims.get(first)?.as_object()?, rest)
     })
 }
 
 impl Claims {
     pub(super) fn text(&self, name: &str) -> Option<&str> {
-        text(&self.userinfo, name).or_else(|| text(&self.id_token, name))
+        string_claim(&self.userinfo, name).or_else(|| string_claim(&self.id_token, name))
     }
 
     /// Candidates for a new user's name, best first.
@@ -62,18 +62,18 @@ impl Claims {
         // as a string.
         let contact = [&self.userinfo, &self.id_token]
             .into_iter()
-            .find(|claims| text(claims, "email").is_some());
+            .find(|claims| string_claim(claims, "email").is_some());
         let verified = contact.and_then(|claims| claims.get("email_verified"));
         // Entra ID never sends `email_verified`. Its `xms_edov` claim says whether the tenant owns the
         // address's domain.
-        let by_domain = self.id_token.get("xms_edov").filter(|_| rules.trust_email);
+        let domain_verified = self.id_token.get("xms_edov").filter(|_| rules.trust_email);
         ExternalUser {
             name: String::new(),
             display_name: owned("name"),
             given_name: owned("given_name"),
             family_name: owned("family_name"),
             email: owned("email"),
-            email_verified: verified.or(by_domain).map_or(rules.trust_email, |flag| {
+            email_verified: verified.or(domain_verified).map_or(rules.trust_email, |flag| {
                 flag == true || flag == "true" || flag == "1" || flag == 1
             }),
         }
@@ -82,11 +82,11 @@ impl Claims {
     /// Returns whether the user passed multi-factor authentication. Userinfo is ignored, because only the ID
     /// token describes this authentication.
     pub(super) fn is_mfa(&self, rules: &ClaimRules) -> bool {
-        let methods = texts(self.id_token.get("amr"));
+        let methods = string_values(self.id_token.get("amr"));
         let kinds = FACTORS
             .iter()
             .filter(|kind| kind.iter().any(|method| methods.contains(method)));
-        let acr = text(&self.id_token, "acr");
+        let acr = string_claim(&self.id_token, "acr");
         methods.contains(&"mfa")
             || kinds.count() > 1
             || rules
@@ -98,12 +98,12 @@ impl Claims {
     /// For each mapped group, whether the user belongs in it. Providers omit the claim for a user without groups.
     pub(super) fn memberships(&self, rules: &ClaimRules) -> BTreeMap<PrincipalId, bool> {
         let path = rules.groups_claim.as_deref().unwrap_or(DEFAULT_GROUPS_CLAIM);
-        let groups = texts(nested(&self.userinfo, path).or_else(|| nested(&self.id_token, path)));
-        let mut wanted = BTreeMap::new();
+        let groups = string_values(nested_claim(&self.userinfo, path).or_else(|| nested_claim(&self.id_token, path)));
+        let mut memberships = BTreeMap::new();
         for (external, group) in &rules.group_mappings {
-            *wanted.entry(*group).or_insert(false) |= groups.contains(&external.as_str());
+            *memberships.entry(*group).or_insert(false) |= groups.contains(&external.as_str());
         }
-        wanted
+        memberships
     }
 }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn mfa_takes_two_kinds_of_factor_in_the_id_token() {
+    fn mfa_requires_two_kinds_of_factor_in_the_id_token() {
         let rules = ClaimRules {
             mfa_acr_values: vec!["gold".to_owned()],
             ..ClaimRules::default()
@@ -168,13 +168,13 @@ mod tests {
                 group_mappings: vec![("ops".to_owned(), group), ("sre".to_owned(), group)],
                 ..ClaimRules::default()
             };
-            let wanted = claims(&id_token, &json!({})).memberships(&rules);
-            assert_eq!(wanted, BTreeMap::from([(group, expected)]), "{id_token}");
+            let memberships = claims(&id_token, &json!({})).memberships(&rules);
+            assert_eq!(memberships, BTreeMap::from([(group, expected)]), "{id_token}");
         }
     }
 
     #[test]
-    fn one_address_does_not_verify_another() {
+    fn email_verified_applies_only_to_the_address_in_the_same_claim_set() {
         let verified = json!({"email": "eve@corp.example", "email_verified": true});
         let user = claims(&verified, &json!({"email": "ada@corp.example"})).user(&ClaimRules::default());
         assert_eq!(

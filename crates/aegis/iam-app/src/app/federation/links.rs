@@ -9,32 +9,32 @@ use iam_authz::{Change, Subject};
 use iam_client::OpContext;
 use iam_client::wire::{Link, VM_PROVIDER};
 
-use super::VMS;
+use super::VM_PROVIDER_ID;
 use crate::app::changes::refuse_acting_as;
-use crate::app::directory::READ_PRINCIPAL;
+use crate::app::directory::READ_PRINCIPAL_ACTIONS;
 use crate::app::mutate::Plan;
 use crate::app::paths::no_such;
-use crate::app::{Aegis, Revised, invalid};
+use crate::app::{Aegis, WithRevision, invalid};
 use crate::store::records::VERSION;
 use crate::store::trust_records::{LINKS, LinkRecord, link_key};
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 
 /// Maximum number of links per principal.
 const MAX_LINKS: usize = 100;
 /// Maximum length of a `sub` claim (OpenID Connect Core section 2).
-const MAX_SUB: usize = 255;
+const MAX_SUB_BYTES: usize = 255;
 /// The actions required to change the links of a user and of a service account, respectively.
-const CHANGE: [&str; 2] = ["iam.user.update", "iam.serviceaccount.update"];
+const UPDATE_PRINCIPAL_ACTIONS: [&str; 2] = ["iam.user.update", "iam.serviceaccount.update"];
 
-pub(super) fn is_sub(text: &str) -> bool {
-    (1..=MAX_SUB).contains(&text.len()) && !text.contains(char::is_control)
+pub(super) fn is_valid_sub(text: &str) -> bool {
+    (1..=MAX_SUB_BYTES).contains(&text.len()) && !text.contains(char::is_control)
 }
 
 impl Aegis {
     pub(super) async fn links_of(
         &self,
         holder: PrincipalId,
-    ) -> Result<Vec<(Stored, LinkRecord)>, StoreError> {
+    ) -> Result<Vec<(StoredEntry, LinkRecord)>, StoreError> {
         let mut links = Vec::new();
         for stored in self.store().list(LINKS).await? {
             let record: LinkRecord = stored.read()?;
@@ -48,8 +48,8 @@ impl Aegis {
     /// Lists the links of a user or service account.
     pub async fn links(&self, context: &OpContext, subject: &str) -> Result<Vec<Link>, ApiError> {
         let (_, id) =
-            self.checked_principal(context, &self.authorizer().snapshot(), subject, READ_PRINCIPAL)?;
-        let view = |(_, record): (Stored, LinkRecord)| Link {
+            self.authorize_principal(context, &self.authorizer().snapshot(), subject, READ_PRINCIPAL_ACTIONS)?;
+        let view = |(_, record): (StoredEntry, LinkRecord)| Link {
             subject: subject.to_owned(),
             provider: record.provider,
             sub: record.sub,
@@ -62,17 +62,17 @@ impl Aegis {
     /// # Errors
     /// Besides the usual errors of a policy change: 400 if `sub` contains a wildcard; 409 if the link exists
     /// or the identity is already linked to another user.
-    pub async fn create_link(&self, context: &OpContext, link: &Link) -> Result<Revised<()>, ApiError> {
+    pub async fn create_link(&self, context: &OpContext, link: &Link) -> Result<WithRevision<()>, ApiError> {
         let (holder, id) =
-            self.checked_principal(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;
-        if !is_sub(&link.sub) || link.sub.contains('*') {
+            self.authorize_principal(context, &self.authorizer().snapshot(), &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
+        if !is_valid_sub(&link.sub) || link.sub.contains('*') {
             return Err(invalid(format!(
-                "`sub` must have 1 to {MAX_SUB} bytes and no wildcard or control character"
+                "`sub` must have 1 to {MAX_SUB_BYTES} bytes and no wildcard or control character"
             )));
         }
         let account = matches!(holder, Subject::ServiceAccount(_)).then_some(id);
         let provider = match link.provider.as_str() {
-            VM_PROVIDER if account.is_some() && link.sub.parse::<uuid::Uuid>().is_ok() => VMS,
+            VM_PROVIDER if account.is_some() && link.sub.parse::<uuid::Uuid>().is_ok() => VM_PROVIDER_ID,
             VM_PROVIDER => return Err(invalid("a VM must be linked by its ID, and to a service account")),
             name => self.provider(name).await?.id,
         };
@@ -97,14 +97,14 @@ impl Aegis {
             principal: id,
         };
         self.mutate(context, |snapshot| {
-            self.checked_principal(context, snapshot, &link.subject, CHANGE)?;
+            self.authorize_principal(context, snapshot, &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
             refuse_acting_as(context, snapshot, &holder)?;
             Ok(Plan {
                 value: (),
                 commit: Commit::default()
                     .guard(&key, 0)
                     .put(&key, &record)
-                    .revise_sources(snapshot, id, &[], &[&key]),
+                    .update_revocations(snapshot, id, &[], &[&key]),
                 action: "link.create",
                 target: holder.to_string(),
                 detail: format!("{} of {}", link.sub, link.provider),
@@ -115,16 +115,16 @@ impl Aegis {
 
     /// Deletes a link. For a user this also ends all sessions and API keys, as a password change does. For a
     /// service account it revokes the tokens that were issued through the link.
-    pub async fn delete_link(&self, context: &OpContext, link: &Link) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_link(&self, context: &OpContext, link: &Link) -> Result<WithRevision<()>, ApiError> {
         let (holder, id) =
-            self.checked_principal(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;
+            self.authorize_principal(context, &self.authorizer().snapshot(), &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
         let links = self.links_of(id).await?;
-        let found = links
+        let matching_link = links
             .iter()
-            .find(|(_, one)| one.provider == link.provider && one.sub == link.sub);
-        let (stored, _) = found.ok_or_else(|| no_such("link", &link.sub))?;
+            .find(|(_, record)| record.provider == link.provider && record.sub == link.sub);
+        let (stored, _) = matching_link.ok_or_else(|| no_such("link", &link.sub))?;
         self.mutate(context, |snapshot| {
-            self.checked_principal(context, snapshot, &link.subject, CHANGE)?;
+            self.authorize_principal(context, snapshot, &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
             let mut commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
                 .delete(&stored.key);
@@ -132,7 +132,7 @@ impl Aegis {
                 user.epoch += 1;
                 commit = commit.change(snapshot.world(), &Change::PutPrincipal(id, user));
             } else {
-                commit = commit.revise_sources(snapshot, id, &[&stored.key], &[]);
+                commit = commit.update_revocations(snapshot, id, &[&stored.key], &[]);
             }
             Ok(Plan {
                 value: (),
@@ -152,10 +152,10 @@ mod tests {
 
     #[test]
     fn a_subject_is_short_printable_text() {
-        assert!(is_sub("a"));
-        assert!(is_sub(&"a".repeat(255)));
-        assert!(!is_sub(""));
-        assert!(!is_sub(&"a".repeat(256)));
-        assert!(!is_sub("a\nb"));
+        assert!(is_valid_sub("a"));
+        assert!(is_valid_sub(&"a".repeat(255)));
+        assert!(!is_valid_sub(""));
+        assert!(!is_valid_sub(&"a".repeat(256)));
+        assert!(!is_valid_sub("a\nb"));
     }
 }

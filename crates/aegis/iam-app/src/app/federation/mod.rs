@@ -23,20 +23,20 @@ use uuid::Uuid;
 
 use super::changes::refuse_ordinary_token;
 use super::paths::no_such;
-use super::{Acting, Aegis, Revised, invalid};
+use super::{AuditActor, Aegis, WithRevision, invalid};
 use crate::seal::Sealed;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{ClaimRules, LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
-use crate::store::{Commit, StoreError, Stored};
-pub use people::{Departure, Return};
-pub(super) use upstream::{Upstream, http_client};
+use crate::store::{Commit, StoreError, StoredEntry};
+pub use people::{FederationRedirect, FederationCallback};
+pub(super) use upstream::{ProviderCache, http_client};
 
-const SET: &str = "iam.provider.set";
+const SET_PROVIDER_ACTION: &str = "iam.provider.set";
 const MAX_PROVIDERS: usize = 32;
 /// The purpose under which a provider's client secret is encrypted.
-const SEALED_FOR: &str = "provider's secret";
+const CLIENT_SECRET_PURPOSE: &str = "provider's secret";
 /// The pseudo provider ID under which links to VMs are stored.
-const VMS: Uuid = Uuid::nil();
+const VM_PROVIDER_ID: Uuid = Uuid::nil();
 
 impl Aegis {
     pub(super) async fn provider_records(&self) -> Result<Vec<ProviderRecord>, StoreError> {
@@ -44,7 +44,7 @@ impl Aegis {
             .list(PROVIDERS)
             .await?
             .iter()
-            .map(Stored::read)
+            .map(StoredEntry::read)
             .collect()
     }
 
@@ -74,14 +74,14 @@ impl Aegis {
 
     /// Reloads the list of providers that the sign-in page offers, and drops the cached metadata of deleted
     /// providers.
-    pub async fn tend_providers(&self) -> Result<(), StoreError> {
-        self.inner.upstream.keep(&self.provider_records().await?);
+    pub async fn refresh_providers(&self) -> Result<(), StoreError> {
+        self.inner.upstream.set_providers(&self.provider_records().await?);
         Ok(())
     }
 
     /// Returns the names of the providers that the sign-in page offers.
     pub fn offered_providers(&self) -> Vec<Name> {
-        self.inner.upstream.offered()
+        self.inner.upstream.sign_in_providers()
     }
 
     /// Lists the identity providers. Requires `iam.provider.list`.
@@ -91,7 +91,7 @@ impl Aegis {
             .provider_records()
             .await?
             .iter()
-            .map(|one| self.provider_view(one))
+            .map(|provider| self.provider_view(provider))
             .collect())
     }
 
@@ -113,22 +113,22 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-        new: IdentityProviderSpec,
-    ) -> Result<Revised<IdentityProvider>, ApiError> {
-        context.check(SET, &ResourceRef::Root)?;
+        spec: IdentityProviderSpec,
+    ) -> Result<WithRevision<IdentityProvider>, ApiError> {
+        context.check(SET_PROVIDER_ACTION, &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
         let name: Name = name
             .parse()
             .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
-        if !new.issuer.starts_with("https://") || new.issuer.contains(['?', '#', '@']) {
+        if !spec.issuer.starts_with("https://") || spec.issuer.contains(['?', '#', '@']) {
             return Err(invalid(
                 "an issuer must be an https:// URL without a query, fragment or user name",
             ));
         }
         let mut others = self.provider_records().await?;
         others.retain(|other| other.name != name);
-        let is_own = name.as_str() == VM_PROVIDER || self.accepted_issuers().contains(&new.issuer);
-        if is_own || others.iter().any(|other| other.issuer == new.issuer) {
+        let is_reserved = name.as_str() == VM_PROVIDER || self.accepted_issuers().contains(&spec.issuer);
+        if is_reserved || others.iter().any(|other| other.issuer == spec.issuer) {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 "this provider name or issuer is already in use",
@@ -141,10 +141,10 @@ impl Aegis {
         }
         let key = format!("{PROVIDERS}{name}");
         let stored = self.store().get(&key).await?;
-        let (id, trust_mfa, rules) = match stored.as_ref().map(Stored::read::<ProviderRecord>).transpose()? {
+        let (id, trust_mfa, rules) = match stored.as_ref().map(StoredEntry::read::<ProviderRecord>).transpose()? {
             None => (Uuid::now_v7(), true, ClaimRules::default()),
-            Some(before) if before.issuer == new.issuer && before.ca == new.ca => {
-                (before.id, before.trust_mfa, before.rules)
+            Some(existing) if existing.issuer == spec.issuer && existing.ca == spec.ca => {
+                (existing.id, existing.trust_mfa, existing.rules)
             }
             Some(_) => {
                 let message = format!("`{name}` already exists with a different issuer or CA");
@@ -152,26 +152,26 @@ impl Aegis {
                     .hint("delete it first, which also deletes its links"));
             }
         };
-        let client = new
+        let client = spec
             .client
-            .map(|client| self.registration(context, client))
+            .map(|client| self.registration_record(context, client))
             .transpose()?;
         let mut record = ProviderRecord {
             v: VERSION,
             id,
             name,
-            issuer: new.issuer,
-            ca: new.ca,
+            issuer: spec.issuer,
+            ca: spec.ca,
             client,
             trust_mfa,
             rules,
         };
-        record.apply(context, &self.authorizer().snapshot(), &new.settings)?;
+        record.apply(context, &self.authorizer().snapshot(), &spec.settings)?;
         upstream::discover(&record)
             .await
             .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.message))?;
         let revision = stored.map_or(0, |stored| stored.mod_revision);
-        self.save_provider(context, &record, revision, &new.settings)
+        self.save_provider(context, &record, revision, &spec.settings)
             .await
     }
 
@@ -186,8 +186,8 @@ impl Aegis {
         context: &OpContext,
         name: &str,
         settings: &ProviderSettings,
-    ) -> Result<Revised<IdentityProvider>, ApiError> {
-        context.check(SET, &ResourceRef::Root)?;
+    ) -> Result<WithRevision<IdentityProvider>, ApiError> {
+        context.check(SET_PROVIDER_ACTION, &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
         let stored = self.store().get(&format!("{PROVIDERS}{name}")).await?;
         let stored = stored.ok_or_else(|| no_such("provider", name))?;
@@ -197,29 +197,29 @@ impl Aegis {
             .await
     }
 
-    /// Writes the record unless it has changed since `read_at` (0 if it must not exist yet).
+    /// Writes the record unless it has changed since `expected_revision` (0 if it must not exist yet).
     async fn save_provider(
         &self,
         context: &OpContext,
         record: &ProviderRecord,
-        read_at: i64,
-        changed: &ProviderSettings,
-    ) -> Result<Revised<IdentityProvider>, ApiError> {
+        expected_revision: i64,
+        changed_settings: &ProviderSettings,
+    ) -> Result<WithRevision<IdentityProvider>, ApiError> {
         let key = format!("{PROVIDERS}{}", record.name);
-        let commit = Commit::default().guard(&key, read_at).put(&key, record);
+        let commit = Commit::default().guard(&key, expected_revision).put(&key, record);
         let target = format!("provider/{}", record.name);
-        let detail = format!("{} with {}", record.issuer, serde_json::json!(changed));
+        let detail = format!("{} with {}", record.issuer, serde_json::json!(changed_settings));
         let revision = self
-            .commit(commit.audit(&Acting::of(context), SET, &target, &detail))
+            .commit(commit.audit(&AuditActor::from_context(context), SET_PROVIDER_ACTION, &target, &detail))
             .await?;
-        self.tend_providers().await?;
-        Ok(Revised {
+        self.refresh_providers().await?;
+        Ok(WithRevision {
             value: self.provider_view(record),
             revision,
         })
     }
 
-    fn registration(
+    fn registration_record(
         &self,
         context: &OpContext,
         client: ProviderClient,
@@ -227,7 +227,7 @@ impl Aegis {
         if client.creates_users {
             context.check("iam.user.create", &ResourceRef::Root)?;
         }
-        let secret = Sealed::new(&self.inner.sealer, SEALED_FOR, client.secret.as_bytes());
+        let secret = Sealed::new(&self.inner.sealer, CLIENT_SECRET_PURPOSE, client.secret.as_bytes());
         Ok(RegistrationRecord {
             id: client.id,
             secret: secret.map_err(|error| ApiError::internal("encrypting the secret", error))?,
@@ -236,20 +236,20 @@ impl Aegis {
     }
 
     /// Deletes a provider and its links. Existing sessions of users who signed in through it stay valid.
-    pub async fn delete_provider(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_provider(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
         const ACTION: &str = "iam.provider.delete";
         context.check(ACTION, &ResourceRef::Root)?;
         let provider = self.provider(name).await?;
         let mut commit = Commit::default().delete(format!("{PROVIDERS}{name}"));
         commit.delete_prefixes.push(format!("{LINKS}{}/", provider.id));
         let commit = commit.audit(
-            &Acting::of(context),
+            &AuditActor::from_context(context),
             ACTION,
             &format!("provider/{name}"),
             &provider.issuer,
         );
         let revision = self.commit(commit).await?;
-        self.tend_providers().await?;
-        Ok(Revised { value: (), revision })
+        self.refresh_providers().await?;
+        Ok(WithRevision { value: (), revision })
     }
 }

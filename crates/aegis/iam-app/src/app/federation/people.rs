@@ -15,20 +15,20 @@ use iam_authn::redirect::{encode, with_parameters};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::SEALED_FOR;
+use super::CLIENT_SECRET_PURPOSE;
 use super::claims::Claims;
-use super::links::is_sub;
+use super::links::is_valid_sub;
 use super::upstream::{Endpoints, fetch};
-use crate::app::openid::{Browser, SignedIn};
+use crate::app::openid::{Browser, BrowserSignIn};
 use crate::app::paths::no_such;
 use crate::app::signin::refuse_when_limited;
-use crate::app::{Aegis, Caller, now_ms, random};
+use crate::app::{Aegis, Caller, now_ms, random_bytes};
 use crate::seal::SealError;
 use crate::store::Commit;
 use crate::store::trust_records::{ProviderRecord, RegistrationRecord};
 
 /// How long the user has to complete the sign-in at the provider.
-const AWAY_S: u64 = 600;
+const LOGIN_TIMEOUT_S: u64 = 600;
 /// The `max_age` requested from the provider. Aegis treats a federated sign-in as fresh (which allows
 /// creating credentials, for example), so the authentication at the provider must be recent too.
 const MAX_AGE_S: u64 = 300;
@@ -38,7 +38,7 @@ const MAX_AGE_S: u64 = 300;
     missing_debug_implementations,
     reason = "it carries a secret, which no log shall have"
 )]
-pub struct Departure {
+pub struct FederationRedirect {
     /// The provider's authorization URL.
     pub url: String,
     /// The encrypted login state, which the browser must present as a cookie at the callback.
@@ -51,7 +51,7 @@ pub struct Departure {
     missing_debug_implementations,
     reason = "it carries a secret, which no log shall have"
 )]
-pub struct Return {
+pub struct FederationCallback {
     state: Option<String>,
     code: Option<String>,
     error: Option<String>,
@@ -67,17 +67,19 @@ struct Identity {
 
 /// The state of a sign-in in progress. It is stored in a cookie, encrypted and bound to the provider's ID.
 #[derive(Serialize, Deserialize)]
-struct Journey {
+struct FederationLoginState {
     state: String,
     nonce: String,
     /// The PKCE code verifier.
     verifier: String,
     /// Where to send the user after the sign-in.
-    then: String,
-    begun_s: u64,
+    #[serde(rename = "then")]
+return_to: String,
+    #[serde(rename = "begun_s")]
+started_at_s: u64,
 }
 
-pub(super) fn refused(message: impl Into<String>) -> ApiError {
+pub(super) fn sign_in_error(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, message)
 }
 
@@ -95,7 +97,7 @@ fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
         endpoints
             .scopes_supported
             .as_ref()
-            .map(|all| all.iter().any(|one| one == scope))
+            .map(|supported_scopes| supported_scopes.iter().any(|supported| supported == scope))
     };
     let mut scopes = vec!["openid", "profile"];
     scopes.extend(offers("email").unwrap_or(true).then_some("email"));
@@ -110,87 +112,87 @@ fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
 }
 
 impl Aegis {
-    /// Starts a sign-in at a provider. `then` is handed back when the sign-in completes.
+    /// Starts a sign-in at a provider. `return_to` is handed back when the sign-in completes.
     ///
     /// # Errors
     /// 404 for an unknown provider; 503 if the provider is unreachable.
-    pub async fn depart(&self, provider: &str, then: String) -> Result<Departure, ApiError> {
+    pub async fn start_federated_login(&self, provider: &str, return_to: String) -> Result<FederationRedirect, ApiError> {
         let provider = self.provider(provider).await?;
         let client = client_of(&provider)?;
-        let fresh = || random::<32>().map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
-        let journey = Journey {
-            state: fresh()?,
-            nonce: fresh()?,
-            verifier: fresh()?,
-            then,
-            begun_s: now_ms() / 1000,
+        let random_token = || random_bytes::<32>().map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
+        let login_state = FederationLoginState {
+            state: random_token()?,
+            nonce: random_token()?,
+            verifier: random_token()?,
+            return_to,
+            started_at_s: now_ms() / 1000,
         };
-        let published = self.inner.upstream.published(&provider).await?;
+        let metadata = self.inner.upstream.metadata(&provider).await?;
         let url = with_parameters(
-            &published.endpoints.authorization_endpoint,
+            &metadata.endpoints.authorization_endpoint,
             &[
                 ("response_type", "code"),
                 ("client_id", &client.id),
                 ("redirect_uri", &Self::redirect_uri(self.issuer(), &provider)),
-                ("scope", &scopes(&provider, &published.endpoints)),
-                ("state", &journey.state),
-                ("nonce", &journey.nonce),
+                ("scope", &scopes(&provider, &metadata.endpoints)),
+                ("state", &login_state.state),
+                ("nonce", &login_state.nonce),
                 ("max_age", &MAX_AGE_S.to_string()),
-                ("code_challenge", &pkce::challenge_of(&journey.verifier)),
+                ("code_challenge", &pkce::challenge_of(&login_state.verifier)),
                 ("code_challenge_method", pkce::METHOD),
             ],
         );
-        let text = serde_json::to_vec(&journey).ok();
+        let text = serde_json::to_vec(&login_state).ok();
         let sealed = text.and_then(|text| self.inner.sealer.seal(provider.id.as_bytes(), &text));
         let sealed =
             sealed.ok_or_else(|| ApiError::internal("beginning the sign-in", SealError::Seal("cookie")))?;
-        Ok(Departure {
+        Ok(FederationRedirect {
             url,
             cookie: URL_SAFE_NO_PAD.encode(sealed),
         })
     }
 
     /// Handles the provider's callback: signs the browser in as the linked user, and returns the session with
-    /// the address that was passed to `depart`.
+    /// the address that was passed to `start_federated_login`.
     ///
     /// # Errors
     /// - 401 if the response is rejected, or 429 after too many failures from one address
     /// - 503 if the provider is unreachable or rejects the code
-    pub async fn arrive(
+    pub async fn finish_federated_login(
         &self,
         provider: &str,
-        brought: &Return,
+        callback: &FederationCallback,
         cookie: &str,
-        before: Option<&Browser>,
+        previous_session: Option<&Browser>,
         caller: &Caller,
-    ) -> Result<(SignedIn, String), ApiError> {
-        const LIMITED: &str = "(another provider)";
+    ) -> Result<(BrowserSignIn, String), ApiError> {
+        const RATE_LIMIT_KEY: &str = "(another provider)";
         let provider = self.provider(provider).await?;
-        let journey = self
-            .journey(&provider, cookie)
-            .filter(|journey| brought.state.as_ref() == Some(&journey.state));
-        let journey =
-            journey.ok_or_else(|| refused("this sign-in has expired or was not started in this browser"))?;
+        let login_state = self
+            .decrypt_login_state(&provider, cookie)
+            .filter(|login_state| callback.state.as_ref() == Some(&login_state.state));
+        let login_state =
+            login_state.ok_or_else(|| sign_in_error("this sign-in has expired or was not started in this browser"))?;
         // Check the `iss` parameter to prevent mix-up attacks (RFC 9207).
-        if brought
+        if callback
             .iss
             .as_ref()
             .is_some_and(|issuer| *issuer != provider.issuer)
         {
-            return Err(refused(format!("this response is not from `{}`", provider.name)));
+            return Err(sign_in_error(format!("this response is not from `{}`", provider.name)));
         }
-        let code = brought.code.as_deref().ok_or_else(|| {
-            let error = brought.error.as_deref().unwrap_or("no code");
-            refused(format!("`{}` did not sign you in ({error:.60})", provider.name))
+        let code = callback.code.as_deref().ok_or_else(|| {
+            let error = callback.error.as_deref().unwrap_or("no code");
+            sign_in_error(format!("`{}` did not sign you in ({error:.60})", provider.name))
         })?;
-        let failures = &self.inner.failures;
+        let failures = &self.inner.failure_limiter;
         let address = caller.origin.address;
-        refuse_when_limited(failures.wait(address, LIMITED, Instant::now()))?;
-        let identity = self.redeem(&provider, code, &journey).await;
-        let identity = identity.inspect_err(|_| failures.failed(address, LIMITED, Instant::now()))?;
-        let linked = self.linked_user(&provider, &identity.sub).await?;
-        let claims = self.claims(&provider, &identity, linked.is_none()).await?;
-        let principal = match linked {
+        refuse_when_limited(failures.wait_time(address, RATE_LIMIT_KEY, Instant::now()))?;
+        let identity = self.redeem_authorization_code(&provider, code, &login_state).await;
+        let identity = identity.inspect_err(|_| failures.record_failure(address, RATE_LIMIT_KEY, Instant::now()))?;
+        let linked_user = self.linked_user(&provider, &identity.sub).await?;
+        let claims = self.fetch_claims(&provider, &identity, linked_user.is_none()).await?;
+        let principal = match linked_user {
             Some(principal) => principal,
             None => {
                 self.link_identity(&provider, &identity.sub, &claims, caller)
@@ -202,28 +204,28 @@ impl Aegis {
             .snapshot()
             .world()
             .principal(principal)
-            .map(|one| one.epoch);
-        let person = self.current(principal, epoch.unwrap_or_default())?;
-        let person = person.ok_or_else(|| refused("this account is disabled"))?;
+            .map(|principal_record| principal_record.epoch);
+        let person = self.active_principal(principal, epoch.unwrap_or_default())?;
+        let person = person.ok_or_else(|| sign_in_error("this account is disabled"))?;
         self.sync_user(&provider, principal, &claims, caller).await?;
-        let how = format!("by the provider {}", provider.name);
+        let audit_detail = format!("by the provider {}", provider.name);
         let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
             let user = (principal, &person);
-            let how = format!("{how}, with its second factor");
+            let audit_detail = format!("{audit_detail}, with its second factor");
             let started =
-                self.start_session(user, (&["fed", "mfa"], &how), before, Commit::default(), caller);
-            SignedIn::Wholly(started.await?)
+                self.start_session(user, (&["fed", "mfa"], &audit_detail), previous_session, Commit::default(), caller);
+            BrowserSignIn::Complete(started.await?)
         } else {
-            self.after_first_factor(principal, &person, ("fed", &how), before, caller)
+            self.after_first_factor(principal, &person, ("fed", &audit_detail), previous_session, caller)
                 .await?
         };
-        Ok((signed_in, journey.then))
+        Ok((signed_in, login_state.return_to))
     }
 
     /// Combines the ID token with the provider's userinfo, where OpenID Connect Core section 5.4 puts the
     /// profile. A userinfo failure is fatal only if group mappings or the linking of a new identity depend on
     /// the claims.
-    async fn claims(
+    async fn fetch_claims(
         &self,
         provider: &ProviderRecord,
         identity: &Identity,
@@ -233,8 +235,8 @@ impl Aegis {
             id_token: identity.id_token.clone(),
             ..Claims::default()
         };
-        let published = self.inner.upstream.published(provider).await?;
-        let Some((url, token)) = published
+        let metadata = self.inner.upstream.metadata(provider).await?;
+        let Some((url, token)) = metadata
             .endpoints
             .userinfo_endpoint
             .as_ref()
@@ -243,19 +245,19 @@ impl Aegis {
             return Ok(claims);
         };
         let rules = &provider.rules;
-        let decides = !rules.group_mappings.is_empty()
+        let needs_userinfo = !rules.group_mappings.is_empty()
             || is_new
                 && (provider.creates_users() || rules.link_by_email || rules.external_id_claim.is_some());
-        match fetch::<Map<String, Value>>(published.http.get(url).bearer_auth(token)).await {
+        match fetch::<Map<String, Value>>(metadata.http.get(url).bearer_auth(token)).await {
             // Section 5.3.2: the userinfo's `sub` must match the ID token's.
             Ok(userinfo) if userinfo.get("sub").is_none_or(|sub| *sub != identity.sub) => {
-                return Err(refused(format!(
+                return Err(sign_in_error(format!(
                     "the userinfo from `{}` is about another user",
                     provider.name
                 )));
             }
             Ok(userinfo) => claims.userinfo = userinfo,
-            Err(error) if decides => return Err(error),
+            Err(error) if needs_userinfo => return Err(error),
             Err(error) => {
                 tracing::warn!(provider = %provider.name, %error, "cannot read userinfo; using the ID token")
             }
@@ -264,21 +266,21 @@ impl Aegis {
     }
 
     /// Decrypts the login state. Returns `None` if the cookie is invalid, expired or for another provider.
-    fn journey(&self, provider: &ProviderRecord, cookie: &str) -> Option<Journey> {
+    fn decrypt_login_state(&self, provider: &ProviderRecord, cookie: &str) -> Option<FederationLoginState> {
         let text = self
             .inner
             .sealer
             .open_current(provider.id.as_bytes(), &URL_SAFE_NO_PAD.decode(cookie).ok()?)?;
-        let journey: Journey = serde_json::from_slice(&text).ok()?;
-        (now_ms() / 1000 < journey.begun_s + AWAY_S).then_some(journey)
+        let login_state: FederationLoginState = serde_json::from_slice(&text).ok()?;
+        (now_ms() / 1000 < login_state.started_at_s + LOGIN_TIMEOUT_S).then_some(login_state)
     }
 
     /// Exchanges the authorization code for tokens, and verifies that the ID token belongs to this sign-in.
-    async fn redeem(
+    async fn redeem_authorization_code(
         &self,
         provider: &ProviderRecord,
         code: &str,
-        journey: &Journey,
+        login_state: &FederationLoginState,
     ) -> Result<Identity, ApiError> {
         #[derive(Deserialize)]
         struct Tokens {
@@ -288,50 +290,50 @@ impl Aegis {
         let client = client_of(provider)?;
         let secret = client
             .secret
-            .open(&self.inner.sealer, SEALED_FOR)
+            .open(&self.inner.sealer, CLIENT_SECRET_PURPOSE)
             .map_err(|error| ApiError::internal("reading the secret", error))?;
-        let published = self.inner.upstream.published(provider).await?;
+        let metadata = self.inner.upstream.metadata(provider).await?;
         let secret = String::from_utf8_lossy(&secret);
         let redirect_uri = Self::redirect_uri(self.issuer(), provider);
         let mut form = vec![
             ("grant_type", "authorization_code"),
             ("code", code),
             ("redirect_uri", &redirect_uri),
-            ("code_verifier", &journey.verifier),
+            ("code_verifier", &login_state.verifier),
         ];
-        let mut request = published.http.post(&published.endpoints.token_endpoint);
-        let methods = published
+        let mut request = metadata.http.post(&metadata.endpoints.token_endpoint);
+        let methods = metadata
             .endpoints
             .token_endpoint_auth_methods_supported
             .as_deref()
             .unwrap_or_default();
-        let offers = |method: &str| methods.iter().any(|one| one == method);
+        let offers = |method: &str| methods.iter().any(|supported| supported == method);
         if offers("client_secret_post") && !offers("client_secret_basic") {
             form.extend([("client_id", client.id.as_str()), ("client_secret", &secret)]);
         } else {
             request = request.basic_auth(encode(&client.id), Some(encode(&secret)));
         }
         let tokens: Tokens = fetch(request.form(&form)).await?;
-        let said = self
+        let claims = self
             .inner
             .upstream
             .verify(provider, &tokens.id_token, &client.id)
             .await?;
         // Allow twice the maximum age, to tolerate clock skew.
-        let is_recent = |at_s: u64| journey.begun_s.saturating_sub(at_s) <= 2 * MAX_AGE_S;
-        let said = said.filter(|said| {
-            said.nonce.as_ref() == Some(&journey.nonce)
-                && said.auth_time.is_none_or(is_recent)
-                && is_sub(&said.sub)
+        let is_recent = |at_s: u64| login_state.started_at_s.saturating_sub(at_s) <= 2 * MAX_AGE_S;
+        let claims = claims.filter(|claims| {
+            claims.nonce.as_ref() == Some(&login_state.nonce)
+                && claims.auth_time.is_none_or(is_recent)
+                && is_valid_sub(&claims.sub)
         });
-        let (said, id_token) = said.zip(unverified_claims(&tokens.id_token)).ok_or_else(|| {
-            refused(format!(
+        let (claims, id_token) = claims.zip(unverified_claims(&tokens.id_token)).ok_or_else(|| {
+            sign_in_error(format!(
                 "the response from `{}` does not match this sign-in",
                 provider.name
             ))
         })?;
         Ok(Identity {
-            sub: said.sub,
+            sub: claims.sub,
             id_token,
             access_token: tokens.access_token,
         })

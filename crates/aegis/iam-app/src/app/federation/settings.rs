@@ -8,7 +8,7 @@ use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
 use super::claims::DEFAULT_GROUPS_CLAIM;
-use crate::app::changes::{judge, refuse_gain};
+use crate::app::changes::{authorize_change, refuse_escalation};
 use crate::app::invalid;
 use crate::app::paths::{find_group, no_such};
 use crate::store::RESTRICTED_VERSION;
@@ -17,12 +17,12 @@ use crate::store::trust_records::ProviderRecord;
 /// Limited because all of a user's membership changes must fit into one transaction.
 const MAX_MAPPINGS: usize = 50;
 const MAX_VALUES: usize = 20;
-const MAX_TEXT: usize = 255;
+const MAX_TEXT_BYTES: usize = 255;
 
 fn check_text(text: &str, what: &str) -> Result<(), ApiError> {
-    if text.is_empty() || text.len() > MAX_TEXT || text.contains(char::is_control) {
+    if text.is_empty() || text.len() > MAX_TEXT_BYTES || text.contains(char::is_control) {
         return Err(invalid(format!(
-            "{what} must have 1 to {MAX_TEXT} bytes and no control characters"
+            "{what} must have 1 to {MAX_TEXT_BYTES} bytes and no control characters"
         )));
     }
     Ok(())
@@ -44,27 +44,27 @@ fn mapped_group(context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<
     context.check("iam.group.update", &Node::Root.as_resource())?;
     let (id, group) = find_group(snapshot, name).ok_or_else(|| no_such("group", name))?;
     let mut group = group.clone();
-    group.members.push(anybody());
-    judge(context, snapshot, &Change::PutGroup(id, group), ApiError::from)?;
+    group.members.push(placeholder_subject());
+    authorize_change(context, snapshot, &Change::PutGroup(id, group), ApiError::from)?;
     Ok(id)
 }
 
 /// Returns a placeholder subject that no deny policy names.
-fn anybody() -> Subject {
+fn placeholder_subject() -> Subject {
     Subject::Workload("anybody".to_owned())
 }
 
 /// Checks that the caller may enable automatic linking. It lets the provider sign in as any user, so the
 /// caller must hold every permission that a user could have.
 fn check_automatic_links(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
-    let everything = Binding {
+    let root_admin_binding = Binding {
         id: BindingId::from_uuid(Uuid::nil()),
-        subject: anybody(),
+        subject: placeholder_subject(),
         role: Role::Admin.into(),
         node: Node::Root,
         condition: None,
     };
-    refuse_gain(context, snapshot, &Change::PutBinding(everything))
+    refuse_escalation(context, snapshot, &Change::PutBinding(root_admin_binding))
 }
 
 impl ProviderRecord {
@@ -145,13 +145,13 @@ impl ProviderRecord {
 
 /// Converts stored mappings to their API form, skipping groups that have been deleted.
 fn mappings(snapshot: &Snapshot, stored: &[(String, PrincipalId)]) -> Vec<GroupMapping> {
-    let named = |(external, id): &(String, PrincipalId)| {
+    let to_mapping = |(external, id): &(String, PrincipalId)| {
         Some(GroupMapping::new(
             external.clone(),
             snapshot.name_of(*id)?.to_owned(),
         ))
     };
-    stored.iter().filter_map(named).collect()
+    stored.iter().filter_map(to_mapping).collect()
 }
 
 #[cfg(test)]
@@ -162,9 +162,9 @@ mod tests {
     fn each_value_is_one_short_word() {
         let is_valid =
             |word: &str, count: usize| checked_words(&vec![word.to_owned(); count], "scopes").is_ok();
-        assert!(is_valid(&"a".repeat(MAX_TEXT), MAX_VALUES));
+        assert!(is_valid(&"a".repeat(MAX_TEXT_BYTES), MAX_VALUES));
         assert!(!is_valid("a", MAX_VALUES + 1));
-        assert!(!is_valid(&"a".repeat(MAX_TEXT + 1), 1));
+        assert!(!is_valid(&"a".repeat(MAX_TEXT_BYTES + 1), 1));
         for word in ["", "a b", "a\nb"] {
             assert!(!is_valid(word, 1), "{word:?}");
         }

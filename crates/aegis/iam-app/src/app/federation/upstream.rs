@@ -11,7 +11,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use hearth_types::Name;
 use iam_authn::assertion::ClientKey;
-use iam_authn::federation::{Vouched, verify};
+use iam_authn::federation::{VerifiedClaims, verify};
 use iam_authn::token::{Expectation, TokenError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -20,15 +20,15 @@ use uuid::Uuid;
 use crate::app::now_ms;
 use crate::store::trust_records::ProviderRecord;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_ANSWER: usize = 256 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_BYTES: usize = 256 << 10;
 /// Maximum number of signing keys loaded per provider.
 const MAX_KEYS: usize = 32;
 /// How long metadata is cached, and so how long a key is still accepted after the provider withdraws it.
-const KEPT: Duration = Duration::from_secs(300);
+const METADATA_TTL: Duration = Duration::from_secs(300);
 /// Minimum time between two fetches from a provider, so that unauthenticated callers cannot flood it by
 /// sending invalid tokens.
-const PACE: Duration = Duration::from_secs(2);
+const MIN_REFETCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The fields that Aegis uses from a discovery document.
 #[derive(Deserialize)]
@@ -46,7 +46,7 @@ pub(super) struct Endpoints {
 }
 
 /// A provider's endpoints and signing keys, with an HTTP client that trusts the provider's CA.
-pub(super) struct Published {
+pub(super) struct ProviderMetadata {
     pub(super) http: reqwest::Client,
     pub(super) endpoints: Endpoints,
     keys: Vec<ClientKey>,
@@ -54,58 +54,58 @@ pub(super) struct Published {
 
 /// The time and result of the last fetch from a provider. The lock is held during a fetch, so concurrent
 /// callers share its result.
-type Asked = tokio::sync::Mutex<Option<(Instant, Result<Arc<Published>, String>)>>;
+type MetadataCacheEntry = tokio::sync::Mutex<Option<(Instant, Result<Arc<ProviderMetadata>, String>)>>;
 
 /// This server's cache of provider names and metadata.
 #[derive(Default)]
-pub(in crate::app) struct Upstream(Mutex<Known>);
+pub(in crate::app) struct ProviderCache(Mutex<CacheState>);
 
 #[derive(Default)]
-struct Known {
+struct CacheState {
     /// The providers that the sign-in page offers.
-    offered: Vec<Name>,
-    asked: HashMap<Uuid, Arc<Asked>>,
+    sign_in_providers: Vec<Name>,
+    entries: HashMap<Uuid, Arc<MetadataCacheEntry>>,
 }
 
-impl Upstream {
-    fn known(&self) -> MutexGuard<'_, Known> {
+impl ProviderCache {
+    fn lock(&self) -> MutexGuard<'_, CacheState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the set of known providers, and evicts the metadata of all others.
-    pub(super) fn keep(&self, providers: &[ProviderRecord]) {
-        let mut known = self.known();
-        let for_people = providers.iter().filter(|one| one.client.is_some());
-        known.offered = for_people.map(|one| one.name.clone()).collect();
-        known
-            .asked
-            .retain(|id, _| providers.iter().any(|one| one.id == *id));
+    pub(super) fn set_providers(&self, providers: &[ProviderRecord]) {
+        let mut state = self.lock();
+        let with_sign_in = providers.iter().filter(|provider| provider.client.is_some());
+        state.sign_in_providers = with_sign_in.map(|provider| provider.name.clone()).collect();
+        state
+            .entries
+            .retain(|id, _| providers.iter().any(|provider| provider.id == *id));
     }
 
-    pub(super) fn offered(&self) -> Vec<Name> {
-        self.known().offered.clone()
+    pub(super) fn sign_in_providers(&self) -> Vec<Name> {
+        self.lock().sign_in_providers.clone()
     }
 
-    pub(super) async fn published(&self, provider: &ProviderRecord) -> Result<Arc<Published>, ApiError> {
-        self.no_older(provider, KEPT).await
+    pub(super) async fn metadata(&self, provider: &ProviderRecord) -> Result<Arc<ProviderMetadata>, ApiError> {
+        self.metadata_with_max_age(provider, METADATA_TTL).await
     }
 
-    /// Returns the cached metadata if it is younger than `age`, and fetches it otherwise. A failure is cached
-    /// for `PACE`.
-    async fn no_older(&self, provider: &ProviderRecord, age: Duration) -> Result<Arc<Published>, ApiError> {
-        let asked = Arc::clone(self.known().asked.entry(provider.id).or_default());
-        let mut asked = asked.lock().await;
-        let answer = match &*asked {
-            Some((at, answer)) if at.elapsed() < if answer.is_ok() { age } else { PACE } => answer.clone(),
+    /// Returns the cached metadata if it is younger than `max_age`, and fetches it otherwise. A failure is cached
+    /// for `MIN_REFETCH_INTERVAL`.
+    async fn metadata_with_max_age(&self, provider: &ProviderRecord, max_age: Duration) -> Result<Arc<ProviderMetadata>, ApiError> {
+        let entry = Arc::clone(self.lock().entries.entry(provider.id).or_default());
+        let mut entry = entry.lock().await;
+        let result = match &*entry {
+            Some((fetched_at, result)) if fetched_at.elapsed() < if result.is_ok() { max_age } else { MIN_REFETCH_INTERVAL } => result.clone(),
             _ => {
-                let answer = discover(provider)
+                let result = discover(provider)
                     .await
                     .map(Arc::new)
                     .map_err(|error| error.message);
-                asked.insert((Instant::now(), answer)).1.clone()
+                entry.insert((Instant::now(), result)).1.clone()
             }
         };
-        answer.map_err(|why| ApiError::new(ErrorKind::Unavailable, why))
+        result.map_err(|reason| ApiError::new(ErrorKind::Unavailable, reason))
     }
 
     /// Returns the token's claims if the provider signed it for `audience` and it is currently valid.
@@ -115,52 +115,52 @@ impl Upstream {
         provider: &ProviderRecord,
         token: &str,
         audience: &str,
-    ) -> Result<Option<Vouched>, ApiError> {
+    ) -> Result<Option<VerifiedClaims>, ApiError> {
         let expect = Expectation {
             issuer: &provider.issuer,
             audience,
         };
-        let check = |published: Arc<Published>| verify(token, &published.keys, expect, now_ms() / 1000);
-        let outcome = match check(self.published(provider).await?) {
+        let check = |metadata: Arc<ProviderMetadata>| verify(token, &metadata.keys, expect, now_ms() / 1000);
+        let outcome = match check(self.metadata(provider).await?) {
             // The provider may have rotated its keys.
-            Err(TokenError::Signature) => check(self.no_older(provider, PACE).await?),
+            Err(TokenError::Signature) => check(self.metadata_with_max_age(provider, MIN_REFETCH_INTERVAL).await?),
             outcome => outcome,
         };
         Ok(outcome
-            .inspect_err(|why| tracing::info!(provider = %provider.name, ?why, "a token was rejected"))
+            .inspect_err(|reason| tracing::info!(provider = %provider.name, why = ?reason, "a token was rejected"))
             .ok())
     }
 }
 
-fn unusable(why: impl std::fmt::Display) -> ApiError {
+fn provider_unavailable(reason: impl std::fmt::Display) -> ApiError {
     ApiError::new(
         ErrorKind::Unavailable,
-        format!("the identity provider cannot be used: {why}"),
+        format!("the identity provider cannot be used: {reason}"),
     )
 }
 
 /// Fetches the provider's discovery document and keys, bypassing the cache.
-pub(super) async fn discover(provider: &ProviderRecord) -> Result<Published, ApiError> {
+pub(super) async fn discover(provider: &ProviderRecord) -> Result<ProviderMetadata, ApiError> {
     #[derive(Deserialize)]
     struct Jwks {
         keys: Vec<serde_json::Value>,
     }
-    let http = client(provider.ca.as_deref()).map_err(|error| unusable(chain(&error)))?;
-    let document = format!(
+    let http = client(provider.ca.as_deref()).map_err(|error| provider_unavailable(chain(&error)))?;
+    let discovery_url = format!(
         "{}/.well-known/openid-configuration",
         provider.issuer.trim_end_matches('/')
     );
-    let endpoints: Endpoints = fetch(http.get(document)).await?;
+    let endpoints: Endpoints = fetch(http.get(discovery_url)).await?;
     // Section 4.3: the document's issuer must match the configured one exactly.
     if endpoints.issuer != provider.issuer {
-        return Err(unusable(format!(
+        return Err(provider_unavailable(format!(
             "its discovery document names the issuer `{}`",
             endpoints.issuer.escape_debug()
         )));
     }
-    let for_people = [&endpoints.authorization_endpoint, &endpoints.token_endpoint];
-    if provider.client.is_some() && !for_people.iter().all(|url| url.starts_with("https://")) {
-        return Err(unusable("it has no https authorization and token endpoints"));
+    let sign_in_urls = [&endpoints.authorization_endpoint, &endpoints.token_endpoint];
+    if provider.client.is_some() && !sign_in_urls.iter().all(|url| url.starts_with("https://")) {
+        return Err(provider_unavailable("it has no https authorization and token endpoints"));
     }
     let jwks: Jwks = fetch(http.get(&endpoints.jwks_uri)).await?;
     let keys = jwks
@@ -169,7 +169,7 @@ pub(super) async fn discover(provider: &ProviderRecord) -> Result<Published, Api
         .filter_map(ClientKey::from_jwk)
         .take(MAX_KEYS)
         .collect();
-    Ok(Published {
+    Ok(ProviderMetadata {
         http,
         endpoints,
         keys,
@@ -186,7 +186,7 @@ pub(in crate::app) fn http_client() -> reqwest::ClientBuilder {
 }
 
 fn client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
-    let mut builder = http_client().https_only(true).timeout(TIMEOUT);
+    let mut builder = http_client().https_only(true).timeout(REQUEST_TIMEOUT);
     if let Some(ca) = ca {
         builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(ca.as_bytes())?);
     }
@@ -194,21 +194,21 @@ fn client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
 }
 
 pub(super) async fn fetch<T: DeserializeOwned>(request: reqwest::RequestBuilder) -> Result<T, ApiError> {
-    let failed = |error: reqwest::Error| unusable(chain(&error));
-    let mut response = request.send().await.map_err(failed)?;
+    let to_api_error = |error: reqwest::Error| provider_unavailable(chain(&error));
+    let mut response = request.send().await.map_err(to_api_error)?;
     if !response.status().is_success() {
-        return Err(unusable(format!(
+        return Err(provider_unavailable(format!(
             "{} responded with {}",
             response.url(),
             response.status()
         )));
     }
     let mut body = Vec::new();
-    while let Some(piece) = response.chunk().await.map_err(failed)? {
-        body.extend_from_slice(&piece);
-        if body.len() > MAX_ANSWER {
-            return Err(unusable("its response is too large"));
+    while let Some(chunk) = response.chunk().await.map_err(to_api_error)? {
+        body.extend_from_slice(&chunk);
+        if body.len() > MAX_RESPONSE_BYTES {
+            return Err(provider_unavailable("its response is too large"));
         }
     }
-    serde_json::from_slice(&body).map_err(|_| unusable("its response is not valid OpenID Connect"))
+    serde_json::from_slice(&body).map_err(|_| provider_unavailable("its response is not valid OpenID Connect"))
 }

@@ -11,10 +11,10 @@ use ldap3::adapters::{Adapter, EntriesOnly, PagedResults};
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, Scope, SearchEntry, ldap_escape};
 
 use super::entries::{
-    LdapGroup, LdapUser, MEMBERS, PrimaryGroup, group_attributes, member_range, normalize_dn,
+    LdapGroup, LdapUser, MEMBER_ATTRIBUTES, PrimaryGroup, group_attributes, member_range, normalize_dn,
     user_attributes, values,
 };
-use super::pin::Pins;
+use super::pin::PinnedCertVerifier;
 use crate::app::members::MAX_MEMBERS;
 use crate::store::user_records::{DirectoryRecord, LdapServerRecord};
 
@@ -29,7 +29,7 @@ const PAGE_SIZE: i32 = 500;
 /// Maximum number of users in one directory; the same limit applies to groups.
 const MAX_ENTRIES: usize = 100_000;
 /// `LDAP_CAP_ACTIVE_DIRECTORY_OID`.
-const ACTIVE_DIRECTORY: &str = "1.2.840.113556.1.4.800";
+const ACTIVE_DIRECTORY_OID: &str = "1.2.840.113556.1.4.800";
 const SIZE_LIMIT_EXCEEDED: u32 = 4;
 const STRONGER_AUTH_REQUIRED: u32 = 8;
 const CONFIDENTIALITY_REQUIRED: u32 = 13;
@@ -37,13 +37,13 @@ const NO_SUCH_OBJECT: u32 = 32;
 const BUSY: u32 = 51;
 const UNAVAILABLE: u32 = 52;
 
-fn unusable(message: String) -> ApiError {
+fn directory_error(message: String) -> ApiError {
     let message: String = message.chars().filter(|c| !c.is_control()).take(500).collect();
     ApiError::new(ErrorKind::FailedPrecondition, message)
 }
 
-fn failed(doing: &str, error: &LdapError) -> ApiError {
-    let failure = unusable(format!("cannot {doing}: {error}"));
+fn operation_error(action: &str, error: &LdapError) -> ApiError {
+    let failure = directory_error(format!("cannot {action}: {error}"));
     match error {
         LdapError::LdapResult { result } if result.rc == SIZE_LIMIT_EXCEEDED => {
             failure.hint("raise the server's size limit for the bind DN, or narrow the filter")
@@ -54,7 +54,7 @@ fn failed(doing: &str, error: &LdapError) -> ApiError {
         LdapError::LdapResult { result }
             if matches!(result.rc, STRONGER_AUTH_REQUIRED | CONFIDENTIALITY_REQUIRED) =>
         {
-            unusable(format!("cannot {doing}: the server requires encryption"))
+            directory_error(format!("cannot {action}: the server requires encryption"))
                 .hint("use ldaps://, or ldap:// without allowing plaintext")
         }
         _ => failure,
@@ -63,7 +63,7 @@ fn failed(doing: &str, error: &LdapError) -> ApiError {
 
 /// The result of a bind.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Bind {
+pub(super) enum BindResult {
     Accepted,
     Refused,
     /// The password is correct, but it has expired or was reset.
@@ -82,17 +82,17 @@ impl Connection {
     /// because that could lock the account.
     pub(super) async fn open(server: &LdapServerRecord) -> Result<Self, ApiError> {
         let mut url = &server.url;
-        let mut others = server.fallback_urls.iter();
+        let mut fallback_urls = server.fallback_urls.iter();
         loop {
-            let next = others.next();
+            let next = fallback_urls.next();
             let timeout = next.map_or(TIMEOUT, |_| FAILOVER_TIMEOUT);
             let dn = server.login.as_ref().map_or("", |(dn, _)| dn);
             let message = match (Self::open_at(server, url, timeout).await, next) {
-                (Ok((connection, Bind::Accepted)), _) => return Ok(connection),
-                (Ok((_, Bind::Refused)), _) => {
+                (Ok((connection, BindResult::Accepted)), _) => return Ok(connection),
+                (Ok((_, BindResult::Refused)), _) => {
                     format!("the directory refuses the bind DN `{dn}` or its password")
                 }
-                (Ok((_, Bind::MustChange)), _) => {
+                (Ok((_, BindResult::MustChange)), _) => {
                     format!("the password of the bind DN `{dn}` must be changed")
                 }
                 (Err(error), None) => return Err(error),
@@ -102,7 +102,7 @@ impl Connection {
                     continue;
                 }
             };
-            return Err(unusable(message));
+            return Err(directory_error(message));
         }
     }
 
@@ -110,11 +110,11 @@ impl Connection {
         server: &LdapServerRecord,
         url: &str,
         timeout: Duration,
-    ) -> Result<(Self, Bind), ApiError> {
+    ) -> Result<(Self, BindResult), ApiError> {
         install_tls_provider();
         let tls = match &server.ca {
             _ if !server.pinned_certificates.is_empty() => {
-                Some(Pins::new(&server.pinned_certificates).config())
+                Some(PinnedCertVerifier::new(&server.pinned_certificates).config())
             }
             Some(ca) => Some(
                 rustls::ClientConfig::builder()
@@ -126,7 +126,7 @@ impl Connection {
         let mut connection = Self::connect(server, url, tls, timeout).await?;
         let bind = match &server.login {
             Some((dn, password)) => connection.bind(dn, &password.0).await?,
-            None => Bind::Accepted,
+            None => BindResult::Accepted,
         };
         Ok((connection, bind))
     }
@@ -134,11 +134,11 @@ impl Connection {
     /// Returns the fingerprint of the primary server's certificate. No certificate is pinned here, so the
     /// handshake is aborted once the certificate has been seen.
     pub(super) async fn fingerprint(server: &LdapServerRecord) -> Option<String> {
-        let pins = Pins::new(&[]);
+        let pins = PinnedCertVerifier::new(&[]);
         Self::connect(server, &server.url, Some(pins.clone().config()), TIMEOUT)
             .await
             .err()?;
-        pins.seen.get().cloned()
+        pins.server_fingerprint.get().cloned()
     }
 
     async fn connect(
@@ -156,7 +156,7 @@ impl Connection {
         let (connection, ldap) = LdapConnAsync::with_settings(settings, url)
             .await
             .map_err(|error| {
-                failed(&format!("connect to {url}"), &error)
+                operation_error(&format!("connect to {url}"), &error)
                     .hint("check the URL and the CA; ldap:// requires StartTLS unless plaintext is allowed")
             })?;
         let driver = Box::pin(async move {
@@ -169,36 +169,36 @@ impl Connection {
 
     async fn run<T>(
         &mut self,
-        doing: &str,
+        action: &str,
         timeout: Duration,
         operation: impl Future<Output = Result<T, LdapError>>,
     ) -> Result<T, ApiError> {
         tokio::select! {
-            result = operation => result.map_err(|error| failed(doing, &error)),
-            _ = tokio::time::timeout(timeout, &mut self.driver) => Err(unusable(format!("cannot {doing}: timed out"))),
+            result = operation => result.map_err(|error| operation_error(action, &error)),
+            _ = tokio::time::timeout(timeout, &mut self.driver) => Err(directory_error(format!("cannot {action}: timed out"))),
         }
     }
 
     /// Checks a password. On success the connection is bound as `dn`.
-    pub(super) async fn bind(&mut self, dn: &str, password: &str) -> Result<Bind, ApiError> {
+    pub(super) async fn bind(&mut self, dn: &str, password: &str) -> Result<BindResult, ApiError> {
         // Many servers treat an empty password as an anonymous bind and report success (RFC 4513 section
         // 5.1.2).
         if password.is_empty() {
-            return Ok(Bind::Refused);
+            return Ok(BindResult::Refused);
         }
         let mut ldap = self.ldap.clone();
         let bind = async move {
             let result = ldap.simple_bind(dn, password).await?;
             match result.rc {
-                0 => Ok(Bind::Accepted),
+                0 => Ok(BindResult::Accepted),
                 BUSY | UNAVAILABLE | STRONGER_AUTH_REQUIRED | CONFIDENTIALITY_REQUIRED => {
                     Err(LdapError::LdapResult { result })
                 }
                 // Active Directory's `ERROR_PASSWORD_MUST_CHANGE` and `ERROR_PASSWORD_EXPIRED`.
                 _ if result.text.contains("data 773,") || result.text.contains("data 532,") => {
-                    Ok(Bind::MustChange)
+                    Ok(BindResult::MustChange)
                 }
-                _ => Ok(Bind::Refused),
+                _ => Ok(BindResult::Refused),
             }
         };
         self.run("bind", TIMEOUT, bind).await
@@ -238,26 +238,26 @@ impl Connection {
             .run(&format!("search `{base}`"), SEARCH_TIMEOUT, search)
             .await?;
         entries.ok_or_else(|| {
-            unusable(format!("more than {MAX_ENTRIES} entries match `{filter}`"))
+            directory_error(format!("more than {MAX_ENTRIES} entries match `{filter}`"))
                 .hint("narrow the filter or the base DN")
         })
     }
 
     /// Reads the root DSE (RFC 4512 section 5.1). Returns the kind of directory, and its naming context if
     /// that is unambiguous.
-    pub(super) async fn describe(&mut self) -> Result<(DirectoryKind, Option<String>), ApiError> {
+    pub(super) async fn read_root_dse(&mut self) -> Result<(DirectoryKind, Option<String>), ApiError> {
         let mut ldap = self.ldap.clone();
         let attributes = ["supportedCapabilities", "defaultNamingContext", "namingContexts"]
             .map(str::to_owned)
             .to_vec();
         let search = async move { ldap.search("", Scope::Base, "(objectClass=*)", attributes).await };
-        let found = self.run("read the root DSE", TIMEOUT, search).await?;
-        let Some(root) = found.0.into_iter().next().map(SearchEntry::construct) else {
+        let response = self.run("read the root DSE", TIMEOUT, search).await?;
+        let Some(root) = response.0.into_iter().next().map(SearchEntry::construct) else {
             return Ok((DirectoryKind::Ldap, None));
         };
         let is_active_directory = values(&root, "supportedCapabilities")
             .iter()
-            .any(|oid| oid == ACTIVE_DIRECTORY);
+            .any(|oid| oid == ACTIVE_DIRECTORY_OID);
         let context = match (
             values(&root, "defaultNamingContext"),
             values(&root, "namingContexts"),
@@ -285,12 +285,12 @@ impl Connection {
         let entries = self
             .search(&directory.base_dn, &filter, user_attributes(username))
             .await?;
-        let read = |entry: SearchEntry| {
+        let to_user = |entry: SearchEntry| {
             let mut user = LdapUser::new(&entry, username);
             user.primary_group.take_if(|_| !directory.primary_groups);
             user
         };
-        Ok(entries.into_iter().map(read).collect())
+        Ok(entries.into_iter().map(to_user).collect())
     }
 
     /// Returns all groups with their members.
@@ -301,7 +301,7 @@ impl Connection {
             DirectoryKind::ActiveDirectory => {
                 attributes.extend(["member;range=0-999", "uniqueMember", "memberUid"])
             }
-            _ => attributes.extend(MEMBERS),
+            _ => attributes.extend(MEMBER_ATTRIBUTES),
         }
         let mut groups = Vec::new();
         for entry in self
@@ -317,7 +317,7 @@ impl Connection {
 
     /// Active Directory returns the members of a large group in ranges (MS-ADTS section 3.1.1.3.1.3.3).
     async fn read_ranges(&mut self, group: &mut LdapGroup, mut entry: SearchEntry) -> Result<(), ApiError> {
-        let doing = format!("read the members of `{}`", group.dn);
+        let action = format!("read the members of `{}`", group.dn);
         while let Some((dns, next)) = member_range(&entry) {
             group.member_dns.extend(dns.iter().map(|dn| normalize_dn(dn)));
             let Some(next) = next.filter(|_| group.member_dns.len() <= 10 * MAX_MEMBERS) else {
@@ -331,9 +331,9 @@ impl Connection {
                     .await?
                     .success()
             };
-            let found = self.run(&doing, TIMEOUT, search).await?.0.into_iter().next();
+            let next_entry = self.run(&action, TIMEOUT, search).await?.0.into_iter().next();
             entry =
-                SearchEntry::construct(found.ok_or_else(|| unusable(format!("cannot {doing}: it is gone")))?);
+                SearchEntry::construct(next_entry.ok_or_else(|| directory_error(format!("cannot {action}: it is gone")))?);
         }
         Ok(())
     }
@@ -354,7 +354,7 @@ impl Connection {
             let message =
                 format!("no entry under `{base_dn}` matches `{user_filter}` and has `{username_attribute}`");
             return Err(
-                unusable(message).hint("check the base DN, the filter, and what the bind DN may read")
+                directory_error(message).hint("check the base DN, the filter, and what the bind DN may read")
             );
         }
         Ok((users, self.groups(directory).await?))
@@ -365,24 +365,24 @@ impl Connection {
     pub(super) async fn find_user(
         &mut self,
         directory: &DirectoryRecord,
-        typed: &str,
+        login_name: &str,
     ) -> Result<Option<LdapUser>, ApiError> {
         let is_active_directory = directory.kind == DirectoryKind::ActiveDirectory;
         // Active Directory users may sign in as `DOMAIN\user`.
-        let typed = typed
+        let login_name = login_name
             .split_once('\\')
             .filter(|_| is_active_directory)
-            .map_or(typed, |(_, name)| name);
-        let name = ldap_escape(typed.trim()).into_owned();
-        let mut found = self
+            .map_or(login_name, |(_, name)| name);
+        let name = ldap_escape(login_name.trim()).into_owned();
+        let mut users = self
             .users(directory, &format!("({}={name})", directory.username_attribute))
             .await?;
-        if found.is_empty() && name.contains('@') {
-            found = self
+        if users.is_empty() && name.contains('@') {
+            users = self
                 .users(directory, &format!("(|(mail={name})(userPrincipalName={name}))"))
                 .await?;
         }
-        Ok(<[LdapUser; 1]>::try_from(found).ok().map(|[user]| user))
+        Ok(<[LdapUser; 1]>::try_from(users).ok().map(|[user]| user))
     }
 
     /// Returns the groups of which the user is a direct member.
@@ -410,11 +410,11 @@ impl Connection {
         &mut self,
         directory: &DirectoryRecord,
         dn: &str,
-        others: &str,
+        extra_filters: &str,
     ) -> Result<Vec<LdapGroup>, ApiError> {
         let dn = ldap_escape(dn).into_owned();
         let filter = format!(
-            "(&{}(|(member={dn})(uniqueMember={dn}){others}))",
+            "(&{}(|(member={dn})(uniqueMember={dn}){extra_filters}))",
             directory.group_filter
         );
         let entries = self

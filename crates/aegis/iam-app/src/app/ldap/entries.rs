@@ -7,8 +7,8 @@ use super::validity;
 use crate::app::provision::ExternalUser;
 
 /// Attributes with an entry's stable ID, which survives a rename.
-const IDS: [&str; 3] = ["objectGUID", "entryUUID", "nsUniqueId"];
-pub(super) const MEMBERS: [&str; 3] = ["member", "uniqueMember", "memberUid"];
+const ID_ATTRIBUTES: [&str; 3] = ["objectGUID", "entryUUID", "nsUniqueId"];
+pub(super) const MEMBER_ATTRIBUTES: [&str; 3] = ["member", "uniqueMember", "memberUid"];
 /// `ACCOUNTDISABLE` in Active Directory's `userAccountControl`.
 const ACCOUNT_DISABLED: u32 = 2;
 /// The value of `pwdAccountLockedTime` when an administrator has locked the account. Other values are
@@ -20,7 +20,7 @@ pub(super) fn user_attributes(username: &str) -> Vec<&str> {
     let status = ["userAccountControl", "nsAccountLock", "pwdAccountLockedTime"];
     [username, "uid", "objectSid", "primaryGroupID", "gidNumber"]
         .into_iter()
-        .chain(IDS)
+        .chain(ID_ATTRIBUTES)
         .chain(profile)
         .chain(status)
         .chain(validity::ATTRIBUTES)
@@ -28,19 +28,19 @@ pub(super) fn user_attributes(username: &str) -> Vec<&str> {
 }
 
 pub(super) fn group_attributes() -> Vec<&'static str> {
-    ["cn", "objectSid", "gidNumber"].into_iter().chain(IDS).collect()
+    ["cn", "objectSid", "gidNumber"].into_iter().chain(ID_ATTRIBUTES).collect()
 }
 
 /// Returns the values of an attribute. The name is matched case-insensitively.
 pub(super) fn values<'a>(entry: &'a SearchEntry, attribute: &str) -> &'a [String] {
-    let found = entry
+    let matching = entry
         .attrs
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(attribute));
-    found.map_or(&[], |(_, values)| values)
+    matching.map_or(&[], |(_, values)| values)
 }
 
-fn first(entry: &SearchEntry, attribute: &str) -> Option<String> {
+fn first_value(entry: &SearchEntry, attribute: &str) -> Option<String> {
     values(entry, attribute).first().cloned()
 }
 
@@ -59,14 +59,14 @@ pub(super) fn normalize_dn(dn: &str) -> String {
 
 /// Returns an attribute's first value as bytes. A binary value such as a GUID arrives as text when it happens
 /// to be valid UTF-8, so both attribute maps are searched.
-fn bytes(entry: &SearchEntry, attribute: &str) -> Option<Vec<u8>> {
+fn binary_value(entry: &SearchEntry, attribute: &str) -> Option<Vec<u8>> {
     let binary = entry
         .bin_attrs
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(attribute));
     binary
         .and_then(|(_, values)| values.first().cloned())
-        .or_else(|| first(entry, attribute).map(String::into_bytes))
+        .or_else(|| first_value(entry, attribute).map(String::into_bytes))
 }
 
 /// Returns the values of `member;range=FIRST-LAST`, and the start of the next range if there is one.
@@ -90,16 +90,16 @@ pub(super) enum PrimaryGroup {
 
 impl PrimaryGroup {
     fn of_group(entry: &SearchEntry) -> Option<Self> {
-        bytes(entry, "objectSid")
+        binary_value(entry, "objectSid")
             .map(Self::Sid)
-            .or_else(|| first(entry, "gidNumber")?.parse().ok().map(Self::Gid))
+            .or_else(|| first_value(entry, "gidNumber")?.parse().ok().map(Self::Gid))
     }
 
     fn of_user(entry: &SearchEntry) -> Option<Self> {
         let mut group = Self::of_group(entry)?;
         if let Self::Sid(sid) = &mut group {
             // SIDs in one domain differ only in their last component (the RID).
-            *sid.last_chunk_mut()? = first(entry, "primaryGroupID")?.parse::<u32>().ok()?.to_le_bytes();
+            *sid.last_chunk_mut()? = first_value(entry, "primaryGroupID")?.parse::<u32>().ok()?.to_le_bytes();
         }
         Some(group)
     }
@@ -116,7 +116,7 @@ impl PrimaryGroup {
 }
 
 fn stable_id(entry: &SearchEntry) -> String {
-    let id = IDS.into_iter().find_map(|attribute| bytes(entry, attribute));
+    let id = ID_ATTRIBUTES.into_iter().find_map(|attribute| binary_value(entry, attribute));
     id.map_or_else(|| normalize_dn(&entry.dn), |id| id.escape_ascii().to_string())
 }
 
@@ -135,24 +135,24 @@ pub(super) struct LdapUser {
 
 impl LdapUser {
     pub(super) fn new(entry: &SearchEntry, username_attribute: &str) -> Self {
-        let flags = first(entry, "userAccountControl").and_then(|flags| flags.parse::<u32>().ok());
+        let flags = first_value(entry, "userAccountControl").and_then(|flags| flags.parse::<u32>().ok());
         let disabled = flags.is_some_and(|flags| flags & ACCOUNT_DISABLED != 0)
-            || first(entry, "nsAccountLock").is_some_and(|lock| lock.eq_ignore_ascii_case("true"))
-            || first(entry, "pwdAccountLockedTime").is_some_and(|time| time == LOCKED_PERMANENTLY)
+            || first_value(entry, "nsAccountLock").is_some_and(|lock| lock.eq_ignore_ascii_case("true"))
+            || first_value(entry, "pwdAccountLockedTime").is_some_and(|time| time == LOCKED_PERMANENTLY)
             || validity::is_expired(entry, now_s());
         Self {
             dn: entry.dn.clone(),
             id: stable_id(entry),
-            uid: first(entry, "uid"),
+            uid: first_value(entry, "uid"),
             primary_group: PrimaryGroup::of_user(entry),
             disabled,
             password_stamp: validity::password_stamp(entry),
             user: ExternalUser {
-                name: first(entry, username_attribute).unwrap_or_default(),
-                display_name: first(entry, "displayName").or_else(|| first(entry, "cn")),
-                given_name: first(entry, "givenName"),
-                family_name: first(entry, "sn"),
-                email: first(entry, "mail"),
+                name: first_value(entry, username_attribute).unwrap_or_default(),
+                display_name: first_value(entry, "displayName").or_else(|| first_value(entry, "cn")),
+                given_name: first_value(entry, "givenName"),
+                family_name: first_value(entry, "sn"),
+                email: first_value(entry, "mail"),
                 email_verified: true,
             },
         }
@@ -179,7 +179,7 @@ impl LdapGroup {
         Self {
             dn: entry.dn.clone(),
             id: stable_id(entry),
-            name: first(entry, "cn").unwrap_or_default(),
+            name: first_value(entry, "cn").unwrap_or_default(),
             member_dns: dns.map(|dn| normalize_dn(dn)).collect(),
             member_uids: values(entry, "memberUid").to_vec(),
             as_primary: PrimaryGroup::of_group(entry),

@@ -19,7 +19,7 @@ use self::client::Connection;
 pub(super) use self::validity::is_past_filetime;
 use super::paths::no_such;
 use super::sign_in_settings::require_administrator;
-use super::{Acting, Aegis, invalid};
+use super::{AuditActor, Aegis, invalid};
 use crate::store::records::VERSION;
 use crate::store::user_records::{
     DIRECTORIES, DIRECTORY_SYNCS, DirectoryRecord, DirectorySyncRecord, LdapServerRecord, ServicePassword,
@@ -42,17 +42,17 @@ pub(super) struct StoredDirectory {
 }
 
 fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiError> {
-    let is_server = |url: &url::Url| {
-        let has_more = !matches!(url.path(), "" | "/")
+    let is_server_url = |url: &url::Url| {
+        let has_extra_parts = !matches!(url.path(), "" | "/")
             || url.query().is_some()
             || !url.username().is_empty()
             || url.password().is_some();
         matches!(url.scheme(), "ldap" | "ldaps")
             && url.host_str().is_some_and(|host| !host.is_empty())
-            && !has_more
+            && !has_extra_parts
     };
     let parse = |text: &String| {
-        let url = url::Url::parse(text.trim()).ok().filter(is_server);
+        let url = url::Url::parse(text.trim()).ok().filter(is_server_url);
         url.map(String::from)
             .ok_or_else(|| invalid("the URL must be ldaps://HOST[:PORT] or ldap://HOST[:PORT]"))
     };
@@ -89,7 +89,7 @@ fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiEr
 }
 
 /// Splits a record with fallback URLs into one record per server.
-fn each_server(server: &LdapServerRecord) -> Vec<LdapServerRecord> {
+fn split_servers(server: &LdapServerRecord) -> Vec<LdapServerRecord> {
     let urls = std::iter::once(&server.url).chain(&server.fallback_urls);
     urls.map(|url| LdapServerRecord {
         url: url.clone(),
@@ -115,8 +115,8 @@ async fn try_server(server: &LdapServerRecord) -> Result<(), ApiError> {
 }
 
 /// Validates a search filter. Like `ldapsearch`, accepts one without its outer parentheses.
-fn filter(given: Option<&str>, default: &str) -> Result<String, ApiError> {
-    let text = given.unwrap_or(default).trim();
+fn parse_search_filter(configured: Option<&str>, default: &str) -> Result<String, ApiError> {
+    let text = configured.unwrap_or(default).trim();
     let text = if text.starts_with('(') {
         text.to_owned()
     } else {
@@ -133,7 +133,7 @@ fn filter(given: Option<&str>, default: &str) -> Result<String, ApiError> {
 
 /// Builds a directory record from `settings`, filling in defaults from the server's root DSE, and tests it by
 /// reading the directory.
-async fn resolve(
+async fn build_directory_record(
     name: Name,
     settings: &DirectorySettings,
     old: Option<&DirectoryRecord>,
@@ -147,19 +147,19 @@ async fn resolve(
     }
     // With fallback URLs, only new servers are probed: an existing server that is down must not prevent a
     // change of the bind password.
-    let known = old
+    let known_servers = old
         .filter(|_| !server.fallback_urls.is_empty())
-        .map(|old| each_server(&old.server))
+        .map(|old| split_servers(&old.server))
         .unwrap_or_default();
-    for one in each_server(&server) {
-        if known.iter().all(|old| old.url != one.url) {
-            try_server(&one).await?;
+    for candidate in split_servers(&server) {
+        if known_servers.iter().all(|old| old.url != candidate.url) {
+            try_server(&candidate).await?;
         }
     }
     let mut connection = Connection::open(&server).await?;
-    let (detected, naming_context) = connection.describe().await?;
+    let (detected, naming_context) = connection.read_root_dse().await?;
     let kind = settings.kind.unwrap_or(detected);
-    let (users, username, groups) = match kind {
+    let (default_user_filter, default_username_attribute, default_group_filter) = match kind {
         DirectoryKind::ActiveDirectory => (
             "(&(objectCategory=person)(objectClass=user)(!(isCriticalSystemObject=TRUE)))",
             "sAMAccountName",
@@ -178,7 +178,7 @@ async fn resolve(
     let username_attribute = settings
         .username_attribute
         .as_deref()
-        .unwrap_or(username)
+        .unwrap_or(default_username_attribute)
         .to_owned();
     if username_attribute.is_empty()
         || !username_attribute
@@ -194,10 +194,10 @@ async fn resolve(
         name,
         server,
         kind,
-        user_filter: filter(settings.user_filter.as_deref(), users)?,
+        user_filter: parse_search_filter(settings.user_filter.as_deref(), default_user_filter)?,
         username_attribute,
         group_base_dn: settings.group_base_dn.clone().unwrap_or_else(|| base_dn.clone()),
-        group_filter: filter(settings.group_filter.as_deref(), groups)?,
+        group_filter: parse_search_filter(settings.group_filter.as_deref(), default_group_filter)?,
         base_dn,
         sync_interval_s,
         primary_groups: settings
@@ -241,8 +241,8 @@ fn service_login(
 
 impl Aegis {
     pub(super) async fn stored_directories(&self) -> Result<Vec<StoredDirectory>, StoreError> {
-        let all = self.store().list(DIRECTORIES).await?;
-        all.iter()
+        let records = self.store().list(DIRECTORIES).await?;
+        records.iter()
             .map(|stored| {
                 Ok(StoredDirectory {
                     record: stored.read()?,
@@ -253,8 +253,8 @@ impl Aegis {
     }
 
     async fn stored_directory(&self, name: &str) -> Result<StoredDirectory, ApiError> {
-        let mut all = self.stored_directories().await?.into_iter();
-        all.find(|one| one.record.name.as_str() == name)
+        let mut directories = self.stored_directories().await?.into_iter();
+        directories.find(|directory| directory.record.name.as_str() == name)
             .ok_or_else(|| no_such("directory", name))
     }
 
@@ -303,7 +303,7 @@ impl Aegis {
             .settings()
             .incarnation
             .as_ref()
-            .is_some_and(|own| own.is_drill())
+            .is_some_and(|incarnation| incarnation.is_drill())
         {
             return Ok(Vec::new());
         }
@@ -325,10 +325,10 @@ impl Aegis {
         // Probe without binding, because frequent binds with an outdated password would lock the service
         // account.
         record.server.login = None;
-        let probes = each_server(&record.server).into_iter().map(|server| async move {
+        let probes = split_servers(&record.server).into_iter().map(|server| async move {
             match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&server)).await {
                 Err(_) => Some(format!("{} does not respond", server.url)),
-                Ok(opened) => opened.err().map(|error| error.message),
+                Ok(connection) => connection.err().map(|error| error.message),
             }
         });
         let problem = match futures::future::join_all(probes)
@@ -389,11 +389,11 @@ impl Aegis {
             .iter()
             .map(|other| &other.record)
             .find(|old| old.name == name);
-        let record = resolve(name.clone(), settings, old).await?;
+        let record = build_directory_record(name.clone(), settings, old).await?;
         let commit = Commit::default().put(format!("{DIRECTORIES}{name}"), &record);
-        let by = Acting::of(context);
+        let actor = AuditActor::from_context(context);
         let target = format!("directory/{name}");
-        self.commit(commit.audit(&by, "directory.set", &target, &record.server.url))
+        self.commit(commit.audit(&actor, "directory.set", &target, &record.server.url))
             .await?;
         self.directory_view(record).await
     }
@@ -411,25 +411,25 @@ impl Aegis {
     /// are recognised if the directory is added again.
     pub async fn delete_directory(&self, context: &OpContext, name: &str) -> Result<(), ApiError> {
         context.check("iam.provider.delete", &ResourceRef::Root)?;
-        let by = Acting::of(context);
+        let actor = AuditActor::from_context(context);
         let snapshot = self.authorizer().snapshot();
-        let own = context.actor().subject().id().and_then(|id| snapshot.profile(id));
-        if own.is_some_and(|profile| profile.directory.as_deref() == Some(name)) {
+        let caller_profile = context.actor().subject().id().and_then(|id| snapshot.profile(id));
+        if caller_profile.is_some_and(|profile| profile.directory.as_deref() == Some(name)) {
             let message = "your own account comes from this directory and would be disabled";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint("sign in as a local administrator"));
         }
-        let found = self.stored_directory(name).await;
-        if found.is_ok() {
+        let directory = self.stored_directory(name).await;
+        if directory.is_ok() {
             let commit = Commit::default()
                 .delete(format!("{DIRECTORIES}{name}"))
                 .delete(format!("{DIRECTORY_SYNCS}{name}"));
-            self.commit(commit.audit(&by, "directory.delete", &format!("directory/{name}"), ""))
+            self.commit(commit.audit(&actor, "directory.delete", &format!("directory/{name}"), ""))
                 .await?;
         }
         // Detach users and groups even if the record is gone, because an earlier deletion may have been
         // interrupted.
-        match (found, self.detach_all(name, &by).await?) {
+        match (directory, self.detach_all(name, &actor).await?) {
             (Err(error), 0) => Err(error),
             _ => Ok(()),
         }

@@ -26,19 +26,19 @@ pub(super) fn parse_fingerprint(text: &str) -> Result<String, ApiError> {
 
 /// A TLS verifier that accepts only certificates with one of the given fingerprints.
 #[derive(Debug)]
-pub(super) struct Pins {
+pub(super) struct PinnedCertVerifier {
     accepted: Vec<String>,
     algorithms: WebPkiSupportedAlgorithms,
     /// The fingerprint of the certificate that the server presented.
-    pub(super) seen: OnceLock<String>,
+    pub(super) server_fingerprint: OnceLock<String>,
 }
 
-impl Pins {
+impl PinnedCertVerifier {
     pub(super) fn new(accepted: &[String]) -> Arc<Self> {
         Arc::new(Self {
             accepted: accepted.to_vec(),
             algorithms: rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms,
-            seen: OnceLock::new(),
+            server_fingerprint: OnceLock::new(),
         })
     }
 
@@ -50,7 +50,7 @@ impl Pins {
     }
 }
 
-impl ServerCertVerifier for Pins {
+impl ServerCertVerifier for PinnedCertVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -60,7 +60,7 @@ impl ServerCertVerifier for Pins {
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let fingerprint = hex::encode(digest(&SHA256, certificate));
-        self.seen.get_or_init(|| fingerprint.clone());
+        self.server_fingerprint.get_or_init(|| fingerprint.clone());
         if self.accepted.contains(&fingerprint) {
             return Ok(ServerCertVerified::assertion());
         }
@@ -100,15 +100,15 @@ mod tests {
     fn only_a_pinned_certificate_is_accepted() {
         let certificate = CertificateDer::from(b"certificate".to_vec());
         let name = ServerName::try_from("ldap.test").unwrap();
-        let own = hex::encode(digest(&SHA256, b"certificate"));
+        let fingerprint = hex::encode(digest(&SHA256, b"certificate"));
         let other = hex::encode(digest(&SHA256, b"other"));
         for (pinned, is_accepted) in [
             (Vec::new(), false),
             (vec![other.clone()], false),
-            (vec![other, own], true),
+            (vec![other, fingerprint], true),
         ] {
             let verified =
-                Pins::new(&pinned).verify_server_cert(&certificate, &[], &name, &[], UnixTime::now());
+                PinnedCertVerifier::new(&pinned).verify_server_cert(&certificate, &[], &name, &[], UnixTime::now());
             assert_eq!(verified.is_ok(), is_accepted, "{pinned:?}");
         }
     }

@@ -15,25 +15,25 @@ use iam_client::{IndexKey, Snapshot};
 use uuid::Uuid;
 
 use super::StoredDirectory;
-use super::client::{Bind, Connection};
+use super::client::{BindResult, Connection};
 use super::entries::{LdapGroup, LdapUser, PrimaryGroup, normalize_dn};
-use super::validity::follow_password;
-use crate::app::members::{direct_groups, group_ids, has_room};
+use super::validity::update_password_stamp;
+use crate::app::members::{direct_groups, group_ids, can_join_group};
 use crate::app::mutate::Plan;
 use crate::app::openid::refuse_reserved_name;
 use crate::app::paths::{find_by_email, find_group};
 use crate::app::provision::{GroupSpec, UserSpec};
 use crate::app::signin::find_user;
 use crate::app::users::user_ids;
-use crate::app::{Acting, Aegis, now_ms};
+use crate::app::{AuditActor, Aegis, now_ms};
 use crate::store::records::VERSION;
 use crate::store::user_records::{DIRECTORIES, DIRECTORY_SYNCS, DirectorySyncRecord};
 use crate::store::{Commit, StoreError};
 
-const MAX_SKIPPED_SHOWN: usize = 100;
+const MAX_REPORTED_SKIPS: usize = 100;
 
 /// Plans a change to one user or group, and returns that subject with the commit.
-type Step<'a> = &'a (dyn Fn(&Snapshot) -> Result<(Subject, Commit), ApiError> + Sync);
+type SyncStep<'a> = &'a (dyn Fn(&Snapshot) -> Result<(Subject, Commit), ApiError> + Sync);
 
 fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
     snapshot
@@ -43,15 +43,15 @@ fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
 
 /// Returns the user or group that is linked to a directory entry. A profile with an entry ID but no directory
 /// was detached from a deleted directory, and matches too.
-fn linked(snapshot: &Snapshot, kind: NameKind, directory: &str, entry: &str) -> Option<PrincipalId> {
+fn find_linked_principal(snapshot: &Snapshot, kind: NameKind, directory: &str, entry_id: &str) -> Option<PrincipalId> {
     let is_kind = |id: &PrincipalId| snapshot.world().group(*id).is_some() == (kind == NameKind::Group);
     let mut ids = snapshot
-        .candidates(IndexKey::DirectoryId(entry))
+        .candidates(IndexKey::DirectoryId(entry_id))
         .into_iter()
         .filter(is_kind);
     ids.find(|id| {
         snapshot.profile(*id).is_some_and(|profile| {
-            profile.directory_id.as_deref() == Some(entry)
+            profile.directory_id.as_deref() == Some(entry_id)
                 && profile.directory.as_ref().is_none_or(|name| name == directory)
         })
     })
@@ -68,7 +68,7 @@ fn former_name(name: &str, id: PrincipalId) -> String {
 
 /// Applies the directory's disabled state. A user is re-enabled only if the directory disabled them, not if
 /// an administrator did.
-fn follow_status(spec: &mut UserSpec, disabled: bool) {
+fn apply_disabled_state(spec: &mut UserSpec, disabled: bool) {
     if disabled && !spec.disabled || !disabled && spec.profile.disabled_by_directory {
         spec.disabled = disabled;
         spec.profile.disabled_by_directory = disabled;
@@ -76,14 +76,14 @@ fn follow_status(spec: &mut UserSpec, disabled: bool) {
 }
 
 fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(Subject, Commit), ApiError> {
-    let known = linked(snapshot, NameKind::User, directory, &entry.id);
-    let id = known.unwrap_or_else(fresh_id);
-    let mut spec = UserSpec::of(snapshot, id);
+    let existing_id = find_linked_principal(snapshot, NameKind::User, directory, &entry.id);
+    let id = existing_id.unwrap_or_else(fresh_id);
+    let mut spec = UserSpec::current(snapshot, id);
     spec.profile.directory = Some(directory.to_owned());
     spec.profile.directory_id = Some(entry.id.clone());
-    spec.adopt(snapshot, id, &entry.user);
-    follow_status(&mut spec, entry.disabled);
-    spec.revoke_tokens = follow_password(
+    spec.apply_external_profile(snapshot, id, &entry.user);
+    apply_disabled_state(&mut spec, entry.disabled);
+    spec.revoke_tokens = update_password_stamp(
         &mut spec.profile.directory_password_stamp,
         entry.password_stamp,
         now_ms() / 1000,
@@ -94,7 +94,7 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
     };
     let (commit, _) = match Commit::default().put_user(snapshot, id, &renamed) {
         // Fall back to the old name, so that an unusable new name does not prevent disabling the user.
-        Err(_) if known.is_some() => Commit::default().put_user(snapshot, id, &spec)?,
+        Err(_) if existing_id.is_some() => Commit::default().put_user(snapshot, id, &spec)?,
         planned => planned?,
     };
     Ok((Subject::User(id), commit))
@@ -105,11 +105,11 @@ fn plan_group_name(
     directory: &str,
     entry: &LdapGroup,
 ) -> Result<(Subject, Commit), ApiError> {
-    let id = linked(snapshot, NameKind::Group, directory, &entry.id).unwrap_or_else(fresh_id);
+    let id = find_linked_principal(snapshot, NameKind::Group, directory, &entry.id).unwrap_or_else(fresh_id);
     if belongs_to(snapshot, id, directory) && snapshot.name_of(id) == Some(&entry.name) {
         return Ok((Subject::Group(id), Commit::default()));
     }
-    let mut spec = GroupSpec::of(snapshot, id);
+    let mut spec = GroupSpec::current(snapshot, id);
     spec.profile.directory = Some(directory.to_owned());
     spec.profile.directory_id = Some(entry.id.clone());
     refuse_reserved_name(&entry.name)?;
@@ -125,7 +125,7 @@ fn plan_members(
     id: PrincipalId,
     members: &BTreeSet<Subject>,
 ) -> Result<(Subject, Commit), ApiError> {
-    let mut spec = GroupSpec::of(snapshot, id);
+    let mut spec = GroupSpec::current(snapshot, id);
     // Members keep their order, so that an unchanged group is not written.
     spec.members.retain(|member| members.contains(member));
     spec.members.extend(members.iter().cloned());
@@ -136,7 +136,7 @@ fn plan_members(
 }
 
 /// The state of one synchronization: a full one, or that of a single user at sign-in.
-struct Run<'a> {
+struct SyncRun<'a> {
     aegis: &'a Aegis,
     directory: &'a StoredDirectory,
     report: DirectorySyncRecord,
@@ -146,7 +146,7 @@ struct Run<'a> {
     by_primary_group: HashMap<PrimaryGroup, Vec<Subject>>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> SyncRun<'a> {
     fn new(aegis: &'a Aegis, directory: &'a StoredDirectory) -> Self {
         Self {
             aegis,
@@ -158,17 +158,17 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn name(&self) -> &'a str {
+    fn directory_name(&self) -> &'a str {
         self.directory.record.name.as_str()
     }
 
     /// Applies a step. If the entry cannot be represented locally, it is recorded as skipped and `None` is
     /// returned.
-    async fn apply(&mut self, dn: &str, step: Step<'_>) -> Result<Option<Subject>, ApiError> {
-        let guard = (format!("{DIRECTORIES}{}", self.name()), self.directory.revision);
+    async fn apply(&mut self, dn: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
+        let guard = (format!("{DIRECTORIES}{}", self.directory_name()), self.directory.revision);
         match self
             .aegis
-            .apply_step(self.name(), &Acting::itself(), guard, step)
+            .apply_step(self.directory_name(), &AuditActor::system(), guard, step)
             .await
         {
             Ok((subject, changed)) => {
@@ -181,7 +181,7 @@ impl<'a> Run<'a> {
                     ErrorKind::InvalidArgument | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
                 ) =>
             {
-                if self.report.skipped.len() < MAX_SKIPPED_SHOWN {
+                if self.report.skipped.len() < MAX_REPORTED_SKIPS {
                     self.report.skipped.push(format!("{dn:.200}: {}", error.message));
                 }
                 Ok(None)
@@ -191,15 +191,15 @@ impl<'a> Run<'a> {
     }
 
     /// Disables the users who have left the directory, and then creates or updates the others.
-    async fn users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
-        let name = self.name();
+    async fn sync_users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
+        let name = self.directory_name();
         let snapshot = self.aegis.authorizer().snapshot();
-        let present: BTreeSet<&str> = entries.iter().map(|entry| entry.id.as_str()).collect();
+        let entry_ids: BTreeSet<&str> = entries.iter().map(|entry| entry.id.as_str()).collect();
         let has_left = |id: &PrincipalId| {
             let entry = snapshot
                 .profile(*id)
                 .and_then(|profile| profile.directory_id.as_deref());
-            belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !present.contains(entry))
+            belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !entry_ids.contains(entry))
         };
         let departed: Vec<_> = user_ids(&snapshot).filter(has_left).collect();
         // Users whose name or email address a current entry claims. Those who have left must release it.
@@ -214,9 +214,9 @@ impl<'a> Run<'a> {
             );
         }
         for id in departed {
-            let step: Step<'_> = &|snapshot| {
-                let mut spec = UserSpec::of(snapshot, id);
-                follow_status(&mut spec, true);
+            let step: SyncStep<'_> = &|snapshot| {
+                let mut spec = UserSpec::current(snapshot, id);
+                apply_disabled_state(&mut spec, true);
                 spec.profile.email_verified &= !email_holders.contains(&id);
                 let renamed = UserSpec {
                     name: former_name(&spec.name, id),
@@ -255,11 +255,11 @@ impl<'a> Run<'a> {
     }
 
     /// Creates and renames groups, and returns the entry for each local group ID.
-    async fn group_names<'e>(
+    async fn sync_group_names<'e>(
         &mut self,
         entries: &'e [LdapGroup],
     ) -> Result<BTreeMap<PrincipalId, &'e LdapGroup>, ApiError> {
-        let name = self.name();
+        let name = self.directory_name();
         let mut groups = BTreeMap::new();
         for entry in entries {
             let applied = self
@@ -269,7 +269,7 @@ impl<'a> Run<'a> {
             // A group whose new name cannot be used keeps the old one.
             let id = applied
                 .and_then(|group| group.id())
-                .or_else(|| linked(&snapshot, NameKind::Group, name, &entry.id));
+                .or_else(|| find_linked_principal(&snapshot, NameKind::Group, name, &entry.id));
             if let Some(id) = id {
                 self.by_dn.insert(normalize_dn(&entry.dn), Subject::Group(id));
                 groups.insert(id, entry);
@@ -280,20 +280,20 @@ impl<'a> Run<'a> {
 
     /// Renames each group whose entry is gone and whose name another entry now uses.
     async fn free_group_names(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
-        let name = self.name();
+        let name = self.directory_name();
         let snapshot = self.aegis.authorizer().snapshot();
-        let present: BTreeSet<_> = entries
+        let current_groups: BTreeSet<_> = entries
             .iter()
-            .filter_map(|entry| linked(&snapshot, NameKind::Group, name, &entry.id))
+            .filter_map(|entry| find_linked_principal(&snapshot, NameKind::Group, name, &entry.id))
             .collect();
         for entry in entries {
             let holder = find_group(&snapshot, &entry.name).map(|(id, _)| id);
-            let Some(id) = holder.filter(|id| belongs_to(&snapshot, *id, name) && !present.contains(id))
+            let Some(id) = holder.filter(|id| belongs_to(&snapshot, *id, name) && !current_groups.contains(id))
             else {
                 continue;
             };
-            let step: Step<'_> = &|snapshot| {
-                let mut spec = GroupSpec::of(snapshot, id);
+            let step: SyncStep<'_> = &|snapshot| {
+                let mut spec = GroupSpec::current(snapshot, id);
                 if !spec.name.is_empty() {
                     spec.name = former_name(&spec.name, id);
                 }
@@ -307,15 +307,15 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Resolves the members of an entry. A nested group in `dissolved` is replaced by its own members.
-    fn members(&self, entry: &LdapGroup, dissolved: &HashMap<String, &LdapGroup>) -> BTreeSet<Subject> {
+    /// Resolves the members of an entry. A nested group in `skipped_groups` is replaced by its own members.
+    fn members(&self, entry: &LdapGroup, skipped_groups: &HashMap<String, &LdapGroup>) -> BTreeSet<Subject> {
         let mut members = BTreeSet::new();
-        let mut open = vec![entry];
+        let mut pending = vec![entry];
         let mut seen = BTreeSet::new();
-        while let Some(entry) = open.pop() {
+        while let Some(entry) = pending.pop() {
             for dn in &entry.member_dns {
-                match dissolved.get(dn) {
-                    Some(nested) => open.extend(seen.insert(dn).then_some(*nested)),
+                match skipped_groups.get(dn) {
+                    Some(nested) => pending.extend(seen.insert(dn).then_some(*nested)),
                     None => members.extend(self.by_dn.get(dn).cloned()),
                 }
             }
@@ -335,19 +335,19 @@ impl<'a> Run<'a> {
         members
     }
 
-    async fn groups(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
+    async fn sync_groups(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
         self.free_group_names(entries).await?;
-        let groups = self.group_names(entries).await?;
+        let groups = self.sync_group_names(entries).await?;
         let mut skipped: HashMap<_, _> = entries
             .iter()
             .map(|entry| (normalize_dn(&entry.dn), entry))
             .collect();
         skipped.retain(|dn, _| !self.by_dn.contains_key(dn));
         let snapshot = self.aegis.authorizer().snapshot();
-        let own: Vec<_> = group_ids(snapshot.world())
-            .filter(|id| belongs_to(&snapshot, *id, self.name()))
+        let directory_groups: Vec<_> = group_ids(snapshot.world())
+            .filter(|id| belongs_to(&snapshot, *id, self.directory_name()))
             .collect();
-        for id in own {
+        for id in directory_groups {
             let mut members = groups
                 .get(&id)
                 .map(|entry| self.members(entry, &skipped))
@@ -363,13 +363,13 @@ impl<'a> Run<'a> {
                 {
                     break;
                 }
-                let now = self.aegis.authorizer().snapshot();
-                let old: BTreeSet<_> = GroupSpec::of(&snapshot, id).members.into_iter().collect();
+                let latest_snapshot = self.aegis.authorizer().snapshot();
+                let old_members: BTreeSet<_> = GroupSpec::current(&snapshot, id).members.into_iter().collect();
                 members.retain(|member| {
-                    old.contains(member)
+                    old_members.contains(member)
                         || keeps_new_users
                             && matches!(member, Subject::User(_))
-                            && has_room(now.world(), member, id)
+                            && can_join_group(latest_snapshot.world(), member, id)
                 });
             }
         }
@@ -377,12 +377,12 @@ impl<'a> Run<'a> {
     }
 
     /// Synchronizes one user and their direct group memberships.
-    async fn one_user(
+    async fn sync_single_user(
         &mut self,
         entry: &LdapUser,
         groups: &[LdapGroup],
     ) -> Result<Option<PrincipalId>, ApiError> {
-        let name = self.name();
+        let name = self.directory_name();
         let applied = self
             .apply(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
             .await?;
@@ -390,21 +390,21 @@ impl<'a> Run<'a> {
             tracing::warn!(directory = name, skipped = ?self.report.skipped, "a directory's user cannot be created");
             return Ok(None);
         };
-        let mut found = groups.to_vec();
+        let mut pending = groups.to_vec();
         let mut groups = BTreeSet::new();
         let mut seen = BTreeSet::new();
         // As in a full synchronization, the members of a skipped group are members of its parents.
-        while let Some(group) = found.pop() {
+        while let Some(group) = pending.pop() {
             if !seen.insert(group.id.clone()) {
                 continue;
             }
-            match self.group_names(std::slice::from_ref(&group)).await?.pop_first() {
+            match self.sync_group_names(std::slice::from_ref(&group)).await?.pop_first() {
                 Some((id, _)) => {
                     groups.insert(id);
                 }
                 None => {
                     let record = &self.directory.record;
-                    found.extend(
+                    pending.extend(
                         Connection::open(&record.server)
                             .await?
                             .groups_with(record, &group.dn, "")
@@ -414,15 +414,15 @@ impl<'a> Run<'a> {
             }
         }
         let snapshot = self.aegis.authorizer().snapshot();
-        let mut own = direct_groups(snapshot.world(), &Subject::User(user));
-        own.extend(&groups);
-        own.retain(|id| belongs_to(&snapshot, *id, name));
-        for id in own {
-            let wanted = BTreeMap::from([(id, groups.contains(&id))]);
-            let step: Step<'_> = &|snapshot| {
+        let mut affected_groups = direct_groups(snapshot.world(), &Subject::User(user));
+        affected_groups.extend(&groups);
+        affected_groups.retain(|id| belongs_to(&snapshot, *id, name));
+        for id in affected_groups {
+            let memberships = BTreeMap::from([(id, groups.contains(&id))]);
+            let step: SyncStep<'_> = &|snapshot| {
                 Ok((
                     Subject::Group(id),
-                    Commit::default().set_memberships(snapshot, user, &wanted)?,
+                    Commit::default().set_memberships(snapshot, user, &memberships)?,
                 ))
             };
             self.apply(&entry.dn, step).await?;
@@ -438,9 +438,9 @@ impl Aegis {
     async fn apply_step(
         &self,
         directory: &str,
-        by: &Acting,
+        actor: &AuditActor,
         (key, revision): (String, i64),
-        step: Step<'_>,
+        step: SyncStep<'_>,
     ) -> Result<(Subject, bool), ApiError> {
         // Yield now and then, so that thousands of unchanged entries do not block the executor thread.
         tokio::task::coop::consume_budget().await;
@@ -448,7 +448,7 @@ impl Aegis {
         if commit.is_empty() {
             return Ok((subject, false));
         }
-        let changed = self.mutate_as(by, |snapshot| {
+        let mutation = self.mutate_as(actor, |snapshot| {
             let (subject, commit) = step(snapshot)?;
             Ok(Plan {
                 target: subject.to_string(),
@@ -458,7 +458,7 @@ impl Aegis {
                 detail: directory.to_owned(),
             })
         });
-        Ok((changed.await?.value, true))
+        Ok((mutation.await?.value, true))
     }
 
     /// Runs a full synchronization and stores its report.
@@ -466,7 +466,7 @@ impl Aegis {
         &self,
         directory: &StoredDirectory,
     ) -> Result<DirectorySyncRecord, ApiError> {
-        let mut run = Run::new(self, directory);
+        let mut run = SyncRun::new(self, directory);
         let started_ms = now_ms();
         let record = &directory.record;
         let outcome = async {
@@ -474,8 +474,8 @@ impl Aegis {
             run.report.users = users.len();
             run.report.groups = groups.len();
             self.catch_up().await?;
-            run.users(&users).await?;
-            run.groups(&groups).await
+            run.sync_users(&users).await?;
+            run.sync_groups(&groups).await
         }
         .await;
         let report = DirectorySyncRecord {
@@ -530,22 +530,22 @@ impl Aegis {
     pub(in crate::app) async fn verify_at_directory(
         &self,
         directories: &[StoredDirectory],
-        known: Option<PrincipalId>,
-        typed: &str,
+        existing_user: Option<PrincipalId>,
+        login_name: &str,
         password: &str,
     ) -> Result<Option<PrincipalId>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let mut failure = None;
-        let name = known.and_then(|id| snapshot.name_of(id)).unwrap_or(typed);
+        let name = existing_user.and_then(|id| snapshot.name_of(id)).unwrap_or(login_name);
         if name.trim().is_empty() || name.len() > iam_authn::names::MAX_LENGTH {
             return Ok(None);
         }
         for directory in directories {
             let record = &directory.record;
-            if known.is_some_and(|id| !belongs_to(&snapshot, id, record.name.as_str())) {
+            if existing_user.is_some_and(|id| !belongs_to(&snapshot, id, record.name.as_str())) {
                 continue;
             }
-            let verified = async {
+            let attempt = async {
                 let mut connection = Connection::open(&record.server).await?;
                 let Some(entry) = connection.find_user(record, name).await? else {
                     return Ok(None);
@@ -555,17 +555,17 @@ impl Aegis {
                 let bind = connection.bind(&entry.dn, password).await?;
                 Ok::<_, ApiError>(Some((bind, entry, groups)))
             };
-            match verified.await {
-                Ok(Some((Bind::MustChange, ..))) => {
+            match attempt.await {
+                Ok(Some((BindResult::MustChange, ..))) => {
                     let error = ApiError::new(ErrorKind::Unauthenticated, "your password must be changed");
                     return Err(error.hint("change it in your organisation's directory, then sign in again"));
                 }
-                Ok(Some((Bind::Accepted, entry, groups))) => {
-                    let user = Run::new(self, directory).one_user(&entry, &groups).await?;
+                Ok(Some((BindResult::Accepted, entry, groups))) => {
+                    let user = SyncRun::new(self, directory).sync_single_user(&entry, &groups).await?;
                     // Reject the sign-in if the name now belongs to a different entry.
-                    return Ok(user.filter(|user| known.is_none_or(|known| known == *user)));
+                    return Ok(user.filter(|user| existing_user.is_none_or(|existing_user| existing_user == *user)));
                 }
-                Ok(None | Some((Bind::Refused, ..))) => {}
+                Ok(None | Some((BindResult::Refused, ..))) => {}
                 Err(error) => {
                     tracing::warn!(directory = %record.name, error = error.message, "cannot check a password at the directory");
                     failure = Some(
@@ -580,14 +580,14 @@ impl Aegis {
 
     /// Disables the users of a deleted directory, and makes them and its groups local. Returns the number of
     /// users and groups.
-    pub(super) async fn detach_all(&self, directory: &str, by: &Acting) -> Result<usize, ApiError> {
+    pub(super) async fn detach_all(&self, directory: &str, actor: &AuditActor) -> Result<usize, ApiError> {
         self.catch_up().await?;
         let snapshot = self.authorizer().snapshot();
-        let all = user_ids(&snapshot).chain(group_ids(snapshot.world()));
-        let own: Vec<_> = all.filter(|id| belongs_to(&snapshot, *id, directory)).collect();
-        for &id in &own {
-            let step: Step<'_> = &|snapshot| {
-                let mut spec = UserSpec::of(snapshot, id);
+        let principals = user_ids(&snapshot).chain(group_ids(snapshot.world()));
+        let directory_principals: Vec<_> = principals.filter(|id| belongs_to(&snapshot, *id, directory)).collect();
+        for &id in &directory_principals {
+            let step: SyncStep<'_> = &|snapshot| {
+                let mut spec = UserSpec::current(snapshot, id);
                 spec.profile.directory = None;
                 if snapshot.world().principal(id).is_none() {
                     return Ok((
@@ -595,16 +595,16 @@ impl Aegis {
                         Commit::default().put_profile(snapshot, id, spec.profile)?,
                     ));
                 }
-                follow_status(&mut spec, true);
+                apply_disabled_state(&mut spec, true);
                 Ok((
                     Subject::User(id),
                     Commit::default().put_user(snapshot, id, &spec)?.0,
                 ))
             };
-            self.apply_step(directory, by, (format!("{DIRECTORIES}{directory}"), 0), step)
+            self.apply_step(directory, actor, (format!("{DIRECTORIES}{directory}"), 0), step)
                 .await?;
         }
-        Ok(own.len())
+        Ok(directory_principals.len())
     }
 }
 
@@ -615,11 +615,11 @@ mod tests {
     #[test]
     fn a_directory_enables_only_the_users_that_it_disabled() {
         for is_disabled_locally in [true, false] {
-            let mut spec = UserSpec::of(&Snapshot::empty(), fresh_id());
+            let mut spec = UserSpec::current(&Snapshot::empty(), fresh_id());
             spec.disabled = is_disabled_locally;
-            follow_status(&mut spec, true);
+            apply_disabled_state(&mut spec, true);
             assert!(spec.disabled);
-            follow_status(&mut spec, false);
+            apply_disabled_state(&mut spec, false);
             assert_eq!(spec.disabled, is_disabled_locally);
         }
     }
@@ -635,9 +635,9 @@ mod tests {
         snapshot.apply(&iam_client::records::profile_key(id), Some(profile));
         assert!(belongs_to(&snapshot, id, "corp"));
         assert!(!belongs_to(&snapshot, id, "lab"));
-        assert_eq!(linked(&snapshot, NameKind::User, "corp", "entry"), Some(id));
-        assert_eq!(linked(&snapshot, NameKind::User, "lab", "entry"), None);
-        assert_eq!(linked(&snapshot, NameKind::User, "corp", "other"), None);
-        assert_eq!(linked(&snapshot, NameKind::Group, "corp", "entry"), None);
+        assert_eq!(find_linked_principal(&snapshot, NameKind::User, "corp", "entry"), Some(id));
+        assert_eq!(find_linked_principal(&snapshot, NameKind::User, "lab", "entry"), None);
+        assert_eq!(find_linked_principal(&snapshot, NameKind::User, "corp", "other"), None);
+        assert_eq!(find_linked_principal(&snapshot, NameKind::Group, "corp", "entry"), None);
     }
 }

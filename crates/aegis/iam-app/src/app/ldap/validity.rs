@@ -24,24 +24,24 @@ const DAY_S: u64 = 24 * 3600;
 /// The password stamp of an account that must set a new password at the next sign-in.
 const MUST_CHANGE: u64 = 0;
 
-fn number(entry: &SearchEntry, attribute: &str) -> Option<u64> {
+fn number_attribute(entry: &SearchEntry, attribute: &str) -> Option<u64> {
     values(entry, attribute).first()?.parse().ok()
 }
 
 /// Converts a textual UTC time to a stamp: the number `YYYYMMDDhhmmss`.
-fn digits(time: &str) -> Option<u64> {
+fn parse_stamp(time: &str) -> Option<u64> {
     let digits: String = time.chars().filter(char::is_ascii_digit).collect();
     format!("{digits:0<14.14}").parse().ok()
 }
 
-fn stamp(unix_s: u64) -> u64 {
+fn stamp_from_unix(unix_s: u64) -> u64 {
     rfc3339(Duration::from_secs(unix_s))
-        .and_then(|time| digits(&time))
+        .and_then(|time| parse_stamp(&time))
         .unwrap_or(0)
 }
 
-fn time(entry: &SearchEntry, attribute: &str) -> Option<u64> {
-    digits(values(entry, attribute).first()?)
+fn stamp_attribute(entry: &SearchEntry, attribute: &str) -> Option<u64> {
+    parse_stamp(values(entry, attribute).first()?)
 }
 
 /// Returns whether a Windows FILETIME has passed. Zero means "never".
@@ -50,16 +50,16 @@ pub(in crate::app) fn is_past_filetime(time: u64, now_s: u64) -> bool {
 }
 
 pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
-    let now = stamp(now_s);
-    let ends = [
-        (number(entry, "shadowExpire"), now_s / DAY_S),
-        (time(entry, "pwdEndTime"), now),
-        (time(entry, "krbPrincipalExpiration"), now),
+    let now = stamp_from_unix(now_s);
+    let expiries = [
+        (number_attribute(entry, "shadowExpire"), now_s / DAY_S),
+        (stamp_attribute(entry, "pwdEndTime"), now),
+        (stamp_attribute(entry, "krbPrincipalExpiration"), now),
     ];
     // An expiry of zero means "never".
-    ends.into_iter()
+    expiries.into_iter()
         .any(|(end, now)| end.is_some_and(|end| (1..=now).contains(&end)))
-        || number(entry, "accountExpires").is_some_and(|end| is_past_filetime(end, now_s))
+        || number_attribute(entry, "accountExpires").is_some_and(|end| is_past_filetime(end, now_s))
 }
 
 /// Returns the time at which the password was last set, as `YYYYMMDDhhmmss`.
@@ -67,30 +67,30 @@ pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
     let from_filetime = |time: u64| {
         (time / FILETIME_PER_S)
             .checked_sub(FILETIME_UNIX_EPOCH_S)
-            .map_or(MUST_CHANGE, stamp)
+            .map_or(MUST_CHANGE, stamp_from_unix)
     };
     let from_days = |days: u64| {
         if days == 0 {
             MUST_CHANGE
         } else {
-            stamp(days.saturating_mul(DAY_S))
+            stamp_from_unix(days.saturating_mul(DAY_S))
         }
     };
-    number(entry, "pwdLastSet")
+    number_attribute(entry, "pwdLastSet")
         .map(from_filetime)
-        .or_else(|| time(entry, "pwdChangedTime"))
-        .or_else(|| time(entry, "krbLastPwdChange"))
-        .or_else(|| number(entry, "shadowLastChange").map(from_days))
+        .or_else(|| stamp_attribute(entry, "pwdChangedTime"))
+        .or_else(|| stamp_attribute(entry, "krbLastPwdChange"))
+        .or_else(|| number_attribute(entry, "shadowLastChange").map(from_days))
 }
 
 /// Updates the stored password stamp, and returns whether the password has changed. An older stamp is not a
 /// change: it comes from a lagging replica, or the attribute was unreadable at first and the current time was
 /// stored instead.
-pub(super) fn follow_password(stored: &mut Option<u64>, read: Option<u64>, now_s: u64) -> bool {
-    let known = *stored.get_or_insert_with(|| read.unwrap_or_else(|| stamp(now_s)));
-    let has_changed = read.is_some_and(|read| read > known || read == MUST_CHANGE && known != MUST_CHANGE);
+pub(super) fn update_password_stamp(stored: &mut Option<u64>, observed: Option<u64>, now_s: u64) -> bool {
+    let previous = *stored.get_or_insert_with(|| observed.unwrap_or_else(|| stamp_from_unix(now_s)));
+    let has_changed = observed.is_some_and(|observed| observed > previous || observed == MUST_CHANGE && previous != MUST_CHANGE);
     if has_changed {
-        *stored = read;
+        *stored = observed;
     }
     has_changed
 }

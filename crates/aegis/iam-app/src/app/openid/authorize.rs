@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::client_settings::AccessError;
 use super::origins::origin_of;
 use super::{Browser, Client, Scopes};
-use crate::app::{Aegis, Caller, ms, now_ms, random};
+use crate::app::{Aegis, Caller, duration_ms, now_ms, random_bytes};
 use crate::store::openid_records::{ClientRecord, CodeRecord, ConsentsRecord, code_key, consents_key};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
@@ -22,9 +22,9 @@ use crate::store::{Commit, StoreError};
 /// RFC 6749 section 4.1.2 recommends at most ten minutes.
 const CODE_LIFETIME: Duration = Duration::from_secs(60);
 /// Maximum length of `state` and `nonce`.
-const MAX_TEXT: usize = 2048;
+const MAX_PARAMETER_BYTES: usize = 2048;
 /// Attempts to store a consent when it conflicts with concurrent consents of the same user.
-const MAX_TRIES: u32 = 4;
+const MAX_CONSENT_ATTEMPTS: u32 = 4;
 /// Maximum number of consents stored per user. Above it, the consent for the oldest client is dropped, and
 /// the user is asked again.
 const MAX_CONSENTS: usize = 1000;
@@ -70,9 +70,9 @@ pub struct AuthorizationRequest {
 
 /// What the browser must do next in an authorization request.
 #[derive(Clone, Debug)]
-pub enum Next {
+pub enum AuthorizationOutcome {
     /// Redirect the browser to this URL.
-    Go(String),
+    Redirect(String),
     /// Make the browser post the response to the client (OAuth 2.0 Form Post Response Mode).
     Post {
         /// The redirect URI.
@@ -100,32 +100,32 @@ pub enum Next {
 
 /// How far the user has progressed with an authorization request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub enum AuthorizationStage {
     /// The request has just arrived.
-    Begun,
+    Started,
     /// The user has just signed in for this request.
     SignedIn,
     /// The user has given consent.
-    Agreed,
+    ConsentGiven,
     /// The user has denied consent.
-    Refused,
+    ConsentDenied,
 }
 
 /// The `error` and `error_description` of an error response to the client (RFC 6749 section 4.1.2.1).
-struct Refusal(&'static str, &'static str);
+struct AuthorizationError(&'static str, &'static str);
 
 /// A request whose client and redirect URI are registered, so that it is safe to redirect to that URI.
-struct Known<'a> {
+struct ResolvedRequest<'a> {
     request: &'a AuthorizationRequest,
     client: Client,
 }
 
-impl Known<'_> {
-    fn prompts(&self, what: &str) -> bool {
+impl ResolvedRequest<'_> {
+    fn has_prompt(&self, value: &str) -> bool {
         self.request
             .prompt
             .as_deref()
-            .is_some_and(|prompt| prompt.split(' ').any(|word| word == what))
+            .is_some_and(|prompt| prompt.split(' ').any(|word| word == value))
     }
 
     fn posts_response(&self) -> bool {
@@ -138,7 +138,7 @@ impl Known<'_> {
             self.request
                 .acr_values
                 .iter()
-                .any(|all| all.split(' ').any(|one| one == acr))
+                .any(|values| values.split(' ').any(|value| value == acr))
         };
         accepts("2") && !accepts("1")
     }
@@ -146,49 +146,49 @@ impl Known<'_> {
     /// Returns whether the signed-in user matches `id_token_hint`, if there is one. The hint only narrows who
     /// can complete the request, so its signature is not checked, which also keeps it usable after key
     /// rotations.
-    fn is_for(&self, browser: &Browser) -> bool {
+    fn matches_id_token_hint(&self, browser: &Browser) -> bool {
         let hint = self.request.id_token_hint.as_deref();
         hint.is_none_or(|hint| claimed_client(hint) == Some(browser.principal.to_string()))
     }
 
     /// Returns the PKCE challenge, or an empty string if the client is allowed to omit it and did (RFC 9700
     /// section 2.1.1).
-    fn challenge(&self) -> Result<&str, Refusal> {
+    fn challenge(&self) -> Result<&str, AuthorizationError> {
         let challenge = &self.request.code_challenge;
         let method = &self.request.code_challenge_method;
         if challenge.is_none() && method.is_none() && !self.client.options.require_pkce {
             return Ok("");
         }
         if method.as_deref() != Some(pkce::METHOD) {
-            return Err(Refusal(
+            return Err(AuthorizationError(
                 "invalid_request",
                 "PKCE is required, with code_challenge_method=S256",
             ));
         }
         let challenge = challenge.as_deref().filter(|text| pkce::is_challenge(text));
-        challenge.ok_or(Refusal(
+        challenge.ok_or(AuthorizationError(
             "invalid_request",
             "the code_challenge is not a valid S256 challenge",
         ))
     }
 
     /// Validates the remaining parameters and returns the PKCE challenge.
-    fn check(&self) -> Result<&str, Refusal> {
+    fn check(&self) -> Result<&str, AuthorizationError> {
         let request = self.request;
         if request.request.is_some() {
-            return Err(Refusal(
+            return Err(AuthorizationError(
                 "request_not_supported",
                 "request objects are not supported",
             ));
         }
         if request.request_uri.is_some() {
-            return Err(Refusal(
+            return Err(AuthorizationError(
                 "request_uri_not_supported",
                 "request objects are not supported",
             ));
         }
         if request.response_type != "code" {
-            return Err(Refusal(
+            return Err(AuthorizationError(
                 "unsupported_response_type",
                 "the only response_type is `code`",
             ));
@@ -199,24 +199,24 @@ impl Known<'_> {
             .is_some_and(|mode| mode != "query")
             && !self.posts_response()
         {
-            return Err(Refusal(
+            return Err(AuthorizationError(
                 "invalid_request",
                 "the response_mode must be `query`, or `form_post` with an http(s) redirect URI",
             ));
         }
-        let long = |text: &Option<String>| text.as_ref().is_some_and(|text| text.len() > MAX_TEXT);
-        if long(&request.nonce) {
-            return Err(Refusal("invalid_request", "the nonce is too long"));
+        let is_too_long = |text: &Option<String>| text.as_ref().is_some_and(|text| text.len() > MAX_PARAMETER_BYTES);
+        if is_too_long(&request.nonce) {
+            return Err(AuthorizationError("invalid_request", "the nonce is too long"));
         }
         if request
             .id_token_hint
             .as_deref()
             .is_some_and(|hint| claimed_client(hint).is_none())
         {
-            return Err(Refusal("invalid_request", "the id_token_hint is not an ID token"));
+            return Err(AuthorizationError("invalid_request", "the id_token_hint is not an ID token"));
         }
-        if self.prompts("none") && request.prompt.as_deref() != Some("none") {
-            return Err(Refusal(
+        if self.has_prompt("none") && request.prompt.as_deref() != Some("none") {
+            return Err(AuthorizationError(
                 "invalid_request",
                 "prompt=none cannot be combined with other values",
             ));
@@ -226,14 +226,14 @@ impl Known<'_> {
 
     /// Builds the response to the client. It includes `iss`, so that the client can check which server
     /// responded (RFC 9207).
-    fn back(&self, issuer: &str, answer: &[(&'static str, &str)]) -> Next {
-        let mut parameters = answer.to_vec();
+    fn respond(&self, issuer: &str, response: &[(&'static str, &str)]) -> AuthorizationOutcome {
+        let mut parameters = response.to_vec();
         if let Some(state) = &self.request.state {
             parameters.push(("state", state));
         }
         parameters.push(("iss", issuer));
         if self.posts_response() {
-            return Next::Post {
+            return AuthorizationOutcome::Post {
                 action: self.request.redirect_uri.clone(),
                 fields: parameters
                     .iter()
@@ -241,20 +241,20 @@ impl Known<'_> {
                     .collect(),
             };
         }
-        Next::Go(redirect::with_parameters(&self.request.redirect_uri, &parameters))
+        AuthorizationOutcome::Redirect(redirect::with_parameters(&self.request.redirect_uri, &parameters))
     }
 
-    fn refuse(&self, issuer: &str, refusal: &Refusal) -> Next {
-        let Refusal(error, description) = refusal;
-        self.back(issuer, &[("error", error), ("error_description", description)])
+    fn respond_with_error(&self, issuer: &str, failure: &AuthorizationError) -> AuthorizationOutcome {
+        let AuthorizationError(error, description) = failure;
+        self.respond(issuer, &[("error", error), ("error_description", description)])
     }
 }
 
 impl Aegis {
     /// Looks up the client and checks the redirect URI. Errors here must not redirect the browser, because
     /// the URI is not trusted yet.
-    async fn known<'a>(&self, request: &'a AuthorizationRequest) -> Result<Known<'a>, ApiError> {
-        let wrong = |message: &str| {
+    async fn resolve_authorization_request<'a>(&self, request: &'a AuthorizationRequest) -> Result<ResolvedRequest<'a>, ApiError> {
+        let invalid_request = |message: &str| {
             ApiError::new(ErrorKind::InvalidArgument, message)
                 .hint("the application's administrator can check its settings with `hearth iam client show`")
         };
@@ -262,19 +262,19 @@ impl Aegis {
             .load_client(&request.client_id)
             .await?
             .filter(|client| client.id() == request.client_id)
-            .ok_or_else(|| wrong("the application that sent you here is not registered"))?;
+            .ok_or_else(|| invalid_request("the application that sent you here is not registered"))?;
         let uris = &client.record.redirect_uris;
         if client.callback().as_ref() != Some(&request.redirect_uri)
             && !uris
                 .iter()
                 .any(|uri| redirect::matches(uri, &request.redirect_uri))
         {
-            return Err(wrong("the redirect URI is not registered for this application"));
+            return Err(invalid_request("the redirect URI is not registered for this application"));
         }
-        if request.state.as_ref().is_some_and(|state| state.len() > MAX_TEXT) {
-            return Err(wrong("the application's `state` parameter is too long"));
+        if request.state.as_ref().is_some_and(|state| state.len() > MAX_PARAMETER_BYTES) {
+            return Err(invalid_request("the application's `state` parameter is too long"));
         }
-        Ok(Known { request, client })
+        Ok(ResolvedRequest { request, client })
     }
 
     /// Advances an authorization request and returns what the browser must do next.
@@ -285,98 +285,98 @@ impl Aegis {
         &self,
         request: &AuthorizationRequest,
         browser: Option<&Browser>,
-        step: Step,
+        stage: AuthorizationStage,
         caller: &Caller,
-    ) -> Result<Next, ApiError> {
-        let known = self.known(request).await?;
+    ) -> Result<AuthorizationOutcome, ApiError> {
+        let resolved = self.resolve_authorization_request(request).await?;
         let issuer = self.issuer();
-        let challenge = match known.check() {
+        let challenge = match resolved.check() {
             Ok(challenge) => challenge,
-            Err(refusal) => return Ok(known.refuse(issuer, &refusal)),
+            Err(failure) => return Ok(resolved.respond_with_error(issuer, &failure)),
         };
-        if step == Step::Refused {
-            return Ok(known.refuse(issuer, &Refusal("access_denied", "the user denied the request")));
+        if stage == AuthorizationStage::ConsentDenied {
+            return Ok(resolved.respond_with_error(issuer, &AuthorizationError("access_denied", "the user denied the request")));
         }
-        let client = &known.client;
-        let silent = known.prompts("none");
-        let login_required = |why| known.refuse(issuer, &Refusal("login_required", why));
-        let sign_in = |why| {
+        let client = &resolved.client;
+        let silent = resolved.has_prompt("none");
+        let login_required = |reason| resolved.respond_with_error(issuer, &AuthorizationError("login_required", reason));
+        let sign_in = |reason| {
             let client = client.id().to_owned();
             if silent {
-                login_required(why)
+                login_required(reason)
             } else {
-                Next::SignIn { client }
+                AuthorizationOutcome::SignIn { client }
             }
         };
-        let forced = known.prompts("login") || known.prompts("select_account") || request.max_age == Some(0);
+        let forces_sign_in = resolved.has_prompt("login") || resolved.has_prompt("select_account") || request.max_age == Some(0);
         let is_recent = |browser: &&Browser| {
             let age = (now_ms() / 1000).saturating_sub(browser.proof.at_s);
-            step >= Step::SignedIn || !forced && request.max_age.is_none_or(|most| age <= most)
+            stage >= AuthorizationStage::SignedIn || !forces_sign_in && request.max_age.is_none_or(|max_age| age <= max_age)
         };
         let Some(browser) = browser.filter(is_recent) else {
             return Ok(sign_in("the user is not signed in"));
         };
-        if !known.is_for(browser) {
-            let why = "another user is signed in than the one in id_token_hint";
-            return Ok(if step == Step::Begun {
-                sign_in(why)
+        if !resolved.matches_id_token_hint(browser) {
+            let reason = "another user is signed in than the one in id_token_hint";
+            return Ok(if stage == AuthorizationStage::Started {
+                sign_in(reason)
             } else {
-                login_required(why)
+                login_required(reason)
             });
         }
-        let admitted = client.admits(&self.authorizer().snapshot(), browser.principal, &browser.proof);
-        if admitted == Err(AccessError::NotInGroup) {
+        let access = client.check_access(&self.authorizer().snapshot(), browser.principal, &browser.proof);
+        if access == Err(AccessError::NotInGroup) {
             tracing::info!(user = %browser.name(), client = %client.record.name, "the user is not in an allowed group");
-            let why = "the user is not in a group that may use this application";
-            return Ok(known.refuse(issuer, &Refusal("access_denied", why)));
+            let reason = "the user is not in a group that may use this application";
+            return Ok(resolved.respond_with_error(issuer, &AuthorizationError("access_denied", reason)));
         }
-        if admitted.is_err() || known.requests_mfa() && !browser.proof.is_mfa() {
-            return Ok(match step {
-                Step::SignedIn => Next::SetUpFactor,
+        if access.is_err() || resolved.requests_mfa() && !browser.proof.is_mfa() {
+            return Ok(match stage {
+                AuthorizationStage::SignedIn => AuthorizationOutcome::SetUpFactor,
                 _ => sign_in("the application requires two-factor authentication"),
             });
         }
         let scopes = client.scopes(&request.scope);
-        let is_given =
+        let has_consent =
             client.options.first_party || self.has_consented(browser, &client.record, scopes).await?;
-        if step == Step::Agreed {
-            self.remember_consent(browser, &client.record, scopes, caller)
+        if stage == AuthorizationStage::ConsentGiven {
+            self.store_consent(browser, &client.record, scopes, caller)
                 .await?;
-        } else if !is_given || known.prompts("consent") {
+        } else if !has_consent || resolved.has_prompt("consent") {
             return Ok(if silent {
-                known.refuse(
+                resolved.respond_with_error(
                     issuer,
-                    &Refusal("consent_required", "the user has not given consent"),
+                    &AuthorizationError("consent_required", "the user has not given consent"),
                 )
             } else {
-                Next::Consent {
+                AuthorizationOutcome::Consent {
                     client: client.id().to_owned(),
                     redirect_uri: request.redirect_uri.clone(),
                     scopes,
                 }
             });
         }
-        let code = self.make_code(&known, browser, challenge, scopes).await?;
-        Ok(known.back(issuer, &[("code", &code)]))
+        let code = self.issue_authorization_code(&resolved, browser, challenge, scopes).await?;
+        Ok(resolved.respond(issuer, &[("code", &code)]))
     }
 
-    async fn make_code(
+    async fn issue_authorization_code(
         &self,
-        known: &Known<'_>,
+        resolved: &ResolvedRequest<'_>,
         browser: &Browser,
         challenge: &str,
         scopes: Scopes,
     ) -> Result<String, ApiError> {
         let handle = Uuid::now_v7().to_string();
-        let code = Secret::new(SecretKind::AuthorizationCode, &handle, &random()?);
+        let code = Secret::new(SecretKind::AuthorizationCode, &handle, &random_bytes()?);
         let record = CodeRecord {
             v: VERSION,
             code: code.hash(),
-            grant: browser.grant(&known.client, scopes.to_string()),
-            redirect_uri: known.request.redirect_uri.clone(),
+            grant: browser.grant(&resolved.client, scopes.to_string()),
+            redirect_uri: resolved.request.redirect_uri.clone(),
             challenge: challenge.to_owned(),
-            nonce: known.request.nonce.clone(),
-            end_ms: now_ms() + ms(CODE_LIFETIME),
+            nonce: resolved.request.nonce.clone(),
+            end_ms: now_ms() + duration_ms(CODE_LIFETIME),
             chain: None,
         };
         let key = code_key(&handle);
@@ -396,11 +396,11 @@ impl Aegis {
             return Ok(false);
         };
         let record: ConsentsRecord = stored.read()?;
-        let given = record.programs.get(&client.id);
-        Ok(given.is_some_and(|given| Scopes::parse(given).covers(scopes)))
+        let consented_scopes = record.scopes_by_client.get(&client.id);
+        Ok(consented_scopes.is_some_and(|consented_scopes| Scopes::parse(consented_scopes).covers(scopes)))
     }
 
-    async fn remember_consent(
+    async fn store_consent(
         &self,
         browser: &Browser,
         client: &ClientRecord,
@@ -408,27 +408,27 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let key = consents_key(browser.principal);
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let mut retry = Retry::with_limit(MAX_CONSENT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let stored = self.store().get(&key).await?;
-            let at = stored.as_ref().map_or(0, |stored| stored.mod_revision);
+            let revision = stored.as_ref().map_or(0, |stored| stored.mod_revision);
             let mut record: ConsentsRecord = stored
                 .map(|stored| stored.read())
                 .transpose()?
                 .unwrap_or_default();
             record.v = VERSION;
-            let given = record.programs.entry(client.id).or_default();
-            let before = Scopes::parse(given);
-            if before.covers(scopes) {
+            let consented_scopes = record.scopes_by_client.entry(client.id).or_default();
+            let previous = Scopes::parse(consented_scopes);
+            if previous.covers(scopes) {
                 return Ok(());
             }
-            *given = before.and(scopes).to_string();
+            *consented_scopes = previous.union(scopes).to_string();
             let target = format!("client/{}", client.id);
-            let detail = format!("{}: {given}", client.name);
-            if record.programs.len() > MAX_CONSENTS {
-                record.programs.pop_first();
+            let detail = format!("{}: {consented_scopes}", client.name);
+            if record.scopes_by_client.len() > MAX_CONSENTS {
+                record.scopes_by_client.pop_first();
             }
-            let commit = Commit::default().guard(&key, at).put(&key, &record);
+            let commit = Commit::default().guard(&key, revision).put(&key, &record);
             let commit = commit.audit(&browser.acting(caller), "client.consent", &target, &detail);
             match self.commit(commit).await {
                 Ok(_) => return Ok(()),

@@ -14,14 +14,14 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use super::Client;
-use crate::app::{Aegis, ms, now_ms};
+use crate::app::{Aegis, duration_ms, now_ms};
 use crate::store::openid_records::{BROWSERS, BrowserRecord, LOGOUTS, LogoutRecord, browser_key, logout_key};
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 
 const SCAN_PERIOD: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after the first attempt. It doubles with each further attempt.
-const FIRST_RETRY: Duration = Duration::from_secs(15);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// With the backoff, these attempts span about two hours.
 const MAX_ATTEMPTS: u32 = 10;
 /// Maximum number of deliveries per scan; the next scan sends the rest.
@@ -74,7 +74,7 @@ impl Aegis {
         if deliveries.is_empty() {
             return Ok(0);
         }
-        let http = crate::app::federation::http_client().timeout(TIMEOUT).build();
+        let http = crate::app::federation::http_client().timeout(REQUEST_TIMEOUT).build();
         let http = http.map_err(|error| ApiError::internal("preparing logout requests", error))?;
         let mut requests = JoinSet::new();
         for delivery in deliveries {
@@ -118,7 +118,7 @@ impl Aegis {
         // Read after the records, so that a session, user or client that seems to be missing is really gone.
         self.catch_up().await?;
         let sessions = self.store().list(BROWSERS).await?;
-        let sessions: HashMap<&str, &Stored> = sessions.iter().map(|one| (one.key.as_str(), one)).collect();
+        let sessions: HashMap<&str, &StoredEntry> = sessions.iter().map(|stored_session| (stored_session.key.as_str(), stored_session)).collect();
         let clients = self.all_clients().await?;
         let clients: HashMap<Uuid, &Client> =
             clients.iter().map(|client| (client.record.id, client)).collect();
@@ -128,7 +128,7 @@ impl Aegis {
             let mut record = stored.read::<LogoutRecord>()?;
             let revision = stored.mod_revision;
             let session = sessions.get(browser_key(&record.grant.browser).as_str());
-            let session = session.map(|one| one.read::<BrowserRecord>()).transpose()?;
+            let session = session.map(|stored_session| stored_session.read::<BrowserRecord>()).transpose()?;
             let end_ms = session
                 .as_ref()
                 .map_or(record.session_end_ms, |session| session.end_ms);
@@ -141,7 +141,7 @@ impl Aegis {
                 self.replace_logout(&record, revision, None).await?;
                 continue;
             };
-            if !record.ended && session.is_some() && self.is_granted(client, &record.grant)? {
+            if !record.ended && session.is_some() && self.is_grant_valid(client, &record.grant)? {
                 if std::mem::replace(&mut record.session_end_ms, end_ms) != end_ms {
                     self.replace_logout(&record, revision, Some(&record)).await?;
                 }
@@ -151,7 +151,7 @@ impl Aegis {
             } else if now >= record.retry_ms {
                 let token = self.logout_token(client, &record).await?;
                 // Claim the delivery before sending it, so that no other replica sends it at the same time.
-                record.retry_ms = now + (ms(FIRST_RETRY) << record.attempts.min(MAX_ATTEMPTS));
+                record.retry_ms = now + (duration_ms(INITIAL_RETRY_DELAY) << record.attempts.min(MAX_ATTEMPTS));
                 record.ended = true;
                 record.attempts = record.attempts + 1;
                 if let Some(revision) = self.replace_logout(&record, revision, Some(&record)).await? {

@@ -14,15 +14,15 @@ use iam_authn::{Secret, SecretKind};
 use iam_authz::{Principal, Subject};
 use uuid::Uuid;
 
-use crate::app::{Acting, Aegis, Caller, ShownPasskey, ms, now_ms, random};
-use crate::store::openid_records::{BrowserRecord, Grant, Proof, browser_key, half_browser_key};
+use crate::app::{AuditActor, Aegis, Caller, PasskeyAssertion, duration_ms, now_ms, random_bytes};
+use crate::store::openid_records::{BrowserRecord, Grant, AuthenticationEvent, browser_key, pending_mfa_browser_key};
 use crate::store::records::VERSION;
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 
-pub(super) const LIFETIME: Duration = Duration::from_secs(12 * 3600);
+pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
 /// How long the user has to present the second factor after the first.
-const HALF_LIFETIME: Duration = Duration::from_secs(5 * 60);
+const PENDING_SESSION_LIFETIME: Duration = Duration::from_secs(5 * 60);
 
 /// A browser session whose cookie has been verified.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub struct Browser {
     pub(super) handle: String,
     pub(in crate::app) principal: PrincipalId,
     pub(in crate::app) epoch: u64,
-    pub(super) proof: Proof,
+    pub(super) proof: AuthenticationEvent,
     name: Name,
     username: String,
     cookie: Secret,
@@ -77,10 +77,10 @@ impl Browser {
     }
 
     /// Returns the user as the actor of an audit event.
-    pub(in crate::app) fn acting(&self, caller: &Caller) -> Acting {
-        Acting {
+    pub(in crate::app) fn acting(&self, caller: &Caller) -> AuditActor {
+        AuditActor {
             credential: "browser".to_owned(),
-            ..Acting::principal(&Subject::User(self.principal), self.name.as_str(), caller)
+            ..AuditActor::principal(&Subject::User(self.principal), self.name.as_str(), caller)
         }
     }
 
@@ -102,7 +102,7 @@ impl Browser {
     }
 
     /// Describes a two-factor sign-in for the audit log.
-    fn and_by(&self, second: &str) -> String {
+    fn describe_two_factors(&self, second: &str) -> String {
         let first = if self.first_method() == "pwd" {
             "password"
         } else {
@@ -119,11 +119,11 @@ impl Browser {
             epoch: self.epoch,
             proof: self.proof.clone(),
             address: caller.origin.address.to_string(),
-            end_ms: now_ms() + ms(lifetime),
+            end_ms: now_ms() + duration_ms(lifetime),
         }
     }
 
-    fn key(&self) -> hmac::Key {
+    fn csrf_key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, self.cookie.reveal().as_bytes())
     }
 
@@ -131,26 +131,26 @@ impl Browser {
     /// another site cannot compute it and it is not valid for any other request.
     #[must_use]
     pub fn form_token(&self, page: &str, content: &str) -> String {
-        let tag = hmac::sign(&self.key(), format!("{page}\n{content}").as_bytes());
+        let tag = hmac::sign(&self.csrf_key(), format!("{page}\n{content}").as_bytes());
         URL_SAFE_NO_PAD.encode(tag)
     }
 
     /// Returns whether `token` is the [`Self::form_token`] for this page and content.
     #[must_use]
-    pub fn made_form(&self, page: &str, content: &str, token: &str) -> bool {
+    pub fn verify_form_token(&self, page: &str, content: &str, token: &str) -> bool {
         let tag = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
-        hmac::verify(&self.key(), format!("{page}\n{content}").as_bytes(), &tag).is_ok()
+        hmac::verify(&self.csrf_key(), format!("{page}\n{content}").as_bytes(), &tag).is_ok()
     }
 }
 
 /// The state of a sign-in after the first factor.
 #[derive(Clone, Debug)]
-pub enum SignedIn {
+pub enum BrowserSignIn {
     /// The user is signed in.
-    Wholly(Browser),
+    Complete(Browser),
     /// A second factor is still required. The cookie is valid only for presenting it, and for a session that
     /// the user already had.
-    Half(Browser),
+    NeedsSecondFactor(Browser),
 }
 
 /// A user who has just authenticated, and the session that the browser had before.
@@ -171,7 +171,7 @@ impl Aegis {
     /// # Errors
     /// If the store is unavailable, or the policy snapshot is too stale to decide.
     pub async fn browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
-        let browser = self.browser_at(cookie, browser_key).await?;
+        let browser = self.load_browser(cookie, browser_key).await?;
         Ok(browser.filter(|browser| browser.proof.is_mfa() || !self.requires_mfa(browser.principal)))
     }
 
@@ -179,20 +179,20 @@ impl Aegis {
     ///
     /// # Errors
     /// Same as [`Self::browser`].
-    pub async fn half_browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
-        self.browser_at(cookie, half_browser_key).await
+    pub async fn pending_browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
+        self.load_browser(cookie, pending_mfa_browser_key).await
     }
 
     /// Returns the browser session with this ID, unless it has ended or expired.
     pub(super) async fn browser_session(&self, handle: &str) -> Result<Option<BrowserRecord>, StoreError> {
         let stored = self.store().get(&browser_key(handle)).await?;
-        let record = stored.as_ref().map(Stored::read::<BrowserRecord>).transpose()?;
+        let record = stored.as_ref().map(StoredEntry::read::<BrowserRecord>).transpose()?;
         Ok(record.filter(|record| now_ms() < record.end_ms))
     }
 
     /// Prepares the session of a user who has just authenticated. A live previous session of the same user
     /// continues; any other previous session is ended.
-    async fn authenticated(
+    async fn prepare_session(
         &self,
         (principal, person): (PrincipalId, &Principal),
         methods: &[&str],
@@ -214,18 +214,18 @@ impl Aegis {
                 self.end_browser_session(
                     record.principal,
                     &previous.handle,
-                    &Acting::itself(),
+                    &AuditActor::system(),
                     "replaced by a new session",
                 )
                 .await?;
             }
         }
         let browser = Browser {
-            cookie: Secret::new(SecretKind::Browser, &handle, &random()?),
+            cookie: Secret::new(SecretKind::Browser, &handle, &random_bytes()?),
             handle,
             principal,
             epoch: person.epoch,
-            proof: Proof {
+            proof: AuthenticationEvent {
                 at_s: now_ms() / 1000,
                 methods: methods.iter().map(|&method| method.to_owned()).collect(),
             },
@@ -243,32 +243,32 @@ impl Aegis {
     pub(in crate::app) async fn start_session(
         &self,
         user: (PrincipalId, &Principal),
-        (methods, how): (&[&str], &str),
+        (methods, audit_detail): (&[&str], &str),
         previous: Option<&Browser>,
         commit: Commit,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
         let Authentication { browser, commit, .. } =
-            self.authenticated(user, methods, previous, commit).await?;
-        let commit = commit.put(browser_key(&browser.handle), &browser.record(LIFETIME, caller));
+            self.prepare_session(user, methods, previous, commit).await?;
+        let commit = commit.put(browser_key(&browser.handle), &browser.record(SESSION_LIFETIME, caller));
         let target = format!("browser/{}", browser.handle);
-        self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, how))
+        self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, audit_detail))
             .await?;
         Ok(browser)
     }
 
-    async fn browser_at(&self, cookie: &str, key: fn(&str) -> String) -> Result<Option<Browser>, ApiError> {
+    async fn load_browser(&self, cookie: &str, key_for_handle: fn(&str) -> String) -> Result<Option<Browser>, ApiError> {
         let Ok(cookie) = Secret::parse(SecretKind::Browser, cookie) else {
             return Ok(None);
         };
-        let Some(stored) = self.store().get(&key(cookie.handle())).await? else {
+        let Some(stored) = self.store().get(&key_for_handle(cookie.handle())).await? else {
             return Ok(None);
         };
         let record: BrowserRecord = stored.read()?;
         if !record.cookie.matches(&cookie.hash()) || now_ms() >= record.end_ms {
             return Ok(None);
         }
-        let person = self.current(record.principal, record.epoch)?;
+        let person = self.active_principal(record.principal, record.epoch)?;
         Ok(person.map(|person| Browser {
             handle: cookie.handle().to_owned(),
             principal: record.principal,
@@ -289,11 +289,11 @@ impl Aegis {
         &self,
         username: &str,
         password: &str,
-        before: Option<&Browser>,
+        previous: Option<&Browser>,
         caller: &Caller,
-    ) -> Result<SignedIn, ApiError> {
+    ) -> Result<BrowserSignIn, ApiError> {
         let (principal, person) = self.verify_password(username, password, caller).await?;
-        self.after_first_factor(principal, &person, ("pwd", "by password"), before, caller)
+        self.after_first_factor(principal, &person, ("pwd", "by password"), previous, caller)
             .await
     }
 
@@ -303,43 +303,43 @@ impl Aegis {
         &self,
         principal: PrincipalId,
         person: &Principal,
-        (method, how): (&str, &str),
-        before: Option<&Browser>,
+        (method, audit_detail): (&str, &str),
+        previous: Option<&Browser>,
         caller: &Caller,
-    ) -> Result<SignedIn, ApiError> {
+    ) -> Result<BrowserSignIn, ApiError> {
         let user = (principal, person);
         let methods = [method];
         if !self.requires_mfa(principal) && !self.has_factor(principal).await? {
-            let started = self.start_session(user, (&methods, how), before, Commit::default(), caller);
-            return Ok(SignedIn::Wholly(started.await?));
+            let started = self.start_session(user, (&methods, audit_detail), previous, Commit::default(), caller);
+            return Ok(BrowserSignIn::Complete(started.await?));
         }
         let Authentication {
-            browser: half,
+            browser: pending,
             mut commit,
             continued,
         } = self
-            .authenticated(user, &methods, before, Commit::default())
+            .prepare_session(user, &methods, previous, Commit::default())
             .await?;
         if let Some(mut session) = continued {
             // The existing session moves to the new cookie, and keeps its earlier authentication until the
             // second factor is presented.
-            session.cookie = half.cookie.hash();
-            commit = commit.put(browser_key(&half.handle), &session);
+            session.cookie = pending.cookie.hash();
+            commit = commit.put(browser_key(&pending.handle), &session);
         }
         let commit = commit.put(
-            half_browser_key(&half.handle),
-            &half.record(HALF_LIFETIME, caller),
+            pending_mfa_browser_key(&pending.handle),
+            &pending.record(PENDING_SESSION_LIFETIME, caller),
         );
         self.store().commit(commit).await?;
-        Ok(SignedIn::Half(half))
+        Ok(BrowserSignIn::NeedsSecondFactor(pending))
     }
 
     /// Creates a pending session for a single-factor session, so that its user can add a second factor. The
     /// cookie stays the same.
     pub async fn step_up(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
-        let record = browser.record(HALF_LIFETIME, caller);
+        let record = browser.record(PENDING_SESSION_LIFETIME, caller);
         self.store()
-            .commit(Commit::default().put(half_browser_key(&browser.handle), &record))
+            .commit(Commit::default().put(pending_mfa_browser_key(&browser.handle), &record))
             .await?;
         Ok(())
     }
@@ -347,20 +347,20 @@ impl Aegis {
     /// Turns a pending session into a full one after the second factor `method`, atomically with `commit`.
     pub(in crate::app) async fn complete_sign_in(
         &self,
-        half: &Browser,
+        pending: &Browser,
         method: &str,
         commit: Commit,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
-        let person = self.current(half.principal, half.epoch)?;
+        let person = self.active_principal(pending.principal, pending.epoch)?;
         let person = person.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
-        let methods = [half.first_method(), method, "mfa"];
-        let how = half.and_by("code");
-        let commit = commit.delete(half_browser_key(&half.handle));
+        let methods = [pending.first_method(), method, "mfa"];
+        let audit_detail = pending.describe_two_factors("code");
+        let commit = commit.delete(pending_mfa_browser_key(&pending.handle));
         self.start_session(
-            (half.principal, &person),
-            (&methods, &how),
-            Some(half),
+            (pending.principal, &person),
+            (&methods, &audit_detail),
+            Some(pending),
             commit,
             caller,
         )
@@ -371,15 +371,15 @@ impl Aegis {
     ///
     /// # Errors
     /// 401 for a wrong code, 412 if the pending session has expired, 429 after too many wrong codes.
-    pub async fn show_factor(&self, cookie: &str, code: &str, caller: &Caller) -> Result<Browser, ApiError> {
-        let half = self.browser_at(cookie, half_browser_key).await?.ok_or_else(|| {
+    pub async fn sign_in_with_code(&self, cookie: &str, code: &str, caller: &Caller) -> Result<Browser, ApiError> {
+        let pending = self.load_browser(cookie, pending_mfa_browser_key).await?.ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
                 "the sign-in has expired; sign in again",
             )
         })?;
-        self.check_factor(half.principal, code, caller).await?;
-        self.complete_sign_in(&half, "otp", Commit::default(), caller)
+        self.check_factor(pending.principal, code, caller).await?;
+        self.complete_sign_in(&pending, "otp", Commit::default(), caller)
             .await
     }
 
@@ -388,39 +388,39 @@ impl Aegis {
     ///
     /// # Errors
     /// 401 if the passkey is rejected, or 429 after too many failures from the same address.
-    pub async fn show_passkey(
+    pub async fn sign_in_with_passkey(
         &self,
-        shown: &ShownPasskey<'_>,
-        half: Option<&str>,
-        before: Option<&Browser>,
+        assertion: &PasskeyAssertion<'_>,
+        pending: Option<&str>,
+        previous: Option<&Browser>,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
-        let half = match half {
-            Some(cookie) => self.browser_at(cookie, half_browser_key).await?,
+        let pending = match pending {
+            Some(cookie) => self.load_browser(cookie, pending_mfa_browser_key).await?,
             None => None,
         };
-        let (principal, mut commit) = self.check_passkey(shown, caller).await?;
+        let (principal, mut commit) = self.check_passkey(assertion, caller).await?;
         let epoch = self
             .authorizer()
             .snapshot()
             .world()
             .principal(principal)
-            .map(|one| one.epoch);
+            .map(|principal_record| principal_record.epoch);
         let person = self
-            .current(principal, epoch.unwrap_or_default())?
+            .active_principal(principal, epoch.unwrap_or_default())?
             .ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "this passkey's account is disabled"))?;
         let mut methods = vec!["pop", "mfa"];
-        let mut how = "by passkey".to_owned();
-        if let Some(half) = &half {
-            commit = commit.delete(half_browser_key(&half.handle));
-            if half.principal == principal {
-                methods.insert(0, half.first_method());
-                how = half.and_by("passkey");
+        let mut audit_detail = "by passkey".to_owned();
+        if let Some(pending) = &pending {
+            commit = commit.delete(pending_mfa_browser_key(&pending.handle));
+            if pending.principal == principal {
+                methods.insert(0, pending.first_method());
+                audit_detail = pending.describe_two_factors("passkey");
             }
         }
-        let started = self.start_session((principal, &person), (&methods, &how), before, commit, caller);
+        let started = self.start_session((principal, &person), (&methods, &audit_detail), previous, commit, caller);
         let browser = started.await?;
-        self.inner.metrics.sign_in(true);
+        self.inner.metrics.record_sign_in(true);
         Ok(browser)
     }
 
@@ -435,16 +435,16 @@ impl Aegis {
         &self,
         user: PrincipalId,
         handle: &str,
-        by: &Acting,
+        actor: &AuditActor,
         detail: &str,
     ) -> Result<(), ApiError> {
         let commit = Commit::default()
             .delete(browser_key(handle))
-            .delete(half_browser_key(handle));
+            .delete(pending_mfa_browser_key(handle));
         self.revoke_session(
             (user, handle),
             commit,
-            by,
+            actor,
             ("browser.sign-out", &format!("browser/{handle}"), detail),
         )
         .await?;

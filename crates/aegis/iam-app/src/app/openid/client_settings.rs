@@ -13,7 +13,7 @@ use crate::app::invalid;
 use crate::app::paths::{find_group, no_such};
 use crate::app::provision::clean_text;
 use crate::store::RESTRICTED_VERSION;
-use crate::store::openid_records::Proof;
+use crate::store::openid_records::AuthenticationEvent;
 
 /// Maximum length of each list of URIs, origins or audiences.
 pub(in crate::app) const MAX_URIS: usize = 20;
@@ -48,10 +48,10 @@ fn checked_origin(text: &str) -> Result<String, ApiError> {
 /// Resolves a group name. A deleted group is displayed as its ID, so an ID is accepted too if it is among the
 /// `current` ones.
 fn group_id(snapshot: &Snapshot, name: &str, current: &[PrincipalId]) -> Result<PrincipalId, ApiError> {
-    let kept = || name.parse().ok().filter(|id| current.contains(id));
+    let current_id = || name.parse().ok().filter(|id| current.contains(id));
     find_group(snapshot, name)
         .map(|(id, _)| id)
-        .or_else(kept)
+        .or_else(current_id)
         .ok_or_else(|| no_such("group", name))
 }
 
@@ -133,14 +133,14 @@ impl Client {
         let record = &mut self.record;
         let options = &mut self.options;
         options.algorithm = settings.id_token_algorithm.unwrap_or(options.algorithm);
-        for (setting, given) in [
+        for (setting, requested) in [
             (&mut options.require_pkce, settings.require_pkce),
             (&mut options.first_party, settings.first_party),
             (&mut options.device_flow, settings.device_flow),
             (&mut options.allow_http, settings.allow_http),
             (&mut record.require_mfa, settings.require_mfa),
         ] {
-            *setting = given.unwrap_or(*setting);
+            *setting = requested.unwrap_or(*setting);
         }
         if record.public && !options.require_pkce {
             return Err(invalid(
@@ -162,11 +162,11 @@ impl Client {
             options.allowed_origins = origins.iter().map(check).collect::<Result<_, _>>()?;
         }
         if let Some(scopes) = &settings.default_scopes {
-            if let Some(other) = scopes
+            if let Some(unsupported) = scopes
                 .iter()
                 .find(|scope| !CLAIM_SCOPES.contains(&scope.as_str()))
             {
-                return Err(invalid(format!("`{other:.60}` cannot be a default scope"))
+                return Err(invalid(format!("`{unsupported:.60}` cannot be a default scope"))
                     .hint("use profile, email or groups"));
             }
             options.default_scopes = Scopes::parse(&scopes.join(" ")).to_string();
@@ -251,15 +251,15 @@ impl Client {
         } else {
             requested
         };
-        Scopes::parse(requested).and(Scopes::parse(&self.options.default_scopes))
+        Scopes::parse(requested).union(Scopes::parse(&self.options.default_scopes))
     }
 
     /// Checks that the user, authenticated as `proof` describes, may currently use the client.
-    pub(super) fn admits(
+    pub(super) fn check_access(
         &self,
         snapshot: &Snapshot,
         user: PrincipalId,
-        proof: &Proof,
+        proof: &AuthenticationEvent,
     ) -> Result<(), AccessError> {
         let allowed = &self.record.allowed_groups;
         if !allowed.is_empty() {

@@ -16,13 +16,13 @@ use super::GrantError;
 use crate::app::mutate::Plan;
 use crate::app::paths::no_such;
 use crate::app::sign_in_settings::require_administrator;
-use crate::app::{Aegis, Revised, invalid, now_ms, random};
+use crate::app::{Aegis, WithRevision, invalid, now_ms, random_bytes};
 use crate::store::openid_records::{
     CLIENT_OPTIONS, CLIENTS, ClientOptionsRecord, ClientRecord, ClientTokensRecord, client_key,
     client_options_key, client_tokens_key,
 };
 use crate::store::records::VERSION;
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 
 pub(in crate::app) const MAX_CLIENTS: usize = 1000;
 /// The current secret, and the previous one during a rotation.
@@ -80,10 +80,10 @@ impl Client {
     fn read<'a>(
         record: ClientRecord,
         revision: i64,
-        find: impl Fn(String) -> Option<&'a Stored>,
+        find: impl Fn(String) -> Option<&'a StoredEntry>,
     ) -> Result<Self, StoreError> {
-        let options = find(client_options_key(record.id)).map(Stored::read);
-        let tokens = find(client_tokens_key(record.id)).map(Stored::read);
+        let options = find(client_options_key(record.id)).map(StoredEntry::read);
+        let tokens = find(client_tokens_key(record.id)).map(StoredEntry::read);
         Ok(Self {
             record,
             options: options.transpose()?.unwrap_or_default(),
@@ -171,7 +171,7 @@ impl Aegis {
     pub(in crate::app) async fn find_client(
         &self,
         name: &str,
-    ) -> Result<Option<(Stored, ClientRecord)>, StoreError> {
+    ) -> Result<Option<(StoredEntry, ClientRecord)>, StoreError> {
         // Map the client ID to a valid name first, because only names may appear in store keys.
         let Some(name) = client_label(name) else {
             return Ok(None);
@@ -188,9 +188,9 @@ impl Aegis {
         let Some((stored, record)) = self.find_client(name).await? else {
             return Ok(None);
         };
-        let others = self.store().list(&client_options_key(record.id)).await?;
+        let option_records = self.store().list(&client_options_key(record.id)).await?;
         let client = Client::read(record, stored.mod_revision, |key| {
-            others.iter().find(|one| one.key == key)
+            option_records.iter().find(|entry| entry.key == key)
         })?;
         Ok((client.id() == name || client.record.name.as_str() == name).then_some(client))
     }
@@ -218,8 +218,8 @@ impl Aegis {
     pub(in crate::app) async fn all_clients(&self) -> Result<Vec<Client>, StoreError> {
         let records = self.store().list(CLIENTS).await?;
         let options = self.store().list(CLIENT_OPTIONS).await?;
-        let options: HashMap<&str, &Stored> = options.iter().map(|one| (one.key.as_str(), one)).collect();
-        let read = |stored: &Stored| {
+        let options: HashMap<&str, &StoredEntry> = options.iter().map(|entry| (entry.key.as_str(), entry)).collect();
+        let read = |stored: &StoredEntry| {
             Client::read(stored.read()?, stored.mod_revision, |key| {
                 options.get(key.as_str()).copied()
             })
@@ -248,7 +248,7 @@ impl Aegis {
         action: &'static str,
         client: &Client,
         detail: &str,
-    ) -> Result<Revised<OAuthClient>, ApiError> {
+    ) -> Result<WithRevision<OAuthClient>, ApiError> {
         self.refuse_own_host(client)?;
         if client.options.algorithm == IdTokenAlgorithm::Rs256 {
             self.publish_rsa_keys().await?;
@@ -266,9 +266,9 @@ impl Aegis {
         .await
     }
 
-    fn with_secret(&self, saved: Revised<OAuthClient>, secret: &Secret) -> Revised<OAuthClientCredentials> {
+    fn with_secret(&self, saved: WithRevision<OAuthClient>, secret: &Secret) -> WithRevision<OAuthClientCredentials> {
         let secret = (!saved.value.public).then(|| secret.reveal());
-        Revised {
+        WithRevision {
             value: OAuthClientCredentials::new(saved.value, self.settings().public_url.clone(), secret),
             revision: saved.revision,
         }
@@ -281,44 +281,44 @@ impl Aegis {
     pub async fn create_client(
         &self,
         context: &OpContext,
-        new: &OAuthClientCreate,
-    ) -> Result<Revised<OAuthClientCredentials>, ApiError> {
+        request: &OAuthClientCreate,
+    ) -> Result<WithRevision<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.create", &ResourceRef::Root)?;
-        let mut client = Client::new(new.client_id.as_deref().unwrap_or(new.name.as_str()), new.public)?;
+        let mut client = Client::new(request.client_id.as_deref().unwrap_or(request.name.as_str()), request.public)?;
         let name = client.record.name.clone();
-        let secret = Secret::new(SecretKind::Client, name.as_str(), &random()?);
-        client.record.secrets.extend((!new.public).then(|| secret.hash()));
-        client.record.redirect_uris.clone_from(&new.redirect_uris);
-        client.record.logout_uris.clone_from(&new.logout_uris);
-        client.options.first_party = new
+        let secret = Secret::new(SecretKind::Client, name.as_str(), &random_bytes()?);
+        client.record.secrets.extend((!request.public).then(|| secret.hash()));
+        client.record.redirect_uris.clone_from(&request.redirect_uris);
+        client.record.logout_uris.clone_from(&request.logout_uris);
+        client.options.first_party = request
             .settings
             .forward_auth_url
             .as_ref()
             .is_some_and(|url| !url.is_empty());
         self.catch_up().await?;
-        client.apply(&self.authorizer().snapshot(), &new.settings)?;
-        if client.lacks_redirect_uri() && new.settings.device_flow != Some(true) {
+        client.apply(&self.authorizer().snapshot(), &request.settings)?;
+        if client.lacks_redirect_uri() && request.settings.device_flow != Some(true) {
             return Err(no_redirect_uri());
         }
         if client.token_contents() != ClientTokensRecord::default() {
             require_administrator(context, &self.authorizer().snapshot())?;
         }
-        let taken = || {
+        let already_exists = || {
             let message = format!("client `{}` already exists", client.id());
             ApiError::new(ErrorKind::AlreadyExists, message)
         };
         if name.as_str() == CLI_CLIENT || self.find_client(name.as_str()).await?.is_some() {
-            return Err(taken());
+            return Err(already_exists());
         }
         if self.store().list(CLIENTS).await?.len() >= MAX_CLIENTS {
             let message = format!("the limit of {MAX_CLIENTS} OAuth clients is reached");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete some first"));
         }
-        let settings = serde_json::json!(new.settings);
+        let settings = serde_json::json!(request.settings);
         let detail = format!(
             "{} to {} with {settings}",
             client.id(),
-            new.redirect_uris.join(" ")
+            request.redirect_uris.join(" ")
         );
         match self
             .save_client(context, "iam.client.create", &client, &detail)
@@ -327,8 +327,8 @@ impl Aegis {
             Ok(saved) => Ok(self.with_secret(saved, &secret)),
             // A concurrent request may have created the same client.
             Err(error) if error.kind == ErrorKind::Conflict => {
-                let is_there = self.find_client(name.as_str()).await?.is_some();
-                Err(if is_there { taken() } else { error })
+                let exists = self.find_client(name.as_str()).await?.is_some();
+                Err(if exists { already_exists() } else { error })
             }
             Err(other) => Err(other),
         }
@@ -343,7 +343,7 @@ impl Aegis {
         context: &OpContext,
         name: &str,
         update: &OAuthClientUpdate,
-    ) -> Result<Revised<OAuthClient>, ApiError> {
+    ) -> Result<WithRevision<OAuthClient>, ApiError> {
         context.check("iam.client.update", &ResourceRef::Root)?;
         let mut client = self.existing_client(name).await?;
         let record = &mut client.record;
@@ -357,9 +357,9 @@ impl Aegis {
             record.secrets.drain(..record.secrets.len().saturating_sub(1));
         }
         self.catch_up().await?;
-        let before = client.token_contents();
+        let old_token_contents = client.token_contents();
         client.apply(&self.authorizer().snapshot(), &update.settings)?;
-        if client.token_contents() != before {
+        if client.token_contents() != old_token_contents {
             require_administrator(context, &self.authorizer().snapshot())?;
         }
         if client.lacks_redirect_uri() && !client.options.device_flow {
@@ -379,7 +379,7 @@ impl Aegis {
         context: &OpContext,
         name: &str,
         request: &ClientSecret,
-    ) -> Result<Revised<OAuthClientCredentials>, ApiError> {
+    ) -> Result<WithRevision<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.update", &ResourceRef::Root)?;
         let mut client = self.client_for_credentials(context, name).await?;
         let record = &mut client.record;
@@ -387,9 +387,9 @@ impl Aegis {
             let message = format!("`{name}` is a public client, which has no secret");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
         }
-        let secret = Secret::new(SecretKind::Client, record.name.as_str(), &random()?);
-        let kept = if request.keep_old { MAX_SECRETS - 1 } else { 0 };
-        record.secrets.drain(..record.secrets.len().saturating_sub(kept));
+        let secret = Secret::new(SecretKind::Client, record.name.as_str(), &random_bytes()?);
+        let retained_count = if request.keep_old { MAX_SECRETS - 1 } else { 0 };
+        record.secrets.drain(..record.secrets.len().saturating_sub(retained_count));
         record.secrets.push(secret.hash());
         let detail = format!("a new secret; the old one is kept: {}", request.keep_old);
         let saved = self
@@ -399,10 +399,10 @@ impl Aegis {
     }
 
     /// Deletes an OAuth client. Its tokens become invalid immediately.
-    pub async fn delete_client(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+    pub async fn delete_client(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
         context.check("iam.client.delete", &ResourceRef::Root)?;
-        let found = self.find_client(name).await?;
-        let (stored, record) = found.ok_or_else(|| no_such("client", name))?;
+        let existing = self.find_client(name).await?;
+        let (stored, record) = existing.ok_or_else(|| no_such("client", name))?;
         self.mutate(context, |_| {
             context.check("iam.client.delete", &ResourceRef::Root)?;
             Ok(Plan {
@@ -435,15 +435,15 @@ impl Aegis {
             .filter(|client| client.id() == name)
             .ok_or(GrantError::Client)?;
         let record = &client.record;
-        let proven = match proof {
+        let is_authenticated = match proof {
             ClientProof::Nothing => record.public,
             ClientProof::Assertion(text) => self.accepts_assertion(name, &record.keys, text).await?,
             ClientProof::Secret(text) => {
                 let hash = Secret::parse(SecretKind::Client, text)
                     .map_or_else(|_| imported_secret(text), |secret| secret.hash());
-                !record.public && record.secrets.iter().any(|one| one.matches(&hash))
+                !record.public && record.secrets.iter().any(|stored_hash| stored_hash.matches(&hash))
             }
         };
-        proven.then_some(client).ok_or(GrantError::Client)
+        is_authenticated.then_some(client).ok_or(GrantError::Client)
     }
 }

@@ -16,19 +16,19 @@ use crate::app::{Aegis, invalid};
 use crate::store::user_records::Attributes;
 
 pub(in crate::app) const MAX_CLAIMS: usize = 100;
-const MAX_TEXT: usize = 1024;
+const MAX_TEXT_BYTES: usize = 1024;
 const MAX_DEPTH: usize = 8;
 /// Name prefixes of the groups that represent realm roles and client roles, respectively.
 pub(in crate::app) const ROLE_PREFIXES: [&str; 2] = ["role:", "role@"];
 /// Claims that cannot be customized, because Aegis guarantees their value or uses them to distinguish its
 /// token types.
-const RESERVED: &str = "iss sub aud exp iat nbf jti auth_time nonce acr amr sid at_hash c_hash azp client_id scope epoch chain \
+const RESERVED_CLAIMS: &str = "iss sub aud exp iat nbf jti auth_time nonce acr amr sid at_hash c_hash azp client_id scope epoch chain \
     mfa_at events cnf email email_verified";
 
 pub(super) type Claims = Map<String, Value>;
 
 /// Where the value of a custom claim comes from.
-enum Source<'a> {
+enum ClaimSource<'a> {
     Id,
     Username,
     Email,
@@ -45,7 +45,7 @@ enum Source<'a> {
     Constant(Value),
 }
 
-impl<'a> Source<'a> {
+impl<'a> ClaimSource<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         Some(match text.split_once(':').unwrap_or((text, "")) {
             ("id", "") => Self::Id,
@@ -85,7 +85,7 @@ pub(in crate::app) fn refuse_reserved_name(name: &str) -> Result<(), ApiError> {
 }
 
 /// Splits a claim name into the keys of nested objects. `\.` is a literal dot, and a URL is a single key.
-fn path(name: &str) -> Vec<String> {
+fn claim_path(name: &str) -> Vec<String> {
     if name
         .split_once("://")
         .is_some_and(|(scheme, _)| !scheme.contains('.'))
@@ -99,21 +99,21 @@ fn path(name: &str) -> Vec<String> {
 }
 
 pub(in crate::app) fn check_claim(name: &str, source: &str) -> Result<(), ApiError> {
-    let keys = path(name);
-    if name.len() > MAX_TEXT
+    let keys = claim_path(name);
+    if name.len() > MAX_TEXT_BYTES
         || name.contains(char::is_control)
         || keys.len() > MAX_DEPTH
         || keys.iter().any(String::is_empty)
     {
         return Err(invalid(format!("`{name:.60}` is not a valid name of a claim")));
     }
-    if RESERVED
+    if RESERVED_CLAIMS
         .split(' ')
-        .any(|one| keys.first().is_some_and(|key| key == one))
+        .any(|reserved| keys.first().is_some_and(|key| key == reserved))
     {
         return Err(invalid(format!("the claim `{name}` is reserved")));
     }
-    if source.len() > MAX_TEXT || Source::parse(source).is_none() {
+    if source.len() > MAX_TEXT_BYTES || ClaimSource::parse(source).is_none() {
         let hint = "use id, username, email, name, given-name, family-name, roles, groups[:PREFIX], group-paths, group-names, \
             attribute:KEY, attributes:KEY, text:TEXT or json:JSON";
         return Err(invalid(format!("`{source:.60}` is not a source of a claim")).hint(hint));
@@ -128,9 +128,9 @@ fn insert(claims: &mut Claims, keys: &[String], value: Value) {
         return;
     };
     match (claims.entry(key).or_insert_with(|| json!({})), rest, value) {
-        (Value::Array(list), [], Value::Array(mut more)) => {
-            more.retain(|one| !list.contains(one));
-            list.extend(more);
+        (Value::Array(list), [], Value::Array(mut additions)) => {
+            additions.retain(|item| !list.contains(item));
+            list.extend(additions);
         }
         (target, [], value) => *target = value,
         (Value::Object(inner), _, value) => insert(inner, rest, value),
@@ -139,15 +139,15 @@ fn insert(claims: &mut Claims, keys: &[String], value: Value) {
 }
 
 /// The user or client that the claims describe.
-struct Holder<'a> {
+struct ClaimSubject<'a> {
     snapshot: &'a Snapshot,
     profile: UserInfo,
-    direct: BTreeSet<PrincipalId>,
-    all: BTreeSet<PrincipalId>,
+    direct_groups: BTreeSet<PrincipalId>,
+    all_groups: BTreeSet<PrincipalId>,
     attributes: Attributes,
 }
 
-impl Holder<'_> {
+impl ClaimSubject<'_> {
     /// Returns a group's path and leaf name in Keycloak's format. Returns `None` for a role, and for a local
     /// group that could be mistaken for the imported group `/NAME`.
     fn path_and_name(&self, id: PrincipalId) -> Option<(&str, &str)> {
@@ -158,14 +158,14 @@ impl Holder<'_> {
         }
         let path = name.trim_start_matches('/');
         let parents = direct_groups(snapshot.world(), &Subject::Group(id));
-        let below = |parent| {
+        let relative_to = |parent| {
             path.strip_prefix(snapshot.name_of(parent)?.trim_start_matches('/'))?
                 .strip_prefix('/')
         };
-        Some((path, parents.into_iter().find_map(below).unwrap_or(path)))
+        Some((path, parents.into_iter().find_map(relative_to).unwrap_or(path)))
     }
 
-    fn value(&self, client: &Client, source: Source<'_>) -> Value {
+    fn value(&self, client: &Client, source: ClaimSource<'_>) -> Value {
         let names = |ids: &BTreeSet<PrincipalId>| {
             ids.iter()
                 .filter_map(|id| self.snapshot.name_of(*id))
@@ -173,7 +173,7 @@ impl Holder<'_> {
                 .into_iter()
         };
         let direct = || {
-            self.direct
+            self.direct_groups
                 .iter()
                 .filter_map(|id| self.path_and_name(*id))
                 .collect::<BTreeSet<_>>()
@@ -181,23 +181,23 @@ impl Holder<'_> {
         };
         let profile = &self.profile;
         match source {
-            Source::Id => json!(profile.sub),
-            Source::Username => json!(profile.preferred_username),
+            ClaimSource::Id => json!(profile.sub),
+            ClaimSource::Username => json!(profile.preferred_username),
             // A custom claim has no accompanying `email_verified`, so an unverified address is withheld.
-            Source::Email if profile.email_verified != Some(true) => Value::Null,
-            Source::Email => json!(profile.email),
-            Source::Name => json!(profile.name),
-            Source::GivenName => json!(profile.given_name),
-            Source::FamilyName => json!(profile.family_name),
-            Source::Roles => json!(client.roles_of(&self.all)),
-            Source::Groups(prefix) => names(&self.all)
+            ClaimSource::Email if profile.email_verified != Some(true) => Value::Null,
+            ClaimSource::Email => json!(profile.email),
+            ClaimSource::Name => json!(profile.name),
+            ClaimSource::GivenName => json!(profile.given_name),
+            ClaimSource::FamilyName => json!(profile.family_name),
+            ClaimSource::Roles => json!(client.roles_of(&self.all_groups)),
+            ClaimSource::Groups(prefix) => names(&self.all_groups)
                 .filter_map(|name| name.strip_prefix(prefix))
                 .collect(),
-            Source::GroupPaths => direct().map(|(path, _)| format!("/{path}")).collect(),
-            Source::GroupNames => direct().map(|(_, name)| name).collect(),
-            Source::Attribute(key) => json!(self.attributes.get(key).and_then(|values| values.first())),
-            Source::Attributes(key) => json!(self.attributes.get(key)),
-            Source::Constant(value) => value,
+            ClaimSource::GroupPaths => direct().map(|(path, _)| format!("/{path}")).collect(),
+            ClaimSource::GroupNames => direct().map(|(_, name)| name).collect(),
+            ClaimSource::Attribute(key) => json!(self.attributes.get(key).and_then(|values| values.first())),
+            ClaimSource::Attributes(key) => json!(self.attributes.get(key)),
+            ClaimSource::Constant(value) => value,
         }
     }
 
@@ -205,15 +205,15 @@ impl Holder<'_> {
     /// name, even if it has no value.
     fn add_claims(&self, client: &Client, claims: &mut Claims) {
         let mut custom = Claims::new();
-        let all = client
+        let mappings = client
             .tokens
             .claims
             .iter()
-            .filter_map(|(name, source)| Some((name.as_str(), Source::parse(source)?)));
-        let roles = (!client.tokens.roles.is_empty()).then_some(("roles", Source::Roles));
-        for (name, source) in roles.into_iter().chain(all) {
+            .filter_map(|(name, source)| Some((name.as_str(), ClaimSource::parse(source)?)));
+        let roles = (!client.tokens.roles.is_empty()).then_some(("roles", ClaimSource::Roles));
+        for (name, source) in roles.into_iter().chain(mappings) {
             claims.remove(name);
-            let keys = path(name);
+            let keys = claim_path(name);
             let value = self.value(client, source);
             if !value.is_null() && (keys.len() == 1 || value != json!([])) {
                 insert(&mut custom, &keys, value);
@@ -225,12 +225,12 @@ impl Holder<'_> {
 
 impl Client {
     pub(super) fn roles_of(&self, groups: &BTreeSet<PrincipalId>) -> BTreeSet<&str> {
-        let held = self
+        let matching_roles = self
             .tokens
             .roles
             .iter()
             .filter(|(_, group)| groups.contains(group));
-        held.map(|(role, _)| role.as_str()).collect()
+        matching_roles.map(|(role, _)| role.as_str()).collect()
     }
 
     /// Returns the claims for tokens that the client obtains for itself.
@@ -244,17 +244,17 @@ impl Client {
             .copied()
             .filter(|id| world.group(*id).is_some())
             .collect();
-        let above = direct
+        let ancestors = direct
             .iter()
             .flat_map(|id| all_groups(world, &Subject::Group(*id)));
-        let holder = Holder {
+        let claim_subject = ClaimSubject {
             snapshot,
             profile: UserInfo::of(snapshot, self.service_subject(), Scopes::default()),
-            all: above.chain(direct.iter().copied()).collect(),
-            direct,
+            all_groups: ancestors.chain(direct.iter().copied()).collect(),
+            direct_groups: direct,
             attributes: Attributes::new(),
         };
-        holder.add_claims(self, &mut claims);
+        claim_subject.add_claims(self, &mut claims);
         claims
     }
 }
@@ -284,14 +284,14 @@ impl Aegis {
         };
         let world = snapshot.world();
         let subject = Subject::User(user);
-        let holder = Holder {
+        let claim_subject = ClaimSubject {
             snapshot: &snapshot,
             profile: UserInfo::of(&snapshot, user, Scopes::parse("profile email")),
-            direct: direct_groups(world, &subject),
-            all: all_groups(world, &subject).into_iter().collect(),
+            direct_groups: direct_groups(world, &subject),
+            all_groups: all_groups(world, &subject).into_iter().collect(),
             attributes,
         };
-        holder.add_claims(client, &mut claims);
+        claim_subject.add_claims(client, &mut claims);
         Ok(claims)
     }
 }

@@ -12,7 +12,7 @@ use crate::app::device::{NewDevice, check_session_age, unknown_code};
 use crate::app::{Aegis, Caller, Decision, DeviceError, Origin, now_ms};
 use crate::store::openid_records::{CLIENT_DEVICES, ClientDeviceRecord};
 use crate::store::records::{VERSION, user_code_key};
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 
 impl Aegis {
     /// Starts a device authorization request for a client.
@@ -30,28 +30,28 @@ impl Aegis {
         if !client.options.device_flow {
             return Err(DeviceError::Disabled);
         }
-        let new = NewDevice::generate()?;
+        let device = NewDevice::generate()?;
         let record = ClientDeviceRecord {
             v: VERSION,
-            code: new.secret.hash(),
-            user_code: new.user_code.clone(),
+            code: device.secret.hash(),
+            user_code: device.user_code.clone(),
             client: client.record.id,
             client_name: client.record.name.clone(),
             scope: client.scopes(scope).to_string(),
             max_age_s,
             address: origin.address.to_string(),
-            end_ms: new.end_ms,
+            end_ms: device.end_ms,
             denied: false,
             grant: None,
         };
-        let commit = Commit::default().put(format!("{CLIENT_DEVICES}{}", new.secret.handle()), &record);
-        self.register_device(new, commit, origin).await
+        let commit = Commit::default().put(format!("{CLIENT_DEVICES}{}", device.secret.handle()), &record);
+        self.register_device(device, commit, origin).await
     }
 
     pub(in crate::app) async fn client_device(
         &self,
         handle: &str,
-    ) -> Result<Option<(Stored, ClientDeviceRecord)>, StoreError> {
+    ) -> Result<Option<(StoredEntry, ClientDeviceRecord)>, StoreError> {
         let Some(stored) = self.store().get(&format!("{CLIENT_DEVICES}{handle}")).await? else {
             return Ok(None);
         };
@@ -69,27 +69,27 @@ impl Aegis {
         if !client.options.device_flow {
             return Err(DeviceError::Disabled);
         }
-        let given = Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
+        let presented_code = Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
         let (stored, record) = self
-            .client_device(given.handle())
+            .client_device(presented_code.handle())
             .await?
             .ok_or(DeviceError::Expired)?;
-        if !record.code.matches(&given.hash()) || record.client != client.record.id {
+        if !record.code.matches(&presented_code.hash()) || record.client != client.record.id {
             return Err(DeviceError::Expired);
         }
-        self.pace_poll(&given)?;
-        let gone = Commit::default()
+        self.enforce_poll_interval(&presented_code)?;
+        let delete_request = Commit::default()
             .guard(&stored.key, stored.mod_revision)
             .delete(&stored.key)
             .delete(user_code_key(&record.user_code));
         if record.denied {
-            self.store().commit(gone).await?;
+            self.store().commit(delete_request).await?;
             return Err(DeviceError::Denied);
         }
         let grant = record.grant.ok_or(DeviceError::Pending)?;
         let handle = Uuid::now_v7().to_string();
         match self
-            .start_chain(client, (&handle, &grant), None, gone, caller)
+            .start_chain(client, (&handle, &grant), None, delete_request, caller)
             .await
         {
             Ok((tokens, commit)) => {
@@ -118,8 +118,8 @@ impl Aegis {
             .filter(|client| client.record.id == record.client)
             .ok_or_else(unknown_code)?;
         check_session_age(browser, record.max_age_s)?;
-        let admitted = client.admits(&self.authorizer().snapshot(), browser.principal, &browser.proof);
-        admitted.map_err(|error| match error {
+        let access = client.check_access(&self.authorizer().snapshot(), browser.principal, &browser.proof);
+        access.map_err(|error| match error {
             AccessError::NotInGroup => ApiError::new(ErrorKind::PermissionDenied, error.to_string()),
             AccessError::MfaRequired => ApiError::new(ErrorKind::Unauthenticated, error.to_string())
                 .hint("sign in with your second factor, or first set one up on your account page"),

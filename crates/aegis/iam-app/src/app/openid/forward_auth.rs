@@ -13,7 +13,7 @@ use iam_authn::{Secret, SecretKind, pkce, redirect};
 use super::{Client, GrantError, Scopes, UserInfo};
 use crate::app::paths::no_such;
 use crate::app::users::groups_of;
-use crate::app::{Aegis, Caller, invalid, random};
+use crate::app::{Aegis, Caller, invalid, random_bytes};
 use crate::store::openid_records::Grant;
 
 /// The path of the redirect URI.
@@ -75,11 +75,11 @@ impl Aegis {
     /// Returns the protected application of the client `name`. Fails with 404 unless the client has forward
     /// auth enabled.
     pub async fn protected_application(&self, name: &str) -> Result<ProtectedApplication<'_>, ApiError> {
-        let found = self
+        let origin_and_client = self
             .load_client(name)
             .await?
             .and_then(|client| Some((client.tokens.forward_auth_url.clone()?, client)));
-        let (origin, client) = found.ok_or_else(|| no_such("client with forward auth", name))?;
+        let (origin, client) = origin_and_client.ok_or_else(|| no_such("client with forward auth", name))?;
         Ok(ProtectedApplication {
             aegis: self,
             client,
@@ -105,8 +105,8 @@ impl ProtectedApplication<'_> {
     /// browser must store. An existing verifier is reused, because all tabs of a browser share it.
     pub(crate) fn begin(&self, path: &str, verifier: Option<&str>) -> Result<(String, String), ApiError> {
         let verifier = match verifier.filter(|text| pkce::is_challenge(text)) {
-            Some(kept) => kept.to_owned(),
-            None => URL_SAFE_NO_PAD.encode(random::<32>()?),
+            Some(existing) => existing.to_owned(),
+            None => URL_SAFE_NO_PAD.encode(random_bytes::<32>()?),
         };
         let callback = self.client.callback().unwrap_or_default();
         let challenge = pkce::challenge_of(&verifier);
@@ -177,15 +177,15 @@ impl ProtectedApplication<'_> {
     pub(crate) async fn sign_out(
         &self,
         cookie: &str,
-        is_asking: bool,
+        is_user_initiated: bool,
         caller: &Caller,
     ) -> Result<String, ApiError> {
         if let Some((secret, grant)) = self.session(cookie).await? {
-            if is_asking {
-                let by = self.aegis.person(grant.principal, caller);
+            if is_user_initiated {
+                let actor = self.aegis.user_actor(grant.principal, caller);
                 let detail = format!("requested by {}", self.name());
                 self.aegis
-                    .end_browser_session(grant.principal, &grant.browser, &by, &detail)
+                    .end_browser_session(grant.principal, &grant.browser, &actor, &detail)
                     .await?;
             }
             self.aegis

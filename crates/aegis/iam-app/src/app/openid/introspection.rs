@@ -67,13 +67,13 @@ impl Introspection {
 impl Aegis {
     /// Verifies an OAuth client's access token. Returns its claims and client only if the client still exists
     /// and the token's chain is live (or, for a client credentials token, that grant is still enabled).
-    async fn live_access(&self, token: &str) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
+    async fn verify_live_access_token(&self, token: &str) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let issuer = self.expected_issuer(token);
         let now_s = now_ms() / 1000;
         let claims = match verify_access(token, snapshot.keys(), &issuer, now_s) {
             Ok(claims) => Some(claims.into()),
-            Err(_) if ResourceClaims::is_claimed_by(token) => {
+            Err(_) if ResourceClaims::looks_like_resource_token(token) => {
                 let rsa_keys = self.rsa_keys().await;
                 let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
                 ResourceClaims::verify(token, snapshot.keys(), &rsa_keys, &issuer, now_s)
@@ -98,8 +98,8 @@ impl Aegis {
     /// # Errors
     /// [`GrantError::Invalid`] if the token is invalid or does not represent a user.
     pub async fn user_info(&self, token: &str) -> Result<Claims, GrantError> {
-        let live = self.live_access(token).await?;
-        let (claims, client) = live
+        let verified = self.verify_live_access_token(token).await?;
+        let (claims, client) = verified
             .filter(|(claims, client)| claims.chain != client.service_chain())
             .ok_or(GrantError::Invalid)?;
         Ok(self
@@ -112,8 +112,8 @@ impl Aegis {
     pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
         let issuer = self.expected_issuer(text);
         let name = |id| self.authorizer().snapshot().name_of(id).map(str::to_owned);
-        if let Some((mut claims, _)) = self.live_access(text).await? {
-            if claims.aud.iter().all(|one| one != client.id()) && claims.client_id != client.id() {
+        if let Some((mut claims, _)) = self.verify_live_access_token(text).await? {
+            if claims.aud.iter().all(|audience| audience != client.id()) && claims.client_id != client.id() {
                 claims.subject.clear();
             }
             if claims.aud.len() > 1 {
@@ -171,8 +171,8 @@ impl Aegis {
         client: &Client,
         secret: &Secret,
     ) -> Result<Introspection, GrantError> {
-        let found = self.chain(secret.handle()).await?;
-        let Some((_, chain)) = found.filter(|(_, chain)| {
+        let stored_chain = self.chain(secret.handle()).await?;
+        let Some((_, chain)) = stored_chain.filter(|(_, chain)| {
             chain.grant.client == client.record.id && chain.current.matches(&secret.hash())
         }) else {
             return Ok(Introspection::default());
@@ -214,7 +214,7 @@ impl Aegis {
         // one.
         let handle = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             secret.handle().to_owned()
-        } else if let Some((claims, owner)) = self.live_access(text).await? {
+        } else if let Some((claims, owner)) = self.verify_live_access_token(text).await? {
             if claims.chain == owner.service_chain() {
                 return Err(GrantError::NotRevocable);
             }

@@ -9,7 +9,7 @@ use utoipa::IntoParams;
 use super::Browser;
 use crate::app::{Aegis, Caller};
 
-const MAX_STATE: usize = 2048;
+const MAX_STATE_BYTES: usize = 2048;
 
 /// An RP-initiated logout request.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
@@ -28,12 +28,12 @@ pub struct LogoutRequest {
 
 /// A validated logout request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SignOut {
+pub struct ValidatedLogout {
     /// Where to redirect the user afterwards, if anywhere.
-    pub then: Option<String>,
+    pub redirect_url: Option<String>,
     /// Whether the ID token hint names this browser's session. If not, the user must confirm the logout,
     /// because any site can send a browser here.
-    pub is_proven: bool,
+    pub hint_matches_session: bool,
     /// The session that a valid `id_token_hint` names.
     pub hint: Option<IdTokenHint>,
 }
@@ -60,7 +60,7 @@ impl Aegis {
             .is_some_and(|session| session.principal == hint.sub)
         {
             let detail = format!("requested by {}", hint.aud);
-            self.end_browser_session(hint.sub, &hint.sid, &self.person(hint.sub, caller), &detail)
+            self.end_browser_session(hint.sub, &hint.sid, &self.user_actor(hint.sub, caller), &detail)
                 .await?;
         }
         Ok(())
@@ -74,25 +74,25 @@ impl Aegis {
         &self,
         request: &LogoutRequest,
         browser: Option<&Browser>,
-    ) -> Result<SignOut, ApiError> {
-        let refused = |message: &str| ApiError::new(ErrorKind::InvalidArgument, message);
+    ) -> Result<ValidatedLogout, ApiError> {
+        let invalid_request = |message: &str| ApiError::new(ErrorKind::InvalidArgument, message);
         // A hint that cannot be verified, such as one signed with a retired key, is ignored, and the user is
         // asked to confirm.
         let hint = match &request.id_token_hint {
             Some(text) => self.verified_hint(text).await,
             None => None,
         };
-        let named = match (&request.client_id, &hint) {
+        let client_id = match (&request.client_id, &hint) {
             (Some(client), Some(hint)) if *client != hint.aud => {
-                return Err(refused("the ID token belongs to another application"));
+                return Err(invalid_request("the ID token belongs to another application"));
             }
             (Some(client), _) => Some(client.as_str()),
             (None, hint) => hint.as_ref().map(|hint| hint.aud.as_str()),
         };
-        let then = match &request.post_logout_redirect_uri {
+        let redirect_url = match &request.post_logout_redirect_uri {
             None => None,
             Some(uri) => {
-                let client = match named {
+                let client = match client_id {
                     Some(name) => self.find_client(name).await?,
                     None => None,
                 };
@@ -102,25 +102,25 @@ impl Aegis {
                         .iter()
                         .any(|registered| redirect::matches(registered, uri))
                 });
-                let long = request
+                let is_state_too_long = request
                     .state
                     .as_ref()
-                    .is_some_and(|state| state.len() > MAX_STATE);
-                if !is_registered || long {
-                    return Err(refused("the redirect URI is not registered for this application"));
+                    .is_some_and(|state| state.len() > MAX_STATE_BYTES);
+                if !is_registered || is_state_too_long {
+                    return Err(invalid_request("the redirect URI is not registered for this application"));
                 }
                 let state = request.state.as_deref().map(|state| ("state", state));
                 let state: Vec<_> = state.into_iter().collect();
                 Some(redirect::with_parameters(uri, &state))
             }
         };
-        let is_proven = hint
+        let hint_matches_session = hint
             .as_ref()
             .zip(browser)
             .is_some_and(|(hint, browser)| hint.sub == browser.principal && hint.sid == browser.handle);
-        Ok(SignOut {
-            then,
-            is_proven,
+        Ok(ValidatedLogout {
+            redirect_url,
+            hint_matches_session,
             hint,
         })
     }

@@ -28,8 +28,8 @@ mod tokens;
 
 use std::fmt;
 
-pub use authorize::{AuthorizationRequest, Next, Step};
-pub use browser::{Browser, SignedIn};
+pub use authorize::{AuthorizationRequest, AuthorizationOutcome, AuthorizationStage};
+pub use browser::{Browser, BrowserSignIn};
 pub use claims::UserInfo;
 pub(super) use client_settings::{MAX_URIS, check_uri};
 pub use clients::{Client, ClientProof};
@@ -37,7 +37,7 @@ pub(super) use clients::{MAX_CLIENTS, imported_secret};
 pub(super) use custom_claims::{MAX_CLAIMS, ROLE_PREFIXES, check_claim, is_role, refuse_reserved_name};
 pub use forward_auth::{CALLBACK_PATH, ProtectedApplication};
 pub use introspection::Introspection;
-pub use logout::{LogoutRequest, SignOut};
+pub use logout::{LogoutRequest, ValidatedLogout};
 pub use tokens::GrantError;
 
 /// The scopes that clients can request.
@@ -60,16 +60,16 @@ impl Scopes {
     /// Parses a space-separated list of scopes.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        let bits = SCOPES.iter().enumerate().map(|(at, scope)| {
-            let asked = text.split(' ').any(|word| word == *scope);
-            u8::from(asked) << at
+        let bits = SCOPES.iter().enumerate().map(|(index, scope)| {
+            let is_requested = text.split(' ').any(|word| word == *scope);
+            u8::from(is_requested) << index
         });
-        Self(bits.fold(0, |all, bit| all | bit))
+        Self(bits.fold(0, |mask, bit| mask | bit))
     }
 
     #[must_use]
     pub fn has(self, scope: &str) -> bool {
-        self.iter().any(|one| one == scope)
+        self.iter().any(|name| name == scope)
     }
 
     /// Returns whether this set is a superset of `other`.
@@ -79,22 +79,22 @@ impl Scopes {
     }
 
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
     pub fn iter(self) -> impl Iterator<Item = &'static str> {
         let scopes = SCOPES.iter().enumerate();
         scopes
-            .filter(move |(at, _)| self.0 & (1 << at) != 0)
+            .filter(move |(index, _)| self.0 & (1 << index) != 0)
             .map(|(_, scope)| *scope)
     }
 }
 
 impl fmt::Display for Scopes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, scope) in self.iter().enumerate() {
-            let space = if at == 0 { "" } else { " " };
+        for (index, scope) in self.iter().enumerate() {
+            let space = if index == 0 { "" } else { " " };
             write!(f, "{space}{scope}")?;
         }
         Ok(())
@@ -106,11 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scopes_are_those_that_we_know() {
-        let some = Scopes::parse("openid  phone groups");
-        assert_eq!(some.to_string(), "openid groups");
-        assert!(some.has("groups") && !some.has("phone") && !some.has("profile"));
-        assert!(some.covers(Scopes::parse("groups")) && !some.covers(Scopes::parse("profile")));
+    fn unknown_scopes_are_ignored() {
+        let scopes = Scopes::parse("openid  phone groups");
+        assert_eq!(scopes.to_string(), "openid groups");
+        assert!(scopes.has("groups") && !scopes.has("phone") && !scopes.has("profile"));
+        assert!(scopes.covers(Scopes::parse("groups")) && !scopes.covers(Scopes::parse("profile")));
         assert_eq!(Scopes::parse("").to_string(), "");
     }
 }

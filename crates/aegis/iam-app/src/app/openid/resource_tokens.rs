@@ -28,21 +28,21 @@ impl Client {
 
     /// Returns a token's audiences. As in Keycloak, they include every client whose roles the token carries.
     fn audiences(&self, claims: &Claims) -> Vec<String> {
-        let mut all = self.tokens.audiences.clone();
-        if all.is_empty() {
-            all.push(self.id().to_owned());
+        let mut audiences = self.tokens.audiences.clone();
+        if audiences.is_empty() {
+            audiences.push(self.id().to_owned());
         }
-        for (other, _) in claims
+        for (client_id, _) in claims
             .get("resource_access")
             .and_then(Value::as_object)
             .into_iter()
             .flatten()
         {
-            if !all.contains(other) {
-                all.push(other.clone());
+            if !audiences.contains(client_id) {
+                audiences.push(client_id.clone());
             }
         }
-        all
+        audiences
     }
 }
 
@@ -98,7 +98,7 @@ impl Aegis {
         );
         claims
             .aud
-            .retain(|one| audience.is_none_or(|wanted| wanted.is_empty() || wanted == one));
+            .retain(|candidate| audience.is_none_or(|requested| requested.is_empty() || requested == candidate));
         if claims.aud.is_empty() {
             return Err(GrantError::Target);
         }

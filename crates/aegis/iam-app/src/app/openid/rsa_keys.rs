@@ -22,7 +22,7 @@ use crate::store::openid_records::{RSA_KEYS, RsaKeyRecord};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
-const SEALED_FOR: &str = "RSA signing key";
+const RSA_KEY_PURPOSE: &str = "RSA signing key";
 /// If the store does not respond within this time, the key set is served with only the cached keys.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -70,7 +70,7 @@ impl Aegis {
             return Ok(None);
         };
         let record: RsaKeyRecord = stored.read()?;
-        let pem = record.key.open(&self.inner.sealer, SEALED_FOR).ok();
+        let pem = record.key.open(&self.inner.sealer, RSA_KEY_PURPOSE).ok();
         let key = pem.and_then(|pem| RsaKey::from_pem(&record.kid, &pem));
         let key = Arc::new(key.ok_or(StoreError::Sealed(stored.key))?);
         cache.lock().insert(signing_kid.to_owned(), Arc::clone(&key));
@@ -81,14 +81,14 @@ impl Aegis {
         if let Some(key) = self.find_rsa_key(signing_kid).await? {
             return Ok(key);
         }
-        let failed = || ApiError::internal("creating the RSA key", SealError::Seal(SEALED_FOR));
+        let creation_error = || ApiError::internal("creating the RSA key", SealError::Seal(RSA_KEY_PURPOSE));
         let generate = || KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048);
         let pem = tokio::task::spawn_blocking(move || generate().ok().map(|pair| pair.serialize_pem()));
-        let pem = pem.await.ok().flatten().ok_or_else(failed)?;
+        let pem = pem.await.ok().flatten().ok_or_else(creation_error)?;
         let record = RsaKeyRecord {
             v: VERSION,
             kid: Uuid::now_v7().to_string(),
-            key: Sealed::new(&self.inner.sealer, SEALED_FOR, pem.as_bytes()).map_err(|_| failed())?,
+            key: Sealed::new(&self.inner.sealer, RSA_KEY_PURPOSE, pem.as_bytes()).map_err(|_| creation_error())?,
         };
         let key = format!("{RSA_KEYS}{signing_kid}");
         match self
@@ -97,7 +97,7 @@ impl Aegis {
             .await
         {
             // A conflict means that another server created the key first. Use whichever key is stored.
-            Ok(_) | Err(StoreError::Conflict) => self.find_rsa_key(signing_kid).await?.ok_or_else(failed),
+            Ok(_) | Err(StoreError::Conflict) => self.find_rsa_key(signing_kid).await?.ok_or_else(creation_error),
             Err(other) => Err(other.into()),
         }
     }
@@ -112,7 +112,7 @@ impl Aegis {
 
     /// Follows signing key rotation: creates RSA keys for the current and next signing keys, and deletes all
     /// others.
-    pub(in crate::app) async fn tend_rsa_keys(&self) -> Result<(), ApiError> {
+    pub(in crate::app) async fn reconcile_rsa_keys(&self) -> Result<(), ApiError> {
         let stored = self.store().list(RSA_KEYS).await?;
         if stored.is_empty() {
             return Ok(());
@@ -120,23 +120,23 @@ impl Aegis {
         // Read the root record after the list. Otherwise an RSA key for a signing key added in between would
         // look obsolete and be deleted.
         let (_, root) = self.root_record().await?;
-        let live: Vec<String> = root
+        let live_kids: Vec<String> = root
             .next
             .map(|next| next.kid)
             .into_iter()
             .chain([root.signing_kid])
             .collect();
-        for kid in &live {
+        for kid in &live_kids {
             self.find_or_create_rsa_key(kid).await?;
         }
         self.inner
             .openid
             .rsa_keys
             .lock()
-            .retain(|kid, _| live.contains(kid));
-        for one in stored {
-            if !live.iter().any(|kid| one.key.ends_with(kid)) {
-                self.store().commit(Commit::default().delete(one.key)).await?;
+            .retain(|kid, _| live_kids.contains(kid));
+        for entry in stored {
+            if !live_kids.iter().any(|kid| entry.key.ends_with(kid)) {
+                self.store().commit(Commit::default().delete(entry.key)).await?;
             }
         }
         Ok(())
@@ -149,9 +149,9 @@ impl Aegis {
         sign: impl FnOnce(Signer<'_>) -> Result<String, TokenError> + Send,
     ) -> Result<String, ApiError> {
         if client.options.algorithm == IdTokenAlgorithm::Es256 {
-            return self.signed(|key| sign(Signer::Es256(key)));
+            return self.sign_token(|key| sign(Signer::Es256(key)));
         }
-        let kid = self.signed(|key| Ok(key.kid().to_owned()))?;
+        let kid = self.sign_token(|key| Ok(key.kid().to_owned()))?;
         let key = self.find_or_create_rsa_key(&kid).await?;
         sign(Signer::Rs256(&key)).map_err(|error| ApiError::internal("signing the token", error))
     }

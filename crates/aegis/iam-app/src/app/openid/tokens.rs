@@ -14,21 +14,21 @@ use iam_client::wire::TokenResponse;
 use uuid::Uuid;
 
 use super::{Client, Scopes};
-use crate::app::refresh::{Family, Refreshed};
-use crate::app::{Acting, Aegis, Caller, invalid, ms, now_ms, random};
+use crate::app::refresh::{TokenFamily, RefreshOutcome};
+use crate::app::{AuditActor, Aegis, Caller, invalid, duration_ms, now_ms, random_bytes};
 use crate::store::openid_records::{
     ChainRecord, CodeRecord, Grant, LogoutRecord, chain_key, code_key, logout_key,
 };
 use crate::store::records::VERSION;
-use crate::store::{Commit, StoreError, Stored};
+use crate::store::{Commit, StoreError, StoredEntry};
 use crate::trail::Audited;
 
 /// A token chain expires if it is not refreshed for this long.
-const IDLE: Duration = Duration::from_secs(14 * 24 * 3600);
+const CHAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(14 * 24 * 3600);
 /// The absolute lifetime of a token chain.
-const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
+const CHAIN_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Attempts to commit when concurrent requests use the same code or token.
-const MAX_TRIES: u32 = 4;
+const MAX_COMMIT_ATTEMPTS: u32 = 4;
 
 /// Why a token request or a revocation was rejected.
 #[derive(Debug, thiserror::Error)]
@@ -66,8 +66,8 @@ impl From<StoreError> for GrantError {
 }
 
 impl ChainRecord {
-    fn family(&self) -> Family<'_> {
-        Family {
+    fn family(&self) -> TokenFamily<'_> {
+        TokenFamily {
             kind: SecretKind::AppRefresh,
             current: &self.current,
             rotation: self.rotation.as_ref(),
@@ -81,7 +81,7 @@ fn check_verifier(challenge: &str, verifier: Option<&str>) -> Result<(), GrantEr
     match (challenge, verifier) {
         ("", None | Some("")) => Ok(()),
         (_, None) => Err(invalid("this grant type requires `code_verifier`").into()),
-        (_, Some(verifier)) if pkce::fits(challenge, verifier) => Ok(()),
+        (_, Some(verifier)) if pkce::verify(challenge, verifier) => Ok(()),
         _ => Err(GrantError::Invalid),
     }
 }
@@ -100,13 +100,13 @@ impl Aegis {
         verifier: Option<&str>,
         caller: &Caller,
     ) -> Result<TokenResponse, GrantError> {
-        let given = Secret::parse(SecretKind::AuthorizationCode, code).map_err(|_| GrantError::Invalid)?;
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let presented = Secret::parse(SecretKind::AuthorizationCode, code).map_err(|_| GrantError::Invalid)?;
+        let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
-            let stored = self.store().get(&code_key(given.handle())).await?;
+            let stored = self.store().get(&code_key(presented.handle())).await?;
             let stored = stored.ok_or(GrantError::Invalid)?;
             let record: CodeRecord = stored.read()?;
-            if !record.code.matches(&given.hash()) || record.grant.client != client.record.id {
+            if !record.code.matches(&presented.hash()) || record.grant.client != client.record.id {
                 return Err(GrantError::Invalid);
             }
             if let Some(chain) = &record.chain {
@@ -119,13 +119,13 @@ impl Aegis {
             }
             check_verifier(&record.challenge, verifier)?;
             let handle = Uuid::now_v7().to_string();
-            let used = CodeRecord {
+            let used_code = CodeRecord {
                 chain: Some(handle.clone()),
                 ..record.clone()
             };
             let commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
-                .put(&stored.key, &used);
+                .put(&stored.key, &used_code);
             let nonce = record.nonce.as_deref();
             let started = self.start_chain(client, (&handle, &record.grant), nonce, commit, caller);
             let (tokens, commit) = started.await?;
@@ -153,18 +153,18 @@ impl Aegis {
             .browser_session(&grant.browser)
             .await?
             .ok_or(GrantError::Invalid)?;
-        if !self.is_granted(client, grant)? {
+        if !self.is_grant_valid(client, grant)? {
             return Err(GrantError::Invalid);
         }
-        let refresh = Secret::new(SecretKind::AppRefresh, handle, &random()?);
+        let refresh = Secret::new(SecretKind::AppRefresh, handle, &random_bytes()?);
         let now = now_ms();
         let chain = ChainRecord {
             v: VERSION,
             current: refresh.hash(),
             grant: grant.clone(),
             offline: Scopes::parse(&grant.scope).has("offline_access"),
-            idle_end_ms: now + ms(IDLE),
-            end_ms: now + ms(LIFETIME),
+            idle_end_ms: now + duration_ms(CHAIN_IDLE_TIMEOUT),
+            end_ms: now + duration_ms(CHAIN_LIFETIME),
             rotation: None,
         };
         if client.options.backchannel_logout_uri.is_some() {
@@ -181,48 +181,48 @@ impl Aegis {
         }
         let target = format!("chain/{handle}");
         let detail = format!("to {}", grant.client_name);
-        let by = self.person(grant.principal, caller);
+        let actor = self.user_actor(grant.principal, caller);
         let commit = commit
             .put(chain_key(handle), &chain)
-            .audit(&by, "client.sign-in", &target, &detail);
-        Ok((self.app_tokens(client, grant, &refresh, nonce).await?, commit))
+            .audit(&actor, "client.sign-in", &target, &detail);
+        Ok((self.issue_client_tokens(client, grant, &refresh, nonce).await?, commit))
     }
 
     /// Exchanges a refresh token for new tokens. Reusing a token after the grace period revokes the chain.
-    pub async fn refresh_app(
+    pub async fn refresh_client_tokens(
         &self,
         client: &Client,
         token: &str,
         caller: &Caller,
     ) -> Result<TokenResponse, GrantError> {
-        let given = Secret::parse(SecretKind::AppRefresh, token).map_err(|_| GrantError::Invalid)?;
-        let mut retry = Retry::with_limit(MAX_TRIES);
+        let presented = Secret::parse(SecretKind::AppRefresh, token).map_err(|_| GrantError::Invalid)?;
+        let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
-            let (stored, record) = self.chain(given.handle()).await?.ok_or(GrantError::Invalid)?;
+            let (stored, record) = self.chain(presented.handle()).await?.ok_or(GrantError::Invalid)?;
             // Check ownership first, so that a client can neither learn about nor revoke another client's
             // chain.
             if record.grant.client != client.record.id {
                 return Err(GrantError::Invalid);
             }
-            let Some(Refreshed { next, rotation }) = record.family().refresh(&given, now_ms(), random()?)
+            let Some(RefreshOutcome { next, rotation }) = record.family().refresh(&presented, now_ms(), random_bytes()?)
             else {
-                self.end_chain(given.handle(), &record.grant, "client.refresh-reuse", caller)
+                self.end_chain(presented.handle(), &record.grant, "client.refresh-reuse", caller)
                     .await?;
                 return Err(GrantError::Invalid);
             };
             if !self.is_live(client, &record).await? {
-                self.end_chain(given.handle(), &record.grant, "client.end-revoked", caller)
+                self.end_chain(presented.handle(), &record.grant, "client.end-revoked", caller)
                     .await?;
                 return Err(GrantError::Invalid);
             }
-            let tokens = self.app_tokens(client, &record.grant, &next, None).await?;
+            let tokens = self.issue_client_tokens(client, &record.grant, &next, None).await?;
             if rotation.is_none() {
                 return Ok(tokens);
             }
             let renewed = ChainRecord {
                 current: next.hash(),
                 rotation,
-                idle_end_ms: now_ms() + ms(IDLE),
+                idle_end_ms: now_ms() + duration_ms(CHAIN_IDLE_TIMEOUT),
                 ..record.clone()
             };
             let commit = Commit::default()
@@ -240,7 +240,7 @@ impl Aegis {
     pub(in crate::app) async fn chain(
         &self,
         handle: &str,
-    ) -> Result<Option<(Stored, ChainRecord)>, StoreError> {
+    ) -> Result<Option<(StoredEntry, ChainRecord)>, StoreError> {
         let Some(stored) = self.store().get(&chain_key(handle)).await? else {
             return Ok(None);
         };
@@ -249,27 +249,27 @@ impl Aegis {
     }
 
     /// Returns whether the grant belongs to this client and its user may still sign in to the client.
-    pub(super) fn is_granted(&self, client: &Client, grant: &Grant) -> Result<bool, ApiError> {
+    pub(super) fn is_grant_valid(&self, client: &Client, grant: &Grant) -> Result<bool, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        Ok(self.current(grant.principal, grant.epoch)?.is_some()
+        Ok(self.active_principal(grant.principal, grant.epoch)?.is_some()
             && grant.client == client.record.id
             && (grant.proof.is_mfa() || !self.requires_mfa(grant.principal))
-            && client.admits(&snapshot, grant.principal, &grant.proof).is_ok())
+            && client.check_access(&snapshot, grant.principal, &grant.proof).is_ok())
     }
 
     /// Returns whether a chain can still issue tokens: it has not expired, its grant is valid, and it is
     /// offline or its browser session still exists.
     pub(super) async fn is_live(&self, client: &Client, chain: &ChainRecord) -> Result<bool, ApiError> {
-        if now_ms() >= chain.end_ms.min(chain.idle_end_ms) || !self.is_granted(client, &chain.grant)? {
+        if now_ms() >= chain.end_ms.min(chain.idle_end_ms) || !self.is_grant_valid(client, &chain.grant)? {
             return Ok(false);
         }
         Ok(chain.offline || self.browser_session(&chain.grant.browser).await?.is_some())
     }
 
     /// Returns the user as the actor of an audit event.
-    pub(super) fn person(&self, user: hearth_types::PrincipalId, caller: &Caller) -> Acting {
+    pub(super) fn user_actor(&self, user: hearth_types::PrincipalId, caller: &Caller) -> AuditActor {
         let snapshot = self.authorizer().snapshot();
-        Acting::principal(
+        AuditActor::principal(
             &Subject::User(user),
             snapshot.name_of(user).unwrap_or_default(),
             caller,
@@ -280,28 +280,28 @@ impl Aegis {
         &self,
         handle: &str,
         grant: &Grant,
-        act: &'static str,
+        action: &'static str,
         caller: &Caller,
     ) -> Result<(), StoreError> {
-        let by = self.person(grant.principal, caller);
+        let actor = self.user_actor(grant.principal, caller);
         let detail = format!("to {}", grant.client_name);
         // No revision guard: the chain must be deleted even if a concurrent refresh has just changed it.
         let commit =
             Commit::default()
                 .delete(chain_key(handle))
-                .audit(&by, act, &format!("chain/{handle}"), &detail);
+                .audit(&actor, action, &format!("chain/{handle}"), &detail);
         self.commit(commit).await?;
-        self.inner.metrics.session_ended(act);
+        self.inner.metrics.record_session_end(action);
         tracing::warn!(
             chain = handle,
             client = grant.client_name.as_str(),
-            act,
+            act = action,
             "an OAuth client's refresh tokens were revoked"
         );
         Ok(())
     }
 
-    async fn app_tokens(
+    async fn issue_client_tokens(
         &self,
         client: &Client,
         grant: &Grant,
@@ -326,7 +326,7 @@ impl Aegis {
         let scopes = Scopes::parse(&grant.scope);
         let user = self.user_claims(client, grant.principal, scopes).await?;
         let access = if client.tokens.audiences.is_empty() {
-            self.signed(|key| sign_access(&access, key))?
+            self.sign_token(|key| sign_access(&access, key))?
         } else {
             let mut claims = self.resource_claims(client, access.sub, access.chain, user.clone());
             claims.scope = access.scope;
@@ -370,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_challenge_and_its_verifier_come_together_or_not_at_all() {
+    fn verifier_is_required_exactly_when_there_is_a_challenge() {
         // RFC 7636 appendix B.
         let verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
         let challenge = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM";

@@ -9,14 +9,14 @@ use iam_client::wire::people::{ImportOutcome, ImportedItem};
 use iam_client::wire::{ClientSettings, IdTokenAlgorithm};
 use serde::{Deserialize, Serialize};
 
-use super::file::{self, is_placeholder, text};
-use super::users::kept_id;
+use super::file::{self, is_placeholder, setting_value};
+use super::users::preservable_id;
 use super::{DryRun, mappers};
 use crate::app::invalid;
 use crate::app::openid::{Client, MAX_CLIENTS, MAX_URIS, check_uri, imported_secret};
 
 /// The client attribute in which an export stores a [`NativeClient`].
-pub(super) const NATIVE: &str = "hearth.client";
+pub(super) const NATIVE_CLIENT_ATTRIBUTE: &str = "hearth.client";
 
 /// The parts of a Hearth client that Keycloak has no fields for.
 #[derive(Serialize, Deserialize)]
@@ -42,21 +42,21 @@ pub(super) fn is_built_in(client_id: &str) -> bool {
 
 impl file::Client {
     fn attribute(&self, key: &str) -> String {
-        text(&self.attributes[key])
+        setting_value(&self.attributes[key])
     }
 
     /// Returns the URIs that can be imported, and adds a note for each of the others. Wildcards are not
     /// supported: `https://app/*` becomes `https://app/`.
-    fn uris(&self, what: &str, given: &[String], notes: &mut Vec<String>) -> Vec<String> {
-        let mut kept = Vec::new();
-        for uri in given.iter().filter(|uri| !matches!(uri.as_str(), "" | "+" | "-")) {
+    fn importable_uris(&self, what: &str, candidates: &[String], notes: &mut Vec<String>) -> Vec<String> {
+        let mut usable = Vec::new();
+        for uri in candidates.iter().filter(|uri| !matches!(uri.as_str(), "" | "+" | "-")) {
             let root = if uri.starts_with('/') {
                 self.root_url.trim_end_matches('/')
             } else {
                 ""
             };
             let exact = format!("{root}{}", uri.trim_end_matches('*'));
-            let is_usable = check_uri(&exact, true).is_ok() && kept.len() < MAX_URIS;
+            let is_usable = check_uri(&exact, true).is_ok() && usable.len() < MAX_URIS;
             if uri.contains('*') {
                 notes.push(format!(
                     "the {what} `{uri:.200}` has a wildcard; register the exact ones"
@@ -64,11 +64,11 @@ impl file::Client {
             } else if !is_usable {
                 notes.push(format!("the {what} `{uri:.200}` is not imported"));
             }
-            if is_usable && !kept.contains(&exact) {
-                kept.push(exact);
+            if is_usable && !usable.contains(&exact) {
+                usable.push(exact);
             }
         }
-        kept
+        usable
     }
 
     fn add_settings(&self, client: &mut Client, settings: &mut ClientSettings, notes: &mut Vec<String>) {
@@ -83,30 +83,30 @@ impl file::Client {
         client.record.secrets.extend(secret.map(imported_secret));
         // A custom browser flow usually restricts who may sign in, so the client is imported without redirect
         // URIs.
-        let has_flow = self
+        let has_custom_flow = self
             .authentication_flow_binding_overrides
             .get("browser")
-            .is_some_and(|flow| !text(flow).is_empty());
-        if has_flow {
+            .is_some_and(|flow| !setting_value(flow).is_empty());
+        if has_custom_flow {
             client.record.redirect_uris.clear();
         }
-        let mut origins = self.uris("web origin", &self.web_origins, notes);
+        let mut origins = self.importable_uris("web origin", &self.web_origins, notes);
         origins.retain(|origin| {
             origin.starts_with("http") && origin.trim_end_matches('/').split('/').count() == 3
         });
-        let logout = self.uris(
+        let logout = self.importable_uris(
             "back-channel logout URI",
             &[self.attribute("backchannel.logout.url")],
             notes,
         );
-        let mut all = client
+        let mut all_uris = client
             .record
             .redirect_uris
             .iter()
             .chain(&client.record.logout_uris)
             .chain(&origins)
             .chain(&logout);
-        settings.allow_http = Some(all.any(|uri| check_uri(uri, false).is_err()));
+        settings.allow_http = Some(all_uris.any(|uri| check_uri(uri, false).is_err()));
         settings.allowed_origins = Some(origins);
         settings.backchannel_logout_uri = Some(logout.concat());
         let has_pkce = !self.attribute("pkce.code.challenge.method").is_empty();
@@ -114,17 +114,17 @@ impl file::Client {
         settings.require_pkce = Some(self.public_client || has_pkce);
         settings.first_party = Some(!self.consent_required);
         settings.device_flow =
-            Some(!has_flow && self.attribute("oauth2.device.authorization.grant.enabled") == "true");
+            Some(!has_custom_flow && self.attribute("oauth2.device.authorization.grant.enabled") == "true");
         settings.client_credentials =
             Some(self.service_accounts_enabled && !self.public_client && !self.bearer_only);
         settings.id_token_algorithm = (algorithm == "ES256").then_some(IdTokenAlgorithm::Es256);
-        let others = [
+        let conditional_notes = [
             (
                 secret.is_none() && !self.public_client,
                 "the file has no usable secret; run `hearth iam client secret` or `keys`",
             ),
             (
-                has_flow,
+                has_custom_flow,
                 "has its own sign-in flow; set its allowed groups, then its redirect URIs",
             ),
             (self.public_client && !has_pkce, "must use PKCE"),
@@ -143,7 +143,7 @@ impl file::Client {
             ),
         ];
         notes.extend(
-            others
+            conditional_notes
                 .iter()
                 .filter(|(applies, _)| *applies)
                 .map(|(_, note)| (*note).to_owned()),
@@ -160,10 +160,10 @@ impl DryRun<'_> {
         } = serde_json::from_str(json)
             .ok()
             .filter(|_| json.len() <= 256 << 10)
-            .ok_or_else(|| invalid(format!("the attribute `{NATIVE}` cannot be read")))?;
+            .ok_or_else(|| invalid(format!("the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read")))?;
         client.record.secrets = secrets;
         client.record.keys = keys;
-        let of_roles = settings
+        let role_groups = settings
             .roles
             .iter_mut()
             .flatten()
@@ -174,7 +174,7 @@ impl DryRun<'_> {
             .iter_mut()
             .chain(&mut settings.service_groups)
             .flatten()
-            .chain(of_roles)
+            .chain(role_groups)
         {
             let id = self
                 .groups
@@ -188,13 +188,13 @@ impl DryRun<'_> {
         Ok(settings)
     }
 
-    fn client(
+    fn plan_client(
         &self,
-        given: &file::Client,
+        source: &file::Client,
         attribute_keys: &BTreeSet<&str>,
         notes: &mut Vec<String>,
     ) -> Result<Client, ApiError> {
-        if given
+        if source
             .protocol
             .as_ref()
             .is_some_and(|protocol| protocol != "openid-connect")
@@ -203,15 +203,15 @@ impl DryRun<'_> {
         }
         // Hearth's own export marks clients with Hearth-only restrictions as disabled, so the flag is ignored
         // in such files.
-        if given.enabled == Some(false) && !self.realm.is_native() || self.realm.enabled == Some(false) {
+        if source.enabled == Some(false) && !self.realm.is_native() || self.realm.enabled == Some(false) {
             return Err(invalid("it is disabled"));
         }
-        let mut client = Client::new(&given.client_id, given.public_client)?;
+        let mut client = Client::new(&source.client_id, source.public_client)?;
         client.tokens.realm = Some(self.realm.realm.clone());
-        if given.standard_flow_enabled != Some(false) && !given.bearer_only {
-            client.record.redirect_uris = given.uris("redirect URI", &given.redirect_uris, notes);
+        if source.standard_flow_enabled != Some(false) && !source.bearer_only {
+            client.record.redirect_uris = source.importable_uris("redirect URI", &source.redirect_uris, notes);
         }
-        let mut logout: Vec<_> = given
+        let mut logout: Vec<_> = source
             .attribute("post.logout.redirect.uris")
             .split("##")
             .map(str::to_owned)
@@ -219,25 +219,25 @@ impl DryRun<'_> {
         if logout.iter().any(|uri| matches!(uri.as_str(), "" | "+")) {
             logout.extend(client.record.redirect_uris.clone());
         }
-        client.record.logout_uris = given.uris("logout URI", &logout, notes);
-        let mut settings = if let Some(json) = given.attributes[NATIVE]
+        client.record.logout_uris = source.importable_uris("logout URI", &logout, notes);
+        let mut settings = if let Some(json) = source.attributes[NATIVE_CLIENT_ATTRIBUTE]
             .as_str()
             .filter(|_| self.realm.is_native())
         {
             self.native_settings(json, &mut client)?
         } else {
-            let mut settings = mappers::settings(self.realm, &self.groups, attribute_keys, given, notes);
-            given.add_settings(&mut client, &mut settings, notes);
+            let mut settings = mappers::settings(self.realm, &self.groups, attribute_keys, source, notes);
+            source.add_settings(&mut client, &mut settings, notes);
             settings
         };
         if let Some(account) = self
             .realm
             .users
             .iter()
-            .find(|user| user.service_account_client_id.as_ref() == Some(&given.client_id))
+            .find(|user| user.service_account_client_id.as_ref() == Some(&source.client_id))
         {
-            let is_free = |id: &_| self.snapshot.name_of(*id).is_none() && !self.reserved.contains(id);
-            client.tokens.service_subject = kept_id(account.id.as_deref()).filter(is_free);
+            let is_free = |id: &_| self.snapshot.name_of(*id).is_none() && !self.reserved_ids.contains(id);
+            client.tokens.service_subject = preservable_id(account.id.as_deref()).filter(is_free);
             client.tokens.service_groups = self.groups.resolve(account.group_keys()).into_iter().collect();
             settings.client_credentials = settings
                 .client_credentials
@@ -262,23 +262,23 @@ impl DryRun<'_> {
             .map(String::as_str)
             .collect();
         let mut names: HashSet<_> = existing.iter().map(|client| client.record.name.clone()).collect();
-        for given in realm
+        for source in realm
             .clients
             .iter()
             .filter(|client| !is_built_in(&client.client_id))
         {
-            let id = &given.client_id;
+            let id = &source.client_id;
             let mut notes = Vec::new();
-            let earlier = existing
+            let previous = existing
                 .iter()
                 .find(|client| client.id() == id && client.tokens.realm.as_ref() == Some(&realm.realm));
-            match (self.client(given, &attribute_keys, &mut notes), earlier) {
-                (planned, Some(earlier)) => {
+            match (self.plan_client(source, &attribute_keys, &mut notes), previous) {
+                (planned, Some(previous)) => {
                     unchanged.push(ImportedItem::new(id.clone(), ImportOutcome::Unchanged));
                     let is_same = |new: Client| {
-                        new.record.secrets == earlier.record.secrets
-                            && new.record.redirect_uris == earlier.record.redirect_uris
-                            && new.view(&self.snapshot).settings == earlier.view(&self.snapshot).settings
+                        new.record.secrets == previous.record.secrets
+                            && new.record.redirect_uris == previous.record.redirect_uris
+                            && new.view(&self.snapshot).settings == previous.view(&self.snapshot).settings
                     };
                     if let Err(error) = &planned {
                         notes = vec![format!(
@@ -297,7 +297,7 @@ impl DryRun<'_> {
                     notes = vec![format!("not imported: the limit is {MAX_CLIENTS} clients")]
                 }
                 (Ok(client), None) if id != CLI_CLIENT && names.insert(client.record.name.clone()) => {
-                    self.reserved.insert(client.service_subject());
+                    self.reserved_ids.insert(client.service_subject());
                     created.push(client);
                 }
                 _ => notes = vec!["not imported: another client has the ID".to_owned()],

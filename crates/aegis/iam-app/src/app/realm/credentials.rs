@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use iam_authn::{password, totp};
 use serde_json::{Value, json};
 
-use super::file::{Credential, is_placeholder, text};
+use super::file::{Credential, is_placeholder, setting_value};
 use crate::app::password_hash::{HashError, PasswordHash, looks_like_hash};
 use crate::app::user_import::Password;
 
@@ -30,7 +30,7 @@ impl Credential {
             if !looks_like_hash(plain) {
                 return Ok(Password::Plain(plain.clone()));
             }
-            return stored(plain);
+            return hashed_password(plain);
         }
         let [secret, data] = self.data();
         let [hash, salt, algorithm, cost] = [
@@ -39,22 +39,22 @@ impl Credential {
             &data["algorithm"],
             &data["hashIterations"],
         ]
-        .map(text);
+        .map(setting_value);
         match algorithm.as_str() {
-            "bcrypt" => stored(&hash),
+            "bcrypt" => hashed_password(&hash),
             "pbkdf2" | "pbkdf2-sha256" | "pbkdf2-sha512" => {
-                stored(&format!("${algorithm}$i={cost}${salt}${hash}"))
+                hashed_password(&format!("${algorithm}$i={cost}${salt}${hash}"))
             }
-            "argon2" if hash.starts_with('$') => stored(&hash),
+            "argon2" if hash.starts_with('$') => hashed_password(&hash),
             "argon2" => {
                 let [variant, version, memory, lanes] = ["type", "version", "memory", "parallelism"]
-                    .map(|name| text(&data["additionalParameters"][name]));
+                    .map(|name| setting_value(&data["additionalParameters"][name]));
                 let version = match version.as_str() {
                     "1.0" => "16",
                     "1.3" => "19",
                     other => other,
                 };
-                stored(&format!(
+                hashed_password(&format!(
                     "$argon2{variant}$v={version}$m={memory},t={cost},p={lanes}${salt}${hash}"
                 ))
             }
@@ -69,15 +69,15 @@ impl Credential {
         let secret = secret["value"]
             .as_str()
             .filter(|secret| data["subType"] == "totp" && !is_placeholder(secret))?;
-        let key = match text(&data["secretEncoding"]).to_uppercase().as_str() {
+        let key = match setting_value(&data["secretEncoding"]).to_uppercase().as_str() {
             "" => secret.into(),
             "BASE32" => totp::from_base32(secret)?,
             _ => return None,
         };
         let parameters = totp::Parameters {
             algorithm: serde_json::from_value(data["algorithm"].clone()).ok()?,
-            digits: text(&data["digits"]).parse().ok()?,
-            period_s: text(&data["period"]).parse().ok()?,
+            digits: setting_value(&data["digits"]).parse().ok()?,
+            period_s: setting_value(&data["period"]).parse().ok()?,
         };
         matches!(
             (key.len(), parameters.digits, parameters.period_s),
@@ -87,7 +87,7 @@ impl Credential {
     }
 }
 
-fn stored(hash: &str) -> Result<Password, String> {
+fn hashed_password(hash: &str) -> Result<Password, String> {
     PasswordHash::parse(hash)
         .map(|hash| Password::Hash(hash.to_string()))
         .map_err(|error| error.to_string())

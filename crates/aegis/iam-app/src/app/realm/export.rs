@@ -15,7 +15,7 @@ use iam_client::{OpContext, Snapshot};
 use serde_json::{Value, json};
 
 use super::Skipped;
-use super::clients::{NATIVE, NativeClient};
+use super::clients::{NATIVE_CLIENT_ATTRIBUTE, NativeClient};
 use super::credentials::{write_password, write_totp};
 use super::groups::role_prefix;
 use super::users::{DIRECTORY_ID, DISPLAY_NAME, REQUIRE_MFA};
@@ -25,9 +25,9 @@ use crate::app::openid::Client;
 use crate::app::password_hash::PasswordHash;
 use crate::app::provision::UserSpec;
 use crate::app::sign_in_settings::require_administrator;
-use crate::app::user_import::compute;
+use crate::app::user_import::run_blocking;
 use crate::app::users::user_ids;
-use crate::app::{Acting, Aegis};
+use crate::app::{AuditActor, Aegis};
 use crate::store::Commit;
 use crate::store::records::{FACTORS, FactorRecord, PASSWORDS, PasswordRecord};
 use crate::store::user_records::{AttributesRecord, USER_DATA};
@@ -35,7 +35,7 @@ use crate::store::user_records::{AttributesRecord, USER_DATA};
 struct Export {
     snapshot: Arc<Snapshot>,
     clients: Vec<Client>,
-    credentials: bool,
+    include_credentials: bool,
     attributes: HashMap<PrincipalId, AttributesRecord>,
     passwords: HashMap<PrincipalId, PasswordRecord>,
     factors: HashMap<PrincipalId, FactorRecord>,
@@ -63,11 +63,11 @@ impl Export {
             {
                 self.roles.insert(id, (owner.clone(), role.to_owned()));
             } else {
-                let above = direct_groups(snapshot.world(), &Subject::Group(id));
+                let parent_groups = direct_groups(snapshot.world(), &Subject::Group(id));
                 let path = name.rsplit_once('/').map(|(path, _)| path);
                 self.parents.insert(
                     id,
-                    above.into_iter().find(|parent| snapshot.name_of(*parent) == path),
+                    parent_groups.into_iter().find(|parent| snapshot.name_of(*parent) == path),
                 );
             }
         }
@@ -77,17 +77,17 @@ impl Export {
     fn roles_in(
         &self,
         ids: impl IntoIterator<Item = PrincipalId>,
-        show: impl Fn(PrincipalId, &str) -> Value,
+        render: impl Fn(PrincipalId, &str) -> Value,
     ) -> Value {
-        let mut of_realm = Vec::new();
-        let mut of_clients = BTreeMap::<&str, Vec<Value>>::new();
+        let mut realm_roles = Vec::new();
+        let mut client_roles = BTreeMap::<&str, Vec<Value>>::new();
         for (id, (client, name)) in ids.into_iter().filter_map(|id| self.roles.get_key_value(&id)) {
             client
                 .as_deref()
-                .map_or(&mut of_realm, |client| of_clients.entry(client).or_default())
-                .push(show(*id, name));
+                .map_or(&mut realm_roles, |client| client_roles.entry(client).or_default())
+                .push(render(*id, name));
         }
-        json!({"realm": of_realm, "client": of_clients})
+        json!({"realm": realm_roles, "client": client_roles})
     }
 
     fn roles_of_group(&self, id: PrincipalId) -> Value {
@@ -118,15 +118,15 @@ impl Export {
     }
 
     fn add_memberships(&self, user: &mut Value, direct: &BTreeSet<PrincipalId>) {
-        let above = direct
+        let ancestors = direct
             .iter()
             .flat_map(|id| all_groups(self.snapshot.world(), &Subject::Group(*id)));
-        let all: BTreeSet<_> = above
+        let all_ids: BTreeSet<_> = ancestors
             .chain(direct.iter().copied())
             .filter(|id| self.parents.contains_key(id))
             .collect();
-        let implied: BTreeSet<_> = all.iter().filter_map(|id| *self.parents.get(id)?).collect();
-        let listed = all
+        let implied: BTreeSet<_> = all_ids.iter().filter_map(|id| *self.parents.get(id)?).collect();
+        let listed = all_ids
             .iter()
             .filter(|id| direct.contains(id) || !implied.contains(id));
         user["groups"] = listed.map(|id| format!("/{}", self.name(*id))).collect();
@@ -142,7 +142,7 @@ impl Export {
             disabled,
             profile,
             ..
-        } = UserSpec::of(&self.snapshot, id);
+        } = UserSpec::current(&self.snapshot, id);
         let hash = self
             .passwords
             .get(&id)
@@ -152,7 +152,7 @@ impl Export {
         }
         let mut credentials = Vec::from_iter(hash.map(write_password));
         let factor = self.factors.get(&id).filter(|factor| factor.confirmed);
-        if let Some(factor) = factor.filter(|_| self.credentials) {
+        if let Some(factor) = factor.filter(|_| self.include_credentials) {
             credentials.extend(
                 factor
                     .other_keys
@@ -168,7 +168,7 @@ impl Export {
                 .iter()
                 .filter_map(|id| snapshot.profile(*id))
                 .any(|group| group.require_mfa);
-        let must_enrol = factor.map_or(requires_mfa, |_| !self.credentials);
+        let must_enrol = factor.map_or(requires_mfa, |_| !self.include_credentials);
         let mut attributes = self
             .attributes
             .get(&id)
@@ -226,7 +226,7 @@ impl Export {
             secrets: record
                 .secrets
                 .iter()
-                .filter(|_| self.credentials)
+                .filter(|_| self.include_credentials)
                 .cloned()
                 .collect(),
             keys: record.keys.clone(),
@@ -246,7 +246,7 @@ impl Export {
                 "pkce.code.challenge.method": if options.require_pkce { "S256" } else { "" },
                 "oauth2.device.authorization.grant.enabled": options.device_flow.to_string(),
                 "id.token.signed.response.alg": options.algorithm,
-                NATIVE: json!(native).to_string(),
+                NATIVE_CLIENT_ATTRIBUTE: json!(native).to_string(),
             },
         })
     }
@@ -270,7 +270,7 @@ impl Export {
             .collect();
         let ids = BTreeSet::from_iter(user_ids(&self.snapshot));
         let mut addresses = BTreeSet::new();
-        let shared = ids
+        let has_duplicate_emails = ids
             .iter()
             .filter_map(|id| self.snapshot.profile(*id)?.email.as_ref())
             .any(|email| !addresses.insert(email.to_lowercase()));
@@ -288,12 +288,12 @@ impl Export {
         let users = Vec::from_iter(users).join(",\n");
         let mut export = UserExport::default();
         export.document = format!(
-            r#"{{"realm": "hearth", "enabled": true, "duplicateEmailsAllowed": {shared}, "loginWithEmailAllowed": {},
+            r#"{{"realm": "hearth", "enabled": true, "duplicateEmailsAllowed": {has_duplicate_emails}, "loginWithEmailAllowed": {},
 "attributes": {{"hearth.export": "1"}}, "groups": {groups:#}, "roles": {roles:#}, "clients": {clients:#}, "users": [
 {users}
 ]}}
 "#,
-            !shared
+            !has_duplicate_emails
         );
         export.warnings = warnings.lines();
         export
@@ -315,7 +315,7 @@ impl Aegis {
         self.catch_up().await?;
         let snapshot = self.authorizer().snapshot();
         let actor = context.actor();
-        let credentials = options.credentials;
+        let include_credentials = options.credentials;
         require_administrator(context, &snapshot)?;
         for action in [
             "iam.user.list",
@@ -326,7 +326,7 @@ impl Aegis {
             context.check(action, &Node::Root.as_resource())?;
         }
         let mut passwords = HashMap::new();
-        if credentials {
+        if include_credentials {
             // Reject API keys and service accounts: a provisioning client's key often has the role `admin`
             // and is stored by a third party.
             if actor.api_key().is_some() || !matches!(actor.subject(), Subject::User(_)) {
@@ -350,20 +350,20 @@ impl Aegis {
         let export = Export {
             snapshot,
             clients: self.all_clients().await?,
-            credentials,
+            include_credentials,
             attributes: self.records_by_user(USER_DATA, "/attributes").await?,
             passwords,
             factors: self.records_by_user(FACTORS, "").await?,
             roles: BTreeMap::new(),
             parents: BTreeMap::new(),
         };
-        let detail = if credentials {
+        let detail = if include_credentials {
             "with credentials"
         } else {
             "without credentials"
         };
-        self.commit(Commit::default().audit(&Acting::of(context), "user.export", "root", detail))
+        self.commit(Commit::default().audit(&AuditActor::from_context(context), "user.export", "root", detail))
             .await?;
-        compute(move || Ok(export.write())).await
+        run_blocking(move || Ok(export.write())).await
     }
 }

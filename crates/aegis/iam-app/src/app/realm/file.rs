@@ -14,24 +14,24 @@ use crate::app::user_import::MAX_USERS;
 pub(super) type ByClient<T> = BTreeMap<String, Vec<T>>;
 
 /// Deserializes `null` as the default value.
-fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(from: D) -> Result<T, D::Error> {
-    Option::deserialize(from).map(Option::unwrap_or_default)
+fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
 /// Returns the values of a setting as strings. Keycloak writes strings or lists of strings, and also accepts
 /// numbers and booleans.
-pub(super) fn texts(value: &Value) -> Vec<String> {
+pub(super) fn setting_values(value: &Value) -> Vec<String> {
     match value {
         Value::Null => Vec::new(),
         Value::String(text) => vec![text.clone()],
-        Value::Array(items) => items.iter().flat_map(texts).collect(),
+        Value::Array(items) => items.iter().flat_map(setting_values).collect(),
         other => vec![other.to_string()],
     }
 }
 
-/// Returns the first of [`texts`], or an empty string.
-pub(super) fn text(value: &Value) -> String {
-    texts(value).into_iter().next().unwrap_or_default()
+/// Returns the first of [`setting_values`], or an empty string.
+pub(super) fn setting_value(value: &Value) -> String {
+    setting_values(value).into_iter().next().unwrap_or_default()
 }
 
 /// Returns whether `secret` is only a placeholder: the asterisks that the admin console exports, or a
@@ -265,10 +265,10 @@ impl Realm {
     }
 
     /// Returns a warning for each feature of the realm that the import does not carry over.
-    pub(super) fn unsupported(&self) -> Vec<String> {
+    pub(super) fn unsupported_features(&self) -> Vec<String> {
         let mappers = self
             .user_federations()
-            .map(|one| one["subComponents"].to_string())
+            .map(|provider| provider["subComponents"].to_string())
             .collect::<String>();
         let settings = [
             (
@@ -305,43 +305,43 @@ impl Realm {
                 "the password policy is not imported",
             ),
         ];
-        let mut all: Vec<_> = settings
+        let mut warnings: Vec<_> = settings
             .iter()
             .filter(|(applies, _)| *applies)
             .map(|(_, reason)| (*reason).to_owned())
             .collect();
-        for name in self.identity_providers.iter().map(|one| text(&one["alias"])) {
-            all.push(format!(
+        for name in self.identity_providers.iter().map(|provider| setting_value(&provider["alias"])) {
+            warnings.push(format!(
                 "add the identity provider `{name}` with `hearth iam provider set`"
             ));
         }
-        for name in self.user_federations().map(|one| text(&one["name"])) {
-            all.push(format!(
+        for name in self.user_federations().map(|provider| setting_value(&provider["name"])) {
+            warnings.push(format!(
                 "add the user federation `{name}` with `hearth iam directory set`"
             ));
         }
-        all
+        warnings
     }
 }
 
 /// Reads one realm from a list of realms, or from the concatenated files of an export.
-pub(super) fn read(text: &str, wanted: Option<&str>) -> Result<Realm, ApiError> {
+pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, ApiError> {
     let parsed: Result<Vec<Realm>, _> = if text.trim_start().starts_with('[') {
         serde_json::from_str(text)
     } else {
         serde_json::Deserializer::from_str(text).into_iter().collect()
     };
-    let refused = |why: &str| {
-        invalid(format!("the file is not a Keycloak realm export: {why:.300}"))
+    let not_an_export = |reason: &str| {
+        invalid(format!("the file is not a Keycloak realm export: {reason:.300}"))
             .hint("create one with `kc.sh export --realm NAME --file FILE`")
     };
-    let mut files = parsed.map_err(|error| refused(&error.to_string()))?;
+    let mut files = parsed.map_err(|error| not_an_export(&error.to_string()))?;
     let names: BTreeSet<_> = files.iter().map(|file| file.realm.clone()).collect();
     if names.iter().any(|name| !(1..=255).contains(&name.len())) {
-        return Err(refused("it has no valid field `realm`"));
+        return Err(not_an_export("it has no valid field `realm`"));
     }
     let is_chosen =
-        |name: &&String| wanted.map_or(names.len() == 1 || *name != "master", |wanted| wanted == *name);
+        |name: &&String| requested_realm.map_or(names.len() == 1 || *name != "master", |requested_realm| requested_realm == *name);
     let [name] = names.iter().filter(is_chosen).collect::<Vec<_>>()[..] else {
         let names = Vec::from_iter(names).join("`, `");
         return Err(invalid(format!("the export has the realms `{names:.500}`")).hint("choose one (--realm)"));
@@ -366,7 +366,7 @@ pub(super) fn read(text: &str, wanted: Option<&str>) -> Result<Realm, ApiError> 
             || file.groups.len() + file.clients.len() + file.roles.realm.len() > 0
     });
     if files.len() > 1 {
-        return Err(refused("it has the realm twice"));
+        return Err(not_an_export("it has the realm twice"));
     }
     Ok(Realm {
         realm: name.clone(),

@@ -12,22 +12,22 @@ use iam_client::wire::people::{ImportOutcome, ImportedItem};
 use super::DryRun;
 use super::clients::is_built_in;
 use super::file::{ByClient, Group, Realm, User};
-use super::users::{REQUIRE_MFA, derived_id, kept_id};
+use super::users::{REQUIRE_MFA, derived_id, preservable_id};
 use crate::app::groups::plan_group;
 use crate::app::invalid;
-use crate::app::members::{direct_groups, group_ids, has_room};
+use crate::app::members::{direct_groups, group_ids, can_join_group};
 use crate::app::openid::{ROLE_PREFIXES, is_role};
 use crate::app::paths::{find_group, subject_path};
 use crate::app::provision::GroupSpec;
 
 /// Returns the name prefix of the groups that represent a client's roles, or the realm's roles for `None`.
 pub(super) fn role_prefix(client_id: Option<&str>) -> String {
-    let [of_realm, of_client] = ROLE_PREFIXES;
+    let [realm_prefix, client_prefix] = ROLE_PREFIXES;
     client_id.map_or_else(
-        || of_realm.to_owned(),
+        || realm_prefix.to_owned(),
         |id| {
             format!(
-                "{of_client}{}:",
+                "{client_prefix}{}:",
                 client_label(id).map(String::from).unwrap_or_default()
             )
         },
@@ -36,21 +36,21 @@ pub(super) fn role_prefix(client_id: Option<&str>) -> String {
 
 /// Returns a role's key, or `None` for Keycloak's built-in roles.
 fn role_key(client_id: Option<&str>, role: &str) -> Option<String> {
-    let is_own = client_id.map_or(
+    let is_keycloak_role = client_id.map_or(
         matches!(role, "offline_access" | "uma_authorization"),
         is_built_in,
     );
-    (!is_own).then(|| role_prefix(client_id) + role.trim())
+    (!is_keycloak_role).then(|| role_prefix(client_id) + role.trim())
 }
 
-fn role_keys(of_realm: &[String], of_clients: &ByClient<String>) -> Vec<String> {
-    let of_clients = of_clients
+fn role_keys(realm_roles: &[String], client_roles: &ByClient<String>) -> Vec<String> {
+    let client_roles = client_roles
         .iter()
         .flat_map(|(client, roles)| roles.iter().map(|role| role_key(Some(client), role)));
-    of_realm
+    realm_roles
         .iter()
         .map(|role| role_key(None, role))
-        .chain(of_clients)
+        .chain(client_roles)
         .flatten()
         .collect()
 }
@@ -69,9 +69,9 @@ impl User {
 
 /// A group or role of the realm file.
 #[derive(Default)]
-struct Node {
+struct GroupNode {
     /// The ID in the file.
-    given_id: Option<PrincipalId>,
+    file_id: Option<PrincipalId>,
     /// The keys of the groups that this one is a member of. `None` if the file refers to it without defining
     /// it.
     parents: Option<Vec<String>>,
@@ -110,7 +110,7 @@ impl GroupChange {
 
 #[derive(Default)]
 pub(super) struct Groups {
-    nodes: BTreeMap<String, Node>,
+    nodes: BTreeMap<String, GroupNode>,
     /// The local IDs of the groups that exist after the import, by key.
     ids: BTreeMap<String, PrincipalId>,
     pub(super) changes: Vec<GroupChange>,
@@ -120,34 +120,34 @@ pub(super) struct Groups {
 
 impl Groups {
     pub(super) fn of(realm: &Realm) -> Self {
-        let mut all = Self::default();
-        all.add_tree(None, &realm.groups);
-        let of_clients = realm
+        let mut groups = Self::default();
+        groups.add_tree(None, &realm.groups);
+        let client_roles = realm
             .roles
             .client
             .iter()
             .map(|(client, roles)| (Some(client.as_str()), roles));
-        for (client, roles) in of_clients.chain([(None, &realm.roles.realm)]) {
+        for (client, roles) in client_roles.chain([(None, &realm.roles.realm)]) {
             for role in roles {
-                let node = Node {
-                    given_id: kept_id(role.id.as_deref()),
+                let node = GroupNode {
+                    file_id: preservable_id(role.id.as_deref()),
                     parents: Some(role_keys(&role.composites.realm, &role.composites.client)),
-                    ..Node::default()
+                    ..GroupNode::default()
                 };
-                all.nodes
+                groups.nodes
                     .extend(role_key(client, &role.name).map(|key| (key, node)));
             }
         }
-        let parents: Vec<_> = all
+        let parents: Vec<_> = groups
             .nodes
             .values()
             .flat_map(|node| node.parents.clone())
             .flatten()
             .collect();
         for key in realm.users.iter().flat_map(User::group_keys).chain(parents) {
-            all.nodes.entry(key).or_default();
+            groups.nodes.entry(key).or_default();
         }
-        all
+        groups
     }
 
     fn add_tree(&mut self, parent: Option<&str>, groups: &[Group]) {
@@ -164,8 +164,8 @@ impl Groups {
             self.add_tree(Some(&path), &group.sub_groups);
             self.nodes.insert(
                 path,
-                Node {
-                    given_id: kept_id(group.id.as_deref()),
+                GroupNode {
+                    file_id: preservable_id(group.id.as_deref()),
                     parents: Some(parents),
                     has_attributes: group.attributes.keys().any(|key| key != REQUIRE_MFA),
                     require_mfa: group.attributes.contains_key(REQUIRE_MFA),
@@ -189,24 +189,24 @@ impl Groups {
 
     /// Resolves keys to local group IDs. A group that was not imported is replaced by its parents.
     pub(super) fn resolve(&self, mut keys: Vec<String>) -> BTreeSet<PrincipalId> {
-        let mut found = BTreeSet::new();
+        let mut resolved = BTreeSet::new();
         let mut seen = BTreeSet::new();
         while let Some(key) = keys.pop() {
             if let Some(id) = self.id(&key) {
-                found.insert(id);
+                resolved.insert(id);
             } else if let Some(node) = self.nodes.get(&key)
                 && seen.insert(key)
             {
                 keys.extend(node.parents.iter().flatten().cloned());
             }
         }
-        found
+        resolved
     }
 }
 
 impl DryRun<'_> {
     fn change_group(&mut self, change: GroupChange) -> Result<(), ApiError> {
-        let spec = change.apply(GroupSpec::of(&self.snapshot, change.id));
+        let spec = change.apply(GroupSpec::current(&self.snapshot, change.id));
         plan_group(self.context, &self.snapshot, change.id, &spec)?
             .commit
             .apply_to(&mut self.snapshot);
@@ -216,22 +216,22 @@ impl DryRun<'_> {
 
     /// Finds or creates the local group for a key. An unrelated local group of the same name is never reused,
     /// because the realm's members would gain its role bindings.
-    fn place_group(&mut self, key: &str, node: &Node) -> Result<PrincipalId, ApiError> {
+    fn find_or_create_group(&mut self, key: &str, node: &GroupNode) -> Result<PrincipalId, ApiError> {
         let id = derived_id(&self.realm.realm, "group", key);
-        let short = key.strip_prefix('/').unwrap_or(key);
-        let holder = find_group(&self.snapshot, short).map(|(id, _)| id);
+        let short_name = key.strip_prefix('/').unwrap_or(key);
+        let name_holder = find_group(&self.snapshot, short_name).map(|(id, _)| id);
         if self.snapshot.world().group(id).is_some() {
             return Ok(id);
         }
         // The ID matches too, so the file was exported from this cluster.
-        if let Some(same) = holder.filter(|_| holder == node.given_id) {
-            return Ok(same);
+        if let Some(existing) = name_holder.filter(|_| name_holder == node.file_id) {
+            return Ok(existing);
         }
-        if self.reserved.contains(&id) || self.snapshot.name_of(id).is_some() {
+        if self.reserved_ids.contains(&id) || self.snapshot.name_of(id).is_some() {
             return Err(invalid("a user, a policy or a deleted project refers to its ID"));
         }
-        let is_taken = holder.is_some() || is_role(short);
-        let name = if is_taken { key } else { short };
+        let is_taken = name_holder.is_some() || is_role(short_name);
+        let name = if is_taken { key } else { short_name };
         // A deleted group's ID stays in its parents until they are next written. Rewrite them now, so that
         // the new group does not inherit those memberships.
         for parent in direct_groups(self.snapshot.world(), &Subject::Group(id)) {
@@ -241,7 +241,7 @@ impl DryRun<'_> {
             new: Some((name.to_owned(), node.require_mfa)),
             ..GroupChange::of(id)
         })?;
-        if name != short {
+        if name != short_name {
             self.skipped
                 .add("group", key, "keeps the leading slash, because its name is taken");
         }
@@ -254,7 +254,7 @@ impl DryRun<'_> {
         let before = self.snapshot.clone();
         let nodes = std::mem::take(&mut self.groups.nodes);
         for (key, node) in &nodes {
-            match self.place_group(key, node) {
+            match self.find_or_create_group(key, node) {
                 Ok(id) => self.groups.ids.extend([(key.clone(), id)]),
                 Err(error) => self
                     .skipped
@@ -280,7 +280,7 @@ impl DryRun<'_> {
             let id = change.id;
             for member in change
                 .added
-                .extract_if(.., |member| !has_room(self.snapshot.world(), member, id))
+                .extract_if(.., |member| !can_join_group(self.snapshot.world(), member, id))
             {
                 self.skipped.add(
                     "member",
@@ -334,14 +334,14 @@ impl DryRun<'_> {
                 .iter()
                 .any(|key| derived_id(realm, "group", key) == **id)
         };
-        let known = HashSet::<&PrincipalId>::from_iter(groups.ids.values());
+        let imported_ids = HashSet::<&PrincipalId>::from_iter(groups.ids.values());
         let mut changes = BTreeMap::new();
         for (member, keys) in nested.chain(users) {
             let current = direct_groups(self.snapshot.world(), &member);
-            let wanted = groups.resolve(keys);
+            let desired = groups.resolve(keys);
             for &id in current
-                .difference(&wanted)
-                .filter(|id| known.contains(*id) || is_of_realm(id))
+                .difference(&desired)
+                .filter(|id| imported_ids.contains(*id) || is_of_realm(id))
             {
                 changes
                     .entry((0, id))
@@ -350,7 +350,7 @@ impl DryRun<'_> {
                     .insert(member.clone());
             }
             let order = if matches!(member, Subject::Group(_)) { 1 } else { 2 };
-            for &id in wanted.difference(&current) {
+            for &id in desired.difference(&current) {
                 changes
                     .entry((order, id))
                     .or_insert_with(|| GroupChange::of(id))

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use iam_client::wire::{ClaimMapping, ClientSettings};
 
-use super::file::{Client, Mapper, Realm, text};
+use super::file::{Client, Mapper, Realm, setting_value};
 use super::groups::{Groups, role_prefix};
 use crate::app::openid::{MAX_CLAIMS, check_claim};
 
 /// Claims that Aegis issues anyway, each with its source property in Keycloak.
-const STANDARD: [(&str, &str); 5] = [
+const STANDARD_CLAIMS: [(&str, &str); 5] = [
     ("preferred_username", "username"),
     ("given_name", "firstName"),
     ("family_name", "lastName"),
@@ -22,7 +22,7 @@ const PROFILE_CLAIMS: &str =
 const DEFAULT_SCOPES: &str =
     "openid profile email groups roles web-origins acr basic role_list service_account";
 /// Built-in Keycloak mappers that need no translation.
-const IMPLIED: [&str; 7] = [
+const IMPLIED_MAPPERS: [&str; 7] = [
     "oidc-full-name-mapper",
     "oidc-sub-mapper",
     "oidc-acr-mapper",
@@ -43,7 +43,7 @@ const OPTIONAL_SCOPES: [&str; 7] = [
 ];
 
 /// Collects the claims, audiences and warnings for one client.
-struct Mapping<'a> {
+struct MapperTranslator<'a> {
     realm: &'a Realm,
     groups: &'a Groups,
     client: &'a Client,
@@ -53,7 +53,7 @@ struct Mapping<'a> {
     notes: Vec<String>,
 }
 
-impl Mapping<'_> {
+impl MapperTranslator<'_> {
     /// Returns `fullScopeAllowed`, with Keycloak's default if it is unset.
     fn has_full_scope(&self) -> bool {
         self.client
@@ -62,7 +62,7 @@ impl Mapping<'_> {
     }
 
     /// Adds a custom claim. Returns `None` if it is invalid or the claim limit is reached.
-    fn claim(&mut self, name: &str, source: &str) -> Option<()> {
+    fn add_claim(&mut self, name: &str, source: &str) -> Option<()> {
         check_claim(name, source)
             .ok()
             .filter(|()| self.claims.len() < MAX_CLAIMS)?;
@@ -85,22 +85,22 @@ impl Mapping<'_> {
         Some(())
     }
 
-    fn realm_roles(&mut self, name: &str) -> Option<()> {
+    fn add_realm_roles_claim(&mut self, name: &str) -> Option<()> {
         if !self.has_full_scope() {
             return Some(());
         }
-        self.claim(name, &format!("groups:{}", role_prefix(None)))
+        self.add_claim(name, &format!("groups:{}", role_prefix(None)))
     }
 
-    fn client_roles(&mut self, name: &str, only: &str) -> Option<()> {
+    fn add_client_roles_claims(&mut self, name: &str, client_filter: &str) -> Option<()> {
         let has_full_scope = self.has_full_scope();
-        let others = self.realm.clients.iter().filter(|_| has_full_scope);
+        let other_clients = self.realm.clients.iter().filter(|_| has_full_scope);
         for id in std::iter::once(self.client)
-            .chain(others)
+            .chain(other_clients)
             .map(|client| &client.client_id)
         {
-            if (only.is_empty() || only == id) && self.groups.has_roles(id) {
-                self.claim(
+            if (client_filter.is_empty() || client_filter == id) && self.groups.has_roles(id) {
+                self.add_claim(
                     &name.replace("${client_id}", &id.replace('.', "\\.")),
                     &format!("groups:{}", role_prefix(Some(id))),
                 )?;
@@ -111,17 +111,17 @@ impl Mapping<'_> {
 
     /// Translates one mapper. Returns `None` if Aegis has no equivalent.
     fn add(&mut self, mapper: &Mapper) -> Option<()> {
-        let get = |key: &str| text(&mapper.config[key]);
+        let get = |key: &str| setting_value(&mapper.config[key]);
         let name = get("claim.name");
         let kind = mapper.protocol_mapper.as_str();
-        let is_on = |place: &&str| get(&format!("{place}.token.claim")) == "true";
-        if IMPLIED.contains(&kind) || kind.starts_with("saml-") {
+        let is_enabled_for = |token_kind: &&str| get(&format!("{token_kind}.token.claim")) == "true";
+        if IMPLIED_MAPPERS.contains(&kind) || kind.starts_with("saml-") {
             return Some(());
         }
         if kind.contains("pairwise") {
             return None;
         }
-        if !["id", "access", "userinfo"].iter().any(is_on) {
+        if !["id", "access", "userinfo"].iter().any(is_enabled_for) {
             return (!name.is_empty() || kind == "oidc-audience-mapper").then_some(());
         }
         let is_text = matches!(get("jsonType.label").as_str(), "" | "String");
@@ -130,13 +130,13 @@ impl Mapping<'_> {
                 let audience = ["included.client.audience", "included.custom.audience"]
                     .map(get)
                     .into_iter()
-                    .find(|one| !one.is_empty())?;
-                if is_on(&"access") && !self.audiences.contains(&audience) {
+                    .find(|value| !value.is_empty())?;
+                if is_enabled_for(&"access") && !self.audiences.contains(&audience) {
                     self.audiences.push(audience);
                 }
                 Some(())
             }
-            "oidc-group-membership-mapper" => self.claim(
+            "oidc-group-membership-mapper" => self.add_claim(
                 &name,
                 if get("full.path") == "true" {
                     "group-paths"
@@ -144,33 +144,33 @@ impl Mapping<'_> {
                     "group-names"
                 },
             ),
-            "oidc-hardcoded-claim-mapper" => self.claim(
+            "oidc-hardcoded-claim-mapper" => self.add_claim(
                 &name,
                 &format!("{}:{}", if is_text { "text" } else { "json" }, get("claim.value")),
             ),
             "oidc-usermodel-realm-role-mapper" if get("usermodel.realmRoleMapping.rolePrefix").is_empty() => {
-                self.realm_roles(&name)
+                self.add_realm_roles_claim(&name)
             }
             "oidc-usermodel-client-role-mapper"
                 if get("usermodel.clientRoleMapping.rolePrefix").is_empty() =>
             {
-                self.client_roles(&name, &get("usermodel.clientRoleMapping.clientId"))
+                self.add_client_roles_claims(&name, &get("usermodel.clientRoleMapping.clientId"))
             }
             "oidc-usermodel-property-mapper" | "oidc-usermodel-attribute-mapper" => {
                 match get("user.attribute").as_str() {
-                    key if STANDARD.contains(&(name.as_str(), key)) => Some(()),
-                    key @ ("id" | "username" | "email") => self.claim(&name, key),
-                    "firstName" => self.claim(&name, "given-name"),
-                    "lastName" => self.claim(&name, "family-name"),
+                    key if STANDARD_CLAIMS.contains(&(name.as_str(), key)) => Some(()),
+                    key @ ("id" | "username" | "email") => self.add_claim(&name, key),
+                    "firstName" => self.add_claim(&name, "given-name"),
+                    "lastName" => self.add_claim(&name, "family-name"),
                     _ if kind == "oidc-usermodel-property-mapper" => None,
                     key if !self.attribute_keys.contains(key)
-                        && PROFILE_CLAIMS.split(' ').any(|one| one == name) =>
+                        && PROFILE_CLAIMS.split(' ').any(|value| value == name) =>
                     {
                         Some(())
                     }
                     _ if !is_text => None,
-                    key if get("multivalued") == "true" => self.claim(&name, &format!("attributes:{key}")),
-                    key => self.claim(&name, &format!("attribute:{key}")),
+                    key if get("multivalued") == "true" => self.add_claim(&name, &format!("attributes:{key}")),
+                    key => self.add_claim(&name, &format!("attribute:{key}")),
                 }
             }
             _ => None,
@@ -187,7 +187,7 @@ pub(super) fn settings(
     client: &Client,
     notes: &mut Vec<String>,
 ) -> ClientSettings {
-    let mut mapping = Mapping {
+    let mut translator = MapperTranslator {
         realm,
         groups,
         client,
@@ -216,16 +216,16 @@ pub(super) fn settings(
             notes.push(format!("the optional scope `{scope:.60}` is not imported"));
         }
     }
-    let shared = realm
+    let shared_scopes = realm
         .client_scopes
         .iter()
         .filter(|scope| scopes.contains(&scope.name));
     for mapper in client
         .protocol_mappers
         .iter()
-        .chain(shared.flat_map(|scope| &scope.protocol_mappers))
+        .chain(shared_scopes.flat_map(|scope| &scope.protocol_mappers))
     {
-        if mapping.add(mapper).is_none() {
+        if translator.add(mapper).is_none() {
             notes.push(format!(
                 "the mapper `{:.60}` ({:.60}) is not imported",
                 mapper.name, mapper.protocol_mapper
@@ -233,27 +233,27 @@ pub(super) fn settings(
         }
     }
     if realm.client_scopes.is_empty() && scopes.iter().any(|scope| scope == "roles") {
-        let added = mapping
-            .realm_roles("realm_access.roles")
-            .and(mapping.client_roles("resource_access.${client_id}.roles", ""));
+        let added = translator
+            .add_realm_roles_claim("realm_access.roles")
+            .and(translator.add_client_roles_claims("resource_access.${client_id}.roles", ""));
         notes.extend(
             added
                 .is_none()
                 .then(|| format!("only {MAX_CLAIMS} claims are imported")),
         );
     }
-    if !mapping.has_full_scope() {
+    if !translator.has_full_scope() {
         notes.push("its tokens have only its own roles; scope mappings are not imported".to_owned());
     }
-    let is_built_in = |scope: &&String| DEFAULT_SCOPES.split(' ').any(|one| one == *scope);
+    let is_built_in = |scope: &&String| DEFAULT_SCOPES.split(' ').any(|built_in| built_in == *scope);
     for scope in scopes.iter().filter(|scope| !is_built_in(scope)) {
         notes.push(format!("the scope `{scope:.60}` is not named in tokens"));
     }
     scopes.retain(|scope| matches!(scope.as_str(), "profile" | "email"));
-    notes.extend(mapping.notes);
+    notes.extend(translator.notes);
     let mut settings = ClientSettings::default();
-    settings.claims = Some(mapping.claims);
-    settings.audiences = Some(mapping.audiences);
+    settings.claims = Some(translator.claims);
+    settings.audiences = Some(translator.audiences);
     settings.default_scopes = Some(scopes);
     settings
 }

@@ -28,14 +28,14 @@ use iam_client::{OpContext, Snapshot};
 
 use self::file::Realm;
 use self::groups::Groups;
-use self::users::Account;
+use self::users::ImportedAccount;
 use super::Aegis;
 use super::groups::plan_group;
 use super::members::direct_groups;
 use super::openid::Client;
 use super::provision::GroupSpec;
 use super::sign_in_settings::require_administrator;
-use super::user_import::{compute, limit_invitations, limit_plain_passwords};
+use super::user_import::{run_blocking, limit_invitations, limit_plain_passwords};
 use super::users::Target;
 use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, ImportRecord, USER_DATA};
 
@@ -58,7 +58,7 @@ impl Skipped {
             lines.extend(
                 names
                     .chunks(20)
-                    .map(|some| format!("{kind} {}: {reason}", some.join(", "))),
+                    .map(|chunk| format!("{kind} {}: {reason}", chunk.join(", "))),
             );
         }
         lines
@@ -72,12 +72,12 @@ struct DryRun<'a> {
     snapshot: Snapshot,
     skipped: Skipped,
     /// The records of earlier imports.
-    earlier: HashMap<PrincipalId, ImportRecord>,
+    previous_imports: HashMap<PrincipalId, ImportRecord>,
     /// IDs that a new user cannot have.
-    reserved: HashSet<PrincipalId>,
+    reserved_ids: HashSet<PrincipalId>,
     /// The users that the import manages.
-    accounts: Vec<Account<'a>>,
-    seen: HashSet<PrincipalId>,
+    accounts: Vec<ImportedAccount<'a>>,
+    seen_ids: HashSet<PrincipalId>,
     groups: Groups,
 }
 
@@ -141,29 +141,29 @@ impl Aegis {
     ) -> Result<(), ApiError> {
         // Choosing a user's ID allows impersonating its previous owner in every application.
         require_administrator(context, &self.authorizer().snapshot())?;
-        let wanted = options.realm.clone();
-        let realm = compute(move || file::read(&text, wanted.as_deref())).await?;
+        let realm_name = options.realm.clone();
+        let realm = run_blocking(move || file::read(&text, realm_name.as_deref())).await?;
         let snapshot = self.authorizer().snapshot();
         let existing = self.all_clients().await?;
-        let earlier = self.records_by_user(USER_DATA, "/import").await?;
-        let reserved = self.reserved_ids(&snapshot, &existing).await?;
+        let previous_imports = self.records_by_user(USER_DATA, "/import").await?;
+        let reserved_ids = self.reserved_ids(&snapshot, &existing).await?;
         let mut run = DryRun {
             context,
             realm: &realm,
             snapshot: Snapshot::clone(&snapshot),
             skipped: Skipped::default(),
-            earlier,
-            reserved,
+            previous_imports,
+            reserved_ids,
             accounts: Vec::new(),
-            seen: HashSet::new(),
+            seen_ids: HashSet::new(),
             groups: Groups::of(&realm),
         };
-        for reason in realm.unsupported() {
+        for reason in realm.unsupported_features() {
             run.skipped.add("realm", &realm.realm, reason);
         }
         for (position, user) in (1..).zip(&realm.users) {
             if user.service_account_client_id.is_none()
-                && let Err(error) = run.user(position, user)
+                && let Err(error) = run.plan_account(position, user)
             {
                 run.skipped
                     .add("user", &user.username, format!("not imported: {}", error.message));
@@ -171,9 +171,9 @@ impl Aegis {
             tokio::task::coop::consume_budget().await;
         }
         let absent = run
-            .earlier
+            .previous_imports
             .iter()
-            .filter(|(_, record)| !run.seen.is_empty() && record.realm == realm.realm);
+            .filter(|(_, record)| !run.seen_ids.is_empty() && record.realm == realm.realm);
         for name in BTreeSet::from_iter(absent.filter_map(|(id, _)| snapshot.name_of(*id))) {
             run.skipped.add(
                 "user",
@@ -224,8 +224,8 @@ impl Aegis {
     async fn write_realm(&self, run: &DryRun<'_>, clients: &[Client]) -> Result<(), ApiError> {
         let context = run.context;
         let mut users = Vec::new();
-        for account in run.accounts.iter().filter(|account| account.is_written()) {
-            if account.earlier.is_none() {
+        for account in run.accounts.iter().filter(|account| account.needs_write()) {
+            if account.previous_import.is_none() {
                 // A deleted user's ID stays in some groups until they are next written. Rewrite them now, so
                 // that a new user with that ID does not inherit the memberships.
                 let stale = direct_groups(self.authorizer().snapshot().world(), &Subject::User(account.id));
@@ -246,7 +246,7 @@ impl Aegis {
                     context,
                     snapshot,
                     change.id,
-                    &change.apply(GroupSpec::of(snapshot, change.id)),
+                    &change.apply(GroupSpec::current(snapshot, change.id)),
                 )
             })
             .await?;

@@ -14,7 +14,7 @@ use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
 use super::DryRun;
-use super::file::{Realm, User, text, texts};
+use super::file::{Realm, User, setting_value, setting_values};
 use crate::app::attributes::check_attributes;
 use crate::app::changes::refuse_acting_as;
 use crate::app::members::{direct_groups, is_shard};
@@ -29,7 +29,7 @@ use crate::store::records::{FactorRecord, VERSION, factor_key, password_key};
 use crate::store::user_records::{Attributes, ImportRecord, import_key};
 
 /// Maximum number of authenticator apps per user.
-const MAX_APPS: usize = 5;
+const MAX_AUTHENTICATOR_APPS: usize = 5;
 /// The attributes in which an export stores values that Keycloak has no field for.
 pub(super) const DISPLAY_NAME: &str = "hearth.displayName";
 pub(super) const DIRECTORY_ID: &str = "hearth.directoryId";
@@ -37,9 +37,9 @@ pub(super) const REQUIRE_MFA: &str = "hearth.requireMfa";
 
 /// Parses an ID from the file if it can be preserved. It must be a non-reserved UUID in Aegis's canonical
 /// form, so that the `sub` claim stays the same string.
-pub(super) fn kept_id(id: Option<&str>) -> Option<PrincipalId> {
+pub(super) fn preservable_id(id: Option<&str>) -> Option<PrincipalId> {
     let uuid = Uuid::parse_str(id?).ok().filter(|uuid| !uuid.is_nil())?;
-    Some(PrincipalId::from_uuid(uuid)).filter(|kept| id == Some(&kept.to_string()) && !is_shard(*kept))
+    Some(PrincipalId::from_uuid(uuid)).filter(|parsed| id == Some(&parsed.to_string()) && !is_shard(*parsed))
 }
 
 /// Derives a deterministic ID, which is the same in every import of the realm.
@@ -54,11 +54,11 @@ fn short_digest(value: &impl serde::Serialize) -> Option<u64> {
 
 impl User {
     fn attribute(&self, key: &str) -> Option<String> {
-        self.attributes.get(key).map(text)
+        self.attributes.get(key).map(setting_value)
     }
 
-    fn must(&self, action: &str) -> bool {
-        self.required_actions.iter().any(|one| one == action)
+    fn has_required_action(&self, action: &str) -> bool {
+        self.required_actions.iter().any(|required| required == action)
     }
 
     fn profile(&self) -> ExternalUser {
@@ -85,9 +85,9 @@ impl User {
                 .attribute(DIRECTORY_ID)
                 .filter(|id| realm.is_native() && id.len() <= 1024);
         };
-        let federation = realm.user_federations().find(|one| one["id"] == **link)?;
+        let federation = realm.user_federations().find(|provider| provider["id"] == **link)?;
         let id = self.attribute("LDAP_ID").filter(|id| id.len() <= 64)?;
-        match text(&federation["config"]["uuidLDAPAttribute"])
+        match setting_value(&federation["config"]["uuidLDAPAttribute"])
             .to_lowercase()
             .as_str()
         {
@@ -107,15 +107,15 @@ impl User {
         let credential = self
             .credentials
             .iter()
-            .find(|one| one.kind == "password")
+            .find(|candidate| candidate.kind == "password")
             .ok_or("the file has none")?;
         // Keycloak would not complete a sign-in with the password in these cases either.
-        if credential.temporary || self.must("UPDATE_PASSWORD") {
+        if credential.temporary || self.has_required_action("UPDATE_PASSWORD") {
             return Err("it had to be changed".to_owned());
         }
         if self.email.as_ref().is_some_and(|email| !email.is_empty())
             && !self.email_verified
-            && (realm.verify_email || self.must("VERIFY_EMAIL"))
+            && (realm.verify_email || self.has_required_action("VERIFY_EMAIL"))
         {
             return Err("the email address had to be verified first".to_owned());
         }
@@ -126,17 +126,17 @@ impl User {
     /// not.
     fn factor(&self, notes: &mut Vec<String>) -> (Option<FactorRecord>, bool) {
         let mut keys = Vec::new();
-        let mut shared = None;
-        let mut has_any = self.totp;
+        let mut shared_parameters = None;
+        let mut has_second_factor = self.totp;
         for credential in self
             .credentials
             .iter()
             .filter(|credential| !matches!(credential.kind.as_str(), "password" | "password-history"))
         {
-            has_any |= !matches!(credential.kind.as_str(), "webauthn-passwordless" | "kerberos");
+            has_second_factor |= !matches!(credential.kind.as_str(), "webauthn-passwordless" | "kerberos");
             match credential.totp() {
                 Some((key, parameters))
-                    if *shared.get_or_insert(parameters) == parameters && keys.len() < MAX_APPS =>
+                    if *shared_parameters.get_or_insert(parameters) == parameters && keys.len() < MAX_AUTHENTICATOR_APPS =>
                 {
                     keys.push(key)
                 }
@@ -150,21 +150,21 @@ impl User {
             v: VERSION,
             key,
             other_keys: keys,
-            parameters: shared.filter(|parameters| *parameters != Default::default()),
+            parameters: shared_parameters.filter(|parameters| *parameters != Default::default()),
             confirmed: true,
             ..FactorRecord::default()
         });
-        (record, has_any)
+        (record, has_second_factor)
     }
 }
 
 /// A user to import. `password` and `factor` are set only if they differ from the previous import.
-pub(super) struct Account<'a> {
+pub(super) struct ImportedAccount<'a> {
     pub(super) user: &'a User,
     position: u64,
     pub(super) id: PrincipalId,
     /// The record of the previous import; `None` for a new user.
-    pub(super) earlier: Option<ImportRecord>,
+    pub(super) previous_import: Option<ImportRecord>,
     record: ImportRecord,
     was_deleted: bool,
     directory_id: Option<String>,
@@ -173,35 +173,35 @@ pub(super) struct Account<'a> {
     factor: Option<FactorRecord>,
 }
 
-impl<'a> Account<'a> {
+impl<'a> ImportedAccount<'a> {
     fn read(
         realm: &Realm,
         (position, user): (u64, &'a User),
         id: PrincipalId,
-        earlier: Option<ImportRecord>,
+        previous_import: Option<ImportRecord>,
         notes: &mut Vec<String>,
     ) -> Self {
         let directory_id = user.directory_id(realm);
         let password = match (&directory_id, user.password(realm)) {
             (Some(_), _) => Err("no password until you add the LDAP directory".to_owned()),
             (None, password) => {
-                password.map_err(|why| format!("no password, because {why}; send an invitation"))
+                password.map_err(|reason| format!("no password, because {reason}; send an invitation"))
             }
         };
         let password = password.map_err(|note| notes.push(note)).ok();
         let (factor, has_factor) = user.factor(notes);
         let must_enrol =
-            factor.is_none() && (has_factor || user.must("CONFIGURE_TOTP") || user.must("webauthn-register"));
-        let own = user
+            factor.is_none() && (has_factor || user.has_required_action("CONFIGURE_TOTP") || user.has_required_action("webauthn-register"));
+        let user_attributes = user
             .attributes
             .iter()
             .filter(|(key, _)| !key.starts_with("hearth."));
-        let mut attributes: Attributes = own.map(|(key, value)| (key.clone(), texts(value))).collect();
+        let mut attributes: Attributes = user_attributes.map(|(key, value)| (key.clone(), setting_values(value))).collect();
         if let Err(error) = check_attributes(&attributes) {
             notes.push(format!("no attributes: {}", error.message));
             attributes.clear();
         }
-        let others = [
+        let conditional_notes = [
             (must_enrol, "must set up a second factor at the next sign-in"),
             (user.enabled.is_none(), "disabled, because `enabled` is missing"),
             (
@@ -214,12 +214,12 @@ impl<'a> Account<'a> {
             ),
         ];
         notes.extend(
-            others
+            conditional_notes
                 .iter()
                 .filter(|(applies, _)| *applies)
                 .map(|(_, note)| (*note).to_owned()),
         );
-        let old = earlier.clone().unwrap_or_default();
+        let old = previous_import.clone().unwrap_or_default();
         let flow = realm.browser_flow.as_deref().unwrap_or("browser");
         let record = ImportRecord {
             v: VERSION,
@@ -261,7 +261,7 @@ impl<'a> Account<'a> {
             position,
             was_deleted: false,
             id,
-            earlier,
+            previous_import,
             directory_id,
             attributes,
             password: password.filter(|_| record.password != old.password),
@@ -274,8 +274,8 @@ impl<'a> Account<'a> {
         self.record.enabled && self.record.password.is_none() && self.directory_id.is_none()
     }
 
-    pub(super) fn is_written(&self) -> bool {
-        self.earlier.as_ref() != Some(&self.record)
+    pub(super) fn needs_write(&self) -> bool {
+        self.previous_import.as_ref() != Some(&self.record)
     }
 
     pub(super) fn plan(
@@ -286,15 +286,15 @@ impl<'a> Account<'a> {
     ) -> Result<Plan<()>, ApiError> {
         let id = self.id;
         let new = &self.record;
-        let is_new = self.earlier.is_none();
+        let is_new = self.previous_import.is_none();
         if is_new != snapshot.name_of(id).is_none() {
             return Err(ApiError::new(
                 ErrorKind::Conflict,
                 "a user was created or deleted meanwhile",
             ));
         }
-        let old = self.earlier.clone().unwrap_or_default();
-        let mut spec = UserSpec::of(snapshot, id);
+        let old = self.previous_import.clone().unwrap_or_default();
+        let mut spec = UserSpec::current(snapshot, id);
         if is_new {
             spec.has_imported_id = true;
             spec.profile.directory_id = self.directory_id.clone();
@@ -308,7 +308,7 @@ impl<'a> Account<'a> {
             refuse_acting_as(context, snapshot, &Subject::User(id))?;
         }
         if old.profile != new.profile && spec.profile.directory.is_none() {
-            spec.adopt(snapshot, id, &self.user.profile());
+            spec.apply_external_profile(snapshot, id, &self.user.profile());
             // Keep the old name if the new one is unusable, so that the user can still be disabled.
             let renamed = UserSpec {
                 name: self.user.username.clone(),
@@ -337,12 +337,12 @@ impl<'a> Account<'a> {
     pub(super) fn view(&self, before: &Snapshot, after: &Snapshot) -> ImportedUser {
         let [old, new] =
             [before, after].map(|snapshot| direct_groups(snapshot.world(), &Subject::User(self.id)));
-        let outcome = match self.earlier {
+        let outcome = match self.previous_import {
             None => ImportOutcome::Created,
-            Some(_) if self.is_written() || old != new => ImportOutcome::Updated,
+            Some(_) if self.needs_write() || old != new => ImportOutcome::Updated,
             Some(_) => ImportOutcome::Unchanged,
         };
-        let spec = UserSpec::of(after, self.id);
+        let spec = UserSpec::current(after, self.id);
         let mut view = ImportedUser::new(self.position, spec.name, outcome);
         view.display_name = spec.profile.display_name;
         view.email = spec.profile.email;
@@ -359,17 +359,17 @@ impl<'a> Account<'a> {
 
 impl<'a> DryRun<'a> {
     /// Plans the import of one user and applies it to the dry run's snapshot.
-    pub(super) fn user(&mut self, position: u64, user: &'a User) -> Result<(), ApiError> {
+    pub(super) fn plan_account(&mut self, position: u64, user: &'a User) -> Result<(), ApiError> {
         let realm = &self.realm.realm;
         let name = FoldedName::new(&user.username);
-        let id = kept_id(user.id.as_deref())
+        let id = preservable_id(user.id.as_deref())
             .unwrap_or_else(|| derived_id(realm, "user", user.id.as_deref().unwrap_or(name.as_str())));
-        if !self.seen.insert(id) {
+        if !self.seen_ids.insert(id) {
             return Err(invalid("an earlier user in the file has the same ID"));
         }
-        let was_deleted = self.snapshot.name_of(id).is_none() && self.earlier.contains_key(&id);
-        let earlier = match (self.snapshot.name_of(id), self.earlier.remove(&id)) {
-            (None, _) if self.reserved.contains(&id) => {
+        let was_deleted = self.snapshot.name_of(id).is_none() && self.previous_imports.contains_key(&id);
+        let previous_import = match (self.snapshot.name_of(id), self.previous_imports.remove(&id)) {
+            (None, _) if self.reserved_ids.contains(&id) => {
                 return Err(invalid(
                     "a policy, a deleted project or a client refers to the ID",
                 ));
@@ -378,23 +378,23 @@ impl<'a> DryRun<'a> {
                 return Err(invalid("another user has the name; rename that one and repeat"));
             }
             (None, _) => None,
-            (Some(_), Some(earlier)) if earlier.realm == *realm => Some(earlier),
+            (Some(_), Some(previous_import)) if previous_import.realm == *realm => Some(previous_import),
             (Some(_), _) => return Err(invalid("the ID exists here, and does not come from this realm")),
         };
         let mut notes = Vec::new();
-        let account = Account {
+        let account = ImportedAccount {
             was_deleted,
-            ..Account::read(self.realm, (position, user), id, earlier, &mut notes)
+            ..ImportedAccount::read(self.realm, (position, user), id, previous_import, &mut notes)
         };
         notes.extend(was_deleted.then(|| "was deleted here, so it returns disabled".to_owned()));
-        if account.is_written() {
-            let was_disabled = UserSpec::of(&self.snapshot, id).disabled;
+        if account.needs_write() {
+            let was_disabled = UserSpec::current(&self.snapshot, id).disabled;
             for group in direct_groups(self.snapshot.world(), &Subject::User(id))
                 .into_iter()
-                .filter(|_| account.earlier.is_none())
+                .filter(|_| account.previous_import.is_none())
             {
                 // Rewrite the group as the real import will, which drops the ID of a deleted user.
-                let spec = GroupSpec::of(&self.snapshot, group);
+                let spec = GroupSpec::current(&self.snapshot, group);
                 Commit::default()
                     .put_group(&self.snapshot, group, &spec)?
                     .0
@@ -404,7 +404,7 @@ impl<'a> DryRun<'a> {
                 .plan(self.context, &self.snapshot, None)?
                 .commit
                 .apply_to(&mut self.snapshot);
-            let stored = UserSpec::of(&self.snapshot, id);
+            let stored = UserSpec::current(&self.snapshot, id);
             if was_disabled && !stored.disabled {
                 notes.push("is enabled again, as in the file".to_owned());
             }
@@ -414,7 +414,7 @@ impl<'a> DryRun<'a> {
             {
                 notes.push("the email address is invalid, or another user's and not verified".to_owned());
             }
-            if account.earlier.is_some() && !name.matches(&stored.name) {
+            if account.previous_import.is_some() && !name.matches(&stored.name) {
                 notes.push(format!("keeps the name `{}`", stored.name));
             }
         }
@@ -431,14 +431,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_or_differently_written_id_is_not_kept() {
-        assert!(kept_id(Some("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")).is_some());
+    fn reserved_or_non_canonical_ids_are_not_preserved() {
+        assert!(preservable_id(Some("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")).is_some());
         for id in [
             "00000000-0000-0000-0000-000000000000",
             "ffffffff-7d3c-7a53-9b7e-2f6f0a4b1c2d",
             "0199C2F2-7D3C-7A53-9B7E-2F6F0A4B1C2D",
         ] {
-            assert!(kept_id(Some(id)).is_none(), "{id}");
+            assert!(preservable_id(Some(id)).is_none(), "{id}");
         }
     }
 }

@@ -42,7 +42,7 @@ pub(super) fn key_id(key: &Key) -> String {
     STANDARD.encode(hmac_sha256(key, b"seal key id"))
 }
 
-fn find(keyring: &Keyring, id: &str) -> Option<Key> {
+fn find_key(keyring: &Keyring, id: &str) -> Option<Key> {
     keyring.keys().find(|key| key_id(key) == id).copied()
 }
 
@@ -51,7 +51,7 @@ fn load(file: &Path) -> Result<Keyring, ApiError> {
 }
 
 /// Adds keys to a keyring file, and makes `current` the sealing key unless a newer one is already active.
-fn extend(file: &Path, keys: impl Iterator<Item = Key>, current: &Key) -> Result<(), ApiError> {
+fn extend_keyring_file(file: &Path, keys: impl Iterator<Item = Key>, current: &Key) -> Result<(), ApiError> {
     let before = load(file)?;
     let mut keyring = before.clone();
     keys.for_each(|key| keyring.add(key));
@@ -77,7 +77,7 @@ impl KeyFiles {
     }
 
     pub(super) fn removed_machines(&self) -> Result<BTreeSet<String>, ApiError> {
-        machines::refused(&self.identity.files().ca)
+        machines::read_refused(&self.identity.files().ca)
             .map_err(|error| ApiError::internal("reading the removed machines", error))
     }
 
@@ -100,13 +100,13 @@ impl KeyFiles {
         let dns_file = self.seal_key.with_file_name(DNS_FILE);
         if dns_file.exists() {
             let derive = |key: &Key| hmac_sha256(key, b"flashdns seal key");
-            extend(
+            extend_keyring_file(
                 &dns_file,
                 keyring.keys().skip(1).map(derive),
                 &derive(keyring.current()),
             )?;
         }
-        extend(&self.seal_key, keyring.keys().copied(), keyring.current())
+        extend_keyring_file(&self.seal_key, keyring.keys().copied(), keyring.current())
     }
 
     pub(super) fn report(&self, seal_key: Option<String>, is_active: bool) -> KeyHolderRecord {
@@ -141,18 +141,18 @@ impl KeyFiles {
         if let Some(id) = &rotation.seal_key {
             let mut keyring = load(&self.seal_key)?;
             let removed = self.removed_machines()?;
-            for (other, holder) in &holders {
+            for (other_machine, holder) in &holders {
                 let is_source =
-                    *other != machine && !removed.contains(other) && rotation.is_stored_by(holder);
+                    *other_machine != machine && !removed.contains(other_machine) && rotation.is_stored_by(holder);
                 if is_source
-                    && find(&keyring, id).is_none()
+                    && find_key(&keyring, id).is_none()
                     && let Some(url) = &holder.url
                 {
                     keyring = self.fetch(url).await.unwrap_or(keyring);
                 }
             }
             let is_active = rotation.phase != RotationPhase::DistributingSealKey;
-            if let Some(key) = find(&keyring, id) {
+            if let Some(key) = find_key(&keyring, id) {
                 if is_active {
                     keyring.activate(&key);
                 }
@@ -188,7 +188,7 @@ mod tests {
         let file = scenario.dir().join("seal.key");
         std::fs::write(&file, Keyring::new([1; 32]).to_bytes()).unwrap();
         scenario.assume_durable();
-        extend(&file, std::iter::once([2; 32]), &[2; 32]).unwrap();
+        extend_keyring_file(&file, std::iter::once([2; 32]), &[2; 32]).unwrap();
         scenario.acknowledge("add a key");
     }
 }

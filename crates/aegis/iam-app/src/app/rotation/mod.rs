@@ -27,14 +27,14 @@ use iam_client::{OpContext, ResourceRef};
 
 pub use self::key_files::KeyFiles;
 use self::records::{KEY_HOLDERS, KeyHolderRecord, ROTATION_KEY, RotationRecord};
-use super::authorities::{LOCAL_MACHINE, ROTATE};
-use super::{Acting, Aegis, now_ms};
+use super::authorities::{LOCAL_MACHINE, ROTATE_ACTION};
+use super::{AuditActor, Aegis, now_ms};
 use crate::store::records::VERSION;
-use crate::store::trust_records::HOLDERS;
+use crate::store::trust_records::CERTIFICATE_HOLDERS;
 use crate::store::{Commit, StoreError};
 
 /// The service identity of the Aegis servers, which hold the keys.
-pub(super) const AEGIS: &str = "service/aegis";
+pub(super) const AEGIS_IDENTITY: &str = "service/aegis";
 
 impl Aegis {
     /// Sets the location of this node's key files.
@@ -53,12 +53,12 @@ impl Aegis {
     /// machines are renamed from or to `LOCAL_MACHINE`, so names of the other kind than this server's are
     /// obsolete.
     pub(super) fn is_member(&self, machine: &str, removed: &BTreeSet<String>) -> bool {
-        let is_renamed = |own: &KeyFiles| (own.machine() == LOCAL_MACHINE) != (machine == LOCAL_MACHINE);
+        let is_renamed = |files: &KeyFiles| (files.machine() == LOCAL_MACHINE) != (machine == LOCAL_MACHINE);
         !removed.contains(machine) && !self.inner.key_files.get().is_some_and(is_renamed)
     }
 
     /// Records a joining machine as a key holder. This must happen before the machine can fetch the seal key.
-    pub(super) async fn note_key_holder(&self, machine: &str) -> Result<(), StoreError> {
+    pub(super) async fn record_key_holder(&self, machine: &str) -> Result<(), StoreError> {
         let key = format!("{KEY_HOLDERS}{machine}");
         let record = KeyHolderRecord {
             v: VERSION,
@@ -78,10 +78,10 @@ impl Aegis {
     /// are identified by their certificate reports.
     async fn key_holders(&self) -> Result<BTreeMap<String, KeyHolderRecord>, StoreError> {
         let mut holders = KeyHolderRecord::list(self.store()).await?;
-        for stored in self.store().list(HOLDERS).await? {
-            if let Some((machine, process)) = stored.key.trim_start_matches(HOLDERS).split_once('/')
+        for stored in self.store().list(CERTIFICATE_HOLDERS).await? {
+            if let Some((machine, process)) = stored.key.trim_start_matches(CERTIFICATE_HOLDERS).split_once('/')
                 && process
-                    .strip_prefix(AEGIS)
+                    .strip_prefix(AEGIS_IDENTITY)
                     .is_some_and(|name| name.starts_with('/'))
             {
                 holders.entry(machine.to_owned()).or_default();
@@ -112,14 +112,14 @@ impl Aegis {
             since_ms: now_ms(),
             ..next.clone()
         };
-        self.announced(commit.guard(ROTATION_KEY, revision).put(ROTATION_KEY, &next))
+        self.with_policy_bump(commit.guard(ROTATION_KEY, revision).put(ROTATION_KEY, &next))
             .await
     }
 
     async fn rotation_status(&self, rotation: &RotationRecord) -> Result<RotationStatus, ApiError> {
         let mut status = RotationStatus::default();
         status.phase = rotation.phase;
-        status.waiting_for = self.awaited(rotation).await?;
+        status.waiting_for = self.rotation_blockers(rotation).await?;
         status.exposed_to = self
             .removed_key_holders()
             .await?
@@ -140,14 +140,14 @@ impl Aegis {
     /// Fails if a control-plane machine has not run this release yet. The rotation could not finish without
     /// that machine, and starting it would already prevent a rollback.
     async fn refuse_older_servers(&self) -> Result<(), ApiError> {
-        let mut silent = self.member_reports().await?;
-        silent.retain(|machine, holder| machine != LOCAL_MACHINE && holder.url.is_none());
-        if silent.is_empty() {
+        let mut outdated = self.member_reports().await?;
+        outdated.retain(|machine, holder| machine != LOCAL_MACHINE && holder.url.is_none());
+        if outdated.is_empty() {
             return Ok(());
         }
         let message = format!(
             "these control-plane machines have not run this release of Aegis: {}",
-            Vec::from_iter(silent.into_keys()).join(", ")
+            Vec::from_iter(outdated.into_keys()).join(", ")
         );
         Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade, start or remove them first"))
     }
@@ -161,7 +161,7 @@ impl Aegis {
         context: &OpContext,
         request: &RotationRequest,
     ) -> Result<RotationStatus, ApiError> {
-        context.check(ROTATE, &ResourceRef::Root)?;
+        context.check(ROTATE_ACTION, &ResourceRef::Root)?;
         context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
         let mut retry = Retry::new();
         loop {
@@ -177,7 +177,7 @@ impl Aegis {
             rotation.force |= request.force;
             let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
             match self
-                .commit(commit.audit(&Acting::of(context), ROTATE, "key-rotation", "requested"))
+                .commit(commit.audit(&AuditActor::from_context(context), ROTATE_ACTION, "key-rotation", "requested"))
                 .await
             {
                 Ok(_) => return self.rotation_status(&rotation).await,
@@ -200,7 +200,7 @@ impl Aegis {
                 "only the Aegis of a control-plane machine may read the seal keys",
             ));
         }
-        self.commit(Commit::default().audit(&Acting::of(context), "sealkey.read", "key-rotation", machine))
+        self.commit(Commit::default().audit(&AuditActor::from_context(context), "sealkey.read", "key-rotation", machine))
             .await?;
         let mut response = SealKeyring::default();
         response.keyring = STANDARD.encode(self.inner.sealer.keyring().to_bytes());

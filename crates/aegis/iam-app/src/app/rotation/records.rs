@@ -60,8 +60,8 @@ impl RotationRecord {
 impl KeyHolderRecord {
     /// Returns all reports, by machine name.
     pub(super) async fn list(store: &Store) -> Result<BTreeMap<String, Self>, StoreError> {
-        let all = store.list(KEY_HOLDERS).await?.into_iter();
-        all.map(|stored| {
+        let records = store.list(KEY_HOLDERS).await?.into_iter();
+        records.map(|stored| {
             Ok((
                 stored.key.trim_start_matches(KEY_HOLDERS).to_owned(),
                 stored.read()?,

@@ -10,10 +10,10 @@ use iam_client::wire::{AuthorityChange, AuthorityStep};
 
 use super::key_files::{KeyFiles, key_id};
 use super::records::{KEY_HOLDERS, KeyHolderRecord, RotationRecord};
-use crate::app::authorities::ROTATE;
-use crate::app::{Acting, Aegis, now_ms, random};
+use crate::app::authorities::ROTATE_ACTION;
+use crate::app::{AuditActor, Aegis, now_ms, random_bytes};
 use crate::store::trust_records::AuthoritiesRecord;
-use crate::store::{Commit, MAX_LISTED, SECRET, StoreError};
+use crate::store::{Commit, MAX_PAGE_RECORDS, SECRET_PREFIX, StoreError};
 
 /// How long a forced step still waits. This is ample time for every running process to catch up.
 const FORCE_AFTER_MS: u64 = 120_000;
@@ -43,7 +43,7 @@ impl Aegis {
     }
 
     /// Returns the machines or processes that the next step waits for.
-    pub(super) async fn awaited(&self, rotation: &RotationRecord) -> Result<Vec<String>, ApiError> {
+    pub(super) async fn rotation_blockers(&self, rotation: &RotationRecord) -> Result<Vec<String>, ApiError> {
         match rotation.phase {
             RotationPhase::DistributingSealKey | RotationPhase::ActivatingSealKey => {
                 let must_be_active = rotation.phase == RotationPhase::ActivatingSealKey;
@@ -54,20 +54,20 @@ impl Aegis {
                 Ok(members.into_keys().collect())
             }
             RotationPhase::ReplacingCa => {
-                self.awaited_processes(rotation, &self.authorities_record().await?.0)
+                self.blocking_processes(rotation, &self.authorities_record().await?.0)
                     .await
             }
             _ => Ok(Vec::new()),
         }
     }
 
-    async fn awaited_processes(
+    async fn blocking_processes(
         &self,
         rotation: &RotationRecord,
         authorities: &AuthoritiesRecord,
     ) -> Result<Vec<String>, ApiError> {
         if next_ca_step(rotation, authorities).is_some() {
-            return self.behind(authorities).await;
+            return self.lagging_processes(authorities).await;
         }
         self.processes_where(|holder| {
             holder
@@ -105,9 +105,9 @@ impl Aegis {
             rotation.removed.extend(removed);
             self.create_seal_key(files, rotation, revision).await?;
         } else if rotation.phase == RotationPhase::ReplacingCa {
-            self.tend_signing_key().await?;
+            self.sync_signing_keys().await?;
             self.replace_ca(rotation, revision).await?;
-        } else if self.awaited(&rotation).await?.is_empty() {
+        } else if self.rotation_blockers(&rotation).await?.is_empty() {
             self.finish_seal_phase(rotation, revision).await?;
         }
         Ok(true)
@@ -118,12 +118,12 @@ impl Aegis {
         commit: Commit,
         next: &RotationRecord,
         revision: i64,
-        done: &str,
+        description: &str,
     ) -> Result<(), ApiError> {
         let commit = self.with_rotation(commit, next, revision).await?;
-        self.commit(commit.audit(&Acting::itself(), ROTATE, "key-rotation", done))
+        self.commit(commit.audit(&AuditActor::system(), ROTATE_ACTION, "key-rotation", description))
             .await?;
-        tracing::info!(step = done, "the key rotation has advanced");
+        tracing::info!(step = description, "the key rotation has advanced");
         Ok(())
     }
 
@@ -138,7 +138,7 @@ impl Aegis {
         revision: i64,
     ) -> Result<(), ApiError> {
         files.check_writable()?;
-        let key = random()?;
+        let key = random_bytes()?;
         rotation.phase = RotationPhase::DistributingSealKey;
         rotation.seal_key = Some(key_id(&key));
         let report = files.report(rotation.seal_key.clone(), false);
@@ -149,7 +149,7 @@ impl Aegis {
     }
 
     async fn finish_seal_phase(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
-        let (phase, commit, done) = match rotation.phase {
+        let (phase, commit, description) = match rotation.phase {
             RotationPhase::DistributingSealKey => (
                 RotationPhase::ActivatingSealKey,
                 Commit::default(),
@@ -176,18 +176,18 @@ impl Aegis {
             }
         };
         rotation.phase = phase;
-        self.record_step(commit, &rotation, revision, done).await
+        self.record_step(commit, &rotation, revision, description).await
     }
 
     /// Rewrites the sealed records that are older than `revision`, the point from which every server seals
     /// with the new key. A conflict means that the record has been written or deleted since, so it is
     /// ignored.
     async fn reseal(&self, revision: i64) -> Result<(), StoreError> {
-        let mut from = SECRET.to_owned();
+        let mut start_key = SECRET_PREFIX.to_owned();
         loop {
-            let mut page = self.store().list_on(SECRET, &from, MAX_LISTED / 10).await?;
+            let mut page = self.store().list_from(SECRET_PREFIX, &start_key, MAX_PAGE_RECORDS / 10).await?;
             let Some(last) = page.last() else { return Ok(()) };
-            from = format!("{}\0", last.key);
+            start_key = format!("{}\0", last.key);
             page.retain(|stored| stored.mod_revision < revision);
             for stored in page {
                 let mut commit = Commit::default().guard(&stored.key, stored.mod_revision);
@@ -206,7 +206,7 @@ impl Aegis {
         let force = rotation.force && waited_ms >= FORCE_AFTER_MS;
         if !force
             && !self
-                .awaited_processes(&rotation, &authorities.0)
+                .blocking_processes(&rotation, &authorities.0)
                 .await?
                 .is_empty()
         {
@@ -222,7 +222,7 @@ impl Aegis {
                     authorities,
                     &AuthorityChange { step, force },
                     commit,
-                    &Acting::itself(),
+                    &AuditActor::system(),
                 )
                 .await
                 .map(drop)

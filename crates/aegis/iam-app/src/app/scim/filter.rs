@@ -44,7 +44,7 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn symbol(&mut self, symbol: char) -> bool {
+    fn eat_symbol(&mut self, symbol: char) -> bool {
         self.rest
             .trim_start()
             .strip_prefix(symbol)
@@ -57,26 +57,26 @@ impl<'a> Parser<'a> {
         text.split_at(text.find([' ', '(', ')', '[', ']', '"']).unwrap_or(text.len()))
     }
 
-    fn word(&mut self) -> &'a str {
+    fn next_word(&mut self) -> &'a str {
         let (word, rest) = self.peek();
         self.rest = rest;
         word
     }
 
-    fn keyword(&mut self, keyword: &str) -> bool {
-        self.peek().0.eq_ignore_ascii_case(keyword) && !self.word().is_empty()
+    fn eat_keyword(&mut self, keyword: &str) -> bool {
+        self.peek().0.eq_ignore_ascii_case(keyword) && !self.next_word().is_empty()
     }
 
     /// Parses terms joined by `and` and `or`; `and` binds more tightly.
-    fn any(&mut self) -> Option<Filter> {
+    fn expression(&mut self) -> Option<Filter> {
         let mut alternatives = Vec::new();
         loop {
-            let mut all = vec![self.term()?];
-            while self.keyword("and") {
-                all.push(self.term()?);
+            let mut conjuncts = vec![self.term()?];
+            while self.eat_keyword("and") {
+                conjuncts.push(self.term()?);
             }
-            alternatives.push(Filter::All(all));
-            if !self.keyword("or") {
+            alternatives.push(Filter::All(conjuncts));
+            if !self.eat_keyword("or") {
                 return Some(Filter::Any(alternatives));
             }
         }
@@ -84,32 +84,32 @@ impl<'a> Parser<'a> {
 
     fn enclosed(&mut self, close: char) -> Option<Filter> {
         self.depth = Some(self.depth + 1).filter(|depth| *depth <= MAX_DEPTH)?;
-        let filter = self.any()?;
+        let filter = self.expression()?;
         self.depth -= 1;
-        self.symbol(close).then_some(filter)
+        self.eat_symbol(close).then_some(filter)
     }
 
     fn term(&mut self) -> Option<Filter> {
-        if self.keyword("not") {
+        if self.eat_keyword("not") {
             return self
-                .symbol('(')
+                .eat_symbol('(')
                 .then(|| self.enclosed(')'))?
                 .map(|inner| Filter::Not(Box::new(inner)));
         }
-        if self.symbol('(') {
+        if self.eat_symbol('(') {
             return self.enclosed(')');
         }
         let path = self.path()?;
-        if path.filter.is_some() && path.sub.is_none() || self.keyword("pr") {
+        if path.filter.is_some() && path.sub.is_none() || self.eat_keyword("pr") {
             return Some(Filter::Present(path));
         }
-        let operator = OPERATORS.into_iter().find(|operator| self.keyword(operator))?;
+        let operator = OPERATORS.into_iter().find(|operator| self.eat_keyword(operator))?;
         let text = self.rest.trim_start();
         if !text.starts_with('"') {
             return Some(Filter::Compare(
                 path,
                 operator,
-                self.word().to_lowercase().parse().ok()?,
+                self.next_word().to_lowercase().parse().ok()?,
             ));
         }
         let mut strings = serde_json::Deserializer::from_str(text).into_iter::<Value>();
@@ -119,22 +119,22 @@ impl<'a> Parser<'a> {
     }
 
     fn path(&mut self) -> Option<Path> {
-        let word = Some(self.word())
+        let word = Some(self.next_word())
             .filter(|word| word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '$'))?;
         let is_core = |urn: &str| [USER, GROUP].iter().any(|core| core.eq_ignore_ascii_case(urn));
         let (attribute, mut sub) = match word.rsplit_once(':') {
             // An attribute of a schema extension. Keep the full name, which matches nothing in any resource.
             Some((urn, _)) if !is_core(urn) => (word, None),
-            found => {
-                let name = found.map_or(word, |(_, name)| name);
+            split => {
+                let name = split.map_or(word, |(_, name)| name);
                 name.split_once('.')
                     .map_or((name, None), |(attribute, sub)| (attribute, Some(sub)))
             }
         };
         let mut filter = None;
-        if sub.is_none() && self.symbol('[') {
+        if sub.is_none() && self.eat_symbol('[') {
             filter = Some(Box::new(self.enclosed(']')?));
-            sub = self.symbol('.').then(|| self.word());
+            sub = self.eat_symbol('.').then(|| self.next_word());
         }
         Some(Path {
             attribute: canonical(attribute),
@@ -167,34 +167,34 @@ impl Path {
     }
 }
 
-fn compare(path: &Path, found: &Value, operator: &str, wanted: &Value) -> bool {
+fn compare(path: &Path, actual: &Value, operator: &str, expected: &Value) -> bool {
     // A complex attribute is compared by its `value`.
-    let found = found.get("value").unwrap_or(found);
-    let (Some(found), Some(wanted)) = (found.as_str(), wanted.as_str()) else {
-        return operator == "eq" && found == wanted;
+    let actual = actual.get("value").unwrap_or(actual);
+    let (Some(actual), Some(expected)) = (actual.as_str(), expected.as_str()) else {
+        return operator == "eq" && actual == expected;
     };
     let fold = |text: &str| match path.attribute.as_str() {
         "id" | "externalId" => text.to_owned(),
         _ if text.is_ascii() => text.to_ascii_lowercase(),
         _ => iam_authn::names::FoldedName::new(text).as_str().to_owned(),
     };
-    let found = fold(found);
-    let wanted = fold(wanted);
+    let actual = fold(actual);
+    let expected = fold(expected);
     match operator {
-        "co" => found.contains(&wanted),
-        "sw" => found.starts_with(&wanted),
-        "ew" => found.ends_with(&wanted),
-        "gt" => found > wanted,
-        "ge" => found >= wanted,
-        "lt" => found < wanted,
-        "le" => found <= wanted,
-        _ => found == wanted,
+        "co" => actual.contains(&expected),
+        "sw" => actual.starts_with(&expected),
+        "ew" => actual.ends_with(&expected),
+        "gt" => actual > expected,
+        "ge" => actual >= expected,
+        "lt" => actual < expected,
+        "le" => actual <= expected,
+        _ => actual == expected,
     }
 }
 
 impl Filter {
     pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
-        parse(text, Parser::any)
+        parse(text, Parser::expression)
             .ok_or_else(|| ScimType::InvalidFilter.error(format!("invalid filter `{text:.100}`")))
     }
 
@@ -207,14 +207,14 @@ impl Filter {
             Self::Compare(path, operator, Value::Null) => {
                 path.select(resource).is_empty() == (*operator == "eq")
             }
-            Self::Compare(path, "ne", wanted) => !path
+            Self::Compare(path, "ne", expected) => !path
                 .select(resource)
                 .iter()
-                .any(|found| compare(path, found, "eq", wanted)),
-            Self::Compare(path, operator, wanted) => path
+                .any(|actual| compare(path, actual, "eq", expected)),
+            Self::Compare(path, operator, expected) => path
                 .select(resource)
                 .iter()
-                .any(|found| compare(path, found, operator, wanted)),
+                .any(|actual| compare(path, actual, operator, expected)),
         }
     }
 
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_match_as_the_rfc_says() {
+    fn filters_match_as_rfc_7644_specifies() {
         let user = json!({"userName": "Jörg", "externalId": "Ab", "active": true, "name": {"familyName": "O\"B"},
             "emails": [{"type": "home", "value": "h@example.org"}, {"type": "work", "value": "w@example.org"}]});
         for (filter, expected) in [

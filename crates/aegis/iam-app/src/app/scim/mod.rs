@@ -128,11 +128,11 @@ fn list_response(total: usize, start: usize, resources: &[Value]) -> Value {
 }
 
 /// Reads an integer parameter. A negative number counts as 0 (RFC 7644 section 3.4.2.4).
-fn number(query: &Value, name: &str) -> Result<Option<usize>, ApiError> {
+fn integer_parameter(query: &Value, name: &str) -> Result<Option<usize>, ApiError> {
     let value = &query[name];
     match value.as_i64().or_else(|| value.as_str()?.parse().ok()) {
         None if !value.is_null() => Err(ScimType::InvalidValue.error(format!("`{name}` must be an integer"))),
-        found => Ok(found.map(|number| usize::try_from(number).unwrap_or(0))),
+        parsed => Ok(parsed.map(|number| usize::try_from(number).unwrap_or(0))),
     }
 }
 
@@ -168,7 +168,7 @@ impl Projection {
 
     fn apply(&self, mut resource: Value) -> Value {
         let keep = |name: &String, value: &mut Value| {
-            let subs: Vec<_> = self
+            let sub_attributes: Vec<_> = self
                 .paths
                 .iter()
                 .filter(|path| path.attribute == *name)
@@ -177,11 +177,11 @@ impl Projection {
             if matches!(name.as_str(), "id" | "schemas") {
                 return true;
             }
-            if subs.is_empty() || subs.contains(&None) {
-                return subs.is_empty() == self.excludes;
+            if sub_attributes.is_empty() || sub_attributes.contains(&None) {
+                return sub_attributes.is_empty() == self.excludes;
             }
             let narrow = |fields: &mut Map<String, Value>| {
-                fields.retain(|sub, _| subs.contains(&Some(sub)) != self.excludes)
+                fields.retain(|sub, _| sub_attributes.contains(&Some(sub)) != self.excludes)
             };
             match value {
                 Value::Array(list) => list.iter_mut().filter_map(Value::as_object_mut).for_each(narrow),
@@ -207,15 +207,15 @@ impl Aegis {
     #[must_use]
     pub fn scim_discovery(&self, endpoint: &str, id: Option<&str>) -> Option<Value> {
         let base = self.scim_base();
-        let all = match (endpoint, id) {
+        let documents = match (endpoint, id) {
             ("ServiceProviderConfig", None) => return Some(schema::service_provider_config(&base)),
             ("ResourceTypes", _) => schema::resource_types(&base),
             ("Schemas", _) => schema::schemas(&base),
             _ => return None,
         };
         match id {
-            Some(id) => all.into_iter().find(|one| one["id"] == id),
-            None => Some(list_response(all.len(), 1, &all)),
+            Some(id) => documents.into_iter().find(|document| document["id"] == id),
+            None => Some(list_response(documents.len(), 1, &documents)),
         }
     }
 
@@ -231,15 +231,15 @@ impl Aegis {
             Value::Null => None,
             filter => Some(Filter::parse(filter.as_str().unwrap_or_default())?),
         };
-        let start = number(query, "startIndex")?.unwrap_or(1).max(1);
-        let count = number(query, "count")?.unwrap_or(MAX_RESULTS);
+        let start = integer_parameter(query, "startIndex")?.unwrap_or(1).max(1);
+        let count = integer_parameter(query, "count")?.unwrap_or(MAX_RESULTS);
         let projection = Projection::new(query)?;
         // Catch up first: a client expects to read what it has just written, possibly through another
         // replica.
         self.catch_up().await?;
         let snapshot = self.authorizer().snapshot();
         let base = self.scim_base();
-        let mut found = Vec::new();
+        let mut results = Vec::new();
         // Clients look up every user and group before creating it, so use an index for these filters instead
         // of rendering every resource.
         let candidates = match filter.as_ref().and_then(Filter::equality) {
@@ -261,17 +261,17 @@ impl Aegis {
                 (None, Kind::User) => user_ids(&snapshot).collect(),
                 (None, Kind::Group) => group_ids(snapshot.world()).collect(),
             };
-            found.extend(ids.into_iter().map(|id| (id, kind)));
+            results.extend(ids.into_iter().map(|id| (id, kind)));
         }
-        found.sort_by_key(|(id, _)| *id);
+        results.sort_by_key(|(id, _)| *id);
         if let Some(filter) = &filter {
-            found.retain(|(id, kind)| filter.matches(&kind.render(&snapshot, &base, *id)));
+            results.retain(|(id, kind)| filter.matches(&kind.render(&snapshot, &base, *id)));
         }
-        let page = found.iter().skip(start - 1).take(count.min(MAX_RESULTS));
+        let page = results.iter().skip(start - 1).take(count.min(MAX_RESULTS));
         let page: Vec<_> = page
             .map(|(id, kind)| projection.apply(kind.render(&snapshot, &base, *id)))
             .collect();
-        Ok(list_response(found.len(), start, &page))
+        Ok(list_response(results.len(), start, &page))
     }
 
     /// Returns one resource.
@@ -308,33 +308,33 @@ impl Aegis {
         kind.check_read(context)?;
         let base = self.scim_base();
         let projection = Projection::new(query)?;
-        let (target, missing) = match write {
-            Write::Create => (Target::fresh(), ScimType::InvalidValue),
+        let (target, missing_error) = match write {
+            Write::Create => (Target::with_new_id(), ScimType::InvalidValue),
             Write::Replace(id) => (Target::Id(kind.parse_id(id)?), ScimType::InvalidValue),
             Write::Patch(id) => (Target::Id(kind.parse_id(id)?), ScimType::Mutability),
         };
         // A patch is applied to the resource as it is inside the transaction, so that concurrent patches do
         // not undo each other.
-        let wanted = |snapshot: &Snapshot, id| match write {
+        let desired_resource = |snapshot: &Snapshot, id| match write {
             Write::Patch(_) => {
                 let mut resource = kind.render(snapshot, &base, id);
                 patch::apply(&mut resource, body).map(|()| resource)
             }
             Write::Create | Write::Replace(_) => Ok(body.clone()),
         };
-        let user: Edit<'_, UserSpec> = &|snapshot, id, spec| {
-            resources::read_user(&wanted(snapshot, id)?, missing, spec)?;
-            spec.share_email(snapshot, id);
+        let edit_user: Edit<'_, UserSpec> = &|snapshot, id, spec| {
+            resources::read_user(&desired_resource(snapshot, id)?, missing_error, spec)?;
+            spec.resolve_email_conflict(snapshot, id);
             Ok(())
         };
-        let group: Edit<'_, GroupSpec> =
-            &|snapshot, id, spec| resources::read_group(snapshot, &wanted(snapshot, id)?, missing, spec);
-        let written = match kind {
-            Kind::User => self.write_user(context, target, None, user).await,
-            Kind::Group => self.write_group(context, target, group).await,
+        let edit_group: Edit<'_, GroupSpec> =
+            &|snapshot, id, spec| resources::read_group(snapshot, &desired_resource(snapshot, id)?, missing_error, spec);
+        let result = match kind {
+            Kind::User => self.write_user(context, target, None, edit_user).await,
+            Kind::Group => self.write_group(context, target, edit_group).await,
         };
-        let (id, snapshot) = match (written, target) {
-            (Err(refusal), Target::Id(id)) if refusal.kind != ErrorKind::Unavailable => {
+        let (id, snapshot) = match (result, target) {
+            (Err(rejection), Target::Id(id)) if rejection.kind != ErrorKind::Unavailable => {
                 let valid_part = |snapshot: &Snapshot| match write {
                     Write::Patch(_) => {
                         let mut resource = kind.render(snapshot, &base, id);
@@ -344,10 +344,10 @@ impl Aegis {
                     Write::Create | Write::Replace(_) => body.clone(),
                 };
                 return Err(self
-                    .revoke_despite(refusal, context, (kind, id), &valid_part)
+                    .apply_revocations(rejection, context, (kind, id), &valid_part)
                     .await);
             }
-            (written, _) => written?.value,
+            (result, _) => result?.value,
         };
         Ok(projection.apply(kind.render(&snapshot, &base, id)))
     }
@@ -359,16 +359,16 @@ impl Aegis {
     /// deletion, the user is deactivated or the group is emptied instead.
     pub async fn scim_delete(&self, context: &OpContext, kind: Kind, id: &str) -> Result<(), ApiError> {
         let id = kind.parse_id(id)?;
-        let removed = match kind {
+        let result = match kind {
             Kind::User => self.remove_user(context, Target::Id(id)).await,
             Kind::Group => self.remove_group(context, Target::Id(id)).await,
         };
-        match removed {
-            Err(refusal) if refusal.kind == ErrorKind::FailedPrecondition => {
-                let gone = |_: &Snapshot| json!({"active": false, "members": []});
-                Err(self.revoke_despite(refusal, context, (kind, id), &gone).await)
+        match result {
+            Err(rejection) if rejection.kind == ErrorKind::FailedPrecondition => {
+                let without_access = |_: &Snapshot| json!({"active": false, "members": []});
+                Err(self.apply_revocations(rejection, context, (kind, id), &without_access).await)
             }
-            removed => removed.map(drop),
+            result => result.map(drop),
         }
     }
 }

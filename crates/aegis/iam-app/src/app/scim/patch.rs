@@ -23,30 +23,30 @@ enum Operation {
 pub(super) fn apply(resource: &mut Value, request: &Value) -> Result<(), ApiError> {
     let operations = request["Operations"]
         .as_array()
-        .filter(|all| (1..=MAX_OPERATIONS).contains(&all.len()));
+        .filter(|list| (1..=MAX_OPERATIONS).contains(&list.len()));
     let operations = operations.ok_or_else(|| {
         ScimType::InvalidSyntax.error(format!("`Operations` must list 1 to {MAX_OPERATIONS} operations"))
     })?;
-    for one in operations {
-        let operation = match one["op"].as_str().map(str::to_lowercase).as_deref() {
+    for entry in operations {
+        let operation = match entry["op"].as_str().map(str::to_lowercase).as_deref() {
             Some("add") => Operation::Add,
             Some("replace") => Operation::Replace,
             Some("remove") => Operation::Remove,
             _ => return Err(ScimType::InvalidSyntax.error("`op` must be add, replace or remove")),
         };
-        if operation != Operation::Remove && one.get("value").is_none() {
+        if operation != Operation::Remove && entry.get("value").is_none() {
             return Err(ScimType::InvalidValue.error("the operation has no `value`"));
         }
         match (
-            one["path"].as_str().filter(|path| !path.is_empty()),
-            one["value"].as_object(),
+            entry["path"].as_str().filter(|path| !path.is_empty()),
+            entry["value"].as_object(),
         ) {
             (Some(path), _) => {
                 let path = Path::parse(path)?;
                 if READ_ONLY.contains(&path.attribute.as_str()) {
                     return Err(ScimType::Mutability.error(format!("`{}` is read-only", path.attribute)));
                 }
-                apply_at(resource, operation, &path, &one["value"])?;
+                apply_at(resource, operation, &path, &entry["value"])?;
             }
             (None, Some(attributes)) if operation != Operation::Remove => {
                 for (path, value) in attributes {
@@ -61,15 +61,15 @@ pub(super) fn apply(resource: &mut Value, request: &Value) -> Result<(), ApiErro
 
 /// Applies the valid operations of a request and skips the others.
 pub(super) fn apply_valid(resource: &mut Value, request: &Value) {
-    for one in items(&request["Operations"]).iter().take(MAX_OPERATIONS) {
-        let singles = match one["value"].as_object().filter(|_| one["path"].is_null()) {
+    for entry in items(&request["Operations"]).iter().take(MAX_OPERATIONS) {
+        let single_operations = match entry["value"].as_object().filter(|_| entry["path"].is_null()) {
             Some(attributes) => attributes
                 .iter()
-                .map(|(path, value)| json!({"op": one["op"], "value": {path: value}}))
+                .map(|(path, value)| json!({"op": entry["op"], "value": {path: value}}))
                 .collect(),
-            None => vec![one.clone()],
+            None => vec![entry.clone()],
         };
-        for single in singles {
+        for single in single_operations {
             let _invalid = apply(resource, &json!({"Operations": [single]}));
         }
     }
@@ -101,14 +101,14 @@ fn apply_at(resource: &mut Value, operation: Operation, path: &Path, value: &Val
         other => items(&other).to_vec(),
     };
     let is_selected = |item: &Value| path.filter.as_ref().is_none_or(|filter| filter.matches(item));
-    let given: HashSet<&Value> = items(value).iter().map(|given| &given["value"]).collect();
-    let is_given = |item: &Value| given.contains(&item["value"]);
+    let supplied: HashSet<&Value> = items(value).iter().map(|supplied| &supplied["value"]).collect();
+    let is_supplied = |item: &Value| supplied.contains(&item["value"]);
     match (operation, &path.filter, sub) {
         // Entra ID names the members to remove in `value`.
-        (Operation::Remove, None, None) if !value.is_null() => list.retain(|item| !is_given(item)),
+        (Operation::Remove, None, None) if !value.is_null() => list.retain(|item| !is_supplied(item)),
         (Operation::Remove, _, None) => list.retain(|item| !is_selected(item)),
         (_, None, None) => {
-            list.retain(|item| operation == Operation::Add && !is_given(item));
+            list.retain(|item| operation == Operation::Add && !is_supplied(item));
             if items(value).iter().any(|item| item["primary"] == true) {
                 list.iter_mut()
                     .for_each(|item| set(item, Some("primary"), &false.into()));
@@ -119,11 +119,11 @@ fn apply_at(resource: &mut Value, operation: Operation, path: &Path, value: &Val
             if operation != Operation::Remove && !list.iter().any(is_selected) {
                 // Entra ID sets `emails[type eq "work"].value` whether or not there is such an address.
                 let equality = path.filter.as_ref().and_then(|filter| filter.equality());
-                let Some((key, wanted)) = equality else {
+                let Some((key, expected)) = equality else {
                     *target = list.into();
                     return Err(ScimType::NoTarget.error("no value matches the path"));
                 };
-                list.push(canonicalize(json!({ key: wanted })));
+                list.push(canonicalize(json!({ key: expected })));
             }
             list.iter_mut()
                 .filter(|item| is_selected(item))
@@ -153,12 +153,12 @@ mod tests {
         let expected = json!({"name": {"givenName": "A", "familyName": "B"}, "active": false,
             "emails": [{"type": "work", "value": "a@example.org"}], "members": [{"value": "3"}, {"value": "4"}]});
         assert_eq!(resource, expected);
-        for refused in [
+        for invalid_operation in [
             json!({"op": "remove"}),
             json!({"op": "move", "path": "a"}),
             json!({"op": "add", "path": "id", "value": "x"}),
         ] {
-            assert!(apply(&mut resource, &json!({"Operations": [refused]})).is_err());
+            assert!(apply(&mut resource, &json!({"Operations": [invalid_operation]})).is_err());
         }
     }
 }

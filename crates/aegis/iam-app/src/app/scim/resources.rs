@@ -63,7 +63,7 @@ pub(super) fn user(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
         disabled,
         profile,
         ..
-    } = UserSpec::of(snapshot, id);
+    } = UserSpec::current(snapshot, id);
     // Return the provisioned list unless the address has since been changed outside SCIM.
     let is_current = main_address(&profile.scim_emails) == profile.email.as_deref();
     let emails = if is_current {
@@ -83,7 +83,7 @@ pub(super) fn user(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
 }
 
 pub(super) fn group(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
-    let spec = GroupSpec::of(snapshot, id);
+    let spec = GroupSpec::current(snapshot, id);
     let members = spec.members.iter().filter_map(|member| {
         let (kind, id) = match member {
             Subject::User(id) => ("User", *id),
@@ -100,7 +100,7 @@ pub(super) fn group(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
     }))
 }
 
-fn text(parent: &Value, name: &str) -> Result<Option<String>, ApiError> {
+fn optional_string(parent: &Value, name: &str) -> Result<Option<String>, ApiError> {
     match &parent[name] {
         Value::Null if parent.is_object() || parent.is_null() => Ok(None),
         Value::String(text) => Ok(Some(text.clone())),
@@ -108,8 +108,8 @@ fn text(parent: &Value, name: &str) -> Result<Option<String>, ApiError> {
     }
 }
 
-fn required(resource: &Value, name: &str, missing: ScimType) -> Result<String, ApiError> {
-    text(resource, name)?.ok_or_else(|| missing.error(format!("`{name}` is required")))
+fn required_string(resource: &Value, name: &str, missing: ScimType) -> Result<String, ApiError> {
+    optional_string(resource, name)?.ok_or_else(|| missing.error(format!("`{name}` is required")))
 }
 
 /// Reads a boolean attribute. Entra ID sends booleans as the strings `"True"` and `"False"`.
@@ -122,25 +122,25 @@ pub(super) fn boolean(parent: &Value, name: &str) -> Result<Option<bool>, ApiErr
         None if !value.is_null() => {
             Err(ScimType::InvalidValue.error(format!("`{name}` must be true or false")))
         }
-        found => Ok(found),
+        parsed => Ok(parsed),
     }
 }
 
 /// Replaces the SCIM-managed fields of a user. `missing` is the error type to report if a required attribute
 /// is absent.
 pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec) -> Result<(), ApiError> {
-    spec.name = required(resource, "userName", missing)?;
-    spec.profile.display_name = text(resource, "displayName")?;
-    spec.profile.given_name = text(&resource["name"], "givenName")?;
-    spec.profile.family_name = text(&resource["name"], "familyName")?;
-    spec.profile.external_id = clean_text("external ID", text(resource, "externalId")?.as_deref())?;
+    spec.name = required_string(resource, "userName", missing)?;
+    spec.profile.display_name = optional_string(resource, "displayName")?;
+    spec.profile.given_name = optional_string(&resource["name"], "givenName")?;
+    spec.profile.family_name = optional_string(&resource["name"], "familyName")?;
+    spec.profile.external_id = clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
     spec.profile.modified_ms.get_or_insert(0);
     // Omitting `active` must not re-enable a disabled user.
     spec.disabled = boolean(resource, "active")?.map_or(spec.disabled, |active| !active);
     let mut emails = Vec::new();
     for email in items(&resource["emails"]) {
-        if let Some(address) = clean_email(text(email, "value")?.as_deref())? {
-            let kind = clean_text("type", text(email, "type")?.as_deref())?;
+        if let Some(address) = clean_email(optional_string(email, "value")?.as_deref())? {
+            let kind = clean_text("type", optional_string(email, "type")?.as_deref())?;
             emails.push(compact(
                 json!({"value": address, "type": kind, "primary": boolean(email, "primary")?}),
             ));
@@ -166,17 +166,17 @@ pub(super) fn read_group(
     missing: ScimType,
     spec: &mut GroupSpec,
 ) -> Result<(), ApiError> {
-    let name = required(resource, "displayName", missing)?;
+    let name = required_string(resource, "displayName", missing)?;
     if name != spec.name {
         refuse_reserved_name(&name)?;
     }
     spec.name = name;
-    spec.profile.external_id = clean_text("external ID", text(resource, "externalId")?.as_deref())?;
+    spec.profile.external_id = clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
     spec.profile.modified_ms.get_or_insert(0);
     spec.members
         .retain(|member| matches!(member, Subject::ServiceAccount(_)));
     for member in items(&resource["members"]) {
-        let value = required(member, "value", ScimType::InvalidValue)?;
+        let value = required_string(member, "value", ScimType::InvalidValue)?;
         spec.members.push(match value.parse() {
             Ok(id) if user_by_id(snapshot, id).is_ok() => Subject::User(id),
             Ok(id) if snapshot.world().group(id).is_some() && !is_shard(id) => Subject::Group(id),

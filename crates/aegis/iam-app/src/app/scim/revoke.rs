@@ -31,47 +31,47 @@ fn listed_members(group: &Value) -> Option<HashSet<PrincipalId>> {
 impl Aegis {
     /// Deactivates the user, or removes the group's members, as far as the desired resource asks for that.
     /// Returns the error to respond with.
-    pub(super) async fn revoke_despite(
+    pub(super) async fn apply_revocations(
         &self,
-        mut refusal: ApiError,
+        mut rejection: ApiError,
         context: &OpContext,
         (kind, id): (Kind, PrincipalId),
-        wanted: &(dyn Fn(&Snapshot) -> Value + Sync),
+        desired_resource: &(dyn Fn(&Snapshot) -> Value + Sync),
     ) -> ApiError {
-        let nothing = || ApiError::new(ErrorKind::FailedPrecondition, "nothing to revoke");
-        let user: Edit<'_, UserSpec> = &|snapshot, _, spec| {
-            if spec.disabled || resources::boolean(&wanted(snapshot), "active")? != Some(false) {
-                return Err(nothing());
+        let nothing_to_revoke = || ApiError::new(ErrorKind::FailedPrecondition, "nothing to revoke");
+        let edit_user: Edit<'_, UserSpec> = &|snapshot, _, spec| {
+            if spec.disabled || resources::boolean(&desired_resource(snapshot), "active")? != Some(false) {
+                return Err(nothing_to_revoke());
             }
             spec.disabled = true;
             Ok(())
         };
-        let group: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
-            let listed = listed_members(&wanted(snapshot)).ok_or_else(nothing)?;
-            let before = spec.members.len();
+        let edit_group: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
+            let listed = listed_members(&desired_resource(snapshot)).ok_or_else(nothing_to_revoke)?;
+            let old_count = spec.members.len();
             spec.members.retain(|member| match member {
                 Subject::User(id) | Subject::Group(id) => listed.contains(id),
                 Subject::ServiceAccount(_) | Subject::Workload(_) => true,
             });
-            (spec.members.len() < before).then_some(()).ok_or_else(nothing)
+            (spec.members.len() < old_count).then_some(()).ok_or_else(nothing_to_revoke)
         };
-        let (written, done) = match kind {
+        let (result, message_suffix) = match kind {
             Kind::User => (
-                self.write_user(context, Target::Id(id), None, user).await,
+                self.write_user(context, Target::Id(id), None, edit_user).await,
                 "; only the deactivation was applied",
             ),
             Kind::Group => (
-                self.write_group(context, Target::Id(id), group).await,
+                self.write_group(context, Target::Id(id), edit_group).await,
                 "; only the removal of members was applied",
             ),
         };
-        match written {
-            Ok(_) => refusal.message.push_str(done),
+        match result {
+            Ok(_) => rejection.message.push_str(message_suffix),
             // Return the transient error instead, so that the provider retries.
             Err(error) if error.kind == ErrorKind::Unavailable => return error,
             Err(_) => {}
         }
-        refusal
+        rejection
     }
 }
 

@@ -53,17 +53,17 @@ fn attribute(name: &str, kind: &str, characteristics: Value) -> Value {
     attribute
 }
 
-fn text(name: &str) -> Value {
+fn string_attribute(name: &str) -> Value {
     attribute(name, "string", Value::Null)
 }
 
-fn references(name: &str, types: &[&str], mutability: &str, parts: &str) -> Value {
+fn reference_list_attribute(name: &str, types: &[&str], mutability: &str, sub_mutability: &str) -> Value {
     let mut sub_attributes = vec![
-        attribute("value", "string", json!({"mutability": parts})),
+        attribute("value", "string", json!({"mutability": sub_mutability})),
         attribute(
             "$ref",
             "reference",
-            json!({"mutability": parts, "referenceTypes": types}),
+            json!({"mutability": sub_mutability, "referenceTypes": types}),
         ),
         attribute("display", "string", json!({"mutability": "readOnly"})),
     ];
@@ -71,7 +71,7 @@ fn references(name: &str, types: &[&str], mutability: &str, parts: &str) -> Valu
         sub_attributes.push(attribute(
             "type",
             "string",
-            json!({"mutability": parts, "canonicalValues": types}),
+            json!({"mutability": sub_mutability, "canonicalValues": types}),
         ));
     }
     attribute(
@@ -90,7 +90,7 @@ fn document(base: &str, kind: &str, path: &str, mut fields: Value) -> Value {
 pub(super) fn schemas(base: &str) -> Vec<Value> {
     let unique = json!({"required": true, "uniqueness": "server"});
     let email = [
-        text("value"),
+        string_attribute("value"),
         attribute(
             "type",
             "string",
@@ -103,20 +103,20 @@ pub(super) fn schemas(base: &str) -> Vec<Value> {
         attribute(
             "name",
             "complex",
-            json!({"subAttributes": [text("givenName"), text("familyName")]}),
+            json!({"subAttributes": [string_attribute("givenName"), string_attribute("familyName")]}),
         ),
-        text("displayName"),
+        string_attribute("displayName"),
         attribute(
             "emails",
             "complex",
             json!({"multiValued": true, "subAttributes": email}),
         ),
         attribute("active", "boolean", Value::Null),
-        references("groups", &["Group"], "readOnly", "readOnly"),
+        reference_list_attribute("groups", &["Group"], "readOnly", "readOnly"),
     ];
     let group = vec![
         attribute("displayName", "string", unique),
-        references("members", &["User", "Group"], "readWrite", "immutable"),
+        reference_list_attribute("members", &["User", "Group"], "readWrite", "immutable"),
     ];
     let schema = |(id, name, attributes)| {
         document(

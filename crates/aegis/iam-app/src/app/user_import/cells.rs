@@ -17,7 +17,7 @@ pub(super) fn is_masked(text: &str) -> bool {
     let is_random = |rest: &str| rest.len() == 40 && rest.chars().all(|c| c.is_ascii_alphanumeric());
     text.chars().all(|c| "*!•●".contains(c))
         || text.strip_prefix('!').is_some_and(is_random)
-        || ["redacted", "hidden", "encrypted"].contains(&super::status::word(text).as_str())
+        || ["redacted", "hidden", "encrypted"].contains(&super::status::normalize(text).as_str())
 }
 
 /// Returns whether a cell looks like a password hash. A locked account's hash has a leading `!`.
@@ -25,7 +25,7 @@ pub(super) fn is_hash(text: &str) -> bool {
     !is_masked(text) && looks_like_hash(text.trim_start_matches('!'))
 }
 
-pub(super) fn hash(text: &str) -> Result<Password, String> {
+pub(super) fn parse_hash(text: &str) -> Result<Password, String> {
     match PasswordHash::parse(text) {
         Ok(hash) => Ok(Password::Hash(hash.to_string())),
         Err(error) => Err(format!(
@@ -66,7 +66,7 @@ fn common_name(dn: &str) -> Option<String> {
 
 /// Fails if two different DNs have the same `CN`, because groups from different organizational units would
 /// then be merged.
-pub(super) fn refuse_namesakes<'a>(cells: impl Iterator<Item = &'a str>) -> Result<(), String> {
+pub(super) fn reject_duplicate_group_names<'a>(cells: impl Iterator<Item = &'a str>) -> Result<(), String> {
     let mut dns = std::collections::HashMap::new();
     for dn in cells.flat_map(items).map(|dn| dn.to_lowercase()) {
         if let Some(name) = common_name(&dn)
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_dn_of_one_group_names_a_group() {
+    fn a_group_dn_must_be_a_single_dn_with_a_cn() {
         assert_eq!(groups("CN=staff,DC=example").unwrap(), ["staff"]);
         for dn in [
             "OU=staff,DC=example",
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn groups_of_different_units_are_not_merged() {
-        let check = |other: &'static str| refuse_namesakes(["CN=admins,OU=it", other].into_iter());
+        let check = |other: &'static str| reject_duplicate_group_names(["CN=admins,OU=it", other].into_iter());
         assert!(check("cn=Admins,ou=IT").is_ok());
         assert!(check("CN=staff,OU=sales").is_ok());
         assert!(check("CN=Admins,OU=sales").is_err());

@@ -5,7 +5,7 @@ use hearth_service::error::ApiError;
 
 use crate::app::invalid;
 
-const SAVE_AS: &str = "save it as \"CSV UTF-8\"";
+const SAVE_AS_HINT: &str = "save it as \"CSV UTF-8\"";
 
 /// Returns whether text decoded as Windows-1252 looks Western European. Such text has few accented letters in
 /// a row, whereas other code pages decode to long non-ASCII runs or to symbols.
@@ -24,9 +24,9 @@ pub(super) fn decode(
         .iter()
         .any(|magic| bytes.starts_with(magic))
     {
-        return Err(invalid("the file is a workbook, an archive or a PDF, not CSV").hint(SAVE_AS));
+        return Err(invalid("the file is a workbook, an archive or a PDF, not CSV").hint(SAVE_AS_HINT));
     }
-    let named = label.map(|label| {
+    let requested_encoding = label.map(|label| {
         let unknown = || {
             invalid(format!(
                 "unknown encoding `{:.40}`",
@@ -37,11 +37,11 @@ pub(super) fn decode(
         Encoding::for_label(label.as_bytes()).ok_or_else(unknown)
     });
     // Fall back to Windows-1252, because spreadsheets still save in legacy code pages.
-    let (text, is_malformed, is_guess) = match (named.transpose()?, hearth_text::decode_text(bytes)) {
+    let (text, is_malformed, is_guess) = match (requested_encoding.transpose()?, hearth_text::decode_text(bytes)) {
         (None, Ok(text)) => (text.into(), false, false),
-        (named, _) => {
-            let (text, used, is_malformed) = named.unwrap_or(WINDOWS_1252).decode(bytes);
-            (text, is_malformed, named.is_none() && used == WINDOWS_1252)
+        (requested_encoding, _) => {
+            let (text, used_encoding, is_malformed) = requested_encoding.unwrap_or(WINDOWS_1252).decode(bytes);
+            (text, is_malformed, requested_encoding.is_none() && used_encoding == WINDOWS_1252)
         }
     };
     // If some lines are valid UTF-8, the file was concatenated from files in different encodings.
@@ -52,7 +52,7 @@ pub(super) fn decode(
     };
     if is_malformed || text.contains('\0') || is_guess && (!is_western(&text) || is_mixed()) {
         return Err(
-            invalid("the file's encoding is not recognised").hint(format!("{SAVE_AS}, or name the encoding"))
+            invalid("the file's encoding is not recognised").hint(format!("{SAVE_AS_HINT}, or name the encoding"))
         );
     }
     if is_guess {

@@ -28,7 +28,7 @@ use super::password_policy::check_new_password;
 use super::paths::find_group;
 use super::provision::{GroupSpec, UserSpec};
 use super::signin::find_user;
-use super::users::{Edit, assign, plan_user, user_by_id};
+use super::users::{Edit, set_if_present, plan_user, user_by_id};
 use super::{Aegis, invalid};
 use crate::store::Commit;
 
@@ -39,21 +39,21 @@ const MAX_SLOW_USERS: usize = 2000;
 /// An import of up to this many users gives each user its own transaction and audit record.
 const MAX_UNBATCHED: usize = 100;
 /// Users per transaction. A user takes up to 6 of a transaction's 128 operations.
-const BATCH: usize = 20;
-const MAX_PROBLEMS_SHOWN: usize = 10;
+const USERS_PER_BATCH: usize = 20;
+const MAX_REPORTED_PROBLEMS: usize = 10;
 
 /// Returns the user's spec with the row applied. An empty cell leaves its field unchanged.
-fn wanted(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
-    let mut spec = UserSpec::of(snapshot, id);
+fn desired_spec(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
+    let mut spec = UserSpec::current(snapshot, id);
     if spec.name.is_empty() {
         spec.name.clone_from(&row.username);
     }
-    assign(&mut spec.profile.display_name, row.display_name.as_ref());
-    assign(&mut spec.profile.given_name, row.given_name.as_ref());
-    assign(&mut spec.profile.family_name, row.family_name.as_ref());
+    set_if_present(&mut spec.profile.display_name, row.display_name.as_ref());
+    set_if_present(&mut spec.profile.given_name, row.given_name.as_ref());
+    set_if_present(&mut spec.profile.family_name, row.family_name.as_ref());
     if row.email.is_some() {
         spec.set_email(row.email.clone());
-        spec.share_email(snapshot, id);
+        spec.resolve_email_conflict(snapshot, id);
     }
     spec.disabled = row.disabled.unwrap_or(spec.disabled);
     spec
@@ -62,7 +62,7 @@ fn wanted(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
 pub(super) fn limit_plain_passwords<'a>(
     passwords: impl Iterator<Item = &'a Password>,
 ) -> Result<(), ApiError> {
-    if passwords.filter(|one| matches!(one, Password::Plain(_))).count() > MAX_SLOW_USERS {
+    if passwords.filter(|password| matches!(password, Password::Plain(_))).count() > MAX_SLOW_USERS {
         return Err(invalid(format!(
             "the file has more than {MAX_SLOW_USERS} passwords in plain text"
         ))
@@ -82,7 +82,7 @@ pub(super) fn limit_invitations(options: &ImportOptions, count: usize) -> Result
 }
 
 /// Runs CPU-heavy work, which may take seconds, on a blocking thread.
-pub(super) async fn compute<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     tokio::task::spawn_blocking(work)
@@ -91,13 +91,13 @@ pub(super) async fn compute<T: Send + 'static>(
 }
 
 /// Plans the change to one user. It is called again if the commit conflicts with a concurrent change.
-type PlanOne<'a, T> = &'a (dyn Fn(&Snapshot, &T) -> Result<Plan<()>, ApiError> + Sync);
+type UserPlanner<'a, T> = &'a (dyn Fn(&Snapshot, &T) -> Result<Plan<()>, ApiError> + Sync);
 
 /// The planned change to one user.
 struct PlannedUser<'a> {
     row: &'a Row,
     id: PrincipalId,
-    is_written: bool,
+    needs_write: bool,
     view: ImportedUser,
 }
 
@@ -117,25 +117,25 @@ struct DryRun<'a> {
 }
 
 impl<'a> DryRun<'a> {
-    fn user(&mut self, context: &OpContext, row: &'a Row) -> Result<(), ApiError> {
-        let known = find_user(&self.snapshot, &row.username).map(|(id, _)| id);
-        if let Some(earlier) = known.and_then(|id| self.lines.get(&id)) {
-            return Err(invalid(format!("`{}` is also on line {earlier}", row.username)));
+    fn plan_row(&mut self, context: &OpContext, row: &'a Row) -> Result<(), ApiError> {
+        let existing_id = find_user(&self.snapshot, &row.username).map(|(id, _)| id);
+        if let Some(earlier_line) = existing_id.and_then(|id| self.lines.get(&id)) {
+            return Err(invalid(format!("`{}` is also on line {earlier_line}", row.username)));
         }
-        if let (None, Some(Password::Plain(password))) = (known, &row.password) {
+        if let (None, Some(Password::Plain(password))) = (existing_id, &row.password) {
             check_new_password(password, &row.username)?;
         }
-        let id = known.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
+        let id = existing_id.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
         self.lines.insert(id, row.line);
-        let spec = wanted(&self.snapshot, id, row);
+        let spec = desired_spec(&self.snapshot, id, row);
         let disabled = spec.disabled;
-        let is_written = spec != UserSpec::of(&self.snapshot, id);
-        if is_written {
+        let needs_write = spec != UserSpec::current(&self.snapshot, id);
+        if needs_write {
             plan_user(context, &self.snapshot, id, spec, None)?
                 .commit
                 .apply_to(&mut self.snapshot);
         }
-        let mut is_changed = is_written;
+        let mut is_changed = needs_write;
         let current = direct_groups(self.snapshot.world(), &Subject::User(id));
         for name in &row.groups {
             let group = find_group(&self.snapshot, name);
@@ -153,7 +153,7 @@ impl<'a> DryRun<'a> {
                 is_changed = true;
             }
         }
-        let outcome = match (known, is_changed) {
+        let outcome = match (existing_id, is_changed) {
             (None, _) => ImportOutcome::Created,
             (Some(_), true) => ImportOutcome::Updated,
             (Some(_), false) => ImportOutcome::Unchanged,
@@ -170,27 +170,27 @@ impl<'a> DryRun<'a> {
         self.users.push(PlannedUser {
             row,
             id,
-            is_written,
+            needs_write,
             view,
         });
         Ok(())
     }
 
-    fn groups(&mut self, context: &OpContext, warnings: &mut Vec<String>, problems: &mut Vec<(u64, String)>) {
+    fn plan_groups(&mut self, context: &OpContext, warnings: &mut Vec<String>, problems: &mut Vec<(u64, String)>) {
         for group in self.groups.values() {
-            let known = find_group(&self.snapshot, group.name).map(|(id, _)| id);
-            let id = known.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
-            let mut spec = GroupSpec::of(&self.snapshot, id);
-            if known.is_none() {
+            let existing_id = find_group(&self.snapshot, group.name).map(|(id, _)| id);
+            let id = existing_id.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
+            let mut spec = GroupSpec::current(&self.snapshot, id);
+            if existing_id.is_none() {
                 group.name.clone_into(&mut spec.name);
                 warnings.push(format!("the group `{}` is new", group.name));
             }
-            let above = self
+            let group_and_ancestors = self
                 .snapshot
                 .world()
                 .subjects_of(&Subject::Group(id))
                 .unwrap_or_default();
-            if self.snapshot.world().bindings_of(&above).next().is_some() {
+            if self.snapshot.world().bindings_of(&group_and_ancestors).next().is_some() {
                 warnings.push(format!(
                     "the new members of `{}` get its role bindings",
                     group.name
@@ -209,20 +209,20 @@ impl<'a> DryRun<'a> {
 }
 
 /// Fails with the first few problems, in line order, if there are any.
-fn refuse(mut problems: Vec<(u64, String)>) -> Result<(), ApiError> {
+fn fail_on_problems(mut problems: Vec<(u64, String)>) -> Result<(), ApiError> {
     if problems.is_empty() {
         return Ok(());
     }
     problems.sort();
-    let mut shown: Vec<_> = problems
+    let mut messages: Vec<_> = problems
         .iter()
-        .take(MAX_PROBLEMS_SHOWN)
+        .take(MAX_REPORTED_PROBLEMS)
         .map(|(line, problem)| format!("line {line}: {problem}"))
         .collect();
-    if problems.len() > shown.len() {
-        shown.push(format!("and {} more", problems.len() - shown.len()));
+    if problems.len() > messages.len() {
+        messages.push(format!("and {} more", problems.len() - messages.len()));
     }
-    Err(invalid(shown.join("; ")).hint("nothing was imported; correct the file and repeat"))
+    Err(invalid(messages.join("; ")).hint("nothing was imported; correct the file and repeat"))
 }
 
 impl Aegis {
@@ -242,7 +242,7 @@ impl Aegis {
         super::changes::refuse_ordinary_token(context)?;
         let encoding = options.encoding.clone();
         let mut report = ImportReport::default();
-        let (text, mut report) = compute(move || {
+        let (text, mut report) = run_blocking(move || {
             Ok((
                 decode::decode(&file, encoding.as_deref(), &mut report.warnings)?,
                 report,
@@ -291,7 +291,7 @@ impl Aegis {
                 problems,
             ))
         };
-        let (rows, warnings, mut problems) = compute(read).await?;
+        let (rows, warnings, mut problems) = run_blocking(read).await?;
         report.warnings.extend(warnings);
         limit_plain_passwords(rows.iter().filter_map(|row| row.password.as_ref()))?;
         limit_invitations(options, rows.iter().filter(|row| row.password.is_none()).count())?;
@@ -303,13 +303,13 @@ impl Aegis {
             groups: BTreeMap::new(),
         };
         for row in &rows {
-            if let Err(error) = plan.user(context, row) {
+            if let Err(error) = plan.plan_row(context, row) {
                 problems.push((row.line, error.message));
             }
             tokio::task::yield_now().await;
         }
-        plan.groups(context, &mut report.warnings, &mut problems);
-        refuse(problems)?;
+        plan.plan_groups(context, &mut report.warnings, &mut problems);
+        fail_on_problems(problems)?;
         for user in plan.users.iter().filter(|user| user.row.email.is_some()) {
             if plan
                 .snapshot
@@ -342,7 +342,7 @@ impl Aegis {
 
     pub(super) async fn stored_hash(&self, password: Option<&Password>) -> Result<Option<String>, ApiError> {
         Ok(match password {
-            Some(Password::Plain(text)) => Some(self.inner.hashing.hash(text, super::random()?).await?),
+            Some(Password::Plain(text)) => Some(self.inner.hashing.hash(text, super::random_bytes()?).await?),
             Some(Password::Hash(hash)) => Some(hash.clone()),
             None => None,
         })
@@ -354,9 +354,9 @@ impl Aegis {
         &self,
         context: &OpContext,
         users: &[T],
-        plan: PlanOne<'_, T>,
+        plan: UserPlanner<'_, T>,
     ) -> Result<(), ApiError> {
-        for batch in users.chunks(if users.len() > MAX_UNBATCHED { BATCH } else { 1 }) {
+        for batch in users.chunks(if users.len() > MAX_UNBATCHED { USERS_PER_BATCH } else { 1 }) {
             self.mutate(context, |snapshot| {
                 if let [user] = batch {
                     return plan(snapshot, user);
@@ -385,7 +385,7 @@ impl Aegis {
 
     async fn write_import(&self, context: &OpContext, plan: &DryRun<'_>) -> Result<(), ApiError> {
         let mut users = Vec::new();
-        for user in plan.users.iter().filter(|user| user.is_written) {
+        for user in plan.users.iter().filter(|user| user.needs_write) {
             let is_new = user.view.outcome == ImportOutcome::Created;
             users.push((
                 user,
@@ -402,7 +402,7 @@ impl Aegis {
                 context,
                 snapshot,
                 user.id,
-                wanted(snapshot, user.id, user.row),
+                desired_spec(snapshot, user.id, user.row),
                 hash.as_deref(),
             )
         })

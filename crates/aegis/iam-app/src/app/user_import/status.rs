@@ -38,33 +38,33 @@ const HEADERS: [(StatusColumn, &str); 5] = [
 const YES: &str = "true t yes y 1 x wahr ja vrai oui";
 const NO: &str = "false f no n 0 falsch nein faux non";
 /// Values that mean "blocked" in any status column. Okta's `staged` users have never been activated.
-const BLOCKED: &str = "disabled suspended inactive blocked locked lockedout deactivated deprovisioned archived deleted terminated staged banned expired ldapblocked gesperrt";
-const ACTIVE: &str =
+const BLOCKED_VALUES: &str = "disabled suspended inactive blocked locked lockedout deactivated deprovisioned archived deleted terminated staged banned expired ldapblocked gesperrt";
+const ACTIVE_VALUES: &str =
     "active enabled allowed provisioned pendinguseraction recovery passwordreset passwordexpired aktiv";
 /// Substrings that suggest that an unknown header is a status column.
-const SUSPECT: &str = "lock disab enabl suspen active deactiv status expir delet archiv terminat banned prohibit cansign canlog inallowed allowlog allowsign sperr aktiv actif";
+const STATUS_HEADER_PARTS: &str = "lock disab enabl suspen active deactiv status expir delet archiv terminat banned prohibit cansign canlog inallowed allowlog allowsign sperr aktiv actif";
 /// Substrings that show that a header describes the status of something other than the account.
-const UNRELATED: &str = "password pwd sync mail changed last lockouttime marital directory msexch msrtc";
+const UNRELATED_HEADER_PARTS: &str = "password pwd sync mail changed last lockouttime marital directory msexch msrtc";
 /// Substrings that name a feature with a status of its own, such as MFA or licensing.
-const FEATURES: &str = "mfa 2sv 2fa factor licen protect gemini";
+const FEATURE_HEADER_PARTS: &str = "mfa 2sv 2fa factor licen protect gemini";
 
 /// Lower-cases text and removes everything but letters and digits.
-pub(super) fn word(text: &str) -> String {
+pub(super) fn normalize(text: &str) -> String {
     text.chars()
         .filter(|c| c.is_alphanumeric())
         .flat_map(char::to_lowercase)
         .collect()
 }
 
-fn has(list: &str, word: &str) -> bool {
-    list.split(' ').any(|one| one == word)
+fn contains_word(list: &str, word: &str) -> bool {
+    list.split(' ').any(|item| item == word)
 }
 
 /// Returns whether an unknown column might be a status column, judging by its header and values.
 pub(super) fn is_ambiguous<'a>(header: &str, mut values: impl Iterator<Item = &'a str>) -> bool {
     let has_part = |list: &str| list.split(' ').any(|part| header.contains(part));
-    let is_suspect = has_part(SUSPECT) && !has_part(UNRELATED);
-    !has_part(FEATURES) && values.any(|value| is_suspect || value.len() < 20 && has(BLOCKED, &word(value)))
+    let is_suspect = has_part(STATUS_HEADER_PARTS) && !has_part(UNRELATED_HEADER_PARTS);
+    !has_part(FEATURE_HEADER_PARTS) && values.any(|value| is_suspect || value.len() < 20 && contains_word(BLOCKED_VALUES, &normalize(value)))
 }
 
 /// Returns whether a header defines the meaning of its values, as in `Status (1=disabled)`.
@@ -76,26 +76,26 @@ impl StatusColumn {
     pub(super) fn of(header: &str) -> Option<Self> {
         HEADERS
             .iter()
-            .find(|(_, names)| has(names, header))
+            .find(|(_, names)| contains_word(names, header))
             .map(|(column, _)| *column)
     }
 
     /// Returns whether the value blocks the user, or `None` if it neither blocks nor enables them.
     pub(super) fn blocks(self, text: &str) -> Result<Option<bool>, String> {
-        let no_number = || format!("`{text:.40}` is not a whole number");
+        let not_a_number = || format!("`{text:.40}` is not a whole number");
         let lower = text.to_lowercase();
-        let word = word(text);
+        let word = normalize(text);
         match self {
             Self::BlockedAt => Ok(Some(true)),
             // `ACCOUNTDISABLE` and `LOCKOUT`.
-            Self::Flags => Ok(Some(text.parse::<u32>().map_err(|_| no_number())? & 0x12 != 0)),
+            Self::Flags => Ok(Some(text.parse::<u32>().map_err(|_| not_a_number())? & 0x12 != 0)),
             Self::Expiry => {
-                Ok(is_past_filetime(text.parse().map_err(|_| no_number())?, now_s()).then_some(true))
+                Ok(is_past_filetime(text.parse().map_err(|_| not_a_number())?, now_s()).then_some(true))
             }
-            _ if has(BLOCKED, &word) => Ok(Some(true)),
-            _ if has(ACTIVE, &word) => Ok(Some(false)),
-            _ if has(YES, &lower) => Ok(Some(self == Self::Disabled)),
-            _ if has(NO, &lower) => Ok(Some(self == Self::Enabled)),
+            _ if contains_word(BLOCKED_VALUES, &word) => Ok(Some(true)),
+            _ if contains_word(ACTIVE_VALUES, &word) => Ok(Some(false)),
+            _ if contains_word(YES, &lower) => Ok(Some(self == Self::Disabled)),
+            _ if contains_word(NO, &lower) => Ok(Some(self == Self::Enabled)),
             _ => Err(format!("`{text:.40}` is neither yes nor no")),
         }
     }

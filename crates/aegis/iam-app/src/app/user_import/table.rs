@@ -6,7 +6,7 @@ use hearth_service::error::ApiError;
 
 use super::MAX_USERS;
 use super::cells::{self, Password};
-use super::status::{self, StatusColumn, has_legend, is_ambiguous, word};
+use super::status::{self, StatusColumn, has_legend, is_ambiguous, normalize};
 use crate::app::invalid;
 
 const MAX_CELLS: usize = 8_000_000;
@@ -108,23 +108,23 @@ struct Record {
 }
 
 /// Reads up to `limit` non-blank records.
-fn records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
+fn read_records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
     let mut reader = csv::ReaderBuilder::new()
         .delimiter(delimiter)
         .has_headers(false)
         .flexible(true)
         .from_reader(text.as_bytes());
-    let mut all = Vec::new();
+    let mut parsed = Vec::new();
     let mut record = csv::StringRecord::new();
     let mut start = 0;
     let mut line = 1;
     // Reading valid UTF-8 from memory with flexible lengths cannot fail.
-    while all.len() < limit && reader.read_record(&mut record).unwrap_or(false) {
+    while parsed.len() < limit && reader.read_record(&mut record).unwrap_or(false) {
         let end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
         let raw = text.get(start..end).unwrap_or_default();
         let body = raw.trim_start_matches('\n');
         if record.iter().any(|cell| !cell.trim().is_empty()) {
-            all.push(Record {
+            parsed.push(Record {
                 line: line + (raw.len() - body.len()) as u64,
                 cells: record.iter().map(str::to_owned).collect(),
                 has_open_quote: body.trim_end().contains('\n') && body.matches('"').count() % 2 == 1,
@@ -133,12 +133,12 @@ fn records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
         start = end;
         line = line + raw.matches('\n').count() as u64;
     }
-    all
+    parsed
 }
 
 /// Normalizes a header, dropping the bracketed remarks that templates add and Okta's `user.` and `profile.`
 /// prefixes.
-fn header_word(header: &str) -> String {
+fn normalize_header(header: &str) -> String {
     let name = header
         .split(['[', '('])
         .next()
@@ -146,12 +146,12 @@ fn header_word(header: &str) -> String {
         .trim()
         .to_lowercase();
     let field = name.trim_start_matches("user.").trim_start_matches("profile.");
-    word(if field == "name" { &name } else { field })
+    normalize(if field == "name" { &name } else { field })
 }
 
 /// Returns the column that a header names, and the position of its spelling in [`HEADERS`].
 fn recognize(header: &str) -> Option<(Column, usize)> {
-    let word = header_word(header);
+    let word = normalize_header(header);
     HEADERS
         .iter()
         .find_map(|(column, names)| Some((*column, names.iter().position(|name| *name == word)?)))
@@ -161,12 +161,12 @@ fn recognize(header: &str) -> Option<(Column, usize)> {
 fn find_header(text: &str) -> Option<(u8, usize)> {
     let mut best: Option<(usize, u8, usize)> = None;
     for delimiter in *b",;\t|" {
-        for (index, record) in records(text, delimiter, MAX_TITLE_ROWS).iter().enumerate() {
+        for (index, record) in read_records(text, delimiter, MAX_TITLE_ROWS).iter().enumerate() {
             let columns: Vec<_> = record.cells.iter().filter_map(|cell| recognize(cell)).collect();
-            let names_users = columns
+            let identifies_users = columns
                 .iter()
                 .any(|(column, _)| matches!(column, Column::Username | Column::Name | Column::Email));
-            if names_users && best.is_none_or(|(count, ..)| columns.len() > count) {
+            if identifies_users && best.is_none_or(|(count, ..)| columns.len() > count) {
                 best = Some((columns.len(), delimiter, index));
             }
         }
@@ -226,10 +226,10 @@ fn status_columns<'a>(
     let has_expiry = header
         .cells
         .iter()
-        .any(|cell| StatusColumn::of(&header_word(cell)) == Some(StatusColumn::Expiry));
+        .any(|cell| StatusColumn::of(&normalize_header(cell)) == Some(StatusColumn::Expiry));
     for (index, cell) in header.cells.iter().enumerate() {
         let header = cell.trim();
-        let word = header_word(cell);
+        let word = normalize_header(cell);
         if header.is_empty() || used.values().any(|used| *used == index) {
             continue;
         }
@@ -244,7 +244,7 @@ fn status_columns<'a>(
                 column,
                 has_marks,
             });
-        } else if !is_repeated && is_ambiguous(&status::word(header), values(rows, index)) {
+        } else if !is_repeated && is_ambiguous(&status::normalize(header), values(rows, index)) {
             let hint = if word == "accountexpirationdate" {
                 "its dates depend on the locale; export `accountExpires` too"
             } else {
@@ -275,7 +275,7 @@ fn map_columns(
 ) -> Result<BTreeMap<Column, usize>, ApiError> {
     let mut ranked = BTreeMap::new();
     for (index, cell) in header.cells.iter().enumerate() {
-        if recognize(cell).is_some_and(|found| ranked.insert(found, index).is_some()) {
+        if recognize(cell).is_some_and(|ranked_column| ranked.insert(ranked_column, index).is_some()) {
             return Err(invalid(format!(
                 "line {}: the column `{:.60}` appears twice",
                 header.line,
@@ -309,7 +309,7 @@ fn map_columns(
     }
     if let Some(&index) = columns.get(&Column::Username)
         && let Some(name) = header.cells.get(index)
-        && matches!(header_word(name).as_str(), "name" | "user")
+        && matches!(normalize_header(name).as_str(), "name" | "user")
         && values(rows, index).any(|text| text.contains(char::is_whitespace))
     {
         return Err(invalid(format!(
@@ -357,7 +357,7 @@ fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, 
         blocked = blocked.max(match record.text(*index) {
             Some(text) => column
                 .blocks(text)
-                .map_err(|why| format!("column `{header:.60}`: {why}"))?,
+                .map_err(|reason| format!("column `{header:.60}`: {reason}"))?,
             None if record.cells.len() <= *index => {
                 return Err(format!("it ends before the column `{header:.60}`"));
             }
@@ -367,7 +367,7 @@ fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, 
     Ok(blocked)
 }
 
-fn row(
+fn parse_row(
     record: &Record,
     columns: &BTreeMap<Column, usize>,
     statuses: &[Status<'_>],
@@ -402,10 +402,10 @@ fn row(
     {
         return Err(format!("`{username}` looks like a summary row; remove it"));
     }
-    let is_alone = record.cells.iter().filter(|cell| !cell.trim().is_empty()).count() == 1;
+    let is_only_cell = record.cells.iter().filter(|cell| !cell.trim().is_empty()).count() == 1;
     if username.starts_with('=')
         || username.contains([',', ':'])
-        || is_alone && width > 1 && username.contains([' ', '|'])
+        || is_only_cell && width > 1 && username.contains([' ', '|'])
     {
         return Err(format!(
             "`{username:.40}` looks like a note or a formula; remove it"
@@ -413,9 +413,9 @@ fn row(
     }
     let secret = |column| text(column).filter(|text| !cells::is_masked(text));
     let password = match (secret(Column::PasswordHash), secret(Column::PlainPassword)) {
-        (Some(hash), _) => Some(cells::hash(hash)?),
-        (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::hash(hash).is_ok() => {
-            Some(cells::hash(hash)?)
+        (Some(hash), _) => Some(cells::parse_hash(hash)?),
+        (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::parse_hash(hash).is_ok() => {
+            Some(cells::parse_hash(hash)?)
         }
         (None, plain) => plain
             .and(raw(Column::PlainPassword))
@@ -449,11 +449,11 @@ pub(super) fn read(
         invalid("the file has no header with a column `username` or `email`")
             .hint("begin it with a line such as username,display name,email,groups")
     })?;
-    let mut all = records(text, delimiter, index + MAX_USERS + 2)
+    let mut remaining = read_records(text, delimiter, index + MAX_USERS + 2)
         .into_iter()
         .skip(index);
-    let header = all.next();
-    let mut body = Vec::from_iter(all);
+    let header = remaining.next();
+    let mut body = Vec::from_iter(remaining);
     let Some(mut header) = header.filter(|_| !body.is_empty()) else {
         return Err(invalid("the file has a header but no users"));
     };
@@ -472,7 +472,7 @@ pub(super) fn read(
         let cell = header
             .cells
             .iter_mut()
-            .find(|cell| header_word(cell) == header_word(name));
+            .find(|cell| normalize_header(cell) == normalize_header(name));
         cell.ok_or_else(|| invalid(format!("there is no column `{name:.60}` to ignore")))?
             .clear();
     }
@@ -487,11 +487,11 @@ pub(super) fn read(
     }
     let statuses = status_columns(&header, &body, &columns, warnings)?;
     if let Some(&index) = columns.get(&Column::Groups) {
-        cells::refuse_namesakes(values(&body, index)).map_err(invalid)?;
+        cells::reject_duplicate_group_names(values(&body, index)).map_err(invalid)?;
     }
     let mut rows = Vec::new();
     for record in body {
-        match row(&record, &columns, &statuses, width) {
+        match parse_row(&record, &columns, &statuses, width) {
             Ok(row) => rows.push(row),
             Err(problem) => problems.push((record.line, problem)),
         }
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn files_as_spreadsheets_save_them_give_the_same_user() {
+    fn spreadsheet_format_variants_parse_to_the_same_user() {
         let clean =
             "username,display name,email,groups\n0042,\"Müller, Jörg\",j@example.org,\"Site Admins,ops\"\n";
         let utf16 = "\u{feff}Username\tFull Name\tE-Mail\tGroups\r\n0042\tMüller, Jörg\tj@example.org\tSite Admins|ops";
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named() {
+    fn errors_name_the_cause() {
         for (file, expected) in [
             (&b"PK\x03\x04"[..], "workbook"),
             (b"username,Login locked?\nada,1\n", "`Login locked?` is ambiguous"),

@@ -11,8 +11,8 @@ use iam_client::{Node, Role};
 use super::*;
 
 /// Returns an outbox that never starts its writer task.
-fn idle_outbox(store: &TcpListener) -> Outbox {
-    let config = ClientConfig::new([store.local_addr().unwrap().to_string()]);
+fn idle_outbox(listener: &TcpListener) -> Outbox {
+    let config = ClientConfig::new([listener.local_addr().unwrap().to_string()]);
     let client = Client::connect(&config, None).unwrap();
     let outbox = Outbox::new(&client, "/test/", &Tasks::new());
     outbox.state().is_writing = true;
@@ -31,63 +31,63 @@ async fn access_of(world: &TestWorld, user: PrincipalId) -> RequestAccess {
 
 #[tokio::test]
 async fn deletions_and_administrators_have_higher_limits() {
-    let store = TcpListener::bind("127.0.0.1:0").unwrap();
-    let outbox = idle_outbox(&store);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let outbox = idle_outbox(&listener);
     let world = TestWorld::new().unwrap();
     let root = world.user("root").unwrap();
     world.bind(root, Role::Admin, Node::Root);
     let administrator = access_of(&world, root).await;
     let user = access_of(&world, world.user("ada").unwrap()).await;
-    let admits = async |access: &RequestAccess, deletes: bool, bytes: usize| {
-        outbox.usage(&access.tenant().unwrap(), |usage| {
+    let is_admitted = async |access: &RequestAccess, is_deletion: bool, bytes: usize| {
+        outbox.with_usage(&access.tenant().unwrap(), |usage| {
             usage.bytes = bytes;
             // Date the measurement in the future, so that it is not repeated however slowly the test runs.
-            usage.measured = Some(Instant::now() + Duration::from_secs(3600));
+            usage.measured_at = Some(Instant::now() + Duration::from_secs(3600));
         });
-        outbox.admit(access, deletes).await.is_ok()
+        outbox.admit(access, is_deletion).await.is_ok()
     };
 
-    for (access, deletes, limit) in [
+    for (access, is_deletion, limit) in [
         (&user, false, MAX_TENANT_BYTES),
         (&user, true, 2 * MAX_TENANT_BYTES),
         (&administrator, false, MAX_ADMINISTRATOR_BYTES),
     ] {
-        assert!(admits(access, deletes, limit - 1).await, "{limit}");
-        assert!(!admits(access, deletes, limit).await, "{limit}");
+        assert!(is_admitted(access, is_deletion, limit - 1).await, "{limit}");
+        assert!(!is_admitted(access, is_deletion, limit).await, "{limit}");
     }
-    assert!(admits(&administrator, true, 2 * MAX_ADMINISTRATOR_BYTES).await);
+    assert!(is_admitted(&administrator, true, 2 * MAX_ADMINISTRATOR_BYTES).await);
 }
 
 #[tokio::test]
-async fn only_an_outage_drops_records_and_only_those_of_a_tenant_at_its_limit() {
-    let store = TcpListener::bind("127.0.0.1:0").unwrap();
-    let outbox = idle_outbox(&store);
+async fn records_are_dropped_only_during_an_outage_and_for_a_tenant_at_its_limit() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let outbox = idle_outbox(&listener);
     let enqueue = |tenant: &str| {
         outbox
             .enqueue(tenant.to_owned(), Event::default(), false)
             .unwrap()
     };
-    let queued = || outbox.state().queue.len();
+    let queue_len = || outbox.state().queue.len();
     for _ in 1..MAX_QUEUED {
         enqueue("ada");
     }
 
     outbox.state().last_failure = Some(ErrorKind::Unavailable);
     enqueue("ada");
-    assert!(!enqueue("ada").stored().await);
-    assert_eq!(queued(), MAX_QUEUED);
+    assert!(!enqueue("ada").wait_until_stored().await);
+    assert_eq!(queue_len(), MAX_QUEUED);
     enqueue("bob");
-    assert_eq!(queued(), MAX_QUEUED + 1);
+    assert_eq!(queue_len(), MAX_QUEUED + 1);
 
     outbox.state().last_failure = None;
     enqueue("ada");
-    assert_eq!(queued(), MAX_QUEUED + 2);
+    assert_eq!(queue_len(), MAX_QUEUED + 2);
 }
 
 #[tokio::test]
 async fn a_request_waits_for_its_record_unless_the_store_is_full() {
-    let store = TcpListener::bind("127.0.0.1:0").unwrap();
-    let outbox = idle_outbox(&store);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let outbox = idle_outbox(&listener);
     for (failure, is_released) in [
         (None, false),
         (Some(ErrorKind::Unavailable), false),

@@ -21,7 +21,7 @@ fn location(endpoint: &str) -> S3Location {
 
 /// Returns a store backed by a mock server. `respond` maps the request line and headers to a status and a
 /// body.
-fn served(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> S3 {
+fn mock_store(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> S3 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -55,14 +55,14 @@ fn page(key: &str, token: Option<&str>) -> String {
 
 #[tokio::test]
 async fn only_not_found_means_that_an_object_is_absent() {
-    let missing = served(|_| (404, String::new()));
+    let missing = mock_store(|_| (404, String::new()));
     assert_eq!(missing.get("object").await.unwrap(), None);
     missing.delete("object").await.unwrap();
     assert!(missing.put("object", Vec::new(), false).await.is_err());
     assert!(missing.list("backups/", false).await.is_err());
 
     for status in [301, 400, 403, 409] {
-        let store = served(move |_| (status, page("site/backups/a", None)));
+        let store = mock_store(move |_| (status, page("site/backups/a", None)));
         assert!(store.get("object").await.is_err(), "{status}");
         assert!(store.delete("object").await.is_err(), "{status}");
         assert!(store.put("object", Vec::new(), false).await.is_err(), "{status}");
@@ -75,7 +75,7 @@ async fn only_not_found_means_that_an_object_is_absent() {
 async fn a_write_that_keeps_an_existing_object_is_conditional() {
     // The server refuses every unconditional write, so an error shows that one was sent.
     for conditional_status in [200, 412] {
-        let store = served(move |head| {
+        let store = mock_store(move |head| {
             let is_conditional = head.contains("if-none-match: *");
             let status = if is_conditional { conditional_status } else { 403 };
             (status, String::new())
@@ -94,7 +94,7 @@ async fn a_listing_is_complete_or_fails() {
         (page("site/backups/b", Some("second")), "the same page twice"),
         ("<html></html>".to_owned(), "unexpected response"),
     ] {
-        let store = served(move |head| {
+        let store = mock_store(move |head| {
             if head.contains("continuation-token=second") {
                 (200, second_page.clone())
             } else {
@@ -116,15 +116,15 @@ async fn a_listing_is_complete_or_fails() {
 fn a_location_has_no_credentials_in_its_url_and_stays_below_its_prefix() {
     type Change = fn(&mut S3Location);
     let changes: [Change; 9] = [
-        |at| at.endpoint = "http://user@s3.invalid".to_owned(),
-        |at| at.endpoint = "http://:secret@s3.invalid".to_owned(),
-        |at| at.endpoint = "http://s3.invalid/?key=secret".to_owned(),
-        |at| at.bucket = "backups/other".to_owned(),
-        |at| at.bucket = "..".to_owned(),
-        |at| at.prefix = "site/../other".to_owned(),
-        |at| at.prefix = "site/./other".to_owned(),
-        |at| at.prefix = "site//other".to_owned(),
-        |at| at.ca_certificate = Some("not a certificate".to_owned()),
+        |s3| s3.endpoint = "http://user@s3.invalid".to_owned(),
+        |s3| s3.endpoint = "http://:secret@s3.invalid".to_owned(),
+        |s3| s3.endpoint = "http://s3.invalid/?key=secret".to_owned(),
+        |s3| s3.bucket = "backups/other".to_owned(),
+        |s3| s3.bucket = "..".to_owned(),
+        |s3| s3.prefix = "site/../other".to_owned(),
+        |s3| s3.prefix = "site/./other".to_owned(),
+        |s3| s3.prefix = "site//other".to_owned(),
+        |s3| s3.ca_certificate = Some("not a certificate".to_owned()),
     ];
     let valid = location("http://s3.invalid");
     S3::new(&valid).unwrap();

@@ -52,7 +52,7 @@ impl Chain {
         }
     }
 
-    fn list_revoking(&self, serial: u64) -> String {
+    fn crl_revoking(&self, serial: u64) -> String {
         let revoked = RevokedCertParams {
             serial_number: SerialNumber::from(serial),
             revocation_time: date_time_ymd(2024, 1, 1),
@@ -110,7 +110,7 @@ fn a_revoked_leaf_or_intermediate_is_refused_on_both_sides() {
         (INTERMEDIATE_SERIAL, false),
     ] {
         // Every CRL in the file must be read, not only the first.
-        let lists = [chain.list_revoking(OTHER_SERIAL), chain.list_revoking(serial)];
+        let lists = [chain.crl_revoking(OTHER_SERIAL), chain.crl_revoking(serial)];
         std::fs::write(&path, lists.concat()).unwrap();
         let verifier = chain.verifier(settings.clone()).unwrap();
         assert_eq!(chain.passes_as_client(&verifier), passes, "{serial}");

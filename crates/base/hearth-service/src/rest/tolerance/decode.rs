@@ -12,11 +12,11 @@ const MAX_REPAIRS: usize = 1000;
 /// A JSON response that is repaired step by step until it decodes.
 pub(super) struct Document {
     json: Value,
-    stand_ins: &'static [&'static str],
+    fallback_values: &'static [&'static str],
     pub(super) unknown_values: Vec<UnknownValue>,
 }
 
-enum Step {
+enum PathSegment {
     Field(String),
     /// Matches every item of an array, so that a long list needs no more passes than a single item.
     Items,
@@ -25,15 +25,15 @@ enum Step {
 /// The position of an unknown string: a key of the object at `path` if `is_key` is set, otherwise the value
 /// at `path`.
 struct Location {
-    path: Vec<Step>,
+    path: Vec<PathSegment>,
     is_key: bool,
 }
 
 impl Document {
-    pub(super) const fn new(json: Value, stand_ins: &'static [&'static str]) -> Self {
+    pub(super) const fn new(json: Value, fallback_values: &'static [&'static str]) -> Self {
         Self {
             json,
-            stand_ins,
+            fallback_values,
             unknown_values: Vec::new(),
         }
     }
@@ -51,7 +51,7 @@ impl Document {
     /// Removes or replaces the part of the document that caused `error`. Fails if the error is not caused by
     /// unknown data.
     fn repair(&mut self, error: &Error) -> serde_json::Result<()> {
-        let unreadable = || serde_json::Error::custom(error);
+        let decode_error = || serde_json::Error::custom(error);
         let Error::Unknown {
             text,
             address,
@@ -59,32 +59,32 @@ impl Document {
         } = error
         else {
             let is_repaired = remove_unknown_entries(&mut self.json);
-            return if is_repaired { Ok(()) } else { Err(unreadable()) };
+            return if is_repaired { Ok(()) } else { Err(decode_error()) };
         };
-        let location = locate(&self.json, *address).ok_or_else(unreadable)?;
+        let location = locate(&self.json, *address).ok_or_else(decode_error)?;
         if location.is_key {
-            for_each(&mut self.json, &location.path, &|object| {
+            for_each_match(&mut self.json, &location.path, &|object| {
                 if let Value::Object(fields) = object {
                     fields.retain(|key, _| key != text);
                 }
             });
             return Ok(());
         }
-        let preferred = self.stand_ins.iter().find(|word| expected.contains(word));
-        let stand_in = *preferred.or(expected.first()).ok_or_else(unreadable)?;
-        for_each(&mut self.json, &location.path, &|value| {
+        let preferred = self.fallback_values.iter().find(|candidate| expected.contains(candidate));
+        let fallback = *preferred.or(expected.first()).ok_or_else(decode_error)?;
+        for_each_match(&mut self.json, &location.path, &|value| {
             if value.as_str() == Some(text) {
-                *value = stand_in.into();
+                *value = fallback.into();
             }
         });
         let field = location.path.into_iter().rev().find_map(|step| match step {
-            Step::Field(name) => Some(name),
-            Step::Items => None,
+            PathSegment::Field(name) => Some(name),
+            PathSegment::Items => None,
         });
         self.unknown_values.push(UnknownValue {
             field: field.unwrap_or_default(),
             value: text.clone(),
-            stand_in,
+            fallback,
         });
         Ok(())
     }
@@ -128,44 +128,44 @@ fn retain_entries(map: &mut Value, is_known: fn(&Value) -> bool) -> bool {
 /// Finds the key or string value whose bytes are stored at the memory address `address`.
 fn locate(json: &Value, address: usize) -> Option<Location> {
     // All empty strings share one address, so the address cannot identify them.
-    let is_there = |text: &str| !text.is_empty() && text.as_ptr().addr() == address;
-    let here = |is_key| Location {
+    let is_target = |text: &str| !text.is_empty() && text.as_ptr().addr() == address;
+    let current_location = |is_key| Location {
         path: Vec::new(),
         is_key,
     };
-    let below = |step, mut location: Location| {
+    let prepend = |step, mut location: Location| {
         location.path.insert(0, step);
         location
     };
     match json {
-        Value::String(text) => is_there(text).then(|| here(false)),
+        Value::String(text) => is_target(text).then(|| current_location(false)),
         Value::Array(items) => {
             let location = items.iter().find_map(|item| locate(item, address))?;
-            Some(below(Step::Items, location))
+            Some(prepend(PathSegment::Items, location))
         }
         Value::Object(fields) => fields.iter().find_map(|(key, value)| {
-            if is_there(key) {
-                return Some(here(true));
+            if is_target(key) {
+                return Some(current_location(true));
             }
             let location = locate(value, address)?;
-            Some(below(Step::Field(key.clone()), location))
+            Some(prepend(PathSegment::Field(key.clone()), location))
         }),
         _ => None,
     }
 }
 
 /// Applies `change` to every value that `path` matches.
-fn for_each(json: &mut Value, path: &[Step], change: &dyn Fn(&mut Value)) {
+fn for_each_match(json: &mut Value, path: &[PathSegment], change: &dyn Fn(&mut Value)) {
     match path.split_first() {
         None => change(json),
-        Some((Step::Field(name), rest)) => {
+        Some((PathSegment::Field(name), rest)) => {
             if let Some(value) = json.get_mut(name) {
-                for_each(value, rest, change);
+                for_each_match(value, rest, change);
             }
         }
-        Some((Step::Items, rest)) => {
+        Some((PathSegment::Items, rest)) => {
             for item in json.as_array_mut().into_iter().flatten() {
-                for_each(item, rest, change);
+                for_each_match(item, rest, change);
             }
         }
     }

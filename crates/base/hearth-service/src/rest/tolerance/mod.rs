@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::decode::Document;
-use self::write_back::{Reads, matches};
+use self::write_back::{ReadCache, matches_template};
 pub use self::write_back::{WriteBack, restore};
 
 /// The JSON fields that are maps from names to strings. Any key is valid in a map, so an entry counts as
@@ -45,7 +45,7 @@ pub struct Tolerance {
     /// Preferred replacements for unknown enum values. An unknown value is decoded as the first of these that
     /// the enum has, or else as the enum's first variant. List a value here if the first variant would
     /// wrongly claim that something is ready, finished or private.
-    pub stand_ins: &'static [&'static str],
+    pub fallback_values: &'static [&'static str],
     /// The requests that send back a part of a response.
     pub write_backs: &'static [WriteBack],
 }
@@ -58,25 +58,25 @@ pub struct UnknownValue {
     /// The value that the server sent.
     pub value: String,
     /// The value that replaces it in the typed response.
-    pub stand_in: &'static str,
+    pub fallback: &'static str,
 }
 
 /// A response, both as the server sent it and as this version decoded it.
 #[derive(Clone, Debug)]
-pub struct Received {
+pub struct DecodedResponse {
     /// The JSON that the server sent.
-    pub sent: Value,
+    pub original: Value,
     /// The typed response, serialized back to JSON.
-    pub known: Value,
+    pub decoded: Value,
     /// The enum values that were replaced by fallbacks.
     pub unknown_values: Vec<UnknownValue>,
 }
 
-static OBSERVER: OnceLock<fn(&Received)> = OnceLock::new();
+static OBSERVER: OnceLock<fn(&DecodedResponse)> = OnceLock::new();
 
 /// Registers `observer` to be called with every response that a client in this process decodes. Only the
 /// first call has an effect.
-pub fn observe(observer: fn(&Received)) {
+pub fn observe(observer: fn(&DecodedResponse)) {
     OBSERVER.get_or_init(|| observer);
 }
 
@@ -86,27 +86,27 @@ impl Tolerance {
     /// # Errors
     /// Fails if `body` is not JSON, lacks a required field or has a value of the wrong type.
     pub fn decode<T: DeserializeOwned + Serialize>(&self, body: &[u8]) -> serde_json::Result<T> {
-        self.decode_and_keep(body, None)
+        self.decode_and_record(body, None)
     }
 
-    fn decode_and_keep<T: DeserializeOwned + Serialize>(
+    fn decode_and_record<T: DeserializeOwned + Serialize>(
         &self,
         body: &[u8],
-        keep: Option<&dyn Fn(Received)>,
+        record: Option<&dyn Fn(DecodedResponse)>,
     ) -> serde_json::Result<T> {
-        let mut document = Document::new(parse(body)?, self.stand_ins);
+        let mut document = Document::new(parse(body)?, self.fallback_values);
         let typed = document.decode()?;
-        if keep.is_some() || OBSERVER.get().is_some() {
-            let received = Received {
-                sent: parse(body)?,
-                known: parse(&serde_json::to_vec(&typed)?)?,
+        if record.is_some() || OBSERVER.get().is_some() {
+            let response = DecodedResponse {
+                original: parse(body)?,
+                decoded: parse(&serde_json::to_vec(&typed)?)?,
                 unknown_values: document.unknown_values,
             };
             if let Some(observer) = OBSERVER.get() {
-                observer(&received);
+                observer(&response);
             }
-            if let Some(keep) = keep {
-                keep(received);
+            if let Some(record) = record {
+                record(response);
             }
         }
         Ok(typed)
@@ -122,14 +122,14 @@ fn parse(body: &[u8]) -> serde_json::Result<Value> {
 #[derive(Default)]
 pub(super) struct Decoder {
     tolerance: Tolerance,
-    reads: Reads,
+    read_cache: ReadCache,
 }
 
 impl Decoder {
     pub(super) fn new(tolerance: Tolerance) -> Self {
         Self {
             tolerance,
-            reads: Reads::default(),
+            read_cache: ReadCache::default(),
         }
     }
 
@@ -140,10 +140,10 @@ impl Decoder {
         body: &[u8],
     ) -> serde_json::Result<T> {
         let mut rules = self.tolerance.write_backs.iter();
-        match read_path.filter(|path| rules.any(|rule| matches(rule.read_path, path))) {
+        match read_path.filter(|path| rules.any(|rule| matches_template(rule.read_path, path))) {
             Some(path) => {
-                let remember = |response| self.reads.remember(path, response);
-                self.tolerance.decode_and_keep(body, Some(&remember))
+                let remember = |response| self.read_cache.remember(path, response);
+                self.tolerance.decode_and_record(body, Some(&remember))
             }
             None => self.tolerance.decode(body),
         }
@@ -151,16 +151,16 @@ impl Decoder {
 
     /// Returns the request `body` with the unknown parts from the last read of its resource restored, or
     /// `None` if there is nothing to restore.
-    pub(super) fn complete(&self, method: &str, path: &str, body: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn restore_unknown_parts(&self, method: &str, path: &str, body: &[u8]) -> Option<Vec<u8>> {
         let rules = self.tolerance.write_backs.iter();
         let mut rules = rules.filter(|rule| rule.applies_to(method, path)).peekable();
         rules.peek()?;
-        let given = parse(body).ok()?;
-        let mut completed = given.clone();
+        let original = parse(body).ok()?;
+        let mut restored = original.clone();
         for rule in rules {
-            self.reads.restore(rule, path, &mut completed);
+            self.read_cache.restore(rule, path, &mut restored);
         }
-        (completed != given).then(|| completed.to_string().into_bytes())
+        (restored != original).then(|| restored.to_string().into_bytes())
     }
 }
 

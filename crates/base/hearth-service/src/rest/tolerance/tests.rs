@@ -53,13 +53,13 @@ struct Details {
 }
 
 const TOLERANCE: Tolerance = Tolerance {
-    stand_ins: &["down"],
+    fallback_values: &["down"],
     write_backs: &[WriteBack::body("/things/{thing}", "/config")],
 };
 
-/// A response from a newer release, with the string `later` as an unknown field, enum value and map key, and
+/// A response from a newer release, with the string `newer_response` as an unknown field, enum value and map key, and
 /// as ordinary text.
-fn later() -> Value {
+fn newer_response() -> Value {
     json!({
         "name": "later",
         "state": "later",
@@ -80,9 +80,9 @@ fn bytes(json: &impl Serialize) -> Vec<u8> {
 }
 
 #[test]
-fn unknown_fields_are_left_out_and_unknown_values_get_stand_ins() {
-    assert!(serde_json::from_value::<Details>(later()).is_err());
-    let details: Details = TOLERANCE.decode(&bytes(&later())).unwrap();
+fn unknown_fields_are_dropped_and_unknown_values_get_fallbacks() {
+    assert!(serde_json::from_value::<Details>(newer_response()).is_err());
+    let details: Details = TOLERANCE.decode(&bytes(&newer_response())).unwrap();
     let expected = json!({
         "name": "later",
         "state": "down",
@@ -97,13 +97,13 @@ fn unknown_fields_are_left_out_and_unknown_values_get_stand_ins() {
     assert_eq!(json!(details), expected);
 
     let mut restored = expected.clone();
-    restore(&mut restored, &expected, &later());
-    assert_eq!(restored, later());
+    restore(&mut restored, &expected, &newer_response());
+    assert_eq!(restored, newer_response());
 }
 
 #[test]
-fn a_list_needs_no_more_passes_than_its_items_have_unknown_parts() {
-    let mut document = Document::new(json!(vec![later(); 2000]), &[]);
+fn each_unknown_part_is_repaired_once_for_all_list_items() {
+    let mut document = Document::new(json!(vec![newer_response(); 2000]), &[]);
     assert_eq!(document.decode::<Vec<Details>>().unwrap().len(), 2000);
     let fields = document.unknown_values.iter().map(|value| value.field.as_str());
     let mut fields = Vec::from_iter(fields);
@@ -118,11 +118,11 @@ fn a_map_entry_of_another_type_is_left_out() {
         labels: BTreeMap<String, String>,
         attributes: BTreeMap<String, Vec<String>>,
     }
-    let sent = json!([
+    let response = json!([
         {"labels": {"env": "test", "later": true}, "attributes": {"team": ["a"], "later": "b"}},
         {"labels": {"later": ["a"]}, "attributes": {"later": {"a": 1}}},
     ]);
-    let resources: Vec<Resource> = TOLERANCE.decode(&bytes(&sent)).unwrap();
+    let resources: Vec<Resource> = TOLERANCE.decode(&bytes(&response)).unwrap();
     let expected = json!([
         {"labels": {"env": "test"}, "attributes": {"team": ["a"]}},
         {"labels": {}, "attributes": {}},
@@ -132,7 +132,7 @@ fn a_map_entry_of_another_type_is_left_out() {
 
 #[test]
 fn a_response_of_another_shape_is_an_error() {
-    for wrong in [
+    for response in [
         json!({"protocol": "tcp"}),
         json!({"protocol": "tcp", "port": "1"}),
         json!({"protocol": "tcp", "port": 65536}),
@@ -140,7 +140,7 @@ fn a_response_of_another_shape_is_an_error() {
         json!({"protocol": "", "port": 1}),
         json!("tcp"),
     ] {
-        assert!(TOLERANCE.decode::<Rule>(&bytes(&wrong)).is_err(), "{wrong}");
+        assert!(TOLERANCE.decode::<Rule>(&bytes(&response)).is_err(), "{response}");
     }
 }
 
@@ -152,10 +152,10 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
             .decode::<Details>(Some("/things/a"), &bytes(json))
             .unwrap()
     };
-    let sent =
-        |config: &Config| parse(&decoder.complete("PUT", "/things/a", &bytes(config)).unwrap()).unwrap();
-    let mut config = read(&later()).basic.config;
-    assert_eq!(sent(&config), later()["config"]);
+    let request_body =
+        |config: &Config| parse(&decoder.restore_unknown_parts("PUT", "/things/a", &bytes(config)).unwrap()).unwrap();
+    let mut config = read(&newer_response()).basic.config;
+    assert_eq!(request_body(&config), newer_response()["config"]);
 
     config.limit = None;
     config.default = Protocol::Udp;
@@ -166,22 +166,22 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
         "default": "udp",
         "rules": [{"protocol": "later", "port": 2}, {"protocol": "udp", "port": 3}],
     });
-    assert_eq!(sent(&config), expected);
-    assert_eq!(decoder.complete("PUT", "/things/b", &bytes(&config)), None);
+    assert_eq!(request_body(&config), expected);
+    assert_eq!(decoder.restore_unknown_parts("PUT", "/things/b", &bytes(&config)), None);
 
     // Another client has removed the unknown parts.
-    read(&json!(read(&later())));
-    assert_eq!(decoder.complete("PUT", "/things/a", &bytes(&config)), None);
+    read(&json!(read(&newer_response())));
+    assert_eq!(decoder.restore_unknown_parts("PUT", "/things/a", &bytes(&config)), None);
 }
 
 #[test]
 fn an_object_with_another_protocol_gets_no_unknown_fields_back() {
-    let known = json!({"protocol": "http", "port": 80});
-    let sent = json!({"protocol": "http", "port": 80, "later": 1});
+    let decoded = json!({"protocol": "http", "port": 80});
+    let original = json!({"protocol": "http", "port": 80, "later": 1});
     let mut changed = json!({"protocol": "http", "port": 81});
-    restore(&mut changed, &known, &sent);
+    restore(&mut changed, &decoded, &original);
     assert_eq!(changed["later"], 1);
     let mut replaced = json!({"protocol": "tcp", "port": 80});
-    restore(&mut replaced, &known, &sent);
+    restore(&mut replaced, &decoded, &original);
     assert_eq!(replaced, json!({"protocol": "tcp", "port": 80}));
 }

@@ -5,10 +5,10 @@ use std::sync::{Mutex, PoisonError};
 
 use serde_json::Value;
 
-use super::Received;
+use super::DecodedResponse;
 
 /// Maximum number of resources whose last response a client caches. Above it, the oldest entry is evicted.
-const MAX_READS: usize = 4096;
+const MAX_CACHED_READS: usize = 4096;
 
 /// Describes a part of a request that has the same type as a part of a GET response. Callers typically read
 /// that part, modify it and send it back.
@@ -68,14 +68,14 @@ impl WriteBack {
     /// Returns whether this rule applies to a request.
     #[must_use]
     pub fn applies_to(&self, method: &str, path: &str) -> bool {
-        self.method.is_none_or(|only| only == method) && matches(self.write_path, path)
+        self.method.is_none_or(|rule_method| rule_method == method) && matches_template(self.write_path, path)
     }
 
     /// Returns the GET path of the resource that a request to `path` modifies.
-    fn resource_of(&self, path: &str) -> String {
-        let mut given = path.split('/');
+    fn resource_path(&self, path: &str) -> String {
+        let mut path_segments = path.split('/');
         let segments = self.read_path.split('/').map(|segment| {
-            let value = given.next().filter(|_| is_parameter(segment));
+            let value = path_segments.next().filter(|_| is_parameter(segment));
             value.unwrap_or(segment)
         });
         Vec::from_iter(segments).join("/")
@@ -87,32 +87,32 @@ fn is_parameter(segment: &str) -> bool {
 }
 
 /// Returns whether `path` matches an OpenAPI path template.
-pub(super) fn matches(template: &str, path: &str) -> bool {
+pub(super) fn matches_template(template: &str, path: &str) -> bool {
     let mut pairs = template.split('/').zip(path.split('/'));
     template.split('/').count() == path.split('/').count()
-        && pairs.all(|(expected, given)| is_parameter(expected) || expected == given)
+        && pairs.all(|(expected, actual)| is_parameter(expected) || expected == actual)
 }
 
-struct Read {
+struct CachedRead {
     path: String,
-    response: Received,
+    response: DecodedResponse,
 }
 
 /// The latest GET response of each resource, if that response had unknown parts.
 #[derive(Default)]
-pub(super) struct Reads(Mutex<VecDeque<Read>>);
+pub(super) struct ReadCache(Mutex<VecDeque<CachedRead>>);
 
-impl Reads {
-    pub(super) fn remember(&self, path: &str, response: Received) {
+impl ReadCache {
+    pub(super) fn remember(&self, path: &str, response: DecodedResponse) {
         let mut reads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         reads.retain(|read| read.path != path);
-        if response.known == response.sent {
+        if response.decoded == response.original {
             return;
         }
-        if reads.len() == MAX_READS {
+        if reads.len() == MAX_CACHED_READS {
             reads.pop_front();
         }
-        reads.push_back(Read {
+        reads.push_back(CachedRead {
             path: path.to_owned(),
             response,
         });
@@ -121,51 +121,51 @@ impl Reads {
     /// Adds to the `body` of a request for `path` the unknown parts that were hidden from the caller when it
     /// read the resource.
     pub(super) fn restore(&self, rule: &WriteBack, path: &str, body: &mut Value) {
-        let resource = rule.resource_of(path);
+        let resource = rule.resource_path(path);
         let reads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(read) = reads.iter().find(|read| read.path == resource)
-            && let Some(known) = read.response.known.pointer(rule.response_part)
-            && let Some(sent) = read.response.sent.pointer(rule.response_part)
+            && let Some(decoded) = read.response.decoded.pointer(rule.response_part)
+            && let Some(original) = read.response.original.pointer(rule.response_part)
             && let Some(part) = body.pointer_mut(rule.request_part)
         {
-            restore(part, known, sent);
+            restore(part, decoded, original);
         }
     }
 }
 
-/// Performs a three-way merge. `sent` is the server's response, `known` is the part of it that this version
-/// understood, and `current` is the caller's modified copy of `known`. Wherever the caller changed nothing,
-/// `current` is reset to `sent`.
+/// Performs a three-way merge. `original` is the server's response, `decoded` is the part of it that this version
+/// understood, and `current` is the caller's modified copy of `decoded`. Wherever the caller changed nothing,
+/// `current` is reset to `original`.
 ///
 /// Array items have no identity, so a changed item counts as a new one and nothing is restored in it. The
 /// same applies to an object whose `protocol` changed, such as a replaced health check.
-pub fn restore(current: &mut Value, known: &Value, sent: &Value) {
-    match (current, known, sent) {
-        (Value::Object(current), Value::Object(known), Value::Object(sent)) => {
-            if current.get("protocol") != known.get("protocol") {
+pub fn restore(current: &mut Value, decoded: &Value, original: &Value) {
+    match (current, decoded, original) {
+        (Value::Object(current), Value::Object(decoded), Value::Object(original)) => {
+            if current.get("protocol") != decoded.get("protocol") {
                 return;
             }
-            for (name, sent) in sent {
-                match (current.get_mut(name), known.get(name)) {
-                    (Some(current), Some(known)) => restore(current, known, sent),
-                    (None, None) => drop(current.insert(name.clone(), sent.clone())),
+            for (name, original) in original {
+                match (current.get_mut(name), decoded.get(name)) {
+                    (Some(current), Some(decoded)) => restore(current, decoded, original),
+                    (None, None) => drop(current.insert(name.clone(), original.clone())),
                     // The caller has set or removed the field.
                     _ => {}
                 }
             }
         }
-        (Value::Array(current), Value::Array(known), Value::Array(sent)) if known.len() == sent.len() => {
-            let mut unmatched = VecDeque::from_iter(known.iter().zip(sent));
+        (Value::Array(current), Value::Array(decoded), Value::Array(original)) if decoded.len() == original.len() => {
+            let mut unmatched = VecDeque::from_iter(decoded.iter().zip(original));
             for item in current {
-                let index = unmatched.iter().position(|(known, _)| **known == *item);
-                if let Some((known, sent)) = index.and_then(|index| unmatched.remove(index)) {
-                    restore(item, known, sent);
+                let index = unmatched.iter().position(|(decoded, _)| **decoded == *item);
+                if let Some((decoded, original)) = index.and_then(|index| unmatched.remove(index)) {
+                    restore(item, decoded, original);
                 }
             }
         }
-        (current, known, sent) => {
-            if *current == *known {
-                current.clone_from(sent);
+        (current, decoded, original) => {
+            if *current == *decoded {
+                current.clone_from(original);
             }
         }
     }

@@ -18,7 +18,7 @@ async fn exchange(remote: &str, plaintext_loopback: bool) -> Result<String, Stri
         max_connections: 1,
         drain: Duration::ZERO,
     };
-    let port = Port {
+    let settings = ListenerSettings {
         data_dir: None,
         tls_config: None,
         limits: ConnectionOptions {
@@ -29,13 +29,13 @@ async fn exchange(remote: &str, plaintext_loopback: bool) -> Result<String, Stri
     };
     let router = Router::new().fallback(async || "served");
     let tasks = Tasks::new();
-    let serving = accept(stream, remote.parse().unwrap(), router, &options, port, &tasks);
+    let serving = handle_connection(stream, remote.parse().unwrap(), router, &options, settings, &tasks);
     let reading = async move {
         let mut response = String::new();
         client.read_to_string(&mut response).await.map(|_| response)
     };
-    let (served, response) = tokio::join!(serving, reading);
-    served.map_err(|error| error.to_string())?;
+    let (serve_result, response) = tokio::join!(serving, reading);
+    serve_result.map_err(|error| error.to_string())?;
     Ok(response.unwrap())
 }
 
@@ -54,7 +54,7 @@ async fn plain_text_needs_a_loopback_address_and_the_option() {
         ("[::ffff:192.0.2.1]:9", true),
         ("[fd00::1]:9", true),
     ] {
-        let refusal = exchange(remote, is_enabled).await.unwrap_err();
-        assert_eq!(refusal, "plain text from another machine is refused", "{remote}");
+        let error = exchange(remote, is_enabled).await.unwrap_err();
+        assert_eq!(error, "plain text from another machine is refused", "{remote}");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use porcupine_rs::{CheckResult, Model, Operation};
 
 /// Time limit for the linearizability search of one register. A timeout counts as a failure.
-const CHECK_TIME: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One finished or abandoned operation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -28,10 +28,10 @@ pub struct Record {
     pub op: Op,
     /// The time at which the operation was invoked. Any clock may be used, as long as all records use the
     /// same one.
-    pub called: u64,
+    pub called_at: u64,
     /// The time at which the operation returned. If `None`, it may take effect at any time after its call, or
     /// never.
-    pub returned: Option<u64>,
+    pub returned_at: Option<u64>,
 }
 
 /// The sequential specification of a register, which starts empty.
@@ -50,11 +50,11 @@ impl Model for Register {
     fn step(state: &Option<u64>, op: &Op) -> (bool, Option<u64>) {
         match op {
             Op::Put(value) => (true, Some(*value)),
-            Op::Get(seen) => (seen == state, *state),
+            Op::Get(value_read) => (value_read == state, *state),
             Op::Cas(old, new, outcome) => {
-                let fits = *state == Some(*old);
-                let possible = outcome.is_none_or(|exchanged| exchanged == fits);
-                (possible, if fits { Some(*new) } else { *state })
+                let is_match = *state == Some(*old);
+                let is_legal = outcome.is_none_or(|exchanged| exchanged == is_match);
+                (is_legal, if is_match { Some(*new) } else { *state })
             }
         }
     }
@@ -71,20 +71,20 @@ pub fn check(records: &[Record]) -> Result<(), String> {
             .filter(|r| r.key == key)
             .map(|r| Operation {
                 client_id: Some(r.client),
-                call_time: i64::try_from(r.called).unwrap_or(i64::MAX),
+                call_time: i64::try_from(r.called_at).unwrap_or(i64::MAX),
                 return_time: r
-                    .returned
+                    .returned_at
                     .map_or(i64::MAX, |t| i64::try_from(t).unwrap_or(i64::MAX)),
                 op: r.op.clone(),
                 metadata: None,
             })
             .collect();
-        match porcupine_rs::check_operations_timeout(&operations, CHECK_TIME) {
+        match porcupine_rs::check_operations_timeout(&operations, CHECK_TIMEOUT) {
             CheckResult::Ok => {}
             CheckResult::Illegal => return Err(format!("register {key} is not linearizable")),
             CheckResult::Unknown => {
                 return Err(format!(
-                    "register {key}: no verdict in {CHECK_TIME:?}, which counts as a failure"
+                    "register {key}: no verdict in {CHECK_TIMEOUT:?}, which counts as a failure"
                 ));
             }
         }
@@ -96,18 +96,18 @@ pub fn check(records: &[Record]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn record(client: u32, op: Op, called: u64, returned: Option<u64>) -> Record {
+    fn record(client: u32, op: Op, called_at: u64, returned_at: Option<u64>) -> Record {
         Record {
             client,
             key: 1,
             op,
-            called,
-            returned,
+            called_at,
+            returned_at,
         }
     }
 
     #[test]
-    fn a_stale_read_is_refused_and_a_concurrent_one_is_not() {
+    fn stale_read_is_rejected_but_concurrent_read_is_accepted() {
         let stale = [
             record(1, Op::Put(1), 0, Some(1)),
             record(1, Op::Put(2), 2, Some(3)),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_write_may_show_late_or_never_but_not_before_its_call() {
+    fn write_with_unknown_outcome_may_take_effect_late_or_never_but_not_before_its_call() {
         let late = [
             record(1, Op::Put(1), 0, Some(1)),
             record(1, Op::Put(2), 2, None),
@@ -137,22 +137,22 @@ mod tests {
             record(1, Op::Put(2), 2, None),
         ];
         assert!(check(&early).is_err());
-        let back = [
+        let reverted = [
             record(1, Op::Put(1), 0, Some(1)),
             record(1, Op::Put(2), 2, None),
             record(2, Op::Get(Some(2)), 10, Some(11)),
             record(2, Op::Get(Some(1)), 20, Some(21)),
         ];
-        assert!(check(&back).is_err());
+        assert!(check(&reverted).is_err());
     }
 
     #[test]
-    fn a_wrong_exchange_is_refused() {
-        let wrong = [
+    fn successful_cas_with_stale_expected_value_is_rejected() {
+        let history = [
             record(1, Op::Put(1), 0, Some(1)),
             record(1, Op::Cas(1, 2, Some(true)), 2, Some(3)),
             record(2, Op::Cas(1, 3, Some(true)), 4, Some(5)),
         ];
-        assert!(check(&wrong).is_err());
+        assert!(check(&history).is_err());
     }
 }

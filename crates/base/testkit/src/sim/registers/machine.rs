@@ -65,7 +65,7 @@ pub(super) struct View {
     registers: Keyspace,
 }
 
-impl super::Peek for View {
+impl super::RegisterReader for View {
     fn get(&self, key: u64) -> Result<Option<u64>, String> {
         let value = self.engine.get(&self.registers, &key.to_be_bytes());
         let value = value.map_err(|e| e.to_string())?;
@@ -84,14 +84,14 @@ pub(crate) struct RegisterMachine {
     meta: Keyspace,
     applied: u64,
     /// Rolling checksum of all applied commands and their results.
-    state: u64,
+    checksum: u64,
     journal: SharedJournal,
     /// Planted bug: commands whose log index is a multiple of this number have no effect on this node.
     lose_every: Option<u64>,
 }
 
-const APPLIED: &[u8] = b"applied";
-const STATE: &[u8] = b"state";
+const APPLIED_KEY: &[u8] = b"applied";
+const CHECKSUM_KEY: &[u8] = b"state";
 
 impl RegisterMachine {
     pub(crate) fn open(
@@ -113,7 +113,7 @@ impl RegisterMachine {
             registers,
             meta,
             applied: 0,
-            state: 0,
+            checksum: 0,
             journal,
             lose_every,
         };
@@ -122,41 +122,41 @@ impl RegisterMachine {
     }
 
     fn load(&mut self) -> Result<(), EngineError> {
-        let number = |key| -> Result<u64, EngineError> {
+        let read_u64 = |key| -> Result<u64, EngineError> {
             Ok(self
                 .engine
                 .get(&self.meta, key)?
                 .and_then(|mut v| v.try_get_u64().ok())
                 .unwrap_or(0))
         };
-        let applied = number(APPLIED)?;
-        let checksum = number(STATE)?;
+        let applied = read_u64(APPLIED_KEY)?;
+        let checksum = read_u64(CHECKSUM_KEY)?;
         self.applied = applied;
-        self.state = checksum;
+        self.checksum = checksum;
         Ok(())
     }
 
-    /// Executes `command` against the stored registers and the batch's `pending` writes, and returns whether
+    /// Executes `execute` against the stored registers and the batch's `pending` writes, and returns whether
     /// it took effect.
-    fn command(&self, command: Command, pending: &mut BTreeMap<u64, u64>) -> Result<bool, EngineError> {
+    fn execute(&self, command: Command, pending: &mut BTreeMap<u64, u64>) -> Result<bool, EngineError> {
         let key = match command {
             Command::Put { key, .. } | Command::Cas { key, .. } => key,
         };
-        let now = match pending.get(&key) {
+        let current = match pending.get(&key) {
             Some(value) => Some(*value),
             None => {
                 let value = self.engine.get(&self.registers, &key.to_be_bytes())?;
                 value.and_then(|mut v| v.try_get_u64().ok())
             }
         };
-        let (done, value) = match command {
+        let (succeeded, value) = match command {
             Command::Put { value, .. } => (true, value),
-            Command::Cas { old, new, .. } => (now == Some(old), new),
+            Command::Cas { old, new, .. } => (current == Some(old), new),
         };
-        if done {
+        if succeeded {
             pending.insert(key, value);
         }
-        Ok(done)
+        Ok(succeeded)
     }
 }
 
@@ -176,24 +176,24 @@ impl StateMachine for RegisterMachine {
                 Payload::Noop => 1,
                 Payload::Membership(_) => 2,
             };
-            journal.entry(self.node, entry.index, entry.term, content);
+            journal.record_entry(self.node, entry.index, entry.term, content);
             let mut response = Bytes::new();
             if let Payload::Command(bytes) = entry.payload {
                 let command = Command::decode(bytes)?;
-                journal.op(self.node, command.op(), entry.index);
+                journal.record_op(self.node, command.op(), entry.index);
                 let lost = self.lose_every.is_some_and(|n| entry.index.is_multiple_of(n));
-                let done = if lost {
+                let succeeded = if lost {
                     true
                 } else {
-                    self.command(command, &mut pending)?
+                    self.execute(command, &mut pending)?
                 };
-                self.state = mix(
-                    self.state,
-                    &[entry.index, command.op(), u64::from(done), u64::from(lost)],
+                self.checksum = mix(
+                    self.checksum,
+                    &[entry.index, command.op(), u64::from(succeeded), u64::from(lost)],
                 );
-                response = Bytes::copy_from_slice(&[u8::from(done)]);
+                response = Bytes::copy_from_slice(&[u8::from(succeeded)]);
             }
-            journal.state(self.node, entry.index, self.state);
+            journal.record_state(self.node, entry.index, self.checksum);
             self.applied = entry.index;
             responses.push(response);
         }
@@ -205,8 +205,8 @@ impl StateMachine for RegisterMachine {
                 value.to_be_bytes().to_vec(),
             );
         }
-        batch.put(&self.meta, APPLIED, self.applied.to_be_bytes().to_vec());
-        batch.put(&self.meta, STATE, self.state.to_be_bytes().to_vec());
+        batch.put(&self.meta, APPLIED_KEY, self.applied.to_be_bytes().to_vec());
+        batch.put(&self.meta, CHECKSUM_KEY, self.checksum.to_be_bytes().to_vec());
         self.engine.write(batch)?;
         Ok(responses)
     }
@@ -242,7 +242,7 @@ impl StateMachine for RegisterMachine {
         }
         let mut journal = self.journal.lock();
         if self.applied > 0 {
-            journal.state(self.node, self.applied, self.state);
+            journal.record_state(self.node, self.applied, self.checksum);
         }
         Ok(())
     }

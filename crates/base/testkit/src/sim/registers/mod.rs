@@ -12,7 +12,7 @@ pub use self::machine::Command;
 use self::machine::RegisterMachine;
 use super::faults::Fault;
 use super::options::{HostBug, Options};
-use super::service::{Boot, Service, Totals};
+use super::service::{BootContext, Service, Totals};
 use super::world::{MS, World};
 use super::{Report, Summary};
 
@@ -61,7 +61,7 @@ impl Bug {
     }
 
     /// Looks up a bug by its command-line name.
-    pub fn named(name: &str) -> Option<Bug> {
+    pub fn from_name(name: &str) -> Option<Bug> {
         Bug::ALL
             .into_iter()
             .map(|(bug, _)| bug)
@@ -69,7 +69,7 @@ impl Bug {
     }
 
     /// Returns the corresponding [`HostBug`] if this bug is planted below the service.
-    fn host(self) -> Option<HostBug> {
+    fn host_bug(self) -> Option<HostBug> {
         match self {
             Bug::SkippedFsync => Some(HostBug::SkippedFsync),
             Bug::DoubleVote => Some(HostBug::DoubleVote),
@@ -82,7 +82,7 @@ impl Bug {
 }
 
 /// A member's state machine and a reader for its registers.
-pub type Opened = (Box<dyn StateMachine>, Box<dyn Peek>);
+pub type OpenedMachine = (Box<dyn StateMachine>, Box<dyn RegisterReader>);
 
 /// The state machine that stores a member's registers: either the built-in one or that of a real service.
 pub trait Backend: std::fmt::Debug {
@@ -90,7 +90,7 @@ pub trait Backend: std::fmt::Debug {
     ///
     /// Its commands are encoded [`Command`]s. Its response is one byte: 1 if the command took effect, and 0
     /// for a compare-and-set that did not. It must record what it applies in the journal.
-    fn open(&self, boot: &Boot<'_>) -> Result<Opened, String>;
+    fn open(&self, boot: &BootContext<'_>) -> Result<OpenedMachine, String>;
 
     /// Number of idle ticks after which the group goes to sleep, or `None` if it never sleeps.
     fn sleep_ticks(&self) -> Option<u64> {
@@ -104,7 +104,7 @@ pub trait Backend: std::fmt::Debug {
 }
 
 /// Reads a member's registers directly, bypassing its Raft host.
-pub trait Peek: std::fmt::Debug {
+pub trait RegisterReader: std::fmt::Debug {
     /// Returns the value of a register.
     fn get(&self, key: u64) -> Result<Option<u64>, String>;
 
@@ -114,12 +114,12 @@ pub trait Peek: std::fmt::Debug {
 
 /// The simulator's built-in backend.
 #[derive(Debug)]
-struct Own {
+struct BuiltinBackend {
     lost_applies: bool,
 }
 
-impl Backend for Own {
-    fn open(&self, boot: &Boot<'_>) -> Result<Opened, String> {
+impl Backend for BuiltinBackend {
+    fn open(&self, boot: &BootContext<'_>) -> Result<OpenedMachine, String> {
         let lose_every = (self.lost_applies && boot.node == 2).then_some(23);
         let (machine, view) = RegisterMachine::open(boot.node, boot.disk, boot.journal.clone(), lose_every)
             .map_err(|e| e.to_string())?;
@@ -139,26 +139,26 @@ pub struct Registers {
 #[derive(Debug)]
 pub enum Event {
     /// A client starts its next operation.
-    Client { client: u32 },
+    StartOperation { client: u32 },
     /// A client's operation times out.
-    GiveUp { client: u32, op: u64 },
+    Timeout { client: u32, op: u64 },
 }
 
 /// An operation that is waiting for a member's reply.
 #[derive(Debug)]
-pub struct Ask {
+pub struct PendingRequest {
     client: u32,
     op: u64,
     to_follower: bool,
 }
 
 impl Service for Registers {
-    type View = Box<dyn Peek>;
+    type View = Box<dyn RegisterReader>;
     type Event = Event;
-    type Ask = Ask;
-    const KINDS: &'static [&'static str] = &[];
+    type RequestContext = PendingRequest;
+    const REQUIRED_EVENTS: &'static [&'static str] = &[];
 
-    fn open(&mut self, boot: &Boot<'_>) -> Result<(Vec<GroupConfig>, Self::View), String> {
+    fn open(&mut self, boot: &BootContext<'_>) -> Result<(Vec<GroupConfig>, Self::View), String> {
         let (machine, view) = self.backend.open(boot)?;
         Ok((boot.one_group(machine), view))
     }
@@ -171,49 +171,49 @@ impl Service for Registers {
         self.backend.lease_ticks()
     }
 
-    fn begin(world: &mut World<'_, Registers>) {
+    fn on_start(world: &mut World<'_, Registers>) {
         for client in 0..world.options.clients {
-            world.schedule(world.now + u64::from(client) * MS, Event::Client { client });
+            world.schedule(world.now + u64::from(client) * MS, Event::StartOperation { client });
         }
     }
 
-    fn act(world: &mut World<'_, Registers>, event: Event) {
+    fn on_event(world: &mut World<'_, Registers>, event: Event) {
         match event {
-            Event::Client { client } => world.client_acts(client),
-            Event::GiveUp { client, op } => world.client_gives_up(client, op),
+            Event::StartOperation { client } => world.start_operation(client),
+            Event::Timeout { client, op } => world.on_client_timeout(client, op),
         }
     }
 
-    fn answered(world: &mut World<'_, Registers>, ask: Ask, node: u64, reply: Reply, at: u64) {
-        if ask.to_follower && matches!(reply, Reply::Proposed(_, Ok(_))) {
+    fn on_reply(world: &mut World<'_, Registers>, request: PendingRequest, node: u64, reply: Reply, at: u64) {
+        if request.to_follower && matches!(reply, Reply::Proposed(_, Ok(_))) {
             world.faults.add(Fault::ProposalForwarded, 1);
         }
-        world.client_reply(ask.client, ask.op, node, reply, at);
+        world.on_client_reply(request.client, request.op, node, reply, at);
     }
 
-    fn lost(world: &mut World<'_, Registers>, ask: Ask) {
-        world.client_lost(ask.client, ask.op);
+    fn on_request_lost(world: &mut World<'_, Registers>, request: PendingRequest) {
+        world.on_unknown_outcome(request.client, request.op);
     }
 
     fn successes(&self) -> u64 {
         self.clients.successes
     }
 
-    fn rest(&mut self) {
-        self.clients.rest();
+    fn quiesce_clients(&mut self) {
+        self.clients.quiesce();
     }
 
-    fn busy(world: &World<'_, Registers>) -> Option<&'static str> {
-        world.service.clients.busy().then_some("a client waits")
+    fn pending_work(world: &World<'_, Registers>) -> Option<&'static str> {
+        world.service.clients.is_busy().then_some("a client waits")
     }
 
-    fn digest(view: &Box<dyn Peek>) -> Result<u64, String> {
+    fn digest(view: &Box<dyn RegisterReader>) -> Result<u64, String> {
         view.digest()
     }
 
     fn finish(world: &mut World<'_, Registers>) -> Result<(), String> {
         world.service.clients.finish();
-        world.check_refused();
+        world.check_rejected_not_applied();
         if let Some(violation) = world.violation() {
             return Err(violation);
         }
@@ -224,7 +224,7 @@ impl Service for Registers {
         let records = &self.clients.records;
         Totals {
             operations: records.len() as u64,
-            unknown: records.iter().filter(|r| r.returned.is_none()).count() as u64,
+            unknown_outcomes: records.iter().filter(|r| r.returned_at.is_none()).count() as u64,
         }
     }
 }
@@ -232,7 +232,7 @@ impl Service for Registers {
 /// Runs one seed.
 pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report> {
     let lost_applies = bug == Some(Bug::LostApply);
-    run_on(seed, members, bug, Box::new(Own { lost_applies }))
+    run_on(seed, members, bug, Box::new(BuiltinBackend { lost_applies }))
 }
 
 /// Runs one seed on the given backend. [`Bug::LostApply`] is implemented only by the built-in backend.
@@ -243,8 +243,8 @@ pub fn run_on(
     backend: Box<dyn Backend>,
 ) -> std::io::Result<Report> {
     let options = Options {
-        plant: bug.and_then(Bug::host),
-        ..Options::of(seed, members)
+        planted_bug: bug.and_then(Bug::host_bug),
+        ..Options::from_seed(seed, members)
     };
     super::run(&options, |options, rng| Registers {
         clients: Clients::new(options, rng),
@@ -262,11 +262,11 @@ pub fn run_many(
     progress: impl Fn(&Report) + Sync,
 ) -> Result<Summary, String> {
     let run = |seed| run(seed, members, None);
-    let repeat = |seed| format!("cargo xtask sim --seed {seed} --members {members}");
-    super::run_many(first, seeds, jobs, &run, &repeat, progress)
+    let repro_command = |seed| format!("cargo xtask sim --seed {seed} --members {members}");
+    super::run_many(first, seeds, jobs, &run, &repro_command, progress)
 }
 
 /// Plants `bug` and returns the first report with a violation among at most `seeds` seeds.
 pub fn find_bug(bug: Bug, first: u64, seeds: u64, members: u64) -> std::io::Result<Option<Report>> {
-    super::find(first, seeds, |seed| run(seed, members, Some(bug)))
+    super::find_violation(first, seeds, |seed| run(seed, members, Some(bug)))
 }

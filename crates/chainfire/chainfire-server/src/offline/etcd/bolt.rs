@@ -11,9 +11,9 @@
 
 pub(super) const MAGIC: u32 = 0xed0c_daed;
 pub(super) const VERSION: u32 = 2;
-pub(super) const PAGE_HEADER: usize = 16;
-pub(super) const ELEMENT: usize = 16;
-pub(super) const BUCKET_HEADER: usize = 16;
+pub(super) const PAGE_HEADER_BYTES: usize = 16;
+pub(super) const ELEMENT_BYTES: usize = 16;
+pub(super) const BUCKET_HEADER_BYTES: usize = 16;
 /// Bytes of a meta page's body that its checksum covers.
 pub(super) const META_BYTES: usize = 56;
 

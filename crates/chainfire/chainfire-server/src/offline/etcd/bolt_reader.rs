@@ -7,7 +7,7 @@ use bytes::Bytes;
 use chainfire_member::config::fnv;
 
 use super::bolt::{
-    BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER, ELEMENT, LEAF_PAGE, MAGIC, META_BYTES, PAGE_HEADER, VERSION,
+    BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER_BYTES, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_BYTES, PAGE_HEADER_BYTES, VERSION,
 };
 
 /// Maximum tree depth. A deeper tree could not fit on any disk, so it indicates corruption.
@@ -19,7 +19,7 @@ pub(super) enum ReadError {
     Io(std::io::Error),
     Damaged {
         offset: u64,
-        what: String,
+        reason: String,
     },
     /// The file structure is intact, but its content is unusable.
     Content(String),
@@ -44,7 +44,7 @@ struct Meta {
 }
 
 /// Reads an `N`-byte little-endian integer at offset `at`.
-fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<u64> {
+fn read_le<const N: usize>(bytes: &[u8], at: usize) -> Option<u64> {
     let bytes: &[u8; N] = bytes.get(at..)?.first_chunk()?;
     Some(
         bytes
@@ -54,30 +54,30 @@ fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<u64> {
     )
 }
 
-fn damaged(offset: u64, what: &str) -> ReadError {
-    let what = what.to_owned();
-    ReadError::Damaged { offset, what }
+fn damaged(offset: u64, reason: &str) -> ReadError {
+    let reason = reason.to_owned();
+    ReadError::Damaged { offset, reason }
 }
 
 /// Whether the file starts with bbolt's magic number.
 pub(super) fn has_magic(file: &File) -> bool {
     let mut magic = [0; 4];
-    file.read_exact_at(&mut magic, PAGE_HEADER as u64).is_ok() && magic == MAGIC.to_le_bytes()
+    file.read_exact_at(&mut magic, PAGE_HEADER_BYTES as u64).is_ok() && magic == MAGIC.to_le_bytes()
 }
 
 impl Meta {
     fn read(file: &File, offset: u64) -> Option<Meta> {
         let mut body = [0; META_BYTES + 8];
-        file.read_exact_at(&mut body, offset + PAGE_HEADER as u64).ok()?;
+        file.read_exact_at(&mut body, offset + PAGE_HEADER_BYTES as u64).ok()?;
         let meta = Meta {
-            page_size: number::<4>(&body, 8)?,
-            root: number::<8>(&body, 16)?,
-            pages: number::<8>(&body, 40)?,
-            transaction: number::<8>(&body, 48)?,
+            page_size: read_le::<4>(&body, 8)?,
+            root: read_le::<8>(&body, 16)?,
+            pages: read_le::<8>(&body, 40)?,
+            transaction: read_le::<8>(&body, 48)?,
         };
-        let valid = number::<4>(&body, 0)? == u64::from(MAGIC)
-            && number::<4>(&body, 4)? == u64::from(VERSION)
-            && number::<8>(&body, META_BYTES)? == fnv(&[&body[..META_BYTES]])
+        let valid = read_le::<4>(&body, 0)? == u64::from(MAGIC)
+            && read_le::<4>(&body, 4)? == u64::from(VERSION)
+            && read_le::<8>(&body, META_BYTES)? == fnv(&[&body[..META_BYTES]])
             && (512..=1 << 20).contains(&meta.page_size);
         valid.then_some(meta)
     }
@@ -98,30 +98,30 @@ impl Reader {
     }
 
     /// Visits a top-level bucket in key order. Returns `false` if there is no such bucket.
-    pub(super) fn bucket(&self, name: &str, visit: Visit<'_>) -> Result<bool, ReadError> {
-        let mut found = None;
-        self.walk().page(self.meta.root, 0, &mut |flags, key, value| {
+    pub(super) fn visit_bucket(&self, name: &str, visit: Visit<'_>) -> Result<bool, ReadError> {
+        let mut bucket_value = None;
+        self.walk().visit_page(self.meta.root, 0, &mut |flags, key, value| {
             if flags & BUCKET_ELEMENT != 0 && key == name.as_bytes() {
-                found = Some(value);
+                bucket_value = Some(value);
             }
             Ok(())
         })?;
-        let Some(bucket) = found else { return Ok(false) };
+        let Some(bucket) = bucket_value else { return Ok(false) };
         let mut visit = |_, key, value| visit(key, value);
         let root_offset = self.meta.root * self.meta.page_size;
         // A root page of 0 means that the bucket's only page is stored inline, after its header.
-        match number::<8>(&bucket, 0).filter(|_| bucket.len() >= BUCKET_HEADER) {
+        match read_le::<8>(&bucket, 0).filter(|_| bucket.len() >= BUCKET_HEADER_BYTES) {
             Some(0) => self
                 .walk()
-                .elements(&bucket.slice(BUCKET_HEADER..), root_offset, 0, &mut visit)?,
-            Some(root) => self.walk().page(root, 0, &mut visit)?,
+                .visit_elements(&bucket.slice(BUCKET_HEADER_BYTES..), root_offset, 0, &mut visit)?,
+            Some(root) => self.walk().visit_page(root, 0, &mut visit)?,
             None => return Err(damaged(root_offset, "a bucket is malformed")),
         }
         Ok(true)
     }
 
-    fn walk(&self) -> Walk<'_> {
-        Walk {
+    fn walk(&self) -> TreeWalk<'_> {
+        TreeWalk {
             reader: self,
             pages_left: self.meta.pages,
         }
@@ -131,33 +131,33 @@ impl Reader {
 type VisitElement<'a> = &'a mut dyn FnMut(u32, Bytes, Bytes) -> Result<(), ReadError>;
 
 /// One depth-first traversal of a B+tree.
-struct Walk<'a> {
+struct TreeWalk<'a> {
     reader: &'a Reader,
     /// Detects cycles: a tree cannot have more pages than the file.
     pages_left: u64,
 }
 
-impl Walk<'_> {
-    fn page(&mut self, id: u64, depth: usize, visit: VisitElement<'_>) -> Result<(), ReadError> {
+impl TreeWalk<'_> {
+    fn visit_page(&mut self, id: u64, depth: usize, visit: VisitElement<'_>) -> Result<(), ReadError> {
         let Reader { file, meta } = self.reader;
         let offset = id.saturating_mul(meta.page_size);
         let invalid = || damaged(offset, "a page is invalid");
         if id >= meta.pages || depth > MAX_DEPTH {
             return Err(invalid());
         }
-        let mut header = [0; PAGE_HEADER];
+        let mut header = [0; PAGE_HEADER_BYTES];
         file.read_exact_at(&mut header, offset).map_err(ReadError::Io)?;
-        let pages = 1 + number::<4>(&header, 12).ok_or_else(invalid)?;
-        if number::<8>(&header, 0) != Some(id) || id + pages > meta.pages {
+        let pages = 1 + read_le::<4>(&header, 12).ok_or_else(invalid)?;
+        if read_le::<8>(&header, 0) != Some(id) || id + pages > meta.pages {
             return Err(invalid());
         }
         self.pages_left = self.pages_left.checked_sub(pages).ok_or_else(invalid)?;
         let mut page = vec![0; usize::try_from(pages * meta.page_size).map_err(|_| invalid())?];
         file.read_exact_at(&mut page, offset).map_err(ReadError::Io)?;
-        self.elements(&page.into(), offset, depth, visit)
+        self.visit_elements(&page.into(), offset, depth, visit)
     }
 
-    fn elements(
+    fn visit_elements(
         &mut self,
         page: &Bytes,
         offset: u64,
@@ -165,24 +165,24 @@ impl Walk<'_> {
         visit: VisitElement<'_>,
     ) -> Result<(), ReadError> {
         let invalid = || damaged(offset, "a page is invalid");
-        let (kind, count) = number::<2>(page, 8)
-            .zip(number::<2>(page, 10))
+        let (kind, count) = read_le::<2>(page, 8)
+            .zip(read_le::<2>(page, 10))
             .ok_or_else(invalid)?;
-        for at in (0..count as usize).map(|index| PAGE_HEADER + index * ELEMENT) {
+        for at in (0..count as usize).map(|index| PAGE_HEADER_BYTES + index * ELEMENT_BYTES) {
             if kind == u64::from(BRANCH_PAGE) {
-                self.page(number::<8>(page, at + 8).ok_or_else(invalid)?, depth + 1, visit)?;
+                self.visit_page(read_le::<8>(page, at + 8).ok_or_else(invalid)?, depth + 1, visit)?;
             } else if kind == u64::from(LEAF_PAGE) {
                 let (flags, key, value) = leaf_element(page, at).ok_or_else(invalid)?;
                 visit(flags, key, value)?;
             }
         }
-        let known = [BRANCH_PAGE, LEAF_PAGE].map(u64::from).contains(&kind);
-        known.then_some(()).ok_or_else(invalid)
+        let is_known_kind = [BRANCH_PAGE, LEAF_PAGE].map(u64::from).contains(&kind);
+        is_known_kind.then_some(()).ok_or_else(invalid)
     }
 }
 
 fn leaf_element(page: &Bytes, at: usize) -> Option<(u32, Bytes, Bytes)> {
-    let field = |index: usize| usize::try_from(number::<4>(page, at + 4 * index)?).ok();
+    let field = |index: usize| usize::try_from(read_le::<4>(page, at + 4 * index)?).ok();
     let key_start = at + field(1)?;
     let value_start = key_start + field(2)?;
     let end = value_start + field(3)?;

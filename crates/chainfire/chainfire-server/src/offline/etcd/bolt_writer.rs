@@ -8,11 +8,11 @@ use bytes::BufMut;
 use chainfire_member::config::fnv;
 
 use super::bolt::{
-    BRANCH_PAGE, BUCKET_ELEMENT, ELEMENT, FREELIST_PAGE, LEAF_PAGE, MAGIC, META_PAGE, PAGE_HEADER, VERSION,
+    BRANCH_PAGE, BUCKET_ELEMENT, ELEMENT_BYTES, FREELIST_PAGE, LEAF_PAGE, MAGIC, META_PAGE, PAGE_HEADER_BYTES, VERSION,
 };
 
 const PAGE_SIZE: usize = 4096;
-const FREELIST: u64 = 2;
+const FREELIST_PAGE_ID: u64 = 2;
 
 /// Receives the file's bytes.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), String>;
@@ -43,7 +43,7 @@ pub(super) struct Writer<'a> {
     buckets: Vec<(&'static str, u64)>,
 }
 
-fn size(bytes: usize) -> Result<u32, String> {
+fn to_u32(bytes: usize) -> Result<u32, String> {
     u32::try_from(bytes).map_err(|_| "a value is too large for etcd".to_owned())
 }
 
@@ -60,23 +60,23 @@ impl<'a> Writer<'a> {
         };
         for transaction in 0..2 {
             let mut meta = Vec::new();
-            for number in [MAGIC, VERSION, size(PAGE_SIZE)?, 0] {
+            for number in [MAGIC, VERSION, to_u32(PAGE_SIZE)?, 0] {
                 meta.put_u32_le(number);
             }
-            for number in [layout.root, 0, FREELIST, layout.pages, transaction] {
+            for number in [layout.root, 0, FREELIST_PAGE_ID, layout.pages, transaction] {
                 meta.put_u64_le(number);
             }
             meta.put_u64_le(fnv(&[&meta]));
-            writer.page(META_PAGE, 0, &meta)?;
+            writer.write_page(META_PAGE, 0, &meta)?;
         }
-        writer.page(FREELIST_PAGE, 0, &[])?;
+        writer.write_page(FREELIST_PAGE, 0, &[])?;
         Ok(writer)
     }
 
     /// Adds a pair to the current bucket. Keys must be added in ascending order.
     pub(super) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), String> {
-        let bytes = ELEMENT + key.len() + value.len();
-        if !self.leaf.is_empty() && PAGE_HEADER + self.leaf_bytes + bytes > PAGE_SIZE {
+        let bytes = ELEMENT_BYTES + key.len() + value.len();
+        if !self.leaf.is_empty() && PAGE_HEADER_BYTES + self.leaf_bytes + bytes > PAGE_SIZE {
             self.end_leaf()?;
         }
         self.leaf_bytes += bytes;
@@ -110,14 +110,14 @@ impl<'a> Writer<'a> {
         let mut data = Vec::new();
         for (index, (key, value)) in elements.iter().enumerate() {
             body.put_u32_le(self.leaf_flags);
-            body.put_u32_le(size((elements.len() - index) * ELEMENT + data.len())?);
-            body.put_u32_le(size(key.len())?);
-            body.put_u32_le(size(value.len())?);
+            body.put_u32_le(to_u32((elements.len() - index) * ELEMENT_BYTES + data.len())?);
+            body.put_u32_le(to_u32(key.len())?);
+            body.put_u32_le(to_u32(value.len())?);
             data.extend_from_slice(key);
             data.extend_from_slice(value);
         }
         body.append(&mut data);
-        let id = self.page(LEAF_PAGE, elements.len(), &body)?;
+        let id = self.write_page(LEAF_PAGE, elements.len(), &body)?;
         let first = elements.into_iter().next().unwrap_or_default();
         self.leaves.push((first.0, id));
         Ok(())
@@ -131,41 +131,41 @@ impl<'a> Writer<'a> {
             let longest_key = level.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
             // bbolt requires at least two children per branch. Splitting the level evenly with a fan-out of
             // at least three guarantees that.
-            let fan_out = ((PAGE_SIZE - PAGE_HEADER) / (ELEMENT + longest_key)).max(3);
+            let fan_out = ((PAGE_SIZE - PAGE_HEADER_BYTES) / (ELEMENT_BYTES + longest_key)).max(3);
             let branches = level.len().div_ceil(fan_out);
-            let share =
+            let children_of =
                 |index: usize| &level[index * level.len() / branches..(index + 1) * level.len() / branches];
             level = (0..branches)
-                .map(|index| self.branch(share(index)))
+                .map(|index| self.write_branch(children_of(index)))
                 .collect::<Result<_, _>>()?;
         }
         Ok(level[0].1)
     }
 
-    fn branch(&mut self, children: &[(Vec<u8>, u64)]) -> Result<(Vec<u8>, u64), String> {
+    fn write_branch(&mut self, children: &[(Vec<u8>, u64)]) -> Result<(Vec<u8>, u64), String> {
         let mut body = Vec::new();
         let mut keys = Vec::new();
         for (index, (key, page)) in children.iter().enumerate() {
-            body.put_u32_le(size((children.len() - index) * ELEMENT + keys.len())?);
-            body.put_u32_le(size(key.len())?);
+            body.put_u32_le(to_u32((children.len() - index) * ELEMENT_BYTES + keys.len())?);
+            body.put_u32_le(to_u32(key.len())?);
             body.put_u64_le(*page);
             keys.extend_from_slice(key);
         }
         body.append(&mut keys);
         Ok((
             children[0].0.clone(),
-            self.page(BRANCH_PAGE, children.len(), &body)?,
+            self.write_page(BRANCH_PAGE, children.len(), &body)?,
         ))
     }
 
-    fn page(&mut self, kind: u16, count: usize, body: &[u8]) -> Result<u64, String> {
+    fn write_page(&mut self, kind: u16, count: usize, body: &[u8]) -> Result<u64, String> {
         let id = self.next_page;
-        let pages = (PAGE_HEADER + body.len()).div_ceil(PAGE_SIZE);
+        let pages = (PAGE_HEADER_BYTES + body.len()).div_ceil(PAGE_SIZE);
         let mut page = Vec::with_capacity(pages * PAGE_SIZE);
         page.put_u64_le(id);
         page.put_u16_le(kind);
         page.put_u16_le(u16::try_from(count).map_err(|_| "a page has too many elements")?);
-        page.put_u32_le(size(pages - 1)?);
+        page.put_u32_le(to_u32(pages - 1)?);
         page.extend_from_slice(body);
         page.resize(pages * PAGE_SIZE, 0);
         (self.sink)(&page)?;
@@ -183,7 +183,7 @@ mod tests {
 
     type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-    fn written(pairs: &Pairs) -> Vec<u8> {
+    fn write_file(pairs: &Pairs) -> Vec<u8> {
         let mut file = Vec::new();
         let mut layout = Layout::default();
         for _ in 0..2 {
@@ -204,7 +204,7 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
         let mut pairs = Vec::new();
-        Reader::open(file)?.bucket("b", &mut |key, value| {
+        Reader::open(file)?.visit_bucket("b", &mut |key, value| {
             pairs.push((key.to_vec(), value.to_vec()));
             Ok(())
         })?;
@@ -221,7 +221,7 @@ mod tests {
     fn trees_of_every_shape_are_read_back() {
         for count in 0..40 {
             assert!(
-                read(&written(&pairs(count))).unwrap() == pairs(count),
+                read(&write_file(&pairs(count))).unwrap() == pairs(count),
                 "{count} keys"
             );
         }
@@ -229,14 +229,14 @@ mod tests {
 
     #[test]
     fn damaged_pages_never_panic_or_loop() {
-        let file = written(&pairs(6));
-        let mut refused = 0;
+        let file = write_file(&pairs(6));
+        let mut rejected = 0;
         for at in (0..file.len()).filter(|at| at % PAGE_SIZE < 48) {
             let mut damaged = file.clone();
             damaged[at] = damaged[at].wrapping_add(if at % 2 == 0 { 1 } else { 0x80 });
-            refused += usize::from(read(&damaged).is_err());
+            rejected += usize::from(read(&damaged).is_err());
         }
-        assert!(refused > 100, "{refused}");
+        assert!(rejected > 100, "{rejected}");
         assert!(read(&file[..file.len() - 1]).is_err());
     }
 }

@@ -12,16 +12,16 @@ use std::{
 
 use bytes::Bytes;
 use chainfire_client::wire::authpb::UserAddOptions;
-use chainfire_core::{Event, Point, auth::Auth, reclaim::superfluous};
+use chainfire_core::{Event, EventRevision, auth::Auth, reclaim::obsolete_events};
 use chainfire_member::{
     auth::record::{self as auth_record, permission_message},
     state::{
-        layout::key_point,
-        record::{EventRecord, value_lease},
+        layout::decode_revision,
+        record::{EventRecord, decode_lease},
     },
 };
 use hearth_disk::durable;
-use kv_engine::Exported;
+use kv_engine::ExportedPairs;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -38,7 +38,7 @@ use crate::offline::{
 
 /// Passes a member's stored records to a callback. Every call must yield the same records in the same order.
 pub(crate) type Records<'a> =
-    &'a dyn Fn(&mut dyn FnMut(Exported) -> Result<(), String>) -> Result<(), String>;
+    &'a dyn Fn(&mut dyn FnMut(ExportedPairs) -> Result<(), String>) -> Result<(), String>;
 
 type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -47,15 +47,15 @@ pub(crate) struct Export<'a> {
     records: Records<'a>,
     /// Events that are compacted but not yet reclaimed. They are left out, because etcd would keep them until
     /// its next compaction.
-    compacted_away: BTreeSet<Point>,
+    compacted_away: BTreeSet<EventRevision>,
     small_buckets: Vec<(&'static str, Bucket)>,
     layout: Layout,
 }
 
-fn event(key: &[u8], value: Bytes) -> Result<(Point, Event), String> {
-    let at = key_point(key).ok_or("the key of a revision is malformed")?;
+fn decode_stored_event(key: &[u8], value: Bytes) -> Result<(EventRevision, Event), String> {
+    let at = decode_revision(key).ok_or("the key of a revision is malformed")?;
     let record = EventRecord::decode(value).map_err(|_| format!("revision {} cannot be read", at.main))?;
-    Ok((at, record.event(at)))
+    Ok((at, record.into_event(at)))
 }
 
 impl<'a> Export<'a> {
@@ -65,17 +65,17 @@ impl<'a> Export<'a> {
         let mut compacted_away = BTreeSet::new();
         let mut leases = Bucket::new();
         let mut auth = Vec::new();
-        records(&mut |Exported { keyspace, pairs }| {
+        records(&mut |ExportedPairs { keyspace, pairs }| {
             for (key, value) in pairs {
                 match keyspace.as_str() {
-                    "revisions" if key_point(&key).is_some_and(|at| at.main <= compacted) => {
-                        let (at, event) = event(&key, value)?;
-                        compacted_away.extend(superfluous(at, &event, compacted));
+                    "revisions" if decode_revision(&key).is_some_and(|at| at.main <= compacted) => {
+                        let (at, event) = decode_stored_event(&key, value)?;
+                        compacted_away.extend(obsolete_events(at, &event, compacted));
                     }
                     "leases" => {
                         let id = key.as_ref().try_into().map(i64::from_be_bytes).ok();
                         let lease = id
-                            .and_then(|id| value_lease(id, &value))
+                            .and_then(|id| decode_lease(id, &value))
                             .ok_or("a lease is malformed")?;
                         let id = lease.id;
                         let ttl_s = lease.ttl_s;
@@ -88,7 +88,7 @@ impl<'a> Export<'a> {
             Ok(())
         })?;
         let auth = auth_record::restore(auth).ok_or("a user or a role cannot be read")?;
-        let mut small_buckets = vec![(schema::LEASES, leases), (schema::META, meta(compacted))];
+        let mut small_buckets = vec![(schema::LEASES, leases), (schema::META, meta_bucket(compacted))];
         small_buckets.extend(auth_buckets(&auth));
         let empty = [
             schema::ALARMS,
@@ -103,7 +103,7 @@ impl<'a> Export<'a> {
             small_buckets,
             layout: Layout::default(),
         };
-        export.layout = export.database(&mut |_| Ok(()))?;
+        export.layout = export.write_database(&mut |_| Ok(()))?;
         Ok(export)
     }
 
@@ -114,7 +114,7 @@ impl<'a> Export<'a> {
 
     pub(crate) fn write(&self, sink: Sink<'_>) -> Result<(), String> {
         let mut digest = Sha256::new();
-        let layout = self.database(&mut |bytes| {
+        let layout = self.write_database(&mut |bytes| {
             digest.update(bytes);
             sink(bytes)
         })?;
@@ -124,11 +124,11 @@ impl<'a> Export<'a> {
         sink(&digest.finalize())
     }
 
-    fn database(&self, sink: Sink<'_>) -> Result<Layout, String> {
+    fn write_database(&self, sink: Sink<'_>) -> Result<Layout, String> {
         let mut writer = Writer::begin(sink, self.layout)?;
-        (self.records)(&mut |Exported { keyspace, pairs }| {
+        (self.records)(&mut |ExportedPairs { keyspace, pairs }| {
             for (key, value) in pairs.into_iter().filter(|_| keyspace == "revisions") {
-                let (at, event) = event(&key, value)?;
+                let (at, event) = decode_stored_event(&key, value)?;
                 if !self.compacted_away.contains(&at) {
                     let (key, value) = schema::encode_event(at, event);
                     writer.put(key, value)?;
@@ -147,9 +147,9 @@ impl<'a> Export<'a> {
     }
 }
 
-/// Builds the `meta` bucket. The Raft keys are placeholders that etcd replaces on restore. They must be
+/// Builds the `meta_bucket` bucket. The Raft keys are placeholders that etcd replaces on restore. They must be
 /// present, because etcd 3.6 infers the storage version from them.
-fn meta(compacted: i64) -> Bucket {
+fn meta_bucket(compacted: i64) -> Bucket {
     let mut meta = Bucket::from([
         (schema::RAFT_INDEX.into(), 1_u64.to_be_bytes().into()),
         (schema::RAFT_TERM.into(), 1_u64.to_be_bytes().into()),
@@ -162,7 +162,7 @@ fn meta(compacted: i64) -> Bucket {
         for key in [schema::FINISHED_COMPACTION, schema::SCHEDULED_COMPACTION] {
             meta.insert(
                 key.into(),
-                schema::encode_revision(Point {
+                schema::encode_revision(EventRevision {
                     main: compacted,
                     sub: 0,
                 }),
@@ -206,17 +206,17 @@ fn auth_buckets(auth: &Auth) -> [(&'static str, Bucket); 3] {
 /// atomically.
 pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> {
     let compacted = check_backup(backup)?.compacted;
-    let part = target.with_added_extension("export");
-    let exported = write_file(backup, compacted, &part).and_then(|()| Ok(check_backup(&part)?));
-    let committed = exported.and_then(|info| {
-        durable::rename(&part, target).map_err(folder::failed("rename", &part))?;
+    let temp_path = target.with_added_extension("export");
+    let export_result = write_file(backup, compacted, &temp_path).and_then(|()| Ok(check_backup(&temp_path)?));
+    let commit_result = export_result.and_then(|info| {
+        durable::rename(&temp_path, target).map_err(folder::io_error("rename", &temp_path))?;
         Ok(info)
     });
-    committed.inspect_err(|_| drop(std::fs::remove_file(&part)))
+    commit_result.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
 }
 
 fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineError> {
-    let failed = || folder::failed("write", path);
+    let failed = || folder::io_error("write", path);
     let mut options = File::options();
     let file = options
         .write(true)
@@ -229,8 +229,8 @@ fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineE
         let copied = File::open(backup).and_then(|mut source| std::io::copy(&mut source, &mut file));
         copied.map_err(failed())?;
     } else {
-        let records: Records<'_> = &|each| {
-            read_backup(backup, each)
+        let records: Records<'_> = &|on_records| {
+            read_backup(backup, on_records)
                 .map(drop)
                 .map_err(|error| error.to_string())
         };
@@ -239,12 +239,12 @@ fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineE
             file.write_all(bytes)
                 .map_err(|error| write_error.insert(error).to_string())
         };
-        let written = Export::plan(records, compacted).and_then(|export| export.write(&mut sink));
+        let write_result = Export::plan(records, compacted).and_then(|export| export.write(&mut sink));
         if let Some(error) = write_error {
             return Err(failed()(error).into());
         }
         let path = backup.to_owned();
-        written.map_err(|what| BackupError::Content { path, what })?;
+        write_result.map_err(|reason| BackupError::Content { path, reason })?;
     }
     Ok(file.flush().map_err(failed())?)
 }

@@ -10,7 +10,7 @@ use chainfire_member::state::{
 
 use super::{
     bolt_reader::ReadError,
-    snapshot::{Snapshot, explain},
+    snapshot::{Snapshot, to_backup_error},
 };
 use crate::offline::backup::BackupError;
 
@@ -19,11 +19,11 @@ const BATCH_BYTES: u64 = 1 << 20;
 
 /// Imports a snapshot, which the caller must have verified.
 pub(crate) fn import(path: &Path, tables: &Tables) -> Result<(), BackupError> {
-    fill(path, tables).map_err(|error| explain(path, error))
+    fill_tables(path, tables).map_err(|error| to_backup_error(path, error))
 }
 
-fn fill(path: &Path, tables: &Tables) -> Result<(), ReadError> {
-    let failed = |error: StorageError| ReadError::Content(format!("storing it failed: {error}"));
+fn fill_tables(path: &Path, tables: &Tables) -> Result<(), ReadError> {
+    let store_error = |error: StorageError| ReadError::Content(format!("storing it failed: {error}"));
     let snapshot = Snapshot::open(path)?;
     let mut store = EngineStore::new(tables.clone(), 0);
     // No reclaim progress is stored, so the member will finish any compaction that etcd had only started.
@@ -32,11 +32,11 @@ fn fill(path: &Path, tables: &Tables) -> Result<(), ReadError> {
         layout: LAYOUT,
         ..MetaRecord::default()
     };
-    let (revision, _) = snapshot.events(&mut |at, event| {
-        store.put(at, &event).map_err(failed)?;
+    let (revision, _) = snapshot.visit_events(&mut |at, event| {
+        store.put(at, &event).map_err(store_error)?;
         if store.stored_bytes() >= meta.stored_bytes + BATCH_BYTES {
             meta.stored_bytes = store.stored_bytes();
-            store.commit(&meta).map_err(failed)?;
+            store.commit(&meta).map_err(store_error)?;
         }
         Ok(())
     })?;
@@ -50,5 +50,5 @@ fn fill(path: &Path, tables: &Tables) -> Result<(), ReadError> {
     store.put_auth(&auth, &changes);
     meta.revision = revision;
     meta.stored_bytes = store.stored_bytes();
-    store.commit(&meta).map_err(failed)
+    store.commit(&meta).map_err(store_error)
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use chainfire_client::wire::{authpb, mvccpb};
-use chainfire_core::{Event, EventKind, KeyValue, Point};
+use chainfire_core::{Event, EventKind, KeyValue, EventRevision};
 use prost::Message;
 
 /// Revision -> `mvccpb.KeyValue`.
@@ -67,15 +67,15 @@ pub(super) struct Role {
 }
 
 /// Encodes a revision as `main u64 | '_' | sub u64`, big-endian.
-pub(super) fn encode_revision(at: Point) -> Vec<u8> {
+pub(super) fn encode_revision(at: EventRevision) -> Vec<u8> {
     [&at.main.to_be_bytes()[..], b"_", &u64::from(at.sub).to_be_bytes()].concat()
 }
 
 /// Decodes a revision key. Also returns whether it marks a deletion.
-pub(super) fn decode_revision(key: &[u8]) -> Option<(Point, bool)> {
+pub(super) fn decode_revision(key: &[u8]) -> Option<(EventRevision, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
-    let at = Point {
+    let at = EventRevision {
         main: i64::from_be_bytes(*main),
         sub: u32::try_from(u64::from_be_bytes(*sub)).ok()?,
     };
@@ -83,7 +83,7 @@ pub(super) fn decode_revision(key: &[u8]) -> Option<(Point, bool)> {
 }
 
 /// Encodes an event as a key and value of the [`KEYS`] bucket.
-pub(super) fn encode_event(at: Point, event: Event) -> (Vec<u8>, Vec<u8>) {
+pub(super) fn encode_event(at: EventRevision, event: Event) -> (Vec<u8>, Vec<u8>) {
     let mut key = encode_revision(at);
     let kv = event.kv;
     let message = match event.kind {
@@ -108,7 +108,7 @@ pub(super) fn encode_event(at: Point, event: Event) -> (Vec<u8>, Vec<u8>) {
 
 /// Decodes an event, leaving `prev` unset. The event's key may be empty, because `etcdutl snapshot restore
 /// --bump-revision` writes such an event.
-pub(super) fn decode_event(key: &[u8], value: Bytes) -> Option<(Point, Event)> {
+pub(super) fn decode_event(key: &[u8], value: Bytes) -> Option<(EventRevision, Event)> {
     let (at, deleted) = decode_revision(key)?;
     let message = mvccpb::KeyValue::decode(value).ok()?;
     let mut kv = KeyValue {

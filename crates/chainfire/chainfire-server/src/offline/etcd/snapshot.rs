@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use chainfire_core::{
-    Event, EventKind, Point, SavedLease,
+    Event, EventKind, EventRevision, SavedLease,
     auth::{Auth, Role, User},
     check::MAX_KEY_BYTES,
 };
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::offline::{
     backup::{BackupError, BackupInfo, Checksum},
-    format::{DIGEST_BYTES, SECTOR},
+    format::{DIGEST_BYTES, SECTOR_BYTES},
 };
 
 /// The newest storage version whose schema is known.
@@ -43,25 +43,25 @@ pub(crate) fn is_snapshot(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| bolt_reader::has_magic(&file))
 }
 
-pub(super) fn explain(path: &Path, error: ReadError) -> BackupError {
+pub(super) fn to_backup_error(path: &Path, error: ReadError) -> BackupError {
     let path = path.to_owned();
     match error {
         ReadError::Io(source) => BackupError::Read { path, source },
-        ReadError::Damaged { offset, what } => BackupError::Damaged { path, offset, what },
-        ReadError::Content(what) => BackupError::Content { path, what },
+        ReadError::Damaged { offset, reason } => BackupError::Damaged { path, offset, reason },
+        ReadError::Content(reason) => BackupError::Content { path, reason },
     }
 }
 
-fn malformed(what: &str) -> ReadError {
-    ReadError::Content(format!("{what} is malformed"))
+fn malformed(subject: &str) -> ReadError {
+    ReadError::Content(format!("{subject} is malformed"))
 }
 
-fn number(bucket: &Bucket, key: &[u8]) -> u64 {
+fn get_u64(bucket: &Bucket, key: &[u8]) -> u64 {
     let bytes = bucket.get(key).and_then(|value| value.first_chunk());
     bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-fn text(bucket: &Bucket, key: &[u8]) -> Option<String> {
+fn get_string(bucket: &Bucket, key: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(bucket.get(key)?).into_owned())
 }
 
@@ -72,11 +72,11 @@ impl Snapshot {
             reader,
             meta: Bucket::new(),
         };
-        snapshot.meta = snapshot.bucket(schema::META)?;
-        if let Some(version) = text(&snapshot.meta, schema::STORAGE_VERSION) {
+        snapshot.meta = snapshot.load_bucket(schema::META)?;
+        if let Some(version) = get_string(&snapshot.meta, schema::STORAGE_VERSION) {
             let mut parts = version.split('.').map(|part| part.parse::<u32>().ok());
-            let found = parts.next().flatten().zip(parts.next().flatten());
-            if found.is_none_or(|found| found > NEWEST_VERSION) {
+            let major_minor = parts.next().flatten().zip(parts.next().flatten());
+            if major_minor.is_none_or(|major_minor| major_minor > NEWEST_VERSION) {
                 let (major, minor) = NEWEST_VERSION;
                 return Err(ReadError::Content(format!(
                     "it has etcd's storage version {version:?}, but this release reads up to {major}.{minor}; \
@@ -88,9 +88,9 @@ impl Snapshot {
     }
 
     /// Loads a small bucket into memory. A missing bucket is returned as empty.
-    fn bucket(&self, name: &str) -> Result<Bucket, ReadError> {
+    fn load_bucket(&self, name: &str) -> Result<Bucket, ReadError> {
         let mut bucket = Bucket::new();
-        self.reader.bucket(name, &mut |key, value| {
+        self.reader.visit_bucket(name, &mut |key, value| {
             bucket.insert(key.to_vec(), Bytes::copy_from_slice(&value));
             Ok(())
         })?;
@@ -111,13 +111,13 @@ impl Snapshot {
     }
 
     /// Visits all changes in order. Returns the current revision and the number of live keys.
-    pub(super) fn events(
+    pub(super) fn visit_events(
         &self,
-        visit: &mut dyn FnMut(Point, Event) -> Result<(), ReadError>,
+        visit: &mut dyn FnMut(EventRevision, Event) -> Result<(), ReadError>,
     ) -> Result<(i64, usize), ReadError> {
-        let mut live: HashMap<Vec<u8>, Point> = HashMap::new();
-        let mut last = Point { main: 0, sub: 0 };
-        let found = self.reader.bucket(schema::KEYS, &mut |key, value| {
+        let mut live: HashMap<Vec<u8>, EventRevision> = HashMap::new();
+        let mut last = EventRevision { main: 0, sub: 0 };
+        let has_key_bucket = self.reader.visit_bucket(schema::KEYS, &mut |key, value| {
             let decoded = schema::decode_event(&key, value).filter(|(at, _)| *at > last);
             let (at, mut event) = decoded.ok_or_else(|| malformed(&format!("the change after revision {}", last.main)))?;
             last = at;
@@ -140,7 +140,7 @@ impl Snapshot {
             };
             visit(at, event)
         })?;
-        if !found {
+        if !has_key_bucket {
             return Err(ReadError::Content(
                 "it is a bbolt file, but not one of etcd v3".to_owned(),
             ));
@@ -149,11 +149,11 @@ impl Snapshot {
     }
 
     pub(super) fn leases(&self) -> Result<Vec<SavedLease>, ReadError> {
-        let leases = self.bucket(schema::LEASES)?.into_values().map(|value| {
+        let leases = self.load_bucket(schema::LEASES)?.into_values().map(|value| {
             let lease = schema::Lease::decode(value).map_err(|_| malformed("a lease"))?;
             Ok(SavedLease {
                 id: lease.id,
-                life: 0,
+                generation: 0,
                 ttl_s: lease
                     .ttl_s
                     .clamp(chainfire_core::MIN_LEASE_TTL_S, chainfire_core::MAX_LEASE_TTL_S),
@@ -164,24 +164,24 @@ impl Snapshot {
     }
 
     pub(super) fn auth(&self) -> Result<Auth, ReadError> {
-        let settings = self.bucket(schema::AUTH)?;
+        let settings = self.load_bucket(schema::AUTH)?;
         let enabled = settings
             .get(schema::AUTH_ENABLED)
             .is_some_and(|value| value[..] == [1]);
-        let revision = number(&settings, schema::AUTH_REVISION).max(1);
+        let revision = get_u64(&settings, schema::AUTH_REVISION).max(1);
         let mut users = Vec::new();
-        for value in self.bucket(schema::USERS)?.into_values() {
+        for value in self.load_bucket(schema::USERS)?.into_values() {
             let user = schema::User::decode(value).map_err(|_| malformed("a user"))?;
             users.push(User {
                 name: user.name,
                 password: user.password,
                 no_password: user.options.is_some_and(|options| options.no_password),
                 roles: user.roles,
-                since: revision,
+                credential_revision: revision,
             });
         }
         let mut roles = Vec::new();
-        for value in self.bucket(schema::ROLES)?.into_values() {
+        for value in self.load_bucket(schema::ROLES)?.into_values() {
             let role = schema::Role::decode(value).map_err(|_| malformed("a role"))?;
             let permissions: Result<_, _> = role.permissions.into_iter().map(permission).collect();
             roles.push(Role {
@@ -193,11 +193,11 @@ impl Snapshot {
     }
 
     pub(super) fn applied_index(&self) -> u64 {
-        number(&self.meta, schema::RAFT_INDEX)
+        get_u64(&self.meta, schema::RAFT_INDEX)
     }
 
     pub(super) fn members(&self) -> Result<Vec<RestoredMember>, ReadError> {
-        let members = self.bucket(schema::MEMBERS)?.into_values();
+        let members = self.load_bucket(schema::MEMBERS)?.into_values();
         members
             .map(|member| serde_json::from_slice(&member).map_err(|_| malformed("a member")))
             .collect()
@@ -209,7 +209,7 @@ impl Snapshot {
             Some(member["peerURLs"][0].as_str()?.to_owned())
         };
         Ok(self
-            .bucket(schema::MEMBERS)?
+            .load_bucket(schema::MEMBERS)?
             .into_values()
             .filter_map(url)
             .collect())
@@ -218,20 +218,20 @@ impl Snapshot {
 
 /// Verifies the checksum and every record of a snapshot.
 pub(crate) fn check(path: &Path, checksum: Checksum) -> Result<BackupInfo, BackupError> {
-    describe(path, checksum).map_err(|error| explain(path, error))
+    describe(path, checksum).map_err(|error| to_backup_error(path, error))
 }
 
 fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
     let snapshot = Snapshot::open(path)?;
-    let (bytes, sha256) = digest(path, checksum)?;
+    let (bytes, sha256) = hash_file(path, checksum)?;
     let mut records = 0;
-    let (revision, keys) = snapshot.events(&mut |_, _| {
+    let (revision, keys) = snapshot.visit_events(&mut |_, _| {
         records += 1;
         Ok(())
     })?;
     let leases = snapshot.leases()?.len();
     let auth = snapshot.auth()?;
-    let version = text(&snapshot.bucket(schema::CLUSTER)?, schema::CLUSTER_VERSION);
+    let version = get_string(&snapshot.load_bucket(schema::CLUSTER)?, schema::CLUSTER_VERSION);
     Ok(BackupInfo {
         cluster: "etcd".to_owned(),
         cluster_id: 0,
@@ -239,7 +239,7 @@ fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
         revision,
         compacted: snapshot.compacted()?,
         raft_index: snapshot.applied_index(),
-        raft_term: number(&snapshot.meta, schema::RAFT_TERM),
+        raft_term: get_u64(&snapshot.meta, schema::RAFT_TERM),
         members: snapshot.peer_urls()?,
         release: version.map_or_else(|| "etcd".to_owned(), |version| format!("etcd {version}")),
         keys: keys as u64,
@@ -265,7 +265,7 @@ pub(crate) fn content_digest(path: &Path) -> Result<String, BackupError> {
             schema::USERS,
             schema::ROLES,
         ] {
-            snapshot.reader.bucket(bucket, &mut |key, value| {
+            snapshot.reader.visit_bucket(bucket, &mut |key, value| {
                 digest.update(key);
                 digest.update(value);
                 Ok(())
@@ -273,15 +273,15 @@ pub(crate) fn content_digest(path: &Path) -> Result<String, BackupError> {
         }
         Ok(hex::encode(digest.finalize()))
     };
-    compute().map_err(|error| explain(path, error))
+    compute().map_err(|error| to_backup_error(path, error))
 }
 
 /// Returns the file's length and the SHA-256 of its database, and verifies the stored checksum unless that is
 /// skipped.
-fn digest(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError> {
+fn hash_file(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError> {
     let mut file = File::open(path).map_err(ReadError::Io)?;
     let length = file.metadata().map_err(ReadError::Io)?.len();
-    let has_digest = length % SECTOR == DIGEST_BYTES;
+    let has_digest = length % SECTOR_BYTES == DIGEST_BYTES;
     if !has_digest && checksum == Checksum::Verify {
         return Err(ReadError::Content(
             "it has no checksum, so it is incomplete or was copied from etcd's data directory, where the latest \
@@ -296,8 +296,8 @@ fn digest(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError> {
     file.read_to_end(&mut stored).map_err(ReadError::Io)?;
     let digest = digest.finalize();
     if checksum == Checksum::Verify && digest[..] != stored {
-        let what = "its checksum does not match".to_owned();
-        return Err(ReadError::Damaged { offset: end, what });
+        let reason = "its checksum does not match".to_owned();
+        return Err(ReadError::Damaged { offset: end, reason });
     }
     Ok((length, hex::encode(digest)))
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::{
-    snapshot::{Snapshot, explain},
+    snapshot::{Snapshot, to_backup_error},
     wal::{self, RestoredCluster},
 };
 
@@ -23,7 +23,7 @@ pub(crate) fn stopped_cluster(database: &Path, wal_dir: &Path) -> io::Result<(Re
         TryLockError::WouldBlock => io::Error::other("etcd is still running"),
         TryLockError::Error(error) => error,
     })?;
-    let unreadable = |error| io::Error::other(explain(database, error));
+    let unreadable = |error| io::Error::other(to_backup_error(database, error));
     let snapshot = Snapshot::open(database).map_err(unreadable)?;
     let mut cluster = wal::check_applied(wal_dir, snapshot.applied_index())?;
     cluster.members = snapshot.members().map_err(unreadable)?;

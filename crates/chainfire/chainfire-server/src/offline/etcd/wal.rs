@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 /// Maximum number of bytes read from a freshly restored WAL. A restore writes a few KiB, and the rest of the
 /// file is preallocated.
-const MAX_BYTES: u64 = 1 << 20;
+const MAX_RESTORED_WAL_BYTES: u64 = 1 << 20;
 /// Twice the largest request that Chainfire accepts.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
 /// Types of `walpb.Record`.
@@ -64,7 +64,7 @@ struct ConfChange {
 }
 
 #[derive(Message)]
-struct SnapshotMark {
+struct SnapshotRecord {
     #[prost(uint64, tag = "1")]
     index: u64,
 }
@@ -91,7 +91,7 @@ pub(crate) struct RestoredCluster {
 }
 
 /// Lists the WAL's files, oldest first.
-fn files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn wal_files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(wal_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -126,14 +126,14 @@ fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
 
 /// Reads the cluster from the WAL of a fresh restore. Returns `None` for any other WAL.
 pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredCluster>> {
-    let files = files(wal_dir)?;
+    let files = wal_files(wal_dir)?;
     let [file] = files.as_slice() else { return Ok(None) };
     let mut bytes = Vec::new();
-    File::open(file)?.take(MAX_BYTES).read_to_end(&mut bytes)?;
-    Ok(parse(&bytes))
+    File::open(file)?.take(MAX_RESTORED_WAL_BYTES).read_to_end(&mut bytes)?;
+    Ok(parse_restored_wal(&bytes))
 }
 
-fn parse(mut wal: &[u8]) -> Option<RestoredCluster> {
+fn parse_restored_wal(mut wal: &[u8]) -> Option<RestoredCluster> {
     let mut cluster = RestoredCluster::default();
     let mut last_kind = 0;
     while let Some(record) = next_record(&mut wal).ok()? {
@@ -168,23 +168,23 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
     // Files are named SEQUENCE-INDEX.wal, where INDEX is that of their first entry.
     let first_index =
         |path: &Path| u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok();
-    let files = files(wal_dir)?;
+    let files = wal_files(wal_dir)?;
     let start = files
         .iter()
         .rposition(|path| first_index(path).is_some_and(|first| first <= applied));
     let mut cluster = RestoredCluster::default();
-    let mut last = 0;
-    let mut unapplied = None;
+    let mut last_index = 0;
+    let mut first_unapplied = None;
     for path in files.iter().skip(start.unwrap_or(0)) {
         let corrupt = || io::Error::other(format!("`{}` is corrupt", path.display()));
         let castagnoli = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
-        let mut previous = 0u32;
+        let mut previous_crc = 0u32;
         let mut wal = BufReader::new(File::open(path)?);
         while let Some(record) = next_record(&mut wal)? {
             // The CRC is cumulative, so continue from the previous record's value.
-            let mut digest = castagnoli.digest_with_initial((!previous).reverse_bits());
+            let mut digest = castagnoli.digest_with_initial((!previous_crc).reverse_bits());
             digest.update(&record.data);
-            previous = record.crc;
+            previous_crc = record.crc;
             match record.kind {
                 // Each file starts with a record that carries the cumulative CRC of the earlier files.
                 CHECKSUM if record.data.is_empty() => {}
@@ -197,31 +197,31 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                 ENTRY => {
                     let entry = Entry::decode(record.data)?;
                     // An entry overwrites all earlier entries at or after its index.
-                    unapplied.take_if(|index| *index >= entry.index);
+                    first_unapplied.take_if(|index| *index >= entry.index);
                     // An entry beyond the applied index is a problem if it follows a gap or changes data.
-                    if entry.index > applied && (entry.index - 1 > last.max(applied) || changes_data(&entry))
+                    if entry.index > applied && (entry.index - 1 > last_index.max(applied) || changes_data(&entry))
                     {
-                        unapplied.get_or_insert(entry.index);
+                        first_unapplied.get_or_insert(entry.index);
                     }
-                    last = entry.index;
+                    last_index = entry.index;
                 }
                 SNAPSHOT => {
-                    let index = SnapshotMark::decode(record.data)?.index;
-                    if index > applied.max(last) {
-                        unapplied.get_or_insert(index);
+                    let index = SnapshotRecord::decode(record.data)?.index;
+                    if index > applied.max(last_index) {
+                        first_unapplied.get_or_insert(index);
                     }
-                    last = last.max(index);
+                    last_index = last_index.max(index);
                 }
                 STATE => {}
                 _ => return Err(corrupt()),
             }
         }
     }
-    match unapplied {
+    match first_unapplied {
         Some(index) => Err(io::Error::other(format!(
             "its database may lack entry {index} of its WAL"
         ))),
-        None if last < applied.max(1) => Err(io::Error::other(format!(
+        None if last_index < applied.max(1) => Err(io::Error::other(format!(
             "its WAL in `{}` is missing or incomplete",
             wal_dir.display()
         ))),

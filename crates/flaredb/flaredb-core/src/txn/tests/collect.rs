@@ -16,98 +16,98 @@ fn record() -> impl Strategy<Value = WriteKind> {
 }
 
 /// A garbage collection function: either the real one or a variant with an injected bug.
-type Collect = fn(&Memory, &Bytes, u64, usize) -> Collected;
+type CollectFn = fn(&MemoryStore, &Bytes, u64, usize) -> GcChanges;
 
-fn right(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
-    let Ok(found) = collect(db, key, safe_point, limit);
-    found
+fn collect_correctly(db: &MemoryStore, key: &Bytes, safe_point: u64, limit: usize) -> GcChanges {
+    let Ok(removals) = collect(db, key, safe_point, limit);
+    removals
 }
 
 /// Bug: collects one timestamp past the safe point.
-fn beyond(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
-    right(db, key, safe_point + 1, limit)
+fn collect_past_safe_point(db: &MemoryStore, key: &Bytes, safe_point: u64, limit: usize) -> GcChanges {
+    collect_correctly(db, key, safe_point + 1, limit)
 }
 
 /// Bug: removes a delete record before the older versions that it hides.
-fn deletion_first(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
-    let mut found = right(db, key, safe_point, usize::MAX);
-    found.changes.reverse();
-    found.changes.truncate(limit);
-    found.records = found.changes.len();
-    found
+fn collect_delete_first(db: &MemoryStore, key: &Bytes, safe_point: u64, limit: usize) -> GcChanges {
+    let mut removals = collect_correctly(db, key, safe_point, usize::MAX);
+    removals.changes.reverse();
+    removals.changes.truncate(limit);
+    removals.records = removals.changes.len();
+    removals
 }
 
 /// Bug: also removes the version that is visible at the safe point.
-fn keeps_none(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
-    let mut found = right(db, key, safe_point, limit);
+fn collect_visible_version(db: &MemoryStore, key: &Bytes, safe_point: u64, limit: usize) -> GcChanges {
+    let mut removals = collect_correctly(db, key, safe_point, limit);
     let Ok(newest) = db.write(key, safe_point);
-    if let Some((at, _)) = newest.filter(|_| found.records == 0) {
-        found.changes = vec![Change::DeleteWrite(key.clone(), at)];
-        found.records = 1;
+    if let Some((commit_ts, _)) = newest.filter(|_| removals.records == 0) {
+        removals.changes = vec![Change::DeleteWrite(key.clone(), commit_ts)];
+        removals.records = 1;
     }
-    found
+    removals
 }
 
 /// Returns what a reader sees at each timestamp in `from..=to`.
-fn seen(db: &Memory, key: &Bytes, from: u64, to: u64) -> Vec<Option<(Bytes, u64)>> {
-    let at = |ts| {
-        let Ok(found) = read::visible(db, key, ts);
-        found
+fn read_all_timestamps(db: &MemoryStore, key: &Bytes, from: u64, to: u64) -> Vec<Option<(Bytes, u64)>> {
+    let read_at = |ts| {
+        let Ok(version) = read::committed_value(db, key, ts);
+        version
     };
-    (from..=to).map(at).collect()
+    (from..=to).map(read_at).collect()
 }
 
 /// Collects a key's history in batches of `limit`, and checks that no batch changes what readers see.
-fn one_key(
+fn check_key_history(
     history: &[WriteKind],
     safe_points: &[u64],
     limit: usize,
-    by: Collect,
+    collect_fn: CollectFn,
 ) -> Result<(), TestCaseError> {
-    let mut db = Memory::default();
+    let mut db = MemoryStore::default();
     let key = Bytes::from("k");
     let end = history.len() as u64 + 2;
     for (kind, ts) in history.iter().zip(1u64..) {
         // Every second value is stored in the value table instead of inline.
-        let long = ts % 2 == 0 && *kind == WriteKind::Put;
+        let is_long = ts % 2 == 0 && *kind == WriteKind::Put;
         let text = Bytes::from(ts.to_string());
-        if long {
-            db.make(vec![Change::PutValue(key.clone(), ts, text.clone())]);
+        if is_long {
+            db.apply(vec![Change::PutValue(key.clone(), ts, text.clone())]);
         }
         let write = Write {
             kind: (*kind).into(),
             start_ts: ts,
-            inline: (*kind == WriteKind::Put && !long).then_some(text),
+            inline: (*kind == WriteKind::Put && !is_long).then_some(text),
             ..Write::default()
         };
-        db.make(vec![Change::PutWrite(key.clone(), ts, write)]);
+        db.apply(vec![Change::PutWrite(key.clone(), ts, write)]);
     }
-    let mut reached = 0;
+    let mut gc_ts = 0;
     for safe_point in safe_points {
-        reached = reached.max(*safe_point);
-        let mut survey = Survey::new(reached);
-        for ((_, at), write) in &db.writes {
-            survey.see(at.0, write.kind());
+        gc_ts = gc_ts.max(*safe_point);
+        let mut counter = GarbageCounter::new(gc_ts);
+        for ((_, record_ts), write) in &db.writes {
+            counter.add_record(record_ts.0, write.kind());
         }
-        let mut expected = survey.end_key();
+        let mut expected = counter.finish_key();
         // No further garbage appears before the predicted timestamp.
-        for between in reached + 1..survey.due().min(end) {
-            prop_assert_eq!(right(&db, &key, between, usize::MAX).records, expected);
+        for between in gc_ts + 1..counter.next_garbage_ts().min(end) {
+            prop_assert_eq!(collect_correctly(&db, &key, between, usize::MAX).records, expected);
         }
         loop {
-            let before = seen(&db, &key, reached, end);
-            let found = by(&db, &key, reached, limit);
-            prop_assert!(found.records <= limit.max(1));
-            db.make(found.changes);
-            prop_assert_eq!(before, seen(&db, &key, reached, end), "at {}", reached);
-            if found.records == 0 {
+            let before = read_all_timestamps(&db, &key, gc_ts, end);
+            let removals = collect_fn(&db, &key, gc_ts, limit);
+            prop_assert!(removals.records <= limit.max(1));
+            db.apply(removals.changes);
+            prop_assert_eq!(before, read_all_timestamps(&db, &key, gc_ts, end), "at {}", gc_ts);
+            if removals.records == 0 {
                 break;
             }
-            expected = expected.saturating_sub(found.records);
+            expected = expected.saturating_sub(removals.records);
         }
         prop_assert_eq!(expected, 0);
-        let old = db.writes.keys().filter(|(_, at)| at.0 <= reached).count();
-        prop_assert!(old <= 1, "{} old records are left", old);
+        let old_records = db.writes.keys().filter(|(_, record_ts)| record_ts.0 <= gc_ts).count();
+        prop_assert!(old_records <= 1, "{} old records are left", old_records);
         // No long value outlives its write record.
         for (_, start_ts) in db.values.keys() {
             prop_assert!(db.writes.values().any(|write| write.start_ts == *start_ts));
@@ -116,7 +116,7 @@ fn one_key(
     Ok(())
 }
 
-fn keys() -> impl Strategy<Value = (Vec<WriteKind>, Vec<u64>, usize)> {
+fn key_histories() -> impl Strategy<Value = (Vec<WriteKind>, Vec<u64>, usize)> {
     (
         proptest::collection::vec(record(), 0..24),
         proptest::collection::vec(0u64..26, 1..4),
@@ -126,27 +126,27 @@ fn keys() -> impl Strategy<Value = (Vec<WriteKind>, Vec<u64>, usize)> {
 
 /// Which of the collector's preconditions, if any, the test violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rules {
-    Kept,
+enum Violation {
+    Nothing,
     /// Locks from before the safe point are not resolved.
-    Unsettled,
+    LocksNotResolved,
     /// Transactions that started before the safe point are not rejected afterwards.
-    Unfenced,
+    OldTxnsNotRejected,
 }
 
 /// Runs one garbage collection round. Each account acts as its own region, and the bits of `pick` select the
 /// ones to skip.
-fn round(db: &mut Memory, running: &[Running], clock: u64, pick: usize, rules: Rules) {
+fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: usize, violation: Violation) {
     let mut safe_point = clock.saturating_sub(pick as u64 % 4);
-    if rules != Rules::Unsettled {
-        let old = db.locks.iter().filter(|(_, lock)| lock.start_ts <= safe_point);
-        let old: Vec<(Bytes, Lock)> = old.map(|(key, lock)| (key.clone(), lock.clone())).collect();
-        for (key, lock) in old {
+    if violation != Violation::LocksNotResolved {
+        let old_locks = db.locks.iter().filter(|(_, lock)| lock.start_ts <= safe_point);
+        let old_locks: Vec<(Bytes, Lock)> = old_locks.map(|(key, lock)| (key.clone(), lock.clone())).collect();
+        for (key, lock) in old_locks {
             let owner = running.iter().find(|txn| txn.start_ts == lock.start_ts);
-            if owner.is_some_and(|txn| !txn.over) {
+            if owner.is_some_and(|txn| !txn.is_finished) {
                 safe_point = safe_point.min(lock.start_ts - 1);
             } else if db.locks.get(&key) == Some(&lock) {
-                resolve_way(db, &lock.error(&key), clock);
+                resolve_blocking_lock(db, &lock.locked_error(&key), clock);
             }
         }
     }
@@ -155,11 +155,11 @@ fn round(db: &mut Memory, running: &[Running], clock: u64, pick: usize, rules: R
         if safe_point < db.collected.get(&key).copied().unwrap_or(0) {
             continue;
         }
-        let before = seen(db, &key, safe_point, clock + 1);
-        let found = right(db, &key, safe_point, usize::MAX);
-        db.make(found.changes);
-        assert_eq!(before, seen(db, &key, safe_point, clock + 1));
-        if rules != Rules::Unfenced {
+        let before = read_all_timestamps(db, &key, safe_point, clock + 1);
+        let removals = collect_correctly(db, &key, safe_point, usize::MAX);
+        db.apply(removals.changes);
+        assert_eq!(before, read_all_timestamps(db, &key, safe_point, clock + 1));
+        if violation != Violation::OldTxnsNotRejected {
             db.collected.insert(key, safe_point);
         }
     }
@@ -167,7 +167,7 @@ fn round(db: &mut Memory, running: &[Running], clock: u64, pick: usize, rules: R
 
 /// Simulates a client that resumes long after its prewrites: the primary's prewrite is delivered again, and
 /// the client commits.
-fn straggler(db: &mut Memory, txn: &Running, clock: &mut u64) {
+fn resume_stalled_client(db: &mut MemoryStore, txn: &Transfer, clock: &mut u64) {
     let from = account(txn.plan.from);
     let to = account(txn.plan.to);
     if txn.step != 2 || txn.plan.asynchronous {
@@ -184,37 +184,37 @@ fn straggler(db: &mut Memory, txn: &Running, clock: &mut u64) {
     }
 }
 
-fn transfers(plans: Vec<Plan>, order: &[usize], rules: Rules) -> Result<(), TestCaseError> {
-    let mut db = Memory::default();
+fn check_transfers(plans: Vec<TransferPlan>, order: &[usize], violation: Violation) -> Result<(), TestCaseError> {
+    let mut db = MemoryStore::default();
     let mut clock = 10;
     for number in 0..ACCOUNTS {
         db.prewrite(&account(number), "100", 1).unwrap();
         db.commit(&account(number), 1, 2).unwrap();
     }
-    let running = plans.into_iter().map(|plan| Running {
+    let running = plans.into_iter().map(|plan| Transfer {
         plan,
         start_ts: 0,
         commit_ts: 0,
         step: 0,
         balances: [0; 2],
-        over: false,
+        is_finished: false,
         acknowledged: false,
     });
-    let mut running: Vec<Running> = running.collect();
-    for (place, pick) in order.iter().enumerate() {
+    let mut running: Vec<Transfer> = running.collect();
+    for (index, pick) in order.iter().enumerate() {
         let count = running.len();
         let txn = &mut running[pick % count];
-        if txn.over {
-            straggler(&mut db, txn, &mut clock);
+        if txn.is_finished {
+            resume_stalled_client(&mut db, txn, &mut clock);
         } else {
             txn.advance(&mut db, &mut clock);
         }
-        if place % 4 == 3 {
+        if index % 4 == 3 {
             clock += 1;
-            round(&mut db, &running, clock, *pick, rules);
+            run_gc_round(&mut db, &running, clock, *pick, violation);
         }
         // Check the total only rarely, because reading resolves the locks that it meets.
-        if place % 17 == 16 {
+        if index % 17 == 16 {
             clock += 1;
             prop_assert_eq!(sum(&mut db, clock), TOTAL);
         }
@@ -226,19 +226,19 @@ fn transfers(plans: Vec<Plan>, order: &[usize], rules: Rules) -> Result<(), Test
     Ok(())
 }
 
-fn interleaved() -> impl Strategy<Value = (Vec<Plan>, Vec<usize>)> {
+fn interleaved_transfers() -> impl Strategy<Value = (Vec<TransferPlan>, Vec<usize>)> {
     (plans(), proptest::collection::vec(0usize..64, 1..80))
 }
 
 proptest! {
     #[test]
-    fn collection_does_not_change_reads(case in keys()) {
-        one_key(&case.0, &case.1, case.2, right)?;
+    fn collection_does_not_change_reads(case in key_histories()) {
+        check_key_history(&case.0, &case.1, case.2, collect_correctly)?;
     }
 
     #[test]
-    fn collection_preserves_the_total_balance(case in interleaved()) {
-        transfers(case.0, &case.1, Rules::Kept)?;
+    fn collection_preserves_the_total_balance(case in interleaved_transfers()) {
+        check_transfers(case.0, &case.1, Violation::Nothing)?;
     }
 }
 
@@ -253,18 +253,18 @@ fn runner() -> TestRunner {
 }
 
 #[test]
-fn planted_bugs_are_found() {
-    let bugs: [(&str, Collect); 3] = [
-        ("past the safe point", beyond),
-        ("deletion first", deletion_first),
-        ("visible version", keeps_none),
+fn injected_bugs_are_detected() {
+    let bugs: [(&str, CollectFn); 3] = [
+        ("past the safe point", collect_past_safe_point),
+        ("deletion first", collect_delete_first),
+        ("visible version", collect_visible_version),
     ];
     for (name, bug) in bugs {
-        let found = runner().run(&keys(), |case| one_key(&case.0, &case.1, case.2, bug));
-        assert!(found.is_err(), "`{name}` was not detected");
+        let result = runner().run(&key_histories(), |case| check_key_history(&case.0, &case.1, case.2, bug));
+        assert!(result.is_err(), "`{name}` was not detected");
     }
-    for rules in [Rules::Unsettled, Rules::Unfenced] {
-        let found = runner().run(&interleaved(), |case| transfers(case.0, &case.1, rules));
-        assert!(found.is_err(), "{rules:?} was not detected");
+    for violation in [Violation::LocksNotResolved, Violation::OldTxnsNotRejected] {
+        let result = runner().run(&interleaved_transfers(), |case| check_transfers(case.0, &case.1, violation));
+        assert!(result.is_err(), "{violation:?} was not detected");
     }
 }

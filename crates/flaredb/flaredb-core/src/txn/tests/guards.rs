@@ -5,8 +5,8 @@ use super::*;
 
 const KEY: &str = "k";
 
-fn with_lock(lock: Lock) -> Memory {
-    let mut db = Memory::default();
+fn with_lock(lock: Lock) -> MemoryStore {
+    let mut db = MemoryStore::default();
     db.locks.insert(
         KEY.into(),
         Lock {
@@ -19,7 +19,7 @@ fn with_lock(lock: Lock) -> Memory {
 
 #[test]
 fn a_request_changes_only_the_lock_of_its_own_transaction() {
-    type Request = fn(&Memory, u64) -> Vec<Change>;
+    type Request = fn(&MemoryStore, u64) -> Vec<Change>;
     let requests: [(&str, LockKind, Request); 9] = [
         ("commit", LockKind::Put, |db, ts| {
             commit(db, &[KEY.into()], ts, 50).unwrap().unwrap_or_default()
@@ -34,13 +34,13 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
             seal(db, &[KEY.into()], ts, 50).unwrap().unwrap_or_default().1
         }),
         ("heartbeat", LockKind::Put, |db, ts| {
-            heart_beat(db, &KEY.into(), ts, 50).unwrap().unwrap_or_default().1
+            heartbeat(db, &KEY.into(), ts, 50).unwrap().unwrap_or_default().1
         }),
         ("secondaries", LockKind::Put, |db, ts| {
             check_secondaries(db, &[KEY.into()], ts).unwrap().changes
         }),
         ("status", LockKind::Put, |db, ts| {
-            db.clone().check(KEY, ts, u64::MAX).unwrap().changes
+            db.clone().check_txn_status(KEY, ts, u64::MAX).unwrap().changes
         }),
         ("unlock", LockKind::Pessimistic, |db, ts| {
             pessimistic_rollback(db, &[KEY.into()], ts, 50).unwrap()
@@ -55,11 +55,11 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
             let mut db = with_lock(Lock {
                 kind: kind.into(),
                 start_ts: 10,
-                asking: true,
+                awaiting_seal: true,
                 ..Lock::default()
             });
             let before = db.locks.clone();
-            db.make(request(&db, start_ts));
+            db.apply(request(&db, start_ts));
             assert_eq!(
                 db.locks != before,
                 start_ts == 10,
@@ -70,12 +70,12 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
 }
 
 #[test]
-fn a_lock_ends_only_in_a_way_that_its_state_allows() {
-    let at = |ms| compose(ms, 0);
+fn lock_state_limits_commit_and_rollback() {
+    let ts = |ms| compose(ms, 0);
     let lock = Lock {
-        start_ts: at(10),
+        start_ts: ts(10),
         ttl_ms: 100,
-        min_commit_ts: at(20),
+        min_commit_ts: ts(20),
         ..Lock::default()
     };
     let sealed = Lock {
@@ -89,7 +89,7 @@ fn a_lock_ends_only_in_a_way_that_its_state_allows() {
 
     for (lock, commit_ms, commits) in [(&lock, 20, true), (&lock, 19, false), (&pessimistic, 20, false)] {
         assert_eq!(
-            with_lock(lock.clone()).commit(KEY, at(10), at(commit_ms)).is_ok(),
+            with_lock(lock.clone()).commit(KEY, ts(10), ts(commit_ms)).is_ok(),
             commits,
             "{lock:?} at {commit_ms}"
         );
@@ -97,26 +97,26 @@ fn a_lock_ends_only_in_a_way_that_its_state_allows() {
     for (lock, now_ms, is_rolled_back) in [(&lock, 111, true), (&lock, 110, false), (&sealed, 111, false)] {
         let mut db = with_lock(lock.clone());
         assert_eq!(
-            cleanup(&db, &KEY.into(), at(10), at(now_ms)).unwrap().is_ok(),
+            cleanup(&db, &KEY.into(), ts(10), ts(now_ms)).unwrap().is_ok(),
             is_rolled_back,
             "{lock:?} at {now_ms}"
         );
-        db.check(KEY, at(10), at(now_ms)).unwrap();
+        db.check_txn_status(KEY, ts(10), ts(now_ms)).unwrap();
         assert_eq!(db.locks.is_empty(), is_rolled_back, "{lock:?} at {now_ms}");
     }
     for (lock, is_pessimistic) in [(&lock, false), (&pessimistic, true)] {
         let mut db = with_lock(lock.clone());
         assert_eq!(
-            pessimistic_rollback(&db, &[KEY.into()], at(10), at(10))
+            pessimistic_rollback(&db, &[KEY.into()], ts(10), ts(10))
                 .unwrap()
                 .len(),
             usize::from(is_pessimistic)
         );
-        assert_eq!(db.claim(KEY, at(10), at(10)).is_ok(), is_pessimistic);
+        assert_eq!(db.lock_pessimistic(KEY, ts(10), ts(10)).is_ok(), is_pessimistic);
     }
 
     for (primary, is_primary) in [(KEY, true), ("other", false)] {
-        let mut db = Memory::default();
+        let mut db = MemoryStore::default();
         db.locks.insert(
             KEY.into(),
             Lock {
@@ -126,8 +126,8 @@ fn a_lock_ends_only_in_a_way_that_its_state_allows() {
         );
         let request = CheckStatus {
             primary: KEY.into(),
-            start_ts: at(10),
-            now_ts: at(999),
+            start_ts: ts(10),
+            now_ts: ts(999),
             verify_primary: true,
             ..CheckStatus::default()
         };
@@ -136,9 +136,9 @@ fn a_lock_ends_only_in_a_way_that_its_state_allows() {
 }
 
 #[test]
-fn a_rollback_and_a_commit_at_the_same_timestamp_both_last() {
+fn rollback_and_commit_at_the_same_timestamp_are_both_preserved() {
     for is_rollback_first in [true, false] {
-        let mut db = Memory::default();
+        let mut db = MemoryStore::default();
         db.prewrite(KEY, "kept", 10).unwrap();
         if is_rollback_first {
             db.rollback(KEY, 20).unwrap();
@@ -148,14 +148,14 @@ fn a_rollback_and_a_commit_at_the_same_timestamp_both_last() {
             db.rollback(KEY, 20).unwrap();
         }
         assert_eq!(db.get(KEY, 30), value("kept"));
-        assert!(db.claim(KEY, 20, 30).is_err(), "transaction 20 was rolled back");
-        db.claim(KEY, 21, 30).unwrap();
+        assert!(db.lock_pessimistic(KEY, 20, 30).is_err(), "transaction 20 was rolled back");
+        db.lock_pessimistic(KEY, 21, 30).unwrap();
     }
 }
 
 #[test]
 fn an_unsealed_or_pessimistic_secondary_does_not_count_as_committed() {
-    for (kind, asking, counts) in [
+    for (kind, awaiting_seal, counts_as_locked) in [
         (LockKind::Put, false, true),
         (LockKind::Put, true, false),
         (LockKind::Pessimistic, false, false),
@@ -163,31 +163,31 @@ fn an_unsealed_or_pessimistic_secondary_does_not_count_as_committed() {
         let db = with_lock(Lock {
             kind: kind.into(),
             start_ts: 10,
-            asking,
+            awaiting_seal,
             ..Lock::default()
         });
-        let found = check_secondaries(&db, &[KEY.into()], 10).unwrap();
-        assert_eq!(found.locks.len(), usize::from(counts), "{kind:?}, {asking}");
+        let status = check_secondaries(&db, &[KEY.into()], 10).unwrap();
+        assert_eq!(status.locks.len(), usize::from(counts_as_locked), "{kind:?}, {awaiting_seal}");
         let is_sealed = seal(&db, &[KEY.into()], 10, 20).unwrap().is_ok();
-        assert_eq!(is_sealed, asking, "{kind:?}, {asking}");
+        assert_eq!(is_sealed, awaiting_seal, "{kind:?}, {awaiting_seal}");
     }
 }
 
 #[test]
 fn a_secondary_that_was_found_missing_cannot_arrive_later() {
-    let mut db = Memory::default();
-    let found = check_secondaries(&db, &[KEY.into()], 10).unwrap();
-    db.make(found.changes);
+    let mut db = MemoryStore::default();
+    let status = check_secondaries(&db, &[KEY.into()], 10).unwrap();
+    db.apply(status.changes);
     db.prewrite(KEY, "late", 10).unwrap_err();
     db.prewrite(KEY, "other", 11).unwrap();
 }
 
 #[test]
-fn a_transaction_without_a_trace_is_rolled_back_only_on_request() {
+fn unknown_transaction_is_rolled_back_only_on_request() {
     for (roll_back_absent, for_pessimistic, expected) in [
         (false, false, None),
-        (true, true, Some(Action::AbsentLeft)),
-        (true, false, Some(Action::AbsentRolledBack)),
+        (true, true, Some(StatusAction::AbsentUnchanged)),
+        (true, false, Some(StatusAction::AbsentRolledBack)),
     ] {
         let request = CheckStatus {
             primary: KEY.into(),
@@ -196,7 +196,7 @@ fn a_transaction_without_a_trace_is_rolled_back_only_on_request() {
             for_pessimistic,
             ..CheckStatus::default()
         };
-        let status = check_status(&Memory::default(), &request).unwrap();
+        let status = check_status(&MemoryStore::default(), &request).unwrap();
         assert_eq!(status.ok().map(|status| status.action), expected);
     }
 }
@@ -204,8 +204,8 @@ fn a_transaction_without_a_trace_is_rolled_back_only_on_request() {
 #[test]
 fn an_expired_prewrite_is_rolled_back_whatever_lock_the_caller_met() {
     for (kind, expected) in [
-        (LockKind::Put, Action::ExpiredRolledBack),
-        (LockKind::Pessimistic, Action::ExpiredClaimGone),
+        (LockKind::Put, StatusAction::ExpiredRolledBack),
+        (LockKind::Pessimistic, StatusAction::ExpiredPessimisticLockRemoved),
     ] {
         let db = with_lock(Lock {
             kind: kind.into(),
@@ -238,21 +238,21 @@ fn a_transaction_commits_after_every_reader_that_passed_its_lock() {
             ..CheckStatus::default()
         };
         let status = check_status(&db, &request).unwrap().unwrap();
-        assert_eq!(status.action, Action::Pushed);
-        db.make(status.changes);
+        assert_eq!(status.action, StatusAction::MinCommitTsPushed);
+        db.apply(status.changes);
         db.commit(KEY, 10, caller_start_ts).unwrap_err();
         db.commit(KEY, 10, caller_start_ts + 1).unwrap();
     }
 }
 
 #[test]
-fn a_newer_rollback_hides_no_conflict() {
-    let mut db = Memory::default();
+fn newer_rollback_record_does_not_mask_a_conflict() {
+    let mut db = MemoryStore::default();
     db.prewrite(KEY, "first", 10).unwrap();
     db.commit(KEY, 10, 20).unwrap();
     db.rollback(KEY, 50).unwrap();
     for (ts, may_write, may_lock) in [(19, false, false), (20, false, true), (21, true, true)] {
         assert_eq!(db.clone().prewrite(KEY, "second", ts).is_ok(), may_write, "{ts}");
-        assert_eq!(db.clone().claim(KEY, 15, ts).is_ok(), may_lock, "{ts}");
+        assert_eq!(db.clone().lock_pessimistic(KEY, 15, ts).is_ok(), may_lock, "{ts}");
     }
 }

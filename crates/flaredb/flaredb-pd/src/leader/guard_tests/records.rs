@@ -12,7 +12,7 @@ const SHOP: KeyspaceId = KeyspaceId(50);
 const TENANT: &str = "tenant/acme";
 const CLUSTER_ID: u64 = 7;
 
-fn shop() -> DatabaseRecord {
+fn shop_record() -> DatabaseRecord {
     DatabaseRecord {
         id: SHOP.0,
         name: "shop".to_owned(),
@@ -22,59 +22,59 @@ fn shop() -> DatabaseRecord {
     }
 }
 
-fn certificate(generation: u64) -> String {
+fn shop_client_identity(generation: u64) -> String {
     gateway::client_identity(None, "shop", generation)
 }
 
 /// Whether the identity may access any database. Also asserts that the placement driver and the rules for the
 /// stores agree on this.
-fn is_admitted(owner: &Owner, identity: &str) -> bool {
+fn is_admitted(owner: &StateOwner, identity: &str) -> bool {
     let cluster = owner.term.cluster();
     let rules = cluster.rules().databases;
     let is_in_rules = rules
         .iter()
         .flat_map(|rule| &rule.identities)
         .any(|known| known == identity);
-    assert_eq!(cluster.readers.contains_key(identity), is_in_rules, "{identity}");
+    assert_eq!(cluster.access_index.contains_key(identity), is_in_rules, "{identity}");
     is_in_rules
 }
 
-fn record_of(owner: &Owner, id: KeyspaceId) -> DatabaseRecord {
+fn record_of(owner: &StateOwner, id: KeyspaceId) -> DatabaseRecord {
     owner.term.cluster().databases[&id].clone()
 }
 
-fn reset(owner: &Owner) {
+fn reset(owner: &StateOwner) {
     *owner.term.cluster() = Cluster::default();
     set_stores(owner, &[1, 2, 3, 4], &[]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_outdated_or_unreadable_record_grants_access_or_frees_data() {
+async fn outdated_or_unreadable_records_never_grant_access_or_release_data() {
     let chainfire = Chainfire::start().await;
     let client = chainfire.client("operator/root");
-    let mut owner = lead(&chainfire).await;
+    let mut owner = become_leader(&chainfire).await;
     an_unreadable_record_ends_the_term(&owner, &client).await;
 
     // There is no restore record, so the leader must assume that the other records come from a backup.
-    let mut kept = owner.keep.load().await.unwrap();
-    kept.cluster.record.id = CLUSTER_ID;
-    restore::begin_term(&client, &owner.keep, &mut kept, now_ms())
+    let mut loaded = owner.storage.load().await.unwrap();
+    loaded.cluster.record.id = CLUSTER_ID;
+    restore::begin_term(&client, &owner.storage, &mut loaded, now_ms())
         .await
         .unwrap();
-    *owner.term.cluster() = kept.cluster;
+    *owner.term.cluster() = loaded.cluster;
     set_stores(&owner, &[1, 2, 3, 4], &[]);
     only_a_store_of_this_cluster_is_readmitted(&mut owner).await;
     only_the_newest_rules_correct_a_database(&mut owner).await;
 
-    a_move_to_another_project_ends_credentials_for_good(&mut owner).await;
+    moving_to_another_project_revokes_credentials_permanently(&mut owner).await;
     revocation_and_deletion_end_all_access(&mut owner).await;
     an_orphan_is_adopted_without_its_credentials(&mut owner).await;
-    a_tenant_moves_and_sees_only_its_own_safe_point(&owner).await;
+    a_tenant_advances_and_sees_only_its_own_safe_point(&owner).await;
     nothing_is_collected_while_a_store_runs_an_older_release(&owner).await;
     nothing_is_erased_before_every_store_has_the_rules(&mut owner);
 }
 
-async fn an_unreadable_record_ends_the_term(owner: &Owner, client: &Client) {
+async fn an_unreadable_record_ends_the_term(owner: &StateOwner, client: &Client) {
     // This is neither a number nor a protobuf message.
     let garbage = "\u{7}";
     for key in [
@@ -90,7 +90,7 @@ async fn an_unreadable_record_ends_the_term(owner: &Owner, client: &Client) {
     ] {
         client.put(key, garbage).await.unwrap();
         assert!(
-            matches!(owner.keep.load().await, Err(KeepError::Damaged(_))),
+            matches!(owner.storage.load().await, Err(TermError::Corrupt(_))),
             "{key}"
         );
         client.txn(Txn::new().then([Op::delete(key)])).await.unwrap();
@@ -99,15 +99,15 @@ async fn an_unreadable_record_ends_the_term(owner: &Owner, client: &Client) {
     let version_2 = "\u{8}\u{2}";
     for value in [garbage, version_2] {
         client.put(restore::RESTORE_KEY, value).await.unwrap();
-        let mut kept = owner.keep.load().await.unwrap();
-        let begun = restore::begin_term(client, &owner.keep, &mut kept, now_ms()).await;
-        assert!(matches!(begun, Err(KeepError::Damaged(_))), "{value:?}");
+        let mut loaded = owner.storage.load().await.unwrap();
+        let result = restore::begin_term(client, &owner.storage, &mut loaded, now_ms()).await;
+        assert!(matches!(result, Err(TermError::Corrupt(_))), "{value:?}");
     }
     let delete = Txn::new().then([Op::delete(restore::RESTORE_KEY)]);
     client.txn(delete).await.unwrap();
 }
 
-fn report_of(store: u64, disk: u64) -> ReconcileRequest {
+fn reconcile_request(store: u64, disk: u64) -> ReconcileRequest {
     ReconcileRequest {
         cluster: CLUSTER_ID,
         store: Some(JoinRequest {
@@ -120,7 +120,7 @@ fn report_of(store: u64, disk: u64) -> ReconcileRequest {
     }
 }
 
-async fn only_a_store_of_this_cluster_is_readmitted(owner: &mut Owner) {
+async fn only_a_store_of_this_cluster_is_readmitted(owner: &mut StateOwner) {
     owner.remove_store(4).await.unwrap();
     for (cluster, store, disk, is_accepted) in [
         (CLUSTER_ID, 1, 9, false),
@@ -132,7 +132,7 @@ async fn only_a_store_of_this_cluster_is_readmitted(owner: &mut Owner) {
     ] {
         let request = ReconcileRequest {
             cluster,
-            ..report_of(store, disk)
+            ..reconcile_request(store, disk)
         };
         let reply = owner.reconcile(request).await.unwrap();
         assert_eq!(
@@ -143,11 +143,11 @@ async fn only_a_store_of_this_cluster_is_readmitted(owner: &mut Owner) {
     }
 }
 
-async fn only_the_newest_rules_correct_a_database(owner: &mut Owner) {
-    let lost_cluster = owner.term.cluster().restore.chainfire ^ 1;
+async fn only_the_newest_rules_correct_a_database(owner: &mut StateOwner) {
+    let lost_cluster = owner.term.cluster().restore.chainfire_cluster_id ^ 1;
     let from_backup = DatabaseRecord {
-        changed_in: lost_cluster,
-        ..shop()
+        changed_in_cluster: lost_cluster,
+        ..shop_record()
     };
     owner.write_database(from_backup).await.unwrap();
     // Store 3 has older rules than store 2, and only the first report of each store is used.
@@ -155,7 +155,7 @@ async fn only_the_newest_rules_correct_a_database(owner: &mut Owner) {
         let rule = Rule {
             keyspace: SHOP.0,
             name: "shop".to_owned(),
-            identities: vec![certificate(generation), gateway::IDENTITY.to_owned()],
+            identities: vec![shop_client_identity(generation), gateway::IDENTITY.to_owned()],
             ..Rule::default()
         };
         let request = ReconcileRequest {
@@ -163,26 +163,26 @@ async fn only_the_newest_rules_correct_a_database(owner: &mut Owner) {
                 revision,
                 databases: vec![rule],
             }),
-            ..report_of(store, store)
+            ..reconcile_request(store, store)
         };
         owner.reconcile(request).await.unwrap().unwrap();
         assert!(
-            is_admitted(owner, &certificate(2)),
+            is_admitted(owner, &shop_client_identity(2)),
             "store {store}, revision {revision}"
         );
     }
 
     let unknown = KeyspaceId(60);
     for (id, is_orphan) in [(SHOP, false), (unknown, true)] {
-        owner.note_keyspace(id).await.unwrap();
+        owner.record_if_orphan(id).await.unwrap();
         assert_eq!(record_of(owner, id).orphan, is_orphan);
     }
     assert_eq!(record_of(owner, unknown).stage(), Stage::Gone);
-    owner.note_keyspace(KEYSPACE).await.unwrap();
+    owner.record_if_orphan(KEYSPACE).await.unwrap();
     assert!(!owner.term.cluster().databases.contains_key(&KEYSPACE));
 }
 
-async fn a_move_to_another_project_ends_credentials_for_good(owner: &mut Owner) {
+async fn moving_to_another_project_revokes_credentials_permanently(owner: &mut StateOwner) {
     let first = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
     let second = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e";
     let move_to = |project: Option<&str>| ChangeRequest {
@@ -194,7 +194,7 @@ async fn a_move_to_another_project_ends_credentials_for_good(owner: &mut Owner) 
         ..ChangeRequest::default()
     };
     reset(owner);
-    owner.write_database(shop()).await.unwrap();
+    owner.write_database(shop_record()).await.unwrap();
     owner
         .change_database(move_to(Some("web")))
         .await
@@ -205,7 +205,7 @@ async fn a_move_to_another_project_ends_credentials_for_good(owner: &mut Owner) 
         .await
         .unwrap()
         .unwrap();
-    let issued = gateway::client_identity(Some(first), "shop", record_of(owner, SHOP).generation);
+    let issued_identity = gateway::client_identity(Some(first), "shop", record_of(owner, SHOP).generation);
     for (project, is_valid) in [
         (None, true),
         (Some(first), true),
@@ -213,32 +213,32 @@ async fn a_move_to_another_project_ends_credentials_for_good(owner: &mut Owner) 
         (Some(first), false),
     ] {
         owner.change_database(move_to(project)).await.unwrap().unwrap();
-        assert_eq!(is_admitted(owner, &issued), is_valid, "{project:?}");
+        assert_eq!(is_admitted(owner, &issued_identity), is_valid, "{project:?}");
     }
 }
 
-async fn revocation_and_deletion_end_all_access(owner: &mut Owner) {
+async fn revocation_and_deletion_end_all_access(owner: &mut StateOwner) {
     let change = |revoke_credentials| ChangeRequest {
         name: "shop".to_owned(),
         revoke_credentials,
         ..ChangeRequest::default()
     };
     reset(owner);
-    owner.write_database(shop()).await.unwrap();
+    owner.write_database(shop_record()).await.unwrap();
     for is_revoked in [false, true] {
         owner.change_database(change(is_revoked)).await.unwrap().unwrap();
         assert_eq!(is_admitted(owner, TENANT), !is_revoked);
-        assert_eq!(is_admitted(owner, &certificate(1)), !is_revoked);
+        assert_eq!(is_admitted(owner, &shop_client_identity(1)), !is_revoked);
     }
 
     // Add deleted databases of the same name, with IDs just below and above the live one.
     for id in [SHOP.0 - 1, SHOP.0 + 1] {
-        let namesake = DatabaseRecord {
+        let same_name = DatabaseRecord {
             id,
             stage: Stage::Deleting.into(),
-            ..shop()
+            ..shop_record()
         };
-        owner.write_database(namesake).await.unwrap();
+        owner.write_database(same_name).await.unwrap();
     }
     assert!(!is_admitted(owner, TENANT));
     assert!(is_admitted(owner, gateway::IDENTITY));
@@ -248,7 +248,7 @@ async fn revocation_and_deletion_end_all_access(owner: &mut Owner) {
     assert_eq!(owner.term.cluster().keyspaces().len(), BUILT_IN.len());
 }
 
-async fn an_orphan_is_adopted_without_its_credentials(owner: &mut Owner) {
+async fn an_orphan_is_adopted_without_its_credentials(owner: &mut StateOwner) {
     let adoption = |id: KeyspaceId, name: &str| AdoptOrphanRequest {
         keyspace: id.0,
         name: name.to_owned(),
@@ -258,7 +258,7 @@ async fn an_orphan_is_adopted_without_its_credentials(owner: &mut Owner) {
     let orphan = DatabaseRecord {
         stage: Stage::Gone.into(),
         orphan: true,
-        ..shop()
+        ..shop_record()
     };
     owner.write_database(orphan).await.unwrap();
     assert!(!is_admitted(owner, TENANT));
@@ -272,7 +272,7 @@ async fn an_orphan_is_adopted_without_its_credentials(owner: &mut Owner) {
     owner.adopt_orphan(adoption(SHOP, "shop")).await.unwrap().unwrap();
     assert!(is_admitted(owner, gateway::IDENTITY));
     assert!(!is_admitted(owner, TENANT));
-    assert!(!is_admitted(owner, &certificate(1)));
+    assert!(!is_admitted(owner, &shop_client_identity(1)));
     owner
         .adopt_orphan(adoption(SHOP, "other"))
         .await
@@ -280,37 +280,37 @@ async fn an_orphan_is_adopted_without_its_credentials(owner: &mut Owner) {
         .unwrap_err();
 }
 
-async fn a_tenant_moves_and_sees_only_its_own_safe_point(owner: &Owner) {
-    let wish = |id: KeyspaceId, ts: u64| Wish {
-        of: Some(vec![id]),
+async fn a_tenant_advances_and_sees_only_its_own_safe_point(owner: &StateOwner) {
+    let gc_request = |id: KeyspaceId, ts: u64| SafePointRequest {
+        keyspaces: Some(vec![id]),
         ts,
         now: 100,
     };
-    let service = |name: &'static str, ttl_s: i64| BarrierWish {
+    let service = |name: &'static str, ttl_s: i64| BarrierRequest {
         service: name.into(),
         ttl_s,
     };
     reset(owner);
     owner
-        .barrier(wish(KEYSPACE, 20), service("backup", 600))
+        .update_barrier(gc_request(KEYSPACE, 20), service("backup", 600))
         .await
         .unwrap()
         .unwrap();
     owner
-        .barrier(wish(KEYSPACE, 30), service("report", 600))
+        .update_barrier(gc_request(KEYSPACE, 30), service("report", 600))
         .await
         .unwrap()
         .unwrap();
 
     // Another tenant removes a barrier with the same name and advances its own safe point.
     owner
-        .barrier(wish(SHOP, 20), service("backup", 0))
+        .update_barrier(gc_request(SHOP, 20), service("backup", 0))
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(owner.gc(wish(SHOP, 50)).await.unwrap().unwrap(), 50);
+    assert_eq!(owner.update_safe_point(gc_request(SHOP, 50)).await.unwrap().unwrap(), 50);
     assert_eq!(owner.term.cluster().safe_point(KEYSPACE), 0);
-    assert_eq!(owner.gc(wish(KEYSPACE, 50)).await.unwrap().unwrap(), 20);
+    assert_eq!(owner.update_safe_point(gc_request(KEYSPACE, 50)).await.unwrap().unwrap(), 20);
 
     let cluster = owner.term.cluster();
     for (access, visible) in [
@@ -326,12 +326,12 @@ async fn a_tenant_moves_and_sees_only_its_own_safe_point(owner: &Owner) {
     }
 }
 
-async fn nothing_is_collected_while_a_store_runs_an_older_release(owner: &Owner) {
+async fn nothing_is_collected_while_a_store_runs_an_older_release(owner: &StateOwner) {
     // Store 4 is silent, but it may come back.
     set_stores(owner, &[1, 2, 3], &[]);
     for (oldest_level, expected) in [(0, 0), (1, 5)] {
         for (id, store) in &mut owner.term.cluster().stores {
-            store.level = if *id == 4 { oldest_level } else { 1 };
+            store.feature_level = if *id == 4 { oldest_level } else { 1 };
         }
         let transactional = Settled {
             region: 103,
@@ -346,14 +346,14 @@ async fn nothing_is_collected_while_a_store_runs_an_older_release(owner: &Owner)
     }
 }
 
-fn nothing_is_erased_before_every_store_has_the_rules(owner: &mut Owner) {
+fn nothing_is_erased_before_every_store_has_the_rules(owner: &mut StateOwner) {
     reset(owner);
     owner.term.cluster().rules_revision = 1;
     for id in 1..=4 {
-        assert!(!owner.term.all_know());
-        owner.term.cluster().stores.get_mut(&id).unwrap().rules = 1;
+        assert!(!owner.term.all_stores_have_current_rules());
+        owner.term.cluster().stores.get_mut(&id).unwrap().rules_revision = 1;
     }
-    assert!(owner.term.all_know());
+    assert!(owner.term.all_stores_have_current_rules());
     restart_term(owner);
-    assert!(!owner.term.all_know());
+    assert!(!owner.term.all_stores_have_current_rules());
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::members::Member;
 use crate::placement::PlacementService;
 
-const ALL: &[u64] = &[1, 2, 3, 4];
+const ALL_STORES: &[u64] = &[1, 2, 3, 4];
 
 /// What a request did to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,29 +20,29 @@ enum Outcome {
 
 /// Resets the cluster to regions 100 to 104, replicated on `voters`. Stores that are not `running` have been
 /// silent for a minute.
-fn reset(owner: &mut Owner, voters: &[u64], running: &[u64]) {
-    Arc::get_mut(&mut owner.term).unwrap().began = Instant::now() - Duration::from_secs(60);
+fn reset(owner: &mut StateOwner, voters: &[u64], running: &[u64]) {
+    Arc::get_mut(&mut owner.term).unwrap().started_at = Instant::now() - Duration::from_secs(60);
     *owner.term.cluster() = Cluster::default();
     set_stores(owner, running, &[]);
     let mut cluster = owner.term.cluster();
     cluster.record.bootstrapped = true;
-    for region in layout(&[KEYSPACE], voters, 100) {
+    for region in initial_layout(&[KEYSPACE], voters, 100) {
         cluster.regions.load(region);
     }
 }
 
-fn edit_store(owner: &Owner, id: u64, edit: impl FnOnce(&mut Store)) {
+fn edit_store(owner: &StateOwner, id: u64, edit: impl FnOnce(&mut Store)) {
     edit(owner.term.cluster().stores.get_mut(&id).unwrap());
 }
 
-fn edit_region(owner: &Owner, id: u64, edit: impl FnOnce(&mut Region)) {
+fn edit_region(owner: &StateOwner, id: u64, edit: impl FnOnce(&mut Region)) {
     let mut cluster = owner.term.cluster();
     let mut region = cluster.regions.get(id).unwrap().region.clone();
     edit(&mut region);
     cluster.regions.load(region);
 }
 
-fn state_of(owner: &Owner, id: u64) -> Outcome {
+fn state_of(owner: &StateOwner, id: u64) -> Outcome {
     let cluster = owner.term.cluster();
     match cluster.stores.get(&id) {
         None => Outcome::Removed,
@@ -51,7 +51,7 @@ fn state_of(owner: &Owner, id: u64) -> Outcome {
     }
 }
 
-fn removal_of(id: u64) -> RetireRequest {
+fn removal_request(id: u64) -> RetireRequest {
     RetireRequest {
         node: format!("n{id}"),
         address: String::new(),
@@ -59,11 +59,11 @@ fn removal_of(id: u64) -> RetireRequest {
     }
 }
 
-async fn retire(owner: &mut Owner, id: u64, request: RetireRequest) -> Outcome {
+async fn retire(owner: &mut StateOwner, id: u64, request: RetireRequest) -> Outcome {
     let reply = owner.retire(request).await.unwrap();
     let state = state_of(owner, id);
-    let is_remembered = !owner.term.cluster().record.retired.is_empty();
-    assert_eq!(is_remembered, state == Outcome::Removed, "{reply:?}");
+    let is_recorded_as_retired = !owner.term.cluster().record.retired.is_empty();
+    assert_eq!(is_recorded_as_retired, state == Outcome::Removed, "{reply:?}");
     if reply.is_ok() {
         return state;
     }
@@ -71,7 +71,7 @@ async fn retire(owner: &mut Owner, id: u64, request: RetireRequest) -> Outcome {
     Outcome::Refused
 }
 
-async fn drain(owner: &mut Owner, name: &str) -> Result<ChangeStoreReply, Status> {
+async fn drain(owner: &mut StateOwner, name: &str) -> Result<ChangeStoreReply, Status> {
     let request = ChangeStoreRequest {
         store: name.to_owned(),
         change: StoreChange::Drain.into(),
@@ -80,61 +80,61 @@ async fn drain(owner: &mut Owner, name: &str) -> Result<ChangeStoreReply, Status
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_leaves_only_when_all_of_its_data_is_known_to_be_elsewhere() {
+async fn a_store_leaves_only_when_other_stores_have_all_its_data() {
     let chainfire = Chainfire::start().await;
-    let mut owner = lead(&chainfire).await;
-    unreported_regions_hold_back_a_removal(&mut owner).await;
+    let mut owner = become_leader(&chainfire).await;
+    unreported_regions_delay_a_removal(&mut owner).await;
     only_a_lost_store_is_removed_despite_unreported_regions(&mut owner).await;
     only_the_named_machine_is_removed(&mut owner).await;
-    a_removal_gives_up_no_write(&mut owner).await;
+    a_removal_loses_no_write(&mut owner).await;
     a_removal_waits_for_stores_that_may_come_back(&mut owner).await;
     a_drain_needs_other_stores_and_an_unambiguous_name(&mut owner).await;
-    a_recovery_spares_regions_with_a_quorum(&mut owner).await;
-    a_store_that_joins_again_gets_no_used_region_empty(&mut owner).await;
+    a_recovery_skips_regions_with_a_quorum(&mut owner).await;
+    a_rejoining_store_is_given_only_unchanged_initial_regions(&mut owner).await;
     only_current_reports_of_known_stores_are_stored(&mut owner).await;
     a_removed_leader_resigns_if_it_has_a_successor(&owner, chainfire.client("operator/root")).await;
 }
 
-async fn unreported_regions_hold_back_a_removal(owner: &mut Owner) {
+async fn unreported_regions_delay_a_removal(owner: &mut StateOwner) {
     for (unreported, expected) in [
         (Some(100), Outcome::Draining),
         (Some(102), Outcome::Draining),
         (Some(104), Outcome::Draining),
         (None, Outcome::Removed),
     ] {
-        reset(owner, &[1, 2, 3], ALL);
+        reset(owner, &[1, 2, 3], ALL_STORES);
         let mut map = RegionMap::default();
-        for region in layout(&[KEYSPACE], &[1, 2, 3], 100) {
+        for region in initial_layout(&[KEYSPACE], &[1, 2, 3], 100) {
             if Some(region.id) != unreported {
                 map.load(region);
             }
         }
         owner.term.cluster().regions = map;
-        let reply = owner.retire(removal_of(4)).await.unwrap().unwrap();
+        let reply = owner.retire(removal_request(4)).await.unwrap().unwrap();
         assert_eq!(reply.regions, u32::from(unreported.is_some()));
         assert_eq!(state_of(owner, 4), expected, "{unreported:?}");
     }
 
-    reset(owner, &[1, 2, 3], ALL);
+    reset(owner, &[1, 2, 3], ALL_STORES);
     edit_region(owner, 100, |region| {
         region.replicas.push(Replica {
             store: 4,
             learner: true,
         });
     });
-    assert_eq!(retire(owner, 4, removal_of(4)).await, Outcome::Draining);
+    assert_eq!(retire(owner, 4, removal_request(4)).await, Outcome::Draining);
 }
 
-async fn only_a_lost_store_is_removed_despite_unreported_regions(owner: &mut Owner) {
+async fn only_a_lost_store_is_removed_despite_unreported_regions(owner: &mut StateOwner) {
     for (unreported, running, expected) in [
-        (Some(102), ALL, Outcome::Draining),
+        (Some(102), ALL_STORES, Outcome::Draining),
         (Some(102), &[1, 2, 3][..], Outcome::Removed),
-        (None, ALL, Outcome::Removed),
+        (None, ALL_STORES, Outcome::Removed),
     ] {
         reset(owner, &[1, 2, 3], running);
         edit_store(owner, 4, |store| store.record.draining = true);
         let mut map = RegionMap::default();
-        for region in layout(&[KEYSPACE], &[1, 2, 3], 100) {
+        for region in initial_layout(&[KEYSPACE], &[1, 2, 3], 100) {
             if Some(region.id) != unreported {
                 map.load(region);
             }
@@ -154,14 +154,14 @@ async fn only_a_lost_store_is_removed_despite_unreported_regions(owner: &mut Own
     }
 }
 
-async fn only_the_named_machine_is_removed(owner: &mut Owner) {
+async fn only_the_named_machine_is_removed(owner: &mut StateOwner) {
     for (node, address, remove, expected) in [
         ("n4", "", false, Outcome::Draining),
         ("n", "192.0.2.5", true, Outcome::Unchanged),
         ("4", "", true, Outcome::Unchanged),
         ("other", "192.0.2.4", true, Outcome::Removed),
     ] {
-        reset(owner, &[1, 2, 3], ALL);
+        reset(owner, &[1, 2, 3], ALL_STORES);
         edit_store(owner, 4, |store| store.record.address = "192.0.2.4:1".to_owned());
         let request = RetireRequest {
             node: node.to_owned(),
@@ -172,9 +172,9 @@ async fn only_the_named_machine_is_removed(owner: &mut Owner) {
     }
 }
 
-async fn a_removal_gives_up_no_write(owner: &mut Owner) {
+async fn a_removal_loses_no_write(owner: &mut StateOwner) {
     for (voters, running, expected) in [
-        (&[1, 2, 3][..], ALL, Outcome::Draining),
+        (&[1, 2, 3][..], ALL_STORES, Outcome::Draining),
         (&[1, 2, 3], &[2, 3, 4], Outcome::Draining),
         (&[1, 2, 3], &[1, 2, 3], Outcome::Refused),
         // The only survivor of three voters may have missed writes. The survivor of two voters has all of
@@ -186,7 +186,7 @@ async fn a_removal_gives_up_no_write(owner: &mut Owner) {
         (&[1], &[2, 3, 4], Outcome::Refused),
     ] {
         reset(owner, voters, running);
-        let outcome = retire(owner, 1, removal_of(1)).await;
+        let outcome = retire(owner, 1, removal_request(1)).await;
         assert_eq!(outcome, expected, "voters {voters:?}, running {running:?}");
     }
 
@@ -194,10 +194,10 @@ async fn a_removal_gives_up_no_write(owner: &mut Owner) {
     // copy.
     reset(owner, &[1, 2], &[2, 3, 4]);
     edit_region(owner, 102, |region| region.replicas[1].learner = true);
-    assert_eq!(retire(owner, 1, removal_of(1)).await, Outcome::Refused);
+    assert_eq!(retire(owner, 1, removal_request(1)).await, Outcome::Refused);
 }
 
-async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut Owner) {
+async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut StateOwner) {
     for (voters, running, restarting) in [
         (&[1, 2][..], &[2, 3, 4][..], 1),
         (&[1, 2], &[2, 3], 1),
@@ -205,9 +205,9 @@ async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut Owner) {
     ] {
         reset(owner, voters, running);
         edit_store(owner, restarting, |store| {
-            store.heard = Some(Instant::now() - SILENT)
+            store.last_heartbeat = Some(Instant::now() - HEARTBEAT_TIMEOUT)
         });
-        let outcome = retire(owner, 1, removal_of(1)).await;
+        let outcome = retire(owner, 1, removal_request(1)).await;
         assert_eq!(
             outcome,
             Outcome::Unchanged,
@@ -217,23 +217,23 @@ async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut Owner) {
 
     reset(owner, &[1, 2, 3], &[2, 3, 4]);
     restart_term(owner);
-    assert_eq!(retire(owner, 1, removal_of(1)).await, Outcome::Unchanged);
+    assert_eq!(retire(owner, 1, removal_request(1)).await, Outcome::Unchanged);
 }
 
-async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut Owner) {
-    reset(owner, &[1, 2, 3], ALL);
+async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut StateOwner) {
+    reset(owner, &[1, 2, 3], ALL_STORES);
     edit_store(owner, 4, |store| store.record.draining = true);
     drain(owner, "1").await.unwrap_err();
 
-    reset(owner, &[1, 2, 3], ALL);
+    reset(owner, &[1, 2, 3], ALL_STORES);
     edit_store(owner, 4, |store| store.stopping = true);
     drain(owner, "1").await.unwrap_err();
 
     let name = "flaredb-1-n1";
-    reset(owner, &[1, 2, 3], ALL);
+    reset(owner, &[1, 2, 3], ALL_STORES);
     edit_store(owner, 4, |store| store.record.name = name.to_owned());
     drain(owner, name).await.unwrap_err();
-    edit_store(owner, 1, |store| store.heard = None);
+    edit_store(owner, 1, |store| store.last_heartbeat = None);
     // A retired store with the same name does not hide the current ones.
     owner.term.cluster().record.retired = vec![name.to_owned()];
     drain(owner, name).await.unwrap();
@@ -241,7 +241,7 @@ async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut Owner) {
     assert_eq!(state_of(owner, 4), Outcome::Unchanged);
 }
 
-async fn a_recovery_spares_regions_with_a_quorum(owner: &mut Owner) {
+async fn a_recovery_skips_regions_with_a_quorum(owner: &mut StateOwner) {
     reset(owner, &[1, 2, 3], &[2, 3, 4]);
     restart_term(owner);
     let request = RecoverRegionsRequest::default();
@@ -260,8 +260,8 @@ async fn a_recovery_spares_regions_with_a_quorum(owner: &mut Owner) {
     assert_eq!(replacement.replicas[0].store, 2, "the survivor has the data");
 }
 
-async fn a_store_that_joins_again_gets_no_used_region_empty(owner: &mut Owner) {
-    reset(owner, &[1, 2, 3], ALL);
+async fn a_rejoining_store_is_given_only_unchanged_initial_regions(owner: &mut StateOwner) {
+    reset(owner, &[1, 2, 3], ALL_STORES);
     edit_store(owner, 1, |store| store.record.draining = true);
     edit_region(owner, 100, |region| region.epoch.version = 2);
     edit_region(owner, 101, |region| region.epoch.conf_ver = 2);
@@ -292,13 +292,13 @@ async fn a_store_that_joins_again_gets_no_used_region_empty(owner: &mut Owner) {
     };
     owner.alloc(4).await.unwrap().unwrap();
     let reply = owner.join(replaced).await.unwrap().unwrap();
-    assert!(!ALL.contains(&reply.store));
+    assert!(!ALL_STORES.contains(&reply.store));
     assert!(reply.regions.is_empty());
 }
 
-async fn only_current_reports_of_known_stores_are_stored(owner: &mut Owner) {
+async fn only_current_reports_of_known_stores_are_stored(owner: &mut StateOwner) {
     for (store, version, is_stored) in [(9, 3, false), (1, 1, false), (1, 3, true)] {
-        reset(owner, &[1, 2, 3], ALL);
+        reset(owner, &[1, 2, 3], ALL_STORES);
         edit_region(owner, 103, |region| region.epoch.version = 2);
         let mut region = owner.term.cluster().regions.get(103).unwrap().region.clone();
         region.epoch.version = version;
@@ -312,7 +312,7 @@ async fn only_current_reports_of_known_stores_are_stored(owner: &mut Owner) {
             ..HeartbeatRequest::default()
         };
         assert_eq!(owner.heartbeat(request).await.unwrap().is_ok(), store == 1);
-        let stored = owner.keep.load().await.unwrap().cluster;
+        let stored = owner.storage.load().await.unwrap().cluster;
         assert_eq!(
             stored.regions.get(103).is_some(),
             is_stored,
@@ -322,19 +322,19 @@ async fn only_current_reports_of_known_stores_are_stored(owner: &mut Owner) {
 }
 
 /// Must run last: it overwrites the election key, so `owner` cannot persist anything afterwards.
-async fn a_removed_leader_resigns_if_it_has_a_successor(owner: &Owner, client: Client) {
-    let own = r#"{"name":"flaredb-pd-n1","address":"192.0.2.1:1"}"#;
+async fn a_removed_leader_resigns_if_it_has_a_successor(owner: &StateOwner, client: Client) {
+    let own_member = r#"{"name":"flaredb-pd-n1","address":"192.0.2.1:1"}"#;
     let successor = r#"{"name":"flaredb-pd-n2","address":"192.0.2.2:1"}"#;
-    client.put(LEADER, own).await.unwrap();
+    client.put(LEADER_KEY, own_member).await.unwrap();
     let (shared, _events) = Shared::new();
-    shared.set(Some(Arc::clone(&owner.term)));
+    shared.set_term(Some(Arc::clone(&owner.term)));
     let service = PlacementService {
         shared,
         client: client.clone(),
-        own: serde_json::from_str::<Member>(own).unwrap(),
+        this_member: serde_json::from_str::<Member>(own_member).unwrap(),
         grants: Arc::default(),
     };
-    service.hand_over_if_removed(&removal_of(1)).await.unwrap();
+    service.hand_over_if_removed(&removal_request(1)).await.unwrap();
 
     client
         .put("/flaredb/v1/members/192.0.2.2:1", successor)
@@ -343,7 +343,7 @@ async fn a_removed_leader_resigns_if_it_has_a_successor(owner: &Owner, client: C
     for (machine, remove, resigns) in [(2, true, false), (1, false, false), (1, true, true)] {
         let request = RetireRequest {
             remove,
-            ..removal_of(machine)
+            ..removal_request(machine)
         };
         let reply = service.hand_over_if_removed(&request).await;
         assert_eq!(reply.is_err(), resigns, "{request:?}");

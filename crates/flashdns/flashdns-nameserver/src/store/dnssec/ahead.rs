@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use flashdns_core::{Snapshot, render::Progress};
+use flashdns_core::{Snapshot, render::SigningProgress};
 use hearth_service::{
     SyncArc,
     tasks::{TaskError, Tasks},
@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// How long one zone is signed before the task moves on to the next.
-const TURN: Duration = Duration::from_millis(50);
+const TIME_SLICE: Duration = Duration::from_millis(50);
 /// Delay after an idle period, so that a burst of changes is signed together.
-const GATHER: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// Memory limit for the cached signatures of one project's zones, or of the built-in zones: about 1.5 million
 /// names with P-256.
@@ -33,19 +33,19 @@ const MAX_SERVER_BYTES: usize = 4 << 30;
 /// Accounts for the memory of cached signatures per tree, per project (`None` for the built-in zones) and in
 /// total.
 #[derive(Default)]
-struct Memory {
-    trees: HashMap<TreeId, (Option<ProjectId>, Progress)>,
+struct SignatureMemory {
+    trees: HashMap<TreeId, (Option<ProjectId>, SigningProgress)>,
     projects: HashMap<Option<ProjectId>, usize>,
     total: usize,
 }
 
-impl Memory {
+impl SignatureMemory {
     /// Removes a tree from the accounting, and returns its last progress.
-    fn release(&mut self, id: &TreeId) -> Option<Progress> {
+    fn release(&mut self, id: &TreeId) -> Option<SigningProgress> {
         let (project, progress) = self.trees.remove(id)?;
         self.total -= progress.bytes;
-        let left = self.projects.remove(&project).unwrap_or(0) - progress.bytes;
-        self.projects.extend((left > 0).then_some((project, left)));
+        let remaining = self.projects.remove(&project).unwrap_or(0) - progress.bytes;
+        self.projects.extend((remaining > 0).then_some((project, remaining)));
         Some(progress)
     }
 
@@ -59,14 +59,14 @@ impl Memory {
         let zone = id.zone(shared);
         let project = zone.as_ref().map(|zone| zone.head.project);
         let used = self.projects.entry(project).or_default();
-        let room = MAX_PROJECT_BYTES
+        let available_bytes = MAX_PROJECT_BYTES
             .saturating_sub(*used)
             .min(MAX_SERVER_BYTES.saturating_sub(self.total));
         let progress = tokio::task::spawn_blocking(move || {
             // The time slice starts only after the changed names have been found. Otherwise a large zone
             // might never get to sign.
-            let begun = std::cell::OnceCell::new();
-            tree.sign_ahead(room, &|| begun.get_or_init(Instant::now).elapsed() > TURN)
+            let started = std::cell::OnceCell::new();
+            tree.sign_ahead(available_bytes, &|| started.get_or_init(Instant::now).elapsed() > TIME_SLICE)
         })
         .await?;
         if progress.is_full && !before.is_full {
@@ -78,31 +78,31 @@ impl Memory {
         *used += progress.bytes;
         self.total += progress.bytes;
         self.trees.insert(id.clone(), (project, progress));
-        Ok(if progress.is_full { 0 } else { progress.left })
+        Ok(if progress.is_full { 0 } else { progress.pending_names })
     }
 }
 
 /// The trees that are waiting to be signed.
 #[derive(Default)]
-struct Queue {
+struct SigningQueue {
     order: VecDeque<TreeId>,
     /// The last known number of unsigned names in each tree.
-    left: HashMap<TreeId, usize>,
+    remaining: HashMap<TreeId, usize>,
     total: usize,
 }
 
-impl Queue {
-    fn push(&mut self, id: TreeId, left: usize) {
-        if left > 0 && !self.left.contains_key(&id) {
-            self.left.insert(id.clone(), left);
+impl SigningQueue {
+    fn push(&mut self, id: TreeId, remaining: usize) {
+        if remaining > 0 && !self.remaining.contains_key(&id) {
+            self.remaining.insert(id.clone(), remaining);
             self.order.push_back(id);
-            self.total += left;
+            self.total += remaining;
         }
     }
 
     fn pop(&mut self) -> Option<TreeId> {
         let id = self.order.pop_front()?;
-        self.total -= self.left.remove(&id)?;
+        self.total -= self.remaining.remove(&id)?;
         Some(id)
     }
 }
@@ -116,14 +116,14 @@ pub async fn run(
 ) -> Result<(), TaskError> {
     tokio::select! {
         () = tasks.stopping() => Ok(()),
-        ended = sign(&shared, changes) => ended,
+        result = sign_loop(&shared, changes) => result,
     }
 }
 
-async fn sign(shared: &ServerContext, mut changes: watch::Receiver<u32>) -> Result<(), TaskError> {
-    let mut queue = Queue::default();
+async fn sign_loop(shared: &ServerContext, mut changes: watch::Receiver<u32>) -> Result<(), TaskError> {
+    let mut queue = SigningQueue::default();
     let mut seen = Arc::new(PrimaryZones::default());
-    let mut memory = Memory::default();
+    let mut memory = SignatureMemory::default();
     changes.mark_changed();
     loop {
         let was_idle = queue.order.is_empty();
@@ -134,20 +134,20 @@ async fn sign(shared: &ServerContext, mut changes: watch::Receiver<u32>) -> Resu
             let signed = TreeId::changed(shared, &mut seen, Snapshot::has_signing_keys);
             signed.into_iter().for_each(|id| queue.push(id, 1));
         }
-        let report = |queue: &Queue| {
+        let report_backlog = |queue: &SigningQueue| {
             shared
                 .metrics
                 .signing_backlog
                 .set(i64::try_from(queue.total).unwrap_or(i64::MAX))
         };
-        report(&queue);
+        report_backlog(&queue);
         if was_idle {
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(BATCH_DELAY).await;
         }
         if let Some(id) = queue.pop() {
-            let left = memory.sign(shared, &id).await?;
-            queue.push(id, left);
+            let remaining = memory.sign(shared, &id).await?;
+            queue.push(id, remaining);
         }
-        report(&queue);
+        report_backlog(&queue);
     }
 }

@@ -15,7 +15,7 @@ use time::{OffsetDateTime, macros::format_description};
 use super::{DnssecError, StoredZone};
 
 /// Returns the timing metadata that makes another signer treat the key as FlashDNS does.
-fn timing(state: &Keys, key: &Key) -> Option<String> {
+fn timing_metadata(state: &Keys, key: &Key) -> Option<String> {
     let since = OffsetDateTime::from_unix_timestamp(key.since_s.try_into().ok()?).ok()?;
     let since = since
         .format(format_description!("[year][month][day][hour][minute][second]"))
@@ -41,20 +41,20 @@ fn timing(state: &Keys, key: &Key) -> Option<String> {
 impl StoredZone {
     pub fn export(&self, zone: &DnsName, sealer: &Sealer) -> Result<Vec<ExportedKey>, DnssecError> {
         let state = self.keys();
-        let mut all = Vec::new();
+        let mut exported_keys = Vec::new();
         for (stored, key) in self.keys.iter().zip(&state.keys) {
             let dnskey = stored.dnskey()?;
             let mut exported = ExportedKey::default();
             exported.tag = key.tag;
             exported.algorithm = keys::algorithm(&dnskey);
-            exported.dnskey = format!("{zone} IN DNSKEY {}\n", text::show_rdata(Rtype::DNSKEY, &dnskey));
+            exported.dnskey = format!("{zone} IN DNSKEY {}\n", text::format_rdata(Rtype::DNSKEY, &dnskey));
             if !stored.private.is_empty() {
-                let parts = stored.pair(zone, sealer)?.to_key_file().zip(timing(&state, key));
+                let parts = stored.unseal(zone, sealer)?.to_key_file().zip(timing_metadata(&state, key));
                 let (secret, timing) = parts.ok_or(DnssecError::Key(key.tag))?;
                 exported.private_key = Some(secret + &timing);
             }
-            all.push(exported);
+            exported_keys.push(exported);
         }
-        Ok(all)
+        Ok(exported_keys)
     }
 }

@@ -3,13 +3,13 @@
 use flashdns_core::{
     DnsName,
     dnssec::{
-        keys::{self, dnskey_of},
+        keys::{self, dnskey_with_algorithm},
         roll::{Phase, Role},
     },
 };
 use hearth_seal::Sealer;
 
-use super::{DnssecError, StoredKey, StoredPhase, StoredZone, VERSION, pair::Pair};
+use super::{DnssecError, StoredKey, StoredPhase, StoredZone, VERSION, pair::DnssecKeyPair};
 
 /// Maximum number of keys in a zone. Its DNSKEY set must fit in a response.
 pub const MAX_KEYS: usize = 16;
@@ -20,7 +20,7 @@ pub struct ForeignKey {
     /// The RDATA of the key's DNSKEY record.
     pub dnskey: Box<[u8]>,
     /// The private key. Without it, the key is published but cannot sign.
-    pub pair: Option<Pair>,
+    pub pair: Option<DnssecKeyPair>,
     /// Whether the key was not signing on the other server.
     pub is_inactive: bool,
 }
@@ -51,9 +51,9 @@ impl StoredZone {
     pub fn empty(now_s: u64) -> Self {
         Self {
             version: VERSION,
-            made_s: now_s,
+            signed_since_s: now_s,
             keys: Vec::new(),
-            leaving: None,
+            unsigning: None,
             denial: None,
             algorithm_rollover: None,
         }
@@ -73,19 +73,19 @@ impl StoredZone {
         for key in foreign {
             let tag = keys::tag(&key.dnskey);
             let algorithm = keys::algorithm(&key.dnskey);
-            let is_ksk = keys::is_entry(&key.dnskey);
+            let is_ksk = keys::is_secure_entry_point(&key.dnskey);
             let public = key.dnskey.get(4..).unwrap_or(&[]);
-            if dnskey_of(is_ksk, algorithm, public) != key.dnskey {
+            if dnskey_with_algorithm(is_ksk, algorithm, public) != key.dnskey {
                 return Err(ImportError::Flags(tag));
             }
             if !self.keys.is_empty() && algorithm != self.algorithm() {
                 return Err(ImportError::Algorithm(tag, algorithm, self.algorithm()));
             }
-            if let Some(known) = self.keys.iter().find(|known| known.tag == tag) {
-                if known.dnskey()? != key.dnskey {
+            if let Some(existing) = self.keys.iter().find(|existing| existing.tag == tag) {
+                if existing.dnskey()? != key.dnskey {
                     return Err(ImportError::Tag(tag));
                 }
-                if key.pair.is_none() || !known.private.is_empty() {
+                if key.pair.is_none() || !existing.private.is_empty() {
                     continue;
                 }
             }
@@ -104,7 +104,7 @@ impl StoredZone {
             )?;
             stored.phase = self.phase_for(key, role);
             stored.since_s = now_s;
-            self.keys.retain(|known| known.tag != tag);
+            self.keys.retain(|existing| existing.tag != tag);
             self.keys.push(stored);
         }
         self.version = VERSION;
@@ -112,7 +112,7 @@ impl StoredZone {
             return Err(ImportError::TooMany);
         }
         let signs_keys = |key: &StoredKey| key.role() == Role::Ksk && !key.private.is_empty();
-        if !self.keys.iter().any(signs_keys) || !self.keys().is_sound() {
+        if !self.keys.iter().any(signs_keys) || !self.keys().is_valid() {
             return Err(ImportError::NoKsk);
         }
         Ok(())
@@ -121,7 +121,7 @@ impl StoredZone {
     /// Returns the initial phase of an imported key. Resolvers already know the key, so it may sign at once.
     /// A retired key stays published for as long as its signatures may be cached.
     fn phase_for(&self, key: &ForeignKey, role: Role) -> StoredPhase {
-        let is_signing = |known: &StoredKey| known.role() == Role::Zsk && known.phase() == Phase::Active;
+        let is_signing = |existing: &StoredKey| existing.role() == Role::Zsk && existing.phase() == Phase::Active;
         match role {
             _ if key.pair.is_none() => StoredPhase::Retired,
             Role::Ksk => StoredPhase::Active,

@@ -21,9 +21,9 @@ use flashdns_core::{
     DnsName,
     dnssec::{
         self, ALGORITHM, Denial,
-        keys::{Wanted, dnskey_of, ds, tag},
+        keys::{DsRequest, dnskey_with_algorithm, ds, tag},
         nsec3,
-        roll::{Key, Keys, Leaving, Phase, Role},
+        roll::{Key, Keys, Unsigning, Phase, Role},
     },
     rr::RrSetError,
 };
@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use crate::store::record;
 
 use algorithm::StoredRollover;
-use pair::Pair;
+use pair::DnssecKeyPair;
 pub(crate) use signer::Cache;
 
 /// Key prefix of the DNSSEC key sets in Chainfire.
@@ -43,7 +43,7 @@ pub(crate) const PREFIX: &str = "/flashdns/v1/dnssec/";
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the DNSSEC key set", VERSION);
 /// Maximum number of attempts to generate a key whose tag is unique in the zone.
-const ATTEMPTS: usize = 16;
+const MAX_KEYGEN_ATTEMPTS: usize = 16;
 
 /// Why a zone cannot be signed.
 #[derive(Debug, thiserror::Error)]
@@ -117,24 +117,26 @@ enum StoredDenial {
 /// Progress of turning off DNSSEC for a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct StoredLeaving {
+struct StoredUnsigning {
     /// When the DS record was removed from the parent zone, in Unix seconds; `None` until then.
     #[serde(default)]
     ds_gone_s: Option<u64>,
 }
 
 /// The RDATA of a key's DNSKEY record and of its DS record.
-type Shown = (Box<[u8]>, Box<[u8]>);
+type DnskeyAndDs = (Box<[u8]>, Box<[u8]>);
 
 /// The stored key set and signing parameters of a zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoredZone {
     version: u32,
-    made_s: u64,
+    #[serde(rename = "made_s")]
+signed_since_s: u64,
     keys: Vec<StoredKey>,
     #[serde(default)]
-    leaving: Option<StoredLeaving>,
+    #[serde(rename = "leaving")]
+unsigning: Option<StoredUnsigning>,
     /// `None` selects compact denial of existence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     denial: Option<StoredDenial>,
@@ -163,7 +165,7 @@ pub(crate) fn parse_key(key: &[u8]) -> Option<DnsName> {
 
 /// Returns the purpose string that a private key is sealed with. It prevents the ciphertext from being moved
 /// to another zone or key.
-fn purpose(zone: &DnsName, tag: u16) -> String {
+fn seal_purpose(zone: &DnsName, tag: u16) -> String {
     format!("flashdns dnssec {zone} {tag}")
 }
 
@@ -186,7 +188,7 @@ impl StoredKey {
 
     fn dnskey(&self) -> Result<Box<[u8]>, DnssecError> {
         let public = record::unhex(&self.public).ok_or(DnssecError::Key(self.tag))?;
-        let dnskey = dnskey_of(
+        let dnskey = dnskey_with_algorithm(
             self.role() == Role::Ksk,
             self.algorithm.unwrap_or(ALGORITHM),
             &public,
@@ -206,13 +208,13 @@ impl StoredKey {
         secret: Option<&[u8]>,
         sealer: &Sealer,
     ) -> Result<Self, DnssecError> {
-        let tag = tag(&dnskey_of(
+        let tag = tag(&dnskey_with_algorithm(
             role == Role::Ksk,
             algorithm.unwrap_or(ALGORITHM),
             public,
         ));
         let sealed = secret.map_or(Some(Vec::new()), |secret| {
-            sealer.seal(purpose(zone, tag).as_bytes(), secret)
+            sealer.seal(seal_purpose(zone, tag).as_bytes(), secret)
         });
         Ok(Self {
             tag,
@@ -228,8 +230,8 @@ impl StoredKey {
         })
     }
 
-    fn make(zone: &DnsName, role: Role, algorithm: u8, sealer: &Sealer) -> Result<Self, DnssecError> {
-        let pair = Pair::generate(algorithm).ok_or(DnssecError::Randomness)?;
+    fn generate(zone: &DnsName, role: Role, algorithm: u8, sealer: &Sealer) -> Result<Self, DnssecError> {
+        let pair = DnssecKeyPair::generate(algorithm).ok_or(DnssecError::Randomness)?;
         // P-256 keys keep the representation of format version 1: a bare scalar and no algorithm field.
         let algorithm = Some(algorithm).filter(|algorithm| *algorithm != ALGORITHM);
         let secret = if algorithm.is_some() {
@@ -242,13 +244,13 @@ impl StoredKey {
     }
 
     /// Unseals the private key and checks that it matches the public key.
-    fn pair(&self, zone: &DnsName, sealer: &Sealer) -> Result<Pair, DnssecError> {
+    fn unseal(&self, zone: &DnsName, sealer: &Sealer) -> Result<DnssecKeyPair, DnssecError> {
         let sealed = record::unhex(&self.private).ok_or(DnssecError::Sealed(self.tag))?;
-        let secret = sealer.open(purpose(zone, self.tag).as_bytes(), &sealed);
+        let secret = sealer.open(seal_purpose(zone, self.tag).as_bytes(), &sealed);
         let secret = secret.ok_or(DnssecError::Sealed(self.tag))?;
         let public = record::unhex(&self.public).ok_or(DnssecError::Key(self.tag))?;
         let pair = match self.algorithm {
-            Some(algorithm) => Pair::from_pkcs8(algorithm, &secret),
+            Some(algorithm) => DnssecKeyPair::from_pkcs8(algorithm, &secret),
             None => {
                 // The leading 4 marks an uncompressed point; the DNSKEY format omits it.
                 let point = [&[4], &public[..]].concat();
@@ -257,7 +259,7 @@ impl StoredKey {
                     &secret,
                     &point,
                 );
-                pair.ok().map(Pair::from)
+                pair.ok().map(DnssecKeyPair::from)
             }
         };
         pair.filter(|pair| *pair.public() == *public)
@@ -269,9 +271,9 @@ impl StoredZone {
     /// Creates the key set of a newly signed zone, with a new KSK and ZSK.
     pub fn new(zone: &DnsName, sealer: &Sealer, now_s: u64) -> Result<Self, DnssecError> {
         let mut stored = Self::empty(now_s);
-        let ksk = stored.add(zone, Role::Ksk, sealer)?;
-        let zsk = stored.add(zone, Role::Zsk, sealer)?;
-        stored.set(&Keys::first(ksk, zsk, now_s));
+        let ksk = stored.generate_key(zone, Role::Ksk, sealer)?;
+        let zsk = stored.generate_key(zone, Role::Zsk, sealer)?;
+        stored.set_keys(&Keys::initial(ksk, zsk, now_s));
         Ok(stored)
     }
 
@@ -290,8 +292,8 @@ impl StoredZone {
     }
 
     /// Returns when signing was enabled, in Unix seconds.
-    pub fn made_s(&self) -> u64 {
-        self.made_s
+    pub fn signed_since_s(&self) -> u64 {
+        self.signed_since_s
     }
 
     pub fn denial(&self) -> Result<Denial, DnssecError> {
@@ -318,23 +320,23 @@ impl StoredZone {
     }
 
     /// Generates a key whose tag is unique in the zone, and returns the tag.
-    pub fn add(&mut self, zone: &DnsName, role: Role, sealer: &Sealer) -> Result<u16, DnssecError> {
-        self.add_with(zone, role, self.algorithm(), sealer)
+    pub fn generate_key(&mut self, zone: &DnsName, role: Role, sealer: &Sealer) -> Result<u16, DnssecError> {
+        self.generate_key_with(zone, role, self.algorithm(), sealer)
     }
 
-    /// Like [`Self::add`], but with an explicit algorithm.
-    pub fn add_with(
+    /// Like [`Self::generate_key`], but with an explicit algorithm.
+    pub fn generate_key_with(
         &mut self,
         zone: &DnsName,
         role: Role,
         algorithm: u8,
         sealer: &Sealer,
     ) -> Result<u16, DnssecError> {
-        for _ in 0..ATTEMPTS {
-            let made = StoredKey::make(zone, role, algorithm, sealer)?;
-            if self.keys.iter().all(|key| key.tag != made.tag) {
-                let tag = made.tag;
-                self.keys.push(made);
+        for _ in 0..MAX_KEYGEN_ATTEMPTS {
+            let new_key = StoredKey::generate(zone, role, algorithm, sealer)?;
+            if self.keys.iter().all(|key| key.tag != new_key.tag) {
+                let tag = new_key.tag;
+                self.keys.push(new_key);
                 return Ok(tag);
             }
         }
@@ -348,7 +350,7 @@ impl StoredZone {
 
     /// Checks the invariants that decoding does not.
     pub fn validated(self) -> Result<Self, DnssecError> {
-        if self.keys().is_sound() {
+        if self.keys().is_valid() {
             Ok(self)
         } else {
             Err(DnssecError::Unsound)
@@ -370,15 +372,15 @@ impl StoredZone {
         Keys {
             keys: self.keys.iter().map(key).collect(),
             algorithm: self.algorithm_rollover.map(|stored| stored.0),
-            leaving: self.leaving.map(|leaving| match leaving.ds_gone_s {
-                None => Leaving::Asked,
-                Some(since_s) => Leaving::DsGone { since_s },
+            unsigning: self.unsigning.map(|leaving| match leaving.ds_gone_s {
+                None => Unsigning::Requested,
+                Some(since_s) => Unsigning::DsRemoved { since_s },
             }),
         }
     }
 
     /// Stores a new rollover state, and removes the keys that it no longer contains.
-    pub fn set(&mut self, keys: &Keys) {
+    pub fn set_keys(&mut self, keys: &Keys) {
         let find = |tag| keys.keys.iter().find(|key| key.tag == tag);
         self.keys.retain(|key| find(key.tag).is_some());
         for stored in &mut self.keys {
@@ -393,17 +395,17 @@ impl StoredZone {
             }
         }
         self.algorithm_rollover = keys.algorithm.map(StoredRollover);
-        self.leaving = keys.leaving.map(|leaving| StoredLeaving {
+        self.unsigning = keys.unsigning.map(|leaving| StoredUnsigning {
             ds_gone_s: match leaving {
-                Leaving::Asked => None,
-                Leaving::DsGone { since_s } => Some(since_s),
+                Unsigning::Requested => None,
+                Unsigning::DsRemoved { since_s } => Some(since_s),
             },
         });
         self.version = VERSION;
     }
 
     /// Returns the RDATA of a key's DNSKEY record, and of the DS record that the parent zone needs for it.
-    pub fn shown(&self, zone: &DnsName, tag: u16) -> Result<Shown, DnssecError> {
+    pub fn dnskey_and_ds(&self, zone: &DnsName, tag: u16) -> Result<DnskeyAndDs, DnssecError> {
         let key = self.keys.iter().find(|key| key.tag == tag);
         let dnskey = key.ok_or(DnssecError::Key(tag))?.dnskey()?;
         let ds = ds(zone, &dnskey);
@@ -411,7 +413,7 @@ impl StoredZone {
     }
 
     /// Unseals the keys and builds the zone's signing configuration.
-    pub fn zone(
+    pub fn signing_config(
         &self,
         zone: &DnsName,
         sealer: Option<&Sealer>,
@@ -420,10 +422,10 @@ impl StoredZone {
         let sealer = sealer.ok_or(DnssecError::NoSealKey)?;
         let state = self.keys();
         let mut keys = Vec::with_capacity(self.keys.len());
-        let mut public = Vec::new();
+        let mut published = Vec::new();
         for (stored, key) in self.keys.iter().zip(&state.keys) {
             if state.is_published(key) {
-                public.push(stored.dnskey()?);
+                published.push(stored.dnskey()?);
             }
             if stored.private.is_empty() {
                 continue;
@@ -432,19 +434,19 @@ impl StoredZone {
                 dnskey: stored.dnskey()?,
                 signs_keys: key.role == Role::Ksk && state.is_published(key),
                 signs_data: state.is_data_signer(key),
-                signer: cache.signer(stored.pair(zone, sealer)?),
+                signer: cache.signer(stored.unseal(zone, sealer)?),
             });
         }
-        let wanted = match state.wanted() {
-            None => Wanted::Silence,
-            Some(tags) if tags.is_empty() => Wanted::Nothing,
+        let desired_ds = match state.requested_ds_tags() {
+            None => DsRequest::Unpublished,
+            Some(tags) if tags.is_empty() => DsRequest::Delete,
             Some(tags) => {
                 let keys = self.keys.iter().filter(|key| tags.contains(&key.tag));
-                Wanted::Keys(keys.map(StoredKey::dnskey).collect::<Result<_, _>>()?)
+                DsRequest::Keys(keys.map(StoredKey::dnskey).collect::<Result<_, _>>()?)
             }
         };
-        let zone = dnssec::Zone::new(zone.clone(), keys, self.made_s, &wanted)?;
-        Ok(zone.with_dnskeys(&public)?.with_denial(self.denial()?)?)
+        let zone = dnssec::Zone::new(zone.clone(), keys, self.signed_since_s, &desired_ds)?;
+        Ok(zone.with_dnskeys(&published)?.with_denial(self.denial()?)?)
     }
 }
 

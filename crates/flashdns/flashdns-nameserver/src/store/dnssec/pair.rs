@@ -46,7 +46,7 @@ enum Inner {
 
 /// A private key with its DNSSEC algorithm.
 #[derive(Debug)]
-pub struct Pair {
+pub struct DnssecKeyPair {
     algorithm: u8,
     inner: Inner,
 }
@@ -58,7 +58,7 @@ fn curve(algorithm: u8) -> &'static EcdsaSigningAlgorithm {
     }
 }
 
-impl From<EcdsaKeyPair> for Pair {
+impl From<EcdsaKeyPair> for DnssecKeyPair {
     /// Wraps a key pair, which must be on the P-256 curve.
     fn from(pair: EcdsaKeyPair) -> Self {
         Self {
@@ -68,7 +68,7 @@ impl From<EcdsaKeyPair> for Pair {
     }
 }
 
-impl Pair {
+impl DnssecKeyPair {
     pub(crate) fn generate(algorithm: u8) -> Option<Self> {
         let inner = match algorithm {
             RSASHA256 | RSASHA512 => Inner::Rsa(rsa::KeyPair::generate(rsa::KeySize::Rsa2048).ok()?),
@@ -115,7 +115,7 @@ impl Pair {
     /// Formats the key as a BIND `.private` file, without timing metadata.
     pub(super) fn to_key_file(&self) -> Option<String> {
         let values = match &self.inner {
-            Inner::Rsa(_) => rsa_numbers(&self.to_pkcs8()?)?,
+            Inner::Rsa(_) => rsa_components(&self.to_pkcs8()?)?,
             Inner::Ecdsa(_) => vec![("PrivateKey", self.scalar()?)],
             // In PKCS #8 v1, the seed is the last 32 bytes (RFC 8410, 7).
             Inner::Ed25519(_) => vec![("PrivateKey", self.to_pkcs8()?.last_chunk::<32>()?.to_vec())],
@@ -188,7 +188,7 @@ fn der_values(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Extracts the components of an RSA key from aws-lc's PKCS #8 encoding (RFC 5208, 5; RFC 8017, A.1.2),
 /// paired with BIND's field names.
-fn rsa_numbers(pkcs8: &[u8]) -> Option<Vec<(&'static str, Vec<u8>)>> {
+fn rsa_components(pkcs8: &[u8]) -> Option<Vec<(&'static str, Vec<u8>)>> {
     let key = der_values(der_values(pkcs8).next()?).nth(2)?;
     let mut numbers = der_values(der_values(key).next()?)
         .skip(1)
@@ -203,7 +203,7 @@ fn rsa_numbers(pkcs8: &[u8]) -> Option<Vec<(&'static str, Vec<u8>)>> {
 /// A private key file.
 #[derive(Debug)]
 pub struct KeyFile {
-    pub pair: Pair,
+    pub pair: DnssecKeyPair,
     /// Whether BIND's timing metadata says that the key does not currently sign.
     pub is_inactive: bool,
 }
@@ -215,12 +215,12 @@ impl KeyFile {
         let text = text.trim_start_matches('\u{feff}');
         if let Some((_, rest)) = text.split_once("-----BEGIN PRIVATE KEY-----") {
             let (body, _) = rest.split_once("-----END").ok_or(KeyFileError::Format)?;
-            let der = base64(body).ok_or(KeyFileError::Format)?;
+            let der = decode_base64(body).ok_or(KeyFileError::Format)?;
             let mut algorithms =
                 algorithm
                     .into_iter()
                     .chain([ECDSAP256SHA256, ECDSAP384SHA384, ED25519, RSASHA256]);
-            let pair = algorithms.find_map(|algorithm| Pair::from_pkcs8(algorithm, &der));
+            let pair = algorithms.find_map(|algorithm| DnssecKeyPair::from_pkcs8(algorithm, &der));
             return Ok(Self {
                 pair: pair.ok_or(KeyFileError::Invalid)?,
                 is_inactive: false,
@@ -236,7 +236,7 @@ impl KeyFile {
         let algorithm = algorithm.ok_or(KeyFileError::Format)?;
         let time = |name: &str| fields.get(name).and_then(|value| unix_time(value));
         Ok(Self {
-            pair: Pair {
+            pair: DnssecKeyPair {
                 algorithm,
                 inner: from_fields(algorithm, &fields)?,
             },
@@ -247,13 +247,13 @@ impl KeyFile {
     }
 }
 
-fn base64(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text.split_whitespace().collect::<String>()).ok()
 }
 
 /// Parses a UTC time in the form `YYYYMMDDHHMMSS`.
 fn unix_time(text: &str) -> Option<u64> {
-    let field = |at: usize, digits: usize| text.get(at..at + digits)?.parse::<u8>().ok();
+    let field = |offset: usize, digits: usize| text.get(offset..offset + digits)?.parse::<u8>().ok();
     let month = time::Month::try_from(field(4, 2)?).ok()?;
     let date = time::Date::from_calendar_date(text.get(..4)?.parse().ok()?, month, field(6, 2)?).ok()?;
     let moment = date.with_hms(field(8, 2)?, field(10, 2)?, field(12, 2)?).ok()?;
@@ -264,7 +264,7 @@ fn from_fields(algorithm: u8, fields: &BTreeMap<String, &str>) -> Result<Inner, 
     let field = |name: &'static str| {
         let value = fields.get(&name.to_ascii_lowercase());
         value
-            .and_then(|value| base64(value))
+            .and_then(|value| decode_base64(value))
             .ok_or(KeyFileError::Field(name))
     };
     let inner = match algorithm {
@@ -313,7 +313,7 @@ mod tests {
         "GojIhhXUN/u4v54ZQqGSnyhWJwaubCvTmeexv7bR6edbkrSqQpF64cYbcB7wNcP+e+MAnLr+Wi9xMWyQLc8NAA==";
 
     #[test]
-    fn a_key_file_gives_its_public_key_however_it_was_saved() {
+    fn key_files_parse_in_every_format_and_line_ending() {
         let der = KeyFile::read(P256, None, 0).unwrap().pair.to_pkcs8().unwrap();
         let pem = format!(
             "-----BEGIN PRIVATE KEY-----\r\n{}\r\n-----END PRIVATE KEY-----",
@@ -333,10 +333,10 @@ mod tests {
     #[test]
     fn exported_keys_read_back() {
         for algorithm in Algorithm::ALL {
-            let pair = Pair::generate(algorithm.number()).unwrap();
-            let read = KeyFile::read(&pair.to_key_file().unwrap(), None, 0).unwrap().pair;
+            let pair = DnssecKeyPair::generate(algorithm.number()).unwrap();
+            let parsed = KeyFile::read(&pair.to_key_file().unwrap(), None, 0).unwrap().pair;
             assert_eq!(
-                (read.public(), read.to_key_file()),
+                (parsed.public(), parsed.to_key_file()),
                 (pair.public(), pair.to_key_file())
             );
         }

@@ -14,7 +14,7 @@ use crate::clock::Clock;
 use crate::store::dnssec::{DnssecError, PREFIX, StoredZone, key, parse_key};
 
 /// How often each server checks for due steps. Keys live for days, so a minute is precise enough.
-const LOOK: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of steps per zone and poll. The rest run at the next poll.
 const MAX_STEPS: usize = 8;
 
@@ -27,21 +27,21 @@ pub async fn run(
     timing: Timing,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    let mut moves = clock.moves();
+    let mut clock_changes = clock.subscribe();
     loop {
-        if let Err(error) = look(&client, &sealer, &clock, &timing).await {
+        if let Err(error) = advance_all(&client, &sealer, &clock, &timing).await {
             tracing::debug!(error = %chain(&*error), "the keys of signed zones cannot be looked after");
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            _ = moves.changed() => {}
-            () = tokio::time::sleep(LOOK) => {}
+            _ = clock_changes.changed() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
 /// Applies the due rollover steps in all zones.
-pub(crate) async fn look(
+pub(crate) async fn advance_all(
     client: &Client,
     sealer: &Sealer,
     clock: &Clock,
@@ -87,14 +87,14 @@ pub fn advance(
             break;
         };
         tracing::info!(%zone, ?step, "DNSSEC key rollover step");
-        let made = match step {
+        let new_key_tag = match step {
             Step::Unsign => return Ok(Some(Change::Delete)),
-            Step::Make(role) => Some(stored.add(zone, role, sealer)?),
+            Step::Make(role) => Some(stored.generate_key(zone, role, sealer)?),
             _ => None,
         };
-        keys.apply(step, made, now_s);
+        keys.apply(step, new_key_tag, now_s);
         change = Some(Change::Put);
     }
-    stored.set(&keys);
+    stored.set_keys(&keys);
     Ok(change)
 }

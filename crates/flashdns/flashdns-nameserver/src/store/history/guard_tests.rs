@@ -12,9 +12,9 @@ async fn each_zone_keeps_its_newest_changes() {
         .await
         .unwrap();
     trim(&client, 2).await.unwrap();
-    let left = client.list(PREFIX).await.unwrap().kvs;
+    let remaining = client.list(PREFIX).await.unwrap().kvs;
     assert_eq!(
-        Vec::from_iter(left.iter().map(|kv| kv.key_text().into_owned())),
+        Vec::from_iter(remaining.iter().map(|kv| kv.key_text().into_owned())),
         keys[1..]
     );
 }

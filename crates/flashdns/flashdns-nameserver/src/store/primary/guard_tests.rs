@@ -9,7 +9,7 @@ const ZONE: &str = "zone";
 const HOUR_MS: u64 = 3_600_000;
 
 /// Returns the zone's head and its revision, or a new head and 0 if the zone does not exist.
-async fn head(client: &Client) -> (Head, i64) {
+async fn load_head(client: &Client) -> (Head, i64) {
     if let Some(kv) = client.get(head_key(ZONE)).await.unwrap() {
         return (Head::parse(&kv.value).unwrap(), kv.mod_revision);
     }
@@ -21,15 +21,15 @@ async fn head(client: &Client) -> (Head, i64) {
 }
 
 /// Returns a commit that adds one row on top of the zone's current head.
-async fn adding(client: &Client, name: &'static str) -> Commit {
-    let (head, base) = head(client).await;
+async fn commit_adding(client: &Client, name: &'static str) -> Commit {
+    let (head, base) = load_head(client).await;
     let rows = [(name.into(), "data".into())].into();
     Commit {
         id: ZONE.to_owned(),
-        base,
+        base_revision: base,
         head,
         rows,
-        known_runs: Vec::new(),
+        cached_runs: Vec::new(),
         compact: false,
         when: Vec::new(),
         then: Vec::new(),
@@ -46,22 +46,22 @@ async fn stored_names(client: &Client) -> Vec<bytes::Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_needs_the_head_that_it_has_read_and_all_records_that_it_merges() {
+async fn commit_fails_on_a_stale_head_a_failed_condition_or_a_missing_part() {
     let chainfire = access_test::Chainfire::start().await;
     let client = &chainfire.client("operator/root");
-    let late = adding(client, "late").await;
-    assert!(adding(client, "a").await.run(client).await.unwrap().is_some());
-    assert_eq!(late.run(client).await.unwrap(), None);
+    let stale = commit_adding(client, "late").await;
+    assert!(commit_adding(client, "a").await.run(client).await.unwrap().is_some());
+    assert_eq!(stale.run(client).await.unwrap(), None);
 
-    let mut conditional = adding(client, "conditional").await;
+    let mut conditional = commit_adding(client, "conditional").await;
     conditional.when.push(Compare::exists("/absent"));
     assert_eq!(conditional.run(client).await.unwrap(), None);
 
-    let mut incomplete = adding(client, "incomplete").await;
+    let mut incomplete = commit_adding(client, "incomplete").await;
     incomplete.head.runs[0].parts += 1;
     assert_eq!(incomplete.run(client).await.unwrap(), None);
 
-    assert!(adding(client, "b").await.run(client).await.unwrap().is_some());
+    assert!(commit_adding(client, "b").await.run(client).await.unwrap().is_some());
     assert_eq!(stored_names(client).await, ["a", "b"]);
 
     check_staged_parts(client).await;
@@ -70,18 +70,18 @@ async fn a_change_needs_the_head_that_it_has_read_and_all_records_that_it_merges
 /// Checks commits whose run has several parts. Expects the zone to have the names `a` and `b`.
 async fn check_staged_parts(client: &Client) {
     // The large row fills a part, which is written before the head.
-    let of_two_parts = async || {
-        let mut commit = adding(client, "small").await;
+    let two_part_commit = async || {
+        let mut commit = commit_adding(client, "small").await;
         commit.rows.insert("large".into(), vec![1_u8; 256 << 10].into());
         commit
     };
-    let mut stale = of_two_parts().await;
-    stale.base -= 1;
+    let mut stale = two_part_commit().await;
+    stale.base_revision -= 1;
     assert_eq!(stale.run(client).await.unwrap(), None);
     assert_eq!(stored_names(client).await, ["a", "b"]);
 
     for is_swept in [true, false] {
-        let mut commit = of_two_parts().await;
+        let mut commit = two_part_commit().await;
         let prefix = commit.stage(client).await.unwrap().unwrap();
         if is_swept {
             let sweep = Txn::new().then([Op::delete_prefix(prefix)]);
@@ -92,31 +92,31 @@ async fn check_staged_parts(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_old_runs_that_no_head_can_name_are_removed() {
+async fn only_old_unreferenced_runs_are_removed() {
     let chainfire = access_test::Chainfire::start().await;
     let client = &chainfire.client("operator/root");
-    adding(client, "a").await.run(client).await.unwrap();
+    commit_adding(client, "a").await.run(client).await.unwrap();
     let orphan = run_prefix(ZONE, &new_id().unwrap()) + "000000";
-    let of_newer_release = run_prefix("newer", &new_id().unwrap()) + "000000";
+    let newer_format_part = run_prefix("newer", &new_id().unwrap()) + "000000";
     let writes = [
         Op::put(&orphan, ""),
-        Op::put(&of_newer_release, ""),
+        Op::put(&newer_format_part, ""),
         Op::put(head_key("newer"), r#"{"version":99}"#),
     ];
     client.txn(Txn::new().then(writes)).await.unwrap();
     for (age_ms, is_kept) in [(HOUR_MS / 2, true), (2 * HOUR_MS, false)] {
         remove_orphans(client, now_ms() + age_ms).await.unwrap();
         assert_eq!(client.get(&orphan).await.unwrap().is_some(), is_kept);
-        assert!(client.get(&of_newer_release).await.unwrap().is_some());
+        assert!(client.get(&newer_format_part).await.unwrap().is_some());
         assert_eq!(stored_names(client).await, ["a"]);
     }
 
-    let mut with_unknown_field = serde_json::to_value(head(client).await.0).unwrap();
+    let mut with_unknown_field = serde_json::to_value(load_head(client).await.0).unwrap();
     with_unknown_field["unknown"] = true.into();
     let with_unknown_field = with_unknown_field.to_string();
     let part = run_prefix("damaged", &new_id().unwrap()) + "000000";
-    let of_unknown_age = run_prefix("damaged", "not-a-time-at-all") + "000000";
-    let writes = [Op::put(&part, ""), Op::put(&of_unknown_age, "")];
+    let unknown_age_part = run_prefix("damaged", "not-a-time-at-all") + "000000";
+    let writes = [Op::put(&part, ""), Op::put(&unknown_age_part, "")];
     client.txn(Txn::new().then(writes)).await.unwrap();
     for unreadable in ["", "{", r#"{"version":2}"#, with_unknown_field.as_str()] {
         let write = Op::put(head_key("damaged"), unreadable);
@@ -130,6 +130,6 @@ async fn only_old_runs_that_no_head_can_name_are_removed() {
     for (age_ms, is_kept) in [(HOUR_MS / 2, true), (2 * HOUR_MS, false)] {
         remove_orphans(client, now_ms() + age_ms).await.unwrap();
         assert_eq!(client.get(&part).await.unwrap().is_some(), is_kept);
-        assert!(client.get(&of_unknown_age).await.unwrap().is_some());
+        assert!(client.get(&unknown_age_part).await.unwrap().is_some());
     }
 }

@@ -9,7 +9,7 @@ use hearth_types::ProjectId;
 use imbl::{OrdMap, OrdSet};
 
 use super::{Head, PrimaryZone};
-use crate::store::{maps, policy::Policy};
+use crate::store::{maps, policy::TransferPolicy};
 
 /// Resource usage of a set of zones.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,8 +23,8 @@ pub struct Usage {
 impl Usage {
     /// Subtracts the old version of a zone and adds the new one.
     fn replace(&mut self, old: Option<&PrimaryZone>, new: Option<&PrimaryZone>) {
-        let adjust = |total: &mut usize, of: fn(&PrimaryZone) -> usize| {
-            *total = *total + new.map_or(0, of) - old.map_or(0, of);
+        let adjust = |total: &mut usize, measure: fn(&PrimaryZone) -> usize| {
+            *total = *total + new.map_or(0, measure) - old.map_or(0, measure);
         };
         adjust(&mut self.zones, |_| 1);
         adjust(&mut self.names, PrimaryZone::name_count);
@@ -35,14 +35,14 @@ impl Usage {
 
 /// A project's usage, and the IDs of its zones and of its catalog zones.
 #[derive(Clone, Debug, Default)]
-struct Project {
+struct ProjectIndex {
     usage: Usage,
     zones: OrdSet<String>,
     catalogs: OrdSet<String>,
 }
 
 /// A zone before and after a change; `None` if it does not exist at that point.
-pub(crate) type Versions<'a> = (Option<&'a Arc<PrimaryZone>>, Option<&'a Arc<PrimaryZone>>);
+pub(crate) type ZoneChange<'a> = (Option<&'a Arc<PrimaryZone>>, Option<&'a Arc<PrimaryZone>>);
 
 /// All primary zones that this server serves.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ pub struct PrimaryZones {
     pub unreadable: OrdMap<String, Option<DnsName>>,
     /// Zone IDs by [`DnsName::sort_key`].
     by_name: OrdMap<Vec<u8>, Vec<String>>,
-    by_project: OrdMap<ProjectId, Project>,
+    by_project: OrdMap<ProjectId, ProjectIndex>,
     pub(crate) total: Usage,
 }
 
@@ -166,12 +166,12 @@ impl PrimaryZones {
     }
 
     /// A zone's own policy, then those of its catalogs.
-    pub(crate) fn policies<'a>(&'a self, zone: &'a PrimaryZone) -> impl Iterator<Item = Policy<'a>> {
+    pub(crate) fn policies<'a>(&'a self, zone: &'a PrimaryZone) -> impl Iterator<Item = TransferPolicy<'a>> {
         std::iter::once(zone.policy()).chain(self.catalogs_of(zone).map(|catalog| catalog.policy()))
     }
 
     /// Returns the zones that differ from `old`, an earlier clone of this index.
-    pub fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<Versions<'a>> {
+    pub fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<ZoneChange<'a>> {
         maps::changes(&old.by_id, &self.by_id)
             .into_iter()
             .map(|(_, old, new)| (old, new))
@@ -197,8 +197,8 @@ impl PrimaryZone {
         self.served.audience >= Audience::Recursive && !self.is_catalog()
     }
 
-    pub(crate) fn policy(&self) -> Policy<'_> {
-        Policy {
+    pub(crate) fn policy(&self) -> TransferPolicy<'_> {
+        TransferPolicy {
             options: self.options(),
             key_owners: &self.head.key_owners,
         }

@@ -39,10 +39,10 @@ use crate::{
 pub use index::{PrimaryZones, Usage};
 pub use zone::PrimaryZone;
 
-pub(crate) const HEADS: &str = "/flashdns/v1/primaries/";
-pub(crate) const RUNS: &str = "/flashdns/v1/runs/";
-pub const REGISTRY: &str = "/flashdns/registry/v1";
-const SERIALS: &str = "/flashdns/serials/v1/";
+pub(crate) const HEADS_PREFIX: &str = "/flashdns/v1/primaries/";
+pub(crate) const RUNS_PREFIX: &str = "/flashdns/v1/runs/";
+pub const REGISTRY_KEY: &str = "/flashdns/registry/v1";
+const SERIALS_PREFIX: &str = "/flashdns/serials/v1/";
 /// The format version that is written. Version 1 has no names that follow a floating IP.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the primary zone", VERSION);
@@ -135,10 +135,10 @@ impl Head {
 
     /// Increases the serial to the requested value, which the caller has validated, or else by one. After a
     /// restore of Chainfire, the increase is at least `RESTORE_JUMP`.
-    pub fn advance(&mut self, wanted: Option<u32>, cluster: u64, now_s: u64) {
-        let step = wanted.map_or(1, |wanted| wanted.wrapping_sub(self.soa_serial()));
-        let least = if cluster == self.cluster { 1 } else { RESTORE_JUMP };
-        self.serial += least.max(step.into());
+    pub fn advance(&mut self, requested: Option<u32>, cluster: u64, now_s: u64) {
+        let step = requested.map_or(1, |requested| requested.wrapping_sub(self.soa_serial()));
+        let min_step = if cluster == self.cluster { 1 } else { RESTORE_JUMP };
+        self.serial += min_step.max(step.into());
         self.cluster = cluster;
         self.changed_s = now_s;
         self.mark_rendered();
@@ -156,29 +156,29 @@ impl Head {
 }
 
 pub fn serials_prefix(project: ProjectId) -> String {
-    format!("{SERIALS}{project}/")
+    format!("{SERIALS_PREFIX}{project}/")
 }
 
 pub fn head_key(id: &str) -> String {
-    format!("{HEADS}{id}")
+    format!("{HEADS_PREFIX}{id}")
 }
 
 /// Returns the zone ID in the key of a head.
 pub(crate) fn parse_head_key(key: &[u8]) -> Option<&str> {
-    std::str::from_utf8(key).ok()?.strip_prefix(HEADS)
+    std::str::from_utf8(key).ok()?.strip_prefix(HEADS_PREFIX)
 }
 
 /// Returns whether the key is that of a head or of a run's part.
 pub(crate) fn is_key(key: &[u8]) -> bool {
-    key.starts_with(HEADS.as_bytes()) || key.starts_with(RUNS.as_bytes())
+    key.starts_with(HEADS_PREFIX.as_bytes()) || key.starts_with(RUNS_PREFIX.as_bytes())
 }
 
 pub fn runs_prefix(id: &str) -> String {
-    format!("{RUNS}{id}/")
+    format!("{RUNS_PREFIX}{id}/")
 }
 
 fn run_prefix(id: &str, run: &str) -> String {
-    format!("{RUNS}{id}/{run}/")
+    format!("{RUNS_PREFIX}{id}/{run}/")
 }
 
 /// Generates an ID for a zone or a run: the Unix time in milliseconds followed by random bytes, hex-encoded.
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn the_serial_only_rises() {
+    fn the_serial_only_increases() {
         let mut head = head(u32::MAX);
         head.advance(None, 7, 1);
         assert_eq!(head.soa_serial(), 0);

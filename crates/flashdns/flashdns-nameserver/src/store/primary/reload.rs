@@ -6,7 +6,7 @@ use chainfire_client::Client;
 use flashdns_core::DnsName;
 use hearth_seal::Sealer;
 
-use super::{Head, PrimaryError, PrimaryZones, parse_head_key, run_prefix, zone::Builder};
+use super::{Head, PrimaryError, PrimaryZones, parse_head_key, run_prefix, zone::ZoneBuilder};
 use crate::store::{
     dnssec::Cache,
     entries::{Entries, Entry},
@@ -41,7 +41,7 @@ impl PrimaryZones {
                 }
             }
         }
-        let builder = Builder {
+        let builder = ZoneBuilder {
             entries: &entries,
             domain,
             sealer,

@@ -31,16 +31,16 @@ struct Row {
 }
 
 #[derive(Message)]
-struct Data {
+struct EncodedNameData {
     #[prost(message, repeated, tag = "1")]
-    sets: Vec<Set>,
+    sets: Vec<EncodedRrSet>,
     /// JSON of [`Extras`], if there are any.
     #[prost(bytes = "vec", tag = "2")]
     extras: Vec<u8>,
 }
 
 #[derive(Message)]
-struct Set {
+struct EncodedRrSet {
     #[prost(uint32, tag = "1")]
     rtype: u32,
     #[prost(uint32, tag = "2")]
@@ -54,7 +54,7 @@ pub fn encode<'a>(
     apex: &DnsName,
     names: impl Iterator<Item = (&'a DnsName, &'a NameData)>,
 ) -> Result<Rows, PrimaryError> {
-    let set = |set: &RrSet| Set {
+    let set = |set: &RrSet| EncodedRrSet {
         rtype: set.rtype().0.into(),
         ttl_s: set.ttl_s(),
         rdatas: serial::with_serial(set, 0)
@@ -64,8 +64,8 @@ pub fn encode<'a>(
             .collect(),
     };
     let row = |(name, data): (&DnsName, &NameData)| {
-        let extras = Extras::of(data).map(|extras| serde_json::to_vec(&extras));
-        let data = Data {
+        let extras = Extras::from_name_data(data).map(|extras| serde_json::to_vec(&extras));
+        let data = EncodedNameData {
             sets: data.sets.iter().map(set).collect(),
             extras: extras.transpose()?.unwrap_or_default(),
         };
@@ -76,8 +76,8 @@ pub fn encode<'a>(
 }
 
 pub(super) fn decode(apex: &DnsName, name: &[u8], data: &[u8]) -> Result<(DnsName, NameData), PrimaryError> {
-    let stored = Data::decode(data)?;
-    let set = |set: Set| {
+    let stored = EncodedNameData::decode(data)?;
+    let set = |set: EncodedRrSet| {
         let rtype = u16::try_from(set.rtype).map_err(|_| RrSetError::Type)?;
         RrSet::new(
             Rtype(rtype),
@@ -106,16 +106,16 @@ pub fn size(rows: &Rows) -> usize {
 }
 
 /// Splits rows into encoded parts.
-pub(super) fn parts(rows: Rows) -> Vec<Vec<u8>> {
+pub(super) fn split_into_parts(rows: Rows) -> Vec<Vec<u8>> {
     let mut parts = Vec::new();
-    let mut open = Vec::new();
+    let mut current = Vec::new();
     for (name, data) in rows {
         // Field 1 is `Part::rows`, so the concatenated fields form a valid `Part`.
-        prost::encoding::message::encode(1, &Row { name, data }, &mut open);
-        if open.len() >= PART_BYTES {
-            parts.push(std::mem::take(&mut open));
+        prost::encoding::message::encode(1, &Row { name, data }, &mut current);
+        if current.len() >= PART_BYTES {
+            parts.push(std::mem::take(&mut current));
         }
     }
-    parts.extend((!open.is_empty()).then_some(open));
+    parts.extend((!current.is_empty()).then_some(current));
     parts
 }

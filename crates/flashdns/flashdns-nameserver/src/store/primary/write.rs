@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use chainfire_client::{Client, Compare, Op, Txn, wire::etcdserverpb::RangeRequest};
 
 use super::{
-    Head, PrimaryError, RUNS, Run, head_key, new_id,
+    Head, PrimaryError, RUNS_PREFIX, Run, head_key, new_id,
     run::{self, Rows},
     run_prefix,
 };
 
 /// A run up to this size is always absorbed by the next one.
-const SMALL_RUN: usize = 1024;
+const ALWAYS_ABSORBED_BYTES: usize = 1024;
 /// Age at which a run that no head refers to is deleted. No commit takes that long.
 const ORPHAN_AGE_MS: u64 = 3_600_000;
 
@@ -24,12 +24,12 @@ const ORPHAN_AGE_MS: u64 = 3_600_000;
 pub struct Commit {
     pub id: String,
     /// The revision of the head that this one replaces; 0 creates the zone.
-    pub base: i64,
+    pub base_revision: i64,
     pub head: Head,
     /// The names that change.
     pub rows: Rows,
     /// Cached contents of single-part runs, by run ID, which saves reading them from Chainfire.
-    pub known_runs: Vec<(String, bytes::Bytes)>,
+    pub cached_runs: Vec<(String, bytes::Bytes)>,
     /// Whether to merge all runs, which frees the space of deleted records.
     pub compact: bool,
     /// Additional conditions (`when`) and operations (`then`) for the same transaction.
@@ -41,7 +41,7 @@ pub struct Commit {
 /// run is more than twice as large as the next.
 fn take_absorbed(runs: &mut Vec<Run>, mut bytes: usize) -> Vec<Run> {
     let mut absorbed = Vec::new();
-    while let Some(last) = runs.pop_if(|last| last.bytes <= SMALL_RUN.max(2 * bytes)) {
+    while let Some(last) = runs.pop_if(|last| last.bytes <= ALWAYS_ABSORBED_BYTES.max(2 * bytes)) {
         bytes += last.bytes;
         absorbed.push(last);
     }
@@ -62,24 +62,24 @@ impl Commit {
             staged = self.stage(client).await?;
         }
         let key = head_key(&self.id);
-        self.when.push(Compare::mod_revision(&key).equal(self.base));
+        self.when.push(Compare::mod_revision(&key).equal(self.base_revision));
         // The head is written last, so that a watcher already has the run when it sees the head.
         self.then.push(Op::put(&key, serde_json::to_vec(&self.head)?));
         let txn = Txn::new().when(self.when).then(self.then);
-        let done = client.txn(txn.otherwise(staged.map(Op::delete_prefix))).await?;
-        Ok(done.succeeded.then_some(done.revision))
+        let response = client.txn(txn.otherwise(staged.map(Op::delete_prefix))).await?;
+        Ok(response.succeeded.then_some(response.revision))
     }
 
     /// Merges older runs into the rows. Returns `false` if a concurrent change has removed one of those runs.
     async fn absorb(&mut self, client: &Client) -> Result<bool, PrimaryError> {
-        let weight = if self.compact {
+        let new_run_bytes = if self.compact {
             self.head.stored_bytes()
         } else {
             run::size(&self.rows)
         };
-        for old in take_absorbed(&mut self.head.runs, weight) {
+        for old in take_absorbed(&mut self.head.runs, new_run_bytes) {
             let prefix = run_prefix(&self.id, &old.id);
-            let parts = match self.known_runs.iter().find(|(id, _)| *id == old.id) {
+            let parts = match self.cached_runs.iter().find(|(id, _)| *id == old.id) {
                 Some((_, part)) => vec![part.clone()],
                 None => client
                     .list(&prefix)
@@ -110,7 +110,7 @@ impl Commit {
     /// if anything was written.
     pub(super) async fn stage(&mut self, client: &Client) -> Result<Option<String>, PrimaryError> {
         let bytes = run::size(&self.rows);
-        let parts = run::parts(std::mem::take(&mut self.rows));
+        let parts = run::split_into_parts(std::mem::take(&mut self.rows));
         let id = new_id()?;
         let count = parts.len();
         let prefix = run_prefix(&self.id, &id);
@@ -139,30 +139,30 @@ impl Commit {
 #[hearth_service::boxed]
 pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfire_client::Error> {
     let request = RangeRequest {
-        key: RUNS.into(),
-        range_end: chainfire_client::prefix_end(RUNS.as_bytes()),
+        key: RUNS_PREFIX.into(),
+        range_end: chainfire_client::prefix_end(RUNS_PREFIX.as_bytes()),
         keys_only: true,
         ..RangeRequest::default()
     };
     let reply = client.range(request).await?;
     let runs = reply.kvs.iter().filter_map(|kv| {
-        let mut path = std::str::from_utf8(&kv.key).ok()?.strip_prefix(RUNS)?.split('/');
+        let mut path = std::str::from_utf8(&kv.key).ok()?.strip_prefix(RUNS_PREFIX)?.split('/');
         let zone = path.next()?;
         let run = path.next()?;
         let written_ms = u64::from_str_radix(run.get(..12)?, 16).ok()?;
         (written_ms + ORPHAN_AGE_MS < now_ms).then_some((zone, run))
     });
     for (zone, run) in runs.collect::<BTreeSet<_>>() {
-        let found = client.get(head_key(zone)).await?;
+        let stored_head = client.get(head_key(zone)).await?;
         // If the head cannot be parsed, for example because it has a newer format, all its runs are kept.
-        let is_named = |value: &[u8]| {
-            Head::parse(value).map_or(true, |head| head.runs.iter().any(|known| known.id == run))
+        let is_referenced = |value: &[u8]| {
+            Head::parse(value).map_or(true, |head| head.runs.iter().any(|listed| listed.id == run))
         };
-        if found.as_ref().is_some_and(|kv| is_named(&kv.value)) {
+        if stored_head.as_ref().is_some_and(|kv| is_referenced(&kv.value)) {
             continue;
         }
         // The comparison prevents the deletion of a run that a head has started to refer to since the read.
-        let unchanged = Compare::mod_revision(head_key(zone)).equal(found.map_or(0, |kv| kv.mod_revision));
+        let unchanged = Compare::mod_revision(head_key(zone)).equal(stored_head.map_or(0, |kv| kv.mod_revision));
         let delete = Op::delete_prefix(run_prefix(zone, run));
         client.txn(Txn::new().when([unchanged]).then([delete])).await?;
     }

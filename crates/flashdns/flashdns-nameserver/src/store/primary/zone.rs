@@ -35,7 +35,7 @@ struct Contents {
     extras: imbl::OrdMap<DnsName, Arc<NameData>>,
     /// The names whose addresses follow a VM or floating IP.
     followers: imbl::OrdMap<DnsName, Follow>,
-    names: usize,
+    name_count: usize,
 }
 
 /// One immutable version of a primary zone. Versions share the memory of unchanged records.
@@ -59,7 +59,7 @@ pub struct PrimaryZone {
 
 /// Builds a [`PrimaryZone`] from a head and its runs.
 #[derive(Clone, Copy)]
-pub(crate) struct Builder<'a> {
+pub(crate) struct ZoneBuilder<'a> {
     pub(crate) entries: &'a Entries,
     pub(crate) domain: &'a DnsName,
     pub(crate) sealer: Option<&'a Sealer>,
@@ -87,7 +87,7 @@ impl Contents {
         if old == data {
             return Ok(false);
         }
-        self.names = self.names + usize::from(!data.is_empty()) - usize::from(!old.is_empty());
+        self.name_count = self.name_count + usize::from(!data.is_empty()) - usize::from(!old.is_empty());
         if let Some(soa) = data.set(Rtype::SOA) {
             self.catalog.add_zone_records(name, soa, Vec::new())?;
         }
@@ -106,7 +106,7 @@ impl Contents {
     }
 
     /// Returns all names, in unspecified order.
-    fn all(&self, apex: &DnsName) -> Vec<DnsName> {
+    fn all_names(&self, apex: &DnsName) -> Vec<DnsName> {
         let mut names = self.catalog.snapshot(0).names_within(apex);
         let unserved = self
             .extras
@@ -117,7 +117,7 @@ impl Contents {
     }
 }
 
-impl Builder<'_> {
+impl ZoneBuilder<'_> {
     /// Builds the zone that `head` describes, reusing the earlier version `old` if there is one.
     pub(crate) fn build(
         self,
@@ -131,7 +131,7 @@ impl Builder<'_> {
                 catalog: Catalog::small(),
                 extras: imbl::OrdMap::new(),
                 followers: imbl::OrdMap::new(),
-                names: 0,
+                name_count: 0,
             },
             |old| old.contents.clone(),
         );
@@ -146,20 +146,20 @@ impl Builder<'_> {
                 && (old.head.is_rendered() || !old.tree().uses_inputs())
                 && old.head.dnssec == head.dnssec
         });
-        contents.catalog.note_changes(previous.is_some());
-        let changed = self.apply(id, &head, old, &mut contents)?;
+        contents.catalog.track_changes(previous.is_some());
+        let changed_names = self.apply(id, &head, old, &mut contents)?;
         contents.catalog.set_inputs(head.inputs());
         let new_soa = soa(&contents).ok_or(PrimaryError::NoSoa)?;
-        let position = i64::try_from(head.serial).unwrap_or(i64::MAX);
+        let journal_revision = i64::try_from(head.serial).unwrap_or(i64::MAX);
         let mut journal = Journal::default();
-        match previous.filter(|old| changed <= MAX_IXFR_RECORDS && soa(&old.contents) == Some(new_soa)) {
+        match previous.filter(|old| changed_names <= MAX_IXFR_RECORDS && soa(&old.contents) == Some(new_soa)) {
             Some(old) => {
                 journal.clone_from(&old.journal);
-                journal.push(contents.catalog.take_changes(position));
+                journal.push(contents.catalog.take_changes(journal_revision));
             }
-            None => journal.restart(Some(position)),
+            None => journal.restart(Some(journal_revision)),
         }
-        contents.catalog.note_changes(false);
+        contents.catalog.track_changes(false);
         let has_same_keys = old.is_some_and(|old| {
             old.unsignable.is_none()
                 && old.head.dnssec == head.dnssec
@@ -196,7 +196,7 @@ impl Builder<'_> {
         let zone = head
             .dnssec
             .as_ref()
-            .map(|keys| keys.zone(apex, self.sealer, self.signatures))
+            .map(|keys| keys.signing_config(apex, self.sealer, self.signatures))
             .transpose();
         let zone =
             zone.inspect_err(|_| catalog.set_signing(apex, Some(dnssec::Zone::broken(apex.clone()))))?;
@@ -210,7 +210,7 @@ impl Builder<'_> {
             .iter()
             .filter(|run| run.parts == 1 && run.bytes <= MAX_SMALL_RUN_BYTES);
         runs.filter_map(|run| {
-            let part = self.entries.within(run_prefix(id, &run.id).as_bytes()).next()?;
+            let part = self.entries.with_prefix(run_prefix(id, &run.id).as_bytes()).next()?;
             // Copy the value, because a slice would keep its whole block of entries alive.
             Some((run.id.clone(), bytes::Bytes::copy_from_slice(&part.value)))
         })
@@ -232,7 +232,7 @@ impl Builder<'_> {
             .zip(old_runs)
             .take_while(|(new, old)| new == old)
             .count();
-        let known = if self.is_in_order || common == old_runs.len() {
+        let applied_runs = if self.is_in_order || common == old_runs.len() {
             common
         } else {
             0
@@ -240,21 +240,21 @@ impl Builder<'_> {
         // The first run has no tombstones. When all runs are applied from the start, a name that none of them
         // mentions has therefore been deleted.
         let mut unseen: HashSet<DnsName> = HashSet::new();
-        if known == 0 {
-            unseen.extend(contents.all(&head.name));
+        if applied_runs == 0 {
+            unseen.extend(contents.all_names(&head.name));
         }
         let mut changed = 0;
         let mut put = |name: &DnsName, data| {
             changed += usize::from(contents.put(name, data)?);
             if changed > MAX_IXFR_RECORDS {
-                contents.catalog.note_changes(false);
+                contents.catalog.track_changes(false);
             }
             Ok::<(), PrimaryError>(())
         };
-        for run in &head.runs[known..] {
+        for run in &head.runs[applied_runs..] {
             let prefix = run_prefix(id, &run.id);
             let mut parts = 0;
-            for part in self.entries.within(prefix.as_bytes()) {
+            for part in self.entries.with_prefix(prefix.as_bytes()) {
                 parts += 1;
                 for (name, data) in run::read_part(part.value)? {
                     let (name, data) = run::decode(&head.name, &name, &data)?;
@@ -309,7 +309,7 @@ impl PrimaryZone {
     }
 
     pub fn name_count(&self) -> usize {
-        self.contents.names
+        self.contents.name_count
     }
 
     /// Returns the data at a name, with the zone's current serial in the SOA.
@@ -323,7 +323,7 @@ impl PrimaryZone {
 
     /// Returns all names, in unspecified order.
     pub fn names(&self) -> Vec<DnsName> {
-        self.contents.all(&self.head.name)
+        self.contents.all_names(&self.head.name)
     }
 
     /// Returns all names, sorted by their presentation format.

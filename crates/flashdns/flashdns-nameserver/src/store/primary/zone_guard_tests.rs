@@ -7,7 +7,7 @@ use flashdns_client::zones::{CatalogScope, Visibility};
 use flashdns_core::{DnsName, RrSet, Rtype};
 
 use super::{
-    Head, PrimaryError, PrimaryZone, PrimaryZones, Run, run, run_prefix, tests::head, zone::Builder,
+    Head, PrimaryError, PrimaryZone, PrimaryZones, Run, run, run_prefix, tests::head, zone::ZoneBuilder,
 };
 use crate::{
     config::Zones,
@@ -15,7 +15,7 @@ use crate::{
     store::{
         dnssec::Cache,
         entries::{Entries, Entry},
-        secondary::{self, Exclusion, Members, Refreshed, Settings},
+        secondary::{self, Exclusion, Members, RefreshedZone, Settings},
         zone_table::ZoneTable,
     },
 };
@@ -44,14 +44,14 @@ fn add_run(entries: &mut Entries, head: &mut Head, owner: &str, data: &NameData)
     let bytes = run::size(&rows);
     entries.insert(Entry {
         key: (run_prefix(ZONE, &id) + "000000").into(),
-        value: run::parts(rows).remove(0).into(),
+        value: run::split_into_parts(rows).remove(0).into(),
         mod_revision: 1,
     });
     head.runs.push(Run { id, parts: 1, bytes });
 }
 
 fn build(entries: &Entries, head: Head) -> Result<PrimaryZone, PrimaryError> {
-    let builder = Builder {
+    let builder = ZoneBuilder {
         entries,
         domain: &name("hearth.internal."),
         sealer: None,
@@ -72,22 +72,22 @@ fn zone_with(change: impl FnOnce(&mut Head)) -> PrimaryZone {
 #[test]
 fn a_zone_is_loaded_only_with_all_its_parts() {
     let mut entries = Entries::default();
-    let mut whole = head(1);
-    add_run(&mut entries, &mut whole, "z.", &soa());
+    let mut complete = head(1);
+    add_run(&mut entries, &mut complete, "z.", &soa());
     let without_last_run = entries.clone();
-    add_run(&mut entries, &mut whole, "www.z.", &address());
-    assert_eq!(build(&entries, whole.clone()).unwrap().name_count(), 2);
-    let outcome = build(&without_last_run, whole.clone());
+    add_run(&mut entries, &mut complete, "www.z.", &address());
+    assert_eq!(build(&entries, complete.clone()).unwrap().name_count(), 2);
+    let outcome = build(&without_last_run, complete.clone());
     assert!(matches!(outcome, Err(PrimaryError::Missing)));
 
-    let mut with_more_parts = whole.clone();
+    let mut with_more_parts = complete.clone();
     with_more_parts.runs[1].parts += 1;
     assert!(matches!(
         build(&entries, with_more_parts),
         Err(PrimaryError::Missing)
     ));
 
-    let mut without_soa = whole.clone();
+    let mut without_soa = complete.clone();
     without_soa.runs.remove(0);
     assert!(matches!(build(&entries, without_soa), Err(PrimaryError::NoSoa)));
 
@@ -96,7 +96,7 @@ fn a_zone_is_loaded_only_with_all_its_parts() {
         value: vec![0xff_u8].into(),
         mod_revision: 2,
     });
-    assert!(matches!(build(&entries, whole), Err(PrimaryError::Decode(_))));
+    assert!(matches!(build(&entries, complete), Err(PrimaryError::Decode(_))));
 }
 
 #[test]
@@ -118,8 +118,8 @@ fn a_catalog_lists_only_public_zones_of_its_project_that_are_not_assigned_elsewh
     assert!(!catalog.lists(&private));
     let other_catalog = zone_with(|head| head.options.set_producer(CatalogScope::Project));
     assert!(!catalog.lists(&other_catalog));
-    let elsewhere = zone_with(|head| head.options.set_member_of(Some(&name("other."))));
-    assert!(!catalog.lists(&elsewhere));
+    let in_other_catalog = zone_with(|head| head.options.set_member_of(Some(&name("other."))));
+    assert!(!catalog.lists(&in_other_catalog));
 }
 
 #[test]
@@ -166,9 +166,9 @@ fn catalog_settings() -> Settings {
 
 /// Returns the result of a transfer in which the catalog lists `member`. `None` stands for an unreadable
 /// member list.
-fn transfer(table: &ZoneTable, member: Option<&str>) -> Refreshed {
+fn transfer(table: &ZoneTable, member: Option<&str>) -> RefreshedZone {
     let catalog = table.secondaries.get(&name("catalog.")).unwrap();
-    Refreshed {
+    RefreshedZone {
         refresh: catalog.refresh.clone(),
         records: catalog.records.clone(),
         members: member.map(|member| Members::unit(name(member), name("node."))),
@@ -217,13 +217,13 @@ fn an_unreadable_list_of_members_removes_no_zone() {
 }
 
 #[test]
-fn a_transfer_for_a_deleted_zone_does_not_reach_its_namesake() {
+fn a_transfer_for_a_deleted_zone_is_not_applied_to_a_recreated_one() {
     let primaries = PrimaryZones::default();
     let mut table = table_with_catalog(&primaries);
-    let late = transfer(&table, Some("a."));
+    let stale = transfer(&table, Some("a."));
     table.update(&primaries, &Settings::default());
     table.update(&primaries, &catalog_settings());
-    table.install(late);
+    table.install(stale);
     assert!(table.secondaries.get(&name("a.")).is_none());
 
     let current = transfer(&table, Some("a."));

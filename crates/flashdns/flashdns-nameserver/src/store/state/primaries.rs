@@ -9,7 +9,7 @@ use super::State;
 use crate::catalog_zone;
 use crate::store::{
     entries::Entry,
-    primary::{self, Head, PrimaryZones, zone::Builder},
+    primary::{self, Head, PrimaryZones, zone::ZoneBuilder},
 };
 
 impl State {
@@ -18,8 +18,8 @@ impl State {
         if !std::mem::take(&mut self.primaries_changed) {
             return None;
         }
-        self.primaries.cluster = self.cluster;
-        self.count_unsignable();
+        self.primaries.cluster = self.cluster_id;
+        self.update_unsignable_metric();
         Some(self.primaries.clone())
     }
 
@@ -63,7 +63,7 @@ impl State {
 
     /// Loads every primary zone in the entries, reusing any version that is already loaded.
     pub(super) fn load_primaries(&mut self) {
-        let heads: Vec<Entry> = self.entries.within(primary::HEADS.as_bytes()).collect();
+        let heads: Vec<Entry> = self.entries.with_prefix(primary::HEADS_PREFIX.as_bytes()).collect();
         for head in &heads {
             self.load_primary(head, false);
         }
@@ -75,7 +75,7 @@ impl State {
         let Some(id) = primary::parse_head_key(&entry.key) else {
             return;
         };
-        let builder = Builder {
+        let builder = ZoneBuilder {
             entries: &self.entries,
             domain: &self.zones.domain,
             sealer: self.sealer.as_deref(),
@@ -83,10 +83,10 @@ impl State {
             is_in_order,
         };
         let old = self.primaries.by_id.get(id).cloned();
-        let built = Head::parse(&entry.value)
+        let build_result = Head::parse(&entry.value)
             .and_then(|head| builder.build(id, head, entry.mod_revision, old.as_deref()));
         self.primaries_changed = true;
-        let outcome = built.map(|zone| {
+        let outcome = build_result.map(|zone| {
             if let Some(error) = &zone.unsignable {
                 tracing::error!(zone = zone.reference(), error = %chain(error), "cannot sign the zone; queries with DO set get SERVFAIL");
             }
@@ -98,6 +98,6 @@ impl State {
             let name = self.unload_primary(id);
             self.primaries.unreadable.insert(id.to_owned(), name);
         }
-        self.note_outcome(&entry.key, outcome.map_err(Into::into));
+        self.record_outcome(&entry.key, outcome.map_err(Into::into));
     }
 }

@@ -11,7 +11,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use serde_json::Value;
 
 use super::{
-    extract::{Call, PdnsResult, Target, json, unprocessable},
+    extract::{PdnsCall, PdnsResult, TargetZone, json, unprocessable},
     wire::{PowerDnsCryptokey, PowerDnsCryptokeyRequest, PowerDnsZoneRequest, ZonePath},
 };
 use crate::api::app::invalid;
@@ -19,7 +19,7 @@ use crate::api::app::invalid;
 const GET: &str = "dns.zone.get";
 const SIGN: &str = "dns.zone.sign";
 
-async fn status(call: &Call, target: &Target) -> Result<Option<DnssecStatus>, ApiError> {
+async fn status(call: &PdnsCall, target: &TargetZone) -> Result<Option<DnssecStatus>, ApiError> {
     if target.zone.is_none() {
         return Ok(None);
     }
@@ -32,7 +32,7 @@ async fn status(call: &Call, target: &Target) -> Result<Option<DnssecStatus>, Ap
 
 /// Returns the data of the zone's NSEC3PARAM record, if it has one and the caller may see its DNSSEC
 /// settings.
-pub(super) async fn nsec3param(call: &Call, target: &Target) -> Result<Option<String>, ApiError> {
+pub(super) async fn nsec3param(call: &PdnsCall, target: &TargetZone) -> Result<Option<String>, ApiError> {
     if !target.details.signed || call.open(GET, &target.details.id).is_err() {
         return Ok(None);
     }
@@ -46,25 +46,25 @@ pub(super) async fn nsec3param(call: &Call, target: &Target) -> Result<Option<St
 }
 
 /// Parses and validates the request's `nsec3param`. `is_signed` is the zone's state before the request.
-pub(super) fn check(request: &PowerDnsZoneRequest, is_signed: bool) -> Result<Option<Denial>, ApiError> {
+pub(super) fn parse_nsec3param(request: &PowerDnsZoneRequest, is_signed: bool) -> Result<Option<Denial>, ApiError> {
     let Some(text) = request.nsec3param.as_deref().filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
     if !request.dnssec.unwrap_or(is_signed) {
         return Err(invalid("`nsec3param` needs a signed zone"));
     }
-    let hint = || invalid("write `nsec3param` as `1 0 ITERATIONS SALT`; opt-out is not supported");
+    let format_error = || invalid("write `nsec3param` as `1 0 ITERATIONS SALT`; opt-out is not supported");
     let ["1", "0", iterations, salt] = Vec::from_iter(text.split_whitespace())[..] else {
-        return Err(hint());
+        return Err(format_error());
     };
     let mut denial = Denial::new(DenialMode::Nsec3);
-    denial.iterations = iterations.parse().map_err(|_| hint())?;
+    denial.iterations = iterations.parse().map_err(|_| format_error())?;
     denial.salt = salt.trim_start_matches('-').to_ascii_lowercase();
     Ok(Some(denial))
 }
 
 /// Signs a zone with NSEC, so that it answers NXDOMAIN as PowerDNS does.
-async fn sign(call: &Call, id: &str) -> Result<DnssecStatus, ApiError> {
+async fn sign(call: &PdnsCall, id: &str) -> Result<DnssecStatus, ApiError> {
     call.app.sign_zone(&call.ctx, id).await?;
     call.app
         .set_denial(&call.ctx, id, Denial::new(DenialMode::Nsec))
@@ -72,9 +72,9 @@ async fn sign(call: &Call, id: &str) -> Result<DnssecStatus, ApiError> {
 }
 
 /// Applies the `dnssec` and `nsec3param` fields of a zone object.
-pub(super) async fn apply(call: &Call, id: &str, request: &PowerDnsZoneRequest) -> Result<(), ApiError> {
+pub(super) async fn apply(call: &PdnsCall, id: &str, request: &PowerDnsZoneRequest) -> Result<(), ApiError> {
     let before = status(call, &call.open(GET, id)?).await?;
-    let nsec3 = check(request, before.is_some())?;
+    let nsec3 = parse_nsec3param(request, before.is_some())?;
     let current = match (before, request.dnssec) {
         (Some(_), Some(false)) => return call.app.unsign_zone(&call.ctx, id, true).await,
         (Some(status), _) => status.denial,
@@ -82,12 +82,12 @@ pub(super) async fn apply(call: &Call, id: &str, request: &PowerDnsZoneRequest) 
         (None, _) => return Ok(()),
     };
     let ends_nsec3 = request.nsec3param.is_some() && current.mode == DenialMode::Nsec3;
-    let mut wanted = nsec3.or_else(|| ends_nsec3.then(|| Denial::new(DenialMode::Nsec)));
-    if let Some(wanted) = &mut wanted {
-        wanted.chain = current.chain && wanted.mode == current.mode;
+    let mut desired = nsec3.or_else(|| ends_nsec3.then(|| Denial::new(DenialMode::Nsec)));
+    if let Some(desired) = &mut desired {
+        desired.chain = current.chain && desired.mode == current.mode;
     }
-    if let Some(wanted) = wanted.filter(|wanted| *wanted != current) {
-        call.app.set_denial(&call.ctx, id, wanted).await?;
+    if let Some(desired) = desired.filter(|desired| *desired != current) {
+        call.app.set_denial(&call.ctx, id, desired).await?;
     }
     Ok(())
 }
@@ -114,49 +114,49 @@ fn algorithm(dnskey: &[u8]) -> (&'static str, u16) {
     }
 }
 
-fn shown(status: &DnssecStatus) -> Vec<PowerDnsCryptokey> {
-    let is_active_zsk = |key: &SigningKey| key.role == KeyRole::Zsk && key.phase == KeyPhase::Active;
+fn to_cryptokeys(status: &DnssecStatus) -> Vec<PowerDnsCryptokey> {
+    let is_active_zsk = |convert_key: &SigningKey| convert_key.role == KeyRole::Zsk && convert_key.phase == KeyPhase::Active;
     let entry_type = if status.keys.iter().any(is_active_zsk) {
         "ksk"
     } else {
         "csk"
     };
-    let key = |key: &SigningKey| {
-        let is_ksk = key.role == KeyRole::Ksk;
-        let (algorithm, bits) = algorithm(&text::parse_rdata(Rtype::DNSKEY, &key.dnskey).unwrap_or_default());
+    let convert_key = |convert_key: &SigningKey| {
+        let is_ksk = convert_key.role == KeyRole::Ksk;
+        let (algorithm, bits) = algorithm(&text::parse_rdata(Rtype::DNSKEY, &convert_key.dnskey).unwrap_or_default());
         PowerDnsCryptokey {
             object: "Cryptokey",
-            id: key.tag,
+            id: convert_key.tag,
             keytype: if is_ksk { entry_type } else { "zsk" },
             flags: if is_ksk { 257 } else { 256 },
             algorithm,
             bits,
-            active: is_ksk || is_active_zsk(key),
+            active: is_ksk || is_active_zsk(convert_key),
             published: true,
-            dnskey: key.dnskey.clone(),
-            ds: key.ds.iter().cloned().collect(),
+            dnskey: convert_key.dnskey.clone(),
+            ds: convert_key.ds.iter().cloned().collect(),
         }
     };
-    status.keys.iter().map(key).collect()
+    status.keys.iter().map(convert_key).collect()
 }
 
-async fn all_keys(call: &Call, target: &Target) -> Result<Vec<PowerDnsCryptokey>, ApiError> {
+async fn all_keys(call: &PdnsCall, target: &TargetZone) -> Result<Vec<PowerDnsCryptokey>, ApiError> {
     Ok(status(call, target)
         .await?
         .as_ref()
-        .map(shown)
+        .map(to_cryptokeys)
         .unwrap_or_default())
 }
 
 /// Removes the key that the request path selects from `keys`, and returns it.
-fn take_key(call: &Call, keys: &mut Vec<PowerDnsCryptokey>) -> Result<PowerDnsCryptokey, ApiError> {
+fn take_key(call: &PdnsCall, keys: &mut Vec<PowerDnsCryptokey>) -> Result<PowerDnsCryptokey, ApiError> {
     let id = call.parameter("id");
-    let at = keys.iter().position(|key| id.parse() == Ok(key.id));
-    let at = at.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("the zone has no key `{id}`")))?;
-    Ok(keys.remove(at))
+    let index = keys.iter().position(|key| id.parse() == Ok(key.id));
+    let index = index.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("the zone has no key `{id}`")))?;
+    Ok(keys.remove(index))
 }
 
-const MANAGED: &str = "FlashDNS activates and retires keys itself; to replace one, create its successor";
+const MANAGED_KEYS_MESSAGE: &str = "FlashDNS activates and retires keys itself; to replace one, create its successor";
 
 /// List DNSSEC keys
 #[utoipa::path(
@@ -164,7 +164,7 @@ const MANAGED: &str = "FlashDNS activates and retires keys itself; to replace on
     params(ZonePath),
     responses((status = 200, description = "Success", body = Vec<PowerDnsCryptokey>))
 )]
-pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsCryptokey>>> {
+pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsCryptokey>>> {
     Ok(Json(all_keys(&call, &call.managed_target(GET)?).await?))
 }
 
@@ -176,7 +176,7 @@ pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsCryptokey>>>
     params(ZonePath), request_body = PowerDnsCryptokeyRequest,
     responses((status = 201, description = "Created", body = PowerDnsCryptokey))
 )]
-pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsCryptokey>)> {
+pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsCryptokey>)> {
     let app = &call.app;
     let ctx = &call.ctx;
     let target = call.managed_target(SIGN)?;
@@ -196,7 +196,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
             .map_or_else(|| algorithm.to_string(), str::to_ascii_lowercase);
         ["", "13", "ecdsa256", "ecdsap256sha256"].contains(&name.as_str())
     };
-    let before = all_keys(&call, &target).await?;
+    let existing_keys = all_keys(&call, &target).await?;
     let status = match request
         .privatekey
         .or(request.content)
@@ -211,11 +211,11 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
                 "generated keys are ECDSAP256SHA256; import a key of another algorithm with `privatekey`",
             );
         }
-        None if before.is_empty() => sign(&call, id).await?,
+        None if existing_keys.is_empty() => sign(&call, id).await?,
         None => app.roll_key(ctx, id, role).await?,
     };
-    let is_new = |key: &PowerDnsCryptokey| before.iter().all(|old| old.id != key.id);
-    let created = shown(&status)
+    let is_new = |key: &PowerDnsCryptokey| existing_keys.iter().all(|old| old.id != key.id);
+    let created = to_cryptokeys(&status)
         .into_iter()
         .find(|key| is_new(key) && (key.keytype == "zsk") == (role == KeyRole::Zsk));
     let exists = || ApiError::new(ErrorKind::AlreadyExists, "the zone already has this key");
@@ -230,7 +230,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
     tag = "powerdns", params(ZonePath, ("id" = u16, Path, description = "The key tag.")),
     responses((status = 200, description = "Success", body = PowerDnsCryptokey))
 )]
-pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsCryptokey>> {
+pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsCryptokey>> {
     let mut keys = all_keys(&call, &call.managed_target(GET)?).await?;
     Ok(Json(take_key(&call, &mut keys)?))
 }
@@ -244,11 +244,11 @@ pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsCryptokey>> {
     request_body = PowerDnsCryptokeyRequest,
     responses((status = 204, description = "The key is in this state"))
 )]
-pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
+pub(super) async fn update(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> {
     let key = take_key(&call, &mut all_keys(&call, &call.managed_target(SIGN)?).await?)?;
     let request: PowerDnsCryptokeyRequest = json(body).await?;
     if request.active != Some(key.active) || request.published == Some(false) {
-        return unprocessable(MANAGED);
+        return unprocessable(MANAGED_KEYS_MESSAGE);
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -261,12 +261,12 @@ pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
     tag = "powerdns", params(ZonePath, ("id" = u16, Path, description = "The key tag.")),
     responses((status = 204, description = "The zone is unsigned"))
 )]
-pub(super) async fn delete(call: Call) -> PdnsResult<StatusCode> {
+pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     let target = call.managed_target(SIGN)?;
     let mut keys = all_keys(&call, &target).await?;
     take_key(&call, &mut keys)?;
     if keys.iter().any(|other| other.keytype != "zsk") {
-        return unprocessable(MANAGED);
+        return unprocessable(MANAGED_KEYS_MESSAGE);
     }
     call.app.unsign_zone(&call.ctx, &target.details.id, true).await?;
     Ok(StatusCode::NO_CONTENT)

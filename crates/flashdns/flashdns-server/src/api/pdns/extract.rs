@@ -88,7 +88,7 @@ pub(super) async fn json<T: DeserializeOwned>(body: Body) -> PdnsResult<T> {
 }
 
 /// An authenticated request to the server `localhost`.
-pub(super) struct Call {
+pub(super) struct PdnsCall {
     pub(super) app: App,
     pub(super) ctx: OpContext,
     pub(super) key: KnownKey,
@@ -97,7 +97,7 @@ pub(super) struct Call {
 }
 
 /// The zone that a request names.
-pub(super) struct Target {
+pub(super) struct TargetZone {
     pub(super) details: ZoneDetails,
     /// `None` for a secondary zone.
     pub(super) zone: Option<ZoneRef>,
@@ -109,11 +109,11 @@ fn authenticate(parts: &Parts, app: &App) -> Option<KnownKey> {
     app.keys
         .load()
         .get(&name)
-        .filter(|key| key.is_secret(secret))
+        .filter(|key| key.matches_secret(secret))
         .cloned()
 }
 
-impl FromRequestParts<App> for Call {
+impl FromRequestParts<App> for PdnsCall {
     type Rejection = PdnsError;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> PdnsResult<Self> {
@@ -133,9 +133,9 @@ impl FromRequestParts<App> for Call {
             let error = ApiError::new(ErrorKind::NotFound, format!("there is no server `{other}`"));
             return Err(error.hint("the only one is `localhost`").into());
         }
-        let request = parts.extensions.get::<RequestId>().map_or("", |id| &id.0);
+        let request_id = parts.extensions.get::<RequestId>().map_or("", |id| &id.0);
         let deadline = Instant::now() + keys::CALL_DEADLINE;
-        let ctx = OpContext::new(actor, request, deadline, app.authorizer.clone());
+        let ctx = OpContext::new(actor, request_id, deadline, app.authorizer.clone());
         hearth_api::audit::admit().await?;
         Ok(Self {
             app: app.clone(),
@@ -150,17 +150,17 @@ impl FromRequestParts<App> for Call {
     }
 }
 
-fn limited_key() -> PdnsError {
+fn key_scope_error() -> PdnsError {
     let error = ApiError::new(ErrorKind::PermissionDenied, "the key's limits do not allow this");
     error.hint("`hearth dns key list` shows them").into()
 }
 
-impl Call {
+impl PdnsCall {
     /// Returns a path parameter, or an empty string if the route has no such parameter.
     pub(super) fn parameter(&self, name: &str) -> &str {
         self.parameters
             .iter()
-            .find(|(known, _)| known == name)
+            .find(|(parameter_name, _)| parameter_name == name)
             .map_or("", |(_, value)| value)
     }
 
@@ -173,7 +173,7 @@ impl Call {
     /// those records.
     pub(super) fn require_zone_management(&self) -> PdnsResult<()> {
         if self.key.scope.limits_records() {
-            Err(limited_key())
+            Err(key_scope_error())
         } else {
             Ok(())
         }
@@ -184,33 +184,33 @@ impl Call {
         if self.key.scope.is_unlimited() {
             Ok(())
         } else {
-            Err(limited_key())
+            Err(key_scope_error())
         }
     }
 
     /// Returns the zone that the path names, if the caller may perform `action` on it.
-    pub(super) fn target(&self, action: &'static str) -> Result<Target, ApiError> {
+    pub(super) fn target(&self, action: &'static str) -> Result<TargetZone, ApiError> {
         self.open(action, &names::from_id(self.parameter("zone")))
     }
 
     /// Like [`Self::target`], for operations that go beyond a zone's records.
-    pub(super) fn managed_target(&self, action: &'static str) -> PdnsResult<Target> {
+    pub(super) fn managed_target(&self, action: &'static str) -> PdnsResult<TargetZone> {
         self.require_zone_management()?;
         Ok(self.target(action)?)
     }
 
     /// Returns the zone that `reference` selects, if both the caller's permissions and the key's limits allow
     /// `action`.
-    pub(super) fn open(&self, action: &'static str, reference: &str) -> Result<Target, ApiError> {
+    pub(super) fn open(&self, action: &'static str, reference: &str) -> Result<TargetZone, ApiError> {
         match self.app.open_zone(&self.ctx, action, reference) {
-            Ok(zone) if self.app.key_reaches(&self.key, &zone) => Ok(Target {
+            Ok(zone) if self.app.key_allows_zone(&self.key, &zone) => Ok(TargetZone {
                 details: self.app.details(&zone),
                 zone: Some(zone),
             }),
             // `open_zone` returns `FailedPrecondition` for a secondary zone, after the permission check has
             // passed.
             Err(error) if error.kind == ErrorKind::FailedPrecondition && self.key.scope.is_unlimited() => {
-                Ok(Target {
+                Ok(TargetZone {
                     details: self.app.get_zone(&self.ctx, reference)?,
                     zone: None,
                 })
@@ -221,14 +221,14 @@ impl Call {
     }
 
     /// Returns all zones on which the caller may perform `action`.
-    pub(super) fn targets(&self, action: &'static str) -> Result<Vec<Target>, ApiError> {
+    pub(super) fn targets(&self, action: &'static str) -> Result<Vec<TargetZone>, ApiError> {
         let zones = self.app.list_zones(&self.ctx)?.into_iter();
         let target = |details: ZoneDetails| match details.copy {
             // Check a secondary zone directly, because `open` would also compute its warnings.
             Some(_) => {
                 let is_allowed =
                     self.key.scope.is_unlimited() && self.ctx.check(action, &self.app.resource(None)).is_ok();
-                is_allowed.then_some(Target { details, zone: None })
+                is_allowed.then_some(TargetZone { details, zone: None })
             }
             None => self.open(action, &details.id).ok(),
         };

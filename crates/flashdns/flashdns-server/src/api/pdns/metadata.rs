@@ -10,7 +10,7 @@ use hearth_service::error::ApiError;
 
 use super::{
     cryptokeys,
-    extract::{Call, PdnsResult, Target, json},
+    extract::{PdnsCall, PdnsResult, TargetZone, json},
     wire::{PowerDnsMetadata, PowerDnsMetadataRequest, ZonePath},
 };
 use crate::api::{app::invalid, zones::apply_update};
@@ -28,7 +28,7 @@ const TSIG_ALLOW_AXFR: &str = "TSIG-ALLOW-AXFR";
 const AXFR_MASTER_TSIG: &str = "AXFR-MASTER-TSIG";
 const NSEC3PARAM: &str = "NSEC3PARAM";
 
-const WRITABLE: &[&str] = &[
+const WRITABLE_KINDS: &[&str] = &[
     ALLOW_AXFR_FROM,
     ALSO_NOTIFY,
     SOA_EDIT,
@@ -46,7 +46,7 @@ const WRITABLE: &[&str] = &[
     UPDATE_KEYS,
 ];
 /// Kinds that can be changed only through the zone object, or not at all.
-const READ_ONLY: &[&str] = &[
+const READ_ONLY_KINDS: &[&str] = &[
     API_RECTIFY,
     AXFR_MASTER_TSIG,
     NSEC3PARAM,
@@ -57,12 +57,12 @@ const READ_ONLY: &[&str] = &[
     "PRESIGNED",
 ];
 
-fn options(target: &Target) -> Option<&ZoneOptions> {
+fn options(target: &TargetZone) -> Option<&ZoneOptions> {
     Some(target.zone.as_ref()?.primary()?.options())
 }
 
 /// Returns the first metadata value stored under `key`.
-pub(super) fn stored(target: &Target, key: &str) -> Option<String> {
+pub(super) fn first_value(target: &TargetZone, key: &str) -> Option<String> {
     options(target)?.metadata.get(key)?.first().cloned()
 }
 
@@ -74,9 +74,9 @@ pub(super) fn without_default_port(address: &str) -> String {
     default.map_or_else(|| address.to_owned(), |address| address.ip().to_string())
 }
 
-fn values_in(options: &ZoneOptions, kind: &str) -> Vec<String> {
+fn values_of_kind(options: &ZoneOptions, kind: &str) -> Vec<String> {
     // A single address is shown without its prefix length.
-    let network = |text: String| {
+    let strip_host_prefix = |text: String| {
         text.trim_end_matches(if text.contains(':') { "/128" } else { "/32" })
             .to_owned()
     };
@@ -85,7 +85,7 @@ fn values_in(options: &ZoneOptions, kind: &str) -> Vec<String> {
             .allow_transfer
             .iter()
             .map(ToString::to_string)
-            .map(network)
+            .map(strip_host_prefix)
             .collect(),
         ALSO_NOTIFY => options
             .notify
@@ -97,25 +97,25 @@ fn values_in(options: &ZoneOptions, kind: &str) -> Vec<String> {
     }
 }
 
-fn secondary_values(call: &Call, target: &Target, kind: &str) -> Result<Vec<String>, ApiError> {
+fn secondary_values(call: &PdnsCall, target: &TargetZone, kind: &str) -> Result<Vec<String>, ApiError> {
     let name = super::names::parse(&target.details.name)?;
     Ok(call
         .app
-        .copies
+        .secondaries
         .load()
         .get(&name)
-        .map(|zone| values_in(&zone.onward.options, kind))
+        .map(|zone| values_of_kind(&zone.onward.options, kind))
         .unwrap_or_default())
 }
 
-fn merged(present: Vec<String>, values: &[String], keep: bool) -> Vec<String> {
-    let mut all = if keep { present } else { Vec::new() };
+fn merge_values(existing: Vec<String>, values: &[String], append: bool) -> Vec<String> {
+    let mut new_values = if append { existing } else { Vec::new() };
     for value in values {
-        if !all.contains(value) {
-            all.push(value.clone());
+        if !new_values.contains(value) {
+            new_values.push(value.clone());
         }
     }
-    all
+    new_values
 }
 
 fn entry(kind: &str, metadata: Vec<String>) -> PowerDnsMetadata {
@@ -126,7 +126,7 @@ fn entry(kind: &str, metadata: Vec<String>) -> PowerDnsMetadata {
     }
 }
 
-async fn read(call: &Call, target: &Target, kind: &str) -> Result<PowerDnsMetadata, ApiError> {
+async fn read(call: &PdnsCall, target: &TargetZone, kind: &str) -> Result<PowerDnsMetadata, ApiError> {
     let values = match kind {
         NSEC3PARAM => Vec::from_iter(cryptokeys::nsec3param(call, target).await?),
         AXFR_MASTER_TSIG => target
@@ -137,27 +137,27 @@ async fn read(call: &Call, target: &Target, kind: &str) -> Result<PowerDnsMetada
             .collect(),
         _ if target.zone.is_none() => secondary_values(call, target, kind)?,
         _ => options(target)
-            .map(|options| values_in(options, kind))
+            .map(|options| values_of_kind(options, kind))
             .unwrap_or_default(),
     };
     Ok(entry(kind, values))
 }
 
 fn is_writable(kind: &str) -> bool {
-    kind.starts_with("X-") || WRITABLE.contains(&kind)
+    kind.starts_with("X-") || WRITABLE_KINDS.contains(&kind)
 }
 
 fn unsupported(kind: &str) -> ApiError {
     invalid(format!("Unsupported metadata kind '{kind:.80}'")).hint("your own kinds start with `X-`")
 }
 
-/// Replaces the values of `kind`, or with `keep`, adds to the existing ones.
+/// Replaces the values of `kind`, or with `append`, adds to the existing ones.
 async fn write(
-    call: &Call,
-    target: &Target,
+    call: &PdnsCall,
+    target: &TargetZone,
     kind: &str,
     values: &[String],
-    keep: bool,
+    append: bool,
 ) -> Result<PowerDnsMetadata, ApiError> {
     if !is_writable(kind) {
         return Err(unsupported(kind));
@@ -168,11 +168,11 @@ async fn write(
         return Err(invalid(error.to_string()));
     }
     let Some(zone) = &target.zone else {
-        let all = merged(secondary_values(call, target, kind)?, values, keep);
+        let new_values = merge_values(secondary_values(call, target, kind)?, values, append);
         let mut update = ZoneUpdate::default();
         match kind {
-            ALLOW_AXFR_FROM => update.allow_transfer = Some(all),
-            ALSO_NOTIFY => update.notify = Some(all),
+            ALLOW_AXFR_FROM => update.allow_transfer = Some(new_values),
+            ALSO_NOTIFY => update.notify = Some(new_values),
             _ => {
                 return Err(invalid(
                     "a secondary zone takes only ALLOW-AXFR-FROM and ALSO-NOTIFY",
@@ -185,18 +185,18 @@ async fn write(
         return read(call, target, kind).await;
     };
     let edit = |options: &mut ZoneOptions| {
-        let all = merged(values_in(options, kind), values, keep);
+        let new_values = merge_values(values_of_kind(options, kind), values, append);
         let mut update = ZoneUpdate::default();
         match kind {
-            ALLOW_AXFR_FROM => update.allow_transfer = Some(all),
-            ALSO_NOTIFY => update.notify = Some(all),
-            _ if all.is_empty() => drop(options.metadata.remove(kind)),
-            _ => drop(options.metadata.insert(kind.to_owned(), all)),
+            ALLOW_AXFR_FROM => update.allow_transfer = Some(new_values),
+            ALSO_NOTIFY => update.notify = Some(new_values),
+            _ if new_values.is_empty() => drop(options.metadata.remove(kind)),
+            _ => drop(options.metadata.insert(kind.to_owned(), new_values)),
         }
         apply_update(&update, options)
     };
     let changed = call.app.update_options(&call.ctx, zone, &edit).await?;
-    let values = changed.primary().map(|zone| values_in(zone.options(), kind));
+    let values = changed.primary().map(|zone| values_of_kind(zone.options(), kind));
     Ok(entry(kind, values.unwrap_or_default()))
 }
 
@@ -206,13 +206,13 @@ async fn write(
     params(ZonePath),
     responses((status = 200, description = "Success", body = Vec<PowerDnsMetadata>))
 )]
-pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsMetadata>>> {
+pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsMetadata>>> {
     let target = call.managed_target("dns.zone.get")?;
-    let own = options(&target)
+    let stored_kinds = options(&target)
         .into_iter()
         .flat_map(|options| options.metadata.keys());
-    let mut kinds = [WRITABLE, READ_ONLY].concat();
-    kinds.extend(own.map(String::as_str).filter(|kind| kind.starts_with("X-")));
+    let mut kinds = [WRITABLE_KINDS, READ_ONLY_KINDS].concat();
+    kinds.extend(stored_kinds.map(String::as_str).filter(|kind| kind.starts_with("X-")));
     kinds.sort_unstable();
     let mut entries = Vec::new();
     for kind in kinds {
@@ -228,7 +228,7 @@ pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsMetadata>>> 
     params(ZonePath), request_body = PowerDnsMetadataRequest,
     responses((status = 201, description = "All values of the kind", body = PowerDnsMetadata))
 )]
-pub(super) async fn add(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsMetadata>)> {
+pub(super) async fn add(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsMetadata>)> {
     let target = call.managed_target("dns.zone.update")?;
     let PowerDnsMetadataRequest { kind, metadata } = json(body).await?;
     let kind = kind.ok_or_else(|| invalid("metadata needs a `kind`"))?;
@@ -244,10 +244,10 @@ pub(super) async fn add(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<
     tag = "powerdns", params(ZonePath, ("kind" = String, Path, description = "The kind of metadata.", min_length = 1)),
     responses((status = 200, description = "Success", body = PowerDnsMetadata))
 )]
-pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsMetadata>> {
+pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsMetadata>> {
     let target = call.managed_target("dns.zone.get")?;
     let kind = call.parameter("kind");
-    if !is_writable(kind) && !READ_ONLY.contains(&kind) {
+    if !is_writable(kind) && !READ_ONLY_KINDS.contains(&kind) {
         return Err(unsupported(kind).into());
     }
     Ok(Json(read(&call, &target, kind).await?))
@@ -260,7 +260,7 @@ pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsMetadata>> {
     request_body = PowerDnsMetadataRequest,
     responses((status = 200, description = "Success", body = PowerDnsMetadata))
 )]
-pub(super) async fn replace(call: Call, body: Body) -> PdnsResult<Json<PowerDnsMetadata>> {
+pub(super) async fn replace(call: PdnsCall, body: Body) -> PdnsResult<Json<PowerDnsMetadata>> {
     let target = call.managed_target("dns.zone.update")?;
     let request: PowerDnsMetadataRequest = json(body).await?;
     Ok(Json(
@@ -274,7 +274,7 @@ pub(super) async fn replace(call: Call, body: Body) -> PdnsResult<Json<PowerDnsM
     tag = "powerdns", params(ZonePath, ("kind" = String, Path, description = "The kind of metadata.", min_length = 1)),
     responses((status = 200, description = "Deleted"))
 )]
-pub(super) async fn delete(call: Call) -> PdnsResult<StatusCode> {
+pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     let target = call.managed_target("dns.zone.update")?;
     write(&call, &target, call.parameter("kind"), &[], false).await?;
     Ok(StatusCode::OK)

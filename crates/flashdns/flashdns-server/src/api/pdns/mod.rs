@@ -179,6 +179,6 @@ pub(super) fn router(app: App) -> Router {
                 .put(BoxedHandler::new(cryptokeys::update))
                 .delete(BoxedHandler::new(cryptokeys::delete)),
         )
-        .layer(Extension(server::Started::now()))
+        .layer(Extension(server::StartTime::now()))
         .with_state(app)
 }

@@ -10,7 +10,7 @@ pub(super) fn unescape_slashes(text: &str) -> String {
     text.replace("\\047", "/")
 }
 
-pub(super) fn show(name: &DnsName) -> String {
+pub(super) fn format_name(name: &DnsName) -> String {
     unescape_slashes(&name.to_string())
 }
 
@@ -52,8 +52,8 @@ pub(super) fn parse_canonical(text: &str) -> Result<DnsName, ApiError> {
     if !text.ends_with('.') {
         return Err(invalid(format!("DNS Name '{text}' is not canonical")).hint("add the trailing dot"));
     }
-    let shown = show(&name);
-    if shown.strip_prefix("*.").unwrap_or(&shown).contains(['\\', '*']) {
+    let formatted = format_name(&name);
+    if formatted.strip_prefix("*.").unwrap_or(&formatted).contains(['\\', '*']) {
         return Err(
             invalid(format!("Name '{text}' contains unsupported characters")).hint(
                 "write an internationalized name in its `xn--` form; for other names use `hearth dns record`",

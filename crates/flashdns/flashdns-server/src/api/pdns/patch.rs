@@ -9,9 +9,9 @@ use hearth_service::error::ApiError;
 use iam_client::Denied;
 
 use super::{
-    extract::{Call, PdnsResult, json},
+    extract::{PdnsCall, PdnsResult, json},
     names,
-    rrsets::{Change, Reader},
+    rrsets::{RrSetChange, RrSetParser},
     wire::{ChangeType, Patch, ZonePath},
 };
 use crate::api::{app::invalid, change::Editor, zone_ref::ZoneRef};
@@ -24,19 +24,19 @@ use crate::api::{app::invalid, change::Editor, zone_ref::ZoneRef};
     params(ZonePath), request_body = Patch,
     responses((status = 204, description = "The changes were applied"))
 )]
-pub(super) async fn patch(call: Call, body: Body) -> PdnsResult<StatusCode> {
+pub(super) async fn patch(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> {
     let app = &call.app;
     let zone = app.open_zone_for_change(&call.ctx, &names::from_id(call.parameter("zone")))?;
     // In the cluster's domain, each name is checked against the key's limits, because it may belong to a project.
-    if !matches!(zone, ZoneRef::Cluster(_)) && !app.key_reaches(&call.key, &zone) {
+    if !matches!(zone, ZoneRef::Cluster(_)) && !app.key_allows_zone(&call.key, &zone) {
         return Err(ApiError::from(Denied::Invisible).into());
     }
-    let reader = Reader {
+    let parser = RrSetParser {
         is_strict: zone.primary().is_some(),
         now_s: app.clock.now_s(),
     };
-    let changes = read(&reader, &json(body).await?)?;
-    let touched = changes.iter().map(|change| change.name.clone()).collect();
+    let changes = parse_changes(&parser, &json(body).await?)?;
+    let changed_names = changes.iter().map(|change| change.name.clone()).collect();
     let editor = Editor::new(&call.ctx, "patched").with_key(&call.key);
     let edit = |names: &mut Names| {
         for change in &changes {
@@ -52,12 +52,12 @@ pub(super) async fn patch(call: Call, body: Body) -> PdnsResult<StatusCode> {
             .iter()
             .try_for_each(|(name, data)| check_conflicts(zone.name(), name, data))
     };
-    app.change_names(&editor, &zone, &touched, &edit).await?;
+    app.change_names(&editor, &zone, &changed_names, &edit).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Parses and validates the changes in `patch`, and orders deletions first.
-fn read(reader: &Reader, patch: &Patch) -> Result<Vec<Change>, ApiError> {
+fn parse_changes(parser: &RrSetParser, patch: &Patch) -> Result<Vec<RrSetChange>, ApiError> {
     let mut changes = Vec::with_capacity(patch.rrsets.len());
     let mut seen = BTreeSet::new();
     for rrset in &patch.rrsets {
@@ -71,17 +71,17 @@ fn read(reader: &Reader, patch: &Patch) -> Result<Vec<Change>, ApiError> {
                 "REPLACE needs `records`, also to change only the TTL; to remove the RRset, use DELETE",
             ));
         }
-        let change = reader.read(rrset, kind)?;
-        let adds = change
+        let change = parser.parse(rrset, kind)?;
+        let adds_records = change
             .records
             .as_ref()
             .is_some_and(|records| records.served.is_some());
-        if (reader.is_strict || adds) && !seen.insert((change.name.clone(), change.rtype, kind)) {
+        if (parser.is_strict || adds_records) && !seen.insert((change.name.clone(), change.rtype, kind)) {
             return Err(invalid(format!("{} is in the request twice", label())));
         }
-        changes.push((adds, change));
+        changes.push((adds_records, change));
     }
-    changes.sort_by_key(|(adds, change)| (change.kind == ChangeType::Replace, *adds));
+    changes.sort_by_key(|(adds_records, change)| (change.kind == ChangeType::Replace, *adds_records));
     Ok(changes.into_iter().map(|(_, change)| change).collect())
 }
 
@@ -108,14 +108,14 @@ mod tests {
 
     #[test]
     fn a_replacement_without_records_is_not_a_deletion() {
-        let reader = Reader {
+        let parser = RrSetParser {
             is_strict: true,
             now_s: 0,
         };
         let changes = |fields: &str| {
             let text =
                 format!(r#"{{"rrsets": [{{"name": "www.example.", "type": "A", "ttl": 60{fields}}}]}}"#);
-            read(&reader, &serde_json::from_str(&text).unwrap())
+            parse_changes(&parser, &serde_json::from_str(&text).unwrap())
         };
         assert!(changes("").is_err());
         assert!(changes(r#", "changetype": "REPLACE""#).is_err());

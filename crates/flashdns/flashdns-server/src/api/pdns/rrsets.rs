@@ -13,10 +13,10 @@ use super::{
 use crate::api::app::invalid;
 
 /// Types whose content PowerDNS returns as it was sent: TXT and SPF.
-const VERBATIM: [Rtype; 2] = [Rtype::TXT, Rtype(99)];
+const VERBATIM_TYPES: [Rtype; 2] = [Rtype::TXT, Rtype(99)];
 
-fn content(rtype: Rtype, rdata: &[u8]) -> String {
-    let shown = text::show_rdata(rtype, rdata);
+fn format_content(rtype: Rtype, rdata: &[u8]) -> String {
+    let formatted = text::format_rdata(rtype, rdata);
     match rtype {
         // PowerDNS quotes the ALPN list only if it contains special characters.
         Rtype::SVCB | Rtype::HTTPS => {
@@ -27,42 +27,42 @@ fn content(rtype: Rtype, rdata: &[u8]) -> String {
                 Some(list) if !list.contains(['\\', ';', '(', ')']) => format!("alpn={list}"),
                 _ => word.to_owned(),
             };
-            Vec::from_iter(shown.split(' ').map(unquote)).join(" ")
+            Vec::from_iter(formatted.split(' ').map(unquote)).join(" ")
         }
-        _ if shown.contains('"') => shown,
-        _ => names::unescape_slashes(&shown),
+        _ if formatted.contains('"') => formatted,
+        _ => names::unescape_slashes(&formatted),
     }
 }
 
 /// Returns the RRsets of a name whose type passes the filter, including disabled records and comments.
-pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bool) -> Vec<PowerDnsRrSet> {
+pub(super) fn to_rrsets(name: &DnsName, data: &NameData, include_type: &dyn Fn(Rtype) -> bool) -> Vec<PowerDnsRrSet> {
     let types = data
         .sets
         .iter()
         .map(RrSet::rtype)
-        .chain(data.annotations.iter().map(|note| note.rtype));
+        .chain(data.annotations.iter().map(|annotation| annotation.rtype));
     let rrset = |rtype: Rtype| {
         let set = data.set(rtype);
-        let note = data.annotation(rtype);
+        let annotation = data.annotation(rtype);
         let served = set.map_or(&[][..], RrSet::rdatas);
         // Another API may since have added a record that is disabled here. List it only once, as enabled.
-        let disabled = note
+        let disabled = annotation
             .iter()
-            .flat_map(|note| &note.disabled)
+            .flat_map(|annotation| &annotation.disabled)
             .filter(|rdata| !served.contains(rdata));
-        let spellings = note.iter().flat_map(|note| &note.spellings);
+        let spellings = annotation.iter().flat_map(|annotation| &annotation.spellings);
         let spellings =
-            Vec::from_iter(spellings.filter_map(|sent| Some((text::parse_rdata(rtype, sent).ok()?, sent))));
+            Vec::from_iter(spellings.filter_map(|original_text| Some((text::parse_rdata(rtype, original_text).ok()?, original_text))));
         let record = |rdata: &[u8], disabled| RecordPatch {
-            content: match spellings.iter().find(|(spelled, _)| **spelled == *rdata) {
-                Some((_, sent)) => (*sent).clone(),
-                None => content(rtype, rdata),
+            content: match spellings.iter().find(|(parsed, _)| **parsed == *rdata) {
+                Some((_, original_text)) => (*original_text).clone(),
+                None => format_content(rtype, rdata),
             },
             disabled: Some(disabled),
         };
-        let comments = note
+        let comments = annotation
             .iter()
-            .flat_map(|note| &note.comments)
+            .flat_map(|annotation| &annotation.comments)
             .map(|comment| PowerDnsComment {
                 content: comment.content.clone(),
                 account: Some(comment.account.clone()),
@@ -70,11 +70,11 @@ pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bo
             });
         let records = served.iter().map(|rdata| record(rdata, false));
         PowerDnsRrSet {
-            name: names::show(name),
-            rtype: text::show_type(rtype),
+            name: names::format_name(name),
+            rtype: text::format_type(rtype),
             ttl: set
                 .map(RrSet::ttl_s)
-                .or_else(|| note.map(|note| note.ttl_s))
+                .or_else(|| annotation.map(|annotation| annotation.ttl_s))
                 .unwrap_or(0),
             comments: comments.collect(),
             records: records.chain(disabled.map(|rdata| record(rdata, true))).collect(),
@@ -82,7 +82,7 @@ pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bo
     };
     let rrsets = BTreeSet::from_iter(types)
         .into_iter()
-        .filter(|rtype| wanted(*rtype))
+        .filter(|rtype| include_type(*rtype))
         .map(rrset);
     rrsets
         .filter(|rrset| !rrset.records.is_empty() || !rrset.comments.is_empty())
@@ -91,44 +91,44 @@ pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bo
 
 /// The new records of an RRset.
 #[derive(Default)]
-pub(super) struct Records {
+pub(super) struct NewRecords {
     pub(super) served: Option<RrSet>,
     disabled: Option<RrSet>,
-    /// The original text of records in [`VERBATIM`] types, where it differs from the canonical form.
+    /// The original text of records in [`VERBATIM_TYPES`] types, where it differs from the canonical form.
     spellings: Vec<String>,
 }
 
 /// A validated change of one RRset.
-pub(super) struct Change {
+pub(super) struct RrSetChange {
     pub(super) name: DnsName,
     pub(super) rtype: Rtype,
     pub(super) kind: ChangeType,
     /// The new records, or `None` to leave them unchanged.
-    pub(super) records: Option<Records>,
+    pub(super) records: Option<NewRecords>,
     comments: Option<Vec<Comment>>,
 }
 
 /// Parses and validates the RRsets of a request.
-pub(super) struct Reader {
+pub(super) struct RrSetParser {
     /// Whether to also reject input that only PowerDNS rejects. It is off for built-in zones, which have
     /// always accepted such input.
     pub(super) is_strict: bool,
     pub(super) now_s: u64,
 }
 
-impl Reader {
-    pub(super) fn read(&self, rrset: &RrSetPatch, kind: ChangeType) -> Result<Change, ApiError> {
+impl RrSetParser {
+    pub(super) fn parse(&self, rrset: &RrSetPatch, kind: ChangeType) -> Result<RrSetChange, ApiError> {
         let name = if self.is_strict {
             names::parse_canonical(&rrset.name)
         } else {
             names::parse(&rrset.name)
         }?;
         let rtype = text::parse_type(&rrset.rtype).map_err(|error| invalid(error.to_string()))?;
-        let mut change = Change {
+        let mut change = RrSetChange {
             name,
             rtype,
             kind,
-            records: Some(Records::default()),
+            records: Some(NewRecords::default()),
             comments: None,
         };
         if kind == ChangeType::Replace {
@@ -136,18 +136,18 @@ impl Reader {
             let records = rrset
                 .records
                 .as_deref()
-                .map(|records| self.records(rtype, rrset.ttl, records));
+                .map(|records| self.parse_records(rtype, rrset.ttl, records));
             change.records = records.transpose().map_err(context)?;
             let comments = rrset
                 .comments
                 .as_ref()
-                .map(|all| all.iter().map(|comment| self.comment(comment)).collect());
+                .map(|list| list.iter().map(|comment| self.parse_comment(comment)).collect());
             change.comments = comments.transpose().map_err(context)?;
         }
         Ok(change)
     }
 
-    fn comment(&self, comment: &PowerDnsComment) -> Result<Comment, String> {
+    fn parse_comment(&self, comment: &PowerDnsComment) -> Result<Comment, String> {
         if self.is_strict && comment.account.is_none() {
             return Err("a comment needs an `account`, which may be empty".to_owned());
         }
@@ -158,17 +158,17 @@ impl Reader {
         })
     }
 
-    fn records(&self, rtype: Rtype, ttl_s: Option<u32>, records: &[RecordPatch]) -> Result<Records, String> {
+    fn parse_records(&self, rtype: Rtype, ttl_s: Option<u32>, records: &[RecordPatch]) -> Result<NewRecords, String> {
         let mut served = Vec::new();
         let mut disabled = Vec::new();
         let mut spellings = Vec::new();
         for record in records {
             let rdata =
                 text::parse_canonical_rdata(rtype, &record.content).map_err(|error| error.to_string())?;
-            if self.is_strict && !targets_host(rtype, &rdata) {
+            if self.is_strict && !has_valid_target(rtype, &rdata) {
                 return Err(format!("the target of `{}` is not a host name", record.content));
             }
-            if VERBATIM.contains(&rtype) && record.content != content(rtype, &rdata) {
+            if VERBATIM_TYPES.contains(&rtype) && record.content != format_content(rtype, &rdata) {
                 spellings.push(record.content.clone());
             }
             if record.disabled == Some(true) {
@@ -178,7 +178,7 @@ impl Reader {
             }
             .push(rdata);
         }
-        let set = |rdatas: Vec<Box<[u8]>>| {
+        let to_rrset = |rdatas: Vec<Box<[u8]>>| {
             if rdatas.is_empty() {
                 return Ok(None);
             }
@@ -187,14 +187,14 @@ impl Reader {
                 .map(Some)
                 .map_err(|error| error.to_string())
         };
-        let all = set([served.as_slice(), disabled.as_slice()].concat())?;
-        if self.is_strict && all.is_some_and(|all| all.rdatas().len() < records.len()) {
+        let combined = to_rrset([served.as_slice(), disabled.as_slice()].concat())?;
+        if self.is_strict && combined.is_some_and(|combined| combined.rdatas().len() < records.len()) {
             return Err("a record is given twice".to_owned());
         }
         spellings.sort_unstable();
-        Ok(Records {
-            served: set(served)?,
-            disabled: set(disabled)?,
+        Ok(NewRecords {
+            served: to_rrset(served)?,
+            disabled: to_rrset(disabled)?,
             spellings,
         })
     }
@@ -202,7 +202,7 @@ impl Reader {
 
 /// Returns whether the target of an NS, MX or SRV record is a host name. The root is accepted, because it
 /// means "no service".
-fn targets_host(rtype: Rtype, rdata: &[u8]) -> bool {
+fn has_valid_target(rtype: Rtype, rdata: &[u8]) -> bool {
     let offset = match rtype {
         Rtype::NS => 0,
         Rtype::MX => 2,
@@ -218,10 +218,10 @@ fn targets_host(rtype: Rtype, rdata: &[u8]) -> bool {
     target.is_some_and(|target| target.labels().all(is_host))
 }
 
-impl Change {
+impl RrSetChange {
     pub(super) fn apply(&self, data: &mut NameData) {
         let rtype = self.rtype;
-        let mut note = data.annotation(rtype).cloned().unwrap_or(Annotation {
+        let mut annotation = data.annotation(rtype).cloned().unwrap_or(Annotation {
             rtype,
             ttl_s: 0,
             disabled: Vec::new(),
@@ -231,21 +231,21 @@ impl Change {
         if let Some(records) = &self.records {
             data.remove(rtype);
             data.sets.extend(records.served.clone());
-            note.ttl_s = records.disabled.as_ref().map_or(0, RrSet::ttl_s);
-            note.disabled = records
+            annotation.ttl_s = records.disabled.as_ref().map_or(0, RrSet::ttl_s);
+            annotation.disabled = records
                 .disabled
                 .as_ref()
                 .map_or_else(Vec::new, |set| set.rdatas().to_vec());
-            note.spellings.clone_from(&records.spellings);
+            annotation.spellings.clone_from(&records.spellings);
             if records.served.is_none() && records.disabled.is_none() {
-                note.comments.clear();
+                annotation.comments.clear();
             }
         }
         if let Some(comments) = &self.comments {
-            note.comments.clone_from(comments);
+            annotation.comments.clone_from(comments);
         }
         data.annotations.retain(|old| old.rtype != rtype);
-        data.annotations.push(note);
+        data.annotations.push(annotation);
         data.normalize();
     }
 }

@@ -4,7 +4,7 @@ use axum::Json;
 use serde::Deserialize;
 
 use super::{
-    extract::{Call, PdnsResult, unprocessable},
+    extract::{PdnsCall, PdnsResult, unprocessable},
     names, rrsets,
     wire::{PowerDnsRrSet, PowerDnsSearchResult, ServerPath},
     zones,
@@ -36,7 +36,7 @@ struct Search {
 }
 
 impl Search {
-    fn wants(&self, object_type: &str) -> bool {
+    fn includes_type(&self, object_type: &str) -> bool {
         self.object_type == "all" || self.object_type == object_type
     }
 
@@ -52,23 +52,23 @@ impl Search {
         let mut pattern = self.pattern.as_slice();
         let mut text = text.as_slice();
         // The position to backtrack to if the pattern after the last `*` does not match.
-        let mut retry: Option<(&[char], &[char])> = None;
+        let mut backtrack: Option<(&[char], &[char])> = None;
         loop {
             match (pattern, text) {
                 ([], []) => return true,
-                (['*', rest @ ..], _) => {
-                    pattern = rest;
-                    retry = Some((rest, text));
+                (['*', pattern_rest @ ..], _) => {
+                    pattern = pattern_rest;
+                    backtrack = Some((pattern_rest, text));
                 }
-                ([wanted, rest @ ..], [found, behind @ ..]) if *wanted == '?' || wanted == found => {
-                    pattern = rest;
-                    text = behind;
+                ([expected, pattern_rest @ ..], [actual, text_rest @ ..]) if *expected == '?' || expected == actual => {
+                    pattern = pattern_rest;
+                    text = text_rest;
                 }
-                _ => match retry {
-                    Some((rest, [_, behind @ ..])) => {
-                        pattern = rest;
-                        text = behind;
-                        retry = Some((rest, behind));
+                _ => match backtrack {
+                    Some((pattern_rest, [_, text_rest @ ..])) => {
+                        pattern = pattern_rest;
+                        text = text_rest;
+                        backtrack = Some((pattern_rest, text_rest));
                     }
                     _ => return false,
                 },
@@ -76,10 +76,10 @@ impl Search {
         }
     }
 
-    fn in_rrset(&self, zone: &PowerDnsSearchResult, rrset: PowerDnsRrSet) -> Vec<PowerDnsSearchResult> {
+    fn search_rrset(&self, zone: &PowerDnsSearchResult, rrset: PowerDnsRrSet) -> Vec<PowerDnsSearchResult> {
         let name_matches = self.matches(&rrset.name);
         let result = |object_type, content: String| {
-            (self.wants(object_type) && (name_matches || self.matches(&content))).then(|| {
+            (self.includes_type(object_type) && (name_matches || self.matches(&content))).then(|| {
                 PowerDnsSearchResult {
                     object_type,
                     name: rrset.name.clone(),
@@ -114,7 +114,7 @@ impl Search {
     params(ServerPath, SearchQuery),
     responses((status = 200, description = "Success", body = Vec<PowerDnsSearchResult>))
 )]
-pub(super) async fn search(call: Call) -> PdnsResult<Json<Vec<PowerDnsSearchResult>>> {
+pub(super) async fn search(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsSearchResult>>> {
     call.require_zone_management()?;
     let SearchQuery { q, max, object_type } = call.query()?;
     let max = max.unwrap_or(DEFAULT_RESULTS).min(MAX_RESULTS);
@@ -131,35 +131,35 @@ pub(super) async fn search(call: Call) -> PdnsResult<Json<Vec<PowerDnsSearchResu
     }
     if !["zone", "record", "comment"]
         .iter()
-        .any(|object_type| search.wants(object_type))
+        .any(|object_type| search.includes_type(object_type))
     {
         return unprocessable("`object_type` must be all, zone, record or comment");
     }
     let targets = call.targets(LIST)?;
-    let found = Vec::from_iter(targets.iter().map(|target| PowerDnsSearchResult {
+    let zone_results = Vec::from_iter(targets.iter().map(|target| PowerDnsSearchResult {
         object_type: "zone",
         name: names::unescape_slashes(&target.details.name),
         zone_id: names::to_id(&target.details.id),
         ..PowerDnsSearchResult::default()
     }));
-    let matching = found
+    let matching = zone_results
         .iter()
-        .filter(|zone| search.wants("zone") && search.matches(&zone.name));
+        .filter(|zone| search.includes_type("zone") && search.matches(&zone.name));
     let mut results: Vec<_> = matching.take(max).cloned().collect();
-    for (target, zone) in targets.iter().zip(found) {
-        let room = max - results.len();
+    for (target, zone) in targets.iter().zip(zone_results) {
+        let remaining = max - results.len();
         let search = search.clone();
-        if room == 0 || search.object_type == "zone" {
+        if remaining == 0 || search.object_type == "zone" {
             break;
         }
-        let all = zones::read(&call, target, None).await?;
+        let zone_data = zones::read_zone_data(&call, target, None).await?;
         let scan = move || {
-            let sets = all
+            let sets = zone_data
                 .iter()
-                .flat_map(|(name, data)| rrsets::show(name, data, &|_| true));
-            Vec::from_iter(sets.flat_map(|rrset| search.in_rrset(&zone, rrset)).take(room))
+                .flat_map(|(name, data)| rrsets::to_rrsets(name, data, &|_| true));
+            Vec::from_iter(sets.flat_map(|rrset| search.search_rrset(&zone, rrset)).take(remaining))
         };
-        results.extend(call.app.off_thread(scan).await?);
+        results.extend(call.app.run_blocking(scan).await?);
     }
     Ok(Json(results))
 }

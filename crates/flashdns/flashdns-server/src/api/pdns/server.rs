@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     SERVER,
-    extract::{Call, PdnsResult, unprocessable},
+    extract::{PdnsCall, PdnsResult, unprocessable},
     names,
     wire::{PowerDnsServer, PowerDnsSetting, ServerPath},
 };
@@ -17,9 +17,9 @@ use super::{
 const VERSION: &str = "4.9.0";
 
 #[derive(Clone, Copy)]
-pub(super) struct Started(Instant);
+pub(super) struct StartTime(Instant);
 
-impl Started {
+impl StartTime {
     pub(super) fn now() -> Self {
         Self(Instant::now())
     }
@@ -30,7 +30,7 @@ impl Started {
     get, path = "/api", operation_id = "powerdns_list_versions", tag = "powerdns",
     responses((status = 200, description = "Success", body = Vec<Object>))
 )]
-pub(super) async fn versions(_: Call) -> Json<Value> {
+pub(super) async fn versions(_: PdnsCall) -> Json<Value> {
     Json(json!([{"url": "/api/v1", "version": 1}]))
 }
 
@@ -39,7 +39,7 @@ pub(super) async fn versions(_: Call) -> Json<Value> {
     get, path = "/api/v1", operation_id = "powerdns_list_features", tag = "powerdns",
     responses((status = 200, description = "Success", body = Vec<Object>))
 )]
-pub(super) async fn features(_: Call) -> Json<Value> {
+pub(super) async fn features(_: PdnsCall) -> Json<Value> {
     Json(json!([{"api_features": [], "server_url": "/api/v1/servers{/server}"}]))
 }
 
@@ -63,7 +63,7 @@ fn this_server() -> PowerDnsServer {
     get, path = "/api/v1/servers", operation_id = "powerdns_list_servers", tag = "powerdns",
     responses((status = 200, description = "Success", body = Vec<PowerDnsServer>))
 )]
-pub(super) async fn list(_: Call) -> Json<[PowerDnsServer; 1]> {
+pub(super) async fn list(_: PdnsCall) -> Json<[PowerDnsServer; 1]> {
     Json([this_server()])
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn list(_: Call) -> Json<[PowerDnsServer; 1]> {
     params(ServerPath),
     responses((status = 200, description = "Success", body = PowerDnsServer))
 )]
-pub(super) async fn get(_: Call) -> Json<PowerDnsServer> {
+pub(super) async fn get(_: PdnsCall) -> Json<PowerDnsServer> {
     Json(this_server())
 }
 
@@ -83,7 +83,7 @@ pub(super) async fn get(_: Call) -> Json<PowerDnsServer> {
     params(ServerPath),
     responses((status = 200, description = "Success", body = Vec<PowerDnsSetting>))
 )]
-pub(super) async fn config(_: Call) -> Json<[PowerDnsSetting; 3]> {
+pub(super) async fn config(_: PdnsCall) -> Json<[PowerDnsSetting; 3]> {
     let settings = [
         ("default-soa-edit-api", "DEFAULT"),
         ("default-soa-edit", ""),
@@ -112,8 +112,8 @@ struct StatisticsQuery {
     responses((status = 200, description = "Success", body = Vec<PowerDnsSetting>))
 )]
 pub(super) async fn statistics(
-    call: Call,
-    Extension(started): Extension<Started>,
+    call: PdnsCall,
+    Extension(start_time): Extension<StartTime>,
 ) -> PdnsResult<Json<[PowerDnsSetting; 1]>> {
     let StatisticsQuery { statistic } = call.query()?;
     if !matches!(statistic.as_deref(), None | Some("" | "uptime")) {
@@ -124,7 +124,7 @@ pub(super) async fn statistics(
     Ok(Json([PowerDnsSetting {
         object: "StatisticItem",
         name: "uptime",
-        value: started.0.elapsed().as_secs().to_string(),
+        value: start_time.0.elapsed().as_secs().to_string(),
     }]))
 }
 
@@ -136,7 +136,7 @@ pub(super) async fn statistics(
     params(ServerPath),
     responses((status = 200, description = "Success", body = Vec<Object>))
 )]
-pub(super) async fn autoprimaries(_: Call) -> Json<Value> {
+pub(super) async fn autoprimaries(_: PdnsCall) -> Json<Value> {
     Json(json!([]))
 }
 
@@ -155,7 +155,7 @@ struct FlushQuery {
     params(ServerPath, FlushQuery),
     responses((status = 200, description = "Success", body = Object))
 )]
-pub(super) async fn flush(call: Call) -> PdnsResult<Json<Value>> {
+pub(super) async fn flush(call: PdnsCall) -> PdnsResult<Json<Value>> {
     names::parse_canonical(&call.query::<FlushQuery>()?.domain)?;
     Ok(Json(json!({"count": 0, "result": "Flushed cache."})))
 }

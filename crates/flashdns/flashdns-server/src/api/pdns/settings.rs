@@ -7,7 +7,7 @@ use hearth_service::error::ApiError;
 
 use super::{
     cryptokeys,
-    extract::{Call, PdnsResult, json, unprocessable},
+    extract::{PdnsCall, PdnsResult, json, unprocessable},
     metadata, names,
     wire::{PowerDnsZoneRequest, ZonePath},
 };
@@ -23,7 +23,7 @@ pub(super) enum Kind {
 }
 
 /// Rejects settings that FlashDNS does not support, and returns the requested kind.
-pub(super) fn check(request: &PowerDnsZoneRequest) -> Result<Option<Kind>, ApiError> {
+pub(super) fn parse_kind(request: &PowerDnsZoneRequest) -> Result<Option<Kind>, ApiError> {
     if request.nsec3narrow == Some(true) {
         return Err(invalid("`nsec3narrow` is not supported"));
     }
@@ -48,7 +48,7 @@ fn is_set<T: Default + PartialEq>(value: Option<&T>) -> bool {
 pub(super) fn secondary_options(request: &PowerDnsZoneRequest) -> Result<ZoneUpdate, ApiError> {
     if is_set(request.account.as_ref())
         || is_set(request.catalog.as_ref())
-        || check(request)? == Some(Kind::Producer)
+        || parse_kind(request)? == Some(Kind::Producer)
     {
         return Err(invalid(
             "`account`, `catalog` and the kind Producer apply only to primary zones",
@@ -75,7 +75,7 @@ pub(super) fn secondary_key(request: &PowerDnsZoneRequest) -> Result<Option<Stri
 
 /// Applies the settings of a primary zone.
 pub(super) fn apply(request: &PowerDnsZoneRequest, options: &mut ZoneOptions) -> Result<(), ApiError> {
-    let kind = check(request)?;
+    let kind = parse_kind(request)?;
     match (kind, options.producer()) {
         (Some(Kind::Producer), None) => options.set_producer(CatalogScope::Assigned),
         (Some(Kind::Native | Kind::Master), Some(_)) => {
@@ -100,7 +100,7 @@ pub(super) fn apply(request: &PowerDnsZoneRequest, options: &mut ZoneOptions) ->
         (metadata::SOA_EDIT, request.soa_edit.as_deref()),
         (
             metadata::API_RECTIFY,
-            request.api_rectify.map(|on| if on { "1" } else { "0" }),
+            request.api_rectify.map(|enabled| if enabled { "1" } else { "0" }),
         ),
     ] {
         if let Some(value) = value {
@@ -124,13 +124,13 @@ pub(super) fn apply(request: &PowerDnsZoneRequest, options: &mut ZoneOptions) ->
     params(ZonePath), request_body = PowerDnsZoneRequest,
     responses((status = 204, description = "The settings were changed"))
 )]
-pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
+pub(super) async fn update(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> {
     let app = &call.app;
     let ctx = &call.ctx;
     let mut target = call.managed_target("dns.zone.update")?;
     let request: PowerDnsZoneRequest = json(body).await?;
     let id = target.details.id.clone();
-    let kind = check(&request)?;
+    let kind = parse_kind(&request)?;
     if target.zone.is_none() && matches!(kind, Some(Kind::Native | Kind::Master)) {
         app.promote_zone(ctx, &id, PromoteZone::default()).await?;
         target = call.target("dns.zone.update")?;
@@ -151,7 +151,7 @@ pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
     if matches!(kind, Some(Kind::Secondary { .. })) {
         return unprocessable("a primary zone cannot become a secondary zone; delete it and create it again");
     }
-    cryptokeys::check(&request, target.details.signed)?;
+    cryptokeys::parse_nsec3param(&request, target.details.signed)?;
     // A built-in zone has no options, but tools send back the defaults that they read. Only other values
     // count as a change.
     let has_options = matches!(kind, Some(Kind::Master | Kind::Producer))

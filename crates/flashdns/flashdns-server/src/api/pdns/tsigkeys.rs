@@ -5,12 +5,12 @@ use flashdns_client::keys::CreateKey;
 use flashdns_nameserver::store::key_scope::KeyScope;
 
 use super::{
-    extract::{Call, PdnsResult, json, unprocessable},
+    extract::{PdnsCall, PdnsResult, json, unprocessable},
     names,
     wire::{PowerDnsTsigKey, PowerDnsTsigKeyRequest, ServerPath},
 };
 
-fn shown(name: &str, algorithm: String, secret: String) -> PowerDnsTsigKey {
+fn to_tsig_key(name: &str, algorithm: String, secret: String) -> PowerDnsTsigKey {
     PowerDnsTsigKey {
         object: "TSIGKey",
         id: names::to_id(name),
@@ -26,11 +26,11 @@ fn shown(name: &str, algorithm: String, secret: String) -> PowerDnsTsigKey {
     params(ServerPath),
     responses((status = 200, description = "Success", body = Vec<PowerDnsTsigKey>))
 )]
-pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsTsigKey>>> {
+pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsTsigKey>>> {
     call.require_unlimited_key()?;
     let keys = call.app.list_keys(&call.ctx).into_iter();
     Ok(Json(
-        keys.map(|key| shown(&key.name, key.algorithm, String::new()))
+        keys.map(|key| to_tsig_key(&key.name, key.algorithm, String::new()))
             .collect(),
     ))
 }
@@ -43,20 +43,20 @@ pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsTsigKey>>> {
     params(ServerPath), request_body = PowerDnsTsigKeyRequest,
     responses((status = 201, description = "Created", body = PowerDnsTsigKey))
 )]
-pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsTsigKey>)> {
+pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsTsigKey>)> {
     call.require_unlimited_key()?;
     let request: PowerDnsTsigKeyRequest = json(body).await?;
-    let mut new = CreateKey::default();
-    new.name = request.name;
-    new.algorithm = request.algorithm;
-    new.secret = request.key.filter(|secret| !secret.is_empty());
+    let mut new_key = CreateKey::default();
+    new_key.name = request.name;
+    new_key.algorithm = request.algorithm;
+    new_key.secret = request.key.filter(|secret| !secret.is_empty());
     let key = call
         .app
-        .create_scoped_key(&call.ctx, new, KeyScope::of_listing_zones(), Some(&call.key))
+        .create_scoped_key(&call.ctx, new_key, KeyScope::only_zones_listing_key(), Some(&call.key))
         .await?;
     Ok((
         StatusCode::CREATED,
-        Json(shown(&key.name, key.algorithm, key.secret)),
+        Json(to_tsig_key(&key.name, key.algorithm, key.secret)),
     ))
 }
 
@@ -68,16 +68,16 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
     params(ServerPath, ("key" = String, Path, description = "ID of the key.", min_length = 1)),
     responses((status = 200, description = "Success", body = PowerDnsTsigKey))
 )]
-pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsTsigKey>> {
+pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsTsigKey>> {
     call.require_unlimited_key()?;
     let key = call
         .app
         .get_key(&call.ctx, &names::from_id(call.parameter("key")))?;
-    Ok(Json(shown(&key.name, key.algorithm, String::new())))
+    Ok(Json(to_tsig_key(&key.name, key.algorithm, String::new())))
 }
 
 /// Always fails. The route exists to return a helpful error, and is left out of the OpenAPI document.
-pub(super) async fn update(call: Call) -> PdnsResult<StatusCode> {
+pub(super) async fn update(call: PdnsCall) -> PdnsResult<StatusCode> {
     let Json(key) = get(call).await?;
     unprocessable(format!(
         "the key `{}` cannot be changed; delete it and create it again",
@@ -91,7 +91,7 @@ pub(super) async fn update(call: Call) -> PdnsResult<StatusCode> {
     params(ServerPath, ("key" = String, Path, description = "ID of the key.", min_length = 1)),
     responses((status = 204, description = "Deleted"))
 )]
-pub(super) async fn delete(call: Call) -> PdnsResult<StatusCode> {
+pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     call.require_unlimited_key()?;
     call.app
         .delete_key(&call.ctx, &names::from_id(call.parameter("key")))

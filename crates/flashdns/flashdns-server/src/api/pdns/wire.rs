@@ -29,7 +29,7 @@ impl TryFrom<String> for ChangeType {
 }
 
 /// Deserializes a number that may also be a string, because template-based clients send `"300"`.
-fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+fn deserialize_lenient_u32<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
     let text = match Value::deserialize(deserializer)? {
         Value::Null => return Ok(None),
         Value::String(text) => text,
@@ -62,7 +62,7 @@ pub(super) struct RrSetPatch {
     #[schema(nullable = false)]
     pub(super) changetype: Option<ChangeType>,
     /// TTL in seconds. Required with `records`.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_lenient_u32")]
     #[schema(format = Int64, maximum = 2147483647)]
     pub(super) ttl: Option<u32>,
     /// The new records. If absent or null the records are unchanged, which is not the same as an empty list.
@@ -88,7 +88,7 @@ pub(super) struct PowerDnsComment {
     /// The author of the comment.
     pub(super) account: Option<String>,
     /// Unix seconds. Default: now.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_lenient_u32")]
     #[schema(format = Int64, maximum = 4294967295_u32)]
     pub(super) modified_at: Option<u32>,
 }
@@ -156,7 +156,7 @@ pub(super) struct PowerDnsZoneRequest {
     /// The records of a new zone, as a zone file.
     pub(super) zone: Option<String>,
     /// The serial of a new zone, if the request has no SOA.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_lenient_u32")]
     #[schema(format = Int64, maximum = 4294967295_u32)]
     pub(super) serial: Option<u32>,
     /// The primary servers of a secondary zone.

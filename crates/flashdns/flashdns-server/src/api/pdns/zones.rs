@@ -18,16 +18,16 @@ use serde_json::json;
 
 use super::{
     SERVER, cryptokeys,
-    extract::{Call, PdnsResult, Target, json, unprocessable},
+    extract::{PdnsCall, PdnsResult, TargetZone, json, unprocessable},
     metadata, names,
     patch::check_conflicts,
-    rrsets::{self, Reader},
+    rrsets::{self, RrSetParser},
     settings::{self, Kind},
     wire::{ChangeType, PowerDnsResult, PowerDnsZone, PowerDnsZoneRequest, ServerPath, ZonePath},
 };
 use crate::api::{
     app::invalid,
-    change::{CREATE, LIST, Read},
+    change::{CREATE, LIST, ReadConsistency},
     zone_ref::ZoneRef,
     zones::NewPrimary,
 };
@@ -36,11 +36,11 @@ use crate::api::{
 const DEFAULT_TTL_S: u32 = 3600;
 
 /// Returns a zone with only the fields that appear in list responses.
-fn summary(target: &Target) -> PowerDnsZone {
+fn summary(target: &TargetZone) -> PowerDnsZone {
     let details = &target.details;
     let id = names::to_id(&target.details.id);
     let primaries = details.copy.iter().flat_map(|copy| &copy.primaries);
-    let stored = |key| metadata::stored(target, key);
+    let stored = |key| metadata::first_value(target, key);
     PowerDnsZone {
         url: format!("{SERVER}/zones/{id}"),
         id,
@@ -74,39 +74,39 @@ fn summary(target: &Target) -> PowerDnsZone {
     }
 }
 
-/// Returns the data of all names in a zone, or only of the name `only`.
-pub(super) async fn read(call: &Call, target: &Target, only: Option<DnsName>) -> Result<Names, ApiError> {
+/// Returns the data of all names in a zone, or only of the name `name_filter`.
+pub(super) async fn read_zone_data(call: &PdnsCall, target: &TargetZone, name_filter: Option<DnsName>) -> Result<Names, ApiError> {
     let app = &call.app;
     let apex = names::parse(&target.details.name)?;
-    let mut all = match (&target.zone, only) {
+    let mut zone_data = match (&target.zone, name_filter) {
         (_, Some(name)) if !name.is_within(&apex) => Names::new(),
         (Some(ZoneRef::Primary(zone)), Some(name)) => Names::from([(name.clone(), zone.get(&name))]),
-        (Some(zone), only) => {
-            let mut all = app.read_zone(zone, Read::Local).await?;
-            all.retain(|name, _| only.as_ref().is_none_or(|only| only == name));
-            all
+        (Some(zone), name_filter) => {
+            let mut zone_data = app.read_zone(zone, ReadConsistency::Local).await?;
+            zone_data.retain(|name, _| name_filter.as_ref().is_none_or(|name_filter| name_filter == name));
+            zone_data
         }
-        (None, only) => {
+        (None, name_filter) => {
             let zone = app
-                .copies
+                .secondaries
                 .load()
                 .get(&apex)
                 .cloned()
                 .ok_or(iam_client::Denied::Invisible)?;
-            app.secondary_names(zone, only).await?
+            app.secondary_names(zone, name_filter).await?
         }
     };
     // Hide the name server's default addresses. They cannot be deleted, so a tool that saw them would try to
     // delete them in every run.
     if let (Some(ZoneRef::Cluster(_)), Ok(server), Ok(defaults)) =
-        (&target.zone, app.zones.server(), app.zones.server_addresses())
-        && let Some(data) = all
+        (&target.zone, app.zones.nameserver(), app.zones.server_addresses())
+        && let Some(data) = zone_data
             .get_mut(&server)
             .filter(|data| defaults.iter().all(|set| data.sets.contains(set)))
     {
         data.sets.retain(|set| !defaults.contains(set));
     }
-    Ok(all)
+    Ok(zone_data)
 }
 
 #[derive(Deserialize, utoipa::IntoParams)]
@@ -120,9 +120,9 @@ struct ZoneQuery {
     rrset_type: Option<String>,
 }
 
-async fn describe(call: &Call, target: &Target, query: ZoneQuery) -> Result<PowerDnsZone, ApiError> {
+async fn describe(call: &PdnsCall, target: &TargetZone, query: ZoneQuery) -> Result<PowerDnsZone, ApiError> {
     let details = &target.details;
-    let stored = |key| metadata::stored(target, key);
+    let stored = |key| metadata::first_value(target, key);
     let transfer_keys = details.primary.iter().flat_map(|primary| &primary.transfer_keys);
     let transfer_keys = transfer_keys.chain(
         details
@@ -142,26 +142,26 @@ async fn describe(call: &Call, target: &Target, query: ZoneQuery) -> Result<Powe
         ..summary(target)
     };
     if query.rrsets != Some(false) {
-        let only = query.rrset_name.as_deref().map(names::parse).transpose()?;
+        let name_filter = query.rrset_name.as_deref().map(names::parse).transpose()?;
         let rtype = query
             .rrset_type
             .as_deref()
-            .filter(|_| only.is_some())
+            .filter(|_| name_filter.is_some())
             .map(text::parse_type)
             .transpose();
-        let wanted = rtype
+        let type_filter = rtype
             .map_err(|error| invalid(error.to_string()))?
             .filter(|rtype| *rtype != Rtype::ANY);
-        let all = read(call, target, only).await?;
+        let zone_data = read_zone_data(call, target, name_filter).await?;
         let scope = call.key.scope.clone();
-        let show = move || {
-            let is_wanted = |rtype| scope.allows_type(rtype) && wanted.is_none_or(|wanted| wanted == rtype);
-            let visible = all.iter().filter(|(name, _)| scope.allows_name(name));
+        let collect_rrsets = move || {
+            let include_type = |rtype| scope.allows_type(rtype) && type_filter.is_none_or(|type_filter| type_filter == rtype);
+            let visible = zone_data.iter().filter(|(name, _)| scope.allows_name(name));
             visible
-                .flat_map(|(name, data)| rrsets::show(name, data, &is_wanted))
+                .flat_map(|(name, data)| rrsets::to_rrsets(name, data, &include_type))
                 .collect()
         };
-        zone.rrsets = Some(call.app.off_thread(show).await?);
+        zone.rrsets = Some(call.app.run_blocking(collect_rrsets).await?);
     }
     Ok(zone)
 }
@@ -179,16 +179,16 @@ struct ListQuery {
     params(ServerPath, ListQuery),
     responses((status = 200, description = "Success", body = Vec<PowerDnsZone>))
 )]
-pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsZone>>> {
-    let wanted = call
+pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsZone>>> {
+    let name_filter = call
         .query::<ListQuery>()?
         .zone
         .as_deref()
         .map(names::parse_canonical)
         .transpose()?;
-    let wanted = wanted.map(|name| name.to_string());
+    let name_filter = name_filter.map(|name| name.to_string());
     let mut targets = call.targets("dns.zone.list")?;
-    targets.retain(|target| wanted.as_ref().is_none_or(|name| *name == target.details.name));
+    targets.retain(|target| name_filter.as_ref().is_none_or(|name| *name == target.details.name));
     Ok(Json(targets.iter().map(summary).collect()))
 }
 
@@ -200,7 +200,7 @@ pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsZone>>> {
     params(ZonePath, ZoneQuery),
     responses((status = 200, description = "Success", body = PowerDnsZone))
 )]
-pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsZone>> {
+pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsZone>> {
     Ok(Json(describe(&call, &call.target(LIST)?, call.query()?).await?))
 }
 
@@ -212,7 +212,7 @@ pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsZone>> {
     params(ServerPath, ZoneQuery), request_body = PowerDnsZoneRequest,
     responses((status = 201, description = "Created", body = PowerDnsZone))
 )]
-pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsZone>)> {
+pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsZone>)> {
     call.require_zone_management()?;
     let app = &call.app;
     let query = call.query()?;
@@ -232,7 +232,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
         .into());
     }
     let kind =
-        settings::check(&request)?.ok_or_else(|| invalid("a zone needs a `kind`, such as `Native`"))?;
+        settings::parse_kind(&request)?.ok_or_else(|| invalid("a zone needs a `kind`, such as `Native`"))?;
     let target = if let Kind::Secondary { catalog } = kind {
         call.require_unlimited_key()?;
         let options = settings::secondary_options(&request)?;
@@ -243,21 +243,21 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
         {
             return unprocessable("a secondary zone gets its records and signatures from its primary");
         }
-        let new = NewZone {
+        let new_zone = NewZone {
             name: name.to_string(),
             key,
             primaries: request.masters.unwrap_or_default(),
             catalog,
         };
-        let details = app.create_secondary(&call.ctx, new, &options).await?;
-        Target { details, zone: None }
+        let details = app.create_secondary(&call.ctx, new_zone, &options).await?;
+        TargetZone { details, zone: None }
     } else {
         let mut options = ZoneOptions::default();
         request.soa_edit_api.get_or_insert_with(|| "DEFAULT".to_owned());
         settings::apply(&request, &mut options)?;
-        cryptokeys::check(&request, false)?;
-        let new = NewPrimary {
-            names: first_records(&call, &name, &mut request).await?,
+        cryptokeys::parse_nsec3param(&request, false)?;
+        let new_zone = NewPrimary {
+            names: initial_records(&call, &name, &mut request).await?,
             project: call
                 .key
                 .scope
@@ -266,7 +266,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
             name,
             options,
         };
-        let id = app.create_primary(&call.ctx, new).await?.id();
+        let id = app.create_primary(&call.ctx, new_zone).await?.id();
         if let Err(error) = cryptokeys::apply(&call, &id, &request).await {
             app.delete_zone(&call.ctx, &id).await?;
             return Err(error.into());
@@ -278,12 +278,12 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
 
 /// Builds a new zone's records from the request's zone file or RRsets and its `nameservers`, and adds a
 /// default SOA if there is none.
-async fn first_records(
-    call: &Call,
+async fn initial_records(
+    call: &PdnsCall,
     apex: &DnsName,
     request: &mut PowerDnsZoneRequest,
 ) -> Result<Names, ApiError> {
-    let mut all = match (
+    let mut zone_data = match (
         request.zone.take().filter(|text| !text.is_empty()),
         &request.rrsets,
     ) {
@@ -297,19 +297,19 @@ async fn first_records(
         }
         (None, _) => Names::new(),
     };
-    let reader = Reader {
+    let parser = RrSetParser {
         is_strict: true,
         now_s: call.app.clock.now_s(),
     };
     for rrset in request.rrsets.iter().flatten() {
-        let change = reader.read(rrset, ChangeType::Replace)?;
-        let data = all.entry(change.name.clone()).or_default();
-        let before = data.set(change.rtype).cloned();
+        let change = parser.parse(rrset, ChangeType::Replace)?;
+        let data = zone_data.entry(change.name.clone()).or_default();
+        let existing = data.set(change.rtype).cloned();
         change.apply(data);
         // Clients that convert a zone file send one entry per record.
-        if let Some(before) = before.filter(|_| change.records.is_some()) {
+        if let Some(existing) = existing.filter(|_| change.records.is_some()) {
             let added = data.set(change.rtype).map_or(&[][..], RrSet::rdatas);
-            let merged = RrSet::new(change.rtype, before.ttl_s(), [before.rdatas(), added].concat());
+            let merged = RrSet::new(change.rtype, existing.ttl_s(), [existing.rdatas(), added].concat());
             data.put(
                 merged
                     .map_err(|error| invalid(format!("RRset {} IN {}: {error}", rrset.name, rrset.rtype)))?,
@@ -322,7 +322,7 @@ async fn first_records(
         .flatten()
         .map(|server| Ok(names::parse_canonical(server)?.wire().into()));
     let servers = servers.collect::<Result<Vec<Box<[u8]>>, ApiError>>()?;
-    let data = all.entry(apex.clone()).or_default();
+    let data = zone_data.entry(apex.clone()).or_default();
     if !servers.is_empty() {
         if data.set(Rtype::NS).is_some() {
             return Err(invalid(
@@ -343,9 +343,9 @@ async fn first_records(
         data.sets
             .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::SOA));
     }
-    all.iter()
+    zone_data.iter()
         .try_for_each(|(name, data)| check_conflicts(apex, name, data))?;
-    Ok(all)
+    Ok(zone_data)
 }
 
 /// Delete zone
@@ -354,7 +354,7 @@ async fn first_records(
     params(ZonePath),
     responses((status = 204, description = "Deleted"))
 )]
-pub(super) async fn delete(call: Call) -> PdnsResult<StatusCode> {
+pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     let target = call.managed_target("dns.zone.get")?;
     if target.zone.is_some_and(|zone| zone.primary().is_none()) {
         return unprocessable(
@@ -373,11 +373,11 @@ pub(super) async fn delete(call: Call) -> PdnsResult<StatusCode> {
     params(ZonePath),
     responses((status = 200, description = "Success", body = String))
 )]
-pub(super) async fn export(call: Call, headers: HeaderMap) -> PdnsResult<Response> {
+pub(super) async fn export(call: PdnsCall, headers: HeaderMap) -> PdnsResult<Response> {
     let target = call.managed_target(LIST)?;
     let (text, _) = call
         .app
-        .export_zone(&call.ctx, &target.details.id, Read::Local)
+        .export_zone(&call.ctx, &target.details.id, ReadConsistency::Local)
         .await?;
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     Ok(
@@ -395,7 +395,7 @@ pub(super) async fn export(call: Call, headers: HeaderMap) -> PdnsResult<Respons
     params(ZonePath),
     responses((status = 200, description = "Success", body = PowerDnsResult))
 )]
-pub(super) async fn notify(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
+pub(super) async fn notify(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>> {
     let target = call.target(CREATE)?;
     match &target.zone {
         Some(zone) => call.app.notify_zone(zone).await,
@@ -418,7 +418,7 @@ pub(super) async fn notify(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
     params(ZonePath),
     responses((status = 200, description = "Success", body = PowerDnsResult))
 )]
-pub(super) async fn rectify(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
+pub(super) async fn rectify(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>> {
     call.target(CREATE)?;
     Ok(Json(PowerDnsResult { result: "Rectified" }))
 }
@@ -431,12 +431,12 @@ pub(super) async fn rectify(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
     tag = "powerdns", params(ZonePath),
     responses((status = 200, description = "Success", body = PowerDnsResult))
 )]
-pub(super) async fn retrieve(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
+pub(super) async fn retrieve(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>> {
     let target = call.managed_target(CREATE)?;
     if target.zone.is_some() {
         return unprocessable(format!("`{}` is not a secondary zone", target.details.name));
     }
-    if let Some(secondary) = call.app.copies.load().get(&names::parse(&target.details.name)?) {
+    if let Some(secondary) = call.app.secondaries.load().get(&names::parse(&target.details.name)?) {
         secondary.refresh.wake.notify_one();
     }
     Ok(Json(PowerDnsResult {

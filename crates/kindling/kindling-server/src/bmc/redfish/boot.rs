@@ -66,7 +66,7 @@ impl Connection {
         path: &str,
         device: MachineBootDevice,
     ) -> Result<MachinePower, RedfishError> {
-        let wanted = match device {
+        let desired = match device {
             MachineBootDevice::Pxe => Some("Pxe"),
             MachineBootDevice::Disk => Some("Hdd"),
             MachineBootDevice::None => None,
@@ -76,9 +76,9 @@ impl Connection {
         let allows = |target: &str| {
             allowed
                 .as_ref()
-                .is_none_or(|all| all.iter().any(|one| one == target))
+                .is_none_or(|targets| targets.iter().any(|candidate| candidate == target))
         };
-        let boot = match wanted {
+        let boot = match desired {
             Some(target) if allows(target) => json!({TARGET: target, ENABLED: "Once"}),
             Some(target) => {
                 let allowed = allowed.unwrap_or_default().join(", ");
@@ -98,7 +98,7 @@ impl Connection {
         // After a 202 response, the change may still be pending.
         let status = self.status(path).await?;
         let reported = status.boot_override.as_ref().map(|boot| boot.target.as_str());
-        if reported != wanted && reply.status != StatusCode::ACCEPTED {
+        if reported != desired && reply.status != StatusCode::ACCEPTED {
             return Err(RedfishError::Unable(
                 format!(
                     "accepted the request, but reports the boot override {}",

@@ -94,10 +94,10 @@ fn location(headers: &HeaderMap) -> Option<&str> {
 
 impl Connection {
     fn new(target: &Target) -> Result<Self, RedfishError> {
-        let setup = |error: &(dyn Error + 'static)| RedfishError::Unreachable(root_cause(error));
+        let setup_error = |error: &(dyn Error + 'static)| RedfishError::Unreachable(root_cause(error));
         let verifier = Verifier::new(target.trust.clone());
         let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(verifier.client_config().map_err(|error| setup(&error))?)
+            .tls_backend_preconfigured(verifier.client_config().map_err(|error| setup_error(&error))?)
             .connect_timeout(CONNECT_TIMEOUT)
             // reqwest would turn a redirected POST into a GET, and send the session token to another host.
             .redirect(reqwest::redirect::Policy::none())
@@ -106,12 +106,12 @@ impl Connection {
             .http1_title_case_headers()
             .no_proxy()
             .build()
-            .map_err(|error| setup(&error))?;
+            .map_err(|error| setup_error(&error))?;
         Ok(Self {
             http,
             verifier,
             target: target.clone(),
-            origin: Url::parse(&target.address).map_err(|error| setup(&error))?,
+            origin: Url::parse(&target.address).map_err(|error| setup_error(&error))?,
             credential: Credential::Anonymous,
             deadline: Instant::now() + OPERATION_TIMEOUT,
         })
@@ -178,11 +178,11 @@ impl Connection {
     /// Resolves a link against the registered origin. The link's host is ignored: a BMC behind NAT reports
     /// its internal address, and credentials must never be sent to another host.
     pub(super) fn resolve(&self, link: &str) -> Result<Url, RedfishError> {
-        let named = self.origin.join(link);
-        let named = named.map_err(|_| RedfishError::Invalid(format!("`{link}` is not a URL")))?;
+        let linked = self.origin.join(link);
+        let linked = linked.map_err(|_| RedfishError::Invalid(format!("`{link}` is not a URL")))?;
         let mut url = self.origin.clone();
-        url.set_path(named.path());
-        url.set_query(named.query());
+        url.set_path(linked.path());
+        url.set_query(linked.query());
         Ok(url)
     }
 
@@ -204,14 +204,14 @@ impl Connection {
             if reply.status.is_success() {
                 return Ok(reply);
             }
-            let moved =
+            let redirect =
                 location(&reply.headers).filter(|_| matches!(reply.status.as_u16(), 301 | 302 | 307 | 308));
-            let Some(moved) = moved else {
+            let Some(redirect) = redirect else {
                 return Err(self.refusal(&method, &url, &reply));
             };
-            let next = url.join(moved).ok().filter(|next| next.origin() == url.origin());
+            let next = url.join(redirect).ok().filter(|next| next.origin() == url.origin());
             url = next.ok_or_else(|| {
-                RedfishError::Invalid(format!("it redirects to another address, `{moved}`"))
+                RedfishError::Invalid(format!("it redirects to another address, `{redirect}`"))
             })?;
         }
         Err(RedfishError::Invalid("too many redirects".into()))

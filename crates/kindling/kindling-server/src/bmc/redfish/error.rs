@@ -117,8 +117,8 @@ mod tests {
     fn the_most_specific_messages_are_reported() {
         let error =
             |info: Value| messages(&json!({"error": {"message": "Failed.", "@Message.ExtendedInfo": info}}));
-        let two = json!([{"Message": "Busy.", "Resolution": "Retry."}, {"Message": "Locked.", "Resolution": "None."}]);
-        assert_eq!(error(two), "Busy. Retry. Locked.");
+        let two_entries = json!([{"Message": "Busy.", "Resolution": "Retry."}, {"Message": "Locked.", "Resolution": "None."}]);
+        assert_eq!(error(two_entries), "Busy. Retry. Locked.");
         assert_eq!(error(json!({"Message": "Busy."})), "Busy.");
         assert_eq!(
             error(json!([{"MessageId": "Base.1.0.ResourceInUse"}])),

@@ -58,9 +58,9 @@ fn plan(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static
             &["ForceOff", "PushPowerButton"],
         ],
     };
-    let is_allowed = |reset: &&str| allowed.iter().any(|one| one == reset);
-    let found = candidates.iter().find(|resets| resets.iter().all(is_allowed));
-    found.map(|resets| resets.to_vec()).ok_or_else(|| {
+    let is_allowed = |reset: &&str| allowed.iter().any(|candidate| candidate == reset);
+    let chosen = candidates.iter().find(|resets| resets.iter().all(is_allowed));
+    chosen.map(|resets| resets.to_vec()).ok_or_else(|| {
         RedfishError::Unable(
             format!(
                 "allows no reset type for this action, only {}",
@@ -136,18 +136,18 @@ mod tests {
 
     #[test]
     fn the_plan_follows_the_state_and_the_allowed_reset_types() {
-        let all = "On ForceOn ForceOff GracefulShutdown ForceRestart PowerCycle PushPowerButton";
+        let all_types = "On ForceOn ForceOff GracefulShutdown ForceRestart PowerCycle PushPowerButton";
         for (action, state, allowed, expected) in [
-            (Action::On, State::Off, all, Some("On")),
+            (Action::On, State::Off, all_types, Some("On")),
             (Action::On, State::Off, "ForceOn PushPowerButton", Some("ForceOn")),
             (Action::On, State::Off, "PushPowerButton", Some("PushPowerButton")),
             (Action::On, State::Unknown, "PushPowerButton", None),
-            (Action::On, State::PoweringOn, all, Some("")),
-            (Action::On, State::PoweringOff, all, None),
-            (Action::Off, State::Off, all, Some("")),
-            (Action::Off, State::PoweringOff, all, Some("ForceOff")),
+            (Action::On, State::PoweringOn, all_types, Some("")),
+            (Action::On, State::PoweringOff, all_types, None),
+            (Action::Off, State::Off, all_types, Some("")),
+            (Action::Off, State::PoweringOff, all_types, Some("ForceOff")),
             (Action::Off, State::On, "GracefulShutdown PushPowerButton", None),
-            (Action::Shutdown, State::On, all, Some("GracefulShutdown")),
+            (Action::Shutdown, State::On, all_types, Some("GracefulShutdown")),
             (
                 Action::Shutdown,
                 State::On,
@@ -155,8 +155,8 @@ mod tests {
                 Some("PushPowerButton"),
             ),
             (Action::Shutdown, State::On, "ForceOff", None),
-            (Action::Cycle, State::Off, all, Some("On")),
-            (Action::Cycle, State::On, all, Some("PowerCycle")),
+            (Action::Cycle, State::Off, all_types, Some("On")),
+            (Action::Cycle, State::On, all_types, Some("PowerCycle")),
             (
                 Action::Cycle,
                 State::On,

@@ -21,24 +21,24 @@ fn id_of(path: &str) -> &str {
     path.trim_end_matches('/').rsplit('/').next().unwrap_or_default()
 }
 
-fn choose<'a>(paths: &'a [String], wanted: Option<&str>) -> Result<&'a str, RedfishError> {
+fn choose<'a>(paths: &'a [String], requested: Option<&str>) -> Result<&'a str, RedfishError> {
     let ids = || Vec::from_iter(paths.iter().map(|path| format!("`{}`", id_of(path)))).join(", ");
-    match (wanted, paths) {
+    match (requested, paths) {
         (_, []) => Err(RedfishError::Invalid("it lists no systems".into())),
         (None, [only]) => Ok(only),
         (None, _) => Err(RedfishError::SystemNotChosen(format!(
             "manages several systems: {}",
             ids()
         ))),
-        (Some(wanted), _) => {
-            let is_wanted = |path: &&String| {
-                id_of(path) == wanted || path.trim_end_matches('/') == wanted.trim_end_matches('/')
+        (Some(requested), _) => {
+            let is_requested = |path: &&String| {
+                id_of(path) == requested || path.trim_end_matches('/') == requested.trim_end_matches('/')
             };
             let missing =
-                || RedfishError::SystemNotChosen(format!("has no system `{wanted}`, only {}", ids()));
+                || RedfishError::SystemNotChosen(format!("has no system `{requested}`, only {}", ids()));
             paths
                 .iter()
-                .find(is_wanted)
+                .find(is_requested)
                 .map(String::as_str)
                 .ok_or_else(missing)
         }
@@ -59,9 +59,9 @@ pub(super) fn allowable(values: &Value) -> Option<Vec<String>> {
 
 impl Connection {
     /// Finds the system with the ID or path `requested`. With `None`, the BMC must manage exactly one system.
-    pub(crate) async fn find_system(&self, wanted: Option<&str>) -> Result<SystemInfo, RedfishError> {
+    pub(crate) async fn find_system(&self, requested: Option<&str>) -> Result<SystemInfo, RedfishError> {
         let paths = self.system_paths().await?;
-        let path = choose(&paths, wanted)?;
+        let path = choose(&paths, requested)?;
         let system = self.get(path).await?.body;
         let text = |property: &str| printable(system[property].as_str().unwrap_or_default(), MAX_TEXT_CHARS);
         Ok(SystemInfo {

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_needs_its_pin_or_its_ca_name_and_dates() {
+    fn a_certificate_must_match_the_pin_or_pass_ca_name_and_date_checks() {
         let now = SystemTime::now();
         let authority = Authority::create("example", now).unwrap();
         let foreign = Authority::create("example", now).unwrap();

@@ -11,19 +11,19 @@ use crate::copy::peer::tests::identity;
 use crate::copy::write_message;
 
 #[tokio::test]
-async fn an_expected_node_reaches_only_what_it_is_expected_for() {
+async fn a_peer_is_routed_only_to_listeners_registered_for_it() {
     let directory = tempfile::tempdir().unwrap();
     let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
     let [own, a, b] =
         ["node/own", "node/a", "node/b"].map(|path| identity(directory.path(), &authority, path));
     let port = Port::default();
-    let (sender, mut connections) = mpsc::channel(MAX_QUEUED);
+    let (sender, mut connections) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
     for (peer, id) in [("node/a", "web"), ("node/b", "db")] {
         let key = (peer.to_owned(), id.to_owned());
         port.state.lock().await.expected.insert(key, sender.clone());
     }
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    for (from, greeting, is_routed) in [
+    for (client, greeting, is_routed) in [
         (&a, json!({"vm_id": "web"}), true),
         (&b, json!({"task": "db"}), true),
         (&b, json!({"vm_id": "web"}), false),
@@ -32,7 +32,7 @@ async fn an_expected_node_reaches_only_what_it_is_expected_for() {
     ] {
         let routing = async { port.route(socket.accept().await.unwrap().0, &own).await };
         let dialing = async {
-            let mut stream = peer::connect(socket.local_addr().unwrap(), from, "node/own")
+            let mut stream = peer::connect(socket.local_addr().unwrap(), client, "node/own")
                 .await
                 .unwrap();
             write_message(&mut stream, &greeting).await.unwrap();

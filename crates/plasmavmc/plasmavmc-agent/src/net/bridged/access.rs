@@ -35,16 +35,16 @@ impl Access {
     pub(super) fn of(port: &Port, network: Option<&Network>) -> Self {
         let grants = network.map(|network| network.grants.clone()).unwrap_or_default();
         let is_trusted = network.is_some_and(|network| network.trusted_macs.contains(&port.mac));
-        let wanted = port.options.clone().unwrap_or_default();
+        let requested = port.options.clone().unwrap_or_default();
         let is_granted = |address: &Ipv4Addr| !port.lan_dhcp || grants.is_static((*address).into());
         let assigned = Some(port.address).filter(|address| {
-            if wanted.static_ipv4 {
+            if requested.static_ipv4 {
                 is_granted(address)
             } else {
                 port.lease.is_none()
             }
         });
-        let own = assigned
+        let port_addresses = assigned
             .into_iter()
             .chain(port.lease.map(|lease| lease.address))
             .filter(|address| !address.is_unspecified());
@@ -53,8 +53,8 @@ impl Access {
             .iter()
             .filter(|range| is_granted(&range.net().addr()));
         Self {
-            is_unfiltered: is_trusted && wanted.unfiltered,
-            trunk_vlans: wanted
+            is_unfiltered: is_trusted && requested.unfiltered,
+            trunk_vlans: requested
                 .trunk_vlans
                 .intersection(&grants.trunk_vlans)
                 .copied()
@@ -62,12 +62,12 @@ impl Access {
                 .collect(),
             sources: allowed
                 .map(ToString::to_string)
-                .chain(own.map(|address| address.to_string()))
+                .chain(port_addresses.map(|address| address.to_string()))
                 .collect(),
             ipv6: (port.options.is_some() && !grants.ipv6_prefixes.is_empty()).then(|| Ipv6Access {
                 interface_id: interface_id(port.mac),
                 prefixes: grants.ipv6_prefixes.clone(),
-                address: wanted
+                address: requested
                     .static_ipv6
                     .filter(|address| grants.is_static((*address).into())),
             }),
@@ -77,18 +77,18 @@ impl Access {
 
 impl Ipv6Access {
     /// Returns rules that apply `verdict` if the address at offset `bit` of `header` belongs to the port.
-    fn own(&self, header: &str, bit: u32, verdict: &str) -> String {
-        let at =
+    fn match_port_address(&self, header: &str, bit: u32, verdict: &str) -> String {
+        let field_equals =
             |offset: u32, length: u8, value: u128| format!("@{header},{},{length} {value:#x}", bit + offset);
-        let id = at(64, 64, self.interface_id.into());
-        let mut matches = vec![format!("{} {id}", at(0, 64, 0xfe80 << 48))];
+        let id = field_equals(64, 64, self.interface_id.into());
+        let mut matches = vec![format!("{} {id}", field_equals(0, 64, 0xfe80 << 48))];
         for net in self.prefixes.iter().map(|prefix| prefix.net()) {
             let mask = net.netmask().to_bits() >> 64;
             let prefix = net.network().to_bits() >> 64;
             matches.push(format!("@{header},{bit},64 & {mask:#x} == {prefix:#x} {id}"));
         }
-        matches.extend(self.address.map(|address| at(0, 128, address.to_bits())));
-        Vec::from_iter(matches.iter().map(|own| format!("{own} {verdict}\n"))).concat()
+        matches.extend(self.address.map(|address| field_equals(0, 128, address.to_bits())));
+        Vec::from_iter(matches.iter().map(|condition| format!("{condition} {verdict}\n"))).concat()
     }
 
     /// Returns the chain `TAP_from6`, which sees every IPv6 frame from the guest. Frames may be fragments, so
@@ -96,7 +96,7 @@ impl Ipv6Access {
     pub(super) fn frame_chain(&self, tap: &str) -> String {
         format!(
             "chain {tap}_from6 {{\n{}ip6 saddr :: ip6 daddr ff02::/16 meta l4proto 58 accept\ncounter name {tap}_source drop\n}}\n",
-            self.own("nh", 64, "accept")
+            self.match_port_address("nh", 64, "accept")
         )
     }
 
@@ -119,14 +119,14 @@ impl Ipv6Access {
              ip6 saddr :: {drop}\n\
              ip6 daddr ff02::1:2 udp dport 547 @th,64,8 11 accept\n\
              udp dport 547 counter name {tap}_dhcp_client drop\n}}\n",
-            self.own("th", 64, "ip6 hoplimit 255 accept")
+            self.match_port_address("th", 64, "ip6 hoplimit 255 accept")
         )
     }
 }
 
 /// Rules for the traffic that a guest with IPv6 receives regardless of its security groups: neighbor
 /// discovery, multicast queries and stateless DHCPv6.
-pub(super) const RECEIVES6: &str = "ip6 hoplimit 255 icmpv6 type 134-137 accept\n\
+pub(super) const IPV6_INGRESS_EXEMPTIONS: &str = "ip6 hoplimit 255 icmpv6 type 134-137 accept\n\
     ip6 saddr fe80::/64 icmpv6 type mld-listener-query accept\n\
     ip6 saddr fe80::/64 udp sport 547 udp dport 546 accept\n";
 
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_gets_only_what_it_asks_for_and_its_network_grants() {
+    fn access_is_limited_to_requested_and_granted_options() {
         let mut port = Port {
             network: 1,
             vlan: None,

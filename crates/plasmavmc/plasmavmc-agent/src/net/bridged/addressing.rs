@@ -20,7 +20,7 @@ pub(super) struct Addressing {
 }
 
 /// Formats a JSON value as a command argument, without quotes.
-fn word(value: &Value) -> String {
+fn argument(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
@@ -28,20 +28,20 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Returns ` NAME VALUE` for each `(JSON key, NAME)` pair whose key is present in the object.
+/// Returns ` SERVER_NAME VALUE` for each `(JSON key, SERVER_NAME)` pair whose key is present in the object.
 fn options(object: &Value, keys: &[(&str, &str)]) -> String {
     let present = keys
         .iter()
         .filter_map(|(key, name)| Some((name, object.get(key)?)));
     present
-        .map(|(name, value)| format!(" {name} {}", word(value)))
+        .map(|(name, value)| format!(" {name} {}", argument(value)))
         .collect()
 }
 
 /// Converts an address from the JSON output of `ip` to command arguments. Returns `None` if the kernel
 /// creates the address by itself, and an error with the reason if it cannot be moved.
 fn address(info: &Value) -> Result<Option<String>, String> {
-    let local = word(&info["local"]);
+    let local = argument(&info["local"]);
     let is_v6 = info["family"] == "inet6";
     let is_autoconfigured = is_v6 && info["dynamic"] == true && info["prefixlen"] != 128;
     if is_autoconfigured || (is_v6 && info["scope"] == "link") {
@@ -52,7 +52,7 @@ fn address(info: &Value) -> Result<Option<String>, String> {
             "its address {local} comes from a DHCP client, which would stop renewing it"
         ));
     }
-    let mut text = local + &options(info, &[("address", "peer")]) + "/" + &word(&info["prefixlen"]);
+    let mut text = local + &options(info, &[("address", "peer")]) + "/" + &argument(&info["prefixlen"]);
     text += &options(
         info,
         &[
@@ -70,8 +70,8 @@ fn address(info: &Value) -> Result<Option<String>, String> {
     Ok(Some(text))
 }
 
-/// Like [`address`], but for a route. `everywhere` is the prefix of the family's default route.
-fn route(route: &Value, everywhere: &str) -> Result<Option<String>, String> {
+/// Like [`address`], but for a route. `default_prefix` is the prefix of the family's default route.
+fn route(route: &Value, default_prefix: &str) -> Result<Option<String>, String> {
     const OPTIONS: [(&str, &str); 8] = [
         ("from", "from"),
         ("gateway", "via"),
@@ -85,7 +85,7 @@ fn route(route: &Value, everywhere: &str) -> Result<Option<String>, String> {
     if route["protocol"] == "kernel" || route["protocol"] == "ra" {
         return Ok(None);
     }
-    let mut text = word(&route["dst"]).replace("default", everywhere);
+    let mut text = argument(&route["dst"]).replace("default", default_prefix);
     let is_known = |key: &&String| {
         ["dst", "dev", "flags", "metrics"].contains(&key.as_str())
             || OPTIONS.iter().any(|(known, _)| known == key)
@@ -98,7 +98,7 @@ fn route(route: &Value, everywhere: &str) -> Result<Option<String>, String> {
     }
     text += &options(route, &OPTIONS);
     for (name, value) in items(&route["metrics"]).filter_map(Value::as_object).flatten() {
-        text += &format!(" {name} {}", word(value));
+        text += &format!(" {name} {}", argument(value));
     }
     if items(&route["flags"]).any(|flag| flag == "onlink") {
         text += " onlink";
@@ -110,7 +110,7 @@ impl Addressing {
     /// Reads a device's addresses and routes. If any of them cannot be moved, the second value gives the
     /// reason.
     pub(super) async fn of(device: &str) -> Result<(Self, Option<String>), NetError> {
-        let mut found = Self::default();
+        let mut addressing = Self::default();
         let mut obstacle = None;
         let mut movable = |item: Result<Option<String>, String>| {
             item.unwrap_or_else(|reason| {
@@ -120,27 +120,27 @@ impl Addressing {
         };
         for link in ip::list(&format!("ip -j address show dev {device}")).await? {
             let addresses = items(&link["addr_info"]).filter_map(|info| movable(address(info)));
-            found.addresses.extend(addresses);
+            addressing.addresses.extend(addresses);
         }
-        for (family, everywhere) in [("-4", "0.0.0.0/0"), ("-6", "::/0")] {
-            let all = ip::list(&format!("ip -j {family} route show table all")).await?;
-            let uses_it = |one: &&Value| {
-                one["dev"] == device || items(&one["nexthops"]).any(|hop| hop["dev"] == device)
+        for (family, default_prefix) in [("-4", "0.0.0.0/0"), ("-6", "::/0")] {
+            let all_routes = ip::list(&format!("ip -j {family} route show table all")).await?;
+            let uses_device = |entry: &&Value| {
+                entry["dev"] == device || items(&entry["nexthops"]).any(|hop| hop["dev"] == device)
             };
-            for one in all.iter().filter(uses_it) {
-                found.routes.extend(movable(route(one, everywhere)));
-                found.gateways.extend(word(&one["gateway"]).parse::<IpAddr>());
+            for entry in all_routes.iter().filter(uses_device) {
+                addressing.routes.extend(movable(route(entry, default_prefix)));
+                addressing.gateways.extend(argument(&entry["gateway"]).parse::<IpAddr>());
             }
         }
-        found.routes.sort_by_key(|route| route.contains(" via "));
-        Ok((found, obstacle))
+        addressing.routes.sort_by_key(|route| route.contains(" via "));
+        Ok((addressing, obstacle))
     }
 
     /// Returns the commands that add the addresses to a device.
     pub(super) fn add_addresses(&self, device: &str) -> String {
         let lines = self.addresses.iter();
         lines
-            .map(|one| format!("address replace {one} dev {device}\n"))
+            .map(|entry| format!("address replace {entry} dev {device}\n"))
             .collect()
     }
 
@@ -149,7 +149,7 @@ impl Addressing {
         // `append` does not replace another device's route to the same destination.
         let lines = self.routes.iter();
         lines
-            .map(|one| format!("route append {one} dev {device}\n"))
+            .map(|entry| format!("route append {entry} dev {device}\n"))
             .collect()
     }
 
@@ -159,12 +159,12 @@ impl Addressing {
             .routes
             .iter()
             .rev()
-            .map(|one| format!("route delete {one} dev {device}\n"));
+            .map(|entry| format!("route delete {entry} dev {device}\n"));
         let addresses = self
             .addresses
             .iter()
             .rev()
-            .map(|one| format!("address delete {one} dev {device}\n"));
+            .map(|entry| format!("address delete {entry} dev {device}\n"));
         routes.chain(addresses).collect()
     }
 }
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_break_is_an_obstacle() {
+    fn dhcp_addresses_and_multipath_routes_cannot_be_moved() {
         let leased = json!({"family": "inet", "local": "192.0.2.5", "prefixlen": 24, "dynamic": true});
         assert!(address(&leased).unwrap_err().contains("DHCP client"));
         let slaac = json!({"family": "inet6", "local": "2001:db8::5", "prefixlen": 64, "dynamic": true});

@@ -18,7 +18,7 @@ use crate::net::sysctl::{read_sysctl, write_sysctl};
 
 const ETHERNET_MTU: u16 = 1500;
 
-/// The names of a port's devices. `layout::is_ours` must recognize their format.
+/// The names of a port's devices. `layout::is_managed` must recognize their format.
 #[derive(Debug)]
 pub(super) struct Devices {
     pub(super) filter: String,

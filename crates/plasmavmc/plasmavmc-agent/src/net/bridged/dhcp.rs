@@ -29,7 +29,7 @@ const BROADCAST: [u8; 6] = [0xff; 6];
 /// The source MAC address of the agent's responses to broadcasts.
 const SERVER_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
 const MAX_FRAME: usize = 2048;
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The DHCP options that the agent serves in addition to the guest's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,11 +86,11 @@ async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
         let read = socket.async_io(Interest::READABLE, |mut socket| socket.read(&mut frame));
         match read.await {
             Ok(length) => match frame.get(..length).and_then(decode) {
-                Some(found) if found.0.chaddr() == mac => return found,
+                Some(decoded) if decoded.0.chaddr() == mac => return decoded,
                 _ => tokio::task::yield_now().await,
             },
             // The device is temporarily down.
-            Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
+            Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
         }
     }
 }
@@ -140,7 +140,7 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
     guest.gateway = settings.gateway.unwrap_or(guest.gateway);
     loop {
         let (request, destination) = receive(&socket, guest.mac).await;
-        let Some(mut response) = crate::net::dhcp::answer(&request, &guest, mtu) else {
+        let Some(mut response) = crate::net::dhcp::reply_to(&request, &guest, mtu) else {
             continue;
         };
         let options = response.opts_mut();

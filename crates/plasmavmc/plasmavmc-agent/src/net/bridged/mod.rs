@@ -41,9 +41,9 @@ pub(super) use uplink::Uplinks;
 const FILE: &str = "bridged-ports.json";
 const FORMAT: Format = Format::new("the record of bridged ports", 1);
 /// Capacity of the queue of snooped DHCP leases that have not been applied to the rules yet.
-const LEASE_QUEUE: usize = 64;
+const LEASE_QUEUE_CAPACITY: usize = 64;
 
-/// Receives the DHCP leases snooped on ports, each with its tap. Each must be passed to [`Bridged::learn`].
+/// Receives the DHCP leases snooped on ports, each with its tap. Each must be passed to [`Bridged::record_lease`].
 pub(super) type Leases = mpsc::Receiver<(String, Lease)>;
 
 /// The contents of [`FILE`].
@@ -55,7 +55,7 @@ struct Record {
 
 /// A port that this agent process has connected. Dropping it stops the port's DHCP task.
 #[derive(Debug)]
-struct Served {
+struct ConnectedPort {
     guest: Guest,
     dhcp: Option<dhcp::Settings>,
     _stop: DropGuard,
@@ -69,7 +69,7 @@ pub(super) struct Bridged {
     record: Record,
     /// The last version of `record` that was written to disk.
     stored: Record,
-    served: BTreeMap<String, Served>,
+    connected: BTreeMap<String, ConnectedPort>,
     networks: Networks,
     /// Number and generation of each network for which the host has been prepared.
     ready: BTreeSet<(u32, u64)>,
@@ -77,7 +77,7 @@ pub(super) struct Bridged {
     filtered: BTreeSet<String>,
     context: Context,
     /// The rule script as last written, with zeroed counters. `None` if the rules in the kernel are unknown.
-    written: Option<String>,
+    applied_script: Option<String>,
     drops: Drops,
     leases: mpsc::Sender<(String, Lease)>,
     tasks: Tasks,
@@ -104,19 +104,19 @@ impl Bridged {
     ) -> Result<(Self, Leases), NetError> {
         let path = data_dir.join(FILE);
         let record: Record = stored::read(&path, FORMAT)?.unwrap_or_default();
-        let (leases, learned) = mpsc::channel(LEASE_QUEUE);
+        let (leases, lease_receiver) = mpsc::channel(LEASE_QUEUE_CAPACITY);
         let bridged = Self {
             node: node.to_owned(),
             path,
-            written: record
+            applied_script: record
                 .ports
                 .is_empty()
-                .then(|| rules::removal(&rules::table_name(node))),
+                .then(|| rules::removal_script(&rules::table_name(node))),
             stored: record.clone(),
             filtered: record.ports.keys().cloned().collect(),
             ready: BTreeSet::new(),
             record,
-            served: BTreeMap::new(),
+            connected: BTreeMap::new(),
             networks: Networks::new(),
             context: Context {
                 resolver_ports,
@@ -126,17 +126,17 @@ impl Bridged {
             leases,
             tasks: tasks.clone(),
         };
-        Ok((bridged, learned))
+        Ok((bridged, lease_receiver))
     }
 
-    /// Records the networks sent by the control plane; [`Self::settle`] applies them.
-    pub(super) fn set_networks(&mut self, sent: &HostNetworks) {
-        self.networks = networks::validated(&self.node, &sent.bridges);
+    /// Records the networks sent by the control plane; [`Self::apply`] applies them.
+    pub(super) fn set_networks(&mut self, host_networks: &HostNetworks) {
+        self.networks = networks::validated(&self.node, &host_networks.bridges);
         let vms = self.networks.iter();
         self.context.vms = vms
             .map(|(number, network)| (*number, network.macs.clone()))
             .collect();
-        self.context.shared_subnet = sent.shared_subnet.parse().ok();
+        self.context.shared_subnet = host_networks.shared_subnet.parse().ok();
     }
 
     pub(super) const fn networks(&self) -> &Networks {
@@ -152,7 +152,7 @@ impl Bridged {
     }
 
     pub(super) fn guests(&self) -> impl Iterator<Item = &Guest> {
-        self.served.values().map(|served| &served.guest)
+        self.connected.values().map(|port| &port.guest)
     }
 
     pub(super) fn set_ready(&mut self, states: &[BridgeStatus]) {
@@ -204,7 +204,7 @@ impl Bridged {
         })
     }
 
-    pub(super) fn has(&self, tap: &str) -> bool {
+    pub(super) fn has_port(&self, tap: &str) -> bool {
         self.record.ports.contains_key(tap)
     }
 
@@ -220,15 +220,15 @@ impl Bridged {
         &mut self,
         tap: &str,
         guest: &Guest,
-        ids: &[String],
+        group_ids: &[String],
         groups: &Groups,
     ) -> Result<(), NetError> {
         let network = self.networks.get(&guest.network).cloned();
         let network = network
             .ok_or_else(|| NetError::Invalid("this node does not have its bridged network".to_owned()))?;
         let mac_address = mac(guest.mac)?;
-        let before = self.record.ports.get(tap);
-        let before = before.filter(|port| (port.network, port.mac) == (guest.network, mac_address));
+        let previous = self.record.ports.get(tap);
+        let previous = previous.filter(|port| (port.network, port.mac) == (guest.network, mac_address));
         let allowed = guest.options.allowed.iter();
         let port = Port {
             network: guest.network,
@@ -236,7 +236,7 @@ impl Bridged {
             lan_dhcp: network.dhcp.is_none(),
             mac: mac_address,
             address: guest.address,
-            lease: before.and_then(|port| port.lease),
+            lease: previous.and_then(|port| port.lease),
             allowed: allowed
                 .filter_map(|range| range.to_string().parse().ok())
                 .collect(),
@@ -247,20 +247,20 @@ impl Bridged {
                 .copied()
                 .map(mac)
                 .collect::<Result<_, _>>()?,
-            groups: ids.to_vec(),
+            groups: group_ids.to_vec(),
             options: Some(guest.options.bridged.clone()),
         };
-        if before.is_some_and(|port| port.options.is_none()) {
+        if previous.is_some_and(|port| port.options.is_none()) {
             Devices::of(tap).filter_ipv6().await?;
         }
-        if before.is_none() {
-            self.served.remove(tap);
+        if previous.is_none() {
+            self.connected.remove(tap);
             Devices::of(tap).delete().await?;
         }
         self.record.ports.insert(tap.to_owned(), port);
         // Write the rules before connecting the devices, so that the port never passes unfiltered frames.
-        self.settle(groups).await?;
-        if self.served.get(tap).is_none_or(|served| served.guest != *guest) {
+        self.apply(groups).await?;
+        if self.connected.get(tap).is_none_or(|connected| connected.guest != *guest) {
             self.connect(tap, guest.clone()).await?;
         }
         Ok(())
@@ -305,24 +305,24 @@ impl Bridged {
             }
             Ok(())
         });
-        let served = Served {
+        let port = ConnectedPort {
             guest,
             dhcp: network.dhcp.clone(),
             _stop: stop.drop_guard(),
         };
-        self.served.insert(tap.to_owned(), served);
+        self.connected.insert(tap.to_owned(), port);
         Ok(())
     }
 
-    /// Changes a port's security groups, if the port is bridged; [`Self::settle`] applies them.
-    pub(super) fn regroup(&mut self, tap: &str, ids: &[String]) {
+    /// Changes a port's security groups, if the port is bridged; [`Self::apply`] applies them.
+    pub(super) fn set_groups(&mut self, tap: &str, group_ids: &[String]) {
         if let Some(port) = self.record.ports.get_mut(tap) {
-            port.groups = ids.to_vec();
+            port.groups = group_ids.to_vec();
         }
     }
 
-    /// Lets a port use a leased address; [`Self::settle`] applies it.
-    pub(super) fn learn(&mut self, tap: &str, lease: Lease) {
+    /// Lets a port use a leased address; [`Self::apply`] applies it.
+    pub(super) fn record_lease(&mut self, tap: &str, lease: Lease) {
         if let Some(port) = self.record.ports.get_mut(tap).filter(|port| port.lan_dhcp) {
             port.lease = Some(lease);
         }
@@ -348,32 +348,32 @@ impl Bridged {
         }
     }
 
-    /// Deletes a port's devices, if the port is bridged; [`Self::settle`] removes its rules.
+    /// Deletes a port's devices, if the port is bridged; [`Self::apply`] removes its rules.
     pub(super) async fn detach(&mut self, tap: &str) -> Result<(), NetError> {
-        if self.has(tap) {
+        if self.has_port(tap) {
             Devices::of(tap).delete().await?;
             self.record.ports.remove(tap);
-            self.served.remove(tap);
+            self.connected.remove(tap);
         }
         Ok(())
     }
 
     /// Stores the ports and writes their rules, if they have changed. The rules are written even if storing
     /// fails.
-    pub(super) async fn settle(&mut self, groups: &Groups) -> Result<(), NetError> {
+    pub(super) async fn apply(&mut self, groups: &Groups) -> Result<(), NetError> {
         let table = rules::table_name(&self.node);
         let ports = &self.record.ports;
-        let mut stored = Ok(());
+        let mut store_result = Ok(());
         if self.stored != self.record {
-            stored = stored::write(&self.path, Some(&self.record).filter(|_| !ports.is_empty()));
-            if stored.is_ok() {
+            store_result = stored::write(&self.path, Some(&self.record).filter(|_| !ports.is_empty()));
+            if store_result.is_ok() {
                 self.stored = self.record.clone();
             }
         }
         let parts = groups.parts(ports.values().flat_map(|port| &port.groups));
         self.context.groups = parts
             .iter()
-            .map(|(part, text)| part.write(&table, text))
+            .map(|(part, text)| part.write_script(&table, text))
             .collect();
         let access = |port: &Port| Access::of(port, self.networks.get(&port.network));
         self.context.access = ports
@@ -385,25 +385,25 @@ impl Bridged {
             .iter()
             .find(|range| range.addr().is_ipv6())
             .copied();
-        let wanted = rules::script(&table, ports, &self.context, &Drops::new());
-        if self.written.as_ref() != Some(&wanted) {
-            self.written = None;
+        let desired_script = rules::script(&table, ports, &self.context, &Drops::new());
+        if self.applied_script.as_ref() != Some(&desired_script) {
+            self.applied_script = None;
             self.drops.extend(rules::drops(&table).await?);
             self.drops.retain(|tap, _| ports.contains_key(tap));
             table::apply(&rules::script(&table, ports, &self.context, &self.drops)).await?;
-            self.written = Some(wanted);
+            self.applied_script = Some(desired_script);
             self.filtered = ports.keys().cloned().collect();
         }
-        stored
+        store_result
     }
 
-    /// Makes the next [`Self::settle`] write all rules.
-    pub(super) fn forget_rules(&mut self) {
+    /// Makes the next [`Self::apply`] write all rules.
+    pub(super) fn invalidate_rules(&mut self) {
         self.filtered.clear();
-        self.written.take_if(|_| !self.record.ports.is_empty());
+        self.applied_script.take_if(|_| !self.record.ports.is_empty());
     }
 
-    /// Revokes expired leases, and returns whether there were any; [`Self::settle`] updates the rules.
+    /// Revokes expired leases, and returns whether there were any; [`Self::apply`] updates the rules.
     pub(super) fn expire_leases(&mut self) -> bool {
         let leases = self
             .record
@@ -425,20 +425,20 @@ impl Bridged {
         }
         let drops = rules::drops(&rules::table_name(&self.node)).await?;
         let reasons: usize = rules::REASONS.iter().map(|(_, reasons)| reasons.len()).sum();
-        let is_whole = drops.values().map(BTreeMap::len).sum::<usize>() == reasons * self.filtered.len();
+        let is_complete = drops.values().map(BTreeMap::len).sum::<usize>() == reasons * self.filtered.len();
         self.drops.extend(drops);
-        Ok(is_whole.then(|| self.drops.clone()))
+        Ok(is_complete.then(|| self.drops.clone()))
     }
 
     /// Reconnects the ports whose DHCP settings have changed.
     pub(super) async fn reconnect_changed(&mut self) -> Result<(), NetError> {
-        let stale = self.served.iter().filter(|(_, served)| {
+        let stale = self.connected.iter().filter(|(_, port)| {
             self.networks
-                .get(&served.guest.network)
-                .is_some_and(|network| network.dhcp != served.dhcp)
+                .get(&port.guest.network)
+                .is_some_and(|network| network.dhcp != port.dhcp)
         });
         let stale: Vec<(String, Guest)> = stale
-            .map(|(tap, served)| (tap.clone(), served.guest.clone()))
+            .map(|(tap, port)| (tap.clone(), port.guest.clone()))
             .collect();
         for (tap, guest) in stale {
             self.connect(&tap, guest).await?;
@@ -455,7 +455,7 @@ pub(super) async fn restore_host(node: &str, data_dir: &Path) -> Result<(), NetE
             Devices::of(tap).delete().await?;
             ip::delete(&[tap]).await?;
         }
-        table::apply(&rules::removal(&rules::table_name(node))).await?;
+        table::apply(&rules::removal_script(&rules::table_name(node))).await?;
         stored::write::<Record>(&path, None)?;
     }
     let mut uplinks = Uplinks::open(node, data_dir).await?;

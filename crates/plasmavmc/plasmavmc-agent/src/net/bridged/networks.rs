@@ -39,28 +39,28 @@ pub(in crate::net) struct Network {
 pub(in crate::net) type Networks = BTreeMap<u16, Network>;
 
 /// Parses a list and skips invalid entries, so that they grant nothing.
-fn parsed<T: std::str::FromStr + Ord>(texts: &[String]) -> BTreeSet<T> {
+fn parse_valid<T: std::str::FromStr + Ord>(texts: &[String]) -> BTreeSet<T> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
-fn network(node: &str, sent: &BridgedNetwork) -> Option<(u16, Network)> {
-    let interface = sent.node_interfaces.get(node).unwrap_or(&sent.interface);
+fn parse_network(node: &str, spec: &BridgedNetwork) -> Option<(u16, Network)> {
+    let interface = spec.node_interfaces.get(node).unwrap_or(&spec.interface);
     let interface = interface.parse::<InterfaceName>().ok()?.to_string();
-    let vlan = match u16::try_from(sent.vlan).ok()? {
+    let vlan = match u16::try_from(spec.vlan).ok()? {
         0 => None,
         vlan => Some(VLAN_RANGE.contains(&vlan).then_some(vlan)?),
     };
     let network = Network {
-        name: sent.name.clone(),
-        generation: sent.generation,
-        bridge: if sent.uplink {
+        name: spec.name.clone(),
+        generation: spec.generation,
+        bridge: if spec.uplink {
             bridge_of(&interface)
         } else {
             interface.clone()
         },
-        uplink: sent.uplink.then_some(interface),
+        uplink: spec.uplink.then_some(interface),
         vlan,
-        dhcp: sent.dhcp.as_ref().map(|dhcp| dhcp::Settings {
+        dhcp: spec.dhcp.as_ref().map(|dhcp| dhcp::Settings {
             gateway: dhcp.gateway.parse().ok(),
             dns_servers: dhcp
                 .dns_servers
@@ -68,25 +68,25 @@ fn network(node: &str, sent: &BridgedNetwork) -> Option<(u16, Network)> {
                 .filter_map(|server| server.parse().ok())
                 .collect(),
         }),
-        macs: parsed(&sent.macs),
-        trusted_macs: parsed(&sent.trusted_macs),
+        macs: parse_valid(&spec.macs),
+        trusted_macs: parse_valid(&spec.trusted_macs),
         grants: Grants {
-            static_ranges: parsed(&sent.static_ranges),
-            ipv6_prefixes: parsed(&sent.ipv6_prefixes),
-            trunk_vlans: sent
+            static_ranges: parse_valid(&spec.static_ranges),
+            ipv6_prefixes: parse_valid(&spec.ipv6_prefixes),
+            trunk_vlans: spec
                 .trunk_vlans
                 .iter()
                 .filter_map(|vlan| u16::try_from(*vlan).ok())
                 .collect(),
         },
     };
-    Some((sent.number.try_into().ok()?, network))
+    Some((spec.number.try_into().ok()?, network))
 }
 
 /// Parses the networks sent by the control plane. Invalid ones are logged and skipped.
-pub(super) fn validated(node: &str, sent: &[BridgedNetwork]) -> Networks {
-    let valid = sent.iter().filter_map(|spec| {
-        let valid = network(node, spec);
+pub(super) fn validated(node: &str, specs: &[BridgedNetwork]) -> Networks {
+    let valid = specs.iter().filter_map(|spec| {
+        let valid = parse_network(node, spec);
         if valid.is_none() {
             tracing::warn!(
                 network = spec.name,
@@ -133,13 +133,13 @@ impl Setup {
         peers: &[IpAddr],
         has_unknown_ports: bool,
     ) -> (Vec<BridgeStatus>, bool) {
-        let mut moved = false;
+        let mut addresses_moved = false;
         for interface in self.uplinks.interfaces() {
             let is_used = networks
                 .values()
                 .any(|network| network.uplink.as_ref() == Some(&interface));
             if !is_used && !has_unknown_ports {
-                moved = true;
+                addresses_moved = true;
                 if let Err(error) = self.uplinks.release(&interface).await {
                     tracing::warn!(error = %chain(&error), interface, "cannot release an uplink; retrying");
                 }
@@ -156,7 +156,7 @@ impl Setup {
             let error = match self.failures.get(&(*number, network.generation)) {
                 Some(error) => Some(error.clone()),
                 None => self
-                    .prepare(*number, network, peers, &mut moved)
+                    .prepare(*number, network, peers, &mut addresses_moved)
                     .await
                     .err()
                     .map(|error| chain(&error)),
@@ -168,7 +168,7 @@ impl Setup {
                 error: error.unwrap_or_default(),
             });
         }
-        (states, moved)
+        (states, addresses_moved)
     }
 
     async fn prepare(
@@ -176,13 +176,13 @@ impl Setup {
         number: u16,
         network: &Network,
         peers: &[IpAddr],
-        moved: &mut bool,
+        addresses_moved: &mut bool,
     ) -> Result<(), NetError> {
         devices::require_br_netfilter().await?;
         if let Some(interface) = &network.uplink
             && self.uplinks.reset_if_broken(interface).await?
         {
-            *moved = true;
+            *addresses_moved = true;
             self.retries.insert(number, REPAIR_RETRIES);
         }
         let prepared = async {
@@ -192,7 +192,7 @@ impl Setup {
             }
             match &network.uplink {
                 Some(interface) if ip::exists(interface) && !self.uplinks.is_bridged(interface) => {
-                    *moved = true;
+                    *addresses_moved = true;
                     self.uplinks.bridge(interface, peers).await
                 }
                 _ => Ok(()),
@@ -201,7 +201,7 @@ impl Setup {
         if let Err(error) = prepared.await {
             tracing::warn!(error = %chain(&error), network = network.name, "cannot set up a bridged network");
             match self.retries.get_mut(&number) {
-                Some(left @ 1..) => *left -= 1,
+                Some(remaining @ 1..) => *remaining -= 1,
                 _ => drop(self.failures.insert((number, network.generation), chain(&error))),
             }
             return Err(error);

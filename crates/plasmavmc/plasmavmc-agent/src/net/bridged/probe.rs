@@ -13,9 +13,9 @@ use crate::net::error::NetError;
 use crate::net::ip;
 
 /// How long one round of probes waits for a reply.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the neighbors to become reachable again.
-const PROBE_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 15 });
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 15 });
 /// Maximum number of peers, and of other neighbors, that are probed in each address family.
 const MAX_PROBED: usize = 4;
 const ECHO_ID: [u8; 2] = [0x48, 0x48];
@@ -42,7 +42,7 @@ impl Connectivity {
         peers: &[IpAddr],
     ) -> Result<Self, NetError> {
         let neighbors = &neighbors(interface, false).await?;
-        let family = |ipv4: bool| async move {
+        let measure_family = |ipv4: bool| async move {
             let in_family = |host: &&IpAddr| host.is_ipv4() == ipv4;
             let mut hosts: BTreeSet<IpAddr> = gateways.iter().filter(in_family).copied().collect();
             hosts.extend(peers.iter().filter(in_family).take(MAX_PROBED));
@@ -53,12 +53,12 @@ impl Connectivity {
             }
             Ok::<_, NetError>((hosts, reachability))
         };
-        Ok(Self(tokio::try_join!(family(true), family(false))?.into()))
+        Ok(Self(tokio::try_join!(measure_family(true), measure_family(false))?.into()))
     }
 
     /// Waits until the hosts are at least as reachable through the bridge as they were when measured.
     pub(super) async fn wait_until_restored(&self, bridge: &str) -> Result<(), NetError> {
-        let deadline = Instant::now() + PROBE_LIMIT;
+        let deadline = Instant::now() + RESTORE_TIMEOUT;
         for (hosts, before) in &self.0 {
             while *before > Reachability::None && probe(bridge, hosts).await? < *before {
                 if Instant::now() > deadline {
@@ -117,24 +117,24 @@ async fn ping(device: &str, host: IpAddr) -> io::Result<()> {
     }
 }
 
-/// Returns the neighbors on a device that have a link-layer address. With `confirmed`, returns only those in
+/// Returns the neighbors on a device that have a link-layer address. With `reachable_only`, returns only those in
 /// the `REACHABLE` state.
-async fn neighbors(device: &str, confirmed: bool) -> Result<BTreeSet<IpAddr>, NetError> {
-    let all = ip::list(&format!("ip -j neighbour show dev {device}")).await?;
-    let known = all.iter().filter(|entry| entry["lladdr"].is_string());
-    let known = known.filter(|entry| !confirmed || entry["state"][0] == "REACHABLE");
+async fn neighbors(device: &str, reachable_only: bool) -> Result<BTreeSet<IpAddr>, NetError> {
+    let entries = ip::list(&format!("ip -j neighbour show dev {device}")).await?;
+    let known = entries.iter().filter(|entry| entry["lladdr"].is_string());
+    let known = known.filter(|entry| !reachable_only || entry["state"][0] == "REACHABLE");
     Ok(known
         .filter_map(|entry| entry["dst"].as_str()?.parse().ok())
         .collect())
 }
 
-/// Runs one round of probes, which takes [`ROUND`] unless a ping is answered.
+/// Runs one round of probes, which takes [`ROUND_TIMEOUT`] unless a ping is answered.
 async fn probe(device: &str, hosts: &BTreeSet<IpAddr>) -> Result<Reachability, NetError> {
     if hosts.is_empty() {
         return Ok(Reachability::None);
     }
     let pings = hosts.iter().map(|host| Box::pin(ping(device, *host)));
-    let deadline = Instant::now() + ROUND;
+    let deadline = Instant::now() + ROUND_TIMEOUT;
     if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, futures::future::select_ok(pings)).await {
         return Ok(Reachability::Ip);
     }

@@ -11,7 +11,7 @@ use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{AddressRange, MacAddress};
 use serde::{Deserialize, Serialize};
 
-use super::access::{Access, RECEIVES6};
+use super::access::{Access, IPV6_INGRESS_EXEMPTIONS};
 use super::devices::Devices;
 use crate::net::table::{self, Drops};
 use crate::net::{gate, groups, layout};
@@ -29,7 +29,7 @@ pub(super) const REASONS: [(&str, &[&str]); 2] = [
 ///
 /// Two VMs on one node share a conntrack entry, and the sender's bridge has already confirmed it. Without the
 /// mark, the receiver could bypass its own rules by sending packets that count as replies.
-const REFUSED: u32 = 0x4842_0001;
+const REFUSED_MARK: u32 = 0x4842_0001;
 
 /// An address from the LAN's DHCP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ pub(super) fn table_name(node: &str) -> String {
 }
 
 /// Returns nft commands that remove both tables, and succeed even if they do not exist.
-pub(super) fn removal(table: &str) -> String {
+pub(super) fn removal_script(table: &str) -> String {
     REASONS
         .map(|(family, _)| format!("add table {family} {table}\ndelete table {family} {table}\n"))
         .concat()
@@ -170,7 +170,7 @@ impl Port {
             Some(ipv6) => (
                 ipv6.packet_chains(tap),
                 format!("meta nfproto ipv6 jump {tap}_sends6\n"),
-                RECEIVES6,
+                IPV6_INGRESS_EXEMPTIONS,
             ),
             None => Default::default(),
         };
@@ -180,9 +180,9 @@ impl Port {
             // Accept only requests for the port's own hardware address (`chaddr`) that have no relay address
             // (`giaddr`).
             let chaddr = hex::encode(self.mac.octets());
-            let own = format!("udp dport 67 @th,256,32 0 @th,288,48 0x{chaddr} accept\n");
+            let accept_rule = format!("udp dport 67 @th,256,32 0 @th,288,48 0x{chaddr} accept\n");
             (
-                own + &format!("udp dport 67 counter name {tap}_dhcp_client drop"),
+                accept_rule + &format!("udp dport 67 counter name {tap}_dhcp_client drop"),
                 "accept",
             )
         } else {
@@ -203,7 +203,7 @@ impl Port {
         let internal: String = (internal.iter())
             .map(|condition| format!("{condition} counter name {tap}_egress drop\n"))
             .collect();
-        let decide = |side: &str, peer: &str| {
+        let security_group_rules = |side: &str, peer: &str| {
             if self.groups.is_empty() {
                 return String::new();
             }
@@ -212,9 +212,9 @@ impl Port {
                 format!("jump {chain}\nether {peer} != @vms_{network} jump {chain}_outside\n")
             });
             format!(
-                "ct mark != {REFUSED} ct direction reply accept\nct mark != {REFUSED} ct state related accept\n\
+                "ct mark != {REFUSED_MARK} ct direction reply accept\nct mark != {REFUSED_MARK} ct state related accept\n\
                  ct state new,established ct direction original ct mark set 0\n{}\
-                 ct state new,established ct direction original ct mark set {REFUSED}\ncounter name {tap}_{side} drop\n",
+                 ct state new,established ct direction original ct mark set {REFUSED_MARK}\ncounter name {tap}_{side} drop\n",
                 jumps.collect::<String>()
             )
         };
@@ -228,8 +228,8 @@ impl Port {
              chain {tap}_passes {{\n\
              ether saddr {macs} goto {tap}_sends\n\
              {receives6}meta nfproto ipv4 udp sport 67 udp dport 68 {from_server}\n{}}}\n",
-            decide("egress", "daddr"),
-            decide("ingress", "saddr"),
+            security_group_rules("egress", "daddr"),
+            security_group_rules("ingress", "saddr"),
         )
     }
 }
@@ -242,9 +242,9 @@ pub(super) fn script(
     drops: &Drops,
 ) -> String {
     if ports.is_empty() {
-        return removal(table);
+        return removal_script(table);
     }
-    let [mut frames, mut packets] = REASONS.map(|(_, reasons)| {
+    let [mut bridge_table, mut inet_table] = REASONS.map(|(_, reasons)| {
         let mut counters = String::new();
         for (tap, reason) in ports
             .keys()
@@ -261,44 +261,44 @@ pub(super) fn script(
         vms.entry(port.network).or_insert_with(known).insert(port.mac);
     }
     for (network, macs) in vms {
-        packets += &format!(
+        inet_table += &format!(
             "set vms_{network} {{ type ether_addr; elements = {{ {} }} }}\n",
             join(macs)
         );
     }
     for (tap, port) in ports {
-        let nothing = Access::default();
-        let access = context.access.get(tap).unwrap_or(&nothing);
-        frames += &port.frame_chains(tap, access);
-        packets += &port.packet_chains(tap, access, context);
+        let no_access = Access::default();
+        let access = context.access.get(tap).unwrap_or(&no_access);
+        bridge_table += &port.frame_chains(tap, access);
+        inet_table += &port.packet_chains(tap, access, context);
     }
-    let each = |element: fn(&str, &Devices, Option<u16>) -> String| {
+    let map_elements = |element: fn(&str, &Devices, Option<u16>) -> String| {
         join(
             ports
                 .iter()
                 .map(|(tap, port)| element(tap, &Devices::of(tap), port.vlan)),
         )
     };
-    let entering = each(|tap, devices, vlan| {
+    let prerouting_elements = map_elements(|tap, devices, vlan| {
         format!(
             "\"{tap}\" : jump {tap}_from, \"{}\" : jump {tap}_to",
             devices.lan_port(vlan)
         )
     });
-    let local = each(|tap, devices, vlan| {
+    let input_elements = map_elements(|tap, devices, vlan| {
         format!(
             "\"{tap}\" : jump {tap}_local, \"{}\" : drop",
             devices.lan_port(vlan)
         )
     });
-    let tracked = each(|tap, devices, _| {
+    let conntrack_elements = map_elements(|tap, devices, _| {
         format!(
             "\"{}\" : jump {tap}_tracks, \"{}\" : drop",
             devices.filter, devices.inner
         )
     });
-    let passing = each(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
-    let filters = each(|_, devices, _| format!("\"{}\"", devices.filter));
+    let forward_elements = map_elements(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
+    let filters = map_elements(|_, devices, _| format!("\"{}\"", devices.filter));
     let group = gate::group_of(table);
     let has_ipv6 = context.access.values().any(|access| access.ipv6.is_some());
     let [no_dnat6, no_snat6] = [
@@ -316,19 +316,19 @@ pub(super) fn script(
     // changing bridged frames.
     format!(
         "{}add table inet {table}\n{}\
-         table bridge {table} {{\n{frames}\
+         table bridge {table} {{\n{bridge_table}\
          chain prerouting {{\ntype filter hook prerouting priority -300;\n\
-         iifgroup {group} meta priority set {group}\niifname vmap {{ {entering} }}\n}}\n\
-         chain input {{\ntype filter hook input priority 0;\niifname vmap {{ {local} }}\n}}\n}}\n\
-         table inet {table} {{\n{packets}\
-         chain prerouting {{\ntype filter hook prerouting priority raw;\niifname vmap {{ {tracked} }}\n}}\n\
+         iifgroup {group} meta priority set {group}\niifname vmap {{ {prerouting_elements} }}\n}}\n\
+         chain input {{\ntype filter hook input priority 0;\niifname vmap {{ {input_elements} }}\n}}\n}}\n\
+         table inet {table} {{\n{inet_table}\
+         chain prerouting {{\ntype filter hook prerouting priority raw;\niifname vmap {{ {conntrack_elements} }}\n}}\n\
          chain forward {{\ntype filter hook forward priority 0;\n\
-         iifname {{ {filters} }} meta priority set {group}\niifname vmap {{ {passing} }}\n}}\n\
+         iifname {{ {filters} }} meta priority set {group}\niifname vmap {{ {forward_elements} }}\n}}\n\
          chain no_dnat {{\ntype nat hook prerouting priority -199;\n\
          iifname {{ {filters} }} meta nfproto ipv4 dnat ip to ip daddr\n{no_dnat6}}}\n\
          chain no_snat {{\ntype nat hook postrouting priority -199;\n\
          oifname {{ {filters} }} meta nfproto ipv4 snat ip to ip saddr\n{no_snat6}}}\n}}\n",
-        removal(table),
+        removal_script(table),
         context.groups
     )
 }
@@ -336,12 +336,12 @@ pub(super) fn script(
 /// Reads the drop counters. A port whose rules were removed is missing from the result, or lacks some
 /// counters.
 pub(super) async fn drops(table: &str) -> Result<Drops, crate::net::NetError> {
-    let listed = table::run(&["-j", "list", "counters"], "").await?;
-    let listed = serde_json::from_slice(&listed.stdout)
+    let listing = table::run(&["-j", "list", "counters"], "").await?;
+    let listing = serde_json::from_slice(&listing.stdout)
         .map_err(|error| crate::net::NetError::Nft(format!("cannot read the counters: {error}")))?;
     let mut drops = Drops::new();
-    for counter in table::objects(&listed, "counter").filter(|counter| counter["table"] == table) {
-        let (tap, name) = table::text(counter, "name").split_once('_').unwrap_or_default();
+    for counter in table::objects(&listing, "counter").filter(|counter| counter["table"] == table) {
+        let (tap, name) = table::string_field(counter, "name").split_once('_').unwrap_or_default();
         let mut reasons = REASONS.iter().flat_map(|(_, reasons)| reasons.iter());
         if let (Some(reason), Some(count)) = (
             reasons.find(|reason| **reason == name),

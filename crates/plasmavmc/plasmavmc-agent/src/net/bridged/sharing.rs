@@ -15,7 +15,7 @@ use crate::net::ip;
 
 /// Long enough for several agents in a row to roll back.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(180);
-const LOCK_RETRY: Duration = Duration::from_millis(50);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const ALIAS_PREFIX: &str = "Hearth uplink ";
 
 /// A lock on the host's uplinks. Changing an uplink requires the exclusive lock.
@@ -46,7 +46,7 @@ impl Lock {
                 Ok(()) => return Ok(Self(namespace)),
                 Err(TryLockError::Error(source)) => return Err(lock_error(source)),
                 Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
-                    tokio::time::sleep(LOCK_RETRY).await
+                    tokio::time::sleep(LOCK_RETRY_INTERVAL).await
                 }
                 Err(TryLockError::WouldBlock) => {
                     return Err(NetError::Host(
@@ -60,7 +60,7 @@ impl Lock {
 
     /// Returns a read-only duplicate of the locked file. A child process that inherits it holds the lock even
     /// if the agent dies.
-    pub(super) fn inherited(&self) -> Result<Stdio, NetError> {
+    pub(super) fn to_stdio(&self) -> Result<Stdio, NetError> {
         self.0.try_clone().map(Stdio::from).map_err(lock_error)
     }
 }

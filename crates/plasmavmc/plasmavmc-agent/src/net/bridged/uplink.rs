@@ -31,7 +31,7 @@ use crate::net::{ip, layout, stored};
 const FILE: &str = "uplinks.json";
 const FORMAT: Format = Format::new("the record of bridged uplinks", 1);
 /// The sysctls that are copied from the interface to the bridge.
-const SETTINGS: [(&str, &str); 6] = [
+const COPIED_SYSCTLS: [(&str, &str); 6] = [
     ("ipv4", "rp_filter"),
     ("ipv4", "arp_ignore"),
     ("ipv4", "arp_announce"),
@@ -82,7 +82,7 @@ pub(super) fn bridge_of(interface: &str) -> String {
 
 impl Uplink {
     /// Returns the commands that undo the move, whichever step it reached. Some of them are expected to fail.
-    fn rollback(&self, interface: &str) -> String {
+    fn rollback_commands(&self, interface: &str) -> String {
         let addresses = self.addressing.add_addresses(interface);
         let routes = self.addressing.add_routes(interface);
         let bridge = bridge_of(interface);
@@ -104,7 +104,7 @@ fn start_change(change: &str, rollback: &str, lock: &Lock) -> Result<Child, NetE
         .args(["-c", GUARDED_CHANGE, "hearth-uplink", change, rollback])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .stderr(lock.inherited()?)
+        .stderr(lock.to_stdio()?)
         .process_group(0)
         .spawn()
         .map_err(io_error)
@@ -112,7 +112,7 @@ fn start_change(change: &str, rollback: &str, lock: &Lock) -> Result<Child, NetE
 
 /// Returns the reason why an interface must not be bridged, if there is one. Its addresses and routes are
 /// checked separately.
-async fn obstacle(interface: &str, link: &Value) -> Result<Option<String>, NetError> {
+async fn rejection_reason(interface: &str, link: &Value) -> Result<Option<String>, NetError> {
     if let Some(master) = link["master"].as_str() {
         return Ok(Some(format!(
             "it is a port of `{master}`, which you can offer instead"
@@ -121,7 +121,7 @@ async fn obstacle(interface: &str, link: &Value) -> Result<Option<String>, NetEr
     if link["linkinfo"]["info_kind"] == "bridge" {
         return Ok(Some("it is a bridge already".to_owned()));
     }
-    if link["link_type"] != "ether" || layout::is_ours(interface) {
+    if link["link_type"] != "ether" || layout::is_managed(interface) {
         return Ok(Some("it is not an Ethernet interface of the host".to_owned()));
     }
     // Firewall rules that name the interface would not apply to the bridge, and a probe from this host cannot
@@ -190,14 +190,14 @@ impl Uplinks {
         let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
             return Ok(false);
         };
-        let is_loose = |link: Option<Value>| link.is_some_and(|link| link["master"].is_null());
-        if !is_loose(ip::link(interface).await?) {
+        let is_detached = |link: Option<Value>| link.is_some_and(|link| link["master"].is_null());
+        if !is_detached(ip::link(interface).await?) {
             return Ok(false);
         }
         let bridge = bridge_of(interface);
         let lock = Lock::acquire().await?;
         // Check again under the lock: another agent on this host may have repaired the uplink.
-        if is_loose(ip::link(interface).await?) {
+        if is_detached(ip::link(interface).await?) {
             if ip::exists(&bridge) {
                 if Addressing::of(interface).await? == (Addressing::default(), None) {
                     return ip::batch(&format!("link set dev {interface} master {bridge}\n"))
@@ -227,8 +227,8 @@ impl Uplinks {
             return self.share(interface, users, &lock).await;
         }
         let (addressing, unmovable) = Addressing::of(interface).await?;
-        let taken = ip::exists(&bridge).then(|| format!("a device `{bridge}` exists already"));
-        if let Some(reason) = obstacle(interface, &link).await?.or(unmovable).or(taken) {
+        let name_conflict = ip::exists(&bridge).then(|| format!("a device `{bridge}` exists already"));
+        if let Some(reason) = rejection_reason(interface, &link).await?.or(unmovable).or(name_conflict) {
             return Err(NetError::Host(format!(
                 "`{interface}` cannot be an uplink: {reason}; create a bridge in the host's network configuration, and offer it with --bridge"
             )));
@@ -242,7 +242,7 @@ impl Uplinks {
             pending: true,
         };
         self.write(interface, Some(uplink.clone()))?;
-        let moved = async {
+        let move_interface = async {
             let mut change = start_move(interface, &link, &uplink, &lock).await?;
             let mut outcome = finish_move(&mut change).await;
             if outcome.is_ok() {
@@ -261,7 +261,7 @@ impl Uplinks {
             change.wait().await.map_err(io_error)?;
             outcome
         };
-        if let Err(error) = moved.await {
+        if let Err(error) = move_interface.await {
             self.roll_back(interface, &uplink, &lock).await?;
             return Err(NetError::Host(format!(
                 "bridging `{interface}` was rolled back: {error}"
@@ -325,7 +325,7 @@ impl Uplinks {
     async fn roll_back(&mut self, interface: &str, uplink: &Uplink, lock: &Lock) -> Result<(), NetError> {
         let bridge = bridge_of(interface);
         if uplink.pending || ip::exists(&bridge) {
-            let mut change = start_change("", &uplink.rollback(interface), lock)?;
+            let mut change = start_change("", &uplink.rollback_commands(interface), lock)?;
             change.wait().await.map_err(io_error)?;
         }
         if ip::exists(&bridge) {
@@ -345,7 +345,7 @@ async fn start_move(interface: &str, link: &Value, uplink: &Uplink, lock: &Lock)
         "link add name {bridge} address {mac} mtu {mtu} type bridge mcast_snooping 0\n"
     ))
     .await?;
-    for (family, setting) in SETTINGS {
+    for (family, setting) in COPIED_SYSCTLS {
         if let Some(value) = read_sysctl(&format!("net/{family}/conf/{interface}/{setting}")) {
             write_sysctl(&format!("net/{family}/conf/{bridge}/{setting}"), &value)?;
         }
@@ -358,7 +358,7 @@ async fn start_move(interface: &str, link: &Value, uplink: &Uplink, lock: &Lock)
         addressing.remove(interface),
         addressing.add_routes(&bridge)
     );
-    start_change(&change, &uplink.rollback(interface), lock)
+    start_change(&change, &uplink.rollback_commands(interface), lock)
 }
 
 /// Waits for the shell to report the result of the move.

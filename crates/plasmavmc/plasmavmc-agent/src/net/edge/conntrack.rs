@@ -8,7 +8,7 @@ use nix::libc;
 use crate::net::netlink::{Client, DUMP, attribute};
 
 /// Size of `struct nfgenmsg`, whose first byte is the address family.
-const FAMILY_BYTES: usize = 4;
+const NFGENMSG_BYTES: usize = 4;
 const CT_GET: u16 = 0x0101;
 const CT_DELETE: u16 = 0x0102;
 const CTA_TUPLE_ORIG: u16 = 1;
@@ -79,8 +79,8 @@ fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
 pub(super) fn delete(is_stale: impl Fn(&Connection) -> bool) -> io::Result<()> {
     let mut client = Client::open(libc::NETLINK_NETFILTER)?;
     let mut selected = Vec::new();
-    client.request(CT_GET, DUMP, &[0; FAMILY_BYTES], |body| {
-        let attributes = body.get(FAMILY_BYTES..).unwrap_or_default();
+    client.request(CT_GET, DUMP, &[0; NFGENMSG_BYTES], |body| {
+        let attributes = body.get(NFGENMSG_BYTES..).unwrap_or_default();
         if Connection::parse(attributes).is_some_and(|connection| is_stale(&connection)) {
             selected.push(body.to_vec());
         }

@@ -53,13 +53,13 @@ impl Edge {
     pub(in crate::net) async fn report(&self) -> Report {
         let state = self.state.lock().await;
         let blocked = Box::pin(state.blocked_by_bridges()).await;
-        let given = &state.given;
+        let raw_plan = &state.raw_plan;
         let mut findings = Vec::new();
         for status in &self.status.borrow().addresses {
-            let Some(entry) = given
+            let Some(entry) = raw_plan
                 .addresses
                 .iter()
-                .chain(&given.node_addresses)
+                .chain(&raw_plan.node_addresses)
                 .find(|entry| entry.address == status.address)
             else {
                 continue;
@@ -69,7 +69,7 @@ impl Edge {
             } else {
                 "floating IP"
             };
-            let (subject, show) = match entry.name.split_once('/') {
+            let (subject, show_command) = match entry.name.split_once('/') {
                 Some((project, name)) => (
                     format!("the {kind} {project}/{name} ({})", entry.address),
                     format!(
@@ -82,17 +82,17 @@ impl Edge {
                     "hearth ip-pool list --all".to_owned(),
                 ),
             };
-            let backends = entry
+            let backend_count = entry
                 .balancer
                 .as_ref()
                 .map_or(0, |balancer| balancer.backends.len());
-            let unhealthy = status.backends.iter().filter(|backend| !backend.healthy).count();
+            let unhealthy_count = status.backends.iter().filter(|backend| !backend.healthy).count();
             if status.announced && !status.problem.is_empty() {
                 findings.push(HostFinding {
                     check: "port-forward-suspended",
                     project: None,
                     cause: format!("a port forward of {subject} does not work: {}", status.problem),
-                    cure: "remove the cause or the forward; `hearth ip-pool show` names its holders"
+                    remedy: "remove the cause or the forward; `hearth ip-pool show` names its holders"
                         .to_owned(),
                 });
             } else if !status.problem.is_empty() {
@@ -100,7 +100,7 @@ impl Edge {
                     check: "address-unreachable",
                     project: None,
                     cause: format!("{subject} does not answer: {}", status.problem),
-                    cure: format!("remove the cause; see `{show}`"),
+                    remedy: format!("remove the cause; see `{show_command}`"),
                 });
             } else if let Some(bridge) = blocked.get(&status.address) {
                 findings.push(HostFinding {
@@ -109,19 +109,19 @@ impl Edge {
                     cause: format!(
                         "{subject} cannot reach backends on other nodes, because the bridge `{bridge}` passes its frames to the firewall"
                     ),
-                    cure: "run: sysctl -w net.bridge.bridge-nf-call-iptables=0".to_owned(),
+                    remedy: "run: sysctl -w net.bridge.bridge-nf-call-iptables=0".to_owned(),
                 });
-            } else if let Some(first) = status.backends.first().filter(|_| unhealthy == backends) {
+            } else if let Some(first) = status.backends.first().filter(|_| unhealthy_count == backend_count) {
                 findings.push(HostFinding {
                     check: "balancer-unhealthy",
                     project: entry.name.split_once('/').map(|(project, _)| project.to_owned()),
                     cause: format!("{subject} does not answer: no backend passes its health check ({})", first.reason),
-                    cure: format!("check the backends' service and security groups, and the firewalls between the nodes; see `{show}`"),
+                    remedy: format!("check the backends' service and security groups, and the firewalls between the nodes; see `{show_command}`"),
                 });
             }
         }
         let has_balancers =
-            !given.standby.is_empty() || given.addresses.iter().any(|entry| entry.balancer.is_some());
+            !raw_plan.standby.is_empty() || raw_plan.addresses.iter().any(|entry| entry.balancer.is_some());
         Report {
             findings,
             uplinks: state.uplinks.values().cloned().collect(),

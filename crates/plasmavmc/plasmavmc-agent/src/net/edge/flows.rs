@@ -31,22 +31,22 @@ impl Filter {
         }
     }
 
-    fn has(&self, protocol: u8, socket: SocketAddr) -> bool {
-        let is_inside = |ports: Ports| {
+    fn contains(&self, protocol: u8, socket: SocketAddr) -> bool {
+        let is_in_range = |ports: Ports| {
             protocol == if ports.udp { UDP } else { TCP }
                 && (ports.first..=ports.last).contains(&socket.port())
         };
-        socket.ip() == self.address && self.ports.is_none_or(is_inside)
+        socket.ip() == self.address && self.ports.is_none_or(is_in_range)
     }
 
     fn is_inbound(&self, Connection { original, .. }: &Connection) -> bool {
-        self.has(original.protocol, original.destination)
+        self.contains(original.protocol, original.destination)
     }
 
     fn is_outbound(&self, connection: &Connection) -> bool {
         connection
             .translated_source()
-            .is_some_and(|source| self.has(connection.original.protocol, source))
+            .is_some_and(|source| self.contains(connection.original.protocol, source))
     }
 
     fn matches(&self, connection: &Connection) -> bool {
@@ -104,7 +104,7 @@ impl Target {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flows {
     /// The connections that match an entry's filter may be stale when the entry is added or removed.
-    parts: BTreeSet<(Filter, Option<Translation>)>,
+    entries: BTreeSet<(Filter, Option<Translation>)>,
     targets: BTreeSet<Target>,
 }
 
@@ -112,7 +112,7 @@ impl Flows {
     pub(super) fn of(setup: &Setup) -> Self {
         let mut flows = Self::default();
         for address in &setup.addresses {
-            flows.parts.insert((Filter::new(*address, None), None));
+            flows.entries.insert((Filter::new(*address, None), None));
         }
         for translation in &setup.translations {
             flows.add(translation);
@@ -122,7 +122,7 @@ impl Flows {
 
     fn add(&mut self, translation: &Translation) {
         let filter = match translation {
-            Translation::Whole { address, to } => {
+            Translation::OneToOne { address, to } => {
                 let filter = Filter::new(*address, None);
                 self.targets.insert(Target::guest(translation, filter, to, None));
                 filter
@@ -153,11 +153,11 @@ impl Flows {
                 ..
             } => return self.add_listener(Filter::new(*address, Some(*ports)), ports.udp, endpoints),
         };
-        self.parts.insert((filter, Some(translation.clone())));
+        self.entries.insert((filter, Some(translation.clone())));
     }
 
     fn add_listener(&mut self, filter: Filter, is_udp: bool, endpoints: &[SocketAddr]) {
-        self.parts.insert((filter, None));
+        self.entries.insert((filter, None));
         for endpoint in endpoints {
             self.targets.insert(Target {
                 filter,
@@ -170,7 +170,7 @@ impl Flows {
             // are deleted, which moves them to another backend.
             if is_udp {
                 let endpoint = Some(*endpoint);
-                self.parts.insert((Filter { endpoint, ..filter }, None));
+                self.entries.insert((Filter { endpoint, ..filter }, None));
             }
         }
     }
@@ -178,15 +178,15 @@ impl Flows {
     /// Returns a predicate for the connections that are stale once `new` has replaced these rules, or `None`
     /// if there can be none.
     pub(super) fn stale_after(&self, new: &Self) -> Option<impl Fn(&Connection) -> bool + use<>> {
-        let changed = Vec::from_iter(self.parts.symmetric_difference(&new.parts).map(|part| part.0));
+        let changed = Vec::from_iter(self.entries.symmetric_difference(&new.entries).map(|entry| entry.0));
         if changed.is_empty() {
             return None;
         }
         let removed: BTreeSet<Target> = &self.targets - &new.targets;
         let current = new.targets.clone();
         Some(move |connection: &Connection| {
-            let is_of = |targets: &BTreeSet<Target>| targets.iter().any(|to| to.has_translated(connection));
-            changed.iter().any(|filter| filter.matches(connection)) && (is_of(&removed) || !is_of(&current))
+            let is_translated_by = |targets: &BTreeSet<Target>| targets.iter().any(|to| to.has_translated(connection));
+            changed.iter().any(|filter| filter.matches(connection)) && (is_translated_by(&removed) || !is_translated_by(&current))
         })
     }
 }
@@ -211,8 +211,8 @@ mod tests {
         }
     }
 
-    fn whole(tap: &str, address: &str) -> Translation {
-        Translation::Whole {
+    fn one_to_one(tap: &str, address: &str) -> Translation {
+        Translation::OneToOne {
             address: ADDRESS,
             to: guest(tap, address),
         }
@@ -259,14 +259,14 @@ mod tests {
     const OUTBOUND: &str = "10.0.0.5:80 192.0.2.9:4000 192.0.2.100:80 192.0.2.9:4000";
 
     #[test]
-    fn new_rules_keep_their_own_connections_and_end_earlier_ones() {
+    fn new_rules_delete_only_connections_they_did_not_translate() {
         let listener = Translation::Listener {
             address: ADDRESS,
             ports: HTTP,
             endpoints: vec!["10.0.0.5:80".parse().unwrap()],
             sources: vec![],
         };
-        for new in [[whole("a", "10.0.0.5")], [forward(80)], [listener]] {
+        for new in [[one_to_one("a", "10.0.0.5")], [forward(80)], [listener]] {
             for (connection, expected) in [
                 (UNTRANSLATED, true),
                 (MASQUERADED, true),
@@ -281,20 +281,20 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_target_ends_only_the_connections_of_the_old_one() {
-        for other in [whole("b", "10.0.0.6"), forward(8080)] {
-            let own = [whole("a", "10.0.0.5")];
+    fn changing_a_target_deletes_only_connections_to_the_old_target() {
+        for other in [one_to_one("b", "10.0.0.6"), forward(8080)] {
+            let original = [one_to_one("a", "10.0.0.5")];
             let other = [other];
-            assert!(is_stale(&own, &other, INBOUND), "{other:?}");
-            assert!(!is_stale(&other, &own, INBOUND), "{other:?}");
+            assert!(is_stale(&original, &other, INBOUND), "{other:?}");
+            assert!(!is_stale(&other, &original, INBOUND), "{other:?}");
         }
     }
 
     #[test]
     fn a_guest_with_the_same_address_inherits_no_connection() {
-        let old = [whole("c", "10.0.0.5")];
+        let old = [one_to_one("c", "10.0.0.5")];
         for connection in [INBOUND, OUTBOUND] {
-            for new in [whole("b", "10.0.0.5"), forward(80)] {
+            for new in [one_to_one("b", "10.0.0.5"), forward(80)] {
                 assert!(is_stale(&old, &[new], connection), "{connection}");
             }
             // After a repair or a failed change, the old rules are unknown.
@@ -303,7 +303,7 @@ mod tests {
                     network,
                     ..guest("b", "10.0.0.5")
                 };
-                let new = Translation::Whole { address: ADDRESS, to };
+                let new = Translation::OneToOne { address: ADDRESS, to };
                 assert!(is_stale(&[], &[new], connection), "{network}: {connection}");
             }
         }

@@ -14,7 +14,7 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use sha2::{Digest, Sha256};
 
-use super::network::{HostNetwork, failed};
+use super::network::{HostNetwork, netlink_error};
 use crate::net::error::NetError;
 use crate::net::host::forwarding_setting;
 use crate::net::sysctl::write_sysctl;
@@ -82,7 +82,7 @@ impl Hairpin {
             return self.remove(netlink).await;
         }
         let routed = host.routed_to(&self.entry);
-        if routed.is_empty() || host.devices.lacks_carrier(&self.exit) || !host.has(EXIT_ADDRESS.into()) {
+        if routed.is_empty() || host.devices.lacks_carrier(&self.exit) || !host.has_address(EXIT_ADDRESS.into()) {
             self.create(netlink).await?;
         }
         for device in [&self.entry, &self.exit] {
@@ -99,11 +99,11 @@ impl Hairpin {
                 .replace()
                 .execute()
                 .await;
-            added.map_err(failed("route an external address"))?;
+            added.map_err(netlink_error("route an external address"))?;
         }
         for address in routed.difference(addresses) {
             let deleted = netlink.route().del(route(*address, entry)).execute().await;
-            deleted.map_err(failed("delete the route of an external address"))?;
+            deleted.map_err(netlink_error("delete the route of an external address"))?;
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl Hairpin {
                 .add(LinkVeth::new(&self.entry, &self.exit).build())
                 .execute()
                 .await;
-            added.map_err(failed("create the hairpin device"))?;
+            added.map_err(netlink_error("create the hairpin device"))?;
         }
         let mut address = netlink
             .address()
@@ -125,7 +125,7 @@ impl Hairpin {
         address
             .execute()
             .await
-            .map_err(failed("assign an address to the hairpin device"))?;
+            .map_err(netlink_error("assign an address to the hairpin device"))?;
         for device in [&self.exit, &self.entry] {
             let link = LinkUnspec::new_with_index(index(device)?).address(MAC.to_vec());
             let set = netlink
@@ -133,7 +133,7 @@ impl Hairpin {
                 .set(link.mtu(MTU).arp(false).up().build())
                 .execute()
                 .await;
-            set.map_err(failed("bring up the hairpin device"))?;
+            set.map_err(netlink_error("bring up the hairpin device"))?;
         }
         Ok(())
     }
@@ -143,6 +143,6 @@ impl Hairpin {
             return Ok(());
         };
         let deleted = netlink.link().del(entry).execute().await;
-        deleted.map_err(failed("delete the hairpin device"))
+        deleted.map_err(netlink_error("delete the hairpin device"))
     }
 }

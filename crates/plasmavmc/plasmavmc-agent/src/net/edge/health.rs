@@ -68,14 +68,14 @@ impl Checker {
         for (id, probe) in probes {
             self.running.entry(*id).or_insert_with(|| {
                 let stop = CancellationToken::new();
-                let checks = repeat(*id, probe.clone(), self.results.clone());
+                let checks = monitor_backend(*id, probe.clone(), self.results.clone());
                 let stopped = stop.clone();
-                let stopping = tasks.clone();
+                let task_set = tasks.clone();
                 tasks.spawn("health check", Kind::Background, async move {
                     tokio::select! {
                         () = checks => {}
                         () = stopped.cancelled() => {}
-                        () = stopping.stopping() => {}
+                        () = task_set.stopping() => {}
                     }
                     Ok(())
                 });
@@ -120,13 +120,13 @@ impl<'a> Schedule<'a> {
 }
 
 /// Checks a backend periodically, and records each change of its health in `results`.
-async fn repeat(id: BackendId, probe: Probe, results: Arc<Results>) {
+async fn monitor_backend(id: BackendId, probe: Probe, results: Arc<Results>) {
     let check = &probe.check;
     let mut schedule = Schedule::new(check, Instant::now());
     loop {
         tokio::time::sleep_until(schedule.due).await;
         let deadline = schedule.begin(Instant::now());
-        let result = match tokio::time::timeout_at(deadline, once(id.0, &probe)).await {
+        let result = match tokio::time::timeout_at(deadline, check_once(id.0, &probe)).await {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no response within {} s", check.timeout.as_secs())),
         };
@@ -141,7 +141,7 @@ async fn repeat(id: BackendId, probe: Probe, results: Arc<Results>) {
     }
 }
 
-async fn once(host: IpAddr, probe: &Probe) -> io::Result<()> {
+async fn check_once(host: IpAddr, probe: &Probe) -> io::Result<()> {
     let socket = TcpSocket::new_v4()?;
     if let Some(source) = probe.source {
         socket.bind(SocketAddr::new(source, 0))?;
@@ -159,14 +159,14 @@ async fn once(host: IpAddr, probe: &Probe) -> io::Result<()> {
     BufReader::new(stream.take(MAX_STATUS_LINE_BYTES))
         .read_until(b'\n', &mut line)
         .await?;
-    match status(&line) {
+    match parse_status_code(&line) {
         Some(200..400) => Ok(()),
         Some(status) => Err(io::Error::other(format!("HTTP status {status}"))),
         None => Err(io::Error::other("the response is not HTTP")),
     }
 }
 
-fn status(line: &[u8]) -> Option<u16> {
+fn parse_status_code(line: &[u8]) -> Option<u16> {
     let rest = String::from_utf8_lossy(line.strip_prefix(b"HTTP/1.")?);
     rest.split_whitespace().nth(1)?.parse().ok()
 }
@@ -177,28 +177,28 @@ mod tests {
 
     use super::*;
 
-    /// Simulates how long a backend is still considered healthy after it fails at `death`. With `is_silent`,
+    /// Simulates how long a backend is still considered healthy after it fails at `failure_time`. With `is_silent`,
     /// checks time out instead of failing immediately.
-    fn time_to_leave(check: &Check, death: Duration, is_silent: bool) -> Duration {
+    fn detection_time(check: &Check, failure_time: Duration, is_silent: bool) -> Duration {
         let mut now = Instant::now();
         let mut schedule = Schedule::new(check, now);
-        let death = now + death;
+        let failure_time = now + failure_time;
         loop {
             now = now.max(schedule.due);
             let deadline = schedule.begin(now);
-            let passed = now <= death;
+            let passed = now <= failure_time;
             if is_silent && !passed {
                 now = deadline;
             }
             if !schedule.end(passed) {
-                return now - death;
+                return now - failure_time;
             }
         }
     }
 
-    /// The server's `a_dead_backend_leaves_within_five_seconds_by_default` applies this formula to its defaults.
+    /// The server's `a_dead_backend_is_removed_within_five_seconds_by_default` applies this formula to its defaults.
     #[test]
-    fn a_dead_backend_leaves_within_the_documented_time() {
+    fn failed_backend_is_detected_within_the_documented_time() {
         for (interval_s, timeout_s, failures, expected_s) in
             [(1, 1, 3, 4), (5, 2, 3, 17), (1, 4, 2, 9), (2, 1, 1, 3)]
         {
@@ -211,9 +211,9 @@ mod tests {
             };
             let documented =
                 check.interval + check.interval.max(check.timeout) * (failures - 1) + check.timeout;
-            let deaths = (0..100).map(|tenths| Duration::from_millis(100 * tenths));
-            let times = deaths
-                .flat_map(|death| [false, true].map(|is_silent| time_to_leave(&check, death, is_silent)));
+            let failure_times = (0..100).map(|tenths| Duration::from_millis(100 * tenths));
+            let times = failure_times
+                .flat_map(|failure_time| [false, true].map(|is_silent| detection_time(&check, failure_time, is_silent)));
             assert_eq!(times.max(), Some(documented), "{check:?}");
             assert_eq!(documented.as_secs(), expected_s);
         }

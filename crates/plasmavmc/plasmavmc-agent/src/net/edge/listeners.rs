@@ -38,21 +38,21 @@ fn parse(line: &str, udp: bool) -> Option<Listener> {
         None => IpAddr::from(*bytes.first_chunk::<4>()?),
     };
     // State `07` is an unconnected UDP socket, and `0A` is a listening TCP socket.
-    let listens = state == if udp { "07" } else { "0A" };
-    listens.then(|| Listener {
+    let is_listening = state == if udp { "07" } else { "0A" };
+    is_listening.then(|| Listener {
         udp,
         socket: SocketAddr::new(address, port),
     })
 }
 
 pub(super) fn read() -> io::Result<Vec<Listener>> {
-    let mut all = Vec::new();
+    let mut listeners = Vec::new();
     for (file, udp) in [("tcp", false), ("tcp6", false), ("udp", true), ("udp6", true)] {
         match std::fs::read_to_string(format!("/proc/thread-self/net/{file}")) {
-            Ok(table) => all.extend(table.lines().filter_map(|line| parse(line, udp))),
+            Ok(table) => listeners.extend(table.lines().filter_map(|line| parse(line, udp))),
             Err(error) if error.kind() == io::ErrorKind::NotFound && file.ends_with('6') => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(all)
+    Ok(listeners)
 }

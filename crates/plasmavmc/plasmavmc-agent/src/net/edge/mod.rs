@@ -60,10 +60,10 @@ struct State {
     hairpin: Hairpin,
     path: PathBuf,
     /// The node's cluster address.
-    own: Option<IpAddr>,
+    cluster_address: Option<IpAddr>,
     hubs: BTreeSet<IpAddr>,
     /// The plan as the control plane sent it; `plan` is its validated form.
-    given: EdgePlan,
+    raw_plan: EdgePlan,
     plan: Plan,
     /// The active ports, by tap.
     ports: BTreeMap<String, ActivePort>,
@@ -88,9 +88,9 @@ impl Edge {
             table: rules::table_name(node),
             hairpin: Hairpin::of(node),
             path: data_dir.join(store::FILE),
-            own: None,
+            cluster_address: None,
             hubs: BTreeSet::new(),
-            given: EdgePlan::default(),
+            raw_plan: EdgePlan::default(),
             plan: Plan::default(),
             ports: BTreeMap::new(),
             checker: Checker::default(),
@@ -108,10 +108,10 @@ impl Edge {
     }
 
     /// Resumes from the state stored by a previous agent process, and starts the task that reacts to health
-    /// changes and answers ARP and NDP. `own` is the node's cluster address.
-    pub(super) async fn start(&self, own: Option<IpAddr>, hubs: &[String]) {
+    /// changes and answers ARP and NDP. `cluster_address` is the node's cluster address.
+    pub(super) async fn start(&self, cluster_address: Option<IpAddr>, hubs: &[String]) {
         let mut state = self.state.lock().await;
-        state.own = own;
+        state.cluster_address = cluster_address;
         state.hubs = hubs
             .iter()
             .filter_map(|hub| Some(hub.parse::<SocketAddr>().ok()?.ip()))
@@ -166,10 +166,10 @@ impl Edge {
     }
 
     /// Replaces the plan with the control plane's.
-    pub(crate) async fn set_plan(&self, given: EdgePlan) {
+    pub(crate) async fn set_plan(&self, raw_plan: EdgePlan) {
         let mut state = self.state.lock().await;
-        state.plan = Plan::parse(&given);
-        state.given = given;
+        state.plan = Plan::parse(&raw_plan);
+        state.raw_plan = raw_plan;
         self.reconcile(&mut state).await;
         self.claims
             .send_if_modified(|claims| !std::mem::replace(&mut claims.is_current, true));
@@ -246,16 +246,16 @@ impl Edge {
             std::mem::replace(&mut claims.addresses, setup.announced) != claims.addresses
         });
         self.status
-            .send_if_modified(|known| std::mem::replace(known, status) != *known);
+            .send_if_modified(|current| std::mem::replace(current, status) != *current);
     }
 }
 
 impl State {
     fn resume(&mut self, stored: store::Contents) {
-        (self.given, self.ports) = stored.clone();
+        (self.raw_plan, self.ports) = stored.clone();
         self.ports
             .retain(|tap, _| nix::net::if_::if_nametoindex(tap.as_str()).is_ok());
-        self.plan = Plan::parse(&self.given);
+        self.plan = Plan::parse(&self.raw_plan);
         self.stored = stored;
         self.flows = None;
         self.in_use = true;
@@ -264,12 +264,12 @@ impl State {
     async fn apply(&mut self) -> Result<Setup, NetError> {
         let mut host = HostNetwork::read(&self.netlink).await?;
         host.last_uplinks.clone_from(&self.uplinks);
-        let has_own = self
+        let has_node_addresses = self
             .plan
             .addresses
             .iter()
             .any(|entry| matches!(entry.role, plan::Role::OfNode { .. }));
-        let listeners = has_own
+        let listeners = has_node_addresses
             .then(listeners::read)
             .transpose()
             .map_err(NetError::io("list the host's listening ports"))?
@@ -278,12 +278,12 @@ impl State {
             listeners: &listeners,
             ports: &self.ports,
             host: &host,
-            own: self.own,
+            cluster_address: self.cluster_address,
             hubs: &self.hubs,
             health: self.checker.health(),
         };
         let setup = Setup::of(&self.plan, &inputs);
-        let script = rules::script(&self.table, &setup, &self.hairpin, self.own);
+        let script = rules::script(&self.table, &setup, &self.hairpin, self.cluster_address);
         // Persist before changing the host, so that the file exists whenever a crash could leave rules or
         // devices behind.
         if !self.plan.is_empty() {
@@ -291,7 +291,7 @@ impl State {
         }
         if self.script.as_ref() != Some(&script) {
             // Tables that this process has not written may contain other chains, so remove them first.
-            let removal = self.script.is_none().then(|| rules::removal(&self.table));
+            let removal = self.script.is_none().then(|| rules::removal_script(&self.table));
             table::apply(&(removal.unwrap_or_default() + &script)).await?;
             self.script = Some(script);
         }
@@ -314,10 +314,10 @@ impl State {
     }
 
     fn persist(&mut self) {
-        if (&self.stored.0, &self.stored.1) == (&self.given, &self.ports) {
+        if (&self.stored.0, &self.stored.1) == (&self.raw_plan, &self.ports) {
             return;
         }
-        let contents = (self.given.clone(), self.ports.clone());
+        let contents = (self.raw_plan.clone(), self.ports.clone());
         // Only log a failure: a full disk must not take addresses off the network.
         match store::write(&self.path, &contents) {
             Ok(()) => self.stored = contents,
@@ -338,7 +338,7 @@ impl State {
             });
             EdgeAddressStatus {
                 address: address.to_string(),
-                announced: setup.announced.contains_key(&address) || setup.own.contains(&address),
+                announced: setup.announced.contains_key(&address) || setup.node_addresses.contains(&address),
                 problem: setup.problems.get(&address).cloned().unwrap_or_default(),
                 backends: backends.collect(),
             }
@@ -346,7 +346,7 @@ impl State {
         EdgeStatus {
             active: !self.plan.is_empty(),
             unreachable: setup.unreachable.iter().map(IpAddr::to_string).collect(),
-            node_address: self.own.map(|own| own.to_string()).unwrap_or_default(),
+            node_address: self.cluster_address.map(|cluster_address| cluster_address.to_string()).unwrap_or_default(),
             addresses: self
                 .plan
                 .addresses
@@ -360,5 +360,5 @@ impl State {
 /// Removes the hairpin devices and tables that a stopped agent has left on the host.
 pub(super) async fn restore_host(netlink: &Handle, node: &str) -> Result<(), NetError> {
     Hairpin::of(node).remove(netlink).await?;
-    table::apply(&rules::removal(&rules::table_name(node))).await
+    table::apply(&rules::removal_script(&rules::table_name(node))).await
 }

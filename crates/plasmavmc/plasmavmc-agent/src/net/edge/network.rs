@@ -37,7 +37,7 @@ pub(super) struct HostNetwork {
     links: BTreeMap<String, LinkAddr>,
     routes: Vec<Route>,
     /// The host's own addresses, excluding those of the agent's devices.
-    own: BTreeSet<IpAddr>,
+    addresses: BTreeSet<IpAddr>,
     /// The IPv4 subnet of each interface, including interfaces that are down and so have no routes.
     subnets: Vec<(IpNet, String)>,
     pub(super) devices: Links,
@@ -46,7 +46,7 @@ pub(super) struct HostNetwork {
     pub(super) last_uplinks: BTreeMap<IpAddr, String>,
 }
 
-pub(super) fn failed(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
+pub(super) fn netlink_error(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
     move |error| NetError::Io {
         action,
         source: io::Error::other(error.to_string()),
@@ -61,10 +61,10 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// Parses a route, or returns `None` unless it is a unicast route of the main table. `any` is the unspecified
+/// Parses a route, or returns `None` unless it is a unicast route of the main table. `unspecified` is the unspecified
 /// address of the route's family.
-fn route(message: &RouteMessage, any: IpAddr, names: &BTreeMap<usize, &String>) -> Option<Route> {
-    let mut destination = any;
+fn route(message: &RouteMessage, unspecified: IpAddr, names: &BTreeMap<usize, &String>) -> Option<Route> {
+    let mut destination = unspecified;
     let mut index = None;
     let mut gateway = None;
     let mut metric = 0;
@@ -72,8 +72,8 @@ fn route(message: &RouteMessage, any: IpAddr, names: &BTreeMap<usize, &String>) 
         match attribute {
             RouteAttribute::Destination(address) => destination = ip(address)?,
             RouteAttribute::Gateway(address) => gateway = ip(address),
-            RouteAttribute::Oif(found) => index = usize::try_from(*found).ok(),
-            RouteAttribute::Priority(found) => metric = *found,
+            RouteAttribute::Oif(value) => index = usize::try_from(*value).ok(),
+            RouteAttribute::Priority(value) => metric = *value,
             _ => {}
         }
     }
@@ -109,15 +109,15 @@ impl HostNetwork {
             ),
         ];
         let mut routes = Vec::new();
-        for (any, request) in families {
+        for (unspecified, request) in families {
             let family = request.header.address_family;
-            let all = netlink.route().get(request).execute().try_collect().await;
-            let all: Vec<RouteMessage> = all.map_err(failed("list the routes"))?;
+            let messages = netlink.route().get(request).execute().try_collect().await;
+            let messages: Vec<RouteMessage> = messages.map_err(netlink_error("list the routes"))?;
             // A kernel without IPv6 lists the routes of all other families instead.
-            let all = all
+            let messages = messages
                 .iter()
                 .filter(|message| message.header.address_family == family);
-            routes.extend(all.filter_map(|message| route(message, any, &names)));
+            routes.extend(messages.filter_map(|message| route(message, unspecified, &names)));
         }
         host.routes = routes;
         host.devices = Links::read().map_err(NetError::io("list the network devices"))?;
@@ -129,19 +129,19 @@ impl HostNetwork {
         for entry in getifaddrs()? {
             // Skip the agent's own devices: they carry gateway addresses that projects choose, and these must
             // not block another project's floating IP.
-            let address = entry.address.filter(|_| !layout::is_ours(&entry.interface_name));
+            let address = entry.address.filter(|_| !layout::is_managed(&entry.interface_name));
             let Some(address) = address else { continue };
             let mask = entry.netmask.and_then(|mask| Some(mask.as_sockaddr_in()?.ip()));
             let subnet = address
                 .as_sockaddr_in()
                 .zip(mask)
-                .and_then(|(own, mask)| IpNet::with_netmask(own.ip().into(), mask.into()).ok());
+                .and_then(|(local, mask)| IpNet::with_netmask(local.ip().into(), mask.into()).ok());
             host.subnets
                 .extend(subnet.map(|subnet| (subnet, entry.interface_name.clone())));
-            host.own
-                .extend(address.as_sockaddr_in().map(|own| IpAddr::V4(own.ip())));
-            host.own
-                .extend(address.as_sockaddr_in6().map(|own| IpAddr::V6(own.ip())));
+            host.addresses
+                .extend(address.as_sockaddr_in().map(|local| IpAddr::V4(local.ip())));
+            host.addresses
+                .extend(address.as_sockaddr_in6().map(|local| IpAddr::V6(local.ip())));
             host.links
                 .extend(address.as_link_addr().map(|link| (entry.interface_name, *link)));
         }
@@ -161,11 +161,11 @@ impl HostNetwork {
     /// Whether `address` is one of the host's own addresses or gateways. Translating such an address would
     /// cut the host off.
     pub(super) fn depends_on(&self, address: IpAddr) -> bool {
-        self.own.contains(&address) || self.routes.iter().any(|route| route.gateway == Some(address))
+        self.addresses.contains(&address) || self.routes.iter().any(|route| route.gateway == Some(address))
     }
 
-    pub(super) fn has(&self, address: IpAddr) -> bool {
-        self.own.contains(&address)
+    pub(super) fn has_address(&self, address: IpAddr) -> bool {
+        self.addresses.contains(&address)
     }
 
     /// Returns the interface that routes `address`, or that would if it were up.
@@ -200,8 +200,8 @@ impl HostNetwork {
     pub(super) fn routed_to(&self, interface: &str) -> BTreeSet<IpAddr> {
         let routes = self.routes.iter().filter(|route| route.interface == interface);
         let destinations = routes.map(|route| route.destination);
-        let singles = destinations.filter(|net| net.prefix_len() == net.max_prefix_len());
-        singles.map(|net| net.addr()).collect()
+        let host_routes = destinations.filter(|net| net.prefix_len() == net.max_prefix_len());
+        host_routes.map(|net| net.addr()).collect()
     }
 
     /// Returns the uplink on which to announce `address`, or the reason why there is none.

@@ -159,36 +159,36 @@ fn balancer(balancer: &EdgeBalancer) -> Option<Balancer> {
         listeners: listeners.collect::<Option<_>>()?,
         backends: backends.collect::<Option<_>>()?,
         check: match &balancer.check {
-            Some(given) => Some(check(given)?),
+            Some(raw_check) => Some(check(raw_check)?),
             None => None,
         },
         allowed_sources: sources.collect::<Option<_>>()?,
     })
 }
 
-fn address(given: &EdgeAddress) -> Option<Address> {
-    let address: IpAddr = given.address.parse().ok()?;
-    let role = match (&given.attached, &given.balancer) {
+fn address(raw: &EdgeAddress) -> Option<Address> {
+    let address: IpAddr = raw.address.parse().ok()?;
+    let role = match (&raw.attached, &raw.balancer) {
         (Some(attached), _) => Role::Attached(nic(attached)?),
         _ if address.is_ipv6() => return None,
-        (None, Some(given)) => Role::Balanced(balancer(given)?),
+        (None, Some(raw)) => Role::Balanced(balancer(raw)?),
 
         (None, None) => Role::Forwarded {
-            forwards: given.forwards.iter().map(forward).collect::<Option<_>>()?,
-            announce: given.announce_forwards,
+            forwards: raw.forwards.iter().map(forward).collect::<Option<_>>()?,
+            announce: raw.announce_forwards,
         },
     };
     Some(Address {
         address,
-        interface: optional(&given.interface, |name| {
+        interface: optional(&raw.interface, |name| {
             is_interface_name(name).then(|| name.to_owned())
         })?,
         role,
     })
 }
 
-fn node_address(given: &EdgeAddress) -> Option<Address> {
-    let mut entry = address(given)?;
+fn node_address(raw: &EdgeAddress) -> Option<Address> {
+    let mut entry = address(raw)?;
     let Role::Forwarded { forwards, announce } = entry.role else {
         return None;
     };
@@ -211,16 +211,16 @@ fn relay(relay: &EdgeRelay) -> Option<Relay> {
 
 impl Plan {
     /// Parses a plan. Invalid entries are skipped, and the others still apply.
-    pub(super) fn parse(given: &EdgePlan) -> Self {
+    pub(super) fn parse(raw: &EdgePlan) -> Self {
         let plan = Self {
-            addresses: given
+            addresses: raw
                 .addresses
                 .iter()
                 .filter_map(address)
-                .chain(given.node_addresses.iter().filter_map(node_address))
+                .chain(raw.node_addresses.iter().filter_map(node_address))
                 .collect(),
-            relays: given.relays.iter().filter_map(relay).collect(),
-            standby: given
+            relays: raw.relays.iter().filter_map(relay).collect(),
+            standby: raw
                 .standby
                 .iter()
                 .filter_map(address)
@@ -229,8 +229,8 @@ impl Plan {
         };
         if (plan.addresses.len(), plan.relays.len())
             != (
-                given.addresses.len() + given.node_addresses.len(),
-                given.relays.len(),
+                raw.addresses.len() + raw.node_addresses.len(),
+                raw.relays.len(),
             )
         {
             tracing::warn!("ignoring invalid external addresses; the server may be newer than this agent");

@@ -33,16 +33,16 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const PACKET_OTHERHOST: u8 = 3;
 /// Delays between the first announcements of an address. They are repeated because the previous node may
 /// still respond briefly.
-const BURST: [Duration; 4] = [
+const INITIAL_ANNOUNCE_DELAYS: [Duration; 4] = [
     Duration::from_millis(200),
     Duration::from_millis(800),
     Duration::from_secs(1),
     Duration::from_secs(2),
 ];
-const INTERVAL: Duration = Duration::from_secs(10);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the other host must be silent before a node that holds its lease resumes responding for an
 /// address.
-const YIELD: Duration = Duration::from_secs(25);
+const CONFLICT_BACKOFF: Duration = Duration::from_secs(25);
 /// Classic BPF that passes only neighbor solicitations and advertisements.
 const NDP_FILTER: [SockFilter; 7] = [
     SockFilter::new(0x30, 0, 0, 20), // load the next header
@@ -73,7 +73,7 @@ struct Claim {
     due: Instant,
     /// When another host last announced this address. While this is set, the node does not respond for the
     /// address.
-    rival_heard: Option<Instant>,
+    last_conflict: Option<Instant>,
     /// Keeps the interface in the solicited-node multicast group.
     _membership: Option<Socket>,
 }
@@ -90,8 +90,8 @@ enum Message {
     Reply(Station),
 }
 
-fn bytes<const N: usize>(frame: &[u8], at: usize) -> Option<[u8; N]> {
-    frame.get(at..)?.first_chunk().copied()
+fn bytes<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+    frame.get(offset..)?.first_chunk().copied()
 }
 
 fn parse(frame: &[u8]) -> Option<Message> {
@@ -124,12 +124,12 @@ fn parse(frame: &[u8]) -> Option<Message> {
 /// Builds the frame that maps `address` to `mac`: a reply to the host `to`, or an announcement to all hosts.
 fn reply(mac: [u8; 6], address: IpAddr, to: Option<Station>) -> Vec<u8> {
     match (address, to) {
-        (IpAddr::V4(own), Some((to_mac, IpAddr::V4(to)))) => arp_reply((mac, own), (to_mac, to), to_mac),
-        (IpAddr::V4(own), _) => arp_reply((mac, own), (mac, own), [0xff; 6]),
-        (IpAddr::V6(own), Some((to_mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
-            advertisement((mac, own), (to_mac, to))
+        (IpAddr::V4(claimed), Some((to_mac, IpAddr::V4(to)))) => arp_reply((mac, claimed), (to_mac, to), to_mac),
+        (IpAddr::V4(claimed), _) => arp_reply((mac, claimed), (mac, claimed), [0xff; 6]),
+        (IpAddr::V6(claimed), Some((to_mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
+            advertisement((mac, claimed), (to_mac, to))
         }
-        (IpAddr::V6(own), _) => advertisement((mac, own), ([0x33, 0x33, 0, 0, 0, 1], ALL_NODES)),
+        (IpAddr::V6(claimed), _) => advertisement((mac, claimed), ([0x33, 0x33, 0, 0, 0, 1], ALL_NODES)),
     }
 }
 
@@ -145,13 +145,13 @@ fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), to: [u8; 
     .concat()
 }
 
-fn advertisement((mac, own): ([u8; 6], Ipv6Addr), (to_mac, to): ([u8; 6], Ipv6Addr)) -> Vec<u8> {
+fn advertisement((mac, claimed): ([u8; 6], Ipv6Addr), (to_mac, to): ([u8; 6], Ipv6Addr)) -> Vec<u8> {
     // Set the override flag, and also the solicited flag unless the destination is multicast.
     let flags = if to.is_multicast() { 0x20 } else { 0x60 };
-    let addresses = [own.octets(), to.octets()].concat();
-    let body = [&[flags, 0, 0, 0][..], &own.octets(), &[2, 1], &mac].concat();
-    let summed = [&addresses[..], &[0, 32, 0, ICMPV6, ADVERTISEMENT, 0], &body].concat();
-    let sum = summed.as_chunks::<2>().0.iter().fold(0_u16, |sum, word| {
+    let addresses = [claimed.octets(), to.octets()].concat();
+    let body = [&[flags, 0, 0, 0][..], &claimed.octets(), &[2, 1], &mac].concat();
+    let checksum_input = [&addresses[..], &[0, 32, 0, ICMPV6, ADVERTISEMENT, 0], &body].concat();
+    let sum = checksum_input.as_chunks::<2>().0.iter().fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
         sum + u16::from(carry)
     });
@@ -190,7 +190,7 @@ async fn receive(socket: &AsyncFd<Socket>) -> io::Result<(usize, Message)> {
     }
 }
 
-fn join(address: Ipv6Addr, uplink: &Uplink) -> io::Result<Socket> {
+fn join_solicited_node_group(address: Ipv6Addr, uplink: &Uplink) -> io::Result<Socket> {
     let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits() | (address.to_bits() & 0xff_ffff);
     let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
     let index = u32::try_from(uplink.link.ifindex()).map_err(io::Error::other)?;
@@ -202,7 +202,7 @@ impl Claim {
     fn new(address: IpAddr, uplink: Uplink) -> Self {
         let membership = match address {
             IpAddr::V4(_) => None,
-            IpAddr::V6(address) => join(address, &uplink)
+            IpAddr::V6(address) => join_solicited_node_group(address, &uplink)
                 .inspect_err(
                     |error| tracing::warn!(%error, %address, "cannot listen for neighbor solicitations"),
                 )
@@ -212,7 +212,7 @@ impl Claim {
             uplink,
             announcements: 0,
             due: Instant::now(),
-            rival_heard: None,
+            last_conflict: None,
             _membership: membership,
         }
     }
@@ -225,11 +225,11 @@ impl Claim {
     }
 
     fn announce(&mut self, socket: &AsyncFd<Socket>, address: IpAddr) {
-        self.rival_heard = self.rival_heard.filter(|heard| heard.elapsed() < YIELD);
-        if self.rival_heard.is_none() {
+        self.last_conflict = self.last_conflict.filter(|seen_at| seen_at.elapsed() < CONFLICT_BACKOFF);
+        if self.last_conflict.is_none() {
             self.send(socket, address, None);
         }
-        self.due = Instant::now() + BURST.get(self.announcements).copied().unwrap_or(INTERVAL);
+        self.due = Instant::now() + INITIAL_ANNOUNCE_DELAYS.get(self.announcements).copied().unwrap_or(ANNOUNCE_INTERVAL);
         self.announcements += 1;
     }
 }
@@ -251,13 +251,13 @@ pub(super) async fn run(mut claims: watch::Receiver<Claims>) {
 async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
     let arp = packet_socket(ARP)?;
     let ndp = packet_socket(IPV6)?;
-    let mut held = BTreeMap::<IpAddr, Claim>::new();
+    let mut active = BTreeMap::<IpAddr, Claim>::new();
     // Only a node with its lease and a current plan announces addresses. Otherwise it just answers requests,
     // and yields to any other host that announces the address.
     let mut is_confirmed = false;
     claims.mark_changed();
     loop {
-        let due = held
+        let due = active
             .values()
             .map(|claim| claim.due)
             .min()
@@ -265,19 +265,19 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
         let (interface, message) = tokio::select! {
             changed = claims.changed() => {
                 changed.map_err(io::Error::other)?;
-                let wanted = claims.borrow_and_update().clone();
-                is_confirmed = wanted.has_lease && wanted.is_current;
-                held.retain(|address, claim| wanted.addresses.get(address) == Some(&claim.uplink));
-                for (address, uplink) in wanted.addresses {
-                    held.entry(address).or_insert_with(|| Claim::new(address, uplink));
+                let desired = claims.borrow_and_update().clone();
+                is_confirmed = desired.has_lease && desired.is_current;
+                active.retain(|address, claim| desired.addresses.get(address) == Some(&claim.uplink));
+                for (address, uplink) in desired.addresses {
+                    active.entry(address).or_insert_with(|| Claim::new(address, uplink));
                 }
-                if held.is_empty() {
+                if active.is_empty() {
                     return Ok(());
                 }
                 continue;
             }
             () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                for (address, claim) in held.iter_mut().filter(|(_, claim)| claim.due <= Instant::now()) {
+                for (address, claim) in active.iter_mut().filter(|(_, claim)| claim.due <= Instant::now()) {
                     claim.announce(&arp, *address);
                 }
                 continue;
@@ -286,20 +286,20 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
             received = receive(&ndp) => received?,
         };
         let (Message::Request { target: address, .. } | Message::Reply((_, address))) = message;
-        let Some(claim) = held
+        let Some(claim) = active
             .get_mut(&address)
             .filter(|claim| claim.uplink.link.ifindex() == interface)
         else {
             continue;
         };
         match message {
-            Message::Request { from, .. } if claim.rival_heard.is_none() => {
+            Message::Request { from, .. } if claim.last_conflict.is_none() => {
                 claim.send(&arp, address, Some(from))
             }
             Message::Reply((mac, _))
-                if mac != claim.uplink.mac && (!is_confirmed || claim.rival_heard.is_some()) =>
+                if mac != claim.uplink.mac && (!is_confirmed || claim.last_conflict.is_some()) =>
             {
-                if claim.rival_heard.replace(Instant::now()).is_none() {
+                if claim.last_conflict.replace(Instant::now()).is_none() {
                     tracing::warn!(%address, "another host has taken over an external address");
                 }
             }

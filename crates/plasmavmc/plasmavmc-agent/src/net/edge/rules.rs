@@ -24,7 +24,7 @@ pub(super) fn table_name(node: &str) -> String {
 }
 
 /// Returns nft commands that remove the tables, and succeed even if the tables do not exist.
-pub(super) fn removal(table: &str) -> String {
+pub(super) fn removal_script(table: &str) -> String {
     FAMILIES
         .map(|family| format!("add table {family} {table}\ndelete table {family} {table}\n"))
         .concat()
@@ -52,7 +52,7 @@ impl Ports {
     }
 
     /// Returns the NAT target for `address` and `port`. For a port range, only the address is translated.
-    fn translated(self, address: IpAddr, port: u16) -> String {
+    fn nat_target(self, address: IpAddr, port: u16) -> String {
         if self.first == self.last {
             SocketAddr::new(address, port).to_string()
         } else {
@@ -62,12 +62,12 @@ impl Ports {
 }
 
 impl Destination {
-    /// Returns the statement that sets the mark which selects a private network's routing table. `of` is `ct`
+    /// Returns the statement that sets the mark which selects a private network's routing table. `mark_kind` is `ct`
     /// or `meta`.
-    fn marking(&self, of: &str) -> String {
+    fn mark_statement(&self, mark_kind: &str) -> String {
         match self.network {
             0 => String::new(),
-            network => format!("{of} mark set {} ", layout::mark(network)),
+            network => format!("{mark_kind} mark set {} ", layout::mark(network)),
         }
     }
 
@@ -103,9 +103,9 @@ struct Chains {
 }
 
 impl Chains {
-    fn add(&mut self, translation: &Translation, setup: &Setup, hairpin: &Hairpin, own: Option<IpAddr>) {
+    fn add(&mut self, translation: &Translation, setup: &Setup, hairpin: &Hairpin, cluster_address: Option<IpAddr>) {
         match translation {
-            Translation::Whole { address, to } => self.whole(*address, to),
+            Translation::OneToOne { address, to } => self.add_one_to_one(*address, to),
             Translation::Forward {
                 address,
                 ports,
@@ -113,13 +113,13 @@ impl Chains {
                 target_port,
             } => {
                 let selector = ports.matching("dport");
-                let target = ports.translated(to.address.addr(), *target_port);
+                let target = ports.nat_target(to.address.addr(), *target_port);
                 self.destinations.push(format!(
                     "ip daddr {address} {selector} {}dnat ip to {target}",
-                    to.marking("ct")
+                    to.mark_statement("ct")
                 ));
-                if setup.own.contains(address) {
-                    let marks = to.marking("ct") + &to.marking("meta");
+                if setup.node_addresses.contains(address) {
+                    let marks = to.mark_statement("ct") + &to.mark_statement("meta");
                     self.local_destinations.push(format!(
                         "ip daddr {address} {selector} {marks}dnat ip to {target}"
                     ));
@@ -133,10 +133,10 @@ impl Chains {
                     ..*ports
                 }
                 .matching("sport");
-                let underway = if ports.udp { "" } else { "tcp flags & syn == 0 " };
-                let source = ports.translated(*address, ports.first);
+                let not_syn = if ports.udp { "" } else { "tcp flags & syn == 0 " };
+                let source = ports.nat_target(*address, ports.first);
                 self.sources
-                    .push(format!("{} {from} {underway}snat ip to {source}", to.outbound()));
+                    .push(format!("{} {from} {not_syn}snat ip to {source}", to.outbound()));
             }
             Translation::Handoff { address, ports, peer } => {
                 let selector = format!("ip daddr {address} {}", ports.matching("dport"));
@@ -145,14 +145,14 @@ impl Chains {
                     .push(format!("{selector} ip ttl > 1 dup to {peer} drop"));
                 // Only the node that receives the errors first copies them. Otherwise the nodes would copy
                 // them back and forth.
-                if setup.announced.contains_key(address) || setup.own.contains(address) {
+                if setup.announced.contains_key(address) || setup.node_addresses.contains(address) {
                     let errors = "ct state invalid icmp type destination-unreachable ip ttl > 1";
                     self.handoff_errors
                         .insert(format!("ip daddr {address} {errors} dup to {peer}"));
                 }
                 let entry = &hairpin.entry;
                 self.node_sources
-                    .extend(own.map(|own| format!("oifname \"{entry}\" {selector} snat ip to {own}")));
+                    .extend(cluster_address.map(|cluster_address| format!("oifname \"{entry}\" {selector} snat ip to {cluster_address}")));
             }
             Translation::Listener {
                 address,
@@ -179,7 +179,7 @@ impl Chains {
                     .insert(format!("{balanced} meta mark set {}", layout::BALANCED_MARK));
                 let to_peers = format!("{balanced} oifname != \"hv*\" ip daddr != {address}");
                 self.node_sources
-                    .extend(own.map(|own| format!("{to_peers} snat ip to {own}")));
+                    .extend(cluster_address.map(|cluster_address| format!("{to_peers} snat ip to {cluster_address}")));
             }
             Translation::Relay {
                 address,
@@ -194,29 +194,29 @@ impl Chains {
                     |peer| format!("ip saddr {peer}"),
                 );
                 let selector = ports.matching("dport");
-                let target = ports.translated(to.address.addr(), *target_port);
+                let target = ports.nat_target(to.address.addr(), *target_port);
                 self.destinations.push(format!(
                     "{from} ip daddr {address} {selector} {}dnat ip to {target}",
-                    to.marking("ct")
+                    to.mark_statement("ct")
                 ));
             }
         }
     }
 
-    fn whole(&mut self, address: IpAddr, to: &Destination) {
+    fn add_one_to_one(&mut self, address: IpAddr, to: &Destination) {
         let ip = family(address);
         let guest = to.address.addr();
         let outbound = to.outbound();
         self.destinations.push(format!(
             "{ip} daddr {address} {}dnat {ip} to {guest}",
-            to.marking("ct")
+            to.mark_statement("ct")
         ));
         self.sources.push(format!("{outbound} snat {ip} to {address}"));
         // Conntrack picks up an existing connection only from an ACK. A FIN or RST that arrives first is
         // invalid, so it is translated statelessly.
         self.invalid_in.push(format!(
             "{ip} daddr {address} {}{ip} daddr set {guest} accept",
-            to.marking("meta")
+            to.mark_statement("meta")
         ));
         self.invalid_out
             .push(format!("{outbound} {ip} saddr set {address} accept"));
@@ -238,14 +238,14 @@ fn chain(name: &str, hook: &str, rules: impl IntoIterator<Item = String>) -> Str
     format!("chain {name} {{\n{header}{}\n}}\n", rules.join("\n"))
 }
 
-/// Returns the script that replaces the rules in one transaction. `own` is the node's cluster address.
-pub(super) fn script(table: &str, setup: &Setup, hairpin: &Hairpin, own: Option<IpAddr>) -> String {
+/// Returns the script that replaces the rules in one transaction. `cluster_address` is the node's cluster address.
+pub(super) fn script(table: &str, setup: &Setup, hairpin: &Hairpin, cluster_address: Option<IpAddr>) -> String {
     if setup.addresses.is_empty() && setup.translations.is_empty() {
-        return removal(table);
+        return removal_script(table);
     }
     let mut chains = Chains::default();
     for translation in &setup.translations {
-        chains.add(translation, setup, hairpin, own.filter(IpAddr::is_ipv4));
+        chains.add(translation, setup, hairpin, cluster_address.filter(IpAddr::is_ipv4));
     }
     let ipv4: Vec<&IpAddr> = setup
         .addresses
@@ -254,16 +254,16 @@ pub(super) fn script(table: &str, setup: &Setup, hairpin: &Hairpin, own: Option<
         .collect();
     // Drop ARP requests for these addresses: with proxy ARP, the kernel would answer them because they are
     // routed into the hairpin.
-    let silence =
+    let drop_arp_requests =
         (!ipv4.is_empty()).then(|| format!("arp operation request arp daddr ip {} drop", set(ipv4)));
     let handoff = [FROM_GUESTS.to_owned(), "ct direction reply return".to_owned()].into_iter();
     let handoff = handoff
         .chain(std::mem::take(&mut chains.handoff_errors))
         .chain(std::mem::take(&mut chains.handoff));
     let bodies = [
-        inet(chains, setup, hairpin),
+        inet_chains(chains, setup, hairpin),
         chain("handoff", "filter hook prerouting priority mangle + 5", handoff),
-        chain("silence", "filter hook input priority -5", silence),
+        chain("silence", "filter hook input priority -5", drop_arp_requests),
     ];
     let tables = FAMILIES.iter().zip(bodies).map(|(family, body)| {
         format!(
@@ -273,7 +273,7 @@ pub(super) fn script(table: &str, setup: &Setup, hairpin: &Hairpin, own: Option<
     tables.collect::<Vec<_>>().concat()
 }
 
-fn inet(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
+fn inet_chains(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
     let lines = |lines: &[&str]| {
         lines
             .iter()
@@ -288,31 +288,31 @@ fn inet(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
         setup.addresses.iter().partition(|address| address.is_ipv4());
     let untranslated = [("ip", ipv4), ("ip6", ipv6)]
         .into_iter()
-        .filter(|(_, all)| !all.is_empty());
+        .filter(|(_, family_addresses)| !family_addresses.is_empty());
     let incoming = lines(&[
         FROM_GUESTS,
         ROUTE_BY_NETWORK,
         "ct status dnat return",
         "ct state invalid meta l4proto tcp jump invalid_in",
     ]);
-    let incoming = incoming.chain(untranslated.map(|(ip, all)| format!("{ip} daddr {} drop", set(all))));
+    let incoming = incoming.chain(untranslated.map(|(ip, family_addresses)| format!("{ip} daddr {} drop", set(family_addresses))));
     let relays = setup
         .relays
         .iter()
         .map(|relay| format!("{} . {}", relay.ip(), relay.port()));
-    let shield = (!setup.relays.is_empty()).then(|| {
+    let drop_guests_to_relays = (!setup.relays.is_empty()).then(|| {
         format!(
             "iifname \"hv*\" ct direction original meta l4proto {{ tcp, udp }} ip daddr . th dport {} drop",
             set(relays)
         )
     });
-    let looped = addresses()
+    let hairpin_snat = addresses()
         .map(|(ip, address)| format!("oifname \"{entry}\" {ip} daddr {address} snat {ip} to {address}"));
     let sources = chains
         .sources
         .into_iter()
         .chain(chains.node_sources)
-        .chain(looped);
+        .chain(hairpin_snat);
     [
         chain("invalid_in", "", chains.invalid_in),
         chain("invalid_out", "", chains.invalid_out),
@@ -341,7 +341,7 @@ fn inet(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
         chain(
             "balanced",
             "filter hook forward priority -5",
-            shield.into_iter().chain(chains.forward),
+            drop_guests_to_relays.into_iter().chain(chains.forward),
         ),
         chain("sources", "nat hook postrouting priority srcnat - 5", sources),
         chain(

@@ -12,7 +12,7 @@ use super::listeners::Listener;
 use super::network::{HostNetwork, Uplink};
 use super::plan::{Address, Balancer, Forward, NicId, Plan, Ports, Relay, Role};
 
-const IPV6_CLUSTER: &str = "the nodes' cluster addresses must be IPv4";
+const IPV6_CLUSTER_ERROR: &str = "the nodes' cluster addresses must be IPv4";
 
 /// A port whose guest is on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub(super) struct Destination {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Translation {
     /// One-to-one NAT of the whole address, in both directions.
-    Whole { address: IpAddr, to: Destination },
+    OneToOne { address: IpAddr, to: Destination },
     /// Forwards ports to a guest on this node.
     Forward {
         address: IpAddr,
@@ -84,7 +84,7 @@ pub(super) struct Setup {
     pub(super) health: Health,
     pub(super) problems: BTreeMap<IpAddr, String>,
     /// The node's own addresses that have port forwards.
-    pub(super) own: BTreeSet<IpAddr>,
+    pub(super) node_addresses: BTreeSet<IpAddr>,
     /// The addresses that the node would be unable to announce.
     pub(super) unreachable: BTreeSet<IpAddr>,
     /// The interface that the node uses, or would use, for each address.
@@ -98,16 +98,16 @@ pub(super) struct Inputs<'a> {
     pub(super) host: &'a HostNetwork,
     pub(super) listeners: &'a [Listener],
     /// This node's cluster address, if the cluster has several hosts.
-    pub(super) own: Option<IpAddr>,
+    pub(super) cluster_address: Option<IpAddr>,
     pub(super) hubs: &'a BTreeSet<IpAddr>,
     pub(super) health: Health,
 }
 
 impl Inputs<'_> {
-    /// Returns a NIC's address in the same family as `like`, if the NIC is active on this node.
-    fn destination(&self, nic: NicId, like: IpAddr) -> Option<Destination> {
+    /// Returns a NIC's address in the same family as `same_family_as`, if the NIC is active on this node.
+    fn destination(&self, nic: NicId, same_family_as: IpAddr) -> Option<Destination> {
         let (tap, port) = self.ports.iter().find(|(_, port)| (port.vm, port.index) == nic)?;
-        let address = match like {
+        let address = match same_family_as {
             IpAddr::V4(_) => IpNet::new(port.address.into(), port.prefix),
             IpAddr::V6(_) => IpNet::new(port.ipv6?.into(), 64),
         };
@@ -120,7 +120,7 @@ impl Inputs<'_> {
 
     /// Returns this node's cluster address, if both it and `peer` are IPv4.
     fn source_for(&self, peer: IpAddr) -> Option<IpAddr> {
-        self.own.filter(|own| own.is_ipv4() && peer.is_ipv4())
+        self.cluster_address.filter(|address| address.is_ipv4() && peer.is_ipv4())
     }
 }
 
@@ -156,7 +156,7 @@ impl Setup {
         is_own: bool,
         inputs: &Inputs<'_>,
     ) {
-        let is_local = inputs.host.has(address);
+        let is_local = inputs.host.has_address(address);
         if is_own && !is_local {
             self.problems.insert(
                 address,
@@ -164,11 +164,11 @@ impl Setup {
             );
             return;
         }
-        self.own.extend(is_local.then_some(address));
+        self.node_addresses.extend(is_local.then_some(address));
         for forward in forwards {
             let mut listeners = inputs.listeners.iter().filter(|_| is_local);
-            if let Some(taken) = listeners.find(|listener| listener.receives(address, forward.ports)) {
-                let port = taken.socket.port();
+            if let Some(conflict) = listeners.find(|listener| listener.receives(address, forward.ports)) {
+                let port = conflict.socket.port();
                 self.problems.insert(
                     address,
                     format!("port {port} is not forwarded, because a program of the node listens on it"),
@@ -195,7 +195,7 @@ impl Setup {
                 let Some(to) = inputs.destination(*nic, address) else {
                     return;
                 };
-                self.translations.insert(Translation::Whole { address, to });
+                self.translations.insert(Translation::OneToOne { address, to });
                 true
             }
             Role::Forwarded { forwards, announce } => {
@@ -214,9 +214,9 @@ impl Setup {
         if announce {
             match inputs.host.uplink(address, entry.interface.as_deref()) {
                 Ok(uplink) => self.announced.extend([(address, uplink)]),
-                Err(why) => self
+                Err(reason) => self
                     .problems
-                    .extend([(address, format!("it is not announced: {why}"))]),
+                    .extend([(address, format!("it is not announced: {reason}"))]),
             }
         }
     }
@@ -249,7 +249,7 @@ impl Setup {
             let host = backend.peer.unwrap_or(address);
             let source = backend.peer.and_then(|peer| inputs.source_for(peer));
             if backend.peer.is_some() && source.is_none() {
-                self.health.insert(id, Err(IPV6_CLUSTER.to_owned()));
+                self.health.insert(id, Err(IPV6_CLUSTER_ERROR.to_owned()));
                 continue;
             }
             let ports = backend.relay_ports.iter().chain([&backend.check_relay_port]);

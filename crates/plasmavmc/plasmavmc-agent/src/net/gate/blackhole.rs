@@ -51,11 +51,11 @@ fn is_ours(rule: &Rule) -> bool {
 }
 
 fn is_local(rule: &Rule) -> bool {
-    rule.priority == 0 && rule.table == LOCAL_TABLE && rule.is_kernels
+    rule.priority == 0 && rule.table == LOCAL_TABLE && rule.is_kernel_default
 }
 
 /// Treats one kind of error as success, because another agent may have made the same change.
-fn ignoring(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
+fn ignore_error(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
 }
 
@@ -63,13 +63,13 @@ fn ignoring(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
 pub(super) fn add() -> io::Result<()> {
     let mut client = Client::open(libc::NETLINK_ROUTE)?;
     for family in [IPV4, IPV6] {
-        let before = rules(&mut client, family)?;
+        let existing = rules(&mut client, family)?;
         // A family without any rules is not supported by this kernel.
-        if !before.is_empty() && !before.iter().any(is_ours) {
+        if !existing.is_empty() && !existing.iter().any(is_ours) {
             let added = client.change(libc::RTM_NEWRULE, CREATE | EXCLUSIVE, &blackhole(family));
-            ignoring(io::ErrorKind::AlreadyExists, added)?;
+            ignore_error(io::ErrorKind::AlreadyExists, added)?;
         }
-        if before.iter().take_while(|rule| !is_ours(rule)).any(is_local) {
+        if existing.iter().take_while(|rule| !is_ours(rule)).any(is_local) {
             // Each deletion follows an addition, so the host always has a `local` rule, even if agents run
             // this concurrently or crash.
             let local = message(family, libc::RT_TABLE_LOCAL, TO_TABLE);
@@ -85,7 +85,7 @@ pub(super) fn add() -> io::Result<()> {
 pub(super) fn remove() -> io::Result<()> {
     let mut client = Client::open(libc::NETLINK_ROUTE)?;
     for rule in kernel::rules(&mut client)?.into_iter().filter(is_ours) {
-        ignoring(
+        ignore_error(
             io::ErrorKind::NotFound,
             client.change(libc::RTM_DELRULE, 0, &blackhole(rule.family)),
         )?;

@@ -79,7 +79,7 @@ pub(super) fn proof_of_presence(table: &str) -> String {
     chains.concat()
 }
 
-fn is_agents(group: u32) -> bool {
+fn is_agent_group(group: u32) -> bool {
     group >> 24 == u32::from(GROUP_PREFIX)
 }
 
@@ -89,16 +89,16 @@ fn links() -> Result<Links, NetError> {
 
 /// Returns the taps of a node, whether or not it has rules for them.
 pub(super) fn taps_of(node: &str) -> Result<Vec<String>, NetError> {
-    let own = links()?
+    let node_taps = links()?
         .0
         .into_iter()
         .filter(|(name, link)| name.starts_with("hv") && link.group == group_of(&table::name_of(node)));
-    Ok(own.map(|(name, _)| name).collect())
+    Ok(node_taps.map(|(name, _)| name).collect())
 }
 
 /// Removes the blackhole routing rule, unless any agent on this host still has a tap.
 pub(super) fn release() -> Result<(), NetError> {
-    if links()?.0.values().any(|link| is_agents(link.group)) {
+    if links()?.0.values().any(|link| is_agent_group(link.group)) {
         return Ok(());
     }
     blackhole::remove().map_err(NetError::io("delete the routing rule for unchecked packets"))
@@ -108,34 +108,34 @@ impl Gate {
     /// Takes over the gate of a previous agent process, or creates a new one. The second value is false if
     /// the ruleset was replaced while no agent was running.
     pub(super) async fn resume(node: &str) -> Result<(Self, bool), NetError> {
-        let earlier = taps_of(node)?.into_iter().find_map(|tap| {
+        let existing_map = taps_of(node)?.into_iter().find_map(|tap| {
             let names = kernel::filters(if_nametoindex(tap.as_str()).ok()?, Hook::Root).ok()?;
             names.iter().find_map(|name| Map::of_filter(name))
         });
-        let known = earlier.as_ref().and_then(|map| map.get().ok());
-        let programs = earlier.map_or_else(Map::create, Ok).and_then(Programs::load);
+        let map_generation = existing_map.as_ref().and_then(|map| map.get().ok());
+        let programs = existing_map.map_or_else(Map::create, Ok).and_then(Programs::load);
         let mut gate = Self {
             table: format!("{}.{TABLE_SUFFIX}", table::name_of(node)),
             group: group_of(&table::name_of(node)),
             programs: programs.map_err(|error| format!("cannot load an eBPF program: {error}")),
-            generation: known.unwrap_or_else(rand::random),
+            generation: map_generation.unwrap_or_else(rand::random),
             ports: Some(Ports::default()),
             families: BTreeSet::new(),
         };
-        let Some(known) = known else {
+        let Some(map_generation) = map_generation else {
             return Ok((gate, true));
         };
-        let listed = table::run(&["-t", "list", "table", "inet", &gate.table], "").await?;
-        let listed = String::from_utf8_lossy(&listed.stdout);
-        let written: Vec<u16> = listed
+        let listing = table::run(&["-t", "list", "table", "inet", &gate.table], "").await?;
+        let listing = String::from_utf8_lossy(&listing.stdout);
+        let table_generations: Vec<u16> = listing
             .split_whitespace()
             .filter_map(|word| word.strip_prefix("generation_")?.parse().ok())
             .collect();
         // The previous agent may have died after writing the tables but before updating the map, so the
         // tables may be one generation ahead.
-        let current = [known, known.wrapping_add(1)]
+        let current = [map_generation, map_generation.wrapping_add(1)]
             .into_iter()
-            .find(|generation| written == [*generation]);
+            .find(|generation| table_generations == [*generation]);
         if let Some(generation) = current {
             gate.generation = generation;
             gate.ports = None;
@@ -145,26 +145,26 @@ impl Gate {
     }
 
     /// Tests the filters on an unused tap, and disables the gate if the kernel rejects them.
-    pub(super) async fn try_on(&mut self, tap: &str) {
+    pub(super) async fn probe_filter_support(&mut self, tap: &str) {
         if let Err(error) = self.attach_filters(tap, None).await {
             self.programs = Err(format!("cannot attach a tc filter: {error}"));
         }
     }
 
     /// Returns the reason why the firewall cannot fail closed on this host, if any.
-    pub(super) fn missing(&self) -> Option<&String> {
+    pub(super) fn unavailable_reason(&self) -> Option<&String> {
         self.programs.as_ref().err()
     }
 
     /// Whether a tap in this device group belongs to another agent on this host.
-    pub(super) fn is_anothers(&self, group: u32) -> bool {
-        is_agents(group) && group != self.group
+    pub(super) fn is_other_agents_group(&self, group: u32) -> bool {
+        is_agent_group(group) && group != self.group
     }
 
     /// Records in which families the gate's table exists, given a list of the host's tables.
     pub(super) fn find_tables(&mut self, tables: &[(String, String)]) {
-        let own = tables.iter().filter(|(_, name)| *name == self.table);
-        self.families = own.map(|(family, _)| family.clone()).collect();
+        let gate_tables = tables.iter().filter(|(_, name)| *name == self.table);
+        self.families = gate_tables.map(|(family, _)| family.clone()).collect();
     }
 
     fn is_used(&self) -> bool {
@@ -199,11 +199,11 @@ impl Gate {
 
     /// Stores the tables' generation in the map, so that the tc filters use it.
     fn open(&self) -> Result<(), NetError> {
-        let opened = self
+        let result = self
             .programs
             .as_ref()
             .map_or(Ok(()), |programs| programs.map.set(self.generation));
-        opened.map_err(NetError::io("update the firewall's generation"))
+        result.map_err(NetError::io("update the firewall's generation"))
     }
 
     /// Replaces the gate's tables with those of the generation `step` ahead, in one transaction that starts
@@ -233,7 +233,7 @@ impl Gate {
         self.ports = Some(ports);
         self.families = families;
         if self.is_used() || script.is_empty() {
-            self.check_rule()
+            self.ensure_blackhole_rule()
         } else {
             release()
         }
@@ -255,16 +255,16 @@ impl Gate {
         } else {
             format!("elements = {{ {names} }}")
         };
-        let unproven = |key: &str| format!("{key} @strict meta priority != {group} return\n");
+        let require_proof = |key: &str| format!("{key} @strict meta priority != {group} return\n");
         // The priority puts this chain after a bridged port's anti-spoofing rules. The port's security groups
         // see only IP, so only IP packets can carry the proof on the way out.
-        let (priority, unproven_in, unproven_out) = match family {
+        let (priority, require_proof_in, require_proof_out) = match family {
             "bridge" => (
                 -290,
-                unproven("iifname"),
-                unproven("ether type { ip, ip6 } oifname"),
+                require_proof("iifname"),
+                require_proof("ether type { ip, ip6 } oifname"),
             ),
-            "inet" => (-460, unproven("iifname"), unproven("oifname")),
+            "inet" => (-460, require_proof("iifname"), require_proof("oifname")),
             _ => (-460, String::new(), String::new()),
         };
         let mut text = format!(
@@ -272,12 +272,12 @@ impl Gate {
              chain generation_{generation} {{\n}}\n\
              chain outdated {{\ntype filter hook {hook} priority -480;\n{marked} meta mark != {previous} meta mark != {current} drop\n}}\n\
              chain checked {{\ntype filter hook {hook} priority {priority};\n\
-             {unproven_in}{marked} iifname @ports meta mark set 0 meta priority set 0\n}}\n"
+             {require_proof_in}{marked} iifname @ports meta mark set 0 meta priority set 0\n}}\n"
         );
         if family != "arp" {
             text += &format!(
                 "chain stamp {{\ntype filter hook postrouting priority 460;\n\
-                 {unproven_out}oifgroup {group} oifname @ports meta priority set {current:#x}\n}}\n\
+                 {require_proof_out}oifgroup {group} oifname @ports meta priority set {current:#x}\n}}\n\
                  chain outdated_stamp {{\ntype filter hook postrouting priority 461;\n\
                  oifgroup {group} meta priority != {current:#x} meta priority set 0\n}}\n"
             );
@@ -294,7 +294,7 @@ impl Gate {
     }
 
     /// Adds the blackhole routing rule if it is needed and missing.
-    pub(super) fn check_rule(&self) -> Result<(), NetError> {
+    pub(super) fn ensure_blackhole_rule(&self) -> Result<(), NetError> {
         if !self.is_used() {
             return Ok(());
         }

@@ -15,7 +15,7 @@ const SERVER_PORT: u16 = 547;
 const ALL_SERVERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 1, 2);
 /// Lease duration in seconds, the same as for IPv4.
 const LEASE_S: u32 = 24 * 3600;
-const MAX_BYTES: usize = 1500;
+const MAX_REQUEST_BYTES: usize = 1500;
 
 const SOLICIT: u8 = 1;
 const ADVERTISE: u8 = 2;
@@ -57,16 +57,16 @@ pub(super) fn socket(tap: &str, index: u32) -> io::Result<UdpSocket> {
 
 /// Answers requests until the future is dropped.
 pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<()> {
-    let mut buffer = [0; MAX_BYTES];
+    let mut buffer = [0; MAX_REQUEST_BYTES];
     loop {
-        let served = async {
+        let handle_request = async {
             let (length, from) = socket.recv_from(&mut buffer).await?;
             if let Some(reply) = reply(buffer.get(..length).unwrap_or_default(), &settings) {
                 socket.send_to(&reply, from).await?;
             }
             io::Result::Ok(())
         };
-        if let Err(error) = served.await {
+        if let Err(error) = handle_request.await {
             tracing::debug!(%error, tap = settings.tap, "DHCPv6");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -114,18 +114,18 @@ fn association(value: &[u8]) -> Option<([u8; 4], Vec<Ipv6Addr>)> {
 fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     let (&[kind, a, b, c], options) = request.split_first_chunk::<4>()?;
     let options = parse(options)?;
-    let all = |wanted: u16| {
+    let values_of = |option_code: u16| {
         options
             .iter()
-            .filter(move |(code, _)| *code == wanted)
+            .filter(move |(code, _)| *code == option_code)
             .map(|(_, value)| *value)
     };
     // The server ID is a DUID-UUID that is the same on every node, so that a lease can be renewed after a
     // migration.
     let gateway = settings.subnet().gateway().octets();
     let server_id = [&[0, 4][..], &gateway].concat();
-    let client = all(CLIENT_ID).next();
-    let server = all(SERVER_ID).next();
+    let client = values_of(CLIENT_ID).next();
+    let server = values_of(SERVER_ID).next();
     let for_us = server == Some(server_id.as_slice());
     let valid = match kind {
         SOLICIT | CONFIRM | REBIND => client.is_some() && server.is_none(),
@@ -136,8 +136,8 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     if !valid {
         return None;
     }
-    let associations: Vec<_> = all(IA_NA).map(association).collect::<Option<_>>()?;
-    let rapid = kind == SOLICIT && all(RAPID_COMMIT).next().is_some();
+    let associations: Vec<_> = values_of(IA_NA).map(association).collect::<Option<_>>()?;
+    let rapid = kind == SOLICIT && values_of(RAPID_COMMIT).next().is_some();
     let mut reply = vec![
         if kind == SOLICIT && !rapid {
             ADVERTISE
@@ -158,8 +158,8 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
                 .flat_map(|(_, addresses)| addresses)
                 .peekable();
             listed.peek()?;
-            let own = listed.all(|address| *address == settings.address);
-            reply.extend(status(if own { SUCCESS } else { NOT_ON_LINK }));
+            let is_assigned = listed.all(|address| *address == settings.address);
+            reply.extend(status(if is_assigned { SUCCESS } else { NOT_ON_LINK }));
         }
         INFORMATION_REQUEST => {}
         _ => {
@@ -168,7 +168,7 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
                 matches!(kind, RENEW | REBIND),
                 settings.address,
             ));
-            for delegation in all(IA_PD) {
+            for delegation in values_of(IA_PD) {
                 let refusal = [delegation.get(..4)?, &[0; 8], &status(NO_PREFIXES)].concat();
                 reply.extend(option(IA_PD, &refusal));
             }
@@ -189,14 +189,14 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
 
 /// Builds the IA_NA options of a reply. Only the first association gets the guest's address. A renewal also
 /// expires any other addresses that the client lists in it.
-fn assignments(associations: &[([u8; 4], Vec<Ipv6Addr>)], is_renewal: bool, own: Ipv6Addr) -> Vec<u8> {
+fn assignments(associations: &[([u8; 4], Vec<Ipv6Addr>)], is_renewal: bool, assigned: Ipv6Addr) -> Vec<u8> {
     let mut options = Vec::new();
     for (position, (id, listed)) in associations.iter().enumerate() {
         let mut value = id.to_vec();
         if position == 0 {
             value.extend([LEASE_S / 2, LEASE_S / 5 * 4].map(u32::to_be_bytes).concat());
-            value.extend(lease(own, LEASE_S));
-            let stale = listed.iter().filter(|address| is_renewal && **address != own);
+            value.extend(lease(assigned, LEASE_S));
+            let stale = listed.iter().filter(|address| is_renewal && **address != assigned);
             value.extend(stale.flat_map(|address| lease(*address, 0)));
         } else {
             value.extend([0; 8]);
@@ -227,26 +227,26 @@ mod tests {
         .concat()
     }
 
-    fn has(reply: &[u8], part: &[u8]) -> bool {
+    fn contains(reply: &[u8], part: &[u8]) -> bool {
         reply.windows(part.len()).any(|window| window == part)
     }
 
     #[test]
     fn exactly_the_assigned_address_is_handed_out() {
         let settings = settings();
-        let own = lease(settings.address, LEASE_S);
+        let assigned_lease = lease(settings.address, LEASE_S);
         let offer = reply(&request(SOLICIT, None, &[OTHER]), &settings).unwrap();
         assert_eq!(offer[..4], [ADVERTISE, 1, 2, 3]);
-        assert!(has(&offer, &own) && !has(&offer, &OTHER.octets()));
+        assert!(contains(&offer, &assigned_lease) && !contains(&offer, &OTHER.octets()));
         let options = parse(&offer[4..]).unwrap();
         let server = options.iter().find(|(code, _)| *code == SERVER_ID).unwrap().1;
         let renewed = reply(&request(RENEW, Some(server), &[OTHER]), &settings).unwrap();
-        assert!(renewed[0] == REPLY && has(&renewed, &own) && has(&renewed, &lease(OTHER, 0)));
+        assert!(renewed[0] == REPLY && contains(&renewed, &assigned_lease) && contains(&renewed, &lease(OTHER, 0)));
         let rapid = [request(SOLICIT, None, &[]), option(RAPID_COMMIT, &[])].concat();
         assert_eq!(reply(&rapid, &settings).unwrap()[0], REPLY);
         for (address, expected) in [(settings.address, SUCCESS), (OTHER, NOT_ON_LINK)] {
             let confirmed = reply(&request(CONFIRM, None, &[address]), &settings).unwrap();
-            assert!(has(&confirmed, &status(expected)));
+            assert!(contains(&confirmed, &status(expected)));
         }
     }
 
@@ -256,8 +256,8 @@ mod tests {
         assert_eq!(reply(&request(REQUEST, Some(b"other"), &[]), &settings), None);
         assert_eq!(reply(&request(REQUEST, None, &[]), &settings), None);
         assert_eq!(reply(&request(ADVERTISE, None, &[]), &settings), None);
-        let whole = request(SOLICIT, None, &[OTHER]);
-        let answered = (0..whole.len()).filter(|length| reply(&whole[..*length], &settings).is_some());
+        let complete = request(SOLICIT, None, &[OTHER]);
+        let answered = (0..complete.len()).filter(|length| reply(&complete[..*length], &settings).is_some());
         // Only truncating directly after the client ID leaves a well-formed message.
         assert_eq!(answered.collect::<Vec<_>>(), [14]);
     }

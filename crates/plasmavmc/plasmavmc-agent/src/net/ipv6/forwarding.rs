@@ -7,7 +7,7 @@
 
 use crate::net::error::NetError;
 use crate::net::host::{Host, interfaces};
-use crate::net::layout::is_ours;
+use crate::net::layout::is_managed;
 use crate::net::sysctl::{read_sysctl, write_sysctl};
 use crate::net::table;
 
@@ -16,7 +16,7 @@ pub(super) fn setting(interface: &str, name: &str) -> String {
     format!("net/ipv6/conf/{interface}/{name}")
 }
 
-fn is(interface: &str, name: &str, value: &str) -> bool {
+fn has_setting(interface: &str, name: &str, value: &str) -> bool {
     read_sysctl(&setting(interface, name)).is_some_and(|current| current == value)
 }
 
@@ -27,23 +27,23 @@ pub(in crate::net) fn is_available() -> bool {
 
 /// Whether the host forwards IPv6 for its own purposes.
 fn is_router() -> bool {
-    is("default", "forwarding", "1")
+    has_setting("default", "forwarding", "1")
 }
 
 /// Returns the interfaces that do not belong to the agent and have forwarding disabled.
 fn host_interfaces() -> Vec<String> {
-    let all = interfaces().into_iter();
-    all.filter(|name| !is_ours(name) && is(name, "forwarding", "0"))
+    let names = interfaces().into_iter();
+    names.filter(|name| !is_managed(name) && has_setting(name, "forwarding", "0"))
         .collect()
 }
 
 /// Enables forwarding on one device, which the kernel needs to act as a router there.
 pub(super) fn enable_on(host: &mut Host, device: &str) -> Result<(), NetError> {
-    if is(device, "forwarding", "1") {
+    if has_setting(device, "forwarding", "1") {
         return Ok(());
     }
     keep_default_routes(host)?;
-    if is_ours(device) {
+    if is_managed(device) {
         write_sysctl(&setting(device, "forwarding"), "1")
     } else {
         host.set(&setting(device, "forwarding"), "1")
@@ -53,16 +53,16 @@ pub(super) fn enable_on(host: &mut Host, device: &str) -> Result<(), NetError> {
 /// Sets `accept_ra` to 2 on the host's interfaces that accept router advertisements. Otherwise, enabling
 /// forwarding on any interface makes the kernel delete the default routes that it has learned from them.
 fn keep_default_routes(host: &mut Host) -> Result<(), NetError> {
-    let learning = host_interfaces()
+    let autoconfigured = host_interfaces()
         .into_iter()
-        .filter(|name| is(name, "accept_ra", "1"));
-    for name in learning {
+        .filter(|name| has_setting(name, "accept_ra", "1"));
+    for name in autoconfigured {
         host.set(&setting(&name, "accept_ra"), "2")?;
     }
     Ok(())
 }
 
-fn removal(node: &str) -> String {
+fn removal_script(node: &str) -> String {
     let table = table::name_of(node);
     format!("add table ip6 {table}\ndelete table ip6 {table}\n")
 }
@@ -72,17 +72,17 @@ fn rules(node: &str) -> String {
     // Accept packets that leave through the interface on which they arrived: they reach nothing new, and
     // br_netfilter presents bridged frames that way.
     let names = interfaces().into_iter();
-    let same: Vec<String> = names
-        .filter(|name| !is_ours(name) && !name.contains(['"', '\\', '*']))
+    let same_interface_rules: Vec<String> = names
+        .filter(|name| !is_managed(name) && !name.contains(['"', '\\', '*']))
         .map(|name| format!("iifname \"{name}\" oifname \"{name}\" accept\n"))
         .collect();
     format!(
         "{}table ip6 {} {{\nchain guests_only {{\ntype filter hook forward priority 0; policy accept;\n\
          iifname \"hv*\" accept\noifname \"hv*\" accept\niifname \"hx*\" accept\noifname \"hx*\" accept\n\
          iifname \"hbf*\" accept\nct status dnat accept\n{}counter drop\n}}\n}}\n",
-        removal(node),
+        removal_script(node),
         table::name_of(node),
-        same.concat()
+        same_interface_rules.concat()
     )
 }
 
@@ -90,7 +90,7 @@ fn rules(node: &str) -> String {
 #[derive(Debug, Default)]
 pub(super) struct Forwarding {
     /// The script that was applied last.
-    written: Option<String>,
+    applied_script: Option<String>,
 }
 
 impl Forwarding {
@@ -98,34 +98,34 @@ impl Forwarding {
     pub(super) async fn enable(&mut self, host: &mut Host) -> Result<(), NetError> {
         // List the interfaces before checking `all`, because another agent on this host may enable forwarding
         // at any moment.
-        let mut hosts = host_interfaces();
-        if !is("all", "forwarding", "0") {
+        let mut non_forwarding = host_interfaces();
+        if !has_setting("all", "forwarding", "0") {
             return self.limit(host).await;
         }
         host.record_ipv6_forwarding(true);
         self.write(rules(host.node())).await?;
         keep_default_routes(host)?;
         write_sysctl(&setting("all", "forwarding"), "1")?;
-        hosts.extend(["default", "lo"].map(str::to_owned));
-        let mut present = hosts.iter().filter(|name| is(name, "forwarding", "1"));
-        present.try_for_each(|name| write_sysctl(&setting(name, "forwarding"), "0"))
+        non_forwarding.extend(["default", "lo"].map(str::to_owned));
+        let mut to_reset = non_forwarding.iter().filter(|name| has_setting(name, "forwarding", "1"));
+        to_reset.try_for_each(|name| write_sysctl(&setting(name, "forwarding"), "0"))
     }
 
     /// Disables forwarding again once no agent on this host has a dual-stack tap.
     pub(super) async fn release(&mut self, host: &mut Host) -> Result<(), NetError> {
         let is_dual_stack = |name: &String| {
-            name.starts_with("hv") && is(name, "disable_ipv6", "0") && is(name, "accept_dad", "0")
+            name.starts_with("hv") && has_setting(name, "disable_ipv6", "0") && has_setting(name, "accept_dad", "0")
         };
         if host.enabled_ipv6_forwarding() && !interfaces().iter().any(is_dual_stack) {
-            self.written = None;
+            self.applied_script = None;
             disable(host.node()).await?;
             host.record_ipv6_forwarding(false);
         }
         Ok(())
     }
 
-    pub(super) fn forget_rules(&mut self) {
-        self.written = None;
+    pub(super) fn invalidate_rules(&mut self) {
+        self.applied_script = None;
     }
 
     /// Updates the rule that limits forwarding for the host's current interfaces, or removes it if the host
@@ -134,14 +134,14 @@ impl Forwarding {
         if !host.enabled_ipv6_forwarding() {
             return Ok(());
         }
-        let script = if is_router() { removal } else { rules };
+        let script = if is_router() { removal_script } else { rules };
         self.write(script(host.node())).await
     }
 
     async fn write(&mut self, script: String) -> Result<(), NetError> {
-        if self.written.as_ref() != Some(&script) {
+        if self.applied_script.as_ref() != Some(&script) {
             table::apply(&script).await?;
-            self.written = Some(script);
+            self.applied_script = Some(script);
         }
         Ok(())
     }
@@ -152,5 +152,5 @@ pub(super) async fn disable(node: &str) -> Result<(), NetError> {
     if !is_router() {
         write_sysctl(&setting("all", "forwarding"), "0")?;
     }
-    table::apply(&removal(node)).await
+    table::apply(&removal_script(node)).await
 }

@@ -39,7 +39,7 @@ const ROUTER: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 /// Listen backlog of a guest's DNS relay.
 const BACKLOG: i32 = 16;
 
-fn failed<E: std::error::Error>(action: &'static str) -> impl FnOnce(E) -> NetError {
+fn net_error<E: std::error::Error>(action: &'static str) -> impl FnOnce(E) -> NetError {
     move |error| NetError::Io {
         action,
         source: io::Error::other(error.to_string()),
@@ -47,21 +47,21 @@ fn failed<E: std::error::Error>(action: &'static str) -> impl FnOnce(E) -> NetEr
 }
 
 fn index_of(device: &str) -> Result<u32, NetError> {
-    if_nametoindex(device).map_err(failed("find a device for IPv6"))
+    if_nametoindex(device).map_err(net_error("find a device for IPv6"))
 }
 
 /// Fails if the host has an address in a guest's subnet.
 pub(super) fn check_addresses(address: Ipv6Addr) -> Result<(), NetError> {
     let subnet = Subnet6::of(address);
-    let all = getifaddrs().map_err(failed("list this machine's addresses"))?;
-    for entry in all.filter(|entry| !layout::is_ours(&entry.interface_name)) {
-        let own = entry
+    let entries = getifaddrs().map_err(net_error("list this machine's addresses"))?;
+    for entry in entries.filter(|entry| !layout::is_managed(&entry.interface_name)) {
+        let host_address = entry
             .address
             .and_then(|address| Some(address.as_sockaddr_in6()?.ip()));
-        if let Some(own) = own.filter(|own| subnet.contains(*own)) {
+        if let Some(host_address) = host_address.filter(|host_address| subnet.contains(*host_address)) {
             let name = entry.interface_name;
             return Err(NetError::Invalid(format!(
-                "{subnet} contains {own} of this node's `{name}`; use other addresses"
+                "{subnet} contains {host_address} of this node's `{name}`; use other addresses"
             )));
         }
     }
@@ -84,8 +84,8 @@ pub(super) struct Ipv6 {
     /// The dual-stack ports, by tap.
     ports: BTreeMap<String, Port>,
     forwarding: Forwarding,
-    routing: own::Rules,
-    /// What [`Self::settle`] last applied: the private networks, the entries for other nodes, and whether
+    routing: own::RoutingRules,
+    /// What [`Self::apply`] last applied: the private networks, the entries for other nodes, and whether
     /// unlisted entries were retained.
     applied: Option<(BTreeSet<u16>, Peers, bool)>,
 }
@@ -93,7 +93,7 @@ pub(super) struct Ipv6 {
 impl Ipv6 {
     pub(super) fn new(netlink: Handle, node: &str) -> Self {
         Self {
-            routing: own::Rules::of_family(netlink.clone(), node, IpVersion::V6),
+            routing: own::RoutingRules::for_family(netlink.clone(), node, IpVersion::V6),
             netlink,
             ports: BTreeMap::new(),
             forwarding: Forwarding::default(),
@@ -108,7 +108,7 @@ impl Ipv6 {
         tap: &str,
         guest: &Guest,
     ) -> Result<(), NetError> {
-        self.forget(tap);
+        self.remove_port(tap);
         let Some(address) = guest.ipv6 else {
             // The setting does not exist if the kernel has no IPv6. Failure is harmless, because the rules
             // drop the guest's IPv6 packets anyway.
@@ -136,7 +136,7 @@ impl Ipv6 {
         request
             .execute()
             .await
-            .map_err(failed("assign the router's IPv6 address"))?;
+            .map_err(net_error("assign the router's IPv6 address"))?;
         super::gateway::assign6(
             &self.netlink,
             index,
@@ -144,7 +144,7 @@ impl Ipv6 {
             Subnet6::of(address).gateway(),
         )
         .await
-        .map_err(failed("assign the gateway's IPv6 address"))?;
+        .map_err(net_error("assign the gateway's IPv6 address"))?;
         let port = Port {
             network: guest.network,
             address,
@@ -169,7 +169,7 @@ impl Ipv6 {
             .table_id(layout::table(port.network))
             .build();
         let added = self.netlink.route().add(route).replace().execute().await;
-        added.map_err(failed("route IPv6 to a guest"))?;
+        added.map_err(net_error("route IPv6 to a guest"))?;
         port.routed = true;
         Ok(())
     }
@@ -210,21 +210,21 @@ impl Ipv6 {
         facts
     }
 
-    pub(super) fn forget_rules(&mut self) {
-        self.forwarding.forget_rules();
+    pub(super) fn invalidate_rules(&mut self) {
+        self.forwarding.invalidate_rules();
     }
 
-    pub(super) fn forget(&mut self, tap: &str) {
+    pub(super) fn remove_port(&mut self, tap: &str) {
         self.ports.remove(tap);
     }
 
-    /// Updates the routing rules and the routes to other nodes to match the ports. With `keep`, other entries
+    /// Updates the routing rules and the routes to other nodes to match the ports. With `keep_unlisted`, other entries
     /// are retained because inherited guests may still need them.
-    pub(super) async fn settle(
+    pub(super) async fn apply(
         &mut self,
         host: &mut Host,
         tunnels: Option<&Tunnels>,
-        keep: bool,
+        keep_unlisted: bool,
     ) -> Result<(), NetError> {
         if !is_available() {
             return Ok(());
@@ -233,7 +233,7 @@ impl Ipv6 {
         let mut peers = Peers::default();
         if let Some(tunnels) = tunnels {
             for network in &networks {
-                let index = join(host, &tunnels.device(*network))?;
+                let index = enable_proxy_ndp(host, &tunnels.device(*network))?;
                 for port in self.ports.values().filter(|port| port.network == *network) {
                     peers
                         .routes
@@ -243,21 +243,21 @@ impl Ipv6 {
             }
         }
         networks.remove(&0);
-        let wanted = (networks, peers, keep);
-        if self.applied.as_ref() == Some(&wanted) {
+        let desired = (networks, peers, keep_unlisted);
+        if self.applied.as_ref() == Some(&desired) {
             return Ok(());
         }
         self.applied = None;
-        let ruled = self.routing.set(&wanted.0, keep).await;
+        let rules_result = self.routing.set(&desired.0, keep_unlisted).await;
         // Ignore the error unless there are private networks: the shared network works without IPv6 policy
         // routing.
-        if !wanted.0.is_empty() {
-            ruled?;
+        if !desired.0.is_empty() {
+            rules_result?;
         }
         if tunnels.is_some() {
-            wanted.1.apply(&self.netlink, keep).await?;
+            desired.1.apply(&self.netlink, keep_unlisted).await?;
         }
-        self.applied = Some(wanted);
+        self.applied = Some(desired);
         Ok(())
     }
 
@@ -266,7 +266,7 @@ impl Ipv6 {
         &mut self,
         host: &mut Host,
         tunnels: Option<&Tunnels>,
-        keep: bool,
+        keep_unlisted: bool,
     ) -> Result<(), NetError> {
         self.forwarding.limit(host).await?;
         if self.ports.is_empty() {
@@ -274,7 +274,7 @@ impl Ipv6 {
         }
         self.forwarding.enable(host).await?;
         self.applied = None;
-        self.settle(host, tunnels, keep).await
+        self.apply(host, tunnels, keep_unlisted).await
     }
 }
 
@@ -293,12 +293,12 @@ fn enable_device(device: &str, address_mode: &str) -> Result<(), NetError> {
 }
 
 /// Prepares a device that connects the nodes for proxy NDP, and returns its index.
-fn join(host: &mut Host, device: &str) -> Result<u32, NetError> {
+fn enable_proxy_ndp(host: &mut Host, device: &str) -> Result<u32, NetError> {
     let settings = [
         (setting(device, "proxy_ndp"), "1"),
         (format!("net/ipv6/neigh/{device}/proxy_delay"), "0"),
     ];
-    if layout::is_ours(device) {
+    if layout::is_managed(device) {
         enable_device(device, "0")?;
         settings
             .iter()
@@ -326,7 +326,7 @@ pub(super) async fn restore(netlink: &Handle, changes: &Changes) -> Result<(), N
     if changes.route.is_some() {
         Peers::default().apply(netlink, false).await?;
     }
-    let routing = own::Rules::of_family(netlink.clone(), &changes.node, IpVersion::V6);
+    let routing = own::RoutingRules::for_family(netlink.clone(), &changes.node, IpVersion::V6);
     if let Err(error) = routing.set(&BTreeSet::new(), false).await {
         tracing::debug!(%error, "the kernel has no IPv6 policy routing");
     }
@@ -401,7 +401,7 @@ pub(super) fn services(
         search_domain: wire_name(&guest.search_domain),
     };
     let icmp = ndp::socket(&settings)?;
-    let leases = dhcp::socket(tap, settings.index)?;
+    let dhcp_socket = dhcp::socket(tap, settings.index)?;
     let udp = UdpSocket::from_std(settings.bind(Type::DGRAM)?.into())?;
     let tcp = settings.bind(Type::STREAM)?;
     tcp.listen(BACKLOG)?;
@@ -413,10 +413,10 @@ pub(super) fn services(
     };
     let serving = async move {
         tokio::select! {
-            ended = ndp::serve(icmp, settings.clone()) => ended,
-            ended = dhcp::serve(leases, settings.clone()) => ended,
-            ended = dns::serve_udp(udp, relay.clone()) => ended,
-            ended = dns::serve_tcp(tcp, relay.clone()) => ended,
+            result = ndp::serve(icmp, settings.clone()) => result,
+            result = dhcp::serve(dhcp_socket, settings.clone()) => result,
+            result = dns::serve_udp(udp, relay.clone()) => result,
+            result = dns::serve_tcp(tcp, relay.clone()) => result,
         }
     };
     Ok((rules, serving))

@@ -27,9 +27,9 @@ const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 
 /// Time between unsolicited router advertisements.
-const INTERVAL: Duration = Duration::from_secs(200);
+const ADVERTISEMENT_INTERVAL: Duration = Duration::from_secs(200);
 /// Minimum time between two router advertisements.
-const MIN_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_ADVERTISEMENT_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum lifetime that RFC 8319 allows, so that guests keep their route while the agent is down.
 const LIFETIME_S: u16 = u16::MAX;
 /// How long the tap's MAC address is cached. udev may change it soon after the tap appears.
@@ -64,13 +64,13 @@ fn mac_of(device: &str) -> io::Result<[u8; 6]> {
 /// Announces on a device that `address` is now reached through this node (RFC 4861, section 7.2.6).
 pub(super) fn announce(device: &str, index: u32, address: Ipv6Addr) -> io::Result<()> {
     let message = neighbor_advertisement(OVERRIDE, address, mac_of(device)?);
-    let everyone = SocketAddrV6::new(ALL_NODES, 0, 0, index);
-    raw_socket(device)?.send_to(&message, &everyone.into()).map(drop)
+    let all_nodes = SocketAddrV6::new(ALL_NODES, 0, 0, index);
+    raw_socket(device)?.send_to(&message, &all_nodes.into()).map(drop)
 }
 
 /// Sends router advertisements and answers solicitations until the future is dropped.
 pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<()> {
-    let everyone = SocketAddr::V6(SocketAddrV6::new(ALL_NODES, 0, 0, settings.index));
+    let all_nodes = SocketAddr::V6(SocketAddrV6::new(ALL_NODES, 0, 0, settings.index));
     let mut due = Instant::now();
     let mut earliest = Instant::now();
     let mut mac: Option<([u8; 6], Instant)> = None;
@@ -80,12 +80,12 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
             () = tokio::time::sleep_until(due) => None,
             received = socket.recv_from(&mut buffer) => Some(received),
         };
-        let served = async {
+        let handle_event = async {
             let Some((length, from)) = received.transpose()? else {
-                due = Instant::now() + INTERVAL;
-                earliest = Instant::now() + MIN_INTERVAL;
+                due = Instant::now() + ADVERTISEMENT_INTERVAL;
+                earliest = Instant::now() + MIN_ADVERTISEMENT_INTERVAL;
                 return socket
-                    .send_to(&router_advertisement(&settings), everyone)
+                    .send_to(&router_advertisement(&settings), all_nodes)
                     .await
                     .map(drop);
             };
@@ -95,17 +95,17 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
             } else if let Some(target) =
                 solicited_neighbor(message, &settings).filter(|_| !from.ip().is_unspecified())
             {
-                let (own, _) = match mac.filter(|(_, read)| read.elapsed() < MAC_TTL) {
+                let (tap_mac, _) = match mac.filter(|(_, read_at)| read_at.elapsed() < MAC_TTL) {
                     Some(cached) => cached,
                     None => *mac.insert((mac_of(&settings.tap)?, Instant::now())),
                 };
                 socket
-                    .send_to(&neighbor_advertisement(SOLICITED | OVERRIDE, target, own), from)
+                    .send_to(&neighbor_advertisement(SOLICITED | OVERRIDE, target, tap_mac), from)
                     .await?;
             }
             Ok(())
         };
-        if let Err(error) = served.await {
+        if let Err(error) = handle_event.await {
             tracing::debug!(%error, tap = settings.tap, "neighbor discovery");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -13,12 +13,12 @@ use rtnetlink::packet_route::neighbour::{
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
 use rtnetlink::{Handle, RouteMessageBuilder};
 
-use super::failed;
+use super::net_error;
 use crate::net::error::NetError;
 
 /// The protocol number that tags the agent's routes and proxy entries, so that it can find those of a
 /// previous agent process.
-const OURS: RouteProtocol = RouteProtocol::Other(72);
+const AGENT_PROTOCOL: RouteProtocol = RouteProtocol::Other(72);
 
 /// The routes and proxy entries of a node.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -55,37 +55,37 @@ fn proxy_key(proxy: &NeighbourMessage) -> Option<(Ipv6Addr, u32)> {
 
 impl Peers {
     /// Adds the missing routes and proxy entries to the kernel. The agent's other entries are deleted, unless
-    /// `keep` is set because inherited guests may still need them.
-    pub(super) async fn apply(&self, netlink: &Handle, keep: bool) -> Result<(), NetError> {
-        self.apply_routes(netlink, keep)
+    /// `keep_unlisted` is set because inherited guests may still need them.
+    pub(super) async fn apply(&self, netlink: &Handle, keep_unlisted: bool) -> Result<(), NetError> {
+        self.apply_routes(netlink, keep_unlisted)
             .await
-            .map_err(failed("route IPv6 to other nodes"))?;
-        self.apply_proxies(netlink, keep)
+            .map_err(net_error("route IPv6 to other nodes"))?;
+        self.apply_proxies(netlink, keep_unlisted)
             .await
-            .map_err(failed("answer neighbor solicitations for guests"))
+            .map_err(net_error("answer neighbor solicitations for guests"))
     }
 
-    async fn apply_routes(&self, netlink: &Handle, keep: bool) -> Result<(), rtnetlink::Error> {
-        let all = netlink
+    async fn apply_routes(&self, netlink: &Handle, keep_unlisted: bool) -> Result<(), rtnetlink::Error> {
+        let existing = netlink
             .route()
             .get(RouteMessageBuilder::<Ipv6Addr>::new().build())
             .execute();
-        let all: Vec<RouteMessage> = all.try_collect().await?;
+        let existing: Vec<RouteMessage> = existing.try_collect().await?;
         let mut missing = self.routes.clone();
         let route = |(subnet, device, table): (Subnet6, u32, u32)| {
             RouteMessageBuilder::<Ipv6Addr>::new()
                 .destination_prefix(subnet.network(), Subnet6::PREFIX_LENGTH)
                 .output_interface(device)
                 .table_id(table)
-                .protocol(OURS)
+                .protocol(AGENT_PROTOCOL)
                 .build()
         };
         let is_ours = |route: &&RouteMessage| {
-            route.header.protocol == OURS && route.header.address_family == AddressFamily::Inet6
+            route.header.protocol == AGENT_PROTOCOL && route.header.address_family == AddressFamily::Inet6
         };
-        let present: Vec<_> = all.iter().filter(is_ours).map(route_key).collect();
+        let present: Vec<_> = existing.iter().filter(is_ours).map(route_key).collect();
         for key in present {
-            if !missing.remove(&key) && !keep {
+            if !missing.remove(&key) && !keep_unlisted {
                 netlink.route().del(route(key)).execute().await?;
             }
         }
@@ -95,17 +95,17 @@ impl Peers {
         Ok(())
     }
 
-    async fn apply_proxies(&self, netlink: &Handle, keep: bool) -> Result<(), rtnetlink::Error> {
-        let all = netlink
+    async fn apply_proxies(&self, netlink: &Handle, keep_unlisted: bool) -> Result<(), rtnetlink::Error> {
+        let existing = netlink
             .neighbours()
             .get()
             .proxies()
             .set_address_family(AddressFamily::Inet6);
-        let all: Vec<NeighbourMessage> = all.execute().try_collect().await?;
+        let existing: Vec<NeighbourMessage> = existing.execute().try_collect().await?;
         let mut missing = self.proxies.clone();
-        for proxy in all {
-            let is_ours = proxy.attributes.contains(&NeighbourAttribute::Protocol(OURS));
-            if is_ours && !proxy_key(&proxy).is_some_and(|key| missing.remove(&key)) && !keep {
+        for proxy in existing {
+            let is_ours = proxy.attributes.contains(&NeighbourAttribute::Protocol(AGENT_PROTOCOL));
+            if is_ours && !proxy_key(&proxy).is_some_and(|key| missing.remove(&key)) && !keep_unlisted {
                 netlink.neighbours().del(proxy).execute().await?;
             }
         }
@@ -117,7 +117,7 @@ impl Peers {
             request
                 .message_mut()
                 .attributes
-                .push(NeighbourAttribute::Protocol(OURS));
+                .push(NeighbourAttribute::Protocol(AGENT_PROTOCOL));
             request.replace().execute().await?;
         }
         Ok(())

@@ -19,7 +19,7 @@ pub(in crate::net) struct Rules6 {
 
 /// Rules for the traffic that the host accepts from a guest, besides replies and DNS. Multicast listener
 /// reports need no answer, so they are dropped.
-pub(in crate::net) const CALLS: &str = "\
+pub(in crate::net) const GUEST_INPUT_RULES: &str = "\
     meta nfproto ipv6 icmpv6 type echo-request accept\n\
     meta nfproto ipv6 icmpv6 type 133-136 accept\n\
     ip6 daddr ff02::1:2 udp dport 547 accept\n\
@@ -27,13 +27,13 @@ pub(in crate::net) const CALLS: &str = "\
 
 /// Rules for the traffic that a guest receives from its node regardless of its security groups. Forwarded
 /// packets cannot match, because they have a lower hop limit and no link-local source.
-pub(in crate::net) const RECEIVES: &str = "\
+pub(in crate::net) const INGRESS_EXEMPTIONS: &str = "\
     ip6 hoplimit 255 icmpv6 type 134-136 accept\n\
     ip6 saddr fe80::1 udp sport 547 udp dport 546 accept\n\
     ip6 daddr ff02::/16 meta l4proto 58 drop\n";
 
 /// Rules for the traffic that the host accepts from a tunnel.
-pub(in crate::net) const TUNNEL_CALLS: &str = "ip6 hoplimit 255 icmpv6 type 135-136 accept\n";
+pub(in crate::net) const TUNNEL_INPUT_RULES: &str = "ip6 hoplimit 255 icmpv6 type 135-136 accept\n";
 
 impl Rules6 {
     pub(in crate::net) const fn subnet(&self) -> Subnet6 {
@@ -42,13 +42,13 @@ impl Rules6 {
 
     /// Returns the anti-spoofing rules for every IPv6 packet from the guest. The kernel has already
     /// reassembled fragments at this point, and nftables finds the protocol behind any extension headers.
-    pub(in crate::net) fn speaks(&self, tap: &str, macs: &[[u8; 6]], network: u16) -> String {
+    pub(in crate::net) fn anti_spoofing_rules(&self, tap: &str, macs: &[[u8; 6]], network: u16) -> String {
         let address = self.address;
         let subnet = self.subnet();
         let gateway = subnet.gateway();
-        let near = [subnet.to_string(), "fe80::/64".to_owned(), "ff02::/16".to_owned()];
-        let marked = if network > 0 {
-            own::speaks(network, "ip6", &near)
+        let on_link_ranges = [subnet.to_string(), "fe80::/64".to_owned(), "ff02::/16".to_owned()];
+        let mark_rules = if network > 0 {
+            own::mark_and_zone_rules(network, "ip6", &on_link_ranges)
         } else {
             String::new()
         };
@@ -76,7 +76,7 @@ impl Rules6 {
              icmpv6 type nd-neighbor-advert @th,64,128 {router:#x} counter name {tap}_ndp drop\n\
              icmpv6 type 135-136 @th,192,8 1-2 {other_mac}counter name {tap}_ndp drop\n\
              ip6 saddr {ROUTER} counter name {tap}_source drop\n\
-             {marked}\
+             {mark_rules}\
              icmpv6 type nd-neighbor-solicit ip6 saddr != :: @th,64,64 {prefix:#x} {unless_gateway}ip6 daddr set ff02::1 accept\n\
              ip6 saddr :: ip6 daddr ff02::/16 accept\n\
              ip6 saddr fe80::/64 ip6 daddr ff02::/16 accept\n\
@@ -87,7 +87,7 @@ impl Rules6 {
     }
 
     /// Returns the rules that redirect the guest's DNS queries to its relay.
-    pub(in crate::net) fn asks(&self) -> String {
+    pub(in crate::net) fn dns_redirect_rules(&self) -> String {
         let gateway = self.subnet().gateway();
         [("udp", self.dns_udp_port), ("tcp", self.dns_tcp_port)]
             .map(|(protocol, port)| {

@@ -22,14 +22,14 @@ impl State {
                 check: "host-network-drift",
                 project: None,
                 cause: format!("the agent cannot repair the host's network: {difference}"),
-                cure: "remove the cause, and the agent repairs the rest by itself; its log has the details"
+                remedy: "remove the cause, and the agent repairs the rest by itself; its log has the details"
                     .to_owned(),
             });
-        let gate = self.gate.missing().map(|why| HostFinding {
+        let gate = self.gate.unavailable_reason().map(|reason| HostFinding {
             check: "firewall-fails-open",
             project: None,
-            cause: format!("guests are unfiltered for a moment whenever the host's ruleset is reloaded: {why}"),
-            cure: "give the agent CAP_SYS_ADMIN and a kernel with cls_bpf, sch_htb and sch_ingress, then restart it".to_owned(),
+            cause: format!("guests are unfiltered for a moment whenever the host's ruleset is reloaded: {reason}"),
+            remedy: "give the agent CAP_SYS_ADMIN and a kernel with cls_bpf, sch_htb and sch_ingress, then restart it".to_owned(),
         });
         differences.chain(gate).collect()
     }
@@ -75,13 +75,13 @@ impl Routed {
                 check: "uplink-down",
                 project: None,
                 cause: format!("`{name}` has no carrier; it is the link for {}", Vec::from_iter(users).join(" and ")),
-                cure: format!("check the cable, the switch port and `ip link show {name}`; until then, migrate the VMs that need it"),
+                remedy: format!("check the cable, the switch port and `ip link show {name}`; until then, migrate the VMs that need it"),
             })),
             Err(error) => tracing::warn!(%error, "cannot check the host's links"),
         }
         findings.extend(edge.findings);
         match host_firewall::findings(&traffic).await {
-            Ok(found) => findings.extend(found),
+            Ok(firewall_findings) => findings.extend(firewall_findings),
             Err(error) => tracing::warn!(error = %chain(&error), "cannot check the host's firewall"),
         }
         let overlap = subnet.and_then(|subnet| own::overlap_with_host(subnet).ok()?);
@@ -90,7 +90,7 @@ impl Routed {
                 check: "network-overlap",
                 project: None,
                 cause: format!("the guests' range {overlap}"),
-                cure: "give that interface other addresses, or delete the VMs of the shared network and run \
+                remedy: "give that interface other addresses, or delete the VMs of the shared network and run \
                    `hearth config set networks.routed CIDR` on every node"
                     .to_owned(),
             }
@@ -128,13 +128,13 @@ impl Routed {
                 tracing::warn!(%error, "cannot probe the other nodes");
                 Vec::new()
             });
-        let heard = probes
+        let responders = probes
             .iter()
-            .map(|probe| (probe.network, probe.heard.clone()))
+            .map(|probe| (probe.network, probe.responders.clone()))
             .collect();
-        let mut before = std::mem::replace(&mut self.state.lock().await.heard, heard);
+        let mut previous = std::mem::replace(&mut self.state.lock().await.last_responders, responders);
         for probe in &mut probes {
-            probe.heard_before = before.remove(&probe.network);
+            probe.previous_responders = previous.remove(&probe.network);
         }
         probes
     }

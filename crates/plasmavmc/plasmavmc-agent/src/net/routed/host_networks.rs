@@ -17,7 +17,7 @@ use rtnetlink::Handle;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, watch};
 
-use super::{LOOK, Routed, State, tap_name};
+use super::{POLL_INTERVAL, Routed, State, tap_name};
 use crate::config::LanConfig;
 use crate::net::bridged::{self, Leases, Setup};
 use crate::net::error::NetError;
@@ -41,13 +41,13 @@ struct Record {
 pub(super) struct HostState {
     path: PathBuf,
     netlink: Handle,
-    pub(super) wanted: HostNetworks,
+    pub(super) desired: HostNetworks,
     lan: Option<LanConfig>,
     pub(super) endpoint: Endpoint,
     /// Whether the last attempt to set up the overlay failed, or has not finished.
-    pub(super) is_behind: bool,
+    pub(super) needs_retry: bool,
     pub(super) status: watch::Sender<HostNetworkStatus>,
-    pub(super) link: watch::Sender<Option<lan::Link>>,
+    pub(super) link: watch::Sender<Option<lan::ClusterLink>>,
     pub(super) changed: Arc<Notify>,
 }
 
@@ -55,7 +55,7 @@ impl HostState {
     pub(super) fn open(node: &str, data_dir: &Path, netlink: Handle) -> Result<Self, NetError> {
         let path = data_dir.join(FILE);
         // An unreadable record is an error, because it may have required encryption.
-        let wanted = stored::read::<Record>(&path, FORMAT)?.map(|record| {
+        let desired = stored::read::<Record>(&path, FORMAT)?.map(|record| {
             let bytes = hex::decode(record.message).ok();
             let message = bytes.and_then(|bytes| HostNetworks::decode(bytes.as_slice()).ok());
             message.ok_or_else(|| NetError::Host(format!("`{}` is corrupt; delete it", path.display())))
@@ -64,12 +64,12 @@ impl HostState {
         let mut status = HostNetworkStatus::default();
         endpoint.report(&mut status);
         Ok(Self {
-            wanted: wanted.transpose()?.unwrap_or_default(),
+            desired: desired.transpose()?.unwrap_or_default(),
             path,
             netlink,
             lan: None,
             endpoint,
-            is_behind: false,
+            needs_retry: false,
             status: watch::Sender::new(status),
             link: watch::Sender::new(None),
             changed: Arc::default(),
@@ -86,7 +86,7 @@ impl HostState {
     }
 
     pub(super) fn peers(&self) -> Vec<IpAddr> {
-        let peers = self.wanted.overlay.iter().flat_map(|overlay| &overlay.peers);
+        let peers = self.desired.overlay.iter().flat_map(|overlay| &overlay.peers);
         let peers = peers.filter_map(|peer| peer.address.parse().ok());
         peers
             .filter(|peer| self.lan.as_ref().is_none_or(|lan| lan.address != *peer))
@@ -102,9 +102,9 @@ impl State {
         let Some(lan) = host.lan else {
             return Ok(());
         };
-        host.is_behind = true;
+        host.needs_retry = true;
         host.endpoint.find_key().await;
-        let overlay = host.wanted.overlay.as_ref();
+        let overlay = host.desired.overlay.as_ref();
         let link = lan::join(&host.netlink, &mut self.host, &lan, overlay).await?;
         let (transport, applied) = host
             .endpoint
@@ -113,9 +113,9 @@ impl State {
         let address = format!("{}/{}", link.address, link.prefix);
         host.link.send_replace(Some(link.clone()));
         self.tunnels = Some(Tunnels::new(host.netlink.clone(), link, transport));
-        let error = applied.and(self.settle().await).err().map(|error| chain(&error));
+        let error = applied.and(self.sync().await).err().map(|error| chain(&error));
         let host = &mut self.host_networks;
-        host.is_behind = error.is_some();
+        host.needs_retry = error.is_some();
         if let Some(error) = error
             .as_ref()
             .filter(|error| **error != host.status.borrow().overlay_error)
@@ -131,10 +131,10 @@ impl State {
     }
 
     /// Sets up the overlay again if the last attempt failed, if the WireGuard key has just become available,
-    /// or if `moved` says that the cluster link may now be a different device.
-    async fn check_overlay(&mut self, moved: bool) -> Result<(), NetError> {
+    /// or if `addresses_moved` says that the cluster link may now be a different device.
+    async fn check_overlay(&mut self, addresses_moved: bool) -> Result<(), NetError> {
         let host = &mut self.host_networks;
-        if moved || host.is_behind || (host.lan.is_some() && host.endpoint.find_key().await) {
+        if addresses_moved || host.needs_retry || (host.lan.is_some() && host.endpoint.find_key().await) {
             self.host.forward_for_guests().await?;
             self.join().await?;
         }
@@ -173,19 +173,19 @@ async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
                 state.bridged.has_unknown_ports(),
             )
         };
-        let (bridges, moved) = setup.apply(&networks, &peers, has_unknown_ports).await;
+        let (bridges, addresses_moved) = setup.apply(&networks, &peers, has_unknown_ports).await;
         let mut state = state.lock().await;
-        if let Err(error) = state.check_overlay(moved).await {
+        if let Err(error) = state.check_overlay(addresses_moved).await {
             tracing::warn!(error = %chain(&error), "cannot set up the link to other nodes; retrying");
         }
         state.bridged.set_ready(&bridges);
-        if moved {
+        if addresses_moved {
             state.events.wake();
         }
         state.host_networks.report(|status| status.bridges = bridges);
         drop(state);
         tokio::select! {
-            () = next_tick(LOOK) => {}
+            () = next_tick(POLL_INTERVAL) => {}
             () = changed.notified() => {}
         }
     }
@@ -194,8 +194,8 @@ async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
 async fn follow_leases(state: &Mutex<State>, mut leases: Leases) {
     while let Some((tap, lease)) = leases.recv().await {
         let mut state = state.lock().await;
-        state.bridged.learn(&tap, lease);
-        if let Err(error) = state.settle().await {
+        state.bridged.record_lease(&tap, lease);
+        if let Err(error) = state.sync().await {
             tracing::warn!(error = %chain(&error), tap, "cannot apply a DHCP lease; retrying");
         }
     }
@@ -220,34 +220,34 @@ impl Routed {
     pub(in crate::net) async fn join(&self, lan: &LanConfig) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
         state.host_networks.lan = Some(*lan);
-        let joined = state.join().await;
-        if joined.is_err() {
+        let result = state.join().await;
+        if result.is_err() {
             state.host_networks.lan = None;
         }
-        joined
+        result
     }
 
     /// Stores and applies the control plane's bridged networks and overlay. The overlay is in effect when
     /// this returns.
-    pub(in crate::net) async fn set_host_networks(&self, wanted: HostNetworks) -> Result<(), NetError> {
+    pub(in crate::net) async fn set_host_networks(&self, desired: HostNetworks) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
         let host = &mut state.host_networks;
-        if host.wanted == wanted {
+        if host.desired == desired {
             return Ok(());
         }
         let record = Record {
-            message: hex::encode(wanted.encode_to_vec()),
+            message: hex::encode(desired.encode_to_vec()),
         };
         let store_result = stored::write(&host.path, Some(&record));
-        let has_other_overlay = host.wanted.overlay != wanted.overlay;
-        host.wanted = wanted.clone();
+        let has_overlay_changed = host.desired.overlay != desired.overlay;
+        host.desired = desired.clone();
         host.changed.notify_one();
-        state.bridged.set_networks(&wanted);
+        state.bridged.set_networks(&desired);
         state.events.wake();
-        if has_other_overlay {
+        if has_overlay_changed {
             state.join().await?;
         }
-        state.settle().await.and(store_result)
+        state.sync().await.and(store_result)
     }
 
     /// [`Self::attach`] for a port on a bridged network. Such a guest has no metadata service, only its
@@ -259,7 +259,7 @@ impl Routed {
     ) -> Result<Attachment, NetError> {
         let tap = tap_name(&guest.id);
         let state = &mut *self.state.lock().await;
-        self.make_tap(&tap, guest.multiqueue).await?;
+        self.create_tap(&tap, guest.multiqueue).await?;
         state.bridged.attach(&tap, guest, groups, &state.groups).await?;
         state.advance_gate().await;
         state

@@ -13,7 +13,7 @@ use plasmavmc_hypervisor::MachineId;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::{LOOK, Routed, State, tap_name};
+use super::{POLL_INTERVAL, Routed, State, tap_name};
 use crate::net::bridged::{self, UplinkLock};
 use crate::net::error::NetError;
 use crate::net::gate::Ports;
@@ -25,7 +25,7 @@ use crate::net::{ip, shaping, table};
 /// event storm.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-const MAX_REPORTED: usize = 8;
+const MAX_REPORTED_PROBLEMS: usize = 8;
 
 /// A part of the host's network that is repaired as a unit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,10 +49,10 @@ pub(super) struct Repairs {
     pub(super) is_firewall_lost: bool,
     /// The differences that the last repair could not fix. Only periodic passes retry them, because a failing
     /// repair causes events itself.
-    left: Differences,
+    unresolved: Differences,
     problems: Vec<String>,
     /// The differences that the last pass found.
-    tried: Differences,
+    last_found: Differences,
     /// The error that keeps the tables or tunnels from being up to date.
     settle_error: Option<String>,
 }
@@ -95,7 +95,7 @@ impl State {
             let is_unused = match name.strip_prefix(self.table.name()) {
                 Some("") => family == "ip6" && !self.host.enabled_ipv6_forwarding(),
                 Some(".bridged") => self.bridged.taps().is_empty(),
-                Some(".overlay") => self.host_networks.wanted.overlay.is_none(),
+                Some(".overlay") => self.host_networks.desired.overlay.is_none(),
                 Some(".edge") => !self.edge.is_used().await,
                 _ => false,
             };
@@ -113,10 +113,10 @@ impl State {
     /// stay cut off until it adopts them.
     async fn restore_firewall(&mut self) -> Result<(), NetError> {
         tracing::warn!("the node's nftables tables were changed by another program; restoring them");
-        self.host.forget_rules();
-        self.ipv6.forget_rules();
-        self.bridged.forget_rules();
-        self.table.lost();
+        self.host.invalidate_rules();
+        self.ipv6.invalidate_rules();
+        self.bridged.invalidate_rules();
+        self.table.invalidate();
         self.remove_unused_tables().await?;
         let routed = self
             .attached
@@ -131,8 +131,8 @@ impl State {
             .await?;
         // A table that fails to load is retried periodically. Until then, only its own ports are cut off.
         let overlay = self.host_networks.endpoint.restore_rules().await;
-        self.host_networks.is_behind |= overlay.is_err();
-        self.repairs.settle_error = self.settle().await.err().map(|error| chain(&error));
+        self.host_networks.needs_retry |= overlay.is_err();
+        self.repairs.settle_error = self.sync().await.err().map(|error| chain(&error));
         self.edge.restore_rules().await;
         self.events.take_written();
         self.gate.advance(self.filtered_ports(), true).await?;
@@ -154,11 +154,11 @@ impl State {
             .chain(self.bridged.guests())
     }
 
-    /// Compares the desired state with the kernel's. `has_uplinks` is false while an uplink is being moved
+    /// Compares the desired state with the kernel's. `uplinks_are_stable` is false while an uplink is being moved
     /// with its addresses and routes; the bridges and the cluster link are then skipped.
-    async fn differences(&self, has_uplinks: bool) -> Result<Differences, NetError> {
+    async fn differences(&self, uplinks_are_stable: bool) -> Result<Differences, NetError> {
         let mut parts = Vec::new();
-        if has_uplinks {
+        if uplinks_are_stable {
             parts.extend([
                 (Part::Bridges, self.bridged.bridge_facts()),
                 (Part::Cluster, self.cluster_facts()),
@@ -171,13 +171,13 @@ impl State {
             .await
             .map_err(std::io::Error::other);
         let kernel = kernel
-            .and_then(|read| read)
+            .and_then(|result| result)
             .map_err(NetError::io("read the host's network"))?;
         for guest in self.guests() {
             let id = &guest.id;
             let tap = tap_name(&guest.id);
             let link = kernel.links.get(&tap);
-            if link.is_some_and(|link| self.gate.is_anothers(link.group)) {
+            if link.is_some_and(|link| self.gate.is_other_agents_group(link.group)) {
                 continue;
             }
             let facts = self
@@ -192,7 +192,7 @@ impl State {
             }
         }
         parts.retain_mut(|(_, facts)| {
-            facts.retain(|fact| !kernel.has(fact));
+            facts.retain(|fact| !kernel.satisfies(fact));
             !facts.is_empty()
         });
         Ok(parts)
@@ -234,15 +234,15 @@ impl State {
         }
     }
 
-    async fn repair_parts(&mut self, is_periodic: bool, has_uplinks: bool) -> Result<(), NetError> {
-        let found = self.differences(has_uplinks).await?;
-        if found == self.repairs.left && (found.is_empty() || !is_periodic) {
-            self.repairs.tried = found;
+    async fn repair_parts(&mut self, is_periodic: bool, uplinks_are_stable: bool) -> Result<(), NetError> {
+        let current = self.differences(uplinks_are_stable).await?;
+        if current == self.repairs.unresolved && (current.is_empty() || !is_periodic) {
+            self.repairs.last_found = current;
             return Ok(());
         }
         let mut errors = Vec::new();
-        for (part, facts) in &found {
-            if found != self.repairs.left {
+        for (part, facts) in &current {
+            if current != self.repairs.unresolved {
                 tracing::info!(
                     difference = facts.first().map(Fact::to_string),
                     "repairing the host's network"
@@ -256,21 +256,21 @@ impl State {
             );
         }
         // A part may have broken again during this pass, so it counts as failed only after an error or a second attempt.
-        let mut left = self.differences(has_uplinks).await?;
-        left.retain(|difference| {
-            errors.iter().any(|(part, _)| **part == difference.0) || self.repairs.tried.contains(difference)
+        let mut remaining = self.differences(uplinks_are_stable).await?;
+        remaining.retain(|difference| {
+            errors.iter().any(|(part, _)| **part == difference.0) || self.repairs.last_found.contains(difference)
         });
         let describe = |(part, facts): &(Part, Vec<Fact>)| {
-            let error = errors.iter().find(|(failed, _)| *failed == part);
+            let error = errors.iter().find(|(failed_part, _)| *failed_part == part);
             Some(format!(
                 "{}{}",
                 facts.first()?,
                 error.map(|(_, error)| format!(" ({error})")).unwrap_or_default()
             ))
         };
-        self.repairs.problems = left.iter().filter_map(describe).collect();
-        self.repairs.left = left;
-        self.repairs.tried = found;
+        self.repairs.problems = remaining.iter().filter_map(describe).collect();
+        self.repairs.unresolved = remaining;
+        self.repairs.last_found = current;
         Ok(())
     }
 
@@ -281,31 +281,31 @@ impl State {
         if self.repairs.is_firewall_lost {
             results.push(Box::pin(self.restore_firewall()).await);
         }
-        results.push(self.gate.check_rule());
+        results.push(self.gate.ensure_blackhole_rule());
         results.push(self.host.forward_for_guests().await);
         let uplinks = UplinkLock::try_shared();
         results.push(self.repair_parts(is_periodic, uplinks.is_some()).await);
         if uplinks.is_some() {
-            let keep = !self.table.strangers().is_empty();
-            results.push(self.ipv6.check(&mut self.host, self.tunnels.as_ref(), keep).await);
+            let has_inherited_guests = !self.table.inherited_taps().is_empty();
+            results.push(self.ipv6.check(&mut self.host, self.tunnels.as_ref(), has_inherited_guests).await);
         }
         drop(uplinks);
-        if self.bridged.expire_leases() || (self.behind && is_periodic) {
-            self.repairs.settle_error = Box::pin(self.settle()).await.err().map(|error| chain(&error));
+        if self.bridged.expire_leases() || (self.is_out_of_sync && is_periodic) {
+            self.repairs.settle_error = Box::pin(self.sync()).await.err().map(|error| chain(&error));
         }
         results.push(self.bridged.reconnect_changed().await);
         self.edge.check().await;
         self.advance_gate().await;
 
         let mut problems = self.repairs.problems.clone();
-        self.repairs.settle_error.take_if(|_| !self.behind);
+        self.repairs.settle_error.take_if(|_| !self.is_out_of_sync);
         problems.extend(self.repairs.settle_error.clone());
         problems.extend(
             results
                 .iter()
                 .filter_map(|result| Some(chain(result.as_ref().err()?))),
         );
-        problems.truncate(MAX_REPORTED);
+        problems.truncate(MAX_REPORTED_PROBLEMS);
         if !problems.is_empty() && problems != self.host_networks.status.borrow().differences {
             tracing::warn!(?problems, "cannot repair the host's network; retrying");
         }
@@ -318,8 +318,8 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
     let mut last_periodic = Instant::now();
     loop {
         let is_tick = tokio::select! {
-            () = next_tick(LOOK) => true,
-            woken = events.wait() => woken.map(|()| false)?,
+            () = next_tick(POLL_INTERVAL) => true,
+            result = events.wait() => result.map(|()| false)?,
             () = events.written() => {
                 state.lock().await.advance_gate().await;
                 continue;
@@ -327,11 +327,11 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
         };
         let mut state = state.lock().await;
         #[cfg(test)]
-        if state.paused || (is_tick && state.is_period_off) {
+        if state.paused || (is_tick && state.is_polling_disabled) {
             continue;
         }
         let started = Instant::now();
-        let is_periodic = is_tick || last_periodic.elapsed() > LOOK;
+        let is_periodic = is_tick || last_periodic.elapsed() > POLL_INTERVAL;
         if is_periodic {
             last_periodic = started;
         }
@@ -356,7 +356,7 @@ impl Routed {
         self.tasks
             .spawn("host network reconciler", Kind::Background, async move {
                 tokio::select! {
-                        ended = run(&state) => ended?,
+                        result = run(&state) => result?,
                         () = tasks.stopping() => {}
                 }
                 Ok(state.lock().await.gate.hand_over().await?)

@@ -7,7 +7,7 @@ use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
-use super::{Attached, State, missing, tap_error};
+use super::{AttachedPort, State, missing_tap_error, tap_error};
 use crate::net::error::NetError;
 use crate::net::guest::Guest;
 use crate::net::host::forwarding_setting;
@@ -34,7 +34,7 @@ fn tap_mtu(guest: &Guest, announced: u16) -> u16 {
 pub(super) async fn route(netlink: &Handle, tap: &str, guest: &Guest) -> Result<(), NetError> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(guest.address, 32)
-        .output_interface(if_nametoindex(tap).map_err(|_| missing(tap))?)
+        .output_interface(if_nametoindex(tap).map_err(|_| missing_tap_error(tap))?)
         .pref_source(guest.gateway)
         .scope(RouteScope::Link)
         .table_id(layout::table(guest.network))
@@ -50,15 +50,15 @@ pub(super) async fn route(netlink: &Handle, tap: &str, guest: &Guest) -> Result<
 
 impl State {
     pub(super) async fn configure_tap(&mut self, tap: &str, guest: &Guest, mtu: u16) -> Result<(), NetError> {
-        let index = if_nametoindex(tap).map_err(|_| missing(tap))?;
+        let index = if_nametoindex(tap).map_err(|_| missing_tap_error(tap))?;
         if guest.network > 0 {
             self.routing.set(&[guest.network].into(), true).await?;
             self.host.set(REFLECT_MARKS, "1")?;
         }
         if let Some(mac) = guest.gateway_mac {
-            let same = LinkUnspec::new_with_index(index).address(mac.to_vec()).build();
-            let set = self.netlink.link().set(same).execute().await;
-            set.map_err(tap_error("set the gateway's MAC address on", tap))?;
+            let request = LinkUnspec::new_with_index(index).address(mac.to_vec()).build();
+            let result = self.netlink.link().set(request).execute().await;
+            result.map_err(tap_error("set the gateway's MAC address on", tap))?;
         }
         for setting in enabled_settings(tap) {
             write_sysctl(&setting, "1")?;
@@ -81,7 +81,7 @@ impl State {
         self.ipv6.configure(&mut self.host, tap, guest).await
     }
 
-    pub(super) fn tap_facts(&self, port: &Attached) -> Vec<Fact> {
+    pub(super) fn tap_facts(&self, port: &AttachedPort) -> Vec<Fact> {
         let tap = &port.rules.tap;
         let guest = &port.guest;
         let mut facts = vec![

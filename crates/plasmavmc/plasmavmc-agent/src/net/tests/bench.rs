@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use plasmavmc_core::Subnet6;
 
-use super::{LIMIT, Node, SHARED6, Variant, Wire, allow, group};
+use super::{WAIT_TIMEOUT, Node, SHARED6, Variant, TapEndpoint, allow, group};
 use crate::net::guest::Guest;
 
 const PORTS: u16 = 1000;
@@ -28,7 +28,7 @@ fn guest(number: u16) -> Guest {
         mac: [2, 0, 0, 0, high, low],
         address,
         ipv6: Some(subnet.address_for(address)),
-        ..Variant::current().neighbor(&format!("vm-{number}"), 2)
+        ..Variant::current().shared_guest(&format!("vm-{number}"), 2)
     }
 }
 
@@ -36,8 +36,8 @@ fn guest(number: u16) -> Guest {
 #[ignore = "run by the benchmark above in a network namespace of its own"]
 async fn inside() {
     let guests: Vec<Guest> = (0..PORTS).map(guest).collect();
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     let with_port = |port: u16| {
@@ -45,16 +45,16 @@ async fn inside() {
         let rules = rules.chain([allow("udp", port.into(), "all")]).collect();
         vec![group("all", rules, &Vec::from_iter(&guests))]
     };
-    node.tell(with_port(1000)).await;
+    node.set_groups(with_port(1000)).await;
     let started = Instant::now();
     node.routed.attach_at_once(&guests, &["all".to_owned()]).await;
     println!(
         "{PORTS} dual-stack ports in one group of {RULES} rules, attached in {:.1?}",
         started.elapsed()
     );
-    let sender = Wire::plug(&guests[0]);
-    let receiver = Wire::plug(guests.last().unwrap());
-    sender.text_arrives(5000, &receiver, 1000, "before").await;
+    let sender = TapEndpoint::plug(&guests[0]);
+    let receiver = TapEndpoint::plug(guests.last().unwrap());
+    sender.assert_udp_arrives(5000, &receiver, 1000, "before").await;
 
     let mut times = Vec::new();
     for port in 1001..=1000 + CHANGES {
@@ -62,17 +62,17 @@ async fn inside() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let text = format!("port {port}");
         let groups = with_port(port);
-        let frame = sender.text((sender.address, 5000), &receiver, port, &text);
+        let frame = sender.udp_frame((sender.address, 5000), &receiver, port, &text);
         sender.send_frame(&frame);
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(
-            !receiver.has_heard(text.as_bytes()),
+            !receiver.has_received(text.as_bytes()),
             "the packet arrived before the rule allowed it"
         );
         let started = Instant::now();
-        node.tell(groups).await;
-        while !receiver.has_heard(text.as_bytes()) {
-            assert!(started.elapsed() < LIMIT, "the change had no effect");
+        node.set_groups(groups).await;
+        while !receiver.has_received(text.as_bytes()) {
+            assert!(started.elapsed() < WAIT_TIMEOUT, "the change had no effect");
             sender.send_frame(&frame);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }

@@ -5,10 +5,10 @@ use dhcproto::{Encodable, Encoder};
 use plasmavmc_client::agent::{BridgeStatus, BridgedDhcp, BridgedNetwork, HostNetworks};
 use test_env::wait;
 
-use super::packets::{ALL_NODES, ANSWER, arp, icmp, with_header};
+use super::packets::{ALL_NODES, ARP_REPLY, arp, icmp, with_header};
 use super::*;
 use crate::net::isolation_tests::{
-    in_namespace, nobody_speaks_as_another, projects_are_apart, rules_change_live, three_guests,
+    in_namespace, check_source_spoofing_is_dropped, check_project_isolation, check_live_rule_updates, three_guests,
 };
 use crate::net::{layout, restore_host};
 
@@ -32,7 +32,7 @@ fn a_bridged_guest_gets_a_lease() {
 fn a_bridged_guest_gets_a_lease_on_a_vlan() {
     let probe = "ip link add name probe0 type veth && ip link add link probe0 name vlan1 type vlan id 1";
     if has_programs(&["dnsmasq", "busybox"]) {
-        where_kernel_has(
+        run_with_kernel_feature(
             "802.1Q",
             probe,
             "bridged::a_bridged_guest_gets_a_lease_on_a_vlan",
@@ -51,7 +51,7 @@ pub(super) fn has_programs(programs: &[&str]) -> bool {
 }
 
 /// Runs `inner` in a namespace if `probe` succeeds in one, and otherwise runs `test` under Debian's kernel.
-pub(super) fn where_kernel_has(feature: &str, probe: &str, test: &str, inner: &str) {
+pub(super) fn run_with_kernel_feature(feature: &str, probe: &str, test: &str, inner: &str) {
     let probed = Command::new("unshare")
         .args(["--net", "sh", "-c", probe])
         .output();
@@ -78,7 +78,7 @@ pub(super) fn host_network() -> String {
 pub(super) async fn start(dir: &Path) -> Node {
     let mut node = Node::start("node01", dir).await;
     node.table += ".bridged";
-    node.unguard = "flush chain bridge TABLE TAP_from; flush chain inet TABLE TAP_passes";
+    node.flush_anti_spoofing = "flush chain bridge TABLE TAP_from; flush chain inet TABLE TAP_passes";
     node
 }
 
@@ -107,24 +107,24 @@ pub(super) async fn set_networks(node: &Node, bridges: Vec<BridgedNetwork>) {
 }
 
 /// Configures one network on the node, and returns its error, which is empty if the network is ready.
-pub(super) async fn offer(node: &Node, network: BridgedNetwork) -> String {
+pub(super) async fn apply_network(node: &Node, network: BridgedNetwork) -> String {
     let generation = network.generation;
     set_networks(node, vec![network]).await;
     let mut status = node.routed.host_status.clone();
     let is_current = |bridge: &BridgeStatus| bridge.generation == generation;
     let reported = status.wait_for(|status| status.bridges.iter().any(is_current));
-    let status = tokio::time::timeout(LIMIT, reported).await.unwrap().unwrap();
+    let status = tokio::time::timeout(WAIT_TIMEOUT, reported).await.unwrap().unwrap();
     status.bridges[0].error.clone()
 }
 
-pub(super) async fn until(what: &str, mut is_done: impl FnMut() -> bool) {
-    wait::until_async(what, LIMIT, async || is_done()).await;
+pub(super) async fn until(description: &str, mut is_done: impl FnMut() -> bool) {
+    wait::until_async(description, WAIT_TIMEOUT, async || is_done()).await;
 }
 
-pub(super) fn bridged(id: &str, last: u8) -> Guest {
+pub(super) fn bridged(id: &str, last_octet: u8) -> Guest {
     Guest {
-        mac: [0x0a, 0x48, 0, 0, 0, last],
-        address: Ipv4Addr::new(192, 0, 2, last),
+        mac: [0x0a, 0x48, 0, 0, 0, last_octet],
+        address: Ipv4Addr::new(192, 0, 2, last_octet),
         prefix: 24,
         gateway: Ipv4Addr::new(192, 0, 2, 1),
         network: NETWORK,
@@ -147,14 +147,14 @@ pub(super) fn datagram(
     )
 }
 
-async fn is_refused(node: &Node, from: &Wire, (source_port, port): (u16, u16), to: &Wire) {
-    let sent = from.text((from.address, source_port), to, port, "refused");
-    node.is_dropped(from, &sent, (to, "ingress"), to, b"refused")
+async fn assert_ingress_refused(node: &Node, from: &TapEndpoint, (source_port, port): (u16, u16), to: &TapEndpoint) {
+    let sent = from.udp_frame((from.address, source_port), to, port, "refused");
+    node.assert_dropped(from, &sent, (to, "ingress"), to, b"refused")
         .await;
 }
 
 /// Builds a DHCP request from the client `mac` or, with `lease`, the server's acknowledgement to that client.
-fn dhcp(from: &Wire, mac: [u8; 6], lease: Option<(Ipv4Addr, u32)>) -> Vec<u8> {
+fn dhcp(from: &TapEndpoint, mac: [u8; 6], lease: Option<(Ipv4Addr, u32)>) -> Vec<u8> {
     let mut message = Message::default();
     message.set_chaddr(&mac).set_xid(u32::from_be_bytes(*b"DHCP"));
     let mut ends = ((Ipv4Addr::UNSPECIFIED, 68), (Ipv4Addr::BROADCAST, 67));
@@ -188,48 +188,48 @@ async fn kept_apart_inside() {
     let dir = tempfile::tempdir().unwrap();
     let before = host_network();
     let node = start(dir.path()).await;
-    assert_eq!(offer(&node, network("br0")).await, "");
+    assert_eq!(apply_network(&node, network("br0")).await, "");
     // As on a host without Docker, only bridges that opt in pass their frames to the IP rules.
     std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0").unwrap();
-    let mut wires = three_guests(&node, |guest| bridged(guest.id.as_str(), guest.mac[5])).await;
-    let mut lan = Wire::plug_into("lan0", &bridged("lan", 254));
-    wires
+    let mut endpoints = three_guests(&node, |guest| bridged(guest.id.as_str(), guest.mac[5])).await;
+    let mut lan = TapEndpoint::plug_into("lan0", &bridged("lan", 254));
+    endpoints
         .iter_mut()
         .chain([&mut lan])
-        .for_each(|wire| wire.bridged = true);
-    let [ann, bob, eve] = wires;
+        .for_each(|endpoint| endpoint.bridged = true);
+    let [ann, bob, eve] = endpoints;
 
-    ann.text_arrives(5000, &bob, 9, "hello bob").await;
-    projects_are_apart(&node, &bob, &eve).await;
-    nobody_speaks_as_another(&node, &ann, &bob, &eve).await;
+    ann.assert_udp_arrives(5000, &bob, 9, "hello bob").await;
+    check_project_isolation(&node, &bob, &eve).await;
+    check_source_spoofing_is_dropped(&node, &ann, &bob, &eve).await;
     only_the_lan_is_outside(&node, [&ann, &bob, &eve], &lan).await;
     spoofing_is_dropped(&node, &ann, &eve, &lan).await;
     no_ipv6_passes(&node, &ann, &eve, &lan).await;
     a_host_firewall_is_reported(&node, &ann, &lan).await;
     only_the_lan_grants_leases(&node, &ann, &eve, &lan).await;
-    rules_change_live(&node, &ann, &bob).await;
+    check_live_rule_updates(&node, &ann, &bob).await;
 
     // The rules stay in place while no agent runs, and a new agent keeps them for guests that it has not
     // adopted.
-    let counted = node.count(&bob, "ingress").await;
+    let drops_before = node.drop_count(&bob, "ingress").await;
     node.stop().await;
     let node = start(dir.path()).await;
     node.routed
         .attach(&ann.guest, &["p1/default".to_owned()])
         .await
         .unwrap();
-    assert_eq!(node.count(&bob, "ingress").await, counted);
-    ann.text_arrives(9001, &bob, 10, "still ann").await;
+    assert_eq!(node.drop_count(&bob, "ingress").await, drops_before);
+    ann.assert_udp_arrives(9001, &bob, 10, "still ann").await;
     shell("nft flush ruleset");
-    is_refused(&node, &ann, (9002, 9), &bob).await;
+    assert_ingress_refused(&node, &ann, (9002, 9), &bob).await;
     // Reloading the host's network configuration removes unknown ports from the bridge.
     shell(
         "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done
          for bridge in $(ip -br link | grep -o '^hbf[0-9a-f]*'); do ip link set $bridge type bridge nf_call_iptables 0; done",
     );
     node.routed.count_now().await;
-    ann.text_arrives(9003, &lan, 7, "connected again").await;
-    lan.text_arrives(7, &ann, 9003, "filtered again").await;
+    ann.assert_udp_arrives(9003, &lan, 7, "connected again").await;
+    lan.assert_udp_arrives(7, &ann, 9003, "filtered again").await;
 
     node.routed.detach(&ann.guest.id).await.unwrap();
     assert_eq!(host_network().matches(": hb").count(), 2 * 3);
@@ -238,41 +238,41 @@ async fn kept_apart_inside() {
     assert_eq!(host_network(), before);
 }
 
-async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&Wire; 3], lan: &Wire) {
-    is_refused(node, lan, (5002, 7), bob).await;
-    node.tell(vec![
+async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&TapEndpoint; 3], lan: &TapEndpoint) {
+    assert_ingress_refused(node, lan, (5002, 7), bob).await;
+    node.set_groups(vec![
         default_group("p1/default", &[&ann.guest, &bob.guest]),
         default_group("p2/default", &[&eve.guest]),
     ])
     .await;
-    lan.text_arrives(5002, bob, 7, "from the LAN").await;
-    is_refused(node, eve, (5002, 7), bob).await;
+    lan.assert_udp_arrives(5002, bob, 7, "from the LAN").await;
+    assert_ingress_refused(node, eve, (5002, 7), bob).await;
     // A packet that Bob's rules refused must not let him send in the opposite direction.
-    is_refused(node, bob, (7, 5002), eve).await;
+    assert_ingress_refused(node, bob, (7, 5002), eve).await;
     // The LAN host is refused once its MAC address is listed as a VM on another node.
     let mut with_vm = network("br0");
     with_vm.macs.push(lan.guest.mac_text());
     set_networks(node, vec![with_vm]).await;
-    is_refused(node, lan, (5003, 7), bob).await;
+    assert_ingress_refused(node, lan, (5003, 7), bob).await;
     set_networks(node, vec![network("br0")]).await;
 }
 
 /// Checks that spoofed frames are dropped. As a control, each frame first reaches the LAN while Eve's rules
 /// are removed.
-async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
-    let a = &ann.guest;
-    let e = &eve.guest;
+async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: &TapEndpoint) {
+    let ann_guest = &ann.guest;
+    let eve_guest = &eve.guest;
     let claim = |claim: ([u8; 6], Ipv4Addr)| {
         [
-            &frame(BROADCAST, e.mac, &arp(ANSWER, claim, BROADCAST, claim.1))[..],
+            &frame(BROADCAST, eve_guest.mac, &arp(ARP_REPLY, claim, BROADCAST, claim.1))[..],
             b"spoofed",
         ]
         .concat()
     };
     let to = |address, ports: (u16, u16)| {
         datagram(
-            (e.mac, lan.guest.mac),
-            (e.address, ports.0),
+            (eve_guest.mac, lan.guest.mac),
+            (eve_guest.address, ports.0),
             (address, ports.1),
             "spoofed",
         )
@@ -280,9 +280,9 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
     let mut tagged = to(ROUTER, (1, 7));
     tagged.splice(12..12, [0x81, 0, 0, 9]);
     let frames = [
-        ("source", eve.text((ROUTER.into(), 6000), lan, 7, "spoofed")),
-        ("arp", claim((e.mac, ROUTER))),
-        ("arp", claim((a.mac, e.address))),
+        ("source", eve.udp_frame((ROUTER.into(), 6000), lan, 7, "spoofed")),
+        ("arp", claim((eve_guest.mac, ROUTER))),
+        ("arp", claim((ann_guest.mac, eve_guest.address))),
         ("ethertype", tagged),
         ("dhcp_server", to(ROUTER, (67, 68))),
         ("metadata", to(Ipv4Addr::new(169, 254, 169, 254), (7000, 80))),
@@ -291,30 +291,30 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
         ("egress", to(ROUTER, (7000, 9))),
         ("egress", to(Ipv4Addr::new(10, 77, 0, 9), (7000, 7))),
     ];
-    node.nft(node.unguard, eve);
+    node.nft(node.flush_anti_spoofing, eve);
     for (_, sent) in &frames {
-        while lan.heard.try_recv().is_ok() {}
-        eve.arrives(sent, lan, b"spoofed").await;
+        while lan.received.try_recv().is_ok() {}
+        eve.assert_arrives(sent, lan, b"spoofed").await;
     }
-    node.routed.write_anew().await;
+    node.routed.rewrite_rules().await;
     for (reason, sent) in &frames {
-        node.is_dropped(eve, sent, (eve, reason), lan, b"spoofed").await;
+        node.assert_dropped(eve, sent, (eve, reason), lan, b"spoofed").await;
     }
     // Eve cannot reach the host through the devices of her own port.
-    let to_tap = datagram((e.mac, eve.host_mac), (e.address, 1), (ROUTER, 7), "spoofed");
-    node.is_dropped(eve, &to_tap, (eve, "host"), lan, b"spoofed")
+    let to_tap = datagram((eve_guest.mac, eve.host_mac), (eve_guest.address, 1), (ROUTER, 7), "spoofed");
+    node.assert_dropped(eve, &to_tap, (eve, "host"), lan, b"spoofed")
         .await;
     // Eve does not receive frames for other MAC addresses that the bridge floods.
     lan.send_frame(&datagram(
         (lan.guest.mac, [2, 0, 0, 0, 0, 2]),
         (ROUTER, 1),
-        (e.address, 7),
+        (eve_guest.address, 7),
         "not hers",
     ));
-    lan.send_frame(&lan.text((lan.address, 1), eve, 7, "the next one"));
-    let heard = std::iter::from_fn(|| Some(eve.heard.recv_timeout(LIMIT).unwrap()));
+    lan.send_frame(&lan.udp_frame((lan.address, 1), eve, 7, "the next one"));
+    let received = std::iter::from_fn(|| Some(eve.received.recv_timeout(WAIT_TIMEOUT).unwrap()));
     assert!(
-        heard
+        received
             .take_while(|frame| !frame.ends_with(b"the next one"))
             .all(|frame| !frame.ends_with(b"not hers"))
     );
@@ -323,23 +323,23 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
 /// Checks that bridged ports carry no IPv6, so that a guest cannot pose as a router, a DHCPv6 server or
 /// another host, nor use IPv6 to bypass its security groups. As a control, each frame first arrives while
 /// Eve's rules are removed.
-async fn no_ipv6_passes(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
-    let [own, router, anns] =
+async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: &TapEndpoint) {
+    let [eve_address, router, ann_address] =
         ["fe80::13", "fe80::fe", "fd00::11"].map(|text| text.parse::<IpAddr>().unwrap());
-    let all = ALL_NODES.into();
+    let all_nodes = ALL_NODES.into();
     let mark = b"over IPv6";
-    let to_all = |from: &Wire, packet: &[u8]| frame([0x33, 0x33, 0, 0, 0, 1], from.guest.mac, packet);
-    let message = |kind, body: &[u8]| icmp(kind, own, all, &[body, &mark[..]].concat());
+    let to_all = |from: &TapEndpoint, packet: &[u8]| frame([0x33, 0x33, 0, 0, 0, 1], from.guest.mac, packet);
+    let message = |kind, body: &[u8]| icmp(kind, eve_address, all_nodes, &[body, &mark[..]].concat());
     let advertisement = message(134, &[0; 12]);
     let claim = |address| message(136, &[vec![0x20, 0, 0, 0], packets::octets(address)].concat());
     let packets = [
         advertisement.clone(),
         with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]),
         message(137, &[0; 36]),
-        udp((own, 547), (all, 546), mark),
+        udp((eve_address, 547), (all_nodes, 546), mark),
         claim(router),
-        claim(anns),
-        udp((anns, 1), (all, 7), mark),
+        claim(ann_address),
+        udp((ann_address, 1), (all_nodes, 7), mark),
     ];
     let mut frames = Vec::from(packets.map(|packet| ("ipv6", to_all(eve, &packet))));
     // Hosts accept a frame with VLAN 0 as untagged.
@@ -348,29 +348,29 @@ async fn no_ipv6_passes(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
         tagged.splice(12..12, tag);
         frames.push(("ethertype", tagged));
     }
-    let inbound = to_all(lan, &udp((router, 1), (all, 7), "from the LAN's router"));
-    node.nft(&format!("{}; flush chain bridge TABLE TAP_to", node.unguard), eve);
+    let inbound = to_all(lan, &udp((router, 1), (all_nodes, 7), "from the LAN's router"));
+    node.nft(&format!("{}; flush chain bridge TABLE TAP_to", node.flush_anti_spoofing), eve);
     for (_, sent) in &frames {
-        while lan.heard.try_recv().is_ok() {}
-        eve.arrives(sent, lan, mark).await;
+        while lan.received.try_recv().is_ok() {}
+        eve.assert_arrives(sent, lan, mark).await;
     }
-    lan.arrives(&inbound, eve, b"from the LAN's router").await;
-    node.routed.write_anew().await;
+    lan.assert_arrives(&inbound, eve, b"from the LAN's router").await;
+    node.routed.rewrite_rules().await;
     for (reason, sent) in &frames {
-        node.is_dropped(eve, sent, (eve, reason), lan, mark).await;
+        node.assert_dropped(eve, sent, (eve, reason), lan, mark).await;
     }
     // Ann's own rules have blocked all of these frames.
-    assert!(!ann.has_heard(mark));
-    while eve.heard.try_recv().is_ok() {}
+    assert!(!ann.has_received(mark));
+    while eve.received.try_recv().is_ok() {}
     lan.send_frame(&inbound);
-    lan.send_frame(&lan.text((lan.address, 1), eve, 7, "over IPv4"));
-    let heard = std::iter::from_fn(|| Some(eve.heard.recv_timeout(LIMIT).unwrap()));
-    let mut before = heard.take_while(|frame| !frame.ends_with(b"over IPv4"));
+    lan.send_frame(&lan.udp_frame((lan.address, 1), eve, 7, "over IPv4"));
+    let received = std::iter::from_fn(|| Some(eve.received.recv_timeout(WAIT_TIMEOUT).unwrap()));
+    let mut before = received.take_while(|frame| !frame.ends_with(b"over IPv4"));
     assert!(before.all(|frame| frame != inbound));
 }
 
 /// A firewall that allows routed guests still drops the frames of bridged ones, until the suggested command is run.
-async fn a_host_firewall_is_reported(node: &Node, ann: &Wire, lan: &Wire) {
+async fn a_host_firewall_is_reported(node: &Node, ann: &TapEndpoint, lan: &TapEndpoint) {
     // As Docker does: the host's own bridge passes its frames to the firewall too.
     shell("echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables");
     let findings = async || node.routed.findings().await;
@@ -379,49 +379,49 @@ async fn a_host_firewall_is_reported(node: &Node, ann: &Wire, lan: &Wire) {
         "nft 'table inet mine { chain pass { type filter hook forward priority 10; policy drop;
               iifname \"hv*\" accept; oifname \"hv*\" accept; counter; }; }'",
     );
-    ann.send_frame(&ann.text((ann.address, 6100), lan, 7, "walled in"));
+    ann.send_frame(&ann.udp_frame((ann.address, 6100), lan, 7, "walled in"));
     until("the firewall drops the packet", || {
         !shell("nft list table inet mine").contains("packets 0 ")
     })
     .await;
-    assert!(!lan.has_heard(b"walled in"));
-    let found = findings().await;
-    assert_eq!(found.len(), 1, "{found:?}");
-    shell(found[0].cure.strip_prefix("run: ").unwrap());
-    ann.text_arrives(6100, lan, 7, "let out").await;
-    lan.text_arrives(7, ann, 6100, "let in").await;
+    assert!(!lan.has_received(b"walled in"));
+    let reported = findings().await;
+    assert_eq!(reported.len(), 1, "{reported:?}");
+    shell(reported[0].remedy.strip_prefix("run: ").unwrap());
+    ann.assert_udp_arrives(6100, lan, 7, "let out").await;
+    lan.assert_udp_arrives(7, ann, 6100, "let in").await;
     assert_eq!(findings().await, []);
     shell("nft delete table inet mine; echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
 }
 
-async fn only_the_lan_grants_leases(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
-    let leased = |last| Ipv4Addr::new(192, 0, 2, last);
+async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: &TapEndpoint) {
+    let leased = |last_octet| Ipv4Addr::new(192, 0, 2, last_octet);
     let reported = || -> Vec<String> {
         let status = node.routed.host_status.borrow();
         status.leases.iter().map(|lease| lease.address.clone()).collect()
     };
     let mac = eve.guest.mac;
     let old = eve.guest.address;
-    eve.arrives(&dhcp(eve, mac, None), lan, b"DHCP").await;
-    let starving = dhcp(eve, ann.guest.mac, None);
-    node.is_dropped(eve, &starving, (eve, "dhcp_client"), lan, b"DHCP")
+    eve.assert_arrives(&dhcp(eve, mac, None), lan, b"DHCP").await;
+    let starvation_request = dhcp(eve, ann.guest.mac, None);
+    node.assert_dropped(eve, &starvation_request, (eve, "dhcp_client"), lan, b"DHCP")
         .await;
     for forger in [eve, ann] {
         let forged = dhcp(forger, mac, Some((leased(66), 3600)));
-        node.is_dropped(forger, &forged, (forger, "dhcp_server"), eve, b"DHCP")
+        node.assert_dropped(forger, &forged, (forger, "dhcp_server"), eve, b"DHCP")
             .await;
     }
     assert_eq!(reported(), [""; 0]);
 
     lan.send_frame(&dhcp(lan, mac, Some((leased(50), 3600))));
     until("the lease is reported", || reported() == ["192.0.2.50"]).await;
-    let from = |address: Ipv4Addr| eve.text((address.into(), 1), lan, 7, "leased");
-    eve.arrives(&from(leased(50)), lan, b"leased").await;
-    node.is_dropped(eve, &from(old), (eve, "source"), lan, b"leased")
+    let from = |address: Ipv4Addr| eve.udp_frame((address.into(), 1), lan, 7, "leased");
+    eve.assert_arrives(&from(leased(50)), lan, b"leased").await;
+    node.assert_dropped(eve, &from(old), (eve, "source"), lan, b"leased")
         .await;
     lan.send_frame(&dhcp(lan, mac, Some((leased(50), 0))));
     until("the lease expires", || reported() == ["0.0.0.0"]).await;
-    node.is_dropped(eve, &from(leased(50)), (eve, "source"), lan, b"leased")
+    node.assert_dropped(eve, &from(leased(50)), (eve, "source"), lan, b"leased")
         .await;
 }
 
@@ -499,7 +499,7 @@ async fn get_leases(vlan: u32) {
         vlan,
         ..network("br0")
     };
-    assert_eq!(offer(&node, lan.clone()).await, "");
+    assert_eq!(apply_network(&node, lan.clone()).await, "");
     if vlan > 0 {
         // In the first attempt, the LAN's side is a trunk port of a VLAN-aware bridge.
         shell(&format!(
@@ -537,7 +537,7 @@ async fn get_leases(vlan: u32) {
         gateway: "192.0.2.253".to_owned(),
         dns_servers: vec!["192.0.2.53".to_owned()],
     });
-    assert_eq!(offer(&node, lan).await, "");
+    assert_eq!(apply_network(&node, lan).await, "");
     let second = bridged("second", 100);
     node.routed.attach(&second, &["none".to_owned()]).await.unwrap();
     assert_eq!(

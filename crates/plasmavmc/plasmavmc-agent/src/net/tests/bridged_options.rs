@@ -4,7 +4,7 @@
 use plasmavmc_client::agent::BridgedNetwork;
 use plasmavmc_core::bridged_port::BridgedOptions;
 
-use super::bridged::{bridged, network, offer, set_networks, set_up, start};
+use super::bridged::{bridged, network, apply_network, set_networks, set_up, start};
 use super::packets::{ALL_NODES, fragments, icmp, ndp, with_header};
 use super::*;
 
@@ -15,12 +15,12 @@ fn a_bridged_port_gets_what_its_network_grants() {
 
 /// Returns the names of the cases whose frames arrive. Each case is followed by a sentinel frame that always
 /// arrives.
-fn passing(from: &Wire, to: &Wire, cases: &[(&'static str, Vec<Vec<u8>>)]) -> String {
-    let last = frame(
+fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str, Vec<Vec<u8>>)]) -> String {
+    let sentinel = frame(
         [0xff; 6],
         from.guest.mac,
         &packets::arp(
-            packets::ASK,
+            packets::ARP_REQUEST,
             (from.guest.mac, Ipv4Addr::UNSPECIFIED),
             [0; 6],
             Ipv4Addr::new(192, 0, 2, 99),
@@ -29,11 +29,11 @@ fn passing(from: &Wire, to: &Wire, cases: &[(&'static str, Vec<Vec<u8>>)]) -> St
     let arrived = cases.iter().filter(|(_, frames)| {
         frames
             .iter()
-            .chain([&last])
+            .chain([&sentinel])
             .for_each(|frame| from.send_frame(frame));
-        let heard = std::iter::repeat_with(|| to.heard.recv_timeout(LIMIT).unwrap())
-            .take_while(|frame| *frame != last);
-        heard.filter(|frame| frame[6..14] == frames[0][6..14]).count() > 0
+        let frames_seen = std::iter::repeat_with(|| to.received.recv_timeout(WAIT_TIMEOUT).unwrap())
+            .take_while(|frame| *frame != sentinel);
+        frames_seen.filter(|frame| frame[6..14] == frames[0][6..14]).count() > 0
     });
     Vec::from_iter(arrived.map(|(name, _)| *name)).join(" ")
 }
@@ -52,7 +52,7 @@ const LINK_LOCAL: &str = "fe80::848:ff:fe00:b";
 const ROUTER: &str = "2001:db8::1";
 
 /// Returns the names of the test frames that pass from the guest to the LAN.
-fn sent(guest: &Wire, lan: &Wire) -> String {
+fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
     let framed = |packet: Vec<u8>| vec![guest.frame_for(lan, &packet)];
     let from = |source: &str| {
         framed(udp(
@@ -85,7 +85,7 @@ fn sent(guest: &Wire, lan: &Wire) -> String {
     ));
     let mut other_mac = from("192.0.2.11");
     other_mac[0][11] = 0x77;
-    passing(
+    delivered_cases(
         guest,
         lan,
         &[
@@ -129,10 +129,10 @@ fn sent(guest: &Wire, lan: &Wire) -> String {
 }
 
 /// Returns the names of the test frames that pass from the LAN to the guest.
-fn received(guest: &Wire, lan: &Wire) -> String {
+fn delivered_inbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
     let framed = |packet: Vec<u8>| vec![lan.frame_for(guest, &packet)];
     let to_port = |port| framed(udp((ip(ROUTER), 2), (ip(SLAAC), port), "hello"));
-    passing(
+    delivered_cases(
         lan,
         guest,
         &[
@@ -160,47 +160,47 @@ async fn inside() {
         trunk_vlans: [10, 20].into(),
         unfiltered: true,
     };
-    let mut granting = BridgedNetwork {
+    let mut network_with_grants = BridgedNetwork {
         static_ranges: vec!["192.0.2.11".to_owned(), "2001:db8::10-2001:db8::70".to_owned()],
         ipv6_prefixes: vec!["2001:db8::/48".to_owned()],
         trunk_vlans: vec![10, 30],
         ..network("br0")
     };
-    assert_eq!(offer(&node, granting.clone()).await, "");
+    assert_eq!(apply_network(&node, network_with_grants.clone()).await, "");
     shell("cd /proc/sys/net/bridge; echo 0 | tee bridge-nf-call-iptables bridge-nf-call-ip6tables");
     // A routed dual-stack guest makes the host restrict IPv6 forwarding.
     let _routed = node
-        .plug(&Variant { ipv6: true, nic: 0 }.neighbor("routed", 5), "web")
+        .plug(&Variant { ipv6: true, nic: 0 }.shared_guest("routed", 5), "web")
         .await;
-    node.tell(vec![group("web", vec![allow("udp", 7, "")], &[])])
+    node.set_groups(vec![group("web", vec![allow("udp", 7, "")], &[])])
         .await;
     let mut guest = node.plug(&port, "web").await;
-    let mut lan = Wire::plug_into("lan0", &bridged("lan", 254));
+    let mut lan = TapEndpoint::plug_into("lan0", &bridged("lan", 254));
     guest.bridged = true;
     lan.bridged = true;
     // Both taps are ready once one frame has passed in each direction.
-    guest.text_arrives(1, &lan, 7, "first").await;
-    lan.text_arrives(7, &guest, 1, "first").await;
-    passing(&guest, &lan, &[("rest", vec![vec![0; 14]])]);
-    let seen = || [sent(&guest, &lan), received(&guest, &lan)];
-    let own = "static4 slaac static6 own-claim dad";
-    assert_eq!(seen(), [own, "ra open"]);
+    guest.assert_udp_arrives(1, &lan, 7, "first").await;
+    lan.assert_udp_arrives(7, &guest, 1, "first").await;
+    delivered_cases(&guest, &lan, &[("rest", vec![vec![0; 14]])]);
+    let delivered = || [delivered_outbound(&guest, &lan), delivered_inbound(&guest, &lan)];
+    let legitimate = "static4 slaac static6 own-claim dad";
+    assert_eq!(delivered(), [legitimate, "ra open"]);
 
-    granting.trusted_macs.push(port.mac_text());
-    set_networks(&node, vec![granting]).await;
+    network_with_grants.trusted_macs.push(port.mac_text());
+    set_networks(&node, vec![network_with_grants]).await;
     let forged = "forged4 forged6 other-prefix other-mac routers-claim ra ra-behind-header ra-in-fragments ra-in-second-fragment dhcp6-server";
     assert_eq!(
-        seen(),
-        [&format!("{own} vlan10 {forged}"), "ra open vlan10 closed"]
+        delivered(),
+        [&format!("{legitimate} vlan10 {forged}"), "ra open vlan10 closed"]
     );
 
     port.options.bridged.unfiltered = false;
     node.routed.attach(&port, &["web".to_owned()]).await.unwrap();
-    assert_eq!(seen(), [&format!("{own} vlan10"), "ra open vlan10"]);
+    assert_eq!(delivered(), [&format!("{legitimate} vlan10"), "ra open vlan10"]);
     // The ruleset must be loadable after an administrator has saved it.
     shell("(echo flush ruleset; nft list ruleset) | nft --check -f -");
 
     set_networks(&node, vec![network("br0")]).await;
-    assert_eq!(seen(), ["", ""]);
+    assert_eq!(delivered(), ["", ""]);
     node.stop().await;
 }

@@ -11,7 +11,7 @@ use plasmavmc_client::relay::Origin;
 
 use super::bridged::until;
 use super::packets::{ALL_NODES, fragments, icmp, ndp, udp, with_header};
-use super::{Node, Variant, Wire, allow, group, open, shell};
+use super::{Node, Variant, TapEndpoint, allow, group, open_group, shell};
 use crate::net::guest::Guest;
 use crate::net::isolation_tests::three_guests;
 use crate::net::restore_host;
@@ -67,11 +67,11 @@ async fn forgeries_inside() {
             with_header(&udp((from, 1), (to, 9), "forged"), ROUTING, [0; 6]),
         ),
     ];
-    node.nft(node.unguard, &ann);
+    node.nft(node.flush_anti_spoofing, &ann);
     for (_, packet) in &forgeries {
-        ann.arrives(&ann.frame(packet), &bob, &packet[40..]).await;
+        ann.assert_arrives(&ann.frame(packet), &bob, &packet[40..]).await;
     }
-    node.routed.write_anew().await;
+    node.routed.rewrite_rules().await;
     let link_local = address("fe80::11");
     let router = address("fe80::1");
     let on_link = [
@@ -84,16 +84,16 @@ async fn forgeries_inside() {
         ("host", udp((from, 1), (address("fd77::1"), 22), "forged")),
     ];
     for (reason, packet) in forgeries.iter().chain(&on_link) {
-        node.is_dropped(&ann, &ann.frame(packet), (&ann, *reason), &bob, &packet[40..])
+        node.assert_dropped(&ann, &ann.frame(packet), (&ann, *reason), &bob, &packet[40..])
             .await;
     }
     ports_are_found_behind_headers(&node, &ann, &bob).await;
     node.stop().await;
 }
 
-async fn ports_are_found_behind_headers(node: &Node, ann: &Wire, bob: &Wire) {
+async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
     let rules = vec![allow("udp", 10, "p1/default")];
-    node.tell(vec![group("p1/default", rules, &[&ann.guest, &bob.guest])])
+    node.set_groups(vec![group("p1/default", rules, &[&ann.guest, &bob.guest])])
         .await;
     let hidden = |port, text: &str| {
         with_header(
@@ -102,9 +102,9 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &Wire, bob: &Wire) {
             PADDING,
         )
     };
-    ann.arrives(&ann.frame(&hidden(10, "allowed")), bob, b"allowed")
+    ann.assert_arrives(&ann.frame(&hidden(10, "allowed")), bob, b"allowed")
         .await;
-    node.is_dropped(
+    node.assert_dropped(
         ann,
         &ann.frame(&hidden(11, "denied")),
         (bob, "ingress"),
@@ -115,14 +115,14 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &Wire, bob: &Wire) {
     // The first fragment ends with the UDP header.
     let [first, second] = fragments(&hidden(10, "in pieces"), 16, 1);
     ann.send_frame(&ann.frame(&first));
-    ann.arrives(&ann.frame(&second), bob, b"in pieces").await;
+    ann.assert_arrives(&ann.frame(&second), bob, b"in pieces").await;
     let [first, second] = fragments(&hidden(11, "no pieces"), 16, 2);
     ann.send_frame(&ann.frame(&first));
-    node.is_dropped(ann, &ann.frame(&second), (bob, "ingress"), bob, b"no pieces")
+    node.assert_dropped(ann, &ann.frame(&second), (bob, "ingress"), bob, b"no pieces")
         .await;
     // The first fragment has no UDP header, so no rule could see the ports.
     let [first, _] = fragments(&hidden(11, "headless"), 8, 3);
-    node.is_dropped(ann, &ann.frame(&first), (ann, "ipv6"), bob, &first[40..])
+    node.assert_dropped(ann, &ann.frame(&first), (ann, "ipv6"), bob, &first[40..])
         .await;
 }
 
@@ -141,7 +141,7 @@ struct Stack(Process);
 
 impl Stack {
     fn plug(guest: &Guest) -> Self {
-        let holder = Process(
+        let namespace_process = Process(
             Command::new("unshare")
                 .args(["--net", "sleep", "300"])
                 .spawn()
@@ -150,7 +150,7 @@ impl Stack {
         shell("ip tuntap add eth0 mode tap");
         let [inner, outer] =
             ["eth0", &tap_name(&guest.id)].map(|tap| plasmavmc_hypervisor::tap::open(tap).unwrap());
-        let pid = holder.0.id();
+        let pid = namespace_process.0.id();
         let mac = guest.mac_text();
         shell(&format!(
             "while [ $(readlink /proc/{pid}/ns/net) = $(readlink /proc/$$/ns/net) ]; do sleep 0.05; done
@@ -169,7 +169,7 @@ impl Stack {
         };
         copy(&inner, &outer);
         copy(&outer, &inner);
-        Self(holder)
+        Self(namespace_process)
     }
 
     fn run(&self, script: &str) -> String {
@@ -223,7 +223,7 @@ fn dhclient_configures_a_guest() {
 
 /// Starts a fake resolver that echoes each query as its response, and asserts that it comes from the guest in
 /// network 1.
-fn resolver() {
+fn start_fake_resolver() {
     let socket = UdpSocket::bind("127.0.0.1:9").unwrap();
     std::thread::spawn(move || {
         let mut buffer = [0; 1024];
@@ -242,14 +242,14 @@ async fn dhclient_inside() {
     let variant = Variant::current();
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
-    resolver();
-    let mut first = variant.member("first", 1, 5);
+    start_fake_resolver();
+    let mut first = variant.private_guest("first", 1, 5);
     first.options.mtu = Some(1400);
-    let second = Variant { nic: 1, ..variant }.member("second", 1, 6);
+    let second = Variant { nic: 1, ..variant }.private_guest("second", 1, 6);
     // Neighbor discovery, DHCPv6 and DNS need no rule.
     let mut pings = group("pings", vec![allow("58", 0, "pings")], &[&first, &second]);
     pings.egress.clone_from(&pings.ingress);
-    node.tell(vec![pings]).await;
+    node.set_groups(vec![pings]).await;
     for guest in [&first, &second] {
         node.routed.attach(guest, &["pings".to_owned()]).await.unwrap();
     }
@@ -298,11 +298,11 @@ fn the_host_forwards_only_for_guests_and_keeps_its_routes() {
 async fn host_inside() {
     let variant = Variant::current();
     let dir = tempfile::tempdir().unwrap();
-    let uplink = Wire::outside();
+    let uplink = TapEndpoint::outside();
     shell("ip tuntap add lan1 mode tap; ip addr add 2001:db8:1::1/64 dev lan1 nodad; ip link set lan1 up");
-    let mut neighbor = variant.neighbor("lan", 98);
+    let mut neighbor = variant.shared_guest("lan", 98);
     neighbor.ipv6 = "2001:db8:1::2".parse().ok();
-    let neighbor = Wire::plug_into("lan1", &neighbor);
+    let neighbor = TapEndpoint::plug_into("lan1", &neighbor);
     let advertisement = icmp(
         134,
         address("fe80::99"),
@@ -323,22 +323,22 @@ async fn host_inside() {
     let before = settings();
 
     let node = Node::start("node01", dir.path()).await;
-    node.tell(vec![open()]).await;
-    let guest = node.plug(&variant.member("guest", 1, 5), "open").await;
+    node.set_groups(vec![open_group()]).await;
+    let guest = node.plug(&variant.private_guest("guest", 1, 5), "open").await;
     assert!(has_default_route());
-    guest.text_arrives(1, &neighbor, 10, "from a guest").await;
-    let through = uplink.text((uplink.address, 1), &neighbor, 10, "through the host");
-    uplink.send_frame(&through);
+    guest.assert_udp_arrives(1, &neighbor, 10, "from a guest").await;
+    let transit_frame = uplink.udp_frame((uplink.address, 1), &neighbor, 10, "through the host");
+    uplink.send_frame(&transit_frame);
     assert!(shell("nft list chain ip6 hearth_node01 guests_only").contains("packets 1 "));
-    assert!(!neighbor.has_heard(b"through the host"));
+    assert!(!neighbor.has_received(b"through the host"));
 
     // The administrator makes the host a router, and then reverts that.
     shell("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
     node.routed.count_now().await;
-    uplink.arrives(&through, &neighbor, b"through the host").await;
+    uplink.assert_arrives(&transit_frame, &neighbor, b"through the host").await;
     shell("echo 0 > /proc/sys/net/ipv6/conf/all/forwarding");
     node.routed.count_now().await;
-    guest.text_arrives(2, &neighbor, 10, "from a guest again").await;
+    guest.assert_udp_arrives(2, &neighbor, 10, "from a guest again").await;
     assert!(shell("nft list tables").contains("ip6 hearth_node01"));
 
     node.stop().await;

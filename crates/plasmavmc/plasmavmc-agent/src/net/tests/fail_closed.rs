@@ -3,7 +3,7 @@
 
 use std::net::UdpSocket;
 
-use super::bridged::{bridged, network, offer, set_up, start, until};
+use super::bridged::{bridged, network, apply_network, set_up, start, until};
 use super::*;
 
 #[test]
@@ -20,7 +20,7 @@ fn bridged_ports_fail_closed() {
 
 /// Sets the guest's security group to admit only these UDP ports.
 async fn open_ports(node: &Node, ports: &[u32]) {
-    node.tell(vec![group(
+    node.set_groups(vec![group(
         "web",
         ports.iter().map(|port| allow("udp", *port, "")).collect(),
         &[],
@@ -29,31 +29,31 @@ async fn open_ports(node: &Node, ports: &[u32]) {
 }
 
 /// Sends a sentinel datagram until it arrives, and fails if a forbidden datagram has arrived first.
-async fn nothing_has_leaked(from: &Wire, to: &Wire, case: &str) {
+async fn assert_no_leak(from: &TapEndpoint, to: &TapEndpoint, case: &str) {
     let started = Instant::now();
     loop {
-        from.send_frame(&from.text((from.address, 5000), to, 7, case));
+        from.send_frame(&from.udp_frame((from.address, 5000), to, 7, case));
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let heard = Vec::from_iter(to.heard.try_iter());
-        assert!(!heard.iter().any(|frame| frame.ends_with(b"forbidden")), "{case}");
-        if heard.iter().any(|frame| frame.ends_with(case.as_bytes())) {
+        let frames = Vec::from_iter(to.received.try_iter());
+        assert!(!frames.iter().any(|frame| frame.ends_with(b"forbidden")), "{case}");
+        if frames.iter().any(|frame| frame.ends_with(case.as_bytes())) {
             return;
         }
-        assert!(started.elapsed() < LIMIT, "not repaired: {case}");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "not repaired: {case}");
     }
 }
 
-async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
+async fn scenario(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &TapEndpoint) {
     let variant = Variant::current();
-    let (anywhere, forged) = if variant.ipv6 {
+    let (wildcard_address, forged) = if variant.ipv6 {
         ("[::]:9999", "2001:db8::66")
     } else {
         ("0.0.0.0:9999", "192.0.2.66")
     };
-    let host = UdpSocket::bind(anywhere).unwrap();
+    let host = UdpSocket::bind(wildcard_address).unwrap();
     host.set_nonblocking(true).unwrap();
-    let to_closed_port = outside.text((outside.address, 5001), guest, 8, "forbidden");
-    let spoofed = guest.text((forged.parse().unwrap(), 5001), outside, 8, "forbidden");
+    let to_closed_port = outside.udp_frame((outside.address, 5001), guest, 8, "forbidden");
+    let spoofed = guest.udp_frame((forged.parse().unwrap(), 5001), outside, 8, "forbidden");
     let to_host = guest.frame(&udp(
         (guest.address, 5001),
         (variant.gateway(&guest.guest), 9999),
@@ -86,10 +86,10 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
         .flat_map(|fault| [(fault, false), (fault, true)])
         .chain([(&deletion, false)])
     {
-        node.routed.switch_period_off().await;
+        node.routed.disable_polling().await;
         open_ports(&node, &[7, 8]).await;
-        outside.text_arrives(5001, guest, 8, "open").await;
-        guest.text_arrives(5000, outside, 7, "open").await;
+        outside.assert_udp_arrives(5001, guest, 8, "open").await;
+        guest.assert_udp_arrives(5000, outside, 7, "open").await;
         shell(&format!("nft list ruleset >{saved}"));
         open_ports(&node, &[7]).await;
         if is_stopped {
@@ -104,17 +104,17 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
                 .await
                 .unwrap();
         } else {
-            let _late = node.routed.exclude_reconciler().await;
+            let _reconciler_guard = node.routed.exclude_reconciler().await;
             shell(fault);
             send_all();
         }
         let started = Instant::now();
         let case = format!("{fault}, agent stopped: {is_stopped}");
-        nothing_has_leaked(outside, guest, &case).await;
+        assert_no_leak(outside, guest, &case).await;
         println!("{case}: repaired after {:?}", started.elapsed());
         send_all();
-        nothing_has_leaked(guest, outside, &case).await;
-        nothing_has_leaked(outside, guest, &format!("after {case}")).await;
+        assert_no_leak(guest, outside, &case).await;
+        assert_no_leak(outside, guest, &format!("after {case}")).await;
         assert!(host.recv(&mut [0; 16]).is_err(), "{case}");
     }
 
@@ -125,11 +125,11 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
     shell(&format!(
         "tc qdisc del dev {tap} root; tc qdisc del dev {tap} ingress"
     ));
-    outside.text_arrives(5000, guest, 7, "rolled back").await;
-    guest.text_arrives(5000, outside, 7, "rolled back").await;
+    outside.assert_udp_arrives(5000, guest, 7, "rolled back").await;
+    guest.assert_udp_arrives(5000, outside, 7, "rolled back").await;
     shell("nft flush ruleset");
-    outside.arrives(&to_closed_port, guest, b"forbidden").await;
-    guest.arrives(&spoofed, outside, b"forbidden").await;
+    outside.assert_arrives(&to_closed_port, guest, b"forbidden").await;
+    guest.assert_arrives(&spoofed, outside, b"forbidden").await;
     guest.send_frame(&to_host);
     until("the host receives the guest's packet", || {
         host.recv(&mut [0; 16]).is_ok()
@@ -140,10 +140,10 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `routed_ports_fail_closed` in a network namespace of its own"]
 async fn routed_inside() {
-    let outside = Wire::outside();
+    let outside = TapEndpoint::outside();
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
-    let guest = node.plug(&Variant::current().neighbor("web", 11), "web").await;
+    let guest = node.plug(&Variant::current().shared_guest("web", 11), "web").await;
     scenario(node, dir.path(), &guest, &outside).await;
 }
 
@@ -157,9 +157,9 @@ async fn bridged_inside() {
     );
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
-    assert_eq!(offer(&node, network("br0")).await, "");
+    assert_eq!(apply_network(&node, network("br0")).await, "");
     let mut guest = node.plug(&bridged("web", 11), "web").await;
-    let mut lan = Wire::plug_into("lan0", &bridged("lan", 254));
+    let mut lan = TapEndpoint::plug_into("lan0", &bridged("lan", 254));
     guest.bridged = true;
     lan.bridged = true;
     scenario(node, dir.path(), &guest, &lan).await;

@@ -32,7 +32,7 @@ use super::routed::{Routed, tap_name};
 use packets::{Socket, frame, udp};
 use test_env::wait;
 
-pub(super) const LIMIT: Duration = Duration::from_secs(60);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SHARED6: &str = "fd77::/64";
 /// The environment variable that passes the variant to the test inside the namespace.
 const VARIANT: &str = "HEARTH_TEST_VARIANT";
@@ -60,10 +60,10 @@ impl Variant {
 
     /// Runs the ignored test `net::INNER` in a network namespace of its own.
     pub(super) fn run(self, inner: &str) {
-        let possible = Command::new("unshare")
+        let probe = Command::new("unshare")
             .args(["--net", "nft", "list", "tables"])
             .output();
-        if !possible.is_ok_and(|o| o.status.success()) || !Path::new("/dev/net/tun").exists() {
+        if !probe.is_ok_and(|o| o.status.success()) || !Path::new("/dev/net/tun").exists() {
             return test_env::unsupported("no privilege for network namespaces, no nft, or no /dev/net/tun");
         }
         if self.is_dual_stack() && !super::ipv6::is_available() {
@@ -101,20 +101,20 @@ impl Variant {
     }
 
     /// Returns a guest in the shared network.
-    pub(super) fn neighbor(self, id: &str, last: u8) -> Guest {
+    pub(super) fn shared_guest(self, id: &str, last_octet: u8) -> Guest {
         let guest = Guest {
-            mac: [2, 0, 0, 0, 0, last],
-            address: Ipv4Addr::new(10, 77, 0, last),
+            mac: [2, 0, 0, 0, 0, last_octet],
+            address: Ipv4Addr::new(10, 77, 0, last_octet),
             ..guest(id)
         };
         self.adapt(guest, SHARED6)
     }
 
     /// Returns a guest in a private network. All private networks use the same addresses.
-    pub(super) fn member(self, id: &str, network: u16, last: u8) -> Guest {
+    pub(super) fn private_guest(self, id: &str, network: u16, last_octet: u8) -> Guest {
         let guest = Guest {
-            mac: [2, 0, 0, 0, u8::try_from(network).unwrap(), last],
-            address: Ipv4Addr::new(10, 0, 0, last),
+            mac: [2, 0, 0, 0, u8::try_from(network).unwrap(), last_octet],
+            address: Ipv4Addr::new(10, 0, 0, last_octet),
             prefix: 24,
             gateway: Ipv4Addr::new(10, 0, 0, 1),
             network,
@@ -133,15 +133,15 @@ impl Variant {
 
     pub(super) fn gateway(self, guest: &Guest) -> IpAddr {
         let ipv6 = guest.ipv6.filter(|_| self.ipv6);
-        ipv6.map_or(guest.gateway.into(), |own| Subnet6::of(own).gateway().into())
+        ipv6.map_or(guest.gateway.into(), |ipv6_address| Subnet6::of(ipv6_address).gateway().into())
     }
 }
 
 pub(super) fn shell(script: &str) -> String {
-    let done = Command::new("sh").args(["-ec", script]).output().unwrap();
-    let complaint = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.success(), "{script}: {complaint}");
-    String::from_utf8(done.stdout).unwrap()
+    let result = Command::new("sh").args(["-ec", script]).output().unwrap();
+    let error_text = String::from_utf8_lossy(&result.stderr);
+    assert!(result.status.success(), "{script}: {error_text}");
+    String::from_utf8(result.stdout).unwrap()
 }
 
 /// Returns the word after `key` in the output of `ip`.
@@ -150,7 +150,7 @@ pub(super) fn word_after<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 }
 
 /// The guest's side of a tap.
-pub(super) struct Wire {
+pub(super) struct TapEndpoint {
     pub(super) guest: Guest,
     /// The guest's address in the variant's family.
     pub(super) address: IpAddr,
@@ -158,11 +158,11 @@ pub(super) struct Wire {
     /// Whether the tap is a bridge port, so that frames are addressed to their receiver instead of the host.
     pub(super) bridged: bool,
     /// The frames that arrive at the guest, except for the neighbor requests that it answers.
-    pub(super) heard: mpsc::Receiver<Vec<u8>>,
+    pub(super) received: mpsc::Receiver<Vec<u8>>,
     tap: File,
 }
 
-impl Wire {
+impl TapEndpoint {
     /// Opens the guest's tap. From then on, the guest answers ARP and NDP for its addresses and records all
     /// other frames.
     pub(super) fn plug(guest: &Guest) -> Self {
@@ -174,7 +174,7 @@ impl Wire {
     pub(super) fn outside() -> Self {
         let variant = Variant::current();
         shell("ip tuntap add out0 mode tap; ip addr add 192.0.2.1/24 dev out0; ip link set out0 up");
-        let mut host = variant.neighbor("out", 99);
+        let mut host = variant.shared_guest("out", 99);
         host.address = Ipv4Addr::new(192, 0, 2, 2);
         if variant.is_dual_stack() {
             shell("ip addr add 2001:db8::1/64 dev out0 nodad");
@@ -191,16 +191,16 @@ impl Wire {
         }
         let link = shell(&format!("ip -o link show {name}"));
         let host_mac = super::guest::parse_mac(word_after(&link, "link/ether").unwrap()).unwrap();
-        let (say, heard) = mpsc::channel();
-        let mut reading = tap.try_clone().unwrap();
-        let own = guest.clone();
+        let (sender, received) = mpsc::channel();
+        let mut reader = tap.try_clone().unwrap();
+        let guest_copy = guest.clone();
         std::thread::spawn(move || {
             let mut buffer = [0; 2048];
             // The loop ends when the device is deleted.
-            while let Ok(n) = reading.read(&mut buffer) {
-                if let Some(reply) = packets::neighbor_reply(&buffer[..n], own.mac, own.address, own.ipv6) {
-                    let _ = reading.write_all(&reply);
-                } else if say.send(buffer[..n].to_vec()).is_err() {
+            while let Ok(n) = reader.read(&mut buffer) {
+                if let Some(reply) = packets::neighbor_reply(&buffer[..n], guest_copy.mac, guest_copy.address, guest_copy.ipv6) {
+                    let _ = reader.write_all(&reply);
+                } else if sender.send(buffer[..n].to_vec()).is_err() {
                     return;
                 }
             }
@@ -210,7 +210,7 @@ impl Wire {
             address: Variant::current().address(guest),
             host_mac,
             bridged: false,
-            heard,
+            received,
             tap,
         }
     }
@@ -231,7 +231,7 @@ impl Wire {
     }
 
     /// Builds the frame of a UDP datagram to `other`.
-    pub(super) fn text(&self, from: Socket, other: &Self, port: u16, text: &str) -> Vec<u8> {
+    pub(super) fn udp_frame(&self, from: Socket, other: &Self, port: u16, text: &str) -> Vec<u8> {
         self.frame_for(other, &udp(from, (other.address, port), text))
     }
 
@@ -240,30 +240,30 @@ impl Wire {
     }
 
     /// Consumes received frames, and returns whether one of them contains `bytes`.
-    pub(super) fn has_heard(&self, bytes: &[u8]) -> bool {
-        self.heard
+    pub(super) fn has_received(&self, bytes: &[u8]) -> bool {
+        self.received
             .try_iter()
             .any(|frame| frame.windows(bytes.len()).any(|part| part == bytes))
     }
 
-    /// Sends a frame repeatedly until `at` receives a frame that contains `mark`.
-    pub(super) async fn arrives(&self, frame: &[u8], at: &Self, mark: &[u8]) {
+    /// Sends a frame repeatedly until `receiver` receives a frame that contains `marker`.
+    pub(super) async fn assert_arrives(&self, frame: &[u8], receiver: &Self, marker: &[u8]) {
         let started = Instant::now();
-        while !at.has_heard(mark) {
+        while !receiver.has_received(marker) {
             assert!(
-                started.elapsed() < LIMIT,
+                started.elapsed() < WAIT_TIMEOUT,
                 "`{}` did not arrive",
-                mark.escape_ascii()
+                marker.escape_ascii()
             );
             self.send_frame(frame);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// [`Self::arrives`] for a UDP datagram between the two endpoints' own addresses.
-    pub(super) async fn text_arrives(&self, from: u16, at: &Self, port: u16, text: &str) {
-        let frame = self.text((self.address, from), at, port, text);
-        self.arrives(&frame, at, text.as_bytes()).await;
+    /// [`Self::assert_arrives`] for a UDP datagram between the two endpoints' own addresses.
+    pub(super) async fn assert_udp_arrives(&self, source_port: u16, receiver: &Self, port: u16, text: &str) {
+        let frame = self.udp_frame((self.address, source_port), receiver, port, text);
+        self.assert_arrives(&frame, receiver, text.as_bytes()).await;
     }
 }
 
@@ -272,7 +272,7 @@ pub(super) struct Node {
     pub(super) routed: Routed,
     pub(super) table: String,
     /// The nft commands that remove the anti-spoofing rules of the tap `TAP`.
-    pub(super) unguard: &'static str,
+    pub(super) flush_anti_spoofing: &'static str,
     tasks: Tasks,
 }
 
@@ -284,7 +284,7 @@ impl Node {
         Self {
             routed: Routed::open(name, dir, resolver, &tasks).await.unwrap(),
             table: format!("hearth_{name}"),
-            unguard: "flush chain inet TABLE TAP_speaks; flush chain arp TABLE TAP_speaks",
+            flush_anti_spoofing: "flush chain inet TABLE TAP_speaks; flush chain arp TABLE TAP_speaks",
             tasks,
         }
     }
@@ -294,65 +294,65 @@ impl Node {
         assert!(self.tasks.finished(Duration::from_secs(20)).await);
     }
 
-    pub(super) async fn plug(&self, guest: &Guest, group: &str) -> Wire {
+    pub(super) async fn plug(&self, guest: &Guest, group: &str) -> TapEndpoint {
         self.routed.attach(guest, &[group.to_owned()]).await.unwrap();
-        Wire::plug(guest)
+        TapEndpoint::plug(guest)
     }
 
-    pub(super) async fn tell(&self, groups: Vec<SecurityGroup>) {
-        let told = Firewall {
+    pub(super) async fn set_groups(&self, groups: Vec<SecurityGroup>) {
+        let update = Firewall {
             groups,
             shared_ranges: vec!["10.77.0.0/16".to_owned(), SHARED6.to_owned()],
             ..Default::default()
         };
-        self.routed.firewall(told).await.unwrap();
+        self.routed.update_firewall(update).await.unwrap();
     }
 
-    pub(super) async fn count(&self, wire: &Wire, reason: &str) -> u64 {
+    pub(super) async fn drop_count(&self, endpoint: &TapEndpoint, reason: &str) -> u64 {
         let drops = self.routed.count_now().await;
-        drops[&tap_name(&wire.guest.id)][reason]
+        drops[&tap_name(&endpoint.guest.id)][reason]
     }
 
-    /// Sends a frame once, and asserts that it is counted as dropped for `reason` on the port `blamed` and
-    /// that `victim` does not receive `mark`.
-    pub(super) async fn is_dropped(
+    /// Sends a frame once, and asserts that it is counted as dropped for `reason` on the port `counted_on` and
+    /// that `victim` does not receive `marker`.
+    pub(super) async fn assert_dropped(
         &self,
-        from: &Wire,
-        sent: &[u8],
-        (blamed, reason): (&Wire, &str),
-        victim: &Wire,
-        mark: &[u8],
+        from: &TapEndpoint,
+        test_frame: &[u8],
+        (counted_on, reason): (&TapEndpoint, &str),
+        victim: &TapEndpoint,
+        marker: &[u8],
     ) {
-        let before = self.count(blamed, reason).await;
-        while victim.heard.try_recv().is_ok() {}
-        from.send_frame(sent);
-        let shown = mark.escape_ascii();
+        let before = self.drop_count(counted_on, reason).await;
+        while victim.received.try_recv().is_ok() {}
+        from.send_frame(test_frame);
+        let escaped = marker.escape_ascii();
         wait::until_async(
-            &format!("`{shown}` is counted as `{reason}`"),
-            LIMIT,
-            async || self.count(blamed, reason).await != before,
+            &format!("`{escaped}` is counted as `{reason}`"),
+            WAIT_TIMEOUT,
+            async || self.drop_count(counted_on, reason).await != before,
         )
         .await;
         assert!(
-            !victim.has_heard(mark),
-            "`{shown}` was counted as `{reason}`, and still arrived"
+            !victim.has_received(marker),
+            "`{escaped}` was counted as `{reason}`, and still arrived"
         );
     }
 
     /// Runs nft commands in which `TABLE` stands for the node's table and `TAP` for the endpoint's tap. They
     /// are marked as the agent's own, so that it does not repair them.
-    pub(super) fn nft(&self, script: &str, wire: &Wire) {
+    pub(super) fn nft(&self, script: &str, endpoint: &TapEndpoint) {
         let script = script
             .replace("TABLE", &self.table)
-            .replace("TAP", &tap_name(&wire.guest.id));
-        let done = Command::new("nft")
-            .arg(super::table::marked(&script))
+            .replace("TAP", &tap_name(&endpoint.guest.id));
+        let result = Command::new("nft")
+            .arg(super::table::with_marker(&script))
             .output()
             .unwrap();
         assert!(
-            done.status.success(),
+            result.status.success(),
             "{script}: {}",
-            String::from_utf8_lossy(&done.stderr)
+            String::from_utf8_lossy(&result.stderr)
         );
     }
 }
@@ -372,7 +372,7 @@ pub(super) fn group(id: &str, ingress: Vec<FirewallRule>, members: &[&Guest]) ->
     let addresses = members.iter().flat_map(|guest| {
         [
             Some(guest.address.to_string()),
-            guest.ipv6.map(|own| own.to_string()),
+            guest.ipv6.map(|ipv6_address| ipv6_address.to_string()),
         ]
     });
     SecurityGroup {
@@ -384,6 +384,6 @@ pub(super) fn group(id: &str, ingress: Vec<FirewallRule>, members: &[&Guest]) ->
 }
 
 /// Returns a security group that allows all traffic.
-pub(super) fn open() -> SecurityGroup {
+pub(super) fn open_group() -> SecurityGroup {
     group("open", vec![allow("", 0, "")], &[])
 }

@@ -7,8 +7,8 @@ use nix::sched::{CloneFlags, setns};
 use plasmavmc_client::agent::{HostNetworkStatus, HostNetworks, Overlay, OverlayPeer};
 use tokio::runtime::Runtime;
 
-use super::bridged::{datagram, has_programs, host_network, set_up, where_kernel_has};
-use super::packets::{ANSWER, arp};
+use super::bridged::{datagram, has_programs, host_network, set_up, run_with_kernel_feature};
+use super::packets::{ARP_REPLY, arp};
 use super::*;
 use crate::config::LanConfig;
 use crate::net::isolation_tests::in_namespace;
@@ -42,7 +42,7 @@ fn networks_cross_a_router() {
 #[test]
 fn the_overlay_is_encrypted_with_wireguard() {
     if has_programs(&["wg"]) {
-        where_kernel_has(
+        run_with_kernel_feature(
             "WireGuard",
             "ip link add name wg0 type wireguard",
             "overlay::the_overlay_is_encrypted_with_wireguard",
@@ -52,18 +52,18 @@ fn the_overlay_is_encrypted_with_wireguard() {
 }
 
 /// A node with one guest in a private network and one in the shared network.
-struct Machine {
+struct TestHost {
     name: String,
     address: Ipv4Addr,
     runtime: Runtime,
     dir: tempfile::TempDir,
     node: Node,
-    wires: [Wire; 2],
-    untouched: String,
+    endpoints: [TapEndpoint; 2],
+    initial_network: String,
 }
 
 /// Runs `work` in a node's network namespace.
-fn on<T: Send>(node: &str, work: impl FnOnce() -> T + Send) -> T {
+fn in_node_namespace<T: Send>(node: &str, work: impl FnOnce() -> T + Send) -> T {
     let namespace = File::open(format!("/run/netns/{node}")).unwrap();
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
@@ -74,23 +74,23 @@ fn on<T: Send>(node: &str, work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-impl Machine {
+impl TestHost {
     fn start(number: u8, address: [u8; 4]) -> Self {
         let name = format!("node0{number}");
         let address = Ipv4Addr::from(address);
-        on(&name, || {
+        in_node_namespace(&name, || {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
                 .enable_all()
                 .build()
                 .unwrap();
             let dir = tempfile::tempdir().unwrap();
-            let untouched = host_network();
+            let initial_network = host_network();
             let guests = [
-                Variant::default().member("private", 1, 10 + number),
-                Variant::default().neighbor("shared", 10 + number),
+                Variant::default().private_guest("private", 1, 10 + number),
+                Variant::default().shared_guest("shared", 10 + number),
             ];
-            let (node, wires) = runtime.block_on(async {
+            let (node, endpoints) = runtime.block_on(async {
                 let node = Node::start(&name, dir.path()).await;
                 let lan = LanConfig {
                     address: address.into(),
@@ -98,12 +98,12 @@ impl Machine {
                     guests_prefix: 16,
                 };
                 node.routed.join(&lan).await.unwrap();
-                node.tell(vec![open()]).await;
-                let wires = [
+                node.set_groups(vec![open_group()]).await;
+                let endpoints = [
                     node.plug(&guests[0], "open").await,
                     node.plug(&guests[1], "open").await,
                 ];
-                (node, wires)
+                (node, endpoints)
             });
             Self {
                 name: name.clone(),
@@ -111,8 +111,8 @@ impl Machine {
                 runtime,
                 dir,
                 node,
-                wires,
-                untouched,
+                endpoints,
+                initial_network,
             }
         })
     }
@@ -129,42 +129,42 @@ impl Machine {
         }
     }
 
-    fn set(&self, overlay: &Overlay) {
+    fn set_overlay(&self, overlay: &Overlay) {
         let runtime = &self.runtime;
         let routed = &self.node.routed;
         let networks = HostNetworks {
             overlay: Some(overlay.clone()),
             ..Default::default()
         };
-        on(&self.name, || {
+        in_node_namespace(&self.name, || {
             runtime.block_on(routed.set_host_networks(networks)).unwrap()
         });
     }
 
     /// Checks that this node's guest in the private (0) or shared (1) network exchanges datagrams with the
     /// corresponding guest of `other`.
-    fn talks_with(&self, other: &Self, network: usize, text: &str) {
-        let ours = &self.wires[network];
-        let theirs = &other.wires[network];
+    fn assert_guests_connect(&self, other: &Self, network: usize, text: &str) {
+        let local = &self.endpoints[network];
+        let remote = &other.endpoints[network];
         self.runtime.block_on(async {
-            ours.text_arrives(5000, theirs, 7, text).await;
-            theirs.text_arrives(7, ours, 5000, text).await;
+            local.assert_udp_arrives(5000, remote, 7, text).await;
+            remote.assert_udp_arrives(7, local, 5000, text).await;
         });
     }
 
     /// Checks that the node itself exchanges datagrams with `other`'s guest in the shared network.
-    fn talks_to_guest_of(&self, other: &Self) {
-        let socket = on(&self.name, || UdpSocket::bind("0.0.0.0:5001").unwrap());
-        let guest = &other.wires[1];
+    fn assert_reaches_guest_of(&self, other: &Self) {
+        let socket = in_node_namespace(&self.name, || UdpSocket::bind("0.0.0.0:5001").unwrap());
+        let guest = &other.endpoints[1];
         socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let reply = udp((guest.address, 7), (self.address.into(), 5001), "reply");
         let started = Instant::now();
         while socket.recv(&mut [0; 16]).is_err() {
-            assert!(started.elapsed() < LIMIT, "the guest's reply did not arrive");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "the guest's reply did not arrive");
             socket
                 .send_to(b"from the node", (guest.guest.address, 7))
                 .unwrap();
-            if guest.has_heard(b"from the node") {
+            if guest.has_received(b"from the node") {
                 guest.send_frame(&guest.frame(&reply));
             }
         }
@@ -174,9 +174,9 @@ impl Machine {
     fn allow_virtual_ip(&self) {
         let runtime = &self.runtime;
         let routed = &self.node.routed;
-        let mut guest = self.wires[1].guest.clone();
+        let mut guest = self.endpoints[1].guest.clone();
         guest.options.allowed = vec![VIRTUAL_IP.into()];
-        on(&self.name, || {
+        in_node_namespace(&self.name, || {
             runtime
                 .block_on(routed.attach_port(&guest, &["open".to_owned()]))
                 .unwrap()
@@ -184,19 +184,19 @@ impl Machine {
     }
 
     /// Makes that guest claim the virtual IP, and checks that `other` updates its neighbor entry on `device`.
-    fn announces_virtual_ip(&self, other: &Self, device: &str) {
-        let wire = &self.wires[1];
+    fn assert_virtual_ip_is_announced(&self, other: &Self, device: &str) {
+        let endpoint = &self.endpoints[1];
         let stale = "02:00:00:00:00:99";
         let neighbor = |verb: &str| format!("ip -n {} neighbor {verb} {VIRTUAL_IP} dev {device}", other.name);
         shell(&format!("{} lladdr {stale} nud stale", neighbor("replace")));
-        let claim = arp(ANSWER, (wire.guest.mac, VIRTUAL_IP), [0xff; 6], VIRTUAL_IP);
+        let claim = arp(ARP_REPLY, (endpoint.guest.mac, VIRTUAL_IP), [0xff; 6], VIRTUAL_IP);
         let started = Instant::now();
         while word_after(&shell(&neighbor("show")), "lladdr").unwrap() == stale {
             assert!(
-                started.elapsed() < LIMIT,
+                started.elapsed() < WAIT_TIMEOUT,
                 "the virtual IP was not announced on {device}"
             );
-            wire.send_frame(&frame([0xff; 6], wire.guest.mac, &claim));
+            endpoint.send_frame(&frame([0xff; 6], endpoint.guest.mac, &claim));
             std::thread::sleep(Duration::from_millis(100));
         }
     }
@@ -205,25 +205,25 @@ impl Machine {
         let runtime = &self.runtime;
         let node = self.node;
         let dir = &self.dir;
-        let left = on(&self.name, || {
+        let final_network = in_node_namespace(&self.name, || {
             runtime.block_on(node.stop());
             runtime.block_on(restore_host(dir.path())).unwrap();
             host_network()
         });
-        assert_eq!(left, self.untouched);
+        assert_eq!(final_network, self.initial_network);
     }
 }
 
-fn cluster() -> ([Machine; 3], Overlay) {
+fn cluster() -> ([TestHost; 3], Overlay) {
     set_up(NETWORK);
-    let machines = [(1, [192, 0, 2, 1]), (2, [192, 0, 2, 2]), (3, [198, 51, 100, 3])];
-    let machines = machines.map(|(number, address)| Machine::start(number, address));
+    let hosts = [(1, [192, 0, 2, 1]), (2, [192, 0, 2, 2]), (3, [198, 51, 100, 3])];
+    let hosts = hosts.map(|(number, address)| TestHost::start(number, address));
     let overlay = Overlay {
-        peers: machines.iter().map(Machine::peer).collect(),
+        peers: hosts.iter().map(TestHost::peer).collect(),
         tunnel_shared: true,
         ..Default::default()
     };
-    (machines, overlay)
+    (hosts, overlay)
 }
 
 /// Whether the router has seen unencrypted guest packets since the last call.
@@ -234,8 +234,8 @@ fn saw_clear_text() -> bool {
 #[test]
 #[ignore = "run by `networks_cross_a_router` in a network namespace of its own"]
 fn routed_inside() {
-    let (machines, mut overlay) = cluster();
-    let [first, second, third] = &machines;
+    let (hosts, mut overlay) = cluster();
+    let [first, second, third] = &hosts;
     // Simulate an upgrade: like an older agent, the second node gets no overlay configuration and is not
     // listed as a peer.
     let upgrading = Overlay {
@@ -243,64 +243,64 @@ fn routed_inside() {
         multicast: true,
         ..Default::default()
     };
-    first.set(&upgrading);
-    third.set(&upgrading);
-    for (one, other, network) in [(first, second, 0), (second, first, 1), (first, third, 0)] {
-        one.talks_with(other, network, "upgrading");
+    first.set_overlay(&upgrading);
+    third.set_overlay(&upgrading);
+    for (source, other, network) in [(first, second, 0), (second, first, 1), (first, third, 0)] {
+        source.assert_guests_connect(other, network, "upgrading");
     }
 
     first.allow_virtual_ip();
-    machines.iter().for_each(|machine| machine.set(&overlay));
-    first.announces_virtual_ip(third, "hx0");
+    hosts.iter().for_each(|host| host.set_overlay(&overlay));
+    first.assert_virtual_ip_is_announced(third, "hx0");
     assert!(!shell("ip -n node01 -d link show hx1").contains("239.255"));
-    for (one, other, network) in [
+    for (source, other, network) in [
         (first, second, 0),
         (second, third, 0),
         (first, second, 1),
         (third, first, 1),
     ] {
-        one.talks_with(other, network, "unicast");
+        source.assert_guests_connect(other, network, "unicast");
     }
-    first.talks_to_guest_of(third);
+    first.assert_reaches_guest_of(third);
     assert!(saw_clear_text());
-    only_peers_get_in(first, &overlay);
+    assert_only_peers_are_accepted(first, &overlay);
 
     overlay.encrypted = true;
     if first.status().public_key.is_empty() {
-        machines.iter().for_each(|machine| machine.set(&overlay));
+        hosts.iter().for_each(|host| host.set_overlay(&overlay));
         let status = first.status();
         assert!(
             !status.encrypted && status.overlay_error.starts_with("encryption is on, but"),
             "{status:?}"
         );
         saw_clear_text();
-        for (ours, theirs) in first.wires.iter().zip(&third.wires) {
-            ours.send_frame(&ours.text((ours.address, 5000), theirs, 7, "secret"));
+        for (local, remote) in first.endpoints.iter().zip(&third.endpoints) {
+            local.send_frame(&local.udp_frame((local.address, 5000), remote, 7, "secret"));
             std::thread::sleep(Duration::from_millis(300));
-            assert!(!theirs.has_heard(b"secret") && !saw_clear_text());
+            assert!(!remote.has_received(b"secret") && !saw_clear_text());
         }
     }
 
-    machines.iter().for_each(|machine| {
-        machine.set(&Overlay {
+    hosts.iter().for_each(|host| {
+        host.set_overlay(&Overlay {
             peers: overlay.peers.clone(),
             ..Default::default()
         })
     });
     assert!(shell("ip -n node01 route get 10.77.0.12").contains("eth0"));
-    first.talks_with(second, 1, "on the link again");
-    machines.into_iter().for_each(Machine::stop);
+    first.assert_guests_connect(second, 1, "on the link again");
+    hosts.into_iter().for_each(TestHost::stop);
 }
 
 /// Checks that a tunnel packet from the router arrives only while the router is listed as a peer.
-fn only_peers_get_in(node: &Machine, overlay: &Overlay) {
-    let wire = &node.wires[0];
+fn assert_only_peers_are_accepted(node: &TestHost, overlay: &Overlay) {
+    let endpoint = &node.endpoints[0];
     let mac = shell("ip -n node01 -br link show hx1");
     let mac = crate::net::guest::parse_mac(mac.split_whitespace().nth(2).unwrap()).unwrap();
     let inner = datagram(
         ([2, 0, 0, 0, 9, 9], mac),
         (Ipv4Addr::new(10, 0, 0, 99), 1),
-        (wire.guest.address, 7),
+        (endpoint.guest.address, 7),
         "a stranger",
     );
     let packet = [&[8, 0, 0, 0, 0, 0, 1, 0][..], &inner].concat();
@@ -310,46 +310,46 @@ fn only_peers_get_in(node: &Machine, overlay: &Overlay) {
         address: "192.0.2.254".to_owned(),
         ..Default::default()
     });
-    for (overlay, arrives) in [(&with_router, true), (overlay, false)] {
-        node.set(overlay);
+    for (overlay, should_arrive) in [(&with_router, true), (overlay, false)] {
+        node.set_overlay(overlay);
         socket
             .send_to(&packet, (node.address, layout::TUNNEL_PORT))
             .unwrap();
-        let wait = if arrives {
-            LIMIT
+        let wait = if should_arrive {
+            WAIT_TIMEOUT
         } else {
             Duration::from_millis(300)
         };
-        let mut heard = std::iter::from_fn(|| wire.heard.recv_timeout(wait).ok());
-        assert_eq!(heard.any(|frame| frame.ends_with(b"a stranger")), arrives);
+        let mut frames = std::iter::from_fn(|| endpoint.received.recv_timeout(wait).ok());
+        assert_eq!(frames.any(|frame| frame.ends_with(b"a stranger")), should_arrive);
     }
 }
 
 #[test]
 #[ignore = "run by `the_overlay_is_encrypted_with_wireguard` in a network namespace of its own"]
 fn encrypted_inside() {
-    let (machines, mut overlay) = cluster();
-    let [first, second, third] = &machines;
+    let (hosts, mut overlay) = cluster();
+    let [first, second, third] = &hosts;
     overlay.encrypted = true;
-    for machine in &machines {
-        machine.set(&overlay);
-        let status = machine.status();
+    for host in &hosts {
+        host.set_overlay(&overlay);
+        let status = host.status();
         assert!(status.encrypted && status.overlay_error.is_empty(), "{status:?}");
     }
     saw_clear_text();
-    for (one, other, network) in [(first, second, 0), (first, third, 0), (third, first, 1)] {
-        one.talks_with(other, network, "encrypted");
+    for (source, other, network) in [(first, second, 0), (first, third, 0), (third, first, 1)] {
+        source.assert_guests_connect(other, network, "encrypted");
     }
-    first.talks_to_guest_of(third);
+    first.assert_reaches_guest_of(third);
     assert!(!saw_clear_text());
     let key = std::fs::read_to_string(first.dir.path().join("wireguard.key")).unwrap();
     assert!(!format!("{:?}", first.status()).contains(key.trim()));
 
     overlay.encrypted = false;
-    machines.iter().for_each(|machine| machine.set(&overlay));
-    first.talks_with(third, 0, "in the clear");
+    hosts.iter().for_each(|host| host.set_overlay(&overlay));
+    first.assert_guests_connect(third, 0, "in the clear");
     assert!(saw_clear_text() && !shell("ip -n node01 link").contains("hwg0"));
     overlay.encrypted = true;
-    first.set(&overlay);
-    machines.into_iter().for_each(Machine::stop);
+    first.set_overlay(&overlay);
+    hosts.into_iter().for_each(TestHost::stop);
 }

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub(in crate::net) const ARP: [u8; 2] = [8, 6];
-pub(in crate::net) const ASK: u8 = 1;
-pub(in crate::net) const ANSWER: u8 = 2;
+pub(in crate::net) const ARP_REQUEST: u8 = 1;
+pub(in crate::net) const ARP_REPLY: u8 = 2;
 pub(in crate::net) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const IPV4: [u8; 2] = [8, 0];
 const IPV6: [u8; 2] = [0x86, 0xdd];
@@ -79,8 +79,8 @@ pub(in crate::net) fn ip(protocol: u8, from: IpAddr, to: IpAddr, body: &[u8]) ->
     [&head[..], body].concat()
 }
 
-/// Builds an IP packet, and writes the checksum of `body` at offset `at` within it.
-fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, at: usize) -> Vec<u8> {
+/// Builds an IP packet, and writes the checksum of `body` at offset `offset` within it.
+fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, offset: usize) -> Vec<u8> {
     let pseudo = match protocol {
         1 => Vec::new(),
         _ => [
@@ -93,7 +93,7 @@ fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, at: us
     };
     let sum = checksum(&[&pseudo[..], &body].concat());
     // In UDP, a checksum of 0 means that there is no checksum.
-    body[at..at + 2].copy_from_slice(&if sum == [0; 2] { [0xff; 2] } else { sum });
+    body[offset..offset + 2].copy_from_slice(&if sum == [0; 2] { [0xff; 2] } else { sum });
     ip(protocol, from, to, &body)
 }
 
@@ -157,40 +157,40 @@ pub(in crate::net) fn fragments(packet: &[u8], first: usize, id: u8) -> [Vec<u8>
     ]
 }
 
-fn ipv6_at(frame: &[u8], at: usize) -> IpAddr {
-    IpAddr::from(*frame[at..].first_chunk::<16>().unwrap())
+fn ipv6_at(frame: &[u8], offset: usize) -> IpAddr {
+    IpAddr::from(*frame[offset..].first_chunk::<16>().unwrap())
 }
 
-fn ipv4_at(frame: &[u8], at: usize) -> Ipv4Addr {
-    Ipv4Addr::from(*frame[at..].first_chunk::<4>().unwrap())
+fn ipv4_at(frame: &[u8], offset: usize) -> Ipv4Addr {
+    Ipv4Addr::from(*frame[offset..].first_chunk::<4>().unwrap())
 }
 
 /// Returns the source of the UDP datagram in a frame.
 pub(in crate::net) fn source(frame: &[u8]) -> SocketAddr {
-    let (address, at) = if frame[12..14] == IPV6 {
+    let (address, offset) = if frame[12..14] == IPV6 {
         (ipv6_at(frame, 22), 54)
     } else {
         (ipv4_at(frame, 26).into(), 34)
     };
-    SocketAddr::new(address, u16::from_be_bytes([frame[at], frame[at + 1]]))
+    SocketAddr::new(address, u16::from_be_bytes([frame[offset], frame[offset + 1]]))
 }
 
-/// Builds the reply of a host with these addresses, if `heard` is an ARP request or neighbor solicitation for
+/// Builds the reply of a host with these addresses, if `request` is an ARP request or neighbor solicitation for
 /// one of them.
 pub(in crate::net) fn neighbor_reply(
-    heard: &[u8],
+    request: &[u8],
     mac: [u8; 6],
     ipv4: Ipv4Addr,
     ipv6: Option<Ipv6Addr>,
 ) -> Option<Vec<u8>> {
-    let asker = *heard[6..].first_chunk::<6>()?;
-    let reply = if heard[12..14] == ARP && heard[21] == ASK && ipv4_at(heard, 38) == ipv4 {
-        arp(ANSWER, (mac, ipv4), asker, ipv4_at(heard, 28))
-    } else if heard[12..14] == IPV6 && heard[20] == 58 && heard[54] == 135 && ipv6_at(heard, 62) == ipv6? {
-        let own = ipv6_at(heard, 62);
-        ndp(136, (mac, own), ipv6_at(heard, 22), own)
+    let requester_mac = *request[6..].first_chunk::<6>()?;
+    let reply = if request[12..14] == ARP && request[21] == ARP_REQUEST && ipv4_at(request, 38) == ipv4 {
+        arp(ARP_REPLY, (mac, ipv4), requester_mac, ipv4_at(request, 28))
+    } else if request[12..14] == IPV6 && request[20] == 58 && request[54] == 135 && ipv6_at(request, 62) == ipv6? {
+        let target = ipv6_at(request, 62);
+        ndp(136, (mac, target), ipv6_at(request, 22), target)
     } else {
         return None;
     };
-    Some(frame(asker, mac, &reply))
+    Some(frame(requester_mac, mac, &reply))
 }

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use super::packets::{icmp, ip, syn, udp};
-use super::{LIMIT, Node, SHARED6, Variant, Wire, group, open, shell};
+use super::{WAIT_TIMEOUT, Node, SHARED6, Variant, TapEndpoint, group, open_group, shell};
 use crate::net::guest::Guest;
 
 const SHARED: &str = "10.77.0.0/16";
@@ -90,17 +90,17 @@ fn port(guest: &Guest, groups: &[&str]) -> Port {
 
 /// Returns the project's guests with their security groups. The last guest has no IPv6.
 fn project(variant: Variant) -> Vec<(Guest, Vec<&'static str>)> {
-    let mut blue = variant.member("blue", 2, 5);
+    let mut blue = variant.private_guest("blue", 2, 5);
     blue.address = Ipv4Addr::new(10, 1, 0, 5);
     blue.gateway = Ipv4Addr::new(10, 1, 0, 1);
     blue.ipv6 = Some("fd11::/64".parse::<Subnet6>().unwrap().address_for(blue.address));
     vec![
-        (variant.neighbor("ann", 11), vec!["a"]),
-        (variant.neighbor("bob", 12), vec!["b", "c"]),
-        (variant.member("red-5", 1, 5), vec!["a", "b"]),
-        (variant.member("red-6", 1, 6), vec!["c"]),
+        (variant.shared_guest("ann", 11), vec!["a"]),
+        (variant.shared_guest("bob", 12), vec!["b", "c"]),
+        (variant.private_guest("red-5", 1, 5), vec!["a", "b"]),
+        (variant.private_guest("red-6", 1, 6), vec!["c"]),
         (blue, vec!["a", "c"]),
-        (Variant::default().neighbor("old", 14), vec!["a", "b", "c"]),
+        (Variant::default().shared_guest("old", 14), vec!["a", "b", "c"]),
     ]
 }
 
@@ -113,17 +113,17 @@ struct Probe {
     traffic: Traffic,
 }
 
-/// Builds the first packet of a connection that no other probe shares. Its payload ends in `mark`.
-fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, mark: &[u8]) -> Vec<u8> {
+/// Builds the first packet of a connection that no other probe shares. Its payload ends in `marker`.
+fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, marker: &[u8]) -> Vec<u8> {
     let source = 20_000 + serial;
     match traffic {
-        Traffic::Tcp(port, _) => syn((from, source), (to, port), mark),
-        Traffic::Udp(port, _) => udp((from, source), (to, port), mark),
+        Traffic::Tcp(port, _) => syn((from, source), (to, port), marker),
+        Traffic::Udp(port, _) => udp((from, source), (to, port), marker),
         Traffic::Sctp(port, _) => ip(
             132,
             from,
             to,
-            &[&source.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], mark].concat(),
+            &[&source.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], marker].concat(),
         ),
         Traffic::Icmp | Traffic::ICMPV6 => {
             let echo = if to.is_ipv6() { 128 } else { 8 };
@@ -131,29 +131,29 @@ fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, mark: &[u8]) 
                 echo,
                 from,
                 to,
-                &[&source.to_be_bytes()[..], &[0, 1], mark].concat(),
+                &[&source.to_be_bytes()[..], &[0, 1], marker].concat(),
             )
         }
-        other => ip(other.protocol().unwrap(), from, to, &[&[0; 8][..], mark].concat()),
+        other => ip(other.protocol().unwrap(), from, to, &[&[0; 8][..], marker].concat()),
     }
 }
 
-/// Returns the probes between all pairs of endpoints, keyed by marker. `wires` lists the project's guests
+/// Returns the probes between all pairs of endpoints, keyed by marker. `endpoints` lists the project's guests
 /// first, then another project's guest and the external host.
-fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, Probe> {
+fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMap<Vec<u8>, Probe> {
     let mut probes = BTreeMap::new();
-    let outside = wires.len() - 1;
-    let pairs = (0..wires.len()).flat_map(|from| (0..wires.len()).map(move |to| (from, to)));
+    let outside = endpoints.len() - 1;
+    let pairs = (0..endpoints.len()).flat_map(|from| (0..endpoints.len()).map(move |to| (from, to)));
     for ((from, to), ipv6) in pairs
         .filter(|(from, to)| from != to)
         .flat_map(|pair| [(pair, false), (pair, true)])
     {
         // Each guest uses a different external peer, because NAT cannot distinguish flows that have no ports.
-        let address = |own: usize, other: usize| match (u8::try_from(other).unwrap() + 1, &wires[own].guest) {
-            (last, _) if own == outside && ipv6 => {
+        let address = |index: usize, other: usize| match (u8::try_from(other).unwrap() + 1, &endpoints[index].guest) {
+            (last, _) if index == outside && ipv6 => {
                 Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, last.into()).into())
             }
-            (last, _) if own == outside => Some(Ipv4Addr::new(198, 51, 100, last).into()),
+            (last, _) if index == outside => Some(Ipv4Addr::new(198, 51, 100, last).into()),
             (_, guest) if ipv6 => guest.ipv6.map(IpAddr::V6),
             (_, guest) => Some(guest.address.into()),
         };
@@ -185,16 +185,16 @@ fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, 
                 continue;
             };
             let serial = u16::try_from(probes.len()).unwrap();
-            let mark = format!("probe{round:03}{serial:04}").into_bytes();
-            let frame = wires[from].frame(&packet(
+            let marker = format!("probe{round:03}{serial:04}").into_bytes();
+            let frame = endpoints[from].frame(&packet(
                 traffic,
                 source,
                 destination,
                 round % 40 * 1000 + serial,
-                &mark,
+                &marker,
             ));
             probes.insert(
-                mark,
+                marker,
                 Probe {
                     from,
                     to,
@@ -210,26 +210,26 @@ fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, 
 
 /// Sends the probes until all the expected ones have arrived, and returns the markers of those that reached
 /// their receiver.
-async fn send(probes: &BTreeMap<Vec<u8>, Probe>, wires: &[Wire]) -> BTreeSet<Vec<u8>> {
+async fn send(probes: &BTreeMap<Vec<u8>, Probe>, endpoints: &[TapEndpoint]) -> BTreeSet<Vec<u8>> {
     let started = Instant::now();
     let mut arrived = BTreeSet::new();
     // Run at least two passes, because neighbors are resolved only during the first.
     for pass in 0.. {
-        let missing = probes.iter().filter(|(mark, _)| !arrived.contains(*mark));
+        let missing = probes.iter().filter(|(marker, _)| !arrived.contains(*marker));
         let is_complete = missing
             .clone()
             .all(|(_, probe)| probe.trace.verdict() == Verdict::Dropped);
-        if (pass >= 2 && is_complete) || started.elapsed() > LIMIT / 3 {
+        if (pass >= 2 && is_complete) || started.elapsed() > WAIT_TIMEOUT / 3 {
             break;
         }
-        missing.for_each(|(_, probe)| wires[probe.from].send_frame(&probe.frame));
+        missing.for_each(|(_, probe)| endpoints[probe.from].send_frame(&probe.frame));
         tokio::time::sleep(Duration::from_millis(150)).await;
-        for (index, wire) in wires.iter().enumerate() {
-            let marks = wire
-                .heard
+        for (index, endpoint) in endpoints.iter().enumerate() {
+            let markers = endpoint
+                .received
                 .try_iter()
-                .map(|heard| heard[heard.len() - 12..].to_vec());
-            arrived.extend(marks.filter(|mark| probes.get(mark).is_some_and(|probe| probe.to == index)));
+                .map(|frame| frame[frame.len() - 12..].to_vec());
+            arrived.extend(markers.filter(|marker| probes.get(marker).is_some_and(|probe| probe.to == index)));
         }
     }
     arrived
@@ -242,18 +242,18 @@ async fn inside() {
     let dir = tempfile::tempdir().unwrap();
     let seed = std::env::var("SEED").map_or(21, |seed| seed.parse().unwrap());
     let mut rng = StdRng::seed_from_u64(seed);
-    let outside = Wire::outside();
+    let outside = TapEndpoint::outside();
     shell("ip route add default via 192.0.2.2; ip -6 route add default via 2001:db8::2");
     let node = Node::start("node01", dir.path()).await;
-    node.tell(vec![open()]).await;
+    node.set_groups(vec![open_group()]).await;
     let guests = project(variant);
-    let mut wires = Vec::new();
+    let mut endpoints = Vec::new();
     for (guest, groups) in &guests {
         let groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
         node.routed.attach(guest, &groups).await.unwrap();
-        wires.push(Wire::plug(guest));
+        endpoints.push(TapEndpoint::plug(guest));
     }
-    wires.extend([node.plug(&variant.neighbor("eve", 13), "open").await, outside]);
+    endpoints.extend([node.plug(&variant.shared_guest("eve", 13), "open").await, outside]);
     let mut verdicts = BTreeMap::<Verdict, usize>::new();
     for round in 0..test_env::size(10, 40) {
         let topology = Topology {
@@ -264,7 +264,7 @@ async fn inside() {
             external: Vec::new(),
             resolver_port: 9,
         };
-        let told = topology.groups.iter().map(|(id, rules)| {
+        let security_groups = topology.groups.iter().map(|(id, rules)| {
             let members = guests.iter().filter(|(_, groups)| groups.contains(&id.as_str()));
             let side = |direction| {
                 rules
@@ -281,14 +281,14 @@ async fn inside() {
             security_group.egress = side(Direction::Egress);
             security_group
         });
-        node.tell(told.collect()).await;
-        let probes = probes(&topology, &wires, round);
-        let arrived = send(&probes, &wires).await;
-        for (mark, Probe { trace, traffic, .. }) in &probes {
+        node.set_groups(security_groups.collect()).await;
+        let probes = probes(&topology, &endpoints, round);
+        let arrived = send(&probes, &endpoints).await;
+        for (marker, Probe { trace, traffic, .. }) in &probes {
             // The other project's guest allows everything, so packets with the verdict `unknown` arrive.
             let expected = trace.verdict() != Verdict::Dropped;
             assert_eq!(
-                arrived.contains(mark),
+                arrived.contains(marker),
                 expected,
                 "SEED={seed}, round {round}: {traffic}: {trace:#?}\n{:?}",
                 topology.groups

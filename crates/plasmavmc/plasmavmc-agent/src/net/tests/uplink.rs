@@ -2,12 +2,12 @@
 
 use plasmavmc_client::agent::BridgedNetwork;
 
-use super::bridged::{host_network, network, offer, set_networks, set_up, start, until};
+use super::bridged::{host_network, network, apply_network, set_networks, set_up, start, until};
 use super::*;
 use crate::net::isolation_tests::in_namespace;
 use crate::net::restore_host;
 
-const HOST: &str = "
+const HOST_SETUP: &str = "
     mount -t tmpfs run /run
     ip netns add router
     ip link add eth0 up mtu 1400 type veth peer name eth0 netns router
@@ -25,7 +25,7 @@ const HOST: &str = "
     ip route add 2001:db8:1::/64 via 2001:db8::fe
     until ip -br link show eth0 | grep -q ' UP ' && ! ip route | grep -q linkdown; do sleep 0.1; done";
 /// A firewall that drops all IPv4 input from a bridge. The router is still reachable over IPv6.
-const CUT_OFF: &str =
+const BLOCK_BRIDGE_IPV4: &str =
     "nft 'table ip host { chain input { type filter hook input priority 0; iifname \"hbr*\" drop; }; }'";
 
 #[test]
@@ -46,7 +46,7 @@ fn uplink(generation: u64) -> BridgedNetwork {
     }
 }
 
-fn is_reachable() {
+fn assert_host_reachable() {
     shell("ip netns exec router ping -c 1 -w 20 192.0.2.1");
 }
 
@@ -57,17 +57,17 @@ fn routes() -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `an_uplink_is_bridged_without_cutting_off_the_host` in a network namespace of its own"]
 async fn inside() {
-    set_up(HOST);
+    set_up(HOST_SETUP);
     let dir = tempfile::tempdir().unwrap();
-    let untouched = host_network();
+    let initial_network = host_network();
     let node = start(dir.path()).await;
     let before = host_network();
     let routes_before = routes();
 
-    assert_eq!(offer(&node, uplink(1)).await, "");
+    assert_eq!(apply_network(&node, uplink(1)).await, "");
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     assert!(shell("ip link show hbr-eth0").contains("mtu 1400"));
-    is_reachable();
+    assert_host_reachable();
     for fault in [
         "ip link set eth0 nomaster",
         "ip link delete hbr-eth0",
@@ -80,7 +80,7 @@ async fn inside() {
                 && routes() == routes_before.replace("eth0", "hbr-eth0")
         })
         .await;
-        is_reachable();
+        assert_host_reachable();
     }
     set_networks(&node, Vec::new()).await;
     until("the deleted network is undone", || host_network() == before).await;
@@ -100,27 +100,27 @@ async fn inside() {
         ),
         (
             4,
-            CUT_OFF,
+            BLOCK_BRIDGE_IPV4,
             "was rolled back: the node no longer reached 192.0.2.254",
             "nft delete table ip host",
         ),
         (
             5,
-            &CUT_OFF.replace("table ip", "table ip6"),
+            &BLOCK_BRIDGE_IPV4.replace("table ip", "table ip6"),
             "was rolled back: the node no longer reached 2001:db8::fe",
             "nft delete table ip6 host",
         ),
     ] {
         shell(obstacle);
-        let error = offer(&node, uplink(generation)).await;
+        let error = apply_network(&node, uplink(generation)).await;
         assert!(error.contains(reason), "{error}");
         shell(removal);
         assert_eq!(host_network(), before);
-        is_reachable();
+        assert_host_reachable();
     }
 
     // The agent stops between the move and its confirmation. The rollback must happen without a new agent.
-    shell(CUT_OFF);
+    shell(BLOCK_BRIDGE_IPV4);
     set_networks(&node, vec![uplink(6)]).await;
     until("the routes have moved", || {
         routes().contains("via fe80::1 dev hbr-eth0")
@@ -129,42 +129,42 @@ async fn inside() {
     node.stop().await;
     shell("nft delete table ip host");
     until("the move is rolled back", || host_network() == before).await;
-    is_reachable();
+    assert_host_reachable();
 
     // Simulate the shell dying halfway too. The next agent must roll back from this state and try again.
     shell(
         "ip link add hbr-eth0 up type bridge && ip link set eth0 master hbr-eth0 && ip -4 address flush dev eth0",
     );
     let node = start(dir.path()).await;
-    assert_eq!(offer(&node, uplink(6)).await, "");
+    assert_eq!(apply_network(&node, uplink(6)).await, "");
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     node.stop().await;
     restore_host(dir.path()).await.unwrap();
-    assert_eq!(host_network(), untouched);
-    is_reachable();
+    assert_eq!(host_network(), initial_network);
+    assert_host_reachable();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `agents_of_one_machine_share_an_uplink` in a network namespace of its own"]
 async fn shared_inside() {
-    set_up(HOST);
-    let untouched = host_network();
+    set_up(HOST_SETUP);
+    let initial_network = host_network();
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let one = Node::start("node01", dirs[0].path()).await;
-    let two = Node::start("node02", dirs[1].path()).await;
-    let three = Node::start("node03", dirs[2].path()).await;
+    let node1 = Node::start("node01", dirs[0].path()).await;
+    let node2 = Node::start("node02", dirs[1].path()).await;
+    let node3 = Node::start("node03", dirs[2].path()).await;
     let before = host_network();
     let bridged_routes = routes().replace("eth0", "hbr-eth0");
     let offer_to_all = async |generation| {
-        let to = |node| offer(node, uplink(generation));
-        let errors: [String; 3] = tokio::join!(to(&one), to(&two), to(&three)).into();
+        let apply_to = |node| apply_network(node, uplink(generation));
+        let errors: [String; 3] = tokio::join!(apply_to(&node1), apply_to(&node2), apply_to(&node3)).into();
         assert_eq!(errors, ["", "", ""]);
         assert_eq!(routes(), bridged_routes);
-        is_reachable();
+        assert_host_reachable();
     };
 
     offer_to_all(1).await;
-    for node in [&one, &two, &three] {
+    for node in [&node1, &node2, &node3] {
         set_networks(node, Vec::new()).await;
     }
     until("the deleted network is undone", || host_network() == before).await;
@@ -177,11 +177,11 @@ async fn shared_inside() {
     offer_to_all(2).await;
     let index = || shell("ip -o link show hbr-eth0 | cut -d: -f1");
     let first = index();
-    for (node, dir) in [one, two, three].into_iter().zip(&dirs) {
+    for (node, dir) in [node1, node2, node3].into_iter().zip(&dirs) {
         assert_eq!((index(), routes()), (first.clone(), bridged_routes.clone()));
         node.stop().await;
         restore_host(dir.path()).await.unwrap();
-        is_reachable();
+        assert_host_reachable();
     }
-    assert_eq!(host_network(), untouched);
+    assert_eq!(host_network(), initial_network);
 }

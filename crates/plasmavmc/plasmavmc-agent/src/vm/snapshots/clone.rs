@@ -10,7 +10,7 @@ use plasmavmc_hypervisor::DiskId;
 use tokio::sync::oneshot;
 
 use super::disk_set::{Capture, DiskSet, Storage};
-use super::{MISSING, snapshot_id};
+use super::{MISSING_DATA_MESSAGE, snapshot_id};
 use crate::command::Command;
 use crate::error::VmError;
 use crate::vm::VmTask;
@@ -33,7 +33,7 @@ impl VmTask {
     /// the clone is already complete.
     pub(super) async fn receive_clone(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         spec: &VmSpec,
         source: &CloneSource,
     ) -> Result<(), VmError> {
@@ -44,7 +44,7 @@ impl VmTask {
         if disks.has_applied(self.id.as_str())? {
             return Ok(());
         }
-        self.report(wanted, VmState::Preparing, String::new());
+        self.report(assignment, VmState::Preparing, String::new());
         let request = Box::new(CloneRequest {
             id: snapshot_id(self.id.as_str())?,
             snapshot: Some(&source.snapshot_id)
@@ -55,18 +55,18 @@ impl VmTask {
             disks: disks.disks.clone(),
             vm_dir: disks.vm_dir.clone(),
         });
-        let linked = self
+        let link_result = self
             .node
             .vms
-            .ask(&source.vm_id, |done| Command::Clone { request, done })
+            .send_command(&source.vm_id, |done| Command::Clone { request, done })
             .await;
-        linked.map_err(|why| VmError::Spec(format!("cannot clone its source VM: {why}")))?;
+        link_result.map_err(|reason| VmError::Spec(format!("cannot clone its source VM: {reason}")))?;
         self.node.fail_points.reach("agent.clone.linked").await;
         disks.mark_applied(self.id.as_str())
     }
 
     /// Runs in the source VM's task: fills the clone's disks and sends the result.
-    pub(in crate::vm) async fn give_clone(
+    pub(in crate::vm) async fn handle_clone_request(
         &mut self,
         request: &CloneRequest,
         done: oneshot::Sender<Result<(), String>>,
@@ -84,16 +84,16 @@ impl VmTask {
         request: &CloneRequest,
         done: &oneshot::Sender<Result<(), String>>,
     ) -> Result<(), VmError> {
-        let wanted = self.desired.borrow().clone();
-        let busy = |why: &str| Err(VmError::Spec(why.to_owned()));
-        let Some(spec) = wanted.spec.as_ref().filter(|_| self.adopted && !wanted.delete) else {
-            return busy("it is not ready");
+        let assignment = self.desired.borrow().clone();
+        let refuse = |reason: &str| Err(VmError::Spec(reason.to_owned()));
+        let Some(spec) = assignment.spec.as_ref().filter(|_| self.is_adopted && !assignment.delete) else {
+            return refuse("it is not ready");
         };
-        if self.lending.is_active() && request.snapshot.is_none() {
-            return busy("a backup or transfer of it is in progress");
+        if self.disk_lease.is_active() && request.snapshot.is_none() {
+            return refuse("a backup or transfer of it is in progress");
         }
         self.stop_reclaiming(Duration::ZERO).await?;
-        self.inspect_disks(&wanted, &*self.hypervisor(&wanted)?);
+        self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
         self.create_missing_disks(spec, &request.source_volumes).await?;
         let disks = self.claim_disks(spec, &request.source_volumes).await?;
         let linking = async {
@@ -101,7 +101,7 @@ impl VmTask {
                 Some(id) => disks
                     .find(id)
                     .await?
-                    .ok_or_else(|| VmError::Spec(format!("the snapshot is lost: {MISSING}")))?,
+                    .ok_or_else(|| VmError::Spec(format!("the snapshot is lost: {MISSING_DATA_MESSAGE}")))?,
                 None => {
                     disks.delete(&request.id).await?;
                     self.capture(&disks, &request.id).await?.0
@@ -110,12 +110,12 @@ impl VmTask {
             // If the clone's task has stopped waiting, it has released its claims, so its disks must not be
             // written.
             if done.is_closed() {
-                return busy("the request timed out");
+                return refuse("the request timed out");
             }
             link(&disks, &capture, request).await
         };
-        let linked = linking.await;
-        linked.and(disks.delete(&request.id).await)
+        let link_result = linking.await;
+        link_result.and(disks.delete(&request.id).await)
     }
 }
 

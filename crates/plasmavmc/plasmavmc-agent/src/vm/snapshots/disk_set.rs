@@ -15,10 +15,10 @@ use crate::disks;
 use crate::error::VmError;
 use crate::node::Node;
 use crate::vm::VmTask;
-use crate::volumes::{Claimed, check_layers};
+use crate::volumes::{VolumeClaim, check_layers};
 
 /// File that holds the id of the last completed rollback or clone.
-const APPLIED: &str = "applied";
+const APPLIED_FILE: &str = "applied";
 /// Prefix of the names of firmware state files in a snapshot's directory.
 const STATE_PREFIX: &str = "state-";
 
@@ -34,9 +34,9 @@ pub(super) struct DiskSet {
     pub(super) disks: Vec<Storage>,
     /// The disk whose directory stores per-VM data, such as saved firmware state. It is the boot disk if that
     /// is a file, so that the data stays with a boot volume on shared storage.
-    home: LayeredDisk,
+    metadata_disk: LayeredDisk,
     pub(super) vm_dir: PathBuf,
-    _claims: Vec<Claimed>,
+    _claims: Vec<VolumeClaim>,
 }
 
 /// The contents of a [`DiskSet`] at one point in time.
@@ -58,10 +58,10 @@ fn unsupported() -> VmError {
 }
 
 /// Returns the boot volume, if there is one, followed by the volumes with these ids.
-fn select<'a>(spec: &'a VmSpec, ids: &[String]) -> Result<Vec<&'a Volume>, VmError> {
+fn select_volumes<'a>(spec: &'a VmSpec, ids: &[String]) -> Result<Vec<&'a Volume>, VmError> {
     let find = |id: &String| {
-        let found = spec.volumes.iter().find(|volume| volume.volume_id == *id);
-        found.ok_or_else(|| VmError::Spec(format!("volume {id} is not attached to the VM")))
+        let attached = spec.volumes.iter().find(|volume| volume.volume_id == *id);
+        attached.ok_or_else(|| VmError::Spec(format!("volume {id} is not attached to the VM")))
     };
     spec.boot_volume
         .iter()
@@ -94,13 +94,13 @@ impl VmTask {
         let mut disks = Vec::new();
         let mut claims = Vec::new();
         disks.extend(spec.boot_volume.is_none().then(|| Storage::File(root.clone())));
-        for volume in select(spec, volume_ids)? {
+        for volume in select_volumes(spec, volume_ids)? {
             claims.push(self.node.volumes.claim(volume).await?);
             disks.push(storage(&self.node, volume)?);
         }
         Ok(DiskSet {
             vm_dir: root.dir().to_owned(),
-            home: match disks.first() {
+            metadata_disk: match disks.first() {
                 Some(Storage::File(boot)) => boot.clone(),
                 _ => root,
             },
@@ -122,13 +122,13 @@ impl VmTask {
             root.create_root(&disks::root_disk(&self.node, spec).await?.0)
                 .await?;
         }
-        for volume in select(spec, volume_ids)? {
+        for volume in select_volumes(spec, volume_ids)? {
             let missing = match storage(&self.node, volume)? {
                 Storage::File(disk) => !disk.active.exists(),
                 Storage::Rbd(image, _) => image.size().await?.is_none(),
             };
             if missing {
-                disks::volume_ready(&self.node, volume).await?;
+                disks::prepare_volume(&self.node, volume).await?;
             }
         }
         Ok(())
@@ -163,12 +163,12 @@ impl DiskSet {
     ) -> Result<Capture, VmError> {
         for (name, bytes) in state_files::read(&self.vm_dir)? {
             let path = self
-                .home
+                .metadata_disk
                 .create_snapshot_dir(id)?
                 .join(format!("{STATE_PREFIX}{name}"));
             durable::write(&path, &bytes, 0o600).map_err(io_error("write", &path))?;
         }
-        let mut live = Vec::new();
+        let mut live_layers = Vec::new();
         if let Some(machine) = machine {
             // A volume that has only just been attached may not be open in the guest yet.
             let plugged = machine.disks().await?;
@@ -178,12 +178,12 @@ impl DiskSet {
                 .filter(|file| file.volume.as_ref().is_none_or(is_open));
             let open: Vec<LayeredDisk> = open.cloned().collect();
             let layers = machine.layers().ok_or_else(unsupported)?.freeze(&open).await?;
-            live.extend(open.into_iter().zip(layers));
+            live_layers.extend(open.into_iter().zip(layers));
         }
         let mut layers = Vec::new();
         for disk in &self.disks {
             layers.push(match disk {
-                Storage::File(file) => match live.iter().find(|(open, _)| open == file) {
+                Storage::File(file) => match live_layers.iter().find(|(open, _)| open == file) {
                     Some((_, layer)) => Some(layer.clone()),
                     None => Some(file.freeze().await?),
                 },
@@ -209,7 +209,7 @@ impl DiskSet {
         let mut layers = Vec::new();
         for disk in &self.disks {
             match disk {
-                Storage::File(file) => match file.pinned(id)? {
+                Storage::File(file) => match file.read_pin(id)? {
                     Some(pin) if check_layers(&file.dir().join(pin.layer.as_str())).is_ok() => {
                         layers.push(Some(pin.layer))
                     }
@@ -235,7 +235,7 @@ impl DiskSet {
                 Storage::Rbd(image, _) => image.remove_snapshot(id.as_str()).await?,
             }
         }
-        Ok(self.home.unpin(id)?)
+        Ok(self.metadata_disk.unpin(id)?)
     }
 
     /// Rolls the disks of a stopped VM back to a snapshot. It is safe to repeat until the guest starts.
@@ -262,7 +262,7 @@ impl DiskSet {
     pub(super) fn restore_state(&self, id: &DiskId, vm_dir: &Path) -> Result<(), VmError> {
         crate::vm::expect_state_reset(vm_dir)?;
         state_files::clear(vm_dir)?;
-        for path in self.home.snapshot_files(id)? {
+        for path in self.metadata_disk.snapshot_files(id)? {
             let name = path
                 .file_name()
                 .and_then(|name| name.to_str()?.strip_prefix(STATE_PREFIX));
@@ -276,7 +276,7 @@ impl DiskSet {
     /// Returns whether the rollback or clone with this id is complete. It must not be repeated then, because
     /// the guest may have written data since.
     pub(super) fn has_applied(&self, id: &str) -> Result<bool, VmError> {
-        let path = self.home.dir().join(APPLIED);
+        let path = self.metadata_disk.dir().join(APPLIED_FILE);
         match fs::read(&path) {
             Ok(applied) => Ok(applied == id.as_bytes()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -285,14 +285,14 @@ impl DiskSet {
     }
 
     pub(super) fn mark_applied(&self, id: &str) -> Result<(), VmError> {
-        self.home.create_dir()?;
-        let path = self.home.dir().join(APPLIED);
+        self.metadata_disk.create_dir()?;
+        let path = self.metadata_disk.dir().join(APPLIED_FILE);
         durable::write(&path, id.as_bytes(), 0o600).map_err(io_error("write", &path))
     }
 
     /// Merges the layers of all disks except the boot disk. No guest may have them open.
     pub(super) async fn compact_data_volumes(&self) -> Result<(), VmError> {
-        for file in self.files().filter(|file| **file != self.home) {
+        for file in self.files().filter(|file| **file != self.metadata_disk) {
             while let Some(step) = file.tree()?.next_step() {
                 file.apply(&step).await?;
             }

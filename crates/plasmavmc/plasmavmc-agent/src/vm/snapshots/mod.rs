@@ -22,12 +22,12 @@ use plasmavmc_client::agent::{
 use plasmavmc_hypervisor::{DiskId, RunState};
 use tokio::time::Instant;
 
-use super::{Next, Stopping, VmTask};
+use super::{Next, GracefulShutdown, VmTask};
 use crate::error::VmError;
 use crate::guest::Consistency;
 pub(crate) use clone::CloneRequest;
 use disk_set::{Capture, DiskSet};
-use reclaim::Reclaim;
+use reclaim::ReclaimState;
 
 /// The outcome of a finished rollback.
 #[derive(Debug, Default)]
@@ -41,27 +41,27 @@ struct FinishedRollback {
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     epoch: u64,
-    seen: BTreeMap<String, SnapshotSeen>,
-    /// The snapshots in `seen` that failed because their data is not on the disks.
+    observed: BTreeMap<String, SnapshotSeen>,
+    /// The snapshots in `observed` that failed because their data is not on the disks.
     lost: BTreeSet<String>,
     /// Snapshots that have been unpinned. They are reported as deleted once their space has been reclaimed.
     unpinned: Vec<String>,
-    rolled_back: FinishedRollback,
+    last_rollback: FinishedRollback,
     cloned: bool,
-    reclaim: Reclaim,
+    reclaim: ReclaimState,
 }
 
 impl Snapshots {
-    pub(super) fn report(&self, wanted: &Assignment) -> Option<SnapshotReport> {
-        let plan = wanted.snapshots.as_ref()?;
-        let seen = plan.snapshots.iter().filter_map(|spec| self.seen.get(&spec.id));
+    pub(super) fn report(&self, assignment: &Assignment) -> Option<SnapshotReport> {
+        let plan = assignment.snapshots.as_ref()?;
+        let observations = plan.snapshots.iter().filter_map(|spec| self.observed.get(&spec.id));
         let report = SnapshotReport {
-            snapshots: seen.cloned().collect(),
-            rollback_id: self.rolled_back.id.clone(),
-            rollback_error: self.rolled_back.error.clone(),
+            snapshots: observations.cloned().collect(),
+            rollback_id: self.last_rollback.id.clone(),
+            rollback_error: self.last_rollback.error.clone(),
             cloned: self.cloned,
         };
-        Some(if self.epoch == wanted.epoch {
+        Some(if self.epoch == assignment.epoch {
             report
         } else {
             SnapshotReport::default()
@@ -69,11 +69,11 @@ impl Snapshots {
     }
 
     /// Returns whether an assigned clone or rollback has yet to replace the disks.
-    pub(super) fn replaces_disks(&self, wanted: &Assignment) -> bool {
-        wanted.snapshots.as_ref().is_some_and(|plan| {
+    pub(super) fn replaces_disks(&self, assignment: &Assignment) -> bool {
+        assignment.snapshots.as_ref().is_some_and(|plan| {
             let rollback = plan.rollback.as_ref();
             (plan.clone_source.is_some() && !self.cloned)
-                || rollback.is_some_and(|next| next.id != self.rolled_back.id)
+                || rollback.is_some_and(|next| next.id != self.last_rollback.id)
         })
     }
 
@@ -81,28 +81,28 @@ impl Snapshots {
     /// changed.
     pub(super) fn recheck(&mut self) {
         let lost = std::mem::take(&mut self.lost);
-        self.seen
-            .retain(|id, seen| seen.status() != SnapshotStatus::Ready && !lost.contains(id));
+        self.observed
+            .retain(|id, observation| observation.status() != SnapshotStatus::Ready && !lost.contains(id));
     }
 
     fn status(&self, id: &str) -> SnapshotStatus {
-        self.seen.get(id).map(SnapshotSeen::status).unwrap_or_default()
+        self.observed.get(id).map(SnapshotSeen::status).unwrap_or_default()
     }
 
-    fn note_lost(&mut self, id: &str) {
-        self.note(id, SnapshotStatus::Failed, MISSING.to_owned(), false);
+    fn record_lost(&mut self, id: &str) {
+        self.record_status(id, SnapshotStatus::Failed, MISSING_DATA_MESSAGE.to_owned(), false);
         self.lost.insert(id.to_owned());
     }
 
-    fn note(&mut self, id: &str, status: SnapshotStatus, error: String, consistent: bool) {
-        let seen = SnapshotSeen {
+    fn record_status(&mut self, id: &str, status: SnapshotStatus, error: String, consistent: bool) {
+        let observation = SnapshotSeen {
             id: id.to_owned(),
             status: status.into(),
             error,
             consistent,
         };
         self.lost.remove(id);
-        self.seen.insert(id.to_owned(), seen);
+        self.observed.insert(id.to_owned(), observation);
     }
 }
 
@@ -110,8 +110,8 @@ fn snapshot_id(text: &str) -> Result<DiskId, VmError> {
     DiskId::try_from(text.to_owned()).map_err(|_| VmError::Spec(format!("invalid snapshot id `{text}`")))
 }
 
-fn find_snapshot<'a>(wanted: &'a Assignment, id: &str) -> Option<&'a SnapshotSpec> {
-    wanted
+fn find_snapshot<'a>(assignment: &'a Assignment, id: &str) -> Option<&'a SnapshotSpec> {
+    assignment
         .snapshots
         .as_ref()?
         .snapshots
@@ -119,31 +119,31 @@ fn find_snapshot<'a>(wanted: &'a Assignment, id: &str) -> Option<&'a SnapshotSpe
         .find(|snapshot| snapshot.id == id)
 }
 
-const MISSING: &str = "its data is not on the VM's disks, which were recreated or restored since";
+const MISSING_DATA_MESSAGE: &str = "its data is not on the VM's disks, which were recreated or restored since";
 
 impl VmTask {
     /// Performs the assigned clone, rollback and snapshot operations. Runs before the guest is started or its
     /// state is reported.
-    pub(super) async fn advance_snapshots(&mut self, wanted: &Assignment) -> Result<Option<Next>, VmError> {
-        let Some(spec) = &wanted.spec else { return Ok(None) };
-        if self.snapshots.epoch != wanted.epoch {
+    pub(super) async fn advance_snapshots(&mut self, assignment: &Assignment) -> Result<Option<Next>, VmError> {
+        let Some(spec) = &assignment.spec else { return Ok(None) };
+        if self.snapshots.epoch != assignment.epoch {
             self.snapshots = Snapshots {
-                epoch: wanted.epoch,
+                epoch: assignment.epoch,
                 reclaim: std::mem::take(&mut self.snapshots.reclaim),
                 ..Snapshots::default()
             };
         }
         // Leave the disks alone while a transfer or migration uses them. If a rollback is assigned, it has
         // already revoked the transfer's lease.
-        if self.lending.is_active() || wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
+        if self.disk_lease.is_active() || assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
             return Ok(None);
         }
         if self.presence.is_unconfirmed() {
             return Ok(None);
         }
-        let plan = wanted.snapshots.clone().unwrap_or_default();
+        let plan = assignment.snapshots.clone().unwrap_or_default();
         if let Some(source) = plan.clone_source.as_ref().filter(|_| !self.snapshots.cloned) {
-            self.receive_clone(wanted, spec, source).await?;
+            self.receive_clone(assignment, spec, source).await?;
             self.snapshots.cloned = true;
             // Run another step, so that the new disks are inspected before they are reported.
             return Ok(Some(Next::Again));
@@ -151,13 +151,13 @@ impl VmTask {
         if let Some(rollback) = plan
             .rollback
             .as_ref()
-            .filter(|next| next.id != self.snapshots.rolled_back.id)
-            && let Some(next) = self.roll_back(wanted, spec, rollback).await?
+            .filter(|next| next.id != self.snapshots.last_rollback.id)
+            && let Some(next) = self.roll_back(assignment, spec, rollback).await?
         {
             return Ok(Some(next));
         }
-        let listed = |id: &String| plan.snapshots.iter().any(|snapshot| snapshot.id == *id);
-        self.snapshots.seen.retain(|id, _| listed(id));
+        let is_planned = |id: &String| plan.snapshots.iter().any(|snapshot| snapshot.id == *id);
+        self.snapshots.observed.retain(|id, _| is_planned(id));
         for snapshot in &plan.snapshots {
             if let Err(error) = self.advance_snapshot(spec, snapshot).await {
                 let error = chain(&error);
@@ -168,15 +168,15 @@ impl VmTask {
                     SnapshotGoal::Create => SnapshotStatus::Failed,
                     SnapshotGoal::Keep | SnapshotGoal::Delete => SnapshotStatus::Pending,
                 };
-                self.snapshots.note(&snapshot.id, status, error, false);
+                self.snapshots.record_status(&snapshot.id, status, error, false);
                 self.stop_reclaiming(Duration::ZERO).await?;
             }
         }
         // Do not reclaim while a layer is missing, because the layers below it would appear unused.
-        if self.presence.missing().is_some() || !self.reclaim(wanted, spec).await {
+        if self.presence.missing().is_some() || !self.reclaim(assignment, spec).await {
             for id in std::mem::take(&mut self.snapshots.unpinned) {
                 self.snapshots
-                    .note(&id, SnapshotStatus::Deleted, String::new(), false);
+                    .record_status(&id, SnapshotStatus::Deleted, String::new(), false);
             }
         }
         Ok(None)
@@ -227,11 +227,11 @@ impl VmTask {
             tracing::info!(vm = %self.id, snapshot = snapshot.name, consistent, "snapshot created");
             (SnapshotStatus::Ready, consistent)
         } else {
-            self.snapshots.note_lost(&snapshot.id);
+            self.snapshots.record_lost(&snapshot.id);
             return Ok(());
         };
         self.snapshots
-            .note(&snapshot.id, status, String::new(), consistent);
+            .record_status(&snapshot.id, status, String::new(), consistent);
         Ok(())
     }
 
@@ -266,15 +266,15 @@ impl VmTask {
     /// until all disks have been rolled back.
     async fn roll_back(
         &mut self,
-        wanted: &Assignment,
+        assignment: &Assignment,
         spec: &VmSpec,
         rollback: &Rollback,
     ) -> Result<Option<Next>, VmError> {
-        let snapshot = find_snapshot(wanted, &rollback.snapshot_id);
+        let snapshot = find_snapshot(assignment, &rollback.snapshot_id);
         let volumes = snapshot.map_or(&[][..], |snapshot| &snapshot.volume_ids);
         let disks = match self.claim_disks(spec, volumes).await {
             Err(VmError::Volume(error)) if error.is_lost() => {
-                self.snapshots.rolled_back = FinishedRollback {
+                self.snapshots.last_rollback = FinishedRollback {
                     id: rollback.id.clone(),
                     error: chain(&error),
                 };
@@ -286,18 +286,18 @@ impl VmTask {
         if !disks.has_applied(&rollback.id)? {
             match disks.find(&snapshot_id(&rollback.snapshot_id)?).await? {
                 None => {
-                    let why = self.presence.missing().map_or(MISSING, String::as_str);
-                    refusal = format!("cannot roll back to the snapshot: {why}");
+                    let reason = self.presence.missing().map_or(MISSING_DATA_MESSAGE, String::as_str);
+                    refusal = format!("cannot roll back to the snapshot: {reason}");
                 }
                 Some(_) if self.machine.is_some() => {
                     // Kill the guest without a clean shutdown, since anything that it wrote would be
                     // discarded.
                     let now = Instant::now();
-                    self.stopping = Some(Stopping {
+                    self.stopping = Some(GracefulShutdown {
                         deadline: now,
                         press_at: now,
                     });
-                    return self.stop(wanted).await.map(Some);
+                    return self.stop(assignment).await.map(Some);
                 }
                 Some(capture) => {
                     disks.roll_back(&capture, &self.node).await?;
@@ -307,7 +307,7 @@ impl VmTask {
                 }
             }
         }
-        self.snapshots.rolled_back = FinishedRollback {
+        self.snapshots.last_rollback = FinishedRollback {
             id: rollback.id.clone(),
             error: refusal,
         };
@@ -315,8 +315,8 @@ impl VmTask {
     }
 
     /// Deletes the snapshots of a deleted VM from its volumes, which outlive the VM.
-    pub(super) async fn release_snapshots(&mut self, wanted: &Assignment) {
-        let (Some(spec), Some(plan)) = (&wanted.spec, &wanted.snapshots) else {
+    pub(super) async fn release_snapshots(&mut self, assignment: &Assignment) {
+        let (Some(spec), Some(plan)) = (&assignment.spec, &assignment.snapshots) else {
             return;
         };
         let volumes: Vec<String> = spec
@@ -324,14 +324,14 @@ impl VmTask {
             .iter()
             .map(|volume| volume.volume_id.clone())
             .collect();
-        let released = async {
+        let release = async {
             let disks = self.claim_disks(spec, &volumes).await?;
             for snapshot in &plan.snapshots {
                 disks.delete(&snapshot_id(&snapshot.id)?).await?;
             }
             disks.compact_data_volumes().await
         };
-        if let Err(error) = released.await {
+        if let Err(error) = release.await {
             tracing::warn!(vm = %self.id, error = %chain(&error), "the volumes' next VM will free the snapshots");
         }
     }
@@ -364,13 +364,13 @@ mod tests {
             ..SnapshotPlan::default()
         });
         let mut snapshots = Snapshots::default();
-        snapshots.rolled_back.id = "first".to_owned();
+        snapshots.last_rollback.id = "first".to_owned();
         assert!(!snapshots.replaces_disks(&with_plan(SnapshotPlan::default())));
         assert!(snapshots.replaces_disks(&clone));
         assert!(snapshots.replaces_disks(&rollback));
 
         snapshots.cloned = true;
-        snapshots.rolled_back.id = "second".to_owned();
+        snapshots.last_rollback.id = "second".to_owned();
         assert!(!snapshots.replaces_disks(&clone));
         assert!(!snapshots.replaces_disks(&rollback));
     }
@@ -381,18 +381,18 @@ mod tests {
             cloned: true,
             ..Snapshots::default()
         };
-        let mut wanted = with_plan(SnapshotPlan::default());
-        assert!(snapshots.report(&wanted).unwrap().cloned);
-        wanted.epoch += 1;
-        assert!(!snapshots.report(&wanted).unwrap().cloned);
+        let mut assignment = with_plan(SnapshotPlan::default());
+        assert!(snapshots.report(&assignment).unwrap().cloned);
+        assignment.epoch += 1;
+        assert!(!snapshots.report(&assignment).unwrap().cloned);
     }
 
     #[test]
-    fn changed_disks_are_searched_again_but_a_failed_snapshot_is_not_taken_later() {
+    fn recheck_resets_ready_and_lost_snapshots_but_not_failed_ones() {
         let mut snapshots = Snapshots::default();
-        snapshots.note("ready", SnapshotStatus::Ready, String::new(), false);
-        snapshots.note("failed", SnapshotStatus::Failed, String::new(), false);
-        snapshots.note_lost("lost");
+        snapshots.record_status("ready", SnapshotStatus::Ready, String::new(), false);
+        snapshots.record_status("failed", SnapshotStatus::Failed, String::new(), false);
+        snapshots.record_lost("lost");
         snapshots.recheck();
         assert_eq!(snapshots.status("ready"), SnapshotStatus::Pending);
         assert_eq!(snapshots.status("lost"), SnapshotStatus::Pending);

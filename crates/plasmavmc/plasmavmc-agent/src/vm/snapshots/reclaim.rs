@@ -21,12 +21,12 @@ use crate::vm::{VmTask, power_generation};
 
 /// How often the layers are examined. Polling is needed because a VM is not notified when its clone or its
 /// source is deleted.
-const INTERVAL: Duration = Duration::from_secs(30);
-const MERGE_POLL: Duration = Duration::from_millis(100);
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(30);
+const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state of a VM's background layer merging.
 #[derive(Debug, Default)]
-pub(super) struct Reclaim {
+pub(super) struct ReclaimState {
     merge: Option<Merge>,
     /// Whether QEMU is known to have no unfinished snapshot, and no merge other than `merge`.
     settled: bool,
@@ -58,7 +58,7 @@ impl Snapshots {
     /// Returns when the VM's task must wake up: at `until`, or earlier if a merge needs polling.
     pub(in crate::vm) fn wake_at(&self, until: Instant) -> Instant {
         match self.reclaim.merge {
-            Some(_) => until.min(Instant::now() + MERGE_POLL),
+            Some(_) => until.min(Instant::now() + MERGE_POLL_INTERVAL),
             None => until,
         }
     }
@@ -67,10 +67,10 @@ impl Snapshots {
 impl VmTask {
     /// Cancels the merge if the assignment has changed, and cleans up jobs that an earlier agent process left
     /// in QEMU. Runs before any step that touches the disks.
-    pub(in crate::vm) async fn settle_layers(&mut self, wanted: &Assignment) -> Result<(), VmError> {
+    pub(in crate::vm) async fn cancel_stale_merges(&mut self, desired: &Assignment) -> Result<(), VmError> {
         let reclaim = &mut self.snapshots.reclaim;
-        let assignment = (wanted.epoch, wanted.generation);
-        if std::mem::replace(&mut reclaim.assignment, assignment) == assignment && reclaim.settled {
+        let version = (desired.epoch, desired.generation);
+        if std::mem::replace(&mut reclaim.assignment, version) == version && reclaim.settled {
             return Ok(());
         }
         let Err(error) = self.stop_reclaiming(Duration::ZERO).await else {
@@ -82,8 +82,8 @@ impl VmTask {
             Some(machine) => machine.status().await.ok(),
             None => None,
         };
-        let ends = wanted.delete || wanted.power() != Power::On || state == Some(RunState::Gone);
-        if ends { Ok(()) } else { Err(error) }
+        let is_stopping = desired.delete || desired.power() != Power::On || state == Some(RunState::Gone);
+        if is_stopping { Ok(()) } else { Err(error) }
     }
 
     /// Cancels the running merge, if any, and delays the next one by `pause`.
@@ -99,7 +99,7 @@ impl VmTask {
         }
         reclaim.settled = false;
         if let Some(layers) = self.machine.as_mut().and_then(|machine| machine.layers()) {
-            layers.settle().await?;
+            layers.reconcile_layers().await?;
         }
         reclaim.settled = true;
         Ok(())
@@ -108,16 +108,16 @@ impl VmTask {
     /// Cancels merging so that a copy or export can use the disks. An error is only logged, because the copy
     /// or export then fails on its own locks.
     pub(in crate::vm) async fn yield_disks(&mut self) {
-        if let Err(error) = self.stop_reclaiming(INTERVAL).await {
+        if let Err(error) = self.stop_reclaiming(RECLAIM_INTERVAL).await {
             tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel a merge");
         }
     }
 
     /// Advances reclamation, continuing with the other disks if one fails. Returns whether a merge is in
     /// progress.
-    pub(super) async fn reclaim(&mut self, wanted: &Assignment, spec: &VmSpec) -> bool {
+    pub(super) async fn reclaim(&mut self, assignment: &Assignment, spec: &VmSpec) -> bool {
         loop {
-            let error = match self.reclaim_step(wanted, spec).await {
+            let error = match self.reclaim_step(assignment, spec).await {
                 Ok(merging) => return merging,
                 Err(error) => error,
             };
@@ -126,7 +126,7 @@ impl VmTask {
             }) = &error
             {
                 // The result is ignored: the next attempt shows whether enough space was freed.
-                trash::make_room(&self.node, path, needed_bytes + RESERVE_BYTES).await;
+                trash::ensure_free_space(&self.node, path, needed_bytes + RESERVE_BYTES).await;
             }
             let error = chain(&error);
             tracing::warn!(vm = %self.id, error, "cannot merge the disk's layers; retrying later");
@@ -134,7 +134,7 @@ impl VmTask {
             reclaim.merge = None;
             let disk = reclaim.disk.take();
             let mut failed = std::mem::take(&mut reclaim.failed);
-            let settled = self.stop_reclaiming(INTERVAL).await.is_ok();
+            let settled = self.stop_reclaiming(RECLAIM_INTERVAL).await.is_ok();
             let Some(disk) = disk.filter(|_| settled) else {
                 return false;
             };
@@ -147,14 +147,14 @@ impl VmTask {
         }
     }
 
-    async fn reclaim_step(&mut self, wanted: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
+    async fn reclaim_step(&mut self, assignment: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
         let done = match (
             &mut self.snapshots.reclaim.merge,
             self.machine.as_mut().and_then(|machine| machine.layers()),
         ) {
             (Some(Merge::InQemu), Some(layers)) => layers.merge_is_done().await?,
             (Some(Merge::Offline { result, .. }), _) => match result.try_recv() {
-                Ok(merged) => merged.map(|()| true)?,
+                Ok(merge_result) => merge_result.map(|()| true)?,
                 Err(error) => error == oneshot::error::TryRecvError::Closed,
             },
             _ => true,
@@ -164,9 +164,9 @@ impl VmTask {
         }
         let reclaim = &mut self.snapshots.reclaim;
         reclaim.merge = None;
-        let off = self.guest_off == Some((wanted.epoch, power_generation(wanted)));
-        let steady = self.hold.is_none() && (wanted.power() == Power::On && !off) == self.machine.is_some();
-        if !steady || !reclaim.settled || reclaim.not_before.is_some_and(|at| at > Instant::now()) {
+        let has_shut_down = self.guest_off == Some((assignment.epoch, power_generation(assignment)));
+        let is_power_state_stable = self.shutdown_hold.is_none() && (assignment.power() == Power::On && !has_shut_down) == self.machine.is_some();
+        if !is_power_state_stable || !reclaim.settled || reclaim.not_before.is_some_and(|earliest| earliest > Instant::now()) {
             return Ok(false);
         }
         let Ok(root) = self.root_disk(spec) else {
@@ -186,7 +186,7 @@ impl VmTask {
         self.node
             .blocked_merges
             .retain(&self.id, &std::mem::take(&mut reclaim.failed));
-        reclaim.not_before = Some(Instant::now() + INTERVAL);
+        reclaim.not_before = Some(Instant::now() + RECLAIM_INTERVAL);
         Ok(false)
     }
 
@@ -202,7 +202,7 @@ impl VmTask {
         let mut stale = Vec::new();
         for id in disk.snapshots()? {
             stale.extend(
-                disk.pinned(&id)?
+                disk.read_pin(&id)?
                     .is_none_or(|pin| pin.vm != self.id)
                     .then_some(id),
             );
@@ -234,21 +234,21 @@ impl VmTask {
             .filter(|_| on_chain)
             .and_then(|machine| machine.layers())
         {
-            let begun = layers.begin_merge(disk, &step).await?;
-            self.snapshots.reclaim.merge = begun.then_some(Merge::InQemu);
+            let is_started = layers.begin_merge(disk, &step).await?;
+            self.snapshots.reclaim.merge = is_started.then_some(Merge::InQemu);
             self.node.fail_points.reach("agent.snapshot.merging").await;
-            return Ok(begun);
+            return Ok(is_started);
         }
         let (cancel, cancelled) = oneshot::channel::<()>();
         let (done, result) = oneshot::channel();
         let disk = disk.clone();
         self.node.tasks.spawn("merge", Kind::Background, async move {
-            let merged = disk
+            let merge_result = disk
                 .apply_until(&step, async { cancelled.await.unwrap_or(()) })
                 .await;
             drop(claim);
             // The VM's task may have ended.
-            let _ = done.send(merged);
+            let _ = done.send(merge_result);
             Ok(())
         });
         self.snapshots.reclaim.merge = Some(Merge::Offline { cancel, result });

@@ -17,31 +17,31 @@ use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
-use plasmavmc_vms::jobs::{Job, cluster, new_job};
+use plasmavmc_vms::jobs::{Job, cluster_project, new_job};
 use plasmavmc_vms::volume_contents::Opener;
 use uuid::Uuid;
 
-use super::{ITEMS, ItemRecord, KEY, OPERATOR, RestoreRecord, Work, item_key, items};
+use super::{ITEMS_PREFIX, ItemRecord, RESTORE_KEY, ROOT_OPERATOR, RestoreRecord, PendingImport, item_key, load_items};
 use crate::cluster::disks::{item_file, open_volume, state_prefix, volume_file};
 use crate::cluster::take::image_file;
 use crate::repositories::api_error;
-use crate::{Backups, contended, describe, precondition, targets};
+use crate::{Backups, contended, describe_error, precondition, targets};
 
-const PACE: Duration = Duration::from_millis(500);
+const MIN_PASS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the task that queues a job for each pending item.
 pub fn task(app: &Backups) -> BackgroundTask {
     BackgroundTask::new("cluster restore", app.store().clone(), |store| {
         Box::pin(queue_jobs(store))
     })
-    .on_keys(&[ITEMS])
-    .at_most_every(PACE)
+    .on_keys(&[ITEMS_PREFIX])
+    .at_most_every(MIN_PASS_INTERVAL)
 }
 
 async fn queue_jobs(store: &Store) -> PassResult {
     let jobs = store.jobs(Some(CLUSTER)).await?;
-    let cluster = cluster();
-    for item in items(store).await? {
+    let cluster = cluster_project();
+    for item in load_items(store).await? {
         let task = Task::ClusterRestore { item: item.id };
         if item.pending.is_some()
             && !jobs
@@ -50,11 +50,11 @@ async fn queue_jobs(store: &Store) -> PassResult {
         {
             let subject = item.name.rsplit('/').next().and_then(|name| name.parse().ok());
             let change =
-                new_job(&cluster, OPERATOR, task).queue(subject.as_ref().unwrap_or(&cluster.name))?;
+                new_job(&cluster, ROOT_OPERATOR, task).queue(subject.as_ref().unwrap_or(&cluster.name))?;
             store.commit("queueing a restore", change).await?;
         }
         // The images come first, because a VM may need one to start.
-        if item.pending == Some(Work::Images) && item.error.is_none() {
+        if item.pending == Some(PendingImport::Images) && item.error.is_none() {
             break;
         }
     }
@@ -67,7 +67,7 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
     let store = app.store();
     loop {
         let item = store.get::<ItemRecord>(&item_key(id)).await?;
-        let restore = store.get::<RestoreRecord>(KEY).await?;
+        let restore = store.get::<RestoreRecord>(RESTORE_KEY).await?;
         let Some((Stored { value: item, .. }, restore)) = item.zip(restore) else {
             return Err(ApiError::new(
                 ErrorKind::DataLoss,
@@ -76,9 +76,9 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
         };
         let Some(work) = item.pending.clone() else {
             return match item.error {
-                Some(lost) => Err(ApiError::new(
+                Some(not_restored) => Err(ApiError::new(
                     ErrorKind::DataLoss,
-                    format!("not restored: {lost}"),
+                    format!("not restored: {not_restored}"),
                 )),
                 None => Ok([vec![format!("restored {}", item.name)], item.not_restored]
                     .concat()
@@ -93,21 +93,21 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
             item,
         };
         let result = match work {
-            Work::Images => importer.images().await,
-            Work::Vm {
+            PendingImport::Images => importer.restore_images().await,
+            PendingImport::Vm {
                 project,
                 vm,
                 start,
                 files,
-            } => Box::pin(importer.vm(project, vm, start, &files)).await,
-            Work::Volume {
+            } => Box::pin(importer.restore_vm(project, vm, start, &files)).await,
+            PendingImport::Volume {
                 project,
                 volume,
                 read_only,
-            } => Box::pin(importer.volume(project, volume, read_only)).await,
+            } => Box::pin(importer.restore_volume(project, volume, read_only)).await,
         };
         if let Err(error) = result {
-            importer.report(Some(describe(&error))).await?;
+            importer.record_error(Some(describe_error(&error))).await?;
             return Err(ApiError::new(ErrorKind::Unavailable, error.message));
         }
     }
@@ -126,7 +126,7 @@ struct Importer<'a> {
 
 impl Importer<'_> {
     /// Returns the write that stores `item`, guarded by the leader's term.
-    fn change_to(&self, item: &ItemRecord) -> Result<WriteSet, ApiError> {
+    fn put_item(&self, item: &ItemRecord) -> Result<WriteSet, ApiError> {
         Ok(WriteSet {
             guards: vec![self.job.leader.clone()],
             writes: vec![encode(&item_key(item.id), item)?],
@@ -142,26 +142,26 @@ impl Importer<'_> {
             .ok_or_else(contended)
     }
 
-    async fn report(&mut self, error: Option<String>) -> Result<(), ApiError> {
+    async fn record_error(&mut self, error: Option<String>) -> Result<(), ApiError> {
         if self.item.error == error {
             return Ok(());
         }
         self.item.error = error;
-        self.commit(self.change_to(&self.item)?).await
+        self.commit(self.put_item(&self.item)?).await
     }
 
-    async fn end_as_deleted(&self) -> Result<(), ApiError> {
+    async fn finish_as_deleted(&self) -> Result<(), ApiError> {
         let item = ItemRecord {
             pending: None,
             error: Some(format!("{} was deleted", self.item.name)),
             ..self.item.clone()
         };
-        self.commit(self.change_to(&item)?).await
+        self.commit(self.put_item(&item)?).await
     }
 
     /// Returns the write that marks the item as finished. The first entry of `not_restored` becomes its
     /// error.
-    fn done(&self, not_restored: impl IntoIterator<Item = String>) -> Result<WriteSet, ApiError> {
+    fn finish_item(&self, not_restored: impl IntoIterator<Item = String>) -> Result<WriteSet, ApiError> {
         let not_restored = Vec::from_iter(not_restored);
         let mut item = ItemRecord {
             pending: None,
@@ -169,10 +169,10 @@ impl Importer<'_> {
             ..self.item.clone()
         };
         item.not_restored.extend(not_restored);
-        self.change_to(&item)
+        self.put_item(&item)
     }
 
-    async fn open(&self) -> Result<(Repository, Manifest), ApiError> {
+    async fn open_backup(&self) -> Result<(Repository, Manifest), ApiError> {
         let repositories = &self.app.repositories;
         let repository = repositories
             .open(&targets::find(self.app.store(), self.source.0).await?.value)
@@ -183,11 +183,11 @@ impl Importer<'_> {
         Ok((repository, backup.map_err(api_error)?))
     }
 
-    async fn images(&mut self) -> Result<(), ApiError> {
-        let (repository, backup) = self.open().await?;
-        self.report(None).await?;
-        let files = self.app.images();
-        let mut lost = Vec::new();
+    async fn restore_images(&mut self) -> Result<(), ApiError> {
+        let (repository, backup) = self.open_backup().await?;
+        self.record_error(None).await?;
+        let image_files = self.app.images();
+        let mut not_restored = Vec::new();
         for image in self
             .app
             .store()
@@ -197,11 +197,11 @@ impl Importer<'_> {
             .map(|stored| stored.value)
         {
             let file = image_file(&image.sha256);
-            if image.deleting || files.path(&image.sha256).exists() {
+            if image.deleting || image_files.path(&image.sha256).exists() {
                 continue;
             }
             if backup.file(&file).is_none() {
-                lost.push(format!(
+                not_restored.push(format!(
                     "image {}: it is not in the backup; import it again",
                     image.name
                 ));
@@ -216,7 +216,7 @@ impl Importer<'_> {
                     let contents = contents.inspect(|chunk| {
                         is_damaged |= chunk.as_ref().is_err_and(|error| !error.is_transient())
                     });
-                    files
+                    image_files
                         .receive(contents, &image.sha256)
                         .await
                         .map_err(|error| chain(&error))
@@ -227,27 +227,27 @@ impl Importer<'_> {
                 }
             };
             match received {
-                Ok(received) => files
-                    .keep(received)
+                Ok(received) => image_files
+                    .commit(received)
                     .await
                     .map_err(|error| precondition(error.to_string()))?,
-                Err(why) if is_damaged => lost.push(format!("image {}: {why}", image.name)),
-                Err(why) => return Err(precondition(format!("image {}: {why}", image.name))),
+                Err(reason) if is_damaged => not_restored.push(format!("image {}: {reason}", image.name)),
+                Err(reason) => return Err(precondition(format!("image {}: {reason}", image.name))),
             }
         }
-        self.commit(self.done(lost)?).await
+        self.commit(self.finish_item(not_restored)?).await
     }
 
     /// Streams `files` into `import` and commits it. Returns a `not_restored` message if the backup is
     /// damaged.
-    async fn send(
+    async fn send_files(
         &mut self,
         mut import: Import,
         source: &(Repository, Manifest),
         files: &[String],
     ) -> Result<Option<String>, ApiError> {
-        self.report(None).await?;
-        let sent = async {
+        self.record_error(None).await?;
+        let transfer = async {
             for (index, file) in files.iter().enumerate() {
                 let size_bytes = source.1.file(file).map_or(0, |file| file.size_bytes);
                 let mut chunks = source.0.read(&source.1, file).await.map_err(api_error)?;
@@ -259,15 +259,15 @@ impl Importer<'_> {
             }
             import.commit().await
         };
-        match sent.await {
+        match transfer.await {
             Err(error) if error.kind == ErrorKind::DataLoss => {
                 Ok(Some(format!("the data of {}: {}", self.item.name, error.message)))
             }
-            sent => sent.map(|()| None),
+            transfer => transfer.map(|()| None),
         }
     }
 
-    fn skipped(&self) -> String {
+    fn skipped_message(&self) -> String {
         format!(
             "the data of {}: Chainfire was restored before its import was recorded, so it is kept as it is; check it, and restore it again if it is empty",
             self.item.name
@@ -277,27 +277,27 @@ impl Importer<'_> {
     /// Imports the VM's disks. Returns a message if they were not restored.
     async fn import_vm(&mut self, view: &VmView, files: &[String]) -> Result<Option<String>, ApiError> {
         if self.is_stale {
-            return Ok(Some(self.skipped()));
+            return Ok(Some(self.skipped_message()));
         }
         let vm = &view.record.value;
         if !view.node_alive {
-            return Err(precondition(format!("waiting for node {}", vm.placed.node)));
+            return Err(precondition(format!("waiting for node {}", vm.placement.node)));
         }
-        let source = self.open().await?;
+        let source = self.open_backup().await?;
         let items = files
             .iter()
-            .map(|file| Some((item_of(vm, file)?, source.1.file(file)?.size_bytes)));
+            .map(|file| Some((item_for_file(vm, file)?, source.1.file(file)?.size_bytes)));
         let items: Vec<_> = items
             .collect::<Option<_>>()
             .ok_or_else(|| precondition("the VM's volumes have changed"))?;
         let import = self.app.hub().import_vm(vm, &items).await?;
-        self.send(import, &source, files).await
+        self.send_files(import, &source, files).await
     }
 
     /// Imports a detached volume. Returns a message if its data was not restored.
     async fn import_volume(&mut self, record: &VolumeRecord) -> Result<Option<String>, ApiError> {
         if self.is_stale {
-            return Ok(Some(self.skipped()));
+            return Ok(Some(self.skipped_message()));
         }
         if let Some(node) = &record.volume.node
             && !self
@@ -306,21 +306,21 @@ impl Importer<'_> {
                 .nodes()
                 .await?
                 .iter()
-                .any(|known| known.alive && known.name.as_str() == node)
+                .any(|candidate| candidate.alive && candidate.name.as_str() == node)
         {
             return Err(precondition(format!("waiting for node {node}")));
         }
-        let source = self.open().await?;
+        let source = self.open_backup().await?;
         let (volume, Opener::Node(node)) = open_volume(self.app, record).await? else {
             return Err(precondition("the volume is attached; detach it"));
         };
         let import = self.app.hub().import_volume(&volume, &node).await?;
-        self.send(import, &source, &[volume_file(record.id)]).await
+        self.send_files(import, &source, &[volume_file(record.id)]).await
     }
 
     /// Imports a VM's disks. Then releases its hold and finishes the item in one transaction, so that a disk
     /// is never imported again after the VM could have run.
-    async fn vm(
+    async fn restore_vm(
         &mut self,
         project: ProjectId,
         id: VmId,
@@ -330,56 +330,56 @@ impl Importer<'_> {
         let store = self.app.store();
         let view = store.vm(project, id).await?;
         let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
-            return self.end_as_deleted().await;
+            return self.finish_as_deleted().await;
         };
-        let lost = self.import_vm(&view, files).await?;
-        let now = store
+        let not_restored = self.import_vm(&view, files).await?;
+        let current = store
             .get::<VmRecord>(&keys::vm(project, id))
             .await?
             .ok_or_else(contended)?;
-        let starts = start
-            && lost.is_none()
-            && now.value.desired == Desired::Stopped
-            && !now.value.is_start_cancelled();
-        let mut released = if starts {
-            DesiredState::power(&now.value, Desired::Running, false).of(&now.value)
+        let should_start = start
+            && not_restored.is_none()
+            && current.value.desired == Desired::Stopped
+            && !current.value.is_start_cancelled();
+        let mut released = if should_start {
+            DesiredState::power_change(&current.value, Desired::Running, false).apply_to(&current.value)
         } else if self.is_stale {
             // Keep the generation, so that the record can still catch up with the newer state on its node.
-            now.value.clone()
+            current.value.clone()
         } else {
-            DesiredState::now(&now.value).of(&now.value)
+            DesiredState::current(&current.value).apply_to(&current.value)
         };
         released.hold = None;
         store
-            .change_desired(&now, &released, self.done(lost)?)
+            .change_desired(&current, &released, self.finish_item(not_restored)?)
             .await?
             .then_some(())
             .ok_or_else(contended)
     }
 
-    async fn volume(&mut self, project: ProjectId, id: VolumeId, read_only: bool) -> Result<(), ApiError> {
+    async fn restore_volume(&mut self, project: ProjectId, id: VolumeId, read_only: bool) -> Result<(), ApiError> {
         let store = self.app.store();
         let Some(stored) = store
             .volume(project, id)
             .await?
             .filter(|stored| !stored.value.volume.deleting)
         else {
-            return self.end_as_deleted().await;
+            return self.finish_as_deleted().await;
         };
-        let lost = self.import_volume(&stored.value).await?;
-        let mut now = store.volume(project, id).await?.ok_or_else(contended)?;
-        now.value.volume.frozen = read_only;
-        now.value.volume.trouble = lost.clone();
+        let not_restored = self.import_volume(&stored.value).await?;
+        let mut current = store.volume(project, id).await?.ok_or_else(contended)?;
+        current.value.volume.frozen = read_only;
+        current.value.volume.last_error = not_restored.clone();
         let key = keys::volume(project, id);
-        let mut change = self.done(lost)?;
-        change.guards.push(unchanged(&key, now.revision));
-        change.writes.push(encode(&key, &now.value)?);
+        let mut change = self.finish_item(not_restored)?;
+        change.guards.push(unchanged(&key, current.revision));
+        change.writes.push(encode(&key, &current.value)?);
         self.commit(change).await
     }
 }
 
 /// The inverse of [`item_file`].
-fn item_of(vm: &VmRecord, file: &str) -> Option<Item> {
+fn item_for_file(vm: &VmRecord, file: &str) -> Option<Item> {
     if let Some(name) = file.strip_prefix(&state_prefix(vm.id)) {
         return Some(Item::State(name.to_owned()));
     }

@@ -25,15 +25,15 @@ use crate::{Backups, precondition};
 
 pub use self::prepare::prepare;
 
-const KEY: &str = "/plasmavmc/v1/clusterrestore/info";
-const ITEMS: &str = "/plasmavmc/v1/clusterrestore/items/";
+const RESTORE_KEY: &str = "/plasmavmc/v1/clusterrestore/info";
+const ITEMS_PREFIX: &str = "/plasmavmc/v1/clusterrestore/items/";
 /// The id of the holds that a cluster restore puts on VMs. Other holds have the id of their job.
-const HOLD: Uuid = Uuid::nil();
+const RESTORE_HOLD_ID: Uuid = Uuid::nil();
 /// The id of the single item that covers all images.
-const IMAGES: Uuid = Uuid::nil();
+const IMAGES_ITEM_ID: Uuid = Uuid::nil();
 /// Prefixes of the stored `not_restored` messages that report lost user data.
-const MISSING_DATA: [&str; 3] = ["the data of ", "the disks of ", "the keys of "];
-const OPERATOR: &str = "operator/root";
+const MISSING_DATA_PREFIXES: [&str; 3] = ["the data of ", "the disks of ", "the keys of "];
+const ROOT_OPERATOR: &str = "operator/root";
 
 /// The most recent cluster restore, and the backup that it reads from.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -53,14 +53,14 @@ struct ItemRecord {
     name: String,
     node: Option<String>,
     /// The import that remains to be done. `None` once the item is finished.
-    pending: Option<Work>,
+    pending: Option<PendingImport>,
     error: Option<String>,
     not_restored: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Work {
+enum PendingImport {
     Images,
     Vm {
         project: ProjectId,
@@ -80,12 +80,12 @@ impl Record for RestoreRecord {}
 impl Record for ItemRecord {}
 
 fn item_key(id: Uuid) -> String {
-    format!("{ITEMS}{id}")
+    format!("{ITEMS_PREFIX}{id}")
 }
 
-async fn items(store: &Store) -> Result<Vec<ItemRecord>, ApiError> {
+async fn load_items(store: &Store) -> Result<Vec<ItemRecord>, ApiError> {
     Ok(store
-        .list_all(ITEMS)
+        .list_all(ITEMS_PREFIX)
         .await?
         .into_iter()
         .map(|stored| stored.value)
@@ -99,10 +99,10 @@ pub(super) async fn is_pending(store: &Store, id: Uuid) -> Result<bool, ApiError
 
 /// Returns the target and id of the backup being restored, as long as any item is pending.
 pub(super) async fn needed_backup(store: &Store) -> Result<Option<(Name, String)>, ApiError> {
-    let Some(restore) = store.get::<RestoreRecord>(KEY).await? else {
+    let Some(restore) = store.get::<RestoreRecord>(RESTORE_KEY).await? else {
         return Ok(None);
     };
-    let is_needed = items(store).await?.iter().any(|item| item.pending.is_some());
+    let is_needed = load_items(store).await?.iter().any(|item| item.pending.is_some());
     Ok(is_needed.then_some((restore.value.target, restore.value.backup)))
 }
 
@@ -110,7 +110,7 @@ pub(super) async fn needed_backup(store: &Store) -> Result<Option<(Name, String)
 /// backups in its favour.
 pub(crate) fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
     match &vm.hold {
-        Some(hold) if hold.id == HOLD => Err(precondition(format!("the VM is {}", hold.reason))),
+        Some(hold) if hold.id == RESTORE_HOLD_ID => Err(precondition(format!("the VM is {}", hold.reason))),
         _ => Ok(()),
     }
 }
@@ -119,10 +119,10 @@ pub(crate) fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
 pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiError> {
     // `hearth cluster restore` polls the progress with the operator certificate, before any user has signed
     // in.
-    if ctx.actor().workload().is_none() || ctx.actor().name() != OPERATOR {
-        app.in_cluster(ctx, super::api::LIST)?;
+    if ctx.actor().workload().is_none() || ctx.actor().name() != ROOT_OPERATOR {
+        app.in_cluster(ctx, super::api::LIST_PERMISSION)?;
     }
-    let missing = || {
+    let not_found = || {
         ApiError::new(
             ErrorKind::NotFound,
             "this cluster was not restored from a cluster backup",
@@ -130,26 +130,26 @@ pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiEr
     };
     let restore = app
         .store()
-        .get::<RestoreRecord>(KEY)
+        .get::<RestoreRecord>(RESTORE_KEY)
         .await?
-        .ok_or_else(missing)?
+        .ok_or_else(not_found)?
         .value;
-    let mut shown = ClusterRestore::default();
-    shown.backup = restore.backup;
-    shown.not_restored = restore.not_restored;
-    for item in items(app.store()).await? {
-        shown.not_restored.extend(item.not_restored);
+    let mut response = ClusterRestore::default();
+    response.backup = restore.backup;
+    response.not_restored = restore.not_restored;
+    for item in load_items(app.store()).await? {
+        response.not_restored.extend(item.not_restored);
         if item.pending.is_some() {
             let mut pending = PendingRestore::default();
             pending.name = item.name;
             pending.node = item.node;
             pending.error = item.error;
-            shown.pending.push(pending);
+            response.pending.push(pending);
         }
     }
-    shown.data_missing = shown
+    response.data_missing = response
         .not_restored
         .iter()
-        .any(|what| MISSING_DATA.iter().any(|start| what.starts_with(start)));
-    Ok(shown)
+        .any(|message| MISSING_DATA_PREFIXES.iter().any(|prefix| message.starts_with(prefix)));
+    Ok(response)
 }

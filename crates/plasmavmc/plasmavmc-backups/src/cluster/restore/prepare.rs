@@ -13,9 +13,9 @@ use hearth_types::{Name, ProjectId};
 use plasmavmc_client::backups::cluster::format::{FORMAT, HANDOVER_FILE, Handover};
 use plasmavmc_core::{Desired, Holder, StorageClass};
 use plasmavmc_hub::transfer::Item;
-use plasmavmc_store::activity::Hold;
-use plasmavmc_store::jobs::stopping;
-use plasmavmc_store::migration::regrouped;
+use plasmavmc_store::activity::StartHold;
+use plasmavmc_store::jobs::stop_job_writes;
+use plasmavmc_store::migration::group_membership_writes;
 use plasmavmc_store::overlay::NodeNetwork;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{NodeRecord, VERSION, VmRecord, VolumeRecord};
@@ -24,7 +24,7 @@ use plasmavmc_store::storage::replication::Replication;
 use plasmavmc_store::{Store, Stored, edge, encode, keys, snapshot};
 use uuid::Uuid;
 
-use super::{HOLD, IMAGES, ITEMS, ItemRecord, KEY, RestoreRecord, Work, item_key, items};
+use super::{RESTORE_HOLD_ID, IMAGES_ITEM_ID, ITEMS_PREFIX, ItemRecord, RESTORE_KEY, RestoreRecord, PendingImport, item_key, load_items};
 use crate::cluster::disks::{item_file, state_prefix, vm_label, volume_file, volume_label};
 use crate::cluster::state::{self, Outcome};
 use crate::{Repositories, contended, parse_name, precondition, targets};
@@ -47,7 +47,7 @@ pub async fn prepare(store: &Store, repositories: &Repositories, data_dir: &Path
         .check_json(path.display(), "version", &bytes)
         .map_err(|error| unusable(&error))?;
     let handover: Handover = serde_json::from_slice(&bytes).map_err(|error| unusable(&error))?;
-    let restore = Restore {
+    let restore = Preparation {
         store,
         move_to: handover.move_to.as_deref().map(parse_name).transpose()?,
         handover,
@@ -58,20 +58,20 @@ pub async fn prepare(store: &Store, repositories: &Repositories, data_dir: &Path
                 tracing::warn!(%error, "cannot prepare the cluster restore; retrying");
                 tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             }
-            applied => break applied?,
+            result => break result?,
         }
     }
     durable::rename(&path, &path.with_extension("done")).map_err(|error| unusable(&error))
 }
 
-struct Restore<'a> {
+struct Preparation<'a> {
     store: &'a Store,
     handover: Handover,
     /// The node that takes over the VMs and volumes of all other nodes, if any.
     move_to: Option<Name>,
 }
 
-fn item(id: Uuid, name: String) -> ItemRecord {
+fn new_item(id: Uuid, name: String) -> ItemRecord {
     ItemRecord {
         version: VERSION,
         id,
@@ -83,7 +83,7 @@ fn item(id: Uuid, name: String) -> ItemRecord {
     }
 }
 
-impl Restore<'_> {
+impl Preparation<'_> {
     async fn write(&self, writes: Vec<Op>) -> Result<(), ApiError> {
         self.store
             .commit(
@@ -101,9 +101,9 @@ impl Restore<'_> {
         let store = self.store;
         store.abort_all_moves(INTERRUPTED).await?;
         if store
-            .get::<RestoreRecord>(KEY)
+            .get::<RestoreRecord>(RESTORE_KEY)
             .await?
-            .is_none_or(|known| known.value.id != self.handover.id)
+            .is_none_or(|stored| stored.value.id != self.handover.id)
         {
             // Record this restore of Chainfire first, so that the record below is not taken for part of the
             // backup.
@@ -116,25 +116,25 @@ impl Restore<'_> {
                 backup: self.handover.backup.clone(),
                 not_restored: self.handover.not_restored.clone(),
             };
-            self.write(vec![Op::delete_prefix(ITEMS), encode(KEY, &record)?])
+            self.write(vec![Op::delete_prefix(ITEMS_PREFIX), encode(RESTORE_KEY, &record)?])
                 .await?;
         }
-        let done: BTreeSet<Uuid> = items(store).await?.iter().map(|item| item.id).collect();
-        if !done.contains(&IMAGES) {
+        let prepared_ids: BTreeSet<Uuid> = load_items(store).await?.iter().map(|item| item.id).collect();
+        if !prepared_ids.contains(&IMAGES_ITEM_ID) {
             self.end_jobs().await?;
             let images = ItemRecord {
-                pending: Some(Work::Images),
-                ..item(IMAGES, "images".to_owned())
+                pending: Some(PendingImport::Images),
+                ..new_item(IMAGES_ITEM_ID, "images".to_owned())
             };
-            self.write(vec![encode(&item_key(IMAGES), &images)?]).await?;
+            self.write(vec![encode(&item_key(IMAGES_ITEM_ID), &images)?]).await?;
         }
         for volume in store.list_all::<VolumeRecord>(keys::VOLUMES).await? {
-            if !done.contains(volume.value.id.as_uuid()) {
+            if !prepared_ids.contains(volume.value.id.as_uuid()) {
                 self.prepare_volume(volume.value).await?;
             }
         }
         for vm in store.list_all::<VmRecord>(keys::VMS).await? {
-            if !done.contains(vm.value.id.as_uuid()) {
+            if !prepared_ids.contains(vm.value.id.as_uuid()) {
                 Box::pin(self.prepare_vm(&vm)).await?;
             }
         }
@@ -142,8 +142,8 @@ impl Restore<'_> {
             // Mark the node as having reported. It is empty, so no addresses need to be reserved for VMs that
             // it might report.
             store.cluster(Some(&node.name)).await?;
-            self.forget_addresses(&node.name, node.info.value.clone()).await?;
-            if self.move_to.as_ref().is_some_and(|own| *own != node.name) {
+            self.clear_addresses(&node.name, node.info.value.clone()).await?;
+            if self.move_to.as_ref().is_some_and(|takeover_node| *takeover_node != node.name) {
                 self.write(vec![
                     Op::delete(keys::node_info(&node.name)),
                     Op::delete(keys::node_alloc(&node.name)),
@@ -156,7 +156,7 @@ impl Restore<'_> {
 
     /// Clears a node's network addresses, because the original node may still be running at them. Its
     /// replacement reports its own.
-    async fn forget_addresses(&self, node: &Name, mut info: NodeRecord) -> Result<(), ApiError> {
+    async fn clear_addresses(&self, node: &Name, mut info: NodeRecord) -> Result<(), ApiError> {
         // `None` would denote an agent that needs multicast.
         info.network = Some(NodeNetwork::default());
         self.write(vec![
@@ -170,11 +170,11 @@ impl Restore<'_> {
     /// Ends the jobs that were running when the backup was taken, including the job of that backup itself.
     async fn end_jobs(&self) -> Result<(), ApiError> {
         for job in self.store.jobs(None).await?.all {
-            self.write(stopping(&job, Err(INTERRUPTED.to_owned()))?.writes)
+            self.write(stop_job_writes(&job, Err(INTERRUPTED.to_owned()))?.writes)
                 .await?;
         }
         state::update(self.store, None, &|state| {
-            if let Some(run) = state.active() {
+            if let Some(run) = state.active_run_mut() {
                 run.outcome = Some(Outcome::Succeeded);
                 state::RESTORED.clone_into(&mut run.step);
             }
@@ -187,54 +187,54 @@ impl Restore<'_> {
     }
 
     /// Whether volumes of this class still have their data, and must not be overwritten.
-    const fn has_survived(&self, class: StorageClass) -> bool {
+    const fn has_surviving_data(&self, class: StorageClass) -> bool {
         class.is_shared() && self.handover.keep_shared_volumes
     }
 
     /// Returns a volume size that fits its file in the backup. The volume may have grown between the copy of
     /// its record and the copy of its data.
-    fn fitting_size(&self, file: &str, size_bytes: u64) -> u64 {
+    fn required_size(&self, file: &str, size_bytes: u64) -> u64 {
         size_bytes.max(self.handover.files.get(file).map_or(0, |size| size / MIB * MIB))
     }
 
     async fn prepare_volume(&self, mut record: VolumeRecord) -> Result<(), ApiError> {
         let file = volume_file(record.id);
-        let mut item = item(*record.id.as_uuid(), volume_label(&record));
+        let mut item = new_item(*record.id.as_uuid(), volume_label(&record));
         let volume = &mut record.volume;
-        if let Some(own) = &self.move_to {
-            volume.node = volume.node.as_ref().map(|_| own.to_string());
+        if let Some(takeover_node) = &self.move_to {
+            volume.node = volume.node.as_ref().map(|_| takeover_node.to_string());
             if let Holder::Keeper { node } | Holder::Vm { node, .. } = &mut volume.holder {
-                *node = own.to_string();
+                *node = takeover_node.to_string();
             }
         }
         volume.pool.take_if(|_| self.is_on_other_hardware());
-        if let Some(first) = self
+        if let Some(drill_node) = self
             .handover
             .drill_node
             .as_deref()
             .filter(|_| volume.class.is_shared())
         {
-            volume.node = Some(volume.holder_node().unwrap_or(first).to_owned());
+            volume.node = Some(volume.holder_node().unwrap_or(drill_node).to_owned());
             volume.class = StorageClass::Local;
         }
-        if !self.has_survived(volume.class) && !volume.deleting {
-            volume.size_bytes = self.fitting_size(&file, volume.size_bytes);
-            if !self.handover.files.contains_key(&file) && volume.made {
+        if !self.has_surviving_data(volume.class) && !volume.deleting {
+            volume.size_bytes = self.required_size(&file, volume.size_bytes);
+            if !self.handover.files.contains_key(&file) && volume.provisioned {
                 item.not_restored.push(format!(
                     "the data of {}: it is not in the backup, so the volume is missing; upload its data with `hearth volume upload`, or delete it",
                     item.name
                 ));
-                volume.trouble = Some("its data was not in the cluster backup".to_owned());
+                volume.last_error = Some("its data was not in the cluster backup".to_owned());
             } else if self.handover.files.contains_key(&file) && volume.vm().is_none() {
                 item.node.clone_from(&volume.node);
-                item.pending = Some(Work::Volume {
+                item.pending = Some(PendingImport::Volume {
                     project: record.project_id,
                     volume: record.id,
                     read_only: volume.frozen,
                 });
                 // Keep the volume read-only until its data has been imported.
                 volume.frozen = true;
-                volume.trouble = Some("waiting for its data from the cluster backup".to_owned());
+                volume.last_error = Some("waiting for its data from the cluster backup".to_owned());
             }
         }
         let mut writes = vec![
@@ -246,7 +246,7 @@ impl Restore<'_> {
             let size_bytes = record.volume.size_bytes;
             writes.extend(
                 self.store
-                    .claiming(&parse_name(node)?, |alloc| {
+                    .update_claims_writes(&parse_name(node)?, |alloc| {
                         alloc.set_volume(record.volume.pool.as_deref(), id, size_bytes)
                     })
                     .await?
@@ -258,23 +258,23 @@ impl Restore<'_> {
 
     /// Returns the VM's files that are in the backup, and whether any disk that must be restored is missing
     /// from it.
-    fn files_of(&self, vm: &VmRecord) -> (Vec<String>, bool) {
+    fn files_to_restore(&self, vm: &VmRecord) -> (Vec<String>, bool) {
         let root = vm.boot_volume().is_none().then(|| item_file(vm, &Item::Root));
         let volumes = vm
             .volumes
             .iter()
-            .filter(|volume| !self.has_survived(volume.class));
-        let lost = root
+            .filter(|volume| !self.has_surviving_data(volume.class));
+        let required_files = root
             .into_iter()
             .chain(volumes.map(|volume| volume_file(volume.id)));
         let (mut files, missing): (Vec<_>, Vec<_>) =
-            lost.partition(|file| self.handover.files.contains_key(file));
-        let state = state_prefix(vm.id);
+            required_files.partition(|file| self.handover.files.contains_key(file));
+        let state_file_prefix = state_prefix(vm.id);
         files.extend(
             self.handover
                 .files
                 .keys()
-                .filter(|file| file.starts_with(&state))
+                .filter(|file| file.starts_with(&state_file_prefix))
                 .cloned(),
         );
         (files, !missing.is_empty())
@@ -282,18 +282,18 @@ impl Restore<'_> {
 
     async fn prepare_vm(&self, stored: &Stored<VmRecord>) -> Result<(), ApiError> {
         let before = &stored.value;
-        let mut item = item(*before.id.as_uuid(), vm_label(before));
-        let (files, lacks_disks) = self.files_of(before);
+        let mut item = new_item(*before.id.as_uuid(), vm_label(before));
+        let (files, lacks_disks) = self.files_to_restore(before);
         let exists = before.desired != Desired::Deleted;
         let is_drill = self.handover.drill_node.is_some();
-        let stops = exists && (is_drill || lacks_disks || !files.is_empty());
-        let mut vm = if stops {
-            DesiredState::power(before, Desired::Stopped, true)
+        let must_stop = exists && (is_drill || lacks_disks || !files.is_empty());
+        let mut vm = if must_stop {
+            DesiredState::power_change(before, Desired::Stopped, true)
         } else {
-            DesiredState::now(before)
+            DesiredState::current(before)
         }
-        .of(before);
-        let mut write_set = self.place(before, &mut vm).await?;
+        .apply_to(before);
+        let mut write_set = self.adapt_placement(before, &mut vm).await?;
         if is_drill {
             vm.ha = false;
             vm.volumes
@@ -308,9 +308,9 @@ impl Restore<'_> {
         for volume in vm
             .volumes
             .iter_mut()
-            .filter(|volume| !self.has_survived(volume.class))
+            .filter(|volume| !self.has_surviving_data(volume.class))
         {
-            volume.size_bytes = self.fitting_size(&volume_file(volume.id), volume.size_bytes);
+            volume.size_bytes = self.required_size(&volume_file(volume.id), volume.size_bytes);
         }
         for entry in std::mem::take(&mut vm.snapshots).entries {
             item.not_restored.push(format!(
@@ -329,13 +329,13 @@ impl Restore<'_> {
         vm.hold = None;
         if exists && !files.is_empty() {
             let start = before.desired == Desired::Running && !lacks_disks && !is_drill;
-            vm.hold = Some(Hold {
-                id: HOLD,
+            vm.hold = Some(StartHold {
+                id: RESTORE_HOLD_ID,
                 reason: "waiting for its disks from the cluster backup".to_owned(),
                 keep_stopped: false,
             });
-            item.node = Some(vm.placed.node.to_string());
-            item.pending = Some(Work::Vm {
+            item.node = Some(vm.placement.node.to_string());
+            item.pending = Some(PendingImport::Vm {
                 project: vm.project_id,
                 vm: vm.id,
                 start,
@@ -363,13 +363,13 @@ impl Restore<'_> {
 
     /// Adapts the VM's placement: abandons a migration, resets replication, and moves the VM if one node
     /// takes over all VMs. The background sweep frees the VM's claims on its former nodes.
-    async fn place(&self, before: &VmRecord, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
+    async fn adapt_placement(&self, before: &VmRecord, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
         let mut write_set = WriteSet::default();
-        let mut left = vec![before.placed.node.clone()];
+        let mut former_nodes = vec![before.placement.node.clone()];
         if self.is_on_other_hardware() {
             vm.volumes.iter_mut().for_each(|volume| volume.pool = None);
             if let Some(replication) = vm.disks.replication.take() {
-                write_set.writes.push(replication.delete()?);
+                write_set.writes.push(replication.delete_replica_op()?);
                 vm.ha = false;
             }
         }
@@ -381,26 +381,26 @@ impl Restore<'_> {
                 ..Replication::new(replication.node.clone(), replication.interval_s)
             };
         }
-        vm.disks.promoted = None;
+        vm.disks.promotion = None;
         if let Some(migration) = vm.migration.take() {
-            vm.spent_epoch = vm.spent_epoch.max(migration.way.epoch);
-            left.push(migration.to);
+            vm.aborted_epoch = vm.aborted_epoch.max(migration.state.epoch);
+            former_nodes.push(migration.to);
         }
-        if let Some(own) = self.move_to.as_ref().filter(|own| **own != before.placed.node) {
-            vm.placed.node = own.clone();
-            vm.placed.epoch = vm.next_epoch();
-            let basis = self.store.basis(vm.project_id, &vm.groups).await?;
+        if let Some(takeover_node) = self.move_to.as_ref().filter(|takeover_node| **takeover_node != before.placement.node) {
+            vm.placement.node = takeover_node.clone();
+            vm.placement.epoch = vm.next_epoch();
+            let placement_inputs = self.store.placement_inputs(vm.project_id, &vm.groups).await?;
             let claim = vm.claim();
-            write_set = write_set.and(regrouped(before, &basis, own)?).and(
+            write_set = write_set.and(group_membership_writes(before, &placement_inputs, takeover_node)?).and(
                 self.store
-                    .claiming(own, |alloc| alloc.restore(before.id, claim))
+                    .update_claims_writes(takeover_node, |alloc| alloc.restore(before.id, claim))
                     .await?,
             );
         }
-        left.retain(|node| *node != vm.placed.node);
+        former_nodes.retain(|node| *node != vm.placement.node);
         write_set
             .writes
-            .extend(left.iter().map(|node| Op::delete(keys::assign(node, vm.id))));
+            .extend(former_nodes.iter().map(|node| Op::delete(keys::assign(node, vm.id))));
         Ok(write_set)
     }
 

@@ -9,8 +9,8 @@ use super::{
 use crate::backups::rest::path_segment;
 use crate::rest::{ClientError, PlasmaClient};
 
-const BACKUPS: &str = "/v1/cluster/backups";
-const SCHEDULE: &str = "/v1/cluster/backup-schedule";
+const BACKUPS_PATH: &str = "/v1/cluster/backups";
+const SCHEDULE_PATH: &str = "/v1/cluster/backup-schedule";
 
 impl PlasmaClient {
     /// Starts a backup of the whole cluster.
@@ -18,38 +18,38 @@ impl PlasmaClient {
         &self,
         backup: &ClusterBackupCreate,
     ) -> Result<ClusterBackupRun, ClientError> {
-        self.change("the run", self.rest.request(Method::POST, BACKUPS).json(backup))
+        self.mutate("the run", self.rest.request(Method::POST, BACKUPS_PATH).json(backup))
             .await
     }
 
     /// Lists this cluster's backups on all targets.
     pub async fn list_cluster_backups(&self) -> Result<ClusterBackupList, ClientError> {
-        self.call("the backups", self.rest.request(Method::GET, BACKUPS))
+        self.call("the backups", self.rest.request(Method::GET, BACKUPS_PATH))
             .await
     }
 
     /// Gets a cluster backup.
     pub async fn get_cluster_backup(&self, id: &str) -> Result<ClusterBackup, ClientError> {
-        let path = format!("{BACKUPS}/{}", path_segment(id));
+        let path = format!("{BACKUPS_PATH}/{}", path_segment(id));
         self.call("the backup", self.rest.request(Method::GET, &path))
             .await
     }
 
     /// Deletes a cluster backup.
     pub async fn delete_cluster_backup(&self, id: &str) -> Result<(), ClientError> {
-        self.remove(&format!("{BACKUPS}/{}", path_segment(id))).await
+        self.send_delete(&format!("{BACKUPS_PATH}/{}", path_segment(id))).await
     }
 
     /// Starts verifying a cluster backup by reading it back.
     pub async fn verify_cluster_backup(&self, id: &str) -> Result<ClusterBackupRun, ClientError> {
-        let path = format!("{BACKUPS}/{}/verify", path_segment(id));
-        self.change("the run", self.rest.request(Method::POST, &path))
+        let path = format!("{BACKUPS_PATH}/{}/verify", path_segment(id));
+        self.mutate("the run", self.rest.request(Method::POST, &path))
             .await
     }
 
     /// Cancels the running cluster backup or verification.
     pub async fn cancel_cluster_backup(&self) -> Result<(), ClientError> {
-        self.remove("/v1/cluster/backup-run").await
+        self.send_delete("/v1/cluster/backup-run").await
     }
 
     /// Gets the schedule and the recent runs.
@@ -66,16 +66,16 @@ impl PlasmaClient {
         &self,
         schedule: &ClusterBackupSchedule,
     ) -> Result<ClusterBackupStatus, ClientError> {
-        self.change(
+        self.mutate(
             "the status",
-            self.rest.request(Method::PUT, SCHEDULE).json(schedule),
+            self.rest.request(Method::PUT, SCHEDULE_PATH).json(schedule),
         )
         .await
     }
 
     /// Deletes the schedule. Its backups are kept.
     pub async fn delete_cluster_backup_schedule(&self) -> Result<(), ClientError> {
-        self.remove(SCHEDULE).await
+        self.send_delete(SCHEDULE_PATH).await
     }
 
     /// Gets the progress of the restore that created this cluster.

@@ -1,9 +1,9 @@
 //! The machine type, its PCIe root ports and its display.
 
 use super::{Board, Launch, SCREEN};
-use crate::kvm::migration::Guise;
+use crate::kvm::migration::MachineAbi;
 use crate::kvm::sandbox::Access;
-use crate::{AcceleratorKind, Boot, HypervisorError};
+use crate::{AcceleratorKind, DirectBoot, HypervisorError};
 
 /// Number of PCIe root ports. Those that are unused at start are available for hot-plug.
 pub(in crate::kvm) const ROOT_PORTS: usize = 16;
@@ -18,7 +18,7 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     }
 }
 
-fn add_q35(launch: &mut Launch<'_>, incoming: Option<&Guise>) {
+fn add_q35(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
     let name = launch.profile.guest.machine_type.as_deref().unwrap_or("q35");
     launch.add(&["-machine", &format!("{name},vmport=off")]);
     launch.add(&["-boot", "strict=on"]);
@@ -42,16 +42,16 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&Guise>) {
     }
 }
 
-fn add_microvm(launch: &mut Launch<'_>, boot: &Boot) -> Result<(), HypervisorError> {
-    let mut line = boot.command_line(launch.spec);
+fn add_microvm(launch: &mut Launch<'_>, boot: &DirectBoot) -> Result<(), HypervisorError> {
+    let mut cmdline = boot.command_line(launch.spec);
     if launch.accelerator == AcceleratorKind::Tcg {
         // Without kvm-clock, this board has no timer to calibrate the TSC against, and Linux hangs. Under TCG
         // the guest's TSC runs at the host's frequency, so pass that frequency to the kernel.
-        line = format!("tsc_early_khz={} tsc=reliable {line}", host_tsc_khz()?);
+        cmdline = format!("tsc_early_khz={} tsc=reliable {cmdline}", host_tsc_khz()?);
     }
     launch.add(&["-machine", "microvm,acpi=on,pcie=on,rtc=on"]);
     let kernel = launch.file(&boot.kernel, Access::Read)?;
-    launch.add(&["-kernel", &kernel, "-append", &line]);
+    launch.add(&["-kernel", &kernel, "-append", &cmdline]);
     if let Some(initrd) = &boot.initrd {
         let initrd = launch.file(initrd, Access::Read)?;
         launch.add(&["-initrd", &initrd]);
@@ -71,6 +71,6 @@ fn host_tsc_khz() -> Result<u64, HypervisorError> {
         .map(|value| value * 5)
         .ok_or_else(|| HypervisorError::Unsupported {
             hypervisor: "microvm",
-            what: "run without KVM on this processor; use `kvm`".to_owned(),
+            operation: "run without KVM on this processor; use `kvm`".to_owned(),
         })
 }

@@ -10,7 +10,7 @@ use crate::kvm::{buses, layers, volumes};
 use crate::{DiskSpec, HypervisorError};
 
 /// The first root port for volumes. Ports 0 to 3 hold the root disk, the seed disk, the NIC and the RNG.
-pub(super) const VOLUME_PORT: usize = 4;
+pub(super) const FIRST_VOLUME_PORT: usize = 4;
 
 /// Adds the root disk. In rescue mode, the rescue disk boots from port 0 and the root disk moves to an extra
 /// port.
@@ -45,8 +45,8 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 }
 
 pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
-    let mut all = launch.spec.boot_volume.iter().chain(&launch.spec.volumes);
-    if all.any(|volume| volume.rbd.is_some()) {
+    let mut all_volumes = launch.spec.boot_volume.iter().chain(&launch.spec.volumes);
+    if all_volumes.any(|volume| volume.rbd.is_some()) {
         // Start paused. The agent resumes the guest after confirming that no newer holder has claimed one of
         // its RBD images in the meantime.
         launch.add(&["-S"]);
@@ -56,7 +56,7 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
         let port = match launch.board {
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
             board => buses::port(launch.spec.hardware.volume_bus(index), index + 1)
-                .unwrap_or_else(|| board.bus(VOLUME_PORT + index)),
+                .unwrap_or_else(|| board.bus(FIRST_VOLUME_PORT + index)),
         };
         launch.device(volumes::device(volume, &port));
     }

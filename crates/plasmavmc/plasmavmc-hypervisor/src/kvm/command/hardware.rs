@@ -71,8 +71,8 @@ fn add_cdroms(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
             launch.blockdev(&file_node(&node, &medium.path, medium.format.as_str(), true)?);
             device["drive"] = node.into();
         }
-        if let Some(first) = hardware.boot_index(BootDevice::Cdrom) {
-            device["bootindex"] = (first + drive).into();
+        if let Some(first_index) = hardware.boot_index(BootDevice::Cdrom) {
+            device["bootindex"] = (first_index + drive).into();
         }
         launch.add(&["-device", &device.to_string()]);
     }
@@ -87,7 +87,7 @@ pub(super) fn boot_disk(hardware: &Hardware, mut device: Value) -> Value {
         hardware.root_bus
     };
     if let Some(port) = buses::port(bus, 0) {
-        device = buses::connect(device, &port);
+        device = buses::attach_to_port(device, &port);
     }
     if let Some(index) = hardware.boot_index(BootDevice::Disk) {
         device["bootindex"] = index.into();

@@ -24,10 +24,10 @@ use serde_json::Value;
 
 pub(super) use self::board::ROOT_PORTS;
 pub(super) use self::net::VHOST_NET;
-use super::migration::Guise;
+use super::migration::MachineAbi;
 use super::profile::{IOTHREAD, Profile};
 use super::sandbox::{Access, Grant};
-use crate::{AcceleratorKind, Boot, HypervisorError, MachineSpec};
+use crate::{AcceleratorKind, DirectBoot, HypervisorError, MachineSpec};
 
 /// File names in a VM's directory.
 pub(crate) const DISK: &str = "disk.qcow2";
@@ -44,9 +44,9 @@ pub(super) const ROOT: &str = "root";
 pub(crate) enum Board<'a> {
     /// Has firmware, a display and hot-plug ports. `Some` describes the source of an incoming migration,
     /// which QEMU then waits for.
-    Q35(Option<&'a Guise>),
+    Q35(Option<&'a MachineAbi>),
     /// Has no firmware, display or hot-plug ports, and boots a kernel that is stored on the host.
-    Microvm(&'a Boot),
+    Microvm(&'a DirectBoot),
 }
 
 impl Board<'_> {
@@ -113,8 +113,8 @@ impl<'a> Launch<'a> {
         Ok(launch)
     }
 
-    pub(super) fn add(&mut self, words: &[&str]) {
-        self.args.extend(words.iter().map(|word| (*word).to_owned()));
+    pub(super) fn add(&mut self, args: &[&str]) {
+        self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
     }
 
     /// Gives QEMU access to a host file and returns the name by which QEMU opens it.
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comma_in_a_name_stays_in_the_name() {
+    fn escapes_commas_and_selects_the_seed_device() {
         let spec = MachineSpec {
             id: MachineId::try_from("a".to_owned()).unwrap(),
             epoch: 1,
@@ -255,7 +255,7 @@ mod tests {
             };
             (count("scsi-cd"), count("virtio-blk-pci"))
         };
-        let boot = Boot {
+        let boot = DirectBoot {
             kernel: "/k".into(),
             initrd: None,
             args: String::new(),

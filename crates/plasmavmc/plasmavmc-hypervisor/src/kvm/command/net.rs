@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 
-use super::disks::VOLUME_PORT;
+use super::disks::FIRST_VOLUME_PORT;
 use super::{Board, Launch, ROOT_PORTS};
 use crate::kvm::nics;
 use crate::{Forward, HypervisorError, NetBackend, tap};
@@ -19,9 +19,9 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         launch.profile.guest.net_queues = 1;
         launch.profile.guest.vhost_net = false;
     }
-    let wanted = launch.profile.guest.net_queues.max(1);
+    let requested_queues = launch.profile.guest.net_queues.max(1);
     let (netdev, queues) = match &nic.backend {
-        NetBackend::Tap { ifname } => tap_backend(launch, "net0", ifname, wanted)?,
+        NetBackend::Tap { ifname } => tap_backend(launch, "net0", ifname, requested_queues)?,
         NetBackend::User { forwards, outbound } => (user_backend(forwards, *outbound), 1),
     };
     launch.profile.guest.net_queues = queues;
@@ -53,8 +53,8 @@ pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorErr
         .iter()
         .map(|nic| nics::preferred_port(nic.id))
         .collect();
-    let free = (VOLUME_PORT + spec.volumes.len()..ROOT_PORTS).map(|port| launch.board.bus(port));
-    let (kept, mut spare): (Vec<String>, Vec<String>) = free.partition(|port| preferred.contains(port));
+    let free = (FIRST_VOLUME_PORT + spec.volumes.len()..ROOT_PORTS).map(|port| launch.board.bus(port));
+    let (reserved, mut spare): (Vec<String>, Vec<String>) = free.partition(|port| preferred.contains(port));
     for (nic, preferred) in spec.hardware.nics.iter().zip(preferred) {
         let port = match launch.board {
             Board::Q35(Some(source)) => source
@@ -62,10 +62,10 @@ pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorErr
                 .iter()
                 .find(|(id, _)| *id == nic.id)
                 .map(|(_, port)| port.clone()),
-            _ if kept.contains(&preferred) => Some(preferred),
+            _ if reserved.contains(&preferred) => Some(preferred),
             _ => spare.pop(),
         };
-        let port = port.ok_or_else(nics::no_free_port)?;
+        let port = port.ok_or_else(nics::no_free_port_error)?;
         let (netdev, _) = tap_backend(launch, &nics::netdev_id(nic.id), &nic.tap, 1)?;
         launch.add(&["-netdev", &netdev]);
         launch.device(nics::device(nic, &port, emulated));
@@ -78,31 +78,31 @@ fn tap_backend(
     launch: &mut Launch<'_>,
     id: &str,
     ifname: &str,
-    wanted: u32,
+    requested_queues: u32,
 ) -> Result<(String, u32), HypervisorError> {
     let taps =
-        tap::open_queues(ifname, wanted).map_err(HypervisorError::io("open the tap device", ifname))?;
-    let queues = u32::try_from(taps.len()).unwrap_or(wanted);
-    if queues != wanted && matches!(launch.board, Board::Q35(Some(_))) {
-        let text = format!("the guest has {wanted} network queues, but its tap device here has one");
-        return Err(HypervisorError::Invalid(text));
+        tap::open_queues(ifname, requested_queues).map_err(HypervisorError::io("open the tap device", ifname))?;
+    let queues = u32::try_from(taps.len()).unwrap_or(requested_queues);
+    if queues != requested_queues && matches!(launch.board, Board::Q35(Some(_))) {
+        let message = format!("the guest has {requested_queues} network queues, but its tap device here has one");
+        return Err(HypervisorError::Invalid(message));
     }
     let plural = if queues > 1 { "s" } else { "" };
     let mut option = format!("tap,id={id},fd{plural}={}", launch.inherit(taps));
     if launch.profile.guest.vhost_net {
         let open = |_| File::options().read(true).write(true).open(VHOST_NET);
-        let workers: io::Result<Vec<File>> = (0..queues).map(open).collect();
-        let workers = launch.inherit(workers.map_err(HypervisorError::io("open", VHOST_NET))?);
-        option += &format!(",vhost=on,vhostfd{plural}={workers}");
+        let vhost_fds: io::Result<Vec<File>> = (0..queues).map(open).collect();
+        let vhost_fds = launch.inherit(vhost_fds.map_err(HypervisorError::io("open", VHOST_NET))?);
+        option += &format!(",vhost=on,vhostfd{plural}={vhost_fds}");
     }
     Ok((option, queues))
 }
 
 fn user_backend(forwards: &[Forward], outbound: bool) -> String {
     let restrict = if outbound { "off" } else { "on" };
-    let mut text = format!("user,id=net0,restrict={restrict}");
+    let mut option = format!("user,id=net0,restrict={restrict}");
     for forward in forwards {
-        text.push_str(&format!(",hostfwd=tcp:{}-:{}", forward.host, forward.guest_port));
+        option.push_str(&format!(",hostfwd=tcp:{}-:{}", forward.host, forward.guest_port));
     }
-    text
+    option
 }

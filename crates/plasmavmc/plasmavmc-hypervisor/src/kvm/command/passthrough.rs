@@ -4,24 +4,24 @@ use std::path::Path;
 
 use super::Launch;
 use crate::HypervisorError;
-use crate::kvm::passthrough::{Prepared, locked_bytes};
+use crate::kvm::passthrough::{PreparedDevice, locked_bytes};
 use crate::kvm::sandbox::Access;
 
 /// Chassis number of the first passthrough root port, chosen to be above those of the hot-plug ports.
 const FIRST_CHASSIS: usize = 32;
 
 impl Launch<'_> {
-    pub(in crate::kvm) fn add_passthrough(&mut self, devices: &[Prepared]) -> Result<(), HypervisorError> {
+    pub(in crate::kvm) fn add_passthrough(&mut self, devices: &[PreparedDevice]) -> Result<(), HypervisorError> {
         self.locked_bytes = locked_bytes(self.spec, devices);
-        let mut ports = 0;
+        let mut next_port = 0;
         let mut has_usb = false;
         for device in devices {
             match device {
-                Prepared::Pci(functions) => {
-                    self.add_pci(ports, functions)?;
-                    ports += 1;
+                PreparedDevice::Pci(functions) => {
+                    self.add_pci(next_port, functions)?;
+                    next_port += 1;
                 }
-                Prepared::Usb(node) => {
+                PreparedDevice::Usb(node) => {
                     if !std::mem::replace(&mut has_usb, true) {
                         self.add(&[
                             "-device",

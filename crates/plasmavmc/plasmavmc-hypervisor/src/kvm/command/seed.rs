@@ -42,11 +42,11 @@ pub(super) fn add_ignition(launch: &mut Launch<'_>) -> Result<(), HypervisorErro
     let Some(config) = &launch.spec.hardware.ignition else {
         return Ok(());
     };
-    let in_memory = || -> io::Result<File> {
+    let write_memfd = || -> io::Result<File> {
         let mut file = File::from(memfd_create(c"ignition", MFdFlags::MFD_CLOEXEC)?);
         file.write_all(config.as_bytes()).map(|()| file)
     };
-    let file = in_memory().map_err(HypervisorError::io(
+    let file = write_memfd().map_err(HypervisorError::io(
         "write the Ignition configuration of",
         launch.folder,
     ))?;

@@ -25,11 +25,11 @@ const LEVELS: [(&str, &str); 5] = [
 /// Returns the psABI levels that the host supports, given the named models that it can run and its CPU flags.
 pub(super) fn levels(models: &[String], flags: &[String]) -> impl Iterator<Item = String> {
     let has_base = models.iter().any(|model| model == "qemu64");
-    let has = |flag: &str| flags.iter().any(|known| known == flag);
-    let reached = LEVELS
+    let has_flag = |flag: &str| flags.iter().any(|host_flag| host_flag == flag);
+    let supported = LEVELS
         .iter()
-        .take_while(move |(_, added)| has_base && added.split_whitespace().all(has));
-    reached.map(|(name, _)| (*name).to_owned())
+        .take_while(move |(_, added)| has_base && added.split_whitespace().all(has_flag));
+    supported.map(|(name, _)| (*name).to_owned())
 }
 
 /// The value of `-cpu`. With `enforce`, QEMU fails instead of leaving out a flag that the host lacks.
@@ -63,13 +63,13 @@ mod tests {
     fn a_level_needs_every_level_below_it() {
         assert_eq!(levels(&["kvm32".to_owned()], &[]).count(), 0);
         let base = ["qemu64".to_owned()];
-        let reached =
+        let highest_level =
             |flags: &str| levels(&base, &flags.split(' ').map(str::to_owned).collect::<Vec<_>>()).last();
         let v2 = "cx16 lahf-lm popcnt pni sse4.1 sse4.2 ssse3";
         let v3 = "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave xsaveopt";
-        assert_eq!(reached("cx16").unwrap(), "x86-64-v1");
-        assert_eq!(reached(&format!("{v2} {v3}")).unwrap(), "x86-64-v2");
-        assert_eq!(reached(&format!("{v2} {v3} aes pclmulqdq")).unwrap(), "x86-64-v3");
+        assert_eq!(highest_level("cx16").unwrap(), "x86-64-v1");
+        assert_eq!(highest_level(&format!("{v2} {v3}")).unwrap(), "x86-64-v2");
+        assert_eq!(highest_level(&format!("{v2} {v3} aes pclmulqdq")).unwrap(), "x86-64-v3");
         let v3 = option(Some("x86-64-v3"), AcceleratorKind::Kvm);
         assert!(
             v3.contains(",sse4.2=on") && v3.contains(",avx2=on") && !v3.contains("avx512"),

@@ -1,6 +1,6 @@
 //! Hyper-V enlightenments for Windows guests. Not every KVM supports them.
 
-use super::{TrialError, query};
+use super::{ProbeError, query};
 
 /// See QEMU's `docs/system/i386/hyperv.rst`. These enlightenments depend only on the host's kernel, not on
 /// its CPU.
@@ -25,15 +25,15 @@ pub(crate) fn arguments() -> impl Iterator<Item = String> {
 }
 
 /// Creates a vCPU with the enlightenments, which is the only way to learn whether KVM accepts their MSRs.
-pub(super) async fn probe(program: &str) -> Result<(), TrialError> {
-    let trial = query::host_vcpu(program, arguments().collect()).await;
-    trial.map(drop).map_err(|why| {
-        let message = why.to_lowercase();
-        let refusals = ["hyper-v", "hyperv", "msr", "not implemented"];
-        if refusals.iter().any(|word| message.contains(word)) {
-            TrialError::Unsupported(format!("KVM refuses the enlightenments: {why}"))
+pub(super) async fn probe(program: &str) -> Result<(), ProbeError> {
+    let result = query::host_vcpu(program, arguments().collect()).await;
+    result.map(drop).map_err(|reason| {
+        let message = reason.to_lowercase();
+        let unsupported_markers = ["hyper-v", "hyperv", "msr", "not implemented"];
+        if unsupported_markers.iter().any(|marker| message.contains(marker)) {
+            ProbeError::Unsupported(format!("KVM refuses the enlightenments: {reason}"))
         } else {
-            TrialError::Inconclusive(format!("the probe failed and will be repeated: {why}"))
+            ProbeError::Inconclusive(format!("the probe failed and will be repeated: {reason}"))
         }
     })
 }

@@ -15,7 +15,7 @@ use tokio::process::Command;
 use super::sandbox::{self, Cgroups};
 use super::settings::{Confinement, Settings};
 use crate::{Accelerator, AcceleratorKind, HostFeature, HostInfo, HypervisorError};
-use query::Supported;
+use query::QemuCapabilities;
 
 const QEMU: &str = "qemu";
 pub(super) const KVM: &str = "kvm";
@@ -30,7 +30,7 @@ pub(super) const WATCHDOG: &str = "watchdog";
 pub(super) const PVPANIC: &str = "pvpanic";
 pub(super) const HYPER_V: &str = "hyper-v";
 /// The features that [`Settings::disable`] accepts.
-const OPTIONAL: [&str; 9] = [
+const OPTIONAL_FEATURES: [&str; 9] = [
     CGROUP, VHOST_NET, MULTIQUEUE, IOTHREAD, DIRECT_IO, BALLOON, WATCHDOG, PVPANIC, HYPER_V,
 ];
 
@@ -39,7 +39,7 @@ const TCG_ADDRESS_BITS: u32 = 40;
 
 /// The reason that a probe run of QEMU did not confirm a feature.
 #[derive(Debug, thiserror::Error)]
-enum TrialError {
+enum ProbeError {
     #[error("{0}")]
     Unsupported(String),
     /// The failure may be transient, for example on a busy host, so the probe is repeated.
@@ -64,11 +64,11 @@ impl HostProbe {
         if let Some(unknown) = settings
             .disable
             .iter()
-            .find(|name| !OPTIONAL.contains(&name.as_str()))
+            .find(|name| !OPTIONAL_FEATURES.contains(&name.as_str()))
         {
             return Err(HypervisorError::Invalid(format!(
                 "settings of hypervisor `kvm`: `disable` names the unknown feature `{unknown}`; use {}",
-                OPTIONAL.join(", ")
+                OPTIONAL_FEATURES.join(", ")
             )));
         }
         Ok(Self {
@@ -93,15 +93,15 @@ impl HostProbe {
         let program = sandbox::find_program(&self.settings.program).ok();
         let binary = program.and_then(|path| Some((path.clone(), fs::metadata(path).ok()?.modified().ok()?)));
         let key = (binary, accelerator.kind);
-        let before = self.cached();
-        if let Some((_, info)) = before
+        let previous = self.cached();
+        if let Some((_, info)) = previous
             .as_ref()
-            .filter(|(known, info)| *known == key && is_final(info))
+            .filter(|(cached_key, info)| *cached_key == key && is_conclusive(info))
         {
             return info.clone();
         }
         let info = Arc::new(self.probe(accelerator).await);
-        if before.is_none_or(|(_, before)| before != info) {
+        if previous.is_none_or(|(_, previous)| previous != info) {
             for HostFeature { name, missing } in &info.features {
                 if let Some(reason) = missing {
                     tracing::warn!(feature = name, reason, "guests run without a host feature");
@@ -119,17 +119,17 @@ impl HostProbe {
         accelerator: &Accelerator,
     ) -> Result<Arc<HostInfo>, HypervisorError> {
         let info = self.current(accelerator).await;
-        if let Some(why) = info.missing(QEMU) {
+        if let Some(reason) = info.missing_reason(QEMU) {
             return Err(HypervisorError::Program {
                 program: super::PROGRAM,
-                message: format!("{why}; is the package qemu-system-x86 installed?"),
+                message: format!("{reason}; is the package qemu-system-x86 installed?"),
             });
         }
-        match info.missing(CONFINEMENT) {
-            Some(why) if self.settings.confinement == Confinement::Required => {
+        match info.missing_reason(CONFINEMENT) {
+            Some(reason) if self.settings.confinement == Confinement::Required => {
                 Err(HypervisorError::Unsupported {
                     hypervisor: "this node",
-                    what: format!("confine QEMU, as its configuration requires: {why}"),
+                    operation: format!("confine QEMU, as its configuration requires: {reason}"),
                 })
             }
             _ => Ok(info),
@@ -140,43 +140,43 @@ impl HostProbe {
         let kind = accelerator.kind;
         let (confinement, qemu) = match self.query_confined(kind).await {
             Ok(supported) => (Ok(()), Ok(supported)),
-            Err(why) => (
-                Err(why),
+            Err(reason) => (
+                Err(reason),
                 query::run(Command::new(&self.settings.program), kind).await,
             ),
         };
-        let inconclusive = matches!(confinement, Err(TrialError::Inconclusive(_)));
-        let runs = qemu
+        let inconclusive = matches!(confinement, Err(ProbeError::Inconclusive(_)));
+        let qemu_check = qemu
             .as_ref()
             .map(drop)
-            .map_err(|why| format!("cannot run `{}`: {why}", self.settings.program));
-        let Supported { mut info, devices } = qemu.unwrap_or_default();
-        let device = |name: &str| {
-            let found = devices.iter().any(|known| known == name);
-            found
+            .map_err(|reason| format!("cannot run `{}`: {reason}", self.settings.program));
+        let QemuCapabilities { mut info, devices } = qemu.unwrap_or_default();
+        let check_device = |name: &str| {
+            let is_supported = devices.iter().any(|device_name| device_name == name);
+            is_supported
                 .then_some(())
                 .ok_or_else(|| format!("this QEMU has no device `{name}`"))
         };
         let kvm = (kind == AcceleratorKind::Kvm).then_some(());
         let vhost_net = kvm.ok_or_else(|| "it needs KVM".to_owned());
         let checks = [
-            (QEMU, runs.clone()),
+            (QEMU, qemu_check.clone()),
             (KVM, kvm.ok_or_else(|| accelerator.reason.clone())),
-            (CONFINEMENT, confinement.map_err(|why| why.to_string())),
+            (CONFINEMENT, confinement.map_err(|reason| reason.to_string())),
             (
                 CGROUP,
                 self.unless_disabled(CGROUP, || Cgroups::new(&self.settings).enable(&self.root)),
             ),
-            (VHOST_NET, vhost_net.and_then(|()| can_open("/dev/vhost-net"))),
-            (MULTIQUEUE, can_open("/dev/net/tun")),
+            (VHOST_NET, vhost_net.and_then(|()| check_can_open("/dev/vhost-net"))),
+            (MULTIQUEUE, check_can_open("/dev/net/tun")),
             (
                 IOTHREAD,
-                runs.and_then(|()| exports_from_iothread(&info.qemu_version)),
+                qemu_check.and_then(|()| check_iothread_export(&info.qemu_version)),
             ),
-            (DIRECT_IO, self.direct_io()),
-            (BALLOON, device("virtio-balloon-pci")),
-            (WATCHDOG, device("i6300esb")),
-            (PVPANIC, device("pvpanic")),
+            (DIRECT_IO, self.check_direct_io()),
+            (BALLOON, check_device("virtio-balloon-pci")),
+            (WATCHDOG, check_device("i6300esb")),
+            (PVPANIC, check_device("pvpanic")),
         ];
         let features = checks.map(|(name, check)| HostFeature {
             name,
@@ -201,12 +201,12 @@ impl HostProbe {
         }
         let missing = match self.unless_disabled(HYPER_V, || Ok(())) {
             Ok(()) => hyper_v::probe(program).await.err(),
-            Err(disabled) => Some(TrialError::Unsupported(disabled)),
+            Err(disabled) => Some(ProbeError::Unsupported(disabled)),
         };
-        info.inconclusive |= matches!(missing, Some(TrialError::Inconclusive(_)));
+        info.inconclusive |= matches!(missing, Some(ProbeError::Inconclusive(_)));
         info.features.push(HostFeature {
             name: HYPER_V,
-            missing: missing.map(|why| why.to_string()),
+            missing: missing.map(|error| error.to_string()),
         });
     }
 
@@ -218,22 +218,22 @@ impl HostProbe {
     }
 
     /// Queries QEMU inside the same sandbox that guests use, which also proves that confinement works.
-    async fn query_confined(&self, accelerator: AcceleratorKind) -> Result<Supported, TrialError> {
+    async fn query_confined(&self, accelerator: AcceleratorKind) -> Result<QemuCapabilities, ProbeError> {
         if self.settings.confinement == Confinement::Off {
-            return Err(TrialError::Unsupported(
+            return Err(ProbeError::Unsupported(
                 "disabled in the agent's configuration".to_owned(),
             ));
         }
-        let command = sandbox::trial_command(&self.settings.program, &self.root, accelerator)
-            .map_err(TrialError::Unsupported)?;
-        let answers = query::run(command, accelerator).await;
-        answers.map_err(|why| TrialError::Inconclusive(format!("QEMU does not start as another user: {why}")))
+        let command = sandbox::probe_command(&self.settings.program, &self.root, accelerator)
+            .map_err(ProbeError::Unsupported)?;
+        let result = query::run(command, accelerator).await;
+        result.map_err(|reason| ProbeError::Inconclusive(format!("QEMU does not start as another user: {reason}")))
     }
 
-    fn direct_io(&self) -> Result<(), String> {
+    fn check_direct_io(&self) -> Result<(), String> {
         let flags = nix::libc::O_DIRECT | nix::libc::O_TMPFILE;
-        let opened = File::options().write(true).custom_flags(flags).open(&self.root);
-        match opened {
+        let open_result = File::options().write(true).custom_flags(flags).open(&self.root);
+        match open_result {
             Err(error) if error.raw_os_error() == Some(nix::libc::EINVAL) => {
                 Err("the file system of the data directory does not support O_DIRECT".to_owned())
             }
@@ -248,7 +248,7 @@ impl HostProbe {
 ///
 /// Before 9.0, QEMU closes an NBD client in the disk's iothread. Since the fix for CVE-2024-7409 that fails
 /// an assertion, so every backup of a running guest would crash the guest.
-fn exports_from_iothread(qemu_version: &str) -> Result<(), String> {
+fn check_iothread_export(qemu_version: &str) -> Result<(), String> {
     if is_qemu_9_or_later(qemu_version) {
         return Ok(());
     }
@@ -261,13 +261,13 @@ pub(super) fn is_qemu_9_or_later(version: &str) -> bool {
 
 /// Returns whether a probe result may be reused. A probe can fail just because the host was busy, and that
 /// must not disable a feature permanently.
-fn is_final(info: &HostInfo) -> bool {
-    info.has(QEMU) && info.address_bits.is_some() && !info.inconclusive
+fn is_conclusive(info: &HostInfo) -> bool {
+    info.has_feature(QEMU) && info.address_bits.is_some() && !info.inconclusive
 }
 
-fn can_open(device: &str) -> Result<(), String> {
-    let opened = File::options().read(true).write(true).open(device);
-    opened
+fn check_can_open(device: &str) -> Result<(), String> {
+    let open_result = File::options().read(true).write(true).open(device);
+    open_result
         .map(drop)
         .map_err(|error| format!("cannot open {device}: {error}"))
 }

@@ -14,14 +14,14 @@ use super::cpu_model;
 use crate::kvm::qmp::Qmp;
 use crate::{AcceleratorKind, HostInfo, HypervisorError};
 
-const LIMIT: Duration = Duration::from_secs(30);
-pub(crate) const Q35: &str = "pc-q35-";
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const Q35_PREFIX: &str = "pc-q35-";
 
 const OPTIONAL_DEVICES: [&str; 3] = ["virtio-balloon-pci", "i6300esb", "pvpanic"];
 
 /// The capabilities that QEMU reports.
 #[derive(Debug, Default)]
-pub(super) struct Supported {
+pub(super) struct QemuCapabilities {
     /// The caller fills in `features`.
     pub(super) info: HostInfo,
     /// The entries of [`OPTIONAL_DEVICES`] that this QEMU supports.
@@ -30,10 +30,10 @@ pub(super) struct Supported {
 
 /// Runs `qemu`, a command without arguments, and queries its capabilities. The error is QEMU's last message
 /// on stderr, if any.
-pub(super) async fn run(mut qemu: Command, accelerator: AcceleratorKind) -> Result<Supported, String> {
+pub(super) async fn run(mut qemu: Command, accelerator: AcceleratorKind) -> Result<QemuCapabilities, String> {
     qemu.args(["-machine", "none", "-accel", accelerator.as_str()]);
     let (child, monitor) = spawn(qemu)?;
-    finish(child, ask(monitor, accelerator).await).await
+    finish(child, query_capabilities(monitor, accelerator).await).await
 }
 
 /// Creates a KVM vCPU of the model `host` and returns its physical address bits. The error is QEMU's last
@@ -43,14 +43,14 @@ pub(super) async fn host_vcpu(program: &str, arguments: Vec<String>) -> Result<u
     qemu.args(["-machine", "q35", "-accel", "kvm", "-cpu", cpu_model::HOST, "-S"])
         .args(arguments);
     let (child, monitor) = spawn(qemu)?;
-    finish(child, ask_address_bits(monitor).await).await
+    finish(child, query_address_bits(monitor).await).await
 }
 
-async fn ask_address_bits(stream: tokio::net::UnixStream) -> Result<u32, HypervisorError> {
-    let mut qmp = Qmp::negotiate(stream, LIMIT).await?;
-    let cpus = qmp.execute("query-cpus-fast", json!({}), LIMIT).await?;
+async fn query_address_bits(stream: tokio::net::UnixStream) -> Result<u32, HypervisorError> {
+    let mut qmp = Qmp::negotiate(stream, QUERY_TIMEOUT).await?;
+    let cpus = qmp.execute("query-cpus-fast", json!({}), QUERY_TIMEOUT).await?;
     address_bits(
-        qmp.execute("qom-get", cpu_property(&cpus, "phys-bits"), LIMIT)
+        qmp.execute("qom-get", cpu_property(&cpus, "phys-bits"), QUERY_TIMEOUT)
             .await?,
     )
 }
@@ -68,11 +68,11 @@ pub(crate) fn address_bits(property: Value) -> Result<u32, HypervisorError> {
 
 /// Starts QEMU and returns the process and its QMP socket.
 fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
-    let sockets = UnixStream::pair().and_then(|(ours, theirs)| {
-        ours.set_nonblocking(true)?;
-        Ok((tokio::net::UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
+    let sockets = UnixStream::pair().and_then(|(parent_end, child_end)| {
+        parent_end.set_nonblocking(true)?;
+        Ok((tokio::net::UnixStream::from_std(parent_end)?, OwnedFd::from(child_end)))
     });
-    let (ours, theirs) = sockets.map_err(|error| error.to_string())?;
+    let (parent_end, child_end) = sockets.map_err(|error| error.to_string())?;
     qemu.args(["-nodefaults", "-no-user-config", "-display", "none"])
         .args([
             "-chardev",
@@ -80,7 +80,7 @@ fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
             "-mon",
             "chardev=monitor,mode=control",
         ])
-        .stdin(theirs)
+        .stdin(child_end)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
@@ -90,18 +90,18 @@ fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
     unsafe {
         qemu.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::SIGKILL)?));
     }
-    Ok((qemu.spawn().map_err(|error| error.to_string())?, ours))
+    Ok((qemu.spawn().map_err(|error| error.to_string())?, parent_end))
 }
 
-/// Kills QEMU. If `answers` is an error, replaces it with QEMU's last line on stderr that is not a warning.
-async fn finish<T>(mut child: Child, answers: Result<T, HypervisorError>) -> Result<T, String> {
+/// Kills QEMU. If `result` is an error, replaces it with QEMU's last line on stderr that is not a warning.
+async fn finish<T>(mut child: Child, result: Result<T, HypervisorError>) -> Result<T, String> {
     // It may have exited already; either way it is reaped.
     let _ = child.kill().await;
     let mut messages = String::new();
-    if let (Err(_), Some(mut stderr)) = (&answers, child.stderr.take()) {
-        let _ = timeout(LIMIT, stderr.read_to_string(&mut messages)).await;
+    if let (Err(_), Some(mut stderr)) = (&result, child.stderr.take()) {
+        let _ = timeout(QUERY_TIMEOUT, stderr.read_to_string(&mut messages)).await;
     }
-    answers.map_err(|error| {
+    result.map_err(|error| {
         messages
             .lines()
             .rfind(|line| !line.contains("warning:"))
@@ -109,25 +109,25 @@ async fn finish<T>(mut child: Child, answers: Result<T, HypervisorError>) -> Res
     })
 }
 
-async fn ask(
+async fn query_capabilities(
     stream: tokio::net::UnixStream,
     accelerator: AcceleratorKind,
-) -> Result<Supported, HypervisorError> {
-    let mut qmp = Qmp::negotiate(stream, LIMIT).await?;
-    let version = qmp.execute("query-version", json!({}), LIMIT).await?;
-    let machines = qmp.execute("query-machines", json!({}), LIMIT).await?;
-    let models = qmp.execute("query-cpu-definitions", json!({}), LIMIT).await?;
+) -> Result<QemuCapabilities, HypervisorError> {
+    let mut qmp = Qmp::negotiate(stream, QUERY_TIMEOUT).await?;
+    let version = qmp.execute("query-version", json!({}), QUERY_TIMEOUT).await?;
+    let machines = qmp.execute("query-machines", json!({}), QUERY_TIMEOUT).await?;
+    let models = qmp.execute("query-cpu-definitions", json!({}), QUERY_TIMEOUT).await?;
     let is_kvm = accelerator == AcceleratorKind::Kvm;
     // Under KVM, `max` is `host`.
-    let best = json!({ "type": "static", "model": { "name": "max" } });
-    let cpu = qmp.execute("query-cpu-model-expansion", best, LIMIT).await?;
+    let max_model = json!({ "type": "static", "model": { "name": "max" } });
+    let cpu = qmp.execute("query-cpu-model-expansion", max_model, QUERY_TIMEOUT).await?;
     let mut devices = Vec::new();
     // Query the devices one by one, because listing all devices would load every QEMU module.
     for name in OPTIONAL_DEVICES {
-        let described = qmp
-            .execute("device-list-properties", json!({ "typename": name }), LIMIT)
+        let response = qmp
+            .execute("device-list-properties", json!({ "typename": name }), QUERY_TIMEOUT)
             .await;
-        match described {
+        match response {
             Ok(_) => devices.push(name.to_owned()),
             Err(HypervisorError::Monitor(_)) if !qmp.is_closed() => {}
             Err(error) => return Err(error),
@@ -136,7 +136,7 @@ async fn ask(
 
     let properties = cpu["model"]["props"].as_object().into_iter().flatten();
     let flags: Vec<String> = properties
-        .filter(|(_, on)| **on == true)
+        .filter(|(_, enabled)| **enabled == true)
         .map(|(flag, _)| flag.clone())
         .collect();
     let mut cpu_models = vec![cpu_model::HOST.to_owned()];
@@ -156,7 +156,7 @@ async fn ask(
             .to_owned();
         info.cpu_flags = flags;
     }
-    Ok(Supported { info, devices })
+    Ok(QemuCapabilities { info, devices })
 }
 
 /// Formats the result of `query-version` as `major.minor.micro`.
@@ -165,19 +165,19 @@ pub(crate) fn version_text(version: &Value) -> String {
     format!("{}.{}.{}", qemu["major"], qemu["minor"], qemu["micro"])
 }
 
-fn names(list: &Value, keep: fn(&Value) -> bool) -> Vec<String> {
-    let kept = list.as_array().into_iter().flatten().filter(|entry| keep(entry));
-    kept.filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
+fn names(list: &Value, predicate: fn(&Value) -> bool) -> Vec<String> {
+    let matching = list.as_array().into_iter().flatten().filter(|entry| predicate(entry));
+    matching.filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
         .collect()
 }
 
 fn named_models(definitions: &Value) -> Vec<String> {
     let mut models = names(definitions, |model| {
-        let complete = model["unavailable-features"]
+        let is_runnable = model["unavailable-features"]
             .as_array()
             .is_some_and(Vec::is_empty);
         // `base` is static and has no flags at all.
-        complete && model["migration-safe"] == true && model["static"] == false
+        is_runnable && model["migration-safe"] == true && model["static"] == false
     });
     models.sort();
     models
@@ -185,9 +185,9 @@ fn named_models(definitions: &Value) -> Vec<String> {
 
 fn machine_types(machines: &Value) -> Vec<String> {
     let mut types = names(machines, |_| true);
-    types.retain(|name| name.starts_with(Q35));
+    types.retain(|name| name.starts_with(Q35_PREFIX));
     types.sort_by_cached_key(|name| {
-        let numbers = name.trim_start_matches(Q35).trim_start_matches("rhel").split('.');
+        let numbers = name.trim_start_matches(Q35_PREFIX).trim_start_matches("rhel").split('.');
         numbers
             .map(|number| number.parse().ok())
             .collect::<Vec<Option<u32>>>()

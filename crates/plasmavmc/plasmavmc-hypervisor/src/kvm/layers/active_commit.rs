@@ -14,18 +14,18 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::live::{carry_bitmaps, disk_name};
+use super::live::{bitmap_copy_actions, disk_name};
 use super::merge::JOB;
 use super::nodes::BlockNode;
 use super::{LayerName, LayeredDisk, alias, graph};
 use crate::folders::timed_out;
-use crate::kvm::jobs::POLL;
+use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::volume_file;
 use crate::{HypervisorError, Machine};
 
 /// How long the job may take, after `job-complete`, to catch up with the guest's latest writes.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An active commit in progress.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
@@ -62,10 +62,10 @@ impl KvmMachine {
             };
             // A node cannot be renamed, so the layer is opened again.
             self.close_unused_nodes(disk).await?;
-            let mut node = graph::active_node(&name, &alias::of(&disk.path(parent))?, json!(base.backing))?;
+            let mut node = graph::active_node(&name, &alias::ensure(&disk.path(parent))?, json!(base.backing))?;
             self.profile().tune_blockdev(&mut node);
             node["read-only"] = true.into();
-            self.ask("blockdev-add", node).await?;
+            self.qmp_command("blockdev-add", node).await?;
             let mut top = top.clone();
             top.backing = Some(name.clone());
             self.reopen(&top, false).await?;
@@ -87,33 +87,33 @@ impl KvmMachine {
     ) -> Result<(), HypervisorError> {
         // Replace the parent's dirty bitmaps with copies of the active layer's. From then on, the mirrored
         // writes keep them current.
-        let base = self.node(&commit.base_node).await?.unwrap_or_default();
+        let base = self.query_node(&commit.base_node).await?.unwrap_or_default();
         let bitmaps = base["dirty-bitmaps"].as_array().into_iter().flatten();
         for outdated in bitmaps.filter_map(|bitmap| bitmap["name"].as_str()) {
-            self.ask(
+            self.qmp_command(
                 "block-dirty-bitmap-remove",
                 json!({ "node": commit.base_node, "name": outdated }),
             )
             .await?;
         }
-        let top = self.node(&commit.top_node).await?.unwrap_or_default();
-        self.ask(
+        let top = self.query_node(&commit.top_node).await?.unwrap_or_default();
+        self.qmp_command(
             "transaction",
-            json!({ "actions": carry_bitmaps(&top, &commit.base_node) }),
+            json!({ "actions": bitmap_copy_actions(&top, &commit.base_node) }),
         )
         .await?;
-        self.ask("job-complete", json!({ "id": JOB })).await?;
-        let deadline = Instant::now() + CATCH_UP_LIMIT;
+        self.qmp_command("job-complete", json!({ "id": JOB })).await?;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
-            match self.job(JOB).await?.unwrap_or_default()["status"].as_str() {
-                Some("pending") => return volume_file::put(&disk.path(&commit.parent), &disk.active),
+            match self.query_job(JOB).await?.unwrap_or_default()["status"].as_str() {
+                Some("pending") => return volume_file::rename_into_place(&disk.path(&commit.parent), &disk.active),
                 Some("concluded") | None => return Ok(()),
                 _ if Instant::now() > deadline => {
-                    return Err(timed_out("catching up with the guest's writes", CATCH_UP_LIMIT));
+                    return Err(timed_out("catching up with the guest's writes", CATCH_UP_TIMEOUT));
                 }
                 _ => self.check_reserve(JOB)?,
             }
-            sleep(POLL).await;
+            sleep(JOB_POLL_INTERVAL).await;
         }
     }
 
@@ -123,24 +123,24 @@ impl KvmMachine {
         disk: &LayeredDisk,
         commit: &ActiveCommit,
     ) -> Result<(), HypervisorError> {
-        if self.job(JOB).await?.is_some_and(|job| job["status"] == "pending") {
+        if self.query_job(JOB).await?.is_some_and(|job| job["status"] == "pending") {
             // The process that renamed the file may have died before it synced.
             disk.sync()?;
             disk.repair_aliases()?;
-            self.ask("job-finalize", json!({ "id": JOB })).await?;
+            self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
         }
-        if let Some(job) = self.job(JOB).await? {
-            if let Value::String(why) = &job["error"] {
+        if let Some(job) = self.query_job(JOB).await? {
+            if let Value::String(reason) = &job["error"] {
                 // Kill QEMU, because the guest would keep writing to an unlinked file.
                 self.end().await?;
                 return Err(HypervisorError::Monitor(format!(
-                    "cannot switch to the merged layer: {why}"
+                    "cannot switch to the merged layer: {reason}"
                 )));
             }
-            self.ask("job-dismiss", json!({ "id": JOB })).await?;
+            self.qmp_command("job-dismiss", json!({ "id": JOB })).await?;
         }
-        if self.node(&commit.top_node).await?.is_some() {
-            self.ask("blockdev-del", json!({ "node-name": commit.top_node }))
+        if self.query_node(&commit.top_node).await?.is_some() {
+            self.qmp_command("blockdev-del", json!({ "node-name": commit.top_node }))
                 .await?;
         }
         match self.chain_nodes(&commit.base_node).await?.first() {

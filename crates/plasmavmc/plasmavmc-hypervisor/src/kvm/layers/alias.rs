@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 use hearth_disk::durable;
 
 use super::LayeredDisk;
-use super::directory::names;
+use super::directory::list_names;
 use crate::HypervisorError;
 use crate::folders::remove_file;
 
 pub(super) const PREFIX: &str = "inode-";
 
 /// Returns the alias of a file, creating or repointing the symbolic link if necessary.
-pub(super) fn of(file: &Path) -> Result<PathBuf, HypervisorError> {
+pub(super) fn ensure(file: &Path) -> Result<PathBuf, HypervisorError> {
     let create = || -> io::Result<PathBuf> {
         let alias = file.with_file_name(format!("{PREFIX}{}", fs::metadata(file)?.ino()));
         let target = Path::new(file.file_name().unwrap_or_default());
@@ -52,9 +52,9 @@ impl LayeredDisk {
                 .ino();
             files.insert(format!("{PREFIX}{inode}"), path);
         }
-        for name in names(self.dir())?.iter().filter(|name| name.starts_with(PREFIX)) {
+        for name in list_names(self.dir())?.iter().filter(|name| name.starts_with(PREFIX)) {
             match files.get(name) {
-                Some(file) => drop(of(file)?),
+                Some(file) => drop(ensure(file)?),
                 None => remove_file(&self.dir().join(name))?,
             }
         }

@@ -12,8 +12,8 @@ use std::path::Path;
 use super::header::CLUSTER_BYTES;
 use crate::kvm::disk::MAX_VIRTUAL_BYTES;
 
-const ENTRIES: u64 = CLUSTER_BYTES / 8;
-const MAX_TABLES: u64 = MAX_VIRTUAL_BYTES / CLUSTER_BYTES / ENTRIES;
+const L2_ENTRIES: u64 = CLUSTER_BYTES / 8;
+const MAX_L2_TABLES: u64 = MAX_VIRTUAL_BYTES / CLUSTER_BYTES / L2_ENTRIES;
 const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
 const READS_AS_ZEROS: u64 = 1;
 
@@ -24,7 +24,7 @@ pub(super) struct Growth {
     pub(super) child_bytes: u64,
 }
 
-struct Tables {
+struct ClusterTables {
     file: File,
     l1: Vec<u64>,
 }
@@ -40,7 +40,7 @@ fn read_entries(file: &File, offset: u64, count: u64) -> io::Result<Vec<u64>> {
         .collect())
 }
 
-impl Tables {
+impl ClusterTables {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let header = read_entries(&file, 0, 6)?;
@@ -50,37 +50,37 @@ impl Tables {
         if cluster_bits != u64::from(CLUSTER_BYTES.ilog2()) {
             return Err(io::Error::other("a layer's cluster size is not 64 KiB"));
         }
-        let l1 = read_entries(&file, l1_offset, l1_size.min(MAX_TABLES))?;
+        let l1 = read_entries(&file, l1_offset, l1_size.min(MAX_L2_TABLES))?;
         Ok(Self { file, l1 })
     }
 
     /// Reads an L2 table. Returns no entries if the table is not allocated.
-    fn l2(&self, index: usize) -> io::Result<Vec<u64>> {
+    fn read_l2(&self, index: usize) -> io::Result<Vec<u64>> {
         match self.l1.get(index).map_or(0, |entry| entry & OFFSET_MASK) {
             0 => Ok(Vec::new()),
-            offset => read_entries(&self.file, offset, ENTRIES),
+            offset => read_entries(&self.file, offset, L2_ENTRIES),
         }
     }
 }
 
 pub(super) fn growth(parent: &Path, child: &Path) -> io::Result<Growth> {
-    let parent = Tables::open(parent)?;
-    let child = Tables::open(child)?;
+    let parent = ClusterTables::open(parent)?;
+    let child = ClusterTables::open(child)?;
     let mut growth = Growth::default();
     let has_data = |entry: u64| entry & OFFSET_MASK != 0 && entry & READS_AS_ZEROS == 0;
-    let mut count = |in_parent: bool, in_child: bool| {
-        growth.parent_bytes += u64::from(in_parent) * CLUSTER_BYTES;
-        growth.child_bytes += u64::from(in_child) * CLUSTER_BYTES;
+    let mut add_cluster = |parent_grows: bool, child_grows: bool| {
+        growth.parent_bytes += u64::from(parent_grows) * CLUSTER_BYTES;
+        growth.child_bytes += u64::from(child_grows) * CLUSTER_BYTES;
     };
     for index in 0..parent.l1.len().max(child.l1.len()) {
-        let lower = parent.l2(index)?;
-        let upper = child.l2(index)?;
+        let parent_table = parent.read_l2(index)?;
+        let child_table = child.read_l2(index)?;
         // An L2 table that only one layer has takes a cluster in the other.
-        count(lower.len() < upper.len(), upper.len() < lower.len());
-        for at in 0..lower.len().max(upper.len()) {
-            let below = lower.get(at).copied().unwrap_or(0);
-            let above = upper.get(at).copied().unwrap_or(0);
-            count(has_data(above) && !has_data(below), has_data(below) && above == 0);
+        add_cluster(parent_table.len() < child_table.len(), child_table.len() < parent_table.len());
+        for slot in 0..parent_table.len().max(child_table.len()) {
+            let parent_entry = parent_table.get(slot).copied().unwrap_or(0);
+            let child_entry = child_table.get(slot).copied().unwrap_or(0);
+            add_cluster(has_data(child_entry) && !has_data(parent_entry), has_data(parent_entry) && child_entry == 0);
         }
     }
     Ok(growth)

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::header::{Backing, Header};
 use super::pin::SNAPSHOTS;
 use super::plan::Direction;
-use super::tree::Frozen;
+use super::tree::FrozenLayer;
 use super::{Chain, LayerName, MAX_DEPTH, Step, Tree};
 use crate::folders::remove_file;
 use crate::kvm::disk::{ensure_overlay, qemu_img, qemu_img_until};
@@ -24,8 +24,8 @@ use crate::kvm::volume_file;
 use crate::{DiskId, DiskSpec, HypervisorError, ImageFormat};
 
 /// Timeout for operations that touch only qcow2 headers.
-const HEADER_LIMIT: Duration = Duration::from_secs(60);
-const MERGE_LIMIT: Duration = Duration::from_secs(24 * 3600);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+const MERGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// A root disk or a file volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ impl LayeredDisk {
     }
 
     pub(super) fn layers(&self) -> Result<Vec<LayerName>, HypervisorError> {
-        Ok(names(self.dir())?
+        Ok(list_names(self.dir())?
             .iter()
             .filter_map(|name| LayerName::parse(name))
             .collect())
@@ -68,25 +68,25 @@ impl LayeredDisk {
         if layers.is_empty() {
             return Ok(tree);
         }
-        let parent = |path: &Path| match Header::read(path)?.backing {
+        let read_parent = |path: &Path| match Header::read(path)?.backing {
             Backing::Layer(name) => Ok::<_, HypervisorError>(Some(name)),
             Backing::None | Backing::Image { .. } => Ok(None),
         };
         let mut pinned = BTreeSet::new();
         for snapshot in self.snapshots()? {
-            pinned.extend(self.pinned(&snapshot)?.map(|pin| pin.layer));
+            pinned.extend(self.read_pin(&snapshot)?.map(|pin| pin.layer));
         }
-        tree.head = parent(&self.active)?;
+        tree.head = read_parent(&self.active)?;
         for name in layers {
             let path = self.path(&name);
             // Read the header before the link count, because opening the file makes NFS refresh its cached
             // attributes.
-            let below = parent(&path)?;
+            let parent_layer = read_parent(&path)?;
             let links = fs::metadata(&path)
                 .map_err(HypervisorError::io("read", &path))?
                 .nlink();
-            let layer = Frozen {
-                parent: below,
+            let layer = FrozenLayer {
+                parent: parent_layer,
                 pinned: pinned.contains(&name),
                 shared: links > 1,
             };
@@ -106,7 +106,7 @@ impl LayeredDisk {
 
     /// Creates [`Self::dir`] durably, accessible only to its owner.
     pub fn create_dir(&self) -> Result<(), HypervisorError> {
-        durable::create_dir_all(self.dir(), durable::PRIVATE_DIR)
+        durable::create_dir_all(self.dir(), durable::PRIVATE_DIR_MODE)
             .map_err(HypervisorError::io("create", self.dir()))
     }
 
@@ -158,7 +158,7 @@ impl LayeredDisk {
     pub(super) async fn rotate(&self, layer: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
         let frozen = self.path(layer);
         durable::hard_link(&self.active, &frozen).map_err(HypervisorError::io("link", &frozen))?;
-        super::alias::of(&frozen)?;
+        super::alias::ensure(&frozen)?;
         self.create_active(layer, size_bytes).await
     }
 
@@ -167,7 +167,7 @@ impl LayeredDisk {
         let part = self.active.with_extension("part");
         let size = size_bytes.to_string();
         remove_file(&part)?;
-        let words = [
+        let options = [
             "create",
             "-q",
             "-u",
@@ -179,17 +179,17 @@ impl LayeredDisk {
             parent.as_str(),
         ]
         .map(OsStr::new);
-        let created = qemu_img(
-            &[&words[..], &[part.as_os_str(), size.as_ref()]].concat(),
-            HEADER_LIMIT,
+        let result = qemu_img(
+            &[&options[..], &[part.as_os_str(), size.as_ref()]].concat(),
+            HEADER_TIMEOUT,
         )
         .await;
-        let created = created.and_then(|_| volume_file::put(&part, &self.active));
-        if created.is_err() {
+        let result = result.and_then(|_| volume_file::rename_into_place(&part, &self.active));
+        if result.is_err() {
             // Ignore a cleanup failure so that the original error is reported.
             let _ = fs::remove_file(&part);
         }
-        created
+        result
     }
 
     /// Discards what was written since `layer` was frozen. The disk keeps its size.
@@ -197,15 +197,15 @@ impl LayeredDisk {
     /// # Errors
     /// Fails if another process has the disk open or the layer is missing.
     pub async fn roll_back(&self, layer: &LayerName) -> Result<(), HypervisorError> {
-        let then = Chain::read(&self.path(layer))?.size_bytes;
+        let snapshot_bytes = Chain::read(&self.path(layer))?.size_bytes;
         // A damaged active layer must not prevent a rollback, because it may be the reason for one.
-        let now = Header::read(&self.active).map_or(0, |header| header.size_bytes);
+        let current_bytes = Header::read(&self.active).map_or(0, |header| header.size_bytes);
         if let Err(error) = self.expect_closed().await
             && error.to_string().contains("Is another process using the image")
         {
             return Err(error);
         }
-        self.create_active(layer, then.max(now)).await?;
+        self.create_active(layer, snapshot_bytes.max(current_bytes)).await?;
         self.repair_aliases()
     }
 
@@ -260,7 +260,7 @@ impl LayeredDisk {
         let child = self.path_or_active(plan.child.as_ref());
         let interrupt = async {
             tokio::select! {
-                error = plan.reserve.reached() => error,
+                error = plan.reserve.wait_until_exhausted() => error,
                 () = cancelled => HypervisorError::Busy("the merge was cancelled"),
             }
         };
@@ -269,19 +269,19 @@ impl LayeredDisk {
                 // Use `writethrough`, because `qemu-img` rewrites the header without flushing the copied data
                 // first.
                 let args = rebase_args(&child, onto, &["-t", "writethrough"]);
-                qemu_img_until(&args, MERGE_LIMIT, interrupt).await.map(drop)
+                qemu_img_until(&args, MERGE_TIMEOUT, interrupt).await.map(drop)
             }
             Direction::Commit(parent) => {
                 // `-d` leaves the child intact, so the child hides a partly written parent. `writeback` is
                 // needed because the default cache mode never syncs.
-                let words = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"].map(OsStr::new);
+                let options = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"].map(OsStr::new);
                 qemu_img_until(
-                    &[&words[..], &[child.as_os_str()]].concat(),
-                    MERGE_LIMIT,
+                    &[&options[..], &[child.as_os_str()]].concat(),
+                    MERGE_TIMEOUT,
                     interrupt,
                 )
                 .await?;
-                volume_file::put(&self.path(parent), &child)?;
+                volume_file::rename_into_place(&self.path(parent), &child)?;
                 self.repair_aliases()
             }
         }
@@ -304,7 +304,7 @@ impl LayeredDisk {
         for snapshot in self.snapshots()? {
             let dir = Path::new(SNAPSHOTS).join(snapshot.as_str());
             files.extend(
-                names(&self.snapshot_dir(&snapshot))?
+                list_names(&self.snapshot_dir(&snapshot))?
                     .iter()
                     .map(|name| dir.join(name)),
             );
@@ -324,7 +324,7 @@ impl LayeredDisk {
             if matches!(Header::read(&path)?.backing, Backing::Image { .. }) {
                 qemu_img(
                     &rebase_args(&path, &Backing::None, &["-t", "writeback"]),
-                    MERGE_LIMIT,
+                    MERGE_TIMEOUT,
                 )
                 .await?;
                 flush(&path).await?;
@@ -338,17 +338,17 @@ impl LayeredDisk {
     /// # Errors
     /// Fails if a layer is damaged or cannot be written.
     pub async fn adopt_copied(&self, image: &Path, format: ImageFormat) -> Result<(), HypervisorError> {
-        let wanted = Backing::Image {
+        let local_image = Backing::Image {
             path: image.to_owned(),
             format,
         };
         let layers = self.layers()?.into_iter().map(|layer| self.path(&layer));
         for path in layers.chain(self.active.exists().then(|| self.active.clone())) {
             let backing = Header::read(&path)?.backing;
-            if matches!(backing, Backing::Image { .. }) && backing != wanted {
+            if matches!(backing, Backing::Image { .. }) && backing != local_image {
                 qemu_img(
-                    &rebase_args(&path, &wanted, &["-u", "-t", "writeback"]),
-                    HEADER_LIMIT,
+                    &rebase_args(&path, &local_image, &["-u", "-t", "writeback"]),
+                    HEADER_TIMEOUT,
                 )
                 .await?;
             }
@@ -359,8 +359,8 @@ impl LayeredDisk {
 
 async fn flush(path: &Path) -> Result<(), HypervisorError> {
     let file = path.to_owned();
-    let flushed = tokio::task::spawn_blocking(move || durable::sync_path(&file)).await;
-    flushed
+    let result = tokio::task::spawn_blocking(move || durable::sync_path(&file)).await;
+    result
         .map_err(io::Error::other)
         .flatten()
         .map_err(HypervisorError::io("sync", path))
@@ -370,7 +370,7 @@ fn rebase_args<'a>(layer: &'a Path, onto: &'a Backing, flags: &[&'static str]) -
     let mut args: Vec<&OsStr> = ["rebase", "-q", "-f", "qcow2"]
         .iter()
         .chain(flags)
-        .map(|word| OsStr::new(*word))
+        .map(|arg| OsStr::new(*arg))
         .collect();
     match onto.file_and_format() {
         Some((file, format)) => args.extend([
@@ -386,10 +386,10 @@ fn rebase_args<'a>(layer: &'a Path, onto: &'a Backing, flags: &[&'static str]) -
 }
 
 /// Lists the file names in a directory. A missing directory counts as empty.
-pub(super) fn names(dir: &Path) -> Result<Vec<String>, HypervisorError> {
+pub(super) fn list_names(dir: &Path) -> Result<Vec<String>, HypervisorError> {
     let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
     match fs::read_dir(dir).and_then(|entries| entries.map(name).collect()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed.map_err(HypervisorError::io("list", dir)),
+        result => result.map_err(HypervisorError::io("list", dir)),
     }
 }

@@ -42,13 +42,13 @@ pub fn blockdev(
     };
     for layer in chain.frozen.iter().rev() {
         backing = node(
-            &alias::of(&active.with_file_name(layer.as_str()))?,
+            &alias::ensure(&active.with_file_name(layer.as_str()))?,
             ImageFormat::Qcow2,
             true,
             backing,
         )?;
     }
-    active_node(name, &alias::of(active)?, backing)
+    active_node(name, &alias::ensure(active)?, backing)
 }
 
 pub(super) fn active_node(name: &str, path: &Path, backing: Value) -> Result<Value, HypervisorError> {

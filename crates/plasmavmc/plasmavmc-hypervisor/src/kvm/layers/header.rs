@@ -57,44 +57,44 @@ pub(super) fn damaged(path: &Path, reason: &str) -> HypervisorError {
 }
 
 fn parse(bytes: &[u8]) -> Option<Header> {
-    let slice = |at: u64, length: u64| {
-        bytes.get(usize::try_from(at).ok()?..usize::try_from(at.checked_add(length)?).ok()?)
+    let slice = |offset: u64, length: u64| {
+        bytes.get(usize::try_from(offset).ok()?..usize::try_from(offset.checked_add(length)?).ok()?)
     };
-    let number = |at, length| {
+    let read_be = |offset, length| {
         Some(
-            slice(at, length)?
+            slice(offset, length)?
                 .iter()
-                .fold(0, |all, byte| all << 8 | u64::from(*byte)),
+                .fold(0, |value, byte| value << 8 | u64::from(*byte)),
         )
     };
     if !bytes.starts_with(b"QFI\xfb") {
         return None;
     }
-    let mut extension = match number(4, 4)? {
+    let mut extension_offset = match read_be(4, 4)? {
         2 => 72,
-        3 if number(72, 8)? & EXTERNAL_DATA_FILE == 0 => number(100, 4)?,
+        3 if read_be(72, 8)? & EXTERNAL_DATA_FILE == 0 => read_be(100, 4)?,
         _ => return None,
     };
-    let size_bytes = number(24, 8)?;
-    let name = match number(8, 8)? {
+    let size_bytes = read_be(24, 8)?;
+    let name = match read_be(8, 8)? {
         0 => "",
-        at => str::from_utf8(slice(at, number(16, 4)?)?).ok()?,
+        offset => str::from_utf8(slice(offset, read_be(16, 4)?)?).ok()?,
     };
     let backing = if name.is_empty() {
         Backing::None
     } else if name.starts_with('/') {
         let format = loop {
-            let length = number(extension + 4, 4)?;
-            match number(extension, 4)? {
+            let length = read_be(extension_offset + 4, 4)?;
+            match read_be(extension_offset, 4)? {
                 0 => return None,
-                BACKING_FORMAT_EXTENSION => break slice(extension + 8, length)?,
-                _ => extension += 8 + length.next_multiple_of(8),
+                BACKING_FORMAT_EXTENSION => break slice(extension_offset + 8, length)?,
+                _ => extension_offset += 8 + length.next_multiple_of(8),
             }
         };
-        let known = [ImageFormat::Qcow2, ImageFormat::Raw];
+        let formats = [ImageFormat::Qcow2, ImageFormat::Raw];
         Backing::Image {
             path: name.into(),
-            format: known
+            format: formats
                 .into_iter()
                 .find(|candidate| candidate.as_str().as_bytes() == format)?,
         }
@@ -131,12 +131,12 @@ mod tests {
         for other in ["../layer-0a.qcow2", "layer-/x.qcow2", "disk.qcow2", "json:{}"] {
             assert_eq!(backing(other), None, "{other}");
         }
-        let whole = header("/images/a");
-        assert!((0..whole.len()).all(|length| parse(&whole[..length]).is_none()));
+        let bytes = header("/images/a");
+        assert!((0..bytes.len()).all(|length| parse(&bytes[..length]).is_none()));
     }
 
     #[test]
-    fn a_foreign_header_is_not_guessed_at() {
+    fn unsupported_headers_are_rejected() {
         assert!(parse(&header("/images/a")).is_some());
         for (case, offset, byte) in [
             ("another magic number", 0, b'X'),
@@ -161,6 +161,6 @@ mod tests {
         std::fs::write(&layer, header("layer-0a.qcow2")).unwrap();
         assert!(matches!(read(), Err(HypervisorError::BadImage { .. })));
         std::fs::write(&layer, header("/images/a")).unwrap();
-        assert_eq!(read().unwrap().files(), 3);
+        assert_eq!(read().unwrap().file_count(), 3);
     }
 }

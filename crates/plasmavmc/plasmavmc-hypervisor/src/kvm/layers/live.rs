@@ -26,7 +26,7 @@ use crate::kvm::sandbox::Access;
 use crate::kvm::volumes::node_name;
 use crate::{DiskId, HypervisorError};
 
-const RECORD: &str = "snapshot.json";
+const RECORD_FILE: &str = "snapshot.json";
 
 /// Snapshot and merge operations on the disks of a running guest.
 pub trait LiveLayers: Send {
@@ -61,7 +61,7 @@ pub trait LiveLayers: Send {
     ///
     /// # Errors
     /// Fails if the QMP monitor does not respond.
-    fn settle(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>>;
+    fn reconcile_layers(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>>;
 }
 
 impl LiveLayers for KvmMachine {
@@ -70,8 +70,8 @@ impl LiveLayers for KvmMachine {
         disks: &'a [LayeredDisk],
     ) -> BoxFuture<'a, Result<Vec<LayerName>, HypervisorError>> {
         Box::pin(async move {
-            self.settle().await?;
-            self.freeze_below(disks, MAX_DEPTH).await
+            self.reconcile_layers().await?;
+            self.freeze_with_depth_limit(disks, MAX_DEPTH).await
         })
     }
 
@@ -87,7 +87,7 @@ impl LiveLayers for KvmMachine {
         Box::pin(self.poll_merge_job())
     }
 
-    fn settle(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
+    fn reconcile_layers(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
             self.finish_freeze().await?;
             self.cancel_merges().await
@@ -97,7 +97,7 @@ impl LiveLayers for KvmMachine {
 
 /// The change that a snapshot makes to one disk, as recorded in `snapshot.json`.
 #[derive(Debug, Serialize, Deserialize)]
-struct Pivot {
+struct PendingFreeze {
     disk: LayeredDisk,
     /// The name that the active layer is renamed to.
     layer: LayerName,
@@ -120,11 +120,11 @@ impl KvmMachine {
         volume: Option<&DiskId>,
     ) -> Result<Vec<Value>, HypervisorError> {
         let disk = disk_name(volume);
-        let all = self
-            .ask("query-named-block-nodes", json!({ "flat": true }))
+        let all_nodes = self
+            .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
-        let all = all.as_array().into_iter().flatten();
-        let mut nodes: Vec<Value> = all
+        let all_nodes = all_nodes.as_array().into_iter().flatten();
+        let mut nodes: Vec<Value> = all_nodes
             .filter(|node| graph::is_node_of(name_of(node), &disk))
             .cloned()
             .collect();
@@ -151,13 +151,13 @@ impl KvmMachine {
     }
 
     /// Freezes the active layers. Fails if a disk already has `max_depth` frozen layers.
-    pub(super) async fn freeze_below(
+    pub(super) async fn freeze_with_depth_limit(
         &mut self,
         disks: &[LayeredDisk],
         max_depth: usize,
     ) -> Result<Vec<LayerName>, HypervisorError> {
-        let frozen = self.freeze_layers(disks, max_depth).await;
-        self.finish_freeze().await.and(frozen)
+        let result = self.freeze_layers(disks, max_depth).await;
+        self.finish_freeze().await.and(result)
     }
 
     async fn freeze_layers(
@@ -165,48 +165,48 @@ impl KvmMachine {
         disks: &[LayeredDisk],
         max_depth: usize,
     ) -> Result<Vec<LayerName>, HypervisorError> {
-        let mut pivots = Vec::new();
+        let mut freezes = Vec::new();
         let mut nodes = Vec::new();
         for disk in disks {
             let volume = disk.volume.as_ref();
             let node = self.active_node(volume).await?.ok_or_else(no_such_disk)?;
             expect_alias(&node)?;
-            pivots.push(Pivot {
+            freezes.push(PendingFreeze {
                 disk: disk.clone(),
                 layer: disk.next_layer(max_depth)?,
                 node: graph::next_name(name_of(&node), &disk_name(volume))?,
             });
             nodes.push(node);
         }
-        self.write_record(RECORD, &pivots)?;
+        self.write_record(RECORD_FILE, &freezes)?;
         let mut actions = Vec::new();
         let mut bitmaps = Vec::new();
-        for (pivot, node) in pivots.iter().zip(&nodes) {
+        for (freeze, node) in freezes.iter().zip(&nodes) {
             let size_bytes = node["image"]["virtual-size"].as_u64().ok_or_else(no_such_disk)?;
-            pivot.disk.rotate(&pivot.layer, size_bytes).await?;
-            let overlay = graph::active_node(&pivot.node, &alias::of(&pivot.disk.active)?, Value::Null)?;
-            self.ask("blockdev-add", overlay).await?;
-            actions.push(json!({ "type": "blockdev-snapshot", "data": { "node": name_of(node), "overlay": pivot.node } }));
-            bitmaps.extend(carry_bitmaps(node, &pivot.node));
+            freeze.disk.rotate(&freeze.layer, size_bytes).await?;
+            let overlay = graph::active_node(&freeze.node, &alias::ensure(&freeze.disk.active)?, Value::Null)?;
+            self.qmp_command("blockdev-add", overlay).await?;
+            actions.push(json!({ "type": "blockdev-snapshot", "data": { "node": name_of(node), "overlay": freeze.node } }));
+            bitmaps.extend(bitmap_copy_actions(node, &freeze.node));
         }
         // The bitmap actions come after the snapshot actions, which block guest writes until the transaction
         // ends.
         actions.extend(bitmaps);
-        self.ask("transaction", json!({ "actions": actions })).await?;
-        Ok(pivots.into_iter().map(|pivot| pivot.layer).collect())
+        self.qmp_command("transaction", json!({ "actions": actions })).await?;
+        Ok(freezes.into_iter().map(|freeze| freeze.layer).collect())
     }
 
     /// Resolves the recorded snapshot: keeps the renames of disks that QEMU has switched to the new layer,
     /// and undoes the others.
     async fn finish_freeze(&mut self) -> Result<(), HypervisorError> {
-        for Pivot { disk, layer, node } in self.read_record::<Vec<Pivot>>(RECORD)?.unwrap_or_default() {
-            match self.node(&node).await? {
+        for PendingFreeze { disk, layer, node } in self.read_record::<Vec<PendingFreeze>>(RECORD_FILE)?.unwrap_or_default() {
+            match self.query_node(&node).await? {
                 Some(overlay) if overlay["backing_file"].is_string() => {
                     self.freeze_parent(&node).await?;
                     self.grant(&disk.path(&layer), Access::Read)?;
                     continue;
                 }
-                Some(_) => drop(self.ask("blockdev-del", json!({ "node-name": node })).await?),
+                Some(_) => drop(self.qmp_command("blockdev-del", json!({ "node-name": node })).await?),
                 None => {}
             }
             if Chain::read(&disk.active)?.frozen.first() == Some(&layer) {
@@ -219,7 +219,7 @@ impl KvmMachine {
             disk.repair_aliases()?;
             remove_file(&disk.path(&layer))?;
         }
-        remove_file(&self.folder().join(RECORD))
+        remove_file(&self.dir().join(RECORD_FILE))
     }
 
     /// Durably records an operation in progress. The record includes QEMU's pid and start time, because it is
@@ -228,17 +228,17 @@ impl KvmMachine {
         let info = crate::Machine::info(self);
         serde_json::to_vec(&(info.pid, info.started_at_unix_ms, record))
             .map_err(io::Error::other)
-            .and_then(|bytes| write_durably(self.folder(), name, &bytes))
-            .map_err(HypervisorError::io("write", self.folder().join(name)))
+            .and_then(|bytes| write_durably(self.dir(), name, &bytes))
+            .map_err(HypervisorError::io("write", self.dir().join(name)))
     }
 
     /// Reads a record. Returns `None` if it does not exist or was written for another QEMU process.
     pub(super) fn read_record<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, HypervisorError> {
-        let path = self.folder().join(name);
+        let path = self.dir().join(name);
         let info = crate::Machine::info(self);
         match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<(u32, i64, T)>(&bytes)?)) {
-            Ok((pid, started, record)) => {
-                Ok((pid == info.pid && started == info.started_at_unix_ms).then_some(record))
+            Ok((pid, started_at_ms, record)) => {
+                Ok((pid == info.pid && started_at_ms == info.started_at_unix_ms).then_some(record))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(HypervisorError::io("read", path)(error)),
@@ -261,16 +261,16 @@ pub(super) fn expect_alias(node: &Value) -> Result<(), HypervisorError> {
     }
     Err(HypervisorError::Unsupported {
         hypervisor: "a QEMU started by an older release",
-        what: "snapshot its disks; restart or live-migrate the VM once".to_owned(),
+        operation: "snapshot its disks; restart or live-migrate the VM once".to_owned(),
     })
 }
 
 /// Returns the transaction actions that copy a node's dirty bitmaps to its successor, so that the next backup
 /// stays incremental.
-pub(super) fn carry_bitmaps(node: &Value, successor: &str) -> Vec<Value> {
+pub(super) fn bitmap_copy_actions(node: &Value, successor: &str) -> Vec<Value> {
     let bitmaps = node["dirty-bitmaps"].as_array().into_iter().flatten();
     let usable = bitmaps.filter(|bitmap| bitmap["name"].is_string() && bitmap["inconsistent"] != true);
-    let carry = |bitmap: &Value| {
+    let copy_actions = |bitmap: &Value| {
         let name = &bitmap["name"];
         let add = json!({
             "node": successor, "name": name, "granularity": bitmap["granularity"],
@@ -282,5 +282,5 @@ pub(super) fn carry_bitmaps(node: &Value, successor: &str) -> Vec<Value> {
             json!({ "type": "block-dirty-bitmap-merge", "data": merge }),
         ]
     };
-    usable.flat_map(carry).collect()
+    usable.flat_map(copy_actions).collect()
 }

@@ -19,13 +19,13 @@ use crate::kvm::sandbox::Access;
 use crate::kvm::volume_file;
 
 pub(super) const JOB: &str = "merge";
-const RECORD: &str = "merge.json";
-const CANCEL_LIMIT: Duration = Duration::from_secs(60);
+const RECORD_FILE: &str = "merge.json";
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A merge in progress. It is written to `merge.json` before the job starts, so that a restarted agent can
 /// finish or cancel it.
 #[derive(Debug, Serialize, Deserialize)]
-struct Merge {
+struct MergeRecord {
     disk: LayeredDisk,
     /// The parent and child of a commit between frozen layers.
     commit: Option<(LayerName, LayerName)>,
@@ -36,7 +36,7 @@ struct Merge {
     depth: usize,
 }
 
-fn differs() -> HypervisorError {
+fn chain_mismatch() -> HypervisorError {
     HypervisorError::Monitor("QEMU's backing chain differs from the disk's layers".to_owned())
 }
 
@@ -46,7 +46,7 @@ impl KvmMachine {
         disk: &LayeredDisk,
         step: &Step,
     ) -> Result<bool, HypervisorError> {
-        let jobs = self.ask("query-jobs", json!({})).await?;
+        let jobs = self.qmp_command("query-jobs", json!({})).await?;
         if jobs.as_array().is_some_and(|jobs| !jobs.is_empty()) {
             return Ok(false);
         }
@@ -57,39 +57,39 @@ impl KvmMachine {
         {
             // A stream needs a parent with the disk's full size (see `plan`), so freeze the active layer to
             // create one.
-            self.freeze_below(std::slice::from_ref(disk), MAX_DEPTH + 1)
+            self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
                 .await?;
         }
         let active = self.active_name(disk.volume.as_ref()).await?;
         let chain = Chain::read(&disk.active)?;
         let nodes = self.chain_nodes(&active).await?;
-        if nodes.len() != chain.files() {
-            return Err(differs());
+        if nodes.len() != chain.file_count() {
+            return Err(chain_mismatch());
         }
-        let index = |layer: &LayerName| {
-            let found = chain.frozen.iter().position(|name| name == layer);
-            found.map(|at| at + 1).ok_or_else(differs)
+        let node_index = |layer: &LayerName| {
+            let position = chain.frozen.iter().position(|name| name == layer);
+            position.map(|frozen_index| frozen_index + 1).ok_or_else(chain_mismatch)
         };
         let Plan {
             child,
             direction,
             reserve,
         } = disk.plan(step, true).await?;
-        let top = child.as_ref().map_or(Ok(0), index)?;
+        let top = child.as_ref().map_or(Ok(0), node_index)?;
         // QEMU 7.2 aborts if a commit finalizes itself while the guest is being paused.
         let mut job =
             json!({ "job-id": JOB, "device": active, "auto-finalize": false, "auto-dismiss": false });
-        let mut merge = Merge {
+        let mut merge = MergeRecord {
             disk: disk.clone(),
             commit: None,
             active_commit: None,
             stream_node: None,
             depth: chain.frozen.len(),
         };
-        let (command, written) = match (&direction, &child) {
+        let (command, written_layers) = match (&direction, &child) {
             (Direction::Stream(onto), _) => {
                 let base = match onto {
-                    Backing::Layer(layer) => index(layer)?,
+                    Backing::Layer(layer) => node_index(layer)?,
                     Backing::None | Backing::Image { .. } => chain.frozen.len() + 1,
                 };
                 if let (Some(node), Some((file, _))) = (nodes.get(base), onto.file_and_format()) {
@@ -104,18 +104,18 @@ impl KvmMachine {
             }
             (Direction::Commit(parent), Some(child)) => {
                 job["top-node"] = nodes[top].name.as_str().into();
-                job["base-node"] = nodes[index(parent)?].name.as_str().into();
+                job["base-node"] = nodes[node_index(parent)?].name.as_str().into();
                 job["backing-file"] = child.as_str().into();
                 merge.commit = Some((parent.clone(), child.clone()));
                 // QEMU also rewrites the header of the layer above the child, with the same name.
                 ("block-commit", [Some(parent), chain.frozen[..top - 1].last()])
             }
             (Direction::Commit(parent), None) => {
-                let pair = (&nodes[0], &nodes[index(parent)?]);
+                let pair = (&nodes[0], &nodes[node_index(parent)?]);
                 let Some(commit) = self.prepare_active_commit(disk, parent, pair).await? else {
                     // The active node has the disk's first name, so no name is left for the parent. Freeze
                     // the active layer instead: the next step merges that layer, which frees the name.
-                    self.freeze_below(std::slice::from_ref(disk), MAX_DEPTH + 1)
+                    self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
                         .await?;
                     return Ok(true);
                 };
@@ -124,55 +124,55 @@ impl KvmMachine {
                 ("block-commit", [Some(parent), None])
             }
         };
-        self.write_record(RECORD, &merge)?;
-        for layer in written.into_iter().flatten() {
+        self.write_record(RECORD_FILE, &merge)?;
+        for layer in written_layers.into_iter().flatten() {
             self.grant(&disk.path(layer), Access::Write)?;
         }
         self.reserves.insert(JOB.to_owned(), reserve);
-        self.ask(command, job).await.map(|_| true)
+        self.qmp_command(command, job).await.map(|_| true)
     }
 
     pub(super) async fn poll_merge_job(&mut self) -> Result<bool, HypervisorError> {
-        let Some(merge) = self.read_record::<Merge>(RECORD)? else {
+        let Some(merge) = self.read_record::<MergeRecord>(RECORD_FILE)? else {
             return Ok(true);
         };
-        let ended = self.advance_merge(&merge).await;
-        if matches!(ended, Ok(None)) {
+        let outcome = self.advance_merge(&merge).await;
+        if matches!(outcome, Ok(None)) {
             return Ok(false);
         }
         // Clean up even after an error, because the job may be blocking the guest's I/O.
         self.cancel_merges().await?;
-        let job = ended?.unwrap_or_default();
+        let job = outcome?.unwrap_or_default();
         if Chain::read(&merge.disk.active)?.frozen.len() >= merge.depth {
-            let why = job["error"].as_str().unwrap_or("check the free space");
-            return Err(HypervisorError::Monitor(format!("the merge failed: {why}")));
+            let reason = job["error"].as_str().unwrap_or("check the free space");
+            return Err(HypervisorError::Monitor(format!("the merge failed: {reason}")));
         }
         Ok(true)
     }
 
     /// Advances the job by one step. Returns the job's last state once it has nothing more to copy, and
     /// `None` until then.
-    async fn advance_merge(&mut self, merge: &Merge) -> Result<Option<Value>, HypervisorError> {
-        let job = self.job(JOB).await?.unwrap_or_default();
+    async fn advance_merge(&mut self, merge: &MergeRecord) -> Result<Option<Value>, HypervisorError> {
+        let job = self.query_job(JOB).await?.unwrap_or_default();
         match (job["status"].as_str(), &merge.stream_node, &merge.active_commit) {
             (None | Some("concluded"), ..) => return Ok(Some(job)),
             (Some("ready"), _, Some(commit)) => {
                 self.complete_active_commit(&merge.disk, commit).await?;
-                return Ok(Some(self.job(JOB).await?.unwrap_or_default()));
+                return Ok(Some(self.query_job(JOB).await?.unwrap_or_default()));
             }
             (Some("pending"), Some(node), _) => {
                 // Finalizing drops the parent from the header but leaves the streamed clusters' mappings in QEMU's cache,
                 // where a crash would lose them. QMP has no flush command.
                 let flush = json!({ "command-line": format!("qemu-io {node} flush") });
-                let complaint = self.ask("human-monitor-command", flush).await?;
-                if complaint != "" {
+                let error_output = self.qmp_command("human-monitor-command", flush).await?;
+                if error_output != "" {
                     return Err(HypervisorError::Monitor(format!(
-                        "cannot flush the merged layer: {complaint}"
+                        "cannot flush the merged layer: {error_output}"
                     )));
                 }
-                self.ask("job-finalize", json!({ "id": JOB })).await?;
+                self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
             }
-            (Some("pending"), None, None) => drop(self.ask("job-finalize", json!({ "id": JOB })).await?),
+            (Some("pending"), None, None) => drop(self.qmp_command("job-finalize", json!({ "id": JOB })).await?),
             _ => self.check_reserve(JOB)?,
         }
         Ok(None)
@@ -181,18 +181,18 @@ impl KvmMachine {
     /// Ends any merge, because it would block other jobs on its disk. An unfinished merge is started again
     /// later.
     pub(in crate::kvm) async fn cancel_merges(&mut self) -> Result<(), HypervisorError> {
-        if !self.folder().join(RECORD).exists() {
+        if !self.dir().join(RECORD_FILE).exists() {
             return Ok(());
         }
-        if let Some(merge) = self.read_record::<Merge>(RECORD)? {
-            let ended = timeout(CANCEL_LIMIT, self.end_merge_job(&merge)).await;
-            ended.map_err(|_| timed_out("cancelling a merge", CANCEL_LIMIT))??;
+        if let Some(merge) = self.read_record::<MergeRecord>(RECORD_FILE)? {
+            let result = timeout(CANCEL_TIMEOUT, self.end_merge_job(&merge)).await;
+            result.map_err(|_| timed_out("cancelling a merge", CANCEL_TIMEOUT))??;
             self.finish_merge(merge).await?;
         }
-        remove_file(&self.folder().join(RECORD))
+        remove_file(&self.dir().join(RECORD_FILE))
     }
 
-    async fn end_merge_job(&mut self, merge: &Merge) -> Result<(), HypervisorError> {
+    async fn end_merge_job(&mut self, merge: &MergeRecord) -> Result<(), HypervisorError> {
         if let Some(commit) = &merge.active_commit
             && commit.is_renamed(&merge.disk)?
         {
@@ -205,24 +205,24 @@ impl KvmMachine {
         for node in self.nodes_of(disk.volume.as_ref()).await?.iter().skip(1) {
             // QEMU rejects this for nodes that are still in the chain, so errors are ignored.
             let _ = self
-                .ask("blockdev-del", json!({ "node-name": node["node-name"] }))
+                .qmp_command("blockdev-del", json!({ "node-name": node["node-name"] }))
                 .await;
         }
         Ok(())
     }
 
     /// Updates the files, aliases and permissions to match QEMU's backing chain after the job has ended.
-    async fn finish_merge(&mut self, merge: Merge) -> Result<(), HypervisorError> {
+    async fn finish_merge(&mut self, merge: MergeRecord) -> Result<(), HypervisorError> {
         let disk = &merge.disk;
         self.close_unused_nodes(disk).await?;
         let chain = Chain::read(&disk.active)?;
         let active = self.active_node(disk.volume.as_ref()).await?.unwrap_or_default();
         let active = active["node-name"].as_str().unwrap_or_default();
         if let Some((parent, child)) = &merge.commit
-            && self.chain_nodes(active).await?.len() + 1 == chain.files()
+            && self.chain_nodes(active).await?.len() + 1 == chain.file_count()
             && chain.frozen.contains(parent)
         {
-            volume_file::put(&disk.path(parent), &disk.path(child))?;
+            volume_file::rename_into_place(&disk.path(parent), &disk.path(child))?;
         }
         disk.repair_aliases()?;
         if merge.active_commit.is_some() {

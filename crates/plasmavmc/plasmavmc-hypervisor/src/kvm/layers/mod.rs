@@ -59,7 +59,7 @@ pub struct Chain {
 impl Chain {
     /// The number of files, including the top layer and the image.
     #[must_use]
-    pub fn files(&self) -> usize {
+    pub fn file_count(&self) -> usize {
         1 + self.frozen.len() + usize::from(self.image.is_some())
     }
 

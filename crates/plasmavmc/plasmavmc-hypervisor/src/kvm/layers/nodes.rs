@@ -18,7 +18,7 @@ pub(super) struct BlockNode {
 impl KvmMachine {
     /// Returns a disk's active node and its backing nodes, including the image's, from top to bottom.
     pub(super) async fn chain_nodes(&mut self, active: &str) -> Result<Vec<BlockNode>, HypervisorError> {
-        let devices = self.ask("query-blockstats", json!({})).await?;
+        let devices = self.qmp_command("query-blockstats", json!({})).await?;
         let name = |node: &Value| node["node-name"].as_str().map(str::to_owned);
         let chains = devices.as_array().into_iter().flatten().map(|device| {
             let chain = std::iter::successors(Some(device), |node| node.get("backing"));
@@ -38,7 +38,7 @@ impl KvmMachine {
     pub(in crate::kvm) async fn largest_layer_bytes(&mut self, active: &str) -> Result<u64, HypervisorError> {
         let chain = self.chain_nodes(active).await?;
         let nodes = self
-            .ask("query-named-block-nodes", json!({ "flat": true }))
+            .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let layers = nodes.as_array().into_iter().flatten().filter(|node| {
             node["drv"] == "qcow2" && chain.iter().any(|layer| node["node-name"] == layer.name)
@@ -56,7 +56,7 @@ impl KvmMachine {
         options["node-name"] = node.name.as_str().into();
         options["file"] = node.file.as_str().into();
         options["backing"] = json!(node.backing);
-        self.ask("blockdev-reopen", json!({ "options": [options] }))
+        self.qmp_command("blockdev-reopen", json!({ "options": [options] }))
             .await
             .map(drop)
     }

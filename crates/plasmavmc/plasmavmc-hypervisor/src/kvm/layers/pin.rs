@@ -52,7 +52,7 @@ impl LayeredDisk {
     pub fn create_snapshot_dir(&self, snapshot: &DiskId) -> Result<PathBuf, HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
         self.create_dir()?;
-        durable::create_dir_all(&dir, durable::DEFAULT_DIR).map_err(HypervisorError::io("create", &dir))?;
+        durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE).map_err(HypervisorError::io("create", &dir))?;
         Ok(dir)
     }
 
@@ -69,10 +69,10 @@ impl LayeredDisk {
     ///
     /// # Errors
     /// Fails if the pin is unreadable or has a newer format version.
-    pub fn pinned(&self, snapshot: &DiskId) -> Result<Option<Pin>, HypervisorError> {
+    pub fn read_pin(&self, snapshot: &DiskId) -> Result<Option<Pin>, HypervisorError> {
         let path = self.snapshot_dir(snapshot).join(PIN);
-        let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Pin>(&bytes)?));
-        match read {
+        let result = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Pin>(&bytes)?));
+        match result {
             Ok(pin) if pin.version > VERSION => {
                 Err(HypervisorError::io("read", path)(io::Error::other(format!(
                     "it has format version {}, but this build of Hearth reads only up to version {VERSION}",
@@ -88,7 +88,7 @@ impl LayeredDisk {
     /// Deletes a snapshot's pin and files. Its layer is freed by later steps.
     pub fn unpin(&self, snapshot: &DiskId) -> Result<(), HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
-        let all = self.dir().join(SNAPSHOTS);
+        let snapshots_dir = self.dir().join(SNAPSHOTS);
         if !dir.exists() {
             return Ok(());
         }
@@ -97,21 +97,21 @@ impl LayeredDisk {
         // since been merged.
         durable::remove_dir_all(&dir).map_err(HypervisorError::io("remove", &dir))?;
         // This fails harmlessly while other snapshots remain.
-        let _ = fs::remove_dir(all);
+        let _ = fs::remove_dir(snapshots_dir);
         Ok(())
     }
 
     /// Lists the files in a snapshot's directory, except partly written ones.
     pub fn snapshot_files(&self, snapshot: &DiskId) -> Result<Vec<PathBuf>, HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
-        let names = super::directory::names(&dir)?;
-        let whole = names.iter().filter(|name| !name.ends_with(".part"));
-        Ok(whole.map(|name| dir.join(name)).collect())
+        let names = super::directory::list_names(&dir)?;
+        let complete_names = names.iter().filter(|name| !name.ends_with(".part"));
+        Ok(complete_names.map(|name| dir.join(name)).collect())
     }
 
     /// Lists the snapshots that have a directory on this disk, including incomplete ones.
     pub fn snapshots(&self) -> Result<Vec<DiskId>, HypervisorError> {
-        let names = super::directory::names(&self.dir().join(SNAPSHOTS))?;
+        let names = super::directory::list_names(&self.dir().join(SNAPSHOTS))?;
         Ok(names
             .into_iter()
             .filter_map(|name| name.try_into().ok())

@@ -14,18 +14,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::live::{carry_bitmaps, disk_name};
+use super::live::{bitmap_copy_actions, disk_name};
 use super::{Chain, LayeredDisk, graph};
 use crate::folders::{remove_file, timed_out};
-use crate::kvm::jobs::POLL;
+use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::mirror::Mirrors;
 use crate::{DiskId, HypervisorError, Machine, VolumeDisk};
 
 pub(in crate::kvm) const RELOCATE: &str = "relocate";
-const RECORD: &str = "relocate.json";
+const RECORD_FILE: &str = "relocate.json";
 /// How long the job may take, after `job-complete`, to catch up with the guest's latest writes.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(120);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A relocation in progress, written to `relocate.json` before the job starts.
 #[derive(Serialize, Deserialize)]
@@ -64,7 +64,7 @@ impl KvmMachine {
         });
         let target = graph::blockdev(&target_node, &to.path, None)?;
         self.write_record(
-            RECORD,
+            RECORD_FILE,
             &Relocation {
                 from: from.volume.clone(),
                 to: to.clone(),
@@ -72,35 +72,35 @@ impl KvmMachine {
                 target_node,
             },
         )?;
-        self.ask("blockdev-add", target).await?;
-        self.ask("blockdev-mirror", job).await.map(drop)
+        self.qmp_command("blockdev-add", target).await?;
+        self.qmp_command("blockdev-mirror", job).await.map(drop)
     }
 
     /// Drives the mirror job to the pending state. The guest's I/O then stays blocked until `end_relocation`.
     pub(in crate::kvm) async fn hold_relocation(&mut self) -> Result<(), HypervisorError> {
         let record: Relocation = self
-            .read_record(RECORD)?
+            .read_record(RECORD_FILE)?
             .ok_or_else(|| HypervisorError::Invalid("no disk is being moved".to_owned()))?;
         // Copy the dirty bitmaps so that the next backup stays incremental. From then on, the mirrored writes
         // keep them current.
-        let source = self.node(&record.source_node).await?.unwrap_or_default();
-        self.ask(
+        let source = self.query_node(&record.source_node).await?.unwrap_or_default();
+        self.qmp_command(
             "transaction",
-            json!({ "actions": carry_bitmaps(&source, &record.target_node) }),
+            json!({ "actions": bitmap_copy_actions(&source, &record.target_node) }),
         )
         .await?;
-        self.ask("job-complete", json!({ "id": RELOCATE })).await?;
-        let deadline = Instant::now() + CATCH_UP_LIMIT;
+        self.qmp_command("job-complete", json!({ "id": RELOCATE })).await?;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while self
-            .job(RELOCATE)
+            .query_job(RELOCATE)
             .await?
             .is_none_or(|job| job["status"] != "pending")
         {
             self.progress().await?;
             if Instant::now() > deadline {
-                return Err(timed_out("catching up with the guest's writes", CATCH_UP_LIMIT));
+                return Err(timed_out("catching up with the guest's writes", CATCH_UP_TIMEOUT));
             }
-            sleep(POLL).await;
+            sleep(JOB_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -108,7 +108,7 @@ impl KvmMachine {
     /// Ends the relocation. The guest switches to the new copy if `switch` is set, and keeps the old one
     /// otherwise.
     pub(in crate::kvm) async fn end_relocation(&mut self, switch: bool) -> Result<(), HypervisorError> {
-        let Some(record) = self.read_record::<Relocation>(RECORD)? else {
+        let Some(record) = self.read_record::<Relocation>(RECORD_FILE)? else {
             return Ok(());
         };
         if switch {
@@ -116,30 +116,30 @@ impl KvmMachine {
         } else {
             self.clear_job(RELOCATE, &record.target_node).await?;
         }
-        remove_file(&self.folder().join(RECORD))
+        remove_file(&self.dir().join(RECORD_FILE))
     }
 
     async fn switch_to_copy(&mut self, record: Relocation) -> Result<(), HypervisorError> {
         if self
-            .job(RELOCATE)
+            .query_job(RELOCATE)
             .await?
             .is_some_and(|job| job["status"] == "pending")
         {
-            self.ask("job-finalize", json!({ "id": RELOCATE })).await?;
+            self.qmp_command("job-finalize", json!({ "id": RELOCATE })).await?;
         }
-        if let Some(job) = self.job(RELOCATE).await? {
-            if let Some(why) = job["error"].as_str() {
+        if let Some(job) = self.query_job(RELOCATE).await? {
+            if let Some(reason) = job["error"].as_str() {
                 // Kill QEMU, because the guest would keep writing to a copy that is about to be discarded.
                 self.end().await?;
                 return Err(HypervisorError::Monitor(format!(
-                    "cannot switch to the moved disk: {why}"
+                    "cannot switch to the moved disk: {reason}"
                 )));
             }
-            self.ask("job-dismiss", json!({ "id": RELOCATE })).await?;
+            self.qmp_command("job-dismiss", json!({ "id": RELOCATE })).await?;
         }
         for node in self.nodes_of(record.from.as_ref()).await? {
             if node["node-name"] != record.target_node {
-                self.ask("blockdev-del", json!({ "node-name": node["node-name"] }))
+                self.qmp_command("blockdev-del", json!({ "node-name": node["node-name"] }))
                     .await?;
             }
         }

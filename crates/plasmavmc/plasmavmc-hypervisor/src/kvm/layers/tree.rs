@@ -51,7 +51,7 @@ impl fmt::Display for LayerName {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Frozen {
+pub(super) struct FrozenLayer {
     pub(super) parent: Option<LayerName>,
     /// Whether a snapshot needs this layer's contents.
     pub(super) pinned: bool,
@@ -62,7 +62,7 @@ pub(super) struct Frozen {
 /// The layers of one disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tree {
-    pub(super) frozen: BTreeMap<LayerName, Frozen>,
+    pub(super) frozen: BTreeMap<LayerName, FrozenLayer>,
     /// The parent of the active layer.
     pub(super) head: Option<LayerName>,
 }
@@ -111,7 +111,7 @@ impl Tree {
                 // QEMU also rewrites the header of the layer above the child, so that layer must not be
                 // shared either.
                 ([(child, frozen)], false)
-                    if !frozen.shared && self.children(child).all(|(_, above)| !above.shared) =>
+                    if !frozen.shared && self.children(child).all(|(_, grandchild)| !grandchild.shared) =>
                 {
                     merge = Some(Step::Commit {
                         parent: name.clone(),
@@ -124,9 +124,9 @@ impl Tree {
         merge.or_else(|| (self.chain().len() > FLATTEN_DEPTH).then_some(Step::Flatten))
     }
 
-    fn children<'a>(&'a self, name: &'a LayerName) -> impl Iterator<Item = (&'a LayerName, &'a Frozen)> {
-        let all = self.frozen.iter();
-        all.filter(move |(_, layer)| layer.parent.as_ref() == Some(name))
+    fn children<'a>(&'a self, name: &'a LayerName) -> impl Iterator<Item = (&'a LayerName, &'a FrozenLayer)> {
+        let layers = self.frozen.iter();
+        layers.filter(move |(_, layer)| layer.parent.as_ref() == Some(name))
     }
 }
 

@@ -29,8 +29,8 @@ struct Disk {
 
 impl Disk {
     fn read(&self, file: &File) -> Contents {
-        let below = file.parent.as_ref();
-        let mut contents = below.map_or([0; BLOCKS], |name| self.read(&self.layers[name].borrow()));
+        let parent = file.parent.as_ref();
+        let mut contents = parent.map_or([0; BLOCKS], |name| self.read(&self.layers[name].borrow()));
         for (block, value) in &file.blocks {
             contents[*block] = *value;
         }
@@ -39,7 +39,7 @@ impl Disk {
 
     fn tree(&self) -> Tree {
         let frozen = self.layers.iter().map(|(name, file)| {
-            let layer = Frozen {
+            let layer = FrozenLayer {
                 parent: file.borrow().parent.clone(),
                 pinned: self.snapshots.iter().any(|(pinned, _)| pinned == name),
                 shared: Rc::strong_count(file) > 1,
@@ -114,14 +114,14 @@ impl Disk {
     }
 
     /// Applies steps until none is left, and returns the number of flatten steps.
-    fn collect(&mut self) -> usize {
-        let mut flattened = 0;
+    fn collect_garbage(&mut self) -> usize {
+        let mut flatten_count = 0;
         for _ in 0..=2 * self.layers.len() {
             let Some(step) = self.tree().next_step() else {
                 assert!(self.tree().chain().len() <= FLATTEN_DEPTH);
-                return flattened;
+                return flatten_count;
             };
-            flattened += usize::from(step == Step::Flatten);
+            flatten_count += usize::from(step == Step::Flatten);
             self.apply(step, false);
         }
         panic!("the steps do not terminate");
@@ -130,39 +130,39 @@ impl Disk {
 
 fn run(seed: u64) -> usize {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut random = move |below: usize| {
+    let mut random = move |bound: usize| {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        usize::try_from(state >> 33).unwrap() % below
+        usize::try_from(state >> 33).unwrap() % bound
     };
     // Every fourth run keeps cloning one disk, which is what deepens a chain.
-    let template = seed.is_multiple_of(4);
+    let is_template = seed.is_multiple_of(4);
     let mut disks = vec![Disk::default()];
-    let mut flattened = 0;
+    let mut flatten_count = 0;
     for number in 1..250 {
-        let index = if template { 0 } else { random(disks.len()) };
+        let index = if is_template { 0 } else { random(disks.len()) };
         let disk = &mut disks[index];
         let block = random(BLOCKS);
         disk.active.blocks.insert(block, number);
         disk.expected[block] = number;
-        let chosen = (!disk.snapshots.is_empty()).then(|| random(disk.snapshots.len()));
-        match (random(9), chosen) {
+        let snapshot_index = (!disk.snapshots.is_empty()).then(|| random(disk.snapshots.len()));
+        match (random(9), snapshot_index) {
             (0..=2, _) if disk.snapshots.len() < MAX_SNAPSHOTS => {
                 let name = disk.freeze(number);
                 disk.snapshots.push((name, disk.expected));
             }
-            (3, Some(at)) if !template => {
-                let (name, contents) = disk.snapshots[at].clone();
+            (3, Some(snapshot)) if !is_template => {
+                let (name, contents) = disk.snapshots[snapshot].clone();
                 disk.active = File {
                     parent: Some(name),
                     ..File::default()
                 };
                 disk.expected = contents;
             }
-            (4 | 5, Some(at)) => drop(disk.snapshots.remove(at)),
-            (6, Some(at)) => {
-                let clone = disk.linked_clone(&disk.snapshots[at].0, disk.snapshots[at].1);
+            (4 | 5, Some(snapshot)) => drop(disk.snapshots.remove(snapshot)),
+            (6, Some(snapshot)) => {
+                let clone = disk.linked_clone(&disk.snapshots[snapshot].0, disk.snapshots[snapshot].1);
                 disks.push(clone);
             }
             (7, _) => {
@@ -173,26 +173,26 @@ fn run(seed: u64) -> usize {
             _ => {}
         }
         if disks.len() > 5 {
-            disks.remove(random(4) + usize::from(template));
+            disks.remove(random(4) + usize::from(is_template));
         }
         let index = index.min(disks.len() - 1);
         match (random(3), disks[index].tree().next_step()) {
             (0, Some(step)) => disks[index].apply(step, true),
-            _ => flattened += disks[index].collect(),
+            _ => flatten_count += disks[index].collect_garbage(),
         }
         disks.iter().for_each(|disk| disk.check(seed));
     }
     // Without snapshots and clones, a single file remains.
     disks.truncate(1);
     disks[0].snapshots.clear();
-    disks[0].collect();
+    disks[0].collect_garbage();
     disks[0].check(seed);
     assert!(disks[0].layers.is_empty(), "seed {seed}");
-    flattened
+    flatten_count
 }
 
 #[test]
 fn every_snapshot_and_clone_keeps_its_contents_and_nothing_leaks() {
-    let flattened: usize = (0..16).map(run).sum();
-    assert!(flattened > 0, "no run reached the depth limit");
+    let flatten_count: usize = (0..16).map(run).sum();
+    assert!(flatten_count > 0, "no run reached the depth limit");
 }

@@ -27,9 +27,9 @@ const USB_HUB: &str = "09";
 /// Lists the PCI and USB devices in the sysfs below `root`. PCI descriptions are reused from `known` where
 /// possible.
 pub(super) fn devices(root: &Path, known: &[HostDevice]) -> Vec<HostDevice> {
-    let used = HostUse::read(root);
-    let names = LazyCell::new(|| PCI_IDS.map(|path| read(root.join(path))).concat());
-    let mut all = Vec::new();
+    let host_use = HostUse::read(root);
+    let pci_ids = LazyCell::new(|| PCI_IDS.map(|path| read(root.join(path))).concat());
+    let mut devices = Vec::new();
     let mut platform = Vec::new();
     for address in list(root.join(PCI)) {
         let path = root.join(PCI).join(&address);
@@ -53,41 +53,41 @@ pub(super) fn devices(root: &Path, known: &[HostDevice]) -> Vec<HostDevice> {
             .map_or("PCI device", |(_, name)| name);
         device.description = match known.iter().find(|known| known.id == device.id) {
             Some(known) => known.description.clone(),
-            None => pci_name(&names, &vendor, &product).unwrap_or_else(|| kind.to_owned()),
+            None => pci_name(&pci_ids, &vendor, &product).unwrap_or_else(|| kind.to_owned()),
         };
-        device.unavailable = used
-            .of(&path)
-            .or_else(|| obstacle(&device, &path, &class, &used).map(str::to_owned));
-        all.push(device);
+        device.unavailable = host_use
+            .in_use_reason(&path)
+            .or_else(|| passthrough_blocker(&device, &path, &class, &host_use).map(str::to_owned));
+        devices.push(device);
     }
-    platform.retain(|part| {
-        part.iommu_group.is_some() && all.iter().any(|device| device.iommu_group == part.iommu_group)
+    platform.retain(|chipset_device| {
+        chipset_device.iommu_group.is_some() && devices.iter().any(|device| device.iommu_group == chipset_device.iommu_group)
     });
-    all.extend(platform);
-    all.sort_by(|a, b| a.address.cmp(&b.address));
-    all.extend(
+    devices.extend(platform);
+    devices.sort_by(|a, b| a.address.cmp(&b.address));
+    devices.extend(
         list(root.join(USB))
             .into_iter()
-            .filter_map(|port| usb(root, port, &used)),
+            .filter_map(|port| usb_device(root, port, &host_use)),
     );
-    all
+    devices
 }
 
 /// Returns the reason that a PCI device cannot be passed through even if the host does not use it.
-fn obstacle(device: &HostDevice, path: &Path, class: &str, used: &HostUse) -> Option<&'static str> {
+fn passthrough_blocker(device: &HostDevice, path: &Path, class: &str, host_use: &HostUse) -> Option<&'static str> {
     let has_driver = !["", VFIO, "pci-stub"].contains(&device.driver.as_str());
     if device.iommu_group.is_none() || read(path.join("iommu_group/name")) == "vfio-noiommu" {
         Some("the IOMMU is off (enable VT-d or AMD-Vi, and boot with intel_iommu=on)")
     } else if !["", "0"].contains(&read(path.join("sriov_numvfs")).as_str()) {
         Some("it has virtual functions, which can be passed through instead")
-    } else if class.starts_with("0x02") && has_driver && !used.has_interface(path) {
+    } else if class.starts_with("0x02") && has_driver && !host_use.has_interface(path) {
         Some("its interfaces are in another network namespace")
     } else {
         None
     }
 }
 
-fn usb(root: &Path, port: String, used: &HostUse) -> Option<HostDevice> {
+fn usb_device(root: &Path, port: String, host_use: &HostUse) -> Option<HostDevice> {
     let path = root.join(USB).join(&port);
     let field = |name| read(path.join(name));
     // Names with a colon are interfaces.
@@ -107,7 +107,7 @@ fn usb(root: &Path, port: String, used: &HostUse) -> Option<HostDevice> {
                     .to_owned(),
             )
         }),
-        unavailable: used.of(&path),
+        unavailable: host_use.in_use_reason(&path),
         address: port,
     })
 }

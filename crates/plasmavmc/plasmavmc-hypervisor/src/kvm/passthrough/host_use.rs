@@ -24,8 +24,8 @@ impl HostUse {
     pub(super) fn read(root: &Path) -> Self {
         let mut used = Vec::new();
         let mut interfaces = Vec::new();
-        let real = |class, name: &str| root.join(class).join(name).canonicalize().ok();
-        let mounted = mounted(root);
+        let canonical_path = |class, name: &str| root.join(class).join(name).canonicalize().ok();
+        let mounted = mounted_devices(root);
         let disks = list(root.join(BLOCK));
         for name in disks.iter().filter(|name| is_disk_used(root, name, &mounted)) {
             let paths = disks
@@ -33,12 +33,12 @@ impl HostUse {
                 .filter(|other| *other == name || is_nvme_path(other, name));
             used.extend(
                 paths.filter_map(|other| {
-                    Some((real(BLOCK, other)?, format!("the host uses its disk {name}")))
+                    Some((canonical_path(BLOCK, other)?, format!("the host uses its disk {name}")))
                 }),
             );
         }
         for name in list(root.join(NET)) {
-            let Some(path) = real(NET, &name).filter(|path| path.join("device").exists()) else {
+            let Some(path) = canonical_path(NET, &name).filter(|path| path.join("device").exists()) else {
                 continue;
             };
             let flags =
@@ -53,12 +53,12 @@ impl HostUse {
     }
 
     /// Returns the reason if the host uses a disk or interface behind this device.
-    pub(super) fn of(&self, device: &Path) -> Option<String> {
+    pub(super) fn in_use_reason(&self, device: &Path) -> Option<String> {
         let device = device.canonicalize().ok()?;
         self.used
             .iter()
             .find(|(path, _)| path.starts_with(&device))
-            .map(|(_, why)| why.clone())
+            .map(|(_, reason)| reason.clone())
     }
 
     pub(super) fn has_interface(&self, device: &Path) -> bool {
@@ -70,28 +70,28 @@ impl HostUse {
 
 /// Returns the names and device numbers of the block devices that hold a mounted file system or swap.
 /// `/sys/fs` is read too, because it covers all mount namespaces.
-fn mounted(root: &Path) -> BTreeSet<String> {
+fn mounted_devices(root: &Path) -> BTreeSet<String> {
     let tables = ["proc/self/mountinfo", "proc/1/mountinfo", "proc/swaps"].map(|path| read(root.join(path)));
     // bcachefs separates its devices with colons.
     let words = tables
         .iter()
         .flat_map(|table| table.split_whitespace())
         .flat_map(|word| word.split(":/dev/"));
-    let mut all: BTreeSet<_> = words
+    let mut devices: BTreeSet<_> = words
         .map(|word| word.trim_start_matches("/dev/").to_owned())
         .collect();
-    all.extend(
+    devices.extend(
         ["ext4", "xfs", "f2fs"]
             .iter()
             .flat_map(|kind| list(root.join("sys/fs").join(kind))),
     );
     let btrfs = root.join("sys/fs/btrfs");
-    all.extend(
+    devices.extend(
         list(btrfs.clone())
             .iter()
             .flat_map(|id| list(btrfs.join(id).join("devices"))),
     );
-    all
+    devices
 }
 
 fn is_disk_used(root: &Path, name: &str, mounted: &BTreeSet<String>) -> bool {

@@ -23,7 +23,7 @@ const LOCKED_OVERHEAD_MIB: u64 = 1 << 10;
 
 /// A device that QEMU can open.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Prepared {
+pub(super) enum PreparedDevice {
     /// The PCI address and IOMMU group of each function.
     Pci(Vec<(String, u32)>),
     /// The path of the device node.
@@ -32,68 +32,68 @@ pub(super) enum Prepared {
 
 /// Lists the host's devices. Descriptions are looked up only for devices that are not in `known`.
 pub(super) async fn discover(known: Vec<HostDevice>) -> Vec<HostDevice> {
-    let found = tokio::task::spawn_blocking(move || discovery::devices(Path::new("/"), &known));
-    found.await.unwrap_or_default()
+    let task = tokio::task::spawn_blocking(move || discovery::devices(Path::new("/"), &known));
+    task.await.unwrap_or_default()
 }
 
 /// Checks that the host is not currently using the requested devices, and binds the PCI devices to
 /// `vfio-pci`.
-pub(super) async fn prepare(wanted: &[Functions]) -> Result<Vec<Prepared>, HypervisorError> {
-    if wanted.is_empty() {
+pub(super) async fn prepare(requested: &[Functions]) -> Result<Vec<PreparedDevice>, HypervisorError> {
+    if requested.is_empty() {
         return Ok(Vec::new());
     }
-    let wanted = wanted.to_vec();
+    let requested = requested.to_vec();
     // Run on a blocking thread, because a driver can take seconds to release its device.
-    let prepared = tokio::task::spawn_blocking(move || {
-        let checked = check(Path::new("/"), &wanted)?;
-        for device in &checked {
-            if let Prepared::Pci(functions) = device {
+    let task = tokio::task::spawn_blocking(move || {
+        let devices = check(Path::new("/"), &requested)?;
+        for device in &devices {
+            if let PreparedDevice::Pci(functions) = device {
                 functions.iter().try_for_each(|(address, _)| bind(address))?;
             }
         }
-        Ok(checked)
+        Ok(devices)
     });
-    prepared
+    task
         .await
         .unwrap_or_else(|error| Err(error.to_string()))
-        .map_err(|why| HypervisorError::Unsupported {
+        .map_err(|reason| HypervisorError::Unsupported {
             hypervisor: "this node",
-            what: format!("give the guest its devices: {why}"),
+            operation: format!("give the guest its devices: {reason}"),
         })
 }
 
 /// Returns how much memory QEMU must be allowed to lock. VFIO pins all guest memory and accounts it once per
 /// container.
-pub(super) fn locked_bytes(spec: &MachineSpec, devices: &[Prepared]) -> Option<u64> {
+pub(super) fn locked_bytes(spec: &MachineSpec, devices: &[PreparedDevice]) -> Option<u64> {
     let count = devices
         .iter()
-        .filter(|device| matches!(device, Prepared::Pci(_)))
+        .filter(|device| matches!(device, PreparedDevice::Pci(_)))
         .count() as u64;
     let mib = spec.memory_mib.max(spec.hotplug.max_memory_mib) + LOCKED_OVERHEAD_MIB;
     (count > 0).then_some((count * mib) << 20)
 }
 
-fn check(root: &Path, wanted: &[Functions]) -> Result<Vec<Prepared>, String> {
-    let host = discovery::devices(root, &[]);
-    let one = |functions| {
-        device::verify(&host, functions)?;
-        let found = host
+fn check(root: &Path, requested: &[Functions]) -> Result<Vec<PreparedDevice>, String> {
+    let host_devices = discovery::devices(root, &[]);
+    let check_device = |functions| {
+        device::verify(&host_devices, functions)?;
+        let matching = host_devices
             .iter()
             .filter(|device| functions.contains_key(&device.address));
-        Ok(match found.clone().find(|device| device.is_usb()) {
+        Ok(match matching.clone().find(|device| device.is_usb()) {
             Some(usb) => {
                 let [bus, number] =
                     ["busnum", "devnum"].map(|name| read(root.join(USB).join(&usb.address).join(name)));
-                Prepared::Usb(format!("/dev/bus/usb/{bus:0>3}/{number:0>3}").into())
+                PreparedDevice::Usb(format!("/dev/bus/usb/{bus:0>3}/{number:0>3}").into())
             }
-            None => Prepared::Pci(
-                found
+            None => PreparedDevice::Pci(
+                matching
                     .filter_map(|device| Some((device.address.clone(), device.iommu_group?)))
                     .collect(),
             ),
         })
     };
-    wanted.iter().map(one).collect()
+    requested.iter().map(check_device).collect()
 }
 
 /// Binds a PCI function to `vfio-pci`. If the driver does not accept it, returns the function to its default
@@ -123,14 +123,14 @@ fn bind(address: &str) -> Result<(), String> {
     };
     let probe = || write("/sys/bus/pci/drivers_probe".into(), address);
     write(device.join("driver_override"), VFIO)?;
-    let bound = driver()
+    let bind_result = driver()
         .map_or(Ok(()), |_| write(device.join("driver/unbind"), address))
         .and_then(|()| probe());
     if driver().as_deref() == Some(VFIO) {
         return Ok(());
     }
     write(device.join("driver_override"), "\n").and_then(|()| probe())?;
-    bound.and(Err(format!("vfio-pci does not accept {address}; see `dmesg`")))
+    bind_result.and(Err(format!("vfio-pci does not accept {address}; see `dmesg`")))
 }
 
 /// Returns the trimmed contents of a file, or an empty string if it cannot be read.

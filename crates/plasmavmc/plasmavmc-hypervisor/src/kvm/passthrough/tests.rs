@@ -3,7 +3,7 @@
 use super::*;
 
 /// Shell script that creates the `/sys`, `/proc` and `/run` files of a host with one device of each kind.
-const HOST: &str = r#"
+const FAKE_HOST_SCRIPT: &str = r#"
 mkdir -p sys/bus/pci/devices sys/bus/usb/devices sys/class/block sys/class/net proc/self proc/spl/kstat/zfs/rpool run/udev/data
 node() { d=$PWD/sys/devices/$2; mkdir -p $d; ln -s $d sys/$1/; }
 pci() { node bus/pci/devices 0000:$1; echo 0x$2 >$d/class; echo 0x1234 >$d/vendor; echo 0x0001 >$d/device; [ $3 = - ] || ln -s ../$3 $d/iommu_group; }
@@ -30,7 +30,7 @@ fn only_whole_groups_that_the_host_does_not_use_are_passed_through() {
     let root = tempfile::tempdir().unwrap();
     assert!(
         Command::new("sh")
-            .args(["-ec", HOST])
+            .args(["-ec", FAKE_HOST_SCRIPT])
             .current_dir(&root)
             .status()
             .unwrap()
@@ -63,8 +63,8 @@ fn only_whole_groups_that_the_host_does_not_use_are_passed_through() {
         ("1-2", r#"Ok([Usb("/dev/bus/usb/001/013")])"#),
         ("../1-2", "there is no device"),
     ] {
-        let found = outcome(addresses, "1234:0001");
-        assert!(found.contains(expected), "{addresses}: {found}");
+        let actual = outcome(addresses, "1234:0001");
+        assert!(actual.contains(expected), "{addresses}: {actual}");
     }
     assert!(outcome("1-2", "1234:0002").contains("is now 1234:0001"));
     let usb = discovery::devices(root.path(), &[]).pop().unwrap();

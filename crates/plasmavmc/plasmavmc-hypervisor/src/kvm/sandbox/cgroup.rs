@@ -23,12 +23,12 @@ const CPU_PERIOD_US: u64 = 100_000;
 /// Fixed memory allowance for QEMU itself, its translation cache and helper processes.
 const OVERHEAD_MIB: u64 = 512;
 /// Page tables and bitmaps are allowed the guest's memory size divided by this number.
-const OVERHEAD_SHARE: u64 = 32;
+const OVERHEAD_DIVISOR: u64 = 32;
 /// Threads allowed in addition to the vCPU threads, for QEMU's worker pools and those of librbd for each
 /// volume.
 const EXTRA_TASKS: u32 = 2048;
-const REMOVE_TRIES: u32 = 50;
-const REMOVE_PAUSE: Duration = Duration::from_millis(20);
+const REMOVE_ATTEMPTS: u32 = 50;
+const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The parent of the guests' cgroups.
 #[derive(Debug)]
@@ -40,28 +40,28 @@ impl<'a> Cgroups<'a> {
     }
 
     /// Creates the parent cgroup and enables its controllers. The error explains why that is impossible.
-    /// `vms` is the directory of the VMs.
-    pub(crate) fn enable(&self, vms: &Path) -> Result<(), String> {
+    /// `vms_dir` is the directory of the VMs.
+    pub(crate) fn enable(&self, vms_dir: &Path) -> Result<(), String> {
         let parent = &self.0.cgroup;
-        let above = parent.parent().unwrap_or(parent);
-        if !statfs(above).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC) {
-            return Err(format!("`{}` is not a cgroup v2 directory", above.display()));
+        let grandparent = parent.parent().unwrap_or(parent);
+        if !statfs(grandparent).is_ok_and(|stat| stat.filesystem_type() == CGROUP2_SUPER_MAGIC) {
+            return Err(format!("`{}` is not a cgroup v2 directory", grandparent.display()));
         }
-        let offered = fs::read_to_string(above.join("cgroup.controllers")).unwrap_or_default();
-        let is_offered = |name: &&str| offered.split_whitespace().any(|known| known == *name);
-        if let Some(name) = CONTROLLERS.iter().find(|name| !is_offered(name)) {
+        let available = fs::read_to_string(grandparent.join("cgroup.controllers")).unwrap_or_default();
+        let is_available = |name: &&str| available.split_whitespace().any(|controller| controller == *name);
+        if let Some(name) = CONTROLLERS.iter().find(|name| !is_available(name)) {
             return Err(format!(
                 "`{}` does not have the controller `{name}`",
-                above.display()
+                grandparent.display()
             ));
         }
-        let all = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
-        let enable = |group: &Path| fs::write(group.join("cgroup.subtree_control"), &all);
-        let enabled = enable(above)
+        let controllers = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
+        let enable = |group: &Path| fs::write(group.join("cgroup.subtree_control"), &controllers);
+        let result = enable(grandparent)
             .and_then(|()| fs::create_dir_all(parent))
             .and_then(|()| enable(parent));
-        enabled.map_err(|error| format!("cannot set up `{}`: {error}", parent.display()))?;
-        if self.io_limits().is_some() && disk_of(vms).is_none() {
+        result.map_err(|error| format!("cannot set up `{}`: {error}", parent.display()))?;
+        if self.io_limits().is_some() && disk_of(vms_dir).is_none() {
             tracing::warn!("the disk limits have no effect: the data directory is not on a block device");
         }
         Ok(())
@@ -69,7 +69,7 @@ impl<'a> Cgroups<'a> {
 
     /// Returns the cgroup of the VM in `folder`. The name includes a hash of the path, so that agents on the
     /// same host do not collide.
-    pub(crate) fn of(&self, folder: &Path) -> Cgroup {
+    pub(crate) fn for_vm(&self, folder: &Path) -> Cgroup {
         let id = folder.file_name().unwrap_or_default().to_string_lossy();
         Cgroup(
             self.0
@@ -86,7 +86,7 @@ impl<'a> Cgroups<'a> {
         memory_mib: u64,
         disks: usize,
     ) -> Result<Cgroup, HypervisorError> {
-        let group = self.of(folder);
+        let group = self.for_vm(folder);
         fs::create_dir_all(&group.0).map_err(HypervisorError::io("make", &group.0))?;
         group.set_limits(vcpus, memory_mib, disks)?;
         if let (Some(limits), Some(disk)) = (self.io_limits(), disk_of(folder)) {
@@ -128,7 +128,7 @@ impl Cgroup {
         self.write("cpu.max", &format!("{quota_us} {CPU_PERIOD_US}"))?;
         self.write("cpu.weight", &(vcpus * 100).clamp(1, 10_000).to_string())?;
         let limit_mib =
-            memory_mib + memory_mib / OVERHEAD_SHARE + OVERHEAD_MIB + disks as u64 * DISK_CACHES_MIB;
+            memory_mib + memory_mib / OVERHEAD_DIVISOR + OVERHEAD_MIB + disks as u64 * DISK_CACHES_MIB;
         self.write("memory.max", &(limit_mib << 20).to_string())?;
         self.write("pids.max", &(vcpus + EXTRA_TASKS).to_string())
     }
@@ -150,11 +150,11 @@ impl Cgroup {
         }
         // Linux before 5.14 has no such file.
         let _ = fs::write(self.0.join("cgroup.kill"), "1");
-        for _ in 0..REMOVE_TRIES {
+        for _ in 0..REMOVE_ATTEMPTS {
             if fs::remove_dir(&self.0).is_ok() {
                 return;
             }
-            tokio::time::sleep(REMOVE_PAUSE).await;
+            tokio::time::sleep(REMOVE_RETRY_INTERVAL).await;
         }
         tracing::warn!(cgroup = %self.0.display(), "cannot remove the cgroup of a guest");
     }
@@ -179,14 +179,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plain_directory_is_not_taken_for_a_cgroup() {
+    fn a_plain_directory_is_rejected_as_a_cgroup() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Settings {
             cgroup: dir.path().join("hearth"),
             ..Settings::default()
         };
-        let why = Cgroups::new(&settings).enable(dir.path()).unwrap_err();
-        assert!(why.contains("is not a cgroup v2 directory"), "{why}");
+        let reason = Cgroups::new(&settings).enable(dir.path()).unwrap_err();
+        assert!(reason.contains("is not a cgroup v2 directory"), "{reason}");
         assert!(!settings.cgroup.exists());
     }
 
@@ -200,9 +200,9 @@ mod tests {
             ..Settings::default()
         };
         let cgroups = Cgroups::new(&settings);
-        if let Err(why) = cgroups.enable(dir.path()) {
+        if let Err(reason) = cgroups.enable(dir.path()) {
             // Without access to cgroups on this host, rerun the test inside a VM.
-            assert!(!test_env::is_in_guest(), "{why}");
+            assert!(!test_env::is_in_guest(), "{reason}");
             let test = "kvm::sandbox::cgroup::tests::the_kernel_accepts_the_limits_and_the_cgroup_is_removed_with_its_processes";
             if let Some(console) = test_env::run_in_guest(test) {
                 assert!(
@@ -215,20 +215,20 @@ mod tests {
         let group = cgroups.create(dir.path(), 2, 1024, 2).unwrap();
         let mut command = tokio::process::Command::new("sleep");
         command.arg("600").kill_on_drop(true);
-        super::super::entry::Entry::new(Some(&group))
+        super::super::entry::PreExecHook::new(Some(&group))
             .unwrap()
             .install(&mut command);
         let mut child = command.spawn().unwrap();
         let read = |name: &str| fs::read_to_string(group.0.join(name)).unwrap().trim().to_owned();
-        let seen = ["cgroup.procs", "cpu.max", "memory.max", "io.max"].map(read);
+        let actual = ["cgroup.procs", "cpu.max", "memory.max", "io.max"].map(read);
         let pid = child.id().unwrap();
         group.remove().await;
         fs::remove_dir(&settings.cgroup).unwrap();
         let io =
             disk_of(dir.path()).map(|disk| format!("{disk} rbps=1048576 wbps=1048576 riops=50 wiops=50"));
-        println!("{seen:?}");
+        println!("{actual:?}");
         assert_eq!(
-            seen,
+            actual,
             [
                 pid.to_string(),
                 "300000 100000".into(),

@@ -15,7 +15,7 @@ use nix::unistd::{Gid, Uid, chdir, setgid, setgroups, setsid, setuid};
 use tokio::process::Command;
 
 use super::cgroup::Cgroup;
-use super::permissions::READERS;
+use super::permissions::READERS_GID;
 
 /// The kernel's default `RLIMIT_MEMLOCK`. Children are reset to it, because the agent's own limit is raised
 /// for PCI passthrough.
@@ -36,7 +36,7 @@ pub(super) struct Confined {
 /// The state of the `pre_exec` hook. Everything is opened before `fork`, because the child of a multithreaded
 /// process must not allocate.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct PreExecHook {
     cgroup_procs: Option<File>,
     pub(super) confined: Option<Confined>,
     /// Descriptors that the program inherits with their current numbers.
@@ -44,7 +44,7 @@ pub(super) struct Entry {
     pub(super) locked_bytes: Option<u64>,
 }
 
-impl Entry {
+impl PreExecHook {
     pub(super) fn new(cgroup: Option<&Cgroup>) -> io::Result<Self> {
         Ok(Self {
             cgroup_procs: cgroup.map(Cgroup::open_procs).transpose()?,
@@ -70,17 +70,17 @@ impl Entry {
         for descriptor in &self.inherited {
             fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
         }
-        let locked = match self.locked_bytes {
+        let memlock_limit = match self.locked_bytes {
             Some(bytes) => bytes,
             None => getrlimit(Resource::RLIMIT_MEMLOCK)?.0.min(DEFAULT_LOCKED_BYTES),
         };
-        setrlimit(Resource::RLIMIT_MEMLOCK, locked, locked)?;
+        setrlimit(Resource::RLIMIT_MEMLOCK, memlock_limit, memlock_limit)?;
         let Some(confined) = &self.confined else {
             return Ok(());
         };
         setns(&confined.namespace, CloneFlags::CLONE_NEWNS)?;
         chdir(confined.directory.as_c_str())?;
-        setgroups(&[Gid::from_raw(READERS)])?;
+        setgroups(&[Gid::from_raw(READERS_GID)])?;
         setgid(Gid::from_raw(confined.user))?;
         nix::sys::prctl::set_keepcaps(confined.binds_low_ports)?;
         // `setuid` drops every capability unless `set_keepcaps` was enabled above.
@@ -100,8 +100,8 @@ fn keep_only_net_bind_service() -> io::Result<()> {
     const NET_BIND_SERVICE: u32 = 10;
     let mut header = [VERSION_3, 0];
     // Effective, permitted and inheritable: the low halves, then the high halves.
-    let only = 1_u32 << NET_BIND_SERVICE;
-    let sets = [only, only, only, 0, 0, 0];
+    let mask = 1_u32 << NET_BIND_SERVICE;
+    let sets = [mask, mask, mask, 0, 0, 0];
     // SAFETY: both arrays have the layout of the kernel's structs and outlive the call.
     Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_mut_ptr(), sets.as_ptr()) })?;
     let [raise, capability, unused] =

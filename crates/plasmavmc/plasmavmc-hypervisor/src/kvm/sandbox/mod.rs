@@ -24,11 +24,11 @@ use tokio::process::Command;
 
 use super::command::{CONSOLE, MONITOR, SCREEN};
 use super::profile::Profile;
-use crate::folders::{own_user, remove_file, remove_folder};
-use crate::serial::SOCKETS;
+use crate::folders::{machine_user_id, remove_file, remove_dir_tree};
+use crate::serial::SOCKETS_DIR;
 use crate::{AcceleratorKind, HypervisorError};
 pub(crate) use cgroup::{Cgroup, Cgroups};
-use entry::{Confined, Entry};
+use entry::{Confined, PreExecHook};
 pub(crate) use grant::{Access, Grant};
 pub(super) use namespace::{release_deleted, release_volume};
 
@@ -75,21 +75,21 @@ impl Sandbox {
         profile: &Profile,
         accelerator: AcceleratorKind,
     ) -> Result<Self, HypervisorError> {
-        let sockets = folder.join(SOCKETS);
-        remove_folder(&sockets)?;
-        let well_known = [MONITOR, CONSOLE, SCREEN];
-        well_known
+        let sockets = folder.join(SOCKETS_DIR);
+        remove_dir_tree(&sockets)?;
+        let socket_names = [MONITOR, CONSOLE, SCREEN];
+        socket_names
             .iter()
             .try_for_each(|name| remove_file(&folder.join(name)))?;
-        let user = profile.confined.then(|| own_user(folder));
+        let user = profile.confined.then(|| machine_user_id(folder));
         if user.is_some() {
             let create = || {
                 DirBuilder::new().mode(0o700).create(&sockets)?;
                 chown(&sockets, user, user)?;
                 // After a rollback to an older release, the agent finds the sockets through these links.
-                well_known
+                socket_names
                     .iter()
-                    .try_for_each(|name| symlink(Path::new(SOCKETS).join(name), folder.join(name)))
+                    .try_for_each(|name| symlink(Path::new(SOCKETS_DIR).join(name), folder.join(name)))
             };
             create().map_err(HypervisorError::io("make", &sockets))?;
         }
@@ -123,17 +123,17 @@ impl Sandbox {
     ) -> Result<Command, HypervisorError> {
         create_missing(grants)?;
         let executable = find_program(program).map_err(HypervisorError::io("find the program", program))?;
-        let mut entry = Entry::new(self.cgroup.as_ref())
+        let mut hook = PreExecHook::new(self.cgroup.as_ref())
             .map_err(HypervisorError::io("join the cgroup of", &self.folder))?;
-        entry.inherited = inherited.descriptors;
-        entry.locked_bytes = inherited.locked_bytes;
+        hook.inherited = inherited.descriptors;
+        hook.locked_bytes = inherited.locked_bytes;
         let mut command = Command::new(&executable);
         command.arg0(program).args(args).current_dir(&self.folder);
         if let Some(user) = self.user {
-            let paths = permissions::apply(&self.folder, user, grants).map_err(not_granted)?;
-            let directory = self.folder.join(SOCKETS);
+            let paths = permissions::apply(&self.folder, user, grants).map_err(grant_error)?;
+            let directory = self.folder.join(SOCKETS_DIR);
             let confined = confine(&executable, paths, grants, &directory, user, self.accelerator);
-            entry.confined = Some(Confined {
+            hook.confined = Some(Confined {
                 binds_low_ports: inherited.binds_low_ports,
                 ..confined.map_err(HypervisorError::io("create the sandbox of", &self.folder))?
             });
@@ -141,24 +141,24 @@ impl Sandbox {
         }
         let stderr = File::create(log).map_err(HypervisorError::io("make", log))?;
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr);
-        entry.install(&mut command);
+        hook.install(&mut command);
         Ok(command)
     }
 }
 
 /// Returns a command that runs `program` confined like a guest's QEMU, but without any granted files. The
 /// error explains why the agent cannot confine processes.
-pub(super) fn trial_command(
+pub(super) fn probe_command(
     program: &str,
-    vms: &Path,
+    vms_dir: &Path,
     accelerator: AcceleratorKind,
 ) -> Result<Command, String> {
-    let user = own_user(vms);
+    let user = machine_user_id(vms_dir);
     check_privileges(user)?;
     let executable = find_program(program).map_err(|error| format!("cannot find `{program}`: {error}"))?;
     let build = || {
-        let mut entry = Entry::new(None)?;
-        entry.confined = Some(confine(
+        let mut hook = PreExecHook::new(None)?;
+        hook.confined = Some(confine(
             &executable,
             Vec::new(),
             &[],
@@ -166,11 +166,11 @@ pub(super) fn trial_command(
             user,
             accelerator,
         )?);
-        Ok::<_, io::Error>(entry)
+        Ok::<_, io::Error>(hook)
     };
-    let entry = build().map_err(|error| format!("cannot create a mount namespace: {error}"))?;
+    let hook = build().map_err(|error| format!("cannot create a mount namespace: {error}"))?;
     let mut command = Command::new(executable);
-    entry.install(command.env_clear());
+    hook.install(command.env_clear());
     Ok(command)
 }
 
@@ -182,12 +182,12 @@ fn check_privileges(user: u32) -> Result<(), String> {
     let effective = status
         .lines()
         .find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    let lacking = CAPABILITIES
+    let missing = CAPABILITIES
         .iter()
         .filter(|(_, bit)| effective.unwrap_or(0) & (1 << bit) == 0);
-    let lacking: Vec<&str> = lacking.map(|(name, _)| *name).collect();
-    if !lacking.is_empty() {
-        return Err(format!("the agent lacks {}", lacking.join(", ")));
+    let missing: Vec<&str> = missing.map(|(name, _)| *name).collect();
+    if !missing.is_empty() {
+        return Err(format!("the agent lacks {}", missing.join(", ")));
     }
     let maps_user = |line: &str| {
         let numbers: Vec<u64> = line
@@ -234,11 +234,11 @@ fn confine(
 
 /// Looks up a program in `PATH` and resolves symbolic links.
 pub(super) fn find_program(program: &str) -> io::Result<PathBuf> {
-    let search = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
-    let found = std::env::split_paths(&search)
+    let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
+    let executable = std::env::split_paths(&search_path)
         .map(|directory| directory.join(program))
         .find(|path| path.is_file());
-    found.ok_or(io::ErrorKind::NotFound)?.canonicalize()
+    executable.ok_or(io::ErrorKind::NotFound)?.canonicalize()
 }
 
 /// Gives the running process `pid` of the VM in `folder` access to more files.
@@ -252,18 +252,18 @@ pub(super) fn grant_running(
     if !profile.confined || grants.is_empty() {
         return Ok(());
     }
-    let mut paths = permissions::apply(folder, own_user(folder), grants).map_err(not_granted)?;
-    let inode = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    let mut paths = permissions::apply(folder, machine_user_id(folder), grants).map_err(grant_error)?;
+    let inode = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
     // Skip the files that are already visible in the process's mount namespace.
     paths.retain(|path| inode(path) != inode(Path::new(&format!("/proc/{pid}/root{}", path.display()))));
     if paths.is_empty() {
         return Ok(());
     }
-    let extended = namespace::of_process(pid).and_then(|namespace| namespace::extend(&namespace, &paths));
-    extended.map_err(HypervisorError::io("extend the sandbox of", folder))
+    let result = namespace::of_process(pid).and_then(|namespace| namespace::extend(&namespace, &paths));
+    result.map_err(HypervisorError::io("extend the sandbox of", folder))
 }
 
-fn not_granted((path, error): (PathBuf, io::Error)) -> HypervisorError {
+fn grant_error((path, error): (PathBuf, io::Error)) -> HypervisorError {
     HypervisorError::io("give QEMU access to", path)(error)
 }
 
@@ -277,7 +277,7 @@ fn create_missing(grants: &[Grant]) -> Result<(), HypervisorError> {
                 .mode(0o600)
                 .open(path)
                 .map(drop),
-            Access::Directory => durable::create_dir_all(path, durable::PRIVATE_DIR),
+            Access::Directory => durable::create_dir_all(path, durable::PRIVATE_DIR_MODE),
         };
         created.map_err(HypervisorError::io("make", path))?;
     }

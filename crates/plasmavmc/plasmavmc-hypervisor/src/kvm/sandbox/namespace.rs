@@ -23,7 +23,7 @@ use crate::DiskId;
 
 /// System paths that programs need, mounted if they exist. None of them holds secrets: `/etc/ceph`, `/run`
 /// and `/var` are left out.
-const SYSTEM: [&str; 22] = [
+const SYSTEM_PATHS: [&str; 22] = [
     "/usr",
     "/bin",
     "/sbin",
@@ -50,18 +50,18 @@ const SYSTEM: [&str; 22] = [
 const NONE: Option<&str> = None;
 
 /// A bind mount of a host path, created by `open_tree` and not yet attached to a namespace.
-struct Tree {
+struct DetachedMount {
     path: PathBuf,
     mount: File,
 }
 
-impl Tree {
+impl DetachedMount {
     /// Clones the mount at `path`, following symbolic links.
     #[expect(unsafe_code, reason = "`open_tree` has no wrapper in nix")]
     fn open(path: &Path, recursive: bool) -> io::Result<Self> {
         let name = c_path(path)?;
-        let depth = if recursive { libc::AT_RECURSIVE } else { 0 };
-        let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | depth.cast_unsigned();
+        let recursive_flag = if recursive { libc::AT_RECURSIVE } else { 0 };
+        let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | recursive_flag.cast_unsigned();
         // SAFETY: `name` is a C string that outlives the call.
         let result = unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, name.as_ptr(), flags) };
         let descriptor = i32::try_from(Errno::result(result)?).map_err(io::Error::other)?;
@@ -77,13 +77,13 @@ impl Tree {
     /// already resolves to the same inode.
     #[expect(unsafe_code, reason = "`move_mount` has no wrapper in nix")]
     fn attach(&self) -> io::Result<()> {
-        let wanted = self.mount.metadata()?;
+        let source = self.mount.metadata()?;
         match fs::metadata(&self.path) {
-            Ok(found) if (found.dev(), found.ino()) == (wanted.dev(), wanted.ino()) => return Ok(()),
+            Ok(existing) if (existing.dev(), existing.ino()) == (source.dev(), source.ino()) => return Ok(()),
             // The path is a stale mount of an earlier file with that name, or a directory that was created
             // for a mount below it.
             Ok(_) => drop(umount2(&self.path, MntFlags::MNT_DETACH)),
-            Err(_) if wanted.is_dir() => fs::create_dir_all(&self.path)?,
+            Err(_) if source.is_dir() => fs::create_dir_all(&self.path)?,
             Err(_) => {
                 fs::create_dir_all(self.path.parent().unwrap_or(&self.path))?;
                 File::create(&self.path)?;
@@ -112,27 +112,27 @@ impl Tree {
 pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) -> io::Result<File> {
     in_private_namespace(|| {
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
-        let mut trees = Vec::new();
+        let mut mounts = Vec::new();
         let mut links = Vec::new();
-        for path in SYSTEM.map(Path::new).into_iter().filter(|path| path.exists()) {
+        for path in SYSTEM_PATHS.map(Path::new).into_iter().filter(|path| path.exists()) {
             match fs::read_link(path) {
                 // Keep links such as `/lib` -> `usr/lib` as links, because programs find their modules by
                 // relative paths.
                 Ok(target) if target.starts_with("usr") => links.push((target, path)),
                 // In a user namespace, a mount cannot be cloned without its submounts, so fall back to a
                 // recursive clone.
-                _ => trees.push(Tree::open(path, false).or_else(|_| Tree::open(path, true))?),
+                _ => mounts.push(DetachedMount::open(path, false).or_else(|_| DetachedMount::open(path, true))?),
             }
         }
         let granted = open_all(paths)?;
-        let numbers = devices.iter().map(|path| Ok(fs::metadata(path)?.rdev()));
-        let numbers = numbers.collect::<io::Result<Vec<_>>>()?;
+        let device_numbers = devices.iter().map(|path| Ok(fs::metadata(path)?.rdev()));
+        let device_numbers = device_numbers.collect::<io::Result<Vec<_>>>()?;
         replace_root()?;
         links
             .iter()
             .try_for_each(|(target, path)| symlink(target, path))?;
-        trees.iter().chain(&granted).try_for_each(Tree::attach)?;
-        for (&path, device) in devices.iter().zip(numbers) {
+        mounts.iter().chain(&granted).try_for_each(DetachedMount::attach)?;
+        for (&path, device) in devices.iter().zip(device_numbers) {
             fs::create_dir_all(path.parent().unwrap_or(path))?;
             // Create a private node, so that the permissions of the host's node do not matter.
             mknod(path, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, device)?;
@@ -145,30 +145,30 @@ pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) ->
 /// Adds `paths` to the namespace of a process.
 pub(super) fn extend(namespace: &File, paths: &[PathBuf]) -> io::Result<()> {
     in_private_namespace(|| {
-        let trees = open_all(paths)?;
+        let mounts = open_all(paths)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
-        trees.iter().try_for_each(Tree::attach)
+        mounts.iter().try_for_each(DetachedMount::attach)
     })
 }
 
 /// Unmounts files that were deleted on the host, because the mounts would keep their blocks allocated. System
 /// files stay mounted: an outdated `resolv.conf` is better than none.
 pub(crate) fn release_deleted(pid: u32) -> io::Result<()> {
-    unmount(pid, &|source, point| {
-        source.ends_with("//deleted") && !SYSTEM.contains(&point)
+    unmount(pid, &|source, mount_point| {
+        source.ends_with("//deleted") && !SYSTEM_PATHS.contains(&mount_point)
     })
 }
 
 /// Unmounts the directory of a volume that was detached.
 pub(crate) fn release_volume(pid: u32, id: &DiskId) -> io::Result<()> {
-    unmount(pid, &|_, point| Path::new(point).ends_with(id.as_str()))
+    unmount(pid, &|_, mount_point| Path::new(mount_point).ends_with(id.as_str()))
 }
 
-/// Unmounts every mount in the namespace of `pid` for which `chosen(source, mount_point)` returns true.
-fn unmount(pid: u32, chosen: &dyn Fn(&str, &str) -> bool) -> io::Result<()> {
+/// Unmounts every mount in the namespace of `pid` for which `predicate(source, mount_point)` returns true.
+fn unmount(pid: u32, predicate: &dyn Fn(&str, &str) -> bool) -> io::Result<()> {
     let table = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
-    let mounts = table.lines().filter_map(source_and_point);
-    let mounts: Vec<_> = mounts.filter(|(source, point)| chosen(source, point)).collect();
+    let mounts = table.lines().filter_map(parse_mountinfo_line);
+    let mounts: Vec<_> = mounts.filter(|(source, mount_point)| predicate(source, mount_point)).collect();
     if mounts.is_empty() {
         return Ok(());
     }
@@ -178,7 +178,7 @@ fn unmount(pid: u32, chosen: &dyn Fn(&str, &str) -> bool) -> io::Result<()> {
         let flags = MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW;
         Ok(mounts
             .iter()
-            .try_for_each(|(_, point)| umount2(point.as_str(), flags))?)
+            .try_for_each(|(_, mount_point)| umount2(mount_point.as_str(), flags))?)
     })
 }
 
@@ -187,35 +187,35 @@ pub(super) fn of_process(pid: u32) -> io::Result<File> {
 }
 
 /// Parses the source and mount point from a line of `proc_pid_mountinfo(5)`.
-fn source_and_point(line: &str) -> Option<(&str, String)> {
+fn parse_mountinfo_line(line: &str) -> Option<(&str, String)> {
     let mut fields = line.split(' ').skip(3);
     let source = fields.next()?;
-    let point = fields.next()?;
-    let point = point
+    let mount_point = fields.next()?;
+    let mount_point = mount_point
         .replace("\\040", " ")
         .replace("\\011", "\t")
         .replace("\\012", "\n")
         .replace("\\134", "\\");
-    Some((source, point))
+    Some((source, mount_point))
 }
 
-fn open_all(paths: &[PathBuf]) -> io::Result<Vec<Tree>> {
-    paths.iter().map(|path| Tree::open(path, true)).collect()
+fn open_all(paths: &[PathBuf]) -> io::Result<Vec<DetachedMount>> {
+    paths.iter().map(|path| DetachedMount::open(path, true)).collect()
 }
 
 /// Switches to an empty root that has only `/proc`.
 fn replace_root() -> io::Result<()> {
     // Any directory that exists will do, since only this namespace sees the mount.
-    const STAGE: &str = "/sys";
-    let plain = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
+    const STAGING_DIR: &str = "/sys";
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     mount(
         Some("tmpfs"),
-        STAGE,
+        STAGING_DIR,
         Some("tmpfs"),
-        plain,
+        flags,
         Some("mode=755,size=1m"),
     )?;
-    chdir(STAGE)?;
+    chdir(STAGING_DIR)?;
     fs::create_dir("proc")?;
     // Before Linux 5.8, and in most containers, a new procfs instance with different options cannot be
     // mounted. Fall back to a bind mount.
@@ -223,7 +223,7 @@ fn replace_root() -> io::Result<()> {
         Some("proc"),
         "proc",
         Some("proc"),
-        plain,
+        flags,
         Some("hidepid=invisible"),
     )
     .or_else(|_| {

@@ -1,7 +1,7 @@
 //! File permissions for a VM's user.
 //!
 //! The agent remains the owner of the files, and access is granted by group: the VM's own group for files
-//! that it writes, and [`READERS`] for files that several VMs may read. Outside the directories that it owns,
+//! that it writes, and [`READERS_GID`] for files that several VMs may read. Outside the directories that it owns,
 //! a confined process therefore cannot create, rename or replace anything that the agent opens later.
 
 use std::fs::{self, Permissions};
@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use super::grant::{Access, Grant};
 use crate::DiskId;
-use crate::folders::FIRST_USER;
+use crate::folders::FIRST_MACHINE_UID;
 
 /// The supplementary group of all confined processes.
-pub(super) const READERS: u32 = FIRST_USER - 1;
+pub(super) const READERS_GID: u32 = FIRST_MACHINE_UID - 1;
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_SEARCH: u32 = 0o001;
 
@@ -29,24 +29,24 @@ pub(super) fn apply(
     directories.extend(writable.filter_map(|grant| volume_directory(&grant.path, folder)));
     let mut files = Vec::new();
     for directory in &directories {
-        share(directory, user, 0o5).map_err(|error| (directory.clone(), error))?;
+        grant_to_group(directory, user, 0o5).map_err(|error| (directory.clone(), error))?;
     }
     for grant in grants.iter().filter(|grant| grant.access != Access::Device) {
-        let failed = |error| (grant.path.clone(), error);
-        allow(grant, user).map_err(failed)?;
+        let with_path = |error| (grant.path.clone(), error);
+        allow(grant, user).map_err(with_path)?;
         match directories
             .iter()
             .find(|directory| grant.path.starts_with(directory))
         {
-            Some(top) => {
-                let mut between = grant
+            Some(mounted_dir) => {
+                let mut intermediate_dirs = grant
                     .path
                     .ancestors()
                     .skip(1)
-                    .take_while(|directory| directory != top);
-                between
-                    .try_for_each(|directory| share(directory, user, 0o5))
-                    .map_err(failed)?;
+                    .take_while(|directory| directory != mounted_dir);
+                intermediate_dirs
+                    .try_for_each(|directory| grant_to_group(directory, user, 0o5))
+                    .map_err(with_path)?;
             }
             None => files.push(grant.path.clone()),
         }
@@ -66,15 +66,15 @@ fn volume_directory(file: &Path, folder: &Path) -> Option<PathBuf> {
 fn allow(grant: &Grant, user: u32) -> io::Result<()> {
     let path = &grant.path;
     match grant.access {
-        Access::Write | Access::Create => share(path, user, 0o6),
+        Access::Write | Access::Create => grant_to_group(path, user, 0o6),
         Access::Device => Ok(()),
-        Access::Directory => give(path, user),
+        Access::Directory => chown_directory(path, user),
         Access::Read => {
-            let found = fs::metadata(path)?;
-            if found.gid() == user {
-                share(path, user, 0o4)
-            } else if found.mode() & OTHERS_READ == 0 {
-                share(path, READERS, 0o4)
+            let metadata = fs::metadata(path)?;
+            if metadata.gid() == user {
+                grant_to_group(path, user, 0o4)
+            } else if metadata.mode() & OTHERS_READ == 0 {
+                grant_to_group(path, READERS_GID, 0o4)
             } else {
                 // The file is already world-readable, like firmware and kernels, which Hearth does not own.
                 // Leave it unchanged.
@@ -85,9 +85,9 @@ fn allow(grant: &Grant, user: u32) -> io::Result<()> {
 }
 
 /// Gives `group` the permissions `bits`, and other users none.
-fn share(path: &Path, group: u32, bits: u32) -> io::Result<()> {
-    let found = fs::metadata(path)?;
-    if found.gid() == group && found.mode() & 0o77 == bits << 3 {
+fn grant_to_group(path: &Path, group: u32, bits: u32) -> io::Result<()> {
+    let metadata = fs::metadata(path)?;
+    if metadata.gid() == group && metadata.mode() & 0o77 == bits << 3 {
         return Ok(());
     }
     let granted = match chown(path, None, Some(group)) {
@@ -101,21 +101,21 @@ fn share(path: &Path, group: u32, bits: u32) -> io::Result<()> {
         }
         Err(error) => return Err(error),
     };
-    fs::set_permissions(path, Permissions::from_mode(found.mode() & 0o700 | granted))
+    fs::set_permissions(path, Permissions::from_mode(metadata.mode() & 0o700 | granted))
 }
 
 fn is_behind_private_directory(path: &Path) -> bool {
     let is_private =
-        |directory: &Path| fs::metadata(directory).is_ok_and(|found| found.mode() & OTHERS_SEARCH == 0);
+        |directory: &Path| fs::metadata(directory).is_ok_and(|metadata| metadata.mode() & OTHERS_SEARCH == 0);
     path.ancestors().skip(1).any(is_private)
 }
 
 /// Makes `user` the owner of a directory and of the files in it, which may have been restored by the agent.
-fn give(directory: &Path, user: u32) -> io::Result<()> {
+fn chown_directory(directory: &Path, user: u32) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let found = entry.metadata()?;
-        if found.is_file() && found.nlink() == 1 {
+        let metadata = entry.metadata()?;
+        if metadata.is_file() && metadata.nlink() == 1 {
             lchown(entry.path(), Some(user), Some(user))?;
         }
     }
@@ -160,12 +160,12 @@ mod tests {
     }
 
     #[test]
-    fn a_public_file_of_another_group_is_left_as_it_is() {
+    fn a_world_readable_file_of_another_group_is_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let firmware = dir.path().join("firmware");
         fs::write(&firmware, "").unwrap();
         fs::set_permissions(&firmware, Permissions::from_mode(0o644)).unwrap();
-        allow(&Grant::new(&firmware, Access::Read), FIRST_USER).unwrap();
+        allow(&Grant::new(&firmware, Access::Read), FIRST_MACHINE_UID).unwrap();
         assert_eq!(mode(&firmware), 0o644);
     }
 }

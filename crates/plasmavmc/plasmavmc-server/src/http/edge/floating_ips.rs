@@ -14,7 +14,7 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use crate::http::idempotency::KeyHeader;
-use crate::http::response::{Page, Tagged, etag, page_of};
+use crate::http::response::{Page, WithEtag, etag, page_of};
 
 /// Create floating IP
 ///
@@ -76,11 +76,11 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, floating_ip)): Path<(String, String)>,
-) -> Result<Tagged<FloatingIp>, ApiError> {
-    let found = floating_ip::get(&app, &ctx, &project, &floating_ip).await?;
+) -> Result<WithEtag<FloatingIp>, ApiError> {
+    let ip = floating_ip::get(&app, &ctx, &project, &floating_ip).await?;
     Ok((
-        etag(&(&found.address, &found.description, &found.vm, found.nic)),
-        Json(found),
+        etag(&(&ip.address, &ip.description, &ip.vm, ip.nic)),
+        Json(ip),
     ))
 }
 

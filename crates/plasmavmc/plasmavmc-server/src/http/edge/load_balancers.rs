@@ -11,7 +11,7 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use crate::http::idempotency::KeyHeader;
-use crate::http::response::{Page, Tagged, etag, page_of};
+use crate::http::response::{Page, WithEtag, etag, page_of};
 
 /// Create load balancer
 ///
@@ -73,16 +73,16 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, load_balancer)): Path<(String, String)>,
-) -> Result<Tagged<LoadBalancer>, ApiError> {
-    let found = load_balancer::get(&app, &ctx, &project, &load_balancer).await?;
+) -> Result<WithEtag<LoadBalancer>, ApiError> {
+    let balancer = load_balancer::get(&app, &ctx, &project, &load_balancer).await?;
     Ok((
         etag(&(
-            &found.selector,
-            &found.listeners,
-            &found.health_check,
-            &found.allowed_sources,
+            &balancer.selector,
+            &balancer.listeners,
+            &balancer.health_check,
+            &balancer.allowed_sources,
         )),
-        Json(found),
+        Json(balancer),
     ))
 }
 

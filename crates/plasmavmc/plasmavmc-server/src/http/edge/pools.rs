@@ -13,7 +13,7 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use crate::http::idempotency::KeyHeader;
-use crate::http::response::{Page, Tagged, etag, page_of};
+use crate::http::response::{Page, WithEtag, etag, page_of};
 
 /// Create IP pool
 ///
@@ -89,17 +89,17 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(pool): Path<String>,
-) -> Result<Tagged<IpPool>, ApiError> {
-    let found = pool::get(&app, &ctx, &pool).await?;
+) -> Result<WithEtag<IpPool>, ApiError> {
+    let ip_pool = pool::get(&app, &ctx, &pool).await?;
     Ok((
         etag(&(
-            &found.ranges,
-            &found.projects,
-            found.all_projects,
-            found.default,
-            &found.interface,
+            &ip_pool.ranges,
+            &ip_pool.projects,
+            ip_pool.all_projects,
+            ip_pool.default,
+            &ip_pool.interface,
         )),
-        Json(found),
+        Json(ip_pool),
     ))
 }
 
@@ -182,9 +182,9 @@ pub(super) async fn get_quota(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-) -> Result<Tagged<NetworkQuota>, ApiError> {
-    let found = quota::get(&app, &ctx, &project).await?;
-    Ok((etag(&found.limits), Json(found)))
+) -> Result<WithEtag<NetworkQuota>, ApiError> {
+    let network_quota = quota::get(&app, &ctx, &project).await?;
+    Ok((etag(&network_quota.limits), Json(network_quota)))
 }
 
 /// Set network quota

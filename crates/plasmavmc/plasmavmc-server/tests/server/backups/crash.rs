@@ -5,17 +5,17 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{Fixture, body};
-use crate::crash::insist;
-use crate::harness::PATIENCE;
+use crate::crash::retry_while_unavailable;
+use crate::harness::WAIT_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jobs_survive_the_death_of_their_server() {
+async fn jobs_survive_a_crash_of_their_server() {
     if test_env::requires_full("killing the server during backup jobs") {
         return;
     }
-    let mut it = Fixture::start().await;
-    let web = it.vm(json!({"name": "web"}), 1).await;
-    it.volume("web", "data", 2).await;
+    let mut fixture = Fixture::start().await;
+    let web = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.attach_filled_volume("web", "data", 2).await;
     let mut backup = String::new();
     for point in [
         "backup.copied",
@@ -24,34 +24,34 @@ async fn jobs_survive_the_death_of_their_server() {
         "restore.committed",
         "backup.cleaned",
     ] {
-        let reached = it.server.fail_points.arm(point);
+        let reached = fixture.server.fail_points.arm(point);
         let job = if point.starts_with("backup") {
             let create = async || {
-                it.client
-                    .create_backup(&it.project, &body(json!({"vm": "web"})))
+                fixture.client
+                    .create_backup(&fixture.project, &body(json!({"vm": "web"})))
                     .await
             };
-            insist("starting a backup", create).await
+            retry_while_unavailable("starting a backup", create).await
         } else {
-            it.fill(&format!("{}/root", web.id), 9);
-            insist("starting a restore", async || {
-                it.restore(&backup, json!({"overwrite": true})).await
+            fixture.fill_disk(&format!("{}/root", web.id), 9);
+            retry_while_unavailable("starting a restore", async || {
+                fixture.restore(&backup, json!({"overwrite": true})).await
             })
             .await
         };
-        timeout(PATIENCE, reached).await.unwrap().unwrap();
-        it.server = it.cluster.replace(it.server, "vmc-1", it.config.clone()).await;
-        it.done(&job).await;
+        timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
+        fixture.server = fixture.cluster.replace_server(fixture.server, "vmc-1", fixture.config.clone()).await;
+        fixture.wait_for_job_success(&job).await;
         assert_eq!(
-            (it.root_filling("web").await, it.volume_filling("data").await),
+            (fixture.root_fill_byte("web").await, fixture.volume_fill_byte("data").await),
             (1, 2),
             "{point}"
         );
         backup = job.id;
     }
-    assert_eq!(it.backups().await.len(), 3);
+    assert_eq!(fixture.backups().await.len(), 3);
     assert_eq!(
-        it.cluster
+        fixture.cluster
             .store
             .list("/plasmavmc/v1/backups/jobs/")
             .await

@@ -3,17 +3,17 @@
 use serde_json::json;
 
 use super::{Fixture, body};
-use crate::harness::{name, until};
-use crate::lifecycle::{gone, settled};
+use crate::harness::{name, wait_until};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
 /// Returns the instance id, NICs and disk serials in the VM's latest assignment to its node.
-async fn identity(it: &Fixture, vm: &str) -> [String; 3] {
-    let vm = settled(&it.client, &it.project, vm).await;
+async fn guest_identity(fixture: &Fixture, vm: &str) -> [String; 3] {
+    let vm = wait_until_settled(&fixture.client, &fixture.project, vm).await;
     let id = vm.id.to_string();
-    let spec = until("the node has the VM's latest generation", async || {
-        let mut assignments = it.agent.guests().into_iter().map(|guest| guest.assignment);
+    let spec = wait_until("the node has the VM's latest generation", async || {
+        let mut assignments = fixture.agent.guests().into_iter().map(|guest| guest.assignment);
         assignments
-            .find(|held| held.vm_id == id && held.generation >= vm.generation)?
+            .find(|assignment| assignment.vm_id == id && assignment.generation >= vm.generation)?
             .spec
     })
     .await;
@@ -37,78 +37,78 @@ async fn identity(it: &Fixture, vm: &str) -> [String; 3] {
     ]
 }
 
-async fn set_user_data(it: &Fixture, text: &str) {
+async fn set_user_data(fixture: &Fixture, text: &str) {
     let update = body(json!({"user_data": format!("#!/bin/sh\necho {text}\n")}));
-    it.client
-        .update_vm(&it.project, &name("web"), &update, None)
+    fixture.client
+        .update_vm(&fixture.project, &name("web"), &update, None)
         .await
         .unwrap();
 }
 
-async fn delete(it: &Fixture, vm: &str) {
-    it.client.delete_vm(&it.project, &name(vm)).await.unwrap();
-    gone(&it.client, &it.project, vm).await;
+async fn delete_vm_and_wait(fixture: &Fixture, vm: &str) {
+    fixture.client.delete_vm(&fixture.project, &name(vm)).await.unwrap();
+    wait_until_deleted(&fixture.client, &fixture.project, vm).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_vm_is_the_same_machine_unless_that_exists() {
-    let it = Fixture::start().await;
-    let back = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
-    it.client.create_network(&it.project, &back).await.unwrap();
-    it.vm(json!({"name": "web"}), 1).await;
-    it.client
-        .add_nic(&it.project, &name("web"), &body(json!({"network": "back"})))
+async fn restored_vm_keeps_its_identity_unless_another_vm_has_it() {
+    let fixture = Fixture::start().await;
+    let network_request = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
+    fixture.client.create_network(&fixture.project, &network_request).await.unwrap();
+    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.client
+        .add_nic(&fixture.project, &name("web"), &body(json!({"network": "back"})))
         .await
         .unwrap();
-    it.volume("web", "data", 2).await;
-    set_user_data(&it, "first").await;
-    let original = identity(&it, "web").await;
-    let backup = it.back_up("web").await;
-    let restored = async |vm: &str, mut options: serde_json::Value| {
+    fixture.attach_filled_volume("web", "data", 2).await;
+    set_user_data(&fixture, "first").await;
+    let original = guest_identity(&fixture, "web").await;
+    let backup = fixture.back_up("web").await;
+    let restore_as = async |vm: &str, mut options: serde_json::Value| {
         options["name"] = vm.into();
-        it.done(&it.restore(&backup, options).await.unwrap()).await;
-        identity(&it, vm).await
+        fixture.wait_for_job_success(&fixture.restore(&backup, options).await.unwrap()).await;
+        guest_identity(&fixture, vm).await
     };
-    let is_new = |other: [String; 3]| other.iter().zip(&original).all(|(new, old)| new != old);
+    let is_new_identity = |other: [String; 3]| other.iter().zip(&original).all(|(new, old)| new != old);
 
-    set_user_data(&it, "second").await;
-    assert_eq!(restored("web", json!({"overwrite": true})).await, original);
-    delete(&it, "web").await;
-    assert!(is_new(restored("other", json!({"new_identity": true})).await));
-    delete(&it, "other").await;
-    assert_eq!(restored("renamed", json!({})).await, original);
-    assert_eq!(restored("renamed", json!({"overwrite": true})).await, original);
-    let survivor = it
+    set_user_data(&fixture, "second").await;
+    assert_eq!(restore_as("web", json!({"overwrite": true})).await, original);
+    delete_vm_and_wait(&fixture, "web").await;
+    assert!(is_new_identity(restore_as("other", json!({"new_identity": true})).await));
+    delete_vm_and_wait(&fixture, "other").await;
+    assert_eq!(restore_as("renamed", json!({})).await, original);
+    assert_eq!(restore_as("renamed", json!({"overwrite": true})).await, original);
+    let original_volume = fixture
         .client
-        .attach_volume(&it.project, &name("data"), "renamed")
+        .attach_volume(&fixture.project, &name("data"), "renamed")
         .await
         .unwrap();
-    assert!(!original[2].contains(&survivor.serial), "{survivor:?}");
-    assert!(is_new(restored("copy", json!({})).await));
-    delete(&it, "renamed").await;
+    assert!(!original[2].contains(&original_volume.serial), "{original_volume:?}");
+    assert!(is_new_identity(restore_as("copy", json!({})).await));
+    delete_vm_and_wait(&fixture, "renamed").await;
     assert_eq!(
-        restored("copy", json!({"overwrite": true})).await[..2],
+        restore_as("copy", json!({"overwrite": true})).await[..2],
         original[..2]
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_guest_keeps_its_mac_address_when_its_address_is_taken() {
-    let it = Fixture::start().await;
-    let client = &it.client;
-    let project = &it.project;
-    it.vm(json!({"name": "web"}), 1).await;
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    let project = &fixture.project;
+    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
     let original = client.get_nic(project, &name("web"), 0).await.unwrap();
-    let backup = it.back_up("web").await;
-    delete(&it, "web").await;
-    let other = json!({"name": "other", "image": "", "disk_bytes": 1 << 20, "nics": [{"index": 0, "address": original.address}]});
-    client.create_vm_from(project, &body(other)).await.unwrap();
-    let job = it.restore(&backup, json!({})).await.unwrap();
+    let backup = fixture.back_up("web").await;
+    delete_vm_and_wait(&fixture, "web").await;
+    let conflicting_vm = json!({"name": "other", "image": "", "disk_bytes": 1 << 20, "nics": [{"index": 0, "address": original.address}]});
+    client.create_vm_from(project, &body(conflicting_vm)).await.unwrap();
+    let job = fixture.restore(&backup, json!({})).await.unwrap();
     assert!(
         job.warnings[0].starts_with("NIC 0 does not keep its address"),
         "{job:?}"
     );
-    it.done(&job).await;
+    fixture.wait_for_job_success(&job).await;
     let nic = client.get_nic(project, &name("web"), 0).await.unwrap();
     assert!(
         nic.address != original.address && nic.mac == original.mac,

@@ -10,15 +10,15 @@ use sha2::{Digest, Sha256};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{Fixture, MIB, body, refused};
-use crate::crash::insist;
-use crate::harness::{PATIENCE, until};
-use crate::volumes::{is, wanted};
+use super::{Fixture, MIB, body, assert_refused};
+use crate::crash::retry_while_unavailable;
+use crate::harness::{WAIT_TIMEOUT, wait_until};
+use crate::volumes::{wait_for_volume_state, volume_request};
 
 /// Test fixture with the VM `web`, the detached volumes `in` and `out`, and a web server that serves an
 /// image. Requests are sent as the user `olga`.
-pub(super) struct Jobs {
-    pub(super) it: Fixture,
+pub(super) struct JobFixture {
+    pub(super) base: Fixture,
     token: String,
     image_url: String,
     /// Requests in flight. Each task returns the status and body of its response.
@@ -26,7 +26,7 @@ pub(super) struct Jobs {
     _web_server: JoinSet<std::io::Result<()>>,
 }
 
-fn image() -> Vec<u8> {
+fn image_bytes() -> Vec<u8> {
     [vec![7; 510], vec![0x55, 0xaa]].concat()
 }
 
@@ -46,17 +46,17 @@ pub(crate) fn vm_stream() -> Vec<u8> {
     .concat()
 }
 
-impl Jobs {
+impl JobFixture {
     pub(super) async fn start() -> Self {
-        let it = Fixture::start().await;
-        it.vm(json!({"name": "web"}), 1).await;
+        let fixture = Fixture::start().await;
+        fixture.create_filled_vm(json!({"name": "web"}), 1).await;
         for volume in ["in", "out"] {
-            it.client
-                .create_volume(&it.project, &wanted(volume, "local", 1))
+            fixture.client
+                .create_volume(&fixture.project, &volume_request(volume, "local", 1))
                 .await
                 .unwrap();
-            it.fill(
-                &is(&it.client, &it.project, volume, VolumeState::Available)
+            fixture.fill_disk(
+                &wait_for_volume_state(&fixture.client, &fixture.project, volume, VolumeState::Available)
                     .await
                     .id
                     .to_string(),
@@ -69,13 +69,13 @@ impl Jobs {
         web_server.spawn(
             axum::serve(
                 listener,
-                axum::Router::new().route("/disk", get(|| async { image() })),
+                axum::Router::new().route("/disk", get(|| async { image_bytes() })),
             )
             .into_future(),
         );
-        let token = it.cluster.user("olga", Role::Admin, Node::Root);
+        let token = fixture.cluster.user_token("olga", Role::Admin, Node::Root);
         Self {
-            it,
+            base: fixture,
             token,
             image_url,
             requests: JoinSet::new(),
@@ -84,20 +84,20 @@ impl Jobs {
     }
 
     /// Sends the request that starts a job of this `kind`, without waiting for the response.
-    fn send(&mut self, kind: &str) {
-        let tls = plasmavmc_client::tls_from_ca(self.it.cluster.ca_pem().as_bytes()).unwrap();
+    fn send_request(&mut self, kind: &str) {
+        let tls = plasmavmc_client::tls_from_ca(self.base.cluster.ca_pem().as_bytes()).unwrap();
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
             .build()
             .unwrap();
-        let to = |method, path| {
+        let build_request = |method, path| {
             http.request(
                 method,
-                format!("https://{}/v1/projects/default/{path}", self.it.server.address),
+                format!("https://{}/v1/projects/default/{path}", self.base.server.address),
             )
         };
-        let post = |path, body: Value| to(Method::POST, path).header("Idempotency-Key", kind).json(&body);
-        let checksum = hex::encode(Sha256::digest(image()));
+        let post = |path, body: Value| build_request(Method::POST, path).header("Idempotency-Key", kind).json(&body);
+        let checksum = hex::encode(Sha256::digest(image_bytes()));
         let request = match kind {
             "backup" => post("backups", json!({"vm": "web"})),
             "create_image" => post("images", json!({"name": "created", "vm": "web"})),
@@ -105,12 +105,12 @@ impl Jobs {
                 "image-downloads",
                 json!({"name": "downloaded", "url": self.image_url, "checksum": checksum}),
             ),
-            "upload_image" => to(Method::PUT, "images/uploaded").body(image()),
-            "upload_volume" => to(Method::PUT, "volumes/in/contents?raw=true").body(vec![9; MIB]),
-            "download_volume" => to(Method::GET, "volumes/out/contents"),
-            "import_vm" => to(Method::POST, "vm-imports?sparse=true").body(vm_stream()),
+            "upload_image" => build_request(Method::PUT, "images/uploaded").body(image_bytes()),
+            "upload_volume" => build_request(Method::PUT, "volumes/in/contents?raw=true").body(vec![9; MIB]),
+            "download_volume" => build_request(Method::GET, "volumes/out/contents"),
+            "import_vm" => build_request(Method::POST, "vm-imports?sparse=true").body(vm_stream()),
             "a truncated import" => {
-                to(Method::POST, "vm-imports?sparse=true").body(vm_stream()[..MIB / 2].to_vec())
+                build_request(Method::POST, "vm-imports?sparse=true").body(vm_stream()[..MIB / 2].to_vec())
             }
             _ => panic!("{kind}"),
         };
@@ -121,8 +121,8 @@ impl Jobs {
         });
     }
 
-    async fn response(&mut self) -> reqwest::Result<(u16, String)> {
-        timeout(PATIENCE, self.requests.join_next())
+    async fn next_response(&mut self) -> reqwest::Result<(u16, String)> {
+        timeout(WAIT_TIMEOUT, self.requests.join_next())
             .await
             .unwrap()
             .unwrap()
@@ -130,21 +130,21 @@ impl Jobs {
     }
 
     /// Starts a job of this `kind`, waits until it blocks at the fail point, and returns its operation.
-    pub(super) async fn stall(&mut self, kind: &str, point: &str) -> Operation {
-        let reached = self.it.server.fail_points.arm(point);
-        self.send(kind);
-        timeout(PATIENCE, reached).await.expect(kind).unwrap();
-        self.last(kind, |_| true).await
+    pub(super) async fn start_and_block(&mut self, kind: &str, fail_point: &str) -> Operation {
+        let reached = self.base.server.fail_points.arm(fail_point);
+        self.send_request(kind);
+        timeout(WAIT_TIMEOUT, reached).await.expect(kind).unwrap();
+        self.wait_for_operation(kind, |_| true).await
     }
 
     /// Waits until the newest operation of this `kind` passes `check`, and returns it.
-    async fn last(&self, kind: &str, check: fn(&Operation) -> bool) -> Operation {
-        until(kind, async || {
-            let all = insist("listing", async || {
-                self.it.client.all_operations(&self.it.project, 100).await
+    async fn wait_for_operation(&self, kind: &str, check: fn(&Operation) -> bool) -> Operation {
+        wait_until(kind, async || {
+            let operations = retry_while_unavailable("listing", async || {
+                self.base.client.all_operations(&self.base.project, 100).await
             })
             .await;
-            all.into_iter()
+            operations.into_iter()
                 .rfind(|operation| operation.kind == kind)
                 .filter(check)
         })
@@ -153,17 +153,17 @@ impl Jobs {
 
     /// Waits for the newest operation of this `kind` to end and checks its state and detail. Returns its
     /// error message, which is empty if it succeeded.
-    async fn expect(&self, kind: &str, state: OperationState, detail: &str) -> String {
-        let ended = self.last(kind, |operation| operation.ended_at.is_some()).await;
+    async fn assert_ended(&self, kind: &str, state: OperationState, detail: &str) -> String {
+        let final_operation = self.wait_for_operation(kind, |operation| operation.ended_at.is_some()).await;
         assert!(
-            ended.state == state && ended.detail.as_ref().unwrap().contains(detail),
-            "{ended:?}"
+            final_operation.state == state && final_operation.detail.as_ref().unwrap().contains(detail),
+            "{final_operation:?}"
         );
-        ended.error.unwrap_or_default()
+        final_operation.error.unwrap_or_default()
     }
 
-    async fn count(&self, prefix: &str) -> usize {
-        self.it
+    async fn count_keys(&self, prefix: &str) -> usize {
+        self.base
             .cluster
             .store
             .list(format!("/plasmavmc/v1/{prefix}"))
@@ -175,19 +175,19 @@ impl Jobs {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_is_cancelled_only_with_its_permission_and_changes_nothing() {
-    let mut jobs = Jobs::start().await;
-    let cluster = &jobs.it.cluster;
-    let client = jobs.it.client.clone();
-    let project = jobs.it.project.clone();
-    cluster.world.project("other").unwrap();
-    let other = "other".parse().unwrap();
-    let [viewer, stranger] =
-        [("vera", Role::Viewer, &project), ("sam", Role::Admin, &other)].map(|(user, role, project)| {
-            let project = cluster.world.authorizer().project(project).unwrap().id;
-            cluster.client(&jobs.it.server, &cluster.user(user, role, Node::Project(project)))
+async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
+    let mut jobs = JobFixture::start().await;
+    let cluster = &jobs.base.cluster;
+    let client = jobs.base.client.clone();
+    let project = jobs.base.project.clone();
+    cluster.iam.project("other").unwrap();
+    let other_project = "other".parse().unwrap();
+    let [viewer, other_admin] =
+        [("vera", Role::Viewer, &project), ("sam", Role::Admin, &other_project)].map(|(user, role, project)| {
+            let project = cluster.iam.authorizer().project(project).unwrap().id;
+            cluster.client(&jobs.base.server, &cluster.user_token(user, role, Node::Project(project)))
         });
-    for (kind, status, data) in [
+    for (kind, status, detail) in [
         ("backup", Some(202), "no backup was stored"),
         ("create_image", Some(412), "no image was stored"),
         ("download_image", Some(412), "no image was stored"),
@@ -195,13 +195,13 @@ async fn a_job_is_cancelled_only_with_its_permission_and_changes_nothing() {
         ("upload_volume", Some(412), "the volume is unchanged"),
         ("download_volume", None, "the download is incomplete"),
     ] {
-        let Operation { id, who, state, .. } = jobs.stall(kind, "job.copied").await;
+        let Operation { id, who, state, .. } = jobs.start_and_block(kind, "job.copied").await;
         assert_eq!((who.as_str(), state), ("olga", OperationState::Running), "{kind}");
         for (client, project, error) in [
             (&viewer, Some(&project), ErrorKind::PermissionDenied),
-            (&stranger, Some(&project), ErrorKind::NotFound),
-            (&stranger, Some(&other), ErrorKind::NotFound),
-            (&stranger, None, ErrorKind::PermissionDenied),
+            (&other_admin, Some(&project), ErrorKind::NotFound),
+            (&other_admin, Some(&other_project), ErrorKind::NotFound),
+            (&other_admin, None, ErrorKind::PermissionDenied),
         ] {
             assert_eq!(
                 client.cancel_operation(project, &id).await.unwrap_err().kind(),
@@ -211,123 +211,123 @@ async fn a_job_is_cancelled_only_with_its_permission_and_changes_nothing() {
         }
         client.cancel_operation(Some(&project), &id).await.unwrap();
         assert_eq!(
-            jobs.expect(kind, OperationState::Failed, data).await,
+            jobs.assert_ended(kind, OperationState::Failed, detail).await,
             "cancelled by root"
         );
         assert_eq!(
-            jobs.response().await.ok().map(|(status, _)| status),
+            jobs.next_response().await.ok().map(|(status, _)| status),
             status,
             "{kind}"
         );
-        refused(
+        assert_refused(
             client.cancel_operation(Some(&project), &id).await,
             "already ended",
         );
     }
-    assert!(jobs.it.backups().await.is_empty());
+    assert!(jobs.base.backups().await.is_empty());
     assert_eq!(
         (
-            jobs.count("images").await,
-            jobs.count("job").await,
-            jobs.it.volume_filling("in").await
+            jobs.count_keys("images").await,
+            jobs.count_keys("job").await,
+            jobs.base.volume_fill_byte("in").await
         ),
         (0, 0, 2)
     );
 
     // A second upload waits for the first, and runs once the first is cancelled.
-    let first = jobs.stall("upload_volume", "job.copied").await;
-    jobs.send("upload_volume");
+    let first = jobs.start_and_block("upload_volume", "job.copied").await;
+    jobs.send_request("upload_volume");
     let second = jobs
-        .last("upload_volume", |it| {
-            it.state == OperationState::Pending && it.detail.is_some()
+        .wait_for_operation("upload_volume", |operation| {
+            operation.state == OperationState::Pending && operation.detail.is_some()
         })
         .await;
     assert!(second.detail.unwrap().starts_with("waiting for"));
     client.cancel_operation(Some(&project), &first.id).await.unwrap();
-    jobs.expect("upload_volume", OperationState::Done, "replaced the contents")
+    jobs.assert_ended("upload_volume", OperationState::Done, "replaced the contents")
         .await;
-    assert_eq!(jobs.it.volume_filling("in").await, 9);
+    assert_eq!(jobs.base.volume_fill_byte("in").await, 9);
 
     // The operation must not reveal the query of a signed URL to other project members.
     jobs.image_url += "-missing?secret";
-    jobs.send("download_image");
+    jobs.send_request("download_image");
     let failed = jobs
-        .last("download_image", |it| {
-            it.error.as_ref().is_some_and(|why| why.contains("404"))
+        .wait_for_operation("download_image", |operation| {
+            operation.error.as_ref().is_some_and(|message| message.contains("404"))
         })
         .await;
     assert!(!format!("{failed:?}").contains("secret"), "{failed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn image_jobs_outlive_their_server_and_transfers_end_with_it() {
-    let mut jobs = Jobs::start().await;
+async fn server_crash_resumes_image_jobs_and_fails_transfers() {
+    let mut jobs = JobFixture::start().await;
     for kind in [
         "create_image",
         "download_image",
         "upload_image",
         "download_volume",
     ] {
-        jobs.stall(kind, "job.copied").await;
+        jobs.start_and_block(kind, "job.copied").await;
     }
-    let upload = jobs.stall("upload_volume", "job.committing").await;
-    refused(
-        jobs.it
+    let upload = jobs.start_and_block("upload_volume", "job.committing").await;
+    assert_refused(
+        jobs.base
             .client
-            .cancel_operation(Some(&jobs.it.project), &upload.id)
+            .cancel_operation(Some(&jobs.base.project), &upload.id)
             .await,
         "already storing its result",
     );
-    jobs.it.server = jobs
-        .it
+    jobs.base.server = jobs
+        .base
         .cluster
-        .replace(jobs.it.server, "vmc-1", jobs.it.config.clone())
+        .replace_server(jobs.base.server, "vmc-1", jobs.base.config.clone())
         .await;
     jobs.requests.shutdown().await;
-    jobs.expect(
+    jobs.assert_ended(
         "download_image",
         OperationState::Done,
         "stored image `downloaded`",
     )
     .await;
-    jobs.expect("create_image", OperationState::Done, "stored image `created`")
+    jobs.assert_ended("create_image", OperationState::Done, "stored image `created`")
         .await;
-    jobs.send("create_image");
+    jobs.send_request("create_image");
     assert_eq!(
-        jobs.response().await.unwrap().0,
+        jobs.next_response().await.unwrap().0,
         201,
         "the repeated request gets the image"
     );
-    for (kind, data) in [
+    for (kind, detail) in [
         ("upload_image", "no image was stored"),
         ("upload_volume", "either its old contents or the whole upload"),
         ("download_volume", "incomplete"),
     ] {
-        jobs.expect(kind, OperationState::Failed, data).await;
+        jobs.assert_ended(kind, OperationState::Failed, detail).await;
     }
-    assert_eq!((jobs.count("images").await, jobs.count("job").await), (2, 0));
+    assert_eq!((jobs.count_keys("images").await, jobs.count_keys("job").await), (2, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_that_an_older_release_has_stored_is_run() {
-    let mut jobs = Jobs::start().await;
-    let store = jobs.it.cluster.store.clone();
+async fn job_stored_by_an_older_release_is_run() {
+    let mut jobs = JobFixture::start().await;
+    let store = jobs.base.cluster.store.clone();
     // Occupy the leadership key, so that no job runs before its record has been rewritten.
-    let election = "/plasmavmc/v1/leadership";
-    store.put(election, "another").await.unwrap();
-    jobs.it.server = jobs
-        .it
+    let leadership_key = "/plasmavmc/v1/leadership";
+    store.put(leadership_key, "another").await.unwrap();
+    jobs.base.server = jobs
+        .base
         .cluster
-        .replace(jobs.it.server, "vmc-1", jobs.it.config.clone())
+        .replace_server(jobs.base.server, "vmc-1", jobs.base.config.clone())
         .await;
     let create = async || {
-        jobs.it
+        jobs.base
             .client
-            .create_backup(&jobs.it.project, &body(json!({"vm": "web"})))
+            .create_backup(&jobs.base.project, &body(json!({"vm": "web"})))
             .await
     };
-    let backup = insist("queueing a backup", create).await;
-    assert_eq!(jobs.last("backup", |_| true).await.state, OperationState::Pending);
+    let backup = retry_while_unavailable("queueing a backup", create).await;
+    assert_eq!(jobs.wait_for_operation("backup", |_| true).await.state, OperationState::Pending);
 
     // Release 2da93797 stored only these fields.
     let stored = store
@@ -337,57 +337,57 @@ async fn a_job_that_an_older_release_has_stored_is_run() {
         .kvs
         .remove(0);
     let record: Value = serde_json::from_slice(&stored.value).unwrap();
-    let known = "version id project_id project organisation target namespace backup vm task attempts outcome";
-    let older: Value = known
+    let old_fields = "version id project_id project organisation target namespace backup vm task attempts outcome";
+    let old_record: Value = old_fields
         .split(' ')
         .map(|field| (field, record.get(field).unwrap().clone()))
         .collect();
-    store.put(&stored.key, older.to_string()).await.unwrap();
-    store.delete(election).await.unwrap();
-    jobs.it.done(&backup).await;
+    store.put(&stored.key, old_record.to_string()).await.unwrap();
+    store.delete(leadership_key).await.unwrap();
+    jobs.base.wait_for_job_success(&backup).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unfinished_vm_import_leaves_nothing() {
-    let mut jobs = Jobs::start().await;
-    let client = jobs.it.client.clone();
-    let project = jobs.it.project.clone();
+async fn unfinished_vm_import_leaves_no_records() {
+    let mut jobs = JobFixture::start().await;
+    let client = jobs.base.client.clone();
+    let project = jobs.base.project.clone();
     for failure in ["truncated", "cancelled", "interrupted"] {
         if failure == "truncated" {
-            jobs.send("a truncated import");
-            assert_eq!(jobs.response().await.unwrap().0, 400);
+            jobs.send_request("a truncated import");
+            assert_eq!(jobs.next_response().await.unwrap().0, 400);
         } else if failure == "cancelled" {
-            let import = jobs.stall("import_vm", "job.copied").await;
-            refused(
+            let import = jobs.start_and_block("import_vm", "job.copied").await;
+            assert_refused(
                 client.start_vm(&project, &"new".parse().unwrap()).await,
                 "being imported",
             );
             client.cancel_operation(Some(&project), &import.id).await.unwrap();
-            assert_eq!(jobs.response().await.unwrap().0, 412);
+            assert_eq!(jobs.next_response().await.unwrap().0, 412);
         } else {
-            jobs.stall("import_vm", "job.copied").await;
-            jobs.it.server = jobs
-                .it
+            jobs.start_and_block("import_vm", "job.copied").await;
+            jobs.base.server = jobs
+                .base
                 .cluster
-                .replace(jobs.it.server, "vmc-1", jobs.it.config.clone())
+                .replace_server(jobs.base.server, "vmc-1", jobs.base.config.clone())
                 .await;
             jobs.requests.shutdown().await;
         }
-        let why = jobs
-            .expect("import_vm", OperationState::Failed, "no VM was imported")
+        let error = jobs
+            .assert_ended("import_vm", OperationState::Failed, "no VM was imported")
             .await;
-        assert!(why.contains(failure), "{why}");
-        until("the import's records are removed", async || {
+        assert!(error.contains(failure), "{error}");
+        wait_until("the import's records are removed", async || {
             ((
-                jobs.count("vms/").await,
-                jobs.count("volumes/").await,
-                jobs.count("trash/").await,
+                jobs.count_keys("vms/").await,
+                jobs.count_keys("volumes/").await,
+                jobs.count_keys("trash/").await,
             ) == (1, 2, 0))
                 .then_some(())
         })
         .await;
     }
-    jobs.send("import_vm");
-    assert_eq!(jobs.response().await.unwrap().0, 200);
-    assert_eq!(jobs.it.volume_filling("new-disk2").await, 5);
+    jobs.send_request("import_vm");
+    assert_eq!(jobs.next_response().await.unwrap().0, 200);
+    assert_eq!(jobs.base.volume_fill_byte("new-disk2").await, 5);
 }

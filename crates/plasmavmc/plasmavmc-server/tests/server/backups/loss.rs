@@ -5,37 +5,37 @@ use std::fs;
 use serde_json::json;
 
 use super::schedules::finished_run;
-use super::{Fixture, PASSPHRASE, body, refused};
-use crate::harness::{name, until};
+use super::{Fixture, PASSPHRASE, body, assert_refused};
+use crate::harness::{name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_repository_is_not_silently_created_again() {
-    let it = Fixture::start().await;
-    let client = &it.client;
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
     let nas = name("nas");
-    let moved = it.repository.with_extension("moved");
-    fs::rename(&it.repository, &moved).unwrap();
-    let again = |directory| body(json!({"name": "again", "directory": directory, "passphrase": PASSPHRASE}));
-    refused(
-        client.create_backup_target(&again(it.repository.join("."))).await,
+    let moved_dir = fixture.repository.with_extension("moved");
+    fs::rename(&fixture.repository, &moved_dir).unwrap();
+    let target_request = |directory| body(json!({"name": "again", "directory": directory, "passphrase": PASSPHRASE}));
+    assert_refused(
+        client.create_backup_target(&target_request(fixture.repository.join("."))).await,
         "whose repository is missing",
     );
-    assert!(!it.repository.exists());
+    assert!(!fixture.repository.exists());
 
-    let point_at = async |directory| {
+    let set_directory = async |directory| {
         client
             .update_backup_target(&nas, &body(json!({"directory": directory})))
             .await
     };
-    refused(point_at(it.repository.clone()).await, "no backup repository");
-    let foreign = it.cluster.folder_of("foreign");
-    let second = json!({"name": "second", "directory": foreign, "passphrase": PASSPHRASE});
-    client.create_backup_target(&body(second)).await.unwrap();
-    refused(point_at(foreign).await, "holds another repository");
-    point_at(moved.clone()).await.unwrap();
+    assert_refused(set_directory(fixture.repository.clone()).await, "no backup repository");
+    let other_repository = fixture.cluster.data_dir_of("foreign");
+    let second_target = json!({"name": "second", "directory": other_repository, "passphrase": PASSPHRASE});
+    client.create_backup_target(&body(second_target)).await.unwrap();
+    assert_refused(set_directory(other_repository).await, "holds another repository");
+    set_directory(moved_dir.clone()).await.unwrap();
     client.delete_backup_target(&nas).await.unwrap();
-    fs::remove_dir_all(&moved).unwrap();
-    let created = client.create_backup_target(&again(moved)).await.unwrap();
+    fs::remove_dir_all(&moved_dir).unwrap();
+    let created = client.create_backup_target(&target_request(moved_dir)).await.unwrap();
     assert!(
         created.warnings[0].contains("once held the repository"),
         "{created:?}"
@@ -44,53 +44,53 @@ async fn a_missing_repository_is_not_silently_created_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repository_in_memory_is_copied_to_the_data_directory() {
-    let it = Fixture::start().await;
-    it.vm(json!({"name": "web"}), 7).await;
-    let backup = it.back_up("web").await;
-    let memory = tempfile::tempdir_in("/dev/shm").unwrap();
-    let target = body(json!({"name": "ram", "directory": memory.path(), "passphrase": PASSPHRASE}));
-    refused(it.client.create_backup_target(&target).await, "would be lost");
-    let relocation = body(json!({"directory": memory.path()}));
-    refused(
-        it.client.update_backup_target(&name("nas"), &relocation).await,
+    let fixture = Fixture::start().await;
+    fixture.create_filled_vm(json!({"name": "web"}), 7).await;
+    let backup = fixture.back_up("web").await;
+    let tmpfs_dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let target = body(json!({"name": "ram", "directory": tmpfs_dir.path(), "passphrase": PASSPHRASE}));
+    assert_refused(fixture.client.create_backup_target(&target).await, "would be lost");
+    let relocation = body(json!({"directory": tmpfs_dir.path()}));
+    assert_refused(
+        fixture.client.update_backup_target(&name("nas"), &relocation).await,
         "would be lost",
     );
 
     // Move the repository to tmpfs and edit the record directly, because only an earlier release accepted
     // such a target.
-    let volatile = memory.path().join("repository");
+    let volatile = tmpfs_dir.path().join("repository");
     assert!(
         std::process::Command::new("mv")
-            .args([&it.repository, &volatile])
+            .args([&fixture.repository, &volatile])
             .status()
             .unwrap()
             .success()
     );
     let key = "/plasmavmc/v1/backups/targets/nas";
-    let record = it.cluster.store.get(key).await.unwrap().unwrap().value;
+    let record = fixture.cluster.store.get(key).await.unwrap().unwrap().value;
     let record =
-        String::from_utf8_lossy(&record).replace(it.repository.to_str().unwrap(), volatile.to_str().unwrap());
-    it.cluster.store.put(key, record).await.unwrap();
+        String::from_utf8_lossy(&record).replace(fixture.repository.to_str().unwrap(), volatile.to_str().unwrap());
+    fixture.cluster.store.put(key, record).await.unwrap();
 
-    until("the target has moved", async || {
-        let target = it.client.get_backup_target(&name("nas")).await.unwrap();
+    wait_until("the target has moved", async || {
+        let target = fixture.client.get_backup_target(&name("nas")).await.unwrap();
         target.location.filter(|location| location.contains("/rescued/"))
     })
     .await;
-    drop(memory);
-    it.done(&it.restore(&backup, json!({"name": "copy"})).await.unwrap())
+    drop(tmpfs_dir);
+    fixture.wait_for_job_success(&fixture.restore(&backup, json!({"name": "copy"})).await.unwrap())
         .await;
-    assert_eq!(it.root_filling("copy").await, 7);
-    it.back_up("web").await;
+    assert_eq!(fixture.root_fill_byte("copy").await, 7);
+    fixture.back_up("web").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_keeps_the_last_good_backup_of_every_disk() {
-    let it = Fixture::start().await;
-    let client = &it.client;
-    let project = &it.project;
-    let web = it.vm(json!({"name": "web"}), 1).await;
-    it.volume("web", "data", 2).await;
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    let project = &fixture.project;
+    let web = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.attach_filled_volume("web", "data", 2).await;
     let schedule = json!({"name": "nightly", "schedule": "yearly", "selection": {"vms": ["web"]}, "retention": {"keep_last": 1}});
     client
         .create_backup_schedule(project, &body(schedule))
@@ -101,11 +101,11 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
             .run_backup_schedule(project, &name("nightly"))
             .await
             .unwrap();
-        finished_run(&it).await.state
+        finished_run(&fixture).await.state
     };
     run().await;
     client.detach_volume(project, &name("data")).await.unwrap();
-    crate::volumes::is(
+    crate::volumes::wait_for_volume_state(
         client,
         project,
         "data",
@@ -113,29 +113,29 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
     )
     .await;
     let state = format!("{}/state/uefi-vars", web.id);
-    it.fill(&state, 4);
+    fixture.fill_disk(&state, 4);
     run().await;
     run().await;
-    it.agent.memory.lock().unwrap().disks.remove(&state);
+    fixture.agent.state.lock().unwrap().disks.remove(&state);
     run().await;
-    let good = it.backups().await;
+    let good_backups = fixture.backups().await;
     assert_eq!(
-        good.len(),
+        good_backups.len(),
         3,
         "retention keeps the last backup with the volume, the last with UEFI variables, and the newest"
     );
 
     // Corrupt the chunks that a manual backup has just stored. The next scheduled backup reuses them, so it
     // must fail without pruning the good backups.
-    let intact = it.chunks();
-    it.fill(&format!("{}/root", web.id), 3);
-    it.back_up("web").await;
-    for chunk in it.chunks().iter().filter(|chunk| !intact.contains(chunk)) {
+    let intact_chunks = fixture.chunks();
+    fixture.fill_disk(&format!("{}/root", web.id), 3);
+    fixture.back_up("web").await;
+    for chunk in fixture.chunks().iter().filter(|chunk| !intact_chunks.contains(chunk)) {
         let mut bytes = fs::read(chunk).unwrap();
         bytes[0] ^= 1;
         fs::write(chunk, bytes).unwrap();
     }
     assert_eq!(run().await, "failed");
-    let left = it.backups().await;
-    assert!(good.iter().all(|backup| left.contains(backup)), "{left:?}");
+    let remaining = fixture.backups().await;
+    assert!(good_backups.iter().all(|backup| remaining.contains(backup)), "{remaining:?}");
 }

@@ -22,16 +22,16 @@ use plasmavmc_server::PlasmaConfig;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, Size};
-use crate::crash::insist;
-use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::settled;
+use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::crash::retry_while_unavailable;
+use crate::harness::{Cluster, Server, name, wait_until};
+use crate::lifecycle::wait_until_settled;
 
 pub(crate) use jobs::vm_stream;
 
 const PASSPHRASE: &str = "correct horse battery staple";
 const MIB: usize = 1 << 20;
-const NODE: Size = Size {
+const NODE_PROFILE: NodeProfile = NodeProfile {
     features: &[
         "volumes",
         "volume_copies",
@@ -57,12 +57,12 @@ fn body<T: DeserializeOwned>(json: Value) -> T {
 }
 
 /// Returns a locator that searches all backup targets.
-fn anywhere() -> BackupLocator {
+fn default_locator() -> BackupLocator {
     BackupLocator::default()
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
     let error = result.unwrap_err().to_string();
     assert!(error.contains(expected), "{error}");
 }
@@ -102,21 +102,21 @@ impl Fixture {
 
     async fn with_repository(existing: Option<&Path>) -> Self {
         let cluster = Cluster::start().await;
-        cluster.world.project("default").unwrap();
-        let mut config = Cluster::config();
-        let key_file = cluster.folder_of("seal.key");
+        cluster.iam.project("default").unwrap();
+        let mut config = Cluster::default_config();
+        let key_file = cluster.data_dir_of("seal.key");
         std::fs::write(&key_file, rand::random::<[u8; 32]>()).unwrap();
         config.seal_key_file = Some(key_file);
-        let server = cluster.server_with("vmc-1", config.clone()).await;
+        let server = cluster.start_server_with("vmc-1", config.clone()).await;
         let client = cluster.client(
             &server,
-            &cluster.user("root", iam_client::Role::Admin, iam_client::Node::Root),
+            &cluster.user_token("root", iam_client::Role::Admin, iam_client::Node::Root),
         );
-        let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], NODE).await;
-        let repository = existing.map_or_else(|| cluster.folder_of("repository"), Path::to_owned);
+        let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], NODE_PROFILE).await;
+        let repository = existing.map_or_else(|| cluster.data_dir_of("repository"), Path::to_owned);
         let target = json!({"name": "nas", "directory": repository, "passphrase": PASSPHRASE});
         client.create_backup_target(&body(target)).await.unwrap();
-        until("the node registers", async || {
+        wait_until("the node registers", async || {
             client.list_nodes().await.unwrap().items.pop()
         })
         .await;
@@ -131,8 +131,8 @@ impl Fixture {
         }
     }
 
-    /// Creates a VM with the given fields, and fills its root disk with the byte `fill`.
-    async fn vm(&self, mut fields: Value, fill: u8) -> Vm {
+    /// Creates a VM with the given fields, and fills its root disk with the byte `fill_disk`.
+    async fn create_filled_vm(&self, mut fields: Value, fill: u8) -> Vm {
         fields["disk_bytes"] = MIB.into();
         fields["image"] = "".into();
         let vm = self
@@ -140,19 +140,19 @@ impl Fixture {
             .create_vm(&self.project, &body(fields), None)
             .await
             .unwrap();
-        self.fill(&format!("{}/root", vm.id), fill);
-        settled(&self.client, &self.project, vm.name.as_str()).await
+        self.fill_disk(&format!("{}/root", vm.id), fill);
+        wait_until_settled(&self.client, &self.project, vm.name.as_str()).await
     }
 
-    /// Creates a volume, attaches it to `vm`, and fills it with the byte `fill`.
-    async fn volume(&self, vm: &str, volume: &str, fill: u8) {
+    /// Creates a volume, attaches it to `create_filled_vm`, and fills it with the byte `fill_disk`.
+    async fn attach_filled_volume(&self, vm: &str, volume: &str, fill: u8) {
         let client = &self.client;
         let project = &self.project;
         let created = client
-            .create_volume(project, &crate::volumes::wanted(volume, "local", 1))
+            .create_volume(project, &crate::volumes::volume_request(volume, "local", 1))
             .await
             .unwrap();
-        crate::volumes::is(
+        crate::volumes::wait_for_volume_state(
             client,
             project,
             volume,
@@ -160,19 +160,19 @@ impl Fixture {
         )
         .await;
         client.attach_volume(project, &name(volume), vm).await.unwrap();
-        crate::volumes::is(
+        crate::volumes::wait_for_volume_state(
             client,
             project,
             volume,
             plasmavmc_client::types::VolumeState::Attached,
         )
         .await;
-        self.fill(&created.id.to_string(), fill);
+        self.fill_disk(&created.id.to_string(), fill);
     }
 
-    fn fill(&self, disk: &str, byte: u8) {
+    fn fill_disk(&self, disk: &str, byte: u8) {
         self.agent
-            .memory
+            .state
             .lock()
             .unwrap()
             .disks
@@ -180,36 +180,36 @@ impl Fixture {
     }
 
     /// Returns the byte that a disk is filled with. Panics if its contents are not uniform.
-    fn filling(&self, disk: &str) -> u8 {
-        let bytes = self.agent.memory.lock().unwrap().disks[disk].clone();
+    fn fill_byte(&self, disk: &str) -> u8 {
+        let bytes = self.agent.state.lock().unwrap().disks[disk].clone();
         assert!(bytes == vec![bytes[0]; MIB], "`{disk}` has mixed contents");
         bytes[0]
     }
 
-    async fn root_filling(&self, vm: &str) -> u8 {
+    async fn root_fill_byte(&self, vm: &str) -> u8 {
         let vm = self.client.get_vm(&self.project, &name(vm)).await.unwrap();
-        self.filling(&format!("{}/root", vm.id))
+        self.fill_byte(&format!("{}/root", vm.id))
     }
 
-    async fn volume_filling(&self, volume: &str) -> u8 {
+    async fn volume_fill_byte(&self, volume: &str) -> u8 {
         let volume = self
             .client
             .get_volume(&self.project, &name(volume))
             .await
             .unwrap();
-        self.filling(&volume.id.to_string())
+        self.fill_byte(&volume.id.to_string())
     }
 
-    async fn ended(&self, job: &BackupJob) -> Operation {
-        until("the job ends", async || {
+    async fn wait_for_job_end(&self, job: &BackupJob) -> Operation {
+        wait_until("the job ends", async || {
             let read = async || self.client.get_operation(&self.project, &job.operation).await;
-            Some(insist("reading the operation", read).await).filter(|operation| operation.ended_at.is_some())
+            Some(retry_while_unavailable("reading the operation", read).await).filter(|operation| operation.ended_at.is_some())
         })
         .await
     }
 
-    async fn done(&self, job: &BackupJob) {
-        let operation = self.ended(job).await;
+    async fn wait_for_job_success(&self, job: &BackupJob) {
+        let operation = self.wait_for_job_end(job).await;
         assert_eq!(operation.state, OperationState::Done, "{operation:?}");
     }
 
@@ -220,13 +220,13 @@ impl Fixture {
             .create_backup(&self.project, &body(json!({"vm": vm})))
             .await
             .unwrap();
-        self.done(&job).await;
+        self.wait_for_job_success(&job).await;
         job.id
     }
 
     async fn restore(&self, backup: &str, options: Value) -> Result<BackupJob, ClientError> {
         self.client
-            .restore_backup(&self.project, backup, &anywhere(), &body(options))
+            .restore_backup(&self.project, backup, &default_locator(), &body(options))
             .await
     }
 
@@ -242,8 +242,8 @@ impl Fixture {
         files_below(&self.repository.join("chunks"))
     }
 
-    async fn until_chunks(&self, count: usize) {
-        until("garbage is collected", async || {
+    async fn wait_for_chunk_count(&self, count: usize) {
+        wait_until("garbage is collected", async || {
             (self.chunks().len() == count).then_some(())
         })
         .await;

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::Fixture;
-use crate::harness::{PATIENCE, name, until};
+use crate::harness::{WAIT_TIMEOUT, name, wait_until};
 
 impl Fixture {
     pub(super) fn project_id(&self) -> ProjectId {
-        self.cluster.world.authorizer().project(&self.project).unwrap().id
+        self.cluster.iam.authorizer().project(&self.project).unwrap().id
     }
 
     /// Requests a purge of `project` with the certificate of `caller`. On failure, returns the response body.
@@ -34,9 +34,9 @@ impl Fixture {
     /// Cancels a restore of `backup` after enabling deletion protection on its new volume, and checks that
     /// the volume still exists.
     pub(super) async fn check_protected_volume_is_kept(&self, backup: &str) {
-        let stuck = self.server.fail_points.arm("restore.copied");
+        let reached = self.server.fail_points.arm("restore.copied");
         let job = self.restore(backup, json!({"name": "kept"})).await.unwrap();
-        timeout(PATIENCE, stuck).await.unwrap().unwrap();
+        timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
         let volume = name("kept-data");
         let id = self.client.get_volume(&self.project, &volume).await.unwrap().id;
         let key = keys::volume(self.project_id(), id);
@@ -49,18 +49,18 @@ impl Fixture {
             .cancel_backup_job(&self.project, &job.operation)
             .await
             .unwrap();
-        self.ended(&job).await;
+        self.wait_for_job_end(&job).await;
         self.client.get_volume(&self.project, &volume).await.unwrap();
     }
 
     /// Purges another project, and then the fixture's own project, which must have exactly one backup and no
     /// job.
     pub(super) async fn check_purges(&self) {
-        let other = self.cluster.world.project("other").unwrap();
+        let other_project = self.cluster.iam.project("other").unwrap();
         let store = &self.cluster.store;
         let key = target_key(&name("nas"));
-        let intact = store.get(&key).await.unwrap().unwrap().value;
-        let put = async |target: &TargetRecord| {
+        let original_bytes = store.get(&key).await.unwrap().unwrap().value;
+        let put_target = async |target: &TargetRecord| {
             store
                 .put(&key, serde_json::to_vec(target).unwrap())
                 .await
@@ -68,22 +68,22 @@ impl Fixture {
         };
 
         // The server has the repository open, but must not use that handle after the target's record changes.
-        let original: TargetRecord = serde_json::from_slice(&intact).unwrap();
-        let mut changed = [original.clone(), original.clone(), original.clone()];
-        changed[0].secrets.clear();
-        changed[1].repository.push('0');
-        changed[2].location = TargetLocation::Directory(self.cluster.folder_of("unmounted"));
-        for mut target in changed {
-            put(&target).await;
-            let purged = self.purge_as("service/aegis", other).await;
-            assert!(purged.is_err(), "{target:?}");
+        let original: TargetRecord = serde_json::from_slice(&original_bytes).unwrap();
+        let mut broken_targets = [original.clone(), original.clone(), original.clone()];
+        broken_targets[0].secrets.clear();
+        broken_targets[1].repository.push('0');
+        broken_targets[2].location = TargetLocation::Directory(self.cluster.data_dir_of("unmounted"));
+        for mut target in broken_targets {
+            put_target(&target).await;
+            let result = self.purge_as("service/aegis", other_project).await;
+            assert!(result.is_err(), "{target:?}");
             target.projects = Some([self.project_id()].into());
-            put(&target).await;
-            self.purge_as("service/aegis", other).await.unwrap();
+            put_target(&target).await;
+            self.purge_as("service/aegis", other_project).await.unwrap();
         }
-        put(&original).await;
+        put_target(&original).await;
 
-        self.purge_as("service/aegis", other).await.unwrap();
+        self.purge_as("service/aegis", other_project).await.unwrap();
         for caller in ["service/flashdns", "node/aegis"] {
             assert!(
                 self.purge_as(caller, self.project_id()).await.is_err(),
@@ -91,11 +91,11 @@ impl Fixture {
             );
         }
         assert_eq!(self.backups().await.len(), 1);
-        until("the project is purged", async || {
+        wait_until("the project is purged", async || {
             self.purge_as("service/aegis", self.project_id()).await.ok()
         })
         .await;
         assert!(self.backups().await.is_empty());
-        self.until_chunks(0).await;
+        self.wait_for_chunk_count(0).await;
     }
 }

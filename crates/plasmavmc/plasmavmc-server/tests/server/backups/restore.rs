@@ -4,15 +4,15 @@ use plasmavmc_client::types::{VmState, VolumeState};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Fixture, MIB, anywhere, body, refused};
-use crate::harness::{PATIENCE, name};
-use crate::lifecycle::{gone, settled};
+use super::{Fixture, MIB, default_locator, body, assert_refused};
+use crate::harness::{WAIT_TIMEOUT, name};
+use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_outlives_its_vm_and_never_comes_back_more_open() {
-    let it = Fixture::start().await;
-    let client = &it.client;
-    let project = &it.project;
+async fn deleted_vm_is_restored_without_silently_widening_network_access() {
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    let project = &fixture.project;
     client
         .create_network(project, &body(json!({"name": "back", "subnet": "10.0.0.0/24"})))
         .await
@@ -22,39 +22,39 @@ async fn a_backup_outlives_its_vm_and_never_comes_back_more_open() {
         .await
         .unwrap();
     let fields = json!({"name": "web", "vcpus": 2, "labels": {"tier": "front"}, "network": "back", "security_groups": ["tight"]});
-    let original = it.vm(fields, 1).await;
-    it.volume("web", "data", 2).await;
-    it.fill(&format!("{}/state/uefi-vars", original.id), 3);
-    let backup = it.back_up("web").await;
-    refused(it.restore(&backup, json!({})).await, "--overwrite");
+    let original = fixture.create_filled_vm(fields, 1).await;
+    fixture.attach_filled_volume("web", "data", 2).await;
+    fixture.fill_disk(&format!("{}/state/uefi-vars", original.id), 3);
+    let backup = fixture.back_up("web").await;
+    assert_refused(fixture.restore(&backup, json!({})).await, "--overwrite");
 
     client.delete_vm(project, &name("web")).await.unwrap();
-    gone(client, project, "web").await;
+    wait_until_deleted(client, project, "web").await;
     client.delete_network(project, &name("back")).await.unwrap();
     client
         .delete_security_group(project, &name("tight"))
         .await
         .unwrap();
-    refused(it.restore(&backup, json!({})).await, "network `back` not found");
+    assert_refused(fixture.restore(&backup, json!({})).await, "network `back` not found");
     let options = json!({"shared_network": true, "start": true});
-    refused(
-        it.restore(&backup, options.clone()).await,
+    assert_refused(
+        fixture.restore(&backup, options.clone()).await,
         "security group `tight`",
     );
-    let open =
+    let permissive_group =
         json!({"name": "tight", "rules": [{"direction": "ingress", "traffic": "any", "peer": "anyone"}]});
-    client.create_security_group(project, &body(open)).await.unwrap();
+    client.create_security_group(project, &body(permissive_group)).await.unwrap();
     client
         .set_quota(project, &body(json!({"vcpus": 1})))
         .await
         .unwrap();
-    refused(it.restore(&backup, options.clone()).await, "quota");
+    assert_refused(fixture.restore(&backup, options.clone()).await, "quota");
     client.set_quota(project, &body(json!({}))).await.unwrap();
 
-    let keyed = client.with_idempotency_key("restore-1");
+    let idempotent_client = client.with_idempotency_key("restore-1");
     let restore = async || {
-        keyed
-            .restore_backup(project, &backup, &anywhere(), &body(options.clone()))
+        idempotent_client
+            .restore_backup(project, &backup, &default_locator(), &body(options.clone()))
             .await
             .unwrap()
     };
@@ -64,134 +64,134 @@ async fn a_backup_outlives_its_vm_and_never_comes_back_more_open() {
         security group `tight` has rules that it did not have at the time of the backup; see `hearth security-group show tight`
         volume `data` is restored as `web-data`, because its name is taken"#]]
     .assert_eq(&job.warnings.join("\n"));
-    it.done(&job).await;
-    let vm = settled(client, project, "web").await;
+    fixture.wait_for_job_success(&job).await;
+    let vm = wait_until_settled(client, project, "web").await;
     assert_eq!(
         (vm.state, vm.vcpus, &vm.labels),
         (VmState::Running, 2, &original.labels)
     );
     assert_eq!(
-        (it.root_filling("web").await, it.volume_filling("web-data").await),
+        (fixture.root_fill_byte("web").await, fixture.volume_fill_byte("web-data").await),
         (1, 2)
     );
-    assert_eq!(it.filling(&format!("{}/state/uefi-vars", vm.id)), 3);
+    assert_eq!(fixture.fill_byte(&format!("{}/state/uefi-vars", vm.id)), 3);
 
-    client.delete_backup(project, &backup, &anywhere()).await.unwrap();
-    it.until_chunks(0).await;
+    client.delete_backup(project, &backup, &default_locator()).await.unwrap();
+    fixture.wait_for_chunk_count(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_in_place_replaces_everything_or_nothing() {
-    let it = Fixture::start().await;
-    let client = &it.client;
-    let project = &it.project;
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    let project = &fixture.project;
     let web = name("web");
-    let original = it.vm(json!({"name": "web"}), 1).await;
-    it.volume("web", "data", 2).await;
-    let backup = it.back_up("web").await;
+    let original = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.attach_filled_volume("web", "data", 2).await;
+    let backup = fixture.back_up("web").await;
     let root = format!("{}/root", original.id);
-    it.fill(&root, 8);
+    fixture.fill_disk(&root, 8);
     client
         .update_vm(project, &web, &body(json!({"vcpus": 3})), None)
         .await
         .unwrap();
-    it.volume("web", "later", 9).await;
+    fixture.attach_filled_volume("web", "later", 9).await;
 
-    let job = it.restore(&backup, json!({"overwrite": true})).await.unwrap();
+    let job = fixture.restore(&backup, json!({"overwrite": true})).await.unwrap();
     assert_eq!(
         job.warnings,
         ["volume `later` is not in the backup, and stays attached as it is"]
     );
-    it.done(&job).await;
-    let vm = settled(client, project, "web").await;
+    fixture.wait_for_job_success(&job).await;
+    let vm = wait_until_settled(client, project, "web").await;
     assert_eq!((vm.id, vm.state, vm.vcpus), (original.id, VmState::Running, 1));
-    assert_eq!((it.filling(&root), it.volume_filling("later").await), (1, 9));
+    assert_eq!((fixture.fill_byte(&root), fixture.volume_fill_byte("later").await), (1, 9));
 
     // Detach the volume, so that the next restore has to create one, and corrupt the backup, so that the
     // restore fails.
     client.detach_volume(project, &name("data")).await.unwrap();
-    crate::volumes::is(client, project, "data", VolumeState::Available).await;
-    it.fill(&root, 8);
-    for chunk in it.chunks() {
+    crate::volumes::wait_for_volume_state(client, project, "data", VolumeState::Available).await;
+    fixture.fill_disk(&root, 8);
+    for chunk in fixture.chunks() {
         let mut bytes = std::fs::read(&chunk).unwrap();
         bytes[0] ^= 1;
         std::fs::write(chunk, bytes).unwrap();
     }
-    let used = client.get_quota(project).await.unwrap();
+    let quota_before = client.get_quota(project).await.unwrap();
     for options in [json!({"overwrite": true}), json!({"name": "copy"})] {
-        let error = it
-            .ended(&it.restore(&backup, options).await.unwrap())
+        let error = fixture
+            .wait_for_job_end(&fixture.restore(&backup, options).await.unwrap())
             .await
             .error
             .unwrap();
         assert!(error.contains("the backup is corrupt"), "{error}");
-        assert_eq!(client.get_quota(project).await.unwrap(), used);
+        assert_eq!(client.get_quota(project).await.unwrap(), quota_before);
     }
-    assert_eq!(settled(client, project, "web").await.state, VmState::Running);
-    assert_eq!(it.filling(&root), 8);
-    assert!(!it.backups().await[0].verification.clone().unwrap().intact);
-    assert_eq!(it.backups().await[0].disks[0].size_bytes, MIB as u64);
+    assert_eq!(wait_until_settled(client, project, "web").await.state, VmState::Running);
+    assert_eq!(fixture.fill_byte(&root), 8);
+    assert!(!fixture.backups().await[0].verification.clone().unwrap().intact);
+    assert_eq!(fixture.backups().await[0].disks[0].size_bytes, MIB as u64);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
-    let it = Fixture::start().await;
-    let client = &it.client;
-    let project = &it.project;
-    it.vm(json!({"name": "web"}), 1).await;
-    it.volume("web", "data", 2).await;
-    let backup = it.back_up("web").await;
-    let used = client.get_quota(project).await.unwrap();
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    let project = &fixture.project;
+    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.attach_filled_volume("web", "data", 2).await;
+    let backup = fixture.back_up("web").await;
+    let quota_before = client.get_quota(project).await.unwrap();
 
-    let stuck = it.server.fail_points.arm("restore.copied");
-    let job = it.restore(&backup, json!({"name": "copy"})).await.unwrap();
-    timeout(PATIENCE, stuck).await.unwrap().unwrap();
-    refused(client.start_vm(project, &name("copy")).await, "is being restored");
-    refused(
-        client.delete_backup(project, &backup, &anywhere()).await,
+    let reached = fixture.server.fail_points.arm("restore.copied");
+    let job = fixture.restore(&backup, json!({"name": "copy"})).await.unwrap();
+    timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
+    assert_refused(client.start_vm(project, &name("copy")).await, "is being restored");
+    assert_refused(
+        client.delete_backup(project, &backup, &default_locator()).await,
         "is using backup",
     );
-    refused(
+    assert_refused(
         client
-            .delete_backup(project, &backup.to_uppercase(), &anywhere())
+            .delete_backup(project, &backup.to_uppercase(), &default_locator())
             .await,
         "is using backup",
     );
-    let relocation = body(json!({"directory": it.repository}));
-    refused(
+    let relocation = body(json!({"directory": fixture.repository}));
+    assert_refused(
         client.update_backup_target(&name("nas"), &relocation).await,
         "uses target `nas`",
     );
-    refused(
+    assert_refused(
         client.delete_backup_target(&name("nas")).await,
         "uses target `nas`",
     );
-    let refusal = it.purge_as("service/aegis", it.project_id()).await.unwrap_err();
+    let refusal = fixture.purge_as("service/aegis", fixture.project_id()).await.unwrap_err();
     assert!(refusal.contains("is still running"), "{refusal}");
     client.cancel_backup_job(project, &job.operation).await.unwrap();
-    assert_eq!(it.ended(&job).await.error.unwrap(), "cancelled by root");
-    assert_eq!(client.get_quota(project).await.unwrap(), used);
+    assert_eq!(fixture.wait_for_job_end(&job).await.error.unwrap(), "cancelled by root");
+    assert_eq!(client.get_quota(project).await.unwrap(), quota_before);
 
     let boot_test = body(json!({"boot": true}));
-    refused(
+    assert_refused(
         client
-            .verify_backup(project, &backup, &anywhere(), &boot_test)
+            .verify_backup(project, &backup, &default_locator(), &boot_test)
             .await,
         "isolated_guests",
     );
-    it.check_protected_volume_is_kept(&backup).await;
-    it.check_purges().await;
+    fixture.check_protected_volume_is_kept(&backup).await;
+    fixture.check_purges().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_vm_has_its_nics_and_the_addresses_that_are_free() {
-    let it = Fixture::start().await;
-    let client = &it.client;
-    let project = &it.project;
+async fn restored_vm_keeps_its_nics_and_reuses_free_addresses() {
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    let project = &fixture.project;
     let web = name("web");
-    let back = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
-    client.create_network(project, &back).await.unwrap();
-    it.vm(json!({"name": "web"}), 1).await;
+    let network_request = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
+    client.create_network(project, &network_request).await.unwrap();
+    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
     let nic = json!({"index": 3, "network": "back", "address": "10.0.0.5", "mac": "02:00:00:00:00:05", "mtu": 1400});
     let original = client
         .add_nic(project, &web, &body(nic))
@@ -199,21 +199,21 @@ async fn a_restored_vm_has_its_nics_and_the_addresses_that_are_free() {
         .unwrap()
         .nics
         .remove(1);
-    settled(client, project, "web").await;
-    let backup = it.back_up("web").await;
+    wait_until_settled(client, project, "web").await;
+    let backup = fixture.back_up("web").await;
 
-    let job = it.restore(&backup, json!({"name": "copy"})).await.unwrap();
+    let job = fixture.restore(&backup, json!({"name": "copy"})).await.unwrap();
     expect_test::expect![[r"
         NIC 3 does not keep its address: 10.0.0.5 is already in use in that network
         NIC 3 does not keep its MAC address: 02:00:00:00:00:05 is already in use in that network"]]
     .assert_eq(&job.warnings.join("\n"));
-    it.done(&job).await;
+    fixture.wait_for_job_success(&job).await;
     let copy = client.get_nic(project, &name("copy"), 3).await.unwrap();
     assert!(copy.address != original.address && copy.mac != original.mac);
     assert_eq!((&copy.network, copy.mtu), (&original.network, Some(1400)));
 
     client.delete_vm(project, &web).await.unwrap();
-    gone(client, project, "web").await;
-    it.done(&it.restore(&backup, json!({})).await.unwrap()).await;
+    wait_until_deleted(client, project, "web").await;
+    fixture.wait_for_job_success(&fixture.restore(&backup, json!({})).await.unwrap()).await;
     assert_eq!(client.get_nic(project, &web, 3).await.unwrap(), original);
 }

@@ -4,16 +4,16 @@ use plasmavmc_client::backups::BackupScheduleRun;
 use plasmavmc_client::types::PageQuery;
 use serde_json::{Value, json};
 
-use super::{Fixture, body, refused};
-use crate::harness::{name, until};
+use super::{Fixture, body, assert_refused};
+use crate::harness::{name, wait_until};
 use crate::restore::mark_as_restored;
 
 /// Waits until the latest run of the schedule `nightly` has ended, and returns that run.
-pub(super) async fn finished_run(it: &Fixture) -> BackupScheduleRun {
-    until("the run ends", async || {
-        let schedule = it
+pub(super) async fn finished_run(fixture: &Fixture) -> BackupScheduleRun {
+    wait_until("the run ends", async || {
+        let schedule = fixture
             .client
-            .get_backup_schedule(&it.project, &name("nightly"))
+            .get_backup_schedule(&fixture.project, &name("nightly"))
             .await
             .unwrap();
         schedule.last_run.filter(|run| run.state != "running")
@@ -22,26 +22,26 @@ pub(super) async fn finished_run(it: &Fixture) -> BackupScheduleRun {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backups() {
-    let it = Fixture::start().await;
-    let client = &it.client;
-    let project = &it.project;
+async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups() {
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    let project = &fixture.project;
     let nightly = name("nightly");
-    let web = it
-        .vm(json!({"name": "web", "labels": {"backup": "yes"}}), 1)
+    let web = fixture
+        .create_filled_vm(json!({"name": "web", "labels": {"backup": "yes"}}), 1)
         .await;
-    it.vm(
+    fixture.create_filled_vm(
         json!({"name": "db", "labels": {"backup": "yes"}, "start": false}),
         2,
     )
     .await;
-    it.vm(json!({"name": "scratch"}), 3).await;
-    let manual = it.back_up("web").await;
+    fixture.create_filled_vm(json!({"name": "scratch"}), 3).await;
+    let manual = fixture.back_up("web").await;
     let mut schedule = json!({
         "name": "nightly", "schedule": "0 0 30 2 *", "selection": {"labels": {"backup": "yes"}},
         "retention": {"keep_last": 2}, "verify": true,
     });
-    refused(
+    assert_refused(
         client
             .create_backup_schedule(project, &body(schedule.clone()))
             .await,
@@ -53,13 +53,13 @@ async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backup
         .await
         .unwrap();
     assert!(created.next_run_at.unwrap().contains("-01-01T00:00:00"));
-    refused(
+    assert_refused(
         client.delete_backup_target(&name("nas")).await,
         "schedule `nightly`",
     );
 
     // Backdate the schedule to simulate a cluster that was down for three years.
-    let stored = it
+    let stored = fixture
         .cluster
         .store
         .list("/plasmavmc/v1/backups/schedules/")
@@ -70,21 +70,21 @@ async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backup
     let mut record: Value = serde_json::from_slice(&stored.value).unwrap();
     record["handled_at_ms"] =
         (record["handled_at_ms"].as_i64().unwrap() - 1095 * 86_400_000 - 43_200_000).into();
-    it.cluster
+    fixture.cluster
         .store
         .put(stored.key, record.to_string())
         .await
         .unwrap();
-    let run = finished_run(&it).await;
+    let run = finished_run(&fixture).await;
     assert_eq!((&*run.state, run.succeeded), ("succeeded", 2));
     assert!((1..=3).contains(&run.missed_runs), "{run:?}");
 
     for fill in 4..7 {
-        it.fill(&format!("{}/root", web.id), fill);
+        fixture.fill_disk(&format!("{}/root", web.id), fill);
         client.run_backup_schedule(project, &nightly).await.unwrap();
-        assert_eq!(finished_run(&it).await.errors, [""; 0]);
+        assert_eq!(finished_run(&fixture).await.errors, [""; 0]);
     }
-    let backups = it.backups().await;
+    let backups = fixture.backups().await;
     let summary: Vec<_> = backups
         .iter()
         .map(|backup| (&*backup.vm, backup.verification.is_some()))
@@ -102,7 +102,7 @@ async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backup
     assert_eq!((&backups[0].id, &*backups[2].consistency), (&manual, "stopped"));
     // The remaining backups hold disks filled with 1, 2, 5 and 6. Each has one data chunk and one index
     // chunk.
-    it.until_chunks(8).await;
+    fixture.wait_for_chunk_count(8).await;
 
     let update = json!({"selection": {"vms": ["scratch", "db"]}, "enabled": false});
     assert_eq!(
@@ -115,69 +115,69 @@ async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backup
     );
     client.delete_vm(project, &name("db")).await.unwrap();
     client.run_backup_schedule(project, &nightly).await.unwrap();
-    let run = finished_run(&it).await;
+    let run = finished_run(&fixture).await;
     assert_eq!((&*run.state, run.succeeded, run.failed), ("failed", 1, 1));
     client.delete_backup_schedule(project, &nightly).await.unwrap();
-    assert_eq!(it.backups().await.len(), 6);
+    assert_eq!(fixture.backups().await.len(), 6);
 }
 
 /// Runs the schedule, and returns the ids of the remaining backups and snapshots, oldest first.
-async fn left_after_run(it: &Fixture) -> Vec<String> {
-    it.client
-        .run_backup_schedule(&it.project, &name("nightly"))
+async fn run_and_list_remaining(fixture: &Fixture) -> Vec<String> {
+    fixture.client
+        .run_backup_schedule(&fixture.project, &name("nightly"))
         .await
         .unwrap();
-    assert_eq!(finished_run(it).await.errors, [""; 0]);
-    until("the pruning ends", async || {
-        let open = it
+    assert_eq!(finished_run(fixture).await.errors, [""; 0]);
+    wait_until("the pruning ends", async || {
+        let operations = fixture
             .client
-            .list_operations(&it.project, &PageQuery::default())
+            .list_operations(&fixture.project, &PageQuery::default())
             .await
             .unwrap()
             .items;
-        open.iter()
+        operations.iter()
             .all(|operation| operation.ended_at.is_some())
             .then_some(())
     })
     .await;
-    let snapshots = it
+    let snapshots = fixture
         .client
-        .list_vm_snapshots(&it.project, &name("web"))
+        .list_vm_snapshots(&fixture.project, &name("web"))
         .await
         .unwrap();
-    let backups = it.backups().await.into_iter().map(|backup| backup.id);
+    let backups = fixture.backups().await.into_iter().map(|backup| backup.id);
     backups
         .chain(snapshots.into_iter().map(|snapshot| snapshot.id))
         .collect()
 }
 
-async fn check_restored_schedule(snapshot: bool) {
-    let it = Fixture::start().await;
-    it.vm(json!({"name": "web"}), 1).await;
+async fn check_restored_schedule(use_snapshots: bool) {
+    let fixture = Fixture::start().await;
+    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
     let schedule = json!({
-        "name": "nightly", "schedule": "yearly", "selection": {"all": true}, "retention": {"keep_last": 9}, "snapshot": snapshot,
+        "name": "nightly", "schedule": "yearly", "selection": {"all": true}, "retention": {"keep_last": 9}, "snapshot": use_snapshots,
     });
-    it.client
-        .create_backup_schedule(&it.project, &body(schedule))
+    fixture.client
+        .create_backup_schedule(&fixture.project, &body(schedule))
         .await
         .unwrap();
     let update = async |fields| {
-        it.client
-            .update_backup_schedule(&it.project, &name("nightly"), &body(fields))
+        fixture.client
+            .update_backup_schedule(&fixture.project, &name("nightly"), &body(fields))
             .await
             .unwrap()
             .keep_all_before
     };
     let keep_one = json!({"retention": {"keep_last": 1}});
-    left_after_run(&it).await;
-    let old = left_after_run(&it).await;
+    run_and_list_remaining(&fixture).await;
+    let old = run_and_list_remaining(&fixture).await;
     // Simulate a restore of Chainfire that brings back a stricter retention.
     assert_eq!(update(keep_one.clone()).await, None);
-    mark_as_restored(&it.cluster).await;
+    mark_as_restored(&fixture.cluster).await;
 
     assert!(update(json!({"enabled": true})).await.is_some());
-    let first = left_after_run(&it).await;
-    let second = left_after_run(&it).await;
+    let first = run_and_list_remaining(&fixture).await;
+    let second = run_and_list_remaining(&fixture).await;
     assert!(second.starts_with(&old), "{old:?} became {second:?}");
     assert!(
         second.len() == 3 && second != first,
@@ -185,10 +185,10 @@ async fn check_restored_schedule(snapshot: bool) {
     );
 
     assert_eq!(update(keep_one).await, None);
-    assert_eq!(left_after_run(&it).await.len(), 1);
-    mark_as_restored(&it.cluster).await;
+    assert_eq!(run_and_list_remaining(&fixture).await.len(), 1);
+    mark_as_restored(&fixture.cluster).await;
     assert_eq!(
-        left_after_run(&it).await.len(),
+        run_and_list_remaining(&fixture).await.len(),
         2,
         "each restore needs its own confirmation"
     );

@@ -7,100 +7,100 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::Fixture;
-use super::jobs::Jobs;
-use crate::crash::insist;
-use crate::harness::{PATIENCE, name, until};
-use crate::lifecycle::settled;
+use super::jobs::JobFixture;
+use crate::crash::retry_while_unavailable;
+use crate::harness::{WAIT_TIMEOUT, name, wait_until};
+use crate::lifecycle::wait_until_settled;
 use crate::restore::mark_as_restored;
-use crate::volumes::{is, wanted};
+use crate::volumes::{wait_for_volume_state, volume_request};
 
 const NEW_DATA: u8 = 7;
 
 /// Simulates a restore of Chainfire: restarts the server with the current records marked as restored, and
 /// writes newer data to the VM's root disk and the volume.
-async fn restore_chainfire(mut it: Fixture, vm: &str, volume: &str) -> Fixture {
-    let vm = it.client.get_vm(&it.project, &name(vm)).await.unwrap();
-    let volume = it.client.get_volume(&it.project, &name(volume)).await.unwrap();
-    it.config.listen = it.server.address;
-    it.server.kill();
-    mark_as_restored(&it.cluster).await;
+async fn restore_chainfire(mut fixture: Fixture, vm: &str, volume: &str) -> Fixture {
+    let vm = fixture.client.get_vm(&fixture.project, &name(vm)).await.unwrap();
+    let volume = fixture.client.get_volume(&fixture.project, &name(volume)).await.unwrap();
+    fixture.config.listen = fixture.server.address;
+    fixture.server.kill();
+    mark_as_restored(&fixture.cluster).await;
     for disk in [format!("{}/root", vm.id), volume.id.to_string()] {
-        let mut memory = it.agent.memory.lock().unwrap();
+        let mut memory = fixture.agent.state.lock().unwrap();
         memory.disks.insert(disk, vec![NEW_DATA; super::MIB]);
     }
-    it.server = it.cluster.server_with("vmc-1", it.config.clone()).await;
-    it
+    fixture.server = fixture.cluster.start_server_with("vmc-1", fixture.config.clone()).await;
+    fixture
 }
 
-async fn assert_data_is_kept(it: &Fixture, vm: &str, volume: &str) {
+async fn assert_data_is_kept(fixture: &Fixture, vm: &str, volume: &str) {
     assert_eq!(
-        (it.root_filling(vm).await, it.volume_filling(volume).await),
+        (fixture.root_fill_byte(vm).await, fixture.volume_fill_byte(volume).await),
         (NEW_DATA, NEW_DATA)
     );
-    it.client.start_vm(&it.project, &name(vm)).await.unwrap();
-    assert_eq!(settled(&it.client, &it.project, vm).await.state, VmState::Running);
+    fixture.client.start_vm(&fixture.project, &name(vm)).await.unwrap();
+    assert_eq!(wait_until_settled(&fixture.client, &fixture.project, vm).await.state, VmState::Running);
 }
 
 /// Simulates a restore of Chainfire, and checks that `operation` fails and leaves the newer data intact.
-async fn check_abandoned(it: Fixture, operation: &str, vm: &str, volume: &str) -> Fixture {
-    let it = restore_chainfire(it, vm, volume).await;
-    let ended = until("the job ends", async || {
-        let read = async || it.client.get_operation(&it.project, operation).await;
-        Some(insist("reading the operation", read).await).filter(|operation| operation.ended_at.is_some())
+async fn check_job_is_abandoned(fixture: Fixture, operation: &str, vm: &str, volume: &str) -> Fixture {
+    let fixture = restore_chainfire(fixture, vm, volume).await;
+    let ended = wait_until("the job ends", async || {
+        let read = async || fixture.client.get_operation(&fixture.project, operation).await;
+        Some(retry_while_unavailable("reading the operation", read).await).filter(|operation| operation.ended_at.is_some())
     })
     .await;
-    assert_data_is_kept(&it, vm, volume).await;
+    assert_data_is_kept(&fixture, vm, volume).await;
     assert_eq!((ended.state, ended.detail), (OperationState::Failed, None));
     assert!(ended.error.unwrap().contains("restore of Chainfire"));
-    it
+    fixture
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_is_neither_repeated_nor_undone() {
-    let mut it = Fixture::start().await;
-    it.vm(json!({"name": "web"}), 1).await;
-    it.volume("web", "data", 2).await;
-    let backup = it.back_up("web").await;
+    let mut fixture = Fixture::start().await;
+    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.attach_filled_volume("web", "data", 2).await;
+    let backup = fixture.back_up("web").await;
     for (vm, volume) in [("web", "data"), ("copy", "copy-data")] {
-        let reached = it.server.fail_points.arm("restore.copied");
-        let job = it
+        let reached = fixture.server.fail_points.arm("restore.copied");
+        let job = fixture
             .restore(&backup, json!({"name": vm, "overwrite": true}))
             .await
             .unwrap();
-        timeout(PATIENCE, reached).await.unwrap().unwrap();
-        it = check_abandoned(it, &job.operation, vm, volume).await;
+        timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
+        fixture = check_job_is_abandoned(fixture, &job.operation, vm, volume).await;
     }
-    it.done(&it.restore(&backup, json!({"overwrite": true})).await.unwrap())
+    fixture.wait_for_job_success(&fixture.restore(&backup, json!({"overwrite": true})).await.unwrap())
         .await;
-    assert_eq!(it.root_filling("web").await, 1);
+    assert_eq!(fixture.root_fill_byte("web").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_imported_vm_is_not_deleted() {
-    let mut jobs = Jobs::start().await;
-    let import = jobs.stall("import_vm", "job.copied").await;
-    check_abandoned(jobs.it, &import.id, "new", "new-disk2").await;
+    let mut jobs = JobFixture::start().await;
+    let import = jobs.start_and_block("import_vm", "job.copied").await;
+    check_job_is_abandoned(jobs.base, &import.id, "new", "new-disk2").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_restore_imports_no_further_disk() {
-    let it = Fixture::start().await;
-    let vm = it.vm(json!({"name": "web"}), 1).await.id;
-    let request = wanted("data", "local", 1);
-    it.client.create_volume(&it.project, &request).await.unwrap();
-    let volume = is(&it.client, &it.project, "data", VolumeState::Available)
+    let fixture = Fixture::start().await;
+    let vm = fixture.create_filled_vm(json!({"name": "web"}), 1).await.id;
+    let request = volume_request("data", "local", 1);
+    fixture.client.create_volume(&fixture.project, &request).await.unwrap();
+    let volume = wait_for_volume_state(&fixture.client, &fixture.project, "data", VolumeState::Available)
         .await
         .id;
-    let project = it.cluster.world.authorizer().project(&it.project).unwrap().id;
+    let project = fixture.cluster.iam.authorizer().project(&fixture.project).unwrap().id;
     // The backup does not exist, so both items keep failing and stay pending.
     let restore =
         json!({"version": 1, "id": "restore", "target": "nas", "backup": Uuid::now_v7(), "not_restored": []});
-    let store = &it.cluster.store;
+    let store = &fixture.cluster.store;
     store
         .put("/plasmavmc/v1/clusterrestore/info", restore.to_string())
         .await
         .unwrap();
-    for (name, work) in [
+    for (name, pending_work) in [
         (
             "VM default/web",
             json!({"vm": {"project": project, "vm": vm, "start": true, "files": []}}),
@@ -111,7 +111,7 @@ async fn a_cluster_restore_imports_no_further_disk() {
         ),
     ] {
         let id = Uuid::now_v7();
-        let item = json!({"version": 1, "id": id, "name": name, "pending": work, "not_restored": []});
+        let item = json!({"version": 1, "id": id, "name": name, "pending": pending_work, "not_restored": []});
         store
             .put(
                 format!("/plasmavmc/v1/clusterrestore/items/{id}"),
@@ -121,16 +121,16 @@ async fn a_cluster_restore_imports_no_further_disk() {
             .unwrap();
     }
 
-    let it = restore_chainfire(it, "web", "data").await;
-    let report = until("nothing is pending", async || {
-        let report = insist("reading the report", async || it.client.cluster_restore().await).await;
+    let fixture = restore_chainfire(fixture, "web", "data").await;
+    let report = wait_until("nothing is pending", async || {
+        let report = retry_while_unavailable("reading the report", async || fixture.client.cluster_restore().await).await;
         report.pending.is_empty().then_some(report)
     })
     .await;
     let reasons = report
         .not_restored
         .iter()
-        .filter(|what| what.contains("Chainfire was restored"));
+        .filter(|reason| reason.contains("Chainfire was restored"));
     assert_eq!(reasons.count(), 2, "{report:?}");
-    assert_data_is_kept(&it, "web", "data").await;
+    assert_data_is_kept(&fixture, "web", "data").await;
 }

@@ -5,105 +5,105 @@ use plasmavmc_client::backups::BackupFilter;
 use serde_json::json;
 
 use super::schedules::finished_run;
-use super::{Fixture, PASSPHRASE, anywhere, body, refused};
-use crate::harness::{name, until};
+use super::{Fixture, PASSPHRASE, default_locator, body, assert_refused};
+use crate::harness::{name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_project_reaches_only_its_own_backups_and_another_cluster_reaches_all() {
-    let it = Fixture::start().await;
-    it.vm(json!({"name": "web"}), 7).await;
-    let backup = it.back_up("web").await;
-    let stored = it.cluster.store.list("/").await.unwrap().kvs;
+async fn project_accesses_only_its_own_backups_and_another_clusters_admin_accesses_all() {
+    let fixture = Fixture::start().await;
+    fixture.create_filled_vm(json!({"name": "web"}), 7).await;
+    let backup = fixture.back_up("web").await;
+    let stored = fixture.cluster.store.list("/").await.unwrap().kvs;
     assert!(
         !stored
             .iter()
             .any(|kv| String::from_utf8_lossy(&kv.value).contains("horse"))
     );
 
-    let other = name("other");
-    let all = BackupFilter::default();
-    let id = it.cluster.world.project("other").unwrap();
-    let eve = it.cluster.client(
-        &it.server,
-        &it.cluster.user("eve", Role::Admin, Node::Project(id)),
+    let other_project = name("other");
+    let no_filter = BackupFilter::default();
+    let id = fixture.cluster.iam.project("other").unwrap();
+    let eve = fixture.cluster.client(
+        &fixture.server,
+        &fixture.cluster.user_token("eve", Role::Admin, Node::Project(id)),
     );
-    assert_eq!(eve.list_backups(&other, &all).await.unwrap().items, []);
-    refused(eve.get_backup(&other, &backup, &anywhere()).await, "not found");
-    refused(eve.delete_backup(&other, &backup, &anywhere()).await, "not found");
-    refused(
-        eve.restore_backup(&other, &backup, &anywhere(), &body(json!({})))
+    assert_eq!(eve.list_backups(&other_project, &no_filter).await.unwrap().items, []);
+    assert_refused(eve.get_backup(&other_project, &backup, &default_locator()).await, "not found");
+    assert_refused(eve.delete_backup(&other_project, &backup, &default_locator()).await, "not found");
+    assert_refused(
+        eve.restore_backup(&other_project, &backup, &default_locator(), &body(json!({})))
             .await,
         "not found",
     );
-    refused(
-        eve.list_backups(&other, &body(json!({"all_projects": true})))
+    assert_refused(
+        eve.list_backups(&other_project, &body(json!({"all_projects": true})))
             .await,
         "permission denied",
     );
-    refused(
-        eve.verify_backup(&other, &backup, &anywhere(), &body(json!({})))
+    assert_refused(
+        eve.verify_backup(&other_project, &backup, &default_locator(), &body(json!({})))
             .await,
         "not found",
     );
-    let of_cluster = body(json!({"from_vm": "default/web"}));
-    refused(
-        eve.get_backup(&other, &backup, &of_cluster).await,
+    let cluster_backup_locator = body(json!({"from_vm": "default/web"}));
+    assert_refused(
+        eve.get_backup(&other_project, &backup, &cluster_backup_locator).await,
         "permission denied",
     );
-    refused(
-        it.client.delete_backup(&it.project, &backup, &of_cluster).await,
+    assert_refused(
+        fixture.client.delete_backup(&fixture.project, &backup, &cluster_backup_locator).await,
         "cannot delete one VM",
     );
-    assert_eq!(it.client.list_backups(&other, &all).await.unwrap().items, []);
-    let on_nas: BackupFilter = body(json!({"target": "nas"}));
-    eve.list_backups(&other, &on_nas).await.unwrap();
+    assert_eq!(fixture.client.list_backups(&other_project, &no_filter).await.unwrap().items, []);
+    let nas_filter: BackupFilter = body(json!({"target": "nas"}));
+    eve.list_backups(&other_project, &nas_filter).await.unwrap();
     assert_eq!(
-        eve.list_project_backup_targets(&other).await.unwrap().items[0].location,
+        eve.list_project_backup_targets(&other_project).await.unwrap().items[0].location,
         None
     );
-    it.client
+    fixture.client
         .update_backup_target(&name("nas"), &body(json!({"projects": ["default"]})))
         .await
         .unwrap();
-    assert_eq!(eve.list_project_backup_targets(&other).await.unwrap().items, []);
+    assert_eq!(eve.list_project_backup_targets(&other_project).await.unwrap().items, []);
     for update in [json!({"upload_limit": 0}), json!({"all_projects": false})] {
-        it.client
+        fixture.client
             .update_backup_target(&name("nas"), &body(update))
             .await
             .unwrap();
-        refused(eve.list_backups(&other, &on_nas).await, "target `nas` not found");
+        assert_refused(eve.list_backups(&other_project, &nas_filter).await, "target `nas` not found");
     }
 
     // The project in the new cluster has the same name but a different id.
-    let new = Fixture::with_repository(Some(&it.repository)).await;
-    let id = new.cluster.world.authorizer().project(&new.project).unwrap().id;
-    let ada = new.cluster.client(
-        &new.server,
-        &new.cluster.user("ada", Role::Admin, Node::Project(id)),
+    let new_cluster = Fixture::with_repository(Some(&fixture.repository)).await;
+    let id = new_cluster.cluster.iam.authorizer().project(&new_cluster.project).unwrap().id;
+    let ada = new_cluster.cluster.client(
+        &new_cluster.server,
+        &new_cluster.cluster.user_token("ada", Role::Admin, Node::Project(id)),
     );
-    assert_eq!(ada.list_backups(&new.project, &all).await.unwrap().items, []);
-    refused(
-        ada.restore_backup(&new.project, &backup, &anywhere(), &body(json!({})))
+    assert_eq!(ada.list_backups(&new_cluster.project, &no_filter).await.unwrap().items, []);
+    assert_refused(
+        ada.restore_backup(&new_cluster.project, &backup, &default_locator(), &body(json!({})))
             .await,
         "not found",
     );
-    let listed = new.backups().await;
+    let listed = new_cluster.backups().await;
     assert_eq!((&listed[0].id, listed[0].foreign), (&backup, true));
-    new.done(&new.restore(&backup, json!({})).await.unwrap()).await;
-    assert_eq!(new.root_filling("web").await, 7);
+    new_cluster.wait_for_job_success(&new_cluster.restore(&backup, json!({})).await.unwrap()).await;
+    assert_eq!(new_cluster.root_fill_byte("web").await, 7);
 
-    check_withdrawn_target(&it).await;
+    check_revoked_target(&fixture).await;
 }
 
 /// Revokes the project's access to the target, and checks that neither backups nor schedules can write to it.
-async fn check_withdrawn_target(it: &Fixture) {
-    let client = &it.client;
+async fn check_revoked_target(fixture: &Fixture) {
+    let client = &fixture.client;
     let nightly = name("nightly");
     let mut schedule = json!({
         "name": "nightly", "schedule": "yearly", "selection": {"all": true}, "retention": {"keep_last": 1}, "target": "nas",
     });
     client
-        .create_backup_schedule(&it.project, &body(schedule.clone()))
+        .create_backup_schedule(&fixture.project, &body(schedule.clone()))
         .await
         .unwrap();
     client
@@ -111,58 +111,58 @@ async fn check_withdrawn_target(it: &Fixture) {
         .await
         .unwrap();
 
-    let withdrawn = "target `nas` not found in project";
-    let to_nas = body(json!({"vm": "web", "target": "nas"}));
-    refused(client.create_backup(&it.project, &to_nas).await, withdrawn);
-    let to_any = body(json!({"vm": "web"}));
-    refused(
-        client.create_backup(&it.project, &to_any).await,
+    let not_found = "target `nas` not found in project";
+    let explicit_target = body(json!({"vm": "web", "target": "nas"}));
+    assert_refused(client.create_backup(&fixture.project, &explicit_target).await, not_found);
+    let default_target = body(json!({"vm": "web"}));
+    assert_refused(
+        client.create_backup(&fixture.project, &default_target).await,
         "has no backup target",
     );
     schedule["name"] = "second".into();
-    refused(
-        client.create_backup_schedule(&it.project, &body(schedule)).await,
-        withdrawn,
+    assert_refused(
+        client.create_backup_schedule(&fixture.project, &body(schedule)).await,
+        not_found,
     );
     let update = body(json!({"target": "nas"}));
-    refused(
+    assert_refused(
         client
-            .update_backup_schedule(&it.project, &nightly, &update)
+            .update_backup_schedule(&fixture.project, &nightly, &update)
             .await,
-        withdrawn,
+        not_found,
     );
-    client.run_backup_schedule(&it.project, &nightly).await.unwrap();
-    let run = finished_run(it).await;
+    client.run_backup_schedule(&fixture.project, &nightly).await.unwrap();
+    let run = finished_run(fixture).await;
     assert!(
-        run.errors.iter().any(|error| error.contains(withdrawn)),
+        run.errors.iter().any(|error| error.contains(not_found)),
         "{run:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_target_is_checked_on_every_server() {
-    let it = Fixture::start().await;
-    let client = &it.client;
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
     let nas = name("nas");
-    let again = |passphrase: &str| {
-        body(json!({"name": "again", "directory": it.repository, "passphrase": passphrase}))
+    let target_request = |passphrase: &str| {
+        body(json!({"name": "again", "directory": fixture.repository, "passphrase": passphrase}))
     };
-    refused(
-        client.create_backup_target(&again("guess")).await,
+    assert_refused(
+        client.create_backup_target(&target_request("guess")).await,
         "wrong passphrase",
     );
-    refused(
-        client.create_backup_target(&again(PASSPHRASE)).await,
+    assert_refused(
+        client.create_backup_target(&target_request(PASSPHRASE)).await,
         "`nas` already uses that repository",
     );
-    refused(
-        client.create_backup_target(&again("")).await,
+    assert_refused(
+        client.create_backup_target(&target_request("")).await,
         "the passphrase must have",
     );
 
-    let _second = it.cluster.server_with("vmc-2", it.config.clone()).await;
-    let registered = async || {
-        it.cluster
+    let _second = fixture.cluster.start_server_with("vmc-2", fixture.config.clone()).await;
+    let count_servers = async || {
+        fixture.cluster
             .store
             .list("/plasmavmc/v1/servers/")
             .await
@@ -170,8 +170,8 @@ async fn a_target_is_checked_on_every_server() {
             .kvs
             .len()
     };
-    until("both servers register", async || {
-        (registered().await == 2).then_some(())
+    wait_until("both servers register", async || {
+        (count_servers().await == 2).then_some(())
     })
     .await;
     assert_eq!(
@@ -181,14 +181,14 @@ async fn a_target_is_checked_on_every_server() {
 
     // All servers in this process see the same files. The test therefore registers a fake server, and
     // responds to the probe on its behalf that the file is missing.
-    let store = &it.cluster.store;
-    let third = "127.0.0.1:1";
+    let store = &fixture.cluster.store;
+    let fake_server = "127.0.0.1:1";
     store
-        .put(format!("/plasmavmc/v1/servers/{third}"), "")
+        .put(format!("/plasmavmc/v1/servers/{fake_server}"), "")
         .await
         .unwrap();
-    let answer = async {
-        let question = async || {
+    let respond_to_probe = async {
+        let first_probe = async || {
             store
                 .list("/plasmavmc/v1/backupprobes/")
                 .await
@@ -197,18 +197,18 @@ async fn a_target_is_checked_on_every_server() {
                 .into_iter()
                 .next()
         };
-        let key = until("a probe begins", question).await.key_text().into_owned();
-        store.put(format!("{key}/{third}"), "No such file").await.unwrap();
+        let key = wait_until("a probe begins", first_probe).await.key_text().into_owned();
+        store.put(format!("{key}/{fake_server}"), "No such file").await.unwrap();
     };
-    let (checked, ()) = tokio::join!(client.check_backup_target(&nas), answer);
-    refused(
-        checked,
+    let (result, ()) = tokio::join!(client.check_backup_target(&nas), respond_to_probe);
+    assert_refused(
+        result,
         "is not the same directory on all control-plane machines: the server at 127.0.0.1:1",
     );
 
-    std::fs::rename(&it.repository, it.repository.with_extension("unmounted")).unwrap();
-    refused(
-        client.list_backups(&it.project, &BackupFilter::default()).await,
+    std::fs::rename(&fixture.repository, fixture.repository.with_extension("unmounted")).unwrap();
+    assert_refused(
+        client.list_backups(&fixture.project, &BackupFilter::default()).await,
         "no backup repository",
     );
     client.delete_backup_target(&nas).await.unwrap();

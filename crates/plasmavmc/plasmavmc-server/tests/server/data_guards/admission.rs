@@ -4,8 +4,8 @@ use hearth_types::VolumeId;
 use plasmavmc_core::StorageClass;
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_store::keys;
-use plasmavmc_store::records::VolumeUse;
-use plasmavmc_store::volume::VolumesSeen;
+use plasmavmc_store::records::SourceVolumeRef;
+use plasmavmc_store::volume::ReportedVolumes;
 use plasmavmc_vms::change::Subject;
 use plasmavmc_vms::change::admission::{Admission, check_transferable};
 use serde_json::json;
@@ -13,15 +13,15 @@ use uuid::Uuid;
 
 use super::compares::migration;
 use super::copies::{observed, with_snapshot};
-use super::{PROJECT, Records, VM, VOLUME, attached_volume, lost, vm, volume};
+use super::{PROJECT, StoreFixture, VM, VOLUME, attached_volume, lost_node, vm, volume};
 use crate::harness::name;
 
-impl Records {
-    async fn refuses(&self, subject: &Subject, requested: Activity) -> bool {
+impl StoreFixture {
+    async fn is_refused(&self, subject: &Subject, requested: Activity) -> bool {
         let admission = Admission::decide(&self.store, subject, &[], requested)
             .await
             .unwrap();
-        admission.first(Verdict::Refuse).is_some()
+        admission.first_with_verdict(Verdict::Refuse).is_some()
     }
 }
 
@@ -30,7 +30,7 @@ fn only_a_ready_snapshot_is_rolled_back_to_or_cloned() {
     for state in ["creating", "ready", "lost", "deleting"] {
         let vm = vm(&with_snapshot(state));
         assert_eq!(
-            plasmavmc_vms::snapshot::ready(&vm, "s").is_ok(),
+            plasmavmc_vms::snapshot::find_ready(&vm, "s").is_ok(),
             state == "ready",
             "{state}"
         );
@@ -38,8 +38,8 @@ fn only_a_ready_snapshot_is_rolled_back_to_or_cloned() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_is_not_given_up_while_unfinished_work_needs_it() {
-    let records = Records::start().await;
+async fn disk_is_not_released_while_unfinished_work_needs_it() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
     records.reset().await;
     records.put_volume(&volume(StorageClass::Local)).await;
@@ -55,18 +55,18 @@ async fn a_disk_is_not_given_up_while_unfinished_work_needs_it() {
     ] {
         let mut copy = volume(StorageClass::Local);
         copy.id = VolumeId::from_uuid(Uuid::max());
-        copy.source = Some(VolumeUse {
+        copy.source = Some(SourceVolumeRef {
             id: VOLUME,
             name: name("data"),
             class: StorageClass::Local,
             pool: None,
         });
-        copy.volume.made = case == "made";
+        copy.volume.provisioned = case == "made";
         copy.volume.deleting = case == "deleting";
-        copy.volume.trouble = (case == "failing").then(|| "the disk is full".to_owned());
+        copy.volume.last_error = (case == "failing").then(|| "the disk is full".to_owned());
         records.put(&keys::volume(PROJECT, copy.id), &copy).await;
         assert_eq!(
-            records.refuses(&source, Activity::DeleteVolume).await,
+            records.is_refused(&source, Activity::DeleteVolume).await,
             is_refused,
             "{case}"
         );
@@ -88,7 +88,7 @@ async fn a_disk_is_not_given_up_while_unfinished_work_needs_it() {
             let view = store.vm(PROJECT, VM).await.unwrap().unwrap();
             let subject = Subject::of_vm(&view);
             assert_eq!(
-                records.refuses(&subject, requested).await,
+                records.is_refused(&subject, requested).await,
                 is_refused,
                 "{changes}"
             );
@@ -101,18 +101,18 @@ async fn a_disk_is_not_given_up_while_unfinished_work_needs_it() {
     // that has reached that generation and has a complete list of volumes.
     for (generation, is_complete, is_free) in [(4, true, false), (5, false, false), (5, true, true)] {
         records.reset().await;
-        let mut leaving = attached_volume(StorageClass::Shared);
-        leaving.volume = leaving.volume.detach().unwrap();
+        let mut detaching = attached_volume(StorageClass::Shared);
+        detaching.volume = detaching.volume.detach().unwrap();
         let mut holder = vm(&json!({}));
-        holder.volumes.push(leaving.of_vm(5, true));
+        holder.volumes.push(detaching.to_vm_volume(5, true));
         records.put_vm(&holder).await;
-        records.put_volume(&leaving).await;
-        let volumes = VolumesSeen {
-            known: is_complete,
-            ..VolumesSeen::default()
+        records.put_volume(&detaching).await;
+        let volumes = ReportedVolumes {
+            is_complete: is_complete,
+            ..ReportedVolumes::default()
         };
         let report = observed(&json!({"generation": generation}));
-        store.observe(&lost(), VM, &report, &volumes).await.unwrap();
+        store.observe(&lost_node(), VM, &report, &volumes).await.unwrap();
         let after = records.volume().await.value.volume;
         assert_eq!(
             after.vm().is_none(),

@@ -4,18 +4,18 @@
 use chainfire_client::Op;
 use plasmavmc_client::guard;
 use plasmavmc_core::{StorageClass, Usage};
-use plasmavmc_store::disks::rewriting;
-use plasmavmc_store::failover::Move;
-use plasmavmc_store::migration::Departure;
+use plasmavmc_store::disks::vm_rewrite;
+use plasmavmc_store::failover::FailoverMove;
+use plasmavmc_store::migration::MigrationStart;
 use plasmavmc_store::records::{ImageRecord, MigrationRecord, QuotaRecord, SecurityGroupRecord};
-use plasmavmc_store::recovery::orphan::{creating, forgetting};
+use plasmavmc_store::recovery::orphan::{create_record_writes, delete_orphan_writes};
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::trash::State;
-use plasmavmc_store::volume::{Born, VolumeChange};
+use plasmavmc_store::trash::TrashItemState;
+use plasmavmc_store::volume::{VolumeWrite, VolumeChange};
 use plasmavmc_store::{Stored, keys};
 use serde_json::json;
 
-use super::{IMAGE, LEADER, PROJECT, Records, VM, VOLUME, healthy, leader, lost, record, trash_item};
+use super::{IMAGE, LEADER, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, record, trash_item};
 use crate::harness::name;
 
 /// A write by another server between the read and the commit.
@@ -40,17 +40,17 @@ fn leader_changes() -> Race {
 
 fn lost_node_returns() -> Vec<Race> {
     vec![
-        Race::Write(keys::session(&lost())),
-        Race::Write(guard::lease_key(lost().as_str())),
+        Race::Write(keys::session(&lost_node())),
+        Race::Write(guard::lease_key(lost_node().as_str())),
     ]
 }
 
 fn target_changes() -> Vec<Race> {
     vec![
-        Race::Delete(keys::session(&healthy())),
-        Race::Delete(guard::lease_key(healthy().as_str())),
-        Race::Write(keys::node_info(&healthy())),
-        Race::Write(keys::node_alloc(&healthy())),
+        Race::Delete(keys::session(&healthy_node())),
+        Race::Delete(guard::lease_key(healthy_node().as_str())),
+        Race::Write(keys::node_info(&healthy_node())),
+        Race::Write(keys::node_alloc(&healthy_node())),
     ]
 }
 
@@ -63,18 +63,18 @@ fn image(image_name: &str) -> ImageRecord {
 
 pub(super) fn migration() -> MigrationRecord {
     let base = json!({
-        "to": healthy(), "operation": uuid::Uuid::nil(),
-        "way": {"to": healthy(), "epoch": 4, "address": "192.0.2.7:4000", "begun_at_ms": 0},
+        "to": healthy_node(), "operation": uuid::Uuid::nil(),
+        "way": {"to": healthy_node(), "epoch": 4, "address": "192.0.2.7:4000", "begun_at_ms": 0},
     });
     record(base, &json!({}))
 }
 
-impl Records {
+impl StoreFixture {
     /// Checks that `commit` fails after each race, and succeeds without one. Before each `read`, the store is
     /// reset to one VM with a shared volume.
     async fn check_races<T>(
         &self,
-        what: &str,
+        case: &str,
         races: &[Race],
         read: impl AsyncFn() -> T,
         commit: impl AsyncFn(T) -> bool,
@@ -82,27 +82,27 @@ impl Records {
         for race in races.iter().map(Some).chain([None]) {
             self.reset().await;
             self.put_vm_with_volume(StorageClass::Shared, &json!({})).await;
-            let basis = read().await;
+            let read_result = read().await;
             match race {
                 Some(Race::Write(key)) => {
-                    let found = self.store.client().get(key).await.unwrap();
-                    let value = found.map_or_else(|| b"{}".to_vec(), |found| found.value.to_vec());
+                    let current = self.store.client().get(key).await.unwrap();
+                    let value = current.map_or_else(|| b"{}".to_vec(), |current| current.value.to_vec());
                     self.write(vec![Op::put(key, value)]).await;
                 }
                 Some(Race::Delete(key)) => self.write(vec![Op::delete(key)]).await,
                 None => {}
             }
-            assert_eq!(commit(basis).await, race.is_none(), "{what}, after {race:?}");
+            assert_eq!(commit(read_result).await, race.is_none(), "{case}, after {race:?}");
         }
     }
 
-    async fn check_write_set(&self, what: &str, races: &[Race], plan: impl AsyncFn() -> WriteSet) {
-        self.check_races(what, races, plan, async |change| self.commit(change).await)
+    async fn check_write_set(&self, case: &str, races: &[Race], plan: impl AsyncFn() -> WriteSet) {
+        self.check_races(case, races, plan, async |change| self.commit(change).await)
             .await;
     }
 
     async fn guard_revision(&self) -> i64 {
-        self.store.guards().await.unwrap()[&lost()]
+        self.store.guards().await.unwrap()[&lost_node()]
             .record
             .unwrap()
             .revision
@@ -120,13 +120,13 @@ impl Records {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_vm_changes_its_node_only_if_nothing_has_changed_since_the_decision() {
-    let records = Records::start().await;
+async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
 
     let mut races = lost_node_returns();
-    races.extend([Race::Write(guard::record_key(lost().as_str())), leader_changes()]);
-    let fence = async |revision| store.fence(&lost(), revision, 0, &leader()).await.unwrap();
+    races.extend([Race::Write(guard::record_key(lost_node().as_str())), leader_changes()]);
+    let fence = async |revision| store.fence(&lost_node(), revision, 0, &leader_guard()).await.unwrap();
     records
         .check_races("fencing", &races, async || records.guard_revision().await, fence)
         .await;
@@ -136,30 +136,30 @@ async fn a_vm_changes_its_node_only_if_nothing_has_changed_since_the_decision() 
     let read = async || {
         (
             records.vm().await,
-            records.node(&healthy()).await,
+            records.node(&healthy_node()).await,
             records.guard_revision().await,
         )
     };
     records
         .check_races("an HA restart", &races, read, async |(vm, to, fence)| {
-            let restart = Move {
+            let restart = FailoverMove {
                 vm: &vm,
-                fence,
+                fence_revision: fence,
                 to: &to,
                 alloc: &to.alloc.value,
                 devices: WriteSet::default(),
-                leader: &leader(),
+                leader: &leader_guard(),
             };
             store.move_vm(&restart).await.unwrap()
         })
         .await;
 
-    let races = [volume_changes(), Race::Write(keys::node_alloc(&lost()))];
+    let races = [volume_changes(), Race::Write(keys::node_alloc(&lost_node()))];
     records
         .check_write_set("a failover", &races, async || {
-            let to = records.node(&healthy()).await;
+            let to = records.node(&healthy_node()).await;
             let planned = store
-                .failing_over(&records.vm().await, &to, &to.alloc.value, None)
+                .prepare_failover(&records.vm().await, &to, &to.alloc.value, None)
                 .await;
             planned.unwrap().unwrap().1
         })
@@ -170,9 +170,9 @@ async fn a_vm_changes_its_node_only_if_nothing_has_changed_since_the_decision() 
     records
         .check_write_set("a migration", &races, async || {
             let vm = records.vm().await;
-            let to = records.node(&healthy()).await;
-            let basis = store.basis(PROJECT, []).await.unwrap();
-            let departure = Departure {
+            let to = records.node(&healthy_node()).await;
+            let basis = store.placement_inputs(PROJECT, []).await.unwrap();
+            let departure = MigrationStart {
                 vm: &vm,
                 after: &vm.value,
                 to: &to,
@@ -189,9 +189,9 @@ async fn a_vm_changes_its_node_only_if_nothing_has_changed_since_the_decision() 
             .await;
         records.vm().await
     };
-    let give_up = async |vm| {
+    let abort_migration = async |vm| {
         store
-            .give_up_migration(&vm, "a test", Some(leader()), 0)
+            .abort_migration(&vm, "a test", Some(leader_guard()), 0)
             .await
             .unwrap()
     };
@@ -200,14 +200,14 @@ async fn a_vm_changes_its_node_only_if_nothing_has_changed_since_the_decision() 
             "aborting a migration",
             &[vm_changes(), leader_changes()],
             read,
-            give_up,
+            abort_migration,
         )
         .await;
 
     let races = [
-        keys::session(&lost()),
-        keys::node_info(&lost()),
-        keys::node_alloc(&lost()),
+        keys::session(&lost_node()),
+        keys::node_info(&lost_node()),
+        keys::node_alloc(&lost_node()),
     ]
     .map(Race::Write);
     let delete = async |node| store.delete_node(&node, WriteSet::default()).await.unwrap();
@@ -215,21 +215,21 @@ async fn a_vm_changes_its_node_only_if_nothing_has_changed_since_the_decision() 
         .check_races(
             "deleting a node",
             &races,
-            async || records.node(&lost()).await,
+            async || records.node(&lost_node()).await,
             delete,
         )
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_change_to_a_disk_overwrites_a_concurrent_one() {
-    let records = Records::start().await;
+async fn disk_changes_do_not_overwrite_concurrent_changes() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
 
     records
         .check_write_set("changing a VM", &[vm_changes()], async || {
             let vm = records.vm().await;
-            rewriting(&vm, &vm.value).unwrap()
+            vm_rewrite(&vm, &vm.value).unwrap()
         })
         .await;
 
@@ -237,14 +237,14 @@ async fn no_change_to_a_disk_overwrites_a_concurrent_one() {
         vm_changes(),
         volume_changes(),
         Race::Write(keys::quota(PROJECT)),
-        Race::Write(keys::node_alloc(&lost())),
+        Race::Write(keys::node_alloc(&lost_node())),
     ];
     records
         .check_write_set("changing a volume", &races, async || {
             let vm = records.vm().await;
             let volume = records.volume().await;
-            let node = records.node(&lost()).await;
-            let quota = store.basis(PROJECT, []).await.unwrap().quota;
+            let node = records.node(&lost_node()).await;
+            let quota = store.placement_inputs(PROJECT, []).await.unwrap().quota;
             let change = VolumeChange {
                 before: Some(&volume),
                 after: Some(&volume.value),
@@ -260,7 +260,7 @@ async fn no_change_to_a_disk_overwrites_a_concurrent_one() {
     records
         .check_write_set("rewriting a volume", &[volume_changes()], async || {
             let volume = records.volume().await;
-            Born {
+            VolumeWrite {
                 before: Some(&volume),
                 after: &volume.value,
             }
@@ -273,15 +273,15 @@ async fn no_change_to_a_disk_overwrites_a_concurrent_one() {
         volume_changes(),
         Race::Write(format!("/plasmavmc/v1/volumenames/{PROJECT}/data")),
     ];
-    for is_with_vm in [true, false] {
+    for is_created_with_vm in [true, false] {
         records
             .check_write_set("creating a volume", &races, async || {
                 records
                     .write(vec![Op::delete(keys::volume(PROJECT, VOLUME))])
                     .await;
                 let after = &super::volume(StorageClass::Shared);
-                if is_with_vm {
-                    return Born { before: None, after }.write_set().unwrap();
+                if is_created_with_vm {
+                    return VolumeWrite { before: None, after }.write_set().unwrap();
                 }
                 let change = VolumeChange {
                     before: None,
@@ -320,29 +320,29 @@ async fn no_change_to_a_disk_overwrites_a_concurrent_one() {
                 .write(vec![item.put().unwrap(), Op::delete(keys::vm(PROJECT, VM))])
                 .await;
             let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
-            store.setting_trash_state(&stored, State::Purging).await.unwrap()
+            store.set_trash_state_writes(&stored, TrashItemState::Purging).await.unwrap()
         })
         .await;
 
     records
         .check_write_set("deleting a record", &[vm_changes()], async || {
-            forgetting(&keys::vm(PROJECT, VM), records.vm().await.revision)
+            delete_orphan_writes(&keys::vm(PROJECT, VM), records.vm().await.revision)
         })
         .await;
     let key = "/plasmavmc/new";
     records
         .check_write_set("creating a record", &[Race::Write(key.to_owned())], async || {
-            creating(key, &item).unwrap()
+            create_record_writes(key, &item).unwrap()
         })
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_change_to_an_image_overwrites_a_concurrent_one() {
-    let records = Records::start().await;
+async fn image_changes_do_not_overwrite_concurrent_changes() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
     let image_changes = || Race::Write(image("tiny").key());
-    let name_is_taken = |project, taken| Race::Write(keys::image_name(project, &name(taken)));
+    let name_is_taken = |project, image_name| Race::Write(keys::image_name(project, &name(image_name)));
     let read = async || records.stored_image().await;
 
     let create = async |()| {
@@ -360,7 +360,7 @@ async fn no_change_to_an_image_overwrites_a_concurrent_one() {
         )
         .await;
 
-    let mark = async |stored| store.mark_image(&stored, true).await.unwrap().is_some();
+    let mark = async |stored| store.set_image_deleting(&stored, true).await.unwrap().is_some();
     records
         .check_races("marking", &[image_changes()], read, mark)
         .await;
@@ -407,7 +407,7 @@ async fn no_change_to_an_image_overwrites_a_concurrent_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     let store = &records.store;
     let web = name("web");
     let key = keys::security_group(PROJECT, &web);
@@ -439,7 +439,7 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
         records.put(&quota_key, &quota).await;
         records.vm().await
     };
-    let join = async |vm| store.regroup_vm(&vm, &member, WriteSet::default()).await.unwrap();
+    let join = async |vm| store.set_vm_security_groups(&vm, &member, WriteSet::default()).await.unwrap();
     let races = [Race::Delete(key.clone()), vm_changes()];
     records.check_races("joining", &races, read, join).await;
     let stored_quota: Stored<QuotaRecord> = store.get(&quota_key).await.unwrap().unwrap();

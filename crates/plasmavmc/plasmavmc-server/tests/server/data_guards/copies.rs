@@ -6,24 +6,24 @@ use plasmavmc_client::agent::{ReplicaState, SnapshotReport, SnapshotSeen, Snapsh
 use plasmavmc_client::guard;
 use plasmavmc_client::trash::TrashReason;
 use plasmavmc_core::storage::{Location, Move};
-use plasmavmc_core::{PassageReport, StorageClass};
+use plasmavmc_core::{MigrationReport, StorageClass};
 use plasmavmc_store::records::{ObservedRecord, VmRecord};
 use plasmavmc_store::storage::replication::Replication;
-use plasmavmc_store::storage::{Task, TaskRecord, tasks_of};
+use plasmavmc_store::storage::{StorageTask, TaskRecord, tasks_of};
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::volume::VolumesSeen;
+use plasmavmc_store::volume::ReportedVolumes;
 use plasmavmc_store::{Stored, keys};
-use plasmavmc_vms::replication::check_dispensable;
+use plasmavmc_vms::replication::check_replica_not_last_copy;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::compares::migration;
-use super::{IMAGE, Records, VM, VOLUME, attached_volume, healthy, lost, record, vm, volume};
+use super::{IMAGE, StoreFixture, VM, VOLUME, attached_volume, healthy_node, lost_node, record, vm, volume};
 
 /// Returns changes to a VM record that say that its last replication, in generation 5, copied `disks` to the
 /// healthy node.
 pub(super) fn replicated(disks: &Value) -> Value {
-    let mut replication = json!(Replication::new(healthy(), 60));
+    let mut replication = json!(Replication::new(healthy_node(), 60));
     replication["last"] = json!({
         "taken_at_ms": 1, "generation": 5, "request": 0, "disks": disks, "state_files": [], "sent_bytes": 0, "duration_ms": 0,
     });
@@ -33,7 +33,7 @@ pub(super) fn replicated(disks: &Value) -> Value {
 fn with_local_volume(changes: &Value, attached_in_generation: u64) -> VmRecord {
     let mut vm = vm(changes);
     vm.volumes
-        .push(attached_volume(StorageClass::Local).of_vm(attached_in_generation, false));
+        .push(attached_volume(StorageClass::Local).to_vm_volume(attached_in_generation, false));
     vm
 }
 
@@ -51,7 +51,7 @@ pub(super) fn observed(changes: &Value) -> ObservedRecord {
 }
 
 #[test]
-fn ha_restarts_no_vm_whose_data_would_stay_behind() {
+fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
     let volume = VOLUME.to_string();
     let complete = replicated(&json!({"root": "", &volume: ""}));
     for (case, vm, waits, waits_after_shutdown) in [
@@ -98,13 +98,13 @@ fn ha_restarts_no_vm_whose_data_would_stay_behind() {
             true,
         ),
     ] {
-        assert_eq!(vm.waits_for_node(false).is_some(), waits, "{case}");
-        assert_eq!(vm.waits_for_node(true).is_some(), waits_after_shutdown, "{case}");
+        assert_eq!(vm.failover_blocker(false).is_some(), waits, "{case}");
+        assert_eq!(vm.failover_blocker(true).is_some(), waits_after_shutdown, "{case}");
     }
 }
 
 #[test]
-fn a_vm_boots_only_from_a_replica_of_its_present_boot_disk() {
+fn vm_boots_only_from_a_replica_of_its_current_boot_disk() {
     let volume = VOLUME.to_string();
     for (disks, attached_in_generation, is_bootable) in [
         (json!({&volume: ""}), 5, true),
@@ -128,10 +128,10 @@ fn a_vm_on_shared_storage_waits_for_its_tpm_state_after_a_planned_shutdown() {
     for has_tpm in [false, true] {
         let mut vm = vm(&json!({"settings": {"tpm": has_tpm}}));
         vm.volumes
-            .push(attached_volume(StorageClass::Shared).of_vm(1, false));
+            .push(attached_volume(StorageClass::Shared).to_vm_volume(1, false));
         vm.volumes[0].boot = true;
-        assert_eq!(vm.waits_for_node(false), None);
-        assert_eq!(vm.waits_for_node(true).is_some(), has_tpm);
+        assert_eq!(vm.failover_blocker(false), None);
+        assert_eq!(vm.failover_blocker(true).is_some(), has_tpm);
     }
 }
 
@@ -147,32 +147,32 @@ fn a_replica_that_may_be_the_last_copy_is_kept() {
         (&root_only, true, json!([{"volume": VOLUME}]), true),
         (&root_only, true, json!([{"volume": VOLUME}, "own_file"]), false),
     ] {
-        let seen = observed(&json!({"disks": {"files": [], "missing": [], "missing_disks": missing}}));
+        let report = observed(&json!({"disks": {"files": [], "missing": [], "missing_disks": missing}}));
         let view = VmView {
             record: Stored {
                 value: with_local_volume(changes, 1),
                 revision: 1,
             },
             observed: Some(Stored {
-                value: seen,
+                value: report,
                 revision: 1,
             }),
             node_alive,
         };
         assert_eq!(
-            check_dispensable(&view).is_ok(),
+            check_replica_not_last_copy(&view).is_ok(),
             is_dispensable,
             "{changes}, {node_alive}, {missing}"
         );
     }
 }
 
-impl Records {
+impl StoreFixture {
     async fn fail_over(&self) -> bool {
-        let to = self.node(&healthy()).await;
+        let to = self.node(&healthy_node()).await;
         match self
             .store
-            .failing_over(&self.vm().await, &to, &to.alloc.value, None)
+            .prepare_failover(&self.vm().await, &to, &to.alloc.value, None)
             .await
             .unwrap()
         {
@@ -193,57 +193,57 @@ impl Records {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     records.reset().await;
     records.put_vm_with_volume(StorageClass::Local, &json!({})).await;
     assert!(!records.fail_over().await, "the volume has no replica");
 
     let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
     records.put_vm_with_volume(StorageClass::Local, &complete).await;
-    let mut superseded = plasmavmc_store::migration::evicted(&vm(&json!({})), 1);
+    let mut superseded = plasmavmc_store::migration::migration_eviction_record(&vm(&json!({})), 1);
     superseded.trash_item = Some(Uuid::nil());
-    records.put(&keys::evicted(&healthy(), VM), &superseded).await;
+    records.put(&keys::evicted(&healthy_node(), VM), &superseded).await;
     assert!(
         !records.fail_over().await,
         "the target has not yet moved its older copy to the trash"
     );
 
-    records.store.forget_evicted(&healthy(), VM).await.unwrap();
+    records.store.delete_eviction_record(&healthy_node(), VM).await.unwrap();
     assert!(records.fail_over().await);
-    assert_eq!(records.vm().await.value.placed.epoch, 4);
+    assert_eq!(records.vm().await.value.placement.epoch, 4);
     let item = records.store.trash(None).await.unwrap().remove(0).value;
     assert_eq!(item.reason, TrashReason::Superseded);
     assert_eq!(item.volumes.len(), 1);
     assert_eq!(
         records
             .store
-            .evicted(&lost(), VM)
+            .evicted(&lost_node(), VM)
             .await
             .unwrap()
             .unwrap()
             .trash_item,
         Some(item.id)
     );
-    let is_trashed = |task: &TaskRecord| matches!(task.task, Task::Discard { trash_item, .. } if trash_item == Some(item.id));
-    assert!(records.tasks(&lost()).await.iter().any(is_trashed));
+    let is_trashed = |task: &TaskRecord| matches!(task.task, StorageTask::Discard { trash_item, .. } if trash_item == Some(item.id));
+    assert!(records.tasks(&lost_node()).await.iter().any(is_trashed));
 
-    let report = PassageReport {
+    let report = MigrationReport {
         epoch: 4,
         address: String::new(),
         handed_over: true,
-        stood_ms: 0,
+        downtime_ms: 0,
         sent_bytes: 0,
-        left_bytes: 0,
+        remaining_bytes: 0,
         copied_volumes: 0,
-        trouble: String::new(),
+        error: String::new(),
     };
     for (class, removed_key, is_moved) in [
         (StorageClass::Shared, None, true),
         (StorageClass::Local, None, false),
-        (StorageClass::Shared, Some(keys::session(&healthy())), false),
+        (StorageClass::Shared, Some(keys::session(&healthy_node())), false),
         (
             StorageClass::Shared,
-            Some(guard::lease_key(healthy().as_str())),
+            Some(guard::lease_key(healthy_node().as_str())),
             false,
         ),
     ] {
@@ -255,12 +255,12 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
         let volume_epoch = records.volume().await.value.volume.epoch;
         records
             .store
-            .migration_reported(&lost(), VM, &report, 0)
+            .apply_migration_report(&lost_node(), VM, &report, 0)
             .await
             .unwrap();
         let after = records.vm().await.value;
         assert_eq!(
-            after.placed.node == healthy(),
+            after.placement.node == healthy_node(),
             is_moved,
             "{class:?}, {removed_key:?}"
         );
@@ -271,19 +271,19 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     let store = &records.store;
     records.reset().await;
     let mut moving = volume(StorageClass::Local);
     let to = Location {
-        node: Some(healthy().to_string()),
+        node: Some(healthy_node().to_string()),
         ..moving.volume.location()
     };
     let current = Move {
         id: "current".to_owned(),
         to,
         epoch: moving.volume.reserve_copy(),
-        sender: lost().to_string(),
+        sender: lost_node().to_string(),
     };
     let aborted = Move {
         id: "aborted".to_owned(),
@@ -292,10 +292,10 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
     moving.volume.moving = Some(Box::new(current.clone()));
     records.put_volume(&moving).await;
     for (node, task, error, is_moved) in [
-        (lost(), &current, "", false),
-        (healthy(), &aborted, "", false),
-        (healthy(), &current, "the disk is full", false),
-        (healthy(), &current, "", true),
+        (lost_node(), &current, "", false),
+        (healthy_node(), &aborted, "", false),
+        (healthy_node(), &current, "the disk is full", false),
+        (healthy_node(), &current, "", true),
     ] {
         records.put_volume(&moving).await;
         records
@@ -307,10 +307,10 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
             error: error.to_owned(),
             ..StorageReport::default()
         };
-        store.storage_reported(&node, &report).await.unwrap();
-        let is_discarded = |task: &TaskRecord| matches!(task.task, Task::Discard { .. });
+        store.apply_storage_report(&node, &report).await.unwrap();
+        let is_discarded = |task: &TaskRecord| matches!(task.task, StorageTask::Discard { .. });
         assert_eq!(
-            records.tasks(&lost()).await.iter().any(is_discarded),
+            records.tasks(&lost_node()).await.iter().any(is_discarded),
             is_moved,
             "{node}, {report:?}"
         );
@@ -320,22 +320,22 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
         );
     }
 
-    let current = Replication::new(healthy(), 60);
-    let former = Replication::new(healthy(), 60);
+    let current = Replication::new(healthy_node(), 60);
+    let former = Replication::new(healthy_node(), 60);
     let vm = vm(&json!({"disks": {"replication": current}}));
     records.put_vm(&vm).await;
     records
-        .write(vec![current.keep(&vm).unwrap(), former.keep(&vm).unwrap()])
+        .write(vec![current.keep_replica_op(&vm).unwrap(), former.keep_replica_op(&vm).unwrap()])
         .await;
-    for (node, replication, error, counts) in [
-        (lost(), &current, "", false),
-        (healthy(), &former, "", false),
-        (healthy(), &current, "the disk is full", false),
-        (healthy(), &current, "", true),
+    for (node, replication, error, is_confirmed) in [
+        (lost_node(), &current, "", false),
+        (healthy_node(), &former, "", false),
+        (healthy_node(), &current, "the disk is full", false),
+        (healthy_node(), &current, "", true),
     ] {
         let report = StorageReport {
             id: replication.id.clone(),
-            vm_id: if node == lost() {
+            vm_id: if node == lost_node() {
                 VM.to_string()
             } else {
                 String::new()
@@ -347,40 +347,40 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
             }),
             ..StorageReport::default()
         };
-        store.storage_reported(&node, &report).await.unwrap();
+        store.apply_storage_report(&node, &report).await.unwrap();
         assert_eq!(
             records.vm().await.value.complete_replica().is_some(),
-            counts,
+            is_confirmed,
             "{node}, {report:?}"
         );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_report_removes_only_what_was_meant_to_go() {
-    let records = Records::start().await;
+async fn node_report_removes_only_what_was_marked_for_deletion() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
-    for (is_own, is_protected, is_deleted) in
+    for (is_owned_by_vm, is_protected, is_deleted) in
         [(true, false, true), (true, true, false), (false, false, false)]
     {
         records.reset().await;
         let mut volume = attached_volume(StorageClass::Shared);
         volume.volume.protected = is_protected;
         let mut vm = vm(&json!({"desired": "deleted", "disks": {"trash_item": Uuid::max()}}));
-        vm.volumes.push(volume.of_vm(1, false));
-        vm.volumes[0].own = is_own;
+        vm.volumes.push(volume.to_vm_volume(1, false));
+        vm.volumes[0].is_root_disk = is_owned_by_vm;
         records.put_vm(&vm).await;
         records.put_volume(&volume).await;
-        let gone = observed(&json!({"phase": "gone"}));
+        let gone_report = observed(&json!({"phase": "gone"}));
         store
-            .observe(&lost(), VM, &gone, &VolumesSeen::default())
+            .observe(&lost_node(), VM, &gone_report, &ReportedVolumes::default())
             .await
             .unwrap();
         let after = records.volume().await.value.volume;
         assert_eq!(after.vm(), None);
         assert_eq!(
             after.deleting, is_deleted,
-            "own: {is_own}, protected: {is_protected}"
+            "own: {is_owned_by_vm}, protected: {is_protected}"
         );
         assert_eq!(after.trash_item, is_deleted.then(|| Uuid::max().to_string()));
     }
@@ -388,7 +388,7 @@ async fn a_report_removes_only_what_was_meant_to_go() {
     records.put_vm(&vm(&json!({"disks": {"files": ["root"]}}))).await;
     let without_root = observed(&json!({"disks": {"files": ["efivars.fd"], "missing": []}}));
     store
-        .observe(&lost(), VM, &without_root, &VolumesSeen::default())
+        .observe(&lost_node(), VM, &without_root, &ReportedVolumes::default())
         .await
         .unwrap();
     assert_eq!(
@@ -408,7 +408,7 @@ async fn a_report_removes_only_what_was_meant_to_go() {
     for (state, epoch, is_kept) in [("ready", 3, true), ("deleting", 2, true), ("deleting", 3, false)] {
         records.put_vm(&vm(&with_snapshot(state))).await;
         store
-            .snapshots_heard(&lost(), (VM, epoch), &report, 0)
+            .apply_snapshot_report(&lost_node(), (VM, epoch), &report, 0)
             .await
             .unwrap();
         let after = records.vm().await.value;
@@ -429,16 +429,16 @@ async fn a_report_removes_only_what_was_meant_to_go() {
     ] {
         records.put_vm(&vm(&changes)).await;
         assert_eq!(
-            store.user_of_image(IMAGE).await.unwrap().is_some(),
+            store.find_vm_using_image(IMAGE).await.unwrap().is_some(),
             is_used,
             "{changes}"
         );
     }
-    for is_made in [false, true] {
-        let mut filling = volume(StorageClass::Local);
-        filling.image = vm(&json!({})).image;
-        filling.volume.made = is_made;
-        records.put_volume(&filling).await;
-        assert_eq!(store.volume_of_image(IMAGE).await.unwrap().is_some(), !is_made);
+    for is_created in [false, true] {
+        let mut image_volume = volume(StorageClass::Local);
+        image_volume.image = vm(&json!({})).image;
+        image_volume.volume.provisioned = is_created;
+        records.put_volume(&image_volume).await;
+        assert_eq!(store.find_volume_awaiting_image(IMAGE).await.unwrap().is_some(), !is_created);
     }
 }

@@ -9,9 +9,9 @@ use plasmavmc_store::recovery::orphan::{vm_key, volume_key};
 use serde_json::json;
 
 use super::copies::{observed, with_snapshot};
-use super::{MIB, Records, VM, VOLUME, healthy, lost, vm};
+use super::{MIB, StoreFixture, VM, VOLUME, healthy_node, lost_node, vm};
 
-fn holding_vm(epoch: u64) -> Holdings {
+fn inventory_with_vm(epoch: u64) -> Holdings {
     let vm = Assignment {
         vm_id: VM.to_string(),
         epoch,
@@ -23,19 +23,19 @@ fn holding_vm(epoch: u64) -> Holdings {
     }
 }
 
-impl Records {
-    async fn report_holdings(&self, node: &Name, held: &Holdings) -> HoldingsReply {
-        self.store.take_holdings(node, held).await.unwrap()
+impl StoreFixture {
+    async fn report_inventory(&self, node: &Name, inventory: &Holdings) -> HoldingsReply {
+        self.store.reconcile_holdings(node, inventory).await.unwrap()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orphan_is_recorded_and_forgotten_only_on_the_word_of_its_node() {
-    let records = Records::start().await;
+async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
+    let records = StoreFixture::start().await;
     records.reset().await;
-    let nothing = Holdings::default();
-    let mut both = holding_vm(3);
-    both.volumes.push(HeldVolume {
+    let empty = Holdings::default();
+    let mut vm_and_volume = inventory_with_vm(3);
+    vm_and_volume.volumes.push(HeldVolume {
         volume_id: VOLUME.to_string(),
         class: "local".to_owned(),
         size_bytes: MIB,
@@ -44,30 +44,30 @@ async fn an_orphan_is_recorded_and_forgotten_only_on_the_word_of_its_node() {
 
     // The node may have deleted the VM and the volume since it built its inventory, so it must confirm them
     // first.
-    let reply = records.report_holdings(&lost(), &both).await;
+    let reply = records.report_inventory(&lost_node(), &vm_and_volume).await;
     assert_eq!(reply.unconfirmed, [VM.to_string(), VOLUME.to_string()]);
     assert!(!records.has_key(&volume_key(VOLUME)).await);
-    both.confirmed.push(VOLUME.to_string());
-    records.report_holdings(&lost(), &both).await;
+    vm_and_volume.confirmed.push(VOLUME.to_string());
+    records.report_inventory(&lost_node(), &vm_and_volume).await;
     assert!(records.has_key(&volume_key(VOLUME)).await);
-    both.confirmed.clear();
+    vm_and_volume.confirmed.clear();
 
     records.put_orphan_vm(vm(&json!({}))).await;
-    for (node, held, is_kept) in [
-        (healthy(), &nothing, true),
-        (lost(), &both, true),
-        (lost(), &nothing, false),
+    for (node, inventory, is_kept) in [
+        (healthy_node(), &empty, true),
+        (lost_node(), &vm_and_volume, true),
+        (lost_node(), &empty, false),
     ] {
-        records.report_holdings(&node, held).await;
-        assert_eq!(records.has_key(&vm_key(VM)).await, is_kept, "{node}, {held:?}");
+        records.report_inventory(&node, inventory).await;
+        assert_eq!(records.has_key(&vm_key(VM)).await, is_kept, "{node}, {inventory:?}");
         assert_eq!(
             records.has_key(&volume_key(VOLUME)).await,
             is_kept,
-            "{node}, {held:?}"
+            "{node}, {inventory:?}"
         );
     }
     records.put_orphan_volume(StorageClass::Shared).await;
-    records.report_holdings(&lost(), &nothing).await;
+    records.report_inventory(&lost_node(), &empty).await;
     assert!(
         records.has_key(&volume_key(VOLUME)).await,
         "a shared volume may be missing only because its storage is not mounted"
@@ -80,19 +80,19 @@ async fn an_orphan_is_recorded_and_forgotten_only_on_the_word_of_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_replaced_copy_of_a_vm_leaves_its_node_and_it_goes_to_the_trash() {
-    let records = Records::start().await;
-    let mut deleted = holding_vm(2);
+async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
+    let records = StoreFixture::start().await;
+    let mut deleted = inventory_with_vm(2);
     deleted.vms[0].delete = true;
-    let mut arriving = holding_vm(4);
+    let mut arriving = inventory_with_vm(4);
     arriving.vms[0].migrate_in = Some(MigrateIn::default());
-    for (case, node, mut held, is_restored, is_trashed) in [
-        ("an earlier epoch", healthy(), holding_vm(2), false, true),
-        ("the same epoch", healthy(), holding_vm(3), false, false),
-        ("an epoch that was reused", healthy(), holding_vm(3), true, true),
-        ("its own node", lost(), holding_vm(2), false, false),
-        ("being deleted", healthy(), deleted, false, false),
-        ("being received", healthy(), arriving, false, false),
+    for (case, node, mut inventory, is_restored, is_trashed) in [
+        ("an earlier epoch", healthy_node(), inventory_with_vm(2), false, true),
+        ("the same epoch", healthy_node(), inventory_with_vm(3), false, false),
+        ("an epoch that was reused", healthy_node(), inventory_with_vm(3), true, true),
+        ("its own node", lost_node(), inventory_with_vm(2), false, false),
+        ("being deleted", healthy_node(), deleted, false, false),
+        ("being received", healthy_node(), arriving, false, false),
     ] {
         records.reset().await;
         if is_restored {
@@ -101,8 +101,8 @@ async fn only_a_replaced_copy_of_a_vm_leaves_its_node_and_it_goes_to_the_trash()
         let before = vm(&json!({}));
         records.put_vm(&before).await;
         // A later generation alone does not make a copy the newer one.
-        held.vms[0].generation = before.generation + 1;
-        records.report_holdings(&node, &held).await;
+        inventory.vms[0].generation = before.generation + 1;
+        records.report_inventory(&node, &inventory).await;
         assert_eq!(records.vm().await.value, before, "{case}");
         let evicted = records.store.evicted(&node, VM).await.unwrap();
         assert_eq!(evicted.is_some(), is_trashed, "{case}");
@@ -116,7 +116,7 @@ async fn only_a_replaced_copy_of_a_vm_leaves_its_node_and_it_goes_to_the_trash()
 /// A node creates a new root disk unless the VM's record says that one exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     let plain = json!({});
     let has_run = json!({"pinned_machine_type": "q35"});
     let has_run_without_ha = json!({"pinned_machine_type": "q35", "ha": false});
@@ -155,12 +155,12 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
         if let Some(report) = report {
             records.put(&keys::observed(VM), &observed(report)).await;
         }
-        let held = if is_journaled {
-            holding_vm(3)
+        let inventory = if is_journaled {
+            inventory_with_vm(3)
         } else {
             Holdings::default()
         };
-        records.report_holdings(&lost(), &held).await;
+        records.report_inventory(&lost_node(), &inventory).await;
         let files = records.vm().await.value.disks.files.unwrap_or_default();
         assert_eq!(
             files.contains("root"),
@@ -171,32 +171,32 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_marks_of_a_restore_and_of_a_shutdown_stay_until_the_node_is_back() {
-    let records = Records::start().await;
+async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
     records.reset().await;
     store.check_all_reported().await.unwrap();
     records.restore_cluster().await;
-    store.cluster(Some(&healthy())).await.unwrap();
-    assert_eq!(store.awaited_nodes().await.unwrap(), [lost()]);
+    store.cluster(Some(&healthy_node())).await.unwrap();
+    assert_eq!(store.awaited_nodes().await.unwrap(), [lost_node()]);
     assert!(store.check_all_reported().await.is_err());
-    store.cluster(Some(&lost())).await.unwrap();
+    store.cluster(Some(&lost_node())).await.unwrap();
     store.check_all_reported().await.unwrap();
 
     for is_whole_node in [false, true] {
         store
-            .announce_shutdown(&lost(), "first", is_whole_node, 0)
+            .announce_shutdown(&lost_node(), "first", is_whole_node, 0)
             .await
             .unwrap();
-        assert_eq!(store.is_shut_down(&healthy()).await.unwrap(), is_whole_node);
+        assert_eq!(store.is_shut_down(&healthy_node()).await.unwrap(), is_whole_node);
     }
     for (node, agent, now_ms, is_marked) in [
-        (healthy(), "any", 30_000, true),
-        (healthy(), "any", 30_001, false),
-        (lost(), "first", 60_000, true),
-        (lost(), "second", 60_000, false),
+        (healthy_node(), "any", 30_000, true),
+        (healthy_node(), "any", 30_001, false),
+        (lost_node(), "first", 60_000, true),
+        (lost_node(), "second", 60_000, false),
     ] {
-        store.node_is_up(&node, agent, now_ms).await.unwrap();
+        store.clear_shutdown_mark(&node, agent, now_ms).await.unwrap();
         assert_eq!(
             store.is_shut_down(&node).await.unwrap(),
             is_marked,

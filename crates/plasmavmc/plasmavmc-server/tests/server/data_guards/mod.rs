@@ -15,7 +15,7 @@ use hearth_service::fail_points::FailPoints;
 use hearth_types::{ImageId, Name, ProjectId, VmId, VolumeId};
 use plasmavmc_client::guard;
 use plasmavmc_core::{StorageClass, Volume};
-use plasmavmc_store::node::{NodeSnapshot, no_claims};
+use plasmavmc_store::node::{NodeSnapshot, empty_alloc_record};
 use plasmavmc_store::records::{Record, VmRecord, VolumeRecord};
 use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
 use plasmavmc_store::requests::WriteSet;
@@ -36,16 +36,16 @@ const LEADER: &str = "/plasmavmc/test-leader";
 const MIB: u64 = 1 << 20;
 
 /// The node that hosts the VM. It has lost its session and its lease.
-fn lost() -> Name {
+fn lost_node() -> Name {
     name("lost")
 }
 
 /// A node with a session and a lease.
-fn healthy() -> Name {
+fn healthy_node() -> Name {
     name("healthy")
 }
 
-fn leader() -> chainfire_client::Compare {
+fn leader_guard() -> chainfire_client::Compare {
     chainfire_client::Compare::exists(LEADER)
 }
 
@@ -64,16 +64,16 @@ fn vm(changes: &Value) -> VmRecord {
         "image": {"id": IMAGE, "name": "tiny", "sha256": "00", "size_bytes": 1, "format": "raw"},
         "resources": {"vcpus": 1, "memory_bytes": MIB, "disk_bytes": MIB}, "hypervisor": "kvm", "ha": true,
         "desired": "running", "forced": false, "stop_timeout_s": 1, "generation": 5, "created_at_ms": 0,
-        "placed": {"node": lost(), "epoch": 3, "network_mode": "routed", "address": "10.77.0.2"},
+        "placed": {"node": lost_node(), "epoch": 3, "network_mode": "routed", "address": "10.77.0.2"},
     });
     record(base, changes)
 }
 
 /// A fully created volume without a holder. If it is local, it is stored on the lost node.
 fn volume(class: StorageClass) -> VolumeRecord {
-    let mut state = Volume::new(class, lost().as_str(), MIB).freed();
-    state.made = true;
-    state.seen_bytes = MIB;
+    let mut state = Volume::new(class, lost_node().as_str(), MIB).freed();
+    state.provisioned = true;
+    state.observed_bytes = MIB;
     let base = json!({
         "version": 1, "id": VOLUME, "project_id": PROJECT, "project": "default", "name": "data", "created_at_ms": 0,
     });
@@ -82,7 +82,7 @@ fn volume(class: StorageClass) -> VolumeRecord {
 
 fn attached_volume(class: StorageClass) -> VolumeRecord {
     let mut record = volume(class);
-    record.volume = record.volume.attach(VM, lost().as_str()).unwrap();
+    record.volume = record.volume.attach(VM, lost_node().as_str()).unwrap();
     record
 }
 
@@ -91,21 +91,21 @@ fn trash_item(changes: &Value) -> TrashRecord {
     let base = json!({
         "version": 1, "id": Uuid::from_u128(5), "project_id": PROJECT, "reason": "deleted", "state": "kept",
         "created_at_ms": 0, "vm": vm(&json!({})), "volumes": [],
-        "parts": [{"disk": VM.as_uuid(), "class": "local", "node": lost(), "used_bytes": 0}],
+        "parts": [{"disk": VM.as_uuid(), "class": "local", "node": lost_node(), "used_bytes": 0}],
     });
     record(base, changes)
 }
 
 /// Test fixture that reads and writes records in Chainfire directly.
-struct Records {
+struct StoreFixture {
     store: Store,
     cluster: Cluster,
 }
 
-impl Records {
+impl StoreFixture {
     async fn start() -> Self {
         let cluster = Cluster::start().await;
-        let store = Store::new(cluster.store.clone(), FailPoints::here(), cluster.tasks.clone());
+        let store = Store::new(cluster.store.clone(), FailPoints::in_process(), cluster.tasks.clone());
         Self { store, cluster }
     }
 
@@ -116,10 +116,10 @@ impl Records {
         self.store.cluster(None).await.unwrap();
         let mut keys_and_values = vec![
             (LEADER.to_owned(), json!({})),
-            (keys::session(&healthy()), json!({})),
-            (guard::lease_key(healthy().as_str()), json!({})),
+            (keys::session(&healthy_node()), json!({})),
+            (guard::lease_key(healthy_node().as_str()), json!({})),
         ];
-        for node in [lost(), healthy()] {
+        for node in [lost_node(), healthy_node()] {
             let info = json!({
                 "version": 1, "capacity": {"vcpus": 8, "memory_bytes": 64 * MIB, "disk_bytes": 64 * MIB}, "labels": {},
                 "network_mode": "routed", "accelerator": "tcg", "accelerator_reason": "", "agent_version": "", "boot_id": "",
@@ -127,7 +127,7 @@ impl Records {
             });
             let guard_record = json!({"version": 1, "node": node, "boot_id": "", "incarnation": ""});
             keys_and_values.push((keys::node_info(&node), info));
-            keys_and_values.push((keys::node_alloc(&node), json!(no_claims())));
+            keys_and_values.push((keys::node_alloc(&node), json!(empty_alloc_record())));
             keys_and_values.push((guard::record_key(node.as_str()), guard_record));
         }
         let puts = keys_and_values
@@ -156,7 +156,7 @@ impl Records {
 
     async fn put_vm(&self, vm: &VmRecord) {
         self.put(&keys::vm(PROJECT, VM), vm).await;
-        self.put(&keys::assign(&vm.placed.node, VM), &power::assignment_of(vm))
+        self.put(&keys::assign(&vm.placement.node, VM), &power::assignment_of(vm))
             .await;
     }
 
@@ -168,7 +168,7 @@ impl Records {
     async fn put_vm_with_volume(&self, class: StorageClass, changes: &Value) {
         let volume = attached_volume(class);
         let mut vm = vm(changes);
-        vm.volumes.push(volume.of_vm(1, false));
+        vm.volumes.push(volume.to_vm_volume(1, false));
         self.put_vm(&vm).await;
         self.put_volume(&volume).await;
     }
@@ -189,7 +189,7 @@ impl Records {
             id: VOLUME,
             class,
             pool: None,
-            node: lost(),
+            node: lost_node(),
             size_bytes: MIB,
             epoch: 1,
         };

@@ -8,14 +8,14 @@ use plasmavmc_client::guard;
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::trash::TrashRestore;
 use plasmavmc_core::StorageClass;
-use plasmavmc_store::deferred::{self, Deferred};
+use plasmavmc_store::deferred::{self, DeferredDeletion};
 use plasmavmc_store::keys;
-use plasmavmc_store::records::ImageUse;
+use plasmavmc_store::records::ImageReference;
 use plasmavmc_store::time::now_ms;
 use serde_json::json;
 
-use super::{PROJECT, Records, VOLUME, healthy, lost, trash_item, volume};
-use crate::harness::{name, until};
+use super::{PROJECT, StoreFixture, VOLUME, healthy_node, lost_node, trash_item, volume};
+use crate::harness::{name, wait_until};
 
 #[track_caller]
 fn assert_refused<T: Debug>(outcome: Result<T, ClientError>, expected: &str) {
@@ -24,29 +24,29 @@ fn assert_refused<T: Debug>(outcome: Result<T, ClientError>, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_outlives_an_unfinished_volume_and_the_marker_of_an_earlier_image() {
-    let records = Records::start().await;
+async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_from_it() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
-    let (_server, client, project) = records.cluster.ready().await;
+    let (_server, client, project) = records.cluster.start_default_server().await;
     let tiny = name("tiny");
     let image = store.image_by_name(None, &tiny).await.unwrap().unwrap().value;
 
-    let marker = Deferred::new(None, &tiny, image.created_at_ms - 1);
+    let marker = DeferredDeletion::new(None, &tiny, image.created_at_ms - 1);
     records.write(vec![marker.write(deferred::IMAGES).unwrap()]).await;
     // Deleting any image also processes the markers for deferred deletions.
-    records.cluster.import(&client, "unused").await;
+    records.cluster.import_image(&client, "unused").await;
     client.delete_image(&name("unused")).await.unwrap();
-    until("the marker is gone", async || {
+    wait_until("the marker is gone", async || {
         let is_marked = store.is_deferred(deferred::IMAGES, &marker).await.unwrap();
         (!is_marked).then_some(())
     })
     .await;
     client.get_image(&tiny).await.unwrap();
 
-    let mut filling = volume(StorageClass::Local);
-    filling.image = Some(ImageUse::from(&image));
-    filling.volume.made = false;
-    records.put_volume(&filling).await;
+    let mut image_volume = volume(StorageClass::Local);
+    image_volume.image = Some(ImageReference::from(&image));
+    image_volume.volume.provisioned = false;
+    records.put_volume(&image_volume).await;
     assert_refused(
         client.delete_image(&tiny).await,
         "volume `data` of project `default` is being created from image `tiny`",
@@ -58,23 +58,23 @@ async fn an_image_outlives_an_unfinished_volume_and_the_marker_of_an_earlier_ima
         "a volume of another project is being created from image `tiny`",
     );
 
-    filling.volume.made = true;
-    records.put_volume(&filling).await;
+    image_volume.volume.provisioned = true;
+    records.put_volume(&image_volume).await;
     client.delete_project_image(&project, &private).await.unwrap();
     assert!(store.images().await.unwrap().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_node_is_not_removed_with_a_volume_and_its_trash_is_not_restored() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     records.reset().await;
-    let signs_of_life = [keys::session(&healthy()), guard::lease_key(healthy().as_str())];
+    let liveness_keys = [keys::session(&healthy_node()), guard::lease_key(healthy_node().as_str())];
     records
-        .write(signs_of_life.iter().map(Op::delete).collect())
+        .write(liveness_keys.iter().map(Op::delete).collect())
         .await;
     records.put_volume(&volume(StorageClass::Local)).await;
-    let (_server, client, project) = records.cluster.ready().await;
-    let project_id = records.cluster.world.authorizer().project(&project).unwrap().id;
+    let (_server, client, project) = records.cluster.start_default_server().await;
+    let project_id = records.cluster.iam.authorizer().project(&project).unwrap().id;
     let item = trash_item(&json!({"project_id": project_id, "created_at_ms": now_ms()}));
     records.write(vec![item.put().unwrap()]).await;
     let id = item.id.to_string();
@@ -84,12 +84,12 @@ async fn a_lost_node_is_not_removed_with_a_volume_and_its_trash_is_not_restored(
         client.restore_trash_item(&project, &id, &request).await,
         "which has the data, is unreachable",
     );
-    assert_refused(client.delete_node(&lost()).await, "still has VMs or volumes");
+    assert_refused(client.delete_node(&lost_node()).await, "still has VMs or volumes");
 
     records
         .write(vec![Op::delete(keys::volume(PROJECT, VOLUME))])
         .await;
-    client.delete_node(&lost()).await.unwrap();
+    client.delete_node(&lost_node()).await.unwrap();
     assert_refused(
         client.restore_trash_item(&project, &id, &request).await,
         "which has the data, was removed",

@@ -9,13 +9,13 @@ use plasmavmc_store::keys;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::recovery::orphan::{OrphanVm, vm_key};
 use plasmavmc_store::trash::TrashRecord;
-use plasmavmc_vms::adopt::Plan;
+use plasmavmc_vms::adopt::AdoptionPlan;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::copies::{observed, replicated, with_snapshot};
 use super::trash::id_at;
-use super::{PROJECT, Records, VM, VOLUME, attached_volume, healthy, lost, trash_item, vm, volume};
+use super::{PROJECT, StoreFixture, VM, VOLUME, attached_volume, healthy_node, lost_node, trash_item, vm, volume};
 use crate::harness::{Cluster, name};
 
 const TRASHED_AT_MS: i64 = 3000;
@@ -45,9 +45,9 @@ fn assert_outcome<T>(outcome: Result<T, ApiError>, refusal: Option<&str>, case: 
     assert!(is_expected, "{case}: {message:?}");
 }
 
-impl Records {
-    async fn plan(&self) -> Plan<'_> {
-        Plan::new(&self.store, PROJECT, name("default")).await.unwrap()
+impl StoreFixture {
+    async fn plan(&self) -> AdoptionPlan<'_> {
+        AdoptionPlan::new(&self.store, PROJECT, name("default")).await.unwrap()
     }
 
     async fn overwrite(&self, item: &TrashRecord) -> Result<(), ApiError> {
@@ -57,7 +57,7 @@ impl Records {
 
     /// Returns the id of the restored VM or volume.
     async fn restore(&self, item: &TrashRecord, new_name: Option<&str>) -> Result<Uuid, ApiError> {
-        let config = Cluster::config();
+        let config = Cluster::default_config();
         let mut plan = self.plan().await;
         let (id, _) = Box::pin(plan.restore(item, new_name.map(name), &config)).await?;
         Ok(id)
@@ -66,7 +66,7 @@ impl Records {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     records.reset().await;
     let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS)}));
     let plain = stopped_vm(&json!({}));
@@ -97,11 +97,11 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     let protected = stopped_vm(&json!({"settings": {"deletion_protection": true}}));
     let only_replica = stopped_vm(&replicated(&json!({"root": ""})));
     let mut migrated = plain.clone();
-    migrated.placed.node = healthy();
+    migrated.placement.node = healthy_node();
     let mut converted = plain.clone();
     converted
         .volumes
-        .push(attached_volume(StorageClass::Shared).of_vm(1, false));
+        .push(attached_volume(StorageClass::Shared).to_vm_volume(1, false));
     converted.volumes[0].boot = true;
     for (case, vm, refusal) in [
         ("protected", protected, Some("has deletion protection")),
@@ -130,7 +130,7 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     // Disks that the failover superseded contain the snapshots taken before it. Other trashed disks contain
     // the snapshots taken after it.
     let failover =
-        json!({"replica": "", "volumes": [], "from": healthy(), "at_ms": 2000, "replica_age_s": 0});
+        json!({"replica": "", "volumes": [], "from": healthy_node(), "at_ms": 2000, "replica_age_s": 0});
     for (reason, snapshot_at_ms, refusal) in [
         ("replaced", 1999, LOSES_SNAPSHOT),
         ("replaced", 2001, None),
@@ -139,19 +139,19 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     ] {
         let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS), "reason": reason}));
         let mut vm = vm_with_snapshot_at(snapshot_at_ms);
-        vm.disks.promoted = serde_json::from_value(failover.clone()).unwrap();
+        vm.disks.promotion = serde_json::from_value(failover.clone()).unwrap();
         records.put_vm(&vm).await;
         assert_outcome(records.overwrite(&item).await, refusal, reason);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_an_idle_unprotected_volume_in_its_old_place_is_overwritten() {
-    let records = Records::start().await;
+async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten() {
+    let records = StoreFixture::start().await;
     records.reset().await;
-    let item_of =
+    let item_for_class =
         |class| trash_item(&json!({"id": id_at(TRASHED_AT_MS), "vm": null, "volumes": [volume(class)]}));
-    let item = item_of(StorageClass::Local);
+    let item = item_for_class(StorageClass::Local);
     for (case, refusal) in [
         ("idle", None),
         ("protected", Some("has deletion protection")),
@@ -160,16 +160,16 @@ async fn only_an_idle_unprotected_volume_in_its_old_place_is_overwritten() {
         ("with a keeper", Some("is busy")),
         ("leaving a VM", Some("is busy")),
     ] {
-        let mut present = volume(StorageClass::Local);
+        let mut current = volume(StorageClass::Local);
         match case {
-            "protected" => present.volume.protected = true,
-            "deleting" => present.volume.deleting = true,
-            "moved" => present.volume.pool = Some("ssd".to_owned()),
-            "with a keeper" => present.volume = present.volume.keep(lost().as_str()),
-            "leaving a VM" => present.volume = attached_volume(StorageClass::Local).volume.detach().unwrap(),
+            "protected" => current.volume.protected = true,
+            "deleting" => current.volume.deleting = true,
+            "moved" => current.volume.pool = Some("ssd".to_owned()),
+            "with a keeper" => current.volume = current.volume.assign_reconciler(lost_node().as_str()),
+            "leaving a VM" => current.volume = attached_volume(StorageClass::Local).volume.detach().unwrap(),
             _ => {}
         }
-        records.put_volume(&present).await;
+        records.put_volume(&current).await;
         assert_outcome(records.overwrite(&item).await, refusal, case);
     }
 
@@ -187,19 +187,19 @@ async fn only_an_idle_unprotected_volume_in_its_old_place_is_overwritten() {
         ("a newer snapshot", StorageClass::Local, newer, LOSES_SNAPSHOT),
         ("a snapshot in Ceph", StorageClass::Rbd, older, LOSES_SNAPSHOT),
     ] {
-        let present = attached_volume(class);
-        holder.volumes.push(present.of_vm(1, false));
+        let current = attached_volume(class);
+        holder.volumes.push(current.to_vm_volume(1, false));
         records.put_vm(&holder).await;
-        records.put_volume(&present).await;
-        assert_outcome(records.overwrite(&item_of(class)).await, refusal, case);
+        records.put_volume(&current).await;
+        assert_outcome(records.overwrite(&item_for_class(class)).await, refusal, case);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
-    let records = Records::start().await;
-    let of_vm = trash_item(&json!({"parts": []}));
-    let of_volume = trash_item(&json!({"parts": [], "vm": null, "volumes": [volume(StorageClass::Local)]}));
+    let records = StoreFixture::start().await;
+    let vm_item = trash_item(&json!({"parts": []}));
+    let volume_item = trash_item(&json!({"parts": [], "vm": null, "volumes": [volume(StorageClass::Local)]}));
     for case in ["gone", "orphaned", "existing"] {
         records.reset().await;
         if case == "orphaned" {
@@ -207,35 +207,35 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
             records.put_orphan_volume(StorageClass::Local).await;
         } else if case == "existing" {
             records.put_vm_with_volume(StorageClass::Local, &json!({})).await;
-            assert_outcome(records.restore(&of_vm, None).await, Some("still exists"), case);
+            assert_outcome(records.restore(&vm_item, None).await, Some("still exists"), case);
         }
-        let id = records.restore(&of_vm, Some("copy")).await.unwrap();
+        let id = records.restore(&vm_item, Some("copy")).await.unwrap();
         assert_eq!(id == *VM.as_uuid(), case == "gone", "{case}");
-        let id = records.restore(&of_volume, Some("copy")).await.unwrap();
+        let id = records.restore(&volume_item, Some("copy")).await.unwrap();
         assert_eq!(id == *VOLUME.as_uuid(), case == "gone", "{case}");
     }
 
     records.reset().await;
-    let mut old = vm(&json!({}));
-    old.volumes
-        .push(attached_volume(StorageClass::Local).of_vm(1, false));
-    old.volumes[0].boot = true;
-    let item = trash_item(&json!({"parts": [], "vm": old}));
+    let mut trashed_vm = vm(&json!({}));
+    trashed_vm.volumes
+        .push(attached_volume(StorageClass::Local).to_vm_volume(1, false));
+    trashed_vm.volumes[0].boot = true;
+    let item = trash_item(&json!({"parts": [], "vm": trashed_vm}));
     let other_vm = VmId::from_uuid(Uuid::max());
     for case in ["free", "attached", "deleting", "moving", "on another node"] {
         let mut boot = volume(StorageClass::Local);
         match case {
-            "attached" => boot.volume = boot.volume.attach(other_vm, lost().as_str()).unwrap(),
+            "attached" => boot.volume = boot.volume.attach(other_vm, lost_node().as_str()).unwrap(),
             "deleting" => boot.volume.deleting = true,
             "moving" => {
                 boot.volume.moving = Some(Box::new(Move {
                     id: "move".to_owned(),
                     to: volume(StorageClass::Shared).volume.location(),
                     epoch: 2,
-                    sender: lost().to_string(),
+                    sender: lost_node().to_string(),
                 }));
             }
-            "on another node" => boot.volume.node = Some(healthy().to_string()),
+            "on another node" => boot.volume.node = Some(healthy_node().to_string()),
             _ => {}
         }
         records.put_volume(&boot).await;
@@ -246,7 +246,7 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
         if matches!(case, "free" | "attached" | "deleting") {
             let mut plan = records.plan().await;
             let refusal = (case != "free").then_some("is not a free volume");
-            assert_outcome(plan.attach(&old, &old.volumes[0]).await, refusal, case);
+            assert_outcome(plan.attach(&trashed_vm, &trashed_vm.volumes[0]).await, refusal, case);
         }
     }
 
@@ -265,6 +265,6 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
         plan.delete_vm(&stored).await.unwrap();
         let (change, _) = plan.finish().unwrap();
         assert!(records.commit(change).await);
-        assert_eq!(records.vm().await.value.placed.address.is_unspecified(), conflict);
+        assert_eq!(records.vm().await.value.placement.address.is_unspecified(), conflict);
     }
 }

@@ -7,7 +7,7 @@ use plasmavmc_client::{guard, names};
 use plasmavmc_core::storage::{Location, Move};
 use plasmavmc_core::{StorageClass, default_rules};
 use plasmavmc_networks::security_deferred::delete_unused;
-use plasmavmc_store::deferred::{Deferred, SECURITY_GROUPS};
+use plasmavmc_store::deferred::{DeferredDeletion, SECURITY_GROUPS};
 use plasmavmc_store::records::SecurityGroupRecord;
 use plasmavmc_store::security::address_claim;
 use plasmavmc_store::storage::replication::Replication;
@@ -16,15 +16,15 @@ use serde_json::json;
 
 use super::compares::migration;
 use super::copies::observed;
-use super::{IMAGE, LEADER, PROJECT, Records, VM, VOLUME, healthy, leader, lost, vm, volume};
+use super::{IMAGE, LEADER, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, vm, volume};
 use crate::harness::name;
 
-const STUCK_MS: i64 = 60_000;
-const NEWER_RECORD: &str = r#"{"version": 99}"#;
+const STUCK_TIMEOUT_MS: i64 = 60_000;
+const FUTURE_VERSION_RECORD: &str = r#"{"version": 99}"#;
 
-impl Records {
+impl StoreFixture {
     async fn sweep(&self) {
-        self.store.sweep(&leader(), 0, STUCK_MS).await.unwrap();
+        self.store.sweep(&leader_guard(), 0, STUCK_TIMEOUT_MS).await.unwrap();
     }
 
     /// Reconciles the node's volume claims, and returns whether it has any. A claim prevents the node from
@@ -36,12 +36,12 @@ impl Records {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sweep_frees_only_what_certainly_has_no_owner() {
-    let records = Records::start().await;
+async fn sweep_frees_only_resources_known_to_have_no_owner() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
     let web = vm(&json!({}));
     let vm_key = keys::vm(PROJECT, VM);
-    let address_key = keys::address(None, web.placed.address);
+    let address_key = keys::address(None, web.placement.address);
     for case in [
         "no VM",
         "a VM",
@@ -52,23 +52,23 @@ async fn a_sweep_frees_only_what_certainly_has_no_owner() {
         records.reset().await;
         records.put(&address_key, &address_claim(&web)).await;
         let claim = store
-            .claiming(&lost(), |alloc| alloc.restore(VM, web.resources))
+            .update_claims_writes(&lost_node(), |alloc| alloc.restore(VM, web.resources))
             .await
             .unwrap();
         assert!(records.commit(claim).await);
         match case {
             "a VM" => records.put_vm(&web).await,
             "an orphan" => records.put_orphan_vm(web.clone()).await,
-            "an unreadable VM" => records.put_text(&vm_key, NEWER_RECORD).await,
+            "an unreadable VM" => records.put_text(&vm_key, FUTURE_VERSION_RECORD).await,
             "a former leader" => records.write(vec![Op::delete(LEADER)]).await,
             _ => {}
         }
-        let outcome = store.sweep(&leader(), 0, STUCK_MS).await;
+        let outcome = store.sweep(&leader_guard(), 0, STUCK_TIMEOUT_MS).await;
         assert_eq!(outcome.is_err(), case == "an unreadable VM", "{case}");
         let is_kept = case != "no VM";
         assert_eq!(records.has_key(&address_key).await, is_kept, "{case}");
-        let claims = records.node(&lost()).await.alloc.value.alloc;
-        assert_eq!(claims.of(VM).is_some(), is_kept, "{case}");
+        let claims = records.node(&lost_node()).await.alloc.value.alloc;
+        assert_eq!(claims.claim_of(VM).is_some(), is_kept, "{case}");
     }
 
     records.reset().await;
@@ -87,9 +87,9 @@ async fn a_sweep_frees_only_what_certainly_has_no_owner() {
     }
 
     records.reset().await;
-    records.put_text(&keys::session(&lost()), "{}").await;
+    records.put_text(&keys::session(&lost_node()), "{}").await;
     records.put_vm(&vm(&json!({"migration": migration()}))).await;
-    for (node, has_vm) in [(healthy(), true), (name("former"), false)] {
+    for (node, has_vm) in [(healthy_node(), true), (name("former"), false)] {
         let key = keys::assign(&node, VM);
         records.put(&key, &power::assignment_of(&web)).await;
         assert_eq!(
@@ -108,21 +108,21 @@ async fn a_sweep_frees_only_what_certainly_has_no_owner() {
     }
 
     records.reset().await;
-    let replica = Replication::new(lost(), 60);
-    let obsolete = Replication::new(lost(), 60);
+    let replica = Replication::new(lost_node(), 60);
+    let obsolete = Replication::new(lost_node(), 60);
     records
-        .write(vec![replica.keep(&web).unwrap(), obsolete.delete().unwrap()])
+        .write(vec![replica.keep_replica_op(&web).unwrap(), obsolete.delete_replica_op().unwrap()])
         .await;
     let unfinished = StorageReport {
         id: obsolete.id.clone(),
         ..StorageReport::default()
     };
-    store.storage_reported(&lost(), &unfinished).await.unwrap();
+    store.apply_storage_report(&lost_node(), &unfinished).await.unwrap();
     records.sweep().await;
-    assert_eq!(records.tasks(&lost()).await.len(), 2);
-    records.write(vec![Op::delete(keys::node_info(&lost()))]).await;
+    assert_eq!(records.tasks(&lost_node()).await.len(), 2);
+    records.write(vec![Op::delete(keys::node_info(&lost_node()))]).await;
     records.sweep().await;
-    let tasks = records.tasks(&lost()).await;
+    let tasks = records.tasks(&lost_node()).await;
     assert_eq!(tasks.len(), 1);
     assert_eq!(
         tasks[0].id, replica.id,
@@ -132,15 +132,15 @@ async fn a_sweep_frees_only_what_certainly_has_no_owner() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     records.reset().await;
     let mut local = volume(StorageClass::Local);
     records.put_volume(&local).await;
-    assert!(records.has_volume_claim(&lost()).await);
-    assert!(!records.has_volume_claim(&healthy()).await);
+    assert!(records.has_volume_claim(&lost_node()).await);
+    assert!(!records.has_volume_claim(&healthy_node()).await);
 
     let to = Location {
-        node: Some(healthy().to_string()),
+        node: Some(healthy_node().to_string()),
         ..local.volume.location()
     };
     let mut migrating = migration();
@@ -149,32 +149,32 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
         id: "move".to_owned(),
         to,
         epoch: 2,
-        sender: lost().to_string(),
+        sender: lost_node().to_string(),
     }));
     records.put_volume(&local).await;
-    assert!(records.has_volume_claim(&healthy()).await, "the target of a move");
-    assert!(records.has_volume_claim(&lost()).await, "the source of a move");
+    assert!(records.has_volume_claim(&healthy_node()).await, "the target of a move");
+    assert!(records.has_volume_claim(&lost_node()).await, "the source of a move");
 
     records.reset().await;
     records.put_vm(&vm(&json!({"migration": migrating}))).await;
     assert!(
-        records.has_volume_claim(&healthy()).await,
+        records.has_volume_claim(&healthy_node()).await,
         "the target of a migration"
     );
 
     for (class, is_claimed) in [(StorageClass::Local, true), (StorageClass::Shared, false)] {
         records.put_orphan_volume(class).await;
         assert_eq!(
-            records.has_volume_claim(&lost()).await,
+            records.has_volume_claim(&lost_node()).await,
             is_claimed,
             "an orphan, {class:?}"
         );
     }
 
     for (source, replica, is_claimed) in [
-        (name("also-healthy"), healthy(), true),
-        (name("also-lost"), lost(), true),
-        (healthy(), lost(), false),
+        (name("also-healthy"), healthy_node(), true),
+        (name("also-lost"), lost_node(), true),
+        (healthy_node(), lost_node(), false),
     ] {
         records.reset().await;
         records
@@ -182,7 +182,7 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
             .await;
         let replication = Replication::new(replica.clone(), 60);
         let mut replicated = vm(&json!({"disks": {"replication": replication}}));
-        replicated.placed.node = source.clone();
+        replicated.placement.node = source.clone();
         records.put_vm(&replicated).await;
         assert_eq!(
             records.has_volume_claim(&replica).await,
@@ -193,12 +193,12 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unreadable_record_is_not_taken_for_an_absent_one() {
-    let records = Records::start().await;
+async fn unreadable_record_is_not_treated_as_absent() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
     records.reset().await;
-    assert!(store.user_of_image(IMAGE).await.unwrap().is_none());
-    assert!(store.volume_of_image(IMAGE).await.unwrap().is_none());
+    assert!(store.find_vm_using_image(IMAGE).await.unwrap().is_none());
+    assert!(store.find_volume_awaiting_image(IMAGE).await.unwrap().is_none());
     assert!(store.owners().await.unwrap().is_empty());
     for key in [
         keys::vm(PROJECT, VM),
@@ -207,37 +207,37 @@ async fn an_unreadable_record_is_not_taken_for_an_absent_one() {
         keys::networks(PROJECT),
     ] {
         records.reset().await;
-        records.put_text(&key, NEWER_RECORD).await;
+        records.put_text(&key, FUTURE_VERSION_RECORD).await;
         assert!(store.owners().await.unwrap().contains(&PROJECT), "{key}");
     }
 
-    records.put_text(&keys::vm(PROJECT, VM), NEWER_RECORD).await;
-    assert!(store.user_of_image(IMAGE).await.is_err());
+    records.put_text(&keys::vm(PROJECT, VM), FUTURE_VERSION_RECORD).await;
+    assert!(store.find_vm_using_image(IMAGE).await.is_err());
     assert!(store.vms_of(PROJECT).await.is_err());
     records
-        .put_text(&keys::volume(PROJECT, VOLUME), NEWER_RECORD)
+        .put_text(&keys::volume(PROJECT, VOLUME), FUTURE_VERSION_RECORD)
         .await;
-    assert!(store.volume_of_image(IMAGE).await.is_err());
-    records.put_text(&keys::image(None, IMAGE), NEWER_RECORD).await;
+    assert!(store.find_volume_awaiting_image(IMAGE).await.is_err());
+    records.put_text(&keys::image(None, IMAGE), FUTURE_VERSION_RECORD).await;
     assert!(store.images().await.is_err());
 
-    let key = guard::record_key(lost().as_str());
-    for (version, is_known) in [(99, false), (1, true)] {
-        let record = json!({"version": version, "node": lost(), "boot_id": "", "incarnation": ""});
+    let key = guard::record_key(lost_node().as_str());
+    for (version, is_readable) in [(99, false), (1, true)] {
+        let record = json!({"version": version, "node": lost_node(), "boot_id": "", "incarnation": ""});
         records.put_text(&key, &record.to_string()).await;
-        assert_eq!(store.guards().await.unwrap()[&lost()].record.is_some(), is_known);
+        assert_eq!(store.guards().await.unwrap()[&lost_node()].record.is_some(), is_readable);
         let revision = store.client().get(&key).await.unwrap().unwrap().mod_revision;
         let is_fenced = store
-            .fence(&lost(), revision, 0, &leader())
+            .fence(&lost_node(), revision, 0, &leader_guard())
             .await
             .unwrap_or(false);
-        assert_eq!(is_fenced, is_known, "version {version}");
+        assert_eq!(is_fenced, is_readable, "version {version}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     let web = name("web");
     let key = keys::security_group(PROJECT, &web);
     // Every group built here has a rule that refers to the group `web`.
@@ -249,7 +249,7 @@ async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
     };
     for case in ["unused", "created again", "has a VM", "named by a rule"] {
         records.reset().await;
-        let marker = Deferred::new(Some(PROJECT), &web, 5);
+        let marker = DeferredDeletion::new(Some(PROJECT), &web, 5);
         records.write(vec![marker.write(SECURITY_GROUPS).unwrap()]).await;
         let mut marked = group("web");
         match case {

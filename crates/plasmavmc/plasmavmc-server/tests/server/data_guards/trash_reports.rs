@@ -5,16 +5,16 @@ use hearth_types::Name;
 use plasmavmc_client::agent::{Purge, TrashEntry, TrashReport};
 use plasmavmc_core::{StorageClass, TrashSource};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::trash::State;
+use plasmavmc_store::trash::TrashItemState;
 use plasmavmc_store::{keys, snapshot};
 use serde_json::json;
 use uuid::Uuid;
 
 use super::copies::with_snapshot;
 use super::trash::{RETENTION_MS, id_at};
-use super::{OTHER_PROJECT, PROJECT, Records, VM, VOLUME, healthy, leader, lost, trash_item, vm, volume};
+use super::{OTHER_PROJECT, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, trash_item, vm, volume};
 
-fn listing(entry: &str) -> TrashReport {
+fn report_with_entry(entry: &str) -> TrashReport {
     let entry = TrashEntry {
         name: entry.to_owned(),
         used_bytes: 0,
@@ -25,7 +25,7 @@ fn listing(entry: &str) -> TrashReport {
     }
 }
 
-impl Records {
+impl StoreFixture {
     async fn report_trash(&self, node: &Name, report: &TrashReport) -> Vec<Purge> {
         self.store
             .sync_trash(node, StorageClass::Local, report, RETENTION_MS)
@@ -35,33 +35,33 @@ impl Records {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_item_goes_only_when_its_own_node_has_purged_or_restored_it() {
-    let records = Records::start().await;
+async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
+    let records = StoreFixture::start().await;
     let store = &records.store;
     records.reset().await;
     let mut item = trash_item(&json!({"created_at_ms": now_ms()}));
     let entry = item.entry(VM.as_uuid());
     let empty = TrashReport::default();
-    let listed = listing(&entry);
+    let listed = report_with_entry(&entry);
     let purged = TrashReport {
         purged: vec![entry],
         ..TrashReport::default()
     };
-    let restoring = State::Restoring { at_ms: now_ms() };
-    for (state, node, report, stays) in [
-        (State::Kept, lost(), &empty, true),
-        (State::Kept, lost(), &purged, true),
-        (State::Purging, lost(), &empty, true),
-        (State::Purging, healthy(), &purged, true),
-        (State::Purging, lost(), &purged, false),
-        (restoring, lost(), &listed, true),
-        (restoring, healthy(), &empty, true),
-        (restoring, lost(), &empty, false),
+    let restoring = TrashItemState::Restoring { at_ms: now_ms() };
+    for (state, node, report, is_kept) in [
+        (TrashItemState::Retained, lost_node(), &empty, true),
+        (TrashItemState::Retained, lost_node(), &purged, true),
+        (TrashItemState::Purging, lost_node(), &empty, true),
+        (TrashItemState::Purging, healthy_node(), &purged, true),
+        (TrashItemState::Purging, lost_node(), &purged, false),
+        (restoring, lost_node(), &listed, true),
+        (restoring, healthy_node(), &empty, true),
+        (restoring, lost_node(), &empty, false),
     ] {
         item.state = state;
         records.write(vec![item.put().unwrap()]).await;
         records.report_trash(&node, report).await;
-        let expected = Vec::from_iter(stays.then_some(state));
+        let expected = Vec::from_iter(is_kept.then_some(state));
         assert_eq!(
             records.trash_states().await,
             expected,
@@ -70,7 +70,7 @@ async fn an_item_goes_only_when_its_own_node_has_purged_or_restored_it() {
     }
 
     // An entry that has vanished must not be restored as an empty disk.
-    item.state = State::Kept;
+    item.state = TrashItemState::Retained;
     records.write(vec![item.put().unwrap()]).await;
     for (report, is_missing) in [
         (&empty, false),
@@ -78,7 +78,7 @@ async fn an_item_goes_only_when_its_own_node_has_purged_or_restored_it() {
         (&empty, true),
         (&listed, false),
     ] {
-        records.report_trash(&lost(), report).await;
+        records.report_trash(&lost_node(), report).await;
         let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
         assert_eq!(stored.value.missing_entry().is_some(), is_missing, "{report:?}");
     }
@@ -88,18 +88,18 @@ async fn an_item_goes_only_when_its_own_node_has_purged_or_restored_it() {
             .is_some()
     );
 
-    for (state, is_node_removed, stays) in [
-        (State::Purging, false, true),
-        (State::Kept, true, true),
-        (State::Purging, true, false),
+    for (state, is_node_removed, is_kept) in [
+        (TrashItemState::Purging, false, true),
+        (TrashItemState::Retained, true, true),
+        (TrashItemState::Purging, true, false),
     ] {
         records.reset().await;
         item.state = state;
         let mut writes = vec![item.put().unwrap()];
-        writes.extend(is_node_removed.then(|| Op::delete(keys::node_info(&lost()))));
+        writes.extend(is_node_removed.then(|| Op::delete(keys::node_info(&lost_node()))));
         records.write(writes).await;
-        store.expire_trash(RETENTION_MS, &leader()).await.unwrap();
-        let expected = Vec::from_iter(stays.then_some(state));
+        store.expire_trash(RETENTION_MS, &leader_guard()).await.unwrap();
+        let expected = Vec::from_iter(is_kept.then_some(state));
         assert_eq!(
             records.trash_states().await,
             expected,
@@ -108,18 +108,18 @@ async fn an_item_goes_only_when_its_own_node_has_purged_or_restored_it() {
     }
 
     let foreign = trash_item(&json!({"project_id": OTHER_PROJECT, "id": Uuid::max()}));
-    item.state = State::Kept;
+    item.state = TrashItemState::Retained;
     records
         .write(vec![item.put().unwrap(), foreign.put().unwrap()])
         .await;
     store.purge_project(PROJECT).await.unwrap();
-    assert_eq!(records.trash_states().await, [State::Purging, State::Kept]);
+    assert_eq!(records.trash_states().await, [TrashItemState::Purging, TrashItemState::Retained]);
 }
 
 /// What happened to a VM after its disk was moved to the trash.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Fate {
-    Ended,
+enum VmOutcome {
+    Deleted,
     Restored,
     AdoptedByAnotherProject,
     Orphaned,
@@ -130,60 +130,60 @@ enum Fate {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     let store = &records.store;
     let vm = vm(&with_snapshot("ready"));
     let snapshot_key = snapshot::key(&vm, Uuid::nil());
-    for fate in [
-        Fate::Ended,
-        Fate::Restored,
-        Fate::AdoptedByAnotherProject,
-        Fate::Orphaned,
-        Fate::FailedOver,
-        Fate::Unknown,
+    for outcome in [
+        VmOutcome::Deleted,
+        VmOutcome::Restored,
+        VmOutcome::AdoptedByAnotherProject,
+        VmOutcome::Orphaned,
+        VmOutcome::FailedOver,
+        VmOutcome::Unknown,
     ] {
         records.reset().await;
         let mut item = trash_item(&json!({"vm": vm}));
-        match fate {
-            Fate::Ended => {}
-            Fate::Restored => records.put_vm(&vm).await,
-            Fate::AdoptedByAnotherProject => records.put(&keys::vm(OTHER_PROJECT, VM), &vm).await,
-            Fate::Orphaned => records.put_orphan_vm(vm.clone()).await,
-            Fate::FailedOver => item = trash_item(&json!({"vm": vm, "reason": "superseded"})),
-            Fate::Unknown => records.restore_cluster().await,
+        match outcome {
+            VmOutcome::Deleted => {}
+            VmOutcome::Restored => records.put_vm(&vm).await,
+            VmOutcome::AdoptedByAnotherProject => records.put(&keys::vm(OTHER_PROJECT, VM), &vm).await,
+            VmOutcome::Orphaned => records.put_orphan_vm(vm.clone()).await,
+            VmOutcome::FailedOver => item = trash_item(&json!({"vm": vm, "reason": "superseded"})),
+            VmOutcome::Unknown => records.restore_cluster().await,
         }
         records.write(vec![item.put().unwrap()]).await;
         records.put_text(&snapshot_key, "{}").await;
 
         let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
-        let purge = store.setting_trash_state(&stored, State::Purging).await.unwrap();
-        assert!(records.commit(purge).await, "{fate:?}");
+        let purge = store.set_trash_state_writes(&stored, TrashItemState::Purging).await.unwrap();
+        assert!(records.commit(purge).await, "{outcome:?}");
         assert_eq!(
             records.has_key(&snapshot_key).await,
-            fate != Fate::Ended,
-            "{fate:?}"
+            outcome != VmOutcome::Deleted,
+            "{outcome:?}"
         );
 
         let orders = records
-            .report_trash(&lost(), &listing(&item.entry(VM.as_uuid())))
+            .report_trash(&lost_node(), &report_with_entry(&item.entry(VM.as_uuid())))
             .await;
-        assert_eq!(orders.is_empty(), fate == Fate::Unknown, "{fate:?}");
+        assert_eq!(orders.is_empty(), outcome == VmOutcome::Unknown, "{outcome:?}");
         let destroys_snapshots = orders.iter().any(|order| !order.snapshot_ids.is_empty());
-        assert_eq!(destroys_snapshots, fate == Fate::Ended, "{fate:?}");
+        assert_eq!(destroys_snapshots, outcome == VmOutcome::Deleted, "{outcome:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
-    let records = Records::start().await;
+    let records = StoreFixture::start().await;
     let store = &records.store;
     let old = id_at(now_ms() - RETENTION_MS - 1000);
     let entry = format!("{old}.{}.replaced", VOLUME.as_uuid());
-    let report = listing(&entry);
-    let known = volume(StorageClass::Local);
-    let mut deleting = known.clone();
+    let report = report_with_entry(&entry);
+    let known_volume = volume(StorageClass::Local);
+    let mut deleting = known_volume.clone();
     deleting.volume.trash_item = Some(old.to_string());
-    let mut restoring = known.clone();
+    let mut restoring = known_volume.clone();
     restoring.volume.restore = Some(Box::new(TrashSource {
         entry,
         replaced_item: String::new(),
@@ -191,37 +191,37 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
 
     records.reset().await;
     assert_eq!(
-        records.report_trash(&lost(), &report).await.len(),
+        records.report_trash(&lost_node(), &report).await.len(),
         1,
         "an entry without an owner is purged"
     );
-    for (owner, items) in [(&known, 1), (&deleting, 0), (&restoring, 0)] {
+    for (owner, item_count) in [(&known_volume, 1), (&deleting, 0), (&restoring, 0)] {
         records.reset().await;
         records.put_volume(owner).await;
         assert!(
-            records.report_trash(&lost(), &report).await.is_empty(),
+            records.report_trash(&lost_node(), &report).await.is_empty(),
             "{owner:?}"
         );
         assert_eq!(
             store.trash(Some(PROJECT)).await.unwrap().len(),
-            items,
+            item_count,
             "{owner:?}"
         );
     }
 
-    for (project, volumes) in [(PROJECT, 1), (OTHER_PROJECT, 0)] {
+    for (project, volume_count) in [(PROJECT, 1), (OTHER_PROJECT, 0)] {
         records.reset().await;
-        records.put_volume(&known).await;
+        records.put_volume(&known_volume).await;
         let item = trash_item(&json!({"id": old, "project_id": project, "created_at_ms": now_ms()}));
         records.write(vec![item.put().unwrap()]).await;
-        records.report_trash(&lost(), &report).await;
+        records.report_trash(&lost_node(), &report).await;
         let stored = store.trash_item(project, old).await.unwrap().unwrap();
-        assert_eq!(stored.value.volumes.len(), volumes, "{project}");
+        assert_eq!(stored.value.volumes.len(), volume_count, "{project}");
     }
 
-    let item = trash_item(&json!({"id": old, "volumes": [known]}));
-    for (present, has_arrived) in [(&known, true), (&deleting, false)] {
-        records.put_volume(present).await;
-        assert_eq!(store.is_in_trash(&item).await.unwrap(), has_arrived);
+    let item = trash_item(&json!({"id": old, "volumes": [known_volume]}));
+    for (current, is_in_trash) in [(&known_volume, true), (&deleting, false)] {
+        records.put_volume(current).await;
+        assert_eq!(store.is_in_trash(&item).await.unwrap(), is_in_trash);
     }
 }

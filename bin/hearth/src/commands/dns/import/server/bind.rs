@@ -8,16 +8,16 @@ use flashdns_client::import::ImportZone;
 use flashdns_client::zones::{CreateZone, ZoneUpdate};
 use flashdns_core::{DnsName, Rtype, typed};
 
-use super::bind_access::{Acl, servers};
+use super::bind_access::{Acl, read_server_list};
 use super::named_conf::{self, Paths, Statement};
-use super::{Contents, Zone, bind_keys, key_name, key_names, tsig_key};
+use super::{SourceContents, SourceZone, bind_keys, normalize_key_name, referenced_key_names, tsig_key};
 use crate::cli::ImportServerArgs;
 use crate::commands::dns::import::{files, journal};
 use crate::output::note;
 
 /// Statements that are either imported or meaningless outside BIND. Any other statement is reported as not
 /// imported.
-const HANDLED: &str = "acl key server primaries masters remote-servers controls logging directory pid-file type file journal \
+const HANDLED_STATEMENTS: &str = "acl key server primaries masters remote-servers controls logging directory pid-file type file journal \
     allow-query allow-query-on match-clients match-destinations allow-transfer also-notify notify allow-update update-policy \
     dnssec-policy auto-dnssec inline-signing key-directory catalog-zones masterfile-format";
 /// Zones that distributions configure for BIND's resolver (RFC 6303).
@@ -35,11 +35,11 @@ pub(super) struct Bind {
     publish_restricted: bool,
 }
 
-/// Returns a note that lists the statements which are not in `HANDLED`, if there are any.
-fn unhandled<'a>(statements: impl Iterator<Item = &'a Statement>) -> Option<String> {
+/// Returns a note that lists the statements which are not in `HANDLED_STATEMENTS`, if there are any.
+fn unhandled_statements_note<'a>(statements: impl Iterator<Item = &'a Statement>) -> Option<String> {
     let names = BTreeSet::from_iter(
         statements
-            .filter(|statement| !statement.is(HANDLED))
+            .filter(|statement| !statement.has_keyword(HANDLED_STATEMENTS))
             .map(|statement| statement.word(0)),
     );
     (!names.is_empty()).then(|| format!("not imported: {}", Vec::from_iter(names).join(", ")))
@@ -52,16 +52,16 @@ impl Bind {
             .as_ref()
             .context("give --named-conf or --powerdns")?;
         let (config, paths) = named_conf::read(file, args.root.clone())?;
-        let is_internet =
+        let is_class_in =
             |statement: &&Statement| ["", "in"].contains(&statement.word(2).to_lowercase().as_str());
-        let views = Vec::from_iter(config.all("view").filter(is_internet));
+        let views = Vec::from_iter(config.find_all("view").filter(is_class_in));
         let names = Vec::from_iter(views.iter().map(|view| view.word(1))).join(", ");
         let view = match (&args.view, &views[..]) {
             (None, [] | [_]) => views.first().copied(),
             (None, _) => bail!("the configuration has several views; choose one with --view: {names}"),
             (Some(name), _) => Some(
                 config
-                    .named("view", name)
+                    .find_named("view", name)
                     .with_context(|| format!("there is no view `{name}`; the views are: {names}"))?,
             ),
         };
@@ -69,21 +69,21 @@ impl Bind {
         for mut zone in view
             .into_iter()
             .chain([&config])
-            .flat_map(|parent| parent.all("zone"))
+            .flat_map(|parent| parent.find_all("zone"))
         {
             let text = zone.word(1);
-            if !is_internet(&zone) {
+            if !is_class_in(&zone) {
                 note(format!("skipped `{text}`: only the class IN is supported"));
                 continue;
             }
             if let Some(other) = zone.get("in-view") {
                 let shared = config
-                    .named("view", other.word(1))
-                    .and_then(|view| view.named("zone", text));
+                    .find_named("view", other.word(1))
+                    .and_then(|view| view.find_named("zone", text));
                 zone =
                     shared.with_context(|| format!("the view `{}` has no zone `{text}`", other.word(1)))?;
             }
-            let name = typed::name(text)
+            let name = typed::parse_name(text)
                 .map_err(anyhow::Error::msg)
                 .with_context(|| format!("invalid zone name `{text}`"))?;
             ensure!(
@@ -101,22 +101,22 @@ impl Bind {
             Statement {
                 words: Vec::new(),
                 block: statements
-                    .filter(|statement| !statement.is("zone view options"))
+                    .filter(|statement| !statement.has_keyword("zone view options"))
                     .cloned()
                     .collect(),
             }
         };
         let defaults = with_view(config.get("options"));
         let definitions = with_view(Some(&config));
-        let allows_new = defaults
+        let allows_new_zones = defaults
             .get("allow-new-zones")
             .is_some_and(|allow| allow.word(1) != "no");
-        if allows_new || definitions.get("dlz dyndb").is_some() {
+        if allows_new_zones || definitions.get("dlz dyndb").is_some() {
             note(
                 "warning: zones from `rndc addzone`, `dlz` and `dyndb` are not imported; `include` the .nzf file (see `named-nzd2nzf`) in a copy of named.conf, or use `hearth dns zone import --axfr`",
             );
         }
-        if let Some(text) = unhandled(defaults.block.iter().chain(&definitions.block)) {
+        if let Some(text) = unhandled_statements_note(defaults.block.iter().chain(&definitions.block)) {
             note(format!("server settings {text}"));
         }
         Ok(Self {
@@ -139,18 +139,18 @@ impl Bind {
     }
 
     /// Reads one zone. Returns `None` if the zone is skipped, and adds the reason to `notes`.
-    pub(super) fn zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<Zone>> {
+    pub(super) fn read_zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<SourceZone>> {
         let zone = self.zones.get(name).context("the zone is not defined")?;
         let kind = zone
             .get("type")
             .context("it has no `type`")?
             .word(1)
             .to_lowercase();
-        let listed_in = |list| self.defaults.get(list)?.named("zone", zone.word(1));
+        let listed_in = |list| self.defaults.get(list)?.find_named("zone", zone.word(1));
         let is_empty = zone.get("file").is_some_and(|file| {
             ["db.empty", "empty.db", "named.empty"]
                 .iter()
-                .any(|end| file.word(1).ends_with(end))
+                .any(|suffix| file.word(1).ends_with(suffix))
         });
         if [
             "hint",
@@ -175,19 +175,19 @@ impl Bind {
             "match-clients",
             "match-destinations",
         ] {
-            let is_open = |list| Acl::read(&self.definitions, list).is_ok_and(|acl| acl.admits_all());
+            let is_open = |list| Acl::read(&self.definitions, list).is_ok_and(|acl| acl.allows_all());
             ensure!(
                 self.publish_restricted || self.setting(zone, rule).is_none_or(is_open),
                 "`{rule}` limits its clients, but FlashDNS answers all that reach it; accept that with --publish-restricted"
             );
         }
-        notes.extend(unhandled(zone.block.iter()));
-        let mut options = self.transfers(zone, notes);
+        notes.extend(unhandled_statements_note(zone.block.iter()));
+        let mut options = self.transfer_options(zone, notes);
         let contents = match kind.as_str() {
             "primary" | "master" => {
                 options.update_keys =
                     Some(self.update_keys(zone, name, notes)?).filter(|keys| !keys.is_empty());
-                self.primary(zone, name, notes)?
+                self.read_primary(zone, name, notes)?
             }
             "secondary" | "slave" => {
                 ensure!(
@@ -195,33 +195,33 @@ impl Bind {
                     "FlashDNS does not sign secondary zones"
                 );
                 let list = zone.get("primaries masters").context("it has no `primaries`")?;
-                let (primaries, key) =
-                    servers(&self.definitions, list).context("cannot import `primaries`")?;
-                let mut new = CreateZone::primary(name.to_string(), None);
-                new.primaries = Some(primaries);
-                new.key = key;
-                new.catalog = listed_in("catalog-zones").is_some();
+                let (primaries, find_key) =
+                    read_server_list(&self.definitions, list).context("cannot import `primaries`")?;
+                let mut secondary = CreateZone::primary(name.to_string(), None);
+                secondary.primaries = Some(primaries);
+                secondary.key = find_key;
+                secondary.catalog = listed_in("catalog-zones").is_some();
                 notes.extend(
-                    new.catalog
+                    secondary.catalog
                         .then(|| "its members are transferred from the catalog's own primaries".to_owned()),
                 );
-                Contents::Secondary(Box::new(new))
+                SourceContents::Secondary(Box::new(secondary))
             }
             other => bail!("unknown zone type `{other}`"),
         };
-        let key = |name: &str| {
-            let key = self.definitions.named("key", name)?;
+        let find_key = |name: &str| {
+            let find_key = self.definitions.find_named("key", name)?;
             Some(tsig_key(
                 name,
-                key.get("algorithm")?.word(1),
-                key.get("secret")?.word(1),
+                find_key.get("algorithm")?.word(1),
+                find_key.get("secret")?.word(1),
             ))
         };
-        let names = key_names(&contents, &options);
+        let names = referenced_key_names(&contents, &options);
         let keys = names
             .iter()
-            .map(|name| key(name).with_context(|| format!("the key `{name}` is not defined")));
-        Ok(Some(Zone {
+            .map(|name| find_key(name).with_context(|| format!("the key `{name}` is not defined")));
+        Ok(Some(SourceZone {
             tsig_keys: keys.collect::<Result<_>>()?,
             contents,
             options,
@@ -233,7 +233,7 @@ impl Bind {
     fn acl(&self, zone: &Statement, rule: &'static str, notes: &mut Vec<String>) -> Option<Acl> {
         let acl = Acl::read(&self.definitions, self.setting(zone, rule)?);
         let acl = acl
-            .inspect_err(|why| notes.push(format!("not imported: {rule}, because {why}")))
+            .inspect_err(|error| notes.push(format!("not imported: {rule}, because {error}")))
             .ok()?;
         notes.extend(
             acl.has_local
@@ -243,7 +243,7 @@ impl Bind {
     }
 
     /// Converts `allow-transfer`, `also-notify` and `notify` to zone options.
-    fn transfers(&self, zone: &Statement, notes: &mut Vec<String>) -> ZoneUpdate {
+    fn transfer_options(&self, zone: &Statement, notes: &mut Vec<String>) -> ZoneUpdate {
         let acl = self.acl(zone, "allow-transfer", notes);
         notes.extend(acl.is_none().then(|| {
             "nobody may transfer it until you list its secondaries with `hearth dns zone update`".to_owned()
@@ -251,13 +251,13 @@ impl Bind {
         let list = self
             .setting(zone, "also-notify")
             .filter(|_| self.is_enabled(zone, "notify") != Some(false));
-        let read = |list| {
-            servers(&self.definitions, list)
-                .inspect_err(|why| notes.push(format!("not imported: also-notify, because {why}")))
+        let read_servers = |list| {
+            read_server_list(&self.definitions, list)
+                .inspect_err(|error| notes.push(format!("not imported: also-notify, because {error}")))
                 .ok()
         };
         let mut options = ZoneUpdate::default();
-        if let Some((notify, key)) = list.and_then(read) {
+        if let Some((notify, key)) = list.and_then(read_servers) {
             options.notify = Some(notify);
             options.notify_key = key;
         }
@@ -286,7 +286,7 @@ impl Bind {
             return Ok(acl.keys);
         };
         let mut keys = Vec::new();
-        let denies = policy.get("deny").is_some();
+        let has_deny_rule = policy.get("deny").is_some();
         for rule in policy
             .block
             .iter()
@@ -295,11 +295,11 @@ impl Bind {
             let text = rule.words.join(" ").to_lowercase();
             let covers_zone = match Vec::from_iter(text.split(' '))[..] {
                 ["grant", _, "zonesub", "any"] => true,
-                ["grant", _, "subdomain", top, "any"] => top.parse().as_ref() == Ok(name),
+                ["grant", _, "subdomain", subdomain, "any"] => subdomain.parse().as_ref() == Ok(name),
                 _ => false,
             };
-            if covers_zone && !denies && self.definitions.named("key", rule.word(1)).is_some() {
-                keys.push(key_name(rule.word(1))?);
+            if covers_zone && !has_deny_rule && self.definitions.find_named("key", rule.word(1)).is_some() {
+                keys.push(normalize_key_name(rule.word(1))?);
             } else {
                 notes.push(format!(
                     "not imported: `{text}`; `hearth dns key create` limits a key to names and types"
@@ -310,22 +310,22 @@ impl Bind {
     }
 
     /// Reads the records of a primary zone, and its DNSSEC keys if it is signed.
-    fn primary(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Contents> {
+    fn read_primary(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<SourceContents> {
         let path = |statement: &Statement| self.paths.resolve(statement.word(1));
         let file = path(zone.get("file").context("it has no `file`")?);
         let mut records = ImportZone::default();
         (records.file, records.includes) =
-            files::read_below(self.paths.root.as_deref(), &file, Some(&self.paths.directory))?;
+            files::read_with_root(self.paths.root.as_deref(), &file, Some(&self.paths.directory))?;
         let apex = journal::read_apex(name, &records).with_context(|| format!("`{}`", file.display()))?;
         ensure!(apex.soa.is_some(), "`{}` has no SOA record", file.display());
         journal::check(
             &zone
                 .get("journal")
-                .map_or_else(|| journal::beside(&file, ".jnl"), path),
+                .map_or_else(|| journal::with_suffix(&file, ".jnl"), path),
             name,
             &records,
         )?;
-        let set = |rtype| apex.names.get(name)?.iter().find(|rrset| rrset.rtype() == rtype);
+        let apex_rrset = |rtype| apex.names.get(name)?.iter().find(|rrset| rrset.rtype() == rtype);
         let is_managed = ["dnssec-policy", "auto-dnssec"]
             .into_iter()
             .any(|rule| self.is_enabled(zone, rule) == Some(true));
@@ -333,15 +333,15 @@ impl Bind {
             .soa
             .as_ref()
             .and_then(flashdns_core::serial::of_soa)
-            .filter(|_| set(Rtype::DNSKEY).is_some()));
-        let is_leaving = self
+            .filter(|_| apex_rrset(Rtype::DNSKEY).is_some()));
+        let is_being_unsigned = self
             .setting(zone, "dnssec-policy")
             .is_some_and(|policy| policy.word(1) == "insecure");
         notes.extend(
-            is_leaving.then(|| "BIND is unsigning it; check that the parent zone has no DS".to_owned()),
+            is_being_unsigned.then(|| "BIND is unsigning it; check that the parent zone has no DS".to_owned()),
         );
-        if (is_leaving || !is_managed) && set(Rtype::DNSKEY).is_none() {
-            return Ok(Contents::Primary {
+        if (is_being_unsigned || !is_managed) && apex_rrset(Rtype::DNSKEY).is_none() {
+            return Ok(SourceContents::Primary {
                 records,
                 signing: None,
                 served_serial,
@@ -353,23 +353,23 @@ impl Bind {
         ];
         directories.extend(file.parent().map(Into::into));
         directories.dedup();
-        let keys = bind_keys::find(&directories, name, set(Rtype::DNSKEY), is_managed)?;
-        let policy = self.setting(zone, "dnssec-policy").and_then(|used| {
+        let keys = bind_keys::find_published_keys(&directories, name, apex_rrset(Rtype::DNSKEY), is_managed)?;
+        let policy = self.setting(zone, "dnssec-policy").and_then(|reference| {
             self.definitions
-                .all("dnssec-policy")
-                .find(|policy| policy.words == used.words && !policy.block.is_empty())
+                .find_all("dnssec-policy")
+                .find(|policy| policy.words == reference.words && !policy.block.is_empty())
         });
         // With `auto-dnssec`, NSEC3 may have been chosen with rndc, which leaves no trace in the zone file.
-        let hides_names = set(Rtype::NSEC3PARAM).is_some()
+        let uses_nsec3 = apex_rrset(Rtype::NSEC3PARAM).is_some()
             || policy.is_some_and(|policy| policy.get("nsec3param").is_some())
             || self.is_enabled(zone, "auto-dnssec") == Some(true);
         notes.extend(policy.map(|_| "not imported: the key lifetimes of its dnssec-policy".to_owned()));
-        let denial = Denial::new(if hides_names {
+        let denial = Denial::new(if uses_nsec3 {
             DenialMode::Nsec3
         } else {
             DenialMode::Nsec
         });
-        Ok(Contents::Primary {
+        Ok(SourceContents::Primary {
             records,
             signing: Some((keys, denial)),
             served_serial,

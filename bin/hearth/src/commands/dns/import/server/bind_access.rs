@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::named_conf::Statement;
-use super::{key_name, network};
+use super::{normalize_key_name, normalize_network};
 
 /// Bounds the expansion of lists that refer to each other.
 const MAX_ELEMENTS: usize = 4096;
@@ -23,9 +23,9 @@ pub(super) struct Acl {
 
 /// Returns the elements of a list in reverse order, to be popped from a stack. Elements from `none` onwards
 /// are dropped, because BIND reads `none` as `!any` and never reaches them.
-fn elements(list: &Statement) -> Vec<&Statement> {
+fn reversed_elements(list: &Statement) -> Vec<&Statement> {
     list.block
-        .split(|element| element.is("none"))
+        .split(|element| element.has_keyword("none"))
         .next()
         .into_iter()
         .flatten()
@@ -38,22 +38,22 @@ impl Acl {
     pub(super) fn read(config: &Statement, list: &Statement) -> Result<Self> {
         ensure!(list.words.len() == 1, "it is limited to a port or transport");
         let mut acl = Self::default();
-        let mut pending = elements(list);
+        let mut pending = reversed_elements(list);
         for _ in 0..MAX_ELEMENTS {
             let Some(element) = pending.pop() else {
                 return Ok(acl);
             };
             match (element.word(0).to_lowercase().as_str(), element.words.len()) {
-                (_, 0) => pending.extend(elements(element)),
+                (_, 0) => pending.extend(reversed_elements(element)),
                 ("!", _) => bail!("it has a negation"),
-                ("key", 2) => acl.keys.push(key_name(element.word(1))?),
+                ("key", 2) => acl.keys.push(normalize_key_name(element.word(1))?),
                 ("any", 1) => acl.networks.extend(ANY.map(str::to_owned)),
                 ("localhost" | "localnets", 1) => acl.has_local = true,
-                (word, 1) => match network(word) {
+                (word, 1) => match normalize_network(word) {
                     Some(network) => acl.networks.push(network),
-                    None => pending.extend(elements(
+                    None => pending.extend(reversed_elements(
                         config
-                            .named("acl", word)
+                            .find_named("acl", word)
                             .with_context(|| format!("the ACL `{word}` is not defined"))?,
                     )),
                 },
@@ -63,44 +63,44 @@ impl Acl {
         bail!("it has more than {MAX_ELEMENTS} elements")
     }
 
-    pub(super) fn admits_all(&self) -> bool {
+    pub(super) fn allows_all(&self) -> bool {
         self.networks.iter().any(|network| network == ANY[0])
     }
 }
 
 /// Returns the addresses in a `primaries` or `also-notify` list, and the key that they share. Fails if they
 /// use different keys.
-pub(super) fn servers(config: &Statement, list: &Statement) -> Result<(Vec<String>, Option<String>)> {
-    let mut found = Vec::<(String, Option<String>)>::new();
+pub(super) fn read_server_list(config: &Statement, list: &Statement) -> Result<(Vec<String>, Option<String>)> {
+    let mut entries = Vec::<(String, Option<String>)>::new();
     let mut pending = vec![(list, "53", None)];
     for _ in 0..MAX_ELEMENTS {
         let Some((element, port, key)) = pending.pop() else {
-            let (addresses, mut keys): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+            let (addresses, mut keys): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
             keys.dedup();
             ensure!(keys.len() < 2, "its servers have different keys");
             return Ok((addresses, keys.pop().flatten()));
         };
         ensure!(
-            element.after("tls").is_none(),
+            element.word_after("tls").is_none(),
             "transfers over TLS are not supported"
         );
-        let port = element.after("port").unwrap_or(port);
-        let key = element.after("key").or(key);
+        let port = element.word_after("port").unwrap_or(port);
+        let key = element.word_after("key").or(key);
         let word = element.word(0);
         if let Ok(address) = word.parse::<IpAddr>() {
             let key = key
                 .or_else(|| server_key(config, address))
-                .map(key_name)
+                .map(normalize_key_name)
                 .transpose()?;
             let server = (
                 SocketAddr::new(address, port.parse().context("invalid port")?).to_string(),
                 key,
             );
-            found.extend(Some(server).filter(|server| !found.contains(server)));
+            entries.extend(Some(server).filter(|server| !entries.contains(server)));
         } else if element.block.is_empty() && !std::ptr::eq(element, list) {
-            let named = config.named("primaries masters remote-servers", word);
+            let named_list = config.find_named("primaries masters remote-servers", word);
             pending.push((
-                named.with_context(|| format!("the list `{word}` is not defined"))?,
+                named_list.with_context(|| format!("the list `{word}` is not defined"))?,
                 port,
                 key,
             ));
@@ -113,8 +113,8 @@ pub(super) fn servers(config: &Statement, list: &Statement) -> Result<(Vec<Strin
 
 /// Returns the key of the most specific `server` statement that matches `address`.
 fn server_key(config: &Statement, address: IpAddr) -> Option<&str> {
-    let matches = config.all("server").filter_map(|server| {
-        let network: ipnet::IpNet = network(server.word(1))?.parse().ok()?;
+    let matches = config.find_all("server").filter_map(|server| {
+        let network: ipnet::IpNet = normalize_network(server.word(1))?.parse().ok()?;
         network
             .contains(&address)
             .then_some((std::cmp::Reverse(network.prefix_len()), server))
@@ -156,7 +156,7 @@ mod tests {
     fn servers_inherit_ports_and_keys() {
         let read = |list: &str| {
             let config = parse(&format!("also-notify {list}; {LISTS}")).unwrap();
-            servers(&config, &config.block[0])
+            read_server_list(&config, &config.block[0])
         };
         let (addresses, key) = read("{ up; ::1 key k; }").unwrap();
         assert_eq!(addresses, ["192.0.2.1:5300", "192.0.2.2:54", "[::1]:53"]);

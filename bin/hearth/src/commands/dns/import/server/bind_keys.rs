@@ -12,7 +12,7 @@ use crate::commands::text_file;
 /// Lists the zone's `K*.key` files in `directory`, with their key tags.
 fn key_files_in(directory: &Path, zone: &DnsName) -> Result<Vec<(u16, PathBuf)>> {
     let prefix = format!("K{}+", zone.to_string().replace("\\047", "%2F"));
-    let mut found = Vec::new();
+    let mut files = Vec::new();
     for entry in directory
         .read_dir()
         .with_context(|| format!("cannot list `{}`", directory.display()))?
@@ -28,19 +28,19 @@ fn key_files_in(directory: &Path, zone: &DnsName) -> Result<Vec<(u16, PathBuf)>>
                 .parse()
                 .ok()
         };
-        found.extend(tag().map(|tag| (tag, path)));
+        files.extend(tag().map(|tag| (tag, path)));
     }
-    found.sort();
-    Ok(found)
+    files.sort();
+    Ok(files)
 }
 
 /// Returns whether BIND currently publishes the key. BIND also has files for keys that it has removed from
 /// the zone or not yet added.
-fn is_published(public: &Path) -> Result<bool> {
-    let state = public.with_extension("state");
+fn is_published(public_key_file: &Path) -> Result<bool> {
+    let state = public_key_file.with_extension("state");
     let text = text_file::read(
         "DNSSEC key file",
-        if state.try_exists()? { &state } else { public },
+        if state.try_exists()? { &state } else { public_key_file },
     )?;
     let field = |name| text.split_whitespace().skip_while(|word| *word != name).nth(1);
     // Key files store times as `YYYYMMDDHHMMSS`, so the current time in that form can be compared as a
@@ -64,21 +64,21 @@ fn is_published(public: &Path) -> Result<bool> {
 /// `dnskeys` is the DNSKEY RRset of the zone file, if that is signed. A DNSKEY without a key file is imported
 /// without a private key. `is_managed` means that BIND signs the zone itself, so that the key files also
 /// determine which keys are published.
-pub(super) fn find(
+pub(super) fn find_published_keys(
     directories: &[PathBuf],
     zone: &DnsName,
     dnskeys: Option<&RrSet>,
     is_managed: bool,
 ) -> Result<Vec<ImportedKey>> {
-    let mut missing = dnskeys.map_or_else(Vec::new, |set| set.rdatas().to_vec());
+    let mut unmatched_dnskeys = dnskeys.map_or_else(Vec::new, |set| set.rdatas().to_vec());
     let mut paths = Vec::new();
     for directory in directories.iter().filter(|directory| directory.exists()) {
         for (tag, path) in key_files_in(directory, zone)? {
-            let in_file = missing
+            let matched_dnskey = unmatched_dnskeys
                 .iter()
                 .position(|dnskey| keys::tag(dnskey) == tag)
-                .map(|at| missing.remove(at));
-            if in_file.is_some() || is_managed && is_published(&path)? {
+                .map(|index| unmatched_dnskeys.remove(index));
+            if matched_dnskey.is_some() || is_managed && is_published(&path)? {
                 paths.push(path);
             }
         }
@@ -86,21 +86,21 @@ pub(super) fn find(
             break;
         }
     }
-    let mut found = key_files::read(&paths, None)?;
-    let searched = Vec::from_iter(
+    let mut imported_keys = key_files::read(&paths, None)?;
+    let searched_directories = Vec::from_iter(
         directories
             .iter()
             .map(|directory| format!("`{}`", directory.display())),
     );
     ensure!(
-        found.iter().any(|key| key.private_key.is_some()),
+        imported_keys.iter().any(|key| key.private_key.is_some()),
         "the zone is signed, but its private keys are not in {}; copy them there, or import it unsigned with `hearth dns zone import`",
-        searched.join(" or ")
+        searched_directories.join(" or ")
     );
-    for dnskey in missing {
+    for dnskey in unmatched_dnskeys {
         let mut key = ImportedKey::default();
-        key.dnskey = Some(text::show_rdata(Rtype::DNSKEY, &dnskey));
-        found.push(key);
+        key.dnskey = Some(text::format_rdata(Rtype::DNSKEY, &dnskey));
+        imported_keys.push(key);
     }
-    Ok(found)
+    Ok(imported_keys)
 }

@@ -28,14 +28,14 @@ use crate::output::{Format, Row, note};
 use target::Target;
 
 /// A zone read from the old server.
-struct Zone {
-    contents: Contents,
+struct SourceZone {
+    contents: SourceContents,
     options: ZoneUpdate,
     /// The TSIG keys that `contents` and `options` refer to.
     tsig_keys: Vec<CreateKey>,
 }
 
-enum Contents {
+enum SourceContents {
     Primary {
         records: ImportZone,
         signing: Option<(Vec<ImportedKey>, Denial)>,
@@ -56,7 +56,7 @@ enum Outcome {
 }
 
 #[derive(Serialize)]
-struct Report {
+struct ZoneReport {
     zone: String,
     kind: &'static str,
     result: Outcome,
@@ -64,7 +64,7 @@ struct Report {
     notes: Vec<String>,
 }
 
-impl Row for Report {
+impl Row for ZoneReport {
     const HEADER: &'static [&'static str] = &["zone", "kind", "result"];
 
     fn cells(&self) -> Vec<String> {
@@ -74,26 +74,26 @@ impl Row for Report {
     }
 }
 
-enum Source {
+enum SourceServer {
     Bind(bind::Bind),
     PowerDns(powerdns::PowerDns),
 }
 
 /// Converts an address or network to the CIDR form that FlashDNS displays. `10/8` is short for `10.0.0.0/8`.
-fn network(text: &str) -> Option<String> {
+fn normalize_network(text: &str) -> Option<String> {
     let Some((address, prefix)) = text.split_once('/') else {
         return Some(IpNet::from(text.parse::<std::net::IpAddr>().ok()?).to_string());
     };
-    let mut spellings = (0..4).map(|missing| format!("{address}{}/{prefix}", ".0".repeat(missing)));
+    let mut candidates = (0..4).map(|missing_octets| format!("{address}{}/{prefix}", ".0".repeat(missing_octets)));
     Some(
-        spellings
+        candidates
             .find_map(|text| text.parse::<IpNet>().ok())?
             .trunc()
             .to_string(),
     )
 }
 
-fn key_name(text: &str) -> Result<String> {
+fn normalize_key_name(text: &str) -> Result<String> {
     Ok(text
         .parse::<DnsName>()
         .with_context(|| format!("invalid key name `{text}`"))?
@@ -110,15 +110,15 @@ fn tsig_key(name: &str, algorithm: &str, secret: &str) -> CreateKey {
 }
 
 /// Returns the names of all TSIG keys that a zone refers to.
-fn key_names(contents: &Contents, options: &ZoneUpdate) -> std::collections::BTreeSet<String> {
-    let inbound = match contents {
-        Contents::Secondary(zone) => zone.key.as_ref(),
-        Contents::Primary { .. } => None,
+fn referenced_key_names(contents: &SourceContents, options: &ZoneUpdate) -> std::collections::BTreeSet<String> {
+    let primary_key = match contents {
+        SourceContents::Secondary(zone) => zone.key.as_ref(),
+        SourceContents::Primary { .. } => None,
     };
-    let listed = options.transfer_keys.iter().chain(&options.update_keys).flatten();
-    listed
+    let listed_keys = options.transfer_keys.iter().chain(&options.update_keys).flatten();
+    listed_keys
         .chain(&options.notify_key)
-        .chain(inbound)
+        .chain(primary_key)
         .cloned()
         .collect()
 }
@@ -128,11 +128,11 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
         if let Some((url, key_file)) = args.powerdns.as_ref().zip(args.api_key_file.as_ref()) {
             let server = powerdns::PowerDns::open(url, key_file).await?;
             let names = Vec::from_iter(server.zones.keys().cloned());
-            (Source::PowerDns(server), names)
+            (SourceServer::PowerDns(server), names)
         } else {
-            let server = bind::Bind::open(args).map_err(|error| super::invalid(format!("{error:#}"), ""))?;
+            let server = bind::Bind::open(args).map_err(|error| super::invalid_argument(format!("{error:#}"), ""))?;
             let names = Vec::from_iter(server.zones.keys().cloned());
-            (Source::Bind(server), names)
+            (SourceServer::Bind(server), names)
         };
     if let Some(missing) = args.zones.iter().find(|zone| !names.contains(zone)) {
         return Err(fail(
@@ -147,20 +147,20 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
     let mut target = Target::open(env, args).await?;
     let mut reports = Vec::new();
     for name in &names {
-        let zone = typed::readable(&name.to_string());
+        let zone = typed::unescape_classless(&name.to_string());
         let mut notes = Vec::new();
-        let read = match &source {
-            Source::Bind(server) => server.zone(name, &mut notes),
-            Source::PowerDns(server) => server.zone(name, &mut notes).await,
+        let source_zone = match &source {
+            SourceServer::Bind(server) => server.read_zone(name, &mut notes),
+            SourceServer::PowerDns(server) => server.read_zone(name, &mut notes).await,
         };
-        let zone_kind = match read.as_ref().ok().and_then(|zone| Some(&zone.as_ref()?.contents)) {
-            Some(Contents::Primary { signing: None, .. }) => "primary",
-            Some(Contents::Primary { .. }) => "signed primary",
-            Some(Contents::Secondary(_)) => "secondary",
+        let zone_kind = match source_zone.as_ref().ok().and_then(|zone| Some(&zone.as_ref()?.contents)) {
+            Some(SourceContents::Primary { signing: None, .. }) => "primary",
+            Some(SourceContents::Primary { .. }) => "signed primary",
+            Some(SourceContents::Secondary(_)) => "secondary",
             None => "",
         };
-        let imported = match read {
-            Ok(Some(read)) => target.import(&name.to_string(), read, &mut notes).await,
+        let imported = match source_zone {
+            Ok(Some(source_zone)) => target.import(&name.to_string(), source_zone, &mut notes).await,
             other => other.map(|_| Outcome::Skipped),
         };
         let result = match imported {
@@ -182,7 +182,7 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
         if env.out.format == Format::Table {
             notes.iter().for_each(|text| note(format!("{zone}: {text}")));
         }
-        reports.push(Report {
+        reports.push(ZoneReport {
             zone,
             kind: zone_kind,
             result,

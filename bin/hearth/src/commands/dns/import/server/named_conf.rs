@@ -1,4 +1,4 @@
-//! Parser for named.conf that expands `include` statements. Errors never quote the file, because it contains
+//! Parser for named.conf that expands `read_include` statements. Errors never quote the file, because it contains
 //! secrets.
 
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::commands::text_file;
 
 /// Maximum total size of all files. Each file counts as at least `MIN_FILE_BYTES`, which also limits the
 /// number of files.
-const MAX_BYTES: usize = 32 << 20;
+const MAX_TOTAL_BYTES: usize = 32 << 20;
 const MIN_FILE_BYTES: usize = 512;
 /// Maximum nesting depth, counting both blocks and included files.
 const MAX_DEPTH: usize = 32;
@@ -28,14 +28,14 @@ impl Statement {
     }
 
     /// Returns whether the first word is one of the space-separated `keywords`.
-    pub(super) fn is(&self, keywords: &str) -> bool {
+    pub(super) fn has_keyword(&self, keywords: &str) -> bool {
         keywords
             .split(' ')
             .any(|keyword| keyword.eq_ignore_ascii_case(self.word(0)))
     }
 
     /// Returns the word that follows `keyword`.
-    pub(super) fn after(&self, keyword: &str) -> Option<&str> {
+    pub(super) fn word_after(&self, keyword: &str) -> Option<&str> {
         Some(
             self.word(
                 1 + self
@@ -47,18 +47,18 @@ impl Statement {
     }
 
     /// Returns the nested statements that start with one of `keywords`.
-    pub(super) fn all(&self, keywords: &'static str) -> impl Iterator<Item = &Self> {
-        self.block.iter().filter(move |statement| statement.is(keywords))
+    pub(super) fn find_all(&self, keywords: &'static str) -> impl Iterator<Item = &Self> {
+        self.block.iter().filter(move |statement| statement.has_keyword(keywords))
     }
 
     pub(super) fn get(&self, keywords: &'static str) -> Option<&Self> {
-        self.all(keywords).next()
+        self.find_all(keywords).next()
     }
 
     /// Finds the nested statement `KEYWORD NAME`, ignoring case and a trailing dot.
-    pub(super) fn named(&self, keywords: &'static str, name: &str) -> Option<&Self> {
-        self.all(keywords).find(|found| {
-            found
+    pub(super) fn find_named(&self, keywords: &'static str, name: &str) -> Option<&Self> {
+        self.find_all(keywords).find(|statement| {
+            statement
                 .word(1)
                 .trim_end_matches('.')
                 .eq_ignore_ascii_case(name.trim_end_matches('.'))
@@ -68,11 +68,11 @@ impl Statement {
 
 enum Token<'t> {
     Word(&'t str),
-    Mark(char),
+    Punctuation(char),
 }
 
 /// Consumes the next token of `rest`, skipping whitespace and comments.
-fn token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
+fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
     loop {
         *rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == hearth_text::BOM || c == '\x1a');
         if rest.starts_with('#') || rest.starts_with("//") {
@@ -86,7 +86,7 @@ fn token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
     let text = *rest;
     let (token, length) = match text.chars().next() {
         None => return Ok(None),
-        Some(mark @ ('{' | '}' | ';')) => (Token::Mark(mark), 1),
+        Some(mark @ ('{' | '}' | ';')) => (Token::Punctuation(mark), 1),
         Some('!') => (Token::Word("!"), 1),
         Some('"') => {
             let mut is_escaped = false;
@@ -99,12 +99,12 @@ fn token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
             (Token::Word(&text[1..end]), end + 1)
         }
         Some(_) => {
-            let ends = |&(at, c): &(usize, char)| {
+            let ends_word = |&(index, c): &(usize, char)| {
                 c.is_whitespace()
                     || "{};\"#!".contains(c)
-                    || matches!(text.get(at..at + 2), Some("//" | "/*"))
+                    || matches!(text.get(index..index + 2), Some("//" | "/*"))
             };
-            let word = &text[..text.char_indices().find(ends).map_or(text.len(), |(at, _)| at)];
+            let word = &text[..text.char_indices().find(ends_word).map_or(text.len(), |(index, _)| index)];
             ensure!(
                 word.is_ascii(),
                 "a word has a typographic quote or another character that is not ASCII; type it again"
@@ -132,7 +132,7 @@ impl Paths {
 
 struct Reader {
     paths: Paths,
-    budget: usize,
+    remaining_bytes: usize,
 }
 
 pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Paths)> {
@@ -141,9 +141,9 @@ pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Pat
         .map_or_else(|| ".".into(), |parent| Path::new(".").join(parent));
     let mut reader = Reader {
         paths: Paths { root, directory },
-        budget: MAX_BYTES,
+        remaining_bytes: MAX_TOTAL_BYTES,
     };
-    let block = reader.file(file, 0, "")?;
+    let block = reader.read_file(file, 0, "")?;
     Ok((
         Statement {
             words: Vec::new(),
@@ -154,14 +154,14 @@ pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Pat
 }
 
 impl Reader {
-    fn file(&mut self, path: &Path, depth: usize, parent: &str) -> Result<Vec<Statement>> {
-        let text = text_file::read_lossy("configuration file", path, MAX_BYTES as u64)?;
+    fn read_file(&mut self, path: &Path, depth: usize, parent: &str) -> Result<Vec<Statement>> {
+        let text = text_file::read_lossy("configuration file", path, MAX_TOTAL_BYTES as u64)?;
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
-        let left = self.budget.checked_sub(text.len().max(MIN_FILE_BYTES));
-        self.budget =
-            left.with_context(|| format!("the configuration is larger than {} MiB", MAX_BYTES >> 20))?;
+        let remaining = self.remaining_bytes.checked_sub(text.len().max(MIN_FILE_BYTES));
+        self.remaining_bytes =
+            remaining.with_context(|| format!("the configuration is larger than {} MiB", MAX_TOTAL_BYTES >> 20))?;
         let mut rest = text.as_str();
-        self.block(&mut rest, depth, parent, false).with_context(|| {
+        self.parse_block(&mut rest, depth, parent, false).with_context(|| {
             format!(
                 "`{}`, line {}",
                 path.display(),
@@ -170,7 +170,7 @@ impl Reader {
         })
     }
 
-    fn include(&mut self, name: &str, depth: usize, parent: &str) -> Result<Vec<Statement>> {
+    fn read_include(&mut self, name: &str, depth: usize, parent: &str) -> Result<Vec<Statement>> {
         let path = self.paths.resolve(name);
         let files: Vec<_> = if name.contains(['*', '?', '[']) {
             glob::glob(&path.to_string_lossy())?.collect::<Result<_, _>>()?
@@ -184,14 +184,14 @@ impl Reader {
         );
         Ok(files
             .iter()
-            .map(|file| self.file(file, depth, parent))
+            .map(|file| self.read_file(file, depth, parent))
             .collect::<Result<Vec<_>>>()?
             .concat())
     }
 
     /// Parses statements up to the closing brace, or up to the end of the file if `in_braces` is false.
     /// `parent` is the keyword of the enclosing statement, and is empty at the top level.
-    fn block(
+    fn parse_block(
         &mut self,
         rest: &mut &str,
         depth: usize,
@@ -203,50 +203,50 @@ impl Reader {
             "blocks and includes are nested more than {MAX_DEPTH} deep"
         );
         let mut block = Vec::new();
-        let mut open = Statement::default();
+        let mut current = Statement::default();
         let mut has_block = false;
         loop {
-            match token(rest)? {
+            match next_token(rest)? {
                 // Without this check, a missing semicolon would merge two zones or two access rules.
                 Some(Token::Word(_))
                     if has_block
                         && (parent.is_empty()
                             || parent.eq_ignore_ascii_case("zone")
-                            || open.is("zone key") && parent.eq_ignore_ascii_case("view")
-                            || open.word(0).starts_with("allow-")) =>
+                            || current.has_keyword("zone key") && parent.eq_ignore_ascii_case("view")
+                            || current.word(0).starts_with("allow-")) =>
                 {
                     bail!("`;` is missing")
                 }
-                Some(Token::Word(word)) => open.words.push(word.to_owned()),
-                Some(Token::Mark('{')) => {
-                    let inner = self.block(
+                Some(Token::Word(word)) => current.words.push(word.to_owned()),
+                Some(Token::Punctuation('{')) => {
+                    let inner = self.parse_block(
                         rest,
                         depth + 1,
-                        open.words.first().map_or("list", String::as_str),
+                        current.words.first().map_or("list", String::as_str),
                         true,
                     )?;
-                    open.block.extend(inner);
+                    current.block.extend(inner);
                     has_block = true;
                 }
-                Some(Token::Mark(';')) => {
-                    let statement = std::mem::take(&mut open);
-                    let takes_one_word = statement.is("include directory")
-                        || statement.is("type file") && parent.eq_ignore_ascii_case("zone");
+                Some(Token::Punctuation(';')) => {
+                    let statement = std::mem::take(&mut current);
+                    let takes_one_word = statement.has_keyword("include directory")
+                        || statement.has_keyword("type file") && parent.eq_ignore_ascii_case("zone");
                     ensure!(
                         !takes_one_word || statement.words.len() == 2 && !has_block,
                         "`;` or a value is missing"
                     );
-                    if statement.is("directory") && parent.eq_ignore_ascii_case("options") {
+                    if statement.has_keyword("directory") && parent.eq_ignore_ascii_case("options") {
                         self.paths.directory = self.paths.resolve(statement.word(1));
                     }
-                    if statement.is("include") {
-                        block.extend(self.include(statement.word(1), depth + 1, parent)?);
+                    if statement.has_keyword("include") {
+                        block.extend(self.read_include(statement.word(1), depth + 1, parent)?);
                     } else if statement != Statement::default() {
                         block.push(statement);
                     }
                     has_block = false;
                 }
-                _ if open != Statement::default() => bail!("`;` is missing"),
+                _ if current != Statement::default() => bail!("`;` is missing"),
                 None if in_braces => bail!("`}}` is missing; the file may be incomplete"),
                 Some(_) if !in_braces => bail!("unexpected `}}`"),
                 _ => return Ok(block),
@@ -279,7 +279,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn damage_is_refused_with_its_line() {
+    fn syntax_errors_are_reported_with_their_line() {
         for (text, expected) in [
             ("zone a { }\nzone b { };", "line 2: `;` is missing"),
             (

@@ -15,13 +15,13 @@ use hearth_types::ErrorKind;
 use reqwest::{StatusCode, Url, redirect::Policy};
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{Contents, Zone, key_name, key_names, network, tsig_key};
+use super::{SourceContents, SourceZone, normalize_key_name, referenced_key_names, normalize_network, tsig_key};
 use crate::commands::{backup::secret_file, fetch};
 use crate::failure::fail;
 
 const MAX_RESPONSE_BYTES: usize = 4 * MAX_IMPORT_BYTES;
 /// Metadata kinds for behaviour that FlashDNS provides automatically. They are not reported as omitted.
-const AUTOMATIC: [&str; 8] = [
+const AUTOMATIC_METADATA_KINDS: [&str; 8] = [
     "SOA-EDIT",
     "SOA-EDIT-API",
     "SOA-EDIT-DNSUPDATE",
@@ -35,7 +35,7 @@ const AUTOMATIC: [&str; 8] = [
 type Metadata = BTreeMap<String, Vec<String>>;
 
 #[derive(Deserialize)]
-struct Listed {
+struct ZoneListEntry {
     id: String,
     name: String,
 }
@@ -47,7 +47,7 @@ struct Setting {
 }
 
 #[derive(Deserialize)]
-struct Details {
+struct ZoneResponse {
     kind: String,
     dnssec: bool,
     masters: Vec<String>,
@@ -104,7 +104,7 @@ pub(super) struct PowerDns {
 }
 
 /// Normalizes a server address to `IP:PORT`. The default port is 53.
-fn server(text: &str) -> Result<String> {
+fn server_address(text: &str) -> Result<String> {
     let with_port = text
         .parse::<SocketAddr>()
         .or_else(|_| text.parse().map(|address| SocketAddr::new(address, 53)));
@@ -131,7 +131,7 @@ impl PowerDns {
                 .context("--powerdns must begin with http:// or https://")?,
             api_key: secret_file::load_text("API key file", key_file)?,
         };
-        for zone in server.get::<Vec<Listed>>("zones?dnssec=false").await? {
+        for zone in server.get::<Vec<ZoneListEntry>>("zones?dnssec=false").await? {
             let name = zone
                 .name
                 .parse()
@@ -143,7 +143,7 @@ impl PowerDns {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        let unreachable = |error| {
+        let unreachable_error = |error| {
             let message = format!("cannot reach PowerDNS: {:#}", anyhow::Error::from(error));
             fail(
                 ErrorKind::Unavailable,
@@ -155,7 +155,7 @@ impl PowerDns {
             .http
             .get(self.url.join(path)?)
             .header("X-API-Key", &self.api_key);
-        let mut response = request.send().await.map_err(unreachable)?;
+        let mut response = request.send().await.map_err(unreachable_error)?;
         let mut body = Vec::new();
         match response.status() {
             StatusCode::OK => {}
@@ -168,7 +168,7 @@ impl PowerDns {
             }
             status => bail!("PowerDNS answered the request for `{path}` with {status}"),
         }
-        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+        while let Some(chunk) = response.chunk().await.map_err(unreachable_error)? {
             body.extend_from_slice(&chunk);
             ensure!(
                 body.len() <= MAX_RESPONSE_BYTES,
@@ -194,19 +194,19 @@ impl PowerDns {
     }
 
     /// Returns whether a boolean setting is enabled. A setting without a value counts as enabled.
-    fn is_on(&self, name: &str) -> bool {
+    fn is_enabled(&self, name: &str) -> bool {
         self.settings
             .iter()
             .any(|setting| setting.name == name && !["no", "off"].contains(&setting.value.as_str()))
     }
 
     /// Reads one zone. Returns `None` if the zone is skipped, and adds the reason to `notes`.
-    pub(super) async fn zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<Zone>> {
+    pub(super) async fn read_zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<SourceZone>> {
         let path = format!(
             "zones/{}",
             segment(self.zones.get(name).context("the zone is not listed")?)
         );
-        let details: Details = self.get(&path).await?;
+        let details: ZoneResponse = self.get(&path).await?;
         let entries: Vec<MetadataEntry> = self.get(&format!("{path}/metadata")).await?;
         let mut metadata: Metadata = entries
             .into_iter()
@@ -227,22 +227,22 @@ impl PowerDns {
                 return Ok(None);
             }
             ("slave" | "secondary" | "consumer", _) => {
-                let mut new = CreateZone::primary(name.to_string(), None);
-                new.primaries = Some(
+                let mut secondary = CreateZone::primary(name.to_string(), None);
+                secondary.primaries = Some(
                     details
                         .masters
                         .iter()
-                        .map(|text| server(text))
+                        .map(|text| server_address(text))
                         .collect::<Result<_>>()?,
                 );
-                new.key = metadata
+                secondary.key = metadata
                     .remove("AXFR-MASTER-TSIG")
                     .unwrap_or_default()
                     .first()
-                    .map(|name| key_name(name))
+                    .map(|name| normalize_key_name(name))
                     .transpose()?;
-                new.catalog = kind == "consumer";
-                Contents::Secondary(Box::new(new))
+                secondary.catalog = kind == "consumer";
+                SourceContents::Secondary(Box::new(secondary))
             }
             ("native" | "master" | "primary", _) => {
                 notes.extend(
@@ -258,7 +258,7 @@ impl PowerDns {
                 } else {
                     None
                 };
-                Contents::Primary {
+                SourceContents::Primary {
                     records: zone_file(&details.rrsets, notes)?,
                     signing: keys.map(|keys| (keys, Denial::new(mode))),
                     served_serial: details.edited_serial.filter(|edited| *edited != details.serial),
@@ -266,34 +266,34 @@ impl PowerDns {
             }
             (other, _) => bail!("unknown zone kind `{other}`"),
         };
-        let mut options = self.options(metadata, matches!(contents, Contents::Primary { .. }), notes)?;
+        let mut options = self.zone_options(metadata, matches!(contents, SourceContents::Primary { .. }), notes)?;
         let notifies =
-            (self.is_on("primary") || self.is_on("master")) && !self.setting("only-notify").is_empty();
+            (self.is_enabled("primary") || self.is_enabled("master")) && !self.setting("only-notify").is_empty();
         options.notify_nameservers = Some(notifies && matches!(kind.as_str(), "master" | "primary"));
         let mut tsig_keys = Vec::new();
-        for name in key_names(&contents, &options) {
+        for name in referenced_key_names(&contents, &options) {
             let key: TsigKey = self.get(&format!("tsigkeys/{}", segment(&name))).await?;
             tsig_keys.push(tsig_key(&name, &key.algorithm, &key.key));
         }
-        Ok(Some(Zone {
+        Ok(Some(SourceZone {
             contents,
             options,
             tsig_keys,
         }))
     }
 
-    async fn signing_keys(&self, zone: &str) -> Result<Vec<ImportedKey>> {
+    async fn signing_keys(&self, zone_path: &str) -> Result<Vec<ImportedKey>> {
         let mut keys = Vec::new();
-        for listed in self.get::<Vec<Cryptokey>>(&format!("{zone}/cryptokeys")).await? {
+        for cryptokey in self.get::<Vec<Cryptokey>>(&format!("{zone_path}/cryptokeys")).await? {
             let mut key = ImportedKey::default();
-            if listed.active {
+            if cryptokey.active {
                 key.private_key = self
-                    .get::<Cryptokey>(&format!("{zone}/cryptokeys/{}", listed.id))
+                    .get::<Cryptokey>(&format!("{zone_path}/cryptokeys/{}", cryptokey.id))
                     .await?
                     .privatekey;
             }
-            key.dnskey = Some(listed.dnskey);
-            keys.extend((listed.published != Some(false)).then_some(key));
+            key.dnskey = Some(cryptokey.dnskey);
+            keys.extend((cryptokey.published != Some(false)).then_some(key));
         }
         ensure!(
             keys.iter().any(|key| key.private_key.is_some()),
@@ -303,65 +303,65 @@ impl PowerDns {
     }
 
     /// Converts the zone's metadata and the server's settings to transfer, notify and update options.
-    fn options(
+    fn zone_options(
         &self,
         mut metadata: Metadata,
         is_primary: bool,
         notes: &mut Vec<String>,
     ) -> Result<ZoneUpdate> {
-        let mut take =
+        let mut take_values =
             |kind, setting| [metadata.remove(kind).unwrap_or_default(), self.setting(setting)].concat();
-        let keys = |names: Vec<String>| {
+        let normalize_keys = |names: Vec<String>| {
             names
                 .iter()
-                .map(|name| key_name(name))
+                .map(|name| normalize_key_name(name))
                 .collect::<Result<Vec<_>>>()
         };
-        let mut sources = take("ALLOW-AXFR-FROM", "allow-axfr-ips");
-        let mut transfer_keys = keys(take("TSIG-ALLOW-AXFR", ""))?;
+        let mut sources = take_values("ALLOW-AXFR-FROM", "allow-axfr-ips");
+        let mut transfer_keys = normalize_keys(take_values("TSIG-ALLOW-AXFR", ""))?;
         // Drop PowerDNS's default entries, which refer to its own host.
         sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
-        if self.is_on("disable-axfr") {
+        if self.is_enabled("disable-axfr") {
             (sources, transfer_keys) = Default::default();
         }
         // Omitting only a negated entry would widen access, so a list that contains one is omitted entirely.
         let has_negation = sources.iter().any(|source| source.starts_with('!'));
-        let (kept, lost): (Vec<_>, Vec<_>) = sources
+        let (importable, omitted): (Vec<_>, Vec<_>) = sources
             .into_iter()
-            .partition(|source| !has_negation && network(source).is_some());
-        notes.extend((!lost.is_empty()).then(|| format!("not imported: transfers to {}", lost.join(", "))));
+            .partition(|source| !has_negation && normalize_network(source).is_some());
+        notes.extend((!omitted.is_empty()).then(|| format!("not imported: transfers to {}", omitted.join(", "))));
         let mut options = ZoneUpdate::default();
-        options.allow_transfer = Some(kept.iter().filter_map(|source| network(source)).collect());
+        options.allow_transfer = Some(importable.iter().filter_map(|source| normalize_network(source)).collect());
         options.notify = Some(
-            take("ALSO-NOTIFY", "also-notify")
+            take_values("ALSO-NOTIFY", "also-notify")
                 .iter()
-                .map(|text| server(text))
+                .map(|text| server_address(text))
                 .collect::<Result<_>>()?,
         );
         options.notify_key = transfer_keys
             .first()
-            .filter(|_| self.is_on("send-signed-notify"))
+            .filter(|_| self.is_enabled("send-signed-notify"))
             .cloned();
         options.transfer_keys = Some(transfer_keys);
         options.update_keys = is_primary.then(Vec::new);
-        if is_primary && self.is_on("dnsupdate") {
-            let sources = take("ALLOW-DNSUPDATE-FROM", "allow-dnsupdate-from");
-            let names = take("TSIG-ALLOW-DNSUPDATE", "");
+        if is_primary && self.is_enabled("dnsupdate") {
+            let sources = take_values("ALLOW-DNSUPDATE-FROM", "allow-dnsupdate-from");
+            let names = take_values("TSIG-ALLOW-DNSUPDATE", "");
             match (sources.is_empty(), names.is_empty()) {
                 (false, false) => {
                     options.allow_update = Some(sources);
-                    options.update_keys = Some(keys(names)?);
+                    options.update_keys = Some(normalize_keys(names)?);
                 }
                 (false, true) => notes.push("not imported: dynamic updates without a key".to_owned()),
                 (true, _) => {}
             }
         }
-        let rest = Vec::from_iter(
+        let unhandled_kinds = Vec::from_iter(
             metadata
                 .into_keys()
-                .filter(|kind| !AUTOMATIC.contains(&kind.as_str())),
+                .filter(|kind| !AUTOMATIC_METADATA_KINDS.contains(&kind.as_str())),
         );
-        notes.extend((!rest.is_empty()).then(|| format!("not imported: {}", rest.join(", "))));
+        notes.extend((!unhandled_kinds.is_empty()).then(|| format!("not imported: {}", unhandled_kinds.join(", "))));
         Ok(options)
     }
 }
@@ -371,9 +371,9 @@ fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
     let mut import = ImportZone::default();
     let mut disabled = 0;
     let mut comments = 0;
-    let is_served = |set: &RrSet| set.r#type == "SOA" && set.records.iter().any(|record| !record.disabled);
+    let is_enabled_soa = |set: &RrSet| set.r#type == "SOA" && set.records.iter().any(|record| !record.disabled);
     ensure!(
-        rrsets.iter().any(is_served),
+        rrsets.iter().any(is_enabled_soa),
         "PowerDNS does not serve it, because its SOA is missing or disabled"
     );
     for set in rrsets {
@@ -384,7 +384,7 @@ fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
             // syntax.
             let line = || -> Result<_> {
                 let rtype = flashdns_core::text::parse_type(&set.r#type)?;
-                let data = flashdns_core::text::show_rdata(
+                let data = flashdns_core::text::format_rdata(
                     rtype,
                     &flashdns_core::text::parse_rdata(rtype, &record.content)?,
                 );

@@ -14,21 +14,21 @@ use flashdns_core::{serial, tsig::Algorithm};
 use hearth_types::Name;
 use serde_json::{Value, json};
 
-use super::{Contents, Outcome, Zone};
+use super::{SourceContents, Outcome, SourceZone};
 use crate::cli::ImportServerArgs;
 use crate::commands::Env;
-use crate::commands::dns::{import::location, key};
+use crate::commands::dns::{import::describe_location, key};
 use crate::output::note;
 
 /// How often the client is recreated, because an import can take longer than an access token is valid.
-const RENEW_CLIENT: Duration = Duration::from_secs(15);
+const CLIENT_RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The FlashDNS side of an import.
 pub(super) struct Target<'a> {
     env: &'a Env,
     args: &'a ImportServerArgs,
     client: DnsClient,
-    renewed: Instant,
+    client_renewed_at: Instant,
     project: Name,
     /// The zones that existed before the import, by name. Of two zones with the same name, this holds the
     /// public one.
@@ -41,29 +41,29 @@ pub(super) struct Target<'a> {
 fn has_options(zone: &ZoneDetails, options: &ZoneUpdate) -> bool {
     let zone = json!(zone);
     let options = json!(options);
-    options.as_object().into_iter().flatten().all(|(name, wanted)| {
-        let found = ["primary", "secondary", "copy"]
+    options.as_object().into_iter().flatten().all(|(name, desired)| {
+        let actual = ["primary", "secondary", "copy"]
             .into_iter()
             .find_map(|part| zone.get(part)?.get(name));
-        found.unwrap_or(&Value::Array(Vec::new())) == wanted
+        actual.unwrap_or(&Value::Array(Vec::new())) == desired
     })
 }
 
 /// Returns whether a zone has the old server's denial mode and KSKs, which the parent's DS records refer to.
 /// ZSKs are not compared, because each server rolls its own.
-fn signs_alike(status: &DnssecStatus, keys: &[ImportedKey], denial: &Denial) -> bool {
-    let compact = |text: &str| String::from_iter(text.split_whitespace());
-    let signing = keys
+fn has_same_signing_config(status: &DnssecStatus, keys: &[ImportedKey], denial: &Denial) -> bool {
+    let strip_whitespace = |text: &str| String::from_iter(text.split_whitespace());
+    let signing_dnskeys = keys
         .iter()
         .filter(|key| key.private_key.is_some())
         .filter_map(|key| key.dnskey.as_deref());
-    let mut ksks = signing.filter(|text| text.contains("257 3 "));
+    let mut ksks = signing_dnskeys.filter(|text| text.contains("257 3 "));
     status.denial.mode == denial.mode
         && ksks.all(|text| {
             status
                 .keys
                 .iter()
-                .any(|key| compact(text).contains(&compact(&key.dnskey)))
+                .any(|key| strip_whitespace(text).contains(&strip_whitespace(&key.dnskey)))
         })
 }
 
@@ -77,7 +77,7 @@ impl<'a> Target<'a> {
         Ok(Self {
             existing: zones.into_iter().map(|zone| (zone.name.clone(), zone)).collect(),
             project: env.context.project(env.global.project.as_ref())?,
-            renewed: Instant::now(),
+            client_renewed_at: Instant::now(),
             handled_keys: BTreeSet::new(),
             env,
             args,
@@ -88,22 +88,22 @@ impl<'a> Target<'a> {
     pub(super) async fn import(
         &mut self,
         name: &str,
-        mut zone: Zone,
+        mut zone: SourceZone,
         notes: &mut Vec<String>,
     ) -> Result<Outcome> {
-        if self.renewed.elapsed() > RENEW_CLIENT {
+        if self.client_renewed_at.elapsed() > CLIENT_RENEWAL_INTERVAL {
             self.client = self.env.context.flashdns().await?;
-            self.renewed = Instant::now();
+            self.client_renewed_at = Instant::now();
         }
         let existing = self.existing.remove(name);
         if let Some(existing) = &existing {
-            let Some(what) = self.difference(existing, &mut zone).await? else {
+            let Some(difference) = self.find_difference(existing, &mut zone).await? else {
                 self.raise_serial(name, &zone.contents).await?;
                 return Ok(Outcome::Unchanged);
             };
             ensure!(
                 self.args.replace,
-                "the zone exists with other {what}; --replace overwrites it"
+                "the zone exists with other {difference}; --replace overwrites it"
             );
         }
         for key in &zone.tsig_keys {
@@ -112,11 +112,11 @@ impl<'a> Target<'a> {
                 .with_context(|| format!("cannot import the TSIG key `{}`", key.name))?;
         }
         match &mut zone.contents {
-            Contents::Primary { records, .. } => self.add_records(name, records, notes).await?,
-            Contents::Secondary(new) if existing.is_none() && !self.args.dry_run => {
-                drop(self.client.create_zone_with(new).await?)
+            SourceContents::Primary { records, .. } => self.add_records(name, records, notes).await?,
+            SourceContents::Secondary(secondary) if existing.is_none() && !self.args.dry_run => {
+                drop(self.client.create_zone_with(secondary).await?)
             }
-            Contents::Secondary(_) => {}
+            SourceContents::Secondary(_) => {}
         }
         if !self.args.dry_run {
             self.configure(name, &zone)
@@ -131,20 +131,20 @@ impl<'a> Target<'a> {
     ///
     /// For a secondary zone, this also copies the primaries and key into `zone.options`, so that they are
     /// compared and later updated.
-    async fn difference(&self, existing: &ZoneDetails, zone: &mut Zone) -> Result<Option<&'static str>> {
+    async fn find_difference(&self, existing: &ZoneDetails, zone: &mut SourceZone) -> Result<Option<&'static str>> {
         match &mut zone.contents {
-            Contents::Secondary(new) => {
+            SourceContents::Secondary(secondary) => {
                 ensure!(
                     existing.copy.is_some(),
                     "a primary zone has this name; leave it out with --zones"
                 );
-                zone.options.primaries = new.primaries.clone();
-                zone.options.key = new.key.clone();
+                zone.options.primaries = secondary.primaries.clone();
+                zone.options.key = secondary.key.clone();
             }
-            Contents::Primary { records, signing, .. } => {
-                let is_ours = existing.primary.is_some() && existing.project.as_ref() == Some(&self.project);
+            SourceContents::Primary { records, signing, .. } => {
+                let is_primary_in_project = existing.primary.is_some() && existing.project.as_ref() == Some(&self.project);
                 ensure!(
-                    is_ours && existing.id == existing.name,
+                    is_primary_in_project && existing.id == existing.name,
                     "a zone of this name exists and is not a public primary zone of the project `{}`",
                     self.project
                 );
@@ -155,7 +155,7 @@ impl<'a> Target<'a> {
                 }
                 if let Some((keys, denial)) = signing
                     && !(existing.signed
-                        && signs_alike(&self.client.dnssec_status(&existing.id).await?, keys, denial))
+                        && has_same_signing_config(&self.client.dnssec_status(&existing.id).await?, keys, denial))
                 {
                     return Ok(Some("DNSSEC keys"));
                 }
@@ -169,7 +169,7 @@ impl<'a> Target<'a> {
             return Ok(());
         }
         ensure!(
-            Algorithm::named(&key.algorithm).is_some(),
+            Algorithm::from_name(&key.algorithm).is_some(),
             "the algorithm `{}` is not supported",
             key.algorithm
         );
@@ -201,11 +201,11 @@ impl<'a> Target<'a> {
         records.create = true;
         records.project = Some(self.project.clone());
         let report = self.client.import_zone_with(name, records).await?;
-        for each in report.skipped.iter().chain(&report.warnings) {
+        for import_note in report.skipped.iter().chain(&report.warnings) {
             notes.push(format!(
                 "{}: {}",
-                location(each, self.args.named_conf.is_some()),
-                each.reason
+                describe_location(import_note, self.args.named_conf.is_some()),
+                import_note.reason
             ));
         }
         Ok(())
@@ -213,8 +213,8 @@ impl<'a> Target<'a> {
 
     /// Applies the zone's DNSSEC keys, serial and options. The options come last, so that secondaries cannot
     /// transfer the zone before it is signed.
-    async fn configure(&self, name: &str, zone: &Zone) -> Result<()> {
-        if let Contents::Primary {
+    async fn configure(&self, name: &str, zone: &SourceZone) -> Result<()> {
+        if let SourceContents::Primary {
             signing: Some((keys, denial)),
             ..
         } = &zone.contents
@@ -233,16 +233,16 @@ impl<'a> Target<'a> {
     ///
     /// A server that signs a zone raises the served serial without changing the zone's records, and
     /// secondaries only transfer a zone with a higher serial.
-    async fn raise_serial(&self, name: &str, contents: &Contents) -> Result<()> {
-        if let Contents::Primary {
-            served_serial: Some(served),
+    async fn raise_serial(&self, name: &str, contents: &SourceContents) -> Result<()> {
+        if let SourceContents::Primary {
+            served_serial: Some(served_serial),
             ..
         } = *contents
             && !self.args.dry_run
-            && !serial::is_newer(self.client.get_zone(name).await?.serial, served)
+            && !serial::is_newer(self.client.get_zone(name).await?.serial, served_serial)
         {
             let mut update = ZoneUpdate::default();
-            update.serial = Some(served.wrapping_add(1));
+            update.serial = Some(served_serial.wrapping_add(1));
             self.client.update_zone(name, &update).await?;
         }
         Ok(())

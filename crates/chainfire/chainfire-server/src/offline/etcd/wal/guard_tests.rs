@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::{ENTRY, Entry, Record, SNAPSHOT, SnapshotMark, check_applied};
+use super::{ENTRY, Entry, Record, SNAPSHOT, SnapshotRecord, check_applied};
 
 /// Protobuf field keys for `range` and `put` in `InternalRaftRequest`.
 const READ: u8 = 3 << 3 | 2;
@@ -22,11 +22,11 @@ fn entry(index: u64, request: u8) -> Record {
 }
 
 /// Whether a database that has applied entry 1 is accepted if the WAL continues with `later_records`.
-fn is_accepted(later: Vec<Record>) -> bool {
+fn is_accepted(later_records: Vec<Record>) -> bool {
     let castagnoli = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
     let mut digest = castagnoli.digest();
     let mut wal = Vec::new();
-    for mut record in std::iter::once(entry(1, PUT)).chain(later) {
+    for mut record in std::iter::once(entry(1, PUT)).chain(later_records) {
         digest.update(&record.data);
         record.crc = digest.clone().finalize();
         wal.extend(u64::try_from(record.encoded_len()).unwrap().to_le_bytes());
@@ -39,13 +39,13 @@ fn is_accepted(later: Vec<Record>) -> bool {
 
 #[test]
 fn a_database_is_refused_when_the_wal_may_hold_more() {
-    let snapshot = |index| record(SNAPSHOT, &SnapshotMark { index });
+    let snapshot = |index| record(SNAPSHOT, &SnapshotRecord { index });
     let member_change = Entry {
         kind: super::CONF_CHANGE,
         index: 2,
         ..Entry::default()
     };
-    for (case, later, expected) in [
+    for (case, later_records, expected) in [
         ("a read", vec![entry(2, READ)], true),
         ("a write", vec![entry(2, PUT)], false),
         ("a write, then a read", vec![entry(2, PUT), entry(3, READ)], false),
@@ -56,6 +56,6 @@ fn a_database_is_refused_when_the_wal_may_hold_more() {
         ("a snapshot from the leader", vec![snapshot(2)], false),
         ("an unknown record", vec![record(9, &member_change)], false),
     ] {
-        assert_eq!(is_accepted(later), expected, "{case}");
+        assert_eq!(is_accepted(later_records), expected, "{case}");
     }
 }

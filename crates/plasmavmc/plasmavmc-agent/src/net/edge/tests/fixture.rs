@@ -25,11 +25,11 @@ use crate::net::resolvers::tests::loopback;
 use crate::net::routed::{Routed, tap_name};
 
 pub(super) const CLIENT: &str = "192.0.2.254";
-const TIMEOUT: Duration = Duration::from_secs(1);
-pub(super) const LIMIT: Duration = Duration::from_secs(30);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) fn eventually(what: &str, check: impl FnMut() -> bool) {
-    wait::until(what, LIMIT, check);
+pub(super) fn eventually(description: &str, check: impl FnMut() -> bool) {
+    wait::until(description, WAIT_TIMEOUT, check);
 }
 
 pub(super) struct Namespace {
@@ -77,10 +77,10 @@ impl Namespace {
     /// client address that it sees.
     pub(super) fn connect(&self, address: &str) -> Option<(TcpStream, String)> {
         let stream = self
-            .enter(|| TcpStream::connect_timeout(&address.parse().unwrap(), TIMEOUT))
+            .enter(|| TcpStream::connect_timeout(&address.parse().unwrap(), SOCKET_TIMEOUT))
             .ok()?;
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
-        let greeting = line(&stream)?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let greeting = read_line(&stream)?;
         Some((stream, greeting))
     }
 
@@ -89,7 +89,7 @@ impl Namespace {
     }
 
     /// Connects repeatedly until the greeting is `expected`, and returns that connection.
-    pub(super) fn reaches(&self, address: &str, expected: &str) -> TcpStream {
+    pub(super) fn wait_for_greeting(&self, address: &str, expected: &str) -> TcpStream {
         let mut connected = None;
         eventually(&format!("{address} greets with `{expected}`"), || {
             connected = self.connect(address).filter(|(_, greeting)| greeting == expected);
@@ -101,23 +101,23 @@ impl Namespace {
     pub(super) fn udp(&self, address: &str) -> UdpSocket {
         let socket = self.enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
         socket.connect(address).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(SOCKET_TIMEOUT)).unwrap();
         socket
     }
 }
 
-pub(super) fn line(stream: &TcpStream) -> Option<String> {
+pub(super) fn read_line(stream: &TcpStream) -> Option<String> {
     let mut line = String::new();
     BufReader::with_capacity(1, stream).read_line(&mut line).ok()?;
     Some(line.strip_suffix('\n')?.to_owned())
 }
 
 pub(super) fn echoes(mut stream: &TcpStream) -> bool {
-    stream.write_all(b"ping\n").is_ok() && line(stream).as_deref() == Some("ping")
+    stream.write_all(b"ping\n").is_ok() && read_line(stream).as_deref() == Some("ping")
 }
 
 /// Sends a datagram, and returns the name of the guest that responds.
-pub(super) fn ask(socket: &UdpSocket) -> Option<String> {
+pub(super) fn query_guest_name(socket: &UdpSocket) -> Option<String> {
     let mut buffer = [0; 64];
     socket.send(b"who").ok()?;
     let length = socket.recv(&mut buffer).ok()?;
@@ -134,7 +134,7 @@ pub(super) struct Vm {
     pub(super) accepted: Arc<Mutex<Option<TcpStream>>>,
     nic: File,
     /// The node's tap to which the guest's frames are copied.
-    cable: Arc<Mutex<Option<File>>>,
+    host_tap: Arc<Mutex<Option<File>>>,
 }
 
 fn copy_frames(mut from: File, mut deliver: impl FnMut(&[u8]) + Send + 'static) {
@@ -147,19 +147,19 @@ fn copy_frames(mut from: File, mut deliver: impl FnMut(&[u8]) + Send + 'static) 
 }
 
 /// Serves TCP on `address` in the current namespace.
-fn serve(address: &str, each: impl Fn(TcpStream, SocketAddr) + Clone + Send + 'static) {
+fn serve(address: &str, handler: impl Fn(TcpStream, SocketAddr) + Clone + Send + 'static) {
     let listener = TcpListener::bind(address).unwrap();
     thread::spawn(move || {
         while let Ok((stream, peer)) = listener.accept() {
-            let each = each.clone();
-            thread::spawn(move || each(stream, peer));
+            let handler = handler.clone();
+            thread::spawn(move || handler(stream, peer));
         }
     });
 }
 
 fn greet(name: &str, mut stream: &TcpStream, peer: SocketAddr) {
     let _ = stream.write_all(format!("{name} {}\n", peer.ip().to_canonical()).as_bytes());
-    while let Some(line) = line(stream) {
+    while let Some(line) = read_line(stream) {
         let _ = stream.write_all(format!("{line}\n").as_bytes());
     }
 }
@@ -167,12 +167,12 @@ fn greet(name: &str, mut stream: &TcpStream, peer: SocketAddr) {
 impl Vm {
     /// All private networks have the same subnet. `number` is the last byte of the address.
     pub(super) fn new(name: &'static str, network: u16, number: u8, ipv6: Option<&str>) -> Self {
-        let (second, prefix) = if network == 0 { (77, 16) } else { (0, 24) };
+        let (second_octet, prefix) = if network == 0 { (77, 16) } else { (0, 24) };
         let guest = Guest {
             mac: [2, 0, 0, 0, u8::try_from(network).unwrap(), number],
             gateway_mac: Some([2, 0, 0, 1, 0, 1]),
-            address: Ipv4Addr::new(10, second, 0, number),
-            gateway: Ipv4Addr::new(10, second, 0, 1),
+            address: Ipv4Addr::new(10, second_octet, 0, number),
+            gateway: Ipv4Addr::new(10, second_octet, 0, 1),
             ipv6: ipv6.map(|address| address.parse().unwrap()),
             prefix,
             network,
@@ -185,7 +185,7 @@ impl Vm {
             guest,
             http_status: Arc::new(AtomicU16::new(200)),
             accepted: Arc::default(),
-            cable: Arc::default(),
+            host_tap: Arc::default(),
         };
         let mac = vm.guest.mac_text();
         let address = vm.guest.address;
@@ -196,9 +196,9 @@ impl Vm {
              ip route add default via {gateway}; {}",
             ipv6.unwrap_or_default()
         ));
-        let cable = vm.cable.clone();
+        let host_tap = vm.host_tap.clone();
         copy_frames(vm.nic.try_clone().unwrap(), move |frame| {
-            if let Some(tap) = cable.lock().unwrap().as_mut() {
+            if let Some(tap) = host_tap.lock().unwrap().as_mut() {
                 let _ = tap.write(frame);
             }
         });
@@ -214,7 +214,7 @@ impl Vm {
 
     /// Drops all frames that the guest sends from now on.
     pub(super) fn freeze(&self) {
-        *self.cable.lock().unwrap() = None;
+        *self.host_tap.lock().unwrap() = None;
     }
 
     fn plug(&self, node: &Node) {
@@ -224,7 +224,7 @@ impl Vm {
             .unwrap();
         let mut nic = self.nic.try_clone().unwrap();
         copy_frames(tap.try_clone().unwrap(), move |frame| drop(nic.write(frame)));
-        *self.cable.lock().unwrap() = Some(tap);
+        *self.host_tap.lock().unwrap() = Some(tap);
     }
 
     /// Performs the network steps of a live migration, in the same order as the agents.
@@ -249,7 +249,7 @@ fn start_services(name: &'static str, accepted: Arc<Mutex<Option<TcpStream>>>, s
         greet(name, &stream, peer);
     });
     serve("0.0.0.0:8080", move |mut stream, _| {
-        while line(&stream).is_some_and(|line| line != "\r") {}
+        while read_line(&stream).is_some_and(|line| line != "\r") {}
         let _ = stream
             .write_all(format!("HTTP/1.1 {} Status\r\n\r\n", status.load(Ordering::Relaxed)).as_bytes());
     });
@@ -308,7 +308,7 @@ fn start_agent(namespace: &Namespace, number: u8, directory: &TempDir) -> (Route
         routed.join(&lan).await.unwrap();
         routed.edge.start(Some(lan.address), &[]).await;
         routed.edge.set_lease(true);
-        routed.firewall(groups()).await.unwrap();
+        routed.update_firewall(groups()).await.unwrap();
         (routed, tasks)
     })
 }
@@ -351,7 +351,7 @@ impl Node {
         vm.plug(self);
     }
 
-    pub(super) fn plan(&self, addresses: &[EdgeAddress], relays: &[EdgeRelay]) {
+    pub(super) fn set_plan(&self, addresses: &[EdgeAddress], relays: &[EdgeRelay]) {
         let plan = EdgePlan {
             addresses: addresses.to_vec(),
             relays: relays.to_vec(),
@@ -364,7 +364,7 @@ impl Node {
         self.namespace.block_on(self.routed.findings())
     }
 
-    pub(super) fn reports(&self, checks: &[&str]) {
+    pub(super) fn wait_for_findings(&self, checks: &[&str]) {
         eventually(&format!("the findings are {checks:?}"), || {
             self.findings().iter().map(|finding| &finding.check).eq(checks)
         });
@@ -372,12 +372,12 @@ impl Node {
 
     pub(super) fn restart_agent(&mut self) {
         self.tasks.stop("test");
-        assert!(self.namespace.block_on(self.tasks.finished(LIMIT)));
+        assert!(self.namespace.block_on(self.tasks.finished(WAIT_TIMEOUT)));
         (self.routed, self.tasks) = start_agent(&self.namespace, self.number, &self.directory);
     }
 
     /// Lists the node's devices, routes, nftables tables and files.
-    pub(super) fn traces(&self) -> String {
+    pub(super) fn host_state(&self) -> String {
         let files = self.directory.path().display();
         self.namespace.sh(&format!(
             "ip -br link | cut -d' ' -f1; ip route; nft list tables | sort; ls {files}"
@@ -412,7 +412,7 @@ pub(super) fn cluster() -> Option<(Namespace, Node, Node)> {
          ip address add {CLIENT}/24 dev lan; ip address add 2001:db8::254/64 dev lan nodad"
     ));
     lan.enter(|| serve("[::]:80", |stream, peer| greet("client", &stream, peer)));
-    let one = Node::new(&lan, 1);
-    let two = Node::new(&lan, 2);
-    Some((lan, one, two))
+    let node1 = Node::new(&lan, 1);
+    let node2 = Node::new(&lan, 2);
+    Some((lan, node1, node2))
 }

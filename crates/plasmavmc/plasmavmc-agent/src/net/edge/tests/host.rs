@@ -11,7 +11,7 @@ use super::*;
 use crate::net::routed::tap_name;
 
 /// Script that prints the kernel state which the agent sets up, without the values that differ between runs.
-const STATE: &str = r#"
+const DUMP_STATE: &str = r#"
     { ip -o link | cut -d' ' -f2-7 | sed 's/NO-CARRIER,//'; ip -o address show scope global | cut -d: -f2-
       ip -4 route show table all; ip -6 route show table all | grep fd00; ip -6 neighbor show proxy
       bridge fdb | grep ^00:00; tc qdisc | cut -d' ' -f2,5
@@ -64,121 +64,121 @@ fn set_overlay(nodes: [&Node; 2], tunnel_shared: bool) {
 }
 
 /// Returns the networks in which a node's probe gets a reply from the other node.
-fn reached(node: &Node) -> Vec<u16> {
+fn reachable_networks(node: &Node) -> Vec<u16> {
     let probes = node.namespace.block_on(node.routed.probe_networks());
     probes
         .iter()
-        .filter(|probe| !probe.heard.is_empty())
+        .filter(|probe| !probe.responders.is_empty())
         .map(|probe| probe.network)
         .collect()
 }
 
 #[test]
-fn kernel_events_repair_the_host_and_the_rest_is_reported() {
-    let Some((lan, one, two)) = cluster() else { return };
+fn host_faults_are_repaired_on_kernel_events_or_reported() {
+    let Some((lan, node1, node2)) = cluster() else { return };
     let mut private = Vm::new("private", 1, 5, Some("fd00:1::a00:5"));
     let shared = Vm::new("shared", 0, 5, None);
     let far_private = Vm::new("far", 1, 6, None);
     let far_shared = Vm::new("far", 0, 6, None);
     private.guest.options.ingress_bits_per_second = 100_000_000;
-    set_overlay([&one, &two], false);
-    one.namespace.block_on(one.routed.switch_period_off());
+    set_overlay([&node1, &node2], false);
+    node1.namespace.block_on(node1.routed.disable_polling());
     for (node, vm) in [
-        (&one, &private),
-        (&one, &shared),
-        (&two, &far_private),
-        (&two, &far_shared),
+        (&node1, &private),
+        (&node1, &shared),
+        (&node2, &far_private),
+        (&node2, &far_shared),
     ] {
         node.run(vm, "all");
     }
-    one.plan(&[attached(ADDRESS, &private)], &[]);
-    let works = || {
-        private.namespace.reaches("10.0.0.6:80", "far 10.0.0.5");
-        shared.namespace.reaches("10.77.0.6:80", "far 10.77.0.5");
-        lan.reaches(WEB, &format!("private {CLIENT}"));
+    node1.set_plan(&[attached(ADDRESS, &private)], &[]);
+    let check_connectivity = || {
+        private.namespace.wait_for_greeting("10.0.0.6:80", "far 10.0.0.5");
+        shared.namespace.wait_for_greeting("10.77.0.6:80", "far 10.77.0.5");
+        lan.wait_for_greeting(WEB, &format!("private {CLIENT}"));
     };
     let tap = tap_name(&private.guest.id);
-    let repairs = |faults: &[&str]| {
-        works();
-        one.namespace.block_on(one.routed.count_now());
-        let before = one.namespace.sh(STATE);
+    let check_repairs = |faults: &[&str]| {
+        check_connectivity();
+        node1.namespace.block_on(node1.routed.count_now());
+        let before = node1.namespace.sh(DUMP_STATE);
         for fault in faults {
-            let late = one.namespace.block_on(one.routed.exclude_reconciler());
-            one.namespace.sh(&fault.replace("TAP", &tap));
-            assert_ne!(one.namespace.sh(STATE), before, "{fault}");
-            drop(late);
+            let reconciler_guard = node1.namespace.block_on(node1.routed.exclude_reconciler());
+            node1.namespace.sh(&fault.replace("TAP", &tap));
+            assert_ne!(node1.namespace.sh(DUMP_STATE), before, "{fault}");
+            drop(reconciler_guard);
             let started = Instant::now();
-            wait::until(&format!("{fault} is repaired"), fixture::LIMIT, || {
+            wait::until(&format!("{fault} is repaired"), fixture::WAIT_TIMEOUT, || {
                 // Read the state between two reconciler passes, so that no partial change is visible.
-                let _between = one.namespace.block_on(one.routed.exclude_reconciler());
-                let now = one.namespace.sh(STATE);
+                let _reconciler_guard = node1.namespace.block_on(node1.routed.exclude_reconciler());
+                let now = node1.namespace.sh(DUMP_STATE);
                 wait::require(now == before, || {
                     let [now, before] = [&now, &before].map(|state| BTreeSet::from_iter(state.lines()));
                     format!("{:#?} instead of {:#?}", &now - &before, &before - &now)
                 })
             });
             println!("repaired within {:?}: {fault}", started.elapsed());
-            works();
+            check_connectivity();
         }
-        one.reports(&[]);
-        assert_eq!(reached(&one), [0, 1]);
+        node1.wait_for_findings(&[]);
+        assert_eq!(reachable_networks(&node1), [0, 1]);
     };
-    repairs(FAULTS);
-    set_overlay([&one, &two], true);
-    repairs(&["ip link set hx0 down", "ip rule delete priority 999"]);
+    check_repairs(FAULTS);
+    set_overlay([&node1, &node2], true);
+    check_repairs(&["ip link set hx0 down", "ip rule delete priority 999"]);
 
-    two.namespace
+    node2.namespace
         .sh("nft 'table ip wall { chain c { type filter hook input priority 0; udp dport 14789 drop; }; }'");
     assert_eq!(
         (
             private.namespace.greeting("10.0.0.6:80"),
-            reached(&one),
-            reached(&two)
+            reachable_networks(&node1),
+            reachable_networks(&node2)
         ),
         (None, vec![], vec![])
     );
 
-    let unreachable = || one.routed.edge.status().borrow().unreachable.clone();
+    let unreachable = || node1.routed.edge.status().borrow().unreachable.clone();
     lan.sh("ip link set lan1 down");
-    one.reports(&["uplink-down", "address-unreachable"]);
-    one.namespace
+    node1.wait_for_findings(&["uplink-down", "address-unreachable"]);
+    node1.namespace
         .sh("ip -4 address flush dev eth0; ip route replace default via 198.51.100.2");
-    one.namespace.block_on(one.routed.count_now());
+    node1.namespace.block_on(node1.routed.count_now());
     assert_eq!(unreachable(), [ADDRESS]);
-    one.namespace.sh("ip address add 192.0.2.1/24 dev eth0");
+    node1.namespace.sh("ip address add 192.0.2.1/24 dev eth0");
     lan.sh("ip link set lan1 up");
-    one.reports(&[]);
+    node1.wait_for_findings(&[]);
     assert!(unreachable().is_empty());
 
-    one.namespace.sh(&format!("ip link delete {tap}"));
-    one.reports(&["host-network-drift"]);
-    one.namespace
-        .block_on(one.routed.detach(&private.guest.id))
+    node1.namespace.sh(&format!("ip link delete {tap}"));
+    node1.wait_for_findings(&["host-network-drift"]);
+    node1.namespace
+        .block_on(node1.routed.detach(&private.guest.id))
         .unwrap();
-    one.reports(&[]);
+    node1.wait_for_findings(&[]);
 }
 
 /// Checks that a Docker-style firewall, which accepts only traffic of taps, is reported because the load
 /// balancer cannot reach the other node's backend.
-pub(super) fn docker_is_reported(lan: &Namespace, node: &Node) {
+pub(super) fn check_docker_firewall_is_reported(lan: &Namespace, node: &Node) {
     node.namespace.sh("iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER
         iptables -I DOCKER-USER -i hv+ -j ACCEPT; iptables -I DOCKER-USER -o hv+ -j ACCEPT; iptables -P FORWARD DROP");
     for _ in 0..2 {
         assert_ne!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
     }
-    let found = node
+    let forward_drop = node
         .findings()
         .into_iter()
         .find(|finding| finding.check == "forward-drop")
         .unwrap();
-    node.namespace.sh(found.cure.strip_prefix("run: ").unwrap());
-    lan.reaches(WEB, "far 198.51.100.1");
-    node.reports(&[]);
+    node.namespace.sh(forward_drop.remedy.strip_prefix("run: ").unwrap());
+    lan.wait_for_greeting(WEB, "far 198.51.100.1");
+    node.wait_for_findings(&[]);
 }
 
 /// Moves the node's LAN address to a bridge that passes frames to the firewall, routes to the other node
 /// through it, and checks that this is reported.
-pub(super) fn a_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
+pub(super) fn check_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
     if !std::path::Path::new("/proc/sys/net/bridge").exists() {
         return test_env::unsupported("bridged networks need the kernel module br_netfilter");
     }
@@ -188,27 +188,27 @@ pub(super) fn a_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
          ip address flush dev eth0; ip link set eth0 master br0; ip address add 192.0.2.1/24 dev br0
          ip route add default via {CLIENT}; ip route add 198.51.100.2 via 192.0.2.2"
     ));
-    lan.reaches(WEB, &format!("near {ADDRESS}"));
+    lan.wait_for_greeting(WEB, &format!("near {ADDRESS}"));
     for _ in 0..2 {
         assert_ne!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
     }
-    node.reports(&["address-unreachable"]);
+    node.wait_for_findings(&["address-unreachable"]);
     node.namespace
-        .sh(node.findings()[0].cure.strip_prefix("run: ").unwrap());
-    lan.reaches(WEB, "far 198.51.100.1");
-    node.reports(&[]);
+        .sh(node.findings()[0].remedy.strip_prefix("run: ").unwrap());
+    lan.wait_for_greeting(WEB, "far 198.51.100.1");
+    node.wait_for_findings(&[]);
 }
 
 #[test]
 fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
-    let Some((lan, one, two)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else { return };
     let near = Vm::new("near", 1, 5, None);
     let far = Vm::new("far", 0, 6, None);
     let closed = Vm::new("closed", 0, 7, None);
-    one.run(&near, "outside");
-    one.run(&closed, "client");
-    two.run(&far, "outside");
-    let own_service = one.namespace.enter(|| TcpListener::bind("[::]:2222")).unwrap();
+    node1.run(&near, "outside");
+    node1.run(&closed, "client");
+    node2.run(&far, "outside");
+    let own_service = node1.namespace.enter(|| TcpListener::bind("[::]:2222")).unwrap();
     let forward = |vm: &Vm, port, peer: &str| EdgeForward {
         udp: false,
         first_port: port,
@@ -230,7 +230,7 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
         }));
     };
     plan(
-        &one,
+        &node1,
         true,
         vec![
             forward(&near, 80, ""),
@@ -239,17 +239,17 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
             forward(&near, 2222, ""),
         ],
     );
-    plan(&two, false, vec![forward(&far, 81, "")]);
+    plan(&node2, false, vec![forward(&far, 81, "")]);
     for (port, name) in [(80, "near"), (81, "far"), (82, "closed")] {
-        lan.reaches(&format!("192.0.2.1:{port}"), &format!("{name} {CLIENT}"));
+        lan.wait_for_greeting(&format!("192.0.2.1:{port}"), &format!("{name} {CLIENT}"));
     }
-    assert!(echoes(&one.namespace.reaches("192.0.2.1:80", "near 192.0.2.1")));
-    for refused in [&one, &two] {
-        assert_eq!(refused.namespace.greeting("192.0.2.1:82"), None);
+    assert!(echoes(&node1.namespace.wait_for_greeting("192.0.2.1:80", "near 192.0.2.1")));
+    for client in [&node1, &node2] {
+        assert_eq!(client.namespace.greeting("192.0.2.1:82"), None);
     }
-    one.namespace.reaches("192.0.2.254:80", "client 192.0.2.1");
-    near.namespace.reaches("192.0.2.254:80", "client 192.0.2.1");
-    one.namespace
+    node1.namespace.wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+    near.namespace.wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+    node1.namespace
         .sh("(echo flush ruleset; nft list ruleset) | nft --check -f -");
 
     let _client = lan
@@ -259,10 +259,10 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     eventually("the node's own service gets the connection", || {
         own_service.accept().is_ok()
     });
-    one.reports(&["port-forward-suspended"]);
+    node1.wait_for_findings(&["port-forward-suspended"]);
     // Closing the socket causes no kernel event, so only the periodic pass notices it.
     drop(own_service);
-    lan.reaches("192.0.2.1:2222", &format!("near {CLIENT}"));
-    one.plan(&[], &[]);
+    lan.wait_for_greeting("192.0.2.1:2222", &format!("near {CLIENT}"));
+    node1.set_plan(&[], &[]);
     assert_eq!(lan.greeting("192.0.2.1:80"), None);
 }

@@ -11,7 +11,7 @@ use plasmavmc_client::agent::{
     EdgeAddress, EdgeBackend, EdgeBalancer, EdgeCheck, EdgeForward, EdgeListener, EdgeNic, EdgeRelay,
 };
 
-use fixture::{CLIENT, Node, Vm, ask, cluster, echoes, eventually, line};
+use fixture::{CLIENT, Node, Vm, query_guest_name, cluster, echoes, eventually, read_line};
 
 const ADDRESS: &str = "192.0.2.100";
 const WEB: &str = "192.0.2.100:80";
@@ -33,7 +33,7 @@ fn attached(address: &str, vm: &Vm) -> EdgeAddress {
 
 /// Checks that data from the guest arrives without the client sending first. `stream` is the client's end of
 /// the connection that the guest accepted last.
-fn guest_sends_first(vm: &Vm, stream: &std::net::TcpStream) {
+fn assert_guest_can_send_first(vm: &Vm, stream: &std::net::TcpStream) {
     vm.accepted
         .lock()
         .unwrap()
@@ -41,128 +41,128 @@ fn guest_sends_first(vm: &Vm, stream: &std::net::TcpStream) {
         .unwrap()
         .write_all(b"news\n")
         .unwrap();
-    assert_eq!(line(stream).as_deref(), Some("news"));
+    assert_eq!(read_line(stream).as_deref(), Some("news"));
 }
 
 #[test]
 fn connections_of_a_floating_ip_survive_migrations_and_a_restart_of_the_agent() {
     for network in [0, 1] {
-        let Some((lan, mut one, two)) = cluster() else {
+        let Some((lan, mut node1, node2)) = cluster() else {
             return;
         };
         let vm = Vm::new("web", network, 5, None);
-        one.run(&vm, "outside");
-        let before = one.traces();
-        one.plan(&[attached(ADDRESS, &vm)], &[]);
-        let inbound = lan.reaches(WEB, &format!("web {CLIENT}"));
+        node1.run(&vm, "outside");
+        let before = node1.host_state();
+        node1.set_plan(&[attached(ADDRESS, &vm)], &[]);
+        let inbound = lan.wait_for_greeting(WEB, &format!("web {CLIENT}"));
         let outbound = vm
             .namespace
-            .reaches("192.0.2.254:80", &format!("client {ADDRESS}"));
+            .wait_for_greeting("192.0.2.254:80", &format!("client {ADDRESS}"));
 
-        two.plan(&[attached(ADDRESS, &vm)], &[]);
-        assert!(!two.routed.edge.status().borrow().addresses[0].announced);
-        vm.migrate(&one, &two);
+        node2.set_plan(&[attached(ADDRESS, &vm)], &[]);
+        assert!(!node2.routed.edge.status().borrow().addresses[0].announced);
+        vm.migrate(&node1, &node2);
         assert!(echoes(&inbound) && echoes(&outbound), "network {network}");
-        vm.migrate(&two, &one);
-        guest_sends_first(&vm, &inbound);
+        vm.migrate(&node2, &node1);
+        assert_guest_can_send_first(&vm, &inbound);
         assert!(echoes(&outbound), "network {network}");
 
-        one.plan(&[], &[]);
+        node1.set_plan(&[], &[]);
         let sorted = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
-        assert_eq!(sorted(&one.traces()), sorted(&before));
-        one.plan(&[attached(ADDRESS, &vm)], &[]);
-        let inbound = lan.reaches(WEB, &format!("web {CLIENT}"));
-        one.restart_agent();
-        guest_sends_first(&vm, &inbound);
+        assert_eq!(sorted(&node1.host_state()), sorted(&before));
+        node1.set_plan(&[attached(ADDRESS, &vm)], &[]);
+        let inbound = lan.wait_for_greeting(WEB, &format!("web {CLIENT}"));
+        node1.restart_agent();
+        assert_guest_can_send_first(&vm, &inbound);
         lan.sh("ip neighbor flush all");
-        lan.reaches(WEB, &format!("web {CLIENT}"));
+        lan.wait_for_greeting(WEB, &format!("web {CLIENT}"));
     }
 }
 
 #[test]
 fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
-    let Some((lan, one, two)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else { return };
     // The same address in two private networks.
     let first = Vm::new("first", 1, 5, None);
     let second = Vm::new("second", 2, 5, None);
     let shared = Vm::new("shared", 0, 5, None);
     let far = Vm::new("far", 0, 6, None);
-    one.run(&first, "client");
-    one.run(&second, "outside");
-    one.run(&shared, "outside");
-    two.run(&far, "outside");
-    one.plan(&[attached(ADDRESS, &first)], &[]);
-    lan.reaches(WEB, &format!("first {CLIENT}"));
-    for other in [&two.namespace, &second.namespace] {
+    node1.run(&first, "client");
+    node1.run(&second, "outside");
+    node1.run(&shared, "outside");
+    node2.run(&far, "outside");
+    node1.set_plan(&[attached(ADDRESS, &first)], &[]);
+    lan.wait_for_greeting(WEB, &format!("first {CLIENT}"));
+    for other in [&node2.namespace, &second.namespace] {
         assert_eq!(other.greeting(WEB), None);
     }
     let flow = lan.udp("192.0.2.100:53");
-    assert_eq!(ask(&flow).as_deref(), Some("first"));
+    assert_eq!(query_guest_name(&flow).as_deref(), Some("first"));
 
-    one.plan(
+    node1.set_plan(
         &[attached(ADDRESS, &second), attached("192.0.2.101", &shared)],
         &[],
     );
-    assert_eq!(ask(&flow).as_deref(), Some("second"));
+    assert_eq!(query_guest_name(&flow).as_deref(), Some("second"));
     // The flow also moves if the old rules are unknown, as after a repair.
-    one.routed.edge.state.blocking_lock().flows = Some(super::Flows::default());
-    one.plan(&[attached(ADDRESS, &first)], &[]);
-    assert_eq!(ask(&flow).as_deref(), Some("first"));
-    one.plan(
+    node1.routed.edge.state.blocking_lock().flows = Some(super::Flows::default());
+    node1.set_plan(&[attached(ADDRESS, &first)], &[]);
+    assert_eq!(query_guest_name(&flow).as_deref(), Some("first"));
+    node1.set_plan(
         &[attached(ADDRESS, &second), attached("192.0.2.101", &shared)],
         &[],
     );
-    far.namespace.reaches(WEB, "second 192.0.2.2");
-    shared.namespace.reaches(WEB, "second 192.0.2.101");
-    for near in [&one.namespace, &first.namespace, &second.namespace] {
-        near.reaches(WEB, &format!("second {ADDRESS}"));
+    far.namespace.wait_for_greeting(WEB, "second 192.0.2.2");
+    shared.namespace.wait_for_greeting(WEB, "second 192.0.2.101");
+    for local_client in [&node1.namespace, &first.namespace, &second.namespace] {
+        local_client.wait_for_greeting(WEB, &format!("second {ADDRESS}"));
     }
 
     // Translating the node's own address or its router's would cut it off.
-    one.plan(&[attached("192.0.2.1", &second), attached(CLIENT, &first)], &[]);
-    let status = one.routed.edge.status().borrow().clone();
+    node1.set_plan(&[attached("192.0.2.1", &second), attached(CLIENT, &first)], &[]);
+    let status = node1.routed.edge.status().borrow().clone();
     assert!(
         status
             .addresses
             .iter()
             .all(|address| address.problem.contains("remove it from the pool"))
     );
-    one.namespace.reaches("192.0.2.254:80", "client 192.0.2.1");
-    assert_eq!(ask(&flow), None);
+    node1.namespace.wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+    assert_eq!(query_guest_name(&flow), None);
 }
 
 #[test]
 fn an_ipv6_floating_ip_is_announced_and_survives_a_migration() {
-    let Some((lan, one, two)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else { return };
     let vm = Vm::new("web", 1, 5, Some("fd00:1::a00:5"));
-    one.run(&vm, "outside");
+    node1.run(&vm, "outside");
     vm.namespace
         .sh("ip -6 route replace default via fd00:1::1 dev eth0 metric 1");
-    for node in [&one, &two] {
-        node.plan(&[attached("2001:db8::100", &vm)], &[]);
+    for node in [&node1, &node2] {
+        node.set_plan(&[attached("2001:db8::100", &vm)], &[]);
     }
-    let inbound = lan.reaches("[2001:db8::100]:80", "web 2001:db8::254");
-    vm.namespace.reaches("[2001:db8::254]:80", "client 2001:db8::100");
-    one.namespace.reaches("[2001:db8::100]:80", "web 2001:db8::100");
-    vm.migrate(&one, &two);
+    let inbound = lan.wait_for_greeting("[2001:db8::100]:80", "web 2001:db8::254");
+    vm.namespace.wait_for_greeting("[2001:db8::254]:80", "client 2001:db8::100");
+    node1.namespace.wait_for_greeting("[2001:db8::100]:80", "web 2001:db8::100");
+    vm.migrate(&node1, &node2);
     assert!(echoes(&inbound));
 }
 
 #[test]
 fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
-    let Some((lan, one, two)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else { return };
     let old = Vm::new("old", 0, 5, None);
     let new = Vm::new("new", 0, 6, None);
-    one.run(&old, "outside");
-    two.run(&new, "outside");
-    one.plan(&[attached(ADDRESS, &old)], &[]);
-    one.routed.edge.set_lease(false);
+    node1.run(&old, "outside");
+    node2.run(&new, "outside");
+    node1.set_plan(&[attached(ADDRESS, &old)], &[]);
+    node1.routed.edge.set_lease(false);
     lan.sh("ip neighbor flush all");
-    lan.reaches(WEB, &format!("old {CLIENT}"));
-    two.plan(&[attached(ADDRESS, &new)], &[]);
-    lan.reaches(WEB, &format!("new {CLIENT}"));
+    lan.wait_for_greeting(WEB, &format!("old {CLIENT}"));
+    node2.set_plan(&[attached(ADDRESS, &new)], &[]);
+    lan.wait_for_greeting(WEB, &format!("new {CLIENT}"));
     // Once the new owner has dropped the address, any response would come from the old owner.
-    two.plan(&[], &[]);
+    node2.set_plan(&[], &[]);
     eventually("the old node stops responding", || {
         lan.sh("ip neighbor flush all");
         lan.greeting(WEB).is_none()
@@ -171,23 +171,23 @@ fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
 
 #[test]
 fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
-    let Some((lan, one, two)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else { return };
     let near = Vm::new("near", 0, 5, None);
     let far = Vm::new("far", 1, 5, None);
-    one.run(&near, "outside");
-    two.run(&far, "outside");
+    node1.run(&near, "outside");
+    node2.run(&far, "outside");
     // `nodes` holds the numbers of the nodes that run the two guests.
-    let plan = |node: &Node, own: u8, nodes: [u8; 2]| {
-        let forward = |vm: &Vm, at: u8, udp, (first_port, last_port), target_port| EdgeForward {
+    let plan = |node: &Node, node_number: u8, nodes: [u8; 2]| {
+        let forward = |vm: &Vm, guest_node: u8, udp, (first_port, last_port), target_port| EdgeForward {
             udp,
             first_port,
             last_port,
             target_port,
             nic: nic(vm),
-            peer: if at == own {
+            peer: if guest_node == node_number {
                 String::new()
             } else {
-                format!("198.51.100.{at}")
+                format!("198.51.100.{guest_node}")
             },
         };
         let address = EdgeAddress {
@@ -197,33 +197,33 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
                 forward(&far, nodes[1], false, (8002, 8002), 80),
                 forward(&far, nodes[1], true, (50, 60), 50),
             ],
-            announce_forwards: own == 1,
+            announce_forwards: node_number == 1,
             ..EdgeAddress::default()
         };
-        node.plan(&[address], &[]);
+        node.set_plan(&[address], &[]);
     };
-    plan(&one, 1, [1, 2]);
-    plan(&two, 2, [1, 2]);
-    lan.reaches("192.0.2.100:8001", &format!("near {CLIENT}"));
-    near.namespace.reaches("192.0.2.100:8002", "far 198.51.100.1");
-    far.namespace.reaches("192.0.2.100:8001", "near 198.51.100.2");
-    assert_eq!(ask(&lan.udp("192.0.2.100:53")).as_deref(), Some("far"));
+    plan(&node1, 1, [1, 2]);
+    plan(&node2, 2, [1, 2]);
+    lan.wait_for_greeting("192.0.2.100:8001", &format!("near {CLIENT}"));
+    near.namespace.wait_for_greeting("192.0.2.100:8002", "far 198.51.100.1");
+    far.namespace.wait_for_greeting("192.0.2.100:8001", "near 198.51.100.2");
+    assert_eq!(query_guest_name(&lan.udp("192.0.2.100:53")).as_deref(), Some("far"));
     assert_eq!(lan.greeting(WEB), None);
 
-    let stream = lan.reaches("192.0.2.100:8002", &format!("far {CLIENT}"));
-    far.migrate(&two, &one);
-    guest_sends_first(&far, &stream);
-    far.migrate(&one, &two);
+    let stream = lan.wait_for_greeting("192.0.2.100:8002", &format!("far {CLIENT}"));
+    far.migrate(&node2, &node1);
+    assert_guest_can_send_first(&far, &stream);
+    far.migrate(&node1, &node2);
     assert!(echoes(&stream));
 }
 
 #[test]
 fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
-    let Some((lan, one, two)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else { return };
     let near = Vm::new("near", 0, 5, None);
     let far = Vm::new("far", 1, 5, None);
-    one.run(&near, "outside");
-    two.run(&far, "outside");
+    node1.run(&near, "outside");
+    node2.run(&far, "outside");
     let relays = |vm: &Vm, base: u32, peer: &str| {
         [(false, 0, 80), (true, 1, 53), (false, 2, 8080)].map(|(udp, offset, target_port)| EdgeRelay {
             balancer: ADDRESS.to_owned(),
@@ -261,13 +261,13 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
             balancer: Some(balancer),
             ..EdgeAddress::default()
         };
-        one.plan(&[address], &relays(&near, 61_000, ""));
+        node1.set_plan(&[address], &relays(&near, 61_000, ""));
     };
-    two.plan(&[], &relays(&far, 61_010, "198.51.100.1"));
+    node2.set_plan(&[], &relays(&far, 61_010, "198.51.100.1"));
     plan("192.0.2.0/24");
-    let has_health = |expected: [&str; 2]| {
+    let wait_for_health = |expected: [&str; 2]| {
         eventually(&format!("the backends are {expected:?}"), || {
-            let status = one.routed.edge.status().borrow().clone();
+            let status = node1.routed.edge.status().borrow().clone();
             status.addresses[0]
                 .backends
                 .iter()
@@ -275,19 +275,19 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
                 .eq(expected)
         });
     };
-    has_health(["", ""]);
-    for client in [&lan, &near.namespace, &far.namespace, &one.namespace] {
-        client.reaches(WEB, &format!("near {ADDRESS}"));
-        client.reaches(WEB, "far 198.51.100.1");
+    wait_for_health(["", ""]);
+    for client in [&lan, &near.namespace, &far.namespace, &node1.namespace] {
+        client.wait_for_greeting(WEB, &format!("near {ADDRESS}"));
+        client.wait_for_greeting(WEB, "far 198.51.100.1");
     }
     // Rewriting the rules deletes connections that they did not translate. Balanced connections keep their
     // backend.
-    let balanced = ["far 198.51.100.1", &format!("near {ADDRESS}")].map(|backend| lan.reaches(WEB, backend));
-    one.namespace.block_on(one.routed.edge.restore_rules());
+    let balanced = ["far 198.51.100.1", &format!("near {ADDRESS}")].map(|backend| lan.wait_for_greeting(WEB, backend));
+    node1.namespace.block_on(node1.routed.edge.restore_rules());
     assert!(balanced.iter().all(echoes));
-    host::docker_is_reported(&lan, &one);
-    host::a_filtering_bridge_is_reported(&lan, &one);
-    has_health(["", ""]);
+    host::check_docker_firewall_is_reported(&lan, &node1);
+    host::check_filtering_bridge_is_reported(&lan, &node1);
+    wait_for_health(["", ""]);
     // Only the load balancer may connect to the relays.
     assert_eq!(lan.greeting("192.0.2.100:61000"), None);
     for relay in ["192.0.2.100:61000", "198.51.100.2:61010"] {
@@ -295,23 +295,23 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     }
 
     let mut flows = std::iter::repeat_with(|| lan.udp("192.0.2.100:53")).take(8);
-    let flow = flows.find(|flow| ask(flow).as_deref() == Some("far")).unwrap();
-    let draining = lan.reaches(WEB, "far 198.51.100.1");
+    let flow = flows.find(|flow| query_guest_name(flow).as_deref() == Some("far")).unwrap();
+    let draining = lan.wait_for_greeting(WEB, "far 198.51.100.1");
     far.http_status.store(503, Ordering::Relaxed);
-    has_health(["", "HTTP status 503"]);
-    assert_eq!(ask(&flow).as_deref(), Some("near"));
+    wait_for_health(["", "HTTP status 503"]);
+    assert_eq!(query_guest_name(&flow).as_deref(), Some("near"));
     assert!(echoes(&draining));
     for _ in 0..4 {
         assert_eq!(lan.greeting(WEB), Some(format!("near {ADDRESS}")));
     }
     far.http_status.store(204, Ordering::Relaxed);
     near.freeze();
-    has_health(["no response within 1 s", ""]);
+    wait_for_health(["no response within 1 s", ""]);
     for _ in 0..4 {
         assert_eq!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
     }
     plan("203.0.113.0/24");
     assert_eq!(lan.greeting(WEB), None);
     far.freeze();
-    one.reports(&["balancer-unhealthy"]);
+    node1.wait_for_findings(&["balancer-unhealthy"]);
 }
